@@ -1,0 +1,65 @@
+package cluster
+
+import (
+	"context"
+	"io"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+func logCommands(s command.Streams) *urfave.Command {
+	return &urfave.Command{
+		Name:  "log",
+		Usage: "Inspect the Raft log",
+		Subcommands: []*urfave.Command{{
+			Name:  "dump",
+			Usage: "Print log entries of the node at the first address, one JSON object on each line",
+			Description: "With --output json the entries are one JSON array.\n\n" +
+				"Example:\n   tumbler cluster log dump --from 120 --limit 10",
+			Flags:  command.AdminFlags(command.StringFlag("from", "first `INDEX`. Default: the first in the log"), command.StringFlag("limit", "`NUMBER` of entries. Default: all")),
+			Action: command.Action(s, dumpLog),
+		}},
+	}
+}
+
+func dumpLog(ctx context.Context, i *command.Invocation) error {
+	from, _, err := i.Uint("from", 1, 1<<63)
+	if err != nil {
+		return err
+	}
+	limit, isLimited, err := i.Uint("limit", 1, 1<<31)
+	if err != nil {
+		return err
+	}
+	if err := i.Connect(); err != nil {
+		return err
+	}
+	const pageSize = 500
+	entries := []client.LogEntry{}
+	for left := limit; !isLimited || left > 0; {
+		page := uint64(pageSize)
+		if isLimited {
+			page = min(page, left)
+		}
+		log, err := i.Admin.Log(ctx, from, int(page))
+		if err != nil {
+			return err
+		}
+		for _, e := range log.Entries {
+			if i.JSON {
+				entries = append(entries, e)
+			} else if err := command.WriteJSONLine(i.Streams.Out, e); err != nil {
+				return err
+			}
+		}
+		left -= min(left, uint64(len(log.Entries)))
+		if log.Next == 0 || len(log.Entries) == 0 {
+			break
+		}
+		from = log.Next
+	}
+	return i.PrintResult(entries, func(io.Writer) {})
+}
