@@ -72,8 +72,10 @@ type Listen struct {
 	API int `yaml:"api"`
 	// Cluster is the TCP port for other nodes, mutual TLS 1.3. Default: API default + 1.
 	Cluster int `yaml:"cluster"`
-	// Health is the TCP port of /healthz, /readyz and /metrics. It is always on 127.0.0.1, because it has no TLS. Default: API default + 3.
-	Health int `yaml:"health_loopback_plaintext"`
+	// Health is the TCP port of /healthz, /readyz and /metrics. Default: API default + 3.
+	Health int `yaml:"health"`
+	// HealthHost is the address of that port. It has TLS 1.3 without client certificates, and on loopback also plain HTTP. Default 127.0.0.1.
+	HealthHost string `yaml:"health_host"`
 }
 
 // TLS has the PEM files for the API port and for the connections between nodes.
@@ -306,6 +308,7 @@ func defaults() Config {
 func (c Config) withDefaults() Config {
 	setDefault(&c.Location, fmt.Sprintf("local.zone-1.01.%02d", c.Number))
 	setDefault(&c.Listen.Host, "127.0.0.1")
+	setDefault(&c.Listen.HealthHost, "127.0.0.1")
 	setDefault(&c.Listen.Advertise, c.Listen.Host)
 	if c.Number > 0 && c.Number <= maxNumber {
 		setDefault(&c.Listen.API, DefaultPort(c.Number))

@@ -104,6 +104,9 @@ func (v *validation) checkListen(l Listen) {
 	if !isHost(l.Host) {
 		v.addProblem("listen.host", "%q is not a host: give an IP address or a name, and ports by their own keys", l.Host)
 	}
+	if !isHost(l.HealthHost) {
+		v.addProblem("listen.health_host", "%q is not a host: give an IP address or a name, and the port as listen.health", l.HealthHost)
+	}
 	switch ip := net.ParseIP(l.Advertise); {
 	case ip != nil && ip.IsUnspecified():
 		v.addProblem("listen.advertise", "is needed when listen.host is %s: give the address at which other nodes reach this one", l.Host)
@@ -116,7 +119,7 @@ func (v *validation) checkListen(l Listen) {
 	for _, p := range []struct {
 		key  string
 		port int
-	}{{"listen.api", l.API}, {"listen.cluster", l.Cluster}, {"listen.health_loopback_plaintext", l.Health}} {
+	}{{"listen.api", l.API}, {"listen.cluster", l.Cluster}, {"listen.health", l.Health}} {
 		switch {
 		case p.port == 0: // the unit's number is invalid, and there is already a problem about that
 		case p.port < 1 || p.port > 65535:

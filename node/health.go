@@ -1,49 +1,92 @@
 package node
 
 import (
+	"crypto/tls"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"net"
 	"net/http"
+	"net/netip"
 	"strings"
 
-	gometrics "github.com/hashicorp/go-metrics"
-	goprometheus "github.com/hashicorp/go-metrics/prometheus"
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/collectors"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster"
 	"tumbler/fsm"
 	"tumbler/overload"
 )
 
-// healthHandler serves /healthz (the process runs), /readyz (the node does its work) and /metrics.
-func healthHandler(n *Node) (http.Handler, error) {
-	registry := prometheus.NewRegistry()
-	sink, err := goprometheus.NewPrometheusSinkFrom(goprometheus.PrometheusOpts{Registerer: registry})
+// startHealthServers opens the health port. If listen.health_host is one address for other machines, it also opens the same port of 127.0.0.1.
+func startHealthServers(l Listen, handler http.Handler, credentials *cluster.CertReloader, log hclog.Logger) ([]*server, error) {
+	port, err := listenTCP("listen.health", l.HealthHost, l.Health)
 	if err != nil {
 		return nil, err
 	}
-	settings := gometrics.DefaultConfig("tumbler")
-	settings.EnableHostname = false
-	settings.EnableRuntimeMetrics = false
-	if _, err := gometrics.NewGlobal(settings, sink); err != nil { // for raft and memberlist
+	access := overload.ListenerConfig{TLS: healthTLS(credentials), PlainOnLoopback: true}
+	at := port.Addr().(*net.TCPAddr)
+	if at.IP.IsLoopback() || at.IP.IsUnspecified() {
+		return []*server{startServer("health", port, healthConnectionLimits, handler, access, log)}, nil
+	}
+	local, err := listenTCP("listen.health", "127.0.0.1", at.Port)
+	if err != nil {
+		return nil, errors.Join(err, port.Close())
+	}
+	return []*server{
+		startServer("health", port, healthConnectionLimits, handler, access, log),
+		startServer("health_loopback", local, healthConnectionLimits, handler, access, log),
+	}, nil
+}
+
+func healthConnectionLimits() overload.Limits {
+	return overload.Limits{Accepted: 64, Handshaking: 32, Anonymous: 32}.WithinDescriptors(5)
+}
+
+// healthTLS returns the TLS settings of the health port: the current certificate of the API port, even if it has expired, and no client certificates. Without
+// HTTP/2, a connection has one request at a time.
+func healthTLS(credentials *cluster.CertReloader) *tls.Config {
+	return &tls.Config{MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		config := credentials.Config().Clone()
+		config.ClientAuth, config.ClientCAs, config.NextProtos = tls.NoClientCert, nil, []string{"http/1.1"}
+		return config, nil
+	}}
+}
+
+// healthHandler serves /healthz (the process runs), /readyz (the node does its work), /readyz/keys (it also serves keys) and /metrics.
+func healthHandler(n *Node) (http.Handler, error) {
+	metrics, err := metricsHandler(n)
+	if err != nil {
 		return nil, err
 	}
-	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), nodeCollector{n})
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, http.StatusOK, map[string]any{"status": "ok", "unit": n.config.Number})
 	})
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
-		if reason := n.notReadyReason(); reason != "" {
-			writeJSON(w, http.StatusServiceUnavailable, map[string]any{"status": "not ready", "reason": reason, "unit": n.config.Number})
+	mux.Handle("GET /readyz", readinessHandler(n.config, n.notReadyReason))
+	mux.Handle("GET /readyz/keys", readinessHandler(n.config, n.noKeysReason))
+	mux.Handle("GET /metrics", metrics)
+	return mux, nil
+}
+
+// readinessHandler answers with 200 if whyNot returns "", and otherwise with 503. Only a caller on this machine gets the reason, because it can name files and the
+// addresses of other nodes.
+func readinessHandler(config Config, whyNot func() string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		reason := whyNot()
+		if reason == "" {
+			writeJSON(w, http.StatusOK, map[string]any{"status": "ready", "unit": config.Number})
 			return
 		}
-		writeJSON(w, http.StatusOK, map[string]any{"status": "ready", "unit": n.config.Number})
-	})
-	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: 4}))
-	return mux, nil
+		if !fromLoopback(r) {
+			reason = fmt.Sprintf("to see the reason, run this on the node: curl http://127.0.0.1:%d%s", config.Listen.Health, r.URL.Path)
+		}
+		writeJSON(w, http.StatusServiceUnavailable, map[string]any{"status": "not ready", "reason": reason, "unit": config.Number})
+	}
+}
+
+func fromLoopback(r *http.Request) bool {
+	from, err := netip.ParseAddrPort(r.RemoteAddr)
+	return err == nil && from.Addr().IsLoopback()
 }
 
 func writeJSON(w http.ResponseWriter, status int, body any) {
@@ -52,75 +95,23 @@ func writeJSON(w http.ResponseWriter, status int, body any) {
 	_ = json.NewEncoder(w).Encode(body) // fails only if the client is gone
 }
 
-// nodeCollector implements prometheus.Collector with the node's own metrics.
-type nodeCollector struct{ node *Node }
-
-// Describe describes nothing. Then Prometheus does not check the metrics of Collect in advance.
-func (nodeCollector) Describe(chan<- *prometheus.Desc) {}
-
-// Collect sends the current values.
-func (c nodeCollector) Collect(metrics chan<- prometheus.Metric) {
-	n := c.node
-	send := func(kind prometheus.ValueType, name, help string, value float64, label ...string) { // label: a name and a value
-		var names, values []string
-		if len(label) > 0 {
-			names, values = label[:1], label[1:]
-		}
-		metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc("tumbler_"+name, help, names, nil), kind, value, values...)
+// noKeysReason returns why a load balancer should send this node no requests for keys, or "" if it should.
+func (n *Node) noKeysReason() string {
+	if n.config.Role == RoleRecovery {
+		return "this is a recovery node: it never serves keys"
 	}
-	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
-	for _, port := range overload.RegisteredPorts() {
-		send(gauge, "connections", "Open connections, by port.", float64(port.Count()), "port", port.Port)
-		send(counter, "connections_closed_total", "Connections that this node closed because of a limit, by port.", float64(port.EvictedCount()), "port", port.Port)
+	if reason := n.notReadyReason(); reason != "" {
+		return reason
 	}
-	send(counter, "requests_refused_total", "Requests answered with status 429, because too many were running.", float64(n.requests.RejectedCount()))
-	send(gauge, "applied_index", "Index of the last Raft log entry that this node has applied.", float64(n.store.AppliedIndex()))
-	send(gauge, "ready", "1 if the node does its work; otherwise /readyz has the reason.", oneIf(n.notReadyReason() == ""))
-	send(counter, "log_dropped_lines_total", "Log lines that were dropped: nobody read them, or they could not be written.", float64(n.log.droppedLines()))
-
-	disk := n.disk.status()
-	send(gauge, "disk_free_bytes", "Free space on the disk of data_dir.", float64(disk.Free))
-	send(gauge, "disk_low", "1 if less space is free than disk.min_free_mib.", oneIf(disk.Low))
-	send(gauge, "disk_reserve_bytes", "Size of the reserve file in data_dir; 0 after the node has deleted it.", float64(disk.Reserved))
-	if clock := n.peers.clockOf(n.config.Number); clock != nil {
-		send(gauge, "clock_ahead_seconds", "How far the clock of this machine is ahead of the cluster's time; negative if it is behind.", clock.AheadSeconds)
-	}
-
-	log := n.audit.Status()
-	send(gauge, "audit_writable", "1 if the audit log can be written; otherwise the node rejects calls.", oneIf(log.Err == nil))
-	send(gauge, "audit_file", "Number of the newest file of the audit log.", float64(log.File))
-	send(gauge, "audit_line", "Number of the last line in the newest file of the audit log.", float64(log.Line))
-	send(counter, "audit_missing_total", "Calls without an entry, because the audit log could not be written.", float64(log.MissingCalls))
-
 	view, err := n.store.View()
 	if err != nil {
-		return
+		return err.Error()
 	}
 	defer view.Close()
-	for i, class := range []string{"system_internal", "kms", "ep11"} {
-		send(gauge, "blobs", "Encrypted keys in the key store, by class. Each version of a key counts.", float64(view.Cluster().KeyCounts[i]), "class", class)
+	if view.Cluster().Pattern.IsZero() {
+		return "the instance has no master key yet: create one with `tumbler tke auto-init`"
 	}
-	webhooks, err := n.webhooks.describe(view)
-	for _, w := range webhooks {
-		send(gauge, "webhook_waiting", "Notifications that the receiver of a webhook has not accepted yet.", float64(w.Waiting), "webhook", w.URL)
-		send(gauge, "webhook_failed_attempts", "Failed attempts to send the next notification to a webhook. Only the leader sends.", float64(w.FailedAttempts), "webhook", w.URL)
-	}
-	if err != nil {
-		return
-	}
-	rotation, ok := view.Rotation()
-	send(gauge, "rotation_state", "1 for the state of the current or last master key rotation.", 1, "state", rotation.State.String())
-	if ok {
-		send(gauge, "rotation_keys_rewrapped", "Keys that the current or last rotation has rewrapped.", float64(rotation.Rewrapped.Total()))
-		send(gauge, "rotation_keys", "Keys that the current or last rotation has to rewrap.", float64(rotation.Rewrap.KeyCounts.Total()))
-	}
-}
-
-func oneIf(condition bool) float64 {
-	if condition {
-		return 1
-	}
-	return 0
+	return ""
 }
 
 // maintenanceReason says why a node in maintenance mode does not serve.

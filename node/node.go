@@ -6,7 +6,7 @@
 // other nodes. The error says what to do.
 //
 //   - node.go starts and stops everything. config.go has the configuration.
-//   - servers.go has the API port, and health.go the health port with the metrics.
+//   - servers.go has the API port, health.go the health port, and metrics.go the metrics.
 //   - replica.go reads and changes the replicated state. kms_adapters.go connects package kms to it and to the crypto unit.
 //   - admin.go, calls.go, zeroize.go, divergence.go and backup.go are what package api/admin needs, and the calls between nodes.
 //   - leader_loop.go is the work of the Raft leader, and membership.go decides who may join and who must leave.

@@ -42,27 +42,19 @@ func (n *Node) openServers(tls *cluster.CertReloader) ([]*server, error) {
 	if err != nil {
 		return nil, err
 	}
-	plain, err := listenHealth(n.config.Listen)
+	healthServers, err := startHealthServers(n.config.Listen, health, tls, n.log.Named("health"))
 	if err != nil {
 		return nil, errors.Join(err, apiPort.Close())
 	}
-	apiServer, err := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api, tls.ServerConfig(), n.log.Named("api"))
-	if err != nil {
-		return nil, err
-	}
+	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api, overload.ListenerConfig{TLS: tls.ServerConfig()}, n.log.Named("api"))
 	apiServer.http.RegisterOnShutdown(endStreams)
-	healthServer, err := startServer("health", plain, healthConnectionLimits, health, nil, n.log.Named("health"))
-	return []*server{apiServer, healthServer}, err
+	return append([]*server{apiServer}, healthServers...), nil
 }
 
 // apiConnectionLimits returns the limits of the API port. A connection takes up to 150 KiB of memory. More than half of the file descriptors stay free for the
 // rest of the node.
 func apiConnectionLimits() overload.Limits {
 	return overload.Limits{Accepted: 4096, Handshaking: 256, Anonymous: 512, Authenticated: 2048, PerCaller: 1024}.WithinDescriptors(40)
-}
-
-func healthConnectionLimits() overload.Limits {
-	return overload.Limits{Anonymous: 32}.WithinDescriptors(5)
 }
 
 // apiHandler serves the key interface, the administration interface and the web pages. endStreams ends the live updates of the pages: the server calls it before
@@ -116,11 +108,6 @@ func listenTCP(key, host string, port int) (net.Listener, error) {
 	return l, nil
 }
 
-// listenHealth opens the health port. It has no TLS, and so it is always on loopback.
-func listenHealth(l Listen) (net.Listener, error) {
-	return listenTCP("listen.health_loopback_plaintext", "127.0.0.1", l.Health)
-}
-
 // These are the limits for one connection. Package overload limits all connections together.
 const (
 	handshakeTimeout = 10 * time.Second // for a TLS handshake
@@ -148,15 +135,13 @@ func http2Limits() *http.HTTP2Config {
 
 // server is a running HTTP server.
 type server struct {
-	http *http.Server
-	done chan error
+	http    *http.Server
+	address net.Addr
+	done    chan error
 }
 
-// startServer starts a server. Without config it has no TLS, and then the port must be on loopback.
-func startServer(name string, l net.Listener, limits func() overload.Limits, handler http.Handler, config *tls.Config, log hclog.Logger) (*server, error) {
-	if at, ok := l.Addr().(*net.TCPAddr); config == nil && (!ok || !at.IP.IsLoopback()) {
-		return nil, fmt.Errorf("%s: a port without TLS must be on loopback", l.Addr())
-	}
+// startServer starts a server. access has the TLS settings of the port.
+func startServer(name string, l net.Listener, limits func() overload.Limits, handler http.Handler, access overload.ListenerConfig, log hclog.Logger) *server {
 	s := &server{
 		http: &http.Server{
 			Handler:           overload.LimitResponses(handler, overload.Caller),
@@ -169,10 +154,11 @@ func startServer(name string, l net.Listener, limits func() overload.Limits, han
 			HTTP2:             http2Limits(),
 			ErrorLog:          log.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
 		},
-		done: make(chan error, 1),
+		done:    make(chan error, 1),
+		address: l.Addr(),
 	}
 	limited := overload.NewListener(l, overload.ListenerConfig{
-		Connections: overload.NewConnections(name, limits), TLS: config, Timeout: handshakeTimeout,
+		Connections: overload.NewConnections(name, limits), TLS: access.TLS, PlainOnLoopback: access.PlainOnLoopback, Timeout: handshakeTimeout,
 		OnError: func(from net.Addr, err error) {
 			log.Debug("cannot accept a connection", "from", from, "error", err)
 			answerPlainHTTP(err)
@@ -185,7 +171,7 @@ func startServer(name string, l net.Listener, limits func() overload.Limits, han
 		}
 		s.done <- err
 	}()
-	return s, nil
+	return s
 }
 
 // answerPlainHTTP answers a client that sent plain HTTP to the HTTPS port.

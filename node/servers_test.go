@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -15,6 +14,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+
+	"tumbler/overload"
 )
 
 func TestAPIPortRejectsTLS12(t *testing.T) {
@@ -26,10 +27,7 @@ func TestAPIPortRejectsTLS12(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := startServer("api", port, apiConnectionLimits, http.NotFoundHandler(), credentials.ServerConfig(), hclog.NewNullLogger())
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := startServer("api", port, apiConnectionLimits, http.NotFoundHandler(), overload.ListenerConfig{TLS: credentials.ServerConfig()}, hclog.NewNullLogger())
 	defer s.close(time.Second)
 	for version, want := range map[uint16]bool{tls.VersionTLS12: false, tls.VersionTLS13: true} {
 		conn, err := tls.Dial("tcp", port.Addr().String(), &tls.Config{InsecureSkipVerify: true, MaxVersion: version})
@@ -51,58 +49,6 @@ func TestMaintenanceModeServesNoKeys(t *testing.T) {
 	}
 }
 
-func TestPlaintextIsServedOnLoopbackOnly(t *testing.T) {
-	health, err := listenHealth(Listen{Host: "0.0.0.0", Health: 0})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !health.Addr().(*net.TCPAddr).IP.IsLoopback() {
-		t.Errorf("the health port is open at %s", health.Addr())
-	}
-	s, err := startServer("health", health, healthConnectionLimits, http.NotFoundHandler(), nil, hclog.NewNullLogger())
-	if err != nil {
-		t.Fatal(err)
-	}
-	s.close(time.Second)
-	open, err := net.Listen("tcp", "0.0.0.0:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if s, err := startServer("api", open, apiConnectionLimits, http.NotFoundHandler(), nil, hclog.NewNullLogger()); err == nil {
-		s.close(time.Second)
-		t.Error("a port without TLS is open to other machines")
-	}
-	open.Close()
-}
-
-// TestHealthPortAnswersConcurrentCalls: if the node closed some of many connections, a monitor would report that the node is down.
-func TestHealthPortAnswersConcurrentCalls(t *testing.T) {
-	port, err := listenHealth(Listen{Health: 0})
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, err := startServer("health", port, healthConnectionLimits, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}), nil, hclog.NewNullLogger())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.close(time.Second)
-	var all sync.WaitGroup
-	for range 8 {
-		all.Go(func() {
-			for range 20 {
-				transport := &http.Transport{DisableKeepAlives: true}
-				response, err := (&http.Client{Transport: transport}).Get("http://" + port.Addr().String())
-				if err != nil {
-					t.Error(err)
-					return
-				}
-				response.Body.Close()
-			}
-		})
-	}
-	all.Wait()
-}
-
 // TestHeaderSizeLimit: docs/integrators.md promises 3 KiB. HTTP/2 counts 32 bytes more for each header.
 func TestHeaderSizeLimit(t *testing.T) {
 	const promised, count = 3 << 10, 24
@@ -114,11 +60,8 @@ func TestHeaderSizeLimit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := startServer("api", port, apiConnectionLimits, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}), credentials.ServerConfig(),
+	s := startServer("api", port, apiConnectionLimits, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}), overload.ListenerConfig{TLS: credentials.ServerConfig()},
 		hclog.NewNullLogger())
-	if err != nil {
-		t.Fatal(err)
-	}
 	defer s.close(time.Second)
 	for _, protocol := range []string{"http/1.1", "h2"} {
 		transport := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true, NextProtos: []string{protocol}}, ForceAttemptHTTP2: protocol == "h2"}

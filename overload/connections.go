@@ -350,12 +350,12 @@ func (c *Conn) Write(b []byte) (int, error) {
 
 // Read receives bytes from the client. It returns an error if the client sends more than maxHandshake bytes in the handshake.
 func (c *Conn) Read(b []byte) (int, error) {
-	if c.handshakeDone {
-		return c.Conn.Read(b)
-	}
 	if c.peeked && len(b) > 0 {
 		c.peeked = false
 		return copy(b, c.first[:]), nil
+	}
+	if c.handshakeDone {
+		return c.Conn.Read(b)
 	}
 	n, err := c.Conn.Read(b)
 	if c.received += n; c.received > maxHandshake {

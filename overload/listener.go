@@ -31,6 +31,8 @@ type ListenerConfig struct {
 	// TLS is the TLS configuration of the server, or nil for connections without TLS. If it asks for client certificates, the function
 	// ClientCertificate returns them.
 	TLS *tls.Config
+	// PlainOnLoopback lets a client do without TLS if both ends of its connection have a loopback address. Do not use it with Authenticate.
+	PlainOnLoopback bool
 	// Timeout limits the time of each of three steps: until the client's first byte, the TLS handshake, and Authenticate.
 	Timeout time.Duration
 	// Authenticate, if set, is called after the TLS handshake, and may exchange messages with the client. It returns the identity of the
@@ -137,6 +139,12 @@ func (l *Listener) serveHandshake(conn *Conn) {
 			_ = conn.Close()
 			return
 		}
+	}
+	switch {
+	case l.config.TLS == nil:
+	case l.config.PlainOnLoopback && conn.first[0] != tlsHandshakeRecord && isLoopback(conn.LocalAddr()) && isLoopback(conn.RemoteAddr()):
+		conn.CompleteHandshake("")
+	default:
 		secure := tls.Server(conn, l.config.TLS)
 		owner, err := l.handshake(secure, conn)
 		if err != nil {
@@ -152,6 +160,14 @@ func (l *Listener) serveHandshake(conn *Conn) {
 	case <-l.ctx.Done():
 		_ = conn.Close()
 	}
+}
+
+// tlsHandshakeRecord is the first byte that a TLS client sends (RFC 8446, section 5.1).
+const tlsHandshakeRecord = 22
+
+func isLoopback(address net.Addr) bool {
+	tcp, ok := address.(*net.TCPAddr)
+	return ok && tcp.IP.IsLoopback()
 }
 
 // handshake does the TLS handshake of a connection, and calls Authenticate. It returns the caller that has authenticated, or "".

@@ -286,7 +286,7 @@ func (c *Cluster) AddNode(n *Node, settings string) error {
 	if _, err := ca.IssueNode(c.Path("pki"), n.Number, n.Host); err != nil {
 		return err
 	}
-	listen := fmt.Sprintf("api: %d, cluster: %d, health_loopback_plaintext: %d", n.Port, n.Port+1, n.Port+3)
+	listen := fmt.Sprintf("api: %d, cluster: %d, health: %d", n.Port, n.Port+1, n.Port+3)
 	if n.Host != "localhost" {
 		listen += ", host: 0.0.0.0, advertise: " + n.Host
 	}
