@@ -136,7 +136,7 @@ func TestRetiredKeysAreListedAndDestroyed(t *testing.T) {
 		{Pattern: old.String(), Since: time.Now().Add(-24*time.Hour - time.Minute), Units: []uint32{2}, DestroyedBy: 9},
 	}
 	out := f.mustRun("", "tke", "retired-key", "list")
-	for _, want := range []string{older.String(), "91     2", "being destroyed by order 9"} {
+	for _, want := range []string{older.String()[:16], "91     2", "being destroyed by order 9"} {
 		if !strings.Contains(out, want) {
 			t.Errorf("%q is not in\n%s", want, out)
 		}

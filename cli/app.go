@@ -42,10 +42,12 @@ func Main(args []string, s command.Streams) int {
 
 func run(ctx context.Context, args []string, s command.Streams) int {
 	app := newApp(s)
-	asJSON := wantsJSON(args, s)
-	if args[len(args)-1] != completionFlag {
-		args = append(args[:1:1], moveFlagsFirst(app.Commands, app.Flags, args[1:])...)
+	if len(args) > 2 && args[1] == completeWord {
+		printCompletions(s.Out, app, args[2:])
+		return command.ExitDone
 	}
+	asJSON := wantsJSON(args, s)
+	args = append(args[:1:1], moveFlagsFirst(app.Commands, app.Flags, args[1:])...)
 	err := app.RunContext(ctx, args)
 	if err == nil {
 		return command.ExitDone
@@ -64,13 +66,12 @@ func newApp(s command.Streams) *urfave.App {
 			"   export TUMBLER_CERT=pki/client-admin.pem TUMBLER_KEY=pki/client-admin.key CLOUDTKEFILES=~/tke\n" +
 			"   tumbler cluster status\n" +
 			"   tumbler tke auto-mk-rotate",
-		Writer:               s.Out,
-		ErrWriter:            s.Err,
-		Reader:               s.In,
-		HideVersion:          true,
-		EnableBashCompletion: true,
-		Flags:                slices.Concat(command.OutputFlags(), command.ConnectionFlags(), command.WorkstationFlags()),
-		ExitErrHandler:       func(*urfave.Context, error) {}, // run prints errors
+		Writer:         s.Out,
+		ErrWriter:      s.Err,
+		Reader:         s.In,
+		HideVersion:    true,
+		Flags:          slices.Concat(command.OutputFlags(), command.ConnectionFlags(), command.WorkstationFlags()),
+		ExitErrHandler: func(*urfave.Context, error) {}, // run prints errors
 		// The library must not split values at commas. Invocation.CommaSeparated does that for the flags that allow it.
 		DisableSliceFlagSeparator: true,
 		Commands: []*urfave.Command{
@@ -212,6 +213,3 @@ func wantsJSON(args []string, s command.Streams) bool {
 	}
 	return value == command.OutputJSON
 }
-
-// completionFlag is the last argument if a shell asks for completions.
-const completionFlag = "--generate-bash-completion"

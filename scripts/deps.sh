@@ -3,7 +3,7 @@
 set -euo pipefail
 
 # A command, and the package of Debian and Ubuntu that has it
-needed=(chromium:chromium gcc:gcc git:git ip:iproute2 iptables:iptables make:make node:nodejs npm:npm ps:procps softhsm2-util:softhsm2 spin:spin strace:strace)
+needed=(chromium:chromium fish:fish gcc:gcc git:git ip:iproute2 iptables:iptables make:make node:nodejs npm:npm ps:procps softhsm2-util:softhsm2 spin:spin strace:strace zsh:zsh)
 
 missing=()
 for pair in "${needed[@]}"; do

@@ -41,7 +41,7 @@ func digest(ctx context.Context, i *command.Invocation) error {
 			case n.Diverged:
 				remark = "DIVERGED; " + n.Error
 			}
-			t.AddRow(n.Number, command.DashIfEmpty(n.Digest), command.DashIfEmpty(remark))
+			t.AddRow(n.Number, command.DashIfEmpty(command.ShortHash(n.Digest)), command.DashIfEmpty(remark))
 		}
 		t.Print(w)
 		if report.Agreed {

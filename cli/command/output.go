@@ -9,7 +9,6 @@ import (
 	"os"
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"tumbler/api/client"
 	"tumbler/durable"
@@ -81,38 +80,6 @@ func (i *Invocation) PrintOK(value any, lines ...string) error {
 			PrintLine(w, "%s", l)
 		}
 	})
-}
-
-// Table is a table for people. A column is as wide as its longest cell, and 3 spaces.
-type Table struct{ rows [][]string }
-
-// NewTable returns a table with a header.
-func NewTable(header ...string) *Table { return &Table{[][]string{header}} }
-
-// EscapeCell returns text that is safe in a table: on one line, and without two spaces in a row, which separate columns.
-func EscapeCell(text string) string { return strings.ReplaceAll(label.Escape(text), "  ", ` \u0020`) }
-
-func (t *Table) AddRow(cells ...any) {
-	row := make([]string, len(cells))
-	for n, c := range cells {
-		row[n] = EscapeCell(fmt.Sprint(c))
-	}
-	t.rows = append(t.rows, row)
-}
-
-func (t *Table) Print(w io.Writer) {
-	widths := make([]int, len(t.rows[0]))
-	for _, row := range t.rows {
-		for n, cell := range row {
-			widths[n] = max(widths[n], utf8.RuneCountInString(cell))
-		}
-	}
-	for _, row := range t.rows {
-		for n, cell := range row {
-			_, _ = fmt.Fprintf(w, "%-*s   ", widths[n], cell)
-		}
-		_, _ = fmt.Fprintln(w)
-	}
 }
 
 // FormatTime returns a time in UTC, or "-" for none.

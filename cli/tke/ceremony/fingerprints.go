@@ -79,7 +79,7 @@ func (c *Ceremony) CheckOrderUnits(o *order.Order, added ...uint32) error {
 func (c *Ceremony) showFingerprints(units map[uint32]order.Identity) {
 	w := c.HumanOutput()
 	command.PrintLine(w, "Crypto units that this workstation does not know yet:")
-	t := command.NewTable("CRYPTO UNIT NUM", "FINGERPRINT")
+	t := command.NewTable("CRYPTO UNIT", "FINGERPRINT")
 	for _, n := range slices.Sorted(maps.Keys(units)) {
 		t.AddRow(n, units[n])
 	}

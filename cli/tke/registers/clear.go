@@ -71,7 +71,7 @@ func clearCurrent(ctx context.Context, c *ceremony.Ceremony) error {
 		return c.PrintOK(map[string]any{"cleared": []uint32{}}, "There is nothing to clear: the current master key registers are Empty.")
 	}
 	if !c.JSON {
-		t := command.NewTable("CRYPTO UNIT NUM", "CURRENT MASTER KEY REGISTER")
+		t := command.NewTable("CRYPTO UNIT", "CURRENT MASTER KEY REGISTER")
 		for _, u := range units {
 			t.AddRow(u.Number, u.Report.Registers.CurrentPattern)
 		}

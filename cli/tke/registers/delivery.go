@@ -63,7 +63,7 @@ type LoadedPart struct {
 }
 
 func showDelivery(w io.Writer, d LoadResult) {
-	t := command.NewTable("PART", "DESCRIPTION", "VERIFICATION PATTERN", "CRYPTO UNIT NUM", "ADMIN NAME")
+	t := command.NewTable("PART", "DESCRIPTION", "VERIFICATION PATTERN", "UNITS", "ADMIN NAME")
 	for _, p := range d.Parts {
 		first, second := command.SplitPattern(p.Pattern)
 		t.AddRow(p.Part, p.Description, first, command.DashIfEmpty(command.JoinNumbers(p.Units)), p.Signer)

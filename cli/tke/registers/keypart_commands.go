@@ -101,7 +101,7 @@ func keyPartList(s *signing.Session) error {
 }
 
 func showKeyParts(w io.Writer, list ...workstation.KeyPartInfo) {
-	t := command.NewTable("KEYNUM", "DESCRIPTION", "VERIFICATION PATTERN")
+	t := command.NewFixedTable("KEYNUM", "DESCRIPTION", "VERIFICATION PATTERN")
 	for _, p := range list {
 		if p.Pattern == "" {
 			t.AddRow(p.KeyNum, p.Description, "-")

@@ -64,13 +64,13 @@ func retiredList(ctx context.Context, i *command.Invocation) error {
 			command.PrintLine(w, "There are no retired master keys.")
 			return
 		}
-		t := command.NewTable("VERIFICATION PATTERN", "RETIRED", "DAYS", "CRYPTO UNITS", "REMARK")
+		t := command.NewTable("VERIFICATION PATTERN", "RETIRED", "DAYS", "UNITS", "REMARK")
 		for _, k := range list {
 			remark := "-"
 			if k.DestroyedBy != 0 {
 				remark = fmt.Sprintf("being destroyed by order %d", k.DestroyedBy)
 			}
-			t.AddRow(k.Pattern, command.FormatTime(k.Since), k.Days, command.JoinNumbers(k.Units), remark)
+			t.AddRow(command.ShortHash(k.Pattern), k.Since.UTC().Format(time.DateOnly), k.Days, command.JoinNumbers(k.Units), remark)
 		}
 		t.Print(w)
 		for _, warning := range status.Warnings {

@@ -106,7 +106,7 @@ func sigKeys(s *Session) error {
 
 // ShowSigKeys prints a table of signature keys.
 func ShowSigKeys(w io.Writer, keys []workstation.SigKeyInfo) {
-	t := command.NewTable("KEYNUM", "DESCRIPTION", "SUBJECT KEY IDENTIFIER")
+	t := command.NewFixedTable("KEYNUM", "DESCRIPTION", "SUBJECT KEY IDENTIFIER")
 	for _, k := range keys {
 		ski := "unknown without its token" // a key in a signing service
 		if k.SubjectKeyIdentifier != "" {

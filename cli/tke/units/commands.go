@@ -96,7 +96,7 @@ func listUnits(ctx context.Context, c *ceremony.Ceremony) error {
 	}
 	return c.PrintResult(map[string]any{"service_instance": c.Cluster.Instance, "units": units}, func(w io.Writer) {
 		command.PrintLine(w, "\nSERVICE INSTANCE: %s", c.Cluster.Instance)
-		t := command.NewTable("CRYPTO UNIT NUM", "SELECTED", "TYPE", "LOCATION")
+		t := command.NewFixedTable("CRYPTO UNIT NUM", "SELECTED", "TYPE", "LOCATION")
 		for _, u := range units {
 			t.AddRow(u.Number, u.Selected, u.Type, u.Location)
 		}
@@ -274,7 +274,7 @@ func (c *comparison) findDifferences() {
 
 func showThresholds(w io.Writer, c comparison) {
 	command.PrintLine(w, "\n%s", sectionThresholds)
-	t := command.NewTable("CRYPTO UNIT NUM", "SIGNATURE THRESHOLD", "REVOCATION THRESHOLD")
+	t := command.NewFixedTable("CRYPTO UNIT NUM", "SIGNATURE THRESHOLD", "REVOCATION THRESHOLD")
 	imprint := false
 	for _, u := range c.Units {
 		t.AddRow(u.label(), u.Administrators.SignatureThreshold, u.Administrators.RevocationThreshold)
@@ -288,7 +288,7 @@ func showThresholds(w io.Writer, c comparison) {
 
 func showAdministrators(w io.Writer, c comparison) {
 	command.PrintLine(w, "\n%s", sectionAdministrators)
-	t := command.NewTable("CRYPTO UNIT NUM", "ADMIN NAME", "SUBJECT KEY IDENTIFIER")
+	t := command.NewFixedTable("CRYPTO UNIT NUM", "ADMIN NAME", "SUBJECT KEY IDENTIFIER")
 	for _, u := range c.Units {
 		if len(u.Administrators.List) == 0 {
 			t.AddRow(u.label(), "-", "-")
@@ -310,7 +310,7 @@ func showRegisters(w io.Writer, c comparison) {
 		{sectionCurrent, func(r client.Registers) client.Register { return r.Current }},
 	} {
 		command.PrintLine(w, "\n%s", r.heading)
-		t := command.NewTable("CRYPTO UNIT NUM", "STATUS", "VERIFICATION PATTERN")
+		t := command.NewFixedTable("CRYPTO UNIT NUM", "STATUS", "VERIFICATION PATTERN")
 		for _, u := range c.Units {
 			first, second := command.SplitPattern(r.of(u.Registers).Pattern)
 			t.AddRow(u.label(), command.DashIfEmpty(r.of(u.Registers).State), first)
@@ -325,7 +325,7 @@ func showComparison(w io.Writer, c comparison) {
 	showAdministrators(w, c)
 	showRegisters(w, c)
 	command.PrintLine(w, "\nCONTROL POINTS") // Trusted Key Entry prints this section. Crypto units have no control points to set yet
-	t := command.NewTable("CRYPTO UNIT NUM", "XCP_CPB_ALG_EC_25519", "XCP_CPB_BTC", "XCP_CPB_ECDSA_OTHER")
+	t := command.NewFixedTable("CRYPTO UNIT NUM", "XCP_CPB_ALG_EC_25519", "XCP_CPB_BTC", "XCP_CPB_ECDSA_OTHER")
 	for _, u := range c.Units {
 		t.AddRow(u.label(), "Not Set", "Not Set", "Not Set")
 	}
