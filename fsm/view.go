@@ -197,6 +197,15 @@ func (v *View) Blob(epoch, n uint64) (BlobRecord, error) {
 	return BlobRecord{Number: n, Blob: blob}, err
 }
 
+// QuarantinedBlobs returns how many blobs are in quarantine.
+func (v *View) QuarantinedBlobs() (count uint64, err error) {
+	err = scanPrefix(v.snap, []byte{prefixQuarantine}, func(_, _ []byte) (bool, error) {
+		count++
+		return true, nil
+	})
+	return count, err
+}
+
 // Blobs calls f for each blob of an epoch with a number of at least from and less than to, in order, until f returns false or an error. The bytes are valid
 // until f returns.
 func (v *View) Blobs(epoch, from, to uint64, f func(n uint64, blob []byte) (bool, error)) error {

@@ -275,8 +275,16 @@ func (c *call) withMaterial(key fsm.Key, version fsm.KeyVersion, use func(crypto
 		if err != nil {
 			return err
 		}
-		return use(material)
+		return c.reportDamage(version, use(material))
 	})
+}
+
+// reportDamage calls Config.OnDamagedBlob if err can mean that the blob of this version is damaged. It returns err.
+func (c *call) reportDamage(version fsm.KeyVersion, err error) error {
+	if report := c.service.cfg.OnDamagedBlob; report != nil && (errors.Is(err, cryptounit.ErrInvalidBlob) || errors.Is(err, cryptounit.ErrPatternUnknown)) {
+		report(version.BlobNumber)
+	}
+	return err
 }
 
 // currentBlob returns the blob of one version of a key in the current epoch.

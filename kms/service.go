@@ -50,6 +50,9 @@ type Config struct {
 	RetryTimeout time.Duration
 
 	Now func() time.Time // returns the cluster's time; nil: time.Now
+
+	// OnDamagedBlob, if set, gets the number of a blob that the crypto unit could not decrypt for a call.
+	OnDamagedBlob func(number uint64)
 }
 
 // Service manages the keys of one instance. Its methods are safe for concurrent use.

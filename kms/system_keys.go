@@ -52,11 +52,12 @@ func (c *call) mac(k systemKey, messages ...[]byte) (macs [][]byte, err error) {
 		return nil, ErrTooManyRequests
 	}
 	err = c.retryWithFreshView(func() error {
-		_, key, err := c.lookupSystemKey(k)
-		if err == nil {
-			macs, err = c.service.cfg.Unit.MAC(key, messages...)
+		record, key, err := c.lookupSystemKey(k)
+		if err != nil {
+			return err
 		}
-		return err
+		macs, err = c.service.cfg.Unit.MAC(key, messages...)
+		return c.reportDamage(record.CurrentVersion(), err)
 	})
 	return macs, err
 }

@@ -202,6 +202,7 @@ func (n adminBackend) DryRun(ctx context.Context) (client.DryRun, error) {
 	start := time.Now()
 	err = view.Blobs(view.CurrentEpoch(), 1, view.Cluster().NextBlob, func(number uint64, blob []byte) (bool, error) {
 		if err := n.unit.Check(blob); err != nil {
+			n.damaged.add(number)
 			out.Undecryptable = append(out.Undecryptable, client.SuspectBlob{Number: number, Key: blobKeyID(blob)})
 			return true, ctx.Err()
 		}

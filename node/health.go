@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/netip"
 	"strings"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -54,7 +55,7 @@ func healthTLS(credentials *cluster.CertReloader) *tls.Config {
 
 // healthHandler serves /healthz (the process runs), /readyz (the node does its work), /readyz/keys (it also serves keys) and /metrics.
 func healthHandler(n *Node) (http.Handler, error) {
-	metrics, err := metricsHandler(n)
+	registry, err := newRegistry(n)
 	if err != nil {
 		return nil, err
 	}
@@ -64,16 +65,37 @@ func healthHandler(n *Node) (http.Handler, error) {
 	})
 	mux.Handle("GET /readyz", readinessHandler(n.config, n.notReadyReason))
 	mux.Handle("GET /readyz/keys", readinessHandler(n.config, n.noKeysReason))
-	mux.Handle("GET /metrics", metrics)
-	return mux, nil
+	metrics := newSharedResult(func() []byte {
+		text, err := metricsText(registry)
+		if err != nil {
+			n.log.Error("cannot collect the metrics", "error", err)
+		}
+		return text
+	})
+	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) {
+		text, ok := metrics.get(r)
+		if !ok || text == nil {
+			http.Error(w, "the node cannot collect its metrics: see its log", http.StatusInternalServerError)
+			return
+		}
+		w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+		_, _ = w.Write(text) // fails only if the client is gone
+	})
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if !fromLoopback(r) { // then each request needs a handshake, and package overload limits how many run at once
+			w.Header().Set("Connection", "close")
+		}
+		mux.ServeHTTP(w, r)
+	}), nil
 }
 
 // readinessHandler answers with 200 if whyNot returns "", and otherwise with 503. Only a caller on this machine gets the reason, because it can name files and the
 // addresses of other nodes.
 func readinessHandler(config Config, whyNot func() string) http.HandlerFunc {
+	shared := newSharedResult(whyNot)
 	return func(w http.ResponseWriter, r *http.Request) {
-		reason := whyNot()
-		if reason == "" {
+		reason, ok := shared.get(r)
+		if ok && reason == "" {
 			writeJSON(w, http.StatusOK, map[string]any{"status": "ready", "unit": config.Number})
 			return
 		}
@@ -82,6 +104,33 @@ func readinessHandler(config Config, whyNot func() string) http.HandlerFunc {
 		}
 		writeJSON(w, http.StatusServiceUnavailable, map[string]any{"status": "not ready", "reason": reason, "unit": config.Number})
 	}
+}
+
+// sharedResult keeps anonymous callers from making work for the node: callers on other machines get the same result for a second.
+type sharedResult[T any] struct {
+	compute func() T
+	busy    chan struct{} // has an element while a caller uses the fields below
+	value   T
+	at      time.Time // when value was computed
+}
+
+func newSharedResult[T any](compute func() T) *sharedResult[T] {
+	return &sharedResult[T]{compute: compute, busy: make(chan struct{}, 1)}
+}
+
+// get returns the result for a request. ok is false if the caller has left while it waited for another one.
+func (s *sharedResult[T]) get(r *http.Request) (value T, ok bool) {
+	select {
+	case s.busy <- struct{}{}:
+		defer func() { <-s.busy }()
+	case <-r.Context().Done():
+		return value, false
+	}
+	if fromLoopback(r) || time.Since(s.at) >= time.Second {
+		s.value = s.compute()
+		s.at = time.Now()
+	}
+	return s.value, true
 }
 
 func fromLoopback(r *http.Request) bool {

@@ -1,19 +1,23 @@
 package node
 
 import (
-	"net/http"
+	"bytes"
+	"runtime"
+	"strconv"
 
 	gometrics "github.com/hashicorp/go-metrics"
 	goprometheus "github.com/hashicorp/go-metrics/prometheus"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/prometheus/common/expfmt"
 
+	"tumbler/fsm"
 	"tumbler/overload"
 )
 
-// metricsHandler serves the metrics of the node and of its libraries. docs/monitoring.md lists them.
-func metricsHandler(n *Node) (http.Handler, error) {
+// newRegistry returns the metrics of the node and of its libraries. docs/monitoring.md lists them. Whoever reaches the health port can read them, so no label may
+// have an address, a file, or the name of a key or a person.
+func newRegistry(n *Node) (*prometheus.Registry, error) {
 	registry := prometheus.NewRegistry()
 	sink, err := goprometheus.NewPrometheusSinkFrom(goprometheus.PrometheusOpts{Registerer: registry})
 	if err != nil {
@@ -25,8 +29,24 @@ func metricsHandler(n *Node) (http.Handler, error) {
 	if _, err := gometrics.NewGlobal(settings, sink); err != nil { // for raft and memberlist
 		return nil, err
 	}
-	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), nodeCollector{n})
-	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: 4}), nil
+	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), nodeCollector{n},
+		n.requestMetrics.counts, n.requestMetrics.durations)
+	return registry, nil
+}
+
+// metricsText returns the current values in the text format of Prometheus.
+func metricsText(registry *prometheus.Registry) ([]byte, error) {
+	families, err := registry.Gather()
+	if err != nil {
+		return nil, err
+	}
+	var text bytes.Buffer
+	for _, family := range families {
+		if _, err := expfmt.MetricFamilyToText(&text, family); err != nil {
+			return nil, err
+		}
+	}
+	return text.Bytes(), nil
 }
 
 // nodeCollector implements prometheus.Collector with the node's own metrics.
@@ -35,24 +55,49 @@ type nodeCollector struct{ node *Node }
 // Describe describes nothing. Then Prometheus does not check the metrics of Collect in advance.
 func (nodeCollector) Describe(chan<- *prometheus.Desc) {}
 
+// sendMetric sends one value of the metric tumbler_NAME. labels are pairs of a name and a value.
+type sendMetric func(kind prometheus.ValueType, name, help string, value float64, labels ...string)
+
+const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
+
 // Collect sends the current values.
 func (c nodeCollector) Collect(metrics chan<- prometheus.Metric) {
 	n := c.node
-	send := func(kind prometheus.ValueType, name, help string, value float64, label ...string) { // label: a name and a value
-		var names, values []string
-		if len(label) > 0 {
-			names, values = label[:1], label[1:]
+	send := func(kind prometheus.ValueType, name, help string, value float64, labels ...string) {
+		pairs := prometheus.Labels{}
+		for i := 0; i < len(labels); i += 2 {
+			pairs[labels[i]] = labels[i+1]
 		}
-		metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc("tumbler_"+name, help, names, nil), kind, value, values...)
+		metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc("tumbler_"+name, help, nil, pairs), kind, value)
 	}
-	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
+	n.collectProcess(send)
+	view, err := n.store.View()
+	if err != nil {
+		return
+	}
+	defer view.Close()
+	n.collectMembers(send, view)
+	n.collectKeys(send, view)
+	collectRotation(send, view)
+	webhooks, _ := n.webhooks.describe(view) // if the store cannot be read, these metrics are missing
+	for i, w := range webhooks {
+		number := strconv.Itoa(i + 1) // the URL can have a secret
+		send(gauge, "webhook_waiting", "Notifications that the receiver of a webhook has not accepted yet.", float64(w.Waiting), "webhook", number)
+		send(gauge, "webhook_failed_attempts", "Failed attempts to send the next notification to a webhook. Only the leader sends.", float64(w.FailedAttempts), "webhook", number)
+	}
+}
+
+// collectProcess sends the metrics of this process and its machine.
+func (n *Node) collectProcess(send sendMetric) {
+	send(gauge, "build_info", "1, with the release of the program.", 1, "version", Version, "goversion", runtime.Version())
+	send(gauge, "node_info", "1, with the number and the role of the node.", 1, "unit", strconv.Itoa(int(n.config.Number)), "role", n.config.Role)
+	send(gauge, "ready", "1 if the node does its work; otherwise /readyz has the reason.", oneIf(n.notReadyReason() == ""))
+	send(gauge, "serves_keys", "1 if the node serves keys; otherwise /readyz/keys has the reason.", oneIf(n.noKeysReason() == ""))
 	for _, port := range overload.RegisteredPorts() {
 		send(gauge, "connections", "Open connections, by port.", float64(port.Count()), "port", port.Port)
 		send(counter, "connections_closed_total", "Connections that this node closed because of a limit, by port.", float64(port.EvictedCount()), "port", port.Port)
 	}
 	send(counter, "requests_refused_total", "Requests answered with status 429, because too many were running.", float64(n.requests.RejectedCount()))
-	send(gauge, "applied_index", "Index of the last Raft log entry that this node has applied.", float64(n.store.AppliedIndex()))
-	send(gauge, "ready", "1 if the node does its work; otherwise /readyz has the reason.", oneIf(n.notReadyReason() == ""))
 	send(counter, "log_dropped_lines_total", "Log lines that were dropped: nobody read them, or they could not be written.", float64(n.log.droppedLines()))
 
 	disk := n.disk.status()
@@ -68,29 +113,60 @@ func (c nodeCollector) Collect(metrics chan<- prometheus.Metric) {
 	send(gauge, "audit_file", "Number of the newest file of the audit log.", float64(log.File))
 	send(gauge, "audit_line", "Number of the last line in the newest file of the audit log.", float64(log.Line))
 	send(counter, "audit_missing_total", "Calls without an entry, because the audit log could not be written.", float64(log.MissingCalls))
+}
 
-	view, err := n.store.View()
-	if err != nil {
-		return
+// collectMembers sends what this node knows about the others.
+func (n *Node) collectMembers(send sendMetric, view *fsm.View) {
+	leader, hasLeader := n.cluster.Leader()
+	send(gauge, "has_leader", "1 if this node knows a leader.", oneIf(hasLeader))
+	send(gauge, "is_leader", "1 if this node is the leader.", oneIf(leader == n.config.Number))
+	send(gauge, "applied_index", "Index of the last Raft log entry that this node has applied.", float64(n.store.AppliedIndex()))
+	var voters, votersAlive float64
+	alive := map[uint32]bool{}
+	for _, m := range n.cluster.Members() {
+		voters += oneIf(m.Voter)
+		votersAlive += oneIf(m.Voter && m.Alive)
+		alive[m.Number] = m.Alive
 	}
-	defer view.Close()
+	send(gauge, "voters", "Members with a vote.", voters)
+	send(gauge, "voters_alive", "Members with a vote that answer this node, itself included.", votersAlive)
+	for _, u := range view.Units() {
+		if u.UnenrolledBy == (fsm.Digest{}) {
+			send(gauge, "unit_missing", "1 if the node of a crypto unit does not answer this node.", oneIf(!alive[u.Number]), "unit", strconv.Itoa(int(u.Number)))
+		}
+	}
+}
+
+// collectKeys sends how many keys there are, and how many of them cannot be used.
+func (n *Node) collectKeys(send sendMetric, view *fsm.View) {
 	for i, class := range []string{"system_internal", "kms", "ep11"} {
 		send(gauge, "blobs", "Encrypted keys in the key store, by class. Each version of a key counts.", float64(view.Cluster().KeyCounts[i]), "class", class)
 	}
-	webhooks, err := n.webhooks.describe(view)
-	for _, w := range webhooks {
-		send(gauge, "webhook_waiting", "Notifications that the receiver of a webhook has not accepted yet.", float64(w.Waiting), "webhook", w.URL)
-		send(gauge, "webhook_failed_attempts", "Failed attempts to send the next notification to a webhook. Only the leader sends.", float64(w.FailedAttempts), "webhook", w.URL)
+	if quarantined, err := view.QuarantinedBlobs(); err == nil {
+		send(gauge, "blobs_quarantined", "Encrypted keys that administrators have excluded from a rotation, and that are not restored or purged yet.", float64(quarantined))
 	}
-	if err != nil {
+	if n.unitNotReadyReason(view) != "" { // a unit without the master key can decrypt nothing
 		return
 	}
-	rotation, ok := view.Rotation()
-	send(gauge, "rotation_state", "1 for the state of the current or last master key rotation.", 1, "state", rotation.State.String())
-	if ok {
-		send(gauge, "rotation_keys_rewrapped", "Keys that the current or last rotation has rewrapped.", float64(rotation.Rewrapped.Total()))
-		send(gauge, "rotation_keys", "Keys that the current or last rotation has to rewrap.", float64(rotation.Rewrap.KeyCounts.Total()))
+	rotation, _ := view.Rotation()
+	for _, suspect := range rotation.SuspectBlobs {
+		n.damaged.add(suspect.Number)
 	}
+	send(gauge, "blobs_undecryptable", "Encrypted keys that this node has tried to decrypt, and cannot.", float64(n.damaged.count(view, n.unit.Check)))
+}
+
+// collectRotation sends the state and the progress of the current or last rotation.
+func collectRotation(send sendMetric, view *fsm.View) {
+	r, _ := view.Rotation()
+	send(gauge, "rotation_state", "1 for the state of the current or last master key rotation.", 1, "state", r.State.String())
+	send(gauge, "rotation_keys", "Keys that the current or last rotation has to rewrap.", float64(r.Rewrap.KeyCounts.Total()))
+	send(gauge, "rotation_keys_rewrapped", "Keys that the current or last rotation has rewrapped.", float64(r.Rewrapped.Total()))
+	send(gauge, "rotation_keys_verified", "Rewrapped keys that the current or last rotation has verified.", float64(r.Verified.Total()))
+	send(gauge, "rotation_waits_for_people", "1 if the rotation is paused, or is at a step that needs key parts or signatures.", oneIf(
+		r.State == fsm.StateLoading && r.Params.Generator == 0 ||
+			r.State == fsm.StateCommitting && r.Params.SignedCommit ||
+			r.State == fsm.StateRewrapping && r.CurrentThrottle().Paused ||
+			r.State == fsm.StateRewrapped && r.Params.SignedActivation))
 }
 
 func oneIf(condition bool) float64 {

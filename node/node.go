@@ -6,7 +6,7 @@
 // other nodes. The error says what to do.
 //
 //   - node.go starts and stops everything. config.go has the configuration.
-//   - servers.go has the API port, health.go the health port, and metrics.go the metrics.
+//   - servers.go has the API port, and health.go the health port. metrics.go, request_metrics.go and damaged_blobs.go have the metrics.
 //   - replica.go reads and changes the replicated state. kms_adapters.go connects package kms to it and to the crypto unit.
 //   - admin.go, calls.go, zeroize.go, divergence.go and backup.go are what package api/admin needs, and the calls between nodes.
 //   - leader_loop.go is the work of the Raft leader, and membership.go decides who may join and who must leave.
@@ -66,6 +66,9 @@ type Node struct {
 	webhooks      *webhookSender
 	requests      *overload.RequestLimiter // at the API port
 	lockFile      *os.File                 // in data_dir
+
+	requestMetrics *requestMetrics
+	damaged        damagedBlobs
 
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once
 	reconciled     atomic.Bool                    // the unit has nothing left to do
@@ -135,12 +138,14 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason}
 	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = newWebhookSender(n)
+	n.requestMetrics = newRequestMetrics()
 	n.lastKeyGuard = n.newLastKeyGuard()
 	n.submitter = n.newStatementSubmitter()
 	n.audit = n.openAudit()
 	n.handleCalls()
 	n.kms, err = kms.New(kms.Config{
 		Proposer: newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
+		OnDamagedBlob: n.damaged.add,
 	})
 	if err != nil {
 		return nil, errors.Join(err, n.close())

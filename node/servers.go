@@ -70,15 +70,16 @@ func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error)
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the web pages: %w", err)
 	}
+	measuredKeys, measuredAdministration := n.requestMetrics.measure("keys", keys), n.requestMetrics.measure("admin", administration)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		isBrowser := strings.Contains(r.Header.Get("Accept"), "text/html")
 		switch path := r.URL.Path; {
 		case strings.HasPrefix(path, client.AdminPrefix):
-			administration.ServeHTTP(w, r)
+			measuredAdministration.ServeHTTP(w, r)
 		case strings.HasPrefix(path, "/ui/"), (path == "/" || path == "/ui") && isBrowser:
 			pages.ServeHTTP(w, r)
 		default:
-			keys.ServeHTTP(w, r)
+			measuredKeys.ServeHTTP(w, r)
 		}
 	}), pages.Close, nil
 }

@@ -42,7 +42,7 @@ func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, secret, a
 func TestCallerRejectedDuringOverloadIsAudited(t *testing.T) {
 	server, secret, dir := newServerWithAPIKey(t, kms.RoleReader)
 	for _, isKnown := range []bool{false, true} {
-		form, answer := httptest.NewRequest("POST", tokenPath, strings.NewReader("grant_type="+apiKeyGrant+"&apikey="+secret)), httptest.NewRecorder()
+		form, answer := httptest.NewRequest("POST", TokenPath, strings.NewReader("grant_type="+apiKeyGrant+"&apikey="+secret)), httptest.NewRecorder()
 		form.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 		server.ServeHTTP(answer, form)
 		var token tokenResponse
@@ -148,7 +148,7 @@ func FuzzRequests(f *testing.F) {
 		return answer
 	}
 	var signedIn tokenResponse
-	if answer := send(tokenPath, "application/x-www-form-urlencoded", "", form+secret); json.Unmarshal(answer.Body.Bytes(), &signedIn) != nil ||
+	if answer := send(TokenPath, "application/x-www-form-urlencoded", "", form+secret); json.Unmarshal(answer.Body.Bytes(), &signedIn) != nil ||
 		answer.Code != http.StatusOK {
 		f.Fatal(answer.Body)
 	}
@@ -177,6 +177,6 @@ func FuzzRequests(f *testing.F) {
 		for _, path := range paths {
 			check(t, path, body, send(path, "application/json", signedIn.AccessToken, body))
 		}
-		check(t, tokenPath, body, send(tokenPath, "application/x-www-form-urlencoded", "", body))
+		check(t, TokenPath, body, send(TokenPath, "application/x-www-form-urlencoded", "", body))
 	})
 }

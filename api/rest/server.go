@@ -116,14 +116,16 @@ func (s *Server) bodyLimit(r *http.Request) int64 {
 	switch r.URL.Path {
 	case bulkPath:
 		return max(s.maxBody, maxBulkBody)
-	case tokenPath:
+	case TokenPath:
 		return min(s.maxBody, maxTokenBody)
 	}
 	return s.maxBody
 }
 
+// TokenPath is the endpoint at which a program gets a token for its API key.
+const TokenPath = "/identity/token"
+
 const (
-	tokenPath = "/identity/token"
 	apiPrefix = "/api/v2/"
 
 	// bulkPath is not part of IBM's interface. It is not below keys/, where it would be taken for a key with the alias "bulk".
@@ -194,7 +196,7 @@ func (s *Server) registerEndpoints() {
 		methods[path] = append(methods[path], method)
 		s.mux.HandleFunc(method+" "+path, handler)
 	}
-	serve("POST", tokenPath, s.issueToken)
+	serve("POST", TokenPath, s.issueToken)
 	for _, e := range s.endpoints() {
 		serve(e.Method, e.Path, e.handler)
 	}

@@ -1,0 +1,85 @@
+package node
+
+import (
+	"cmp"
+	"net/http"
+	"strconv"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"tumbler/api/admin"
+	"tumbler/api/client"
+	"tumbler/api/rest"
+	"tumbler/kms"
+)
+
+// requestMetrics counts the requests to the key interface and the administration interface, and measures how long they take. The names of calls come from the
+// tables of endpoints. So no label has anything that a caller has sent, and the number of labels is limited.
+type requestMetrics struct {
+	counts    *prometheus.CounterVec
+	durations *prometheus.HistogramVec
+	calls     *http.ServeMux // finds the callName of a request, also of one that is rejected before it reaches its endpoint
+}
+
+// callName is the value of the label "call". It is an http.Handler only so that an http.ServeMux can hold it.
+type callName string
+
+func (callName) ServeHTTP(http.ResponseWriter, *http.Request) {}
+
+func newRequestMetrics() *requestMetrics {
+	m := &requestMetrics{
+		counts: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "tumbler_requests_total", Help: "Answered requests, by interface, call and HTTP status.",
+		}, []string{"api", "call", "code"}),
+		durations: prometheus.NewHistogramVec(prometheus.HistogramOpts{
+			Name: "tumbler_request_duration_seconds", Help: "Time from the headers of a request to the end of its answer, by interface and call.",
+			Buckets: []float64{.001, .0025, .005, .01, .025, .05, .1, .25, 1, 5},
+		}, []string{"api", "call"}),
+		calls: http.NewServeMux(),
+	}
+	m.calls.Handle("POST "+rest.TokenPath, callName(kms.ActionIssueToken))
+	for _, route := range rest.Routes() {
+		m.calls.Handle(route.Method+" "+route.Path, callName(route.Action))
+	}
+	for _, route := range admin.Routes() {
+		m.calls.Handle(route.Method+" "+client.AdminPrefix+route.Path, callName(route.Method+" "+route.Path))
+	}
+	return m
+}
+
+// statusClientGone is the label of a request that failed after its client had left. The node has done nothing wrong. nginx uses the same number.
+const statusClientGone = 499
+
+// measure returns a handler that calls next, and records the request for the interface api.
+func (m *requestMetrics) measure(api string, next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		start, answer := time.Now(), &statusRecorder{ResponseWriter: w}
+		handler, _ := m.calls.Handler(r)
+		call, known := handler.(callName)
+		if !known {
+			call = "unknown"
+		}
+		next.ServeHTTP(answer, r)
+		status := cmp.Or(answer.status, http.StatusOK)
+		if status >= http.StatusInternalServerError && r.Context().Err() != nil {
+			status = statusClientGone
+		}
+		m.counts.WithLabelValues(api, string(call), strconv.Itoa(status)).Inc()
+		m.durations.WithLabelValues(api, string(call)).Observe(time.Since(start).Seconds())
+	})
+}
+
+// statusRecorder remembers the status of an answer.
+type statusRecorder struct {
+	http.ResponseWriter
+	status int // 0 until WriteHeader is called
+}
+
+func (s *statusRecorder) WriteHeader(status int) {
+	s.status = status
+	s.ResponseWriter.WriteHeader(status)
+}
+
+// Unwrap lets http.ResponseController set deadlines and flush.
+func (s *statusRecorder) Unwrap() http.ResponseWriter { return s.ResponseWriter }
