@@ -16,6 +16,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"tumbler/certificate"
 	"tumbler/cluster/logproof"
 	"tumbler/cluster/tap"
 	"tumbler/overload"
@@ -68,35 +69,33 @@ func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 		}
 		pem[i] = b
 	}
-	certificate, err := tls.X509KeyPair(pem[0], pem[1])
+	pair, err := tls.X509KeyPair(pem[0], pem[1])
 	if err != nil {
 		return nil, &ConfigError{Key: "tls.cert", Value: tlsFiles.Certificate, Err: err,
-			Hint: "tls.cert and tls.key must be PEM files that belong together; " + certHint}
+			Hint: "tls.cert and tls.key must be PEM files that belong together: check that both are those of this node"}
 	}
 	roots, err := overload.ParseAuthorities(pem[2])
 	if err != nil {
 		return nil, &ConfigError{Key: "tls.ca", Value: tlsFiles.CA, Err: err,
 			Hint: "write the path of the PEM file with the authority that signed the nodes' certificates"}
 	}
-	number, err := certificateNumber(certificate.Leaf)
+	number, err := certificateNumber(pair.Leaf)
 	if err == nil && number != node {
 		err = fmt.Errorf("the certificate belongs to node %d, and this is node %d", number, node)
 	}
-	chain := append([]*x509.Certificate{certificate.Leaf}, intermediates(certificate)...)
-	if err == nil {
-		err = overload.VerifyChain(chain, roots, x509.ExtKeyUsageServerAuth, time.Now())
-	}
-	if err == nil {
-		err = overload.VerifyChain(chain, roots, x509.ExtKeyUsageClientAuth, time.Now())
-	}
 	if err != nil {
-		return nil, &ConfigError{Key: "tls.cert", Value: tlsFiles.Certificate, Err: err,
-			Hint: "use a certificate for this node that is valid now, for servers and clients, and signed by tls.ca"}
+		return nil, &ConfigError{Key: "tls.cert", Value: tlsFiles.Certificate, Err: err, Hint: "use the certificate and the key of this node"}
+	}
+	if p := certificate.Check(pair, roots, time.Now()); p != nil {
+		if p.OfCA {
+			return nil, &ConfigError{Key: "tls.ca", Value: tlsFiles.CA, Err: p.Err, Hint: p.Advice}
+		}
+		return nil, &ConfigError{Key: "tls.cert", Value: tlsFiles.Certificate, Err: p.Err, Hint: p.Advice}
 	}
 	return tap.Keys(&tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		NextProtos:             []string{raftProtocol, callProtocol},
-		Certificates:           []tls.Certificate{certificate},
+		Certificates:           []tls.Certificate{pair},
 		ClientAuth:             tls.RequireAndVerifyClientCert,
 		ClientCAs:              roots,
 		SessionTicketsDisabled: true, // each connection is verified with the current CA
@@ -105,16 +104,6 @@ func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 			return err
 		},
 	}), nil
-}
-
-func intermediates(c tls.Certificate) []*x509.Certificate {
-	var out []*x509.Certificate
-	for _, der := range c.Certificate[1:] {
-		if parsed, err := x509.ParseCertificate(der); err == nil {
-			out = append(out, parsed)
-		}
-	}
-	return out
 }
 
 // clientConfig returns the TLS configuration for a connection to a member, or to any node if id is "". The server name stands for the member (see memberHost),
@@ -211,10 +200,27 @@ type CertReloader struct {
 	read   func() (*tls.Config, error)
 	logger hclog.Logger
 
-	current atomic.Pointer[tls.Config]
+	current atomic.Pointer[loadedFiles]
 	reading atomic.Bool
-	seen    []FileVersion // versions of the files when they were last read. Only the goroutine that has set reading uses it
+
+	// Only the goroutine that has set reading uses these.
+	seen   []FileVersion // versions of the files when they were last read
+	readAt time.Time
 }
+
+// loadedFiles is the result of reading the files.
+type loadedFiles struct {
+	config   *tls.Config
+	expiry   certificate.Expiry
+	rejected string // why config is not that of the present files; "" if it is
+}
+
+func newLoadedFiles(config *tls.Config) *loadedFiles {
+	return &loadedFiles{config: config, expiry: certificate.ExpiryOf(config.Certificates[0], config.ClientCAs, time.Now())}
+}
+
+// rereadInterval is how often files that were rejected are read again. They can become valid without a change: by a new owner, or when their time has come.
+const rereadInterval = time.Second
 
 // reloadWait is how long Config waits for the files at most, since the file system can hang.
 const reloadWait = 2 * time.Second
@@ -228,7 +234,7 @@ func NewCertReloader(files []string, read func() (*tls.Config, error), logger hc
 	if err != nil {
 		return nil, err
 	}
-	r.current.Store(config)
+	r.current.Store(newLoadedFiles(config))
 	return r, nil
 }
 
@@ -246,7 +252,13 @@ func (r *CertReloader) Config() *tls.Config {
 		case <-time.After(reloadWait):
 		}
 	}
-	return r.current.Load()
+	return r.current.Load().config
+}
+
+// Status returns when the certificate in use expires. If the files have changed and cannot be used, it also returns why. It reads no file.
+func (r *CertReloader) Status() (expiry certificate.Expiry, rejected string) {
+	current := r.current.Load()
+	return current.expiry, current.rejected
 }
 
 // ServerConfig returns the configuration for a listener. Each new connection uses the current certificate.
@@ -258,17 +270,22 @@ func (r *CertReloader) ServerConfig() *tls.Config {
 }
 
 func (r *CertReloader) reload() {
-	versions := r.versions()
-	if slices.Equal(versions, r.seen) {
+	versions, previous := r.versions(), *r.current.Load()
+	changed := !slices.Equal(versions, r.seen)
+	if !changed && (previous.rejected == "" || time.Since(r.readAt) < rereadInterval) {
 		return
 	}
-	r.seen = versions
+	r.seen, r.readAt = versions, time.Now()
 	config, err := r.read()
-	if err != nil { // perhaps only some of the files are replaced yet. The others will cause the next reload
-		r.logger.Error("cannot load the changed certificate files, still using the previous ones", "error", err)
+	if err != nil { // perhaps only some of the files are replaced yet
+		if changed {
+			r.logger.Error("cannot load the changed certificate files, still using the previous ones", "error", err)
+		}
+		previous.rejected = err.Error()
+		r.current.Store(&previous)
 		return
 	}
-	r.current.Store(config)
+	r.current.Store(newLoadedFiles(config))
 	r.logger.Info("loaded the changed certificate files", "expires", config.Certificates[0].Leaf.NotAfter)
 }
 

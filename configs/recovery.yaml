@@ -65,6 +65,16 @@ audit:
   # The node deletes a file this long after its end, for instance 8760h for a year. 0s: never. At least file_age.
   # keep: 0s
 
+# Backups that this node writes by itself: see docs/backups.md. Each has all keys and the file of this node's crypto unit, both
+# encrypted. To restore one you need this node's sealing key, so keep a copy of that key in another place. Default: no backups.
+backup:
+  # The time between two backups. The first one is made as soon as there is a master key.
+  every: 24h
+  # How many backups stay. The node deletes an old one only after it has checked a new one.
+  keep: 7
+  # Their directory, outside of data_dir. Its disk needs space for two more backups than stay. Copy them to another machine.
+  to: /var/backups/tumbler
+
 timeouts:
   # A follower that has not heard from the leader for this time starts an election.
   # heartbeat: 500ms

@@ -115,3 +115,15 @@ func (u *Unit) checkRestorable(c *content, o *order.Order, identity order.Identi
 	}
 	return u.checkNotExpired(o)
 }
+
+// CheckSealedFile decrypts a file that SealedFile returned, to test a backup. It calls use with a function that does what Unit.Check does, with the master keys
+// in that file. The keys are erased when use returns.
+func CheckSealedFile(sealer Sealer, sealedFile []byte, use func(check func(blob []byte) error) error) error {
+	source := stateFile{path: "the crypto unit's file in the backup", sealer: sealer}
+	c, err := source.decode(sealedFile)
+	if err != nil {
+		return err
+	}
+	u := &Unit{content: c}
+	return errors.Join(use(u.Check), u.Close())
+}

@@ -68,6 +68,7 @@ var commandTypes = [...]struct {
 	29: {command: &SetUnitDown{}},
 	30: {command: &DismissNotifications{}},
 	31: {command: &AdvanceWebhook{}},
+	32: {command: &AnnounceExpiry{}},
 }
 
 var commandNumbers = func() map[reflect.Type]uint8 {

@@ -71,6 +71,7 @@ func sampleCommands() []sample {
 		{"6160e3d1116ef95e", &SetUnitDown{Unit: 52, Down: true, At: 53}},
 		{"3e51af2f8d8a75d7", &DismissNotifications{Numbers: []uint64{54}, Through: 55}},
 		{"f9382bf5f4a65229", &AdvanceWebhook{Webhook: id, Taken: 56, At: 57}},
+		{"53a2a75e1fe15b6c", &AnnounceExpiry{Unit: 58, OfCA: true, Expires: 59, At: 60}},
 	}
 }
 

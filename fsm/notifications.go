@@ -23,6 +23,7 @@ type Notification struct {
 	Unit        uint32           `cbor:"6,keyasint,omitempty"` // number of the crypto unit that the notification is about
 	Keys        uint64           `cbor:"7,keyasint,omitempty"` // how many keys the notification is about
 	Dismissed   bool             `cbor:"8,keyasint,omitempty"` // somebody has read it
+	Expires     Time             `cbor:"9,keyasint,omitempty"` // when the certificate expires that the notification is about
 }
 
 // NotificationKind says what has happened. The state contains the numbers: never use one again for something else.
@@ -30,20 +31,22 @@ type NotificationKind uint8
 
 // Values of NotificationKind. As in type Rotation, a rotation can also be an init or a recovery.
 const (
-	RotationStarted   NotificationKind = 1
-	RewrapStarted     NotificationKind = 2
-	RewrapComplete    NotificationKind = 3 // all keys are rewrapped and verified
-	RotationComplete  NotificationKind = 4
-	RotationCancelled NotificationKind = 5
-	RotationBlocked   NotificationKind = 6  // no reachable unit can decrypt some keys
-	KeyUndecryptable  NotificationKind = 7  // a unit cannot decrypt a key; made once for each unit and rotation
-	UnitDown          NotificationKind = 8  // the unit's node does not answer the leader
-	UnitUp            NotificationKind = 9  // it answers again
-	UnitFenced        NotificationKind = 10 // see FenceUnit
+	RotationStarted     NotificationKind = 1
+	RewrapStarted       NotificationKind = 2
+	RewrapComplete      NotificationKind = 3 // all keys are rewrapped and verified
+	RotationComplete    NotificationKind = 4
+	RotationCancelled   NotificationKind = 5
+	RotationBlocked     NotificationKind = 6  // no reachable unit can decrypt some keys
+	KeyUndecryptable    NotificationKind = 7  // a unit cannot decrypt a key; made once for each unit and rotation
+	UnitDown            NotificationKind = 8  // the unit's node does not answer the leader
+	UnitUp              NotificationKind = 9  // it answers again
+	UnitFenced          NotificationKind = 10 // see FenceUnit
+	CertificateExpiring NotificationKind = 11 // see AnnounceExpiry
+	CAExpiring          NotificationKind = 12
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
-	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced"}
+	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring"}
 
 func (k NotificationKind) String() string {
 	if int(k) < len(notificationNames) {
@@ -92,6 +95,42 @@ func (c *SetUnitDown) apply(t *tx) error {
 		kind = UnitDown
 	}
 	t.addNotification(Notification{At: c.At, Kind: kind, Unit: c.Unit})
+	return nil
+}
+
+// AnnounceExpiry notes that the certificate of a unit's node expires soon, or that of its CA. The state makes one notification for each certificate, which it
+// recognizes by the time of its expiry. Only the leader may propose the command.
+type AnnounceExpiry struct {
+	Unit    uint32 `cbor:"1,keyasint"`
+	OfCA    bool   `cbor:"2,keyasint"`
+	Expires Time   `cbor:"3,keyasint"`
+	At      Time   `cbor:"4,keyasint"`
+}
+
+// IsNews reports whether the command would change the record of its unit.
+func (c *AnnounceExpiry) IsNews(u Unit) bool {
+	if c.OfCA {
+		return u.AnnouncedCAExpiry != c.Expires
+	}
+	return u.AnnouncedExpiry != c.Expires
+}
+
+func (c *AnnounceExpiry) apply(t *tx) error {
+	u := t.control.unit(c.Unit)
+	switch {
+	case u == nil:
+		return ErrUnitUnknown.with("%d", c.Unit)
+	case !c.IsNews(*u):
+	case !c.OfCA:
+		t.mutableUnit(c.Unit).AnnouncedExpiry = c.Expires
+		t.addNotification(Notification{At: c.At, Kind: CertificateExpiring, Unit: c.Unit, Expires: c.Expires})
+	default:
+		if !slices.ContainsFunc(t.control.units, func(other Unit) bool { return !c.IsNews(other) }) { // nodes share their CA
+			t.addNotification(Notification{At: c.At, Kind: CAExpiring, Expires: c.Expires})
+		}
+		t.mutableUnit(c.Unit).AnnouncedCAExpiry = c.Expires
+		t.notifyWatchers()
+	}
 	return nil
 }
 

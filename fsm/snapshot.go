@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -177,13 +179,48 @@ func InspectCheckpoint(path string, logger hclog.Logger) (applied uint64, cluste
 	return last.index, cluster, err
 }
 
-func readCheckpoint(files vfs.FS, path string, logger hclog.Logger) (last lastCommand, cluster Cluster, err error) {
+// VerifyCheckpoint reads every record of a checkpoint, and calls check for each blob of the current epoch. It returns an error if a file is damaged, if blobs
+// are missing, or if a store that supports featureLevel could not open the checkpoint.
+func VerifyCheckpoint(ctx context.Context, path string, featureLevel uint32, check func(blob []byte) error) (err error) {
+	db, err := openCheckpoint(vfs.Default, path, hclog.NewNullLogger())
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, db.Close()) }()
+	control, err := (&Store{config: Config{FeatureLevel: featureLevel}}).loadControl(db)
+	if err != nil {
+		return err
+	}
+	current, blobs := epochPrefix(control.cluster.Epochs.Current), uint64(0)
+	err = scanRange(db, nil, nil, func(key, value []byte) (bool, error) {
+		if err := ctx.Err(); err != nil || !bytes.HasPrefix(key, current) {
+			return true, err
+		}
+		blobs++
+		return true, check(value)
+	})
+	if want := control.cluster.KeyCounts.Total(); err == nil && blobs != want {
+		return fmt.Errorf("the store has %d encrypted keys, and should have %d", blobs, want)
+	}
+	return err
+}
+
+// openCheckpoint opens a checkpoint for reading. If a file is damaged, reads return an error. By default Pebble would end the process.
+func openCheckpoint(files vfs.FS, path string, logger hclog.Logger) (*pebble.DB, error) {
 	db, err := pebble.Open(path, &pebble.Options{
-		ReadOnly: true, DisableWAL: true, FormatMajorVersion: pebble.FormatColumnarBlocks, FS: noLockFS{files},
-		Logger: pebbleLogger{&Store{config: Config{Logger: logger}}},
+		ReadOnly: true, DisableWAL: true, FormatMajorVersion: pebble.FormatColumnarBlocks, FS: noLockFS{files}, MaxOpenFiles: 100,
+		Logger: pebbleLogger{&Store{config: Config{Logger: logger}}}, EventListener: &pebble.EventListener{DataCorruption: func(pebble.DataCorruptionInfo) {}},
 	})
 	if err != nil {
-		return last, cluster, fmt.Errorf("opening the snapshot in %s: %w", path, err)
+		return nil, fmt.Errorf("opening the snapshot in %s: %w", path, err)
+	}
+	return db, nil
+}
+
+func readCheckpoint(files vfs.FS, path string, logger hclog.Logger) (last lastCommand, cluster Cluster, err error) {
+	db, err := openCheckpoint(files, path, logger)
+	if err != nil {
+		return last, cluster, err
 	}
 	defer func() { err = errors.Join(err, db.Close()) }()
 	if last, err = readLastCommand(db); err != nil {

@@ -181,6 +181,9 @@ type Unit struct {
 	ClearApproval []byte `cbor:"12,keyasint,omitempty"`
 	// Down is set while the unit's node does not answer the leader. See SetUnitDown.
 	Down bool `cbor:"13,keyasint,omitempty"`
+	// AnnouncedExpiry and AnnouncedCAExpiry are the last expiries of the node's certificate and of its CA that were announced. See AnnounceExpiry.
+	AnnouncedExpiry   Time `cbor:"14,keyasint,omitempty"`
+	AnnouncedCAExpiry Time `cbor:"15,keyasint,omitempty"`
 }
 
 // IsEnrolled reports whether the unit is part of the instance.

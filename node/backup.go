@@ -10,8 +10,12 @@ import (
 
 	"tumbler/api/admin"
 	"tumbler/api/client"
+	"tumbler/audit"
 	"tumbler/backup"
+	"tumbler/backup/schedule"
 	"tumbler/cluster"
+	"tumbler/cluster/storage"
+	"tumbler/cryptounit"
 	"tumbler/fsm"
 )
 
@@ -48,11 +52,16 @@ func (n *Node) fetchUnitFile(ctx context.Context, number uint32) (f unitFileResp
 // an administrator orders it (`tumbler tke auto-recover`).
 const backupWaitTimeout = 30 * time.Second
 
-// Backup makes a snapshot of the state, and then gets the file of the unit. If the master key was replaced in between, it starts again.
+// Backup begins a backup for an operator. Unless unit is 0, it has the file of that unit.
 func (n adminBackend) Backup(ctx context.Context, unit uint32) (*admin.Backup, error) {
 	if err := n.checkBackupAllowed(ctx, unit); err != nil {
 		return nil, err
 	}
+	return n.openBackup(ctx, unit)
+}
+
+// openBackup makes a snapshot of the state, and then gets the file of the unit. If the master key was replaced in between, it starts again.
+func (n *Node) openBackup(ctx context.Context, unit uint32) (*admin.Backup, error) {
 	waitCtx, cancel := context.WithTimeout(ctx, backupWaitTimeout)
 	defer cancel()
 	for {
@@ -168,4 +177,103 @@ func newBackup(snapshot *cluster.SnapshotStream, m backup.Manifest, unitFile []b
 		},
 		Close: snapshot.Close,
 	}
+}
+
+// newBackupSchedule returns the configured schedule, or nil. It leaves as much space free as data_dir needs, since nothing shows for sure whether two
+// directories share a disk.
+func (n *Node) newBackupSchedule() *schedule.Schedule {
+	b := n.config.Backup
+	if b == nil {
+		return nil
+	}
+	return schedule.New(schedule.Config{
+		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
+		Node: scheduleBackend{n}, Now: n.clock.nowOrMachineTime, Logger: n.log.Named("backup"),
+	})
+}
+
+func (n *Node) runBackups(ctx context.Context) {
+	if n.backups != nil {
+		n.backups.Run(ctx)
+	}
+}
+
+// backupReport describes the schedule, or returns nil if the node has none.
+func (n *Node) backupReport() *client.BackupSchedule {
+	if n.backups == nil {
+		return nil
+	}
+	s := n.backups.Status()
+	return &client.BackupSchedule{EverySeconds: int64(n.config.Backup.Every.Seconds()), Last: s.Last, File: s.File, Due: s.Due.UTC(), Error: s.Error}
+}
+
+// scheduleBackend implements schedule.Node. Its backups have the file of this node's unit, because the node can check only that one.
+type scheduleBackend struct{ *Node }
+
+func (n scheduleBackend) Unit() (identity string, ready bool) {
+	status := n.unit.Status()
+	view, err := n.store.View()
+	if err != nil {
+		return status.Identity.String(), false
+	}
+	defer view.Close()
+	hasKeys := view.KeyCounts().Total() > 0 // the leader creates the system keys as soon as there is a master key
+	return status.Identity.String(), n.caughtUp.Load() && hasKeys && !status.Registers.CurrentPattern.IsZero()
+}
+
+// backupReadTimeout is how long a scheduled backup waits until the node has all changes of the cluster.
+const backupReadTimeout = time.Minute
+
+func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
+	readCtx, cancel := context.WithTimeout(ctx, backupReadTimeout)
+	defer cancel()
+	view, err := n.replica.Read(readCtx) // otherwise a node that is cut off would save its old state again and again
+	if err != nil {
+		return schedule.Source{}, fmt.Errorf("getting the newest state of the cluster: %w", err)
+	}
+	view.Close()
+	b, err := n.openBackup(ctx, n.config.Number)
+	if err != nil {
+		return schedule.Source{}, err
+	}
+	return schedule.Source{Size: b.Size, Write: b.Write, Close: b.Close}, nil
+}
+
+// Check unpacks the state, reads all of it, and decrypts every key with the unit's file in the backup. It reads the sealing key from its file, as a restore does.
+func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch string) error {
+	if err := storage.ExtractSnapshot(backup.NewProgressReader(file.State(), func(int64) error { return ctx.Err() }), scratch); err != nil {
+		return err
+	}
+	unitFile, err := file.Unit()
+	if err != nil {
+		return err
+	}
+	sealer, err := NewSealer(n.config.Sealing.KeyFile)
+	if err != nil {
+		return err
+	}
+	return cryptounit.CheckSealedFile(sealer, unitFile, func(check func([]byte) error) error {
+		return fsm.VerifyCheckpoint(ctx, scratch, supportedFeatureLevel(), func(blob []byte) error {
+			if err := check(blob); err != nil {
+				return fmt.Errorf("key %s cannot be decrypted: %w. `tumbler cluster digest` shows whether only this node has the damage", blobKeyID(blob), err)
+			}
+			return nil
+		})
+	})
+}
+
+func (n scheduleBackend) Audit(attempt func() (path string, err error)) error {
+	call := n.audit.Begin("backup.schedule", audit.CorrelationID(""), n.config.clusterAddress())
+	call.Caller, call.Name = fmt.Sprintf("tumbler://node/%d", n.config.Number), "schedule"
+	if err := call.Start(); err != nil {
+		return err
+	}
+	path, err := attempt()
+	if err != nil {
+		call.Detail = err.Error()
+		return errors.Join(err, call.End(audit.Failed, "backup_failed"))
+	}
+	call.Detail = fmt.Sprintf("%s, with the file of crypto unit %d", path, n.config.Number)
+	_ = call.End(audit.Done, "") // the backup is good nevertheless, and the audit log reports its own failure
+	return nil
 }

@@ -48,6 +48,8 @@ type Config struct {
 	Timeouts Timeouts `yaml:"timeouts"`
 	Rewrap   Rewrap   `yaml:"rewrap"`
 	Log      Log      `yaml:"log"`
+	// Backup makes the node write backups by itself. Default: it writes none.
+	Backup *Backup `yaml:"backup,omitempty"`
 	// OIDC lets people sign in to the web pages with an OpenID provider. Default: only with API keys.
 	OIDC *OIDC `yaml:"oidc"`
 
@@ -123,6 +125,13 @@ type Audit struct {
 	FileAge time.Duration `yaml:"file_age"`
 	// Keep is how long a finished file is kept, at least FileAge. 0s: forever, which is the default.
 	Keep time.Duration `yaml:"keep"`
+}
+
+// Backup is the schedule of a node's backups. Each has the file of this node's crypto unit. All fields are required.
+type Backup struct {
+	Every time.Duration `yaml:"every"` // time between two backups
+	Keep  int           `yaml:"keep"`  // how many backups stay
+	To    string        `yaml:"to"`    // their directory, outside of DataDir
 }
 
 // Timeouts are durations such as 500ms, 5s or 1m.
@@ -340,6 +349,9 @@ func (c Config) resolvePaths(dir string) Config {
 	c.Webhooks = slices.Clone(c.Webhooks)
 	for i := range c.Webhooks {
 		paths = append(paths, &c.Webhooks[i].SecretFile, &c.Webhooks[i].CA)
+	}
+	if c.Backup != nil {
+		paths = append(paths, &c.Backup.To)
 	}
 	if c.OIDC != nil {
 		paths = append(paths, &c.OIDC.ClientSecretFile, &c.OIDC.CA)

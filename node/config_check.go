@@ -2,7 +2,6 @@ package node
 
 import (
 	"bytes"
-	"crypto/tls"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -10,6 +9,7 @@ import (
 	"net"
 	"net/url"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -48,6 +48,7 @@ func (c Config) Validate() error {
 	v.checkFiles(c)
 	v.checkDisk(c.Disk)
 	v.checkAudit(c.Audit)
+	v.checkBackup(c.Backup)
 	v.checkTimeouts(c.Timeouts)
 	v.checkRewrap(c.Rewrap)
 	v.checkWebhooks(c.Webhooks)
@@ -179,6 +180,23 @@ func (v *validation) checkAudit(a Audit) {
 	}
 }
 
+func (v *validation) checkBackup(b *Backup) {
+	if b == nil {
+		return
+	}
+	if b.Every < time.Second || b.Every > 366*24*time.Hour {
+		v.addProblem("backup.every", "is missing, or not between 1s and a year: give the time between two backups, such as 24h")
+	}
+	if b.Keep < 1 {
+		v.addProblem("backup.keep", "is missing or below 1: give the number of backups to keep, such as 7")
+	}
+	if b.To == "" {
+		v.addProblem("backup.to", "is missing: give the directory for the backups")
+	} else if err := label.CheckPath(b.To); err != nil {
+		v.addProblem("backup.to", "%q: %v", b.To, err)
+	}
+}
+
 func (v *validation) checkRewrap(r Rewrap) {
 	if r.MaxClientLatency < time.Millisecond {
 		v.addProblem("rewrap.max_client_latency", "%s is too short: at least 1ms, 20ms is usual, 24h turns the limit off", r.MaxClientLatency)
@@ -288,25 +306,16 @@ func (c Config) CheckFiles() error {
 	if _, err := readSealingKeys(c.Sealing.KeyFile); err != nil {
 		problems = append(problems, &ConfigError{"sealing.key_file", err.Error()})
 	}
+	if c.Backup != nil {
+		if path, err := filepath.Rel(c.DataDir, c.Backup.To); err == nil && filepath.IsLocal(path) {
+			problems = append(problems, &ConfigError{"backup.to", "is in data_dir, so the backups would be lost with the node: give another directory"})
+		}
+	}
 	var wrong *cluster.ConfigError
-	if _, err := c.nodeCredentials(); errors.As(err, &wrong) {
+	if _, err := c.TLS.read(c.Number); errors.As(err, &wrong) {
 		problems = append(problems, &ConfigError{wrong.Key, fmt.Sprintf("%s: %v; %s", wrong.Value, wrong.Err, wrong.Hint)})
 	}
 	return errors.Join(problems...)
-}
-
-func (c Config) nodeCredentials() (*tls.Config, error) {
-	return cluster.ReadCredentials(cluster.TLSFiles{Certificate: c.TLS.Cert, Key: c.TLS.Key, CA: c.TLS.CA}, c.Number)
-}
-
-// CheckHost returns an error if the certificate does not have the host in listen.advertise. Other nodes do not need that, but clients that connect to this host
-// do.
-func (c Config) CheckHost() error {
-	credentials, err := c.nodeCredentials()
-	if err != nil {
-		return err
-	}
-	return credentials.Certificates[0].Leaf.VerifyHostname(c.Listen.Advertise)
 }
 
 // CheckWebhookFiles checks the files of the webhooks. It returns all problems as joined *ConfigError. A node starts nevertheless, since keys are more important

@@ -169,6 +169,9 @@ const maintenanceReason = "the node is in maintenance mode: it serves no keys, b
 
 // notReadyReason returns why this node does not do its work now, or "" if it does.
 func (n *Node) notReadyReason() string {
+	if reason := n.expiredReason(); reason != "" { // first, because it can cause the other reasons
+		return reason
+	}
 	_, hasLeader := n.cluster.Leader()
 	switch {
 	case n.cluster.LostLog():

@@ -11,7 +11,7 @@ import (
 
 // TestHealthPortAnswersConcurrentCalls: if the node closed some of many connections, a monitor would report that the node is down.
 func TestHealthPortAnswersConcurrentCalls(t *testing.T) {
-	credentials, err := newAPICredentials(issueCertificate(t), time.Now, hclog.NewNullLogger())
+	credentials, err := newAPICredentials(issueCertificate(t), 1, time.Now, hclog.NewNullLogger())
 	if err != nil {
 		t.Fatal(err)
 	}

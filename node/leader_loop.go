@@ -66,6 +66,9 @@ func (l *leaderLoop) proposeNext(ctx context.Context, tasks *reconcile.LeaderTas
 	if err := l.syncMembership(ctx, view); err != nil {
 		l.log.Warn("cannot remove a node whose crypto unit was removed, or a crypto unit without a node, will try again", "error", err)
 	}
+	if err := l.announceExpiries(ctx, view); err != nil {
+		l.log.Debug("cannot announce that a certificate expires, will try again", "error", err)
+	}
 	if err := l.reportDownUnits(ctx, view); err != nil {
 		return err
 	}

@@ -108,6 +108,18 @@ func (n *Node) collectProcess(send sendMetric) {
 		send(gauge, "clock_ahead_seconds", "How far the clock of this machine is ahead of the cluster's time; negative if it is behind.", clock.AheadSeconds)
 	}
 
+	upkeep := n.ownUpkeep()
+	const expiryHelp = "When the certificate that the node uses expires (node), or the CA that signed it (ca), in seconds since 1970."
+	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(upkeep.Certificate.Expires.Unix()), "certificate", "node")
+	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(upkeep.Certificate.CAExpires.Unix()), "certificate", "ca")
+	if b := upkeep.Backups; b != nil {
+		send(gauge, "backup_interval_seconds", "Time between two scheduled backups: backup.every.", float64(b.EverySeconds))
+		if !b.Due.IsZero() {
+			send(gauge, "backup_last_success_timestamp_seconds", "When the last good scheduled backup was made, in seconds since 1970; 0 if there is none. "+
+				"Missing while there is nothing to back up.", float64(max(0, b.Last.Unix())))
+		}
+	}
+
 	log := n.audit.Status()
 	send(gauge, "audit_writable", "1 if the audit log can be written; otherwise the node rejects calls.", oneIf(log.Err == nil))
 	send(gauge, "audit_file", "Number of the newest file of the audit log.", float64(log.File))

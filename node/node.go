@@ -12,6 +12,7 @@
 //   - leader_loop.go is the work of the Raft leader, and membership.go decides who may join and who must leave.
 //   - webhooks.go and webhook_request.go send notifications to other systems.
 //   - disk.go watches the disk, and peers.go the other members and their clocks.
+//   - certificates.go announces when certificates expire. backup.go also connects package schedule, which writes backups.
 //   - sealing.go encrypts the key of the crypto unit's file. restore.go creates a node from a backup.
 package node
 
@@ -29,6 +30,7 @@ import (
 
 	"tumbler/api/rest"
 	"tumbler/audit"
+	"tumbler/backup/schedule"
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
@@ -64,6 +66,8 @@ type Node struct {
 	peers         *peerMonitor
 	clientLatency *clientLatency
 	webhooks      *webhookSender
+	credentials   *cluster.CertReloader    // of the API port
+	backups       *schedule.Schedule       // nil: the node has no schedule
 	requests      *overload.RequestLimiter // at the API port
 	lockFile      *os.File                 // in data_dir
 
@@ -126,6 +130,13 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 	}
 	n.disk, n.clientLatency = newDiskMonitor(config, n.log.Named("disk"), n.fail), newClientLatency(time.Now)
 	n.clock = newClusterClock(config.DataDir, n.log.Named("clock"))
+	if n.credentials, err = newAPICredentials(config.TLS, config.Number, n.clock.nowOrMachineTime, n.log.Named("api")); err != nil {
+		return nil, err
+	}
+	if _, err := config.CheckCertificate(); err != nil {
+		n.log.Warn("correct the certificate", "error", err)
+	}
+	n.backups = n.newBackupSchedule()
 	if n.unit, err = cryptounit.Open(cryptounit.Config{
 		Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: n.sealer, Now: n.clock.Now,
 		AllowSingleCustodian: config.AllowSingleCustodian,
@@ -135,7 +146,8 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 	if err = n.openState(); err != nil {
 		return nil, errors.Join(err, n.unit.Close())
 	}
-	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason}
+	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason,
+		upkeep: n.ownUpkeep}
 	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = newWebhookSender(n)
 	n.requestMetrics = newRequestMetrics()
@@ -243,15 +255,11 @@ func (n *Node) fail(err error) {
 func (n *Node) serve(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	tls, err := newAPICredentials(n.config.TLS, n.clock.nowOrMachineTime, n.log.Named("api"))
+	servers, err := n.openServers(n.credentials)
 	if err != nil {
 		return errors.Join(err, n.close())
 	}
-	servers, err := n.openServers(tls)
-	if err != nil {
-		return errors.Join(err, n.close())
-	}
-	for _, run := range []func(context.Context){n.start, n.peers.run, n.watchRemoval, n.stopOnSignal, func(ctx context.Context) { n.watchCredentials(ctx, tls) }} {
+	for _, run := range []func(context.Context){n.start, n.peers.run, n.watchRemoval, n.stopOnSignal, n.watchCredentials, n.runBackups} {
 		n.work.Go(func() { run(ctx) })
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API, "version", Version)

@@ -44,6 +44,8 @@ type peerReport struct {
 
 	KeyParts []client.KeyPart `json:"key_parts,omitempty"` // what the crypto unit has of a new master key that it waits for
 
+	Upkeep client.Upkeep `json:"upkeep"`
+
 	sampledAt time.Time // when the node made the report, with a monotonic clock reading
 }
 
@@ -56,7 +58,10 @@ type peerMonitor struct {
 	disk           *diskMonitor
 	clock          *clusterClock
 	unit           *cryptounit.Unit
-	notReadyReason func() string // Node.notReadyReason
+	notReadyReason func() string        // Node.notReadyReason
+	upkeep         func() client.Upkeep // Node.ownUpkeep
+
+	upkeeps sync.Map // the last client.Upkeep of each other member, by number. It stays when the member goes down
 
 	asking sync.Mutex // locked while askAll asks the members
 
@@ -103,6 +108,7 @@ func (p *peerMonitor) askAll(ctx context.Context) {
 		if a.err == nil && json.Unmarshal(a.body, &r) == nil && r.Number == a.node {
 			r.sampledAt = a.answeredAt
 			reports = append(reports, r)
+			p.upkeeps.Store(r.Number, r.Upkeep)
 		}
 	}
 	p.mu.Lock()
@@ -156,7 +162,23 @@ func voterReports(members []cluster.Member, reports []peerReport) ([]peerReport,
 func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 	report := p.ownReport()
 	report.NotReady, report.KeyParts = p.notReadyReason(), keyParts(p.unit)
+	report.Upkeep = p.upkeep()
 	return json.Marshal(report)
+}
+
+// ownUpkeep describes this node's certificate and scheduled backups.
+func (n *Node) ownUpkeep() client.Upkeep {
+	return client.Upkeep{Certificate: n.certificateReport(), Backups: n.backupReport()}
+}
+
+// lastUpkeep returns the last thing that a member has said about its certificate and backups since this node started.
+func (n *Node) lastUpkeep(number uint32) client.Upkeep {
+	if number == n.config.Number {
+		return n.ownUpkeep()
+	}
+	stored, _ := n.peers.upkeeps.Load(number)
+	upkeep, _ := stored.(client.Upkeep)
+	return upkeep
 }
 
 // keyParts returns the key parts that a crypto unit keeps until it has all of them.
@@ -167,7 +189,7 @@ func keyParts(unit *cryptounit.Unit) (parts []client.KeyPart) {
 	return parts
 }
 
-// ownReport returns this node's report, without NotReady and KeyParts.
+// ownReport returns this node's report, without NotReady, KeyParts and Upkeep.
 func (p *peerMonitor) ownReport() peerReport {
 	disk := p.disk.status()
 	return peerReport{Number: p.number, Free: disk.Free, Low: disk.Low, Clock: wallClock(), Time: p.clock.reliableNow(), Applied: p.store.AppliedIndex(),

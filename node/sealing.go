@@ -112,7 +112,7 @@ const renewalCheckInterval = 2 * time.Second
 
 // watchCredentials loads changed certificates and sealing keys while the node runs. If it cannot use them, it logs why, and uses the previous ones until the
 // file changes again.
-func (n *Node) watchCredentials(ctx context.Context, api *cluster.CertReloader) {
+func (n *Node) watchCredentials(ctx context.Context) {
 	path := n.config.Sealing.KeyFile
 	seen := cluster.FileVersionOf(path)
 	if n.sealer.needsReseal() { // the key was replaced while the node was down
@@ -120,7 +120,9 @@ func (n *Node) watchCredentials(ctx context.Context, api *cluster.CertReloader) 
 	}
 	ticker := time.NewTicker(renewalCheckInterval)
 	defer ticker.Stop()
+	var expiries expiryLog
 	for {
+		expiries.update(n)
 		select {
 		case <-ctx.Done():
 			return
@@ -128,7 +130,7 @@ func (n *Node) watchCredentials(ctx context.Context, api *cluster.CertReloader) 
 			n.log.Info("received SIGHUP: checking for changed certificates and keys")
 		case <-ticker.C:
 		}
-		api.Config()
+		n.credentials.Config()
 		if now := cluster.FileVersionOf(path); now != seen {
 			seen = now
 			n.reloadSealingKeys()

@@ -3,13 +3,11 @@ package node
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -190,43 +188,4 @@ func (s *server) close(timeout time.Duration) {
 	if s.http.Shutdown(ctx) != nil {
 		_ = s.http.Close() // the process ends anyway
 	}
-}
-
-// newAPICredentials reads the certificate, the key and the CA of the API port. now returns the time by which client certificates expire.
-func newAPICredentials(files TLS, now func() time.Time, log hclog.Logger) (*cluster.CertReloader, error) {
-	return cluster.NewCertReloader([]string{files.Cert, files.Key, files.CA}, func() (*tls.Config, error) { return readAPICredentials(files, now) }, log)
-}
-
-// readAPICredentials returns the TLS settings of the API port. Client certificates are optional and verified: the command line needs one, and programs have a
-// token instead.
-func readAPICredentials(files TLS, now func() time.Time) (*tls.Config, error) {
-	pem, err := os.ReadFile(files.CA)
-	if err != nil {
-		return nil, fmt.Errorf("tls.ca: %w", err)
-	}
-	authorities, err := overload.ParseAuthorities(pem)
-	if err != nil {
-		return nil, fmt.Errorf("tls.ca: %s: %w", files.CA, err)
-	}
-	pair, err := tls.LoadX509KeyPair(files.Cert, files.Key)
-	if err != nil {
-		return nil, fmt.Errorf("tls.cert %s, tls.key %s: %w", files.Cert, files.Key, err)
-	}
-	chain := x509.NewCertPool()
-	for _, der := range pair.Certificate[1:] {
-		if parsed, err := x509.ParseCertificate(der); err == nil {
-			chain.AddCert(parsed)
-		}
-	}
-	if _, err := pair.Leaf.Verify(x509.VerifyOptions{Roots: authorities, Intermediates: chain}); err != nil {
-		return nil, fmt.Errorf("tls.cert %s is not valid now, or tls.ca has not signed it: %w", files.Cert, err)
-	}
-	return tap.Keys(&tls.Config{
-		MinVersion:   tls.VersionTLS13,
-		NextProtos:   []string{"h2", "http/1.1"},
-		Certificates: []tls.Certificate{pair},
-		ClientCAs:    authorities,
-		ClientAuth:   tls.VerifyClientCertIfGiven,
-		Time:         now,
-	}), nil
 }

@@ -23,7 +23,7 @@ func TestAPIPortRejectsTLS12(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	credentials, err := newAPICredentials(issueCertificate(t), time.Now, hclog.NewNullLogger())
+	credentials, err := newAPICredentials(issueCertificate(t), 1, time.Now, hclog.NewNullLogger())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +56,7 @@ func TestHeaderSizeLimit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	credentials, err := newAPICredentials(issueCertificate(t), time.Now, hclog.NewNullLogger())
+	credentials, err := newAPICredentials(issueCertificate(t), 1, time.Now, hclog.NewNullLogger())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/certificate"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
@@ -127,7 +128,7 @@ func severity(kind fsm.NotificationKind) string {
 	switch kind { //nolint:exhaustive // all others only inform
 	case fsm.RotationBlocked:
 		return "error"
-	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced:
+	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.CertificateExpiring, fsm.CAExpiring:
 		return "warning"
 	}
 	return "info"
@@ -177,6 +178,9 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 		return fmt.Sprintf("Crypto unit %d answers again", n.Unit)
 	case fsm.UnitFenced:
 		return fmt.Sprintf("Crypto unit %d did not respond and was fenced. Start its node: it installs the current master key before it serves", n.Unit)
+	case fsm.CertificateExpiring, fsm.CAExpiring:
+		text := certificate.End{Node: n.Unit, At: n.Expires.Time()}.Describe(n.At.Time())
+		return strings.ToUpper(text[:1]) + text[1:]
 	}
 	return n.Kind.String()
 }

@@ -19,6 +19,9 @@ type Status struct {
 	Rotation    *RotationSummary `json:"rotation,omitempty"` // the open order, if there is one
 	RetiredKeys []RetiredKey     `json:"retired_keys,omitempty"`
 	Warnings    []string         `json:"warnings,omitempty"` // text for the user
+
+	Certificates []NodeCertificate `json:"certificates,omitempty"`
+	Backups      []NodeBackups     `json:"backups,omitempty"` // of the members that have a schedule
 }
 
 // NodeStatus describes one node.
@@ -131,6 +134,8 @@ type Member struct {
 
 	// KeyParts are the parts of a new master key that the member's crypto unit keeps until it has all of them.
 	KeyParts []KeyPart `json:"key_parts,omitempty"`
+
+	Upkeep
 }
 
 // KeyPart is one part of a new master key.

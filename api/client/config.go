@@ -68,6 +68,21 @@ func (c Config) hostPorts() ([]string, error) {
 	return addresses, nil
 }
 
+// renewAdvice says how people get a new client certificate.
+const renewAdvice = "get a new one with `tumbler pki renew`, where the CA's key is, or from your own CA"
+
+// certificateNotice is how long before a client certificate expires its user is warned, but at most a quarter of the certificate's life.
+const certificateNotice = 7 * 24 * time.Hour
+
+// CertificateWarning returns text for the user if the client certificate expires soon, and otherwise "". New and NewKMS report all other problems.
+func (c Config) CertificateWarning() string {
+	pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
+	if err != nil || time.Until(pair.Leaf.NotAfter) > min(certificateNotice, pair.Leaf.NotAfter.Sub(pair.Leaf.NotBefore)/4) {
+		return ""
+	}
+	return fmt.Sprintf("your certificate %s expires at %s: %s", c.CertFile, pair.Leaf.NotAfter.UTC().Format(time.RFC3339), renewAdvice)
+}
+
 // tlsConfig reads the certificates. A client without a certificate can use only the key interface.
 func (c Config) tlsConfig() (*tls.Config, error) {
 	if c.CAFile == "" {
@@ -91,6 +106,9 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
 	if err != nil {
 		return nil, &ConfigError{"client certificate", fmt.Errorf("%s with %s: %w: make one with `tumbler pki client`", c.CertFile, c.KeyFile, err)}
+	}
+	if time.Now().After(pair.Leaf.NotAfter) { // the node would only say that it does not accept the certificate
+		return nil, &ConfigError{"client certificate", fmt.Errorf("%s expired at %s: %s", c.CertFile, pair.Leaf.NotAfter.UTC().Format(time.RFC3339), renewAdvice)}
 	}
 	// Always send the certificate. By default, Go sends none if the server does not accept the certificate's CA. The server's error would then say that there
 	// is no certificate.

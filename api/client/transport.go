@@ -322,6 +322,12 @@ func explain(err error) error {
 	case errors.As(err, &hostname):
 		return fmt.Errorf("%w: the node's certificate is for other addresses: use one of them, or issue a certificate with this address (%w)",
 			ErrCertificateRejected, err)
+	case errors.As(err, &invalid) && invalid.Reason == x509.Expired && time.Now().After(invalid.Cert.NotAfter):
+		what, advice := "the node's certificate", "run `tumbler pki renew` where the CA's key is (or ask your own CA), and copy the new certificate over tls.cert on the node"
+		if invalid.Cert.IsCA {
+			what, advice = "the certificate of the CA", "make a new CA, and issue all certificates again (docs/certificates.md)"
+		}
+		return fmt.Errorf("%w: %s expired at %s: %s", ErrCertificateRejected, what, invalid.Cert.NotAfter.UTC().Format(time.RFC3339), advice)
 	case errors.As(err, &invalid):
 		return fmt.Errorf("%w: the node's certificate is not valid: issue another one (%w)", ErrCertificateRejected, err)
 	case errors.As(err, &record), errors.Is(err, http.ErrSchemeMismatch):

@@ -83,6 +83,7 @@ func showStatus(w io.Writer, s client.Status) {
 		command.PrintLine(w, "ROTATION %d", r.Number)
 		command.PrintFields(w, "State", fmt.Sprintf("%s, %.0f%%", r.State, r.Percent), "Waiting for", r.WaitingFor)
 	}
+	showBackups(w, s.Backups)
 	for _, k := range s.RetiredKeys {
 		command.PrintLine(w, "RETIRED MASTER KEY")
 		command.PrintFields(w, "Pattern", k.Pattern, "Retired", command.FormatTime(k.Since))

@@ -141,8 +141,16 @@ func (i *Invocation) Connect() error {
 		return err
 	}
 	i.Admin = admin
+	i.warnAboutCertificate()
 	i.AtEnd(func() error { admin.Close(); return nil })
 	return nil
+}
+
+// warnAboutCertificate warns on standard error if the user's certificate expires soon. Standard output may be a key, or JSON.
+func (i *Invocation) warnAboutCertificate() {
+	if warning := i.clientConfig().CertificateWarning(); warning != "" {
+		PrintWarning(i.Streams.Err, "%s", warning)
+	}
 }
 
 // KMSClient returns a client of the key interface.
@@ -169,6 +177,9 @@ func (i *Invocation) KMSClient(ctx context.Context) (*client.KMS, error) {
 	kms, err := client.NewKMS(client.KMSConfig{Config: config, APIKey: key, Instance: instance})
 	if err != nil {
 		return nil, err
+	}
+	if i.Admin == nil { // otherwise Connect has warned
+		i.warnAboutCertificate()
 	}
 	i.AtEnd(func() error { kms.Close(); return nil })
 	return kms, nil

@@ -53,9 +53,13 @@ func run(ctx context.Context, i *command.Invocation) error {
 		err = config.CheckFiles()
 	}
 	if err == nil && i.Bool("check") {
+		warnings, err := config.CheckCertificate()
+		if err != nil {
+			return err
+		}
 		lines := []string{"The configuration is valid: " + path}
-		if err := config.CheckHost(); err != nil {
-			lines = append(lines, "Clients cannot connect to listen.advertise, because the certificate in tls.cert does not have this name: "+err.Error())
+		for _, warning := range warnings {
+			lines = append(lines, "Warning: "+warning)
 		}
 		if err := config.CheckWebhookFiles(); err != nil {
 			lines = append(lines, "Correct the files of a webhook: "+err.Error())

@@ -110,6 +110,9 @@ func UnpackSnapshot(stream io.Reader, dir string) error {
 	return syncTree(dir)
 }
 
+// ExtractSnapshot is UnpackSnapshot without the sync, for a copy that is only read and then deleted.
+func ExtractSnapshot(stream io.Reader, dir string) error { return extractTar(stream, dir) }
+
 // extractTar unpacks a tar into an empty directory. It accepts only what writeTar writes: it encodes every file again, and compares the bytes.
 func extractTar(r io.Reader, dir string) error {
 	var received sameBytesWriter

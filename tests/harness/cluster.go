@@ -39,7 +39,7 @@ func Uninitialized(c *Cluster) { c.initialize = func() {} }
 func NewCluster(t *testing.T, operational, recovery int, options ...func(*Cluster)) *Cluster {
 	t.Helper()
 	c := newCluster(t)
-	c.initialize = func() { c.autoInit("Alice", "Bob") }
+	c.initialize = func() { c.AutoInit("Alice", "Bob") }
 	ports, err := freePorts(operational + recovery)
 	if err != nil {
 		t.Fatal(err)

@@ -249,10 +249,11 @@ var defaultPasswords = Passwords("a test needs no secret 7", "a test needs no se
 
 // Administrators is an option of NewCluster that installs administrators with these names instead of Alice and Bob. Two of them must sign.
 func Administrators(names ...string) func(*Cluster) {
-	return func(c *Cluster) { c.initialize = func() { c.autoInit(names...) } }
+	return func(c *Cluster) { c.initialize = func() { c.AutoInit(names...) } }
 }
 
-func (c *Cluster) autoInit(names ...string) {
+// AutoInit installs administrators with these names, and a master key.
+func (c *Cluster) AutoInit(names ...string) {
 	c.t.Helper()
 	args := []string{"tke", "auto-init", "--signature-threshold", "2", "--revocation-threshold", "2", "--administrators", fmt.Sprint(len(names)), "--yes", "--all-administrators-must-sign"}
 	for _, name := range names {

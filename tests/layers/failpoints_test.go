@@ -67,7 +67,7 @@ func unquote(literal *ast.BasicLit) string {
 // failpoints returns the sorted names of all failpoints, and the durable calls outside failpoint.Step.
 func failpoints(all []sourceFile) (names, missing []string) {
 	for _, f := range all {
-		if f.isProduct() && slices.Contains([]string{"audit", "cryptounit", "fsm", "cluster", "cluster/storage", "rewrap", "reconcile", "node"}, f.pkg) {
+		if f.isProduct() && slices.Contains([]string{"audit", "backup/schedule", "cryptounit", "fsm", "cluster", "cluster/storage", "rewrap", "reconcile", "node"}, f.pkg) {
 			ast.Walk(failpointFinder{f, &names, &missing, false}, f.syntax)
 		}
 	}

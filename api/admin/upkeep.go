@@ -1,0 +1,70 @@
+package admin
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/certificate"
+)
+
+// addUpkeep adds the certificates and the scheduled backups of all members to a status, with the warnings about them.
+func (s *Server) addUpkeep(out *client.Status) {
+	now := s.now()
+	if now.IsZero() { // the node does not know the cluster's time yet
+		now = time.Now()
+	}
+	var warnings []string
+	for _, m := range s.backend.Cluster.Members() {
+		if m.Certificate != nil {
+			out.Certificates = append(out.Certificates, client.NodeCertificate{Node: m.Number, Certificate: *m.Certificate})
+			warnings = append(warnings, certificateWarnings(m.Number, *m.Certificate, now)...)
+		}
+		if m.Backups != nil {
+			b := backupStatus(m.Number, *m.Backups, now)
+			out.Backups, warnings = append(out.Backups, b), append(warnings, backupWarnings(b)...)
+		}
+	}
+	for _, w := range warnings {
+		if !slices.Contains(out.Warnings, w) { // members have the same CA
+			out.Warnings = append(out.Warnings, w)
+		}
+	}
+}
+
+func certificateWarnings(node uint32, c client.Certificate, now time.Time) (list []string) {
+	for _, end := range (certificate.Expiry{Node: c.Expires, CA: c.CAExpires}).Due(node, now) {
+		list = append(list, end.Describe(now))
+	}
+	if c.Rejected != "" {
+		list = append(list, fmt.Sprintf("node %d cannot use its changed certificate files, and will not start again with them: %s", node, c.Rejected))
+	}
+	return list
+}
+
+// minBackupGrace is the least time that a backup may take. Otherwise it is overdue a quarter of the interval after it was due.
+const minBackupGrace = 10 * time.Second
+
+func backupStatus(node uint32, schedule client.BackupSchedule, now time.Time) client.NodeBackups {
+	b := client.NodeBackups{Node: node, BackupSchedule: schedule}
+	if !b.Last.IsZero() {
+		b.AgeSeconds = new(max(0, int64(now.Sub(b.Last).Seconds())))
+	}
+	b.Overdue = !b.Due.IsZero() && now.Sub(b.Due) > max(time.Duration(b.EverySeconds)*time.Second/4, minBackupGrace)
+	return b
+}
+
+func backupWarnings(b client.NodeBackups) (list []string) {
+	if b.Overdue {
+		last := "it has made none yet"
+		if !b.Last.IsZero() {
+			last = "its last good one is from " + b.Last.Format(time.RFC3339)
+		}
+		list = append(list, fmt.Sprintf("the backup of node %d is overdue: %s. Check the node, its log and the disk of backup.to", b.Node, last))
+	}
+	if b.Error != "" {
+		list = append(list, fmt.Sprintf("the last scheduled backup of node %d failed, and the node will try again: %s", b.Node, b.Error))
+	}
+	return list
+}

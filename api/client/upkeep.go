@@ -1,0 +1,39 @@
+package client
+
+import "time"
+
+// Upkeep is what a node reports about its certificate and its scheduled backups. For a node that is down, it is the last report that the answering node got.
+type Upkeep struct {
+	Certificate *Certificate    `json:"certificate,omitempty"` // nil: unknown
+	Backups     *BackupSchedule `json:"backups,omitempty"`     // nil: the node has no schedule, or it is unknown
+}
+
+// Certificate describes the certificate that a node uses.
+type Certificate struct {
+	Expires   time.Time `json:"expires"`
+	CAExpires time.Time `json:"ca_expires"`         // when the CA that signed it expires
+	Rejected  string    `json:"rejected,omitempty"` // why the node does not use the files that are on its disk now
+}
+
+// BackupSchedule describes the backups that a node writes by itself.
+type BackupSchedule struct {
+	EverySeconds int64     `json:"every_seconds"`
+	Last         time.Time `json:"last,omitzero"`   // when the last good backup was made; zero: there is none
+	File         string    `json:"file,omitempty"`  // its path on the node
+	Due          time.Time `json:"due,omitzero"`    // when the next one is or was due; zero: there is nothing to back up yet
+	Error        string    `json:"error,omitempty"` // why the last attempt failed
+}
+
+// NodeCertificate is the certificate of one member in a Status.
+type NodeCertificate struct {
+	Node uint32 `json:"node"`
+	Certificate
+}
+
+// NodeBackups is the schedule of one member in a Status.
+type NodeBackups struct {
+	Node uint32 `json:"node"`
+	BackupSchedule
+	AgeSeconds *int64 `json:"age_seconds,omitempty"` // of the last good backup
+	Overdue    bool   `json:"overdue"`
+}

@@ -1,0 +1,42 @@
+package cluster
+
+import (
+	"io"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+// showBackups says for each member with a schedule how old its last good backup is.
+func showBackups(w io.Writer, all []client.NodeBackups) {
+	if len(all) > 0 {
+		command.PrintLine(w, "LAST GOOD BACKUP")
+	}
+	for _, b := range all {
+		text := "none yet"
+		switch {
+		case b.AgeSeconds != nil:
+			text = command.Sprintf("%s ago (%s)", formatAge(time.Duration(*b.AgeSeconds)*time.Second), command.FormatTime(b.Last))
+		case b.Due.IsZero():
+			text += ": the first follows when the node has a master key"
+		}
+		if b.Overdue {
+			text += ", overdue"
+		}
+		command.PrintFields(w, command.Sprintf("Node %d", b.Node), text)
+	}
+}
+
+// formatAge returns text such as "40 seconds" or "26 hours".
+func formatAge(age time.Duration) string {
+	switch {
+	case age < 2*time.Minute:
+		return command.Plural(int(age.Seconds()), "second")
+	case age < 2*time.Hour:
+		return command.Plural(int(age.Minutes()), "minute")
+	case age < 72*time.Hour:
+		return command.Plural(int(age.Hours()), "hour")
+	}
+	return command.Plural(int(age.Hours()/24), "day")
+}
