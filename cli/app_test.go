@@ -26,9 +26,10 @@ import (
 func TestMain(m *testing.M) {
 	testscript.Main(m, map[string]func(){
 		"tumbler": func() { os.Exit(Main(os.Args, command.ProcessStreams())) },
-		// These programs run tumbler, and succeed only if its exit code is 1 (fails) or 2 (wrong). `! exec` would accept every exit code except 0.
+		// These programs run tumbler, and succeed only if its exit code is 1 (fails), 2 (wrong) or 78 (stops). `! exec` would accept every exit code except 0.
 		"fails": func() { expectExitCode(command.ExitFailed) },
 		"wrong": func() { expectExitCode(command.ExitUsage) },
+		"stops": func() { expectExitCode(command.ExitNeedsOperator) },
 	})
 }
 

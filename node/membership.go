@@ -59,11 +59,12 @@ func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 // checkInstance returns an error if the node is configured for another instance than that of the state.
 func checkInstance(view *fsm.View, configured string) error {
 	if instance := view.Cluster().Instance.String(); instance != configured {
-		return fmt.Errorf("the node is configured for instance %.40q, but the cluster's instance is %s: correct the configuration, and start the node again",
-			configured, instance)
+		return fmt.Errorf("%w %.40q, but the cluster's instance is %s: correct the configuration, and start the node again", errWrongInstance, configured, instance)
 	}
 	return nil
 }
+
+var errWrongInstance = errors.New("the node is configured for instance")
 
 func (n *Node) checkInstance() error {
 	view, err := n.store.View()

@@ -5,7 +5,7 @@
 // itself if it cannot go on: its disk fails, its unit was removed, somebody restored an old copy of its unit's file, or its state differs from that of the
 // other nodes. The error says what to do.
 //
-//   - node.go starts and stops everything. config.go has the configuration.
+//   - node.go starts and stops everything. config.go has the configuration. supervisor.go reports to systemd.
 //   - servers.go has the API port, and health.go the health port. metrics.go, request_metrics.go and damaged_blobs.go have the metrics.
 //   - replica.go reads and changes the replicated state. kms_adapters.go connects package kms to it and to the crypto unit.
 //   - admin.go, calls.go, zeroize.go, divergence.go and backup.go are what package api/admin needs, and the calls between nodes.
@@ -42,8 +42,8 @@ import (
 	"tumbler/rewrap"
 )
 
-// Version is the release of this program. `make build VERSION=0.1.0` sets it.
-var Version = "development"
+// Version is the release of this program. The value here names the next release. `make build` replaces it with the exact version: see scripts/version.sh.
+var Version = "0.1.0-dev"
 
 // Node is one running node.
 type Node struct {
@@ -263,6 +263,7 @@ func (n *Node) serve(ctx context.Context) error {
 		n.work.Go(func() { run(ctx) })
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API, "version", Version)
+	n.work.Go(func() { n.reportToSystemd(ctx) })
 	select {
 	case <-ctx.Done():
 		err = nil
@@ -277,6 +278,7 @@ func (n *Node) serve(ctx context.Context) error {
 		n.log.Info("the node was asked to stop")
 	}
 	stop()
+	n.reportStopToSystemd(err)
 	for _, s := range servers {
 		s.close(shutdownTimeout)
 	}

@@ -22,7 +22,20 @@ const (
 	ExitDone   = 0
 	ExitFailed = 1
 	ExitUsage  = 2
+
+	// ExitNeedsOperator ends a node that a supervisor should not start again. It is EX_CONFIG of sysexits.h.
+	ExitNeedsOperator = 78
 )
+
+// ExitCodeError is an error with another exit code than ExitFailed.
+type ExitCodeError struct {
+	Err  error
+	Code int
+}
+
+func (e *ExitCodeError) Error() string { return e.Err.Error() }
+
+func (e *ExitCodeError) Unwrap() error { return e.Err }
 
 // Return codes of Trusted Key Entry, for errors that the workstation finds itself.
 const (
@@ -72,6 +85,9 @@ func PrintError(s Streams, err error, asJSON bool) int {
 	writeMessage(s.Err, e.Hint)
 	if e.Code == codeUsage {
 		return ExitUsage
+	}
+	if exit, ok := errors.AsType[*ExitCodeError](err); ok {
+		return exit.Code
 	}
 	return ExitFailed
 }

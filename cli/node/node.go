@@ -25,6 +25,7 @@ func Command(s command.Streams) *urfave.Command {
 			Usage: "Run a node until it gets SIGTERM or SIGINT",
 			Description: "The configuration file has the node's number, ports, certificates and data directory; configs/ explains every setting.\n" +
 				"A new node waits until `tumbler cluster bootstrap` or `tumbler cluster join` makes it a member.\n\n" +
+				"Exit code 78 means that another start would fail too, until you do what the message says: the configuration is wrong, for instance.\n\n" +
 				"Example:\n   tumbler node run --config /etc/tumbler/node.yaml",
 			Flags: slices.Concat([]urfave.Flag{
 				command.StringFlag("config", "configuration `FILE` [$TUMBLER_CONFIG]"),
@@ -69,19 +70,29 @@ func run(ctx context.Context, i *command.Invocation) error {
 		}
 		return i.PrintOK(map[string]string{"config": path}, lines...)
 	}
-	if err == nil {
-		if os.Getenv("GOMEMLIMIT") == "" {
-			debug.SetMemoryLimit(memoryLimit)
-		}
-		config.Maintenance, config.AcceptCopy = i.Bool("maintenance"), i.Bool("accept-copy")
-		err = node.Run(ctx, config)
+	switch {
+	case err == nil:
+		return runNode(ctx, i, config)
+	case i.Bool("check"):
+		return err
 	}
-	if ctx.Err() != nil && errors.Is(err, context.Canceled) {
+	return &command.ExitCodeError{Err: err, Code: command.ExitNeedsOperator}
+}
+
+func runNode(ctx context.Context, i *command.Invocation, config node.Config) error {
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(memoryLimit)
+	}
+	config.Maintenance, config.AcceptCopy = i.Bool("maintenance"), i.Bool("accept-copy")
+	err := node.Run(ctx, config)
+	if err == nil || ctx.Err() != nil && errors.Is(err, context.Canceled) {
 		return nil // a signal stopped the node
 	}
-	if err != nil {
-		// Writing the error may block forever. The process must end anyway, so that a supervisor can start it again.
-		time.AfterFunc(exitDelay, func() { os.Exit(command.ExitFailed) })
+	code := command.ExitFailed
+	if node.NeedsOperator(err) {
+		code = command.ExitNeedsOperator
 	}
-	return err
+	// Writing the error may block forever. The process must end anyway, so that a supervisor can start it again.
+	time.AfterFunc(exitDelay, func() { os.Exit(code) })
+	return &command.ExitCodeError{Err: err, Code: code}
 }

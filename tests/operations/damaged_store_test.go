@@ -30,9 +30,9 @@ func TestADivergedNodeStops(t *testing.T) {
 		t.Errorf("`tumbler cluster digest` should name the node that differs, and say what to do: %v\n%s", err, out)
 	}
 	for range 2 { // the second round checks that the node also stops after another start
-		if code, log := c.WaitExit(odd), c.Node(odd).Log(t); code != 1 || !strings.Contains(log, "state differs from that of the majority at index") ||
+		if code, log := c.WaitExit(odd), c.Node(odd).Log(t); code != 78 || !strings.Contains(log, "state differs from that of the majority at index") ||
 			!strings.Contains(log, "remove raft/ and state/ in "+c.Node(odd).DataDir()) {
-			t.Errorf("the node should exit with 1, and log that its state differs and what to do. Its exit code is %d", code)
+			t.Errorf("the node should exit with 78, and log that its state differs and what to do. Its exit code is %d", code)
 		}
 		c.StartWithoutWaiting(odd)
 	}

@@ -1,0 +1,71 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coreos/go-systemd/v22/daemon"
+
+	"tumbler/cluster"
+	"tumbler/cluster/storage"
+	"tumbler/cryptounit"
+	"tumbler/reconcile"
+)
+
+// statusInterval is how often a node checks whether systemd must show another status for it.
+const statusInterval = time.Second
+
+// reportToSystemd tells systemd that the node has started, and keeps its line in `systemctl status` up to date (sd_notify(3)). Without systemd it returns at once.
+//
+// A node has started when its ports are open. It must not wait until it is ready: that takes other nodes, and an operator may start them one after the other.
+func (n *Node) reportToSystemd(ctx context.Context) {
+	ticker := time.NewTicker(statusInterval)
+	defer ticker.Stop()
+	for state, shown := daemon.SdNotifyReady, ""; ; state = "" {
+		status := "ready"
+		if reason := n.notReadyReason(); reason != "" {
+			status = "not ready: " + reason
+		}
+		if ctx.Err() != nil || status != shown && !n.notifySystemd(state, status) {
+			return
+		}
+		shown = status
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		}
+	}
+}
+
+// reportStopToSystemd tells systemd that the node stops, and why. reason is nil if the node was asked to stop.
+func (n *Node) reportStopToSystemd(reason error) {
+	n.notifySystemd(daemon.SdNotifyStopping, "stopped: "+cmp.Or(reason, errors.New("the node was asked to stop")).Error())
+}
+
+// maxStatusSize is the size in bytes of the longest status. systemd ignores a message with more than 4,096 bytes.
+const maxStatusSize = 2000
+
+// notifySystemd sends a state, which may be "", and a status for people. It reports whether systemd supervises this process.
+func (n *Node) notifySystemd(state, status string) bool {
+	// The status may quote another node, and a second line would be another command for systemd.
+	status = strings.NewReplacer("\n", " ", "\r", " ", "\x00", " ").Replace(status[:min(len(status), maxStatusSize)])
+	sent, err := daemon.SdNotify(false, "STATUS="+strings.ToValidUTF8(status, "")+"\n"+state)
+	if err != nil {
+		n.log.Warn("cannot send the node's status to systemd", "error", err)
+	}
+	return sent || err != nil
+}
+
+// NeedsOperator reports whether an error of Run would occur again at each start, until an operator does what the error says. A supervisor should not restart
+// such a node. Errors that can end by themselves, such as a full disk or a port in use, do not count.
+func NeedsOperator(err error) bool {
+	return slices.ContainsFunc([]error{
+		errRemoved, errWrongInstance, errRestoreIncomplete, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
+		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot,
+	}, func(lasting error) bool { return errors.Is(err, lasting) })
+}
