@@ -30,7 +30,7 @@ PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 TAGS := -tags hashicorpmetrics
 GO_TOOL := go tool -modfile=scripts/tools.mod
 
-# Programs do not contain the Git revision, so that a build depends only on the source files.
+# Go does not write the Git revision into programs, so that those of the tests depend only on the source files.
 export GOFLAGS ?= -buildvcs=false
 # By default a program with the race detector waits for a second before it ends. This setting removes the wait.
 export GORACE ?= atexit_sleep_ms=0
@@ -39,11 +39,14 @@ export GORACE ?= atexit_sleep_ms=0
 # Lint and demo use the same settings as a release, so that they share its compiled packages.
 RELEASE := CGO_ENABLED=0 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 WITH_CARDS := CGO_ENABLED=1 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
-# `make build VERSION=0.1.0` writes the number of the release into the program.
-SET_VERSION = $(VERSION:%=-ldflags="-X tumbler/node.Version=%")
+# The linker writes the version into the program, so a new commit changes no compiled package. `make build VERSION=0.1.0` chooses another version.
+VERSION := $(shell bash scripts/version.sh)
+SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
+# The program that builds container images: podman, buildah or docker.
+CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards test test-kills e2e rotation-modes keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
+.PHONY: help deps build cards deb image test test-package test-kills e2e rotation-modes keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -51,11 +54,23 @@ help: ## list the targets
 deps: ## install the system packages that build and tests need (as root), or list the missing ones
 	@bash scripts/deps.sh
 
-build: ## build bin/tumbler (VERSION=0.1.0 for a release)
+build: ## build bin/tumbler
 	$(RELEASE) go build $(TAGS) $(SET_VERSION) -o bin/tumbler ./cli/tumbler
 
 cards: ## build bin/tumbler-cards, which also supports smart cards (links C)
 	$(WITH_CARDS) go build $(TAGS) $(SET_VERSION) -o bin/tumbler-cards ./cli/tumbler
+
+deb: build ## build the Debian package bin/tumbler_VERSION_ARCH.deb
+	rm -rf bin/completions bin/tumbler_*.deb
+	mkdir bin/completions
+	for shell in bash zsh fish; do bin/tumbler completion $$shell >bin/completions/$$shell; done
+	VERSION=$(VERSION) ARCH=$$(go env GOARCH) $(RELEASE) go tool -modfile=scripts/nfpm.mod nfpm package --config packaging/nfpm.yaml --packager deb --target bin
+
+image: build ## build the container image tumbler (CONTAINERS=docker for another builder than podman)
+	rm -rf bin/image
+	mkdir -p bin/image/empty
+	cp bin/tumbler LICENSE bin/image
+	$(CONTAINERS) build --file packaging/Containerfile --build-arg VERSION=$(VERSION) --tag tumbler bin/image
 
 # -vet=off, because `make lint` runs go vet. The timeout is long because the machine may be busy with other programs.
 test: deps ## run all tests with the race detector (TEST=./fsm/... for some)
@@ -71,6 +86,10 @@ test: deps ## run all tests with the race detector (TEST=./fsm/... for some)
 		CGO_ENABLED=1 TUMBLER_BINARY=$(CURDIR)/bin/tumbler-race TUMBLER_BINARY_WITHOUT_RACE_DETECTOR=$(CURDIR)/bin/tumbler-points \
 		go test $(RACE) -vet=off $(TAGS) -timeout 60m -p $(PACKAGES) $$others || failed=1; \
 	exit $$failed
+
+test-package: deps deb ## install the package on bare Debian machines with systemd, set up a cluster and use it; run the container image (as root)
+	trap 'scripts/machines.sh down test-package' EXIT; \
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/install -args -deb $(CURDIR)/bin/tumbler_*.deb -version $(VERSION)
 
 test-kills: ## kill nodes in every state of a rotation, and at each step of a restore
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 60m -v ./tests/kills -every
