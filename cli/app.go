@@ -29,6 +29,7 @@ import (
 	"tumbler/cli/kms"
 	"tumbler/cli/node"
 	"tumbler/cli/notifications"
+	"tumbler/cli/setup"
 	"tumbler/cli/tke"
 )
 
@@ -76,13 +77,14 @@ func newApp(s command.Streams) *urfave.App {
 		DisableSliceFlagSeparator: true,
 		Commands: []*urfave.Command{
 			dev.Command(s),
+			setup.Command(s),
 			node.Command(s),
 			cluster.Command(s),
 			tke.Command(s),
 			kms.Command(s),
 			notifications.Command(s),
 			audit.Command(s),
-			node.PKICommand(s),
+			setup.PKICommand(s),
 			completionCommand(s),
 			versionCommand(s),
 		},
@@ -101,7 +103,7 @@ func setCommandDefaults(commands []*urfave.Command) {
 		if len(c.Subcommands) > 0 {
 			action := c.Action
 			c.Action = func(ctx *urfave.Context) error {
-				if action == nil || ctx.Args().Present() {
+				if action == nil || ctx.Args().Present() && c.ArgsUsage == "" {
 					return groupAction(ctx)
 				}
 				return action(ctx)

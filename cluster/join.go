@@ -4,13 +4,11 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"crypto/subtle"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -46,72 +44,6 @@ type joinRequest struct {
 	Cluster string `json:"cluster"`
 	Token   string `json:"token"`  // not needed if the node is already a member
 	Secret  string `json:"secret"` // random. The leader proves with it that it has received the request
-}
-
-// welcomeRequest tells a joining node who the members are, so that it accepts Raft messages from them.
-type welcomeRequest struct {
-	Secret      string                   `json:"secret"`  // secret of the joinRequest
-	Members     map[raft.ServerID]string `json:"members"` // address by id
-	Memberships []membership             `json:"memberships"`
-}
-
-// joinState is the running Join of this node.
-type joinState struct {
-	mu      sync.Mutex
-	secret  string                   // secret of the joinRequest, or "" if no Join is running
-	members map[raft.ServerID]string // from the leader's welcomeRequest: address by id
-	newest  uint64                   // index of the newest membership in the welcomeRequest
-}
-
-// begin records the secret of a Join that starts. The caller must call end when the Join is done.
-func (j *joinState) begin(secret string) (end func()) {
-	j.set(secret)
-	return func() { j.set("") }
-}
-
-func (j *joinState) set(secret string) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	j.secret, j.members, j.newest = secret, nil, 0
-}
-
-// membersFromWelcome returns the addresses of the members in the leader's welcomeRequest by id, while this node joins. It returns nil as soon as the node knows
-// a newer membership, because a member may be removed before the join ends. The caller must not change the map.
-func (c *Cluster) membersFromWelcome() map[raft.ServerID]string {
-	c.joinState.mu.Lock()
-	defer c.joinState.mu.Unlock()
-	if c.joinState.members == nil || c.memberships.newest().Index > c.joinState.newest {
-		return nil
-	}
-	return c.joinState.members
-}
-
-// handleWelcome accepts a welcomeRequest from any node that knows the secret of the running Join.
-func (c *Cluster) handleWelcome(_ context.Context, _ Peer, body []byte) ([]byte, error) {
-	var proof struct { // decoded first, because the decoded members can take thirty times their size in memory
-		Secret string `json:"secret"`
-	}
-	if err := json.Unmarshal(body, &proof); err != nil {
-		return nil, fmt.Errorf("decoding a welcome: %w", err)
-	}
-	c.joinState.mu.Lock()
-	defer c.joinState.mu.Unlock()
-	if c.joinState.secret == "" || subtle.ConstantTimeCompare([]byte(c.joinState.secret), []byte(proof.Secret)) != 1 {
-		return nil, fmt.Errorf("%w: the welcome does not belong to a join of this node", ErrNotAuthorized)
-	}
-	var welcome welcomeRequest
-	if err := json.Unmarshal(body, &welcome); err != nil {
-		return nil, fmt.Errorf("decoding a welcome: %w", err)
-	}
-	if c.Bootstrapped() { // a member accepts only memberships that the current voters have signed
-		return nil, c.memberships.merge(welcome.Memberships)
-	}
-	if err := c.memberships.replaceAll(welcome.Memberships); err != nil {
-		return nil, err
-	}
-	c.joinState.members, c.joinState.newest = welcome.Members, c.memberships.newest().Index
-	c.membersConfirmedAt.set(time.Now()) // by the leader. The other members do not answer a node that is not a member yet
-	return nil, nil
 }
 
 // newClusterID returns a random id for a new cluster.
@@ -193,10 +125,11 @@ func (c *Cluster) Join(ctx context.Context, seed, token string) error {
 		if errors.As(err, &remote) && !isRetriable(err) {
 			return err
 		}
-		if _, known := c.Leader(); c.isVoter() && !known && time.Since(began) > rejoinTimeout {
+		if _, known := c.Leader(); c.IsVoter() && !known && time.Since(began) > rejoinTimeout {
 			return nil
 		}
-		c.logger.Info("not joined yet, will try again", "error", err)
+		c.logger.Debug("not joined yet, will try again", "error", err)
+		c.joinState.setLastError(err)
 		if stop := c.waitForLeaderChange(ctx, changed); stop != nil {
 			return fmt.Errorf("joining at %s: %w (last error: %w)", seed, stop, err)
 		}
@@ -204,15 +137,15 @@ func (c *Cluster) Join(ctx context.Context, seed, token string) error {
 			return c.closedError()
 		}
 	}
-	if err := c.waitUntil(ctx, c.isVoter); err != nil {
+	if err := c.waitUntil(ctx, c.IsVoter); err != nil {
 		return err
 	}
 	c.joinMissingGossip() // so that the others see at once that this node is alive
 	return c.ReadIndex(ctx)
 }
 
-// isVoter reports whether this node is a voter, as far as it knows.
-func (c *Cluster) isVoter() bool {
+// IsVoter reports whether this node is a voter, as far as it knows.
+func (c *Cluster) IsVoter() bool {
 	self, listed := c.serverByID(c.id)
 	return listed && self.Suffrage == raft.Voter
 }

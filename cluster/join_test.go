@@ -78,7 +78,7 @@ func TestJoinWaitsForVote(t *testing.T) {
 	f.waitFor("rejoinTimeout to pass", func() bool { return len(joined) > 0 || time.Since(cut) > rejoinTimeout+time.Second })
 	f.network.Heal()
 	f.noError(<-joined)
-	if !third.isVoter() {
+	if !third.IsVoter() {
 		t.Error("Join returned before the node was a voter")
 	}
 }

@@ -168,8 +168,8 @@ func (t *transport) passToRaft(sender raft.ServerID, message raft.RPC, isHeartbe
 		(*handler)(message)
 		return
 	}
-	if message.Reader != nil {
-		message.Reader = &incomingSnapshot{Reader: message.Reader, sender: sender, current: &t.incoming}
+	if request, ok := message.Command.(*raft.InstallSnapshotRequest); ok && message.Reader != nil {
+		message.Reader = &incomingSnapshot{Reader: message.Reader, size: request.Size, sender: sender, current: &t.incoming}
 	}
 	for {
 		stallTimer := time.NewTimer(t.cluster.cfg.callTimeout)
@@ -298,6 +298,8 @@ func (c *Cluster) isNewVoter(id raft.ServerID) bool {
 // closes the connection if other messages wait and the sender sends nothing more.
 type incomingSnapshot struct {
 	io.Reader
+	size          int64        // bytes, as the sender says
+	received      atomic.Int64 // bytes
 	sender        raft.ServerID
 	current       *atomic.Pointer[incomingSnapshot] // transport.incoming. Read sets it, because Raft may not read this snapshot yet
 	readStartedAt atomic.Pointer[time.Time]         // start of the current Read, or nil
@@ -309,7 +311,9 @@ func (s *incomingSnapshot) Read(b []byte) (int, error) {
 	s.readStartedAt.Store(&now)
 	s.current.Store(s)
 	defer s.readStartedAt.Store(nil)
-	return s.Reader.Read(b)
+	n, err := s.Reader.Read(b)
+	s.received.Add(int64(n))
+	return n, err
 }
 
 // isStalled reports whether a Read has been waiting for longer than timeout.

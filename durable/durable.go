@@ -32,19 +32,33 @@ func ReadFile(path string) ([]byte, error) {
 }
 
 // Replace writes a file that only its owner may read. If the file exists, it keeps its old content until the new content is on disk.
-func Replace(path string, content []byte) error { return write(path, content, os.Rename) }
+func Replace(path string, content []byte) error { return write(path, content, nil, os.Rename) }
+
+// ReplaceWith is like Replace, but it calls prepare before the file gets its name. prepare can change the mode or the owner, so that no reader ever sees the
+// file without them.
+func ReplaceWith(path string, content []byte, prepare func(*os.File) error) error {
+	return write(path, content, prepare, os.Rename)
+}
+
+// ReplacePublic is like Replace, but everybody may read the file.
+func ReplacePublic(path string, content []byte) error {
+	return ReplaceWith(path, content, func(file *os.File) error { return file.Chmod(0o644) })
+}
 
 // Create writes a new file that only its owner may read. If the file exists, Create returns fs.ErrExist and changes nothing.
-func Create(path string, content []byte) error { return write(path, content, os.Link) }
+func Create(path string, content []byte) error { return write(path, content, nil, os.Link) }
 
 // write writes content to a temporary file beside path. Then it calls install, which is os.Rename or os.Link, to give the file the name
-// path.
-func write(path string, content []byte, install func(from, to string) error) error {
+// path. prepare may be nil.
+func write(path string, content []byte, prepare func(*os.File) error, install func(from, to string) error) error {
 	file, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".unfinished-*") // mode 0600
 	if err != nil {
 		return err
 	}
-	if err = writeSyncClose(file, content); err == nil {
+	if prepare != nil {
+		err = prepare(file)
+	}
+	if err = errors.Join(err, writeSyncClose(file, content)); err == nil {
 		err = install(file.Name(), path)
 	}
 	if removed := os.Remove(file.Name()); !errors.Is(removed, fs.ErrNotExist) { // after os.Rename the temporary name does not exist

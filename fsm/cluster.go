@@ -16,6 +16,7 @@ type Bootstrap struct {
 	Instance     ID            `cbor:"3,keyasint"`
 	FeatureLevel uint32        `cbor:"4,keyasint"`           // first feature level of the cluster
 	APIKey       *APIKeyRecord `cbor:"5,keyasint,omitempty"` // the first API key; nil: none
+	Tokens       []TokenRecord `cbor:"6,keyasint,omitempty"` // join tokens of the nodes that were invited together with the first one
 }
 
 func (c *Bootstrap) apply(t *tx) error {
@@ -33,6 +34,11 @@ func (c *Bootstrap) apply(t *tx) error {
 			return err
 		}
 		t.put(dbKey(prefixAPIKey, c.APIKey.ID[:]), c.APIKey)
+	}
+	for _, token := range c.Tokens {
+		if err := (&CreateToken{Token: token}).apply(t); err != nil {
+			return err
+		}
 	}
 	*t.mutableCluster() = Cluster{ID: c.Cluster, Incarnation: c.Incarnation, Instance: c.Instance, FeatureLevel: c.FeatureLevel, NextBlob: 1}
 	t.notifyWatchers()

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -189,4 +190,14 @@ func writeEscaped(b *strings.Builder, c rune, raw string) {
 	default:
 		fmt.Fprintf(b, `\u%04x`, c)
 	}
+}
+
+var needsNoQuotes = regexp.MustCompile(`^[\w./:,+-]+$`)
+
+// ShellQuote quotes text for a shell, if necessary, so that the shell reads it as one word.
+func ShellQuote(text string) string {
+	if needsNoQuotes.MatchString(text) {
+		return text
+	}
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }

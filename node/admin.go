@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -85,54 +84,22 @@ func (n adminBackend) Status() client.NodeStatus {
 	reason := n.notReadyReason()
 	return client.NodeStatus{
 		Number: n.config.Number, Role: n.config.Role, Location: n.config.Location, Version: Version, StartedAt: n.started.UTC(),
-		Ready: reason == "", NotReady: reason, AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
+		Ready: reason == "", NotReady: reason, Joining: n.joiningReason() != "", AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
 		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.droppedLines(),
 	}
 }
 
-// Bootstrap creates a Raft log with this node as the only member, and proposes the first command. If it was interrupted by a crash, the next call completes the
-// rest. If that is not possible, the next call returns cluster.ErrInterrupted: then raft/ and state/ in data_dir must be emptied.
+// Bootstrap creates a cluster, and its first API key.
 func (n adminBackend) Bootstrap(ctx context.Context, by string) (client.BootstrapResult, error) {
-	none := client.BootstrapResult{}
-	view, err := n.store.View()
+	key, secret, err := order.NewAPIKey(firstAPIKeyName)
 	if err != nil {
-		return none, err
+		return client.BootstrapResult{}, err
 	}
-	bootstrapped := view.ServiceState().Bootstrapped
-	view.Close()
-	if bootstrapped {
-		return none, fsm.ErrAlreadyBootstrapped
-	}
-	instance, err := order.ParseID(n.config.Instance)
+	id, err := n.createCluster(ctx, NewCluster{By: by, APIKeyID: key.ID, APIKeyHash: key.Hash}, time.Time{})
 	if err != nil {
-		return none, fmt.Errorf("instance: %w", err)
+		return client.BootstrapResult{}, err
 	}
-	if !n.cluster.Bootstrapped() {
-		if unit := n.unit.Status(); !unit.Cluster.IsZero() {
-			return none, fmt.Errorf("the crypto unit of this node belongs to cluster %v: %w", unit.Cluster, cluster.ErrLostLog)
-		}
-		if err := n.cluster.Bootstrap(ctx); err != nil {
-			return none, err
-		}
-	}
-	if err := n.peers.waitForTime(ctx); err != nil {
-		return none, err
-	}
-	record, secret, err := kms.NewAPIKey("bootstrap", []fsm.Grant{{Role: string(kms.RoleManager)}}, by, n.clock.Now())
-	if err != nil {
-		return none, err
-	}
-	bootstrap := &fsm.Bootstrap{
-		Instance: instance, Incarnation: 1, FeatureLevel: supportedFeatureLevel(), APIKey: &record,
-	}
-	rand.Read(bootstrap.Cluster[:])
-	if _, err := n.replica.Propose(ctx, bootstrap); err != nil {
-		return none, err
-	}
-	return client.BootstrapResult{
-		Cluster: bootstrap.Cluster.String(), Instance: n.config.Instance,
-		APIKey: client.CreatedAPIKey{ID: kms.FormatID(record.ID), Secret: secret},
-	}, nil
+	return client.BootstrapResult{Cluster: id.String(), Instance: n.config.Instance, APIKey: client.CreatedAPIKey{ID: kms.FormatID(key.ID), Secret: secret}}, nil
 }
 
 func (n adminBackend) TagGrant(ctx context.Context, signed order.SignedOrder, at fsm.Time) (fsm.AuthTag, error) {
@@ -237,12 +204,8 @@ func (c adminCluster) Members() []client.Member {
 	return members
 }
 
-// Join also sends the identity of this node's unit and the configured instance, after the token. Node.admit checks them on the leader.
 func (c adminCluster) Join(ctx context.Context, address, token string) error {
-	if token != "" {
-		token += "/" + c.node.unit.Status().Identity.String() + "/" + c.node.config.Instance
-	}
-	return c.Cluster.Join(ctx, address, token)
+	return c.node.join(ctx, address, token)
 }
 
 func (c adminCluster) TransferLeadership(ctx context.Context, number uint32) error {

@@ -243,7 +243,7 @@ func LoadConfig(path string) (Config, error) {
 	if err != nil {
 		return Config{}, fmt.Errorf("configuration %s: %w", path, err)
 	}
-	return c.resolvePaths(filepath.Dir(absolute)), nil
+	return c.ResolvePaths(filepath.Dir(absolute)), nil
 }
 
 // ParseConfig is like LoadConfig, for the content of a file. It does not make relative paths absolute.
@@ -319,7 +319,7 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.Listen.Host, "127.0.0.1")
 	setDefault(&c.Listen.HealthHost, "127.0.0.1")
 	setDefault(&c.Listen.Advertise, c.Listen.Host)
-	if c.Number > 0 && c.Number <= maxNumber {
+	if c.Number > 0 && c.Number <= MaxNumber {
 		setDefault(&c.Listen.API, DefaultPort(c.Number))
 		setDefault(&c.Listen.Cluster, DefaultPort(c.Number)+1)
 		setDefault(&c.Listen.Health, DefaultPort(c.Number)+3)
@@ -343,8 +343,8 @@ func (c Config) clusterAddress() string {
 	return net.JoinHostPort(c.Listen.Advertise, strconv.Itoa(c.Listen.Cluster))
 }
 
-// resolvePaths makes relative paths absolute. They are relative to dir.
-func (c Config) resolvePaths(dir string) Config {
+// ResolvePaths returns the configuration with absolute paths. Relative ones are relative to dir.
+func (c Config) ResolvePaths(dir string) Config {
 	paths := []*string{&c.DataDir, &c.TLS.CA, &c.TLS.Cert, &c.TLS.Key, &c.Sealing.KeyFile}
 	c.Webhooks = slices.Clone(c.Webhooks)
 	for i := range c.Webhooks {

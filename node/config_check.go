@@ -23,11 +23,13 @@ import (
 	"github.com/google/uuid"
 )
 
+// MaxNumber is the highest number of a node. Its default ports are still below 65536.
+const MaxNumber = 5000
+
 const (
-	maxNumber      = 5000 // the default ports of this unit are still below 65536
-	maxHostLength  = 253  // length of a DNS name
-	sealingKeySize = 32   // bytes
-	maxSealingKeys = 8    // in a file
+	maxHostLength  = 253 // length of a DNS name
+	sealingKeySize = 32  // bytes
+	maxSealingKeys = 8   // in a file
 	maxWebhooks    = 8
 	maxURLLength   = 2048
 )
@@ -85,8 +87,8 @@ func (v *validation) checkIdentity(c Config) {
 	switch {
 	case c.Number == 0:
 		v.addProblem("number", "is missing or 0: give the crypto unit's number, from 1")
-	case c.Number > maxNumber:
-		v.addProblem("number", "%d is above %d: choose a lower one", c.Number, maxNumber)
+	case c.Number > MaxNumber:
+		v.addProblem("number", "%d is above %d: choose a lower one", c.Number, MaxNumber)
 	}
 	if c.Role == "" {
 		v.addProblem("role", "is missing: operational or recovery")

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/goccy/go-yaml"
 
@@ -40,6 +41,29 @@ func FuzzParseConfig(f *testing.F) {
 		}
 		if _, err := ParseConfig(append(written, "no_such_key: 0\n"...)); err == nil {
 			t.Error("accepted an unknown key")
+		}
+	})
+}
+
+// FuzzJoinPlan: an accepted plan either creates a cluster or joins one, and does not change when it is written and read again.
+func FuzzJoinPlan(f *testing.F) {
+	plans, _, err := PlanCluster([]string{"a:1", "b:1"}, "alice", time.Unix(1e9, 0))
+	if err != nil {
+		f.Fatal(err)
+	}
+	for _, plan := range plans {
+		seed, _ := json.Marshal(plan)
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		plan, err := decodeJoinPlan(data)
+		if err != nil {
+			return
+		}
+		written, _ := json.Marshal(plan)
+		again, err := decodeJoinPlan(written)
+		if rewritten, _ := json.Marshal(again); err != nil || !bytes.Equal(rewritten, written) || (plan.Create == nil) == (plan.Token == "") {
+			t.Errorf("%q is written as %s, and then as %s: %v", data, written, rewritten, err)
 		}
 	})
 }

@@ -65,6 +65,7 @@ func healthHandler(n *Node) (http.Handler, error) {
 	})
 	mux.Handle("GET /readyz", readinessHandler(n.config, n.notReadyReason))
 	mux.Handle("GET /readyz/keys", readinessHandler(n.config, n.noKeysReason))
+	mux.HandleFunc("GET "+SetupPath, n.serveSetupStatus)
 	metrics := newSharedResult(func() []byte {
 		text, err := metricsText(registry)
 		if err != nil {
@@ -173,6 +174,9 @@ func (n *Node) notReadyReason() string {
 		return reason
 	}
 	_, hasLeader := n.cluster.Leader()
+	if reason := n.joiningReason(); reason != "" {
+		return reason
+	}
 	switch {
 	case n.cluster.LostLog():
 		return cluster.ErrLostLog.Error()

@@ -16,7 +16,7 @@ import (
 )
 
 // admit decides on the leader whether a node may join, and uses up its token. sent has the token, the identity of the node's unit, and the instance for which
-// the node is configured, separated by slashes: see adminCluster.Join.
+// the node is configured, separated by slashes: see Node.join.
 func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	token, rest, _ := strings.Cut(sent, "/")
 	identity, instance, _ := strings.Cut(rest, "/")
@@ -30,10 +30,13 @@ func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	}
 	u, known := view.Unit(number)
 	tokens, err := view.Tokens()
-	otherInstance := checkInstance(view, instance)
+	otherInstance, created := checkInstance(view, instance), view.ServiceState().Bootstrapped
 	view.Close()
 	if err != nil {
 		return err
+	}
+	if !created { // the joining node tries again after this error
+		return fmt.Errorf("the first node is still creating the cluster: %w", cluster.ErrNoLeader)
 	}
 	if known && u.UnenrolledBy != (fsm.Digest{}) { // the leader could still take the new node for the previous one
 		return fmt.Errorf("%w: try again when `tumbler cluster members` no longer lists node %d, and no order is open", fsm.ErrUnitUnenrolled, number)

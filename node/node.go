@@ -10,6 +10,7 @@
 //   - replica.go reads and changes the replicated state. kms_adapters.go connects package kms to it and to the crypto unit.
 //   - admin.go, calls.go, zeroize.go, divergence.go and backup.go are what package api/admin needs, and the calls between nodes.
 //   - leader_loop.go is the work of the Raft leader, and membership.go decides who may join and who must leave.
+//   - join.go creates a cluster, or joins one. A node that `tumbler setup` has prepared does that by itself.
 //   - webhooks.go and webhook_request.go send notifications to other systems.
 //   - disk.go watches the disk, and peers.go the other members and their clocks.
 //   - certificates.go announces when certificates expire. backup.go also connects package schedule, which writes backups.
@@ -74,6 +75,7 @@ type Node struct {
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
 
+	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once
 	reconciled     atomic.Bool                    // the unit has nothing left to do
 	removedByOrder atomic.Uint64                  // number of the order that removed the unit, or 0
@@ -259,7 +261,7 @@ func (n *Node) serve(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, n.close())
 	}
-	for _, run := range []func(context.Context){n.start, n.peers.run, n.watchRemoval, n.stopOnSignal, n.watchCredentials, n.runBackups} {
+	for _, run := range []func(context.Context){n.followJoinPlan, n.start, n.peers.run, n.watchRemoval, n.stopOnSignal, n.watchCredentials, n.runBackups} {
 		n.work.Go(func() { run(ctx) })
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API, "version", Version)

@@ -4,6 +4,8 @@ import (
 	"context"
 	"crypto/aes"
 	"crypto/cipher"
+	"crypto/rand"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"sync"
@@ -23,6 +25,13 @@ type Sealer struct {
 
 // sealedKeyFormat is the first byte of an encrypted file key. It is authenticated too.
 const sealedKeyFormat = 1
+
+// NewSealingKey returns the content of a new sealing.key_file.
+func NewSealingKey() []byte {
+	key := make([]byte, sealingKeySize)
+	rand.Read(key)
+	return append(base64.StdEncoding.AppendEncode(nil, key), '\n')
+}
 
 // NewSealer returns a Sealer with the keys in the file at path, which has the form of sealing.key_file.
 func NewSealer(path string) (*Sealer, error) {

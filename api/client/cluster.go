@@ -33,6 +33,7 @@ type NodeStatus struct {
 	StartedAt    time.Time `json:"started_at"`
 	Ready        bool      `json:"ready"`
 	NotReady     string    `json:"not_ready,omitempty"` // why the node is not ready
+	Joining      bool      `json:"joining,omitempty"`   // the node is becoming a member, and NotReady says how far it has got
 	AppliedIndex uint64    `json:"applied_index"`       // index of the last log entry that the node has applied
 	Reconciled   bool      `json:"reconciled"`          // the crypto unit's registers match the replicated state
 	Disk         Disk      `json:"disk"`
@@ -185,9 +186,11 @@ type JoinRequest struct {
 	Token   string `json:"token"`   // secret of a join token
 }
 
-// Join lets the node at the first address join the cluster of member, which is a Raft address. token is the secret of a join token.
+// Join lets the node at the first address join the cluster of member, which is a Raft address. token is the secret of a join token. Only ctx limits the time,
+// since the node must receive the whole key store. Meanwhile NodeStatus.NotReady says how far it has got.
 func (c *Client) Join(ctx context.Context, member, token string) (Result, error) {
-	return call[Result](ctx, c, request{method: http.MethodPost, path: "/cluster/join", effect: nonIdempotent, firstOnly: true}, JoinRequest{member, token})
+	r := request{method: http.MethodPost, path: "/cluster/join", effect: nonIdempotent, firstOnly: true, timeout: noTimeout}
+	return call[Result](ctx, c, r, JoinRequest{member, token})
 }
 
 // Leave removes the node at the first address from its cluster.

@@ -2,6 +2,8 @@ package cluster
 
 import (
 	"context"
+	"sync"
+	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -34,10 +36,33 @@ func join(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	before, failed := i.Admin.StatusOfFirstAddress(ctx)
+	stop := showJoinProgress(ctx, i)
 	done, err := i.Admin.Join(ctx, member, token)
+	stop()
 	if err != nil {
 		return err
 	}
 	done.Unchanged = failed == nil && before.Cluster.Bootstrapped && before.Cluster.Leader > 0 // the node has checked that it is the same cluster
 	return i.PrintChange(done, done.Message, "The node is already a member of the cluster")
+}
+
+// showJoinProgress asks the joining node every half second how far it has got, and shows that, until the caller calls stop.
+func showJoinProgress(ctx context.Context, i *command.Invocation) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	running.Go(func() {
+		progress := i.NewProgress()
+		defer progress.Stop()
+		for {
+			select {
+			case <-ctx.Done():
+				return
+			case <-time.After(500 * time.Millisecond):
+			}
+			if status, err := i.Admin.StatusOfFirstAddress(ctx); err == nil && status.Node.Joining {
+				progress.ShowState(status.Node.NotReady)
+			}
+		}
+	})
+	return func() { cancel(); running.Wait() }
 }

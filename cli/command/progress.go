@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
+	"time"
 
 	"golang.org/x/term"
 )
@@ -15,6 +17,9 @@ type Progress struct {
 	terminal *os.File  // nil if out is not a terminal
 	drawn    bool      // a progress line is on the terminal, and the next one will replace it
 	tenth    int       // the last percentage, divided by 10
+
+	text    string    // what ShowState has printed last
+	shownAt time.Time // when it has printed that
 }
 
 // NewProgress returns a Progress that shows nothing yet.
@@ -55,6 +60,21 @@ func (p *Progress) ShowBytes(step string, done, total int64) {
 		p.Show(100*float64(done)/float64(total), "%s: %s of %s", step, FormatMiB(uint64(done)), FormatMiB(uint64(total)))
 	}
 }
+
+// ShowState shows what the command waits for, if there is no percentage. It prints a new text at once. If only its numbers have changed, it prints the text
+// again after a second on a terminal, and after five seconds elsewhere.
+func (p *Progress) ShowState(text string) {
+	state, pause := numbers.ReplaceAllString(text, ""), 5*time.Second
+	if p.terminal != nil {
+		pause = time.Second
+	}
+	if text != "" && text != p.text && (state != numbers.ReplaceAllString(p.text, "") || time.Since(p.shownAt) >= pause) {
+		p.text, p.shownAt = text, time.Now()
+		p.Infof("  %s", text)
+	}
+}
+
+var numbers = regexp.MustCompile(`[0-9][0-9,]*`)
 
 // Infof prints a line that the next progress line does not replace.
 func (p *Progress) Infof(format string, args ...any) {

@@ -19,6 +19,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cli/devcluster"
+	"tumbler/label"
 )
 
 const (
@@ -177,7 +178,7 @@ func readOptions(i *command.Invocation, dir string) (o devcluster.Options, err e
 	if i.Has("nodes") && (o.Operational != operational || o.Recovery != recovery) ||
 		i.Has("base-port") && o.BasePort != basePort || o.Uninitialized && c.Password != "" {
 		return o, fmt.Errorf("%s has another cluster, with %d+%d nodes and base port %d: run the command without the flags that describe a new cluster, name another directory with --dir, or delete that cluster with `tumbler dev down --delete --dir %s`",
-			dir, operational, recovery, basePort, devcluster.ShellQuote(dir))
+			dir, operational, recovery, basePort, label.ShellQuote(dir))
 	}
 	if o.BasePort != basePort && i.Streams.Env(envBasePort) != "" {
 		i.Infof("The cluster in %s keeps its base port %d. %s is only for new clusters.", dir, basePort, envBasePort)
@@ -237,7 +238,7 @@ func run(ctx context.Context, i *command.Invocation) (err error) {
 			return err
 		}
 	} else if c, err := devcluster.Open(dir); err == nil && c.Running() {
-		return fmt.Errorf("the cluster in %s is running already: `tumbler dev status --dir %[2]s` shows it, and `tumbler dev down --dir %[2]s` stops it", dir, devcluster.ShellQuote(dir))
+		return fmt.Errorf("the cluster in %s is running already: `tumbler dev status --dir %[2]s` shows it, and `tumbler dev down --dir %[2]s` stops it", dir, label.ShellQuote(dir))
 	}
 	c, err := devcluster.Up(ctx, dir, o)
 	if err != nil {
@@ -273,7 +274,7 @@ func watch(ctx context.Context, i *command.Invocation, c *devcluster.Cluster) {
 		for _, n := range c.Nodes {
 			running := n.Running()
 			if !running && !ended[n.Number] {
-				i.Infof("Node %d has ended. To start it again:  tumbler dev start %d --dir %s", n.Number, n.Number, devcluster.ShellQuote(c.Dir))
+				i.Infof("Node %d has ended. To start it again:  tumbler dev start %d --dir %s", n.Number, n.Number, label.ShellQuote(c.Dir))
 			}
 			ended[n.Number] = !running
 		}
@@ -302,10 +303,10 @@ func status(_ context.Context, i *command.Invocation) error {
 			}
 		}
 		if !c.Running() {
-			command.PrintLine(w, "\nThe cluster is stopped. To start it:  tumbler dev up --dir %s", devcluster.ShellQuote(c.Dir))
+			command.PrintLine(w, "\nThe cluster is stopped. To start it:  tumbler dev up --dir %s", label.ShellQuote(c.Dir))
 			return
 		}
-		command.PrintLine(w, "\nWeb pages: %s\n%s\n\nTo use the cluster:  . %s", info.WebPages, signInHelp("the API key in "+info.Env, info.CA), devcluster.ShellQuote(info.Env))
+		command.PrintLine(w, "\nWeb pages: %s\n%s\n\nTo use the cluster:  . %s", info.WebPages, signInHelp("the API key in "+info.Env, info.CA), label.ShellQuote(info.Env))
 	})
 }
 
@@ -327,7 +328,7 @@ func down(_ context.Context, i *command.Invocation) error {
 // stop stops a cluster, and deletes it if remove is true. It returns a text that says what was done.
 func stop(c *devcluster.Cluster, remove bool) (result string, err error) {
 	if !remove {
-		return "The cluster was stopped. To start it again:  tumbler dev up --dir " + devcluster.ShellQuote(c.Dir), c.Stop()
+		return "The cluster was stopped. To start it again:  tumbler dev up --dir " + label.ShellQuote(c.Dir), c.Stop()
 	}
 	if err := c.Delete(); err != nil {
 		return "", err
@@ -403,7 +404,7 @@ CA:        %s
 
 To try it, copy these lines to a shell:
 
-  . %s`, operational, recovery, info.Directory, info.WebPages, info.Nodes[0].Address, info.APIKey, info.Instance, info.CA, signInHelp("the API key", "this CA"), devcluster.ShellQuote(info.Env))
+  . %s`, operational, recovery, info.Directory, info.WebPages, info.Nodes[0].Address, info.APIKey, info.Instance, info.CA, signInHelp("the API key", "this CA"), label.ShellQuote(info.Env))
 		if c.Password == "" {
 			command.PrintLine(w, `  tumbler tke auto-init --signature-threshold 2 --revocation-threshold 2 --administrators 3 --name Alice --name Bob --name Carol
 

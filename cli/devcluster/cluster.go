@@ -17,7 +17,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -29,6 +28,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/pki"
 	"tumbler/durable"
+	"tumbler/label"
 )
 
 // Cluster has the nodes below one directory, and the API key, password and certificates that give access to them.
@@ -99,7 +99,7 @@ func Up(ctx context.Context, dir string, o Options) (*Cluster, error) {
 		return nil, err
 	}
 	if !c.Complete {
-		return nil, fmt.Errorf("the cluster in %s was not created completely: delete it with `tumbler dev down --delete --dir %s`", dir, ShellQuote(dir))
+		return nil, fmt.Errorf("the cluster in %s was not created completely: delete it with `tumbler dev down --delete --dir %s`", dir, label.ShellQuote(dir))
 	}
 	stopped := 0
 	for _, n := range c.Nodes {
@@ -225,20 +225,10 @@ func (c *Cluster) save() error {
 	env.WriteString("# Source this file to make tumbler use the cluster in this directory.\n# " + notice + "\n")
 	for _, setting := range c.Env() {
 		name, value, _ := strings.Cut(setting, "=")
-		fmt.Fprintf(&env, "export %s=%s\n", name, ShellQuote(value))
+		fmt.Fprintf(&env, "export %s=%s\n", name, label.ShellQuote(value))
 	}
-	fmt.Fprintf(&env, "command -v tumbler >/dev/null || export PATH=\"$PATH\":%s\n", ShellQuote(filepath.Dir(c.Program)))
+	fmt.Fprintf(&env, "command -v tumbler >/dev/null || export PATH=\"$PATH\":%s\n", label.ShellQuote(filepath.Dir(c.Program)))
 	return errors.Join(durable.Replace(c.Path(settingsFile), append(text, '\n')), durable.Replace(c.EnvFile(), []byte(env.String())))
-}
-
-var needsNoQuotes = regexp.MustCompile(`^[\w./:,+-]+$`)
-
-// ShellQuote quotes text for a shell, if necessary, so that the shell reads it as one word.
-func ShellQuote(text string) string {
-	if needsNoQuotes.MatchString(text) {
-		return text
-	}
-	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
 // EnvFile returns the path of a shell script that exports the variables of Env.

@@ -1,4 +1,4 @@
-// Package node has the commands that run a node, and that create certificates for tests and development.
+// Package node has the command that runs a node.
 package node
 
 import (

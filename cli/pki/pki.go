@@ -1,7 +1,8 @@
-// Package pki is a certificate authority for development and tests. Its private key is not encrypted, so do not use it in production.
+// Package pki is a small certificate authority in a directory. Its private key is not encrypted, so the directory belongs on a workstation, and never on a node.
 //
 // Certificates are those that nodes need: the SAN URI tumbler://node/NUMBER identifies a node, tumbler://operator/NAME an operator and
-// tumbler://auditor/NAME an auditor. Keys are ECDSA P-256. Private keys have file mode 0600, and no file is ever overwritten.
+// tumbler://auditor/NAME an auditor. Keys are ECDSA P-256. Private keys have file mode 0600. A certificate that is renewed or
+// replaced is kept in the directory replaced/, because it stays valid until it expires.
 package pki
 
 import (
@@ -22,7 +23,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"strings"
+	"slices"
 	"time"
 
 	"tumbler/durable"
@@ -36,8 +37,10 @@ const (
 
 // How long certificates are valid.
 const (
-	CAValidity   = 10 * 365 * 24 * time.Hour
-	LeafValidity = 825 * 24 * time.Hour // validity of node certificates, and the maximum for client certificates. All current TLS clients accept it
+	CAValidity = 10 * 365 * 24 * time.Hour
+	// ClientValidity is the default for the certificates of people. It is short, because a certificate cannot be revoked.
+	ClientValidity = 30 * 24 * time.Hour
+	LeafValidity   = 825 * 24 * time.Hour // validity of node certificates, and the maximum for client certificates. All current TLS clients accept it
 )
 
 // maxClockSkew is by how much the clocks of machines may differ.
@@ -52,7 +55,7 @@ type CA struct {
 
 // Create creates a CA in a directory. It returns an error if the directory has one already.
 func Create(dir string) (*CA, error) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	key, err := newKey()
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +66,7 @@ func Create(dir string) (*CA, error) {
 	now := time.Now()
 	template := &x509.Certificate{
 		SerialNumber:          serial,
-		Subject:               pkix.Name{CommonName: "Tumbler development CA", SerialNumber: serial.Text(16)},
+		Subject:               pkix.Name{CommonName: "Tumbler CA", SerialNumber: serial.Text(16)},
 		NotBefore:             now.Add(-maxClockSkew),
 		NotAfter:              now.Add(CAValidity),
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
@@ -78,7 +81,7 @@ func Create(dir string) (*CA, error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
-	if err := savePair(filepath.Join(dir, CAFile), filepath.Join(dir, caKeyFile), der, key); err != nil {
+	if err := savePair(filepath.Join(dir, CAFile), filepath.Join(dir, caKeyFile), encodeCertificate(der), key); err != nil {
 		return nil, err
 	}
 	certificate, err := x509.ParseCertificate(der)
@@ -88,20 +91,22 @@ func Create(dir string) (*CA, error) {
 	return &CA{certificate, key, time.Now}, nil
 }
 
+// ErrNoKey means that a directory has only the certificate of a CA. So another CA issues the certificates.
+var ErrNoKey = errors.New("has the certificate of a CA, but not its private key")
+
 // Open reads the CA in a directory.
 func Open(dir string) (*CA, error) {
-	der, err := readPEM(filepath.Join(dir, CAFile), "CERTIFICATE")
+	certificate, err := readCertificate(filepath.Join(dir, CAFile))
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("there is no CA in %s: create one with `tumbler pki init --dir %s`", dir, dir)
+		return nil, noCAError(dir)
 	}
 	if err != nil {
 		return nil, err
 	}
-	certificate, err := x509.ParseCertificate(der)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", filepath.Join(dir, CAFile), err)
+	der, err := readPEM(filepath.Join(dir, caKeyFile), "PRIVATE KEY")
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("%s %w: run this where the key is, or ask your own CA", dir, ErrNoKey)
 	}
-	der, err = readPEM(filepath.Join(dir, caKeyFile), "PRIVATE KEY")
 	if err != nil {
 		return nil, fmt.Errorf("reading the private key of the CA in %s: %w", dir, err)
 	}
@@ -132,32 +137,44 @@ func readPEM(path, kind string) ([]byte, error) {
 	return block.Bytes, nil
 }
 
-// savePair writes a certificate and its private key. Neither file may exist.
-func savePair(certPath, keyPath string, der []byte, key crypto.Signer) error {
-	private, err := x509.MarshalPKCS8PrivateKey(key)
+func readCertificate(path string) (*x509.Certificate, error) {
+	der, err := readPEM(path, "CERTIFICATE")
+	if err != nil {
+		return nil, err
+	}
+	certificate, err := x509.ParseCertificate(der)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return certificate, nil
+}
+
+func encodeCertificate(der []byte) []byte {
+	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+}
+
+func encodeKey(key crypto.Signer) ([]byte, error) {
+	der, err := x509.MarshalPKCS8PrivateKey(key)
+	return pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), err
+}
+
+func newKey() (crypto.Signer, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }
+
+// savePair writes a certificate in PEM and its private key. Neither file may exist.
+func savePair(certPath, keyPath string, certificate []byte, key crypto.Signer) error {
+	private, err := encodeKey(key)
 	if err != nil {
 		return err
 	}
 	for _, path := range []string{certPath, keyPath} {
 		if _, err := os.Lstat(path); err == nil {
-			return fmt.Errorf("%s exists already, and was not changed: remove it first, or choose another directory", path)
+			return fmt.Errorf("%s exists already, and was not changed: renew it with `tumbler pki renew`, or remove it first", path)
 		}
 	}
-	if err := writeNew(keyPath, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}), 0o600); err != nil {
+	if err := durable.Create(keyPath, private); err != nil {
 		return err
 	}
-	return writeNew(certPath, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o644)
-}
-
-func writeNew(path string, data []byte, mode os.FileMode) error {
-	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
-	if err != nil {
-		return err
-	}
-	if _, err := file.Write(data); err != nil {
-		return errors.Join(err, file.Close())
-	}
-	return file.Close()
+	return durable.ReplacePublic(certPath, certificate)
 }
 
 // Issued names the files of a new certificate.
@@ -170,52 +187,116 @@ type Issued struct {
 	Unchanged bool `json:"unchanged,omitempty"` // the files existed already, with a certificate for the same owner and hosts
 }
 
-// IssueNode creates a node's certificate, for its server and its connections to other nodes. It is valid for localhost, 127.0.0.1, ::1 and the given hosts.
-// The files are node-NUMBER.pem and .key.
-func (ca *CA) IssueNode(dir string, number uint32, hosts ...string) (Issued, error) {
+// Owner is a node or a person who gets a certificate.
+type Owner struct {
+	name     string // of the files, without .pem and .key
+	template x509.Certificate
+}
+
+// Node returns a node as an Owner. Its certificate is for its servers and its connections to other nodes. It is valid for localhost, 127.0.0.1, ::1 and the
+// given hosts. The files are node-NUMBER.pem and .key.
+func Node(number uint32, hosts ...string) (Owner, error) {
 	if number == 0 {
-		return Issued{}, errors.New("the number of a node is at least 1")
+		return Owner{}, errors.New("the number of a node is at least 1")
 	}
-	template := &x509.Certificate{
+	o := Owner{fmt.Sprintf("node-%d", number), x509.Certificate{
 		Subject:     pkix.Name{CommonName: fmt.Sprintf("tumbler node %d", number)},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		DNSNames:    []string{"localhost"},
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1), net.IPv6loopback},
 		URIs:        []*url.URL{{Scheme: "tumbler", Host: "node", Path: fmt.Sprintf("/%d", number)}},
-	}
+	}}
+	return o, addHosts(&o.template, slices.Concat(hosts, []string{"localhost", "127.0.0.1", "::1"}))
+}
+
+var hostNameRegexp = regexp.MustCompile(`^(\*\.)?[A-Za-z0-9_]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?$`)
+
+// addHosts adds the DNS names and IP addresses that a certificate does not have yet.
+func addHosts(c *x509.Certificate, hosts []string) error {
 	for _, host := range hosts {
-		if ip := net.ParseIP(host); ip != nil {
-			template.IPAddresses = append(template.IPAddresses, ip)
-		} else if host == "" || strings.ContainsAny(host, ":/ ") {
-			return Issued{}, fmt.Errorf("%q is not a host name or IP address: do not give a port", host)
-		} else {
-			template.DNSNames = append(template.DNSNames, host)
+		switch ip := net.ParseIP(host); {
+		case ip == nil && !hostNameRegexp.MatchString(host):
+			return fmt.Errorf("%q is not a host name or IP address: do not give a port", host)
+		case ip == nil && !slices.Contains(c.DNSNames, host):
+			c.DNSNames = append(c.DNSNames, host)
+		case ip != nil && !slices.ContainsFunc(c.IPAddresses, ip.Equal):
+			c.IPAddresses = append(c.IPAddresses, ip)
 		}
 	}
-	return ca.issue(dir, fmt.Sprintf("node-%d", number), template, LeafValidity)
+	return nil
 }
 
 var clientNameRegexp = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
-// IssueClient creates a certificate for the administration interface. The role is operator or auditor. The files are client-NAME.pem and .key.
-func (ca *CA) IssueClient(dir, role, name string, valid time.Duration) (Issued, error) {
+// Client returns a person as an Owner. The certificate is for the administration interface. The role is operator or auditor. The files are client-NAME.pem
+// and .key.
+func Client(role, name string) (Owner, error) {
 	if !clientNameRegexp.MatchString(name) {
-		return Issued{}, fmt.Errorf("%q is not a valid name: use 1 to 64 letters, digits, dots, dashes and underscores, and begin with a letter or digit", name)
+		return Owner{}, fmt.Errorf("%q is not a valid name: use 1 to 64 letters, digits, dots, dashes and underscores, and begin with a letter or digit", name)
 	}
-	return ca.issue(dir, "client-"+name, &x509.Certificate{
+	return Owner{"client-" + name, x509.Certificate{
 		Subject:     pkix.Name{CommonName: "tumbler " + role + " " + name},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 		URIs:        []*url.URL{{Scheme: "tumbler", Host: role, Path: "/" + name}},
-	}, valid)
+	}}, nil
 }
 
-func (ca *CA) issue(dir, name string, template *x509.Certificate, valid time.Duration) (Issued, error) {
-	issued := Issued{CA: filepath.Join(dir, CAFile), Cert: filepath.Join(dir, name+".pem"), Key: filepath.Join(dir, name+".key"),
-		URI: template.URIs[0].String()}
-	now := ca.now()
-	until := now.Add(valid)
-	if existing := ca.existingCertificate(issued, template); existing != nil {
-		if existing.NotAfter.After(until.Add(maxClockSkew)) {
+// Files returns the paths of the owner's files in the directory of a CA.
+func (o Owner) Files(dir string) Issued {
+	return Issued{CA: filepath.Join(dir, CAFile), Cert: filepath.Join(dir, o.name+".pem"), Key: filepath.Join(dir, o.name+".key"), URI: o.template.URIs[0].String()}
+}
+
+// Request creates a private key, and a certificate request (PKCS #10) for another CA. Both are in PEM.
+func (o Owner) Request() (request, private []byte, err error) {
+	key, err := newKey()
+	if err != nil {
+		return nil, nil, err
+	}
+	t := o.template
+	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: t.Subject, DNSNames: t.DNSNames, IPAddresses: t.IPAddresses, URIs: t.URIs}, key)
+	if err != nil {
+		return nil, nil, err
+	}
+	private, err = encodeKey(key)
+	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}), private, err
+}
+
+// IssueNode creates the certificate and the key of a node in dir: see Node.
+func (ca *CA) IssueNode(dir string, number uint32, hosts ...string) (Issued, error) {
+	owner, err := Node(number, hosts...)
+	if err != nil {
+		return Issued{}, err
+	}
+	return ca.issue(dir, owner, LeafValidity)
+}
+
+// IssueClient creates the certificate and the key of a person in dir: see Client.
+func (ca *CA) IssueClient(dir, role, name string, valid time.Duration) (Issued, error) {
+	owner, err := Client(role, name)
+	if err != nil {
+		return Issued{}, err
+	}
+	return ca.issue(dir, owner, valid)
+}
+
+// IssueForInvitation creates a certificate and its private key, and returns both in PEM. It keeps only the certificate in dir, to list and renew it. That
+// replaces an earlier certificate of the owner.
+func (ca *CA) IssueForInvitation(dir string, owner Owner) (certificate, private []byte, err error) {
+	key, err := newKey()
+	if err != nil {
+		return nil, nil, err
+	}
+	if certificate, err = ca.sign(owner.template, key.Public(), LeafValidity); err != nil {
+		return nil, nil, err
+	}
+	if private, err = encodeKey(key); err != nil {
+		return nil, nil, err
+	}
+	return certificate, private, replace(owner.Files(dir).Cert, certificate)
+}
+
+func (ca *CA) issue(dir string, owner Owner, valid time.Duration) (Issued, error) {
+	issued := owner.Files(dir)
+	if existing := ca.existingCertificate(issued, &owner.template); existing != nil {
+		if until := ca.now().Add(valid); existing.NotAfter.After(until.Add(maxClockSkew)) {
 			const minute = "2006-01-02 15:04 MST"
 			return Issued{}, fmt.Errorf("%s has a certificate until %s, and the new one would expire at %s: remove it and %s first",
 				issued.Cert, existing.NotAfter.Format(minute), until.UTC().Format(minute), issued.Key)
@@ -223,30 +304,38 @@ func (ca *CA) issue(dir, name string, template *x509.Certificate, valid time.Dur
 		issued.Unchanged = true
 		return issued, nil
 	}
-	if until.After(ca.certificate.NotAfter) {
-		until = ca.certificate.NotAfter
-	}
-	if !now.Before(until) {
-		return Issued{}, fmt.Errorf("the CA's certificate expired on %s: create a new CA, and all certificates again", until.Format(time.DateOnly))
-	}
-	serial, err := serialNumber()
+	key, err := newKey()
 	if err != nil {
 		return Issued{}, err
 	}
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return Issued{}, err
-	}
-	template.SerialNumber, template.KeyUsage, template.BasicConstraintsValid = serial, x509.KeyUsageDigitalSignature, true
-	template.NotBefore, template.NotAfter = now.Add(-maxClockSkew), until
-	der, err := x509.CreateCertificate(rand.Reader, template, ca.certificate, key.Public(), ca.key)
+	certificate, err := ca.sign(owner.template, key.Public(), valid)
 	if err != nil {
 		return Issued{}, err
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return Issued{}, err
 	}
-	return issued, savePair(issued.Cert, issued.Key, der, key)
+	return issued, savePair(issued.Cert, issued.Key, certificate, key)
+}
+
+// sign returns a certificate in PEM for the owner and hosts in template. It expires after valid, or with the CA.
+func (ca *CA) sign(template x509.Certificate, key crypto.PublicKey, valid time.Duration) ([]byte, error) {
+	now := ca.now()
+	until := now.Add(valid)
+	if until.After(ca.certificate.NotAfter) {
+		until = ca.certificate.NotAfter
+	}
+	if !now.Before(until) {
+		return nil, fmt.Errorf("the CA's certificate expired on %s: renew it first, with `tumbler pki renew ca`", until.Format(time.DateOnly))
+	}
+	serial, err := serialNumber()
+	if err != nil {
+		return nil, err
+	}
+	template.SerialNumber, template.KeyUsage, template.BasicConstraintsValid = serial, x509.KeyUsageDigitalSignature, true
+	template.NotBefore, template.NotAfter = now.Add(-maxClockSkew), until
+	der, err := x509.CreateCertificate(rand.Reader, &template, ca.certificate, key, ca.key)
+	return encodeCertificate(der), err
 }
 
 // existingCertificate returns the certificate in the files if this CA signed it, it has not expired, and it is valid for the same owner and hosts. Otherwise it

@@ -146,7 +146,7 @@ func TestMistakesSayWhatToDo(t *testing.T) {
 		"is not a valid name":              func() error { _, err := ca.IssueClient(dir, "operator", "../alice", time.Hour); return err },
 		"at least 1":                       func() error { _, err := ca.IssueNode(dir, 0); return err },
 		"do not give a port":               func() error { _, err := ca.IssueNode(dir, 1, "localhost:80"); return err },
-		"create a new CA, and all certifi": func() error { _, err := ended.IssueNode(dir, 1); return err },
+		"`tumbler pki renew ca`":           func() error { _, err := ended.IssueNode(dir, 1); return err },
 	} {
 		if err := call(); err == nil || !strings.Contains(err.Error(), wantText) {
 			t.Errorf("%v does not say %q", err, wantText)

@@ -1,0 +1,160 @@
+// Package setup has the commands that set up a cluster: `tumbler setup invite` and `tumbler pki` on a workstation, and `tumbler setup` on each node.
+//
+// The workstation has the directory of the cluster (directory.go), with the key of the CA. There, invite.go writes an invitation for each node. An invitation
+// has everything that the node needs. On the node, machine.go turns it into files, and setup.go starts the node and waits. The node then creates or joins the
+// cluster by itself: see node.JoinPlan.
+package setup
+
+import (
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"strings"
+	"time"
+
+	"tumbler/certificate"
+	"tumbler/cli/pki"
+	"tumbler/node"
+	"tumbler/overload"
+	"tumbler/strictjson"
+)
+
+const invitationFormat = "tumbler-invitation-1"
+
+// invitation is the content of a file node-N.invite, as JSON. It is a secret: with it, a machine can become this member of the cluster. It gives no master key,
+// since only administrators can do that.
+type invitation struct {
+	Format   string `json:"format"`
+	Instance string `json:"instance"`
+	Node     member `json:"node"`
+
+	MoreHosts []string `json:"more_hosts,omitempty"` // further names in the certificate, such as that of a load balancer
+
+	CA          string `json:"ca"`                    // PEM
+	Certificate string `json:"certificate,omitempty"` // PEM; "": the node makes a key and a request for the operator's own CA
+	Key         string `json:"key,omitempty"`         // PEM
+
+	Join *node.JoinPlan `json:"join,omitempty"` // nil: the operator will restore a backup on the machine
+}
+
+// member is a node of the cluster.
+type member struct {
+	Number uint32 `json:"number"`
+	Role   string `json:"role"`
+	Host   string `json:"host"`
+	Port   int    `json:"port"` // of the API. The port for other nodes is the next one, and the health port is 3 higher
+}
+
+// defaultPort is the API port of every node, unless the operator gives one.
+const defaultPort = 8443
+
+// parseMember reads HOST or HOST:PORT. The result has no number.
+func parseMember(text, role string) (member, error) {
+	m := member{Role: role, Host: text, Port: defaultPort}
+	if host, port, err := net.SplitHostPort(text); err == nil {
+		m.Host = host
+		m.Port, _ = strconv.Atoi(port) // 0 after an error, which is not a valid port
+	}
+	_, err := pki.Node(1, m.Host)
+	if ip := net.ParseIP(m.Host); err != nil || m.Port < 1 || m.Port > 65532 || strings.HasPrefix(m.Host, "*") || ip != nil && ip.IsUnspecified() {
+		return m, fmt.Errorf("%q is not the name or IP address of a machine, such as node-1.example.com or 192.0.2.1:8443", text)
+	}
+	return m, nil
+}
+
+func (m member) apiAddress() string     { return net.JoinHostPort(m.Host, strconv.Itoa(m.Port)) }
+func (m member) clusterAddress() string { return net.JoinHostPort(m.Host, strconv.Itoa(m.Port+1)) }
+
+func (m member) isLoopback() bool { return m.Host == "localhost" || net.ParseIP(m.Host).IsLoopback() }
+
+// owner returns the node as the owner of a certificate.
+func (v invitation) owner() (pki.Owner, error) {
+	return pki.Node(v.Node.Number, append([]string{v.Node.Host}, v.MoreHosts...)...)
+}
+
+// checkCertificate returns an error unless the certificate fits the key, the CA has signed it, and it is valid now.
+func (v invitation) checkCertificate() error {
+	pair, err := tls.X509KeyPair([]byte(v.Certificate), []byte(v.Key))
+	if err != nil {
+		return err
+	}
+	roots, err := overload.ParseAuthorities([]byte(v.CA))
+	if err != nil {
+		return err
+	}
+	if problem := certificate.Check(pair, roots, time.Now()); problem != nil {
+		return problem.Err
+	}
+	return nil
+}
+
+func (v invitation) encode() ([]byte, error) {
+	data, err := json.MarshalIndent(v, "", "  ")
+	return append(data, '\n'), err
+}
+
+// decodeInvitation reads an invitation. Its errors do not quote the file, which has secrets.
+func decodeInvitation(data []byte) (v invitation, err error) {
+	if strictjson.Unmarshal(data, &v) != nil || v.Format != invitationFormat {
+		return v, errors.New("it is incomplete, or no invitation of this release")
+	}
+	if _, err := v.owner(); err != nil {
+		return v, err
+	}
+	if _, err := node.ParseConfig(v.configuration(places{Data: "data", Backups: "backups"})); err != nil {
+		return v, err
+	}
+	if v.Join != nil {
+		return v, v.Join.Validate()
+	}
+	return v, nil
+}
+
+// configuration returns the content of node.yaml.
+func (v invitation) configuration(at places) []byte {
+	listen := "0.0.0.0"
+	if v.Node.isLoopback() {
+		listen = v.Node.Host
+	}
+	text := fmt.Appendf(nil, `# Written by "tumbler setup". The file operational.yaml in Tumbler's documents explains these and all other keys.
+# After a change: systemctl restart tumbler
+instance: %q
+number: %d
+role: %q
+data_dir: %q
+
+listen:
+  host: %q
+  advertise: %q
+  api: %d
+  cluster: %d
+  health: %d
+  # To let a load balancer or Prometheus ask for health and metrics (with HTTPS):
+  # health_host: 0.0.0.0
+
+tls:
+  ca: %s
+  cert: %s
+  key: %s
+
+sealing:
+  # Somebody who has this file and data_dir can read every key. If you can, move it to another disk.
+  key_file: %s
+
+log:
+  format: text
+`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+3, pki.CAFile, certFile, keyFile, sealingKeyFile)
+	if v.Node.Role == node.RoleRecovery {
+		text = fmt.Appendf(text, `
+# Copy the backups to another machine. To restore one, you also need a copy of the sealing key.
+backup:
+  every: 24h
+  keep: 7
+  to: %q
+`, at.Backups)
+	}
+	return text
+}

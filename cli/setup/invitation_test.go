@@ -1,0 +1,39 @@
+package setup
+
+import (
+	"bytes"
+	"testing"
+	"time"
+
+	"tumbler/node"
+)
+
+func FuzzInvitation(f *testing.F) {
+	plans, _, err := node.PlanCluster([]string{"a:8444", "b:8444"}, "alice", time.Unix(1e9, 0).UTC())
+	if err != nil {
+		f.Fatal(err)
+	}
+	for _, plan := range []*node.JoinPlan{&plans[0], &plans[1], nil} {
+		seed, err := invitation{Format: invitationFormat, Instance: "0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10", Node: member{1, node.RoleRecovery, "a", 8443}, Join: plan}.encode()
+		if _, wrong := decodeInvitation(seed); err != nil || wrong != nil {
+			f.Fatal(err, wrong)
+		}
+		f.Add(seed)
+		f.Add(bytes.Replace(seed, []byte(`"a"`), []byte(`"a\"\nnumber: 2"`), 1))
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		v, err := decodeInvitation(data)
+		if err != nil {
+			return
+		}
+		config, err := node.ParseConfig(v.configuration(usualPlaces))
+		if got := (member{config.Number, config.Role, config.Listen.Advertise, config.Listen.API}); err != nil || got != v.Node {
+			t.Errorf("the configuration is for %v, and the invitation for %v: %v", got, v.Node, err)
+		}
+		encoded, _ := v.encode()
+		again, err := decodeInvitation(encoded)
+		if second, _ := again.encode(); err != nil || !bytes.Equal(second, encoded) {
+			t.Errorf("the invitation changes when it is encoded: %v\n%s\n%s", err, encoded, second)
+		}
+	})
+}

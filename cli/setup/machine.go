@@ -1,0 +1,195 @@
+package setup
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/user"
+	"path/filepath"
+	"strconv"
+
+	"tumbler/durable"
+	"tumbler/node"
+)
+
+// Files in the directory of the configuration, beside pki.CAFile.
+const (
+	configFile     = "node.yaml"
+	certFile       = "node.pem"
+	keyFile        = "node.key"
+	requestFile    = "node.csr"
+	sealingKeyFile = "sealing.key"
+)
+
+// places are the directories of a node.
+type places struct{ Config, Data, Backups string }
+
+// usualPlaces are the directories that the systemd unit uses.
+var usualPlaces = places{Config: "/etc/tumbler", Data: "/var/lib/tumbler", Backups: "/var/backups/tumbler"}
+
+// serviceUser is the user as which the systemd unit runs the node.
+const serviceUser = "tumbler"
+
+// machine is the machine on which `tumbler setup` runs.
+type machine struct {
+	places
+	uid, gid int // owner of the files that only the node may read; -1: the user of this process
+}
+
+func newMachine(at places) machine {
+	m := machine{places: at, uid: -1, gid: -1}
+	if u, err := user.Lookup(serviceUser); err == nil && os.Geteuid() == 0 && at.Config == usualPlaces.Config {
+		m.uid, _ = strconv.Atoi(u.Uid) // on Linux, ids are numbers
+		m.gid, _ = strconv.Atoi(u.Gid)
+	}
+	return m
+}
+
+func (m machine) file(name string) string { return filepath.Join(m.Config, name) }
+
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// writeSecret writes a file that only the node may read.
+func (m machine) writeSecret(path string, content []byte) error {
+	return durable.ReplaceWith(path, content, func(file *os.File) error { return file.Chown(m.uid, m.gid) })
+}
+
+// makePrivateDir creates a directory that only the node may use, unless it exists.
+func (m machine) makePrivateDir(path string) error {
+	if exists(path) {
+		return nil
+	}
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	if err := os.Mkdir(path, 0o700); err != nil {
+		return err
+	}
+	return os.Lchown(path, m.uid, m.gid)
+}
+
+// accept writes the files for an invitation. It never replaces a configuration or a sealing key, and deletes no data. It writes the configuration last, so that
+// an interrupted run can be repeated.
+func (m machine) accept(v invitation) error {
+	config, err := m.configFor(v)
+	if err != nil {
+		return err
+	}
+	if v.Certificate != "" {
+		if err := v.checkCertificate(); err != nil {
+			return fmt.Errorf("the certificate in the invitation cannot be used: %w. Check the clock of this machine, or write a new invitation", err)
+		}
+	}
+	if v.Join != nil && v.Join.Expired() {
+		return fmt.Errorf("the invitation expired at %s: write a new one with `tumbler setup invite`", v.Join.Expires.UTC().Format("2006-01-02 15:04 MST"))
+	}
+	hasUnit := exists(filepath.Join(config.DataDir, "unit"))
+	if hasUnit && !exists(config.Sealing.KeyFile) {
+		return fmt.Errorf("%s has the data of a node, but its sealing key %s is missing: put the key back, or move the data away", config.DataDir, config.Sealing.KeyFile)
+	}
+	err = os.MkdirAll(m.Config, 0o755)
+	if err == nil {
+		err = m.makePrivateDir(config.DataDir)
+	}
+	if err == nil && config.Backup != nil {
+		err = m.makePrivateDir(config.Backup.To)
+	}
+	if err == nil && !exists(config.Sealing.KeyFile) {
+		err = m.writeSecret(config.Sealing.KeyFile, node.NewSealingKey())
+	}
+	if err == nil {
+		err = m.writeCredentials(v, config.TLS)
+	}
+	if err == nil {
+		err = m.writeJoinPlan(v.Join, config.DataDir)
+	}
+	if err == nil && !exists(m.file(configFile)) {
+		err = durable.ReplacePublic(m.file(configFile), v.configuration(m.places))
+	}
+	return err
+}
+
+// configFor returns the configuration that the machine has, if it fits the invitation, or else the one that it will get.
+func (m machine) configFor(v invitation) (node.Config, error) {
+	if !exists(m.file(configFile)) {
+		config, err := node.ParseConfig(v.configuration(m.places))
+		return config.ResolvePaths(m.Config), err
+	}
+	config, err := node.LoadConfig(m.file(configFile))
+	if err != nil {
+		return config, err
+	}
+	if has := (member{config.Number, config.Role, config.Listen.Advertise, config.Listen.API}); config.Instance != v.Instance || has != v.Node {
+		return config, fmt.Errorf("this machine is set up as %s node %d at %s of instance %s, but the invitation is for %s node %d at %s of instance %s, and nothing was changed. "+
+			"Check that this is the right machine. To use it as a new node, stop the old one, and move the files in %s and %s away",
+			has.Role, has.Number, has.apiAddress(), config.Instance, v.Node.Role, v.Node.Number, v.Node.apiAddress(), v.Instance, m.Config, config.DataDir)
+	}
+	return config, nil
+}
+
+// writeCredentials writes the certificates and the key of an invitation. If it has no certificate, and the machine has none either, writeCredentials makes a
+// key and a request for the operator's own CA.
+func (m machine) writeCredentials(v invitation, files node.TLS) error {
+	if err := durable.ReplacePublic(files.CA, []byte(v.CA)); err != nil {
+		return err
+	}
+	if v.Certificate != "" {
+		return errors.Join(m.writeSecret(files.Key, []byte(v.Key)), durable.ReplacePublic(files.Cert, []byte(v.Certificate)))
+	}
+	if exists(files.Key) && (exists(files.Cert) || exists(m.file(requestFile))) {
+		return nil
+	}
+	owner, err := v.owner()
+	if err != nil {
+		return err
+	}
+	request, key, err := owner.Request()
+	if err == nil {
+		err = m.writeSecret(files.Key, key)
+	}
+	if err != nil {
+		return err
+	}
+	return durable.ReplacePublic(m.file(requestFile), request)
+}
+
+// writeJoinPlan leaves a plan for the node. If plan is nil, it removes an earlier one.
+func (m machine) writeJoinPlan(plan *node.JoinPlan, dataDir string) error {
+	path := filepath.Join(dataDir, node.JoinPlanFile)
+	if plan == nil {
+		if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+		return nil
+	}
+	data, err := json.Marshal(plan)
+	if err != nil {
+		return err
+	}
+	return m.writeSecret(path, data)
+}
+
+// installCertificate replaces the node's certificate, if the node can use the new one with its key and CA.
+func installCertificate(config node.Config, certificate []byte) error {
+	if hasPrivateKey(certificate) {
+		return errors.New("the file has a private key, and nothing was changed: give a file with only the certificate")
+	}
+	trial := config
+	trial.TLS.Cert += ".new"
+	if err := durable.ReplacePublic(trial.TLS.Cert, certificate); err != nil {
+		return err
+	}
+	_, err := trial.CheckCertificate()
+	if err := errors.Join(err, os.Remove(trial.TLS.Cert)); err != nil {
+		return fmt.Errorf("node %d cannot use this certificate, and nothing was changed: %w", config.Number, err)
+	}
+	return durable.ReplacePublic(config.TLS.Cert, certificate)
+}
+
+func hasPrivateKey(pem []byte) bool { return bytes.Contains(pem, []byte("PRIVATE KEY")) }

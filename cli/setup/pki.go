@@ -1,0 +1,248 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"tumbler/cli/command"
+	"tumbler/cli/pki"
+)
+
+// PKICommand returns `tumbler pki`.
+func PKICommand(s command.Streams) *urfave.Command {
+	dir := command.StringFlag("dir", "`DIRECTORY` of the certificate authority and its certificates. Default: "+defaultClusterDir+
+		" if it exists, else pki [$"+envDir+"]")
+	return &urfave.Command{
+		Name:  "pki",
+		Usage: "Issue, list and renew certificates",
+		Description: "`tumbler setup invite` creates a certificate authority (CA), and the first certificates. The CA's private key is a file without a password: " +
+			"keep its directory on a workstation, and never on a node.",
+		Subcommands: []*urfave.Command{
+			{
+				Name:        "init",
+				Usage:       "Create the certificate authority",
+				Description: "Example:\n   tumbler pki init --dir pki",
+				Flags:       slices.Concat([]urfave.Flag{dir}, command.OutputFlags()),
+				Action:      command.Action(s, createCA),
+			},
+			{
+				Name:  "node",
+				Usage: "Create a certificate for a node",
+				Description: "The certificate is valid for localhost, 127.0.0.1, ::1 and each --host.\n\n" +
+					"Example:\n   tumbler pki node --dir pki --number 1 --host node-1.example.com",
+				Flags: slices.Concat([]urfave.Flag{
+					command.StringFlag("number", "`NUMBER` of the node, from 1"),
+					command.ListFlag("host", "host `NAME` or IP address of the node; repeat the flag for more"),
+					dir,
+				}, command.OutputFlags()),
+				Action: command.Action(s, issueNode),
+			},
+			{
+				Name:  "client",
+				Usage: "Create a certificate for an operator or auditor",
+				Description: "An operator manages nodes. An auditor can see nodes, crypto units, orders and API keys, but change nothing. Neither can use keys.\n" +
+					"A certificate cannot be revoked before it expires. `tumbler pki renew` renews it.\n\n" +
+					"Examples:\n   tumbler pki client --dir pki --name alice\n   tumbler pki client --dir pki --name carol --role auditor",
+				Flags: slices.Concat([]urfave.Flag{
+					command.StringFlag("name", "`NAME` of the person: letters, digits, dots, dashes and underscores"),
+					command.StringFlag("role", "`ROLE` operator (the default) or auditor"),
+					command.StringFlag("days", "how many days the certificate is valid: `NUMBER` from 1 to 825, 30 by default"),
+					dir,
+				}, command.OutputFlags()),
+				Action: command.Action(s, issueClient),
+			},
+			{
+				Name:        "list",
+				Usage:       "List the certificates that the CA has issued, and when they expire",
+				Description: "A replaced certificate is listed until it expires, because nodes still accept it.\n\nExample:\n   tumbler pki list",
+				Flags:       slices.Concat([]urfave.Flag{dir}, command.OutputFlags()),
+				Action:      command.Action(s, listCertificates),
+			},
+			{
+				Name:      "renew",
+				Usage:     "Renew the certificates that are due, or the named ones",
+				ArgsUsage: "[NAME...]",
+				Description: "A new certificate is for the same private key, so its owner needs only the new file, which is no secret. On a node, install it with " +
+					"`tumbler setup --certificate FILE`. `tumbler pki list` shows the names.\n\n" +
+					"Examples:\n   tumbler pki renew\n   tumbler pki renew node-2 --host keys.example.com",
+				Flags: slices.Concat([]urfave.Flag{
+					command.StringFlag("days", "how many days the new certificates are valid: `NUMBER` from 1 to 825. Default: 825 for a node, and as before for a person"),
+					command.ListFlag("host", "add this host `NAME` or IP address to the certificate of a node; repeat the flag for more"),
+					dir,
+				}, command.OutputFlags()),
+				Action: command.Action(s, renew),
+			},
+		},
+	}
+}
+
+func pkiDir(i *command.Invocation) string {
+	if _, err := os.Stat(defaultClusterDir); err == nil {
+		return clusterDir(i)
+	}
+	return cmp.Or(i.String("dir", envDir), "pki")
+}
+
+func createCA(_ context.Context, i *command.Invocation) error {
+	file := filepath.Join(pkiDir(i), pki.CAFile)
+	if _, err := pki.Open(pkiDir(i)); err == nil {
+		return i.PrintOK(map[string]string{"ca": file}, "There is a CA already, and it was not changed: "+file)
+	}
+	if _, err := pki.Create(pkiDir(i)); err != nil {
+		return err
+	}
+	return i.PrintOK(map[string]string{"ca": file}, "A CA was created: "+file)
+}
+
+func issueNode(_ context.Context, i *command.Invocation) error {
+	number, err := i.UnitNumber("number")
+	if err != nil {
+		return err
+	}
+	if number == 0 {
+		return i.UsageErrorf("--number is missing")
+	}
+	ca, err := pki.Open(pkiDir(i))
+	if err != nil {
+		return err
+	}
+	issued, err := ca.IssueNode(pkiDir(i), number, i.CommaSeparated("host", "")...)
+	return printIssued(i, issued, err)
+}
+
+func issueClient(_ context.Context, i *command.Invocation) error {
+	name := i.String("name", "")
+	if name == "" {
+		return i.UsageErrorf("--name is missing")
+	}
+	role := cmp.Or(i.String("role", ""), "operator")
+	if role != "operator" && role != "auditor" {
+		return i.UsageErrorf("--role %s is not operator or auditor", role)
+	}
+	valid, err := validity(i)
+	if err != nil {
+		return err
+	}
+	ca, err := pki.Open(pkiDir(i))
+	if err != nil {
+		return err
+	}
+	issued, err := ca.IssueClient(pkiDir(i), role, name, cmp.Or(valid, pki.ClientValidity))
+	return printIssued(i, issued, err)
+}
+
+func printIssued(i *command.Invocation, issued pki.Issued, err error) error {
+	if err != nil {
+		return err
+	}
+	message := "A certificate for %s was created:"
+	if issued.Unchanged {
+		message = "There is a certificate for %s already, and it was not changed:"
+	}
+	return i.PrintOK(issued, fmt.Sprintf(message, issued.URI), issued.Cert, issued.Key)
+}
+
+// validity returns the value of --days, or 0 without the flag.
+func validity(i *command.Invocation) (time.Duration, error) {
+	const day = 24 * time.Hour
+	days, _, err := i.Uint("days", 1, uint64(pki.LeafValidity/day))
+	return time.Duration(days) * day, err
+}
+
+func listCertificates(_ context.Context, i *command.Invocation) error {
+	list, err := pki.List(pkiDir(i), time.Now())
+	if err != nil {
+		return err
+	}
+	return i.PrintResult(map[string]any{"certificates": list}, func(w io.Writer) {
+		printCertificates(w, list)
+		if slices.ContainsFunc(list, needsRenewal) {
+			command.PrintLine(w, "To renew those that are due or have expired, run `tumbler pki renew`.")
+		}
+	})
+}
+
+func needsRenewal(c pki.Certificate) bool { return c.State == pki.Due || c.State == pki.Expired }
+
+func printCertificates(w io.Writer, list []pki.Certificate) {
+	t := command.NewTable("NAME", "EXPIRES", "STATE", "FOR")
+	for _, c := range list {
+		owner, _, _ := strings.Cut(strings.TrimPrefix(c.URI, "tumbler://"), "/")
+		hosts := slices.DeleteFunc(slices.Clone(c.Hosts), func(h string) bool { return h == "localhost" || h == "127.0.0.1" || h == "::1" })
+		t.AddRow(c.Name, c.Expires.UTC().Format(time.DateOnly), c.State, cmp.Or(strings.Join(hosts, ", "), owner, "issuing certificates"))
+	}
+	t.Print(w)
+}
+
+func renew(_ context.Context, i *command.Invocation) error {
+	valid, err := validity(i)
+	if err != nil {
+		return err
+	}
+	hosts := i.CommaSeparated("host", "")
+	ca, err := pki.Open(pkiDir(i))
+	if err != nil {
+		return err
+	}
+	chosen, err := chooseCertificates(i)
+	if err != nil {
+		return err
+	}
+	if len(hosts) > 0 && (len(i.Args) == 0 || slices.ContainsFunc(chosen, func(c pki.Certificate) bool { return !c.IsNode() })) {
+		return i.UsageErrorf("--host needs the names of nodes, such as node-1, and no other names")
+	}
+	for n, c := range chosen {
+		if chosen[n], err = ca.Renew(c, valid, hosts); err != nil {
+			return fmt.Errorf("renewing %s, after %s: %w", c.Name, command.Plural(n, "other certificate"), err)
+		}
+	}
+	return i.PrintResult(map[string]any{"renewed": chosen}, func(w io.Writer) {
+		command.PrintLine(w, "OK")
+		if len(chosen) == 0 {
+			command.PrintLine(w, "No certificate is due: nothing was changed. To renew one anyway, give its name.")
+		}
+		for _, c := range chosen {
+			next := "If that is not you, give the file to its owner."
+			if c.IsNode() {
+				next = "Copy it to its node, and run there: sudo tumbler setup --certificate " + filepath.Base(c.File)
+			} else if c.Name == pki.CAName {
+				next = "Copy it over the CA's file on every node (tls.ca), workstation and client."
+			}
+			command.PrintLine(w, "%s is valid until %s.\n  %s", c.File, c.Expires.UTC().Format(time.DateOnly), next)
+		}
+	})
+}
+
+// chooseCertificates returns the certificates that the arguments name. Without arguments it returns those that need a renewal. The CA's own is the first,
+// because no certificate is valid for longer than that.
+func chooseCertificates(i *command.Invocation) ([]pki.Certificate, error) {
+	list, err := pki.List(pkiDir(i), time.Now())
+	if err != nil {
+		return nil, err
+	}
+	list = slices.DeleteFunc(list, func(c pki.Certificate) bool { return c.State == pki.Replaced })
+	if len(i.Args) == 0 {
+		return slices.DeleteFunc(list, func(c pki.Certificate) bool { return !needsRenewal(c) }), nil
+	}
+	var names []string
+	for _, arg := range i.Args {
+		at := slices.IndexFunc(list, func(c pki.Certificate) bool { return c.Name == arg })
+		if at < 0 {
+			at = slices.IndexFunc(list, func(c pki.Certificate) bool { return c.Name == "client-"+arg || c.Name == "node-"+arg })
+		}
+		if at < 0 {
+			return nil, fmt.Errorf("%s has no certificate with the name %q, and nothing was renewed: `tumbler pki list` shows the names", pkiDir(i), arg)
+		}
+		names = append(names, list[at].Name)
+	}
+	return slices.DeleteFunc(list, func(c pki.Certificate) bool { return !slices.Contains(names, c.Name) }), nil
+}

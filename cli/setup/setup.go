@@ -1,0 +1,286 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"tumbler/cli/command"
+	"tumbler/durable"
+	"tumbler/label"
+	"tumbler/node"
+)
+
+// Command returns `tumbler setup`.
+func Command(s command.Streams) *urfave.Command {
+	return &urfave.Command{
+		Name:      "setup",
+		Usage:     "Set up this machine as a node, or invite nodes",
+		ArgsUsage: "[INVITATION]",
+		Description: "First run `tumbler setup invite` on a workstation. It writes an invitation for each node. Then run this command as root on each node. It " +
+			"writes the configuration, the keys and the certificate, starts the service, and waits until the node is a member of the cluster. Then it " +
+			"deletes the invitation. - reads the invitation from standard input.\n\n" +
+			"Without an invitation, the command starts the node of this machine, and shows its fingerprint and what is left to do.\n\n" +
+			"Examples:\n   tumbler setup invite node-1 node-2 --recovery node-3\n   sudo tumbler setup node-1.invite\n   sudo tumbler setup --certificate node-1.pem",
+		Flags: slices.Concat([]urfave.Flag{
+			command.StringFlag("certificate", "install the node's certificate from this `FILE`: a renewed one, or one from your own CA"),
+			command.BoolFlag("no-start", "only write the files"),
+			command.StringFlag("config-dir", "`DIRECTORY` for the configuration and the keys, "+usualPlaces.Config+" by default. With another one, you start the node yourself"),
+			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default"),
+			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default"),
+		}, command.OutputFlags()),
+		Subcommands: []*urfave.Command{inviteCommand(s)},
+		Action:      command.Action(s, setUp),
+	}
+}
+
+// result is what `tumbler setup` prints.
+type result struct {
+	Number      uint32   `json:"number"`
+	Config      string   `json:"config"`
+	Member      bool     `json:"member"`
+	Ready       bool     `json:"ready"`
+	Fingerprint string   `json:"fingerprint,omitempty"`
+	Next        []string `json:"next"` // what the operator must do, as lines for people
+}
+
+func setUp(ctx context.Context, i *command.Invocation) (err error) {
+	defer func() {
+		if errors.Is(err, fs.ErrPermission) {
+			err = fmt.Errorf("%w: run the command as root (sudo), or choose other directories with --config-dir, --data-dir and --backup-dir", err)
+		}
+	}()
+	at := usualPlaces
+	for flag, dir := range map[string]*string{"config-dir": &at.Config, "data-dir": &at.Data, "backup-dir": &at.Backups} {
+		if *dir, err = filepath.Abs(cmp.Or(i.String(flag, ""), *dir)); err != nil {
+			return err
+		}
+	}
+	m, path := newMachine(at), i.Args[0]
+	config, forRestore, err := writeFiles(i, m, path)
+	if err != nil {
+		return err
+	}
+	out := result{Number: config.Number, Config: m.file(configFile)}
+	switch {
+	case !exists(config.TLS.Cert):
+		out.Next = []string{"Let your CA sign " + m.file(requestFile) + ". The certificate needs all names", "of the request, and the usages serverAuth and clientAuth. Then run:",
+			"    sudo tumbler setup --certificate FILE" + configDirFlag(m)}
+	case forRestore || isEmpty(config.DataDir):
+		out.Next = restoreSteps(m)
+	case i.Bool("no-start"):
+		out.Next = startSteps(m)
+	default:
+		if err := startAndWait(ctx, i, m, config, path != "", &out); err != nil {
+			return err
+		}
+	}
+	if path != "" && path != "-" && os.Remove(path) != nil {
+		out.Next = append(out.Next, "Delete "+path+": it has secrets.")
+	}
+	return i.PrintResult(out, out.print)
+}
+
+func (r result) print(w io.Writer) {
+	switch command.PrintLine(w, "OK"); {
+	case r.Ready:
+		command.PrintLine(w, "Node %d is a member of the cluster, and ready.", r.Number)
+	case r.Member:
+		command.PrintLine(w, "Node %d is a member of the cluster.", r.Number)
+	default:
+		command.PrintLine(w, "The configuration of node %d is in %s.", r.Number, r.Config)
+	}
+	if r.Fingerprint != "" {
+		command.PrintLine(w, "Fingerprint: %s", r.Fingerprint)
+	}
+	for _, line := range r.Next {
+		command.PrintLine(w, "%s", line)
+	}
+}
+
+// writeFiles writes the files for the invitation at path, unless path is "", and installs the certificate of --certificate. It returns the node's configuration,
+// and whether the invitation is for a restore.
+func writeFiles(i *command.Invocation, m machine, path string) (config node.Config, forRestore bool, err error) {
+	isSetUp := exists(m.file(configFile))
+	switch {
+	case path == "" && !isSetUp:
+		return config, false, i.UsageErrorf("this machine is not set up yet, and INVITATION is missing. `tumbler setup invite HOST…` on a workstation writes one")
+	case path != "" && path != "-" && !exists(path) && isSetUp:
+		return config, false, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
+	case path != "":
+		data, err := readInput(i, path)
+		if err != nil {
+			return config, false, err
+		}
+		v, err := decodeInvitation(data)
+		if err != nil {
+			return config, false, fmt.Errorf("cannot use %s: %w. Copy the file that `tumbler setup invite` has written", path, err)
+		}
+		if err := m.accept(v); err != nil {
+			return config, false, err
+		}
+		forRestore = v.Join == nil
+	}
+	if config, err = node.LoadConfig(m.file(configFile)); err != nil || !i.Has("certificate") {
+		return config, forRestore, err
+	}
+	certificate, err := readInput(i, i.String("certificate", ""))
+	if err == nil {
+		err = installCertificate(config, certificate)
+	}
+	if err == nil {
+		i.Infof("The certificate was installed. A running node uses it within 2 seconds.")
+	}
+	return config, forRestore, err
+}
+
+// readInput reads a file, or standard input if path is "-".
+func readInput(i *command.Invocation, path string) ([]byte, error) {
+	if path == "-" {
+		return io.ReadAll(io.LimitReader(i.Input, 1<<20))
+	}
+	return durable.ReadFile(path)
+}
+
+func isEmpty(dir string) bool {
+	entries, err := os.ReadDir(dir)
+	return err == nil && len(entries) == 0
+}
+
+func configDirFlag(m machine) string {
+	if m.Config == usualPlaces.Config {
+		return ""
+	}
+	return " --config-dir " + label.ShellQuote(m.Config)
+}
+
+func restoreSteps(m machine) []string {
+	return []string{"The node was not started. To restore a backup here, run:",
+		"    sudo tumbler cluster backup restore BACKUP --sealing-key KEPT_KEY \\",
+		"      --config " + label.ShellQuote(m.file(configFile)) + " --order restore.order",
+		"    sudo tumbler setup" + configDirFlag(m),
+		"To join a running cluster instead, give this command a new invitation."}
+}
+
+func startSteps(m machine) []string {
+	return []string{"Start the node. It creates or joins the cluster by itself:",
+		"    tumbler node run --config " + label.ShellQuote(m.file(configFile)),
+		"While it runs, this shows its progress and its fingerprint:",
+		"    tumbler setup" + configDirFlag(m)}
+}
+
+// startAndWait starts the service, if the machine has it, and waits until the node is a member. restart makes a running node start again, so that it reads a
+// new join plan.
+func startAndWait(ctx context.Context, i *command.Invocation, m machine, config node.Config, restart bool, out *result) error {
+	if err := config.CheckFiles(); err != nil {
+		return err
+	}
+	hasService := m.Config == usualPlaces.Config && exists("/run/systemd/system") && systemctl(ctx, "cat") == nil
+	if hasService {
+		verb := "start"
+		if restart {
+			i.Infof("Starting node %d....", config.Number)
+			verb = "restart"
+		}
+		if err := errors.Join(systemctl(ctx, "enable"), systemctl(ctx, verb)); err != nil {
+			return fmt.Errorf("%w\n%s", err, lastLogLines(ctx))
+		}
+	} else if _, err := askNode(ctx, config); err != nil || restart {
+		out.Next = startSteps(m)
+		return nil
+	}
+	status, err := waitForMembership(ctx, i, config)
+	if errors.Is(err, errNoAnswer) && hasService {
+		return fmt.Errorf("%w\n%s", err, lastLogLines(ctx))
+	}
+	if err != nil {
+		return err
+	}
+	out.Member, out.Ready, out.Fingerprint = true, status.NotReady == "", status.Fingerprint
+	out.Next = []string{"Administrators compare the fingerprint before they give the node the master key."}
+	if status.NotReady != "" {
+		out.Next = append(out.Next, "It does not serve yet: "+status.NotReady)
+	}
+	if config.Role == node.RoleRecovery {
+		out.Next = append(out.Next, "Keep a copy of "+config.Sealing.KeyFile+" in a safe place, apart from the", "backups: you cannot restore them without it.")
+	}
+	return nil
+}
+
+func systemctl(ctx context.Context, verb string) error {
+	if out, err := exec.CommandContext(ctx, "systemctl", verb, "tumbler.service").CombinedOutput(); err != nil {
+		return fmt.Errorf("systemctl %s tumbler: %s", verb, cmp.Or(strings.TrimSpace(string(out)), err.Error()))
+	}
+	return nil
+}
+
+// lastLogLines returns the end of the service's log, for an error message.
+func lastLogLines(ctx context.Context) string {
+	out, _ := exec.CommandContext(ctx, "journalctl", "--unit", "tumbler.service", "--lines", "8", "--output", "cat", "--no-pager").Output() // only a help
+	return "The end of its log (`journalctl -u tumbler`):\n" + string(out)
+}
+
+const (
+	pollInterval  = 200 * time.Millisecond
+	answerTimeout = 10 * time.Second // after this time without an answer, the node has stopped
+)
+
+var errNoAnswer = errors.New("the node has stopped, or does not answer")
+
+// waitForMembership shows what the node on this machine is doing, until it is a member. It has no time limit, because the key store may be large.
+func waitForMembership(ctx context.Context, i *command.Invocation, config node.Config) (node.SetupStatus, error) {
+	progress := i.NewProgress()
+	defer progress.Stop()
+	for answered := time.Now(); ; {
+		status, err := askNode(ctx, config)
+		switch {
+		case err != nil && time.Since(answered) > answerTimeout:
+			return status, fmt.Errorf("%w: %w", errNoAnswer, err)
+		case err != nil:
+		case status.Member:
+			return status, nil
+		case status.Rejected:
+			return status, fmt.Errorf("node %d is not a member: %s\nThe node keeps trying. When you have removed the cause, run this command again", config.Number, status.NotReady)
+		default:
+			answered = time.Now()
+			progress.ShowState(status.NotReady)
+		}
+		select {
+		case <-ctx.Done():
+			return status, fmt.Errorf("%w: the node goes on by itself, and `tumbler setup` shows its progress again", command.ErrInterrupted)
+		case <-time.After(pollInterval):
+		}
+	}
+}
+
+// askNode asks the node on this machine for its status, at its health port.
+func askNode(ctx context.Context, config node.Config) (status node.SetupStatus, err error) {
+	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d%s", config.Listen.Health, node.SetupPath), nil)
+	if err != nil {
+		return status, err
+	}
+	answer, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return status, err
+	}
+	defer answer.Body.Close()
+	if err := json.NewDecoder(io.LimitReader(answer.Body, 1<<16)).Decode(&status); err != nil || status.Number != config.Number {
+		return status, fmt.Errorf("another program answers at port %d", config.Listen.Health)
+	}
+	return status, nil
+}

@@ -1,0 +1,295 @@
+package node
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"time"
+
+	"tumbler/api/admin"
+	"tumbler/api/client"
+	"tumbler/cluster"
+	"tumbler/cryptounit/order"
+	"tumbler/durable"
+	"tumbler/failpoint"
+	"tumbler/fsm"
+	"tumbler/kms"
+	"tumbler/strictjson"
+)
+
+// JoinPlanFile is the file in data_dir with a JoinPlan, as JSON. The node deletes it when it is a member. The plan is not in the configuration, so that a node
+// whose disk is lost or not mounted never creates a second cluster.
+const JoinPlanFile = "join.json"
+
+// JoinPlan tells a new node how it becomes a member without an operator: it creates the cluster, or it joins with a token. `tumbler setup` writes the plan.
+type JoinPlan struct {
+	Peers   []string    `json:"peers"`            // addresses of the other nodes' ports for nodes, as host:port
+	Expires time.Time   `json:"expires"`          // after this time the node does not create the cluster, and the tokens are not valid
+	Token   string      `json:"token,omitempty"`  // join token, unless the node creates the cluster
+	Create  *NewCluster `json:"create,omitempty"` // not nil if the node creates the cluster
+}
+
+// NewCluster has the first API key and the first join tokens of a cluster, without their secrets.
+type NewCluster struct {
+	By         string         `json:"by"` // name of the operator
+	APIKeyID   order.ID       `json:"api_key_id"`
+	APIKeyHash order.Digest   `json:"api_key_hash"`
+	Tokens     []InvitedToken `json:"tokens,omitempty"`
+}
+
+// InvitedToken is the join token of one node, without its secret.
+type InvitedToken struct {
+	Node uint32       `json:"node"`
+	ID   order.ID     `json:"id"`
+	Hash order.Digest `json:"hash"`
+}
+
+const firstAPIKeyName = "bootstrap"
+
+// PlanCluster returns the plans for the nodes of a new cluster, and the secret of its first API key. Node N is at addresses[N-1], and has plans[N-1]. Node 1
+// creates the cluster. by is the name of the operator.
+func PlanCluster(addresses []string, by string, expires time.Time) (plans []JoinPlan, apiKey string, err error) {
+	key, apiKey, err := order.NewAPIKey(firstAPIKeyName)
+	if err != nil {
+		return nil, "", err
+	}
+	create := &NewCluster{By: by, APIKeyID: key.ID, APIKeyHash: key.Hash}
+	plans = []JoinPlan{{Peers: addresses[1:], Expires: expires, Create: create}}
+	for i := 1; i < len(addresses); i++ {
+		token, id, hash := admin.NewToken()
+		create.Tokens = append(create.Tokens, InvitedToken{Node: uint32(i + 1), ID: id, Hash: hash})
+		plans = append(plans, JoinPlan{Peers: append(addresses[:i:i], addresses[i+1:]...), Expires: expires, Token: token})
+	}
+	return plans, apiKey, nil
+}
+
+// Validate returns an error if a node cannot follow the plan.
+func (p JoinPlan) Validate() error {
+	switch {
+	case p.Create != nil && p.Token == "":
+		return nil
+	case p.Create != nil || len(p.Peers) == 0:
+		return errors.New("it must either create a cluster, or have a join token and the address of a member")
+	}
+	_, _, err := admin.ParseToken(p.Token)
+	return err
+}
+
+// Expired reports whether it is too late for the plan, by the clock of this machine.
+func (p JoinPlan) Expired() bool { return wallClock().After(p.Expires) }
+
+func decodeJoinPlan(data []byte) (plan JoinPlan, err error) {
+	if err := strictjson.Unmarshal(data, &plan); err != nil {
+		return plan, err
+	}
+	return plan, plan.Validate()
+}
+
+// createCluster creates a Raft log with this node as the only member, and proposes the first command. If it was interrupted by a crash, the next call completes
+// the rest. If that is not possible, the next call returns cluster.ErrInterrupted: then raft/ and state/ in data_dir must be emptied.
+func (n *Node) createCluster(ctx context.Context, c NewCluster, tokensExpire time.Time) (id fsm.ID, err error) {
+	if n.store.FeatureLevel() != 0 {
+		return id, fsm.ErrAlreadyBootstrapped
+	}
+	instance, err := order.ParseID(n.config.Instance)
+	if err != nil {
+		return id, fmt.Errorf("instance: %w", err)
+	}
+	if !n.cluster.Bootstrapped() {
+		if unit := n.unit.Status(); !unit.Cluster.IsZero() {
+			return id, fmt.Errorf("the crypto unit of this node belongs to cluster %v: %w", unit.Cluster, cluster.ErrLostLog)
+		}
+		if err := n.cluster.Bootstrap(ctx); err != nil {
+			return id, err
+		}
+	}
+	if err := n.peers.waitForTime(ctx); err != nil {
+		return id, err
+	}
+	rand.Read(id[:])
+	created := fsm.Change{At: fsm.TimeOf(n.clock.Now()), By: c.By}
+	bootstrap := &fsm.Bootstrap{
+		Cluster: id, Instance: instance, Incarnation: 1, FeatureLevel: supportedFeatureLevel(),
+		APIKey: &fsm.APIKeyRecord{ID: c.APIKeyID, Hash: c.APIKeyHash, Name: firstAPIKeyName, Grants: []fsm.Grant{{Role: string(kms.RoleManager)}}, Created: created},
+	}
+	for _, t := range c.Tokens {
+		bootstrap.Tokens = append(bootstrap.Tokens, fsm.TokenRecord{ID: t.ID, Hash: t.Hash, Unit: t.Node, Expires: fsm.TimeOf(tokensExpire), Created: created})
+	}
+	_, err = n.replica.Propose(ctx, bootstrap)
+	return id, err
+}
+
+// join makes this node a member of the cluster of the node at address. After the token it sends the identity of this node's unit and the configured instance.
+// Node.admit checks them on the leader.
+func (n *Node) join(ctx context.Context, address, token string) error {
+	if token != "" {
+		token += "/" + n.unit.Status().Identity.String() + "/" + n.config.Instance
+	}
+	return n.cluster.Join(ctx, address, token)
+}
+
+// joinProblem says why a node that follows a JoinPlan is not a member yet.
+type joinProblem struct {
+	reason   string
+	rejected bool // waiting alone does not help
+}
+
+const (
+	joinRetryInterval = time.Second      // pause between two attempts to follow a JoinPlan
+	joinStallTimeout  = 30 * time.Second // if a join makes no progress for this time, the node tries the next peer
+)
+
+// followJoinPlan makes this node a member, if data_dir has a JoinPlan. It also tries again after a rejection, because an operator may remove the cause.
+func (n *Node) followJoinPlan(ctx context.Context) {
+	path := filepath.Join(n.config.DataDir, JoinPlanFile)
+	data, err := durable.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return
+	}
+	var plan JoinPlan
+	if err == nil {
+		plan, err = decodeJoinPlan(data)
+	}
+	if err != nil {
+		n.fail(fmt.Errorf("%s: %w: delete the file, and run `tumbler setup` with a new invitation", path, err))
+		return
+	}
+	n.joinProblem.Store(&joinProblem{reason: "the node is looking for its cluster"})
+	defer n.joinProblem.Store(nil)
+	attempt := n.joinAsPlanned
+	if plan.Create != nil {
+		attempt = n.createAsPlanned
+	}
+	for problem := attempt(ctx, plan); problem != nil; problem = attempt(ctx, plan) {
+		if previous := n.joinProblem.Swap(problem); *previous != *problem && ctx.Err() == nil {
+			n.log.Warn("the node is not a member yet, and keeps trying", "reason", problem.reason)
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(joinRetryInterval):
+		}
+	}
+	if err := errors.Join(failpoint.Step("join-plan-removal", func() error { return os.Remove(path) }), syncDir(n.config.DataDir)); err != nil {
+		n.fail(err)
+	}
+}
+
+// createAsPlanned creates the cluster, unless it exists already. It returns nil if this node is a member afterwards.
+func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
+	if !n.cluster.Bootstrapped() {
+		for _, address := range plan.Peers {
+			if n.cluster.IsMemberAt(ctx, address) {
+				return &joinProblem{rejected: true, reason: "this node's invitation creates a new cluster, but the node at " + address + " belongs to one already. " +
+					"To replace a lost node, remove it with `tumbler tke unenroll`, and write a new invitation with `tumbler setup invite`"}
+			}
+		}
+		if plan.Expired() {
+			return &joinProblem{rejected: true, reason: "this node's invitation has expired: write a new one with `tumbler setup invite`"}
+		}
+	}
+	if _, err := n.createCluster(ctx, *plan.Create, plan.Expires); err != nil && !errors.Is(err, fsm.ErrAlreadyBootstrapped) {
+		return &joinProblem{rejected: true, reason: "cannot create the cluster: " + err.Error()}
+	}
+	return nil
+}
+
+// joinAsPlanned asks one peer after the other to admit this node. It returns nil if this node is a member afterwards.
+func (n *Node) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
+	var first error
+	for _, address := range plan.Peers {
+		if n.cluster.IsVoter() {
+			return nil
+		}
+		err := n.joinUnlessStalled(ctx, address, plan.Token)
+		switch {
+		case err == nil:
+			return nil
+		case !errors.Is(err, cluster.ErrSeed) && !errors.Is(err, errJoinStalled):
+			return &joinProblem{rejected: true, reason: "cannot join the cluster: " + err.Error()}
+		case first == nil:
+			first = err
+		}
+	}
+	return &joinProblem{reason: "waiting for a member of the cluster to answer: set up the first node, and check that this one can reach it (" + first.Error() + ")"}
+}
+
+var errJoinStalled = errors.New("the join makes no progress")
+
+// joinUnlessStalled is like join, but it returns errJoinStalled if nothing arrives for joinStallTimeout. The node at address may have died meanwhile.
+func (n *Node) joinUnlessStalled(ctx context.Context, address, token string) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	go func() {
+		var last cluster.JoinProgress
+		for {
+			select {
+			case <-ctx.Done():
+				return
+			case <-time.After(joinStallTimeout):
+			}
+			now, _ := n.cluster.JoinProgress()
+			if now.Received == last.Received && now.LastIndex == last.LastIndex {
+				cancel(errJoinStalled)
+			}
+			last = now
+		}
+	}()
+	err := n.join(ctx, address, token)
+	if err != nil && errors.Is(context.Cause(ctx), errJoinStalled) {
+		return fmt.Errorf("joining at %s: %w", address, errJoinStalled)
+	}
+	return err
+}
+
+// joiningReason says how far this node has got with becoming a member. It returns "" if the node is not trying to become one.
+func (n *Node) joiningReason() string {
+	if n.caughtUp.Load() {
+		return ""
+	}
+	const mebibytes = "the node is joining the cluster: it has received %s of %s MiB of the key store"
+	switch p, running := n.cluster.JoinProgress(); {
+	case !running:
+	case p.Waiting != nil:
+		return "the node is waiting until the cluster has a leader that admits it (" + p.Waiting.Error() + ")"
+	case p.Total > 0 && (p.Received < p.Total || p.LastIndex == 0):
+		return fmt.Sprintf(mebibytes, client.FormatCount(uint64(p.Received/mebibyte)), client.FormatCount(uint64(p.Total+mebibyte-1)/mebibyte))
+	case p.LastIndex > 0:
+		return "the node is joining the cluster: it has the log up to entry " + client.FormatCount(p.LastIndex)
+	case n.joinProblem.Load() == nil:
+		return "the node is joining the cluster"
+	}
+	if problem := n.joinProblem.Load(); problem != nil {
+		return problem.reason
+	}
+	return ""
+}
+
+// SetupPath is the path at the health port at which a node answers callers on its own machine with a SetupStatus.
+const SetupPath = "/setup"
+
+// SetupStatus is what `tumbler setup` asks the node on its machine.
+type SetupStatus struct {
+	Number      uint32 `json:"number"`
+	Fingerprint string `json:"fingerprint"`         // of the crypto unit
+	Member      bool   `json:"member"`              // the node belongs to a cluster, and has caught up with it
+	Rejected    bool   `json:"rejected,omitempty"`  // the node does not become a member unless an operator does what NotReady says
+	NotReady    string `json:"not_ready,omitempty"` // why the node does not do its work
+}
+
+func (n *Node) serveSetupStatus(w http.ResponseWriter, r *http.Request) {
+	if !fromLoopback(r) {
+		http.NotFound(w, r)
+		return
+	}
+	problem := n.joinProblem.Load()
+	status := SetupStatus{Number: n.config.Number, Fingerprint: n.unit.Status().Identity.String(), Member: n.caughtUp.Load() && problem == nil}
+	status.NotReady = n.notReadyReason()
+	status.Rejected = problem != nil && problem.rejected && status.NotReady == problem.reason
+	writeJSON(w, http.StatusOK, status)
+}
