@@ -263,8 +263,7 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 }
 
 func (n scheduleBackend) Audit(attempt func() (path string, err error)) error {
-	call := n.audit.Begin("backup.schedule", audit.CorrelationID(""), n.config.clusterAddress())
-	call.Caller, call.Name = fmt.Sprintf("tumbler://node/%d", n.config.Number), "schedule"
+	call := n.beginOwnCall("backup.schedule", "schedule")
 	if err := call.Start(); err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ import (
 
 	"tumbler/api/admin"
 	"tumbler/api/client"
+	"tumbler/audit"
 	"tumbler/cluster"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
@@ -193,10 +194,28 @@ func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 			return &joinProblem{rejected: true, reason: "this node's invitation has expired: write a new one with `tumbler setup invite`"}
 		}
 	}
-	if _, err := n.createCluster(ctx, *plan.Create, plan.Expires); err != nil && !errors.Is(err, fsm.ErrAlreadyBootstrapped) {
+	if n.store.FeatureLevel() != 0 { // the node was stopped after it had created the cluster
+		return nil
+	}
+	call := n.beginOwnCall("setup.create", plan.Create.By)
+	call.Detail, call.Grants = "API key "+plan.Create.APIKeyID.String(), []string{string(kms.RoleManager)}
+	err := call.Start()
+	if err == nil {
+		_, err = n.createCluster(ctx, *plan.Create, plan.Expires)
+	}
+	if err != nil && !errors.Is(err, fsm.ErrAlreadyBootstrapped) {
+		_ = call.End(audit.Failed, "create_failed") // the audit log reports its own failure
 		return &joinProblem{rejected: true, reason: "cannot create the cluster: " + err.Error()}
 	}
+	_ = call.End(audit.Done, "")
 	return nil
+}
+
+// beginOwnCall begins an entry in the audit log for something that the node does by itself. name says on whose behalf.
+func (n *Node) beginOwnCall(action, name string) *audit.Call {
+	call := n.audit.Begin(action, audit.CorrelationID(""), n.config.clusterAddress())
+	call.Caller, call.Name = fmt.Sprintf("tumbler://node/%d", n.config.Number), name
+	return call
 }
 
 // joinAsPlanned asks one peer after the other to admit this node. It returns nil if this node is a member afterwards.
@@ -209,6 +228,9 @@ func (n *Node) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
 		err := n.joinUnlessStalled(ctx, address, plan.Token)
 		switch {
 		case err == nil:
+			call := n.beginOwnCall("setup.join", "invitation")
+			call.Detail = "through " + address
+			_ = call.End(audit.Done, "") // the node is a member nevertheless, and the audit log reports its own failure
 			return nil
 		case !errors.Is(err, cluster.ErrSeed) && !errors.Is(err, errJoinStalled):
 			return &joinProblem{rejected: true, reason: "cannot join the cluster: " + err.Error()}

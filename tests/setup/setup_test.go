@@ -53,6 +53,7 @@ func TestLifeOfACluster(t *testing.T) {
 	caKey, apiKey := strings.Split(s.read("tumbler-cluster/ca.key"), "\n")[1], strings.TrimSpace(s.read("tumbler-cluster/manager.key"))
 	s.run(fmt.Sprintf(`test -z "$(grep -rlF -e %s -e %s a b c first.invite second.invite)"`, caKey, apiKey))
 	s.run(`test -z "$(find a b c tumbler-cluster \( -name '*.key' -o -name '*.invite' \) ! -perm 600 -o -name join.json)"`)
+	s.run("grep -rq setup.create a/data/audit; grep -rq setup.join b/data/audit")
 
 	// A renewed certificate is installed only on its own node, which goes on running.
 	s.run("tumbler pki renew node-2 --host keys.example.com", "tumbler setup --certificate node-2.pem")
