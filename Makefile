@@ -14,7 +14,7 @@ BENCH ?= .
 SEALING ?= on
 ONLY ?=
 # The packages with the longest tests are first, so that they start first.
-TEST ?= ./tests/operations ./cluster ./tests/web ./tests/e2e ./tests/cluster ./tests/rotationmodes ./tests/kills ./rewrap ./...
+TEST ?= ./tests/operations ./cluster ./tests/alerts ./tests/web ./tests/e2e ./tests/cluster ./tests/rotationmodes ./tests/kills ./rewrap ./...
 # These packages are tested without the race detector. It would find nothing, and make the tests ten times slower: a simulated cluster runs in one goroutine,
 # the model in another program, and planted bugs are only type-checked.
 WITHOUT_RACE_DETECTOR := tumbler/tests/sim tumbler/tests/model tumbler/tests/mutants
@@ -46,7 +46,7 @@ SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards deb image test test-package test-kills e2e rotation-modes keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
+.PHONY: help deps build cards deb image test test-package test-kills e2e rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -100,6 +100,9 @@ e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tk
 
 rotation-modes: deps ## rotate the master key in every way (recovery units, key parts in files, smart cards), with KEYS=10000
 	CGO_ENABLED=1 go test $(TAGS) -count 1 -timeout 30m -v ./tests/rotationmodes -keys $(KEYS)
+
+alerts: deps ## test the alert rules: cause each trouble in a cluster that Prometheus watches, one at a time (as root)
+	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/alerts -one-by-one
 
 keep: ## save data directories of this release for tests/upgrade (NAME=0.1.0)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -run '^TestSaveReleaseData$$' ./tests/upgrade -args -keep $(CURDIR)/tests/upgrade/testdata/$(NAME).tar.gz

@@ -181,7 +181,7 @@ func InspectCheckpoint(path string, logger hclog.Logger) (applied uint64, cluste
 
 // VerifyCheckpoint reads every record of a checkpoint, and calls check for each blob of the current epoch. It returns an error if a file is damaged, if blobs
 // are missing, or if a store that supports featureLevel could not open the checkpoint.
-func VerifyCheckpoint(ctx context.Context, path string, featureLevel uint32, check func(blob []byte) error) (err error) {
+func VerifyCheckpoint(ctx context.Context, path string, featureLevel uint32, check func(n uint64, blob []byte) error) (err error) {
 	db, err := openCheckpoint(vfs.Default, path, hclog.NewNullLogger())
 	if err != nil {
 		return err
@@ -197,7 +197,7 @@ func VerifyCheckpoint(ctx context.Context, path string, featureLevel uint32, che
 			return true, err
 		}
 		blobs++
-		return true, check(value)
+		return true, check(blobNumber(key), value)
 	})
 	if want := control.cluster.KeyCounts.Total(); err == nil && blobs != want {
 		return fmt.Errorf("the store has %d encrypted keys, and should have %d", blobs, want)

@@ -253,8 +253,9 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 		return err
 	}
 	return cryptounit.CheckSealedFile(sealer, unitFile, func(check func([]byte) error) error {
-		return fsm.VerifyCheckpoint(ctx, scratch, supportedFeatureLevel(), func(blob []byte) error {
+		return fsm.VerifyCheckpoint(ctx, scratch, supportedFeatureLevel(), func(number uint64, blob []byte) error {
 			if err := check(blob); err != nil {
+				n.damaged.add(number)
 				return fmt.Errorf("key %s cannot be decrypted: %w. `tumbler cluster digest` shows whether only this node has the damage", blobKeyID(blob), err)
 			}
 			return nil

@@ -36,3 +36,26 @@ func TestHealthPortAnswersConcurrentCalls(t *testing.T) {
 	}
 	all.Wait()
 }
+
+func TestOtherMachinesShareOneResult(t *testing.T) {
+	computed := 0
+	shared := newSharedResult(func() int { computed++; return computed })
+	get := func(from string) int {
+		value, _ := shared.get(&http.Request{RemoteAddr: from})
+		return value
+	}
+	start := time.Now()
+	for range 1000 {
+		get("192.0.2.1:1000")
+	}
+	if most := 1 + int(time.Since(start)/time.Second); computed > most {
+		t.Errorf("the node computed %d results for other machines, want at most %d", computed, most)
+	}
+	if before := computed; get("127.0.0.1:1000") == before {
+		t.Error("a caller on this machine got an old result")
+	}
+	shared.at = shared.at.Add(-time.Second)
+	if before := computed; get("192.0.2.1:1000") == before {
+		t.Error("another machine got a result that is older than a second")
+	}
+}

@@ -3,7 +3,7 @@
 set -euo pipefail
 
 # A command, and the package of Debian and Ubuntu that has it
-needed=(chromium:chromium fish:fish gcc:gcc git:git ip:iproute2 iptables:iptables make:make node:nodejs npm:npm ps:procps softhsm2-util:softhsm2 spin:spin strace:strace zsh:zsh)
+needed=(chromium:chromium fish:fish gcc:gcc git:git ip:iproute2 iptables:iptables make:make node:nodejs npm:npm prometheus:prometheus ps:procps softhsm2-util:softhsm2 spin:spin strace:strace zsh:zsh)
 # For `make test-package`
 needed+=(crun:crun mmdebstrap:mmdebstrap podman:podman systemd-nspawn:systemd-container)
 
@@ -23,6 +23,8 @@ if [ ${#missing[@]} -gt 0 ]; then
     exit 1
   fi
   export DEBIAN_FRONTEND=noninteractive
+  # The package would start a Prometheus server, now and at each boot. The tests need only the programs, so mask its unit.
+  case " ${missing[*]} " in *' prometheus '*) mkdir -p /etc/systemd/system && ln -sf /dev/null /etc/systemd/system/prometheus.service ;; esac
   apt-get update -qq
   apt-get install -y -qq --no-install-recommends "${missing[@]}"
 fi

@@ -1,0 +1,199 @@
+# Alert rules for Prometheus. Each cluster is one job, whose name begins with "tumbler".
+# critical: programs cannot use keys, or that is one failure away; call somebody. warning: look at it on the same day.
+#
+# Rules about the whole cluster use only nodes that know a leader. A node that is cut off has an old state, and thinks that all others are gone.
+groups:
+  - name: tumbler-cluster
+    rules:
+      - alert: TumblerNoLeader
+        expr: max by (job) (tumbler_has_leader) == 0 and max by (job) (tumbler_voters) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has no leader, and serves no keys"
+          description: Start the nodes that are down, and check the network between the nodes. More than half must run. `tumbler cluster status` shows which are missing.
+
+      - alert: TumblerQuorumAtRisk
+        expr: |
+          max by (job) (
+            tumbler_voters_alive < tumbler_voters
+            and tumbler_voters_alive - 1 <= tumbler_voters / 2
+            and tumbler_has_leader == 1
+          )
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} stops if one more node fails"
+          description: Stop no other node. Start those that `tumbler cluster status` shows as down, or replace them if they are lost (docs/operations.md).
+
+      - alert: TumblerUnitMissing
+        expr: max by (job, unit) (tumbler_unit_missing == 1 and on (job, instance) tumbler_has_leader == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node of crypto unit {{ $labels.unit }} does not answer other nodes of {{ $labels.job }}"
+          description: No rotation can start without it. Start the node, or check its network. If it is lost, replace it (docs/operations.md).
+
+      - alert: TumblerWebhookStuck
+        expr: max by (job, webhook) (tumbler_webhook_waiting > 0 and on (job, instance) tumbler_has_leader == 1)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Webhook {{ $labels.webhook }} of {{ $labels.job }} does not get its notifications"
+          description: "`tumbler notifications webhooks` says why. Repair the receiver. The cluster keeps trying."
+
+  - name: tumbler-keys
+    rules:
+      - alert: TumblerKeyUndecryptable
+        expr: max by (job) (tumbler_blobs_undecryptable) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A node of {{ $labels.job }} cannot decrypt a key"
+          description: >-
+            The key is damaged on the disk. Keep all backups. The metric tumbler_blobs_undecryptable names the node, and `tumbler tke auto-mk-rotate --dry-run` with its
+            address names the key. A rotation repairs the key if another node has a good copy. Otherwise see "A rotation is blocked" in docs/troubleshooting.md.
+
+      - alert: TumblerKeyQuarantined
+        expr: max by (job) (tumbler_blobs_quarantined > 0 and tumbler_has_leader == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has keys in quarantine, which programs cannot use"
+          description: Import their material again with `tumbler kms key restore`, or delete and purge them. See "A rotation is blocked" in docs/troubleshooting.md.
+
+      - alert: TumblerRotationStalled
+        expr: |
+          max by (job, state) (
+            tumbler_rotation_state{state!~"none|complete|cancelled|blocked"}
+            and on (job, instance) (
+              changes(tumbler_rotation_keys_rewrapped[5m]) + changes(tumbler_rotation_keys_verified[5m]) == 0
+              and tumbler_rotation_waits_for_people == 0
+              and tumbler_has_leader == 1
+            )
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The master key rotation of {{ $labels.job }} makes no progress in the state {{ $labels.state }}"
+          description: "`tumbler tke rotation status` shows what it waits for. Usually a node is down, or a disk is nearly full. See docs/troubleshooting.md."
+
+      - alert: TumblerRotationBlocked
+        expr: max by (job) (tumbler_rotation_state{state="blocked"} and on (job, instance) tumbler_has_leader == 1)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The master key rotation of {{ $labels.job }} is blocked by keys that no running node can decrypt"
+          description: Start the nodes that are down, or cancel the rotation, or quarantine the keys. See "A rotation is blocked" in docs/troubleshooting.md.
+
+      - alert: TumblerRotationWaitsForPeople
+        expr: max by (job) (tumbler_rotation_waits_for_people == 1 and tumbler_has_leader == 1)
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "The master key rotation of {{ $labels.job }} is paused, or waits for key parts or signatures"
+          description: "`tumbler tke rotation status` shows what it waits for. Continue the rotation, or cancel it."
+
+  - name: tumbler-nodes
+    rules:
+      - alert: TumblerNodeDown
+        expr: up{job=~"tumbler.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus gets no metrics from {{ $labels.instance }}"
+          description: Start the node; its log says why it has stopped. If it runs, check listen.health_host, the firewall, and whether its certificate has expired.
+
+      - alert: TumblerAllNodesDown
+        expr: max by (job) (up{job=~"tumbler.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus gets no metrics from any node of {{ $labels.job }}"
+          description: Run `tumbler cluster status`, and start the nodes. If they run, check the network, and whether their certificates have expired.
+
+      - alert: TumblerNodeNotReady
+        expr: tumbler_ready == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but does not do its work"
+          description: "`tumbler cluster status` shows the reason, and so does /readyz if you ask on the node itself."
+
+      # 501 is the answer to a feature that Tumbler does not have.
+      - alert: TumblerRequestsFail
+        expr: |
+          sum by (job, instance) (rate(tumbler_requests_total{api="keys", code=~"5..", code!="501"}[5m]))
+          / sum by (job, instance) (rate(tumbler_requests_total{api="keys"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than 5% of the requests for keys fail on {{ $labels.instance }}"
+          description: The log of the node has the errors. Send programs to the other nodes, and run `tumbler cluster status`.
+
+      - alert: TumblerAuditLogUnwritable
+        expr: tumbler_audit_writable == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log, and rejects calls"
+          description: Check the disk, and the directory audit in data_dir. The log of the node has the reason. The node continues by itself.
+
+      - alert: TumblerDiskLow
+        expr: tumbler_disk_low == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full"
+          description: The node accepts no new keys, and rotations stop. Make space. For instance, move old files of the audit log to another machine (docs/audit.md).
+
+      - alert: TumblerClockWrong
+        expr: abs(tumbler_clock_ahead_seconds) > 5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from those of the other nodes"
+          description: Compare it with a clock that you trust, set the wrong one, and let NTP keep it right.
+
+      - alert: TumblerLogLinesDropped
+        expr: increase(tumbler_log_dropped_lines_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops lines of its log"
+          description: Check the program that reads the node's standard error, such as journald, and its disk. The audit log is not affected.
+
+  - name: tumbler-certificates-and-backups
+    rules:
+      - alert: TumblerCertificateDue
+        expr: tumbler_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 30 days"
+          description: Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/operators.md). The node needs no restart.
+
+      - alert: TumblerCertificateExpiring
+        expr: tumbler_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 7 days"
+          description: Then nobody can connect to the node. Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/operators.md).
+
+      # Also fires if the node has never made a backup.
+      - alert: TumblerBackupDue
+        expr: time() - tumbler_backup_last_success_timestamp_seconds > 1.5 * tumbler_backup_interval_seconds
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has missed a scheduled backup"
+          description: "`tumbler cluster status` and the log of the node say why. Check that the directory backup.to exists, can be written, and has space."
+
+      # Delete this rule if a program of your own runs `tumbler cluster backup save`.
+      - alert: TumblerNoBackupSchedule
+        expr: max by (job) (tumbler_serves_keys) == 1 unless on (job) tumbler_backup_interval_seconds
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "No running node of {{ $labels.job }} makes backups"
+          description: Add `backup` to the configuration of a node, and start it again (docs/operations.md).
