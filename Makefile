@@ -166,7 +166,7 @@ bench: build ## measure the speed of a rotation, and of its pipeline without a c
 micro: ## run the Go benchmarks (BENCH=regexp for some)
 	go test $(TAGS) -run '^$$' -bench '$(BENCH)' -benchmem ./...
 
-ci: lint test demo leak-test leak-proof ## run all checks that a change must pass
+ci: lint test test-package demo leak-test leak-proof ## run all checks that a change must pass
 	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
 	@$(MAKE) chaos KILLS=10
 	@$(MAKE) attack
