@@ -45,13 +45,10 @@
 package cluster
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"io"
-	"log"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -60,6 +57,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"tumbler/cluster/storage"
+	"tumbler/quiet"
 )
 
 // Cluster is this node's part of a cluster. Its methods are safe for concurrent use.
@@ -94,7 +92,8 @@ type Cluster struct {
 	comparedMark       uint64     // number of the newest log mark that more than half of the voters have seen
 	missedChanges      bool       // errMissedChanges was logged
 
-	// What is wrong with members: see members.go and lost_log.go.
+	// What is wrong with members: see members.go, presence.go and lost_log.go.
+	presence          presence
 	movedAddresses    addressBook                             // where members said that they can be reached. They may have moved
 	lostLogAddresses  addressBook                             // addresses of nodes that tried to join with the number of a member, but without its log
 	lostLogReportedAt atomicTime                              // when another node last reported that this one has lost its log
@@ -141,7 +140,8 @@ func Open(config Config) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Cluster{cfg: cfg, logger: cfg.Logger.Named("cluster"), lastApplied: newLastApplied()}
+	c := &Cluster{cfg: cfg, logger: quiet.New(cfg.Logger.Named("cluster"), ownRule), lastApplied: newLastApplied()}
+	c.presence.logger = c.logger
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.failedCh = make(chan struct{})
 	c.localReads.round, c.leaderReads.round = c.fetchReadIndex, c.computeReadIndex
@@ -223,7 +223,7 @@ func (c *Cluster) openNetwork() error {
 		number, _ := c.leaderTracker.get()
 		return number
 	}
-	if c.gossip, err = openGossip(c.Address(), c.calls, shutdownLogger{c.cfg.Logger.Named("gossip"), c.shuttingDown.Load}); err != nil {
+	if c.gossip, err = openGossip(c.Address(), c.calls, quiet.New(c.cfg.Logger.Named("gossip"), libraryRule(c.shuttingDown.Load))); err != nil {
 		return err
 	}
 	for method, h := range map[string]endpoint{
@@ -269,7 +269,7 @@ func (c *Cluster) raftConfig(logger hclog.Logger) *raft.Config {
 }
 
 func (c *Cluster) startRaft() error {
-	logger := shutdownLogger{c.cfg.Logger.Named("raft"), c.shuttingDown.Load}
+	logger := quiet.New(c.cfg.Logger.Named("raft"), libraryRule(c.shuttingDown.Load))
 	backlog := &applyBacklog{limit: c.cfg.SnapshotBytes / 2, committed: c.commitIndex, applied: c.cfg.FSM.AppliedIndex, waitApplied: c.cfg.FSM.WaitApplied}
 	c.log.WaitForCapacity = func(index uint64, bytes int64) { backlog.waitForCapacity(c.ctx, index, bytes) }
 	c.raftStore = storage.NewRaftStore(c.log, c.cfg.FSM.AppliedIndex)
@@ -435,42 +435,3 @@ func (c *Cluster) TableDigest(index, term uint64) ([sha256.Size]byte, bool) {
 // PrepareShutdown announces that this node will close soon. From now on, errors of Raft and memberlist are logged at debug level, because each closed
 // connection causes some.
 func (c *Cluster) PrepareShutdown() { c.shuttingDown.Store(true) }
-
-// shutdownLogger writes errors at debug level while the node shuts down.
-type shutdownLogger struct {
-	hclog.Logger
-	shuttingDown func() bool
-}
-
-func (l shutdownLogger) Error(message string, args ...any) {
-	if l.shuttingDown() {
-		l.Debug(message, args...)
-		return
-	}
-	l.Logger.Error(message, args...)
-}
-
-func (l shutdownLogger) With(args ...any) hclog.Logger {
-	return shutdownLogger{l.Logger.With(args...), l.shuttingDown}
-}
-
-// lineLogger returns a logger for memberlist, whose lines begin with their level.
-func (l shutdownLogger) lineLogger() *log.Logger {
-	return log.New(shutdownLineWriter{l.StandardWriter(&hclog.StandardLoggerOptions{InferLevels: true}), l.shuttingDown}, "", 0)
-}
-
-type shutdownLineWriter struct {
-	io.Writer
-	shuttingDown func() bool
-}
-
-func (w shutdownLineWriter) Write(line []byte) (int, error) {
-	out := line
-	if w.shuttingDown() {
-		out = bytes.Replace(line, []byte("[ERR]"), []byte("[DEBUG]"), 1)
-	}
-	if _, err := w.Writer.Write(out); err != nil {
-		return 0, err
-	}
-	return len(line), nil
-}

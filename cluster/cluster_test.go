@@ -222,27 +222,6 @@ func TestCloseLeavesNothingRunning(t *testing.T) {
 	})
 }
 
-func TestShutdownLoggerHidesErrors(t *testing.T) {
-	var out bytes.Buffer
-	ending := false
-	q := shutdownLogger{hclog.New(&hclog.LoggerOptions{Output: &out, Level: hclog.Trace}), func() bool { return ending }}
-	logAll := func() string {
-		out.Reset()
-		q.Error("one")
-		q.With("peer", 1).Error("two")
-		q.lineLogger().Printf("[ERR] memberlist: three")
-		q.Warn("four")
-		return out.String()
-	}
-	if text := logAll(); strings.Count(text, "[ERROR]") != 3 || strings.Count(text, "[WARN]") != 1 {
-		t.Errorf("before the shutdown:\n%s", text)
-	}
-	ending = true
-	if text := logAll(); strings.Count(text, "[ERROR]") != 0 || strings.Count(text, "[DEBUG]") != 3 || strings.Count(text, "[WARN]") != 1 {
-		t.Errorf("during the shutdown:\n%s", text)
-	}
-}
-
 // TestLibrarySettings checks settings of Bolt and Raft that no other test would miss.
 func TestLibrarySettings(t *testing.T) {
 	dir := t.TempDir()

@@ -18,8 +18,8 @@ var (
 	ErrNoLeader = errors.New("this node can reach no leader of the cluster: check that more than half of the members run and are connected")
 
 	// ErrNotBootstrapped means that this node belongs to no cluster.
-	ErrNotBootstrapped = errors.New("this node does not belong to a cluster yet: run `tumbler cluster bootstrap` on the first node, " +
-		"or `tumbler cluster join` to add this one")
+	ErrNotBootstrapped = errors.New("this node does not belong to a cluster yet: set it up with an invitation (`tumbler setup`), " +
+		"or add it to a cluster by hand (`tumbler cluster join`). Run `tumbler cluster bootstrap` only if no cluster exists yet")
 
 	// ErrAlreadyBootstrapped means that this node cannot create a cluster, because it belongs to one.
 	ErrAlreadyBootstrapped = errors.New("this node already belongs to a cluster: to move it, remove it there, copy the audit log (audit/ in its data directory) " +

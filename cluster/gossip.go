@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/go-msgpack/v2/codec"
 	"github.com/hashicorp/memberlist"
 	"github.com/hashicorp/raft"
@@ -79,7 +80,7 @@ func decodeGossipMeta(b []byte) (m gossipMeta, err error) {
 const gossipVersion = memberlist.ProtocolVersion2Compatible
 
 // openGossip starts memberlist. address is where other nodes reach this one.
-func openGossip(address string, calls *calls, logger shutdownLogger) (*gossip, error) {
+func openGossip(address string, calls *calls, logger hclog.Logger) (*gossip, error) {
 	own := gossipMeta{Address: address}
 	signed := calls.creds.signer.sign(own.signingInput(calls.id))
 	own.Key, own.Signature = signed.Key, signed.Value
@@ -99,7 +100,7 @@ func openGossip(address string, calls *calls, logger shutdownLogger) (*gossip, e
 	conf.Transport = transport
 	conf.DisableTcpPings = true    // they would use the same connections as packets
 	conf.EnableCompression = false // a small compressed message could expand to gigabytes
-	conf.Logger = logger.lineLogger()
+	conf.Logger = lineLogger(logger)
 	conf.Delegate = metaDelegate(meta)
 	conf.Alive = aliveDelegate{calls.isMember, calls.id}
 	conf.Events = live

@@ -20,6 +20,10 @@ type Member struct {
 	Leader  bool // as far as this node knows
 	Alive   bool // its node answers, as far as this node knows
 	LostLog bool // the node with this number has another log. Remove the member, and let the node join again
+
+	// LastAnswer is when the member last answered this node. If it has not since this node started, NeverAnswered is set, and LastAnswer is the first attempt.
+	LastAnswer    time.Time
+	NeverAnswered bool
 }
 
 // server is a member in Raft's newest configuration.
@@ -170,9 +174,10 @@ func (c *Cluster) Members() []Member {
 		_, isAlive := alive[s.ID]
 		helloErr, called := hellos[s.ID]
 		isAlive = isAlive || s.ID == c.id || called && helloErr == nil // without a majority, members answer but accept no gossip
+		lastAnswer, answered := c.presence.lastAnswer(s.ID)
 		out = append(out, Member{
 			Number: s.number, ID: string(s.ID), Address: string(s.Address), Voter: s.Suffrage == raft.Voter, Leader: s.number == leader,
-			Alive: isAlive, LostLog: !isAlive && errors.Is(helloErr, ErrLostLog),
+			Alive: isAlive, LostLog: !isAlive && errors.Is(helloErr, ErrLostLog), LastAnswer: lastAnswer, NeverAnswered: !answered,
 		})
 	}
 	return out
@@ -255,8 +260,10 @@ func (c *Cluster) joinMissingGossip() {
 	defer cancel()
 	alive := c.gossip.alive()
 	var missing []raft.ServerID
-	for id := range c.memberAddresses() {
-		if _, isAlive := alive[id]; !isAlive && id != c.id {
+	others := c.memberAddresses()
+	delete(others, c.id)
+	for id := range others {
+		if _, isAlive := alive[id]; !isAlive {
 			missing = append(missing, id)
 		}
 	}
@@ -289,6 +296,11 @@ func (c *Cluster) joinMissingGossip() {
 	slices.Sort(elsewhere)
 	c.lastHellos.Store(&hellos)
 	c.inOtherCluster.Store(&elsewhere)
+	if c.ctx.Err() == nil && !c.shuttingDown.Load() {
+		leader, _ := c.leaderTracker.get()
+		c.presence.update(others, hellos)
+		c.presence.updateLeader(leader)
+	}
 }
 
 // isInOtherCluster reports whether the node with a member's number belongs to another cluster.

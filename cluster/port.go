@@ -111,9 +111,12 @@ func connectionLimits() overload.Limits {
 // logRejected logs a rejected connection. If there are many, it logs only some of them.
 func (p *port) logRejected(from net.Addr, err error) {
 	if skipped, allowed := p.rejectionLog.Allow(); allowed {
-		p.logger.Warn("rejected a connection", "from", from, "error", err, "not_logged", skipped)
+		host, _, _ := net.SplitHostPort(from.String()) // without the port, which is new for each connection
+		p.logger.Warn(rejectedConnection, "from", host, "error", err, "not_logged", skipped)
 	}
 }
+
+const rejectedConnection = "rejected a connection"
 
 func listenError(key, address string, err error) error {
 	hint := "use an address of this machine"
