@@ -65,14 +65,33 @@ func testStatus() client.Status {
 			Leader: 2, Members: 5, Alive: 4, Initialized: true, CurrentPattern: strings.Repeat("3", 64), Epoch: 1, Blobs: client.KeyCounts{SystemInternal: 1, KMS: 10000}},
 		Service:  client.ServiceStatus{BlockedOperations: []string{"create", "import"}, Reason: "MASTER_KEY_ROTATION_IN_PROGRESS"},
 		Rotation: &client.RotationSummary{Number: 2, Kind: "rotate", State: client.StateRewrapping, Percent: 41.5, WaitingFor: "partitions to be written"},
-		Warnings: []string{"node 5 does not answer"},
+		Members:  testMembers(),
+		Warnings: []string{"node 5 has not answered since 2026-11-25T12:00:00Z (3h05m)"},
 	}
+}
+
+// testMembers returns members with long addresses and large numbers, which the tables must have room for.
+func testMembers() (members []client.Member) {
+	for n := uint32(1); n <= 5; n++ {
+		members = append(members, client.Member{Number: n, Address: fmt.Sprintf("node-%d.example.com:8444", n), APIAddress: fmt.Sprintf("node-%d.example.com:8443", n),
+			Role: "operational", Version: "1.0", FeatureLevel: 3, Voter: true, Leader: n == 2, Alive: true, Ready: true, AppliedIndex: 12_345_678, DiskFree: 200 << 30,
+			Clock: &client.Clock{AheadSeconds: -0.2}})
+	}
+	members[2].Version, members[2].FeatureLevel, members[2].DiskLow, members[2].Clock = "1.1", 4, true, &client.Clock{AheadSeconds: -5184000, Wrong: true}
+	members[4] = client.Member{Number: 5, Address: members[4].Address, APIAddress: members[4].APIAddress, Role: "recovery", Voter: true,
+		Down: &client.Absence{Since: noon, Seconds: 11100}}
+	return members
 }
 
 func TestClusterStatusText(t *testing.T) {
 	f := newFakeNode(t)
 	f.answer("GET /status", func(*http.Request) any { return testStatus() })
-	checkGolden(t, "cluster-status.txt", f.mustRun("", "cluster", "status"))
+	code, out, errs := f.run(t.Context(), "", "cluster", "status")
+	if code != command.ExitDegraded || errs != "" {
+		t.Errorf("the exit code is %d, and standard error has %q", code, errs)
+	}
+	checkGolden(t, "cluster-status.txt", out)
+	checkGolden(t, "cluster-upgrade-status.txt", f.mustRun("", "cluster", "upgrade", "status"))
 }
 
 func TestMembersText(t *testing.T) {
@@ -82,7 +101,7 @@ func TestMembersText(t *testing.T) {
 		if !bootstrapped {
 			return client.Members{}
 		}
-		return client.Members{Members: []client.Member{{Number: 1, Address: "localhost:8444", APIAddress: "localhost:8443", Voter: true, Leader: true, Alive: true, Ready: true, AppliedIndex: 1234, Clock: &client.Clock{AheadSeconds: -0.2}}, {Number: 2, Address: "localhost:8454", DiskFree: 300 << 20, DiskLow: true, Clock: &client.Clock{AheadSeconds: -5184000, Wrong: true}}}}
+		return client.Members{Members: testMembers()}
 	})
 	before := f.mustRun("", "cluster", "members")
 	bootstrapped = true

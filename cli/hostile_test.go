@@ -33,7 +33,8 @@ func TestTextFromAHostileNodeIsEscaped(t *testing.T) {
 	f := newFakeNode(t)
 	f.answer("GET /status", func(*http.Request) any {
 		return client.Status{Node: client.NodeStatus{Role: hostileText, Location: hostileText, Version: hostileText, NotReady: hostileText}, Cluster: client.ClusterStatus{Bootstrapped: true, ID: hostileText},
-			Service: client.ServiceStatus{BlockedOperations: []string{hostileText}, Reason: hostileText}, Rotation: &client.RotationSummary{State: hostileText, WaitingFor: hostileText}, Warnings: []string{hostileText}}
+			Service: client.ServiceStatus{BlockedOperations: []string{hostileText}, Reason: hostileText}, Rotation: &client.RotationSummary{State: hostileText, WaitingFor: hostileText}, Warnings: []string{hostileText},
+			Members: []client.Member{{APIAddress: hostileText, Role: hostileText, Version: hostileText}}}
 	})
 	f.answer("GET /members", func(*http.Request) any {
 		return client.Members{Members: []client.Member{{Number: 1, Address: hostileText}}}

@@ -2,11 +2,12 @@ package fsm
 
 import "fmt"
 
-// FeatureLevel is the highest feature level that this release supports. A feature level is a version of the log's format. The leader raises the level of a
-// cluster (RaiseFeatureLevel) when all members support a higher one.
+// FeatureLevel is the highest feature level that this release supports. A feature level is a version of the log's format. An operator raises the level of a
+// cluster (`tumbler cluster upgrade finalize`) when all members support a higher one. Until then the former release must be able to start again on every node.
 //
 // Add 1 in the first change after a release that puts something into the log which that release does not know: a new command, or a new effect of an old one.
-// The new effect must depend on Cluster.FeatureLevel. For a new command, commandTypes has the level.
+// The new effect must depend on Cluster.FeatureLevel. For a new command, commandTypes has the level. The same holds for everything else that a node
+// writes or sends: a new format of the store, of snapshots, of backups or of the crypto unit's file may be used only at the new level.
 const FeatureLevel = 1
 
 // Bootstrap creates a cluster. It is the first command of the log.
@@ -66,8 +67,8 @@ func (c *RaiseFeatureLevel) apply(t *tx) error {
 // the command is not rejected, since newer members accept the same log entry.
 func (s *Store) checkSupported(level uint32) error {
 	if level > s.config.FeatureLevel {
-		return fmt.Errorf("%w: the cluster is at feature level %d, this release supports %d: install a newer release on this node",
-			ErrUndecodable, level, s.config.FeatureLevel)
+		return fmt.Errorf("%w: it is at feature level %d, and this release supports %d. The data of this node is not damaged: "+
+			"start the node with the newer release", ErrNewerCluster, level, s.config.FeatureLevel)
 	}
 	return nil
 }
@@ -75,7 +76,7 @@ func (s *Store) checkSupported(level uint32) error {
 // checkFeatureLevel returns ErrFeatureLevel if a cluster at this feature level may have members that do not know the command.
 func checkFeatureLevel(c Command, level uint32) error {
 	if needs := commandTypes[CommandNumber(c)].level; needs > max(level, 1) {
-		return ErrFeatureLevel.with("it needs level %d, and the cluster is at level %d until every member runs a release that supports more", needs, level)
+		return ErrFeatureLevel.with("it needs level %d, and the cluster is at level %d until the upgrade is finalized", needs, level)
 	}
 	return nil
 }

@@ -231,7 +231,7 @@ func TestFeatureLevel(t *testing.T) {
 	older.expect(ErrFeatureLevel, &SetThrottle{})
 	raise := must(Encode(&RaiseFeatureLevel{Level: FeatureLevel + 1}, RequestID{}))
 	answer := older.store.Apply(&raft.Log{Index: older.index + 1, Type: raft.LogCommand, Data: raise})
-	if err, _ := answer.(error); !errors.Is(err, ErrUndecodable) || !errors.Is(err, ErrStopped) {
+	if err, _ := answer.(error); !errors.Is(err, ErrNewerCluster) || !errors.Is(err, ErrStopped) {
 		t.Errorf("a node of an older release goes on: %v", err)
 	}
 
@@ -244,7 +244,7 @@ func TestFeatureLevel(t *testing.T) {
 	if err := errors.Join(newer.store.Flush(), newer.store.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if store, err := Open(Config{Dir: newer.store.config.Dir}); !errors.Is(err, ErrUndecodable) {
+	if store, err := Open(Config{Dir: newer.store.config.Dir}); !errors.Is(err, ErrNewerCluster) {
 		t.Errorf("a node of an older release opens the store: %v, %v", store, err)
 	}
 }

@@ -137,6 +137,7 @@ var (
 var (
 	ErrNotFound     = errors.New("not found in the replicated state")
 	ErrQuarantined  = errors.New("the key material is quarantined: import it again or purge the key")
+	ErrNewerCluster = errors.New("the cluster was upgraded to a newer release")
 	ErrUndecodable  = errors.New("the data cannot be decoded")
 	ErrWrongCluster = errors.New("the store or a snapshot belongs to another cluster")
 	ErrAheadOfLog   = errors.New("the replicated state is newer than the log, so the log has lost entries")

@@ -84,9 +84,15 @@ func (n adminBackend) Status() client.NodeStatus {
 	reason := n.notReadyReason()
 	return client.NodeStatus{
 		Number: n.config.Number, Role: n.config.Role, Location: n.config.Location, Version: Version, StartedAt: n.started.UTC(),
-		Ready: reason == "", NotReady: reason, Joining: n.joiningReason() != "", AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
+		Ready: reason == "", NotReady: reason, Joining: n.joiningReason() != "", Stale: n.isStale(),
+		AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
 		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.droppedLines(),
 	}
+}
+
+// isStale reports whether this node is joining, belongs or belonged to a cluster, and was not up to date since it started.
+func (n *Node) isStale() bool {
+	return !n.caughtUp.Load() && (n.cluster.Bootstrapped() || n.cluster.LostLog() || n.joiningReason() != "" || !n.unit.Status().Cluster.IsZero())
 }
 
 // Bootstrap creates a cluster, and its first API key.
@@ -194,12 +200,18 @@ func (c adminCluster) Members() []client.Member {
 		if m.Number == c.node.config.Number {
 			report.NotReady, report.KeyParts = c.node.notReadyReason(), keyParts(c.node.unit)
 		}
-		members = append(members, client.Member{
+		member := client.Member{
 			Number: m.Number, ID: m.ID, Address: m.Address, Voter: m.Voter, Leader: m.Leader, Alive: m.Alive, LostLog: m.LostLog && !restored,
-			NotReady: report.NotReady, AppliedIndex: report.Applied,
+			NotReady: report.NotReady, AppliedIndex: report.Applied, Version: report.Version, FeatureLevel: report.FeatureLevel,
 			DiskFree: report.Free, DiskLow: report.Low, Clock: c.node.peers.clockOf(m.Number), KeyParts: report.KeyParts,
 			Upkeep: c.node.lastUpkeep(m.Number),
-		})
+		}
+		if !m.Alive {
+			downFor := time.Since(m.LastAnswer)
+			member.Down = &client.Absence{Since: c.node.clock.nowOrMachineTime().Add(-downFor).UTC().Truncate(time.Second), Seconds: int64(downFor.Seconds()),
+				OrLonger: m.NeverAnswered}
+		}
+		members = append(members, member)
 	}
 	return members
 }

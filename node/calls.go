@@ -34,6 +34,7 @@ const (
 	callDiverged          = "state-differs"
 	callVerifyFailure     = "rewrap-found"
 	callFeatureLevel      = "feature-level"
+	callFinalizeUpgrade   = "finalize-upgrade"
 	callPeerReport        = "peer-report"
 	callWebhooks          = "webhooks"
 )
@@ -55,6 +56,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callDiverged, n.handleDiverged)
 	n.cluster.Handle(callVerifyFailure, n.handleVerifyFailure)
 	n.cluster.Handle(callFeatureLevel, withoutBody(handleFeatureLevel))
+	n.cluster.Handle(callFinalizeUpgrade, n.handleFinalizeUpgrade)
 	n.cluster.Handle(callPeerReport, withoutBody(n.peers.handleReport))
 	n.cluster.Handle(callWebhooks, withoutBody(n.handleWebhooks))
 }

@@ -8,13 +8,12 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
+	"tumbler/api/admin"
 	"tumbler/cluster"
-	"tumbler/fsm"
 	"tumbler/overload"
 )
 
@@ -158,10 +157,7 @@ func (n *Node) noKeysReason() string {
 		return err.Error()
 	}
 	defer view.Close()
-	if view.Cluster().Pattern.IsZero() {
-		return "the instance has no master key yet: create one with `tumbler tke auto-init`"
-	}
-	return ""
+	return admin.NoMasterKeyReason(view)
 }
 
 // maintenanceReason says why a node in maintenance mode does not serve.
@@ -181,11 +177,11 @@ func (n *Node) notReadyReason() string {
 	case n.cluster.LostLog():
 		return cluster.ErrLostLog.Error()
 	case !n.cluster.Bootstrapped():
-		return cluster.ErrNotBootstrapped.Error()
+		return noClusterReason(n.unit.Status())
 	case n.config.Maintenance:
 		return maintenanceReason
 	case !n.caughtUp.Load() && hasLeader:
-		return "the node is catching up with its cluster"
+		return n.catchingUpReason()
 	case !n.caughtUp.Load():
 		return n.noLeaderReason()
 	}
@@ -207,57 +203,4 @@ func (n *Node) notReadyReason() string {
 	}
 	defer view.Close()
 	return n.unitNotReadyReason(view)
-}
-
-// noLeaderReason says why the cluster has no leader, as far as this node knows.
-func (n *Node) noLeaderReason() string {
-	alive, voters := 0, 0
-	reachable, unreachable := false, []string{}
-	for _, m := range n.cluster.Members() {
-		if m.Voter {
-			voters++
-		}
-		if m.Voter && m.Alive {
-			alive++
-		}
-		switch {
-		case m.Number == n.config.Number:
-		case m.Alive:
-			reachable = true
-		default:
-			unreachable = append(unreachable, fmt.Sprintf("node %d at %s", m.Number, m.Address))
-		}
-	}
-	if !reachable && len(unreachable) > 0 {
-		return fmt.Sprintf("no other member answers (%s): start them. If all of them have new addresses, "+
-			"run `tumbler cluster join --member HOST:PORT` on this node, with the new cluster address of one of them; this needs no token",
-			strings.Join(unreachable, ", "))
-	}
-	if alive > voters/2 { // for some seconds, members that have just stopped still count
-		return fmt.Sprintf("the cluster has no leader yet: it elects one if more than half of its %d members with a vote run", voters)
-	}
-	return fmt.Sprintf("the cluster has no leader: %d of %d members with a vote answer, and more than half must run", alive, voters)
-}
-
-// unitNotReadyReason returns why the crypto unit cannot do its work, or "" if it can.
-func (n *Node) unitNotReadyReason(view *fsm.View) string {
-	u, known := view.Unit(n.config.Number)
-	pattern := view.Cluster().Pattern
-	status := n.unit.Status()
-	switch {
-	case !known:
-		return "the cluster does not know the crypto unit yet"
-	case u.IsEnrolled() && u.Identity != status.Identity:
-		return fmt.Sprintf("the crypto unit was zeroized, and the cluster still has its previous identity: remove that with `tumbler tke unenroll --units %d`",
-			u.Number)
-	case u.IsFenced():
-		return "the crypto unit is fenced and is installing the current master key"
-	case pattern.IsZero():
-		return "" // the instance has no master key yet
-	case !u.IsEnrolled():
-		return "the crypto unit is not enrolled: enroll it with `tumbler tke enroll`"
-	case status.Registers.CurrentPattern != pattern && status.Registers.NewPattern != pattern:
-		return "the crypto unit does not have the instance's master key: install it with `tumbler tke auto-recover`"
-	}
-	return ""
 }

@@ -3,6 +3,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"os"
 	"os/signal"
@@ -15,9 +16,12 @@ import (
 	"tumbler/fsm"
 )
 
-// supportedFeatureLevel returns $TUMBLER_FEATURE_LEVEL if it is set, so that a test can run a node of a newer release.
+// builtFeatureLevel is set by the linker in a build that stands for a newer release.
+var builtFeatureLevel string
+
+// supportedFeatureLevel returns builtFeatureLevel or $TUMBLER_FEATURE_LEVEL if one is set, so that a test can run a node of a newer release.
 func supportedFeatureLevel() uint32 {
-	if level, err := strconv.ParseUint(os.Getenv("TUMBLER_FEATURE_LEVEL"), 10, 32); err == nil {
+	if level, err := strconv.ParseUint(cmp.Or(builtFeatureLevel, os.Getenv("TUMBLER_FEATURE_LEVEL")), 10, 32); err == nil {
 		return uint32(level)
 	}
 	return fsm.FeatureLevel

@@ -125,11 +125,11 @@ func (n *Node) createCluster(ctx context.Context, c NewCluster, tokensExpire tim
 	return id, err
 }
 
-// join makes this node a member of the cluster of the node at address. After the token it sends the identity of this node's unit and the configured instance.
-// Node.admit checks them on the leader.
+// join makes this node a member of the cluster of the node at address. After the token it sends the identity of this node's unit, the configured instance,
+// and the feature level that this release supports. Node.admit checks them on the leader.
 func (n *Node) join(ctx context.Context, address, token string) error {
 	if token != "" {
-		token += "/" + n.unit.Status().Identity.String() + "/" + n.config.Instance
+		token += "/" + n.unit.Status().Identity.String() + "/" + n.config.Instance + "/" + fmt.Sprint(supportedFeatureLevel())
 	}
 	return n.cluster.Join(ctx, address, token)
 }

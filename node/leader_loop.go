@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -12,13 +11,12 @@ import (
 	"tumbler/reconcile"
 )
 
-// leaderLoop proposes the commands of reconcile.LeaderTasks while this node is the Raft leader. It also creates the system keys, removes nodes from the cluster
-// whose units were removed, and raises the feature level. The replicated state checks every command, so two nodes that both think that they lead do no harm.
+// leaderLoop proposes the commands of reconcile.LeaderTasks while this node is the Raft leader. It also creates the system keys, and removes nodes from the cluster
+// whose units were removed. The replicated state checks every command, so two nodes that both think that they lead do no harm.
 type leaderLoop struct {
 	*Node
-	log            hclog.Logger
-	hasSystemKeys  bool      // kms.Service.EnsureSystemKeys has succeeded
-	levelCheckedAt time.Time // when raiseFeatureLevel last asked the members
+	log           hclog.Logger
+	hasSystemKeys bool // kms.Service.EnsureSystemKeys has succeeded
 }
 
 // checkInterval is how often the leader looks for work if the state does not change.
@@ -32,7 +30,7 @@ func (l *leaderLoop) run(ctx context.Context) {
 	for {
 		_, changed := l.store.Watch()
 		if tasks != nil {
-			if err := errors.Join(l.proposeNext(ctx, tasks), l.raiseFeatureLevel(ctx, time.Now())); err != nil && ctx.Err() == nil {
+			if err := l.proposeNext(ctx, tasks); err != nil && ctx.Err() == nil {
 				l.log.Debug("the leader could not do all of its work, will try again", "error", err)
 			}
 		}
@@ -112,44 +110,6 @@ func (l *leaderLoop) reportDownUnits(ctx context.Context, view *fsm.View) error 
 		if _, err := l.replica.Propose(ctx, &fsm.SetUnitDown{Unit: u.Number, Down: down, At: fsm.TimeOf(l.clock.Now())}); err != nil {
 			return err
 		}
-		if down {
-			l.log.Warn("a node does not answer: start it, or check its network", "down", u.Number)
-		} else {
-			l.log.Info("a node answers again", "up", u.Number)
-		}
 	}
 	return nil
-}
-
-// featureLevelInterval is how often the leader asks the members for their feature levels, while the cluster's level is below its own.
-const featureLevelInterval = 2 * time.Second
-
-// raiseFeatureLevel raises the cluster's feature level, which says which commands the log may have, to the highest one that all members support.
-func (l *leaderLoop) raiseFeatureLevel(ctx context.Context, now time.Time) error {
-	if l.store.FeatureLevel() >= supportedFeatureLevel() || now.Sub(l.levelCheckedAt) < featureLevelInterval {
-		return nil
-	}
-	l.levelCheckedAt = now
-	ctx, cancel := context.WithTimeout(ctx, featureLevelInterval)
-	defer cancel()
-	lowest := uint64(supportedFeatureLevel())
-	for _, a := range callAll(ctx, l.cluster, memberNumbers(l.cluster.Members()), callFeatureLevel, nil) {
-		level, err := decodeNumber(a.body, a.err)
-		if err != nil {
-			return fmt.Errorf("asking node %d for its feature level: %w", a.node, err)
-		}
-		lowest = min(lowest, level)
-	}
-	if lowest <= uint64(l.store.FeatureLevel()) {
-		return nil
-	}
-	if _, err := l.replica.Propose(ctx, &fsm.RaiseFeatureLevel{Level: uint32(lowest)}); err != nil {
-		return err
-	}
-	l.log.Info("raised the feature level, because every member supports it", "level", lowest)
-	return nil
-}
-
-func handleFeatureLevel(context.Context) ([]byte, error) {
-	return encodeNumber(uint64(supportedFeatureLevel())), nil
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -15,11 +16,12 @@ import (
 	"tumbler/fsm"
 )
 
-// admit decides on the leader whether a node may join, and uses up its token. sent has the token, the identity of the node's unit, and the instance for which
-// the node is configured, separated by slashes: see Node.join.
+// admit decides on the leader whether a node may join, and uses up its token. sent has the token, the identity of the node's unit, the instance for which
+// the node is configured, and the feature level that it supports, separated by slashes: see Node.join.
 func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	token, rest, _ := strings.Cut(sent, "/")
-	identity, instance, _ := strings.Cut(rest, "/")
+	identity, rest, _ := strings.Cut(rest, "/")
+	instance, supported, _ := strings.Cut(rest, "/")
 	id, hash, err := admin.ParseToken(token)
 	if err != nil {
 		return err
@@ -51,6 +53,11 @@ func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	}
 	if unit := tokens[at].Unit; unit != 0 && unit != number {
 		return fmt.Errorf("the join token is for node %d, but node %d wants to join: create another token", unit, number)
+	}
+	// The node would stop at the first entry that it does not know, and stay a member.
+	if level, err := strconv.ParseUint(supported, 10, 32); err != nil || uint32(level) < n.store.FeatureLevel() {
+		return fmt.Errorf("the cluster is at feature level %d, which the release of node %d does not support: install the release of the other nodes there",
+			n.store.FeatureLevel(), number)
 	}
 	if known && u.IsEnrolled() && u.Identity.String() != identity {
 		return fmt.Errorf("%w: if that unit is lost, remove it first (`tumbler tke unenroll --units %d`)", fsm.ErrIdentityChanged, number)

@@ -11,6 +11,7 @@
 //   - admin.go, calls.go, zeroize.go, divergence.go and backup.go are what package api/admin needs, and the calls between nodes.
 //   - leader_loop.go is the work of the Raft leader, and membership.go decides who may join and who must leave.
 //   - join.go creates a cluster, or joins one. A node that `tumbler setup` has prepared does that by itself.
+//   - advice.go says why a node does not serve, and what to do. upgrade.go finalizes the change to a new release.
 //   - webhooks.go and webhook_request.go send notifications to other systems.
 //   - disk.go watches the disk, and peers.go the other members and their clocks.
 //   - certificates.go announces when certificates expire. backup.go also connects package schedule, which writes backups.
@@ -39,6 +40,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/overload"
+	"tumbler/quiet"
 	"tumbler/reconcile"
 	"tumbler/rewrap"
 )
@@ -234,7 +236,7 @@ func (n *Node) newStatementSubmitter() *reconcile.StatementSubmitter {
 		Number: n.config.Number, Role: unitRole(n.config.Role), Unit: n.unit, Store: n.store, RaftLog: n.replica,
 		Location: n.config.Location, APIAddress: net.JoinHostPort(n.config.Listen.Advertise, strconv.Itoa(n.config.Listen.API)),
 		GuardLastKey: func(ctx context.Context, do func() error) error { return n.lastKeyGuard.erase(ctx, "", do) },
-		OnFatal:      onFatal, Now: n.clock.Now, OnUnitError: n.handleUnitError, Logger: n.log.Named("unit"),
+		OnFatal:      onFatal, Now: n.clock.Now, OnUnitError: n.handleUnitError, Logger: quiet.New(n.log.Named("unit"), quiet.Retries),
 	})
 }
 
@@ -261,7 +263,7 @@ func (n *Node) serve(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, n.close())
 	}
-	for _, run := range []func(context.Context){n.followJoinPlan, n.start, n.peers.run, n.watchRemoval, n.stopOnSignal, n.watchCredentials, n.runBackups} {
+	for _, run := range []func(context.Context){n.followJoinPlan, n.start, n.peers.run, n.watchRemoval, n.logNextSteps, n.stopOnSignal, n.watchCredentials, n.runBackups} {
 		n.work.Go(func() { run(ctx) })
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API, "version", Version)
@@ -339,7 +341,7 @@ func (n *Node) start(ctx context.Context) {
 	runner, err := rewrap.NewRunner(rewrap.Config{
 		Number: n.config.Number, Unit: n.unit, OnUnitError: n.handleUnitError, Proposer: n.replica, Submitter: n.submitter, Store: n.store,
 		Reporter: rewrapReporter{repairer, n}, Backpressure: n.backpressure, MaxClientLatency: n.config.Rewrap.MaxClientLatency, Now: n.clock.Now,
-		Logger: n.log.Named("rewrap"),
+		Logger: quiet.New(n.log.Named("rewrap"), quiet.Retries),
 	})
 	if err != nil {
 		n.fail(err)
@@ -350,7 +352,7 @@ func (n *Node) start(ctx context.Context) {
 			n.fail(err)
 		}
 	}
-	leader := &leaderLoop{Node: n, log: n.log.Named("leader")}
+	leader := &leaderLoop{Node: n, log: quiet.New(n.log.Named("leader"), quiet.Retries)}
 	sendWebhooks := func(ctx context.Context) { n.webhooks.run(ctx, n.cluster.LeaderCh()) }
 	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks} {
 		n.work.Go(func() { run(ctx) })

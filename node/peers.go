@@ -39,6 +39,9 @@ type peerReport struct {
 	Clock  time.Time `json:"clock"` // what the clock of its machine shows
 	Time   time.Time `json:"time"`  // the cluster's time, or the zero time if this node does not know it
 
+	Version      string `json:"version,omitempty"`       // its release
+	FeatureLevel uint32 `json:"feature_level,omitempty"` // the highest one that the release supports
+
 	Applied  uint64 `json:"applied,omitempty"`   // index of the last log entry that it has applied
 	NotReady string `json:"not_ready,omitempty"` // why the node does not do its work now; "" if it does
 
@@ -193,7 +196,7 @@ func keyParts(unit *cryptounit.Unit) (parts []client.KeyPart) {
 func (p *peerMonitor) ownReport() peerReport {
 	disk := p.disk.status()
 	return peerReport{Number: p.number, Free: disk.Free, Low: disk.Low, Clock: wallClock(), Time: p.clock.reliableNow(), Applied: p.store.AppliedIndex(),
-		sampledAt: time.Now()}
+		Version: Version, FeatureLevel: supportedFeatureLevel(), sampledAt: time.Now()}
 }
 
 // allReports returns this node's report and those that askAll received last.

@@ -72,6 +72,9 @@ func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		isBrowser := strings.Contains(r.Header.Get("Accept"), "text/html")
 		switch path := r.URL.Path; {
+		case r.Header.Get(client.HeaderRequireLeader) != "" && !n.followsLeader():
+			overload.DrainBody(w, r)
+			w.WriteHeader(http.StatusMisdirectedRequest)
 		case strings.HasPrefix(path, client.AdminPrefix):
 			measuredAdministration.ServeHTTP(w, r)
 		case strings.HasPrefix(path, "/ui/"), (path == "/" || path == "/ui") && isBrowser:
@@ -80,6 +83,12 @@ func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error)
 			measuredKeys.ServeHTTP(w, r)
 		}
 	}), pages.Close, nil
+}
+
+// followsLeader reports whether this node has caught up with its cluster, and knows a leader.
+func (n *Node) followsLeader() bool {
+	_, hasLeader := n.cluster.Leader()
+	return hasLeader && n.caughtUp.Load()
 }
 
 // notServing returns why this node does not serve keys, or nil if it does.

@@ -13,6 +13,7 @@ import (
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
+	"tumbler/fsm"
 	"tumbler/reconcile"
 )
 
@@ -66,6 +67,6 @@ func (n *Node) notifySystemd(state, status string) bool {
 func NeedsOperator(err error) bool {
 	return slices.ContainsFunc([]error{
 		errRemoved, errWrongInstance, errRestoreIncomplete, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
-		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot,
+		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
 }

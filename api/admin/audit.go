@@ -104,6 +104,8 @@ func auditDetail(entry *audit.Call, value any) string {
 		return fmt.Sprintf("node %d", v.Number)
 	case client.TransferLeaderRequest:
 		return fmt.Sprintf("node %d", v.Number)
+	case client.FinalizeUpgradeRequest:
+		return fmt.Sprintf("feature level %d", v.Level)
 	case client.SetThrottleRequest:
 		text := ""
 		if v.Paused != nil {

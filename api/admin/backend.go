@@ -45,6 +45,8 @@ type Node interface {
 	Bootstrap(ctx context.Context, by string) (client.BootstrapResult, error)
 	// Log returns up to limit entries of this node's log, beginning at index from. 0 is the first entry that the node has.
 	Log(ctx context.Context, from uint64, limit int) (client.Log, error)
+	// FinalizeUpgrade raises the cluster's feature level. The error is ErrUpgradeIncomplete unless every member answers, and supports the level.
+	FinalizeUpgrade(ctx context.Context, level uint32) error
 	// Webhooks asks the leader for the status of the webhooks in its configuration.
 	Webhooks(ctx context.Context) ([]client.Webhook, error)
 	// TagGrant returns the tag for the record of an API key that the administrators make with an order. The crypto unit verifies the order first. See
@@ -147,6 +149,7 @@ var (
 	ErrNotAccepted       = errors.New("this node does not accept the request now")
 	ErrLastMasterKeyCopy = errors.New("no other crypto unit that answers holds the master key")
 	ErrAlreadyRemoved    = errors.New("the node is not a member of the cluster")
+	ErrUpgradeIncomplete = errors.New("the upgrade was not finalized")
 	ErrInvalidJoin       = errors.New("the address or token is not valid")
 )
 

@@ -19,20 +19,53 @@ import (
 )
 
 func (s *Server) members(context.Context, request) (client.Members, error) {
-	members := s.backend.Cluster.Members()
-	if members == nil {
-		members = []client.Member{}
+	out := client.Members{Removed: s.backend.Cluster.RemovedMembers()}
+	if s.viewLocal(func(v *fsm.View) error { out.Members = s.membersAt(v); return nil }) != nil {
+		out.Members = s.memberList() // without what only the state knows
 	}
-	known, _ := s.knownUnits() // if this fails, only the API addresses are missing in the answer
-	hasLeader := slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader })
-	for i := range members {
-		m := &members[i]
-		m.Ready = m.Alive && m.NotReady == "" && hasLeader
-		if at := slices.IndexFunc(known, func(u fsm.Unit) bool { return u.Number == m.Number }); at >= 0 {
-			m.APIAddress = known[at].APIAddress
+	return out, nil
+}
+
+// memberList returns the members, and says which are ready.
+func (s *Server) memberList() []client.Member {
+	members := append([]client.Member{}, s.backend.Cluster.Members()...)
+	hasLeader := slices.ContainsFunc(members, isLeader)
+	for i, m := range members {
+		members[i].Ready = m.Alive && m.NotReady == "" && hasLeader
+	}
+	return members
+}
+
+// membersAt is like memberList, and adds what a view knows about the members.
+func (s *Server) membersAt(v *fsm.View) []client.Member {
+	members := s.memberList()
+	for i, m := range members {
+		u, known := v.Unit(m.Number)
+		if !known {
+			continue
+		}
+		members[i].APIAddress, members[i].Role = u.APIAddress, u.Role.String()
+		if m.Down != nil && m.Down.OrLonger && u.Down && slices.ContainsFunc(members, isLeader) {
+			members[i].Down = notifiedAbsence(v, m.Number, m.Down)
 		}
 	}
-	return client.Members{Members: members, Removed: s.backend.Cluster.RemovedMembers()}, nil
+	return members
+}
+
+// notifiedAbsence returns since when a member is down according to the last notification. seen is what this node has seen since it started. notifiedAbsence
+// returns that if the state no longer has the notification.
+func notifiedAbsence(v *fsm.View, number uint32, seen *client.Absence) *client.Absence {
+	notifications, _ := v.Notifications(0) // without them, seen is still true
+	for _, n := range slices.Backward(notifications) {
+		if n.Kind != fsm.UnitDown || n.Unit != number {
+			continue
+		}
+		if earlier := seen.Since.Sub(n.At.Time()); earlier > 0 {
+			return &client.Absence{Since: n.At.Time().UTC().Truncate(time.Second), Seconds: seen.Seconds + int64(earlier.Seconds())}
+		}
+		break
+	}
+	return seen
 }
 
 func (s *Server) bootstrap(ctx context.Context, r request, _ client.EmptyRequest) (client.BootstrapResult, error) {
@@ -125,6 +158,20 @@ func (s *Server) removalResult(message string, err error) (client.Result, error)
 
 func (s *Server) transferLeader(ctx context.Context, _ request, in client.TransferLeaderRequest) (client.Result, error) {
 	return client.Result{Message: "leadership was transferred"}, s.backend.Cluster.TransferLeadership(ctx, in.Number)
+}
+
+func (s *Server) finalizeUpgrade(ctx context.Context, _ request, in client.FinalizeUpgradeRequest) (out client.Result, err error) {
+	if in.Level == 0 {
+		return out, invalid("the request has no feature level: give 1 or more")
+	}
+	err = s.viewLinearizable(ctx, func(v *fsm.View) error {
+		out.Unchanged = in.Level <= v.Cluster().FeatureLevel
+		return nil
+	})
+	if err != nil || out.Unchanged {
+		return out, err
+	}
+	return client.Result{Message: "the upgrade is final"}, s.backend.Node.FinalizeUpgrade(ctx, in.Level)
 }
 
 func (s *Server) digest(ctx context.Context, _ request, _ client.EmptyRequest) (client.DigestReport, error) {

@@ -69,9 +69,10 @@ func (f *fakeNode) Webhooks(context.Context) ([]client.Webhook, error) {
 func (f *fakeNode) TagGrant(context.Context, order.SignedOrder, fsm.Time) (fsm.AuthTag, error) {
 	return fsm.AuthTag{1}, f.recordCall("tag")
 }
-func (f *fakeNode) Members() []client.Member        { return f.memberList }
-func (f *fakeNode) RemovedMembers() []uint32        { return []uint32{7} }
-func (f *fakeNode) MembersInOtherCluster() []uint32 { return f.otherCluster }
+func (f *fakeNode) FinalizeUpgrade(context.Context, uint32) error { return f.recordCall("finalize") }
+func (f *fakeNode) Members() []client.Member                      { return f.memberList }
+func (f *fakeNode) RemovedMembers() []uint32                      { return []uint32{7} }
+func (f *fakeNode) MembersInOtherCluster() []uint32               { return f.otherCluster }
 func (f *fakeNode) HasLostLog(_ context.Context, number uint32) bool {
 	return slices.ContainsFunc(f.memberList, func(m client.Member) bool { return m.Number == number && m.LostLog })
 }

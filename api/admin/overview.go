@@ -29,7 +29,7 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 		status := s.statusAt(v, rotation)
 		out = client.Overview{Version: version, Node: status.Node, Cluster: status.Cluster, Service: status.Service, Warnings: status.Warnings,
 			Keys: v.Cluster().KeyStates.NotDestroyed()}
-		known := clusterWarnings(status, v) // the overview has fields for these
+		known := slices.Concat(clusterWarnings(status, v), ownWarning(client.Status{Node: status.Node})) // the overview has fields for these
 		out.Warnings = slices.DeleteFunc(out.Warnings, func(text string) bool { return slices.Contains(known, text) })
 		if rotation.Order != nil {
 			rotation.Version = version

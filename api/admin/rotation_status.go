@@ -60,7 +60,7 @@ func (s *Server) rotationStatus(v *fsm.View, r fsm.Rotation) (client.RotationSta
 		out.WaitingFor = "free space on the disk of node " + joinNumbers(lowDisk)
 	}
 	if r.State.Open() {
-		out.BlockedOperations = serviceStatus(v.ServiceState()).BlockedOperations
+		out.BlockedOperations = serviceStatus(v).BlockedOperations
 	}
 	return out, nil
 }

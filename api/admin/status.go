@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"tumbler/api/client"
@@ -23,8 +24,8 @@ func (s *Server) status(context.Context, request) (out client.Status, err error)
 
 // statusAt returns the status in a view. rotation is the result of lastRotation.
 func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.Status {
-	out := client.Status{Node: s.backend.Node.Status(), Service: client.ServiceStatus{BlockedOperations: []string{}}}
-	for _, m := range s.backend.Cluster.Members() {
+	out := client.Status{Node: s.backend.Node.Status(), Members: s.membersAt(v)}
+	for _, m := range out.Members {
 		out.Cluster.Members++
 		if m.Alive {
 			out.Cluster.Alive++
@@ -33,24 +34,19 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 			out.Cluster.Leader = m.Number
 		}
 		if m.LostLog {
-			out.Warnings = append(out.Warnings, fmt.Sprintf("node %d runs without the log that it had as a member, so it cannot vote: "+
-				"if a disk is missing, mount it and restart the node. If the log is lost, remove the node and let it join again: "+
-				"remove it with `tumbler cluster leave --number %d` if its data directory still has unit/, otherwise with `tumbler tke unenroll --units %d`",
-				m.Number, m.Number, m.Number))
+			out.Warnings = append(out.Warnings, lostLogWarning(m.Number, slices.ContainsFunc(out.Members, isLeader)))
 		}
 	}
 	if elsewhere := s.backend.Cluster.MembersInOtherCluster(); len(elsewhere) > 0 {
-		out.Warnings = append(out.Warnings, fmt.Sprintf("other nodes (%s) belong to another cluster now. If the cluster was restored from a backup, "+
-			"this node still belongs to the old one: stop node %d, copy audit/ from its data_dir, empty data_dir, start the node, and let it join as a new one",
-			joinNumbers(elsewhere), out.Node.Number))
+		out.Warnings = append(out.Warnings, LeftBehindReason(out.Node.Number, elsewhere))
 	}
-	service := v.ServiceState()
-	if !service.Bootstrapped {
-		out.Service.BlockedOperations, out.Service.Reason = allOperations(), cmp.Or(out.Node.NotReady, "this node belongs to no cluster yet")
+	if !v.ServiceState().Bootstrapped {
+		out.Service = client.ServiceStatus{BlockedOperations: allOperations(), Reason: cmp.Or(out.Node.NotReady, "this node belongs to no cluster yet")}
+		out.Warnings = append(out.Warnings, ownWarning(out)...)
 		return out
 	}
 	fillClusterStatus(&out.Cluster, v.Cluster())
-	out.Service = serviceStatus(service)
+	out.Service = nodeService(out, v)
 	if !client.Finished(rotation.State) && rotation.Order != nil {
 		out.Rotation = &client.RotationSummary{Digest: rotation.Order.Digest, Number: rotation.Order.Number, Kind: rotation.Order.Kind,
 			State: rotation.State, Percent: rotation.Keys.Percent, WaitingFor: rotation.WaitingFor}
@@ -59,6 +55,36 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	out.Warnings = slices.Concat(out.Warnings, clusterWarnings(out, v), s.memberWarnings(), s.retiredKeyWarnings(out.RetiredKeys))
 	s.addUpkeep(&out)
 	return out
+}
+
+func isLeader(m client.Member) bool { return m.Leader }
+
+// lostLogWarning says what to do about a member that runs without its log. Without a leader, no member can be removed.
+func lostLogWarning(number uint32, hasLeader bool) string {
+	text := fmt.Sprintf("node %d runs without the log that it had as a member, so it cannot vote: if a disk is missing, mount it and restart the node", number)
+	if !hasLeader {
+		return text
+	}
+	return text + fmt.Sprintf(". If the log is lost, remove the node and let it join again: remove it with `tumbler cluster leave --number %d` "+
+		"if its data directory still has unit/, otherwise with `tumbler tke unenroll --units %d`", number, number)
+}
+
+// LeftBehindReason says what to do with a node whose fellow members, elsewhere, belong to another cluster now.
+func LeftBehindReason(number uint32, elsewhere []uint32) string {
+	return fmt.Sprintf("other nodes (%s) belong to another cluster now. If the cluster was restored from a backup, "+
+		"this node still belongs to the old one: stop node %d, copy audit/ from its data_dir, empty data_dir, start the node, and let it join as a new one",
+		joinNumbers(elsewhere), number)
+}
+
+// NoMasterKeyReason says what to do if the instance has no master key, and returns "" if it has one. The view must be up to date.
+func NoMasterKeyReason(v *fsm.View) string {
+	if !v.Cluster().Pattern.IsZero() {
+		return ""
+	}
+	if rotation, ok := v.Rotation(); ok && rotation.State.Open() {
+		return fmt.Sprintf("there is no master key yet: order %d is creating it (`tumbler tke rotation status`)", rotation.Number)
+	}
+	return "there is no master key yet: when all nodes have joined, create one with `tumbler tke auto-init`"
 }
 
 func fillClusterStatus(out *client.ClusterStatus, c fsm.Cluster) {
@@ -72,13 +98,23 @@ func allOperations() []string {
 	return []string{"create", "import", "rotate", "delete", "wrap", "unwrap", "list", "metadata"}
 }
 
-// serviceStatus returns which operations on keys the cluster rejects now, and why.
-func serviceStatus(s fsm.ServiceState) client.ServiceStatus {
+// nodeService returns which operations on keys the answering node rejects now, and why. A node that is not up to date may have missed the first master key.
+func nodeService(out client.Status, v *fsm.View) client.ServiceStatus {
 	switch {
-	case len(s.Patterns) == 0:
-		return client.ServiceStatus{BlockedOperations: []string{"create", "import", "rotate", "wrap", "unwrap"},
-			Reason: "there is no master key yet: create one with `tumbler tke auto-init`"}
-	case s.MasterKeyRotationInProgress:
+	case out.Cluster.Leader == 0:
+		return client.ServiceStatus{BlockedOperations: allOperations(), Reason: "this node reaches no leader"}
+	case out.Node.Stale:
+		return client.ServiceStatus{BlockedOperations: allOperations(), Reason: "this node has not caught up with its cluster"}
+	}
+	return serviceStatus(v)
+}
+
+// serviceStatus returns which operations on keys the cluster rejects in a view, and why.
+func serviceStatus(v *fsm.View) client.ServiceStatus {
+	switch noKey := NoMasterKeyReason(v); {
+	case noKey != "":
+		return client.ServiceStatus{BlockedOperations: []string{"create", "import", "rotate", "wrap", "unwrap"}, Reason: noKey}
+	case v.ServiceState().MasterKeyRotationInProgress:
 		return client.ServiceStatus{BlockedOperations: []string{"create", "import", "rotate"},
 			Reason: "a master key rotation with the policy restricted is in progress"}
 	}
@@ -88,13 +124,30 @@ func serviceStatus(s fsm.ServiceState) client.ServiceStatus {
 // staleDataNote is the end of the warnings that a node gives when it knows no leader.
 const staleDataNote = "this node shows its last state, which may be old"
 
-func clusterWarnings(out client.Status, v *fsm.View) []string {
-	var list []string
-	if out.Cluster.Leader == 0 {
-		list = append(list, "the cluster has no leader now: changes wait until more than half of the members run, and "+staleDataNote)
+// ownWarning returns why the answering node does not serve, unless it serves or another warning says so.
+func ownWarning(out client.Status) []string {
+	if out.Node.NotReady == "" || slices.Contains(out.Warnings, out.Node.NotReady) {
+		return nil
 	}
-	if out.Cluster.Alive < out.Cluster.Members {
-		list = append(list, fmt.Sprintf("%d of %d members do not answer", out.Cluster.Members-out.Cluster.Alive, out.Cluster.Members))
+	return []string{fmt.Sprintf("node %d does not serve: %s", out.Node.Number, out.Node.NotReady)}
+}
+
+// clusterWarnings returns warnings about the leader, and about nodes that are down or fenced.
+func clusterWarnings(out client.Status, v *fsm.View) []string {
+	list := ownWarning(out)
+	if out.Cluster.Leader == 0 {
+		list = append(list, "without a leader, "+staleDataNote)
+	}
+	for _, m := range out.Members {
+		if m.Alive || m.LostLog {
+			continue
+		}
+		text := fmt.Sprintf("node %d does not answer", m.Number)
+		if d := m.Down; d != nil {
+			since := map[bool]string{false: "since", true: "at least since"}[d.OrLonger]
+			text = fmt.Sprintf("node %d has not answered %s %s (%s)", m.Number, since, d.Since.Format(time.RFC3339), d.Duration())
+		}
+		list = append(list, text)
 	}
 	for _, u := range v.Units() {
 		if u.IsFenced() {
@@ -116,7 +169,7 @@ func (s *Server) memberWarnings() (list []string) {
 		list = append(list, fmt.Sprintf("the disk of node %d is nearly full: until there is free space, no node rewraps, and new keys may be rejected", number))
 	}
 	for _, m := range s.backend.Cluster.Members() {
-		if m.Alive && m.NotReady != "" && m.Number != own.Number {
+		if m.Alive && m.NotReady != "" && m.Number != own.Number && !strings.HasPrefix(m.NotReady, client.ReasonNoLeader) { // all would give that reason
 			list = append(list, fmt.Sprintf("node %d does not serve: %s", m.Number, m.NotReady))
 		}
 		if m.Clock != nil && m.Clock.Wrong {

@@ -19,6 +19,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 )
 
@@ -41,6 +42,14 @@ func New(c Config) (*Client, error) {
 		return nil, err
 	}
 	return &Client{t}, nil
+}
+
+// Addresses returns the addresses of the nodes as host:port.
+func (c *Client) Addresses() []string { return slices.Clone(c.transport.addresses) }
+
+// At returns a client that uses one address only. It shares the connections of c, and need not be closed.
+func (c *Client) At(address string) *Client {
+	return &Client{&transport{http: c.transport.http, addresses: []string{address}, timeout: c.transport.timeout}}
 }
 
 // Close closes idle connections.

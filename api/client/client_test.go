@@ -62,6 +62,41 @@ func TestDeadAddressIsSkipped(t *testing.T) {
 	}
 }
 
+// silentAddress returns an address at which the kernel accepts connections and nobody answers, as with a frozen process.
+func silentAddress(t *testing.T) string {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { l.Close() })
+	return l.Addr().String()
+}
+
+// withoutLeader answers as a node without a leader does.
+func withoutLeader(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get(HeaderRequireLeader) != "" {
+			w.WriteHeader(http.StatusMisdirectedRequest)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+func TestFrozenAndLeaderlessNodesComeLast(t *testing.T) {
+	ca := newCA(t)
+	var stale, sound atomic.Int32
+	cutOff := ca.serveNode(withoutLeader(respondWith(&stale, 200, CreatedToken{})))
+	start := time.Now()
+	_, err := newClient(t, ca.config(silentAddress(t), cutOff, ca.serveNode(respondWith(&sound, 200, CreatedToken{})))).CreateToken(t.Context(), CreateTokenRequest{})
+	if took := time.Since(start); err != nil || stale.Load() != 0 || sound.Load() != 1 || took >= DialTimeout {
+		t.Errorf("after %v the node without a leader had %d calls, and the sound one %d: %v", took, stale.Load(), sound.Load(), err)
+	}
+	if _, err := newClient(t, ca.config(silentAddress(t), cutOff)).Members(t.Context()); err != nil || stale.Load() != 1 {
+		t.Errorf("the node without a leader should answer if no other does. It had %d calls: %v", stale.Load(), err)
+	}
+}
+
 func TestUnreachableErrorNamesEveryAddress(t *testing.T) {
 	ca := newCA(t)
 	a, b := closedAddress(t), closedAddress(t)

@@ -3,112 +3,13 @@ package client
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net/http"
 	"net/url"
 	"strconv"
 	"time"
 )
-
-// Status is what one node knows about itself and the cluster.
-type Status struct {
-	Node    NodeStatus    `json:"node"`    // the node that answered
-	Cluster ClusterStatus `json:"cluster"` // the cluster, as far as this node has applied the log
-
-	Service     ServiceStatus    `json:"service"`
-	Rotation    *RotationSummary `json:"rotation,omitempty"` // the open order, if there is one
-	RetiredKeys []RetiredKey     `json:"retired_keys,omitempty"`
-	Warnings    []string         `json:"warnings,omitempty"` // text for the user
-
-	Certificates []NodeCertificate `json:"certificates,omitempty"`
-	Backups      []NodeBackups     `json:"backups,omitempty"` // of the members that have a schedule
-}
-
-// NodeStatus describes one node.
-type NodeStatus struct {
-	Number       uint32    `json:"number"`
-	Role         string    `json:"role"` // operational | recovery
-	Location     string    `json:"location,omitempty"`
-	Version      string    `json:"version"` // release of Tumbler
-	StartedAt    time.Time `json:"started_at"`
-	Ready        bool      `json:"ready"`
-	NotReady     string    `json:"not_ready,omitempty"` // why the node is not ready
-	Joining      bool      `json:"joining,omitempty"`   // the node is becoming a member, and NotReady says how far it has got
-	AppliedIndex uint64    `json:"applied_index"`       // index of the last log entry that the node has applied
-	Reconciled   bool      `json:"reconciled"`          // the crypto unit's registers match the replicated state
-	Disk         Disk      `json:"disk"`
-	Clock        *Clock    `json:"clock,omitempty"`             // nil: the node does not know the cluster's time yet
-	DroppedLines int       `json:"dropped_log_lines,omitempty"` // lines lost since the node started, because nothing read its log fast enough
-}
-
-// Disk describes the disk of a node's data directory, in bytes.
-type Disk struct {
-	Free     uint64 `json:"free"`
-	MinFree  uint64 `json:"min_free"` // least free space, as the node's configuration sets it
-	Low      bool   `json:"low"`      // Free is less than MinFree. Then no node rewraps, and this node rejects new keys. If it is the leader, all nodes do
-	Reserved uint64 `json:"reserved"` // size of a file that only reserves space; 0: the node has deleted it to free space, or could not create it
-}
-
-// ClusterStatus describes the cluster. Bootstrapped is false on a node that belongs to no cluster yet.
-type ClusterStatus struct {
-	Bootstrapped   bool      `json:"bootstrapped"`
-	ID             string    `json:"id,omitempty"`
-	Incarnation    uint32    `json:"incarnation"` // number that grows when the cluster is restored from a backup; 0: not bootstrapped
-	Instance       string    `json:"instance,omitempty"`
-	Leader         uint32    `json:"leader"` // number of the leader; 0: unknown
-	Members        int       `json:"members"`
-	Alive          int       `json:"alive"`
-	FeatureLevel   uint32    `json:"feature_level"`
-	Initialized    bool      `json:"initialized"` // there is a master key
-	CurrentPattern string    `json:"current_pattern,omitempty"`
-	Epoch          uint64    `json:"epoch"`
-	Blobs          KeyCounts `json:"blobs"`
-}
-
-// ServiceStatus says which operations on keys the cluster rejects now, and why.
-type ServiceStatus struct {
-	BlockedOperations []string `json:"blocked_operations"` // create, import, wrap…
-	Reason            string   `json:"reason,omitempty"`
-}
-
-// RotationSummary is a short form of RotationStatus.
-type RotationSummary struct {
-	Digest     string  `json:"digest"`
-	Number     uint64  `json:"number"`
-	Kind       string  `json:"kind"`
-	State      string  `json:"state"`
-	Percent    float64 `json:"percent"`
-	WaitingFor string  `json:"waiting_for,omitempty"`
-}
-
-// RetiredKey is a replaced master key that recovery units keep, so that old backups can be restored.
-type RetiredKey struct {
-	Pattern string    `json:"pattern"`
-	Since   time.Time `json:"since"`
-	Units   []uint32  `json:"units"` // the recovery units that keep the key, according to their last reports
-	// DestroyedBy is the number of the order that destroys the key, or 0 if there is none. Units then has the units that have not destroyed the key yet.
-	DestroyedBy uint64 `json:"destroyed_by,omitempty"`
-}
-
-// KeyCounts is the number of blobs in each key class. Each version of a key has one blob.
-type KeyCounts struct {
-	SystemInternal uint64 `json:"system_internal"`
-	KMS            uint64 `json:"kms"`
-	EP11           uint64 `json:"ep11"`
-}
-
-// Total returns the sum of all classes.
-func (c KeyCounts) Total() uint64 { return c.SystemInternal + c.KMS + c.EP11 }
-
-// Status returns the status of the first node that answers.
-func (c *Client) Status(ctx context.Context) (Status, error) {
-	return get[Status](ctx, c, "/status")
-}
-
-// StatusOfFirstAddress returns the status of the node at the first address. Unlike Status, it tries no other address.
-func (c *Client) StatusOfFirstAddress(ctx context.Context) (Status, error) {
-	return call[Status](ctx, c, request{method: http.MethodGet, path: "/status", firstOnly: true}, nil)
-}
 
 // Members lists the members in Raft's configuration.
 type Members struct {
@@ -133,10 +34,36 @@ type Member struct {
 	DiskLow      bool   `json:"disk_low,omitempty"`      // see Disk.Low
 	Clock        *Clock `json:"clock,omitempty"`         // nil: unknown
 
+	Role         string   `json:"role,omitempty"`          // operational | recovery; "": its crypto unit has not registered yet
+	Version      string   `json:"version,omitempty"`       // release of Tumbler; "": unknown
+	FeatureLevel uint32   `json:"feature_level,omitempty"` // the highest one that this release supports; 0: unknown
+	Down         *Absence `json:"down,omitempty"`          // nil: the member is alive
+
 	// KeyParts are the parts of a new master key that the member's crypto unit keeps until it has all of them.
 	KeyParts []KeyPart `json:"key_parts,omitempty"`
 
 	Upkeep
+}
+
+// Absence says since when a member does not answer. It is exact to about ten seconds.
+type Absence struct {
+	Since    time.Time `json:"since"`
+	Seconds  int64     `json:"seconds"`             // from Since until now
+	OrLonger bool      `json:"or_longer,omitempty"` // the member was already down when the answering node started
+}
+
+// Duration returns text such as "45s", "12m", "3h05m" or "4d".
+func (a *Absence) Duration() string {
+	const minute, hour, day = 60, 60 * 60, 24 * 60 * 60
+	switch s := a.Seconds; {
+	case s < minute:
+		return fmt.Sprintf("%ds", s)
+	case s < hour:
+		return fmt.Sprintf("%dm", s/minute)
+	case s < 2*day:
+		return fmt.Sprintf("%dh%02dm", s/hour, s%hour/minute)
+	}
+	return fmt.Sprintf("%dd", a.Seconds/day)
 }
 
 // KeyPart is one part of a new master key.
@@ -217,6 +144,16 @@ type TransferLeaderRequest struct {
 // TransferLeader makes another member the leader. If number is 0, the cluster chooses the member with the most complete log.
 func (c *Client) TransferLeader(ctx context.Context, number uint32) (Result, error) {
 	return post[Result](ctx, c, "/cluster/transfer-leader", nonIdempotent, TransferLeaderRequest{number})
+}
+
+// FinalizeUpgradeRequest names the feature level that the cluster gets.
+type FinalizeUpgradeRequest struct {
+	Level uint32 `json:"level"`
+}
+
+// FinalizeUpgrade raises the cluster's feature level, if every member answers and supports the level. Releases that do not support it can never start again.
+func (c *Client) FinalizeUpgrade(ctx context.Context, level uint32) (Result, error) {
+	return post[Result](ctx, c, "/cluster/upgrade/finalize", idempotent, FinalizeUpgradeRequest{level})
 }
 
 // DigestReport compares the replicated state of all nodes at one index of the log.

@@ -42,6 +42,7 @@ type request struct {
 	body        []byte
 	effect      effect
 	firstOnly   bool          // use the first address only
+	impatient   bool          // give up at once if the node connects slowly, or has no leader. tryAddresses sets it
 	timeout     time.Duration // for one attempt; 0: transport.timeout; noTimeout: no limit
 	decodeError func(*http.Response, []byte) error
 }
@@ -92,7 +93,7 @@ const (
 func (t *transport) call(ctx context.Context, r request, result any) error {
 	for try := 1; ; try++ {
 		var body []byte
-		address, err := t.tryAddresses(ctx, r, func(address string) (sent bool, err error) {
+		address, err := t.tryAddresses(ctx, r, func(address string, r request) (sent bool, err error) {
 			body, sent, err = t.callAddress(ctx, address, r)
 			return sent, err
 		})
@@ -115,7 +116,7 @@ func (t *transport) call(ctx context.Context, r request, result any) error {
 
 // stream sends a request that changes nothing, and returns the first answer that is a success. The caller must read and close the body.
 func (t *transport) stream(ctx context.Context, r request) (answer *http.Response, err error) {
-	_, err = t.tryAddresses(ctx, r, func(address string) (sent bool, err error) {
+	_, err = t.tryAddresses(ctx, r, func(address string, r request) (sent bool, err error) {
 		answer, sent, err = t.send(ctx, address, r)
 		return sent, err
 	})
@@ -135,11 +136,31 @@ func isBusy(err error) bool {
 // tryAddresses calls attempt with one address after the other. It stops when an attempt succeeds, when the other nodes would give the same answer, or when
 // another attempt could make the change a second time. It returns the address that succeeded. attempt also returns whether the node may have received the
 // request.
-func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(address string) (sent bool, err error)) (string, error) {
+//
+// If there are several addresses, the first attempt at each is impatient. So a node that is frozen or cut off neither delays the call, nor answers it from an old
+// state while another node knows better. Such nodes get a second attempt at the end.
+func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(address string, r request) (sent bool, err error)) (string, error) {
 	var attempts []Attempt
-	for _, i := range t.addressOrder(r.firstOnly) {
+	var leaderless, slow []int
+	order := t.addressOrder(r.firstOnly)
+	first := len(order)
+	for n := 0; n < len(order); n++ {
+		i := order[n]
 		address := t.addresses[i]
-		sent, err := attempt(address)
+		r.impatient = first > 1 && n < first
+		sent, err := attempt(address, r)
+		switch {
+		case errors.Is(err, errLeaderless):
+			leaderless = append(leaderless, i)
+		case errors.Is(err, errSlow):
+			slow = append(slow, i)
+		}
+		if n == first-1 {
+			order = slices.Concat(order, leaderless, slow)
+		}
+		if errors.Is(err, errLeaderless) || errors.Is(err, errSlow) {
+			continue
+		}
 		if err == nil {
 			t.lastGood.Store(int32(i))
 			return address, nil
@@ -159,7 +180,44 @@ func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(ad
 		}
 		attempts = append(attempts, Attempt{address, err})
 	}
+	if err := finalError(attempts); r.firstOnly && len(t.addresses) > 1 && !isResponseError(err) {
+		return "", fmt.Errorf("%w. The request is for one particular node, so it went to the first address only", err)
+	}
 	return "", finalError(attempts)
+}
+
+// HeaderRequireLeader asks a node to answer with status 421 and do nothing, unless it is up to date and knows a leader.
+const HeaderRequireLeader = "Tumbler-Require-Leader"
+
+// impatientDialTimeout is how long an impatient attempt waits for a connection, with its TLS handshake.
+const impatientDialTimeout = 500 * time.Millisecond
+
+// An impatient attempt that returns one of these errors had no effect.
+var (
+	errLeaderless = errors.New("the node has no leader")
+	errSlow       = errors.New("no answer in time")
+)
+
+// limitDial returns a context that ends if a request has no connection after impatientDialTimeout. After the request, gaveUp reports whether that happened. Then
+// nothing was sent.
+func limitDial(ctx context.Context) (_ context.Context, gaveUp func() bool) {
+	const dialing, connected, late = 0, 1, 2
+	var state atomic.Int32
+	ctx, cancel := context.WithCancelCause(ctx)
+	timer := time.AfterFunc(impatientDialTimeout, func() {
+		if state.CompareAndSwap(dialing, late) {
+			cancel(errSlow)
+		}
+	})
+	trace := &httptrace.ClientTrace{GotConn: func(info httptrace.GotConnInfo) {
+		if state.CompareAndSwap(dialing, connected); state.Load() == late {
+			_ = info.Conn.Close() // the timer came first, so the request must not be written
+		}
+	}}
+	return httptrace.WithClientTrace(ctx, trace), func() bool {
+		timer.Stop()
+		return state.Load() == late
+	}
 }
 
 // addressOrder returns the indexes of the addresses in the order in which to try them. The address that answered last comes first.
@@ -199,6 +257,10 @@ func (t *transport) callAddress(ctx context.Context, address string, r request) 
 func (t *transport) send(ctx context.Context, address string, r request) (_ *http.Response, sent bool, _ error) {
 	var wrote atomic.Bool
 	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: func() { wrote.Store(true) }})
+	gaveUp := func() bool { return false }
+	if r.impatient {
+		traced, gaveUp = limitDial(traced)
+	}
 	target := "https://" + address + r.path
 	if len(r.query) > 0 {
 		target += "?" + r.query.Encode()
@@ -213,7 +275,13 @@ func (t *transport) send(ctx context.Context, address string, r request) (_ *htt
 	if req.Header.Get("Accept") == "" {
 		req.Header.Set("Accept", "application/json")
 	}
+	if r.impatient {
+		req.Header.Set(HeaderRequireLeader, "true")
+	}
 	answer, err := t.http.Do(req)
+	if gaveUp() && err != nil {
+		return nil, false, errSlow
+	}
 	if err != nil {
 		err = explain(err)
 		// A node that rejects this client's certificate has not read the request, even if this client has already sent it.
@@ -223,6 +291,9 @@ func (t *transport) send(ctx context.Context, address string, r request) (_ *htt
 		return answer, true, nil
 	}
 	defer func() { _ = answer.Body.Close() }()
+	if r.impatient && answer.StatusCode == http.StatusMisdirectedRequest {
+		return nil, false, errLeaderless
+	}
 	body, err := readBody(answer)
 	if err != nil {
 		return nil, true, err

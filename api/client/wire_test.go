@@ -28,7 +28,8 @@ func wireTypes() map[string]any {
 		"submit_order_request": &SubmitOrderRequest{}, "submitted_order": &SubmittedOrder{},
 		"approval_request": &ApprovalRequest{}, "dry_run": &DryRun{}, "rotation_status": &RotationStatus{},
 		"rotations": &Rotations{}, "receipt": &Receipt{}, "api_keys": &APIKeys{},
-		"notifications": &Notifications{}, "dismiss_request": &DismissRequest{}, "webhooks": &Webhooks{},
+		"finalize_upgrade_request": &FinalizeUpgradeRequest{},
+		"notifications":            &Notifications{}, "dismiss_request": &DismissRequest{}, "webhooks": &Webhooks{},
 		"create_api_key_request": &CreateAPIKeyRequest{}, "created_api_key": &CreatedAPIKey{}, "error": &ErrorBody{}, "overview": &Overview{},
 	}
 }

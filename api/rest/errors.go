@@ -28,7 +28,7 @@ var errorTable = []struct {
 	{kms.ErrBadHeader, http.StatusBadRequest, ""},
 	{kms.ErrInstanceNotFound, http.StatusNotFound, ""},
 	{kms.ErrKeyRingNotFound, http.StatusNotFound, ""},
-	{kms.ErrNotBootstrapped, http.StatusConflict, "run `tumbler cluster bootstrap`"},
+	{kms.ErrNotBootstrapped, http.StatusConflict, "use another node. `tumbler cluster status` says what this one needs"},
 	{kms.ErrNoMasterKey, http.StatusConflict, "run `tumbler tke auto-init`"},
 
 	{kms.ErrBadBody, http.StatusBadRequest, ""},

@@ -116,12 +116,14 @@ func describe(o client.Overview, now time.Time) overviewBody {
 		}
 	}
 	switch {
+	case o.Cluster.Bootstrapped && o.Cluster.Leader == 0:
+		p.heading, p.Commands = describeNoLeader(o)
+	case o.Node.Stale: // any other advice would come from a state that is old or missing
+		p.heading = heading{Headline: "This node does not serve", Text: theme.Sentence(o.Node.NotReady)}
 	case !o.Cluster.Bootstrapped:
 		p.heading, p.Commands = describeNewNode(o)
 	case !o.Cluster.Initialized && !isOpen:
 		p.heading, p.Commands = describeNewCluster(o)
-	case o.Cluster.Leader == 0:
-		p.heading, p.Commands = describeNoLeader(o)
 	case isOpen:
 		p.heading, p.Commands = describeRotation(o)
 		if o.Rotation.State == client.StateBlocked {
@@ -136,9 +138,10 @@ func describe(o client.Overview, now time.Time) overviewBody {
 
 func describeNewNode(o client.Overview) (heading, *theme.Commands) {
 	return heading{Headline: "This node belongs to no cluster yet", Text: theme.Sentence(o.Node.NotReady)}, &theme.Commands{
-		Where: "Run one of these with the certificate of an operator", Items: []theme.Command{
-			{Heading: "Create a cluster", Text: "This node becomes its first member. The file gets the secret of the first API key.", Command: "tumbler cluster bootstrap --api-key-out manager.key"},
-			{Heading: "Or join a cluster", Text: "An operator makes the token on a member, with `tumbler cluster token create`.", Command: "tumbler cluster join --member HOST:PORT --token-file join.token"},
+		Where: "Run one of these", Items: []theme.Command{
+			{Heading: "Set the node up with an invitation", Text: "An operator makes it with `tumbler setup invite`.", Command: "tumbler setup node-" + fmt.Sprint(o.Node.Number) + ".invite"},
+			{Heading: "Or join a cluster by hand", Text: "An operator makes the token on a member, with `tumbler cluster token create`.", Command: "tumbler cluster join --member HOST:PORT --token-file join.token"},
+			{Heading: "Or create a cluster, only if none exists yet", Text: "This node becomes its first member. The file gets the secret of the first API key.", Command: "tumbler cluster bootstrap --api-key-out manager.key"},
 		}}
 }
 
@@ -157,6 +160,10 @@ func describeNewCluster(o client.Overview) (heading, *theme.Commands) {
 func describeNoLeader(o client.Overview) (heading, *theme.Commands) {
 	out := heading{Headline: "The cluster has no leader", Text: fmt.Sprintf("%d of %d nodes answer, and more than half must run. Until then no application can use keys, "+
 		"and this page may be old.", o.Cluster.Alive, o.Cluster.Members)}
+	if o.Node.NotReady != "" && !strings.HasPrefix(o.Node.NotReady, client.ReasonNoLeader) { // starting nodes is not enough, or is wrong
+		out.Text = theme.Sentence(o.Node.NotReady)
+		return out, nil
+	}
 	if o.Cluster.Alive > o.Cluster.Members/2 {
 		out.Text = "More than half of the nodes answer. They choose a leader within seconds. Until then no application can use keys."
 		return out, nil
@@ -216,7 +223,7 @@ func describeUnits(o client.Overview) (heading, *theme.Commands) {
 	case len(others) > 0:
 		return heading{Headline: fmt.Sprintf("Crypto %s %s not enrolled", theme.UnitNames(others), isOrAre(others)), Text: "The master key is missing there. " + theme.Sentence(serve) + ".",
 				Dialogs: []theme.Dialog{rotateDialog(o)}},
-			&theme.Commands{Where: onWorkstation, Items: []theme.Command{{Heading: "Enroll", Text: "This also brings the master key. " + signers(o) + ".",
+			&theme.Commands{Where: onWorkstation, Items: []theme.Command{{Heading: "Enroll", Text: signers(o) + ". Then `tumbler tke auto-recover` brings the master key.",
 				Command: "tumbler tke enroll --units " + numbers(others)}}}
 	}
 	out := heading{Headline: allUnits(len(enrolled)) + " hold the same master key", Dialogs: []theme.Dialog{rotateDialog(o)}}

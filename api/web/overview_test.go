@@ -36,7 +36,16 @@ func TestHeadlines(t *testing.T) {
 		"The cluster has no leader | They choose a leader within seconds":                                                                                         func(o *client.Overview) { o.Cluster.Leader = 0 },
 		"Crypto unit 2 is down; unit 1 serves all keys | The last rotation ended without unit 2. | Run this for unit 2 (fra-2). | tumbler tke unenroll --units 2": func(o *client.Overview) { o.Units[1].Alive, o.Units[1].Fenced = false, true },
 		"Crypto units 1 and 2 are down; no unit serves keys | tumbler tke unenroll --units 1,2":                                                                   func(o *client.Overview) { o.Units[0].Alive, o.Units[1].Alive = false, false },
-		"Crypto unit 2 is installing the current master key | Unit 1 serves all keys":                                                                             func(o *client.Overview) { o.Units[1].Fenced = true },
+		"The cluster has no leader | 1 of 3 nodes answer | tumbler node run": func(o *client.Overview) { // it may have missed the first master key
+			o.Cluster.Leader, o.Cluster.Alive, o.Units[1].Alive, o.Cluster.Initialized = 0, 1, false, false
+		},
+		"The cluster has no leader | Other nodes (2, 3) belong to another cluster": func(o *client.Overview) {
+			o.Cluster.Leader, o.Cluster.Alive, o.Units[1].Alive, o.Node.NotReady = 0, 1, false, "other nodes (2, 3) belong to another cluster"
+		},
+		"This node does not serve | The log is lost": func(o *client.Overview) {
+			*o = client.Overview{Node: client.NodeStatus{Stale: true, NotReady: "the log is lost"}}
+		},
+		"Crypto unit 2 is installing the current master key | Unit 1 serves all keys": func(o *client.Overview) { o.Units[1].Fenced = true },
 		"Crypto unit 3 is not ready; units 1 and 2 serve all keys | The disk is full": func(o *client.Overview) {
 			o.Units[2].Ready, o.Units[2].NotReady = false, "the disk is full"
 		},

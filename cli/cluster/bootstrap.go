@@ -41,6 +41,9 @@ func bootstrap(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	defer file.Cleanup()
+	if err := checkNoCluster(ctx, i.Admin); err != nil {
+		return err
+	}
 	made, err := i.Admin.Bootstrap(ctx)
 	if client.HasCode(err, codeBootstrapped) {
 		if path == "" {
@@ -63,6 +66,22 @@ func bootstrap(ctx context.Context, i *command.Invocation) error {
 		command.PrintFields(w, "Cluster", made.Cluster, "Instance", made.Instance, "API key", apiKey)
 		command.PrintLine(w, "Next: `tumbler cluster token create` and `tumbler cluster join` for each other node, then `tumbler tke auto-init`.")
 	})
+}
+
+// checkNoCluster returns an error if the node at the first address is no member, but a node at another address is. Then bootstrap would create a second cluster.
+func checkNoCluster(ctx context.Context, admin *client.Client) error {
+	if len(admin.Addresses()) == 1 {
+		return nil
+	}
+	survey, err := admin.Survey(ctx)
+	if err != nil {
+		return err
+	}
+	if first := survey.Answers[0]; first.Err == nil && len(first.Status.Members) == 0 && len(survey.Best.Members) > 0 {
+		return fmt.Errorf("no cluster was created, because node %d is a member of one: add the node at %s to that cluster with `tumbler cluster join`. "+
+			"To create a second cluster, give only one --address", survey.Best.Node.Number, first.Address)
+	}
+	return nil
 }
 
 // reportBootstrapped reports success if the node is already a member of a cluster, and path is either "" or a file with the secret of one of the cluster's

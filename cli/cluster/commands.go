@@ -19,6 +19,7 @@ func Command(s command.Streams) *urfave.Command {
 			joinCommand(s),
 			leaveCommand(s),
 			transferLeaderCommand(s),
+			upgradeCommands(s),
 			digestCommand(s),
 			backupCommands(s),
 			tokenCommands(s),

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"io"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -16,7 +17,7 @@ func logCommands(s command.Streams) *urfave.Command {
 		Usage: "Inspect the Raft log",
 		Subcommands: []*urfave.Command{{
 			Name:  "dump",
-			Usage: "Print log entries of the node at the first address, one JSON object on each line",
+			Usage: "Print log entries of the first node that answers, one JSON object on each line",
 			Description: "With --output json the entries are one JSON array.\n\n" +
 				"Example:\n   tumbler cluster log dump --from 120 --limit 10",
 			Flags:  command.AdminFlags(command.StringFlag("from", "first `INDEX`. Default: the first in the log"), command.StringFlag("limit", "`NUMBER` of entries. Default: all")),
@@ -37,6 +38,10 @@ func dumpLog(ctx context.Context, i *command.Invocation) error {
 	if err := i.Connect(); err != nil {
 		return err
 	}
+	node, err := oneMember(ctx, i)
+	if err != nil {
+		return err
+	}
 	const pageSize = 500
 	entries := []client.LogEntry{}
 	for left := limit; !isLimited || left > 0; {
@@ -44,7 +49,7 @@ func dumpLog(ctx context.Context, i *command.Invocation) error {
 		if isLimited {
 			page = min(page, left)
 		}
-		log, err := i.Admin.Log(ctx, from, int(page))
+		log, err := node.Log(ctx, from, int(page))
 		if err != nil {
 			return err
 		}
@@ -62,4 +67,23 @@ func dumpLog(ctx context.Context, i *command.Invocation) error {
 		from = log.Next
 	}
 	return i.PrintResult(entries, func(io.Writer) {})
+}
+
+// oneMember returns a client for the first address at which a member answers, because all pages must come from one log. If that is not the first address, it says
+// so on standard error.
+func oneMember(ctx context.Context, i *command.Invocation) (*client.Client, error) {
+	if len(i.Admin.Addresses()) == 1 {
+		return i.Admin, nil
+	}
+	survey, err := i.Admin.Survey(ctx)
+	if err != nil {
+		return nil, err
+	}
+	at := slices.IndexFunc(survey.Answers, func(a client.StatusAnswer) bool { return len(a.Status.Members) > 0 })
+	if at <= 0 {
+		return i.Admin, nil
+	}
+	a := survey.Answers[at]
+	command.PrintLine(i.Streams.Err, "No member answers at %s. This is the log of node %d at %s.", survey.Answers[0].Address, a.Status.Node.Number, a.Address)
+	return i.Admin.At(a.Address), nil
 }

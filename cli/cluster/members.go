@@ -14,7 +14,7 @@ import (
 func membersCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:        "members",
-		Usage:       "List the members",
+		Usage:       "List the members, with their free disk space and their clocks",
 		Description: "Example:\n   tumbler cluster members",
 		Flags:       command.AdminFlags(),
 		Action:      command.AdminAction(s, members),
@@ -26,44 +26,63 @@ func members(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	if len(list.Members) == 0 && len(i.Admin.Addresses()) > 1 { // no node has a leader, but another one may be a member
+		if survey, err := i.Admin.Survey(ctx); err == nil && len(survey.Best.Members) > 0 {
+			list.Members = survey.Best.Members
+		}
+	}
 	return i.PrintResult(list, func(w io.Writer) {
 		if len(list.Members) == 0 {
-			command.PrintLine(w, "The node is not a member of a cluster yet. To create one, run `tumbler cluster bootstrap`; to join one, run `tumbler cluster join`.")
+			command.PrintLine(w, "The node is not a member of a cluster. `tumbler cluster status` says what to do.")
 			return
 		}
-		t := command.NewTable("NUMBER", "ADDRESS", "API ADDRESS", "VOTER", "LEADER", "ALIVE", "READY", "APPLIED", "DISK FREE", "CLOCK")
+		t := command.NewTable("NODE", "CLUSTER ADDRESS", "STATE", "APPLIED", "DISK", "CLOCK")
 		for _, m := range list.Members {
-			alive, ready, applied, free := command.YesNo(m.Alive), "-", "-", "-"
-			if m.LostLog {
-				alive = "LOG LOST"
-			}
-			if m.Alive {
-				ready = command.YesNo(m.Ready)
-			}
+			applied, clock := "-", "-"
 			if m.AppliedIndex > 0 {
 				applied = command.FormatCount(m.AppliedIndex)
 			}
-			if m.DiskFree > 0 {
-				free = command.FormatMiB(m.DiskFree)
+			if m.Clock != nil {
+				clock = map[bool]string{false: "right", true: "WRONG"}[m.Clock.Wrong]
 			}
-			if m.DiskLow {
-				free += " (LOW)"
-			}
-			t.AddRow(m.Number, m.Address, command.DashIfEmpty(m.APIAddress), command.YesNo(m.Voter), command.YesNo(m.Leader), alive, ready, applied, free, formatClock(m.Clock))
+			t.AddRow(m.Number, m.Address, memberState(m), applied, freeSpace(m), clock)
 		}
 		t.Print(w)
 	})
 }
 
-// formatClock returns how a node's clock differs from the cluster's time.
-func formatClock(c *client.Clock) string {
+// memberState returns the state of a member in a few words. Capitals mean trouble.
+func memberState(m client.Member) string {
 	switch {
-	case c == nil:
-		return "-"
-	case c.Wrong:
-		return c.String() + " (WRONG)"
+	case m.LostLog:
+		return "LOG LOST"
+	case !m.Alive && m.Down == nil:
+		return "DOWN"
+	case !m.Alive && m.Down.OrLonger:
+		return "DOWN >" + m.Down.Duration()
+	case !m.Alive:
+		return "DOWN " + m.Down.Duration()
+	case !m.Voter:
+		return "joining"
+	case !m.Ready:
+		return "NOT READY"
+	case m.Leader:
+		return "leader"
 	}
-	return c.String()
+	return "ready"
+}
+
+// freeSpace returns how much space is free on the disk of a member.
+func freeSpace(m client.Member) string {
+	switch {
+	case m.DiskLow:
+		return "LOW"
+	case m.DiskFree == 0:
+		return "-"
+	case m.DiskFree < 1<<30:
+		return command.FormatMiB(m.DiskFree)
+	}
+	return command.FormatCount(m.DiskFree>>30) + " GiB"
 }
 
 func leaveCommand(s command.Streams) *urfave.Command {
@@ -86,7 +105,11 @@ func leave(ctx context.Context, i *command.Invocation) error {
 	if err := i.Connect(); err != nil {
 		return err
 	}
-	question := "Remove the node at the first address from its cluster? It cannot serve until it joins again."
+	addresses := i.Admin.Addresses()
+	if number == 0 && len(addresses) > 1 {
+		return i.UsageErrorf("there are %d addresses: name the node to remove with --number, or with one --address", len(addresses))
+	}
+	question := fmt.Sprintf("Remove the node at %s from its cluster? It cannot serve until it joins again.", addresses[0])
 	if number != 0 {
 		question = fmt.Sprintf("Remove node %d from the cluster?", number)
 	}

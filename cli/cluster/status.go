@@ -1,9 +1,11 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
@@ -14,78 +16,108 @@ import (
 
 func statusCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
-		Name:        "status",
-		Usage:       "Show the status of a node, its cluster and the rotation in progress",
-		Description: "Example:\n   tumbler cluster status --address localhost:8453",
-		Flags:       command.AdminFlags(),
-		Action:      command.AdminAction(s, status),
+		Name:  "status",
+		Usage: "Say whether the cluster is healthy, and which nodes are down",
+		Description: "The command asks all addresses at once, and shows the answer of the first node that is up to date.\n\n" +
+			"Exit codes:\n" +
+			"   0  healthy\n" +
+			"   1  no node answers, or the command failed for another reason\n" +
+			"   2  wrong usage\n" +
+			"   3  degraded: the cluster serves keys, but a node is down or there is a warning\n" +
+			"   4  unavailable: the cluster serves no keys\n\n" +
+			"Example:\n   tumbler cluster status --address localhost:8443,localhost:8453",
+		Flags:  command.AdminFlags(),
+		Action: command.AdminAction(s, status),
 	}
 }
 
 func status(ctx context.Context, i *command.Invocation) error {
-	s, err := i.Admin.Status(ctx)
+	survey, err := i.Admin.Survey(ctx)
 	if err != nil {
 		return err
 	}
-	return i.PrintResult(s, func(w io.Writer) {
-		showStatus(w, s)
-		for _, warning := range s.Warnings {
-			command.PrintWarning(w, "%s", warning)
-		}
-	})
+	r := newReport(survey)
+	return cmp.Or(i.PrintResult(r, r.print), r.exit())
 }
 
-func showStatus(w io.Writer, s client.Status) {
-	n, c := s.Node, s.Cluster
-	ready := command.YesNo(n.Ready)
-	if n.NotReady != "" {
-		ready += " (" + n.NotReady + ")"
+func (r report) print(w io.Writer) {
+	command.PrintLine(w, "%s: %s.\n", strings.ToUpper(r.Verdict), r.Summary)
+	if len(r.Members) > 0 {
+		t := command.NewTable("NODE", "ADDRESS", "ROLE", "RELEASE", "STATE")
+		for _, m := range r.Members {
+			t.AddRow(m.Number, command.DashIfEmpty(m.APIAddress), command.DashIfEmpty(m.Role), command.DashIfEmpty(m.Version), memberState(m))
+		}
+		t.Print(w)
+		command.PrintLine(w, "")
 	}
+	for _, warning := range r.Warnings {
+		command.PrintWarning(w, "%s", warning)
+	}
+	if len(r.Warnings) > 0 {
+		command.PrintLine(w, "")
+	}
+	if r.Cluster.Bootstrapped {
+		r.printCluster(w)
+	}
+	printNode(w, r.Node)
+}
+
+func (r report) printCluster(w io.Writer) {
+	c := r.Cluster
+	command.PrintLine(w, "CLUSTER")
+	command.PrintFields(w, "Cluster", c.ID, "Incarnation", c.Incarnation, "Instance", c.Instance, "Feature level", c.FeatureLevel)
+	if r.Upgrade.State == upgradeInProgress || r.Upgrade.State == upgradeAwaitsFinalize {
+		command.PrintFields(w, "Upgrade", strings.ReplaceAll(r.Upgrade.State, "_", " ")+": see `tumbler cluster upgrade status`")
+	}
+	if c.Initialized {
+		first, second := command.SplitPattern(c.CurrentPattern)
+		command.PrintFields(w, "Current pattern", first)
+		command.PrintLine(w, "%22s%s", "", second)
+		command.PrintFields(w, "Epoch", c.Epoch, "Keys", fmt.Sprintf("%s (system internal %s, KMS %s, EP11 %s)", command.FormatCount(c.Blobs.Total()),
+			command.FormatCount(c.Blobs.SystemInternal), command.FormatCount(c.Blobs.KMS), command.FormatCount(c.Blobs.EP11)))
+	}
+	if blocked := r.Service.BlockedOperations; len(blocked) > 0 {
+		list := strings.Join(blocked, ", ")
+		if slices.Contains(blocked, "list") {
+			list = "all"
+		}
+		command.PrintFields(w, "Blocked operations", list, "Because", r.Service.Reason)
+	}
+	if o := r.Rotation; o != nil {
+		command.PrintLine(w, "ROTATION %d", o.Number)
+		command.PrintFields(w, "State", fmt.Sprintf("%s, %.0f%%", o.State, o.Percent), "Waiting for", o.WaitingFor)
+	}
+	showBackups(w, r.Backups)
+	if keys := r.RetiredKeys; len(keys) > 0 {
+		command.PrintLine(w, "RETIRED MASTER KEYS")
+		command.PrintFields(w, "Kept", fmt.Sprintf("%d: see `tumbler tke retired-key list`", len(keys)), "Oldest retired", command.FormatTime(keys[0].Since))
+	}
+}
+
+// printNode prints the details of the node that answered.
+func printNode(w io.Writer, n client.NodeStatus) {
 	disk := ""
 	if n.Disk.MinFree > 0 {
-		disk = fmt.Sprintf("%s free, at least %s needed, %s reserved", command.FormatMiB(n.Disk.Free), command.FormatMiB(n.Disk.MinFree), command.FormatMiB(n.Disk.Reserved))
+		disk = fmt.Sprintf("%s free, %s needed, %s reserved", command.FormatMiB(n.Disk.Free), command.FormatMiB(n.Disk.MinFree), command.FormatMiB(n.Disk.Reserved))
 	}
-	command.PrintLine(w, "NODE %d", n.Number)
+	command.PrintLine(w, "ANSWERED BY NODE %d", n.Number)
 	command.PrintFields(w,
-		"Role", n.Role,
-		"Location", command.DashIfEmpty(n.Location),
+		"Location", n.Location,
 		"Release", n.Version,
 		"Started", command.FormatTime(n.StartedAt),
-		"Ready", ready,
 		"Reconciled", command.YesNo(n.Reconciled),
 		"Applied index", command.FormatCount(n.AppliedIndex),
 		"Disk", disk,
 		"Clock", formatClock(n.Clock))
-	command.PrintLine(w, "CLUSTER")
-	if !c.Bootstrapped {
-		command.PrintFields(w, "Not known yet", n.NotReady)
-		return
+}
+
+// formatClock returns how a node's clock differs from the cluster's time.
+func formatClock(c *client.Clock) string {
+	switch {
+	case c == nil:
+		return "-"
+	case c.Wrong:
+		return c.String() + " (WRONG)"
 	}
-	leader := "none at the moment"
-	if c.Leader > 0 {
-		leader = fmt.Sprintf("node %d", c.Leader)
-	}
-	command.PrintFields(w,
-		"Cluster", c.ID,
-		"Incarnation", c.Incarnation,
-		"Instance", c.Instance,
-		"Feature level", c.FeatureLevel,
-		"Leader", leader,
-		"Members alive", fmt.Sprintf("%d of %d", c.Alive, c.Members),
-		"Initialized", command.YesNo(c.Initialized),
-		"Current pattern", command.DashIfEmpty(c.CurrentPattern),
-		"Epoch", c.Epoch,
-		"Keys", fmt.Sprintf("%s (system internal %s, KMS %s, EP11 %s)", command.FormatCount(c.Blobs.Total()), command.FormatCount(c.Blobs.SystemInternal), command.FormatCount(c.Blobs.KMS), command.FormatCount(c.Blobs.EP11)))
-	if len(s.Service.BlockedOperations) > 0 {
-		command.PrintFields(w, "Blocked operations", fmt.Sprintf("%s (%s)", strings.Join(s.Service.BlockedOperations, ", "), s.Service.Reason))
-	}
-	if r := s.Rotation; r != nil {
-		command.PrintLine(w, "ROTATION %d", r.Number)
-		command.PrintFields(w, "State", fmt.Sprintf("%s, %.0f%%", r.State, r.Percent), "Waiting for", r.WaitingFor)
-	}
-	showBackups(w, s.Backups)
-	for _, k := range s.RetiredKeys {
-		command.PrintLine(w, "RETIRED MASTER KEY")
-		command.PrintFields(w, "Pattern", k.Pattern, "Retired", command.FormatTime(k.Since))
-	}
+	return c.String()
 }

@@ -23,6 +23,10 @@ const (
 	ExitFailed = 1
 	ExitUsage  = 2
 
+	// Only `tumbler cluster status` has these.
+	ExitDegraded    = 3
+	ExitUnavailable = 4
+
 	// ExitNeedsOperator ends a node that a supervisor should not start again. It is EX_CONFIG of sysexits.h.
 	ExitNeedsOperator = 78
 )
@@ -36,6 +40,11 @@ type ExitCodeError struct {
 func (e *ExitCodeError) Error() string { return e.Err.Error() }
 
 func (e *ExitCodeError) Unwrap() error { return e.Err }
+
+// Exit ends a command that has printed its result with another exit code than 0. Nothing more is printed.
+type Exit int
+
+func (e Exit) Error() string { return fmt.Sprintf("exit code %d", int(e)) }
 
 // Return codes of Trusted Key Entry, for errors that the workstation finds itself.
 const (
@@ -72,6 +81,9 @@ type JSONError struct {
 // PrintError prints an error, and returns the exit code. Standard error gets FAILED and the text. With --output json standard output gets
 // {"error":…} as well.
 func PrintError(s Streams, err error, asJSON bool) int {
+	if exit := Exit(0); errors.As(err, &exit) {
+		return int(exit)
+	}
 	e := DescribeError(err)
 	if asJSON {
 		_ = writeJSON(s.Out, map[string]JSONError{"error": e})

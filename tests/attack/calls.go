@@ -59,6 +59,7 @@ func nodeCalls() []nodeCall {
 		{method: "x-state-differs", body: number(1)},
 		{method: "x-rewrap-found", body: object},
 		{method: "x-feature-level"},
+		{method: "x-finalize-upgrade", body: number(2)},
 		{method: "x-peer-report"},
 		{method: "x-webhooks"},
 	}

@@ -1,12 +1,15 @@
 package harness
 
 import (
+	"debug/buildinfo"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"tumbler/fsm"
 )
 
 // These environment variables have the paths of the built program, and of a build without the race detector. `make test` sets them for all packages. If they
@@ -75,6 +78,36 @@ func buildBinary(name, binary string, race bool) error {
 		return fmt.Errorf("building the program: %w\n%s", err, out)
 	}
 	return os.Setenv(name, binary)
+}
+
+// NextRelease builds the program once more, as a release with this name that supports the next feature level, and returns its path. It uses the settings of the
+// first build, so that only the linker has to run.
+func (c *Cluster) NextRelease(name string) string {
+	c.t.Helper()
+	first, err := buildinfo.ReadFile(c.nodeBinary)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	program := filepath.Join(c.t.TempDir(), "tumbler")
+	command := exec.CommandContext(c.t.Context(), "go", "build", "-o", program,
+		fmt.Sprintf("-ldflags=-s -w -X tumbler/node.Version=%s -X tumbler/node.builtFeatureLevel=%d", name, fsm.FeatureLevel+1))
+	command.Env = append(os.Environ(), "GOFLAGS=-buildvcs=false")
+	for _, s := range first.Settings {
+		switch s.Key {
+		case "-tags", "-trimpath", "-race":
+			command.Args = append(command.Args, s.Key+"="+s.Value)
+		case "CGO_ENABLED", "GOEXPERIMENT":
+			command.Env = append(command.Env, s.Key+"="+s.Value)
+		}
+	}
+	if overlay := os.Getenv(overlayEnv); overlay != "" {
+		command.Args = append(command.Args, "-overlay", overlay)
+	}
+	command.Args = append(command.Args, "tumbler/cli/tumbler")
+	if out, err := command.CombinedOutput(); err != nil {
+		c.t.Fatalf("building the next release: %v\n%s", err, out)
+	}
+	return program
 }
 
 // WithoutRaceDetector makes the nodes of a long test run without the race detector, which is several times faster. Use it only if another test runs the same

@@ -6,6 +6,7 @@
 package harness
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -101,7 +102,7 @@ func (c *Cluster) prepareNode(role string, port int) *Node {
 		c.t.Fatal(err)
 	}
 	n.Prepare = func(command *exec.Cmd) {
-		command.Path = c.nodeBinary
+		command.Path = cmp.Or(n.Program, c.nodeBinary)
 		command.Args = append(command.Args, n.Flags...)
 		command.Env = slices.Concat(os.Environ(), []string{"TUMBLER_FAILPOINTS=" + n.failpointDir(), "TUMBLER_CLOCK=" + n.Path("clock")}, n.Env)
 		if n.PipeLog {

@@ -22,6 +22,9 @@ type Node struct {
 	// The next start of the node adds Env to the environment of the process, and Flags to its command.
 	Env, Flags []string
 
+	// Program is the path of the program for the next start, if it is not that of the other nodes. See NextRelease.
+	Program string
+
 	// If PipeLog is set, the process writes its log to a pipe that LogReader reads. This takes effect at the next start.
 	PipeLog   bool
 	LogReader *LogReader

@@ -172,11 +172,13 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 
 	many.MustUnwrapAll()
 	for _, args := range [][]string{
-		{"tke", "cryptounits"}, {"tke", "retired-key", "list"}, {"tke", "cryptounit-compare"}, {"tke", "rotation", "history"}, {"cluster", "status"}, {"cluster", "members"},
+		{"tke", "cryptounits"}, {"tke", "retired-key", "list"}, {"tke", "cryptounit-compare"}, {"tke", "rotation", "history"}, {"cluster", "members"},
 		{"cluster", "digest"}, {"cluster", "log", "dump"}, {"kms", "key", "show", standard},
 	} {
 		r.run(args...)
 	}
+	r.WaitFor("a healthy cluster", func() (bool, string) { out, err := r.Run("cluster", "status"); return err == nil, out })
+	r.run("cluster", "status")
 	r.searchMemory("core dumps")
 	r.PauseAfterGC(r.All()...)
 	return r

@@ -164,29 +164,3 @@ func TestUserMistakesAreExplained(t *testing.T) {
 		mustFail(t, c, "start the nodes that are down", "kms", "key", "list", "--address", c.Node(1).Address())
 	})
 }
-
-// TestFeatureLevelRisesWithTheLastNode upgrades a cluster node by node. The feature level must not rise before the last node has the new release, because nodes
-// with the old release would stop.
-func TestFeatureLevelRisesWithTheLastNode(t *testing.T) {
-	harness.WithoutRaceDetector(t)
-	c := harness.NewCluster(t, 2, 1)
-	level := func() uint32 {
-		status, err := c.Admin().Status(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		return status.Cluster.FeatureLevel
-	}
-	for _, number := range c.All() {
-		if l := level(); l != 1 {
-			t.Fatalf("the feature level is already %[2]d, although node %[1]d still has the old release", number, l)
-		}
-		c.Stop(number)
-		c.Node(number).Env = []string{"TUMBLER_FEATURE_LEVEL=2"}
-		c.Start(number)
-	}
-	c.WaitFor("the feature level to rise", func() (bool, string) {
-		l := level()
-		return l == 2, fmt.Sprint(l)
-	})
-}

@@ -33,7 +33,8 @@ func TestScheduledBackups(t *testing.T) {
 
 	c.Sub("QuietUntilThereIsAMasterKey", func(t *testing.T) {
 		s.waitFor("the schedule", func(client.NodeBackups) bool { return true })
-		if out := c.MustRun("cluster", "status", "--output", "json") + c.Node(3).Log(t) + c.Metrics(3); strings.Contains(out, "backup failed") ||
+		status, _ := c.Run("cluster", "status", "--output", "json") // the exit code is for monitoring
+		if out := status + c.Node(3).Log(t) + c.Metrics(3); strings.Contains(out, "backup failed") ||
 			strings.Contains(out, `"overdue": true`) || strings.Contains(out, "tumbler_backup_last") || !strings.Contains(out, "tumbler_backup_interval_seconds 3600") {
 			t.Errorf("without a master key the schedule should only show its interval:\n%s", out)
 		}

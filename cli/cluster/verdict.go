@@ -1,0 +1,111 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+// The verdicts of `tumbler cluster status`.
+const (
+	healthy     = "healthy"     // every node serves, and there is no warning
+	degraded    = "degraded"    // the cluster serves keys, but somebody should look at it
+	unavailable = "unavailable" // the cluster serves no keys
+)
+
+// report is the result of `tumbler cluster status`.
+type report struct {
+	Verdict string `json:"verdict"`
+	Summary string `json:"summary"` // one sentence for people
+	client.Status
+	Upgrade upgrade `json:"upgrade"`
+}
+
+// newReport judges a cluster by the best answer of a survey. It adds a warning for each other address at which no sound member of that cluster answers.
+func newReport(survey client.Survey) report {
+	r := report{Status: survey.Best, Upgrade: upgradeOf(survey.Best)}
+	for _, a := range survey.Answers {
+		if warning := addressWarning(survey.Best, a); warning != "" {
+			r.Warnings = append(r.Warnings, warning)
+		}
+	}
+	r.Verdict, r.Summary = judge(r.Status)
+	return r
+}
+
+// addressWarning returns what is wrong at an address, unless the status of the cluster says it already.
+func addressWarning(s client.Status, a client.StatusAnswer) string {
+	if a.Err != nil {
+		if slices.ContainsFunc(s.Members, func(m client.Member) bool { return !m.Alive && m.APIAddress == a.Address }) {
+			return ""
+		}
+		return fmt.Sprintf("this command gets no status from %s: %v", a.Address, a.Err)
+	}
+	node, its := a.Status.Node.Number, a.Status.Cluster
+	switch {
+	case !s.Cluster.Bootstrapped:
+	case its.Bootstrapped && (its.ID != s.Cluster.ID || its.Incarnation != s.Cluster.Incarnation):
+		return fmt.Sprintf("node %d at %s belongs to another cluster (%s, incarnation %d)", node, a.Address, its.ID, its.Incarnation)
+	case node != s.Node.Number && !slices.ContainsFunc(s.Members, func(m client.Member) bool { return m.Number == node }):
+		return fmt.Sprintf("node %d at %s is not a member of this cluster", node, a.Address) // its own advice may be to create a cluster
+	}
+	return ""
+}
+
+// judge returns the verdict, and the reason for it.
+func judge(s client.Status) (verdict, summary string) {
+	var down, notReady []uint32
+	serving := 0
+	for _, m := range s.Members {
+		switch {
+		case !m.Alive && !m.LostLog:
+			down = append(down, m.Number)
+		case !m.Ready:
+			notReady = append(notReady, m.Number)
+		case m.Role != "recovery":
+			serving++
+		}
+	}
+	problems := slices.Concat(nodesAre(down, "down"), nodesAre(notReady, "not ready"))
+	switch {
+	case len(s.Members) == 0:
+		return unavailable, fmt.Sprintf("node %d is not a member of a cluster", s.Node.Number)
+	case s.Cluster.Leader == 0:
+		return unavailable, strings.Join(append([]string{fmt.Sprintf("node %d reaches no leader", s.Node.Number)}, nodesAre(down, "down")...), "; ")
+	case !s.Cluster.Initialized && s.Node.Stale:
+		return unavailable, fmt.Sprintf("node %d does not know the state of its cluster yet", s.Node.Number)
+	case !s.Cluster.Initialized:
+		return unavailable, strings.Join(append([]string{"there is no master key yet"}, problems...), "; ")
+	case serving == 0:
+		return unavailable, strings.Join(append([]string{"no operational node is ready"}, problems...), "; ")
+	case len(problems) > 0 || len(s.Warnings) > 0:
+		return degraded, cmp.Or(strings.Join(problems, "; "), command.Plural(len(s.Warnings), "warning")) + ". The cluster serves keys"
+	}
+	return healthy, fmt.Sprintf("%d of %d nodes are ready", len(s.Members), len(s.Members))
+}
+
+// nodesAre returns a list with one text such as "nodes 2, 3 are down", or an empty one if there are no nodes.
+func nodesAre(numbers []uint32, what string) []string {
+	switch len(numbers) {
+	case 0:
+		return nil
+	case 1:
+		return []string{fmt.Sprintf("node %d is %s", numbers[0], what)}
+	}
+	return []string{fmt.Sprintf("nodes %s are %s", command.JoinNumbers(numbers), what)}
+}
+
+// exit returns the error that ends the command with the exit code of the verdict.
+func (r report) exit() error {
+	switch r.Verdict {
+	case degraded:
+		return command.Exit(command.ExitDegraded)
+	case unavailable:
+		return command.Exit(command.ExitUnavailable)
+	}
+	return nil
+}
