@@ -108,7 +108,7 @@ func (w *watched) testSingleNodes(t *testing.T) {
 			[]string{"TumblerCertificateDue 3", "TumblerCertificateExpiring 3"}},
 		{"BackupDisk", func() { w.mountBackupDisk(t, "gone") }, func() { w.mountBackupDisk(t, w.Dir) },
 			[]string{"TumblerBackupDue 2"}},
-		{"LogReader", func() { w.Node(backupNode).LogReader.Close() }, func() { w.Stop(backupNode); w.Start(backupNode) }, // each backup writes a line
+		{"LogReader", func() { w.Node(backupNode).LogReader.Close() }, func() { w.Kill(backupNode); w.Start(backupNode) }, // each backup writes a line
 			[]string{"TumblerLogLinesDropped 2"}},
 	}
 	size := len(troubles)
