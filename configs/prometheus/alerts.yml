@@ -170,7 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 30 days"
-          description: Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/operators.md). The node needs no restart.
+          description: Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/certificates.md). The node needs no restart.
 
       - alert: TumblerCertificateExpiring
         expr: tumbler_certificate_expiry_timestamp_seconds - time() < 7 * 86400
@@ -178,7 +178,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 7 days"
-          description: Then nobody can connect to the node. Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/operators.md).
+          description: Then nobody can connect to the node. Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/certificates.md).
 
       # Also fires if the node has never made a backup.
       - alert: TumblerBackupDue
@@ -196,4 +196,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No running node of {{ $labels.job }} makes backups"
-          description: Add `backup` to the configuration of a node, and start it again (docs/operations.md).
+          description: Add `backup` to the configuration of a node, and start it again (docs/backups.md).

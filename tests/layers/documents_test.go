@@ -108,7 +108,7 @@ var (
 	codeSpan  = regexp.MustCompile("`([^`\n]+)`")
 	function  = regexp.MustCompile(`^([a-z/]+)\.((?:[A-Za-z]+\.)?[A-Za-z]+)$`)
 	// Documents for users: names like a.b in them are configuration keys and loggers, not functions.
-	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(install|packages|operators|performance|security|troubleshooting|operations|ceremonies|integrators|reliability|access|audit|smart-cards|notifications))`)
+	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(install|packages|operators|performance|security|troubleshooting|operations|ceremonies|integrators|reliability|access|audit|smart-cards|monitoring|notifications))`)
 	source   = regexp.MustCompile(`^[\w/.-]+/[\w.-]+\.(?:go|md|txt|pml|sh)$`)
 )
 
