@@ -16,7 +16,7 @@ import (
 var routineLines = []string{
 	"entering follower state", "entering candidate state", "entering leader state", "heartbeat timeout reached", "Election timeout reached", "no known peers",
 	"pre-vote successful", "pre-vote campaign failed", "election won", "duplicate requestVote", "rejecting vote request", "rejecting pre-vote request",
-	"added peer, starting replication", "failed to contact", "failed to get previous log", "appendEntries rejected, sending older logs",
+	"peer has newer term", "added peer, starting replication", "failed to contact", "failed to get previous log", "appendEntries rejected, sending older logs",
 	"memberlist: Suspect ", "memberlist: Marking ", "memberlist: Refuting a ", "memberlist: Push/Pull with ",
 }
 
@@ -50,10 +50,13 @@ func isAbsence(value any) bool {
 
 // ownRule is the rule for the lines of this package. A node that is rejected connects again several times a second.
 func ownRule(level hclog.Level, message string, args []any) quiet.Treatment {
-	if message == rejectedConnection {
-		return quiet.Once
+	switch {
+	case message != rejectedConnection:
+		return quiet.Retries(level, message, args)
+	case slices.ContainsFunc(args, isAbsence): // the other end went away during the handshake
+		return quiet.Never
 	}
-	return quiet.Retries(level, message, args)
+	return quiet.Once
 }
 
 // lineLogger returns a logger for memberlist, whose lines begin with their level.

@@ -173,6 +173,9 @@ func (c *Cluster) Members() []Member {
 	for _, s := range c.servers() {
 		_, isAlive := alive[s.ID]
 		helloErr, called := hellos[s.ID]
+		if called && leader == 0 { // without a majority, gossip takes long to notice that a member is gone
+			isAlive = false
+		}
 		isAlive = isAlive || s.ID == c.id || called && helloErr == nil // without a majority, members answer but accept no gossip
 		lastAnswer, answered := c.presence.lastAnswer(s.ID)
 		out = append(out, Member{
@@ -255,6 +258,7 @@ func (c *Cluster) reconnectLoop() {
 }
 
 // joinMissingGossip exchanges gossip with all members that are not listed as alive. It records how their nodes answer, and which belong to another cluster.
+// It also calls members that did not answer last time, and all members while there is no leader.
 func (c *Cluster) joinMissingGossip() {
 	ctx, cancel := context.WithTimeout(c.ctx, memberCheckInterval)
 	defer cancel()
@@ -262,8 +266,10 @@ func (c *Cluster) joinMissingGossip() {
 	var missing []raft.ServerID
 	others := c.memberAddresses()
 	delete(others, c.id)
+	leader, _ := c.leaderTracker.get()
+	previous := c.lastHellos.Load()
 	for id := range others {
-		if _, isAlive := alive[id]; !isAlive {
+		if _, isAlive := alive[id]; !isAlive || leader == 0 || previous != nil && (*previous)[id] != nil {
 			missing = append(missing, id)
 		}
 	}
@@ -274,7 +280,7 @@ func (c *Cluster) joinMissingGossip() {
 	}
 	results := inParallel(missing, func(id raft.ServerID) result {
 		_, err := c.calls.callMember(ctx, id, methodHello, c.encodeHello()) // the errors of memberlist do not wrap ErrLostLog
-		if err == nil {
+		if _, isAlive := alive[id]; err == nil && !isAlive {
 			if err := c.gossip.exchangeWith(id); err != nil && c.ctx.Err() == nil {
 				c.logger.Debug("cannot exchange gossip with a member", "id", id, "error", err)
 			}
@@ -297,7 +303,7 @@ func (c *Cluster) joinMissingGossip() {
 	c.lastHellos.Store(&hellos)
 	c.inOtherCluster.Store(&elsewhere)
 	if c.ctx.Err() == nil && !c.shuttingDown.Load() {
-		leader, _ := c.leaderTracker.get()
+		leader, _ = c.leaderTracker.get()
 		c.presence.update(others, hellos)
 		c.presence.updateLeader(leader)
 	}

@@ -185,7 +185,7 @@ const (
 	hintRotationStatus    = "run `tumbler tke rotation status`"
 	hintCancelRotation    = "cancel the order that filled this register: `tumbler tke rotation cancel`"
 	hintRecreateOrder     = "create the order again and sign it"
-	hintSetAdministrators = "first set the administrators of all crypto units: `tumbler tke auto-init`"
+	hintSetAdministrators = "a new instance gets its administrators from `tumbler tke auto-init`, and a crypto unit that joined later from `tumbler tke enroll`"
 	hintCopyMasterKey     = "start other crypto units that hold the master key, or first give it to them (`tumbler tke auto-recover`)"
 	hintNewToken          = "create another join token: `tumbler cluster token create`"
 	hintTryAnotherNode    = "try again, or give the address of another node"

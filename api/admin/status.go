@@ -132,7 +132,7 @@ func ownWarning(out client.Status) []string {
 	return []string{fmt.Sprintf("node %d does not serve: %s", out.Node.Number, out.Node.NotReady)}
 }
 
-// clusterWarnings returns warnings about the leader, and about nodes that are down or fenced.
+// clusterWarnings returns warnings about the leader, and about nodes that are down, gone or fenced.
 func clusterWarnings(out client.Status, v *fsm.View) []string {
 	list := ownWarning(out)
 	if out.Cluster.Leader == 0 {
@@ -150,6 +150,11 @@ func clusterWarnings(out client.Status, v *fsm.View) []string {
 		list = append(list, text)
 	}
 	for _, u := range v.Units() {
+		isMember := slices.ContainsFunc(out.Members, func(m client.Member) bool { return m.Number == u.Number })
+		if u.IsEnrolled() && !isMember && out.Cluster.Leader != 0 && !out.Node.Stale {
+			list = append(list, fmt.Sprintf("crypto unit %d belongs to the instance, but its node is not a member, so no rotation can start: let the node join again. "+
+				"If the unit is lost, remove it with `tumbler tke unenroll --units %d`", u.Number, u.Number))
+		}
 		if u.IsFenced() {
 			list = append(list, fmt.Sprintf("crypto unit %d is fenced: it did not confirm the end of a rotation in time, "+
 				"and must install the current master key before it serves", u.Number))

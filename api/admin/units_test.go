@@ -370,11 +370,14 @@ func TestStatus(t *testing.T) {
 	}
 	w.Submit(order.Rotate, func(o *order.Order) { o.Policy = order.Restricted })
 	w.AdvanceTo(fsm.StateRewrapping)
+	if got, err = w.client.Status(t.Context()); err != nil || strings.Join(got.Service.BlockedOperations, " ") != "create import rotate" {
+		t.Errorf("during a restricted rotation: %+v, %v", got, err)
+	}
 	w.memberList[0].Leader, w.memberList[1].NotReady, w.memberList[4].Alive = false, "the node is catching up with its cluster", false
 	w.nodeStatus.DroppedLines = 7
 	w.editUnit(3, func(u *fsm.Unit) { u.FencedBy = fsm.Digest{1} })
 	got, err = w.client.Status(t.Context())
-	if err != nil || len(got.Warnings) != 5 || strings.Join(got.Service.BlockedOperations, " ") != "create import rotate" {
+	if err != nil || len(got.Warnings) != 5 || !slices.Equal(got.Service.BlockedOperations, allOperations()) {
 		t.Errorf("got %+v, %v", got, err)
 	}
 	if rotation, err := w.client.Rotation(t.Context()); err != nil || !strings.Contains(rotation.Warning, staleDataNote) {

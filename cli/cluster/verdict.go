@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -28,7 +29,16 @@ type report struct {
 // newReport judges a cluster by the best answer of a survey. It adds a warning for each other address at which no sound member of that cluster answers.
 func newReport(survey client.Survey) report {
 	r := report{Status: survey.Best, Upgrade: upgradeOf(survey.Best)}
+	silent := 0
 	for _, a := range survey.Answers {
+		if isSilent(a) {
+			silent++
+		}
+	}
+	for _, a := range survey.Answers {
+		if isSilent(a) && silent <= r.Cluster.Members-r.Cluster.Alive { // these are the nodes that are down, perhaps under other host names
+			continue
+		}
 		if warning := addressWarning(survey.Best, a); warning != "" {
 			r.Warnings = append(r.Warnings, warning)
 		}
@@ -37,12 +47,15 @@ func newReport(survey client.Survey) report {
 	return r
 }
 
-// addressWarning returns what is wrong at an address, unless the status of the cluster says it already.
+// isSilent reports whether nothing at all answers at an address.
+func isSilent(a client.StatusAnswer) bool {
+	var rejection *client.Error
+	return a.Err != nil && !errors.Is(a.Err, client.ErrCertificateRejected) && !errors.As(a.Err, &rejection)
+}
+
+// addressWarning returns what is wrong at an address, or "".
 func addressWarning(s client.Status, a client.StatusAnswer) string {
 	if a.Err != nil {
-		if slices.ContainsFunc(s.Members, func(m client.Member) bool { return !m.Alive && m.APIAddress == a.Address }) {
-			return ""
-		}
 		return fmt.Sprintf("this command gets no status from %s: %v", a.Address, a.Err)
 	}
 	node, its := a.Status.Node.Number, a.Status.Cluster

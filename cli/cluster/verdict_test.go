@@ -12,6 +12,7 @@ func TestVerdicts(t *testing.T) {
 	down := func(s *client.Status, numbers ...int) {
 		for _, n := range numbers {
 			s.Members[n-1].Alive, s.Members[n-1].Ready, s.Members[n-1].FeatureLevel = false, false, 0
+			s.Cluster.Alive--
 		}
 	}
 	other := func(s *client.Survey, a client.StatusAnswer) { a.Address = "b:1"; s.Answers = append(s.Answers, a) }
@@ -26,6 +27,10 @@ func TestVerdicts(t *testing.T) {
 		"degraded: node 2 is down. The cluster serves keys | unknown": func(s *client.Survey) {
 			down(&s.Best, 2)
 			other(s, client.StatusAnswer{Err: errors.New("refused")})
+		},
+		"degraded: node 2 is down. The cluster serves keys | unknown | this command gets no status from b:1: certificate rejected": func(s *client.Survey) {
+			down(&s.Best, 2)
+			other(s, client.StatusAnswer{Err: client.ErrCertificateRejected})
 		},
 		"degraded: node 3 is not ready. The cluster serves keys | none": func(s *client.Survey) { s.Best.Members[2].Ready = false },
 		"degraded: 1 warning. The cluster serves keys | none | this command gets no status from b:1: expired": func(s *client.Survey) {
@@ -46,9 +51,9 @@ func TestVerdicts(t *testing.T) {
 		"unavailable: node 1 is not a member of a cluster | none":               func(s *client.Survey) { s.Best = client.Status{Node: s.Best.Node} },
 	} {
 		s := client.Survey{Best: client.Status{Node: client.NodeStatus{Number: 1},
-			Cluster: client.ClusterStatus{Bootstrapped: true, ID: "c", Incarnation: 1, Leader: 1, Initialized: true, FeatureLevel: 1}}}
+			Cluster: client.ClusterStatus{Bootstrapped: true, ID: "c", Incarnation: 1, Leader: 1, Members: 3, Alive: 3, Initialized: true, FeatureLevel: 1}}}
 		for i, role := range []string{"operational", "operational", "recovery"} {
-			s.Best.Members = append(s.Best.Members, client.Member{Number: uint32(i + 1), APIAddress: string(rune('a'+i)) + ":1", Role: role, Alive: true, Ready: true, FeatureLevel: 1})
+			s.Best.Members = append(s.Best.Members, client.Member{Number: uint32(i + 1), Role: role, Alive: true, Ready: true, FeatureLevel: 1})
 		}
 		change(&s)
 		r := newReport(s)

@@ -78,13 +78,23 @@ func TestStatusOfASickCluster(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	const healthy, failed, degraded, unavailable = 0, 1, 3, 4
 	const gone, back, attempt = "a node does not answer", "a node answers again", "a member does not answer" // the last one is at debug level
-	c := harness.NewCluster(t, 2, 1)
+	c := harness.NewCluster(t, 2, 1, harness.Uninitialized)
 	all := []uint32{1, 2, 3}
 	c.TransferLeadership(2)
 	added := c.AddNode("operational")
 
-	c.Sub("ANewNodeIsFirst", func(t *testing.T) {
+	c.Sub("NoMasterKeyYet", func(t *testing.T) {
+		waitForStatus(c, all, unavailable, "UNAVAILABLE: there is no master key yet.", "tke auto-init")
+		for _, number := range all {
+			logWatch{c, c.Node(number), 0}.waitFor(t, 1, "next step: there is no master key yet")
+		}
+		c.AutoInit("Alice", "Bob")
 		waitForStatus(c, all, healthy, "HEALTHY: 3 of 3 nodes are ready")
+		for _, number := range all {
+			logWatch{c, c.Node(number), 0}.waitFor(t, 1, "the node is ready")
+		}
+	})
+	c.Sub("ANewNodeIsFirst", func(t *testing.T) {
 		waitForStatus(c, []uint32{added}, unavailable, "node 4 is not a member of a cluster", "setup", "cluster join", "cluster bootstrap")
 		nodes := []uint32{added, 1}
 		waitForStatus(c, nodes, degraded, "is not a member of this cluster")
@@ -161,12 +171,19 @@ func TestStatusOfASickCluster(t *testing.T) {
 		c.Start(2)
 		waitForStatus(c, all, degraded, "LOG LOST", "cluster leave --number 1", "tke unenroll --units 1")
 		c.MustRun("cluster", "leave", "--number", "1", "--yes")
+		c.Kill(1)
+		waitForStatus(c, []uint32{2, 3}, degraded, "its node is not a member", "tke unenroll --units 1")
+		c.MustRun("tke", "unenroll", "--units", "1", "--yes")
 	})
 	c.Sub("ANodeIsAdded", func(t *testing.T) {
-		c.Kill(1)
 		log, nodes := watchLog(t, c, added), []uint32{added, 2, 3}
 		c.JoinWithoutWaiting(added)
 		waitForStatus(c, nodes, degraded, "node 4 is not ready", "tke enroll")
 		log.waitFor(t, 1, "next step: the crypto unit is not enrolled")
+		c.MustRun("tke", "enroll", "--yes")
+		waitForStatus(c, nodes, degraded, "node 4 is not ready", "tke auto-recover")
+		log.waitFor(t, 1, "next step: the crypto unit does not have the instance's master key")
+		mustRecover(t, c)
+		waitForStatus(c, nodes, healthy, "HEALTHY: 3 of 3 nodes are ready")
 	})
 }

@@ -1,0 +1,44 @@
+package admin
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cryptounit/order"
+	"tumbler/fsm"
+	"tumbler/tests/testcluster"
+)
+
+// TestOnlyANodeThatIsUpToDateAdvisesAutoInit: any other node may have missed the first master key.
+func TestOnlyANodeThatIsUpToDateAdvisesAutoInit(t *testing.T) {
+	w := newTestClusterWith(t, testcluster.Options{Uninitialized: true})
+	for _, test := range []struct {
+		state, want string
+		change      func()
+	}{
+		{"a new cluster", "`tumbler tke auto-init`", func() {}},
+		{"a node that is catching up", "has not caught up", func() { w.nodeStatus.Stale = true }},
+		{"a node without a leader", "no leader", func() { w.nodeStatus.Stale, w.memberList[0].Leader = false, false }},
+		{"during the first order", "order 1 is creating it", func() { w.memberList[0].Leader = true; w.Submit(order.Init, nil) }},
+	} {
+		test.change()
+		got, err := w.client.Status(t.Context())
+		if reason := got.Service.Reason; err != nil || !strings.Contains(reason, test.want) || strings.Contains(reason, "auto-init") != strings.Contains(test.want, "auto-init") {
+			t.Errorf("%s: the reason is %q, want %q (%v)", test.state, reason, test.want, err)
+		}
+	}
+}
+
+// TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown: the replicated state has the time.
+func TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown(t *testing.T) {
+	w := newTestCluster(t)
+	started := time.Now().UTC().Truncate(time.Second)
+	w.MustPropose(&fsm.SetUnitDown{Unit: 5, Down: true, At: fsm.TimeOf(started.Add(-time.Hour))})
+	w.memberList[4].Alive, w.memberList[4].Down = false, &client.Absence{Since: started, Seconds: 60, OrLonger: true}
+	got, err := w.client.Status(t.Context())
+	if want := "node 5 has not answered since " + started.Add(-time.Hour).Format(time.RFC3339) + " (1h01m)"; err != nil || strings.Join(got.Warnings, "\n") != want {
+		t.Errorf("the warnings are %q, want %q (%v)", got.Warnings, want, err)
+	}
+}
