@@ -202,7 +202,9 @@ func TestInvalidSigningRequestsAreRejected(t *testing.T) {
 		t.Errorf("the rejected order was signed: %v", err)
 	}
 	f.mustRun("", "tke", "auto-mk-rotate", "--detach")
-	f.mustRun("", "tke", "order", "sign", restore, "--yes")
+	f.mustExit(command.ExitUsage, "say why you restore", "", "tke", "order", "sign", restore, "--yes")
+	f.mustExit(command.ExitUsage, "say why you restore", "y\ny\n", "tke", "order", "sign", restore)
+	f.mustRun("lost\ny\n", "tke", "order", "sign", restore)
 	f.mustFail("Stop the nodes of the original cluster", "", "tke", "auto-mk-rotate", "--detach")
 	f.mustFail("copy the signed file next to the order file", "", "tke", "order", "submit", restore+".signed")
 }

@@ -16,6 +16,7 @@ type Restoration struct {
 	Report         []byte    // report of that unit, made after it applied the order: order.SignedStatement, DER
 	Retired        []Pattern // retired master keys of that unit
 	At             Time
+	Practice       bool // see Cluster.Practice
 }
 
 // ApplyRestoration changes the state from a backup: it becomes the state of a new cluster with one unit, in a new incarnation. Raft must not use the store yet.
@@ -68,6 +69,7 @@ func (t *tx) restore(c *Restoration) error {
 	retired := t.retiredKeysOf(self.Number, append(slices.Clip(c.Retired), s.Report.Registers.CurrentPattern), c.At)
 	cluster := t.mutableCluster()
 	cluster.Incarnation, cluster.LastOrder, cluster.Administrators, cluster.Retired = uint32(o.Subject.Incarnation), o.Number, c.Administrators, retired
+	cluster.Practice = c.Practice
 	t.notifyWatchers()
 	return nil
 }

@@ -133,6 +133,9 @@ type Cluster struct {
 	KeyStates      KeyStates    `cbor:"14,keyasint"`
 
 	LastNotification uint64 `cbor:"15,keyasint,omitempty"` // number of the newest notification; 0: there was none
+	// Practice is set if the cluster was restored while the original one stays in use. Its nodes then write no scheduled backups and call no webhooks, since
+	// people would take those for the original's.
+	Practice bool `cbor:"16,keyasint,omitempty"`
 }
 
 // KeyStates has the number of KMS keys in each state, by KeyState. Keys that have expired count as active, and purged keys do not count.

@@ -198,9 +198,19 @@ func (n *Node) runBackups(ctx context.Context) {
 	}
 }
 
+// isPractice reports whether the node's cluster was restored for practice.
+func (n *Node) isPractice() bool {
+	view, err := n.store.View()
+	if err != nil {
+		return false
+	}
+	defer view.Close()
+	return view.Cluster().Practice
+}
+
 // backupReport describes the schedule, or returns nil if the node has none.
 func (n *Node) backupReport() *client.BackupSchedule {
-	if n.backups == nil {
+	if n.backups == nil || n.isPractice() {
 		return nil
 	}
 	s := n.backups.Status()
@@ -218,7 +228,7 @@ func (n scheduleBackend) Unit() (identity string, ready bool) {
 	}
 	defer view.Close()
 	hasKeys := view.KeyCounts().Total() > 0 // the leader creates the system keys as soon as there is a master key
-	return status.Identity.String(), n.caughtUp.Load() && hasKeys && !status.Registers.CurrentPattern.IsZero()
+	return status.Identity.String(), n.caughtUp.Load() && hasKeys && !view.Cluster().Practice && !status.Registers.CurrentPattern.IsZero()
 }
 
 // backupReadTimeout is how long a scheduled backup waits until the node has all changes of the cluster.

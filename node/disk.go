@@ -225,7 +225,7 @@ var ErrDataDirInUse = errors.New("another process uses data_dir")
 // lockDataDir locks a data directory for this process. The lock ends with the process.
 func lockDataDir(dir string) (*os.File, error) {
 	path := filepath.Join(dir, lockFileName)
-	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
+	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|syscall.O_NOFOLLOW, 0o600) // root may restore into the directory of another user
 	if err != nil {
 		return nil, fmt.Errorf("data_dir: %w", err)
 	}

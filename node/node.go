@@ -353,7 +353,11 @@ func (n *Node) start(ctx context.Context) {
 		}
 	}
 	leader := &leaderLoop{Node: n, log: quiet.New(n.log.Named("leader"), quiet.Retries)}
-	sendWebhooks := func(ctx context.Context) { n.webhooks.run(ctx, n.cluster.LeaderCh()) }
+	sendWebhooks := func(ctx context.Context) {
+		if !n.isPractice() {
+			n.webhooks.run(ctx, n.cluster.LeaderCh())
+		}
+	}
 	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks} {
 		n.work.Go(func() { run(ctx) })
 	}

@@ -6,9 +6,12 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"os/user"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -28,6 +31,7 @@ type RestoreOptions struct {
 	BackupFile string
 	UnitFile   string // a unit's file, or a backup with one; "": the one in BackupFile
 	SealingKey string // path of the sealing key for the unit's file; "": use the configured sealing keys
+	Practice   bool   // the original cluster stays in use: see fsm.Cluster.Practice
 	// OnProgress is called with the progress of a step in bytes. It may be nil.
 	OnProgress func(step string, done, total int64)
 	// Sign lets the administrators check what would be restored, and returns the signed order. Before it returns, Restore has only copied files.
@@ -41,6 +45,10 @@ type RestorePlan struct {
 	Retired        bool // the backup needs a master key that the unit has retired: the administrators must recover it afterwards
 	Administrators order.Administrators
 	Order          order.Order // to be signed
+
+	// Restore sets these at its end.
+	Decrypted, Undecryptable uint64 // how many keys the restored unit could decrypt, and how many not. Both are 0 if Retired is set
+	Owner                    string // the user who got the files; "": they belong to the user of this process
 }
 
 // restoringDirName is a directory in data_dir that exists only during a restore. If it is there at the start, the restore was interrupted, and the other files
@@ -96,6 +104,9 @@ func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan,
 	}
 	defer locked.Close()
 	if err := config.prepareEmptyDir(); err != nil {
+		return none, err
+	}
+	if _, err := config.giveToNodeUser(); err != nil { // also if the restore fails, the node must be able to use the directory and its lock
 		return none, err
 	}
 	s := &restorer{config: config, options: r, backup: a, ctx: ctx}
@@ -202,6 +213,9 @@ func (s *restorer) run(config cryptounit.Config, file []byte) (err error) {
 		if s.store != nil {
 			err = errors.Join(err, s.store.Close())
 		}
+		if err == nil {
+			s.plan.Owner, err = s.config.giveToNodeUser()
+		}
 		if err == nil { // now data_dir is complete
 			err = failpoint.Step("restored", func() error {
 				return errors.Join(os.RemoveAll(filepath.Join(s.config.DataDir, restoringDirName)), syncDir(s.config.DataDir))
@@ -215,7 +229,60 @@ func (s *restorer) run(config cryptounit.Config, file []byte) (err error) {
 	if err := s.applyOrder(unit, signed); err != nil {
 		return fmt.Errorf("applying the order to the restored state: %w", err)
 	}
+	if err := s.decryptKeys(unit); err != nil {
+		return fmt.Errorf("reading the restored keys: %w", err)
+	}
 	return s.createRaftLog()
+}
+
+// decryptKeys counts the keys that the restored unit can decrypt. A damaged key does not end the restore, because the other keys are needed.
+func (s *restorer) decryptKeys(unit *cryptounit.Unit) error {
+	if s.plan.Retired {
+		return nil
+	}
+	view, err := s.store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	size, total := s.plan.Manifest.State.Size, view.KeyCounts().Total()
+	onProgress := s.options.progressFunc(s.ctx, "Decrypting the keys", size)
+	err = view.Blobs(view.CurrentEpoch(), 1, view.Cluster().NextBlob, func(_ uint64, blob []byte) (bool, error) {
+		if unit.Check(blob) == nil {
+			s.plan.Decrypted++
+		}
+		return true, onProgress(int64(float64(size) * float64(s.plan.Decrypted) / float64(max(total, 1))))
+	})
+	s.plan.Undecryptable = total - min(total, s.plan.Decrypted)
+	return err
+}
+
+// giveToNodeUser gives data_dir and everything in it to the user of the node, if this process runs as root. It returns the name of that user, or "" if it
+// changed nothing. The user of the node is the owner of sealing.key_file, which nobody else may read.
+func (c Config) giveToNodeUser() (name string, err error) {
+	var key syscall.Stat_t
+	if err := syscall.Stat(c.Sealing.KeyFile, &key); err != nil || os.Geteuid() != 0 || key.Uid == 0 {
+		return "", err
+	}
+	name = strconv.Itoa(int(key.Uid))
+	if u, err := user.LookupId(name); err == nil {
+		name = u.Username
+	}
+	root, err := os.OpenRoot(c.DataDir) // that user can write to the directory, and must not lead root out of it with a link
+	if err != nil {
+		return "", err
+	}
+	defer func() { _ = root.Close() }()
+	err = fs.WalkDir(root.FS(), ".", func(path string, _ fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		return root.Lchown(path, int(key.Uid), int(key.Gid))
+	})
+	if err != nil {
+		return "", fmt.Errorf("giving data_dir to the user %s: %w", name, err)
+	}
+	return name, nil
 }
 
 // unpackState unpacks the state if the unit has the master key for it, and prepares the order.
@@ -296,7 +363,7 @@ const restoreOrderLifetime = 24 * time.Hour
 // applyOrder applies the signed order to the restored state. The unit has already applied it.
 func (s *restorer) applyOrder(unit *cryptounit.Unit, signed order.SignedOrder) error {
 	status := unit.Status()
-	c := fsm.Restoration{At: fsm.TimeOf(wallClock())}
+	c := fsm.Restoration{At: fsm.TimeOf(wallClock()), Practice: s.options.Practice}
 	report, err := unit.Report()
 	if err != nil {
 		return err

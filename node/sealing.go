@@ -101,7 +101,13 @@ type restoreSealer struct {
 }
 
 // Open decrypts the file key of the unit in the backup.
-func (s restoreSealer) Open(sealed []byte) ([]byte, error) { return s.opener.Open(sealed) }
+func (s restoreSealer) Open(sealed []byte) ([]byte, error) {
+	key, err := s.opener.Open(sealed)
+	if err != nil {
+		return nil, fmt.Errorf("%w (--sealing-key)", err)
+	}
+	return key, nil
+}
 
 // newRestoreSealer returns the Sealer for a restore. If path is empty, the configured keys also decrypt.
 func newRestoreSealer(c Sealing, path string) (restoreSealer, error) {

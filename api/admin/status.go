@@ -53,7 +53,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	}
 	out.RetiredKeys = retiredKeys(v.Cluster())
 	out.Warnings = slices.Concat(out.Warnings, clusterWarnings(out, v), s.memberWarnings(), s.retiredKeyWarnings(out.RetiredKeys))
-	s.addUpkeep(&out)
+	s.addUpkeep(&out, v.Cluster())
 	return out
 }
 

@@ -7,15 +7,19 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/certificate"
+	"tumbler/fsm"
 )
 
 // addUpkeep adds the certificates and the scheduled backups of all members to a status, with the warnings about them.
-func (s *Server) addUpkeep(out *client.Status) {
+func (s *Server) addUpkeep(out *client.Status, c fsm.Cluster) {
 	now := s.now()
 	if now.IsZero() { // the node does not know the cluster's time yet
 		now = time.Now()
 	}
 	var warnings []string
+	if c.Practice {
+		warnings = append(warnings, "this cluster was restored for practice: it writes no scheduled backups and calls no webhooks. It has real keys, so wipe its nodes when you are done")
+	}
 	for _, m := range s.backend.Cluster.Members() {
 		if m.Certificate != nil {
 			out.Certificates = append(out.Certificates, client.NodeCertificate{Node: m.Number, Certificate: *m.Certificate})

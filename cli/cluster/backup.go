@@ -47,24 +47,25 @@ func backupCommands(s command.Streams) *urfave.Command {
 			},
 			{
 				Name:      "restore",
-				Usage:     "Create a cluster with one node from a backup, if the original cluster is lost",
+				Usage:     "Create a cluster with one node from a backup",
 				ArgsUsage: "FILE",
 				Description: "Run this on the machine of the new node, before you start it. The node's data_dir must be empty, and its configuration must have the number and role of the\n" +
 					"crypto unit whose file is restored. That crypto unit's administrators sign the restore.\n" +
-					"No node of the original cluster may run again. Other nodes join the new cluster with an empty data_dir, as new nodes do.\n\n" +
-					"Examples:\n   tumbler cluster backup restore 2026-11-28.tumbler --config node.yaml --sealing-key kept/node-4-sealing.key\n" +
-					"   tumbler cluster backup restore 2026-01-01.tumbler --config node.yaml --unit-file 2026-11-28.tumbler",
+					"With --lost, no node of the original cluster may run again. With --practice that cluster stays in use, and the restored one writes no backups and calls no webhooks.\n" +
+					"If root runs the command, the files get the owner of sealing.key_file. Other nodes join the new cluster with an empty data_dir, as new nodes do.\n\n" +
+					"Examples:\n   tumbler cluster backup restore 2026-11-28.tumbler --practice --config node.yaml --sealing-key kept/node-4-sealing.key\n" +
+					"   tumbler cluster backup restore 2026-01-01.tumbler --lost --config node.yaml --unit-file 2026-11-28.tumbler",
 				Flags: slices.Concat([]urfave.Flag{
 					command.StringFlag("config", "configuration `FILE` of the new node [$TUMBLER_CONFIG]"),
 					command.StringFlag("unit-file", "`FILE` with the crypto unit's encrypted file: unit.sealed, or a newer backup. Use it if the backup has none, or if the master key of an old backup is a retired key now"),
 					command.StringFlag("sealing-key", "`FILE` with the key that encrypted the crypto unit's file. Default: sealing.key_file of the configuration"),
 					command.StringFlag("incarnation", "`NUMBER` of the new incarnation, higher than that of any running cluster of the instance (`tumbler cluster status`). Default: one more than the highest that is known here"),
 					command.StringFlag("order", "write the restore order to this new `FILE`, and wait until it was signed on other machines (`tumbler tke order sign`)"),
-					ceremony.PracticeFlag(),
 					command.YesFlag("restore"),
-				}, signing.KeyFlags(), command.OutputFlags(), command.WorkstationFlags()),
+				}, ceremony.PurposeFlags(), signing.KeyFlags(), command.OutputFlags(), command.WorkstationFlags()),
 				Action: ceremony.Action(s, restore),
 			},
+			acceptCommand(s),
 		},
 	}
 }

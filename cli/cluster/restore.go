@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"math"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -20,16 +21,20 @@ import (
 
 // restoredCluster is the result of `cluster backup restore`.
 type restoredCluster struct {
-	Backup      backup.Digest  `json:"backup"`
-	Cluster     string         `json:"cluster"`
-	Instance    string         `json:"instance"`
-	Incarnation uint64         `json:"incarnation"`
-	Order       order.Digest   `json:"order"`
-	Unit        uint32         `json:"unit"`
-	Fingerprint order.Identity `json:"fingerprint"` // public key of the crypto unit, in hex. The restore has made a new one
-	Removed     []uint32       `json:"removed"`     // crypto units of the original cluster that the new one does not have
-	Recover     bool           `json:"recover"`     // no key can be used before `tumbler tke auto-recover`
-	DataDir     string         `json:"data_dir"`
+	Backup        backup.Digest  `json:"backup"`
+	Cluster       string         `json:"cluster"`
+	Instance      string         `json:"instance"`
+	Incarnation   uint64         `json:"incarnation"`
+	Order         order.Digest   `json:"order"`
+	Unit          uint32         `json:"unit"`
+	Fingerprint   order.Identity `json:"fingerprint"` // public key of the crypto unit, in hex. The restore has made a new one
+	Removed       []uint32       `json:"removed"`     // crypto units of the original cluster that the new one does not have
+	Recover       bool           `json:"recover"`     // no key can be used before `tumbler tke auto-recover`
+	DataDir       string         `json:"data_dir"`
+	Owner         string         `json:"owner,omitempty"` // the user who got the files, if root restored them for another user
+	Practice      bool           `json:"practice"`
+	Decrypted     uint64         `json:"decrypted"`     // keys that the restored crypto unit has decrypted as a test; 0 if Recover is set
+	Undecryptable uint64         `json:"undecryptable"` // keys that it could not decrypt
 }
 
 func restore(ctx context.Context, c *ceremony.Ceremony) error {
@@ -46,7 +51,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	}
 	if !c.Has(ceremony.FlagOrder) { // with --order, the workstations that sign store the new crypto unit's identity
 		if err := c.OpenDir(); err != nil {
-			return err
+			return fmt.Errorf("%w. If the signature keys are on another machine, give --order restore.order, and sign that file there", err)
 		}
 	}
 	config, err := node.LoadConfig(path)
@@ -56,11 +61,16 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	if err := config.CheckFiles(); err != nil {
 		return err
 	}
+	practice, err := c.AskPractice()
+	if err != nil {
+		return err
+	}
 	progress := c.NewProgress()
 	defer progress.Stop()
 	var digest order.Digest
 	plan, err := node.Restore(ctx, config, node.RestoreOptions{
 		BackupFile: c.Args[0], UnitFile: c.String("unit-file", ""), SealingKey: c.String("sealing-key", ""), OnProgress: progress.ShowBytes,
+		Practice: practice,
 		Sign: func(r node.RestorePlan) (order.SignedOrder, error) {
 			progress.Stop()
 			free, err := freeIncarnation(c, r)
@@ -73,7 +83,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 				return order.SignedOrder{}, c.UsageErrorf("--incarnation %d is not higher than those of the clusters that are known here: give %d or more", incarnation, free)
 			}
 			r.Order.Subject.Incarnation = incarnation
-			signed, err := signRestore(ctx, c, r)
+			signed, err := signRestore(ctx, c, r, practice)
 			digest = signed.Digest()
 			return signed, err
 		},
@@ -81,9 +91,10 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
+	progress.Stop()
 	plan.Order.Subject.Incarnation = incarnation
 	if c.Dir != nil {
-		if err := c.Dir.RememberRestored(&plan.Order, c.Bool(ceremony.FlagPractice)); err != nil {
+		if err := c.Dir.RememberRestored(&plan.Order, practice); err != nil {
 			return fmt.Errorf("the cluster was restored, but its crypto unit could not be stored in the workstation directory: %w", err)
 		}
 	}
@@ -91,6 +102,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	restored := restoredCluster{
 		Backup: plan.Digest, Cluster: plan.Order.Cluster.String(), Instance: plan.Order.Instance.String(), Incarnation: incarnation,
 		Order: digest, Unit: unit.Number, Fingerprint: unit.Identity, Removed: ceremony.NumbersOf(plan.Order.Units), Recover: plan.Retired, DataDir: config.DataDir,
+		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
 	}
 	return c.PrintResult(restored, func(w io.Writer) { showRestored(w, restored, path) })
 }
@@ -107,21 +119,21 @@ func freeIncarnation(c *ceremony.Ceremony, r node.RestorePlan) (uint64, error) {
 }
 
 // signRestore shows what is restored, and has administrators of the crypto unit sign it, here or on other machines.
-func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan) (signed order.SignedOrder, err error) {
+func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, practice bool) (signed order.SignedOrder, err error) {
 	m, unit := r.Manifest, r.Order.Subject.Units[0]
 	c.Infof("The backup was created at %s: %s of epoch %d of instance %s, at index %s.", command.FormatTime(m.Time()),
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
 	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units (%s) are not part of it.", r.Order.Subject.Incarnation,
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
 	question := "Restore it? All changes after the backup are lost, and no node of the original cluster may run again."
-	if c.Bool(ceremony.FlagPractice) {
+	if practice {
 		question = "Restore it for practice? The original cluster stays in use."
 	}
 	if err := c.Confirm("%s", question); err != nil {
 		return signed, err
 	}
 	if path := c.String(ceremony.FlagOrder, ""); path != "" {
-		return waitForSigned(ctx, c, path, r)
+		return waitForSigned(ctx, c, path, r, practice)
 	}
 	needed, err := r.Order.Threshold(&r.Administrators)
 	if err != nil {
@@ -137,19 +149,36 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan) 
 func showRestored(w io.Writer, r restoredCluster, config string) {
 	command.PrintLine(w, "OK\n%s has the only member of cluster %s, incarnation %d.", r.DataDir, r.Cluster, r.Incarnation)
 	command.PrintLine(w, "Fingerprint of crypto unit %d:   %s", r.Unit, r.Fingerprint)
-	command.PrintLine(w, "Next: start the node (`tumbler node run --config %s`), and have another node join with an empty data_dir (`tumbler cluster token create`,", config)
-	command.PrintLine(w, "`tumbler cluster join`). Then `tumbler tke enroll` adds its crypto unit to the instance, and `tumbler tke auto-recover` gives it the master key.")
-	if r.Recover {
-		command.PrintLine(w, "Until then no key can be used, because the crypto unit has the master key of the backup as a retired key.")
+	if r.Owner != "" {
+		command.PrintLine(w, "The files belong to the user %s.", r.Owner)
 	}
-	command.PrintLine(w, "API keys and keys that were deleted after the backup exist again: delete them again.")
+	switch {
+	case r.Recover:
+		command.PrintLine(w, "No key can be used before step 3, because the crypto unit has the master key\nof the backup as a retired key.")
+	case r.Undecryptable > 0:
+		command.PrintWarning(w, "%s cannot be decrypted, and %s can: try another backup", command.Plural(r.Undecryptable, "key"), command.FormatCount(r.Decrypted))
+	default:
+		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
+	}
+	if r.Practice {
+		command.PrintLine(w, "That completes the practice: wipe %s, because it has the real keys.\nOr go on, with --address for the restored nodes:", r.DataDir)
+	}
+	command.PrintLine(w, "1. Start the node: `sudo tumbler setup`, if that command prepared the machine,\n   or `tumbler node run --config %s`.", config)
+	command.PrintLine(w, "2. On each workstation that did not sign the restore, run:")
+	for _, line := range acceptLines(r) {
+		command.PrintLine(w, "%s", line)
+	}
+	command.PrintLine(w, "3. Have other nodes join with an empty data_dir (`tumbler setup invite`). Then\n   run `tumbler tke enroll` and `tumbler tke auto-recover`.")
+	if !r.Practice {
+		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them.")
+	}
 }
 
 // signedPollInterval is how often the command looks for the signed order.
 const signedPollInterval = 200 * time.Millisecond
 
 // waitForSigned writes a restore order to a new file at path, and waits until the signed order is in the file path + ceremony.SignedSuffix.
-func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r node.RestorePlan) (order.SignedOrder, error) {
+func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r node.RestorePlan, practice bool) (order.SignedOrder, error) {
 	none := order.SignedOrder{}
 	list, err := r.Administrators.Encode()
 	if err != nil {
@@ -171,8 +200,11 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 	if err := file.WriteSecret(string(der)); err != nil {
 		return none, err
 	}
-	c.Infof("The order was written to %s. Sign it on a workstation (`tumbler tke order sign %s`), and copy %s into the same directory. Waiting until %s....",
-		path, filepath.Base(path), filepath.Base(path)+ceremony.SignedSuffix, command.FormatTime(r.Order.NotAfter))
+	if err := os.Chmod(path, 0o644); err != nil { // it has no secret, and after sudo another user copies it
+		return none, err
+	}
+	c.Infof("The order was written to %s. Copy it to a workstation, and sign it there:\n    tumbler tke order sign %s %s\nThen copy %s into the same directory. Waiting until %s....",
+		path, filepath.Base(path), ceremony.PurposeFlag(practice), filepath.Base(path)+ceremony.SignedSuffix, command.FormatTime(r.Order.NotAfter))
 	reported := ""
 	ticker := time.NewTicker(signedPollInterval)
 	defer ticker.Stop()
@@ -181,7 +213,7 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 		switch {
 		case missing == nil:
 			return signed, nil
-		case errors.Is(missing, order.ErrInvalidSignature), errors.Is(missing, order.ErrNotAdministrator), errors.Is(missing, errAnotherOrder):
+		case errors.Is(missing, order.ErrInvalidSignature), errors.Is(missing, order.ErrNotAdministrator):
 			return none, missing
 		case !errors.Is(missing, fs.ErrNotExist) && missing.Error() != reported:
 			reported = missing.Error()

@@ -59,9 +59,15 @@ type IdentityChangedError struct {
 	Number      uint32
 	Pinned, Got string // hex
 	File        string
+	Restored    bool // the cluster says that it is an incarnation which the workstation does not know
 }
 
 func (e *IdentityChangedError) Error() string {
+	if e.Restored {
+		return fmt.Sprintf("crypto unit %d has identity %s, and this workstation knows it as %s: nothing was signed. The cluster says that it was restored from a backup. "+
+			"If that is true, get the command `tumbler cluster backup accept` that the restore printed, and run it here. "+
+			"Otherwise somebody may have replaced the crypto unit", e.Number, e.Got, e.Pinned)
+	}
 	return fmt.Sprintf("crypto unit %d has identity %s, and this workstation knows it as %s: nothing was signed. "+
 		"If the crypto unit was zeroized or replaced on purpose, ask its operator for the fingerprint, replace the old one in %s, and run the command again. "+
 		"Otherwise somebody may have replaced the crypto unit", e.Number, e.Got, e.Pinned, e.File)
@@ -85,7 +91,8 @@ func (f *Dir) CheckIdentities(cluster Incarnation, units map[uint32]order.Identi
 			continue
 		}
 		if !strings.EqualFold(pinned, units[number].String()) { // people may edit the file, and use capitals
-			return nil, &IdentityChangedError{number, pinned, units[number].String(), f.dir + "/" + identitiesFile}
+			_, met := all.Instances[cluster.Instance.String()][cluster.Number]
+			return nil, &IdentityChangedError{number, pinned, units[number].String(), f.dir + "/" + identitiesFile, !met}
 		}
 		known[number] = true
 	}
@@ -180,6 +187,12 @@ func (f *Dir) LatestIncarnation(instance order.ID) (latest uint64, err error) {
 		latest = max(latest, number)
 	}
 	return latest, err
+}
+
+// IsPractice reports whether the workstation knows a cluster as one that was restored for practice.
+func (f *Dir) IsPractice(cluster Incarnation) (bool, error) {
+	all, err := f.loadIdentities()
+	return slices.Index(slices.Sorted(maps.Keys(all.Instances[cluster.Instance.String()])), cluster.Number) > 0, err
 }
 
 // KnowsUnits reports whether the workstation knows any crypto unit, of any instance.

@@ -17,6 +17,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
@@ -86,7 +87,15 @@ func (f *Dir) encode(name string, value any, write func(path string, content []b
 	if err != nil {
 		return err
 	}
-	return write(filepath.Join(f.dir, name), append(data, '\n'))
+	path := filepath.Join(f.dir, name)
+	if err := write(path, append(data, '\n')); err != nil {
+		return err
+	}
+	var dir syscall.Stat_t
+	if os.Geteuid() != 0 || syscall.Stat(f.dir, &dir) != nil || dir.Uid == 0 {
+		return nil
+	}
+	return os.Lchown(path, int(dir.Uid), int(dir.Gid)) // after a command under sudo, such as a restore, the directory's owner must still be able to read the file
 }
 
 const selectionFile = "selection.json"

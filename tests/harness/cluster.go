@@ -7,6 +7,7 @@ package harness
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -64,6 +65,27 @@ func NewCluster(t *testing.T, operational, recovery int, options ...func(*Cluste
 	}
 	c.initialize()
 	return c
+}
+
+// NewDrill returns a second cluster on other ports, in which a test restores a backup of c. It has the same instance, CA, workstation and roles of nodes. Its
+// nodes have no data, and are not started.
+func (c *Cluster) NewDrill(t *testing.T) *Cluster {
+	t.Helper()
+	d := newCluster(t)
+	d.Instance, d.APIKey, d.sigKeyPassword = c.Instance, c.APIKey, c.sigKeyPassword
+	for _, name := range []string{"pki", "tke"} {
+		if err := errors.Join(os.RemoveAll(d.Path(name)), os.Symlink(c.Path(name), d.Path(name))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	ports, err := freePorts(len(c.Nodes))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, n := range c.Nodes {
+		d.prepareNode(n.Role, ports[i])
+	}
+	return d
 }
 
 // newCluster returns a cluster without nodes.

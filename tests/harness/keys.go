@@ -29,6 +29,9 @@ type wrappedKey struct {
 	ciphertext string // the data key, wrapped with the root key
 }
 
+// In returns the same keys in another cluster, which was restored from a backup.
+func (k *Keys) In(c *Cluster) *Keys { return &Keys{c, k.list} }
+
 // MustCreateKeys creates root keys, and wraps a data key with each. It spreads the calls over all operational nodes that can answer.
 func (c *Cluster) MustCreateKeys(count int) *Keys {
 	c.t.Helper()

@@ -44,15 +44,15 @@ func TestALostClusterIsRestored(t *testing.T) {
 
 	c.Sub("Refused", func(t *testing.T) {
 		config := filepath.Join(c.Node(2).Dir, "node.yaml")
-		mustFail(t, c, "has locked", "cluster", "backup", "restore", whole, "--config", config, "--yes") // the node is running
+		mustFail(t, c, "has locked", "cluster", "backup", "restore", whole, "--config", config, "--lost", "--yes") // the node is running
 		c.Kill(1, 2)
-		mustFail(t, c, "is not empty", "cluster", "backup", "restore", whole, "--config", config, "--yes")
+		mustFail(t, c, "is not empty", "cluster", "backup", "restore", whole, "--config", config, "--lost", "--yes")
 		mustWrite(t, kept, c.ReadFile("node-2/sealing.key"))
 		c.WipeDisk(2)
 		c.ReplaceFile("node-2/sealing.key", devcluster.NewSealingKey()) // the old key is only in the file kept
 		refused := func(message, file string, flags ...string) {
 			t.Helper()
-			mustFail(t, c, message, append([]string{"cluster", "backup", "restore", file, "--config", config, "--yes"}, flags...)...)
+			mustFail(t, c, message, append([]string{"cluster", "backup", "restore", file, "--config", config, "--lost", "--yes"}, flags...)...)
 			for _, name := range []string{"unit", "raft", "state", "restoring"} {
 				if _, err := os.Lstat(filepath.Join(c.Node(2).DataDir(), name)); !os.IsNotExist(err) {
 					t.Errorf("a restore that was rejected (%s) left %s in data_dir: %v", message, name, err)
@@ -108,13 +108,13 @@ func TestALostClusterIsRestored(t *testing.T) {
 			_, err := os.Stat(file)
 			return err == nil, fmt.Sprint(err)
 		})
-		if out := c.MustRun("tke", "order", "sign", file, "--keynum", "1", "--yes"); !strings.Contains(out, "1 more signature") {
+		if out := c.MustRun("tke", "order", "sign", file, "--keynum", "1", "--lost", "--yes"); !strings.Contains(out, "1 more signature") {
 			t.Errorf("after the first of two signatures the command should say that 1 more is necessary:\n%s", out)
 		}
-		if out := c.MustRun("tke", "order", "sign", file+".signed", "--keynum", "1", "--yes"); !strings.Contains(out, "nothing was signed") {
+		if out := c.MustRun("tke", "order", "sign", file+".signed", "--keynum", "1", "--lost", "--yes"); !strings.Contains(out, "nothing was signed") {
 			t.Errorf("the command should say that it adds no second signature of the same administrator:\n%s", out)
 		}
-		c.MustRun("tke", "order", "sign", file+".signed", "--keynum", "2", "--yes")
+		c.MustRun("tke", "order", "sign", file+".signed", "--keynum", "2", "--lost", "--yes")
 		out := <-restored
 		if out.Incarnation != 4 || out.Recover || out.Fingerprint == previous {
 			t.Errorf("the restored cluster should have incarnation 4, a new fingerprint, and its master key: %+v", out)
@@ -133,7 +133,7 @@ func TestALostClusterIsRestored(t *testing.T) {
 		c.Kill(1, 2)
 		c.WipeDisk(2)
 		mustFail(t, c, "--incarnation 4 is not higher than those of the clusters that are known here: give 5 or more", "cluster", "backup", "restore", state,
-			"--config", filepath.Join(c.Node(2).Dir, "node.yaml"), "--yes", "--unit-file", later, "--sealing-key", kept, "--incarnation", "4")
+			"--config", filepath.Join(c.Node(2).Dir, "node.yaml"), "--lost", "--yes", "--unit-file", later, "--sealing-key", kept, "--incarnation", "4")
 		out := restoreBackup(t, c, state, "--unit-file", later, "--sealing-key", kept)
 		if out.Incarnation != 5 || !out.Recover { // this workstation already knows incarnation 4
 			t.Errorf("the restored cluster should have incarnation 5, and need to recover its master key: %+v", out)
@@ -207,7 +207,7 @@ type restoredCluster struct {
 // restoreBackup restores a backup on node 2, which is then the only member of the cluster.
 func restoreBackup(t *testing.T, c *harness.Cluster, file string, flags ...string) (out restoredCluster) {
 	t.Helper()
-	args := []string{"cluster", "backup", "restore", file, "--config", filepath.Join(c.Node(2).Dir, "node.yaml"), "--yes", "--output", "json"}
+	args := []string{"cluster", "backup", "restore", file, "--config", filepath.Join(c.Node(2).Dir, "node.yaml"), "--lost", "--yes", "--output", "json"}
 	text, err := c.Run(append(args, flags...)...)
 	if err == nil {
 		err = json.Unmarshal([]byte(text), &out)
@@ -316,7 +316,7 @@ type restoreTest struct {
 
 // restore restores the backup into the data directory of node 2.
 func (r *restoreTest) restore() (string, error) {
-	return r.cluster.Run("cluster", "backup", "restore", r.file, "--config", filepath.Join(r.cluster.Node(2).Dir, "node.yaml"), "--yes")
+	return r.cluster.Run("cluster", "backup", "restore", r.file, "--config", filepath.Join(r.cluster.Node(2).Dir, "node.yaml"), "--lost", "--yes")
 }
 
 // countPassages returns how often a complete restore reaches each failpoint.

@@ -25,7 +25,7 @@ type scheduleTest struct {
 func TestScheduledBackups(t *testing.T) {
 	s := &scheduleTest{t: t, dir: filepath.Join(t.TempDir(), "backups")}
 	c := harness.NewCluster(t, 2, 1, harness.Uninitialized, func(c *harness.Cluster) {
-		c.ReplaceFile("node-3/node.yaml", c.ReadFile("node-3/node.yaml")+fmt.Sprintf("\nbackup: {every: 1h, keep: 2, to: %q}\n", s.dir))
+		s.configure(c)
 	})
 	s.Cluster = c
 	var keys *harness.Keys
@@ -93,7 +93,18 @@ func TestScheduledBackups(t *testing.T) {
 		s.waitForFiles(append(slices.DeleteFunc(before, func(f string) bool { return strings.Contains(f, "-node-3-") && !strings.Contains(f, "00000000") }),
 			previous.File, last.File))
 	})
-	_ = keys
+	c.Sub("TheClocksAreSetBack", func(t *testing.T) {
+		s.letPass(-s.ahead)
+		last = s.waitFor("a backup with the right time", func(b client.NodeBackups) bool { return b.Last.Before(time.Now()) })
+		c.WaitFor("the old backups to be deleted", func() (bool, string) {
+			return len(s.files()) == 5 && slices.Contains(s.files(), last.File), fmt.Sprint(s.files())
+		})
+	})
+	c.Sub("Drill", func(t *testing.T) { testDrill(t, s, last.File, keys) })
+}
+
+func (s *scheduleTest) configure(c *harness.Cluster) {
+	c.ReplaceFile("node-3/node.yaml", c.ReadFile("node-3/node.yaml")+fmt.Sprintf("\nbackup: {every: 1h, keep: 2, to: %q}\n", s.dir))
 }
 
 func (s *scheduleTest) letPass(d time.Duration) {

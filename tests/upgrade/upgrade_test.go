@@ -30,7 +30,7 @@ func TestSaveReleaseData(t *testing.T) {
 	c.MustRun("cluster", "backup", "save", "--unit", "2", backupPath(c))
 	c.Kill(1, 2)
 	c.WipeDisk(2)
-	c.MustRun("cluster", "backup", "restore", backupPath(c), "--config", filepath.Join(c.Node(2).Dir, "node.yaml"), "--yes")
+	c.MustRun("cluster", "backup", "restore", backupPath(c), "--config", filepath.Join(c.Node(2).Dir, "node.yaml"), "--lost", "--yes")
 	c.Start(2)
 	c.ReplaceNode(1)
 	c.JoinWithoutWaiting(1)

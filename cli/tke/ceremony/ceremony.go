@@ -255,15 +255,3 @@ func DetachFlag() urfave.Flag {
 }
 
 const flagDetach = "detach"
-
-// SignedSuffix is the end of the name of the file with a signed restore order. `tumbler cluster backup restore` writes the order to FILE, and reads the
-// signed order from FILE.signed.
-const SignedSuffix = ".signed"
-
-// FlagPractice is the name of PracticeFlag.
-const FlagPractice = "practice"
-
-// PracticeFlag returns the flag for a restored cluster that does not replace the running one.
-func PracticeFlag() urfave.Flag {
-	return command.BoolFlag(FlagPractice, "restore for practice while the original cluster stays in use; after any other restore this workstation rejects the original cluster")
-}

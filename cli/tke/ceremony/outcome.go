@@ -13,6 +13,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/tke/signrequest"
+	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 )
@@ -128,7 +129,11 @@ func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, dig
 	if err != nil {
 		return err
 	}
-	if err := c.Dir.ReplaceAdministrators(o.Instance, list, o.Number); err != nil { // receipts of earlier orders need the previous list
+	practice, err := c.Dir.IsPractice(workstation.Incarnation{Instance: o.Instance, Number: o.Incarnation})
+	if err == nil && !practice { // the stored list is for the receipts of the cluster in use
+		err = c.Dir.ReplaceAdministrators(o.Instance, list, o.Number) // receipts of earlier orders need the previous list
+	}
+	if err != nil {
 		return err
 	}
 	late := []uint32{}

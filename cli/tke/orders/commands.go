@@ -36,7 +36,7 @@ func Command(s command.Streams) *urfave.Command {
 					"knows. The signature is added to FILE. Take it to other workstations until it has enough signatures.\n\n" +
 					"The signatures of a restore order (`tumbler cluster backup restore --order`) are written to FILE" + ceremony.SignedSuffix + ". Copy this file next to the order\nfile that `tumbler cluster backup restore` wrote.\n\n" +
 					"Examples:\n   tumbler tke order sign rotate.order\n   tumbler tke order sign rotate.order --keynum 2 --yes",
-				Flags: slices.Concat([]urfave.Flag{command.YesFlag("sign it"), ceremony.FingerprintsFlag(), ceremony.PracticeFlag()},
+				Flags: slices.Concat([]urfave.Flag{command.YesFlag("sign it"), ceremony.FingerprintsFlag()}, ceremony.PurposeFlags(),
 					signing.KeyFlags(), command.OutputFlags(), command.WorkstationFlags()),
 				Action: ceremony.Action(s, sign),
 			},
@@ -86,7 +86,12 @@ func sign(_ context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	practice := c.Bool(ceremony.FlagPractice)
+	practice := false
+	if r.IsRestore() {
+		if practice, err = c.AskPractice(); err != nil {
+			return err
+		}
+	}
 	if err := c.Confirm("%s", r.Question(practice)); err != nil {
 		return err
 	}
