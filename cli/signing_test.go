@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/cli/command"
 	"tumbler/cli/signservice"
 	"tumbler/cli/tke/signing"
 	"tumbler/cli/tke/signrequest"

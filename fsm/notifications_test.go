@@ -109,3 +109,27 @@ func TestWebhookPositions(t *testing.T) {
 		t.Error("the state has lost a position too many")
 	}
 }
+
+func TestEachCertificateIsAnnouncedOnce(t *testing.T) {
+	w := newTestCluster(t, 1, 1)
+	last := func() uint64 { return w.store.control.cluster.LastNotification }
+	for _, step := range []struct {
+		command AnnounceExpiry
+		isNew   bool
+	}{
+		{AnnounceExpiry{Unit: 1, Expires: 5}, true},
+		{AnnounceExpiry{Unit: 1, Expires: 5}, false},
+		{AnnounceExpiry{Unit: 2, Expires: 5}, true},
+		{AnnounceExpiry{Unit: 1, Expires: 6}, true},
+		{AnnounceExpiry{Unit: 1, Expires: 6, OfCA: true}, true},
+		{AnnounceExpiry{Unit: 2, Expires: 6, OfCA: true}, false},
+		{AnnounceExpiry{Unit: 2, Expires: 7, OfCA: true}, true},
+		{AnnounceExpiry{Unit: 1, Expires: 6, OfCA: true}, false},
+	} {
+		before := last()
+		if w.mustPropose(&step.command); (last() > before) != step.isNew {
+			t.Errorf("%+v should make a notification: %v", step.command, step.isNew)
+		}
+	}
+	w.expectRejected(t, rejected{"no such unit", &AnnounceExpiry{Unit: 9, Expires: 5}, ErrUnitUnknown})
+}

@@ -436,3 +436,40 @@ func checkRoundTrip[T any](t *testing.T, value []byte) {
 		t.Errorf("%x is encoded as %x, and that as %x, %v, %v", value, written, again, err, failed)
 	}
 }
+
+// TestVerifyCheckpointFindsDamage: the check of a backup must return an error, and must not end the process.
+func TestVerifyCheckpointFindsDamage(t *testing.T) {
+	w, kept := newClusterWithSnapshot(t)
+	verify := func(path string, result error) error {
+		return VerifyCheckpoint(t.Context(), path, FeatureLevel, func(uint64, []byte) error { return result })
+	}
+	if err := verify(kept, nil); err != nil {
+		t.Fatal(err)
+	}
+	if err := verify(kept, io.ErrNoProgress); !errors.Is(err, io.ErrNoProgress) {
+		t.Errorf("a blob fails its check, and the result is %v", err)
+	}
+
+	damaged := filepath.Join(t.TempDir(), "damaged")
+	if err := os.CopyFS(damaged, os.DirFS(kept)); err != nil { // the tables in kept are links to those of the store
+		t.Fatal(err)
+	}
+	table := must(filepath.Glob(filepath.Join(damaged, "*.sst")))[0]
+	content := must(os.ReadFile(table))
+	content[100] ^= 1
+	if err := os.WriteFile(table, content, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if verify(damaged, nil) == nil {
+		t.Error("a changed bit in a table was not found")
+	}
+
+	if err := w.store.db.Delete(blobKey(w.store.control.cluster.Epochs.Current, 1), pebble.NoSync); err != nil {
+		t.Fatal(err)
+	}
+	incomplete := filepath.Join(t.TempDir(), "incomplete")
+	saveSnapshot(t, w.store, incomplete)
+	if verify(incomplete, nil) == nil {
+		t.Error("a missing blob was not found")
+	}
+}

@@ -274,7 +274,7 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 }
 
 func (n scheduleBackend) Audit(attempt func() (path string, err error)) error {
-	call := n.beginOwnCall("backup.schedule", "schedule")
+	call := n.beginOwnCall("scheduled-backup", "schedule")
 	if err := call.Start(); err != nil {
 		return err
 	}

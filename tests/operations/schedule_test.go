@@ -23,6 +23,7 @@ type scheduleTest struct {
 }
 
 func TestScheduledBackups(t *testing.T) {
+	t.Parallel() // the test mostly waits
 	s := &scheduleTest{t: t, dir: filepath.Join(t.TempDir(), "backups")}
 	c := harness.NewCluster(t, 2, 1, harness.Uninitialized, func(c *harness.Cluster) {
 		s.configure(c)
@@ -101,6 +102,13 @@ func TestScheduledBackups(t *testing.T) {
 		})
 	})
 	c.Sub("Drill", func(t *testing.T) { testDrill(t, s, last.File, keys) })
+	c.Sub("AKeyCannotBeDecrypted", func(*testing.T) {
+		c.DamageKey(keys.ID(0))
+		s.letPass(time.Hour)
+		s.waitFor("a failure", func(b client.NodeBackups) bool {
+			return strings.Contains(b.Error, keys.ID(0)+" cannot be decrypted") && b.File == last.File
+		})
+	})
 }
 
 func (s *scheduleTest) configure(c *harness.Cluster) {

@@ -88,7 +88,7 @@ func TestLifeOfACluster(t *testing.T) {
 	s.fail("tumbler setup invite --restore --recovery "+s.host(4), "--number is missing")
 	s.run("tumbler setup invite --restore --number 3 --recovery " + s.host(4))
 	s.run("setup d tumbler-cluster/node-3.invite", "tumbler cluster backup restore")
-	s.run("tumbler cluster backup restore backup --config d/etc/node.yaml --sealing-key kept.key --yes --keynum 1")
+	s.run("tumbler cluster backup restore backup --config d/etc/node.yaml --sealing-key kept.key --lost --yes --keynum 1")
 	s.start("d")
 	s.waitForMember("d")
 	s.run("tumbler setup invite "+s.host(2), "node-2.invite")
