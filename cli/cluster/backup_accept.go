@@ -20,7 +20,8 @@ func acceptCommand(s command.Streams) *urfave.Command {
 		ArgsUsage: "FINGERPRINT",
 		Description: "A workstation that did not sign a restore rejects the restored crypto unit, because that has a new fingerprint. `tumbler cluster backup restore` prints " +
 			"this command with all its values. Take them from there, and not from a running node.\n\n" +
-			"Example:\n   tumbler cluster backup accept --lost --instance $TUMBLER_INSTANCE --incarnation 2 --unit 3 $FINGERPRINT",
+			"Example:\n   tumbler cluster backup accept --lost --incarnation 2 --unit 3 --instance 0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10 " +
+			"f02d74d567423cdc39c208920cd1220c50e24336c6742e725f1a4c925bc2aac2",
 		Flags: slices.Concat([]urfave.Flag{
 			command.StringFlag("instance", "`UUID` of the instance"),
 			command.StringFlag("incarnation", "`NUMBER` of the restored cluster's incarnation"),

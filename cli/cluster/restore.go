@@ -161,7 +161,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
 	}
 	if r.Practice {
-		command.PrintLine(w, "That completes the practice: wipe %s, because it has the real keys.\nOr go on, with --address for the restored nodes:", r.DataDir)
+		command.PrintLine(w, "That completes the practice: wipe %s, because it has the real keys.\nOr go on, with the addresses of the restored nodes (practice/env, or --address):", r.DataDir)
 	}
 	command.PrintLine(w, "1. Start the node: `sudo tumbler setup`, if that command prepared the machine,\n   or `tumbler node run --config %s`.", config)
 	command.PrintLine(w, "2. On each workstation that did not sign the restore, run:")

@@ -32,7 +32,7 @@ import (
 // Names of the CA's files in its directory.
 const (
 	CAFile    = "ca.pem"
-	caKeyFile = "ca.key"
+	CAKeyFile = "ca.key"
 )
 
 // How long certificates are valid.
@@ -81,7 +81,7 @@ func Create(dir string) (*CA, error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
-	if err := savePair(filepath.Join(dir, CAFile), filepath.Join(dir, caKeyFile), encodeCertificate(der), key); err != nil {
+	if err := savePair(filepath.Join(dir, CAFile), filepath.Join(dir, CAKeyFile), encodeCertificate(der), key); err != nil {
 		return nil, err
 	}
 	certificate, err := x509.ParseCertificate(der)
@@ -103,7 +103,7 @@ func Open(dir string) (*CA, error) {
 	if err != nil {
 		return nil, err
 	}
-	der, err := readPEM(filepath.Join(dir, caKeyFile), "PRIVATE KEY")
+	der, err := readPEM(filepath.Join(dir, CAKeyFile), "PRIVATE KEY")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%s %w: run this where the key is, or ask your own CA", dir, ErrNoKey)
 	}
@@ -112,11 +112,11 @@ func Open(dir string) (*CA, error) {
 	}
 	parsed, err := x509.ParsePKCS8PrivateKey(der)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", filepath.Join(dir, caKeyFile), err)
+		return nil, fmt.Errorf("%s: %w", filepath.Join(dir, CAKeyFile), err)
 	}
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	if !ok || !key.PublicKey.Equal(certificate.PublicKey) {
-		return nil, fmt.Errorf("%s is not the private key of %s: restore both files from the same backup", filepath.Join(dir, caKeyFile), CAFile)
+		return nil, fmt.Errorf("%s is not the private key of %s: restore both files from the same backup", filepath.Join(dir, CAKeyFile), CAFile)
 	}
 	return &CA{certificate, key, time.Now}, nil
 }

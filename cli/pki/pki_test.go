@@ -73,7 +73,7 @@ func TestPrivateKeysAreTheOwnersAlone(t *testing.T) {
 	if _, err := ca.IssueNode(dir, 1); err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{caKeyFile, "node-1.key"} {
+	for _, name := range []string{CAKeyFile, "node-1.key"} {
 		info, err := os.Stat(filepath.Join(dir, name))
 		if err != nil || info.Mode().Perm() != 0o600 {
 			t.Errorf("%s has mode %v: %v", name, info.Mode(), err)
@@ -87,7 +87,7 @@ func TestNothingIsOverwritten(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	before, err := os.ReadFile(filepath.Join(dir, caKeyFile))
+	before, err := os.ReadFile(filepath.Join(dir, CAKeyFile))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -115,7 +115,7 @@ func TestNothingIsOverwritten(t *testing.T) {
 		!strings.Contains(err.Error(), noon.AddDate(0, 0, 30).Format(time.DateOnly)) || !strings.Contains(err.Error(), noon.AddDate(0, 0, 7).Format(time.DateOnly)) {
 		t.Errorf("a certificate that ends later than asked: %v", err)
 	}
-	after, err := os.ReadFile(filepath.Join(dir, caKeyFile))
+	after, err := os.ReadFile(filepath.Join(dir, CAKeyFile))
 	if err != nil || string(after) != string(before) {
 		t.Errorf("the CA's key changed: %v", err)
 	}
@@ -131,11 +131,11 @@ func TestMistakesSayWhatToDo(t *testing.T) {
 	if _, err := Create(swapped); err != nil {
 		t.Fatal(err)
 	}
-	data, err := os.ReadFile(filepath.Join(dir, caKeyFile))
+	data, err := os.ReadFile(filepath.Join(dir, CAKeyFile))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(swapped, caKeyFile), data, 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(swapped, CAKeyFile), data, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	ended := *ca

@@ -38,7 +38,8 @@ func inviteCommand(s command.Streams) *urfave.Command {
 		Flags: slices.Concat([]urfave.Flag{
 			command.ListFlag("recovery", "`HOST` of a recovery node, which generates master keys and makes backups; repeat the flag for more"),
 			command.StringFlag("number", "`NUMBER` of the one node that you invite, to replace a node on another host"),
-			command.BoolFlag("restore", "prepare one machine on which you restore a backup, because the cluster is lost"),
+			command.BoolFlag("restore", "prepare one machine on which you restore a backup"),
+			command.BoolFlag("practice", "with --restore: the cluster stays in use, and the restored one gets the subdirectory "+practiceDir),
 			command.StringFlag("valid", "how long the invitations can be used: `DURATION` of at most 720h, 72h by default"),
 			command.StringFlag("dir", "`DIRECTORY` of the cluster, "+defaultClusterDir+" by default [$"+envDir+"]"),
 			command.StringFlag("operator", "for a new cluster: your `NAME` in your certificate. Default: your user name"),
@@ -55,6 +56,9 @@ const (
 )
 
 func invite(ctx context.Context, i *command.Invocation) error {
+	if err := i.CheckRequires("practice", "restore"); err != nil {
+		return err
+	}
 	nodes, err := invitedNodes(i)
 	if err != nil {
 		return err
@@ -79,7 +83,7 @@ func invite(ctx context.Context, i *command.Invocation) error {
 		}
 	}
 	if i.Bool("restore") {
-		return inviteForRestore(i, d, nodes)
+		return inviteForRestore(ctx, i, d, nodes)
 	}
 	return inviteToRunningCluster(ctx, i, d, nodes, valid)
 }
@@ -285,18 +289,6 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 		next = append(next[:2], "    tumbler tke enroll", "    tumbler tke auto-recover")
 	}
 	return d.writeInvitations(i, nodes, plans, next...)
-}
-
-// inviteForRestore writes an invitation with which a machine gets its configuration and certificate, but joins no cluster.
-func inviteForRestore(i *command.Invocation, d *directory, nodes []member) error {
-	known := slices.ContainsFunc(d.Nodes, func(m member) bool { return m.apiAddress() == nodes[0].apiAddress() })
-	if !known && nodes[0].Number == 0 {
-		return i.UsageErrorf("--number is missing: give that of the crypto unit in the backup, which `tumbler cluster backup show` prints")
-	}
-	if err := d.assignNumbers(nodes, nil); err != nil {
-		return err
-	}
-	return d.writeInvitations(i, nodes, nil, "It does not start the node, and says how to restore the backup.")
 }
 
 // writeInvitations writes an invitation for each node, records the nodes, and prints what to do. plans has a plan for each node, or is nil.

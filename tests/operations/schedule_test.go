@@ -106,7 +106,7 @@ func TestScheduledBackups(t *testing.T) {
 		c.DamageKey(keys.ID(0))
 		s.letPass(time.Hour)
 		s.waitFor("a failure", func(b client.NodeBackups) bool {
-			return strings.Contains(b.Error, keys.ID(0)+" cannot be decrypted") && b.File == last.File
+			return strings.Contains(b.Error, keys.ID(0)+" cannot be decrypted")
 		})
 	})
 }

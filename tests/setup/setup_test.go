@@ -80,6 +80,11 @@ func TestLifeOfACluster(t *testing.T) {
 	s.run(admit)
 	s.waitFor("the new node to serve", func() bool { return s.shell(unwrap+" --address "+s.host(1)).Run() == nil })
 
+	// The practice of a restore changes neither the addresses nor the certificates of the live cluster.
+	s.fail("tumbler setup invite --restore --number 3 --recovery "+s.host(4), "add --practice")
+	s.run("sha256sum tumbler-cluster/{env,cluster.json,node-3.pem} > sums; tumbler setup invite --restore --practice --number 3 --recovery " + s.host(4))
+	s.run("setup drill tumbler-cluster/practice/node-3.invite; sha256sum -c sums; grep -F "+s.host(4)+" tumbler-cluster/practice/env", "tumbler cluster backup restore")
+
 	// Everything is lost but the workstation, a backup and a sealing key.
 	s.run("tumbler cluster backup save --unit 3 backup; cp c/etc/sealing.key kept.key")
 	for _, machine := range []string{"a", "b", "c"} {
