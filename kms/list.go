@@ -23,12 +23,15 @@ type ListOptions struct {
 	Extractable *bool   // true: only standard keys; false: only root keys; nil: both
 	Search      string  // text in the name or an alias of a key, with optional prefixes: see parseSearch
 	Sort        string  // properties, separated by commas; - before a property means descending; "": the same order in every call
+	Count       bool    // count all selected keys for Page.Total, which reads the records of all keys
 }
 
 // Page is a part of a list of keys. Only the ids of the keys are in memory. The caller must close the page.
 type Page struct {
 	call *call
 	ids  []fsm.ID
+	// Total is how many keys the options select on all pages together. It is nil without ListOptions.Count.
+	Total *int
 }
 
 // Len returns the number of keys.
@@ -58,7 +61,7 @@ func (s *Service) List(ctx context.Context, caller Caller, o ListOptions) (*Page
 	if err != nil {
 		return nil, err
 	}
-	keys, err := c.selectKeys(o)
+	keys, total, err := c.selectKeys(o)
 	for i := 0; err == nil && i < len(keys); i++ {
 		// Check that the record is authentic. If somebody could change the name of a key on this node's disk, programs that look for a name would use the wrong
 		// key.
@@ -68,22 +71,26 @@ func (s *Service) List(ctx context.Context, caller Caller, o ListOptions) (*Page
 		c.end()
 		return nil, err
 	}
-	return &Page{c, keys}, nil
+	page := &Page{call: c, ids: keys}
+	if o.Count {
+		page.Total = &total
+	}
+	return page, nil
 }
 
-// selectKeys returns the ids of the keys that o selects and that the caller may see.
-func (c *call) selectKeys(o ListOptions) ([]fsm.ID, error) {
+// selectKeys returns the ids of the keys that o selects and that the caller may see. With o.Count, total is their number on all pages.
+func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 	limit, err := checkPage(o.Limit, o.Offset)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	search, err := parseSearch(o.Search)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	order, err := parseSort(o.Sort)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	type found struct {
 		id fsm.ID
@@ -102,6 +109,9 @@ func (c *call) selectKeys(o ListOptions) ([]fsm.ID, error) {
 			return true, nil
 		case search != nil && !search(key), o.States != nil && !slices.Contains(o.States, key.StateAt(now)):
 			return true, nil
+		}
+		total++
+		switch {
 		case order != nil:
 			by := order(key)
 			if sorted += len(by); len(kept) == maxSortedKeys || sorted > maxSortBytes {
@@ -114,21 +124,23 @@ func (c *call) selectKeys(o ListOptions) ([]fsm.ID, error) {
 			skip--
 			return true, nil
 		}
-		kept = append(kept, found{id: key.ID})
-		return len(kept) < limit, nil
+		if len(kept) < limit {
+			kept = append(kept, found{id: key.ID})
+		}
+		return len(kept) < limit || o.Count, nil
 	})
 	if err != nil {
-		return nil, translateError(err)
+		return nil, 0, translateError(err)
 	}
 	if order != nil {
 		slices.SortStableFunc(kept, func(a, b found) int { return strings.Compare(a.by, b.by) })
 		kept = kept[min(o.Offset, len(kept)):]
 	}
-	ids := make([]fsm.ID, min(limit, len(kept)))
+	ids = make([]fsm.ID, min(limit, len(kept)))
 	for i := range ids {
 		ids[i] = kept[i].id
 	}
-	return ids, nil
+	return ids, total, nil
 }
 
 // storedStates returns the states that the records of the selected keys can have. The record of a key that has expired says active, although the key is

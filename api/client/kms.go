@@ -69,6 +69,30 @@ func (k *KMS) Create(ctx context.Context, r CreateKeyRequest) (Key, error) {
 
 // List returns one page of keys.
 func (k *KMS) List(ctx context.Context, o ListOptions) ([]Key, error) {
+	keys, _, err := listPage[Key](ctx, k, "/keys", o.query(), false)
+	return keys, err
+}
+
+// ListAndCount is List, and also returns how many keys are on all pages together. For that the node reads the records of all keys.
+func (k *KMS) ListAndCount(ctx context.Context, o ListOptions) (keys []Key, total int, err error) {
+	return listPage[Key](ctx, k, "/keys", o.query(), true)
+}
+
+// Versions returns one page of the versions of a key, the newest first, and how many it has. A limit of 0 means 200.
+func (k *KMS) Versions(ctx context.Context, idOrAlias string, limit, offset int) (versions []KeyVersion, total int, err error) {
+	return listPage[KeyVersion](ctx, k, "/keys/"+url.PathEscape(idOrAlias)+"/versions", ListOptions{Limit: limit, Offset: offset}.query(), true)
+}
+
+func listPage[T any](ctx context.Context, k *KMS, path string, query url.Values, count bool) (page []T, total int, err error) {
+	if count {
+		query.Set("totalCount", "true")
+	}
+	var answer collection[T]
+	err = k.call(ctx, request{method: http.MethodGet, path: path, query: query}, nil, &answer)
+	return answer.Resources, answer.Metadata.TotalCount, err
+}
+
+func (o ListOptions) query() url.Values {
 	query := url.Values{}
 	if o.Limit > 0 {
 		query.Set("limit", strconv.Itoa(o.Limit))
@@ -77,7 +101,11 @@ func (k *KMS) List(ctx context.Context, o ListOptions) ([]Key, error) {
 		query.Set("offset", strconv.Itoa(o.Offset))
 	}
 	if o.Search != "" {
-		query.Set("search", "escape:"+o.Search+",") // nodes remove the comma, since IBM's client appends one
+		prefix := "escape:"
+		if o.Exact {
+			prefix = "exact:escape:"
+		}
+		query.Set("search", prefix+o.Search+",") // nodes remove the comma, since IBM's client appends one
 	}
 	if len(o.States) > 0 {
 		states := make([]string, len(o.States))
@@ -89,9 +117,7 @@ func (k *KMS) List(ctx context.Context, o ListOptions) ([]Key, error) {
 	if o.Extractable != nil {
 		query.Set("extractable", strconv.FormatBool(*o.Extractable))
 	}
-	var answer collection[Key]
-	err := k.call(ctx, request{method: http.MethodGet, path: "/keys", query: query}, nil, &answer)
-	return answer.Resources, err
+	return query
 }
 
 // Get returns a key, with its payload if it is a standard key.
@@ -147,6 +173,22 @@ func (k *KMS) Unwrap(ctx context.Context, idOrAlias, ciphertext string, aad ...s
 	err := k.call(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/actions/unwrap", effect: readOnly},
 		keyAction{Ciphertext: ciphertext, AAD: aad}, &answer)
 	return answer, err
+}
+
+// Rewrap returns a ciphertext of the same data, made with the current version of the key. The data does not leave the crypto unit.
+func (k *KMS) Rewrap(ctx context.Context, idOrAlias, ciphertext string, aad ...string) (WrapResult, error) {
+	var answer WrapResult
+	err := k.call(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/actions/rewrap", effect: idempotent},
+		keyAction{Ciphertext: ciphertext, AAD: aad}, &answer)
+	return answer, err
+}
+
+// Rotate gives a root key a new version. payload is the new material of a key that was imported, and nil for any other key.
+func (k *KMS) Rotate(ctx context.Context, idOrAlias string, payload []byte) error {
+	return k.call(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/actions/rotate", effect: nonIdempotent},
+		struct {
+			Payload []byte `json:"payload,omitempty"`
+		}{payload}, nil)
 }
 
 // callForKey sends a request whose answer is one key, and returns the key.

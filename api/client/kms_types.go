@@ -63,6 +63,7 @@ type ListOptions struct {
 	Limit       int    // at most 5,000; 0: 200
 	Offset      int    // how many of the selected keys to skip
 	Search      string // text in the name or an alias of the key, in upper or lower case
+	Exact       bool   // Search is a whole name or alias
 	States      []int  // nil: all states but KeyDestroyed
 	Extractable *bool  // true: only standard keys; false: only root keys; nil: both
 }
@@ -86,6 +87,7 @@ type collection[T any] struct {
 	Metadata struct {
 		CollectionType  string `json:"collectionType"`
 		CollectionTotal int    `json:"collectionTotal"`
+		TotalCount      int    `json:"totalCount,omitempty"` // of all pages, if the request asks for it
 	} `json:"metadata"`
 	Resources []T `json:"resources"`
 }

@@ -241,7 +241,11 @@ func (s *Server) writePage(w http.ResponseWriter, status int, page *kms.Page) {
 		s.encodingSlots <- struct{}{}
 		return err
 	}
-	fmt.Fprintf(&part, `{"metadata":{"collectionType":%q,"collectionTotal":%d},"resources":[`, keyMediaType, page.Len())
+	fmt.Fprintf(&part, `{"metadata":{"collectionType":%q,"collectionTotal":%d`, keyMediaType, page.Len())
+	if page.Total != nil {
+		fmt.Fprintf(&part, `,"totalCount":%d`, *page.Total)
+	}
+	part.WriteString(`},"resources":[`)
 	separator := ""
 	err := page.Each(func(k kms.Key) error {
 		raw, err := json.Marshal(toKeyResource(k))

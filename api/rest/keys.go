@@ -62,6 +62,9 @@ func (s *Server) listKeys(ctx context.Context, r request, _ emptyRequest) (respo
 		Limit: q.limit(), Offset: q.offset(), States: q.states("state"), Extractable: q.boolean("extractable"),
 		Search: q.values.Get("search"), Sort: q.values.Get("sort"),
 	}
+	if count := q.boolean("totalCount"); count != nil {
+		options.Count = *count
+	}
 	if q.err != nil {
 		return response{}, q.err
 	}

@@ -161,7 +161,7 @@ func newEndpoint[In any](
 // endpoints returns all endpoints except the one for tokens.
 func (s *Server) endpoints() []endpoint {
 	return []endpoint{
-		newEndpoint(s, "GET", "keys", kms.ActionList, noBody, s.listKeys, "limit", "offset", "state", "extractable", "search", "sort"),
+		newEndpoint(s, "GET", "keys", kms.ActionList, noBody, s.listKeys, "limit", "offset", "state", "extractable", "search", "sort", "totalCount"),
 		newEndpoint(s, "POST", "keys", kms.ActionCreate, requiredBody, s.createKey),
 		newEndpoint(s, "POST", "bulk/keys", kms.ActionBulkCreate, requiredBody, s.bulkCreateKeys),
 		newEndpoint(s, "GET", "keys/{key}", kms.ActionGet, noBody, s.getKey),
