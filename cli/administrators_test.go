@@ -68,7 +68,12 @@ func TestALostAdministratorKeyIsReplaced(t *testing.T) {
 func TestThresholdsAreSet(t *testing.T) {
 	f := newThreeAdministratorCluster(t)
 	f.units[2].alive = false // the crypto unit applies the new list when it is running again
-	out := f.mustRun("3\n1\n", "tke", "cryptounit-thrhld-set")
+	const late = "not complete: the cluster has accepted the order, but crypto unit 3 still has the previous administrators"
+	code, out, errs := f.run(t.Context(), "3\n1\n", "tke", "cryptounit-thrhld-set")
+	if code != command.ExitFailed || !strings.Contains(errs, late) {
+		t.Errorf("exit code %d: %s", code, errs)
+	}
+	f.mustFail(late, "3\n1\n", "tke", "cryptounit-thrhld-set")
 	f.units[2].alive = true
 	checkGolden(t, "cryptounit-thrhlds.txt", out+f.mustRun("", "tke", "cryptounit-thrhlds"))
 	if list := f.currentAdministrators(); list.SignatureThreshold != 3 || list.RevocationThreshold != 1 {
@@ -97,10 +102,10 @@ func TestInvalidAdministratorChangesAreRejected(t *testing.T) {
 		"threshold 0":         {nil, []string{"cryptounit-thrhld-set", "--signature-threshold", "0", "--revocation-threshold", "1"}, []string{"Return code: 209", "Reason code: 76"}, command.ExitFailed},
 		"no such key":         {nil, []string{"cryptounit-admin-add", "--administrator", "9"}, []string{"9"}, command.ExitFailed},
 		"two keys of a name": {func(f *fakeCluster) { f.mustRun("", "tke", "sigkey-add", "--name", "Bob") },
-			[]string{"cryptounit-admin-add", "--administrator", "Bob"}, []string{"there are 2 signature keys with that name"}, command.ExitUsage},
+			[]string{"cryptounit-admin-add", "--administrator", "Bob"}, []string{"stands for more than one signature key"}, command.ExitUsage},
 		"a second key of an administrator": {func(f *fakeCluster) { f.mustRun("", "tke", "sigkey-add", "--name", "Bob") },
 			[]string{"cryptounit-admin-add", "--administrator", "3"}, []string{"there is already an administrator Bob with another signature key"}, command.ExitFailed},
-		"two keys":           {nil, []string{"cryptounit-admin-add", "--administrator", "1,2"}, []string{"is not a KEYNUM"}, command.ExitUsage},
+		"two keys":           {nil, []string{"cryptounit-admin-add", "--administrator", "1,2"}, []string{"is more than one signature key"}, command.ExitUsage},
 		"too few signatures": {nil, []string{"cryptounit-thrhld-set", "--signature-threshold", "1", "--revocation-threshold", "1", "--keynum", "1"}, []string{"signing needs 2 administrators"}, command.ExitFailed},
 		"an order is open": {func(f *fakeCluster) { f.open = &client.OpenOrder{Number: 7, Kind: "rotate", State: "loading"} },
 			[]string{"cryptounit-thrhld-set", "--signature-threshold", "1", "--revocation-threshold", "1"}, []string{"order 7 (rotate, loading) is in progress", "or cancel it"}, command.ExitFailed},
@@ -146,6 +151,9 @@ func TestRetiredKeysAreListedAndDestroyed(t *testing.T) {
 		t.Errorf("the last order: %+v; the command printed: %s", o, out)
 	}
 	before := len(f.orders)
+	f.units[1].alive = false
+	f.mustFail("crypto unit 2 may still keep the retired master key", "", "tke", "retired-key", "destroy", old.String()[:16])
+	f.units[1].alive = true
 	for wantText, args := range map[string][]string{
 		"there is no retired master key":   {older.String()},
 		"give at least the first 8 digits": {"abc"},

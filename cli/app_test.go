@@ -231,6 +231,8 @@ func TestDivergedDigestFails(t *testing.T) {
 	f := newFakeNode(t)
 	report := client.DigestReport{Index: 77, Agreed: true, Nodes: []client.NodeDigest{{Number: 1, Digest: "aa"}, {Number: 2, Digest: "aa"}, {Number: 3, Error: "does not answer"}}}
 	f.answer("POST /cluster/digest", func(*http.Request) any { return report })
+	f.mustFail("node 3 was not compared", "", "cluster", "digest")
+	report.Nodes[2] = client.NodeDigest{Number: 3, Digest: "aa"}
 	out := f.mustRun("", "cluster", "digest")
 	report.Agreed, report.Majority, report.Nodes[2] = false, "aa", client.NodeDigest{Number: 3, Digest: "bb", Diverged: true, Stopped: true}
 	code, more, errs := f.run(t.Context(), "", "cluster", "digest")
@@ -264,16 +266,22 @@ func TestTheLogIsReadPageByPage(t *testing.T) {
 		args  []string
 		first uint64
 		count int
+		note  string
 	}{
-		{nil, 1, 1200}, {[]string{"--from", "1100"}, 1100, 101}, {[]string{"--limit", "7"}, 1, 7}, {[]string{"--from", "100", "--limit", "700"}, 100, 700},
+		{nil, 1, 1200, ""}, {[]string{"--from", "1100"}, 1100, 101, ""}, {[]string{"--limit", "7"}, 1, 7, "give --from 8.\n"}, {[]string{"--from", "100", "--limit", "700"}, 100, 700, "give --from 800.\n"},
 	} {
 		args := append([]string{"cluster", "log", "dump"}, tc.args...)
-		lines := strings.Split(strings.TrimSpace(f.mustRun("", args...)), "\n")
+		code, out, errs := f.run(t.Context(), "", args...)
+		if code != command.ExitDone || !strings.HasSuffix(errs, tc.note) || tc.note == "" && errs != "" {
+			t.Errorf("%v: exit code %d: %s", tc.args, code, errs)
+		}
+		lines := strings.Split(strings.TrimSpace(out), "\n")
 		if !strings.HasPrefix(lines[0], fmt.Sprintf(`{"index":%d,`, tc.first)) || len(lines) != tc.count {
 			t.Errorf("%v: %d lines from %s", tc.args, len(lines), lines[0])
 		}
 		var entries []client.LogEntry
-		if err := json.Unmarshal([]byte(f.mustRun("", append(args, "--output", "json")...)), &entries); err != nil || len(entries) != tc.count {
+		_, out, _ = f.run(t.Context(), "", append(args, "--output", "json")...)
+		if err := json.Unmarshal([]byte(out), &entries); err != nil || len(entries) != tc.count {
 			t.Errorf("%v: %d entries, %v", tc.args, len(entries), err)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
@@ -67,8 +68,16 @@ func (f *fakeNode) answer(pattern string, give func(*http.Request) any) {
 func (f *fakeNode) run(ctx context.Context, input string, args ...string) (code int, out, errs string) {
 	var stdout, stderr bytes.Buffer
 	code = run(ctx, append([]string{"tumbler"}, args...), command.Streams{In: strings.NewReader(input), Out: &stdout, Err: &stderr, Env: f.getenv})
+	for _, row := range tableRowRegexp.FindAllString(stdout.String(), -1) {
+		if utf8.RuneCountInString(row) > command.Columns && !strings.HasSuffix(row, "   ") { // only the tables of Trusted Key Entry keep their padding when they are wide
+			f.t.Errorf("tumbler %s prints a table that is too wide:\n%s", strings.Join(args, " "), row)
+		}
+	}
 	return code, stdout.String(), stderr.String()
 }
+
+// tableRowRegexp matches a line with columns.
+var tableRowRegexp = regexp.MustCompile(`(?m)^\w+  .*$`)
 
 // mustRun runs a command that must succeed, and returns what it printed.
 func (f *fakeNode) mustRun(input string, args ...string) string {

@@ -62,13 +62,13 @@ func (f *fakeNode) serveKMS() {
 			"reasons": []client.KMSReason{{Code: "KEY_ACTION_INVALID_STATE_ERR"}}}}})
 	})
 	f.mux.HandleFunc("POST /api/v2/keys/whole/actions/unwrap", func(w http.ResponseWriter, r *http.Request) { write(w, 200, client.WrapResult{}) })
-	f.mux.HandleFunc("DELETE /api/v2/keys/orders", func(w http.ResponseWriter, r *http.Request) {
+	f.mux.HandleFunc("DELETE /api/v2/keys/5d4c2a1e", func(w http.ResponseWriter, r *http.Request) {
 		k := key
 		k.State = client.KeyDestroyed
 		write(w, 200, one(k))
 	})
-	f.mux.HandleFunc("DELETE /api/v2/keys/orders/purge", func(w http.ResponseWriter, r *http.Request) { write(w, 200, one(key)) })
-	f.mux.HandleFunc("POST /api/v2/keys/orders/restore", func(w http.ResponseWriter, r *http.Request) {
+	f.mux.HandleFunc("DELETE /api/v2/keys/5d4c2a1e/purge", func(w http.ResponseWriter, r *http.Request) { write(w, 200, one(key)) })
+	f.mux.HandleFunc("POST /api/v2/keys/5d4c2a1e/restore", func(w http.ResponseWriter, r *http.Request) {
 		asked, err := io.ReadAll(r.Body)
 		if err != nil {
 			f.t.Error(err)
@@ -231,7 +231,7 @@ func TestAPIKeys(t *testing.T) {
 	}
 	var want []client.Grant
 	for _, role := range []string{client.RoleReader, client.RoleKeyPurge} {
-		want = append(want, client.Grant{Role: role, Key: "orders", Expires: until}, client.Grant{Role: role, Key: "shop", Expires: until})
+		want = append(want, client.Grant{Role: role, Key: "5d4c2a1e", Expires: until}, client.Grant{Role: role, Key: "shop", Expires: until})
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("the node got the grants %+v", got)
@@ -376,5 +376,17 @@ func TestABulkFileIsCheckedBeforeAnythingIsSent(t *testing.T) {
 	f.mustExit(command.ExitUsage, "--bulk is missing", "", "kms", "import")
 	if len(*calls) != 0 {
 		t.Errorf("something was sent: %v", *calls)
+	}
+}
+
+func TestAnAmbiguousWordChangesNoKey(t *testing.T) {
+	f := newFakeNode(t)
+	f.serveKMS()
+	host, _, _ := strings.Cut(f.env[command.EnvAddress], ":")
+	f.mux.HandleFunc("GET "+host+"/api/v2/keys", func(w http.ResponseWriter, _ *http.Request) { // the host makes it win over serveKMS
+		_, _ = io.WriteString(w, `{"resources":[{"id":"5d4c2a1e","name":"orders","state":1},{"id":"other","name":"shop","aliases":["orders"],"state":1}]}`)
+	})
+	for _, args := range []string{"key delete orders --yes", "key rotate orders", "apikey create --name shop --role Reader --only-key orders"} {
+		f.mustExit(command.ExitUsage, "\n  other  shop  active", "", strings.Fields("kms "+args)...)
 	}
 }

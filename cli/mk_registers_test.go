@@ -90,7 +90,8 @@ func TestAutoMkRotateRejectsAnOrderByKeyParts(t *testing.T) {
 	p.mustFail("order 2 (rotate, committing) gets its master key from key parts: continue with `tumbler tke cryptounit-mk-load` and `cryptounit-mk-commit`", "", "tke", "auto-mk-rotate")
 	p.stopAt = client.StateRewrapping
 	p.mustRun("", "tke", "cryptounit-mk-commit")
-	p.mustPrint("A rotation is already in progress (order 2, rewrapping)", "", "tke", "auto-mk-rotate", "--detach")
+	p.mustFail("order 2 (rewrapping) does not end without administrators", "", "tke", "auto-mk-rotate", "--detach")
+	p.mustPrint("A rotation is already in progress (order 2, rewrapping)", "", "tke", "auto-mk-rotate", "--detach", "--hold")
 }
 
 func TestMkRotateNeedsOneSignature(t *testing.T) {

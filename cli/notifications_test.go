@@ -47,6 +47,7 @@ func TestNotificationsText(t *testing.T) {
 	if len(dismissed) != 2 || !slices.Equal(dismissed[0].Numbers, []uint64{9, 8}) || dismissed[1].Through != 9 || dismissed[1].Numbers != nil {
 		t.Errorf("the node got the requests %+v", dismissed)
 	}
+	f.mustFail("there is no notification 10, and none was dismissed", "", "notifications", "dismiss", "9", "10")
 	for _, args := range [][]string{{}, {"--all", "3"}, {"x"}, {"0"}} {
 		f.mustExit(command.ExitUsage, "notification", "", append([]string{"notifications", "dismiss"}, args...)...)
 	}

@@ -1,7 +1,12 @@
 package cli
 
 import (
+	"bytes"
+	"cmp"
 	"context"
+	"encoding/json"
+	"io"
+	"net/http"
 	"os"
 	"reflect"
 	"strings"
@@ -10,6 +15,7 @@ import (
 	"github.com/creack/pty"
 	"golang.org/x/term"
 
+	"tumbler/api/client"
 	"tumbler/cli/command"
 )
 
@@ -85,5 +91,47 @@ func TestAPasswordIsNotShownAndTheEchoComesBack(t *testing.T) {
 	after, err := term.GetState(int(tty.Fd()))
 	if err != nil || !reflect.DeepEqual(before, after) {
 		t.Errorf("the terminal's state changed: %v", err)
+	}
+}
+
+// TestASilentCommandShowsThatItWorks lets a node answer only when the indicator was seen.
+func TestASilentCommandShowsThatItWorks(t *testing.T) {
+	f := newFakeNode(t)
+	f.env["TERM"] = "xterm"
+	answer := make(chan struct{})
+	f.answer("POST /cluster/remove", func(r *http.Request) any {
+		select {
+		case <-answer:
+		case <-r.Context().Done():
+		}
+		return client.Result{}
+	})
+	start := func(out io.Writer, flags ...string) (keyboard *os.File, s *screen, ended chan int) {
+		master, tty, err := pty.Open()
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _, _ = master.Close(), tty.Close() })
+		ended = make(chan int, 1)
+		go func() {
+			streams := command.Streams{In: tty, Out: cmp.Or(out, io.Writer(tty)), Err: tty, Env: f.getenv}
+			ended <- run(t.Context(), append([]string{"tumbler", "cluster", "leave", "--number", "3"}, flags...), streams)
+		}()
+		return master, newScreen(master), ended
+	}
+	keyboard, asking, askingEnded := start(nil)
+	asking.wait(t, "Answer.*\r\n> ")
+	var out bytes.Buffer
+	_, working, workingEnded := start(&out, "--yes", "--output", "json")
+	working.wait(t, `Working\.\.\.\. 2s`) // so the first command has waited for an answer even longer
+	if _, err := keyboard.WriteString("y\n"); err != nil {
+		t.Fatal(err)
+	}
+	asking.wait(t, "Working")
+	close(answer)
+	asking.wait(t, `\n> y\r\n(\x1b7[^\n]*\x1b8)\x1b\[KOK\r\n`)
+	working.wait(t, `\x1b8\x1b\[K$`)
+	if <-askingEnded != command.ExitDone || <-workingEnded != command.ExitDone || !json.Valid(out.Bytes()) {
+		t.Errorf("a command failed, or this is not JSON: %q", &out)
 	}
 }

@@ -139,7 +139,8 @@ func TestAutoRecoverNamesSourceAndTargets(t *testing.T) {
 		t.Error(out)
 	}
 	f.units[2].alive = false
-	if out := f.mustRun("", "tke", "auto-recover"); !strings.Contains(out, "crypto unit 3 does not respond") || strings.Contains(out, "nothing to recover") || len(f.orders) != before {
+	f.mustFail("not complete: crypto unit 3 does not respond", "", "tke", "auto-recover")
+	if out := f.mustRun("", "tke", "auto-recover", "--units", "2"); !strings.Contains(out, "nothing to recover") || len(f.orders) != before {
 		t.Error(out)
 	}
 	f.setOpenOrder("recover", client.StateLoading, recoveryOf(2))
@@ -219,7 +220,7 @@ func TestZeroizeMakesANewUnit(t *testing.T) {
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	previous := p.identity(2)
 	out := p.mustRun("y\n", "tke", "cryptounit-zeroize", "--units", "3")
-	checkGolden(t, "cryptounit-zeroize.txt", strings.NewReplacer(p.identity(2), "FINGERPRINT", p.pattern().String(), "PATTERN").Replace(out))
+	checkGolden(t, "cryptounit-zeroize.txt", strings.NewReplacer(p.identity(2), "FINGERPRINT", command.ShortHash(p.pattern().String()), "PATTERN").Replace(out))
 	if p.identity(2) == previous || !strings.Contains(out, p.identity(2)) {
 		t.Errorf("the crypto unit has its previous identity, or the new fingerprint is not shown:\n%s", out)
 	}
@@ -242,7 +243,7 @@ func TestZeroizeMakesANewUnit(t *testing.T) {
 			t.Errorf("exit code %d; want an error with %q, got %s", code, wantText, errs)
 		}
 	}
-	p.mustRun("", "tke", "cryptounit-zeroize", "--units", "1", "--yes", "--destroy-master-key", p.pattern().String())
+	p.mustRun("", "tke", "cryptounit-zeroize", "--units", "1", "--yes", "--destroy-master-key", command.ShortHash(p.pattern().String()))
 	if p.countHolders() != 0 {
 		t.Error("a crypto unit still has the master key")
 	}

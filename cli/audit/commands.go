@@ -47,10 +47,11 @@ func Command(s command.Streams) *urfave.Command {
 					"Examples:\n   tumbler audit show --key 5bbe3e9b-83c1-4e6f-bd0c-2fa0f1473816 --since 24h /var/lib/tumbler/audit\n" +
 					"   tumbler audit show --caller alice --since 2026-12-01 --until 2026-12-08 --output json /var/lib/tumbler/audit",
 				Flags: slices.Concat([]urfave.Flag{
-					command.StringFlag("key", "only calls on the key with this `ID` or alias"),
+					command.StringFlag("key", "only calls on the key with this `ID` or alias; the first 8 digits of an ID are enough. The log does not have the names of keys"),
 					command.StringFlag("caller", "only calls by the API key or operator with this `NAME` or ID"),
 					command.StringFlag("since", "only entries from this `TIME` on, such as 2026-12-17T21:00:00Z or 2026-12-17 (UTC), or a duration before now, such as 24h"),
 					command.StringFlag("until", "only entries before this `TIME`"),
+					command.BoolFlag("wide", "print each entry on one long line, with the whole ID of the key and the caller's address"),
 				}, command.OutputFlags()),
 				Action: command.Action(s, show),
 			},

@@ -2,16 +2,11 @@ package audit
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"iter"
-	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
-	"unicode"
 
 	"tumbler/audit"
 	"tumbler/cli/command"
@@ -46,7 +41,7 @@ func normalizeID(text string) string {
 	return text
 }
 
-// shortID returns the first 8 digits of an API key's ID, because several API keys can have the same name. It returns "" for other callers.
+// shortID returns the first 8 digits of an ID, such as that of an API key: several can have the same name. It returns "" for any other text.
 func shortID(caller string) string {
 	if _, err := order.ParseID(caller); err != nil {
 		return ""
@@ -58,8 +53,8 @@ func concernsKey(c *audit.Event, key string) bool {
 	return key == normalizeID(c.Key) || slices.Contains(strings.Split(c.Alias, ","), key) || slices.Contains(c.Keys, key) || strings.Contains(c.Detail, "API key "+key)
 }
 
-// keyNames returns key, which is an ID or an alias, and the IDs of the keys that have it as an alias in some entry of these files. Most entries name a key
-// only by its ID.
+// keyNames returns key, which is an ID or an alias, and the IDs of the keys that have it as an alias in some entry of these files, or whose IDs begin
+// with it. Most entries name a key only by its ID.
 func keyNames(key string, files []string) ([]string, error) {
 	if key == "" {
 		return nil, nil
@@ -69,12 +64,18 @@ func keyNames(key string, files []string) ([]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		if c := line.Call; c != nil && slices.Contains(strings.Split(c.Alias, ","), key) {
-			names = append(names, append(c.Keys, c.Key)...)
-			slices.Sort(names)
-			names = slices.Compact(names)
+		c := line.Call
+		if c == nil {
+			continue
+		}
+		isAlias := slices.Contains(strings.Split(c.Alias, ","), key)
+		for _, id := range append(c.Keys, normalizeID(c.Key)) {
+			if (isAlias || shortID(id) != "" && command.HasIDPrefix(id, key)) && !slices.Contains(names, id) {
+				names = append(names, id)
+			}
 		}
 	}
+	slices.Sort(names)
 	return slices.DeleteFunc(names, func(name string) bool { return name == "" }), nil
 }
 
@@ -98,16 +99,41 @@ func show(_ context.Context, i *command.Invocation) error {
 	if f.keys, err = keyNames(normalizeID(i.String("key", "")), files); err != nil {
 		return err
 	}
-	printEntry, finish := newPrinter(i)
+	if err := checkOneKey(i, f.keys); err != nil {
+		return err
+	}
+	shown, total := 0, 0
 	for line, err := range entriesByTime(files) {
-		if err == nil && f.matches(line.Line) {
-			err = printEntry(line)
-		}
 		if err != nil {
 			return err
 		}
+		if (filter{}).matches(line.Line) {
+			total++
+		}
+		if f.matches(line.Line) {
+			if err := printEntry(i, line, shown == 0); err != nil {
+				return err
+			}
+			shown++
+		}
 	}
-	return finish()
+	printEnd(i, shown, total)
+	return nil
+}
+
+// checkOneKey returns an error if --key is the beginning of the IDs of several keys.
+func checkOneKey(i *command.Invocation, keys []string) error {
+	word := i.String("key", "")
+	var found []command.Candidate
+	for _, id := range keys {
+		if id != word && command.HasIDPrefix(id, word) {
+			found = append(found, command.Candidate{ID: id})
+		}
+	}
+	if len(found) > 1 {
+		return i.AmbiguousError(word, "key", found)
+	}
+	return nil
 }
 
 // timeFlag reads a flag with a time, or with a duration before now. It returns the zero time without the flag.
@@ -125,92 +151,6 @@ func timeFlag(i *command.Invocation, flag string) (time.Time, error) {
 		}
 	}
 	return time.Time{}, i.UsageErrorf("--%s %q is not a time such as 2026-12-17T21:00:00Z or 2026-12-17, nor a duration such as 24h", flag, text)
-}
-
-// newPrinter returns functions that print one entry and the end of the output: a JSON array of lines, or a table. They do not collect the entries, because
-// a log may be larger than the memory.
-func newPrinter(i *command.Invocation) (printEntry func(entry) error, finish func() error) {
-	out, begun := i.Streams.Out, false
-	if i.JSON {
-		printEntry = func(line entry) error {
-			text, err := json.Marshal(line)
-			if err == nil {
-				separator := "[\n"
-				if begun {
-					separator = ",\n"
-				}
-				begun = true
-				_, err = fmt.Fprintf(out, "%s%s", separator, text)
-			}
-			return err
-		}
-		return printEntry, func() error {
-			end := "\n]\n"
-			if !begun {
-				end = "[]\n"
-			}
-			_, err := fmt.Fprint(out, end)
-			return err
-		}
-	}
-	const row = "%-20s   %-4v   %-24s   %-38s   %-36s   %-28s   %s\n"
-	return func(line entry) error {
-			if !begun {
-				begun = true
-				if _, err := fmt.Fprintf(out, row, "TIME", "NODE", "CALLER", "ACTION", "KEY", "OUTCOME", "ADDRESS"); err != nil {
-					return err
-				}
-			}
-			at := line.Time.Format(timeLayout)
-			if s := line.Unauthenticated; s != nil {
-				_, err := fmt.Fprintf(out, row, at, line.Node, "-", formatCounts(s.Actions), "", "rejected", command.EscapeCell(s.Address))
-				return err
-			}
-			c := line.Call
-			caller, action := strings.TrimSpace(quoteIfNeeded(c.Name)+" "+shortID(c.Caller)), quoteIfNeeded(c.Action)
-			if method, path, isAdmin := strings.Cut(c.Action, " "); isAdmin {
-				action = quoteIfNeeded(method) + " " + quoteIfNeeded(path)
-			}
-			key, outcome := quoteIfNeeded(c.Key), string(c.Outcome)
-			if len(c.Keys) > 0 {
-				key = fmt.Sprintf("%d keys", len(c.Keys))
-			}
-			list := strings.Join(slices.Concat(c.Grants, c.Administrators), ", ")
-			key = strings.Join(slices.DeleteFunc([]string{key, c.Detail, list}, func(s string) bool { return s == "" }), " ")
-			if c.Code != "" {
-				outcome += " " + c.Code
-			}
-			_, err := fmt.Fprintf(out, row, at, line.Node, caller, action, command.EscapeCell(key), command.EscapeCell(outcome), quoteIfNeeded(c.Address))
-			return err
-		}, func() error {
-			if !begun {
-				i.Infof("No entries.")
-				if i.Has("key") {
-					i.Infof("If you gave an alias, try the key's ID: these files show an alias only where a call used it.")
-				}
-			}
-			return nil
-		}
-}
-
-// formatCounts lists actions with their numbers of calls.
-func formatCounts(calls map[string]int) string {
-	var list []string
-	for _, action := range slices.Sorted(maps.Keys(calls)) {
-		list = append(list, fmt.Sprintf("%d %s", calls[action], command.EscapeCell(action)))
-	}
-	return strings.Join(list, ", ")
-}
-
-// quoteIfNeeded returns text unchanged if it is one plain word, such as a UUID, and quoted otherwise. So text that a caller chose cannot look like another
-// column.
-func quoteIfNeeded(text string) string {
-	if !strings.ContainsFunc(text, func(r rune) bool {
-		return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune("-_.:/@[]", r)
-	}) {
-		return text
-	}
-	return command.EscapeCell(strconv.Quote(text))
 }
 
 // entry is a line of a node's log.

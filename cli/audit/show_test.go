@@ -10,6 +10,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/audit/audittest"
+	"tumbler/cli/command"
 )
 
 func TestFilterByKeyCallerAndTime(t *testing.T) {
@@ -113,12 +114,16 @@ func TestWhatACallerChoseStaysInItsColumn(t *testing.T) {
 			`alice|GET "/admin/v1/x \u0020 done"|rejected FORBIDDEN_ERR|192.0.2.7:1000`,
 		},
 		"--key " + strings.ToUpper(id):     {"shop 9a2f8a5e"},
+		"--key " + id[:8]:                  {"shop 9a2f8a5e"},
 		"--key " + id:                      {"shop 9a2f8a5e"},
 		"--caller " + strings.ToUpper(one): {"shop 0c2f8a5e"},
 		"--caller 9a2f8a5e":                {"shop 9a2f8a5e"},
 	} {
-		out := run(t, slices.Concat([]string{"show"}, strings.Fields(flags), []string{dir})...)
+		out := run(t, slices.Concat([]string{"show", "--wide"}, strings.Fields(flags), []string{dir})...)
 		rows := strings.Split(strings.TrimSpace(out), "\n")[1:]
+		rows = slices.DeleteFunc(rows, func(row string) bool {
+			return strings.HasPrefix(row, "The flags select 1 of the entries in these files, which have 3")
+		})
 		if len(rows) != len(want) {
 			t.Errorf("show %s: wrong number of rows: %q", flags, rows)
 			continue
@@ -128,5 +133,14 @@ func TestWhatACallerChoseStaysInItsColumn(t *testing.T) {
 				t.Errorf("show %s: got row %s, want %s", flags, row, want[n])
 			}
 		}
+	}
+	out := run(t, "show", dir)
+	for line := range strings.SplitSeq(out, "\n") {
+		if len(line) > command.Columns {
+			t.Errorf("the line is too long: %s", line)
+		}
+	}
+	if !regexp.MustCompile(`shop 9a2f8a5e +keys.delete 5BBE3E9B +rejected\n +FORBIDDEN_ERR\n(?s:.*)--wide`).MatchString(out) {
+		t.Errorf("without --wide:\n%s", out)
 	}
 }

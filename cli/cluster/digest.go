@@ -30,6 +30,12 @@ func digest(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	var missing []uint32
+	for _, n := range report.Nodes {
+		if n.Digest == "" {
+			missing = append(missing, n.Number)
+		}
+	}
 	shown := i.PrintResult(report, func(w io.Writer) {
 		command.PrintLine(w, "INDEX: %d", report.Index)
 		t := command.NewTable("NUMBER", "DIGEST", "REMARK")
@@ -44,12 +50,15 @@ func digest(ctx context.Context, i *command.Invocation) error {
 			t.AddRow(n.Number, command.DashIfEmpty(command.ShortHash(n.Digest)), command.DashIfEmpty(remark))
 		}
 		t.Print(w)
-		if report.Agreed {
+		if report.Agreed && len(missing) == 0 {
 			command.PrintLine(w, "OK")
 		}
 	})
 	if !report.Agreed {
 		return divergenceError(report)
+	}
+	if len(missing) > 0 {
+		return fmt.Errorf("%w: node %s was not compared, and the others have the same state. Start it, and run the command again", command.ErrIncomplete, command.JoinNumbers(missing))
 	}
 	return shown
 }

@@ -44,13 +44,14 @@ func dumpLog(ctx context.Context, i *command.Invocation) error {
 	}
 	const pageSize = 500
 	entries := []client.LogEntry{}
+	var log client.Log
+	wanted := max(from, 1)
 	for left := limit; !isLimited || left > 0; {
 		page := uint64(pageSize)
 		if isLimited {
 			page = min(page, left)
 		}
-		log, err := node.Log(ctx, from, int(page))
-		if err != nil {
+		if log, err = node.Log(ctx, from, int(page)); err != nil {
 			return err
 		}
 		for _, e := range log.Entries {
@@ -65,6 +66,13 @@ func dumpLog(ctx context.Context, i *command.Invocation) error {
 			break
 		}
 		from = log.Next
+	}
+	// These notes go to standard error, because programs read the entries in both formats.
+	if wanted < log.First {
+		command.PrintLine(i.Streams.Err, "Entries before %d are left out: the node has replaced them by a snapshot.", log.First)
+	}
+	if log.Next != 0 {
+		command.PrintLine(i.Streams.Err, "The log goes on to entry %d. For the next entries, give --from %d.", log.Last, log.Next)
 	}
 	return i.PrintResult(entries, func(io.Writer) {})
 }

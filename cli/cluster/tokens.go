@@ -6,6 +6,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/google/uuid"
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/api/client"
@@ -80,14 +81,28 @@ func listTokens(ctx context.Context, i *command.Invocation) error {
 	return i.PrintResult(tokens, func(w io.Writer) {
 		t := command.NewTable("ID", "STATE", "FOR", "EXPIRES", "USED BY")
 		for _, k := range tokens.Tokens {
-			t.AddRow(k.ID, k.State, node(k.Unit), command.FormatTime(k.ExpiresAt), node(k.UsedBy))
+			t.AddRow(command.ShortID(k.ID), k.State, node(k.Unit), command.FormatTime(k.ExpiresAt), node(k.UsedBy))
 		}
 		t.Print(w)
 	})
 }
 
 func revokeToken(ctx context.Context, i *command.Invocation) error {
-	done, err := i.Admin.RevokeToken(ctx, i.Args[0])
+	id := i.Args[0]
+	if uuid.Validate(id) != nil {
+		tokens, err := i.Admin.Tokens(ctx)
+		if err != nil {
+			return err
+		}
+		all := make([]command.Candidate, len(tokens.Tokens))
+		for n, k := range tokens.Tokens {
+			all[n] = command.Candidate{ID: k.ID, Remark: k.State}
+		}
+		if id, err = i.Pick(id, "token", "tumbler cluster token list", all); err != nil {
+			return err
+		}
+	}
+	done, err := i.Admin.RevokeToken(ctx, id)
 	if err != nil {
 		return err
 	}

@@ -2,7 +2,8 @@
 //
 // A command is a function that takes an [Invocation]; [Action] makes it an action of the urfave/cli library. The Invocation has the
 // arguments, reads flags (flags.go), asks questions (prompt.go), prints the result as text or JSON (output.go) and shows progress
-// (progress.go). errors.go has the errors and exit codes.
+// (progress.go). errors.go has the errors and exit codes, table.go the tables, names.go finds things by their names, and activity.go shows
+// that a silent command still works.
 package command
 
 import (
@@ -42,16 +43,24 @@ type Invocation struct {
 	Input   *bufio.Reader   // reads Streams.In
 	Admin   *client.Client  // set by Connect
 	Context *urfave.Context // the command line as the library parsed it
-	atEnd   []func() error
+	// BeforeResult is called before the result is printed, unless it is nil. If it returns an error, the command fails instead.
+	BeforeResult func() error
+
+	atEnd    []func() error
+	activity *activity
 }
 
 // Action returns the library's action for a command. It checks --output and the number of arguments before it calls do.
 func Action(s Streams, do func(context.Context, *Invocation) error) urfave.ActionFunc {
 	return func(c *urfave.Context) (err error) {
-		i := &Invocation{Context: c, Streams: s, Input: bufio.NewReader(s.In)}
+		s, activity := watchStreams(s)
+		i := &Invocation{Context: c, Streams: s, Input: bufio.NewReader(s.In), activity: activity}
 		defer func() {
 			for _, end := range i.atEnd {
 				err = errors.Join(err, end())
+			}
+			if lost := activity.stop(); lost != nil && err == nil {
+				err = fmt.Errorf("the command has done its work, but its output is lost: %w", lost)
 			}
 		}()
 		if name := conflictingFlag(c); name != "" {

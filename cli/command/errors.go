@@ -63,6 +63,7 @@ const (
 type UsageError struct {
 	Problem string
 	Command string // the command whose --help the message recommends; "" is tumbler itself
+	Advice  string // lines that follow the message, or ""
 }
 
 func (e *UsageError) Error() string {
@@ -126,7 +127,7 @@ func DescribeError(err error) JSONError {
 	e := JSONError{Code: "failed", Message: err.Error()}
 	switch {
 	case errors.As(err, &usage):
-		e.Code, e.Message = codeUsage, usage.Error()
+		e.Code, e.Message, e.Hint = codeUsage, usage.Error(), usage.Advice
 	case errors.As(err, &apiError):
 		e.Code, e.ReturnCode, e.ReasonCode = string(apiError.Code), apiError.ReturnCode, apiError.ReasonCode
 		if err.Error() == apiError.Error() { // otherwise err wraps apiError, and its text already has message and hint
@@ -147,6 +148,8 @@ func DescribeError(err error) JSONError {
 		}
 	case errors.As(err, &unreachable):
 		e.Code = "unreachable"
+	case errors.Is(err, ErrIncomplete):
+		e.Code = "incomplete"
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		e.Code = string(client.CodeOutcomeUnknown)
 	case errors.Is(err, ErrInterrupted), errors.Is(err, context.Canceled):
@@ -200,6 +203,9 @@ func CommandPath(c *urfave.Context) string {
 
 // ErrInterrupted means that a signal ended the command. Errors that wrap ErrInterrupted say what the command had already done.
 var ErrInterrupted = errors.New("interrupted")
+
+// ErrIncomplete means that only a part of what was asked is done. Errors that wrap it say which part, and how the rest gets done.
+var ErrIncomplete = errors.New("not complete")
 
 // errDeclined means that the user did not answer yes to the command's question.
 var errDeclined = errors.New("nothing was done: the answer was not yes")

@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"regexp"
 	"strings"
 	"time"
 
@@ -46,6 +47,11 @@ func PrintLine(w io.Writer, format string, args ...any) {
 
 // PrintResult prints the result of a command: value with --output json, else what writeText writes.
 func (i *Invocation) PrintResult(value any, writeText func(w io.Writer)) error {
+	if i.BeforeResult != nil {
+		if err := i.BeforeResult(); err != nil {
+			return err
+		}
+	}
 	if !i.JSON {
 		writeText(i.Streams.Out)
 		return nil
@@ -182,11 +188,16 @@ func (s *SecretFile) Cleanup() {
 	}
 }
 
-// PrintFields prints names and values, a line for each pair. It leaves out a pair whose value is "".
+var wholeHash = regexp.MustCompile(`^[0-9a-f]{64}$`)
+
+// PrintFields prints names and values, a line for each pair. It leaves out a pair whose value is "". A hash does not fit beside its name, and stands below it.
 func PrintFields(w io.Writer, pairs ...any) {
 	for n := 0; n < len(pairs); n += 2 {
-		if pairs[n+1] != "" {
-			PrintLine(w, "  %-19s %v", fmt.Sprint(pairs[n], ":"), pairs[n+1])
+		switch value := fmt.Sprint(pairs[n+1]); {
+		case wholeHash.MatchString(value):
+			PrintLine(w, "  %v:\n    %s", pairs[n], value)
+		case value != "":
+			PrintLine(w, "  %-19s %s", fmt.Sprint(pairs[n], ":"), value)
 		}
 	}
 }

@@ -94,6 +94,12 @@ func (p *Progress) Stop() {
 
 // asTerminal returns the file of a stream, and whether it is a terminal.
 func asTerminal(stream any) (*os.File, bool) {
+	switch watched := stream.(type) {
+	case watchedReader:
+		stream = watched.Reader
+	case watchedWriter:
+		stream = watched.Writer
+	}
 	f, ok := stream.(*os.File)
 	return f, ok && term.IsTerminal(int(f.Fd()))
 }

@@ -55,26 +55,35 @@ func (t *Table) Print(w io.Writer) {
 		t.narrow(widths, tableWidth(widths, gap)-limit)
 	}
 	for _, row := range t.rows {
-		cells, height := make([][]string, len(row)), 1
-		for n, cell := range row {
-			cells[n] = wrap(cell, widths[n], true)
-			height = max(height, len(cells[n]))
-		}
-		for y := range height {
-			line := ""
-			for n, lines := range cells {
-				text := ""
-				if y < len(lines) {
-					text = lines[y]
-				}
-				line += fmt.Sprintf("%-*s", widths[n]+gap, text)
-			}
+		for _, line := range layOutRow(row, widths, gap) {
 			if !padded {
 				line = strings.TrimRight(line, " ")
 			}
 			_, _ = fmt.Fprintln(w, line)
 		}
 	}
+}
+
+// PrintRow prints a row of a table that is too long to be collected first, and so has fixed widths. The cells must be escaped already.
+func PrintRow(w io.Writer, widths []int, cells ...string) {
+	for _, line := range layOutRow(cells, widths, 2) {
+		_, _ = fmt.Fprintln(w, strings.TrimRight(line, " "))
+	}
+}
+
+// layOutRow returns the lines of a row. gap spaces follow each column.
+func layOutRow(row []string, widths []int, gap int) (lines []string) {
+	start := 0
+	for n, cell := range row {
+		for y, text := range wrap(cell, widths[n], true) {
+			if y == len(lines) {
+				lines = append(lines, "")
+			}
+			lines[y] = fmt.Sprintf("%-*s%-*s", start, lines[y], widths[n]+gap, text)
+		}
+		start += widths[n] + gap
+	}
+	return lines
 }
 
 func tableWidth(widths []int, gap int) int {
@@ -98,8 +107,8 @@ func (t *Table) measure(split func(cell string) []string) []int {
 	return widths
 }
 
-// unbreakable matches what stays in one piece: IDs, hashes and times, which people copy, and the first 12 characters of any other word.
-var unbreakable = regexp.MustCompile(`\b[0-9a-f][0-9a-fTZ:-]{12,63}\b|\S{1,12}`)
+// unbreakable matches what stays in one piece: IDs, hashes, times and addresses, which people copy, and 16 characters of any other word.
+var unbreakable = regexp.MustCompile(`\b[0-9a-f][0-9a-fTZ:-]{16,63}\b|[\w.-]{1,32}:\d+\b|\S{1,16}`)
 
 // narrow takes excess characters from the columns: first by breaking cells between words, and then inside long words.
 func (t *Table) narrow(widths []int, excess int) {

@@ -244,6 +244,7 @@ func run(ctx context.Context, i *command.Invocation) (err error) {
 	if err != nil {
 		return err
 	}
+	i.RunsUntilStopped()
 	defer func() {
 		i.Infof("Stopping the nodes....")
 		result, stopErr := stop(c, temporary)

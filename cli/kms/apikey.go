@@ -32,7 +32,7 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 					"   tumbler kms apikey create --role Reader --only-key orders --until 2099-12-31 --name shop",
 				Flags: slices.Concat([]urfave.Flag{
 					command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader or KeyPurge; repeat the flag for more"),
-					command.ListFlag("only-key", "limit the roles to the key with this `ID` or alias; repeat the flag for more"),
+					command.ListFlag("only-key", "limit the roles to the key with this `ID`, alias or name; repeat the flag for more"),
 					command.StringFlag("only-key-ring", "limit the roles to the keys of this key `RING`"),
 					command.StringFlag("until", "when the roles end: `TIME` such as 2099-12-31T18:00:00Z, or 2099-12-31 for the end of that day in UTC"),
 					command.StringFlag("name", "`NAME`, 2 to 90 characters"),
@@ -48,12 +48,13 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 				Action:      command.AdminAction(s, listAPIKeys),
 			},
 			{
-				Name:        "delete",
-				Usage:       "Delete an API key, which also ends its tokens",
-				ArgsUsage:   "ID",
-				Description: "Example:\n   tumbler kms apikey delete 5d4c2a1e-1111-4222-8333-444455556666 --yes",
-				Flags:       slices.Concat([]urfave.Flag{command.YesFlag("delete the API key")}, command.KMSFlags()),
-				Action:      command.Action(s, deleteAPIKey),
+				Name:      "delete",
+				Usage:     "Delete an API key, which also ends its tokens",
+				ArgsUsage: "NAME|ID",
+				Description: "A name, or the beginning of an ID as `tumbler kms apikey list` shows it, needs a client certificate. A whole ID needs none.\n\n" +
+					"Examples:\n   tumbler kms apikey delete backup\n   tumbler kms apikey delete 5d4c2a1e-1111-4222-8333-444455556666 --yes",
+				Flags:  slices.Concat([]urfave.Flag{command.YesFlag("delete the API key")}, command.KMSFlags()),
+				Action: command.Action(s, deleteAPIKey),
 			},
 		},
 	}
@@ -116,6 +117,14 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	roles := formatGrants(request.Grants) // with the keys as the user has named them
+	for n, g := range request.Grants {
+		if g.Key != "" {
+			if request.Grants[n].Key, err = findKey(ctx, i, kms, g.Key, false); err != nil {
+				return err
+			}
+		}
+	}
 	path := i.String("secret-out", "")
 	file, err := command.CreateSecretFile(path)
 	if err != nil {
@@ -129,7 +138,7 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	lines := []string{"API key:  " + created.Secret, "ID:       " + created.ID, "Roles:    " + formatGrants(request.Grants)}
+	lines := []string{"API key:  " + created.Secret, "ID:       " + created.ID, "Roles:    " + roles}
 	if path != "" {
 		if err := file.WriteSecret(created.Secret + "\n"); err != nil {
 			return err
@@ -140,7 +149,10 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 }
 
 func deleteAPIKey(ctx context.Context, i *command.Invocation) error {
-	id := i.Args[0]
+	id, described, err := findAPIKey(ctx, i, i.Args[0])
+	if err != nil {
+		return err
+	}
 	if !i.Bool(command.FlagYes) {
 		warning := ""
 		switch last, err := isLastManager(ctx, i, id); {
@@ -149,7 +161,7 @@ func deleteAPIKey(ctx context.Context, i *command.Invocation) error {
 		case last:
 			warning = " It is the last one with the role Manager: only administrators can create API keys afterwards (`tumbler tke apikey-add`)."
 		}
-		if err := i.Confirm("Delete API key %s?%s", id, warning); err != nil {
+		if err := i.Confirm("Delete API key %s?%s", described, warning); err != nil {
 			return err
 		}
 	}
@@ -162,6 +174,28 @@ func deleteAPIKey(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	return i.PrintChange(done, strings.TrimSpace("The API key was deleted. "+done.Message), "There is no API key with this ID")
+}
+
+// findAPIKey returns the ID of the API key that word names, and how a question describes that API key.
+func findAPIKey(ctx context.Context, i *command.Invocation, word string) (id, described string, err error) {
+	if isID(word) {
+		return word, word, nil
+	}
+	var keys client.APIKeys
+	if err = i.Connect(); err == nil {
+		keys, err = i.Admin.APIKeys(ctx)
+	}
+	if err != nil {
+		return "", "", fmt.Errorf("%q is not a whole ID, and the API keys could not be listed to find it: %w", word, err)
+	}
+	all := make([]command.Candidate, len(keys.APIKeys))
+	for n, k := range keys.APIKeys {
+		all[n] = command.Candidate{ID: k.ID, Name: k.Name, Remark: "created " + command.FormatTime(k.CreatedAt)}
+	}
+	if id, err = i.Pick(word, "API key", "tumbler kms apikey list", all); err != nil {
+		return "", "", err
+	}
+	return id, all[slices.IndexFunc(all, func(c command.Candidate) bool { return c.ID == id })].Name + " (" + id + ")", nil
 }
 
 // isLastManager reports whether an API key is the only one that can create others.
@@ -193,7 +227,7 @@ func listAPIKeys(ctx context.Context, i *command.Invocation) error {
 		}
 		t := command.NewTable("ID", "NAME", "ROLES", "CREATED", "BY")
 		for _, k := range keys.APIKeys {
-			t.AddRow(k.ID, k.Name, formatGrants(k.Grants), command.FormatTime(k.CreatedAt), createdBy(k.CreatedBy, names))
+			t.AddRow(command.ShortID(k.ID), k.Name, formatGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), createdBy(k.CreatedBy, names))
 		}
 		t.Print(w)
 	})
@@ -202,7 +236,7 @@ func listAPIKeys(ctx context.Context, i *command.Invocation) error {
 // createdBy returns who created an API key. names has the names of existing API keys by ID.
 func createdBy(by string, names map[string]string) string {
 	if uuid.Validate(by) == nil && names[by] == "" {
-		return "deleted API key " + by
+		return "deleted " + command.ShortID(by)
 	}
 	return command.DashIfEmpty(cmp.Or(names[by], by))
 }

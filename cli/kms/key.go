@@ -29,7 +29,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 	const plaintextFile = " to a new `FILE` (mode 0600)"
 	flags := func(own ...urfave.Flag) []urfave.Flag { return append(own, command.KMSFlags()...) }
 	aad := command.ListFlag("aad", "additional authenticated `TEXT`, the same for wrap and unwrap; repeat the flag for more")
-	return &urfave.Command{
+	group := &urfave.Command{
 		Name:  "key",
 		Usage: "Manage and use keys",
 		Subcommands: []*urfave.Command{
@@ -50,17 +50,15 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Name:        "list",
 				Usage:       "List keys",
 				Description: "Example:\n   tumbler kms key list --search orders",
-				Flags: flags(
+				Flags: flags(append(pageFlags("keys"),
 					command.StringFlag("search", "only keys with this `TEXT` in their name or in an alias"),
-					command.StringFlag("limit", "`NUMBER` of keys to list, 200 by default, up to 5000"),
-					command.StringFlag("offset", "`NUMBER` of keys to skip"),
-					command.BoolFlag("all", "include deleted keys")),
+					command.BoolFlag("all", "include deleted keys"))...),
 				Action: command.Action(s, listKeys),
 			},
 			{
 				Name:        "show",
 				Usage:       "Show a key, without its key material",
-				ArgsUsage:   "ID|ALIAS",
+				ArgsUsage:   "KEY",
 				Description: "Example:\n   tumbler kms key show orders",
 				Flags:       flags(),
 				Action:      command.Action(s, showKey),
@@ -68,23 +66,24 @@ func keyCommands(s command.Streams) *urfave.Command {
 			{
 				Name:        "delete",
 				Usage:       "Delete a key, so that data under it cannot be unwrapped",
-				ArgsUsage:   "ID|ALIAS",
+				ArgsUsage:   "KEY",
 				Description: "You can restore the key within 30 days, unless it is purged.\n\nExample:\n   tumbler kms key delete orders --yes",
 				Flags:       flags(command.YesFlag("delete the key"), command.BoolFlag("force", "delete the key even if it is registered as in use")),
 				Action:      command.Action(s, deleteKey),
 			},
 			{
-				Name:        "purge",
-				Usage:       "Remove a deleted key forever",
-				ArgsUsage:   "ID|ALIAS",
-				Description: "This needs an API key with the role KeyPurge, and works from 4 hours after the deletion. Backups may still have the key.\n\nExample:\n   tumbler kms key purge orders --yes",
-				Flags:       flags(command.YesFlag("purge the key")),
-				Action:      command.Action(s, purgeKey),
+				Name:      "purge",
+				Usage:     "Remove a deleted key forever",
+				ArgsUsage: "KEY",
+				Description: "This needs an API key with the role KeyPurge, and works from 4 hours after the deletion. Backups may still have the key.\n" +
+					"To find a key by its name, the API key also needs the role Reader.\n\nExample:\n   tumbler kms key purge orders --yes",
+				Flags:  flags(command.YesFlag("purge the key")),
+				Action: command.Action(s, purgeKey),
 			},
 			{
 				Name:      "restore",
 				Usage:     "Restore a deleted key, or the key material of a quarantined one",
-				ArgsUsage: "ID|ALIAS",
+				ArgsUsage: "KEY",
 				Description: "A deleted key can be restored from 30 seconds to 30 days after its deletion.\n\n" +
 					"A key that was excluded from a master key rotation answers with KEY_MATERIAL_QUARANTINED_ERR. Import its original key material again with --import.\n" +
 					"For a root key also give something that it wrapped (--ciphertext, and --aad if it was used): a crypto unit first checks that the key\n" +
@@ -101,7 +100,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Usage: "Encrypt data with a root key",
 				Description: "The command prints the ciphertext in base64.\n\n" +
 					"Example:\n   tumbler kms key wrap orders --in data.key > data.key.wrapped",
-				ArgsUsage: "ID|ALIAS",
+				ArgsUsage: "KEY",
 				Flags: flags(
 					command.StringFlag("in", "`FILE` with the data; - is standard input"),
 					command.BoolFlag("random", "wrap 32 new random bytes, and return them with --plaintext-out or --output json"),
@@ -111,15 +110,47 @@ func keyCommands(s command.Streams) *urfave.Command {
 			{
 				Name:        "unwrap",
 				Usage:       "Decrypt what wrap returned",
-				ArgsUsage:   "ID|ALIAS",
+				ArgsUsage:   "KEY",
 				Description: "Example:\n   tumbler kms key unwrap orders --in data.key.wrapped --out data.key",
 				Flags: flags(
 					command.StringFlag("in", "`FILE` with the ciphertext. Default: standard input"),
 					command.StringFlag("out", "write the data"+plaintextFile+". Default: standard output"), aad),
 				Action: command.Action(s, unwrap),
 			},
+			{
+				Name:      "rotate",
+				Usage:     "Give a root key new key material, as a new version",
+				ArgsUsage: "KEY",
+				Description: "From now on the key wraps with the new version. It still unwraps what older versions wrapped. This does not change the master key: for that, see\n" +
+					"`tumbler tke auto-mk-rotate`.\n\nExamples:\n   tumbler kms key rotate orders\n   tumbler kms key rotate legacy --import material.bin",
+				Flags:  flags(command.StringFlag("import", "`FILE` with the new key material of a key that was imported; - is standard input")),
+				Action: command.Action(s, rotateKey),
+			},
+			{
+				Name:      "rewrap",
+				Usage:     "Encrypt what wrap returned again, with the key's current version",
+				ArgsUsage: "KEY",
+				Description: "The command prints the new ciphertext in base64. The data does not leave the crypto unit.\n\n" +
+					"Example:\n   tumbler kms key rewrap orders --in data.key.wrapped > data.key.rewrapped",
+				Flags:  flags(command.StringFlag("in", "`FILE` with the ciphertext. Default: standard input"), aad),
+				Action: command.Action(s, rewrap),
+			},
+			{
+				Name:        "versions",
+				Usage:       "List the versions of a key, the newest first",
+				ArgsUsage:   "KEY",
+				Description: "Example:\n   tumbler kms key versions orders",
+				Flags:       flags(pageFlags("versions")...),
+				Action:      command.Action(s, listVersions),
+			},
 		},
 	}
+	for _, c := range group.Subcommands {
+		if c.ArgsUsage == "KEY" {
+			c.Description = keyArgument + "\n\n" + c.Description
+		}
+	}
+	return group
 }
 
 func createKey(ctx context.Context, i *command.Invocation) error {
@@ -144,57 +175,13 @@ func createKey(ctx context.Context, i *command.Invocation) error {
 	return i.PrintOK(key, "ID:    "+key.ID, "Name:  "+key.Name)
 }
 
-func listKeys(ctx context.Context, i *command.Invocation) error {
-	limit, _, err := i.Uint("limit", 1, 5000)
-	if err != nil {
-		return err
-	}
-	offset, _, err := i.Uint("offset", 0, 1<<31)
-	if err != nil {
-		return err
-	}
-	options := client.ListOptions{Limit: int(limit), Offset: int(offset), Search: i.String("search", "")}
-	if i.Bool("all") {
-		options.States = []int{client.KeyPreActive, client.KeyActive, client.KeySuspended, client.KeyDeactivated, client.KeyDestroyed}
-	}
-	kms, err := i.KMSClient(ctx)
-	if err != nil {
-		return err
-	}
-	keys, err := kms.List(ctx, options)
-	if err != nil {
-		return err
-	}
-	if keys == nil {
-		keys = []client.Key{}
-	}
-	return i.PrintResult(map[string]any{"keys": keys}, func(w io.Writer) {
-		t := command.NewTable("ID", "NAME", "TYPE", "STATE", "CREATED")
-		for _, k := range keys {
-			created := "-"
-			if k.CreationDate != nil {
-				created = command.FormatTime(*k.CreationDate)
-			}
-			t.AddRow(k.ID, k.Name, keyType(k), keyState(k.State), created)
-		}
-		t.Print(w)
-	})
-}
-
 func showKey(ctx context.Context, i *command.Invocation) error {
-	kms, err := i.KMSClient(ctx)
-	if err != nil {
-		return err
-	}
-	k, err := kms.Metadata(ctx, i.Args[0])
+	k, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.Key, error) { return kms.Metadata(ctx, key) })
 	if err != nil {
 		return err
 	}
 	return i.PrintResult(k, func(w io.Writer) {
-		version, created, deleted := "", "", ""
-		if k.KeyVersion != nil {
-			version = k.KeyVersion.ID
-		}
+		created, deleted := "", ""
 		if k.CreationDate != nil {
 			created = command.FormatTime(*k.CreationDate) + " by " + command.DashIfEmpty(k.CreatedBy)
 		}
@@ -209,18 +196,14 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 			"Description", command.DashIfEmpty(k.Description),
 			"Aliases", command.DashIfEmpty(strings.Join(k.Aliases, ", ")),
 			"Key ring", command.DashIfEmpty(k.KeyRingID),
-			"Version", version,
+			"Version", versionID(k.KeyVersion),
 			"Created", created,
 			"Deleted", deleted)
 	})
 }
 
 func deleteKey(ctx context.Context, i *command.Invocation) error {
-	name := i.Args[0]
-	if err := i.Confirm("Delete key %s? Data under it cannot be unwrapped any more.", name); err != nil {
-		return err
-	}
-	kms, err := i.KMSClient(ctx)
+	kms, name, err := confirmKey(ctx, i, false, "Delete key %s? Data under it cannot be unwrapped any more.")
 	if err != nil {
 		return err
 	}
@@ -237,14 +220,11 @@ func deleteKey(ctx context.Context, i *command.Invocation) error {
 }
 
 func purgeKey(ctx context.Context, i *command.Invocation) error {
-	if err := i.Confirm("Purge key %s? It cannot be restored.", i.Args[0]); err != nil {
-		return err
-	}
-	kms, err := i.KMSClient(ctx)
+	kms, name, err := confirmKey(ctx, i, true, "Purge key %s? It cannot be restored.")
 	if err != nil {
 		return err
 	}
-	key, err := kms.Purge(ctx, i.Args[0])
+	key, err := kms.Purge(ctx, name)
 	if err != nil {
 		return err
 	}
@@ -255,7 +235,7 @@ func purgeKey(ctx context.Context, i *command.Invocation) error {
 const codeKeyState = "KEY_ACTION_INVALID_STATE_ERR"
 
 func restoreKey(ctx context.Context, i *command.Invocation) error {
-	name, aad := i.Args[0], i.StringSlice("aad")
+	aad := i.StringSlice("aad")
 	if !i.Has("import") && (i.Has("ciphertext") || i.Has("aad")) {
 		return i.UsageErrorf("--ciphertext and --aad can only be used with --import")
 	}
@@ -273,6 +253,10 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 	}
 	ciphertext := strings.TrimSpace(string(wrapped))
 	kms, err := i.KMSClient(ctx)
+	if err != nil {
+		return err
+	}
+	name, err := findKey(ctx, i, kms, i.Args[0], material == nil)
 	if err != nil {
 		return err
 	}
@@ -322,11 +306,9 @@ func wrap(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	defer file.Cleanup()
-	kms, err := i.KMSClient(ctx)
-	if err != nil {
-		return err
-	}
-	wrapped, err := kms.Wrap(ctx, i.Args[0], data, i.StringSlice("aad")...)
+	wrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
+		return kms.Wrap(ctx, key, data, i.StringSlice("aad")...)
+	})
 	if err != nil {
 		return err
 	}
@@ -339,17 +321,26 @@ func wrap(ctx context.Context, i *command.Invocation) error {
 	return i.PrintResult(wrapped, func(w io.Writer) { command.PrintLine(w, "%s", wrapped.Ciphertext) })
 }
 
-func unwrap(ctx context.Context, i *command.Invocation) error {
+// readCiphertext returns what wrap returned, from the file of --in or from standard input.
+func readCiphertext(i *command.Invocation) (string, error) {
 	ciphertext, err := readInput(i, "in")
 	if !i.Has("in") {
 		ciphertext, err = readFile(i, "-")
 	}
 	if err != nil {
-		return err
+		return "", err
 	}
 	text := strings.TrimSpace(string(ciphertext))
 	if _, err := base64.StdEncoding.DecodeString(text); err != nil || text == "" {
-		return i.UsageErrorf("the input is not the base64 text that wrap returned")
+		return "", i.UsageErrorf("the input is not the base64 text that wrap returned")
+	}
+	return text, nil
+}
+
+func unwrap(ctx context.Context, i *command.Invocation) error {
+	text, err := readCiphertext(i)
+	if err != nil {
+		return err
 	}
 	path := i.String("out", "")
 	file, err := command.CreateSecretFile(path)
@@ -357,11 +348,9 @@ func unwrap(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	defer file.Cleanup()
-	kms, err := i.KMSClient(ctx)
-	if err != nil {
-		return err
-	}
-	unwrapped, err := kms.Unwrap(ctx, i.Args[0], text, i.StringSlice("aad")...)
+	unwrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
+		return kms.Unwrap(ctx, key, text, i.StringSlice("aad")...)
+	})
 	if err != nil {
 		return err
 	}

@@ -84,6 +84,7 @@ func runNode(ctx context.Context, i *command.Invocation, config node.Config) err
 		debug.SetMemoryLimit(memoryLimit)
 	}
 	config.Maintenance, config.AcceptCopy = i.Bool("maintenance"), i.Bool("accept-copy")
+	i.RunsUntilStopped()
 	err := node.Run(ctx, config)
 	if err == nil || ctx.Err() != nil && errors.Is(err, context.Canceled) {
 		return nil // a signal stopped the node

@@ -4,7 +4,9 @@ package notifications
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"time"
 
@@ -65,6 +67,7 @@ func list(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	return i.PrintResult(found, func(w io.Writer) {
+		defer printRest(w, found, i.Bool("all"))
 		if len(found.Notifications) == 0 {
 			command.PrintLine(w, "There are no notifications.")
 			return
@@ -75,6 +78,19 @@ func list(ctx context.Context, i *command.Invocation) error {
 		}
 		t.Print(w)
 	})
+}
+
+// kept is how many notifications the cluster keeps.
+const kept = 1000
+
+// printRest says which notifications a list leaves out.
+func printRest(w io.Writer, found client.Notifications, all bool) {
+	if listed, exist := uint64(len(found.Notifications)), min(found.Last, kept); !all && listed < exist {
+		command.PrintLine(w, "To include %s, give --all.", command.Plural(exist-listed, "dismissed notification"))
+	}
+	if found.Last > kept {
+		command.PrintLine(w, "Notifications up to number %d are gone: the cluster keeps the newest %s.", found.Last-kept, command.FormatCount(kept))
+	}
 }
 
 func webhooks(ctx context.Context, i *command.Invocation) error {
@@ -139,12 +155,13 @@ func follow(ctx context.Context, i *command.Invocation) error {
 			if i.JSON {
 				err = command.WriteJSONLine(i.Streams.Out, n)
 			} else {
-				command.PrintLine(i.Streams.Out, "%6d   %s   %-7s   %s", n.Number, command.FormatTime(n.At), n.Severity, n.Text)
+				command.PrintWrapped(i.Streams.Out, command.Sprintf("%6d  %s  %-7s  ", n.Number, command.FormatTime(n.At), n.Severity), command.Sprintf("%s", n.Text))
 			}
 			if err != nil {
 				return err
 			}
 		}
+		i.RunsUntilStopped()
 		answered, waiting = true, false
 		filter.After, filter.Wait = max(filter.After, found.Last), pollTimeout // another node may not have the last ones yet
 	}
@@ -165,14 +182,16 @@ func dismiss(ctx context.Context, i *command.Invocation) error {
 	if err := i.Connect(); err != nil {
 		return err
 	}
+	found, err := i.Admin.Notifications(ctx, client.NotificationFilter{})
+	if err != nil {
+		return err
+	}
 	if i.Bool("all") {
-		found, err := i.Admin.Notifications(ctx, client.NotificationFilter{})
-		if err != nil {
-			return err
-		}
 		if request.Through = found.Last; found.Last == 0 {
 			return i.PrintChange(client.Result{Unchanged: true}, "", "There are no notifications")
 		}
+	} else if highest := slices.Max(request.Numbers); highest > found.Last {
+		return fmt.Errorf("there is no notification %d, and none was dismissed: `tumbler notifications list` lists them", highest)
 	}
 	done, err := i.Admin.DismissNotifications(ctx, request)
 	if err != nil {

@@ -1,18 +1,22 @@
 package workstation
 
 import (
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"unicode/utf8"
 
 	"github.com/trustelem/zxcvbn"
+
+	"golang.org/x/sync/semaphore"
 
 	"tumbler/label"
 )
@@ -181,11 +185,32 @@ func (f *Dir) openSecret(kind fileKind, keyNum int, file sealedFile, password st
 	if file.cardURI() != "" {
 		return nil, fmt.Errorf("%s %s: %w (%s)", kind.noun, f.filePath(kind, keyNum), ErrOnCard, file.cardURI())
 	}
+	defer reserveMemory(file.header().Sealed)()
 	secret, err := unseal(file.header().Sealed, password)
 	if err != nil {
 		return nil, fmt.Errorf("%s file %s: %w", kind.noun, f.filePath(kind, keyNum), err)
 	}
 	return secret, nil
+}
+
+// unsealUnits is how much memory files may take while they are decrypted at the same time: as much as three files with the default work factor, 768 MiB.
+const unsealUnits = 3
+
+var (
+	unsealing    = semaphore.NewWeighted(unsealUnits)
+	scryptStanza = regexp.MustCompile(`\n-> scrypt \S+ (\d+)\n`)
+)
+
+// reserveMemory waits until there is room to decrypt an age file. A file with a higher work factor than the default is decrypted alone.
+func reserveMemory(sealed []byte) (release func()) {
+	units := int64(1)
+	if match := scryptStanza.FindSubmatch(sealed); match != nil {
+		if factor, _ := strconv.Atoi(string(match[1])); factor > DefaultWorkFactor {
+			units = unsealUnits
+		}
+	}
+	_ = unsealing.Acquire(context.Background(), units) // only an ended context makes it fail
+	return func() { unsealing.Release(units) }
 }
 
 func (f *Dir) tamperedError(kind fileKind, keyNum int, what string) error {

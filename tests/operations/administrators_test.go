@@ -21,10 +21,7 @@ func TestAdministratorsAndRetiredKeys(t *testing.T) {
 		c.MustRun("tke", "rotation", "receipt", "--out", first)
 		c.MustRun("tke", "sigkey-add", "--name", "Carol")
 		c.Kill(2)
-		out := c.MustRun("tke", "cryptounit-admin-add", "--administrator", "3", "--keynum", "1,2")
-		if !strings.Contains(out, "crypto unit 2 has not applied the order yet") {
-			t.Errorf("the command should say that crypto unit 2, which is down, has not applied the order:\n%s", out)
-		}
+		mustFail(t, c, "crypto unit 2 still has the previous administrators", "tke", "cryptounit-admin-add", "--administrator", "Carol", "--keynum", "Alice,Bob")
 		c.Start(2)
 		waitForAdministrators(t, c, "Alice", "Bob", "Carol")
 
@@ -45,9 +42,7 @@ func TestAdministratorsAndRetiredKeys(t *testing.T) {
 			t.Fatalf("after one rotation both recovery units should have one retired key, but the list is %+v", kept)
 		}
 		c.Kill(4)
-		if out := c.MustRun("tke", "retired-key", "destroy", kept[0].Pattern[:16], "--keynum", "1,3", "--yes"); !strings.Contains(out, "crypto unit 4 has not applied the order yet") {
-			t.Errorf("the command should say that crypto unit 4, which is down, has not applied the order:\n%s", out)
-		}
+		mustFail(t, c, "crypto unit 4 may still keep the retired master key", "tke", "retired-key", "destroy", kept[0].Pattern[:16], "--keynum", "1,3", "--yes")
 		if left := retiredKeys(t, c); len(left) != 1 || len(left[0].Units) != 1 || left[0].DestroyedBy == 0 {
 			t.Errorf("only crypto unit 4, which is down, should still have the retired key, but the list is %+v", left)
 		}

@@ -35,7 +35,7 @@ func TestTheAuditLogOfANode(t *testing.T) {
 	c.Kill(1)
 	c.Start(1)
 	c.WaitReady()
-	shown := strings.Fields(c.MustRun("audit", "show", "--key", key.ID, dir))
+	shown := strings.Fields(c.MustRun("audit", "show", "--wide", "--key", key.ID, dir))
 	text := strings.Join(shown, " ")
 	for _, want := range []string{"keys.create " + key.ID + " started", "keys.create " + key.ID + " done", "keys.wrap " + key.ID + " done"} {
 		if strings.Count(text, want) != 1 {

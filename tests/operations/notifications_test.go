@@ -45,7 +45,7 @@ func TestNotificationsReachAnotherSystem(t *testing.T) {
 		t.Helper()
 		c.WaitFor("the notification "+text, func() (bool, string) {
 			out := c.MustRun("notifications", "list")
-			return strings.Contains(out, text), out
+			return strings.Contains(strings.Join(strings.Fields(out), " "), text), out
 		})
 	}
 

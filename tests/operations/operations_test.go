@@ -64,7 +64,7 @@ func TestUserMistakesAreExplained(t *testing.T) {
 		}
 		c.APIKey = strings.TrimSpace(string(secret))
 		c.MustRun("kms", "apikey", "create", "--role", "Reader", "--name", "more")
-		if out := c.MustRun("kms", "apikey", "list"); !strings.Contains(out, "order 2") || !strings.Contains(out, "emergency   Manager") {
+		if out := c.MustRun("kms", "apikey", "list"); !strings.Contains(out, "order 2") || !strings.Contains(strings.Join(strings.Fields(out), " "), "emergency Manager") {
 			t.Errorf("the list should name the order that created the API key emergency:\n%s", out)
 		}
 	})

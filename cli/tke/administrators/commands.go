@@ -10,13 +10,11 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
-	"tumbler/cli/tke/signing"
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
@@ -77,11 +75,14 @@ func add(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	keyNum, err := keyNumOf(c, store, answer)
+	keyNums, err := c.ParseKeyNums(answer)
 	if err != nil {
 		return err
 	}
-	info, err := store.KeyInfo(keyNum, 0)
+	if len(keyNums) > 1 {
+		return c.UsageErrorf("--administrator %q is more than one signature key", answer)
+	}
+	info, err := store.KeyInfo(keyNums[0], 0)
 	if err != nil {
 		return err
 	}
@@ -116,22 +117,6 @@ func add(ctx context.Context, c *ceremony.Ceremony) error {
 	})
 }
 
-// keyNumOf returns the KEYNUM of a signature key. answer is either the KEYNUM or the name of the key.
-func keyNumOf(c *ceremony.Ceremony, store signing.SignatureKeyStore, answer string) (int, error) {
-	if keyNums, err := c.ParseKeyNums(answer); err == nil && len(keyNums) == 1 {
-		return keyNums[0], nil
-	}
-	all, err := store.List()
-	if err != nil {
-		return 0, err
-	}
-	named := slices.DeleteFunc(all, func(k workstation.SigKeyInfo) bool { return k.Name != answer })
-	if len(named) != 1 {
-		return 0, c.UsageErrorf("--administrator %q is not a KEYNUM, and there are %s with that name: `tumbler tke sigkeys` lists them", answer, command.Plural(len(named), "signature key"))
-	}
-	return named[0].KeyNum, nil
-}
-
 func remove(ctx context.Context, c *ceremony.Ceremony) error {
 	nameOrSKI, err := c.Ask("administrator", "", "Enter the name or the SUBJECT KEY IDENTIFIER of the administrator to remove:")
 	if err != nil {
@@ -154,7 +139,12 @@ func remove(ctx context.Context, c *ceremony.Ceremony) error {
 			case len(found) == 0:
 				return command.ReturnCodeErrorf(command.ReturnNoAdministrator, 32, "there is no administrator %s: `tumbler tke cryptounit-admins` lists them", strconv.Quote(nameOrSKI))
 			case len(found) > 1:
-				return c.UsageErrorf("%d administrators are named %s: give the SUBJECT KEY IDENTIFIER", len(found), strconv.Quote(nameOrSKI))
+				candidates := make([]command.Candidate, len(found))
+				for n, at := range found {
+					ski, _ := list.List[at].SKI() // findAdministrators has computed it before
+					candidates[n] = command.Candidate{ID: workstation.ShortSKI(ski.String()), Name: list.List[at].Name}
+				}
+				return c.AmbiguousError(nameOrSKI, "administrator", candidates)
 			case remaining < int(threshold):
 				return command.ReturnCodeErrorf(command.ReturnBadThreshold, 66, "%s would remain, and a threshold is %d: lower the threshold first, or add another administrator",
 					command.Plural(remaining, "administrator"), threshold)
@@ -180,7 +170,7 @@ func findAdministrators(list *order.Administrators, nameOrSKI string) (found []i
 		if err != nil {
 			return nil, err
 		}
-		if a.Name == nameOrSKI || len(nameOrSKI) >= 8 && strings.HasPrefix(ski.String(), strings.ToLower(strings.TrimSuffix(nameOrSKI, "..."))) {
+		if a.Name == nameOrSKI || command.HasIDPrefix(ski.String(), nameOrSKI) {
 			found = append(found, n)
 		}
 	}
@@ -269,6 +259,13 @@ func changeAdministrators(ctx context.Context, c *ceremony.Ceremony, change list
 		return err
 	}
 	if change.applied(list) {
+		units, err := ceremony.InstanceUnits(c.Cluster)
+		if err != nil {
+			return err
+		}
+		if err := c.WaitForAdministrators(ctx, units, c.Cluster.Administrators); err != nil {
+			return err
+		}
 		return c.PrintOK(list, "The crypto units already have these administrators and thresholds.")
 	}
 	if err := change.confirm(); err != nil {

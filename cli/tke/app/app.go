@@ -90,6 +90,7 @@ func run(ctx context.Context, c *ceremony.Ceremony) error {
 	}
 	a := newApp(c, listeners[0].Addr(), workDir)
 	address := a.address()
+	c.RunsUntilStopped()
 	server := &http.Server{Handler: a, ReadHeaderTimeout: 10 * time.Second, MaxHeaderBytes: 64 << 10, ErrorLog: log.New(c.Streams.Err, "", 0)}
 	failed := make(chan error, len(listeners))
 	for _, l := range listeners {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strconv"
 
@@ -75,15 +74,19 @@ func recoverKey(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	unreachable := slices.DeleteFunc(ceremony.NumbersOf(o.Units), func(n uint32) bool { return units[n].Report != nil })
-	if len(unreachable) > 0 && !c.JSON {
-		command.PrintWarning(c.Streams.Out, "crypto unit %s does not respond, and may not have the master key: start its node, and run the command again.", command.JoinNumbers(unreachable))
+	if len(chosen) > 0 { // recoverTargets has checked that these respond
+		unreachable = nil
 	}
-	if len(o.Subject.Units) == 0 {
-		message := "Every crypto unit of the instance has the master key: there is nothing to recover."
-		if len(unreachable) > 0 {
-			message = "Every crypto unit that responds has the master key."
-		}
-		return c.PrintOK(map[string]any{"units": []uint32{}, "unreachable": unreachable}, message)
+	const problem = "crypto unit %s does not respond, and may not have the master key: start its node, and run the command again"
+	switch {
+	case len(o.Subject.Units) == 0 && len(unreachable) > 0:
+		return fmt.Errorf("%w: "+problem+". All other crypto units have the master key", command.ErrIncomplete, command.JoinNumbers(unreachable))
+	case len(o.Subject.Units) == 0 && len(chosen) > 0:
+		return c.PrintOK(map[string]any{"units": []uint32{}}, "Crypto unit "+command.JoinNumbers(chosen)+" has the master key: there is nothing to recover.")
+	case len(o.Subject.Units) == 0:
+		return c.PrintOK(map[string]any{"units": []uint32{}}, "Every crypto unit of the instance has the master key: there is nothing to recover.")
+	case len(unreachable) > 0:
+		command.PrintWarning(c.HumanOutput(), problem+".", command.JoinNumbers(unreachable))
 	}
 	if o.Generator, err = recoverSource(o, units, source); err != nil {
 		return err
@@ -183,8 +186,8 @@ func followRecovery(ctx context.Context, c *ceremony.Ceremony, digest string) er
 	if status.State != client.StateComplete {
 		return errors.New("the recovery was cancelled: run the command again")
 	}
-	return c.PrintResult(status, func(w io.Writer) {
-		ceremony.ShowFenced(w, status)
-		command.PrintLine(w, "OK\nThe master key was recovered.")
-	})
+	if len(status.Fenced) > 0 {
+		return fmt.Errorf("%w: crypto unit %s did not confirm the recovery, and was fenced. Start its node: it installs the master key before it serves", command.ErrIncomplete, command.JoinNumbers(status.Fenced))
+	}
+	return c.PrintOK(status, "The master key was recovered.")
 }

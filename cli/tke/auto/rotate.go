@@ -44,6 +44,9 @@ func rotate(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	if c.Bool("dry-run") {
+		if err := c.CheckExclusive("dry-run", ceremony.FlagOrder, "detach"); err != nil {
+			return err
+		}
 		return dryRun(ctx, c)
 	}
 	if err := c.ReadCluster(ctx); err != nil {
@@ -96,8 +99,28 @@ func followActiveRotation(ctx context.Context, c *ceremony.Ceremony) error {
 	if err := c.CheckFlagsMatch(o); err != nil {
 		return err
 	}
+	if open.State == client.StateCancelling {
+		return fmt.Errorf("order %d is being cancelled, and nothing was signed: wait for that (`tumbler tke rotation watch`), and run the command again", o.Number)
+	}
 	command.PrintLine(c.HumanOutput(), "A rotation is already in progress (order %d, %s): nothing was signed.", open.Number, open.State)
-	return c.FollowToEnd(ctx, open.Digest)
+	if c.Bool("detach") && open.State != client.StateBlocked && c.Bool("hold") == (o.Activate == order.NeedsApproval) {
+		return c.PrintDetached(open.Digest)
+	}
+	if c.Bool("detach") {
+		return fmt.Errorf("%w: order %d (%s) does not end without administrators: `tumbler tke rotation status` shows what it waits for", command.ErrIncomplete, o.Number, open.State)
+	}
+	status, err := c.Follow(ctx, open.Digest)
+	if err != nil {
+		return err
+	}
+	if status.State == client.StateRewrapped && !c.Bool("hold") {
+		return fmt.Errorf("%w: the master key is not replaced yet, because order %d waits for approval. To finish it: `tumbler tke rotation activate`. To cancel it: `tumbler tke rotation cancel`",
+			command.ErrIncomplete, o.Number)
+	}
+	if status.State == client.StateComplete && c.Bool("hold") {
+		return fmt.Errorf("order %d did not wait as --hold asks, because an administrator had approved it: the new master key is the current one", o.Number)
+	}
+	return c.PrintOutcome(status)
 }
 
 func dryRun(ctx context.Context, c *ceremony.Ceremony) error {

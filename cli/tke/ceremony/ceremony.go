@@ -33,6 +33,7 @@ type Ceremony struct {
 	Submitted bool
 
 	shownAdministrators string // the administrators that were printed last
+	orderWritten        bool   // the file of --order was written
 }
 
 // Action returns the library's action for a command.
@@ -41,7 +42,11 @@ func Action(s command.Streams, do func(context.Context, *Ceremony) error) urfave
 		if err := i.CheckRequires(flagOrderLife, FlagOrder); err != nil {
 			return err
 		}
-		return do(ctx, &Ceremony{Session: &signing.Session{Invocation: i}})
+		c := &Ceremony{Session: &signing.Session{Invocation: i}}
+		if i.Has(FlagOrder) && slices.ContainsFunc(i.Context.Command.Flags, func(f urfave.Flag) bool { return f.Names()[0] == flagOrderLife }) {
+			i.BeforeResult = c.checkOrderWritten
+		}
+		return do(ctx, c)
 	})
 }
 

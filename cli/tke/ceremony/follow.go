@@ -84,6 +84,7 @@ func (c *Ceremony) WaitForOrder(ctx context.Context, digest string, until func(c
 func (c *Ceremony) follow(ctx context.Context, digest string, done func(*display, client.RotationStatus) bool) (client.RotationStatus, error) {
 	d := &display{Progress: c.NewProgress(), command: c.Context.Command.Name}
 	defer d.Stop()
+	defer c.Busy("Waiting for the cluster")()
 	w := watcher{admin: c.Admin, digest: digest, progress: d.Progress}
 	for {
 		status, err := w.next(ctx)

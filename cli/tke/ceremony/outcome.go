@@ -136,15 +136,24 @@ func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, dig
 	if err != nil {
 		return err
 	}
-	late := []uint32{}
-	err = poll(ctx, lateUnitTimeout, func() (missing string, err error) {
-		units, err := c.ReadUnits(ctx, o.Units)
+	if err := c.WaitForAdministrators(ctx, o.Units, o.Subject.Administrators); err != nil {
+		return err
+	}
+	return c.PrintOK(map[string]any{"digest": digest}, message)
+}
+
+// WaitForAdministrators waits until crypto units have a list of administrators (DER). It does not wait for those whose nodes are down, and names them in the
+// error.
+func (c *Ceremony) WaitForAdministrators(ctx context.Context, refs []order.UnitRef, list []byte) error {
+	var late []uint32
+	err := poll(ctx, lateUnitTimeout, func() (missing string, err error) {
+		units, err := c.ReadUnits(ctx, refs)
 		if err != nil {
 			return "", err
 		}
 		late = late[:0]
 		for _, u := range units {
-			if u.Err == nil && bytes.Equal(u.Report.Administrators, o.Subject.Administrators) {
+			if u.Err == nil && bytes.Equal(u.Report.Administrators, list) {
 				continue
 			}
 			late = append(late, u.Number)
@@ -154,19 +163,16 @@ func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, dig
 		}
 		return missing, nil
 	})
-	if err != nil && (len(late) == 0 || ctx.Err() != nil) {
+	if len(late) == 0 || ctx.Err() != nil {
 		return err
 	}
-	return c.PrintResult(map[string]any{"digest": digest, "late": late}, func(w io.Writer) {
-		showLate(w, late)
-		command.PrintLine(w, "OK\n%s", message)
-	})
+	return lateError(late, "still has the previous administrators and thresholds", "tumbler tke cryptounit-compare")
 }
 
-func showLate(w io.Writer, late []uint32) {
-	if len(late) > 0 {
-		command.PrintWarning(w, "crypto unit %s has not applied the order yet. It does so automatically when its node is running.", command.JoinNumbers(late))
-	}
+// lateError returns the error for crypto units that have not applied an order. check is the command that shows when they have.
+func lateError(late []uint32, state, check string) error {
+	return fmt.Errorf("%w: the cluster has accepted the order, but crypto unit %s %s. It applies the order by itself when its node is running: sign nothing again, and check with `%s`",
+		command.ErrIncomplete, command.JoinNumbers(late), state, check)
 }
 
 // UnitsChanged is the result of enroll and unenroll.
@@ -225,8 +231,8 @@ func (c *Ceremony) FinishUnenroll(ctx context.Context, digest string, removed []
 	return c.PrintOK(UnitsChanged{digest, removed}, fmt.Sprintf("Crypto unit %s is no longer part of the instance, and its node has left the cluster.", command.JoinNumbers(removed)))
 }
 
-// FinishDestroyRetired waits up to lateUnitTimeout for the crypto units to erase a retired master key. It prints the units that are late, and returns no
-// error for them. holders are the numbers of the crypto units that may keep it.
+// FinishDestroyRetired waits up to lateUnitTimeout for the crypto units to erase a retired master key. It returns an error if some are late.
+// holders are the numbers of the crypto units that may keep it.
 func (c *Ceremony) FinishDestroyRetired(ctx context.Context, pattern string, holders []uint32) error {
 	err := poll(ctx, lateUnitTimeout, func() (string, error) {
 		status, err := c.Admin.Status(ctx)
@@ -237,21 +243,21 @@ func (c *Ceremony) FinishDestroyRetired(ctx context.Context, pattern string, hol
 		for _, k := range status.RetiredKeys {
 			if k.Pattern == pattern {
 				holders = k.Units
+				if !slices.ContainsFunc(c.Cluster.Units, func(u client.OrderUnit) bool { return u.Alive && slices.Contains(holders, u.Number) }) {
+					return "", ErrNoReport // their nodes are down, so waiting would not help
+				}
 				return fmt.Sprintf("crypto unit %s still keeps the retired master key", command.JoinNumbers(holders)), nil
 			}
 		}
 		return "", nil
 	})
-	if err != nil && (len(holders) == 0 || ctx.Err() != nil) {
+	switch {
+	case err == nil:
+		return c.PrintOK(map[string]any{"pattern": pattern}, "No crypto unit keeps the retired master key any more.")
+	case len(holders) == 0 || ctx.Err() != nil:
 		return err
 	}
-	return c.PrintResult(map[string]any{"pattern": pattern, "late": holders}, func(w io.Writer) {
-		showLate(w, holders)
-		command.PrintLine(w, "OK")
-		if len(holders) == 0 {
-			command.PrintLine(w, "No crypto unit keeps the retired master key any more.")
-		}
-	})
+	return lateError(holders, "may still keep the retired master key", "tumbler tke retired-key list")
 }
 
 // Zeroize clears everything in a crypto unit, and checks the report of the new crypto unit that it has become.

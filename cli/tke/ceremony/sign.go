@@ -231,10 +231,19 @@ func (c *Ceremony) writeRequest(r *signrequest.SigningRequest) error {
 	if err := file.WriteSecret(string(der)); err != nil {
 		return err
 	}
+	c.orderWritten = true
 	return c.PrintResult(SignedFile{path, r.Digest(), missing}, func(w io.Writer) {
 		command.PrintLine(w, "OK")
 		r.ShowSaved(w, path, missing)
 	})
+}
+
+// checkOrderWritten returns an error if a command with --order has found nothing to sign. A script would go on with a file that is missing, or old.
+func (c *Ceremony) checkOrderWritten() error {
+	if c.orderWritten {
+		return nil
+	}
+	return fmt.Errorf("nothing was written to %s, because nothing needs to be signed: run the command without --%s to see the result", c.String(FlagOrder, ""), FlagOrder)
 }
 
 // SignedFile is the result of commands that write or sign a file.

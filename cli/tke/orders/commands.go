@@ -164,6 +164,9 @@ func submitOrder(ctx context.Context, c *ceremony.Ceremony, r *signrequest.Signi
 		return staleOrderError(err, r.Order)
 	}
 	o := r.Order
+	if (answer.State == client.StateCancelling || answer.State == client.StateCancelled) && slices.Contains([]order.Kind{order.Init, order.Rotate, order.Recover}, o.Kind) {
+		return fmt.Errorf("order %d was submitted before, and then cancelled: create it again (%s), and have the new one signed", o.Number, signrequest.CommandFor(o))
+	}
 	switch o.Kind { //nolint:exhaustive // orders of the other kinds take several steps, or are done at once
 	case order.Init:
 		if err := c.Dir.SaveAdministrators(o.Instance, r.Administrators); err != nil { // the receipt of the order is checked with this list
@@ -297,7 +300,7 @@ func submitUnitApprovals(ctx context.Context, c *ceremony.Ceremony, r *signreque
 			return err
 		}
 		unit := order.UnitRef{Number: a.Unit, Identity: a.Approval.Unit}
-		one, err := c.Zeroize(ctx, unit, client.ZeroizeRequest{Approval: der, MasterKey: c.String("destroy-master-key", "")})
+		one, err := c.Zeroize(ctx, unit, client.ZeroizeRequest{Approval: der, MasterKey: units.MasterKeyToDestroy(c)})
 		if err != nil {
 			return err
 		}

@@ -3,6 +3,7 @@ package registers
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 
 	"tumbler/cli/card"
@@ -51,7 +52,7 @@ func readPartSelection(c *ceremony.Ceremony) (partSelection, error) {
 	if err != nil {
 		return p, err
 	}
-	if p.keyNums, err = c.ParseKeyNums(answer); err != nil {
+	if p.keyNums, err = c.ParsePartKeyNums(answer); err != nil {
 		return p, err
 	}
 	if !c.Has("part") {
@@ -71,15 +72,12 @@ func readPartSelection(c *ceremony.Ceremony) (partSelection, error) {
 	if given {
 		most = int(p.count)
 	}
-	numbers, err := c.ParseKeyNums(c.String("part", ""))
-	for _, n := range numbers {
-		if n > most {
-			err = errors.New("too high")
+	for _, word := range command.SplitList(c.String("part", "")) {
+		n, err := strconv.Atoi(word)
+		if err != nil || n < 1 || n > most || slices.Contains(p.numbers, uint32(n)) {
+			return p, c.UsageErrorf("--part %s is not a list of numbers from 1 to %d", c.String("part", ""), most)
 		}
 		p.numbers = append(p.numbers, uint32(n))
-	}
-	if err != nil {
-		return p, c.UsageErrorf("--part %s is not a list of numbers from 1 to %d", c.String("part", ""), most)
 	}
 	if len(p.numbers) != len(p.keyNums) {
 		return p, c.UsageErrorf("--part has %s, and --mk has %d", command.Plural(len(p.numbers), "number"), len(p.keyNums))
@@ -152,6 +150,7 @@ func openPart(c *ceremony.Ceremony, keyNum, index int) (keyPart, error) {
 	if err != nil {
 		return nil, err
 	}
+	defer c.Busy("Unlocking the key part")()
 	part, err := c.Dir.OpenKeyPart(keyNum, password)
 	return filePart{part}, err
 }

@@ -72,9 +72,9 @@ func KeyPartCommands(s command.Streams) []*urfave.Command {
 			Usage: "Delete a key part from this workstation",
 			Description: "Without a copy of its file the key part is lost. If the instance has no recovery crypto units, the key parts are the only backup of the\n" +
 				"master key.\n\nExample:\n   tumbler tke mk-rm --keynum 2 --yes",
-			Flags: slices.Concat([]urfave.Flag{command.StringFlag("keynum", "`KEYNUM` of the key part"), command.YesFlag("delete the key part")}, command.OutputFlags(), command.WorkstationFlags()),
+			Flags: slices.Concat([]urfave.Flag{command.StringFlag("keynum", "`KEYNUM` or description of the key part"), command.YesFlag("delete the key part")}, command.OutputFlags(), command.WorkstationFlags()),
 			Action: signing.Action(s, func(s *signing.Session) error {
-				return s.RemoveFile("key part", s.Dir.RemoveKeyPart, func(keyNum int) (name, card string, err error) {
+				return s.RemoveFile("key part", s.ParsePartKeyNums, s.Dir.RemoveKeyPart, func(keyNum int) (name, card string, err error) {
 					info, err := s.Dir.KeyPart(keyNum)
 					return info.Description, info.Card, err
 				})

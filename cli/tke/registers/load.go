@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -12,6 +13,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signing"
+	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 )
@@ -30,7 +32,7 @@ func loadCommand(s command.Streams) *urfave.Command {
 			"   tumbler tke cryptounit-mk-load --part 2 --mk 1 --keynum 4\n" +
 			"   tumbler tke cryptounit-mk-load --parts 3 --order load.order",
 		Flags: ceremony.OrderFlags(
-			command.StringFlag("mk", "`KEYNUM`s of the key parts, separated by spaces or commas"),
+			command.StringFlag("mk", "`KEYNUM`s or descriptions of the key parts, separated by spaces or commas"),
 			command.StringFlag("part", "which parts of the master key they are: `NUMBER`s from 1 to 3. Default: all, in the order of --mk"),
 			command.StringFlag("parts", "`NUMBER` of key parts, 2 or 3, if this command opens the order. Default: as many as --mk names"),
 			command.StringFlag(flagPartPasswords, partPasswordsUsage),
@@ -142,6 +144,9 @@ func loadForActiveOrder(ctx context.Context, c *ceremony.Ceremony) error {
 	case client.StateCancelling:
 		return fmt.Errorf("order %d is being cancelled: wait a moment, and run the command again", o.Number)
 	default:
+		if err := checkLoadedBefore(c, active); err != nil {
+			return err
+		}
 		c.Infof("Order %d (%v, %s) already has all its key parts.", o.Number, o.Kind, active.State)
 		return printLoaded(ctx, c, active, LoadResult{Parts: []LoadedPart{}, Missing: []uint32{}})
 	}
@@ -159,6 +164,33 @@ func loadForActiveOrder(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	return deliverParts(ctx, c, active.Evidence.Digest.String(), newDelivery(selection, parts, keys))
+}
+
+// checkLoadedBefore returns an error unless this workstation has loaded the key parts of --mk for an order that has all its parts. Otherwise custodians would
+// believe that their parts make the master key.
+func checkLoadedBefore(c *ceremony.Ceremony, active *ceremony.ActiveOrder) error {
+	if !c.Has("mk") {
+		return nil
+	}
+	selection, err := readPartSelection(c)
+	if err != nil {
+		return err
+	}
+	loads, err := c.Dir.Loads()
+	if err != nil {
+		return err
+	}
+	for _, keyNum := range selection.keyNums {
+		part, err := c.Dir.KeyPart(keyNum)
+		if err != nil {
+			return err
+		}
+		if !slices.ContainsFunc(loads[part.ID()], func(l workstation.Load) bool { return l.Order == active.Evidence.Digest.String() }) {
+			return fmt.Errorf("order %d already has all its key parts, and this workstation has not loaded KEYNUM %d for it: nothing was loaded. "+
+				"To load other key parts, first cancel the order (`tumbler tke cryptounit-mk-clrnew`)", active.Order().Number, keyNum)
+		}
+	}
+	return nil
 }
 
 // openCustodianKeys opens the signature keys that sign the order and its key parts: needed keys for the order, and one key for each part if enough keys

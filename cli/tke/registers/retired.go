@@ -34,7 +34,7 @@ func RetiredCommand(s command.Streams) *urfave.Command {
 				Name:  "destroy",
 				Usage: "Destroy a retired master key in every recovery unit",
 				Description: "As many administrators sign as the signature threshold says. Backups that need this master key cannot be restored afterwards.\n" +
-					"A recovery unit that is down destroys its copy when its node is running again.\n\n" +
+					"A recovery unit that is down destroys its copy when its node is running again. Until then this command fails.\n\n" +
 					"Example:\n   tumbler tke retired-key destroy 84a639a9 --keynum 1,2 --yes",
 				ArgsUsage: "PATTERN",
 				Flags:     ceremony.OrderFlags(command.YesFlag("destroy the master key")),

@@ -74,12 +74,12 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:  "receipt",
 				Usage: "Print the receipt of a rotation, or check one without a cluster",
-				Description: "A receipt proves who signed an order and what each crypto unit did. DIGEST names the order; without it the receipt is that of the last one.\n\n" +
+				Description: "A receipt proves who signed an order and what each crypto unit did. ORDER is its number, or at least 8 digits of its digest; without it the receipt is that of the last one.\n\n" +
 					"With --verify a file is checked. The command trusts only the list in the file of --administrators, and not the one in the receipt. By default it uses the list\n" +
 					"in CLOUDTKEFILES that was valid when the order was signed.\n\n" +
 					"Examples:\n   tumbler tke rotation receipt --out rotation-2.receipt\n" +
 					"   tumbler tke rotation receipt --verify rotation-2.receipt --administrators administrators-$TUMBLER_INSTANCE.der",
-				ArgsUsage: "[DIGEST]",
+				ArgsUsage: "[ORDER]",
 				Flags: command.AdminFlags(command.StringFlag("out", "write the receipt (DER) to a new `FILE`"),
 					command.StringFlag("verify", "check the receipt in this `FILE`"),
 					command.StringFlag("administrators", "`FILE` with the list of administrators to trust (DER)"), command.WorkstationFlags()[0]),
@@ -210,7 +210,7 @@ func history(ctx context.Context, i *command.Invocation) error {
 			if len(r.Times) > 0 {
 				started = command.FormatTime(r.Times[0].At)
 			}
-			t.AddRow(r.Order.Number, r.Order.Kind, r.State, started, fmt.Sprintf("%.1f", r.Seconds), command.FormatCount(r.Keys.Total), r.Order.Digest)
+			t.AddRow(r.Order.Number, r.Order.Kind, r.State, started, fmt.Sprintf("%.1f", r.Seconds), command.FormatCount(r.Keys.Total), command.ShortID(r.Order.Digest))
 		}
 		t.Print(w)
 	})

@@ -50,6 +50,20 @@ func receipt(ctx context.Context, i *command.Invocation) error {
 			return errors.New("there was no rotation yet, so there is no receipt")
 		}
 		digest = last.Order.Digest
+	} else if len(digest) < len(order.Digest{}.String()) {
+		history, err := i.Admin.Rotations(ctx)
+		if err != nil {
+			return err
+		}
+		var all []command.Candidate
+		for _, r := range history.Rotations {
+			if r.Order != nil {
+				all = append(all, command.Candidate{ID: r.Order.Digest, Name: fmt.Sprint(r.Order.Number)})
+			}
+		}
+		if digest, err = i.Pick(digest, "order", "tumbler tke rotation history", all); err != nil {
+			return err
+		}
 	}
 	r, err := i.Admin.Receipt(ctx, digest)
 	if err != nil {
@@ -272,7 +286,8 @@ func checkEvidence(r *order.DecodedEvidence) (checkedReceipt, error) {
 func showReceipt(w io.Writer, r checkedReceipt, trusted string) {
 	command.PrintLine(w, "OK\nThe receipt is valid. It was checked with the administrators in %s", trusted)
 	command.PrintFields(w,
-		"Order", fmt.Sprintf("%d (%s), %s", r.Number, r.Kind, r.Digest),
+		"Order", fmt.Sprintf("%d (%s)", r.Number, r.Kind),
+		"Digest", r.Digest,
 		"Instance", r.Instance,
 		"Outcome", r.Outcome,
 		"Pattern before", command.DashIfEmpty(r.PatternBefore),

@@ -45,12 +45,12 @@ func Commands(s command.Streams) []*urfave.Command {
 			Name:        "sigkey-rm",
 			Usage:       "Delete a signature key from this workstation",
 			Description: "Without a copy of its file the key is lost.\n\nExample:\n   tumbler tke sigkey-rm --keynum 2 --yes",
-			Flags:       slices.Concat([]urfave.Flag{command.StringFlag("keynum", "`KEYNUM` of the key"), command.YesFlag("delete the key")}, command.OutputFlags(), command.WorkstationFlags()),
+			Flags:       slices.Concat([]urfave.Flag{command.StringFlag("keynum", "`KEYNUM` or name of the key"), command.YesFlag("delete the key")}, command.OutputFlags(), command.WorkstationFlags()),
 			Action: Action(s, func(s *Session) error {
 				if err := s.RequireKeyFiles(); err != nil {
 					return err
 				}
-				return s.RemoveFile("signature key", s.Dir.RemoveSigKey, func(keyNum int) (name, card string, err error) {
+				return s.RemoveFile("signature key", s.ParseKeyNums, s.Dir.RemoveSigKey, func(keyNum int) (name, card string, err error) {
 					info, err := s.Dir.SigKey(keyNum)
 					return info.Name, info.Card, err
 				})
@@ -60,7 +60,7 @@ func Commands(s command.Streams) []*urfave.Command {
 			Name:        "sigkey-sel",
 			Usage:       "Select the current signature keys, which sign from now on",
 			Description: "Example:\n   tumbler tke sigkey-sel --keynum 1,2",
-			Flags:       slices.Concat([]urfave.Flag{command.StringFlag("keynum", "`KEYNUM`s of the keys, separated by commas"), passwordFileFlag()}, command.OutputFlags(), command.WorkstationFlags()),
+			Flags:       slices.Concat([]urfave.Flag{command.StringFlag("keynum", "`KEYNUM`s or names of the keys, separated by commas"), passwordFileFlag()}, command.OutputFlags(), command.WorkstationFlags()),
 			Action:      Action(s, sigKeySelect),
 		},
 	}
@@ -153,21 +153,26 @@ func (s *Session) CreateSigKey(name string, index int) (workstation.SigKeyInfo, 
 	if err != nil {
 		return workstation.SigKeyInfo{}, password, err
 	}
+	defer s.Busy("Protecting the signature key with its password")()
 	info, err := s.Dir.AddSigKey(name, password.Text)
 	return info, password, err
 }
 
 // RemoveFile runs a command that deletes the file of a signature key or key part. read returns the name in the file, and the URI of the smart card, if the
 // key or key part is on one.
-func (s *Session) RemoveFile(noun string, remove func(keyNum int) error, read func(keyNum int) (name, card string, err error)) error {
+func (s *Session) RemoveFile(noun string, parse func(string) ([]int, error), remove func(keyNum int) error, read func(keyNum int) (name, card string, err error)) error {
 	answer, err := s.Ask("keynum", "", "Enter the KEYNUM of the "+noun+" to delete:")
 	if err != nil {
 		return err
 	}
-	keyNum, err := strconv.Atoi(answer)
+	keyNums, err := parse(answer)
 	if err != nil {
-		return s.UsageErrorf("%s is not a KEYNUM", strconv.Quote(answer))
+		return err
 	}
+	if len(keyNums) > 1 {
+		return s.UsageErrorf("%s is not one KEYNUM", strconv.Quote(answer))
+	}
+	keyNum := keyNums[0]
 	result := map[string]int{"keynum": keyNum}
 	name, card, err := read(keyNum)
 	if errors.Is(err, workstation.ErrNotFound) {

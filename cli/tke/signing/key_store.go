@@ -62,6 +62,7 @@ func (f fileKeyStore) Open(keyNum, index int, prompt string) (SignatureKey, erro
 	if err != nil {
 		return nil, err
 	}
+	defer f.s.Busy("Unlocking the signature key")()
 	return f.s.Dir.OpenSigKey(keyNum, password)
 }
 

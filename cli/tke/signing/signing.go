@@ -7,10 +7,11 @@ package signing
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
-	"strconv"
+	"sync"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -63,7 +64,7 @@ type SignatureKey interface {
 // KeyFlags returns the flags that select signature keys.
 func KeyFlags() []urfave.Flag {
 	return []urfave.Flag{
-		command.StringFlag("keynum", "`KEYNUM`s of the signature keys that sign, separated by commas. Default: the current keys (`tumbler tke sigkey-sel`)"),
+		command.StringFlag("keynum", "`KEYNUM`s or names of the signature keys that sign, separated by commas. Default: the current keys (`tumbler tke sigkey-sel`)"),
 		passwordFileFlag(),
 	}
 }
@@ -76,25 +77,6 @@ func passwordFileFlag() urfave.Flag {
 // SignFlags returns a command's own flags, followed by the flags of all commands that sign with administrators' keys.
 func SignFlags(own ...urfave.Flag) []urfave.Flag {
 	return slices.Concat(own, KeyFlags(), command.OutputFlags(), command.ConnectionFlags(), command.WorkstationFlags())
-}
-
-// ParseKeyNums returns KEYNUMs that are separated by spaces or commas. They keep their order, because the lines of a password file have the same order.
-func (s *Session) ParseKeyNums(text string) ([]int, error) {
-	var keyNums []int
-	for _, word := range command.SplitList(text) {
-		n, err := strconv.Atoi(word)
-		if err != nil || n < 1 {
-			return nil, s.UsageErrorf("%s is not a KEYNUM", strconv.Quote(word))
-		}
-		if slices.Contains(keyNums, n) {
-			return nil, s.UsageErrorf("KEYNUM %d is given twice", n)
-		}
-		keyNums = append(keyNums, n)
-	}
-	if len(keyNums) == 0 {
-		return nil, s.UsageErrorf("no KEYNUM was given")
-	}
-	return keyNums, nil
 }
 
 // ChosenKeyNums returns the KEYNUMs of the keys that sign, and whether they were named for this command: by --keynum or as an answer. Otherwise they
@@ -127,10 +109,6 @@ func (s *Session) OpenQuorum(list *order.Administrators, needed int) ([]Signatur
 	if err != nil {
 		return nil, err
 	}
-	type signer struct {
-		workstation.SigKeyInfo
-		index int // position among the chosen keys, and of the line in a password file
-	}
 	var signers []signer
 	for index, n := range chosen {
 		if len(signers) == needed && !named { // do not read another key, because that could ask for its token
@@ -153,8 +131,43 @@ func (s *Session) OpenQuorum(list *order.Administrators, needed int) ([]Signatur
 		return nil, command.ReturnCodeErrorf(command.ReturnTooFewSignatures, 0, "signing needs %s, and the chosen keys belong to %d: choose more keys with --keynum or `tumbler tke sigkey-sel`",
 			command.Plural(needed, "administrator"), len(signers))
 	}
-	keys := make([]SignatureKey, needed)
-	for n, s := range signers[:needed] {
+	return s.openSigners(store, signers[:needed])
+}
+
+// signer is a chosen signature key.
+type signer struct {
+	workstation.SigKeyInfo
+	index int // position among the chosen keys, and of the line in a password file
+}
+
+// openSigners opens signature keys. A file takes about a second, so files whose passwords need no prompt are opened at the same time. A password that is
+// typed is checked before the next prompt, while the person who typed it is still at the keyboard.
+func (s *Session) openSigners(store SignatureKeyStore, signers []signer) (keys []SignatureKey, err error) {
+	keys, passwords := make([]SignatureKey, len(signers)), map[int]string{}
+	for n, k := range signers {
+		if k.Card == "" && s.service == nil {
+			if password, given, err := s.PresetPassword(sigKeyPasswords, k.KeyNum, k.index); err != nil {
+				return nil, err
+			} else if given {
+				passwords[n] = password
+			}
+		}
+	}
+	done := s.Busy("Unlocking " + command.Plural(len(passwords), "signature key"))
+	var group sync.WaitGroup
+	failures := make([]error, len(signers))
+	for n, password := range passwords {
+		group.Go(func() { keys[n], failures[n] = s.Dir.OpenSigKey(signers[n].KeyNum, password) })
+	}
+	group.Wait()
+	done()
+	if err := cmp.Or(failures...); err != nil {
+		return nil, err
+	}
+	for n, s := range signers {
+		if keys[n] != nil {
+			continue
+		}
 		if keys[n], err = store.Open(s.KeyNum, s.index, PasswordPrompt(s.SigKeyInfo)); err != nil {
 			return nil, err
 		}

@@ -41,7 +41,16 @@ func ZeroizeCommand(s command.Streams) *urfave.Command {
 
 // DestroyMasterKeyFlag returns --destroy-master-key. With it administrators agree to lose the master key, if no other crypto unit has it.
 func DestroyMasterKeyFlag() urfave.Flag {
-	return command.StringFlag(flagDestroyMasterKey, "verification `PATTERN` of the current master key: destroy it, and all keys under it, if no other crypto unit has it")
+	return command.StringFlag(flagDestroyMasterKey, "verification `PATTERN` of the current master key, or its first 16 digits: destroy it, and all keys under it, if no other crypto unit has it")
+}
+
+// MasterKeyToDestroy returns the verification pattern that --destroy-master-key names, or "".
+func MasterKeyToDestroy(c *ceremony.Ceremony) string {
+	given, current := c.String(flagDestroyMasterKey, ""), c.Cluster.CurrentPattern
+	if len(given) >= len(command.ShortHash(current)) && strings.HasPrefix(current, given) {
+		return current
+	}
+	return given
 }
 
 func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
@@ -76,7 +85,7 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 	requests := make([]client.ZeroizeRequest, len(units))
 	keys := map[string][]signing.SignatureKey{} // by list of administrators, so that each key is opened once
 	for n, u := range units {
-		requests[n].MasterKey = c.String(flagDestroyMasterKey, "")
+		requests[n].MasterKey = MasterKeyToDestroy(c)
 		if u.InImprintMode() {
 			continue
 		}
@@ -156,11 +165,11 @@ func unitsToZeroize(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) 
 }
 
 func showUnitsToZeroize(w io.Writer, units ceremony.Units) {
-	t := command.NewTable("CRYPTO UNIT NUM", "TYPE", "LOCATION", "CURRENT MASTER KEY REGISTER", "RETIRED KEYS")
+	t := command.NewTable("UNIT", "TYPE", "LOCATION", "CURRENT MASTER KEY", "RETIRED KEYS")
 	for _, u := range units {
 		register := u.Report.Registers.Current.String()
 		if u.Report.Registers.Current == masterkey.CurrentRegisterValid {
-			register += " " + u.Report.Registers.CurrentPattern.String()
+			register += " " + command.ShortHash(u.Report.Registers.CurrentPattern.String())
 		}
 		t.AddRow(u.Number, strings.ToUpper(u.Report.Role.String()), formatLocation(u.Shown.Location), register, u.Report.Retired)
 	}

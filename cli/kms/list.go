@@ -1,0 +1,85 @@
+package kms
+
+import (
+	"context"
+	"io"
+	"time"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+// pageFlags returns --limit and --offset for a list of these things.
+func pageFlags(things string) []urfave.Flag {
+	return []urfave.Flag{
+		command.StringFlag("limit", "`NUMBER` of "+things+" to list, 200 by default, up to 5000"),
+		command.StringFlag("offset", "`NUMBER` of "+things+" to skip"),
+	}
+}
+
+// readPage reads the flags of pageFlags. A limit of 0 is the default.
+func readPage(i *command.Invocation) (limit, offset int, err error) {
+	most, _, err := i.Uint("limit", 1, 5000)
+	if err != nil {
+		return 0, 0, err
+	}
+	skipped, _, err := i.Uint("offset", 0, 1<<31-1)
+	return int(most), int(skipped), err
+}
+
+// printRest says what a page of a list leaves out, and how to see it.
+func printRest(w io.Writer, noun string, offset, listed, total int) {
+	if listed >= total {
+		return
+	}
+	command.PrintLine(w, "%s of %s listed.", command.FormatCount(uint64(listed)), command.Plural(total, noun))
+	if next := offset + listed; next < total {
+		command.PrintLine(w, "For the next ones, give --offset %d; for up to 5000 at once, --limit.", next)
+	}
+}
+
+func listKeys(ctx context.Context, i *command.Invocation) error {
+	limit, offset, err := readPage(i)
+	if err != nil {
+		return err
+	}
+	options := client.ListOptions{Limit: limit, Offset: offset, Search: i.String("search", "")}
+	if i.Bool("all") {
+		options.States = allStates
+	}
+	kms, err := i.KMSClient(ctx)
+	if err != nil {
+		return err
+	}
+	keys, total, err := kms.ListAndCount(ctx, options)
+	if err != nil {
+		return err
+	}
+	deleted := 0
+	if !i.Bool("all") && !i.JSON {
+		if _, deleted, err = kms.ListAndCount(ctx, client.ListOptions{Limit: 1, Search: options.Search, States: []int{client.KeyDestroyed}}); err != nil {
+			return err
+		}
+	}
+	return i.PrintResult(map[string]any{"keys": append([]client.Key{}, keys...), "total": total}, func(w io.Writer) {
+		t := command.NewTable("ID", "NAME", "TYPE", "STATE")
+		for _, k := range keys {
+			t.AddRow(k.ID, k.Name, keyType(k), keyState(k.State))
+		}
+		t.Print(w)
+		printRest(w, "key", offset, len(keys), total)
+		if deleted > 0 {
+			command.PrintLine(w, "To include %s, give --all.", command.Plural(deleted, "deleted key"))
+		}
+	})
+}
+
+// formatDate returns a time of the key interface, or "-" for none.
+func formatDate(t *time.Time) string {
+	if t == nil {
+		return "-"
+	}
+	return command.FormatTime(*t)
+}

@@ -1,0 +1,83 @@
+package kms
+
+import (
+	"context"
+	"fmt"
+	"io"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+func rotateKey(ctx context.Context, i *command.Invocation) error {
+	material, err := readInput(i, "import")
+	if err != nil {
+		return err
+	}
+	defer clear(material)
+	kms, err := i.KMSClient(ctx)
+	if err != nil {
+		return err
+	}
+	id, err := findKey(ctx, i, kms, i.Args[0], false)
+	if err != nil {
+		return err
+	}
+	if err := kms.Rotate(ctx, id, material); err != nil {
+		return err
+	}
+	key, err := kms.Metadata(ctx, id)
+	if err != nil {
+		return fmt.Errorf("the key was rotated, so do not run the command again. Reading its new version failed: %w", err)
+	}
+	return i.PrintOK(key, "The key was rotated. Its current version is "+versionID(key.KeyVersion)+".",
+		"Older ciphertexts stay valid. `tumbler kms key rewrap` renews one.")
+}
+
+func rewrap(ctx context.Context, i *command.Invocation) error {
+	ciphertext, err := readCiphertext(i)
+	if err != nil {
+		return err
+	}
+	wrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
+		return kms.Rewrap(ctx, key, ciphertext, i.StringSlice("aad")...)
+	})
+	if err != nil {
+		return err
+	}
+	return i.PrintResult(wrapped, func(w io.Writer) { command.PrintLine(w, "%s", wrapped.Ciphertext) })
+}
+
+func listVersions(ctx context.Context, i *command.Invocation) error {
+	limit, offset, err := readPage(i)
+	if err != nil {
+		return err
+	}
+	total := 0
+	versions, err := useKey(ctx, i, func(kms *client.KMS, key string) (versions []client.KeyVersion, err error) {
+		versions, total, err = kms.Versions(ctx, key, limit, offset)
+		return versions, err
+	})
+	if err != nil {
+		return err
+	}
+	return i.PrintResult(map[string]any{"versions": versions, "total": total}, func(w io.Writer) {
+		t := command.NewTable("VERSION", "CREATED", "REMARK")
+		for n, v := range versions {
+			remark := "-"
+			if offset+n == 0 {
+				remark = "current"
+			}
+			t.AddRow(v.ID, formatDate(v.CreationDate), remark)
+		}
+		t.Print(w)
+		printRest(w, "version", offset, len(versions), total)
+	})
+}
+
+func versionID(v *client.KeyVersion) string {
+	if v == nil {
+		return ""
+	}
+	return v.ID
+}
