@@ -55,7 +55,7 @@ func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 		return fmt.Errorf("the join token is for node %d, but node %d wants to join: create another token", unit, number)
 	}
 	// The node would stop at the first entry that it does not know, and stay a member.
-	if level, err := strconv.ParseUint(supported, 10, 32); err != nil || uint32(level) < n.store.FeatureLevel() {
+	if level, _ := strconv.ParseUint(supported, 10, 32); uint32(max(level, 1)) < n.store.FeatureLevel() { // every release supports level 1
 		return fmt.Errorf("the cluster is at feature level %d, which the release of node %d does not support: install the release of the other nodes there",
 			n.store.FeatureLevel(), number)
 	}
