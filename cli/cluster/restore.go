@@ -178,7 +178,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 const signedPollInterval = 200 * time.Millisecond
 
 // waitForSigned writes a restore order to a new file at path, and waits until the signed order is in the file path + ceremony.SignedSuffix.
-func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r node.RestorePlan, practice bool) (order.SignedOrder, error) {
+func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r node.RestorePlan, practice bool) (_ order.SignedOrder, err error) {
 	none := order.SignedOrder{}
 	list, err := r.Administrators.Encode()
 	if err != nil {
@@ -196,7 +196,11 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 	if err != nil {
 		return none, err
 	}
-	defer file.Cleanup()
+	defer func() {
+		if file.Cleanup(); err != nil { // the order is valid only for this process, and the next one needs the name
+			_ = os.Remove(path)
+		}
+	}()
 	if err := file.WriteSecret(string(der)); err != nil {
 		return none, err
 	}
@@ -223,7 +227,7 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 		}
 		select {
 		case <-ctx.Done():
-			return none, ctx.Err()
+			return none, fmt.Errorf("%w while waiting for the signatures: nothing was restored", command.ErrInterrupted)
 		case <-ticker.C:
 		}
 	}

@@ -129,7 +129,7 @@ type IncarnationTakenError struct {
 
 func (e *IncarnationTakenError) Error() string {
 	return fmt.Sprintf("the order restores incarnation %d of instance %v, and this workstation knows another cluster with that number or a higher one: nothing was signed. "+
-		"On the machine that waits for the order, run `tumbler cluster backup restore` again with --incarnation %d", e.Restored.Number, e.Restored.Instance, e.Free)
+		"That is usual after a restore for practice. On the machine that waits for the order, press Ctrl+C, and run `tumbler cluster backup restore` again with --incarnation %d", e.Restored.Number, e.Restored.Instance, e.Free)
 }
 
 // CheckRestored returns an error if a restore order uses the number of another cluster, or a lower one than the incarnation in use. It accepts an order
