@@ -16,7 +16,7 @@ import (
 const wideRow = "%-20s   %-4v   %-24s   %-38s   %-36s   %-28s   %s\n"
 
 // columnWidths are those of the table that fits command.Columns.
-var columnWidths = []int{20, 4, 17, 23, 8}
+var columnWidths = []int{20, 4, 18, 22, 8}
 
 // printEntry prints an entry as an element of a JSON array, or as a row of a table. Entries are not collected, because a log may be larger than the memory.
 func printEntry(i *command.Invocation, line entry, first bool) error {
