@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -262,15 +263,26 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 	if err != nil {
 		return err
 	}
-	return cryptounit.CheckSealedFile(sealer, unitFile, func(check func([]byte) error) error {
+	var good, damaged int
+	var first error
+	err = cryptounit.CheckSealedFile(sealer, unitFile, func(check func([]byte) error) error {
 		return fsm.VerifyCheckpoint(ctx, scratch, supportedFeatureLevel(), func(number uint64, blob []byte) error {
-			if err := check(blob); err != nil {
-				n.damaged.add(number)
-				return fmt.Errorf("key %s cannot be decrypted: %w. `tumbler cluster digest` shows whether only this node has the damage", blobKeyID(blob), err)
+			err := check(blob)
+			if err == nil {
+				good++
+				return nil
+			}
+			n.damaged.add(number)
+			if damaged++; first == nil {
+				first = fmt.Errorf("key %s cannot be decrypted: %w", blobKeyID(blob), err)
 			}
 			return nil
 		})
 	})
+	if err != nil || damaged == 0 || good == 0 {
+		return cmp.Or(err, first)
+	}
+	return fmt.Errorf("%w (%d of %d): %w. `tumbler cluster digest` shows whether only this node has the damage", schedule.ErrDamagedKeys, damaged, good+damaged, first)
 }
 
 func (n scheduleBackend) Audit(attempt func() (path string, err error)) error {

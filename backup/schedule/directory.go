@@ -94,7 +94,9 @@ func (d directory) add(ctx context.Context, node Node, minFree uint64) (entry, e
 		return entry{}, err
 	}
 	defer func() { _ = file.Close() }() // it was only read
-	if err := node.Check(ctx, file, scratch); err != nil {
+	if err := node.Check(ctx, file, scratch); errors.Is(err, ErrDamagedKeys) {
+		return entry{}, d.keepDamaged(path, err)
+	} else if err != nil {
 		return entry{}, fmt.Errorf("checking the new backup: %w", err)
 	}
 	e, ok := d.entryOf(file)
@@ -105,6 +107,16 @@ func (d directory) add(ctx context.Context, node Node, minFree uint64) (entry, e
 		return entry{}, err
 	}
 	return e, failpoint.Step("backup-dir-sync", func() error { return durable.SyncDir(d.path) })
+}
+
+// keepDamaged keeps a backup in which some keys are damaged, in place of the last such backup. Otherwise one damaged key would leave all newer keys without a
+// backup. It returns damage, with the path.
+func (d directory) keepDamaged(path string, damage error) error {
+	kept := filepath.Join(d.path, fmt.Sprintf("damaged-%.8s%s", d.unit, suffix))
+	if err := failpoint.Step("damaged-backup-rename", func() error { return cmp.Or(os.Rename(path, kept), durable.SyncDir(d.path)) }); err != nil {
+		return errors.Join(damage, err)
+	}
+	return fmt.Errorf("%w. All other keys are in %s", damage, kept)
 }
 
 // write writes a backup to a new file, if the disk has space for it and for its check.

@@ -1,7 +1,8 @@
 // Package schedule writes backups of a node to a directory at regular intervals.
 //
 //   - A backup gets its name only after it is on the disk, and was read from there and checked. Until then it is in a hidden directory, which the next attempt
-//     removes. So every backup in the directory was good, also after a crash.
+//     removes. So every backup with a time in its name was good, also after a crash.
+//   - A backup in which some keys cannot be decrypted is not good. The newest one is kept nevertheless, as damaged-….tumbler.
 //   - Only a good backup makes the schedule delete old ones.
 //   - The schedule deletes only its own files: those that contain the file of its crypto unit, and have the name that it derives from their content. To keep a
 //     backup forever, rename it.
@@ -10,6 +11,7 @@ package schedule
 
 import (
 	"context"
+	"errors"
 	"io"
 	"sync"
 	"time"
@@ -42,6 +44,9 @@ type Node interface {
 	// Audit calls attempt, which returns the path of the new backup, and records that in the audit log.
 	Audit(attempt func() (path string, err error)) error
 }
+
+// ErrDamagedKeys is in the error of Node.Check if a backup is usable, except for some keys.
+var ErrDamagedKeys = errors.New("the backup has damaged keys")
 
 // Source is a backup that is about to be written.
 type Source struct {

@@ -37,7 +37,15 @@ type invitation struct {
 	Certificate string `json:"certificate,omitempty"` // PEM; "": the node makes a key and a request for the operator's own CA
 	Key         string `json:"key,omitempty"`         // PEM
 
-	Join *node.JoinPlan `json:"join,omitempty"` // nil: the operator will restore a backup on the machine
+	// An invitation has one of these.
+	Join    *node.JoinPlan `json:"join,omitempty"`
+	Restore *restorePlan   `json:"restore,omitempty"`
+}
+
+// restorePlan says that the operator will restore a backup on the machine, and with which flags.
+type restorePlan struct {
+	Practice    bool   `json:"practice,omitempty"`
+	Incarnation uint64 `json:"incarnation,omitempty"` // the lowest one that the workstation signs for; 0: it knows no cluster
 }
 
 // member is a node of the cluster.
@@ -107,7 +115,10 @@ func decodeInvitation(data []byte) (v invitation, err error) {
 	if _, err := node.ParseConfig(v.configuration(places{Data: "data", Backups: "backups"})); err != nil {
 		return v, err
 	}
-	if v.Join != nil {
+	switch {
+	case (v.Join == nil) == (v.Restore == nil):
+		return v, errors.New("it must be either for joining a cluster or for a restore")
+	case v.Join != nil:
 		return v, v.Join.Validate()
 	}
 	return v, nil

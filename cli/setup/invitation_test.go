@@ -13,8 +13,9 @@ func FuzzInvitation(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	for _, plan := range []*node.JoinPlan{&plans[0], &plans[1], nil} {
-		seed, err := invitation{Format: invitationFormat, Instance: "0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10", Node: member{1, node.RoleRecovery, "a", 8443}, Join: plan}.encode()
+	for _, v := range []invitation{{Join: &plans[0]}, {Join: &plans[1]}, {Restore: &restorePlan{Incarnation: 2}}} {
+		v.Format, v.Instance, v.Node = invitationFormat, "0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10", member{1, node.RoleRecovery, "a", 8443}
+		seed, err := v.encode()
 		if _, wrong := decodeInvitation(seed); err != nil || wrong != nil {
 			f.Fatal(err, wrong)
 		}

@@ -160,7 +160,7 @@ func inviteToNewCluster(i *command.Invocation, d *directory, nodes []member, exp
 		next = append(next, "Before that, let your CA sign "+request+", and save the", "certificate as "+operator.Files(d.path).Cert+".")
 	}
 	next = append(next, "Keep a copy of "+d.path+" in a safe place, and never put it on a node.")
-	return d.writeInvitations(i, nodes, plans, next...)
+	return d.writeInvitations(i, toJoin(nodes, plans), next...)
 }
 
 // userName returns the name of the user if a certificate can have it, and otherwise admin.
@@ -288,11 +288,19 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 	if cluster.CurrentPattern != "" {
 		next = append(next[:2], "    tumbler tke enroll", "    tumbler tke auto-recover")
 	}
-	return d.writeInvitations(i, nodes, plans, next...)
+	return d.writeInvitations(i, toJoin(nodes, plans), next...)
 }
 
-// writeInvitations writes an invitation for each node, records the nodes, and prints what to do. plans has a plan for each node, or is nil.
-func (d *directory) writeInvitations(i *command.Invocation, nodes []member, plans []node.JoinPlan, next ...string) error {
+// toJoin returns an invitation for each node, with the node and its plan.
+func toJoin(nodes []member, plans []node.JoinPlan) (invitations []invitation) {
+	for n, m := range nodes {
+		invitations = append(invitations, invitation{Node: m, Join: &plans[n]})
+	}
+	return invitations
+}
+
+// writeInvitations completes and writes invitations that have their node and their plan. It records the nodes, and prints what to do.
+func (d *directory) writeInvitations(i *command.Invocation, invitations []invitation, next ...string) error {
 	ca, err := pki.Open(d.path)
 	if err != nil && !errors.Is(err, pki.ErrNoKey) {
 		return err
@@ -307,16 +315,16 @@ func (d *directory) writeInvitations(i *command.Invocation, nodes []member, plan
 		Expires time.Time `json:"expires,omitzero"`
 	}
 	var all []written
-	for n, m := range nodes {
-		v := invitation{Format: invitationFormat, Instance: d.Instance, Node: m, MoreHosts: d.MoreHosts, CA: string(authority)}
-		all = append(all, written{member: m, File: d.invitationFile(m)})
-		if plans != nil {
-			v.Join, all[n].Expires = &plans[n], plans[n].Expires
+	for n, v := range invitations {
+		v.Format, v.Instance, v.MoreHosts, v.CA = invitationFormat, d.Instance, d.MoreHosts, string(authority)
+		all = append(all, written{member: v.Node, File: d.invitationFile(v.Node)})
+		if v.Join != nil {
+			all[n].Expires = v.Join.Expires
 		}
 		if err := d.writeInvitation(v, ca); err != nil {
 			return err
 		}
-		d.add(m)
+		d.add(v.Node)
 	}
 	if err := d.save(); err != nil {
 		return err
@@ -329,8 +337,8 @@ func (d *directory) writeInvitations(i *command.Invocation, nodes []member, plan
 		}
 		t.Print(w)
 		command.PrintLine(w, "The invitations are in %s. They are secret.", d.path)
-		if plans != nil {
-			command.PrintLine(w, "They expire at %s.", command.FormatTime(plans[0].Expires))
+		if !all[0].Expires.IsZero() {
+			command.PrintLine(w, "They expire at %s.", command.FormatTime(all[0].Expires))
 		}
 		command.PrintLine(w, "Move each one to its machine, and run there, in this order:")
 		for _, v := range all {

@@ -13,6 +13,8 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/pki"
+	"tumbler/cli/workstation"
+	"tumbler/cryptounit/order"
 	"tumbler/label"
 )
 
@@ -34,7 +36,28 @@ func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, 
 	if err := d.assignNumbers(nodes, nil); err != nil {
 		return err
 	}
-	return d.writeInvitations(i, nodes, nil, next...)
+	plan := &restorePlan{Practice: i.Bool("practice")}
+	if plan.Incarnation, err = d.nextIncarnation(); err != nil {
+		return err
+	}
+	return d.writeInvitations(i, []invitation{{Node: nodes[0], Restore: plan}}, next...)
+}
+
+// nextIncarnation returns the lowest incarnation that no cluster has which this workstation knows, also none for practice. It returns 0 if it knows none.
+func (d *directory) nextIncarnation() (uint64, error) {
+	instance, err := order.ParseID(d.Instance)
+	if err != nil {
+		return 0, err
+	}
+	dir, err := workstation.Open(d.file(signingDir), workstation.DefaultWorkFactor)
+	if err != nil {
+		return 0, err
+	}
+	latest, err := dir.LatestIncarnation(instance)
+	if latest == 0 {
+		return 0, err
+	}
+	return latest + 1, err
 }
 
 // probeTimeout is how long answers waits.

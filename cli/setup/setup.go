@@ -70,7 +70,7 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 		}
 	}
 	m, path := newMachine(at), i.Args[0]
-	config, forRestore, err := writeFiles(i, m, path)
+	config, restore, err := writeFiles(i, m, path)
 	if err != nil {
 		return err
 	}
@@ -79,8 +79,10 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 	case !exists(config.TLS.Cert):
 		out.Next = []string{"Let your CA sign " + m.file(requestFile) + ". The certificate needs all names", "of the request, and the usages serverAuth and clientAuth. Then run:",
 			"    sudo tumbler setup --certificate FILE" + configDirFlag(m)}
-	case forRestore || isEmpty(config.DataDir):
-		out.Next = restoreSteps(m)
+	case restore != nil:
+		out.Next = restore.steps(m)
+	case isEmpty(config.DataDir): // a node that starts would write files there, and a restore needs an empty directory
+		out.Next = append(restorePlan{}.steps(m), "For a practice, write --practice instead of --lost.", "To join a running cluster instead, give this command a new invitation.")
 	case i.Bool("no-start"):
 		out.Next = startSteps(m)
 	default:
@@ -112,30 +114,30 @@ func (r result) print(w io.Writer) {
 }
 
 // writeFiles writes the files for the invitation at path, unless path is "", and installs the certificate of --certificate. It returns the node's configuration,
-// and whether the invitation is for a restore.
-func writeFiles(i *command.Invocation, m machine, path string) (config node.Config, forRestore bool, err error) {
+// and the plan of an invitation that is for a restore.
+func writeFiles(i *command.Invocation, m machine, path string) (config node.Config, restore *restorePlan, err error) {
 	isSetUp := exists(m.file(configFile))
 	switch {
 	case path == "" && !isSetUp:
-		return config, false, i.UsageErrorf("this machine is not set up yet, and INVITATION is missing. `tumbler setup invite HOST…` on a workstation writes one")
+		return config, nil, i.UsageErrorf("this machine is not set up yet, and INVITATION is missing. `tumbler setup invite HOST…` on a workstation writes one")
 	case path != "" && path != "-" && !exists(path) && isSetUp:
-		return config, false, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
+		return config, nil, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
 	case path != "":
 		data, err := readInput(i, path)
 		if err != nil {
-			return config, false, err
+			return config, nil, err
 		}
 		v, err := decodeInvitation(data)
 		if err != nil {
-			return config, false, fmt.Errorf("cannot use %s: %w. Copy the file that `tumbler setup invite` has written", path, err)
+			return config, nil, fmt.Errorf("cannot use %s: %w. Copy the file that `tumbler setup invite` has written", path, err)
 		}
 		if err := m.accept(v); err != nil {
-			return config, false, err
+			return config, nil, err
 		}
-		forRestore = v.Join == nil
+		restore = v.Restore
 	}
 	if config, err = node.LoadConfig(m.file(configFile)); err != nil || !i.Has("certificate") {
-		return config, forRestore, err
+		return config, restore, err
 	}
 	certificate, err := readInput(i, i.String("certificate", ""))
 	if err == nil {
@@ -144,7 +146,7 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 	if err == nil {
 		i.Infof("The certificate was installed. A running node uses it within 2 seconds.")
 	}
-	return config, forRestore, err
+	return config, restore, err
 }
 
 // readInput reads a file, or standard input if path is "-".
@@ -167,12 +169,19 @@ func configDirFlag(m machine) string {
 	return " --config-dir " + label.ShellQuote(m.Config)
 }
 
-func restoreSteps(m machine) []string {
-	return []string{"The node was not started. To restore a backup here, run:",
+// steps returns lines that tell the operator how to restore a backup on the machine.
+func (p restorePlan) steps(m machine) []string {
+	flags := "--lost"
+	if p.Practice {
+		flags = "--practice"
+	}
+	if p.Incarnation > 2 { // up to 2, the number in any backup is right
+		flags += fmt.Sprint(" --incarnation ", p.Incarnation)
+	}
+	return []string{"The node was not started. Copy a backup and the kept sealing key here, and run:",
 		"    sudo tumbler cluster backup restore BACKUP --sealing-key KEPT_KEY \\",
-		"      --config " + label.ShellQuote(m.file(configFile)) + " --order restore.order",
-		"    sudo tumbler setup" + configDirFlag(m),
-		"To join a running cluster instead, give this command a new invitation."}
+		"      --config " + label.ShellQuote(m.file(configFile)) + " --order restore.order " + flags,
+		"    sudo tumbler setup" + configDirFlag(m)}
 }
 
 func startSteps(m machine) []string {

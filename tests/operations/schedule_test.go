@@ -102,12 +102,18 @@ func TestScheduledBackups(t *testing.T) {
 		})
 	})
 	c.Sub("Drill", func(t *testing.T) { testDrill(t, s, last.File, keys) })
-	c.Sub("AKeyCannotBeDecrypted", func(*testing.T) {
+	c.Sub("AKeyCannotBeDecrypted", func(t *testing.T) {
 		c.DamageKey(keys.ID(0))
+		before := s.files()
 		s.letPass(time.Hour)
-		s.waitFor("a failure", func(b client.NodeBackups) bool {
+		failed := s.waitFor("a failure", func(b client.NodeBackups) bool {
 			return strings.Contains(b.Error, keys.ID(0)+" cannot be decrypted")
 		})
+		_, kept, _ := strings.Cut(failed.Error, "All other keys are in ")
+		c.MustRun("cluster", "backup", "show", kept)
+		if !slices.Contains(before, failed.File) || failed.File == kept || slices.ContainsFunc(before, func(file string) bool { return !slices.Contains(s.files(), file) }) {
+			t.Errorf("a backup with a damaged key counts as good, or has replaced a good one: %+v, %v", failed, s.files())
+		}
 	})
 }
 

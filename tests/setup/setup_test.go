@@ -96,6 +96,8 @@ func TestLifeOfACluster(t *testing.T) {
 	s.run("tumbler cluster backup restore backup --config d/etc/node.yaml --sealing-key kept.key --lost --yes --keynum 1")
 	s.start("d")
 	s.waitForMember("d")
+	s.run("tumbler setup invite --restore --practice --number 3 --recovery " + s.host(1))
+	s.run("setup e tumbler-cluster/practice/node-3.invite", "--practice --incarnation 3")
 	s.run("tumbler setup invite "+s.host(2), "node-2.invite")
 	s.run("setup b tumbler-cluster/node-2.invite")
 	s.start("b")
