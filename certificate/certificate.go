@@ -17,8 +17,8 @@ const Notice = 30 * 24 * time.Hour
 
 // What an operator does about the certificate of a node, and about that of the CA.
 const (
-	renewAdvice = "run `tumbler pki renew` where the CA's key is (or ask your own CA), and copy the new certificate over tls.cert on the node"
-	caAdvice    = "make a new CA, add it to tls.ca on all nodes and workstations, and issue all certificates again: see docs/certificates.md"
+	NodeAdvice = "run `tumbler pki renew` where the CA's key is (or ask your own CA), and install the new certificate on the node (`tumbler setup --certificate FILE`)"
+	CAAdvice    = "run `tumbler pki renew` where the CA's key is (or ask your own CA), and copy the new ca.pem to all nodes, workstations and programs: see docs/certificates.md"
 )
 
 // Problem says why a node cannot use a certificate.
@@ -43,9 +43,9 @@ func explain(err error, leaf *x509.Certificate, now time.Time) *Problem {
 	isInvalid := errors.As(err, &invalid)
 	switch {
 	case isInvalid && invalid.Reason == x509.Expired: // the reason also stands for "not valid yet"
-		p, name := &Problem{Advice: renewAdvice}, "the certificate"
+		p, name := &Problem{Advice: NodeAdvice}, "the certificate"
 		if !invalid.Cert.Equal(leaf) {
-			p, name = &Problem{OfCA: true, Advice: caAdvice}, "the certificate of the CA"
+			p, name = &Problem{OfCA: true, Advice: CAAdvice}, "the certificate of the CA"
 		}
 		p.Err = fmt.Errorf("%s expired at %s", name, formatTime(invalid.Cert.NotAfter))
 		if now.Before(invalid.Cert.NotBefore) {
@@ -122,9 +122,9 @@ func (e End) Passed(now time.Time) bool { return now.After(e.At) }
 
 // Describe says when the certificate expires or expired, and what to do.
 func (e End) Describe(now time.Time) string {
-	name, advice := fmt.Sprintf("the certificate of node %d", e.Node), renewAdvice
+	name, advice := fmt.Sprintf("the certificate of node %d", e.Node), NodeAdvice
 	if e.Node == 0 {
-		name, advice = "the certificate of the CA", caAdvice
+		name, advice = "the certificate of the CA", CAAdvice
 	}
 	if e.Passed(now) {
 		return fmt.Sprintf("%s expired at %s, so new connections fail: %s", name, formatTime(e.At), advice)

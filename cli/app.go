@@ -29,6 +29,7 @@ import (
 	"tumbler/cli/kms"
 	"tumbler/cli/node"
 	"tumbler/cli/notifications"
+	"tumbler/cli/pki"
 	"tumbler/cli/setup"
 	"tumbler/cli/tke"
 )
@@ -84,7 +85,7 @@ func newApp(s command.Streams) *urfave.App {
 			kms.Command(s),
 			notifications.Command(s),
 			audit.Command(s),
-			setup.PKICommand(s),
+			pki.Command(s),
 			completionCommand(s),
 			versionCommand(s),
 		},

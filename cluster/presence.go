@@ -73,9 +73,9 @@ func (p *presence) update(addresses map[raft.ServerID]string, failures map[raft.
 func (p *presence) updateLeader(number uint32) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch {
-	case number == p.leader:
-	case number == 0:
+	switch number {
+	case p.leader:
+	case 0:
 		p.logger.Warn("this node has lost its leader: it serves again when more than half of the members reach each other")
 	default:
 		p.logger.Info("the cluster has a leader", "leader", number)

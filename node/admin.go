@@ -90,7 +90,7 @@ func (n adminBackend) Status() client.NodeStatus {
 	}
 }
 
-// isStale reports whether this node is joining, belongs or belonged to a cluster, and was not up to date since it started.
+// isStale reports whether this node has not caught up with its cluster since it started. A new node that has no cluster is not stale.
 func (n *Node) isStale() bool {
 	return !n.caughtUp.Load() && (n.cluster.Bootstrapped() || n.cluster.LostLog() || n.joiningReason() != "" || !n.unit.Status().Cluster.IsZero())
 }

@@ -73,6 +73,8 @@ func (i isolation) reason() string {
 		return "this node was removed from its cluster: stop it, or let it join again with a new token (`tumbler cluster join`)"
 	case len(i.inOtherCluster) > 0:
 		return admin.LeftBehindReason(i.number, i.inOtherCluster)
+	case voters == 1 && alive == 1:
+		return client.ReasonNoLeader + " yet: its only member is about to lead it"
 	case alive > voters/2: // for some seconds, members that have just stopped still count
 		return fmt.Sprintf(client.ReasonNoLeader+" yet: it elects one if more than half of its %d members with a vote run", voters)
 	case voters-lostLogs <= voters/2:

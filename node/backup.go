@@ -199,16 +199,6 @@ func (n *Node) runBackups(ctx context.Context) {
 	}
 }
 
-// isPractice reports whether the node's cluster was restored for practice.
-func (n *Node) isPractice() bool {
-	view, err := n.store.View()
-	if err != nil {
-		return false
-	}
-	defer view.Close()
-	return view.Cluster().Practice
-}
-
 // backupReport describes the schedule, or returns nil if the node has none.
 func (n *Node) backupReport() *client.BackupSchedule {
 	if n.backups == nil || n.isPractice() {
@@ -230,6 +220,18 @@ func (n scheduleBackend) Unit() (identity string, ready bool) {
 	defer view.Close()
 	hasKeys := view.KeyCounts().Total() > 0 // the leader creates the system keys as soon as there is a master key
 	return status.Identity.String(), n.caughtUp.Load() && hasKeys && !view.Cluster().Practice && !status.Registers.CurrentPattern.IsZero()
+}
+
+func (n scheduleBackend) Epoch() uint64 {
+	view, err := n.store.View()
+	if err != nil {
+		return 0
+	}
+	defer view.Close()
+	if rotation, ok := view.Rotation(); ok && rotation.State.Open() {
+		return 0
+	}
+	return view.Cluster().Epochs.Current
 }
 
 // backupReadTimeout is how long a scheduled backup waits until the node has all changes of the cluster.

@@ -34,7 +34,7 @@ func (t TLS) read(number uint32) (*tls.Config, error) {
 	return cluster.ReadCredentials(cluster.TLSFiles{Certificate: t.Cert, Key: t.Key, CA: t.CA}, number)
 }
 
-// CheckCertificate checks what does not keep a node from starting. The error is a *ConfigError if the certificate does not have the host in listen.advertise:
+// CheckCertificate checks the certificate's host name and its expiry. The error is a *ConfigError if the certificate does not have the host in listen.advertise:
 // other nodes do not need that, but clients do. The warnings are about certificates that expire soon.
 func (c Config) CheckCertificate() (warnings []string, err error) {
 	credentials, err := c.TLS.read(c.Number)

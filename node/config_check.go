@@ -138,7 +138,7 @@ func (v *validation) checkListen(l Listen) {
 func (v *validation) checkFiles(c Config) {
 	for _, f := range []struct{ key, path, what string }{
 		{"data_dir", c.DataDir, "the directory for this node's data"},
-		{"tls.ca", c.TLS.CA, "the CA's PEM file (`tumbler pki init` makes a development CA)"},
+		{"tls.ca", c.TLS.CA, "the CA's PEM file (`tumbler pki init` makes one)"},
 		{"tls.cert", c.TLS.Cert, "this node's PEM certificate (`tumbler pki node` makes one)"},
 		{"tls.key", c.TLS.Key, "the PEM file of its private key"},
 		{"sealing.key_file", c.Sealing.KeyFile, "a file with the base64 of 32 random bytes (`openssl rand -base64 32`)"},
@@ -292,7 +292,7 @@ func (c Config) CheckFiles() error {
 		private   bool
 		fix       string
 	}{
-		{"tls.ca", c.TLS.CA, false, "`tumbler pki init --dir DIR` makes a development CA"},
+		{"tls.ca", c.TLS.CA, false, "`tumbler pki init --dir DIR` makes one"},
 		{"tls.cert", c.TLS.Cert, false, "`tumbler pki node --number " + strconv.Itoa(int(c.Number)) + "` makes one"},
 		{"tls.key", c.TLS.Key, true, "`tumbler pki node --number " + strconv.Itoa(int(c.Number)) + "` makes it with its certificate"},
 		{"sealing.key_file", c.Sealing.KeyFile, true, "`(umask 077; openssl rand -base64 32 > FILE)` makes one; " +

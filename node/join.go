@@ -84,6 +84,9 @@ func (p JoinPlan) Validate() error {
 // Expired reports whether it is too late for the plan, by the clock of this machine.
 func (p JoinPlan) Expired() bool { return wallClock().After(p.Expires) }
 
+// ExpiredInvitationAdvice says what to do if a JoinPlan has expired.
+const ExpiredInvitationAdvice = "write a new one with `tumbler setup invite`. If no node of the cluster runs yet, begin again with a new directory (--dir)"
+
 func decodeJoinPlan(data []byte) (plan JoinPlan, err error) {
 	if err := strictjson.Unmarshal(data, &plan); err != nil {
 		return plan, err
@@ -145,6 +148,8 @@ const (
 	joinStallTimeout  = 30 * time.Second // if a join makes no progress for this time, the node tries the next peer
 )
 
+var errJoinPlan = errors.New("cannot use the file")
+
 // followJoinPlan makes this node a member, if data_dir has a JoinPlan. It also tries again after a rejection, because an operator may remove the cause.
 func (n *Node) followJoinPlan(ctx context.Context) {
 	path := filepath.Join(n.config.DataDir, JoinPlanFile)
@@ -157,7 +162,7 @@ func (n *Node) followJoinPlan(ctx context.Context) {
 		plan, err = decodeJoinPlan(data)
 	}
 	if err != nil {
-		n.fail(fmt.Errorf("%s: %w: delete the file, and run `tumbler setup` with a new invitation", path, err))
+		n.fail(fmt.Errorf("%w %s: %w. Run `tumbler setup` with a new invitation", errJoinPlan, path, err))
 		return
 	}
 	n.joinProblem.Store(&joinProblem{reason: "the node is looking for its cluster"})
@@ -191,7 +196,7 @@ func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 			}
 		}
 		if plan.Expired() {
-			return &joinProblem{rejected: true, reason: "this node's invitation has expired: write a new one with `tumbler setup invite`"}
+			return &joinProblem{rejected: true, reason: "this node's invitation has expired: " + ExpiredInvitationAdvice}
 		}
 	}
 	if n.store.FeatureLevel() != 0 { // the node was stopped after it had created the cluster
@@ -209,13 +214,6 @@ func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 	}
 	_ = call.End(audit.Done, "")
 	return nil
-}
-
-// beginOwnCall begins an entry in the audit log for something that the node does by itself. name says on whose behalf.
-func (n *Node) beginOwnCall(action, name string) *audit.Call {
-	call := n.audit.Begin(action, audit.CorrelationID(""), n.config.clusterAddress())
-	call.Caller, call.Name = fmt.Sprintf("tumbler://node/%d", n.config.Number), name
-	return call
 }
 
 // joinAsPlanned asks one peer after the other to admit this node. It returns nil if this node is a member afterwards.

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"fmt"
 	"math"
 	"path/filepath"
 	"sync"
@@ -158,4 +159,11 @@ func (n *Node) openAudit() *audit.Log {
 			}
 		},
 	})
+}
+
+// beginOwnCall begins an entry in the audit log for something that the node does by itself. name says on whose behalf.
+func (n *Node) beginOwnCall(action, name string) *audit.Call {
+	call := n.audit.Begin(action, audit.CorrelationID(""), n.config.clusterAddress())
+	call.Caller, call.Name = fmt.Sprintf("tumbler://node/%d", n.config.Number), name
+	return call
 }

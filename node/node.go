@@ -125,7 +125,7 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 	if n.lockFile, err = lockDataDir(config.DataDir); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(config.checkRestoreComplete(), config.checkNotDiverged()); err != nil {
+	if err := errors.Join(config.CheckRestoreComplete(), config.checkNotDiverged()); err != nil {
 		return nil, err
 	}
 	n.checkDescriptors()

@@ -57,8 +57,14 @@ const restoringDirName = "restoring"
 
 var errRestoreIncomplete = errors.New("a restore into data_dir was interrupted: run `tumbler cluster backup restore` again, or empty the directory")
 
-// checkRestoreComplete returns an error if a restore into data_dir was interrupted.
-func (c Config) checkRestoreComplete() error {
+// HasUnit reports whether data_dir has a crypto unit: a node has run there, or was restored there.
+func (c Config) HasUnit() bool {
+	_, err := os.Lstat(filepath.Join(c.DataDir, "unit"))
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// CheckRestoreComplete returns an error if a restore into data_dir was interrupted.
+func (c Config) CheckRestoreComplete() error {
 	_, err := os.Lstat(filepath.Join(c.DataDir, restoringDirName))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -159,7 +165,7 @@ func (r RestoreOptions) readUnitFile(a *backup.File) ([]byte, error) {
 
 // prepareEmptyDir returns an error if data_dir is not empty. Before that it removes the files of an interrupted restore.
 func (c Config) prepareEmptyDir() error {
-	if c.checkRestoreComplete() != nil {
+	if c.CheckRestoreComplete() != nil {
 		if err := c.removeRestored(); err != nil {
 			return err
 		}
@@ -392,4 +398,14 @@ func (s *restorer) createRaftLog() error {
 		Dir: filepath.Join(s.config.DataDir, "raft"), Number: s.config.Number, Index: s.store.AppliedIndex(),
 		Address: s.config.clusterAddress(), Persist: func(sink raft.SnapshotSink) error { return snapshot.Persist(sink) },
 	})
+}
+
+// isPractice reports whether the node's cluster was restored for practice.
+func (n *Node) isPractice() bool {
+	view, err := n.store.View()
+	if err != nil {
+		return false
+	}
+	defer view.Close()
+	return view.Cluster().Practice
 }

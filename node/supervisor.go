@@ -66,7 +66,7 @@ func (n *Node) notifySystemd(state, status string) bool {
 // such a node. Errors that can end by themselves, such as a full disk or a port in use, do not count.
 func NeedsOperator(err error) bool {
 	return slices.ContainsFunc([]error{
-		errRemoved, errWrongInstance, errRestoreIncomplete, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
+		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
 		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
 }

@@ -45,6 +45,9 @@ func (s *Server) membersAt(v *fsm.View) []client.Member {
 			continue
 		}
 		members[i].APIAddress, members[i].Role = u.APIAddress, u.Role.String()
+		if m.Ready && m.Version == "" && !u.IsEnrolled() && !v.Cluster().Pattern.IsZero() { // it has just joined, and has not sent a report yet
+			members[i].Ready = false
+		}
 		if m.Down != nil && m.Down.OrLonger && u.Down && slices.ContainsFunc(members, isLeader) {
 			members[i].Down = notifiedAbsence(v, m.Number, m.Down)
 		}

@@ -147,6 +147,9 @@ func clusterWarnings(out client.Status, v *fsm.View) []string {
 			since := map[bool]string{false: "since", true: "at least since"}[d.OrLonger]
 			text = fmt.Sprintf("node %d has not answered %s %s (%s)", m.Number, since, d.Since.Format(time.RFC3339), d.Duration())
 		}
+		if out.Cluster.Leader != 0 && !out.Node.Stale {
+			text += ": start it, or check its network. If it is lost for good, see \"Add or replace a node\" in install.md"
+		}
 		list = append(list, text)
 	}
 	for _, u := range v.Units() {

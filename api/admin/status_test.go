@@ -38,7 +38,7 @@ func TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown(t *testing.T) {
 	w.MustPropose(&fsm.SetUnitDown{Unit: 5, Down: true, At: fsm.TimeOf(started.Add(-time.Hour))})
 	w.memberList[4].Alive, w.memberList[4].Down = false, &client.Absence{Since: started, Seconds: 60, OrLonger: true}
 	got, err := w.client.Status(t.Context())
-	if want := "node 5 has not answered since " + started.Add(-time.Hour).Format(time.RFC3339) + " (1h01m)"; err != nil || strings.Join(got.Warnings, "\n") != want {
+	if want := "node 5 has not answered since " + started.Add(-time.Hour).Format(time.RFC3339) + " (1h01m)"; err != nil || len(got.Warnings) != 1 || !strings.HasPrefix(got.Warnings[0], want+": start it") {
 		t.Errorf("the warnings are %q, want %q (%v)", got.Warnings, want, err)
 	}
 }

@@ -47,7 +47,7 @@ func certificateWarnings(node uint32, c client.Certificate, now time.Time) (list
 	return list
 }
 
-// minBackupGrace is the least time that a backup may take. Otherwise it is overdue a quarter of the interval after it was due.
+// minBackupGrace is the shortest delay after which a backup is overdue. Usually that is a quarter of the interval.
 const minBackupGrace = 10 * time.Second
 
 func backupStatus(node uint32, schedule client.BackupSchedule, now time.Time) client.NodeBackups {

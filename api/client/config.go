@@ -91,7 +91,7 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	}
 	pem, err := os.ReadFile(c.CAFile)
 	if err != nil {
-		return nil, &ConfigError{"CA file", fmt.Errorf("%w: make a development CA with `tumbler pki init`, or name another file", err)}
+		return nil, &ConfigError{"CA file", fmt.Errorf("%w: make a CA with `tumbler pki init`, or name another file", err)}
 	}
 	roots, err := overload.ParseAuthorities(pem)
 	if err != nil {

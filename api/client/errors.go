@@ -103,7 +103,7 @@ func (e *UnreachableError) Error() string {
 		}
 	}
 	if !errors.Is(e, ErrCertificateRejected) {
-		b.WriteString(": check that the node runs and that the address is its API address (https, port 8433 + 10 × unit number by default)")
+		b.WriteString(": check that the node runs and that the address is its API address (`listen.api` in its configuration)")
 	}
 	return b.String()
 }

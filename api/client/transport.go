@@ -17,6 +17,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"tumbler/certificate"
 )
 
 // maxResponseSize is the largest size of an answer, in bytes. The largest answers are receipts, with a few hundred bytes for each statement.
@@ -394,9 +396,9 @@ func explain(err error) error {
 		return fmt.Errorf("%w: the node's certificate is for other addresses: use one of them, or issue a certificate with this address (%w)",
 			ErrCertificateRejected, err)
 	case errors.As(err, &invalid) && invalid.Reason == x509.Expired && time.Now().After(invalid.Cert.NotAfter):
-		what, advice := "the node's certificate", "run `tumbler pki renew` where the CA's key is (or ask your own CA), and copy the new certificate over tls.cert on the node"
+		what, advice := "the node's certificate", certificate.NodeAdvice
 		if invalid.Cert.IsCA {
-			what, advice = "the certificate of the CA", "make a new CA, and issue all certificates again (docs/certificates.md)"
+			what, advice = "the certificate of the CA", certificate.CAAdvice
 		}
 		return fmt.Errorf("%w: %s expired at %s: %s", ErrCertificateRejected, what, invalid.Cert.NotAfter.UTC().Format(time.RFC3339), advice)
 	case errors.As(err, &invalid):

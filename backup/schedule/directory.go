@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -29,6 +30,7 @@ type entry struct {
 	path  string
 	made  time.Time
 	index uint64 // in the log
+	epoch uint64
 }
 
 const suffix = ".tumbler"
@@ -40,7 +42,7 @@ func (d directory) entryOf(file *backup.File) (entry, bool) {
 		return entry{}, false
 	}
 	name := fmt.Sprintf("%s-node-%d-%.8s%s", m.Time().Format("20060102T150405Z"), m.Unit.Number, file.Digest, suffix)
-	return entry{filepath.Join(d.path, name), m.Time(), m.Index}, true
+	return entry{filepath.Join(d.path, name), m.Time(), m.Index, m.Epoch}, true
 }
 
 // list returns the backups that the schedule wrote, the oldest first. The log decides which is older, because a clock may have been wrong.
@@ -64,9 +66,12 @@ func (d directory) list() (own []entry, err error) {
 	return own, err
 }
 
-// prune deletes old backups. newest stays, with keep-1 others.
+// prune deletes old backups, and one with damaged keys. newest stays, with keep-1 others.
 func (d directory) prune(keep int, newest entry) (deleted int, err error) {
 	own, err := d.list()
+	if failed := os.Remove(d.damagedPath()); !errors.Is(failed, fs.ErrNotExist) {
+		err = errors.Join(err, failed)
+	}
 	own = slices.DeleteFunc(own, func(e entry) bool { return e.path == newest.path })
 	for _, e := range own[:max(0, len(own)-(keep-1))] {
 		if failed := os.Remove(e.path); failed != nil {
@@ -109,10 +114,14 @@ func (d directory) add(ctx context.Context, node Node, minFree uint64) (entry, e
 	return e, failpoint.Step("backup-dir-sync", func() error { return durable.SyncDir(d.path) })
 }
 
+func (d directory) damagedPath() string {
+	return filepath.Join(d.path, fmt.Sprintf("damaged-%.8s%s", d.unit, suffix))
+}
+
 // keepDamaged keeps a backup in which some keys are damaged, in place of the last such backup. Otherwise one damaged key would leave all newer keys without a
 // backup. It returns damage, with the path.
 func (d directory) keepDamaged(path string, damage error) error {
-	kept := filepath.Join(d.path, fmt.Sprintf("damaged-%.8s%s", d.unit, suffix))
+	kept := d.damagedPath()
 	if err := failpoint.Step("damaged-backup-rename", func() error { return cmp.Or(os.Rename(path, kept), durable.SyncDir(d.path)) }); err != nil {
 		return errors.Join(damage, err)
 	}

@@ -13,6 +13,8 @@ import (
 	"context"
 	"errors"
 	"io"
+	"io/fs"
+	"os"
 	"sync"
 	"time"
 
@@ -37,6 +39,8 @@ type Config struct {
 type Node interface {
 	// Unit returns the identity of the crypto unit as manifests have it, and whether there is anything to back up with this unit.
 	Unit() (identity string, ready bool)
+	// Epoch returns the number of the current master key, or 0 while a rotation is open. A backup is due when it has grown.
+	Epoch() uint64
 	// Open begins a backup.
 	Open(ctx context.Context) (Source, error)
 	// Check returns an error unless a restore could use the backup. It may fill the empty directory scratch with as much as the backup has.
@@ -69,6 +73,7 @@ type Schedule struct {
 
 	mu     sync.Mutex // is never held while the schedule uses the disk
 	status Status
+	epoch  uint64 // of the last good backup; only the goroutine of Run uses it
 }
 
 // New returns a schedule, which does nothing before Run.
@@ -120,7 +125,7 @@ func (s *Schedule) loop(ctx context.Context) {
 		}
 		pause = pollInterval
 		identity, ready := s.config.Node.Unit()
-		if identity != dir.unit { // at the start, and after the unit was zeroized
+		if identity != dir.unit || s.lastIsGone() { // also at the start, and after the unit was zeroized
 			dir = directory{path: s.config.Dir, unit: identity}
 			s.resume(dir)
 		}
@@ -138,6 +143,13 @@ func (s *Schedule) loop(ctx context.Context) {
 	}
 }
 
+// lastIsGone reports whether somebody has deleted or moved the last good backup. Then it must no longer count.
+func (s *Schedule) lastIsGone() bool {
+	last := s.Status().File
+	_, err := os.Lstat(last)
+	return last != "" && errors.Is(err, fs.ErrNotExist)
+}
+
 // resume continues after the newest backup in the directory.
 func (s *Schedule) resume(dir directory) {
 	s.change(func(status *Status) { *status = Status{} })
@@ -147,13 +159,17 @@ func (s *Schedule) resume(dir directory) {
 }
 
 func (s *Schedule) setLast(e entry) {
+	s.epoch = e.epoch
 	s.change(func(status *Status) { *status = Status{Last: e.made, File: e.path, Due: e.made.Add(s.config.Every)} })
 }
 
 // isDue reports whether a backup should be made now.
 func (s *Schedule) isDue() (due bool) {
-	now := s.config.Now()
+	now, rotated := s.config.Now(), s.config.Node.Epoch() > s.epoch
 	s.change(func(status *Status) {
+		if rotated && status.Due.After(now) {
+			status.Due = now
+		}
 		if status.Due.IsZero() || status.Due.Sub(now) > s.config.Every+time.Minute { // the first backup, or the last one was dated by a wrong clock
 			status.Due = now
 		}

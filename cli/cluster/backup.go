@@ -192,5 +192,5 @@ func showSaved(w io.Writer, s savedBackup) {
 	} else {
 		command.PrintLine(w, "It has no crypto unit's file. To restore it you also need the file of a crypto unit with this master key, and its sealing key. --unit includes the file.")
 	}
-	command.PrintFields(w, "Digest", s.Digest, "Size", command.FormatMiB(uint64(s.Size)))
+	command.PrintFields(w, "Digest", s.Digest, "Size", command.FormatCount(uint64(s.Size))+" bytes")
 }

@@ -104,6 +104,10 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		Order: digest, Unit: unit.Number, Fingerprint: unit.Identity, Removed: ceremony.NumbersOf(plan.Order.Units), Recover: plan.Retired, DataDir: config.DataDir,
 		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
 	}
+	if practice && plan.Undecryptable > 0 { // after a real disaster, the other keys are worth having
+		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe %s, which has the other keys",
+			command.Plural(plan.Undecryptable, "key"), config.DataDir)
+	}
 	return c.PrintResult(restored, func(w io.Writer) { showRestored(w, restored, path) })
 }
 
@@ -160,7 +164,9 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	default:
 		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
 	}
-	if r.Practice {
+	if r.Practice && r.Recover {
+		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")
+	} else if r.Practice {
 		command.PrintLine(w, "That completes the practice: wipe %s, because it has the real keys.\nOr go on, with the addresses of the restored nodes (practice/env, or --address):", r.DataDir)
 	}
 	command.PrintLine(w, "1. Start the node: `sudo tumbler setup`, if that command prepared the machine,\n   or `tumbler node run --config %s`.", config)
@@ -171,7 +177,9 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	command.PrintLine(w, "3. Have other nodes join with an empty data_dir (`tumbler setup invite`). Then\n   run `tumbler tke enroll` and `tumbler tke auto-recover`.")
 	if !r.Practice {
 		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them.")
+		command.PrintLine(w, "5. Somebody may have the old disks: run `tumbler tke auto-mk-rotate`.")
 	}
+	command.PrintLine(w, "Delete the backup and the kept sealing key from this machine: together they\nreveal every key. New backups need the sealing key in this node's configuration:\nif that is a new one, keep a copy of it too.")
 }
 
 // signedPollInterval is how often the command looks for the signed order.
@@ -207,6 +215,7 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 	if err := os.Chmod(path, 0o644); err != nil { // it has no secret, and after sudo another user copies it
 		return none, err
 	}
+	c.Infof("The signers must see this fingerprint for the crypto unit of the new cluster:\n    %v", r.Order.Subject.Units[0].Identity)
 	c.Infof("The order was written to %s. Copy it to a workstation, and sign it there:\n    tumbler tke order sign %s %s\nThen copy %s into the same directory. Waiting until %s....",
 		path, filepath.Base(path), ceremony.PurposeFlag(practice), filepath.Base(path)+ceremony.SignedSuffix, command.FormatTime(r.Order.NotAfter))
 	reported := ""

@@ -29,11 +29,13 @@ type report struct {
 // newReport judges a cluster by the best answer of a survey. It adds a warning for each other address at which no sound member of that cluster answers.
 func newReport(survey client.Survey) report {
 	r := report{Status: survey.Best, Upgrade: upgradeOf(survey.Best)}
+	r.Members = slices.Clone(r.Members)
 	silent := 0
 	for _, a := range survey.Answers {
 		if isSilent(a) {
 			silent++
 		}
+		r.noteNotReady(a)
 	}
 	for _, a := range survey.Answers {
 		if isSilent(a) && silent <= r.Cluster.Members-r.Cluster.Alive { // these are the nodes that are down, perhaps under other host names
@@ -45,6 +47,17 @@ func newReport(survey client.Survey) report {
 	}
 	r.Verdict, r.Summary = judge(r.Status)
 	return r
+}
+
+// noteNotReady marks a member as not ready if it says so itself. What the other nodes know about it can be a second old.
+func (r *report) noteNotReady(a client.StatusAnswer) {
+	own := a.Status.Node
+	at := slices.IndexFunc(r.Members, func(m client.Member) bool { return m.Number == own.Number })
+	if a.Err != nil || at < 0 || a.Status.Cluster.ID != r.Cluster.ID || a.Status.Cluster.Incarnation != r.Cluster.Incarnation || own.Ready || !r.Members[at].Ready {
+		return
+	}
+	r.Members[at].Ready, r.Members[at].NotReady = false, own.NotReady
+	r.Warnings = append(r.Warnings, fmt.Sprintf("node %d does not serve: %s", own.Number, own.NotReady))
 }
 
 // isSilent reports whether nothing at all answers at an address.

@@ -42,6 +42,9 @@ func TestVerdicts(t *testing.T) {
 		"degraded: 1 warning. The cluster serves keys | none | node 2 at b:1 belongs to another cluster (c, incarnation 2)": func(s *client.Survey) {
 			other(s, client.StatusAnswer{Status: client.Status{Node: client.NodeStatus{Number: 2}, Cluster: client.ClusterStatus{Bootstrapped: true, ID: "c", Incarnation: 2}}})
 		},
+		"degraded: node 2 is not ready. The cluster serves keys | none | node 2 does not serve: it is new": func(s *client.Survey) {
+			other(s, client.StatusAnswer{Status: client.Status{Node: client.NodeStatus{Number: 2, NotReady: "it is new"}, Cluster: s.Best.Cluster}})
+		},
 		"unavailable: node 1 reaches no leader; nodes 2, 3 are down | unknown": func(s *client.Survey) { down(&s.Best, 2, 3); s.Best.Cluster.Leader = 0 },
 		"unavailable: no operational node is ready; nodes 1, 2 are not ready | none": func(s *client.Survey) {
 			s.Best.Members[0].Ready, s.Best.Members[1].Ready = false, false

@@ -185,26 +185,33 @@ func (i *Invocation) NewPassword(from PasswordSource, index int, prompt string, 
 		return ChosenPassword{workstation.GeneratePassword(), true}, nil
 	}
 	password, given, err := i.PresetPassword(from, 0, index)
-	if err == nil && !given {
-		password, err = i.askPasswordTwice(prompt, from.Hint())
+	if err != nil {
+		return ChosenPassword{}, err
 	}
-	if err == nil {
-		err = workstation.CheckPassword(password, known...)
+	if given {
+		return ChosenPassword{password, false}, workstation.CheckPassword(password, known...)
 	}
-	return ChosenPassword{password, false}, err
+	_, isPerson := asTerminal(i.Streams.In) // a script has no other answer
+	for try := 1; ; try++ {
+		if password, err = i.AskPassword(prompt, from.Hint()); err != nil {
+			return ChosenPassword{}, err
+		}
+		again, err := i.AskPassword("Re-enter the password to confirm:", from.Hint())
+		if err != nil {
+			return ChosenPassword{}, err
+		}
+		if err = workstation.CheckPassword(password, known...); again != password {
+			err = errors.New("the two passwords are different")
+		}
+		if err == nil || !isPerson || try == maxPasswordTries {
+			return ChosenPassword{password, false}, err
+		}
+		PrintLine(i.HumanOutput(), "Try again: %v.", err)
+	}
 }
 
-func (i *Invocation) askPasswordTwice(prompt, hint string) (string, error) {
-	password, err := i.AskPassword(prompt, hint)
-	if err != nil {
-		return "", err
-	}
-	again, err := i.AskPassword("Re-enter the password to confirm:", hint)
-	if err == nil && again != password {
-		err = errors.New("the two passwords are different: run the command again")
-	}
-	return password, err
-}
+// maxPasswordTries is how often a person can type a new password before the command fails.
+const maxPasswordTries = 3
 
 // PresetPassword returns a password that needs no prompt, and whether there is one. index is the position of the key's file among the files that the
 // command opens, from 0. The password is on the line of the password file with the same position.

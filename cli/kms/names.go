@@ -53,8 +53,8 @@ func findKey(ctx context.Context, i *command.Invocation, kms *client.KMS, word s
 	return found[0].ID, nil
 }
 
-// keysCalled returns the key with the alias word, and the keys with that name. Of those it leaves out the deleted ones, or with deleted the others, unless no
-// key would be left. It returns none if word is an ID, or if the caller may not list keys.
+// keysCalled returns the key with the alias word, and the keys with that name. Among those it prefers deleted keys if deleted is true, and the
+// others if it is false. It returns none if word is an ID, or if the caller may not list keys.
 func keysCalled(ctx context.Context, kms *client.KMS, word string, deleted bool) ([]client.Key, error) {
 	if isID(word) {
 		return nil, nil

@@ -50,10 +50,16 @@ func run(ctx context.Context, i *command.Invocation) error {
 		return i.UsageErrorf("--config is missing")
 	}
 	config, err := node.LoadConfig(path)
-	if err == nil {
-		err = config.CheckFiles()
+	if err != nil && !i.Bool("check") {
+		return &command.ExitCodeError{Err: err, Code: command.ExitNeedsOperator}
 	}
-	if err == nil && i.Bool("check") {
+	if err == nil {
+		err = config.CheckFiles() // the next start may succeed: a disk may be mounted late, or the clock may be set
+	}
+	if err != nil {
+		return err
+	}
+	if i.Bool("check") {
 		warnings, err := config.CheckCertificate()
 		if err != nil {
 			return err
@@ -70,13 +76,7 @@ func run(ctx context.Context, i *command.Invocation) error {
 		}
 		return i.PrintOK(map[string]string{"config": path}, lines...)
 	}
-	switch {
-	case err == nil:
-		return runNode(ctx, i, config)
-	case i.Bool("check"):
-		return err
-	}
-	return &command.ExitCodeError{Err: err, Code: command.ExitNeedsOperator}
+	return runNode(ctx, i, config)
 }
 
 func runNode(ctx context.Context, i *command.Invocation, config node.Config) error {

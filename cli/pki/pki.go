@@ -1,4 +1,4 @@
-// Package pki is a small certificate authority in a directory. Its private key is not encrypted, so the directory belongs on a workstation, and never on a node.
+// Package pki is a small certificate authority in a directory, and has the commands `tumbler pki`. Its private key is not encrypted, so the directory belongs on a workstation, and never on a node.
 //
 // Certificates are those that nodes need: the SAN URI tumbler://node/NUMBER identifies a node, tumbler://operator/NAME an operator and
 // tumbler://auditor/NAME an auditor. Keys are ECDSA P-256. Private keys have file mode 0600. A certificate that is renewed or
@@ -80,6 +80,10 @@ func Create(dir string) (*CA, error) {
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
+	}
+	if _, err := os.Lstat(filepath.Join(dir, CAKeyFile)); err == nil {
+		return nil, fmt.Errorf("%s exists already, and was not changed: if %s is missing, put it back from your copy. For a new CA, name another directory",
+			filepath.Join(dir, CAKeyFile), CAFile)
 	}
 	if err := savePair(filepath.Join(dir, CAFile), filepath.Join(dir, CAKeyFile), encodeCertificate(der), key); err != nil {
 		return nil, err
@@ -279,12 +283,12 @@ func (ca *CA) IssueClient(dir, role, name string, valid time.Duration) (Issued, 
 
 // IssueForInvitation creates a certificate and its private key, and returns both in PEM. It keeps only the certificate in dir, to list and renew it. That
 // replaces an earlier certificate of the owner.
-func (ca *CA) IssueForInvitation(dir string, owner Owner) (certificate, private []byte, err error) {
+func (ca *CA) IssueForInvitation(dir string, owner Owner, valid time.Duration) (certificate, private []byte, err error) {
 	key, err := newKey()
 	if err != nil {
 		return nil, nil, err
 	}
-	if certificate, err = ca.sign(owner.template, key.Public(), LeafValidity); err != nil {
+	if certificate, err = ca.sign(owner.template, key.Public(), valid); err != nil {
 		return nil, nil, err
 	}
 	if private, err = encodeKey(key); err != nil {

@@ -13,11 +13,15 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/certificate"
 	"tumbler/durable"
 )
 
 // replacedDir is the directory, inside that of the CA, with the certificates that were renewed or replaced.
 const replacedDir = "replaced"
+
+// PracticeDir is the directory, inside that of the CA, for a cluster that was restored for practice. It has the certificates of its nodes, and links to others.
+const PracticeDir = "practice"
 
 // CAName is the name of the CA's own certificate in a list.
 const CAName = "ca"
@@ -31,6 +35,7 @@ const (
 	Due      State = "due" // it expires within 30 days, or within a third of its validity if that is shorter
 	Expired  State = "expired"
 	Replaced State = "replaced" // there is a newer one, but nodes accept this one too until it expires
+	Practice State = "practice" // it is for a node that was restored for practice
 )
 
 // Certificate describes a certificate in the directory of a CA.
@@ -46,7 +51,7 @@ type Certificate struct {
 	parsed *x509.Certificate
 }
 
-// List returns the certificate of the CA in dir, and then those that it has issued, sorted by name. It leaves out replaced certificates that have expired. It
+// List returns the certificate of the CA in dir, and then those that it has issued, sorted by name. It leaves out expired ones that were replaced or for practice. It
 // does not need the CA's private key.
 func List(dir string, now time.Time) ([]Certificate, error) {
 	path := filepath.Join(dir, CAFile)
@@ -58,14 +63,14 @@ func List(dir string, now time.Time) ([]Certificate, error) {
 		return nil, err
 	}
 	var issued []Certificate
-	for _, sub := range []string{"", replacedDir} {
+	for _, sub := range []string{"", replacedDir, PracticeDir, filepath.Join(PracticeDir, replacedDir)} {
 		entries, err := os.ReadDir(filepath.Join(dir, sub))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
 		}
 		for _, e := range entries {
 			name, isPEM := strings.CutSuffix(e.Name(), ".pem")
-			if !isPEM || !strings.HasPrefix(name, "node-") && !strings.HasPrefix(name, "client-") {
+			if isLink := e.Type() == fs.ModeSymlink; !isPEM || isLink && sub != "" || !strings.HasPrefix(name, "node-") && !strings.HasPrefix(name, "client-") {
 				continue
 			}
 			file := filepath.Join(dir, sub, e.Name())
@@ -74,11 +79,14 @@ func List(dir string, now time.Time) ([]Certificate, error) {
 				return nil, err
 			}
 			c := describe(name, file, parsed, now)
-			if sub == replacedDir {
-				if c.State == Expired {
-					continue
-				}
-				c.Name, c.State = strings.TrimSuffix(name, "."+c.Serial), Replaced
+			switch c.Name = strings.TrimSuffix(name, "."+c.Serial); {
+			case sub == "":
+			case c.State == Expired:
+				continue
+			case sub == replacedDir:
+				c.State = Replaced
+			default:
+				c.State = Practice
 			}
 			issued = append(issued, c)
 		}
@@ -98,26 +106,23 @@ func describe(name, file string, parsed *x509.Certificate, now time.Time) Certif
 	switch left := parsed.NotAfter.Sub(now); {
 	case left <= 0:
 		c.State = Expired
-	case left <= min(30*24*time.Hour, parsed.NotAfter.Sub(parsed.NotBefore)/3):
+	case left <= min(certificate.Notice, parsed.NotAfter.Sub(parsed.NotBefore)/3):
 		c.State = Due
 	}
 	return c
 }
 
 // Renew replaces a certificate from List with a new one for the same owner and the same key. So the owner needs only the new file, which is no secret. The new
-// certificate is also valid for moreHosts. If valid is 0, it gets the usual validity of its kind, or for a person that of the old certificate.
+// certificate of a node is also valid for moreHosts. If valid is 0, it gets the usual validity of its kind, or for a person that of the old certificate.
 func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Certificate, error) {
 	old := c.parsed
-	if len(moreHosts) > 0 && !c.IsNode() {
-		return c, fmt.Errorf("%s is not the certificate of a node, so it cannot have hosts", c.File)
-	}
 	if err := old.CheckSignatureFrom(ca.certificate); err != nil {
 		return c, fmt.Errorf("this CA has not issued %s, and does not renew it: remove the file", c.File)
 	}
 	var renewed []byte
 	var err error
 	if c.Name == CAName {
-		renewed, err = ca.renewItself()
+		renewed, err = ca.renewItself(c.File)
 	} else {
 		usual := LeafValidity
 		if !c.IsNode() {
@@ -149,7 +154,14 @@ func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Cer
 func (c Certificate) IsNode() bool { return strings.HasPrefix(c.URI, "tumbler://node/") }
 
 // renewItself returns a new certificate of the CA in PEM. It has the same name and key, so the certificates that the CA has issued stay valid.
-func (ca *CA) renewItself() ([]byte, error) {
+func (ca *CA) renewItself(path string) ([]byte, error) {
+	text, err := durable.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	if strings.Count(string(text), "-----BEGIN") > 1 {
+		return nil, fmt.Errorf("%s has several CAs, and only the first would be kept: finish the change of the CA first", path)
+	}
 	serial, err := serialNumber()
 	if err != nil {
 		return nil, err
@@ -162,6 +174,9 @@ func (ca *CA) renewItself() ([]byte, error) {
 
 // replace writes a certificate to path. If the file has one already, it first keeps that one in replacedDir.
 func replace(path string, certificate []byte) error {
+	if target, err := filepath.EvalSymlinks(path); err == nil { // see PracticeDir
+		path = target
+	}
 	old, err := readCertificate(path)
 	if err == nil {
 		dir := filepath.Join(filepath.Dir(path), replacedDir)

@@ -19,11 +19,6 @@ import (
 	"tumbler/strictjson"
 )
 
-const (
-	defaultClusterDir = "tumbler-cluster"
-	envDir            = "TUMBLER_DIR"
-)
-
 // Files in the directory of a cluster, beside those of package pki.
 const (
 	directoryFile = "cluster.json"
@@ -33,7 +28,7 @@ const (
 )
 
 func clusterDir(i *command.Invocation) string {
-	return cmp.Or(i.String("dir", envDir), defaultClusterDir)
+	return cmp.Or(i.String("dir", pki.EnvDir), pki.ClusterDir)
 }
 
 // directory is the directory of a cluster on an operator's workstation. Its fields are in directoryFile.
@@ -42,6 +37,7 @@ type directory struct {
 	Operator  string   `json:"operator"`             // name in the certificate with which this workstation calls nodes
 	MoreHosts []string `json:"more_hosts,omitempty"` // see invitation
 	Nodes     []member `json:"nodes"`                // all that were invited, by number
+	Practice  bool     `json:"practice,omitempty"`   // the cluster was restored for practice, and the directory above is that of the live one
 
 	path string
 }
@@ -96,7 +92,7 @@ func (d *directory) save() error {
 	env := "# Source this file to make tumbler use this cluster. `tumbler setup invite` writes it again.\n"
 	for _, setting := range [][2]string{
 		{command.EnvAddress, strings.Join(access.Addresses, ",")}, {command.EnvCA, access.CAFile}, {command.EnvCert, access.CertFile}, {command.EnvKey, access.KeyFile},
-		{command.EnvInstance, d.Instance}, {envDir, path}, {workstation.EnvDir, filepath.Join(path, signingDir)},
+		{command.EnvInstance, d.Instance}, {pki.EnvDir, path}, {workstation.EnvDir, filepath.Join(path, signingDir)},
 	} {
 		env += fmt.Sprintf("export %s=%s\n", setting[0], label.ShellQuote(setting[1]))
 	}

@@ -45,7 +45,7 @@ type invitation struct {
 // restorePlan says that the operator will restore a backup on the machine, and with which flags.
 type restorePlan struct {
 	Practice    bool   `json:"practice,omitempty"`
-	Incarnation uint64 `json:"incarnation,omitempty"` // the lowest one that the workstation signs for; 0: it knows no cluster
+	Incarnation uint64 `json:"incarnation,omitempty"` // the workstation rejects a restore with a lower one; 0: it knows no cluster
 }
 
 // member is a node of the cluster.
@@ -75,6 +75,12 @@ func parseMember(text, role string) (member, error) {
 
 func (m member) apiAddress() string     { return net.JoinHostPort(m.Host, strconv.Itoa(m.Port)) }
 func (m member) clusterAddress() string { return net.JoinHostPort(m.Host, strconv.Itoa(m.Port+1)) }
+
+// sharesPorts reports whether two nodes would need the same port of one host.
+func (m member) sharesPorts(other member) bool {
+	sameHost := strings.EqualFold(m.Host, other.Host) || m.isLoopback() && other.isLoopback() && (m.Host == "localhost" || other.Host == "localhost")
+	return sameHost && max(other.Port-m.Port, m.Port-other.Port) <= 3
+}
 
 func (m member) isLoopback() bool { return m.Host == "localhost" || net.ParseIP(m.Host).IsLoopback() }
 
@@ -107,7 +113,7 @@ func (v invitation) encode() ([]byte, error) {
 // decodeInvitation reads an invitation. Its errors do not quote the file, which has secrets.
 func decodeInvitation(data []byte) (v invitation, err error) {
 	if strictjson.Unmarshal(data, &v) != nil || v.Format != invitationFormat {
-		return v, errors.New("it is incomplete, or no invitation of this release")
+		return v, errors.New("it is no invitation, it is incomplete, or another release wrote it")
 	}
 	if _, err := v.owner(); err != nil {
 		return v, err

@@ -39,9 +39,9 @@ func inviteCommand(s command.Streams) *urfave.Command {
 			command.ListFlag("recovery", "`HOST` of a recovery node, which generates master keys and makes backups; repeat the flag for more"),
 			command.StringFlag("number", "`NUMBER` of the one node that you invite, to replace a node on another host"),
 			command.BoolFlag("restore", "prepare one machine on which you restore a backup"),
-			command.BoolFlag("practice", "with --restore: the cluster stays in use, and the restored one gets the subdirectory "+practiceDir),
+			command.BoolFlag("practice", "with --restore: the cluster stays in use, and the restored one gets the subdirectory "+pki.PracticeDir),
 			command.StringFlag("valid", "how long the invitations can be used: `DURATION` of at most 720h, 72h by default"),
-			command.StringFlag("dir", "`DIRECTORY` of the cluster, "+defaultClusterDir+" by default [$"+envDir+"]"),
+			command.StringFlag("dir", "`DIRECTORY` of the cluster, "+pki.ClusterDir+" by default [$"+pki.EnvDir+"]"),
 			command.StringFlag("operator", "for a new cluster: your `NAME` in your certificate. Default: your user name"),
 			command.ListFlag("balancer", "for a new cluster: host `NAME` of a load balancer, which all certificates then have; repeat the flag for more"),
 			command.StringFlag("own-ca", "for a new cluster: PEM `FILE` with the certificate of your own CA. Each node then makes a request for it"),
@@ -69,6 +69,9 @@ func invite(ctx context.Context, i *command.Invocation) error {
 	}
 	if valid > maxValidity || valid < time.Second {
 		return i.UsageErrorf("--valid %s is not between 1s and 720h", valid)
+	}
+	if err := i.CheckExclusive("restore", "valid"); err != nil { // such an invitation has no token
+		return err
 	}
 	d, err := openDirectory(clusterDir(i))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -100,7 +103,7 @@ func invitedNodes(i *command.Invocation) (nodes []member, err error) {
 			return nil, i.UsageErrorf("%v", err)
 		}
 		for _, other := range nodes {
-			if strings.EqualFold(other.Host, m.Host) && max(other.Port-m.Port, m.Port-other.Port) <= 3 {
+			if m.sharesPorts(other) {
 				return nil, i.UsageErrorf("%s is given twice: nodes on one machine need ports that are at least 4 apart", m.Host)
 			}
 		}
@@ -119,13 +122,19 @@ func invitedNodes(i *command.Invocation) (nodes []member, err error) {
 	return nodes, nil
 }
 
-// inviteToNewCluster fills the directory of a new cluster. It writes directoryFile last, so that an interrupted run can be repeated.
+// inviteToNewCluster fills the directory of a new cluster. The directory may have a CA already.
 func inviteToNewCluster(i *command.Invocation, d *directory, nodes []member, expires time.Time) error {
 	if i.Has("number") || i.Has("restore") {
 		return fmt.Errorf("%s has no cluster: name the directory that the first `tumbler setup invite` has created, with --dir", d.path)
 	}
 	if len(nodes) < 2 || nodes[0].Role != node.RoleOperational {
 		return i.UsageErrorf("a new cluster needs at least two nodes, and at least one that is not a recovery node")
+	}
+	for _, name := range []string{apiKeyFile, envFile, "node-1.pem"} {
+		if exists(d.file(name)) {
+			return fmt.Errorf("%s has %s but no %s, and nothing was changed. If it belongs to a cluster, put %[3]s back from your copy of the directory. "+
+				"For a new cluster, name another directory with --dir", d.path, name, directoryFile)
+		}
 	}
 	d.Instance, d.MoreHosts = uuid.NewString(), i.CommaSeparated("balancer", "")
 	d.Operator = i.String("operator", "")
@@ -257,7 +266,7 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 	cluster, err := admin.OrderContext(ctx) // only a member of a working cluster answers this, and the next calls go to the same node
 	if err != nil {
 		return fmt.Errorf("%s is the directory of a cluster that does not answer, so no invitation was written: %w\n"+
-			"If no node was set up yet, use the invitations in that directory, or name a new one with --dir.\n"+
+			"If no node was set up yet, use the invitations in that directory. If they are lost or have expired, begin again with a new directory (--dir).\n"+
 			"If the cluster is lost, prepare a machine for its backup with --restore", d.path, err)
 	}
 	if cluster.Instance != d.Instance {
@@ -267,7 +276,7 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 	if err != nil {
 		return err
 	}
-	if err := d.assignNumbers(nodes, list.Members); err != nil {
+	if err := cmp.Or(d.checkApartFromLive(nodes), d.assignNumbers(nodes, list.Members)); err != nil {
 		return err
 	}
 	var peers []string
@@ -357,7 +366,11 @@ func (d *directory) writeInvitation(v invitation, ca *pki.CA) error {
 		return err
 	}
 	if ca != nil {
-		certificate, key, err := ca.IssueForInvitation(d.path, owner)
+		valid := pki.LeafValidity
+		if d.Practice {
+			valid = practiceValidity
+		}
+		certificate, key, err := ca.IssueForInvitation(d.path, owner, valid)
 		if err != nil {
 			return err
 		}

@@ -1,6 +1,7 @@
 package setup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,14 +27,14 @@ func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, 
 			return err
 		}
 		next = append(next, "To reach the restored cluster, and to invite more nodes to it, use another shell:", "    . "+label.ShellQuote(d.file(envFile)))
-	} else if d.answers(ctx) { // the invitation would replace the address and the certificate of a node that is in use
-		return errors.New("the cluster still works, so nothing was written. To practice a restore, add --practice. To replace the cluster, stop its nodes first")
+	} else if err := d.checkLost(ctx); err != nil { // the invitation would replace the address and the certificate of a node that is in use
+		return fmt.Errorf("%w\nNothing was written. To practice a restore, add --practice. To replace the cluster, stop its nodes first", err)
 	}
 	known := slices.ContainsFunc(d.Nodes, func(m member) bool { return m.apiAddress() == nodes[0].apiAddress() })
 	if !known && nodes[0].Number == 0 {
 		return i.UsageErrorf("--number is missing: give that of the crypto unit in the backup, which `tumbler cluster backup show` prints")
 	}
-	if err := d.assignNumbers(nodes, nil); err != nil {
+	if err := cmp.Or(d.checkApartFromLive(nodes), d.assignNumbers(nodes, nil)); err != nil {
 		return err
 	}
 	plan := &restorePlan{Practice: i.Bool("practice")}
@@ -43,7 +44,7 @@ func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, 
 	return d.writeInvitations(i, []invitation{{Node: nodes[0], Restore: plan}}, next...)
 }
 
-// nextIncarnation returns the lowest incarnation that no cluster has which this workstation knows, also none for practice. It returns 0 if it knows none.
+// nextIncarnation returns the highest incarnation that this workstation knows plus 1, or 0 if it knows none. Clusters for practice count.
 func (d *directory) nextIncarnation() (uint64, error) {
 	instance, err := order.ParseID(d.Instance)
 	if err != nil {
@@ -60,37 +61,55 @@ func (d *directory) nextIncarnation() (uint64, error) {
 	return latest + 1, err
 }
 
-// probeTimeout is how long answers waits.
-const probeTimeout = 10 * time.Second
-
-// answers reports whether the directory's cluster works.
-func (d *directory) answers(ctx context.Context) bool {
+// checkLost returns an error if the directory's cluster works, or if a problem with certificates hides whether it does.
+func (d *directory) checkLost(ctx context.Context) error {
 	access, err := d.access()
 	if err != nil {
-		return false
+		return err
 	}
+	access.Timeout = 10 * time.Second
 	admin, err := client.New(access)
-	if err != nil {
-		return false
+	if err == nil {
+		defer admin.Close()
+		if _, err = admin.OrderContext(ctx); err == nil {
+			return errors.New("the cluster still works")
+		}
 	}
-	defer admin.Close()
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	_, err = admin.OrderContext(ctx)
-	return err == nil
+	if admin == nil || errors.Is(err, client.ErrCertificateRejected) || ctx.Err() != nil {
+		return fmt.Errorf("cannot find out whether the cluster still works: %w", err)
+	}
+	return nil
 }
 
-// practiceDir is the directory, in that of a cluster, for a cluster that is restored for practice.
-const practiceDir = "practice"
+// practiceValidity is how long the certificate of a node for practice lasts. It is from the live CA, so it should not outlive the practice by much. For the
+// first two weeks the node does not warn that it expires.
+const practiceValidity = 45 * 24 * time.Hour
+
+// checkApartFromLive returns an error if a node for practice has the address of a live one. Commands for the practice would then change the live cluster.
+func (d *directory) checkApartFromLive(nodes []member) error {
+	if !d.Practice {
+		return nil
+	}
+	live, err := openDirectory(d.file(".."))
+	for _, m := range nodes {
+		if at := slices.IndexFunc(live.Nodes, m.sharesPorts); at >= 0 {
+			return fmt.Errorf("%s is node %d of the live cluster, and nothing was written: practice on a spare machine", m.apiAddress(), live.Nodes[at].Number)
+		}
+	}
+	return err
+}
 
 // forPractice returns the directory of a cluster that is restored for practice. It has its own addresses and node certificates, so that those of the live cluster
 // stay as they are. For the CA and for the keys of people it has links.
 func (d *directory) forPractice() (*directory, error) {
+	if d.Practice { // the user's shell is that of an earlier practice
+		return d, nil
+	}
 	operator, err := pki.Client("operator", d.Operator)
 	if err != nil {
 		return nil, err
 	}
-	p := &directory{Instance: d.Instance, Operator: d.Operator, path: d.file(practiceDir)}
+	p := &directory{Instance: d.Instance, Operator: d.Operator, path: d.file(pki.PracticeDir), Practice: true}
 	if err := os.MkdirAll(p.path, 0o700); err != nil {
 		return nil, err
 	}

@@ -10,6 +10,7 @@ import (
 	"os/user"
 	"path/filepath"
 	"strconv"
+	"strings"
 
 	"tumbler/durable"
 	"tumbler/node"
@@ -22,6 +23,7 @@ const (
 	keyFile        = "node.key"
 	requestFile    = "node.csr"
 	sealingKeyFile = "sealing.key"
+	restoreFile    = "restore.txt" // says how to restore a backup. It exists until that is done
 )
 
 // places are the directories of a node.
@@ -53,6 +55,28 @@ func (m machine) file(name string) string { return filepath.Join(m.Config, name)
 func exists(path string) bool {
 	_, err := os.Lstat(path)
 	return !errors.Is(err, fs.ErrNotExist)
+}
+
+func removeIfExists(path string) error {
+	if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// pendingRestore returns the steps of a restore, if the machine was prepared for one that is not done yet. Until then the node must not start: it would write
+// to data_dir, and a restore needs that empty.
+func (m machine) pendingRestore(config node.Config) ([]string, error) {
+	steps, err := durable.ReadFile(m.file(restoreFile))
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, nil
+	case err != nil:
+		return nil, err
+	case config.HasUnit() && config.CheckRestoreComplete() == nil:
+		return nil, os.Remove(m.file(restoreFile))
+	}
+	return strings.Split(strings.TrimSpace(string(steps)), "\n"), nil
 }
 
 // writeSecret writes a file that only the node may read.
@@ -87,10 +111,12 @@ func (m machine) accept(v invitation) error {
 		}
 	}
 	if v.Join != nil && v.Join.Expired() {
-		return fmt.Errorf("the invitation expired at %s: write a new one with `tumbler setup invite`", v.Join.Expires.UTC().Format("2006-01-02 15:04 MST"))
+		return fmt.Errorf("the invitation expired at %s: %s", v.Join.Expires.UTC().Format("2006-01-02 15:04 MST"), node.ExpiredInvitationAdvice)
 	}
-	hasUnit := exists(filepath.Join(config.DataDir, "unit"))
-	if hasUnit && !exists(config.Sealing.KeyFile) {
+	if config.HasUnit() && v.Restore != nil {
+		return fmt.Errorf("%s has the data of a node, and a restore needs it empty: stop the node, and move the data away", config.DataDir)
+	}
+	if config.HasUnit() && !exists(config.Sealing.KeyFile) {
 		return fmt.Errorf("%s has the data of a node, but its sealing key %s is missing: put the key back, or move the data away", config.DataDir, config.Sealing.KeyFile)
 	}
 	err = os.MkdirAll(m.Config, 0o755)
@@ -108,6 +134,11 @@ func (m machine) accept(v invitation) error {
 	}
 	if err == nil {
 		err = m.writeJoinPlan(v.Join, config.DataDir)
+	}
+	if err == nil && v.Restore != nil {
+		err = durable.ReplacePublic(m.file(restoreFile), []byte(strings.Join(v.Restore.steps(m), "\n")+"\n"))
+	} else if err == nil {
+		err = removeIfExists(m.file(restoreFile))
 	}
 	if err == nil && !exists(m.file(configFile)) {
 		err = durable.ReplacePublic(m.file(configFile), v.configuration(m.places))
@@ -163,10 +194,7 @@ func (m machine) writeCredentials(v invitation, files node.TLS) error {
 func (m machine) writeJoinPlan(plan *node.JoinPlan, dataDir string) error {
 	path := filepath.Join(dataDir, node.JoinPlanFile)
 	if plan == nil {
-		if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
-			return err
-		}
-		return nil
+		return removeIfExists(path)
 	}
 	data, err := json.Marshal(plan)
 	if err != nil {

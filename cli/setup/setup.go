@@ -8,11 +8,13 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -39,8 +41,8 @@ func Command(s command.Streams) *urfave.Command {
 			command.StringFlag("certificate", "install the node's certificate from this `FILE`: a renewed one, or one from your own CA"),
 			command.BoolFlag("no-start", "only write the files"),
 			command.StringFlag("config-dir", "`DIRECTORY` for the configuration and the keys, "+usualPlaces.Config+" by default. With another one, you start the node yourself"),
-			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default"),
-			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default"),
+			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default. The systemd unit must be allowed to write there: see packages.md"),
+			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default. The same holds for it"),
 		}, command.OutputFlags()),
 		Subcommands: []*urfave.Command{inviteCommand(s)},
 		Action:      command.Action(s, setUp),
@@ -70,7 +72,11 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 		}
 	}
 	m, path := newMachine(at), i.Args[0]
-	config, restore, err := writeFiles(i, m, path)
+	config, err := writeFiles(i, m, path)
+	if err != nil {
+		return err
+	}
+	restoreSteps, err := m.pendingRestore(config)
 	if err != nil {
 		return err
 	}
@@ -79,10 +85,8 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 	case !exists(config.TLS.Cert):
 		out.Next = []string{"Let your CA sign " + m.file(requestFile) + ". The certificate needs all names", "of the request, and the usages serverAuth and clientAuth. Then run:",
 			"    sudo tumbler setup --certificate FILE" + configDirFlag(m)}
-	case restore != nil:
-		out.Next = restore.steps(m)
-	case isEmpty(config.DataDir): // a node that starts would write files there, and a restore needs an empty directory
-		out.Next = append(restorePlan{}.steps(m), "For a practice, write --practice instead of --lost.", "To join a running cluster instead, give this command a new invitation.")
+	case len(restoreSteps) > 0:
+		out.Next = restoreSteps
 	case i.Bool("no-start"):
 		out.Next = startSteps(m)
 	default:
@@ -113,31 +117,29 @@ func (r result) print(w io.Writer) {
 	}
 }
 
-// writeFiles writes the files for the invitation at path, unless path is "", and installs the certificate of --certificate. It returns the node's configuration,
-// and the plan of an invitation that is for a restore.
-func writeFiles(i *command.Invocation, m machine, path string) (config node.Config, restore *restorePlan, err error) {
+// writeFiles writes the files for the invitation at path, unless path is "", and installs the certificate of --certificate. It returns the node's configuration.
+func writeFiles(i *command.Invocation, m machine, path string) (config node.Config, err error) {
 	isSetUp := exists(m.file(configFile))
 	switch {
 	case path == "" && !isSetUp:
-		return config, nil, i.UsageErrorf("this machine is not set up yet, and INVITATION is missing. `tumbler setup invite HOST…` on a workstation writes one")
+		return config, i.UsageErrorf("this machine is not set up yet, and INVITATION is missing. `tumbler setup invite HOST…` on a workstation writes one")
 	case path != "" && path != "-" && !exists(path) && isSetUp:
-		return config, nil, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
+		return config, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
 	case path != "":
 		data, err := readInput(i, path)
 		if err != nil {
-			return config, nil, err
+			return config, err
 		}
 		v, err := decodeInvitation(data)
 		if err != nil {
-			return config, nil, fmt.Errorf("cannot use %s: %w. Copy the file that `tumbler setup invite` has written", path, err)
+			return config, fmt.Errorf("cannot use %s: %w. Copy the file that `tumbler setup invite` has written", path, err)
 		}
 		if err := m.accept(v); err != nil {
-			return config, nil, err
+			return config, err
 		}
-		restore = v.Restore
 	}
 	if config, err = node.LoadConfig(m.file(configFile)); err != nil || !i.Has("certificate") {
-		return config, restore, err
+		return config, err
 	}
 	certificate, err := readInput(i, i.String("certificate", ""))
 	if err == nil {
@@ -146,7 +148,7 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 	if err == nil {
 		i.Infof("The certificate was installed. A running node uses it within 2 seconds.")
 	}
-	return config, restore, err
+	return config, err
 }
 
 // readInput reads a file, or standard input if path is "-".
@@ -155,11 +157,6 @@ func readInput(i *command.Invocation, path string) ([]byte, error) {
 		return io.ReadAll(io.LimitReader(i.Input, 1<<20))
 	}
 	return durable.ReadFile(path)
-}
-
-func isEmpty(dir string) bool {
-	entries, err := os.ReadDir(dir)
-	return err == nil && len(entries) == 0
 }
 
 func configDirFlag(m machine) string {
@@ -175,7 +172,7 @@ func (p restorePlan) steps(m machine) []string {
 	if p.Practice {
 		flags = "--practice"
 	}
-	if p.Incarnation > 2 { // up to 2, the number in any backup is right
+	if p.Incarnation > 2 { // a restore chooses at least 2 by itself
 		flags += fmt.Sprint(" --incarnation ", p.Incarnation)
 	}
 	return []string{"The node was not started. Copy a backup and the kept sealing key here, and run:",
@@ -224,7 +221,8 @@ func startAndWait(ctx context.Context, i *command.Invocation, m machine, config 
 		out.Next = append(out.Next, "It does not serve yet: "+status.NotReady)
 	}
 	if config.Role == node.RoleRecovery {
-		out.Next = append(out.Next, "Keep a copy of "+config.Sealing.KeyFile+" in a safe place, apart from the", "backups: you cannot restore them without it.")
+		out.Next = append(out.Next, "Keep a copy of "+config.Sealing.KeyFile+" in a safe place, apart from the backups.",
+			"Each new machine has a new one, and its backups cannot be restored without it.")
 	}
 	return nil
 }
@@ -279,7 +277,11 @@ func waitForMembership(ctx context.Context, i *command.Invocation, config node.C
 func askNode(ctx context.Context, config node.Config) (status node.SetupStatus, err error) {
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d%s", config.Listen.Health, node.SetupPath), nil)
+	host := "127.0.0.1" // the port is also open there, unless it is on another loopback address
+	if net.ParseIP(config.Listen.HealthHost).IsLoopback() {
+		host = config.Listen.HealthHost
+	}
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+net.JoinHostPort(host, strconv.Itoa(config.Listen.Health))+node.SetupPath, nil)
 	if err != nil {
 		return status, err
 	}

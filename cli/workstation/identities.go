@@ -189,7 +189,8 @@ func (f *Dir) LatestIncarnation(instance order.ID) (latest uint64, err error) {
 	return latest, err
 }
 
-// IsPractice reports whether the workstation knows a cluster as one that was restored for practice.
+// IsPractice reports whether the workstation knows a cluster as one that was restored for practice. A restore that is not for practice makes the workstation
+// forget older incarnations, so every known one except the lowest is for practice.
 func (f *Dir) IsPractice(cluster Incarnation) (bool, error) {
 	all, err := f.loadIdentities()
 	return slices.Index(slices.Sorted(maps.Keys(all.Instances[cluster.Instance.String()])), cluster.Number) > 0, err

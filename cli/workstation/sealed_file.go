@@ -266,8 +266,8 @@ func CheckPassword(password string, known ...string) error {
 		return fmt.Errorf("nobody could type this password: %w", err)
 	}
 	runes := []rune(password)
-	if tries := estimateGuesses(uniqueWords(string(runes[:min(len(runes), analyzedRunes)])), known); tries < minGuesses {
-		return &WeakPasswordError{fmt.Sprintf("it can be guessed in about %.0e tries", tries)}
+	if estimateGuesses(uniqueWords(string(runes[:min(len(runes), analyzedRunes)])), known) < minGuesses {
+		return &WeakPasswordError{"a program would soon guess it"}
 	}
 	if countDistinct(runes) < MinPassword/2 {
 		return &WeakPasswordError{"it has only a few different characters"}

@@ -85,8 +85,18 @@ func TestLifeOfACluster(t *testing.T) {
 	s.run("sha256sum tumbler-cluster/{env,cluster.json,node-3.pem} > sums; tumbler setup invite --restore --practice --number 3 --recovery " + s.host(4))
 	s.run("setup drill tumbler-cluster/practice/node-3.invite; sha256sum -c sums; grep -F "+s.host(4)+" tumbler-cluster/practice/env", "tumbler cluster backup restore")
 
+	s.fail("tumbler setup invite --restore --recovery "+s.host(3), "the cluster still works")
+	s.fail("cp -r tumbler-cluster copy; rm copy/client-alice.key; tumbler setup invite --dir copy --restore --recovery "+s.host(3), "cannot find out")
+	s.fail("rm copy/cluster.json; tumbler setup invite --dir copy a b", "but no cluster.json")
+
 	// Everything is lost but the workstation, a backup and a sealing key.
-	s.run("tumbler cluster backup save --unit 3 backup; cp c/etc/sealing.key kept.key")
+	hasBackup := func() bool {
+		return s.shell(`cp $(ls c/backups/*.tumbler | tail -n 1) backup; tumbler cluster backup show backup --output json | grep '"epoch": 5'`).Run() == nil
+	}
+	s.waitFor("a scheduled backup after the last rotation", hasBackup)
+	s.run("rm c/backups/*")
+	s.waitFor("a backup in place of the deleted ones", hasBackup)
+	s.run("cp c/etc/sealing.key kept.key")
 	for _, machine := range []string{"a", "b", "c"} {
 		s.lose(machine)
 	}
@@ -96,8 +106,10 @@ func TestLifeOfACluster(t *testing.T) {
 	s.run("tumbler cluster backup restore backup --config d/etc/node.yaml --sealing-key kept.key --lost --yes --keynum 1")
 	s.start("d")
 	s.waitForMember("d")
-	s.run("tumbler setup invite --restore --practice --number 3 --recovery " + s.host(1))
-	s.run("setup e tumbler-cluster/practice/node-3.invite", "--practice --incarnation 3")
+	s.fail("tumbler setup invite --restore --practice --number 3 --recovery "+s.host(4), "is node 3 of the live cluster")
+	s.run("tumbler setup invite --restore --practice --number 3 --recovery " + s.host(3))
+	s.run("setup e tumbler-cluster/practice/node-3.invite >/dev/null; setup e", "--practice --incarnation 3")
+	s.run("tumbler pki list", "practice")
 	s.run("tumbler setup invite "+s.host(2), "node-2.invite")
 	s.run("setup b tumbler-cluster/node-2.invite")
 	s.start("b")

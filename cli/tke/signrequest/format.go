@@ -71,7 +71,11 @@ func showOrder(w io.Writer, o *order.Order, list *order.Administrators) {
 		"Replaced key", describeRetirement(o.RetiredKey),
 		"Submit until", command.FormatTime(o.NotAfter),
 		"Signed by", fmt.Sprintf("administrators of the list %v", o.Administrators))
-	command.PrintLine(w, "  Crypto units of the instance:")
+	if o.Kind == order.Restore {
+		command.PrintLine(w, "  Crypto units of the original cluster, which the new one does not have:")
+	} else {
+		command.PrintLine(w, "  Crypto units of the instance:")
+	}
 	showUnits(w, o.Units)
 }
 

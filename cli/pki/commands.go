@@ -1,4 +1,4 @@
-package setup
+package pki
 
 import (
 	"cmp"
@@ -14,13 +14,15 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
-	"tumbler/cli/pki"
 )
 
-// PKICommand returns `tumbler pki`.
-func PKICommand(s command.Streams) *urfave.Command {
-	dir := command.StringFlag("dir", "`DIRECTORY` of the certificate authority and its certificates. Default: "+defaultClusterDir+
-		" if it exists, else pki [$"+envDir+"]")
+// ClusterDir is the default for the directory in which `tumbler setup invite` creates a CA. The environment variable EnvDir names another one.
+const ClusterDir, EnvDir = "tumbler-cluster", "TUMBLER_DIR"
+
+// Command returns `tumbler pki`.
+func Command(s command.Streams) *urfave.Command {
+	dir := command.StringFlag("dir", "`DIRECTORY` of the certificate authority and its certificates. Default: "+ClusterDir+
+		" if it exists, else pki [$"+EnvDir+"]")
 	return &urfave.Command{
 		Name:  "pki",
 		Usage: "Issue, list and renew certificates",
@@ -71,11 +73,13 @@ func PKICommand(s command.Streams) *urfave.Command {
 				Name:      "renew",
 				Usage:     "Renew the certificates that are due, or the named ones",
 				ArgsUsage: "[NAME...]",
-				Description: "A new certificate is for the same private key, so its owner needs only the new file, which is no secret. On a node, install it with " +
+				Description: "Without names, the command renews the CA, the nodes and your own certificate ($TUMBLER_CERT) if they are due. It renews that of another person only by name, " +
+					"because that person may have left.\n\n" +
+					"A new certificate is for the same private key, so its owner needs only the new file, which is no secret. On a node, install it with " +
 					"`tumbler setup --certificate FILE`. `tumbler pki list` shows the names.\n\n" +
 					"Examples:\n   tumbler pki renew\n   tumbler pki renew node-2 --host keys.example.com",
 				Flags: slices.Concat([]urfave.Flag{
-					command.StringFlag("days", "how many days the new certificates are valid: `NUMBER` from 1 to 825. Default: 825 for a node, and as before for a person"),
+					command.StringFlag("days", "how many days the new certificates are valid: `NUMBER` from 1 to 825. Default: 825 for a node, and as before for a person. The CA always gets ten years"),
 					command.ListFlag("host", "add this host `NAME` or IP address to the certificate of a node; repeat the flag for more"),
 					dir,
 				}, command.OutputFlags()),
@@ -86,18 +90,18 @@ func PKICommand(s command.Streams) *urfave.Command {
 }
 
 func pkiDir(i *command.Invocation) string {
-	if _, err := os.Stat(defaultClusterDir); err == nil {
-		return clusterDir(i)
+	if _, err := os.Stat(ClusterDir); err == nil {
+		return cmp.Or(i.String("dir", EnvDir), ClusterDir)
 	}
-	return cmp.Or(i.String("dir", envDir), "pki")
+	return cmp.Or(i.String("dir", EnvDir), "pki")
 }
 
 func createCA(_ context.Context, i *command.Invocation) error {
-	file := filepath.Join(pkiDir(i), pki.CAFile)
-	if _, err := pki.Open(pkiDir(i)); err == nil {
+	file := filepath.Join(pkiDir(i), CAFile)
+	if _, err := Open(pkiDir(i)); err == nil {
 		return i.PrintOK(map[string]string{"ca": file}, "There is a CA already, and it was not changed: "+file)
 	}
-	if _, err := pki.Create(pkiDir(i)); err != nil {
+	if _, err := Create(pkiDir(i)); err != nil {
 		return err
 	}
 	return i.PrintOK(map[string]string{"ca": file}, "A CA was created: "+file)
@@ -111,7 +115,7 @@ func issueNode(_ context.Context, i *command.Invocation) error {
 	if number == 0 {
 		return i.UsageErrorf("--number is missing")
 	}
-	ca, err := pki.Open(pkiDir(i))
+	ca, err := Open(pkiDir(i))
 	if err != nil {
 		return err
 	}
@@ -132,15 +136,15 @@ func issueClient(_ context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	ca, err := pki.Open(pkiDir(i))
+	ca, err := Open(pkiDir(i))
 	if err != nil {
 		return err
 	}
-	issued, err := ca.IssueClient(pkiDir(i), role, name, cmp.Or(valid, pki.ClientValidity))
+	issued, err := ca.IssueClient(pkiDir(i), role, name, cmp.Or(valid, ClientValidity))
 	return printIssued(i, issued, err)
 }
 
-func printIssued(i *command.Invocation, issued pki.Issued, err error) error {
+func printIssued(i *command.Invocation, issued Issued, err error) error {
 	if err != nil {
 		return err
 	}
@@ -154,12 +158,12 @@ func printIssued(i *command.Invocation, issued pki.Issued, err error) error {
 // validity returns the value of --days, or 0 without the flag.
 func validity(i *command.Invocation) (time.Duration, error) {
 	const day = 24 * time.Hour
-	days, _, err := i.Uint("days", 1, uint64(pki.LeafValidity/day))
+	days, _, err := i.Uint("days", 1, uint64(LeafValidity/day))
 	return time.Duration(days) * day, err
 }
 
 func listCertificates(_ context.Context, i *command.Invocation) error {
-	list, err := pki.List(pkiDir(i), time.Now())
+	list, err := List(pkiDir(i), time.Now())
 	if err != nil {
 		return err
 	}
@@ -171,9 +175,9 @@ func listCertificates(_ context.Context, i *command.Invocation) error {
 	})
 }
 
-func needsRenewal(c pki.Certificate) bool { return c.State == pki.Due || c.State == pki.Expired }
+func needsRenewal(c Certificate) bool { return c.State == Due || c.State == Expired }
 
-func printCertificates(w io.Writer, list []pki.Certificate) {
+func printCertificates(w io.Writer, list []Certificate) {
 	t := command.NewTable("NAME", "EXPIRES", "STATE", "FOR")
 	for _, c := range list {
 		owner, _, _ := strings.Cut(strings.TrimPrefix(c.URI, "tumbler://"), "/")
@@ -189,15 +193,15 @@ func renew(_ context.Context, i *command.Invocation) error {
 		return err
 	}
 	hosts := i.CommaSeparated("host", "")
-	ca, err := pki.Open(pkiDir(i))
+	ca, err := Open(pkiDir(i))
 	if err != nil {
 		return err
 	}
-	chosen, err := chooseCertificates(i)
+	chosen, others, err := chooseCertificates(i)
 	if err != nil {
 		return err
 	}
-	if len(hosts) > 0 && (len(i.Args) == 0 || slices.ContainsFunc(chosen, func(c pki.Certificate) bool { return !c.IsNode() })) {
+	if len(hosts) > 0 && (len(i.Args) == 0 || slices.ContainsFunc(chosen, func(c Certificate) bool { return !c.IsNode() })) {
 		return i.UsageErrorf("--host needs the names of nodes, such as node-1, and no other names")
 	}
 	for n, c := range chosen {
@@ -205,16 +209,19 @@ func renew(_ context.Context, i *command.Invocation) error {
 			return fmt.Errorf("renewing %s, after %s: %w", c.Name, command.Plural(n, "other certificate"), err)
 		}
 	}
-	return i.PrintResult(map[string]any{"renewed": chosen}, func(w io.Writer) {
+	return i.PrintResult(map[string]any{"renewed": chosen, "not_renewed": others}, func(w io.Writer) {
 		command.PrintLine(w, "OK")
-		if len(chosen) == 0 {
+		for _, c := range others {
+			command.PrintLine(w, "%s is %s, and was not renewed. If that person still needs it, run:\n  tumbler pki renew %s", c.File, c.State, c.Name)
+		}
+		if len(chosen)+len(others) == 0 {
 			command.PrintLine(w, "No certificate is due: nothing was changed. To renew one anyway, give its name.")
 		}
 		for _, c := range chosen {
 			next := "If that is not you, give the file to its owner."
 			if c.IsNode() {
 				next = "Copy it to its node, and run there: sudo tumbler setup --certificate " + filepath.Base(c.File)
-			} else if c.Name == pki.CAName {
+			} else if c.Name == CAName {
 				next = "Copy it over the CA's file on every node (tls.ca), workstation and client."
 			}
 			command.PrintLine(w, "%s is valid until %s.\n  %s", c.File, c.Expires.UTC().Format(time.DateOnly), next)
@@ -222,27 +229,37 @@ func renew(_ context.Context, i *command.Invocation) error {
 	})
 }
 
-// chooseCertificates returns the certificates that the arguments name. Without arguments it returns those that need a renewal. The CA's own is the first,
-// because no certificate is valid for longer than that.
-func chooseCertificates(i *command.Invocation) ([]pki.Certificate, error) {
-	list, err := pki.List(pkiDir(i), time.Now())
+// chooseCertificates returns the certificates that the arguments name. Without arguments it returns those that need a renewal, and puts those of other
+// people into others. The CA's certificate is the first, because no certificate is valid for longer than that.
+func chooseCertificates(i *command.Invocation) (chosen, others []Certificate, err error) {
+	list, err := List(pkiDir(i), time.Now())
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	list = slices.DeleteFunc(list, func(c pki.Certificate) bool { return c.State == pki.Replaced })
+	list = slices.DeleteFunc(list, func(c Certificate) bool { return c.State == Replaced || c.State == Practice })
 	if len(i.Args) == 0 {
-		return slices.DeleteFunc(list, func(c pki.Certificate) bool { return !needsRenewal(c) }), nil
+		own, _ := os.Stat(i.String("cert", command.EnvCert)) // nil if the user has no certificate
+		for _, c := range list {
+			switch file, _ := os.Stat(c.File); {
+			case !needsRenewal(c):
+			case c.Name == CAName || c.IsNode() || os.SameFile(file, own):
+				chosen = append(chosen, c)
+			default:
+				others = append(others, c)
+			}
+		}
+		return chosen, others, nil
 	}
 	var names []string
 	for _, arg := range i.Args {
-		at := slices.IndexFunc(list, func(c pki.Certificate) bool { return c.Name == arg })
+		at := slices.IndexFunc(list, func(c Certificate) bool { return c.Name == arg })
 		if at < 0 {
-			at = slices.IndexFunc(list, func(c pki.Certificate) bool { return c.Name == "client-"+arg || c.Name == "node-"+arg })
+			at = slices.IndexFunc(list, func(c Certificate) bool { return c.Name == "client-"+arg || c.Name == "node-"+arg })
 		}
 		if at < 0 {
-			return nil, fmt.Errorf("%s has no certificate with the name %q, and nothing was renewed: `tumbler pki list` shows the names", pkiDir(i), arg)
+			return nil, nil, fmt.Errorf("%s has no certificate with the name %q, and nothing was renewed: `tumbler pki list` shows the names", pkiDir(i), arg)
 		}
 		names = append(names, list[at].Name)
 	}
-	return slices.DeleteFunc(list, func(c pki.Certificate) bool { return !slices.Contains(names, c.Name) }), nil
+	return slices.DeleteFunc(list, func(c Certificate) bool { return !slices.Contains(names, c.Name) }), nil, nil
 }
