@@ -204,7 +204,7 @@ func (c adminCluster) Members() []client.Member {
 			Number: m.Number, ID: m.ID, Address: m.Address, Voter: m.Voter, Leader: m.Leader, Alive: m.Alive, LostLog: m.LostLog && !restored,
 			NotReady: report.NotReady, AppliedIndex: report.Applied, Version: report.Version, FeatureLevel: report.FeatureLevel,
 			DiskFree: report.Free, DiskLow: report.Low, Clock: c.node.peers.clockOf(m.Number), KeyParts: report.KeyParts,
-			Upkeep: c.node.lastUpkeep(m.Number),
+			SelfCheck: c.node.lastSelfCheck(m.Number),
 		}
 		if !m.Alive {
 			downFor := time.Since(m.LastAnswer)

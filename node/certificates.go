@@ -98,7 +98,7 @@ func (l *expiryLog) update(n *Node) {
 func (l *leaderLoop) announceExpiries(ctx context.Context, view *fsm.View) (err error) {
 	now := l.clock.Now()
 	for _, u := range view.Units() {
-		c := l.lastUpkeep(u.Number).Certificate
+		c := l.lastSelfCheck(u.Number).Certificate
 		if c == nil || now.IsZero() {
 			continue
 		}

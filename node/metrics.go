@@ -108,11 +108,11 @@ func (n *Node) collectProcess(send sendMetric) {
 		send(gauge, "clock_ahead_seconds", "How far the clock of this machine is ahead of the cluster's time; negative if it is behind.", clock.AheadSeconds)
 	}
 
-	upkeep := n.ownUpkeep()
+	selfCheck := n.ownSelfCheck()
 	const expiryHelp = "When the certificate that the node uses expires (node), or the CA that signed it (ca), in seconds since 1970."
-	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(upkeep.Certificate.Expires.Unix()), "certificate", "node")
-	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(upkeep.Certificate.CAExpires.Unix()), "certificate", "ca")
-	if b := upkeep.Backups; b != nil {
+	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(selfCheck.Certificate.Expires.Unix()), "certificate", "node")
+	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(selfCheck.Certificate.CAExpires.Unix()), "certificate", "ca")
+	if b := selfCheck.Backups; b != nil {
 		send(gauge, "backup_interval_seconds", "Time between two scheduled backups: backup.every.", float64(b.EverySeconds))
 		if !b.Due.IsZero() {
 			send(gauge, "backup_last_success_timestamp_seconds", "When the last good scheduled backup was made, in seconds since 1970; 0 if there is none. "+

@@ -151,7 +151,7 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 		return nil, errors.Join(err, n.unit.Close())
 	}
 	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason,
-		upkeep: n.ownUpkeep}
+		selfCheck: n.ownSelfCheck}
 	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = newWebhookSender(n)
 	n.requestMetrics = newRequestMetrics()

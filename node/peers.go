@@ -47,7 +47,7 @@ type peerReport struct {
 
 	KeyParts []client.KeyPart `json:"key_parts,omitempty"` // what the crypto unit has of a new master key that it waits for
 
-	Upkeep client.Upkeep `json:"upkeep"`
+	SelfCheck client.SelfCheck `json:"self_check"`
 
 	sampledAt time.Time // when the node made the report, with a monotonic clock reading
 }
@@ -61,10 +61,10 @@ type peerMonitor struct {
 	disk           *diskMonitor
 	clock          *clusterClock
 	unit           *cryptounit.Unit
-	notReadyReason func() string        // Node.notReadyReason
-	upkeep         func() client.Upkeep // Node.ownUpkeep
+	notReadyReason func() string           // Node.notReadyReason
+	selfCheck      func() client.SelfCheck // Node.ownSelfCheck
 
-	upkeeps sync.Map // the last client.Upkeep of each other member, by number. It stays when the member goes down
+	selfChecks sync.Map // the last client.SelfCheck of each other member, by number. It stays when the member goes down
 
 	asking sync.Mutex // locked while askAll asks the members
 
@@ -111,7 +111,7 @@ func (p *peerMonitor) askAll(ctx context.Context) {
 		if a.err == nil && json.Unmarshal(a.body, &r) == nil && r.Number == a.node {
 			r.sampledAt = a.answeredAt
 			reports = append(reports, r)
-			p.upkeeps.Store(r.Number, r.Upkeep)
+			p.selfChecks.Store(r.Number, r.SelfCheck)
 		}
 	}
 	p.mu.Lock()
@@ -165,23 +165,28 @@ func voterReports(members []cluster.Member, reports []peerReport) ([]peerReport,
 func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 	report := p.ownReport()
 	report.NotReady, report.KeyParts = p.notReadyReason(), keyParts(p.unit)
-	report.Upkeep = p.upkeep()
+	report.SelfCheck = p.selfCheck()
 	return json.Marshal(report)
 }
 
-// ownUpkeep describes this node's certificate and scheduled backups.
-func (n *Node) ownUpkeep() client.Upkeep {
-	return client.Upkeep{Certificate: n.certificateReport(), Backups: n.backupReport()}
+// ownSelfCheck describes this node's certificate, its scheduled backups and its damaged keys.
+func (n *Node) ownSelfCheck() client.SelfCheck {
+	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport()}
+	if view, err := n.store.View(); err == nil {
+		defer view.Close()
+		check.Undecryptable = n.damaged.count(view, n.unit.Check)
+	}
+	return check
 }
 
-// lastUpkeep returns the last thing that a member has said about its certificate and backups since this node started.
-func (n *Node) lastUpkeep(number uint32) client.Upkeep {
+// lastSelfCheck returns the last thing that a member has said about its certificate and backups since this node started.
+func (n *Node) lastSelfCheck(number uint32) client.SelfCheck {
 	if number == n.config.Number {
-		return n.ownUpkeep()
+		return n.ownSelfCheck()
 	}
-	stored, _ := n.peers.upkeeps.Load(number)
-	upkeep, _ := stored.(client.Upkeep)
-	return upkeep
+	stored, _ := n.peers.selfChecks.Load(number)
+	selfCheck, _ := stored.(client.SelfCheck)
+	return selfCheck
 }
 
 // keyParts returns the key parts that a crypto unit keeps until it has all of them.
@@ -192,7 +197,7 @@ func keyParts(unit *cryptounit.Unit) (parts []client.KeyPart) {
 	return parts
 }
 
-// ownReport returns this node's report, without NotReady, KeyParts and Upkeep.
+// ownReport returns this node's report, without NotReady, KeyParts and SelfCheck.
 func (p *peerMonitor) ownReport() peerReport {
 	disk := p.disk.status()
 	return peerReport{Number: p.number, Free: disk.Free, Low: disk.Low, Clock: wallClock(), Time: p.clock.reliableNow(), Applied: p.store.AppliedIndex(),

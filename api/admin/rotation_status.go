@@ -169,6 +169,10 @@ func waitingFor(r fsm.Rotation, status client.RotationStatus) string {
 	case fsm.StateVerifying:
 		return fmt.Sprintf("%d of %d partitions to be verified", status.Partitions.Total-status.Partitions.Verified, status.Partitions.Total)
 	case fsm.StateRewrapped:
+		if r.Params.SignedActivation && !slices.ContainsFunc(status.Units, func(u client.RotationUnit) bool { return u.Alive && u.Role == order.Recovery.String() }) &&
+			slices.ContainsFunc(status.Units, func(u client.RotationUnit) bool { return u.Role == order.Recovery.String() }) {
+			return "an administrator's signature. First start a recovery node, or cancel if they are lost: only they keep the old master key"
+		}
 		if r.Params.SignedActivation {
 			return "an administrator's signature: `tumbler tke rotation activate`"
 		}

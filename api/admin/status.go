@@ -25,6 +25,7 @@ func (s *Server) status(context.Context, request) (out client.Status, err error)
 // statusAt returns the status in a view. rotation is the result of lastRotation.
 func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.Status {
 	out := client.Status{Node: s.backend.Node.Status(), Members: s.membersAt(v)}
+	isOpen := !client.Finished(rotation.State) && rotation.Order != nil
 	for _, m := range out.Members {
 		out.Cluster.Members++
 		if m.Alive {
@@ -34,7 +35,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 			out.Cluster.Leader = m.Number
 		}
 		if m.LostLog {
-			out.Warnings = append(out.Warnings, lostLogWarning(m.Number, slices.ContainsFunc(out.Members, isLeader)))
+			out.Warnings = append(out.Warnings, lostLogWarning(m.Number, slices.ContainsFunc(out.Members, isLeader), isOpen))
 		}
 	}
 	if elsewhere := s.backend.Cluster.MembersInOtherCluster(); len(elsewhere) > 0 {
@@ -47,23 +48,29 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	}
 	fillClusterStatus(&out.Cluster, v.Cluster())
 	out.Service = nodeService(out, v)
-	if !client.Finished(rotation.State) && rotation.Order != nil {
+	if isOpen {
 		out.Rotation = &client.RotationSummary{Digest: rotation.Order.Digest, Number: rotation.Order.Number, Kind: rotation.Order.Kind,
 			State: rotation.State, Percent: rotation.Keys.Percent, WaitingFor: rotation.WaitingFor}
 	}
+	if rotation.State == client.StateBlocked {
+		out.Warnings = append(out.Warnings, "the rotation is blocked: see `tumbler tke rotation status`")
+	}
 	out.RetiredKeys = retiredKeys(v.Cluster())
 	out.Warnings = slices.Concat(out.Warnings, clusterWarnings(out, v), s.memberWarnings(), s.retiredKeyWarnings(out.RetiredKeys))
-	s.addUpkeep(&out, v.Cluster())
+	s.addSelfCheck(&out, v.Cluster())
 	return out
 }
 
 func isLeader(m client.Member) bool { return m.Leader }
 
-// lostLogWarning says what to do about a member that runs without its log. Without a leader, no member can be removed.
-func lostLogWarning(number uint32, hasLeader bool) string {
+// lostLogWarning says what to do about a member that runs without its log. Without a leader no member can be removed, and no crypto unit while an order is open.
+func lostLogWarning(number uint32, hasLeader, isOrderOpen bool) string {
 	text := fmt.Sprintf("node %d runs without the log that it had as a member, so it cannot vote: if a disk is missing, mount it and restart the node", number)
 	if !hasLeader {
 		return text
+	}
+	if isOrderOpen {
+		return text + ". If the disk is lost, first cancel the open order (`tumbler tke rotation cancel`), or let it end if it is too late for that"
 	}
 	return text + fmt.Sprintf(". If the log is lost, remove the node and let it join again: remove it with `tumbler cluster leave --number %d` "+
 		"if its data directory still has unit/, otherwise with `tumbler tke unenroll --units %d`", number, number)
@@ -71,8 +78,9 @@ func lostLogWarning(number uint32, hasLeader bool) string {
 
 // LeftBehindReason says what to do with a node whose fellow members, elsewhere, belong to another cluster now.
 func LeftBehindReason(number uint32, elsewhere []uint32) string {
-	return fmt.Sprintf("other nodes (%s) belong to another cluster now. If the cluster was restored from a backup, "+
-		"this node still belongs to the old one: stop node %d, copy audit/ from its data_dir, empty data_dir, start the node, and let it join as a new one",
+	return fmt.Sprintf("other nodes (%s) belong to another cluster now. Find out why before you change anything. "+
+		"If somebody has created a new cluster there by mistake, node %d has the real keys: start the other members of its cluster. "+
+		"Only if the cluster was restored from a backup, stop node %[2]d, move its data_dir away, and let it join as a new one",
 		joinNumbers(elsewhere), number)
 }
 

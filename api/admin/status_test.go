@@ -42,3 +42,23 @@ func TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown(t *testing.T) {
 		t.Errorf("the warnings are %q, want %q (%v)", got.Warnings, want, err)
 	}
 }
+
+// TestLostLogAdviceFitsTheState: the cluster rejects the removal of a unit without a leader, and while an order is open.
+func TestLostLogAdviceFitsTheState(t *testing.T) {
+	w := newTestClusterWith(t, testcluster.Options{Uninitialized: true})
+	w.memberList[1].Alive, w.memberList[1].LostLog = false, true
+	for _, test := range []struct {
+		want   string
+		change func()
+	}{
+		{"`tumbler tke unenroll --units 2`", func() {}},
+		{"`tumbler tke rotation cancel`", func() { w.Submit(order.Init, nil) }},
+		{"mount it", func() { w.memberList[0].Leader = false }},
+	} {
+		test.change()
+		got, err := w.client.Status(t.Context())
+		if text := strings.Join(got.Warnings, "\n"); err != nil || !strings.Contains(text, test.want) || strings.Contains(text, "unenroll") != strings.Contains(test.want, "unenroll") {
+			t.Errorf("the warnings are %q, want %q (%v)", text, test.want, err)
+		}
+	}
+}

@@ -42,7 +42,7 @@ type Member struct {
 	// KeyParts are the parts of a new master key that the member's crypto unit keeps until it has all of them.
 	KeyParts []KeyPart `json:"key_parts,omitempty"`
 
-	Upkeep
+	SelfCheck
 }
 
 // Absence says since when a member does not answer. It is exact to about ten seconds.

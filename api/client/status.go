@@ -174,6 +174,13 @@ func (c *Client) Survey(ctx context.Context) (Survey, error) {
 
 // rank orders answers by how much their nodes know. Between nodes that follow a leader it makes no difference, so that the first address decides.
 func (s Status) rank() []int {
+	if s.Cluster.Initialized { // if the nodes belong to two clusters, the one without a master key was created by mistake
+		return append([]int{1}, s.rankInCluster()...)
+	}
+	return append([]int{0}, s.rankInCluster()...)
+}
+
+func (s Status) rankInCluster() []int {
 	switch {
 	case s.Cluster.Leader != 0 && !s.Node.Stale:
 		return []int{4}

@@ -68,7 +68,7 @@ func bootstrap(ctx context.Context, i *command.Invocation) error {
 	})
 }
 
-// checkNoCluster returns an error if the node at the first address is no member, but a node at another address is. Then bootstrap would create a second cluster.
+// checkNoCluster returns an error if the node at the first address is no member, but a node at another address is, or may be. Then bootstrap would create a second cluster.
 func checkNoCluster(ctx context.Context, admin *client.Client) error {
 	if len(admin.Addresses()) == 1 {
 		return nil
@@ -77,9 +77,19 @@ func checkNoCluster(ctx context.Context, admin *client.Client) error {
 	if err != nil {
 		return err
 	}
-	if first := survey.Answers[0]; first.Err == nil && len(first.Status.Members) == 0 && len(survey.Best.Members) > 0 {
+	first := survey.Answers[0]
+	if first.Err != nil || len(first.Status.Members) > 0 {
+		return nil // the call itself says what is wrong
+	}
+	if len(survey.Best.Members) > 0 {
 		return fmt.Errorf("no cluster was created, because node %d is a member of one: add the node at %s to that cluster with `tumbler cluster join`. "+
 			"To create a second cluster, give only one --address", survey.Best.Node.Number, first.Address)
+	}
+	for _, a := range survey.Answers {
+		if a.Err != nil {
+			return fmt.Errorf("no cluster was created, because the node at %s does not answer, and may be a member of one: start it. "+
+				"If you are sure that there is no cluster, give only one --address", a.Address)
+		}
 	}
 	return nil
 }

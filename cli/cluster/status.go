@@ -88,7 +88,7 @@ func (r report) printCluster(w io.Writer) {
 		command.PrintFields(w, "State", fmt.Sprintf("%s, %.0f%%", o.State, o.Percent), "Waiting for", o.WaitingFor)
 	}
 	showBackups(w, r.Backups)
-	if keys := r.RetiredKeys; len(keys) > 0 {
+	if keys := slices.DeleteFunc(slices.Clone(r.RetiredKeys), func(k client.RetiredKey) bool { return len(k.Units) == 0 }); len(keys) > 0 {
 		command.PrintLine(w, "RETIRED MASTER KEYS")
 		command.PrintFields(w, "Kept", fmt.Sprintf("%d: see `tumbler tke retired-key list`", len(keys)), "Oldest retired", command.FormatTime(keys[0].Since))
 	}

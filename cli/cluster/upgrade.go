@@ -117,7 +117,8 @@ func finalizeUpgrade(ctx context.Context, i *command.Invocation) error {
 	case err != nil:
 		return err
 	case u.State == upgradeUnknown:
-		return fmt.Errorf("the upgrade was not finalized: node %s does not answer, and no other node runs a newer release", command.JoinNumbers(u.Waiting))
+		return fmt.Errorf("nothing was changed: the cluster is at feature level %d already, and no node that answers supports a higher one. Node %s does not answer, "+
+			"so its release is unknown", s.Cluster.FeatureLevel, command.JoinNumbers(u.Waiting))
 	case u.State != upgradeNone:
 		if err := i.Confirm("Raise the feature level from %d to %d? The former release can never start again.", s.Cluster.FeatureLevel, u.Level); err != nil {
 			return err

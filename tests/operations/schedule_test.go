@@ -109,6 +109,10 @@ func TestScheduledBackups(t *testing.T) {
 		failed := s.waitFor("a failure", func(b client.NodeBackups) bool {
 			return strings.Contains(b.Error, keys.ID(0)+" cannot be decrypted")
 		})
+		c.WaitFor("the status to warn of the key", func() (bool, string) {
+			out, _ := c.Run("cluster", "status")
+			return strings.Contains(out, "node 3 cannot decrypt some keys (1)"), out
+		})
 		_, kept, _ := strings.Cut(failed.Error, "All other keys are in ")
 		c.MustRun("cluster", "backup", "show", kept)
 		if !slices.Contains(before, failed.File) || failed.File == kept || slices.ContainsFunc(before, func(file string) bool { return !slices.Contains(s.files(), file) }) {

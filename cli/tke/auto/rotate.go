@@ -132,6 +132,13 @@ func dryRun(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
+	cluster, err := c.Admin.OrderContext(ctx)
+	if err != nil {
+		return err
+	}
+	if _, err := ceremony.ChooseGenerator(cluster); err != nil { // the cluster does not check this, since it can also rotate with key parts
+		result.Ready, result.Problems = false, append(result.Problems, client.Error{Code: client.CodeConflict, Message: err.Error()})
+	}
 	shown := c.PrintResult(result, func(w io.Writer) { showDryRun(w, result) })
 	if !result.Ready {
 		return errors.New("a rotation would not succeed now: nothing was changed")

@@ -10,8 +10,8 @@ import (
 	"tumbler/fsm"
 )
 
-// addUpkeep adds the certificates and the scheduled backups of all members to a status, with the warnings about them.
-func (s *Server) addUpkeep(out *client.Status, c fsm.Cluster) {
+// addSelfCheck adds the certificates and the scheduled backups of all members to a status, with the warnings about them and about damaged keys.
+func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 	now := s.now()
 	if now.IsZero() { // the node does not know the cluster's time yet
 		now = time.Now()
@@ -24,6 +24,9 @@ func (s *Server) addUpkeep(out *client.Status, c fsm.Cluster) {
 		if m.Certificate != nil {
 			out.Certificates = append(out.Certificates, client.NodeCertificate{Node: m.Number, Certificate: *m.Certificate})
 			warnings = append(warnings, certificateWarnings(m.Number, *m.Certificate, now)...)
+		}
+		if m.Undecryptable > 0 {
+			warnings = append(warnings, fmt.Sprintf("node %d cannot decrypt some keys (%d): `tumbler cluster digest` shows whether only this node has the damage", m.Number, m.Undecryptable))
 		}
 		if m.Backups != nil {
 			b := backupStatus(m.Number, *m.Backups, now)
