@@ -18,7 +18,7 @@ const Notice = 30 * 24 * time.Hour
 // What an operator does about the certificate of a node, and about that of the CA.
 const (
 	NodeAdvice = "run `tumbler pki renew` where the CA's key is (or ask your own CA), and install the new certificate on the node (`tumbler setup --certificate FILE`)"
-	CAAdvice    = "run `tumbler pki renew` where the CA's key is (or ask your own CA), and copy the new ca.pem to all nodes, workstations and programs: see docs/certificates.md"
+	CAAdvice   = "run `tumbler pki renew` where the CA's key is (or ask your own CA), and copy the new ca.pem to all nodes, workstations and programs: see docs/certificates.md"
 )
 
 // Problem says why a node cannot use a certificate.

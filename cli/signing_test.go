@@ -256,17 +256,17 @@ func TestRestoreOrdersAreSignedOnAnotherWorkstation(t *testing.T) {
 		}
 		return n
 	}
-	if out := f.mustRun("y\n", "tke", "order", "sign", path, "--keynum", "1"); !strings.Contains(out, "1 more signature") || !strings.Contains(out, "2 (recovery), fingerprint "+order.Identity{9}.String()) {
+	if out := f.mustRun("y\n", "tke", "order", "sign", path, "--keynum", "1", "--lost"); !strings.Contains(out, "1 more signature") || !strings.Contains(out, "2 (recovery), fingerprint "+order.Identity{9}.String()) {
 		t.Error(out)
 	}
 	if n := missing(path + ".signed"); n != 1 {
 		t.Errorf("%d signatures are missing", n)
 	}
-	f.mustRun("", "tke", "order", "sign", path+".signed", "--yes")
+	f.mustRun("", "tke", "order", "sign", path+".signed", "--yes", "--lost")
 	if n := missing(path + ".signed"); n != 0 {
 		t.Errorf("%d signatures are missing", n)
 	}
-	f.mustPrint("nothing was signed", "", "tke", "order", "sign", path+".signed", "--yes")
+	f.mustPrint("nothing was signed", "", "tke", "order", "sign", path+".signed", "--yes", "--lost")
 	for wantText, path := range map[string]string{
 		"other administrators or thresholds": f.writeOrderFile(func(o *order.Order) { o.Administrators[0] ^= 1 }),
 		"malformed":                          path + ".none",

@@ -386,7 +386,7 @@ func TestStatus(t *testing.T) {
 	w.otherCluster = []uint32{2, 3}
 	got, err = w.client.Status(t.Context())
 	if err != nil || !strings.Contains(got.Warnings[0], "other nodes (2, 3) belong to another cluster") ||
-		!strings.Contains(got.Warnings[0], "stop node 1, copy audit/ from its data_dir") {
+		!strings.Contains(got.Warnings[0], "Only if the cluster was restored from a backup, stop node 1") {
 		t.Errorf("got %+v, %v", got, err)
 	}
 }

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"io"
+	"slices"
 	"time"
 
 	"tumbler/api/client"
@@ -9,7 +10,7 @@ import (
 )
 
 // showBackups says for each member with a schedule how old its last good backup is.
-func showBackups(w io.Writer, all []client.NodeBackups) {
+func showBackups(w io.Writer, all []client.NodeBackups, members []client.Member) {
 	if len(all) > 0 {
 		command.PrintLine(w, "LAST GOOD BACKUP")
 	}
@@ -23,6 +24,9 @@ func showBackups(w io.Writer, all []client.NodeBackups) {
 		}
 		if b.Overdue {
 			text += ", overdue"
+		}
+		if slices.ContainsFunc(members, func(m client.Member) bool { return m.Number == b.Node && !m.Alive }) && b.AgeSeconds != nil {
+			text += ", node is down"
 		}
 		command.PrintFields(w, command.Sprintf("Node %d", b.Node), text)
 	}

@@ -178,8 +178,9 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	if !r.Practice {
 		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them.")
 		command.PrintLine(w, "5. Somebody may have the old disks: run `tumbler tke auto-mk-rotate`.")
+		command.PrintLine(w, "6. If this node has a new sealing key, keep a copy: new backups need it.")
 	}
-	command.PrintLine(w, "Delete the backup and the kept sealing key from this machine: together they\nreveal every key. New backups need the sealing key in this node's configuration:\nif that is a new one, keep a copy of it too.")
+	command.PrintLine(w, "Delete the backup and the kept sealing key from this machine: together they\nreveal every key.")
 }
 
 // signedPollInterval is how often the command looks for the signed order.

@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -33,6 +34,9 @@ func statusCommand(s command.Streams) *urfave.Command {
 
 func status(ctx context.Context, i *command.Invocation) error {
 	survey, err := i.Admin.Survey(ctx)
+	if unreachable := new(client.UnreachableError); errors.As(err, &unreachable) && len(unreachable.Attempts) > 1 && !errors.Is(err, client.ErrCertificateRejected) {
+		return fmt.Errorf("%w\nIf the disks of the nodes are lost, see \"Restore a lost cluster\" in install.md", err)
+	}
 	if err != nil {
 		return err
 	}
@@ -87,7 +91,7 @@ func (r report) printCluster(w io.Writer) {
 		command.PrintLine(w, "ROTATION %d", o.Number)
 		command.PrintFields(w, "State", fmt.Sprintf("%s, %.0f%%", o.State, o.Percent), "Waiting for", o.WaitingFor)
 	}
-	showBackups(w, r.Backups)
+	showBackups(w, r.Backups, r.Members)
 	if keys := slices.DeleteFunc(slices.Clone(r.RetiredKeys), func(k client.RetiredKey) bool { return len(k.Units) == 0 }); len(keys) > 0 {
 		command.PrintLine(w, "RETIRED MASTER KEYS")
 		command.PrintFields(w, "Kept", fmt.Sprintf("%d: see `tumbler tke retired-key list`", len(keys)), "Oldest retired", command.FormatTime(keys[0].Since))

@@ -68,6 +68,11 @@ func isSilent(a client.StatusAnswer) bool {
 
 // addressWarning returns what is wrong at an address, or "".
 func addressWarning(s client.Status, a client.StatusAnswer) string {
+	if isSilent(a) && s.Cluster.Bootstrapped && s.Cluster.Alive == s.Cluster.Members &&
+		!slices.ContainsFunc(s.Members, func(m client.Member) bool { return m.APIAddress == a.Address }) {
+		return fmt.Sprintf("this command gets no status from %s, and no member has that address: %v. If its node was removed, replace it, or take it out of %s",
+			a.Address, a.Err, command.EnvAddress)
+	}
 	if a.Err != nil {
 		return fmt.Sprintf("this command gets no status from %s: %v", a.Address, a.Err)
 	}

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"time"
 
 	"tumbler/durable"
 	"tumbler/node"
@@ -127,7 +128,9 @@ func (m machine) accept(v invitation) error {
 		err = m.makePrivateDir(config.Backup.To)
 	}
 	if err == nil && !exists(config.Sealing.KeyFile) {
-		err = m.writeSecret(config.Sealing.KeyFile, node.NewSealingKey())
+		// The comment tells people which of their kept keys belongs to a backup.
+		comment := fmt.Appendf(nil, "# Sealing key of node %d at %s, for its backups from %s on\n", v.Node.Number, v.Node.Host, time.Now().UTC().Format(time.RFC3339))
+		err = m.writeSecret(config.Sealing.KeyFile, append(comment, node.NewSealingKey()...))
 	}
 	if err == nil {
 		err = m.writeCredentials(v, config.TLS)

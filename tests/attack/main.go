@@ -158,6 +158,9 @@ func claims() []claim {
 			{name: "somebody answers a caller in the place of a node", try: impersonateNode},
 			{name: "somebody who reads the disk of a node looks for a payload", try: func(_ context.Context, t *target) (string, error) { return searchForPayload(t.dataDir(2)) }},
 		}},
+		{"the health port, if `listen.health_host` opens it", []attempt{
+			{name: "somebody looks for a payload, an API key, the id of a key and paths in the answers of the health port", try: searchHealthPort},
+		}},
 		{"a snapshot, the log or a backup", []attempt{
 			{name: "an operator looks for a payload in a backup and in the log", try: searchBackup},
 		}},
@@ -196,6 +199,12 @@ func claims() []claim {
 				}
 				return err
 			})},
+		}},
+		{"the key of the CA", []attempt{
+			{name: "somebody with the key of the CA answers a caller in the place of a node", shouldSucceed: true, try: poseWithCAKey},
+		}},
+		{"an invitation", []attempt{
+			{name: "somebody with an invitation answers a caller in the place of a node", shouldSucceed: true, try: poseWithInvitation},
 		}},
 		{"an API key", apiKeys},
 		{"the cookie of somebody who has signed in to the web pages", cookieAttempts()},

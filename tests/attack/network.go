@@ -3,6 +3,8 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -15,6 +17,7 @@ import (
 	"sync"
 
 	"tumbler/api/client"
+	"tumbler/cli/pki"
 )
 
 // copyConnection reads the secret payload through a proxy that copies all bytes. Then it searches the copy for the payload and the API key.
@@ -86,9 +89,22 @@ func (w lockedWriter) Write(b []byte) (int, error) {
 
 // impersonateNode answers a client in place of a node, with a certificate from another authority. The client must not send its request.
 func impersonateNode(ctx context.Context, t *target) (string, error) {
+	path, err := t.poseAsNode(ctx, nil)
+	if path != "" {
+		return "the client sends a request to " + path, errors.New("the request can contain the API key")
+	}
+	if err == nil || !strings.Contains(err.Error(), "certificate") {
+		return "", fmt.Errorf("the client should refuse the certificate, but returns: %w", err)
+	}
+	return "the client refuses the certificate, and sends nothing", nil
+}
+
+// poseAsNode lets a client call a server that has this TLS configuration, or with nil a certificate from another authority. It returns the path that the
+// client has requested, or "", and the client's error.
+func (t *target) poseAsNode(ctx context.Context, credentials *tls.Config) (path string, err error) {
 	requested := make(chan string, 10)
 	thief := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { requested <- r.URL.Path }))
-	thief.Config.ErrorLog = discardLog
+	thief.Config.ErrorLog, thief.TLS = discardLog, credentials
 	thief.StartTLS()
 	defer thief.Close()
 	config := t.kmsConfig(1, t.APIKey)
@@ -100,12 +116,79 @@ func impersonateNode(ctx context.Context, t *target) (string, error) {
 	defer caller.Close()
 	_, err = caller.Get(ctx, t.secretKeyID)
 	select {
-	case path := <-requested:
-		return "the client sends a request to " + path, errors.New("the request can contain the API key")
+	case path = <-requested:
 	default:
 	}
-	if err == nil || !strings.Contains(err.Error(), "certificate") {
-		return "", fmt.Errorf("the client should refuse the certificate, but returns: %w", err)
+	return path, err
+}
+
+// poseWith answers a client in place of a node, with a certificate and its key in PEM. The client must send its request.
+func (t *target) poseWith(ctx context.Context, certificate, key []byte) (string, error) {
+	pair, err := tls.X509KeyPair(certificate, key)
+	if err != nil {
+		return "", err
 	}
-	return "the client refuses the certificate, and sends nothing", nil
+	path, err := t.poseAsNode(ctx, &tls.Config{Certificates: []tls.Certificate{pair}})
+	if path == "" {
+		return "", fmt.Errorf("the client sends nothing: %w", err)
+	}
+	return "the client sends a request to " + path, nil
+}
+
+// copyCA copies the certificate and the key of the cluster's CA to a new directory, and returns its path.
+func (t *target) copyCA() (string, error) {
+	dir, err := os.MkdirTemp(t.Dir, "ca-")
+	if err != nil {
+		return "", err
+	}
+	return dir, errors.Join(os.Link(t.pki(pki.CAFile), filepath.Join(dir, pki.CAFile)), os.Link(t.pki(pki.CAKeyFile), filepath.Join(dir, pki.CAKeyFile)))
+}
+
+func poseWithCAKey(ctx context.Context, t *target) (string, error) {
+	dir, err := t.copyCA()
+	if err == nil {
+		_, err = t.Run(ctx, "pki", "node", "--number", "1", "--dir", dir)
+	}
+	certificate, missing := os.ReadFile(filepath.Join(dir, "node-1.pem"))
+	key, missingKey := os.ReadFile(filepath.Join(dir, "node-1.key"))
+	if err := errors.Join(err, missing, missingKey); err != nil {
+		return "", err
+	}
+	return t.poseWith(ctx, certificate, key)
+}
+
+func poseWithInvitation(ctx context.Context, t *target) (string, error) {
+	dir, err := t.copyCA()
+	if err == nil {
+		_, err = t.Run(ctx, "setup", "invite", "node-1", "node-2", "--dir", dir)
+	}
+	data, missing := os.ReadFile(filepath.Join(dir, "node-2.invite"))
+	var invitation struct{ Certificate, Key string }
+	if err := errors.Join(err, missing, json.Unmarshal(data, &invitation)); err != nil {
+		return "", err
+	}
+	return t.poseWith(ctx, []byte(invitation.Certificate), []byte(invitation.Key))
+}
+
+// searchHealthPort searches what the health port of node 1 answers.
+func searchHealthPort(ctx context.Context, t *target) (string, error) {
+	dir, err := os.MkdirTemp(t.Dir, "health-")
+	if err != nil {
+		return "", err
+	}
+	for _, name := range []string{"healthz", "readyz", "metrics"} {
+		request, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/%s", t.Nodes[0].Port+3, name), nil)
+		if err != nil {
+			return "", err
+		}
+		answer, err := http.DefaultClient.Do(request)
+		if err != nil {
+			return "", err
+		}
+		body, err := io.ReadAll(answer.Body)
+		if err := errors.Join(err, answer.Body.Close(), os.WriteFile(filepath.Join(dir, name), body, 0o600)); err != nil {
+			return "", err
+		}
+	}
+	return searchForPayload(dir, t.APIKey, t.secretKeyID, t.Dir)
 }

@@ -104,7 +104,7 @@ func TestScheduledBackups(t *testing.T) {
 	c.Sub("Drill", func(t *testing.T) { testDrill(t, s, last.File, keys) })
 	c.Sub("AKeyCannotBeDecrypted", func(t *testing.T) {
 		c.DamageKey(keys.ID(0))
-		before := s.files()
+		before := slices.DeleteFunc(s.files(), func(file string) bool { return !strings.Contains(file, "-node-3-") }) // an attempt may be running
 		s.letPass(time.Hour)
 		failed := s.waitFor("a failure", func(b client.NodeBackups) bool {
 			return strings.Contains(b.Error, keys.ID(0)+" cannot be decrypted")

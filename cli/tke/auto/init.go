@@ -205,5 +205,8 @@ func followInit(ctx context.Context, c *ceremony.Ceremony, digest string) error 
 	if status.State != client.StateComplete {
 		return errors.New("the initialization was cancelled: run the command again")
 	}
-	return c.PrintResult(status, func(w io.Writer) { command.PrintLine(w, "OK\nThe selected service instance has been initialized.") })
+	return c.PrintResult(status, func(w io.Writer) {
+		command.PrintLine(w, "OK\nThe selected service instance has been initialized.")
+		command.PrintLine(w, "Keep copies of the signature keys, and of the list of administrators beside them.\nNext: `tumbler kms key create --name NAME`.")
+	})
 }

@@ -203,7 +203,11 @@ func (c *Ceremony) FinishEnroll(ctx context.Context, digest string, enrolled []o
 	if err != nil {
 		return err
 	}
-	return c.PrintOK(UnitsChanged{digest, numbers}, fmt.Sprintf("Crypto unit %s was enrolled.", command.JoinNumbers(numbers)),
+	format := "Crypto unit %s was enrolled."
+	if len(numbers) > 1 {
+		format = "Crypto units %s were enrolled."
+	}
+	return c.PrintOK(UnitsChanged{digest, numbers}, fmt.Sprintf(format, command.JoinNumbers(numbers)),
 		"Next: `tumbler tke auto-recover` gives the master key to crypto units that do not have it.")
 }
 

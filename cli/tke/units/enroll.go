@@ -136,6 +136,12 @@ func UnenrollCommand(s command.Streams) *urfave.Command {
 	}
 }
 
+// removesLastRecoveryUnit reports whether the instance has recovery units, and all of them are among those with these numbers.
+func removesLastRecoveryUnit(units []client.OrderUnit, numbers []uint32) bool {
+	recovery := slices.DeleteFunc(slices.Clone(units), func(u client.OrderUnit) bool { return !u.Enrolled || u.Role != order.Recovery.String() })
+	return len(recovery) > 0 && !slices.ContainsFunc(recovery, func(u client.OrderUnit) bool { return !slices.Contains(numbers, u.Number) })
+}
+
 func unenroll(ctx context.Context, c *ceremony.Ceremony) error {
 	chosen, err := c.ParseUnitNumbers(c.String("units", ""))
 	if err != nil {
@@ -157,6 +163,10 @@ func unenroll(ctx context.Context, c *ceremony.Ceremony) error {
 	if len(removed) == 0 {
 		c.Infof("Crypto unit %s is no longer part of the instance: nothing was signed.", command.JoinNumbers(chosen))
 		return c.FinishUnenroll(ctx, "", chosen)
+	}
+	if removesLastRecoveryUnit(c.Cluster.Units, ceremony.NumbersOf(removed)) {
+		command.PrintWarning(c.HumanOutput(), "No recovery unit will be left. The cluster loses its retired master keys, and has no automatic rotation until you add one. "+
+			"Keep the backups and the sealing key of the old node.")
 	}
 	if err := c.Confirm("Remove crypto unit %s from the instance, and its node from the cluster?", command.JoinNumbers(ceremony.NumbersOf(removed))); err != nil {
 		return err
