@@ -164,6 +164,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	default:
 		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
 	}
+	command.PrintLine(w, "Delete the backup and the kept sealing key from this machine: together they\nreveal every key.")
 	if r.Practice && r.Recover {
 		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")
 	} else if r.Practice {
@@ -180,7 +181,6 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 		command.PrintLine(w, "5. Somebody may have the old disks: run `tumbler tke auto-mk-rotate`.")
 		command.PrintLine(w, "6. If this node has a new sealing key, keep a copy: new backups need it.")
 	}
-	command.PrintLine(w, "Delete the backup and the kept sealing key from this machine: together they\nreveal every key.")
 }
 
 // signedPollInterval is how often the command looks for the signed order.

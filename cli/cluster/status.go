@@ -70,6 +70,9 @@ func (r report) printCluster(w io.Writer) {
 	c := r.Cluster
 	command.PrintLine(w, "CLUSTER")
 	command.PrintFields(w, "Cluster", c.ID, "Incarnation", c.Incarnation, "Instance", c.Instance, "Feature level", c.FeatureLevel)
+	if c.Leader != 0 {
+		command.PrintFields(w, "May still fail", describeSpare(r.Members))
+	}
 	if r.Upgrade.State == upgradeInProgress || r.Upgrade.State == upgradeAwaitsFinalize {
 		command.PrintFields(w, "Upgrade", strings.ReplaceAll(r.Upgrade.State, "_", " ")+": see `tumbler cluster upgrade status`")
 	}
@@ -96,6 +99,23 @@ func (r report) printCluster(w io.Writer) {
 		command.PrintLine(w, "RETIRED MASTER KEYS")
 		command.PrintFields(w, "Kept", fmt.Sprintf("%d: see `tumbler tke retired-key list`", len(keys)), "Oldest retired", command.FormatTime(keys[0].Since))
 	}
+}
+
+// describeSpare says how many more nodes can fail before the cluster has no majority.
+func describeSpare(members []client.Member) string {
+	voters, alive := 0, 0
+	for _, m := range members {
+		if m.Voter {
+			voters++
+		}
+		if m.Voter && m.Alive {
+			alive++
+		}
+	}
+	if spare := alive - (voters/2 + 1); spare > 0 {
+		return command.Plural(spare, "node")
+	}
+	return "no node: the cluster stops if one more fails"
 }
 
 // printNode prints the details of the node that answered.

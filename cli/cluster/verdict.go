@@ -49,8 +49,12 @@ func newReport(survey client.Survey) report {
 	return r
 }
 
-// noteNotReady marks a member as not ready if it says so itself. What the other nodes know about it can be a second old.
+// noteNotReady marks a member as not ready if it says so itself, or if it answers neither this command nor the node that gave the status. What the other nodes
+// know about a member can be some seconds old.
 func (r *report) noteNotReady(a client.StatusAnswer) {
+	if at := slices.IndexFunc(r.Members, func(m client.Member) bool { return m.APIAddress == a.Address }); at >= 0 && isSilent(a) && r.Members[at].Version == "" {
+		r.Members[at].Ready = false
+	}
 	own := a.Status.Node
 	at := slices.IndexFunc(r.Members, func(m client.Member) bool { return m.Number == own.Number })
 	if a.Err != nil || at < 0 || a.Status.Cluster.ID != r.Cluster.ID || a.Status.Cluster.Incarnation != r.Cluster.Incarnation || own.Ready || !r.Members[at].Ready {
@@ -70,7 +74,7 @@ func isSilent(a client.StatusAnswer) bool {
 func addressWarning(s client.Status, a client.StatusAnswer) string {
 	if isSilent(a) && s.Cluster.Bootstrapped && s.Cluster.Alive == s.Cluster.Members &&
 		!slices.ContainsFunc(s.Members, func(m client.Member) bool { return m.APIAddress == a.Address }) {
-		return fmt.Sprintf("this command gets no status from %s, and no member has that address: %v. If its node was removed, replace it, or take it out of %s",
+		return fmt.Sprintf("this command gets no status from %s, and no member has that address: %v. If its node was removed or lost, add a new one with `tumbler setup invite`, or take it out of %s",
 			a.Address, a.Err, command.EnvAddress)
 	}
 	if a.Err != nil {

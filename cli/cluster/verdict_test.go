@@ -33,7 +33,7 @@ func TestVerdicts(t *testing.T) {
 			other(s, client.StatusAnswer{Err: client.ErrCertificateRejected})
 		},
 		"degraded: node 3 is not ready. The cluster serves keys | none": func(s *client.Survey) { s.Best.Members[2].Ready = false },
-		"degraded: 1 warning. The cluster serves keys | none | this command gets no status from b:1, and no member has that address: expired. If its node was removed, replace it, or take it out of TUMBLER_ADDRESS": func(s *client.Survey) {
+		"degraded: 1 warning. The cluster serves keys | none | this command gets no status from b:1, and no member has that address: expired. If its node was removed or lost, add a new one with `tumbler setup invite`, or take it out of TUMBLER_ADDRESS": func(s *client.Survey) {
 			other(s, client.StatusAnswer{Err: errors.New("expired")})
 		},
 		"degraded: 1 warning. The cluster serves keys | none | node 4 at b:1 is not a member of this cluster": func(s *client.Survey) {
@@ -44,6 +44,10 @@ func TestVerdicts(t *testing.T) {
 		},
 		"degraded: node 2 is not ready. The cluster serves keys | none | node 2 does not serve: it is new": func(s *client.Survey) {
 			other(s, client.StatusAnswer{Status: client.Status{Node: client.NodeStatus{Number: 2, NotReady: "it is new"}, Cluster: s.Best.Cluster}})
+		},
+		"degraded: node 2 is not ready. The cluster serves keys | none | this command gets no status from b:1: refused": func(s *client.Survey) {
+			s.Best.Members[1].APIAddress = "b:1"
+			other(s, client.StatusAnswer{Err: errors.New("refused")})
 		},
 		"unavailable: node 1 reaches no leader; nodes 2, 3 are down | unknown": func(s *client.Survey) { down(&s.Best, 2, 3); s.Best.Cluster.Leader = 0 },
 		"unavailable: no operational node is ready; nodes 1, 2 are not ready | none": func(s *client.Survey) {

@@ -345,13 +345,13 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 			t.AddRow(v.Number, v.Role, v.Host, filepath.Base(v.File))
 		}
 		t.Print(w)
-		command.PrintLine(w, "The invitations are in %s. They are secret.", d.path)
+		command.PrintLine(w, "The invitations are in %s. They are secret: keep no copies.", d.path)
 		if !all[0].Expires.IsZero() {
 			command.PrintLine(w, "They expire at %s.", command.FormatTime(all[0].Expires))
 		}
 		command.PrintLine(w, "Move each one to its machine, and run there, in this order:")
 		for _, v := range all {
-			command.PrintLine(w, "    sudo tumbler setup %s", filepath.Base(v.File))
+			command.PrintLine(w, "    sudo tumbler setup %s    # on %s", filepath.Base(v.File), v.Host)
 		}
 		for _, line := range next {
 			command.PrintLine(w, "%s", line)

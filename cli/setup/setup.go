@@ -94,8 +94,12 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 			return err
 		}
 	}
-	if path != "" && path != "-" && os.Remove(path) != nil {
-		out.Next = append(out.Next, "Delete "+path+": it has secrets.")
+	switch {
+	case path == "":
+	case path != "-" && os.Remove(path) == nil:
+		out.Next = append(out.Next, "The invitation was deleted. If there are copies of it, delete them too.")
+	default:
+		out.Next = append(out.Next, "Delete the invitation: it has secrets.")
 	}
 	return i.PrintResult(out, out.print)
 }
@@ -216,7 +220,9 @@ func startAndWait(ctx context.Context, i *command.Invocation, m machine, config 
 		return err
 	}
 	out.Member, out.Ready, out.Fingerprint = true, status.NotReady == "", status.Fingerprint
-	out.Next = []string{"Administrators compare the fingerprint before they give the node the master key."}
+	if restart {
+		out.Next = []string{"Administrators compare the fingerprint before they give the node the master key."}
+	}
 	if status.NotReady != "" {
 		out.Next = append(out.Next, "It does not serve yet: "+status.NotReady)
 	}
