@@ -167,7 +167,8 @@ func (c *CreateToken) apply(t *tx) error {
 	return nil
 }
 
-// UseToken marks a join token as used by a unit. The same unit can use it again: its join may have been interrupted.
+// UseToken marks a join token as used by a unit. The same unit can use it again until it has joined or the token expires: its join may have been
+// interrupted.
 type UseToken struct {
 	ID   ID       `cbor:"1,keyasint"`
 	Hash [32]byte `cbor:"2,keyasint"` // hash of the token's secret
@@ -187,16 +188,28 @@ func (c *UseToken) apply(t *tx) error {
 		return ErrInvalid.with("unit and time are required")
 	case k.Hash != c.Hash || k.Unit != 0 && k.Unit != c.Unit:
 		return ErrTokenUnknown
-	case k.Used != 0 && k.UsedBy == c.Unit:
-		return nil
-	case k.Used != 0:
+	case k.Used != 0 && (k.UsedBy != c.Unit || k.Spent):
 		return ErrTokenUsed
 	case c.At > k.Expires:
 		return ErrTokenExpired
+	case k.Used != 0:
+		return nil
 	}
 	k.Used, k.UsedBy = c.At, c.Unit
 	t.put(dbKey(prefixToken, c.ID[:]), k)
 	return nil
+}
+
+// spendTokens ends the tokens with which a unit has joined. Otherwise its node, or a copy of its invitation, could join again after it was removed.
+func (t *tx) spendTokens(unit uint32) error {
+	tokens, err := getRecords[TokenRecord](t.from, dbKey(prefixToken))
+	for _, k := range tokens {
+		if k.UsedBy == unit && !k.Spent {
+			k.Spent = true
+			t.put(dbKey(prefixToken, k.ID[:]), k)
+		}
+	}
+	return err
 }
 
 // RevokeToken removes a join token, used or not.

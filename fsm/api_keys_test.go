@@ -52,6 +52,7 @@ func TestJoinTokens(t *testing.T) {
 	s.expect(ErrTokenExpired, &UseToken{ID: ID{1}, Hash: [32]byte{2}, Unit: 4, At: 101})
 	s.expect(nil, &UseToken{ID: ID{1}, Hash: [32]byte{2}, Unit: 4, At: 100})
 	s.expect(nil, &UseToken{ID: ID{1}, Hash: [32]byte{2}, Unit: 4, At: 100}) // the join was interrupted
+	s.expect(ErrTokenExpired, &UseToken{ID: ID{1}, Hash: [32]byte{2}, Unit: 4, At: 101})
 	s.expect(ErrTokenUsed, &UseToken{ID: ID{1}, Hash: [32]byte{2}, Unit: 5, At: 100})
 	s.expect(nil, &CreateToken{Token: TokenRecord{ID: ID{7}, Hash: [32]byte{7}, Unit: 6, Expires: 100}})
 	s.expect(ErrTokenUnknown, &UseToken{ID: ID{7}, Hash: [32]byte{7}, Unit: 5, At: 1})

@@ -281,8 +281,9 @@ type TokenRecord struct {
 	Unit    uint32   `cbor:"3,keyasint"` // number of the only unit that may use the token; 0: any unit may
 	Expires Time     `cbor:"4,keyasint"`
 	Created Change   `cbor:"5,keyasint"`
-	Used    Time     `cbor:"6,keyasint"` // when the token was used; 0: it is unused
-	UsedBy  uint32   `cbor:"7,keyasint"` // number of the unit that used the token
+	Used    Time     `cbor:"6,keyasint"`           // when the token was used; 0: it is unused
+	UsedBy  uint32   `cbor:"7,keyasint"`           // number of the unit that used the token
+	Spent   bool     `cbor:"8,keyasint,omitempty"` // that unit has joined, so it cannot use the token again either
 }
 
 // Rotation is the record of an order that stays open: an init, a rotation or a recovery.

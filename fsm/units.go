@@ -47,7 +47,7 @@ func (c *RegisterUnit) apply(t *tx) error {
 	t.removeRetiredKeyHolder(func(k RetiredKey) bool { return k.DestroyOrder != 0 && s.Report.LastOrder >= k.DestroyOrder }, c.Number)
 	t.unfenceIfKeyReported(c.Number, s.Report)
 	t.notifyWatchers()
-	return nil
+	return t.spendTokens(c.Number) // only a member can propose this command
 }
 
 // decodeReport decodes the report of a unit. It does not check the signature.

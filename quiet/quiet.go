@@ -1,5 +1,5 @@
 // Package quiet keeps a fault that lasts from filling a log. The first line about the fault is written as it is, and its repetitions at debug level. A line with
-// another message, another subject or another kind of error is no repetition.
+// another message, another kind of error, or another text or node number in its arguments is no repetition. Other numbers do not count, since most are counters.
 package quiet
 
 import (

@@ -171,7 +171,7 @@ func waitingFor(r fsm.Rotation, status client.RotationStatus) string {
 	case fsm.StateRewrapped:
 		if r.Params.SignedActivation && !slices.ContainsFunc(status.Units, func(u client.RotationUnit) bool { return u.Alive && u.Role == order.Recovery.String() }) &&
 			slices.ContainsFunc(status.Units, func(u client.RotationUnit) bool { return u.Role == order.Recovery.String() }) {
-			return "an administrator's signature. First start a recovery node, or cancel if they are lost: only they keep the old master key"
+			return "an administrator's signature. First start a recovery node, or cancel the rotation if all recovery nodes are lost: only they keep the old master key"
 		}
 		if r.Params.SignedActivation {
 			return "an administrator's signature: `tumbler tke rotation activate`"

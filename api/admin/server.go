@@ -277,7 +277,7 @@ func identify(certificate *x509.Certificate, expired bool) (identity, error) {
 		return identity{}, &client.Error{Code: client.CodeUnauthenticated,
 			Message: "the administration interface needs a client certificate",
 			Hint: "give one that this cluster's CA signed, with SAN URI tumbler://operator/<name> or tumbler://auditor/<name>: " +
-				"make it with `tumbler pki client`"}
+				"make it with `tumbler pki client`, or let your own CA keep that URI"}
 	}
 	var found []identity
 	for _, uri := range certificate.URIs {
@@ -291,7 +291,7 @@ func identify(certificate *x509.Certificate, expired bool) (identity, error) {
 		return identity{}, &client.Error{Code: client.CodeForbidden,
 			Message: "the client certificate names no operator and no auditor, or more than one",
 			Hint: "use a certificate with exactly one SAN URI tumbler://operator/<name> or tumbler://auditor/<name>, not the certificate of a node: " +
-				"make it with `tumbler pki client`"}
+				"make it with `tumbler pki client`, or let your own CA keep that URI"}
 	}
 	return found[0], nil
 }

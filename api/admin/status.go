@@ -70,7 +70,7 @@ func lostLogWarning(number uint32, hasLeader, isOrderOpen bool) string {
 		return text
 	}
 	if isOrderOpen {
-		return text + ". If the disk is lost, first cancel the open order (`tumbler tke rotation cancel`), or let it end if it is too late for that"
+		return text + ". If the disk is lost, first cancel the open order (`tumbler tke rotation cancel`). If it can no longer be cancelled, wait until it ends"
 	}
 	return text + fmt.Sprintf(". If the log is lost, remove the node and let it join again: remove it with `tumbler cluster leave --number %d` "+
 		"if its data directory still has unit/, otherwise with `tumbler tke unenroll --units %d`", number, number)

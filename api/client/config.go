@@ -106,7 +106,7 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	}
 	pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
 	if err != nil {
-		return nil, &ConfigError{"client certificate", fmt.Errorf("%s with %s: %w: make one with `tumbler pki client`", c.CertFile, c.KeyFile, err)}
+		return nil, &ConfigError{"client certificate", fmt.Errorf("%s with %s: %w: make one with `tumbler pki client`, or let your own CA sign the request (.csr) beside it", c.CertFile, c.KeyFile, err)}
 	}
 	if time.Now().After(pair.Leaf.NotAfter) { // the node would only say that it does not accept the certificate
 		return nil, &ConfigError{"client certificate", fmt.Errorf("%s expired at %s: %s", c.CertFile, pair.Leaf.NotAfter.UTC().Format(time.RFC3339), renewAdvice)}

@@ -83,6 +83,8 @@ var ErrCertificateRejected = errors.New("certificate rejected")
 // UnreachableError means that no node answered. For the key interface, answers of recovery nodes do not count, since these nodes do not serve it.
 type UnreachableError struct {
 	Attempts []Attempt
+
+	recoveryAnswered bool
 }
 
 // Attempt is an address, and the reason why no node answered there.
@@ -102,7 +104,9 @@ func (e *UnreachableError) Error() string {
 			fmt.Fprintf(&b, "; %s: %v", a.Address, a.Err)
 		}
 	}
-	if !errors.Is(e, ErrCertificateRejected) {
+	if e.recoveryAnswered {
+		b.WriteString(". A recovery node answers, but serves no keys: start an operational node, or add one")
+	} else if !errors.Is(e, ErrCertificateRejected) {
 		b.WriteString(": check that the node runs and that the address is its API address (`listen.api` in its configuration)")
 	}
 	return b.String()

@@ -372,7 +372,7 @@ func finalError(attempts []Attempt) error {
 		return attempts[0].Err
 	}
 	slices.Reverse(unreachable)
-	return &UnreachableError{Attempts: unreachable}
+	return &UnreachableError{Attempts: unreachable, recoveryAnswered: len(unreachable) < len(attempts)}
 }
 
 // explain shortens an error of the HTTP client. To a TLS error it adds what the user can do.

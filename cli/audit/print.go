@@ -67,7 +67,7 @@ func printEnd(i *command.Invocation, shown, total int) {
 		i.Infof("For whole IDs and the callers' addresses, give --wide.")
 	}
 	if shown < total {
-		i.Infof("The flags select %s of the entries in these files, which have %s.", command.FormatCount(uint64(shown)), command.FormatCount(uint64(total)))
+		i.Infof("%s of %s entries are shown: the flags leave out the others.", command.FormatCount(uint64(shown)), command.FormatCount(uint64(total)))
 	}
 }
 

@@ -122,7 +122,7 @@ func TestWhatACallerChoseStaysInItsColumn(t *testing.T) {
 		out := run(t, slices.Concat([]string{"show", "--wide"}, strings.Fields(flags), []string{dir})...)
 		rows := strings.Split(strings.TrimSpace(out), "\n")[1:]
 		rows = slices.DeleteFunc(rows, func(row string) bool {
-			return strings.HasPrefix(row, "The flags select 1 of the entries in these files, which have 3")
+			return strings.HasPrefix(row, "1 of 3 entries are shown: the flags leave out the others.")
 		})
 		if len(rows) != len(want) {
 			t.Errorf("show %s: wrong number of rows: %q", flags, rows)

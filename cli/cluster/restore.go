@@ -105,7 +105,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
 	}
 	if practice && plan.Undecryptable > 0 { // after a real disaster, the other keys are worth having
-		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe %s, which has the other keys",
+		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe this machine afterwards: %s has the other keys",
 			command.Plural(plan.Undecryptable, "key"), config.DataDir)
 	}
 	return c.PrintResult(restored, func(w io.Writer) { showRestored(w, restored, path) })
@@ -164,7 +164,6 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	default:
 		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
 	}
-	command.PrintLine(w, "Delete the backup and the kept sealing key from this machine: together they\nreveal every key.")
 	if r.Practice && r.Recover {
 		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")
 	} else if r.Practice {
@@ -181,6 +180,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 		command.PrintLine(w, "5. Somebody may have the old disks: run `tumbler tke auto-mk-rotate`.")
 		command.PrintLine(w, "6. If this node has a new sealing key, keep a copy: new backups need it.")
 	}
+	command.PrintWarning(w, "Together the backup and the kept sealing key reveal every key. When the keys work, delete both from this machine, and keep your copies elsewhere.")
 }
 
 // signedPollInterval is how often the command looks for the signed order.

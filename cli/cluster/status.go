@@ -71,7 +71,7 @@ func (r report) printCluster(w io.Writer) {
 	command.PrintLine(w, "CLUSTER")
 	command.PrintFields(w, "Cluster", c.ID, "Incarnation", c.Incarnation, "Instance", c.Instance, "Feature level", c.FeatureLevel)
 	if c.Leader != 0 {
-		command.PrintFields(w, "May still fail", describeSpare(r.Members))
+		command.PrintFields(w, "Failures tolerated", toleratedFailures(r.Members))
 	}
 	if r.Upgrade.State == upgradeInProgress || r.Upgrade.State == upgradeAwaitsFinalize {
 		command.PrintFields(w, "Upgrade", strings.ReplaceAll(r.Upgrade.State, "_", " ")+": see `tumbler cluster upgrade status`")
@@ -101,9 +101,9 @@ func (r report) printCluster(w io.Writer) {
 	}
 }
 
-// describeSpare says how many more nodes can fail before the cluster has no majority.
-func describeSpare(members []client.Member) string {
-	voters, alive := 0, 0
+// toleratedFailures says how many more nodes can fail, whichever they are, so that a majority and an operational node are left.
+func toleratedFailures(members []client.Member) string {
+	voters, alive, serving := 0, 0, 0
 	for _, m := range members {
 		if m.Voter {
 			voters++
@@ -111,11 +111,14 @@ func describeSpare(members []client.Member) string {
 		if m.Voter && m.Alive {
 			alive++
 		}
+		if m.Ready && m.Role != "recovery" {
+			serving++
+		}
 	}
-	if spare := alive - (voters/2 + 1); spare > 0 {
-		return command.Plural(spare, "node")
+	if spare := min(alive-(voters/2+1), serving-1); spare > 0 {
+		return fmt.Sprint(spare)
 	}
-	return "no node: the cluster stops if one more fails"
+	return "0: if one more node fails, the cluster may serve no keys"
 }
 
 // printNode prints the details of the node that answered.

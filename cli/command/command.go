@@ -46,7 +46,10 @@ type Invocation struct {
 	// BeforeResult is called before the result is printed, unless it is nil. If it returns an error, the command fails instead.
 	BeforeResult func() error
 
-	atEnd    []func() error
+	atEnd []func() error
+
+	restoreEcho func() error // not nil while the terminal does not show what is typed
+
 	activity *activity
 }
 

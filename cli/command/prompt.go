@@ -32,8 +32,23 @@ func (i *Invocation) Ask(flag, env, prompt string) (string, error) {
 	return strings.TrimSpace(answer), err
 }
 
-// prompt writes a question, and "> " on the line of the answer.
+// prompt writes a question whose answer the terminal shows.
 func (i *Invocation) prompt(text string) {
+	_ = i.showEcho() // if that fails, the answer is read nevertheless
+	i.printPrompt(text)
+}
+
+// showEcho lets the terminal show what is typed again, after AskPassword.
+func (i *Invocation) showEcho() error {
+	restore := i.restoreEcho
+	if i.restoreEcho = nil; restore == nil {
+		return nil
+	}
+	return restore()
+}
+
+// printPrompt writes a question, and "> " on the line of the answer.
+func (i *Invocation) printPrompt(text string) {
 	_, _ = fmt.Fprintf(i.HumanOutput(), "%s\n> ", label.EscapeLines(text))
 }
 
@@ -59,20 +74,17 @@ func (i *Invocation) readLine() (string, error) {
 	}
 }
 
-// AskPassword asks for a password, which the terminal does not show. hint says how to give it without a prompt.
-func (i *Invocation) AskPassword(prompt, hint string) (string, error) {
-	restore := func() error { return nil }
-	if f, ok := asTerminal(i.Streams.In); ok {
-		var err error
-		if restore, err = hideEcho(f); err != nil {
+// AskPassword asks for a password, which the terminal does not show. hint says how to give it without a prompt. The terminal shows nothing that is typed until
+// the next question or the end of the command, because people type the next password while the command still checks this one.
+func (i *Invocation) AskPassword(prompt, hint string) (_ string, err error) {
+	if f, ok := asTerminal(i.Streams.In); ok && i.restoreEcho == nil {
+		if i.restoreEcho, err = hideEcho(f); err != nil {
 			return "", err
 		}
+		i.AtEnd(i.showEcho)
 	}
-	i.prompt(prompt)
+	i.printPrompt(prompt)
 	answer, err := i.readLine()
-	if failed := restore(); err == nil {
-		err = failed
-	}
 	_, _ = fmt.Fprintln(i.HumanOutput())
 	if errors.Is(err, io.EOF) {
 		return "", i.UsageErrorf("no answer to %s: %s", strconv.Quote(prompt), hint)

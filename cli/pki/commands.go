@@ -169,6 +169,9 @@ func listCertificates(_ context.Context, i *command.Invocation) error {
 	}
 	return i.PrintResult(map[string]any{"certificates": list}, func(w io.Writer) {
 		printCertificates(w, list)
+		if slices.ContainsFunc(list, func(c Certificate) bool { return c.State == Replaced }) {
+			command.PrintLine(w, "Nodes accept a replaced certificate too, until it expires.")
+		}
 		if slices.ContainsFunc(list, needsRenewal) {
 			command.PrintLine(w, "To renew those that are due or have expired, run `tumbler pki renew`.")
 		}

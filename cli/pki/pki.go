@@ -13,6 +13,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/asn1"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -195,6 +196,7 @@ type Issued struct {
 type Owner struct {
 	name     string // of the files, without .pem and .key
 	template x509.Certificate
+	hosts    []string // without those of the loopback interface, which another CA would not sign
 }
 
 // Node returns a node as an Owner. Its certificate is for its servers and its connections to other nodes. It is valid for localhost, 127.0.0.1, ::1 and the
@@ -207,7 +209,7 @@ func Node(number uint32, hosts ...string) (Owner, error) {
 		Subject:     pkix.Name{CommonName: fmt.Sprintf("tumbler node %d", number)},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 		URIs:        []*url.URL{{Scheme: "tumbler", Host: "node", Path: fmt.Sprintf("/%d", number)}},
-	}}
+	}, hosts}
 	return o, addHosts(&o.template, slices.Concat(hosts, []string{"localhost", "127.0.0.1", "::1"}))
 }
 
@@ -240,7 +242,7 @@ func Client(role, name string) (Owner, error) {
 		Subject:     pkix.Name{CommonName: "tumbler " + role + " " + name},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 		URIs:        []*url.URL{{Scheme: "tumbler", Host: role, Path: "/" + name}},
-	}}, nil
+	}, nil}, nil
 }
 
 // Files returns the paths of the owner's files in the directory of a CA.
@@ -248,14 +250,32 @@ func (o Owner) Files(dir string) Issued {
 	return Issued{CA: filepath.Join(dir, CAFile), Cert: filepath.Join(dir, o.name+".pem"), Key: filepath.Join(dir, o.name+".key"), URI: o.template.URIs[0].String()}
 }
 
+// The extension for the usages of a certificate, and two of them (RFC 5280, section 4.2.1.12).
+var (
+	oidExtendedKeyUsage = asn1.ObjectIdentifier{2, 5, 29, 37}
+	oidServerAuth       = asn1.ObjectIdentifier{1, 3, 6, 1, 5, 5, 7, 3, 1}
+	oidClientAuth       = asn1.ObjectIdentifier{1, 3, 6, 1, 5, 5, 7, 3, 2}
+)
+
 // Request creates a private key, and a certificate request (PKCS #10) for another CA. Both are in PEM.
 func (o Owner) Request() (request, private []byte, err error) {
 	key, err := newKey()
 	if err != nil {
 		return nil, nil, err
 	}
-	t := o.template
-	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: t.Subject, DNSNames: t.DNSNames, IPAddresses: t.IPAddresses, URIs: t.URIs}, key)
+	usages := []asn1.ObjectIdentifier{oidClientAuth}
+	if len(o.hosts) > 0 {
+		usages = append(usages, oidServerAuth)
+	}
+	var names x509.Certificate
+	value, err := asn1.Marshal(usages)
+	if err := errors.Join(err, addHosts(&names, o.hosts)); err != nil {
+		return nil, nil, err
+	}
+	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{
+		Subject: o.template.Subject, DNSNames: names.DNSNames, IPAddresses: names.IPAddresses, URIs: o.template.URIs,
+		ExtraExtensions: []pkix.Extension{{Id: oidExtendedKeyUsage, Value: value}},
+	}, key)
 	if err != nil {
 		return nil, nil, err
 	}

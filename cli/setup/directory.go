@@ -33,11 +33,12 @@ func clusterDir(i *command.Invocation) string {
 
 // directory is the directory of a cluster on an operator's workstation. Its fields are in directoryFile.
 type directory struct {
-	Instance  string   `json:"instance"`
-	Operator  string   `json:"operator"`             // name in the certificate with which this workstation calls nodes
-	MoreHosts []string `json:"more_hosts,omitempty"` // see invitation
-	Nodes     []member `json:"nodes"`                // all that were invited, by number
-	Practice  bool     `json:"practice,omitempty"`   // the cluster was restored for practice, and the directory above is that of the live one
+	Instance       string   `json:"instance"`
+	Operator       string   `json:"operator"`                   // name in the certificate with which this workstation calls nodes
+	MoreHosts      []string `json:"more_hosts,omitempty"`       // see invitation
+	Nodes          []member `json:"nodes"`                      // all that were invited, by number
+	OpenHealthPort bool     `json:"open_health_port,omitempty"` // see invitation
+	Practice       bool     `json:"practice,omitempty"`         // the cluster was restored for practice, and the directory above is that of the live one
 
 	path string
 }

@@ -31,7 +31,8 @@ type invitation struct {
 	Instance string `json:"instance"`
 	Node     member `json:"node"`
 
-	MoreHosts []string `json:"more_hosts,omitempty"` // further names in the certificate, such as that of a load balancer
+	MoreHosts      []string `json:"more_hosts,omitempty"`       // further names in the certificate, such as that of a load balancer
+	OpenHealthPort bool     `json:"open_health_port,omitempty"` // other machines can reach the health port
 
 	CA          string `json:"ca"`                    // PEM
 	Certificate string `json:"certificate,omitempty"` // PEM; "": the node makes a key and a request for the operator's own CA
@@ -136,6 +137,10 @@ func (v invitation) configuration(at places) []byte {
 	if v.Node.isLoopback() {
 		listen = v.Node.Host
 	}
+	health := "127.0.0.1"
+	if v.OpenHealthPort {
+		health = "0.0.0.0"
+	}
 	text := fmt.Appendf(nil, `# Written by "tumbler setup". The file operational.yaml in Tumbler's documents explains these and all other keys.
 # After a change: systemctl restart tumbler
 instance: %q
@@ -149,8 +154,8 @@ listen:
   api: %d
   cluster: %d
   health: %d
-  # To let a load balancer or Prometheus ask for health and metrics (with HTTPS):
-  # health_host: 0.0.0.0
+  # With 0.0.0.0, a load balancer or Prometheus can ask for health and metrics (with HTTPS).
+  health_host: %s
 
 tls:
   ca: %s
@@ -163,7 +168,7 @@ sealing:
 
 log:
   format: text
-`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+3, pki.CAFile, certFile, keyFile, sealingKeyFile)
+`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+3, health, pki.CAFile, certFile, keyFile, sealingKeyFile)
 	if v.Node.Role == node.RoleRecovery {
 		text = fmt.Appendf(text, `
 # Copy the backups to another machine. To restore one, you also need a copy of the sealing key.

@@ -41,6 +41,7 @@ func inviteCommand(s command.Streams) *urfave.Command {
 			command.BoolFlag("restore", "prepare one machine on which you restore a backup"),
 			command.BoolFlag("practice", "with --restore: the cluster stays in use, and the restored one gets the subdirectory "+pki.PracticeDir),
 			command.StringFlag("valid", "how long the invitations can be used: `DURATION` of at most 720h, 72h by default"),
+			command.BoolFlag("open-health-port", "let other machines ask these nodes, and all that you invite later, for health and metrics"),
 			command.StringFlag("dir", "`DIRECTORY` of the cluster, "+pki.ClusterDir+" by default [$"+pki.EnvDir+"]"),
 			command.StringFlag("operator", "for a new cluster: your `NAME` in your certificate. Default: your user name"),
 			command.ListFlag("balancer", "for a new cluster: host `NAME` of a load balancer, which all certificates then have; repeat the flag for more"),
@@ -74,6 +75,7 @@ func invite(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	d, err := openDirectory(clusterDir(i))
+	d.OpenHealthPort = d.OpenHealthPort || i.Bool("open-health-port")
 	if errors.Is(err, fs.ErrNotExist) {
 		return inviteToNewCluster(i, d, nodes, time.Now().Add(valid))
 	}
@@ -166,7 +168,7 @@ func inviteToNewCluster(i *command.Invocation, d *directory, nodes []member, exp
 		next[2] = "Without a recovery node, administrators make it from key parts: see ceremonies.md."
 	}
 	if request != "" {
-		next = append(next, "Before that, let your CA sign "+request+", and save the", "certificate as "+operator.Files(d.path).Cert+".")
+		next = append([]string{"Let your CA also sign " + request + ", and save the", "certificate as " + operator.Files(d.path).Cert + "."}, next...)
 	}
 	next = append(next, "Keep a copy of "+d.path+" in a safe place, and never put it on a node.")
 	return d.writeInvitations(i, toJoin(nodes, plans), next...)
@@ -266,7 +268,7 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 	cluster, err := admin.OrderContext(ctx) // only a member of a working cluster answers this, and the next calls go to the same node
 	if err != nil {
 		return fmt.Errorf("%s is the directory of a cluster that does not answer, so no invitation was written: %w\n"+
-			"If no node was set up yet, use the invitations in that directory. If they are lost or have expired, begin again with a new directory (--dir).\n"+
+			"Only if no node was ever set up: use the invitations in that directory, or begin again with a new one (--dir).\n"+
 			"If the cluster is lost, prepare a machine for its backup with --restore", d.path, err)
 	}
 	if cluster.Instance != d.Instance {
@@ -326,6 +328,7 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 	var all []written
 	for n, v := range invitations {
 		v.Format, v.Instance, v.MoreHosts, v.CA = invitationFormat, d.Instance, d.MoreHosts, string(authority)
+		v.OpenHealthPort = d.OpenHealthPort
 		all = append(all, written{member: v.Node, File: d.invitationFile(v.Node)})
 		if v.Join != nil {
 			all[n].Expires = v.Join.Expires
@@ -345,13 +348,16 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 			t.AddRow(v.Number, v.Role, v.Host, filepath.Base(v.File))
 		}
 		t.Print(w)
-		command.PrintLine(w, "The invitations are in %s. They are secret: keep no copies.", d.path)
+		command.PrintLine(w, "The invitations are in %s. They are secret: delete them there afterwards.", d.path)
 		if !all[0].Expires.IsZero() {
 			command.PrintLine(w, "They expire at %s.", command.FormatTime(all[0].Expires))
 		}
 		command.PrintLine(w, "Move each one to its machine, and run there, in this order:")
 		for _, v := range all {
 			command.PrintLine(w, "    sudo tumbler setup %s    # on %s", filepath.Base(v.File), v.Host)
+		}
+		if ca == nil {
+			command.PrintLine(w, "Each of these writes a request for your CA, and says how to go on.")
 		}
 		for _, line := range next {
 			command.PrintLine(w, "%s", line)

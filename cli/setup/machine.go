@@ -218,7 +218,9 @@ func installCertificate(config node.Config, certificate []byte) error {
 	}
 	_, err := trial.CheckCertificate()
 	if err := errors.Join(err, os.Remove(trial.TLS.Cert)); err != nil {
-		return fmt.Errorf("node %d cannot use this certificate, and nothing was changed: %w", config.Number, err)
+		problem := strings.ReplaceAll(err.Error(), trial.TLS.Cert, "the new one")
+		return fmt.Errorf("node %d cannot use this certificate, and nothing was changed: %s\nYour own CA must copy the names and usages from the request: "+
+			"with openssl, give `-copy_extensions copy`", config.Number, problem)
 	}
 	return durable.ReplacePublic(config.TLS.Cert, certificate)
 }

@@ -3,6 +3,7 @@ package setup
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -42,7 +43,7 @@ func Command(s command.Streams) *urfave.Command {
 			command.BoolFlag("no-start", "only write the files"),
 			command.StringFlag("config-dir", "`DIRECTORY` for the configuration and the keys, "+usualPlaces.Config+" by default. With another one, you start the node yourself"),
 			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default. The systemd unit must be allowed to write there: see packages.md"),
-			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default. The same holds for it"),
+			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default. The systemd unit must be allowed to write there"),
 		}, command.OutputFlags()),
 		Subcommands: []*urfave.Command{inviteCommand(s)},
 		Action:      command.Action(s, setUp),
@@ -83,7 +84,7 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 	out := result{Number: config.Number, Config: m.file(configFile)}
 	switch {
 	case !exists(config.TLS.Cert):
-		out.Next = []string{"Let your CA sign " + m.file(requestFile) + ". The certificate needs all names", "of the request, and the usages serverAuth and clientAuth. Then run:",
+		out.Next = []string{"Let your CA sign " + m.file(requestFile) + ". It must copy the names and usages", "from the request (openssl: -copy_extensions copy). Then run:",
 			"    sudo tumbler setup --certificate FILE" + configDirFlag(m)}
 	case len(restoreSteps) > 0:
 		out.Next = restoreSteps
@@ -150,7 +151,9 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 		err = installCertificate(config, certificate)
 	}
 	if err == nil {
-		i.Infof("The certificate was installed. A running node uses it within 2 seconds.")
+		if pair, err := tls.LoadX509KeyPair(config.TLS.Cert, config.TLS.Key); err == nil {
+			i.Infof("The certificate was installed. It is valid until %s, and needs no restart.", pair.Leaf.NotAfter.UTC().Format(time.DateOnly))
+		}
 	}
 	return config, err
 }

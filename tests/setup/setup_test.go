@@ -85,13 +85,19 @@ func TestLifeOfACluster(t *testing.T) {
 	s.run("sha256sum tumbler-cluster/{env,cluster.json,node-3.pem} > sums; tumbler setup invite --restore --practice --number 3 --recovery " + s.host(4))
 	s.run("setup drill tumbler-cluster/practice/node-3.invite; sha256sum -c sums; grep -F "+s.host(4)+" tumbler-cluster/practice/env", "tumbler cluster backup restore")
 
+	// A node that was removed cannot come back with its old invitation.
+	s.lose("b")
+	s.run("tumbler tke unenroll --units 2 --yes --keynum 1; setup b second.invite")
+	s.start("b")
+	s.fail("setup b", "the join token has been used")
+
 	s.fail("tumbler setup invite --restore --recovery "+s.host(3), "the cluster still works")
 	s.fail("cp -r tumbler-cluster copy; rm copy/client-alice.key; tumbler setup invite --dir copy --restore --recovery "+s.host(3), "cannot find out")
 	s.fail("rm copy/cluster.json; tumbler setup invite --dir copy a b", "but no cluster.json")
 
 	// Everything is lost but the workstation, a backup and a sealing key.
 	hasBackup := func() bool {
-		return s.shell(`cp $(ls c/backups/*.tumbler | tail -n 1) backup; tumbler cluster backup show backup --output json | grep '"epoch": 5'`).Run() == nil
+		return s.shell(`for f in c/backups/*.tumbler; do cp $f backup; tumbler cluster backup show backup --output json | grep '"epoch": 5' && exit; done; false`).Run() == nil
 	}
 	s.waitFor("a scheduled backup after the last rotation", hasBackup)
 	s.run("rm c/backups/*")

@@ -207,6 +207,6 @@ func followInit(ctx context.Context, c *ceremony.Ceremony, digest string) error 
 	}
 	return c.PrintResult(status, func(w io.Writer) {
 		command.PrintLine(w, "OK\nThe selected service instance has been initialized.")
-		command.PrintLine(w, "Keep a copy of the files in CLOUDTKEFILES: they have the signature keys.\nNext: `tumbler kms key create --name NAME`.")
+		command.PrintLine(w, "Keep a copy of the directory $CLOUDTKEFILES: it has the signature keys.\nNext: `tumbler kms key create --name NAME`.")
 	})
 }

@@ -33,7 +33,8 @@ func RetiredCommand(s command.Streams) *urfave.Command {
 			{
 				Name:  "destroy",
 				Usage: "Destroy a retired master key in every recovery unit",
-				Description: "As many administrators sign as the signature threshold says. Backups that need this master key cannot be restored afterwards.\n" +
+				Description: "As many administrators sign as the signature threshold says. Backups that need this master key cannot be restored afterwards, unless they have " +
+					"the file of a crypto unit. Scheduled backups have that: delete the older ones too.\n" +
 					"A recovery unit that is down destroys its copy when its node is running again. Until then this command fails.\n\n" +
 					"Example:\n   tumbler tke retired-key destroy 84a639a9 --keynum 1,2 --yes",
 				ArgsUsage: "PATTERN",
@@ -167,7 +168,7 @@ func submitDestruction(ctx context.Context, c *ceremony.Ceremony, key client.Ret
 			return false, fmt.Errorf("crypto unit %d still has %v as its current master key: run `tumbler tke auto-recover` first", u.Number, o.Subject.Pattern)
 		}
 	}
-	if err := c.Confirm("Destroy the retired master key %s? Backups that need it cannot be restored afterwards.", key.Pattern); err != nil {
+	if err := c.Confirm("Destroy the retired master key %s? Backups that need it cannot be restored afterwards.\nOlder scheduled backups contain it, until you delete them.", key.Pattern); err != nil {
 		return false, err
 	}
 	digest, err := c.SignAndSubmit(ctx, o)
