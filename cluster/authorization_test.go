@@ -250,7 +250,9 @@ func TestPausedNodeConfirmsMembersFirst(t *testing.T) {
 	f.noError(one.authorize(two.id))
 	f.network.Cut(1, 2)
 	f.noError(one.authorize(two.id)) // a short disconnection does not matter
+	one.compareMu.Lock()             // a comparison that got its answer before the cut must end first
 	one.membersConfirmedAt.set(time.Now().Add(-time.Hour))
+	one.compareMu.Unlock()
 	f.isError(one.authorize(two.id), errMembersUnconfirmed)
 	f.network.Heal()
 	f.waitFor("both to be connected again", func() bool { return one.authorize(two.id) == nil })
