@@ -46,7 +46,7 @@ SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards deb image test test-package test-kills e2e rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
+.PHONY: help deps build cards deb image test test-package test-kills e2e conformance rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -97,6 +97,9 @@ test-kills: ## kill nodes in every state of a rotation, and at each step of a re
 
 e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tke` command, and the commands of docs/ceremonies.md
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/e2e
+
+conformance: deps ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed
+	@CGO_ENABLED=0 go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m
 
 rotation-modes: deps ## rotate the master key in every way (recovery units, key parts in files, smart cards), with KEYS=10000
 	CGO_ENABLED=1 go test $(TAGS) -count 1 -timeout 30m -v ./tests/rotationmodes -keys $(KEYS)
@@ -166,7 +169,7 @@ bench: build ## measure the speed of a rotation, and of its pipeline without a c
 micro: ## run the Go benchmarks (BENCH=regexp for some)
 	go test $(TAGS) -run '^$$' -bench '$(BENCH)' -benchmem ./...
 
-ci: lint test test-package demo leak-test leak-proof ## run all checks that a change must pass
+ci: lint test conformance test-package demo leak-test leak-proof ## run all checks that a change must pass
 	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
 	@$(MAKE) chaos KILLS=10
 	@$(MAKE) attack

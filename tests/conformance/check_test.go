@@ -1,0 +1,68 @@
+package conformance_test
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"net/http"
+	"testing"
+
+	kp "github.com/IBM/keyprotect-go-client"
+
+	"tumbler/api/client"
+	"tumbler/tests/harness"
+)
+
+// check is one line of the report. It runs once in each pass, at the same time as other checks. So it must look only at its own keys.
+type check struct {
+	name  string
+	run   func(e *env)
+	alone bool // no other check runs at the same time, because this one changes the instance. It must undo that with Cleanup
+}
+
+// env is the test of one check, and what the check needs to call the cluster. http.DefaultTransport trusts the CA of the cluster.
+type env struct {
+	*testing.T
+	cluster *harness.Cluster
+	node    uint32 // an operational node that does not lead, and is never killed
+
+	url      string // of that node: https://localhost:port
+	ca       string // path of the CA's certificate
+	instance string
+	apiKey   string // has the role Manager
+	prefix   string // for names, aliases and key rings. No other check or pass has it: p1c042-
+}
+
+// client returns the published Go client with an API key.
+func (e *env) client(apiKey string) *kp.Client {
+	e.Helper()
+	published, err := kp.New(kp.ClientConfig{BaseURL: e.url, TokenURL: e.url + "/identity/token", APIKey: apiKey, InstanceID: e.instance, Timeout: 60}, http.DefaultTransport)
+	e.ok(err)
+	return published
+}
+
+// newAPIKey returns the secret of a new API key with roles for the whole instance.
+func (e *env) newAPIKey(roles ...string) string {
+	e.Helper()
+	request := client.CreateAPIKeyRequest{Name: e.prefix + roles[0]}
+	for _, role := range roles {
+		request.Grants = append(request.Grants, client.Grant{Role: role})
+	}
+	created, err := e.cluster.KMS(e.node).CreateAPIKey(e.Context(), request)
+	e.ok(err)
+	return created.Secret
+}
+
+// ok ends the check if err is not nil.
+func (e *env) ok(err error) {
+	e.Helper()
+	if err != nil {
+		e.Fatal(err)
+	}
+}
+
+// trustCluster makes http.DefaultTransport trust the CA of the cluster, because the published Go client gets its tokens through it.
+func trustCluster(c *harness.Cluster) {
+	authorities := x509.NewCertPool()
+	authorities.AppendCertsFromPEM([]byte(c.ReadFile("pki/ca.pem")))
+	http.DefaultTransport = &http.Transport{TLSClientConfig: &tls.Config{RootCAs: authorities}, MaxIdleConnsPerHost: 32}
+}
