@@ -98,8 +98,8 @@ test-kills: ## kill nodes in every state of a rotation, and at each step of a re
 e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tke` command, and the commands of docs/ceremonies.md
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/e2e
 
-conformance: deps ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed
-	@CGO_ENABLED=0 go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m
+conformance: deps ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed (ONLY=quiet/go-client for some)
+	@CGO_ENABLED=0 go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
 rotation-modes: deps ## rotate the master key in every way (recovery units, key parts in files, smart cards), with KEYS=10000
 	CGO_ENABLED=1 go test $(TAGS) -count 1 -timeout 30m -v ./tests/rotationmodes -keys $(KEYS)

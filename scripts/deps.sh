@@ -29,10 +29,12 @@ if [ ${#missing[@]} -gt 0 ]; then
   apt-get install -y -qq --no-install-recommends "${missing[@]}"
 fi
 
-# Playwright and axe, for the tests of the web pages. npm writes node_modules/.package-lock.json.
-if ! [ tests/web/node_modules/.package-lock.json -nt tests/web/package-lock.json ]; then
-  npm ci --prefix tests/web --silent
-fi
+# Playwright and axe for the tests of the web pages, and the published Node.js client. npm writes node_modules/.package-lock.json.
+for dir in tests/web tests/conformance; do
+  if ! [ $dir/node_modules/.package-lock.json -nt $dir/package-lock.json ]; then
+    npm ci --prefix $dir --silent
+  fi
+done
 
 wanted=$(awk '$1 == "go" { print $2 }' go.mod)
 if ! command -v go >/dev/null; then

@@ -1,12 +1,16 @@
 package conformance_test
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"net/http"
 	"testing"
+	"time"
 
 	kp "github.com/IBM/keyprotect-go-client"
+	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
 	"tumbler/tests/harness"
@@ -29,7 +33,11 @@ type env struct {
 	ca       string // path of the CA's certificate
 	instance string
 	apiKey   string // has the role Manager
-	prefix   string // for names, aliases and key rings. No other check or pass has it: p1c042-
+	prefix   string // for names, aliases and key rings. No other check or pass has it: c0042-
+
+	ctx    context.Context // is also valid in Cleanup
+	kp     *kp.Client      // has apiKey
+	second *kp.Client      // has another API key, with the roles Manager and KeyPurge
 }
 
 // client returns the published Go client with an API key.
@@ -57,6 +65,51 @@ func (e *env) ok(err error) {
 	e.Helper()
 	if err != nil {
 		e.Fatal(err)
+	}
+}
+
+// must returns value, or ends the check with a panic if err is not nil.
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+// errorOf returns the error of a call with two results.
+func errorOf[T any](_ T, err error) error { return err }
+
+// equal ends the check unless got is want.
+func (e *env) equal(got, want any) {
+	e.Helper()
+	require.EqualValues(e, want, got)
+}
+
+// reasonOf returns the code of an error of the published Go client, or "".
+func reasonOf(err error) string {
+	if answer, ok := errors.AsType[*kp.Error](err); ok && len(answer.Reasons) > 0 {
+		return answer.Reasons[0].Code
+	}
+	return ""
+}
+
+// rejected ends the check unless err has this code.
+func (e *env) rejected(err error, code string) {
+	e.Helper()
+	if reasonOf(err) != code {
+		e.Fatalf("the call should fail with %s, but its error is: %v", code, err)
+	}
+}
+
+// waitFor waits until holds returns true.
+func (e *env) waitFor(what string, holds func() bool) {
+	e.Helper()
+	again := time.NewTicker(100 * time.Millisecond)
+	defer again.Stop()
+	for deadline := time.Now().Add(time.Minute); !holds(); <-again.C {
+		if time.Now().After(deadline) {
+			e.Fatalf("waited a minute for %s", what)
+		}
 	}
 }
 
