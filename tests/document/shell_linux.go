@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 
 	"tumbler/tests/harness"
@@ -19,7 +20,8 @@ import (
 type Shell struct {
 	t         *testing.T
 	dir       string
-	portShift int // difference between the ports that the test uses and those in the document
+	program   string // path of tumbler
+	portShift int    // difference between the ports that the test uses and those in the document
 	in        io.Writer
 	out       *bufio.Reader
 }
@@ -38,13 +40,16 @@ func NewShell(t *testing.T, nodes int, programs map[string]string) *Shell {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &Shell{t: t, dir: t.TempDir(), portShift: base - documentedBasePort}
+	s := &Shell{t: t, dir: t.TempDir(), program: harness.Program(t), portShift: base - documentedBasePort}
 	for name, env := range programs {
 		if err := os.MkdirAll(filepath.Join(s.dir, filepath.Dir(name)), 0o700); err != nil {
 			t.Fatal(err)
 		}
-		script := fmt.Sprintf("#!/bin/sh\n%s exec '%s' \"$@\"\n", env, os.Getenv("TUMBLER_BINARY"))
-		if err := os.WriteFile(filepath.Join(s.dir, name), []byte(script), 0o700); err != nil {
+		script := fmt.Sprintf("#!/bin/sh\n%s exec '%s' \"$@\"\n", env, s.program)
+		syscall.ForkLock.RLock() // a process that a parallel test starts now would inherit the open file, and the script could not run
+		err := os.WriteFile(filepath.Join(s.dir, name), []byte(script), 0o700)
+		syscall.ForkLock.RUnlock()
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -124,7 +129,7 @@ func (s *Shell) run(command string) (printed string, code int) {
 // stopCluster stops the cluster. If the test failed, it prints the end of each log.
 func (s *Shell) stopCluster() {
 	logs, _ := filepath.Glob(filepath.Join(s.dir, ".dev-cluster", "node-*", "log"))
-	if down, err := exec.Command(os.Getenv("TUMBLER_BINARY"), "dev", "down", "--dir", filepath.Join(s.dir, ".dev-cluster")).CombinedOutput(); err != nil {
+	if down, err := exec.Command(s.program, "dev", "down", "--dir", filepath.Join(s.dir, ".dev-cluster")).CombinedOutput(); err != nil {
 		s.t.Errorf("stopping the cluster: %v\n%s", err, down)
 	}
 	for _, log := range logs {

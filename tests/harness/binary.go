@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 
 	"tumbler/fsm"
@@ -110,13 +112,24 @@ func (c *Cluster) NextRelease(name string) string {
 	return program
 }
 
-// WithoutRaceDetector makes the nodes of a long test run without the race detector, which is several times faster. Use it only if another test runs the same
-// code with the race detector.
+// withoutRaceDetector has the names of the running tests that have called WithoutRaceDetector.
+var withoutRaceDetector sync.Map
+
+// WithoutRaceDetector makes the nodes of a long test and of its subtests run without the race detector, which is several times faster. Use it only if another
+// test runs the same code with the race detector.
 func WithoutRaceDetector(t *testing.T) {
-	t.Helper()
-	if raceDetector {
-		t.Setenv(binaryEnv, os.Getenv(binaryWithoutRaceEnv))
+	withoutRaceDetector.Store(t.Name(), true)
+	t.Cleanup(func() { withoutRaceDetector.Delete(t.Name()) })
+}
+
+// Program returns the path of the program that the nodes of a test run.
+func Program(t *testing.T) string {
+	for name := t.Name(); raceDetector && name != "."; name = path.Dir(name) {
+		if _, without := withoutRaceDetector.Load(name); without {
+			return os.Getenv(binaryWithoutRaceEnv)
+		}
 	}
+	return os.Getenv(binaryEnv)
 }
 
 // SkipUnderRaceDetector skips a long test if the tests have the race detector. target is the make target that runs the test without the race detector.

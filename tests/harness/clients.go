@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 
 	kp "github.com/IBM/keyprotect-go-client"
@@ -50,9 +51,8 @@ func (c *Cluster) KMS(numbers ...uint32) *client.KMS {
 	return keys
 }
 
-// KeyProtectClient returns IBM's Key Protect client, connected to one node. That client gets its tokens through http.DefaultTransport, so KeyProtectClient
-// makes http.DefaultTransport trust the CA of the cluster until the test ends.
-func (c *Cluster) KeyProtectClient(number uint32) *kp.Client {
+// Transport returns an HTTP transport that trusts the CA of the cluster.
+func (c *Cluster) Transport() *http.Transport {
 	c.t.Helper()
 	pem, err := os.ReadFile(c.Path("pki/ca.pem"))
 	if err != nil {
@@ -61,9 +61,17 @@ func (c *Cluster) KeyProtectClient(number uint32) *kp.Client {
 	authorities := x509.NewCertPool()
 	authorities.AppendCertsFromPEM(pem)
 	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: authorities, MinVersion: tls.VersionTLS13}, MaxIdleConnsPerHost: 32}
-	was := http.DefaultTransport
+	c.t.Cleanup(transport.CloseIdleConnections)
+	return transport
+}
+
+// KeyProtectClient returns IBM's Key Protect client, connected to one node. That client gets its tokens through http.DefaultTransport, so KeyProtectClient
+// makes http.DefaultTransport trust the CA of the cluster until the test ends. The test must not be parallel.
+func (c *Cluster) KeyProtectClient(number uint32) *kp.Client {
+	c.t.Helper()
+	was, transport := http.DefaultTransport, c.Transport()
 	http.DefaultTransport = transport
-	c.t.Cleanup(func() { http.DefaultTransport = was; transport.CloseIdleConnections() })
+	c.t.Cleanup(func() { http.DefaultTransport = was })
 	base := "https://" + c.Node(number).Address()
 	published, err := kp.New(kp.ClientConfig{
 		BaseURL: base, TokenURL: base + "/identity/token", APIKey: c.APIKey, InstanceID: c.Instance, Timeout: 30,
@@ -101,7 +109,8 @@ func (c *Cluster) UseCards() { c.cards = true }
 func (c *Cluster) Run(args ...string) (string, error) {
 	c.t.Helper()
 	command := exec.CommandContext(c.t.Context(), c.Binary(), args...)
-	command.Env = append(append(os.Environ(), c.Environment()...), "TUMBLER_SIGKEY_PASSWORD="+c.sigKeyPassword, "TUMBLER_KEYPART_PASSWORD="+c.keyPartPassword)
+	passwords := []string{"TUMBLER_SIGKEY_PASSWORD=" + c.sigKeyPassword, "TUMBLER_KEYPART_PASSWORD=" + c.keyPartPassword}
+	command.Env = slices.Concat(os.Environ(), c.Environment(), passwords, c.CommandEnv)
 	var out bytes.Buffer
 	command.Stdout, command.Stderr = &out, &out
 	err := command.Run()

@@ -21,8 +21,9 @@ import (
 
 // Cluster has the nodes of one test.
 type Cluster struct {
-	*devcluster.Cluster         // has the directory, the certificates and the API key
-	Nodes               []*Node // Nodes[n-1] is node n
+	*devcluster.Cluster          // has the directory, the certificates and the API key
+	Nodes               []*Node  // Nodes[n-1] is node n
+	CommandEnv          []string // Run adds these variables to the environment of commands
 
 	t           *testing.T // the running test, or the subtest that Sub runs
 	nodeBinary  string     // path of the program that the nodes run
@@ -95,7 +96,7 @@ func newCluster(t *testing.T) *Cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &Cluster{Cluster: created, t: t, nodeBinary: os.Getenv(binaryEnv)}
+	c := &Cluster{Cluster: created, t: t, nodeBinary: Program(t)}
 	if c.nodeBinary == "" {
 		t.Fatal("there is no program to run: the package's TestMain must call harness.Main")
 	}

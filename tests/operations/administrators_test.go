@@ -12,6 +12,7 @@ import (
 // TestAdministratorsAndRetiredKeys replaces an administrator who has lost a signature key, and destroys retired master keys. A crypto unit that is down during
 // an order must apply the order when it starts again.
 func TestAdministratorsAndRetiredKeys(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 2)
 	keys := c.MustCreateKeys(30)

@@ -17,6 +17,7 @@ import (
 // TestTheAuditLogOfANode checks that the audit log of a node has every call, also if the node is killed. A node that cannot write its audit log must reject
 // calls. `tumbler audit verify` must find changes to the files.
 func TestTheAuditLogOfANode(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)
 	dir := filepath.Join(c.Node(1).DataDir(), "audit")

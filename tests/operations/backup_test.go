@@ -25,6 +25,7 @@ import (
 // TestALostClusterIsRestored restores a cluster from a backup with the file of a crypto unit, and a sealing key. Then it restores the cluster again, from a
 // backup without such a file. The file then comes from a newer backup, and has the master key of the older backup as a retired key.
 func TestALostClusterIsRestored(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)
 	keys := c.MustCreateKeys(30)
@@ -61,9 +62,9 @@ func TestALostClusterIsRestored(t *testing.T) {
 		}
 		c.ReplaceFile("node-1/other.yaml", strings.Replace(c.ReadFile("node-1/node.yaml"), "data_dir: data", "data_dir: other", 1))
 		mustWrite(t, whole+"-clock", "-24h")
-		t.Setenv("TUMBLER_CLOCK", whole+"-clock")
+		c.CommandEnv = []string{"TUMBLER_CLOCK=" + whole + "-clock"}
 		refused("set the clock first", whole)
-		t.Setenv("TUMBLER_CLOCK", "")
+		c.CommandEnv = nil
 		good := mustRead(t, whole)
 		spoilt := []byte(good)
 		spoilt[len(spoilt)/2] ^= 1
@@ -283,13 +284,14 @@ func mustWrite(t *testing.T, path, content string) {
 // TestARestoreIsKilledAtEachOfItsSteps kills a restore before and after each step that changes the disk. Afterwards either the restore is complete, or the node
 // does not start and logs why, and the same command completes the restore. At the end the cluster must work.
 func TestARestoreIsKilledAtEachOfItsSteps(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)
 	keys := c.MustCreateKeys(20)
 	r := &restoreTest{cluster: c, file: filepath.Join(t.TempDir(), "backup"), failpointDir: t.TempDir()}
 	c.MustRun("cluster", "backup", "save", "--unit", "2", r.file)
 	c.Kill(1, 2)
-	t.Setenv("TUMBLER_FAILPOINTS", r.failpointDir)
+	c.CommandEnv = []string{"TUMBLER_FAILPOINTS=" + r.failpointDir}
 	passages := r.countPassages(t)
 	if passages["after-restored"] != 1 || passages["before-unit-file-rename"] != 1 || passages["after-cluster-create"] == 0 {
 		t.Fatalf("the restore should reach the failpoints of all its steps, but reaches only %v", passages)

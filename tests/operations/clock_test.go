@@ -18,6 +18,7 @@ import (
 // TestOneWrongClockDecidesNothing sets the clock of one node hours ahead, and then days back, while the node is a follower and while it is the leader. Keys can
 // still be purged and restored only when the time of the cluster allows it, which most clocks decide. Nodes can still join, and the master key can be rotated.
 func TestOneWrongClockDecidesNothing(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const wrong = 2
 	c := harness.NewCluster(t, 2, 1)
@@ -130,12 +131,12 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 // answer.
 func newTokenCaller(t *testing.T, c *harness.Cluster, issuer uint32) func(node uint32, method, path string) (int, string) {
 	t.Helper()
-	_ = c.KeyProtectClient(issuer) // makes http.DefaultTransport trust the cluster's certificate authority
+	caller := &http.Client{Transport: c.Transport()}
 	both, err := c.KMS(issuer).CreateAPIKey(t.Context(), client.CreateAPIKeyRequest{Name: "both", Grants: []client.Grant{{Role: client.RoleManager}, {Role: client.RoleKeyPurge}}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	answer, err := http.PostForm("https://"+c.Node(issuer).Address()+"/identity/token",
+	answer, err := caller.PostForm("https://"+c.Node(issuer).Address()+"/identity/token",
 		url.Values{"grant_type": {"urn:ibm:params:oauth:grant-type:apikey"}, "apikey": {both.Secret}})
 	if err != nil {
 		t.Fatal(err)
@@ -156,7 +157,7 @@ func newTokenCaller(t *testing.T, c *harness.Cluster, issuer uint32) func(node u
 		request.Header.Set("Authorization", "Bearer "+token.Text)
 		request.Header.Set("Bluemix-Instance", c.Instance)
 		request.Header.Set("Prefer", "return=representation")
-		answer, err := http.DefaultClient.Do(request)
+		answer, err := caller.Do(request)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -15,6 +15,7 @@ import (
 // TestADivergedNodeStops changes a record in the store of one node. `tumbler cluster digest` must find the difference, and the node must stop. The node must
 // not run again until an operator has removed its store, and it has joined the cluster again. The other nodes continue.
 func TestADivergedNodeStops(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const odd = 3
 	c := harness.NewCluster(t, 3, 1)
@@ -67,6 +68,7 @@ func TestADivergedNodeStops(t *testing.T) {
 // TestAQuarantinedKeyIsRestored damages a key on every disk. The damaged key blocks a rotation until a quorum quarantines it. Then the owner imports the key
 // material again, the key unwraps old data, and the next rotation rewraps it.
 func TestAQuarantinedKeyIsRestored(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustCreateKeys(20)

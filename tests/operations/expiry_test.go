@@ -22,7 +22,7 @@ import (
 
 // TestCertificatesExpire lets the certificates of a whole cluster expire, and renews them.
 func TestCertificatesExpire(t *testing.T) {
-	t.Parallel()        // the test mostly waits
+	t.Parallel()
 	var posted sync.Map // the texts of the notifications that a webhook got
 	receiver := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		var event struct{ Data client.Notification }

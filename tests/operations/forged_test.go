@@ -18,6 +18,7 @@ import (
 // TestForgedMessagesDoNotAdvanceARotation proposes statements, a cancel order and an approval with invalid signatures, as an attacker on the host of a member
 // can do. The cluster must reject them, and the rotation must continue.
 func TestForgedMessagesDoNotAdvanceARotation(t *testing.T) {
+	t.Parallel()
 	const compromised, victim = 1, 2
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustCreateKeys(20)

@@ -19,6 +19,7 @@ import (
 // TestNotificationsReachAnotherSystem kills nodes while another system gets notifications by a webhook. That system must get each of them, in their order, although
 // it does not answer at first and the leader changes.
 func TestNotificationsReachAnotherSystem(t *testing.T) {
+	t.Parallel()
 	var mu sync.Mutex
 	var received []uint64 // numbers of notifications; a repeated one counts once
 	isDown := true

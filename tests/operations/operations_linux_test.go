@@ -25,6 +25,7 @@ const diskLow = "DISK_SPACE_LOW_ERR"
 //
 // When the disk has free space again, everything works.
 func TestADiskFillsUp(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const small, low, reserve = 2, 96, 32
 	c := harness.NewCluster(t, 3, 1, harness.SmallDisk(small, 640, low, reserve))
@@ -182,6 +183,7 @@ func waitForLowDisk(t *testing.T, c *harness.Cluster, number uint32, low bool) {
 // TestTheOperationsDocumentIsTrue runs the commands of docs/operations.md in their order. The document upgrades a cluster to a new release, which the second
 // program stands for.
 func TestTheOperationsDocumentIsTrue(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	programs := map[string]string{"bin/tumbler": "", "new/tumbler": "TUMBLER_FEATURE_LEVEL=2"}
 	document.NewShell(t, 4, programs).RunDocument("../../docs/operations.md", 30)

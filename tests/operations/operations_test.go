@@ -23,6 +23,7 @@ func TestMain(m *testing.M) {
 
 // TestUserMistakesAreExplained makes typical mistakes of operators. Each error must say what to do.
 func TestUserMistakesAreExplained(t *testing.T) {
+	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	c.Sub("MembersShowHowFarEachNodeIs", func(t *testing.T) {
 		c.MustCreateKeys(3)

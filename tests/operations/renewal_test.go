@@ -24,6 +24,7 @@ import (
 // TestRenewalWithoutARestart replaces certificates and a sealing key while the nodes are running. If a new file is invalid, the node must log that, and
 // continue with the previous certificate or key. The cluster must also continue if nobody reads the log of a node, or if a disk hangs.
 func TestRenewalWithoutARestart(t *testing.T) {
+	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustCreateKeys(20)
 	waitForLog := func(number uint32, text string) {

@@ -23,7 +23,7 @@ type scheduleTest struct {
 }
 
 func TestScheduledBackups(t *testing.T) {
-	t.Parallel() // the test mostly waits
+	t.Parallel()
 	s := &scheduleTest{t: t, dir: filepath.Join(t.TempDir(), "backups")}
 	c := harness.NewCluster(t, 2, 1, harness.Uninitialized, func(c *harness.Cluster) {
 		s.configure(c)

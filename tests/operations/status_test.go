@@ -75,6 +75,7 @@ func (w logWatch) mustHaveOnly(t *testing.T, texts ...string) {
 
 // TestStatusOfASickCluster takes one cluster through the states that operators meet. In each it checks the verdict, the exit code, the advice and the logs.
 func TestStatusOfASickCluster(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const healthy, failed, degraded, unavailable = 0, 1, 3, 4
 	const gone, back, attempt = "a node does not answer", "a node answers again", "a member does not answer" // the last one is at debug level

@@ -13,6 +13,7 @@ import (
 // TestThrottledRotation limits the rate of a rewrap, and pauses it. All nodes must respect the limit and the pause, also after the leader was killed and after
 // all nodes have restarted. No crypto unit may lose its partitions.
 func TestThrottledRotation(t *testing.T) {
+	t.Parallel()
 	c := harness.NewCluster(t, 3, 1)
 	keys := c.MustCreateKeys(200)
 

@@ -18,6 +18,7 @@ const removedMessage = "crypto unit was removed from its instance"
 
 // TestUnitsComeAndGo removes and adds crypto units with their nodes, while nodes are lost and killed. No key may be lost.
 func TestUnitsComeAndGo(t *testing.T) {
+	t.Parallel()
 	c := harness.NewCluster(t, 3, 2)
 	keys := c.MustCreateKeys(60)
 
@@ -155,6 +156,7 @@ func mustRotate(t *testing.T, c *harness.Cluster, keys *harness.Keys) {
 // TestUnitsAreZeroizedInARotation zeroizes a crypto unit right before the cutover, and in a second rotation right after it. The cluster must fence the unit,
 // and lose no key. When the unit is enrolled again, it must get the new master key.
 func TestUnitsAreZeroizedInARotation(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	// The fence timeout is long, so that the cluster does not fence another unit only because the machine is busy.
 	c := harness.NewCluster(t, 2, 1, harness.Timeouts(8*time.Second, 30*time.Second))
@@ -236,6 +238,7 @@ const unitFile = "node-2/data/unit/unit.sealed"
 // TestAUnitIsRolledBack replaces the file of a crypto unit by an older copy. The node must stop. After a quorum has zeroized the unit, it can join the cluster
 // again as a new unit.
 func TestAUnitIsRolledBack(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustCreateKeys(20)
@@ -289,6 +292,7 @@ func TestAUnitIsRolledBack(t *testing.T) {
 // TestCurrentRegisterIsClearedAndRecovered orders a crypto unit to clear its current register, and kills its node before the unit can do so. After the restart
 // the unit must clear the register, and can then get the master key again.
 func TestCurrentRegisterIsClearedAndRecovered(t *testing.T) {
+	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustCreateKeys(20)
 	c.TransferLeadership(1)

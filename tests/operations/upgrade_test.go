@@ -12,6 +12,7 @@ import (
 
 // TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo runs a cluster with two builds of the program.
 func TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo(t *testing.T) {
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1)
 	const former = ""

@@ -61,7 +61,7 @@ setup() { tumbler setup --config-dir $1/etc --data-dir $1/data --backup-dir $1/b
 `
 	command := exec.Command("bash", "-c", prelude+line)
 	command.Dir = s.dir
-	command.Env = append(os.Environ(), "USER=alice", "TUMBLER_AGE_WORK_FACTOR=10", "TUMBLER_SIGKEY_PASSWORD=three otters juggle 7 lamps")
+	command.Env = append(os.Environ(), "TUMBLER_BINARY="+harness.Program(s.t), "USER=alice", "TUMBLER_AGE_WORK_FACTOR=10", "TUMBLER_SIGKEY_PASSWORD=three otters juggle 7 lamps")
 	return command
 }
 
