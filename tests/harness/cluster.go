@@ -306,20 +306,17 @@ const waitTimeout = 5 * time.Minute
 // WaitFor waits until holds returns true. After waitTimeout it fails the test with the last text that holds returned. what names the condition in that message.
 func (c *Cluster) WaitFor(what string, holds func() (bool, string)) {
 	c.t.Helper()
-	deadline := time.NewTimer(waitTimeout)
-	defer deadline.Stop()
-	again := time.NewTicker(20 * time.Millisecond)
-	defer again.Stop()
-	for {
+	for start := time.Now(); ; {
 		done, seen := holds()
 		if done {
 			return
 		}
-		select {
-		case <-deadline.C:
+		waited := time.Since(start)
+		if waited > waitTimeout {
 			c.t.Fatalf("waited %v for %s. Last state: %s", waitTimeout, what, seen)
-		case <-again.C:
 		}
+		// Many conditions start a command or a TLS connection. The pause grows, so that a long wait leaves the processors to the nodes.
+		time.Sleep(min(max(waited/10, 20*time.Millisecond), 200*time.Millisecond))
 	}
 }
 
