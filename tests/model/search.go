@@ -22,7 +22,7 @@ var sources embed.FS
 type Search struct {
 	Defines  []string // preprocessor macros of the model: sizes, faults, and a planted bug
 	Liveness bool     // search for runs that never reach the required end, instead of wrong states
-	Large    bool     // the search is long, so that compiling it with optimization saves time
+	Large    bool     // the search is long, so that gcc with optimization saves time. For a short one tcc is used, which compiles 50 times faster
 }
 
 // Outcome is the result of a search.
@@ -63,14 +63,14 @@ func run(ctx context.Context, dir, pan string, arguments ...string) (Outcome, st
 	return outcome, string(out), err
 }
 
-// build creates the search program, and returns its path. spin generates its source code from the model, and gcc compiles it.
+// build creates the search program, and returns its path. spin generates its source code from the model, and a C compiler compiles it.
 func (s Search) build(ctx context.Context, dir string) (string, error) {
 	if err := os.CopyFS(dir, sources); err != nil {
 		return "", err
 	}
-	settings := []string{"-O0", "-w", "-DVECTORSZ=4096", "-DMEMLIM=" + strconv.Itoa(memoryMiB), "-o", "pan", "pan.c"}
+	compiler, settings := "tcc", []string{"-w", "-DVECTORSZ=4096", "-DMEMLIM=" + strconv.Itoa(memoryMiB), "-o", "pan", "pan.c"}
 	if s.Large {
-		settings[0] = "-O2"
+		compiler, settings = "gcc", append(settings, "-O2")
 	}
 	if s.Liveness {
 		settings = append(settings, "-DNOFAIR")
@@ -83,7 +83,7 @@ func (s Search) build(ctx context.Context, dir string) (string, error) {
 	}
 	for _, step := range []*exec.Cmd{
 		exec.CommandContext(ctx, "spin", append(generate, "rotation.pml")...),
-		exec.CommandContext(ctx, "gcc", settings...),
+		exec.CommandContext(ctx, compiler, settings...),
 	} {
 		step.Dir = dir
 		if out, err := step.CombinedOutput(); err != nil {
