@@ -27,10 +27,10 @@ type Sealer struct {
 const sealedKeyFormat = 1
 
 // NewSealingKey returns the content of a new sealing.key_file.
-func NewSealingKey() []byte {
+func NewSealingKey() string {
 	key := make([]byte, sealingKeySize)
 	rand.Read(key)
-	return append(base64.StdEncoding.AppendEncode(nil, key), '\n')
+	return base64.StdEncoding.EncodeToString(key) + "\n"
 }
 
 // NewSealer returns a Sealer with the keys in the file at path, which has the form of sealing.key_file.

@@ -8,7 +8,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
-	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -29,6 +28,7 @@ import (
 	"tumbler/cli/pki"
 	"tumbler/durable"
 	"tumbler/label"
+	"tumbler/node"
 )
 
 // Cluster has the nodes below one directory, and the API key, password and certificates that give access to them.
@@ -290,19 +290,12 @@ sealing: {key_file: sealing.key}
 %[5]s
 `, c.Instance, n.Number, n.Role, listen, settings)
 	c.Nodes = append(c.Nodes, n)
-	return errors.Join(os.Mkdir(n.Dir, 0o700), os.WriteFile(n.Path("sealing.key"), []byte(NewSealingKey()), 0o600),
+	return errors.Join(os.Mkdir(n.Dir, 0o700), os.WriteFile(n.Path("sealing.key"), []byte(node.NewSealingKey()), 0o600),
 		os.WriteFile(n.Path("node.yaml"), []byte(configuration), 0o600))
 }
 
 func (c *Cluster) attach(n *Node) {
 	n.cluster, n.Dir, n.HTTP = c, c.Path(fmt.Sprintf("node-%d", n.Number)), &http.Client{Timeout: 5 * time.Second}
-}
-
-// NewSealingKey returns the content of a new sealing key file.
-func NewSealingKey() string {
-	key := make([]byte, 32)
-	rand.Read(key)
-	return base64.StdEncoding.EncodeToString(key) + "\n"
 }
 
 // ClientConfig returns an operator's access to the nodes. The client tries them in this order.

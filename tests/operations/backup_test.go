@@ -18,7 +18,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/backup"
-	"tumbler/cli/devcluster"
+	"tumbler/node"
 	"tumbler/tests/harness"
 )
 
@@ -50,7 +50,7 @@ func TestALostClusterIsRestored(t *testing.T) {
 		mustFail(t, c, "is not empty", "cluster", "backup", "restore", whole, "--config", config, "--lost", "--yes")
 		mustWrite(t, kept, c.ReadFile("node-2/sealing.key"))
 		c.WipeDisk(2)
-		c.ReplaceFile("node-2/sealing.key", devcluster.NewSealingKey()) // the old key is only in the file kept
+		c.ReplaceFile("node-2/sealing.key", node.NewSealingKey()) // the old key is only in the file kept
 		refused := func(message, file string, flags ...string) {
 			t.Helper()
 			mustFail(t, c, message, append([]string{"cluster", "backup", "restore", file, "--config", config, "--lost", "--yes"}, flags...)...)
@@ -80,9 +80,9 @@ func TestALostClusterIsRestored(t *testing.T) {
 		refused("no sealing key in", whole)
 		c.ReplaceFile("node-2/sealing.key", mustRead(t, kept)) // the configuration names the right key, but the flag names another one
 		wrong := filepath.Join(dir, "wrong.key")
-		mustWrite(t, wrong, devcluster.NewSealingKey())
+		mustWrite(t, wrong, node.NewSealingKey())
 		refused("no sealing key in "+wrong, whole, "--sealing-key", wrong)
-		c.ReplaceFile("node-2/sealing.key", devcluster.NewSealingKey())
+		c.ReplaceFile("node-2/sealing.key", node.NewSealingKey())
 		refused("is not the file of a crypto unit", state, "--unit-file", kept)
 		refused("is a backup without the file of a crypto unit", state, "--unit-file", state)
 		refused("has no file of a crypto unit", state, "--sealing-key", kept)

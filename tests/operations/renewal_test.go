@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/cli/devcluster"
+	"tumbler/node"
 	"tumbler/tests/harness"
 )
 
@@ -59,7 +59,7 @@ func TestRenewalWithoutARestart(t *testing.T) {
 		keys.MustUnwrapAll()
 	})
 	c.Sub("SealingKey", func(t *testing.T) {
-		old, fresh := c.ReadFile("node-2/sealing.key"), devcluster.NewSealingKey()
+		old, fresh := c.ReadFile("node-2/sealing.key"), node.NewSealingKey()
 		c.ReplaceFile("node-2/sealing.key", fresh)
 		waitForLog(2, "keep the previous key on a second line")
 		c.ReplaceFile("node-2/sealing.key", fresh+old)
@@ -72,7 +72,7 @@ func TestRenewalWithoutARestart(t *testing.T) {
 
 		// Now the sealing key changes while the node is not running. The node must encrypt the unit's file with the new key before the old key is removed.
 		c.Stop(2)
-		another := devcluster.NewSealingKey()
+		another := node.NewSealingKey()
 		c.ReplaceFile("node-2/sealing.key", another+fresh)
 		c.Start(2)
 		c.WaitFor("the file to be encrypted with the new key", func() (bool, string) {

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/cli/devcluster"
+	"tumbler/node"
 	"tumbler/tests/harness"
 )
 
@@ -62,7 +62,7 @@ func TestScheduledBackups(t *testing.T) {
 	})
 	c.Sub("ABackupThatCannotBeRestoredDoesNotCount", func(t *testing.T) {
 		before, key := s.files(), c.ReadFile("node-3/sealing.key")
-		c.ReplaceFile("node-3/sealing.key", devcluster.NewSealingKey())
+		c.ReplaceFile("node-3/sealing.key", node.NewSealingKey())
 		s.letPass(90 * time.Minute)
 		if b := s.waitFor("a failure", func(b client.NodeBackups) bool { return b.Overdue && strings.Contains(b.Error, "no sealing key") }); b.File != last.File {
 			t.Errorf("the last good backup should still be %s: %+v", last.File, b)
