@@ -13,8 +13,8 @@ FUZZTIME ?= 10s
 BENCH ?= .
 SEALING ?= on
 ONLY ?=
-# The packages with the longest tests are first, so that they start first.
-TEST ?= ./tests/operations ./cluster ./tests/alerts ./tests/web ./tests/e2e ./tests/cluster ./tests/rotationmodes ./tests/kills ./rewrap ./...
+# The packages with the longest tests are first, so that they start first. Those that mostly wait alternate with those that mostly compute.
+TEST ?= ./tests/operations ./cluster ./cli ./tests/web ./tests/cluster ./tests/alerts ./fsm ./tests/e2e ./tests/kills ./tests/rotationmodes ./rewrap ./...
 # These packages are tested without the race detector. It would find nothing, and make the tests ten times slower: a simulated cluster runs in one goroutine,
 # the model in another program, and planted bugs are only type-checked.
 WITHOUT_RACE_DETECTOR := tumbler/tests/sim tumbler/tests/model tumbler/tests/mutants
@@ -36,7 +36,7 @@ export GOFLAGS ?= -buildvcs=false
 export GORACE ?= atexit_sleep_ms=0
 
 # A released program links no C code, and erases the memory in which it used keys (runtime/secret). Only support for smart cards needs C: see the target cards.
-# Lint and demo use the same settings as a release, so that they share its compiled packages.
+# Lint, demo and the tests without the race detector use the same settings as a release, so that they share its compiled packages.
 RELEASE := CGO_ENABLED=0 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 WITH_CARDS := CGO_ENABLED=1 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 # The linker writes the version into the program, so a new commit changes no compiled package. `make build VERSION=0.1.0` chooses another version.
@@ -46,7 +46,7 @@ SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards deb image test test-package test-kills e2e conformance rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
+.PHONY: help deps build cards deb image test test-computing test-with-race-detector test-package test-kills e2e conformance rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -72,19 +72,28 @@ image: build ## build the container image tumbler (CONTAINERS=docker for another
 	cp bin/tumbler LICENSE bin/image
 	$(CONTAINERS) build --file packaging/Containerfile --build-arg VERSION=$(VERSION) --tag tumbler bin/image
 
-# -vet=off, because `make lint` runs go vet. The timeout is long because the machine may be busy with other programs.
 test: deps ## run all tests with the race detector (TEST=./fsm/... for some)
-	CGO_ENABLED=1 go build $(RACE) -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-race ./cli/tumbler
-	CGO_ENABLED=0 go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
+	@$(MAKE) --jobs 2 --keep-going test-computing test-with-race-detector
+
+# -vet=off, because `make lint` runs go vet. The timeout is long because the machine may be busy with other programs.
+GO_TEST := go test -vet=off $(TAGS) -timeout 60m
+
+# These tests only compute, so they can use the time in which the others wait. With nice they do not make the others miss a timeout.
+test-computing:
 	packages=$$(go list $(TAGS) $(TEST)); \
-	plain=$$(grep -xF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
-	others=$$(grep -vxF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
+	packages=$$(grep -xF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
+	[ -z "$$packages" ] || $(RELEASE) nice -n 19 $(GO_TEST) $$packages
+
+test-with-race-detector:
+	CGO_ENABLED=1 go build $(RACE) -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-race ./cli/tumbler
+	$(RELEASE) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
+	packages=$$(go list $(TAGS) $(TEST)); \
+	packages=$$(grep -vxF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
 	failed=0; \
-	[ -z "$$plain" ] || CGO_ENABLED=0 go test -vet=off $(TAGS) $$plain || failed=1; \
-	! grep -qx tumbler/cluster <<<"$$packages" || CGO_ENABLED=0 go test -vet=off $(TAGS) -run 'Move|Address' ./cluster || failed=1; \
-	[ -z "$$others" ] || \
+	! grep -qx tumbler/cluster <<<"$$packages" || $(RELEASE) $(GO_TEST) -run 'Move|Address' ./cluster || failed=1; \
+	[ -z "$$packages" ] || \
 		CGO_ENABLED=1 TUMBLER_BINARY=$(CURDIR)/bin/tumbler-race TUMBLER_BINARY_WITHOUT_RACE_DETECTOR=$(CURDIR)/bin/tumbler-points \
-		go test $(RACE) -vet=off $(TAGS) -timeout 60m -p $(PACKAGES) $$others || failed=1; \
+		$(GO_TEST) $(RACE) -p $(PACKAGES) $$packages || failed=1; \
 	exit $$failed
 
 test-package: deps deb ## install the package on bare Debian machines with systemd, set up a cluster and use it; run the container image (as root)
@@ -99,7 +108,7 @@ e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tk
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/e2e
 
 conformance: deps ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed (ONLY=quiet/go-client for some)
-	@CGO_ENABLED=0 go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
+	@$(RELEASE) go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
 rotation-modes: deps ## rotate the master key in every way (recovery units, key parts in files, smart cards), with KEYS=10000
 	CGO_ENABLED=1 go test $(TAGS) -count 1 -timeout 30m -v ./tests/rotationmodes -keys $(KEYS)
@@ -138,8 +147,8 @@ mutants: deps ## plant bugs, one at a time, and check that a test catches each (
 	@$(RELEASE) go run $(TAGS) ./tests/mutants -only '$(ONLY)'
 
 chaos: deps ## inject faults into a cluster in use until KILLS=200 nodes were killed (as root; SEED=1; ONLY=kill for one kind of fault)
-	@CGO_ENABLED=0 go build $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
-	@CGO_ENABLED=0 go build $(TAGS) -o bin/chaos ./tests/chaos
+	@$(RELEASE) go build $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
+	@$(RELEASE) go build $(TAGS) -o bin/chaos ./tests/chaos
 	@bin/chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)"
 
 attack: build ## attack a cluster, and print a line for each attempt (ONLY=regexp for some)

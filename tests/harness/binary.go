@@ -64,7 +64,7 @@ func buildBinary(name, binary string, race bool) error {
 	if err != nil {
 		return fmt.Errorf("go env GOMOD: %w", err)
 	}
-	args, env := []string{"build", "-tags", "hashicorpmetrics,failpoints", "-o", binary}, append(os.Environ(), "GOFLAGS=-buildvcs=false")
+	args, env := []string{"build", "-buildvcs=false", "-tags", "hashicorpmetrics,failpoints", "-o", binary}, os.Environ()
 	if overlay := os.Getenv(overlayEnv); overlay != "" {
 		args = append(args, "-overlay", overlay)
 	}
