@@ -90,6 +90,18 @@ rewrap:
   # cluster. 24h turns that off.
   # max_client_latency: 20ms
 
+# Times and networks in the rules for keys: see docs/policies.md. All nodes need the same values.
+keys:
+  # How long after it was disabled a key can be enabled again.
+  # enable_after: 30s
+  # How long after its deletion a key can be restored, and how long after it a key can be purged.
+  # restore_after: 30s
+  # purge_after: 4h
+  # The length of a month in rotation policies. Make it shorter only to try out a policy.
+  # policy_month: 720h
+  # The networks that the policy allowedNetwork calls private.
+  # private_networks: [127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "::1/128", "fc00::/7"]
+
 # Systems that get every new notification, at most 8. Any node may have to send them, so all nodes need the same ones: see
 # docs/notifications.md. Default: none.
 # webhooks:

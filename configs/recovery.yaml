@@ -103,6 +103,13 @@ rewrap:
 #     # The certificate of the CA that issued the receiver's certificate. Default: the CAs of the system.
 #     ca: /etc/tumbler/webhook-ca.pem
 
+# The rules for keys: see operational.yaml. A recovery node needs the same values, since it rotates keys by their policies while it is the leader.
+keys:
+  # enable_after: 30s
+  # restore_after: 30s
+  # purge_after: 4h
+  # policy_month: 720h
+
 log:
   # trace, debug, info, warn or error
   # level: info

@@ -13,10 +13,11 @@ type Use uint8
 
 // Values of Use. Blobs contain the numbers, so they never change.
 const (
-	UseRoot     Use = 1 // root key: wraps and unwraps data of programs
-	UseStandard Use = 2 // standard key: a payload that programs may read
-	UseMAC      Use = 3 // key for HMAC-SHA-256, which only Tumbler itself uses
-	UseKEK      Use = 4 // key that encrypts keys for other key stores
+	UseRoot      Use = 1 // root key: wraps and unwraps data of programs
+	UseStandard  Use = 2 // standard key: a payload that programs may read
+	UseMAC       Use = 3 // key for HMAC-SHA-256, which only Tumbler itself uses
+	UseKEK       Use = 4 // key that encrypts keys for other key stores
+	UseTransport Use = 5 // RSA key of an import token: decrypts root keys that programs import
 )
 
 // Header describes the key in a blob. The header is not encrypted, but it is authenticated together with the key: a unit rejects the blob if
@@ -54,7 +55,7 @@ const (
 
 // append appends the encoded header to b.
 func (h *Header) append(b []byte) ([]byte, error) {
-	if h.Use < UseRoot || h.Use > UseKEK || h.Class < order.SystemInternal || h.Class > order.EP11 ||
+	if h.Use < UseRoot || h.Use > UseTransport || h.Class < order.SystemInternal || h.Class > order.EP11 ||
 		len(h.Owner) > math.MaxUint8 || len(h.Attributes) > maxAttributes {
 		return nil, errorf(ErrInvalidBlob, "one of these is out of range: use %d, class %d, owner of %d bytes, attributes of %d bytes",
 			h.Use, h.Class, len(h.Owner), len(h.Attributes))
@@ -79,7 +80,7 @@ func headerLength(blob []byte) (int, error) {
 	if blob[0] != blobFormat {
 		return 0, errorf(ErrInvalidBlob, "its format %d is unknown: this release knows format %d", blob[0], blobFormat)
 	}
-	if use := Use(blob[1]); use < UseRoot || use > UseKEK || blob[2] < byte(order.SystemInternal) || blob[2] > byte(order.EP11) || blob[3] != 0 {
+	if use := Use(blob[1]); use < UseRoot || use > UseTransport || blob[2] < byte(order.SystemInternal) || blob[2] > byte(order.EP11) || blob[3] != 0 {
 		return 0, errorf(ErrInvalidBlob, "its use %d or class %d is unknown", blob[1], blob[2])
 	}
 	n := fixedHeaderSize + 1 + int(blob[fixedHeaderSize])

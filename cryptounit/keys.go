@@ -225,11 +225,23 @@ func (u *Unit) Check(blob []byte) error {
 // KeySpec describes a key for MakeKeys.
 type KeySpec struct {
 	Header   Header
-	Material []byte // the key of a program, of 1 to MaxMaterial bytes. If it is nil, the unit generates a key
-	Size     int    // size of the generated key, in bytes
+	Material []byte          // the key of a program, of 1 to MaxMaterial bytes. If it is nil, the unit generates a key
+	Size     int             // size of the generated key, in bytes
+	Hidden   *HiddenMaterial // if it is not nil, it is the key, and Material and Size do not matter
+}
+
+// given returns the key, or nil if the unit must generate one.
+func (k *KeySpec) given() []byte {
+	if k.Hidden != nil {
+		return k.Hidden.bytes
+	}
+	return k.Material
 }
 
 func (k *KeySpec) materialSize() int {
+	if k.Hidden != nil {
+		return k.Hidden.size
+	}
 	if k.Material != nil {
 		return len(k.Material)
 	}
@@ -255,6 +267,9 @@ func (u *Unit) MakeKeys(keys []KeySpec, under ...masterkey.Pattern) (blobs [][][
 		}
 		if k.Header.Instance != u.content.Instance {
 			return nil, errorf(ErrInvalidBlob, "it belongs to another instance")
+		}
+		if k.Hidden != nil && k.Hidden.use != k.Header.Use {
+			return nil, errorf(ErrWrongUse, "the material was made for use %d, not %d", k.Hidden.use, k.Header.Use)
 		}
 		size += len(under) * (fixedHeaderSize + 3 + len(k.Header.Owner) + len(k.Header.Attributes) + k.materialSize() + xaesOverhead)
 	}
@@ -308,7 +323,7 @@ func (m *keyMaker) makeAll(keys []KeySpec, under []masterkey.Pattern) error {
 	defer erase(again[:])
 	for i := range keys {
 		k := &keys[i]
-		material := k.Material
+		material := k.given()
 		if material == nil {
 			material = generated[:k.Size]
 			random(secretKindOf(k.Header.Use), material)

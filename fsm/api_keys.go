@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"tumbler/cryptounit/order"
 )
@@ -130,9 +131,15 @@ func GrantedAPIKey(o *order.Order, at Time) (APIKeyRecord, error) {
 		return APIKeyRecord{}, ErrOrderMalformed.with("%v", err)
 	}
 	return APIKeyRecord{
-		ID: k.ID, Name: k.Name, Hash: k.Hash, Grants: []Grant{{Role: "Manager"}}, Created: Change{At: at, By: fmt.Sprintf("order %d", o.Number)},
+		ID: k.ID, Name: k.Name, Hash: k.Hash, Grants: []Grant{{Role: "Manager"}}, Created: Change{At: at, By: fmt.Sprint(byOrder, o.Number)},
 	}, nil
 }
+
+// byOrder is the beginning of APIKeyRecord.Created.By if administrators have ordered the API key. The number of the order follows.
+const byOrder = "order "
+
+// IsOrdered reports whether administrators have made the API key with an order.
+func (r APIKeyRecord) IsOrdered() bool { return strings.HasPrefix(r.Created.By, byOrder) }
 
 // grantAPIKey applies an order of kind grant-api-key.
 func (t *tx) grantAPIKey(o *order.Order, digest Digest, c *SubmitOrder) error {

@@ -69,6 +69,8 @@ var commandTypes = [...]struct {
 	30: {command: &DismissNotifications{}},
 	31: {command: &AdvanceWebhook{}},
 	32: {command: &AnnounceExpiry{}},
+	33: {command: &UpdateKey{}, canGroup: true, verify: true},
+	34: {command: &UpdateInstance{}, verify: true},
 }
 
 var commandNumbers = func() map[reflect.Type]uint8 {

@@ -26,6 +26,9 @@ func sampleCommands() []sample {
 		ID: id, Name: "n", Hash: digest, Created: Change{At: 13, By: "b"},
 		Grants: []Grant{{Role: "Manager", KeyRing: "r", Expires: 12}, {Role: "Reader", Key: id}},
 	}
+	change := Change{At: 71, By: "c"}
+	policy := Policy{Enabled: true, Created: change, Updated: change}
+	policies := KeyPolicies{Rotation: RotationPolicy{policy, 3}, DualAuthDelete: policy}
 	return []sample{
 		{"20fdb97c21e0f14c", &Bootstrap{Cluster: id, Incarnation: 1, Instance: ID{2}, FeatureLevel: 1, APIKey: &apikey}},
 		{"9bd03c6c0db8e68d", &RegisterUnit{Number: 1, Identity: Identity{15}, Role: RoleRecovery, Location: "l", APIAddress: "a:1", Report: []byte{16}}},
@@ -72,6 +75,21 @@ func sampleCommands() []sample {
 		{"3e51af2f8d8a75d7", &DismissNotifications{Numbers: []uint64{54}, Through: 55}},
 		{"f9382bf5f4a65229", &AdvanceWebhook{Webhook: id, Taken: 56, At: 57}},
 		{"53a2a75e1fe15b6c", &AnnounceExpiry{Unit: 58, OfCA: true, Expires: 59, At: 60}},
+		{"bd08d845be96ae35", &UpdateKey{
+			Key: id, ExpectedRevision: 1, By: "b", At: 61, Tag: AuthTag{62}, Request: 63, State: KeySuspended, KeyRing: "r", AddAlias: "a", RemoveAlias: "b",
+			Policies: &policies, Authorization: &DeletionAuthorization{APIKey: id, Person: "p", Expires: 64}, Unregister: "u", Sync: true,
+			Register: &Registration{Resource: "r", Description: "d", Metadata: "m", PreventKeyDeletion: true, Version: id, Created: change, Updated: change},
+		}},
+		{"e3ad7bb183c8190d", &UpdateInstance{
+			Settings: InstanceSettings{
+				Revision: 1, KeyRings: []KeyRing{{Name: "r", Created: change}}, RecentChanges: []Change{change}, Tag: AuthTag{65},
+				ImportToken: ImportToken{Key: id, Nonce: []byte{66}, Created: 67, Expires: 68, MaxRetrievals: 2, Retrievals: 1},
+				Policies: InstancePolicies{
+					policies, NetworkPolicy{policy, true}, AddressPolicy{policy, []string{"n"}}, AccessPolicy{policy, KeyAccess{true, false, true, false, true}}, policy,
+				},
+			},
+			TokenKey: &CreateKey{Key: id, Class: ClassSystem, Material: material, InstanceRevision: 69}, MovedKeys: []UpdateKey{{Key: id}}, By: "b", At: 70,
+		}},
 	}
 }
 

@@ -131,6 +131,11 @@ var (
 	ErrCallerDeleted  = newError(96, "the API key of the caller has been deleted")
 
 	ErrNotificationUnknown = newError(100, "no such notification")
+	ErrTooManySyncs        = newError(101, "too many keys were synchronized in the last 24 hours")
+
+	ErrInstanceChanged = newError(110, "the settings of the instance have been changed by another request")
+	ErrKeyRingUnknown  = newError(111, "no such key ring")
+	ErrKeyRingNotEmpty = newError(112, "the key ring still has keys")
 )
 
 // Errors of Store and View. They are not results of commands.

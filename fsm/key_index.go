@@ -60,7 +60,7 @@ func indexEntries(k *Key) []indexEntry {
 			entries = append(entries, entry(true, alias, minLength))
 		}
 	}
-	return entries
+	return append(entries, listEntries(k)...)
 }
 
 // textPosition returns the position of a key for its name or for an alias.
@@ -184,7 +184,7 @@ func (v *View) FindKeys(q KeyQuery, after []byte, limit int) (ids []ID, next []b
 		}
 	}
 	for _, position := range found {
-		ids = append(ids, ID(position[len(position)-len(ID{}):]))
+		ids = append(ids, idAtEnd(position))
 	}
 	return ids, next, nil
 }

@@ -38,8 +38,12 @@ func (t *tx) applyTo(id ID, expectedRevision uint64, c KeyCommand, tag AuthTag) 
 	return before, after, err
 }
 
-// changeKey stores the changed record of a key, unless the API key of the caller was deleted. For a new key, before is empty.
+// changeKey stores the changed record of a key, unless one of its aliases is taken, or the API key of the caller was deleted.
+// For a new key, before is empty.
 func (t *tx) changeKey(before, after *Key) error {
+	if err := t.updateAliases(before, after); err != nil {
+		return err
+	}
 	t.storeKey(before, after)
 	t.result.Revision = after.Revision
 	return t.checkCaller(after.Updated.By)
@@ -91,8 +95,8 @@ func (c Change) SameRequest(other Change) bool {
 	return c.Request != 0 && c.Request == other.Request && c.By == other.By && c.At.Time().Sub(other.At.Time()).Abs() < RepeatTime
 }
 
-// maxRecentChanges is the maximum length of Key.RecentChanges. A key can be restored 30 seconds after its deletion, so at most 20 changes fit into RepeatTime.
-// A record with 20 changes is small enough for the cache of package kms.
+// maxRecentChanges is the maximum length of Key.RecentChanges: after more changes of a key, a repeated request counts as a new one. A record with 20 changes is
+// small enough for the cache of package kms.
 const maxRecentChanges = 20
 
 // withChange returns the record after a change, with the next revision. It keeps earlier changes in RecentChanges that a client may still repeat.

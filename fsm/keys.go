@@ -72,6 +72,8 @@ type CreateKey struct {
 	Request       uint64      `cbor:"10,keyasint,omitempty"` // identifies the client's request, see Change.Request
 	APIKeyDigests []Digest    `cbor:"11,keyasint,omitzero"`  // APIKeyRecord.Digest of all API keys that the proposing node has; nil: do not compare them
 	OtherIDs      []ID        `cbor:"12,keyasint,omitempty"` // ids that the key may have from an earlier attempt of the same request
+	// InstanceRevision is the revision that the settings of the instance must have, as in all commands with this field. It matters only for KMS keys.
+	InstanceRevision uint64 `cbor:"13,keyasint,omitempty"`
 }
 
 func (c *CreateKey) apply(t *tx) error {
@@ -90,14 +92,8 @@ func (c *CreateKey) apply(t *tx) error {
 	if err := t.checkNotCreated(k.Created, c.OtherIDs); err != nil { // before the aliases: if the request has created the key already, that key has them
 		return err
 	}
-	for _, alias := range c.Metadata.Aliases {
-		key := dbKey(prefixAlias, []byte(alias))
-		if found, err := t.exists(key); err != nil {
-			return err
-		} else if found {
-			return ErrAliasTaken.with("%q", alias)
-		}
-		t.putBytes(key, c.Key[:])
+	if err := t.checkInstanceRevision(c.InstanceRevision); err != nil && k.Class == ClassKMS {
+		return err
 	}
 	n, err := t.storeMaterial(c.Class, c.Material)
 	if err != nil {
@@ -150,11 +146,16 @@ type AddKeyVersion struct {
 	At       Time    `cbor:"8,keyasint"`
 	Tag      AuthTag `cbor:"9,keyasint"`
 	Request  uint64  `cbor:"10,keyasint,omitempty"`
+
+	InstanceRevision uint64 `cbor:"11,keyasint,omitempty"`
 }
 
 func (c *AddKeyVersion) apply(t *tx) error {
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
 	if err != nil {
+		return err
+	}
+	if err := t.checkInstanceRevision(c.InstanceRevision); err != nil && k.Class == ClassKMS {
 		return err
 	}
 	version := &k.Versions[len(k.Versions)-1]
@@ -221,11 +222,20 @@ func (c *DeleteKey) ApplyTo(k Key) (Key, error) {
 		return k, ErrKeyState.with("the key is destroyed already")
 	}
 	k.PreviousState, k.State, k.Deleted = k.State, KeyDestroyed, Change{At: c.At, By: c.By, Request: c.Request}
+	k.DeletionAuthorization = DeletionAuthorization{} // after a restore, the next deletion needs a new one
 	return k.withChange(k.Deleted), nil
 }
 
 // RestoreKey gives a destroyed key the state back that it had before.
-type RestoreKey DeleteKey
+type RestoreKey struct {
+	Key              ID       `cbor:"1,keyasint"`
+	ExpectedRevision uint64   `cbor:"2,keyasint"`
+	By               string   `cbor:"3,keyasint"`
+	At               Time     `cbor:"4,keyasint"`
+	Tag              AuthTag  `cbor:"5,keyasint"`
+	Request          uint64   `cbor:"6,keyasint,omitempty"`
+	TakenAliases     []string `cbor:"7,keyasint,omitempty"` // aliases that other keys have now. The key gets its other aliases back
+}
 
 func (c *RestoreKey) apply(t *tx) error {
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
@@ -241,6 +251,7 @@ func (c *RestoreKey) ApplyTo(k Key) (Key, error) {
 		return k, ErrKeyState.with("the key is not destroyed")
 	}
 	k.State, k.PreviousState, k.Deleted = k.PreviousState, 0, Change{}
+	k.Metadata.Aliases = without(k.Metadata.Aliases, c.TakenAliases...)
 	return k.withChange(Change{At: c.At, By: c.By, Request: c.Request}), nil
 }
 
@@ -258,12 +269,14 @@ func (c *PurgeKey) apply(t *tx) error {
 	if err != nil {
 		return err
 	}
-	for _, alias := range k.Metadata.Aliases {
-		t.remove(dbKey(prefixAlias, []byte(alias)))
-	}
-	t.putBytes(dbKey(prefixPurged, c.Key[:]), []byte{})
+	return t.purgeKey(&before, &k)
+}
+
+// purgeKey stores the record of a purged key, and notes that SweepPurged must remove its material.
+func (t *tx) purgeKey(before, after *Key) error {
+	t.putBytes(dbKey(prefixPurged, after.ID[:]), []byte{})
 	t.mutableCluster().PurgedKeys++
-	return t.changeKey(&before, &k)
+	return t.changeKey(before, after)
 }
 
 // ApplyTo returns the record of the purged key.
@@ -339,6 +352,8 @@ type CreateKeys struct {
 	At       Time      `cbor:"6,keyasint"`
 	Request  uint64    `cbor:"7,keyasint,omitempty"`
 	OtherIDs []ID      `cbor:"8,keyasint,omitempty"` // ids that the first key may have from an earlier attempt of the same request
+
+	InstanceRevision uint64 `cbor:"9,keyasint,omitempty"`
 }
 
 // BulkKey is one key of CreateKeys.
@@ -357,7 +372,7 @@ func (c *CreateKeys) CommandAt(i int) *CreateKey {
 	k := &c.Keys[i]
 	create := &CreateKey{
 		Key: k.Key, Class: c.Class, Metadata: k.Metadata, State: KeyActive, Material: Material{Order: c.Order, ID: k.MaterialID},
-		Imported: k.Imported, By: c.By, At: c.At, Tag: k.Tag, Request: c.Request,
+		Imported: k.Imported, By: c.By, At: c.At, Tag: k.Tag, Request: c.Request, InstanceRevision: c.InstanceRevision,
 	}
 	if i == 0 {
 		create.OtherIDs = c.OtherIDs

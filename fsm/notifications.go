@@ -24,6 +24,7 @@ type Notification struct {
 	Keys        uint64           `cbor:"7,keyasint,omitempty"` // how many keys the notification is about
 	Dismissed   bool             `cbor:"8,keyasint,omitempty"` // somebody has read it
 	Expires     Time             `cbor:"9,keyasint,omitempty"` // when the certificate expires that the notification is about
+	Key         ID               `cbor:"10,keyasint,omitzero"` // the key that the notification is about
 }
 
 // NotificationKind says what has happened. The state contains the numbers: never use one again for something else.
@@ -43,10 +44,11 @@ const (
 	UnitFenced          NotificationKind = 10 // see FenceUnit
 	CertificateExpiring NotificationKind = 11 // see AnnounceExpiry
 	CAExpiring          NotificationKind = 12
+	KeySync             NotificationKind = 13 // a program asks the resources that are registered with a key to read its state again
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
-	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring"}
+	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync"}
 
 func (k NotificationKind) String() string {
 	if int(k) < len(notificationNames) {

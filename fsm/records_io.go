@@ -33,6 +33,10 @@ const (
 	prefixResult     byte = 'q' // log index → resultRecord
 	prefixUnitOrder  byte = 'w' // number of an order that each unit applies on its own → its digest
 
+	prefixInstance   byte = 'g' // nothing → InstanceSettings
+	prefixSchedule   byte = 'y' // months of the rotation policy, time of the current version, key id → expiration date of the key (unsigned varint)
+	prefixRegistered byte = 'z' // id of a key with registrations → nothing
+
 	prefixNotification byte = 'n' // number → Notification
 	prefixWebhook      byte = 'h' // id → WebhookPosition
 )
@@ -41,6 +45,7 @@ var (
 	keyApplied   = dbKey(prefixMeta, []byte("applied"))
 	keyForgotten = dbKey(prefixMeta, []byte("forgotten"))
 	keyCluster   = dbKey(prefixCluster)
+	keyInstance  = dbKey(prefixInstance)
 )
 
 func dbKey(prefix byte, fields ...[]byte) []byte {
@@ -157,6 +162,7 @@ func getRecordsBetween[T any](from reader, lower, upper []byte) ([]T, error) {
 // changes it makes a copy.
 type controlState struct {
 	cluster  Cluster
+	settings *InstanceSettings      // never nil. A command replaces the record, and does not change it
 	units    []Unit                 // by number
 	rotation *Rotation              // the open init, rotation or recovery, or else the last one; nil: there was none
 	evidence *order.DecodedEvidence // evidence of the rotation's order; nil: there was no rotation
@@ -200,12 +206,15 @@ func (c *controlState) openRotation() *Rotation {
 }
 
 func (s *Store) loadControl(from reader) (*controlState, error) {
-	c := new(controlState)
+	c := &controlState{settings: new(InstanceSettings)}
 	err := getRecord(from, keyCluster, &c.cluster)
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
 	if err := s.checkSupported(c.cluster.FeatureLevel); err != nil {
+		return nil, err
+	}
+	if err := getRecord(from, keyInstance, c.settings); err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
 	if c.units, err = getRecords[Unit](from, dbKey(prefixUnit)); err != nil {

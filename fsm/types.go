@@ -200,11 +200,13 @@ type KeyMetadata struct {
 	Name        string   `cbor:"1,keyasint"`
 	Description string   `cbor:"2,keyasint"`
 	KeyRing     string   `cbor:"3,keyasint"`
-	Aliases     []string `cbor:"4,keyasint,omitempty"` // unique in the cluster
+	Aliases     []string `cbor:"4,keyasint,omitempty"` // unique among the keys that are not destroyed
 	Tags        []string `cbor:"5,keyasint,omitempty"`
 	Extractable bool     `cbor:"6,keyasint"`
 	Expires     Time     `cbor:"7,keyasint"`
 	Extra       []byte   `cbor:"8,keyasint,omitempty"`
+
+	Policies KeyPolicies `cbor:"9,keyasint,omitzero"`
 }
 
 // Key is the record of a key. Its material is in blobs.
@@ -223,6 +225,10 @@ type Key struct {
 	Tag           AuthTag      `cbor:"12,keyasint"` // authenticates the record, see AuthTag
 	// RecentChanges has the changes before Updated that a client may still repeat, the oldest first. It leaves out the changes that Created and Versions have.
 	RecentChanges []Change `cbor:"13,keyasint,omitempty"`
+
+	Disabled              Time                  `cbor:"14,keyasint,omitempty"` // when the key got state KeySuspended
+	DeletionAuthorization DeletionAuthorization `cbor:"15,keyasint,omitzero"`
+	Registrations         []Registration        `cbor:"16,keyasint,omitempty"` // the oldest first
 }
 
 // CurrentVersion returns the last version.

@@ -139,7 +139,7 @@ func (v *View) Key(id ID) (k Key, err error) {
 	return k, nil
 }
 
-// KeyByAlias returns the key with that alias, or ErrNotFound.
+// KeyByAlias returns the key with that alias, or ErrNotFound. That can be a destroyed key, if no other key has taken its alias.
 func (v *View) KeyByAlias(alias string) (Key, error) {
 	id, err := getBytes(v.snap, dbKey(prefixAlias, []byte(alias)))
 	if err != nil {

@@ -197,7 +197,7 @@ func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 		if !w.Role.Valid() {
 			return nil, ErrInvalidField.WithDetail("role: there is no role %q; the roles are %v", printable(string(w.Role)), Roles())
 		}
-		if err := checkKeyRing(w.KeyRing); err != nil {
+		if _, err := c.instanceWithKeyRing(w.KeyRing); err != nil {
 			return nil, err
 		}
 		if w.Key != "" && w.KeyRing != "" {

@@ -7,8 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"tumbler/cryptounit"
-	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
 
@@ -32,6 +30,8 @@ type call struct {
 	apiKey  fsm.APIKeyRecord // the caller's; zero until the caller is authenticated
 	person  Person           // the person who uses the API key; zero if the caller has its secret
 	event   Event            // the last event that the audit log got
+
+	hasMetrics bool // the instance has the policy metrics
 
 	// view is the state that the call works with. Every function that uses the crypto unit may replace it with a newer one, since it calls retryWithFreshView:
 	// mac, withMaterial, makeKeysAndPropose, and all that call them.
@@ -63,7 +63,29 @@ func (s *Service) beginWithKey(ctx context.Context, caller Caller, action Action
 		c.end()
 		return nil, fsm.Key{}, err
 	}
+	if c.hasMetrics && s.cfg.OnKeyUse != nil {
+		s.cfg.OnKeyUse(key.Metadata.KeyRing, action)
+	}
 	return c, key, nil
+}
+
+// beginWithDetail calls begin for a call that is not for a key. detail says in the audit log what the call changes.
+func (s *Service) beginWithDetail(ctx context.Context, caller Caller, action Action, detail string) (*call, error) {
+	c, err := s.begin(ctx, caller, action, "")
+	if err != nil {
+		return nil, err
+	}
+	if err := c.recordDetail(detail); err != nil {
+		c.end()
+		return nil, err
+	}
+	return c, nil
+}
+
+// recordDetail adds a detail to the call's entry in the audit log.
+func (c *call) recordDetail(detail string) error {
+	c.event.Detail = withoutControls(detail)
+	return c.recordEvent()
 }
 
 // auditDecision tells the audit log whether the call is allowed. err says why not, and is nil for a call that is allowed. It returns err, or else an error if
@@ -151,7 +173,9 @@ func (s *Service) MayDo(ctx context.Context, caller Caller, action Action, key s
 		return true
 	}
 	found, err := c.lookupKey(key)
-	return err == nil && c.isAllowed(action, func(g fsm.Grant) bool { return grantCovers(g, found.ID, found.Metadata.KeyRing) })
+	return err == nil && c.isAllowed(action, func(g fsm.Grant) bool {
+		return action.Scope().satisfiedBy(g) && grantCovers(g, found.ID, found.Metadata.KeyRing)
+	})
 }
 
 // readAndCheckAccess reads the current state, and then calls checkAccess.
@@ -177,12 +201,19 @@ func (c *call) checkAccess(action Action) error {
 	if id, ok := ParseID(c.caller.Instance); !ok || id != c.view.Cluster().Instance {
 		return ErrInstanceNotFound.WithDetail("this cluster has no instance %q", printable(c.caller.Instance))
 	}
-	if err := checkKeyRing(c.caller.KeyRing); err != nil {
+	i, err := c.instance()
+	if err == nil {
+		err = c.checkNetwork(i, action)
+	}
+	switch ring := c.caller.KeyRing; {
+	case err != nil:
 		return err
-	}
-	if !c.isAllowed(action, action.Scope().satisfiedBy) {
+	case !c.isAllowed(action, action.Scope().satisfiedBy):
 		return c.forbidden(action, "")
+	case ring != "" && !i.HasKeyRing(ring) && c.isAllowed(action, coversKeyRing(ring)): // other callers do not learn whether it exists
+		return keyRingNotFound(ring)
 	}
+	c.hasMetrics = i.Policies.Metrics.Enabled
 	return nil
 }
 
@@ -215,7 +246,8 @@ func (c *call) now() time.Time { return c.service.cfg.Now().UTC() }
 // apiKeyID returns the id of the caller's API key as text, by which the state names the caller.
 func (c *call) apiKeyID() string { return FormatID(c.apiKey.ID) }
 
-// authorizedKey returns the key with this id or alias. It returns an error unless one of the caller's roles allows the action of the call on this key.
+// authorizedKey returns the key with this id or alias. It returns an error unless one of the caller's roles allows the action of the call on this key. If the
+// caller names a key ring, the key must be in it.
 func (c *call) authorizedKey(idOrAlias string) (fsm.Key, error) {
 	key, err := c.lookupKey(idOrAlias)
 	if err != nil && !errors.Is(err, ErrKeyNotFound) {
@@ -232,9 +264,37 @@ func (c *call) authorizedKey(idOrAlias string) (fsm.Key, error) {
 		id, _ = ParseID(idOrAlias) // an alias never has the form of an id
 	}
 	if !c.isAllowed(c.event.Action, func(g fsm.Grant) bool { return grantCovers(g, id, key.Metadata.KeyRing) }) {
-		return fsm.Key{}, c.forbidden(c.event.Action, idOrAlias)
+		return fsm.Key{}, c.explainNoRole(key, idOrAlias)
 	}
-	return key, err
+	switch action := c.event.Action; {
+	case err != nil:
+		return fsm.Key{}, err
+	case c.caller.KeyRing != "" && key.Metadata.KeyRing != c.caller.KeyRing:
+		return fsm.Key{}, ErrKeyNotFound.WithDetail("key %s is in the key ring %q, not in %q", FormatID(key.ID), key.Metadata.KeyRing, printable(c.caller.KeyRing))
+	case key.State == Destroyed && slices.Contains(key.Metadata.Aliases, idOrAlias) && !slices.Contains(actionsOnDeletedAliases, action):
+		return fsm.Key{}, ErrKeyNotFound.WithDetail("no key has the alias %q: key %s had it, and was deleted", idOrAlias, FormatID(key.ID))
+	}
+	return key, nil
+}
+
+// actionsOnDeletedAliases are the actions that find a deleted key by an alias which no other key has taken. For all others, such an alias does not exist.
+var actionsOnDeletedAliases = []Action{ActionDelete, ActionRestore, ActionRestoreMaterial, ActionRestoreUnprovenMaterial, ActionPurge}
+
+// explainNoRole returns the error for a key on which the caller's roles do not allow the action. It does not reveal whether the key exists. A caller with a role for
+// a key ring gets ErrKeyNotFound for a key that does not exist. So it gets the same for a key for which it has no role at all.
+func (c *call) explainNoRole(key fsm.Key, idOrAlias string) error {
+	knowsKey := slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool { return !isExpired(g, c.now()) && grantCovers(g, key.ID, key.Metadata.KeyRing) })
+	if !knowsKey && c.isAllowed(c.event.Action, ScopeKeyRing.satisfiedBy) {
+		return c.keyNotFound(idOrAlias)
+	}
+	return c.forbidden(c.event.Action, idOrAlias)
+}
+
+func (c *call) keyNotFound(idOrAlias string) error {
+	if !slices.ContainsFunc(c.apiKey.Grants, ScopeInstance.satisfiedBy) {
+		return ErrKeyNotFound.WithDetail("there is no key with the id or alias %q for the roles of this API key (%s)", printable(idOrAlias), FormatGrants(c.apiKey.Grants))
+	}
+	return ErrKeyNotFound.WithDetail("this instance has no key with the id or alias %q", printable(idOrAlias))
 }
 
 // lookupKey returns the key with this id or alias, after the crypto unit has authenticated its record. It does not check the caller's roles.
@@ -255,7 +315,7 @@ func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 	switch {
 	case errors.As(err, &bad), errors.Is(err, fsm.ErrNotFound), errors.Is(err, fsm.ErrKeyNotFound),
 		err == nil && (key.Purged || key.Class != fsm.ClassKMS):
-		return fsm.Key{}, ErrKeyNotFound.WithDetail("this instance has no key with the id or alias %q", printable(idOrAlias))
+		return fsm.Key{}, c.keyNotFound(idOrAlias)
 	case err != nil:
 		return fsm.Key{}, translateError(err)
 	}
@@ -266,94 +326,4 @@ func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 		c.service.keyCache.Add(key.ID, cachedKey{key, index})
 	}
 	return key, err
-}
-
-// withMaterial calls use with the blob of one version of a key. If the master key changes meanwhile, it calls use again with the new blob.
-func (c *call) withMaterial(key fsm.Key, version fsm.KeyVersion, use func(cryptounit.KeyBlob) error) error {
-	return c.retryWithFreshView(func() error {
-		material, err := c.currentBlob(key.ID, version)
-		if err != nil {
-			return err
-		}
-		return c.reportDamage(version, use(material))
-	})
-}
-
-// reportDamage calls Config.OnDamagedBlob if err can mean that the blob of this version is damaged. It returns err.
-func (c *call) reportDamage(version fsm.KeyVersion, err error) error {
-	if report := c.service.cfg.OnDamagedBlob; report != nil && (errors.Is(err, cryptounit.ErrInvalidBlob) || errors.Is(err, cryptounit.ErrPatternUnknown)) {
-		report(version.BlobNumber)
-	}
-	return err
-}
-
-// currentBlob returns the blob of one version of a key in the current epoch.
-func (c *call) currentBlob(key fsm.ID, version fsm.KeyVersion) (cryptounit.KeyBlob, error) {
-	record, err := c.view.Blob(c.view.Cluster().Epochs.Current, version.BlobNumber)
-	return cryptounit.KeyBlob{Blob: record.Blob, Key: key, Version: version.Number, Attributes: version.MaterialID[:]}, err
-}
-
-// retryWithFreshView runs step. If step fails because the view or this node's crypto unit does not have the current master key or administrators yet, it
-// refreshes the view and runs step again, until Config.RetryTimeout is over.
-func (c *call) retryWithFreshView(step func() error) error {
-	start := time.Now()
-	for pause := time.Duration(0); ; pause = min(2*pause+time.Millisecond, 100*time.Millisecond) {
-		err := step()
-		if !isOutdated(err) {
-			return err
-		}
-		if pause > 0 && time.Since(start) > c.service.cfg.RetryTimeout {
-			return translateError(err)
-		}
-		select {
-		case <-time.After(pause):
-		case <-c.ctx.Done():
-			return translateError(err)
-		}
-		if err := c.refresh(); err != nil {
-			return err
-		}
-	}
-}
-
-// isOutdated reports whether err means that the view or this node's crypto unit does not have the current master key or administrators yet.
-func isOutdated(err error) bool {
-	return errors.Is(err, cryptounit.ErrPatternUnknown) || errors.Is(err, cryptounit.ErrImprint) ||
-		errors.Is(err, fsm.ErrMasterKeyChanged) || errors.Is(err, order.ErrAdministratorsMismatch)
-}
-
-// makeKeyAndPropose does what makeKeysAndPropose does, for one key. payload is the material to import, or nil.
-func (c *call) makeKeyAndPropose(h cryptounit.Header, payload []byte, command func(fsm.Material) (fsm.Command, error)) error {
-	spec := cryptounit.KeySpec{Header: h, Material: payload, Size: generatedKeySize}
-	return c.makeKeysAndPropose([]cryptounit.KeySpec{spec}, func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error) {
-		m := fsm.Material{Order: state.Order, ID: fsm.ID(h.Attributes)}
-		for i, blob := range blobs[0] {
-			m.Blobs = append(m.Blobs, fsm.PatternBlob{Pattern: state.Patterns[i], Blob: blob})
-		}
-		return command(m)
-	})
-}
-
-// makeKeysAndPropose lets the crypto unit make keys. Then it calls command with their blobs, and proposes the command that it returns. During a rotation each
-// key has two blobs, one for each master key. If the master key changes before the command is applied, makeKeysAndPropose starts over: it makes new keys and
-// calls command again.
-func (c *call) makeKeysAndPropose(keys []cryptounit.KeySpec, command func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error)) error {
-	return translateError(c.retryWithFreshView(func() error {
-		state := c.view.ServiceState()
-		if len(state.Patterns) == 0 {
-			return ErrNoMasterKey
-		}
-		blobs, err := c.service.cfg.Unit.MakeKeys(keys, state.Patterns...)
-		if errors.Is(err, cryptounit.ErrPatternUnknown) && state.MasterKeyRotationInProgress {
-			return fsm.ErrMasterKeyRotationInProgress // the state would reject the command with this error
-		}
-		if err != nil {
-			return err
-		}
-		proposed, err := command(state, blobs)
-		if err != nil {
-			return err
-		}
-		return c.service.propose(c.ctx, proposed)
-	}))
 }

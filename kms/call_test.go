@@ -39,12 +39,12 @@ func TestRestrictedRotationRejectsOnlyNewMaterial(t *testing.T) {
 	wantError(t, err, kms.ErrRotationInProgress)
 	_, err = c.service.Create(t.Context(), c.writer, kms.NewKey{Name: "key", Payload: bytes.Repeat([]byte("k"), 32)})
 	wantError(t, err, kms.ErrRotationInProgress)
-	wantError(t, c.service.Rotate(t.Context(), c.writer, key.ID, nil), kms.ErrRotationInProgress)
+	wantError(t, c.service.Rotate(t.Context(), c.writer, key.ID, nil, nil), kms.ErrRotationInProgress)
 	c.mustUnwrap(key.ID, c.mustWrap(key.ID, nil).Ciphertext)
 	if _, err := c.list(c.reader, kms.ListOptions{}); err != nil {
 		t.Error(err)
 	}
-	if _, err := c.service.Delete(t.Context(), c.manager, key.ID); err != nil {
+	if _, err := c.service.Delete(t.Context(), c.manager, key.ID, false); err != nil {
 		t.Error(err)
 	}
 }

@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -25,21 +26,32 @@ type NewKey struct {
 	Extractable bool      // true for a standard key, false for a root key
 	Expires     time.Time // when the key expires; zero: never
 	Payload     []byte    // material to import; nil: the crypto unit makes 32 random bytes. Create and CreateMany erase Payload
+
+	Encryption *Encryption // nil unless Payload is encrypted for the import token. CreateMany does not take it
+	// Overrides are the policies of the key. It then does not get the rotation policy of the instance, and the instance's dual authorization only if Overrides says
+	// nothing about that. nil: the key gets the policies of the instance. CreateMany does not take it.
+	Overrides *KeyPolicyChanges
 }
 
-// Create creates or imports a key, and returns the payload of a standard key.
+// Create creates or imports a key in the caller's key ring, and returns the payload of a standard key.
 func (s *Service) Create(ctx context.Context, caller Caller, want NewKey) (Key, error) {
 	defer clear(want.Payload)
 	action := ActionCreate
 	if want.Payload != nil {
 		action = ActionImport
 	}
-	c, err := s.begin(ctx, caller, action, "")
+	if want.Overrides != nil {
+		action = ActionCreateWithPolicies
+	}
+	c, err := s.beginWithDetail(ctx, caller, action, want.describe(caller.KeyRing))
 	if err != nil {
 		return Key{}, err
 	}
 	defer c.end()
-	metadata, err := want.checkedMetadata()
+	if _, err := c.authorizedKeyRing(c.keyRingOfNewKeys()); err != nil {
+		return Key{}, err
+	}
+	metadata, err := want.checkedMetadata(c.keyRingOfNewKeys())
 	if err != nil {
 		return Key{}, err
 	}
@@ -47,7 +59,7 @@ func (s *Service) Create(ctx context.Context, caller Caller, want NewKey) (Key, 
 	if err := c.recordEvent(); err != nil {
 		return Key{}, err
 	}
-	digest, err := c.digestRequest(action, fsm.ID{}, want.requestContent()...)
+	digest, err := c.digestRequest(action, fsm.ID{}, append(want.requestContent(), []byte(metadata.KeyRing))...)
 	if err != nil {
 		return Key{}, err
 	}
@@ -62,13 +74,33 @@ func (s *Service) Create(ctx context.Context, caller Caller, want NewKey) (Key, 
 		return Key{}, c.explainTakenAlias(err, want.Aliases)
 	}
 	if earlier.ID != (fsm.ID{}) {
-		if key = earlier; want.Extractable && key.State != fsm.KeyDestroyed {
+		if key = earlier; want.Extractable && key.State == Active {
 			payload, err = c.exportPayload(key)
 		}
 	}
 	out := c.toKey(key)
 	out.Payload = payload
 	return out, outcomeUnknown(err)
+}
+
+// keyRingOfNewKeys returns the name of the key ring in which the call creates keys.
+func (c *call) keyRingOfNewKeys() string { return cmp.Or(c.caller.KeyRing, DefaultKeyRing) }
+
+// describe returns what the audit log says about a new key in this key ring, besides its id and aliases.
+func (n NewKey) describe(keyRing string) string {
+	var words []string
+	if keyRing != "" {
+		words = append(words, "in key ring "+printable(keyRing))
+	}
+	if n.Encryption != nil {
+		words = append(words, "with the import token")
+	} else if n.Payload != nil && n.Overrides != nil { // the action does not say it
+		words = append(words, "imported")
+	}
+	if n.Overrides != nil {
+		words = append(words, cmp.Or(n.Overrides.describe(), "no policies"))
+	}
+	return strings.Join(words, ", ")
 }
 
 // proposeKey lets the crypto unit make a key, and proposes it. It returns the record, and the payload of a standard key. The unit exports the payload before
@@ -78,14 +110,21 @@ func (c *call) proposeKey(want NewKey, metadata fsm.KeyMetadata, id fsm.ID, othe
 		return key, nil, err
 	}
 	header := c.newBlobHeader(id, 1, useOf(want.Extractable))
-	err = c.makeKeyAndPropose(header, want.Payload, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, want.Payload, want.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
+		instance, err := c.instanceWithKeyRing(metadata.KeyRing)
+		if err == nil {
+			metadata.Policies, err = c.policiesOfNewKey(instance, want, created)
+		}
+		if err != nil {
+			return nil, err
+		}
 		create := &fsm.CreateKey{
 			Key: id, Class: fsm.ClassKMS, Metadata: metadata, State: fsm.KeyActive, Material: m,
-			Imported: want.Payload != nil, By: created.By, At: created.At, Request: created.Request, OtherIDs: otherIDs,
+			Imported: want.Payload != nil, By: created.By, At: created.At, Request: created.Request, OtherIDs: otherIDs, InstanceRevision: instance.Revision,
 		}
 		clear(payload) // if this is not the first attempt, payload is that of a key that was not created
 		if key, err = c.applyAndTag(fsm.Key{}, create, &create.Tag); err == nil && want.Extractable {
-			payload, err = c.service.cfg.Unit.Export(newKeyBlob(header, m))
+			payload, err = c.service.cfg.Unit.Export(newKeyBlob(header, m.Blobs[0].Blob))
 		}
 		return create, err
 	})
@@ -96,18 +135,14 @@ func (c *call) proposeKey(want NewKey, metadata fsm.KeyMetadata, id fsm.ID, othe
 	return key, payload, nil
 }
 
-// explainTakenAlias adds to ErrAliasTaken which of the aliases is taken, and whether a deleted key has it. It returns all other errors unchanged.
+// explainTakenAlias adds to ErrAliasTaken which of the aliases is taken. It returns all other errors unchanged.
 func (c *call) explainTakenAlias(err error, aliases []string) error {
 	if !errors.Is(err, ErrAliasTaken) || c.refresh() != nil {
 		return err
 	}
 	for _, alias := range aliases {
-		switch key, missing := c.view.KeyByAlias(alias); {
-		case missing != nil:
-		case key.State == fsm.KeyDestroyed:
-			return ErrAliasTaken.WithDetail("the deleted key %s has the alias %q until it is purged", FormatID(key.ID), alias)
-		default:
-			return ErrAliasTaken.WithDetail("another key has the alias %q", alias)
+		if c.isAliasTaken(alias) {
+			return aliasTaken(alias)
 		}
 	}
 	return err
@@ -121,9 +156,9 @@ func (c *call) newBlobHeader(key fsm.ID, version uint32, use cryptounit.Use) cry
 	}
 }
 
-// newKeyBlob returns new material in the form that methods of the crypto unit take. h is the header with which the material was made.
-func newKeyBlob(h cryptounit.Header, m fsm.Material) cryptounit.KeyBlob {
-	return cryptounit.KeyBlob{Blob: m.Blobs[0].Blob, Key: h.Key, Version: h.Version, Attributes: h.Attributes}
+// newKeyBlob returns a new blob in the form that methods of the crypto unit take. h is the header with which the blob was made.
+func newKeyBlob(h cryptounit.Header, blob []byte) cryptounit.KeyBlob {
+	return cryptounit.KeyBlob{Blob: blob, Key: h.Key, Version: h.Version, Attributes: h.Attributes}
 }
 
 func useOf(extractable bool) cryptounit.Use {
@@ -137,7 +172,7 @@ func useOf(extractable bool) cryptounit.Use {
 func (n NewKey) requestContent() [][]byte {
 	flags := fmt.Appendf(nil, "%t %t", n.Extractable, n.Payload != nil)
 	expires := binary.BigEndian.AppendUint64(nil, uint64(fsm.TimeOf(n.Expires)))
-	parts := [][]byte{[]byte(n.Name), []byte(n.Description), flags, expires, n.Payload}
+	parts := [][]byte{[]byte(n.Name), []byte(n.Description), flags, expires, n.Payload, n.Encryption.requestContent(), requestContent(n.Overrides)[0]}
 	for _, list := range [][]string{n.Aliases, n.Tags} {
 		parts = append(parts, []byte{byte(len(list))})
 		for _, text := range list {
@@ -172,11 +207,14 @@ func (s *Service) CreateMany(ctx context.Context, caller Caller, want []BulkKey)
 		return nil, err
 	}
 	defer c.end()
+	if _, err := c.authorizedKeyRing(c.keyRingOfNewKeys()); err != nil {
+		return nil, err
+	}
 	keys, err := c.prepareBulkKeys(want)
 	if err != nil {
 		return nil, err
 	}
-	ids, content := make([]fsm.ID, len(keys)), [][]byte{}
+	ids, content := make([]fsm.ID, len(keys)), [][]byte{[]byte(c.keyRingOfNewKeys())}
 	for i, k := range keys {
 		ids[i] = k.Key
 		content = append(append(content, k.Key[:]), want[i].requestContent()...)
@@ -211,7 +249,10 @@ func (c *call) prepareBulkKeys(want []BulkKey) ([]fsm.BulkKey, error) {
 	size := 0
 	keys := make([]fsm.BulkKey, len(want))
 	for i, w := range want {
-		metadata, err := w.checkedMetadata()
+		metadata, err := w.checkedMetadata(c.keyRingOfNewKeys())
+		if err == nil && (w.Encryption != nil || w.Overrides != nil) {
+			err = ErrInvalidField.WithDetail("a key with an import token or with its own policies needs a call of its own")
+		}
 		if err != nil {
 			return nil, withBulkIndex(i, err)
 		}
@@ -263,10 +304,17 @@ func (c *call) proposeBulkKeys(want []BulkKey, keys []fsm.BulkKey, ids, otherIDs
 	}
 	create := &fsm.CreateKeys{Class: fsm.ClassKMS, Keys: keys, By: created.By, At: created.At, Request: created.Request, OtherIDs: otherIDs}
 	return c.makeKeysAndPropose(made, func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error) {
-		create.Order, create.Patterns = state.Order, state.Patterns
+		instance, err := c.instanceWithKeyRing(c.keyRingOfNewKeys())
+		if err != nil {
+			return nil, err
+		}
+		create.Order, create.Patterns, create.InstanceRevision = state.Order, state.Patterns, instance.Revision
 		records := make([][]byte, len(keys))
 		for i := range keys {
 			keys[i].Blobs = blobs[i]
+			if keys[i].Metadata.Policies, err = c.policiesOfNewKey(instance, want[i].NewKey, created); err != nil {
+				return nil, withBulkIndex(i, err)
+			}
 			record, err := create.CommandAt(i).ApplyTo(fsm.Key{})
 			if err != nil {
 				return nil, err

@@ -46,13 +46,14 @@ func (e *Error) WithCause(cause error) *Error { return &Error{e.Code, e.Detail, 
 
 // Errors of a Service and of its adapters. Compare them with errors.Is.
 var (
-	ErrUnauthorized     = &Error{Code: "UNAUTHORIZED_ERR"}       // the request has no valid token
-	ErrTokenExpired     = &Error{Code: "TOKEN_EXPIRED_ERR"}      // the token was valid, but has expired
-	ErrAPIKeyNotFound   = &Error{Code: "API_KEY_NOT_FOUND_ERR"}  // there is no such API key, or the secret is wrong
-	ErrForbidden        = &Error{Code: "FORBIDDEN_ERR"}          // the caller's roles do not allow the action
-	ErrBadHeader        = &Error{Code: "BAD_HEADER_ERR"}         // a header is missing or malformed
-	ErrInstanceNotFound = &Error{Code: "INSTANCE_NOT_FOUND_ERR"} // the cluster has no instance with this id
-	ErrKeyRingNotFound  = &Error{Code: "KEY_RING_NOT_FOUND_ERR"} // only "default" exists
+	ErrUnauthorized      = &Error{Code: "UNAUTHORIZED_ERR"}        // the request has no valid token
+	ErrTokenExpired      = &Error{Code: "TOKEN_EXPIRED_ERR"}       // the token was valid, but has expired
+	ErrAPIKeyNotFound    = &Error{Code: "API_KEY_NOT_FOUND_ERR"}   // there is no such API key, or the secret is wrong
+	ErrForbidden         = &Error{Code: "FORBIDDEN_ERR"}           // the caller's roles do not allow the action
+	ErrBadHeader         = &Error{Code: "BAD_HEADER_ERR"}          // a header is missing or malformed
+	ErrInstanceNotFound  = &Error{Code: "INSTANCE_NOT_FOUND_ERR"}  // the cluster has no instance with this id
+	ErrKeyRingNotFound   = &Error{Code: "KEY_RING_NOT_FOUND_ERR"}  // the instance has no key ring with this name
+	ErrNetworkNotAllowed = &Error{Code: "NETWORK_NOT_ALLOWED_ERR"} // a policy of the instance does not allow the caller's address
 
 	ErrNotInitialized  = &Error{Code: "INSTANCE_NOT_INITIALIZED_ERR"}
 	ErrNotBootstrapped = ErrNotInitialized.WithDetail("the cluster was not bootstrapped yet")
@@ -62,7 +63,6 @@ var (
 	ErrBodyTooLarge     = &Error{Code: "BODY_TOO_LARGE_ERR"}  // the request is larger than this call allows
 	ErrInvalidField     = &Error{Code: "INVALID_FIELD_ERR"}   // a field has a value that is not allowed
 	ErrBadQuery         = &Error{Code: "BAD_QUERY_PARAM_ERR"} // a query parameter has a value that is not allowed
-	ErrNotImplemented   = &Error{Code: "NOT_IMPLEMENTED_ERR"} // IBM's interface has this function, and Tumbler does not
 	ErrEndpointNotFound = &Error{Code: "ENDPOINT_NOT_FOUND"}
 	ErrMethodNotAllowed = &Error{Code: "METHOD_NOT_ALLOWED"}
 
@@ -79,6 +79,28 @@ var (
 	ErrInvalidCiphertext = &Error{Code: "UNPROCESSABLE_CIPHERTEXT_ERR"}
 	ErrQuarantined       = &Error{Code: "KEY_MATERIAL_QUARANTINED_ERR"}
 	ErrMaterialMismatch  = &Error{Code: "KEY_MATERIAL_MISMATCH_ERR"} // the given material is not the quarantined one
+
+	ErrPayloadRequired = &Error{Code: "KEY_PAYLOAD_REQ_ERR"} // an imported key is rotated without new material
+	ErrAliasNotFound   = &Error{Code: "KEY_ALIAS_NOT_FOUND_ERR"}
+	ErrTooManyAliases  = &Error{Code: "TOO_MANY_ALIASES_ERR"}
+	ErrKeyRingExists   = &Error{Code: "KEY_RING_NOT_UNIQUE_ERR"}
+	ErrKeyRingNotEmpty = &Error{Code: "KEY_RING_NOT_EMPTY_ERR"}
+	ErrTooManyKeyRings = &Error{Code: "TOO_MANY_KEY_RINGS_ERR"}
+
+	ErrNotDualAuth          = &Error{Code: "NOT_DUAL_AUTH_ERR"}            // the key does not have the policy dualAuthDelete
+	ErrAuthorizationsNotMet = &Error{Code: "AUTHORIZATIONS_NOT_MET"}       // the key has that policy, and two users have not authorized its deletion
+	ErrCreateImportAccess   = &Error{Code: "KEY_CREATE_IMPORT_ACCESS_ERR"} // the policy keyCreateImportAccess forbids the new material
+	ErrPolicyExcludesCaller = &Error{Code: "POLICY_EXCLUDES_CALLER_ERR"}   // with the new policies, the caller could not call again
+
+	ErrImportTokenNotFound = &Error{Code: "IMPORT_TOKEN_NOT_FOUND_ERR"}
+	ErrImportTokenExpired  = &Error{Code: "IMPORT_TOKEN_EXPIRED_ERR"} // or it was retrieved as often as allowed
+	ErrIncorrectNonce      = &Error{Code: "INCORRECT_NONCE_ERR"}      // anything is wrong with a payload that is encrypted for the import token
+
+	ErrRegistrationNotFound = &Error{Code: "REGISTRATION_NOT_FOUND_ERR"}
+	ErrRegistrationExists   = &Error{Code: "REGISTRATION_NOT_UNIQUE_ERR"}
+	ErrTooManyRegistrations = &Error{Code: "TOO_MANY_REGISTRATIONS_ERR"}
+	ErrProtectedResource    = &Error{Code: "PROTECTED_RESOURCE_ERR"} // a key with registrations is deleted without force
+	ErrDeletionPrevented    = &Error{Code: "PREV_KEY_DEL_ERR"}       // a registration of the key has preventKeyDeletion
 
 	// ErrRotationInProgress means that no key can be created, imported or rotated until the master key rotation ends.
 	ErrRotationInProgress = &Error{Code: "MASTER_KEY_ROTATION_IN_PROGRESS"}
@@ -120,6 +142,10 @@ func translateError(err error) error {
 		{fsm.ErrKeyExists, ErrKeyExists.WithDetail("a key with one of these ids exists, so no key was created")},
 		{fsm.ErrAliasTaken, ErrAliasTaken.WithDetail("another key has one of these aliases")},
 		{fsm.ErrRevisionConflict, ErrConflict.WithDetail("another call changed the key at the same time")},
+		{fsm.ErrInstanceChanged, ErrUnavailable.WithDetail("other calls keep changing the settings of the instance")},
+		{fsm.ErrKeyRingUnknown, ErrKeyRingNotFound.WithDetail("the key ring was deleted at the same time")},
+		{fsm.ErrKeyRingNotEmpty, ErrKeyRingNotEmpty.WithDetail("another call has put a key into the key ring at the same time")},
+		{fsm.ErrTooManySyncs, ErrTooEarly.WithDetail("the instance had %d syncs in the last 24 hours, and cannot have more", fsm.MaxSyncsPerDay)},
 		{fsm.ErrQuarantined, ErrQuarantined.WithDetail("no running crypto unit could decrypt the key's material, and administrators quarantined it")},
 		{fsm.ErrCallerDeleted, ErrUnauthorized.WithDetail("the API key of this token was deleted")},
 		{fsm.ErrOutcomeUnknown, ErrOutcomeUnknown},

@@ -44,7 +44,7 @@ func TestFind(t *testing.T) {
 	c.mustCreate(kms.NewKey{Name: "payments", Aliases: []string{"PAY", "pay-2"}})
 	c.mustCreate(kms.NewKey{Name: "Éclair", Expires: soon})
 	gone := c.mustCreate(kms.NewKey{Name: "Payroll"})
-	if _, err := c.service.Delete(t.Context(), c.manager, gone.ID); err != nil {
+	if _, err := c.service.Delete(t.Context(), c.manager, gone.ID, false); err != nil {
 		t.Fatal(err)
 	}
 	id, _ := kms.ParseID(orders.ID)
@@ -218,7 +218,7 @@ func BenchmarkFind(b *testing.B) {
 	for i := range 1000 {
 		keys, _, err := service.Find(b.Context(), manager, kms.FindOptions{Text: fmt.Sprintf("tenant %03d", i), Limit: 1})
 		if err == nil {
-			_, err = service.Delete(b.Context(), manager, keys[0].ID)
+			_, err = service.Delete(b.Context(), manager, keys[0].ID, false)
 		}
 		if err != nil {
 			b.Fatal(err)

@@ -63,7 +63,7 @@ func TestARepeatedRequestIsDoneOnce(t *testing.T) {
 		correlation string
 		versions    int
 	}{{"1", 2}, {"1", 2}, {"2", 3}, {"1", 3}} {
-		if err := c.service.Rotate(ctx, as(c.writer, step.correlation), first, nil); err != nil {
+		if err := c.service.Rotate(ctx, as(c.writer, step.correlation), first, nil, nil); err != nil {
 			t.Fatal(err)
 		}
 		if n := versions(); n != step.versions {
@@ -72,18 +72,18 @@ func TestARepeatedRequestIsDoneOnce(t *testing.T) {
 	}
 
 	for range 2 {
-		if deleted, err := c.service.Delete(ctx, as(c.manager, "1"), first); err != nil || deleted.State != kms.Destroyed {
+		if deleted, err := c.service.Delete(ctx, as(c.manager, "1"), first, false); err != nil || deleted.State != kms.Destroyed {
 			t.Errorf("a delete returns a key in state %d, and the error %v", deleted.State, err)
 		}
 	}
-	_, err = c.service.Delete(ctx, as(c.manager, "2"), first)
+	_, err = c.service.Delete(ctx, as(c.manager, "2"), first, false)
 	wantError(t, err, kms.ErrKeyDeleted)
 
 	c.advance(time.Minute)
 	if _, err := c.service.Restore(ctx, as(c.manager, "3"), first); err != nil {
 		t.Fatal(err)
 	}
-	if key, err := c.service.Delete(ctx, as(c.manager, "1"), first); err != nil || key.State == kms.Destroyed {
+	if key, err := c.service.Delete(ctx, as(c.manager, "1"), first, false); err != nil || key.State == kms.Destroyed {
 		t.Errorf("after a restore, the first delete was sent again: the key is in state %d, error %v", key.State, err)
 	}
 
@@ -188,7 +188,7 @@ func TestRequestSentToTwoNodesIsDoneOnce(t *testing.T) {
 	if err := create(1); err != nil || inner != nil || ids[0] != ids[1] {
 		t.Errorf("two nodes created the keys %v, with the errors %v and %v", ids, inner, err)
 	}
-	rotate := func() error { return c.service.Rotate(t.Context(), caller, ids[0], nil) }
+	rotate := func() error { return c.service.Rotate(t.Context(), caller, ids[0], nil, nil) }
 	beforeNextCommand(rotate)
 	if err := rotate(); err != nil || inner != nil {
 		t.Errorf("two nodes rotated the key with the errors %v and %v", inner, err)
@@ -269,7 +269,7 @@ func TestPayloadOfRejectedKeyIsNotReturned(t *testing.T) {
 	var inner error
 	c.beforeNextCommand(func() {
 		first, err := create()
-		_, deleted := c.service.Delete(t.Context(), c.manager, first.ID)
+		_, deleted := c.service.Delete(t.Context(), c.manager, first.ID, false)
 		inner = errors.Join(err, deleted)
 	})
 	if key, err := create(); err != nil || inner != nil || key.State != fsm.KeyDestroyed || key.Payload != nil {
@@ -293,10 +293,10 @@ func TestCompletedChangeIsNotReportedAsRejected(t *testing.T) {
 			return err
 		},
 		"rotate": func(ctx context.Context, c *testService, caller kms.Caller, key string) error {
-			return c.service.Rotate(ctx, caller, key, nil)
+			return c.service.Rotate(ctx, caller, key, nil, nil)
 		},
 		"delete": func(ctx context.Context, c *testService, caller kms.Caller, key string) error {
-			deleted, err := c.service.Delete(ctx, caller, key)
+			deleted, err := c.service.Delete(ctx, caller, key, false)
 			if err == nil && (deleted.State != kms.Destroyed || deleted.Deletion == nil) {
 				t.Errorf("delete answers with %+v", deleted)
 			}

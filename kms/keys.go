@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -11,9 +12,13 @@ import (
 // State is the state of a key, with the number that IBM's interface gives it.
 type State = fsm.KeyState
 
+// Change says who has changed something, and when.
+type Change = fsm.Change
+
 // States that calls of this package can lead to.
 const (
 	Active      = fsm.KeyActive
+	Suspended   = fsm.KeySuspended
 	Deactivated = fsm.KeyDeactivated
 	Destroyed   = fsm.KeyDestroyed
 )
@@ -32,22 +37,18 @@ type Key struct {
 	Rotated  time.Time // when the key was last rotated; zero: never
 	Deletion *Deletion // nil if the key is not deleted
 	Instance string
+
+	NextRotation time.Time // when the rotation policy gives the key its next version; zero: it does not
+	EnableFrom   time.Time // the earliest time to enable the key; zero unless it is disabled
+	// Authorization is the first of two authorizations to delete the key; nil: there is none, or it has ended.
+	Authorization *fsm.DeletionAuthorization
+	Registrations []Registration
 }
 
 // Version is a version of a key. Each version has its own material.
 type Version struct {
 	ID      string
 	Created time.Time
-}
-
-// Deletion describes when and by whom a key was deleted, and when it can be restored or purged.
-type Deletion struct {
-	At           time.Time
-	By           string    // id of the API key that deleted the key
-	PurgeFrom    time.Time // the earliest time to purge the key
-	RestoreFrom  time.Time // the earliest time to restore the key
-	RestoreUntil time.Time // the latest time to restore the key
-	PurgeAllowed bool      // PurgeFrom has passed
 }
 
 func versionOf(v fsm.KeyVersion) Version {
@@ -62,7 +63,9 @@ func (c *call) keyStateError(key fsm.Key) error {
 		return ErrKeyState.WithDetail("key %s was deleted; it must be restored first", FormatID(key.ID))
 	case fsm.KeyDeactivated:
 		return ErrKeyState.WithDetail("key %s has expired; it can still unwrap and rewrap, but no longer wrap or be rotated", FormatID(key.ID))
-	case fsm.KeyPreActive, fsm.KeyActive, fsm.KeySuspended:
+	case fsm.KeySuspended:
+		return ErrKeyState.WithDetail("key %s is disabled; a Manager must enable it first", FormatID(key.ID))
+	case fsm.KeyPreActive, fsm.KeyActive:
 	}
 	return ErrKeyState.WithDetail("the state of key %s (%d) does not allow this action", FormatID(key.ID), state)
 }
@@ -78,29 +81,30 @@ func (c *call) toKey(k fsm.Key) Key {
 	if out.Versions = len(k.Versions); out.Versions > 1 {
 		out.Rotated = current.Created.At.Time()
 	}
-	if k.State == fsm.KeyDestroyed {
-		at := k.Deleted.At.Time()
-		out.Deletion = &Deletion{
-			At: at, By: k.Deleted.By, PurgeFrom: at.Add(c.service.cfg.PurgeAfter),
-			RestoreFrom: at.Add(c.service.cfg.RestoreAfter), RestoreUntil: at.Add(c.service.cfg.RestoreUntil),
-			PurgeAllowed: !now.Before(at.Add(c.service.cfg.PurgeAfter)),
-		}
+	out.Deletion, out.NextRotation, out.Authorization = c.deletionOf(k), c.nextRotation(k), c.authorizationOf(k)
+	if k.State == Suspended {
+		out.EnableFrom = k.Disabled.Time().Add(c.service.cfg.EnableAfter)
+	}
+	for _, r := range k.Registrations {
+		out.Registrations = append(out.Registrations, registrationOf(k, r))
 	}
 	return out
 }
 
-// Get returns a key, and the payload of a standard key. It returns ErrKeyDeleted for a deleted key.
+// Get returns a key, and the payload of a standard key. A deleted key has no payload. For a disabled standard key Get returns ErrKeyState, so
+// that no program takes the missing payload for an empty one.
 func (s *Service) Get(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionGet, idOrAlias)
 	if err != nil {
 		return Key{}, err
 	}
 	defer c.end()
-	if key.State == fsm.KeyDestroyed {
-		return Key{}, ErrKeyDeleted.WithDetail("key %s was deleted; its metadata can still be read", FormatID(key.ID))
-	}
 	out := c.toKey(key)
-	if key.Metadata.Extractable {
+	switch {
+	case !key.Metadata.Extractable || key.State == Destroyed:
+	case key.State == Suspended:
+		return Key{}, c.keyStateError(key)
+	default:
 		out.Payload, err = c.exportPayload(key)
 	}
 	return out, err
@@ -117,7 +121,12 @@ func (c *call) exportPayload(key fsm.Key) (payload []byte, err error) {
 
 // Metadata returns a key without its payload, even if it was deleted.
 func (s *Service) Metadata(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
-	c, key, err := s.beginWithKey(ctx, caller, ActionMetadata, idOrAlias)
+	return s.describeKey(ctx, caller, ActionMetadata, idOrAlias)
+}
+
+// describeKey is a call that returns a key without its payload.
+func (s *Service) describeKey(ctx context.Context, caller Caller, action Action, idOrAlias string) (Key, error) {
+	c, key, err := s.beginWithKey(ctx, caller, action, idOrAlias)
 	if err != nil {
 		return Key{}, err
 	}
@@ -142,95 +151,54 @@ func (s *Service) Versions(ctx context.Context, caller Caller, idOrAlias string,
 	return out, len(key.Versions), nil
 }
 
-// Delete changes the state of a key to 5 (destroyed). The material is kept until the key is purged.
-func (s *Service) Delete(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
-	c, key, err := s.beginWithKey(ctx, caller, ActionDelete, idOrAlias)
-	if err != nil {
-		return Key{}, err
-	}
-	defer c.end()
-	key, err = c.changeOnce(ActionDelete, key, nil, func(request uint64) (fsm.Key, error) {
-		if key.State == fsm.KeyDestroyed {
-			return key, ErrKeyDeleted.WithDetail("key %s was deleted at %s", FormatID(key.ID), key.Deleted.At.Time().Format(time.RFC3339))
-		}
-		change := &fsm.DeleteKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request}
-		return c.proposeChange(key, change, &change.Tag)
-	})
-	return c.toKeyOrError(key, err)
-}
-
-// Restore gives a deleted key the state that it had before the deletion.
-func (s *Service) Restore(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
-	c, key, err := s.beginWithKey(ctx, caller, ActionRestore, idOrAlias)
-	if err != nil {
-		return Key{}, err
-	}
-	defer c.end()
-	key, err = c.changeOnce(ActionRestore, key, nil, func(request uint64) (fsm.Key, error) {
-		since, err := c.timeSinceDeletion(key)
-		if err != nil {
-			return key, err
-		}
-		if since.Abs() < s.cfg.RestoreAfter { // if clocks were wrong, the deletion can be far in the future; the key can then be restored
-			return key, ErrTooEarly.WithDetail("key %s can be restored from %s on", FormatID(key.ID), earliestTime(key.Deleted, s.cfg.RestoreAfter))
-		}
-		if since > s.cfg.RestoreUntil {
-			end := key.Deleted.At.Time().Add(s.cfg.RestoreUntil).UTC().Format(time.RFC3339)
-			return key, ErrTooLate.WithDetail("key %s could only be restored until %s", FormatID(key.ID), end)
-		}
-		change := &fsm.RestoreKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request}
-		return c.proposeChange(key, change, &change.Tag)
-	})
-	return c.toKeyOrError(key, err)
-}
-
-// Purge removes a deleted key and its material forever. It returns the key as it was before.
-func (s *Service) Purge(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
-	c, key, err := s.beginWithKey(ctx, caller, ActionPurge, idOrAlias)
-	if err != nil {
-		return Key{}, err
-	}
-	defer c.end()
-	since, err := c.timeSinceDeletion(key)
-	if err != nil {
-		return Key{}, err
-	}
-	if since < s.cfg.PurgeAfter {
-		return Key{}, ErrTooEarly.WithDetail("key %s can be purged from %s on", FormatID(key.ID), earliestTime(key.Deleted, s.cfg.PurgeAfter))
-	}
-	purge := &fsm.PurgeKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now())}
-	_, err = c.proposeChange(key, purge, &purge.Tag)
-	return c.toKeyOrError(key, translateError(err))
-}
-
 // Rotate gives a root key a new version with new material. If the key was imported, payload is this material. Otherwise payload must be nil, and the crypto
-// unit makes the material. The key can still unwrap ciphertexts of its earlier versions.
-func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, payload []byte) error {
+// unit makes the material. The key can still unwrap ciphertexts of its earlier versions. e is nil unless the payload is encrypted for the import token.
+func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, payload []byte, e *Encryption) error {
 	defer clear(payload)
 	c, key, err := s.beginWithKey(ctx, caller, ActionRotate, idOrAlias)
 	if err != nil {
 		return err
 	}
 	defer c.end()
-	_, err = c.changeOnce(ActionRotate, key, [][]byte{payload}, func(request uint64) (after fsm.Key, err error) {
-		if err := c.checkRotatable(key, payload); err != nil {
-			return after, err
+	_, err = c.changeOnce(ActionRotate, key, [][]byte{payload, e.requestContent()}, func(request uint64) (fsm.Key, error) {
+		if err := cmp.Or(c.checkRotatable(key, payload), checkPayload(payload, e, false)); err != nil {
+			return key, err
 		}
-		header := c.newBlobHeader(key.ID, key.CurrentVersion().Number+1, cryptounit.UseRoot)
-		err = c.makeKeyAndPropose(header, payload, func(m fsm.Material) (_ fsm.Command, err error) {
-			rotate := &fsm.AddKeyVersion{
-				Key: key.ID, ExpectedRevision: key.Revision, Version: newID(), Material: m, Imported: payload != nil,
-				By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request,
-			}
-			after, err = c.applyAndTag(key, rotate, &rotate.Tag)
-			return rotate, err
-		})
-		return after, err
+		return c.proposeVersion(key, payload, e, fsm.Change{By: c.apiKeyID(), Request: request})
 	})
 	return err
 }
 
-// checkRotatable returns an error if the key cannot be rotated now, or not with this payload.
+// proposeVersion proposes a new version of a root key, and returns the new record. The time of by does not matter.
+func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm.Change) (after fsm.Key, err error) {
+	header := c.newBlobHeader(key.ID, key.CurrentVersion().Number+1, cryptounit.UseRoot)
+	err = c.makeKeyAndPropose(header, payload, e, func(m fsm.Material) (_ fsm.Command, err error) {
+		rotate := &fsm.AddKeyVersion{
+			Key: key.ID, ExpectedRevision: key.Revision, Version: newID(), Material: m, Imported: payload != nil,
+			By: by.By, At: fsm.TimeOf(c.now()), Request: by.Request,
+		}
+		if rotate.InstanceRevision, err = c.checkNewMaterial(key, payload, e); err == nil {
+			after, err = c.applyAndTag(key, rotate, &rotate.Tag)
+		}
+		return rotate, err
+	})
+	return after, err
+}
+
+// checkNewMaterial returns an error if the instance does not allow the import of this payload for an existing key. Material that the crypto unit makes is always
+// allowed. It returns the revision of the settings that it has checked.
+func (c *call) checkNewMaterial(key fsm.Key, payload []byte, e *Encryption) (revision uint64, err error) {
+	i, err := c.instance()
+	if err != nil {
+		return 0, err
+	}
+	if payload != nil {
+		err = i.checkAccessPolicy(key.Metadata.Extractable, true, e != nil)
+	}
+	return i.Revision, err
+}
+
+// checkRotatable returns an error if the key cannot be rotated now, or if it needs a payload and has none, or vice versa.
 func (c *call) checkRotatable(key fsm.Key, payload []byte) error {
 	switch {
 	case key.Metadata.Extractable:
@@ -240,26 +208,16 @@ func (c *call) checkRotatable(key fsm.Key, payload []byte) error {
 	case len(key.Versions) >= MaxVersions:
 		return ErrKeyState.WithDetail("key %s has %d versions, and cannot have more", FormatID(key.ID), len(key.Versions))
 	case key.CurrentVersion().Imported && payload == nil:
-		return ErrInvalidField.WithDetail("payload: key %s was imported, so give its new material", FormatID(key.ID))
+		return ErrPayloadRequired.WithDetail("payload: key %s was imported, so give its new material", FormatID(key.ID))
 	case !key.CurrentVersion().Imported && payload != nil:
 		return ErrInvalidField.WithDetail("payload: omit it, since the crypto unit makes the material of key %s", FormatID(key.ID))
-	case payload != nil:
-		return checkRootPayload(len(payload))
 	}
 	return nil
 }
 
-// timeSinceDeletion returns the time since a key was deleted, or ErrKeyState if the key is not deleted.
-func (c *call) timeSinceDeletion(key fsm.Key) (time.Duration, error) {
-	if key.State != fsm.KeyDestroyed {
-		return 0, ErrKeyState.WithDetail("key %s was not deleted; only a deleted key can be restored or purged", FormatID(key.ID))
-	}
-	return c.now().Sub(key.Deleted.At.Time()), nil
-}
-
-// earliestTime returns the time of a change plus after, as text, rounded up to a whole second.
-func earliestTime(change fsm.Change, after time.Duration) string {
-	return change.At.Time().Add(after + time.Second - 1).Truncate(time.Second).UTC().Format(time.RFC3339)
+// earliestTime returns at plus after, as text, rounded up to a whole second.
+func earliestTime(at fsm.Time, after time.Duration) string {
+	return at.Time().Add(after + time.Second - 1).Truncate(time.Second).UTC().Format(time.RFC3339)
 }
 
 // proposeChange proposes a change of a key, and returns the new record. before is the current record, and tag points to the field Tag of change.

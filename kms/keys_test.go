@@ -110,26 +110,17 @@ func TestLimits(t *testing.T) {
 	wantError(t, err, kms.ErrInvalidField)
 	_, err = c.service.Wrap(t.Context(), c.reader, key.ID, nil, []string{strings.Repeat("a", 256)})
 	wantError(t, err, kms.ErrInvalidField)
-	for _, want := range []string{`another key has the alias "a1"`, "the deleted key " + key.ID + ` has the alias "a1" until it is purged`} {
-		_, err = c.service.Create(t.Context(), c.writer, kms.NewKey{Name: "key", Aliases: []string{"new", "a1"}})
-		if wantError(t, err, kms.ErrAliasTaken); !strings.Contains(err.Error(), want) {
-			t.Errorf("the error is %v\nwant %s", err, want)
-		}
-		_, err = c.service.CreateMany(t.Context(), c.writer, []kms.BulkKey{{NewKey: kms.NewKey{Name: "key", Aliases: []string{"a1"}}}})
-		if wantError(t, err, kms.ErrAliasTaken); !strings.Contains(err.Error(), want) {
-			t.Errorf("the error is %v\nwant %s", err, want)
-		}
-		if _, err = c.service.Delete(t.Context(), c.manager, key.ID); err != nil {
-			break // the key is deleted already
-		}
-	}
+	want := kms.NewKey{Name: "key", Aliases: []string{"new", "a1"}}
+	taken := kms.ErrAliasTaken.WithDetail(`another key has the alias "a1"`)
+	wantError(t, errorOf(c.service.Create(t.Context(), c.writer, want)), taken)
+	wantError(t, errorOf(c.service.CreateMany(t.Context(), c.writer, []kms.BulkKey{{NewKey: want}})), taken)
 }
 
 func TestDeleteKeepsUntilPurged(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{})
 	wrapped := c.mustWrap(key.ID, nil)
-	deleted, err := c.service.Delete(t.Context(), c.manager, key.ID)
+	deleted, err := c.service.Delete(t.Context(), c.manager, key.ID, false)
 	if err != nil || deleted.State != kms.Destroyed || deleted.Deletion == nil {
 		t.Fatalf("delete: %v, %+v", err, deleted)
 	}
@@ -137,9 +128,12 @@ func TestDeleteKeepsUntilPurged(t *testing.T) {
 	if wantError(t, err, kms.ErrKeyState); !strings.Contains(err.Error(), "was deleted; it must be restored first") {
 		t.Error(err)
 	}
-	_, err = c.service.Get(t.Context(), c.writer, key.ID)
-	wantError(t, err, kms.ErrKeyDeleted)
-	_, err = c.service.Delete(t.Context(), c.manager, key.ID)
+	standard := c.mustCreate(kms.NewKey{Extractable: true})
+	c.must(errorOf(c.service.Delete(t.Context(), c.manager, standard.ID, false)))
+	if got, err := c.service.Get(t.Context(), c.writer, standard.ID); err != nil || got.State != kms.Destroyed || got.Payload != nil {
+		t.Errorf("a deleted standard key reads as %+v, error %v", got, err)
+	}
+	_, err = c.service.Delete(t.Context(), c.manager, key.ID, false)
 	wantError(t, err, kms.ErrKeyDeleted)
 	_, err = c.service.Restore(t.Context(), c.manager, key.ID)
 	if wantError(t, err, kms.ErrTooEarly); !strings.Contains(err.Error(), "can be restored from 2026-05-04T03:02:31Z on") {
@@ -154,7 +148,7 @@ func TestDeleteKeepsUntilPurged(t *testing.T) {
 	}
 	_, err = c.service.Purge(t.Context(), c.purger, key.ID)
 	wantError(t, err, kms.ErrKeyState)
-	if _, err := c.service.Delete(t.Context(), c.manager, key.ID); err != nil {
+	if _, err := c.service.Delete(t.Context(), c.manager, key.ID, false); err != nil {
 		t.Fatal(err)
 	}
 	_, err = c.service.Purge(t.Context(), c.purger, key.ID)
@@ -167,7 +161,7 @@ func TestDeleteKeepsUntilPurged(t *testing.T) {
 	if _, err := c.service.Restore(t.Context(), c.signIn(kms.RoleManager), key.ID); err != nil {
 		t.Fatalf("cannot restore a key whose deletion is in the future: %v", err)
 	}
-	if _, err := c.service.Delete(t.Context(), c.signIn(kms.RoleManager), key.ID); err != nil {
+	if _, err := c.service.Delete(t.Context(), c.signIn(kms.RoleManager), key.ID, false); err != nil {
 		t.Fatal(err)
 	}
 	c.advance(4 * time.Hour)
@@ -182,7 +176,7 @@ func TestRotatedKeyUnwrapsAndRewrapsOldCiphertexts(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{})
 	old := c.mustWrap(key.ID, nil, "aad")
-	if err := c.service.Rotate(t.Context(), c.writer, key.ID, nil); err != nil {
+	if err := c.service.Rotate(t.Context(), c.writer, key.ID, nil, nil); err != nil {
 		t.Fatal(err)
 	}
 	got := c.mustUnwrap(key.ID, old.Ciphertext, "aad")
@@ -201,10 +195,10 @@ func TestRotatedKeyUnwrapsAndRewrapsOldCiphertexts(t *testing.T) {
 	if err != nil || total != 2 || versions[0].ID != rewrapped.RewrappedVersion.ID || versions[1].ID != key.ID {
 		t.Fatalf("versions: %v, %d, %+v", err, total, versions)
 	}
-	wantError(t, c.service.Rotate(t.Context(), c.writer, key.ID, make([]byte, 32)), kms.ErrInvalidField)
+	wantError(t, c.service.Rotate(t.Context(), c.writer, key.ID, make([]byte, 32), nil), kms.ErrInvalidField)
 	imported := c.mustCreate(kms.NewKey{Payload: bytes.Repeat([]byte("k"), 24)})
-	wantError(t, c.service.Rotate(t.Context(), c.writer, imported.ID, nil), kms.ErrInvalidField)
-	if err := c.service.Rotate(t.Context(), c.writer, imported.ID, bytes.Repeat([]byte("l"), 32)); err != nil {
+	wantError(t, c.service.Rotate(t.Context(), c.writer, imported.ID, nil, nil), kms.ErrPayloadRequired)
+	if err := c.service.Rotate(t.Context(), c.writer, imported.ID, bytes.Repeat([]byte("l"), 32), nil); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -230,7 +224,7 @@ func TestListFiltersPagesAndSorts(t *testing.T) {
 		c.advance(time.Second)
 	}
 	gone := c.mustCreate(kms.NewKey{Name: "gone"})
-	if _, err := c.service.Delete(t.Context(), c.manager, gone.ID); err != nil {
+	if _, err := c.service.Delete(t.Context(), c.manager, gone.ID, false); err != nil {
 		t.Fatal(err)
 	}
 	yes := true
@@ -287,7 +281,7 @@ func TestConcurrentChangeIsAConflict(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{})
 	c.node.BeforePropose.Set(func(command fsm.Command) error { return fsm.ErrRevisionConflict })
-	_, err := c.service.Delete(t.Context(), c.manager, key.ID)
+	_, err := c.service.Delete(t.Context(), c.manager, key.ID, false)
 	wantError(t, err, kms.ErrConflict)
 }
 

@@ -22,6 +22,7 @@ type ListOptions struct {
 	States      []State // nil: all states but Destroyed
 	Extractable *bool   // true: only standard keys; false: only root keys; nil: both
 	Search      string  // text in the name or an alias of a key, with optional prefixes: see parseSearch
+	Filter      string  // conditions for dates, state and kind: see parseFilter. With one for the state or the deletion, nil in States means all states
 	Sort        string  // properties, separated by commas; - before a property means descending; "": the same order in every call
 	Count       bool    // count all selected keys for Page.Total, which reads the records of all keys
 }
@@ -92,12 +93,20 @@ func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 	if err != nil {
 		return nil, 0, err
 	}
+	now := fsm.TimeOf(c.now())
+	conditions, err := parseFilter(o.Filter, now)
+	if err != nil {
+		return nil, 0, err
+	}
+	if conditions.findsDeleted && o.States == nil {
+		o.States = []State{fsm.KeyPreActive, Active, Suspended, Deactivated, Destroyed}
+	}
 	type found struct {
 		id fsm.ID
 		by string // sort key
 	}
 	var kept []found
-	now, seen, sorted, skip := fsm.TimeOf(c.now()), 0, 0, o.Offset
+	seen, sorted, skip := 0, 0, o.Offset
 	seesAll := c.isAllowed(ActionList, ScopeInstance.satisfiedBy)
 	filter := fsm.KeyFilter{Class: fsm.ClassKMS, Extractable: o.Extractable, KeyRing: c.caller.KeyRing, States: storedStates(o.States)}
 	err = c.view.Keys(filter, func(key fsm.Key) (bool, error) {
@@ -107,7 +116,7 @@ func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 		switch {
 		case !seesAll && !c.isAllowed(ActionList, func(g fsm.Grant) bool { return grantCovers(g, key.ID, key.Metadata.KeyRing) }):
 			return true, nil
-		case search != nil && !search(key), o.States != nil && !slices.Contains(o.States, key.StateAt(now)):
+		case search != nil && !search(key), !conditions.matches(key), o.States != nil && !slices.Contains(o.States, key.StateAt(now)):
 			return true, nil
 		}
 		total++
@@ -252,26 +261,14 @@ func sortKeyOf(property string) sortKeyFunc {
 			return string(binary.BigEndian.AppendUint64(nil, uint64(f(k))^1<<63)) // so that negative numbers come first
 		}
 	}
+	if dateOf := keyDates[property]; dateOf != nil {
+		return number(func(k fsm.Key) int64 { return int64(dateOf(k)) })
+	}
 	switch property {
 	case "id":
 		return func(k fsm.Key) string { return string(k.ID[:]) }
 	case "name":
 		return func(k fsm.Key) string { return k.Metadata.Name + "\x00" } // no name contains this byte
-	case "creationDate":
-		return number(func(k fsm.Key) int64 { return int64(k.Created.At) })
-	case "lastUpdateDate":
-		return number(func(k fsm.Key) int64 { return int64(k.Updated.At) })
-	case "lastRotateDate":
-		return number(func(k fsm.Key) int64 {
-			if len(k.Versions) < 2 {
-				return 0
-			}
-			return int64(k.CurrentVersion().Created.At)
-		})
-	case "deletionDate":
-		return number(func(k fsm.Key) int64 { return int64(k.Deleted.At) })
-	case "expirationDate":
-		return number(func(k fsm.Key) int64 { return int64(k.Metadata.Expires) })
 	case "state":
 		return number(func(k fsm.Key) int64 { return int64(k.State) })
 	case "extractable":

@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -11,7 +12,8 @@ import (
 // RestoredMaterial is the material that a version of a key had before it was quarantined. Administrators can quarantine material that no running crypto unit
 // can decrypt any more.
 type RestoredMaterial struct {
-	Payload []byte // the material. RestoreMaterial erases Payload
+	Payload    []byte      // the material. RestoreMaterial erases Payload
+	Encryption *Encryption // nil unless Payload is encrypted for the import token
 	// Ciphertext is any ciphertext that this version of the root key has made. It names the version, and the crypto unit checks the material with it. It is ""
 	// for a standard key.
 	Ciphertext string
@@ -24,6 +26,9 @@ type RestoredMaterial struct {
 // For a root key, the caller also gives a ciphertext that this version of the key has made, and the crypto unit first checks that the material decrypts it.
 // That finds mistakes, but not fraud: a caller can choose other material and make a ciphertext for it. So the caller needs a role that may restore keys. The
 // material of a standard key cannot be checked, and the audit log says so.
+//
+// For a deleted root key that was imported, RestoreMaterial without a ciphertext does what Restore does, if the key has the given material. Older clients restore
+// keys in this way.
 func (s *Service) RestoreMaterial(ctx context.Context, caller Caller, idOrAlias string, given RestoredMaterial) (Key, error) {
 	defer clear(given.Payload)
 	action := ActionRestoreMaterial
@@ -35,11 +40,50 @@ func (s *Service) RestoreMaterial(ctx context.Context, caller Caller, idOrAlias 
 		return Key{}, err
 	}
 	defer c.end()
-	content := [][]byte{given.Payload, []byte(given.Ciphertext), additionalData(key.ID, given.AAD)}
+	content := [][]byte{given.Payload, []byte(given.Ciphertext), additionalData(key.ID, given.AAD), given.Encryption.requestContent()}
 	key, err = c.changeOnce(action, key, content, func(request uint64) (fsm.Key, error) {
+		if key.State == Destroyed && !key.Metadata.Extractable && key.CurrentVersion().Imported && given.Ciphertext == "" {
+			return c.restoreWithPayload(key, given, request)
+		}
 		return c.proposeMaterial(key, given, request)
 	})
 	return c.toKeyOrError(key, err)
+}
+
+// restoreWithPayload restores a deleted root key if its current version has the given material. The crypto unit compares them: the given material must decrypt
+// what the stored one encrypts.
+func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request uint64) (fsm.Key, error) {
+	c.event.Action = ActionRestore
+	if err := cmp.Or(c.recordEvent(), given.checkPayload(false)); err != nil {
+		return key, err
+	}
+	text, err := c.wrapUnder(key, key.CurrentVersion(), []byte("probe"), nil)
+	if err != nil {
+		return key, err
+	}
+	probe, err := parseCiphertext(key, text, nil)
+	if err != nil {
+		return key, err
+	}
+	spec, err := c.newKeySpec(c.newBlobHeader(key.ID, probe.version.Number, cryptounit.UseRoot), given.Payload, given.Encryption)
+	if err != nil {
+		return key, err
+	}
+	defer spec.Hidden.Erase()
+	err = c.retryWithFreshView(func() error {
+		blobs, err := c.service.cfg.Unit.MakeKeys([]cryptounit.KeySpec{spec}, c.view.Cluster().Pattern)
+		if err == nil {
+			_, err = c.decrypt(probe, newKeyBlob(spec.Header, blobs[0][0]))
+		}
+		return err
+	})
+	if errors.Is(err, cryptounit.ErrNotAuthentic) {
+		return key, ErrMaterialMismatch.WithDetail("the payload is not the material of key %s; to restore the key without it, send no body", FormatID(key.ID))
+	}
+	if err != nil {
+		return key, err
+	}
+	return c.proposeRestore(key, request)
 }
 
 // proposeMaterial checks the given material, and proposes it for the version of the key that had it before the quarantine.
@@ -58,9 +102,9 @@ func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint
 	}
 	number := wrapped.version.Number
 	header := c.newBlobHeader(key.ID, number, useOf(key.Metadata.Extractable))
-	err = c.makeKeyAndPropose(header, given.Payload, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, given.Payload, given.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
 		if !key.Metadata.Extractable {
-			plaintext, err := c.decrypt(wrapped, newKeyBlob(header, m))
+			plaintext, err := c.decrypt(wrapped, newKeyBlob(header, m.Blobs[0].Blob))
 			clear(plaintext)
 			if errors.Is(err, cryptounit.ErrNotAuthentic) {
 				const detail = "the payload does not decrypt the ciphertext: one of the payload, the ciphertext and the aad is wrong"
@@ -73,7 +117,9 @@ func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint
 		replace := &fsm.AddKeyVersion{
 			Key: key.ID, ExpectedRevision: key.Revision, Replaces: number, Material: m, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request,
 		}
-		after, err = c.applyAndTag(key, replace, &replace.Tag)
+		if replace.InstanceRevision, err = c.checkNewMaterial(key, given.Payload, given.Encryption); err == nil {
+			after, err = c.applyAndTag(key, replace, &replace.Tag)
+		}
 		return replace, err
 	})
 	return after, err
@@ -83,14 +129,21 @@ func (m RestoredMaterial) checkStandardKey(key fsm.Key) error {
 	if m.Ciphertext != "" || len(m.AAD) > 0 {
 		return ErrInvalidField.WithDetail("ciphertext, aad: omit them, since key %s is a standard key and cannot wrap", FormatID(key.ID))
 	}
-	return checkStandardPayload("payload", len(m.Payload))
+	return m.checkPayload(true)
+}
+
+func (m RestoredMaterial) checkPayload(extractable bool) error {
+	if m.Payload == nil {
+		return ErrInvalidField.WithDetail("payload: give the material of the key")
+	}
+	return checkPayload(m.Payload, m.Encryption, extractable)
 }
 
 func (m RestoredMaterial) parseCiphertext(key fsm.Key) (ciphertext, error) {
 	if m.Ciphertext == "" {
 		return ciphertext{}, ErrInvalidField.WithDetail("ciphertext: give one that key %s has wrapped, to check the payload", FormatID(key.ID))
 	}
-	if err := checkRootPayload(len(m.Payload)); err != nil {
+	if err := m.checkPayload(false); err != nil {
 		return ciphertext{}, err
 	}
 	return parseCiphertext(key, m.Ciphertext, m.AAD)

@@ -36,7 +36,7 @@ func TestQuarantinedKeyIsRestoredWithItsMaterial(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{Payload: bytesOf("k")})
 	old := c.mustWrap(key.ID, []byte("of before"), "tenant")
-	if err := c.service.Rotate(t.Context(), c.writer, key.ID, bytesOf("l")); err != nil {
+	if err := c.service.Rotate(t.Context(), c.writer, key.ID, bytesOf("l"), nil); err != nil {
 		t.Fatal(err)
 	}
 	recent := c.mustWrap(key.ID, nil)
@@ -77,7 +77,7 @@ func TestRestoreMaterialRejectsOtherMaterial(t *testing.T) {
 	deleted := c.mustCreate(kms.NewKey{Payload: bytesOf("k")})
 	wrapped, foreign, gone := c.mustWrap(key.ID, nil, "tenant"), c.mustWrap(other.ID, nil), c.mustWrap(deleted.ID, nil)
 	c.cluster.Quarantine(key.ID, standard.ID, deleted.ID)
-	if _, err := c.service.Delete(t.Context(), c.manager, deleted.ID); err != nil {
+	if _, err := c.service.Delete(t.Context(), c.manager, deleted.ID, false); err != nil {
 		t.Fatal(err)
 	}
 	c.node.BeforePropose.Set(func(command fsm.Command) error {

@@ -26,7 +26,7 @@ func TestForgedKeyRecordIsRejected(t *testing.T) {
 	}
 	for name, test := range map[string]func(c *testService, mine, theirs kms.Key) error{
 		"a deleted key is active": func(c *testService, mine, _ kms.Key) error {
-			if _, err := c.service.Delete(t.Context(), c.manager, mine.ID); err != nil {
+			if _, err := c.service.Delete(t.Context(), c.manager, mine.ID, false); err != nil {
 				t.Fatal(err)
 			}
 			editRecord(c, 'k', id(mine), func(k *fsm.Key) { k.State = fsm.KeyActive })
@@ -50,7 +50,7 @@ func TestForgedKeyRecordIsRejected(t *testing.T) {
 			return use(c, theirs.ID)
 		},
 		"the blob of another version": func(c *testService, _, theirs kms.Key) error {
-			if err := c.service.Rotate(t.Context(), c.writer, theirs.ID, nil); err != nil {
+			if err := c.service.Rotate(t.Context(), c.writer, theirs.ID, nil, nil); err != nil {
 				t.Fatal(err)
 			}
 			editRecord(c, 'k', id(theirs), func(k *fsm.Key) { k.Versions[1].BlobNumber = k.Versions[0].BlobNumber })
@@ -178,7 +178,9 @@ func TestKeyWithManyChangesIsCached(t *testing.T) {
 		}
 	}
 	for n := range 60 {
-		change(2*n, c.service.Delete)
+		change(2*n, func(ctx context.Context, w kms.Caller, id string) (kms.Key, error) {
+			return c.service.Delete(ctx, w, id, false)
+		})
 		change(2*n+1, c.service.Restore)
 	}
 	metadata := func() error {

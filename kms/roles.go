@@ -14,8 +14,8 @@ type Role string
 
 // Each comment names only what the role allows in addition to the roles below it.
 const (
-	RoleManager    Role = "Manager"    // deletes and restores keys; a Manager of the whole instance also makes and deletes API keys
-	RoleWriter     Role = "Writer"     // creates, imports and rotates keys
+	RoleManager    Role = "Manager"    // disables, deletes and restores keys, and sets policies; a Manager of the whole instance also makes and deletes API keys
+	RoleWriter     Role = "Writer"     // creates, imports and rotates keys, and changes their aliases and registrations
 	RoleReaderPlus Role = "ReaderPlus" // reads the payloads of standard keys
 	RoleReader     Role = "Reader"     // lists keys, reads their metadata, wraps and unwraps
 
@@ -47,6 +47,33 @@ const (
 	ActionUnwrap          Action = "keys.unwrap"
 	ActionRewrap          Action = "keys.rewrap"
 
+	ActionCreateWithPolicies Action = "keys.create.overrides" // creates or imports a key with its own policies
+	ActionDisable            Action = "keys.disable"
+	ActionEnable             Action = "keys.enable"
+	ActionSetForDeletion     Action = "keys.deletion.set"
+	ActionUnsetForDeletion   Action = "keys.deletion.unset"
+	ActionSetKeyRing         Action = "keys.move"
+	ActionSync               Action = "keys.sync"
+	ActionCreateAlias        Action = "aliases.create"
+	ActionDeleteAlias        Action = "aliases.delete"
+	ActionGetKeyPolicies     Action = "keys.policies.get"
+	ActionSetKeyPolicies     Action = "keys.policies.set"
+
+	ActionListRegistrations    Action = "registrations.list"
+	ActionListAllRegistrations Action = "registrations.list.all"
+	ActionCreateRegistration   Action = "registrations.create"
+	ActionReplaceRegistration  Action = "registrations.replace"
+	ActionDeleteRegistration   Action = "registrations.delete"
+
+	ActionListKeyRings        Action = "keyrings.list"
+	ActionCreateKeyRing       Action = "keyrings.create"
+	ActionDeleteKeyRing       Action = "keyrings.delete"
+	ActionCreateImportToken   Action = "importtoken.create"
+	ActionGetImportToken      Action = "importtoken.get"
+	ActionGetInstancePolicies Action = "instance.policies.get"
+	ActionSetInstancePolicies Action = "instance.policies.set"
+	ActionGetInstance         Action = "instance.get" // reads the id and the address of the instance. The method Service.Authorize checks it
+
 	// ActionRestoreUnprovenMaterial restores material like ActionRestoreMaterial, but the caller gives no ciphertext with which the crypto unit could check the
 	// material.
 	ActionRestoreUnprovenMaterial Action = "keys.restore.material.unproven"
@@ -74,7 +101,7 @@ const (
 	ScopeInstance Scope = "the instance"
 	ScopeKeyRing  Scope = "the key ring, or the instance"
 	ScopeKey      Scope = "the key, its key ring, or the instance"
-	ScopeAny      Scope = "anything: the list has only the keys that the role is for"
+	ScopeAny      Scope = "anything: a list has only what the role is for"
 )
 
 // permissions has the permission of every action that needs a role.
@@ -92,7 +119,20 @@ var permissions = func() map[Action]permission {
 		ActionCreate: {writers, ScopeKeyRing}, ActionImport: {writers, ScopeKeyRing}, ActionBulkCreate: {writers, ScopeKeyRing},
 		ActionDelete: {managers, ScopeKey}, ActionRestore: {managers, ScopeKey},
 		ActionRestoreMaterial: {managers, ScopeKey}, ActionRestoreUnprovenMaterial: {managers, ScopeKey},
-		ActionPurge:        {[]Role{RoleKeyPurge}, ScopeKey},
+		ActionPurge: {[]Role{RoleKeyPurge}, ScopeKey},
+
+		ActionCreateWithPolicies: {managers, ScopeKeyRing}, ActionSetKeyRing: {managers, ScopeKeyRing},
+		ActionDisable: {managers, ScopeKey}, ActionEnable: {managers, ScopeKey},
+		ActionSetForDeletion: {writers, ScopeKey}, ActionUnsetForDeletion: {writers, ScopeKey},
+		ActionCreateAlias: {writers, ScopeKey}, ActionDeleteAlias: {writers, ScopeKey},
+		ActionGetKeyPolicies: {readers, ScopeKey}, ActionSetKeyPolicies: {managers, ScopeKey},
+
+		ActionListRegistrations: {readers, ScopeKey}, ActionListAllRegistrations: {readers, ScopeAny}, ActionSync: {writers, ScopeKey},
+		ActionCreateRegistration: {writers, ScopeKey}, ActionReplaceRegistration: {writers, ScopeKey}, ActionDeleteRegistration: {writers, ScopeKey},
+
+		ActionListKeyRings: {readers, ScopeAny}, ActionCreateKeyRing: {writers, ScopeInstance}, ActionDeleteKeyRing: {managers, ScopeInstance},
+		ActionCreateImportToken: {writers, ScopeInstance}, ActionGetImportToken: {writers, ScopeKeyRing},
+		ActionGetInstancePolicies: {managers, ScopeInstance}, ActionSetInstancePolicies: {managers, ScopeInstance}, ActionGetInstance: {readers, ScopeAny},
 		ActionCreateAPIKey: {managers, ScopeInstance}, ActionDeleteAPIKey: {managers, ScopeInstance},
 		ActionClusterRead: {readers, ScopeInstance}, ActionDismissNotifications: {writers, ScopeInstance},
 	}
@@ -117,7 +157,7 @@ func (r Role) Valid() bool { return slices.Contains(Roles(), r) }
 // Allows reports whether the role allows the action. The caller must also check that the role is for the right resource.
 func (r Role) Allows(a Action) bool { return slices.Contains(permissions[a].roles, r) }
 
-// satisfiedBy reports whether the role g can be for a resource of the scope. For ScopeKey, grantCovers checks whether g is for the right key.
+// satisfiedBy reports whether the role g can be for a resource of the scope. grantCovers and coversKeyRing check whether it is for the right one.
 func (s Scope) satisfiedBy(g fsm.Grant) bool {
 	switch s {
 	case ScopeInstance:
@@ -139,6 +179,11 @@ func grantCovers(g fsm.Grant, key fsm.ID, keyRing string) bool {
 		return g.Key == key
 	}
 	return g.KeyRing == "" || keyRing == "" || g.KeyRing == keyRing
+}
+
+// coversKeyRing returns a function that reports whether a role is for all keys of this key ring.
+func coversKeyRing(name string) func(fsm.Grant) bool {
+	return func(g fsm.Grant) bool { return g.Key == (fsm.ID{}) && (g.KeyRing == "" || g.KeyRing == name) }
 }
 
 // isAllowed reports whether the caller has a role that has not expired, allows the action, and for which covers returns true.

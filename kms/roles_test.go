@@ -2,6 +2,7 @@ package kms_test
 
 import (
 	"errors"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -51,8 +52,11 @@ func TestRoles(t *testing.T) {
 			_, err := c.service.Rewrap(t.Context(), w, key, ciphertext, nil)
 			return err
 		},
-		kms.ActionRotate:  func(w kms.Caller, key string) error { return c.service.Rotate(t.Context(), w, key, nil) },
-		kms.ActionDelete:  func(w kms.Caller, key string) error { _, err := c.service.Delete(t.Context(), w, key); return err },
+		kms.ActionRotate: func(w kms.Caller, key string) error { return c.service.Rotate(t.Context(), w, key, nil, nil) },
+		kms.ActionDelete: func(w kms.Caller, key string) error {
+			_, err := c.service.Delete(t.Context(), w, key, false)
+			return err
+		},
 		kms.ActionRestore: func(w kms.Caller, key string) error { _, err := c.service.Restore(t.Context(), w, key); return err },
 		kms.ActionRestoreMaterial: func(w kms.Caller, key string) error {
 			_, err := c.service.RestoreMaterial(t.Context(), w, key, kms.RestoredMaterial{Ciphertext: ciphertext})
@@ -80,17 +84,33 @@ func TestRoles(t *testing.T) {
 			return err
 		},
 	}
-	readers := []kms.Action{kms.ActionList, kms.ActionMetadata, kms.ActionVersions, kms.ActionWrap, kms.ActionUnwrap, kms.ActionRewrap, kms.ActionClusterRead}
+	maps.Copy(calls, c.callsThatChangeNothing())
+	ofAnything := []kms.Action{kms.ActionList, kms.ActionListKeyRings, kms.ActionListAllRegistrations, kms.ActionGetInstance}
+	readers := slices.Concat(ofAnything, []kms.Action{
+		kms.ActionMetadata, kms.ActionVersions, kms.ActionWrap, kms.ActionUnwrap, kms.ActionRewrap, kms.ActionClusterRead,
+		kms.ActionGetKeyPolicies, kms.ActionListRegistrations,
+	})
 	readersPlus := slices.Concat(readers, []kms.Action{kms.ActionGet})
-	writers := slices.Concat(readersPlus, []kms.Action{kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionRotate, kms.ActionDismissNotifications})
+	writers := slices.Concat(readersPlus, []kms.Action{
+		kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionRotate, kms.ActionDismissNotifications,
+		kms.ActionCreateAlias, kms.ActionDeleteAlias, kms.ActionSetForDeletion, kms.ActionUnsetForDeletion, kms.ActionCreateKeyRing, kms.ActionSync,
+		kms.ActionCreateRegistration, kms.ActionReplaceRegistration, kms.ActionDeleteRegistration, kms.ActionCreateImportToken, kms.ActionGetImportToken,
+	})
 	managers := slices.Concat(writers, []kms.Action{
 		kms.ActionDelete, kms.ActionRestore, kms.ActionRestoreMaterial, kms.ActionRestoreUnprovenMaterial, kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
+		kms.ActionDisable, kms.ActionEnable, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
+		kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
 	})
 	allowed := map[kms.Role][]kms.Action{
 		kms.RoleReader: readers, kms.RoleReaderPlus: readersPlus, kms.RoleWriter: writers, kms.RoleManager: managers, kms.RoleKeyPurge: {kms.ActionPurge},
 	}
-	ofInstance := []kms.Action{kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey, kms.ActionClusterRead, kms.ActionDismissNotifications}
-	ofRing := slices.Concat(ofInstance, []kms.Action{kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate})
+	ofInstance := []kms.Action{
+		kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey, kms.ActionClusterRead, kms.ActionDismissNotifications,
+		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateImportToken, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
+	}
+	ofRing := slices.Concat(ofInstance, []kms.Action{
+		kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionCreateWithPolicies, kms.ActionSetKeyRing, kms.ActionGetImportToken,
+	})
 	until := fsm.TimeOf(time.Unix(0, c.clock.Load()).Add(time.Minute))
 	for _, role := range kms.Roles() {
 		whole, ring, one := fsm.Grant{Role: string(role)}, fsm.Grant{Role: string(role), KeyRing: "default"}, fsm.Grant{Role: string(role), Key: id}
@@ -105,9 +125,9 @@ func TestRoles(t *testing.T) {
 			{"of the instance", c.signInWith(whole), key.ID, nil, false},
 			{"of the key ring", c.signInWith(ring), key.ID, ofInstance, false},
 			{"of the key", c.signInWith(one), key.ID, ofRing, false},
-			{"of another key", c.signInWith(one), other.ID, slices.DeleteFunc(kms.Actions(), func(a kms.Action) bool { return a == kms.ActionList }), false},
+			{"of another key", c.signInWith(one), other.ID, slices.DeleteFunc(kms.Actions(), func(a kms.Action) bool { return slices.Contains(ofAnything, a) }), false},
 			{"of a key, for one that does not exist,", c.signInWith(one), kms.FormatID(fsm.ID{9}),
-				slices.DeleteFunc(kms.Actions(), func(a kms.Action) bool { return a == kms.ActionList }), false},
+				slices.DeleteFunc(kms.Actions(), func(a kms.Action) bool { return slices.Contains(ofAnything, a) }), false},
 			{"until a minute ago", c.signInWith(past), key.ID, nil, true},
 		} {
 			if who.no {
@@ -119,8 +139,8 @@ func TestRoles(t *testing.T) {
 					t.Fatalf("the test has no call for %s", action)
 				}
 				may := slices.Contains(allowed[role], action) && !slices.Contains(who.not, action) && !who.no
-				if may && (action == kms.ActionDelete || action == kms.ActionPurge) {
-					continue // see TestDeleteKeepsUntilPurged
+				if may && (action == kms.ActionDelete || action == kms.ActionPurge || action == kms.ActionDisable) {
+					continue // see TestDeleteKeepsUntilPurged and TestDisabledKeyCannotBeUsed
 				}
 				err := call(who.caller, who.key)
 				if errors.Is(err, kms.ErrForbidden) == may {
@@ -134,6 +154,46 @@ func TestRoles(t *testing.T) {
 				c.advance(-2 * time.Minute)
 			}
 		}
+	}
+}
+
+// callsThatChangeNothing returns a call for each action on aliases, key rings, policies, import tokens and registrations. Most have an invalid argument.
+func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, string) error {
+	ctx, s := c.t.Context(), c.service
+	type caller = kms.Caller
+	return map[kms.Action]func(caller, string) error{
+		kms.ActionCreateWithPolicies: func(w caller, _ string) error {
+			return errorOf(s.Create(ctx, w, kms.NewKey{Overrides: &kms.KeyPolicyChanges{}}))
+		},
+		kms.ActionDisable:          func(w caller, key string) error { return s.Disable(ctx, w, key) },
+		kms.ActionEnable:           func(w caller, key string) error { return s.Enable(ctx, w, key) },
+		kms.ActionSetForDeletion:   func(w caller, key string) error { return s.SetKeyForDeletion(ctx, w, key) },
+		kms.ActionUnsetForDeletion: func(w caller, key string) error { return s.UnsetKeyForDeletion(ctx, w, key) },
+		kms.ActionSetKeyRing:       func(w caller, key string) error { return errorOf(s.SetKeyRing(ctx, w, key, "default")) },
+		kms.ActionSync:             func(w caller, key string) error { return s.Sync(ctx, w, key) },
+		kms.ActionCreateAlias:      func(w caller, key string) error { return errorOf(s.CreateAlias(ctx, w, key, "")) },
+		kms.ActionDeleteAlias:      func(w caller, key string) error { return s.DeleteAlias(ctx, w, key, "") },
+		kms.ActionGetKeyPolicies:   func(w caller, key string) error { return errorOf(s.KeyPolicies(ctx, w, key)) },
+		kms.ActionSetKeyPolicies: func(w caller, key string) error {
+			return errorOf(s.SetKeyPolicies(ctx, w, key, kms.KeyPolicyChanges{}))
+		},
+		kms.ActionListRegistrations:    func(w caller, key string) error { return errorOf(c.registrations(w, key, kms.RegistrationOptions{})) },
+		kms.ActionListAllRegistrations: func(w caller, _ string) error { return errorOf(c.registrations(w, "", kms.RegistrationOptions{})) },
+		kms.ActionCreateRegistration: func(w caller, key string) error {
+			return errorOf(s.CreateRegistration(ctx, w, key, kms.NewRegistration{}))
+		},
+		kms.ActionReplaceRegistration: func(w caller, key string) error {
+			return errorOf(s.ReplaceRegistration(ctx, w, key, kms.NewRegistration{}))
+		},
+		kms.ActionDeleteRegistration:  func(w caller, key string) error { return s.DeleteRegistration(ctx, w, key, "") },
+		kms.ActionListKeyRings:        func(w caller, _ string) error { return errorOf(s.KeyRings(ctx, w)) },
+		kms.ActionCreateKeyRing:       func(w caller, _ string) error { return s.CreateKeyRing(ctx, w, "") },
+		kms.ActionDeleteKeyRing:       func(w caller, _ string) error { return s.DeleteKeyRing(ctx, w, "", false) },
+		kms.ActionCreateImportToken:   func(w caller, _ string) error { return errorOf(s.CreateImportToken(ctx, w, 1, 0)) },
+		kms.ActionGetImportToken:      func(w caller, _ string) error { return errorOf(s.RetrieveImportToken(ctx, w)) },
+		kms.ActionGetInstancePolicies: func(w caller, _ string) error { return errorOf(s.InstancePolicies(ctx, w)) },
+		kms.ActionSetInstancePolicies: func(w caller, _ string) error { return s.SetInstancePolicies(ctx, w, kms.InstancePolicyChanges{}) },
+		kms.ActionGetInstance:         func(w caller, _ string) error { return errorOf(s.Authorize(ctx, w, kms.ActionGetInstance, "")) },
 	}
 }
 
@@ -294,7 +354,7 @@ func TestCallsAreRejectedIfAuditFails(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{})
 	c.auditLog.setError(errors.New("disk full"))
-	_, err := c.service.Delete(t.Context(), c.manager, key.ID)
+	_, err := c.service.Delete(t.Context(), c.manager, key.ID, false)
 	wantError(t, err, kms.ErrUnavailable)
 	_, secret := c.cluster.NewAPIKey(fsm.Grant{Role: "Reader"})
 	_, err = c.service.IssueToken(t.Context(), secret, kms.Caller{})

@@ -10,9 +10,10 @@
 //   - Every call that works with keys or API keys is authorized, and the audit log gets the decision, before the call does anything. Service.begin does this.
 //     If the log cannot be written, the call is rejected. The adapter writes the result to the log before it answers.
 //   - Keys stay in the crypto unit. This package sees only the material that a caller imports or reads, and the plaintexts that a caller wraps, unwraps or
-//     rewraps. It stores none of that.
+//     rewraps. It stores none of that. It does not see a key that is imported with an import token.
 //   - If the master key changes during a call, the call repeats its last step. Its caller sees no error, unless that takes longer than Config.RetryTimeout.
 //     The replicated state, not this package, decides which calls are rejected during a rotation.
+//   - The policies of the instance and of a key hold for every adapter, since only this package checks them.
 //   - A record that decides who may use a key, or which material the key has, is used only if a crypto unit has authenticated it.
 //   - If a client sends a request for a change again within five minutes, with the same correlation id, the change is made once.
 //   - Every read is linearizable: it sees every change that a client got an answer to before the read began.
@@ -20,12 +21,14 @@
 //
 // Some methods do not go through Service.begin. IssueToken and IssueSession authenticate a caller who has no token yet. Before that they create the system
 // internal keys, if they are missing. IssuePersonSession does the same for a person whom the adapter has authenticated. Adapters call Authorize and
-// IdentifyForAudit besides the method that does the work. The node itself calls TagGrant and EnsureSystemKeys.
+// IdentifyForAudit besides the method that does the work. The node itself calls TagGrant, EnsureSystemKeys, KeysDueForRotation and RotateIfDue.
 package kms
 
 import (
 	"context"
 	"errors"
+	"net/netip"
+	"sync/atomic"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -45,6 +48,10 @@ type Config struct {
 	RestoreAfter  time.Duration // how long after its deletion a key can be restored at the earliest; 0: 30 s
 	RestoreUntil  time.Duration // how long after its deletion a key can be restored at the latest; 0: 30 days
 	PurgeAfter    time.Duration // how long after its deletion a key can be purged at the earliest; 0: 4 hours
+	EnableAfter   time.Duration // how long after it was disabled a key can be enabled at the earliest; 0: 30 s
+	PolicyMonth   time.Duration // length of a month in rotation policies; 0: 30 days
+	// PrivateNetworks are the networks that the policy allowedNetwork calls private. nil: DefaultPrivateNetworks.
+	PrivateNetworks []netip.Prefix
 	// RetryTimeout is how long a call repeats a step while this node's crypto unit does not have the current master key. After that the call returns
 	// ErrUnavailable. 0: 5 s.
 	RetryTimeout time.Duration
@@ -53,6 +60,8 @@ type Config struct {
 
 	// OnDamagedBlob, if set, gets the number of a blob that the crypto unit could not decrypt for a call.
 	OnDamagedBlob func(number uint64)
+	// OnKeyUse, if set, is called for each authorized call with one key, while the instance has the policy metrics.
+	OnKeyUse func(keyRing string, action Action)
 }
 
 // Service manages the keys of one instance. Its methods are safe for concurrent use.
@@ -61,6 +70,9 @@ type Service struct {
 	tokenCache  *tokenLRU
 	recordCache *lru.Cache[cacheKey, struct{}] // digests of records that the crypto unit has authenticated
 	keyCache    *lru.Cache[fsm.ID, cachedKey]  // records of keys that the crypto unit has authenticated
+
+	instanceCache atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
+	generating    chan struct{}            // has a value while the key of an import token is generated
 }
 
 // New returns a Service. It returns an error if a required field of c is missing, or a duration is negative.
@@ -76,6 +88,8 @@ func New(c Config) (*Service, error) {
 		{&c.RestoreAfter, 30 * time.Second},
 		{&c.RestoreUntil, 30 * 24 * time.Hour},
 		{&c.PurgeAfter, 4 * time.Hour},
+		{&c.EnableAfter, 30 * time.Second},
+		{&c.PolicyMonth, 30 * 24 * time.Hour},
 		{&c.RetryTimeout, 5 * time.Second},
 	} {
 		if *d.field == 0 {
@@ -88,6 +102,9 @@ func New(c Config) (*Service, error) {
 	if c.Now == nil {
 		c.Now = time.Now
 	}
+	if c.PrivateNetworks == nil {
+		c.PrivateNetworks = DefaultPrivateNetworks()
+	}
 	tokens, err := lru.New[cacheKey, cachedToken](maxCachedTokens)
 	if err != nil {
 		return nil, err
@@ -97,7 +114,7 @@ func New(c Config) (*Service, error) {
 		return nil, err
 	}
 	keys, err := lru.New[fsm.ID, cachedKey](maxCachedRecords)
-	return &Service{c, tokens, records, keys}, err
+	return &Service{cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1)}, err
 }
 
 func (s *Service) propose(ctx context.Context, command fsm.Command) error {
@@ -137,7 +154,7 @@ type Event struct {
 	Action        Action
 	Target        string   // id of the key or API key, or what the caller gave if there is no such key; for CreateMany text such as "3 keys"; otherwise ""
 	Alias         string   // alias that the caller used instead of the id; for a new key, all its aliases, separated by commas
-	Detail        string   // id and name of the API key that the call creates, and id of the one that it replaces
+	Detail        string   // what the call changes, if Target does not say it: for instance a new alias, a policy, or a new API key
 	Grants        []string // roles of the API key that the call creates
 	Allowed       bool
 	Code          Code // why the call is rejected; "" if it is allowed

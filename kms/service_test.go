@@ -203,6 +203,33 @@ func wantError(t *testing.T, err error, want *kms.Error) {
 	}
 }
 
+func errorOf[T any](_ T, err error) error { return err }
+
+// must fails the test if err is not nil.
+func (c *testService) must(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// metadata returns a key as a Reader of the instance sees it.
+func (c *testService) metadata(idOrAlias string) kms.Key {
+	c.t.Helper()
+	key, err := c.service.Metadata(c.t.Context(), c.reader, idOrAlias)
+	c.must(err)
+	return key
+}
+
+// registrations returns the names of the selected resources.
+func (c *testService) registrations(caller kms.Caller, key string, o kms.RegistrationOptions) (resources []string, err error) {
+	page, _, err := c.service.Registrations(c.t.Context(), caller, key, o)
+	for _, r := range page {
+		resources = append(resources, r.Resource)
+	}
+	return resources, err
+}
+
 // BenchmarkWrap measures a wrap without the network.
 func BenchmarkWrap(b *testing.B) {
 	cluster := testcluster.New(b, testcluster.Options{})

@@ -58,6 +58,13 @@ func (s *Service) IssuePersonSession(ctx context.Context, person Person, apiKeyI
 // issueToken returns a token for the caller, and ends the call. err is the result of authenticating the caller.
 func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	defer c.end()
+	var i *instance
+	if err == nil {
+		i, err = c.instance()
+	}
+	if err == nil {
+		err = c.checkNetwork(i, ActionIssueToken)
+	}
 	if err := c.auditDecision(ActionIssueToken, "", err); err != nil {
 		return Token{}, err
 	}
@@ -67,6 +74,7 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 		Issuer: tokenIssuer, Subject: FormatID(c.apiKey.ID), Audience: FormatID(c.view.Cluster().Instance), ID: FormatID(newID()),
 		Issued: now.Unix(), Expires: expires.Unix(), Person: c.person,
 	}
+	cl.UserID, cl.Account.ID = cl.Subject, cl.Audience
 	macs, err := c.mac(tokenSigningKey, []byte(cl.signingInput()))
 	if err != nil {
 		return Token{}, translateError(err)
@@ -242,6 +250,12 @@ type claims struct {
 	Issued   int64  `json:"iat"` // seconds since the Unix epoch
 	Expires  int64  `json:"exp"` // seconds since the Unix epoch
 	Person   Person `json:"person,omitzero"`
+
+	// IBM's Terraform provider reads these two. They repeat Subject and Audience.
+	UserID  string `json:"id"`
+	Account struct {
+		ID string `json:"bss"`
+	} `json:"account"`
 }
 
 func (c claims) expired(now time.Time) bool { return now.Unix() >= c.Expires }

@@ -21,9 +21,8 @@ const (
 	DefaultPageSize    = 200
 	MaxPageSize        = 5000
 
-	defaultKeyRing = "default" // the only key ring
-	ownerKMS       = "kms"     // owner in the blobs of clients' keys
-	ownerSystem    = "tumbler" // owner in the blobs of system internal keys
+	ownerKMS    = "kms"     // owner in the blobs of clients' keys
+	ownerSystem = "tumbler" // owner in the blobs of system internal keys
 )
 
 // checkLabel returns an error unless s has least to most characters and passes check, which is a function of package label. The error names the field.
@@ -33,14 +32,6 @@ func checkLabel(field, s string, least, most int, check func(string) error) erro
 	}
 	if err := check(s); err != nil {
 		return ErrInvalidField.WithDetail("%s: %v", field, err)
-	}
-	return nil
-}
-
-// checkKeyRing returns an error if there is no such key ring. An empty name is allowed.
-func checkKeyRing(name string) error {
-	if name != "" && name != defaultKeyRing {
-		return ErrKeyRingNotFound.WithDetail("there is no key ring %q, only %q", printable(name), defaultKeyRing)
 	}
 	return nil
 }
@@ -57,6 +48,9 @@ func checkAlias(alias string) error {
 	}
 	if _, isID := ParseID(alias); isID {
 		return ErrInvalidField.WithDetail("aliases: %q looks like the id of a key; choose another alias", alias)
+	}
+	if alias == "registrations" {
+		return ErrInvalidField.WithDetail("aliases: %q is the name of an endpoint below keys/; choose another alias", alias)
 	}
 	return nil
 }
@@ -119,7 +113,7 @@ func checkPage(limit, offset int) (int, error) {
 
 // checkedMetadata checks what the caller wants to create, and returns the metadata as the state stores them. It does not check whether the expiration date has
 // passed: a repeated request must return the key that the first one made, even if that key has expired meanwhile.
-func (n NewKey) checkedMetadata() (fsm.KeyMetadata, error) {
+func (n NewKey) checkedMetadata(keyRing string) (fsm.KeyMetadata, error) {
 	none := fsm.KeyMetadata{}
 	if err := checkLabel("name", n.Name, 2, 90, label.Check); err != nil {
 		return none, err
@@ -153,27 +147,24 @@ func (n NewKey) checkedMetadata() (fsm.KeyMetadata, error) {
 	if err := checkYear("expirationDate", n.Expires); err != nil {
 		return none, err
 	}
-	if n.Payload != nil {
-		check := checkRootPayload(len(n.Payload))
-		if n.Extractable {
-			check = checkStandardPayload("payload", len(n.Payload))
-		}
-		if check != nil {
-			return none, check
-		}
+	if err := checkPayload(n.Payload, n.Encryption, n.Extractable); err != nil {
+		return none, err
 	}
 	return fsm.KeyMetadata{
-		Name: n.Name, Description: n.Description, KeyRing: defaultKeyRing, Aliases: n.Aliases, Tags: n.Tags,
+		Name: n.Name, Description: n.Description, KeyRing: keyRing, Aliases: n.Aliases, Tags: n.Tags,
 		Extractable: n.Extractable, Expires: fsm.TimeOf(n.Expires),
 	}, nil
 }
 
 // printable returns the first 100 bytes of s, without control characters, for a log line or an error.
-func printable(s string) string {
+func printable(s string) string { return withoutControls(s[:min(len(s), 100)]) }
+
+// withoutControls returns s with a question mark in place of each character that cannot be printed.
+func withoutControls(s string) string {
 	return strings.Map(func(r rune) rune {
 		if r == utf8.RuneError || !unicode.IsPrint(r) {
 			return '?'
 		}
 		return r
-	}, s[:min(len(s), 100)])
+	}, s)
 }

@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"net"
+	"net/netip"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -47,6 +48,7 @@ type Config struct {
 	Audit    Audit    `yaml:"audit"`
 	Timeouts Timeouts `yaml:"timeouts"`
 	Rewrap   Rewrap   `yaml:"rewrap"`
+	Keys     Keys     `yaml:"keys"`
 	Log      Log      `yaml:"log"`
 	// Backup makes the node write backups by itself. Default: it writes none.
 	Backup *Backup `yaml:"backup,omitempty"`
@@ -151,6 +153,28 @@ type Timeouts struct {
 type Rewrap struct {
 	// MaxClientLatency is how long a client of any node may wait for the cluster before nodes rewrap more slowly. Default 20ms.
 	MaxClientLatency time.Duration `yaml:"max_client_latency"`
+}
+
+// Keys has the times and networks in the rules for keys. Each node applies its own values, so all nodes need the same ones.
+type Keys struct {
+	// EnableAfter is how long after it was disabled a key can be enabled. Default 30s.
+	EnableAfter time.Duration `yaml:"enable_after"`
+	// RestoreAfter is how long after its deletion a key can be restored. Default 30s; at most 24h.
+	RestoreAfter time.Duration `yaml:"restore_after"`
+	// PurgeAfter is how long after its deletion a key can be purged. Default 4h.
+	PurgeAfter time.Duration `yaml:"purge_after"`
+	// PolicyMonth is the length of a month in rotation policies. Default 720h, which is 30 days; at most 31 days.
+	PolicyMonth time.Duration `yaml:"policy_month"`
+	// PrivateNetworks are the networks that the policy allowedNetwork calls private. Default: loopback, and those of RFC 1918 and RFC 4193.
+	PrivateNetworks []string `yaml:"private_networks,omitempty"`
+}
+
+// privateNetworks returns nil if the configuration names none. Config.Validate has checked them.
+func (k Keys) privateNetworks() (networks []netip.Prefix) {
+	for _, text := range k.PrivateNetworks {
+		networks = append(networks, netip.MustParsePrefix(text))
+	}
+	return networks
 }
 
 // Log configures the node's log on standard error.
@@ -308,6 +332,7 @@ func defaults() Config {
 		Timeouts: Timeouts{
 			Heartbeat: 500 * time.Millisecond, Election: 500 * time.Millisecond, Lease: 5 * time.Second, Fence: 30 * time.Second,
 		},
+		Keys:   Keys{EnableAfter: 30 * time.Second, RestoreAfter: 30 * time.Second, PurgeAfter: 4 * time.Hour, PolicyMonth: 30 * 24 * time.Hour},
 		Rewrap: Rewrap{MaxClientLatency: 20 * time.Millisecond},
 		Log:    Log{Level: "info", Format: "json"},
 	}

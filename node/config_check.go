@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"net"
+	"net/netip"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -53,6 +54,7 @@ func (c Config) Validate() error {
 	v.checkBackup(c.Backup)
 	v.checkTimeouts(c.Timeouts)
 	v.checkRewrap(c.Rewrap)
+	v.checkKeys(c.Keys)
 	v.checkWebhooks(c.Webhooks)
 	v.oneOf("log.level", c.Log.Level, "trace", "debug", "info", "warn", "error")
 	v.oneOf("log.format", c.Log.Format, "json", "text")
@@ -196,6 +198,31 @@ func (v *validation) checkBackup(b *Backup) {
 		v.addProblem("backup.to", "is missing: give the directory for the backups")
 	} else if err := label.CheckPath(b.To); err != nil {
 		v.addProblem("backup.to", "%q: %v", b.To, err)
+	}
+}
+
+func (v *validation) checkKeys(k Keys) {
+	const day = 24 * time.Hour
+	for _, d := range []struct {
+		key                string
+		value, least, most time.Duration
+	}{
+		{"enable_after", k.EnableAfter, time.Millisecond, day},
+		{"restore_after", k.RestoreAfter, time.Millisecond, day},
+		{"purge_after", k.PurgeAfter, time.Millisecond, 365 * day},
+		{"policy_month", k.PolicyMonth, 100 * time.Millisecond, 31 * day},
+	} {
+		if d.value < d.least || d.value > d.most {
+			v.addProblem("keys."+d.key, "%v is not between %v and %v", d.value, d.least, d.most)
+		}
+	}
+	if k.PrivateNetworks != nil && len(k.PrivateNetworks) == 0 {
+		v.addProblem("keys.private_networks", "is empty: name a network, or remove the key to get the default")
+	}
+	for _, text := range k.PrivateNetworks {
+		if _, err := netip.ParsePrefix(text); err != nil {
+			v.addProblem("keys.private_networks", "%q is not a network such as 10.0.0.0/8", text)
+		}
 	}
 }
 

@@ -76,6 +76,12 @@ func changedKeyIDs(command fsm.Command) (keys []string) {
 		keys = []string{kms.FormatID(c.Key)}
 	case *fsm.PurgeKey:
 		keys = []string{kms.FormatID(c.Key)}
+	case *fsm.UpdateKey:
+		keys = []string{kms.FormatID(c.Key)}
+	case *fsm.UpdateInstance:
+		for _, moved := range c.MovedKeys {
+			keys = append(keys, kms.FormatID(moved.Key))
+		}
 	case *fsm.CreateAPIKey:
 		keys = []string{kms.FormatID(c.APIKey.ID)}
 	case *fsm.DeleteAPIKey:

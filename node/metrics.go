@@ -30,7 +30,7 @@ func newRegistry(n *Node) (*prometheus.Registry, error) {
 		return nil, err
 	}
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), nodeCollector{n},
-		n.requestMetrics.counts, n.requestMetrics.durations)
+		n.requestMetrics.counts, n.requestMetrics.durations, n.requestMetrics.keyUses)
 	return registry, nil
 }
 

@@ -161,7 +161,9 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 	n.handleCalls()
 	n.kms, err = kms.New(kms.Config{
 		Proposer: newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
-		OnDamagedBlob: n.damaged.add,
+		OnDamagedBlob: n.damaged.add, OnKeyUse: n.requestMetrics.countKeyUse,
+		EnableAfter: config.Keys.EnableAfter, RestoreAfter: config.Keys.RestoreAfter, PurgeAfter: config.Keys.PurgeAfter,
+		PolicyMonth: config.Keys.PolicyMonth, PrivateNetworks: config.Keys.privateNetworks(),
 	})
 	if err != nil {
 		return nil, errors.Join(err, n.close())
@@ -358,7 +360,7 @@ func (n *Node) start(ctx context.Context) {
 			n.webhooks.run(ctx, n.cluster.LeaderCh())
 		}
 	}
-	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks} {
+	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy} {
 		n.work.Go(func() { run(ctx) })
 	}
 }

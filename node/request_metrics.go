@@ -15,11 +15,12 @@ import (
 )
 
 // requestMetrics counts the requests to the key interface and the administration interface, and measures how long they take. The names of calls come from the
-// tables of endpoints. So no label has anything that a caller has sent, and the number of labels is limited.
+// tables of endpoints. The only other label is the name of an existing key ring. So the number of labels is limited.
 type requestMetrics struct {
 	counts    *prometheus.CounterVec
 	durations *prometheus.HistogramVec
-	calls     *http.ServeMux // finds the callName of a request, also of one that is rejected before it reaches its endpoint
+	keyUses   *prometheus.CounterVec // only while the instance has the policy metrics
+	calls     *http.ServeMux         // finds the callName of a request, also of one that is rejected before it reaches its endpoint
 }
 
 // callName is the value of the label "call". It is an http.Handler only so that an http.ServeMux can hold it.
@@ -36,9 +37,14 @@ func newRequestMetrics() *requestMetrics {
 			Name: "tumbler_request_duration_seconds", Help: "Time from the headers of a request to the end of its answer, by interface and call.",
 			Buckets: []float64{.001, .0025, .005, .01, .025, .05, .1, .25, 1, 5},
 		}, []string{"api", "call"}),
+		keyUses: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "tumbler_key_calls_total", Help: "Authorized calls with one key while the instance has the policy metrics, by key ring and call.",
+		}, []string{"key_ring", "call"}),
 		calls: http.NewServeMux(),
 	}
-	m.calls.Handle("POST "+rest.TokenPath, callName(kms.ActionIssueToken))
+	for _, path := range rest.TokenPaths() {
+		m.calls.Handle("POST "+path, callName(kms.ActionIssueToken))
+	}
 	for _, route := range rest.Routes() {
 		m.calls.Handle(route.Method+" "+route.Path, callName(route.Action))
 	}
@@ -48,6 +54,11 @@ func newRequestMetrics() *requestMetrics {
 	return m
 }
 
+// countKeyUse is kms.Config.OnKeyUse.
+func (m *requestMetrics) countKeyUse(keyRing string, action kms.Action) {
+	m.keyUses.WithLabelValues(keyRing, string(action)).Inc()
+}
+
 // statusClientGone is the label of a request that failed after its client had left. The node has done nothing wrong. nginx uses the same number.
 const statusClientGone = 499
 
@@ -55,7 +66,7 @@ const statusClientGone = 499
 func (m *requestMetrics) measure(api string, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		start, answer := time.Now(), &statusRecorder{ResponseWriter: w}
-		handler, _ := m.calls.Handler(r)
+		handler, _ := m.calls.Handler(rest.WithActionInPath(r))
 		call, known := handler.(callName)
 		if !known {
 			call = "unknown"

@@ -301,6 +301,10 @@ func (v *ProposalVerifier) checkTime(command fsm.Command) error {
 		at = c.At
 	case *fsm.PurgeKey:
 		at = c.At
+	case *fsm.UpdateKey:
+		at = c.At
+	case *fsm.UpdateInstance:
+		at = c.At
 	case *fsm.CreateToken:
 		at = c.Token.Created.At
 	case *fsm.UseToken:

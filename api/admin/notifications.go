@@ -95,8 +95,12 @@ func recentNotifications(v *fsm.View) ([]client.Notification, error) {
 
 func notificationOf(v *fsm.View, n fsm.Notification) (client.Notification, error) {
 	o, err := notificationOrder(v, n)
-	return client.Notification{Number: n.Number, At: n.At.Time(), Kind: n.Kind.String(), Severity: severity(n.Kind), Text: notificationText(n, o),
-		Order: n.OrderNumber, Unit: n.Unit, Dismissed: n.Dismissed}, err
+	out := client.Notification{Number: n.Number, At: n.At.Time(), Kind: n.Kind.String(), Severity: severity(n.Kind), Text: notificationText(n, o),
+		Order: n.OrderNumber, Unit: n.Unit, Dismissed: n.Dismissed}
+	if n.Key != (fsm.ID{}) {
+		out.Key = n.Key.String()
+	}
+	return out, err
 }
 
 // notifiedOrder is what the text of a notification says about its order.
@@ -181,6 +185,8 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 	case fsm.CertificateExpiring, fsm.CAExpiring:
 		text := certificate.End{Node: n.Unit, At: n.Expires.Time()}.Describe(n.At.Time())
 		return strings.ToUpper(text[:1]) + text[1:]
+	case fsm.KeySync:
+		return fmt.Sprintf("A sync of key %s was requested: the resources that are registered with it should read its state and version again", n.Key)
 	}
 	return n.Kind.String()
 }

@@ -13,12 +13,13 @@ type Notification struct {
 	Number uint64    `json:"number"` // from 1
 	At     time.Time `json:"at"`
 	// Kind is rotation-started, rewrap-started, rewrap-complete, rotation-complete, rotation-cancelled, rotation-blocked, key-undecryptable, unit-down, unit-up,
-	// unit-fenced, certificate-expiring or ca-expiring.
+	// unit-fenced, certificate-expiring, ca-expiring or key-sync.
 	Kind      string `json:"kind"`
 	Severity  string `json:"severity"`        // info | warning | error
 	Text      string `json:"text"`            // for people
 	Order     uint64 `json:"order,omitempty"` // number of the order
 	Unit      uint32 `json:"unit,omitempty"`
+	Key       string `json:"key,omitempty"` // id of the key
 	Dismissed bool   `json:"dismissed"`
 }
 

@@ -28,7 +28,7 @@ type tokenResponse struct {
 	Scope        string `json:"scope"`
 }
 
-// tokenError is the answer of issueToken to a request that it rejects. All other errors are answered with errorResponse.
+// tokenError is the answer of issueToken to a request that it rejects. All other errors are answered with an errorResource.
 type tokenError struct {
 	Code    string       `json:"errorCode"`
 	Message string       `json:"errorMessage"`

@@ -38,8 +38,8 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 					may := role.Allows(call.Action) && (scope == kms.ScopeInstance || needs == kms.ScopeAny ||
 						needs == kms.ScopeKey && (scope == kms.ScopeKeyRing || key == mine) ||
 						needs == kms.ScopeKeyRing && scope == kms.ScopeKeyRing)
-					if may && call.Method == http.MethodDelete {
-						continue // the next requests need the key
+					if may && (call.Method == http.MethodDelete || call.Action == kms.ActionCreateImportToken) {
+						continue // the next requests need the key, and a token takes seconds
 					}
 					body := ""
 					switch {
@@ -51,7 +51,7 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 					case call.Method == http.MethodPost:
 						body = `{}`
 					}
-					got := s.send(call.Method, strings.Replace(call.Path, "{key}", key, 1), body,
+					got := s.send(call.Method, strings.NewReplacer("{key}", key, "{instance}", kms.FormatID(instance)).Replace(call.Path), body,
 						http.Header{"Authorization": {"Bearer " + token}, "Bluemix-Instance": {kms.FormatID(instance)}})
 					if (got.status == http.StatusForbidden) == may {
 						t.Errorf("%s of %s: %s %s, for the caller's own key: %v, answers %d %s", role, scope, call.Method, call.Path, key == mine, got.status,

@@ -15,7 +15,7 @@ import (
 const errorMediaType = "application/vnd.ibm.kms.error+json"
 
 // errorTable has the HTTP status of every error, and what a client can do about it. If several entries match an error, the first one counts. IBM's client
-// repeats a request for minutes if the status is 500 or more, except 501. So most errors that do not end by themselves have a lower status.
+// repeats a request for minutes if the status is 500 or more. So most errors that do not end by themselves have a lower status.
 var errorTable = []struct {
 	err    *kms.Error
 	status int
@@ -25,6 +25,7 @@ var errorTable = []struct {
 	{kms.ErrTokenExpired, http.StatusUnauthorized, "get a new token from /identity/token with an API key"},
 	{kms.ErrAPIKeyNotFound, http.StatusBadRequest, "make an API key with `tumbler kms apikey create`"},
 	{kms.ErrForbidden, http.StatusForbidden, ""},
+	{kms.ErrNetworkNotAllowed, http.StatusForbidden, "call from an allowed network, or ask a Manager of the instance to change the policy"},
 	{kms.ErrBadHeader, http.StatusBadRequest, ""},
 	{kms.ErrInstanceNotFound, http.StatusNotFound, ""},
 	{kms.ErrKeyRingNotFound, http.StatusNotFound, ""},
@@ -35,7 +36,6 @@ var errorTable = []struct {
 	{kms.ErrBodyTooLarge, http.StatusRequestEntityTooLarge, "send less in one request"},
 	{kms.ErrInvalidField, http.StatusBadRequest, ""},
 	{kms.ErrBadQuery, http.StatusBadRequest, ""},
-	{kms.ErrNotImplemented, http.StatusNotImplemented, ""},
 	{kms.ErrEndpointNotFound, http.StatusNotFound, ""},
 	{kms.ErrMethodNotAllowed, http.StatusMethodNotAllowed, ""},
 
@@ -52,6 +52,24 @@ var errorTable = []struct {
 	{kms.ErrInvalidCiphertext, http.StatusUnprocessableEntity, ""},
 	{kms.ErrQuarantined, http.StatusConflict, "restore the key with the same material, or purge it"},
 	{kms.ErrMaterialMismatch, http.StatusUnprocessableEntity, ""},
+	{kms.ErrPayloadRequired, http.StatusBadRequest, ""},
+	{kms.ErrAliasNotFound, http.StatusNotFound, ""},
+	{kms.ErrTooManyAliases, http.StatusConflict, "delete one first"},
+	{kms.ErrKeyRingExists, http.StatusConflict, ""},
+	{kms.ErrKeyRingNotEmpty, http.StatusConflict, ""},
+	{kms.ErrTooManyKeyRings, http.StatusConflict, "delete one first"},
+	{kms.ErrNotDualAuth, http.StatusConflict, ""},
+	{kms.ErrAuthorizationsNotMet, http.StatusConflict, ""},
+	{kms.ErrCreateImportAccess, http.StatusConflict, "a Manager of the instance can change the policy"},
+	{kms.ErrPolicyExcludesCaller, http.StatusConflict, "allow this address too, or call from an allowed one"},
+	{kms.ErrImportTokenNotFound, http.StatusNotFound, "create one"},
+	{kms.ErrImportTokenExpired, http.StatusConflict, "create a new one"},
+	{kms.ErrIncorrectNonce, http.StatusBadRequest, "encrypt the key with the public key of the token, and the nonce of the token with the key"},
+	{kms.ErrRegistrationNotFound, http.StatusNotFound, ""},
+	{kms.ErrRegistrationExists, http.StatusConflict, ""},
+	{kms.ErrTooManyRegistrations, http.StatusConflict, "use another key"},
+	{kms.ErrProtectedResource, http.StatusConflict, "delete the registrations, or delete the key with force"},
+	{kms.ErrDeletionPrevented, http.StatusConflict, "delete that registration first"},
 	{kms.ErrRotationInProgress, http.StatusConflict, "create, import and rotate keys after the rotation"},
 
 	{kms.ErrRecoveryUnit, http.StatusForbidden, "use an operational node"},
@@ -66,11 +84,6 @@ var errorTable = []struct {
 		"the call may have been done; send the same request again within five minutes, with the same correlation-id; " +
 			"after that, first check whether it was done"},
 	{kms.ErrInternal, http.StatusInternalServerError, "unexpected error; this node's log has the details under this correlation id"},
-}
-
-type errorResponse struct {
-	Metadata  responseMetadata `json:"metadata"`
-	Resources []errorResource  `json:"resources"`
 }
 
 type errorResource struct {
@@ -99,6 +112,14 @@ func (e Rejection) message() string {
 		return e.Problem + ": " + e.Advice
 	}
 	return e.Problem + e.Advice
+}
+
+// Outcome returns the result of the call for the audit log. A call that has failed may have made its change.
+func (e Rejection) Outcome() audit.Outcome {
+	if e.Code == kms.ErrOutcomeUnknown.Code || e.Code == kms.ErrInternal.Code {
+		return audit.Failed
+	}
+	return audit.Rejected
 }
 
 // Explain returns the part of an error that the client receives. cause is for this node's log, and may be nil.
@@ -135,20 +156,17 @@ func (s *Server) logFailure(r *http.Request, err, cause error) {
 // writeError answers a request with an error in the format of the key interface, and records it like rejectRequest.
 func (s *Server) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	e := s.rejectRequest(w, r, err)
-	writeJSON(w, e.Status, errorResponse{
-		Metadata: responseMetadata{CollectionType: errorMediaType, CollectionTotal: 1},
-		Resources: []errorResource{{
-			Message: fmt.Sprintf("%s: %s (%s)", http.StatusText(e.Status), e.message(), e.Code),
-			Reasons: []reason{{Code: string(e.Code), Message: e.message(), Status: e.Status}},
-		}},
-	})
+	writeJSON(w, e.Status, newCollection(errorMediaType, errorResource{
+		Message: fmt.Sprintf("%s: %s (%s)", http.StatusText(e.Status), e.message(), e.Code),
+		Reasons: []reason{{Code: string(e.Code), Message: e.message(), Status: e.Status}},
+	}))
 }
 
 // rejectRequest records that a request was rejected or failed: in the audit log, and in this node's log if this node or the cluster caused the error. It sets
 // the headers of the answer. The caller writes the status and the body.
 func (s *Server) rejectRequest(w http.ResponseWriter, r *http.Request, err error) Rejection {
 	e, cause := Explain(err)
-	if e.Status >= http.StatusInternalServerError && e.Status != http.StatusNotImplemented && !errors.Is(r.Context().Err(), context.Canceled) {
+	if e.Status >= http.StatusInternalServerError && !errors.Is(r.Context().Err(), context.Canceled) {
 		s.logFailure(r, err, cause)
 	}
 	entry, target := requestStateOf(r).entry, cmp.Or(r.PathValue("key"), r.PathValue("id"))
@@ -160,11 +178,7 @@ func (s *Server) rejectRequest(w http.ResponseWriter, r *http.Request, err error
 	if entry.Action == unknownAction {
 		entry.Detail = r.Method + " " + r.URL.EscapedPath()
 	}
-	outcome := audit.Rejected
-	if e.Code == kms.ErrOutcomeUnknown.Code || e.Code == kms.ErrInternal.Code {
-		outcome = audit.Failed
-	}
-	_ = entry.End(outcome, string(e.Code)) // the log counts entries that it could not write
+	_ = entry.End(e.Outcome(), string(e.Code)) // the log counts entries that it could not write
 	if e.Status == http.StatusTooManyRequests {
 		w.Header().Set("Retry-After", overload.RetryAfter)
 	}

@@ -2,11 +2,13 @@ package rest
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"strings"
 
@@ -37,7 +39,7 @@ type bodyRule int
 const (
 	noBody             bodyRule = iota // the request must not have a body
 	optionalBody                       // without a body, all fields have their zero value
-	optionalOrNullBody                 // like optionalBody, and the body may be null: IBM's Go client sends this
+	optionalOrNullBody                 // like optionalBody, and null and {} are the same as no body: IBM's clients send them
 	requiredBody                       // the request must have a body
 )
 
@@ -64,10 +66,10 @@ func (r request) prefers(what string) bool {
 	return false
 }
 
-// response is the answer of an endpoint.
+// response is the answer of an endpoint. It does not count if the handler also returns an error.
 type response struct {
 	status int // HTTP status
-	body   any // written as JSON; nil: no body. A *kms.Page is written key by key, and then closed
+	body   any // written as JSON; nil: no body. A *kms.Page is written key by key, and then closed. An http.Header is sent as headers
 }
 
 // handle returns the handler of an endpoint. The handler authorizes the caller, decodes the body into In, calls run, writes the result to the audit log, and
@@ -106,6 +108,9 @@ func handle[In any](
 		switch body := out.body.(type) {
 		case nil:
 			w.WriteHeader(out.status)
+		case http.Header:
+			maps.Copy(w.Header(), body)
+			w.WriteHeader(out.status)
 		case *kms.Page:
 			requestStateOf(r).overload.EndHeavy()
 			s.writePage(w, out.status, body)
@@ -115,8 +120,11 @@ func handle[In any](
 	}
 }
 
-// heavyActions has the actions that read or create many keys or API keys, with their cost (see overload.Cost.Heavy).
-var heavyActions = map[kms.Action]int64{kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1}
+// heavyActions has the actions that read or create many records, with their cost (see overload.Cost.Heavy).
+var heavyActions = map[kms.Action]int64{
+	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
+	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1,
+}
 
 // admit authorizes a request before its body is read, and counts the request for the limits of its caller. It returns the id of the caller's API key.
 func (s *Server) admit(r *http.Request, caller kms.Caller, action kms.Action, rule bodyRule) (apiKeyID string, err error) {
@@ -152,10 +160,10 @@ func checkHeaders(r *http.Request) error {
 	return nil
 }
 
-// callerOf returns what the headers of a request say about the caller.
+// callerOf returns what a request says about the caller.
 func callerOf(r *http.Request) kms.Caller {
 	c := kms.Caller{
-		Instance: r.Header.Get("Bluemix-Instance"), KeyRing: r.Header.Get("X-Kms-Key-Ring"),
+		Instance: cmp.Or(instanceOfPath(r.PathValue("instance")), r.Header.Get("Bluemix-Instance")), KeyRing: r.Header.Get("X-Kms-Key-Ring"),
 		CorrelationID: correlationID(r), RemoteAddr: r.RemoteAddr,
 	}
 	scheme, token, found := strings.Cut(r.Header.Get("Authorization"), " ")
@@ -178,7 +186,7 @@ func decodeBody(r *http.Request, rule bodyRule, into any) error {
 		return bodyError(err)
 	}
 	text := bytes.TrimSpace(body)
-	if len(body) == 0 && rule != requiredBody || rule == optionalOrNullBody && string(text) == "null" {
+	if len(body) == 0 && rule != requiredBody || rule == optionalOrNullBody && (string(text) == "null" || string(text) == "{}") {
 		return nil
 	}
 	detail := ""

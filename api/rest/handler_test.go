@@ -31,41 +31,41 @@ func TestBadRequests(t *testing.T) {
 		status             int
 		reason             kms.Code
 	}{
-		"empty body":              {"POST", "/api/v2/keys", "", 400, kms.ErrBadBody.Code},
-		"not JSON":                {"POST", "/api/v2/keys", "{", 400, kms.ErrBadBody.Code},
-		"another type":            {"POST", "/api/v2/keys", `{"resources":7}`, 400, kms.ErrBadBody.Code},
-		"unknown field":           {"POST", "/api/v2/keys", `{"colour":1}`, 400, kms.ErrBadBody.Code},
-		"more than one value":     {"POST", "/api/v2/keys", keyBody + keyBody, 400, kms.ErrBadBody.Code},
-		"no key":                  {"POST", "/api/v2/keys", `{"resources":[]}`, 400, kms.ErrBadBody.Code},
-		"wrong collection":        {"POST", "/api/v2/keys", `{"resources":[{"name":"root"}]}`, 400, kms.ErrBadBody.Code},
-		"short name":              {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"r"`), 400, kms.ErrInvalidField.Code},
-		"payload not base64":      {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":"%%"`), 400, kms.ErrInvalidField.Code},
-		"payload with a break":    {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":"AA\nAA"`), 400, kms.ErrInvalidField.Code},
-		"payload not a string":    {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":7`), 400, kms.ErrInvalidField.Code},
-		"payload of 3 bytes":      {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":"AAAA"`), 400, kms.ErrInvalidField.Code},
-		"import token":            {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","iv":"AAAA"`), 501, kms.ErrNotImplemented.Code},
-		"too large":               {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"`+strings.Repeat("n", 128<<10)+`"`), 413, kms.ErrBodyTooLarge.Code},
-		"bad limit":               {"GET", "/api/v2/keys?limit=5001", "", 400, kms.ErrBadQuery.Code},
-		"limit 0":                 {"GET", "/api/v2/keys?limit=0", "", 400, kms.ErrBadQuery.Code},
-		"negative offset":         {"GET", "/api/v2/keys?offset=-1", "", 400, kms.ErrBadQuery.Code},
-		"bad state":               {"GET", "/api/v2/keys?state=4", "", 400, kms.ErrBadQuery.Code},
-		"bad extractable":         {"GET", "/api/v2/keys?extractable=yes", "", 400, kms.ErrBadQuery.Code},
-		"filter is not supported": {"GET", "/api/v2/keys?filter=state%3D1", "", 400, kms.ErrBadQuery.Code},
-		"parameter twice":         {"GET", "/api/v2/keys?limit=1&limit=2", "", 400, kms.ErrBadQuery.Code},
-		"broken query":            {"GET", "/api/v2/keys?a;b", "", 400, kms.ErrBadQuery.Code},
-		"unwrap without body":     {"POST", key + "/actions/unwrap", "", 400, kms.ErrBadBody.Code},
-		"unwrap of nothing":       {"POST", key + "/actions/unwrap", "{}", 422, kms.ErrInvalidCiphertext.Code},
-		"unwrap of nonsense":      {"POST", key + "/actions/unwrap", `{"ciphertext":"AAAA"}`, 422, kms.ErrInvalidCiphertext.Code},
-		"wrap of not base64":      {"POST", key + "/actions/wrap", `{"plaintext":"a"}`, 400, kms.ErrInvalidField.Code},
-		"wrap under no key":       {"POST", "/api/v2/keys/none/actions/wrap", "{}", 404, kms.ErrKeyNotFound.Code},
-		"key with odd letters":    {"GET", "/api/v2/keys/%2e%2e%2fx", "", 404, kms.ErrKeyNotFound.Code},
-		"unknown action":          {"POST", key + "/actions/launch", "{}", 404, kms.ErrEndpointNotFound.Code},
-		"unknown path":            {"GET", "/api/v2/policies", "", 404, kms.ErrEndpointNotFound.Code},
-		"root path":               {"GET", "/", "", 404, kms.ErrEndpointNotFound.Code},
-		"method of a key":         {"PUT", key, "{}", 405, kms.ErrMethodNotAllowed.Code},
-		"method of an action":     {"GET", key + "/actions/wrap", "", 405, kms.ErrMethodNotAllowed.Code},
-		"method of the token":     {"GET", "/identity/token", "", 405, kms.ErrMethodNotAllowed.Code},
-		"restore of a live key":   {"POST", key + "/restore", "", 409, kms.ErrKeyState.Code},
+		"empty body":            {"POST", "/api/v2/keys", "", 400, kms.ErrBadBody.Code},
+		"not JSON":              {"POST", "/api/v2/keys", "{", 400, kms.ErrBadBody.Code},
+		"another type":          {"POST", "/api/v2/keys", `{"resources":7}`, 400, kms.ErrBadBody.Code},
+		"unknown field":         {"POST", "/api/v2/keys", `{"colour":1}`, 400, kms.ErrBadBody.Code},
+		"more than one value":   {"POST", "/api/v2/keys", keyBody + keyBody, 400, kms.ErrBadBody.Code},
+		"no key":                {"POST", "/api/v2/keys", `{"resources":[]}`, 400, kms.ErrBadBody.Code},
+		"wrong collection":      {"POST", "/api/v2/keys", `{"resources":[{"name":"root"}]}`, 400, kms.ErrBadBody.Code},
+		"short name":            {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"r"`), 400, kms.ErrInvalidField.Code},
+		"payload not base64":    {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":"%%"`), 400, kms.ErrInvalidField.Code},
+		"payload with a break":  {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":"AA\nAA"`), 400, kms.ErrInvalidField.Code},
+		"payload not a string":  {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":7`), 400, kms.ErrInvalidField.Code},
+		"payload of 3 bytes":    {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","payload":"AAAA"`), 400, kms.ErrInvalidField.Code},
+		"import token":          {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","iv":"AAAA"`), 400, kms.ErrInvalidField.Code},
+		"too large":             {"POST", "/api/v2/keys", keyBodyWith(t, `"name":"`+strings.Repeat("n", 128<<10)+`"`), 413, kms.ErrBodyTooLarge.Code},
+		"bad limit":             {"GET", "/api/v2/keys?limit=5001", "", 400, kms.ErrBadQuery.Code},
+		"limit 0":               {"GET", "/api/v2/keys?limit=0", "", 400, kms.ErrBadQuery.Code},
+		"negative offset":       {"GET", "/api/v2/keys?offset=-1", "", 400, kms.ErrBadQuery.Code},
+		"bad state":             {"GET", "/api/v2/keys?state=4", "", 400, kms.ErrBadQuery.Code},
+		"bad extractable":       {"GET", "/api/v2/keys?extractable=yes", "", 400, kms.ErrBadQuery.Code},
+		"bad filter":            {"GET", "/api/v2/keys?filter=state%3D4", "", 400, kms.ErrBadQuery.Code},
+		"parameter twice":       {"GET", "/api/v2/keys?limit=1&limit=2", "", 400, kms.ErrBadQuery.Code},
+		"broken query":          {"GET", "/api/v2/keys?a;b", "", 400, kms.ErrBadQuery.Code},
+		"unwrap without body":   {"POST", key + "/actions/unwrap", "", 400, kms.ErrBadBody.Code},
+		"unwrap of nothing":     {"POST", key + "/actions/unwrap", "{}", 422, kms.ErrInvalidCiphertext.Code},
+		"unwrap of nonsense":    {"POST", key + "/actions/unwrap", `{"ciphertext":"AAAA"}`, 422, kms.ErrInvalidCiphertext.Code},
+		"wrap of not base64":    {"POST", key + "/actions/wrap", `{"plaintext":"a"}`, 400, kms.ErrInvalidField.Code},
+		"wrap under no key":     {"POST", "/api/v2/keys/none/actions/wrap", "{}", 404, kms.ErrKeyNotFound.Code},
+		"key with odd letters":  {"GET", "/api/v2/keys/%2e%2e%2fx", "", 404, kms.ErrKeyNotFound.Code},
+		"unknown action":        {"POST", key + "/actions/launch", "{}", 404, kms.ErrEndpointNotFound.Code},
+		"unknown path":          {"GET", "/api/v2/policies", "", 404, kms.ErrEndpointNotFound.Code},
+		"root path":             {"GET", "/", "", 404, kms.ErrEndpointNotFound.Code},
+		"method of a key":       {"PUT", key, "{}", 405, kms.ErrMethodNotAllowed.Code},
+		"method of an action":   {"GET", key + "/actions/wrap", "", 405, kms.ErrMethodNotAllowed.Code},
+		"method of the token":   {"GET", "/identity/token", "", 405, kms.ErrMethodNotAllowed.Code},
+		"restore of a live key": {"POST", key + "/restore", "", 409, kms.ErrKeyState.Code},
 	} {
 		t.Run(name, func(t *testing.T) {
 			got := s.sendAs(kms.RoleManager, test.method, test.path, test.body)
@@ -163,8 +163,9 @@ func TestGoldenResponses(t *testing.T) {
 	show("unknown path", s.sendAs(kms.RoleReader, "GET", "/api/v2/nothing", ""))
 	show("method", s.sendAs(kms.RoleReader, "PUT", "/api/v2/keys", ""))
 	show("delete", s.sendAs(kms.RoleManager, "DELETE", "/api/v2/keys/golden-alias", ""))
-	show("get of a deleted key", s.sendAs(kms.RoleWriter, "GET", "/api/v2/keys/golden-alias", ""))
-	show("metadata of a deleted key", s.sendAs(kms.RoleReader, "GET", "/api/v2/keys/golden-alias/metadata", ""))
+	_, id, _ := strings.Cut(string(created.body), `"id":"`)
+	show("get of a deleted key", s.sendAs(kms.RoleWriter, "GET", "/api/v2/keys/"+id[:36], ""))
+	show("alias of a deleted key", s.sendAs(kms.RoleReader, "GET", "/api/v2/keys/golden-alias/metadata", ""))
 	show("token refused", s.send("POST", "/identity/token", "", http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}))
 	path := filepath.Join("testdata", "answers.golden")
 	if os.Getenv("UPDATE_GOLDEN") != "" {

@@ -134,7 +134,7 @@ func TestIBMClientErrors(t *testing.T) {
 	wantIBMError(t, err, http.StatusBadRequest, kms.ErrBadBody.Code)
 	_, err = reader.GetKeyMetadata(ctx, "no-such-key")
 	wantIBMError(t, err, http.StatusNotFound, kms.ErrKeyNotFound.Code)
-	_, err = manager.CreateKeyWithPolicyOverrides(ctx, "policy", nil, false, nil, kp.Policy{})
+	_, err = manager.GetKMIPAdapters(ctx, nil)
 	wantIBMError(t, err, http.StatusNotFound, kms.ErrEndpointNotFound.Code)
 	_, err = reader.GetKeys(kp.NewContextWithAuth(ctx, "Bearer nonsense"), 0, 0)
 	wantIBMError(t, err, http.StatusUnauthorized, kms.ErrUnauthorized.Code)

@@ -42,7 +42,7 @@ func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, secret, a
 func TestCallerRejectedDuringOverloadIsAudited(t *testing.T) {
 	server, secret, dir := newServerWithAPIKey(t, kms.RoleReader)
 	for _, isKnown := range []bool{false, true} {
-		form, answer := httptest.NewRequest("POST", TokenPath, strings.NewReader("grant_type="+apiKeyGrant+"&apikey="+secret)), httptest.NewRecorder()
+		form, answer := httptest.NewRequest("POST", TokenPaths()[0], strings.NewReader("grant_type="+apiKeyGrant+"&apikey="+secret)), httptest.NewRecorder()
 		form.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 		server.ServeHTTP(answer, form)
 		var token tokenResponse
@@ -87,6 +87,13 @@ func TestErrorAdvice(t *testing.T) {
 	}
 }
 
+const (
+	policyMetadata     = `{"metadata":{"collectionType":"` + policyMediaType + `"},`
+	keyPolicyBody      = policyMetadata + `"resources":[{"rotation":{"interval_month":3}},{"dualAuthDelete":{"enabled":false}}]}`
+	instancePolicyBody = policyMetadata + `"resources":[{"policy_type":"allowedIP","policy_data":{"enabled":false,"attributes":{"allowed_ip":["::/0"]}}}]}`
+	registrationBody   = `{"metadata":{"collectionType":"` + registrationInputMediaType + `"},"resources":[{"description":"d","preventKeyDeletion":true}]}`
+)
+
 // FuzzBodies checks that an accepted body has only known fields, and encodes to a body with the same content.
 func FuzzBodies(f *testing.F) {
 	for _, body := range []string{
@@ -95,6 +102,7 @@ func FuzzBodies(f *testing.F) {
 		`{"plaintext":"AAAA","aad":["a","b"]}`, `{"ciphertext":"e30=","keyVersion":{"id":"x"}}`, `{"payload":"AAAA","iv":"x"}`,
 		`{"metadata":{},"resources":[{"payload":"AAAA","ciphertext":"e30=","aad":["a"]}]}`,
 		`{"plaintext":"AA\nAA"}`, `{"plaintext":null}`, `{} {}`, `{}]`, `null`, `{"Plaintext":""}`, "\x00",
+		keyPolicyBody, instancePolicyBody, registrationBody, `{"keyRingID":"a"}`, `{"expiration":300,"maxAllowedRetrievals":2}`,
 	} {
 		f.Add(body)
 	}
@@ -103,7 +111,12 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip[bulkCreateRequest](t, body)
 		checkRoundTrip[wrapRequest](t, body)
 		checkRoundTrip[unwrapRequest](t, body)
-		checkRoundTrip[rotateRequest](t, body)
+		checkRoundTrip[material](t, body)
+		checkRoundTrip[patchKeyRequest](t, body)
+		checkRoundTrip[importTokenRequest](t, body)
+		checkRoundTrip[collectionRequest[newKeyPolicy]](t, body)
+		checkRoundTrip[collectionRequest[newInstancePolicy]](t, body)
+		checkRoundTrip[collectionRequest[newRegistration]](t, body)
 		checkRoundTrip[restoreRequest](t, body)
 	})
 }
@@ -134,12 +147,16 @@ func checkRoundTrip[In any](t *testing.T, body string) {
 	}
 }
 
-// FuzzRequests sends any body to every endpoint that takes one, as a Manager. The answer must be JSON, and never an internal error.
+// FuzzRequests sends any body to every endpoint that takes one, except the slow one for import tokens, as a Manager. The answer must be JSON, and never an internal error.
 func FuzzRequests(f *testing.F) {
 	server, secret, _ := newServerWithAPIKey(f, kms.RoleManager)
 	form := "grant_type=urn%3Aibm%3Aparams%3Aoauth%3Agrant-type%3Aapikey&apikey="
 	send := func(path, kind, token, body string) *httptest.ResponseRecorder {
-		r := httptest.NewRequest("POST", path, strings.NewReader(body))
+		method := "POST"
+		if before, after, found := strings.Cut(path, " "); found {
+			method, path = before, after
+		}
+		r := httptest.NewRequest(method, path, strings.NewReader(body))
 		r.Header.Set("Content-Type", kind)
 		r.Header.Set("Bluemix-Instance", kms.FormatID(instance))
 		r.Header.Set("Authorization", "Bearer "+token)
@@ -148,11 +165,11 @@ func FuzzRequests(f *testing.F) {
 		return answer
 	}
 	var signedIn tokenResponse
-	if answer := send(TokenPath, "application/x-www-form-urlencoded", "", form+secret); json.Unmarshal(answer.Body.Bytes(), &signedIn) != nil ||
+	if answer := send(TokenPaths()[0], "application/x-www-form-urlencoded", "", form+secret); json.Unmarshal(answer.Body.Bytes(), &signedIn) != nil ||
 		answer.Code != http.StatusOK {
 		f.Fatal(answer.Body)
 	}
-	var made keyCollection
+	var made collection[keyReference]
 	const create = `{"metadata":{"collectionType":"` + keyMediaType + `","collectionTotal":1},"resources":[{"type":"` + keyMediaType + `","name":"orders","aliases":["a1"]}]}`
 	if answer := send(apiPrefix+"keys", "application/json", signedIn.AccessToken, create); json.Unmarshal(answer.Body.Bytes(), &made) != nil ||
 		len(made.Resources) != 1 {
@@ -162,12 +179,13 @@ func FuzzRequests(f *testing.F) {
 	const again = `{"metadata":{"collectionType":"` + keyMediaType + `"},"resources":[{"payload":"AAAAAAAAAAAAAAAAAAAAAA==","ciphertext":"e30=","aad":["a"]}]}`
 	const apiKey = `{"name":"shop","grants":[{"role":"Reader","key":"a1","expires":"2099-12-31T00:00:00Z"},{"role":"Reader","key_ring":null}]}`
 	for _, body := range []string{apiKey, create, wrapped.Body.String(), `{"plaintext":"AAAA","aad":["a"]}`, `{"payload":"AAAA"}`, again, `{}`, ``, `null`, `[`,
-		form + "x", "%zz"} {
+		form + "x", "%zz", keyPolicyBody, instancePolicyBody, registrationBody} {
 		f.Add(body)
 	}
 	actions := apiPrefix + "keys/" + made.Resources[0].ID
 	paths := []string{apiPrefix + "keys", apiPrefix + "apikeys", bulkPath, actions + "/restore", actions + "/actions/wrap", actions + "/actions/unwrap",
-		actions + "/actions/rewrap", actions + "/actions/rotate"}
+		actions + "/actions/rewrap", actions + "/actions/rotate", apiPrefix + "keys_with_policy_overrides", "PATCH " + actions,
+		"PUT " + actions + "/policies", "PUT " + apiPrefix + "instance/policies", actions + "/registrations/crn:v1:a:b:c:d:e:f:g:h"}
 	check := func(t *testing.T, path, body string, answer *httptest.ResponseRecorder) {
 		if answer.Code == http.StatusInternalServerError || answer.Body.Len() > 0 && !json.Valid(answer.Body.Bytes()) {
 			t.Errorf("%s with %q: %d %s", path, body, answer.Code, answer.Body)
@@ -177,6 +195,6 @@ func FuzzRequests(f *testing.F) {
 		for _, path := range paths {
 			check(t, path, body, send(path, "application/json", signedIn.AccessToken, body))
 		}
-		check(t, TokenPath, body, send(TokenPath, "application/x-www-form-urlencoded", "", body))
+		check(t, TokenPaths()[0], body, send(TokenPaths()[0], "application/x-www-form-urlencoded", "", body))
 	})
 }

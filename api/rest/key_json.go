@@ -1,7 +1,6 @@
 package rest
 
 import (
-	"encoding/json"
 	"time"
 
 	"tumbler/kms"
@@ -10,53 +9,39 @@ import (
 
 const keyMediaType = "application/vnd.ibm.kms.key+json"
 
-type responseMetadata struct {
-	CollectionType  string `json:"collectionType"`
-	CollectionTotal int    `json:"collectionTotal"`
-	TotalCount      *int   `json:"totalCount,omitempty"`
-}
-
-// requestMetadata is the field `metadata` of a request. It says of which type the elements of the field `resources` are, and may say how many there are.
-type requestMetadata struct {
-	CollectionType  string `json:"collectionType"`
-	CollectionTotal *int   `json:"collectionTotal,omitempty"`
-}
-
-// check returns an error unless the metadata fits a request whose field resources has this number of keys.
-func (m requestMetadata) check(keys int) error {
-	switch {
-	case m.CollectionType != keyMediaType:
-		return kms.ErrBadBody.WithDetail("metadata.collectionType must be %s", keyMediaType)
-	case m.CollectionTotal != nil && *m.CollectionTotal != keys:
-		return kms.ErrBadBody.WithDetail("metadata.collectionTotal is %d, but resources has %d keys", *m.CollectionTotal, keys)
-	}
-	return nil
-}
-
-type keyCollection struct {
-	Metadata  responseMetadata `json:"metadata"`
-	Resources []keyResource    `json:"resources"`
-}
-
 // keyResource is a key in an answer.
 type keyResource struct {
-	ID             string          `json:"id"`
-	Type           string          `json:"type"`
-	Name           string          `json:"name"`
-	Description    string          `json:"description,omitempty"`
-	Aliases        []string        `json:"aliases,omitempty"`
-	Tags           []string        `json:"tags,omitempty"`
-	State          int             `json:"state"`
-	Extractable    bool            `json:"extractable"`
-	Payload        []byte          `json:"payload,omitempty"`
-	CRN            string          `json:"crn"`
-	Imported       bool            `json:"imported"`
-	KeyRingID      string          `json:"keyRingID"`
-	AlgorithmType  string          `json:"algorithmType"`
-	KeyVersion     *keyVersion     `json:"keyVersion,omitempty"`
-	DualAuthDelete map[string]bool `json:"dualAuthDelete"`
+	ID             string         `json:"id"`
+	Type           string         `json:"type"`
+	Name           string         `json:"name"`
+	Description    string         `json:"description,omitempty"`
+	Aliases        []string       `json:"aliases,omitempty"`
+	Tags           []string       `json:"tags,omitempty"`
+	State          int            `json:"state"`
+	Extractable    bool           `json:"extractable"`
+	Payload        []byte         `json:"payload,omitempty"`
+	CRN            string         `json:"crn"`
+	Imported       bool           `json:"imported"`
+	KeyRingID      string         `json:"keyRingID"`
+	AlgorithmType  string         `json:"algorithmType"`
+	KeyVersion     *keyVersion    `json:"keyVersion,omitempty"`
+	DualAuthDelete dualAuthState  `json:"dualAuthDelete"`
+	Rotation       *rotationState `json:"rotation,omitempty"`
 	dates
 	*deletion
+}
+
+// dualAuthState says whether a key needs two users for its deletion, and whether the first has authorized it.
+type dualAuthState struct {
+	Enabled        bool       `json:"enabled"`
+	SetForDeletion *bool      `json:"keySetForDeletion,omitempty"`
+	Expires        *time.Time `json:"authExpiration,omitempty"`
+	AuthorizedBy   string     `json:"authorizedBy,omitempty"` // id of an API key. IBM's interface does not have this field
+}
+
+type rotationState struct {
+	rotationPolicy
+	Next *time.Time `json:"nextRotationDate,omitempty"` // IBM's interface does not have this field
 }
 
 // dates is the part of keyResource that says when a key was created and changed, and who created it.
@@ -74,6 +59,7 @@ type deletion struct {
 	DeletedBy             string     `json:"deletedBy"`
 	DeletionDate          *time.Time `json:"deletionDate"`
 	RestoreExpirationDate *time.Time `json:"restoreExpirationDate"`
+	RestoreAllowed        bool       `json:"restoreAllowed"`
 	PurgeAllowed          bool       `json:"purgeAllowed"`
 	PurgeAllowedFrom      *time.Time `json:"purgeAllowedFrom"`
 }
@@ -83,12 +69,8 @@ type keyVersion struct {
 	CreationDate *time.Time `json:"creationDate,omitempty"`
 }
 
-// createKeyRequest is the body of a request that creates or imports a key. It also has fields of IBM's interface that Tumbler does not support, so that an
-// error can name them.
-type createKeyRequest struct {
-	Metadata  requestMetadata `json:"metadata"`
-	Resources []newKey        `json:"resources"`
-}
+// createKeyRequest is the body of a request that creates or imports a key.
+type createKeyRequest = collectionRequest[newKey]
 
 type newKey struct {
 	Type           string           `json:"type"`
@@ -98,12 +80,8 @@ type newKey struct {
 	Tags           []string         `json:"tags"`
 	Extractable    bool             `json:"extractable"`
 	ExpirationDate *strictjson.Time `json:"expirationDate"`
-	Payload        strictjson.Bytes `json:"payload,omitzero"`
-	EncryptedNonce string           `json:"encryptedNonce"`
-	IV             string           `json:"iv"`
-	Algorithm      string           `json:"encryptionAlgorithm"`
-	Rotation       json.RawMessage  `json:"rotation"`
-	DualAuthDelete json.RawMessage  `json:"dualAuthDelete"`
+	material
+	keyPolicyFields
 }
 
 // wrapRequest is the body of a wrap.
@@ -126,50 +104,56 @@ type wrapResponse struct {
 	RewrappedKeyVersion *keyVersion `json:"rewrappedKeyVersion,omitempty"`
 }
 
-// rotateRequest is the body of a rotate.
-type rotateRequest struct {
+// material is the material that a caller imports. It is the whole body of a rotate. With the last three fields, Payload is encrypted for the import token.
+type material struct {
 	Payload        strictjson.Bytes `json:"payload,omitzero"`
-	EncryptedNonce string           `json:"encryptedNonce"`
-	IV             string           `json:"iv"`
+	EncryptedNonce strictjson.Bytes `json:"encryptedNonce,omitzero"`
+	IV             strictjson.Bytes `json:"iv,omitzero"`
 	Algorithm      string           `json:"encryptionAlgorithm"`
 }
 
-// restoreRequest is the body of a restore of quarantined material.
-type restoreRequest struct {
-	Metadata  requestMetadata    `json:"metadata"`
-	Resources []restoredMaterial `json:"resources"`
+// encryption returns nil if the payload is not encrypted.
+func (m material) encryption() *kms.Encryption {
+	if m.EncryptedNonce == nil && m.IV == nil && m.Algorithm == "" {
+		return nil
+	}
+	return &kms.Encryption{Algorithm: m.Algorithm, EncryptedNonce: m.EncryptedNonce, IV: m.IV}
 }
+
+// restoreRequest is the body of a restore with material.
+type restoreRequest = collectionRequest[restoredMaterial]
 
 type restoredMaterial struct {
-	rotateRequest
+	material
 	Ciphertext string   `json:"ciphertext"`
 	AAD        []string `json:"aad"`
-}
-
-func newKeyCollection(keys ...kms.Key) keyCollection {
-	out := keyCollection{Metadata: responseMetadata{CollectionType: keyMediaType, CollectionTotal: len(keys)}, Resources: make([]keyResource, len(keys))}
-	for i, k := range keys {
-		out.Resources[i] = toKeyResource(k)
-	}
-	return out
 }
 
 func toKeyResource(k kms.Key) keyResource {
 	out := keyResource{
 		ID: k.ID, Type: keyMediaType, Name: k.Metadata.Name, Description: k.Metadata.Description, Aliases: k.Metadata.Aliases,
 		Tags: k.Metadata.Tags, State: int(k.State), Extractable: k.Metadata.Extractable, Payload: k.Payload,
-		CRN: "crn:v1:tumbler:private:kms:local::" + k.Instance + ":key:" + k.ID, Imported: k.Imported,
+		CRN: crn(k.Instance, "key", k.ID), Imported: k.Imported,
 		KeyRingID: k.Metadata.KeyRing, AlgorithmType: "AES", KeyVersion: toKeyVersion(&k.Version),
-		DualAuthDelete: map[string]bool{"enabled": false},
 		dates: dates{
-			CreatedBy: k.Created.By, CreationDate: millisecondsOrNil(k.Created.At.Time()), LastUpdateDate: millisecondsOrNil(k.Updated.At.Time()),
-			LastRotateDate: millisecondsOrNil(k.Rotated), ExpirationDate: timeOrNil(k.Metadata.Expires.Time()), Deleted: k.State == kms.Destroyed,
+			CreatedBy: k.Created.By, CreationDate: dateOrNil(k.Created.At.Time()), LastUpdateDate: dateOrNil(k.Updated.At.Time()),
+			LastRotateDate: dateOrNil(k.Rotated), ExpirationDate: timeOrNil(k.Metadata.Expires.Time()), Deleted: k.State == kms.Destroyed,
 		},
+	}
+	policies := k.Metadata.Policies
+	if policies.DualAuthDelete.Enabled {
+		out.DualAuthDelete = dualAuthState{Enabled: true, SetForDeletion: new(k.Authorization != nil)}
+	}
+	if a := k.Authorization; a != nil {
+		out.DualAuthDelete.Expires, out.DualAuthDelete.AuthorizedBy = dateOrNil(a.Expires.Time()), kms.FormatID(a.APIKey)
+	}
+	if policies.Rotation.Created.At != 0 {
+		out.Rotation = &rotationState{rotationPolicy{new(policies.Rotation.Enabled), monthsOrNil(policies)}, dateOrNil(k.NextRotation)}
 	}
 	if d := k.Deletion; d != nil {
 		out.deletion = &deletion{
-			DeletedBy: d.By, DeletionDate: millisecondsOrNil(d.At), RestoreExpirationDate: millisecondsOrNil(d.RestoreUntil),
-			PurgeAllowed: d.PurgeAllowed, PurgeAllowedFrom: millisecondsOrNil(d.PurgeFrom),
+			DeletedBy: d.By, DeletionDate: dateOrNil(d.At), RestoreExpirationDate: dateOrNil(d.RestoreUntil),
+			RestoreAllowed: d.RestoreAllowed, PurgeAllowed: d.PurgeAllowed, PurgeAllowedFrom: dateOrNil(d.PurgeFrom),
 		}
 	}
 	return out
@@ -179,11 +163,11 @@ func toKeyVersion(v *kms.Version) *keyVersion {
 	if v == nil {
 		return nil
 	}
-	return &keyVersion{ID: v.ID, CreationDate: millisecondsOrNil(v.Created)}
+	return &keyVersion{ID: v.ID, CreationDate: dateOrNil(v.Created)}
 }
 
-// millisecondsOrNil returns t in whole milliseconds, or nil for the zero time.
-func millisecondsOrNil(t time.Time) *time.Time { return timeOrNil(t.Truncate(time.Millisecond)) }
+// dateOrNil returns t with the precision that callers see, or nil for the zero time.
+func dateOrNil(t time.Time) *time.Time { return timeOrNil(t.Truncate(kms.DatePrecision)) }
 
 // timeOrNil returns t in UTC, or nil for the zero time.
 func timeOrNil(t time.Time) *time.Time {

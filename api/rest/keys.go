@@ -3,13 +3,8 @@ package rest
 import (
 	"cmp"
 	"context"
-	"fmt"
-	"math"
 	"net/http"
-	"net/url"
-	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"tumbler/kms"
@@ -20,56 +15,82 @@ import (
 type emptyRequest struct{}
 
 func (s *Server) createKey(ctx context.Context, r request, in createKeyRequest) (response, error) {
-	if len(in.Resources) != 1 {
-		return response{}, kms.ErrBadBody.WithDetail("resources must have exactly one key")
-	}
-	want := in.Resources[0]
-	if err := cmp.Or(in.Metadata.check(1), want.checkSupported()); err != nil {
-		return response{}, err
-	}
-	made, err := s.kms.Create(ctx, r.caller, want.toNewKey())
+	return s.create(ctx, r, in, nil)
+}
+
+func (s *Server) createKeyWithPolicies(ctx context.Context, r request, in createKeyRequest) (response, error) {
+	return s.create(ctx, r, in, &kms.KeyPolicyChanges{})
+}
+
+// create creates or imports a key. overrides is as for newKey.toNewKey.
+func (s *Server) create(ctx context.Context, r request, in createKeyRequest, overrides *kms.KeyPolicyChanges) (response, error) {
+	given, err := in.one(keyMediaType)
 	if err != nil {
 		return response{}, err
 	}
+	want, err := given.toNewKey(overrides)
+	if err != nil {
+		return response{}, err
+	}
+	made, err := s.kms.Create(ctx, r.caller, want)
 	if r.prefers("minimal") {
 		made.Payload = nil
 	}
-	return response{http.StatusCreated, newKeyCollection(made)}, nil
+	return keyResponse(http.StatusCreated, made, err)
 }
 
-// checkSupported returns an error if a field asks for a function of IBM's service that Tumbler does not have.
-func (k newKey) checkSupported() error {
+// toNewKey returns the new key that a request describes, in the form that package kms takes. overrides gets its policies. If it is nil, the key must have none.
+func (k newKey) toNewKey(overrides *kms.KeyPolicyChanges) (want kms.NewKey, err error) {
 	switch {
 	case k.Type != "" && k.Type != keyMediaType:
-		return kms.ErrInvalidField.WithDetail("type must be %s", keyMediaType)
+		return want, kms.ErrInvalidField.WithDetail("type must be %s", keyMediaType)
 	case k.ExpirationDate != nil && k.ExpirationDate.IsZero(): // for package kms, the zero time means none
-		return kms.ErrInvalidField.WithDetail("expirationDate has passed; want a later time")
-	case cmp.Or(k.EncryptedNonce, k.IV, k.Algorithm) != "":
-		return errImportToken
-	case isSet(k.Rotation) || isSet(k.DualAuthDelete):
-		return kms.ErrNotImplemented.WithDetail("rotation, dualAuthDelete: Tumbler does not support policies")
+		return want, kms.ErrInvalidField.WithDetail("expirationDate has passed; want a later time")
+	case overrides != nil:
+		err = k.addTo(overrides)
+	case k.keyPolicyFields != keyPolicyFields{}:
+		return want, kms.ErrInvalidField.WithDetail("rotation, dualAuthDelete: to create a key with its own policies, call keys_with_policy_overrides")
 	}
-	return nil
+	return kms.NewKey{
+		Name: k.Name, Description: k.Description, Aliases: k.Aliases, Tags: k.Tags, Extractable: k.Extractable,
+		Expires: cmp.Or(k.ExpirationDate, &strictjson.Time{}).Time, Payload: k.Payload, Encryption: k.encryption(), Overrides: overrides,
+	}, err
 }
 
-var errImportToken = kms.ErrNotImplemented.WithDetail("encryptedNonce, iv, encryptionAlgorithm: Tumbler does not support import tokens")
+// listParameters are the names that the query for a list of keys may have.
+var listParameters = []string{"limit", "offset", "state", "extractable", "search", "filter", "sort", "totalCount"}
 
-func isSet(raw []byte) bool { return len(raw) > 0 && string(raw) != "null" }
-
-func (s *Server) listKeys(ctx context.Context, r request, _ emptyRequest) (response, error) {
-	q := r.query
+// listOptions returns which keys the query selects.
+func (q *queryParameters) listOptions() (kms.ListOptions, error) {
 	options := kms.ListOptions{
 		Limit: q.limit(), Offset: q.offset(), States: q.states("state"), Extractable: q.boolean("extractable"),
-		Search: q.values.Get("search"), Sort: q.values.Get("sort"),
+		Search: q.values.Get("search"), Filter: q.values.Get("filter"), Sort: q.values.Get("sort"), Count: q.flag("totalCount"),
 	}
-	if count := q.boolean("totalCount"); count != nil {
-		options.Count = *count
-	}
-	if q.err != nil {
-		return response{}, q.err
+	return options, q.err
+}
+
+func (s *Server) listKeys(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	options, err := r.query.listOptions()
+	if err != nil {
+		return response{}, err
 	}
 	page, err := s.kms.List(ctx, r.caller, options)
 	return response{http.StatusOK, page}, err
+}
+
+// countKeys answers with the number of selected keys on all pages, in the header Key-Total.
+func (s *Server) countKeys(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	options, err := r.query.listOptions()
+	if err != nil {
+		return response{}, err
+	}
+	options.Limit, options.Sort, options.Count = 1, "", true
+	page, err := s.kms.List(ctx, r.caller, options)
+	if err != nil {
+		return response{}, err
+	}
+	defer page.Close()
+	return response{http.StatusOK, http.Header{"Key-Total": {strconv.Itoa(*page.Total)}}}, nil
 }
 
 func (s *Server) getKey(ctx context.Context, r request, _ emptyRequest) (response, error) {
@@ -82,33 +103,60 @@ func (s *Server) getMetadata(ctx context.Context, r request, _ emptyRequest) (re
 	return keyResponse(http.StatusOK, k, err)
 }
 
-// restoreKey restores a deleted key. If the request has a body, it restores the quarantined material of a key instead.
+// restoreKey restores a deleted key. If the request has material, see kms.Service.RestoreMaterial.
 func (s *Server) restoreKey(ctx context.Context, r request, in *restoreRequest) (response, error) {
 	if in == nil {
 		k, err := s.kms.Restore(ctx, r.caller, r.key())
 		return keyResponse(http.StatusCreated, k, err)
 	}
-	if len(in.Resources) != 1 {
-		return response{}, kms.ErrBadBody.WithDetail("resources must have the material of exactly one key; to restore a deleted key, send no body")
-	}
-	if err := in.Metadata.check(1); err != nil {
+	m, err := in.one(keyMediaType)
+	if err != nil {
 		return response{}, err
 	}
-	m := in.Resources[0]
-	if cmp.Or(m.EncryptedNonce, m.IV, m.Algorithm) != "" {
-		return response{}, errImportToken
-	}
-	k, err := s.kms.RestoreMaterial(ctx, r.caller, r.key(), kms.RestoredMaterial{Payload: m.Payload, Ciphertext: m.Ciphertext, AAD: m.AAD})
+	k, err := s.kms.RestoreMaterial(ctx, r.caller, r.key(), kms.RestoredMaterial{Payload: m.Payload, Encryption: m.encryption(), Ciphertext: m.Ciphertext, AAD: m.AAD})
 	return keyResponse(http.StatusCreated, k, err)
 }
 
 func (s *Server) deleteKey(ctx context.Context, r request, _ emptyRequest) (response, error) {
-	// The parameter force changes nothing. In IBM's service it deletes a key that is registered as in use, and Tumbler has no such registrations.
-	if r.query.boolean("force"); r.query.err != nil {
+	force := r.query.flag("force")
+	if r.query.err != nil {
 		return response{}, r.query.err
 	}
-	k, err := s.kms.Delete(ctx, r.caller, r.key())
-	return r.removedKeyResponse(k, err)
+	return r.removedKeyResponse(s.kms.Delete(ctx, r.caller, r.key(), force))
+}
+
+// keyAction returns the handler of an action that takes only a key, and has no answer.
+func keyAction(do func(context.Context, kms.Caller, string) error) func(context.Context, request, emptyRequest) (response, error) {
+	return func(ctx context.Context, r request, _ emptyRequest) (response, error) {
+		return noContent(do(ctx, r.caller, r.key()))
+	}
+}
+
+// patchKeyRequest is the body of a request that moves a key to another key ring.
+type patchKeyRequest struct {
+	KeyRingID string `json:"keyRingID"`
+}
+
+func (s *Server) setKeyRing(ctx context.Context, r request, in patchKeyRequest) (response, error) {
+	k, err := s.kms.SetKeyRing(ctx, r.caller, r.key(), in.KeyRingID)
+	return keyResponse(http.StatusOK, k, err)
+}
+
+type aliasResource struct {
+	KeyID        string     `json:"keyId"`
+	Alias        string     `json:"alias"`
+	CreatedBy    string     `json:"createdBy"`
+	CreationDate *time.Time `json:"creationDate"`
+}
+
+func (s *Server) createAlias(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	k, err := s.kms.CreateAlias(ctx, r.caller, r.key(), r.PathValue("alias"))
+	made := aliasResource{k.ID, r.PathValue("alias"), k.Updated.By, dateOrNil(k.Updated.At.Time())}
+	return response{http.StatusCreated, newCollection("application/vnd.ibm.kms.alias+json", made)}, err
+}
+
+func (s *Server) deleteAlias(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	return noContent(s.kms.DeleteAlias(ctx, r.caller, r.key(), r.PathValue("alias")))
 }
 
 func (s *Server) purgeKey(ctx context.Context, r request, _ emptyRequest) (response, error) {
@@ -118,34 +166,24 @@ func (s *Server) purgeKey(ctx context.Context, r request, _ emptyRequest) (respo
 
 func (s *Server) listVersions(ctx context.Context, r request, _ emptyRequest) (response, error) {
 	q := r.query
-	limit, offset, total := q.limit(), q.offset(), q.boolean("totalCount")
+	limit, offset, total := q.limit(), q.offset(), q.flag("totalCount")
 	q.boolean("allKeyStates") // versions have the state of their key, so this changes nothing
 	if q.err != nil {
 		return response{}, q.err
 	}
 	versions, count, err := s.kms.Versions(ctx, r.caller, r.key(), limit, offset)
-	if err != nil {
-		return response{}, err
-	}
-	out := struct {
-		Metadata  responseMetadata `json:"metadata"`
-		Resources []*keyVersion    `json:"resources"`
-	}{responseMetadata{CollectionType: "application/vnd.ibm.kms.key.version+json", CollectionTotal: len(versions)}, []*keyVersion{}}
-	if total != nil && *total {
-		out.Metadata.TotalCount = &count
-	}
+	resources := make([]*keyVersion, len(versions))
 	for i := range versions {
-		out.Resources = append(out.Resources, toKeyVersion(&versions[i]))
+		resources[i] = toKeyVersion(&versions[i])
 	}
-	return response{http.StatusOK, out}, nil
+	return response{http.StatusOK, newCollection("application/vnd.ibm.kms.key.version+json", resources...).withTotal(total, count)}, err
 }
 
 func keyResponse(status int, k kms.Key, err error) (response, error) {
-	if err != nil {
-		return response{}, err
-	}
-	return response{status, newKeyCollection(k)}, nil
+	return response{status, newCollection(keyMediaType, toKeyResource(k))}, err
 }
+
+func noContent(err error) (response, error) { return response{status: http.StatusNoContent}, err }
 
 // removedKeyResponse returns the answer to a request that has deleted or purged a key. The answer has the key only if the request has the header "Prefer:
 // return=representation".
@@ -156,80 +194,6 @@ func (r request) removedKeyResponse(k kms.Key, err error) (response, error) {
 	return keyResponse(http.StatusOK, k, err)
 }
 
-// queryParameters has the parameters of a query. Its methods parse one parameter each.
-type queryParameters struct {
-	values url.Values
-	err    error // the first error of a method
-}
-
-// parseQuery parses the query of a request. known are the names that the query may have. Another name is an error: if a filter were ignored, a list would have
-// wrong keys.
-func parseQuery(r *http.Request, known []string) (*queryParameters, error) {
-	values, err := url.ParseQuery(r.URL.RawQuery)
-	if err != nil {
-		return nil, kms.ErrBadQuery.WithDetail("the query of the URL is malformed")
-	}
-	for name, given := range values {
-		if !slices.Contains(known, name) || len(given) != 1 {
-			return nil, kms.ErrBadQuery.WithDetail("the query parameter %.40q is unknown or given twice; this call takes %s",
-				name, cmp.Or(strings.Join(known, ", "), "no parameters"))
-		}
-	}
-	return &queryParameters{values: values}, nil
-}
-
-func (q *queryParameters) setError(name, want string) {
-	if q.err == nil {
-		q.err = kms.ErrBadQuery.WithDetail("%s must be %s", name, want)
-	}
-}
-
-func (q *queryParameters) limit() int  { return q.integer("limit", 1, kms.MaxPageSize) }
-func (q *queryParameters) offset() int { return q.integer("offset", 0, math.MaxInt32) }
-
-func (q *queryParameters) integer(name string, least, most uint64) int {
-	if !q.values.Has(name) {
-		return 0
-	}
-	n, err := strconv.ParseUint(q.values.Get(name), 10, 31)
-	if err != nil || n < least || n > most {
-		q.setError(name, fmt.Sprintf("a whole number from %d to %d", least, most))
-	}
-	return int(n)
-}
-
-func (q *queryParameters) boolean(name string) *bool {
-	if !q.values.Has(name) {
-		return nil
-	}
-	switch q.values.Get(name) {
-	case "true":
-		yes := true
-		return &yes
-	case "false":
-		return new(bool)
-	}
-	q.setError(name, "true or false")
-	return nil
-}
-
-func (q *queryParameters) states(name string) []kms.State {
-	text := q.values.Get(name)
-	if !q.values.Has(name) {
-		return nil
-	}
-	var out []kms.State
-	for _, part := range strings.Split(text, ",") {
-		switch part {
-		case "0", "1", "2", "3", "5":
-			out = append(out, kms.State(part[0]-'0'))
-		default:
-			q.setError(name, "a list of the states 0, 1, 2, 3 and 5, separated by commas")
-		}
-	}
-	return out
-}
-
 // maxBulkBody is the largest body of a bulk create, in bytes. It has room for kms.MaxBulkKeys keys with names and aliases.
 const maxBulkBody = 4 << 20
 
@@ -237,36 +201,27 @@ const maxBulkBody = 4 << 20
 const _ = uint(strictjson.MaxElements - kms.MaxBulkKeys)
 
 // bulkCreateRequest is the body of a bulk create. The caller can choose the ids of keys.
-type bulkCreateRequest struct {
-	Metadata  requestMetadata `json:"metadata"`
-	Resources []bulkKey       `json:"resources"`
-}
+type bulkCreateRequest = collectionRequest[bulkKey]
 
 type bulkKey struct {
 	ID *string `json:"id"` // nil: the service chooses one
 	newKey
 }
 
-// bulkCreateResponse has the ids of the new keys, in the order of the request.
-type bulkCreateResponse struct {
-	Metadata  responseMetadata `json:"metadata"`
-	Resources []keyReference   `json:"resources"`
-}
-
 type keyReference struct {
 	ID string `json:"id"`
 }
 
-func (s *Server) bulkCreateKeys(ctx context.Context, r request, in bulkCreateRequest) (response, error) {
-	if err := in.Metadata.check(len(in.Resources)); err != nil {
+// bulkCreateKeys answers with the ids of the new keys, in the order of the request.
+func (s *Server) bulkCreateKeys(ctx context.Context, r request, in bulkCreateRequest) (_ response, err error) {
+	if err := in.check(keyMediaType); err != nil {
 		return response{}, err
 	}
 	want := make([]kms.BulkKey, len(in.Resources))
 	for i, k := range in.Resources {
-		if err := k.checkSupported(); err != nil {
+		if want[i].NewKey, err = k.toNewKey(nil); err != nil {
 			return response{}, err
 		}
-		want[i].NewKey = k.toNewKey()
 		if k.ID == nil {
 			continue
 		}
@@ -275,26 +230,11 @@ func (s *Server) bulkCreateKeys(ctx context.Context, r request, in bulkCreateReq
 		}
 	}
 	ids, err := s.kms.CreateMany(ctx, r.caller, want)
-	if err != nil {
-		return response{}, err
-	}
-	made := bulkCreateResponse{Metadata: responseMetadata{CollectionType: keyMediaType, CollectionTotal: len(ids)}, Resources: make([]keyReference, len(ids))}
+	made := make([]keyReference, len(ids))
 	for i, id := range ids {
-		made.Resources[i].ID = id
+		made[i].ID = id
 	}
-	return response{http.StatusCreated, made}, nil
-}
-
-// toNewKey returns the new key that a request describes, in the form that package kms takes.
-func (k newKey) toNewKey() kms.NewKey {
-	var expires time.Time
-	if k.ExpirationDate != nil {
-		expires = k.ExpirationDate.Time
-	}
-	return kms.NewKey{
-		Name: k.Name, Description: k.Description, Aliases: k.Aliases, Tags: k.Tags, Extractable: k.Extractable,
-		Expires: expires, Payload: k.Payload,
-	}
+	return response{http.StatusCreated, newCollection(keyMediaType, made...)}, err
 }
 
 func (s *Server) wrap(ctx context.Context, r request, in wrapRequest) (response, error) {
@@ -312,14 +252,8 @@ func (s *Server) rewrap(ctx context.Context, r request, in unwrapRequest) (respo
 	return toWrapResponse(out, err)
 }
 
-func (s *Server) rotate(ctx context.Context, r request, in rotateRequest) (response, error) {
-	if cmp.Or(in.EncryptedNonce, in.IV, in.Algorithm) != "" {
-		return response{}, errImportToken
-	}
-	if err := s.kms.Rotate(ctx, r.caller, r.key(), in.Payload); err != nil {
-		return response{}, err
-	}
-	return response{status: http.StatusNoContent}, nil
+func (s *Server) rotate(ctx context.Context, r request, in material) (response, error) {
+	return noContent(s.kms.Rotate(ctx, r.caller, r.key(), in.Payload, in.encryption()))
 }
 
 func toWrapResponse(w kms.Wrapped, err error) (response, error) {

@@ -41,7 +41,7 @@ func TestBulkCreate(t *testing.T) {
 	}{
 		"an id that is taken": {`{"name":"new"},{"name":"again",` + id + `}`, kms.RoleWriter, http.StatusConflict, kms.ErrKeyExists.Code},
 		"an unknown field":    {`{"name":"one","title":"one"}`, kms.RoleWriter, http.StatusBadRequest, kms.ErrBadBody.Code},
-		"an import token":     {`{"name":"one","encryptedNonce":"x"}`, kms.RoleWriter, http.StatusNotImplemented, kms.ErrNotImplemented.Code},
+		"an import token":     {`{"name":"one","encryptedNonce":"AAAA","iv":"AAAA","payload":"AAAA"}`, kms.RoleWriter, http.StatusBadRequest, kms.ErrInvalidField.Code},
 		"no key":              {``, kms.RoleWriter, http.StatusBadRequest, kms.ErrBadBody.Code},
 		"a reader":            {`{"name":"one"}`, kms.RoleReader, http.StatusForbidden, kms.ErrForbidden.Code},
 		"more than it reads":  {`{"name":"` + strings.Repeat("x", 5<<20) + `"}`, kms.RoleWriter, http.StatusRequestEntityTooLarge, kms.ErrBodyTooLarge.Code},
@@ -88,7 +88,7 @@ func TestQuarantinedMaterialIsRestored(t *testing.T) {
 		"another material":        {kms.RoleManager, again("MDEyMzQ1Njc4OWFiY2RlZA==", aad), 422, kms.ErrMaterialMismatch.Code},
 		"without its aad":         {kms.RoleManager, again(material, ""), 422, kms.ErrMaterialMismatch.Code},
 		"without a payload":       {kms.RoleManager, again("", aad), 400, kms.ErrInvalidField.Code},
-		"under an import token":   {kms.RoleManager, again(material, aad+`,"iv":"AAAA"`), 501, kms.ErrNotImplemented.Code},
+		"with only an iv":         {kms.RoleManager, again(material, aad+`,"iv":"AAAA"`), 400, kms.ErrInvalidField.Code},
 		"with an unknown field":   {kms.RoleManager, again(material, aad+`,"name":"x"`), 400, kms.ErrBadBody.Code},
 		"of no type":              {kms.RoleManager, strings.Replace(two, "vnd.ibm.kms.key", "vnd.ibm.kms.other", 1), 400, kms.ErrBadBody.Code},
 		"of two keys":             {kms.RoleManager, strings.Replace(two, `"resources":[`, `"resources":[{"payload":"AAAA"},`, 1), 400, kms.ErrBadBody.Code},

@@ -161,9 +161,9 @@ func TestErrorLogIsRateLimited(t *testing.T) {
 		t.Errorf("300 failed requests of an authenticated caller have %d lines in the log, want at most %d", lines, most)
 	}
 	before = s.logLines.Load()
-	if got := s.sendAs(kms.RoleWriter, "POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","iv":"AAAA"`)); got.status != http.StatusNotImplemented ||
+	if got := s.sendAs(kms.RoleWriter, "POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","iv":"AAAA"`)); got.status != http.StatusBadRequest ||
 		s.logLines.Load() != before {
-		t.Errorf("a request with a field that Tumbler does not support answers %d, and has %d lines in the log", got.status, s.logLines.Load()-before)
+		t.Errorf("an invalid request answers %d, and has %d lines in the log", got.status, s.logLines.Load()-before)
 	}
 }
 

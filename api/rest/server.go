@@ -1,4 +1,4 @@
-// Package rest serves the key interface over HTTP, under /identity/token and /api/v2. Requests and answers have the format of IBM's key management service, so
+// Package rest serves the key interface over HTTP, under /api/v2 and at TokenPaths. Requests and answers have the format of IBM's key management service, so
 // that programs can use IBM's clients. This package parses a request, calls package kms, which decides what is allowed, and writes the answer.
 //
 // It promises:
@@ -9,10 +9,12 @@ package rest
 import (
 	"context"
 	"errors"
+	"maps"
 	"net/http"
+	"net/url"
 	"path"
 	"runtime"
-	"sort"
+	"slices"
 	"strings"
 	"time"
 
@@ -92,7 +94,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	ctx := context.WithValue(audit.WithCall(r.Context(), entry), requestStateKey{}, requestState{entry, call})
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	r = r.WithContext(ctx)
+	r = WithActionInPath(r.WithContext(ctx))
 	if err != nil {
 		s.writeError(w, r, err)
 		return
@@ -113,23 +115,50 @@ var errNoEndpoint = kms.ErrEndpointNotFound.WithDetail("the key interface has no
 
 // bodyLimit returns the largest size in bytes that the body of a request can have.
 func (s *Server) bodyLimit(r *http.Request) int64 {
-	switch r.URL.Path {
-	case bulkPath:
+	switch {
+	case r.URL.Path == bulkPath:
 		return max(s.maxBody, maxBulkBody)
-	case TokenPath:
+	case slices.Contains(TokenPaths(), r.URL.Path):
 		return min(s.maxBody, maxTokenBody)
 	}
 	return s.maxBody
 }
 
-// TokenPath is the endpoint at which a program gets a token for its API key.
-const TokenPath = "/identity/token"
+// TokenPaths returns the endpoints at which a program gets a token for its API key. They do the same: older programs use the second.
+func TokenPaths() []string { return []string{"/identity/token", "/oidc/token"} }
+
+// WithActionInPath returns the request POST keys/{key}/actions/NAME for POST keys/{key}?action=NAME, which older programs send. It returns all other requests as
+// they are.
+func WithActionInPath(r *http.Request) *http.Request {
+	key, isKey := strings.CutPrefix(r.URL.EscapedPath(), apiPrefix+"keys/")
+	if r.Method != http.MethodPost || r.URL.RawQuery == "" || !isKey || strings.Contains(key, "/") {
+		return r
+	}
+	query, err := url.ParseQuery(r.URL.RawQuery)
+	if err != nil || len(query["action"]) != 1 {
+		return r
+	}
+	suffix := "/actions/" + url.PathEscape(query.Get("action"))
+	if query.Get("action") == "restore" {
+		suffix = "/restore"
+	}
+	query.Del("action")
+	changed, err := url.ParseRequestURI(apiPrefix + "keys/" + key + suffix + "?" + query.Encode())
+	if err != nil {
+		return r
+	}
+	r = r.WithContext(r.Context()) // a copy
+	r.URL = changed
+	return r
+}
 
 const (
 	apiPrefix = "/api/v2/"
 
 	// bulkPath is not part of IBM's interface. It is not below keys/, where it would be taken for a key with the alias "bulk".
 	bulkPath = apiPrefix + "bulk/keys"
+
+	registrationPath = "keys/{key}/registrations/{crn}"
 )
 
 // Route is an endpoint that needs a role.
@@ -151,29 +180,60 @@ type endpoint struct {
 	handler http.HandlerFunc
 }
 
-// newEndpoint returns an endpoint below apiPrefix. parameters are the names that its query may have.
+// newEndpoint returns an endpoint. A path without a slash at its beginning is below apiPrefix. parameters are the names that its query may have.
 func newEndpoint[In any](
 	s *Server, method, path string, action kms.Action, rule bodyRule, do func(context.Context, request, In) (response, error), parameters ...string,
 ) endpoint {
-	return endpoint{Route{method, apiPrefix + path, action, bodyActions[action]}, handle(s, action, rule, do, parameters)}
+	if path[0] != '/' {
+		path = apiPrefix + path
+	}
+	return endpoint{Route{method, path, action, bodyActions[action]}, handle(s, action, rule, do, parameters)}
 }
 
-// endpoints returns all endpoints except the one for tokens.
+// endpoints returns all endpoints except those for tokens.
 func (s *Server) endpoints() []endpoint {
 	return []endpoint{
-		newEndpoint(s, "GET", "keys", kms.ActionList, noBody, s.listKeys, "limit", "offset", "state", "extractable", "search", "sort", "totalCount"),
+		newEndpoint(s, "GET", "keys", kms.ActionList, noBody, s.listKeys, listParameters...),
+		newEndpoint(s, "HEAD", "keys", kms.ActionList, noBody, s.countKeys, listParameters...),
 		newEndpoint(s, "POST", "keys", kms.ActionCreate, requiredBody, s.createKey),
+		newEndpoint(s, "POST", "keys_with_policy_overrides", kms.ActionCreateWithPolicies, requiredBody, s.createKeyWithPolicies),
 		newEndpoint(s, "POST", "bulk/keys", kms.ActionBulkCreate, requiredBody, s.bulkCreateKeys),
 		newEndpoint(s, "GET", "keys/{key}", kms.ActionGet, noBody, s.getKey),
+		newEndpoint(s, "PATCH", "keys/{key}", kms.ActionSetKeyRing, requiredBody, s.setKeyRing),
 		newEndpoint(s, "DELETE", "keys/{key}", kms.ActionDelete, noBody, s.deleteKey, "force"),
 		newEndpoint(s, "GET", "keys/{key}/metadata", kms.ActionMetadata, noBody, s.getMetadata),
 		newEndpoint(s, "GET", "keys/{key}/versions", kms.ActionVersions, noBody, s.listVersions, "limit", "offset", "totalCount", "allKeyStates"),
 		newEndpoint(s, "DELETE", "keys/{key}/purge", kms.ActionPurge, noBody, s.purgeKey),
-		newEndpoint(s, "POST", "keys/{key}/restore", kms.ActionRestore, optionalBody, s.restoreKey),
+		newEndpoint(s, "POST", "keys/{key}/restore", kms.ActionRestore, optionalOrNullBody, s.restoreKey),
 		newEndpoint(s, "POST", "keys/{key}/actions/wrap", kms.ActionWrap, optionalBody, s.wrap),
 		newEndpoint(s, "POST", "keys/{key}/actions/unwrap", kms.ActionUnwrap, requiredBody, s.unwrap),
 		newEndpoint(s, "POST", "keys/{key}/actions/rewrap", kms.ActionRewrap, requiredBody, s.rewrap),
 		newEndpoint(s, "POST", "keys/{key}/actions/rotate", kms.ActionRotate, optionalOrNullBody, s.rotate),
+		newEndpoint(s, "POST", "keys/{key}/actions/disable", kms.ActionDisable, optionalOrNullBody, keyAction(s.kms.Disable)),
+		newEndpoint(s, "POST", "keys/{key}/actions/enable", kms.ActionEnable, optionalOrNullBody, keyAction(s.kms.Enable)),
+		newEndpoint(s, "POST", "keys/{key}/actions/setKeyForDeletion", kms.ActionSetForDeletion, optionalOrNullBody, keyAction(s.kms.SetKeyForDeletion)),
+		newEndpoint(s, "POST", "keys/{key}/actions/unsetKeyForDeletion", kms.ActionUnsetForDeletion, optionalOrNullBody, keyAction(s.kms.UnsetKeyForDeletion)),
+		newEndpoint(s, "POST", "keys/{key}/actions/sync", kms.ActionSync, optionalOrNullBody, keyAction(s.kms.Sync)),
+		newEndpoint(s, "POST", "keys/{key}/aliases/{alias}", kms.ActionCreateAlias, optionalOrNullBody, s.createAlias),
+		newEndpoint(s, "DELETE", "keys/{key}/aliases/{alias}", kms.ActionDeleteAlias, noBody, s.deleteAlias),
+		newEndpoint(s, "GET", "keys/{key}/policies", kms.ActionGetKeyPolicies, noBody, s.getKeyPolicies, "policy"),
+		newEndpoint(s, "PUT", "keys/{key}/policies", kms.ActionSetKeyPolicies, requiredBody, s.setKeyPolicies, "policy"),
+
+		newEndpoint(s, "GET", "keys/registrations", kms.ActionListAllRegistrations, noBody, s.listRegistrations, registrationParameters...),
+		newEndpoint(s, "GET", "keys/{key}/registrations", kms.ActionListRegistrations, noBody, s.listRegistrations, registrationParameters...),
+		newEndpoint(s, "POST", registrationPath, kms.ActionCreateRegistration, optionalBody, putRegistration(http.StatusCreated, s.kms.CreateRegistration)),
+		newEndpoint(s, "PUT", registrationPath, kms.ActionReplaceRegistration, requiredBody, putRegistration(http.StatusOK, s.kms.ReplaceRegistration)),
+		newEndpoint(s, "DELETE", registrationPath, kms.ActionDeleteRegistration, noBody, s.deleteRegistration),
+
+		newEndpoint(s, "GET", "key_rings", kms.ActionListKeyRings, noBody, s.listKeyRings, "limit", "offset", "totalCount"),
+		newEndpoint(s, "POST", "key_rings/{ring}", kms.ActionCreateKeyRing, optionalOrNullBody, s.createKeyRing),
+		newEndpoint(s, "DELETE", "key_rings/{ring}", kms.ActionDeleteKeyRing, noBody, s.deleteKeyRing, "force"),
+		newEndpoint(s, "POST", "import_token", kms.ActionCreateImportToken, optionalBody, s.createImportToken),
+		newEndpoint(s, "GET", "import_token", kms.ActionGetImportToken, noBody, s.getImportToken),
+		newEndpoint(s, "GET", "instance/policies", kms.ActionGetInstancePolicies, noBody, s.getInstancePolicies, "policy"),
+		newEndpoint(s, "PUT", "instance/policies", kms.ActionSetInstancePolicies, requiredBody, s.setInstancePolicies, "policy"),
+		newEndpoint(s, "GET", "instance/allowed_ip_port", kms.ActionGetInstancePolicies, noBody, s.getAllowedIPPort),
+		newEndpoint(s, "GET", "/v2/resource_instances/{instance}", kms.ActionGetInstance, noBody, s.getInstance),
 
 		newEndpoint(s, "POST", "apikeys", kms.ActionCreateAPIKey, requiredBody, s.createAPIKey),
 		newEndpoint(s, "DELETE", "apikeys/{id}", kms.ActionDeleteAPIKey, noBody, s.deleteAPIKey),
@@ -191,19 +251,23 @@ func Routes() []Route {
 
 // registerEndpoints registers a handler for each endpoint, and handlers that answer to all other methods and paths with an error.
 func (s *Server) registerEndpoints() {
-	methods := map[string][]string{}
-	serve := func(method, path string, handler http.HandlerFunc) {
-		methods[path] = append(methods[path], method)
-		s.mux.HandleFunc(method+" "+path, handler)
+	handlers := map[string]map[string]http.HandlerFunc{} // by path and method
+	for _, path := range TokenPaths() {
+		handlers[path] = map[string]http.HandlerFunc{http.MethodPost: s.issueToken}
 	}
-	serve("POST", TokenPath, s.issueToken)
 	for _, e := range s.endpoints() {
-		serve(e.Method, e.Path, e.handler)
+		if handlers[e.Path] == nil {
+			handlers[e.Path] = map[string]http.HandlerFunc{}
+		}
+		handlers[e.Path][e.Method] = e.handler
 	}
-	for path, known := range methods {
-		sort.Strings(known)
-		allow := strings.Join(known, ", ")
-		s.mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) {
+	for path, byMethod := range handlers {
+		allow := strings.Join(slices.Sorted(maps.Keys(byMethod)), ", ")
+		s.mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) { // http.ServeMux would take HEAD for GET, which can count as a retrieval
+			if handler := byMethod[r.Method]; handler != nil {
+				handler(w, r)
+				return
+			}
 			w.Header().Set("Allow", allow)
 			s.writeError(w, r, kms.ErrMethodNotAllowed.WithDetail("%s is not allowed here; allowed: %s", r.Method, allow))
 		})

@@ -310,7 +310,7 @@ func (s *Server) showKey(w http.ResponseWriter, r *request) error {
 func (s *Server) rotateKey(w http.ResponseWriter, r *request) error {
 	payload, err := material(r)
 	if err == nil {
-		err = s.Service.Rotate(r.Context(), r.caller, r.PathValue("key"), payload)
+		err = s.Service.Rotate(r.Context(), r.caller, r.PathValue("key"), payload, nil)
 	}
 	if err != nil {
 		form := newKeyForm(r.URL.Path)
@@ -328,7 +328,7 @@ func (s *Server) deleteKey(w http.ResponseWriter, r *request) error {
 	if form.Name == "" || r.PostForm.Get("confirm") != form.Name {
 		err = kms.ErrInvalidField.WithDetail("this is not the name of the key: nothing was deleted")
 	} else {
-		_, err = s.Service.Delete(r.Context(), r.caller, r.PathValue("key"))
+		_, err = s.Service.Delete(r.Context(), r.caller, r.PathValue("key"), false)
 	}
 	if err != nil {
 		return s.showForm(w, r, "delete", "Delete a key", form, err)

@@ -258,7 +258,7 @@ func TestManyVersions(t *testing.T) {
 	ctx := audit.WithCall(t.Context(), s.audit.Begin("test", "", ""))
 	token, err := s.service.IssueToken(ctx, s.APIKey, kms.Caller{})
 	for i := 0; i < 201 && err == nil; i++ {
-		err = s.service.Rotate(ctx, kms.Caller{Token: token.AccessToken, Instance: testcluster.InstanceID.String()}, id, nil)
+		err = s.service.Rotate(ctx, kms.Caller{Token: token.AccessToken, Instance: testcluster.InstanceID.String()}, id, nil, nil)
 	}
 	if err != nil {
 		t.Fatal(err)

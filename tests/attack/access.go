@@ -56,7 +56,8 @@ func makeForbiddenCalls(role kms.Role, oneKey bool) func(context.Context, *targe
 			if c.Method != http.MethodPost || c.Action == kms.ActionRestore {
 				body = "" // with a body the call would fail before the node checks the role
 			}
-			request, err := floodWorker{target: t}.request(ctx, c.Method, limitedRole, strings.Replace(c.Path, "{key}", t.secretKeyID, 1), strings.NewReader(body))
+			path := strings.NewReplacer("{key}", t.secretKeyID, "{instance}", t.Instance).Replace(c.Path)
+			request, err := floodWorker{target: t}.request(ctx, c.Method, limitedRole, path, strings.NewReader(body))
 			if err != nil {
 				return "", err
 			}

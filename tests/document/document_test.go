@@ -31,7 +31,8 @@ const accessMiddle = `
 If a call has several names in the audit log, its body decides: a new key with a payload is an import, and a restore with a payload restores quarantined material.
 A call that is rejected before its body is read has the first name. ` + "`POST /identity/token`, which takes the API key itself, is `token.issue`" + `.
 
-Without the right role the answer is 403, whether the key exists or not.
+Without the right role the answer is 403, whether the key exists or not. With a role for a key ring, it is 404 for keys in other key rings, as for keys that do not exist.
+To move a key, a Manager needs a role for both key rings. [Policies](policies.md) can forbid what a role allows.
 
 ## People, in a browser
 The web pages at ` + "`/ui/`" + ` ask for an API key, and allow what its roles allow. A session lasts 12 hours, and ends earlier if the API key is deleted. Roles that expire meanwhile allow nothing any more.

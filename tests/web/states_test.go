@@ -259,7 +259,7 @@ func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey strin
 	if _, err := service.CreateMany(ctx, caller, keys); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := service.Delete(ctx, caller, keyID(8)); err != nil {
+	if _, err := service.Delete(ctx, caller, keyID(8), false); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -1,0 +1,217 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"errors"
+	"math"
+	"slices"
+	"time"
+)
+
+// DeletionAuthorization is the first of two authorizations to delete a key that has the policy DualAuthDelete.
+type DeletionAuthorization struct {
+	APIKey  ID     `cbor:"1,keyasint"`
+	Person  string `cbor:"2,keyasint,omitempty"` // the OpenID provider's id for the person who used the API key; "": the caller had its secret
+	Expires Time   `cbor:"3,keyasint"`
+}
+
+// Registration says that a root key protects a resource, such as a database.
+type Registration struct {
+	Resource           string `cbor:"1,keyasint"` // name of the resource (a CRN); unique for the key
+	Description        string `cbor:"2,keyasint,omitempty"`
+	Metadata           string `cbor:"3,keyasint,omitempty"`
+	PreventKeyDeletion bool   `cbor:"4,keyasint,omitempty"`
+	Version            ID     `cbor:"5,keyasint"` // the version of the key that the resource uses
+	Created            Change `cbor:"6,keyasint"`
+	Updated            Change `cbor:"7,keyasint"`
+}
+
+// UpdateKey changes the record of a key, but not its material. Fields with a zero value change nothing. The proposer has checked that the key allows the change.
+type UpdateKey struct {
+	Key              ID      `cbor:"1,keyasint"`
+	ExpectedRevision uint64  `cbor:"2,keyasint"`
+	By               string  `cbor:"3,keyasint"`
+	At               Time    `cbor:"4,keyasint"`
+	Tag              AuthTag `cbor:"5,keyasint"`
+	Request          uint64  `cbor:"6,keyasint,omitempty"`
+
+	State         KeyState               `cbor:"7,keyasint,omitempty"` // KeyActive or KeySuspended
+	KeyRing       string                 `cbor:"8,keyasint,omitempty"`
+	AddAlias      string                 `cbor:"9,keyasint,omitempty"`
+	RemoveAlias   string                 `cbor:"10,keyasint,omitempty"`
+	Policies      *KeyPolicies           `cbor:"11,keyasint,omitempty"`
+	Authorization *DeletionAuthorization `cbor:"12,keyasint,omitempty"` // an empty one removes the key's authorization
+	Register      *Registration          `cbor:"13,keyasint,omitempty"` // replaces a registration of the same resource
+	Unregister    string                 `cbor:"14,keyasint,omitempty"` // name of a resource
+	Sync          bool                   `cbor:"15,keyasint,omitempty"` // make a notification of kind KeySync
+}
+
+func (c *UpdateKey) apply(t *tx) error {
+	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
+	if err != nil {
+		return err
+	}
+	if c.KeyRing != "" && !t.control.settings.HasKeyRing(c.KeyRing) {
+		return ErrKeyRingUnknown.with("%q", c.KeyRing)
+	}
+	if c.Sync {
+		if err := t.addSyncNotification(c.Key, c.At); err != nil {
+			return err
+		}
+	}
+	return t.changeKey(&before, &k)
+}
+
+// ApplyTo returns the changed record.
+func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
+	switch {
+	case k.Class != ClassKMS:
+		return k, ErrKeyNotFound
+	case k.State == KeyDestroyed && (c.State != 0 || c.AddAlias != ""):
+		return k, ErrKeyState.with("the key is destroyed")
+	case c.State > KeySuspended:
+		return k, ErrInvalid.with("an update cannot give a key state %d", c.State)
+	case c.State == KeyActive:
+		k.State, k.Disabled = KeyActive, 0
+	case c.State == KeySuspended:
+		k.State, k.Disabled = KeySuspended, c.At
+	}
+	if c.KeyRing != "" {
+		k.Metadata.KeyRing = c.KeyRing
+	}
+	k.Metadata.Aliases = without(k.Metadata.Aliases, c.RemoveAlias, c.AddAlias)
+	if c.AddAlias != "" {
+		k.Metadata.Aliases = append(k.Metadata.Aliases, c.AddAlias)
+	}
+	if c.Policies != nil {
+		k.Metadata.Policies = *c.Policies
+	}
+	if c.Authorization != nil {
+		k.DeletionAuthorization = *c.Authorization
+	}
+	k.Registrations = slices.DeleteFunc(slices.Clone(k.Registrations), func(r Registration) bool { return r.Resource == c.Unregister })
+	if c.Register != nil {
+		if i := k.RegistrationIndex(c.Register.Resource); i >= 0 {
+			k.Registrations[i] = *c.Register
+		} else {
+			k.Registrations = append(k.Registrations, *c.Register)
+		}
+	}
+	return k.withChange(Change{At: c.At, By: c.By, Request: c.Request}), nil
+}
+
+// without returns a copy of list without these texts.
+func without(list []string, texts ...string) []string {
+	return slices.DeleteFunc(slices.Clone(list), func(text string) bool { return slices.Contains(texts, text) })
+}
+
+// RegistrationIndex returns the position of the registration of a resource, or -1.
+func (k *Key) RegistrationIndex(resource string) int {
+	return slices.IndexFunc(k.Registrations, func(r Registration) bool { return r.Resource == resource })
+}
+
+// MaxSyncsPerDay is how many notifications of kind KeySync the state makes in 24 hours. Without a limit, programs could replace all notifications that
+// operators have not read yet.
+const MaxSyncsPerDay = MaxNotifications / 10
+
+const day = Time(24 * time.Hour)
+
+func (t *tx) addSyncNotification(key ID, at Time) error {
+	all, err := getRecords[Notification](t.from, dbKey(prefixNotification))
+	if err != nil {
+		return err
+	}
+	recent := slices.DeleteFunc(all, func(n Notification) bool { return n.Kind != KeySync || at-n.At >= day })
+	if len(recent) >= MaxSyncsPerDay {
+		return ErrTooManySyncs
+	}
+	t.addNotification(Notification{At: at, Kind: KeySync, Key: key})
+	return nil
+}
+
+// updateAliases makes the aliases of a key lead to it. It returns ErrAliasTaken if one of them belongs to another key that is not destroyed.
+//
+// An alias of a destroyed key is free, but leads to that key until another key takes it. So people can still restore or purge a key by its alias.
+func (t *tx) updateAliases(before, after *Key) error {
+	isRestored := before.State == KeyDestroyed && after.State != KeyDestroyed
+	for _, alias := range after.Metadata.Aliases {
+		if !isRestored && slices.Contains(before.Metadata.Aliases, alias) {
+			continue
+		}
+		holder, err := t.aliasHolder(alias)
+		if err != nil {
+			return err
+		}
+		if holder.Revision != 0 && holder.State != KeyDestroyed {
+			return ErrAliasTaken.with("%q", alias)
+		}
+		t.putBytes(dbKey(prefixAlias, []byte(alias)), after.ID[:])
+	}
+	for _, alias := range before.Metadata.Aliases {
+		if !after.Purged && slices.Contains(after.Metadata.Aliases, alias) {
+			continue
+		}
+		holder, err := t.aliasHolder(alias)
+		if err != nil {
+			return err
+		}
+		if holder.ID == after.ID {
+			t.remove(dbKey(prefixAlias, []byte(alias)))
+		}
+	}
+	return nil
+}
+
+// aliasHolder returns the key to which an alias leads, or an empty record.
+func (t *tx) aliasHolder(alias string) (holder Key, err error) {
+	key := dbKey(prefixAlias, []byte(alias))
+	if found, err := t.exists(key); err != nil || !found {
+		return holder, err
+	}
+	id, err := getBytes(t.from, key)
+	if err == nil {
+		err = getRecord(t.from, dbKey(prefixKey, id), &holder)
+	}
+	if errors.Is(err, ErrNotFound) {
+		err = nil
+	}
+	return holder, err
+}
+
+// listEntries returns the entries of a key in two lists: that of the active keys which a policy rotates, and that of the keys with registrations.
+func listEntries(k *Key) (entries []indexEntry) {
+	if policy := k.Metadata.Policies.Rotation; policy.Enabled && k.State == KeyActive {
+		key := dbKey(prefixSchedule, []byte{policy.Months}, u64(uint64(k.CurrentVersion().Created.At)), k.ID[:])
+		entries = append(entries, indexEntry{key, binary.AppendUvarint(nil, uint64(k.Metadata.Expires))})
+	}
+	if len(k.Registrations) > 0 && k.State != KeyDestroyed {
+		entries = append(entries, indexEntry{dbKey(prefixRegistered, k.ID[:]), []byte{}})
+	}
+	return entries
+}
+
+// KeysDueForRotation calls f with the id of each active key whose current version is as old as its rotation policy allows, until f returns false. month is the
+// length of a month in nanoseconds, at most that of a year.
+func (v *View) KeysDueForRotation(now, month Time, f func(ID) bool) (err error) {
+	more := true
+	for months := Time(1); months <= math.MaxUint8 && months*month < now && more && err == nil; months++ {
+		createdBy := now - months*month
+		group := dbKey(prefixSchedule, []byte{byte(months)})
+		err = scanRange(v.snap, group, slices.Concat(group, u64(uint64(createdBy)+1)), func(key, value []byte) (bool, error) {
+			if expires, _ := binary.Uvarint(value); stateAt(KeyActive, Time(expires), now) == KeyActive {
+				more = f(idAtEnd(key))
+			}
+			return more, nil
+		})
+	}
+	return err
+}
+
+// RegisteredKeys returns the ids of the keys that have registrations and are not destroyed, in ascending order.
+func (v *View) RegisteredKeys() (ids []ID, err error) {
+	err = scanPrefix(v.snap, dbKey(prefixRegistered), func(key, _ []byte) (bool, error) {
+		ids = append(ids, idAtEnd(key))
+		return true, nil
+	})
+	return ids, err
+}

@@ -1,0 +1,221 @@
+package kms
+
+import (
+	"cmp"
+	"context"
+	"crypto"
+	"crypto/rand"
+	"encoding/pem"
+	"errors"
+	"time"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+)
+
+// An import token lets a program import a root key so that only a crypto unit sees it. The token is an RSA key pair and a nonce. The program encrypts its key
+// with the public key, and the nonce with its key. The private key is a system internal key, so a master key rotation rewraps it.
+
+// Limits of an import token in IBM's interface.
+const (
+	minTokenLifetime     = 300 * time.Second
+	defaultTokenLifetime = 600 * time.Second
+	maxTokenLifetime     = 24 * time.Hour
+	maxTokenRetrievals   = 500
+	tokenNonceSize       = 12 // bytes
+)
+
+// ImportToken is the import token of the instance.
+type ImportToken struct {
+	fsm.ImportToken
+	PublicKey []byte // PEM; only RetrieveImportToken returns it
+}
+
+// CreateImportToken replaces the import token of the instance with a new one, which takes seconds. lifetime is 5 minutes to 24 hours; 0: 10 minutes. retrievals
+// says how often RetrieveImportToken returns the token: 1 to 500; 0: once.
+func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime time.Duration, retrievals int) (ImportToken, error) {
+	c, err := s.begin(ctx, caller, ActionCreateImportToken, "")
+	if err != nil {
+		return ImportToken{}, err
+	}
+	defer c.end()
+	lifetime, retrievals = cmp.Or(lifetime, defaultTokenLifetime), cmp.Or(retrievals, 1)
+	switch {
+	case lifetime < minTokenLifetime || lifetime > maxTokenLifetime:
+		return ImportToken{}, ErrInvalidField.WithDetail("expiration: %.0f seconds; want %.0f to %.0f",
+			lifetime.Seconds(), minTokenLifetime.Seconds(), maxTokenLifetime.Seconds())
+	case retrievals < 1 || retrievals > maxTokenRetrievals:
+		return ImportToken{}, ErrInvalidField.WithDetail("maxAllowedRetrievals: %d; want 1 to %d", retrievals, maxTokenRetrievals)
+	case c.view.ServiceState().MasterKeyRotationInProgress: // before the slow work
+		return ImportToken{}, translateError(fsm.ErrMasterKeyRotationInProgress)
+	}
+	private, err := c.generateTransportKey()
+	if err != nil {
+		return ImportToken{}, err
+	}
+	defer private.Erase()
+	after, err := c.updateInstance(requestContent([]any{lifetime, retrievals}), func(u *fsm.UpdateInstance) error {
+		token := fsm.ImportToken{Key: newID(), Nonce: make([]byte, tokenNonceSize), Created: u.At, Expires: u.At + fsm.Time(lifetime), MaxRetrievals: uint32(retrievals)}
+		rand.Read(token.Nonce)
+		spec := cryptounit.KeySpec{Header: c.newBlobHeader(token.Key, 1, cryptounit.UseTransport), Hidden: private}
+		spec.Header.Class, spec.Header.Owner = fsm.ClassSystem, ownerSystem
+		state, blobs, err := c.makeKeys([]cryptounit.KeySpec{spec})
+		if err != nil {
+			return err
+		}
+		u.Settings.ImportToken = token
+		u.TokenKey = &fsm.CreateKey{
+			Key: token.Key, Class: fsm.ClassSystem, Metadata: fsm.KeyMetadata{Name: "import-token"}, State: fsm.KeyActive,
+			Material: newMaterial(spec.Header, state, blobs[0]), By: u.By, At: u.At,
+		}
+		return nil
+	})
+	if err != nil {
+		return ImportToken{}, err
+	}
+	return ImportToken{ImportToken: after.ImportToken}, nil
+}
+
+// generateTransportKey returns a new private key for an import token, and refreshes the view. A node generates one key at a time, so that the callers leave a
+// processor for others.
+func (c *call) generateTransportKey() (*cryptounit.HiddenMaterial, error) {
+	c.end() // an open view keeps deleted data on the disk
+	select {
+	case c.service.generating <- struct{}{}:
+	case <-c.ctx.Done():
+		return nil, ErrTooManyRequests.WithDetail("this node is busy with other import tokens")
+	}
+	private, err := cryptounit.GenerateTransportKey()
+	<-c.service.generating
+	if err == nil {
+		err = c.refresh()
+	}
+	if err != nil {
+		private.Erase()
+		return nil, translateError(err)
+	}
+	return private, nil
+}
+
+// RetrieveImportToken returns the import token with its public key, and counts the retrieval. After the last retrieval, programs can still import keys with the
+// token until it expires.
+func (s *Service) RetrieveImportToken(ctx context.Context, caller Caller) (ImportToken, error) {
+	c, err := s.begin(ctx, caller, ActionGetImportToken, "")
+	if err != nil {
+		return ImportToken{}, err
+	}
+	defer c.end()
+	var out ImportToken
+	err = c.withImportToken(func(token fsm.ImportToken, key cryptounit.KeyBlob) error { // first, since a call must not fail after it has made its change
+		der, err := s.cfg.Unit.TransportPublicKey(key)
+		out = ImportToken{token, pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})}
+		return err
+	})
+	if err != nil {
+		return ImportToken{}, err
+	}
+	after, err := c.updateInstance([][]byte{out.Key[:]}, func(u *fsm.UpdateInstance) error {
+		token := &u.Settings.ImportToken
+		switch {
+		case token.Key != out.Key:
+			return ErrConflict.WithDetail("another call has replaced the import token at the same time")
+		case token.Retrievals >= token.MaxRetrievals:
+			return ErrImportTokenExpired.WithDetail("the import token has no retrievals left (maxAllowedRetrievals is %d)", token.MaxRetrievals)
+		}
+		token.Retrievals++
+		return nil
+	})
+	if err != nil {
+		return ImportToken{}, err
+	}
+	if after.ImportToken.Key == out.Key {
+		out.ImportToken = after.ImportToken
+	}
+	return out, nil
+}
+
+// withImportToken calls use with the import token and the blob of its private key, unless there is no token or it has expired.
+func (c *call) withImportToken(use func(fsm.ImportToken, cryptounit.KeyBlob) error) error {
+	return translateError(c.retryWithFreshView(func() error {
+		i, err := c.instance()
+		if err != nil {
+			return err
+		}
+		token := i.ImportToken
+		switch {
+		case token.Key == fsm.ID{}:
+			return ErrImportTokenNotFound.WithDetail("the instance has no import token")
+		case !c.now().Before(token.Expires.Time()):
+			return ErrImportTokenExpired.WithDetail("the import token expired at %s", token.Expires.Time().Format(time.RFC3339))
+		}
+		// The record of this key has no tag. It needs none: the settings name the key, and the crypto unit checks that the blob belongs to it.
+		record, err := c.view.Key(token.Key)
+		var key cryptounit.KeyBlob
+		if err == nil {
+			key, err = c.currentBlob(token.Key, record.CurrentVersion())
+		}
+		if isNotFound(err) || errors.Is(err, fsm.ErrQuarantined) {
+			return ErrImportTokenExpired.WithDetail("the key of the import token is gone").WithCause(err)
+		}
+		if err != nil {
+			return err
+		}
+		return c.reportDamage(record.CurrentVersion(), use(token, key))
+	}))
+}
+
+// Algorithms with which a payload can be encrypted for the import token.
+const (
+	AlgorithmSHA256 = "RSAES_OAEP_SHA_256"
+	AlgorithmSHA1   = "RSAES_OAEP_SHA_1"
+)
+
+// Encryption says that the payload of a root key is encrypted for the import token, and how.
+type Encryption struct {
+	Algorithm      string // AlgorithmSHA256 or AlgorithmSHA1; "": the first
+	EncryptedNonce []byte // see cryptounit.EncryptedImport
+	IV             []byte
+}
+
+// requestContent returns the encryption for call.digestRequest. e may be nil.
+func (e *Encryption) requestContent() []byte { return requestContent(e)[0] }
+
+// checkPayload returns an error unless a key of this kind can have the payload. payload is nil if the crypto unit makes the material, and e is nil unless the
+// payload is encrypted.
+func checkPayload(payload []byte, e *Encryption, extractable bool) error {
+	switch {
+	case e == nil && payload == nil:
+		return nil
+	case e == nil && extractable:
+		return checkStandardPayload("payload", len(payload))
+	case e == nil:
+		return checkRootPayload(len(payload))
+	case extractable:
+		return ErrRootKeyRequired.WithDetail("encryptedNonce, iv, encryptionAlgorithm: only a root key can be imported with an import token")
+	case len(payload) == 0 || len(e.EncryptedNonce) == 0 || len(e.IV) == 0:
+		return ErrInvalidField.WithDetail("payload, encryptedNonce, iv: an import with an import token needs all three")
+	case e.Algorithm != "" && e.Algorithm != AlgorithmSHA256 && e.Algorithm != AlgorithmSHA1:
+		return ErrInvalidField.WithDetail("encryptionAlgorithm: %q; want %s or %s", printable(e.Algorithm), AlgorithmSHA256, AlgorithmSHA1)
+	}
+	return nil
+}
+
+// newKeySpec describes new material for the crypto unit. If e is not nil, the unit decrypts the payload, and the caller must erase the field Hidden of the result.
+func (c *call) newKeySpec(h cryptounit.Header, payload []byte, e *Encryption) (cryptounit.KeySpec, error) {
+	if e == nil {
+		return cryptounit.KeySpec{Header: h, Material: payload, Size: generatedKeySize}, nil
+	}
+	spec := cryptounit.KeySpec{Header: h}
+	encrypted := cryptounit.EncryptedImport{Payload: payload, Hash: crypto.SHA256, EncryptedNonce: e.EncryptedNonce, IV: e.IV}
+	if e.Algorithm == AlgorithmSHA1 {
+		encrypted.Hash = crypto.SHA1
+	}
+	err := c.withImportToken(func(token fsm.ImportToken, key cryptounit.KeyBlob) (err error) {
+		encrypted.Nonce = token.Nonce
+		if spec.Hidden, err = c.service.cfg.Unit.OpenImport(key, encrypted); errors.Is(err, cryptounit.ErrNotAuthentic) {
+			return ErrIncorrectNonce.WithDetail("payload, encryptedNonce, iv and encryptionAlgorithm do not fit each other and the current import token")
+		}
+		return err
+	})
+	return spec, err
+}

@@ -1,0 +1,142 @@
+package kms
+
+import (
+	"errors"
+	"net/netip"
+	"slices"
+	"time"
+
+	"tumbler/fsm"
+)
+
+// instance has the settings of the instance, after the crypto unit has authenticated them. Calls share it, so they must not change it.
+type instance struct {
+	*fsm.InstanceSettings
+	record     *fsm.InstanceSettings // what the view returned
+	allowedIPs []netip.Prefix        // Policies.AllowedIP.Networks
+}
+
+func newInstance(settings *fsm.InstanceSettings) *instance {
+	i := &instance{InstanceSettings: settings, record: settings}
+	for _, text := range settings.Policies.AllowedIP.Networks {
+		if network, ok := parseNetwork(text); ok {
+			i.allowedIPs = append(i.allowedIPs, network)
+		}
+	}
+	return i
+}
+
+// instance returns the settings of the instance, or ErrRecordNotAuthentic.
+func (c *call) instance() (*instance, error) {
+	record := c.view.InstanceSettings()
+	if known := c.service.instanceCache.Load(); known != nil && known.record == record {
+		return known, nil
+	}
+	settings := new(fsm.InstanceSettings) // nobody has set anything yet, so there is no tag, and whatever else the record has does not count
+	if record.Revision != 0 {
+		authentic, err := c.isAuthentic(record.AuthenticatedData(), record.Tag, nil)
+		if err == nil && !authentic {
+			err = changedOnDisk("instance", c.view.Cluster().Instance)
+		}
+		if err != nil {
+			return nil, translateError(err)
+		}
+		settings = record
+	}
+	i := newInstance(settings)
+	i.record = record
+	c.service.instanceCache.Store(i)
+	return i, nil
+}
+
+// updateInstance changes the settings of the instance, unless the same request has done that before. Either way it returns the settings after the change.
+// content is as for digestRequest.
+//
+// change edits update.Settings, which shares its slices with the current settings. If another call changes the settings at the same time, updateInstance calls
+// change again.
+func (c *call) updateInstance(content [][]byte, change func(update *fsm.UpdateInstance) error) (after *fsm.InstanceSettings, err error) {
+	digest, err := c.digestRequest(c.event.Action, fsm.ID{}, content...)
+	if err != nil {
+		return nil, err
+	}
+	err = c.retryWithFreshView(func() error {
+		before, err := c.instance()
+		if err != nil {
+			return err
+		}
+		made := c.newChange(digest)
+		if after = before.InstanceSettings; slices.ContainsFunc(before.RecentChanges, made.SameRequest) {
+			return nil
+		}
+		update := &fsm.UpdateInstance{Settings: before.WithChange(made), By: made.By, At: made.At}
+		if err := change(update); err != nil {
+			return err
+		}
+		tags, err := c.recordTags(update.Settings.AuthenticatedData())
+		if err != nil {
+			return err
+		}
+		update.Settings.Tag, after = tags[0], &update.Settings
+		err = c.service.propose(c.ctx, update)
+		if errors.Is(err, fsm.ErrRevisionConflict) || errors.Is(err, fsm.ErrKeyNotFound) { // one of update.MovedKeys was changed or purged
+			return fsm.ErrInstanceChanged
+		}
+		return err
+	})
+	return after, translateError(err)
+}
+
+// DefaultPrivateNetworks returns the networks that count as private unless Config.PrivateNetworks names others: loopback, and those of RFC 1918 and RFC 4193.
+func DefaultPrivateNetworks() (networks []netip.Prefix) {
+	for _, text := range []string{"127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "::1/128", "fc00::/7"} {
+		networks = append(networks, netip.MustParsePrefix(text))
+	}
+	return networks
+}
+
+// parseNetwork parses a network such as 192.0.2.0/24, or a single address.
+func parseNetwork(text string) (netip.Prefix, bool) {
+	network, err := netip.ParsePrefix(text)
+	if address, notOne := netip.ParseAddr(text); notOne == nil && address.Zone() == "" {
+		network, err = address.Prefix(address.BitLen())
+	}
+	return network, err == nil && !network.Addr().Is4In6() // no caller has an address of that form
+}
+
+// callerAddress returns the IP address from which the call comes. If it is unknown, it is in no network.
+func (c *call) callerAddress() netip.Addr {
+	remote, _ := netip.ParseAddrPort(c.caller.RemoteAddr)
+	return remote.Addr().Unmap().WithZone("")
+}
+
+// excludingPolicy returns the name of a policy that does not allow calls from the caller's address, or "" if there is none.
+func (c *call) excludingPolicy(i *instance) string {
+	isIn := func(networks []netip.Prefix) bool {
+		address := c.callerAddress()
+		return slices.ContainsFunc(networks, func(network netip.Prefix) bool { return network.Contains(address) })
+	}
+	switch p := &i.Policies; {
+	case p.AllowedIP.Enabled && !isIn(i.allowedIPs):
+		return PolicyAllowedIP
+	case p.AllowedNetwork.Enabled && p.AllowedNetwork.PrivateOnly && !isIn(c.service.cfg.PrivateNetworks):
+		return PolicyAllowedNetwork
+	}
+	return ""
+}
+
+// rescueTime is how long an API key that administrators have ordered may change the policies of the instance from any address. Without this exception, a change
+// of the network could shut out all programs forever.
+const rescueTime = time.Hour
+
+// checkNetwork returns ErrNetworkNotAllowed if a policy of the instance does not allow calls from the address of the caller, who must be authenticated.
+func (c *call) checkNetwork(i *instance, action Action) error {
+	policy := c.excludingPolicy(i)
+	if policy == "" {
+		return nil
+	}
+	isRescue := action == ActionIssueToken || action == ActionGetInstancePolicies || action == ActionSetInstancePolicies
+	if isRescue && c.apiKey.IsOrdered() && c.now().Sub(c.apiKey.Created.At.Time()).Abs() < rescueTime {
+		return nil
+	}
+	return ErrNetworkNotAllowed.WithDetail("the policy %s of the instance does not allow calls from %v", policy, c.callerAddress())
+}

@@ -1,0 +1,59 @@
+package kms
+
+import (
+	"context"
+	"time"
+
+	"tumbler/fsm"
+)
+
+// byRotationPolicy is the author of the versions that a rotation policy makes.
+const byRotationPolicy = "rotation policy"
+
+// nextRotation returns when the policy of a key rotates it, or the zero time if it does not. The time may have passed.
+func (c *call) nextRotation(key fsm.Key) time.Time {
+	policy := key.Metadata.Policies.Rotation
+	if !policy.Enabled || c.checkRotatable(key, nil) != nil {
+		return time.Time{}
+	}
+	return key.CurrentVersion().Created.At.Time().Add(time.Duration(policy.Months) * c.service.cfg.PolicyMonth)
+}
+
+// KeysDueForRotation returns the ids of at most limit keys that their policies may have to rotate now, without those in skip. It returns none while a master
+// key rotation allows no new versions. The node calls it, and then RotateIfDue for each key.
+func (s *Service) KeysDueForRotation(limit int, skip map[fsm.ID]bool) (ids []fsm.ID, err error) {
+	view, err := s.cfg.Reader.LocalView()
+	if err != nil {
+		return nil, err
+	}
+	defer view.Close()
+	if view.ServiceState().MasterKeyRotationInProgress {
+		return nil, nil
+	}
+	err = view.KeysDueForRotation(fsm.TimeOf(s.cfg.Now()), fsm.Time(s.cfg.PolicyMonth), func(id fsm.ID) bool {
+		if !skip[id] {
+			ids = append(ids, id)
+		}
+		return len(ids) < limit
+	})
+	return ids, err
+}
+
+// RotateIfDue gives a key a new version if its rotation policy asks for one now, and reports whether it did. The authority is the policy in the key's authentic
+// record. If two nodes call it at the same time, the key gets one version, and one node gets ErrConflict.
+func (s *Service) RotateIfDue(ctx context.Context, id fsm.ID) (bool, error) {
+	c := &call{service: s, ctx: ctx}
+	defer c.end()
+	if err := c.refresh(); err != nil {
+		return false, err
+	}
+	key, err := c.lookupKey(FormatID(id))
+	if err != nil {
+		return false, err
+	}
+	if next := c.nextRotation(key); next.IsZero() || c.now().Before(next) {
+		return false, nil
+	}
+	_, err = c.proposeVersion(key, nil, nil, fsm.Change{By: byRotationPolicy})
+	return err == nil, err
+}
