@@ -47,7 +47,10 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 						body = `{"name":"more","grants":[{"role":"Reader"}]}`
 					case call.Path == "/api/v2/keys", call.Path == "/api/v2/bulk/keys":
 						body = keyBodyWith(t, `"name":"more"`)
-					case call.Action == kms.ActionRestore: // takes no body
+					case call.Action == kms.ActionSetKeyPolicies:
+						body = `{"metadata":{"collectionType":"application/vnd.ibm.kms.policy+json"},"resources":[]}`
+					case call.Action == kms.ActionCreateRegistration, call.Action == kms.ActionReplaceRegistration:
+						body = `{"metadata":{"collectionType":"application/vnd.ibm.kms.registration_input+json"},"resources":[{}]}`
 					case call.Method == http.MethodPost:
 						body = `{}`
 					}
