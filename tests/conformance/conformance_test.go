@@ -36,7 +36,7 @@ const (
 
 func TestConformance(t *testing.T) {
 	harness.SkipUnderRaceDetector(t, "conformance")
-	c := harness.NewCluster(t, 3, 2)
+	c := harness.NewCluster(t, 3, 2, harness.Configuration(shortTimes))
 	trustCluster(c)
 	kp.RetryWaitMax = time.Second
 	s := &suite{cluster: c, admin: c.Admin(calledNode)}
