@@ -2,8 +2,6 @@ package conformance_test
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"net/http"
 	"testing"
@@ -111,11 +109,4 @@ func (e *env) waitFor(what string, holds func() bool) {
 			e.Fatalf("waited a minute for %s", what)
 		}
 	}
-}
-
-// trustCluster makes http.DefaultTransport trust the CA of the cluster, because the published Go client gets its tokens through it.
-func trustCluster(c *harness.Cluster) {
-	authorities := x509.NewCertPool()
-	authorities.AppendCertsFromPEM([]byte(c.ReadFile("pki/ca.pem")))
-	http.DefaultTransport = &http.Transport{TLSClientConfig: &tls.Config{RootCAs: authorities}, MaxIdleConnsPerHost: 32}
 }

@@ -8,6 +8,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"os"
 	"runtime/debug"
 	"slices"
@@ -37,7 +38,7 @@ const (
 func TestConformance(t *testing.T) {
 	harness.SkipUnderRaceDetector(t, "conformance")
 	c := harness.NewCluster(t, 3, 2, harness.Configuration(shortTimes))
-	trustCluster(c)
+	http.DefaultTransport = c.Transport() // the published Go client gets its tokens through it
 	kp.RetryWaitMax = time.Second
 	s := &suite{cluster: c, admin: c.Admin(calledNode)}
 	s.secondAPIKey = s.newEnv(t).newAPIKey("Manager", "KeyPurge")

@@ -3,6 +3,7 @@ package conformance_test
 import (
 	"flag"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -64,13 +65,15 @@ func (s *suite) killLeader(t *testing.T) {
 	c.Start(firstLeader)
 }
 
-// completeRotation lets the rotation go on at full speed, and approves its cutover. Until it is complete, the checks of the Go client run again and again.
+// completeRotation lets the rotation go on at full speed, and approves its cutover. Meanwhile the checks of the Go client run again, until the
+// rotation is complete and each has run.
 func (s *suite) completeRotation(t *testing.T) {
 	c := s.cluster
 	c.MustRun("tke", "rotation", "throttle", "off")
 	c.WaitRotationState(client.StateRewrapped)
 
 	checks := slices.DeleteFunc(goClientChecks(t), func(one check) bool { return one.alone })
+	rand.Shuffle(len(checks), func(i, j int) { checks[i], checks[j] = checks[j], checks[i] })
 	var next, across atomic.Int64
 	var done atomic.Bool
 	var group sync.WaitGroup
@@ -79,7 +82,7 @@ func (s *suite) completeRotation(t *testing.T) {
 	beforeCutover := func(e *env) bool { return must(s.admin.Rotation(e.ctx)).State == client.StateRewrapped }
 	for range concurrentChecks {
 		group.Go(func() {
-			for !done.Load() && !t.Failed() && allChecksRun() {
+			for (!done.Load() || int(next.Load()) < len(checks)) && !t.Failed() && allChecksRun() {
 				one := checks[int(next.Add(1))%len(checks)]
 				s.run(t, "cutover/"+one.name, func(e *env) {
 					before := beforeCutover(e)
