@@ -3,7 +3,7 @@
 set -euo pipefail
 
 # A command, and the package of Debian and Ubuntu that has it
-needed=(chromium:chromium fish:fish gcc:gcc git:git ip:iproute2 iptables:iptables make:make node:nodejs npm:npm prometheus:prometheus ps:procps softhsm2-util:softhsm2 spin:spin strace:strace tcc:tcc zsh:zsh)
+needed=(chromium:chromium curl:curl fish:fish gcc:gcc git:git ip:iproute2 iptables:iptables jq:jq make:make node:nodejs npm:npm prometheus:prometheus ps:procps softhsm2-util:softhsm2 spin:spin strace:strace tcc:tcc zsh:zsh)
 # For `make test-package`
 needed+=(crun:crun mmdebstrap:mmdebstrap podman:podman systemd-nspawn:systemd-container)
 
