@@ -112,8 +112,12 @@ func (s *Server) setKeyPolicies(ctx context.Context, r request, in collectionReq
 		}
 	}
 	k, err := s.kms.SetKeyPolicies(ctx, r.caller, r.key(), changes)
-	if len(in.Resources) == 1 && changes.Rotation != nil && changes.DualAuthDelete == nil { // IBM's client takes the first policy for the one that it has set
+	// The answer has only the policies of the request, because IBM's clients take the first policy for the one that they have set.
+	switch {
+	case changes.DualAuthDelete == nil:
 		only = kms.PolicyRotation
+	case changes.Rotation == nil:
+		only = kms.PolicyDualAuthDelete
 	}
 	return keyPoliciesResponse(k, only, err)
 }
