@@ -5,7 +5,6 @@ import (
 	"encoding/base64"
 	"fmt"
 	"net/http"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -177,8 +176,11 @@ func runPortworx(e *env) {
 	program := filepath.Join(p.dir, "portworx")
 	outputOf(exec.CommandContext(e.ctx, "go", "build", "-C", "portworx", "-buildvcs=false", "-ldflags=-s -w", "-o", program))
 	command := exec.CommandContext(e.ctx, program)
-	// If the page lacks an address, the library calls the published service. A proxy that does not exist keeps that call on this machine.
-	command.Env = slices.Concat(os.Environ(), []string{"HTTPS_PROXY=127.0.0.1:1"}, strings.Fields(p.block("env")))
+	// Each variable must be there: without an address, the library would call the published service.
+	variables := p.variables()
+	for _, name := range []string{"IBM_BASE_URL", "IBM_TOKEN_URL", "IBM_INSTANCE_ID", "IBM_SERVICE_API_KEY", "IBM_CUSTOMER_ROOT_KEY", "SSL_CERT_FILE"} {
+		command.Env = append(command.Env, name+"="+variables.get(name))
+	}
 	e.equal(outputOf(command), "generated 32 bytes\nread correct horse\n")
 }
 
