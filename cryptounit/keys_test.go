@@ -94,7 +94,7 @@ func TestKeysRejectOtherUses(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	u := c.unit(1)
 	blobs := map[Use][]byte{}
-	for _, use := range []Use{UseRoot, UseStandard, UseMAC, UseKEK} {
+	for _, use := range []Use{UseRoot, UseStandard, UseMAC, UseKEK, UseTransport} {
 		blobs[use] = c.generateBlob(1, c.keyHeader(1, use, order.KMS))
 	}
 	operations := map[Use]func([]byte) error{

@@ -91,6 +91,29 @@ func FuzzSearch(f *testing.F) {
 	})
 }
 
+func FuzzFilter(f *testing.F) {
+	f.Add(` state=1,5 extractable=true creationDate=gte:"2026-01-01T00:00:00.5+01:00" deletionDate=none`)
+	f.Add(`lastRotateDate=" expirationDate=lt:`)
+	f.Fuzz(func(t *testing.T, s string) {
+		parsed, err := parseFilter(s, 1)
+		if err == nil && len(parsed.conditions) != len(strings.Fields(s)) {
+			t.Errorf("%q has %d conditions: one was ignored", s, len(parsed.conditions))
+		}
+		parsed.matches(fsm.Key{Created: fsm.Change{At: 1}})
+	})
+}
+
+func FuzzNetwork(f *testing.F) {
+	for _, text := range []string{"192.0.2.1", "192.0.2.1/24", "2001:db8::/32", "::ffff:192.0.2.1", "fe80::1%eth0"} {
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, s string) {
+		if network, ok := parseNetwork(s); ok && !network.Contains(network.Addr().Unmap()) {
+			t.Errorf("%q is accepted, but no caller can be in it", s)
+		}
+	})
+}
+
 func TestTokenOfAnotherAlgorithmDoesNotParse(t *testing.T) {
 	c := claims{Issuer: tokenIssuer}
 	token := encodeToken(c, bytes.Repeat([]byte{1}, 32))

@@ -16,10 +16,6 @@ import (
 func TestARepeatedRequestIsDoneOnce(t *testing.T) {
 	c := newTestService(t)
 	ctx := t.Context()
-	as := func(caller kms.Caller, correlation string) kms.Caller {
-		caller.CorrelationID = correlation
-		return caller
-	}
 	create := func(caller kms.Caller, name string) string {
 		t.Helper()
 		key, err := c.service.Create(ctx, caller, kms.NewKey{Name: name})

@@ -203,6 +203,12 @@ func wantError(t *testing.T, err error, want *kms.Error) {
 	}
 }
 
+// as returns the caller with this correlation id.
+func as(caller kms.Caller, correlation string) kms.Caller {
+	caller.CorrelationID = correlation
+	return caller
+}
+
 func errorOf[T any](_ T, err error) error { return err }
 
 // must fails the test if err is not nil.

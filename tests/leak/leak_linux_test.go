@@ -3,6 +3,7 @@ package leak
 import (
 	"bytes"
 	"crypto/rand"
+	"encoding/base64"
 	"errors"
 	"flag"
 	"fmt"
@@ -13,6 +14,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	kp "github.com/IBM/keyprotect-go-client"
 
 	"tumbler/api/client"
 	"tumbler/cluster/logproof"
@@ -203,8 +206,24 @@ func (r *demoRun) createEveryKindOfKey(many *harness.Keys) string {
 	if _, err := published.DeleteKey(ctx, imported, 0); err != nil {
 		r.t.Fatal(err)
 	}
+	r.importSecurely(published)
 	r.run("cluster", "log", "dump") // prints the log entries of all these calls, so that the test searches them
 	return standard
+}
+
+// importSecurely imports a root key with an import token, and uses it. The key looks like one that a crypto unit has made, so the search finds it.
+func (r *demoRun) importSecurely(published *kp.Client) {
+	r.t.Helper()
+	ctx, halves := r.t.Context(), plantedKinds()[1].halves(r.seed)
+	key := base64.StdEncoding.EncodeToString(slices.Concat(halves[0], []byte("from"), halves[1], []byte("here")))
+	must[*kp.ImportTokenMetadata](r.t)(published.CreateImportToken(ctx, 0, 0))
+	token := must[*kp.ImportTokenKeyResponse](r.t)(published.GetImportTokenTransportKey(ctx))
+	nonce, iv, err := kp.EncryptNonce(key, token.Nonce, "")
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	made := must[*kp.Key](r.t)(published.CreateImportedRootKey(ctx, "imported securely", nil, must[string](r.t)(kp.EncryptKey(key, token.Payload)), nonce, iv))
+	must[*kp.KeyActionResponse](r.t)(published.WrapCreateDEKV2(ctx, made.ID, nil))
 }
 
 // replaceUnit removes a crypto unit and its node, and adds a new unit and node with the same number. The new node gets a snapshot, and the new unit gets the
