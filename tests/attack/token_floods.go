@@ -52,6 +52,10 @@ func callerFloods() []attempt {
 		}, "")),
 		flood("clients that send 4 MiB of empty keys in each call", 16, repeatRequest(http.MethodPost, "Manager", func(*target) string { return bulkPath }, emptyKeys(bulkBody))),
 		flood("clients that send 100 KiB of empty keys in each call", 100, repeatRequest(http.MethodPost, "Manager", func(*target) string { return keysPath }, emptyKeys(100<<10))),
+		flood("clients that create import tokens as fast as they can", 50, repeatRequest(http.MethodPost, "Manager", func(*target) string { return "/api/v2/import_token" }, "{}")),
+		flood("clients that all change the policy of one key", 100, repeatRequest(http.MethodPut, "Manager", func(t *target) string {
+			return keysPath + "/" + t.rootKeyID + "/policies"
+		}, `{"metadata":{"collectionType":"application/vnd.ibm.kms.policy+json"},"resources":[{"rotation":{"enabled":false}}]}`)),
 		flood("clients that create keys of 7,500 bytes as fast as they can", 64, createKeys(1, 7500)),
 		flood("clients that import 2,000 keys in each call as fast as they can", 16, createKeys(client.MaxBulk, 32)),
 	}
