@@ -80,8 +80,16 @@ func (c *call) authorizationOf(key fsm.Key) *fsm.DeletionAuthorization {
 	return &a
 }
 
-// checkDualAuthorization returns ErrAuthorizationsNotMet if the key needs two users for its deletion, and no other user than the caller has authorized it. Two
-// people who have signed in with an OpenID provider are told apart by their ids, and all other users by their API keys.
+// isByCaller reports whether the caller has given an authorization. Two people who have signed in with an OpenID provider are told apart by their ids, and all
+// other users by their API keys.
+func (c *call) isByCaller(a *fsm.DeletionAuthorization) bool {
+	if a.Person != "" && c.person.ID != "" {
+		return a.Person == c.person.ID
+	}
+	return a.APIKey == c.apiKey.ID
+}
+
+// checkDualAuthorization returns ErrAuthorizationsNotMet if the key needs two users for its deletion, and no other user than the caller has authorized it.
 func (c *call) checkDualAuthorization(key fsm.Key) error {
 	if !key.Metadata.Policies.DualAuthDelete.Enabled {
 		return nil
@@ -90,11 +98,7 @@ func (c *call) checkDualAuthorization(key fsm.Key) error {
 	if first == nil {
 		return ErrAuthorizationsNotMet.WithDetail("key %s needs dual authorization: another user must first set it for deletion", FormatID(key.ID))
 	}
-	isSameUser := first.APIKey == c.apiKey.ID
-	if first.Person != "" && c.person.ID != "" {
-		isSameUser = first.Person == c.person.ID
-	}
-	if isSameUser {
+	if c.isByCaller(first) {
 		return ErrAuthorizationsNotMet.WithDetail("key %s needs dual authorization: you have set it for deletion, so another user must delete it", FormatID(key.ID))
 	}
 	return c.recordDetail("set for deletion by API key " + FormatID(first.APIKey))

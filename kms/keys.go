@@ -41,8 +41,9 @@ type Key struct {
 	NextRotation time.Time // when the rotation policy gives the key its next version; zero: it does not
 	EnableFrom   time.Time // the earliest time to enable the key; zero unless it is disabled
 	// Authorization is the first of two authorizations to delete the key; nil: there is none, or it has ended.
-	Authorization *fsm.DeletionAuthorization
-	Registrations []Registration
+	Authorization      *fsm.DeletionAuthorization
+	AuthorizedByCaller bool // the caller has given Authorization, so another user must delete the key
+	Registrations      []Registration
 }
 
 // Version is a version of a key. Each version has its own material.
@@ -82,6 +83,7 @@ func (c *call) toKey(k fsm.Key) Key {
 		out.Rotated = current.Created.At.Time()
 	}
 	out.Deletion, out.NextRotation, out.Authorization = c.deletionOf(k), c.nextRotation(k), c.authorizationOf(k)
+	out.AuthorizedByCaller = out.Authorization != nil && c.isByCaller(out.Authorization)
 	if k.State == Suspended {
 		out.EnableFrom = k.Disabled.Time().Add(c.service.cfg.EnableAfter)
 	}

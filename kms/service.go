@@ -20,8 +20,8 @@
 //   - Every error wraps an *Error with one of the codes in errors.go.
 //
 // Some methods do not go through Service.begin. IssueToken and IssueSession authenticate a caller who has no token yet. Before that they create the system
-// internal keys, if they are missing. IssuePersonSession does the same for a person whom the adapter has authenticated. Adapters call Authorize and
-// IdentifyForAudit besides the method that does the work. The node itself calls TagGrant, EnsureSystemKeys, KeysDueForRotation and RotateIfDue.
+// internal keys, if they are missing. IssuePersonSession does the same for a person whom the adapter has authenticated. Adapters call Authorize,
+// IdentifyForAudit, MayDo and Hints besides the method that does the work. The node itself calls TagGrant, EnsureSystemKeys, KeysDueForRotation and RotateIfDue.
 package kms
 
 import (

@@ -17,14 +17,15 @@ import (
 
 // side is the side bar.
 type side struct {
-	Section      string // overview, keys or rotations
+	Section      string // such as overview or keys
 	HasMasterKey bool   // then whoever sees a page has signed in
 	Keys         uint64 // 0: there are none, or the caller may not know
 	Node         client.NodeStatus
+	OnlyKeys     bool // the caller may not see the cluster
 }
 
 func newSide(section string, o client.Overview) side {
-	return side{section, o.Cluster.Initialized, o.Keys, o.Node}
+	return side{section, o.Cluster.Initialized, o.Keys, o.Node, false}
 }
 
 // heading is the headline of a page, with what can be done.

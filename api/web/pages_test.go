@@ -195,7 +195,7 @@ func TestKeys(t *testing.T) {
 	b := s.signInAs(kms.RoleManager)
 	form := formID.FindStringSubmatch(b.get("/ui/keys").text)
 	made := b.post("/ui/keys", "form", form[1], "name", `orders & "co"`, "alias", "orders", "type", "root")
-	made.want(t, "orders &amp; &#34;co&#34; is active", "<dd>orders</dd>", "Root key")
+	made.want(t, "orders &amp; &#34;co&#34; is active", "<div>orders</div>", "Root key")
 	if again := b.post("/ui/keys", "form", form[1], "name", `orders & "co"`, "alias", "orders", "type", "root"); again.path != made.path {
 		t.Errorf("a form that is sent twice makes two keys: %s, then %s", made.path, again.path)
 	}
@@ -223,7 +223,7 @@ func TestKeys(t *testing.T) {
 		t.Errorf("without the name of the key a deletion leads to %s", p)
 	}
 	b.post(made.path+"/delete", "name", `orders & "co"`, "confirm", `orders & "co"`).want(t, "orders &amp; &#34;co&#34; was deleted", "You can restore it until", "You can restore the key in ")
-	if p := b.post(made.path + "/restore"); p.status != http.StatusConflict || !strings.Contains(p.title(), "can be restored from") {
+	if p := b.post(made.path + "/restore"); p.status != http.StatusConflict || !strings.Contains(p.text, "can be restored from") {
 		t.Errorf("restoring at once leads to status %d, %s", p.status, p.title())
 	}
 	if p := b.get("/ui/keys?state=destroyed"); !strings.Contains(p.text, "One key on this page") || !strings.Contains(p.text, `aria-current="true">Deleted`) {
@@ -238,7 +238,8 @@ func TestKeys(t *testing.T) {
 		}
 	}
 	reader := s.signInAs(kms.RoleReader)
-	reader.get(made.path).want(t, "orders &amp; &#34;co&#34; is active", "Your role (Reader) does not allow this.", `commandfor="delete" disabled`)
+	reader.get(made.path).want(t, "orders &amp; &#34;co&#34; is active", "This needs the role Manager for this key.", `commandfor="delete" disabled`)
+	reader.get(made.path+"?open=delete").want(t, "orders &amp; &#34;co&#34; is active", "<small>Delete: This needs the role Manager")
 	if p := reader.get(made.path); strings.Contains(p.text, "Last calls") {
 		t.Errorf("a Reader sees who has used the key: %s", p)
 	}
@@ -248,7 +249,7 @@ func TestKeys(t *testing.T) {
 
 	b.post(made.path+"/delete", "name", `orders & "co"`, "confirm", `orders & "co"`)
 	s.clock.Add(int64(31 * 24 * time.Hour))
-	s.signInAs(kms.RoleManager).get(made.path).want(t, "orders &amp; &#34;co&#34; was deleted", "it can no longer be restored", `disabled aria-describedby="why">Restore key`)
+	s.signInAs(kms.RoleManager).get(made.path).want(t, "orders &amp; &#34;co&#34; was deleted", "it can no longer be restored", `commandfor="restore" disabled`)
 }
 
 // TestManyVersions looks at a key with more versions than the page shows.

@@ -72,11 +72,12 @@ type Config struct {
 // Server is the http.Handler of the pages.
 type Server struct {
 	Config
-	templates *template.Template
-	mux       *http.ServeMux
-	sameSite  *http.CrossOriginProtection
-	live      live
-	provider  *openIDProvider // nil without Config.OIDC
+	templates  *template.Template
+	mux        *http.ServeMux
+	formRoutes map[string]Route // by the name of the form
+	sameSite   *http.CrossOriginProtection
+	live       live
+	provider   *openIDProvider // nil without Config.OIDC
 
 	streams   *overload.Budget // limits how many pages get live updates
 	closing   chan struct{}    // closed by Close
@@ -112,11 +113,14 @@ func New(c Config) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Server{Config: c, templates: parsed, mux: http.NewServeMux(), sameSite: http.NewCrossOriginProtection(),
+	s := &Server{Config: c, templates: parsed, mux: http.NewServeMux(), formRoutes: map[string]Route{}, sameSite: http.NewCrossOriginProtection(),
 		streams: overload.NewBudget(maxStreams), closing: make(chan struct{})}
 	s.live = live{read: s.renderOverview, watch: c.Cluster.Watch, published: make(chan struct{})}
 	for _, p := range s.pages() {
 		s.mux.HandleFunc(p.Method+" "+p.Path, s.handler(p))
+		if p.form != "" {
+			s.formRoutes[p.form] = p.Route
+		}
 	}
 	for _, short := range []string{"/{$}", "/ui"} {
 		s.mux.HandleFunc("GET "+short, func(w http.ResponseWriter, r *http.Request) {
@@ -140,58 +144,6 @@ func New(c Config) (*Server, error) {
 func (s *Server) Close() { s.closeOnce.Do(func() { close(s.closing) }) }
 
 var errNoPage = kms.ErrEndpointNotFound.WithDetail("there is no such page")
-
-// Route is a page, or what a form on a page does.
-type Route struct {
-	Method        string
-	Path          string // contains {key} in place of the id or an alias of a key
-	Action        kms.Action
-	ActionsByForm []kms.Action // other actions that it may do instead, depending on the form
-}
-
-type page struct {
-	Route
-	heavy  int64 // see overload.Cost
-	handle func(http.ResponseWriter, *request) error
-}
-
-func (s *Server) pages() []page {
-	route := func(method, path string, action kms.Action, byForm ...kms.Action) Route {
-		return Route{method, path, action, byForm}
-	}
-	return []page{
-		{route("GET", homePath+"{$}", kms.ActionClusterRead), 0, s.showOverview},
-		{route("GET", eventsPath, kms.ActionClusterRead), 0, s.sendEvents},
-		{route("GET", rotationsPath, kms.ActionClusterRead), 1, s.showRotations},
-		{route("GET", rotationsPath+"/{order}", kms.ActionClusterRead), 1, s.showRotations},
-		{route("GET", rotationsPath+"/{order}/receipt", kms.ActionClusterRead), 1, s.sendReceipt},
-		{route("POST", homePath+"notifications/{number}/dismiss", kms.ActionDismissNotifications), 0, s.dismissNotification},
-		{route("GET", keysPath, kms.ActionList), 1, s.showKeys},
-		{route("POST", keysPath, kms.ActionCreate, kms.ActionImport), 0, s.createKey},
-		{route("GET", keysPath+"/{key}", kms.ActionMetadata), 1, s.showKey},
-		{route("POST", keysPath+"/{key}/rotate", kms.ActionRotate), 0, s.rotateKey},
-		{route("POST", keysPath+"/{key}/delete", kms.ActionDelete), 0, s.deleteKey},
-		{route("POST", keysPath+"/{key}/restore", kms.ActionRestore), 0, s.restoreKey},
-	}
-}
-
-const (
-	homePath      = "/ui/"
-	eventsPath    = homePath + "events"
-	keysPath      = homePath + "keys"
-	rotationsPath = homePath + "rotations"
-	signInPath    = homePath + "signin"
-	signOutPath   = homePath + "signout"
-)
-
-// Routes returns the pages and forms that need a role.
-func Routes() []Route {
-	var routes []Route
-	for _, p := range (&Server{}).pages() {
-		routes = append(routes, p.Route)
-	}
-	return routes
-}
 
 // request is a request for a page, with its caller.
 type request struct {
@@ -284,10 +236,11 @@ func (s *Server) handler(p page) http.HandlerFunc {
 		if err == nil && r.Method == http.MethodPost {
 			err = r.readForm()
 		}
-		if err == nil {
-			err = p.handle(w, r)
-		}
 		if err != nil {
+			s.fail(w, r, err)
+		} else if err = p.handle(w, r); err != nil && p.form != "" {
+			s.failForm(w, r, p.form, err)
+		} else if err != nil {
 			s.fail(w, r, err)
 		}
 	}
@@ -370,7 +323,11 @@ func (s *Server) fail(w http.ResponseWriter, r *request, err error) {
 	if e.Status >= http.StatusInternalServerError {
 		p.Correlation = r.entry.CorrelationID
 	}
-	s.write(w, e.Status, "error", p)
+	name := "error"
+	if e.Code == kms.ErrNetworkNotAllowed.Code { // no other page and no other API key would help
+		name = "network-error"
+	}
+	s.write(w, e.Status, name, p)
 }
 
 // reject records that a request was rejected or failed: in the audit log, and in this node's log if this node or the cluster caused the error. The result has a

@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"regexp"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -277,7 +278,7 @@ func TestRolesOfPages(t *testing.T) {
 				t.Errorf("%s: %s %s is allowed: want %t, status %d", role, route.Method, path, allowed, p.status)
 			}
 			calls := audittest.Calls(t, s.auditDir)
-			if last := calls[len(calls)-1]; !strings.HasPrefix(last.Role, string(role)) || last.Action != string(route.Action) {
+			if last := calls[len(calls)-1]; !strings.HasPrefix(last.Role, string(role)) || !slices.Contains(append(route.ActionsByForm, route.Action), kms.Action(last.Action)) {
 				t.Errorf("%s %s: the last call in the audit log is %+v", route.Method, path, last)
 			}
 		}

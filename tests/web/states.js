@@ -7,12 +7,21 @@ const opened = new Set() // labels of the buttons that open something
 
 // Two windows use both processors of a small machine.
 const signedIn = states.filter(state => !state.anonymous)
-await Promise.all([1, 2].map(async () => {
+await Promise.all([1, 2].map(async number => {
   const page = await open()
   await step(page, 'sign in', async () => {
     await page.goto(states[0].url)
     await enter(page, apiKey)
     await headline(page, 'All five')
+  })
+  if (number === 1) await step(page, 'choose a key ring, and open a dialog from the menu of its key', async () => {
+    await page.goto(states[0].url + 'keys')
+    await page.locator('search').getByLabel('Key ring').selectOption('payments')
+    await page.getByText('One key on this page').waitFor()
+    await press(page, page.getByRole('link', { name: 'orders-eu' }))
+    await press(page, page.getByRole('button', { name: 'Actions' }))
+    await press(page, page.getByRole('button', { name: 'Move to key ring…' }))
+    await page.getByRole('dialog', { name: 'Move orders-eu to another key ring' }).waitFor()
   })
   await showAll(page, signedIn)
 }))
@@ -23,8 +32,12 @@ async function showAll(page, left) {
   for (let state; (state = left.shift());) await step(page, state.name, () => show(page, state))
 }
 
-async function show(page, { name, url }) {
+async function show(page, { name, url, send }) {
   await page.goto(url)
+  if (send) {
+    await page.locator('dialog:modal form').evaluate((form, fields) => Object.entries(fields).forEach(([name, value]) => { form.elements[name].value = value }), send)
+    await Promise.all([page.waitForEvent('load'), press(page, page.locator('dialog:modal .main'))])
+  }
   await check(page, name)
   if (await page.locator('dialog:modal').count()) return
   // Dialogs and menus open with the keyboard, and close with Escape.

@@ -1,10 +1,14 @@
 package web_test
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"net/http/httptest"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -135,8 +139,10 @@ func rotating(state string, change func(*client.RotationStatus)) func(*picture) 
 type state struct {
 	Name      string `json:"name"`
 	path      string
-	URL       string `json:"url"`
-	Anonymous bool   `json:"anonymous"` // nobody has signed in
+	URL       string            `json:"url"`
+	Anonymous bool              `json:"anonymous"` // nobody has signed in
+	Send      map[string]string `json:"send"`      // the script fills in the open dialog with these fields, and sends it; nil: it does not
+	from      string            // address from which the browser seems to call; "": its own
 	change    func(*picture)
 	provider  *web.OIDC
 }
@@ -199,6 +205,18 @@ var states = []state{
 	{Name: "key, rotating", path: "/ui/keys/" + legacyKey, change: rotating(client.StateRewrapping, nil)},
 	{Name: "key, delete", path: "/ui/keys/" + legacyKey + "?open=delete"},
 	{Name: "key, deleted", path: "/ui/keys/" + keyID(8)},
+	{Name: "key, registrations", path: "/ui/keys/" + keyID(1)},
+	{Name: "key, forced deletion", path: "/ui/keys/" + keyID(2) + "?open=delete"},
+	{Name: "key, set for deletion", path: "/ui/keys/" + keyID(3)},
+	{Name: "key, suspended", path: "/ui/keys/" + keyID(6)},
+	{Name: "key rings", path: "/ui/key-rings"},
+	{Name: "registrations", path: "/ui/registrations"},
+	{Name: "instance", path: "/ui/instance"},
+	{Name: "instance, key access", path: "/ui/instance?open=key-access"},
+	{Name: "instance, allowed IP", path: "/ui/instance?open=allowed-ip"},
+	{Name: "instance, import token", path: "/ui/instance?open=retrieve-token", Send: map[string]string{}},
+	{Name: "keys, rejected form", path: "/ui/keys?open=create", Send: map[string]string{"name": "orders-ap", "payload": "AAAA", "months": "3"}},
+	{Name: "network not allowed", path: "/ui/keys", from: "192.0.2.7:1234"},
 	{Name: "rotations", path: "/ui/rotations"},
 	{Name: "rotations, rotating", path: "/ui/rotations", change: rotating(client.StateRewrapping, nil)},
 	{Name: "sign in", path: "/ui/signin", Anonymous: true},
@@ -222,13 +240,17 @@ func TestEveryPage(t *testing.T) {
 	}
 	createKeys(t, service, log, c.APIKey)
 	clock = now
-	all := slices.Clone(states)
+	only := regexp.MustCompile(*onlyStates)
+	all := slices.DeleteFunc(slices.Clone(states), func(s state) bool { return s.Name != "overview" && !only.MatchString(s.Name) }) // the script signs in there
 	for i, s := range all {
 		pages, err := web.New(web.Config{Service: service, Cluster: newPicture(s.change), Audit: log, Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider})
 		if err != nil {
 			t.Fatal(err)
 		}
-		server := httptest.NewUnstartedServer(pages)
+		server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			r.RemoteAddr = cmp.Or(s.from, r.RemoteAddr)
+			pages.ServeHTTP(w, r)
+		}))
 		server.EnableHTTP2 = true
 		server.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError) // Chromium rejects the certificate once before it ignores it
 		server.StartTLS()
@@ -239,7 +261,7 @@ func TestEveryPage(t *testing.T) {
 	runScript(t, "states.js", functions{"states": func(...string) any { return map[string]any{"states": all, "apiKey": c.APIKey} }})
 }
 
-// createKeys creates what the list of keys shows.
+// createKeys creates what the pages of keys, key rings and the instance show.
 func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey string) {
 	t.Helper()
 	ctx := audit.WithCall(t.Context(), log.Begin("test", "", ""))
@@ -247,7 +269,7 @@ func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey strin
 	if err != nil {
 		t.Fatal(err)
 	}
-	caller := kms.Caller{Token: token.AccessToken, Instance: testcluster.InstanceID.String()}
+	caller := kms.Caller{Token: token.AccessToken, Instance: testcluster.InstanceID.String(), RemoteAddr: "127.0.0.1:1234"}
 	var keys []kms.BulkKey
 	for i, name := range []string{"orders-eu", "orders-us", "ledger-signing", "legacy-import-2019", "backup" + strings.Repeat("x", 84)} {
 		keys = append(keys, kms.BulkKey{ID: keyID(i + 1), NewKey: kms.NewKey{Name: name, Extractable: i == 4}})
@@ -259,7 +281,28 @@ func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey strin
 	if _, err := service.CreateMany(ctx, caller, keys); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := service.Delete(ctx, caller, keyID(8), false); err != nil {
+	errorOf := func(_ any, err error) error { return err }
+	register := func(key int, name, description string, prevent bool) error {
+		return errorOf(service.CreateRegistration(ctx, caller, keyID(key),
+			kms.NewRegistration{Resource: "crn:v1:example:private:postgres:eu:::database:" + name, Description: description, PreventKeyDeletion: prevent}))
+	}
+	quarterly, access := &kms.PolicyChange[int]{Enabled: true, Value: new(3)}, kms.KeyAccess{CreateRootKey: true, CreateStandardKey: true, ImportRootKey: true}
+	longRing := "archive" + strings.Repeat("x", 93)
+	if err := errors.Join(
+		errorOf(service.Delete(ctx, caller, keyID(8), false)),
+		service.CreateKeyRing(ctx, caller, "payments"), service.CreateKeyRing(ctx, caller, "platform"), service.CreateKeyRing(ctx, caller, longRing),
+		errorOf(service.SetKeyRing(ctx, caller, keyID(1), "payments")), errorOf(service.SetKeyRing(ctx, caller, keyID(5), longRing)),
+		errorOf(service.CreateAlias(ctx, caller, keyID(1), "orders")), errorOf(service.CreateAlias(ctx, caller, keyID(1), "orders-current")),
+		errorOf(service.SetKeyPolicies(ctx, caller, keyID(1), kms.KeyPolicyChanges{Rotation: quarterly})),
+		register(1, "orders-2025", "Orders of last year", false), service.Rotate(ctx, caller, keyID(1), nil, nil), register(1, "orders", "", true),
+		register(2, "orders-us", "", false),
+		errorOf(service.SetKeyPolicies(ctx, caller, keyID(3), kms.KeyPolicyChanges{DualAuthDelete: new(true)})), service.SetKeyForDeletion(ctx, caller, keyID(3)),
+		service.Disable(ctx, caller, keyID(6)),
+		errorOf(service.CreateImportToken(ctx, caller, time.Hour, 10)),
+		service.SetInstancePolicies(ctx, caller, kms.InstancePolicyChanges{KeyPolicyChanges: kms.KeyPolicyChanges{Rotation: quarterly},
+			KeyCreateImportAccess: &kms.PolicyChange[kms.KeyAccess]{Enabled: true, Value: &access},
+			AllowedIP:             &kms.PolicyChange[[]string]{Enabled: true, Value: &[]string{"10.20.0.0/16", "127.0.0.1", "::1"}}}),
+	); err != nil {
 		t.Fatal(err)
 	}
 }

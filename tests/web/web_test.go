@@ -18,6 +18,8 @@ import (
 
 var pictures = flag.String("pictures", "", "`directory` for pictures of every page in each of its states")
 
+var onlyStates = flag.String("states", "", "check only the states whose names match this `regexp`")
+
 func TestMain(m *testing.M) {
 	flag.Parse()
 	os.Exit(harness.Main(m))

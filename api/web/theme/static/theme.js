@@ -19,6 +19,11 @@ for (const dialog of document.querySelectorAll('dialog[open]')) {
   dialog.showModal();
 }
 
+// A page on which an action has to wait loads itself again when the time has come, but not while somebody uses a dialog.
+const reloadWhenIdle = () => document.querySelector('dialog[open]') ? setTimeout(reloadWhenIdle, 1000) : location.replace(location.pathname);
+const waiting = document.querySelector('[data-reload-after]');
+if (waiting) setTimeout(reloadWhenIdle, waiting.dataset.reloadAfter * 1000);
+
 // The node sends something at least every 10 seconds, except to a page that nobody can see.
 let timer;
 const setLost = lost => document.documentElement.classList.toggle('lost', lost);

@@ -1,0 +1,96 @@
+package web
+
+import (
+	"net/http"
+
+	"tumbler/kms"
+)
+
+const (
+	homePath          = "/ui/"
+	eventsPath        = homePath + "events"
+	keysPath          = homePath + "keys"
+	keyPath           = keysPath + "/{key}"
+	keyRingsPath      = homePath + "key-rings"
+	registrationsPath = homePath + "registrations"
+	instancePath      = homePath + "instance"
+	rotationsPath     = homePath + "rotations"
+	signInPath        = homePath + "signin"
+	signOutPath       = homePath + "signout"
+)
+
+// Route is a page, or what a form on a page does.
+type Route struct {
+	Method        string
+	Path          string // contains {key} in place of the id or an alias of a key
+	Action        kms.Action
+	ActionsByForm []kms.Action // other actions that it may do instead, depending on the form and on the caller's roles
+}
+
+type page struct {
+	Route
+	heavy  int64 // see overload.Cost
+	handle func(http.ResponseWriter, *request) error
+	form   string // name in formKinds of the form that is sent here; "": none
+}
+
+func (s *Server) pages() []page {
+	type handler = func(http.ResponseWriter, *request) error
+	get := func(path string, action kms.Action, heavy int64, handle handler, others ...kms.Action) page {
+		return page{Route{http.MethodGet, path, action, others}, heavy, handle, ""}
+	}
+	post := func(path string, action kms.Action, heavy int64, form string, handle handler, others ...kms.Action) page {
+		return page{Route{http.MethodPost, path, action, others}, heavy, handle, form}
+	}
+	return []page{
+		get(homePath+"{$}", kms.ActionClusterRead, 0, s.showOverview),
+		get(eventsPath, kms.ActionClusterRead, 0, s.sendEvents),
+		get(rotationsPath, kms.ActionClusterRead, 1, s.showRotations),
+		get(rotationsPath+"/{order}", kms.ActionClusterRead, 1, s.showRotations),
+		get(rotationsPath+"/{order}/receipt", kms.ActionClusterRead, 1, s.sendReceipt),
+		post(homePath+"notifications/{number}/dismiss", kms.ActionDismissNotifications, 0, "", s.dismissNotification),
+
+		get(keysPath, kms.ActionList, 1, s.showKeys),
+		post(keysPath, kms.ActionCreate, 0, "create", s.createKey, kms.ActionImport, kms.ActionCreateWithPolicies),
+		get(keyPath, kms.ActionMetadata, 1, s.showKey),
+		post(keyPath+"/rotate", kms.ActionRotate, 0, "rotate", s.changeKey(s.rotateKey)),
+		post(keyPath+"/disable", kms.ActionDisable, 0, "disable", s.actOnKey((*kms.Service).Disable)),
+		post(keyPath+"/enable", kms.ActionEnable, 0, "enable", s.actOnKey((*kms.Service).Enable)),
+		post(keyPath+"/move", kms.ActionSetKeyRing, 0, "move", s.changeKey(s.moveKey)),
+		post(keyPath+"/set-for-deletion", kms.ActionSetForDeletion, 0, "set-for-deletion", s.actOnKey((*kms.Service).SetKeyForDeletion)),
+		post(keyPath+"/unset-for-deletion", kms.ActionUnsetForDeletion, 0, "unset-for-deletion", s.actOnKey((*kms.Service).UnsetKeyForDeletion)),
+		post(keyPath+"/delete", kms.ActionDelete, 0, "delete", s.deleteKey),
+		post(keyPath+"/restore", kms.ActionRestore, 0, "restore", s.restoreKey),
+		post(keyPath+"/aliases", kms.ActionCreateAlias, 0, "add-alias", s.changeKey(s.addAlias)),
+		post(keyPath+"/aliases/remove", kms.ActionDeleteAlias, 0, "remove-alias", s.changeKey(s.removeAlias)),
+		post(keyPath+"/policies/rotation", kms.ActionSetKeyPolicies, 0, "key-rotation", s.changeKey(s.setRotationPolicy)),
+		post(keyPath+"/policies/dual-authorization", kms.ActionSetKeyPolicies, 0, "key-dual-authorization", s.changeKey(s.requireDualAuthorization)),
+		post(keyPath+"/registrations", kms.ActionCreateRegistration, 0, "register", s.changeKey(s.register)),
+		post(keyPath+"/registrations/remove", kms.ActionDeleteRegistration, 0, "unregister", s.changeKey(s.unregister)),
+		post(keyPath+"/sync", kms.ActionSync, 1, "sync", s.actOnKey((*kms.Service).Sync)),
+
+		get(registrationsPath, kms.ActionListAllRegistrations, 1, s.showRegistrations),
+		get(keyRingsPath, kms.ActionListKeyRings, 1, s.showKeyRings),
+		post(keyRingsPath, kms.ActionCreateKeyRing, 0, "create-ring", s.createKeyRing),
+		post(keyRingsPath+"/delete", kms.ActionDeleteKeyRing, 1, "delete-ring", s.deleteKeyRing),
+
+		get(instancePath, kms.ActionGetInstance, 0, s.showInstance, kms.ActionGetInstancePolicies),
+		post(instancePath+"/policies/rotation", kms.ActionSetInstancePolicies, 0, "rotation", s.setPolicy(rotationPolicy)),
+		post(instancePath+"/policies/dual-authorization", kms.ActionSetInstancePolicies, 0, "dual-authorization", s.setPolicy(dualAuthorizationPolicy)),
+		post(instancePath+"/policies/key-access", kms.ActionSetInstancePolicies, 0, "key-access", s.setPolicy(accessPolicy)),
+		post(instancePath+"/policies/allowed-network", kms.ActionSetInstancePolicies, 0, "allowed-network", s.setPolicy(networkPolicy)),
+		post(instancePath+"/policies/allowed-ip", kms.ActionSetInstancePolicies, 0, "allowed-ip", s.setPolicy(addressPolicy)),
+		post(instancePath+"/policies/metrics", kms.ActionSetInstancePolicies, 0, "metrics", s.setPolicy(metricsPolicy)),
+		post(instancePath+"/import-token", kms.ActionCreateImportToken, 0, "create-token", s.createImportToken),
+		post(instancePath+"/import-token/retrieve", kms.ActionGetImportToken, 0, "retrieve-token", s.retrieveImportToken),
+	}
+}
+
+// Routes returns the pages and forms that need a role.
+func Routes() []Route {
+	var routes []Route
+	for _, p := range (&Server{}).pages() {
+		routes = append(routes, p.Route)
+	}
+	return routes
+}
