@@ -117,7 +117,10 @@ func (t *target) withAPIKey(ctx context.Context, name string, grant client.Grant
 
 // visit calls see with the answer to each page and each form that choose selects. All are for the key with the given id.
 func (b *browser) visit(ctx context.Context, key string, choose func(web.Route) bool, see func(web.Route, page) error, header ...string) error {
-	for _, route := range web.Routes() {
+	for i, route := range web.Routes() {
+		if i%16 == 0 {
+			b.CloseIdleConnections() // a node cuts off a connection with many requests that are not authenticated
+		}
 		if !choose(route) {
 			continue
 		}
