@@ -64,32 +64,58 @@ func (k *KMS) Close() { k.transport.close() }
 
 // Create creates a key, or imports it if the request has a payload.
 func (k *KMS) Create(ctx context.Context, r CreateKeyRequest) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodPost, path: "/keys", effect: nonIdempotent}, newCollection(r.resource()))
+	path := "/keys"
+	if r.Policies != (KeyPolicies{}) {
+		path = "/keys_with_policy_overrides"
+	}
+	return k.callForKey(ctx, request{method: http.MethodPost, path: path, header: keyRingHeader(r.KeyRing), effect: nonIdempotent}, newCollection(keyMIME, r.resource()))
 }
 
 // List returns one page of keys.
 func (k *KMS) List(ctx context.Context, o ListOptions) ([]Key, error) {
-	keys, _, err := listPage[Key](ctx, k, "/keys", o.query(), false)
+	keys, _, err := listPage[Key](ctx, k, o.request(), false)
 	return keys, err
 }
 
 // ListAndCount is List, and also returns how many keys are on all pages together. For that the node reads the records of all keys.
 func (k *KMS) ListAndCount(ctx context.Context, o ListOptions) (keys []Key, total int, err error) {
-	return listPage[Key](ctx, k, "/keys", o.query(), true)
+	return listPage[Key](ctx, k, o.request(), true)
+}
+
+// Count returns how many keys the States, Extractable, Filter and KeyRing of o select.
+func (k *KMS) Count(ctx context.Context, o ListOptions) (int, error) {
+	o = ListOptions{States: o.States, Extractable: o.Extractable, Filter: o.Filter, KeyRing: o.KeyRing}
+	r := o.request()
+	r.method, r.answerHeader = http.MethodHead, new(http.Header)
+	err := k.call(ctx, r, nil, nil)
+	if isResponseError(err) { // the answer to HEAD has no body, so it gives no reason, not even that another node must be asked
+		o.Limit = 1
+		_, total, err := k.ListAndCount(ctx, o)
+		return total, err
+	}
+	if err != nil {
+		return 0, err
+	}
+	return strconv.Atoi(r.answerHeader.Get("Key-Total"))
 }
 
 // Versions returns one page of the versions of a key, the newest first, and how many it has. A limit of 0 means 200.
 func (k *KMS) Versions(ctx context.Context, idOrAlias string, limit, offset int) (versions []KeyVersion, total int, err error) {
-	return listPage[KeyVersion](ctx, k, "/keys/"+url.PathEscape(idOrAlias)+"/versions", ListOptions{Limit: limit, Offset: offset}.query(), true)
+	return listPage[KeyVersion](ctx, k, request{path: keyPath(idOrAlias, "versions"), query: ListOptions{Limit: limit, Offset: offset}.query()}, true)
 }
 
-func listPage[T any](ctx context.Context, k *KMS, path string, query url.Values, count bool) (page []T, total int, err error) {
-	if count {
-		query.Set("totalCount", "true")
+// listPage gets a collection. With count it also asks for the number of resources on all pages.
+func listPage[T any](ctx context.Context, k *KMS, r request, count bool) (page []T, total int, err error) {
+	if r.method = http.MethodGet; count {
+		r.query.Set("totalCount", "true")
 	}
 	var answer collection[T]
-	err = k.call(ctx, request{method: http.MethodGet, path: path, query: query}, nil, &answer)
-	return answer.Resources, answer.Metadata.TotalCount, err
+	err = k.call(ctx, r, nil, &answer)
+	return append([]T{}, answer.Resources...), answer.Metadata.TotalCount, err
+}
+
+func (o ListOptions) request() request {
+	return request{path: "/keys", query: o.query(), header: keyRingHeader(o.KeyRing)}
 }
 
 func (o ListOptions) query() url.Values {
@@ -117,52 +143,56 @@ func (o ListOptions) query() url.Values {
 	if o.Extractable != nil {
 		query.Set("extractable", strconv.FormatBool(*o.Extractable))
 	}
+	if o.Filter != "" {
+		query.Set("filter", o.Filter)
+	}
 	return query
 }
 
-// Get returns a key, with its payload if it is a standard key.
+// Get returns a key, with its payload if it is a standard key. A deleted key is found only by its id, and has no payload.
 func (k *KMS) Get(ctx context.Context, idOrAlias string) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodGet, path: "/keys/" + url.PathEscape(idOrAlias)}, nil)
+	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias)}, nil)
 }
 
 // Metadata returns a key without its payload.
 func (k *KMS) Metadata(ctx context.Context, idOrAlias string) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodGet, path: "/keys/" + url.PathEscape(idOrAlias) + "/metadata"}, nil)
+	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias, "metadata")}, nil)
 }
 
-// Delete puts a key into state 5 (destroyed). Restore can undo this until the key is purged.
+// Delete puts a key into state 5 (destroyed). Restore can undo this until the key is purged. A key with registrations needs force.
 func (k *KMS) Delete(ctx context.Context, idOrAlias string, force bool) (Key, error) {
-	query := url.Values{}
-	if force {
-		query.Set("force", "true")
-	}
-	return k.callForKey(ctx, request{method: http.MethodDelete, path: "/keys/" + url.PathEscape(idOrAlias), query: query,
+	return k.callForKey(ctx, request{method: http.MethodDelete, path: keyPath(idOrAlias), query: forceQuery(force),
 		effect: nonIdempotent, header: http.Header{"Prefer": {"return=representation"}}}, nil)
 }
 
 // Purge removes a deleted key forever. The caller needs the role KeyPurge.
 func (k *KMS) Purge(ctx context.Context, idOrAlias string) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodDelete, path: "/keys/" + url.PathEscape(idOrAlias) + "/purge",
+	return k.callForKey(ctx, request{method: http.MethodDelete, path: keyPath(idOrAlias, "purge"),
 		effect: nonIdempotent, header: http.Header{"Prefer": {"return=representation"}}}, nil)
 }
 
 // Restore restores a deleted key.
 func (k *KMS) Restore(ctx context.Context, idOrAlias string) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/restore", effect: nonIdempotent}, nil)
+	return k.callForKey(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "restore"), effect: nonIdempotent}, nil)
 }
 
 // RestoreMaterial gives a quarantined key its material again. payload is the material. For a root key, ciphertext is any ciphertext that the key has wrapped,
 // and aad the additional authenticated data of that wrap: the node first checks that payload can unwrap the ciphertext. For a standard key, ciphertext is "".
 func (k *KMS) RestoreMaterial(ctx context.Context, idOrAlias string, payload []byte, ciphertext string, aad ...string) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/restore", effect: nonIdempotent},
-		newCollection(keyMaterial{payload, ciphertext, aad}))
+	return k.RestoreEncrypted(ctx, idOrAlias, payload, Encryption{}, ciphertext, aad...)
+}
+
+// RestoreEncrypted is RestoreMaterial for a payload that is encrypted for the import token.
+func (k *KMS) RestoreEncrypted(ctx context.Context, idOrAlias string, payload []byte, e Encryption, ciphertext string, aad ...string) (Key, error) {
+	return k.callForKey(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "restore"), effect: nonIdempotent},
+		newCollection(keyMIME, keyMaterial{payload, e, ciphertext, aad}))
 }
 
 // Wrap encrypts plaintext with a root key. If plaintext is nil, the node encrypts 32 random bytes, and also returns them. To unwrap the ciphertext, give the
 // same aad (additional authenticated data).
 func (k *KMS) Wrap(ctx context.Context, idOrAlias string, plaintext []byte, aad ...string) (WrapResult, error) {
 	var answer WrapResult
-	err := k.call(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/actions/wrap", effect: idempotent},
+	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "wrap"), effect: idempotent},
 		keyAction{Plaintext: plaintext, AAD: aad}, &answer)
 	return answer, err
 }
@@ -170,7 +200,7 @@ func (k *KMS) Wrap(ctx context.Context, idOrAlias string, plaintext []byte, aad 
 // Unwrap decrypts a ciphertext that Wrap returned. If the key has a newer version by now, the result also has a new ciphertext, made with that version.
 func (k *KMS) Unwrap(ctx context.Context, idOrAlias, ciphertext string, aad ...string) (WrapResult, error) {
 	var answer WrapResult
-	err := k.call(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/actions/unwrap", effect: readOnly},
+	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "unwrap"), effect: readOnly},
 		keyAction{Ciphertext: ciphertext, AAD: aad}, &answer)
 	return answer, err
 }
@@ -178,17 +208,19 @@ func (k *KMS) Unwrap(ctx context.Context, idOrAlias, ciphertext string, aad ...s
 // Rewrap returns a ciphertext of the same data, made with the current version of the key. The data does not leave the crypto unit.
 func (k *KMS) Rewrap(ctx context.Context, idOrAlias, ciphertext string, aad ...string) (WrapResult, error) {
 	var answer WrapResult
-	err := k.call(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/actions/rewrap", effect: idempotent},
+	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "rewrap"), effect: idempotent},
 		keyAction{Ciphertext: ciphertext, AAD: aad}, &answer)
 	return answer, err
 }
 
 // Rotate gives a root key a new version. payload is the new material of a key that was imported, and nil for any other key.
 func (k *KMS) Rotate(ctx context.Context, idOrAlias string, payload []byte) error {
-	return k.call(ctx, request{method: http.MethodPost, path: "/keys/" + url.PathEscape(idOrAlias) + "/actions/rotate", effect: nonIdempotent},
-		struct {
-			Payload []byte `json:"payload,omitempty"`
-		}{payload}, nil)
+	return k.RotateEncrypted(ctx, idOrAlias, payload, Encryption{})
+}
+
+// RotateEncrypted is Rotate for a payload that is encrypted for the import token.
+func (k *KMS) RotateEncrypted(ctx context.Context, idOrAlias string, payload []byte, e Encryption) error {
+	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "rotate"), keyMaterial{Payload: payload, Encryption: e})
 }
 
 // callForKey sends a request whose answer is one key, and returns the key.
@@ -210,7 +242,13 @@ const maxRepeats = 2
 // call sends a request, and decodes the answer into result unless that is nil. If the outcome is unknown, it repeats the request with the same correlation id.
 // By this id the cluster recognizes the repetition, and makes the change only once.
 func (k *KMS) call(ctx context.Context, r request, body, result any) error {
-	r.path, r.decodeError = kmsPrefix+r.path, decodeKMSError
+	r.path = kmsPrefix + r.path
+	return k.callPath(ctx, r, body, result)
+}
+
+// callPath is call for a request with a whole path.
+func (k *KMS) callPath(ctx context.Context, r request, body, result any) error {
+	r.decodeError = decodeKMSError
 	id, err := uuid.NewRandomFromReader(rand.Reader)
 	if err != nil {
 		return err
@@ -310,10 +348,15 @@ type BulkKey struct {
 	CreateKeyRequest
 }
 
-// CreateMany creates or imports many keys, either all or none. It returns their ids in the same order.
+// CreateMany creates or imports many keys, either all or none. It returns their ids in the same order. All must have the same KeyRing, and none
+// may have Policies or Encryption.
 func (k *KMS) CreateMany(ctx context.Context, keys []BulkKey) ([]string, error) {
 	resources, ids := make([]bulkKeyResource, len(keys)), make([]string, len(keys))
+	ring := ""
 	for i, key := range keys {
+		if ring = keys[0].KeyRing; key.KeyRing != ring {
+			return nil, fmt.Errorf("the keys are for the key rings %q and %q: create those of each key ring in a call of their own", ring, key.KeyRing)
+		}
 		if ids[i] = key.ID; ids[i] == "" {
 			id, err := uuid.NewRandomFromReader(rand.Reader)
 			if err != nil {
@@ -323,7 +366,7 @@ func (k *KMS) CreateMany(ctx context.Context, keys []BulkKey) ([]string, error) 
 		}
 		resources[i] = bulkKeyResource{ids[i], key.resource()}
 	}
-	if err := k.call(ctx, request{method: http.MethodPost, path: "/bulk/keys", effect: nonIdempotent}, newCollection(resources...), nil); err != nil {
+	if err := k.call(ctx, request{method: http.MethodPost, path: "/bulk/keys", header: keyRingHeader(ring), effect: nonIdempotent}, newCollection(keyMIME, resources...), nil); err != nil {
 		return nil, err
 	}
 	return ids, nil

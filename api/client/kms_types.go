@@ -40,6 +40,7 @@ type Key struct {
 	Expiration     *time.Time  `json:"expirationDate,omitempty"`
 	Deleted        bool        `json:"deleted,omitempty"`
 	DeletionDate   *time.Time  `json:"deletionDate,omitempty"`
+	KeyPolicies
 }
 
 // KeyVersion is one version of a key. Rotating a root key adds one.
@@ -56,6 +57,10 @@ type CreateKeyRequest struct {
 	Extractable bool       // true: a standard key; false: a root key
 	Payload     []byte     // material to import; nil: the node makes it. 16, 24 or 32 bytes for a root key, at most 7,500 for a standard key
 	Expiration  *time.Time // when the key expires; nil: never
+
+	KeyRing    string      // "": DefaultKeyRing
+	Encryption Encryption  // how Payload is encrypted for the import token
+	Policies   KeyPolicies // if one is set, the caller needs the role Manager, and the key does not inherit the instance's rotation policy
 }
 
 // ListOptions select keys. The zero value selects the first 200 keys that are not destroyed.
@@ -66,6 +71,8 @@ type ListOptions struct {
 	Exact       bool   // Search is a whole name or alias
 	States      []int  // nil: all states but KeyDestroyed
 	Extractable *bool  // true: only standard keys; false: only root keys; nil: both
+	KeyRing     string // "": all
+	Filter      string // conditions, separated by spaces, such as `creationDate=gte:"2026-01-01T00:00:00Z" state=1,2`
 }
 
 // WrapResult is the answer to a wrap or an unwrap.
@@ -92,14 +99,15 @@ type collection[T any] struct {
 	Resources []T `json:"resources"`
 }
 
-func newCollection[T any](resources ...T) collection[T] {
+func newCollection[T any](mediaType string, resources ...T) collection[T] {
 	c := collection[T]{Resources: resources}
-	c.Metadata.CollectionType, c.Metadata.CollectionTotal = keyMIME, len(resources)
+	c.Metadata.CollectionType, c.Metadata.CollectionTotal = mediaType, len(resources)
 	return c
 }
 
 type keyMaterial struct {
-	Payload    []byte   `json:"payload"`
+	Payload []byte `json:"payload,omitempty"`
+	Encryption
 	Ciphertext string   `json:"ciphertext,omitempty"`
 	AAD        []string `json:"aad,omitempty"`
 }
@@ -112,10 +120,12 @@ type keyResource struct {
 	Extractable bool       `json:"extractable"`
 	Payload     []byte     `json:"payload,omitzero"`
 	Expiration  *time.Time `json:"expirationDate,omitempty"`
+	Encryption
+	KeyPolicies
 }
 
 func (r CreateKeyRequest) resource() keyResource {
-	return keyResource{keyMIME, r.Name, r.Description, r.Aliases, r.Extractable, r.Payload, r.Expiration}
+	return keyResource{keyMIME, r.Name, r.Description, r.Aliases, r.Extractable, r.Payload, r.Expiration, r.Encryption, r.Policies}
 }
 
 type bulkKeyResource struct {

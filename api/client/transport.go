@@ -47,6 +47,8 @@ type request struct {
 	impatient   bool          // give up at once if the node connects slowly, or has no leader. tryAddresses sets it
 	timeout     time.Duration // for one attempt; 0: transport.timeout; noTimeout: no limit
 	decodeError func(*http.Response, []byte) error
+
+	answerHeader *http.Header // gets the header of an answer that is a success; may be nil
 }
 
 // transport sends requests to one node after the other. It is safe for concurrent use.
@@ -251,6 +253,9 @@ func (t *transport) callAddress(ctx context.Context, address string, r request) 
 		return nil, sent, err
 	}
 	defer func() { _ = answer.Body.Close() }()
+	if r.answerHeader != nil {
+		*r.answerHeader = answer.Header
+	}
 	body, err = readBody(answer)
 	return body, true, err
 }

@@ -170,6 +170,10 @@ func FuzzResponses(f *testing.F) {
 		checkRoundTrip[Notifications](t, body)
 		checkRoundTrip[Webhooks](t, body)
 		checkRoundTrip[Overview](t, body)
+		checkRoundTrip[collection[Key]](t, body)
+		checkRoundTrip[collection[InstancePolicy]](t, body)
+		checkRoundTrip[collection[Registration]](t, body)
+		checkRoundTrip[ImportToken](t, body)
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -37,7 +38,7 @@ func (s *testServer) tumblerClient(listener *httptest.Server, secret string) *cl
 	return c
 }
 
-// TestTumblerClient calls every method of client.KMS.
+// TestTumblerClient calls the methods of client.KMS that create, use and delete keys.
 func TestTumblerClient(t *testing.T) {
 	s, ctx := newTestServer(t), t.Context()
 	c := s.tumblerClient(s.listener, s.secret(kms.RoleManager))
@@ -192,3 +193,35 @@ func TestChangeIsMadeOnceIfItsResponseIsLost(t *testing.T) {
 }
 
 func errorOf[T any](_ T, err error) error { return err }
+
+// TestTumblerClientBeyondTheCommands calls those methods of client.KMS that no command uses.
+func TestTumblerClientBeyondTheCommands(t *testing.T) {
+	s, ctx := newTestServer(t), t.Context()
+	c := s.tumblerClient(s.listener, s.secret(kms.RoleManager))
+	policies := client.KeyPolicies{Rotation: &client.RotationPolicy{Enabled: true, Months: 2}, DualAuthDelete: &client.DualAuthPolicy{Enabled: true}}
+	key := must[client.Key](t)(c.Create(ctx, client.CreateKeyRequest{Name: "own", Policies: policies}))
+	if got := must[client.KeyPolicies](t)(c.KeyPolicies(ctx, key.ID)); got.Rotation == nil || got.Rotation.Months != 2 || got.DualAuthDelete == nil {
+		t.Errorf("the key has the policies %+v", got)
+	}
+	for filter, want := range map[string]int{"extractable=false": 1, "extractable=true": 0} {
+		if got := must[int](t)(c.Count(ctx, client.ListOptions{Filter: filter})); got != want {
+			t.Errorf("%s selects %d keys", filter, got)
+		}
+	}
+	if _, err := c.Count(ctx, client.ListOptions{Filter: "colour=red"}); !client.HasReason(err, string(kms.ErrBadQuery.Code)) {
+		t.Errorf("a wrong filter: the error is %v", err)
+	}
+	if got := must[client.ResourceInstance](t)(c.ResourceInstance(ctx)); got.GUID != kms.FormatID(instance) || got.Extensions.Endpoints.Public == "" {
+		t.Errorf("the instance is %+v", got)
+	}
+	if port := must[int](t)(c.AllowedIPPort(ctx)); port != 0 {
+		t.Errorf("without the policy the port is %d", port)
+	}
+	allowed := client.PolicyData{Enabled: true, Attributes: client.PolicyAttributes{AllowedIP: []string{"127.0.0.0/8"}}}
+	if err := c.SetInstancePolicies(ctx, client.InstancePolicy{Type: client.PolicyAllowedIP, Data: allowed}); err != nil {
+		t.Fatal(err)
+	}
+	if port := must[int](t)(c.AllowedIPPort(ctx)); !strings.HasSuffix(s.listener.URL, ":"+strconv.Itoa(port)) {
+		t.Errorf("the port of %s is %d", s.listener.URL, port)
+	}
+}

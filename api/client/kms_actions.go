@@ -1,0 +1,121 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+	"time"
+)
+
+// keyPath returns the path of a key, or of something below it.
+func keyPath(idOrAlias string, below ...string) string {
+	path := "/keys/" + url.PathEscape(idOrAlias)
+	for _, segment := range below {
+		path += "/" + url.PathEscape(segment)
+	}
+	return path
+}
+
+// change sends a request that changes something, and ignores the body of the answer.
+func (k *KMS) change(ctx context.Context, method, path string, body any) error {
+	return k.call(ctx, request{method: method, path: path, effect: nonIdempotent}, body, nil)
+}
+
+// Disable puts a key into state 2 (suspended). Nobody can use it until Enable.
+func (k *KMS) Disable(ctx context.Context, idOrAlias string) error {
+	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "disable"), nil)
+}
+
+// Enable makes a disabled key active again.
+func (k *KMS) Enable(ctx context.Context, idOrAlias string) error {
+	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "enable"), nil)
+}
+
+// SetForDeletion gives the first authorization to delete a key with the policy dualAuthDelete. Another API key can then delete the key within 7 days.
+func (k *KMS) SetForDeletion(ctx context.Context, idOrAlias string) error {
+	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "setKeyForDeletion"), nil)
+}
+
+// UnsetForDeletion withdraws the authorization of SetForDeletion.
+func (k *KMS) UnsetForDeletion(ctx context.Context, idOrAlias string) error {
+	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "unsetKeyForDeletion"), nil)
+}
+
+// Sync makes the cluster send a notification of the kind key-sync, if the key has registrations.
+func (k *KMS) Sync(ctx context.Context, idOrAlias string) error {
+	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "sync"), nil)
+}
+
+// CreateAlias gives a key another alias. A key has at most 5.
+func (k *KMS) CreateAlias(ctx context.Context, idOrAlias, alias string) error {
+	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "aliases", alias), nil)
+}
+
+// DeleteAlias removes an alias from a key. Any key can take the alias afterwards.
+func (k *KMS) DeleteAlias(ctx context.Context, idOrAlias, alias string) error {
+	return k.change(ctx, http.MethodDelete, keyPath(idOrAlias, "aliases", alias), nil)
+}
+
+// DefaultKeyRing is the key ring that every instance has.
+const DefaultKeyRing = "default"
+
+// KeyRing is a group of keys, for which an API key can have roles.
+type KeyRing struct {
+	ID           string     `json:"id"`
+	CreationDate *time.Time `json:"creationDate,omitempty"`
+	CreatedBy    string     `json:"createdBy,omitempty"`
+}
+
+// KeyRings returns the key ring "default" and the at most 50 others, as far as the caller's roles cover them.
+func (k *KMS) KeyRings(ctx context.Context) ([]KeyRing, error) {
+	rings, _, err := listPage[KeyRing](ctx, k, request{path: "/key_rings", query: ListOptions{Limit: 100}.query()}, false)
+	return rings, err
+}
+
+// CreateKeyRing creates a key ring. Its id has 2 to 100 letters, digits and hyphens.
+func (k *KMS) CreateKeyRing(ctx context.Context, id string) error {
+	return k.change(ctx, http.MethodPost, "/key_rings/"+url.PathEscape(id), nil)
+}
+
+// DeleteKeyRing deletes a key ring that has no keys. With force it may have deleted keys, which move to the key ring "default".
+func (k *KMS) DeleteKeyRing(ctx context.Context, id string, force bool) error {
+	return k.call(ctx, request{method: http.MethodDelete, path: "/key_rings/" + url.PathEscape(id), query: forceQuery(force), effect: nonIdempotent}, nil, nil)
+}
+
+// SetKeyRing moves a key to another key ring. The caller needs the role Manager for both.
+func (k *KMS) SetKeyRing(ctx context.Context, idOrAlias, ring string) error {
+	return k.change(ctx, http.MethodPatch, keyPath(idOrAlias), map[string]string{"keyRingID": ring})
+}
+
+func forceQuery(force bool) url.Values {
+	if !force {
+		return nil
+	}
+	return url.Values{"force": {"true"}}
+}
+
+// keyRingHeader returns the header that limits a request to a key ring, or none for "".
+func keyRingHeader(ring string) http.Header {
+	if ring == "" {
+		return nil
+	}
+	return http.Header{"X-Kms-Key-Ring": {ring}}
+}
+
+// ResourceInstance describes the instance, as Terraform reads it.
+type ResourceInstance struct {
+	GUID       string `json:"guid"`
+	CRN        string `json:"crn"`
+	Extensions struct {
+		Endpoints struct {
+			Public  string `json:"public"`
+			Private string `json:"private"`
+		} `json:"endpoints"`
+	} `json:"extensions"`
+}
+
+// ResourceInstance returns the CRN and the addresses of the instance.
+func (k *KMS) ResourceInstance(ctx context.Context) (instance ResourceInstance, err error) {
+	err = k.callPath(ctx, request{method: http.MethodGet, path: "/v2/resource_instances/" + url.PathEscape(k.instance)}, nil, &instance)
+	return instance, err
+}
