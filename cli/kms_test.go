@@ -34,7 +34,7 @@ func (f *fakeNode) serveKMS() {
 		}
 		write(w, 200, map[string]any{"access_token": "bearer", "token_type": "Bearer", "expires_in": 3600})
 	})
-	key := client.Key{ID: "5d4c2a1e", Name: "orders", State: client.KeyActive, CreationDate: &noon, CreatedBy: "manager"}
+	key := client.Key{ID: "5d4c2a1e", Name: "orders", Aliases: []string{"orders"}, State: client.KeyActive, CreationDate: &noon, CreatedBy: "manager"}
 	one := func(k client.Key) any {
 		return map[string]any{"metadata": map[string]any{"collectionTotal": 1}, "resources": []client.Key{k}}
 	}
@@ -51,6 +51,9 @@ func (f *fakeNode) serveKMS() {
 		write(w, 201, one(k))
 	})
 	f.mux.HandleFunc("GET /api/v2/keys", func(w http.ResponseWriter, r *http.Request) { write(w, 200, one(key)) })
+	for _, path := range []string{"registrations", "5d4c2a1e/registrations"} {
+		f.mux.HandleFunc("GET /api/v2/keys/"+path, func(w http.ResponseWriter, r *http.Request) { write(w, 200, struct{}{}) })
+	}
 	f.mux.HandleFunc("GET /api/v2/keys/orders/metadata", func(w http.ResponseWriter, r *http.Request) { write(w, 200, one(key)) })
 	f.mux.HandleFunc("GET /api/v2/keys/none/metadata", func(w http.ResponseWriter, r *http.Request) {
 		write(w, 404, map[string]any{"resources": []any{map[string]any{"errorMsg": "Not Found: Key does not exist",
@@ -377,6 +380,17 @@ func TestABulkFileIsCheckedBeforeAnythingIsSent(t *testing.T) {
 	if len(*calls) != 0 {
 		t.Errorf("something was sent: %v", *calls)
 	}
+}
+
+// TestAFreedAliasLeadsToNoOtherKey checks a word that was the alias of a deleted key, and is the name of another key.
+func TestAFreedAliasLeadsToNoOtherKey(t *testing.T) {
+	f := newFakeNode(t)
+	f.serveKMS()
+	host, _, _ := strings.Cut(f.env[command.EnvAddress], ":")
+	f.mux.HandleFunc("GET "+host+"/api/v2/keys", func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"resources":[{"id":"orders","name":"shop","state":1},{"id":"old","name":"old shop","aliases":["shop"],"state":5}]}`)
+	})
+	f.mustExit(command.ExitUsage, "\n  old  old shop  destroyed", "data", "kms", "key", "wrap", "shop", "--in", "-")
 }
 
 func TestAnAmbiguousWordChangesNoKey(t *testing.T) {

@@ -138,9 +138,7 @@ func DescribeError(err error) JSONError {
 		if len(kms.Reasons) > 0 && kms.Reasons[0].Code != "" {
 			e.Code = kms.Reasons[0].Code
 		}
-		if e.Code == "API_KEY_NOT_FOUND_ERR" {
-			e.Hint = HintLostAPIKeys
-		}
+		e.Hint = kmsHints[e.Code]
 	case errors.As(err, &config):
 		e.Code, e.Hint = "configuration", connectionHint(config.Field)
 		if _, err := os.Stat(DefaultDevDir + "/env"); err == nil {
@@ -163,10 +161,6 @@ func DescribeError(err error) JSONError {
 	}
 	return e
 }
-
-// HintLostAPIKeys says what to do if nobody has the secret of an API key that can create others.
-const HintLostAPIKeys = "If every Manager's API key is lost, administrators can create a new one with `tumbler tke apikey-add`. " +
-	"An instance that has no administrators yet needs `tumbler tke auto-init` first."
 
 // DefaultDevDir is the directory of a cluster that `tumbler dev up` creates.
 const DefaultDevDir = ".dev-cluster"

@@ -123,7 +123,7 @@ func (i *Invocation) ConfirmWithFlag(flag, format string, args ...any) error {
 	i.prompt(question + "\nAnswer [y/N]:")
 	answer, err := i.readLine()
 	if errors.Is(err, io.EOF) {
-		return i.UsageErrorf("no answer to %s: give --%s", strconv.Quote(question), flag)
+		return i.UsageErrorf("no answer to %s: give --%s", strconv.Quote(strings.ReplaceAll(question, "\n", " ")), flag)
 	}
 	if answer = strings.ToLower(strings.TrimSpace(answer)); err == nil && answer != "y" && answer != "yes" {
 		err = errDeclined

@@ -25,10 +25,12 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 			{
 				Name:  "create",
 				Usage: "Create an API key, whose secret is shown only now",
-				Description: "Reader lists keys, wraps and unwraps. ReaderPlus also reads standard keys. Writer also creates and rotates keys. Manager also deletes and restores them,\n" +
+				Description: "Reader lists keys, wraps and unwraps. ReaderPlus also reads standard keys. Writer also creates and rotates keys, and manages aliases and registrations.\n" +
+					"Manager also disables, deletes and restores keys, sets policies,\n" +
 					"and creates API keys. Only KeyPurge purges deleted keys, and it does nothing else.\n" +
 					"If every Manager's API key is lost, administrators create one: `tumbler tke apikey-add`.\n\n" +
 					"Examples:\n   tumbler kms apikey create --role Writer --name backup --secret-out backup.key\n" +
+					"   tumbler kms apikey create --role Writer --only-key-ring shop --name shop\n" +
 					"   tumbler kms apikey create --role Reader --only-key orders --until 2099-12-31 --name shop",
 				Flags: slices.Concat([]urfave.Flag{
 					command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader or KeyPurge; repeat the flag for more"),

@@ -38,6 +38,7 @@ func importCommand(s command.Streams) *urfave.Command {
 			"   tumbler kms import --bulk keys.jsonl --ids made.jsonl",
 		Flags: slices.Concat([]urfave.Flag{command.StringFlag("bulk", "`FILE` with the keys; - is standard input"),
 			command.StringFlag("ids", "write the name and ID of each created key to a new `FILE`, one on each line"),
+			command.StringFlag("key-ring", "create the keys in this key `RING` instead of default"),
 			command.StringFlag("from", "start at this `LINE` of the file, from 1")}, command.KMSFlags()),
 		Action: command.Action(s, importKeys),
 	}
@@ -120,6 +121,7 @@ func readBulk(i *command.Invocation, path string, from int) ([]client.BulkKey, e
 			return nil, fmt.Errorf("line %d of %s: %w. Nothing was sent", number, path, err)
 		}
 		if number >= from {
+			key.KeyRing = i.String("key-ring", "")
 			keys = append(keys, key)
 		}
 	}

@@ -1,13 +1,11 @@
-// Package kms has the commands about keys and API keys. They use the key interface, as programs do.
 package kms
 
 import (
-	"cmp"
 	"context"
-	"encoding/base64"
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
@@ -16,18 +14,8 @@ import (
 	"tumbler/cli/command"
 )
 
-// Command returns `tumbler kms`.
-func Command(s command.Streams) *urfave.Command {
-	return &urfave.Command{
-		Name:        "kms",
-		Usage:       "Manage keys, wrap and unwrap data",
-		Subcommands: []*urfave.Command{apiKeyCommands(s), keyCommands(s), importCommand(s)},
-	}
-}
-
 func keyCommands(s command.Streams) *urfave.Command {
 	const plaintextFile = " to a new `FILE` (mode 0600)"
-	flags := func(own ...urfave.Flag) []urfave.Flag { return append(own, command.KMSFlags()...) }
 	aad := command.ListFlag("aad", "additional authenticated `TEXT`, the same for wrap and unwrap; repeat the flag for more")
 	group := &urfave.Command{
 		Name:  "key",
@@ -37,21 +25,31 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Name:  "create",
 				Usage: "Create or import a key",
 				Description: "A root key never leaves the crypto units: it wraps and unwraps data. A standard key can be read by programs.\n\n" +
-					"Examples:\n   tumbler kms key create --name orders --alias orders\n   tumbler kms key create --name legacy --import material.bin",
-				Flags: flags(
+					"The key inherits the policies of the instance. A Manager can override them with --rotation and --dual-auth-delete. With either flag, " +
+					"the key has a rotation policy only if --rotation gives it one.\n\n" +
+					"Examples:\n   tumbler kms key create --name orders --alias orders\n   tumbler kms key create --name invoices --key-ring shop --rotation 3\n" +
+					"   tumbler kms key create --name legacy --import material.bin --import-token",
+				Flags: flags(slices.Concat([]urfave.Flag{
 					command.StringFlag("name", "`NAME`, 2 to 90 characters"),
 					command.StringFlag("description", "`TEXT`, 2 to 240 characters"),
 					command.ListFlag("alias", "`ALIAS` of the key; repeat the flag for more, up to 5"),
 					command.BoolFlag("standard", "create a standard key instead of a root key"),
-					command.StringFlag("import", "`FILE` with the key material: 16, 24 or 32 bytes for a root key; - is standard input")),
+					command.StringFlag("key-ring", "create the key in this key `RING` instead of default"),
+				}, importFlags("`FILE` with the key material: 16, 24 or 32 bytes for a root key"), policyFlags(rotationPolicy, dualAuthPolicy))...),
 				Action: command.Action(s, createKey),
 			},
 			{
-				Name:        "list",
-				Usage:       "List keys",
-				Description: "Example:\n   tumbler kms key list --search orders",
+				Name:  "list",
+				Usage: "List keys",
+				Description: "A second table shows the key rings, policies and registrations of the keys that have any.\n\n" +
+					"A filter has conditions that are separated by spaces: state=1,2 (1 active, 2 suspended, 3 deactivated, 5 destroyed), extractable=true, " +
+					"and creationDate, expirationDate, lastRotateDate, lastUpdateDate or deletionDate with gt, gte, lt or lte.\n\n" +
+					"Examples:\n   tumbler kms key list --search orders\n" +
+					"   tumbler kms key list --key-ring shop --filter 'state=1 creationDate=lt:\"2026-01-01T00:00:00Z\"'",
 				Flags: flags(append(pageFlags("keys"),
 					command.StringFlag("search", "only keys with this `TEXT` in their name or in an alias"),
+					command.StringFlag("key-ring", "only keys in this key `RING`"),
+					command.StringFlag("filter", "only keys that meet these `CONDITIONS`"),
 					command.BoolFlag("all", "include deleted keys"))...),
 				Action: command.Action(s, listKeys),
 			},
@@ -64,12 +62,15 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Action:      command.Action(s, showKey),
 			},
 			{
-				Name:        "delete",
-				Usage:       "Delete a key, so that data under it cannot be unwrapped",
-				ArgsUsage:   "KEY",
-				Description: "You can restore the key within 30 days, unless it is purged.\n\nExample:\n   tumbler kms key delete orders --yes",
-				Flags:       flags(command.YesFlag("delete the key"), command.BoolFlag("force", "delete the key even if it is registered as in use")),
-				Action:      command.Action(s, deleteKey),
+				Name:      "delete",
+				Usage:     "Delete a key, so that data under it cannot be unwrapped",
+				ArgsUsage: "KEY",
+				Description: "You can restore the key within 30 days, unless it is purged. Its aliases are free for other keys at once.\n\n" +
+					"A key with registrations needs --force. If a registration prevents the deletion, delete that first. " +
+					"A key with dual authorization needs `tumbler kms key set-for-deletion` by another API key first, also with --force.\n\n" +
+					"Example:\n   tumbler kms key delete orders --yes",
+				Flags:  flags(command.YesFlag("delete the key"), command.BoolFlag("force", "delete the key even if resources are registered that need it")),
+				Action: command.Action(s, deleteKey),
 			},
 			{
 				Name:      "purge",
@@ -84,15 +85,14 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Name:      "restore",
 				Usage:     "Restore a deleted key, or the key material of a quarantined one",
 				ArgsUsage: "KEY",
-				Description: "A deleted key can be restored from 30 seconds to 30 days after its deletion.\n\n" +
+				Description: "A deleted key can be restored from 30 seconds to 30 days after its deletion. It gets back those aliases that no other key has taken.\n\n" +
 					"A key that was excluded from a master key rotation answers with KEY_MATERIAL_QUARANTINED_ERR. Import its original key material again with --import.\n" +
 					"For a root key also give something that it wrapped (--ciphertext, and --aad if it was used): a crypto unit first checks that the key\n" +
 					"material decrypts it. For a standard key nothing can be checked: make sure that the key material is the same.\n\n" +
 					"Examples:\n   tumbler kms key restore orders\n" +
 					"   tumbler kms key restore legacy --import material.bin --ciphertext data.key.wrapped",
-				Flags: flags(
-					command.StringFlag("import", "`FILE` with the original key material; - is standard input"),
-					command.StringFlag("ciphertext", "`FILE` with data that the key wrapped; - is standard input"), aad),
+				Flags: flags(append(importFlags("`FILE` with the original key material"),
+					command.StringFlag("ciphertext", "`FILE` with data that the key wrapped; - is standard input"), aad)...),
 				Action: command.Action(s, restoreKey),
 			},
 			{
@@ -122,8 +122,8 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Usage:     "Give a root key new key material, as a new version",
 				ArgsUsage: "KEY",
 				Description: "From now on the key wraps with the new version. It still unwraps what older versions wrapped. This does not change the master key: for that, see\n" +
-					"`tumbler tke auto-mk-rotate`.\n\nExamples:\n   tumbler kms key rotate orders\n   tumbler kms key rotate legacy --import material.bin",
-				Flags:  flags(command.StringFlag("import", "`FILE` with the new key material of a key that was imported; - is standard input")),
+					"`tumbler tke auto-mk-rotate`. For a rotation by schedule, see `tumbler kms key-policy set`.\n\nExamples:\n   tumbler kms key rotate orders\n   tumbler kms key rotate legacy --import material.bin --import-token",
+				Flags:  flags(importFlags("`FILE` with the new key material of a key that was imported")...),
 				Action: command.Action(s, rotateKey),
 			},
 			{
@@ -145,26 +145,36 @@ func keyCommands(s command.Streams) *urfave.Command {
 			},
 		},
 	}
-	for _, c := range group.Subcommands {
-		if c.ArgsUsage == "KEY" {
-			c.Description = keyArgument + "\n\n" + c.Description
-		}
-	}
+	group.Subcommands = append(group.Subcommands, changeCommands(s, keyChanges())...)
 	return group
 }
 
 func createKey(ctx context.Context, i *command.Invocation) error {
-	request := client.CreateKeyRequest{Name: i.String("name", ""), Description: i.String("description", ""), Aliases: i.StringSlice("alias"), Extractable: i.Bool("standard")}
+	request := client.CreateKeyRequest{Name: i.String("name", ""), Description: i.String("description", ""), Aliases: i.StringSlice("alias"),
+		Extractable: i.Bool("standard"), KeyRing: i.String("key-ring", "")}
 	if request.Name == "" {
 		return i.UsageErrorf("--name is missing")
 	}
-	var err error
-	if request.Payload, err = readInput(i, "import"); err != nil {
+	err := i.CheckExclusive("standard", "import-token", "encrypted-nonce")
+	if err != nil {
 		return err
 	}
-	defer clear(request.Payload)
+	if request.Policies, err = readKeyPolicies(i); err != nil {
+		return err
+	}
+	material, encryption, err := readMaterial(i)
+	if err != nil {
+		return err
+	}
+	defer clear(material)
 	kms, err := i.KMSClient(ctx)
 	if err != nil {
+		return err
+	}
+	if err := confirmDualAuth(i, "the new key"); err != nil {
+		return err
+	}
+	if request.Payload, request.Encryption, err = encryptMaterial(ctx, i, kms, material, encryption); err != nil {
 		return err
 	}
 	key, err := kms.Create(ctx, request)
@@ -172,38 +182,15 @@ func createKey(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	key.Payload = nil
-	return i.PrintOK(key, "ID:    "+key.ID, "Name:  "+key.Name)
-}
-
-func showKey(ctx context.Context, i *command.Invocation) error {
-	k, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.Key, error) { return kms.Metadata(ctx, key) })
-	if err != nil {
-		return err
-	}
-	return i.PrintResult(k, func(w io.Writer) {
-		created, deleted := "", ""
-		if k.CreationDate != nil {
-			created = command.FormatTime(*k.CreationDate) + " by " + command.DashIfEmpty(k.CreatedBy)
-		}
-		if k.DeletionDate != nil {
-			deleted = command.FormatTime(*k.DeletionDate)
-		}
-		command.PrintFields(w,
-			"ID", k.ID,
-			"Name", k.Name,
-			"Type", keyType(k),
-			"State", keyState(k.State),
-			"Description", command.DashIfEmpty(k.Description),
-			"Aliases", command.DashIfEmpty(strings.Join(k.Aliases, ", ")),
-			"Key ring", command.DashIfEmpty(k.KeyRingID),
-			"Version", versionID(k.KeyVersion),
-			"Created", created,
-			"Deleted", deleted)
-	})
+	return i.PrintOK(key, append([]string{"ID:    " + key.ID, "Name:  " + key.Name}, keyRemarks(key)...)...)
 }
 
 func deleteKey(ctx context.Context, i *command.Invocation) error {
-	kms, name, err := confirmKey(ctx, i, false, "Delete key %s? Data under it cannot be unwrapped any more.")
+	question := "Delete key %s?\nData under it cannot be unwrapped any more."
+	if i.Bool("force") {
+		question += "\nThat includes the data of all resources that are registered with it."
+	}
+	kms, name, err := confirmKey(ctx, i, false, question)
 	if err != nil {
 		return err
 	}
@@ -220,7 +207,7 @@ func deleteKey(ctx context.Context, i *command.Invocation) error {
 }
 
 func purgeKey(ctx context.Context, i *command.Invocation) error {
-	kms, name, err := confirmKey(ctx, i, true, "Purge key %s? It cannot be restored.")
+	kms, name, err := confirmKey(ctx, i, true, "Purge key %s?\nIt cannot be restored.")
 	if err != nil {
 		return err
 	}
@@ -242,7 +229,7 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 	if i.String("import", "") == "-" && i.String("ciphertext", "") == "-" {
 		return i.UsageErrorf("--import and --ciphertext cannot both be standard input")
 	}
-	material, err := readInput(i, "import")
+	material, encryption, err := readMaterial(i)
 	if err != nil {
 		return err
 	}
@@ -252,11 +239,7 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	ciphertext := strings.TrimSpace(string(wrapped))
-	kms, err := i.KMSClient(ctx)
-	if err != nil {
-		return err
-	}
-	name, err := findKey(ctx, i, kms, i.Args[0], material == nil)
+	kms, name, err := keyToChange(ctx, i, material == nil)
 	if err != nil {
 		return err
 	}
@@ -272,7 +255,11 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 		}
 		return i.PrintOK(key, "The key was restored.")
 	}
-	key, err := kms.RestoreMaterial(ctx, name, material, ciphertext, aad...)
+	payload, encryption, err := encryptMaterial(ctx, i, kms, material, encryption)
+	if err != nil {
+		return err
+	}
+	key, err := kms.RestoreEncrypted(ctx, name, payload, encryption, ciphertext, aad...)
 	if client.HasReason(err, codeKeyState) && ciphertext != "" { // the key is not quarantined
 		unwrapped, failed := kms.Unwrap(ctx, name, ciphertext, aad...)
 		clear(unwrapped.Plaintext)
@@ -284,85 +271,6 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	return i.PrintOK(key, "The key has its key material again.")
-}
-
-func wrap(ctx context.Context, i *command.Invocation) error {
-	random, path := i.Bool("random"), i.String("plaintext-out", "")
-	switch {
-	case i.Has("in") == random:
-		return i.UsageErrorf("give the data with --in FILE, or use --random")
-	case path != "" && !random:
-		return i.UsageErrorf("--plaintext-out can only be used with --random")
-	case random && path == "" && !i.JSON:
-		return i.UsageErrorf("--random needs --plaintext-out FILE or --output json: otherwise the random bytes would be lost")
-	}
-	data, err := readInput(i, "in")
-	if err != nil {
-		return err
-	}
-	defer clear(data)
-	file, err := command.CreateSecretFile(path)
-	if err != nil {
-		return err
-	}
-	defer file.Cleanup()
-	wrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
-		return kms.Wrap(ctx, key, data, i.StringSlice("aad")...)
-	})
-	if err != nil {
-		return err
-	}
-	if path != "" {
-		if err := file.WriteSecret(string(wrapped.Plaintext)); err != nil {
-			return err
-		}
-		wrapped.Plaintext = nil
-	}
-	return i.PrintResult(wrapped, func(w io.Writer) { command.PrintLine(w, "%s", wrapped.Ciphertext) })
-}
-
-// readCiphertext returns what wrap returned, from the file of --in or from standard input.
-func readCiphertext(i *command.Invocation) (string, error) {
-	ciphertext, err := readInput(i, "in")
-	if !i.Has("in") {
-		ciphertext, err = readFile(i, "-")
-	}
-	if err != nil {
-		return "", err
-	}
-	text := strings.TrimSpace(string(ciphertext))
-	if _, err := base64.StdEncoding.DecodeString(text); err != nil || text == "" {
-		return "", i.UsageErrorf("the input is not the base64 text that wrap returned")
-	}
-	return text, nil
-}
-
-func unwrap(ctx context.Context, i *command.Invocation) error {
-	text, err := readCiphertext(i)
-	if err != nil {
-		return err
-	}
-	path := i.String("out", "")
-	file, err := command.CreateSecretFile(path)
-	if err != nil {
-		return err
-	}
-	defer file.Cleanup()
-	unwrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
-		return kms.Unwrap(ctx, key, text, i.StringSlice("aad")...)
-	})
-	if err != nil {
-		return err
-	}
-	defer clear(unwrapped.Plaintext)
-	if path != "" {
-		if err := file.WriteSecret(string(unwrapped.Plaintext)); err != nil {
-			return err
-		}
-		unwrapped.Plaintext = nil
-		return i.PrintOK(unwrapped)
-	}
-	return i.PrintResult(unwrapped, func(w io.Writer) { _, _ = w.Write(unwrapped.Plaintext) })
 }
 
 // maxInput is the largest accepted file in bytes: more than any key or wrapped data has.
@@ -397,16 +305,4 @@ func readFile(i *command.Invocation, path string) ([]byte, error) {
 		err = fmt.Errorf("%s has more than %s bytes", name, command.FormatCount(maxInput))
 	}
 	return data, err
-}
-
-func keyType(k client.Key) string {
-	if k.Extractable {
-		return "standard"
-	}
-	return "root"
-}
-
-func keyState(state int) string {
-	names := map[int]string{client.KeyPreActive: "pre-active", client.KeyActive: "active", client.KeySuspended: "suspended", client.KeyDeactivated: "deactivated", client.KeyDestroyed: "destroyed"}
-	return cmp.Or(names[state], fmt.Sprint(state))
 }

@@ -3,6 +3,7 @@ package kms
 import (
 	"context"
 	"io"
+	"strings"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -45,7 +46,7 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	options := client.ListOptions{Limit: limit, Offset: offset, Search: i.String("search", "")}
+	options := client.ListOptions{Limit: limit, Offset: offset, Search: i.String("search", ""), KeyRing: i.String("key-ring", ""), Filter: i.String("filter", "")}
 	if i.Bool("all") {
 		options.States = allStates
 	}
@@ -57,23 +58,60 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	deleted := 0
-	if !i.Bool("all") && !i.JSON {
-		if _, deleted, err = kms.ListAndCount(ctx, client.ListOptions{Limit: 1, Search: options.Search, States: []int{client.KeyDestroyed}}); err != nil {
+	deleted, allRegistrations := 0, 0
+	if !i.Bool("all") && !i.JSON && !strings.Contains(options.Filter, "state=") {
+		options.Limit, options.Offset, options.States = 1, 0, []int{client.KeyDestroyed}
+		if _, deleted, err = kms.ListAndCount(ctx, options); err != nil {
 			return err
 		}
 	}
-	return i.PrintResult(map[string]any{"keys": append([]client.Key{}, keys...), "total": total}, func(w io.Writer) {
+	var registrations []client.Registration
+	if !i.JSON && len(keys) > 0 {
+		if registrations, allRegistrations, err = kms.Registrations(ctx, client.RegistrationOptions{Limit: 5000}); err != nil {
+			return err
+		}
+	}
+	return i.PrintResult(map[string]any{"keys": keys, "total": total}, func(w io.Writer) {
 		t := command.NewTable("ID", "NAME", "TYPE", "STATE")
 		for _, k := range keys {
 			t.AddRow(k.ID, k.Name, keyType(k), keyState(k.State))
 		}
 		t.Print(w)
+		printRemarks(w, keys, registrations)
+		if len(registrations) < allRegistrations {
+			command.PrintLine(w, "Some registrations are not counted: see `tumbler kms registration list KEY`.")
+		}
 		printRest(w, "key", offset, len(keys), total)
 		if deleted > 0 {
 			command.PrintLine(w, "To include %s, give --all.", command.Plural(deleted, "deleted key"))
 		}
 	})
+}
+
+// printRemarks prints the key rings, policies and registrations of those keys that have any. They do not fit into the table of all keys.
+func printRemarks(w io.Writer, keys []client.Key, registrations []client.Registration) {
+	byKey := map[string][]client.Registration{}
+	for _, r := range registrations {
+		byKey[r.KeyID] = append(byKey[r.KeyID], r)
+	}
+	t, empty := command.NewTable("ID", "REMARKS"), true
+	for _, k := range keys {
+		remarks := keyRemarks(k)
+		if count := countRegistrations(byKey[k.ID]); count != "" {
+			remarks = append(remarks, "Registrations: "+count)
+		}
+		for n, remark := range remarks {
+			if n > 0 {
+				k.ID = ""
+			}
+			t.AddRow(k.ID, remark)
+			empty = false
+		}
+	}
+	if !empty {
+		command.PrintLine(w, "")
+		t.Print(w)
+	}
 }
 
 // formatDate returns a time of the key interface, or "-" for none.

@@ -31,13 +31,54 @@ func useKey[T any](ctx context.Context, i *command.Invocation, use func(kms *cli
 		return result, err
 	}
 	found, failed := keysCalled(ctx, kms, word, false)
-	if failed != nil || len(found) == 0 || slices.ContainsFunc(found, func(k client.Key) bool { return slices.Contains(k.Aliases, word) }) {
+	if failed != nil || len(found) == 0 || isAliasInUse(found, word) {
 		return result, errors.Join(err, failed)
 	}
 	if len(found) > 1 {
 		return result, ambiguousKey(i, word, found)
 	}
+	noteName(i, word, found[0])
 	return use(kms, found[0].ID)
+}
+
+// isAliasInUse reports whether one of the keys has the alias now. A deleted key lists its aliases, but has freed them.
+func isAliasInUse(keys []client.Key, alias string) bool {
+	return slices.ContainsFunc(keys, func(k client.Key) bool { return k.State != client.KeyDestroyed && slices.Contains(k.Aliases, alias) })
+}
+
+// noteName tells the user if word has led to a key by its name. The user may have meant an alias that was removed, or whose key was purged: the cluster keeps
+// no trace of those. The note comes with the result, because the first line of a failure must be FAILED.
+func noteName(i *command.Invocation, word string, k client.Key) {
+	if slices.Contains(k.Aliases, word) || strings.Contains(word, " ") { // an alias has no spaces
+		return
+	}
+	earlier := i.BeforeResult
+	i.BeforeResult = func() error {
+		command.PrintLine(i.Streams.Err, "Note: found no alias %q, and took the key with that name:\n  %s", word, k.ID)
+		if earlier == nil {
+			return nil
+		}
+		return earlier()
+	}
+}
+
+// confirmUncoveredName asks before an alias is removed from a key, if commands would then take the alias for the name of another key.
+func confirmUncoveredName(ctx context.Context, i *command.Invocation, kms *client.KMS, id, alias string) error {
+	found, err := keysCalled(ctx, kms, alias, false)
+	other := slices.IndexFunc(found, func(k client.Key) bool { return k.Name == alias && !strings.EqualFold(k.ID, id) })
+	if err != nil || other < 0 || !isAliasInUse(found, alias) {
+		return err
+	}
+	return i.Confirm("Delete alias %s? It is also the name of another key,\n%s, which commands will then use instead.", alias, found[other].ID)
+}
+
+// keyToChange connects, and finds the key that the command's first argument names, as findKey does.
+func keyToChange(ctx context.Context, i *command.Invocation, deleted bool) (kms *client.KMS, idOrAlias string, err error) {
+	if kms, err = i.KMSClient(ctx); err != nil {
+		return nil, "", err
+	}
+	idOrAlias, err = findKey(ctx, i, kms, i.Args[0], deleted)
+	return kms, idOrAlias, err
 }
 
 // findKey returns the ID of the key that word names, for a command that changes the key or gives access to it. It rejects a word that is the alias of one key and
@@ -50,13 +91,16 @@ func findKey(ctx context.Context, i *command.Invocation, kms *client.KMS, word s
 	case len(found) > 1:
 		return "", ambiguousKey(i, word, found)
 	}
+	noteName(i, word, found[0])
 	return found[0].ID, nil
 }
 
 // keysCalled returns the key with the alias word, and the keys with that name. Among those it prefers deleted keys if deleted is true, and the
 // others if it is false. It returns none if word is an ID, or if the caller may not list keys.
+//
+// A deleted key counts by the aliases that it had, until another key takes them. So a freed alias does not lead to a key that only has that name.
 func keysCalled(ctx context.Context, kms *client.KMS, word string, deleted bool) ([]client.Key, error) {
-	if isID(word) {
+	if word == "" || isID(word) {
 		return nil, nil
 	}
 	const most = 5000
@@ -68,6 +112,9 @@ func keysCalled(ctx context.Context, kms *client.KMS, word string, deleted bool)
 		return keys, err
 	}
 	keys = slices.DeleteFunc(keys, func(k client.Key) bool { return k.Name != word && !slices.Contains(k.Aliases, word) }) // the search ignores case
+	if !deleted && isAliasInUse(keys, word) {
+		return slices.DeleteFunc(keys, func(k client.Key) bool { return k.State == client.KeyDestroyed }), nil
+	}
 	suitable := slices.DeleteFunc(slices.Clone(keys), func(k client.Key) bool {
 		return (k.State == client.KeyDestroyed) != deleted && !slices.Contains(k.Aliases, word)
 	})
@@ -98,13 +145,10 @@ func ambiguousKey(i *command.Invocation, word string, keys []client.Key) error {
 
 // confirmKey finds the key that the command's argument names, and asks a question about it. The question has one %s, for the key.
 func confirmKey(ctx context.Context, i *command.Invocation, deleted bool, question string) (kms *client.KMS, idOrAlias string, err error) {
-	if kms, err = i.KMSClient(ctx); err != nil {
+	if kms, idOrAlias, err = keyToChange(ctx, i, deleted); err != nil {
 		return nil, "", err
 	}
 	key := i.Args[0]
-	if idOrAlias, err = findKey(ctx, i, kms, key, deleted); err != nil {
-		return nil, "", err
-	}
 	if idOrAlias != key {
 		key += " (" + idOrAlias + ")"
 	}

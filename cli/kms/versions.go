@@ -10,20 +10,20 @@ import (
 )
 
 func rotateKey(ctx context.Context, i *command.Invocation) error {
-	material, err := readInput(i, "import")
+	material, encryption, err := readMaterial(i)
 	if err != nil {
 		return err
 	}
 	defer clear(material)
-	kms, err := i.KMSClient(ctx)
+	kms, id, err := keyToChange(ctx, i, false)
 	if err != nil {
 		return err
 	}
-	id, err := findKey(ctx, i, kms, i.Args[0], false)
+	payload, encryption, err := encryptMaterial(ctx, i, kms, material, encryption)
 	if err != nil {
 		return err
 	}
-	if err := kms.Rotate(ctx, id, material); err != nil {
+	if err := kms.RotateEncrypted(ctx, id, payload, encryption); err != nil {
 		return err
 	}
 	key, err := kms.Metadata(ctx, id)
@@ -32,20 +32,6 @@ func rotateKey(ctx context.Context, i *command.Invocation) error {
 	}
 	return i.PrintOK(key, "The key was rotated. Its current version is "+versionID(key.KeyVersion)+".",
 		"Older ciphertexts stay valid. `tumbler kms key rewrap` renews one.")
-}
-
-func rewrap(ctx context.Context, i *command.Invocation) error {
-	ciphertext, err := readCiphertext(i)
-	if err != nil {
-		return err
-	}
-	wrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
-		return kms.Rewrap(ctx, key, ciphertext, i.StringSlice("aad")...)
-	})
-	if err != nil {
-		return err
-	}
-	return i.PrintResult(wrapped, func(w io.Writer) { command.PrintLine(w, "%s", wrapped.Ciphertext) })
 }
 
 func listVersions(ctx context.Context, i *command.Invocation) error {

@@ -1,0 +1,309 @@
+package kms
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+// The values of a policy's flag. Every policy can be off.
+const on, off = "on", "off"
+
+// policy is a type of policy, with the flag that sets it. A list shows a policy as the value of its flag.
+type policy struct {
+	kind, flag, usage string
+	want              string                                              // the values other than off, for an error
+	parse             func(value string, a *client.PolicyAttributes) bool // reports whether the value is valid
+	format            func(client.PolicyAttributes) string                // nil: on
+}
+
+func isOn(value string, _ *client.PolicyAttributes) bool { return value == on }
+
+// The policies that both a key and the instance have.
+var (
+	rotationPolicy = policy{
+		kind: client.PolicyRotation, flag: "rotation", usage: "rotate a generated root key after this number of `MONTHS`, 1 to 12, or off", want: "a number from 1 to 12",
+		parse: func(value string, a *client.PolicyAttributes) bool {
+			months, err := strconv.Atoi(value)
+			a.Months = months
+			return err == nil && months >= 1 && months <= 12
+		},
+		format: func(a client.PolicyAttributes) string { return "every " + command.Plural(a.Months, "month") },
+	}
+	dualAuthPolicy = policy{
+		kind: client.PolicyDualAuthDelete, flag: "dual-auth-delete", usage: "`on|off`: whether two API keys must agree to delete a key", want: on, parse: isOn,
+	}
+)
+
+var instancePolicies = []policy{rotationPolicy, dualAuthPolicy, {
+	kind: client.PolicyAccess, flag: "key-create-import-access", want: "a list of " + strings.Join(accessNames, ", ") + ", or none",
+	usage: "allow only what is in this `LIST`, separated by commas: create_root_key, create_standard_key, import_root_key, import_standard_key. " +
+		"With enforce_token in it, imports need an import token. none allows nothing, and off everything",
+	parse: func(value string, a *client.PolicyAttributes) bool {
+		given := command.SplitList(value)
+		for n, field := range accessFields(a) {
+			*field = new(slices.Contains(given, accessNames[n]))
+		}
+		return value == "none" || len(given) > 0 && !slices.ContainsFunc(given, func(name string) bool { return !slices.Contains(accessNames, name) })
+	},
+	format: func(a client.PolicyAttributes) string {
+		var set []string
+		for n, field := range accessFields(&a) {
+			if *field != nil && **field {
+				set = append(set, accessNames[n])
+			}
+		}
+		return cmp.Or(strings.Join(set, ", "), "none")
+	},
+}, {
+	kind: client.PolicyAllowedIP, flag: "allowed-ip", usage: "answer only calls from these `NETWORKS`, separated by commas, or off", want: "a list of networks such as 10.1.0.0/16",
+	parse: func(value string, a *client.PolicyAttributes) bool {
+		a.AllowedIP = command.SplitList(value)
+		for n, text := range a.AllowedIP {
+			if address, err := netip.ParseAddr(text); err == nil {
+				a.AllowedIP[n] = netip.PrefixFrom(address, address.BitLen()).String()
+			}
+		}
+		return len(a.AllowedIP) > 0
+	},
+	format: func(a client.PolicyAttributes) string { return strings.Join(a.AllowedIP, ", ") },
+}, {
+	kind: client.PolicyAllowedNetwork, flag: "allowed-network", want: "private-only, public-and-private",
+	usage: "answer calls from this `KIND` of network: private-only (keys.private_networks of the nodes), public-and-private, or off",
+	parse: func(value string, a *client.PolicyAttributes) bool {
+		a.AllowedNetwork = value
+		return value == "private-only" || value == "public-and-private"
+	},
+	format: func(a client.PolicyAttributes) string { return a.AllowedNetwork },
+}, {
+	kind: client.PolicyMetrics, flag: "metrics", usage: "`on|off`: whether /metrics counts the calls for each key ring", want: on, parse: isOn,
+}}
+
+// accessNames are the attributes of the policy keyCreateImportAccess, in the order of accessFields.
+var accessNames = []string{"create_root_key", "create_standard_key", "import_root_key", "import_standard_key", "enforce_token"}
+
+func accessFields(a *client.PolicyAttributes) []**bool {
+	return []**bool{&a.CreateRootKey, &a.CreateStandardKey, &a.ImportRootKey, &a.ImportStandardKey, &a.EnforceToken}
+}
+
+// read returns what the policy's flag says, or nil without the flag.
+func (p policy) read(i *command.Invocation) (*client.PolicyData, error) {
+	if !i.Has(p.flag) {
+		return nil, nil
+	}
+	value := i.String(p.flag, "")
+	data := &client.PolicyData{Enabled: value != off}
+	if data.Enabled && !p.parse(value, &data.Attributes) {
+		return nil, i.UsageErrorf("--%s %s is not %s, or off", p.flag, value, p.want)
+	}
+	return data, nil
+}
+
+func (p policy) describe(data client.PolicyData) string {
+	switch {
+	case !data.Enabled:
+		return off
+	case p.format == nil:
+		return on
+	}
+	return p.format(data.Attributes)
+}
+
+func policyFlags(policies ...policy) (all []urfave.Flag) {
+	for _, p := range policies {
+		all = append(all, command.StringFlag(p.flag, p.usage))
+	}
+	return append(all, command.YesFlag("switch dual authorization on"))
+}
+
+func keyPolicyCommands(s command.Streams) *urfave.Command {
+	return &urfave.Command{
+		Name:  "key-policy",
+		Usage: "Manage the policies of a key: rotation and dual authorization",
+		Subcommands: []*urfave.Command{
+			{
+				Name:        "show",
+				Usage:       "Show the policies of a key",
+				ArgsUsage:   "KEY",
+				Description: "Example:\n   tumbler kms key-policy show orders",
+				Flags:       flags(),
+				Action:      command.Action(s, showKeyPolicies),
+			},
+			{
+				Name:      "set",
+				Usage:     "Set policies of a key",
+				ArgsUsage: "KEY",
+				Description: "A policy whose flag is missing does not change. The cluster rotates the key when its current version has the age of --rotation.\n\n" +
+					"Dual authorization can never be switched off for a key. To delete such a key, one API key runs `tumbler kms key set-for-deletion`, " +
+					"and another one deletes it.\n\n" +
+					"Examples:\n   tumbler kms key-policy set orders --rotation 3\n   tumbler kms key-policy set orders --dual-auth-delete on",
+				Flags:  flags(policyFlags(rotationPolicy, dualAuthPolicy)...),
+				Action: command.Action(s, setKeyPolicies),
+			},
+		},
+	}
+}
+
+// readKeyPolicies reads the flags of a key's policies.
+func readKeyPolicies(i *command.Invocation) (p client.KeyPolicies, err error) {
+	rotation, err := rotationPolicy.read(i)
+	if err != nil {
+		return p, err
+	}
+	if rotation != nil {
+		p.Rotation = &client.RotationPolicy{Enabled: rotation.Enabled, Months: rotation.Attributes.Months}
+	}
+	dualAuth, err := dualAuthPolicy.read(i)
+	if dualAuth != nil {
+		p.DualAuthDelete = &client.DualAuthPolicy{Enabled: dualAuth.Enabled}
+	}
+	return p, err
+}
+
+// confirmDualAuth asks before the command switches dual authorization on. keys says for which.
+func confirmDualAuth(i *command.Invocation, keys string) error {
+	if i.String(dualAuthPolicy.flag, "") != on {
+		return nil
+	}
+	return i.Confirm("Switch dual authorization on for %s?\nA key keeps it forever, and two API keys must agree to delete the key.", keys)
+}
+
+func setKeyPolicies(ctx context.Context, i *command.Invocation) error {
+	policies, err := readKeyPolicies(i)
+	if err != nil {
+		return err
+	}
+	if policies == (client.KeyPolicies{}) {
+		return i.UsageErrorf("give --rotation, --dual-auth-delete, or both")
+	}
+	kms, id, err := keyToChange(ctx, i, false)
+	if err != nil {
+		return err
+	}
+	if err := confirmDualAuth(i, "key "+id); err != nil {
+		return err
+	}
+	if err := kms.SetKeyPolicies(ctx, id, policies); err != nil {
+		return err
+	}
+	key, err := changedKey(ctx, kms, id)
+	if err != nil {
+		return err
+	}
+	i.Infof("OK")
+	return printKeyPolicies(i, key)
+}
+
+func showKeyPolicies(ctx context.Context, i *command.Invocation) error {
+	// The key has more than KMS.KeyPolicies returns: the next rotation, and the first authorization.
+	key, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.Key, error) { return kms.Metadata(ctx, key) })
+	if err != nil {
+		return err
+	}
+	return printKeyPolicies(i, key)
+}
+
+func printKeyPolicies(i *command.Invocation, k client.Key) error {
+	return i.PrintResult(k.KeyPolicies, func(w io.Writer) { printFields(w, policyFields(k)...) })
+}
+
+func hasDualAuth(k client.Key) bool { return k.DualAuthDelete != nil && k.DualAuthDelete.Enabled }
+
+// policyFields returns the policies of a key, for printFields.
+func policyFields(k client.Key) []string {
+	rotation, next, dualAuth, authorized := off, "", off, ""
+	if r := k.Rotation; r != nil && r.Enabled {
+		rotation = rotationPolicy.format(client.PolicyAttributes{Months: r.Months})
+		if r.Next != nil {
+			next = formatDate(r.Next)
+		}
+	}
+	if hasDualAuth(k) {
+		dualAuth, authorized = on, "no"
+		if d := k.DualAuthDelete; d.SetForDeletion {
+			authorized = "until " + formatDate(d.Expiration) + " by " + command.DashIfEmpty(d.AuthorizedBy)
+		}
+	}
+	return []string{"Rotation", rotation, "Next rotation", next, "Dual authorization", dualAuth, "Set for deletion", authorized}
+}
+
+func instancePolicyCommands(s command.Streams) *urfave.Command {
+	return &urfave.Command{
+		Name:  "instance-policy",
+		Usage: "Manage the policies of the instance: new keys, networks, metrics",
+		Subcommands: []*urfave.Command{
+			{
+				Name:        "show",
+				Usage:       "Show the policies of the instance",
+				Description: "This needs the role Manager for the whole instance.\n\nExample:\n   tumbler kms instance-policy show",
+				Flags:       flags(),
+				Action:      kmsAction(s, showInstancePolicies),
+			},
+			{
+				Name:  "set",
+				Usage: "Set policies of the instance",
+				Description: "A policy whose flag is missing does not change. New keys inherit --rotation and --dual-auth-delete; existing keys keep their policies.\n\n" +
+					"--allowed-ip and --allowed-network hold for every call with an API key, and for the web pages. A value that would shut out this machine is rejected.\n\n" +
+					"Examples:\n   tumbler kms instance-policy set --rotation 6 --metrics on\n" +
+					"   tumbler kms instance-policy set --allowed-ip 10.1.0.0/16,192.0.2.7\n" +
+					"   tumbler kms instance-policy set --key-create-import-access import_root_key,enforce_token",
+				Flags:  flags(policyFlags(instancePolicies...)...),
+				Action: command.Action(s, setInstancePolicies),
+			},
+		},
+	}
+}
+
+func setInstancePolicies(ctx context.Context, i *command.Invocation) error {
+	var changes []client.InstancePolicy
+	for _, p := range instancePolicies {
+		data, err := p.read(i)
+		if err != nil {
+			return err
+		}
+		if data != nil {
+			changes = append(changes, client.InstancePolicy{Type: p.kind, Data: *data})
+		}
+	}
+	if len(changes) == 0 {
+		return i.UsageErrorf("give the flag of at least one policy")
+	}
+	kms, err := i.KMSClient(ctx)
+	if err != nil {
+		return err
+	}
+	if err := confirmDualAuth(i, "all new keys"); err != nil {
+		return err
+	}
+	if err := kms.SetInstancePolicies(ctx, changes...); err != nil {
+		return err
+	}
+	return i.PrintOK(map[string]any{"policies": changes}, "The policies were set. `tumbler kms instance-policy show` shows all.")
+}
+
+func showInstancePolicies(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
+	set, err := kms.InstancePolicies(ctx)
+	if err != nil {
+		return err
+	}
+	return i.PrintResult(map[string]any{"policies": set}, func(w io.Writer) {
+		byKind := map[string]client.PolicyData{}
+		for _, p := range set {
+			byKind[p.Type] = p.Data
+		}
+		t := command.NewTable("POLICY", "VALUE")
+		for _, p := range instancePolicies {
+			t.AddRow(p.flag, p.describe(byKind[p.kind]))
+		}
+		t.Print(w)
+	})
+}

@@ -1,0 +1,104 @@
+package kms
+
+import (
+	"context"
+	"encoding/base64"
+	"io"
+	"strings"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+func wrap(ctx context.Context, i *command.Invocation) error {
+	random, path := i.Bool("random"), i.String("plaintext-out", "")
+	switch {
+	case i.Has("in") == random:
+		return i.UsageErrorf("give the data with --in FILE, or use --random")
+	case path != "" && !random:
+		return i.UsageErrorf("--plaintext-out can only be used with --random")
+	case random && path == "" && !i.JSON:
+		return i.UsageErrorf("--random needs --plaintext-out FILE or --output json: otherwise the random bytes would be lost")
+	}
+	data, err := readInput(i, "in")
+	if err != nil {
+		return err
+	}
+	defer clear(data)
+	file, err := command.CreateSecretFile(path)
+	if err != nil {
+		return err
+	}
+	defer file.Cleanup()
+	wrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
+		return kms.Wrap(ctx, key, data, i.StringSlice("aad")...)
+	})
+	if err != nil {
+		return err
+	}
+	if path != "" {
+		if err := file.WriteSecret(string(wrapped.Plaintext)); err != nil {
+			return err
+		}
+		wrapped.Plaintext = nil
+	}
+	return i.PrintResult(wrapped, func(w io.Writer) { command.PrintLine(w, "%s", wrapped.Ciphertext) })
+}
+
+// readCiphertext returns what wrap returned, from the file of --in or from standard input.
+func readCiphertext(i *command.Invocation) (string, error) {
+	ciphertext, err := readInput(i, "in")
+	if !i.Has("in") {
+		ciphertext, err = readFile(i, "-")
+	}
+	if err != nil {
+		return "", err
+	}
+	text := strings.TrimSpace(string(ciphertext))
+	if _, err := base64.StdEncoding.DecodeString(text); err != nil || text == "" {
+		return "", i.UsageErrorf("the input is not the base64 text that wrap returned")
+	}
+	return text, nil
+}
+
+func unwrap(ctx context.Context, i *command.Invocation) error {
+	text, err := readCiphertext(i)
+	if err != nil {
+		return err
+	}
+	path := i.String("out", "")
+	file, err := command.CreateSecretFile(path)
+	if err != nil {
+		return err
+	}
+	defer file.Cleanup()
+	unwrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
+		return kms.Unwrap(ctx, key, text, i.StringSlice("aad")...)
+	})
+	if err != nil {
+		return err
+	}
+	defer clear(unwrapped.Plaintext)
+	if path != "" {
+		if err := file.WriteSecret(string(unwrapped.Plaintext)); err != nil {
+			return err
+		}
+		unwrapped.Plaintext = nil
+		return i.PrintOK(unwrapped)
+	}
+	return i.PrintResult(unwrapped, func(w io.Writer) { _, _ = w.Write(unwrapped.Plaintext) })
+}
+
+func rewrap(ctx context.Context, i *command.Invocation) error {
+	ciphertext, err := readCiphertext(i)
+	if err != nil {
+		return err
+	}
+	wrapped, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.WrapResult, error) {
+		return kms.Rewrap(ctx, key, ciphertext, i.StringSlice("aad")...)
+	})
+	if err != nil {
+		return err
+	}
+	return i.PrintResult(wrapped, func(w io.Writer) { command.PrintLine(w, "%s", wrapped.Ciphertext) })
+}
