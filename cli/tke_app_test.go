@@ -183,8 +183,8 @@ const (
 func newCustodians(t *testing.T) *realCluster {
 	t.Helper()
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
-	for description, first := range map[string]byte{"Alice's part": 1, "Bob's part": 70} {
-		if _, err := p.workstationDir().AddKeyPart(description, partValue(first), partPassword); err != nil {
+	for n, description := range []string{"Alice's part", "Bob's part"} { // in this order, because tests name them by their KEYNUMs
+		if _, err := p.workstationDir().AddKeyPart(description, partValue([]byte{1, 70}[n]), partPassword); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -573,7 +573,9 @@ func TestAStepGoesOnAfterCtrlC(t *testing.T) {
 func TestLivePage(t *testing.T) {
 	p := newCustodians(t)
 	b := p.openApp()
-	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, b.origin()+"/live", nil)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, b.origin()+"/live", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
