@@ -19,7 +19,7 @@ func (c *testService) encryptFor(token kms.ImportToken, key []byte, old bool) ([
 	c.t.Helper()
 	encryptKey, encryptNonce, algorithm := kp.EncryptKey, kp.EncryptNonce, kms.AlgorithmSHA256
 	if old {
-		encryptKey, encryptNonce, algorithm = kp.EncryptKeyWithSHA1, kp.EncryptNonceWithCBCPAD, kms.AlgorithmSHA1
+		encryptKey, encryptNonce, algorithm = kp.EncryptKeyWithSHA1, kp.EncryptNonceWithCBCPAD, kms.AlgorithmSHA1 //nolint:staticcheck // existing programs use SHA-1
 	}
 	encode := base64.StdEncoding.EncodeToString
 	decode := func(text string) []byte {

@@ -146,7 +146,7 @@ func seal(token *kp.ImportTokenKeyResponse) sealed {
 
 // sealSHA1 encrypts new material with RSA-OAEP and SHA-1, and the nonce with AES-CBC.
 func sealSHA1(token *kp.ImportTokenKeyResponse) sealed {
-	return sealWith(token, kp.EncryptKeyWithSHA1, kp.EncryptNonceWithCBCPAD)
+	return sealWith(token, kp.EncryptKeyWithSHA1, kp.EncryptNonceWithCBCPAD) //nolint:staticcheck // existing programs use SHA-1
 }
 
 func sealWith(token *kp.ImportTokenKeyResponse, key func(string, string) (string, error), nonce func(string, string, string) (string, string, error)) sealed {
