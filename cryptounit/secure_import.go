@@ -103,21 +103,31 @@ func (u *Unit) OpenImport(key KeyBlob, e EncryptedImport) (m *HiddenMaterial, er
 // provesKnowledgeOf reports whether root is an AES key that has encrypted the nonce. It encrypts the nonce again and compares the results, so that no padding is
 // checked.
 func (e EncryptedImport) provesKnowledgeOf(root []byte) bool {
+	want, err := encryptNonce(root, e.Nonce, e.IV)
+	return err == nil && subtle.ConstantTimeCompare(want, e.EncryptedNonce) == 1
+}
+
+// gcmIVSize is the size in bytes of an iv for AES-GCM.
+const gcmIVSize = 12
+
+// encryptNonce returns EncryptedImport.EncryptedNonce.
+func encryptNonce(root, nonce, iv []byte) ([]byte, error) {
 	block, err := aes.NewCipher(root)
 	if err != nil {
-		return false
+		return nil, err
 	}
-	gcm, err := cipher.NewGCM(block)
-	var want []byte
-	switch {
-	case err == nil && len(e.IV) == gcm.NonceSize():
-		want = gcm.Seal(nil, e.IV, e.Nonce, nil)
-	case len(e.IV) == aes.BlockSize:
-		padding := aes.BlockSize - len(e.Nonce)%aes.BlockSize
-		want = append(bytes.Clone(e.Nonce), bytes.Repeat([]byte{byte(padding)}, padding)...)
-		cipher.NewCBCEncrypter(block, e.IV).CryptBlocks(want, want)
-	default:
-		return false
+	switch len(iv) {
+	case gcmIVSize:
+		gcm, err := cipher.NewGCM(block)
+		if err != nil {
+			return nil, err
+		}
+		return gcm.Seal(nil, iv, nonce, nil), nil
+	case aes.BlockSize:
+		padding := aes.BlockSize - len(nonce)%aes.BlockSize
+		out := append(bytes.Clone(nonce), bytes.Repeat([]byte{byte(padding)}, padding)...)
+		cipher.NewCBCEncrypter(block, iv).CryptBlocks(out, out)
+		return out, nil
 	}
-	return subtle.ConstantTimeCompare(want, e.EncryptedNonce) == 1
+	return nil, errorf(ErrNotAuthentic, "the iv has %d bytes", len(iv))
 }
