@@ -102,6 +102,16 @@ keys:
   # The networks that the policy allowedNetwork calls private.
   # private_networks: [127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "::1/128", "fc00::/7"]
 
+# Connections to keystores outside of the cluster: see docs/keystores.md. All operational nodes need the same values.
+# keystores:
+#   # The certificates of the CAs that verify a keystore without a CA of its own. Default: the CAs of the system.
+#   ca: /etc/tumbler/keystores-ca.pem
+#   # Whether a keystore on this machine may have an endpoint with http://. All others need https://. Default: false.
+#   plain_http_on_loopback: false
+#   # The PKCS #11 libraries that keystores may name. A library runs inside the node, and needs the program of `make cards`.
+#   pkcs11_modules:
+#     softhsm: /usr/lib/softhsm/libsofthsm2.so
+
 # Systems that get every new notification, at most 8. Any node may have to send them, so all nodes need the same ones: see
 # docs/notifications.md. Default: none.
 # webhooks:

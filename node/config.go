@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"net"
 	"net/netip"
 	"path/filepath"
@@ -50,6 +51,8 @@ type Config struct {
 	Rewrap   Rewrap   `yaml:"rewrap"`
 	Keys     Keys     `yaml:"keys"`
 	Log      Log      `yaml:"log"`
+	// Keystores configures the connections to keystores outside of the cluster.
+	Keystores Keystores `yaml:"keystores"`
 	// Backup makes the node write backups by itself. Default: it writes none.
 	Backup *Backup `yaml:"backup,omitempty"`
 	// OIDC lets people sign in to the web pages with an OpenID provider. Default: only with API keys.
@@ -370,7 +373,7 @@ func (c Config) clusterAddress() string {
 
 // ResolvePaths returns the configuration with absolute paths. Relative ones are relative to dir.
 func (c Config) ResolvePaths(dir string) Config {
-	paths := []*string{&c.DataDir, &c.TLS.CA, &c.TLS.Cert, &c.TLS.Key, &c.Sealing.KeyFile}
+	paths := []*string{&c.DataDir, &c.TLS.CA, &c.TLS.Cert, &c.TLS.Key, &c.Sealing.KeyFile, &c.Keystores.CA}
 	c.Webhooks = slices.Clone(c.Webhooks)
 	for i := range c.Webhooks {
 		paths = append(paths, &c.Webhooks[i].SecretFile, &c.Webhooks[i].CA)
@@ -384,6 +387,12 @@ func (c Config) ResolvePaths(dir string) Config {
 	for _, path := range paths {
 		if *path != "" && !filepath.IsAbs(*path) {
 			*path = filepath.Join(dir, *path)
+		}
+	}
+	c.Keystores.PKCS11Modules = maps.Clone(c.Keystores.PKCS11Modules)
+	for name, path := range c.Keystores.PKCS11Modules {
+		if !filepath.IsAbs(path) {
+			c.Keystores.PKCS11Modules[name] = filepath.Join(dir, path)
 		}
 	}
 	return c

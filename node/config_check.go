@@ -56,6 +56,7 @@ func (c Config) Validate() error {
 	v.checkRewrap(c.Rewrap)
 	v.checkKeys(c.Keys)
 	v.checkWebhooks(c.Webhooks)
+	v.checkKeystores(c.Keystores)
 	v.oneOf("log.level", c.Log.Level, "trace", "debug", "info", "warn", "error")
 	v.oneOf("log.format", c.Log.Format, "json", "text")
 	if c.OIDC != nil {
@@ -339,6 +340,9 @@ func (c Config) CheckFiles() error {
 		if path, err := filepath.Rel(c.DataDir, c.Backup.To); err == nil && filepath.IsLocal(path) {
 			problems = append(problems, &ConfigError{"backup.to", "is in data_dir, so the backups would be lost with the node: give another directory"})
 		}
+	}
+	if _, err := c.keystoreOpener(); err != nil {
+		problems = append(problems, err)
 	}
 	var wrong *cluster.ConfigError
 	if _, err := c.TLS.read(c.Number); errors.As(err, &wrong) {

@@ -1,0 +1,187 @@
+// Package kmsapi keeps managed keys in another service with the interface /api/v2. A managed key is one imported root key there, with its name as an alias. A
+// new version is a rotation of that root key, so applications unwrap old ciphertexts with the same alias.
+package kmsapi
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+
+	"tumbler/keystore"
+	"tumbler/keystore/endpoint"
+)
+
+type store struct {
+	client
+	keyRing     string
+	hpcs        bool
+	importToken *cache[importToken]
+}
+
+// Open returns a keystore of type keystore.TypeKMS. It does not use the network.
+func Open(policy endpoint.Policy, c keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {
+	api, err := policy.Parse("endpoint", c.Endpoint)
+	if err != nil {
+		return nil, err
+	}
+	token, err := policy.Parse("token endpoint", cmp.Or(c.TokenEndpoint, api.Scheme+"://"+api.Host))
+	if err != nil {
+		return nil, err
+	}
+	if strings.Trim(token.Path, "/") == "" {
+		token.Path = "/identity/token"
+	}
+	switch {
+	case c.Variant != keystore.VariantKeyProtect && c.Variant != keystore.VariantHPCS:
+		return nil, fmt.Errorf("%w: the variant must be %s or %s", keystore.ErrConfiguration, keystore.VariantKeyProtect, keystore.VariantHPCS)
+	case !endpoint.IsWord(c.Instance):
+		return nil, fmt.Errorf("%w: give the UUID of the service's instance", keystore.ErrConfiguration)
+	case credentials.Secret == "":
+		return nil, fmt.Errorf("%w: give an API key of the service", keystore.ErrConfiguration)
+	}
+	connection, err := policy.NewClient(c.CA)
+	if err != nil {
+		return nil, err
+	}
+	base := strings.TrimSuffix(strings.TrimSuffix(api.String(), "/"), "/api/v2") + "/api/v2"
+	return &store{
+		client:  client{http: connection, api: base, tokenURL: token.String(), instance: c.Instance, apiKey: credentials.Secret, bearer: newCache[string]()},
+		keyRing: c.KeyRing, hpcs: c.Variant == keystore.VariantHPCS, importToken: newCache[importToken](),
+	}, nil
+}
+
+func (s *store) Close() error {
+	s.http.Close()
+	return nil
+}
+
+func (s *store) Ping(ctx context.Context) error {
+	var answer collection[struct{}]
+	err := s.call(ctx, request{what: "listing keys", method: http.MethodGet, path: "/keys?limit=1", keyRing: s.keyRing}, &answer)
+	if r := refusalIn(err); r.status != 0 && r.Unwrap() == nil {
+		return fmt.Errorf("%w: %w", keystore.ErrConfiguration, err)
+	}
+	if err == nil && answer.Metadata.Type == "" {
+		return errOtherService
+	}
+	return err
+}
+
+func (s *store) Inspect(ctx context.Context, key keystore.Key) (keystore.Holding, error) {
+	f, err := s.find(ctx, key)
+	if err != nil {
+		return keystore.Holding{}, err
+	}
+	return f.holding(key), nil
+}
+
+// Apply reads the key again after each change, so it continues an interrupted Apply like its own.
+func (s *store) Apply(ctx context.Context, key keystore.Key) (keystore.Holding, error) {
+	const otherSteps = 5 // restore, enable, name, rotate back, and the last look
+	for range len(key.Versions) + otherSteps {
+		f, err := s.find(ctx, key)
+		if err != nil {
+			return keystore.Holding{}, err
+		}
+		key.Memo = f.memo()
+		if h := f.holding(key); h.InSync || f.foreign && key.Current().State == keystore.Active {
+			return h, nil
+		}
+		if err := s.step(ctx, key, f); err != nil {
+			return keystore.Holding{}, err
+		}
+	}
+	return keystore.Holding{}, errors.New("the key keeps changing in the keystore: find out who else changes it")
+}
+
+// step makes the next change to a key that is not in sync.
+func (s *store) step(ctx context.Context, key keystore.Key, f found) error {
+	if f.root == nil {
+		return s.create(ctx, key)
+	}
+	switch want := key.Current().State; {
+	case want == keystore.Absent:
+		return s.change(ctx, "deleting the key", http.MethodDelete, f.root, "")
+	case want == keystore.Inactive:
+		return s.change(ctx, "disabling the key", http.MethodPost, f.root, "/actions/disable")
+	case !f.exists():
+		err := s.change(ctx, "restoring the key", http.MethodPost, f.root, "/restore")
+		if refusalIn(err).code == "REQ_TOO_LATE_ERR" {
+			return s.create(ctx, key)
+		}
+		return err
+	case !slices.Contains(f.root.Aliases, key.Name):
+		return s.change(ctx, "adding the key's alias", http.MethodPost, f.root, "/aliases/"+key.Name)
+	case f.root.State != stateActive:
+		return s.change(ctx, "enabling the key", http.MethodPost, f.root, "/actions/enable")
+	}
+	return s.rotate(ctx, f, nextVersion(key, f.newest))
+}
+
+// nextVersion returns the oldest active version after newest, but no later one than the version in use.
+func nextVersion(key keystore.Key, newest uint32) keystore.Version {
+	for _, v := range key.Versions[:key.InUse] {
+		if v.Number > newest && v.State == keystore.Active {
+			return v
+		}
+	}
+	return key.Current()
+}
+
+func (s *store) change(ctx context.Context, what, method string, k *rootKey, path string) error {
+	return s.call(ctx, request{what: what, method: method, path: "/keys/" + k.ID + path}, nil)
+}
+
+// create imports the first version. No two keys have the same alias, so it cannot succeed twice.
+func (s *store) create(ctx context.Context, key keystore.Key) error {
+	const mediaType = "application/vnd.ibm.kms.key+json"
+	type newKey struct {
+		Type        string   `json:"type"`
+		Name        string   `json:"name"`
+		Description string   `json:"description"`
+		Aliases     []string `json:"aliases"`
+		Extractable bool     `json:"extractable"`
+		material
+	}
+	v := nextVersion(key, 0)
+	return s.withMaterial(ctx, v, func(m material) error {
+		body := collection[newKey]{Resources: []newKey{{mediaType, key.Name, descriptionPrefix(key) + newMark(1, v).String(), []string{key.Name}, false, m}}}
+		body.Metadata.Type, body.Metadata.Total = mediaType, 1
+		return s.call(ctx, request{what: "importing the key", method: http.MethodPost, path: "/keys", keyRing: s.keyRing, body: body}, nil)
+	})
+}
+
+// rotate adds a version, and before that its mark. Of the other marks it keeps only that of the newest version, since a key has few aliases.
+func (s *store) rotate(ctx context.Context, f found, v keystore.Version) error {
+	next, marked, kept := newMark(f.count+1, v), false, false
+	setMark := func(method string, m mark) error {
+		return s.change(ctx, "changing the alias that marks a version", method, f.root, "/aliases/"+f.root.aliasPrefix()+m.String())
+	}
+	for _, m := range f.root.aliasMarks() {
+		if m == next {
+			marked = true
+		} else if !kept && m.version == f.newest && m.count <= f.count {
+			kept = true
+		} else if err := setMark(http.MethodDelete, m); err != nil {
+			return err
+		}
+	}
+	earlier := marked // a request of an earlier Apply may still be on its way
+	err := s.withMaterial(ctx, v, func(m material) error {
+		if !marked {
+			if err := setMark(http.MethodPost, next); err != nil {
+				return err
+			}
+			marked = true
+		}
+		return s.call(ctx, request{what: "rotating the key", method: http.MethodPost, path: "/keys/" + f.root.ID + "/actions/rotate", body: m}, nil)
+	})
+	if marked && !earlier && refusalIn(err).status/100 == 4 { // the mark must not wait for a rotation by somebody else
+		return errors.Join(err, setMark(http.MethodDelete, next))
+	}
+	return err
+}

@@ -1,0 +1,201 @@
+package kmsapi
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+
+	"tumbler/keystore"
+	"tumbler/keystore/endpoint"
+)
+
+// States of a root key.
+const (
+	stateActive  = 1
+	stateDeleted = 5
+)
+
+// rootKey is the metadata of a key in the service.
+type rootKey struct {
+	ID          string
+	Description string
+	Aliases     []string
+	State       int
+	KeyVersion  struct{ ID string }
+}
+
+// A mark says which material a root key encrypts with while it has a certain number of versions. The service cannot say that itself.
+//
+// The mark of the first version is in the description. Each later one is an alias, which Apply adds before it rotates the key. So after a crash, the number of
+// versions shows whether the rotation has happened, and a version without a mark is from somebody else.
+type mark struct {
+	count   uint32 // number of versions of the root key
+	version uint32 // of the managed key
+	check   uint32 // keystore.Version.Check
+}
+
+const markFormat = "%d-v%d-%06x"
+
+func newMark(count uint32, v keystore.Version) mark {
+	return mark{count, v.Number, uint32(v.Check[0])<<16 | uint32(v.Check[1])<<8 | uint32(v.Check[2])}
+}
+
+func (m mark) String() string { return fmt.Sprintf(markFormat, m.count, m.version, m.check) }
+
+// parseMark returns the mark that follows prefix in text.
+func parseMark(text, prefix string) (m mark, ok bool) {
+	rest, ok := strings.CutPrefix(text, prefix)
+	_, err := fmt.Sscanf(rest, markFormat, &m.count, &m.version, &m.check)
+	return m, ok && err == nil && m.String() == rest
+}
+
+// isOf reports whether the mark names a version that key has.
+func (m mark) isOf(key keystore.Key) bool {
+	return m.version >= 1 && int(m.version) <= len(key.Versions) && m == newMark(m.count, key.Versions[m.version-1])
+}
+
+func descriptionPrefix(key keystore.Key) string {
+	return "Managed by Tumbler as key " + key.ID + ", mark "
+}
+func (k *rootKey) aliasPrefix() string { return "tumbler-" + k.ID + "-" }
+
+func (k *rootKey) isCopyOf(key keystore.Key) bool {
+	return k != nil && strings.HasPrefix(k.Description, descriptionPrefix(key))
+}
+
+// found is what the service has of a managed key.
+type found struct {
+	root    *rootKey // the copy, which may be deleted; nil: none
+	foreign bool     // another key has the name
+	count   uint32   // number of versions of root
+	current mark     // of the version with which root encrypts; zero: it has other material
+	newest  uint32   // the newest version of the managed key that root has
+}
+
+func (f found) exists() bool { return f.root != nil && f.root.State != stateDeleted }
+
+// memo has the id of the root key, with which Apply finds it without its aliases. It also has the id and the mark of its version, which saves a call.
+func (f found) memo() []byte {
+	if f.root == nil {
+		return nil
+	}
+	return fmt.Appendf(nil, "%s %s %s", f.root.ID, f.root.KeyVersion.ID, f.current)
+}
+
+// find reads what the service has of a key.
+func (s *store) find(ctx context.Context, key keystore.Key) (f found, err error) {
+	named, err := s.metadata(ctx, key.Name)
+	if err != nil {
+		return f, err
+	}
+	id, rest, _ := strings.Cut(string(key.Memo), " ")
+	if named.isCopyOf(key) {
+		f.root = named
+	} else if f.foreign = named != nil && named.State != stateDeleted; endpoint.IsWord(id) {
+		if f.root, err = s.metadata(ctx, id); !f.root.isCopyOf(key) {
+			f.root = nil
+		}
+	}
+	if err != nil || !f.exists() {
+		return f, err
+	}
+	if m, ok := parseMark(rest, f.root.KeyVersion.ID+" "); ok && id == f.root.ID && m.isOf(key) {
+		f.count, f.current, f.newest = m.count, m, m.version
+		return f, nil
+	}
+	if f.count, err = s.countVersions(ctx, f.root.ID); err != nil {
+		return f, err
+	}
+	marks := f.root.aliasMarks()
+	if first, ok := parseMark(f.root.Description, descriptionPrefix(key)); ok {
+		marks = append(marks, first)
+	}
+	for _, m := range marks {
+		if m.isOf(key) && m.count <= f.count {
+			if f.newest = max(f.newest, m.version); m.count == f.count {
+				f.current = m
+			}
+		}
+	}
+	return f, nil
+}
+
+func (k *rootKey) aliasMarks() (marks []mark) {
+	for _, alias := range k.Aliases {
+		if m, ok := parseMark(alias, k.aliasPrefix()); ok {
+			marks = append(marks, m)
+		}
+	}
+	return marks
+}
+
+// metadata returns nil if there is no such key.
+func (s *store) metadata(ctx context.Context, idOrAlias string) (*rootKey, error) {
+	var answer collection[rootKey]
+	err := s.call(ctx, request{what: "reading the key", method: http.MethodGet, path: "/keys/" + idOrAlias + "/metadata"}, &answer)
+	switch {
+	case refusalIn(err) == refusal{http.StatusNotFound, "KEY_NOT_FOUND_ERR"}: // any server can answer 404
+		return nil, nil
+	case err != nil:
+		return nil, err
+	case len(answer.Resources) != 1:
+		return nil, errOtherService
+	}
+	k := &answer.Resources[0]
+	if !endpoint.IsWord(k.ID) || !endpoint.IsWord(cmp.Or(k.KeyVersion.ID, "none")) {
+		return nil, errOtherService
+	}
+	return k, nil
+}
+
+func (s *store) countVersions(ctx context.Context, id string) (uint32, error) {
+	var answer collection[struct{}]
+	err := s.call(ctx, request{what: "counting the key's versions", method: http.MethodGet, path: "/keys/" + id + "/versions?limit=1&totalCount=true&allKeyStates=true"}, &answer)
+	if err == nil && answer.Metadata.All == 0 {
+		err = errOtherService
+	}
+	return answer.Metadata.All, err
+}
+
+// holding compares what was found with key. The service cannot disable or delete a single version, so only the state of the version in use counts.
+func (f found) holding(key keystore.Key) keystore.Holding {
+	h, want := keystore.Holding{Status: keystore.StatusNotPresent, Memo: f.memo()}, key.Current().State
+	named := f.exists() && slices.Contains(f.root.Aliases, key.Name)
+	if f.exists() {
+		h.ID, h.Version = f.root.ID, f.newest
+	}
+	switch {
+	case f.foreign && want != keystore.Absent, named && f.current == mark{}:
+		h.Status = keystore.StatusWrongKey
+	case named && f.root.State == stateActive:
+		h.Status = keystore.StatusActive
+	case named:
+		h.Status = keystore.StatusNotActive
+	}
+	switch {
+	case want == keystore.Absent && f.exists():
+		h.Detail = "the keystore still has the key"
+	case want == keystore.Inactive && f.exists() && f.root.State == stateActive:
+		h.Detail = "the key is still enabled in the keystore"
+	case want != keystore.Active:
+	case f.foreign:
+		h.Detail = "another key in the keystore has the alias " + key.Name + ": remove the alias there"
+	case f.root == nil:
+		h.Detail = "the keystore does not have the key"
+	case !f.exists():
+		h.Detail = "the key was deleted in the keystore"
+	case f.current == mark{}:
+		h.Detail = "the key was rotated in the keystore, and has other material"
+	case !named:
+		h.Detail = "the key has lost its alias in the keystore"
+	case f.root.State != stateActive:
+		h.Detail = "the key is disabled in the keystore"
+	case f.current.version < key.InUse:
+		h.Detail = fmt.Sprintf("the keystore uses version %d instead of %d", f.current.version, key.InUse)
+	}
+	h.InSync = h.Detail == ""
+	return h
+}
