@@ -67,7 +67,7 @@ func (f *fakeNode) serveKMS() {
 	f.mux.HandleFunc("POST /api/v2/keys/whole/actions/unwrap", func(w http.ResponseWriter, r *http.Request) { write(w, 200, client.WrapResult{}) })
 	f.mux.HandleFunc("DELETE /api/v2/keys/5d4c2a1e", func(w http.ResponseWriter, r *http.Request) {
 		k := key
-		k.State = client.KeyDestroyed
+		k.State, k.RestoreExpirationDate = client.KeyDestroyed, new(noon.AddDate(0, 0, 30))
 		write(w, 200, one(k))
 	})
 	f.mux.HandleFunc("DELETE /api/v2/keys/5d4c2a1e/purge", func(w http.ResponseWriter, r *http.Request) { write(w, 200, one(key)) })
@@ -173,6 +173,25 @@ func TestImportTakesBytesFromAFileOrStandardInput(t *testing.T) {
 	if !strings.Contains(out, `"imported": true`) || !strings.Contains(out, `"eu,legacy"`) || strings.Contains(out, "payload") {
 		t.Error(out)
 	}
+}
+
+func TestTextIsNotTakenForARootKey(t *testing.T) {
+	f := newFakeNode(t)
+	f.serveKMS()
+	create := []string{"kms", "key", "create", "--name", "legacy", "--import", "-"}
+	const inHex = "00112233445566778899aabbccddeeff"
+	for encoding, text := range map[string]string{"hex": inHex, "base64": "ABEiM0RVZneImaq7zN3u/w==\n"} {
+		f.mustExit(command.ExitUsage, "looks like "+encoding, text, create...)
+		f.mustExit(command.ExitUsage, "looks like "+encoding, text, "kms", "key", "rotate", "orders", "--import", "-")
+		f.mustRun(text, append(create, "--standard")...)
+		f.mustRun(text, append(create, "--import-encoding", "raw")...)
+		out := f.mustRun(text, "kms", "key", "restore", "orders", "--import", "-", "--import-encoding", encoding, "--output", "json")
+		if !strings.Contains(out, "ABEiM0RVZneImaq7zN3u/w==") {
+			t.Errorf("%s was not decoded: %s", encoding, out)
+		}
+	}
+	f.mustExit(command.ExitUsage, "is not in hex", "xyz", append(create, "--import-encoding", "hex")...)
+	f.mustExit(command.ExitFailed, "looks like hex", `{"name":"legacy","payload":"`+inHex+`"}`, "kms", "import", "--bulk", "-")
 }
 
 func TestWrapAndUnwrap(t *testing.T) {

@@ -31,7 +31,7 @@ func (k *KMS) Enable(ctx context.Context, idOrAlias string) error {
 	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "enable"), nil)
 }
 
-// SetForDeletion gives the first authorization to delete a key with the policy dualAuthDelete. Another API key can then delete the key within 7 days.
+// SetForDeletion gives the first authorization to delete a key with the policy dualAuthDelete. Another user can then delete the key within 7 days.
 func (k *KMS) SetForDeletion(ctx context.Context, idOrAlias string) error {
 	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "setKeyForDeletion"), nil)
 }

@@ -40,6 +40,9 @@ type Key struct {
 	Expiration     *time.Time  `json:"expirationDate,omitempty"`
 	Deleted        bool        `json:"deleted,omitempty"`
 	DeletionDate   *time.Time  `json:"deletionDate,omitempty"`
+
+	LastRotateDate        *time.Time `json:"lastRotateDate,omitempty"`
+	RestoreExpirationDate *time.Time `json:"restoreExpirationDate,omitempty"` // until when a deleted key can be restored
 	KeyPolicies
 }
 

@@ -22,7 +22,7 @@ type RotationPolicy struct {
 	Next    *time.Time `json:"nextRotationDate,omitempty"` // only in a Key
 }
 
-// DualAuthPolicy makes the deletion of a key need two API keys. Once it is enabled for a key, it stays enabled.
+// DualAuthPolicy makes the deletion of a key need two users. Once it is enabled for a key, it stays enabled.
 type DualAuthPolicy struct {
 	Enabled bool `json:"enabled"`
 

@@ -39,7 +39,7 @@ func (s *Server) showInstance(w http.ResponseWriter, r *request) (err error) {
 	if p.formPage, err = s.newFormPage(r, "instance", "Instance"); err != nil {
 		return err
 	}
-	p.Headline, p.Text = "The instance", "Only its Managers see which policies are on."
+	p.Headline, p.Text = "The instance", "Only its Managers see the policies here. Whoever may create keys sees those for new keys in that form."
 	if on := p.addPolicies(policies, seesPolicies); seesPolicies {
 		p.Headline = "The instance has " + theme.Words(on, "policy", "policies") + " switched on"
 		p.Text = "Policies hold for all programs and for these pages, whatever their roles."

@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"net/http"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -101,7 +102,7 @@ func (s *Server) showKeys(w http.ResponseWriter, r *request) (err error) {
 		return address(keysPath, "q", p.Search, "ring", p.KeyRing, "state", state, "after", after)
 	}
 	find := kms.FindOptions{Text: p.Search, Cursor: query.Get("after"), Limit: keysPerPage}
-	p.Deleted, p.Filters = link("destroyed", ""), []filter{{"All", link("", ""), p.State == ""}}
+	p.Deleted, p.Filters = link("destroyed", ""), []filter{{"Not deleted", link("", ""), p.State == ""}}
 	for _, one := range keyStates {
 		if one.value == p.State {
 			find.State = &one.state
@@ -172,6 +173,9 @@ func (s *Server) overrides(r *request, want kms.NewKey) *kms.KeyPolicyChanges {
 	return &own
 }
 
+// hexKey matches a key of 128 bits in hex. That is valid base64 too, and would become another key of 192 bits.
+var hexKey = regexp.MustCompile(`^[0-9a-fA-F]{32}$`)
+
 // material returns the key material in a form, or nil if the crypto unit is to make it. e is nil unless the material is encrypted for the import token.
 func material(r *request) (payload []byte, e *kms.Encryption, err error) {
 	decode := func(field, what string) []byte {
@@ -180,6 +184,9 @@ func material(r *request) (payload []byte, e *kms.Encryption, err error) {
 			err = cmp.Or(err, error(kms.ErrInvalidField.WithDetail("%s is not in base64", what)))
 		}
 		return data
+	}
+	if r.text("type") != "standard" && hexKey.MatchString(r.text("payload")) {
+		return nil, nil, kms.ErrInvalidField.WithDetail("the key material looks like hex, and must be in base64")
 	}
 	if r.text("payload") != "" {
 		payload = decode("payload", "the key material")

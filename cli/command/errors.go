@@ -139,6 +139,9 @@ func DescribeError(err error) JSONError {
 			e.Code = kms.Reasons[0].Code
 		}
 		e.Hint = kmsHints[e.Code]
+		if e.Code == "KEY_CREATE_IMPORT_ACCESS_ERR" && strings.Contains(kms.Error(), "without an import token") {
+			e.Hint = hintUseImportToken
+		}
 	case errors.As(err, &config):
 		e.Code, e.Hint = "configuration", connectionHint(config.Field)
 		if _, err := os.Stat(DefaultDevDir + "/env"); err == nil {

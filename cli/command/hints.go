@@ -10,26 +10,26 @@ var kmsHints = map[string]string{
 	"KEY_DELETED_ERR":       "`tumbler kms key restore KEY` restores a key within 30 days of its deletion.",
 	"KEY_ACTION_INVALID_STATE_ERR": "`tumbler kms key show KEY` shows the key's state and policies.\n" +
 		"A suspended key needs `tumbler kms key enable KEY`, and a destroyed one\n`tumbler kms key restore KEY`.",
-	"KEY_MATERIAL_MISMATCH_ERR": "Check the file of --import. To restore a deleted key, you can omit --import.",
+	"KEY_MATERIAL_MISMATCH_ERR": "Check the file of --import, and --import-encoding if it is hex or base64.\nTo restore a deleted key, you can omit --import.",
 	"KEY_PAYLOAD_REQ_ERR":       "Give the new key material with --import FILE.",
 
-	"KEY_ALIAS_NOT_UNIQUE_ERR": "`tumbler kms key show ALIAS` shows the key that has the alias.\n" +
-		"`tumbler kms alias delete KEY ALIAS` removes the alias from it.",
+	"KEY_ALIAS_NOT_UNIQUE_ERR": "All key rings share the aliases, so a key that you cannot see may have it.\n" +
+		"Choose another alias. Or, if the key is yours, remove the alias from it with\n`tumbler kms alias delete KEY ALIAS`.",
 	"TOO_MANY_ALIASES_ERR": "Remove one with `tumbler kms alias delete KEY ALIAS`.",
 
 	"NOT_DUAL_AUTH_ERR": "`tumbler kms key-policy set KEY --dual-auth-delete on` gives it the policy.",
-	"AUTHORIZATIONS_NOT_MET": "One API key runs `tumbler kms key set-for-deletion KEY`.\n" +
+	"AUTHORIZATIONS_NOT_MET": "One user runs `tumbler kms key set-for-deletion KEY`.\n" +
 		"Then another one runs `tumbler kms key delete KEY` within 7 days.",
 
 	"KEY_RING_NOT_FOUND_ERR": "`tumbler kms key-ring list` lists the key rings.\n" +
 		"`tumbler kms key-ring create RING` creates one.",
 	"KEY_RING_NOT_EMPTY_ERR": "`tumbler kms key list --all --key-ring RING` lists its keys.\n" +
-		"`tumbler kms key move KEY default` moves one; --force moves deleted ones.",
+		"`tumbler kms key move KEY default` moves one; --force moves deleted ones.\n" +
+		"Whoever has a role for default can then restore and use them.",
 	"TOO_MANY_KEY_RINGS_ERR": "Delete one with `tumbler kms key-ring delete RING`.",
 
-	"KEY_CREATE_IMPORT_ACCESS_ERR": "`tumbler kms instance-policy show` shows what is allowed.\n" +
-		"If it shows enforce_token, import root keys with --import-token.",
-	"POLICY_EXCLUDES_CALLER_ERR": "Add this machine's address, or run the command on a machine that stays allowed.",
+	"KEY_CREATE_IMPORT_ACCESS_ERR": "`tumbler kms instance-policy show` shows what is allowed.",
+	"POLICY_EXCLUDES_CALLER_ERR":   "Add this machine's address, or run the command on a machine that stays allowed.",
 	"NETWORK_NOT_ALLOWED_ERR": "Use a machine that is allowed. If there is none, administrators run\n" +
 		"`tumbler tke apikey-add`: for an hour that API key can run\n`tumbler kms instance-policy set` from anywhere.",
 
@@ -45,5 +45,8 @@ var kmsHints = map[string]string{
 	"REGISTRATION_NOT_UNIQUE_ERR": "`tumbler kms registration replace KEY CRN` gives it other settings.",
 	"REGISTRATION_NOT_FOUND_ERR":  "`tumbler kms registration list KEY` lists the key's registrations.",
 }
+
+// hintUseImportToken replaces the hint about the policy if only the import token was missing.
+const hintUseImportToken = "Import a root key with --import-token. A standard key cannot be imported."
 
 const hintNewImportToken = "Create a new one with `tumbler kms import-token create`."

@@ -19,7 +19,8 @@ type keyChange struct {
 
 	ask    func(ctx context.Context, i *command.Invocation, kms *client.KMS, id, arg string) error // may be nil
 	call   func(kms *client.KMS, ctx context.Context, id, arg string) error
-	isDone func(k client.Key, arg string) bool // whether the key needs no change; may be nil
+	isDone func(k client.Key, arg string) bool                               // whether the key needs no change; may be nil
+	warn   func(ctx context.Context, kms *client.KMS, k client.Key) []string // further lines of the result; may be nil
 
 	changed   []string // lines of the result
 	unchanged string
@@ -34,11 +35,13 @@ func withoutArg(call func(*client.KMS, context.Context, string) error) func(*cli
 func keyChanges() []keyChange {
 	return []keyChange{{
 		name: "disable", args: "KEY", usage: "Suspend a key, so that nobody can use it for now",
-		help: "A disabled root key cannot wrap, unwrap or be rotated, and a disabled standard key cannot be read. Nothing is lost.\n\n" +
+		help: "A disabled root key cannot wrap, unwrap or be rotated, and a disabled standard key cannot be read. Nothing is lost. " +
+			"You can enable it again after 30 seconds.\n\n" +
 			"Example:\n   tumbler kms key disable orders",
 		call:      withoutArg((*client.KMS).Disable),
 		isDone:    func(k client.Key, _ string) bool { return k.State == client.KeySuspended },
-		changed:   []string{"The key is disabled. `tumbler kms key enable` makes it active again."},
+		changed:   []string{"The key is disabled.", "After a wait (30 seconds by default), `tumbler kms key enable` can undo this."},
+		warn:      warnOfRegistrations,
 		unchanged: "The key is already disabled",
 	}, {
 		name: "enable", args: "KEY", usage: "Make a disabled key active again",
@@ -50,11 +53,11 @@ func keyChanges() []keyChange {
 	}, {
 		name: "set-for-deletion", args: "KEY", usage: "Give the first of two authorizations to delete a key",
 		help: "This is for a key with dual authorization (see `tumbler kms key-policy set`). The key still works. " +
-			"Another API key with the role Manager can delete it within 7 days.\n\n" +
+			"Another user with the role Manager can delete it within 7 days.\n\n" +
 			"Example:\n   tumbler kms key set-for-deletion orders --api-key-file alice.key\n   tumbler kms key delete orders --api-key-file bob.key",
 		call:      withoutArg((*client.KMS).SetForDeletion),
 		isDone:    func(k client.Key, _ string) bool { return hasDualAuth(k) && k.DualAuthDelete.SetForDeletion },
-		changed:   []string{"The key is set for deletion, and still works.", "Another API key can delete it within 7 days, with `tumbler kms key delete`."},
+		changed:   []string{"The key is set for deletion, and still works.", "Another user can delete it within 7 days, with `tumbler kms key delete`."},
 		unchanged: "The key is already set for deletion",
 	}, {
 		name: "unset-for-deletion", args: "KEY", usage: "Withdraw the first authorization to delete a key",
@@ -139,7 +142,26 @@ func (c keyChange) run(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	if c.warn != nil && !i.JSON {
+		return i.PrintOK(key, slices.Concat(c.changed, c.warn(ctx, kms, key))...)
+	}
 	return i.PrintOK(key, c.changed...)
+}
+
+// warnOfRegistrations says that resources need a key that was disabled. The command does not ask first: disabling is for emergencies, and can be undone.
+func warnOfRegistrations(ctx context.Context, kms *client.KMS, k client.Key) []string {
+	if k.Extractable {
+		return nil
+	}
+	const see = "See `tumbler kms registration list KEY`."
+	_, total, err := kms.Registrations(ctx, client.RegistrationOptions{Key: k.ID, Limit: 1})
+	switch {
+	case err != nil:
+		return []string{"Warning: could not read whether registered resources need the key.", see}
+	case total > 0:
+		return []string{"Warning: " + command.Plural(total, "registered resource") + " cannot use the key now.", see}
+	}
+	return nil
 }
 
 const nothingChanged = ": nothing was changed."

@@ -3,6 +3,7 @@ package kms
 import (
 	"bufio"
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -142,6 +143,9 @@ func decodeBulk(raw []byte) (client.BulkKey, error) {
 	if l.Payload != nil && len(l.Payload) == 0 {
 		return client.BulkKey{}, errors.New("the payload is empty: omit it, and a crypto unit creates the key material")
 	}
+	if !l.Extractable && len(l.Payload) == 24 && hexText.MatchString(base64.StdEncoding.EncodeToString(l.Payload)) { // 32 hex digits are valid base64 too
+		return client.BulkKey{}, errors.New("the payload looks like hex, and must be base64: convert it with `xxd -r -p | base64`")
+	}
 	if l.Name == "" {
 		return client.BulkKey{}, errors.New("the key has no name")
 	}
@@ -165,7 +169,9 @@ func sendBulk(ctx context.Context, kms *client.KMS, keys []client.BulkKey, first
 	}
 	if err != nil {
 		remedy := "correct the problem, and continue"
-		if kmsError := new(client.KMSError); errors.As(err, &kmsError) && kmsError.Status == http.StatusForbidden {
+		if needsKeyRing(err, keys[0].KeyRing) {
+			remedy = "give --key-ring RING (`tumbler kms key-ring list` lists yours), and continue"
+		} else if hasStatus(err, http.StatusForbidden) {
 			remedy = "the API key has no permission for this. Continue with another API key, and"
 		}
 		return fmt.Errorf("%s: %w. No key of these lines was created: %s with --from %d", lines, err, remedy, first)

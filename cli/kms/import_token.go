@@ -92,6 +92,7 @@ func retrieveImportToken(ctx context.Context, i *command.Invocation, kms *client
 func importFlags(usage string) []urfave.Flag {
 	return []urfave.Flag{
 		command.StringFlag("import", usage+"; - is standard input"),
+		command.StringFlag(flagEncoding, "`ENCODING` of the file of --import: raw (the default), hex or base64"),
 		command.BoolFlag("import-token", "encrypt the key material of a root key here, so that only a crypto unit can read it. "+
 			"This retrieves the import token, or replaces it if it is expired or used up"),
 		command.StringFlag("encrypted-nonce", "the key material is already encrypted for the import token, and this is its encrypted nonce in `BASE64`"),
@@ -100,11 +101,11 @@ func importFlags(usage string) []urfave.Flag {
 	}
 }
 
-// readMaterial reads the flags of importFlags. The payload is nil without --import. The caller must clear it.
-func readMaterial(i *command.Invocation) (payload []byte, e client.Encryption, err error) {
+// readMaterial reads the flags of importFlags. The payload is nil without --import. The caller must clear it. isRoot says that it is known to be for a root key.
+func readMaterial(i *command.Invocation, isRoot bool) (payload []byte, e client.Encryption, err error) {
 	err = cmp.Or(i.CheckRequires("import-token", "import"), i.CheckRequires("encrypted-nonce", "import"),
 		i.CheckRequires("encrypted-nonce", "iv"), i.CheckRequires("iv", "encrypted-nonce"), i.CheckRequires("encryption-algorithm", "encrypted-nonce"),
-		i.CheckExclusive("import-token", "encrypted-nonce"))
+		i.CheckRequires(flagEncoding, "import"), i.CheckExclusive("import-token", "encrypted-nonce"))
 	if err != nil {
 		return nil, e, err
 	}
@@ -116,7 +117,9 @@ func readMaterial(i *command.Invocation) (payload []byte, e client.Encryption, e
 		}
 		e = client.Encryption{Algorithm: cmp.Or(i.String("encryption-algorithm", ""), client.OAEPWithSHA256), EncryptedNonce: nonce, IV: iv}
 	}
-	payload, err = readInput(i, "import")
+	if payload, err = readInput(i, "import"); err == nil && payload != nil {
+		payload, err = decodeMaterial(i, payload, isRoot)
+	}
 	if n := len(payload); err == nil && i.Bool("import-token") && n != 16 && n != 24 && n != 32 { // before the token is touched
 		clear(payload)
 		return nil, e, i.UsageErrorf("the key material has %s, and a root key needs 16, 24 or 32", command.Plural(n, "byte"))

@@ -41,9 +41,10 @@ func keyCommands(s command.Streams) *urfave.Command {
 			{
 				Name:  "list",
 				Usage: "List keys",
-				Description: "A second table shows the key rings, policies and registrations of the keys that have any.\n\n" +
+				Description: "A second table shows the key rings, policies and registrations of the keys that have any, and the dates that --filter asks about.\n\n" +
 					"A filter has conditions that are separated by spaces: state=1,2 (1 active, 2 suspended, 3 deactivated, 5 destroyed), extractable=true, " +
-					"and creationDate, expirationDate, lastRotateDate, lastUpdateDate or deletionDate with gt, gte, lt or lte.\n\n" +
+					"and creationDate, expirationDate, lastRotateDate, lastUpdateDate or deletionDate with gt, gte, lt or lte. " +
+					"A day without a time, such as creationDate=2026-01-31, is that whole day in UTC.\n\n" +
 					"Examples:\n   tumbler kms key list --search orders\n" +
 					"   tumbler kms key list --key-ring shop --filter 'state=1 creationDate=lt:\"2026-01-01T00:00:00Z\"'",
 				Flags: flags(append(pageFlags("keys"),
@@ -65,9 +66,9 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Name:      "delete",
 				Usage:     "Delete a key, so that data under it cannot be unwrapped",
 				ArgsUsage: "KEY",
-				Description: "You can restore the key within 30 days, unless it is purged. Its aliases are free for other keys at once.\n\n" +
+				Description: "You can restore the key from 30 seconds to 30 days after the deletion, unless it is purged. Its aliases are free for other keys at once.\n\n" +
 					"A key with registrations needs --force. If a registration prevents the deletion, delete that first. " +
-					"A key with dual authorization needs `tumbler kms key set-for-deletion` by another API key first, also with --force.\n\n" +
+					"A key with dual authorization needs `tumbler kms key set-for-deletion` by another user first, also with --force.\n\n" +
 					"Example:\n   tumbler kms key delete orders --yes",
 				Flags:  flags(command.YesFlag("delete the key"), command.BoolFlag("force", "delete the key even if resources are registered that need it")),
 				Action: command.Action(s, deleteKey),
@@ -162,7 +163,7 @@ func createKey(ctx context.Context, i *command.Invocation) error {
 	if request.Policies, err = readKeyPolicies(i); err != nil {
 		return err
 	}
-	material, encryption, err := readMaterial(i)
+	material, encryption, err := readMaterial(i, !request.Extractable)
 	if err != nil {
 		return err
 	}
@@ -178,11 +179,19 @@ func createKey(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	key, err := kms.Create(ctx, request)
+	if needsKeyRing(err, request.KeyRing) {
+		return fmt.Errorf("%w. Give --key-ring RING: `tumbler kms key-ring list` lists yours", err)
+	}
 	if err != nil {
 		return err
 	}
 	key.Payload = nil
 	return i.PrintOK(key, append([]string{"ID:    " + key.ID, "Name:  " + key.Name}, keyRemarks(key)...)...)
+}
+
+// needsKeyRing reports whether a new key was rejected because no key ring was given, and the caller's roles are for other key rings than the default one.
+func needsKeyRing(err error, given string) bool {
+	return given == "" && client.HasReason(err, "FORBIDDEN_ERR") && strings.Contains(err.Error(), `key ring "`+client.DefaultKeyRing+`"`)
 }
 
 func deleteKey(ctx context.Context, i *command.Invocation) error {
@@ -203,7 +212,8 @@ func deleteKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	return i.PrintOK(key, "The key was deleted.")
+	return i.PrintOK(key, "The key was deleted.", "After a wait (30 seconds by default), `tumbler kms key restore` can undo this",
+		"until "+formatDate(key.RestoreExpirationDate)+", unless the key is purged.")
 }
 
 func purgeKey(ctx context.Context, i *command.Invocation) error {
@@ -229,7 +239,7 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 	if i.String("import", "") == "-" && i.String("ciphertext", "") == "-" {
 		return i.UsageErrorf("--import and --ciphertext cannot both be standard input")
 	}
-	material, encryption, err := readMaterial(i)
+	material, encryption, err := readMaterial(i, i.Bool("import-token")) // the cluster checks the key material of a root key
 	if err != nil {
 		return err
 	}

@@ -33,12 +33,14 @@ func keyRingCommands(s command.Streams) *urfave.Command {
 				Action:      kmsAction(s, listKeyRings),
 			},
 			{
-				Name:        "delete",
-				Usage:       "Delete a key ring that has no keys",
-				ArgsUsage:   "RING",
-				Description: "This deletes no key. `tumbler kms key move` takes a key out of the key ring.\n\nExample:\n   tumbler kms key-ring delete shop --force",
-				Flags:       flags(command.BoolFlag("force", "move its deleted keys to the key ring default")),
-				Action:      kmsAction(s, deleteKeyRing),
+				Name:      "delete",
+				Usage:     "Delete a key ring that has no keys",
+				ArgsUsage: "RING",
+				Description: "This deletes no key. `tumbler kms key move` takes a key out of the key ring.\n\n" +
+					"--force moves its deleted keys to the key ring default. Whoever has a role for default can then restore and use them, as far as that role allows. " +
+					"To prevent that, purge them first.\n\nExample:\n   tumbler kms key-ring delete shop --force",
+				Flags:  flags(command.BoolFlag("force", "move its deleted keys to the key ring default, whose roles can then restore and use them")),
+				Action: kmsAction(s, deleteKeyRing),
 			},
 		},
 	}
@@ -51,6 +53,10 @@ func createKeyRing(ctx context.Context, i *command.Invocation, kms *client.KMS) 
 
 func deleteKeyRing(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
 	err := kms.DeleteKeyRing(ctx, i.Args[0], i.Bool("force"))
+	if err == nil && i.Bool("force") {
+		return i.PrintOK(client.Result{}, "The key ring was deleted. Any deleted keys of it are now in the key ring default.",
+			"Whoever has a role for default can restore and use them, if the role allows it.")
+	}
 	return printChange(i, err, "KEY_RING_NOT_FOUND_ERR", "The key ring was deleted.", "There is no such key ring")
 }
 

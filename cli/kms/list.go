@@ -59,7 +59,7 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	deleted, allRegistrations := 0, 0
-	if !i.Bool("all") && !i.JSON && !strings.Contains(options.Filter, "state=") {
+	if !i.Bool("all") && !i.JSON && !strings.Contains(options.Filter, "state=") && !strings.Contains(options.Filter, "deletionDate=") { // these find deleted keys
 		options.Limit, options.Offset, options.States = 1, 0, []int{client.KeyDestroyed}
 		if _, deleted, err = kms.ListAndCount(ctx, options); err != nil {
 			return err
@@ -77,7 +77,7 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 			t.AddRow(k.ID, k.Name, keyType(k), keyState(k.State))
 		}
 		t.Print(w)
-		printRemarks(w, keys, registrations)
+		printRemarks(w, keys, registrations, options.Filter)
 		if len(registrations) < allRegistrations {
 			command.PrintLine(w, "Some registrations are not counted: see `tumbler kms registration list KEY`.")
 		}
@@ -88,23 +88,46 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 	})
 }
 
-// printRemarks prints the key rings, policies and registrations of those keys that have any. They do not fit into the table of all keys.
-func printRemarks(w io.Writer, keys []client.Key, registrations []client.Registration) {
+// filteredDates returns the dates of a key that a filter asks about.
+func filteredDates(k client.Key, filter string) (remarks []string) {
+	for _, d := range []struct {
+		property, label string
+		date            *time.Time
+	}{
+		{"creationDate", "Created", k.CreationDate}, {"lastUpdateDate", "Updated", k.LastUpdateDate}, {"lastRotateDate", "Rotated", k.LastRotateDate},
+		{"expirationDate", "Expires", k.Expiration}, {"deletionDate", "Deleted", k.DeletionDate},
+	} {
+		if strings.Contains(filter, d.property+"=") {
+			remarks = append(remarks, d.label+": "+formatDate(d.date))
+		}
+	}
+	return remarks
+}
+
+// printRemarks prints the filtered dates, key rings, policies and registrations of those keys that have any. They do not fit into the table of all keys.
+func printRemarks(w io.Writer, keys []client.Key, registrations []client.Registration, filter string) {
+	named := map[string]int{}
+	for _, k := range keys {
+		named[k.Name]++
+	}
 	byKey := map[string][]client.Registration{}
 	for _, r := range registrations {
 		byKey[r.KeyID] = append(byKey[r.KeyID], r)
 	}
-	t, empty := command.NewTable("ID", "REMARKS"), true
+	t, empty := command.NewTable("NAME", "REMARKS"), true
 	for _, k := range keys {
-		remarks := keyRemarks(k)
+		if named[k.Name] > 1 {
+			k.Name += " " + k.ID
+		}
+		remarks := append(filteredDates(k, filter), keyRemarks(k)...)
 		if count := countRegistrations(byKey[k.ID]); count != "" {
 			remarks = append(remarks, "Registrations: "+count)
 		}
 		for n, remark := range remarks {
 			if n > 0 {
-				k.ID = ""
+				k.Name = ""
 			}
-			t.AddRow(k.ID, remark)
+			t.AddRow(k.Name, remark)
 			empty = false
 		}
 	}

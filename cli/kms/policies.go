@@ -1,11 +1,10 @@
 package kms
 
 import (
-	"cmp"
 	"context"
+	"fmt"
 	"io"
 	"net/netip"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -40,31 +39,11 @@ var (
 		format: func(a client.PolicyAttributes) string { return "every " + command.Plural(a.Months, "month") },
 	}
 	dualAuthPolicy = policy{
-		kind: client.PolicyDualAuthDelete, flag: "dual-auth-delete", usage: "`on|off`: whether two API keys must agree to delete a key", want: on, parse: isOn,
+		kind: client.PolicyDualAuthDelete, flag: "dual-auth-delete", usage: "`on|off`: whether two users (API keys, or people signed in with OpenID) must agree to delete a key", want: on, parse: isOn,
 	}
 )
 
 var instancePolicies = []policy{rotationPolicy, dualAuthPolicy, {
-	kind: client.PolicyAccess, flag: "key-create-import-access", want: "a list of " + strings.Join(accessNames, ", ") + ", or none",
-	usage: "allow only what is in this `LIST`, separated by commas: create_root_key, create_standard_key, import_root_key, import_standard_key. " +
-		"With enforce_token in it, imports need an import token. none allows nothing, and off everything",
-	parse: func(value string, a *client.PolicyAttributes) bool {
-		given := command.SplitList(value)
-		for n, field := range accessFields(a) {
-			*field = new(slices.Contains(given, accessNames[n]))
-		}
-		return value == "none" || len(given) > 0 && !slices.ContainsFunc(given, func(name string) bool { return !slices.Contains(accessNames, name) })
-	},
-	format: func(a client.PolicyAttributes) string {
-		var set []string
-		for n, field := range accessFields(&a) {
-			if *field != nil && **field {
-				set = append(set, accessNames[n])
-			}
-		}
-		return cmp.Or(strings.Join(set, ", "), "none")
-	},
-}, {
 	kind: client.PolicyAllowedIP, flag: "allowed-ip", usage: "answer only calls from these `NETWORKS`, separated by commas, or off", want: "a list of networks such as 10.1.0.0/16",
 	parse: func(value string, a *client.PolicyAttributes) bool {
 		a.AllowedIP = command.SplitList(value)
@@ -87,13 +66,6 @@ var instancePolicies = []policy{rotationPolicy, dualAuthPolicy, {
 }, {
 	kind: client.PolicyMetrics, flag: "metrics", usage: "`on|off`: whether /metrics counts the calls for each key ring", want: on, parse: isOn,
 }}
-
-// accessNames are the attributes of the policy keyCreateImportAccess, in the order of accessFields.
-var accessNames = []string{"create_root_key", "create_standard_key", "import_root_key", "import_standard_key", "enforce_token"}
-
-func accessFields(a *client.PolicyAttributes) []**bool {
-	return []**bool{&a.CreateRootKey, &a.CreateStandardKey, &a.ImportRootKey, &a.ImportStandardKey, &a.EnforceToken}
-}
 
 // read returns what the policy's flag says, or nil without the flag.
 func (p policy) read(i *command.Invocation) (*client.PolicyData, error) {
@@ -143,8 +115,8 @@ func keyPolicyCommands(s command.Streams) *urfave.Command {
 				Usage:     "Set policies of a key",
 				ArgsUsage: "KEY",
 				Description: "A policy whose flag is missing does not change. The cluster rotates the key when its current version has the age of --rotation.\n\n" +
-					"Dual authorization can never be switched off for a key. To delete such a key, one API key runs `tumbler kms key set-for-deletion`, " +
-					"and another one deletes it.\n\n" +
+					"Dual authorization can never be switched off for a key. To delete such a key, one user runs `tumbler kms key set-for-deletion`, " +
+					"and another one deletes it. Two users are two API keys, or two people who are signed in with OpenID.\n\n" +
 					"Examples:\n   tumbler kms key-policy set orders --rotation 3\n   tumbler kms key-policy set orders --dual-auth-delete on",
 				Flags:  flags(policyFlags(rotationPolicy, dualAuthPolicy)...),
 				Action: command.Action(s, setKeyPolicies),
@@ -174,7 +146,7 @@ func confirmDualAuth(i *command.Invocation, keys string) error {
 	if i.String(dualAuthPolicy.flag, "") != on {
 		return nil
 	}
-	return i.Confirm("Switch dual authorization on for %s?\nA key keeps it forever, and two API keys must agree to delete the key.", keys)
+	return i.Confirm("Switch dual authorization on for %s?\nA key keeps it forever, and two users must agree to delete the key:\ntwo API keys, or two people who are signed in with OpenID.", keys)
 }
 
 func setKeyPolicies(ctx context.Context, i *command.Invocation) error {
@@ -237,6 +209,10 @@ func policyFields(k client.Key) []string {
 }
 
 func instancePolicyCommands(s command.Streams) *urfave.Command {
+	var accessFlags []urfave.Flag
+	for _, r := range accessRules {
+		accessFlags = append(accessFlags, command.StringFlag(r.flag, "`on|off`: whether "+r.usage))
+	}
 	return &urfave.Command{
 		Name:  "instance-policy",
 		Usage: "Manage the policies of the instance: new keys, networks, metrics",
@@ -255,8 +231,8 @@ func instancePolicyCommands(s command.Streams) *urfave.Command {
 					"--allowed-ip and --allowed-network hold for every call with an API key, and for the web pages. A value that would shut out this machine is rejected.\n\n" +
 					"Examples:\n   tumbler kms instance-policy set --rotation 6 --metrics on\n" +
 					"   tumbler kms instance-policy set --allowed-ip 10.1.0.0/16,192.0.2.7\n" +
-					"   tumbler kms instance-policy set --key-create-import-access import_root_key,enforce_token",
-				Flags:  flags(policyFlags(instancePolicies...)...),
+					"   tumbler kms instance-policy set --enforce-token on",
+				Flags:  flags(append(accessFlags, policyFlags(instancePolicies...)...)...),
 				Action: command.Action(s, setInstancePolicies),
 			},
 		},
@@ -274,7 +250,11 @@ func setInstancePolicies(ctx context.Context, i *command.Invocation) error {
 			changes = append(changes, client.InstancePolicy{Type: p.kind, Data: *data})
 		}
 	}
-	if len(changes) == 0 {
+	access, err := readAccessRules(i)
+	if err != nil {
+		return err
+	}
+	if len(changes)+len(access) == 0 {
 		return i.UsageErrorf("give the flag of at least one policy")
 	}
 	kms, err := i.KMSClient(ctx)
@@ -284,10 +264,22 @@ func setInstancePolicies(ctx context.Context, i *command.Invocation) error {
 	if err := confirmDualAuth(i, "all new keys"); err != nil {
 		return err
 	}
+	if len(access) > 0 {
+		changed, err := changedAccessPolicy(ctx, kms, access)
+		if err != nil {
+			return err
+		}
+		changes = append(changes, changed)
+	}
 	if err := kms.SetInstancePolicies(ctx, changes...); err != nil {
 		return err
 	}
-	return i.PrintOK(map[string]any{"policies": changes}, "The policies were set. `tumbler kms instance-policy show` shows all.")
+	set, err := kms.InstancePolicies(ctx)
+	if err != nil {
+		return fmt.Errorf("the policies were set, but reading them afterwards failed: %w", err)
+	}
+	i.Infof("OK")
+	return printInstancePolicies(i, set)
 }
 
 func showInstancePolicies(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
@@ -295,14 +287,21 @@ func showInstancePolicies(ctx context.Context, i *command.Invocation, kms *clien
 	if err != nil {
 		return err
 	}
+	return printInstancePolicies(i, set)
+}
+
+func printInstancePolicies(i *command.Invocation, set []client.InstancePolicy) error {
 	return i.PrintResult(map[string]any{"policies": set}, func(w io.Writer) {
-		byKind := map[string]client.PolicyData{}
-		for _, p := range set {
-			byKind[p.Type] = p.Data
-		}
 		t := command.NewTable("POLICY", "VALUE")
 		for _, p := range instancePolicies {
-			t.AddRow(p.flag, p.describe(byKind[p.kind]))
+			t.AddRow(p.flag, p.describe(policyOfType(set, p.kind)))
+		}
+		for _, r := range accessRules {
+			value := off
+			if r.valueIn(policyOfType(set, client.PolicyAccess)) {
+				value = on
+			}
+			t.AddRow(r.flag, value)
 		}
 		t.Print(w)
 	})

@@ -30,6 +30,13 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 	}
 	return i.PrintResult(k, func(w io.Writer) {
 		aliases, created, deleted := command.DashIfEmpty(strings.Join(k.Aliases, ", ")), "", ""
+		kind, restorable := keyType(k.Key), ""
+		if k.Imported {
+			kind += ", imported"
+		}
+		if k.RestoreExpirationDate != nil {
+			restorable = formatDate(k.RestoreExpirationDate)
+		}
 		if k.CreationDate != nil {
 			created = command.FormatTime(*k.CreationDate) + " by " + command.DashIfEmpty(k.CreatedBy)
 		}
@@ -42,7 +49,7 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 		printFields(w, slices.Concat([]string{
 			"ID", k.ID,
 			"Name", k.Name,
-			"Type", keyType(k.Key),
+			"Type", kind,
 			"State", keyState(k.State),
 			"Description", command.DashIfEmpty(k.Description),
 			"Aliases", aliases,
@@ -50,6 +57,7 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 			"Version", versionID(k.KeyVersion),
 			"Created", created,
 			"Deleted", deleted,
+			"Restorable until", restorable,
 		}, policyFields(k.Key), []string{"Registrations", countRegistrations(k.Registrations)})...)
 	})
 }

@@ -10,7 +10,7 @@ import (
 )
 
 func rotateKey(ctx context.Context, i *command.Invocation) error {
-	material, encryption, err := readMaterial(i)
+	material, encryption, err := readMaterial(i, true)
 	if err != nil {
 		return err
 	}
