@@ -99,11 +99,12 @@ type Event struct {
 	Role   string `json:"role,omitempty"`   // roles of the caller
 	Person string `json:"person,omitempty"` // the OpenID provider's id for that person
 
-	Key    string   `json:"key,omitempty"`    // id of the key. If there is no such key: the text that the caller gave
-	Keys   []string `json:"keys,omitempty"`   // ids of the keys, if the call creates several
-	Alias  string   `json:"alias,omitempty"`  // alias that the caller used for the key. For a new key: all its aliases, separated by commas
-	Detail string   `json:"detail,omitempty"` // more about the call
-	Grants []string `json:"grants,omitempty"` // roles of a new API key
+	Key      string   `json:"key,omitempty"`      // id of the key. If there is no such key: the text that the caller gave
+	Keys     []string `json:"keys,omitempty"`     // ids of the keys, if the call creates several
+	Alias    string   `json:"alias,omitempty"`    // alias that the caller used for the key. For a new key: all its aliases, separated by commas
+	Detail   string   `json:"detail,omitempty"`   // more about the call
+	Grants   []string `json:"grants,omitempty"`   // roles of a new API key
+	Networks []string `json:"networks,omitempty"` // the networks of the policy allowedIP
 
 	// Administrators has the administrators that the call adds: their names, and the first digits of their key identifiers.
 	Administrators []string `json:"administrators,omitempty"`

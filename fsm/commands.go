@@ -27,7 +27,7 @@ type Command interface {
 //   - If the command has signatures, or a time on which something depends, set verify. Add a case to checkSignatures or checkTime of
 //     reconcile.ProposalVerifier.
 //   - If only the leader may propose it, name it in reconcile.ProposalVerifier.Verify.
-//   - If it changes the record of one key and nothing else, set canGroup, so that it can share a log entry with commands of other callers.
+//   - If it is small and changes the record of one key, set canGroup, so that it can share a log entry with commands of other callers.
 //   - If a program can cause it, add a case to changedKeyIDs (package node), so that the audit log names the keys that it changes.
 //   - If a release exists that does not know the command, set level to FeatureLevel. Add 1 to FeatureLevel first, unless that was done since the release. No
 //     test notices if you forget this: nodes of the older release would stop when they read the command in the log.

@@ -33,6 +33,7 @@ type ImportToken struct {
 	Expires       Time   `cbor:"4,keyasint"`
 	MaxRetrievals uint32 `cbor:"5,keyasint"` // how often programs may get the public key
 	Retrievals    uint32 `cbor:"6,keyasint"`
+	By            string `cbor:"7,keyasint,omitempty"` // id of the API key that has made the token
 }
 
 // Policy has what all policies have in common. A policy that was never set is the zero value.

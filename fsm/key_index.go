@@ -60,7 +60,7 @@ func indexEntries(k *Key) []indexEntry {
 			entries = append(entries, entry(true, alias, minLength))
 		}
 	}
-	return append(entries, listEntries(k)...)
+	return append(entries, policyAndRegistrationEntries(k)...)
 }
 
 // textPosition returns the position of a key for its name or for an alias.

@@ -55,9 +55,10 @@ func (c *UpdateKey) apply(t *tx) error {
 		return ErrKeyRingUnknown.with("%q", c.KeyRing)
 	}
 	if c.Sync {
-		if err := t.addSyncNotification(c.Key, c.At); err != nil {
+		if err := checkSync(t.from, c.Key, c.At); err != nil {
 			return err
 		}
+		t.addNotification(Notification{At: c.At, Kind: KeySync, Key: c.Key})
 	}
 	return t.changeKey(&before, &k)
 }
@@ -72,9 +73,9 @@ func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
 	case c.State > KeySuspended:
 		return k, ErrInvalid.with("an update cannot give a key state %d", c.State)
 	case c.State == KeyActive:
-		k.State, k.Disabled = KeyActive, 0
+		k.State, k.DisabledAt = KeyActive, 0
 	case c.State == KeySuspended:
-		k.State, k.Disabled = KeySuspended, c.At
+		k.State, k.DisabledAt = KeySuspended, c.At
 	}
 	if c.KeyRing != "" {
 		k.Metadata.KeyRing = c.KeyRing
@@ -110,23 +111,25 @@ func (k *Key) RegistrationIndex(resource string) int {
 	return slices.IndexFunc(k.Registrations, func(r Registration) bool { return r.Resource == resource })
 }
 
-// MaxSyncsPerDay is how many notifications of kind KeySync the state makes in 24 hours. Without a limit, programs could replace all notifications that
-// operators have not read yet.
-const MaxSyncsPerDay = MaxNotifications / 10
+// Limits for the notifications of kind KeySync in 24 hours. Without the first, programs could replace all notifications that operators have not read yet. Without
+// the second, a caller with a role for one key could use up the first.
+const (
+	MaxSyncsPerDay       = MaxNotifications / 10
+	MaxSyncsOfAKeyPerDay = 10
 
-const day = Time(24 * time.Hour)
+	day = Time(24 * time.Hour)
+)
 
-func (t *tx) addSyncNotification(key ID, at Time) error {
-	all, err := getRecords[Notification](t.from, dbKey(prefixNotification))
-	if err != nil {
-		return err
-	}
+// CheckSync returns ErrTooManySyncs if the state would not make another notification of kind KeySync for this key.
+func (v *View) CheckSync(key ID, at Time) error { return checkSync(v.snap, key, at) }
+
+func checkSync(from reader, key ID, at Time) error {
+	all, err := getRecords[Notification](from, dbKey(prefixNotification))
 	recent := slices.DeleteFunc(all, func(n Notification) bool { return n.Kind != KeySync || at-n.At >= day })
-	if len(recent) >= MaxSyncsPerDay {
+	if len(recent) >= MaxSyncsPerDay || len(slices.DeleteFunc(recent, func(n Notification) bool { return n.Key != key })) >= MaxSyncsOfAKeyPerDay {
 		return ErrTooManySyncs
 	}
-	t.addNotification(Notification{At: at, Kind: KeySync, Key: key})
-	return nil
+	return err
 }
 
 // updateAliases makes the aliases of a key lead to it. It returns ErrAliasTaken if one of them belongs to another key that is not destroyed.
@@ -178,8 +181,8 @@ func (t *tx) aliasHolder(alias string) (holder Key, err error) {
 	return holder, err
 }
 
-// listEntries returns the entries of a key in two lists: that of the active keys which a policy rotates, and that of the keys with registrations.
-func listEntries(k *Key) (entries []indexEntry) {
+// policyAndRegistrationEntries returns the entries of a key in two more indexes: that of the active keys which a policy rotates, and that of the keys with registrations.
+func policyAndRegistrationEntries(k *Key) (entries []indexEntry) {
 	if policy := k.Metadata.Policies.Rotation; policy.Enabled && k.State == KeyActive {
 		key := dbKey(prefixSchedule, []byte{policy.Months}, u64(uint64(k.CurrentVersion().Created.At)), k.ID[:])
 		entries = append(entries, indexEntry{key, binary.AppendUvarint(nil, uint64(k.Metadata.Expires))})

@@ -92,8 +92,10 @@ func (c *CreateKey) apply(t *tx) error {
 	if err := t.checkNotCreated(k.Created, c.OtherIDs); err != nil { // before the aliases: if the request has created the key already, that key has them
 		return err
 	}
-	if err := t.checkInstanceRevision(c.InstanceRevision); err != nil && k.Class == ClassKMS {
-		return err
+	if k.Class == ClassKMS { // policies do not hold for system internal keys
+		if err := t.checkInstanceRevision(c.InstanceRevision); err != nil {
+			return err
+		}
 	}
 	n, err := t.storeMaterial(c.Class, c.Material)
 	if err != nil {
@@ -155,8 +157,10 @@ func (c *AddKeyVersion) apply(t *tx) error {
 	if err != nil {
 		return err
 	}
-	if err := t.checkInstanceRevision(c.InstanceRevision); err != nil && k.Class == ClassKMS {
-		return err
+	if k.Class == ClassKMS { // policies do not hold for system internal keys
+		if err := t.checkInstanceRevision(c.InstanceRevision); err != nil {
+			return err
+		}
 	}
 	version := &k.Versions[len(k.Versions)-1]
 	if c.Replaces != 0 {

@@ -226,7 +226,7 @@ type Key struct {
 	// RecentChanges has the changes before Updated that a client may still repeat, the oldest first. It leaves out the changes that Created and Versions have.
 	RecentChanges []Change `cbor:"13,keyasint,omitempty"`
 
-	Disabled              Time                  `cbor:"14,keyasint,omitempty"` // when the key got state KeySuspended
+	DisabledAt            Time                  `cbor:"14,keyasint,omitempty"` // when the key got state KeySuspended
 	DeletionAuthorization DeletionAuthorization `cbor:"15,keyasint,omitzero"`
 	Registrations         []Registration        `cbor:"16,keyasint,omitempty"` // the oldest first
 }

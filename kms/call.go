@@ -280,8 +280,9 @@ func (c *call) authorizedKey(idOrAlias string) (fsm.Key, error) {
 // actionsOnDeletedAliases are the actions that find a deleted key by an alias which no other key has taken. For all others, such an alias does not exist.
 var actionsOnDeletedAliases = []Action{ActionDelete, ActionRestore, ActionRestoreMaterial, ActionRestoreUnprovenMaterial, ActionPurge}
 
-// explainNoRole returns the error for a key on which the caller's roles do not allow the action. It does not reveal whether the key exists. A caller with a role for
-// a key ring gets ErrKeyNotFound for a key that does not exist. So it gets the same for a key for which it has no role at all.
+// explainNoRole returns the error for a key on which the caller's roles do not allow the action. It must not reveal whether the key exists. So it is the error
+// that this caller gets for a key that does not exist: ErrKeyNotFound if it may do the action in some key ring, and otherwise ErrForbidden. A caller who has
+// another role for the key knows that it exists, and gets ErrForbidden.
 func (c *call) explainNoRole(key fsm.Key, idOrAlias string) error {
 	knowsKey := slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool { return !isExpired(g, c.now()) && grantCovers(g, key.ID, key.Metadata.KeyRing) })
 	if !knowsKey && c.isAllowed(c.event.Action, ScopeKeyRing.satisfiedBy) {

@@ -30,7 +30,8 @@ type NewKey struct {
 	Encryption *Encryption // nil unless Payload is encrypted for the import token. CreateMany does not take it
 	// Overrides are the policies of the key. It then does not get the rotation policy of the instance, and the instance's dual authorization only if Overrides says
 	// nothing about that. nil: the key gets the policies of the instance. CreateMany does not take it.
-	Overrides *KeyPolicyChanges
+	Overrides       *KeyPolicyChanges
+	InheritRotation bool // the key gets the rotation policy of the instance if Overrides says nothing about rotation
 }
 
 // Create creates or imports a key in the caller's key ring, and returns the payload of a standard key.
@@ -74,7 +75,9 @@ func (s *Service) Create(ctx context.Context, caller Caller, want NewKey) (Key, 
 		return Key{}, c.explainTakenAlias(err, want.Aliases)
 	}
 	if earlier.ID != (fsm.ID{}) {
-		if key = earlier; want.Extractable && key.State == Active {
+		if key = earlier; key.Metadata.KeyRing != metadata.KeyRing { // the caller may have no role for the key any more
+			key.Metadata, key.Registrations = metadata, nil
+		} else if want.Extractable && key.State == Active {
 			payload, err = c.exportPayload(key)
 		}
 	}
@@ -172,7 +175,7 @@ func useOf(extractable bool) cryptounit.Use {
 func (n NewKey) requestContent() [][]byte {
 	flags := fmt.Appendf(nil, "%t %t", n.Extractable, n.Payload != nil)
 	expires := binary.BigEndian.AppendUint64(nil, uint64(fsm.TimeOf(n.Expires)))
-	parts := [][]byte{[]byte(n.Name), []byte(n.Description), flags, expires, n.Payload, n.Encryption.requestContent(), requestContent(n.Overrides)[0]}
+	parts := [][]byte{[]byte(n.Name), []byte(n.Description), flags, expires, n.Payload, encodeRequest([]any{n.Encryption, n.Overrides, n.InheritRotation})}
 	for _, list := range [][]string{n.Aliases, n.Tags} {
 		parts = append(parts, []byte{byte(len(list))})
 		for _, text := range list {
@@ -207,6 +210,10 @@ func (s *Service) CreateMany(ctx context.Context, caller Caller, want []BulkKey)
 		return nil, err
 	}
 	defer c.end()
+	imported := len(slices.DeleteFunc(slices.Clone(want), func(k BulkKey) bool { return k.Payload == nil }))
+	if err := c.recordDetail(fmt.Sprintf("in key ring %s, %d imported", printable(c.keyRingOfNewKeys()), imported)); err != nil {
+		return nil, err
+	}
 	if _, err := c.authorizedKeyRing(c.keyRingOfNewKeys()); err != nil {
 		return nil, err
 	}

@@ -2,7 +2,9 @@ package kms
 
 import (
 	"context"
+	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"tumbler/fsm"
@@ -38,14 +40,24 @@ func (s *Service) Delete(ctx context.Context, caller Caller, idOrAlias string, f
 		return Key{}, err
 	}
 	defer c.end()
-	key, err = c.changeOnce(ActionDelete, key, nil, func(request uint64) (fsm.Key, error) {
+	key, err = c.changeOnce(ActionDelete, key, nil, func(key fsm.Key, request uint64) (fsm.Key, error) {
+		var details []string
 		if key.State == fsm.KeyDestroyed {
 			return key, ErrKeyDeleted.WithDetail("key %s was deleted at %s", FormatID(key.ID), key.Deleted.At.Time().Format(time.RFC3339))
 		}
 		if err := checkRegistrations(key, force); err != nil {
 			return key, err
 		}
+		if len(key.Registrations) > 0 {
+			details = append(details, fmt.Sprintf("with force, in spite of %d registrations", len(key.Registrations)))
+		}
 		if err := c.checkDualAuthorization(key); err != nil {
+			return key, err
+		}
+		if key.Metadata.Policies.DualAuthDelete.Enabled {
+			details = append(details, "set for deletion by API key "+FormatID(key.DeletionAuthorization.APIKey))
+		}
+		if err := c.recordDetail(strings.Join(details, ", ")); err != nil {
 			return key, err
 		}
 		change := &fsm.DeleteKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request}
@@ -68,13 +80,15 @@ func checkRegistrations(key fsm.Key, force bool) error {
 // AuthorizationLifetime is how long after SetKeyForDeletion another user can delete the key.
 const AuthorizationLifetime = 7 * 24 * time.Hour
 
-// authorizationOf returns the first authorization to delete a key, or nil if there is none. An authorization ends when it expires, or when its API key is deleted.
+// authorizationOf returns the first authorization to delete a key, or nil if there is none. An authorization ends when it expires, and when its API key could not
+// give it again.
 func (c *call) authorizationOf(key fsm.Key) *fsm.DeletionAuthorization {
 	a := key.DeletionAuthorization
 	if !c.now().Before(a.Expires.Time()) {
 		return nil
 	}
-	if _, err := c.view.APIKey(a.APIKey); err != nil {
+	allowed, err := c.apiKeyAllows(a.APIKey, ActionSetForDeletion, func(g fsm.Grant) bool { return grantCovers(g, key.ID, key.Metadata.KeyRing) })
+	if !allowed || err != nil {
 		return nil
 	}
 	return &a
@@ -101,7 +115,7 @@ func (c *call) checkDualAuthorization(key fsm.Key) error {
 	if c.isByCaller(first) {
 		return ErrAuthorizationsNotMet.WithDetail("key %s needs dual authorization: you have set it for deletion, so another user must delete it", FormatID(key.ID))
 	}
-	return c.recordDetail("set for deletion by API key " + FormatID(first.APIKey))
+	return nil
 }
 
 // SetKeyForDeletion is the first of two authorizations to delete a key with the policy of dual authorization.
@@ -145,7 +159,7 @@ func (s *Service) Restore(ctx context.Context, caller Caller, idOrAlias string) 
 		return Key{}, err
 	}
 	defer c.end()
-	return c.toKeyOrError(c.changeOnce(ActionRestore, key, nil, func(request uint64) (fsm.Key, error) { return c.proposeRestore(key, request) }))
+	return c.toKeyOrError(c.changeOnce(ActionRestore, key, nil, c.proposeRestore))
 }
 
 func (c *call) proposeRestore(key fsm.Key, request uint64) (fsm.Key, error) {

@@ -145,7 +145,7 @@ func translateError(err error) error {
 		{fsm.ErrInstanceChanged, ErrUnavailable.WithDetail("other calls keep changing the settings of the instance")},
 		{fsm.ErrKeyRingUnknown, ErrKeyRingNotFound.WithDetail("the key ring was deleted at the same time")},
 		{fsm.ErrKeyRingNotEmpty, ErrKeyRingNotEmpty.WithDetail("another call has put a key into the key ring at the same time")},
-		{fsm.ErrTooManySyncs, ErrTooEarly.WithDetail("the instance had %d syncs in the last 24 hours, and cannot have more", fsm.MaxSyncsPerDay)},
+		{fsm.ErrTooManySyncs, ErrTooEarly.WithDetail("in 24 hours a key can have %d syncs, and the instance %d", fsm.MaxSyncsOfAKeyPerDay, fsm.MaxSyncsPerDay)},
 		{fsm.ErrQuarantined, ErrQuarantined.WithDetail("no running crypto unit could decrypt the key's material, and administrators quarantined it")},
 		{fsm.ErrCallerDeleted, ErrUnauthorized.WithDetail("the API key of this token was deleted")},
 		{fsm.ErrOutcomeUnknown, ErrOutcomeUnknown},

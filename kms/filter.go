@@ -74,7 +74,7 @@ func parseFilter(text string, now fsm.Time) (f filter, err error) {
 // dateOperators has the results of time.Time.Compare that each operator accepts.
 var dateOperators = map[string][]int{"gt": {1}, "gte": {0, 1}, "lt": {-1}, "lte": {-1, 0}}
 
-// parseDateCondition returns nil if value is not a condition for a date. A day without a time stands for its beginning in UTC.
+// parseDateCondition returns nil if value is not a condition for a date. A day without a time stands for that whole day in UTC.
 func parseDateCondition(property, value string) matcher {
 	dateOf := keyDates[property]
 	if value == "none" {
@@ -87,15 +87,16 @@ func parseDateCondition(property, value string) matcher {
 	if len(value) > 2 && value[0] == '"' && value[len(value)-1] == '"' {
 		value = value[1 : len(value)-1]
 	}
+	precision := DatePrecision // compare with the date that callers see
+	if property == "expirationDate" {
+		precision = time.Nanosecond
+	}
 	given, err := time.Parse(time.RFC3339, value)
 	if err != nil {
 		if given, err = time.Parse(time.DateOnly, value); err != nil {
 			return nil
 		}
-	}
-	precision := DatePrecision // compare with the date that callers see
-	if property == "expirationDate" {
-		precision = time.Nanosecond
+		precision = 24 * time.Hour
 	}
 	return func(k fsm.Key) bool {
 		return dateOf(k) != 0 && slices.Contains(accepted, dateOf(k).Time().Truncate(precision).Compare(given))

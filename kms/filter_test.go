@@ -22,7 +22,8 @@ func TestFilter(t *testing.T) {
 	for filter, want := range map[string]string{
 		``:                           "expired rotated standard",
 		` state=1 extractable=false`: "rotated",
-		`state=3,5`:                  "deleted expired",
+		`creationDate=2026-05-04 extractable=true lastUpdateDate=lte:2026-05-04`: "standard",
+		`state=3,5`: "deleted expired",
 		`creationDate="2026-05-04T03:02:01.001Z"`:                                         "rotated",
 		`creationDate=gt:"2026-05-04T05:02:01.001+02:00"`:                                 "expired standard",
 		`creationDate=gte:2026-05-04 creationDate=lt:"2026-05-04T03:03:00Z"`:              "rotated",

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"slices"
+	"time"
 
 	"tumbler/fsm"
 )
@@ -59,13 +60,28 @@ func (c *call) newChange(r requestDigest) fsm.Change {
 	return fsm.Change{At: fsm.TimeOf(c.now()), By: c.apiKeyID(), Request: r.number()}
 }
 
-// changeOnce changes a key, unless the same request has made the change before, perhaps on another node. Either way it returns the key after the change. change
-// proposes the change and returns the new record of the key. Once the change is made, changeOnce returns no error that would say otherwise.
-func (c *call) changeOnce(action Action, key fsm.Key, content [][]byte, change func(request uint64) (fsm.Key, error)) (fsm.Key, error) {
+// keyChange checks that the key allows a change, proposes the change, and returns the new record. request is the value for the command's field Request.
+type keyChange func(key fsm.Key, request uint64) (fsm.Key, error)
+
+// changeOnce changes a key, unless the same request has made the change before, perhaps on another node. Either way it returns the key after the change. Once the
+// change is made, changeOnce returns no error that would say otherwise.
+//
+// If another call changes the key at the same time, changeOnce reads the key again, and calls change again, for at most Config.RetryTimeout. So programs can add
+// several aliases at the same time, and one who keeps changing a key does not hold up its rotation or deletion.
+func (c *call) changeOnce(action Action, key fsm.Key, content [][]byte, change keyChange) (fsm.Key, error) {
 	r, err := c.digestRequest(action, key.ID, content...)
-	if err != nil {
-		return key, err
+	for start := time.Now(); err == nil; {
+		after, failed := c.tryChange(r, key, change)
+		if !errors.Is(failed, ErrConflict) || time.Since(start) > c.service.cfg.RetryTimeout {
+			return after, failed
+		}
+		key, err = c.authorizedKey(FormatID(key.ID)) // tryChange has refreshed the view
 	}
+	return key, err
+}
+
+// tryChange is one attempt of changeOnce.
+func (c *call) tryChange(r requestDigest, key fsm.Key, change keyChange) (fsm.Key, error) {
 	isDone := func(key fsm.Key) bool {
 		changes := append(slices.Clone(key.RecentChanges), key.Updated)
 		for _, v := range key.Versions {
@@ -76,7 +92,7 @@ func (c *call) changeOnce(action Action, key fsm.Key, content [][]byte, change f
 	if isDone(key) {
 		return key, nil
 	}
-	after, err := change(r.number())
+	after, err := change(key, r.number())
 	var rejection *fsm.CommandError
 	if !errors.As(err, &rejection) {
 		return after, translateError(err)

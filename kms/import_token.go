@@ -33,6 +33,8 @@ type ImportToken struct {
 
 // CreateImportToken replaces the import token of the instance with a new one, which takes seconds. lifetime is 5 minutes to 24 hours; 0: 10 minutes. retrievals
 // says how often RetrieveImportToken returns the token: 1 to 500; 0: once.
+//
+// A caller whose role is only for a key ring cannot replace a token that can still be retrieved, since others may be about to use it.
 func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime time.Duration, retrievals int) (ImportToken, error) {
 	c, err := s.begin(ctx, caller, ActionCreateImportToken, "")
 	if err != nil {
@@ -49,13 +51,24 @@ func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime
 	case c.view.ServiceState().MasterKeyRotationInProgress: // before the slow work
 		return ImportToken{}, translateError(fsm.ErrMasterKeyRotationInProgress)
 	}
+	i, err := c.instance()
+	if err == nil {
+		err = c.checkMayReplace(i.ImportToken)
+	}
+	if err != nil {
+		return ImportToken{}, err
+	}
 	private, err := c.generateTransportKey()
 	if err != nil {
 		return ImportToken{}, err
 	}
 	defer private.Erase()
-	after, err := c.updateInstance(requestContent([]any{lifetime, retrievals}), func(u *fsm.UpdateInstance) error {
-		token := fsm.ImportToken{Key: newID(), Nonce: make([]byte, tokenNonceSize), Created: u.At, Expires: u.At + fsm.Time(lifetime), MaxRetrievals: uint32(retrievals)}
+	after, err := c.updateInstance(encodeRequest([]any{lifetime, retrievals}), func(u *fsm.UpdateInstance) error {
+		if err := c.checkMayReplace(u.Settings.ImportToken); err != nil {
+			return err
+		}
+		token := fsm.ImportToken{Key: newID(), Nonce: make([]byte, tokenNonceSize), Created: u.At, By: u.By}
+		token.Expires, token.MaxRetrievals = u.At+fsm.Time(lifetime), uint32(retrievals)
 		rand.Read(token.Nonce)
 		spec := cryptounit.KeySpec{Header: c.newBlobHeader(token.Key, 1, cryptounit.UseTransport), Hidden: private}
 		spec.Header.Class, spec.Header.Owner = fsm.ClassSystem, ownerSystem
@@ -74,6 +87,15 @@ func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime
 		return ImportToken{}, err
 	}
 	return ImportToken{ImportToken: after.ImportToken}, nil
+}
+
+// checkMayReplace returns ErrForbidden if the caller's role is only for a key ring, and somebody else has made a token that can still be retrieved.
+func (c *call) checkMayReplace(token fsm.ImportToken) error {
+	isUsable := token.Retrievals < token.MaxRetrievals && c.now().Before(token.Expires.Time())
+	if isUsable && token.By != c.apiKeyID() && !c.isAllowed(ActionCreateImportToken, ScopeInstance.satisfiedBy) {
+		return ErrForbidden.WithDetail("the instance has an import token that can still be retrieved: use it. Only a Writer of the instance may replace it")
+	}
+	return nil
 }
 
 // generateTransportKey returns a new private key for an import token, and refreshes the view. A node generates one key at a time, so that the callers leave a
@@ -114,7 +136,7 @@ func (s *Service) RetrieveImportToken(ctx context.Context, caller Caller) (Impor
 	if err != nil {
 		return ImportToken{}, err
 	}
-	after, err := c.updateInstance([][]byte{out.Key[:]}, func(u *fsm.UpdateInstance) error {
+	after, err := c.updateInstance(out.Key[:], func(u *fsm.UpdateInstance) error {
 		token := &u.Settings.ImportToken
 		switch {
 		case token.Key != out.Key:
@@ -176,9 +198,6 @@ type Encryption struct {
 	EncryptedNonce []byte // see cryptounit.EncryptedImport
 	IV             []byte
 }
-
-// requestContent returns the encryption for call.digestRequest. e may be nil.
-func (e *Encryption) requestContent() []byte { return requestContent(e)[0] }
 
 // checkPayload returns an error unless a key of this kind can have the payload. payload is nil if the crypto unit makes the material, and e is nil unless the
 // payload is encrypted.

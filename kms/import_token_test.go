@@ -60,8 +60,12 @@ func TestImportToken(t *testing.T) {
 	c.must(c.service.Rotate(ctx, c.writer, key.ID, payload, encryption))
 	c.mustDelete(key.ID) // a restore with a payload shows which material the key has
 	c.advance(time.Minute)
-	wantError(t, errorOf(c.service.RestoreMaterial(ctx, c.manager, key.ID, kms.RestoredMaterial{Payload: bytesOf("k")})), kms.ErrMaterialMismatch)
-	c.must(errorOf(c.service.RestoreMaterial(ctx, c.manager, key.ID, kms.RestoredMaterial{Payload: bytesOf("l")})))
+	restore := func(payload []byte, e *kms.Encryption) error {
+		return errorOf(c.service.RestoreMaterial(ctx, c.manager, key.ID, kms.RestoredMaterial{Payload: payload, Encryption: e}))
+	}
+	wantError(t, restore(bytesOf("l"), nil), kms.ErrCreateImportAccess)
+	wantError(t, restore(c.encryptFor(token, bytesOf("k"), false)), kms.ErrMaterialMismatch)
+	c.must(restore(c.encryptFor(token, bytesOf("l"), false)))
 
 	wantError(t, errorOf(create(false, func(k *kms.NewKey) { k.Extractable = true })), kms.ErrRootKeyRequired)
 	var first error
@@ -83,7 +87,9 @@ func TestImportToken(t *testing.T) {
 	c.advance(10 * time.Minute)
 	wantError(t, errorOf(create(false, func(*kms.NewKey) {})), kms.ErrImportTokenExpired)
 
-	c.must(errorOf(c.service.CreateImportToken(ctx, c.writer, time.Hour, 2)))
+	ofRing := fsm.Grant{Role: "Writer", KeyRing: kms.DefaultKeyRing}
+	c.must(errorOf(c.service.CreateImportToken(ctx, c.signInWith(ofRing), time.Hour, 2)))
+	wantError(t, errorOf(c.service.CreateImportToken(ctx, c.signInWith(ofRing), 0, 0)), kms.ErrForbidden)
 	wantError(t, errorOf(create(false, func(*kms.NewKey) {})), kms.ErrIncorrectNonce)
 	c.cluster.MustPropose(&fsm.SweepPurged{Limit: 9})
 	view := c.cluster.View()

@@ -12,12 +12,12 @@ import (
 // instance has the settings of the instance, after the crypto unit has authenticated them. Calls share it, so they must not change it.
 type instance struct {
 	*fsm.InstanceSettings
-	record     *fsm.InstanceSettings // what the view returned
+	cachedFor  *fsm.InstanceSettings // the record in the view. Service.instanceCache is valid for as long as views return this pointer
 	allowedIPs []netip.Prefix        // Policies.AllowedIP.Networks
 }
 
 func newInstance(settings *fsm.InstanceSettings) *instance {
-	i := &instance{InstanceSettings: settings, record: settings}
+	i := &instance{InstanceSettings: settings}
 	for _, text := range settings.Policies.AllowedIP.Networks {
 		if network, ok := parseNetwork(text); ok {
 			i.allowedIPs = append(i.allowedIPs, network)
@@ -29,7 +29,7 @@ func newInstance(settings *fsm.InstanceSettings) *instance {
 // instance returns the settings of the instance, or ErrRecordNotAuthentic.
 func (c *call) instance() (*instance, error) {
 	record := c.view.InstanceSettings()
-	if known := c.service.instanceCache.Load(); known != nil && known.record == record {
+	if known := c.service.instanceCache.Load(); known != nil && known.cachedFor == record {
 		return known, nil
 	}
 	settings := new(fsm.InstanceSettings) // nobody has set anything yet, so there is no tag, and whatever else the record has does not count
@@ -44,18 +44,18 @@ func (c *call) instance() (*instance, error) {
 		settings = record
 	}
 	i := newInstance(settings)
-	i.record = record
+	i.cachedFor = record
 	c.service.instanceCache.Store(i)
 	return i, nil
 }
 
 // updateInstance changes the settings of the instance, unless the same request has done that before. Either way it returns the settings after the change.
-// content is as for digestRequest.
+// content is everything in the request but its caller and its action.
 //
 // change edits update.Settings, which shares its slices with the current settings. If another call changes the settings at the same time, updateInstance calls
 // change again.
-func (c *call) updateInstance(content [][]byte, change func(update *fsm.UpdateInstance) error) (after *fsm.InstanceSettings, err error) {
-	digest, err := c.digestRequest(c.event.Action, fsm.ID{}, content...)
+func (c *call) updateInstance(content []byte, change func(update *fsm.UpdateInstance) error) (after *fsm.InstanceSettings, err error) {
+	digest, err := c.digestRequest(c.event.Action, fsm.ID{}, content)
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +100,8 @@ func parseNetwork(text string) (netip.Prefix, bool) {
 	if address, notOne := netip.ParseAddr(text); notOne == nil && address.Zone() == "" {
 		network, err = address.Prefix(address.BitLen())
 	}
-	return network, err == nil && !network.Addr().Is4In6() // no caller has an address of that form
+	// 10.0.0.1/0 looks like one address, and would allow all. No caller has an IPv4 address in the form of IPv6.
+	return network, err == nil && network == network.Masked() && !network.Addr().Is4In6()
 }
 
 // callerAddress returns the IP address from which the call comes. If it is unknown, it is in no network.

@@ -46,7 +46,7 @@ func (s *Service) CreateKeyRing(ctx context.Context, caller Caller, name string)
 	if !keyRingName.MatchString(name) {
 		return ErrInvalidField.WithDetail("%q is not the id of a key ring; want 2 to 100 letters, digits and -", printable(name))
 	}
-	_, err = c.updateInstance([][]byte{[]byte(name)}, func(u *fsm.UpdateInstance) error {
+	_, err = c.updateInstance([]byte(name), func(u *fsm.UpdateInstance) error {
 		switch {
 		case u.Settings.HasKeyRing(name):
 			return ErrKeyRingExists.WithDetail("the key ring %q exists already", name)
@@ -66,7 +66,7 @@ func (s *Service) DeleteKeyRing(ctx context.Context, caller Caller, name string,
 		return err
 	}
 	defer c.end()
-	_, err = c.updateInstance([][]byte{[]byte(name)}, func(u *fsm.UpdateInstance) (err error) {
+	_, err = c.updateInstance([]byte(name), func(u *fsm.UpdateInstance) (err error) {
 		switch {
 		case name == DefaultKeyRing:
 			return ErrInvalidField.WithDetail("the default key ring cannot be deleted")
@@ -84,6 +84,7 @@ func (s *Service) DeleteKeyRing(ctx context.Context, caller Caller, name string,
 // a key and force is false.
 func (c *call) moveDeletedKeys(ring string, force bool) ([]fsm.UpdateKey, error) {
 	var moves []fsm.UpdateKey
+	index := c.view.Index()
 	err := c.view.KeysInKeyRing(ring, func(id fsm.ID, state State) (bool, error) {
 		switch {
 		case state != Destroyed:
@@ -101,7 +102,11 @@ func (c *call) moveDeletedKeys(ring string, force bool) ([]fsm.UpdateKey, error)
 		if key, err = c.lookupKey(FormatID(moves[i].Key)); err != nil {
 			break
 		}
-		if key.State != Destroyed || key.Metadata.KeyRing != ring { // nothing authenticates the index
+		switch {
+		case key.State == Destroyed && key.Metadata.KeyRing == ring:
+		case c.view.Index() == index: // nothing authenticates the index of keys
+			return nil, changedOnDisk("key", key.ID)
+		default: // lookupKey has read a newer state: start over
 			return nil, fsm.ErrInstanceChanged
 		}
 		moves[i].ExpectedRevision = key.Revision

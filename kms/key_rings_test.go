@@ -51,6 +51,18 @@ func TestARoleForAKeyRingEndsAtItsBorder(t *testing.T) {
 	c.must(errorOf(c.service.Wrap(ctx, caller, theirs, nil, nil)))
 }
 
+func TestARepeatedCreateRevealsNothingOfAMovedKey(t *testing.T) {
+	c, ctx := newTestService(t), t.Context()
+	c.mustCreateIn("other")
+	caller, want := as(c.signInWith(fsm.Grant{Role: "Writer", KeyRing: kms.DefaultKeyRing}), "1"), kms.NewKey{Name: "key", Extractable: true}
+	key, err := c.service.Create(ctx, caller, want)
+	c.must(err)
+	c.must(errorOf(c.service.SetKeyRing(ctx, c.manager, key.ID, "other")))
+	if again, err := c.service.Create(ctx, caller, want); err != nil || again.ID != key.ID || again.Payload != nil || again.Metadata.KeyRing == "other" {
+		t.Errorf("got %+v, error %v", again, err)
+	}
+}
+
 // TestNoKeyIsInADeletedKeyRing deletes key rings while other calls put keys into them.
 func TestNoKeyIsInADeletedKeyRing(t *testing.T) {
 	c, ctx := newTestService(t), t.Context()

@@ -85,7 +85,7 @@ func (c *call) toKey(k fsm.Key) Key {
 	out.Deletion, out.NextRotation, out.Authorization = c.deletionOf(k), c.nextRotation(k), c.authorizationOf(k)
 	out.AuthorizedByCaller = out.Authorization != nil && c.isByCaller(out.Authorization)
 	if k.State == Suspended {
-		out.EnableFrom = k.Disabled.Time().Add(c.service.cfg.EnableAfter)
+		out.EnableFrom = k.DisabledAt.Time().Add(c.service.cfg.EnableAfter)
 	}
 	for _, r := range k.Registrations {
 		out.Registrations = append(out.Registrations, registrationOf(k, r))
@@ -162,7 +162,7 @@ func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, p
 		return err
 	}
 	defer c.end()
-	_, err = c.changeOnce(ActionRotate, key, [][]byte{payload, e.requestContent()}, func(request uint64) (fsm.Key, error) {
+	_, err = c.changeOnce(ActionRotate, key, [][]byte{payload, encodeRequest(e)}, func(key fsm.Key, request uint64) (fsm.Key, error) {
 		if err := cmp.Or(c.checkRotatable(key, payload), checkPayload(payload, e, false)); err != nil {
 			return key, err
 		}
@@ -171,7 +171,7 @@ func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, p
 	return err
 }
 
-// proposeVersion proposes a new version of a root key, and returns the new record. The time of by does not matter.
+// proposeVersion proposes a new version of a root key, and returns the new record. by has the author and the request of the version.
 func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm.Change) (after fsm.Key, err error) {
 	header := c.newBlobHeader(key.ID, key.CurrentVersion().Number+1, cryptounit.UseRoot)
 	err = c.makeKeyAndPropose(header, payload, e, func(m fsm.Material) (_ fsm.Command, err error) {

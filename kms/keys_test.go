@@ -278,7 +278,7 @@ func TestListFiltersPagesAndSorts(t *testing.T) {
 }
 
 func TestConcurrentChangeIsAConflict(t *testing.T) {
-	c := newTestService(t)
+	c := newTestServiceWithTimeout(t, 10*time.Millisecond)
 	key := c.mustCreate(kms.NewKey{})
 	c.node.BeforePropose.Set(func(command fsm.Command) error { return fsm.ErrRevisionConflict })
 	_, err := c.service.Delete(t.Context(), c.manager, key.ID, false)

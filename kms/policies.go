@@ -80,7 +80,7 @@ func (ch InstancePolicyChanges) describe() string {
 	add(ch.AllowedNetwork != nil, PolicyAllowedNetwork, func() any { return ch.AllowedNetwork })
 	add(ch.KeyCreateImportAccess != nil, PolicyKeyCreateImportAccess, func() any { return ch.KeyCreateImportAccess })
 	add(ch.Metrics != nil, PolicyMetrics, func() any { return *ch.Metrics })
-	add(ch.AllowedIP != nil, PolicyAllowedIP, func() any { return ch.AllowedIP }) // last, since the audit log shortens a long text
+	add(ch.AllowedIP != nil, PolicyAllowedIP, func() any { return ch.AllowedIP.Enabled }) // Event.Networks has the list
 	return strings.Join(words, ", ")
 }
 
@@ -147,7 +147,8 @@ func checkAllowedIPs(p fsm.AddressPolicy) error {
 	}
 	for _, text := range p.Networks {
 		if _, ok := parseNetwork(text); !ok {
-			return ErrInvalidField.WithDetail("allowed_ip: %q is not a network such as 192.0.2.0/24 or 2001:db8::/32", printable(text))
+			return ErrInvalidField.WithDetail("allowed_ip: %q is not a network such as 192.0.2.0/24 or 2001:db8::/32, in which all bits after the prefix are zero",
+				printable(text))
 		}
 	}
 	return nil
@@ -155,8 +156,8 @@ func checkAllowedIPs(p fsm.AddressPolicy) error {
 
 var errNoPolicy = ErrBadBody.WithDetail("the request has no policy")
 
-// KeyPolicies returns a key. Its policies are in its metadata.
-func (s *Service) KeyPolicies(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
+// KeyWithPolicies does what Metadata does, for a caller who asks for the policies. They are in the metadata.
+func (s *Service) KeyWithPolicies(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
 	return s.describeKey(ctx, caller, ActionGetKeyPolicies, idOrAlias)
 }
 
@@ -213,14 +214,17 @@ func (s *Service) SetInstancePolicies(ctx context.Context, caller Caller, change
 	if changes == (InstancePolicyChanges{}) {
 		return errNoPolicy
 	}
-	_, err = c.updateInstance(requestContent(changes), func(u *fsm.UpdateInstance) error {
+	_, err = c.updateInstance(encodeRequest(changes), func(u *fsm.UpdateInstance) error {
 		if err := changes.applyTo(&u.Settings.Policies, fsm.Change{At: u.At, By: u.By}); err != nil {
 			return err
+		}
+		if changes.AllowedIP != nil {
+			c.event.Networks = u.Settings.Policies.AllowedIP.Networks
 		}
 		if policy := c.excludingPolicy(newInstance(&u.Settings)); policy != "" {
 			return ErrPolicyExcludesCaller.WithDetail("the policy %s would not allow calls from your own address, %v", policy, c.callerAddress())
 		}
-		return nil
+		return c.recordEvent()
 	})
 	return err
 }
@@ -234,7 +238,9 @@ func (c *call) policiesOfNewKey(i *instance, want NewKey, created fsm.Change) (p
 	var changes KeyPolicyChanges
 	if want.Overrides != nil {
 		changes = *want.Overrides
-	} else if r := i.Policies.Rotation; r.Enabled && !want.Extractable && !imported {
+	}
+	inherits := changes.Rotation == nil && (want.Overrides == nil || want.InheritRotation)
+	if r := i.Policies.Rotation; inherits && checkRotationPolicy(i.Policies.KeyPolicies, want.Extractable, imported) == nil && r.Enabled {
 		changes.Rotation = &PolicyChange[int]{true, new(int(r.Months))}
 	}
 	if i.Policies.DualAuthDelete.Enabled {

@@ -40,8 +40,8 @@ func (s *Service) RestoreMaterial(ctx context.Context, caller Caller, idOrAlias 
 		return Key{}, err
 	}
 	defer c.end()
-	content := [][]byte{given.Payload, []byte(given.Ciphertext), additionalData(key.ID, given.AAD), given.Encryption.requestContent()}
-	key, err = c.changeOnce(action, key, content, func(request uint64) (fsm.Key, error) {
+	content := [][]byte{given.Payload, []byte(given.Ciphertext), additionalData(key.ID, given.AAD), encodeRequest(given.Encryption)}
+	key, err = c.changeOnce(action, key, content, func(key fsm.Key, request uint64) (fsm.Key, error) {
 		if key.State == Destroyed && !key.Metadata.Extractable && key.CurrentVersion().Imported && given.Ciphertext == "" {
 			return c.restoreWithPayload(key, given, request)
 		}
@@ -55,6 +55,9 @@ func (s *Service) RestoreMaterial(ctx context.Context, caller Caller, idOrAlias 
 func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request uint64) (fsm.Key, error) {
 	c.event.Action = ActionRestore
 	if err := cmp.Or(c.recordEvent(), given.checkPayload(false)); err != nil {
+		return key, err
+	}
+	if _, err := c.checkNewMaterial(key, given.Payload, given.Encryption); err != nil {
 		return key, err
 	}
 	text, err := c.wrapUnder(key, key.CurrentVersion(), []byte("probe"), nil)

@@ -16,7 +16,7 @@ import (
 // again.
 const maxCachedRecords = 8192
 
-// maxCachedKeySize is the largest size in bytes of a record in Service.keyCache. Only records with many versions, aliases or tags are larger.
+// maxCachedKeySize is the largest size in bytes of a record in Service.keyCache. Only records with many versions, aliases or tags, or with several registrations, are larger.
 const maxCachedKeySize = 2048
 
 // cachedKey is the authentic record of a key. Calls share it, so they must not change it.

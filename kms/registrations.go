@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -74,7 +75,8 @@ func (s *Service) ReplaceRegistration(ctx context.Context, caller Caller, idOrAl
 }
 
 func (s *Service) register(ctx context.Context, caller Caller, action Action, idOrAlias string, want NewRegistration) (Registration, error) {
-	key, err := s.updateKey(ctx, caller, action, idOrAlias, want.Resource, want, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
+	detail := fmt.Sprintf("%s, preventKeyDeletion: %t", want.Resource, want.PreventKeyDeletion)
+	key, err := s.updateKey(ctx, caller, action, idOrAlias, detail, want, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if err := cmp.Or(want.check(), c.checkNotDeleted(key)); err != nil {
 			return err
 		}
@@ -133,12 +135,12 @@ func registrationNotFound(key fsm.Key, resource string) error {
 // Sync asks the resources that are registered with a key to read its state and version again. It makes a notification, which webhooks receive. If the key has no
 // registrations, it does nothing.
 func (s *Service) Sync(ctx context.Context, caller Caller, idOrAlias string) error {
-	_, err := s.updateKey(ctx, caller, ActionSync, idOrAlias, "", nil, func(_ *call, key fsm.Key, u *fsm.UpdateKey) error {
+	_, err := s.updateKey(ctx, caller, ActionSync, idOrAlias, "", nil, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if len(key.Registrations) == 0 {
 			return errUnchanged
 		}
 		u.Sync = true
-		return nil
+		return c.view.CheckSync(key.ID, u.At) // so that a caller who goes on does not keep every node busy
 	})
 	return err
 }

@@ -131,7 +131,7 @@ var permissions = func() map[Action]permission {
 		ActionCreateRegistration: {writers, ScopeKey}, ActionReplaceRegistration: {writers, ScopeKey}, ActionDeleteRegistration: {writers, ScopeKey},
 
 		ActionListKeyRings: {readers, ScopeAny}, ActionCreateKeyRing: {writers, ScopeInstance}, ActionDeleteKeyRing: {managers, ScopeInstance},
-		ActionCreateImportToken: {writers, ScopeInstance}, ActionGetImportToken: {writers, ScopeKeyRing},
+		ActionCreateImportToken: {writers, ScopeKeyRing}, ActionGetImportToken: {writers, ScopeKeyRing},
 		ActionGetInstancePolicies: {managers, ScopeInstance}, ActionSetInstancePolicies: {managers, ScopeInstance}, ActionGetInstance: {readers, ScopeAny},
 		ActionCreateAPIKey: {managers, ScopeInstance}, ActionDeleteAPIKey: {managers, ScopeInstance},
 		ActionClusterRead: {readers, ScopeInstance}, ActionDismissNotifications: {writers, ScopeInstance},
@@ -188,8 +188,23 @@ func coversKeyRing(name string) func(fsm.Grant) bool {
 
 // isAllowed reports whether the caller has a role that has not expired, allows the action, and for which covers returns true.
 func (c *call) isAllowed(action Action, covers func(fsm.Grant) bool) bool {
-	now := c.now()
-	return slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool {
+	return grantsAllow(c.apiKey.Grants, action, covers, c.now())
+}
+
+// apiKeyAllows reports what isAllowed would report for the API key with this id. If there is none, it reports false.
+func (c *call) apiKeyAllows(id fsm.ID, action Action, covers func(fsm.Grant) bool) (bool, error) {
+	record, err := c.view.APIKey(id)
+	if isNotFound(err) {
+		return false, nil
+	}
+	if err == nil {
+		err = c.checkAPIKey(record, id)
+	}
+	return err == nil && grantsAllow(record.Grants, action, covers, c.now()), translateError(err)
+}
+
+func grantsAllow(grants []fsm.Grant, action Action, covers func(fsm.Grant) bool, now time.Time) bool {
+	return slices.ContainsFunc(grants, func(g fsm.Grant) bool {
 		return Role(g.Role).Allows(action) && !isExpired(g, now) && covers(g)
 	})
 }

@@ -106,10 +106,11 @@ func TestRoles(t *testing.T) {
 	}
 	ofInstance := []kms.Action{
 		kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey, kms.ActionClusterRead, kms.ActionDismissNotifications,
-		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateImportToken, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
+		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
 	}
 	ofRing := slices.Concat(ofInstance, []kms.Action{
 		kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionCreateWithPolicies, kms.ActionSetKeyRing, kms.ActionGetImportToken,
+		kms.ActionCreateImportToken,
 	})
 	until := fsm.TimeOf(time.Unix(0, c.clock.Load()).Add(time.Minute))
 	for _, role := range kms.Roles() {
@@ -173,7 +174,7 @@ func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, s
 		kms.ActionSync:             func(w caller, key string) error { return s.Sync(ctx, w, key) },
 		kms.ActionCreateAlias:      func(w caller, key string) error { return errorOf(s.CreateAlias(ctx, w, key, "")) },
 		kms.ActionDeleteAlias:      func(w caller, key string) error { return s.DeleteAlias(ctx, w, key, "") },
-		kms.ActionGetKeyPolicies:   func(w caller, key string) error { return errorOf(s.KeyPolicies(ctx, w, key)) },
+		kms.ActionGetKeyPolicies:   func(w caller, key string) error { return errorOf(s.KeyWithPolicies(ctx, w, key)) },
 		kms.ActionSetKeyPolicies: func(w caller, key string) error {
 			return errorOf(s.SetKeyPolicies(ctx, w, key, kms.KeyPolicyChanges{}))
 		},

@@ -15,7 +15,8 @@
 //     The replicated state, not this package, decides which calls are rejected during a rotation.
 //   - The policies of the instance and of a key hold for every adapter, since only this package checks them.
 //   - A record that decides who may use a key, or which material the key has, is used only if a crypto unit has authenticated it.
-//   - If a client sends a request for a change again within five minutes, with the same correlation id, the change is made once.
+//   - If a client sends a request for a change again within five minutes, with the same correlation id, the change is made once. That ends earlier
+//     if the key has had 20 more changes, or the instance 100.
 //   - Every read is linearizable: it sees every change that a client got an answer to before the read began.
 //   - Every error wraps an *Error with one of the codes in errors.go.
 //
@@ -156,6 +157,7 @@ type Event struct {
 	Alias         string   // alias that the caller used instead of the id; for a new key, all its aliases, separated by commas
 	Detail        string   // what the call changes, if Target does not say it: for instance a new alias, a policy, or a new API key
 	Grants        []string // roles of the API key that the call creates
+	Networks      []string // the networks that the policy allowedIP has after the call
 	Allowed       bool
 	Code          Code // why the call is rejected; "" if it is allowed
 	CorrelationID string

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"slices"
-	"time"
 
 	"tumbler/fsm"
 )
@@ -16,8 +15,7 @@ var errUnchanged = errors.New("the key needs no change")
 // updateKey is a call that changes the record of one key, and returns the key after the change. detail says in the audit log what is changed. request is
 // everything else that the caller has sent: package json must be able to encode it.
 //
-// change checks that the key allows the change, and fills in the command. If another call changes the key at the same time, updateKey reads the key again, and
-// calls change again. So programs can, for instance, add several aliases at the same time.
+// change checks that the key allows the change, and fills in the command. It may be called more than once: see changeOnce.
 func (s *Service) updateKey(
 	ctx context.Context, caller Caller, action Action, idOrAlias, detail string, request any, change func(*call, fsm.Key, *fsm.UpdateKey) error,
 ) (Key, error) {
@@ -29,32 +27,24 @@ func (s *Service) updateKey(
 	if err := c.recordDetail(detail); err != nil {
 		return Key{}, err
 	}
-	for start := time.Now(); ; {
-		after, err := c.changeOnce(action, key, requestContent(request), func(number uint64) (fsm.Key, error) {
-			update := &fsm.UpdateKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: number}
-			if err := change(c, key, update); errors.Is(err, errUnchanged) {
-				return key, nil
-			} else if err != nil {
-				return key, err
-			}
-			return c.proposeChange(key, update, &update.Tag)
-		})
-		if !errors.Is(err, ErrConflict) || time.Since(start) > s.cfg.RetryTimeout {
-			return c.toKeyOrError(after, err)
+	return c.toKeyOrError(c.changeOnce(action, key, [][]byte{encodeRequest(request)}, func(key fsm.Key, number uint64) (fsm.Key, error) {
+		update := &fsm.UpdateKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: number}
+		if err := change(c, key, update); errors.Is(err, errUnchanged) {
+			return key, nil
+		} else if err != nil {
+			return key, err
 		}
-		if key, err = c.authorizedKey(FormatID(key.ID)); err != nil { // changeOnce has refreshed the view
-			return Key{}, err
-		}
-	}
+		return c.proposeChange(key, update, &update.Tag)
+	}))
 }
 
-// requestContent encodes a request that has no secrets, for call.digestRequest.
-func requestContent(request any) [][]byte {
+// encodeRequest encodes a request that has no secrets, for call.digestRequest.
+func encodeRequest(request any) []byte {
 	content, err := json.Marshal(request)
 	if err != nil {
 		panic(err) // requests have only strings, numbers and booleans
 	}
-	return [][]byte{content}
+	return content
 }
 
 // checkNotDeleted returns ErrKeyState if the key is deleted.
@@ -128,8 +118,8 @@ func (s *Service) Enable(ctx context.Context, caller Caller, idOrAlias string) e
 			return c.keyStateError(key)
 		case key.State != Suspended:
 			return ErrKeyState.WithDetail("key %s is not disabled", FormatID(key.ID))
-		case c.now().Sub(key.Disabled.Time()).Abs() < s.cfg.EnableAfter: // if clocks were wrong, the key was disabled far in the future
-			return ErrTooEarly.WithDetail("key %s can be enabled from %s on", FormatID(key.ID), earliestTime(key.Disabled, s.cfg.EnableAfter))
+		case c.now().Sub(key.DisabledAt.Time()).Abs() < s.cfg.EnableAfter: // if clocks were wrong, the key was disabled far in the future
+			return ErrTooEarly.WithDetail("key %s can be enabled from %s on", FormatID(key.ID), earliestTime(key.DisabledAt, s.cfg.EnableAfter))
 		}
 		u.State = Active
 		return nil

@@ -1,7 +1,6 @@
 package kms_test
 
 import (
-	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -142,6 +141,9 @@ func TestDualAuthorizationNeedsTwoUsers(t *testing.T) {
 	c.must(c.service.SetKeyForDeletion(ctx, person("1", otherGroup), key))
 	c.cluster.MustPropose(&fsm.DeleteAPIKey{ID: otherGroup.ID})
 	wantError(t, remove(c.manager), kms.ErrAuthorizationsNotMet)
+	c.must(c.service.SetKeyForDeletion(ctx, c.signInWith(fsm.Grant{Role: "Writer", Expires: fsm.TimeOf(c.cluster.Now().Add(time.Second))}), key))
+	c.advance(time.Second)
+	wantError(t, remove(c.manager), kms.ErrAuthorizationsNotMet)
 	c.must(c.service.SetKeyForDeletion(ctx, c.writer, key))
 	c.advance(kms.AuthorizationLifetime)
 	wantError(t, remove(c.signIn(kms.RoleManager)), kms.ErrAuthorizationsNotMet)
@@ -162,7 +164,7 @@ func TestRegistrationsGuardAKey(t *testing.T) {
 	orders := kms.NewRegistration{Resource: resource("orders"), PreventKeyDeletion: true}
 	wantError(t, errorOf(c.service.ReplaceRegistration(ctx, c.writer, key, orders)), kms.ErrRegistrationNotFound)
 	c.beforeNextCommand(func() { c.must(errorOf(c.service.CreateRegistration(ctx, c.writer, key, orders))) })
-	wantError(t, remove(true), kms.ErrConflict)
+	wantError(t, remove(true), kms.ErrDeletionPrevented)
 	wantError(t, errorOf(c.service.CreateRegistration(ctx, c.writer, key, orders)), kms.ErrRegistrationExists)
 	wantError(t, errorOf(c.service.CreateRegistration(ctx, c.writer, key, kms.NewRegistration{Resource: "crn:v1:*"})), kms.ErrInvalidField)
 	wantError(t, remove(true), kms.ErrDeletionPrevented)
@@ -203,11 +205,14 @@ func TestSyncsCannotReplaceOtherNotifications(t *testing.T) {
 	c, ctx := newTestService(t), t.Context()
 	key := c.mustCreate(kms.NewKey{}).ID
 	c.must(c.service.Sync(ctx, c.writer, key))
-	c.must(errorOf(c.service.CreateRegistration(ctx, c.writer, key, kms.NewRegistration{Resource: resource("orders")})))
-	for i := range fsm.MaxSyncsPerDay {
-		c.must(c.service.Sync(ctx, as(c.writer, fmt.Sprint(i)), key))
+	for keys := range fsm.MaxSyncsPerDay/fsm.MaxSyncsOfAKeyPerDay + 1 {
+		key = c.mustCreate(kms.NewKey{}).ID
+		c.must(errorOf(c.service.CreateRegistration(ctx, c.writer, key, kms.NewRegistration{Resource: resource("orders")})))
+		for range min(fsm.MaxSyncsOfAKeyPerDay, fsm.MaxSyncsPerDay-keys*fsm.MaxSyncsOfAKeyPerDay) {
+			c.must(c.service.Sync(ctx, c.writer, key))
+		}
+		wantError(t, c.service.Sync(ctx, c.writer, key), kms.ErrTooEarly)
 	}
-	wantError(t, c.service.Sync(ctx, c.writer, key), kms.ErrTooEarly)
 	c.advance(24 * time.Hour)
 	c.must(c.service.Sync(ctx, c.signIn(kms.RoleWriter), key))
 }

@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	dueKeysAtOnce   = 1000 // how many keys the leader takes from the schedule at a time
-	rotatingAtOnce  = 8    // how many of them it rotates at the same time, so that they share log entries
-	maxUnrotatedDue = 10 * dueKeysAtOnce
+	dueKeysAtOnce   = 1000               // how many keys the leader takes from the schedule at a time
+	rotatingAtOnce  = 8                  // how many of them it rotates at the same time, so that they share log entries
+	maxUnrotatedDue = 10 * dueKeysAtOnce // after this many failures the cause is not the keys, so the leader waits for its next turn
 )
 
 // rotateKeysByPolicy gives root keys new versions when their rotation policies ask for that, while this node is the Raft leader. Keys that became due while the

@@ -26,6 +26,7 @@ func (Auditor) Record(ctx context.Context, e kms.Event) error {
 		entry.Caller, entry.Name, entry.Role, entry.Person = e.Principal, e.Name, e.Role, e.PersonID
 	}
 	entry.Detail, entry.Grants = e.Detail, e.Grants
+	entry.Networks = e.Networks
 	return entry.Ready()
 }
 

@@ -88,7 +88,7 @@ func (s *Server) getKeyPolicies(ctx context.Context, r request, _ emptyRequest) 
 	if r.query.err != nil {
 		return response{}, r.query.err
 	}
-	k, err := s.kms.KeyPolicies(ctx, r.caller, r.key())
+	k, err := s.kms.KeyWithPolicies(ctx, r.caller, r.key())
 	return keyPoliciesResponse(k, only, err)
 }
 
@@ -148,8 +148,8 @@ func keyPoliciesResponse(k kms.Key, only string, err error) (response, error) {
 type newInstancePolicy struct {
 	Type string `json:"policy_type"`
 	Data struct {
-		Enabled    *bool            `json:"enabled"`
-		Attributes policyAttributes `json:"attributes,omitzero"`
+		Enabled    *bool             `json:"enabled"`
+		Attributes *policyAttributes `json:"attributes,omitempty"`
 	} `json:"policy_data"`
 }
 
@@ -183,8 +183,9 @@ func (p newInstancePolicy) addTo(changes *kms.InstancePolicyChanges) error {
 	if p.Data.Enabled == nil {
 		return kms.ErrInvalidField.WithDetail("policy_data: give enabled")
 	}
-	enabled, unused := *p.Data.Enabled, p.Data.Attributes
-	switch a := p.Data.Attributes; p.Type {
+	a := *cmp.Or(p.Data.Attributes, &policyAttributes{})
+	enabled, unused := *p.Data.Enabled, a
+	switch p.Type {
 	case kms.PolicyDualAuthDelete:
 		changes.DualAuthDelete = &enabled
 	case kms.PolicyMetrics:
@@ -200,7 +201,10 @@ func (p newInstancePolicy) addTo(changes *kms.InstancePolicyChanges) error {
 		}
 		changes.AllowedNetwork, unused.AllowedNetwork = &kms.PolicyChange[bool]{Enabled: enabled, Value: value}, ""
 	case kms.PolicyKeyCreateImportAccess:
-		changes.KeyCreateImportAccess, unused.accessAttributes = &kms.PolicyChange[kms.KeyAccess]{Enabled: enabled, Value: a.toKeyAccess()}, accessAttributes{}
+		changes.KeyCreateImportAccess, unused.accessAttributes = &kms.PolicyChange[kms.KeyAccess]{Enabled: enabled}, accessAttributes{}
+		if p.Data.Attributes != nil {
+			changes.KeyCreateImportAccess.Value = a.toKeyAccess()
+		}
 	default:
 		return kms.ErrInvalidField.WithDetail("policy_type must be one of %v", instancePolicyNames)
 	}
@@ -263,7 +267,9 @@ func (s *Server) getInstancePolicies(ctx context.Context, r request, _ emptyRequ
 			return
 		}
 		policy := newInstancePolicy{Type: name}
-		policy.Data.Enabled, policy.Data.Attributes = &p.Enabled, attributes
+		if policy.Data.Enabled = &p.Enabled; attributes != (policyAttributes{}) {
+			policy.Data.Attributes = &attributes
+		}
 		resources = append(resources, instancePolicyResource{authorsOf(p.Created, p.Updated), policy})
 	}
 	network, access := publicAndPrivate, all.KeyCreateImportAccess

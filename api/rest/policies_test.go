@@ -2,9 +2,12 @@ package rest_test
 
 import (
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 
+	"tumbler/audit"
+	"tumbler/audit/audittest"
 	"tumbler/kms"
 )
 
@@ -35,6 +38,7 @@ func TestInvalidChangesAreRejectedWhole(t *testing.T) {
 		{"PUT", "instance/policies", with("allowedIP", `"allowed_ip":[]`), "0 networks"},
 		{"PUT", "instance/policies", with("allowedIP", `"allowed_ip":["127.0.0.1","10.0.0.0/33"]`), "is not a network"},
 		{"PUT", "instance/policies", with("allowedNetwork", `"allowed_network":"private"`), "must be private-only"},
+		{"PUT", "instance/policies", with("allowedIP", `"allowed_ip":["127.0.0.1/0"]`), "is not a network"},
 		{"PUT", "instance/policies", with("allowedNetwork", ``), "has neither yet"},
 		{"PUT", "instance/policies", with("keyCreateImportAccess", `"allowed_ip":["127.0.0.1"]`), "attribute of another policy"},
 		{"POST", "keys", keyBodyWith(t, `"name":"root","dualAuthDelete":{"enabled":true}`), "keys_with_policy_overrides"},
@@ -54,6 +58,28 @@ func TestInvalidChangesAreRejectedWhole(t *testing.T) {
 		if got := s.sendAs(kms.RoleManager, "GET", "/api/v2/"+path, ""); !strings.Contains(string(got.body), `"resources":[]`) {
 			t.Errorf("%s answers %s", path, got.body)
 		}
+	}
+}
+
+// TestPoliciesKeepTheirAttributes switches policies off and on. It also checks that the audit log has every allowed network, however many there are.
+func TestPoliciesKeepTheirAttributes(t *testing.T) {
+	s := newTestServer(t)
+	for name, attributes := range map[string]string{
+		"keyCreateImportAccess": `"enforce_token":true`, "rotation": `"interval_month":3`, "allowedNetwork": `"allowed_network":"private-only"`,
+		"allowedIP": `"allowed_ip":[` + strings.Repeat(`"192.0.2.0/24",`, 99) + `"127.0.0.1"]`,
+	} {
+		for _, data := range []string{`true,"attributes":{` + attributes + `}`, `false`, `true`} {
+			body := `{"metadata":{"collectionType":"application/vnd.ibm.kms.policy+json"},"resources":[{"policy_type":"` + name + `","policy_data":{"enabled":` + data + `}}]}`
+			if got := s.sendAs(kms.RoleManager, "PUT", "/api/v2/instance/policies", body); got.status != http.StatusNoContent {
+				t.Fatalf("%s: got %d %s", body, got.status, got.body)
+			}
+		}
+		if got := string(s.sendAs(kms.RoleManager, "GET", "/api/v2/instance/policies?policy="+name, "").body); !strings.Contains(got, attributes) {
+			t.Errorf("%s is now %s", name, got)
+		}
+	}
+	if !slices.ContainsFunc(audittest.Calls(t, s.auditDir), func(e audit.Event) bool { return len(e.Networks) == 100 }) {
+		t.Error("the audit log does not have all networks")
 	}
 }
 

@@ -150,25 +150,23 @@ func (s *Server) createKey(w http.ResponseWriter, r *request) (err error) {
 	if want.Payload, want.Encryption, err = material(r); err != nil {
 		return err
 	}
-	want.Overrides = s.overrides(r, want)
+	want.Overrides, want.InheritRotation = overrides(r), true
 	made, err := s.Service.Create(r.Context(), r.callerIn(r.text("ring")), want)
 	clear(made.Payload) // programs get it from the API
 	return s.finish(w, r, keysPath+"/"+made.ID, err)
 }
 
 // overrides returns the policies that the form gives to a new key, or nil if the key gets those of the instance.
-func (s *Server) overrides(r *request, want kms.NewKey) *kms.KeyPolicyChanges {
+func overrides(r *request) *kms.KeyPolicyChanges {
 	var own kms.KeyPolicyChanges
 	if dual := r.text("dual"); dual != "" {
 		own.DualAuthDelete = new(dual == "on")
 	}
-	switch inherited := s.hints(r, kms.ActionCreate).NewKeys.Rotation; {
-	case r.text("months") != "":
+	if r.text("months") != "" {
 		own.Rotation = r.rotation()
-	case own.DualAuthDelete == nil:
+	}
+	if own == (kms.KeyPolicyChanges{}) {
 		return nil
-	case inherited.Enabled && !want.Extractable && want.Payload == nil: // a key with overrides would not get the rotation policy of the instance
-		own.Rotation = &kms.PolicyChange[int]{Enabled: true, Value: new(int(inherited.Months))}
 	}
 	return &own
 }

@@ -81,7 +81,7 @@ func rowOf(line entry) row {
 	c := line.Call
 	r := row{
 		caller: join(quoteIfNeeded(c.Name), shortID(c.Caller)), action: quoteIfNeeded(c.Action), key: quoteIfNeeded(c.Key),
-		detail:  command.EscapeCell(join(c.Detail, strings.Join(slices.Concat(c.Grants, c.Administrators), ", "))),
+		detail:  command.EscapeCell(join(c.Detail, strings.Join(slices.Concat(c.Grants, c.Networks, c.Administrators), ", "))),
 		outcome: command.EscapeCell(string(c.Outcome)), code: command.EscapeCell(c.Code), address: quoteIfNeeded(c.Address),
 	}
 	if method, path, isAdmin := strings.Cut(c.Action, " "); isAdmin {
