@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"net/http"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -101,7 +102,7 @@ func (s *Server) showKeys(w http.ResponseWriter, r *request) (err error) {
 		return address(keysPath, "q", p.Search, "ring", p.KeyRing, "state", state, "after", after)
 	}
 	find := kms.FindOptions{Text: p.Search, Cursor: query.Get("after"), Limit: keysPerPage}
-	p.Deleted, p.Filters = link("destroyed", ""), []filter{{"All", link("", ""), p.State == ""}}
+	p.Deleted, p.Filters = link("destroyed", ""), []filter{{"Not deleted", link("", ""), p.State == ""}}
 	for _, one := range keyStates {
 		if one.value == p.State {
 			find.State = &one.state
@@ -149,28 +150,29 @@ func (s *Server) createKey(w http.ResponseWriter, r *request) (err error) {
 	if want.Payload, want.Encryption, err = material(r); err != nil {
 		return err
 	}
-	want.Overrides = s.overrides(r, want)
+	want.Overrides, want.InheritRotation = overrides(r), true
 	made, err := s.Service.Create(r.Context(), r.callerIn(r.text("ring")), want)
 	clear(made.Payload) // programs get it from the API
 	return s.finish(w, r, keysPath+"/"+made.ID, err)
 }
 
 // overrides returns the policies that the form gives to a new key, or nil if the key gets those of the instance.
-func (s *Server) overrides(r *request, want kms.NewKey) *kms.KeyPolicyChanges {
+func overrides(r *request) *kms.KeyPolicyChanges {
 	var own kms.KeyPolicyChanges
 	if dual := r.text("dual"); dual != "" {
 		own.DualAuthDelete = new(dual == "on")
 	}
-	switch inherited := s.hints(r, kms.ActionCreate).NewKeys.Rotation; {
-	case r.text("months") != "":
+	if r.text("months") != "" {
 		own.Rotation = r.rotation()
-	case own.DualAuthDelete == nil:
+	}
+	if own == (kms.KeyPolicyChanges{}) {
 		return nil
-	case inherited.Enabled && !want.Extractable && want.Payload == nil: // a key with overrides would not get the rotation policy of the instance
-		own.Rotation = &kms.PolicyChange[int]{Enabled: true, Value: new(int(inherited.Months))}
 	}
 	return &own
 }
+
+// hexKey matches a key of 128 bits in hex. That is valid base64 too, and would become another key of 192 bits.
+var hexKey = regexp.MustCompile(`^[0-9a-fA-F]{32}$`)
 
 // material returns the key material in a form, or nil if the crypto unit is to make it. e is nil unless the material is encrypted for the import token.
 func material(r *request) (payload []byte, e *kms.Encryption, err error) {
@@ -180,6 +182,9 @@ func material(r *request) (payload []byte, e *kms.Encryption, err error) {
 			err = cmp.Or(err, error(kms.ErrInvalidField.WithDetail("%s is not in base64", what)))
 		}
 		return data
+	}
+	if r.text("type") != "standard" && hexKey.MatchString(r.text("payload")) {
+		return nil, nil, kms.ErrInvalidField.WithDetail("the key material looks like hex, and must be in base64")
 	}
 	if r.text("payload") != "" {
 		payload = decode("payload", "the key material")
