@@ -36,6 +36,20 @@ func secretData(owner order.ID) []byte {
 	return slices.Concat([]byte("tumbler/v1/vault-secret\x00"), owner[:])
 }
 
+func sealUnderKEK(kek, plaintext, additional []byte) (sealed []byte, err error) {
+	inSecret(func() { sealed, err = sealXAES(kek, plaintext, additional) })
+	return sealed, err
+}
+
+// openUnderKEK returns ErrNotAuthentic unless sealUnderKEK has returned sealed for the same KEK and additional data.
+func openUnderKEK(kek, sealed, additional []byte) (plaintext []byte, err error) {
+	inSecret(func() { plaintext, err = openXAES(kek, sealed, additional) })
+	if err != nil {
+		return nil, ErrNotAuthentic
+	}
+	return plaintext, nil
+}
+
 // withKEK calls f with the key in a blob with UseKEK.
 func (u *Unit) withKEK(kek KeyBlob, f func(kek []byte) error) error {
 	return u.withKeyBlob(kek, func(h Header, material []byte) error {
@@ -80,9 +94,9 @@ func checkValue(key []byte) (check [3]byte, err error) {
 // withManagedKey decrypts a managed key, calls f with it, and erases it. It returns ErrNotAuthentic if the KEK has not encrypted this version of this key.
 func (u *Unit) withManagedKey(kek KeyBlob, key ManagedKey, f func(value []byte) error) error {
 	return u.withKEK(kek, func(kek []byte) error {
-		value, err := openXAES(kek, key.Sealed, key.additionalData())
+		value, err := openUnderKEK(kek, key.Sealed, key.additionalData())
 		if err != nil {
-			return ErrNotAuthentic
+			return err
 		}
 		defer erase(value)
 		return f(value)
@@ -127,7 +141,7 @@ func (u *Unit) EncryptNonce(kek KeyBlob, key ManagedKey, nonce []byte, cbc bool)
 // SealSecret encrypts a secret that belongs to a vault, such as the credentials of a keystore. owner is the id of what has the secret.
 func (u *Unit) SealSecret(kek KeyBlob, owner order.ID, secret []byte) (sealed []byte, err error) {
 	err = u.withKEK(kek, func(kek []byte) (err error) {
-		sealed, err = sealXAES(kek, secret, secretData(owner))
+		sealed, err = sealUnderKEK(kek, secret, secretData(owner))
 		return err
 	})
 	return sealed, err
@@ -136,10 +150,8 @@ func (u *Unit) SealSecret(kek KeyBlob, owner order.ID, secret []byte) (sealed []
 // OpenSecret decrypts what SealSecret returned for the same owner. It returns ErrNotAuthentic for anything else.
 func (u *Unit) OpenSecret(kek KeyBlob, owner order.ID, sealed []byte) (secret []byte, err error) {
 	err = u.withKEK(kek, func(kek []byte) (err error) {
-		if secret, err = openXAES(kek, sealed, secretData(owner)); err != nil {
-			return ErrNotAuthentic
-		}
-		return nil
+		secret, err = openUnderKEK(kek, sealed, secretData(owner))
+		return err
 	})
 	return secret, err
 }

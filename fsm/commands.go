@@ -71,6 +71,7 @@ var commandTypes = [...]struct {
 	32: {command: &AnnounceExpiry{}},
 	33: {command: &UpdateKey{}, canGroup: true, verify: true},
 	34: {command: &UpdateInstance{}, verify: true},
+	35: {command: &ChangeVaults{}, canGroup: true, verify: true},
 }
 
 var commandNumbers = func() map[reflect.Type]uint8 {
@@ -87,7 +88,12 @@ var commandNumbers = func() map[reflect.Type]uint8 {
 func CommandNumber(c Command) uint8 { return commandNumbers[reflect.TypeOf(c)] }
 
 // CanGroup reports whether the command can be part of a Group.
-func CanGroup(c Command) bool { return commandTypes[CommandNumber(c)].canGroup }
+func CanGroup(c Command) bool {
+	if change, ok := c.(*ChangeVaults); ok && !change.isSmall() {
+		return false
+	}
+	return commandTypes[CommandNumber(c)].canGroup
+}
 
 // newCommand returns an empty command of the type with that number, or nil if there is no such type.
 func newCommand(number uint8) Command {

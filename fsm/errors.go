@@ -136,6 +136,10 @@ var (
 	ErrInstanceChanged = newError(110, "the settings of the instance have been changed by another request")
 	ErrKeyRingUnknown  = newError(111, "no such key ring")
 	ErrKeyRingNotEmpty = newError(112, "the key ring still has keys")
+
+	ErrRecordChanged = newError(120, "a record of a vault has been changed by another request")
+	ErrNameTaken     = newError(121, "another record of the vault has this name")
+	ErrRecordInUse   = newError(122, "another record of the vault needs this one")
 )
 
 // Errors of Store and View. They are not results of commands.

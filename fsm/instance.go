@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"errors"
 	"slices"
 )
 
@@ -175,16 +174,7 @@ func (c *UpdateInstance) replaceTokenKey(t *tx, previous ID) error {
 	if err := c.TokenKey.apply(t); err != nil || previous == (ID{}) {
 		return err
 	}
-	before, err := t.key(previous, 0)
-	if errors.Is(err, ErrKeyNotFound) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	after := before.withChange(Change{At: c.At, By: c.By})
-	after.State, after.Purged = KeyDestroyed, true
-	return t.purgeKey(&before, &after)
+	return t.purgeSystemKey(previous, Change{At: c.At, By: c.By})
 }
 
 // moveKeys applies c.MovedKeys, and returns the ids of the keys.

@@ -37,6 +37,11 @@ const (
 	prefixSchedule   byte = 'y' // months of the rotation policy, time of the current version, key id → expiration date of the key (unsigned varint)
 	prefixRegistered byte = 'z' // id of a key with registrations → nothing
 
+	prefixVaultRecord byte = 'v' // id → VaultRecord
+	prefixRecordName  byte = 'l' // kind, vault, name → id of a VaultRecord
+	prefixRecordUser  byte = 'j' // id of a VaultRecord, kind and id of one that needs it → the second id
+	prefixRecordDue   byte = 'D' // time, id of a VaultRecord → that id
+
 	prefixNotification byte = 'n' // number → Notification
 	prefixWebhook      byte = 'h' // id → WebhookPosition
 )

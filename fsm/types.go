@@ -272,12 +272,13 @@ type APIKeyRecord struct {
 	Tag     AuthTag  `cbor:"6,keyasint"` // zero if the API key is older than the first master key
 }
 
-// Grant is a role for a key, for the keys of a key ring, or for the whole instance.
+// Grant is a role for a key, for the keys of a key ring, for a vault, or for the whole instance.
 type Grant struct {
 	Role    string `cbor:"1,keyasint"` // name of a kms.Role
 	KeyRing string `cbor:"2,keyasint,omitempty"`
 	Key     ID     `cbor:"3,keyasint"` // zero: not for a single key
 	Expires Time   `cbor:"4,keyasint,omitempty"`
+	Vault   ID     `cbor:"5,keyasint,omitzero"` // zero: not for a single vault
 }
 
 // TokenRecord is a join token. The state does not have its secret.

@@ -21,11 +21,13 @@ const (
 	MaxAPIKeys = 2000
 )
 
-// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, and otherwise for the whole instance.
+// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set, and
+// otherwise for the whole instance.
 type Grant struct {
 	Role    Role
 	KeyRing string
 	Key     string    // id or alias of a key. An alias is replaced with the id when the API key is made
+	Vault   string    // id of a vault
 	Expires time.Time // when the role ends; zero: never
 }
 
@@ -203,10 +205,14 @@ func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 		if w.Key != "" && w.KeyRing != "" {
 			return nil, ErrInvalidField.WithDetail("grants: a role is for a key or for a key ring, not for both")
 		}
+		vault, err := c.vaultOfGrant(w)
+		if err != nil {
+			return nil, err
+		}
 		if err := cmp.Or(checkYear("expires", w.Expires), checkInFuture("expires", w.Expires, sent)); err != nil {
 			return nil, err
 		}
-		grants[i] = fsm.Grant{Role: string(w.Role), KeyRing: w.KeyRing, Expires: fsm.TimeOf(w.Expires)}
+		grants[i] = fsm.Grant{Role: string(w.Role), KeyRing: w.KeyRing, Vault: vault, Expires: fsm.TimeOf(w.Expires)}
 		if c.grantOutlastsCaller(grants[i]) {
 			end := c.managerRoleEnd().Time().UTC().Format(time.RFC3339)
 			return nil, ErrForbidden.WithDetail("expires: the caller's own role ends at %s, and no new role may end later", end)
@@ -221,6 +227,25 @@ func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 		grants[i].Key = key.ID
 	}
 	return grants, nil
+}
+
+// vaultOfGrant returns the id of the vault that a role is for, or zero. It returns an error if there is no such vault, or if the role does not fit its resource.
+func (c *call) vaultOfGrant(g Grant) (fsm.ID, error) {
+	isForKeys := g.Key != "" || g.KeyRing != ""
+	isVaultRole := g.Role.Allows(ActionReadVault) && !g.Role.Allows(ActionList)
+	switch {
+	case isForKeys && (g.Vault != "" || isVaultRole):
+		return fsm.ID{}, ErrInvalidField.WithDetail("grants: a role for vaults cannot be for a key or a key ring")
+	case g.Vault == "":
+		return fsm.ID{}, nil
+	case !isVaultRole && g.Role != RoleManager && g.Role != RoleReader:
+		return fsm.ID{}, ErrInvalidField.WithDetail("grants: the role %s cannot be for a vault", g.Role)
+	}
+	id, _ := ParseID(g.Vault)
+	if record, err := c.view.VaultRecord(id); err != nil || record.Kind != fsm.KindVault {
+		return id, ErrInvalidField.WithDetail("vault: there is no vault with the id %q", printable(g.Vault))
+	}
+	return id, nil
 }
 
 // grantOutlastsCaller reports whether the role g ends later than the caller's right to make API keys.

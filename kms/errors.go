@@ -143,6 +143,7 @@ func translateError(err error) error {
 		{fsm.ErrAliasTaken, ErrAliasTaken.WithDetail("another key has one of these aliases")},
 		{fsm.ErrRevisionConflict, ErrConflict.WithDetail("another call changed the key at the same time")},
 		{fsm.ErrInstanceChanged, ErrUnavailable.WithDetail("other calls keep changing the settings of the instance")},
+		{fsm.ErrRecordChanged, ErrUnavailable.WithDetail("other calls keep changing the vault")},
 		{fsm.ErrKeyRingUnknown, ErrKeyRingNotFound.WithDetail("the key ring was deleted at the same time")},
 		{fsm.ErrKeyRingNotEmpty, ErrKeyRingNotEmpty.WithDetail("another call has put a key into the key ring at the same time")},
 		{fsm.ErrTooManySyncs, ErrTooEarly.WithDetail("in 24 hours a key can have %d syncs, and the instance %d", fsm.MaxSyncsOfAKeyPerDay, fsm.MaxSyncsPerDay)},

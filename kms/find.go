@@ -80,7 +80,7 @@ func (c *call) keyQuery(o FindOptions) fsm.KeyQuery {
 		q.KeyRings = []string{}
 		for _, g := range c.apiKey.Grants {
 			switch {
-			case !Role(g.Role).Allows(ActionList) || isExpired(g, c.now()):
+			case !Role(g.Role).Allows(ActionList) || isExpired(g, c.now()) || g.Vault != fsm.ID{}:
 			case g.Key != fsm.ID{}:
 				q.Keys = append(q.Keys, g.Key)
 			default:

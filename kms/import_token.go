@@ -63,25 +63,16 @@ func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime
 		return ImportToken{}, err
 	}
 	defer private.Erase()
-	after, err := c.updateInstance(encodeRequest([]any{lifetime, retrievals}), func(u *fsm.UpdateInstance) error {
+	after, err := c.updateInstance(encodeRequest([]any{lifetime, retrievals}), func(u *fsm.UpdateInstance) (err error) {
 		if err := c.checkMayReplace(u.Settings.ImportToken); err != nil {
 			return err
 		}
 		token := fsm.ImportToken{Key: newID(), Nonce: make([]byte, tokenNonceSize), Created: u.At, By: u.By}
 		token.Expires, token.MaxRetrievals = u.At+fsm.Time(lifetime), uint32(retrievals)
 		rand.Read(token.Nonce)
-		spec := cryptounit.KeySpec{Header: c.newBlobHeader(token.Key, 1, cryptounit.UseTransport), Hidden: private}
-		spec.Header.Class, spec.Header.Owner = fsm.ClassSystem, ownerSystem
-		state, blobs, err := c.makeKeys([]cryptounit.KeySpec{spec})
-		if err != nil {
-			return err
-		}
 		u.Settings.ImportToken = token
-		u.TokenKey = &fsm.CreateKey{
-			Key: token.Key, Class: fsm.ClassSystem, Metadata: fsm.KeyMetadata{Name: "import-token"}, State: fsm.KeyActive,
-			Material: newMaterial(spec.Header, state, blobs[0]), By: u.By, At: u.At,
-		}
-		return nil
+		u.TokenKey, err = c.newSystemKey(token.Key, "import-token", cryptounit.UseTransport, cryptounit.KeySpec{Hidden: private}, fsm.Change{At: u.At, By: u.By})
+		return err
 	})
 	if err != nil {
 		return ImportToken{}, err

@@ -61,7 +61,8 @@ func (c *call) retryWithFreshView(step func() error) error {
 // instance yet.
 func isOutdated(err error) bool {
 	return errors.Is(err, cryptounit.ErrPatternUnknown) || errors.Is(err, cryptounit.ErrImprint) ||
-		errors.Is(err, fsm.ErrMasterKeyChanged) || errors.Is(err, order.ErrAdministratorsMismatch) || errors.Is(err, fsm.ErrInstanceChanged)
+		errors.Is(err, fsm.ErrMasterKeyChanged) || errors.Is(err, order.ErrAdministratorsMismatch) || errors.Is(err, fsm.ErrInstanceChanged) ||
+		errors.Is(err, fsm.ErrRecordChanged)
 }
 
 // makeKeyAndPropose does what makeKeysAndPropose does, for one key. payload is the material to import, or nil. e is nil unless the payload is encrypted.

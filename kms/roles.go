@@ -9,7 +9,7 @@ import (
 	"tumbler/fsm"
 )
 
-// Role is a set of actions that an API key may do with one resource: a key, a key ring or the instance. The roles are those of IBM's service.
+// Role is a set of actions that an API key may do with one resource: a key, a key ring, a vault or the instance. The roles are those of IBM's service.
 type Role string
 
 // Each comment names only what the role allows in addition to the roles below it.
@@ -20,10 +20,17 @@ const (
 	RoleReader     Role = "Reader"     // lists keys, reads their metadata, wraps and unwraps
 
 	RoleKeyPurge Role = "KeyPurge" // purges deleted keys and does nothing else. No other role may purge keys
+
+	// The next roles are for a vault, or for all vaults of the instance. Each may read the vault, like a Reader. A Manager may do what all three may.
+	RoleVaultAdministrator Role = "VaultAdministrator" // changes the vault, its keystores and its templates
+	RoleKeyCreator         Role = "KeyCreator"         // the custodian who creates, changes, rotates and removes managed keys
+	RoleKeyDeployer        Role = "KeyDeployer"        // the custodian who activates, deactivates, destroys and syncs managed keys
 )
 
 // Roles returns all roles.
-func Roles() []Role { return []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge} }
+func Roles() []Role {
+	return []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer}
+}
 
 // Action is the name of what a call does. The audit log has it, and a role allows or forbids it.
 type Action string
@@ -87,6 +94,41 @@ const (
 	ActionDismissNotifications Action = "cluster.dismiss"
 )
 
+// Actions of package orchestrator.
+const (
+	ActionListVaults  Action = "vaults.list" // lists vaults, keystores, templates, managed keys, or approvals
+	ActionReadVault   Action = "vaults.read" // reads one of them
+	ActionCreateVault Action = "vaults.create"
+	ActionUpdateVault Action = "vaults.update"
+	ActionDeleteVault Action = "vaults.delete"
+	ActionSyncVault   Action = "vaults.sync"
+
+	ActionCreateKeystore Action = "keystores.create"
+	ActionUpdateKeystore Action = "keystores.update"
+	ActionDeleteKeystore Action = "keystores.delete"
+
+	ActionCreateTemplate    Action = "templates.create"
+	ActionUpdateTemplate    Action = "templates.update"
+	ActionDeleteTemplate    Action = "templates.delete"
+	ActionArchiveTemplate   Action = "templates.archive"
+	ActionUnarchiveTemplate Action = "templates.unarchive"
+	ActionExposeTemplate    Action = "templates.expose"
+
+	ActionCreateManagedKey     Action = "managedkeys.create"
+	ActionUpdateManagedKey     Action = "managedkeys.update"
+	ActionDeleteManagedKey     Action = "managedkeys.delete"
+	ActionRotateManagedKey     Action = "managedkeys.rotate"
+	ActionActivateManagedKey   Action = "managedkeys.activate"
+	ActionDeactivateManagedKey Action = "managedkeys.deactivate"
+	ActionDestroyManagedKey    Action = "managedkeys.destroy"
+	ActionAlignManagedKey      Action = "managedkeys.align" // updates a key from its template
+	ActionSyncManagedKey       Action = "managedkeys.sync"
+
+	// With these two, the caller also needs the role for the change that waits.
+	ActionApprove Action = "approvals.approve"
+	ActionReject  Action = "approvals.reject"
+)
+
 // permission says which roles allow an action, and for which resource the caller must have the role.
 type permission struct {
 	roles []Role
@@ -101,6 +143,7 @@ const (
 	ScopeInstance Scope = "the instance"
 	ScopeKeyRing  Scope = "the key ring, or the instance"
 	ScopeKey      Scope = "the key, its key ring, or the instance"
+	ScopeVault    Scope = "the vault, or the instance"
 	ScopeAny      Scope = "anything: a list has only what the role is for"
 )
 
@@ -110,7 +153,21 @@ var permissions = func() map[Action]permission {
 	writers := []Role{RoleManager, RoleWriter}
 	payloadReaders := []Role{RoleManager, RoleWriter, RoleReaderPlus}
 	readers := []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader}
+	administrators, creators, deployers := []Role{RoleManager, RoleVaultAdministrator}, []Role{RoleManager, RoleKeyCreator}, []Role{RoleManager, RoleKeyDeployer}
+	vaultStaff := []Role{RoleManager, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer}
+	vaultReaders := slices.Concat(readers, vaultStaff[1:])
 	return map[Action]permission{
+		ActionListVaults: {vaultReaders, ScopeVault}, ActionReadVault: {vaultReaders, ScopeVault},
+		ActionCreateVault: {administrators, ScopeInstance}, ActionUpdateVault: {administrators, ScopeVault}, ActionDeleteVault: {administrators, ScopeVault},
+		ActionCreateKeystore: {administrators, ScopeVault}, ActionUpdateKeystore: {administrators, ScopeVault}, ActionDeleteKeystore: {administrators, ScopeVault},
+		ActionCreateTemplate: {administrators, ScopeVault}, ActionUpdateTemplate: {administrators, ScopeVault}, ActionDeleteTemplate: {administrators, ScopeVault},
+		ActionArchiveTemplate: {administrators, ScopeVault}, ActionUnarchiveTemplate: {administrators, ScopeVault}, ActionExposeTemplate: {administrators, ScopeVault},
+		ActionCreateManagedKey: {creators, ScopeVault}, ActionUpdateManagedKey: {creators, ScopeVault},
+		ActionRotateManagedKey: {creators, ScopeVault}, ActionDeleteManagedKey: {creators, ScopeVault},
+		ActionActivateManagedKey: {deployers, ScopeVault}, ActionDeactivateManagedKey: {deployers, ScopeVault}, ActionDestroyManagedKey: {deployers, ScopeVault},
+		ActionAlignManagedKey: {deployers, ScopeVault}, ActionSyncManagedKey: {deployers, ScopeVault}, ActionSyncVault: {deployers, ScopeVault},
+		ActionApprove: {vaultStaff, ScopeVault}, ActionReject: {vaultStaff, ScopeVault},
+
 		ActionList:     {readers, ScopeAny},
 		ActionMetadata: {readers, ScopeKey}, ActionVersions: {readers, ScopeKey},
 		ActionWrap: {readers, ScopeKey}, ActionUnwrap: {readers, ScopeKey}, ActionRewrap: {readers, ScopeKey},
@@ -159,8 +216,11 @@ func (r Role) Allows(a Action) bool { return slices.Contains(permissions[a].role
 
 // satisfiedBy reports whether the role g can be for a resource of the scope. grantCovers and coversKeyRing check whether it is for the right one.
 func (s Scope) satisfiedBy(g fsm.Grant) bool {
+	if g.Vault != (fsm.ID{}) {
+		return s == ScopeVault
+	}
 	switch s {
-	case ScopeInstance:
+	case ScopeInstance, ScopeVault:
 		return g.Key == (fsm.ID{}) && g.KeyRing == ""
 	case ScopeKeyRing:
 		return g.Key == (fsm.ID{})
@@ -178,12 +238,17 @@ func grantCovers(g fsm.Grant, key fsm.ID, keyRing string) bool {
 	if g.Key != (fsm.ID{}) {
 		return g.Key == key
 	}
-	return g.KeyRing == "" || keyRing == "" || g.KeyRing == keyRing
+	return g.Vault == (fsm.ID{}) && (g.KeyRing == "" || keyRing == "" || g.KeyRing == keyRing)
 }
 
 // coversKeyRing returns a function that reports whether a role is for all keys of this key ring.
 func coversKeyRing(name string) func(fsm.Grant) bool {
-	return func(g fsm.Grant) bool { return g.Key == (fsm.ID{}) && (g.KeyRing == "" || g.KeyRing == name) }
+	return func(g fsm.Grant) bool { return ScopeKeyRing.satisfiedBy(g) && (g.KeyRing == "" || g.KeyRing == name) }
+}
+
+// coversVault returns a function that reports whether a role is for this vault, or for the instance.
+func coversVault(vault fsm.ID) func(fsm.Grant) bool {
+	return func(g fsm.Grant) bool { return ScopeVault.satisfiedBy(g) && (g.Vault == fsm.ID{} || g.Vault == vault) }
 }
 
 // isAllowed reports whether the caller has a role that has not expired, allows the action, and for which covers returns true.
@@ -233,6 +298,8 @@ func FormatGrants(grants []fsm.Grant) string {
 			words[i] += " of key " + FormatID(g.Key)
 		} else if g.KeyRing != "" {
 			words[i] += " of key ring " + g.KeyRing
+		} else if g.Vault != (fsm.ID{}) {
+			words[i] += " of vault " + FormatID(g.Vault)
 		}
 		if g.Expires != 0 {
 			words[i] += " until " + g.Expires.Time().UTC().Format(time.RFC3339)

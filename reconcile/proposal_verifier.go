@@ -303,6 +303,8 @@ func (v *ProposalVerifier) checkTime(command fsm.Command) error {
 		at = c.At
 	case *fsm.UpdateKey:
 		at = c.At
+	case *fsm.ChangeVaults:
+		at = c.At
 	case *fsm.UpdateInstance:
 		at = c.At
 	case *fsm.CreateToken:

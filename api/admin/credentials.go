@@ -160,6 +160,9 @@ func apiKeyOf(record fsm.APIKeyRecord) client.APIKey {
 	out := client.APIKey{ID: uuidText(record.ID), Name: record.Name, CreatedAt: record.Created.At.Time().UTC(), CreatedBy: record.Created.By}
 	for _, g := range record.Grants {
 		shown := client.Grant{Role: g.Role, KeyRing: g.KeyRing, Expires: g.Expires.Time().UTC()}
+		if g.Vault != (fsm.ID{}) {
+			shown.Vault = uuidText(g.Vault)
+		}
 		if g.Key != (fsm.ID{}) {
 			shown.Key = uuidText(g.Key)
 		}

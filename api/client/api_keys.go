@@ -22,11 +22,13 @@ func Roles() []string {
 	return []string{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge}
 }
 
-// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, and otherwise for the whole instance.
+// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set,
+// and otherwise for the whole instance.
 type Grant struct {
 	Role    string    `json:"role"`
 	KeyRing string    `json:"key_ring,omitempty"`
 	Key     string    `json:"key,omitempty"`    // id of the key; in a request also an alias
+	Vault   string    `json:"vault,omitempty"`  // id of a vault
 	Expires time.Time `json:"expires,omitzero"` // when the role ends; zero: never
 }
 
@@ -37,6 +39,8 @@ func (g Grant) String() string {
 		text += " of key " + g.Key
 	} else if g.KeyRing != "" {
 		text += " of key ring " + g.KeyRing
+	} else if g.Vault != "" {
+		text += " of vault " + g.Vault
 	}
 	if !g.Expires.IsZero() {
 		text += " until " + g.Expires.UTC().Format(time.RFC3339)

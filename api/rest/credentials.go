@@ -101,7 +101,8 @@ type createAPIKeyRequest struct {
 type grant struct {
 	Role    string                            `json:"role"`
 	KeyRing strictjson.Limit[string]          `json:"key_ring"`
-	Key     strictjson.Limit[string]          `json:"key"` // id or alias
+	Key     strictjson.Limit[string]          `json:"key"`   // id or alias
+	Vault   strictjson.Limit[string]          `json:"vault"` // id
 	Expires strictjson.Limit[strictjson.Time] `json:"expires"`
 }
 
@@ -114,7 +115,7 @@ type createAPIKeyResponse struct {
 func (s *Server) createAPIKey(ctx context.Context, r request, in createAPIKeyRequest) (response, error) {
 	grants := make([]kms.Grant, len(in.Grants))
 	for i, g := range in.Grants {
-		grants[i] = kms.Grant{Role: kms.Role(g.Role), KeyRing: g.KeyRing.Value, Key: g.Key.Value, Expires: g.Expires.Value.Time}
+		grants[i] = kms.Grant{Role: kms.Role(g.Role), KeyRing: g.KeyRing.Value, Key: g.Key.Value, Vault: g.Vault.Value, Expires: g.Expires.Value.Time}
 	}
 	record, secret, err := s.kms.CreateAPIKey(ctx, r.caller, in.Name, grants)
 	if err != nil {

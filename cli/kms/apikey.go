@@ -208,7 +208,7 @@ func isLastManager(ctx context.Context, i *command.Invocation, id string) (bool,
 	keys, err := i.Admin.APIKeys(ctx)
 	managers := slices.DeleteFunc(keys.APIKeys, func(k client.APIKey) bool {
 		return !slices.ContainsFunc(k.Grants, func(g client.Grant) bool {
-			return g.Role == client.RoleManager && g.Key == "" && g.KeyRing == "" && !hasEnded(g)
+			return g.Role == client.RoleManager && g.Key == "" && g.KeyRing == "" && g.Vault == "" && !hasEnded(g)
 		})
 	})
 	return len(managers) == 1 && strings.EqualFold(managers[0].ID, id), err

@@ -303,6 +303,9 @@ func (c *Cluster) NewAPIKey(grants ...fsm.Grant) (fsm.APIKeyRecord, string) {
 	var wanted []kms.Grant
 	for _, g := range grants {
 		w := kms.Grant{Role: kms.Role(g.Role), KeyRing: g.KeyRing}
+		if g.Vault != (fsm.ID{}) {
+			w.Vault = kms.FormatID(g.Vault)
+		}
 		if g.Key != (fsm.ID{}) {
 			w.Key = kms.FormatID(g.Key)
 		}

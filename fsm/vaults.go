@@ -1,0 +1,251 @@
+package fsm
+
+import (
+	"errors"
+	"slices"
+)
+
+// RecordKind says what a VaultRecord describes. The state contains the numbers: never use one again for something else.
+type RecordKind uint8
+
+// Values of RecordKind.
+const (
+	KindVault      RecordKind = 1
+	KindKeystore   RecordKind = 2
+	KindTemplate   RecordKind = 3
+	KindManagedKey RecordKind = 4
+	KindApproval   RecordKind = 5 // a change that waits for a second user
+	KindLease      RecordKind = 6 // says which node distributes keys. It is in no vault
+)
+
+// MaxVaultRecordSize is the maximum size of VaultRecord.Body in bytes. A Group of such records fits into MaxCommandSize.
+const MaxVaultRecordSize = 100 << 10
+
+// VaultRecord is a vault, or something in it. Package orchestrator decides what its body means. The state promises only that names are unique, and that no record
+// is deleted while another one needs it. So the key-encryption key (KEK) of a vault exists for as long as anything is encrypted under it.
+type VaultRecord struct {
+	ID       ID         `cbor:"1,keyasint"` // unique among all kinds. The KEK of a vault is the system internal key with the vault's id
+	Kind     RecordKind `cbor:"2,keyasint"`
+	Vault    ID         `cbor:"3,keyasint,omitzero"`  // the vault that the record is in; zero for a vault and for the lease
+	Name     string     `cbor:"4,keyasint"`           // unique among the records with the same Kind and Vault
+	Uses     []ID       `cbor:"5,keyasint,omitempty"` // other records that this one needs, besides its vault
+	Due      Time       `cbor:"6,keyasint,omitempty"` // when the orchestrator must look at the record again; 0: never
+	Revision uint64     `cbor:"7,keyasint"`           // grows with each change, from 1
+	Body     []byte     `cbor:"8,keyasint"`
+	Tag      AuthTag    `cbor:"9,keyasint"` // authenticates the record, see AuthTag
+}
+
+// AuthenticatedData returns the bytes that the tag of the record covers: all other fields.
+func (r VaultRecord) AuthenticatedData() []byte {
+	r.Tag = AuthTag{}
+	return append([]byte("tumbler/v1/vault-record\x00"), must(encMode.Marshal(&r))...)
+}
+
+// needs returns the ids of all records that r needs.
+func (r *VaultRecord) needs() []ID {
+	if r.Vault == (ID{}) {
+		return r.Uses
+	}
+	return append([]ID{r.Vault}, r.Uses...)
+}
+
+func namePrefix(kind RecordKind, vault ID) []byte {
+	return dbKey(prefixRecordName, []byte{byte(kind)}, vault[:])
+}
+
+func (r *VaultRecord) nameKey() []byte { return append(namePrefix(r.Kind, r.Vault), r.Name...) }
+
+// indexKeys returns the keys of the record's entries in the indexes. The value of each is the record's id. An empty record has none.
+func (r *VaultRecord) indexKeys() [][]byte {
+	if r.Revision == 0 {
+		return nil
+	}
+	keys := [][]byte{r.nameKey()}
+	for _, used := range r.needs() {
+		keys = append(keys, dbKey(prefixRecordUser, used[:], []byte{byte(r.Kind)}, r.ID[:]))
+	}
+	if r.Due != 0 {
+		keys = append(keys, dbKey(prefixRecordDue, u64(uint64(r.Due)), r.ID[:]))
+	}
+	return keys
+}
+
+// RecordRevision names a VaultRecord as the proposer has read it.
+type RecordRevision struct {
+	ID       ID     `cbor:"1,keyasint"`
+	Revision uint64 `cbor:"2,keyasint"`
+}
+
+// ChangeVaults changes records of vaults: all of them, or none. It is rejected with ErrRecordChanged if any record is not as the proposer has read it.
+type ChangeVaults struct {
+	// Put has records with their next revisions. Only the first may be new, or get another name, or need more records than before.
+	Put    []VaultRecord    `cbor:"1,keyasint,omitempty"`
+	Delete []RecordRevision `cbor:"2,keyasint,omitempty"` // the KEK of a deleted vault is purged
+	Expect []RecordRevision `cbor:"3,keyasint,omitempty"` // other records on which the proposer's decision depends
+	KEK    *CreateKey       `cbor:"4,keyasint,omitempty"` // creates the KEK if Put[0] is a new vault
+	By     string           `cbor:"5,keyasint"`
+	At     Time             `cbor:"6,keyasint"`
+}
+
+// isSmall reports whether the command can be part of a Group.
+func (c *ChangeVaults) isSmall() bool { return len(c.Put) <= 1 && c.KEK == nil }
+
+func (c *ChangeVaults) apply(t *tx) error {
+	changed, deleted := map[ID]bool{}, map[ID]bool{}
+	for _, r := range c.Delete {
+		changed[r.ID], deleted[r.ID] = true, true
+	}
+	for _, r := range c.Put {
+		changed[r.ID] = true
+	}
+	if len(changed) != len(c.Put)+len(c.Delete) { // each change reads the state before this entry
+		return ErrInvalid.with("the command changes a record twice")
+	}
+	for _, r := range c.Expect {
+		if _, err := t.vaultRecord(r); err != nil {
+			return err
+		}
+	}
+	for i := range c.Put {
+		if err := c.put(t, &c.Put[i], i == 0, deleted); err != nil {
+			return err
+		}
+	}
+	for _, r := range c.Delete {
+		if err := c.delete(t, r, deleted); err != nil {
+			return err
+		}
+	}
+	return t.checkCaller(c.By)
+}
+
+// vaultRecord returns a record, or ErrRecordChanged unless it has this revision. A record that does not exist is empty, and has revision 0.
+func (t *tx) vaultRecord(want RecordRevision) (r VaultRecord, err error) {
+	if err := getRecord(t.from, dbKey(prefixVaultRecord, want.ID[:]), &r); err != nil && !errors.Is(err, ErrNotFound) {
+		return r, err
+	}
+	if r.Revision != want.Revision {
+		return r, ErrRecordChanged.with("record %s has revision %d, not %d", want.ID, r.Revision, want.Revision)
+	}
+	return r, nil
+}
+
+func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[ID]bool) error {
+	before, err := t.vaultRecord(RecordRevision{after.ID, after.Revision - 1})
+	if err != nil {
+		return err
+	}
+	isNew := before.Revision == 0
+	isRenamed := isNew || before.Name != after.Name
+	added := slices.DeleteFunc(slices.Clone(after.needs()), func(id ID) bool { return slices.Contains(before.needs(), id) })
+	switch {
+	case after.ID == ID{} || after.Kind < KindVault || after.Kind > KindLease || len(after.Body) > MaxVaultRecordSize || after.Due < 0,
+		(after.Vault == ID{}) != (after.Kind == KindVault || after.Kind == KindLease),
+		!isNew && (before.Kind != after.Kind || before.Vault != after.Vault),
+		!isFirst && (isRenamed || len(added) > 0):
+		return ErrInvalid.with("record %s cannot be stored like this", after.ID)
+	}
+	if taken, err := t.exists(after.nameKey()); err != nil {
+		return err
+	} else if taken && isRenamed {
+		return ErrNameTaken.with("%q", after.Name)
+	}
+	for _, id := range added {
+		if found, err := t.exists(dbKey(prefixVaultRecord, id[:])); err != nil {
+			return err
+		} else if !found || deleted[id] {
+			return ErrRecordChanged.with("record %s does not exist", id)
+		}
+	}
+	if isNew && after.Kind == KindVault {
+		if c.KEK == nil || c.KEK.Key != after.ID || c.KEK.Class != ClassSystem {
+			return ErrInvalid.with("a new vault needs a new system internal key with its id")
+		}
+		if err := c.KEK.apply(t); err != nil {
+			return err
+		}
+	}
+	for _, key := range before.indexKeys() {
+		t.remove(key)
+	}
+	for _, key := range after.indexKeys() {
+		t.putBytes(key, after.ID[:])
+	}
+	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)
+	return nil
+}
+
+func (c *ChangeVaults) delete(t *tx, want RecordRevision, deleted map[ID]bool) error {
+	r, err := t.vaultRecord(want)
+	if err != nil {
+		return err
+	}
+	err = scanPrefix(t.from, dbKey(prefixRecordUser, r.ID[:]), func(key, _ []byte) (bool, error) {
+		if user := idAtEnd(key); !deleted[user] {
+			return false, ErrRecordInUse.with("record %s needs record %s", user, r.ID)
+		}
+		return true, nil
+	})
+	if err != nil {
+		return err
+	}
+	for _, key := range r.indexKeys() {
+		t.remove(key)
+	}
+	t.remove(dbKey(prefixVaultRecord, want.ID[:]))
+	if r.Kind == KindVault {
+		return t.purgeSystemKey(r.ID, Change{At: c.At, By: c.By})
+	}
+	return nil
+}
+
+// purgeSystemKey purges a system internal key that nothing needs any more.
+func (t *tx) purgeSystemKey(id ID, by Change) error {
+	before, err := t.key(id, 0)
+	if errors.Is(err, ErrKeyNotFound) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	after := before.withChange(by)
+	after.State, after.Purged = KeyDestroyed, true
+	return t.purgeKey(&before, &after)
+}
+
+// VaultRecord returns a record, or ErrNotFound.
+func (v *View) VaultRecord(id ID) (r VaultRecord, err error) {
+	return r, getRecord(v.snap, dbKey(prefixVaultRecord, id[:]), &r)
+}
+
+// VaultRecordByName returns the id of the record with this name, or ErrNotFound. For a vault, vault is zero.
+func (v *View) VaultRecordByName(kind RecordKind, vault ID, name string) (ID, error) {
+	id, err := getBytes(v.snap, append(namePrefix(kind, vault), name...))
+	return idAtEnd(id), err
+}
+
+// VaultRecords returns the ids of the records of one kind in a vault, in the order of their names. For vaults, vault is zero.
+func (v *View) VaultRecords(kind RecordKind, vault ID) ([]ID, error) {
+	prefix := namePrefix(kind, vault)
+	return v.indexedIDs(prefix, prefixEnd(prefix), -1)
+}
+
+// VaultRecordUsers returns the ids of the records of one kind that need a record.
+func (v *View) VaultRecordUsers(id ID, kind RecordKind) ([]ID, error) {
+	prefix := dbKey(prefixRecordUser, id[:], []byte{byte(kind)})
+	return v.indexedIDs(prefix, prefixEnd(prefix), -1)
+}
+
+// DueVaultRecords returns the ids of at most limit records that are due by now, those that have waited longest first.
+func (v *View) DueVaultRecords(now Time, limit int) ([]ID, error) {
+	return v.indexedIDs(dbKey(prefixRecordDue), dbKey(prefixRecordDue, u64(uint64(now)+1)), limit)
+}
+
+// indexedIDs returns the values of at most limit entries of an index. A negative limit means all.
+func (v *View) indexedIDs(lower, upper []byte, limit int) (ids []ID, err error) {
+	err = scanRange(v.snap, lower, upper, func(_, value []byte) (bool, error) {
+		ids = append(ids, idAtEnd(value))
+		return len(ids) != limit, nil
+	})
+	return ids, err
+}

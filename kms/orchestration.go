@@ -1,0 +1,244 @@
+package kms
+
+import (
+	"context"
+	"crypto/hmac"
+	"errors"
+	"slices"
+	"time"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+)
+
+// Call is a call of package orchestrator. It has the same API keys, audit log, tags and retries as the methods of Service. It is not safe for concurrent use. Each
+// method that uses the crypto unit may replace the view with a newer one.
+type Call struct{ call *call }
+
+// Begin reads the state, authenticates the caller, checks that one of its roles allows the action somewhere, and passes the decision to the audit log. If it
+// returns no error, the caller must call End.
+func (s *Service) Begin(ctx context.Context, caller Caller, action Action, target string) (*Call, error) {
+	c, err := s.begin(ctx, caller, action, target)
+	if err != nil {
+		return nil, err
+	}
+	return &Call{c}, nil
+}
+
+// BeginOwn begins a call that the node makes by itself, and that has no caller. Unless current is true, its view has only what this node has applied so far.
+func (s *Service) BeginOwn(ctx context.Context, current bool) (_ *Call, err error) {
+	c := &call{service: s, ctx: ctx}
+	if current {
+		err = c.refresh()
+	} else {
+		c.view, err = s.cfg.Reader.LocalView()
+	}
+	if err != nil {
+		return nil, translateError(err)
+	}
+	return &Call{c}, nil
+}
+
+// End closes the view.
+func (c *Call) End() { c.call.end() }
+
+// View returns the state that the call works with.
+func (c *Call) View() *fsm.View { return c.call.view }
+
+// Refresh replaces the view with one of the current state.
+func (c *Call) Refresh() error { return c.call.refresh() }
+
+// Now returns the cluster's time.
+func (c *Call) Now() time.Time { return c.call.now() }
+
+// Unit returns this node's crypto unit.
+func (c *Call) Unit() *cryptounit.Unit { return c.call.service.cfg.Unit }
+
+// User is somebody who has made a call.
+type User struct {
+	APIKey fsm.ID `cbor:"1,keyasint"`
+	Person string `cbor:"2,keyasint,omitempty"` // the OpenID provider's id for the person; "": the user has the secret of the API key
+	Name   string `cbor:"3,keyasint"`           // of the person, or else of the API key
+}
+
+// User returns the caller.
+func (c *Call) User() User { return User{c.call.apiKey.ID, c.call.person.ID, c.call.event.Name} }
+
+// IsCaller reports whether u is the caller, in the same way as dual authorization does.
+func (c *Call) IsCaller(u User) bool {
+	return c.call.isByCaller(&fsm.DeletionAuthorization{APIKey: u.APIKey, Person: u.Person})
+}
+
+// Allows reports whether the caller's roles allow the action in a vault. With a zero vault, the role must be for the instance.
+func (c *Call) Allows(action Action, vault fsm.ID) bool {
+	return c.call.isAllowed(action, coversVault(vault))
+}
+
+// Authorize returns ErrForbidden unless Allows reports true.
+func (c *Call) Authorize(action Action, vault fsm.ID) error {
+	if !c.Allows(action, vault) {
+		return c.call.forbidden(action, "")
+	}
+	return nil
+}
+
+// StillAllows reports whether another user's API key exists, and has a role that allows the action in a vault.
+func (c *Call) StillAllows(u User, action Action, vault fsm.ID) (bool, error) {
+	return c.call.apiKeyAllows(u.APIKey, action, coversVault(vault))
+}
+
+// AuthorizeImports returns an error unless the key ring exists, and the caller may import keys into it.
+func (c *Call) AuthorizeImports(keyRing string) error {
+	if !c.call.isAllowed(ActionImport, coversKeyRing(keyRing)) {
+		return ErrForbidden.WithDetail("an internal keystore puts keys into the key ring %q, so you also need the role Writer for that key ring", printable(keyRing))
+	}
+	_, err := c.call.instanceWithKeyRing(keyRing)
+	return err
+}
+
+// Audit says in the call's entry in the audit log what the call is about.
+func (c *Call) Audit(target fsm.ID, detail string) error {
+	c.call.event.Target = FormatID(target)
+	return c.call.recordDetail(detail)
+}
+
+// Authenticate returns ErrRecordNotAuthentic unless every record has its correct tag.
+func (c *Call) Authenticate(records ...fsm.VaultRecord) error {
+	tags, err := c.tags(records)
+	for i := range tags {
+		if !hmac.Equal(tags[i][:], records[i].Tag[:]) {
+			return changedOnDisk("vault entry", records[i].ID)
+		}
+	}
+	return translateError(err)
+}
+
+func (c *Call) tags(records []fsm.VaultRecord) ([]fsm.AuthTag, error) {
+	if len(records) == 0 {
+		return nil, nil
+	}
+	messages := make([][]byte, len(records))
+	for i := range records {
+		messages[i] = records[i].AuthenticatedData()
+	}
+	return c.call.recordTags(messages...)
+}
+
+// Propose gives the records of a command their tags, and proposes it. If the state rejects it, the error is a *fsm.CommandError.
+func (c *Call) Propose(change *fsm.ChangeVaults) error {
+	tags, err := c.tags(change.Put)
+	if err != nil {
+		return err
+	}
+	for i := range tags {
+		change.Put[i].Tag = tags[i]
+	}
+	return c.call.service.propose(c.call.ctx, change)
+}
+
+// Retry runs step. While step fails because a record or the master key has changed meanwhile, Retry refreshes the view and runs it again, for at most
+// Config.RetryTimeout. Its error is nil, or wraps an *Error.
+func (c *Call) Retry(step func() error) error { return translateError(c.call.retryWithFreshView(step)) }
+
+// NewKEK lets the crypto unit make the key-encryption key of a new vault, and returns the command that creates it. Call it inside Retry.
+func (c *Call) NewKEK(vault fsm.ID, by fsm.Change) (*fsm.CreateKey, error) {
+	if c.View().ServiceState().MasterKeyRotationInProgress {
+		return nil, ErrRotationInProgress.WithDetail("the master key is being rotated, and no vault can be created meanwhile")
+	}
+	return c.call.newSystemKey(vault, "vault-key-encryption-key", cryptounit.UseKEK, cryptounit.KeySpec{Size: cryptounit.KEKSize}, by)
+}
+
+// WithKEK calls use with the blob of a vault's key-encryption key. If the master key changes meanwhile, it calls use again with the new blob.
+func (c *Call) WithKEK(vault fsm.ID, use func(cryptounit.KeyBlob) error) error {
+	// The record of this key has no tag. It needs none: the crypto unit checks that the blob has the vault's id, and that it is a key-encryption key.
+	record, err := c.View().Key(vault)
+	if record.ID = vault; err == nil {
+		err = c.call.withMaterial(record, record.CurrentVersion(), use)
+	}
+	if errors.Is(err, fsm.ErrQuarantined) {
+		return ErrQuarantined.WithDetail("the key-encryption key of vault %s is quarantined, so nothing in the vault can be decrypted", FormatID(vault))
+	}
+	return translateError(err)
+}
+
+// The next methods are the internal keystore: they change KMS keys with the authority of the orchestrator. The policies of the instance hold for it too.
+
+// ByOrchestrator is the author of the changes that the orchestrator makes.
+const ByOrchestrator = "orchestrator"
+
+// Key returns the authentic record of a KMS key, or ErrKeyNotFound.
+func (c *Call) Key(idOrAlias string) (fsm.Key, error) { return c.call.lookupKey(idOrAlias) }
+
+// PutRootKey creates the root key with this id if key is empty, and otherwise gives key a new version. The version has the material and the material id.
+func (c *Call) PutRootKey(key fsm.Key, id fsm.ID, metadata fsm.KeyMetadata, material *cryptounit.HiddenMaterial, materialID fsm.ID) (after fsm.Key, err error) {
+	spec := cryptounit.KeySpec{Header: c.call.newBlobHeader(id, key.CurrentVersion().Number+1, cryptounit.UseRoot), Hidden: material}
+	spec.Header.Attributes = materialID[:]
+	err = c.call.makeKeysAndPropose([]cryptounit.KeySpec{spec}, func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error) {
+		m, by := newMaterial(spec.Header, state, blobs[0]), fsm.Change{At: fsm.TimeOf(c.Now()), By: ByOrchestrator}
+		i, err := c.call.instanceWithKeyRing(metadata.KeyRing)
+		if err == nil {
+			metadata.Policies, err = c.call.policiesOfNewKey(i, NewKey{Payload: []byte{}, Encryption: &Encryption{}}, by) // like an import with the token
+		}
+		if err != nil {
+			return nil, err
+		}
+		if key.Revision != 0 {
+			add := &fsm.AddKeyVersion{
+				Key: id, ExpectedRevision: key.Revision, Version: newID(), Material: m, Imported: true, By: by.By, At: by.At, InstanceRevision: i.Revision,
+			}
+			after, err = c.call.applyAndTag(key, add, &add.Tag)
+			return add, err
+		}
+		create := &fsm.CreateKey{
+			Key: id, Class: fsm.ClassKMS, Metadata: metadata, State: Active, Material: m, Imported: true, By: by.By, At: by.At, InstanceRevision: i.Revision,
+		}
+		after, err = c.call.applyAndTag(key, create, &create.Tag)
+		return create, err
+	})
+	return after, err
+}
+
+// SetState takes one step that brings a key closer to a state, which is Active, Suspended or Destroyed. A key that is Destroyed already is purged. The key's
+// policy of dual authorization and its registrations can forbid the deletion.
+func (c *Call) SetState(key fsm.Key, state State) (after fsm.Key, err error) {
+	by, at := ByOrchestrator, fsm.TimeOf(c.Now())
+	switch {
+	case key.State == Destroyed && state == Destroyed:
+		purge := &fsm.PurgeKey{Key: key.ID, ExpectedRevision: key.Revision, By: by, At: at}
+		after, err = c.call.proposeChange(key, purge, &purge.Tag)
+	case key.State == Destroyed:
+		restore := &fsm.RestoreKey{Key: key.ID, ExpectedRevision: key.Revision, By: by, At: at}
+		restore.TakenAliases = slices.DeleteFunc(slices.Clone(key.Metadata.Aliases), func(alias string) bool { return !c.call.isAliasTaken(alias) })
+		after, err = c.call.proposeChange(key, restore, &restore.Tag)
+	case state != Destroyed:
+		update := &fsm.UpdateKey{Key: key.ID, ExpectedRevision: key.Revision, State: state, By: by, At: at}
+		after, err = c.call.proposeChange(key, update, &update.Tag)
+	case key.Metadata.Policies.DualAuthDelete.Enabled:
+		err = ErrAuthorizationsNotMet.WithDetail("key %s needs dual authorization: two users must delete it", FormatID(key.ID))
+	default:
+		if err = checkRegistrations(key, false); err == nil {
+			remove := &fsm.DeleteKey{Key: key.ID, ExpectedRevision: key.Revision, By: by, At: at}
+			after, err = c.call.proposeChange(key, remove, &remove.Tag)
+		}
+	}
+	return after, translateError(err)
+}
+
+// AddAlias gives a key an alias.
+func (c *Call) AddAlias(key fsm.Key, alias string) (fsm.Key, error) {
+	if len(key.Metadata.Aliases) >= MaxAliases {
+		return key, ErrTooManyAliases.WithDetail("key %s has %d other aliases, and cannot have more", FormatID(key.ID), MaxAliases)
+	}
+	update := &fsm.UpdateKey{Key: key.ID, ExpectedRevision: key.Revision, AddAlias: alias, By: ByOrchestrator, At: fsm.TimeOf(c.Now())}
+	after, err := c.call.proposeChange(key, update, &update.Tag)
+	return after, translateError(err)
+}
+
+// Registrations returns the registrations of a key.
+func (c *Call) Registrations(key fsm.Key) []Registration { return c.call.toKey(key).Registrations }
+
+// CheckAlias returns an error unless a key can have this alias.
+func CheckAlias(alias string) error { return checkAlias(alias) }
+
+// NewID returns a random id (a version 4 UUID).
+func NewID() fsm.ID { return newID() }
