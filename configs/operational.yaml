@@ -99,6 +99,10 @@ keys:
   # purge_after: 4h
   # The length of a month in rotation policies. Make it shorter only to try out a policy.
   # policy_month: 720h
+  # How long after its deactivation a managed key can be destroyed: see docs/orchestrator.md.
+  # destroy_after: 4h
+  # The time between two checks of a managed key in each of its keystores.
+  # check_every: 6h
   # The networks that the policy allowedNetwork calls private.
   # private_networks: [127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "::1/128", "fc00::/7"]
 

@@ -109,6 +109,8 @@ keys:
   # restore_after: 30s
   # purge_after: 4h
   # policy_month: 720h
+  # destroy_after: 4h
+  # check_every: 6h
 
 log:
   # trace, debug, info, warn or error

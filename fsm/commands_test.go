@@ -90,7 +90,7 @@ func sampleCommands() []sample {
 			},
 			TokenKey: &CreateKey{Key: id, Class: ClassSystem, Material: material, InstanceRevision: 69}, MovedKeys: []UpdateKey{{Key: id}}, By: "b", At: 70,
 		}},
-		{"A", &ChangeVaults{
+		{"0c526baa75ba86d7", &ChangeVaults{
 			Put:    []VaultRecord{{ID: id, Kind: KindTemplate, Vault: ID{2}, Name: "n", Uses: []ID{{3}}, Due: 72, Revision: 1, Body: []byte{73}, Tag: AuthTag{74}}},
 			Delete: []RecordRevision{{id, 75}}, Expect: []RecordRevision{{id, 76}}, KEK: &CreateKey{Key: id, Material: material}, By: "b", At: 77,
 		}},

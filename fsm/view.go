@@ -139,6 +139,15 @@ func (v *View) Key(id ID) (k Key, err error) {
 	return k, nil
 }
 
+// IsPurged reports whether a purged key had this id, so that no new key can have it.
+func (v *View) IsPurged(id ID) (bool, error) {
+	var k Key
+	if err := getRecord(v.snap, dbKey(prefixKey, id[:]), &k); !errors.Is(err, ErrNotFound) {
+		return k.Purged, err
+	}
+	return false, nil
+}
+
 // KeyByAlias returns the key with that alias, or ErrNotFound. That can be a destroyed key, if no other key has taken its alias.
 func (v *View) KeyByAlias(alias string) (Key, error) {
 	id, err := getBytes(v.snap, dbKey(prefixAlias, []byte(alias)))

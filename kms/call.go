@@ -107,7 +107,7 @@ func (c *call) auditDecision(action Action, target string, err error) error {
 	if errors.As(err, &rejection) {
 		c.event.Code = rejection.Code
 	}
-	if err != nil && c.event.Principal != "" && target != "" && !isID && action != ActionDeleteAPIKey { // if err is nil, authorizedKey adds the key's id
+	if err != nil && c.event.Principal != "" && target != "" && !isID && action != ActionDeleteAPIKey && action.Scope() != ScopeVault { // if err is nil, authorizedKey adds the key's id
 		if key, err := c.lookupKey(target); err == nil {
 			c.event.Target, c.event.Alias = FormatID(key.ID), target
 		}

@@ -39,7 +39,16 @@ func (s *Service) BeginOwn(ctx context.Context, current bool) (_ *Call, err erro
 	return &Call{c}, nil
 }
 
-// End closes the view.
+// MayDoInVault does what MayDo does, for an action in a vault. With a zero vault, the role must be for the instance.
+func (s *Service) MayDoInVault(ctx context.Context, caller Caller, action Action, vault fsm.ID) bool {
+	c := &call{service: s, ctx: ctx, caller: caller}
+	defer c.end()
+	var err error
+	c.view, err = s.cfg.Reader.LocalView()
+	return err == nil && c.checkAccess(action) == nil && c.isAllowed(action, coversVault(vault))
+}
+
+// End closes the view. It may be called twice.
 func (c *Call) End() { c.call.end() }
 
 // View returns the state that the call works with.
@@ -235,7 +244,12 @@ func (c *Call) AddAlias(key fsm.Key, alias string) (fsm.Key, error) {
 }
 
 // Registrations returns the registrations of a key.
-func (c *Call) Registrations(key fsm.Key) []Registration { return c.call.toKey(key).Registrations }
+func (c *Call) Registrations(key fsm.Key) (all []Registration) {
+	for _, r := range key.Registrations {
+		all = append(all, registrationOf(key, r))
+	}
+	return all
+}
 
 // CheckAlias returns an error unless a key can have this alias.
 func CheckAlias(alias string) error { return checkAlias(alias) }

@@ -168,6 +168,10 @@ type Keys struct {
 	PurgeAfter time.Duration `yaml:"purge_after"`
 	// PolicyMonth is the length of a month in rotation policies. Default 720h, which is 30 days; at most 31 days.
 	PolicyMonth time.Duration `yaml:"policy_month"`
+	// DestroyAfter is how long after its deactivation a managed key can be destroyed. Default 4h.
+	DestroyAfter time.Duration `yaml:"destroy_after"`
+	// CheckEvery is the time between two checks of a managed key in each of its keystores. Default 6h.
+	CheckEvery time.Duration `yaml:"check_every"`
 	// PrivateNetworks are the networks that the policy allowedNetwork calls private. Default: loopback, and those of RFC 1918 and RFC 4193.
 	PrivateNetworks []string `yaml:"private_networks,omitempty"`
 }
@@ -335,7 +339,10 @@ func defaults() Config {
 		Timeouts: Timeouts{
 			Heartbeat: 500 * time.Millisecond, Election: 500 * time.Millisecond, Lease: 5 * time.Second, Fence: 30 * time.Second,
 		},
-		Keys:   Keys{EnableAfter: 30 * time.Second, RestoreAfter: 30 * time.Second, PurgeAfter: 4 * time.Hour, PolicyMonth: 30 * 24 * time.Hour},
+		Keys: Keys{
+			EnableAfter: 30 * time.Second, RestoreAfter: 30 * time.Second, PurgeAfter: 4 * time.Hour, PolicyMonth: 30 * 24 * time.Hour,
+			DestroyAfter: 4 * time.Hour, CheckEvery: 6 * time.Hour,
+		},
 		Rewrap: Rewrap{MaxClientLatency: 20 * time.Millisecond},
 		Log:    Log{Level: "info", Format: "json"},
 	}

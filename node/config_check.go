@@ -211,6 +211,8 @@ func (v *validation) checkKeys(k Keys) {
 		{"enable_after", k.EnableAfter, time.Millisecond, day},
 		{"restore_after", k.RestoreAfter, time.Millisecond, day},
 		{"purge_after", k.PurgeAfter, time.Millisecond, 365 * day},
+		{"destroy_after", k.DestroyAfter, time.Millisecond, 365 * day},
+		{"check_every", k.CheckEvery, 100 * time.Millisecond, 31 * day},
 		{"policy_month", k.PolicyMonth, 100 * time.Millisecond, 31 * day},
 	} {
 		if d.value < d.least || d.value > d.most {

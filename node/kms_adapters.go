@@ -39,8 +39,7 @@ func newKMSProposer(r *replica, w *clientLatency) kmsProposer {
 }
 
 func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	switch command.(type) {
-	case *fsm.CreateKey, *fsm.CreateKeys, *fsm.AddKeyVersion:
+	if takesDiskSpace(command) {
 		leader, _ := p.peers.cluster.Leader()
 		for _, number := range []uint32{p.peers.number, leader} {
 			if r, known := p.peers.lastReport(number); known && r.Low {
@@ -57,6 +56,17 @@ func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Resu
 		defer p.latency.measure()()
 	}
 	return p.batcher.Propose(ctx, command)
+}
+
+// takesDiskSpace reports whether a command adds key material, or a new record of a vault.
+func takesDiskSpace(command fsm.Command) bool {
+	switch c := command.(type) {
+	case *fsm.CreateKey, *fsm.CreateKeys, *fsm.AddKeyVersion:
+		return true
+	case *fsm.ChangeVaults:
+		return len(c.Put) > 0 && c.Put[0].Revision == 1 && c.Put[0].Kind != fsm.KindLease
+	}
+	return false
 }
 
 // changedKeyIDs returns the ids of the keys or API keys that a command changes.

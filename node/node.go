@@ -39,6 +39,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/overload"
 	"tumbler/quiet"
 	"tumbler/reconcile"
@@ -62,6 +63,7 @@ type Node struct {
 	cluster       *cluster.Cluster
 	replica       *replica
 	kms           *kms.Service
+	orchestrator  *orchestrator.Service
 	submitter     *reconcile.StatementSubmitter
 	lastKeyGuard  *lastKeyGuard
 	disk          *diskMonitor
@@ -165,6 +167,9 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 		EnableAfter: config.Keys.EnableAfter, RestoreAfter: config.Keys.RestoreAfter, PurgeAfter: config.Keys.PurgeAfter,
 		PolicyMonth: config.Keys.PolicyMonth, PrivateNetworks: config.Keys.privateNetworks(),
 	})
+	if err == nil {
+		n.orchestrator, err = n.newOrchestrator()
+	}
 	if err != nil {
 		return nil, errors.Join(err, n.close())
 	}
@@ -360,7 +365,7 @@ func (n *Node) start(ctx context.Context) {
 			n.webhooks.run(ctx, n.cluster.LeaderCh())
 		}
 	}
-	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy} {
+	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.distributeKeys} {
 		n.work.Go(func() { run(ctx) })
 	}
 }

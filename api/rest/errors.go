@@ -9,6 +9,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/overload"
 )
 
@@ -71,6 +72,17 @@ var errorTable = []struct {
 	{kms.ErrProtectedResource, http.StatusConflict, "delete the registrations, or delete the key with force"},
 	{kms.ErrDeletionPrevented, http.StatusConflict, "delete that registration first"},
 	{kms.ErrRotationInProgress, http.StatusConflict, "create, import and rotate keys after the rotation"},
+
+	{orchestrator.ErrNotFound, http.StatusNotFound, ""},
+	{orchestrator.ErrNameTaken, http.StatusConflict, ""},
+	{orchestrator.ErrInUse, http.StatusConflict, ""},
+	{orchestrator.ErrState, http.StatusConflict, ""},
+	{orchestrator.ErrTooMany, http.StatusConflict, ""},
+	{orchestrator.ErrUnsupported, http.StatusBadRequest, ""},
+	{orchestrator.ErrETagMissing, http.StatusPreconditionRequired, "send the ETag of a GET in the header If-Match"},
+	{orchestrator.ErrETagMismatch, http.StatusPreconditionFailed, "read it again, and repeat the change if it is still needed"},
+	{orchestrator.ErrConnection, http.StatusUnprocessableEntity, "nothing was stored; check the address and the credentials"},
+	{orchestrator.ErrNeedsApproval, http.StatusConflict, "another user with the same role must approve it"},
 
 	{kms.ErrRecoveryUnit, http.StatusForbidden, "use an operational node"},
 	{kms.ErrRemovedUnit, http.StatusServiceUnavailable, "use another node"}, // the node of a removed unit stops soon

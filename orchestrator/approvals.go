@@ -1,0 +1,102 @@
+package orchestrator
+
+import (
+	"slices"
+	"time"
+
+	"tumbler/fsm"
+	"tumbler/keystore"
+	"tumbler/kms"
+)
+
+// ApprovalLifetime is how long a change waits for its approval.
+const ApprovalLifetime = 7 * 24 * time.Hour
+
+// Approval is a change that one user has asked for in a vault with dual control, and that another user must approve. Both need the role for the change.
+type Approval struct {
+	Entry
+	Request Request  `cbor:"10,keyasint"` // without credentials
+	Summary string   `cbor:"11,keyasint"` // what the request changes, for people
+	By      kms.User `cbor:"12,keyasint"`
+	Expires fsm.Time `cbor:"13,keyasint"`
+	// SealedCredentials has the credentials of the request, if it has any.
+	SealedCredentials []byte `cbor:"14,keyasint,omitempty"`
+
+	IsByCaller bool `cbor:"-"` // the caller has asked for it, and so cannot approve it
+}
+
+func (a *Approval) describe() (fsm.RecordKind, []fsm.ID, fsm.Time) {
+	return fsm.KindApproval, nil, a.Expires
+}
+
+// askForApproval returns the plan that stores a request in place of making its change. change is the plan of that change.
+func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
+	vault, id := change.vault, kms.NewID()
+	if err := c.checkLimit(fsm.KindApproval, vault.ID, MaxApprovals); err != nil {
+		return nil, err
+	}
+	if subject := change.subject.entry(); subject.revision != 0 { // the approval is for the edition that the caller has seen
+		seen := *subject
+		if len(change.put) > 0 {
+			seen.Edition--
+		}
+		r.ETag = seen.ETag()
+	}
+	a := &Approval{Entry: Entry{ID: id, Vault: vault.ID, Name: kms.FormatID(id)}, Request: r, Summary: change.summary, By: c.User()}
+	a.edited(c.change())
+	a.Expires = a.Created.At + fsm.Time(ApprovalLifetime)
+	if credentials := r.Keystore.Credentials; credentials != nil {
+		a.Request.Keystore.Credentials = nil
+		a.SealedCredentials, err = c.seal(a.Entry, *credentials)
+	}
+	return &plan{changes{put: []record{a}, expect: []record{vault}}, vault, a, "asks for approval: " + a.Summary}, err
+}
+
+// approve returns the plan of the change that an approval has, and deletes the approval.
+func approve(c *call, r Request) (*plan, error) {
+	a, err := loadVisible[Approval](c, r.ID)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.Authorize(a.Request.Action, a.Vault); err != nil {
+		return nil, err
+	}
+	switch allowed, err := c.StillAllows(a.By, a.Request.Action, a.Vault); {
+	case err != nil:
+		return nil, err
+	case c.IsCaller(a.By):
+		return nil, kms.ErrAuthorizationsNotMet.WithDetail("you have asked for this change, so another user must approve it")
+	case !allowed || c.now() >= a.Expires:
+		return nil, ErrState.WithDetail("the approval has expired, or %q no longer has the role for it; reject it, and ask again", a.By.Name)
+	}
+	if a.SealedCredentials != nil {
+		var credentials keystore.Credentials
+		if credentials, err = c.unseal(a.Entry, a.SealedCredentials); err != nil {
+			return nil, err
+		}
+		a.Request.Keystore.Credentials = &credentials
+	}
+	p, err := plannerOf(a.Request.Action)(c, a.Request)
+	if err != nil {
+		return nil, err
+	}
+	if !slices.ContainsFunc(p.remove, func(r record) bool { return r.entry().ID == a.ID }) { // the deletion of a vault has it already
+		p.remove = append(p.remove, a)
+	}
+	p.summary = string(a.Request.Action) + " that API key " + kms.FormatID(a.By.APIKey) + " has asked for: " + p.summary
+	return p, nil
+}
+
+// reject deletes an approval. The user who has asked for it may do that too.
+func reject(c *call, r Request) (*plan, error) {
+	a, err := loadVisible[Approval](c, r.ID)
+	if err != nil {
+		return nil, err
+	}
+	p, err := c.newPlan(a.Request.Action, a)
+	if err != nil {
+		return nil, err
+	}
+	p.remove, p.summary = []record{a}, string(a.Request.Action)+": "+a.Summary
+	return p, nil
+}

@@ -1,0 +1,133 @@
+package orchestrator
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"tumbler/fsm"
+	"tumbler/keystore"
+)
+
+const (
+	visitTimeout  = time.Minute            // how long a keystore may take for one key
+	probeInterval = 250 * time.Millisecond // time between two attempts with a keystore that does not work
+	probePatience = time.Second            // how long other keys wait for the result of such an attempt
+	maxIdle       = 10 * time.Minute       // a connection that was not used for this long is closed when another one is used
+)
+
+// connections has the open connections of the distributing node, by the ids of their keystores.
+type connections struct {
+	mu   sync.Mutex
+	open map[fsm.ID]*connection
+}
+
+// connection is a connection to a keystore. While the keystore does not work, one key at a time tries it, and the others fail at once with the same error. So
+// a keystore that hangs does not hold up the keys of other keystores.
+type connection struct {
+	store    keystore.Keystore
+	edition  uint64 // of the keystore's record, which may get new credentials
+	users    sync.WaitGroup
+	lastUsed time.Time // guarded by connections.mu
+
+	mu       sync.Mutex
+	failure  error // nil: the keystore works
+	failedAt time.Time
+	probe    <-chan struct{} // while a key tries the keystore again: closed when it has its result, or after probePatience
+}
+
+// closeLocked closes a connection when its last user is done.
+func (cs *connections) closeLocked(id fsm.ID) {
+	c := cs.open[id]
+	delete(cs.open, id)
+	go func() {
+		c.users.Wait()
+		_ = c.store.Close() // nothing depends on it
+	}()
+}
+
+func (cs *connections) closeAll() {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	for id := range cs.open {
+		cs.closeLocked(id)
+	}
+}
+
+// connect returns the connection to a keystore. The caller must call users.Done.
+func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, error) {
+	cs := &d.connections
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	for id, c := range cs.open {
+		if id == k.ID && c.edition < k.Edition || time.Since(c.lastUsed) > maxIdle {
+			cs.closeLocked(id)
+		}
+	}
+	c := cs.open[k.ID]
+	if c == nil {
+		var credentials keystore.Credentials
+		err := d.own(ctx, false, func(c *call) (err error) {
+			credentials, err = c.unseal(k.Entry, k.SealedCredentials)
+			return err
+		})
+		if c = (&connection{edition: k.Edition}); err == nil {
+			c.store, err = d.Service.open(k.Connection, credentials)
+		}
+		if err != nil {
+			return nil, err
+		}
+		if cs.open == nil {
+			cs.open = map[fsm.ID]*connection{}
+		}
+		cs.open[k.ID] = c
+	}
+	c.lastUsed = time.Now()
+	c.users.Add(1)
+	return c, nil
+}
+
+// withKeystore calls use with the connection to a keystore, unless the keystore is known not to work.
+func (d *distributor) withKeystore(ctx context.Context, k *Keystore, use func(context.Context, keystore.Keystore) error) error {
+	c, err := d.connect(ctx, k)
+	if err != nil {
+		return err
+	}
+	defer c.users.Done()
+	endProbe, err := c.admit()
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, visitTimeout)
+	defer cancel()
+	err = use(ctx, c.store)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.failure = nil; errors.Is(err, keystore.ErrUnreachable) || errors.Is(err, keystore.ErrConfiguration) || ctx.Err() == context.DeadlineExceeded {
+		c.failure, c.failedAt = err, time.Now()
+	}
+	if endProbe != nil {
+		c.probe = nil
+		endProbe()
+	}
+	return err
+}
+
+// admit returns the last error of a keystore that does not work, unless the caller is to try it again. endProbe is then not nil.
+func (c *connection) admit() (endProbe func(), err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if probe := c.probe; probe != nil {
+		c.mu.Unlock()
+		<-probe
+		c.mu.Lock()
+		return nil, c.failure
+	}
+	if c.failure == nil || time.Since(c.failedAt) < probeInterval {
+		return nil, c.failure
+	}
+	probe, endProbe := context.WithTimeout(context.Background(), probePatience)
+	c.probe = probe.Done()
+	return endProbe, nil
+}

@@ -1,0 +1,312 @@
+package orchestrator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/keystore"
+	"tumbler/kms"
+)
+
+// ActionDistribute is the action in the audit log when the node changes a key in a keystore.
+const ActionDistribute = "managedkeys.distribute"
+
+// After a failure the next attempt comes after firstRetry, and then after twice as long each time, up to lastRetry.
+const (
+	firstRetry = time.Second
+	lastRetry  = 5 * time.Minute
+)
+
+// turn is one turn of one key with its keystores.
+type turn struct {
+	*distributor
+	key          *Key // as it was read at the beginning. Its copies get what is learned
+	now          fsm.Time
+	isRestricted bool
+	visited      map[fsm.ID]bool // the keystores that have had their turn
+}
+
+// workOnKey does what is due for a key: its rotation by schedule, or a turn with its keystores.
+//
+// A rotation has three steps. First every keystore that can have a version without using it gets the new version. If that has worked and all other keystores are
+// in sync, they get it too, and use it at once. Only then it is the version in use, and the first ones switch to it.
+func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
+	t := &turn{distributor: d, visited: map[fsm.ID]bool{}}
+	err := d.own(ctx, true, func(c *call) (err error) {
+		if t.key, err = load[Key](c, id); err != nil {
+			return err
+		}
+		t.now, t.isRestricted = c.now(), c.isRestricted()
+		if due := t.key.NextRotation(); due != 0 && due <= t.now {
+			err, t.key = c.rotateBySchedule(t.key), nil
+			return err
+		}
+		for i := 0; err == nil && i < len(t.key.Copies); i++ {
+			t.key.Copies[i].Store, err = load[Keystore](c, t.key.Copies[i].Keystore)
+		}
+		return err
+	})
+	if err != nil || t.key == nil {
+		return err
+	}
+	k := t.key
+	isRotating := k.IsRotating() && k.State == Active
+	for i := range k.Copies {
+		if held := &k.Copies[i]; held.Next != 0 && held.Next <= t.now || held.Store.Closing == ModeDisconnect || isRotating && !held.Removed {
+			t.visit(ctx, held, k.InUse)
+		}
+	}
+	if len(t.visited) == 0 {
+		return nil
+	}
+	hasArrived := isRotating && t.handOverNewestVersion(ctx)
+	return d.own(ctx, false, func(c *call) error { return t.store(c, hasArrived) })
+}
+
+func (c *call) rotateBySchedule(k *Key) error {
+	if err := rotateKey(c, Request{}, k, nil); err != nil {
+		return err
+	}
+	k.edited(c.change())
+	detail := fmt.Sprintf("version %d of %q, by its schedule", len(k.Versions), k.Name)
+	return c.service.cfg.Audit(string(kms.ActionRotateManagedKey), k.ID, detail, func() error { return c.commit(changes{put: []record{k}}) })
+}
+
+// handOverNewestVersion gives the new version to the keystores that use a version as soon as they have it, unless any keystore is not ready. It reports whether
+// all keystores have the version afterwards.
+func (t *turn) handOverNewestVersion(ctx context.Context) bool {
+	newest := uint32(len(t.key.Versions))
+	var external, internal []*Copy
+	for i := range t.key.Copies {
+		switch held := &t.key.Copies[i]; {
+		case held.Removed || held.Store.Closing != "":
+		case !held.InSync:
+			return false
+		case held.Version >= newest:
+		case held.Store.Connection.IsInternal():
+			internal = append(internal, held)
+		default:
+			external = append(external, held)
+		}
+	}
+	if t.isRestricted && len(internal) > 0 {
+		internal[0].recordFailure(t.now, errors.New("the new version waits for the end of the master key rotation"))
+		return false
+	}
+	for _, held := range slices.Concat(external, internal) { // this cluster comes last, since it is the least likely to fail
+		held.Pending = true
+		if t.visit(ctx, held, newest); !held.InSync || held.Version < newest {
+			return false
+		}
+	}
+	return true
+}
+
+// visit asks a keystore what it has, and changes that if the copy is pending. It notes the result in held. inUse is the version that the keystore is to use.
+func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
+	if t.visited[held.Keystore] = true; held.Store.Closing == ModeDisconnect {
+		return
+	}
+	want := t.describe(ctx, held, inUse)
+	var h keystore.Holding
+	err := t.withKeystore(ctx, held.Store, func(ctx context.Context, store keystore.Keystore) (err error) {
+		if h, err = store.Inspect(ctx, want); err != nil || h.InSync || !held.Pending && held.Store.Closing == "" {
+			return err
+		}
+		if h.Memo != nil {
+			want.Memo = h.Memo
+		}
+		detail := fmt.Sprintf("%q, version %d, %s, to keystore %q (%s)", t.key.Name, inUse, t.key.State, held.Store.Name, held.Store.Location())
+		return t.cfg.Audit(ActionDistribute, t.key.ID, detail, func() (err error) {
+			h, err = store.Apply(ctx, want)
+			return err
+		})
+	})
+	if err == nil && len(h.Memo) > keystore.MaxMemo {
+		err = fmt.Errorf("the keystore's memo has %d bytes", len(h.Memo))
+	}
+	if err != nil {
+		held.recordFailure(t.now, err)
+		return
+	}
+	if h.InSync || held.Detail != heldDetail || held.Pending {
+		held.Detail = shorten(h.Detail)
+	}
+	held.Status, held.InSync, held.Version, held.ID, held.Memo = h.Status, h.InSync, h.Version, shorten(h.ID), h.Memo
+	held.Pending, held.Failures, held.Checked, held.Next = false, 0, t.now, t.now+fsm.Time(t.cfg.CheckEvery)
+}
+
+func (held *Copy) recordFailure(now fsm.Time, err error) {
+	held.Next = now + fsm.Time(min(firstRetry<<min(held.Failures, 16), lastRetry))
+	held.InSync, held.Failures, held.Detail = false, held.Failures+1, describeFailure(err)
+}
+
+// describe returns how a keystore should have the key.
+func (t *turn) describe(ctx context.Context, held *Copy, inUse uint32) keystore.Key {
+	k := t.key
+	want := keystore.Key{ID: kms.FormatID(k.ID), Name: held.Name, Bits: k.Bits, InUse: inUse, Memo: held.Memo}
+	for i, v := range k.Versions {
+		version := keystore.Version{Number: uint32(i + 1), Check: v.Check}
+		switch {
+		case k.State == PreActivation, k.State == Destroyed, held.Store.Closing == ModeDestroy:
+			version.State = keystore.Absent
+		case k.State == Deactivated, v.Deactivated, held.Removed, held.Store.Closing == ModeDeactivate:
+			version.State = keystore.Inactive
+		default:
+			version.State = keystore.Active
+			version.Material = material{t.Service, ctx, k.Vault, cryptounit.ManagedKey{Key: k.ID, Version: version.Number, Sealed: v.Sealed}}
+		}
+		want.Versions = append(want.Versions, version)
+	}
+	return want
+}
+
+// store writes what the turn has learned to the key's record. hasArrived says that every keystore has the newest version.
+//
+// Somebody may have changed the key during the turn. The copies that this change has marked then stay pending, and get only the keystore's memo.
+func (t *turn) store(c *call, hasArrived bool) error {
+	k, err := load[Key](c, t.key.ID)
+	if err != nil {
+		return err
+	}
+	isUnchanged := k.Asked == t.key.Asked && k.Edition == t.key.Edition
+	var stores []record
+	for _, learned := range t.key.Copies {
+		switch held := k.CopyIn(learned.Keystore); {
+		case held == nil || !t.visited[learned.Keystore]:
+		case !isUnchanged:
+			held.Memo, held.Status, held.Version, held.ID = learned.Memo, learned.Status, learned.Version, learned.ID
+			held.Next, held.Pending = c.now(), held.Pending || learned.Pending
+		case learned.Store.Closing == ModeDisconnect, learned.Store.Closing != "" && learned.InSync:
+			k.Copies = slices.DeleteFunc(k.Copies, func(held Copy) bool { return held.Keystore == learned.Keystore })
+			stores = append(stores, learned.Store) // its mode must still be the same
+		default:
+			*held = learned
+		}
+	}
+	switch {
+	case !isUnchanged:
+	case hasArrived:
+		k.useNewestVersion()
+		for i := range k.Copies {
+			if held := &k.Copies[i]; !held.Removed {
+				c.distribute(k, held)
+			}
+		}
+	default:
+		k.Tried = k.Asked
+	}
+	if err = c.commit(changes{put: []record{k}, expect: stores}); len(stores) > 0 && errors.Is(err, fsm.ErrRecordChanged) {
+		return nil // the key is still due, and its next turn reads the keystores again
+	}
+	return err
+}
+
+// markBatchSize is how many keys one command marks. That many records of the largest size fit into a command.
+const markBatchSize = 32
+
+// markKeys calls mark for every key that needs a record, and stores the keys.
+func (d *distributor) markKeys(ctx context.Context, used fsm.ID, mark func(*call, *Key) error) error {
+	var ids []fsm.ID
+	err := d.own(ctx, true, func(c *call) (err error) {
+		ids, err = c.View().VaultRecordUsers(used, fsm.KindManagedKey)
+		return err
+	})
+	for batch := range slices.Chunk(ids, markBatchSize) {
+		if err != nil {
+			break
+		}
+		err = d.own(ctx, false, func(c *call) error {
+			keys, err := loadAll[Key](c, batch)
+			var marked changes
+			for _, k := range keys {
+				err, marked.put = cmp.Or(err, mark(c, k)), append(marked.put, k)
+			}
+			if err != nil || len(keys) == 0 {
+				return err
+			}
+			return c.commit(marked)
+		})
+	}
+	return err
+}
+
+// workOnVault marks all keys of a vault for a sync.
+func (d *distributor) workOnVault(ctx context.Context, id fsm.ID) error {
+	vault, err := loadCurrent[Vault](ctx, d.Service, id)
+	if err != nil || vault.SyncAsked == 0 {
+		return err
+	}
+	if err := d.markKeys(ctx, id, func(c *call, k *Key) error { return c.markAllForSync(vault, k) }); err != nil {
+		return err
+	}
+	return d.own(ctx, false, func(c *call) error {
+		current, err := load[Vault](c, id)
+		if err != nil || current.SyncAsked != vault.SyncAsked {
+			return err
+		}
+		current.SyncAsked = 0
+		return c.commit(changes{put: []record{current}})
+	})
+}
+
+// errNotYet means that a record is still due, but that nothing can be done for it now.
+var errNotYet = errors.New("the keystore still has keys")
+
+// workOnKeystore marks the keys of a keystore that is closing, and deletes the keystore when none of them knows it any more.
+func (d *distributor) workOnKeystore(ctx context.Context, id fsm.ID) error {
+	store, err := loadCurrent[Keystore](ctx, d.Service, id)
+	if err == nil && store.Closing != "" && !store.AreMarked {
+		err = d.markKeys(ctx, id, func(c *call, k *Key) error {
+			if held := k.CopyIn(id); held != nil {
+				c.distribute(k, held)
+			}
+			return nil
+		})
+	}
+	if err != nil || store.Closing == "" {
+		return err
+	}
+	return d.own(ctx, false, func(c *call) error {
+		current, err := load[Keystore](c, id)
+		if err != nil || current.Edition != store.Edition {
+			return err
+		}
+		switch keys, err := c.count(id, fsm.KindManagedKey); {
+		case err != nil:
+			return err
+		case keys == 0:
+			return c.commit(changes{remove: []record{current}})
+		case current.AreMarked:
+			return errNotYet
+		}
+		current.AreMarked = true
+		return c.commit(changes{put: []record{current}})
+	})
+}
+
+// workOnApproval deletes an approval that has expired.
+func (d *distributor) workOnApproval(ctx context.Context, id fsm.ID) error {
+	return d.own(ctx, true, func(c *call) error {
+		a, err := load[Approval](c, id)
+		if err != nil || c.now() < a.Expires {
+			return err
+		}
+		return c.commit(changes{remove: []record{a}})
+	})
+}
+
+// loadCurrent returns a record from the current state, with the node's own authority.
+func loadCurrent[T any, P pointerTo[T]](ctx context.Context, s *Service, id fsm.ID) (found P, err error) {
+	err = s.own(ctx, true, func(c *call) (err error) {
+		found, err = load[T, P](c, id)
+		return err
+	})
+	return found, err
+}

@@ -1,0 +1,193 @@
+package orchestrator
+
+import (
+	"context"
+	"crypto"
+	"crypto/rsa"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/keystore"
+	"tumbler/kms"
+)
+
+// material implements keystore.Material for one version of a key.
+type material struct {
+	service *Service
+	ctx     context.Context
+	vault   fsm.ID
+	key     cryptounit.ManagedKey
+}
+
+func (m material) withKEK(use func(*cryptounit.Unit, cryptounit.KeyBlob) error) error {
+	return m.service.own(m.ctx, false, func(c *call) error {
+		return c.WithKEK(m.vault, func(kek cryptounit.KeyBlob) error { return use(c.Unit(), kek) })
+	})
+}
+
+func (m material) Wrap(public *rsa.PublicKey, hash crypto.Hash) (wrapped []byte, err error) {
+	err = m.withKEK(func(unit *cryptounit.Unit, kek cryptounit.KeyBlob) (err error) {
+		wrapped, err = unit.WrapManagedKey(kek, m.key, public, hash)
+		return err
+	})
+	return wrapped, err
+}
+
+func (m material) EncryptNonce(nonce []byte, cbc bool) (encrypted, iv []byte, err error) {
+	err = m.withKEK(func(unit *cryptounit.Unit, kek cryptounit.KeyBlob) (err error) {
+		encrypted, iv, err = unit.EncryptNonce(kek, m.key, nonce, cbc)
+		return err
+	})
+	return encrypted, iv, err
+}
+
+// internalKeystore keeps managed keys as root keys of this cluster, in one key ring. A new version of a managed key is a new version of its root key, so that
+// applications can still unwrap their old ciphertexts.
+//
+// The id of the root key, and the material id of each version, are derived from the managed key. So every node finds what another one has made, and nothing is
+// made twice.
+type internalKeystore struct {
+	service *Service
+	keyRing string
+}
+
+func derivedID(purpose string, parts ...any) (id fsm.ID) {
+	sum := sha256.Sum256(fmt.Appendf(nil, "tumbler/v1/%s\x00%q", purpose, fmt.Sprintln(parts...)))
+	copy(id[:], sum[:])
+	id[6], id[8] = id[6]&0x0f|0x80, id[8]&0x3f|0x80 // a UUID of version 8 (RFC 9562, section 5.8)
+	return id
+}
+
+func materialID(key keystore.Key, version uint32) fsm.ID {
+	return derivedID("managed-material", key.ID, version)
+}
+
+// findInternalKey returns the id that the root key of a managed key has or will get, and its record, which is empty if there is none. The id of a purged key is
+// never used again, so each purge leads to the next id.
+func (c *call) findInternalKey(managedKey, name string) (fsm.ID, fsm.Key, error) {
+	for purges := 0; ; purges++ {
+		id := derivedID("managed-root-key", managedKey, name, purges)
+		key, err := c.Key(kms.FormatID(id))
+		if !errors.Is(err, kms.ErrKeyNotFound) {
+			return id, key, err
+		}
+		if isPurged, err := c.View().IsPurged(id); err != nil || !isPurged {
+			return id, fsm.Key{}, err
+		}
+	}
+}
+
+func (s internalKeystore) Ping(ctx context.Context) error {
+	return s.service.own(ctx, false, func(c *call) error {
+		if !c.View().InstanceSettings().HasKeyRing(s.keyRing) {
+			return kms.ErrKeyRingNotFound.WithDetail("there is no key ring %q", s.keyRing).WithCause(keystore.ErrConfiguration)
+		}
+		return nil
+	})
+}
+
+func (internalKeystore) Close() error { return nil }
+
+func (s internalKeystore) Inspect(ctx context.Context, want keystore.Key) (h keystore.Holding, err error) {
+	err = s.service.own(ctx, false, func(c *call) (err error) {
+		h, _, err = s.compare(c, want)
+		return err
+	})
+	return h, err
+}
+
+// maxInternalSteps is more than the steps from any state of a root key to any other: restore, enable, a new version, the alias.
+const maxInternalSteps = 8
+
+func (s internalKeystore) Apply(ctx context.Context, want keystore.Key) (h keystore.Holding, err error) {
+	for done, steps := false, 0; !done && err == nil && steps < maxInternalSteps; steps++ {
+		err = s.service.own(ctx, false, func(c *call) error { // this node has applied each earlier step
+			var next func() (fsm.Key, error)
+			var err error
+			if h, next, err = s.compare(c, want); err == nil && next != nil {
+				_, err = next()
+			}
+			done = next == nil
+			return err
+		})
+	}
+	return h, err
+}
+
+// compare returns what the cluster has of a key, and the next step that brings it in sync. next is nil if it is in sync, or if a foreign key is in the way.
+func (s internalKeystore) compare(c *call, want keystore.Key) (h keystore.Holding, next func() (fsm.Key, error), err error) {
+	id, key, err := c.findInternalKey(want.ID, want.Name)
+	if err != nil {
+		return h, nil, err
+	}
+	named, err := c.Key(want.Name)
+	if err != nil && !errors.Is(err, kms.ErrKeyNotFound) {
+		return h, nil, err
+	}
+	exists, isDeleted := key.Revision != 0, key.State == kms.Destroyed
+	isNameTaken := err == nil && named.ID != id && named.State != kms.Destroyed
+	h = holdingOf(want, key)
+	set := func(state kms.State) func() (fsm.Key, error) {
+		return func() (fsm.Key, error) { return c.SetState(key, state) }
+	}
+	switch state := want.Current().State; {
+	case state == keystore.Absent && exists:
+		h.Detail, next = "the keystore still has the key", set(kms.Destroyed)
+	case state == keystore.Inactive && key.State == kms.Active:
+		h.Detail, next = "the key is enabled in the keystore", set(kms.Suspended)
+	case state != keystore.Active:
+		h.InSync = true
+	case isNameTaken:
+		h.Status, h.Detail = keystore.StatusWrongKey, fmt.Sprintf("another key has the alias %q", want.Name)
+	case isDeleted:
+		h.Detail, next = "the key was deleted in the keystore", set(kms.Active)
+	case exists && key.State != kms.Active:
+		h.Detail, next = "the key is disabled in the keystore", set(kms.Active)
+	case h.Version < want.InUse:
+		h.Detail = map[bool]string{false: "the keystore does not have the key", true: "the keystore has another version of the key"}[exists]
+		next = func() (fsm.Key, error) { return s.put(c, want, id, key) }
+	case !slices.Contains(key.Metadata.Aliases, want.Name):
+		h.Detail, next = fmt.Sprintf("the key has lost its alias %q", want.Name), func() (fsm.Key, error) { return c.AddAlias(key, want.Name) }
+	default:
+		h.InSync = true
+	}
+	return h, next, nil
+}
+
+// holdingOf returns the status, the version and the id of a root key, whose record may be empty.
+func holdingOf(want keystore.Key, key fsm.Key) keystore.Holding {
+	if key.Revision == 0 || key.State == kms.Destroyed {
+		return keystore.Holding{Status: keystore.StatusNotPresent}
+	}
+	h := keystore.Holding{Status: keystore.StatusWrongKey, ID: kms.FormatID(key.ID)}
+	for _, v := range slices.Backward(want.Versions) {
+		if key.CurrentVersion().MaterialID == materialID(want, v.Number) {
+			h.Version, h.Status = v.Number, keystore.StatusActive
+			break
+		}
+	}
+	if key.State != kms.Active {
+		h.Status = keystore.StatusNotActive
+	}
+	return h
+}
+
+// put gives the root key the version that is in use. The material goes from under the KEK to under the master key inside the crypto unit.
+func (s internalKeystore) put(c *call, want keystore.Key, id fsm.ID, key fsm.Key) (fsm.Key, error) {
+	source := want.Current().Material.(material)
+	var hidden *cryptounit.HiddenMaterial
+	err := c.WithKEK(source.vault, func(kek cryptounit.KeyBlob) (err error) {
+		hidden, err = c.Unit().OpenManagedKey(kek, source.key)
+		return err
+	})
+	if err != nil {
+		return key, err
+	}
+	defer hidden.Erase()
+	metadata := fsm.KeyMetadata{Name: want.Name, Description: "Managed key " + want.ID, KeyRing: s.keyRing, Aliases: []string{want.Name}}
+	return c.PutRootKey(key, id, metadata, hidden, materialID(want, want.InUse))
+}

@@ -1,0 +1,189 @@
+package orchestrator
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"tumbler/fsm"
+	"tumbler/kms"
+)
+
+// Entry has what vaults and everything in them have in common. The state contains the numbers of all fields: never use one again for something else. Fields
+// without a number are not stored in the body of the record.
+type Entry struct {
+	ID        fsm.ID `cbor:"-"`
+	Vault     fsm.ID `cbor:"-"` // for a vault, its own id
+	VaultName string `cbor:"-"`
+	Name      string `cbor:"-"` // for a key, its label
+
+	Description string     `cbor:"1,keyasint,omitempty"`
+	Edition     uint64     `cbor:"2,keyasint"` // grows with each change that somebody has asked for, but not with what is learned about keystores
+	Created     fsm.Change `cbor:"3,keyasint"`
+	Updated     fsm.Change `cbor:"4,keyasint"`
+
+	revision uint64 // of the record in the state; 0: it is new
+}
+
+// ETag returns the edition as the value of the header ETag (RFC 9110, section 8.8.3).
+func (e *Entry) ETag() string { return strconv.Quote(fmt.Sprint(e.Edition)) }
+
+func (e *Entry) entry() *Entry { return e }
+
+func (e *Entry) asRead() fsm.RecordRevision {
+	return fsm.RecordRevision{ID: e.ID, Revision: e.revision}
+}
+
+// edited notes a change that somebody has asked for.
+func (e *Entry) edited(by fsm.Change) {
+	if e.Edition++; e.Edition == 1 {
+		e.Created = by
+	}
+	e.Updated = by
+}
+
+// record is a pointer to something that the state stores as a fsm.VaultRecord.
+type record interface {
+	entry() *Entry
+	// describe returns the record's kind, the ids of the records that it needs besides its vault, and when Service.Run must look at it; 0: never.
+	describe() (kind fsm.RecordKind, uses []fsm.ID, due fsm.Time)
+}
+
+// pointerTo is the type *T, if that is a record.
+type pointerTo[T any] interface {
+	*T
+	record
+}
+
+func kindOf(r record) fsm.RecordKind {
+	kind, _, _ := r.describe()
+	return kind
+}
+
+var kindNames = map[fsm.RecordKind]string{
+	fsm.KindVault: "vault", fsm.KindKeystore: "keystore", fsm.KindTemplate: "template", fsm.KindManagedKey: "managed key", fsm.KindApproval: "approval",
+}
+
+// encode returns the next revision of a record, without its tag.
+func encode(r record) (fsm.VaultRecord, error) {
+	e := r.entry()
+	out := fsm.VaultRecord{ID: e.ID, Vault: e.Vault, Name: e.Name, Revision: e.revision + 1}
+	if out.Kind, out.Uses, out.Due = r.describe(); out.Kind == fsm.KindVault {
+		out.Vault = fsm.ID{}
+	}
+	var err error
+	out.Body, err = cbor.Marshal(r)
+	return out, err
+}
+
+// loadBatchSize is how many records the crypto unit authenticates at once.
+const loadBatchSize = 256
+
+// loadAll returns the authentic records with these ids. It leaves out ids that do not exist, or that belong to another kind.
+func loadAll[T any, P pointerTo[T]](c *call, ids []fsm.ID) (all []P, err error) {
+	kind := kindOf(P(new(T)))
+	for batch := range slices.Chunk(ids, loadBatchSize) {
+		var stored []fsm.VaultRecord
+		for _, id := range batch {
+			r, err := c.View().VaultRecord(id)
+			if err != nil && !errors.Is(err, fsm.ErrNotFound) {
+				return nil, err
+			}
+			if err == nil && r.Kind == kind {
+				r.ID = id // so that the tag is wrong if somebody has put another record in this place
+				stored = append(stored, r)
+			}
+		}
+		if err := errors.Join(c.Authenticate(stored...), c.ctx.Err()); err != nil {
+			return nil, err
+		}
+		for _, r := range stored {
+			loaded := P(new(T))
+			if err := cbor.Unmarshal(r.Body, loaded); err != nil {
+				return nil, err
+			}
+			e := loaded.entry()
+			if e.ID, e.Vault, e.Name, e.revision = r.ID, r.Vault, r.Name, r.Revision; kind == fsm.KindVault {
+				e.Vault = r.ID
+			}
+			all = append(all, loaded)
+		}
+	}
+	return all, nil
+}
+
+// load returns one authentic record, or ErrNotFound.
+func load[T any, P pointerTo[T]](c *call, id fsm.ID) (P, error) {
+	all, err := loadAll[T, P](c, []fsm.ID{id})
+	if len(all) == 0 {
+		return nil, notFoundUnless(err, kindOf(P(new(T))), kms.FormatID(id))
+	}
+	return all[0], nil
+}
+
+// notFoundUnless returns err if it is not nil, and otherwise ErrNotFound.
+func notFoundUnless(err error, kind fsm.RecordKind, id string) error {
+	if err != nil {
+		return err
+	}
+	return ErrNotFound.WithDetail("there is no %s with the id %.40q for the roles of this API key", kindNames[kind], id)
+}
+
+// loadVisible returns a record whose id the caller has given. If the caller may not read its vault, the error is the same as for a record that does not exist.
+func loadVisible[T any, P pointerTo[T]](c *call, text string) (P, error) {
+	id, _ := kms.ParseID(text) // no record has the id 0
+	all, err := loadAll[T, P](c, []fsm.ID{id})
+	if len(all) == 0 || !c.Allows(kms.ActionReadVault, all[0].entry().Vault) {
+		return nil, notFoundUnless(err, kindOf(P(new(T))), text)
+	}
+	return all[0], nil
+}
+
+// loadIn returns the records of one kind in a vault, in the order of their names.
+func loadIn[T any, P pointerTo[T]](c *call, vault fsm.ID) ([]P, error) {
+	ids, err := c.View().VaultRecords(kindOf(P(new(T))), vault)
+	if err != nil {
+		return nil, err
+	}
+	all, err := loadAll[T, P](c, ids)
+	return slices.DeleteFunc(all, func(r P) bool { return r.entry().Vault != vault }), err // nothing authenticates the index
+}
+
+// count returns how many records of one kind need a record.
+func (c *call) count(id fsm.ID, kind fsm.RecordKind) (int, error) {
+	users, err := c.View().VaultRecordUsers(id, kind)
+	return len(users), err
+}
+
+// changes are what one command of the log does. See fsm.ChangeVaults.
+type changes struct {
+	put, remove, expect []record
+	kek                 *fsm.CreateKey
+}
+
+// commit proposes the changes.
+func (c *call) commit(ch changes) error {
+	by := c.change()
+	command := &fsm.ChangeVaults{KEK: ch.kek, By: by.By, At: by.At}
+	for _, r := range ch.put {
+		encoded, err := encode(r)
+		if err != nil {
+			return err
+		}
+		command.Put = append(command.Put, encoded)
+	}
+	for _, r := range ch.remove {
+		command.Delete = append(command.Delete, r.entry().asRead())
+	}
+	for _, r := range ch.expect {
+		command.Expect = append(command.Expect, r.entry().asRead())
+	}
+	err := c.Propose(command)
+	if errors.Is(err, fsm.ErrNameTaken) || errors.Is(err, fsm.ErrRecordInUse) { // the next attempt finds the reason, and says it
+		return fsm.ErrRecordChanged
+	}
+	return err
+}

@@ -1,0 +1,192 @@
+package orchestrator
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"sync"
+	"time"
+
+	"tumbler/fsm"
+	"tumbler/kms"
+)
+
+const (
+	concurrentRecords = 32                     // how many records the distributing node works on at the same time
+	idleInterval      = 250 * time.Millisecond // how often a node without the lease looks for work
+	busyInterval      = 20 * time.Millisecond  // how often the distributing node does
+)
+
+// lease says which node distributes keys. Two nodes must not change a keystore at the same time, since some keystores could then get a key twice.
+type lease struct {
+	Entry
+	Node  uint32   `cbor:"10,keyasint"`
+	Until fsm.Time `cbor:"11,keyasint"`
+}
+
+func (*lease) describe() (fsm.RecordKind, []fsm.ID, fsm.Time) { return fsm.KindLease, nil, 0 }
+
+var leaseID = derivedID("distribution-lease")
+
+// distributor is the state of Service.Run.
+type distributor struct {
+	*Service
+	connections
+	leaseRevision uint64 // the revision of the lease that this node has written last
+}
+
+// Run does what the records of the vaults are due for, until ctx ends: it brings changes to the keystores, tries again after failures, checks the keystores now
+// and then, and rotates keys by their schedules. Every operational node calls it. The one that has the lease does the work, while mayWork reports true. If nothing
+// is due, no node has the lease, and Run writes nothing.
+func (s *Service) Run(ctx context.Context, mayWork func() bool) {
+	d := &distributor{Service: s}
+	defer d.closeAll()
+	ticker := time.NewTicker(idleInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		case <-s.wake:
+		}
+		if due, _ := d.dueRecords(ctx, 1); len(due) > 0 && mayWork() {
+			d.term(ctx, mayWork)
+		}
+	}
+}
+
+func (d *distributor) dueRecords(ctx context.Context, limit int) (ids []fsm.ID, err error) {
+	err = d.own(ctx, false, func(c *call) (err error) {
+		ids, err = c.View().DueVaultRecords(c.now(), limit)
+		return err
+	})
+	return ids, err
+}
+
+var errLeaseTaken = errors.New("another node distributes the keys")
+
+// takeLease takes or renews the lease. It returns until when this node may change keystores, which is some time before the lease ends.
+func (d *distributor) takeLease(ctx context.Context) (until time.Time, err error) {
+	start := time.Now()
+	until = start.Add(d.cfg.Lease * 4 / 5)
+	ctx, cancel := context.WithDeadline(ctx, until)
+	defer cancel()
+	return until, d.own(ctx, false, func(c *call) error {
+		l, err := load[lease](c, leaseID)
+		if errors.Is(err, ErrNotFound) {
+			l, err = &lease{Entry: Entry{ID: leaseID}}, nil
+		}
+		if err != nil {
+			return err
+		}
+		// If clocks were wrong, the lease may end far in the future. It then does not count.
+		if left := time.Duration(l.Until - c.now()); l.Node != d.cfg.Node && left > 0 && left < max(time.Minute, 2*d.cfg.Lease) {
+			return errLeaseTaken
+		}
+		if l.revision != d.leaseRevision {
+			d.closeAll() // another node may have left something half done in the keystores, which only a new connection looks for
+		}
+		l.Node, l.Until = d.cfg.Node, c.now()+fsm.Time(d.cfg.Lease)
+		if err = c.commit(changes{put: []record{l}}); err == nil {
+			d.leaseRevision = l.revision + 1
+		}
+		return err
+	})
+}
+
+// outcome says that the work on a record has ended.
+type outcome struct {
+	id  fsm.ID
+	err error
+}
+
+// term takes the lease, and works until it is lost, or until nothing was due for some time.
+func (d *distributor) term(ctx context.Context, mayWork func() bool) {
+	until, err := d.takeLease(ctx)
+	if err != nil {
+		return
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	expiry := time.AfterFunc(time.Until(until), cancel)
+	var running sync.WaitGroup
+	defer func() {
+		expiry.Stop()
+		cancel()
+		running.Wait()
+	}()
+	ticker := time.NewTicker(busyInterval)
+	defer ticker.Stop()
+	ended := make(chan outcome, concurrentRecords)
+	busy, postponed := map[fsm.ID]bool{}, map[fsm.ID]time.Time{}
+	for renewed, lastWork := time.Now(), time.Now(); ; {
+		maps.DeleteFunc(postponed, func(_ fsm.ID, until time.Time) bool { return time.Now().After(until) })
+		due, _ := d.dueRecords(ctx, concurrentRecords+len(postponed)) // after an error, the next round tries again
+		for _, id := range due {
+			if _, waits := postponed[id]; !waits && !busy[id] && len(busy) < concurrentRecords {
+				busy[id] = true
+				running.Go(func() { ended <- outcome{id, d.workOn(ctx, id)} })
+			}
+		}
+		if len(due)+len(busy) > 0 {
+			lastWork = time.Now()
+		}
+		if time.Since(renewed) > d.cfg.Lease/4 {
+			if renewed = time.Now(); time.Since(lastWork) > d.cfg.Lease/4 || !mayWork() {
+				return
+			}
+			if until, err = d.takeLease(ctx); err != nil || !expiry.Reset(time.Until(until)) {
+				return
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		case <-d.wake:
+		case o := <-ended:
+			delete(busy, o.id)
+			if pause := d.pauseAfter(o); pause > 0 && ctx.Err() == nil {
+				postponed[o.id] = time.Now().Add(pause)
+			}
+		}
+	}
+}
+
+// pauseAfter returns how long a record is left alone after the work on it, so that one which stays due does not keep the node busy.
+func (d *distributor) pauseAfter(o outcome) time.Duration {
+	switch {
+	case o.err == nil:
+		return 0
+	case errors.Is(o.err, errNotYet), errors.Is(o.err, ErrNotFound), errors.Is(o.err, context.Canceled):
+		return idleInterval
+	}
+	d.cfg.Logger.Warn("cannot do what is due in a vault, will try again", "record", kms.FormatID(o.id), "error", o.err, "cause", errors.Unwrap(o.err))
+	return 2 * time.Second
+}
+
+// workOn does what a record is due for.
+func (d *distributor) workOn(ctx context.Context, id fsm.ID) error {
+	var stored fsm.VaultRecord
+	err := d.own(ctx, false, func(c *call) (err error) {
+		if stored, err = c.View().VaultRecord(id); errors.Is(err, fsm.ErrNotFound) {
+			return ErrNotFound
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	switch stored.Kind {
+	case fsm.KindManagedKey:
+		return d.workOnKey(ctx, id)
+	case fsm.KindVault:
+		return d.workOnVault(ctx, id)
+	case fsm.KindKeystore:
+		return d.workOnKeystore(ctx, id)
+	case fsm.KindApproval:
+		return d.workOnApproval(ctx, id)
+	case fsm.KindTemplate, fsm.KindLease:
+	}
+	return errNotYet
+}
