@@ -130,7 +130,7 @@ lint: ## check the format with gofmt, and run all linters, go vet included
 	if [ -n "$$unformatted" ]; then printf 'not in the format of gofmt:\n%s\n' "$$unformatted" >&2; exit 1; fi
 	lint=$$($(RELEASE) $(GO_TOOL) -n golangci-lint); \
 	$(RELEASE) "$$lint" run ./...; \
-	$(WITH_CARDS) "$$lint" run ./cli/... ./tests/rotationmodes/... ./tests/softhsm/...
+	$(WITH_CARDS) "$$lint" run ./cli/... ./keystore/... ./tests/rotationmodes/... ./tests/softhsm/...
 
 demo: build ## start a cluster of five nodes, and rotate its master key (KEYS=10000)
 	@$(RELEASE) go run $(TAGS) ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)

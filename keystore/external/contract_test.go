@@ -306,3 +306,10 @@ func (r *relay) interrupt(t *testing.T, n int) (context.Context, func() bool) {
 	r.left.Store(int64(n))
 	return t.Context(), func() bool { return r.left.Swap(never) <= 0 }
 }
+
+func must[T any](result T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return result
+}

@@ -6,8 +6,10 @@ import (
 	"fmt"
 
 	"tumbler/keystore"
+	"tumbler/keystore/aws"
 	"tumbler/keystore/endpoint"
 	"tumbler/keystore/kmsapi"
+	"tumbler/keystore/pkcs11"
 )
 
 // Settings are what the operator of a node decides about keystores. Callers of the API cannot change them.
@@ -24,6 +26,10 @@ func Opener(s Settings) keystore.Opener {
 		switch c.Type {
 		case keystore.TypeKMS:
 			return kmsapi.Open(policy, c, credentials)
+		case keystore.TypeAWS:
+			return aws.Open(policy, c, credentials)
+		case keystore.TypePKCS11:
+			return pkcs11.Open(s.PKCS11Modules, c, credentials)
 		}
 		return nil, fmt.Errorf("%w: there are no keystores of type %.40q", keystore.ErrConfiguration, c.Type)
 	}

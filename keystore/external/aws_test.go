@@ -1,0 +1,137 @@
+package external_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+
+	"tumbler/keystore"
+	"tumbler/keystore/external"
+	"tumbler/tests/localkms"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/service/kms"
+	"github.com/aws/aws-sdk-go-v2/service/kms/types"
+	"github.com/stretchr/testify/require"
+)
+
+// account is an account of AWS KMS.
+type account struct {
+	*relay
+	kms          *kms.Client
+	descriptions map[string]string // by the id of the key
+}
+
+func (p *account) open(t *testing.T) keystore.Keystore {
+	return mustOpen(t, external.Settings{PlainHTTPOnLoopback: true}, keystore.Connection{Type: keystore.TypeAWS, Region: localkms.Region, Endpoint: p.URL},
+		keystore.Credentials{ID: "orchestrator", Secret: "secret"})
+}
+
+func (p *account) copies(t *testing.T, key keystore.Key) (count int) {
+	all, err := p.kms.ListKeys(t.Context(), &kms.ListKeysInput{Limit: new(int32(1000))})
+	require.NoError(t, err)
+	for _, k := range all.Keys {
+		if text, known := p.descriptions[*k.KeyId]; known && !strings.Contains(text, key.ID) {
+			continue
+		}
+		m := must(p.kms.DescribeKey(t.Context(), &kms.DescribeKeyInput{KeyId: k.KeyId})).KeyMetadata
+		if p.descriptions[*k.KeyId] = aws.ToString(m.Description); strings.Contains(aws.ToString(m.Description), key.ID) && m.KeyState != types.KeyStatePendingDeletion {
+			count++
+		}
+	}
+	return count
+}
+
+func (p *account) encrypt(t *testing.T, name string) (func() error, error) {
+	answer, err := p.kms.Encrypt(t.Context(), &kms.EncryptInput{KeyId: new("alias/" + name), Plaintext: []byte("data")})
+	return func() error {
+		_, err := p.kms.Decrypt(t.Context(), &kms.DecryptInput{CiphertextBlob: answer.CiphertextBlob})
+		return err
+	}, err
+}
+
+func (p *account) mustUse(t *testing.T, name string, v value) {
+	t.Helper()
+	blob := must(p.kms.Encrypt(t.Context(), &kms.EncryptInput{KeyId: new("alias/" + name), Plaintext: []byte("data")})).CiphertextBlob
+	_, err := v.gcm().Open(nil, nil, blob[1+int(blob[0])+4:], nil) // local-kms begins with the key's ARN and a number
+	require.NoError(t, err)
+}
+
+func (p *account) createForeign(t *testing.T, name string) func() {
+	id := must(p.kms.CreateKey(t.Context(), &kms.CreateKeyInput{})).KeyMetadata.KeyId
+	must(p.kms.CreateAlias(t.Context(), &kms.CreateAliasInput{AliasName: new("alias/" + name), TargetKeyId: id}))
+	return func() { p.deleteAlias(t, name) }
+}
+
+func (p *account) deleteAlias(t *testing.T, name string) {
+	must(p.kms.DeleteAlias(t.Context(), &kms.DeleteAliasInput{AliasName: new("alias/" + name)}))
+}
+
+// moveAlias lets an alias lead to the key of another one.
+func (p *account) moveAlias(t *testing.T, name, to string) {
+	id := must(p.kms.DescribeKey(t.Context(), &kms.DescribeKeyInput{KeyId: new("alias/" + to)})).KeyMetadata.KeyId
+	must(p.kms.UpdateAlias(t.Context(), &kms.UpdateAliasInput{AliasName: new("alias/" + name), TargetKeyId: id}))
+}
+
+func TestAWS(t *testing.T) {
+	server := localkms.New(t)
+	p := &account{newRelay(t, server.URL, &http.Transport{}, httptest.NewServer), server.Client(), map[string]string{}}
+	versionAlias := func(k *managed, version int) string { return fmt.Sprintf("tumbler/%s/%d", k.ID, version) }
+
+	t.Run("an interruption, and the same connection", func(t *testing.T) {
+		s := p.open(t)
+		newKey().mustApply(t, s, keystore.StatusActive)
+		for n := 3; n <= 4; n++ { // CreateKey and CreateAlias
+			k := newKey()
+			ctx, happened := p.interrupt(t, n)
+			_, err := s.Apply(ctx, k.Key)
+			require.True(t, happened())
+			require.ErrorContains(t, err, "Create")
+			require.Equal(t, 1, p.copies(t, k.Key))
+			k.mustApply(t, s, keystore.StatusActive)
+			require.Equal(t, 1, p.copies(t, k.Key))
+		}
+	})
+
+	t.Run("several nodes create the same key", func(t *testing.T) {
+		k := newKey()
+		var nodes sync.WaitGroup
+		for range 4 {
+			s := p.open(t)
+			nodes.Go(func() { _, _ = s.Apply(t.Context(), k.Key) })
+		}
+		nodes.Wait()
+		k.mustApply(t, p.open(t), keystore.StatusActive)
+		require.Equal(t, 1, p.copies(t, k.Key))
+	})
+
+	t.Run("a key of 128 bits", func(t *testing.T) {
+		k := newKey()
+		k.Bits = 128
+		_, err := p.open(t).Apply(t.Context(), k.Key)
+		require.ErrorContains(t, err, "256 bits")
+		require.Zero(t, p.copies(t, k.Key))
+	})
+
+	testContract(t, p, []byHand{
+		{"deletion scheduled", func(t *testing.T, _ *managed, id string) {
+			must(p.kms.ScheduleKeyDeletion(t.Context(), &kms.ScheduleKeyDeletionInput{KeyId: &id}))
+		}, keystore.StatusNotPresent, 0},
+		{"aliases removed, and deletion scheduled", func(t *testing.T, k *managed, id string) {
+			p.deleteAlias(t, k.Name)
+			p.deleteAlias(t, versionAlias(k, 2))
+			must(p.kms.ScheduleKeyDeletion(t.Context(), &kms.ScheduleKeyDeletionInput{KeyId: &id}))
+		}, keystore.StatusNotPresent, 0},
+		{"material deleted", func(t *testing.T, _ *managed, id string) {
+			must(p.kms.DeleteImportedKeyMaterial(t.Context(), &kms.DeleteImportedKeyMaterialInput{KeyId: &id}))
+		}, keystore.StatusNotPresent, 0},
+		{"disabled", func(t *testing.T, _ *managed, id string) {
+			must(p.kms.DisableKey(t.Context(), &kms.DisableKeyInput{KeyId: &id}))
+		}, keystore.StatusNotActive, 0},
+		{"alias moved to an old version", func(t *testing.T, k *managed, _ string) { p.moveAlias(t, k.Name, versionAlias(k, 1)) }, keystore.StatusActive, 0},
+		{"alias of a version moved", func(t *testing.T, k *managed, _ string) { p.moveAlias(t, versionAlias(k, 1), k.Name) }, keystore.StatusActive, 0},
+	})
+}

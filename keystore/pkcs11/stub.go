@@ -1,0 +1,13 @@
+//go:build !cgo
+
+package pkcs11
+
+import (
+	"fmt"
+
+	"tumbler/keystore"
+)
+
+func open(_, _, _ string) (keystore.Keystore, error) {
+	return nil, fmt.Errorf("%w: this node's program cannot load PKCS #11 modules: run bin/tumbler-cards, which `make cards` builds", keystore.ErrConfiguration)
+}
