@@ -227,11 +227,12 @@ func TestTheBoundaryIsTheStandardLibrary(t *testing.T) {
 	}
 }
 
-// TestOnlyCardsUseCgo checks that only cli/card, the package for smart cards, uses C code.
+// TestOnlyCardsUseCgo checks that only the packages for smart cards and PKCS #11 tokens use C code.
 func TestOnlyCardsUseCgo(t *testing.T) {
 	for _, f := range sources(t) {
-		if imports := f.imports(); f.pkg != "cli/card" && (slices.Contains(imports, "C") || slices.Contains(imports, "github.com/miekg/pkcs11")) {
-			t.Errorf("%s uses C code: only cli/card may", f.name)
+		allowed := f.pkg == "cli/card" || f.pkg == "keystore/pkcs11" || f.name == "keystore/external/pkcs11_test.go"
+		if imports := f.imports(); !allowed && (slices.Contains(imports, "C") || slices.Contains(imports, "github.com/miekg/pkcs11")) {
+			t.Errorf("%s uses C code: only cli/card and keystore/pkcs11 may", f.name)
 		}
 	}
 }
