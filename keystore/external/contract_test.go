@@ -1,6 +1,7 @@
 package external_test
 
 import (
+	"bytes"
 	"context"
 	"crypto"
 	"crypto/aes"
@@ -8,6 +9,7 @@ import (
 	"crypto/rand"
 	"crypto/rsa"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -288,6 +290,8 @@ func newRelay(t *testing.T, target string, transport http.RoundTripper, start fu
 	proxy.Transport = transport
 	r.left.Store(never)
 	r.Server = start(http.HandlerFunc(func(w http.ResponseWriter, request *http.Request) {
+		body, _ := io.ReadAll(request.Body) // the server closes it when the answer begins, and the proxy may still read it then
+		request.Body = io.NopCloser(bytes.NewReader(body))
 		left := r.left.Add(-1)
 		if left > 0 {
 			proxy.ServeHTTP(w, request)
