@@ -15,11 +15,16 @@ const (
 	RoleReader     = "Reader"     // lists keys, reads their metadata, wraps and unwraps
 
 	RoleKeyPurge = "KeyPurge" // purges deleted keys and does nothing else. No other role may purge keys
+
+	// The next roles are for a vault, or for all vaults. Each may read the vault, like a Reader. A Manager may do what all three may.
+	RoleVaultAdministrator = "VaultAdministrator" // changes the vault, its keystores and its templates
+	RoleKeyCreator         = "KeyCreator"         // creates, changes, rotates and deletes managed keys
+	RoleKeyDeployer        = "KeyDeployer"        // activates, deactivates, destroys and syncs managed keys
 )
 
 // Roles returns all roles.
 func Roles() []string {
-	return []string{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge}
+	return []string{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer}
 }
 
 // Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set,

@@ -249,6 +249,21 @@ func (k *KMS) call(ctx context.Context, r request, body, result any) error {
 // callPath is call for a request with a whole path.
 func (k *KMS) callPath(ctx context.Context, r request, body, result any) error {
 	r.decodeError = decodeKMSError
+	err := k.prepare(&r, body)
+	if err != nil {
+		return err
+	}
+	err = k.callWithToken(ctx, r, result)
+	for repeat := 0; repeat < maxRepeats && errors.Is(err, ErrOutcomeUnknown) && ctx.Err() == nil; repeat++ {
+		if err = k.callWithToken(ctx, r, result); err != nil && !errors.Is(err, ErrOutcomeUnknown) && !isFinal(err) {
+			err = fmt.Errorf("%w (%w)", ErrOutcomeUnknown, err)
+		}
+	}
+	return err
+}
+
+// prepare gives a request its body and its headers, with a new correlation id.
+func (k *KMS) prepare(r *request, body any) error {
 	id, err := uuid.NewRandomFromReader(rand.Reader)
 	if err != nil {
 		return err
@@ -264,13 +279,7 @@ func (k *KMS) callPath(ctx context.Context, r request, body, result any) error {
 		header.Set("Content-Type", "application/json")
 	}
 	r.header = header
-	err = k.callWithToken(ctx, r, result)
-	for repeat := 0; repeat < maxRepeats && errors.Is(err, ErrOutcomeUnknown) && ctx.Err() == nil; repeat++ {
-		if err = k.callWithToken(ctx, r, result); err != nil && !errors.Is(err, ErrOutcomeUnknown) && !isFinal(err) {
-			err = fmt.Errorf("%w (%w)", ErrOutcomeUnknown, err)
-		}
-	}
-	return err
+	return nil
 }
 
 // callWithToken sends a request with a bearer token. If the node rejects the token, callWithToken gets a new one and sends the request once more.

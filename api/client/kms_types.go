@@ -145,10 +145,11 @@ type KMSError struct {
 
 // KMSReason is one reason of a KMSError.
 type KMSReason struct {
-	Code     string `json:"code"`
-	Message  string `json:"message"`
-	Status   int    `json:"status"`
-	MoreInfo string `json:"moreInfo,omitempty"`
+	Code     string    `json:"code"`
+	Message  string    `json:"message"`
+	Status   int       `json:"status"`
+	MoreInfo string    `json:"moreInfo,omitempty"`
+	Target   Reference `json:"target,omitzero"` // what the reason is about; only in answers of /api/v4
 }
 
 // Error returns the message, and the reasons that the message does not contain.

@@ -136,13 +136,14 @@ func FuzzErrorResponses(f *testing.F) {
 	f.Add(409, []byte(`{"error":{"code":"order_open","message":"an order is open"}}`))
 	f.Add(409, []byte(`{"resources":[{"errorMsg":"no","reasons":[{"code":"X","message":"y","status":409}]}]}`))
 	f.Add(400, []byte(`{"errorCode":"X","errorMessage":"y"}`))
+	f.Add(409, []byte(`{"errors":[{"code":"X","message":"y","target":{"type":"approval","name":"z"}}]}`))
 	f.Add(502, []byte("<html>"))
 	f.Fuzz(func(t *testing.T, status int, body []byte) {
 		answer := &http.Response{StatusCode: status, Request: httptest.NewRequest("POST", "https://node-1:8443/", nil)}
 		if err := new(Error); !errors.As(decodeAdminError(answer, body), &err) || err.Code == "" || err.Status != status || err.Error() == "" {
 			t.Errorf("%d with %q: %+v", status, body, err)
 		}
-		for _, refusal := range []func(*http.Response, []byte) error{decodeKMSError, decodeTokenError} {
+		for _, refusal := range []func(*http.Response, []byte) error{decodeKMSError, decodeTokenError, decodeVaultError} {
 			if err := new(KMSError); !errors.As(refusal(answer, body), &err) || err.Status != status || err.Error() == "" {
 				t.Errorf("%d with %q: %+v", status, body, err)
 			}
