@@ -22,6 +22,7 @@ type clientKeys struct {
 // key is a key of a client.
 type key struct {
 	id       fsm.ID
+	isKEK    bool // of the vault with the same id
 	versions []version
 	changes  []keyChange
 }
@@ -54,7 +55,7 @@ func newClientKeys() *clientKeys { return &clientKeys{nextBlob: 1} }
 func (ks *clientKeys) clone() *clientKeys {
 	c := &clientKeys{nextBlob: ks.nextBlob, created: ks.created}
 	for _, k := range ks.keys {
-		c.keys = append(c.keys, &key{k.id, slices.Clone(k.versions), slices.Clone(k.changes)})
+		c.keys = append(c.keys, &key{k.id, k.isKEK, slices.Clone(k.versions), slices.Clone(k.changes)})
 	}
 	return c
 }
@@ -93,12 +94,14 @@ func (ks *clientKeys) recordEntry(e *entry) error {
 	}
 	switch command := e.command.(type) {
 	case *fsm.CreateKey:
-		if ks.find(command.Key) != nil {
-			return violated("a key is created once", "entry %d creates key %x again", index, command.Key[:8])
+		return ks.recordKey(&key{id: command.Key}, e)
+	case *fsm.ChangeVaults:
+		for _, r := range command.Delete {
+			change(r.ID, keyPurged) // if it is a vault
 		}
-		k := &key{id: command.Key}
-		ks.keys = append(ks.keys, k)
-		return ks.recordVersion(k, e)
+		if command.KEK != nil {
+			return ks.recordKey(&key{id: command.KEK.Key, isKEK: true}, e)
+		}
 	case *fsm.AddKeyVersion:
 		return ks.recordVersion(ks.find(command.Key), e)
 	case *fsm.DeleteKey:
@@ -115,6 +118,14 @@ func (ks *clientKeys) recordEntry(e *entry) error {
 		}
 	}
 	return nil
+}
+
+func (ks *clientKeys) recordKey(k *key, e *entry) error {
+	if ks.find(k.id) != nil {
+		return violated("a key is created once", "entry %d creates key %x again", e.log.Index, k.id[:8])
+	}
+	ks.keys = append(ks.keys, k)
+	return ks.recordVersion(k, e)
 }
 
 func (ks *clientKeys) recordVersion(k *key, e *entry) error {
@@ -148,8 +159,8 @@ func (n *node) makeClientCall(ctx context.Context, arg uint64) {
 	action, which := arg%16, arg/16
 	var k *key
 	status := keyActive
-	if len(ks.keys) > 0 {
-		k = ks.keys[which%uint64(len(ks.keys))]
+	if keys := slices.DeleteFunc(slices.Clone(ks.keys), func(k *key) bool { return k.isKEK }); len(keys) > 0 {
+		k = keys[which%uint64(len(keys))]
 		status = k.statusAt(c.lastIndex())
 	}
 	switch {
@@ -226,7 +237,7 @@ func (n *node) createKey(undecryptable bool) {
 	ks.created++
 	var id fsm.ID
 	binary.BigEndian.PutUint64(id[:], uint64(ks.created))
-	n.encryptAndPropose(id, 1, undecryptable, func(m fsm.Material) fsm.Command {
+	n.encryptAndPropose(standardHeader(id, 1), undecryptable, func(m fsm.Material) fsm.Command {
 		return &fsm.CreateKey{Key: id, Class: fsm.ClassKMS, State: fsm.KeyActive, Material: m, Imported: true, At: n.cluster.fsmTime()}
 	})
 }
@@ -238,9 +249,13 @@ func (n *node) addVersion(k *key) {
 		return
 	}
 	next := metadata.CurrentVersion().Number + 1
-	n.encryptAndPropose(k.id, next, false, func(m fsm.Material) fsm.Command {
+	n.encryptAndPropose(standardHeader(k.id, next), false, func(m fsm.Material) fsm.Command {
 		return &fsm.AddKeyVersion{Key: k.id, ExpectedRevision: metadata.Revision, Version: fsm.ID{byte(next)}, Material: m, Imported: true, At: n.cluster.fsmTime()}
 	})
+}
+
+func standardHeader(id fsm.ID, version uint32) cryptounit.Header {
+	return cryptounit.Header{Use: cryptounit.UseStandard, Class: order.KMS, Instance: instanceID, Key: id, Version: version}
 }
 
 // undecryptableSuffix replaces the end of a blob that no unit shall decrypt.
@@ -248,7 +263,7 @@ var undecryptableSuffix = []byte("garbage")
 
 // encryptAndPropose encrypts a version of a key under all master keys that this node's replica asks for, and proposes the command with the
 // result. It tries again if the master key has changed meanwhile.
-func (n *node) encryptAndPropose(id fsm.ID, version uint32, undecryptable bool, command func(fsm.Material) fsm.Command) {
+func (n *node) encryptAndPropose(h cryptounit.Header, undecryptable bool, command func(fsm.Material) fsm.Command) {
 	for range 3 {
 		view, err := n.store.View()
 		if err != nil {
@@ -259,8 +274,7 @@ func (n *node) encryptAndPropose(id fsm.ID, version uint32, undecryptable bool, 
 		if state.MasterKeyRotationInProgress || len(state.Patterns) == 0 {
 			return
 		}
-		h := cryptounit.Header{Use: cryptounit.UseStandard, Class: order.KMS, Instance: instanceID, Key: id, Version: version}
-		blobs, err := n.unit.ImportKey(h, plaintextOf(id, version), state.Patterns...)
+		blobs, err := n.unit.ImportKey(h, plaintextOf(h.Key, h.Version), state.Patterns...)
 		if err != nil {
 			return
 		}

@@ -91,7 +91,7 @@ func (c *testCluster) runRound() (progress bool, err error) {
 		for _, e.Role = range roles {
 			e.Kind = "resume-worker"
 			progress = run(e) || progress
-			if e.Role == calling || e.Role == reporting || e.Role == administering && (n != c.firstServingNode() || !c.needsAdministrators()) {
+			if e.Role == calling || e.Role == managing || e.Role == reporting || e.Role == administering && (n != c.firstServingNode() || !c.needsAdministrators()) {
 				continue
 			}
 			e.Kind = "start-worker"

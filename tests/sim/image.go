@@ -130,7 +130,7 @@ func openReferenceStore(files vfs.FS) (*fsm.Store, error) {
 func (m *clusterImage) newCluster(seed uint64) (*testCluster, error) {
 	c := &testCluster{
 		seed: seed, now: startTime.Add(time.Hour), base: m.base, admins: m.admins, clientKeys: m.clientKeys.clone(), history: m.history.clone(),
-		counts: counts{FaultsByKind: map[string]int{}},
+		managedKeys: managedKeys{proposed: map[string]managedVersion{}}, counts: counts{FaultsByKind: map[string]int{}},
 	}
 	var err error
 	if c.reference, err = openReferenceStore(m.referenceFS.CrashClone(vfs.CrashCloneCfg{})); err != nil {

@@ -55,13 +55,14 @@ func (c *testCluster) checkEntry(e *entry, from *node, before *fsm.View) error {
 		return nil
 	}
 	c.history.recordEntry(e, from)
+	c.managedKeys.recordEntry(e)
 	if err := c.clientKeys.recordEntry(e); err != nil {
 		return err
 	}
 	if c.compromised != nil {
 		return nil // forged commands can damage the replicated state, but not the units
 	}
-	return errors.Join(c.checkState(after), c.checkRotation(before, after))
+	return errors.Join(c.managedKeys.checkRecords(after), c.checkState(after), c.checkRotation(before, after))
 }
 
 // checkState compares the blobs and keys in the replicated state with what clients wrote.
@@ -139,6 +140,12 @@ func (c *testCluster) checkBlob(epoch, n uint64, blob []byte, v version, pattern
 	u := c.unitWithMasterKey(pattern)
 	if u == nil {
 		c.history.postponedChecks = append(c.history.postponedChecks, func() error { return c.checkBlob(epoch, n, blob, v, pattern) })
+		return nil
+	}
+	if h.Use == cryptounit.UseKEK { // no unit exports it: checkManagedKeys checks its value
+		if err := u.Check(blob); err != nil {
+			return violated(keysAreAsWritten, "blob %d of epoch %d is a KEK that cannot be decrypted: %v", n, epoch, err)
+		}
 		return nil
 	}
 	plaintext, err := u.Export(cryptounit.KeyBlob{Blob: blob, Key: h.Key, Version: h.Version, Attributes: h.Attributes})

@@ -5,7 +5,7 @@
 // Where the real code waits for the log, it gives control back to the simulation (worker.go). The simulation then chooses the next event
 // (schedule.go): a node applies log entries, a proposal reaches the leader, a crypto unit takes its next step, or a fault occurs (faults.go,
 // compromised_hosts.go). After each event, invariants.go checks what must always be true. It compares the cluster with what clients wrote
-// (clients.go) and what crypto units signed (history.go). In the end all faults stop, and every order must end (fault_free.go).
+// (clients.go, vaults.go) and what crypto units signed (history.go). In the end all faults stop, and every order must end (fault_free.go).
 //
 // The seed and the list of events determine the whole run. If a check fails, the program removes the events that the failure does not need,
 // and writes the others to a file (replay.go). The flag -replay repeats them. testdata has such files of bugs that were fixed.
@@ -73,6 +73,7 @@ type counts struct {
 	Rotations    int            `json:"rotations"`              // number of finished rotations
 	ByKeyParts   int            `json:"rotations_by_key_parts"` // those whose master key came from custodians in parts
 	Cancelled    int            `json:"cancelled"`
+	ManagedKeys  int            `json:"managed_keys"` // number of managed keys that were created
 }
 
 // outcome is the result of the program. Its last line of output has it as JSON.
@@ -147,6 +148,7 @@ func (o *outcome) add(c counts) {
 	o.Rotations += c.Rotations
 	o.ByKeyParts += c.ByKeyParts
 	o.Cancelled += c.Cancelled
+	o.ManagedKeys += c.ManagedKeys
 	for kind, n := range c.FaultsByKind {
 		o.FaultsByKind[kind] += n
 	}

@@ -53,7 +53,7 @@ func (n *node) checkReplica() error {
 	if err != nil || known && sum != want {
 		return errors.Join(err, violated("replicas with the same log have the same state", "node %d at entry %d", n.number, view.Index()))
 	}
-	return n.checkMasterKey(view)
+	return errors.Join(n.checkMasterKey(view), n.checkManagedKeys(view))
 }
 
 // hasCorruptState reports whether the replica differs from the reference replica because the disk corrupted a blob.
@@ -68,14 +68,17 @@ func (n *node) hasCorruptState(view *fsm.View) bool {
 	return false
 }
 
+// mustHaveMasterKey reports whether the node serves, with a unit that belongs to the cluster and has got a master key.
+func (n *node) mustHaveMasterKey(view *fsm.View) bool {
+	u, known := view.Unit(n.number)
+	return n.cluster.compromised == nil && n.isServing() && known && u.Identity == n.status.Identity && u.IsEnrolled() && !u.IsFenced() &&
+		view.Cluster().Pattern != fsm.Pattern{} && n.status.Registers.Current != masterkey.CurrentRegisterEmpty
+}
+
 // checkMasterKey checks that the unit has the master key of its own node's replica, while the node serves.
 func (n *node) checkMasterKey(view *fsm.View) error {
-	u, known := view.Unit(n.number)
 	r, pattern := n.status.Registers, view.Cluster().Pattern
-	if n.cluster.compromised != nil || !n.isServing() || !known || u.Identity != n.status.Identity || !u.IsEnrolled() || u.IsFenced() || pattern == (fsm.Pattern{}) {
-		return nil
-	}
-	if r.Current != masterkey.CurrentRegisterEmpty && r.CurrentPattern != pattern && (r.New != masterkey.NewRegisterFullCommitted || r.NewPattern != pattern) {
+	if n.mustHaveMasterKey(view) && r.CurrentPattern != pattern && (r.New != masterkey.NewRegisterFullCommitted || r.NewPattern != pattern) {
 		return violated("a unit keeps a master key while blobs need it", "node %d at entry %d: the unit has %v, but the blobs are under %v", n.number, view.Index(), r, pattern)
 	}
 	return nil

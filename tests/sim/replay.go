@@ -112,7 +112,7 @@ func (c *testCluster) runEvents(next func() (Event, bool)) (r seedResult, err er
 // result returns what has happened in the cluster so far.
 func (c *testCluster) result() seedResult {
 	r := seedResult{c.trace, c.eventHash, c.counts}
-	r.Entries = len(c.log)
+	r.Entries, r.ManagedKeys = len(c.log), len(c.managedKeys.keys)
 	view, err := c.reference.View()
 	if err != nil {
 		return r

@@ -42,6 +42,8 @@ func (c *testCluster) randomEvent() Event {
 		e.Kind, e.Role, e.Arg = "start-worker", administering, 4+e.Arg/8*8 // an order that needs no approvals
 	case c.compromised != nil && rng.IntN(8) == 0:
 		e.Kind, e.Arg = attackKinds[rng.IntN(len(attackKinds))], rng.Uint64()
+	case c.recorder == nil && rng.IntN(16) == 0: // the model has no vaults
+		e.Kind, e.Role = "start-worker", managing
 	case random < c.faultRate:
 		e.Kind = faultKinds[rng.IntN(len(faultKinds))]
 		if workers := c.workers(); len(workers) > 0 && (e.Kind == "lose-message" || e.Kind == "repeat-proposal" || e.Kind == "lose-answer") {
@@ -200,6 +202,8 @@ func (n *node) startRole(r role, arg uint64) bool {
 		return n.startRewrapJob(ctx, r, arg)
 	case calling:
 		n.startWorker(r, func() { n.makeClientCall(ctx, arg) })
+	case managing:
+		n.startWorker(r, func() { n.makeVaultCalls(arg) })
 	case administering:
 		n.startWorker(r, func() { _ = n.administer(arg) })
 	case reporting:

@@ -13,8 +13,8 @@ func TestRotationsWithFaults(t *testing.T) {
 	if err != nil || out.Violations > 0 {
 		t.Fatalf("%d violations, with the seeds %v: %v", out.Violations, out.Failed, err)
 	}
-	if out.Faults == 0 || out.Rotations == 0 {
-		t.Errorf("the simulation had %d faults and %d rotations", out.Faults, out.Rotations)
+	if out.Faults == 0 || out.Rotations == 0 || out.ManagedKeys == 0 {
+		t.Errorf("the simulation had %d faults, %d rotations and %d managed keys", out.Faults, out.Rotations, out.ManagedKeys)
 	}
 }
 

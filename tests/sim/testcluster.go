@@ -49,6 +49,7 @@ type testCluster struct {
 	referenceFS *vfs.MemFS
 
 	clientKeys      *clientKeys
+	managedKeys     managedKeys
 	history         *history
 	recorder        *traceRecorder // nil if the run is not compared with the model
 	trace           []Event        // random events that took place
@@ -227,6 +228,10 @@ func newMaterial(command fsm.Command) *fsm.Material {
 		return &command.Material
 	case *fsm.AddKeyVersion:
 		return &command.Material
+	case *fsm.ChangeVaults:
+		if command.KEK != nil {
+			return &command.KEK.Material
+		}
 	}
 	return nil
 }

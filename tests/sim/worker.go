@@ -13,12 +13,13 @@ const (
 	writing       role = "write"      // rewrap a partition
 	verifying     role = "verify"     // verify a partition
 	calling       role = "client"     // change keys, as a client
+	managing      role = "vaults"     // change vaults and managed keys, as a client
 	reporting     role = "report"     // submit a report of the crypto unit, or load a key part
 	administering role = "administer" // sign orders, as administrators
 )
 
 // roles are all roles. Fault-free rounds use this order.
-var roles = []role{startingUp, reporting, reconciling, repairing, leading, writing, verifying, calling, administering}
+var roles = []role{startingUp, reporting, reconciling, repairing, leading, writing, verifying, calling, managing, administering}
 
 // worker is a coroutine in the process of a node. Only one worker of a cluster runs at a time. Where the real code waits for the log, the
 // worker gives control back to the simulation. A crash of the node ends the worker there.
