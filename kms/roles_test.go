@@ -113,7 +113,7 @@ func TestRoles(t *testing.T) {
 		kms.ActionCreateImportToken,
 	})
 	until := fsm.TimeOf(time.Unix(0, c.clock.Load()).Add(time.Minute))
-	for _, role := range kms.Roles() {
+	for role := range allowed {
 		whole, ring, one := fsm.Grant{Role: string(role)}, fsm.Grant{Role: string(role), KeyRing: "default"}, fsm.Grant{Role: string(role), Key: id}
 		past := fsm.Grant{Role: string(role), Expires: until}
 		for _, who := range []struct {
@@ -135,6 +135,9 @@ func TestRoles(t *testing.T) {
 				c.advance(2 * time.Minute)
 			}
 			for _, action := range kms.Actions() {
+				if action.Scope() == kms.ScopeVault || action == kms.ActionCreateVault {
+					continue // see TestRoles of package orchestrator
+				}
 				call, known := calls[action]
 				if !known {
 					t.Fatalf("the test has no call for %s", action)

@@ -3,6 +3,7 @@ package orchestrator
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"slices"
 	"strings"
@@ -139,6 +140,12 @@ func updateKeystore(c *call, r Request, k *Keystore, p *plan) error {
 	isMoved := *to != before
 	if isMoved {
 		p.note("%s at %s", to.Type, k.Location())
+	}
+	if isMoved && to.TokenEndpoint != "" {
+		p.note("tokens from %s", to.TokenEndpoint)
+	}
+	if isMoved && to.CA != "" {
+		p.note("CA with the SHA-256 %x", sha256.Sum256([]byte(to.CA)))
 	}
 	switch {
 	case to.IsInternal() && f.Credentials != nil:
