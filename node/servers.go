@@ -58,7 +58,8 @@ func apiConnectionLimits() overload.Limits {
 // apiHandler serves the key interface, the administration interface and the web pages. endStreams ends the live updates of the pages: the server calls it before
 // it waits for running requests.
 func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error) {
-	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing})
+	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
+		Orchestrator: n.orchestrator, Instance: n.config.Instance})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
 	}

@@ -168,6 +168,10 @@ func (s *Server) logFailure(r *http.Request, err, cause error) {
 // writeError answers a request with an error in the format of the key interface, and records it like rejectRequest.
 func (s *Server) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	e := s.rejectRequest(w, r, err)
+	if isV4(r) {
+		writeJSON(w, e.Status, toV4Error(r, e, err))
+		return
+	}
 	writeJSON(w, e.Status, newCollection(errorMediaType, errorResource{
 		Message: fmt.Sprintf("%s: %s (%s)", http.StatusText(e.Status), e.message(), e.Code),
 		Reasons: []reason{{Code: string(e.Code), Message: e.message(), Status: e.Status}},

@@ -24,6 +24,7 @@ type requestStateKey struct{}
 type requestState struct {
 	entry    *audit.Call    // entry of the request in the audit log
 	overload *overload.Call // counts the request for the limits of its caller
+	instance string         // see Config.Instance
 }
 
 func requestStateOf(r *http.Request) requestState {
@@ -105,6 +106,9 @@ func handle[In any](
 			s.writeError(w, r, err)
 			return
 		}
+		if body, ok := out.body.(withETag); ok {
+			w.Header().Set("ETag", body.eTag())
+		}
 		switch body := out.body.(type) {
 		case nil:
 			w.WriteHeader(out.status)
@@ -123,7 +127,7 @@ func handle[In any](
 // heavyActions has the actions that read or create many records, with their cost (see overload.Cost.Heavy).
 var heavyActions = map[kms.Action]int64{
 	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
-	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1,
+	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionListVaults: 1,
 }
 
 // admit authorizes a request before its body is read, and counts the request for the limits of its caller. It returns the id of the caller's API key.
@@ -166,6 +170,9 @@ func callerOf(r *http.Request) kms.Caller {
 		Instance: cmp.Or(instanceOfPath(r.PathValue("instance")), r.Header.Get("Bluemix-Instance")), KeyRing: r.Header.Get("X-Kms-Key-Ring"),
 		CorrelationID: correlationID(r), RemoteAddr: r.RemoteAddr,
 	}
+	if isV4(r) {
+		c.Instance, c.KeyRing = requestStateOf(r).instance, ""
+	}
 	scheme, token, found := strings.Cut(r.Header.Get("Authorization"), " ")
 	if found && strings.EqualFold(scheme, "Bearer") {
 		c.Token = strings.TrimSpace(token)
@@ -199,6 +206,8 @@ func decodeBody(r *http.Request, rule bodyRule, into any) error {
 		detail = "the body is not an object"
 	case err == nil:
 		return nil
+	case isV4(r) && refuseForeignField(err) != nil:
+		return refuseForeignField(err)
 	case errors.As(err, &value):
 		field := fieldName(value.Field)
 		if bulk, ok := into.(*bulkCreateRequest); ok { // package json has stopped at the key with the invalid value, so that key is the last one

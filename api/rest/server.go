@@ -1,5 +1,6 @@
 // Package rest serves the key interface over HTTP, under /api/v2 and at TokenPaths. Requests and answers have the format of IBM's key management service, so
-// that programs can use IBM's clients. This package parses a request, calls package kms, which decides what is allowed, and writes the answer.
+// that programs can use IBM's clients. This package parses a request, calls package kms, which decides what is allowed, and writes the answer. Under /api/v4 it
+// does the same for vaults and managed keys, with package orchestrator.
 //
 // It promises:
 //   - A request that is malformed, unknown or too large changes nothing, and gets an error in IBM's format.
@@ -22,6 +23,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/overload"
 )
 
@@ -34,6 +36,9 @@ type Config struct {
 	Timeout  time.Duration            // time limit for a request; 0: 20 s, since IBM's client waits only 30 s for an answer
 	Logger   hclog.Logger             // gets lines about requests that this node or the cluster could not serve, at a limited rate; nil: none
 
+	Orchestrator *orchestrator.Service // serves /api/v4; nil: there are no such paths
+	Instance     string                // id of the instance, which requests to /api/v4 do not name
+
 	// RejectReason returns the error with which this node rejects every request now, or nil if it serves requests. RejectReason may be nil.
 	RejectReason func() *kms.Error
 }
@@ -41,6 +46,8 @@ type Config struct {
 // Server is the http.Handler of the key interface.
 type Server struct {
 	kms           *kms.Service
+	orchestrator  *orchestrator.Service
+	instance      string
 	audit         *audit.Log
 	requests      *overload.RequestLimiter
 	maxBody       int64
@@ -76,6 +83,7 @@ func New(c Config) (*Server, error) {
 	}
 	s := &Server{
 		kms: c.Service, audit: c.Audit, requests: c.Requests, maxBody: c.MaxBody, timeout: c.Timeout, log: c.Logger, rejectReason: c.RejectReason,
+		orchestrator: c.Orchestrator, instance: c.Instance,
 		mux: http.NewServeMux(), encodingSlots: make(chan struct{}, runtime.GOMAXPROCS(0)), authenticatedLogLimit: overload.LogLimiter{Burst: 100},
 	}
 	s.registerEndpoints()
@@ -91,7 +99,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	call, err := s.requests.Begin(w, r)
 	defer call.End()
 	entry := s.audit.Begin(unknownAction, id, r.RemoteAddr)
-	ctx := context.WithValue(audit.WithCall(r.Context(), entry), requestStateKey{}, requestState{entry, call})
+	ctx := context.WithValue(audit.WithCall(r.Context(), entry), requestStateKey{}, requestState{entry, call, s.instance})
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
 	r = WithActionInPath(r.WithContext(ctx))
@@ -103,7 +111,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.writeError(w, r, reason)
 		return
 	}
-	if p := r.URL.EscapedPath(); path.Clean(p) != p || p[0] != '/' { // http.ServeMux would redirect keys//purge to the key "purge"
+	if p := r.URL.EscapedPath(); path.Clean(p) != p || p[0] != '/' || isV4(r) && s.orchestrator == nil { // http.ServeMux would redirect keys//purge to the key "purge"
 		s.writeError(w, r, errNoEndpoint)
 		return
 	}
@@ -177,7 +185,8 @@ var bodyActions = map[kms.Action][]kms.Action{
 
 type endpoint struct {
 	Route
-	handler http.HandlerFunc
+	handler   http.HandlerFunc
+	operation operation // only below v4Prefix
 }
 
 // newEndpoint returns an endpoint. A path without a slash at its beginning is below apiPrefix. parameters are the names that its query may have.
@@ -187,12 +196,12 @@ func newEndpoint[In any](
 	if path[0] != '/' {
 		path = apiPrefix + path
 	}
-	return endpoint{Route{method, path, action, bodyActions[action]}, handle(s, action, rule, do, parameters)}
+	return endpoint{Route: Route{method, path, action, bodyActions[action]}, handler: handle(s, action, rule, do, parameters)}
 }
 
 // endpoints returns all endpoints except those for tokens.
 func (s *Server) endpoints() []endpoint {
-	return []endpoint{
+	return append([]endpoint{
 		newEndpoint(s, "GET", "keys", kms.ActionList, noBody, s.listKeys, listParameters...),
 		newEndpoint(s, "HEAD", "keys", kms.ActionList, noBody, s.countKeys, listParameters...),
 		newEndpoint(s, "POST", "keys", kms.ActionCreate, requiredBody, s.createKey),
@@ -237,7 +246,7 @@ func (s *Server) endpoints() []endpoint {
 
 		newEndpoint(s, "POST", "apikeys", kms.ActionCreateAPIKey, requiredBody, s.createAPIKey),
 		newEndpoint(s, "DELETE", "apikeys/{id}", kms.ActionDeleteAPIKey, noBody, s.deleteAPIKey),
-	}
+	}, s.v4Endpoints()...)
 }
 
 // Routes returns the endpoints that need a role.

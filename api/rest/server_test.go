@@ -19,7 +19,9 @@ import (
 	"tumbler/audit"
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
+	"tumbler/keystore"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
 )
 
@@ -65,7 +67,13 @@ func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 	if err != nil {
 		t.Fatal(err)
 	}
-	handler, err := rest.New(rest.Config{Service: service, Audit: s.audit, RejectReason: s.rejectReason.Load,
+	vaults, err := orchestrator.New(orchestrator.Config{KMS: service, Open: func(keystore.Connection, keystore.Credentials) (keystore.Keystore, error) {
+		return nil, keystore.ErrConfiguration
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	handler, err := rest.New(rest.Config{Service: service, Orchestrator: vaults, Instance: kms.FormatID(instance), Audit: s.audit, RejectReason: s.rejectReason.Load,
 		Logger: hclog.New(&hclog.LoggerOptions{Output: &s.logLines})})
 	if err != nil {
 		t.Fatal(err)

@@ -27,13 +27,24 @@ This file is generated from the code, and tests try each line. To update it, run
 
 `
 
-const accessMiddle = `
+const accessVaults = `
 If a call has several names in the audit log, its body decides: a new key with a payload is an import, and a restore with a payload restores quarantined material.
 A call that is rejected before its body is read has the first name. ` + "`POST /identity/token`, which takes the API key itself, is `token.issue`" + `.
 
 Without the right role the answer is 403, whether the key exists or not. With a role for a key ring, it is 404 for keys in other key rings, as for keys that do not exist.
 To move a key, a Manager needs a role for both key rings. [Policies](policies.md) can forbid what a role allows.
 
+### Vaults
+A role for [vaults](orchestrator-api.md) is for one vault, or for the whole instance. ReaderPlus and Writer of the instance may do what a Reader may.
+
+- Lists have only what is in the caller's vaults. For everything in other vaults the answer is 404.
+- To create a key from a template that makes active keys, a KeyCreator must also be a KeyDeployer.
+- To create an internal keystore, the caller must also be allowed to import keys into its key ring.
+- To approve or reject a change, the caller needs the role for that change. Nobody approves their own change.
+
+`
+
+const accessMiddle = `
 ## People, in a browser
 The web pages at ` + "`/ui/`" + ` ask for an API key, and allow what its roles allow. A session lasts 12 hours, and ends earlier if the API key is deleted. Roles that expire meanwhile allow nothing any more.
 Until there is a master key, nobody can sign in, and everybody can see the overview.
@@ -78,12 +89,23 @@ func TestAccessDocument(t *testing.T) {
 	var b strings.Builder
 	b.WriteString(accessHead)
 	fmt.Fprintf(&b, "| Call | In the audit log |%s The role must be for |\n|---|---|%s---|\n", joinCells(roles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(roles)))
+	var vaultCalls []rest.Route
 	for _, call := range rest.Routes() {
+		if strings.HasPrefix(call.Path, "/api/v4/") {
+			vaultCalls = append(vaultCalls, call)
+			continue
+		}
 		names := fmt.Sprintf("`%s`", call.Action)
 		for _, other := range call.ActionsByBody {
 			names += fmt.Sprintf(", `%s`", other)
 		}
 		fmt.Fprintf(&b, "| `%s %s` | %s |%s %s |\n", call.Method, call.Path, names, joinCells(roles, func(r kms.Role) string { return checkMark(r.Allows(call.Action)) }), call.Action.Scope())
+	}
+	b.WriteString(accessVaults)
+	vaultRoles := []kms.Role{kms.RoleReader, kms.RoleVaultAdministrator, kms.RoleKeyCreator, kms.RoleKeyDeployer, kms.RoleManager}
+	fmt.Fprintf(&b, "| Call | In the audit log |%s The role must be for |\n|---|---|%s---|\n", joinCells(vaultRoles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(vaultRoles)))
+	for _, call := range vaultCalls {
+		fmt.Fprintf(&b, "| `%s %s` | `%s` |%s %s |\n", call.Method, call.Path, call.Action, joinCells(vaultRoles, func(r kms.Role) string { return checkMark(r.Allows(call.Action)) }), call.Action.Scope())
 	}
 	b.WriteString(accessMiddle)
 	fmt.Fprintf(&b, "| Page or form | In the audit log |%s The role must be for |\n|---|---|%s---|\n", joinCells(roles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(roles)))
