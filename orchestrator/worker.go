@@ -11,10 +11,12 @@ import (
 	"tumbler/kms"
 )
 
+// ConcurrentRecords is how many records the distributing node works on at the same time.
+const ConcurrentRecords = 32
+
 const (
-	concurrentRecords = 32                     // how many records the distributing node works on at the same time
-	idleInterval      = 250 * time.Millisecond // how often a node without the lease looks for work
-	busyInterval      = 20 * time.Millisecond  // how often the distributing node does
+	idleInterval = 250 * time.Millisecond // how often a node without the lease looks for work
+	busyInterval = 20 * time.Millisecond  // how often the distributing node does
 )
 
 // lease says which node distributes keys. Two nodes must not change a keystore at the same time, since some keystores could then get a key twice.
@@ -117,13 +119,13 @@ func (d *distributor) term(ctx context.Context, mayWork func() bool) {
 	}()
 	ticker := time.NewTicker(busyInterval)
 	defer ticker.Stop()
-	ended := make(chan outcome, concurrentRecords)
+	ended := make(chan outcome, ConcurrentRecords)
 	busy, postponed := map[fsm.ID]bool{}, map[fsm.ID]time.Time{}
 	for renewed, lastWork := time.Now(), time.Now(); ; {
 		maps.DeleteFunc(postponed, func(_ fsm.ID, until time.Time) bool { return time.Now().After(until) })
-		due, _ := d.dueRecords(ctx, concurrentRecords+len(postponed)) // after an error, the next round tries again
+		due, _ := d.dueRecords(ctx, ConcurrentRecords+len(postponed)) // after an error, the next round tries again
 		for _, id := range due {
-			if _, waits := postponed[id]; !waits && !busy[id] && len(busy) < concurrentRecords {
+			if _, waits := postponed[id]; !waits && !busy[id] && len(busy) < ConcurrentRecords {
 				busy[id] = true
 				running.Go(func() { ended <- outcome{id, d.workOn(ctx, id)} })
 			}

@@ -6,7 +6,7 @@
 //
 // The last line of the output is one JSON object. To compare two runs, use the ratios in it, because the times depend on what else the machine does.
 //
-// With -compare the command only measures how many wraps per second two builds of the program serve.
+// With -compare the command only measures how many wraps per second two builds of the program serve. With -vault it only measures a vault: see measureVault.
 package main
 
 import (
@@ -67,12 +67,20 @@ func run() error {
 	node := flag.Uint("pipeline-node", 0, "run the node of the pipeline with this number (only bench itself uses this flag)")
 	dir := flag.String("pipeline-dir", "", "directory of the cluster, for -pipeline-node")
 	other := flag.String("compare", "", "path of another build of tumbler: only compare how many wraps per second both builds serve")
+	vault := flag.Bool("vault", false, "only measure a vault with this many managed keys")
 	flag.Parse()
 	if *node != 0 {
 		return runPipelineNode(*node, *dir, *port)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+	if *vault {
+		out, err := measureVault(ctx, *binary, *port, *keys)
+		if err != nil {
+			return err
+		}
+		return json.NewEncoder(os.Stdout).Encode(out)
+	}
 	if *other != "" {
 		out, err := compare(ctx, *port, *binary, *other)
 		if err != nil {

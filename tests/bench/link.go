@@ -1,0 +1,94 @@
+package main
+
+import (
+	"bytes"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// link passes TCP connections on to a keystore, and can delay or cut them as a network does.
+type link struct {
+	net.Listener
+	target   string
+	delay    atomic.Int64 // added to each round trip, in nanoseconds
+	lastUsed atomic.Int64 // when a caller last got an answer, in Unix nanoseconds
+
+	mu      sync.Mutex
+	isCut   bool
+	callers []net.Conn
+}
+
+// cut ends all connections, and each new one until mend is called.
+func (l *link) cut() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, caller := range l.callers {
+		caller.Close()
+	}
+	l.isCut, l.callers = true, nil
+}
+
+func (l *link) mend() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.isCut = false
+}
+
+func (l *link) admit(caller net.Conn) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.isCut {
+		l.callers = append(l.callers, caller)
+	}
+	return !l.isCut
+}
+
+func newLink(target string) (*link, error) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		return nil, err
+	}
+	l := &link{Listener: listener, target: target}
+	go func() {
+		for caller, err := l.Accept(); err == nil; caller, err = l.Accept() {
+			go l.serve(caller)
+		}
+	}()
+	return l, nil
+}
+
+func (l *link) serve(caller net.Conn) {
+	defer caller.Close()
+	if !l.admit(caller) {
+		return
+	}
+	keystore, err := net.Dial("tcp", l.target)
+	if err != nil {
+		return
+	}
+	go func() {
+		defer keystore.Close()
+		_, _ = io.Copy(keystore, caller) // the callers report a broken connection
+	}()
+	type packet struct {
+		data []byte
+		due  time.Time
+	}
+	answers := make(chan packet, 1024)
+	go func() {
+		defer close(answers)
+		buffer := make([]byte, 16<<10)
+		for n, err := keystore.Read(buffer); err == nil; n, err = keystore.Read(buffer) {
+			answers <- packet{bytes.Clone(buffer[:n]), time.Now().Add(time.Duration(l.delay.Load()))}
+		}
+	}()
+	for p := range answers {
+		time.Sleep(time.Until(p.due))
+		if _, err := caller.Write(p.data); err == nil {
+			l.lastUsed.Store(time.Now().UnixNano())
+		}
+	}
+}
