@@ -46,7 +46,7 @@ SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards deb image test test-computing test-with-race-detector test-package test-kills e2e conformance rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench micro ci
+.PHONY: help deps build cards deb image test test-computing test-with-race-detector test-package test-kills e2e conformance story rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-vault micro ci
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -110,6 +110,9 @@ e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tk
 conformance: deps ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed (ONLY=quiet/go-client for some)
 	@$(RELEASE) go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
+story: deps cards ## keep keys in four kinds of keystores, while the master key is rotated, nodes are killed, and a keystore is away
+	$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/orchestrator
+
 rotation-modes: deps ## rotate the master key in every way (recovery units, key parts in files, smart cards), with KEYS=10000
 	CGO_ENABLED=1 go test $(TAGS) -count 1 -timeout 30m -v ./tests/rotationmodes -keys $(KEYS)
 
@@ -130,7 +133,7 @@ lint: ## check the format with gofmt, and run all linters, go vet included
 	if [ -n "$$unformatted" ]; then printf 'not in the format of gofmt:\n%s\n' "$$unformatted" >&2; exit 1; fi
 	lint=$$($(RELEASE) $(GO_TOOL) -n golangci-lint); \
 	$(RELEASE) "$$lint" run ./...; \
-	$(WITH_CARDS) "$$lint" run ./cli/... ./keystore/... ./tests/rotationmodes/... ./tests/softhsm/...
+	$(WITH_CARDS) "$$lint" run ./cli/... ./keystore/... ./tests/orchestrator/... ./tests/rotationmodes/... ./tests/softhsm/...
 
 demo: build ## start a cluster of five nodes, and rotate its master key (KEYS=10000)
 	@$(RELEASE) go run $(TAGS) ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
@@ -175,10 +178,14 @@ bench: build ## measure the speed of a rotation, and of its pipeline without a c
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
 	bin/bench -keys $(KEYS)
 
+bench-vault: build ## measure a sync of KEYS=10000 managed keys in three keystores after an outage, and a rotation of their master key
+	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
+	bin/bench -vault -keys $(KEYS)
+
 micro: ## run the Go benchmarks (BENCH=regexp for some)
 	go test $(TAGS) -run '^$$' -bench '$(BENCH)' -benchmem ./...
 
-ci: lint test conformance test-package demo leak-test leak-proof ## run all checks that a change must pass
+ci: lint test conformance story test-package demo leak-test leak-proof ## run all checks that a change must pass
 	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
 	@$(MAKE) chaos KILLS=10
 	@$(MAKE) attack

@@ -147,6 +147,13 @@ func Timeouts(lease, fence time.Duration) func(*Cluster) {
 	}
 }
 
+// QuickTakeover is an option of NewCluster that halves the times after which other nodes take over from a dead one. They are too short for the race detector.
+func QuickTakeover(c *Cluster) {
+	for _, n := range c.Nodes {
+		c.configure(n, "heartbeat: 2s, election: 2s, lease: 8s", "heartbeat: 1s, election: 1s, lease: 4s")
+	}
+}
+
 // Configuration is an option of NewCluster. It adds keys to the configuration of all nodes.
 func Configuration(keys string) func(*Cluster) {
 	return func(c *Cluster) {
