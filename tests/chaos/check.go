@@ -14,7 +14,7 @@ import (
 )
 
 // check waits until all nodes serve clients and no rotation is in progress. Then it pauses the clients, and checks the keys, the history of calls, the crypto
-// units, the replicated state and the last receipt.
+// units, the managed keys, the replicated state and the last receipt.
 func (r *run) check(ctx context.Context) error {
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
@@ -34,6 +34,9 @@ func (r *run) check(ctx context.Context) error {
 	}
 	r.workload.history.forget(r.workload.keys.removeDeleted())
 	if err := r.retryUnanswered(ctx, r.checkRegisters); err != nil {
+		return err
+	}
+	if err := r.checkManagedKeys(ctx); err != nil {
 		return err
 	}
 	if err := r.retryUnanswered(ctx, r.checkDigests); err != nil {

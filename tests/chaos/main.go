@@ -59,6 +59,9 @@ type outcome struct {
 	Median      float64 `json:"resume_median_s"` // from the kill of a leader to the next successful write
 	Worst       float64 `json:"resume_worst_s"`
 	Seconds     float64 `json:"seconds"`
+
+	ManagedKeys     int `json:"managed_keys"` // at the last check
+	ManagedVersions int `json:"managed_versions"`
 }
 
 // run is the state of one run of the command.
@@ -176,7 +179,8 @@ func (r *run) round(ctx context.Context) error {
 		return fmt.Errorf("round %d, after %v: %w", r.out.Rounds, names, err)
 	}
 	r.updateOutcome()
-	logf("round %d: %v; %d kills, %d rotations, %d keys, %d calls: nothing lost", r.out.Rounds, names, r.out.Kills, r.out.Rotations, r.out.Keys, r.out.Calls)
+	logf("round %d: %v; %d kills, %d rotations, %d keys, %d managed keys, %d calls: nothing lost",
+		r.out.Rounds, names, r.out.Kills, r.out.Rotations, r.out.Keys, r.out.ManagedKeys, r.out.Calls)
 	return nil
 }
 

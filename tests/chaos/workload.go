@@ -20,6 +20,8 @@ import (
 	"time"
 
 	kp "github.com/IBM/keyprotect-go-client"
+
+	"tumbler/api/client"
 )
 
 // The size of the workload.
@@ -35,6 +37,8 @@ type workload struct {
 	clients []*kp.Client
 	history *history
 	keys    *keys
+
+	vaultCallers []*vaultCaller // one for each operational node
 
 	paused         sync.RWMutex   // clients make calls only with the read lock. Lock it to pause them
 	answeredWrites chan time.Time // when a write started that has succeeded. See waitForWrite
@@ -53,15 +57,20 @@ func newWorkload(c *cluster, h *history) (*workload, error) {
 	l := &workload{history: h, keys: &keys{byName: map[string]*key{}}, answeredWrites: make(chan time.Time, 1), failures: make(chan error, 1)}
 	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: authorities, MinVersion: tls.VersionTLS13}, MaxIdleConnsPerHost: 4 * callerCount}
 	http.DefaultTransport = transport // the Key Protect client uses it to get tokens
-	for _, n := range c.nodes[:operational] {
+	for number, n := range c.nodes[:operational] {
+		kms, err := client.NewKMS(client.KMSConfig{Config: c.ClientConfig(n.Node), APIKey: c.APIKey, Instance: c.Instance})
+		if err != nil {
+			return nil, err
+		}
+		l.vaultCallers = append(l.vaultCallers, &vaultCaller{workload: l, kms: kms, number: number})
 		base := "https://" + n.Address()
-		client, err := kp.New(kp.ClientConfig{
+		published, err := kp.New(kp.ClientConfig{
 			BaseURL: base, TokenURL: base + "/identity/token", APIKey: c.APIKey, InstanceID: c.Instance, Timeout: callTimeout.Seconds(),
 		}, transport)
 		if err != nil {
 			return nil, err
 		}
-		l.clients = append(l.clients, client)
+		l.clients = append(l.clients, published)
 	}
 	return l, nil
 }
@@ -79,6 +88,9 @@ func (l *workload) run(ctx context.Context, seed uint64) {
 				c.pauseBetweenCalls(ctx)
 			}
 		})
+	}
+	for _, c := range l.vaultCallers {
+		group.Go(func() { c.run(ctx, rand.New(rand.NewPCG(seed, uint64(callerCount+c.number)))) })
 	}
 	group.Wait()
 }
