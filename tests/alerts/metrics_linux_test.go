@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"tumbler/api/client"
 	"tumbler/tests/harness"
 )
 
@@ -39,7 +40,10 @@ func testDocumentedMetrics(t *testing.T, c *harness.Cluster) {
 func testRequestMetrics(t *testing.T, c *harness.Cluster, keyID string) {
 	const secret = "payroll"
 	keys := c.KMS(backupNode)
-	for range 3 {
+	for i := range 3 { // the policy is on for the last two
+		if err := keys.SetInstancePolicies(t.Context(), client.InstancePolicy{Type: "metrics", Data: client.PolicyData{Enabled: i > 0}}); err != nil {
+			t.Fatal(err)
+		}
 		if _, err := keys.Wrap(t.Context(), keyID, nil); err != nil {
 			t.Fatal(err)
 		}
@@ -63,6 +67,7 @@ func testRequestMetrics(t *testing.T, c *harness.Cluster, keyID string) {
 		`tumbler_requests_total{api="keys",call="unknown",code="404"} 1`,
 		`tumbler_requests_total{api="admin",call="GET /units",code="200"} 1`,
 		`tumbler_request_duration_seconds_count{api="keys",call="keys.wrap"} 4`,
+		`tumbler_key_calls_total{call="keys.wrap",key_ring="default"} 2`,
 	} {
 		c.WaitFor("the metric "+line, func() (bool, string) { // a request is counted after its answer
 			text := c.Metrics(backupNode)
