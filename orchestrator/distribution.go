@@ -135,6 +135,9 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 		held.recordFailure(t.now, err)
 		return
 	}
+	if held.InSync && !h.InSync {
+		t.cfg.Logger.Warn("a managed key is out of sync", "key", kms.FormatID(t.key.ID), "keystore", kms.FormatID(held.Keystore), "detail", shorten(h.Detail))
+	}
 	if h.InSync || held.Detail != heldDetail || held.Pending {
 		held.Detail = shorten(h.Detail)
 	}
