@@ -230,7 +230,7 @@ func TestTheBoundaryIsTheStandardLibrary(t *testing.T) {
 // TestOnlyCardsUseCgo checks that only the packages for smart cards and PKCS #11 tokens use C code.
 func TestOnlyCardsUseCgo(t *testing.T) {
 	for _, f := range sources(t) {
-		allowed := f.pkg == "cli/card" || f.pkg == "keystore/pkcs11" || f.name == "keystore/external/pkcs11_test.go"
+		allowed := f.pkg == "cli/card" || f.pkg == "keystore/pkcs11" || f.name == "keystore/external/pkcs11_test.go" || f.name == "tests/orchestrator/keystores_test.go"
 		if imports := f.imports(); !allowed && (slices.Contains(imports, "C") || slices.Contains(imports, "github.com/miekg/pkcs11")) {
 			t.Errorf("%s uses C code: only cli/card and keystore/pkcs11 may", f.name)
 		}
