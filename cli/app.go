@@ -32,6 +32,7 @@ import (
 	"tumbler/cli/pki"
 	"tumbler/cli/setup"
 	"tumbler/cli/tke"
+	"tumbler/cli/vault"
 )
 
 // Main runs a command and returns the exit code. args[0] is the name of the program.
@@ -76,19 +77,20 @@ func newApp(s command.Streams) *urfave.App {
 		ExitErrHandler: func(*urfave.Context, error) {}, // run prints errors
 		// The library must not split values at commas. Invocation.CommaSeparated does that for the flags that allow it.
 		DisableSliceFlagSeparator: true,
-		Commands: []*urfave.Command{
+		Commands: slices.Concat([]*urfave.Command{
 			dev.Command(s),
 			setup.Command(s),
 			node.Command(s),
 			cluster.Command(s),
 			tke.Command(s),
 			kms.Command(s),
+		}, vault.Commands(s), []*urfave.Command{
 			notifications.Command(s),
 			audit.Command(s),
 			pki.Command(s),
 			completionCommand(s),
 			versionCommand(s),
-		},
+		}),
 	}
 	app.Action = groupAction
 	app.OnUsageError = usageError

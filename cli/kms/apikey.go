@@ -28,14 +28,18 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 				Description: "Reader lists keys, wraps and unwraps. ReaderPlus also reads standard keys. Writer also creates and rotates keys, and manages aliases and registrations.\n" +
 					"Manager also disables, deletes and restores keys, sets policies,\n" +
 					"and creates API keys. Only KeyPurge purges deleted keys, and it does nothing else.\n" +
+					"\nIn vaults, VaultAdministrator manages keystores and templates. KeyCreator creates, changes, rotates and deletes keys. KeyDeployer activates, deactivates,\n" +
+					"destroys, aligns and syncs them. Reader only reads, and Manager does all of it.\n\n" +
 					"If every Manager's API key is lost, administrators create one: `tumbler tke apikey-add`.\n\n" +
 					"Examples:\n   tumbler kms apikey create --role Writer --name backup --secret-out backup.key\n" +
 					"   tumbler kms apikey create --role Writer --only-key-ring shop --name shop\n" +
+					"   tumbler kms apikey create --role KeyCreator --role KeyDeployer --only-vault shop --name carol\n" +
 					"   tumbler kms apikey create --role Reader --only-key orders --until 2099-12-31 --name shop",
 				Flags: slices.Concat([]urfave.Flag{
-					command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader or KeyPurge; repeat the flag for more"),
+					command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader, KeyPurge, VaultAdministrator, KeyCreator or KeyDeployer; repeat the flag for more"),
 					command.ListFlag("only-key", "limit the roles to the key with this `ID`, alias or name; repeat the flag for more"),
 					command.StringFlag("only-key-ring", "limit the roles to the keys of this key `RING`"),
+					command.StringFlag("only-vault", "limit the roles to the `VAULT` with this name or ID"),
 					command.StringFlag("until", "when the roles end: `TIME` such as 2099-12-31T18:00:00Z, or 2099-12-31 for the end of that day in UTC"),
 					command.StringFlag("name", "`NAME`, 2 to 90 characters"),
 					command.StringFlag("secret-out", "write the secret to a new `FILE` (mode 0600) instead of showing it"),
@@ -71,7 +75,7 @@ func readGrants(i *command.Invocation) ([]client.Grant, error) {
 	if len(keys) == 0 && i.Has("only-key") || slices.Contains(keys, "") { // no key would mean every key
 		return nil, i.UsageErrorf("--only-key names no key")
 	}
-	if err := i.CheckExclusive("only-key", "only-key-ring"); err != nil {
+	if err := cmp.Or(i.CheckExclusive("only-key", "only-key-ring"), i.CheckExclusive("only-vault", "only-key", "only-key-ring")); err != nil {
 		return nil, err
 	}
 	var until time.Time
@@ -100,7 +104,7 @@ func readGrants(i *command.Invocation) ([]client.Grant, error) {
 			return nil, i.UsageErrorf("--role %q is not one of %s", role, strings.Join(client.Roles(), ", "))
 		}
 		for _, key := range keys {
-			grants = append(grants, client.Grant{Role: role, KeyRing: ring, Key: key, Expires: until})
+			grants = append(grants, client.Grant{Role: role, KeyRing: ring, Key: key, Vault: i.String("only-vault", ""), Expires: until})
 		}
 	}
 	return grants, nil
@@ -119,12 +123,15 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	roles := formatGrants(request.Grants) // with the keys as the user has named them
+	roles := formatGrants(request.Grants) // with the keys and the vault as the user has named them
 	for n, g := range request.Grants {
 		if g.Key != "" {
-			if request.Grants[n].Key, err = findKey(ctx, i, kms, g.Key, false); err != nil {
-				return err
-			}
+			request.Grants[n].Key, err = findKey(ctx, i, kms, g.Key, false)
+		} else if g.Vault != "" {
+			request.Grants[n].Vault, err = findVault(ctx, i, kms, g.Vault)
+		}
+		if err != nil {
+			return err
 		}
 	}
 	path := i.String("secret-out", "")
@@ -148,6 +155,19 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 		created.Secret, lines = "", append(lines[1:], "The secret is in "+path)
 	}
 	return i.PrintOK(created, lines...)
+}
+
+// findVault returns the ID of the vault that word names.
+func findVault(ctx context.Context, i *command.Invocation, kms *client.KMS, word string) (string, error) {
+	vaults, err := kms.Vaults().List(ctx, nil)
+	if err != nil {
+		return "", err
+	}
+	all := make([]command.Candidate, len(vaults))
+	for n, v := range vaults {
+		all[n] = command.Candidate{ID: v.ID, Name: v.Name}
+	}
+	return i.Pick(word, "vault", "tumbler vault list", all)
 }
 
 func deleteAPIKey(ctx context.Context, i *command.Invocation) error {

@@ -1,0 +1,126 @@
+package vault
+
+import (
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+// The filter for keys that a keystore does not have as it should.
+const filterSync, outOfSync = "keystore_sync_flag", "out_of_sync"
+
+func sync(c *call) error {
+	if err := c.CheckRequires("patience", "all"); err != nil {
+		return err
+	}
+	switch hasKey := c.Args[0] != ""; {
+	case hasKey == c.Bool("all"):
+		return c.UsageErrorf("give either KEY or --all")
+	case !hasKey:
+		return syncAll(c)
+	}
+	k, err := keys.find(c)
+	if err == nil {
+		k.Copies, err = c.kms.SyncManagedKey(c.ctx, k.ID)
+	}
+	if err != nil {
+		return err
+	}
+	if isOutOfSync(k) {
+		return stillOutOfSync([]client.ManagedKey{k})
+	}
+	for _, held := range k.Copies {
+		if held.Pending { // so its status is from before the sync
+			return fmt.Errorf("%w: the keystore %q has not answered yet. The cluster goes on: see `tumbler key show KEY`", command.ErrIncomplete, held.Keystore.Name)
+		}
+	}
+	return c.PrintResult(map[string]any{"status_in_keystores": k.Copies}, func(w io.Writer) {
+		command.PrintLine(w, "OK\nThe key is in sync.")
+		printCopies(w, k.Copies)
+	})
+}
+
+func syncAll(c *call) error {
+	patience, err := c.Duration("patience", 30*time.Second)
+	if err != nil {
+		return err
+	}
+	v, err := c.vault("")
+	if err == nil {
+		v, err = c.kms.SyncVault(c.ctx, v.ID)
+	}
+	if err != nil {
+		return err
+	}
+	isDone, err := c.waitForSync(v, patience)
+	if c.ctx.Err() != nil {
+		return fmt.Errorf("%w: the cluster goes on with the sync. `tumbler key list --out-of-sync` shows what is left", command.ErrInterrupted)
+	}
+	if err != nil {
+		return err
+	}
+	left, err := c.kms.ManagedKeys().List(c.ctx, inVault(v.ID, filterSync, outOfSync))
+	switch {
+	case err != nil:
+		return err
+	case len(left) > 0:
+		return stillOutOfSync(left)
+	case !isDone:
+		return fmt.Errorf("%w: no key has finished for %s. The cluster goes on: to wait longer, run `tumbler key sync --all` with --patience", command.ErrIncomplete, patience)
+	}
+	return c.PrintOK(map[string]int{"in_sync": v.Keys}, "Everything is in sync: "+command.Plural(v.Keys, "key")+".")
+}
+
+// waitForSync shows the progress of a sync of all keys. The cluster never gives up on a keystore, so waitForSync returns false if nothing happens for too long.
+func (c *call) waitForSync(v client.Vault, patience time.Duration) (isDone bool, err error) {
+	progress := c.NewProgress()
+	defer progress.Stop()
+	for last, lastChange := -1, time.Now(); ; {
+		began := time.Now()
+		if v.Syncing { // read before the count: until then, a key that is not pending may not have had its turn
+			if v, err = c.kms.Vaults().Get(c.ctx, v.ID); err != nil {
+				return false, err
+			}
+		}
+		pending, err := c.kms.ManagedKeys().Count(c.ctx, inVault(v.ID, "pending", "true"))
+		if err != nil {
+			return false, err
+		}
+		if done := max(v.Keys-pending, 0); !v.Syncing && v.Keys > 0 {
+			progress.Show(100*float64(done)/float64(v.Keys), "%s of %s", command.FormatCount(uint64(done)), command.Plural(v.Keys, "key"))
+		}
+		if pending != last {
+			last, lastChange = pending, time.Now()
+		}
+		if isDone = !v.Syncing && pending == 0; isDone || time.Since(lastChange) > patience {
+			return isDone, nil
+		}
+		select {
+		case <-time.After(max(200*time.Millisecond, 3*time.Since(began))): // for a count the node reads all keys, so leave it time for the sync
+		case <-c.ctx.Done():
+			return false, c.ctx.Err()
+		}
+	}
+}
+
+// stillOutOfSync returns the error that says which keystores do not have these keys as they should, and why.
+func stillOutOfSync(left []client.ManagedKey) error {
+	const most = 10
+	var text strings.Builder
+	for _, k := range left[:min(len(left), most)] {
+		for _, held := range k.Copies {
+			if !held.InSync() {
+				text.WriteString(command.Sprintf("\n%s in %s: %s", k.Label, held.Keystore.Name, held.Detail))
+			}
+		}
+	}
+	if len(left) > most {
+		fmt.Fprintf(&text, "\nand %d more: `tumbler key list --out-of-sync` lists all", len(left)-most)
+	}
+	return fmt.Errorf("%w: %s still out of sync:%s\n`tumbler keystore status KEYSTORE` shows whether a keystore works", command.ErrIncomplete,
+		command.Plural(len(left), "key"), text.String())
+}
