@@ -96,7 +96,7 @@ func (k *Key) IsRotating() bool { return k.State != Destroyed && int(k.InUse) < 
 
 // NextRotation returns when the schedule gives the key its next version, or 0.
 func (k *Key) NextRotation() fsm.Time {
-	if k.Rotation == "" || k.State != Active || k.IsRotating() || len(k.Versions) >= MaxVersions {
+	if k.Rotation == "" || k.State != Active || k.IsRotating() || len(k.Versions) == 0 || len(k.Versions) >= MaxVersions { // a key that is being created has none
 		return 0
 	}
 	return k.Rotation.after(k.Versions[k.InUse-1].Created)
