@@ -64,8 +64,8 @@ func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error)
 		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
 	}
 	administration := admin.New(n.newAdminBackend())
-	pages, err := web.New(web.Config{Service: n.kms, Cluster: administration, Audit: n.audit, Instance: n.config.Instance, Requests: n.requests, Now: n.clock.Now,
-		OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing})
+	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, Cluster: administration, Audit: n.audit, Instance: n.config.Instance,
+		Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the web pages: %w", err)
 	}

@@ -64,6 +64,9 @@ func New(c Config) (*Service, error) {
 	return &Service{c, make(chan struct{}, 1)}, nil
 }
 
+// DestroyAfter returns how long after its deactivation a key can be destroyed at the earliest.
+func (s *Service) DestroyAfter() time.Duration { return s.cfg.DestroyAfter }
+
 // Errors of a Service, besides those of package kms. Compare them with errors.Is.
 var (
 	ErrNotFound      = &kms.Error{Code: "NOT_FOUND_ERR"}           // or the caller has no role for its vault

@@ -18,6 +18,7 @@ import (
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 )
 
 // formKind has the words of a form. The template with the name of the form and the prefix "fields-" has its text and its fields. Server.pages says where it is
@@ -60,6 +61,37 @@ var formKinds = map[string]formKind{
 	"metrics":            {"Change…", "Metrics", "Save policy", false, "", ""},
 	"create-token":       {"Create import token…", "Create an import token", "Create import token", false, "", "create"},
 	"retrieve-token":     {"Retrieve…", "Retrieve the import token?", "Retrieve import token", false, "", ""},
+
+	// The next forms, except the first, also have the hidden fields etag and vault: see vaultPage.addFor.
+	"create-vault": {"Create vault…", "Create a vault", "Create vault", false, "", "create"},
+	"edit-vault":   {"Change settings…", "Settings of the vault", "Change vault", false, "", ""},
+	"delete-vault": {"Delete vault…", "Delete the vault $name?", "Delete vault", true, "name", ""},
+	"sync-vault":   {"Sync all…", "Sync all keys in $name?", "Sync all", false, "name", ""},
+	"approve":      {"Approve…", "Approve this change?", "Approve", false, "summary", ""},
+	"reject":       {"Reject…", "Reject this change?", "Reject", true, "summary", ""},
+
+	"add-internal":    {"This cluster…", "Add this cluster as a keystore", "Add keystore", false, "", ""},
+	"add-kms":         {"Another KMS…", "Add another KMS", "Add keystore", false, "", ""},
+	"add-aws":         {"AWS KMS…", "Add AWS KMS", "Add keystore", false, "", ""},
+	"add-pkcs11":      {"PKCS #11 token…", "Add a PKCS #11 token", "Add keystore", false, "", ""},
+	"edit-keystore":   {"Edit keystore…", "Edit the keystore", "Change keystore", false, "", ""},
+	"renew":           {"Renew credentials…", "Renew the credentials of $name", "Renew credentials", false, "name type", ""},
+	"delete-keystore": {"Delete…", "Delete the keystore $name?", "Delete keystore", true, "name", ""},
+
+	"add-template":    {"Add template…", "Add a template", "Add template", false, "", ""},
+	"edit-template":   {"Edit template…", "Edit the template", "Change template", false, "", ""},
+	"archive":         {"Archive", "Archive $name?", "Archive template", false, "name", ""},
+	"unarchive":       {"Unarchive", "Unarchive $name?", "Unarchive template", false, "name", ""},
+	"delete-template": {"Delete…", "Delete the template $name?", "Delete template", true, "name", ""},
+
+	"create-managed": {"Create key…", "Create a managed key", "Create key", false, "", ""},
+	"sync-managed":   {"Sync key", "Sync $name?", "Sync key", false, "name", ""},
+	"rotate-managed": {"Rotate key…", "Rotate $name?", "Rotate key", false, "name", ""},
+	"activate":       {"Activate key…", "Activate $name?", "Activate key", false, "name", ""},
+	"deactivate":     {"Deactivate…", "Deactivate $name?", "Deactivate key", true, "name", ""},
+	"align":          {"Update from template…", "Update $name from its template?", "Update from template", false, "name", ""},
+	"destroy":        {"Destroy…", "Destroy $name?", "Destroy key", true, "name", ""},
+	"delete-managed": {"Delete…", "Delete $name?", "Delete key", true, "name", ""},
 }
 
 // form is a form that changes something. It is in a dialog, or on a page of its own if it was rejected.
@@ -78,8 +110,9 @@ type form struct {
 	Code            kms.Code // why the form was rejected; "": it was not
 	Problem, Advice string
 
-	s *Server
-	r *request
+	s       *Server
+	r       *request
+	choices []string // see Choices
 }
 
 // Get returns the value of a field.
@@ -96,6 +129,9 @@ func (f *form) HasDialog() bool { return strings.HasSuffix(f.Button, "…") }
 
 // Hidden returns the names of the hidden fields.
 func (f *form) Hidden() []string { return strings.Fields(f.hidden) }
+
+// Noun returns what the form is about, for the field that confirms it.
+func (f *form) Noun() string { return cmp.Or(when(f.Name == "delete-keystore", "keystore"), "key") }
 
 // Pattern returns a regular expression for the name of the key.
 func (f *form) Pattern() string { return regexp.QuoteMeta(f.Get("name")) }
@@ -165,6 +201,7 @@ func (s *Server) newFormPage(r *request, section, title string) (*formPage, erro
 	}
 	p := &formPage{Page: theme.Page{Title: title}, Side: newSide(section, o), s: s, r: r, overview: o}
 	p.Side.OnlyKeys = !seesCluster
+	p.Side.NoKeys, p.Side.NoVaults = s.missingRole(r, kms.ActionList, "") != "", s.missingRole(r, kms.ActionListVaults, "") != ""
 	return p, err
 }
 
@@ -210,16 +247,18 @@ func (p *formPage) Why(names ...string) (lines []string) {
 
 // missingRole says which role the caller lacks for an action, or returns "". key is the id of the key that the action is for, or "".
 func (s *Server) missingRole(r *request, action kms.Action, key string) string {
-	if s.Service.MayDo(r.Context(), r.caller, action, key) {
-		return ""
-	}
+	return when(!s.Service.MayDo(r.Context(), r.caller, action, key), roleFor(action))
+}
+
+// roleFor says which role an action needs.
+func roleFor(action kms.Action) string {
 	var lowest kms.Role
 	for _, role := range kms.Roles() { // the highest comes first
 		if role.Allows(action) {
 			lowest = role
 		}
 	}
-	resource := map[kms.Scope]string{kms.ScopeInstance: "the instance", kms.ScopeKeyRing: "a key ring"}[action.Scope()]
+	resource := map[kms.Scope]string{kms.ScopeInstance: "the instance", kms.ScopeKeyRing: "a key ring", kms.ScopeVault: "this vault"}[action.Scope()]
 	return fmt.Sprintf("This needs the role %s for %s.", lowest, cmp.Or(resource, "this key"))
 }
 
@@ -280,7 +319,7 @@ type rejectedFormPage struct {
 // failForm answers a form that failed with the same form and the reason. Sent again, the form changes nothing twice. If the form cannot help, failForm calls
 // fail.
 func (s *Server) failForm(w http.ResponseWriter, r *request, name string, err error) {
-	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, kms.ErrKeyNotFound}
+	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, kms.ErrKeyNotFound, orchestrator.ErrNotFound}
 	route, key := s.formRoutes[name], r.PathValue("key")
 	if slices.ContainsFunc(hopeless, func(e error) bool { return errors.Is(err, e) }) || errors.Is(err, kms.ErrForbidden) && s.missingRole(r, route.Action, key) != "" {
 		s.fail(w, r, err)
@@ -290,10 +329,21 @@ func (s *Server) failForm(w http.ResponseWriter, r *request, name string, err er
 	f := &form{formKind: formKinds[name], Values: maps.Clone(r.PostForm), Name: name, ID: r.caller.CorrelationID, Action: r.URL.EscapedPath(),
 		Code: e.Code, Problem: theme.Sentence(e.Problem), Advice: theme.Sentence(e.Advice), s: s, r: r}
 	f.Values.Set("payload", when(r.text("payload") != "", "given")) // no page may have key material
+	f.Values.Del("secret")                                          // nor credentials
+	f.Values.Del("access-key")
 	if e.Code == kms.ErrOutcomeUnknown.Code {
 		f.Advice = "Send the form again within five minutes: nothing is done twice"
 	}
-	section, _, _ := strings.Cut(strings.TrimPrefix(route.Path, homePath), "/")
-	back := homePath + section + when(key != "", "/"+url.PathEscape(key))
+	id := r.PathValue("id")
+	back := homePath + r.section() + when(key+id != "", "/"+url.PathEscape(key+id))
+	if id != "" {
+		f.hidden += " etag vault"
+	}
+	if r.section() == "approvals" {
+		back = r.listURL()
+	}
+	if e.Code == orchestrator.ErrETagMismatch.Code { // the usual words are for programs
+		f.Problem, f.Advice = "Somebody has changed this meanwhile, so nothing was done", cmp.Or(when(name == "approve", "Reject the change, and ask for it again"), "Go back to see how it is now")
+	}
 	s.write(w, e.Status, "rejected-form", rejectedFormPage{theme.Page{Plain: true, Title: f.Title()}, f, back})
 }

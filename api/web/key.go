@@ -26,7 +26,8 @@ type keyPage struct {
 	Registrations []registration
 	Rotation      string // what the rotation policy does
 	Versions      []keyVersion
-	Older         int // number of older versions that the page does not show
+	Older         int    // number of older versions that the page does not show
+	Managed       string // URL of the managed key of which this key is a copy; "": none
 	ShowCalls     bool
 	Calls         []keyCall
 }
@@ -61,7 +62,7 @@ func (s *Server) showKey(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
-	p := keyPage{Older: total - len(versions)}
+	p := keyPage{Older: total - len(versions), Managed: managedKeyURL(k)}
 	if p.formPage, err = s.newFormPage(r, "keys", k.Metadata.Name); err != nil {
 		return err
 	}
@@ -80,9 +81,11 @@ func (s *Server) showKey(w http.ResponseWriter, r *request) error {
 }
 
 // Wanted returns the name of the form in the menu that the address asks for, or "". If that form is disabled, the page says why.
-func (p keyPage) Wanted() string {
-	if i := slices.IndexFunc(p.Actions, func(f *form) bool { return f.Open }); i >= 0 {
-		return p.Actions[i].Name
+func (p keyPage) Wanted() string { return wanted(p.Actions) }
+
+func wanted(menu []*form) string {
+	if i := slices.IndexFunc(menu, func(f *form) bool { return f.Open }); i >= 0 {
+		return menu[i].Name
 	}
 	return ""
 }
@@ -268,7 +271,7 @@ func (s *Server) requireDualAuthorization(r *request, key string) error {
 // checkConfirmation returns an error unless the caller has typed the name that the form shows.
 func (r *request) checkConfirmation(otherwise string) error {
 	if name := r.PostForm.Get("name"); name == "" || r.PostForm.Get("confirm") != name {
-		return kms.ErrInvalidField.WithDetail("this is not the name of the key: %s", otherwise)
+		return kms.ErrInvalidField.WithDetail("this is not the name of the %s: %s", cmp.Or(when(r.section() == "keystores", "keystore"), "key"), otherwise)
 	}
 	return nil
 }

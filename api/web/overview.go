@@ -17,15 +17,16 @@ import (
 
 // side is the side bar.
 type side struct {
-	Section      string // such as overview or keys
-	HasMasterKey bool   // then whoever sees a page has signed in
-	Keys         uint64 // 0: there are none, or the caller may not know
-	Node         client.NodeStatus
-	OnlyKeys     bool // the caller may not see the cluster
+	Section          string // such as overview or keys
+	HasMasterKey     bool   // then whoever sees a page has signed in
+	Keys             uint64 // 0: there are none, or the caller may not know
+	Node             client.NodeStatus
+	OnlyKeys         bool // the caller may not see the cluster
+	NoKeys, NoVaults bool // the caller has no role for any of them
 }
 
 func newSide(section string, o client.Overview) side {
-	return side{section, o.Cluster.Initialized, o.Keys, o.Node, false}
+	return side{Section: section, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, Node: o.Node}
 }
 
 // heading is the headline of a page, with what can be done.

@@ -11,6 +11,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/overload"
 )
 
@@ -104,7 +105,7 @@ func TestHeadlines(t *testing.T) {
 // TestClockOfProvider: without the cluster's time, this machine's time decides whether an ID token has expired.
 func TestClockOfProvider(t *testing.T) {
 	cluster := struct{ Cluster }{}
-	s, err := New(Config{Service: &kms.Service{}, Cluster: cluster, Audit: &audit.Log{}, Instance: "x", OIDC: &OIDC{}, Now: func() time.Time { return time.Time{} }})
+	s, err := New(Config{Service: &kms.Service{}, Orchestrator: &orchestrator.Service{}, Cluster: cluster, Audit: &audit.Log{}, Instance: "x", OIDC: &OIDC{}, Now: func() time.Time { return time.Time{} }})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -3,6 +3,7 @@ package web
 import (
 	"net/http"
 
+	"tumbler/keystore"
 	"tumbler/kms"
 )
 
@@ -15,6 +16,12 @@ const (
 	registrationsPath = homePath + "registrations"
 	instancePath      = homePath + "instance"
 	rotationsPath     = homePath + "rotations"
+	vaultsPath        = homePath + "vaults"
+	vaultPath         = vaultsPath + "/{id}"
+	keystorePath      = homePath + "keystores/{id}"
+	templatePath      = homePath + "templates/{id}"
+	managedKeyPath    = homePath + "managed-keys/{id}"
+	approvalPath      = homePath + "approvals/{id}"
 	signInPath        = homePath + "signin"
 	signOutPath       = homePath + "signout"
 )
@@ -22,7 +29,7 @@ const (
 // Route is a page, or what a form on a page does.
 type Route struct {
 	Method        string
-	Path          string // contains {key} in place of the id or an alias of a key
+	Path          string // contains {key} in place of the id or an alias of a key, and {id} in place of the id of a vault or of something in it
 	Action        kms.Action
 	ActionsByForm []kms.Action // other actions that it may do instead, depending on the form and on the caller's roles
 }
@@ -41,6 +48,9 @@ func (s *Server) pages() []page {
 	}
 	post := func(path string, action kms.Action, heavy int64, form string, handle handler, others ...kms.Action) page {
 		return page{Route{http.MethodPost, path, action, others}, heavy, handle, form}
+	}
+	change := func(path string, action kms.Action, form string, readers ...formReader) page {
+		return post(path, action, 0, form, s.changeVault(action, readers...))
 	}
 	return []page{
 		get(homePath+"{$}", kms.ActionClusterRead, 0, s.showOverview),
@@ -83,6 +93,45 @@ func (s *Server) pages() []page {
 		post(instancePath+"/policies/metrics", kms.ActionSetInstancePolicies, 0, "metrics", s.setPolicy(metricsPolicy)),
 		post(instancePath+"/import-token", kms.ActionCreateImportToken, 0, "create-token", s.createImportToken),
 		post(instancePath+"/import-token/retrieve", kms.ActionGetImportToken, 0, "retrieve-token", s.retrieveImportToken),
+
+		get(vaultsPath, kms.ActionListVaults, 1, s.showVaults),
+		change(vaultsPath, kms.ActionCreateVault, "create-vault", readNames),
+		get(vaultPath, kms.ActionReadVault, 1, s.showVault, kms.ActionListVaults),
+		change(vaultPath+"/sync", kms.ActionSyncVault, "sync-vault"),
+		get(vaultPath+"/settings", kms.ActionReadVault, 1, s.showVaultSettings),
+		change(vaultPath+"/settings", kms.ActionUpdateVault, "edit-vault", readNames, readDualControl),
+		change(vaultPath+"/delete", kms.ActionDeleteVault, "delete-vault"),
+		get(vaultPath+"/approvals", kms.ActionReadVault, 1, s.showApprovals, kms.ActionListVaults),
+		change(approvalPath+"/approve", kms.ActionApprove, "approve"),
+		change(approvalPath+"/reject", kms.ActionReject, "reject"),
+
+		get(vaultPath+"/keystores", kms.ActionReadVault, 1, s.showKeystores, kms.ActionListVaults),
+		change(vaultPath+"/keystores/internal", kms.ActionCreateKeystore, "add-internal", readConnection(keystore.TypeKMS)),
+		change(vaultPath+"/keystores/kms", kms.ActionCreateKeystore, "add-kms", readConnection(keystore.TypeKMS), readCredentials),
+		change(vaultPath+"/keystores/aws", kms.ActionCreateKeystore, "add-aws", readConnection(keystore.TypeAWS), readCredentials),
+		change(vaultPath+"/keystores/pkcs11", kms.ActionCreateKeystore, "add-pkcs11", readConnection(keystore.TypePKCS11), readCredentials),
+		get(keystorePath, kms.ActionReadVault, 0, s.showKeystore),
+		change(keystorePath+"/edit", kms.ActionUpdateKeystore, "edit-keystore", readNames, readGroups),
+		change(keystorePath+"/credentials", kms.ActionUpdateKeystore, "renew", readCredentials),
+		change(keystorePath+"/delete", kms.ActionDeleteKeystore, "delete-keystore", readConfirmation, readMode),
+
+		get(vaultPath+"/templates", kms.ActionReadVault, 1, s.showTemplates, kms.ActionListVaults),
+		change(vaultPath+"/templates", kms.ActionCreateTemplate, "add-template", readTemplate),
+		get(templatePath, kms.ActionReadVault, 0, s.showTemplate),
+		change(templatePath+"/edit", kms.ActionUpdateTemplate, "edit-template", readTemplate),
+		change(templatePath+"/archive", kms.ActionArchiveTemplate, "archive"),
+		change(templatePath+"/unarchive", kms.ActionUnarchiveTemplate, "unarchive"),
+		change(templatePath+"/delete", kms.ActionDeleteTemplate, "delete-template"),
+
+		change(vaultPath+"/keys", kms.ActionCreateManagedKey, "create-managed", readManagedKey),
+		get(managedKeyPath, kms.ActionReadVault, 0, s.showManagedKey),
+		change(managedKeyPath+"/sync", kms.ActionSyncManagedKey, "sync-managed"),
+		change(managedKeyPath+"/rotate", kms.ActionRotateManagedKey, "rotate-managed"),
+		change(managedKeyPath+"/activate", kms.ActionActivateManagedKey, "activate"),
+		change(managedKeyPath+"/deactivate", kms.ActionDeactivateManagedKey, "deactivate"),
+		change(managedKeyPath+"/update", kms.ActionAlignManagedKey, "align"),
+		change(managedKeyPath+"/destroy", kms.ActionDestroyManagedKey, "destroy", readConfirmation),
+		change(managedKeyPath+"/delete", kms.ActionDeleteManagedKey, "delete-managed"),
 	}
 }
 

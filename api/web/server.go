@@ -1,5 +1,5 @@
-// Package web serves the pages that people see in a browser, below /ui/. It is an adapter like api/rest: it asks package kms for keys and api/admin for the
-// cluster, and makes HTML of the answers. Package theme has the look.
+// Package web serves the pages that people see in a browser, below /ui/. It is an adapter like api/rest: it asks package kms for keys, package orchestrator
+// for vaults, and api/admin for the cluster, and makes HTML of the answers. Package theme has the look.
 //
 // It promises:
 //   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms decides that for every request.
@@ -7,7 +7,7 @@
 //     have expired. This is also true for
 //     people who sign in with an OpenID provider: each of their groups has an API key.
 //   - Another web site cannot make a browser change anything here.
-//   - No page, address or log contains the secret of an API key or the material of a key.
+//   - No page, address or log contains the secret of an API key, the material of a key, or the credentials of a keystore.
 //
 // Before there is a master key nobody can sign in, since tokens are signed with a key under it. Until then everybody may see the overview, which says what to do.
 package web
@@ -33,6 +33,7 @@ import (
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/overload"
 )
 
@@ -54,16 +55,17 @@ type Cluster interface {
 	DismissNotification(ctx context.Context, number uint64) error
 }
 
-// Config configures a Server. Service, Cluster, Audit and Instance are required.
+// Config configures a Server. Service, Orchestrator, Cluster, Audit and Instance are required.
 type Config struct {
-	Service  *kms.Service // its Auditor must be rest.Auditor
-	Cluster  Cluster
-	Audit    *audit.Log
-	Instance string                   // id of the instance
-	OIDC     *OIDC                    // lets people sign in with an OpenID provider; nil: only with an API key
-	Requests *overload.RequestLimiter // limits requests that run at the same time; nil: a new limiter
-	Now      func() time.Time         // returns the cluster's time; nil: time.Now
-	Logger   hclog.Logger             // gets lines about requests that this node could not serve, at a limited rate; nil: none
+	Service      *kms.Service // its Auditor must be rest.Auditor
+	Orchestrator *orchestrator.Service
+	Cluster      Cluster
+	Audit        *audit.Log
+	Instance     string                   // id of the instance
+	OIDC         *OIDC                    // lets people sign in with an OpenID provider; nil: only with an API key
+	Requests     *overload.RequestLimiter // limits requests that run at the same time; nil: a new limiter
+	Now          func() time.Time         // returns the cluster's time; nil: time.Now
+	Logger       hclog.Logger             // gets lines about requests that this node could not serve, at a limited rate; nil: none
 
 	// RejectReason returns the error with which this node rejects every request now, or nil if it serves requests. RejectReason may be nil.
 	RejectReason func() *kms.Error
@@ -94,8 +96,8 @@ const (
 
 // New returns a Server.
 func New(c Config) (*Server, error) {
-	if c.Service == nil || c.Cluster == nil || c.Audit == nil || c.Instance == "" {
-		return nil, errors.New("web: Service, Cluster, Audit and Instance are required")
+	if c.Service == nil || c.Orchestrator == nil || c.Cluster == nil || c.Audit == nil || c.Instance == "" {
+		return nil, errors.New("web: Service, Orchestrator, Cluster, Audit and Instance are required")
 	}
 	if c.Requests == nil {
 		c.Requests = overload.NewRequestLimiter()
@@ -153,6 +155,9 @@ type request struct {
 	overload *overload.Call // counts the request for the limits of its caller
 	apiKeyID string         // id of the caller's API key; "" until the request is authorized
 }
+
+// target returns the id or alias of what the request is for, or "".
+func (r *request) target() string { return cmp.Or(r.PathValue("key"), r.PathValue("id")) }
 
 type requestKey struct{}
 
@@ -230,7 +235,7 @@ func (s *Server) handler(p page) http.HandlerFunc {
 			cost.Body = maxForm
 		}
 		var err error
-		if r.apiKeyID, err = s.Service.Authorize(r.Context(), r.caller, p.Action, r.PathValue("key")); err == nil {
+		if r.apiKeyID, err = s.Service.Authorize(r.Context(), r.caller, p.Action, r.target()); err == nil {
 			err = r.overload.Admit(r.Context(), r.apiKeyID, cost)
 		}
 		if err == nil && r.Method == http.MethodPost {
@@ -316,6 +321,10 @@ func (s *Server) fail(w http.ResponseWriter, r *request, err error) {
 		http.Redirect(w, r.Request, keysPath, http.StatusSeeOther)
 		return
 	}
+	if e.Code == kms.ErrForbidden.Code && r.URL.Path == homePath && s.Service.MayDo(r.Context(), r.caller, kms.ActionListVaults, "") { // or only for vaults
+		http.Redirect(w, r.Request, vaultsPath, http.StatusSeeOther)
+		return
+	}
 	if r.URL.Path == keysPath && r.Header.Get("HX-Request") != "" { // otherwise the results of an earlier search would stay on the page
 		w.Header().Set("HX-Redirect", r.URL.RequestURI())
 	}
@@ -345,7 +354,7 @@ func (s *Server) reject(w http.ResponseWriter, r *request, err error) rest.Rejec
 		}
 	}
 	if r.entry.Caller == "" && r.caller.Token != "" && e.Code != kms.ErrUnauthorized.Code {
-		s.Service.IdentifyForAudit(r.Context(), r.caller, kms.Action(r.entry.Action), r.PathValue("key"), e.Code == kms.ErrTooManyRequests.Code)
+		s.Service.IdentifyForAudit(r.Context(), r.caller, kms.Action(r.entry.Action), r.target(), e.Code == kms.ErrTooManyRequests.Code)
 	}
 	outcome := audit.Rejected
 	if e.Code == kms.ErrOutcomeUnknown.Code || e.Code == kms.ErrInternal.Code {

@@ -22,7 +22,9 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/keystore"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
 )
 
@@ -33,6 +35,8 @@ type testServer struct {
 	url      string
 	web      *web.Server
 	service  *kms.Service
+	vaults   *orchestrator.Service
+	open     keystore.Opener // nil: only internal keystores work
 	audit    *audit.Log
 	http     *httptest.Server
 	auditDir string
@@ -63,7 +67,10 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 			h, _ := cryptounit.ParseHeader(blob)
 			return h.Key.String()
 		}})
-	config := web.Config{Service: service, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load}
+	if s.vaults, err = orchestrator.New(orchestrator.Config{KMS: service, Node: 1, Open: s.openKeystore}); err != nil {
+		t.Fatal(err)
+	}
+	config := web.Config{Service: service, Orchestrator: s.vaults, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load}
 	for _, f := range change {
 		f(&config)
 	}
@@ -78,6 +85,13 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 	t.Cleanup(s.web.Close)
 	s.url = s.http.URL
 	return s
+}
+
+func (s *testServer) openKeystore(c keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {
+	if s.open == nil {
+		return nil, keystore.ErrUnreachable
+	}
+	return s.open(c, credentials)
 }
 
 // fakeNode implements what the overview needs of admin.Node.
@@ -264,7 +278,7 @@ func TestRolesOfPages(t *testing.T) {
 		b.post("/ui/signin", "key", secret)
 		b.http.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 		for _, route := range web.Routes() {
-			path := strings.NewReplacer("{number}", "1", "{$}", "", "{key}", key, "{order}", strings.Repeat("ab", 32)).Replace(route.Path)
+			path := strings.NewReplacer("{number}", "1", "{$}", "", "{key}", key, "{id}", key, "{order}", strings.Repeat("ab", 32)).Replace(route.Path)
 			if strings.HasSuffix(path, "/events") {
 				continue // see TestLiveUpdates
 			}
@@ -274,7 +288,8 @@ func TestRolesOfPages(t *testing.T) {
 			} else {
 				p = b.post(path)
 			}
-			if allowed := role.Allows(route.Action); allowed == (p.status == http.StatusForbidden) {
+			isRefused := p.status == http.StatusForbidden || path == "/ui/" && p.header.Get("Location") == "/ui/vaults"
+			if allowed := role.Allows(route.Action); allowed == isRefused {
 				t.Errorf("%s: %s %s is allowed: want %t, status %d", role, route.Method, path, allowed, p.status)
 			}
 			calls := audittest.Calls(t, s.auditDir)

@@ -124,7 +124,7 @@ func (b *browser) visit(ctx context.Context, key string, choose func(web.Route) 
 		if !choose(route) {
 			continue
 		}
-		path := strings.NewReplacer("{$}", "", "{key}", key, "{number}", "1", "{order}", strings.Repeat("0", 64)).Replace(route.Path)
+		path := strings.NewReplacer("{$}", "", "{key}", key, "{id}", key, "{number}", "1", "{order}", strings.Repeat("0", 64)).Replace(route.Path)
 		var form url.Values
 		if route.Method == http.MethodPost {
 			form = url.Values{"name": {"forged"}, "confirm": {"forged"}}

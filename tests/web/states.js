@@ -17,7 +17,7 @@ await Promise.all([1, 2].map(async number => {
   if (number === 1) await step(page, 'choose a key ring, and open a dialog from the menu of its key', async () => {
     await page.goto(states[0].url + 'keys')
     await page.locator('search').getByLabel('Key ring').selectOption('payments')
-    await page.getByText('One key on this page').waitFor()
+    await page.getByText('Four keys on this page').waitFor()
     await press(page, page.getByRole('link', { name: 'orders-eu' }))
     await press(page, page.getByRole('button', { name: 'Actions' }))
     await press(page, page.getByRole('button', { name: 'Move to key ring…' }))

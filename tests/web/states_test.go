@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -19,7 +20,9 @@ import (
 	"tumbler/api/web"
 	"tumbler/audit"
 	"tumbler/audit/audittest"
+	"tumbler/keystore"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
 )
 
@@ -216,6 +219,10 @@ var states = []state{
 	{Name: "instance, allowed IP", path: "/ui/instance?open=allowed-ip"},
 	{Name: "instance, import token", path: "/ui/instance?open=retrieve-token", Send: map[string]string{}},
 	{Name: "keys, rejected form", path: "/ui/keys?open=create", Send: map[string]string{"name": "orders-ap", "payload": "AAAA", "months": "3"}},
+	{Name: "vault", path: "{vault}"},
+	{Name: "vault, managed key", path: "{managed key}"},
+	{Name: "vault, template", path: "{vault}/templates?open=add-template"},
+	{Name: "vault, approvals", path: "{vault}/approvals"},
 	{Name: "network not allowed", path: "/ui/keys", from: "192.0.2.7:1234"},
 	{Name: "rotations", path: "/ui/rotations"},
 	{Name: "rotations, rotating", path: "/ui/rotations", change: rotating(client.StateRewrapping, nil)},
@@ -238,12 +245,14 @@ func TestEveryPage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	createKeys(t, service, log, c.APIKey)
+	ctx, caller := createKeys(t, service, log, c.APIKey)
+	vaults, paths := createVault(ctx, t, service, caller)
 	clock = now
 	only := regexp.MustCompile(*onlyStates)
 	all := slices.DeleteFunc(slices.Clone(states), func(s state) bool { return s.Name != "overview" && !only.MatchString(s.Name) }) // the script signs in there
 	for i, s := range all {
-		pages, err := web.New(web.Config{Service: service, Cluster: newPicture(s.change), Audit: log, Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider})
+		pages, err := web.New(web.Config{Service: service, Orchestrator: vaults, Cluster: newPicture(s.change), Audit: log,
+			Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -256,13 +265,13 @@ func TestEveryPage(t *testing.T) {
 		server.StartTLS()
 		t.Cleanup(server.Close)
 		t.Cleanup(pages.Close)
-		all[i].URL = server.URL + s.path
+		all[i].URL = server.URL + paths.Replace(s.path)
 	}
 	runScript(t, "states.js", functions{"states": func(...string) any { return map[string]any{"states": all, "apiKey": c.APIKey} }})
 }
 
-// createKeys creates what the pages of keys, key rings and the instance show.
-func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey string) {
+// createKeys creates what the pages of keys, key rings and the instance show. It returns how it has called the service.
+func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey string) (context.Context, kms.Caller) {
 	t.Helper()
 	ctx := audit.WithCall(t.Context(), log.Begin("test", "", ""))
 	token, err := service.IssueToken(ctx, apiKey, kms.Caller{})
@@ -305,4 +314,46 @@ func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey strin
 	); err != nil {
 		t.Fatal(err)
 	}
+	return ctx, caller
+}
+
+// createVault creates a vault with a key that is out of sync, and a change that waits. paths replaces {vault} and {managed key} with the paths of their pages.
+func createVault(ctx context.Context, t *testing.T, service *kms.Service, caller kms.Caller) (vaults *orchestrator.Service, paths *strings.Replacer) {
+	t.Helper()
+	vaults, err := orchestrator.New(orchestrator.Config{KMS: service, Node: 1, Wait: time.Minute,
+		Open: func(keystore.Connection, keystore.Credentials) (keystore.Keystore, error) {
+			return nil, keystore.ErrUnreachable
+		}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	running, stop := context.WithCancel(t.Context())
+	var worker sync.WaitGroup
+	worker.Go(func() { vaults.Run(running, func() bool { return true }) })
+	defer worker.Wait()
+	defer stop()
+	change := func(action kms.Action, id, name string, r orchestrator.Request) orchestrator.Result {
+		t.Helper()
+		r.Action, r.ID, r.Name, r.ETag = action, id, &name, "*"
+		result, err := vaults.Change(ctx, caller, r)
+		if err != nil && !errors.Is(err, orchestrator.ErrNeedsApproval) {
+			t.Fatal(err)
+		}
+		return result
+	}
+	vault := kms.FormatID(change(kms.ActionCreateVault, "", "Payments", orchestrator.Request{}).Vault.ID)
+	var targets []orchestrator.Target
+	for _, one := range []struct{ name, ring, scheme string }{{"Tumbler, payments", "payments", ""}, {"Tumbler, platform", "platform", "platform-<label>"}} {
+		change(kms.ActionCreateKeystore, vault, one.name, orchestrator.Request{Keystore: orchestrator.KeystoreFields{
+			Type: keystore.TypeKMS, Variant: keystore.VariantInternal, KeyRing: &one.ring, Groups: &[]string{one.ring}}})
+		targets = append(targets, orchestrator.Target{Type: keystore.TypeKMS, Group: one.ring, NamingScheme: one.scheme})
+		change(kms.ActionCreateTemplate, vault, one.ring, orchestrator.Request{Template: orchestrator.TemplateFields{Targets: &targets}})
+	}
+	var key string
+	for _, one := range [][2]string{{"card-tokens", "payments"}, {"refunds", "platform"}, {"payouts", "platform"}, {"legacy", "platform"}} { // a root key has the alias legacy
+		key = kms.FormatID(change(kms.ActionCreateManagedKey, vault, one[0], orchestrator.Request{Key: orchestrator.KeyFields{Template: one[1]}}).Key.ID)
+	}
+	change(kms.ActionUpdateVault, vault, "Payments", orchestrator.Request{Vault: orchestrator.VaultFields{DualControl: new(true)}})
+	change(kms.ActionDeactivateManagedKey, key, "", orchestrator.Request{})
+	return vaults, strings.NewReplacer("{vault}", "/ui/vaults/"+vault, "{managed key}", "/ui/managed-keys/"+key)
 }

@@ -1,0 +1,128 @@
+package web
+
+import (
+	"cmp"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+
+	"tumbler/api/web/theme"
+	"tumbler/kms"
+	"tumbler/orchestrator"
+)
+
+var managedStates = map[orchestrator.State]string{
+	orchestrator.PreActivation: "Pre-active", orchestrator.Active: "Active", orchestrator.Deactivated: "Deactivated", orchestrator.Destroyed: "Destroyed",
+}
+
+// State returns the name of a state of managed keys.
+func (*vaultPage) State(state orchestrator.State) string { return managedStates[state] }
+
+// managedVersion is a version of a managed key with its number.
+type managedVersion struct {
+	orchestrator.Version
+	Number uint32
+	State  orchestrator.State
+}
+
+// isOutOfSync reports whether a copy needs attention. A change that is on its way, and has not failed, does not.
+func isOutOfSync(held orchestrator.Copy) bool {
+	return held.Failures > 0 || !held.InSync && !held.Pending
+}
+
+// IsOutOfSync is isOutOfSync for templates.
+func (*vaultPage) IsOutOfSync(held orchestrator.Copy) bool { return isOutOfSync(held) }
+
+// Sentence is sentence for templates.
+func (*vaultPage) Sentence(text string) string { return sentence(text) }
+
+// sentence returns text with a capital letter and a full stop.
+func sentence(text string) string { return theme.Sentence(strings.TrimSuffix(text, ".")) + "." }
+
+// describeCopy names the keystore of a copy that is out of sync, and says what is wrong.
+func describeCopy(held orchestrator.Copy) string {
+	return held.Store.Name + ": " + strings.TrimSuffix(cmp.Or(held.Detail, "the keystore has not been checked yet"), ".") + "."
+}
+
+// managedKeyURL returns the URL of the managed key of which a root key is a copy, or "".
+func managedKeyURL(k kms.Key) string {
+	id, isID := kms.ParseID(strings.TrimPrefix(k.Metadata.Description, "Managed key "))
+	return when(isID && k.Created.By == kms.ByOrchestrator, recordURL("managed-keys", id))
+}
+
+func (s *Server) showManagedKey(w http.ResponseWriter, r *request) error {
+	k, err := s.Orchestrator.Key(r.Context(), r.caller, r.PathValue("id"))
+	if err != nil {
+		return err
+	}
+	p, err := s.newVaultPage(r, &k.Entry, "")
+	if err != nil {
+		return err
+	}
+	p.Key = k
+	for i, v := range slices.Backward(k.Versions) {
+		p.Versions = append(p.Versions, managedVersion{v, uint32(i + 1), k.StateOf(uint32(i + 1))})
+	}
+	p.describeManagedKey()
+	p.addManagedKeyActions()
+	return s.show(w, r, "managed-key", p)
+}
+
+func (p *vaultPage) describeManagedKey() {
+	k := p.Key
+	p.Headline = k.Name + " is " + strings.ToLower(managedStates[k.State])
+	p.Text = map[orchestrator.State]string{
+		orchestrator.PreActivation: "No keystore gets it until it is activated.",
+		orchestrator.Active:        cmp.Or(when(len(k.Copies) == 0, "No keystore has it."), "It was the same in all its keystores at its last check."),
+		orchestrator.Deactivated:   "Applications cannot use it. It keeps its material, and can be activated again.",
+		orchestrator.Destroyed:     "Its material is gone for good.",
+	}[k.State]
+	wrong := slices.DeleteFunc(slices.Clone(k.Copies), func(held orchestrator.Copy) bool { return !isOutOfSync(held) })
+	switch {
+	case len(wrong) > 0:
+		p.Headline = k.Name + " is out of sync in " + byNumber(len(wrong), wrong[0].Store.Name, words(len(wrong), "keystore"))
+		p.Text = describeCopy(wrong[0]) + cmp.Or(when(wrong[0].Pending, " Tumbler tries again by itself."), " This stays so until somebody syncs the key.")
+	case !k.InSync():
+		p.Headline, p.Text = k.Name+" is being synced", "A change has not reached every keystore yet. Load the page again to see how far it is."
+	}
+	if k.IsRotating() {
+		p.Text += fmt.Sprintf(" Version %d is in use until every keystore has version %d.", k.InUse, len(k.Versions))
+	}
+	p.Text += when(k.Unaligned, " Its template, or the keystores that the template selects, have changed since it was last updated.")
+}
+
+// addManagedKeyActions adds all forms of a key. The one that helps most in the key's state is the main action.
+func (p *vaultPage) addManagedKeyActions() {
+	k := p.Key
+	isActive, destroyed := k.State == orchestrator.Active, when(k.State == orchestrator.Destroyed, "The key is destroyed.")
+	notActive := cmp.Or(destroyed, when(!isActive, "The key is not active."))
+	destroyFrom := k.DeactivatedAt.Time().Add(p.s.Orchestrator.DestroyAfter())
+	isTooEarly := k.State == orchestrator.Deactivated && p.s.now().Before(destroyFrom)
+	var (
+		sync   = p.addFor(&k.Entry, "sync-managed", when(len(k.Copies) == 0, "No keystore has the key."))
+		rotate = p.addFor(&k.Entry, "rotate-managed", cmp.Or(notActive, when(k.IsRotating(), "The last rotation has not reached every keystore. Sync the key first."),
+			when(len(k.Versions) >= orchestrator.MaxVersions, "The key can have no more versions.")))
+		activate   = p.addFor(&k.Entry, "activate", cmp.Or(destroyed, when(isActive, "The key is active.")))
+		deactivate = p.addFor(&k.Entry, "deactivate", notActive)
+		align      = p.addFor(&k.Entry, "align", destroyed)
+		destroy    = p.addFor(&k.Entry, "destroy", cmp.Or(destroyed, when(isActive, "Deactivate the key first."),
+			when(isTooEarly, "You can destroy the key after "+theme.Moment(destroyFrom)+".")))
+		remove = p.addFor(&k.Entry, "delete-managed", cmp.Or(when(destroyed == "", "Destroy the key first."), when(!k.InSync(), "A keystore may still have the key. Sync it first.")))
+	)
+	switch {
+	case slices.ContainsFunc(k.Copies, isOutOfSync):
+		p.Main = sync
+	case destroyed != "":
+		p.Main = remove
+	case !isActive:
+		p.Main = activate
+	case k.Unaligned:
+		p.Main = align
+	default:
+		p.Main = rotate
+	}
+	p.Actions = slices.DeleteFunc([]*form{sync, rotate, activate, deactivate, align, destroy, remove}, func(f *form) bool {
+		return f == p.Main || f == activate && isActive || f == deactivate && !isActive
+	})
+}
