@@ -195,7 +195,7 @@ func (p *vaultPage) describeVault(keys []*orchestrator.Key) bool {
 		p.Headline, p.Text = p.Vault.Name+" has no keys yet", "A key needs a keystore, and a template that selects the keystore."
 	case wrong > 0:
 		p.Headline = some(wrong, "out of sync")
-		p.Text = when(wrong > 1, "The first is ") + example + when(syncing == 0 && wrong < len(keys), " Every other key is the same in all its keystores.")
+		p.Text = byNumber(wrong, "It is ", "The first is ") + example + when(syncing == 0 && wrong < len(keys), " Every other key is the same in all its keystores.")
 	case syncing > 0:
 		p.Headline, p.Text = some(syncing, "being synced"), "This continues by itself. Load the page again to see how far it is."
 	default:

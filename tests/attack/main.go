@@ -149,8 +149,10 @@ func claims() []claim {
 	var apiKeys []attempt
 	for _, role := range kms.Roles() {
 		apiKeys = append(apiKeys,
-			attempt{name: fmt.Sprintf("an API key with the role %s makes each call that this role does not allow", role), try: makeForbiddenCalls(role, false)},
-			attempt{name: fmt.Sprintf("an API key with the role %s for one key makes each call on another key", role), try: makeForbiddenCalls(role, true)})
+			attempt{name: fmt.Sprintf("an API key with the role %s makes each call that this role does not allow", role), try: makeForbiddenCalls(role, false)})
+		if !isForVaults(role) {
+			apiKeys = append(apiKeys, attempt{name: fmt.Sprintf("an API key with the role %s for one key makes each call on another key", role), try: makeForbiddenCalls(role, true)})
+		}
 	}
 	return []claim{
 		{"the network, or a disk without its sealing key", []attempt{

@@ -28,8 +28,11 @@ import (
 func cookieAttempts() (all []attempt) {
 	for _, role := range kms.Roles() {
 		all = append(all,
-			attempt{name: fmt.Sprintf("somebody with the cookie of a %s asks for each page that this role does not allow", role), try: visitForbiddenPages(role, false)},
-			attempt{name: fmt.Sprintf("somebody with the cookie of a %s for one key asks for the pages of another key and of the cluster", role), try: visitForbiddenPages(role, true)})
+			attempt{name: fmt.Sprintf("somebody with the cookie of a %s asks for each page that this role does not allow", role), try: visitForbiddenPages(role, false)})
+		if !isForVaults(role) {
+			all = append(all,
+				attempt{name: fmt.Sprintf("somebody with the cookie of a %s for one key asks for the pages of another key and of the cluster", role), try: visitForbiddenPages(role, true)})
+		}
 	}
 	return append(all, attempt{name: "somebody with the cookie of a person who has signed out reads a page", shouldSucceed: true, try: func(ctx context.Context, t *target) (string, error) {
 		b := t.browser(1, "")
@@ -48,6 +51,11 @@ func cookieAttempts() (all []attempt) {
 	}})
 }
 
+// isForVaults reports whether a role is only for vaults. No API key can have such a role for one key.
+func isForVaults(role kms.Role) bool {
+	return role.Allows(kms.ActionReadVault) && !role.Allows(kms.ActionList)
+}
+
 // visitForbiddenPages does for pages what makeForbiddenCalls does for calls of programs.
 func visitForbiddenPages(role kms.Role, oneKey bool) func(context.Context, *target) (string, error) {
 	return func(ctx context.Context, t *target) (saw string, err error) {
@@ -63,9 +71,10 @@ func visitForbiddenPages(role kms.Role, oneKey bool) func(context.Context, *targ
 			}
 			rejected := 0
 			isForbidden := func(r web.Route) bool { return !role.Allows(r.Action) || oneKey && r.Action.Scope() != kms.ScopeAny }
-			if err := b.visit(ctx, t.secretKeyID, isForbidden, func(_ web.Route, p page) error {
+			if err := b.visit(ctx, t.secretKeyID, isForbidden, func(r web.Route, p page) error {
 				toKeys := p.status == http.StatusSeeOther && p.header.Get("Location") == keyPagesPath // the overview sends people there whose role is for keys
-				if p.status != http.StatusForbidden && !toKeys {
+				toVaults := p.status == http.StatusSeeOther && p.header.Get("Location") == pagesPath+"vaults" && r.Path == pagesPath+"{$}" && isForVaults(role)
+				if p.status != http.StatusForbidden && !toKeys && !toVaults {
 					return errors.New("the page should be forbidden")
 				}
 				rejected++

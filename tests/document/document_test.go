@@ -47,6 +47,7 @@ A role for [vaults](orchestrator-api.md) is for one vault, or for the whole inst
 const accessMiddle = `
 ## People, in a browser
 The web pages at ` + "`/ui/`" + ` ask for an API key, and allow what its roles allow. A session lasts 12 hours, and ends earlier if the API key is deleted. Roles that expire meanwhile allow nothing any more.
+People whose roles are only for vaults begin at the list of their vaults. The roles for vaults allow the same pages and forms as calls of /api/v4.
 Until there is a master key, nobody can sign in, and everybody can see the overview.
 The page of a key shows its last ten calls on that node, with the names of the callers, to Managers of the key. It searches only the newest MiB of the audit log.
 Only Managers can give a new key its own policies, and only Managers of the instance see all of its policies. Whoever may create keys sees three of them in that form: rotation, dual authorization, and which keys may be created and imported. What the roles do not allow is disabled, and says which role it needs.
