@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"tumbler/cryptounit"
@@ -37,8 +38,18 @@ type turn struct {
 // A rotation has three steps. First every keystore that can have a version without using it gets the new version. If that has worked and all other keystores are
 // in sync, they get it too, and use it at once. Only then it is the version in use, and the first ones switch to it.
 func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
+	if err := d.own(ctx, true, func(*call) error { return nil }); err != nil { // the node catches up before the turn, and reads the key only in it
+		return err
+	}
+	select {
+	case d.turns <- struct{}{}:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	endTurn := sync.OnceFunc(func() { <-d.turns })
+	defer endTurn()
 	t := &turn{distributor: d, visited: map[fsm.ID]bool{}}
-	err := d.own(ctx, true, func(c *call) (err error) {
+	err := d.own(ctx, false, func(c *call) (err error) {
 		if t.key, err = load[Key](c, id); err != nil {
 			return err
 		}
@@ -66,6 +77,7 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 		return nil
 	}
 	hasArrived := isRotating && t.handOverNewestVersion(ctx)
+	endTurn()
 	return d.own(ctx, false, func(c *call) error { return t.store(c, hasArrived) })
 }
 

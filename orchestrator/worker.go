@@ -11,10 +11,13 @@ import (
 	"tumbler/kms"
 )
 
-// ConcurrentRecords is how many records the distributing node works on at the same time.
-const ConcurrentRecords = 32
+// ConcurrentTurns is how many keys have their turn with their keystores at the same time.
+const ConcurrentTurns = 32
 
 const (
+	// concurrentRecords is how many records the distributing node works on. It is larger, so that keystores need not wait while the node waits for the cluster.
+	concurrentRecords = 8 * ConcurrentTurns
+
 	idleInterval = 250 * time.Millisecond // how often a node without the lease looks for work
 	busyInterval = 20 * time.Millisecond  // how often the distributing node does
 )
@@ -34,14 +37,15 @@ var leaseID = derivedID("distribution-lease")
 type distributor struct {
 	*Service
 	connections
-	leaseRevision uint64 // the revision of the lease that this node has written last
+	leaseRevision uint64        // the revision of the lease that this node has written last
+	turns         chan struct{} // has a value for each key that has its turn
 }
 
 // Run does what the records of the vaults are due for, until ctx ends: it brings changes to the keystores, tries again after failures, checks the keystores now
 // and then, and rotates keys by their schedules. Every operational node calls it. The one that has the lease does the work, while mayWork reports true. If nothing
 // is due, no node has the lease, and Run writes nothing.
 func (s *Service) Run(ctx context.Context, mayWork func() bool) {
-	d := &distributor{Service: s}
+	d := &distributor{Service: s, turns: make(chan struct{}, ConcurrentTurns)}
 	defer d.closeAll()
 	ticker := time.NewTicker(idleInterval)
 	defer ticker.Stop()
@@ -119,13 +123,16 @@ func (d *distributor) term(ctx context.Context, mayWork func() bool) {
 	}()
 	ticker := time.NewTicker(busyInterval)
 	defer ticker.Stop()
-	ended := make(chan outcome, ConcurrentRecords)
+	ended := make(chan outcome, concurrentRecords)
 	busy, postponed := map[fsm.ID]bool{}, map[fsm.ID]time.Time{}
 	for renewed, lastWork := time.Now(), time.Now(); ; {
 		maps.DeleteFunc(postponed, func(_ fsm.ID, until time.Time) bool { return time.Now().After(until) })
-		due, _ := d.dueRecords(ctx, ConcurrentRecords+len(postponed)) // after an error, the next round tries again
+		var due []fsm.ID
+		if len(busy) <= concurrentRecords/2 { // a search passes all records that are in work, and the deleted entries of those that are done
+			due, _ = d.dueRecords(ctx, concurrentRecords+len(postponed)) // after an error, the next round tries again
+		}
 		for _, id := range due {
-			if _, waits := postponed[id]; !waits && !busy[id] && len(busy) < ConcurrentRecords {
+			if _, waits := postponed[id]; !waits && !busy[id] && len(busy) < concurrentRecords {
 				busy[id] = true
 				running.Go(func() { ended <- outcome{id, d.workOn(ctx, id)} })
 			}

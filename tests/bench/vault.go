@@ -153,10 +153,10 @@ func (b *vaultBench) createVault(ctx context.Context) (err error) {
 	return err
 }
 
-// inParallel calls do for each number below count, as many at the same time as the distributing node has keys in work.
+// inParallel calls do for each number below count, with the concurrency that the distributing node has.
 func inParallel(ctx context.Context, count int, do func(ctx context.Context, i int) error) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(orchestrator.ConcurrentRecords)
+	group.SetLimit(orchestrator.ConcurrentTurns)
 	for i := 0; i < count && ctx.Err() == nil; i++ {
 		group.Go(func() error { return do(ctx, i) })
 	}
