@@ -45,6 +45,7 @@ func newRequestMetrics() *requestMetrics {
 	for _, path := range rest.TokenPaths() {
 		m.calls.Handle("POST "+path, callName(kms.ActionIssueToken))
 	}
+	m.calls.Handle("GET "+rest.OpenAPIPath, callName("openapi.get"))
 	for _, route := range rest.Routes() {
 		m.calls.Handle(route.Method+" "+route.Path, callName(route.Action))
 	}

@@ -58,12 +58,12 @@ func apiConnectionLimits() overload.Limits {
 // apiHandler serves the key interface, the administration interface and the web pages. endStreams ends the live updates of the pages: the server calls it before
 // it waits for running requests.
 func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error) {
+	administration := admin.New(n.newAdminBackend())
 	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
-		Orchestrator: n.orchestrator, Instance: n.config.Instance})
+		Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
 	}
-	administration := admin.New(n.newAdminBackend())
 	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, Cluster: administration, Audit: n.audit, Instance: n.config.Instance,
 		Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing})
 	if err != nil {

@@ -139,6 +139,7 @@ func (s *Server) admit(r *http.Request, caller kms.Caller, action kms.Action, ru
 	if err != nil {
 		return "", err
 	}
+	decompress(r, s.bodyLimit(r))
 	var cost overload.Cost
 	if rule != noBody {
 		if cost.Body = s.bodyLimit(r); r.ContentLength >= 0 {

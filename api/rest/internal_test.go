@@ -103,6 +103,8 @@ func FuzzBodies(f *testing.F) {
 		`{"metadata":{},"resources":[{"payload":"AAAA","ciphertext":"e30=","aad":["a"]}]}`,
 		`{"plaintext":"AA\nAA"}`, `{"plaintext":null}`, `{} {}`, `{}]`, `null`, `{"Plaintext":""}`, "\x00",
 		keyPolicyBody, instancePolicyBody, registrationBody, `{"keyRingID":"a"}`, `{"expiration":300,"maxAllowedRetrievals":2}`,
+		`{"name":"a","dual_control":true}`, `{"vault":{"id":"a"},"type":"aws_kms","groups":["a"],"aws_region":"a"}`, `{"label":"a","activation_date":"2030-01-02"}`,
+		`{"key":{"size":"256","rotation_period":""},"keystores":[{"group":"a"}]}`, `{"template_name":"a","label_tags":[{"name":"a","value":"b"}]}`,
 	} {
 		f.Add(body)
 	}
@@ -118,6 +120,11 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip[collectionRequest[newInstancePolicy]](t, body)
 		checkRoundTrip[collectionRequest[newRegistration]](t, body)
 		checkRoundTrip[restoreRequest](t, body)
+		checkRoundTrip[v4NewVault](t, body)
+		checkRoundTrip[v4NewKeystore](t, body)
+		checkRoundTrip[v4NewTemplate](t, body)
+		checkRoundTrip[v4NewKey](t, body)
+		checkRoundTrip[v4KeyChange](t, body)
 	})
 }
 

@@ -21,6 +21,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -38,6 +39,8 @@ type Config struct {
 
 	Orchestrator *orchestrator.Service // serves /api/v4; nil: there are no such paths
 	Instance     string                // id of the instance, which requests to /api/v4 do not name
+	// Overview returns what this node knows about the cluster, for /api/v4/master_key_rotation and /api/v4/notifications; nil: there are no such paths.
+	Overview func(context.Context) (client.Overview, error)
 
 	// RejectReason returns the error with which this node rejects every request now, or nil if it serves requests. RejectReason may be nil.
 	RejectReason func() *kms.Error
@@ -48,6 +51,7 @@ type Server struct {
 	kms           *kms.Service
 	orchestrator  *orchestrator.Service
 	instance      string
+	overview      func(context.Context) (client.Overview, error)
 	audit         *audit.Log
 	requests      *overload.RequestLimiter
 	maxBody       int64
@@ -83,7 +87,7 @@ func New(c Config) (*Server, error) {
 	}
 	s := &Server{
 		kms: c.Service, audit: c.Audit, requests: c.Requests, maxBody: c.MaxBody, timeout: c.Timeout, log: c.Logger, rejectReason: c.RejectReason,
-		orchestrator: c.Orchestrator, instance: c.Instance,
+		orchestrator: c.Orchestrator, instance: c.Instance, overview: c.Overview,
 		mux: http.NewServeMux(), encodingSlots: make(chan struct{}, runtime.GOMAXPROCS(0)), authenticatedLogLimit: overload.LogLimiter{Burst: 100},
 	}
 	s.registerEndpoints()
@@ -260,7 +264,7 @@ func Routes() []Route {
 
 // registerEndpoints registers a handler for each endpoint, and handlers that answer to all other methods and paths with an error.
 func (s *Server) registerEndpoints() {
-	handlers := map[string]map[string]http.HandlerFunc{} // by path and method
+	handlers := map[string]map[string]http.HandlerFunc{OpenAPIPath: {http.MethodGet: s.serveOpenAPI}} // by path and method
 	for _, path := range TokenPaths() {
 		handlers[path] = map[string]http.HandlerFunc{http.MethodPost: s.issueToken}
 	}

@@ -1,8 +1,10 @@
 package rest
 
 import (
+	"compress/gzip"
 	"context"
 	"errors"
+	"io"
 	"net/http"
 	"reflect"
 	"regexp"
@@ -81,6 +83,9 @@ func (s *Server) v4Endpoints() []endpoint {
 		v4Get(s, "approvals/{id}", o.Approval, toV4Approval),
 		v4Change[noFields](s, "POST", "approvals/{id}/approve", kms.ActionApprove, noContent, nothing),
 		v4Change[noFields](s, "DELETE", "approvals/{id}", kms.ActionReject, noContent, nothing),
+
+		v4Endpoint(s, "GET", "master_key_rotation", kms.ActionClusterRead, ok, s.masterKeyRotation),
+		v4Endpoint(s, "GET", "notifications", kms.ActionClusterRead, ok, s.notifications),
 	}
 }
 
@@ -196,6 +201,28 @@ func (r request) prefersAsync() bool {
 	return slices.ContainsFunc(strings.Split(strings.Join(r.Header.Values("Prefer"), ","), ","), func(preference string) bool {
 		return strings.EqualFold(strings.TrimSpace(preference), "respond-async")
 	})
+}
+
+// decompress makes the body of a request readable if it has "Content-Encoding: gzip", which the published SDK can send. The result has at most limit bytes.
+func decompress(r *http.Request, limit int64) {
+	if isV4(r) && strings.EqualFold(r.Header.Get("Content-Encoding"), "gzip") {
+		r.Body, r.ContentLength = http.MaxBytesReader(nil, &gzipBody{ReadCloser: r.Body}, limit), -1
+	}
+}
+
+// gzipBody decompresses a body. Unlike gzip.NewReader, it reads nothing before its first Read.
+type gzipBody struct {
+	io.ReadCloser
+	plain *gzip.Reader
+}
+
+func (b *gzipBody) Read(p []byte) (n int, err error) {
+	if b.plain == nil {
+		if b.plain, err = gzip.NewReader(b.ReadCloser); err != nil {
+			return 0, err
+		}
+	}
+	return b.plain.Read(p)
 }
 
 // foreignField matches the error of package json about a field that only keystores of the published service have.

@@ -79,7 +79,7 @@ var keystoreColumns = entryColumns(func(k *orchestrator.Keystore) *orchestrator.
 	textColumn("type", isAnyOf, func(k *orchestrator.Keystore) string { return string(k.Connection.Type) }, filterKeystoreTypes...),
 	textsColumn("group", equals, func(k *orchestrator.Keystore) []string { return k.Groups }),
 	textsColumn("groups[]", isAnyOf, func(k *orchestrator.Keystore) []string { return k.Groups }),
-	textColumn("location", contains, (*orchestrator.Keystore).Location),
+	textColumn("location", containsAny, (*orchestrator.Keystore).Location),
 )
 
 type v4KeystoreChange struct {

@@ -32,6 +32,7 @@ const (
 	isAnyOf     match = "Only what has one of these values, separated by commas."
 	beginsWith  match = "Only what begins with this text."
 	contains    match = "Only what contains this text."
+	containsAny match = "Only what contains one of these texts, separated by commas."
 	isAtTime    match = "A day such as 2030-12-31 (UTC), or a time as in RFC 3339. With _min and _max: the first and the last one."
 	isAtNumber  match = "A number. With _min and _max: the least and the greatest one."
 	missingTime       = math.MinInt64 // value of a column with times, for a row that has none
@@ -87,7 +88,7 @@ func (c column[T]) parameters() []parameter {
 	switch c.match {
 	case sortOnly:
 		return nil
-	case isAnyOf:
+	case isAnyOf, containsAny:
 		p.schema = schema{"type": "array", "items": p.schema}
 	case isAtNumber:
 		p.schema = schema{"type": "integer", "minimum": 0}
@@ -111,17 +112,18 @@ func (c column[T]) filter(q *queryParameters) func(T) bool {
 		return func(row T) bool { n := c.number(row); return max(first, least) <= n && n <= min(last, most) }
 	}
 	wanted := []string{q.values.Get(c.name)}
-	if c.match == isAnyOf {
+	if c.match == isAnyOf || c.match == containsAny {
 		wanted = strings.Split(wanted[0], ",")
 	}
 	if c.allowed != nil && slices.ContainsFunc(wanted, func(value string) bool { return !slices.Contains(c.allowed, value) }) {
 		q.setError(c.name, "one of "+strings.Join(c.allowed, ", "))
 	}
-	return func(row T) bool {
-		return slices.ContainsFunc(c.texts(row), func(text string) bool {
-			return slices.Contains(wanted, text) || c.match == beginsWith && strings.HasPrefix(text, wanted[0]) || c.match == contains && strings.Contains(text, wanted[0])
+	matches := func(text string) bool {
+		return slices.ContainsFunc(wanted, func(value string) bool {
+			return text == value || c.match == beginsWith && strings.HasPrefix(text, value) || (c.match == contains || c.match == containsAny) && strings.Contains(text, value)
 		})
 	}
+	return func(row T) bool { return slices.ContainsFunc(c.texts(row), matches) }
 }
 
 // span returns the first and the last number that a parameter stands for. A day or a second stands for all its milliseconds, and a missing parameter for

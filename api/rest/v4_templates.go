@@ -130,7 +130,7 @@ type v4NewTemplate struct {
 	Vault            v4VaultID `json:"vault"`
 	Types            *[]string `json:"type,omitempty" enum:"user_defined,shadow,system"`
 	State            string    `json:"state,omitempty" enum:"archived,unarchived"`
-	v4TemplateChange `required:"name,keystores"`
+	v4TemplateChange `required:"name keystores"`
 }
 
 func (b v4NewTemplate) fill(r *orchestrator.Request) error {

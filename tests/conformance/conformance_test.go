@@ -32,17 +32,17 @@ const (
 	concurrentChecks = 8
 
 	// In this configuration a month of a rotation policy lasts a second, and 127.0.0.2 is a public address.
-	shortTimes = `keys: {enable_after: 1ms, restore_after: 1ms, purge_after: 1ms, policy_month: 1s, private_networks: [127.0.0.1/32]}`
+	shortTimes = `keys: {enable_after: 1ms, restore_after: 1ms, purge_after: 1ms, destroy_after: 1ms, policy_month: 1s, private_networks: [127.0.0.1/32]}`
 )
 
 func TestConformance(t *testing.T) {
 	harness.SkipUnderRaceDetector(t, "conformance")
-	c := harness.NewCluster(t, 3, 2, harness.Configuration(shortTimes))
+	c := harness.NewCluster(t, 3, 2, harness.Configuration(shortTimes+"\nkeystores: {plain_http_on_loopback: true}"))
 	http.DefaultTransport = c.Transport() // the published Go client gets its tokens through it
 	kp.RetryWaitMax = time.Second
 	s := &suite{cluster: c, admin: c.Admin(calledNode)}
 	s.secondAPIKey = s.newEnv(t).newAPIKey("Manager", "KeyPurge")
-	checks := slices.Concat(goClientChecks(t), integrationChecks(t), nodeClientChecks(t), exampleChecks(t), programChecks())
+	checks := slices.Concat(goClientChecks(t), integrationChecks(t), nodeClientChecks(t), exampleChecks(t), programChecks(), ukoChecks(t, s.newEnv(t)))
 	keys := c.MustImportKeys(100)
 	c.TransferLeadership(firstLeader)
 	defer func() { fmt.Printf("conformance: %d checks passed, %d failed\n", s.passed, s.failed) }()
