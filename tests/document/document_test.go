@@ -47,7 +47,6 @@ A role for [vaults](orchestrator-api.md) is for one vault, or for the whole inst
 const accessMiddle = `
 ## People, in a browser
 The web pages at ` + "`/ui/`" + ` ask for an API key, and allow what its roles allow. A session lasts 12 hours, and ends earlier if the API key is deleted. Roles that expire meanwhile allow nothing any more.
-People whose roles are only for vaults begin at the list of their vaults. The roles for vaults allow the same pages and forms as calls of /api/v4.
 Until there is a master key, nobody can sign in, and everybody can see the overview.
 The page of a key shows its last ten calls on that node, with the names of the callers, to Managers of the key. It searches only the newest MiB of the audit log.
 Only Managers can give a new key its own policies, and only Managers of the instance see all of its policies. Whoever may create keys sees three of them in that form: rotation, dual authorization, and which keys may be created and imported. What the roles do not allow is disabled, and says which role it needs.
@@ -109,15 +108,23 @@ func TestAccessDocument(t *testing.T) {
 		fmt.Fprintf(&b, "| `%s %s` | `%s` |%s %s |\n", call.Method, call.Path, call.Action, joinCells(vaultRoles, func(r kms.Role) string { return checkMark(r.Allows(call.Action)) }), call.Action.Scope())
 	}
 	b.WriteString(accessMiddle)
-	fmt.Fprintf(&b, "| Page or form | In the audit log |%s The role must be for |\n|---|---|%s---|\n", joinCells(roles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(roles)))
-	for _, page := range web.Routes() {
-		names := fmt.Sprintf("`%s`", page.Action)
-		for _, other := range page.ActionsByForm {
-			names += fmt.Sprintf(", `%s`", other)
+	writePages := func(roles []kms.Role, forVaults bool) {
+		fmt.Fprintf(&b, "| Page or form | In the audit log |%s The role must be for |\n|---|---|%s---|\n", joinCells(roles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(roles)))
+		for _, page := range web.Routes() {
+			if forVaults != (page.Action.Scope() == kms.ScopeVault || page.Action == kms.ActionCreateVault) {
+				continue
+			}
+			names := fmt.Sprintf("`%s`", page.Action)
+			for _, other := range page.ActionsByForm {
+				names += fmt.Sprintf(", `%s`", other)
+			}
+			path := strings.TrimSuffix(page.Path, "{$}")
+			fmt.Fprintf(&b, "| `%s %s` | %s |%s %s |\n", page.Method, path, names, joinCells(roles, func(r kms.Role) string { return checkMark(r.Allows(page.Action)) }), page.Action.Scope())
 		}
-		path := strings.TrimSuffix(page.Path, "{$}")
-		fmt.Fprintf(&b, "| `%s %s` | %s |%s %s |\n", page.Method, path, names, joinCells(roles, func(r kms.Role) string { return checkMark(r.Allows(page.Action)) }), page.Action.Scope())
 	}
+	writePages(roles, false)
+	b.WriteString("\nPeople whose roles are only for vaults begin at the list of their vaults. No page shows the credentials of a keystore.\n\n")
+	writePages(vaultRoles, true)
 	for _, action := range kms.Actions() {
 		if !strings.Contains(b.String(), "`"+string(action)+"`") {
 			t.Errorf("the audit log can contain the action %s, but %s has no call with this action", action, "docs/access.md")
