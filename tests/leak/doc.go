@@ -5,9 +5,9 @@
 // the memory that a core dump of each node would contain. It also searches the directory of the workstation, temporary files, and the arguments of all
 // processes.
 //
-// The test looks for master keys, all keys under them, the private keys of crypto units, key parts, signature keys, passwords and PINs. It finds either half of
-// a secret, as raw bytes, hex, base64, base64 of base64, or a list of numbers. Only custodians may know the verification patterns of key parts, so the
-// replicated state must not contain them. The test cannot read HTTP/2 headers in Huffman coding.
+// The test looks for master keys, all keys under them, managed keys, the private keys of crypto units, key parts, signature keys, passwords and PINs. It finds
+// either half of a secret, as raw bytes, hex, base64, base64 of base64, or a list of numbers. Only custodians may know the verification patterns of key parts,
+// so the replicated state must not contain them. The test cannot read HTTP/2 headers in Huffman coding.
 //
 // A search that finds nothing could be wrong. So `make leak-proof` runs the same demo on a build that encrypts and erases nothing. There the test must find
 // keys in every place.

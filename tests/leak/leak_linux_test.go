@@ -207,6 +207,7 @@ func (r *demoRun) createEveryKindOfKey(many *harness.Keys) string {
 		r.t.Fatal(err)
 	}
 	r.importSecurely(published)
+	r.createManagedKey()
 	r.run("cluster", "log", "dump") // prints the log entries of all these calls, so that the test searches them
 	return standard
 }
@@ -224,6 +225,28 @@ func (r *demoRun) importSecurely(published *kp.Client) {
 	}
 	made := must[*kp.Key](r.t)(published.CreateImportedRootKey(ctx, "imported securely", nil, must[string](r.t)(kp.EncryptKey(key, token.Payload)), nonce, iv))
 	must[*kp.KeyActionResponse](r.t)(published.WrapCreateDEKV2(ctx, made.ID, nil))
+}
+
+// createManagedKey creates a vault with a managed key in the internal keystore, and rotates and uses the key. A crypto unit makes the managed key and the
+// key-encryption key of the vault, so the search finds both.
+func (r *demoRun) createManagedKey() {
+	r.t.Helper()
+	ctx, kms, wait := r.t.Context(), r.KMS(), client.ChangeOptions{}
+	vault := client.Reference{ID: must[client.Vault](r.t)(kms.Vaults().Create(ctx, client.VaultFields{Name: "vault"}, wait)).ID}
+	must[client.Keystore](r.t)(kms.Keystores().Create(ctx, client.KeystoreFields{
+		Vault: vault, Name: "internal", KeystoreConnection: client.KeystoreConnection{Type: client.KeystoreKMS, Variant: client.VariantInternal},
+	}, wait))
+	must[client.Template](r.t)(kms.Templates().Create(ctx, client.TemplateFields{
+		Vault: vault, Name: "aes", Key: client.TemplateKey{Algorithm: "aes", Size: "256", State: "active"},
+		Keystores: []client.TemplateTarget{{Type: client.KeystoreKMS, Group: "default"}},
+	}, wait))
+	id := must[client.ManagedKey](r.t)(kms.ManagedKeys().Create(ctx, client.ManagedKeyFields{Vault: vault, Template: "aes", Label: "managed"}, wait)).ID
+	must[client.ManagedKey](r.t)(kms.ManagedKeys().Do(ctx, id, client.ActionRotate, wait))
+	r.WaitFor("the second version of the managed key in its keystore", func() (bool, string) {
+		key, err := kms.ManagedKeys().Get(ctx, id)
+		return err == nil && key.Version == 2 && key.InSync(), fmt.Sprint(key, err)
+	})
+	must[client.WrapResult](r.t)(kms.Wrap(ctx, "managed", nil))
 }
 
 // replaceUnit removes a crypto unit and its node, and adds a new unit and node with the same number. The new node gets a snapshot, and the new unit gets the
