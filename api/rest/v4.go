@@ -263,6 +263,9 @@ type v4ErrorTarget struct {
 }
 
 func toV4Error(r *http.Request, e Rejection, err error) v4Error {
+	if e.Code == kms.ErrOutcomeUnknown.Code { // unlike /api/v2, this interface does not recognize a repeated request by its correlation id
+		e.Advice = "the change may have been made; read what it changes before you repeat it"
+	}
 	model := v4ErrorModel{Code: string(e.Code), Message: e.message()}
 	if waiting := (waitingError{}); errors.As(err, &waiting) {
 		model.Target = v4ErrorTarget{"approval", waiting.approval}
