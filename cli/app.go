@@ -29,10 +29,10 @@ import (
 	"tumbler/cli/kms"
 	"tumbler/cli/node"
 	"tumbler/cli/notifications"
+	"tumbler/cli/orchestrator"
 	"tumbler/cli/pki"
 	"tumbler/cli/setup"
 	"tumbler/cli/tke"
-	"tumbler/cli/vault"
 )
 
 // Main runs a command and returns the exit code. args[0] is the name of the program.
@@ -84,7 +84,7 @@ func newApp(s command.Streams) *urfave.App {
 			cluster.Command(s),
 			tke.Command(s),
 			kms.Command(s),
-		}, vault.Commands(s), []*urfave.Command{
+		}, orchestrator.Commands(s), []*urfave.Command{
 			notifications.Command(s),
 			audit.Command(s),
 			pki.Command(s),

@@ -125,8 +125,13 @@ func (r Resources[T, F]) page(ctx context.Context, path string, filter url.Value
 	if err != nil {
 		return nil, 0, err
 	}
-	if err := cmp.Or(json.Unmarshal(answer[r.name], &page), json.Unmarshal(answer["total_count"], &total)); err != nil {
-		return nil, 0, fmt.Errorf("decoding the list of %s: %w: use the same release of Tumbler here and on the node", r.name, err)
+	return decodePage[T](answer, r.name)
+}
+
+// decodePage returns the list with this name in an answer, and how long it is on all pages together.
+func decodePage[T any](answer map[string]json.RawMessage, name string) (page []T, total int, err error) {
+	if err := cmp.Or(json.Unmarshal(answer[name], &page), json.Unmarshal(answer["total_count"], &total)); err != nil {
+		return nil, 0, fmt.Errorf("decoding the list of %s: %w: use the same release of Tumbler here and on the node", name, err)
 	}
 	return page, total, nil
 }

@@ -175,6 +175,14 @@ func FuzzResponses(f *testing.F) {
 		checkRoundTrip[collection[InstancePolicy]](t, body)
 		checkRoundTrip[collection[Registration]](t, body)
 		checkRoundTrip[ImportToken](t, body)
+		checkRoundTrip[Vault](t, body)
+		checkRoundTrip[Keystore](t, body)
+		checkRoundTrip[Template](t, body)
+		checkRoundTrip[ManagedKey](t, body)
+		checkRoundTrip[Approval](t, body)
+		if page, _, err := decodePage[ManagedKey](map[string]json.RawMessage{"keys": body, "total_count": []byte("1")}, "keys"); err == nil && !json.Valid(body) {
+			t.Errorf("%q is read as %+v", body, page)
+		}
 	})
 }
 

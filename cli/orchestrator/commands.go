@@ -1,8 +1,8 @@
-// Package vault has the commands of the key orchestrator: `tumbler vault`, `keystore`, `template` and `key`. They use /api/v4, as programs do.
+// Package orchestrator has the commands of the key orchestrator: `tumbler vault`, `keystore`, `template` and `key`. They use /api/v4, as programs do.
 //
 // Each noun is a kind, which says how to read its flags and how to print it, and a table of verbs. A change names the edition that the command has read, so
 // the user never confirms one thing and changes another.
-package vault
+package orchestrator
 
 import (
 	"cmp"
