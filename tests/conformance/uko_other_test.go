@@ -48,7 +48,7 @@ func (u *uko) useSecondCluster(second *harness.Cluster) {
 	u.equal([]string{*store.IbmApiEndpoint, *store.IbmInstanceID}, []string{url, second.Instance})
 	u.refused(u.send(u.sdk, "PATCH", "keystores/"+*store.ID, object{"ibm_api_key": "wrong"}), http.StatusUnprocessableEntity, "KEYSTORE_CONNECTION_ERR", "")
 	there := must(second.KMS(1).Get(u.ctx, *key.Label))
-	u.equal([]any{there.ID, int(there.State)}, []any{*key.StatusInKeystores[0].KeyIdInKeystore, int(kp.Active)})
+	u.equal([]any{there.ID, there.State}, []any{*key.StatusInKeystores[0].KeyIdInKeystore, int(kp.Active)})
 }
 
 func (u *uko) useAWS(aws *localkms.Server) {
