@@ -80,6 +80,9 @@ func approve(c *call, r Request) (*plan, error) {
 	if err != nil {
 		return nil, err
 	}
+	if p.summary != a.Summary { // for instance, the template of a new key selects other keystores now
+		return nil, ErrState.WithDetail("the change would no longer do what its summary says; reject it, and ask again. It would do this: %s", p.summary)
+	}
 	if !slices.ContainsFunc(p.remove, func(r record) bool { return r.entry().ID == a.ID }) { // the deletion of a vault has it already
 		p.remove = append(p.remove, a)
 	}

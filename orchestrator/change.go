@@ -88,8 +88,11 @@ func (s *Service) Change(ctx context.Context, caller kms.Caller, r Request) (Res
 			return err
 		}
 		// The result is made first, since a call must not fail after it has made its change.
-		if result, err = c.resultOf(p); err != nil || r.DryRun {
-			return cmp.Or(err, c.Audit(p.subject.entry().ID, "dry run: "+p.summary))
+		if result, err = c.resultOf(p); err != nil {
+			return err
+		}
+		if r.DryRun {
+			return c.Audit(p.subject.entry().ID, "dry run: "+p.summary)
 		}
 		if err := c.Audit(p.subject.entry().ID, p.summary); err != nil {
 			return err

@@ -112,6 +112,12 @@ func TestDualControl(t *testing.T) {
 		t.Errorf("the approval has the credentials in the clear, or cannot be read: %v", err)
 	}
 	f.check(f.try(f.roleIn(f.vault, kms.RoleVaultAdministrator), connect))
+
+	create, change := ask(f.manager, f.newKey("internal")), on(kms.ActionUpdateTemplate, key.Template)
+	change.Template.Bits = new(128)
+	f.check(f.try(f.roleIn(f.vault, kms.RoleVaultAdministrator), ask(f.manager, change)))
+	wantError(t, f.try(f.roleIn(f.vault, kms.RoleKeyCreator), create), o.ErrState) // it was asked for a key of 256 bits
+
 	control.Vault.DualControl = new(false)
 	ask(f.manager, control)
 }

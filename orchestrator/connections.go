@@ -24,7 +24,7 @@ type connections struct {
 }
 
 // connection is a connection to a keystore. While the keystore does not work, one key at a time tries it, and the others fail at once with the same error. So
-// a keystore that hangs does not hold up the keys of other keystores.
+// a keystore that hangs holds up the keys of other keystores only until its first call times out.
 type connection struct {
 	store    keystore.Keystore
 	edition  uint64 // of the keystore's record, which may get new credentials
@@ -72,7 +72,8 @@ func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, er
 			credentials, err = c.unseal(k.Entry, k.SealedCredentials)
 			return err
 		})
-		if c = (&connection{edition: k.Edition}); err == nil {
+		c = &connection{edition: k.Edition}
+		if err == nil {
 			c.store, err = d.Service.open(k.Connection, credentials)
 		}
 		if err != nil {

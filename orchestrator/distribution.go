@@ -122,7 +122,8 @@ func (t *turn) handOverNewestVersion(ctx context.Context) bool {
 
 // visit asks a keystore what it has, and changes that if the copy is pending. It notes the result in held. inUse is the version that the keystore is to use.
 func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
-	if t.visited[held.Keystore] = true; held.Store.Closing == ModeDisconnect {
+	t.visited[held.Keystore] = true
+	if held.Store.Closing == ModeDisconnect {
 		return
 	}
 	want := t.describe(ctx, held, inUse)
@@ -147,14 +148,14 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 		held.recordFailure(t.now, err)
 		return
 	}
-	if held.InSync && !h.InSync {
+	if !h.InSync && !held.NeedsSync {
 		t.cfg.Logger.Warn("a managed key is out of sync", "key", kms.FormatID(t.key.ID), "keystore", kms.FormatID(held.Keystore), "detail", shorten(h.Detail))
 	}
-	if h.InSync || held.Detail != heldDetail || held.Pending {
+	if h.InSync || held.Detail != activatedInRotation || held.Pending {
 		held.Detail = shorten(h.Detail)
 	}
 	held.Status, held.InSync, held.Version, held.ID, held.Memo = h.Status, h.InSync, h.Version, shorten(h.ID), h.Memo
-	held.Pending, held.Failures, held.Checked, held.Next = false, 0, t.now, t.now+fsm.Time(t.cfg.CheckEvery)
+	held.Pending, held.NeedsSync, held.Failures, held.Checked, held.Next = false, !h.InSync, 0, t.now, t.now+fsm.Time(t.cfg.CheckEvery)
 }
 
 func (held *Copy) recordFailure(now fsm.Time, err error) {
@@ -274,18 +275,22 @@ func (d *distributor) workOnVault(ctx context.Context, id fsm.ID) error {
 // errNotYet means that a record is still due, but that nothing can be done for it now.
 var errNotYet = errors.New("the keystore still has keys")
 
-// workOnKeystore marks the keys of a keystore that is closing, and deletes the keystore when none of them knows it any more.
+// workOnKeystore marks the keys of a keystore: for a check, or for its closing. It deletes a closing keystore when no key knows it any more.
 func (d *distributor) workOnKeystore(ctx context.Context, id fsm.ID) error {
 	store, err := loadCurrent[Keystore](ctx, d.Service, id)
-	if err == nil && store.Closing != "" && !store.AreMarked {
+	if err == nil && store.MustMarkKeys {
 		err = d.markKeys(ctx, id, func(c *call, k *Key) error {
-			if held := k.CopyIn(id); held != nil {
+			switch held := k.CopyIn(id); {
+			case held != nil && store.Closing != "":
 				c.distribute(k, held)
+			case held != nil && held.Next != 0:
+				k.Asked++ // so a turn that has begun with the old connection does not count
+				held.Next = c.now()
 			}
 			return nil
 		})
 	}
-	if err != nil || store.Closing == "" {
+	if err != nil || store.Closing == "" && !store.MustMarkKeys {
 		return err
 	}
 	return d.own(ctx, false, func(c *call) error {
@@ -296,12 +301,12 @@ func (d *distributor) workOnKeystore(ctx context.Context, id fsm.ID) error {
 		switch keys, err := c.count(id, fsm.KindManagedKey); {
 		case err != nil:
 			return err
-		case keys == 0:
+		case keys == 0 && current.Closing != "":
 			return c.commit(changes{remove: []record{current}})
-		case current.AreMarked:
+		case !current.MustMarkKeys:
 			return errNotYet
 		}
-		current.AreMarked = true
+		current.MustMarkKeys = false
 		return c.commit(changes{put: []record{current}})
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
+	"tumbler/tests/localkms"
 )
 
 // TestChangesByHandAreNoticedAndSynced changes the key in the internal keystore. The check must report that, and only a sync may undo it.
@@ -148,6 +149,9 @@ func TestAKeystoreIsDeletedWithEachMode(t *testing.T) {
 		key := f.keyIn(string(mode), o.Active)
 		wantError(t, f.try(f.manager, remove), o.ErrInUse)
 		remove.Keystore.Mode = mode
+		if mode != o.ModeDisconnect {
+			wantError(t, f.try(f.roleIn(f.vault, kms.RoleVaultAdministrator), remove), kms.ErrForbidden)
+		}
 		if left := f.must(remove).Keystore; left != nil {
 			t.Fatalf("%s: the keystore is still there: %+v", mode, left)
 		}
@@ -174,4 +178,33 @@ func TestAKeyFollowsItsTemplateOnlyWhenItIsAligned(t *testing.T) {
 	other.isDown.Store(false)
 	f.advance(time.Hour)
 	f.waitForKey(key.ID, "another attempt", func(k *o.Key) bool { return k.InSync() && k.CopyIn(second.ID).Status == keystore.StatusActive })
+}
+
+func TestARotationGoesOnAfterACheckHasFailed(t *testing.T) {
+	t.Parallel()
+	f, server := newFixture(t), localkms.New(t)
+	f.addKeystore("aws", aws(server))
+	key := f.keyIn("aws", o.Active)
+	server.Stop()
+	f.advance(7 * time.Hour)
+	f.waitForKey(key.ID, "the failed check", func(k *o.Key) bool { return k.Copies[0].Failures > 0 })
+	f.must(on(kms.ActionRotateManagedKey, key.ID))
+	server.Start()
+	f.waitForKey(key.ID, "the new version", func(k *o.Key) bool {
+		f.advance(time.Second)
+		return k.InUse == 2 && k.InSync()
+	})
+}
+
+func TestKeysAreCheckedWhenTheirKeystoreMoves(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	move := on(kms.ActionUpdateKeystore, f.addKeystore("other", newOtherCluster(t).fields).ID)
+	key := f.keyIn("other", o.Active)
+	move.Keystore = newOtherCluster(t).fields
+	f.must(move)
+	f.waitForKey(key.ID, "the check", func(k *o.Key) bool { return k.Copies[0].NeedsSync })
+	if synced := f.must(on(kms.ActionSyncManagedKey, key.ID)).Key; !synced.InSync() {
+		t.Errorf("after a sync the copies are %+v", synced.Copies)
+	}
 }

@@ -55,6 +55,9 @@ type internalKeystore struct {
 	keyRing string
 }
 
+// RootKeyDescription is the description of such a root key. The id of its managed key follows.
+const RootKeyDescription = "Managed key "
+
 func derivedID(purpose string, parts ...any) (id fsm.ID) {
 	sum := sha256.Sum256(fmt.Appendf(nil, "tumbler/v1/%s\x00%q", purpose, fmt.Sprintln(parts...)))
 	copy(id[:], sum[:])
@@ -188,6 +191,6 @@ func (s internalKeystore) put(c *call, want keystore.Key, id fsm.ID, key fsm.Key
 		return key, err
 	}
 	defer hidden.Erase()
-	metadata := fsm.KeyMetadata{Name: want.Name, Description: "Managed key " + want.ID, KeyRing: s.keyRing, Aliases: []string{want.Name}}
+	metadata := fsm.KeyMetadata{Name: want.Name, Description: RootKeyDescription + want.ID, KeyRing: s.keyRing, Aliases: []string{want.Name}}
 	return c.PutRootKey(key, id, metadata, hidden, materialID(want, want.InUse))
 }

@@ -2,7 +2,6 @@ package orchestrator
 
 import (
 	"cmp"
-	"errors"
 	"slices"
 	"time"
 
@@ -63,8 +62,11 @@ type Copy struct {
 	Name     string `cbor:"2,keyasint"`           // of the key in the keystore. It stays if the label changes, since applications use it
 	Removed  bool   `cbor:"3,keyasint,omitempty"` // the template no longer selects the keystore, so the key is deactivated there
 
-	// Pending means that Service.Run changes the keystore until it is in sync. Otherwise it only looks, and a difference stays until somebody asks for a sync.
-	Pending  bool     `cbor:"4,keyasint,omitempty"`
+	// Pending means that Service.Run will change the keystore, and tries that until the keystore answers. Otherwise it only looks.
+	Pending bool `cbor:"4,keyasint,omitempty"`
+	// NeedsSync means that the keystore differs, and that this stays so until somebody asks for a sync or changes the state of the key.
+	NeedsSync bool `cbor:"14,keyasint,omitempty"`
+
 	Next     fsm.Time `cbor:"5,keyasint,omitempty"` // when Service.Run turns to the keystore again; 0: never
 	Failures uint32   `cbor:"6,keyasint,omitempty"` // how many attempts in a row have failed; Detail has the last error
 
@@ -138,14 +140,8 @@ type KeyFields struct {
 }
 
 func createKey(c *call, r Request, k *Key, p *plan) error {
-	id, err := c.View().VaultRecordByName(fsm.KindTemplate, k.Vault, r.Key.Template)
-	var t *Template
-	if err == nil {
-		t, err = load[Template](c, id)
-	}
+	t, err := loadByName[Template](c, p.vault, r.Key.Template)
 	switch {
-	case errors.Is(err, fsm.ErrNotFound), err == nil && (t.Vault != k.Vault || t.Name != r.Key.Template): // nothing authenticates the index
-		return ErrNotFound.WithDetail("the vault %q has no template %.100q", p.vault.Name, r.Key.Template)
 	case err != nil:
 		return err
 	case t.Archived:
@@ -169,7 +165,7 @@ func createKey(c *call, r Request, k *Key, p *plan) error {
 			return cmp.Or(err, error(kms.ErrInvalidField.WithDetail("label: give one, since the template %q has no naming scheme", t.Name)))
 		}
 	}
-	p.note("template %q, %s", t.Name, k.State)
+	p.note("%s", k.State)
 	if err := updateKey(c, r, k, p); err != nil {
 		return err
 	}
@@ -193,7 +189,14 @@ func (c *call) addVersion(k *Key) error {
 func updateKey(c *call, r Request, k *Key, p *plan) error {
 	assign(&k.Activation, r.Key.Activation)
 	assign(&k.Expiration, r.Key.Expiration)
-	if assign(&k.Rotation, r.Key.Rotation); r.Key.Rotation != nil {
+	assign(&k.Rotation, r.Key.Rotation)
+	if r.Key.Activation != nil {
+		p.note("activation date %s", k.Activation.Time().Format(time.DateOnly))
+	}
+	if r.Key.Expiration != nil {
+		p.note("expiration date %s", k.Expiration.Time().Format(time.DateOnly))
+	}
+	if r.Key.Rotation != nil {
 		p.note("rotation %s", cmp.Or(k.Rotation, "none"))
 	}
 	const day = 24 * time.Hour
@@ -210,6 +213,7 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 		return err
 	}
 	k.TemplateVersion, p.expect = t.Version, append(p.expect, t)
+	p.note("version %d of template %q", t.Version, t.Name)
 	internalNames := map[string]bool{}
 	for _, store := range stores {
 		target, held := t.targetOf(store), k.CopyIn(store.ID)
@@ -218,6 +222,7 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 			if err = cmp.Or(err, checkBits(target.Type, k.Bits)); err != nil {
 				return err
 			}
+			// A new copy begins like one that was removed, so the lines below bring both to their keystores.
 			k.Copies = append(k.Copies, Copy{Keystore: store.ID, Name: name, Status: keystore.StatusNotPresent, Removed: true})
 			held = &k.Copies[len(k.Copies)-1]
 		}
@@ -228,10 +233,12 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 			return ErrState.WithDetail("two internal keystores would have the key as %q, and an alias belongs to one key: give one a naming scheme", held.Name)
 		}
 		internalNames[held.Name] = internalNames[held.Name] || store.Connection.IsInternal()
-		if held.Store, p.expect = store, append(p.expect, store); held.Removed == (target == nil) {
+		held.Store, p.expect = store, append(p.expect, store)
+		if held.Removed == (target == nil) {
 			continue
 		}
-		if held.Removed = target == nil; held.Removed {
+		held.Removed = target == nil
+		if held.Removed {
 			p.note("deactivated in keystore %q", store.Name)
 		} else {
 			p.note("to keystore %q", store.Name)
@@ -250,7 +257,7 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 // markForSync makes Service.Run bring a copy in sync.
 func (k *Key) markForSync(held *Copy, now fsm.Time) {
 	k.Asked++
-	held.Pending, held.Next, held.Failures = true, now, min(held.Failures, 1)
+	held.Pending, held.NeedsSync, held.Next, held.Failures = true, false, now, min(held.Failures, 1)
 }
 
 // distribute notes that a copy must change.
@@ -266,14 +273,15 @@ func (c *call) distributeActivation(k *Key, held *Copy) {
 	case k.State == PreActivation:
 		held.InSync = true
 	case k.State == Active && !held.Removed && held.Store.Connection.IsInternal() && c.isRestricted():
-		held.InSync, held.Pending, held.Failures, held.Detail = false, false, 0, heldDetail
-		held.Next = c.now() + fsm.Time(c.service.cfg.CheckEvery)
+		held.InSync, held.Pending, held.Failures, held.Detail = false, false, 0, activatedInRotation
+		held.NeedsSync, held.Next = true, c.now()+fsm.Time(c.service.cfg.CheckEvery)
 	default:
 		c.distribute(k, held)
 	}
 }
 
-const heldDetail = "the key was activated during a master key rotation: sync it when the rotation is complete"
+// activatedInRotation is the Detail of such a copy. A check keeps it, since it says more than "the keystore does not have the key".
+const activatedInRotation = "the key was activated during a master key rotation: sync it when the rotation is complete"
 
 func (k *Key) checkState(change string, allowed ...State) error {
 	if !slices.Contains(allowed, k.State) {
@@ -344,7 +352,7 @@ func rotateKey(c *call, _ Request, k *Key, _ *plan) error {
 		return ErrTooMany.WithDetail("the key %q has %d versions, and cannot have more", k.Name, MaxVersions)
 	}
 	for i := range k.Copies {
-		if held := &k.Copies[i]; held.InSync || held.Pending { // any other difference stays until somebody asks for a sync, and holds up the rotation
+		if held := &k.Copies[i]; !held.NeedsSync { // a difference holds up the rotation
 			c.distribute(k, held)
 		}
 	}
@@ -391,7 +399,7 @@ func (c *call) markAllForSync(vault *Vault, k *Key) error {
 	}
 	for i := range k.Copies {
 		held := &k.Copies[i]
-		mustWait := held.Store != nil && held.Store.Connection.IsInternal() && k.State == Active && !held.InSync && !held.Pending && c.isRestricted()
+		mustWait := held.Store != nil && held.Store.Connection.IsInternal() && k.State == Active && held.NeedsSync && c.isRestricted()
 		if !mustWait {
 			k.markForSync(held, c.now())
 		}

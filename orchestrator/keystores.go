@@ -25,12 +25,13 @@ type Keystore struct {
 	Connection        keystore.Connection `cbor:"11,keyasint"`
 	SealedCredentials []byte              `cbor:"12,keyasint,omitempty"`
 	// Closing is set once the keystore is deleted, until that is done to each of its keys.
-	Closing   Mode `cbor:"13,keyasint,omitempty"`
-	AreMarked bool `cbor:"14,keyasint,omitempty"` // Service.Run has marked all its keys for the closing
+	Closing Mode `cbor:"13,keyasint,omitempty"`
+	// MustMarkKeys means that Service.Run has yet to mark its keys: for the closing, or else for a check, since the address or the credentials are new.
+	MustMarkKeys bool `cbor:"14,keyasint,omitempty"`
 }
 
 func (k *Keystore) describe() (_ fsm.RecordKind, _ []fsm.ID, due fsm.Time) {
-	if k.Closing != "" {
+	if k.Closing != "" || k.MustMarkKeys {
 		due = k.Updated.At
 	}
 	return fsm.KindKeystore, nil, due
@@ -156,6 +157,7 @@ func updateKeystore(c *call, r Request, k *Keystore, p *plan) error {
 		return c.AuthorizeImports(cmp.Or(to.KeyRing, kms.DefaultKeyRing))
 	case f.Credentials != nil:
 		p.note("new credentials")
+		k.MustMarkKeys = !isNew
 		return c.setCredentials(k, *f.Credentials)
 	case isMoved:
 		return kms.ErrInvalidField.WithDetail("a new keystore, and a new address of one, need credentials in the same request")
@@ -265,6 +267,9 @@ func deleteKeystore(c *call, r Request) (*plan, error) {
 	if !slices.Contains([]Mode{ModeRestrict, ModeDisconnect, ModeDeactivate, ModeDestroy}, mode) {
 		return nil, kms.ErrBadQuery.WithDetail("mode must be %s, %s, %s or %s", ModeRestrict, ModeDisconnect, ModeDeactivate, ModeDestroy)
 	}
+	if (mode == ModeDeactivate || mode == ModeDestroy) && !c.Allows(kms.ActionDestroyManagedKey, k.Vault) {
+		return nil, kms.ErrForbidden.WithDetail("the mode %s changes keys, so you also need the role %s", mode, kms.RoleKeyDeployer)
+	}
 	p.note("mode %s", mode)
 	users, err := c.View().VaultRecordUsers(k.ID, fsm.KindManagedKey)
 	if len(users) == 0 {
@@ -277,7 +282,7 @@ func deleteKeystore(c *call, r Request) (*plan, error) {
 		}
 		mode = ModeDisconnect
 	}
-	k.Closing, k.AreMarked, p.put = mode, false, []record{k}
+	k.Closing, k.MustMarkKeys, p.put = mode, true, []record{k}
 	k.edited(c.change())
 	return p, nil
 }

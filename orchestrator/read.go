@@ -158,15 +158,9 @@ func (s *Service) KeyByLabel(ctx context.Context, caller kms.Caller, vaultID, la
 		if err != nil {
 			return err
 		}
-		id, _ := c.View().VaultRecordByName(fsm.KindManagedKey, vault.ID, label)
-		found, err := loadAll[Key](c, []fsm.ID{id})
-		if err == nil && (len(found) == 0 || found[0].Vault != vault.ID || found[0].Name != label) { // nothing authenticates the index
-			err = ErrNotFound.WithDetail("the vault %q has no key with the label %.100q", vault.Name, label)
-		}
-		if err != nil {
+		if key, err = loadByName[Key](c, vault, label); err != nil {
 			return err
 		}
-		key = found[0]
 		return c.completeKeys(vault, key)
 	})
 	return key, err

@@ -142,6 +142,23 @@ func loadVisible[T any, P pointerTo[T]](c *call, text string) (P, error) {
 	return all[0], nil
 }
 
+// loadByName returns the authentic record with a name in a vault, or ErrNotFound.
+func loadByName[T any, P pointerTo[T]](c *call, vault *Vault, name string) (P, error) {
+	kind := kindOf(P(new(T)))
+	id, err := c.View().VaultRecordByName(kind, vault.ID, name)
+	if err != nil && !errors.Is(err, fsm.ErrNotFound) {
+		return nil, err
+	}
+	found, err := loadAll[T, P](c, []fsm.ID{id})
+	if err != nil {
+		return nil, err
+	}
+	if len(found) == 0 || found[0].entry().Vault != vault.ID || found[0].entry().Name != name { // nothing authenticates the index
+		return nil, ErrNotFound.WithDetail("the vault %q has no %s %.100q", vault.Name, kindNames[kind], name)
+	}
+	return found[0], nil
+}
+
 // loadIn returns the records of one kind in a vault, in the order of their names.
 func loadIn[T any, P pointerTo[T]](c *call, vault fsm.ID) ([]P, error) {
 	ids, err := c.View().VaultRecords(kindOf(P(new(T))), vault)

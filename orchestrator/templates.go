@@ -105,6 +105,9 @@ func updateTemplate(c *call, r Request, t *Template, p *plan) error {
 	if err := cmp.Or(t.check(), c.setNames(r, p)); err != nil {
 		return err
 	}
+	if f.NamingScheme != nil {
+		p.note("naming scheme %q", t.NamingScheme)
+	}
 	if t.rules() != before || t.revision == 0 {
 		t.Version++
 		p.note("%s", t.rules())
@@ -241,8 +244,8 @@ func checkScheme(scheme string) error {
 	return checkText("naming_scheme", scheme, 0, 100, label.Check)
 }
 
-// expand replaces the tags of a naming scheme: <label> with the key's label, <yyyy>, <yy>, <mm> and <dd> with the day of its creation, and all others with the
-// values in Key.Tags.
+// expand replaces the tags of a naming scheme: <label> with the key's label, <yyyy>, <yy>, <mm> and <dd> with the day of its creation, and any tag with its
+// value in Key.Tags, which counts first.
 func (k *Key) expand(scheme string, created fsm.Time) (text string, err error) {
 	day := created.Time()
 	values := map[string]string{"label": k.Name, "yyyy": day.Format("2006"), "yy": day.Format("06"), "mm": day.Format("01"), "dd": day.Format("02")}

@@ -57,7 +57,7 @@ func (s *Service) Run(ctx context.Context, mayWork func() bool) {
 		case <-s.wake:
 		}
 		if due, _ := d.dueRecords(ctx, 1); len(due) > 0 && mayWork() {
-			d.term(ctx, mayWork)
+			d.workWithLease(ctx, mayWork)
 		}
 	}
 }
@@ -107,8 +107,8 @@ type outcome struct {
 	err error
 }
 
-// term takes the lease, and works until it is lost, or until nothing was due for some time.
-func (d *distributor) term(ctx context.Context, mayWork func() bool) {
+// workWithLease takes the lease, and works until it is lost, or until nothing was due for some time.
+func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	until, err := d.takeLease(ctx)
 	if err != nil {
 		return

@@ -47,7 +47,7 @@ func describeCopy(held orchestrator.Copy) string {
 
 // managedKeyURL returns the URL of the managed key of which a root key is a copy, or "".
 func managedKeyURL(k kms.Key) string {
-	id, isID := kms.ParseID(strings.TrimPrefix(k.Metadata.Description, "Managed key "))
+	id, isID := kms.ParseID(strings.TrimPrefix(k.Metadata.Description, orchestrator.RootKeyDescription))
 	return when(isID && k.Created.By == kms.ByOrchestrator, recordURL("managed-keys", id))
 }
 
