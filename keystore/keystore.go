@@ -45,6 +45,8 @@ type Key struct {
 	// InUse is the number of the version with which applications encrypt. Versions may have one newer version, which is being distributed. If a keystore cannot
 	// have a version without using it, it leaves that version out, and gets it when InUse has its number. If it has that version already, it keeps it.
 	InUse uint32
+	// IsDestroyed means that the vault no longer has the material. A key can also be absent only from this keystore, and may then come back.
+	IsDestroyed bool
 
 	Memo []byte // the last Holding.Memo that the orchestrator has stored; nil: none
 }

@@ -1,6 +1,8 @@
 package orchestrator
 
 import (
+	"cmp"
+	"errors"
 	"slices"
 	"time"
 
@@ -32,7 +34,7 @@ func (a *Approval) describe() (fsm.RecordKind, []fsm.ID, fsm.Time) {
 // askForApproval returns the plan that stores a request in place of making its change. change is the plan of that change.
 func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
 	vault, id := change.vault, kms.NewID()
-	if err := c.checkLimit(fsm.KindApproval, vault.ID, MaxApprovals); err != nil {
+	if err := cmp.Or(c.checkLimit(fsm.KindApproval, vault.ID, MaxApprovals), c.checkOwnApprovals(vault)); err != nil {
 		return nil, err
 	}
 	if subject := change.subject.entry(); subject.revision != 0 { // the approval is for the edition that the caller has seen
@@ -50,6 +52,15 @@ func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
 		a.SealedCredentials, err = c.seal(a.Entry, *credentials)
 	}
 	return &plan{changes{put: []record{a}, expect: []record{vault}}, vault, a, "asks for approval: " + a.Summary}, err
+}
+
+// checkOwnApprovals returns ErrTooMany if the caller has asked for MaxOwnApprovals changes that still wait.
+func (c *call) checkOwnApprovals(vault *Vault) error {
+	all, err := loadIn[Approval](c, vault.ID)
+	if own := slices.DeleteFunc(all, func(a *Approval) bool { return !c.IsCaller(a.By) }); len(own) >= MaxOwnApprovals {
+		return ErrTooMany.WithDetail("%d of your changes wait for approval already: reject some of them", len(own))
+	}
+	return err
 }
 
 // approve returns the plan of the change that an approval has, and deletes the approval.
@@ -77,6 +88,9 @@ func approve(c *call, r Request) (*plan, error) {
 		a.Request.Keystore.Credentials = &credentials
 	}
 	p, err := plannerOf(a.Request.Action)(c, a.Request)
+	if errors.Is(err, ErrETagMismatch) {
+		return nil, ErrState.WithDetail("the approval is out of date, since another change came first; reject it, and let %q ask again", a.By.Name)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -96,7 +96,7 @@ func TestDualControl(t *testing.T) {
 	f.check(f.try(second, activate))
 	f.check(errorOf(f.rootKey(key)))
 	wantError(t, f.try(second, activate), o.ErrNotFound)
-	wantError(t, f.try(second, destroy), o.ErrETagMismatch) // it was asked for a key that nobody used
+	wantError(t, f.try(second, destroy), o.ErrState) // it was asked for a key that nobody used
 
 	leaving := f.signIn(fsm.Grant{Role: "KeyDeployer", Expires: fsm.TimeOf(f.cluster.Now().Add(time.Hour))})
 	deactivate := ask(leaving, on(kms.ActionDeactivateManagedKey, key.ID))
@@ -118,6 +118,10 @@ func TestDualControl(t *testing.T) {
 	f.check(f.try(f.roleIn(f.vault, kms.RoleVaultAdministrator), ask(f.manager, change)))
 	wantError(t, f.try(f.roleIn(f.vault, kms.RoleKeyCreator), create), o.ErrState) // it was asked for a key of 256 bits
 
+	for range o.MaxOwnApprovals - 1 { // destroy still waits
+		ask(first, on(kms.ActionDeactivateManagedKey, key.ID))
+	}
+	wantError(t, f.try(first, on(kms.ActionDeactivateManagedKey, key.ID)), o.ErrTooMany)
 	control.Vault.DualControl = new(false)
 	ask(f.manager, control)
 }

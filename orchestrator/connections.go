@@ -23,8 +23,8 @@ type connections struct {
 	open map[fsm.ID]*connection
 }
 
-// connection is a connection to a keystore. While the keystore does not work, one key at a time tries it, and the others fail at once with the same error. So
-// a keystore that hangs holds up the keys of other keystores only until its first call times out.
+// connection is a connection to a keystore. While the keystore does not work, one key at a time tries it, and the others fail at once with the same error. Keys
+// also fail at once while ConcurrentTurns others wait for the keystore. So one that hangs holds up the keys of other keystores for at most slowTurn.
 type connection struct {
 	store    keystore.Keystore
 	edition  uint64 // of the keystore's record, which may get new credentials
@@ -32,6 +32,7 @@ type connection struct {
 	lastUsed time.Time // guarded by connections.mu
 
 	mu       sync.Mutex
+	calls    int   // how many keys wait for the keystore
 	failure  error // nil: the keystore works
 	failedAt time.Time
 	probe    <-chan struct{} // while a key tries the keystore again: closed when it has its result, or after probePatience
@@ -96,6 +97,10 @@ func (d *distributor) withKeystore(ctx context.Context, k *Keystore, use func(co
 		return err
 	}
 	defer c.users.Done()
+	defer c.count(-1)
+	if c.count(+1) > ConcurrentTurns {
+		return errors.New("the keystore is too slow: other keys are still waiting for its answers")
+	}
 	endProbe, err := c.admit()
 	if err != nil {
 		return err
@@ -113,6 +118,14 @@ func (d *distributor) withKeystore(ctx context.Context, k *Keystore, use func(co
 		endProbe()
 	}
 	return err
+}
+
+// count changes the number of keys that wait for the keystore, and returns it.
+func (c *connection) count(change int) int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.calls += change
+	return c.calls
 }
 
 // admit returns the last error of a keystore that does not work, unless the caller is to try it again. endProbe is then not nil.

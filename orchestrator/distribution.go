@@ -24,6 +24,9 @@ const (
 	lastRetry  = 5 * time.Minute
 )
 
+// slowTurn is the time after which a turn no longer counts for ConcurrentTurns, so that a slow keystore does not hold up the keys of others.
+const slowTurn = 5 * time.Second
+
 // turn is one turn of one key with its keystores.
 type turn struct {
 	*distributor
@@ -48,6 +51,7 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 	}
 	endTurn := sync.OnceFunc(func() { <-d.turns })
 	defer endTurn()
+	defer time.AfterFunc(slowTurn, endTurn).Stop()
 	t := &turn{distributor: d, visited: map[fsm.ID]bool{}}
 	err := d.own(ctx, false, func(c *call) (err error) {
 		if t.key, err = load[Key](c, id); err != nil {
@@ -166,7 +170,7 @@ func (held *Copy) recordFailure(now fsm.Time, err error) {
 // describe returns how a keystore should have the key.
 func (t *turn) describe(ctx context.Context, held *Copy, inUse uint32) keystore.Key {
 	k := t.key
-	want := keystore.Key{ID: kms.FormatID(k.ID), Name: held.Name, Bits: k.Bits, InUse: inUse, Memo: held.Memo}
+	want := keystore.Key{ID: kms.FormatID(k.ID), Name: held.Name, Bits: k.Bits, InUse: inUse, Memo: held.Memo, IsDestroyed: k.State == Destroyed}
 	for i, v := range k.Versions {
 		version := keystore.Version{Number: uint32(i + 1), Check: v.Check}
 		switch {

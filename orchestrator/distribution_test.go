@@ -2,7 +2,10 @@ package orchestrator_test
 
 import (
 	"context"
-	"errors"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
 	"time"
 
@@ -144,7 +147,7 @@ func TestAChangeDuringATurnIsNotLost(t *testing.T) {
 func TestAKeystoreIsDeletedWithEachMode(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
-	for mode, want := range map[o.Mode]kms.State{o.ModeDisconnect: kms.Active, o.ModeDeactivate: kms.Suspended, o.ModeDestroy: 0} {
+	for mode, want := range map[o.Mode]kms.State{o.ModeDisconnect: kms.Active, o.ModeDeactivate: kms.Suspended, o.ModeDestroy: kms.Destroyed} {
 		remove := on(kms.ActionDeleteKeystore, f.addKeystore(string(mode), internal).ID)
 		key := f.keyIn(string(mode), o.Active)
 		wantError(t, f.try(f.manager, remove), o.ErrInUse)
@@ -155,8 +158,15 @@ func TestAKeystoreIsDeletedWithEachMode(t *testing.T) {
 		if left := f.must(remove).Keystore; left != nil {
 			t.Fatalf("%s: the keystore is still there: %+v", mode, left)
 		}
-		if root, err := f.rootKey(key); root.State != want || err != nil && !errors.Is(err, kms.ErrKeyNotFound) {
+		if root, err := f.kms.Metadata(t.Context(), f.manager, key.Copies[0].ID); root.State != want || err != nil {
 			t.Errorf("%s: the root key has the state %d, error %v", mode, root.State, err)
+		}
+		f.must(o.Request{Action: kms.ActionCreateKeystore, ID: f.vault, Name: new(string(mode)), Keystore: o.KeystoreFields{
+			Type: internal.Type, Variant: internal.Variant, Groups: &[]string{string(mode)},
+		}})
+		f.advance(time.Minute)
+		if held := f.must(on(kms.ActionAlignManagedKey, key.ID)).Key.Copies[0]; !held.InSync || held.ID != key.Copies[0].ID {
+			t.Errorf("%s: a new keystore does not have the old root key, but %+v", mode, held)
 		}
 	}
 }
@@ -206,5 +216,50 @@ func TestKeysAreCheckedWhenTheirKeystoreMoves(t *testing.T) {
 	f.waitForKey(key.ID, "the check", func(k *o.Key) bool { return k.Copies[0].NeedsSync })
 	if synced := f.must(on(kms.ActionSyncManagedKey, key.ID)).Key; !synced.InSync() {
 		t.Errorf("after a sync the copies are %+v", synced.Copies)
+	}
+}
+
+func TestAKeystoreThatHangsDoesNotHoldUpOthers(t *testing.T) {
+	t.Parallel()
+	waiting := make(chan struct{}, 1000)
+	hanging := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_, _ = io.Copy(io.Discard, r.Body) // only then the server notices that the client has left
+		if strings.HasSuffix(r.Header.Get("X-Amz-Target"), ".DescribeKey") {
+			waiting <- struct{}{}
+			<-r.Context().Done()
+		}
+		_, _ = io.WriteString(w, `{"Aliases":[]}`)
+	}))
+	t.Cleanup(hanging.Close)
+	f := newFixture(t)
+	f.addKeystore("internal", internal)
+	f.addKeystore("hanging", aws(&localkms.Server{URL: hanging.URL}))
+	for range 2 * o.ConcurrentTurns {
+		activate := on(kms.ActionActivateManagedKey, f.keyIn("hanging", o.PreActivation).ID)
+		activate.NoWait = true
+		f.must(activate)
+	}
+	for range o.ConcurrentTurns {
+		<-waiting
+	}
+	start := time.Now()
+	if f.keyIn("internal", o.Active); time.Since(start) > 30*time.Second {
+		t.Errorf("another keystore has waited for %v", time.Since(start))
+	}
+}
+
+func TestAnInternalKeystoreHasOnlyTheKeysOfItsKeyRing(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	remove := on(kms.ActionDeleteKeystore, f.addKeystore("internal", internal).ID)
+	remove.Keystore.Mode = o.ModeDisconnect
+	key := f.keyIn("internal", o.Active)
+	f.must(remove)
+	f.check(f.kms.CreateKeyRing(t.Context(), f.manager, "other"))
+	other := internal
+	other.KeyRing, other.Groups = new("other"), &[]string{"internal"}
+	f.must(o.Request{Action: kms.ActionCreateKeystore, ID: f.vault, Name: new("other"), Keystore: other})
+	if held := f.must(on(kms.ActionAlignManagedKey, key.ID)).Key.Copies[0]; held.Status != keystore.StatusWrongKey {
+		t.Errorf("the copy is %+v", held)
 	}
 }

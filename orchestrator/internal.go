@@ -1,6 +1,7 @@
 package orchestrator
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/rsa"
@@ -71,9 +72,9 @@ func materialID(key keystore.Key, version uint32) fsm.ID {
 
 // findInternalKey returns the id that the root key of a managed key has or will get, and its record, which is empty if there is none. The id of a purged key is
 // never used again, so each purge leads to the next id.
-func (c *call) findInternalKey(managedKey, name string) (fsm.ID, fsm.Key, error) {
+func (c *call) findInternalKey(managedKey, keyRing, name string) (fsm.ID, fsm.Key, error) {
 	for purges := 0; ; purges++ {
-		id := derivedID("managed-root-key", managedKey, name, purges)
+		id := derivedID("managed-root-key", managedKey, cmp.Or(keyRing, kms.DefaultKeyRing), name, purges)
 		key, err := c.Key(kms.FormatID(id))
 		if !errors.Is(err, kms.ErrKeyNotFound) {
 			return id, key, err
@@ -123,7 +124,7 @@ func (s internalKeystore) Apply(ctx context.Context, want keystore.Key) (h keyst
 
 // compare returns what the cluster has of a key, and the next step that brings it in sync. next is nil if it is in sync, or if a foreign key is in the way.
 func (s internalKeystore) compare(c *call, want keystore.Key) (h keystore.Holding, next func() (fsm.Key, error), err error) {
-	id, key, err := c.findInternalKey(want.ID, want.Name)
+	id, key, err := c.findInternalKey(want.ID, s.keyRing, want.Name)
 	if err != nil {
 		return h, nil, err
 	}
@@ -138,7 +139,7 @@ func (s internalKeystore) compare(c *call, want keystore.Key) (h keystore.Holdin
 		return func() (fsm.Key, error) { return c.SetState(key, state) }
 	}
 	switch state := want.Current().State; {
-	case state == keystore.Absent && exists:
+	case state == keystore.Absent && exists && (!isDeleted || want.IsDestroyed):
 		h.Detail, next = "the keystore still has the key", set(kms.Destroyed)
 	case state == keystore.Inactive && key.State == kms.Active:
 		h.Detail, next = "the key is enabled in the keystore", set(kms.Suspended)

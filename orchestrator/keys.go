@@ -241,7 +241,7 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 		if held.Removed {
 			p.note("deactivated in keystore %q", store.Name)
 		} else {
-			p.note("to keystore %q", store.Name)
+			p.note("to keystore %q as %q", store.Name, held.Name)
 		}
 		c.distributeActivation(k, held)
 	}

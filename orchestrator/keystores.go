@@ -192,10 +192,18 @@ func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials) (er
 	return err
 }
 
-// pingTimeout is how long a call waits for a keystore.
-const pingTimeout = 10 * time.Second
+const (
+	pingTimeout     = 10 * time.Second // how long a call waits for a keystore
+	concurrentPings = 4                // how many calls do that at the same time, since each answer can take much memory
+)
 
 func (s *Service) ping(ctx context.Context, connection keystore.Connection, credentials keystore.Credentials) error {
+	select {
+	case s.pings <- struct{}{}:
+		defer func() { <-s.pings }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 	store, err := s.open(connection, credentials)
 	if err != nil {
 		return err

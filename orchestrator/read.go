@@ -188,7 +188,7 @@ func (s *Service) Resources(ctx context.Context, caller kms.Caller, keys ...*Key
 				if !held.Store.Connection.IsInternal() || !c.Allows(kms.ActionListVaults, k.Vault) {
 					continue
 				}
-				_, key, err := c.findInternalKey(kms.FormatID(k.ID), held.Name)
+				_, key, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
 				if err != nil {
 					return err
 				}

@@ -44,8 +44,9 @@ type Config struct {
 
 // Service manages the vaults of one instance. Its methods are safe for concurrent use.
 type Service struct {
-	cfg  Config
-	wake chan struct{} // has a value if a call on this node has made work for Run
+	cfg   Config
+	pings chan struct{} // has a value for each call that waits for a keystore
+	wake  chan struct{} // has a value if a call on this node has made work for Run
 }
 
 // New returns a Service, or an error if a required field of c is missing.
@@ -61,7 +62,7 @@ func New(c Config) (*Service, error) {
 	if c.Logger == nil {
 		c.Logger = hclog.NewNullLogger()
 	}
-	return &Service{c, make(chan struct{}, 1)}, nil
+	return &Service{cfg: c, pings: make(chan struct{}, concurrentPings), wake: make(chan struct{}, 1)}, nil
 }
 
 // DestroyAfter returns how long after its deactivation a key can be destroyed at the earliest.
@@ -83,13 +84,14 @@ var (
 
 // Limits.
 const (
-	MaxVaults    = 1000
-	MaxKeystores = 100    // in a vault
-	MaxTemplates = 1000   // in a vault
-	MaxKeys      = 50_000 // in a vault. A list reads all of them
-	MaxApprovals = 100    // in a vault
-	MaxVersions  = 250    // of a key
-	MaxCopies    = 16     // keystores of a key
+	MaxVaults       = 1000
+	MaxKeystores    = 100    // in a vault
+	MaxTemplates    = 1000   // in a vault
+	MaxKeys         = 50_000 // in a vault. A list reads all of them
+	MaxApprovals    = 1000   // in a vault
+	MaxOwnApprovals = 100    // in a vault, of one user. So nobody can keep others from asking
+	MaxVersions     = 250    // of a key
+	MaxCopies       = 16     // keystores of a key
 )
 
 // call is one call of a method of Service, or one step of Run.

@@ -9,7 +9,7 @@ var kmsHints = map[string]string{
 	"API_KEY_NOT_FOUND_ERR": HintLostAPIKeys,
 	"KEY_DELETED_ERR":       "`tumbler kms key restore KEY` restores a key within 30 days of its deletion.",
 	"KEY_ACTION_INVALID_STATE_ERR": "`tumbler kms key show KEY` shows the key's state and policies.\n" +
-		"A suspended key needs `tumbler kms key enable KEY`, and a destroyed one\n`tumbler kms key restore KEY`.",
+		"A suspended key needs `tumbler kms key enable KEY`, and a destroyed one\n`tumbler kms key restore KEY`. For the copy of a managed key, use\n`tumbler key activate KEY`.",
 	"KEY_MATERIAL_MISMATCH_ERR": "Check the file of --import, and --import-encoding if it is hex or base64.\nTo restore a deleted key, you can omit --import.",
 	"KEY_PAYLOAD_REQ_ERR":       "Give the new key material with --import FILE.",
 

@@ -52,7 +52,7 @@ func keyVerbs() []verb {
 		{"destroy KEY", "Destroy a key in its vault and its keystores, forever",
 			"The key must be pre-active, or deactivated for some time: 4 hours, unless the nodes' configuration has another.",
 			examples("orders"), flags(command.YesFlag("destroy the key")),
-			keys.do(client.ActionDestroy, "destroyed", "Destroy %s, with all its versions?\nWhat it has encrypted is lost. This cannot be undone.")},
+			keys.do(client.ActionDestroy, "destroyed", "Destroy %s, with all its versions?\nWhat it has encrypted is lost. This cannot be undone in the vault.\nAnother service may keep its deleted copy for 30 days.")},
 		{"delete KEY", "Remove a destroyed key from its vault", "This frees its name.", examples("orders"), flags(command.YesFlag("delete the key")), keys.delete},
 		{"rotate KEY", "Give a key a new version", "The new version is in use once every keystore has it.", examples("orders"), nil, keys.do(client.ActionRotate, "given a new version", "")},
 		{"align KEY", "Give a key the keystores and the schedule of its template", "The key is deactivated in a keystore that the template no longer selects.",
