@@ -230,7 +230,13 @@ func (g *GroupedCommand) UnmarshalCBOR(data []byte) error {
 	if g.Command == nil || !CanGroup(g.Command) {
 		return fmt.Errorf("command %d cannot be part of a group", raw.Number)
 	}
-	return decMode.Unmarshal(raw.Payload, g.Command)
+	if err := decMode.Unmarshal(raw.Payload, g.Command); err != nil {
+		return err
+	}
+	if !CanGroup(g.Command) {
+		return fmt.Errorf("command %d is too large for a group", raw.Number)
+	}
+	return nil
 }
 
 // tx applies one command. It reads the state that all earlier entries left, and collects the changes. If the command is rejected, tx is dropped together with
