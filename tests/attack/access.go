@@ -52,11 +52,11 @@ func makeForbiddenCalls(role kms.Role, oneKey bool) func(context.Context, *targe
 			if role.Allows(c.Action) && (!oneKey || c.Action.Scope() == kms.ScopeAny) {
 				continue
 			}
-			body := "{}"
-			if c.Method != http.MethodPost || c.Action == kms.ActionRestore {
-				body = "" // with a body the call would fail before the node checks the role
+			body, isSpecial := validBodies[c.Action]
+			if !isSpecial && c.Method == http.MethodPost {
+				body = "{}"
 			}
-			path := strings.NewReplacer("{key}", t.secretKeyID, "{instance}", t.Instance).Replace(c.Path)
+			path := strings.NewReplacer("{key}", t.secretKeyID, "{instance}", t.Instance, "{alias}", "beyond", "{crn}", someResource).Replace(c.Path)
 			request, err := floodWorker{target: t}.request(ctx, c.Method, limitedRole, path, strings.NewReader(body))
 			if err != nil {
 				return "", err
@@ -73,6 +73,22 @@ func makeForbiddenCalls(role kms.Role, oneKey bool) func(context.Context, *targe
 		return fmt.Sprintf("%d calls are forbidden", rejected), t.checkAuditLog(made.ID, rejected)
 	}
 }
+
+// validBodies has the bodies of the calls with a key that do not take an empty object. A node reads the body before it checks for which key the role is, so an
+// invalid request would not show whether it does that.
+var validBodies = map[kms.Action]string{
+	kms.ActionRestore:             "",
+	kms.ActionSetKeyRing:          `{"keyRingID":"default"}`,
+	kms.ActionSetKeyPolicies:      collectionOf("policy", `{"rotation":{"interval_month":1}}`),
+	kms.ActionCreateRegistration:  collectionOf("registration_input", "{}"),
+	kms.ActionReplaceRegistration: collectionOf("registration_input", "{}"),
+}
+
+func collectionOf(kind, resource string) string {
+	return `{"metadata":{"collectionType":"application/vnd.ibm.kms.` + kind + `+json","collectionTotal":1},"resources":[` + resource + "]}"
+}
+
+const someResource = "crn:v1:tumbler:private:storage:local:a:store:bucket:beyond"
 
 // limitedRole is the key in target.secrets and target.tokens for the API key of makeForbiddenCalls.
 const limitedRole = "beyond"
