@@ -108,7 +108,8 @@ e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tk
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/e2e
 
 conformance: deps ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed (ONLY=quiet/go-client for some)
-	@$(RELEASE) go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
+	@$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-cards-points ./cli/tumbler
+	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
 story: deps cards ## keep keys in four kinds of keystores, while the master key is rotated, nodes are killed, and a keystore is away
 	$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/orchestrator
@@ -133,7 +134,7 @@ lint: ## check the format with gofmt, and run all linters, go vet included
 	if [ -n "$$unformatted" ]; then printf 'not in the format of gofmt:\n%s\n' "$$unformatted" >&2; exit 1; fi
 	lint=$$($(RELEASE) $(GO_TOOL) -n golangci-lint); \
 	$(RELEASE) "$$lint" run ./...; \
-	$(WITH_CARDS) "$$lint" run ./cli/... ./keystore/... ./tests/orchestrator/... ./tests/rotationmodes/... ./tests/softhsm/...
+	$(WITH_CARDS) "$$lint" run ./cli/... ./keystore/... ./orchestrator/... ./tests/orchestrator/... ./tests/rotationmodes/... ./tests/softhsm/...
 
 demo: build ## start a cluster of five nodes, and rotate its master key (KEYS=10000)
 	@$(RELEASE) go run $(TAGS) ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)

@@ -32,6 +32,7 @@ type fixture struct {
 	vault   string
 	stop    func() // stops Service.Run
 	labels  int
+	modules map[string]string
 }
 
 type discardAuditor struct{}
@@ -40,7 +41,13 @@ func (discardAuditor) Record(context.Context, kms.Event) error { return nil }
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	f := &fixture{t: t, cluster: testcluster.New(t, testcluster.Options{})}
+	return newFixtureWith(t, nil)
+}
+
+// newFixtureWith returns a fixture whose nodes know these PKCS #11 modules.
+func newFixtureWith(t *testing.T, modules map[string]string) *fixture {
+	t.Helper()
+	f := &fixture{t: t, modules: modules, cluster: testcluster.New(t, testcluster.Options{})}
 	f.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(f.ahead.Load())) }
 	f.kms, f.service = f.servicesOf(0)
 	f.stop = f.run(f.service)
@@ -56,7 +63,8 @@ func (f *fixture) servicesOf(index int) (*kms.Service, *o.Service) {
 		Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}, Now: f.cluster.Now, TokenLifetime: 1000 * 24 * time.Hour, RetryTimeout: time.Minute,
 	})
 	f.check(err)
-	service, err := o.New(o.Config{KMS: keys, Node: uint32(index + 1), Open: external.Opener(external.Settings{PlainHTTPOnLoopback: true}), Wait: time.Minute, Lease: time.Minute})
+	open := external.Opener(external.Settings{PlainHTTPOnLoopback: true, PKCS11Modules: f.modules})
+	service, err := o.New(o.Config{KMS: keys, Node: uint32(index + 1), Open: open, Wait: time.Minute, Lease: time.Minute})
 	f.check(err)
 	return keys, service
 }

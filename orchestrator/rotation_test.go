@@ -14,9 +14,14 @@ import (
 	"tumbler/tests/localkms"
 )
 
-// TestOperationsDuringAMasterKeyRotation tries each operation on a key in each state and kind of keystore, while keys are rewrapped under each policy.
 func TestOperationsDuringAMasterKeyRotation(t *testing.T) {
 	t.Parallel()
+	newFixture(t).tryOperationsDuringRotations(map[string]o.KeystoreFields{"internal": internal, "aws": aws(localkms.New(t)), "other": newOtherCluster(t).fields})
+}
+
+// tryOperationsDuringRotations tries each operation on a key in each state and in each of the keystores, while keys are rewrapped under each policy.
+func (f *fixture) tryOperationsDuringRotations(stores map[string]o.KeystoreFields) {
+	t := f.t
 	const create = kms.ActionCreateManagedKey
 	after := map[kms.Action]map[o.State]o.State{ // the state after each operation, by the state before. In other states the operation is refused
 		create:                         {o.PreActivation: o.PreActivation, o.Active: o.Active},
@@ -29,8 +34,6 @@ func TestOperationsDuringAMasterKeyRotation(t *testing.T) {
 	statusOf := map[o.State]keystore.Status{
 		o.PreActivation: keystore.StatusNotPresent, o.Active: keystore.StatusActive, o.Deactivated: keystore.StatusNotActive, o.Destroyed: keystore.StatusNotPresent,
 	}
-	f := newFixture(t)
-	stores := map[string]o.KeystoreFields{"internal": internal, "aws": aws(localkms.New(t)), "other": newOtherCluster(t).fields}
 	for name, fields := range stores {
 		f.addKeystore(name, fields)
 		active := on(kms.ActionUpdateTemplate, f.addTemplate(name+" active", o.Target{Type: fields.Type, Group: name}).ID)
@@ -103,7 +106,8 @@ func TestOperationsDuringAMasterKeyRotation(t *testing.T) {
 			f.check(errorOf(f.kms.Wrap(t.Context(), f.manager, key.Name, nil, nil)))
 		}
 		if isRestricted {
-			if f.must(newVault); len(flagged) != 3 {
+			f.must(newVault)
+			if _, hasInternal := stores["internal"]; hasInternal && len(flagged) != 3 {
 				t.Errorf("%d keys were flagged, want 3", len(flagged))
 			}
 		}

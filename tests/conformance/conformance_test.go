@@ -1,7 +1,8 @@
 // Package conformance_test calls a cluster of five nodes with the clients of the published service, and as the programs of docs/programs do. Each check runs
 // twice: on a quiet cluster, and while the master key is rotated and the leader is killed. No check repeats a call that has failed: only the clients do.
 //
-// `make conformance` runs it, and prints a line for each check. `make conformance ONLY=quiet/go-client/Wrap` runs some.
+// `make conformance` runs it, and prints a line for each check. `make conformance ONLY=quiet/go-client/Wrap` runs some. The nodes run the build with
+// smart cards, since one keystore is a PKCS #11 token.
 package conformance_test
 
 import (
@@ -22,6 +23,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/tests/harness"
+	"tumbler/tests/softhsm"
 )
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
@@ -37,7 +39,8 @@ const (
 
 func TestConformance(t *testing.T) {
 	harness.SkipUnderRaceDetector(t, "conformance")
-	c := harness.NewCluster(t, 3, 2, harness.Configuration(shortTimes+"\nkeystores: {plain_http_on_loopback: true}"))
+	keystores := fmt.Sprintf("\nkeystores: {plain_http_on_loopback: true, pkcs11_modules: {%s: %q}}", tokenModule, softhsm.New(t, tokenLabel).Module)
+	c := harness.NewCluster(t, 3, 2, harness.Configuration(shortTimes+keystores))
 	http.DefaultTransport = c.Transport() // the published Go client gets its tokens through it
 	kp.RetryWaitMax = time.Second
 	s := &suite{cluster: c, admin: c.Admin(calledNode)}

@@ -18,10 +18,11 @@ import (
 
 // otherUKOChecks returns the checks of /api/v4 that are not about one method of the SDK. It starts the keystores that they need.
 func otherUKOChecks(t *testing.T) map[string]func(*uko) {
-	second, aws := harness.NewCluster(t, 1, 1), localkms.New(t)
+	second, aws, steadyAWS := harness.NewCluster(t, 1, 1), localkms.New(t), localkms.New(t) // useAWS stops its server
 	return map[string]func(*uko){
 		"second-cluster": func(u *uko) { u.useSecondCluster(second) }, "aws": func(u *uko) { u.useAWS(aws) },
-		"settings": (*uko).useSettings, "refusals": (*uko).isRefusedByName, "roles-and-dual-control": (*uko).useDualControl, "cluster": (*uko).readCluster,
+		"all-kinds-of-keystores": func(u *uko) { u.useAllKinds(second, steadyAWS) },
+		"settings":               (*uko).useSettings, "refusals": (*uko).isRefusedByName, "roles-and-dual-control": (*uko).useDualControl, "cluster": (*uko).readCluster,
 	}
 }
 
@@ -101,8 +102,7 @@ func (u *uko) isRefusedByName() {
 	for name, query := range map[string]string{"limit": "1001", "sort": "colour", "colour": "red", "state": "asleep", "created_at": "today"} {
 		u.refused(u.send(u.sdk, "GET", "managed_keys?"+name+"="+query, nil), status, "BAD_QUERY_PARAM_ERR", name)
 	}
-	// The program of this test cannot load a module, or has none in its configuration. The test of the whole story uses a token.
-	token := object{"vault": u.vault(), "name": "token", "type": "pkcs11", "pkcs11_module": "soft", "pkcs11_token": "a", "pkcs11_pin": "1234"}
+	token := object{"vault": u.vault(), "name": "token", "type": "pkcs11", "pkcs11_module": "unknown", "pkcs11_token": "a", "pkcs11_pin": "1234"}
 	u.refused(u.send(u.sdk, "POST", "keystores", token), http.StatusUnprocessableEntity, "KEYSTORE_CONNECTION_ERR", "")
 }
 

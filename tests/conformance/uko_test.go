@@ -55,7 +55,7 @@ func ukoChecks(t *testing.T, e *env) (checks []check) {
 	document := must(legacy.NewRouter(must(openapi3.NewLoader().LoadFromData(must(io.ReadAll(answer.Body)))))) // this also validates the document
 	add := func(name, caller string, run func(*uko)) {
 		checks = append(checks, check{name: name, run: func(e *env) {
-			u := &uko{env: e, document: document, caller: caller}
+			u := &uko{env: e, document: document, caller: caller, methods: map[string]bool{}}
 			u.sdk = u.newSDK(e.apiKey)
 			run(u)
 			require.True(e, u.called, "the check did not call its method")
@@ -83,6 +83,8 @@ type uko struct {
 	caller string // the function that must send a request
 	called bool
 
+	methods map[string]bool // the methods of the SDK that have sent a request
+
 	vaultID string // see vault
 }
 
@@ -95,7 +97,12 @@ func (u *uko) newSDK(apiKey string) *ukov4.UkoV4 {
 
 // RoundTrip sends a request, and fails the check unless the served OpenAPI document describes the answer. It must also describe a request that is not refused.
 func (u *uko) RoundTrip(request *http.Request) (*http.Response, error) {
-	u.called = u.called || strings.Contains(string(debug.Stack()), u.caller)
+	stack := string(debug.Stack())
+	u.called = u.called || strings.Contains(stack, u.caller)
+	if _, frame, found := strings.Cut(stack, "ukov4.(*UkoV4)."); found {
+		method, _, _ := strings.Cut(frame, "WithContext(")
+		u.methods[method] = true
+	}
 	request, seen := request.Clone(u.ctx), request.Clone(u.ctx)
 	if request.Body != nil {
 		body := must(io.ReadAll(request.Body))
