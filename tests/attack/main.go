@@ -209,6 +209,15 @@ func claims() []claim {
 			{name: "somebody with an invitation answers a caller in the place of a node", shouldSucceed: true, try: poseWithInvitation},
 		}},
 		{"an API key", apiKeys},
+		{"the role VaultAdministrator", []attempt{
+			{name: "a vault administrator adds an own keystore, and gets a new key", shouldSucceed: true, try: inVault((*attackedVault).administratorGetsKey)},
+			{name: "a vault administrator adds an own keystore alone, in spite of dual control", try: inVault((*attackedVault).administratorEvadesDualControl)},
+		}},
+		{"control of an external keystore", []attempt{
+			{name: "a hostile keystore keeps a key that is to be destroyed", shouldSucceed: true, try: inVault((*attackedVault).keystoreKeepsKey)},
+			{name: "a hostile keystore holds up the rotation of a key", shouldSucceed: true, try: inVault((*attackedVault).keystoreHoldsUpRotation)},
+			{name: "a hostile keystore looks for another key of its vault", try: inVault((*attackedVault).keystoreLooksForOtherKey)},
+		}},
 		{"the cookie of somebody who has signed in to the web pages", cookieAttempts()},
 		{"control of the OpenID provider, if people sign in with one", []attempt{
 			{name: "somebody who controls the OpenID provider signs in under another name", shouldSucceed: true, try: useProvider},
