@@ -154,6 +154,9 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 			return errors.Join(err, context.Cause(ctx))
 		}
 	}
+	if r.out.ManagedKeys == 0 {
+		return errors.New("no client could create a managed key, so the vaults were not checked")
+	}
 	return nil
 }
 

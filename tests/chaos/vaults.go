@@ -156,6 +156,12 @@ func (k *managedKey) learn(answer client.ManagedKey, err error) error {
 	return nil
 }
 
+// rotate asks for a new version, and waits for the keystore.
+func (c *vaultCaller) rotate(ctx context.Context, k *managedKey) error {
+	k.rotations++
+	return k.learn(c.kms.ManagedKeys().Do(ctx, k.id, client.ActionRotate, client.ChangeOptions{}))
+}
+
 func (c *vaultCaller) sync(ctx context.Context, k *managedKey) error {
 	if _, err := c.kms.SyncManagedKey(ctx, k.id); err != nil {
 		return err
@@ -178,9 +184,20 @@ func (c *vaultCaller) wrap(ctx context.Context, k *managedKey) error {
 // checkManagedKeys checks the managed keys of all clients. The clients must be paused, and no master key rotation may be in progress.
 func (r *run) checkManagedKeys(ctx context.Context) error {
 	r.out.ManagedKeys, r.out.ManagedVersions = 0, 0
+	hasKEK := map[string]bool{} // by the id of the vault
 	for _, c := range r.workload.vaultCallers {
 		for _, k := range c.keys {
-			if err := r.retryUnanswered(ctx, func(ctx context.Context) error { return c.verify(ctx, k) }); err != nil {
+			try := func(step func(context.Context, *managedKey) error) error {
+				return r.retryUnanswered(ctx, func(ctx context.Context) error { return step(ctx, k) })
+			}
+			err := try(c.verify)
+			// A key that is in sync needs no KEK. So one key of each vault gets a new version, which the KEK must encrypt, and decrypt for the keystore.
+			if err == nil && !hasKEK[k.vault] && k.id != "" && k.rotations < maxRotations {
+				if hasKEK[k.vault], err = true, try(c.rotate); err == nil {
+					err = try(c.verify)
+				}
+			}
+			if err != nil {
 				r.out.Lost++
 				return fmt.Errorf("managed key %s: %w", k.label, err)
 			}
@@ -195,7 +212,8 @@ func (r *run) checkManagedKeys(ctx context.Context) error {
 func (c *vaultCaller) verify(ctx context.Context, k *managedKey) error {
 	ctx, cancel := context.WithTimeout(ctx, 4*callTimeout)
 	defer cancel()
-	found, err := c.kms.ManagedKeys().List(ctx, url.Values{"vault.id": {k.vault}, "label": {k.label}})
+	found, err := c.kms.ManagedKeys().List(ctx, url.Values{"vault.id": {k.vault}}) // the filter "label" uses an index, which never has a label twice
+	found = slices.DeleteFunc(found, func(other client.ManagedKey) bool { return other.Label != k.label })
 	switch {
 	case err != nil, len(found) == 0 && k.id == "": // a key whose creation got no answer may exist or not
 		return err
