@@ -26,13 +26,8 @@ type managedVersion struct {
 	State  orchestrator.State
 }
 
-// isOutOfSync reports whether a copy needs attention. A change that is on its way, and has not failed, does not.
-func isOutOfSync(held orchestrator.Copy) bool {
-	return held.Failures > 0 || !held.InSync && !held.Pending
-}
-
-// IsOutOfSync is isOutOfSync for templates.
-func (*vaultPage) IsOutOfSync(held orchestrator.Copy) bool { return isOutOfSync(held) }
+// isOutOfSync is also true while a change is on its way to the keystore, as in /api/v4.
+func isOutOfSync(held orchestrator.Copy) bool { return !held.InSync }
 
 // Sentence is sentence for templates.
 func (*vaultPage) Sentence(text string) string { return sentence(text) }
@@ -79,12 +74,9 @@ func (p *vaultPage) describeManagedKey() {
 		orchestrator.Destroyed:     "Its material is gone for good.",
 	}[k.State]
 	wrong := slices.DeleteFunc(slices.Clone(k.Copies), func(held orchestrator.Copy) bool { return !isOutOfSync(held) })
-	switch {
-	case len(wrong) > 0:
+	if len(wrong) > 0 {
 		p.Headline = k.Name + " is out of sync in " + byNumber(len(wrong), wrong[0].Store.Name, words(len(wrong), "keystore"))
-		p.Text = describeCopy(wrong[0]) + cmp.Or(when(wrong[0].Pending, " Tumbler tries again by itself."), " This stays so until somebody syncs the key.")
-	case !k.InSync():
-		p.Headline, p.Text = k.Name+" is being synced", "A change has not reached every keystore yet. Load the page again to see how far it is."
+		p.Text = describeCopy(wrong[0]) + cmp.Or(when(wrong[0].Pending, " Tumbler keeps trying by itself. Load the page again to see how far it is."), " This stays so until somebody syncs the key.")
 	}
 	if k.IsRotating() {
 		p.Text += fmt.Sprintf(" Version %d is in use until every keystore has version %d.", k.InUse, len(k.Versions))
@@ -111,7 +103,7 @@ func (p *vaultPage) addManagedKeyActions() {
 		remove = p.addFor(&k.Entry, "delete-managed", cmp.Or(when(destroyed == "", "Destroy the key first."), when(!k.InSync(), "A keystore may still have the key. Sync it first.")))
 	)
 	switch {
-	case slices.ContainsFunc(k.Copies, isOutOfSync):
+	case !k.InSync():
 		p.Main = sync
 	case destroyed != "":
 		p.Main = remove

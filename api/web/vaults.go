@@ -174,14 +174,12 @@ func (s *Server) showVault(w http.ResponseWriter, r *request) error {
 // describeVault writes the headline. It reports whether no key is out of sync.
 func (p *vaultPage) describeVault(keys []*orchestrator.Key) bool {
 	var example string
-	var wrong, syncing int
+	var wrong int
 	for _, k := range keys {
 		if i := slices.IndexFunc(k.Copies, isOutOfSync); i >= 0 {
 			if wrong++; wrong == 1 {
 				example = k.Name + " in " + describeCopy(k.Copies[i])
 			}
-		} else if !k.InSync() {
-			syncing++
 		}
 	}
 	some := func(n int, state string) string {
@@ -195,9 +193,7 @@ func (p *vaultPage) describeVault(keys []*orchestrator.Key) bool {
 		p.Headline, p.Text = p.Vault.Name+" has no keys yet", "A key needs a keystore, and a template that selects the keystore."
 	case wrong > 0:
 		p.Headline = some(wrong, "out of sync")
-		p.Text = byNumber(wrong, "It is ", "The first is ") + example + when(syncing == 0 && wrong < len(keys), " Every other key is the same in all its keystores.")
-	case syncing > 0:
-		p.Headline, p.Text = some(syncing, "being synced"), "This continues by itself. Load the page again to see how far it is."
+		p.Text = byNumber(wrong, "It is ", "The first is ") + example + when(wrong < len(keys), " Every other key is the same in all its keystores.")
 	default:
 		p.Headline, p.Text = some(len(keys), "in sync"), "Every key was the same in all its keystores at its last check."
 	}
@@ -214,7 +210,7 @@ func (p *vaultPage) chooseKeys(keys []*orchestrator.Key) {
 	p.Filters = []filter{{"All", link(false, ""), !p.OutOfSync}, {"Out of sync", link(true, ""), p.OutOfSync}}
 	search, after := strings.ToLower(p.Search), query.Get("after")
 	keys = slices.DeleteFunc(keys, func(k *orchestrator.Key) bool {
-		return !strings.Contains(strings.ToLower(k.Name), search) || p.OutOfSync && !slices.ContainsFunc(k.Copies, isOutOfSync)
+		return !strings.Contains(strings.ToLower(k.Name), search) || p.OutOfSync && k.InSync()
 	})
 	slices.SortFunc(keys, func(a, b *orchestrator.Key) int { return strings.Compare(a.Name, b.Name) })
 	first, _ := slices.BinarySearchFunc(keys, after+"\x00", func(k *orchestrator.Key, name string) int { return strings.Compare(k.Name, name) })

@@ -11,10 +11,12 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/api/web"
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
 	"tumbler/keystore"
 	"tumbler/kms"
+	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
 )
 
@@ -27,11 +29,17 @@ func newVault(t *testing.T) (s *testServer, b *browser, vault string) {
 	var worker sync.WaitGroup
 	worker.Go(func() { s.vaults.Run(ctx, func() bool { return true }) })
 	t.Cleanup(func() { stop(); worker.Wait() })
+	return s, b, b.createVault(t)
+}
+
+// createVault creates the vault of newVault, and returns its path.
+func (b *browser) createVault(t *testing.T) string {
+	t.Helper()
 	p := b.send(b.get("/ui/vaults"), "/vaults", "name", "Payments")
 	p.want(t, "Payments has no keys yet", disabled("create-managed", "Add a keystore first."))
 	b.send(b.get(p.path+"/keystores"), "/internal", "name", "Here").want(t, "Here works", "this cluster, key ring default")
 	b.send(b.get(p.path+"/templates"), "/templates", "name", "Standard").want(t, "Standard is the template of no keys")
-	return s, b, p.path
+	return p.path
 }
 
 // follow opens the first link with this text.
@@ -78,6 +86,19 @@ func TestLifeOfAManagedKey(t *testing.T) {
 	b.send(b.get(template.path), "/delete").want(t, "Payments has no templates")
 	b.send(b.follow(b.get(vault+"/keystores"), "Here"), "/delete", "confirm", "Here").want(t, "Payments has no keystores")
 	b.send(b.get(vault+"/settings"), "/delete").want(t, "No vaults")
+}
+
+// TestAPendingCopyIsOutOfSync checks that the pages count as /api/v4 does. No node distributes keys in it.
+func TestAPendingCopyIsOutOfSync(t *testing.T) {
+	b := newTestServer(t, testcluster.Options{}, func(c *web.Config) {
+		var err error
+		if c.Orchestrator, err = orchestrator.New(orchestrator.Config{KMS: c.Service, Node: 1, Open: new(testServer).openKeystore, Wait: 1}); err != nil {
+			t.Fatal(err)
+		}
+	}).signInAs(kms.RoleManager)
+	vault := b.createVault(t)
+	b.send(b.get(vault), "/keys", "name", "orders").want(t, "orders is out of sync in Here", "has not reached the keystore yet", "keeps trying by itself")
+	b.get(vault+"?show=out-of-sync").want(t, "The key in Payments is out of sync", ">orders<", `<span class="tag">Out of sync`)
 }
 
 // TestMatrixOfAVault pages through keys, finds the one that is out of sync, and syncs it.
