@@ -2,7 +2,8 @@
 //
 // Scripts for `ibmcloud tke` must continue to work, so the commands of Trusted Key Entry keep their prompts, messages and tables. Each prompt
 // can also be answered by a flag, a file or an environment variable, but a password never by a flag. Each command takes --output json. The exit
-// code is 0 for success, 1 for a failure, whose first line is FAILED, and 2 for wrong usage.
+// code is 0 for success, 1 for a failure, whose first line is FAILED, and 2 for wrong usage. A change that waits for a second user also ends
+// with 1, and its first line is WAITING FOR APPROVAL.
 //
 // Orders are created and signed on the workstation of an administrator. A node never gets a signature key, and cannot choose which crypto
 // units an order names: the workstation checks their identities.

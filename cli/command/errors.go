@@ -80,7 +80,8 @@ type JSONError struct {
 }
 
 // PrintError prints an error, and returns the exit code. Standard error gets FAILED and the text. With --output json standard output gets
-// {"error":…} as well.
+// {"error":…} as well. If a change waits for a second user, the first line is WAITING FOR APPROVAL instead. The exit code is still ExitFailed, so that a script
+// does not go on as if the change were made.
 func PrintError(s Streams, err error, asJSON bool) int {
 	if exit := Exit(0); errors.As(err, &exit) {
 		return int(exit)
@@ -89,7 +90,11 @@ func PrintError(s Streams, err error, asJSON bool) int {
 	if asJSON {
 		_ = writeJSON(s.Out, map[string]JSONError{"error": e})
 	}
-	PrintLine(s.Err, "FAILED")
+	if client.PendingApproval(err) != "" {
+		PrintLine(s.Err, "WAITING FOR APPROVAL")
+	} else {
+		PrintLine(s.Err, "FAILED")
+	}
 	if e.ReturnCode != 0 {
 		PrintLine(s.Err, "Error reported by EP11 crypto module.\nReturn code: %d\nReason code: %d", e.ReturnCode, e.ReasonCode)
 		e.Message = "Error message: " + e.Message
@@ -141,6 +146,10 @@ func DescribeError(err error) JSONError {
 		e.Hint = kmsHints[e.Code]
 		if e.Code == "KEY_CREATE_IMPORT_ACCESS_ERR" && strings.Contains(kms.Error(), "without an import token") {
 			e.Hint = hintUseImportToken
+		}
+		if id := client.PendingApproval(err); id != "" {
+			e.Hint = fmt.Sprintf("Nothing is changed yet. Ask another user with the role for this change to run `tumbler vault approve %s`.\n"+
+				"To withdraw the change, run `tumbler vault reject %[1]s`.", ShortID(id))
 		}
 	case errors.As(err, &config):
 		e.Code, e.Hint = "configuration", connectionHint(config.Field)

@@ -69,9 +69,6 @@ func group(s command.Streams, noun, usage, help string, verbs []verb, shared ...
 				if err == nil {
 					err = v.run(&call{i, ctx, kms})
 				}
-				if id := client.PendingApproval(err); id != "" {
-					return fmt.Errorf("%w\nAnother user makes the change with `tumbler vault approve %s`", err, command.ShortID(id))
-				}
 				return err
 			}),
 		})
