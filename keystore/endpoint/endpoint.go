@@ -32,6 +32,9 @@ const (
 	maxURL         = 2048        // bytes
 )
 
+// whereCA tells users how they give a keystore its CA.
+const whereCA = "in the field ca_certificate (--endpoint-ca on the command line)"
+
 // Policy is what the node's configuration says about endpoints.
 type Policy struct {
 	Authorities         *x509.CertPool // verify the endpoints of a keystore that has no CA of its own; nil: those of the system
@@ -88,7 +91,7 @@ type Client struct{ transport *http.Transport }
 func (p Policy) NewClient(ca string) (_ *Client, err error) {
 	if ca != "" {
 		if p.Authorities, err = overload.ParseAuthorities([]byte(ca)); err != nil {
-			return nil, fmt.Errorf("%w: the CA is not a list of certificates in PEM format", keystore.ErrConfiguration)
+			return nil, fmt.Errorf("%w: the CA %s is not a list of certificates in PEM format", keystore.ErrConfiguration, whereCA)
 		}
 	}
 	return &Client{&http.Transport{
@@ -138,7 +141,7 @@ func explain(ctx context.Context, host string, err error) *Error {
 	if errors.Is(err, errForbidden) {
 		kind, detail = keystore.ErrConfiguration, errForbidden.Error()
 	} else if _, is := errors.AsType[*tls.CertificateVerificationError](err); is {
-		kind, detail = keystore.ErrConfiguration, "its certificate has expired, is for another name, or is from an unknown CA: check the endpoint and the CA of the keystore"
+		kind, detail = keystore.ErrConfiguration, "its certificate has expired, is for another name, or is from an unknown CA: check the endpoint, and give its CA "+whereCA
 	} else if _, is := errors.AsType[tls.RecordHeaderError](err); is {
 		kind, detail = keystore.ErrConfiguration, "it does not use TLS: check the endpoint"
 	} else if _, is := errors.AsType[*net.DNSError](err); is {
