@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"errors"
 	"slices"
 )
@@ -68,6 +69,13 @@ func (r *VaultRecord) indexKeys() [][]byte {
 		keys = append(keys, dbKey(prefixRecordDue, u64(uint64(r.Due)), r.ID[:]))
 	}
 	return keys
+}
+
+// keysNotIn returns the keys that are not among others.
+func keysNotIn(keys, others [][]byte) [][]byte {
+	return slices.DeleteFunc(slices.Clone(keys), func(key []byte) bool {
+		return slices.ContainsFunc(others, func(other []byte) bool { return bytes.Equal(key, other) })
+	})
 }
 
 // RecordRevision names a VaultRecord as the proposer has read it.
@@ -145,10 +153,12 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 		!isFirst && (isRenamed || len(added) > 0):
 		return ErrInvalid.with("record %s cannot be stored like this", after.ID)
 	}
-	if taken, err := t.exists(after.nameKey()); err != nil {
-		return err
-	} else if taken && isRenamed {
-		return ErrNameTaken.with("%q", after.Name)
+	if isRenamed {
+		if taken, err := t.exists(after.nameKey()); err != nil {
+			return err
+		} else if taken {
+			return ErrNameTaken.with("%q", after.Name)
+		}
 	}
 	for _, id := range added {
 		if found, err := t.exists(dbKey(prefixVaultRecord, id[:])); err != nil {
@@ -165,10 +175,11 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 			return err
 		}
 	}
-	for _, key := range before.indexKeys() {
+	old, current := before.indexKeys(), after.indexKeys()
+	for _, key := range keysNotIn(old, current) {
 		t.remove(key)
 	}
-	for _, key := range after.indexKeys() {
+	for _, key := range keysNotIn(current, old) {
 		t.putBytes(key, after.ID[:])
 	}
 	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)

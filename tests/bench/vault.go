@@ -237,6 +237,7 @@ func (b *vaultBench) measureSync(ctx context.Context, roundTrip time.Duration, c
 	if wrong, err := b.countKeys(ctx, "keystore_sync_flag", "out_of_sync"); err != nil || wrong != 2*count {
 		return out, errors.Join(err, fmt.Errorf("%d keys were changed during the outage, and %d are out of sync", 2*count, wrong))
 	}
+	fmt.Printf("the keystores are back, with %v more for each round trip\n", roundTrip)
 	start := time.Now()
 	for _, o := range b.outside {
 		o.link.mend()
