@@ -313,6 +313,7 @@ func (t *tx) addOp(key []byte, op func(*pebble.Batch) error) {
 	if t.ops == nil {
 		t.ops = map[byte][]func(*pebble.Batch) error{}
 	}
+	t.store.records.noteChange(key, t.index)
 	t.ops[key[0]] = append(t.ops[key[0]], op)
 }
 
@@ -326,6 +327,7 @@ func (t *tx) remove(key []byte) {
 
 // removeRange removes all keys from lower up to but not including upper, in one operation. They must be records of one kind.
 func (t *tx) removeRange(lower, upper []byte) {
+	t.store.records.noteRangeChange(lower[0], t.index)
 	t.addOp(lower, func(b *pebble.Batch) error { return b.DeleteRange(lower, upper, nil) })
 }
 

@@ -87,6 +87,10 @@ func getRecord(from reader, key []byte, record any) error {
 	if err != nil {
 		return err
 	}
+	return decodeRecord(key, value, record)
+}
+
+func decodeRecord(key, value []byte, record any) error {
 	if err := decMode.Unmarshal(value, record); err != nil {
 		return fmt.Errorf("%w: record %q: %w", ErrUndecodable, key[:1], err)
 	}

@@ -62,6 +62,7 @@ type Store struct {
 	mu        sync.RWMutex
 	db        *pebble.DB
 	views     *sync.WaitGroup // open views of db
+	records   *recordCache    // of db. Only the apply goroutine replaces it
 	cache     *pebble.Cache
 	subdir    string
 	published published
@@ -170,7 +171,7 @@ func (s *Store) openSubdir(subdir string) error {
 	s.control, s.results, s.applied, s.checksum = control, results, last.index, last.checksum
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.db, s.subdir, s.views = db, subdir, new(sync.WaitGroup)
+	s.db, s.subdir, s.views, s.records = db, subdir, new(sync.WaitGroup), newRecordCache()
 	s.publishLocked() // together with db: a view must not mix the records of two stores
 	return nil
 }
@@ -295,7 +296,7 @@ func (s *Store) View() (*View, error) {
 		return nil, s.stopped
 	}
 	s.views.Add(1)
-	return &View{snap: s.db.NewSnapshot(), control: s.published.control, appliedIndex: s.published.index, openViews: s.views}, nil
+	return &View{snap: s.db.NewSnapshot(), cache: s.records, control: s.published.control, appliedIndex: s.published.index, openViews: s.views}, nil
 }
 
 // EpochBytes estimates the size of the current epoch on this node's disk, in bytes. Blobs that are only in memory do not count.

@@ -225,8 +225,8 @@ func (t *tx) purgeSystemKey(id ID, by Change) error {
 }
 
 // VaultRecord returns a record, or ErrNotFound.
-func (v *View) VaultRecord(id ID) (r VaultRecord, err error) {
-	return r, getRecord(v.snap, dbKey(prefixVaultRecord, id[:]), &r)
+func (v *View) VaultRecord(id ID) (VaultRecord, error) {
+	return getCached(v, dbKey(prefixVaultRecord, id[:]), asRecord[VaultRecord])
 }
 
 // VaultRecordByName returns the id of the record with this name, or ErrNotFound. For a vault, vault is zero.

@@ -14,6 +14,7 @@ import (
 // not change them.
 type View struct {
 	snap         *pebble.Snapshot
+	cache        *recordCache
 	control      *controlState
 	appliedIndex uint64
 	openViews    *sync.WaitGroup
@@ -129,8 +130,9 @@ func (c *controlState) serviceState() ServiceState {
 }
 
 // Key returns a key, or ErrNotFound if it does not exist or was purged.
-func (v *View) Key(id ID) (k Key, err error) {
-	if err := getRecord(v.snap, dbKey(prefixKey, id[:]), &k); err != nil {
+func (v *View) Key(id ID) (Key, error) {
+	k, err := getCached(v, dbKey(prefixKey, id[:]), asRecord[Key])
+	if err != nil {
 		return Key{}, err
 	}
 	if k.Purged {
@@ -150,7 +152,7 @@ func (v *View) IsPurged(id ID) (bool, error) {
 
 // KeyByAlias returns the key with that alias, or ErrNotFound. That can be a destroyed key, if no other key has taken its alias.
 func (v *View) KeyByAlias(alias string) (Key, error) {
-	id, err := getBytes(v.snap, dbKey(prefixAlias, []byte(alias)))
+	id, err := getCached(v, dbKey(prefixAlias, []byte(alias)), asBytes)
 	if err != nil {
 		return Key{}, err
 	}
@@ -204,6 +206,15 @@ func (v *View) Blob(epoch, n uint64) (BlobRecord, error) {
 		}
 	}
 	return BlobRecord{Number: n, Blob: blob}, err
+}
+
+// CurrentBlob is like Blob for the current epoch, but it may return the blob from memory. To find damage on the disk, use Blob.
+func (v *View) CurrentBlob(n uint64) ([]byte, error) {
+	if blob, err := getCached(v, blobKey(v.CurrentEpoch(), n), asBytes); err == nil {
+		return blob, nil
+	}
+	record, err := v.Blob(v.CurrentEpoch(), n)
+	return record.Blob, err
 }
 
 // QuarantinedBlobs returns how many blobs are in quarantine.
@@ -279,8 +290,8 @@ func (v *View) APIKeys() ([]APIKeyRecord, error) {
 }
 
 // APIKey returns an API key, or ErrNotFound.
-func (v *View) APIKey(id ID) (r APIKeyRecord, err error) {
-	return r, getRecord(v.snap, dbKey(prefixAPIKey, id[:]), &r)
+func (v *View) APIKey(id ID) (APIKeyRecord, error) {
+	return getCached(v, dbKey(prefixAPIKey, id[:]), asRecord[APIKeyRecord])
 }
 
 // Tokens returns all join tokens.

@@ -301,10 +301,6 @@ func (c *call) keyNotFound(idOrAlias string) error {
 // lookupKey returns the key with this id or alias, after the crypto unit has authenticated its record. It does not check the caller's roles.
 func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 	id, isID := ParseID(idOrAlias)
-	index := c.view.Index() // read it now, since checkKey may replace the view
-	if known, ok := c.service.keyCache.Get(id); isID && ok && known.index == index {
-		return known.key, nil
-	}
 	var key fsm.Key
 	var err error
 	if isID {
@@ -321,10 +317,5 @@ func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 		return fsm.Key{}, translateError(err)
 	}
 	isRequested := isID && key.ID == id || !isID && slices.Contains(key.Metadata.Aliases, idOrAlias)
-	record := key.AuthenticatedData()
-	err = c.checkKey(key, record, isRequested)
-	if err == nil && len(record) <= maxCachedKeySize {
-		c.service.keyCache.Add(key.ID, cachedKey{key, index})
-	}
-	return key, err
+	return key, c.checkKey(key, key.AuthenticatedData(), isRequested)
 }

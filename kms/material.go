@@ -30,8 +30,8 @@ func (c *call) reportDamage(version fsm.KeyVersion, err error) error {
 
 // currentBlob returns the blob of one version of a key in the current epoch.
 func (c *call) currentBlob(key fsm.ID, version fsm.KeyVersion) (cryptounit.KeyBlob, error) {
-	record, err := c.view.Blob(c.view.Cluster().Epochs.Current, version.BlobNumber)
-	return cryptounit.KeyBlob{Blob: record.Blob, Key: key, Version: version.Number, Attributes: version.MaterialID[:]}, err
+	blob, err := c.view.CurrentBlob(version.BlobNumber)
+	return cryptounit.KeyBlob{Blob: blob, Key: key, Version: version.Number, Attributes: version.MaterialID[:]}, err
 }
 
 // retryWithFreshView runs step. If step fails because the view or this node's crypto unit does not have the current master key, administrators or settings yet,

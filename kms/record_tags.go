@@ -12,18 +12,8 @@ import (
 // Somebody who can write to a node's disk can change every record in that node's copy of the state. So the records of keys and API keys have a tag. It is an
 // HMAC that only a crypto unit can make, since its key is a system internal key. This package uses such a record only if the tag is correct.
 
-// maxCachedRecords is the largest number of entries in Service.recordCache, and in Service.keyCache. They save checking the same record with the crypto unit
-// again.
+// maxCachedRecords is the largest number of entries in Service.recordCache. They save checking the same record with the crypto unit again.
 const maxCachedRecords = 8192
-
-// maxCachedKeySize is the largest size in bytes of a record in Service.keyCache. Only records with many versions, aliases or tags, or with several registrations, are larger.
-const maxCachedKeySize = 2048
-
-// cachedKey is the authentic record of a key. Calls share it, so they must not change it.
-type cachedKey struct {
-	key   fsm.Key
-	index uint64 // index of the log entry after which the state had this record
-}
 
 // recordTags returns the tag of each record.
 func (c *call) recordTags(records ...[]byte) ([]fsm.AuthTag, error) {

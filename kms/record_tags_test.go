@@ -183,18 +183,15 @@ func TestKeyWithManyChangesIsCached(t *testing.T) {
 		})
 		change(2*n+1, c.service.Restore)
 	}
-	metadata := func() error {
-		_, err := c.service.Metadata(t.Context(), manager, key.ID)
-		return err
-	}
-	if err := metadata(); err != nil {
-		t.Fatal(err)
-	}
 	id, _ := kms.ParseID(key.ID)
-	c.node.EditStore(func(db *pebble.DB) error { return db.Delete(append([]byte{'k'}, id[:]...), pebble.NoSync) })
-	if err := metadata(); err != nil {
-		t.Errorf("the record was not in the cache: %v", err)
-	}
-	c.cluster.MustPropose(&fsm.SweepPurged{Limit: 1})
-	wantError(t, metadata(), kms.ErrKeyNotFound)
+	c.node.EditStore(func(db *pebble.DB) error {
+		record, closer, err := db.Get(append([]byte{'k'}, id[:]...))
+		if err != nil {
+			return err
+		}
+		if len(record) > fsm.MaxCachedSize {
+			t.Errorf("the record has %d bytes, and the cache keeps at most %d", len(record), fsm.MaxCachedSize)
+		}
+		return closer.Close()
+	})
 }

@@ -68,9 +68,8 @@ type Config struct {
 // Service manages the keys of one instance. Its methods are safe for concurrent use.
 type Service struct {
 	cfg         Config
-	tokenCache  *tokenLRU
+	tokenCache  *lru.Cache[cacheKey, claims]   // tokens that the crypto unit has authenticated. They may have expired
 	recordCache *lru.Cache[cacheKey, struct{}] // digests of records that the crypto unit has authenticated
-	keyCache    *lru.Cache[fsm.ID, cachedKey]  // records of keys that the crypto unit has authenticated
 
 	instanceCache atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
 	generating    chan struct{}            // has a value while the key of an import token is generated
@@ -106,16 +105,12 @@ func New(c Config) (*Service, error) {
 	if c.PrivateNetworks == nil {
 		c.PrivateNetworks = DefaultPrivateNetworks()
 	}
-	tokens, err := lru.New[cacheKey, cachedToken](maxCachedTokens)
+	tokens, err := lru.New[cacheKey, claims](maxCachedTokens)
 	if err != nil {
 		return nil, err
 	}
 	records, err := lru.New[cacheKey, struct{}](maxCachedRecords)
-	if err != nil {
-		return nil, err
-	}
-	keys, err := lru.New[fsm.ID, cachedKey](maxCachedRecords)
-	return &Service{cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1)}, err
+	return &Service{cfg: c, tokenCache: tokens, recordCache: records, generating: make(chan struct{}, 1)}, err
 }
 
 func (s *Service) propose(ctx context.Context, command fsm.Command) error {

@@ -12,8 +12,6 @@ import (
 	"strings"
 	"time"
 
-	lru "github.com/hashicorp/golang-lru/v2"
-
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
@@ -157,8 +155,7 @@ func (c *call) authenticateToken() error {
 		return ErrNoMasterKey
 	}
 	bad := ErrUnauthorized.WithDetail("the token is not valid")
-	key := cacheKey{sha256.Sum256([]byte(c.caller.Token)), c.view.Cluster().Epochs.Current}
-	known, ok, err := c.verifyToken(key)
+	known, ok, err := c.verifyToken()
 	if err != nil {
 		return err
 	}
@@ -169,15 +166,10 @@ func (c *call) authenticateToken() error {
 		return ErrTokenExpired.WithDetail("the token has expired")
 	}
 	c.person = known.Person
-	if known.index == c.view.Index() {
-		c.apiKey = known.apiKey
-		return nil
-	}
 	id, ok := ParseID(known.Subject)
 	if !ok {
 		return bad
 	}
-	index := c.view.Index() // read it now, since checkAPIKey may replace the view
 	record, err := c.view.APIKey(id)
 	if isNotFound(err) {
 		return ErrUnauthorized.WithDetail("the API key of this token was deleted")
@@ -187,18 +179,18 @@ func (c *call) authenticateToken() error {
 	}
 	if err == nil {
 		c.apiKey = record
-		c.service.tokenCache.Add(key, cachedToken{known.claims, record, index})
 	}
 	return err
 }
 
-// verifyToken returns the claims of the caller's token. ok is false if the token is not authentic. key is the token's key in the cache, which saves using the
-// crypto unit again for the same token in the same epoch.
-func (c *call) verifyToken(key cacheKey) (known cachedToken, ok bool, err error) {
+// verifyToken returns the claims of the caller's token. ok is false if the token is not authentic. A cache saves using the crypto unit again for the same token
+// in the same epoch.
+func (c *call) verifyToken() (known claims, ok bool, err error) {
+	key := cacheKey{sha256.Sum256([]byte(c.caller.Token)), c.view.Cluster().Epochs.Current}
 	if known, ok = c.service.tokenCache.Get(key); ok {
 		return known, true, nil
 	}
-	claims, input, mac, ok := decodeToken(c.caller.Token)
+	known, input, mac, ok := decodeToken(c.caller.Token)
 	if !ok {
 		return known, false, nil
 	}
@@ -209,23 +201,12 @@ func (c *call) verifyToken(key cacheKey) (known cachedToken, ok bool, err error)
 	if err != nil || subtle.ConstantTimeCompare(want[0], mac) != 1 {
 		return known, false, err
 	}
-	known.claims = claims
 	c.service.tokenCache.Add(key, known)
 	return known, true, nil
 }
 
 // maxCachedTokens is the largest number of tokens in Service.tokenCache.
 const maxCachedTokens = 8192
-
-// tokenLRU remembers authentic tokens, so that the crypto unit does not have to check them again. A token in it may have expired.
-type tokenLRU = lru.Cache[cacheKey, cachedToken]
-
-// cachedToken has the claims of an authentic token, and its API key.
-type cachedToken struct {
-	claims
-	apiKey fsm.APIKeyRecord // the API key's record in the state at index
-	index  uint64           // log index of the state from which apiKey was read; 0: it was not read yet
-}
 
 // cacheKey identifies a token or a record that the crypto unit has authenticated. After a cutover the epoch is another one, so the unit authenticates
 // everything again.

@@ -1,0 +1,74 @@
+package fsm
+
+import (
+	"hash/maphash"
+	"sync/atomic"
+)
+
+// MaxCachedSize is the size in bytes of the largest record that views keep in memory after they have decoded it.
+const MaxCachedSize = 2048
+
+// recordSlots is how many such records there are at most.
+const recordSlots = 8192
+
+// recordCache keeps decoded records for as long as no command changes them. All views of one Pebble store share it, whatever their index.
+//
+// Each key of the store belongs to one slot. A slot has one record, and the index of the last command that changed any of its keys. The apply goroutine notes
+// that index before a view can show the command. So if the index is not above that of a view, or that of the view from which the record was read, both views
+// have the same record.
+type recordCache struct {
+	seed          maphash.Seed
+	slots         [recordSlots]cacheSlot
+	prefixChanged [256]atomic.Uint64 // the index of the last command that changed a range of keys, by their first byte
+}
+
+type cacheSlot struct {
+	changed atomic.Uint64
+	record  atomic.Pointer[cachedRecord]
+}
+
+type cachedRecord struct {
+	key   string
+	value any
+	index uint64 // of the view from which it was read
+}
+
+func newRecordCache() *recordCache { return &recordCache{seed: maphash.MakeSeed()} }
+
+func (c *recordCache) slot(key []byte) *cacheSlot {
+	return &c.slots[maphash.Bytes(c.seed, key)%recordSlots]
+}
+
+// noteChange notes that the command at index changes key.
+func (c *recordCache) noteChange(key []byte, index uint64) { c.slot(key).changed.Store(index) }
+
+// noteRangeChange notes that the command at index may change every key that begins with prefix.
+func (c *recordCache) noteRangeChange(prefix byte, index uint64) {
+	c.prefixChanged[prefix].Store(index)
+}
+
+// getCached returns the value of a key in a view, or ErrNotFound. Unless the cache has the value, it calls decode. Callers share the result.
+func getCached[T any](v *View, key []byte, decode func(key, value []byte) (T, error)) (decoded T, err error) {
+	slot := v.cache.slot(key)
+	known := slot.record.Load() // first the record: its view may be newer than v, and changed must have every command of that view
+	changed := max(slot.changed.Load(), v.cache.prefixChanged[key[0]].Load())
+	if known != nil && changed <= min(known.index, v.appliedIndex) && known.key == string(key) {
+		return known.value.(T), nil
+	}
+	value, err := getBytes(v.snap, key)
+	if err != nil {
+		return decoded, err
+	}
+	if decoded, err = decode(key, value); err == nil && changed <= v.appliedIndex && len(value) <= MaxCachedSize {
+		slot.record.Store(&cachedRecord{string(key), decoded, v.appliedIndex})
+	}
+	return decoded, err
+}
+
+// asRecord and asBytes are arguments for getCached.
+func asRecord[T any](key, value []byte) (record T, err error) {
+	err = decodeRecord(key, value, &record)
+	return record, err
+}
+
+func asBytes(_, value []byte) ([]byte, error) { return value, nil }
