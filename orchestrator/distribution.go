@@ -34,6 +34,9 @@ type turn struct {
 	now          fsm.Time
 	isRestricted bool
 	visited      map[fsm.ID]bool // the keystores that have had their turn
+	hasArrived   bool            // every keystore has the newest version of a key that is being rotated
+
+	wasTaken, isStored bool // from the turnQueue, and by a command with other turns. Guarded by turnQueue.storing
 }
 
 // workOnKey does what is due for a key: its rotation by schedule, or a turn with its keystores.
@@ -41,9 +44,6 @@ type turn struct {
 // A rotation has three steps. First every keystore that can have a version without using it gets the new version. If that has worked and all other keystores are
 // in sync, they get it too, and use it at once. Only then it is the version in use, and the first ones switch to it.
 func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
-	if err := d.own(ctx, true, func(*call) error { return nil }); err != nil { // the node catches up before the turn, and reads the key only in it
-		return err
-	}
 	select {
 	case d.turns <- struct{}{}:
 	case <-ctx.Done():
@@ -62,10 +62,7 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 			err, t.key = c.rotateBySchedule(t.key), nil
 			return err
 		}
-		for i := 0; err == nil && i < len(t.key.Copies); i++ {
-			t.key.Copies[i].Store, err = load[Keystore](c, t.key.Copies[i].Keystore)
-		}
-		return err
+		return c.loadKeystoresOf(t.key)
 	})
 	if err != nil || t.key == nil {
 		return err
@@ -80,9 +77,25 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 	if len(t.visited) == 0 {
 		return nil
 	}
-	hasArrived := isRotating && t.handOverNewestVersion(ctx)
+	t.hasArrived = isRotating && t.handOverNewestVersion(ctx)
 	endTurn()
-	return d.own(ctx, false, func(c *call) error { return t.store(c, hasArrived) })
+	return d.storeTurn(ctx, t)
+}
+
+// loadKeystoresOf sets the field Store of each copy of a key.
+func (c *call) loadKeystoresOf(k *Key) error {
+	ids := make([]fsm.ID, len(k.Copies))
+	for i, held := range k.Copies {
+		ids[i] = held.Keystore
+	}
+	stores, err := loadAll[Keystore](c, ids)
+	if err == nil && len(stores) != len(ids) {
+		return fsm.ErrRecordChanged // the view is newer than the key
+	}
+	for i, store := range stores {
+		k.Copies[i].Store = store
+	}
+	return err
 }
 
 func (c *call) rotateBySchedule(k *Key) error {
@@ -187,50 +200,6 @@ func (t *turn) describe(ctx context.Context, held *Copy, inUse uint32) keystore.
 	return want
 }
 
-// store writes what the turn has learned to the key's record. hasArrived says that every keystore has the newest version.
-//
-// Somebody may have changed the key during the turn. The copies that this change has marked then stay pending, and get only the keystore's memo.
-func (t *turn) store(c *call, hasArrived bool) error {
-	k, err := load[Key](c, t.key.ID)
-	if err != nil {
-		return err
-	}
-	isUnchanged := k.Asked == t.key.Asked && k.Edition == t.key.Edition
-	var stores []record
-	for _, learned := range t.key.Copies {
-		switch held := k.CopyIn(learned.Keystore); {
-		case held == nil || !t.visited[learned.Keystore]:
-		case !isUnchanged:
-			held.Memo, held.Status, held.Version, held.ID = learned.Memo, learned.Status, learned.Version, learned.ID
-			held.Next, held.Pending = c.now(), held.Pending || learned.Pending
-		case learned.Store.Closing == ModeDisconnect, learned.Store.Closing != "" && learned.InSync:
-			k.Copies = slices.DeleteFunc(k.Copies, func(held Copy) bool { return held.Keystore == learned.Keystore })
-			stores = append(stores, learned.Store) // its mode must still be the same
-		default:
-			*held = learned
-		}
-	}
-	switch {
-	case !isUnchanged:
-	case hasArrived:
-		k.useNewestVersion()
-		for i := range k.Copies {
-			if held := &k.Copies[i]; !held.Removed {
-				c.distribute(k, held)
-			}
-		}
-	default:
-		k.Tried = k.Asked
-	}
-	if err = c.commit(changes{put: []record{k}, expect: stores}); len(stores) > 0 && errors.Is(err, fsm.ErrRecordChanged) {
-		return nil // the key is still due, and its next turn reads the keystores again
-	}
-	return err
-}
-
-// markBatchSize is how many keys one command marks. That many records of the largest size fit into a command.
-const markBatchSize = 32
-
 // markKeys calls mark for every key that needs a record, and stores the keys.
 func (d *distributor) markKeys(ctx context.Context, used fsm.ID, mark func(*call, *Key) error) error {
 	var ids []fsm.ID
@@ -238,7 +207,7 @@ func (d *distributor) markKeys(ctx context.Context, used fsm.ID, mark func(*call
 		ids, err = c.View().VaultRecordUsers(used, fsm.KindManagedKey)
 		return err
 	})
-	for batch := range slices.Chunk(ids, markBatchSize) {
+	for batch := range slices.Chunk(ids, keysPerCommand) {
 		if err != nil {
 			break
 		}

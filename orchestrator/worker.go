@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -16,7 +17,7 @@ const ConcurrentTurns = 32
 
 const (
 	// concurrentRecords is how many records the distributing node works on. It is larger, so that keystores need not wait while the node waits for the cluster.
-	concurrentRecords = 8 * ConcurrentTurns
+	concurrentRecords = 32 * ConcurrentTurns
 
 	idleInterval = 250 * time.Millisecond // how often a node without the lease looks for work
 	busyInterval = 20 * time.Millisecond  // how often the distributing node does
@@ -37,6 +38,7 @@ var leaseID = derivedID("distribution-lease")
 type distributor struct {
 	*Service
 	connections
+	finished      turnQueue
 	leaseRevision uint64        // the revision of the lease that this node has written last
 	turns         chan struct{} // has a value for each key that has its turn
 }
@@ -127,17 +129,13 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	busy, postponed := map[fsm.ID]bool{}, map[fsm.ID]time.Time{}
 	for renewed, lastWork := time.Now(), time.Now(); ; {
 		maps.DeleteFunc(postponed, func(_ fsm.ID, until time.Time) bool { return time.Now().After(until) })
-		var due []fsm.ID
 		if len(busy) <= concurrentRecords/2 { // a search passes all records that are in work, and the deleted entries of those that are done
-			due, _ = d.dueRecords(ctx, concurrentRecords+len(postponed)) // after an error, the next round tries again
-		}
-		for _, id := range due {
-			if _, waits := postponed[id]; !waits && !busy[id] && len(busy) < concurrentRecords {
+			for _, id := range d.nextRecords(ctx, busy, postponed) {
 				busy[id] = true
 				running.Go(func() { ended <- outcome{id, d.workOn(ctx, id)} })
 			}
 		}
-		if len(due)+len(busy) > 0 {
+		if len(postponed)+len(busy) > 0 {
 			lastWork = time.Now()
 		}
 		if time.Since(renewed) > d.cfg.Lease/4 {
@@ -153,13 +151,26 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 			return
 		case <-ticker.C:
 		case <-d.wake:
-		case o := <-ended:
+		}
+		for range len(ended) {
+			o := <-ended
 			delete(busy, o.id)
 			if pause := d.pauseAfter(o); pause > 0 && ctx.Err() == nil {
 				postponed[o.id] = time.Now().Add(pause)
 			}
 		}
 	}
+}
+
+// nextRecords returns records that are due, and neither busy nor postponed. If there are any, this node has first caught up with the cluster, so that it brings
+// no outdated key to a keystore. After an error it returns none, and the next search tries again.
+func (d *distributor) nextRecords(ctx context.Context, busy map[fsm.ID]bool, postponed map[fsm.ID]time.Time) []fsm.ID {
+	due, _ := d.dueRecords(ctx, concurrentRecords+len(postponed))
+	due = slices.DeleteFunc(due, func(id fsm.ID) bool { return busy[id] || !postponed[id].IsZero() })
+	if len(due) == 0 || d.own(ctx, true, func(*call) error { return nil }) != nil {
+		return nil
+	}
+	return due[:min(len(due), concurrentRecords-len(busy))]
 }
 
 // pauseAfter returns how long a record is left alone after the work on it, so that one which stays due does not keep the node busy.

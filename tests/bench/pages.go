@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"net/url"
 	"os"
-	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -129,9 +128,7 @@ func (o *outcome) measurePages(ctx context.Context, c *devcluster.Cluster) error
 			without = append(without, r.Seconds)
 		}
 	}
-	slices.Sort(without)
-	slices.Sort(with)
-	o.PagesRatio = without[pageRounds/2] / with[pageRounds/2]
+	o.PagesRatio = median(without) / median(with)
 	fmt.Printf("with %d open web pages, a rotation has %.2f times the speed that it has without\n", openPages, o.PagesRatio)
 	return nil
 }

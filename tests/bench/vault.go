@@ -39,6 +39,7 @@ const (
 	networkRoundTrip = 20 * time.Millisecond // to a keystore in another region
 	changedShare     = 20                    // during an outage one of this many keys is deactivated, and as many are created
 	outsideKeystores = 2
+	rotationRounds   = 9 // a rotation of 10,000 keys takes less than a second, so its time varies much
 )
 
 // vaultBench has a cluster with one vault. Its keys are in the internal keystore, and in other clusters.
@@ -51,16 +52,13 @@ type vaultBench struct {
 	ids      []string // of the managed keys, by their numbers
 }
 
-// measureVault measures a rotation of the master key, first with plain root keys and then with as many managed keys. Then it measures a sync of all keys after
+// measureVault compares a rotation of the master key with managed keys and with as many plain root keys. Then it measures a sync of all keys after
 // an outage, twice: with keystores that answer at once, and with the delay of a network.
 func measureVault(ctx context.Context, binary string, port, keys int) (out vaultOutcome, err error) {
 	if keys < changedShare {
 		return out, fmt.Errorf("-vault needs at least %d keys", changedShare)
 	}
 	out.Keys, out.Keystores = keys, 1+outsideKeystores
-	if out.PlainRotation, err = measurePlainRotation(ctx, binary, port, keys); err != nil {
-		return out, err
-	}
 	b := &vaultBench{}
 	if b.cluster, err = startCluster(ctx, binary, port, operational, recovery); err != nil {
 		return out, err
@@ -83,7 +81,10 @@ func measureVault(ctx context.Context, binary string, port, keys int) (out vault
 			fmt.Printf("created and distributed %d managed keys, %.0f per second\n", keys, float64(keys)/time.Since(start).Seconds())
 			return err
 		},
-		func() (err error) { out.Rotation, err = microsecondsPerKey(ctx, b.cluster, keys); return err },
+		func() (err error) {
+			out.Rotation, out.PlainRotation, err = b.compareRotations(ctx, binary, port+100*(outsideKeystores+1))
+			return err
+		},
 		func() (err error) { out.Near, err = b.measureSync(ctx, 0, keys/changedShare); return err },
 		func() (err error) { out.Far, err = b.measureSync(ctx, networkRoundTrip, keys/changedShare); return err },
 	} {
@@ -95,34 +96,32 @@ func measureVault(ctx context.Context, binary string, port, keys int) (out vault
 	return out, nil
 }
 
-func measurePlainRotation(ctx context.Context, binary string, port, keys int) (_ float64, err error) {
-	c, err := startCluster(ctx, binary, port, operational, recovery)
+// compareRotations rotates the master key of the vault's cluster, and that of a cluster with as many plain root keys, in turns. It returns the median times
+// for each key, in microseconds.
+func (b *vaultBench) compareRotations(ctx context.Context, binary string, port int) (managed, plain float64, err error) {
+	other, err := startCluster(ctx, binary, port, operational, recovery)
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
-	defer func() { err = errors.Join(err, c.Delete()) }()
-	clients, err := newClients(c.Nodes[:operational], c)
+	defer func() { err = errors.Join(err, other.Delete()) }()
+	clients, err := newClients(other.Nodes[:operational], other)
 	if err == nil {
-		_, err = importKeys(ctx, clients, keys)
+		_, err = importKeys(ctx, clients, len(b.ids))
 	}
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
-	return microsecondsPerKey(ctx, c, keys)
-}
-
-// microsecondsPerKey returns the median time of three rotations of the master key, for each key.
-func microsecondsPerKey(ctx context.Context, c *devcluster.Cluster, keys int) (float64, error) {
-	var seconds [3]float64
-	for i := range seconds {
-		r, err := rotate(ctx, c)
-		if err != nil {
-			return 0, err
+	var times [2][]float64
+	for range rotationRounds {
+		for i, c := range []*devcluster.Cluster{b.cluster, other} {
+			r, err := rotate(ctx, c)
+			if err != nil {
+				return 0, 0, err
+			}
+			times[i] = append(times[i], r.Seconds*1e6/float64(len(b.ids)))
 		}
-		seconds[i] = r.Seconds
 	}
-	slices.Sort(seconds[:])
-	return seconds[1] * 1e6 / float64(keys), nil
+	return median(times[0]), median(times[1]), nil
 }
 
 func (b *vaultBench) createVault(ctx context.Context) (err error) {

@@ -1,0 +1,119 @@
+package orchestrator
+
+import (
+	"context"
+	"slices"
+	"sync"
+)
+
+// keysPerCommand is how many keys one command of the log changes at most. That many records of the largest size fit into a command.
+const keysPerCommand = 32
+
+// turnQueue has the turns that have ended, and whose results are not stored yet.
+type turnQueue struct {
+	storing sync.Mutex // held while a command with results is on its way
+
+	mu    sync.Mutex
+	turns []*turn
+}
+
+func (q *turnQueue) add(t *turn) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.turns = append(q.turns, t)
+}
+
+// take removes the oldest turns from the queue, as many as one command can store.
+func (q *turnQueue) take() []*turn {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	taken := slices.Clone(q.turns[:min(len(q.turns), keysPerCommand)])
+	q.turns = slices.Delete(q.turns, 0, len(taken))
+	return taken
+}
+
+// storeTurn writes what a turn has learned to the record of its key. Turns that end while a command is on its way share the next one, since each command costs
+// a disk sync on every node. If that command fails, each turn tries alone: so a key that somebody changes all the time holds up no other.
+func (d *distributor) storeTurn(ctx context.Context, t *turn) error {
+	d.finished.add(t)
+	d.finished.storing.Lock()
+	for !t.wasTaken {
+		d.storeTogether(ctx, d.finished.take())
+	}
+	d.finished.storing.Unlock()
+	if t.isStored {
+		return nil
+	}
+	return d.own(ctx, false, func(c *call) error { return c.storeResults(t) })
+}
+
+// storeTogether makes one attempt to store the results of turns, and notes in them whether it has worked.
+func (d *distributor) storeTogether(ctx context.Context, turns []*turn) {
+	isStored := false
+	_ = d.own(ctx, false, func(c *call) error { // each turn gets the error when it tries alone
+		isStored = c.storeResults(turns...) == nil
+		return nil
+	})
+	for _, t := range turns {
+		t.wasTaken, t.isStored = true, isStored
+	}
+}
+
+// storeResults proposes one command with the results of turns.
+func (c *call) storeResults(turns ...*turn) error {
+	var all changes
+	for _, t := range turns {
+		own, err := t.result(c)
+		if err != nil {
+			return err
+		}
+		all.put, all.expect = append(all.put, own.put...), append(all.expect, own.expect...)
+	}
+	if len(all.put) == 0 {
+		return nil
+	}
+	return c.commit(all)
+}
+
+// result returns the changes that write what the turn has learned to the key's record.
+//
+// Somebody may have changed the key during the turn. The copies that this change has marked then stay pending, and get only the keystore's memo.
+func (t *turn) result(c *call) (result changes, err error) {
+	k, err := load[Key](c, t.key.ID)
+	if err != nil {
+		return result, err
+	}
+	isUnchanged := k.Asked == t.key.Asked && k.Edition == t.key.Edition
+	for _, learned := range t.key.Copies {
+		switch held := k.CopyIn(learned.Keystore); {
+		case held == nil || !t.visited[learned.Keystore]:
+		case !isUnchanged:
+			held.Memo, held.Status, held.Version, held.ID = learned.Memo, learned.Status, learned.Version, learned.ID
+			held.Next, held.Pending = c.now(), held.Pending || learned.Pending
+		case learned.Store.Closing == ModeDisconnect, learned.Store.Closing != "" && learned.InSync:
+			// The key forgets the keystore, but only if that still closes in the same way. If not, the key is still due, and its next turn reads the keystore again.
+			store, err := load[Keystore](c, learned.Keystore)
+			if err != nil || store.revision != learned.Store.revision {
+				return changes{}, err
+			}
+			k.Copies = slices.DeleteFunc(k.Copies, func(held Copy) bool { return held.Keystore == learned.Keystore })
+			result.expect = append(result.expect, store)
+		default:
+			*held = learned
+		}
+	}
+	switch {
+	case !isUnchanged:
+	case t.hasArrived:
+		k.useNewestVersion()
+		for i := range k.Copies {
+			if held := &k.Copies[i]; !held.Removed {
+				c.distribute(k, held)
+			}
+		}
+	default:
+		k.Tried = k.Asked
+	}
+	result.put = []record{k}
+	return result, nil
+}
