@@ -8,6 +8,7 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/subtle"
+	"slices"
 
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
@@ -42,7 +43,8 @@ type KeyBlob struct {
 	Attributes []byte
 }
 
-func (s *KeyBlob) checkHeader() error {
+// withKeyBlob checks the header of a blob and decrypts the key in it. Then it calls f with the key, and erases the key.
+func (u *Unit) withKeyBlob(s KeyBlob, f func(h Header, material []byte) error) error {
 	h, err := ParseHeader(s.Blob)
 	if err != nil {
 		return err
@@ -50,40 +52,38 @@ func (s *KeyBlob) checkHeader() error {
 	if h.Key != s.Key || h.Version != s.Version || !bytes.Equal(h.Attributes, s.Attributes) {
 		return errorf(ErrBlobMismatch, "it is version %d of key %v, not version %d of key %v, or its attributes differ", h.Version, h.Key, s.Version, s.Key)
 	}
-	return nil
+	return u.withMaterial(s.Blob, func(material []byte) error { return f(h, material) })
 }
 
-// withKeyBlob checks the header of a blob and decrypts the key in it. Then it calls f with the key, and erases the key.
-func (u *Unit) withKeyBlob(s KeyBlob, f func(h Header, material []byte) error) error {
-	if err := s.checkHeader(); err != nil {
-		return err
-	}
-	return u.withMaterial(s.Blob, f)
+// blobMemory is the memory in which a unit decrypts one blob. Each allocation in inSecret costs about as much as a wrap, since the runtime must remember to erase
+// it. So this memory is allocated before, and the unit erases it. Only the standard library still allocates there: the key schedules of AES, GCM and HMAC.
+type blobMemory struct {
+	cipher   xaes
+	opener   batchOpener
+	material [64]byte // a larger key is allocated
 }
 
 // withMaterial decrypts the key in a blob, calls f with the key, and erases the key. It does not check for which key the blob is.
-func (u *Unit) withMaterial(blob []byte, f func(h Header, material []byte) error) (err error) {
+func (u *Unit) withMaterial(blob []byte, f func(material []byte) error) (err error) {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
 	if u.stopped != nil {
 		return u.stopped
 	}
+	memory := new(blobMemory)
 	inSecret(func() {
+		defer erase(memory.cipher.k1[:])
 		var material []byte
-		if material, err = u.content.decryptBlob(blob); err != nil {
-			return
-		}
-		defer erase(material)
-		var h Header
-		if h, err = ParseHeader(blob); err == nil {
-			err = f(h, material)
+		if material, err = u.content.decryptBlob(blob, memory); err == nil {
+			defer erase(material)
+			err = f(material)
 		}
 	})
 	return err
 }
 
 // decryptBlob returns the key in a blob. The caller must erase the key.
-func (c *content) decryptBlob(blob []byte) ([]byte, error) {
+func (c *content) decryptBlob(blob []byte, memory *blobMemory) ([]byte, error) {
 	n, err := headerLength(blob)
 	if err != nil {
 		return nil, err
@@ -98,11 +98,15 @@ func (c *content) decryptBlob(blob []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	x, err := register.subkeyCipher(blobPurpose(Use(blob[1])))
+	subkey, err := register.subkey(blobPurpose(Use(blob[1])))
+	if err == nil {
+		err = memory.cipher.setKey(subkey.bytes)
+	}
 	if err != nil {
 		return nil, err
 	}
-	material, err := x.newOpener().open(nil, blob[n:], blob[:n])
+	memory.opener.x = &memory.cipher
+	material, err := memory.opener.open(memory.material[:0], blob[n:], blob[:n])
 	if err != nil {
 		return nil, errorf(ErrInvalidBlob, "it was changed or damaged")
 	}
@@ -123,21 +127,24 @@ func (u *Unit) Export(key KeyBlob) (payload []byte, err error) {
 
 // Wrap encrypts data with a root key. It uses AES-GCM (NIST SP 800-38D) with a random iv of 12 bytes. The ciphertext includes the tag.
 func (u *Unit) Wrap(key KeyBlob, plaintext, aad []byte) (iv, ciphertext []byte, err error) {
+	iv, ciphertext = make([]byte, gcmIVSize), make([]byte, 0, len(plaintext)+aes.BlockSize) // before inSecret: see blobMemory
+	rand.Read(iv)
 	err = u.withKeyBlob(key, func(h Header, material []byte) error {
 		gcm, err := rootCipher(h, material)
-		if err != nil {
-			return err
+		if err == nil {
+			ciphertext = gcm.Seal(ciphertext, iv, plaintext, aad)
 		}
-		iv = make([]byte, gcm.NonceSize())
-		rand.Read(iv)
-		ciphertext = gcm.Seal(nil, iv, plaintext, aad)
-		return nil
+		return err
 	})
-	return iv, ciphertext, err
+	if err != nil {
+		return nil, nil, err
+	}
+	return iv, ciphertext, nil
 }
 
 // Unwrap decrypts what Wrap returned for the same key and aad. It returns ErrNotAuthentic for anything else.
 func (u *Unit) Unwrap(key KeyBlob, iv, ciphertext, aad []byte) (plaintext []byte, err error) {
+	memory := make([]byte, 0, len(ciphertext)) // before inSecret: see blobMemory
 	err = u.withKeyBlob(key, func(h Header, material []byte) error {
 		gcm, err := rootCipher(h, material)
 		if err != nil {
@@ -146,7 +153,7 @@ func (u *Unit) Unwrap(key KeyBlob, iv, ciphertext, aad []byte) (plaintext []byte
 		if len(iv) != gcm.NonceSize() {
 			return errorf(ErrNotAuthentic, "the iv has %d bytes", len(iv))
 		}
-		if plaintext, err = gcm.Open(nil, iv, ciphertext, aad); err != nil {
+		if plaintext, err = gcm.Open(memory, iv, ciphertext, aad); err != nil {
 			return ErrNotAuthentic
 		}
 		return nil
@@ -168,19 +175,22 @@ func rootCipher(h Header, material []byte) (cipher.AEAD, error) {
 
 // MAC returns the HMAC-SHA-256 (RFC 2104) of each message. The use of the key must be UseMAC.
 func (u *Unit) MAC(key KeyBlob, messages ...[]byte) (macs [][]byte, err error) {
+	all := make([]byte, 0, len(messages)*sha256.Size) // before inSecret: see blobMemory
 	err = u.withKeyBlob(key, func(h Header, material []byte) error {
 		if h.Use != UseMAC {
 			return errorf(ErrWrongUse, "it is not a MAC key")
 		}
 		m := hmac.New(sha256.New, material)
-		for _, message := range messages {
-			m.Reset()
+		for i, message := range messages {
+			if i > 0 { // the first Reset allocates
+				m.Reset()
+			}
 			m.Write(message)
-			macs = append(macs, m.Sum(nil))
+			all = m.Sum(all)
 		}
 		return nil
 	})
-	return macs, err
+	return slices.Collect(slices.Chunk(all, sha256.Size)), err
 }
 
 // TagGrant returns the MAC of the record of an API key that administrators ordered. record must return the record for the order.
@@ -219,7 +229,7 @@ func (u *Unit) verifyGrantOrder(signed order.SignedOrder) (*order.Order, error) 
 
 // Check returns an error unless the unit can decrypt the blob.
 func (u *Unit) Check(blob []byte) error {
-	return u.withMaterial(blob, func(Header, []byte) error { return nil })
+	return u.withMaterial(blob, func([]byte) error { return nil })
 }
 
 // KeySpec describes a key for MakeKeys.

@@ -26,26 +26,31 @@ type xaes struct {
 }
 
 func newXAES(key []byte) (*xaes, error) {
+	x := new(xaes)
+	return x, x.setKey(key)
+}
+
+func (x *xaes) setKey(key []byte) error {
 	block, err := aes.NewCipher(key)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if len(key) != xaesKeySize {
-		return nil, aes.KeySizeError(len(key))
+		return aes.KeySizeError(len(key))
 	}
-	x := &xaes{block: block}
+	*x = xaes{block: block}
 	block.Encrypt(x.k1[:], x.k1[:])
 	var carry byte
 	for i := len(x.k1) - 1; i >= 0; i-- {
 		x.k1[i], carry = x.k1[i]<<1|carry, x.k1[i]>>7
 	}
 	x.k1[len(x.k1)-1] ^= carry * 0b10000111
-	return x, nil
+	return nil
 }
 
-// derive returns AES-256-GCM with the key that is derived from the first half of a nonce.
-func (x *xaes) derive(half *[xaesHalfNonce]byte) (cipher.AEAD, error) {
-	var key [xaesKeySize]byte
+// derive returns AES-256-GCM with the key that is derived from the first half of a nonce. It computes that key in key, which must be zero,
+// and erases it there.
+func (x *xaes) derive(half *[xaesHalfNonce]byte, key *[xaesKeySize]byte) (cipher.AEAD, error) {
 	defer erase(key[:])
 	for i := range 2 {
 		m := key[i*aes.BlockSize : (i+1)*aes.BlockSize]
@@ -77,7 +82,7 @@ type batchSealer struct {
 func (x *xaes) newSealer() (*batchSealer, error) {
 	s := new(batchSealer)
 	rand.Read(s.nonce[:xaesNonceSize-4])
-	aead, err := x.derive((*[xaesHalfNonce]byte)(s.nonce[:]))
+	aead, err := x.derive((*[xaesHalfNonce]byte)(s.nonce[:]), new([xaesKeySize]byte))
 	if err != nil {
 		return nil, err
 	}
@@ -102,6 +107,8 @@ type batchOpener struct {
 	x    *xaes
 	half [xaesHalfNonce]byte // first half of the last nonce
 	aead cipher.AEAD         // with the key that is derived from half, or nil
+
+	scratch [xaesKeySize]byte // for derive
 }
 
 func (x *xaes) newOpener() *batchOpener { return &batchOpener{x: x} }
@@ -113,7 +120,7 @@ func (o *batchOpener) open(dst, sealed, additional []byte) ([]byte, error) {
 	}
 	half := (*[xaesHalfNonce]byte)(sealed)
 	if o.aead == nil || *half != o.half {
-		aead, err := o.x.derive(half)
+		aead, err := o.x.derive(half, &o.scratch)
 		if err != nil {
 			return nil, err
 		}

@@ -97,7 +97,7 @@ func sealWithNonce(t *testing.T, key, nonce, plaintext, aad []byte) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	aead, err := x.derive((*[xaesHalfNonce]byte)(nonce))
+	aead, err := x.derive((*[xaesHalfNonce]byte)(nonce), new([xaesKeySize]byte))
 	if err != nil {
 		t.Fatal(err)
 	}
