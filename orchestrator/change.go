@@ -340,7 +340,7 @@ func (s *Service) waitForKeystores(ctx context.Context, result *Result) {
 		return true, err
 	}
 	for done, pause := false, waitInterval; ; pause = min(pause+waitInterval/2, 10*waitInterval) {
-		err := s.own(ctx, false, func(c *call) (err error) {
+		err := s.own(ctx, true, func(c *call) (err error) {
 			done, err = isDone(c)
 			return err
 		})

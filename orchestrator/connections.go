@@ -27,8 +27,8 @@ type connections struct {
 // also fail at once while ConcurrentTurns others wait for the keystore. So one that hangs holds up the keys of other keystores for at most slowTurn.
 type connection struct {
 	store    keystore.Keystore
-	edition  uint64 // of the keystore's record, which may get new credentials
 	users    sync.WaitGroup
+	record   *Keystore // guarded by connections.mu. A newer edition may have new credentials
 	lastUsed time.Time // guarded by connections.mu
 
 	mu       sync.Mutex
@@ -56,13 +56,28 @@ func (cs *connections) closeAll() {
 	}
 }
 
+// loadKeystore is like load. If the record is the one that a connection has, the crypto unit need not authenticate it again. The caller must not change it.
+func (cs *connections) loadKeystore(c *call, id fsm.ID) (*Keystore, error) {
+	stored, err := c.View().VaultRecord(id)
+	var known *Keystore
+	cs.mu.Lock()
+	if open := cs.open[id]; open != nil {
+		known = open.record
+	}
+	cs.mu.Unlock()
+	if err == nil && known != nil && known.revision == stored.Revision {
+		return known, nil
+	}
+	return load[Keystore](c, id)
+}
+
 // connect returns the connection to a keystore. The caller must call users.Done.
 func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, error) {
 	cs := &d.connections
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	for id, c := range cs.open {
-		if id == k.ID && c.edition < k.Edition || time.Since(c.lastUsed) > maxIdle {
+		if id == k.ID && c.record.Edition < k.Edition || time.Since(c.lastUsed) > maxIdle {
 			cs.closeLocked(id)
 		}
 	}
@@ -73,7 +88,7 @@ func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, er
 			credentials, err = c.unseal(k.Entry, k.SealedCredentials)
 			return err
 		})
-		c = &connection{edition: k.Edition}
+		c = &connection{record: k}
 		if err == nil {
 			c.store, err = d.Service.open(k.Connection, credentials)
 		}
@@ -85,7 +100,9 @@ func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, er
 		}
 		cs.open[k.ID] = c
 	}
-	c.lastUsed = time.Now()
+	if c.lastUsed = time.Now(); c.record.revision < k.revision {
+		c.record = k
+	}
 	c.users.Add(1)
 	return c, nil
 }

@@ -62,7 +62,10 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 			err, t.key = c.rotateBySchedule(t.key), nil
 			return err
 		}
-		return c.loadKeystoresOf(t.key)
+		for i := 0; err == nil && i < len(t.key.Copies); i++ {
+			t.key.Copies[i].Store, err = d.loadKeystore(c, t.key.Copies[i].Keystore)
+		}
+		return err
 	})
 	if err != nil || t.key == nil {
 		return err
@@ -80,22 +83,6 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 	t.hasArrived = isRotating && t.handOverNewestVersion(ctx)
 	endTurn()
 	return d.storeTurn(ctx, t)
-}
-
-// loadKeystoresOf sets the field Store of each copy of a key.
-func (c *call) loadKeystoresOf(k *Key) error {
-	ids := make([]fsm.ID, len(k.Copies))
-	for i, held := range k.Copies {
-		ids[i] = held.Keystore
-	}
-	stores, err := loadAll[Keystore](c, ids)
-	if err == nil && len(stores) != len(ids) {
-		return fsm.ErrRecordChanged // the view is newer than the key
-	}
-	for i, store := range stores {
-		k.Copies[i].Store = store
-	}
-	return err
 }
 
 func (c *call) rotateBySchedule(k *Key) error {

@@ -128,7 +128,10 @@ func (s internalKeystore) compare(c *call, want keystore.Key) (h keystore.Holdin
 	if err != nil {
 		return h, nil, err
 	}
-	named, err := c.Key(want.Name)
+	named := key
+	if key.State == kms.Destroyed || !slices.Contains(key.Metadata.Aliases, want.Name) { // otherwise no other key can have the alias
+		named, err = c.Key(want.Name)
+	}
 	if err != nil && !errors.Is(err, kms.ErrKeyNotFound) {
 		return h, nil, err
 	}

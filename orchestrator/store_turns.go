@@ -4,6 +4,9 @@ import (
 	"context"
 	"slices"
 	"sync"
+
+	"tumbler/fsm"
+	"tumbler/kms"
 )
 
 // keysPerCommand is how many keys one command of the log changes at most. That many records of the largest size fit into a command.
@@ -61,9 +64,17 @@ func (d *distributor) storeTogether(ctx context.Context, turns []*turn) {
 
 // storeResults proposes one command with the results of turns.
 func (c *call) storeResults(turns ...*turn) error {
+	ids := make([]fsm.ID, len(turns))
+	for i, t := range turns {
+		ids[i] = t.key.ID
+	}
+	keys, err := loadAll[Key](c, ids)
+	if err != nil || len(keys) != len(turns) {
+		return notFoundUnless(err, fsm.KindManagedKey, kms.FormatID(ids[0])) // only a turn that tries alone returns this error
+	}
 	var all changes
-	for _, t := range turns {
-		own, err := t.result(c)
+	for i, t := range turns {
+		own, err := t.result(c, keys[i])
 		if err != nil {
 			return err
 		}
@@ -75,14 +86,10 @@ func (c *call) storeResults(turns ...*turn) error {
 	return c.commit(all)
 }
 
-// result returns the changes that write what the turn has learned to the key's record.
+// result returns the changes that write what the turn has learned to k, the current record of its key.
 //
 // Somebody may have changed the key during the turn. The copies that this change has marked then stay pending, and get only the keystore's memo.
-func (t *turn) result(c *call) (result changes, err error) {
-	k, err := load[Key](c, t.key.ID)
-	if err != nil {
-		return result, err
-	}
+func (t *turn) result(c *call, k *Key) (result changes, err error) {
 	isUnchanged := k.Asked == t.key.Asked && k.Edition == t.key.Edition
 	for _, learned := range t.key.Copies {
 		switch held := k.CopyIn(learned.Keystore); {
