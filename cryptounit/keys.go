@@ -56,7 +56,8 @@ func (u *Unit) withKeyBlob(s KeyBlob, f func(h Header, material []byte) error) e
 }
 
 // blobMemory is the memory in which a unit decrypts one blob. Each allocation in inSecret costs about as much as a wrap, since the runtime must remember to erase
-// it. So this memory is allocated before, and the unit erases it. Only the standard library still allocates there: the key schedules of AES, GCM and HMAC.
+// it. So this memory is allocated before, and the unit erases it. What is still allocated there must be erased by the runtime: the key schedules of AES, GCM and
+// HMAC, which the standard library allocates, and plaintexts for callers.
 type blobMemory struct {
 	cipher   xaes
 	opener   batchOpener
@@ -144,7 +145,6 @@ func (u *Unit) Wrap(key KeyBlob, plaintext, aad []byte) (iv, ciphertext []byte, 
 
 // Unwrap decrypts what Wrap returned for the same key and aad. It returns ErrNotAuthentic for anything else.
 func (u *Unit) Unwrap(key KeyBlob, iv, ciphertext, aad []byte) (plaintext []byte, err error) {
-	memory := make([]byte, 0, len(ciphertext)) // before inSecret: see blobMemory
 	err = u.withKeyBlob(key, func(h Header, material []byte) error {
 		gcm, err := rootCipher(h, material)
 		if err != nil {
@@ -153,7 +153,7 @@ func (u *Unit) Unwrap(key KeyBlob, iv, ciphertext, aad []byte) (plaintext []byte
 		if len(iv) != gcm.NonceSize() {
 			return errorf(ErrNotAuthentic, "the iv has %d bytes", len(iv))
 		}
-		if plaintext, err = gcm.Open(memory, iv, ciphertext, aad); err != nil {
+		if plaintext, err = gcm.Open(nil, iv, ciphertext, aad); err != nil { // allocated here, so that the runtime erases it
 			return ErrNotAuthentic
 		}
 		return nil

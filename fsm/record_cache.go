@@ -13,9 +13,8 @@ const recordSlots = 8192
 
 // recordCache keeps decoded records for as long as no command changes them. All views of one Pebble store share it, whatever their index.
 //
-// Each key of the store belongs to one slot. A slot has one record, and the index of the last command that changed any of its keys. The apply goroutine notes
-// that index before a view can show the command. So if the index is not above that of a view, or that of the view from which the record was read, both views
-// have the same record.
+// Each key of the store belongs to one slot. A slot has one record, and "changed": the index of the last command that changed any key of the slot. The apply
+// goroutine sets it before a view can show the command. So two views have the same record if changed ≤ the index of the older view.
 type recordCache struct {
 	seed          maphash.Seed
 	slots         [recordSlots]cacheSlot
