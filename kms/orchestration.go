@@ -96,6 +96,11 @@ func (c *Call) StillAllows(u User, action Action, vault fsm.ID) (bool, error) {
 	return c.call.apiKeyAllows(u.APIKey, action, coversVault(vault))
 }
 
+// StillAllowsImports is like StillAllows, for imports into a key ring.
+func (c *Call) StillAllowsImports(u User, keyRing string) (bool, error) {
+	return c.call.apiKeyAllows(u.APIKey, ActionImport, coversKeyRing(keyRing))
+}
+
 // AuthorizeImports returns an error unless the key ring exists, and the caller may import keys into it.
 func (c *Call) AuthorizeImports(keyRing string) error {
 	if !c.call.isAllowed(ActionImport, coversKeyRing(keyRing)) {

@@ -40,7 +40,7 @@ func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
 	if subject := change.subject.entry(); subject.revision != 0 { // the approval is for the edition that the caller has seen
 		seen := *subject
 		if len(change.put) > 0 {
-			seen.Edition--
+			seen.Edition-- // the plan has counted its own change already
 		}
 		r.ETag = seen.ETag()
 	}
@@ -87,6 +87,7 @@ func approve(c *call, r Request) (*plan, error) {
 		}
 		a.Request.Keystore.Credentials = &credentials
 	}
+	c.asker = &a.By
 	p, err := plannerOf(a.Request.Action)(c, a.Request)
 	if errors.Is(err, ErrETagMismatch) {
 		return nil, ErrState.WithDetail("the approval is out of date, since another change came first; reject it, and let %q ask again", a.By.Name)
@@ -102,6 +103,32 @@ func approve(c *call, r Request) (*plan, error) {
 	}
 	p.summary = string(a.Request.Action) + " that API key " + kms.FormatID(a.By.APIKey) + " has asked for: " + p.summary
 	return p, nil
+}
+
+// requireDeployer returns an error unless the caller has the role KeyDeployer, besides the role for the action. For an approval both users need it.
+func (c *call) requireDeployer(vault fsm.ID, reason string) error {
+	if !c.Allows(kms.ActionDestroyManagedKey, vault) {
+		return kms.ErrForbidden.WithDetail("%s, so you also need the role %s", reason, kms.RoleKeyDeployer)
+	}
+	if c.asker == nil {
+		return nil
+	}
+	return c.checkAsker(c.StillAllows(*c.asker, kms.ActionDestroyManagedKey, vault))
+}
+
+// requireWriter is like requireDeployer, for the role Writer in a key ring.
+func (c *call) requireWriter(keyRing string) error {
+	if err := c.AuthorizeImports(keyRing); err != nil || c.asker == nil {
+		return err
+	}
+	return c.checkAsker(c.StillAllowsImports(*c.asker, keyRing))
+}
+
+func (c *call) checkAsker(isAllowed bool, err error) error {
+	if err != nil || isAllowed {
+		return err
+	}
+	return ErrState.WithDetail("%q no longer has every role that the change needs; reject it, and ask again", c.asker.Name)
 }
 
 // reject deletes an approval. The user who has asked for it may do that too.

@@ -249,6 +249,7 @@ func (c *call) setNames(r Request, p *plan) error {
 		if err := checkText("description", e.Description, 0, 200, label.CheckText); err != nil {
 			return err
 		}
+		p.note("description %q", e.Description)
 	}
 	name := *cmp.Or(r.Name, &e.Name)
 	if name == e.Name && e.revision != 0 {

@@ -34,6 +34,7 @@ type turn struct {
 	now          fsm.Time
 	isRestricted bool
 	visited      map[fsm.ID]bool // the keystores that have had their turn
+	outdated     context.Context // ends if the turn takes long, and somebody has changed the key meanwhile
 	hasArrived   bool            // every keystore has the newest version of a key that is being rotated
 
 	wasTaken, isStored bool // from the turnQueue, and by a command with other turns. Guarded by turnQueue.storing
@@ -62,6 +63,10 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 			err, t.key = c.rotateBySchedule(t.key), nil
 			return err
 		}
+		if t.key.mustPurge() {
+			err, t.key = c.purgeDeletedRootKeys(t.key), nil
+			return err
+		}
 		for i := 0; err == nil && i < len(t.key.Copies); i++ {
 			t.key.Copies[i].Store, err = d.loadKeystore(c, t.key.Copies[i].Keystore)
 		}
@@ -72,21 +77,91 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 	}
 	k := t.key
 	isRotating := k.IsRotating() && k.State == Active
+	var due []*Copy
+	failures := map[fsm.ID]uint32{}
 	for i := range k.Copies {
 		if held := &k.Copies[i]; held.Next != 0 && held.Next <= t.now || held.Store.Closing == ModeDisconnect || isRotating && !held.Removed {
-			t.visit(ctx, held, k.InUse)
+			due, t.visited[held.Keystore], failures[held.Keystore] = append(due, held), true, held.Failures
 		}
 	}
-	if len(t.visited) == 0 {
+	if len(due) == 0 {
 		return nil
 	}
-	t.hasArrived = isRotating && t.handOverNewestVersion(ctx)
+	defer t.watchKey(ctx)()
+	t.visitAll(ctx, due)
+	t.hasArrived = isRotating && t.handOverNewestVersion(ctx, failures)
 	endTurn()
 	return d.storeTurn(ctx, t)
 }
 
+// watchInterval is how often a turn looks whether its key has changed. Most turns end before the first look.
+const watchInterval = time.Second
+
+// watchKey sets t.outdated. So a keystore that hangs does not hold up the next change of the key, such as its deactivation, in the other keystores.
+func (t *turn) watchKey(ctx context.Context) (stop func()) {
+	outdated, cancel := context.WithCancel(ctx)
+	t.outdated = outdated
+	timer := time.AfterFunc(watchInterval, func() {
+		for outdated.Err() == nil {
+			if k, err := loadCurrent[Key](outdated, t.Service, t.key.ID); err == nil && k.Edition != t.key.Edition {
+				cancel()
+			}
+			select {
+			case <-outdated.Done():
+			case <-time.After(watchInterval):
+			}
+		}
+	})
+	return func() {
+		timer.Stop()
+		cancel()
+	}
+}
+
+// visitAll visits copies at the same time, so that a keystore that hangs holds up no other. Keystores that may be the same place take turns, or that place
+// could get the key twice.
+func (t *turn) visitAll(ctx context.Context, due []*Copy) {
+	places := map[keystore.Connection][]*Copy{}
+	for _, held := range due {
+		if place := held.Store.place(); held.isLeaving() {
+			places[place] = append(places[place], held) // last, since isShared needs the ids that the others have now
+		} else {
+			places[place] = slices.Insert(places[place], 0, held)
+		}
+	}
+	var running sync.WaitGroup
+	left := len(places)
+	for _, copies := range places {
+		visit := func() {
+			for _, held := range copies {
+				t.visit(ctx, held, t.key.InUse)
+			}
+		}
+		if left--; left > 0 {
+			running.Go(visit)
+		} else {
+			visit()
+		}
+	}
+	running.Wait()
+}
+
+// isShared reports whether a copy leaves the key, while a keystore that stays has the very same copy: two keystores can lead to one AWS account, for instance.
+// id is the keystore's id for the copy.
+func (t *turn) isShared(held *Copy, id string) bool {
+	if !held.isLeaving() || id == "" || t.key.State == Destroyed {
+		return false
+	}
+	for i := range t.key.Copies {
+		if other := &t.key.Copies[i]; other.Store.place() == held.Store.place() && !other.isLeaving() && other.ID == id { // visits of other places run now
+			return true
+		}
+	}
+	return false
+}
+
 func (c *call) rotateBySchedule(k *Key) error {
-	if err := rotateKey(c, Request{}, k, nil); err != nil {
+	if err := c.beginRotation(k); err != nil {
 		return err
 	}
 	k.edited(c.change())
@@ -95,13 +170,13 @@ func (c *call) rotateBySchedule(k *Key) error {
 }
 
 // handOverNewestVersion gives the new version to the keystores that use a version as soon as they have it, unless any keystore is not ready. It reports whether
-// all keystores have the version afterwards.
-func (t *turn) handOverNewestVersion(ctx context.Context) bool {
+// all keystores have the version afterwards. failures has Copy.Failures from before the turn: its first visit has reset them, and the pauses must grow.
+func (t *turn) handOverNewestVersion(ctx context.Context, failures map[fsm.ID]uint32) bool {
 	newest := uint32(len(t.key.Versions))
 	var external, internal []*Copy
 	for i := range t.key.Copies {
 		switch held := &t.key.Copies[i]; {
-		case held.Removed || held.Store.Closing != "":
+		case held.isLeaving():
 		case !held.InSync:
 			return false
 		case held.Version >= newest:
@@ -112,11 +187,12 @@ func (t *turn) handOverNewestVersion(ctx context.Context) bool {
 		}
 	}
 	if t.isRestricted && len(internal) > 0 {
+		internal[0].Failures = failures[internal[0].Keystore]
 		internal[0].recordFailure(t.now, errors.New("the new version waits for the end of the master key rotation"))
 		return false
 	}
 	for _, held := range slices.Concat(external, internal) { // this cluster comes last, since it is the least likely to fail
-		held.Pending = true
+		held.Pending, held.OnlyRotates, held.Failures = true, true, failures[held.Keystore]
 		if t.visit(ctx, held, newest); !held.InSync || held.Version < newest {
 			return false
 		}
@@ -126,14 +202,20 @@ func (t *turn) handOverNewestVersion(ctx context.Context) bool {
 
 // visit asks a keystore what it has, and changes that if the copy is pending. It notes the result in held. inUse is the version that the keystore is to use.
 func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
-	t.visited[held.Keystore] = true
 	if held.Store.Closing == ModeDisconnect {
 		return
 	}
-	want := t.describe(ctx, held, inUse)
+	want := t.wanted(ctx, held, inUse)
 	var h keystore.Holding
 	err := t.withKeystore(ctx, held.Store, func(ctx context.Context, store keystore.Keystore) (err error) {
-		if h, err = store.Inspect(ctx, want); err != nil || h.InSync || !held.Pending && held.Store.Closing == "" {
+		// Only the look ends early. A change that was given up could reach the keystore after the next one.
+		look, cancel := context.WithCancel(ctx)
+		defer cancel()
+		defer context.AfterFunc(t.outdated, cancel)()
+		if h, err = store.Inspect(look, want); err == nil && t.isShared(held, h.ID) {
+			h.InSync, h.Detail = true, ""
+		}
+		if err != nil || h.InSync || !held.mayChange(h.Status) {
 			return err
 		}
 		if h.Memo != nil {
@@ -159,16 +241,26 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 		held.Detail = shorten(h.Detail)
 	}
 	held.Status, held.InSync, held.Version, held.ID, held.Memo = h.Status, h.InSync, h.Version, shorten(h.ID), h.Memo
-	held.Pending, held.NeedsSync, held.Failures, held.Checked, held.Next = false, !h.InSync, 0, t.now, t.now+fsm.Time(t.cfg.CheckEvery)
+	held.Pending, held.OnlyRotates, held.NeedsSync = false, false, !h.InSync
+	held.Failures, held.Checked, held.Next = 0, t.now, t.now+fsm.Time(t.cfg.CheckEvery)
 }
+
+// mayChange reports whether a visit may change a copy that differs, and has this status in its keystore.
+func (held *Copy) mayChange(status keystore.Status) bool {
+	isStopped := status == keystore.StatusNotActive || status == keystore.StatusNotPresent
+	return held.Store.Closing != "" || held.Pending && !(held.OnlyRotates && isStopped)
+}
+
+// isLeaving reports whether the keystore is being deleted, or the template no longer selects it.
+func (held *Copy) isLeaving() bool { return held.Removed || held.Store.Closing != "" }
 
 func (held *Copy) recordFailure(now fsm.Time, err error) {
 	held.Next = now + fsm.Time(min(firstRetry<<min(held.Failures, 16), lastRetry))
 	held.InSync, held.Failures, held.Detail = false, held.Failures+1, describeFailure(err)
 }
 
-// describe returns how a keystore should have the key.
-func (t *turn) describe(ctx context.Context, held *Copy, inUse uint32) keystore.Key {
+// wanted returns how a keystore should have the key.
+func (t *turn) wanted(ctx context.Context, held *Copy, inUse uint32) keystore.Key {
 	k := t.key
 	want := keystore.Key{ID: kms.FormatID(k.ID), Name: held.Name, Bits: k.Bits, InUse: inUse, Memo: held.Memo, IsDestroyed: k.State == Destroyed}
 	for i, v := range k.Versions {

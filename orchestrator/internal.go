@@ -85,6 +85,40 @@ func (c *call) findInternalKey(managedKey, keyRing, name string) (fsm.ID, fsm.Ke
 	}
 }
 
+// rememberDeletedRootKey notes the root key that the mode destroy of an internal keystore has deleted. It can be restored until the managed key is destroyed.
+func (c *call) rememberDeletedRootKey(k *Key, held Copy) error {
+	if !held.Store.Connection.IsInternal() {
+		return nil
+	}
+	id, root, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
+	if err == nil && root.State == kms.Destroyed && !slices.Contains(k.DeletedRootKeys, id) {
+		k.DeletedRootKeys = append(k.DeletedRootKeys, id)
+	}
+	return err
+}
+
+func (k *Key) mustPurge() bool { return k.State == Destroyed && len(k.DeletedRootKeys) > 0 }
+
+// purgeDeletedRootKeys purges Key.DeletedRootKeys. It leaves one that somebody has restored, like any copy in a keystore that was disconnected.
+func (c *call) purgeDeletedRootKeys(k *Key) error {
+	for _, id := range k.DeletedRootKeys {
+		root, err := c.Key(kms.FormatID(id))
+		if err == nil && root.State == kms.Destroyed {
+			err = c.service.cfg.Audit(ActionDistribute, k.ID, fmt.Sprintf("%q, destroyed: purge of root key %s", k.Name, kms.FormatID(id)), func() error {
+				_, err := c.SetState(root, kms.Destroyed)
+				return err
+			})
+		}
+		if err != nil && !errors.Is(err, kms.ErrKeyNotFound) {
+			return err
+		}
+	}
+	if k.DeletedRootKeys = nil; !slices.ContainsFunc(k.Copies, func(held Copy) bool { return held.Pending }) {
+		k.Tried = k.Asked
+	}
+	return c.commit(changes{put: []record{k}})
+}
+
 func (s internalKeystore) Ping(ctx context.Context) error {
 	return s.service.own(ctx, false, func(c *call) error {
 		if !c.View().InstanceSettings().HasKeyRing(s.keyRing) {

@@ -2,6 +2,7 @@ package orchestrator
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"time"
 
@@ -42,6 +43,8 @@ type Key struct {
 	// Asked counts the changes that gave the keystores work. Tried is the value that it had when they were last tried, with or without success.
 	Asked uint64 `cbor:"23,keyasint,omitempty"`
 	Tried uint64 `cbor:"24,keyasint,omitempty"`
+	// DeletedRootKeys are in internal keystores that the key no longer has. A Manager could restore them, so they are purged when the key is destroyed.
+	DeletedRootKeys []fsm.ID `cbor:"25,keyasint,omitempty"`
 
 	TemplateName  string   `cbor:"-"`
 	TemplateTypes []string `cbor:"-"`
@@ -56,7 +59,15 @@ type Version struct {
 	Deactivated bool     `cbor:"4,keyasint,omitempty"` // by RotationRules.DeactivateOnRotation
 }
 
-// Copy is a key in one keystore.
+// Copy is a key in one keystore. It is in one of these states:
+//
+//	state                  InSync  Pending  NeedsSync  Failures  Next
+//	in sync                true    false    false      0         the next check
+//	a sync is asked for    either  true     false      0 or 1    now
+//	a change is on its way false   true     false      0         now
+//	a change has failed    false   true     false      > 0       the next attempt
+//	a check has failed     false   false    either     > 0       the next attempt; also a rotation that waits for a master key rotation
+//	the keystore differs   false   false    true       0         the next check
 type Copy struct {
 	Keystore fsm.ID `cbor:"1,keyasint"`
 	Name     string `cbor:"2,keyasint"`           // of the key in the keystore. It stays if the label changes, since applications use it
@@ -64,6 +75,8 @@ type Copy struct {
 
 	// Pending means that Service.Run will change the keystore, and tries that until the keystore answers. Otherwise it only looks.
 	Pending bool `cbor:"4,keyasint,omitempty"`
+	// OnlyRotates means that nothing but a rotation has set Pending. A rotation does not bring back a key that somebody has disabled or deleted in the keystore.
+	OnlyRotates bool `cbor:"15,keyasint,omitempty"`
 	// NeedsSync means that the keystore differs, and that this stays so until somebody asks for a sync or changes the state of the key.
 	NeedsSync bool `cbor:"14,keyasint,omitempty"`
 
@@ -89,6 +102,9 @@ func (k *Key) describe() (_ fsm.RecordKind, uses []fsm.ID, due fsm.Time) {
 		if uses = append(uses, held.Keystore); held.Next != 0 {
 			due = min(held.Next, cmp.Or(due, held.Next))
 		}
+	}
+	if k.mustPurge() {
+		due = k.Updated.At
 	}
 	return fsm.KindManagedKey, uses, due
 }
@@ -146,10 +162,13 @@ func createKey(c *call, r Request, k *Key, p *plan) error {
 		return err
 	case t.Archived:
 		return ErrState.WithDetail("the template %q is archived, so it makes no new keys", t.Name)
-	case t.State == Active && !c.Allows(kms.ActionActivateManagedKey, k.Vault):
-		return kms.ErrForbidden.WithDetail("the template %q makes active keys, so you also need the role %s", t.Name, kms.RoleKeyDeployer)
 	case len(r.Key.Tags) > 16:
 		return kms.ErrInvalidField.WithDetail("label_tags: %d; want at most 16", len(r.Key.Tags))
+	}
+	if t.State == Active {
+		if err := c.requireDeployer(k.Vault, fmt.Sprintf("the template %q makes active keys", t.Name)); err != nil {
+			return err
+		}
 	}
 	for _, tag := range r.Key.Tags {
 		if err := cmp.Or(checkText("label_tags", tag.Name, 1, 100, label.Check), checkText("label_tags", tag.Value, 1, 100, label.Check)); err != nil {
@@ -203,7 +222,13 @@ func updateKey(c *call, r Request, k *Key, p *plan) error {
 	if k.Activation <= 0 || k.Expiration.Time().Truncate(day).Before(k.Activation.Time().Truncate(day)) || k.Expiration.Time().After(lastTime) {
 		return kms.ErrInvalidField.WithDetail("activation_date, expiration_date: want days from 1970 to 2199, and the first not after the second")
 	}
-	return cmp.Or(k.RotationRules.check(), c.setNames(r, p))
+	if err := cmp.Or(k.RotationRules.check(), c.setNames(r, p)); err != nil || r.Key.Rotation == nil || k.Rotation == "" {
+		return err
+	}
+	if now := c.now(); k.Rotation.after(now) < now+fsm.Time(day) {
+		return c.requireDeployer(k.Vault, "a period of less than a day soon uses up the versions of the key")
+	}
+	return c.authorizeRotation(k)
 }
 
 // chooseKeystores gives a key the keystores that its template selects now.
@@ -217,13 +242,13 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 	internalNames := map[string]bool{}
 	for _, store := range stores {
 		target, held := t.targetOf(store), k.CopyIn(store.ID)
-		if held == nil && target != nil {
+		isNew := held == nil && target != nil
+		if isNew {
 			name, err := k.nameIn(target, cmp.Or(k.Created.At, c.now()))
 			if err = cmp.Or(err, checkBits(target.Type, k.Bits)); err != nil {
 				return err
 			}
-			// A new copy begins like one that was removed, so the lines below bring both to their keystores.
-			k.Copies = append(k.Copies, Copy{Keystore: store.ID, Name: name, Status: keystore.StatusNotPresent, Removed: true})
+			k.Copies = append(k.Copies, Copy{Keystore: store.ID, Name: name, Status: keystore.StatusNotPresent})
 			held = &k.Copies[len(k.Copies)-1]
 		}
 		if held == nil {
@@ -234,7 +259,7 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 		}
 		internalNames[held.Name] = internalNames[held.Name] || store.Connection.IsInternal()
 		held.Store, p.expect = store, append(p.expect, store)
-		if held.Removed == (target == nil) {
+		if !isNew && held.Removed == (target == nil) {
 			continue
 		}
 		held.Removed = target == nil
@@ -257,7 +282,7 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 // markForSync makes Service.Run bring a copy in sync.
 func (k *Key) markForSync(held *Copy, now fsm.Time) {
 	k.Asked++
-	held.Pending, held.NeedsSync, held.Next, held.Failures = true, false, now, min(held.Failures, 1)
+	held.Pending, held.OnlyRotates, held.NeedsSync, held.Next, held.Failures = true, false, false, now, min(held.Failures, 1)
 }
 
 // distribute notes that a copy must change.
@@ -327,7 +352,9 @@ func destroyKey(c *call, _ Request, k *Key, _ *plan) error {
 	if k.State == Deactivated { // no keystore has ever had a key that was never active
 		c.distributeToAll(k)
 	}
-	k.State = Destroyed
+	if k.State = Destroyed; k.mustPurge() {
+		k.Asked++
+	}
 	for i := range k.Versions {
 		k.Versions[i].Sealed = nil
 	}
@@ -336,48 +363,33 @@ func destroyKey(c *call, _ Request, k *Key, _ *plan) error {
 
 // checkKeyIsGone returns an error unless a key is destroyed in the vault, and in all its keystores. Otherwise nothing would remember to destroy it there.
 func checkKeyIsGone(_ *call, k *Key) error {
-	if err := k.checkState("deleted", Destroyed); err != nil || k.InSync() {
+	if err := k.checkState("deleted", Destroyed); err != nil || k.InSync() && !k.mustPurge() {
 		return err
 	}
 	return ErrState.WithDetail("a keystore may still have the key %q: sync the key, or delete that keystore with the mode %s", k.Name, ModeDisconnect)
 }
 
-func rotateKey(c *call, _ Request, k *Key, _ *plan) error {
-	switch err := k.checkState("rotated", Active); {
-	case err != nil:
-		return err
-	case k.IsRotating():
-		return ErrState.WithDetail("version %d of the key %q has not reached every keystore yet: sync the key first", len(k.Versions), k.Name)
-	case len(k.Versions) >= MaxVersions:
-		return ErrTooMany.WithDetail("the key %q has %d versions, and cannot have more", k.Name, MaxVersions)
-	}
-	for i := range k.Copies {
-		if held := &k.Copies[i]; !held.NeedsSync { // a difference holds up the rotation
-			c.distribute(k, held)
-		}
-	}
-	if len(k.Copies) == 0 { // all its keystores were deleted
-		defer k.useNewestVersion()
-	}
-	return c.addVersion(k)
-}
-
-// useNewestVersion ends the rotation of a key.
-func (k *Key) useNewestVersion() {
-	k.InUse = uint32(len(k.Versions))
-	for i := range k.Versions[:k.InUse-1] {
-		k.Versions[i].Deactivated = k.Versions[i].Deactivated || k.DeactivateOnRotation
-	}
-}
-
-// alignKey gives a key the keystores and the rotation rules that its template has now. The key keeps its size and its dates.
+// alignKey gives a key the keystores and the rotation rules that its template has now. The key keeps its size and its dates. If those rules do not deactivate
+// older versions, all versions are usable again.
 func alignKey(c *call, _ Request, k *Key, p *plan) error {
 	t, err := load[Template](c, k.Template)
 	if err = cmp.Or(err, k.checkState("updated from its template", PreActivation, Active, Deactivated)); err != nil {
 		return err
 	}
 	k.RotationRules = t.RotationRules
-	return c.chooseKeystores(k, t, p)
+	if err := c.chooseKeystores(k, t, p); err != nil || k.DeactivateOnRotation || !slices.ContainsFunc(k.Versions, func(v Version) bool { return v.Deactivated }) {
+		return err
+	}
+	p.note("activates its older versions again")
+	for i := range k.Versions {
+		k.Versions[i].Deactivated = false
+	}
+	for i := range k.Copies {
+		if held := &k.Copies[i]; !held.Store.Connection.IsInternal() { // there all versions have stayed usable
+			c.distribute(k, held)
+		}
+	}
+	return nil
 }
 
 // syncKey asks for a sync of one key. The key keeps its edition.

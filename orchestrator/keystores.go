@@ -83,6 +83,12 @@ func (k *Keystore) Location() string {
 	}
 }
 
+// place is equal for keystores that may have the same copies. The address does not count, since a service can have several.
+func (k *Keystore) place() keystore.Connection {
+	c := k.Connection
+	return keystore.Connection{Type: c.Type, Instance: strings.ToLower(c.Instance), Region: c.Region, Module: c.Module, Token: c.Token}
+}
+
 func checkType(t keystore.Type) error {
 	if t != keystore.TypeKMS && t != keystore.TypeAWS && t != keystore.TypePKCS11 {
 		return ErrUnsupported.WithDetail("type: Tumbler has no keystores of type %.40q, only %s, %s and %s", t, keystore.TypeKMS, keystore.TypeAWS, keystore.TypePKCS11)
@@ -154,9 +160,11 @@ func updateKeystore(c *call, r Request, k *Keystore, p *plan) error {
 	case to.IsInternal() && isMoved && !isNew:
 		return kms.ErrInvalidField.WithDetail("ibm_key_ring: the key ring of an internal keystore cannot be changed; create another keystore")
 	case to.IsInternal() && isMoved:
-		return c.AuthorizeImports(cmp.Or(to.KeyRing, kms.DefaultKeyRing))
+		return c.requireWriter(cmp.Or(to.KeyRing, kms.DefaultKeyRing))
 	case f.Credentials != nil:
-		p.note("new credentials")
+		if p.note("new credentials"); to.Type == keystore.TypeAWS { // the id is no secret, and decides which account gets the keys
+			p.note("access key id %.128q", f.Credentials.ID)
+		}
 		k.MustMarkKeys = !isNew
 		return c.setCredentials(k, *f.Credentials)
 	case isMoved:
@@ -183,7 +191,7 @@ func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials) (er
 		return kms.ErrInvalidField.WithDetail("the secret of the credentials is missing, or they are too long")
 	}
 	if !c.pinged {
-		if err := c.service.ping(c.ctx, k.Connection, credentials); err != nil {
+		if err := c.service.ping(c.ctx, pingQueue{k.Vault, true}, k.Connection, credentials); err != nil {
 			return ErrConnection.WithDetail("%s", describeFailure(err))
 		}
 	}
@@ -194,15 +202,27 @@ func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials) (er
 
 const (
 	pingTimeout     = 10 * time.Second // how long a call waits for a keystore
-	concurrentPings = 4                // how many calls do that at the same time, since each answer can take much memory
+	concurrentPings = 4                // how many changes, and how many readers, do that at the same time, since each answer can take much memory
+	pingsOfAVault   = 2                // how many of those are for one vault
 )
 
-func (s *Service) ping(ctx context.Context, connection keystore.Connection, credentials keystore.Credentials) error {
-	select {
-	case s.pings <- struct{}{}:
-		defer func() { <-s.pings }()
-	case <-ctx.Done():
-		return ctx.Err()
+// pingQueue names calls that wait for each other. So readers hold up no change, and one vault holds up no other.
+type pingQueue struct {
+	vault    fsm.ID // 0: all vaults
+	isChange bool
+}
+
+func (s *Service) ping(ctx context.Context, queue pingQueue, connection keystore.Connection, credentials keystore.Credentials) error {
+	for _, size := range []int{pingsOfAVault, concurrentPings} {
+		stored, _ := s.pings.LoadOrStore(queue, make(chan struct{}, size))
+		slots := stored.(chan struct{})
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		queue.vault = fsm.ID{}
 	}
 	store, err := s.open(connection, credentials)
 	if err != nil {
@@ -275,8 +295,10 @@ func deleteKeystore(c *call, r Request) (*plan, error) {
 	if !slices.Contains([]Mode{ModeRestrict, ModeDisconnect, ModeDeactivate, ModeDestroy}, mode) {
 		return nil, kms.ErrBadQuery.WithDetail("mode must be %s, %s, %s or %s", ModeRestrict, ModeDisconnect, ModeDeactivate, ModeDestroy)
 	}
-	if (mode == ModeDeactivate || mode == ModeDestroy) && !c.Allows(kms.ActionDestroyManagedKey, k.Vault) {
-		return nil, kms.ErrForbidden.WithDetail("the mode %s changes keys, so you also need the role %s", mode, kms.RoleKeyDeployer)
+	if mode == ModeDeactivate || mode == ModeDestroy {
+		if err := c.requireDeployer(k.Vault, "the mode "+string(mode)+" changes keys"); err != nil {
+			return nil, err
+		}
 	}
 	p.note("mode %s", mode)
 	users, err := c.View().VaultRecordUsers(k.ID, fsm.KindManagedKey)
@@ -329,7 +351,7 @@ func (s *Service) KeystoreHealth(ctx context.Context, caller kms.Caller, id stri
 	if err != nil {
 		return "", "", err
 	}
-	switch failure := s.ping(ctx, k.Connection, credentials); {
+	switch failure := s.ping(ctx, pingQueue{k.Vault, false}, k.Connection, credentials); {
 	case failure == nil:
 		return Healthy, "", nil
 	case errors.Is(failure, keystore.ErrConfiguration):

@@ -17,6 +17,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -45,7 +46,7 @@ type Config struct {
 // Service manages the vaults of one instance. Its methods are safe for concurrent use.
 type Service struct {
 	cfg   Config
-	pings chan struct{} // has a value for each call that waits for a keystore
+	pings sync.Map      // for each pingQueue a chan struct{}, which has a value for each call that waits for a keystore
 	wake  chan struct{} // has a value if a call on this node has made work for Run
 }
 
@@ -62,7 +63,7 @@ func New(c Config) (*Service, error) {
 	if c.Logger == nil {
 		c.Logger = hclog.NewNullLogger()
 	}
-	return &Service{cfg: c, pings: make(chan struct{}, concurrentPings), wake: make(chan struct{}, 1)}, nil
+	return &Service{cfg: c, wake: make(chan struct{}, 1)}, nil
 }
 
 // DestroyAfter returns how long after its deactivation a key can be destroyed at the earliest.
@@ -99,7 +100,8 @@ type call struct {
 	*kms.Call
 	service *Service
 	ctx     context.Context
-	pinged  bool // a keystore has answered in this call, so a repeated attempt need not ask again
+	pinged  bool      // a keystore has answered in this call, so a repeated attempt need not ask again
+	asker   *kms.User // while the caller approves a change: who has asked for it
 }
 
 func (s *Service) begin(ctx context.Context, caller kms.Caller, action kms.Action, target string) (*call, error) {

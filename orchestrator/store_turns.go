@@ -88,7 +88,8 @@ func (c *call) storeResults(turns ...*turn) error {
 
 // result returns the changes that write what the turn has learned to k, the current record of its key.
 //
-// Somebody may have changed the key during the turn. The copies that this change has marked then stay pending, and get only the keystore's memo.
+// Somebody may have changed the key during the turn. The visited copies then get only what their keystores have (memo, status, version and id), and are
+// due again at once: whether they are in sync was decided for the key as it was before.
 func (t *turn) result(c *call, k *Key) (result changes, err error) {
 	isUnchanged := k.Asked == t.key.Asked && k.Edition == t.key.Edition
 	for _, learned := range t.key.Copies {
@@ -96,11 +97,16 @@ func (t *turn) result(c *call, k *Key) (result changes, err error) {
 		case held == nil || !t.visited[learned.Keystore]:
 		case !isUnchanged:
 			held.Memo, held.Status, held.Version, held.ID = learned.Memo, learned.Status, learned.Version, learned.ID
-			held.Next, held.Pending = c.now(), held.Pending || learned.Pending
+			if held.Next = c.now(); !held.Pending {
+				held.Pending, held.OnlyRotates = learned.Pending, learned.OnlyRotates
+			}
 		case learned.Store.Closing == ModeDisconnect, learned.Store.Closing != "" && learned.InSync:
 			// The key forgets the keystore, but only if that still closes in the same way. If not, the key is still due, and its next turn reads the keystore again.
 			store, err := load[Keystore](c, learned.Keystore)
 			if err != nil || store.revision != learned.Store.revision {
+				return changes{}, err
+			}
+			if err := c.rememberDeletedRootKey(k, learned); err != nil {
 				return changes{}, err
 			}
 			k.Copies = slices.DeleteFunc(k.Copies, func(held Copy) bool { return held.Keystore == learned.Keystore })
@@ -109,16 +115,15 @@ func (t *turn) result(c *call, k *Key) (result changes, err error) {
 			*held = learned
 		}
 	}
-	switch {
-	case !isUnchanged:
-	case t.hasArrived:
+	if isUnchanged && t.hasArrived {
 		k.useNewestVersion()
 		for i := range k.Copies {
 			if held := &k.Copies[i]; !held.Removed {
 				c.distribute(k, held)
 			}
 		}
-	default:
+	}
+	if isUnchanged && k.Asked == t.key.Asked { // otherwise the keystores have new work, and a call waits for that too
 		k.Tried = k.Asked
 	}
 	result.put = []record{k}

@@ -64,7 +64,7 @@ type TemplateFields struct {
 	Types        *[]string `cbor:"2,keyasint,omitempty"`
 	Archived     *bool     `cbor:"3,keyasint,omitempty"`
 	NamingScheme *string   `cbor:"4,keyasint,omitempty"`
-	// Targets replace those of the template. One without a type keeps the type, and without a naming scheme the scheme, of the target in its position.
+	// Targets replace those of the template. One without a type keeps the type of the target in its position, and also its naming scheme if it has none.
 	Targets *[]Target `cbor:"5,keyasint,omitempty"`
 
 	Bits                 *int    `cbor:"6,keyasint,omitempty"`
@@ -104,6 +104,12 @@ func updateTemplate(c *call, r Request, t *Template, p *plan) error {
 	assign(&t.DeactivateOnRotation, f.DeactivateOnRotation)
 	if err := cmp.Or(t.check(), c.setNames(r, p)); err != nil {
 		return err
+	}
+	if f.Types != nil {
+		p.note("types %q", t.Types)
+	}
+	if f.Archived != nil {
+		p.note("archived: %t", t.Archived)
 	}
 	if f.NamingScheme != nil {
 		p.note("naming scheme %q", t.NamingScheme)
@@ -267,6 +273,9 @@ func (k *Key) nameIn(target *Target, created fsm.Time) (string, error) {
 	name, err := k.expand(cmp.Or(target.NamingScheme, "<label>"), created)
 	if name = notInKeystore.ReplaceAllString(name, "-"); err == nil && kms.CheckAlias(name) != nil {
 		err = kms.ErrInvalidField.WithDetail("label: %q cannot be the name of a key in a keystore; want 2 to 90 characters, and not the word registrations", name)
+	}
+	if err == nil && strings.Trim(name, "-") == "" { // all such labels of one length would get the same name
+		err = kms.ErrInvalidField.WithDetail("label: the key's name in a keystore would be %q; put a letter from A to Z or a digit into the label", name)
 	}
 	return name, err
 }

@@ -21,6 +21,9 @@ func TestPeriodsAndNames(t *testing.T) {
 	if _, err := key.nameIn(&Target{NamingScheme: "a-<team>"}, start); err == nil {
 		t.Error("a tag without a value was accepted")
 	}
+	if name, err := (&Key{Entry: Entry{Name: "ключ"}}).nameIn(&Target{}, start); err == nil {
+		t.Errorf("a key has got the name %q", name)
+	}
 }
 
 // FuzzPeriod checks that no accepted period ends before its start, even if it is added twice.

@@ -3,6 +3,7 @@ package orchestrator
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -208,5 +209,5 @@ func (d *distributor) workOn(ctx context.Context, id fsm.ID) error {
 		return d.workOnApproval(ctx, id)
 	case fsm.KindTemplate, fsm.KindLease:
 	}
-	return errNotYet
+	return fmt.Errorf("a record of kind %d is due, but that kind has no work", stored.Kind)
 }

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -76,18 +77,23 @@ func syncDirectly(ctx context.Context, stores []*outsideKeystore, managed []clie
 	var applied atomic.Int64
 	visit := func(keys [][outsideKeystores]keystore.Key) error {
 		return inParallel(ctx, len(keys), func(ctx context.Context, i int) error {
+			var running sync.WaitGroup // the orchestrator also visits the keystores of a key at the same time
+			failed := make([]error, len(stores))
 			for j, o := range stores {
-				key := &keys[i][j]
-				h, err := o.driver.Inspect(ctx, *key)
-				if key.Memo = h.Memo; err == nil && !h.InSync {
-					applied.Add(1)
-					h, err = o.driver.Apply(ctx, *key)
-				}
-				if key.Memo = h.Memo; err != nil || !h.InSync {
-					return errors.Join(err, fmt.Errorf("the key %s is not in sync. %s", key.Name, h.Detail))
-				}
+				running.Go(func() {
+					key := &keys[i][j]
+					h, err := o.driver.Inspect(ctx, *key)
+					if key.Memo = h.Memo; err == nil && !h.InSync {
+						applied.Add(1)
+						h, err = o.driver.Apply(ctx, *key)
+					}
+					if key.Memo = h.Memo; err != nil || !h.InSync {
+						failed[j] = errors.Join(err, fmt.Errorf("the key %s is not in sync. %s", key.Name, h.Detail))
+					}
+				})
 			}
-			return nil
+			running.Wait()
+			return errors.Join(failed...)
 		})
 	}
 	// Before the measurement all keys but the new ones are in the keystores, and have their memos.
