@@ -81,7 +81,7 @@ var errorTable = []struct {
 	{orchestrator.ErrUnsupported, http.StatusBadRequest, ""},
 	{orchestrator.ErrETagMissing, http.StatusPreconditionRequired, "send the ETag of a GET in the header If-Match"},
 	{orchestrator.ErrETagMismatch, http.StatusPreconditionFailed, "read it again, and repeat the change if it is still needed"},
-	{orchestrator.ErrConnection, http.StatusUnprocessableEntity, "nothing was stored; check the address and the credentials"},
+	{orchestrator.ErrConnection, http.StatusUnprocessableEntity, "nothing was stored; correct that, and try again"},
 	{orchestrator.ErrNeedsApproval, http.StatusConflict, "another user with the same role must approve it"},
 
 	{kms.ErrRecoveryUnit, http.StatusForbidden, "use an operational node"},

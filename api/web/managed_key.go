@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"tumbler/api/web/theme"
+	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 )
@@ -76,7 +77,10 @@ func (p *vaultPage) describeManagedKey() {
 	wrong := slices.DeleteFunc(slices.Clone(k.Copies), func(held orchestrator.Copy) bool { return !isOutOfSync(held) })
 	if len(wrong) > 0 {
 		p.Headline = k.Name + " is out of sync in " + byNumber(len(wrong), wrong[0].Store.Name, words(len(wrong), "keystore"))
-		p.Text = describeCopy(wrong[0]) + cmp.Or(when(wrong[0].Pending, " Tumbler keeps trying by itself. Load the page again to see how far it is."), " This stays so until somebody syncs the key.")
+		p.Text = describeCopy(wrong[0]) + cmp.Or(
+			when(wrong[0].Pending || wrong[0].Failures > 0, " Tumbler keeps trying by itself. Load the page again to see how far it is."),
+			when(wrong[0].Status == keystore.StatusWrongKey, " If another key has its name there, free that name first. Then sync the key."),
+			" This stays so until somebody syncs the key.")
 	}
 	if k.IsRotating() {
 		p.Text += fmt.Sprintf(" Version %d is in use until every keystore has version %d.", k.InUse, len(k.Versions))

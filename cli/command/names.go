@@ -1,6 +1,7 @@
 package command
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 )
@@ -24,6 +25,9 @@ func HasIDPrefix(id, word string) bool {
 	return len(word) >= shortID && strings.HasPrefix(id, word)
 }
 
+// ErrNoMatch begins the error of Pick for a word that stands for no candidate.
+var ErrNoMatch = errors.New("there is no")
+
 // Pick returns the ID of the candidate that word stands for: by its whole ID, or else by its name or the beginning of its ID. It returns an error if there
 // are several, or none. noun says what the candidates are, and list is the command that lists them.
 func (i *Invocation) Pick(word, noun, list string, all []Candidate) (id string, err error) {
@@ -38,7 +42,7 @@ func (i *Invocation) Pick(word, noun, list string, all []Candidate) (id string, 
 	}
 	switch len(found) {
 	case 0:
-		return "", fmt.Errorf("there is no %s %q: `%s` lists them", noun, word, list)
+		return "", fmt.Errorf("%w %s %q: `%s` lists them", ErrNoMatch, noun, word, list)
 	case 1:
 		return found[0].ID, nil
 	}

@@ -280,7 +280,7 @@ func (k kind[T, F]) list(c *call) error {
 	none := "There is none yet: see `tumbler " + k.noun + " create --help`."
 	if c.Bool("out-of-sync") {
 		filter.Set(filterSync, outOfSync)
-		none = "Every key is in sync."
+		none = "Every key was in sync at its last check."
 	}
 	all, err := k.resources(c.kms).List(c.ctx, filter)
 	if err != nil {

@@ -131,9 +131,13 @@ func template(k client.ManagedKey) string {
 }
 
 // copyStatus returns what a keystore has of a key. It begins with ! if that is not what it should have.
-func copyStatus(held client.KeyCopy) string {
+func copyStatus(k client.ManagedKey, held client.KeyCopy) string {
 	text := words(held.Status)
-	if held.Status == "active" && held.Version != 0 {
+	switch {
+	case held.Status != "active" || held.Version == 0:
+	case held.Version == k.PendingVersion: // it may not use that version yet
+		text += ", has v" + strconv.Itoa(held.Version)
+	default:
 		text += " v" + strconv.Itoa(held.Version)
 	}
 	if !held.InSync() {
@@ -150,30 +154,44 @@ func printKey(w io.Writer, k client.ManagedKey) {
 	printFields(w, keyEntry(k), "Template", template(k), "State", words(k.State), "Algorithm", "AES-"+k.Size, "Version", version(k), "Rotation", schedule,
 		"Activation", k.Activation, "Expiration", k.Expiration)
 	command.PrintLine(w, "")
-	printCopies(w, k.Copies)
+	printCopies(w, k)
 }
 
-func printCopies(w io.Writer, copies []client.KeyCopy) {
+func printCopies(w io.Writer, k client.ManagedKey) {
 	t := command.NewTable("KEYSTORE", "NAME THERE", "STATUS", "SYNC")
-	for _, held := range copies {
+	for _, held := range k.Copies {
 		stands := "in sync"
 		if !held.InSync() {
 			stands = "out of sync: " + cmp.Or(held.Detail, words(held.Flag))
 		}
-		t.AddRow(held.Keystore.Name, held.Label, copyStatus(held), stands)
+		t.AddRow(held.Keystore.Name, held.Label, copyStatus(k, held), stands)
 	}
 	t.Print(w)
+	if k.PendingVersion != 0 {
+		command.PrintLine(w, "\nVersion %d waits until every keystore has it.\nUntil then AWS KMS and tokens use version %d.", k.PendingVersion, k.Version)
+	}
 }
 
 func warnAboutKey(c *call, k client.ManagedKey) {
 	if !isOutOfSync(k) {
 		return
 	}
-	next := "The cluster tries again by itself, and `tumbler key sync %s` does so now."
-	if slices.ContainsFunc(k.Copies, func(held client.KeyCopy) bool { return !held.InSync() && !held.Pending }) {
-		next = "That stays so until `tumbler key sync %s`."
+	c.warnf("the change is made in the vault, but the key is out of sync in: %s. "+adviceFor(k.Copies), behind(k), k.ID)
+}
+
+// adviceFor says what brings copies in sync. The text has one %s, for the key.
+func adviceFor(copies []client.KeyCopy) string {
+	advice := "The cluster tries again by itself, and `tumbler key sync %s` does so now."
+	for _, held := range copies {
+		switch {
+		case held.InSync(), held.Pending, held.Flag == "error":
+		case held.Status == "wrong_key":
+			return "If another key has its name there, free that name first. Then run `tumbler key sync %s`."
+		default:
+			advice = "That stays so until `tumbler key sync %s`."
+		}
 	}
-	c.warnf("the change is made in the vault, but the key is out of sync in: %s. "+next, behind(k), k.ID)
+	return advice
 }
 
 func showKey(c *call) error {

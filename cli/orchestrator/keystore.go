@@ -70,9 +70,10 @@ var keystores = kind[client.Keystore, client.KeystoreFields]{
 	print: func(w io.Writer, k client.Keystore) {
 		printFields(w, k.Entry, "Type", typeName(k.Type, k.Variant), "Groups", strings.Join(k.Groups, ", "), "Location", k.Location, "Being deleted", k.Closing)
 	},
-	after: func(c *call, _ client.Keystore) {
-		if c.Has("type") || c.Has("group") {
-			c.Infof("New keys go there if their template selects it: see `tumbler template --help`.\nExisting keys follow with `tumbler key align KEY`.")
+	after: func(c *call, k client.Keystore) {
+		if (c.Has("type") || c.Has("group")) && len(k.Groups) > 0 {
+			c.Infof("Keys go there only if their template has --to %s:%s.\nFor an existing template: `tumbler template update TEMPLATE`, with a --to for\n"+
+				"each of its keystores. Then `tumbler key align KEY` for each existing key.", typeName(k.Type, ""), k.Groups[0])
 		}
 	},
 }
@@ -209,7 +210,8 @@ var deletionModes = map[string]string{
 	"restrict":   "It must have no keys.",
 	"disconnect": "Its keys stay there as they are, and Tumbler no longer manages them.",
 	"deactivate": "Its keys are deactivated there: applications can no longer use them.",
-	"destroy":    "Its keys are destroyed there: what only it can decrypt is lost.",
+	"destroy": "Its keys are destroyed there: what only it can decrypt is lost.\n" +
+		"With /api/v2 a Manager can restore them for 30 days. In this cluster that ends when the managed key is destroyed.",
 }
 
 func deleteKeystore(c *call) error {

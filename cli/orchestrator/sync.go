@@ -27,6 +27,9 @@ func sync(c *call) error {
 	if err == nil {
 		k.Copies, err = c.kms.SyncManagedKey(c.ctx, k.ID)
 	}
+	if err == nil && k.PendingVersion != 0 { // the sync may have ended the rotation
+		k, err = c.kms.ManagedKeys().Get(c.ctx, k.ID)
+	}
 	if err != nil {
 		return err
 	}
@@ -40,7 +43,7 @@ func sync(c *call) error {
 	}
 	return c.PrintResult(map[string]any{"status_in_keystores": k.Copies}, func(w io.Writer) {
 		command.PrintLine(w, "OK\nThe key is in sync.")
-		printCopies(w, k.Copies)
+		printCopies(w, k)
 	})
 }
 

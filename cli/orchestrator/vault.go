@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"net/url"
 	"slices"
 	"strings"
@@ -112,7 +113,7 @@ func printMatrix(w io.Writer, all []client.ManagedKey, stores []client.Keystore)
 			for _, store := range columns {
 				cell := "-"
 				if n := slices.IndexFunc(k.Copies, func(held client.KeyCopy) bool { return held.Keystore.ID == store.ID }); n >= 0 {
-					cell = copyStatus(k.Copies[n])
+					cell = copyStatus(k, k.Copies[n])
 				}
 				row = append(row, cell)
 			}
@@ -160,7 +161,11 @@ func asker(a client.Approval) string {
 }
 
 func findApproval(c *call) (client.Approval, error) {
-	return pick(c, c.kms.Approvals(), func(a client.Approval) client.Entry { return a.Entry }, c.Args[0], "approval", "tumbler vault approvals", nil)
+	a, err := pick(c, c.kms.Approvals(), func(a client.Approval) client.Entry { return a.Entry }, c.Args[0], "approval", "tumbler vault approvals", nil)
+	if answer, ok := errors.AsType[*client.KMSError](err); errors.Is(err, command.ErrNoMatch) || ok && answer.Status == http.StatusNotFound {
+		err = fmt.Errorf("%w\nAn approval is gone once it is approved or rejected, and after 7 days", err)
+	}
+	return a, err
 }
 
 func approve(c *call) error {

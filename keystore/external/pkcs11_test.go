@@ -203,4 +203,10 @@ func TestPKCS11(t *testing.T) {
 		require.NoError(t, s.Ping(t.Context()))
 		require.NoError(t, os.WriteFile(hanging.Config, []byte("directories.tokendir = "+filepath.Join(dir, "none")+"\n"), 0o600))
 	})
+
+	t.Run("the token is gone while its session is open", func(t *testing.T) {
+		require.NoError(t, s.Ping(t.Context()))
+		require.NoError(t, os.Rename(p.Dir, p.Dir+".moved"))
+		require.ErrorIs(t, s.Ping(t.Context()), keystore.ErrUnreachable)
+	})
 }

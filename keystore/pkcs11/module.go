@@ -95,7 +95,16 @@ func (s *store) use(ctx context.Context, f func(*token) (keystore.Holding, error
 }
 
 func (s *store) Ping(ctx context.Context) error {
-	_, err := s.use(ctx, func(*token) (keystore.Holding, error) { return keystore.Holding{}, nil })
+	// A library can answer for an open session from its memory. A search and the token's state make it ask the token.
+	_, err := s.use(ctx, func(t *token) (h keystore.Holding, err error) {
+		if _, err = t.find(ctx, p11.CKA_LABEL, "tumbler.ping"); err != nil {
+			return h, err
+		}
+		return h, call(ctx, "reading the token's state", func() error {
+			_, err := t.library.GetTokenInfo(t.slot)
+			return err
+		})
+	})
 	return err
 }
 
