@@ -6,6 +6,7 @@ MAKEFLAGS += --no-print-directory
 
 KEYS ?= 10000
 bench: KEYS = 1000000
+bench-calls: KEYS = 300000
 KILLS ?= 200
 SEEDS ?= 10000
 SEED ?= 1
@@ -46,7 +47,7 @@ SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards deb image test test-computing test-with-race-detector test-package test-kills e2e conformance story rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-vault micro ci
+.PHONY: help deps build cards deb image test test-computing test-with-race-detector test-package test-kills e2e conformance story rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-calls bench-vault micro ci
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -143,8 +144,9 @@ model: deps ## check every state of the Promela model of a rotation, and compare
 	@go test $(TAGS) -count 1 -timeout 30m -v ./tests/model -whole
 	@go test $(TAGS) -count 1 -timeout 30m -v -run '^TestModel' ./tests/sim -whole
 
-sim: ## rotate the master keys of SEEDS=10000 simulated clusters with faults, from SEED=1 on; the last line is JSON
+sim: ## rotate the master keys of SEEDS=10000 simulated clusters with faults, from SEED=1 on, and read in a fifth as many; the last line is JSON
 	@CGO_ENABLED=0 go build $(TAGS) -o bin/sim ./tests/sim
+	@CGO_ENABLED=0 go test $(TAGS) -count=1 -timeout=0 -v -run Linearizable ./tests/readsim -worlds $$(($(SEEDS) / 5 + 1)) -seed $(SEED)
 	@bin/sim -seeds $(SEEDS) -seed $(SEED)
 
 mutants: deps ## plant bugs, one at a time, and check that a test catches each (ONLY=regexp for some)
@@ -178,6 +180,10 @@ fuzz: ## run every fuzz test for FUZZTIME=10s each
 bench: build ## measure the speed of a rotation, and of its pipeline without a cluster (KEYS=1000000)
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
 	bin/bench -keys $(KEYS)
+
+bench-calls: build ## measure wrap, unwrap and create beside a trivial handler, quiet and in rotations of KEYS=300000 (READS=quorum: without leases; OPENBAO=PATH)
+	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
+	bin/bench -calls -keys $(KEYS) -reads '$(READS)' -openbao '$(OPENBAO)'
 
 bench-vault: build ## measure a sync of KEYS=10000 managed keys in three keystores after an outage, and a rotation of their master key
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench

@@ -21,7 +21,7 @@ import (
 )
 
 // calls makes and answers requests between nodes: POST /rpc/<method> over HTTP/2. Both ends of a connection have proven who they are, see port. Requests and
-// answers are bytes of any kind, up to maxBody of them.
+// answers are bytes of any kind, up to maxBody of them. frames.go has a shortcut for the most frequent calls.
 type calls struct {
 	id      raft.ServerID // id of this node
 	network network
@@ -32,12 +32,15 @@ type calls struct {
 	addresses        func(raft.ServerID) []string
 	memberIDByNumber func(number uint32) (id raft.ServerID, ok bool)
 	authorize        func(caller raft.ServerID) error
+	checkMember      func(caller raft.ServerID) error
 	isMember         func(raft.ServerID) bool
 	leader           func() uint32
 
 	timeout        time.Duration    // limits anyNode calls, requests that any node may send, answers to non-members, and waits for bodyBytes
 	nonMemberCalls *overload.Budget // limits the number of running calls of nodes that are not members
 	bodyBytes      *overload.Budget // limits the size of all running requests of members
+
+	framePools sync.Map // a *framePool for the id of each member that this node has called
 
 	client  *http.Transport
 	servers [2]*http.Server // 0: for connections of members; 1: for all others, with less memory
@@ -267,6 +270,9 @@ func (c *calls) callMember(ctx context.Context, id raft.ServerID, method string,
 	if err != nil {
 		return nil, err
 	}
+	if answer, err := c.callInFrame(ctx, Peer{number, id}, method, body); !errors.Is(err, errNoShortcut) {
+		return answer, err
+	}
 	answer, _, err := c.post(ctx, net.JoinHostPort(memberHost(id), "1"), number, method, body)
 	return answer, err
 }
@@ -352,17 +358,21 @@ func (c *calls) serveNonMember(w http.ResponseWriter, r *http.Request) {
 
 func (c *calls) writeResponse(w http.ResponseWriter, answer []byte, err error) {
 	if err != nil {
-		if c.ctx.Err() != nil { // so that the caller tries another node
-			err = fmt.Errorf("%w: %w", ErrShutdown, err)
-		}
 		w.Header().Set("Content-Type", errorType)
 		w.WriteHeader(http.StatusConflict)
-		_, _ = w.Write(encodeError(err, c.leader())) // if Write fails, the caller is gone
+		_, _ = w.Write(c.encodeError(err)) // if Write fails, the caller is gone
 		return
 	}
 	w.Header().Set("Content-Type", resultType)
 	w.Header().Set("Content-Length", strconv.Itoa(len(answer)))
 	_, _ = w.Write(answer)
+}
+
+func (c *calls) encodeError(err error) []byte {
+	if c.ctx.Err() != nil { // so that the caller tries another node
+		err = fmt.Errorf("%w: %w", ErrShutdown, err)
+	}
+	return encodeError(err, c.leader())
 }
 
 func (c *calls) serveRequest(w http.ResponseWriter, r *http.Request) ([]byte, error) {

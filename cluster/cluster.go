@@ -11,14 +11,15 @@
 //	            ▼                                           ▼
 //	         port: one TLS 1.3 port for both. Both ends prove which node they are
 //
-// To read the code, begin with Open in this file and with propose.go, leader.go and read_index.go. How members are managed is in membership.go,
+// To read the code, begin with Open in this file and with propose.go, leader.go and reads.go. How members are managed is in membership.go,
 // authorization.go, join.go, members.go, reconfigure.go and lost_log.go.
 //
 // # Promises
 //
 //   - Propose works on every member. It returns the state machine's answer after a majority has stored the command on disk. If the leader changes, it proposes
 //     the same bytes again, so the state machine must recognize a repeated command by the request id inside it.
-//   - After ReadIndex, the state of any member has every command that was answered before the call.
+//   - After ReadIndex, the state of any member has every command that was answered before the call. So has a view from reads.Read, which needs no call to
+//     another node while this one has a read lease.
 //   - Large tables travel beside the commands. Each node writes a table once, to a file that the state machine can link.
 //   - Gossip only shows which nodes are alive and where they are. It never decides who is a member.
 //
@@ -56,6 +57,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"tumbler/cluster/reads"
 	"tumbler/cluster/storage"
 	"tumbler/quiet"
 )
@@ -102,9 +104,7 @@ type Cluster struct {
 	inOtherCluster    atomic.Pointer[[]uint32]                // numbers of members whose node belongs to another cluster
 
 	leaderTracker     *leaderTracker
-	localReads        readBatcher   // for calls of ReadIndex on this node
-	leaderReads       readBatcher   // for calls of ReadIndex on all nodes, while this node leads
-	barrierTerm       atomic.Uint64 // the last term in which computeReadIndex has waited for a barrier of Raft
+	reads             *reads.Protocol
 	backpressureCache backpressureCache
 
 	joinState       joinState
@@ -144,7 +144,6 @@ func Open(config Config) (*Cluster, error) {
 	c.presence.logger = c.logger
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.failedCh = make(chan struct{})
-	c.localReads.round, c.leaderReads.round = c.fetchReadIndex, c.computeReadIndex
 	for _, step := range []func() error{c.openStores, c.openNetwork, c.startRaft} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, c.closeAll())
@@ -218,6 +217,7 @@ func (c *Cluster) openNetwork() error {
 	c.calls.addresses = c.addressesOf
 	c.calls.memberIDByNumber = c.memberIDByNumber
 	c.calls.authorize = c.authorize
+	c.calls.checkMember = c.checkMember
 	c.calls.isMember = c.isMember
 	c.calls.leader = func() uint32 {
 		number, _ := c.leaderTracker.get()
@@ -228,7 +228,7 @@ func (c *Cluster) openNetwork() error {
 	}
 	for method, h := range map[string]endpoint{
 		methodPropose:      {membersOnly, c.handlePropose},
-		methodReadIndex:    {membersOnly, c.withCommitNotice(c.handleReadIndex)},
+		methodRead:         {membersOnly, c.handleRead},
 		methodRemove:       {membersOnly, c.withCommitNotice(c.handleRemove)},
 		methodRemovable:    {membersOnly, c.handleRemovable},
 		methodLostLog:      {membersOnly, c.withCommitNotice(c.handleLostLog)},
@@ -274,7 +274,8 @@ func (c *Cluster) startRaft() error {
 	c.log.WaitForCapacity = func(index uint64, bytes int64) { backlog.waitForCapacity(c.ctx, index, bytes) }
 	c.raftStore = storage.NewRaftStore(c.log, c.cfg.FSM.AppliedIndex)
 	c.transport = newTransport(c, logger)
-	c.applier = &applier{fsm: c.cfg.FSM, lastApplied: c.lastApplied, onFatal: c.fail, onConfiguration: c.memberships.addCommitted}
+	c.reads = c.newReads()
+	c.applier = &applier{fsm: c.cfg.FSM, onApplied: c.reads.Applied, lastApplied: c.lastApplied, onFatal: c.fail, onConfiguration: c.memberships.addCommitted}
 	c.applier.deliveredIndex.Store(c.snapshots.Newest().Index)
 	r, err := c.raftStore.NewRaft(c.raftConfig(logger), c.applier, c.snapshots, c.transport)
 	if err != nil {
@@ -297,7 +298,7 @@ func (c *Cluster) commitIndex() uint64 {
 func (c *Cluster) start() {
 	c.leaderTracker = newLeaderTracker(c.raft, c.cfg.Number)
 	c.leaderTracker.update()
-	c.port.serve(c.acceptRaft)
+	c.port.serve(c.acceptRaft, c.calls.serveFrames)
 	c.calls.serve(c.port.memberConns, c.port.nonMemberConns)
 	c.wg.Go(func() { c.leaderTracker.watch(c.ctx.Done()) })
 	c.wg.Go(c.snapshotLoop)
@@ -345,10 +346,11 @@ func (c *Cluster) Close() error {
 	c.closeOnce.Do(func() {
 		if c.ctx.Err() == nil {
 			c.PrepareShutdown()
+			c.reads.Release(c.ctx)
 		}
 		if c.ctx.Err() == nil && c.raft.State() == raft.Leader && c.voterCount() > 1 {
 			ctx, cancel := context.WithTimeout(context.Background(), leadershipTransferTimeout)
-			if err := waitForFuture(ctx, c.raft.LeadershipTransfer()); err != nil {
+			if err := waitForFuture(ctx, c.withoutLeases(ctx, c.raft.LeadershipTransfer)); err != nil {
 				c.logger.Warn("cannot transfer the leadership before closing, so the other members must first elect a leader", "error", err)
 			}
 			cancel()

@@ -107,44 +107,48 @@ func (c *Cluster) deliverCommitNotice(ctx context.Context, leader uint32, notice
 
 const (
 	methodCommitted           = "committed"
-	commitNoticeInterval      = 3 * time.Millisecond  // shortest time between two notices
+	commitNoticeInterval      = 3 * time.Millisecond  // shortest time between two notices to a member for which no client waits
 	commitNoticeRetryInterval = 10 * time.Millisecond // until a member that did not have the entry gets the notice again. It doubles each time
+	entryPollInterval         = 250 * time.Microsecond
 )
 
 // memberNotifier is the state of the notices to one member.
 type memberNotifier struct {
-	pending atomic.Bool // a notice must be sent
-	running atomic.Bool // a goroutine is sending notices
+	last    commitNotice // the notice that was current when commitNoticeLoop last turned to the member
+	pending atomic.Bool  // a notice must be sent
+	running atomic.Bool  // a goroutine is sending notices
 }
 
-// commitNoticeLoop sends commit notices to the other members after this node has applied an entry as the leader.
+// commitNoticeLoop sends commit notices to the other members after this node has applied an entry as the leader. Members with a read lease get them at once,
+// since the answer to a command waits for these members.
 func (c *Cluster) commitNoticeLoop() {
 	members := map[uint32]*memberNotifier{}
-	pause := time.NewTimer(commitNoticeInterval)
-	defer pause.Stop()
+	var pause <-chan time.Time // nil: no member waits for a notice
 	for {
+		var awaited []string
+		isForAll := false
 		select {
 		case <-c.lastApplied.changed:
+			if awaited = c.reads.Awaited(); pause == nil && c.raft.State() == raft.Leader {
+				pause = time.After(commitNoticeInterval)
+			}
+		case <-pause:
+			isForAll, pause = true, nil
 		case <-c.ctx.Done():
 			return
 		}
-		pause.Reset(commitNoticeInterval)
-		select {
-		case <-pause.C:
-		case <-c.ctx.Done():
-			return
-		}
-		if c.commitNotice().term == 0 {
+		notice := c.commitNotice()
+		if notice.term == 0 || !isForAll && len(awaited) == 0 {
 			continue
 		}
 		for _, server := range c.servers() {
-			if server.number == c.cfg.Number {
-				continue
-			}
 			if members[server.number] == nil {
 				members[server.number] = new(memberNotifier)
 			}
-			c.notifyMember(server.number, members[server.number])
+			if member := members[server.number]; server.ID != c.id && member.last != notice && (isForAll || slices.Contains(awaited, string(server.ID))) {
+				member.last = notice
+				c.notifyMember(server.number, member)
+			}
 		}
 	}
 }
@@ -176,7 +180,7 @@ func (c *Cluster) sendCommitNotice(number uint32) {
 			return // after an error, the member will learn it from Raft
 		}
 		select {
-		case <-time.After(pause):
+		case <-time.After(pause - commitNoticeRetryInterval): // the member has waited too
 			pause *= 2
 		case <-ctx.Done():
 			return
@@ -196,8 +200,11 @@ func (c *Cluster) handleCommitted(ctx context.Context, peer Peer, body []byte) (
 	if len(rest) > 0 {
 		return nil, fmt.Errorf("%w: %d bytes", errCommitNotice, len(body))
 	}
-	if notice.entry.index > c.raft.LastIndex() {
-		return lacksEntry, nil
+	// A member that is not part of the first majority is usually just writing the entry. Raft has no way to wait for that.
+	for start := time.Now(); notice.entry.index > c.raft.LastIndex(); time.Sleep(max(entryPollInterval, time.Since(start)/4)) {
+		if time.Since(start) >= commitNoticeRetryInterval {
+			return lacksEntry, nil
+		}
 	}
 	c.deliverCommitNotice(ctx, peer.Number, notice)
 	return nil, nil

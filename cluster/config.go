@@ -11,6 +11,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+
+	"tumbler/cluster/reads"
 )
 
 // Config is what Open needs. Fields without a default must be set.
@@ -44,6 +46,10 @@ type Config struct {
 	// about this size, so that a node that was away for a short time does not need the snapshot. Tables (see StateMachine) that wait for the state machine may
 	// have up to half of this size.
 	SnapshotBytes int64
+
+	// ReadLeases lets this node read under leases: see package reads. LeaseClock is reads.Config.Clock.
+	ReadLeases bool
+	LeaseClock func() time.Duration
 
 	// FSM is the replicated state. Close does not close it.
 	FSM StateMachine
@@ -189,17 +195,11 @@ func isUnspecified(host string) bool {
 // returns.
 type StateMachine interface {
 	raft.BatchingFSM
-
-	// AppliedIndex returns the index of the last applied command, whose effect readers can see. Entries of other types than raft.LogCommand do not change it, so
-	// members that have applied the same commands return the same index.
-	AppliedIndex() uint64
+	reads.State
 
 	// Flush writes the applied state to disk while further entries are applied. It is called before Snapshot, during which no entry can be applied, so that
 	// Snapshot is fast. Flush must be safe for concurrent use.
 	Flush() error
-
-	// WaitApplied returns nil as soon as AppliedIndex is at least index, or the error of the context.
-	WaitApplied(ctx context.Context, index uint64) error
 }
 
 // PersistedState describes the log and the newest snapshot of this node before Raft starts. See Config.Recover.

@@ -23,11 +23,12 @@ import (
 )
 
 const (
-	raftProtocol = "tumbler-raft/1"  // ALPN name for Raft
-	callProtocol = "h2"              // ALPN name for calls: HTTP/2 (RFC 9113), after both ends have proven which log they have
-	nodeURI      = "tumbler://node/" // the number follows. It is a subject alternative name of a node's certificate
-	certHint     = "create one with `tumbler pki node`, and write its path here"
-	certFileHint = "check the path, and that this process may read the file; " + certHint
+	raftProtocol  = "tumbler-raft/1"   // ALPN name for Raft
+	callProtocol  = "h2"               // ALPN name for calls: HTTP/2 (RFC 9113), after both ends have proven which log they have
+	frameProtocol = "tumbler-frames/1" // ALPN name for the shortcut of frequent calls
+	nodeURI       = "tumbler://node/"  // the number follows. It is a subject alternative name of a node's certificate
+	certHint      = "create one with `tumbler pki node`, and write its path here"
+	certFileHint  = "check the path, and that this process may read the file; " + certHint
 )
 
 // credentials are the TLS files of this node, and the private key of its log.
@@ -94,7 +95,7 @@ func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 	}
 	return tap.Keys(&tls.Config{
 		MinVersion:             tls.VersionTLS13,
-		NextProtos:             []string{raftProtocol, callProtocol},
+		NextProtos:             []string{raftProtocol, callProtocol, frameProtocol},
 		Certificates:           []tls.Certificate{pair},
 		ClientAuth:             tls.RequireAndVerifyClientCert,
 		ClientCAs:              roots,

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 
+	"tumbler/cluster/reads"
 	"tumbler/cluster/storage"
 	"tumbler/overload"
 )
@@ -15,7 +16,7 @@ const replaceLogHint = "An older copy must never run. To replace it, " + storage
 
 var (
 	// ErrNoLeader means that the context ended before a leader answered. Nothing was proposed.
-	ErrNoLeader = errors.New("this node can reach no leader of the cluster: check that more than half of the members run and are connected")
+	ErrNoLeader = reads.ErrNoLeader
 
 	// ErrNotBootstrapped means that this node belongs to no cluster.
 	ErrNotBootstrapped = errors.New("this node does not belong to a cluster yet: set it up with an invitation (`tumbler setup`), " +
@@ -131,7 +132,7 @@ func (e *RemoteError) Error() string {
 }
 
 // errNotLeader means that the called node is not the leader, or cannot act as the leader now. It has done nothing, so callLeader tries again.
-var errNotLeader = errors.New("the node cannot act as the leader")
+var errNotLeader = reads.ErrNotLeader
 
 // wireError is the answer to a call that failed.
 type wireError struct {

@@ -152,22 +152,22 @@ func (c *Cluster) handleTransfer(ctx context.Context, body []byte) ([]byte, erro
 	if c.raft.State() != raft.Leader {
 		return nil, errNotLeader
 	}
-	var future raft.Future
+	var transfer func() raft.Future
 	switch target, ok := c.server(number); {
 	case number == c.cfg.Number:
 		return encodeNumber(number), nil
 	case number == 0 && c.voterCount() == 1:
 		return nil, ErrLastVoter
 	case number == 0:
-		future = c.raft.LeadershipTransfer()
+		transfer = c.raft.LeadershipTransfer
 	case !ok:
 		return nil, fmt.Errorf("node %d is %w", number, ErrNotMember)
 	case target.Suffrage != raft.Voter:
 		return nil, fmt.Errorf("%w: node %d", ErrNotVoter, number)
 	default:
-		future = c.raft.LeadershipTransferToServer(target.ID, target.Address)
+		transfer = func() raft.Future { return c.raft.LeadershipTransferToServer(target.ID, target.Address) }
 	}
-	if err := waitForFuture(ctx, future); err != nil {
+	if err := waitForFuture(ctx, c.withoutLeases(ctx, transfer)); err != nil {
 		if errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress) || errors.Is(err, errUnconfirmed) {
 			return nil, c.raftError(err)
 		}

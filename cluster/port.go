@@ -29,6 +29,7 @@ type port struct {
 	isMember       func(raft.ServerID) bool                  // Cluster.isMember
 	onWrongLog     func(by uint32, expected raft.ServerID)   // called if node "by" expects this node's number with another log
 	onRaft         func(sender raft.ServerID, conn net.Conn) // called with each connection for Raft
+	onFrames       func(sender raft.ServerID, conn net.Conn) // called with each connection of a member for frames
 	memberConns    *chanListener                             // connections of members for calls
 	nonMemberConns *chanListener                             // connections of other nodes for calls
 	raftConns      connSet                                   // connections on which Raft receives
@@ -86,9 +87,9 @@ func (p *port) authenticate(conn *tls.Conn) (identity, owner string, err error) 
 	return string(sender.ID), fmt.Sprintf("certificate %x", sha256.Sum256(state.PeerCertificates[0].RawTBSCertificate)), nil
 }
 
-// serve starts to accept connections. It calls onRaft with each connection for Raft.
-func (p *port) serve(onRaft func(sender raft.ServerID, conn net.Conn)) {
-	p.onRaft = onRaft
+// serve starts to accept connections. It calls onRaft with each connection for Raft, and onFrames with each one for frames.
+func (p *port) serve(onRaft, onFrames func(sender raft.ServerID, conn net.Conn)) {
+	p.onRaft, p.onFrames = onRaft, onFrames
 	p.wg.Go(p.accept)
 }
 
@@ -100,7 +101,7 @@ func (p *port) closeRaftConns(from func(sender raft.ServerID) bool) {
 	p.raftConns.closeIf(from)
 }
 
-// connectionLimits returns the limits of the port. A member has about five connections to each other member, and up to maxConns when it makes many calls.
+// connectionLimits returns the limits of the port. A member has about five connections to each other member, and up to maxConns and maxFrameConns more when it makes many calls.
 // PerCaller is set after WithinDescriptors, so that members keep their connections even if this process may open only a few files.
 func connectionLimits() overload.Limits {
 	limits := overload.Limits{Accepted: 512, Handshaking: 256, Authenticated: 1024}.WithinDescriptors(20)
@@ -151,19 +152,23 @@ func (p *port) accept() {
 // dispatch passes a connection to Raft or to calls.
 func (p *port) dispatch(conn *tls.Conn) {
 	sender := raft.ServerID(overload.IdentityOf(conn))
-	if conn.ConnectionState().NegotiatedProtocol == callProtocol {
-		if p.isMember(sender) { // limitNonMembers checks it again for each call
-			p.memberConns.deliver(conn)
-		} else {
-			p.nonMemberConns.deliver(conn)
-		}
-		return
+	switch protocol := conn.ConnectionState().NegotiatedProtocol; {
+	case protocol == raftProtocol:
+		overload.MarkInUse(conn)
+		p.onRaft(sender, p.raftConns.add(conn, sender))
+	case protocol == callProtocol && p.isMember(sender): // each call is checked again
+		p.memberConns.deliver(conn)
+	case protocol == callProtocol:
+		p.nonMemberConns.deliver(conn)
+	case p.isMember(sender):
+		overload.MarkInUse(conn)
+		p.onFrames(sender, conn)
+	default:
+		conn.Close()
 	}
-	overload.MarkInUse(conn)
-	p.onRaft(sender, p.raftConns.add(conn, sender))
 }
 
-// Close stops listening, and closes the connections for Raft. The HTTP servers close the connections for calls.
+// Close stops listening, and closes the connections for Raft. calls.Close closes the others, and must come first.
 func (p *port) Close() error {
 	err := p.listener.Close()
 	_, _ = p.memberConns.Close(), p.nonMemberConns.Close() // never an error

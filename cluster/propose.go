@@ -84,14 +84,17 @@ func (c *Cluster) proposeFor(from uint32) leaderHandler {
 		}
 		if answer, err := c.cfg.VerifyProposal(ctx, from, command); err != nil {
 			return nil, fmt.Errorf("%w: %w", errNotLeader, err) // so that callLeader tries again, perhaps with another leader
-		} else if answer != nil {
+		} else if answer != nil { // it shows something of this node's state, like a read
+			if err := c.reads.WaitSettled(ctx, c.cfg.FSM.VisibleIndex()); err != nil {
+				return nil, fmt.Errorf("%w: %w", errNotLeader, err)
+			}
 			return answer, nil
 		}
 		return c.apply(ctx, command, table)
 	}
 }
 
-// apply replicates a command with Raft, and returns the state machine's answer.
+// apply replicates a command with Raft, and returns the state machine's answer when the command is settled.
 func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, error) {
 	future := c.raft.ApplyLog(raft.Log{Data: command, Extensions: table}, enqueueTimeout)
 	if err := waitForFuture(ctx, future); err != nil {
@@ -99,6 +102,9 @@ func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, err
 	}
 	switch response := future.Response().(type) {
 	case []byte:
+		if err := c.reads.WaitSettled(ctx, min(future.Index(), c.cfg.FSM.VisibleIndex())); err != nil {
+			return nil, fmt.Errorf("%w: the command is committed, but a node with a read lease may not have it: %v", errUnconfirmed, err) //nolint:errorlint // ErrNoLeader would say that nothing was done
+		}
 		return response, nil
 	default: // the command is committed, but this node fails. Another one may be able to answer
 		return nil, fmt.Errorf("%w: node %d cannot apply the command: %v", errUnconfirmed, c.cfg.Number, response)

@@ -86,7 +86,7 @@ func (c *Cluster) handleRemove(ctx context.Context, body []byte) ([]byte, error)
 		return nil, err
 	}
 	if number == c.cfg.Number {
-		if err := waitForFuture(ctx, c.raft.LeadershipTransfer()); err != nil {
+		if err := waitForFuture(ctx, c.withoutLeases(ctx, c.raft.LeadershipTransfer)); err != nil {
 			return nil, c.raftError(err)
 		}
 		return nil, fmt.Errorf("%w: node %d has transferred the leadership, so that the new leader can remove it", errNotLeader, number)
@@ -196,15 +196,14 @@ func (c *Cluster) changeConfiguration(ctx context.Context, submit func() raft.In
 		return 0, fmt.Errorf("changing the membership: %w: %w", errNotLeader, context.Cause(ctx)) // errNotLeader because nothing was changed
 	}
 	var changed atomic.Uint64 // atomic, because it may be written after the context has ended
-	err = waitForFuture(ctx, futureFunc(func() error {
+	err = waitForFuture(ctx, c.withoutLeases(ctx, func() raft.Future {
 		c.configurationMu.Lock()
 		defer c.configurationMu.Unlock()
 		future := submit()
-		err := future.Error()
-		if err == nil {
+		if future.Error() == nil {
 			changed.Store(future.Index())
 		}
-		return err
+		return future
 	}))
 	if err != nil {
 		return 0, c.configurationError(err)

@@ -23,6 +23,7 @@ import (
 type applier struct {
 	fsm             StateMachine
 	lastApplied     *lastApplied
+	onApplied       func() // called after each change of the state machine
 	onFatal         func(error)
 	onConfiguration func(index uint64, configuration raft.Configuration) error // called with each committed configuration
 	failed          atomic.Bool
@@ -67,6 +68,7 @@ func (a *applier) ApplyBatch(entries []*raft.Log) []any {
 		}
 	}
 	a.deliveredIndex.Store(entries[len(entries)-1].Index)
+	a.onApplied()
 	return out
 }
 
@@ -92,6 +94,7 @@ func (a *applier) Restore(snapshot io.ReadCloser) error {
 		return err
 	}
 	a.deliveredIndex.Store(a.fsm.AppliedIndex())
+	a.onApplied()
 	return nil
 }
 

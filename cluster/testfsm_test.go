@@ -85,6 +85,8 @@ func (f *testFSM) AppliedIndex() uint64 {
 	return f.index
 }
 
+func (f *testFSM) VisibleIndex() uint64 { return f.AppliedIndex() }
+
 func (f *testFSM) WaitApplied(ctx context.Context, index uint64) error {
 	for {
 		f.mu.Lock()

@@ -74,6 +74,11 @@ audit:
 #   # Their directory, outside of data_dir. Its disk needs space for two more backups than stay. Copy them to another machine.
 #   to: /var/backups/tumbler
 
+# How this node makes sure that programs get the current state. "lease" answers from the node's own state, and is several times as
+# fast. It assumes that the machine is never stopped together with its clock, as some hypervisors do in a pause or a live migration.
+# "quorum" asks the leader and a majority for each call, and assumes nothing. See docs/reads.md.
+# reads: lease
+
 timeouts:
   # A follower that has not heard from the leader for this time starts an election.
   # heartbeat: 500ms

@@ -75,6 +75,9 @@ backup:
   # Their directory, outside of data_dir. Its disk needs space for two more backups than stay. Copy them to another machine.
   to: /var/backups/tumbler
 
+# How a node makes sure that programs get the current state: see docs/reads.md. A recovery node serves no programs, so it ignores this.
+# reads: lease
+
 timeouts:
   # A follower that has not heard from the leader for this time starts an election.
   # heartbeat: 500ms

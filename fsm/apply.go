@@ -62,8 +62,7 @@ func (s *Store) checkStopped() error {
 
 // commit writes b together with the applied index, and shows the new state to readers.
 func (s *Store) commit(b *pebble.Batch) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	defer s.published.snap.keep()() // until the new state is published, views show the old one
 	if err := b.Set(keyApplied, lastCommand{s.applied, s.checksum}.encode(), nil); err != nil {
 		return err
 	}
@@ -73,6 +72,8 @@ func (s *Store) commit(b *pebble.Batch) error {
 	if err := b.Close(); err != nil {
 		return err
 	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	s.publishLocked()
 	return nil
 }
@@ -142,8 +143,21 @@ func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (R
 	if err := t.write(b); err != nil {
 		return Result{}, b, err
 	}
+	if !t.isRewrapStep(command, s.control) {
+		s.visible = log.Index
+	}
 	s.control = t.control
 	return t.result, b, nil
+}
+
+// isRewrapStep reports whether an accepted command has only brought a rewrap forward. before is the state before the command.
+func (t *tx) isRewrapStep(command Command, before *controlState) bool {
+	switch command.(type) {
+	case *PutBatch, *AssignPartitions, *SubmitStatement:
+		state := before.serviceState().Rotation
+		return (state == StateRewrapping || state == StateVerifying) && t.control.serviceState().Rotation == state && t.ops[prefixQuarantine] == nil
+	}
+	return false
 }
 
 // queueTable keeps the table of an accepted PutBatch for ingestAndCommit, which ingests the tables of consecutive entries together. First the changes of
@@ -166,6 +180,7 @@ func (s *Store) queueTable(b *pebble.Batch, t *tx, command Command) (*pebble.Bat
 // ingestAndCommit ingests the queued tables, and commits b.
 func (s *Store) ingestAndCommit(b *pebble.Batch) error {
 	if len(s.pendingTables) > 0 {
+		defer s.published.snap.keep()()
 		if err := s.ingest(s.pendingTables); err != nil {
 			return err
 		}

@@ -145,7 +145,7 @@ func hashStore(t testing.TB, store *Store) [32]byte {
 		t.Fatal(err)
 	}
 	defer v.Close()
-	sum, err := hashRanges(v.snap, [][2][]byte{{nil, nil}})
+	sum, err := hashRanges(v.snap.get(), [][2][]byte{{nil, nil}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -208,7 +208,7 @@ func (t *tx) checkInstanceRevision(revision uint64) error {
 
 // KeysInKeyRing calls f with the id and the stored state of each key in a key ring, until f returns false or an error. Deleted keys come last.
 func (v *View) KeysInKeyRing(name string, f func(ID, KeyState) (bool, error)) error {
-	return scanKeyRing(v.snap, name, f)
+	return scanKeyRing(v.snap.get(), name, f)
 }
 
 func scanKeyRing(from reader, name string, f func(ID, KeyState) (bool, error)) (err error) {

@@ -211,7 +211,7 @@ func (q *KeyQuery) ranges() []positionRange {
 
 // indexGroups returns the groups of the index that may have keys that q selects.
 func (v *View) indexGroups(q *KeyQuery) (groups [][]byte, err error) {
-	iter, err := v.snap.NewIter(&pebble.IterOptions{LowerBound: dbKey(prefixIndex), UpperBound: prefixEnd(dbKey(prefixIndex))})
+	iter, err := v.snap.get().NewIter(&pebble.IterOptions{LowerBound: dbKey(prefixIndex), UpperBound: prefixEnd(dbKey(prefixIndex))})
 	if err != nil {
 		return nil, err
 	}
@@ -242,7 +242,7 @@ func (v *View) findPositions(q *KeyQuery, groups [][]byte, r positionRange, limi
 	}
 	for _, group := range groups {
 		matches, reads := 0, 0
-		err := scanRange(v.snap, slices.Concat(group, r.from), slices.Concat(group, r.to), func(key, value []byte) (bool, error) {
+		err := scanRange(v.snap.get(), slices.Concat(group, r.from), slices.Concat(group, r.to), func(key, value []byte) (bool, error) {
 			position := key[len(group):]
 			selected, err := selects(key, value)
 			if selected {

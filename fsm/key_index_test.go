@@ -19,7 +19,7 @@ func checkIndex(t testing.TB, store *Store) {
 	v := must(store.View())
 	defer v.Close()
 	want, got, states := map[string]string{}, map[string]string{}, KeyStates{}
-	for _, k := range must(getRecords[Key](v.snap, dbKey(prefixKey))) {
+	for _, k := range must(getRecords[Key](v.snap.get(), dbKey(prefixKey))) {
 		for _, e := range indexEntries(&k) {
 			want[string(e.key)] = string(e.value)
 		}
@@ -27,7 +27,7 @@ func checkIndex(t testing.TB, store *Store) {
 			states[k.State]++
 		}
 	}
-	if err := scanPrefix(v.snap, dbKey(prefixIndex), func(key, value []byte) (bool, error) {
+	if err := scanPrefix(v.snap.get(), dbKey(prefixIndex), func(key, value []byte) (bool, error) {
 		got[string(key)] = string(value)
 		return true, nil
 	}); err != nil {

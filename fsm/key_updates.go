@@ -121,7 +121,7 @@ const (
 )
 
 // CheckSync returns ErrTooManySyncs if the state would not make another notification of kind KeySync for this key.
-func (v *View) CheckSync(key ID, at Time) error { return checkSync(v.snap, key, at) }
+func (v *View) CheckSync(key ID, at Time) error { return checkSync(v.snap.get(), key, at) }
 
 func checkSync(from reader, key ID, at Time) error {
 	all, err := getRecords[Notification](from, dbKey(prefixNotification))
@@ -200,7 +200,7 @@ func (v *View) KeysDueForRotation(now, month Time, f func(ID) bool) (err error) 
 	for months := Time(1); months <= math.MaxUint8 && months*month < now && more && err == nil; months++ {
 		createdBy := now - months*month
 		group := dbKey(prefixSchedule, []byte{byte(months)})
-		err = scanRange(v.snap, group, slices.Concat(group, u64(uint64(createdBy)+1)), func(key, value []byte) (bool, error) {
+		err = scanRange(v.snap.get(), group, slices.Concat(group, u64(uint64(createdBy)+1)), func(key, value []byte) (bool, error) {
 			if expires, _ := binary.Uvarint(value); stateAt(KeyActive, Time(expires), now) == KeyActive {
 				more = f(idAtEnd(key))
 			}
@@ -212,7 +212,7 @@ func (v *View) KeysDueForRotation(now, month Time, f func(ID) bool) (err error) 
 
 // RegisteredKeys returns the ids of the keys that have registrations and are not destroyed, in ascending order.
 func (v *View) RegisteredKeys() (ids []ID, err error) {
-	err = scanPrefix(v.snap, dbKey(prefixRegistered), func(key, _ []byte) (bool, error) {
+	err = scanPrefix(v.snap.get(), dbKey(prefixRegistered), func(key, _ []byte) (bool, error) {
 		ids = append(ids, idAtEnd(key))
 		return true, nil
 	})

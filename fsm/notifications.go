@@ -205,12 +205,12 @@ func (v *View) LastNotification() uint64 { return v.control.cluster.LastNotifica
 // Notifications returns the notifications with a higher number than after, the oldest first.
 func (v *View) Notifications(after uint64) ([]Notification, error) {
 	next := dbKey(prefixNotification, u64(after), []byte{0}) // the first key behind that of this number
-	return getRecordsBetween[Notification](v.snap, next, prefixEnd(dbKey(prefixNotification)))
+	return getRecordsBetween[Notification](v.snap.get(), next, prefixEnd(dbKey(prefixNotification)))
 }
 
 // WebhookPosition returns the position of a webhook, and whether the state knows the webhook.
 func (v *View) WebhookPosition(webhook ID) (p WebhookPosition, known bool, err error) {
-	err = getRecord(v.snap, dbKey(prefixWebhook, webhook[:]), &p)
+	err = getRecord(v.snap.get(), dbKey(prefixWebhook, webhook[:]), &p)
 	if errors.Is(err, ErrNotFound) {
 		return p, false, nil
 	}

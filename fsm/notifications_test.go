@@ -65,7 +65,7 @@ func TestOnlyNewNotificationsAreKept(t *testing.T) {
 			t.Errorf("after %d there are %d notifications", after, len(all))
 		}
 	}
-	if kept := must(getRecords[Notification](v.snap, dbKey(prefixNotification))); len(kept) != MaxNotifications {
+	if kept := must(getRecords[Notification](v.snap.get(), dbKey(prefixNotification))); len(kept) != MaxNotifications {
 		t.Errorf("the store has %d notifications", len(kept))
 	}
 	w.expectRejected(t,

@@ -54,7 +54,7 @@ func getCached[T any](v *View, key []byte, decode func(key, value []byte) (T, er
 	if known != nil && changed <= min(known.index, v.appliedIndex) && known.key == string(key) {
 		return known.value.(T), nil
 	}
-	value, err := getBytes(v.snap, key)
+	value, err := getBytes(v.snap.get(), key)
 	if err != nil {
 		return decoded, err
 	}

@@ -17,7 +17,7 @@ func TestEachViewShowsItsOwnRecords(t *testing.T) {
 	compare := func(v *View) {
 		for n := range byte(4) {
 			var stored Key
-			if err := getRecord(v.snap, dbKey(prefixKey, []byte{n, 15: 0}), &stored); err == nil && !stored.Purged {
+			if err := getRecord(v.snap.get(), dbKey(prefixKey, []byte{n, 15: 0}), &stored); err == nil && !stored.Purged {
 				if got := must(v.Key(ID{n})); !reflect.DeepEqual(got, stored) {
 					t.Fatalf("the view at %d shows revision %d of key %d, and has revision %d", v.Index(), got.Revision, n, stored.Revision)
 				}

@@ -34,6 +34,7 @@ func (s *Store) ApplyRestoration(c Restoration) error {
 		return s.fail(err)
 	}
 	s.control, s.applied, s.checksum = t.control, t.index, checksumOf(c.Order) // the order ends with a signature, whose bytes are as random as a checksum
+	s.visible = s.applied
 	if err := s.commit(b); err != nil {
 		return s.fail(err)
 	}

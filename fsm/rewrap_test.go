@@ -117,3 +117,24 @@ func TestDamagedReplicaIsRepairedAfterCutover(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyStepsOfARewrapAreInvisible(t *testing.T) {
+	w := newRewrappingCluster(t, 3)
+	expect := func(what string, isVisible bool) {
+		t.Helper()
+		if got := w.store.VisibleIndex() == w.store.AppliedIndex(); got != isVisible {
+			t.Errorf("%s is visible: %v", what, got)
+		}
+	}
+	expect("the start of the rewrap", true)
+	r, _, _ := w.evidence()
+	for _, p := range r.Rewrap.Partitions {
+		w.mustPropose(&AssignPartitions{Order: r.Order, Assignments: []Assignment{{Partition: p.Index, Lease: p.Lease, Owner: 1, Verifier: 2}}, At: w.clock})
+		expect("an assignment", false)
+		w.createKey(byte(100 + p.Index))
+		expect("a new key", true)
+		w.rewrapPartition(1, p.Index)
+		w.mustPropose(w.verifyPartition(w.store, 2, p.Index))
+	}
+	expect("the cutover", true)
+}

@@ -96,7 +96,7 @@ func TestCancelAtEveryStateKeepsTheBytes(t *testing.T) {
 	blobs := func() (all []byte) {
 		v := w.view()
 		defer v.Close()
-		if err := scanPrefix(v.snap, dbKey(prefixBlob), func(key, blob []byte) (bool, error) {
+		if err := scanPrefix(v.snap.get(), dbKey(prefixBlob), func(key, blob []byte) (bool, error) {
 			all = append(append(all, key...), blob...)
 			return true, nil
 		}); err != nil {

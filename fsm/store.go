@@ -34,7 +34,7 @@ type Config struct {
 	// OnFatal is called with the reason when the store has failed, and the node must stop. It must not call the store. May be nil.
 	OnFatal func(error)
 	// MinIngestSize is the size in bytes from which a table is ingested. The blobs of smaller tables are written like other records: to ingest a table takes
-	// two disk syncs, and all readers wait for them. The state is the same. Default: 256 KiB.
+	// two disk syncs, and later entries wait for them. The state is the same. Default: 256 KiB.
 	MinIngestSize int
 	// CacheSize is the size of Pebble's block cache in bytes. Default: 64 MiB.
 	CacheSize int64
@@ -55,6 +55,7 @@ type Store struct {
 	control         *controlState
 	results         *recentResults
 	applied         uint64      // index of the last applied command
+	visible         uint64      // see VisibleIndex
 	checksum        checksum    // checksum of the command at applied
 	pendingTables   []*raft.Log // entries whose tables ingestAndCommit will ingest
 	checkpointCount int         // for the names of checkpoints
@@ -81,6 +82,8 @@ type Store struct {
 type published struct {
 	control *controlState
 	index   uint64
+	visible uint64
+	snap    *lazySnapshot
 }
 
 const (
@@ -169,6 +172,7 @@ func (s *Store) openSubdir(subdir string) error {
 		return errors.Join(fmt.Errorf("reading the store in %s: %w", path, err), db.Close())
 	}
 	s.control, s.results, s.applied, s.checksum = control, results, last.index, last.checksum
+	s.visible = last.index // the store does not say what kind of command that was
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.db, s.subdir, s.views, s.records = db, subdir, new(sync.WaitGroup), newRecordCache()
@@ -203,7 +207,7 @@ func readLastCommand(from reader) (last lastCommand, err error) {
 // publishLocked shows the committed state to readers. The caller holds mu.
 func (s *Store) publishLocked() {
 	before := s.published
-	s.published = published{s.control, s.applied}
+	s.published = published{s.control, s.applied, s.visible, &lazySnapshot{db: s.db}}
 	if before.control == nil || before.control.cluster.Version != s.control.cluster.Version {
 		close(s.changed)
 		s.changed = make(chan struct{})
@@ -261,6 +265,14 @@ func (s *Store) AppliedIndex() uint64 {
 	return s.published.index
 }
 
+// VisibleIndex is like AppliedIndex, but leaves out rejected commands and the steps within a rewrap, which no program that uses keys can tell. So their reads and writes need not wait
+// until a node has applied these steps, which are many and large.
+func (s *Store) VisibleIndex() uint64 {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.published.visible
+}
+
 // WaitApplied waits until AppliedIndex is at least index. It returns an error if the store stops or ctx ends first.
 func (s *Store) WaitApplied(ctx context.Context, index uint64) error {
 	for {
@@ -296,7 +308,8 @@ func (s *Store) View() (*View, error) {
 		return nil, s.stopped
 	}
 	s.views.Add(1)
-	return &View{snap: s.db.NewSnapshot(), cache: s.records, control: s.published.control, appliedIndex: s.published.index, openViews: s.views}, nil
+	p := s.published
+	return &View{snap: p.snap.acquire(), cache: s.records, control: p.control, appliedIndex: p.index, visibleIndex: p.visible, openViews: s.views}, nil
 }
 
 // EpochBytes estimates the size of the current epoch on this node's disk, in bytes. Blobs that are only in memory do not count.
@@ -434,5 +447,5 @@ func (s *Store) DigestAt(ctx context.Context, index uint64) (sum [32]byte, err e
 
 // Digest returns the SHA-256 of all records that accepted commands change: all but the last command and the results.
 func (v *View) Digest() ([32]byte, error) {
-	return hashRanges(v.snap, [][2][]byte{{nil, {prefixMeta}}, {{prefixMeta + 1}, {prefixResult}}, {{prefixResult + 1}, nil}})
+	return hashRanges(v.snap.get(), [][2][]byte{{nil, {prefixMeta}}, {{prefixMeta + 1}, {prefixResult}}, {{prefixResult + 1}, nil}})
 }

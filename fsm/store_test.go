@@ -151,7 +151,7 @@ func TestViewIsConsistent(t *testing.T) {
 		if err != nil {
 			return 0, err
 		}
-		stored, err := readLastCommand(v.snap)
+		stored, err := readLastCommand(v.snap.get())
 		if err != nil {
 			return 0, err
 		}
@@ -214,7 +214,7 @@ func TestIteratorsAreReopenedForEachBatch(t *testing.T) {
 			return v.Pairs(1, 2, 1, keys+1, func(uint64, []byte, []byte) error { return each() })
 		},
 	} {
-		v := &View{snap: db.NewSnapshot()}
+		v := &View{snap: (&lazySnapshot{db: db}).acquire()}
 		count := 0
 		err := read(v, func() error {
 			switch count++; count {
@@ -236,7 +236,7 @@ func TestIteratorsAreReopenedForEachBatch(t *testing.T) {
 		if err != nil || count != keys {
 			t.Errorf("%s read %d of %d keys, %v", what, count, keys, err)
 		}
-		if err := v.snap.Close(); err != nil {
+		if err := v.snap.get().Close(); err != nil {
 			t.Error(err)
 		}
 	}

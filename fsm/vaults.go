@@ -231,7 +231,7 @@ func (v *View) VaultRecord(id ID) (VaultRecord, error) {
 
 // VaultRecordByName returns the id of the record with this name, or ErrNotFound. For a vault, vault is zero.
 func (v *View) VaultRecordByName(kind RecordKind, vault ID, name string) (ID, error) {
-	id, err := getBytes(v.snap, append(namePrefix(kind, vault), name...))
+	id, err := getBytes(v.snap.get(), append(namePrefix(kind, vault), name...))
 	return idAtEnd(id), err
 }
 
@@ -254,7 +254,7 @@ func (v *View) DueVaultRecords(now Time, limit int) ([]ID, error) {
 
 // indexedIDs returns the values of at most limit entries of an index. A negative limit means all.
 func (v *View) indexedIDs(lower, upper []byte, limit int) (ids []ID, err error) {
-	err = scanRange(v.snap, lower, upper, func(_, value []byte) (bool, error) {
+	err = scanRange(v.snap.get(), lower, upper, func(_, value []byte) (bool, error) {
 		ids = append(ids, idAtEnd(value))
 		return len(ids) != limit, nil
 	})

@@ -13,21 +13,66 @@ import (
 // View is the state at one log index. Close it soon: while it is open, the store keeps deleted data on the disk. Views share the records that they return: do
 // not change them.
 type View struct {
-	snap         *pebble.Snapshot
+	snap         *lazySnapshot
 	cache        *recordCache
 	control      *controlState
 	appliedIndex uint64
+	visibleIndex uint64
 	openViews    *sync.WaitGroup
 }
 
 // Close closes the view. Call it once.
 func (v *View) Close() error {
 	defer v.openViews.Done()
-	return v.snap.Close()
+	return v.snap.release()
+}
+
+// lazySnapshot is the snapshot of Pebble that the open views of one index share. Most views find all their records in the recordCache, and a snapshot costs as
+// much as a wrap. So it is made only when a view needs it, or before the store changes.
+type lazySnapshot struct {
+	db *pebble.DB
+
+	mu    sync.Mutex
+	views int
+	snap  *pebble.Snapshot // nil: db still has the state of the views
+}
+
+func (l *lazySnapshot) acquire() *lazySnapshot {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.views++
+	return l
+}
+
+// keep makes the snapshot, and keeps it until end is called. Meanwhile the store can change, and readers need not wait for that.
+func (l *lazySnapshot) keep() (end func()) {
+	l.acquire().get()
+	return func() { _ = l.release() } // closing a snapshot fails only if it is closed already
+}
+
+func (l *lazySnapshot) get() *pebble.Snapshot {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.snap == nil {
+		l.snap = l.db.NewSnapshot()
+	}
+	return l.snap
+}
+
+func (l *lazySnapshot) release() (err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.views--; l.views == 0 && l.snap != nil {
+		err, l.snap = l.snap.Close(), nil
+	}
+	return err
 }
 
 // Index returns the index of the last command that the view shows.
 func (v *View) Index() uint64 { return v.appliedIndex }
+
+// VisibleIndex returns what Store.VisibleIndex was when the view was opened.
+func (v *View) VisibleIndex() uint64 { return v.visibleIndex }
 
 // Cluster returns the record of the cluster. Its ID is zero before Bootstrap.
 func (v *View) Cluster() Cluster { return v.control.cluster }
@@ -64,18 +109,18 @@ func (v *View) Evidence() *order.DecodedEvidence { return v.control.evidence }
 
 // Rotations returns all inits, rotations and recoveries, the oldest first.
 func (v *View) Rotations() ([]Rotation, error) {
-	return getRecords[Rotation](v.snap, dbKey(prefixRotation))
+	return getRecords[Rotation](v.snap.get(), dbKey(prefixRotation))
 }
 
 // Order returns the accepted order with that digest, or ErrNotFound.
 func (v *View) Order(digest Digest) (r OrderRecord, err error) {
-	return r, getRecord(v.snap, dbKey(prefixOrder, digest[:]), &r)
+	return r, getRecord(v.snap.get(), dbKey(prefixOrder, digest[:]), &r)
 }
 
 // NextUnitOrder returns an order that each unit applies on its own: one that enrolls units, replaces administrators, or destroys a retired key. It returns the
 // first such order whose number is from or higher, and whether there is one.
 func (v *View) NextUnitOrder(from uint64) (OrderRecord, bool, error) {
-	iter, err := v.snap.NewIter(&pebble.IterOptions{LowerBound: dbKey(prefixUnitOrder, u64(from)), UpperBound: prefixEnd(dbKey(prefixUnitOrder))})
+	iter, err := v.snap.get().NewIter(&pebble.IterOptions{LowerBound: dbKey(prefixUnitOrder, u64(from)), UpperBound: prefixEnd(dbKey(prefixUnitOrder))})
 	if err != nil {
 		return OrderRecord{}, false, err
 	}
@@ -88,11 +133,11 @@ func (v *View) NextUnitOrder(from uint64) (OrderRecord, bool, error) {
 }
 
 // Receipt returns the order with that digest and all its evidence, or ErrNotFound.
-func (v *View) Receipt(digest Digest) (Receipt, error) { return readReceipt(v.snap, digest) }
+func (v *View) Receipt(digest Digest) (Receipt, error) { return readReceipt(v.snap.get(), digest) }
 
 // Envelope returns the new master key of an order, encrypted for a unit (order.Envelope, DER). It returns ErrNotFound once the unit has loaded the key.
 func (v *View) Envelope(digest Digest, unit uint32) ([]byte, error) {
-	return getBytes(v.snap, dbKey(prefixEnvelope, digest[:], u32(unit)))
+	return getBytes(v.snap.get(), dbKey(prefixEnvelope, digest[:], u32(unit)))
 }
 
 // ServiceState says whether the state accepts new keys now, and how they must be encrypted.
@@ -144,7 +189,7 @@ func (v *View) Key(id ID) (Key, error) {
 // IsPurged reports whether a purged key had this id, so that no new key can have it.
 func (v *View) IsPurged(id ID) (bool, error) {
 	var k Key
-	if err := getRecord(v.snap, dbKey(prefixKey, id[:]), &k); !errors.Is(err, ErrNotFound) {
+	if err := getRecord(v.snap.get(), dbKey(prefixKey, id[:]), &k); !errors.Is(err, ErrNotFound) {
 		return k.Purged, err
 	}
 	return false, nil
@@ -169,7 +214,7 @@ type KeyFilter struct {
 
 // Keys calls f for each selected key, by id, until f returns false or an error.
 func (v *View) Keys(filter KeyFilter, f func(Key) (bool, error)) error {
-	return scanPrefix(v.snap, dbKey(prefixKey), func(_, value []byte) (bool, error) {
+	return scanPrefix(v.snap.get(), dbKey(prefixKey), func(_, value []byte) (bool, error) {
 		var k Key
 		if err := decMode.Unmarshal(value, &k); err != nil {
 			return false, err
@@ -199,9 +244,9 @@ func (f KeyFilter) matches(k *Key) bool {
 
 // Blob returns the blob with number n of an epoch. If the epoch does not have it, the error is ErrQuarantined or ErrNotFound.
 func (v *View) Blob(epoch, n uint64) (BlobRecord, error) {
-	blob, err := getBytes(v.snap, blobKey(epoch, n))
+	blob, err := getBytes(v.snap.get(), blobKey(epoch, n))
 	if errors.Is(err, ErrNotFound) {
-		if _, notQuarantined := getBytes(v.snap, dbKey(prefixQuarantine, u64(n))); notQuarantined == nil {
+		if _, notQuarantined := getBytes(v.snap.get(), dbKey(prefixQuarantine, u64(n))); notQuarantined == nil {
 			return BlobRecord{}, ErrQuarantined
 		}
 	}
@@ -219,7 +264,7 @@ func (v *View) CurrentBlob(n uint64) ([]byte, error) {
 
 // QuarantinedBlobs returns how many blobs are in quarantine.
 func (v *View) QuarantinedBlobs() (count uint64, err error) {
-	err = scanPrefix(v.snap, []byte{prefixQuarantine}, func(_, _ []byte) (bool, error) {
+	err = scanPrefix(v.snap.get(), []byte{prefixQuarantine}, func(_, _ []byte) (bool, error) {
 		count++
 		return true, nil
 	})
@@ -229,7 +274,7 @@ func (v *View) QuarantinedBlobs() (count uint64, err error) {
 // Blobs calls f for each blob of an epoch with a number of at least from and less than to, in order, until f returns false or an error. The bytes are valid
 // until f returns.
 func (v *View) Blobs(epoch, from, to uint64, f func(n uint64, blob []byte) (bool, error)) error {
-	return scanRange(v.snap, blobKey(epoch, from), blobKey(epoch, to), func(key, blob []byte) (bool, error) { return f(blobNumber(key), blob) })
+	return scanRange(v.snap.get(), blobKey(epoch, from), blobKey(epoch, to), func(key, blob []byte) (bool, error) { return f(blobNumber(key), blob) })
 }
 
 // Pairs calls f for each number of at least from and less than to that has a blob in at least one of two epochs. f gets both blobs; nil: the epoch does not
@@ -247,12 +292,12 @@ func (v *View) Pairs(current, next, from, to uint64, f func(n uint64, current, n
 
 // scanPairs does the work of Pairs with one iterator for each epoch.
 func (v *View) scanPairs(current, next, from, to uint64, f func(n uint64, current, next []byte) error) error {
-	a, err := v.snap.NewIter(&pebble.IterOptions{LowerBound: blobKey(current, from), UpperBound: blobKey(current, to)})
+	a, err := v.snap.get().NewIter(&pebble.IterOptions{LowerBound: blobKey(current, from), UpperBound: blobKey(current, to)})
 	if err != nil {
 		return err
 	}
 	defer a.Close()
-	b, err := v.snap.NewIter(&pebble.IterOptions{LowerBound: blobKey(next, from), UpperBound: blobKey(next, to)})
+	b, err := v.snap.get().NewIter(&pebble.IterOptions{LowerBound: blobKey(next, from), UpperBound: blobKey(next, to)})
 	if err != nil {
 		return err
 	}
@@ -286,7 +331,7 @@ func (v *View) scanPairs(current, next, from, to uint64, f func(n uint64, curren
 
 // APIKeys returns all API keys.
 func (v *View) APIKeys() ([]APIKeyRecord, error) {
-	return getRecords[APIKeyRecord](v.snap, dbKey(prefixAPIKey))
+	return getRecords[APIKeyRecord](v.snap.get(), dbKey(prefixAPIKey))
 }
 
 // APIKey returns an API key, or ErrNotFound.
@@ -296,5 +341,5 @@ func (v *View) APIKey(id ID) (APIKeyRecord, error) {
 
 // Tokens returns all join tokens.
 func (v *View) Tokens() ([]TokenRecord, error) {
-	return getRecords[TokenRecord](v.snap, dbKey(prefixToken))
+	return getRecords[TokenRecord](v.snap.get(), dbKey(prefixToken))
 }

@@ -5,13 +5,11 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"tumbler/fsm"
 )
-
-// readTimeout is how long a call waits for the cluster to confirm that this node has the current state.
-const readTimeout = 10 * time.Second
 
 // Caller has what an adapter reads from a request to find out who calls, and for which keys.
 type Caller struct {
@@ -91,9 +89,9 @@ func (c *call) recordDetail(detail string) error {
 // auditDecision tells the audit log whether the call is allowed. err says why not, and is nil for a call that is allowed. It returns err, or else an error if
 // the log cannot be written.
 func (c *call) auditDecision(action Action, target string, err error) error {
-	id, isID := ParseID(target)
+	_, isID := ParseID(target)
 	if isID {
-		target = FormatID(id) // in lower case
+		target = strings.ToLower(target)
 	}
 	c.event = Event{
 		At: c.now(), Action: action, Target: printable(target), Allowed: err == nil,
@@ -103,8 +101,7 @@ func (c *call) auditDecision(action Action, target string, err error) error {
 		c.event.Principal, c.event.Name, c.event.Role = FormatID(c.apiKey.ID), cmp.Or(c.person.Name, c.apiKey.Name), roleNames(c.apiKey.Grants)
 		c.event.PersonID = c.person.ID
 	}
-	var rejection *Error
-	if errors.As(err, &rejection) {
+	if rejection, ok := errors.AsType[*Error](err); ok {
 		c.event.Code = rejection.Code
 	}
 	if err != nil && c.event.Principal != "" && target != "" && !isID && action != ActionDeleteAPIKey && action.Scope() != ScopeVault { // if err is nil, authorizedKey adds the key's id
@@ -135,7 +132,8 @@ func (s *Service) Authorize(ctx context.Context, caller Caller, action Action, t
 	c := &call{service: s, ctx: ctx, caller: caller}
 	defer c.end()
 	if c.view, err = s.cfg.Reader.LocalView(); err == nil && c.checkAccess(action) == nil {
-		return c.apiKeyID(), c.auditDecision(action, target, nil)
+		err = c.auditDecision(action, target, nil)
+		return c.event.Principal, err
 	}
 	c.apiKey = fsm.APIKeyRecord{}
 	if _, _, _, ok := decodeToken(caller.Token); ok {
@@ -189,7 +187,7 @@ func (c *call) readAndCheckAccess(action Action) error {
 // checkAccess authenticates the caller. It returns an error unless one of the caller's roles can allow the action. For actions on one key, authorizedKey then
 // checks whether the role is for that key.
 func (c *call) checkAccess(action Action) error {
-	if !c.view.ServiceState().Bootstrapped {
+	if c.view.Cluster().ID == (fsm.ID{}) {
 		return ErrNotBootstrapped
 	}
 	if err := c.authenticateToken(); err != nil {
@@ -219,13 +217,11 @@ func (c *call) checkAccess(action Action) error {
 
 // refresh replaces the view of the call with one of the current state. If it returns an error, the call keeps the previous view.
 func (c *call) refresh() error {
-	ctx, cancel := context.WithTimeout(c.ctx, readTimeout)
-	defer cancel()
-	view, err := c.service.cfg.Reader.Read(ctx)
-	if known := (*Error)(nil); err != nil && !errors.As(err, &known) {
-		err = ErrUnavailable.WithDetail("this node cannot read the current state").WithCause(err)
-	}
+	view, err := c.service.cfg.Reader.Read(c.ctx)
 	if err != nil {
+		if known := (*Error)(nil); !errors.As(err, &known) {
+			err = ErrUnavailable.WithDetail("this node cannot read the current state").WithCause(err)
+		}
 		return err
 	}
 	c.end()
@@ -253,15 +249,15 @@ func (c *call) authorizedKey(idOrAlias string) (fsm.Key, error) {
 	if err != nil && !errors.Is(err, ErrKeyNotFound) {
 		return key, err
 	}
-	if err == nil && c.event.Target == idOrAlias && idOrAlias != FormatID(key.ID) { // the audit log names keys by their ids
+	id, isID := ParseID(idOrAlias)                          // an alias never has the form of an id
+	if err == nil && c.event.Target == idOrAlias && !isID { // the audit log names keys by their ids
 		c.event.Target, c.event.Alias = FormatID(key.ID), idOrAlias
 		if err := c.recordEvent(); err != nil {
 			return fsm.Key{}, err
 		}
 	}
-	id := key.ID
-	if err != nil {
-		id, _ = ParseID(idOrAlias) // an alias never has the form of an id
+	if err == nil {
+		id = key.ID
 	}
 	if !c.isAllowed(c.event.Action, func(g fsm.Grant) bool { return grantCovers(g, id, key.Metadata.KeyRing) }) {
 		return fsm.Key{}, c.explainNoRole(key, idOrAlias)
@@ -300,6 +296,10 @@ func (c *call) keyNotFound(idOrAlias string) error {
 
 // lookupKey returns the key with this id or alias, after the crypto unit has authenticated its record. It does not check the caller's roles.
 func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
+	index := c.view.VisibleIndex() // read it now, since checkKey may replace the view
+	if known, ok := c.service.keyCache.Get(idOrAlias); ok && known.index == index {
+		return known.key, nil
+	}
 	id, isID := ParseID(idOrAlias)
 	var key fsm.Key
 	var err error
@@ -317,5 +317,9 @@ func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 		return fsm.Key{}, translateError(err)
 	}
 	isRequested := isID && key.ID == id || !isID && slices.Contains(key.Metadata.Aliases, idOrAlias)
-	return key, c.checkKey(key, key.AuthenticatedData(), isRequested)
+	record := key.AuthenticatedData()
+	if err = c.checkKey(key, record, isRequested); err == nil && len(record) <= fsm.MaxCachedSize {
+		c.service.keyCache.Add(strings.Clone(idOrAlias), cachedKey{key, index}) // the text may be part of a large request
+	}
+	return key, err
 }

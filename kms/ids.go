@@ -2,23 +2,13 @@ package kms
 
 import (
 	"crypto/rand"
-	"encoding/hex"
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
 
 // FormatID returns an id in the form of a UUID.
-func FormatID(id fsm.ID) string {
-	var out [36]byte
-	hex.Encode(out[:8], id[:4])
-	hex.Encode(out[9:13], id[4:6])
-	hex.Encode(out[14:18], id[6:8])
-	hex.Encode(out[19:23], id[8:10])
-	hex.Encode(out[24:], id[10:])
-	out[8], out[13], out[18], out[23] = '-', '-', '-', '-'
-	return string(out[:])
-}
+func FormatID(id fsm.ID) string { return id.String() }
 
 // ParseID parses a UUID in the form 8-4-4-4-12, with lower or upper case letters.
 func ParseID(s string) (fsm.ID, bool) {

@@ -12,8 +12,15 @@ import (
 // Somebody who can write to a node's disk can change every record in that node's copy of the state. So the records of keys and API keys have a tag. It is an
 // HMAC that only a crypto unit can make, since its key is a system internal key. This package uses such a record only if the tag is correct.
 
-// maxCachedRecords is the largest number of entries in Service.recordCache. They save checking the same record with the crypto unit again.
+// maxCachedRecords is the largest number of entries in Service.recordCache, and in Service.keyCache. The first saves checking the same record with the crypto
+// unit again. While the state does not change, the second also saves encoding and hashing it.
 const maxCachedRecords = 8192
+
+// cachedKey is the authentic record of a key. Calls share it, so they must not change it.
+type cachedKey struct {
+	key   fsm.Key
+	index uint64 // fsm.View.VisibleIndex of the state that had this record
+}
 
 // recordTags returns the tag of each record.
 func (c *call) recordTags(records ...[]byte) ([]fsm.AuthTag, error) {

@@ -68,8 +68,9 @@ type Config struct {
 // Service manages the keys of one instance. Its methods are safe for concurrent use.
 type Service struct {
 	cfg         Config
-	tokenCache  *lru.Cache[cacheKey, claims]   // tokens that the crypto unit has authenticated. They may have expired
-	recordCache *lru.Cache[cacheKey, struct{}] // digests of records that the crypto unit has authenticated
+	tokenCache  *lru.Cache[cacheKey, cachedToken] // tokens that the crypto unit has authenticated. They may have expired
+	recordCache *lru.Cache[cacheKey, struct{}]    // digests of records that the crypto unit has authenticated
+	keyCache    *lru.Cache[string, cachedKey]     // by id or alias
 
 	instanceCache atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
 	generating    chan struct{}            // has a value while the key of an import token is generated
@@ -105,12 +106,16 @@ func New(c Config) (*Service, error) {
 	if c.PrivateNetworks == nil {
 		c.PrivateNetworks = DefaultPrivateNetworks()
 	}
-	tokens, err := lru.New[cacheKey, claims](maxCachedTokens)
+	tokens, err := lru.New[cacheKey, cachedToken](maxCachedTokens)
 	if err != nil {
 		return nil, err
 	}
 	records, err := lru.New[cacheKey, struct{}](maxCachedRecords)
-	return &Service{cfg: c, tokenCache: tokens, recordCache: records, generating: make(chan struct{}, 1)}, err
+	if err != nil {
+		return nil, err
+	}
+	keys, err := lru.New[string, cachedKey](maxCachedRecords)
+	return &Service{cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1)}, err
 }
 
 func (s *Service) propose(ctx context.Context, command fsm.Command) error {
@@ -127,7 +132,7 @@ type Proposer interface {
 
 // Reader reads this node's copy of the replicated state. The caller must close each view.
 type Reader interface {
-	// Read returns a view that has every change that a client got an answer to before Read was called.
+	// Read returns a view that has every change that a client got an answer to before Read was called. If it cannot for some seconds, it returns an error.
 	Read(ctx context.Context) (*fsm.View, error)
 	// LocalView returns a view of what this node has applied so far, which may be old. It also works without a leader.
 	LocalView() (*fsm.View, error)

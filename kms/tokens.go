@@ -146,30 +146,37 @@ func (c *call) authenticateAs(record fsm.APIKeyRecord, id fsm.ID) error {
 
 var errNoToken = ErrUnauthorized.WithDetail("there is no valid bearer token")
 
+var errInvalidToken = ErrUnauthorized.WithDetail("the token is not valid")
+
 // authenticateToken checks the caller's token, and sets c.apiKey to the record of the API key that the token was issued for.
 func (c *call) authenticateToken() error {
 	if c.caller.Token == "" {
 		return errNoToken
 	}
-	if len(c.view.ServiceState().Patterns) == 0 {
+	if c.view.CurrentEpoch() == 0 {
 		return ErrNoMasterKey
 	}
-	bad := ErrUnauthorized.WithDetail("the token is not valid")
-	known, ok, err := c.verifyToken()
+	key := cacheKey{sha256.Sum256(append(make([]byte, 0, maxToken), c.caller.Token...)), c.view.CurrentEpoch()} // the copy is on the stack
+	known, ok, err := c.verifyToken(key)
 	if err != nil {
 		return err
 	}
-	if !ok || known.Audience != FormatID(c.view.Cluster().Instance) {
-		return bad
+	if audience, _ := ParseID(known.Audience); !ok || audience != c.view.Cluster().Instance {
+		return errInvalidToken
 	}
 	if known.expired(c.now()) {
 		return ErrTokenExpired.WithDetail("the token has expired")
 	}
 	c.person = known.Person
+	if known.index == c.view.VisibleIndex() {
+		c.apiKey = known.apiKey
+		return nil
+	}
 	id, ok := ParseID(known.Subject)
 	if !ok {
-		return bad
+		return errInvalidToken
 	}
+	index := c.view.VisibleIndex() // read it now, since checkAPIKey may replace the view
 	record, err := c.view.APIKey(id)
 	if isNotFound(err) {
 		return ErrUnauthorized.WithDetail("the API key of this token was deleted")
@@ -179,18 +186,18 @@ func (c *call) authenticateToken() error {
 	}
 	if err == nil {
 		c.apiKey = record
+		c.service.tokenCache.Add(key, cachedToken{known.claims, record, index})
 	}
 	return err
 }
 
-// verifyToken returns the claims of the caller's token. ok is false if the token is not authentic. A cache saves using the crypto unit again for the same token
-// in the same epoch.
-func (c *call) verifyToken() (known claims, ok bool, err error) {
-	key := cacheKey{sha256.Sum256([]byte(c.caller.Token)), c.view.Cluster().Epochs.Current}
+// verifyToken returns the claims of the caller's token. ok is false if the token is not authentic. key is the token's key in the cache, which saves using the
+// crypto unit again for the same token in the same epoch.
+func (c *call) verifyToken(key cacheKey) (known cachedToken, ok bool, err error) {
 	if known, ok = c.service.tokenCache.Get(key); ok {
 		return known, true, nil
 	}
-	known, input, mac, ok := decodeToken(c.caller.Token)
+	claims, input, mac, ok := decodeToken(c.caller.Token)
 	if !ok {
 		return known, false, nil
 	}
@@ -201,12 +208,20 @@ func (c *call) verifyToken() (known claims, ok bool, err error) {
 	if err != nil || subtle.ConstantTimeCompare(want[0], mac) != 1 {
 		return known, false, err
 	}
+	known.claims = claims
 	c.service.tokenCache.Add(key, known)
 	return known, true, nil
 }
 
 // maxCachedTokens is the largest number of tokens in Service.tokenCache.
 const maxCachedTokens = 8192
+
+// cachedToken has the claims of an authentic token, and its API key.
+type cachedToken struct {
+	claims
+	apiKey fsm.APIKeyRecord // the API key's record in the state at index
+	index  uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
+}
 
 // cacheKey identifies a token or a record that the crypto unit has authenticated. After a cutover the epoch is another one, so the unit authenticates
 // everything again.

@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"errors"
 	"slices"
-	"strings"
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
@@ -176,30 +175,29 @@ type wrappedData struct {
 	Handle     string `json:"handle"` // id of the version of the key
 }
 
+// encodeCiphertext writes wrappedData as package json would, but faster.
 func encodeCiphertext(version fsm.ID, iv, ciphertext []byte) string {
-	raw, err := json.Marshal(wrappedData{ciphertext, iv, ciphertextVersion, FormatID(version)})
-	if err != nil {
-		panic(err) // bytes and strings always encode
-	}
-	return base64.StdEncoding.EncodeToString(raw)
+	raw := base64.StdEncoding.AppendEncode(append(make([]byte, 0, 256), `{"ciphertext":"`...), ciphertext)
+	raw = base64.StdEncoding.AppendEncode(append(raw, `","iv":"`...), iv)
+	raw = append(append(raw, `","version":"`+ciphertextVersion+`","handle":"`...), FormatID(version)...)
+	return base64.StdEncoding.EncodeToString(append(raw, `"}`...))
 }
+
+var errMalformedCiphertext = ErrInvalidCiphertext.WithDetail("the ciphertext is malformed: give exactly the text that a wrap returned")
 
 // decodeCiphertext is the inverse of encodeCiphertext.
 func decodeCiphertext(s string) (version fsm.ID, iv, ciphertext []byte, err error) {
-	bad := ErrInvalidCiphertext.WithDetail("the ciphertext is malformed: give exactly the text that a wrap returned")
 	raw, err := base64.StdEncoding.Strict().DecodeString(s)
 	if err != nil {
-		return version, nil, nil, bad
+		return version, nil, nil, errMalformedCiphertext
 	}
 	var e wrappedData
-	decoder := json.NewDecoder(strings.NewReader(string(raw)))
-	decoder.DisallowUnknownFields()
-	if decoder.Decode(&e) != nil || e.Version != ciphertextVersion || len(e.IV) == 0 || len(e.Ciphertext) == 0 {
-		return version, nil, nil, bad
+	if json.Unmarshal(raw, &e) != nil || e.Version != ciphertextVersion || len(e.IV) == 0 || len(e.Ciphertext) == 0 {
+		return version, nil, nil, errMalformedCiphertext
 	}
 	version, ok := ParseID(e.Handle)
-	if !ok || encodeCiphertext(version, e.IV, e.Ciphertext) != s {
-		return fsm.ID{}, nil, nil, bad
+	if !ok || encodeCiphertext(version, e.IV, e.Ciphertext) != s { // this also rejects further fields
+		return fsm.ID{}, nil, nil, errMalformedCiphertext
 	}
 	return version, e.IV, e.Ciphertext, nil
 }
@@ -207,7 +205,7 @@ func decodeCiphertext(s string) (version fsm.ID, iv, ciphertext []byte, err erro
 // additionalData encodes the additional authenticated data of a ciphertext: the id of the key's version and the caller's strings. It writes the length of each
 // string, so that different lists never give the same bytes.
 func additionalData(version fsm.ID, aad []string) []byte {
-	out := append([]byte("tumbler/v1/wrap\x00"), version[:]...)
+	out := append(append(make([]byte, 0, 64), "tumbler/v1/wrap\x00"...), version[:]...)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(aad)))
 	for _, s := range aad {
 		out = binary.BigEndian.AppendUint32(out, uint32(len(s)))

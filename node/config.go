@@ -51,6 +51,8 @@ type Config struct {
 	Rewrap   Rewrap   `yaml:"rewrap"`
 	Keys     Keys     `yaml:"keys"`
 	Log      Log      `yaml:"log"`
+	// Reads says how this node makes sure that clients get the current state: ReadsUnderLease (default) or ReadsByQuorum. Nodes may differ in this.
+	Reads string `yaml:"reads"`
 	// Keystores configures the connections to keystores outside of the cluster.
 	Keystores Keystores `yaml:"keystores"`
 	// Backup makes the node write backups by itself. Default: it writes none.
@@ -138,6 +140,12 @@ type Backup struct {
 	Keep  int           `yaml:"keep"`  // how many backups stay
 	To    string        `yaml:"to"`    // their directory, outside of DataDir
 }
+
+// Values of Config.Reads. docs/reads.md says which to choose.
+const (
+	ReadsUnderLease = "lease"  // from the node's own state. This assumes that the machine is never stopped together with its clock
+	ReadsByQuorum   = "quorum" // each call waits for the leader and a majority
+)
 
 // Timeouts are durations such as 500ms, 5s or 1m.
 type Timeouts struct {
@@ -343,6 +351,7 @@ func defaults() Config {
 			EnableAfter: 30 * time.Second, RestoreAfter: 30 * time.Second, PurgeAfter: 4 * time.Hour, PolicyMonth: 30 * 24 * time.Hour,
 			DestroyAfter: 4 * time.Hour, CheckEvery: 6 * time.Hour,
 		},
+		Reads:  ReadsUnderLease,
 		Rewrap: Rewrap{MaxClientLatency: 20 * time.Millisecond},
 		Log:    Log{Level: "info", Format: "json"},
 	}

@@ -57,6 +57,7 @@ func (c Config) Validate() error {
 	v.checkKeys(c.Keys)
 	v.checkWebhooks(c.Webhooks)
 	v.checkKeystores(c.Keystores)
+	v.oneOf("reads", c.Reads, ReadsUnderLease, ReadsByQuorum)
 	v.oneOf("log.level", c.Log.Level, "trace", "debug", "info", "warn", "error")
 	v.oneOf("log.format", c.Log.Format, "json", "text")
 	if c.OIDC != nil {

@@ -18,6 +18,9 @@ func supportedFeatureLevel() uint32 { return fsm.FeatureLevel }
 // With one, a comparison of two times would not show that the clock was changed.
 func wallClock() time.Time { return time.Now().Round(0) }
 
+// leaseClock returns cluster.Config.LeaseClock. nil is the default.
+func leaseClock() func() time.Duration { return nil }
+
 // snapshotBytes returns cluster.Config.SnapshotBytes. 0 is the default.
 func snapshotBytes() int64 { return 0 }
 

@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"tumbler/cluster/reads"
 	"tumbler/fsm"
 )
 
@@ -39,6 +40,15 @@ func wallClock() time.Time {
 		panic(err) // the test wrote the file
 	}
 	return now.Add(by)
+}
+
+// leaseClock returns a clock that runs $TUMBLER_CLOCK_RATE times as fast as the machine's, so that a test can let the clocks of nodes run apart.
+func leaseClock() func() time.Duration {
+	rate, err := strconv.ParseFloat(os.Getenv("TUMBLER_CLOCK_RATE"), 64)
+	if err != nil {
+		return nil
+	}
+	return func() time.Duration { return time.Duration(rate * float64(reads.BootTime())) }
 }
 
 // snapshotBytes returns $TUMBLER_SNAPSHOT_BYTES, so that a short test can have snapshots.

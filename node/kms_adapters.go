@@ -5,14 +5,15 @@ import (
 	"fmt"
 	"math"
 	"path/filepath"
-	"sync"
 	"time"
 
 	"tumbler/audit"
+	"tumbler/cluster/reads"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/overload"
 )
 
 // kmsReader implements kms.Reader.
@@ -21,9 +22,14 @@ type kmsReader struct {
 	latency *clientLatency
 }
 
+// clientReadTimeout is how long a call waits for the cluster to confirm that this node has the current state.
+const clientReadTimeout = 10 * time.Second
+
 func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
+	ctx, cancel := overload.WithTimeout(ctx, clientReadTimeout)
+	defer cancel()
 	defer k.latency.measure()()
-	return k.replica.readCommitted(ctx)
+	return k.readWith(ctx, reads.Read)
 }
 
 // kmsProposer implements kms.Proposer. It rejects new keys while the disk of this node or of the leader is nearly full. It proposes a change only after the
@@ -98,54 +104,6 @@ func changedKeyIDs(command fsm.Command) (keys []string) {
 		keys = []string{kms.FormatID(c.ID)}
 	}
 	return keys
-}
-
-// latencyWindow is how long clientLatency remembers the latency of a call at least. It remembers it for up to twice that time.
-const latencyWindow = 250 * time.Millisecond
-
-// clientLatency measures how long this node's clients wait for the cluster: until a read is linearizable, or a change is committed. If that is too long, all
-// nodes rewrap more slowly (rewrap.Backpressure). The methods are safe for concurrent use.
-type clientLatency struct {
-	now func() time.Time
-
-	mu                sync.Mutex
-	windowStart       time.Time     // start of the current window
-	previous, current time.Duration // the highest latency in the previous and in the current window
-}
-
-func newClientLatency(now func() time.Time) *clientLatency {
-	return &clientLatency{now: now, windowStart: now()}
-}
-
-// measure starts to measure the latency of a call. The caller must call end when the call is done.
-func (w *clientLatency) measure() (end func()) {
-	start := w.now()
-	return func() {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		now := w.now()
-		w.advance(now)
-		w.current = max(w.current, now.Sub(start))
-	}
-}
-
-// longest returns the highest recent latency, or 0 if no client called.
-func (w *clientLatency) longest() time.Duration {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.advance(w.now())
-	return max(w.previous, w.current)
-}
-
-// advance starts a new window if the current one is over.
-func (w *clientLatency) advance(now time.Time) {
-	switch elapsed := now.Sub(w.windowStart); {
-	case elapsed < latencyWindow:
-	case elapsed < 2*latencyWindow:
-		w.previous, w.current, w.windowStart = w.current, 0, w.windowStart.Add(latencyWindow)
-	default:
-		w.previous, w.current, w.windowStart = 0, 0, now
-	}
 }
 
 // auditUnit implements audit.Unit.

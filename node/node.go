@@ -221,6 +221,8 @@ func (n *Node) clusterConfig(dir string, store *fsm.Store) cluster.Config {
 		HeartbeatTimeout: n.config.Timeouts.Heartbeat,
 		ElectionTimeout:  n.config.Timeouts.Election,
 		SnapshotBytes:    snapshotBytes(),
+		ReadLeases:       n.config.Reads == ReadsUnderLease,
+		LeaseClock:       leaseClock(),
 
 		FSM: store,
 		Recover: func(d cluster.PersistedState) error {
@@ -365,7 +367,7 @@ func (n *Node) start(ctx context.Context) {
 			n.webhooks.run(ctx, n.cluster.LeaderCh())
 		}
 	}
-	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.distributeKeys} {
+	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.distributeKeys, n.watchProcessors} {
 		n.work.Go(func() { run(ctx) })
 	}
 }

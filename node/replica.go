@@ -11,6 +11,7 @@ import (
 
 	"tumbler/api/admin"
 	"tumbler/cluster"
+	"tumbler/cluster/reads"
 	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -64,11 +65,17 @@ func (r *replica) ProposeTable(ctx context.Context, command fsm.Command, table [
 	return result, nil
 }
 
-// Read is like readCommitted, but waits at most for readTimeout. Then it returns an error, so that an administrator's client can ask another node.
+// Read returns a view that has everything that was committed before the call. It decides about units and members, so it relies on no lease. After readTimeout it
+// returns an error, so that an administrator's client can ask another node.
 func (r *replica) Read(ctx context.Context) (*fsm.View, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.readTimeout)
 	defer cancel()
-	return r.readCommitted(ctx)
+	return r.readWith(ctx, reads.ReadAll)
+}
+
+// readOwn returns a view of what this node has applied, as soon as a client could find all of it on every node.
+func (r *replica) readOwn(ctx context.Context) (*fsm.View, error) {
+	return r.readWith(ctx, reads.ReadOwn)
 }
 
 // requireLeader returns an error if Read does. Requests that need a leader, but do not read the state, call it first. Otherwise they would wait for a leader as
@@ -81,17 +88,16 @@ func (r *replica) requireLeader(ctx context.Context) error {
 	return err
 }
 
-// readCommitted returns a view of the state that has everything that was committed before the call. Afterwards this node knows the cluster's time. The caller
-// must close the view.
-func (r *replica) readCommitted(ctx context.Context) (*fsm.View, error) {
-	err := r.cluster.ReadIndex(ctx)
-	if err == nil {
-		err = r.peers.waitForTime(ctx)
-	}
+// readWith returns the view that read returns. Afterwards this node knows the cluster's time. The caller must close the view.
+func (r *replica) readWith(ctx context.Context, read func(context.Context, *reads.Protocol, func() (*fsm.View, error)) (*fsm.View, error)) (*fsm.View, error) {
+	view, err := read(ctx, r.cluster.Reads(), r.store.View)
 	if err != nil {
 		return nil, r.translateError(err)
 	}
-	return r.store.View()
+	if err := r.peers.waitForTime(ctx); err != nil {
+		return nil, errors.Join(r.translateError(err), view.Close())
+	}
+	return view, nil
 }
 
 // translateError returns an error that tells packages kms and admin whether a command may have been applied.

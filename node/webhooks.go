@@ -28,6 +28,7 @@ type webhookSender struct {
 	store    *fsm.Store
 	propose  func(context.Context, fsm.Command) (fsm.Result, error)
 	read     func(context.Context) (*fsm.View, error) // returns a view of everything that is committed
+	readOwn  func(context.Context) (*fsm.View, error) // like read, but the view may be old
 	now      func() time.Time                         // the cluster's time
 	log      hclog.Logger
 	pause    time.Duration // after the first failure. Each further one doubles it, up to maxWebhookPause; fail can make it longer
@@ -57,7 +58,8 @@ const (
 )
 
 func newWebhookSender(n *Node) *webhookSender {
-	s := &webhookSender{store: n.store, propose: n.replica.Propose, read: n.replica.Read, now: n.clock.Now, log: n.log.Named("webhooks"), pause: firstWebhookPause}
+	s := &webhookSender{store: n.store, propose: n.replica.Propose, read: n.replica.Read, readOwn: n.replica.readOwn,
+		now: n.clock.Now, log: n.log.Named("webhooks"), pause: firstWebhookPause}
 	for _, w := range n.config.Webhooks {
 		s.webhooks = append(s.webhooks, newWebhook(w))
 	}
@@ -109,7 +111,7 @@ func (s *webhookSender) serve(ctx context.Context, w *webhook) {
 		_, changed := s.store.Watch()
 		err := s.sendNext(ctx, w, read)
 		if err == nil {
-			read = func(context.Context) (*fsm.View, error) { return s.store.View() } // only a new leader may have to catch up
+			read = s.readOwn // only a new leader may have to catch up
 			select {
 			case <-changed:
 			case <-ctx.Done():

@@ -128,7 +128,8 @@ func newWebhookTest(t *testing.T) webhookTest {
 func (w webhookTest) newSender(node int, webhooks ...Webhook) *webhookSender {
 	n := w.Nodes[node-1]
 	s := &webhookSender{
-		store: n.Store, propose: n.Propose, read: n.Read, now: func() time.Time { return webhookTestTime }, log: hclog.NewNullLogger(), pause: time.Millisecond,
+		store: n.Store, propose: n.Propose, read: n.Read, readOwn: n.Read,
+		now: func() time.Time { return webhookTestTime }, log: hclog.NewNullLogger(), pause: time.Millisecond,
 	}
 	for _, one := range webhooks {
 		s.webhooks = append(s.webhooks, newWebhook(one))

@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
-	"runtime"
 	"sync"
 	"time"
 )
@@ -47,7 +46,7 @@ type ListenerConfig struct {
 func NewListener(inner net.Listener, config ListenerConfig) *Listener {
 	l := &Listener{Listener: inner, config: config, established: make(chan net.Conn)}
 	if config.TLS != nil {
-		l.handshakeSlots = lifoSemaphore{maxWaiting: maxWaitingHandshakes, free: max(1, runtime.GOMAXPROCS(0)/2)}
+		l.handshakeSlots = lifoSemaphore{maxWaiting: maxWaitingHandshakes, free: max(1, Processors()/2)}
 		l.config.TLS = l.withHandshakeSlots(config.TLS)
 	}
 	l.ctx, l.stop = context.WithCancel(context.Background())

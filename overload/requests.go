@@ -6,7 +6,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"runtime"
 	"sync/atomic"
 	"time"
 )
@@ -36,7 +35,7 @@ type RequestLimiter struct {
 
 // NewRequestLimiter returns a RequestLimiter with the limits of one node.
 func NewRequestLimiter() *RequestLimiter {
-	return &RequestLimiter{running: NewBudget(maxRunning), bodies: NewBudget(maxBodyBytes), heavy: NewBudget(max(8, int64(2*runtime.GOMAXPROCS(0))))}
+	return &RequestLimiter{running: NewBudget(maxRunning), bodies: NewBudget(maxBodyBytes), heavy: NewBudget(max(8, int64(2*Processors())))}
 }
 
 // RejectedCount returns how many requests were rejected with ErrBusy.

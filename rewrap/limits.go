@@ -159,7 +159,7 @@ const (
 	adaptiveInterval = 200 * time.Millisecond // shortest time between two changes of the rate
 	adaptiveMinRate  = 4_000.0
 	adaptiveMaxRate  = 200_000.0
-	adaptiveMaxBatch = 1024 // keys; such a batch usually needs no file (cluster/storage.MinTableFileSize), and a smaller one costs nearly as much
+	adaptiveMaxBatch = 2048 // keys. Stores ingest such a batch as a file (fsm.Config.MinIngestSize). A smaller one would make them compact, which delays clients
 )
 
 // adaptiveLimiter limits how many keys a unit rewraps and verifies per second while clients call. It begins at adaptiveMinRate. It halves the rate when a

@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"reflect"
 	"regexp"
 	"strings"
@@ -40,10 +39,11 @@ func Unmarshal(data []byte, v any) error {
 		}
 		return err
 	}
-	if _, err := d.Token(); !errors.Is(err, io.EOF) {
+	if len(bytes.TrimLeft(data[d.InputOffset():], " \t\r\n")) > 0 {
 		return errors.New("the text has more than one JSON value")
 	}
-	return checkValue(json.NewDecoder(bytes.NewReader(data)), "", false)
+	rest := scanner(data)
+	return rest.checkValue(nil, false)
 }
 
 // checkLists rejects lists and objects that are too long or nested too deeply. It runs before the decoder, so that they take no memory. It
@@ -74,52 +74,70 @@ func checkLists(data []byte) error {
 	return nil
 }
 
-// checkValue reads the next value of d and everything in it. It rejects U+FFFD, null in a list, and repeated fields. d must have valid
-// JSON. field is the name of the field with this value, for errors, and inList reports whether the value is an element of a list.
-func checkValue(d *json.Decoder, field string, inList bool) error {
-	token, err := d.Token()
-	if err != nil {
-		return err
-	}
-	text, _ := token.(string)
-	switch {
-	case strings.ContainsRune(text, utf8.RuneError):
-		return fmt.Errorf("field %.40q is not valid UTF-8, or contains U+FFFD", field)
-	case token == nil && inList:
-		return fmt.Errorf("field %.40q has null in a list", field)
-	case token == json.Delim('['):
-		for err == nil && d.More() {
-			err = checkValue(d, field, true)
+// scanner is the rest of a text that is valid JSON. A json.Decoder could return its tokens too, but takes longer for that than for decoding them.
+type scanner []byte
+
+// next skips to the next bracket, string or other value, and returns its first byte.
+func (s *scanner) next() byte {
+	*s = bytes.TrimLeft(*s, " \t\r\n,:")
+	return (*s)[0]
+}
+
+// text reads a string.
+func (s *scanner) text() []byte {
+	end, hasEscapes := 1, false
+	for ; (*s)[end] != '"'; end++ {
+		if (*s)[end] == '\\' {
+			end, hasEscapes = end+1, true
 		}
-	case token == json.Delim('{'):
-		err = checkFields(d)
-	default:
-		return nil
 	}
-	if err == nil {
-		_, err = d.Token() // the closing bracket
+	quoted := (*s)[:end+1]
+	if *s = (*s)[end+1:]; !hasEscapes {
+		return quoted[1:end]
+	}
+	var text string
+	_ = json.Unmarshal(quoted, &text) // cannot fail
+	return []byte(text)
+}
+
+// checkValue reads the next value and everything in it. It rejects U+FFFD, invalid UTF-8, null in a list, and repeated fields. field is the name of the field
+// with this value, for errors, and inList reports whether the value is an element of a list.
+func (s *scanner) checkValue(field []byte, inList bool) (err error) {
+	switch first := s.next(); {
+	case first == '"':
+		if bytes.ContainsRune(s.text(), utf8.RuneError) { // this also finds invalid UTF-8
+			return fmt.Errorf("field %.40q is not valid UTF-8, or contains U+FFFD", field)
+		}
+	case first == 'n' && inList:
+		return fmt.Errorf("field %.40q has null in a list", field)
+	case first == '[':
+		for *s = (*s)[1:]; err == nil && s.next() != ']'; {
+			err = s.checkValue(field, true)
+		}
+		*s = (*s)[1:]
+	case first == '{':
+		return s.checkFields()
+	default:
+		*s = bytes.TrimLeft(*s, "0123456789+-.Eaeflnrstu") // a number, true, false or null
 	}
 	return err
 }
 
-// checkFields reads the fields of an object up to its closing bracket. It rejects repeated names, and calls checkValue for each value.
-func checkFields(d *json.Decoder) error {
+// checkFields reads an object. It rejects repeated names, and calls checkValue for each value.
+func (s *scanner) checkFields() error {
 	seen := map[string]bool{}
-	for d.More() {
-		token, err := d.Token()
-		if err != nil {
-			return err
-		}
-		name, _ := token.(string)
-		folded := strings.ToLower(strings.ToUpper(name)) // encoding/json ignores the case, and reads ſ as s
-		if seen[folded] || strings.ContainsRune(name, utf8.RuneError) {
+	for *s = (*s)[1:]; s.next() != '}'; {
+		name := s.text()
+		folded := strings.ToLower(strings.ToUpper(string(name))) // encoding/json ignores the case, and reads ſ as s
+		if seen[folded] || bytes.ContainsRune(name, utf8.RuneError) {
 			return fmt.Errorf("field %.40q is given twice, or its name is not valid UTF-8", name)
 		}
 		seen[folded] = true
-		if err := checkValue(d, name, false); err != nil {
+		if err := s.checkValue(name, false); err != nil {
 			return err
 		}
 	}
+	*s = (*s)[1:]
 	return nil
 }
 
@@ -172,14 +190,18 @@ type Bytes []byte
 // UnmarshalJSON decodes the base64. It rejects line breaks, and unused bits in the last character that are not zero. For a []byte,
 // [encoding/json] ignores both mistakes.
 func (b *Bytes) UnmarshalJSON(raw []byte) error {
-	var text string
-	if json.Unmarshal(raw, &text) != nil || strings.ContainsAny(text, "\r\n") {
+	var text []byte
+	if rest := scanner(raw); bytes.HasPrefix(raw, []byte(`"`)) {
+		text = rest.text()
+	} else if string(raw) != "null" {
 		return reject(notBase64)
 	}
-	decoded, err := base64.StdEncoding.Strict().DecodeString(text)
-	if err != nil {
+	decoded, err := strictBase64.AppendDecode([]byte{}, text)
+	if err != nil || bytes.ContainsAny(text, "\r\n") {
 		return reject(notBase64)
 	}
 	*b = decoded
 	return nil
 }
+
+var strictBase64 = base64.StdEncoding.Strict()

@@ -151,9 +151,9 @@ func (s *Server) admit(r *http.Request, caller kms.Caller, action kms.Action, ru
 
 // checkHeaders returns an error if a header that callerOf reads is given twice, if the correlation id is not valid, or if the key ring is given and empty.
 func checkHeaders(r *http.Request) error {
-	for _, name := range []string{"authorization", "bluemix-instance", "correlation-id", "x-kms-key-ring"} {
+	for _, name := range []string{"Authorization", "Bluemix-Instance", "Correlation-Id", "X-Kms-Key-Ring"} {
 		if len(r.Header.Values(name)) > 1 {
-			return kms.ErrBadHeader.WithDetail("the header %s is given twice", name)
+			return kms.ErrBadHeader.WithDetail("the header %s is given twice", strings.ToLower(name))
 		}
 	}
 	if ids := r.Header.Values("Correlation-Id"); len(ids) > 0 && ids[0] != correlationID(r) {

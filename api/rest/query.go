@@ -22,6 +22,9 @@ type queryParameters struct {
 // parseQuery parses the query of a request. known are the names that the query may have. Another name is an error: if a filter were ignored, a list would have
 // wrong keys.
 func parseQuery(r *http.Request, known []string) (*queryParameters, error) {
+	if r.URL.RawQuery == "" {
+		return new(queryParameters), nil
+	}
 	values, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
 		return nil, kms.ErrBadQuery.WithDetail("the query of the URL is malformed")

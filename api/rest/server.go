@@ -14,7 +14,6 @@ import (
 	"net/http"
 	"net/url"
 	"path"
-	"runtime"
 	"slices"
 	"strings"
 	"time"
@@ -88,7 +87,7 @@ func New(c Config) (*Server, error) {
 	s := &Server{
 		kms: c.Service, audit: c.Audit, requests: c.Requests, maxBody: c.MaxBody, timeout: c.Timeout, log: c.Logger, rejectReason: c.RejectReason,
 		orchestrator: c.Orchestrator, instance: c.Instance, overview: c.Overview,
-		mux: http.NewServeMux(), encodingSlots: make(chan struct{}, runtime.GOMAXPROCS(0)), authenticatedLogLimit: overload.LogLimiter{Burst: 100},
+		mux: http.NewServeMux(), encodingSlots: make(chan struct{}, overload.Processors()), authenticatedLogLimit: overload.LogLimiter{Burst: 100},
 	}
 	s.registerEndpoints()
 	return s, nil
@@ -104,7 +103,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	defer call.End()
 	entry := s.audit.Begin(unknownAction, id, r.RemoteAddr)
 	ctx := context.WithValue(audit.WithCall(r.Context(), entry), requestStateKey{}, requestState{entry, call, s.instance})
-	ctx, cancel := context.WithTimeout(ctx, s.timeout)
+	ctx, cancel := overload.WithTimeout(ctx, s.timeout)
 	defer cancel()
 	r = WithActionInPath(r.WithContext(ctx))
 	if err != nil {
@@ -142,12 +141,12 @@ func TokenPaths() []string { return []string{"/identity/token", "/oidc/token"} }
 // WithActionInPath returns the request POST keys/{key}/actions/NAME for POST keys/{key}?action=NAME, which older programs send. It returns all other requests as
 // they are.
 func WithActionInPath(r *http.Request) *http.Request {
-	key, isKey := strings.CutPrefix(r.URL.EscapedPath(), apiPrefix+"keys/")
-	if r.Method != http.MethodPost || r.URL.RawQuery == "" || !isKey || strings.Contains(key, "/") {
+	if r.Method != http.MethodPost || r.URL.RawQuery == "" {
 		return r
 	}
+	key, isKey := strings.CutPrefix(r.URL.EscapedPath(), apiPrefix+"keys/")
 	query, err := url.ParseQuery(r.URL.RawQuery)
-	if err != nil || len(query["action"]) != 1 {
+	if !isKey || strings.Contains(key, "/") || err != nil || len(query["action"]) != 1 {
 		return r
 	}
 	suffix := "/actions/" + url.PathEscape(query.Get("action"))

@@ -13,6 +13,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/node"
+	"tumbler/overload"
 )
 
 // Command returns `tumbler node`.
@@ -83,6 +84,7 @@ func runNode(ctx context.Context, i *command.Invocation, config node.Config) err
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(memoryLimit)
 	}
+	overload.AddSpareThreads()
 	config.Maintenance, config.AcceptCopy = i.Bool("maintenance"), i.Bool("accept-copy")
 	i.RunsUntilStopped()
 	err := node.Run(ctx, config)

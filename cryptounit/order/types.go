@@ -21,7 +21,6 @@ package order
 import (
 	"encoding/hex"
 	"fmt"
-	"strings"
 )
 
 // ID identifies a cluster, an instance or a key. Its text is a UUID.
@@ -32,8 +31,14 @@ func (id ID) IsZero() bool { return id == ID{} }
 
 // String returns the UUID in lower case.
 func (id ID) String() string {
-	h := hex.EncodeToString(id[:])
-	return h[:8] + "-" + h[8:12] + "-" + h[12:16] + "-" + h[16:20] + "-" + h[20:]
+	var out [36]byte
+	hex.Encode(out[:8], id[:4])
+	hex.Encode(out[9:13], id[4:6])
+	hex.Encode(out[14:18], id[6:8])
+	hex.Encode(out[19:23], id[8:10])
+	hex.Encode(out[24:], id[10:])
+	out[8], out[13], out[18], out[23] = '-', '-', '-', '-'
+	return string(out[:])
 }
 
 // MarshalText returns the UUID in lower case.
@@ -47,11 +52,13 @@ func (id *ID) UnmarshalText(text []byte) (err error) {
 
 // ParseID reads a UUID. Upper case is allowed, other forms are not.
 func ParseID(s string) (ID, error) {
-	b, err := hex.DecodeString(strings.ReplaceAll(s, "-", ""))
-	if err != nil || len(b) != len(ID{}) || ID(b).String() != strings.ToLower(s) {
-		return ID{}, fmt.Errorf("%q is not a UUID of the form 8-4-4-4-12", s)
+	if len(s) == 36 && s[8] == '-' && s[13] == '-' && s[18] == '-' && s[23] == '-' {
+		var id ID
+		if _, err := hex.Decode(id[:], []byte(s[:8]+s[9:13]+s[14:18]+s[19:23]+s[24:])); err == nil {
+			return id, nil
+		}
 	}
-	return ID(b), nil
+	return ID{}, fmt.Errorf("%q is not a UUID of the form 8-4-4-4-12", s)
 }
 
 // Digest is a SHA-256 digest of an order, a list of administrators, an envelope or a blob.

@@ -36,12 +36,12 @@ func nodeCalls() []nodeCall {
 		{method: "welcome", isOpen: true, body: object},
 		{method: "membership", isOpen: true, body: object},
 		{method: "propose", body: proposeRequest},
-		{method: "read-index"},
+		{method: "read", body: func(*target) []byte { return append([]byte{1}, make([]byte, 24)...) }},
 		{method: "removable", body: number(removedNumber - 1)},
 		{method: "remove", body: number(removedNumber - 1)},
 		{method: "transfer", body: number(0)},
 		{method: "backpressure"},
-		{method: "term"},
+		{method: "term", body: func(*target) []byte { return make([]byte, 9) }},
 		{method: "gossip-packet", body: object},
 		{method: "gossip-exchange", body: object},
 		{method: "committed", body: func(*target) []byte { return bytes.Repeat([]byte{0x01}, 24) }},
@@ -123,6 +123,20 @@ func intruderCalls() (all []attempt) {
 			c := newCallClient(func(ctx context.Context) (*tls.Conn, error) { return i.dial(ctx, t, t.members[0], callProtocol) })
 			defer c.http.CloseIdleConnections()
 			return c.callAll(ctx, t)
+		}}, attempt{name: i.name + " proposes a command in a frame", try: func(ctx context.Context, t *target) (string, error) {
+			conn, err := i.dial(ctx, t, t.members[0], frameProtocol)
+			if err != nil {
+				return describeNoAnswer(err)
+			}
+			defer conn.Close()
+			defer context.AfterFunc(ctx, func() { conn.Close() })()
+			const proposeKind = 3
+			body := proposeRequest(t)
+			_, _ = conn.Write(append(binary.BigEndian.AppendUint32([]byte{proposeKind}, uint32(len(body))), body...)) // the node may have closed the connection
+			if answer, _ := io.ReadAll(conn); len(answer) > 0 || ctx.Err() != nil {
+				return "", fmt.Errorf("the node keeps the connection, and has sent %x", answer)
+			}
+			return "the connection is closed", nil
 		}})
 	}
 	return append(all, attempt{name: "a removed node, through a connection from before its removal, makes each call between nodes", try: func(ctx context.Context, t *target) (string, error) {

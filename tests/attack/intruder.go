@@ -24,8 +24,9 @@ import (
 
 // Protocols at the port for other nodes. A client selects one with ALPN (RFC 7301).
 const (
-	raftProtocol = "tumbler-raft/1"
-	callProtocol = "h2"
+	raftProtocol  = "tumbler-raft/1"
+	callProtocol  = "h2"
+	frameProtocol = "tumbler-frames/1"
 )
 
 // hostOf returns the server name (SNI, RFC 6066) that a client must send to a member.

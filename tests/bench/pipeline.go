@@ -265,6 +265,10 @@ func (n *pipelineNode) ApplyBatch(entries []*raft.Log) []any {
 }
 
 func (n *pipelineNode) Apply(entry *raft.Log) any { return n.ApplyBatch([]*raft.Log{entry})[0] }
+
+// VisibleIndex is 0, since the pipeline has no readers.
+func (n *pipelineNode) VisibleIndex() uint64 { return 0 }
+
 func (n *pipelineNode) AppliedIndex() uint64 {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -11,8 +11,8 @@ import (
 )
 
 // decodingCalls are calls that read bytes from outside the process.
-var decodingCalls = regexp.MustCompile(`\.(Unmarshal|NewDecoder|DecodeString|ParseForm|ParseCertificate|ParsePKCS8PrivateKey)$|` +
-	`^pem\.Decode$|^(tar|sstable)\.NewReader$|^binary\.BigEndian\.Uint(16|32|64)$`)
+var decodingCalls = regexp.MustCompile(`\.(Unmarshal|NewDecoder|DecodeString|AppendDecode|ParseForm|ParseCertificate|ParsePKCS8PrivateKey)$|` +
+	`^(pem|binary|hex)\.Decode$|^(tar|sstable)\.NewReader$|^binary\.BigEndian\.Uint(16|32|64)$`)
 
 // decoders returns the functions of the program that make decodingCalls, with their package: `cluster decodeHello`, `cluster header.decode`.
 func decoders(all []sourceFile) (found []string) {

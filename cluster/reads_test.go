@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -8,72 +9,12 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/raft"
-)
 
-// TestReadersNeverShareAnEarlierRound: the result of a round that started before the read can be too old. At most maxReadRounds run at the same time, and
-// waiting reads share the next one.
-func TestReadersNeverShareAnEarlierRound(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const waiting = 50
-		finish, answers := make(chan struct{}), make(chan uint64, maxReadRounds+waiting)
-		finishAll := sync.OnceFunc(func() { close(finish) })
-		defer finishAll()
-		var rounds atomic.Uint64
-		b := readBatcher{round: func() (uint64, error) {
-			number := rounds.Add(1)
-			<-finish
-			return number, nil
-		}}
-		ask := func() {
-			number, err := b.join(context.WithoutCancel(t.Context()))
-			if err != nil {
-				t.Error(err)
-			}
-			answers <- number
-		}
-		for number := range uint64(maxReadRounds) {
-			go ask()
-			synctest.Wait()
-			if rounds.Load() != number+1 {
-				t.Fatalf("%d rounds run for %d reads that started one after the other", rounds.Load(), number+1)
-			}
-		}
-		canceled, cancel := context.WithCancel(t.Context())
-		cancel()
-		if _, err := b.join(canceled); !errors.Is(err, context.Canceled) {
-			t.Errorf("a read whose context has ended: %v", err)
-		}
-		for range waiting {
-			go ask()
-		}
-		synctest.Wait()
-		if rounds.Load() != maxReadRounds {
-			t.Fatalf("%d rounds run at the same time, want %d", rounds.Load(), maxReadRounds)
-		}
-		finish <- struct{}{}
-		if number := <-answers; number > maxReadRounds {
-			t.Errorf("one of the first reads has the result of round %d", number)
-		}
-		synctest.Wait()
-		if rounds.Load() != maxReadRounds+1 {
-			t.Errorf("%d rounds started, want %d: the waiting reads must share one", rounds.Load(), maxReadRounds+1)
-		}
-		finishAll()
-		shared := 0
-		for range maxReadRounds - 1 + waiting {
-			if <-answers == maxReadRounds+1 {
-				shared++
-			}
-		}
-		if shared != waiting {
-			t.Errorf("%d reads have the result of the last round, want %d", shared, waiting)
-		}
-	})
-}
+	"tumbler/cluster/reads"
+)
 
 // TestDeposedLeaderServesNoReads: the old leader is disconnected, but does not step down, because its lease is longer than the test. The others have elected
 // another leader.
@@ -165,11 +106,10 @@ func verifyLeaderBelievesOldAcknowledgements(t *testing.T) (believed bool) {
 	defer giveUp()
 	read := make(chan error, 1)
 	go func() { read <- old.ReadIndex(reading) }()
-	for began := false; !began; runtime.Gosched() {
-		old.leaderReads.mu.Lock()
-		began = old.leaderReads.running > 0
-		old.leaderReads.mu.Unlock()
-	}
+	f.waitFor("the read to begin", func() bool {
+		stacks := make([]byte, 8<<20)
+		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("(*Protocol).confirmedIndex"))
+	})
 	verified := make(chan error, 1)
 	future := old.raft.VerifyLeader()
 	go func() { verified <- future.Error() }()
@@ -237,7 +177,7 @@ func TestReadHasNoUnknownOutcome(t *testing.T) {
 	follower := others(nodes, leader)[0]
 	asked := make(chan struct{})
 	ask := sync.OnceFunc(func() { close(asked) })
-	replaceHandler(leader, methodReadIndex, func(context.Context, Peer, []byte) ([]byte, error) {
+	replaceHandler(leader, methodRead, func(context.Context, Peer, []byte) ([]byte, error) {
 		ask()
 		return nil, ErrShutdown // so the follower tries again
 	})
@@ -290,4 +230,97 @@ func TestReadsNeverGoBackInTime(t *testing.T) {
 	if leader.fsm.Count("x") != 1 {
 		t.Error("the leader served a read from an older state")
 	}
+}
+
+// wordsView implements reads.View.
+type wordsView struct {
+	index uint64
+	count int // of the word x
+}
+
+func (v wordsView) VisibleIndex() uint64 { return v.index }
+func (wordsView) Close() error           { return nil }
+
+// read returns how often a client of a node sees the word x.
+func (n *node) read(ctx context.Context) (int, error) {
+	view, err := reads.Read(ctx, n.Reads(), func() (wordsView, error) {
+		n.fsm.mu.Lock()
+		defer n.fsm.mu.Unlock()
+		return wordsView{n.fsm.index, n.fsm.counts["x"]}, nil
+	})
+	return view.count, err
+}
+
+// clusterWithLeases creates a cluster whose leases end only if the test advances their clock. Its leader rejects the command "rejected" without the log.
+func (f *fixture) clusterWithLeases() (leader *node, followers []*node, endLeases func()) {
+	f.t.Helper()
+	var now atomic.Int64
+	now.Store(int64(time.Hour))
+	endLeases = func() { now.Add(int64(reads.WaitTime)) }
+	for number := range uint32(3) {
+		config := f.config(number + 1)
+		config.HeartbeatTimeout, config.ElectionTimeout = 3*time.Second, 3*time.Second // a new leader would wait for the clock
+		config.ReadLeases, config.LeaseClock = true, func() time.Duration { return time.Duration(now.Load()) }
+		config.VerifyProposal = func(_ context.Context, _ uint32, data []byte) ([]byte, error) {
+			return map[string][]byte{"rejected": data}[string(data)], nil
+		}
+		followers = append(followers, f.open(config))
+		if endLeases(); number == 0 {
+			f.noError(followers[0].Bootstrap(f.ctx()))
+		} else {
+			f.noError(followers[number].Join(f.ctx(), followers[0].Address(), goodToken))
+		}
+	}
+	f.t.Cleanup(endLeases)
+	return followers[0], followers[1:], endLeases
+}
+
+// waitsForLeases checks that do ends when the leases are over, and not before.
+func (f *fixture) waitsForLeases(what string, endLeases func(), do func(context.Context) error) {
+	f.t.Helper()
+	ended := make(chan error, 1)
+	go func() { ended <- do(f.ctx()) }()
+	select {
+	case err := <-ended:
+		f.t.Fatalf("%s has ended while a lease lasts (%v)", what, err)
+	case <-time.After(300 * time.Millisecond):
+	}
+	endLeases()
+	f.noError(<-ended)
+}
+
+func TestAnswersWaitForHolders(t *testing.T) {
+	f := newFixture(t)
+	leader, followers, endLeases := f.clusterWithLeases()
+	holder := followers[0]
+	for want := range 3 {
+		if got := must(holder.read(f.ctx())); got != want {
+			t.Errorf("after %d answered commands the holder shows %d", want, got)
+		}
+		f.propose(followers[1], "x")
+	}
+	defer holder.fsm.Block()()
+	f.waitsForLeases("a command", func() {
+		f.waitsForLeases("a rejection", endLeases, func(ctx context.Context) error {
+			_, err := leader.Propose(ctx, []byte("rejected"), nil)
+			return err
+		})
+	}, func(ctx context.Context) error {
+		_, err := leader.Propose(ctx, []byte("x"), nil)
+		return err
+	})
+	short, cancel := context.WithTimeout(f.ctx(), 100*time.Millisecond)
+	defer cancel()
+	if count, err := holder.read(short); err == nil {
+		t.Errorf("the holder shows %d of 4 commands after its lease", count)
+	}
+}
+
+func TestChangesWaitForLeases(t *testing.T) {
+	f := newFixture(t)
+	leader, followers, endLeases := f.clusterWithLeases()
+	must(leader.read(f.ctx()))
+	f.waitsForLeases("a removal", endLeases, func(ctx context.Context) error { return leader.Remove(ctx, followers[1].Number()) })
+	must(followers[0].read(f.ctx()))
+	f.waitsForLeases("a hand-over", endLeases, func(ctx context.Context) error { return leader.TransferLeadership(ctx, followers[0].Number()) })
 }
