@@ -32,25 +32,26 @@ type workload struct {
 	failed error  // error of the first call that failed
 }
 
-func startCallers(ctx context.Context, clients []*client.KMS, keys []string) *workload {
+// operation makes one call for the caller with this number.
+type operation func(ctx context.Context, caller int) error
+
+func startCallers(ctx context.Context, do operation) *workload {
 	ctx, stop := context.WithCancel(ctx)
 	l := &workload{stop: stop}
 	for i := range callers {
-		first := time.Duration(i) * callInterval / callers // the clients start at different times, so that their calls are spread evenly
-		l.group.Go(func() { l.run(ctx, first, clients[i%len(clients)], keys[i%len(keys)]) })
+		l.group.Go(func() { l.run(ctx, i, do) })
 	}
 	return l
 }
 
-func (l *workload) run(ctx context.Context, first time.Duration, kms *client.KMS, key string) {
+func (l *workload) run(ctx context.Context, caller int, do operation) {
 	select {
 	case <-ctx.Done():
 		return
-	case <-time.After(first):
+	case <-time.After(time.Duration(caller) * callInterval / callers): // the clients start at different times, so that their calls are spread evenly
 	}
 	ticks := time.NewTicker(callInterval)
 	defer ticks.Stop()
-	data := make([]byte, 32)
 	for {
 		select {
 		case <-ctx.Done():
@@ -58,7 +59,7 @@ func (l *workload) run(ctx context.Context, first time.Duration, kms *client.KMS
 		case <-ticks.C:
 		}
 		start := time.Now()
-		_, err := kms.Wrap(ctx, key, data)
+		err := do(ctx, caller)
 		if ctx.Err() != nil {
 			return
 		}
@@ -110,5 +111,5 @@ func newClients(nodes []*devcluster.Node, c *devcluster.Cluster) ([]*client.KMS,
 	return clients, nil
 }
 
-// median returns the middle one of an odd number of values.
+// median returns the middle one of some values, or the larger of the two in the middle.
 func median(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }

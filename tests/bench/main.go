@@ -6,7 +6,7 @@
 //
 // The last line of the output is one JSON object. To compare two runs, use the ratios in it, because the times depend on what else the machine does.
 //
-// With -compare the command only measures how many wraps per second two builds of the program serve. With -vault it only measures a vault: see measureVault.
+// With -calls the command only measures the calls of programs: see measureCalls. With -vault it only measures a vault: see measureVault.
 package main
 
 import (
@@ -18,11 +18,8 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-	"sync/atomic"
 	"syscall"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
@@ -66,11 +63,17 @@ func run() error {
 	port := flag.Int("base-port", devcluster.DefaultBasePort, "node N has its API at this port + 10 N")
 	node := flag.Uint("pipeline-node", 0, "run the node of the pipeline with this number (only bench itself uses this flag)")
 	dir := flag.String("pipeline-dir", "", "directory of the cluster, for -pipeline-node")
-	other := flag.String("compare", "", "path of another build of tumbler: only compare how many wraps per second both builds serve")
+	calls := flag.Bool("calls", false, "only measure wrap, unwrap and create, beside a trivial handler")
+	reads := flag.String("reads", "", "with -calls, the setting \"reads\" of the nodes: lease or quorum")
+	bao := flag.String("openbao", "", "with -calls, the path of the program bao: also measure its transit engine")
+	trivial := flag.String("trivial-handler", "", "serve the trivial handler with the certificate of the cluster in this directory (only bench itself uses this flag)")
 	vault := flag.Bool("vault", false, "only measure a vault with this many managed keys")
 	flag.Parse()
 	if *node != 0 {
 		return runPipelineNode(*node, *dir, *port)
+	}
+	if *trivial != "" {
+		return serveTrivialHandler(*trivial, *port)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -81,8 +84,8 @@ func run() error {
 		}
 		return json.NewEncoder(os.Stdout).Encode(out)
 	}
-	if *other != "" {
-		out, err := compare(ctx, *port, *binary, *other)
+	if *calls {
+		out, err := measureCalls(ctx, callOptions{*binary, *bao, *reads, *port, *keys})
 		if err != nil {
 			return err
 		}
@@ -174,7 +177,10 @@ func (o *outcome) measureRotation(ctx context.Context, c *devcluster.Cluster) er
 
 // measureService measures the duration of calls, first without a rotation and then during one.
 func (o *outcome) measureService(ctx context.Context, c *devcluster.Cluster, clients []*client.KMS, keys []string) error {
-	l := startCallers(ctx, clients, keys)
+	l := startCallers(ctx, func(ctx context.Context, caller int) error {
+		_, err := clients[caller%len(clients)].Wrap(ctx, keys[caller%len(keys)], make([]byte, 32))
+		return err
+	})
 	select {
 	case <-ctx.Done():
 	case <-time.After(quietPeriod):
@@ -203,70 +209,4 @@ func (o *outcome) measureService(ctx context.Context, c *devcluster.Cluster, cli
 	before := p99(latenciesBetween(calls, cutoverAt.Add(-cutoverWindow-quietPeriod), cutoverAt.Add(-cutoverWindow)))
 	o.ActivationStall = float64(max(around[len(around)-1]-before, 0).Microseconds()) / 1000
 	return nil
-}
-
-// compare measures both programs in turns: each one rounds times, for roundTime. So other programs on the machine slow down both equally.
-const (
-	rounds    = 30
-	roundTime = time.Second
-)
-
-// comparison is the result of compare, which the command prints as JSON.
-type comparison struct {
-	Wraps float64 `json:"wraps_per_second"`       // rate of the program -binary
-	Other float64 `json:"other_wraps_per_second"` // rate of the program -compare
-	Ratio float64 `json:"ratio"`                  // Wraps / Other
-}
-
-// compare measures how many wraps per second one operational node serves, with each of two builds of the program.
-func compare(ctx context.Context, port int, binary, other string) (out comparison, err error) {
-	var clients [2]*client.KMS
-	var keys [2]string
-	for i, program := range []string{binary, other} {
-		c, failed := startCluster(ctx, program, port+100*i, 1, 1)
-		if failed != nil {
-			return out, failed
-		}
-		defer func() { err = errors.Join(err, c.Delete()) }()
-		all, err := newClients(c.Nodes[:1], c)
-		if err != nil {
-			return out, err
-		}
-		key, err := all[0].Create(ctx, client.CreateKeyRequest{Name: "bench"})
-		if err != nil {
-			return out, err
-		}
-		clients[i], keys[i] = all[0], key.ID
-	}
-	var rates [2]float64
-	for round := range rounds + 1 {
-		for i := range clients {
-			wraps, err := countWraps(ctx, roundTime, clients[i], keys[i])
-			if err != nil {
-				return out, err
-			}
-			if round > 0 { // the first round only warms up the nodes
-				rates[i] += float64(wraps) / (rounds * roundTime.Seconds())
-			}
-		}
-	}
-	return comparison{rates[0], rates[1], rates[0] / rates[1]}, nil
-}
-
-// countWraps returns how many wraps the clients complete within span, if each makes calls as fast as possible.
-func countWraps(ctx context.Context, span time.Duration, kms *client.KMS, key string) (int64, error) {
-	var wraps atomic.Int64
-	group, end := new(errgroup.Group), time.Now().Add(span)
-	for range callers {
-		group.Go(func() error {
-			for data := make([]byte, 32); time.Now().Before(end); wraps.Add(1) {
-				if _, err := kms.Wrap(ctx, key, data); err != nil {
-					return fmt.Errorf("wrapping a data key: %w", err)
-				}
-			}
-			return nil
-		})
-	}
-	err := group.Wait()
-	return wraps.Load(), err
 }

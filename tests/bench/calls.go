@@ -1,0 +1,244 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"tumbler/api/client"
+	"tumbler/cli/devcluster"
+)
+
+// The rates are medians of rateRounds rounds, in which all operations take turns. So other programs on the machine slow down all of them equally.
+const (
+	rateRounds  = 5
+	roundTime   = time.Second
+	latencyTime = 10 * time.Second // for each measurement at a constant rate
+)
+
+type callOptions struct {
+	binary, openBao string
+	reads           string // the setting of the nodes; "": their default
+	port, keys      int
+}
+
+// callsOutcome is the last line of the output with -calls.
+type callsOutcome struct {
+	Callers   int     `json:"callers"`
+	Keys      int     `json:"keys"`
+	WrapRatio float64 `json:"wrap_ratio"` // Quiet["wrap"] / Quiet["trivial"]
+
+	Quiet       rates `json:"quiet_per_second"`
+	InRotations rates `json:"in_rotations_per_second"`
+
+	// The durations of 400 wraps a second on one node. Those of the trivial handler show what the machine adds.
+	QuietWrap       latency `json:"quiet_wrap"`
+	QuietTrivial    latency `json:"quiet_trivial"`
+	RotatingWrap    latency `json:"in_rotations_wrap"`
+	RotatingTrivial latency `json:"in_rotations_trivial"`
+	RotationSeconds float64 `json:"rotation_seconds_at_400_per_second"` // the median
+}
+
+// rates has calls per second, by the names of the operations.
+type rates map[string]float64
+
+type latency struct {
+	Median float64 `json:"median_ms"`
+	P99    float64 `json:"p99_ms"`
+}
+
+// namedOperation is an operation with its name in the output.
+type namedOperation struct {
+	name string
+	do   operation
+}
+
+// measureCalls measures how many calls a second the callers can make, and how long wraps take at a constant rate. It does so on a quiet cluster, and while one
+// rotation follows the other. "One node" is an operational node that does not lead.
+func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err error) {
+	c, err := startCluster(ctx, o.binary, o.port, operational, recovery)
+	if err != nil {
+		return out, err
+	}
+	defer func() { err = errors.Join(err, c.Delete()) }()
+	ctx, stopServers := context.WithCancel(ctx)
+	var servers sync.WaitGroup
+	defer servers.Wait()
+	defer stopServers()
+	operations, err := prepareCalls(ctx, c, o, &servers)
+	if err != nil {
+		return out, err
+	}
+	trivial, wrap := operations[0].do, operations[1].do
+	out.Callers, out.Keys = callers, o.keys
+	fmt.Println("on a quiet cluster:")
+	if out.QuietWrap, out.QuietTrivial, err = measureLatencies(ctx, wrap, trivial); err != nil {
+		return out, err
+	}
+	if out.Quiet, err = measureRates(ctx, operations); err != nil {
+		return out, err
+	}
+	out.WrapRatio = out.Quiet["wrap"] / out.Quiet["trivial"]
+	fmt.Println("in rotations:")
+	seconds, err := whileRotating(ctx, c, func() (err error) {
+		out.RotatingWrap, out.RotatingTrivial, err = measureLatencies(ctx, wrap, trivial)
+		return err
+	})
+	if err != nil {
+		return out, err
+	}
+	out.RotationSeconds = median(seconds)
+	_, err = whileRotating(ctx, c, func() (err error) {
+		out.InRotations, err = measureRates(ctx, operations)
+		return err
+	})
+	return out, err
+}
+
+// prepareCalls fills the cluster with keys, and starts the other servers. The first two operations are the trivial handler and wrap on one node.
+func prepareCalls(ctx context.Context, c *devcluster.Cluster, o callOptions, servers *sync.WaitGroup) (operations []namedOperation, err error) {
+	if err := setReads(ctx, c, o.reads); err != nil {
+		return nil, err
+	}
+	clients, err := newClients(c.Nodes[:operational], c)
+	if err != nil {
+		return nil, err
+	}
+	keys, err := importKeys(ctx, clients, o.keys)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := rotate(ctx, c); err != nil { // meanwhile the stores finish their work on the import
+		return nil, err
+	}
+	admin, err := client.New(c.ClientConfig(c.Nodes[0]))
+	if err != nil {
+		return nil, err
+	}
+	status, err := admin.Status(ctx)
+	if err != nil {
+		return nil, err
+	}
+	follower := c.Nodes[slices.IndexFunc(c.Nodes, func(n *devcluster.Node) bool { return n.Number != status.Cluster.Leader })]
+	p, err := posterWithToken(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	trivial, err := startTrivialHandler(ctx, p, c.Dir, o.port, servers)
+	if err != nil {
+		return nil, err
+	}
+	one, err := tumblerOperations(ctx, p, []*devcluster.Node{follower}, keys, "")
+	if err != nil {
+		return nil, err
+	}
+	all, err := tumblerOperations(ctx, p, c.Nodes[:operational], keys, "_on_all_nodes")
+	if operations = slices.Concat([]namedOperation{trivial}, one, all); err != nil || o.openBao == "" {
+		return operations, err
+	}
+	transit, err := startOpenBao(ctx, o.openBao, o.port, servers)
+	return append(operations, transit...), err
+}
+
+// setReads restarts the operational nodes with this value for the setting "reads", unless it is "".
+func setReads(ctx context.Context, c *devcluster.Cluster, value string) error {
+	for _, n := range c.Nodes[:operational] {
+		if value == "" {
+			break
+		}
+		config, err := os.ReadFile(n.Path("node.yaml"))
+		if err == nil {
+			err = os.WriteFile(n.Path("node.yaml"), fmt.Appendf(config, "\nreads: %q\n", value), 0o600)
+		}
+		if err == nil {
+			_, err = restart(ctx, n)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// whileRotating rotates the master key again and again while measure runs. It returns how long each rotation took, in seconds.
+func whileRotating(ctx context.Context, c *devcluster.Cluster, measure func() error) (seconds []float64, err error) {
+	var isDone atomic.Bool
+	var rotations errgroup.Group
+	rotations.Go(func() error {
+		for len(seconds) == 0 || !isDone.Load() {
+			r, err := rotate(ctx, c)
+			if err != nil {
+				return err
+			}
+			seconds = append(seconds, r.Seconds)
+		}
+		return nil
+	})
+	err = measure()
+	isDone.Store(true)
+	err = errors.Join(err, rotations.Wait())
+	return seconds, err
+}
+
+// measureLatencies makes calls of both operations at the same time, each at the constant rate of a workload.
+func measureLatencies(ctx context.Context, wrap, trivial operation) (ofWrap, ofTrivial latency, err error) {
+	began := time.Now()
+	wraps, trivials := startCallers(ctx, wrap), startCallers(ctx, trivial)
+	select {
+	case <-ctx.Done():
+		err = ctx.Err()
+	case <-time.After(latencyTime):
+	}
+	finish := func(name string, l *workload) latency {
+		calls, failed := l.finish()
+		took := latenciesBetween(calls, began, time.Now())
+		if err = errors.Join(err, failed); len(took) == 0 {
+			err = errors.Join(err, errors.New("no call has ended"))
+			return latency{}
+		}
+		out := latency{took[len(took)/2].Seconds() * 1000, p99(took).Seconds() * 1000}
+		fmt.Printf("  %-20s at %3.0f a second: median %.2f ms, 99th percentile %.2f ms\n", name, float64(len(took))/latencyTime.Seconds(), out.Median, out.P99)
+		return out
+	}
+	ofWrap, ofTrivial = finish("wrap", wraps), finish("trivial", trivials)
+	return ofWrap, ofTrivial, err
+}
+
+// measureRates returns how many calls a second each operation completes, if every caller makes them as fast as it can.
+func measureRates(ctx context.Context, operations []namedOperation) (rates, error) {
+	measured := map[string][]float64{}
+	for range rateRounds {
+		for _, o := range operations {
+			var calls atomic.Int64
+			var group errgroup.Group
+			began := time.Now()
+			for caller := range callers {
+				group.Go(func() error {
+					for ; time.Since(began) < roundTime; calls.Add(1) {
+						if err := o.do(ctx, caller); err != nil {
+							return fmt.Errorf("%s: %w", o.name, err)
+						}
+					}
+					return nil
+				})
+			}
+			if err := group.Wait(); err != nil {
+				return nil, err
+			}
+			measured[o.name] = append(measured[o.name], float64(calls.Load())/time.Since(began).Seconds())
+		}
+	}
+	out := rates{}
+	for _, o := range operations {
+		out[o.name] = median(measured[o.name])
+		fmt.Printf("  %-20s %6.0f a second, %.2f of the trivial handler\n", o.name, out[o.name], out[o.name]/out["trivial"])
+	}
+	return out, nil
+}
