@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"tumbler/cluster/reads"
 )
 
 // fault is a kind of fault that chaos injects into the cluster. When inject returns, the fault is over and all nodes are running, but they may not serve
@@ -33,6 +35,8 @@ var faults = []fault{
 	{"kill", 40, (*run).killNodes},
 	{"crash point", 30, (*run).crashAtFailpoint},
 	{"stop", 15, (*run).pauseNodes},
+	{"slow", 15, (*run).slowNodes},
+	{"stop a follower", 10, (*run).pauseFollower},
 	{"partition", 30, (*run).partitionNetwork},
 	{"disk", 20, (*run).diskFault},
 	{"rolling restart", 3, (*run).rollingRestart},
@@ -91,6 +95,15 @@ func (r *run) killNodes(ctx context.Context) error {
 
 // killLeader kills the leader while all clients write, and measures how long it takes until a new write succeeds.
 func (r *run) killLeader(ctx context.Context) error {
+	return r.measureSilence(ctx, &r.resumeTimes, func(leader *node) (func() error, error) {
+		r.out.Kills++
+		r.out.LeaderKills++
+		return leader.start, r.cluster.kill(leader)
+	})
+}
+
+// measureSilence calls inject while all clients write. It adds to times how long it takes until a new write succeeds, and then calls repair.
+func (r *run) measureSilence(ctx context.Context, times *[]time.Duration, inject func(leader *node) (repair func() error, err error)) error {
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
 	}
@@ -101,19 +114,18 @@ func (r *run) killLeader(ctx context.Context) error {
 	r.workload.writesOnly.Store(true)
 	defer r.workload.writesOnly.Store(false)
 	if !r.waitForWrite(ctx, time.Now()) {
-		return fmt.Errorf("no write succeeded within %v, before the leader was killed", recoveryTimeout)
+		return fmt.Errorf("no write succeeded within %v, before the fault", recoveryTimeout)
 	}
-	killed := time.Now()
-	if err := r.cluster.kill(leader); err != nil {
+	began := time.Now()
+	repair, err := inject(leader)
+	if err != nil {
 		return err
 	}
-	r.out.Kills++
-	r.out.LeaderKills++
-	if !r.waitForWrite(ctx, killed) {
-		return fmt.Errorf("no write succeeded within %v after node %d, the leader, was killed", recoveryTimeout, leader.Number)
+	if !r.waitForWrite(ctx, began) {
+		return fmt.Errorf("no write succeeded within %v after the fault. Node %d was the leader", recoveryTimeout, leader.Number)
 	}
-	r.resumeTimes = append(r.resumeTimes, time.Since(killed))
-	return leader.start()
+	*times = append(*times, time.Since(began))
+	return repair()
 }
 
 // waitForWrite waits until a write succeeds that a client started after the given time. It returns false if no write succeeds within recoveryTimeout.
@@ -195,6 +207,33 @@ func (r *run) pauseNodes(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// slowNodes lets nodes run only now and then. Their pauses are around the length of a read lease, and mostly too short for an election.
+func (r *run) slowNodes(ctx context.Context) error {
+	victims := r.randomNodes(1 + r.random.IntN(3))
+	for range 12 {
+		n := victims[r.random.IntN(len(victims))]
+		if err := n.Signal(syscall.SIGSTOP); err != nil {
+			return err
+		}
+		r.out.Stops++
+		r.sleepUpTo(ctx, 2*reads.WaitTime)
+		if err := n.Signal(syscall.SIGCONT); err != nil {
+			return err
+		}
+		r.sleepUpTo(ctx, 100*time.Millisecond)
+	}
+	return nil
+}
+
+// pauseFollower suspends a node that serves clients and does not lead, while all clients write. It measures how long it takes until a new write succeeds.
+func (r *run) pauseFollower(ctx context.Context) error {
+	return r.measureSilence(ctx, &r.pauseTimes, func(leader *node) (func() error, error) {
+		n := r.cluster.nodes[(int(leader.Number)+r.random.IntN(operational-1))%operational]
+		r.out.Stops++
+		return func() error { return n.Signal(syscall.SIGCONT) }, n.Signal(syscall.SIGSTOP)
+	})
 }
 
 // secondAddress returns the IP address to which moveNodes moves a node. Only other nodes use it. Clients always reach the API of the node at its first address.

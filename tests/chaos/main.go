@@ -58,6 +58,8 @@ type outcome struct {
 	LeaderKills int     `json:"leader_kills"`
 	Median      float64 `json:"resume_median_s"` // from the kill of a leader to the next successful write
 	Worst       float64 `json:"resume_worst_s"`
+	PauseMedian float64 `json:"pause_median_s"` // from the suspension of a follower to the next successful write
+	PauseWorst  float64 `json:"pause_worst_s"`
 	Seconds     float64 `json:"seconds"`
 
 	ManagedKeys     int `json:"managed_keys"` // at the last check
@@ -70,7 +72,8 @@ type run struct {
 	workload      *workload
 	rotator       *rotator
 	random        *rand.Rand
-	resumeTimes   []time.Duration
+	resumeTimes   []time.Duration // see outcome.Median
+	pauseTimes    []time.Duration // see outcome.PauseMedian
 	deleted       deletedKey
 	failpointHits map[string]int // how often nodes killed themselves, by failpoint
 	damageCount   int            // calls of damageFile
@@ -195,10 +198,16 @@ func (r *run) updateOutcome() {
 		r.out.Keys = r.workload.keys.total()
 		r.out.Calls, r.out.Unanswered = r.workload.history.size()
 	}
-	slices.Sort(r.resumeTimes)
-	if n := len(r.resumeTimes); n > 0 {
-		r.out.Median, r.out.Worst = r.resumeTimes[n/2].Seconds(), r.resumeTimes[n-1].Seconds()
+	r.out.Median, r.out.Worst = medianAndWorst(r.resumeTimes)
+	r.out.PauseMedian, r.out.PauseWorst = medianAndWorst(r.pauseTimes)
+}
+
+// medianAndWorst returns seconds, or zeros if there are no times.
+func medianAndWorst(times []time.Duration) (median, worst float64) {
+	if slices.Sort(times); len(times) == 0 {
+		return 0, 0
 	}
+	return times[len(times)/2].Seconds(), times[len(times)-1].Seconds()
 }
 
 // rotator rotates the master key again and again. If its command fails because nodes are down, it runs the command again, which continues the rotation.

@@ -46,6 +46,7 @@ func newNode(c *cluster, number uint32) (*node, error) {
 		enter := exec.Command("ip", "netns", "exec", fmt.Sprintf("n%d", number), command.Path)
 		command.Path, command.Args = enter.Path, append(enter.Args, command.Args[1:]...)
 		command.Env = append(os.Environ(), "TUMBLER_FAILPOINTS="+n.Path("points"), "TUMBLER_CLOCK="+n.Path("clock"))
+		command.Env = append(command.Env, "TUMBLER_CLOCK_RATE="+[]string{"0.9", "1.1"}[number%2]) // read leases must hold with the slowest and the fastest clock
 		n.log = harness.NewLogReader(command.Stdout.(*os.File))
 		command.Stdout, command.Stderr = n.log, n.log
 	}

@@ -40,10 +40,11 @@ type workload struct {
 
 	vaultCallers []*vaultCaller // one for each operational node
 
-	paused         sync.RWMutex   // clients make calls only with the read lock. Lock it to pause them
-	answeredWrites chan time.Time // when a write started that has succeeded. See waitForWrite
-	writesOnly     atomic.Bool    // clients only write, as fast as possible
-	failures       chan error     // the first error that ends the run
+	paused         sync.RWMutex        // clients make calls only with the read lock. Lock it to pause them
+	answeredWrites chan time.Time      // when a write started that has succeeded. See waitForWrite
+	writesOnly     atomic.Bool         // clients only write, as fast as possible
+	lastChanged    atomic.Pointer[key] // the key that was last created or deleted. A node with an old state is most likely wrong about it
+	failures       chan error          // the first error that ends the run
 }
 
 func newWorkload(c *cluster, h *history) (*workload, error) {
@@ -160,7 +161,11 @@ func (c *caller) randomCall(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	keys, writesOnly := c.workload.keys, c.workload.writesOnly.Load()
-	switch k, p := keys.random(c.random), c.random.IntN(100); {
+	k, p := keys.random(c.random), c.random.IntN(100)
+	if last := c.workload.lastChanged.Load(); last != nil && p >= 40 && p%2 == 0 && !writesOnly {
+		k = last
+	}
+	switch {
 	case k == nil, p < 30 && keys.count() < maxKeys, writesOnly && p < 60:
 		c.create(ctx)
 	case p < 40, writesOnly:
@@ -192,11 +197,13 @@ func (c *caller) create(ctx context.Context) {
 		c.workload.reportWrite(at)
 		c.workload.keys.markCreated(k, made.ID)
 		c.wrap(ctx, k)
+		c.workload.lastChanged.Store(k)
 	}
 }
 
 func (c *caller) remove(ctx context.Context, k *key) {
 	c.workload.keys.markDeleteSent(k)
+	c.workload.lastChanged.Store(k)
 	began, at := c.workload.history.now(), time.Now()
 	_, err := c.client.DeleteKey(ctx, k.id, kp.ReturnMinimal)
 	result, err := c.classify(err)
