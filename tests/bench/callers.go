@@ -111,5 +111,5 @@ func newClients(nodes []*devcluster.Node, c *devcluster.Cluster) ([]*client.KMS,
 	return clients, nil
 }
 
-// median returns the middle one of some values, or the larger of the two in the middle.
+// median returns the middle one of an odd number of values.
 func median(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }

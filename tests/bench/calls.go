@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,7 +21,7 @@ import (
 const (
 	rateRounds  = 5
 	roundTime   = time.Second
-	latencyTime = 10 * time.Second // for each measurement at a constant rate
+	latencyTime = 10 * time.Second // for the measurement at a constant rate on a quiet cluster. The other one lasts for a whole rotation
 )
 
 type callOptions struct {
@@ -43,7 +44,7 @@ type callsOutcome struct {
 	QuietTrivial    latency `json:"quiet_trivial"`
 	RotatingWrap    latency `json:"in_rotations_wrap"`
 	RotatingTrivial latency `json:"in_rotations_trivial"`
-	RotationSeconds float64 `json:"rotation_seconds_at_400_per_second"` // the median
+	RotationSeconds float64 `json:"rotation_seconds_at_400_per_second"`
 }
 
 // rates has calls per second, by the names of the operations.
@@ -79,7 +80,14 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	trivial, wrap := operations[0].do, operations[1].do
 	out.Callers, out.Keys = callers, o.keys
 	fmt.Println("on a quiet cluster:")
-	if out.QuietWrap, out.QuietTrivial, err = measureLatencies(ctx, wrap, trivial); err != nil {
+	out.QuietWrap, out.QuietTrivial, err = measureLatencies(ctx, wrap, trivial, func() error {
+		select {
+		case <-ctx.Done():
+		case <-time.After(latencyTime):
+		}
+		return ctx.Err()
+	})
+	if err != nil {
 		return out, err
 	}
 	if out.Quiet, err = measureRates(ctx, operations); err != nil {
@@ -87,17 +95,25 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	}
 	out.WrapRatio = out.Quiet["wrap"] / out.Quiet["trivial"]
 	fmt.Println("in rotations:")
-	seconds, err := whileRotating(ctx, c, func() (err error) {
-		out.RotatingWrap, out.RotatingTrivial, err = measureLatencies(ctx, wrap, trivial)
+	out.RotatingWrap, out.RotatingTrivial, err = measureLatencies(ctx, wrap, trivial, func() error {
+		r, err := rotate(ctx, c)
+		out.RotationSeconds = r.Seconds
 		return err
 	})
 	if err != nil {
 		return out, err
 	}
-	out.RotationSeconds = median(seconds)
-	_, err = whileRotating(ctx, c, func() (err error) {
+	err = whileRotating(ctx, c, func() (err error) {
+		// Some wraps go on all the time. Otherwise the rotation would not give way while the callers use another server.
+		background := startCallers(ctx, func(ctx context.Context, caller int) error {
+			if caller > 0 {
+				return nil
+			}
+			return wrap(ctx, caller)
+		})
 		out.InRotations, err = measureRates(ctx, operations)
-		return err
+		_, failed := background.finish()
+		return errors.Join(err, failed)
 	})
 	return out, err
 }
@@ -167,35 +183,26 @@ func setReads(ctx context.Context, c *devcluster.Cluster, value string) error {
 	return nil
 }
 
-// whileRotating rotates the master key again and again while measure runs. It returns how long each rotation took, in seconds.
-func whileRotating(ctx context.Context, c *devcluster.Cluster, measure func() error) (seconds []float64, err error) {
+// whileRotating rotates the master key again and again while measure runs.
+func whileRotating(ctx context.Context, c *devcluster.Cluster, measure func() error) error {
 	var isDone atomic.Bool
 	var rotations errgroup.Group
-	rotations.Go(func() error {
-		for len(seconds) == 0 || !isDone.Load() {
-			r, err := rotate(ctx, c)
-			if err != nil {
-				return err
-			}
-			seconds = append(seconds, r.Seconds)
+	rotations.Go(func() (err error) {
+		for err == nil && !isDone.Load() {
+			_, err = rotate(ctx, c)
 		}
-		return nil
+		return err
 	})
-	err = measure()
+	err := measure()
 	isDone.Store(true)
-	err = errors.Join(err, rotations.Wait())
-	return seconds, err
+	return errors.Join(err, rotations.Wait())
 }
 
-// measureLatencies makes calls of both operations at the same time, each at the constant rate of a workload.
-func measureLatencies(ctx context.Context, wrap, trivial operation) (ofWrap, ofTrivial latency, err error) {
+// measureLatencies makes calls of both operations until during returns, each at the constant rate of a workload.
+func measureLatencies(ctx context.Context, wrap, trivial operation, during func() error) (ofWrap, ofTrivial latency, err error) {
 	began := time.Now()
 	wraps, trivials := startCallers(ctx, wrap), startCallers(ctx, trivial)
-	select {
-	case <-ctx.Done():
-		err = ctx.Err()
-	case <-time.After(latencyTime):
-	}
+	err = during()
 	finish := func(name string, l *workload) latency {
 		calls, failed := l.finish()
 		took := latenciesBetween(calls, began, time.Now())
@@ -204,7 +211,7 @@ func measureLatencies(ctx context.Context, wrap, trivial operation) (ofWrap, ofT
 			return latency{}
 		}
 		out := latency{took[len(took)/2].Seconds() * 1000, p99(took).Seconds() * 1000}
-		fmt.Printf("  %-20s at %3.0f a second: median %.2f ms, 99th percentile %.2f ms\n", name, float64(len(took))/latencyTime.Seconds(), out.Median, out.P99)
+		fmt.Printf("  %-20s at %3.0f a second: median %.2f ms, 99th percentile %.2f ms\n", name, float64(len(took))/time.Since(began).Seconds(), out.Median, out.P99)
 		return out
 	}
 	ofWrap, ofTrivial = finish("wrap", wraps), finish("trivial", trivials)
@@ -214,25 +221,18 @@ func measureLatencies(ctx context.Context, wrap, trivial operation) (ofWrap, ofT
 // measureRates returns how many calls a second each operation completes, if every caller makes them as fast as it can.
 func measureRates(ctx context.Context, operations []namedOperation) (rates, error) {
 	measured := map[string][]float64{}
-	for range rateRounds {
-		for _, o := range operations {
-			var calls atomic.Int64
-			var group errgroup.Group
-			began := time.Now()
-			for caller := range callers {
-				group.Go(func() error {
-					for ; time.Since(began) < roundTime; calls.Add(1) {
-						if err := o.do(ctx, caller); err != nil {
-							return fmt.Errorf("%s: %w", o.name, err)
-						}
-					}
-					return nil
-				})
+	for _, creates := range []bool{false, true} { // new keys come last, since the stores are busy for some time after them
+		for range rateRounds {
+			for _, o := range operations {
+				if strings.HasPrefix(o.name, "create") != creates {
+					continue
+				}
+				rate, err := measureRate(ctx, o.do)
+				if err != nil {
+					return nil, fmt.Errorf("%s: %w", o.name, err)
+				}
+				measured[o.name] = append(measured[o.name], rate)
 			}
-			if err := group.Wait(); err != nil {
-				return nil, err
-			}
-			measured[o.name] = append(measured[o.name], float64(calls.Load())/time.Since(began).Seconds())
 		}
 	}
 	out := rates{}
@@ -241,4 +241,20 @@ func measureRates(ctx context.Context, operations []namedOperation) (rates, erro
 		fmt.Printf("  %-20s %6.0f a second, %.2f of the trivial handler\n", o.name, out[o.name], out[o.name]/out["trivial"])
 	}
 	return out, nil
+}
+
+func measureRate(ctx context.Context, do operation) (perSecond float64, err error) {
+	var calls atomic.Int64
+	var group errgroup.Group
+	began := time.Now()
+	for caller := range callers {
+		group.Go(func() (err error) {
+			for ; err == nil && time.Since(began) < roundTime; calls.Add(1) {
+				err = do(ctx, caller)
+			}
+			return err
+		})
+	}
+	err = group.Wait()
+	return float64(calls.Load()) / time.Since(began).Seconds(), err
 }

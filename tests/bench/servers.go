@@ -158,7 +158,8 @@ func startTrivialHandler(ctx context.Context, p *poster, clusterDir string, port
 	return o, startServer(ctx, servers, func() error { return o.do(ctx, 0) }, self, "-trivial-handler", clusterDir, "-base-port", strconv.Itoa(port))
 }
 
-// startOpenBao runs OpenBao in its fastest form: one server that keeps its keys in memory, without an audit log. It returns the calls of its transit engine.
+// startOpenBao runs OpenBao in its fastest form: one server that keeps its keys in memory, without an audit log. It returns two calls of its transit engine.
+// It creates no keys for the measurement, since with thousands of them this form encrypts a hundred times more slowly.
 func startOpenBao(ctx context.Context, program string, port int, servers *sync.WaitGroup) ([]namedOperation, error) {
 	dir, err := os.MkdirTemp("", "tumbler-bench-openbao-")
 	if err != nil {
@@ -185,6 +186,5 @@ func startOpenBao(ctx context.Context, program string, port int, servers *sync.W
 	return []namedOperation{
 		{"openbao_encrypt", func(ctx context.Context, i int) error { return p.post(ctx, encrypt[i], wrapBody, nil) }},
 		{"openbao_decrypt", func(ctx context.Context, i int) error { return p.post(ctx, decrypt[i], decryptBody[i], nil) }},
-		{"openbao_create", func(ctx context.Context, _ int) error { return p.post(ctx, api+"transit/keys/"+rand.Text(), "{}", nil) }},
 	}, err
 }
