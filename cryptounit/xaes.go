@@ -48,9 +48,9 @@ func (x *xaes) setKey(key []byte) error {
 	return nil
 }
 
-// derive returns AES-256-GCM with the key that is derived from the first half of a nonce. It computes that key in key, which must be zero,
-// and erases it there.
+// derive returns AES-256-GCM with the key that is derived from the first half of a nonce. It computes that key in key, and erases it there.
 func (x *xaes) derive(half *[xaesHalfNonce]byte, key *[xaesKeySize]byte) (cipher.AEAD, error) {
+	clear(key[:]) // it may have been used before, and erase does nothing in one of the test builds
 	defer erase(key[:])
 	for i := range 2 {
 		m := key[i*aes.BlockSize : (i+1)*aes.BlockSize]
