@@ -108,8 +108,8 @@ func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, er
 }
 
 // withKeystore calls use with the connection to a keystore, unless the keystore is known not to work.
-func (d *distributor) withKeystore(ctx context.Context, k *Keystore, use func(context.Context, keystore.Keystore) error) error {
-	c, err := d.connect(ctx, k)
+func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.Context, keystore.Keystore) error) error {
+	c, err := t.connect(ctx, k)
 	if err != nil {
 		return err
 	}
@@ -118,7 +118,7 @@ func (d *distributor) withKeystore(ctx context.Context, k *Keystore, use func(co
 	if c.count(+1) > ConcurrentTurns {
 		return errors.New("the keystore is too slow: other keys are still waiting for its answers")
 	}
-	endProbe, err := c.admit()
+	endProbe, err := c.admit(t.syncBegan)
 	if err != nil {
 		return err
 	}
@@ -145,8 +145,9 @@ func (c *connection) count(change int) int {
 	return c.calls
 }
 
-// admit returns the last error of a keystore that does not work, unless the caller is to try it again. endProbe is then not nil.
-func (c *connection) admit() (endProbe func(), err error) {
+// admit returns the last error of a keystore that does not work, unless the caller is to try it again. endProbe is then not nil. A failure before asked does not
+// count: somebody who asks for a sync has probably just repaired the keystore.
+func (c *connection) admit(asked time.Time) (endProbe func(), err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if probe := c.probe; probe != nil {
@@ -155,7 +156,7 @@ func (c *connection) admit() (endProbe func(), err error) {
 		c.mu.Lock()
 		return nil, c.failure
 	}
-	if c.failure == nil || time.Since(c.failedAt) < probeInterval {
+	if c.failure == nil || time.Since(c.failedAt) < probeInterval && c.failedAt.After(asked) {
 		return nil, c.failure
 	}
 	probe, endProbe := context.WithTimeout(context.Background(), probePatience)

@@ -30,6 +30,9 @@ const slowTurn = 5 * time.Second
 // turn is one turn of one key with its keystores.
 type turn struct {
 	*distributor
+	syncBegan time.Time // if the turn is part of a sync of all keys: when this node began with that
+	end       func()    // lets another key have its turn
+
 	key          *Key // as it was read at the beginning. Its copies get what is learned
 	now          fsm.Time
 	isRestricted bool
@@ -40,47 +43,69 @@ type turn struct {
 	wasTaken, isStored bool // from the turnQueue, and by a command with other turns. Guarded by turnQueue.storing
 }
 
-// workOnKey does what is due for a key: its rotation by schedule, or a turn with its keystores.
-//
-// A rotation has three steps. First every keystore that can have a version without using it gets the new version. If that has worked and all other keystores are
-// in sync, they get it too, and use it at once. Only then it is the version in use, and the first ones switch to it.
-func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
+func (t *turn) isSync() bool { return !t.syncBegan.IsZero() }
+
+// waitForTurn waits until fewer than ConcurrentTurns keys have their turns. The caller must call end, and may call it twice.
+func (d *distributor) waitForTurn(ctx context.Context) (end func(), err error) {
 	select {
 	case d.turns <- struct{}{}:
 	case <-ctx.Done():
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
-	endTurn := sync.OnceFunc(func() { <-d.turns })
-	defer endTurn()
-	defer time.AfterFunc(slowTurn, endTurn).Stop()
-	t := &turn{distributor: d, visited: map[fsm.ID]bool{}}
-	err := d.own(ctx, false, func(c *call) (err error) {
-		if t.key, err = load[Key](c, id); err != nil {
-			return err
+	leave := sync.OnceFunc(func() { <-d.turns })
+	timer := time.AfterFunc(slowTurn, leave)
+	return func() {
+		timer.Stop()
+		leave()
+	}, nil
+}
+
+// lockKey waits until no other turn of a key runs. A key can be due while a sync of all keys reaches it, and two turns could bring it to a keystore twice.
+func (d *distributor) lockKey(id fsm.ID) (unlock func()) {
+	unlocked := make(chan struct{})
+	for {
+		other, isLocked := d.lockedKeys.LoadOrStore(id, unlocked)
+		if !isLocked {
+			return func() {
+				d.lockedKeys.Delete(id)
+				close(unlocked)
+			}
 		}
-		t.now, t.isRestricted = c.now(), c.isRestricted()
-		if due := t.key.NextRotation(); due != 0 && due <= t.now {
-			err, t.key = c.rotateBySchedule(t.key), nil
-			return err
-		}
-		if t.key.mustPurge() {
-			err, t.key = c.purgeDeletedRootKeys(t.key), nil
-			return err
-		}
-		for i := 0; err == nil && i < len(t.key.Copies); i++ {
-			t.key.Copies[i].Store, err = d.loadKeystore(c, t.key.Copies[i].Keystore)
-		}
-		return err
-	})
-	if err != nil || t.key == nil {
+		<-other.(chan struct{})
+	}
+}
+
+// workOnKey does what is due for a key: its rotation by schedule, or a turn with its keystores.
+func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
+	end, err := d.waitForTurn(ctx)
+	if err != nil {
 		return err
 	}
-	k := t.key
+	return d.takeTurn(ctx, &turn{distributor: d, end: end}, id)
+}
+
+// takeTurn visits the keystores of a key that are due, and stores what they have.
+//
+// A rotation has three steps. First every keystore that can have a version without using it gets the new version. If that has worked and all other keystores are
+// in sync, they get it too, and use it at once. Only then it is the version in use, and the first ones switch to it.
+func (d *distributor) takeTurn(ctx context.Context, t *turn, id fsm.ID) error {
+	defer t.end()
+	defer d.lockKey(id)()
+	// The state must be current, so that the node brings no outdated key to a keystore.
+	if err := d.own(ctx, true, func(c *call) error { return t.begin(c, id) }); err != nil || t.key == nil {
+		return err
+	}
+	k, before := t.key, slices.Clone(t.key.Copies)
 	isRotating := k.IsRotating() && k.State == Active
 	var due []*Copy
+	t.visited = map[fsm.ID]bool{}
 	failures := map[fsm.ID]uint32{}
 	for i := range k.Copies {
-		if held := &k.Copies[i]; held.Next != 0 && held.Next <= t.now || held.Store.Closing == ModeDisconnect || isRotating && !held.Removed {
+		held := &k.Copies[i]
+		if t.isSync() && !k.waitsForMasterKeyRotation(held, t.isRestricted) {
+			held.markForSync(t.now)
+		}
+		if held.Next != 0 && held.Next <= t.now || held.Store.Closing == ModeDisconnect || isRotating && !held.Removed {
 			due, t.visited[held.Keystore], failures[held.Keystore] = append(due, held), true, held.Failures
 		}
 	}
@@ -90,8 +115,33 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 	defer t.watchKey(ctx)()
 	t.visitAll(ctx, due)
 	t.hasArrived = isRotating && t.handOverNewestVersion(ctx, failures)
-	endTurn()
+	if t.end(); t.isSync() && !t.hasNews(before) {
+		return nil
+	}
 	return d.storeTurn(ctx, t)
+}
+
+// begin reads the key and its keystores. If the key is due for something that needs no keystore, begin does that instead, and leaves t.key nil.
+func (t *turn) begin(c *call, id fsm.ID) error {
+	k, err := load[Key](c, id)
+	if err != nil {
+		return err
+	}
+	t.now, t.isRestricted = c.now(), c.isRestricted()
+	switch due := k.NextRotation(); {
+	case t.isSync(): // the key stays due for the other work
+	case due != 0 && due <= t.now:
+		return c.rotateBySchedule(k)
+	case k.mustPurge():
+		return c.purgeDeletedRootKeys(k)
+	}
+	for i := range k.Copies {
+		if k.Copies[i].Store, err = t.loadKeystore(c, k.Copies[i].Keystore); err != nil {
+			return err
+		}
+	}
+	t.key = k
+	return nil
 }
 
 // watchInterval is how often a turn looks whether its key has changed. Most turns end before the first look.
@@ -303,25 +353,6 @@ func (d *distributor) markKeys(ctx context.Context, used fsm.ID, mark func(*call
 		})
 	}
 	return err
-}
-
-// workOnVault marks all keys of a vault for a sync.
-func (d *distributor) workOnVault(ctx context.Context, id fsm.ID) error {
-	vault, err := loadCurrent[Vault](ctx, d.Service, id)
-	if err != nil || vault.SyncAsked == 0 {
-		return err
-	}
-	if err := d.markKeys(ctx, id, func(c *call, k *Key) error { return c.markAllForSync(vault, k) }); err != nil {
-		return err
-	}
-	return d.own(ctx, false, func(c *call) error {
-		current, err := load[Vault](c, id)
-		if err != nil || current.SyncAsked != vault.SyncAsked {
-			return err
-		}
-		current.SyncAsked = 0
-		return c.commit(changes{put: []record{current}})
-	})
 }
 
 // errNotYet means that a record is still due, but that nothing can be done for it now.

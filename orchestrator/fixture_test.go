@@ -145,6 +145,7 @@ func aws(server *localkms.Server) o.KeystoreFields {
 type otherCluster struct {
 	fields o.KeystoreFields
 	isDown atomic.Bool
+	before atomic.Pointer[func(*http.Request)] // is called before each request is served
 }
 
 func newOtherCluster(t *testing.T) *otherCluster {
@@ -158,7 +159,12 @@ func newOtherCluster(t *testing.T) *otherCluster {
 	if err := errors.Join(err, failed); err != nil {
 		t.Fatal(err)
 	}
-	server := httptest.NewServer(http.Handler(handler))
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if before := other.before.Load(); before != nil {
+			(*before)(r)
+		}
+		handler.ServeHTTP(w, r)
+	}))
 	t.Cleanup(server.Close)
 	other.fields = o.KeystoreFields{
 		Type: keystore.TypeKMS, Variant: keystore.VariantKeyProtect, Endpoint: &server.URL, Instance: new(kms.FormatID(testcluster.InstanceID)),

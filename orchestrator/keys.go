@@ -49,6 +49,7 @@ type Key struct {
 	TemplateName  string   `cbor:"-"`
 	TemplateTypes []string `cbor:"-"`
 	Unaligned     bool     `cbor:"-"` // the template has changed, or selects other keystores now
+	vaultSynced   fsm.Time // Vault.Synced
 }
 
 // Version is one version of a managed key.
@@ -90,7 +91,7 @@ type Copy struct {
 	Version uint32          `cbor:"10,keyasint,omitempty"`
 	ID      string          `cbor:"11,keyasint,omitempty"`
 	Memo    []byte          `cbor:"12,keyasint,omitempty"`
-	Checked fsm.Time        `cbor:"13,keyasint,omitempty"` // when the keystore last answered
+	Checked fsm.Time        `cbor:"13,keyasint,omitempty"` // when the keystore last answered; but see LastCheck
 
 	Store *Keystore `cbor:"-"`
 	Group string    `cbor:"-"` // the group by which the template selects the keystore; "": it does not
@@ -131,6 +132,15 @@ func (k *Key) CopyIn(keystore fsm.ID) *Copy {
 		return &k.Copies[i]
 	}
 	return nil
+}
+
+// LastCheck returns when a keystore last answered for the key, or a time shortly before that. A sync of all keys writes nothing to a key that is in sync, so
+// Copy.Checked can be older.
+func (k *Key) LastCheck(held *Copy) fsm.Time {
+	if held.InSync && held.Checked != 0 {
+		return max(held.Checked, k.vaultSynced)
+	}
+	return held.Checked
 }
 
 // StateOf returns the state of a version, by its number.
@@ -279,15 +289,15 @@ func (c *call) chooseKeystores(k *Key, t *Template, p *plan) error {
 	return nil
 }
 
-// markForSync makes Service.Run bring a copy in sync.
-func (k *Key) markForSync(held *Copy, now fsm.Time) {
-	k.Asked++
+// markForSync makes the next turn bring a copy in sync.
+func (held *Copy) markForSync(now fsm.Time) {
 	held.Pending, held.OnlyRotates, held.NeedsSync, held.Next, held.Failures = true, false, false, now, min(held.Failures, 1)
 }
 
 // distribute notes that a copy must change.
 func (c *call) distribute(k *Key, held *Copy) {
-	k.markForSync(held, c.now())
+	k.Asked++
+	held.markForSync(c.now())
 	held.InSync, held.Failures, held.Detail = false, 0, "the change has not reached the keystore yet"
 }
 
@@ -398,25 +408,22 @@ func syncKey(c *call, r Request) (*plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.put = []record{k}
-	return p, c.markAllForSync(p.vault, k)
-}
-
-// markAllForSync makes Service.Run bring all copies of a key in sync, except one that must wait for the end of a restricted master key rotation.
-func (c *call) markAllForSync(vault *Vault, k *Key) error {
-	if c.isRestricted() {
-		if err := c.completeKeys(vault, k); err != nil {
-			return err
-		}
+	if err := c.completeKeys(p.vault, k); err != nil {
+		return nil, err
 	}
 	for i := range k.Copies {
-		held := &k.Copies[i]
-		mustWait := held.Store != nil && held.Store.Connection.IsInternal() && k.State == Active && held.NeedsSync && c.isRestricted()
-		if !mustWait {
-			k.markForSync(held, c.now())
+		if held := &k.Copies[i]; !k.waitsForMasterKeyRotation(held, c.isRestricted()) {
+			k.Asked++
+			held.markForSync(c.now())
 		}
 	}
-	return nil
+	p.put = []record{k}
+	return p, nil
+}
+
+// waitsForMasterKeyRotation reports whether a sync must leave a copy as it is, since it needs a new blob during a restricted master key rotation.
+func (k *Key) waitsForMasterKeyRotation(held *Copy, isRestricted bool) bool {
+	return isRestricted && held.Store.Connection.IsInternal() && k.State == Active && held.NeedsSync
 }
 
 // completeKeys fills in what keys of one vault have from the vault, their templates and their keystores.
@@ -435,6 +442,7 @@ func (c *call) completeKeys(vault *Vault, keys ...*Key) error {
 			templates[t.ID] = t
 		}
 		k.VaultName, k.TemplateName, k.TemplateTypes, k.Unaligned = vault.Name, t.Name, t.Types, k.TemplateVersion != t.Version
+		k.vaultSynced = vault.Synced
 		for _, store := range stores {
 			target, held := t.targetOf(store), k.CopyIn(store.ID)
 			if store.VaultName = vault.Name; held != nil {

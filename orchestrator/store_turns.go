@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -11,6 +12,9 @@ import (
 
 // keysPerCommand is how many keys one command of the log changes at most. That many records of the largest size fit into a command.
 const keysPerCommand = 32
+
+// maxResultDelay is how long results wait for more of them while the node is busy.
+const maxResultDelay = 250 * time.Millisecond
 
 // turnQueue has the turns that have ended, and whose results are not stored yet.
 type turnQueue struct {
@@ -24,6 +28,12 @@ func (q *turnQueue) add(t *turn) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.turns = append(q.turns, t)
+}
+
+func (q *turnQueue) isFull() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.turns) >= keysPerCommand
 }
 
 // take removes the oldest turns from the queue, as many as one command can store.
@@ -41,6 +51,7 @@ func (d *distributor) storeTurn(ctx context.Context, t *turn) error {
 	d.finished.add(t)
 	d.finished.storing.Lock()
 	for !t.wasTaken {
+		d.waitForMoreResults()
 		d.storeTogether(ctx, d.finished.take())
 	}
 	d.finished.storing.Unlock()
@@ -48,6 +59,13 @@ func (d *distributor) storeTurn(ctx context.Context, t *turn) error {
 		return nil
 	}
 	return d.own(ctx, false, func(c *call) error { return c.storeResults(t) })
+}
+
+// waitForMoreResults lets a command fill up, but only while so many turns run that their results come soon.
+func (d *distributor) waitForMoreResults() {
+	for start := time.Now(); len(d.turns) > ConcurrentTurns/2 && !d.finished.isFull() && time.Since(start) < maxResultDelay; {
+		time.Sleep(busyInterval)
+	}
 }
 
 // storeTogether makes one attempt to store the results of turns, and notes in them whether it has worked.

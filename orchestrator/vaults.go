@@ -11,9 +11,12 @@ import (
 // Vault is a group of keystores, templates and keys, with its own key-encryption key. Roles can be for a vault.
 type Vault struct {
 	Entry
-	RecoveryKeyLabel string   `cbor:"10,keyasint,omitempty"` // a note for people, as in the published service. Tumbler does nothing with it
-	DualControl      bool     `cbor:"11,keyasint,omitempty"` // every change needs the approval of a second user
-	SyncAsked        fsm.Time `cbor:"12,keyasint,omitempty"` // when a sync of all keys was asked for; 0: every key is marked for it, or none was asked for
+	RecoveryKeyLabel string `cbor:"10,keyasint,omitempty"` // a note for people, as in the published service. Tumbler does nothing with it
+	DualControl      bool   `cbor:"11,keyasint,omitempty"` // every change needs the approval of a second user
+
+	SyncAsked fsm.Time     `cbor:"12,keyasint,omitempty"` // when a sync of all keys was last asked for; 0: none is running
+	Sync      SyncProgress `cbor:"13,keyasint,omitzero"`
+	Synced    fsm.Time     `cbor:"14,keyasint,omitempty"` // every key has had a turn since this time, in a sync of all keys
 
 	Keys, Templates, Keystores, Approvals int `cbor:"-"` // how many the vault has
 }
@@ -84,15 +87,4 @@ func deleteVault(c *call, r Request) (*plan, error) {
 		p.remove = append(p.remove, a)
 	}
 	return p, err
-}
-
-// syncVault asks for a sync of every key in a vault. Service.Run marks the keys, since there may be too many for one call.
-func syncVault(c *call, r Request) (*plan, error) {
-	r.ETag = "*"
-	vault, p, err := planFor[Vault](c, r)
-	if err != nil {
-		return nil, err
-	}
-	vault.SyncAsked, p.put = c.now(), []record{vault}
-	return p, nil
 }

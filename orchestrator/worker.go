@@ -42,6 +42,7 @@ type distributor struct {
 	finished      turnQueue
 	leaseRevision uint64        // the revision of the lease that this node has written last
 	turns         chan struct{} // has a value for each key that has its turn
+	lockedKeys    sync.Map      // see lockKey
 }
 
 // Run does what the records of the vaults are due for, until ctx ends: it brings changes to the keystores, tries again after failures, checks the keystores now
@@ -163,14 +164,10 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	}
 }
 
-// nextRecords returns records that are due, and neither busy nor postponed. If there are any, this node has first caught up with the cluster, so that it brings
-// no outdated key to a keystore. After an error it returns none, and the next search tries again.
+// nextRecords returns records that are due, and neither busy nor postponed. After an error it returns none, and the next search tries again.
 func (d *distributor) nextRecords(ctx context.Context, busy map[fsm.ID]bool, postponed map[fsm.ID]time.Time) []fsm.ID {
 	due, _ := d.dueRecords(ctx, concurrentRecords+len(postponed))
 	due = slices.DeleteFunc(due, func(id fsm.ID) bool { return busy[id] || !postponed[id].IsZero() })
-	if len(due) == 0 || d.own(ctx, true, func(*call) error { return nil }) != nil {
-		return nil
-	}
 	return due[:min(len(due), concurrentRecords-len(busy))]
 }
 

@@ -28,7 +28,8 @@ func (e *Entry) setETag(etag string) { e.ETag = etag }
 type Vault struct {
 	Entry
 	DualControl bool `json:"dual_control"`
-	Syncing     bool `json:"syncing"` // a sync of all keys has not marked each of them as pending yet
+	Syncing     bool `json:"syncing"`                     // a sync of all keys is running
+	SyncedKeys  int  `json:"synced_keys_count,omitempty"` // how many keys that sync has tried so far
 	Keys        int  `json:"keys_count"`
 	Templates   int  `json:"key_templates_count"`
 	Keystores   int  `json:"keystores_count"`

@@ -162,7 +162,7 @@ func toV4Statuses(k *orchestrator.Key) *v4Statuses {
 	return &v4Statuses{mapSlice(k.Copies, func(held orchestrator.Copy) v4StatusInKeystore {
 		out := v4StatusInKeystore{
 			Keystore: toV4KeystoreReference(held.Store), Status: held.Status, Flag: syncFlag(held), FlagDetail: flagDetails[k.State][syncFlag(held)],
-			Detail: held.Detail, Pending: held.Pending, Version: held.Version, CheckedAt: toV4Time(held.Checked), ID: held.ID, Label: held.Name,
+			Detail: held.Detail, Pending: held.Pending, Version: held.Version, CheckedAt: toV4Time(k.LastCheck(&held)), ID: held.ID, Label: held.Name,
 		}
 		switch isRemoved := held.Removed && k.State != orchestrator.Destroyed; {
 		case out.Flag == flagError:

@@ -75,6 +75,7 @@ type v4Vault struct {
 	RecoveryKeyLabel string `json:"recovery_key_label,omitempty"`
 	DualControl      bool   `json:"dual_control"`
 	Syncing          bool   `json:"syncing"`
+	SyncedKeys       int    `json:"synced_keys_count,omitempty"`
 	Keys             int    `json:"keys_count"`
 	Templates        int    `json:"key_templates_count"`
 	Keystores        int    `json:"keystores_count"`
@@ -82,7 +83,9 @@ type v4Vault struct {
 }
 
 func toV4Vault(v *orchestrator.Vault) *v4Vault {
-	return &v4Vault{toV4Entry("vaults", &v.Entry), v.Name, v.RecoveryKeyLabel, v.DualControl, v.SyncAsked != 0, v.Keys, v.Templates, v.Keystores, v.Approvals}
+	return &v4Vault{
+		toV4Entry("vaults", &v.Entry), v.Name, v.RecoveryKeyLabel, v.DualControl, v.SyncAsked != 0, v.Sync.Keys, v.Keys, v.Templates, v.Keystores, v.Approvals,
+	}
 }
 
 type v4VaultList struct {

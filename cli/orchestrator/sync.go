@@ -84,22 +84,22 @@ func (c *call) waitForSync(v client.Vault, patience time.Duration) (isDone bool,
 	defer progress.Stop()
 	for last, lastChange := -1, time.Now(); ; {
 		began := time.Now()
-		if v.Syncing { // read before the count: until then, a key that is not pending may not have had its turn
-			if v, err = c.kms.Vaults().Get(c.ctx, v.ID); err != nil {
+		if v, err = c.kms.Vaults().Get(c.ctx, v.ID); err != nil {
+			return false, err
+		}
+		left := v.Keys - v.SyncedKeys
+		if !v.Syncing { // every key was tried, and those that have failed are pending
+			if left, err = c.kms.ManagedKeys().Count(c.ctx, inVault(v.ID, "pending", "true")); err != nil {
 				return false, err
 			}
 		}
-		pending, err := c.kms.ManagedKeys().Count(c.ctx, inVault(v.ID, "pending", "true"))
-		if err != nil {
-			return false, err
-		}
-		if done := max(v.Keys-pending, 0); !v.Syncing && v.Keys > 0 {
+		if done := min(max(v.Keys-left, 0), v.Keys); v.Keys > 0 {
 			progress.Show(100*float64(done)/float64(v.Keys), "%s of %s", command.FormatCount(uint64(done)), command.Plural(v.Keys, "key"))
 		}
-		if pending != last {
-			last, lastChange = pending, time.Now()
+		if left != last {
+			last, lastChange = left, time.Now()
 		}
-		if isDone = !v.Syncing && pending == 0; isDone || time.Since(lastChange) > patience {
+		if isDone = !v.Syncing && left == 0; isDone || time.Since(lastChange) > patience {
 			return isDone, nil
 		}
 		select {

@@ -13,12 +13,34 @@ import (
 type link struct {
 	net.Listener
 	target   string
-	delay    atomic.Int64 // added to each round trip, in nanoseconds
 	lastUsed atomic.Int64 // when a caller last got an answer, in Unix nanoseconds
+	answers  atomic.Int64 // how many packets callers have got. An answer of a keystore is one packet
 
 	mu      sync.Mutex
 	isCut   bool
 	callers []net.Conn
+	shape   linkShape
+	lastDue time.Time
+}
+
+// linkShape says how a link slows down the answers of a keystore.
+type linkShape struct {
+	RoundTrip float64 `json:"added_round_trip_ms"`
+	Rate      float64 `json:"answers_per_second,omitempty"` // of all connections together; 0: no limit
+}
+
+// due returns when an answer that arrives now is passed on.
+func (l *link) due() time.Time {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	due := time.Now().Add(time.Duration(l.shape.RoundTrip * float64(time.Millisecond)))
+	if l.shape.Rate > 0 {
+		if next := l.lastDue.Add(time.Duration(float64(time.Second) / l.shape.Rate)); next.After(due) {
+			due = next
+		}
+	}
+	l.lastDue = due
+	return due
 }
 
 // cut ends all connections, and each new one until mend is called.
@@ -31,10 +53,11 @@ func (l *link) cut() {
 	l.isCut, l.callers = true, nil
 }
 
-func (l *link) mend() {
+func (l *link) mend(shape linkShape) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.isCut = false
+	l.isCut, l.shape = false, shape
+	l.answers.Store(0)
 }
 
 func (l *link) admit(caller net.Conn) bool {
@@ -82,13 +105,14 @@ func (l *link) serve(caller net.Conn) {
 		defer close(answers)
 		buffer := make([]byte, 16<<10)
 		for n, err := keystore.Read(buffer); err == nil; n, err = keystore.Read(buffer) {
-			answers <- packet{bytes.Clone(buffer[:n]), time.Now().Add(time.Duration(l.delay.Load()))}
+			answers <- packet{bytes.Clone(buffer[:n]), l.due()}
 		}
 	}()
 	for p := range answers {
 		time.Sleep(time.Until(p.due))
 		if _, err := caller.Write(p.data); err == nil {
 			l.lastUsed.Store(time.Now().UnixNano())
+			l.answers.Add(1)
 		}
 	}
 }

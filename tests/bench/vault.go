@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
-	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -21,6 +20,7 @@ type vaultOutcome struct {
 	Keystores     int         `json:"keystores"`
 	Near          syncOutcome `json:"sync_on_loopback"`
 	Far           syncOutcome `json:"sync_over_network"`
+	Limited       syncOutcome `json:"sync_with_rate_limit"`
 	Rotation      float64     `json:"rotation_us_per_managed_key"`
 	PlainRotation float64     `json:"rotation_us_per_plain_key"`
 	RotationRatio float64     `json:"rotation_ratio"` // PlainRotation / Rotation. 1: managed keys are as fast as plain ones
@@ -28,16 +28,17 @@ type vaultOutcome struct {
 
 // syncOutcome compares a sync of all keys with the same work of the keystores' drivers alone.
 type syncOutcome struct {
-	RoundTrip float64 `json:"added_round_trip_ms"`
-	Changed   int     `json:"keys_changed_in_outage"`
-	Sync      float64 `json:"sync_seconds"`
-	Direct    float64 `json:"direct_seconds"`
-	Ratio     float64 `json:"ratio"` // Direct / Sync. 1: only the keystores limit the sync
+	linkShape
+	Changed int     `json:"keys_changed_in_outage"`
+	Sync    float64 `json:"sync_seconds"`
+	Direct  float64 `json:"direct_seconds"`
+	Ratio   float64 `json:"ratio"` // Direct / Sync. 1: only the keystores limit the sync
 }
 
 const (
-	networkRoundTrip = 20 * time.Millisecond // to a keystore in another region
-	changedShare     = 20                    // during an outage one of this many keys is deactivated, and as many are created
+	networkRoundTrip = 20  // milliseconds to a keystore in another region
+	rateLimit        = 500 // calls a second that one crypto unit of the published service answers
+	changedShare     = 20  // during an outage one of this many keys is deactivated, and as many are created
 	outsideKeystores = 2
 	rotationRounds   = 9 // a rotation of 10,000 keys takes less than a second, so its time varies much
 )
@@ -53,7 +54,7 @@ type vaultBench struct {
 }
 
 // measureVault compares a rotation of the master key with managed keys and with as many plain root keys. Then it measures a sync of all keys after
-// an outage, twice: with keystores that answer at once, and with the delay of a network.
+// an outage, three times: with keystores that answer at once, with the delay of a network, and with a limit on their calls as well.
 func measureVault(ctx context.Context, binary string, port, keys int) (out vaultOutcome, err error) {
 	if keys < changedShare {
 		return out, fmt.Errorf("-vault needs at least %d keys", changedShare)
@@ -72,7 +73,7 @@ func measureVault(ctx context.Context, binary string, port, keys int) (out vault
 		defer func() { err = errors.Join(err, store.close()) }()
 		b.outside = append(b.outside, store)
 	}
-	start := time.Now()
+	start, changed := time.Now(), keys/changedShare
 	for _, step := range []func() error{
 		func() error { return b.createVault(ctx) },
 		func() error { return b.createKeys(ctx, keys) },
@@ -85,8 +86,15 @@ func measureVault(ctx context.Context, binary string, port, keys int) (out vault
 			out.Rotation, out.PlainRotation, err = b.compareRotations(ctx, binary, port+100*(outsideKeystores+1))
 			return err
 		},
-		func() (err error) { out.Near, err = b.measureSync(ctx, 0, keys/changedShare); return err },
-		func() (err error) { out.Far, err = b.measureSync(ctx, networkRoundTrip, keys/changedShare); return err },
+		func() (err error) { out.Near, err = b.measureSync(ctx, linkShape{}, changed); return err },
+		func() (err error) {
+			out.Far, err = b.measureSync(ctx, linkShape{networkRoundTrip, 0}, changed)
+			return err
+		},
+		func() (err error) {
+			out.Limited, err = b.measureSync(ctx, linkShape{networkRoundTrip, rateLimit}, changed)
+			return err
+		},
 	} {
 		if err := step(); err != nil {
 			return out, err
@@ -220,9 +228,8 @@ func (b *vaultBench) countKeys(ctx context.Context, filter, value string) (int, 
 
 // measureSync cuts off the outside keystores, deactivates count keys, and creates as many. It measures the time from the end of the outage until a sync of all
 // keys has ended. Then it lets the drivers alone do the same.
-func (b *vaultBench) measureSync(ctx context.Context, roundTrip time.Duration, count int) (out syncOutcome, err error) {
+func (b *vaultBench) measureSync(ctx context.Context, shape linkShape, count int) (out syncOutcome, err error) {
 	for _, o := range b.outside {
-		o.link.delay.Store(int64(roundTrip))
 		o.link.cut()
 	}
 	err = inParallel(ctx, count, func(ctx context.Context, i int) error {
@@ -236,10 +243,10 @@ func (b *vaultBench) measureSync(ctx context.Context, roundTrip time.Duration, c
 	if wrong, err := b.countKeys(ctx, "keystore_sync_flag", "out_of_sync"); err != nil || wrong != 2*count {
 		return out, errors.Join(err, fmt.Errorf("%d keys were changed during the outage, and %d are out of sync", 2*count, wrong))
 	}
-	fmt.Printf("the keystores are back, with %v more for each round trip\n", roundTrip)
+	fmt.Printf("the keystores are back: %+v\n", shape)
 	start := time.Now()
 	for _, o := range b.outside {
-		o.link.mend()
+		o.link.mend(shape)
 	}
 	if _, err := b.clients[0].SyncVault(ctx, b.vault.ID); err != nil {
 		return out, err
@@ -252,13 +259,13 @@ func (b *vaultBench) measureSync(ctx context.Context, roundTrip time.Duration, c
 	if err != nil {
 		return out, err
 	}
-	for _, k := range keys {
-		if slices.ContainsFunc(k.Copies, func(held client.KeyCopy) bool { return held.CheckedAt.Before(start.Truncate(time.Second)) }) {
-			return out, fmt.Errorf("the sync has left out a keystore of the key %s", k.Label)
+	for _, o := range b.outside {
+		if answers := o.link.answers.Load(); answers < int64(len(keys)) {
+			return out, fmt.Errorf("the sync has left out keys: a keystore has answered %d times, for %d keys", answers, len(keys))
 		}
 	}
 	direct, err := syncDirectly(ctx, b.outside, keys, count)
-	out = syncOutcome{roundTrip.Seconds() * 1000, 2 * count, end.Sub(start).Seconds(), direct.Seconds(), direct.Seconds() / end.Sub(start).Seconds()}
-	fmt.Printf("%v more for each round trip: a sync of %d keys took %.1f s, and the drivers alone %.1f s\n", roundTrip, len(keys), out.Sync, out.Direct)
+	out = syncOutcome{shape, 2 * count, end.Sub(start).Seconds(), direct.Seconds(), direct.Seconds() / end.Sub(start).Seconds()}
+	fmt.Printf("a sync of %d keys took %.1f s, and the drivers alone %.1f s\n", len(keys), out.Sync, out.Direct)
 	return out, err
 }
