@@ -18,7 +18,6 @@ import (
 	"fmt"
 	"math"
 	"os"
-	"runtime"
 	"sync"
 	"time"
 
@@ -308,11 +307,7 @@ func (l *Log) waitForLine(line uint64, durable bool) error {
 
 // writePending writes all pending lines. It releases l.mu during the write.
 func (l *Log) writePending() {
-	// Calls that are ready to run first add their lines, and share the system calls. If there are none, this costs no time.
 	l.writingSince = time.Now()
-	l.mu.Unlock()
-	runtime.Gosched()
-	l.mu.Lock()
 	lines, last, file := l.pending, l.queued, l.file
 	l.pending, l.spare = l.spare[:0], nil
 	l.freeSpace -= int64(len(lines))
