@@ -42,12 +42,12 @@ type View interface {
 // Read tries again until the context ends. Then it returns the error of the context, wrapped with ErrNoLeader if no leader has answered.
 func Read[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
 	if p.hasLease() { // rule 6: the view comes after this look at the clock
-		return openSettled(ctx, p, open)
+		return ReadOwn(ctx, p, open)
 	}
 	if err := p.catchUp(ctx, &p.holder.clientRounds); err != nil {
 		return *new(V), err
 	}
-	return openSettled(ctx, p, open)
+	return ReadOwn(ctx, p, open)
 }
 
 // ReadAll is like Read, but the view has every command that was committed before the call, whatever the clocks do.
@@ -55,12 +55,7 @@ func ReadAll[V View](ctx context.Context, p *Protocol, open func() (V, error)) (
 	if err := p.ReadIndex(ctx); err != nil {
 		return *new(V), err
 	}
-	return openSettled(ctx, p, open)
-}
-
-// ReadOwn is like Read, but does not wait for commands that this node has not applied yet.
-func ReadOwn[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
-	return openSettled(ctx, p, open)
+	return ReadOwn(ctx, p, open)
 }
 
 // ReadIndex waits until this node has applied every command that was committed before the call. It has the errors of Read.
@@ -68,8 +63,10 @@ func (p *Protocol) ReadIndex(ctx context.Context) error {
 	return p.catchUp(ctx, &p.holder.indexRounds)
 }
 
-// openSettled opens a view, and returns it when its commands are settled. Otherwise the next read, at a holder that is behind, could show less (rule 7).
-func openSettled[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
+// ReadOwn is like Read, but does not wait for commands that this node has not applied yet.
+//
+// It returns the view when its commands are settled. Otherwise the next read, at a holder that is behind, could show less (rule 7).
+func ReadOwn[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
 	view, err := open()
 	if err != nil {
 		return view, err
