@@ -24,7 +24,7 @@ const tableFormat = sstable.TableFormatPebblev4
 func (s *Store) options() *pebble.Options {
 	o := PebbleOptions(s.cache)
 	o.Logger, o.EventListener = pebbleLogger{s}, s.eventListener()
-	o.FS = unsyncedCheckpointFS{s.config.FS}
+	o.FS = pacedFS{unsyncedCheckpointFS{s.config.FS}, &s.pacer}
 	if s.config.MaxOpenFiles > 0 {
 		o.MaxOpenFiles = s.config.MaxOpenFiles
 	}
@@ -106,13 +106,18 @@ func isDiskError(err error) bool {
 // eventListener stops the node if the disk cannot be written. Pebble would retry for ever, and the apply goroutine would wait. The callback does not call
 // Store.fail, because Pebble holds a mutex during the call.
 func (s *Store) eventListener() *pebble.EventListener {
-	return &pebble.EventListener{BackgroundError: func(err error) {
+	listener := &pebble.EventListener{
+		WriteStallBegin: func(pebble.WriteStallBeginInfo) { s.pacer.waiting.Add(1) },
+		WriteStallEnd:   func() { s.pacer.waiting.Add(-1) },
+	}
+	listener.BackgroundError = func(err error) {
 		if onFatal := s.config.OnFatal; onFatal != nil && isDiskError(err) {
 			onFatal(fmt.Errorf("cannot write the store in %s: %w", s.config.Dir, err))
 			return
 		}
 		s.config.Logger.Error("writing the replicated state to the disk failed in the background, will try again", "error", err)
-	}}
+	}
+	return listener
 }
 
 // descriptorRetryFS opens files with overload.OpenFile. If the process has no file descriptor left, that closes connections and tries again. Otherwise too many

@@ -50,6 +50,7 @@ type Config struct {
 // concurrent use.
 type Store struct {
 	config Config
+	pacer  pacer
 
 	// Only the apply goroutine uses these.
 	control         *controlState
@@ -253,6 +254,7 @@ func (s *Store) Close() error {
 	}
 	views.Wait()
 	s.closing.Wait()
+	defer s.pacer.hurry()()
 	err := db.Close()
 	s.cache.Unref()
 	return err

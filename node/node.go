@@ -378,6 +378,9 @@ func (n *Node) backpressure(ctx context.Context) (rewrap.Backpressure, error) {
 		return rewrap.Backpressure{ReplicationLag: rewrap.MaxReplicationLag}, nil
 	}
 	pressure, err := n.cluster.Backpressure(ctx)
+	if pressure.ClientLatency > 0 {
+		n.store.PaceBackgroundWork()
+	}
 	return rewrap.Backpressure(pressure), err
 }
 
