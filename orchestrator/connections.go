@@ -145,9 +145,9 @@ func (c *connection) count(change int) int {
 	return c.calls
 }
 
-// admit returns the last error of a keystore that does not work, unless the caller is to try it again. endProbe is then not nil. A failure before asked does not
-// count: somebody who asks for a sync has probably just repaired the keystore.
-func (c *connection) admit(asked time.Time) (endProbe func(), err error) {
+// admit returns the last error of a keystore that does not work, unless the caller is to try it again. endProbe is then not nil. A failure before syncBegan
+// does not count, since somebody who asks for a sync has probably just repaired the keystore. Outside of a sync of all keys, syncBegan is zero.
+func (c *connection) admit(syncBegan time.Time) (endProbe func(), err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if probe := c.probe; probe != nil {
@@ -156,7 +156,7 @@ func (c *connection) admit(asked time.Time) (endProbe func(), err error) {
 		c.mu.Lock()
 		return nil, c.failure
 	}
-	if c.failure == nil || time.Since(c.failedAt) < probeInterval && c.failedAt.After(asked) {
+	if c.failure == nil || time.Since(c.failedAt) < probeInterval && c.failedAt.After(syncBegan) {
 		return nil, c.failure
 	}
 	probe, endProbe := context.WithTimeout(context.Background(), probePatience)

@@ -43,10 +43,13 @@ type turn struct {
 	wasTaken, isStored bool // from the turnQueue, and by a command with other turns. Guarded by turnQueue.storing
 }
 
-func (t *turn) isSync() bool { return !t.syncBegan.IsZero() }
+func (t *turn) isPartOfVaultSync() bool { return !t.syncBegan.IsZero() }
 
 // waitForTurn waits until fewer than ConcurrentTurns keys have their turns. The caller must call end, and may call it twice.
 func (d *distributor) waitForTurn(ctx context.Context) (end func(), err error) {
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
 	select {
 	case d.turns <- struct{}{}:
 	case <-ctx.Done():
@@ -81,7 +84,8 @@ func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
 	if err != nil {
 		return err
 	}
-	return d.takeTurn(ctx, &turn{distributor: d, end: end}, id)
+	d.dueTurns.Add(1)
+	return d.takeTurn(ctx, &turn{distributor: d, end: sync.OnceFunc(func() { end(); d.dueTurns.Add(-1) })}, id)
 }
 
 // takeTurn visits the keystores of a key that are due, and stores what they have.
@@ -102,7 +106,7 @@ func (d *distributor) takeTurn(ctx context.Context, t *turn, id fsm.ID) error {
 	failures := map[fsm.ID]uint32{}
 	for i := range k.Copies {
 		held := &k.Copies[i]
-		if t.isSync() && !k.waitsForMasterKeyRotation(held, t.isRestricted) {
+		if t.isPartOfVaultSync() && !k.waitsForMasterKeyRotation(held, t.isRestricted) {
 			held.markForSync(t.now)
 		}
 		if held.Next != 0 && held.Next <= t.now || held.Store.Closing == ModeDisconnect || isRotating && !held.Removed {
@@ -115,7 +119,8 @@ func (d *distributor) takeTurn(ctx context.Context, t *turn, id fsm.ID) error {
 	defer t.watchKey(ctx)()
 	t.visitAll(ctx, due)
 	t.hasArrived = isRotating && t.handOverNewestVersion(ctx, failures)
-	if t.end(); t.isSync() && !t.hasNews(before) {
+	t.end() // the next key need not wait until the result is stored
+	if t.isPartOfVaultSync() && !t.hasArrived && slices.EqualFunc(before, k.Copies, t.isStillInSync) {
 		return nil
 	}
 	return d.storeTurn(ctx, t)
@@ -129,7 +134,7 @@ func (t *turn) begin(c *call, id fsm.ID) error {
 	}
 	t.now, t.isRestricted = c.now(), c.isRestricted()
 	switch due := k.NextRotation(); {
-	case t.isSync(): // the key stays due for the other work
+	case t.isPartOfVaultSync(): // the key stays due for the other work
 	case due != 0 && due <= t.now:
 		return c.rotateBySchedule(k)
 	case k.mustPurge():

@@ -46,10 +46,10 @@ type Key struct {
 	// DeletedRootKeys are in internal keystores that the key no longer has. A Manager could restore them, so they are purged when the key is destroyed.
 	DeletedRootKeys []fsm.ID `cbor:"25,keyasint,omitempty"`
 
-	TemplateName  string   `cbor:"-"`
-	TemplateTypes []string `cbor:"-"`
-	Unaligned     bool     `cbor:"-"` // the template has changed, or selects other keystores now
-	vaultSynced   fsm.Time // Vault.Synced
+	TemplateName    string   `cbor:"-"`
+	TemplateTypes   []string `cbor:"-"`
+	Unaligned       bool     `cbor:"-"` // the template has changed, or selects other keystores now
+	allCheckedSince fsm.Time // Vault.AllCheckedSince
 }
 
 // Version is one version of a managed key.
@@ -91,7 +91,7 @@ type Copy struct {
 	Version uint32          `cbor:"10,keyasint,omitempty"`
 	ID      string          `cbor:"11,keyasint,omitempty"`
 	Memo    []byte          `cbor:"12,keyasint,omitempty"`
-	Checked fsm.Time        `cbor:"13,keyasint,omitempty"` // when the keystore last answered; but see LastCheck
+	Checked fsm.Time        `cbor:"13,keyasint,omitempty"` // when the keystore gave these answers; see LastCheck
 
 	Store *Keystore `cbor:"-"`
 	Group string    `cbor:"-"` // the group by which the template selects the keystore; "": it does not
@@ -134,11 +134,11 @@ func (k *Key) CopyIn(keystore fsm.ID) *Copy {
 	return nil
 }
 
-// LastCheck returns when a keystore last answered for the key, or a time shortly before that. A sync of all keys writes nothing to a key that is in sync, so
-// Copy.Checked can be older.
+// LastCheck returns a time at which, or after which, a keystore has answered for the key. A sync of all keys writes nothing to a key that is in sync. So it
+// counts here only while the copy stays in sync, with the time at which it was asked for.
 func (k *Key) LastCheck(held *Copy) fsm.Time {
 	if held.InSync && held.Checked != 0 {
-		return max(held.Checked, k.vaultSynced)
+		return max(held.Checked, k.allCheckedSince)
 	}
 	return held.Checked
 }
@@ -442,7 +442,7 @@ func (c *call) completeKeys(vault *Vault, keys ...*Key) error {
 			templates[t.ID] = t
 		}
 		k.VaultName, k.TemplateName, k.TemplateTypes, k.Unaligned = vault.Name, t.Name, t.Types, k.TemplateVersion != t.Version
-		k.vaultSynced = vault.Synced
+		k.allCheckedSince = vault.AllCheckedSince
 		for _, store := range stores {
 			target, held := t.targetOf(store), k.CopyIn(store.ID)
 			if store.VaultName = vault.Name; held != nil {

@@ -61,9 +61,9 @@ func (d *distributor) storeTurn(ctx context.Context, t *turn) error {
 	return d.own(ctx, false, func(c *call) error { return c.storeResults(t) })
 }
 
-// waitForMoreResults lets a command fill up, but only while so many turns run that their results come soon.
+// waitForMoreResults lets a command fill up, but only while many turns run that will have results. Those of a sync of all keys mostly have none.
 func (d *distributor) waitForMoreResults() {
-	for start := time.Now(); len(d.turns) > ConcurrentTurns/2 && !d.finished.isFull() && time.Since(start) < maxResultDelay; {
+	for start := time.Now(); d.dueTurns.Load() > ConcurrentTurns/2 && !d.finished.isFull() && time.Since(start) < maxResultDelay; {
 		time.Sleep(busyInterval)
 	}
 }
@@ -141,7 +141,7 @@ func (t *turn) result(c *call, k *Key) (result changes, err error) {
 			}
 		}
 	}
-	if isUnchanged && k.Asked == t.key.Asked { // otherwise the keystores have new work, and a call waits for that too
+	if isUnchanged && k.Asked == t.key.Asked && !k.mustPurge() { // otherwise there is more work, and a call waits for that too
 		k.Tried = k.Asked
 	}
 	result.put = []record{k}

@@ -2,16 +2,20 @@ package orchestrator_test
 
 import (
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"tumbler/fsm"
 	"tumbler/keystore"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
+	"tumbler/tests/testcluster"
 )
 
 // syncFixture has a vault whose keys are active in another cluster.
@@ -161,7 +165,7 @@ func TestAnotherNodeGoesOnWithASyncOfAll(t *testing.T) {
 		seen.Store(name, true)
 	})
 	f.askForSync()
-	f.waitForVault("some progress", func(v *o.Vault) bool { return v.Sync.After != fsm.ID{} })
+	f.waitForVault("some progress", func(v *o.Vault) bool { return v.SyncProgress.After != fsm.ID{} })
 	f.stop()
 	slow.Reset(time.Millisecond)
 	_, second := f.servicesOf(1)
@@ -189,11 +193,22 @@ func TestASyncOfAllThatIsAskedForDuringAnotherOneFollowsIt(t *testing.T) {
 		}
 	})
 	f.askForSync()
-	f.waitForVault("the first sync", func(*o.Vault) bool { return looks.Load() == 1 })
+	f.waitForVault("the progress of the first sync", func(v *o.Vault) bool { return v.SyncProgress.Keys == 1 })
 	f.askForSync()
 	close(goOn)
 	f.waitForVault("the end of both syncs", func(v *o.Vault) bool { return v.SyncAsked == 0 })
 	if looks.Load() != 2 {
 		t.Errorf("the keystore was asked %d times for the key", looks.Load())
 	}
+}
+
+func TestAForgedKeyDoesNotHoldUpASyncOfAll(t *testing.T) {
+	t.Parallel()
+	f := newSyncFixture(t, 3)
+	f.stop()
+	f.cluster.Nodes[0].EditStore(func(db *pebble.DB) error {
+		return testcluster.EditRecord(db, slices.Concat([]byte{'v'}, f.keys[1].ID[:]), func(r *fsm.VaultRecord) { r.Tag[0]++ })
+	})
+	f.run(f.service)
+	f.syncAll()
 }

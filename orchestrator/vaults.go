@@ -14,9 +14,9 @@ type Vault struct {
 	RecoveryKeyLabel string `cbor:"10,keyasint,omitempty"` // a note for people, as in the published service. Tumbler does nothing with it
 	DualControl      bool   `cbor:"11,keyasint,omitempty"` // every change needs the approval of a second user
 
-	SyncAsked fsm.Time     `cbor:"12,keyasint,omitempty"` // when a sync of all keys was last asked for; 0: none is running
-	Sync      SyncProgress `cbor:"13,keyasint,omitzero"`
-	Synced    fsm.Time     `cbor:"14,keyasint,omitempty"` // every key has had a turn since this time, in a sync of all keys
+	SyncAsked       fsm.Time     `cbor:"12,keyasint,omitempty"` // when a sync of all keys was last asked for; 0: none is running
+	SyncProgress    SyncProgress `cbor:"13,keyasint,omitzero"`
+	AllCheckedSince fsm.Time     `cbor:"14,keyasint,omitempty"` // a sync of all keys has tried every key since this time
 
 	Keys, Templates, Keystores, Approvals int `cbor:"-"` // how many the vault has
 }

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"tumbler/fsm"
@@ -42,6 +43,7 @@ type distributor struct {
 	finished      turnQueue
 	leaseRevision uint64        // the revision of the lease that this node has written last
 	turns         chan struct{} // has a value for each key that has its turn
+	dueTurns      atomic.Int64  // how many of these turns are not part of a sync of all keys
 	lockedKeys    sync.Map      // see lockKey
 }
 

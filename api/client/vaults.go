@@ -149,7 +149,7 @@ func (k *KMS) SyncManagedKey(ctx context.Context, id string) ([]KeyCopy, error) 
 	return key.Copies, err
 }
 
-// SyncVault starts a sync of all keys of a vault. When Vault.Syncing is false again, each key was tried, and those that have failed are pending.
+// SyncVault starts a sync of all keys of a vault. When Vault.Syncing is false again, it has ended. A key whose keystore has failed is then pending, and is tried again.
 func (k *KMS) SyncVault(ctx context.Context, id string) (Vault, error) {
 	return callFor[Vault](ctx, k, request{method: http.MethodPost, path: k.Vaults().path(id) + "/sync", effect: idempotent}, nil)
 }

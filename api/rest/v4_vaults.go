@@ -84,7 +84,7 @@ type v4Vault struct {
 
 func toV4Vault(v *orchestrator.Vault) *v4Vault {
 	return &v4Vault{
-		toV4Entry("vaults", &v.Entry), v.Name, v.RecoveryKeyLabel, v.DualControl, v.SyncAsked != 0, v.Sync.Keys, v.Keys, v.Templates, v.Keystores, v.Approvals,
+		toV4Entry("vaults", &v.Entry), v.Name, v.RecoveryKeyLabel, v.DualControl, v.SyncAsked != 0, v.SyncProgress.Keys, v.Keys, v.Templates, v.Keystores, v.Approvals,
 	}
 }
 
