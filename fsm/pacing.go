@@ -17,8 +17,8 @@ const (
 	maxPacedSublevels = 8
 )
 
-// PaceBackgroundWork makes the store's flushes and compactions use only a tenth of a processor, for the next 5 seconds. Call it again and again while clients
-// call during a rotation: all nodes then compact at the same time, and for longer than they rewrap. The store keeps its full speed while a command waits for
+// PaceBackgroundWork makes each flush and compaction of the store use only a tenth of a processor, for the next 5 seconds. Call it again and again while clients
+// wait during a rotation: all nodes then compact at the same time, and for longer than they rewrap. The store keeps its full speed while a command waits for
 // this work, and when it has fallen behind.
 func (s *Store) PaceBackgroundWork() {
 	if asked := s.pacer.asked.Load(); asked != nil && time.Since(*asked) < time.Second { // Pebble's metrics are not cheap

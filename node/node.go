@@ -378,7 +378,7 @@ func (n *Node) backpressure(ctx context.Context) (rewrap.Backpressure, error) {
 		return rewrap.Backpressure{ReplicationLag: rewrap.MaxReplicationLag}, nil
 	}
 	pressure, err := n.cluster.Backpressure(ctx)
-	if pressure.ClientLatency > 0 {
+	if pressure.ClientLatency > n.config.Rewrap.MaxClientLatency/4 { // early, since one compaction can take longer than many batches
 		n.store.PaceBackgroundWork()
 	}
 	return rewrap.Backpressure(pressure), err
