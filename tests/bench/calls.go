@@ -19,8 +19,8 @@ import (
 
 // The rates are medians of rateRounds rounds, in which all operations take turns. So other programs on the machine slow down all of them equally.
 const (
-	rateRounds  = 5
-	roundTime   = time.Second
+	rateRounds  = 25
+	roundTime   = 200 * time.Millisecond
 	latencyTime = 10 * time.Second // for the measurement at a constant rate on a quiet cluster. The other one lasts for a whole rotation
 )
 
