@@ -35,7 +35,8 @@ type connection struct {
 	calls    int   // how many keys wait for the keystore
 	failure  error // nil: the keystore works
 	failedAt time.Time
-	probe    <-chan struct{} // while a key tries the keystore again: closed when it has its result, or after probePatience
+	probe    chan struct{} // while a key tries the keystore again: closed when it has its result
+	probedAt time.Time     // when that key began
 }
 
 // closeLocked closes a connection when its last user is done.
@@ -118,7 +119,7 @@ func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.C
 	if c.count(+1) > ConcurrentTurns {
 		return errors.New("the keystore is too slow: other keys are still waiting for its answers")
 	}
-	endProbe, err := c.admit(t.syncBegan)
+	isProbe, err := c.admit(t.syncBegan)
 	if err != nil {
 		return err
 	}
@@ -130,9 +131,9 @@ func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.C
 	if c.failure = nil; errors.Is(err, keystore.ErrUnreachable) || errors.Is(err, keystore.ErrConfiguration) || ctx.Err() == context.DeadlineExceeded {
 		c.failure, c.failedAt = err, time.Now()
 	}
-	if endProbe != nil {
+	if isProbe {
+		close(c.probe)
 		c.probe = nil
-		endProbe()
 	}
 	return err
 }
@@ -145,21 +146,31 @@ func (c *connection) count(change int) int {
 	return c.calls
 }
 
-// admit returns the last error of a keystore that does not work, unless the caller is to try it again. endProbe is then not nil. A failure before syncBegan
-// does not count, since somebody who asks for a sync has probably just repaired the keystore. Outside of a sync of all keys, syncBegan is zero.
-func (c *connection) admit(syncBegan time.Time) (endProbe func(), err error) {
+// admit returns the last error of a keystore that does not work, unless the caller is to try it again as the probe.
+//
+// Somebody who asks for a sync of all keys has probably just repaired the keystore. So its keys do not believe a failure before syncBegan, and wait longer for
+// the probe. For other keys, syncBegan is zero.
+func (c *connection) admit(syncBegan time.Time) (isProbe bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	isOutdated := c.failedAt.Before(syncBegan)
 	if probe := c.probe; probe != nil {
+		patience := probePatience
+		if isOutdated {
+			patience = slowTurn
+		}
+		until := c.probedAt.Add(patience)
 		c.mu.Unlock()
-		<-probe
+		select {
+		case <-probe:
+		case <-time.After(time.Until(until)):
+		}
 		c.mu.Lock()
-		return nil, c.failure
+		return false, c.failure
 	}
-	if c.failure == nil || time.Since(c.failedAt) < probeInterval && c.failedAt.After(syncBegan) {
-		return nil, c.failure
+	if c.failure == nil || time.Since(c.failedAt) < probeInterval && !isOutdated {
+		return false, c.failure
 	}
-	probe, endProbe := context.WithTimeout(context.Background(), probePatience)
-	c.probe = probe.Done()
-	return endProbe, nil
+	c.probe, c.probedAt = make(chan struct{}), time.Now()
+	return true, nil
 }

@@ -20,8 +20,9 @@ const ActionDistribute = "managedkeys.distribute"
 
 // After a failure the next attempt comes after firstRetry, and then after twice as long each time, up to lastRetry.
 const (
-	firstRetry = time.Second
-	lastRetry  = 5 * time.Minute
+	firstRetry            = time.Second
+	lastRetry             = 5 * time.Minute
+	lastRetryOfRevocation = 10 * time.Second // while applications can still use a key that is deactivated or destroyed
 )
 
 // slowTurn is the time after which a turn no longer counts for ConcurrentTurns, so that a slow keystore does not hold up the keys of others.
@@ -79,13 +80,19 @@ func (d *distributor) lockKey(id fsm.ID) (unlock func()) {
 }
 
 // workOnKey does what is due for a key: its rotation by schedule, or a turn with its keystores.
-func (d *distributor) workOnKey(ctx context.Context, id fsm.ID) error {
+func (d *distributor) workOnKey(ctx context.Context, j job) error {
+	if !j.isUrgent {
+		d.queue.Lock()
+	}
 	end, err := d.waitForTurn(ctx)
+	if !j.isUrgent {
+		d.queue.Unlock()
+	}
 	if err != nil {
 		return err
 	}
 	d.dueTurns.Add(1)
-	return d.takeTurn(ctx, &turn{distributor: d, end: sync.OnceFunc(func() { end(); d.dueTurns.Add(-1) })}, id)
+	return d.takeTurn(ctx, &turn{distributor: d, end: sync.OnceFunc(func() { end(); d.dueTurns.Add(-1) })}, j.id)
 }
 
 // takeTurn visits the keystores of a key that are due, and stores what they have.
@@ -243,7 +250,7 @@ func (t *turn) handOverNewestVersion(ctx context.Context, failures map[fsm.ID]ui
 	}
 	if t.isRestricted && len(internal) > 0 {
 		internal[0].Failures = failures[internal[0].Keystore]
-		internal[0].recordFailure(t.now, errors.New("the new version waits for the end of the master key rotation"))
+		t.recordFailure(internal[0], errors.New("the new version waits for the end of the master key rotation"))
 		return false
 	}
 	for _, held := range slices.Concat(external, internal) { // this cluster comes last, since it is the least likely to fail
@@ -276,7 +283,7 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 		if h.Memo != nil {
 			want.Memo = h.Memo
 		}
-		detail := fmt.Sprintf("%q, version %d, %s, to keystore %q (%s)", t.key.Name, inUse, t.key.State, held.Store.Name, held.Store.Location())
+		detail := fmt.Sprintf("%q, version %d, %s, to keystore %q (%s): %s", t.key.Name, inUse, t.key.State, held.Store.Name, held.Store.Location(), shorten(h.Detail))
 		return t.cfg.Audit(ActionDistribute, t.key.ID, detail, func() (err error) {
 			h, err = store.Apply(ctx, want)
 			return err
@@ -286,7 +293,7 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 		err = fmt.Errorf("the keystore's memo has %d bytes", len(h.Memo))
 	}
 	if err != nil {
-		held.recordFailure(t.now, err)
+		t.recordFailure(held, err)
 		return
 	}
 	if !h.InSync && !held.NeedsSync {
@@ -309,8 +316,12 @@ func (held *Copy) mayChange(status keystore.Status) bool {
 // isLeaving reports whether the keystore is being deleted, or the template no longer selects it.
 func (held *Copy) isLeaving() bool { return held.Removed || held.Store.Closing != "" }
 
-func (held *Copy) recordFailure(now fsm.Time, err error) {
-	held.Next = now + fsm.Time(min(firstRetry<<min(held.Failures, 16), lastRetry))
+func (t *turn) recordFailure(held *Copy, err error) {
+	longest := lastRetry
+	if held.Pending && held.Status == keystore.StatusActive && t.key.isRevoked() {
+		longest = lastRetryOfRevocation
+	}
+	held.Next = t.now + fsm.Time(min(firstRetry<<min(held.Failures, 16), longest))
 	held.InSync, held.Failures, held.Detail = false, held.Failures+1, describeFailure(err)
 }
 

@@ -143,9 +143,10 @@ func aws(server *localkms.Server) o.KeystoreFields {
 
 // otherCluster is a second cluster that serves /api/v2.
 type otherCluster struct {
-	fields o.KeystoreFields
-	isDown atomic.Bool
-	before atomic.Pointer[func(*http.Request)] // is called before each request is served
+	fields  o.KeystoreFields
+	disable func(alias string) error // as somebody would by hand
+	isDown  atomic.Bool
+	before  atomic.Pointer[func(*http.Request)] // is called before each request is served
 }
 
 func newOtherCluster(t *testing.T) *otherCluster {
@@ -169,6 +170,11 @@ func newOtherCluster(t *testing.T) *otherCluster {
 	other.fields = o.KeystoreFields{
 		Type: keystore.TypeKMS, Variant: keystore.VariantKeyProtect, Endpoint: &server.URL, Instance: new(kms.FormatID(testcluster.InstanceID)),
 		Credentials: &keystore.Credentials{Secret: cluster.APIKey},
+	}
+	other.disable = func(alias string) error {
+		byHand, _ := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}})
+		token, err := byHand.IssueToken(t.Context(), cluster.APIKey, kms.Caller{})
+		return errors.Join(err, byHand.Disable(t.Context(), kms.Caller{Token: token.AccessToken, Instance: *other.fields.Instance}, alias))
 	}
 	return other
 }

@@ -107,7 +107,17 @@ func (k *Key) describe() (_ fsm.RecordKind, uses []fsm.ID, due fsm.Time) {
 	if k.mustPurge() {
 		due = k.Updated.At
 	}
+	if k.isBeingRevoked() {
+		due = urgent
+	}
 	return fsm.KindManagedKey, uses, due
+}
+
+func (k *Key) isRevoked() bool { return k.State == Deactivated || k.State == Destroyed }
+
+// isBeingRevoked reports whether the key's deactivation or destruction has not been tried in all its keystores yet.
+func (k *Key) isBeingRevoked() bool {
+	return k.isRevoked() && slices.ContainsFunc(k.Copies, func(held Copy) bool { return held.Pending && !held.InSync && held.Failures == 0 })
 }
 
 // IsRotating reports whether the key has a new version that is not in use yet.

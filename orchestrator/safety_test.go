@@ -172,6 +172,22 @@ func TestARotationThatWaitsIsTriedLessAndLessOften(t *testing.T) {
 	})
 }
 
+func TestADeactivationIsTriedOftenHoweverLongItFails(t *testing.T) {
+	t.Parallel()
+	f, other := newFixture(t), newOtherCluster(t)
+	f.addKeystore("other", other.fields)
+	key := f.keyIn("other", o.Active)
+	other.isDown.Store(true)
+	f.must(on(kms.ActionDeactivateManagedKey, key.ID))
+	key = f.waitForKey(key.ID, "many attempts", func(k *o.Key) bool {
+		f.advance(time.Second)
+		return k.Copies[0].Failures >= 8
+	})
+	if pause := key.Copies[0].Next.Time().Sub(f.cluster.Now()); pause > 10*time.Second {
+		t.Errorf("the next attempt is in %v", pause)
+	}
+}
+
 func TestARotationEndsIfAllCopiesAreRemoved(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)

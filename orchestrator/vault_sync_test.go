@@ -45,6 +45,18 @@ func (f *syncFixture) onLook(do func(name string)) {
 	}))
 }
 
+// answerSlowlyExceptFor lets the other cluster answer for one key at each tick of slow. looks counts these keys.
+func (f *syncFixture) answerSlowlyExceptFor(key *o.Key) (looks *atomic.Int64, slow *time.Ticker) {
+	looks, slow = new(atomic.Int64), time.NewTicker(25*time.Millisecond)
+	f.onLook(func(name string) {
+		if name != key.Name {
+			looks.Add(1)
+			<-slow.C
+		}
+	})
+	return looks, slow
+}
+
 func (f *syncFixture) askForSync() { f.must(o.Request{Action: kms.ActionSyncVault, ID: f.vault}) }
 
 func (f *syncFixture) syncAll() {
@@ -110,14 +122,7 @@ func TestASyncOfAllRemembersTheKeysThatFail(t *testing.T) {
 func TestAChangeGoesBeforeASyncOfAll(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 5*o.ConcurrentTurns)
-	var looks atomic.Int64
-	slow := time.NewTicker(25 * time.Millisecond)
-	f.onLook(func(name string) {
-		if name != f.keys[0].Name {
-			looks.Add(1)
-			<-slow.C
-		}
-	})
+	looks, slow := f.answerSlowlyExceptFor(f.keys[0])
 	f.askForSync()
 	f.waitForVault("the first keys", func(*o.Vault) bool { return looks.Load() > 0 })
 	held := f.must(on(kms.ActionDeactivateManagedKey, f.keys[0].ID)).Key.Copies[0]
@@ -211,4 +216,62 @@ func TestAForgedKeyDoesNotHoldUpASyncOfAll(t *testing.T) {
 	})
 	f.run(f.service)
 	f.syncAll()
+}
+
+// TestADeactivationGoesBeforeTheKeysThatArePending deactivates one of them while the keystore answers slowly.
+func TestADeactivationGoesBeforeTheKeysThatArePending(t *testing.T) {
+	t.Parallel()
+	f := newSyncFixture(t, 5*o.ConcurrentTurns)
+	f.other.isDown.Store(true)
+	f.syncAll()
+	f.stop()
+	last := on(kms.ActionSyncManagedKey, f.keys[0].ID)
+	last.NoWait = true
+	f.advance(time.Hour)
+	f.must(last) // so it is the last in the queue
+	f.other.isDown.Store(false)
+	looks, slow := f.answerSlowlyExceptFor(f.keys[0])
+	f.run(f.service)
+	f.waitForVault("the first keys", func(*o.Vault) bool { return looks.Load() > 1 })
+	held := f.must(on(kms.ActionDeactivateManagedKey, f.keys[0].ID)).Key.Copies[0]
+	if held.Status != keystore.StatusNotActive || int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
+		t.Errorf("%d of %d keys had their turns, and the copy is %+v", looks.Load(), len(f.keys), held)
+	}
+	slow.Reset(time.Millisecond)
+}
+
+func TestASyncOfAllWaitsForTheFirstAnswerOfAKeystoreThatHasFailed(t *testing.T) {
+	t.Parallel()
+	f := newSyncFixture(t, 4)
+	f.other.isDown.Store(true)
+	f.must(on(kms.ActionSyncManagedKey, f.keys[0].ID))
+	late := time.After(2 * time.Second)
+	answerLate := sync.OnceFunc(func() { <-late })
+	f.onLook(func(string) { answerLate() })
+	f.other.isDown.Store(false)
+	f.syncAll()
+	for _, key := range f.keys[1:] {
+		if key = f.current(key); !key.InSync() {
+			t.Errorf("the copy is %+v", key.Copies[0])
+		}
+	}
+}
+
+// TestARotationDuringASyncOfAllDoesNotCancelTheSync disables a copy by hand, which a rotation alone would not undo.
+func TestARotationDuringASyncOfAllDoesNotCancelTheSync(t *testing.T) {
+	t.Parallel()
+	f := newSyncFixture(t, 1)
+	key, looking := f.keys[0], make(chan struct{})
+	f.check(f.other.disable(key.Name))
+	var looks atomic.Int64
+	f.other.before.Store(new(func(r *http.Request) {
+		if looks.Add(1) == 1 {
+			close(looking)
+			<-r.Context().Done()
+		}
+	}))
+	f.askForSync()
+	<-looking
+	f.must(on(kms.ActionRotateManagedKey, key.ID))
+	f.waitForKey(key.ID, "the new version", func(k *o.Key) bool { return k.InUse == 2 && k.InSync() })
 }

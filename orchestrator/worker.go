@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -25,6 +24,9 @@ const (
 	busyInterval = 20 * time.Millisecond  // how often the distributing node does
 )
 
+// urgent is the time at which a record is due if it must go before all others, however many wait: a key that applications must no longer use.
+const urgent fsm.Time = 1
+
 // lease says which node distributes keys. Two nodes must not change a keystore at the same time, since some keystores could then get a key twice.
 type lease struct {
 	Entry
@@ -43,6 +45,7 @@ type distributor struct {
 	finished      turnQueue
 	leaseRevision uint64        // the revision of the lease that this node has written last
 	turns         chan struct{} // has a value for each key that has its turn
+	queue         sync.Mutex    // keys that are due, but not urgent, wait here, so that only one of them at a time competes for a turn
 	dueTurns      atomic.Int64  // how many of these turns are not part of a sync of all keys
 	lockedKeys    sync.Map      // see lockKey
 }
@@ -62,15 +65,19 @@ func (s *Service) Run(ctx context.Context, mayWork func() bool) {
 		case <-ticker.C:
 		case <-s.wake:
 		}
-		if due, _ := d.dueRecords(ctx, 1); len(due) > 0 && mayWork() {
+		if due, _ := d.dueRecords(ctx, false, 1); len(due) > 0 && mayWork() {
 			d.workWithLease(ctx, mayWork)
 		}
 	}
 }
 
-func (d *distributor) dueRecords(ctx context.Context, limit int) (ids []fsm.ID, err error) {
+func (d *distributor) dueRecords(ctx context.Context, onlyUrgent bool, limit int) (ids []fsm.ID, err error) {
 	err = d.own(ctx, false, func(c *call) (err error) {
-		ids, err = c.View().DueVaultRecords(c.now(), limit)
+		by := c.now()
+		if onlyUrgent {
+			by = urgent
+		}
+		ids, err = c.View().DueVaultRecords(by, limit)
 		return err
 	})
 	return ids, err
@@ -107,9 +114,15 @@ func (d *distributor) takeLease(ctx context.Context) (until time.Time, err error
 	})
 }
 
-// outcome says that the work on a record has ended.
+// job is the work on a record. A key that waits for its turn and becomes urgent gets a second job.
+type job struct {
+	id       fsm.ID
+	isUrgent bool
+}
+
+// outcome says that a job has ended.
 type outcome struct {
-	id  fsm.ID
+	job
 	err error
 }
 
@@ -129,15 +142,19 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	}()
 	ticker := time.NewTicker(busyInterval)
 	defer ticker.Stop()
-	ended := make(chan outcome, concurrentRecords)
-	busy, postponed := map[fsm.ID]bool{}, map[fsm.ID]time.Time{}
+	ended := make(chan outcome, 2*concurrentRecords)
+	busy, postponed := map[job]bool{}, map[fsm.ID]time.Time{}
+	start := func(onlyUrgent bool, room int) {
+		for _, j := range d.nextJobs(ctx, onlyUrgent, room, busy, postponed) {
+			busy[j] = true
+			running.Go(func() { ended <- outcome{j, d.workOn(ctx, j)} })
+		}
+	}
 	for renewed, lastWork := time.Now(), time.Now(); ; {
 		maps.DeleteFunc(postponed, func(_ fsm.ID, until time.Time) bool { return time.Now().After(until) })
+		start(true, cap(ended)-len(busy))
 		if len(busy) <= concurrentRecords/2 { // a search passes all records that are in work, and the deleted entries of those that are done
-			for _, id := range d.nextRecords(ctx, busy, postponed) {
-				busy[id] = true
-				running.Go(func() { ended <- outcome{id, d.workOn(ctx, id)} })
-			}
+			start(false, concurrentRecords-len(busy))
 		}
 		if len(postponed)+len(busy) > 0 {
 			lastWork = time.Now()
@@ -158,7 +175,7 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 		}
 		for range len(ended) {
 			o := <-ended
-			delete(busy, o.id)
+			delete(busy, o.job)
 			if pause := d.pauseAfter(o); pause > 0 && ctx.Err() == nil {
 				postponed[o.id] = time.Now().Add(pause)
 			}
@@ -166,11 +183,15 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	}
 }
 
-// nextRecords returns records that are due, and neither busy nor postponed. After an error it returns none, and the next search tries again.
-func (d *distributor) nextRecords(ctx context.Context, busy map[fsm.ID]bool, postponed map[fsm.ID]time.Time) []fsm.ID {
-	due, _ := d.dueRecords(ctx, concurrentRecords+len(postponed))
-	due = slices.DeleteFunc(due, func(id fsm.ID) bool { return busy[id] || !postponed[id].IsZero() })
-	return due[:min(len(due), concurrentRecords-len(busy))]
+// nextJobs returns at most room jobs, for records that are due, and neither busy nor postponed. After an error it returns none, and the next search tries again.
+func (d *distributor) nextJobs(ctx context.Context, onlyUrgent bool, room int, busy map[job]bool, postponed map[fsm.ID]time.Time) (jobs []job) {
+	due, _ := d.dueRecords(ctx, onlyUrgent, concurrentRecords+len(postponed))
+	for _, id := range due {
+		if j := (job{id, onlyUrgent}); len(jobs) < room && !busy[j] && !busy[job{id, true}] && postponed[id].IsZero() {
+			jobs = append(jobs, j)
+		}
+	}
+	return jobs
 }
 
 // pauseAfter returns how long a record is left alone after the work on it, so that one which stays due does not keep the node busy.
@@ -186,7 +207,8 @@ func (d *distributor) pauseAfter(o outcome) time.Duration {
 }
 
 // workOn does what a record is due for.
-func (d *distributor) workOn(ctx context.Context, id fsm.ID) error {
+func (d *distributor) workOn(ctx context.Context, j job) error {
+	id := j.id
 	var stored fsm.VaultRecord
 	err := d.own(ctx, false, func(c *call) (err error) {
 		if stored, err = c.View().VaultRecord(id); errors.Is(err, fsm.ErrNotFound) {
@@ -199,7 +221,7 @@ func (d *distributor) workOn(ctx context.Context, id fsm.ID) error {
 	}
 	switch stored.Kind {
 	case fsm.KindManagedKey:
-		return d.workOnKey(ctx, id)
+		return d.workOnKey(ctx, j)
 	case fsm.KindVault:
 		return d.workOnVault(ctx, id)
 	case fsm.KindKeystore:

@@ -73,7 +73,8 @@ func syncAll(c *call) error {
 	case len(left) > 0:
 		return stillOutOfSync(left)
 	case !isDone:
-		return fmt.Errorf("%w: no key has finished for %s. The cluster goes on: to wait longer, run `tumbler key sync --all` with --patience", command.ErrIncomplete, patience)
+		return fmt.Errorf("%w: no key has finished for %s. `tumbler keystore status KEYSTORE` shows whether a keystore answers. The cluster goes on: "+
+			"to wait longer, run `tumbler key sync --all` with --patience", command.ErrIncomplete, patience)
 	}
 	return c.PrintOK(map[string]int{"in_sync": v.Keys}, "Everything is in sync: "+command.Plural(v.Keys, "key")+".")
 }

@@ -153,7 +153,7 @@ func (r refusal) answer() string { return strings.TrimSpace(fmt.Sprintf("%d %s",
 
 // advice says what the codes mean that an operator will meet.
 var advice = map[string]string{
-	"REQ_TOO_EARLY_ERR":               ": it allows this only after a waiting time",
+	"REQ_TOO_EARLY_ERR":               ": it allows this only after a waiting time, usually 30 s, and the cluster will try again",
 	"MASTER_KEY_ROTATION_IN_PROGRESS": ": it accepts new material after the rotation of its master key",
 	"PROTECTED_RESOURCE_ERR":          ": delete the key's registrations there",
 	"PREV_KEY_DEL_ERR":                ": delete the key's registrations there",
