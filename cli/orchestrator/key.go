@@ -168,7 +168,7 @@ func printCopies(w io.Writer, k client.ManagedKey) {
 	}
 	t.Print(w)
 	if k.PendingVersion != 0 {
-		command.PrintLine(w, "\nVersion %d waits until every keystore has it.\nUntil then version %d is in use, except where the table shows a newer one.", k.PendingVersion, k.Version)
+		command.PrintLine(w, "\nVersion %d waits until every keystore has it.\nUntil then version %d is in use, but a keystore of the type kms uses a version as soon as it has it.", k.PendingVersion, k.Version)
 	}
 }
 
