@@ -122,6 +122,19 @@ type Summary struct {
 	Actions map[string]int `json:"actions"` // number of calls for each action
 }
 
+// lineRate remembers when the last lines came.
+type lineRate struct {
+	times  [32]time.Time
+	oldest int // index in times
+}
+
+func (r *lineRate) add() { r.times[r.oldest], r.oldest = time.Now(), (r.oldest+1)%len(r.times) }
+
+// isHigh reports whether more than 2,000 lines a second come.
+func (r *lineRate) isHigh() bool {
+	return time.Since(r.times[r.oldest]) < time.Duration(len(r.times))*time.Second/2000
+}
+
 // codec encodes lines. It decodes a line only if it would encode the line to the same bytes. It is not safe for concurrent use.
 type codec struct {
 	text    bytes.Buffer // the encoded line

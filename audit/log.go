@@ -18,6 +18,7 @@ import (
 	"fmt"
 	"math"
 	"os"
+	"runtime"
 	"sync"
 	"time"
 
@@ -105,6 +106,7 @@ type Log struct {
 	reportedMissing uint64 // how many of the missing calls are in a FileHeader
 
 	summaries summaries
+	rate      lineRate
 }
 
 // Open opens the log of a node, and begins a new file. If the file cannot be created, the log rejects calls and tries again every second.
@@ -283,6 +285,7 @@ func (l *Log) queueLine(line *Line, unit Unit) error {
 	}
 	l.pending = append(l.pending, text...)
 	l.queued++
+	l.rate.add()
 	return nil
 }
 
@@ -308,6 +311,13 @@ func (l *Log) waitForLine(line uint64, durable bool) error {
 // writePending writes all pending lines. It releases l.mu during the write.
 func (l *Log) writePending() {
 	l.writingSince = time.Now()
+	if l.rate.isHigh() {
+		// Calls that are ready to run first add their lines, and share the system calls. With few calls that would save nothing, and during a rotation it can take
+		// milliseconds until this goroutine runs again.
+		l.mu.Unlock()
+		runtime.Gosched()
+		l.mu.Lock()
+	}
 	lines, last, file := l.pending, l.queued, l.file
 	l.pending, l.spare = l.spare[:0], nil
 	l.freeSpace -= int64(len(lines))
