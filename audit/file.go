@@ -171,6 +171,7 @@ type logFile struct {
 	info      os.FileInfo
 	codec     *codec
 	opened    time.Time
+	checked   time.Time       // when checkInPlace last found nothing wrong
 	firstHead order.AuditHead // identifies the first line
 	cleaned   bool            // since this file began, old files have been removed
 
@@ -291,11 +292,16 @@ func (f *logFile) encode(line *Line, now time.Time, unit Unit) ([]byte, error) {
 	return text[:len(text)+1], nil // the encoder has written the line break after text
 }
 
+const checkInterval = 5 * time.Millisecond
+
 // appendLines writes lines to the end of the file, unless somebody else moved or changed the file. It returns the new end, also if it
-// returns an error.
-func (f *logFile) appendLines(lines []byte) (writePosition, error) {
-	if err := f.checkInPlace(); err != nil {
-		return f.written, err
+// returns an error. If isBusy is true, it looks for such changes only every checkInterval: that costs almost as much as the write.
+func (f *logFile) appendLines(lines []byte, isBusy bool) (writePosition, error) {
+	if !isBusy || time.Since(f.checked) > checkInterval {
+		if err := f.checkInPlace(); err != nil {
+			return f.written, err
+		}
+		f.checked = time.Now()
 	}
 	n, err := f.Write(lines)
 	return f.written.advance(lines[:n]), err

@@ -311,7 +311,8 @@ func (l *Log) waitForLine(line uint64, durable bool) error {
 // writePending writes all pending lines. It releases l.mu during the write.
 func (l *Log) writePending() {
 	l.writingSince = time.Now()
-	if l.rate.isHigh() {
+	isBusy := l.rate.isHigh()
+	if isBusy {
 		// Calls that are ready to run first add their lines, and share the system calls. With few calls that would save nothing, and during a rotation it can take
 		// milliseconds until this goroutine runs again.
 		l.mu.Unlock()
@@ -322,7 +323,7 @@ func (l *Log) writePending() {
 	l.pending, l.spare = l.spare[:0], nil
 	l.freeSpace -= int64(len(lines))
 	l.mu.Unlock()
-	end, err := file.appendLines(lines)
+	end, err := file.appendLines(lines, isBusy)
 	l.mu.Lock()
 	l.spare, l.writingSince, file.written = lines, time.Time{}, end
 	if err != nil {
