@@ -57,8 +57,11 @@ func dbKey(prefix byte, fields ...[]byte) []byte {
 	return slices.Concat(append([][]byte{{prefix}}, fields...)...)
 }
 
-func blobKey(epoch, number uint64) []byte { return dbKey(prefixBlob, u64(epoch), u64(number)) }
-func epochPrefix(epoch uint64) []byte     { return dbKey(prefixBlob, u64(epoch)) }
+func blobKey(epoch, number uint64) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(append(make([]byte, 0, 17), prefixBlob), epoch), number)
+}
+
+func epochPrefix(epoch uint64) []byte { return dbKey(prefixBlob, u64(epoch)) }
 
 // blobNumber returns the number at the end of a blob's key.
 func blobNumber(key []byte) uint64 { return binary.BigEndian.Uint64(key[len(key)-8:]) }

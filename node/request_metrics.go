@@ -67,12 +67,13 @@ const statusClientGone = 499
 func (m *requestMetrics) measure(api string, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		start, answer := time.Now(), &statusRecorder{ResponseWriter: w}
-		handler, _ := m.calls.Handler(rest.WithActionInPath(r))
-		call, known := handler.(callName)
-		if !known {
-			call = "unknown"
-		}
 		next.ServeHTTP(answer, r)
+		call := callName(answer.action)
+		if call == "" {
+			handler, _ := m.calls.Handler(rest.WithActionInPath(r))
+			call, _ = handler.(callName)
+			call = cmp.Or(call, "unknown")
+		}
 		status := cmp.Or(answer.status, http.StatusOK)
 		if status >= http.StatusInternalServerError && r.Context().Err() != nil {
 			status = statusClientGone
@@ -85,8 +86,12 @@ func (m *requestMetrics) measure(api string, next http.Handler) http.Handler {
 // statusRecorder remembers the status of an answer.
 type statusRecorder struct {
 	http.ResponseWriter
-	status int // 0 until WriteHeader is called
+	status int        // 0 until WriteHeader is called
+	action kms.Action // "" unless the request has reached an endpoint of the key interface
 }
+
+// NoteAction implements rest.ActionNoter.
+func (s *statusRecorder) NoteAction(action kms.Action) { s.action = action }
 
 func (s *statusRecorder) WriteHeader(status int) {
 	s.status = status

@@ -73,6 +73,9 @@ type response struct {
 	body   any // written as JSON; nil: no body. A *kms.Page is written key by key, and then closed. An http.Header is sent as headers
 }
 
+// ActionNoter is an http.ResponseWriter that is told the Route.Action of the endpoint that answers. So metrics need not route the request a second time.
+type ActionNoter interface{ NoteAction(kms.Action) }
+
 // handle returns the handler of an endpoint. The handler authorizes the caller, decodes the body into In, calls run, writes the result to the audit log, and
 // answers. parameters are the names that the query may have.
 func handle[In any](
@@ -82,6 +85,9 @@ func handle[In any](
 		var in In
 		out, caller := response{}, callerOf(r)
 		requestStateOf(r).entry.Action = string(action)
+		if noter, ok := w.(ActionNoter); ok {
+			noter.NoteAction(action)
+		}
 		apiKeyID, err := s.admit(r, caller, action, rule)
 		if err == nil {
 			err = decodeBody(r, rule, &in)
