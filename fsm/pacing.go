@@ -28,6 +28,8 @@ func (s *Store) PaceBackgroundWork() {
 	defer s.mu.RUnlock()
 	if s.db != nil && s.db.Metrics().Levels[0].Sublevels < maxPacedSublevels {
 		s.pacer.asked.Store(new(time.Now()))
+	} else {
+		s.pacer.asked.Store(nil)
 	}
 }
 

@@ -247,9 +247,12 @@ func (v *View) VaultRecordUsers(id ID, kind RecordKind) ([]ID, error) {
 	return v.indexedIDs(prefix, prefixEnd(prefix), -1)
 }
 
-// DueVaultRecords returns the ids of at most limit records that are due by now, those that have waited longest first.
-func (v *View) DueVaultRecords(now Time, limit int) ([]ID, error) {
-	return v.indexedIDs(dbKey(prefixRecordDue), dbKey(prefixRecordDue, u64(uint64(now)+1)), limit)
+// DueVaultRecords returns the ids of at most limit records that are due at from, at to, or between them. The earliest come first.
+func (v *View) DueVaultRecords(from, to Time, limit int) ([]ID, error) {
+	if to < from {
+		return nil, nil
+	}
+	return v.indexedIDs(dbKey(prefixRecordDue, u64(uint64(from))), dbKey(prefixRecordDue, u64(uint64(to)+1)), limit)
 }
 
 // indexedIDs returns the values of at most limit entries of an index. A negative limit means all.

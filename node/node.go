@@ -372,7 +372,7 @@ func (n *Node) start(ctx context.Context) {
 	}
 }
 
-// backpressure tells package rewrap how busy the cluster is. If the disk of a member is nearly full, no node rewraps.
+// backpressure tells package rewrap how busy the cluster is. If the disk of a member is nearly full, no node rewraps. If clients wait, it also paces the store.
 func (n *Node) backpressure(ctx context.Context) (rewrap.Backpressure, error) {
 	if n.peers.anyDiskLow() {
 		return rewrap.Backpressure{ReplicationLag: rewrap.MaxReplicationLag}, nil

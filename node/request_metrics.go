@@ -35,7 +35,7 @@ func newRequestMetrics() *requestMetrics {
 		}, []string{"api", "call", "code"}),
 		durations: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "tumbler_request_duration_seconds", Help: "Time from the headers of a request to the end of its answer, by interface and call.",
-			Buckets: []float64{.001, .0025, .005, .01, .025, .05, .1, .25, 1, 5},
+			Buckets: []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, 1, 5},
 		}, []string{"api", "call"}),
 		keyUses: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "tumbler_key_calls_total", Help: "Authorized calls with one key while the instance has the policy metrics, by key ring and call.",

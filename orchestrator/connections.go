@@ -128,8 +128,12 @@ func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.C
 	err = use(ctx, c.store)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.failure = nil; errors.Is(err, keystore.ErrUnreachable) || errors.Is(err, keystore.ErrConfiguration) || ctx.Err() == context.DeadlineExceeded {
+	switch {
+	case errors.Is(err, errOutdated): // this says nothing about the keystore
+	case errors.Is(err, keystore.ErrUnreachable), errors.Is(err, keystore.ErrConfiguration), ctx.Err() == context.DeadlineExceeded:
 		c.failure, c.failedAt = err, time.Now()
+	default:
+		c.failure = nil
 	}
 	if isProbe {
 		close(c.probe)
@@ -148,8 +152,8 @@ func (c *connection) count(change int) int {
 
 // admit returns the last error of a keystore that does not work, unless the caller is to try it again as the probe.
 //
-// Somebody who asks for a sync of all keys has probably just repaired the keystore. So its keys do not believe a failure before syncBegan, and wait longer for
-// the probe. For other keys, syncBegan is zero.
+// Somebody who asks for a sync of all keys has probably just repaired the keystore. So admit ignores a failure from before syncBegan, and then waits longer
+// for the probe. Outside of such a sync, syncBegan is zero.
 func (c *connection) admit(syncBegan time.Time) (isProbe bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -22,7 +22,7 @@ const ActionDistribute = "managedkeys.distribute"
 const (
 	firstRetry            = time.Second
 	lastRetry             = 5 * time.Minute
-	lastRetryOfRevocation = 10 * time.Second // while applications can still use a key that is deactivated or destroyed
+	lastRetryOfRevocation = 10 * time.Second // see Key.isBeingRevoked
 )
 
 // slowTurn is the time after which a turn no longer counts for ConcurrentTurns, so that a slow keystore does not hold up the keys of others.
@@ -82,11 +82,11 @@ func (d *distributor) lockKey(id fsm.ID) (unlock func()) {
 // workOnKey does what is due for a key: its rotation by schedule, or a turn with its keystores.
 func (d *distributor) workOnKey(ctx context.Context, j job) error {
 	if !j.isUrgent {
-		d.queue.Lock()
+		d.admission.Lock()
 	}
 	end, err := d.waitForTurn(ctx)
 	if !j.isUrgent {
-		d.queue.Unlock()
+		d.admission.Unlock()
 	}
 	if err != nil {
 		return err
@@ -262,6 +262,11 @@ func (t *turn) handOverNewestVersion(ctx context.Context, failures map[fsm.ID]ui
 	return true
 }
 
+var (
+	errOutdated     = errors.New("the key was changed while the keystore was asked for it")
+	errStillDiffers = errors.New("a foreign key is in the way") // a failure in the audit log, but another attempt would not help
+)
+
 // visit asks a keystore what it has, and changes that if the copy is pending. It notes the result in held. inUse is the version that the keystore is to use.
 func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 	if held.Store.Closing == ModeDisconnect {
@@ -277,18 +282,27 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 		if h, err = store.Inspect(look, want); err == nil && t.isShared(held, h.ID) {
 			h.InSync, h.Detail = true, ""
 		}
+		if err != nil && t.outdated.Err() != nil {
+			return errOutdated
+		}
 		if err != nil || h.InSync || !held.mayChange(h.Status) {
 			return err
 		}
+		held.Status = h.Status // in case that the change fails
 		if h.Memo != nil {
 			want.Memo = h.Memo
 		}
 		detail := fmt.Sprintf("%q, version %d, %s, to keystore %q (%s): %s", t.key.Name, inUse, t.key.State, held.Store.Name, held.Store.Location(), shorten(h.Detail))
 		return t.cfg.Audit(ActionDistribute, t.key.ID, detail, func() (err error) {
-			h, err = store.Apply(ctx, want)
+			if h, err = store.Apply(ctx, want); err == nil && !h.InSync {
+				return errStillDiffers
+			}
 			return err
 		})
 	})
+	if errors.Is(err, errStillDiffers) {
+		err = nil
+	}
 	if err == nil && len(h.Memo) > keystore.MaxMemo {
 		err = fmt.Errorf("the keystore's memo has %d bytes", len(h.Memo))
 	}
@@ -318,11 +332,11 @@ func (held *Copy) isLeaving() bool { return held.Removed || held.Store.Closing !
 
 func (t *turn) recordFailure(held *Copy, err error) {
 	longest := lastRetry
-	if held.Pending && held.Status == keystore.StatusActive && t.key.isRevoked() {
+	if held.InSync = false; t.key.isBeingRevoked(*held) {
 		longest = lastRetryOfRevocation
 	}
 	held.Next = t.now + fsm.Time(min(firstRetry<<min(held.Failures, 16), longest))
-	held.InSync, held.Failures, held.Detail = false, held.Failures+1, describeFailure(err)
+	held.Failures, held.Detail = held.Failures+1, describeFailure(err)
 }
 
 // wanted returns how a keystore should have the key.

@@ -107,17 +107,15 @@ func (k *Key) describe() (_ fsm.RecordKind, uses []fsm.ID, due fsm.Time) {
 	if k.mustPurge() {
 		due = k.Updated.At
 	}
-	if k.isBeingRevoked() {
-		due = urgent
+	if slices.ContainsFunc(k.Copies, k.isBeingRevoked) {
+		due = urgentTime(due)
 	}
 	return fsm.KindManagedKey, uses, due
 }
 
-func (k *Key) isRevoked() bool { return k.State == Deactivated || k.State == Destroyed }
-
-// isBeingRevoked reports whether the key's deactivation or destruction has not been tried in all its keystores yet.
-func (k *Key) isBeingRevoked() bool {
-	return k.isRevoked() && slices.ContainsFunc(k.Copies, func(held Copy) bool { return held.Pending && !held.InSync && held.Failures == 0 })
+// isBeingRevoked reports whether the key is deactivated or destroyed, and a keystore may not know that yet.
+func (k *Key) isBeingRevoked(held Copy) bool {
+	return (k.State == Deactivated || k.State == Destroyed) && held.Pending && !held.InSync
 }
 
 // IsRotating reports whether the key has a new version that is not in use yet.
@@ -144,8 +142,8 @@ func (k *Key) CopyIn(keystore fsm.ID) *Copy {
 	return nil
 }
 
-// LastCheck returns a time at which, or after which, a keystore has answered for the key. A sync of all keys writes nothing to a key that is in sync. So it
-// counts here only while the copy stays in sync, with the time at which it was asked for.
+// LastCheck returns when a keystore last answered for the key, or an earlier time. A sync of all keys does not update Copy.Checked if the copy is in sync. So for
+// such a copy, LastCheck also considers Vault.AllCheckedSince.
 func (k *Key) LastCheck(held *Copy) fsm.Time {
 	if held.InSync && held.Checked != 0 {
 		return max(held.Checked, k.allCheckedSince)

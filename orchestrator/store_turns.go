@@ -115,7 +115,8 @@ func (t *turn) result(c *call, k *Key) (result changes, err error) {
 		case held == nil || !t.visited[learned.Keystore]:
 		case !isUnchanged:
 			held.Memo, held.Status, held.Version, held.ID = learned.Memo, learned.Status, learned.Version, learned.ID
-			if held.Next = c.now(); !held.Pending || learned.Pending && !learned.OnlyRotates { // a sync of all keys is not in the record yet
+			// A sync of all keys sets Pending only in the turn's copy of the record. If that sync has failed, a rotation's OnlyRotates must not replace it.
+			if held.Next = c.now(); !held.Pending || learned.Pending && !learned.OnlyRotates {
 				held.Pending, held.OnlyRotates = learned.Pending, learned.OnlyRotates
 			}
 		case learned.Store.Closing == ModeDisconnect, learned.Store.Closing != "" && learned.InSync:

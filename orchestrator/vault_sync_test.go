@@ -218,24 +218,23 @@ func TestAForgedKeyDoesNotHoldUpASyncOfAll(t *testing.T) {
 	f.syncAll()
 }
 
-// TestADeactivationGoesBeforeTheKeysThatArePending deactivates one of them while the keystore answers slowly.
+// TestADeactivationGoesBeforeTheKeysThatArePending makes the deactivation due after all other keys.
 func TestADeactivationGoesBeforeTheKeysThatArePending(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 5*o.ConcurrentTurns)
 	f.other.isDown.Store(true)
 	f.syncAll()
 	f.stop()
-	last := on(kms.ActionSyncManagedKey, f.keys[0].ID)
-	last.NoWait = true
 	f.advance(time.Hour)
-	f.must(last) // so it is the last in the queue
+	deactivate := on(kms.ActionDeactivateManagedKey, f.keys[0].ID)
+	deactivate.NoWait = true
+	f.must(deactivate)
 	f.other.isDown.Store(false)
 	looks, slow := f.answerSlowlyExceptFor(f.keys[0])
 	f.run(f.service)
-	f.waitForVault("the first keys", func(*o.Vault) bool { return looks.Load() > 1 })
-	held := f.must(on(kms.ActionDeactivateManagedKey, f.keys[0].ID)).Key.Copies[0]
-	if held.Status != keystore.StatusNotActive || int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
-		t.Errorf("%d of %d keys had their turns, and the copy is %+v", looks.Load(), len(f.keys), held)
+	f.waitForKey(f.keys[0].ID, "the deactivation", (*o.Key).InSync)
+	if int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
+		t.Errorf("%d of %d keys had their turns before", looks.Load(), len(f.keys))
 	}
 	slow.Reset(time.Millisecond)
 }
@@ -274,4 +273,32 @@ func TestARotationDuringASyncOfAllDoesNotCancelTheSync(t *testing.T) {
 	<-looking
 	f.must(on(kms.ActionRotateManagedKey, key.ID))
 	f.waitForKey(key.ID, "the new version", func(k *o.Key) bool { return k.InUse == 2 && k.InSync() })
+}
+
+// TestALookThatIsGivenUpIsNoFailureOfTheKeystore changes a key while a sync of all waits for it. The keys after it must not fail.
+func TestALookThatIsGivenUpIsNoFailureOfTheKeystore(t *testing.T) {
+	t.Parallel()
+	f := newSyncFixture(t, 4*o.ConcurrentTurns)
+	first := slices.MinFunc(f.keys, func(a, b *o.Key) int { return slices.Compare(a.ID[:], b.ID[:]) })
+	slow, looking := time.NewTicker(25*time.Millisecond), make(chan struct{})
+	var hasHung atomic.Bool
+	f.other.before.Store(new(func(r *http.Request) {
+		if strings.Contains(r.URL.Path, first.Name) && !hasHung.Swap(true) {
+			close(looking)
+			<-r.Context().Done()
+		}
+		<-slow.C
+	}))
+	f.cluster.Nodes[0].BeforePropose.Set(func(command fsm.Command) error {
+		if change, ok := command.(*fsm.ChangeVaults); ok && change.Put[0].Kind == fsm.KindManagedKey && change.Put[0].ID != first.ID {
+			t.Errorf("the key %s is written", change.Put[0].Name)
+		}
+		return nil
+	})
+	f.askForSync()
+	<-looking
+	edit := on(kms.ActionUpdateManagedKey, first.ID)
+	edit.Description = new("changed")
+	f.must(edit)
+	f.waitForVault("the end of the sync", func(v *o.Vault) bool { return v.SyncAsked == 0 })
 }

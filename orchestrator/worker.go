@@ -19,13 +19,18 @@ const ConcurrentTurns = 32
 const (
 	// concurrentRecords is how many records the distributing node works on. It is larger, so that keystores need not wait while the node waits for the cluster.
 	concurrentRecords = 32 * ConcurrentTurns
+	// concurrentUrgent is how many urgent records it works on besides. They are few, so that the others get their turns too.
+	concurrentUrgent = 4 * ConcurrentTurns
 
 	idleInterval = 250 * time.Millisecond // how often a node without the lease looks for work
 	busyInterval = 20 * time.Millisecond  // how often the distributing node does
 )
 
-// urgent is the time at which a record is due if it must go before all others, however many wait: a key that applications must no longer use.
-const urgent fsm.Time = 1
+// Urgent records go before all others, however many wait: see Key.isBeingRevoked. The state has one index of records by time. So that urgent ones have a part of
+// that index to themselves, their times are divided, which puts them before ordinaryTimes (the first months of 1970).
+const ordinaryTimes fsm.Time = 1 << 53
+
+func urgentTime(due fsm.Time) fsm.Time { return due >> 10 }
 
 // lease says which node distributes keys. Two nodes must not change a keystore at the same time, since some keystores could then get a key twice.
 type lease struct {
@@ -45,8 +50,8 @@ type distributor struct {
 	finished      turnQueue
 	leaseRevision uint64        // the revision of the lease that this node has written last
 	turns         chan struct{} // has a value for each key that has its turn
-	queue         sync.Mutex    // keys that are due, but not urgent, wait here, so that only one of them at a time competes for a turn
-	dueTurns      atomic.Int64  // how many of these turns are not part of a sync of all keys
+	dueTurns      atomic.Int64  // how many turns run that are not part of a sync of all keys
+	admission     sync.Mutex    // keys that are due, but not urgent, wait here, so that only one of them at a time competes for a turn
 	lockedKeys    sync.Map      // see lockKey
 }
 
@@ -65,19 +70,20 @@ func (s *Service) Run(ctx context.Context, mayWork func() bool) {
 		case <-ticker.C:
 		case <-s.wake:
 		}
-		if due, _ := d.dueRecords(ctx, false, 1); len(due) > 0 && mayWork() {
+		urgent, _ := d.dueRecords(ctx, true, 1)
+		if due, _ := d.dueRecords(ctx, false, 1); len(urgent)+len(due) > 0 && mayWork() {
 			d.workWithLease(ctx, mayWork)
 		}
 	}
 }
 
-func (d *distributor) dueRecords(ctx context.Context, onlyUrgent bool, limit int) (ids []fsm.ID, err error) {
+func (d *distributor) dueRecords(ctx context.Context, isUrgent bool, limit int) (ids []fsm.ID, err error) {
 	err = d.own(ctx, false, func(c *call) (err error) {
-		by := c.now()
-		if onlyUrgent {
-			by = urgent
+		from, to := ordinaryTimes, c.now()
+		if isUrgent {
+			from, to = 0, urgentTime(to)
 		}
-		ids, err = c.View().DueVaultRecords(by, limit)
+		ids, err = c.View().DueVaultRecords(from, to, limit)
 		return err
 	})
 	return ids, err
@@ -142,21 +148,26 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	}()
 	ticker := time.NewTicker(busyInterval)
 	defer ticker.Stop()
-	ended := make(chan outcome, 2*concurrentRecords)
-	busy, postponed := map[job]bool{}, map[fsm.ID]time.Time{}
-	start := func(onlyUrgent bool, room int) {
-		for _, j := range d.nextJobs(ctx, onlyUrgent, room, busy, postponed) {
-			busy[j] = true
-			running.Go(func() { ended <- outcome{j, d.workOn(ctx, j)} })
+	ended := make(chan outcome, concurrentRecords+concurrentUrgent)
+	busy := map[bool]map[fsm.ID]bool{false: {}, true: {}} // the ids of the running jobs, by job.isUrgent
+	postponed := map[fsm.ID]time.Time{}
+	start := func(isUrgent bool, most int) {
+		if !isUrgent && len(busy[false]) > most/2 { // a search passes all records that are in work, and the deleted entries of those that are done
+			return
+		}
+		due, _ := d.dueRecords(ctx, isUrgent, most+len(postponed)) // after an error the next search tries again
+		for _, id := range due {
+			if j := (job{id, isUrgent}); len(busy[isUrgent]) < most && !busy[isUrgent][id] && postponed[id].IsZero() {
+				busy[isUrgent][id] = true
+				running.Go(func() { ended <- outcome{j, d.workOn(ctx, j)} })
+			}
 		}
 	}
 	for renewed, lastWork := time.Now(), time.Now(); ; {
 		maps.DeleteFunc(postponed, func(_ fsm.ID, until time.Time) bool { return time.Now().After(until) })
-		start(true, cap(ended)-len(busy))
-		if len(busy) <= concurrentRecords/2 { // a search passes all records that are in work, and the deleted entries of those that are done
-			start(false, concurrentRecords-len(busy))
-		}
-		if len(postponed)+len(busy) > 0 {
+		start(true, concurrentUrgent)
+		start(false, concurrentRecords)
+		if len(postponed)+len(busy[true])+len(busy[false]) > 0 {
 			lastWork = time.Now()
 		}
 		if time.Since(renewed) > d.cfg.Lease/4 {
@@ -175,23 +186,12 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 		}
 		for range len(ended) {
 			o := <-ended
-			delete(busy, o.job)
+			delete(busy[o.isUrgent], o.id)
 			if pause := d.pauseAfter(o); pause > 0 && ctx.Err() == nil {
 				postponed[o.id] = time.Now().Add(pause)
 			}
 		}
 	}
-}
-
-// nextJobs returns at most room jobs, for records that are due, and neither busy nor postponed. After an error it returns none, and the next search tries again.
-func (d *distributor) nextJobs(ctx context.Context, onlyUrgent bool, room int, busy map[job]bool, postponed map[fsm.ID]time.Time) (jobs []job) {
-	due, _ := d.dueRecords(ctx, onlyUrgent, concurrentRecords+len(postponed))
-	for _, id := range due {
-		if j := (job{id, onlyUrgent}); len(jobs) < room && !busy[j] && !busy[job{id, true}] && postponed[id].IsZero() {
-			jobs = append(jobs, j)
-		}
-	}
-	return jobs
 }
 
 // pauseAfter returns how long a record is left alone after the work on it, so that one which stays due does not keep the node busy.

@@ -29,7 +29,7 @@ type Vault struct {
 	Entry
 	DualControl bool `json:"dual_control"`
 	Syncing     bool `json:"syncing"`                     // a sync of all keys is running
-	SyncedKeys  int  `json:"synced_keys_count,omitempty"` // how many keys that sync has tried so far
+	SyncedKeys  int  `json:"synced_keys_count,omitempty"` // how many keys that sync has tried so far, with or without success
 	Keys        int  `json:"keys_count"`
 	Templates   int  `json:"key_templates_count"`
 	Keystores   int  `json:"keystores_count"`

@@ -73,7 +73,7 @@ type response struct {
 	body   any // written as JSON; nil: no body. A *kms.Page is written key by key, and then closed. An http.Header is sent as headers
 }
 
-// ActionNoter is an http.ResponseWriter that is told the Route.Action of the endpoint that answers. So metrics need not route the request a second time.
+// ActionNoter is an http.ResponseWriter that wants the Route.Action of the endpoint: the handler passes it to NoteAction. So metrics need not route the request a second time.
 type ActionNoter interface{ NoteAction(kms.Action) }
 
 // handle returns the handler of an endpoint. The handler authorizes the caller, decodes the body into In, calls run, writes the result to the audit log, and

@@ -74,7 +74,7 @@ func syncAll(c *call) error {
 		return stillOutOfSync(left)
 	case !isDone:
 		return fmt.Errorf("%w: no key has finished for %s. `tumbler keystore status KEYSTORE` shows whether a keystore answers. The cluster goes on: "+
-			"to wait longer, run `tumbler key sync --all` with --patience", command.ErrIncomplete, patience)
+			"`tumbler key list --out-of-sync` shows what is left. Next time, --patience lets this command wait longer", command.ErrIncomplete, patience)
 	}
 	return c.PrintOK(map[string]int{"in_sync": v.Keys}, "Everything is in sync: "+command.Plural(v.Keys, "key")+".")
 }
@@ -88,17 +88,20 @@ func (c *call) waitForSync(v client.Vault, patience time.Duration) (isDone bool,
 		if v, err = c.kms.Vaults().Get(c.ctx, v.ID); err != nil {
 			return false, err
 		}
-		left := v.Keys - v.SyncedKeys
-		if !v.Syncing { // every key was tried, and those that have failed are pending
-			if left, err = c.kms.ManagedKeys().Count(c.ctx, inVault(v.ID, "pending", "true")); err != nil {
+		left, pending := v.Keys-v.SyncedKeys, 0
+		if v.SyncedKeys == 0 { // before the sync, the cluster works on the keys that were pending already. After it, those that have failed are pending
+			if pending, err = c.kms.ManagedKeys().Count(c.ctx, inVault(v.ID, "pending", "true")); err != nil {
 				return false, err
 			}
+		}
+		if !v.Syncing {
+			left = pending
 		}
 		if done := min(max(v.Keys-left, 0), v.Keys); v.Keys > 0 {
 			progress.Show(100*float64(done)/float64(v.Keys), "%s of %s", command.FormatCount(uint64(done)), command.Plural(v.Keys, "key"))
 		}
-		if left != last {
-			last, lastChange = left, time.Now()
+		if left+pending != last {
+			last, lastChange = left+pending, time.Now()
 		}
 		if isDone = !v.Syncing && left == 0; isDone || time.Since(lastChange) > patience {
 			return isDone, nil

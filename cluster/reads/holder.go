@@ -63,7 +63,7 @@ func (p *Protocol) ReadIndex(ctx context.Context) error {
 	return p.catchUp(ctx, &p.holder.indexRounds)
 }
 
-// ReadOwn is like Read, but does not wait for commands that this node has not applied yet.
+// ReadOwn opens a view of what this node has applied so far. It is also the last step of Read and ReadAll.
 //
 // It returns the view when its commands are settled. Otherwise the next read, at a holder that is behind, could show less (rule 7).
 func ReadOwn[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
