@@ -33,6 +33,7 @@ func (r *run) check(ctx context.Context) error {
 		return fmt.Errorf("the history of %d keys is not linearizable:\n%s", len(wrong), strings.Join(wrong[:min(len(wrong), 5)], "\n"))
 	}
 	r.workload.history.forget(r.workload.keys.removeDeleted())
+	r.workload.lastChanged.Store(nil) // it may be one of these keys, and a call with it would begin a history without its creation
 	if err := r.retryUnanswered(ctx, r.checkRegisters); err != nil {
 		return err
 	}
