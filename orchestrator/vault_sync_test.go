@@ -218,7 +218,7 @@ func TestAForgedKeyDoesNotHoldUpASyncOfAll(t *testing.T) {
 	f.syncAll()
 }
 
-// TestADeactivationGoesBeforeTheKeysThatArePending makes the deactivation due after all other keys.
+// TestADeactivationGoesBeforeTheKeysThatArePending deactivates a key while the keystore answers slowly for the others.
 func TestADeactivationGoesBeforeTheKeysThatArePending(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 5*o.ConcurrentTurns)
@@ -226,14 +226,11 @@ func TestADeactivationGoesBeforeTheKeysThatArePending(t *testing.T) {
 	f.syncAll()
 	f.stop()
 	f.advance(time.Hour)
-	deactivate := on(kms.ActionDeactivateManagedKey, f.keys[0].ID)
-	deactivate.NoWait = true
-	f.must(deactivate)
 	f.other.isDown.Store(false)
 	looks, slow := f.answerSlowlyExceptFor(f.keys[0])
 	f.run(f.service)
-	f.waitForKey(f.keys[0].ID, "the deactivation", (*o.Key).InSync)
-	if int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
+	f.waitForVault("the first keys", func(*o.Vault) bool { return looks.Load() > 1 })
+	if key := f.must(on(kms.ActionDeactivateManagedKey, f.keys[0].ID)).Key; !key.InSync() || int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
 		t.Errorf("%d of %d keys had their turns before", looks.Load(), len(f.keys))
 	}
 	slow.Reset(time.Millisecond)
