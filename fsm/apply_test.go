@@ -215,7 +215,7 @@ func TestApplyIsDeterministic(t *testing.T) {
 		"Verify": "a signature", "VerifyFor": "a signature", "VerifyASN1": "a signature", "VerifyUnit": "a signature", "VerifyAdministrator": "a signature",
 		"EstimateDiskUsage": "an estimate", "Metrics": "an estimate", "Hostname": "the machine", "Getenv": "the machine", "Statfs": "the machine",
 	}
-	exceptions := []string{"NewRequestID", "EpochBytes"} // no command calls these functions
+	exceptions := []string{"NewRequestID", "EpochBytes", "PaceBackgroundWork"} // no command calls these functions
 	packages := []string{"math/rand", "math/rand/v2", "net", "net/http"}
 	entries, err := os.ReadDir(".")
 	if err != nil {

@@ -24,7 +24,7 @@ const tableFormat = sstable.TableFormatPebblev4
 func (s *Store) options() *pebble.Options {
 	o := PebbleOptions(s.cache)
 	o.Logger, o.EventListener = pebbleLogger{s}, s.eventListener()
-	o.FS = pacedFS{unsyncedCheckpointFS{s.config.FS}, &s.pacer}
+	o.FS = s.pacer.FS(unsyncedCheckpointFS{s.config.FS})
 	if s.config.MaxOpenFiles > 0 {
 		o.MaxOpenFiles = s.config.MaxOpenFiles
 	}
@@ -53,6 +53,20 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 		o.Levels[i].Compression = func() *sstable.CompressionProfile { return block.NoCompression }
 	}
 	return o
+}
+
+// maxPacedSublevels is the depth of Pebble's level 0 from which nothing is paced, since each sublevel makes reads slower.
+const maxPacedSublevels = 8
+
+// PaceBackgroundWork slows down the store's flushes and compactions for some seconds. Call it again and again while clients wait during a rotation: all nodes
+// then compact at the same time, and for longer than they rewrap. The store keeps its full speed while a command waits for this work, and when it has fallen
+// behind.
+func (s *Store) PaceBackgroundWork() {
+	s.pacer.Renew(func() bool {
+		s.mu.RLock()
+		defer s.mu.RUnlock()
+		return s.db == nil || s.db.Metrics().Levels[0].Sublevels >= maxPacedSublevels
+	})
 }
 
 // tableOptions returns the options of BuildTable.
@@ -107,8 +121,8 @@ func isDiskError(err error) bool {
 // Store.fail, because Pebble holds a mutex during the call.
 func (s *Store) eventListener() *pebble.EventListener {
 	listener := &pebble.EventListener{
-		WriteStallBegin: func(pebble.WriteStallBeginInfo) { s.pacer.waiting.Add(1) },
-		WriteStallEnd:   func() { s.pacer.waiting.Add(-1) },
+		WriteStallBegin: func(pebble.WriteStallBeginInfo) { s.pacer.Suspend() },
+		WriteStallEnd:   s.pacer.Resume,
 	}
 	listener.BackgroundError = func(err error) {
 		if onFatal := s.config.OnFatal; onFatal != nil && isDiskError(err) {

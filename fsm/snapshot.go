@@ -41,7 +41,8 @@ func (s *Store) Snapshot() (raft.FSMSnapshot, error) {
 	if err := s.checkStopped(); err != nil {
 		return nil, err
 	}
-	defer s.pacer.hurry()()
+	s.pacer.Suspend()
+	defer s.pacer.Resume()
 	if err := failpoint.Step("snapshot-flush", s.db.Flush); err != nil {
 		return nil, s.fail(fmt.Errorf("flushing the store: %w", err))
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"tumbler/failpoint"
+	"tumbler/fsm/pacing"
 )
 
 // Config configures a Store.
@@ -50,7 +51,7 @@ type Config struct {
 // concurrent use.
 type Store struct {
 	config Config
-	pacer  pacer
+	pacer  pacing.Pacer
 
 	// Only the apply goroutine uses these.
 	control         *controlState
@@ -254,7 +255,8 @@ func (s *Store) Close() error {
 	}
 	views.Wait()
 	s.closing.Wait()
-	defer s.pacer.hurry()()
+	s.pacer.Suspend()
+	defer s.pacer.Resume()
 	err := db.Close()
 	s.cache.Unref()
 	return err

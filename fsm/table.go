@@ -163,7 +163,8 @@ func (s *Store) ingest(logs []*raft.Log) error {
 		paths = append(paths, path)
 	}
 	s.records.noteRangeChange(prefixBlob, s.applied)
-	defer s.pacer.hurry()() // Ingest waits for a flush if the tables overlap what is in memory
+	s.pacer.Suspend() // Ingest waits for a flush if the tables overlap what is in memory
+	defer s.pacer.Resume()
 	if err := failpoint.Step("store-ingest", func() error { return s.db.Ingest(context.Background(), paths) }); err != nil {
 		return fmt.Errorf("adding %d tables of rewrapped keys to the store in %s: %w", len(paths), s.config.Dir, err)
 	}

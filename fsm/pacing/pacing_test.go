@@ -1,4 +1,4 @@
-package fsm
+package pacing
 
 import (
 	"sync"
@@ -12,24 +12,29 @@ import (
 
 func TestBackgroundWorkPausesOnlyWhileThatIsAskedForAndNobodyWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := new(pacer)
-		file := must(pacedFS{vfs.NewMem(), p}.Create("table", pacedCategories[0]))
+		p := new(Pacer)
+		file, err := p.FS(vfs.NewMem()).Create("table", pacedCategories[0])
+		if err != nil {
+			t.Fatal(err)
+		}
 		check := func(when string, want time.Duration) {
-			time.Sleep(pacedWork) // in simulated time
+			time.Sleep(work) // in simulated time
 			start := time.Now()
-			if must(file.Write([]byte{1})); time.Since(start) != want {
+			if _, err := file.Write([]byte{1}); err != nil || time.Since(start) != want {
 				t.Errorf("%s, a write has paused for %v", when, time.Since(start))
 			}
 		}
 		check("before pacing is asked for", 0)
-		p.asked.Store(new(time.Now()))
-		check("after that", pacedPause)
-		end := p.hurry()
+		p.Renew(func() bool { return false })
+		check("after that", pause)
+		p.Suspend()
 		check("while a call waits", 0)
-		end()
-		check("after that call", pacedPause)
-		time.Sleep(pacingTime)
+		p.Resume()
+		check("after that call", pause)
+		time.Sleep(duration)
 		check("much later", 0)
+		p.Renew(func() bool { return true })
+		check("when the store is behind", 0)
 	})
 }
 
@@ -48,13 +53,13 @@ func (r categoryRecorder) Create(name string, category vfs.DiskWriteCategory) (v
 func TestPebbleUsesThePacedCategories(t *testing.T) {
 	t.Parallel()
 	files := categoryRecorder{vfs.NewMem(), new(sync.Map)}
-	store := must(Open(Config{Dir: "state", FS: files}))
-	defer store.Close()
-	if store.PaceBackgroundWork(); !store.pacer.isPacing() {
-		t.Error("an empty store is not paced")
+	db, err := pebble.Open("state", &pebble.Options{FS: files})
+	if err != nil {
+		t.Fatal(err)
 	}
+	defer db.Close()
 	for range 2 {
-		if store.db.Set([]byte("a"), nil, pebble.NoSync) != nil || store.db.Compact(t.Context(), []byte("a"), []byte("b"), false) != nil {
+		if db.Set([]byte("a"), nil, pebble.NoSync) != nil || db.Compact(t.Context(), []byte("a"), []byte("b"), false) != nil {
 			t.Fatal("cannot write or compact")
 		}
 	}
