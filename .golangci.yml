@@ -1,8 +1,8 @@
 # These linters find bugs. Linters that check only the style are off.
 version: "2"
 run:
-  build-tags: [hashicorpmetrics]
-  timeout: 10m
+  build-tags: [hashicorpmetrics, pebblegozstd]
+  timeout: 60m # in `make ci` the linter gets only the time that the tests leave
 linters:
   default: none
   enable:
@@ -53,6 +53,10 @@ linters:
       - path: _test\.go
         linters: [errcheck]
         text: '\.Close` is not checked'
+      # PKCS #11 has algorithms that Go calls deprecated: DSA, encryption with PKCS #1 v1.5, and curves that the standard library lacks.
+      - path: ^cryptounit/mechanism/
+        linters: [staticcheck]
+        text: ^SA1019
       # Some tests check that a function returns an error itself, and not one that wraps it.
       - path: _test\.go
         linters: [errorlint]

@@ -27,9 +27,9 @@ RACE := -race $(ARITHMETIC:%=-gcflags=%=-race=false)
 # How many packages are tested at the same time. It is one more than the processors, because tests with clusters mostly wait.
 PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 
-# raft and memberlist report to one metrics module with this tag, and to two without it.
-TAGS := -tags hashicorpmetrics
-GO_TOOL := go tool -modfile=scripts/tools.mod
+# With hashicorpmetrics, raft and memberlist report to one metrics module instead of two.
+# With pebblegozstd, builds that link C use the same zstd as a release. The one in C takes long to compile.
+TAGS := -tags hashicorpmetrics,pebblegozstd
 
 # Go does not write the Git revision into programs, so that those of the tests depend only on the source files.
 export GOFLAGS ?= -buildvcs=false
@@ -40,6 +40,9 @@ export GORACE ?= atexit_sleep_ms=0
 # Lint, demo and the tests without the race detector use the same settings as a release, so that they share its compiled packages.
 RELEASE := CGO_ENABLED=0 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 WITH_CARDS := CGO_ENABLED=1 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
+# Tools are built with `go build` or `go run`. `go tool` ignores the build flags in GOFLAGS, so it would compile the standard library once more.
+NFPM := -modfile=scripts/nfpm.mod github.com/goreleaser/nfpm/v2/cmd/nfpm
+LINTER := -modfile=scripts/tools.mod github.com/golangci/golangci-lint/v2/cmd/golangci-lint
 # The linker writes the version into the program, so a new commit changes no compiled package. `make build VERSION=0.1.0` chooses another version.
 VERSION := $(shell bash scripts/version.sh)
 SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
@@ -47,7 +50,7 @@ SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards deb image test test-computing test-with-race-detector test-package test-kills e2e conformance story rotation-modes alerts keep screenshots lint demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-calls bench-vault micro ci
+.PHONY: help deps build cards module generate deb image test test-computing test-with-race-detector test-package test-kills e2e conformance pkcs11 story rotation-modes alerts keep screenshots lint check-format linters demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-calls bench-vault bench-crypto micro ci ci-tests ci-computing compile-ahead
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -61,11 +64,21 @@ build: ## build bin/tumbler
 cards: ## build bin/tumbler-cards, which also supports smart cards (links C)
 	$(WITH_CARDS) go build $(TAGS) $(SET_VERSION) -o bin/tumbler-cards ./cli/tumbler
 
-deb: build ## build the Debian package bin/tumbler_VERSION_ARCH.deb
-	rm -rf bin/completions bin/tumbler_*.deb
+module: ## build the PKCS #11 module bin/libtumbler-pkcs11.so (needs gcc)
+	$(WITH_CARDS) go build -buildmode=c-shared -ldflags='-s -w' -o bin/pkcs11-backend.so ./pkcs11/backend
+	gcc -O2 -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden -Wl,-Bsymbolic,-z,nodelete,-z,relro,-z,now -DBACKEND='"bin/pkcs11-backend.so"' \
+		-o bin/libtumbler-pkcs11.so.new pkcs11/front/front.c
+	mv bin/libtumbler-pkcs11.so.new bin/libtumbler-pkcs11.so
+
+generate: ## write the generated Go files again (needs protoc)
+	go generate ./cryptoki ./api/grep11/wire
+
+deb: build module ## build the Debian packages bin/tumbler_VERSION_ARCH.deb and bin/tumbler-pkcs11_VERSION_ARCH.deb
+	rm -rf bin/completions bin/tumbler_*.deb bin/tumbler-pkcs11_*.deb
 	mkdir bin/completions
 	for shell in bash zsh fish; do bin/tumbler completion $$shell >bin/completions/$$shell; done
-	VERSION=$(VERSION) ARCH=$$(go env GOARCH) $(RELEASE) go tool -modfile=scripts/nfpm.mod nfpm package --config packaging/nfpm.yaml --packager deb --target bin
+	for config in packaging/nfpm*.yaml; do \
+		VERSION=$(VERSION) ARCH=$$(go env GOARCH) $(RELEASE) go run $(NFPM) package --config $$config --packager deb --target bin; done
 
 image: build ## build the container image tumbler (CONTAINERS=docker for another builder than podman)
 	rm -rf bin/image
@@ -112,6 +125,10 @@ conformance: deps ## call a cluster with the published clients and as real progr
 	@$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-cards-points ./cli/tumbler
 	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
+pkcs11: deps module ## run real programs with the PKCS #11 module and GREP11, also during rotations in which nodes are killed (ONLY=quiet/nginx for some)
+	@$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-cards-points ./cli/tumbler
+	@$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/pkcs11 $(TAGS) -vet=off -count 1 -timeout 20m -v -run 'PKCS11/$(ONLY)'
+
 story: deps cards ## keep keys in four kinds of keystores, while the master key is rotated, nodes are killed, and a keystore is away
 	$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/orchestrator
 
@@ -130,12 +147,19 @@ screenshots: deps ## take pictures of every web page in each of its states (bin/
 	cp bin/pictures/overview-rotating-1440-light.png docs/pictures/rotation.png
 	cp bin/pictures/application-3-Commit-1440-light.png docs/pictures/trusted-key-entry.png
 
-lint: ## check the format with gofmt, and run all linters, go vet included
+lint: check-format linters ## check the format with gofmt, and run all linters, go vet included
+
+check-format:
 	@unformatted=$$(gofmt -l .); \
 	if [ -n "$$unformatted" ]; then printf 'not in the format of gofmt:\n%s\n' "$$unformatted" >&2; exit 1; fi
-	lint=$$($(RELEASE) $(GO_TOOL) -n golangci-lint); \
-	$(RELEASE) "$$lint" run ./...; \
-	$(WITH_CARDS) "$$lint" run ./cli/... ./keystore/... ./orchestrator/... ./tests/orchestrator/... ./tests/rotationmodes/... ./tests/softhsm/...
+
+# The linter is faster if it collects garbage less often.
+linters: export GOGC = 400
+linters: export GOMEMLIMIT = 4GiB
+linters:
+	$(RELEASE) go build -ldflags='-s -w' -o bin/golangci-lint $(LINTER)
+	$(RELEASE) bin/golangci-lint run ./...
+	$(WITH_CARDS) bin/golangci-lint run ./cli/... ./keystore/... ./orchestrator/... ./pkcs11/... ./tests/orchestrator/... ./tests/pkcs11/... ./tests/rotationmodes/... ./tests/softhsm/...
 
 demo: build ## start a cluster of five nodes, and rotate its master key (KEYS=10000)
 	@$(RELEASE) go run $(TAGS) ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
@@ -162,7 +186,7 @@ attack: build ## attack a cluster, and print a line for each attempt (ONLY=regex
 	@bin/attack -only '$(ONLY)'
 
 leak-test: deps build cards ## search the files, connections and memory of a cluster for keys (with SEALING=off nothing is encrypted, so it must fail)
-	@$(RELEASE) go test $(TAGS) -count=1 -timeout 10m -v ./tests/leak -run '^TestNoKeyIsFound$$' \
+	@$(RELEASE) go test $(TAGS) -vet=off -count=1 -timeout 10m -v ./tests/leak -run '^TestNoKeyIsFound$$' \
 		-args -sealing=$(SEALING) -released=$(CURDIR)/bin/tumbler -cards=$(CURDIR)/bin/tumbler-cards
 
 leak-proof: ## check that leak-test finds keys everywhere if nothing is encrypted
@@ -189,11 +213,37 @@ bench-vault: build ## measure a sync of KEYS=10000 managed keys in three keystor
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
 	bin/bench -vault -keys $(KEYS)
 
+bench-crypto: deps build module ## measure signatures through the PKCS #11 module beside SoftHSM2 and crypto/rsa, and GREP11 beside a gRPC echo
+	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
+	gcc -O2 -Wall -Werror -o bin/signers tests/bench/testdata/signers.c
+	bin/bench -crypto $(CURDIR)/bin/libtumbler-pkcs11.so
+
 micro: ## run the Go benchmarks (BENCH=regexp for some)
 	go test $(TAGS) -run '^$$' -bench '$(BENCH)' -benchmem ./...
 
-ci: lint test conformance story test-package demo leak-test leak-proof ## run all checks that a change must pass
-	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
-	@$(MAKE) chaos KILLS=10
-	@$(MAKE) attack
+# The tests often wait. Work that only computes uses this time, with nice so that no test misses a timeout. The benchmark runs alone.
+ci: deps check-format ## run all checks that a change must pass
+	@$(MAKE) --jobs 2 ci-tests ci-computing
 	@$(MAKE) bench KEYS=50000
+
+# Without the --jobs in MAKEFLAGS, make runs these targets one after the other.
+IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
+
+ci-tests:
+	@$(IN_ORDER) test conformance pkcs11 story test-package demo leak-test leak-proof
+	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
+	@$(IN_ORDER) chaos KILLS=10
+	@$(IN_ORDER) attack
+
+ci-computing:
+	@nice -n 19 $(IN_ORDER) compile-ahead linters
+
+# compile-ahead puts the packages that later tests need into Go's cache. It writes no program, so it cannot replace one that a test runs.
+COMPILE := go list -export -f '{{""}}'
+compile-ahead:
+	$(WITH_CARDS) $(COMPILE) $(TAGS),failpoints ./cli/tumbler
+	$(WITH_CARDS) $(COMPILE) $(TAGS) ./cli/tumbler
+	$(RELEASE) $(COMPILE) $(NFPM)
+	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys ./cli/tumbler
+	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler
+	$(WITH_CARDS) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler

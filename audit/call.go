@@ -85,16 +85,33 @@ func (c *Call) End(outcome Outcome, code string) error {
 	return err
 }
 
+// EndAll is like End with the outcome Done, for several authenticated calls. One write takes all their entries.
+func (l *Log) EndAll(calls []*Call) error {
+	lines, durable := make([]*Line, len(calls)), false
+	for i, c := range calls {
+		c.ended, lines[i], durable = true, c.entry(Done, ""), durable || c.startCalled
+	}
+	err := l.writeLines(durable, false, lines...)
+	for i := 0; err != nil && i < len(calls); i++ {
+		l.countMissing()
+	}
+	return err
+}
+
 // IsChange reports whether Start was called.
 func (c *Call) IsChange() bool { return c.startCalled }
 
-// writeEntry writes an entry with the current fields of Event. It shortens the texts that callers choose.
 func (c *Call) writeEntry(outcome Outcome, code string) error {
+	return c.log.writeLines(c.startCalled, c.Operator || c.startWritten, c.entry(outcome, code))
+}
+
+// entry returns a line with the current fields of Event. It shortens the texts that callers choose.
+func (c *Call) entry(outcome Outcome, code string) *Line {
 	c.Outcome, c.Code, c.Microseconds = outcome, code, time.Since(c.startTime).Microseconds()
 	for _, text := range []*string{&c.Action, &c.Name, &c.Person, &c.Key, &c.Alias, &c.Detail, &c.CorrelationID, &c.Address} {
 		*text = truncateMiddle(*text)
 	}
-	return c.log.writeLine(&c.line, c.startCalled, c.Operator || c.startWritten)
+	return &c.line
 }
 
 // truncateMiddle returns a text as valid UTF-8. It removes the middle of a text with more than 512 bytes.

@@ -260,9 +260,9 @@ func (l *Log) countMissing() {
 	l.missingCalls++
 }
 
-// writeLine writes a line, and returns when the line is written or, if durable is true, synced to the disk. Calls that come at the same
+// writeLines writes lines, and returns when they are written or, if durable is true, synced to the disk. Calls that come at the same
 // time share one write and one sync. useReserved allows the disk space that is reserved for operators and for the results of changes.
-func (l *Log) writeLine(line *Line, durable, useReserved bool) error {
+func (l *Log) writeLines(durable, useReserved bool, lines ...*Line) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for !l.replacingSince.IsZero() && l.err == nil {
@@ -271,8 +271,10 @@ func (l *Log) writeLine(line *Line, durable, useReserved bool) error {
 	if err := l.unwritable(useReserved); err != nil {
 		return err
 	}
-	if err := l.queueLine(line, nil); err != nil {
-		return err
+	for _, line := range lines {
+		if err := l.queueLine(line, nil); err != nil {
+			return err
+		}
 	}
 	return l.waitForLine(l.queued, durable)
 }

@@ -31,6 +31,7 @@ import (
 	"tumbler/cli/node"
 	"tumbler/cli/notifications"
 	"tumbler/cli/orchestrator"
+	"tumbler/cli/pkcs11"
 	"tumbler/cli/pki"
 	"tumbler/cli/setup"
 	"tumbler/cli/tke"
@@ -85,6 +86,7 @@ func newApp(s command.Streams) *urfave.App {
 			cluster.Command(s),
 			tke.Command(s),
 			kms.Command(s),
+			pkcs11.Command(s),
 		}, orchestrator.Commands(s), []*urfave.Command{
 			notifications.Command(s),
 			audit.Command(s),

@@ -26,9 +26,10 @@ listen:
   host: 0.0.0.0
   # The name or address under which other nodes reach this one. Default: host. You must set it if host is 0.0.0.0 or ::.
   advertise: node-1.example.com
-  # The ports. By default node N has 8433 + 10 N, and 1 and 3 more.
+  # The ports. By default node N has 8433 + 10 N, and 1 and 3 more. The default of grep11 is api + 2.
   # api: 8443      # for programs and the command line; TLS 1.3
   # cluster: 8444  # for other nodes; TLS 1.3 with certificates on both sides
+  # grep11: 8445   # for programs that use GREP11 or the PKCS #11 module; gRPC with TLS 1.3
   # health: 8446   # /healthz, /readyz and /metrics; TLS 1.3 without client certificates, and plain HTTP on 127.0.0.1
   # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see docs/monitoring.md.
   # health_host: 127.0.0.1

@@ -61,6 +61,7 @@ func TestSubkeysGolden(t *testing.T) {
 	// HKDF-SHA256 (RFC 5869) of 00..1f, computed by another implementation.
 	for p, want := range map[purpose]string{
 		purposeBlob: "cd9b58f5fe5702916984618e78e0155863c8e9637f6d7a123443b5bcfa474d69",
+		purposeEP11: "548bb9fa1b00ce2a68ad394850b33280775162538d40c2f800d9e99e60b03266",
 		purposeKEK:  "a5099ad5c35f008e1519789f0b619c6105135b0d22537f85a37e23787da3f175",
 	} {
 		got, err := deriveSubkey(sequentialBytes(), p)

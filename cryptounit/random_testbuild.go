@@ -8,7 +8,11 @@ import (
 	"fmt"
 	"os"
 	"sync/atomic"
+
+	"tumbler/cryptounit/mechanism"
 )
+
+func init() { mechanism.Random = func(key []byte) { random(kindKey, key) } }
 
 // calls is the number of calls of random that have returned a mark.
 var calls atomic.Uint32

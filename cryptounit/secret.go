@@ -61,6 +61,7 @@ type purpose string
 const (
 	purposeBlob purpose = "tumbler/v1/blob" // encrypts blobs
 	purposeKEK  purpose = "tumbler/v1/kek"  // encrypts blobs of key-encryption keys
+	purposeEP11 purpose = "tumbler/v1/ep11" // the EP11 subkey: encrypts the blobs and states that programs hold
 )
 
 // subkeys caches the subkeys of a master key, since deriving a subkey takes longer than the rest of a wrap. The subkeys are erased with the
@@ -68,6 +69,7 @@ const (
 type subkeys struct {
 	mu        sync.Mutex
 	byPurpose map[purpose]*secret
+	opened    keyCache // the EP11 keys that were decrypted with this master key
 }
 
 // subkey returns the subkey of a master key for a purpose.
@@ -94,6 +96,7 @@ func (s *secret) subkey(p purpose) (*secret, error) {
 }
 
 func (k *subkeys) free() {
+	k.opened.close()
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	for _, key := range k.byPurpose {

@@ -5,6 +5,7 @@ import (
 	"go/build"
 	"go/parser"
 	"go/token"
+	"go/types"
 	"slices"
 	"strings"
 	"testing"
@@ -15,6 +16,10 @@ import (
 func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 	uses := []string{"random", "secretOf", "deriveSubkey", "sealAEAD", "openAEAD", "sealHPKE", "openHPKE", "NewPrivateKey", "NewKeyFromSeed",
 		"NewRSA", "OpenRSA", "ECDHFromSeed", "OpenECDH"}
+	// These methods of package mechanism use a key, like all its functions but Double.
+	uses = append(uses, "mechanism", "o.Finish", "o.Update", "o.DigestKey", "o.Encode", "key.Encode")
+	// These functions run their last argument in inSecret.
+	runners := []string{"inSecret", "secretly", "holdNew", "withEP11Subkey"}
 	// These functions make or erase secrets. Their callers are checked instead.
 	exempt := []string{"random", "secretOf", "newSecret", "free", "sealAEAD", "openAEAD", "sealHPKE", "openHPKE", "deriveSubkey"}
 
@@ -42,13 +47,14 @@ func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 					switch e := n.(type) {
 					case *ast.CallExpr:
 						called := calledName(e)
-						if called == "inSecret" {
-							within(e.Args[0].(*ast.FuncLit).Body, true)
+						if slices.Contains(runners, called) {
+							within(e.Args[len(e.Args)-1], true)
 							return false
 						}
 						p := place{f.Name.Name, files.Position(e.Pos()), secret, called}
 						calls[called] = append(calls[called], p)
-						if slices.Contains(uses, called) {
+						receiver, _, _ := strings.Cut(types.ExprString(e.Fun), ".")
+						if slices.Contains(uses, called) || slices.Contains(uses, receiver+"."+called) || slices.Contains(uses, receiver) && called != "Double" {
 							touched = append(touched, p)
 						}
 					case *ast.SelectorExpr:

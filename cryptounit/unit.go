@@ -6,6 +6,7 @@
 //   - a key that a program imports, and the payload of a standard key that it reads, pass through packages api/rest and kms
 //     ([Unit.ImportKey], [Unit.Export]);
 //   - so does the data that a root key encrypts and decrypts ([Unit.Wrap], [Unit.Unwrap]);
+//   - the same holds for GREP11 and PKCS #11, in packages api/grep11 and ep11 ([EP11]);
 //   - a part of a master key is in the clear on the workstation of its custodian, who brings it (package cli/workstation);
 //   - the key that encrypts the unit's file goes to the [Sealer], which package node provides.
 //
@@ -20,7 +21,8 @@
 //   - If a method returns an error, the unit has not changed. Only if the disk fails in the middle of a write, this is not certain: then the
 //     unit stops until the node restarts.
 //   - Every step can be repeated, for example after a crash.
-//   - The package imports only the standard library, packages order, masterkey and importer, and failpoint, which does nothing in a release.
+//   - The package imports only the standard library, the packages below it, cryptoki, and failpoint, which does nothing in a release. Only package mechanism
+//     imports other modules, and it never sees a master key.
 package cryptounit
 
 import (

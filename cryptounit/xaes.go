@@ -7,6 +7,8 @@ import (
 	"encoding/binary"
 	"errors"
 	"math"
+
+	"tumbler/cryptounit/mechanism"
 )
 
 // XAES-256-GCM (c2sp.org/XAES-256-GCM) is AES-256-GCM with a nonce of 24 bytes. The first half of the nonce and the key give a derived key,
@@ -40,11 +42,7 @@ func (x *xaes) setKey(key []byte) error {
 	}
 	*x = xaes{block: block}
 	block.Encrypt(x.k1[:], x.k1[:])
-	var carry byte
-	for i := len(x.k1) - 1; i >= 0; i-- {
-		x.k1[i], carry = x.k1[i]<<1|carry, x.k1[i]>>7
-	}
-	x.k1[len(x.k1)-1] ^= carry * 0b10000111
+	mechanism.Double(x.k1[:])
 	return nil
 }
 

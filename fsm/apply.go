@@ -268,7 +268,7 @@ type tx struct {
 	clusterChanged, rotationChanged bool
 	unitsChanged                    []uint32
 	ops                             map[byte][]func(*pebble.Batch) error // the changes, by the first byte of their keys, see addOp
-	err                             error                                // the first error of put
+	err                             error                                // an error of put or of the cutover, which stops the node
 
 	existsIter    *pebble.Iterator // iterator of the method exists; nil: not needed yet
 	checkedCaller string           // the last caller whose API key checkCaller found

@@ -90,9 +90,9 @@ func sampleCommands() []sample {
 			},
 			TokenKey: &CreateKey{Key: id, Class: ClassSystem, Material: material, InstanceRevision: 69}, MovedKeys: []UpdateKey{{Key: id}}, By: "b", At: 70,
 		}},
-		{"0c526baa75ba86d7", &ChangeVaults{
+		{"90e863af51dfb1b8", &ChangeVaults{
 			Put:    []VaultRecord{{ID: id, Kind: KindTemplate, Vault: ID{2}, Name: "n", Uses: []ID{{3}}, Due: 72, Revision: 1, Body: []byte{73}, Tag: AuthTag{74}}},
-			Delete: []RecordRevision{{id, 75}}, Expect: []RecordRevision{{id, 76}}, KEK: &CreateKey{Key: id, Material: material}, By: "b", At: 77,
+			Delete: []RecordRevision{{id, 75}}, Expect: []RecordRevision{{id, 76}}, Keys: []*CreateKey{{Key: id, Material: material}}, By: "b", At: 77,
 		}},
 	}
 }

@@ -174,7 +174,7 @@ func (c *UpdateInstance) replaceTokenKey(t *tx, previous ID) error {
 	if err := c.TokenKey.apply(t); err != nil || previous == (ID{}) {
 		return err
 	}
-	return t.purgeSystemKey(previous, Change{At: c.At, By: c.By})
+	return t.purgeOwnedKey(previous, ClassSystem, Change{At: c.At, By: c.By})
 }
 
 // moveKeys applies c.MovedKeys, and returns the ids of the keys.

@@ -25,13 +25,19 @@ type PatternBlob struct {
 	Blob    []byte  `cbor:"2,keyasint"`
 }
 
+// checkNotRestricted returns an error while a rotation with the policy restricted allows no new material.
+func (t *tx) checkNotRestricted() error {
+	if t.control.serviceState().MasterKeyRotationInProgress {
+		return ErrMasterKeyRotationInProgress
+	}
+	return nil
+}
+
 // storeMaterial stores the blobs of a new key version, and returns their number. It returns ErrMasterKeyChanged if they are not encrypted under the master keys
 // that the state requires now.
 func (t *tx) storeMaterial(class Class, m Material) (uint64, error) {
 	service := t.control.serviceState()
 	switch {
-	case service.MasterKeyRotationInProgress:
-		return 0, ErrMasterKeyRotationInProgress
 	case len(service.Patterns) == 0:
 		return 0, ErrNoMasterKey
 	case !slices.Contains(order.Classes(), class):
@@ -76,7 +82,10 @@ type CreateKey struct {
 	InstanceRevision uint64 `cbor:"13,keyasint,omitempty"`
 }
 
-func (c *CreateKey) apply(t *tx) error {
+func (c *CreateKey) apply(t *tx) error { return c.create(t, t.checkNotRestricted()) }
+
+// create creates the key. If restriction is not nil, it is returned instead, unless the command is wrong anyway.
+func (c *CreateKey) create(t *tx, restriction error) error {
 	if found, err := t.exists(dbKey(prefixKey, c.Key[:])); err != nil {
 		return err
 	} else if found {
@@ -96,6 +105,9 @@ func (c *CreateKey) apply(t *tx) error {
 		if err := t.checkInstanceRevision(c.InstanceRevision); err != nil {
 			return err
 		}
+	}
+	if restriction != nil {
+		return restriction
 	}
 	n, err := t.storeMaterial(c.Class, c.Material)
 	if err != nil {
@@ -173,6 +185,9 @@ func (c *AddKeyVersion) apply(t *tx) error {
 			return ErrBlobUnknown.with("version %d is not quarantined", c.Replaces)
 		}
 		t.remove(dbKey(prefixQuarantine, u64(version.BlobNumber)))
+	}
+	if err := t.checkNotRestricted(); err != nil {
+		return err
 	}
 	if version.BlobNumber, err = t.storeMaterial(k.Class, c.Material); err != nil {
 		return err

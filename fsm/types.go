@@ -29,6 +29,7 @@ const (
 	RoleRecovery    = order.Recovery
 	ClassSystem     = order.SystemInternal
 	ClassKMS        = order.KMS
+	ClassEP11       = order.EP11
 )
 
 // Time is a time in nanoseconds since the Unix epoch. 0 means none.
@@ -163,6 +164,8 @@ type Epochs struct {
 	Next    uint64 `cbor:"2,keyasint"` // from the start of a rewrap until the cutover
 	Old     uint64 `cbor:"3,keyasint"` // from the cutover until the rotation is complete
 	Last    uint64 `cbor:"4,keyasint"` // the highest number so far
+	// Restricted is the epoch that the last rotation with the policy restricted has begun. Blobs that programs hold from before are stale.
+	Restricted uint64 `cbor:"5,keyasint,omitempty"`
 }
 
 // Unit is the record of a crypto unit.
@@ -279,6 +282,7 @@ type Grant struct {
 	Key     ID     `cbor:"3,keyasint"` // zero: not for a single key
 	Expires Time   `cbor:"4,keyasint,omitempty"`
 	Vault   ID     `cbor:"5,keyasint,omitzero"` // zero: not for a single vault
+	Token   ID     `cbor:"6,keyasint,omitzero"` // zero: not for a single PKCS #11 token
 }
 
 // TokenRecord is a join token. The state does not have its secret.

@@ -2,8 +2,13 @@ package fsm
 
 import (
 	"bytes"
+	"encoding/hex"
 	"errors"
+	"fmt"
 	"slices"
+
+	"tumbler/cryptounit/masterkey"
+	"tumbler/cryptounit/order"
 )
 
 // RecordKind says what a VaultRecord describes. The state contains the numbers: never use one again for something else.
@@ -17,17 +22,36 @@ const (
 	KindManagedKey RecordKind = 4
 	KindApproval   RecordKind = 5 // a change that waits for a second user
 	KindLease      RecordKind = 6 // says which node distributes keys. It is in no vault
+
+	// Package ep11 stores a PKCS #11 token like a vault.
+	KindToken  RecordKind = 7
+	KindObject RecordKind = 8 // its Vault is a token, and its Name is its id. If it has a blob, that is the EP11 key with its id
+	KindSubkey RecordKind = 9 // see SubkeyName. It is in no vault. The key is the system internal key with its id
 )
+
+// isInVault reports whether records of this kind are in a vault or a token.
+func (k RecordKind) isInVault() bool {
+	return !slices.Contains([]RecordKind{KindVault, KindLease, KindToken, KindSubkey}, k)
+}
+
+// keyClass returns the class of the key that belongs to a record of this kind, or 0 if it has none.
+func (k RecordKind) keyClass() Class {
+	return map[RecordKind]Class{KindVault: ClassSystem, KindSubkey: ClassSystem, KindObject: ClassEP11}[k]
+}
+
+// SubkeyName returns the name of the record for the EP11 subkey of a master key, which encrypts the blobs that programs hold. The state keeps that key, so
+// that those blobs can still be decrypted after a rotation.
+func SubkeyName(p [masterkey.ShortPatternSize]byte) string { return hex.EncodeToString(p[:]) }
 
 // MaxVaultRecordSize is the maximum size of VaultRecord.Body in bytes. A Group of such records fits into MaxCommandSize.
 const MaxVaultRecordSize = 100 << 10
 
-// VaultRecord is a vault, or something in it. Package orchestrator decides what its body means. The state promises only that names are unique, and that no record
+// VaultRecord is a vault, or something in it. Package orchestrator or ep11 decides what its body means. The state promises only that names are unique, and that no record
 // is deleted while another one needs it. So the key-encryption key (KEK) of a vault exists for as long as anything is encrypted under it.
 type VaultRecord struct {
 	ID       ID         `cbor:"1,keyasint"` // unique among all kinds. The KEK of a vault is the system internal key with the vault's id
 	Kind     RecordKind `cbor:"2,keyasint"`
-	Vault    ID         `cbor:"3,keyasint,omitzero"`  // the vault that the record is in; zero for a vault and for the lease
+	Vault    ID         `cbor:"3,keyasint,omitzero"`  // the vault or token that the record is in, or zero
 	Name     string     `cbor:"4,keyasint"`           // unique among the records with the same Kind and Vault
 	Uses     []ID       `cbor:"5,keyasint,omitempty"` // other records that this one needs, besides its vault
 	Due      Time       `cbor:"6,keyasint,omitempty"` // when the orchestrator must look at the record again; 0: never
@@ -86,17 +110,17 @@ type RecordRevision struct {
 
 // ChangeVaults changes records of vaults: all of them, or none. It is rejected with ErrRecordChanged if any record is not as the proposer has read it.
 type ChangeVaults struct {
-	// Put has records with their next revisions. Only the first may be new, or get another name, or need more records than before.
+	// Put has records with their next revisions. Only the first may be new, or get another name, or need more records than before. New objects are an exception.
 	Put    []VaultRecord    `cbor:"1,keyasint,omitempty"`
-	Delete []RecordRevision `cbor:"2,keyasint,omitempty"` // the KEK of a deleted vault is purged
+	Delete []RecordRevision `cbor:"2,keyasint,omitempty"` // the key of a deleted record is purged
 	Expect []RecordRevision `cbor:"3,keyasint,omitempty"` // other records on which the proposer's decision depends
-	KEK    *CreateKey       `cbor:"4,keyasint,omitempty"` // creates the KEK if Put[0] is a new vault
+	Keys   []*CreateKey     `cbor:"4,keyasint,omitempty"` // the keys of new records, with their ids: for instance the KEK of a vault
 	By     string           `cbor:"5,keyasint"`
 	At     Time             `cbor:"6,keyasint"`
 }
 
 // isSmall reports whether the command can be part of a Group.
-func (c *ChangeVaults) isSmall() bool { return len(c.Put) <= 1 && c.KEK == nil }
+func (c *ChangeVaults) isSmall() bool { return len(c.Put) <= 1 && len(c.Keys) == 0 }
 
 func (c *ChangeVaults) apply(t *tx) error {
 	changed, deleted := map[ID]bool{}, map[ID]bool{}
@@ -147,10 +171,11 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 	isRenamed := isNew || before.Name != after.Name
 	added := slices.DeleteFunc(slices.Clone(after.needs()), func(id ID) bool { return slices.Contains(before.needs(), id) })
 	switch {
-	case after.ID == ID{} || after.Kind < KindVault || after.Kind > KindLease || len(after.Body) > MaxVaultRecordSize || after.Due < 0,
-		(after.Vault == ID{}) != (after.Kind == KindVault || after.Kind == KindLease),
+	case after.ID == ID{} || after.Kind < KindVault || after.Kind > KindSubkey || len(after.Body) > MaxVaultRecordSize || after.Due < 0,
+		(after.Vault == ID{}) == after.Kind.isInVault(),
+		after.Kind == KindObject && after.Name != after.ID.String(),
 		!isNew && (before.Kind != after.Kind || before.Vault != after.Vault),
-		!isFirst && (isRenamed || len(added) > 0):
+		!isFirst && after.Kind != KindObject && (isRenamed || len(added) > 0): // two of them could take the same name
 		return ErrInvalid.with("record %s cannot be stored like this", after.ID)
 	}
 	if isRenamed {
@@ -167,11 +192,8 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 			return ErrRecordChanged.with("record %s does not exist", id)
 		}
 	}
-	if isNew && after.Kind == KindVault {
-		if c.KEK == nil || c.KEK.Key != after.ID || c.KEK.Class != ClassSystem {
-			return ErrInvalid.with("a new vault needs a new system internal key with its id")
-		}
-		if err := c.KEK.apply(t); err != nil {
+	if isNew && after.Kind.keyClass() != 0 {
+		if err := c.createKey(t, after); err != nil {
 			return err
 		}
 	}
@@ -184,6 +206,23 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 	}
 	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)
 	return nil
+}
+
+// createKey creates the key of a new record.
+func (c *ChangeVaults) createKey(t *tx, r *VaultRecord) error {
+	i := slices.IndexFunc(c.Keys, func(key *CreateKey) bool { return key != nil && key.Key == r.ID })
+	switch {
+	case i < 0 && r.Kind == KindObject: // a certificate, for instance. It must not take the id of a key, which would be purged with it
+		if taken, err := t.exists(dbKey(prefixKey, r.ID[:])); err != nil || !taken {
+			return err
+		}
+		return ErrKeyExists
+	case i < 0 || c.Keys[i].Class != r.Kind.keyClass():
+		return ErrInvalid.with("record %s needs a new %v key with its id", r.ID, r.Kind.keyClass())
+	case r.Kind == KindSubkey: // RewrapKeyBlob needs it in every rotation
+		return c.Keys[i].create(t, nil)
+	}
+	return c.Keys[i].apply(t)
 }
 
 func (c *ChangeVaults) delete(t *tx, want RecordRevision, deleted map[ID]bool) error {
@@ -200,20 +239,45 @@ func (c *ChangeVaults) delete(t *tx, want RecordRevision, deleted map[ID]bool) e
 	if err != nil {
 		return err
 	}
+	return t.removeRecord(&r, Change{At: c.At, By: c.By})
+}
+
+// removeRecord removes a record, and purges its key.
+func (t *tx) removeRecord(r *VaultRecord, by Change) error {
 	for _, key := range r.indexKeys() {
 		t.remove(key)
 	}
-	t.remove(dbKey(prefixVaultRecord, want.ID[:]))
-	if r.Kind == KindVault {
-		return t.purgeSystemKey(r.ID, Change{At: c.At, By: c.By})
-	}
-	return nil
+	t.remove(dbKey(prefixVaultRecord, r.ID[:]))
+	return t.purgeOwnedKey(r.ID, r.Kind.keyClass(), by)
 }
 
-// purgeSystemKey purges a system internal key that nothing needs any more.
-func (t *tx) purgeSystemKey(id ID, by Change) error {
+// retireSubkeys applies the rules of a rotation to the blobs that programs hold, at its cutover. After a restricted rotation they must be rewrapped before
+// they are used. A rotation that destroys the replaced master key also destroys all earlier EP11 subkeys.
+func (t *tx) retireSubkeys(o *order.Order, at Time) error {
+	cluster := t.mutableCluster()
+	if o.Policy == order.Restricted {
+		cluster.Epochs.Restricted = cluster.Epochs.Current
+	}
+	if o.RetiredKey == order.Keep {
+		return nil
+	}
+	return scanPrefix(t.from, namePrefix(KindSubkey, ID{}), func(_, id []byte) (bool, error) {
+		var r VaultRecord
+		err := getRecord(t.from, dbKey(prefixVaultRecord, id), &r)
+		if err == nil && r.Name != SubkeyName(cluster.Pattern.Short()) {
+			err = t.removeRecord(&r, Change{At: at, By: fmt.Sprint(byOrder, o.Number)})
+		}
+		return true, err
+	})
+}
+
+// purgeOwnedKey purges a key that belongs to something which no longer exists. It does nothing unless the key has this class.
+func (t *tx) purgeOwnedKey(id ID, class Class, by Change) error {
+	if class == 0 {
+		return nil
+	}
 	before, err := t.key(id, 0)
-	if errors.Is(err, ErrKeyNotFound) {
+	if errors.Is(err, ErrKeyNotFound) || err == nil && before.Class != class {
 		return nil
 	}
 	if err != nil {

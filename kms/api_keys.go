@@ -21,13 +21,14 @@ const (
 	MaxAPIKeys = 2000
 )
 
-// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set, and
-// otherwise for the whole instance.
+// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set, for one
+// PKCS #11 token if Token is set, and otherwise for the whole instance.
 type Grant struct {
 	Role    Role
 	KeyRing string
 	Key     string    // id or alias of a key. An alias is replaced with the id when the API key is made
 	Vault   string    // id of a vault
+	Token   string    // id or label of a PKCS #11 token
 	Expires time.Time // when the role ends; zero: never
 }
 
@@ -209,10 +210,14 @@ func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 		if err != nil {
 			return nil, err
 		}
+		token, err := c.tokenOfGrant(w)
+		if err != nil {
+			return nil, err
+		}
 		if err := cmp.Or(checkYear("expires", w.Expires), checkInFuture("expires", w.Expires, sent)); err != nil {
 			return nil, err
 		}
-		grants[i] = fsm.Grant{Role: string(w.Role), KeyRing: w.KeyRing, Vault: vault, Expires: fsm.TimeOf(w.Expires)}
+		grants[i] = fsm.Grant{Role: string(w.Role), KeyRing: w.KeyRing, Vault: vault, Token: token, Expires: fsm.TimeOf(w.Expires)}
 		if c.grantOutlastsCaller(grants[i]) {
 			end := c.managerRoleEnd().Time().UTC().Format(time.RFC3339)
 			return nil, ErrForbidden.WithDetail("expires: the caller's own role ends at %s, and no new role may end later", end)

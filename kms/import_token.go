@@ -71,7 +71,7 @@ func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime
 		token.Expires, token.MaxRetrievals = u.At+fsm.Time(lifetime), uint32(retrievals)
 		rand.Read(token.Nonce)
 		u.Settings.ImportToken = token
-		u.TokenKey, err = c.newSystemKey(token.Key, "import-token", cryptounit.UseTransport, cryptounit.KeySpec{Hidden: private}, fsm.Change{At: u.At, By: u.By})
+		u.TokenKey, err = c.newOwnedKey(token.Key, "import-token", cryptounit.UseTransport, cryptounit.KeySpec{Hidden: private}, fsm.Change{At: u.At, By: u.By})
 		return err
 	})
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 	"tumbler/fsm"
 )
 
-// Call is a call of package orchestrator. It has the same API keys, audit log, tags and retries as the methods of Service. It is not safe for concurrent use. Each
+// Call is a call of package orchestrator or ep11. It has the same API keys, audit log, tags and retries as the methods of Service. It is not safe for concurrent use. Each
 // method that uses the crypto unit may replace the view with a newer one.
 type Call struct{ call *call }
 
@@ -110,9 +110,11 @@ func (c *Call) AuthorizeImports(keyRing string) error {
 	return err
 }
 
-// Audit says in the call's entry in the audit log what the call is about.
+// Audit says in the call's entry in the audit log what the call is about. target may be zero.
 func (c *Call) Audit(target fsm.ID, detail string) error {
-	c.call.event.Target = FormatID(target)
+	if target != (fsm.ID{}) {
+		c.call.event.Target = FormatID(target)
+	}
 	return c.call.recordDetail(detail)
 }
 
@@ -159,7 +161,7 @@ func (c *Call) NewKEK(vault fsm.ID, by fsm.Change) (*fsm.CreateKey, error) {
 	if c.View().ServiceState().MasterKeyRotationInProgress {
 		return nil, ErrRotationInProgress.WithDetail("the master key is being rotated, and no vault can be created meanwhile")
 	}
-	return c.call.newSystemKey(vault, "vault-key-encryption-key", cryptounit.UseKEK, cryptounit.KeySpec{Size: cryptounit.KEKSize}, by)
+	return c.call.newOwnedKey(vault, "vault-key-encryption-key", cryptounit.UseKEK, cryptounit.KeySpec{Size: cryptounit.KEKSize}, by)
 }
 
 // WithKEK calls use with the blob of a vault's key-encryption key. If the master key changes meanwhile, it calls use again with the new blob.

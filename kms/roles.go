@@ -9,7 +9,7 @@ import (
 	"tumbler/fsm"
 )
 
-// Role is a set of actions that an API key may do with one resource: a key, a key ring, a vault or the instance. The roles are those of IBM's service.
+// Role is a set of actions that an API key may do with one resource: a key, a key ring, a vault, a PKCS #11 token or the instance. The roles are those of IBM's service.
 type Role string
 
 // Each comment names only what the role allows in addition to the roles below it.
@@ -25,11 +25,15 @@ const (
 	RoleVaultAdministrator Role = "VaultAdministrator" // changes the vault, its keystores and its templates
 	RoleKeyCreator         Role = "KeyCreator"         // the custodian who creates, changes, rotates and removes managed keys
 	RoleKeyDeployer        Role = "KeyDeployer"        // the custodian who activates, deactivates, destroys and syncs managed keys
+
+	// The next roles are for a PKCS #11 token, or for all tokens of the instance. A Writer may do what the first may, and a Manager what both may.
+	RoleKeyOperator      Role = "KeyOperator"      // calls GREP11, and uses a token without logging in or as its user
+	RoleKeystoreOperator Role = "KeystoreOperator" // creates, unlocks and deletes a token, and logs in as its security officer
 )
 
 // Roles returns all roles.
 func Roles() []Role {
-	return []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer}
+	return []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer, RoleKeyOperator, RoleKeystoreOperator}
 }
 
 // Action is the name of what a call does. The audit log has it, and a role allows or forbids it.
@@ -129,6 +133,42 @@ const (
 	ActionReject  Action = "approvals.reject"
 )
 
+// Actions of package ep11: those of GREP11, and those on PKCS #11 tokens.
+const (
+	ActionMechanisms Action = "crypto.mechanisms"
+	ActionRandom     Action = "crypto.random"
+	ActionDigest     Action = "crypto.digest"
+	ActionEncrypt    Action = "crypto.encrypt"
+	ActionDecrypt    Action = "crypto.decrypt"
+	ActionReencrypt  Action = "crypto.reencrypt"
+	ActionSign       Action = "crypto.sign"
+	ActionVerify     Action = "crypto.verify"
+	ActionGenerate   Action = "crypto.generate"
+	ActionImportBlob Action = "crypto.import"
+	ActionWrapKey    Action = "crypto.wrap"
+	ActionUnwrapKey  Action = "crypto.unwrap"
+	ActionDerive     Action = "crypto.derive"
+	ActionReadBlob   Action = "crypto.attributes.get"
+	ActionChangeBlob Action = "crypto.attributes.set"
+	ActionRewrapBlob Action = "crypto.rewrap"
+
+	ActionListTokens    Action = "pkcs11.tokens.list"
+	ActionCreateToken   Action = "pkcs11.tokens.create"
+	ActionResetToken    Action = "pkcs11.tokens.reset"
+	ActionUnlockToken   Action = "pkcs11.tokens.unlock"
+	ActionDeleteToken   Action = "pkcs11.tokens.delete"
+	ActionLoginUser     Action = "pkcs11.user.login"
+	ActionSetUserPIN    Action = "pkcs11.user.pin"
+	ActionLoginOfficer  Action = "pkcs11.officer.login"
+	ActionSetOfficerPIN Action = "pkcs11.officer.pin"
+	ActionInitUserPIN   Action = "pkcs11.officer.initpin"
+	ActionListObjects   Action = "pkcs11.objects.list" // describes all objects of a token, without a PIN
+	ActionFindObjects   Action = "pkcs11.objects.find"
+	ActionCreateObject  Action = "pkcs11.objects.create"
+	ActionUpdateObject  Action = "pkcs11.objects.update"
+	ActionDeleteObject  Action = "pkcs11.objects.delete"
+)
+
 // permission says which roles allow an action, and for which resource the caller must have the role.
 type permission struct {
 	roles []Role
@@ -144,6 +184,7 @@ const (
 	ScopeKeyRing  Scope = "the key ring, or the instance"
 	ScopeKey      Scope = "the key, its key ring, or the instance"
 	ScopeVault    Scope = "the vault, or the instance"
+	ScopeToken    Scope = "the PKCS #11 token, or the instance"
 	ScopeAny      Scope = "anything: a list has only what the role is for"
 )
 
@@ -156,7 +197,21 @@ var permissions = func() map[Action]permission {
 	administrators, creators, deployers := []Role{RoleManager, RoleVaultAdministrator}, []Role{RoleManager, RoleKeyCreator}, []Role{RoleManager, RoleKeyDeployer}
 	vaultStaff := []Role{RoleManager, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer}
 	vaultReaders := slices.Concat(readers, vaultStaff[1:])
+	users, officers := []Role{RoleManager, RoleWriter, RoleKeyOperator}, []Role{RoleManager, RoleKeystoreOperator}
+	tokenStaff := []Role{RoleManager, RoleWriter, RoleKeyOperator, RoleKeystoreOperator}
 	return map[Action]permission{
+		ActionMechanisms: {users, ScopeToken}, ActionRandom: {users, ScopeToken}, ActionDigest: {users, ScopeToken}, ActionEncrypt: {users, ScopeToken},
+		ActionDecrypt: {users, ScopeToken}, ActionReencrypt: {users, ScopeToken}, ActionSign: {users, ScopeToken}, ActionVerify: {users, ScopeToken},
+		ActionGenerate: {users, ScopeToken}, ActionImportBlob: {users, ScopeToken}, ActionWrapKey: {users, ScopeToken}, ActionUnwrapKey: {users, ScopeToken},
+		ActionDerive: {users, ScopeToken}, ActionReadBlob: {users, ScopeToken}, ActionChangeBlob: {users, ScopeToken}, ActionRewrapBlob: {users, ScopeToken},
+
+		ActionListTokens: {slices.Concat(readers, tokenStaff[2:]), ScopeToken}, ActionListObjects: {slices.Concat(readers, officers[1:]), ScopeToken},
+		ActionCreateToken: {officers, ScopeInstance}, ActionResetToken: {officers, ScopeToken}, ActionUnlockToken: {officers, ScopeToken},
+		ActionDeleteToken: {officers, ScopeToken}, ActionLoginUser: {users, ScopeToken}, ActionSetUserPIN: {users, ScopeToken},
+		ActionLoginOfficer: {officers, ScopeToken}, ActionSetOfficerPIN: {officers, ScopeToken}, ActionInitUserPIN: {officers, ScopeToken},
+		ActionFindObjects: {tokenStaff, ScopeToken}, ActionCreateObject: {tokenStaff, ScopeToken},
+		ActionUpdateObject: {tokenStaff, ScopeToken}, ActionDeleteObject: {tokenStaff, ScopeToken},
+
 		ActionListVaults: {vaultReaders, ScopeVault}, ActionReadVault: {vaultReaders, ScopeVault},
 		ActionCreateVault: {administrators, ScopeInstance}, ActionUpdateVault: {administrators, ScopeVault}, ActionDeleteVault: {administrators, ScopeVault},
 		ActionCreateKeystore: {administrators, ScopeVault}, ActionUpdateKeystore: {administrators, ScopeVault}, ActionDeleteKeystore: {administrators, ScopeVault},
@@ -219,8 +274,11 @@ func (s Scope) satisfiedBy(g fsm.Grant) bool {
 	if g.Vault != (fsm.ID{}) {
 		return s == ScopeVault
 	}
+	if g.Token != (fsm.ID{}) {
+		return s == ScopeToken
+	}
 	switch s {
-	case ScopeInstance, ScopeVault:
+	case ScopeInstance, ScopeVault, ScopeToken:
 		return g.Key == (fsm.ID{}) && g.KeyRing == ""
 	case ScopeKeyRing:
 		return g.Key == (fsm.ID{})
@@ -249,6 +307,11 @@ func coversKeyRing(name string) func(fsm.Grant) bool {
 // coversVault returns a function that reports whether a role is for this vault, or for the instance.
 func coversVault(vault fsm.ID) func(fsm.Grant) bool {
 	return func(g fsm.Grant) bool { return ScopeVault.satisfiedBy(g) && (g.Vault == fsm.ID{} || g.Vault == vault) }
+}
+
+// coversToken returns a function that reports whether a role is for this PKCS #11 token, or for the instance.
+func coversToken(token fsm.ID) func(fsm.Grant) bool {
+	return func(g fsm.Grant) bool { return ScopeToken.satisfiedBy(g) && (g.Token == fsm.ID{} || g.Token == token) }
 }
 
 // isAllowed reports whether the caller has a role that has not expired, allows the action, and for which covers returns true.
@@ -300,6 +363,8 @@ func FormatGrants(grants []fsm.Grant) string {
 			words[i] += " of key ring " + g.KeyRing
 		} else if g.Vault != (fsm.ID{}) {
 			words[i] += " of vault " + FormatID(g.Vault)
+		} else if g.Token != (fsm.ID{}) {
+			words[i] += " of PKCS #11 token " + FormatID(g.Token)
 		}
 		if g.Expires != 0 {
 			words[i] += " until " + g.Expires.Time().UTC().Format(time.RFC3339)

@@ -135,8 +135,8 @@ func TestRoles(t *testing.T) {
 				c.advance(2 * time.Minute)
 			}
 			for _, action := range kms.Actions() {
-				if action.Scope() == kms.ScopeVault || action == kms.ActionCreateVault {
-					continue // see TestRoles of package orchestrator
+				if action.Scope() == kms.ScopeVault || action == kms.ActionCreateVault || action.Scope() == kms.ScopeToken || action == kms.ActionCreateToken {
+					continue // see the tests of packages orchestrator and api/grep11
 				}
 				call, known := calls[action]
 				if !known {

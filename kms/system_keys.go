@@ -121,16 +121,20 @@ func (c *call) createSystemKey(k systemKey, lost fsm.Key) error {
 	return err
 }
 
-// newSystemKey lets the crypto unit make a system internal key that belongs to something else, and returns the command that creates it. spec needs no header.
-func (c *call) newSystemKey(id fsm.ID, name string, use cryptounit.Use, spec cryptounit.KeySpec, by fsm.Change) (*fsm.CreateKey, error) {
+// newOwnedKey lets the crypto unit make a key that belongs to something else, and returns the command that creates it. That is an EP11 key for the use
+// cryptounit.UseEP11, and otherwise a system internal key. spec needs no header.
+func (c *call) newOwnedKey(id fsm.ID, name string, use cryptounit.Use, spec cryptounit.KeySpec, by fsm.Change) (*fsm.CreateKey, error) {
 	spec.Header = c.newBlobHeader(id, 1, use)
 	spec.Header.Class, spec.Header.Owner = fsm.ClassSystem, ownerSystem
+	if use == cryptounit.UseEP11 {
+		spec.Header.Class, spec.Header.Owner = fsm.ClassEP11, "pkcs11"
+	}
 	state, blobs, err := c.makeKeys([]cryptounit.KeySpec{spec})
 	if err != nil {
 		return nil, err
 	}
 	return &fsm.CreateKey{
-		Key: id, Class: fsm.ClassSystem, Metadata: fsm.KeyMetadata{Name: name}, State: fsm.KeyActive,
+		Key: id, Class: spec.Header.Class, Metadata: fsm.KeyMetadata{Name: name}, State: fsm.KeyActive,
 		Material: newMaterial(spec.Header, state, blobs[0]), By: by.By, At: by.At,
 	}, nil
 }

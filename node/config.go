@@ -17,6 +17,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"tumbler/api/client"
 	"tumbler/api/web"
 	"tumbler/durable"
 
@@ -81,6 +82,8 @@ type Listen struct {
 	API int `yaml:"api"`
 	// Cluster is the TCP port for other nodes, mutual TLS 1.3. Default: API default + 1.
 	Cluster int `yaml:"cluster"`
+	// GREP11 is the TCP port of GREP11 and of the PKCS #11 module: gRPC with TLS 1.3. Default: API + 2.
+	GREP11 int `yaml:"grep11"`
 	// Health is the TCP port of /healthz, /readyz and /metrics. Default: API default + 3.
 	Health int `yaml:"health"`
 	// HealthHost is the address of that port. It has TLS 1.3 without client certificates, and on loopback also plain HTTP. Default 127.0.0.1.
@@ -366,6 +369,7 @@ func (c Config) withDefaults() Config {
 	if c.Number > 0 && c.Number <= MaxNumber {
 		setDefault(&c.Listen.API, DefaultPort(c.Number))
 		setDefault(&c.Listen.Cluster, DefaultPort(c.Number)+1)
+		setDefault(&c.Listen.GREP11, c.Listen.API+client.GREP11PortOffset)
 		setDefault(&c.Listen.Health, DefaultPort(c.Number)+3)
 	}
 	if c.OIDC != nil {

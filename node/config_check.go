@@ -126,7 +126,7 @@ func (v *validation) checkListen(l Listen) {
 	for _, p := range []struct {
 		key  string
 		port int
-	}{{"listen.api", l.API}, {"listen.cluster", l.Cluster}, {"listen.health", l.Health}} {
+	}{{"listen.api", l.API}, {"listen.cluster", l.Cluster}, {"listen.grep11", l.GREP11}, {"listen.health", l.Health}} {
 		switch {
 		case p.port == 0: // the unit's number is invalid, and there is already a problem about that
 		case p.port < 1 || p.port > 65535:

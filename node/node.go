@@ -37,6 +37,7 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
+	"tumbler/ep11"
 	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -64,6 +65,7 @@ type Node struct {
 	replica       *replica
 	kms           *kms.Service
 	orchestrator  *orchestrator.Service
+	ep11          *ep11.Service
 	submitter     *reconcile.StatementSubmitter
 	lastKeyGuard  *lastKeyGuard
 	disk          *diskMonitor
@@ -168,6 +170,7 @@ func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err er
 		PolicyMonth: config.Keys.PolicyMonth, PrivateNetworks: config.Keys.privateNetworks(),
 	})
 	if err == nil {
+		n.ep11 = ep11.New(n.kms)
 		n.orchestrator, err = n.newOrchestrator()
 	}
 	if err != nil {
@@ -292,9 +295,11 @@ func (n *Node) serve(ctx context.Context) error {
 	}
 	stop()
 	n.reportStopToSystemd(err)
-	for _, s := range servers {
-		s.close(shutdownTimeout)
+	var closing sync.WaitGroup
+	for _, closeServer := range servers {
+		closing.Go(func() { closeServer(shutdownTimeout) })
 	}
+	closing.Wait()
 	n.work.Wait()
 	return errors.Join(err, n.closeAfter(err))
 }

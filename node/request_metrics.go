@@ -78,9 +78,14 @@ func (m *requestMetrics) measure(api string, next http.Handler) http.Handler {
 		if status >= http.StatusInternalServerError && r.Context().Err() != nil {
 			status = statusClientGone
 		}
-		m.counts.WithLabelValues(api, string(call), strconv.Itoa(status)).Inc()
-		m.durations.WithLabelValues(api, string(call)).Observe(time.Since(start).Seconds())
+		m.record(api, string(call), status, time.Since(start))
 	})
+}
+
+// record counts an answered request.
+func (m *requestMetrics) record(api, call string, status int, took time.Duration) {
+	m.counts.WithLabelValues(api, call, strconv.Itoa(status)).Inc()
+	m.durations.WithLabelValues(api, call).Observe(took.Seconds())
 }
 
 // statusRecorder remembers the status of an answer.

@@ -18,6 +18,7 @@ import (
 
 	"tumbler/api/admin"
 	"tumbler/api/client"
+	"tumbler/api/grep11"
 	"tumbler/api/rest"
 	"tumbler/api/web"
 	"tumbler/cluster"
@@ -26,8 +27,8 @@ import (
 	"tumbler/overload"
 )
 
-// openServers opens the API port and the health port.
-func (n *Node) openServers(tls *cluster.CertReloader) ([]*server, error) {
+// openServers opens the API port, the port of GREP11 and the health port. It returns the functions that close them, see server.close.
+func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout time.Duration), err error) {
 	api, endStreams, err := n.apiHandler()
 	if err != nil {
 		return nil, err
@@ -40,17 +41,47 @@ func (n *Node) openServers(tls *cluster.CertReloader) ([]*server, error) {
 	if err != nil {
 		return nil, err
 	}
-	healthServers, err := startHealthServers(n.config.Listen, health, tls, n.log.Named("health"))
+	grep11Port, err := listenTCP("listen.grep11", n.config.Listen.Host, n.config.Listen.GREP11)
 	if err != nil {
 		return nil, errors.Join(err, apiPort.Close())
 	}
+	healthServers, err := startHealthServers(n.config.Listen, health, tls, n.log.Named("health"))
+	if err != nil {
+		return nil, errors.Join(err, apiPort.Close(), grep11Port.Close())
+	}
 	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api, overload.ListenerConfig{TLS: tls.ServerConfig()}, n.log.Named("api"))
 	apiServer.http.RegisterOnShutdown(endStreams)
-	return append([]*server{apiServer}, healthServers...), nil
+	closers = append(closers, apiServer.close, n.startGREP11(tap.Listener("api", grep11Port), tls))
+	for _, s := range healthServers {
+		closers = append(closers, s.close)
+	}
+	return closers, nil
 }
 
-// apiConnectionLimits returns the limits of the API port. A connection takes up to 150 KiB of memory. More than half of the file descriptors stay free for the
-// rest of the node.
+// startGREP11 serves GREP11 and the PKCS #11 module, and returns the function that closes the port.
+func (n *Node) startGREP11(port net.Listener, tls *cluster.CertReloader) func(timeout time.Duration) {
+	log := n.log.Named("grep11")
+	s := grep11.New(grep11.Config{
+		KMS: n.kms, EP11: n.ep11, Audit: n.audit, Requests: n.requests, Instance: n.config.Instance, Logger: log, RejectReason: n.notServing,
+		OnCall: func(action kms.Action, status int, took time.Duration) {
+			n.requestMetrics.record("grep11", string(action), status, took)
+		},
+	})
+	limited := overload.NewListener(port, overload.ListenerConfig{
+		Connections: overload.NewConnections("grep11", grep11ConnectionLimits), TLS: tls.ServerConfig(), Timeout: handshakeTimeout,
+		OnError: func(from net.Addr, err error) { log.Debug("cannot accept a connection", "from", from, "error", err) },
+	})
+	go func() { _ = s.Serve(limited) }() // the listener fails only when it is closed
+	return s.Close
+}
+
+// grep11ConnectionLimits returns the limits of the port of GREP11. Each process of an application has one connection.
+func grep11ConnectionLimits() overload.Limits {
+	return overload.Limits{Accepted: 1024, Handshaking: 128, Anonymous: 256, Authenticated: 2048, PerCaller: 1024}.WithinDescriptors(10)
+}
+
+// apiConnectionLimits returns the limits of the API port. A connection takes up to 150 KiB of memory. Most file descriptors stay free for the rest of
+// the node.
 func apiConnectionLimits() overload.Limits {
 	return overload.Limits{Accepted: 4096, Handshaking: 256, Anonymous: 512, Authenticated: 2048, PerCaller: 1024}.WithinDescriptors(40)
 }
@@ -60,12 +91,12 @@ func apiConnectionLimits() overload.Limits {
 func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error) {
 	administration := admin.New(n.newAdminBackend())
 	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
-		Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview})
+		EP11: n.ep11, Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
 	}
-	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, Cluster: administration, Audit: n.audit, Instance: n.config.Instance,
-		Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing})
+	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, EP11: n.ep11, Cluster: administration, Audit: n.audit,
+		Instance: n.config.Instance, Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the web pages: %w", err)
 	}

@@ -184,7 +184,10 @@ type changes struct {
 // commit proposes the changes.
 func (c *call) commit(ch changes) error {
 	by := c.change()
-	command := &fsm.ChangeVaults{KEK: ch.kek, By: by.By, At: by.At}
+	command := &fsm.ChangeVaults{By: by.By, At: by.At}
+	if ch.kek != nil {
+		command.Keys = []*fsm.CreateKey{ch.kek}
+	}
 	for _, r := range ch.put {
 		encoded, err := encode(r)
 		if err != nil {

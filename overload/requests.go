@@ -70,14 +70,25 @@ func ConnContext(ctx context.Context, conn net.Conn) context.Context {
 // Otherwise it is one of the few unauthenticated requests that a connection may have. The only error is ErrBusy. After an error the call
 // has ended.
 func (r *RequestLimiter) Begin(w http.ResponseWriter, request *http.Request) (*Call, error) {
-	c := &Call{all: r}
-	if c.conn, _ = request.Context().Value(connKey{}).(*Conn); c.conn == nil {
+	conn, _ := request.Context().Value(connKey{}).(*Conn)
+	if conn != nil && conn.failures.Load() >= maxAnonymousFailures && request.ProtoMajor == 1 {
+		w.Header().Set("Connection", "close") // with HTTP/2 the server would still read further requests for a while
+	}
+	return r.begin(conn)
+}
+
+// BeginOn is like Begin, for a server that does not use package http. Listener.Accept has returned conn.
+func (r *RequestLimiter) BeginOn(conn net.Conn) (*Call, error) {
+	limited, _ := underTLS(conn).(*Conn)
+	return r.begin(limited)
+}
+
+func (r *RequestLimiter) begin(conn *Conn) (*Call, error) {
+	c := &Call{all: r, conn: conn}
+	if conn == nil {
 		return c, nil
 	}
 	c.conn.begin()
-	if c.conn.failures.Load() >= maxAnonymousFailures && request.ProtoMajor == 1 {
-		w.Header().Set("Connection", "close") // with HTTP/2 the server would still read further requests for a while
-	}
 	if owner := c.conn.CurrentCaller(); owner != "" {
 		return c, c.count(owner)
 	}
@@ -112,6 +123,9 @@ func (c *Call) Admit(ctx context.Context, caller string, cost Cost) error {
 	return nil
 }
 
+// Caller returns the caller for whom the request is counted, or "" if nobody has authenticated on its connection.
+func (c *Call) Caller() string { return c.caller }
+
 // AllowAnonymous says that this request needs no authentication, so that the connection is not closed after many of them. Call it only if the answer is cheap.
 func (c *Call) AllowAnonymous() { c.public = true }
 
@@ -145,11 +159,8 @@ func (c *Call) reject() error {
 
 // End releases everything that the call uses. It may be called more than once.
 func (c *Call) End() {
-	if c.body != 0 {
-		c.all.bodies.Release(c.caller, c.body)
-	}
+	c.EndBody()
 	c.EndHeavy()
-	c.body = 0
 	if c.anonymous && !c.public && c.conn.failures.Add(1) > 4*maxAnonymousFailures {
 		c.conn.evict()
 	}
@@ -157,6 +168,14 @@ func (c *Call) End() {
 	if c.conn != nil {
 		c.conn.end()
 		c.conn = nil
+	}
+}
+
+// EndBody releases Cost.Body before the end of the call. It is for a server that learns the size of a body only by reading it.
+func (c *Call) EndBody() {
+	if c.body != 0 {
+		c.all.bodies.Release(c.caller, c.body)
+		c.body = 0
 	}
 }
 

@@ -6,11 +6,14 @@ set -euo pipefail
 needed=(chromium:chromium curl:curl fish:fish gcc:gcc git:git ip:iproute2 iptables:iptables jq:jq make:make node:nodejs npm:npm prometheus:prometheus ps:procps softhsm2-util:softhsm2 spin:spin strace:strace tcc:tcc zsh:zsh)
 # For `make test-package`
 needed+=(crun:crun mmdebstrap:mmdebstrap podman:podman systemd-nspawn:systemd-container)
+# For `make pkcs11`
+needed+=(javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl p11tool:gnutls-bin pkcs11-tool:opensc ssh:openssh-client /usr/sbin/sshd:openssh-server)
 
 missing=()
 for pair in "${needed[@]}"; do
   command -v "${pair%%:*}" >/dev/null || missing+=("${pair##*:}")
 done
+openssl engine pkcs11 >/dev/null 2>&1 || missing+=(libengine-pkcs11-openssl)
 # The race detector needs the headers of the C library.
 if command -v gcc >/dev/null && ! echo 'int main(void) { return 0; }' | gcc -include stdlib.h -x c -o /dev/null - 2>/dev/null; then
   missing+=(libc6-dev)
@@ -23,8 +26,16 @@ if [ ${#missing[@]} -gt 0 ]; then
     exit 1
   fi
   export DEBIAN_FRONTEND=noninteractive
-  # The package would start a Prometheus server, now and at each boot. The tests need only the programs, so mask its unit.
-  case " ${missing[*]} " in *' prometheus '*) mkdir -p /etc/systemd/system && ln -sf /dev/null /etc/systemd/system/prometheus.service ;; esac
+  # These packages would start servers, now and at each boot. The tests need only the programs, so mask their units.
+  for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket; do
+    case " ${missing[*]} " in *" ${pair%%:*} "*) mkdir -p /etc/systemd/system && ln -sf /dev/null "/etc/systemd/system/${pair##*:}" ;; esac
+  done
+  # Without systemd, only this file keeps a package from starting its server.
+  if ! [ -e /usr/sbin/policy-rc.d ]; then
+    trap 'rm -f /usr/sbin/policy-rc.d' EXIT
+    printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
+    chmod +x /usr/sbin/policy-rc.d
+  fi
   apt-get update -qq
   apt-get install -y -qq --no-install-recommends "${missing[@]}"
 fi

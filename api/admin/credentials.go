@@ -163,6 +163,9 @@ func apiKeyOf(record fsm.APIKeyRecord) client.APIKey {
 		if g.Vault != (fsm.ID{}) {
 			shown.Vault = uuidText(g.Vault)
 		}
+		if g.Token != (fsm.ID{}) {
+			shown.Token = uuidText(g.Token)
+		}
 		if g.Key != (fsm.ID{}) {
 			shown.Key = uuidText(g.Key)
 		}

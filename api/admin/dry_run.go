@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"tumbler/api/client"
+	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
 
@@ -29,6 +30,15 @@ func (s *Server) dryRun(ctx context.Context, _ request, _ client.EmptyRequest) (
 		out.Problems = []client.Error{}
 	}
 	out.Ready = len(out.Undecryptable) == 0 && len(out.Problems) == 0
+	if err := s.viewLocal(func(v *fsm.View) error {
+		for i, blob := range out.Undecryptable {
+			id, _ := order.ParseID(blob.Key) // no record has the id 0
+			out.Undecryptable[i].Purpose = purposeOf(v, id)
+		}
+		return nil
+	}); err != nil {
+		return client.DryRun{}, err
+	}
 	out.Estimate, err = s.estimate(ctx, out)
 	return out, err
 }

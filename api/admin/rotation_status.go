@@ -322,9 +322,21 @@ func (s *Server) suspectBlobs(v *fsm.View, r fsm.Rotation, statements []*order.S
 		}
 		if id, err := order.ParseID(one.Key); err == nil {
 			key, _ := v.Key(id) // a key that was purged has no name
-			one.KeyName = key.Metadata.Name
+			one.KeyName, one.Purpose = key.Metadata.Name, purposeOf(v, id)
 		}
 		out = append(out, one)
 	}
 	return out
+}
+
+// purposeOf says what a key of GREP11 or PKCS #11 is for. It returns "" for all other keys.
+func purposeOf(v *fsm.View, key fsm.ID) string {
+	record, _ := v.VaultRecord(key) // most keys have no such record
+	if record.Kind == fsm.KindSubkey {
+		return "the key that decrypts the GREP11 blobs which programs got under the master key " + record.Name
+	}
+	if token, err := v.VaultRecord(record.Vault); err == nil && record.Kind == fsm.KindObject {
+		return fmt.Sprintf("an object of the PKCS #11 token %q", token.Name)
+	}
+	return ""
 }

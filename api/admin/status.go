@@ -103,7 +103,7 @@ func fillClusterStatus(out *client.ClusterStatus, c fsm.Cluster) {
 }
 
 func allOperations() []string {
-	return []string{"create", "import", "rotate", "delete", "wrap", "unwrap", "list", "metadata"}
+	return []string{"create", "import", "rotate", "delete", "wrap", "unwrap", "list", "metadata", "grep11", "pkcs11"}
 }
 
 // nodeService returns which operations on keys the answering node rejects now, and why. A node that is not up to date may have missed the first master key.
@@ -121,9 +121,9 @@ func nodeService(out client.Status, v *fsm.View) client.ServiceStatus {
 func serviceStatus(v *fsm.View) client.ServiceStatus {
 	switch noKey := NoMasterKeyReason(v); {
 	case noKey != "":
-		return client.ServiceStatus{BlockedOperations: []string{"create", "import", "rotate", "wrap", "unwrap"}, Reason: noKey}
+		return client.ServiceStatus{BlockedOperations: []string{"create", "import", "rotate", "wrap", "unwrap", "grep11", "pkcs11"}, Reason: noKey}
 	case v.ServiceState().MasterKeyRotationInProgress:
-		return client.ServiceStatus{BlockedOperations: []string{"create", "import", "rotate"},
+		return client.ServiceStatus{BlockedOperations: []string{"create", "import", "rotate", "grep11", "pkcs11"},
 			Reason: "a master key rotation with the policy restricted is in progress"}
 	}
 	return client.ServiceStatus{BlockedOperations: []string{}}

@@ -370,7 +370,7 @@ func TestStatus(t *testing.T) {
 	}
 	w.Submit(order.Rotate, func(o *order.Order) { o.Policy = order.Restricted })
 	w.AdvanceTo(fsm.StateRewrapping)
-	if got, err = w.client.Status(t.Context()); err != nil || strings.Join(got.Service.BlockedOperations, " ") != "create import rotate" {
+	if got, err = w.client.Status(t.Context()); err != nil || strings.Join(got.Service.BlockedOperations, " ") != "create import rotate grep11 pkcs11" {
 		t.Errorf("during a restricted rotation: %+v, %v", got, err)
 	}
 	w.memberList[0].Leader, w.memberList[1].NotReady, w.memberList[4].Alive = false, "the node is catching up with its cluster", false

@@ -20,20 +20,28 @@ const (
 	RoleVaultAdministrator = "VaultAdministrator" // changes the vault, its keystores and its templates
 	RoleKeyCreator         = "KeyCreator"         // creates, changes, rotates and deletes managed keys
 	RoleKeyDeployer        = "KeyDeployer"        // activates, deactivates, destroys and syncs managed keys
+
+	// The next roles are for a PKCS #11 token, or for all tokens. A Writer may do what the first may, and a Manager what both may.
+	RoleKeyOperator      = "KeyOperator"      // calls GREP11, and uses a token without logging in or as its user
+	RoleKeystoreOperator = "KeystoreOperator" // creates, unlocks and deletes a token, and logs in as its security officer
 )
 
 // Roles returns all roles.
 func Roles() []string {
-	return []string{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer}
+	return []string{
+		RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer,
+		RoleKeyOperator, RoleKeystoreOperator,
+	}
 }
 
 // Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set,
-// and otherwise for the whole instance.
+// for one PKCS #11 token if Token is set, and otherwise for the whole instance.
 type Grant struct {
 	Role    string    `json:"role"`
 	KeyRing string    `json:"key_ring,omitempty"`
 	Key     string    `json:"key,omitempty"`    // id of the key; in a request also an alias
 	Vault   string    `json:"vault,omitempty"`  // id of a vault
+	Token   string    `json:"token,omitempty"`  // id of a PKCS #11 token; in a request also its label
 	Expires time.Time `json:"expires,omitzero"` // when the role ends; zero: never
 }
 
@@ -46,6 +54,8 @@ func (g Grant) String() string {
 		text += " of key ring " + g.KeyRing
 	} else if g.Vault != "" {
 		text += " of vault " + g.Vault
+	} else if g.Token != "" {
+		text += " of token " + g.Token
 	}
 	if !g.Expires.IsZero() {
 		text += " until " + g.Expires.UTC().Format(time.RFC3339)

@@ -26,6 +26,9 @@ import (
 // AdminPrefix is the path of the administration interface on a node's API port.
 const AdminPrefix = "/admin/v1"
 
+// GREP11PortOffset is the distance from a node's API port to its port of GREP11, unless its configuration names another one.
+const GREP11PortOffset = 2
+
 // Client calls the administration interface. It is safe for concurrent use.
 type Client struct {
 	transport *transport

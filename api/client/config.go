@@ -43,6 +43,15 @@ type ConfigError struct {
 func (e *ConfigError) Error() string { return fmt.Sprintf("%s: %v", e.Field, e.Err) }
 func (e *ConfigError) Unwrap() error { return e.Err }
 
+// Check returns the addresses as host:port, or the error with which a client would reject them or the certificates.
+func (c Config) Check() ([]string, error) {
+	addresses, err := c.hostPorts()
+	if err == nil {
+		_, err = c.tlsConfig()
+	}
+	return addresses, err
+}
+
 // hostPorts returns the addresses as host:port.
 func (c Config) hostPorts() ([]string, error) {
 	if len(c.Addresses) == 0 {

@@ -19,6 +19,9 @@ type OrderContext struct {
 	Units          []OrderUnit `json:"units"`                     // all units that have registered and were not unenrolled, by number
 	Administrators []byte      `json:"administrators,omitempty"`  // order.Administrators, DER; empty before the first order
 
+	HeldBlobs    bool `json:"held_blobs,omitempty"`    // programs may hold blobs of GREP11 or session objects of PKCS #11, which the cluster cannot rewrap
+	PKCS11Tokens int  `json:"pkcs11_tokens,omitempty"` // how many tokens there are
+
 	Open *OpenOrder `json:"open,omitempty"` // nil if no order is open. Otherwise the cluster accepts only a `cancel` or `quarantine` order
 	Now  time.Time  `json:"now"`            // the cluster's time, from which the workstation computes when the order expires
 }

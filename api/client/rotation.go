@@ -155,9 +155,10 @@ type SuspectBlob struct {
 	Number  uint64   `json:"number"`
 	Key     string   `json:"key,omitempty"` // id of its key, if the blob still shows it
 	KeyName string   `json:"key_name,omitempty"`
-	Class   string   `json:"class,omitempty"`  // system internal | KMS | EP11
-	SHA256  string   `json:"sha256,omitempty"` // SHA-256 of the blob, in hex
-	Units   []uint32 `json:"units"`            // the units that could not decrypt it
+	Purpose string   `json:"purpose,omitempty"` // text for the user, if the key belongs to GREP11 or PKCS #11
+	Class   string   `json:"class,omitempty"`   // system internal | KMS | EP11
+	SHA256  string   `json:"sha256,omitempty"`  // SHA-256 of the blob, in hex
+	Units   []uint32 `json:"units"`             // the units that could not decrypt it
 }
 
 // StateTime says when the rotation entered a state.

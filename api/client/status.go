@@ -72,7 +72,7 @@ type ClusterStatus struct {
 
 // ServiceStatus says which operations on keys the cluster rejects now, and why.
 type ServiceStatus struct {
-	BlockedOperations []string `json:"blocked_operations"` // create, import, wrap…
+	BlockedOperations []string `json:"blocked_operations"` // create, import, wrap…; grep11 and pkcs11 stand for all their uses of keys
 	Reason            string   `json:"reason,omitempty"`
 }
 

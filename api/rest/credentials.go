@@ -96,13 +96,14 @@ type createAPIKeyRequest struct {
 	Grants []grant `json:"grants"`
 }
 
-// grant is the JSON form of kms.Grant. A key ring, key or end that is given must not be empty: a script with an empty variable must not create a role for more
+// grant is the JSON form of kms.Grant. A resource or end that is given must not be empty: a script with an empty variable must not create a role for more
 // than intended.
 type grant struct {
 	Role    string                            `json:"role"`
 	KeyRing strictjson.Limit[string]          `json:"key_ring"`
 	Key     strictjson.Limit[string]          `json:"key"`   // id or alias
 	Vault   strictjson.Limit[string]          `json:"vault"` // id
+	Token   strictjson.Limit[string]          `json:"token"` // id or label of a PKCS #11 token
 	Expires strictjson.Limit[strictjson.Time] `json:"expires"`
 }
 
@@ -115,7 +116,9 @@ type createAPIKeyResponse struct {
 func (s *Server) createAPIKey(ctx context.Context, r request, in createAPIKeyRequest) (response, error) {
 	grants := make([]kms.Grant, len(in.Grants))
 	for i, g := range in.Grants {
-		grants[i] = kms.Grant{Role: kms.Role(g.Role), KeyRing: g.KeyRing.Value, Key: g.Key.Value, Vault: g.Vault.Value, Expires: g.Expires.Value.Time}
+		grants[i] = kms.Grant{
+			Role: kms.Role(g.Role), KeyRing: g.KeyRing.Value, Key: g.Key.Value, Vault: g.Vault.Value, Token: g.Token.Value, Expires: g.Expires.Value.Time,
+		}
 	}
 	record, secret, err := s.kms.CreateAPIKey(ctx, r.caller, in.Name, grants)
 	if err != nil {

@@ -30,8 +30,8 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 		for scope, grant := range map[kms.Scope]fsm.Grant{
 			kms.ScopeInstance: {Role: string(role)}, kms.ScopeKeyRing: {Role: string(role), KeyRing: "default"}, kms.ScopeKey: {Role: string(role), Key: id},
 		} {
-			if scope != kms.ScopeInstance && role.Allows(kms.ActionApprove) && role != kms.RoleManager {
-				continue // a role for vaults cannot be for a key or a key ring
+			if scope != kms.ScopeInstance && !role.Allows(kms.ActionList) && role != kms.RoleKeyPurge {
+				continue // a role for vaults or tokens cannot be for a key or a key ring
 			}
 			_, secret := s.cluster.NewAPIKey(grant)
 			token := s.tokenFor(secret)

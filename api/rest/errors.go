@@ -8,6 +8,7 @@ import (
 	"net/http"
 
 	"tumbler/audit"
+	"tumbler/ep11"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/overload"
@@ -83,6 +84,11 @@ var errorTable = []struct {
 	{orchestrator.ErrETagMismatch, http.StatusPreconditionFailed, "read it again, and repeat the change if it is still needed"},
 	{orchestrator.ErrConnection, http.StatusUnprocessableEntity, "nothing was stored; correct that, and try again"},
 	{orchestrator.ErrNeedsApproval, http.StatusConflict, "another user with the same role must approve it"},
+
+	{ep11.ErrTokenNotFound, http.StatusNotFound, ""},
+	{ep11.ErrLabelTaken, http.StatusConflict, ""},
+	{ep11.ErrTokenNotEmpty, http.StatusConflict, "destroy its objects, or delete it with force"},
+	{ep11.ErrTooManyTokens, http.StatusConflict, "delete one first"},
 
 	{kms.ErrRecoveryUnit, http.StatusForbidden, "use an operational node"},
 	{kms.ErrRemovedUnit, http.StatusServiceUnavailable, "use another node"}, // the node of a removed unit stops soon

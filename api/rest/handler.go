@@ -134,6 +134,7 @@ func handle[In any](
 var heavyActions = map[kms.Action]int64{
 	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
 	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionListVaults: 1,
+	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1,
 }
 
 // admit authorizes a request before its body is read, and counts the request for the limits of its caller. It returns the id of the caller's API key.

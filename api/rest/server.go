@@ -22,6 +22,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/audit"
+	"tumbler/ep11"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/overload"
@@ -36,6 +37,7 @@ type Config struct {
 	Timeout  time.Duration            // time limit for a request; 0: 20 s, since IBM's client waits only 30 s for an answer
 	Logger   hclog.Logger             // gets lines about requests that this node or the cluster could not serve, at a limited rate; nil: none
 
+	EP11         *ep11.Service         // serves the PKCS #11 tokens; nil: a new one
 	Orchestrator *orchestrator.Service // serves /api/v4; nil: there are no such paths
 	Instance     string                // id of the instance, which requests to /api/v4 do not name
 	// Overview returns what this node knows about the cluster, for /api/v4/master_key_rotation and /api/v4/notifications; nil: there are no such paths.
@@ -48,6 +50,7 @@ type Config struct {
 // Server is the http.Handler of the key interface.
 type Server struct {
 	kms           *kms.Service
+	ep11          *ep11.Service
 	orchestrator  *orchestrator.Service
 	instance      string
 	overview      func(context.Context) (client.Overview, error)
@@ -78,6 +81,9 @@ func New(c Config) (*Server, error) {
 	if c.Requests == nil {
 		c.Requests = overload.NewRequestLimiter()
 	}
+	if c.EP11 == nil {
+		c.EP11 = ep11.New(c.Service)
+	}
 	if c.Logger == nil {
 		c.Logger = hclog.NewNullLogger()
 	}
@@ -86,7 +92,7 @@ func New(c Config) (*Server, error) {
 	}
 	s := &Server{
 		kms: c.Service, audit: c.Audit, requests: c.Requests, maxBody: c.MaxBody, timeout: c.Timeout, log: c.Logger, rejectReason: c.RejectReason,
-		orchestrator: c.Orchestrator, instance: c.Instance, overview: c.Overview,
+		ep11: c.EP11, orchestrator: c.Orchestrator, instance: c.Instance, overview: c.Overview,
 		mux: http.NewServeMux(), encodingSlots: make(chan struct{}, overload.Processors()), authenticatedLogLimit: overload.LogLimiter{Burst: 100},
 	}
 	s.registerEndpoints()
@@ -202,7 +208,7 @@ func newEndpoint[In any](
 	return endpoint{Route: Route{method, path, action, bodyActions[action]}, handler: handle(s, action, rule, do, parameters)}
 }
 
-// endpoints returns all endpoints except those for tokens.
+// endpoints returns all endpoints except those for bearer tokens.
 func (s *Server) endpoints() []endpoint {
 	return append([]endpoint{
 		newEndpoint(s, "GET", "keys", kms.ActionList, noBody, s.listKeys, listParameters...),
@@ -246,6 +252,12 @@ func (s *Server) endpoints() []endpoint {
 		newEndpoint(s, "PUT", "instance/policies", kms.ActionSetInstancePolicies, requiredBody, s.setInstancePolicies, "policy"),
 		newEndpoint(s, "GET", "instance/allowed_ip_port", kms.ActionGetInstancePolicies, noBody, s.getAllowedIPPort),
 		newEndpoint(s, "GET", "/v2/resource_instances/{instance}", kms.ActionGetInstance, noBody, s.getInstance),
+
+		newEndpoint(s, "GET", "pkcs11/tokens", kms.ActionListTokens, noBody, s.listTokens),
+		newEndpoint(s, "POST", "pkcs11/tokens", kms.ActionCreateToken, requiredBody, s.createToken),
+		newEndpoint(s, "GET", "pkcs11/tokens/{token}", kms.ActionListObjects, noBody, s.showToken, "limit", "after"),
+		newEndpoint(s, "POST", "pkcs11/tokens/{token}/unlock", kms.ActionUnlockToken, optionalOrNullBody, s.unlockToken),
+		newEndpoint(s, "DELETE", "pkcs11/tokens/{token}", kms.ActionDeleteToken, noBody, s.deleteToken, "force"),
 
 		newEndpoint(s, "POST", "apikeys", kms.ActionCreateAPIKey, requiredBody, s.createAPIKey),
 		newEndpoint(s, "DELETE", "apikeys/{id}", kms.ActionDeleteAPIKey, noBody, s.deleteAPIKey),

@@ -197,11 +197,12 @@ func (s *Server) newFormPage(r *request, section, title string) (*formPage, erro
 	o, err := s.Cluster.Overview(r.Context())
 	seesCluster := s.missingRole(r, kms.ActionClusterRead, "") == ""
 	if !seesCluster {
-		o.Keys = 0
+		o.Keys, o.Cluster.Blobs.EP11 = 0, 0
 	}
 	p := &formPage{Page: theme.Page{Title: title}, Side: newSide(section, o), s: s, r: r, overview: o}
 	p.Side.OnlyKeys = !seesCluster
 	p.Side.NoKeys, p.Side.NoVaults = s.missingRole(r, kms.ActionList, "") != "", s.missingRole(r, kms.ActionListVaults, "") != ""
+	p.Side.NoTokens = s.missingRole(r, kms.ActionListTokens, "") != ""
 	return p, err
 }
 

@@ -17,16 +17,17 @@ import (
 
 // side is the side bar.
 type side struct {
-	Section          string // such as overview or keys
-	HasMasterKey     bool   // then whoever sees a page has signed in
-	Keys             uint64 // 0: there are none, or the caller may not know
-	Node             client.NodeStatus
-	OnlyKeys         bool // the caller may not see the cluster
-	NoKeys, NoVaults bool // the caller has no role for any of them
+	Section                    string // such as overview or keys
+	HasMasterKey               bool   // then whoever sees a page has signed in
+	Keys                       uint64 // 0: there are none, or the caller may not know
+	EP11Keys                   uint64 // the keys in PKCS #11 tokens; 0 as for Keys
+	Node                       client.NodeStatus
+	OnlyKeys                   bool // the caller may not see the cluster
+	NoKeys, NoVaults, NoTokens bool // the caller has no role for any of them
 }
 
 func newSide(section string, o client.Overview) side {
-	return side{Section: section, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, Node: o.Node}
+	return side{Section: section, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, EP11Keys: o.Cluster.Blobs.EP11, Node: o.Node}
 }
 
 // heading is the headline of a page, with what can be done.
@@ -388,7 +389,7 @@ func serviceText(o client.Overview, r client.RotationStatus) string {
 	if left := theme.TimeLeft(r); left > 0 && !r.Hold {
 		when = "in about " + theme.Estimate(left)
 	}
-	return "Applications can read, wrap and unwrap as always. They can create and rotate keys again " + when + "."
+	return "Applications can read, wrap and unwrap as always. They can create and rotate keys again " + when + ". GREP11 and PKCS #11 wait until then."
 }
 
 func describeBlocked(o client.Overview, r client.RotationStatus) (heading, *theme.Commands) {
@@ -399,7 +400,7 @@ func describeBlocked(o client.Overview, r client.RotationStatus) (heading, *them
 	}
 	out := heading{Headline: "The rotation is blocked: " + theme.Words(n, "key") + " cannot be decrypted", Text: "The current master key stays in use, and every other key works."}
 	if slices.Contains(o.Service.BlockedOperations, "create") {
-		out.Text += " Applications cannot create or rotate keys until you decide."
+		out.Text += " Applications cannot create or rotate keys, or use GREP11 and PKCS #11, until you decide."
 	}
 	commands := &theme.Commands{Where: "Run one of these on an administrator’s workstation", Items: []theme.Command{
 		{Heading: "Continue without " + these, Text: "Tumbler puts the key material in quarantine, and deletes nothing. Whoever imported it can import it again. " + signers(o) + ".",

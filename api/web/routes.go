@@ -22,6 +22,7 @@ const (
 	templatePath      = homePath + "templates/{id}"
 	managedKeyPath    = homePath + "managed-keys/{id}"
 	approvalPath      = homePath + "approvals/{id}"
+	tokensPath        = homePath + "pkcs11"
 	signInPath        = homePath + "signin"
 	signOutPath       = homePath + "signout"
 )
@@ -93,6 +94,9 @@ func (s *Server) pages() []page {
 		post(instancePath+"/policies/metrics", kms.ActionSetInstancePolicies, 0, "metrics", s.setPolicy(metricsPolicy)),
 		post(instancePath+"/import-token", kms.ActionCreateImportToken, 0, "create-token", s.createImportToken),
 		post(instancePath+"/import-token/retrieve", kms.ActionGetImportToken, 0, "retrieve-token", s.retrieveImportToken),
+
+		get(tokensPath, kms.ActionListTokens, 1, s.showTokens),
+		get(tokensPath+"/{token}", kms.ActionListObjects, 1, s.showToken),
 
 		get(vaultsPath, kms.ActionListVaults, 1, s.showVaults),
 		change(vaultsPath, kms.ActionCreateVault, "create-vault", readNames),

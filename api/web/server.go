@@ -1,5 +1,5 @@
 // Package web serves the pages that people see in a browser, below /ui/. It is an adapter like api/rest: it asks package kms for keys, package orchestrator
-// for vaults, and api/admin for the cluster, and makes HTML of the answers. Package theme has the look.
+// for vaults, package ep11 for PKCS #11 tokens, and api/admin for the cluster, and makes HTML of the answers. Package theme has the look.
 //
 // It promises:
 //   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms decides that for every request.
@@ -32,6 +32,7 @@ import (
 	"tumbler/api/rest"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
+	"tumbler/ep11"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/overload"
@@ -59,6 +60,7 @@ type Cluster interface {
 type Config struct {
 	Service      *kms.Service // its Auditor must be rest.Auditor
 	Orchestrator *orchestrator.Service
+	EP11         *ep11.Service // has the PKCS #11 tokens; nil: a new one
 	Cluster      Cluster
 	Audit        *audit.Log
 	Instance     string                   // id of the instance
@@ -101,6 +103,9 @@ func New(c Config) (*Server, error) {
 	}
 	if c.Requests == nil {
 		c.Requests = overload.NewRequestLimiter()
+	}
+	if c.EP11 == nil {
+		c.EP11 = ep11.New(c.Service)
 	}
 	if c.Now == nil {
 		c.Now = time.Now
@@ -317,13 +322,13 @@ func (s *Server) fail(w http.ResponseWriter, r *request, err error) {
 		s.askToSignIn(w, r)
 		return
 	}
-	if e.Code == kms.ErrForbidden.Code && r.URL.Path == homePath && s.Service.MayDo(r.Context(), r.caller, kms.ActionList, "") { // the roles are only for some keys
-		http.Redirect(w, r.Request, keysPath, http.StatusSeeOther)
-		return
-	}
-	if e.Code == kms.ErrForbidden.Code && r.URL.Path == homePath && s.Service.MayDo(r.Context(), r.caller, kms.ActionListVaults, "") { // or only for vaults
-		http.Redirect(w, r.Request, vaultsPath, http.StatusSeeOther)
-		return
+	if e.Code == kms.ErrForbidden.Code && r.URL.Path == homePath { // the roles may be only for some keys, for vaults, or for tokens
+		for _, other := range []Route{{Path: keysPath, Action: kms.ActionList}, {Path: vaultsPath, Action: kms.ActionListVaults}, {Path: tokensPath, Action: kms.ActionListTokens}} {
+			if s.Service.MayDo(r.Context(), r.caller, other.Action, "") {
+				http.Redirect(w, r.Request, other.Path, http.StatusSeeOther)
+				return
+			}
+		}
 	}
 	if r.URL.Path == keysPath && r.Header.Get("HX-Request") != "" { // otherwise the results of an earlier search would stay on the page
 		w.Header().Set("HX-Redirect", r.URL.RequestURI())

@@ -278,7 +278,7 @@ func TestRolesOfPages(t *testing.T) {
 		b.post("/ui/signin", "key", secret)
 		b.http.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 		for _, route := range web.Routes() {
-			path := strings.NewReplacer("{number}", "1", "{$}", "", "{key}", key, "{id}", key, "{order}", strings.Repeat("ab", 32)).Replace(route.Path)
+			path := strings.NewReplacer("{number}", "1", "{$}", "", "{key}", key, "{id}", key, "{token}", key, "{order}", strings.Repeat("ab", 32)).Replace(route.Path)
 			if strings.HasSuffix(path, "/events") {
 				continue // see TestLiveUpdates
 			}
@@ -288,7 +288,7 @@ func TestRolesOfPages(t *testing.T) {
 			} else {
 				p = b.post(path)
 			}
-			isRefused := p.status == http.StatusForbidden || path == "/ui/" && p.header.Get("Location") == "/ui/vaults"
+			isRefused := p.status == http.StatusForbidden || path == "/ui/" && slices.Contains([]string{"/ui/vaults", "/ui/pkcs11"}, p.header.Get("Location"))
 			if allowed := role.Allows(route.Action); allowed == isRefused {
 				t.Errorf("%s: %s %s is allowed: want %t, status %d", role, route.Method, path, allowed, p.status)
 			}

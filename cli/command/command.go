@@ -121,7 +121,8 @@ func (i *Invocation) UsageErrorf(format string, args ...any) error {
 	return &UsageError{Problem: fmt.Sprintf(format, args...), Command: CommandPath(i.Context)}
 }
 
-func (i *Invocation) clientConfig() client.Config {
+// ClientConfig returns the addresses and certificates that the flags or the environment name.
+func (i *Invocation) ClientConfig() client.Config {
 	return client.Config{
 		Addresses: i.CommaSeparated(flagAddress, EnvAddress),
 		CAFile:    i.String(flagCA, EnvCA),
@@ -148,7 +149,7 @@ func (i *Invocation) Connect() error {
 	if i.Admin != nil {
 		return nil
 	}
-	admin, err := client.New(i.clientConfig())
+	admin, err := client.New(i.ClientConfig())
 	if err != nil {
 		return err
 	}
@@ -160,7 +161,7 @@ func (i *Invocation) Connect() error {
 
 // warnAboutCertificate warns on standard error if the user's certificate expires soon. Standard output may be a key, or JSON.
 func (i *Invocation) warnAboutCertificate() {
-	if warning := i.clientConfig().CertificateWarning(); warning != "" {
+	if warning := i.ClientConfig().CertificateWarning(); warning != "" {
 		PrintWarning(i.Streams.Err, "%s", warning)
 	}
 }
@@ -175,7 +176,7 @@ func (i *Invocation) KMSClient(ctx context.Context) (*client.KMS, error) {
 		return nil, &client.ConfigError{Field: "API key", Err: errors.New("not given. A Manager creates API keys with `tumbler kms apikey create`; if every Manager's API key is lost, administrators run `tumbler tke apikey-add`")}
 	}
 	instance := i.String(flagInstance, EnvInstance)
-	config := i.clientConfig()
+	config := i.ClientConfig()
 	if instance == "" && config.CertFile != "" {
 		if err := i.Connect(); err != nil {
 			return nil, err

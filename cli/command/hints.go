@@ -45,6 +45,9 @@ var kmsHints = map[string]string{
 	"REGISTRATION_NOT_UNIQUE_ERR": "`tumbler kms registration replace KEY CRN` gives it other settings.",
 	"REGISTRATION_NOT_FOUND_ERR":  "`tumbler kms registration list KEY` lists the key's registrations.",
 
+	"PKCS11_TOKEN_NOT_FOUND_ERR": "`tumbler pkcs11 token list` lists the tokens that your roles cover.",
+	"PKCS11_TOKEN_NOT_EMPTY_ERR": "`tumbler pkcs11 token show LABEL` lists its objects. --force destroys them.",
+
 	"IN_USE_ERR":          "`tumbler key list`, `tumbler template list` and `tumbler keystore list` show\nwhat a vault has. `tumbler keystore delete` takes --mode.",
 	"INVALID_STATE_ERR":   "`tumbler key show KEY` and `tumbler template show TEMPLATE` show the state.",
 	"IF_MATCH_FAILED_ERR": "Nothing was changed. Look at it with `show`, and run the command again.",

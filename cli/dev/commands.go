@@ -356,6 +356,7 @@ type nodeInfo struct {
 	Number  uint32 `json:"number"`
 	Role    string `json:"role"`
 	Address string `json:"address"`
+	GREP11  string `json:"grep11"`
 	Health  string `json:"health"`
 	Process int    `json:"process,omitempty"`
 	State   string `json:"state"` // stopped, starting, healthy (it answers) or ready (it does its work)
@@ -364,7 +365,7 @@ type nodeInfo struct {
 func describe(c *devcluster.Cluster) clusterInfo {
 	info := clusterInfo{Directory: c.Dir, Env: c.EnvFile(), Instance: c.Instance, APIKey: c.APIKey, CA: c.ClientConfig().CAFile}
 	for _, n := range c.Nodes {
-		node := nodeInfo{Number: n.Number, Role: n.Role, Address: n.Address(), Health: n.HealthAddress(), Process: n.PID(), State: "stopped"}
+		node := nodeInfo{Number: n.Number, Role: n.Role, Address: n.Address(), GREP11: n.GREP11Address(), Health: n.HealthAddress(), Process: n.PID(), State: "stopped"}
 		switch {
 		case node.Process == 0:
 		case n.Healthy("/readyz"):
@@ -397,6 +398,7 @@ Everything is in %s. Its keys and passwords are unprotected: for development onl
 
 Web pages: %s
 API:       https://%s
+GREP11:    %s
 API key:   %s
 Instance:  %s
 CA:        %s
@@ -405,7 +407,8 @@ CA:        %s
 
 To try it, copy these lines to a shell:
 
-  . %s`, operational, recovery, info.Directory, info.WebPages, info.Nodes[0].Address, info.APIKey, info.Instance, info.CA, signInHelp("the API key", "this CA"), label.ShellQuote(info.Env))
+  . %s`, operational, recovery, info.Directory, info.WebPages, info.Nodes[0].Address, info.Nodes[0].GREP11, info.APIKey, info.Instance, info.CA,
+			signInHelp("the API key", "this CA"), label.ShellQuote(info.Env))
 		if c.Password == "" {
 			command.PrintLine(w, `  tumbler tke auto-init --signature-threshold 2 --revocation-threshold 2 --administrators 3 --name Alice --name Bob --name Carol
 

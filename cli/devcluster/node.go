@@ -22,7 +22,7 @@ type Node struct {
 	Number uint32 `json:"number"`
 	Role   string `json:"role"`
 	Host   string `json:"host"` // at which clients and other nodes reach the node
-	Port   int    `json:"port"` // port of the API. Other nodes use Port+1, health checks Port+3
+	Port   int    `json:"port"` // port of the API. Other nodes use Port+1, GREP11 Port+2, health checks Port+3
 
 	Dir     string          `json:"-"` // has the configuration, the data and the log of the node
 	Prepare func(*exec.Cmd) `json:"-"` // if it is not nil, it changes the command before each start of the node
@@ -39,6 +39,9 @@ func (n *Node) Address() string { return fmt.Sprintf("%s:%d", n.Host, n.Port) }
 
 // ClusterAddress returns host:port at which other nodes reach the node.
 func (n *Node) ClusterAddress() string { return fmt.Sprintf("%s:%d", n.Host, n.Port+1) }
+
+// GREP11Address returns host:port of GREP11.
+func (n *Node) GREP11Address() string { return fmt.Sprintf("%s:%d", n.Host, n.Port+2) }
 
 // HealthAddress returns host:port of the health checks. The node answers them only on its own machine.
 func (n *Node) HealthAddress() string { return fmt.Sprintf("127.0.0.1:%d", n.Port+3) }
@@ -206,7 +209,7 @@ func (n *Node) LogTail(lines int) string {
 
 // checkPorts returns an error if another program uses a port of the node.
 func (n *Node) checkPorts() error {
-	for _, port := range []int{n.Port, n.Port + 1, n.Port + 3} {
+	for _, port := range []int{n.Port, n.Port + 1, n.Port + 2, n.Port + 3} {
 		listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
 		if errors.Is(err, syscall.EADDRINUSE) {
 			return fmt.Errorf("node %d needs port %d, which another program uses, perhaps another development cluster: stop it (`tumbler dev down` or `make down`), or set TUMBLER_DEV_PORT=%d and create a new cluster", n.Number, port, n.Port-10*int(n.Number)+1000)

@@ -30,16 +30,21 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 					"and creates API keys. Only KeyPurge purges deleted keys, and it does nothing else.\n" +
 					"\nIn vaults, VaultAdministrator manages keystores and templates. KeyCreator creates, changes, rotates and deletes keys. KeyDeployer activates, deactivates,\n" +
 					"destroys, aligns and syncs them. Reader only reads, and Manager does all of it.\n\n" +
+					"KeyOperator calls GREP11, and uses PKCS #11 tokens as their user. KeystoreOperator creates, unlocks and deletes tokens, and is their security officer.\n" +
+					"Writer includes KeyOperator, and Manager both. Reader lists tokens and their objects.\n\n" +
 					"If every Manager's API key is lost, administrators create one: `tumbler tke apikey-add`.\n\n" +
 					"Examples:\n   tumbler kms apikey create --role Writer --name backup --secret-out backup.key\n" +
 					"   tumbler kms apikey create --role Writer --only-key-ring shop --name shop\n" +
 					"   tumbler kms apikey create --role KeyCreator --role KeyDeployer --only-vault shop --name carol\n" +
+					"   tumbler kms apikey create --role KeyOperator --only-token web --name nginx\n" +
 					"   tumbler kms apikey create --role Reader --only-key orders --until 2099-12-31 --name shop",
 				Flags: slices.Concat([]urfave.Flag{
-					command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader, KeyPurge, VaultAdministrator, KeyCreator or KeyDeployer; repeat the flag for more"),
+					command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader, KeyPurge, VaultAdministrator, KeyCreator, KeyDeployer, "+
+						"KeyOperator or KeystoreOperator; repeat the flag for more"),
 					command.ListFlag("only-key", "limit the roles to the key with this `ID`, alias or name; repeat the flag for more"),
 					command.StringFlag("only-key-ring", "limit the roles to the keys of this key `RING`"),
 					command.StringFlag("only-vault", "limit the roles to the `VAULT` with this name or ID"),
+					command.StringFlag("only-token", "limit KeyOperator and KeystoreOperator to the PKCS #11 token with this `LABEL` or ID"),
 					command.StringFlag("until", "when the roles end: `TIME` such as 2099-12-31T18:00:00Z, or 2099-12-31 for the end of that day in UTC"),
 					command.StringFlag("name", "`NAME`, 2 to 90 characters"),
 					command.StringFlag("secret-out", "write the secret to a new `FILE` (mode 0600) instead of showing it"),
@@ -75,7 +80,8 @@ func readGrants(i *command.Invocation) ([]client.Grant, error) {
 	if len(keys) == 0 && i.Has("only-key") || slices.Contains(keys, "") { // no key would mean every key
 		return nil, i.UsageErrorf("--only-key names no key")
 	}
-	if err := cmp.Or(i.CheckExclusive("only-key", "only-key-ring"), i.CheckExclusive("only-vault", "only-key", "only-key-ring")); err != nil {
+	if err := cmp.Or(i.CheckExclusive("only-key", "only-key-ring"), i.CheckExclusive("only-vault", "only-key", "only-key-ring"),
+		i.CheckExclusive("only-token", "only-key", "only-key-ring", "only-vault")); err != nil {
 		return nil, err
 	}
 	var until time.Time
@@ -104,7 +110,9 @@ func readGrants(i *command.Invocation) ([]client.Grant, error) {
 			return nil, i.UsageErrorf("--role %q is not one of %s", role, strings.Join(client.Roles(), ", "))
 		}
 		for _, key := range keys {
-			grants = append(grants, client.Grant{Role: role, KeyRing: ring, Key: key, Vault: i.String("only-vault", ""), Expires: until})
+			grants = append(grants, client.Grant{
+				Role: role, KeyRing: ring, Key: key, Vault: i.String("only-vault", ""), Token: i.String("only-token", ""), Expires: until,
+			})
 		}
 	}
 	return grants, nil

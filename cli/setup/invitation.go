@@ -15,6 +15,7 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/api/client"
 	"tumbler/certificate"
 	"tumbler/cli/pki"
 	"tumbler/node"
@@ -54,7 +55,7 @@ type member struct {
 	Number uint32 `json:"number"`
 	Role   string `json:"role"`
 	Host   string `json:"host"`
-	Port   int    `json:"port"` // of the API. The port for other nodes is the next one, and the health port is 3 higher
+	Port   int    `json:"port"` // of the API. The port for other nodes is the next one, that of GREP11 is 2 higher, and the health port 3
 }
 
 // defaultPort is the API port of every node, unless the operator gives one.
@@ -153,6 +154,7 @@ listen:
   advertise: %q
   api: %d
   cluster: %d
+  grep11: %d
   health: %d
   # With 0.0.0.0, a load balancer or Prometheus can ask for health and metrics (with HTTPS).
   health_host: %s
@@ -168,7 +170,8 @@ sealing:
 
 log:
   format: text
-`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+3, health, pki.CAFile, certFile, keyFile, sealingKeyFile)
+`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+client.GREP11PortOffset, v.Node.Port+3, health,
+		pki.CAFile, certFile, keyFile, sealingKeyFile)
 	if v.Node.Role == node.RoleRecovery {
 		text = fmt.Appendf(text, `
 # Copy the backups to another machine. To restore one, you also need a copy of the sealing key.

@@ -31,7 +31,8 @@ func inviteCommand(s command.Streams) *urfave.Command {
 		Usage:     "Write an invitation for each new node (on a workstation)",
 		ArgsUsage: "[HOST...]",
 		Description: "Each HOST becomes an operational node, which serves programs. Give the name or IP address under which all machines reach it, and a port " +
-			"(HOST:PORT) if you do not want 8443.\n\n" +
+			"(HOST:PORT) if you do not want 8443. In a firewall, open that port for programs and people, the next one (8444) for the other nodes, " +
+			"and the one after it (8445) for programs that use GREP11 or PKCS #11.\n\n" +
 			"The first call creates the directory of a new cluster, with a CA, your certificate and the first API key. Later calls add a node to the " +
 			"running cluster, or replace one. A host that was invited before gets its number again.\n\n" +
 			"Examples:\n   tumbler setup invite node-1 node-2 --recovery node-3\n   tumbler setup invite --number 2 node-2b",

@@ -41,7 +41,8 @@ type attempt struct {
 
 // attempts returns all attempts, in the order in which run makes them.
 func attempts() []attempt {
-	return slices.Concat(strangerAttempts(), accessAttempts(), intruderCalls(), raftAttempts(), pageAttempts(), connectionFloods(), clusterFloods(), requestFloods(), callerFloods(), pageFloods())
+	return slices.Concat(strangerAttempts(), accessAttempts(), intruderCalls(), raftAttempts(), pageAttempts(), connectionFloods(), clusterFloods(), requestFloods(), callerFloods(), pageFloods(),
+		grep11Attempts())
 }
 
 // outcome is the last line of the output, one JSON object.
@@ -150,7 +151,7 @@ func claims() []claim {
 	for _, role := range kms.Roles() {
 		apiKeys = append(apiKeys,
 			attempt{name: fmt.Sprintf("an API key with the role %s makes each call that this role does not allow", role), try: makeForbiddenCalls(role, false)})
-		if !isForVaults(role) {
+		if isForKeys(role) {
 			apiKeys = append(apiKeys, attempt{name: fmt.Sprintf("an API key with the role %s for one key makes each call on another key", role), try: makeForbiddenCalls(role, true)})
 		}
 	}

@@ -29,7 +29,7 @@ func cookieAttempts() (all []attempt) {
 	for _, role := range kms.Roles() {
 		all = append(all,
 			attempt{name: fmt.Sprintf("somebody with the cookie of a %s asks for each page that this role does not allow", role), try: visitForbiddenPages(role, false)})
-		if !isForVaults(role) {
+		if isForKeys(role) {
 			all = append(all,
 				attempt{name: fmt.Sprintf("somebody with the cookie of a %s for one key asks for the pages of another key and of the cluster", role), try: visitForbiddenPages(role, true)})
 		}
@@ -51,7 +51,15 @@ func cookieAttempts() (all []attempt) {
 	}})
 }
 
-// isForVaults reports whether a role is only for vaults. No API key can have such a role for one key.
+// isForKeys reports whether an API key can have a role for one key.
+func isForKeys(role kms.Role) bool { return !isForVaults(role) && !isForTokens(role) }
+
+// isForTokens reports whether a role is only for PKCS #11 tokens.
+func isForTokens(role kms.Role) bool {
+	return role.Allows(kms.ActionListTokens) && !role.Allows(kms.ActionList)
+}
+
+// isForVaults reports whether a role is only for vaults.
 func isForVaults(role kms.Role) bool {
 	return role.Allows(kms.ActionReadVault) && !role.Allows(kms.ActionList)
 }
@@ -73,8 +81,11 @@ func visitForbiddenPages(role kms.Role, oneKey bool) func(context.Context, *targ
 			isForbidden := func(r web.Route) bool { return !role.Allows(r.Action) || oneKey && r.Action.Scope() != kms.ScopeAny }
 			if err := b.visit(ctx, t.secretKeyID, isForbidden, func(r web.Route, p page) error {
 				toKeys := p.status == http.StatusSeeOther && p.header.Get("Location") == keyPagesPath // the overview sends people there whose role is for keys
-				toVaults := p.status == http.StatusSeeOther && p.header.Get("Location") == pagesPath+"vaults" && r.Path == pagesPath+"{$}" && isForVaults(role)
-				if p.status != http.StatusForbidden && !toKeys && !toVaults {
+				leadsTo := func(page string) bool {
+					return p.status == http.StatusSeeOther && p.header.Get("Location") == pagesPath+page && r.Path == pagesPath+"{$}"
+				}
+				toOwnPage := leadsTo("vaults") && isForVaults(role) || leadsTo("pkcs11") && isForTokens(role)
+				if p.status != http.StatusForbidden && !toKeys && !toOwnPage {
 					return errors.New("the page should be forbidden")
 				}
 				rejected++

@@ -248,6 +248,7 @@ func (t *target) kmsConfig(node int, apiKey string) client.KMSConfig {
 const (
 	apiPort     = 0
 	clusterPort = 1
+	grep11Port  = client.GREP11PortOffset
 	healthPort  = 3
 )
 

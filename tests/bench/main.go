@@ -6,7 +6,8 @@
 //
 // The last line of the output is one JSON object. To compare two runs, use the ratios in it, because the times depend on what else the machine does.
 //
-// With -calls the command only measures the calls of programs: see measureCalls. With -vault it only measures a vault: see measureVault.
+// With -calls the command only measures the calls of programs: see measureCalls. With -vault it only measures a vault: see measureVault. With -crypto it only
+// measures GREP11 and the PKCS #11 module: see measureCrypto.
 package main
 
 import (
@@ -68,7 +69,13 @@ func run() error {
 	bao := flag.String("openbao", "", "with -calls, the path of the program bao: also measure its transit engine")
 	trivial := flag.String("trivial-handler", "", "serve the trivial handler with the certificate of the cluster in this directory (only bench itself uses this flag)")
 	vault := flag.Bool("vault", false, "only measure a vault with this many managed keys")
+	module := flag.String("crypto", "", "only measure GREP11, and the PKCS #11 module at this path")
+	signers := flag.String("signers", "bin/signers", "with -crypto, the path of the compiled testdata/signers.c")
+	echo := flag.String("echo", "", "serve a gRPC echo with the certificate of the cluster in this directory (only bench itself uses this flag)")
 	flag.Parse()
+	if *echo != "" {
+		return serveEcho(*echo, *port)
+	}
 	if *node != 0 {
 		return runPipelineNode(*node, *dir, *port)
 	}
@@ -77,26 +84,25 @@ func run() error {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	if *vault {
-		out, err := measureVault(ctx, *binary, *port, *keys)
-		if err != nil {
-			return err
-		}
-		return json.NewEncoder(os.Stdout).Encode(out)
-	}
-	if *calls {
-		out, err := measureCalls(ctx, callOptions{*binary, *bao, *reads, *port, *keys})
-		if err != nil {
-			return err
-		}
-		return json.NewEncoder(os.Stdout).Encode(out)
+	switch {
+	case *vault:
+		return printOutcome(measureVault(ctx, *binary, *port, *keys))
+	case *calls:
+		return printOutcome(measureCalls(ctx, callOptions{*binary, *bao, *reads, *port, *keys}))
+	case *module != "":
+		return printOutcome(measureCrypto(ctx, *binary, *module, *signers, *port))
 	}
 	c, err := startCluster(ctx, *binary, *port, operational, recovery)
 	if err != nil {
 		return err
 	}
 	out, err := measure(ctx, c, *port, *keys)
-	if err := errors.Join(err, c.Stop(), os.RemoveAll(c.Dir)); err != nil {
+	return printOutcome(out, errors.Join(err, c.Stop(), os.RemoveAll(c.Dir)))
+}
+
+// printOutcome prints the last line of the output, unless there is an error.
+func printOutcome[T any](out T, err error) error {
+	if err != nil {
 		return err
 	}
 	return json.NewEncoder(os.Stdout).Encode(out)

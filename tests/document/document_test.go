@@ -2,12 +2,17 @@ package document
 
 import (
 	"fmt"
+	"maps"
 	"os"
+	"path"
+	"slices"
 	"strings"
 	"testing"
 
 	"tumbler/api/admin"
 	"tumbler/api/client"
+	"tumbler/api/grep11"
+	"tumbler/api/grep11/wire"
 	"tumbler/api/rest"
 	"tumbler/api/web"
 	"tumbler/kms"
@@ -41,6 +46,13 @@ A role for [vaults](orchestrator-api.md) is for one vault, or for the whole inst
 - To create a key from a template that makes active keys, a KeyCreator must also be a KeyDeployer.
 - To create an internal keystore, the caller must also be allowed to import keys into its key ring.
 - To approve or reject a change, the caller needs the role for that change. Nobody approves their own change.
+
+`
+
+const accessTokens = `
+### GREP11 and PKCS #11
+KeyOperator and KeystoreOperator are for one [PKCS #11 token](pkcs11.md), or for the whole instance. To create a token, and for all other roles, the role must be for the instance. ReaderPlus may do what a Reader may.
+A role for one token also allows the calls of [GREP11](grep11.md) with blobs that the caller holds. A role does not replace a PIN: private objects, and all changes of objects, also need a login.
 
 `
 
@@ -90,7 +102,12 @@ func TestAccessDocument(t *testing.T) {
 	b.WriteString(accessHead)
 	fmt.Fprintf(&b, "| Call | In the audit log |%s The role must be for |\n|---|---|%s---|\n", joinCells(roles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(roles)))
 	var vaultCalls []rest.Route
+	tokenCalls := map[kms.Action][]string{}
 	for _, call := range rest.Routes() {
+		if isForTokens(call.Action) {
+			tokenCalls[call.Action] = append(tokenCalls[call.Action], call.Method+" "+call.Path)
+			continue
+		}
 		if strings.HasPrefix(call.Path, "/api/v4/") {
 			vaultCalls = append(vaultCalls, call)
 			continue
@@ -107,11 +124,12 @@ func TestAccessDocument(t *testing.T) {
 	for _, call := range vaultCalls {
 		fmt.Fprintf(&b, "| `%s %s` | `%s` |%s %s |\n", call.Method, call.Path, call.Action, joinCells(vaultRoles, func(r kms.Role) string { return checkMark(r.Allows(call.Action)) }), call.Action.Scope())
 	}
+	writeTokenCalls(&b, tokenCalls)
 	b.WriteString(accessMiddle)
 	writePages := func(roles []kms.Role, forVaults bool) {
 		fmt.Fprintf(&b, "| Page or form | In the audit log |%s The role must be for |\n|---|---|%s---|\n", joinCells(roles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(roles)))
 		for _, page := range web.Routes() {
-			if forVaults != (page.Action.Scope() == kms.ScopeVault || page.Action == kms.ActionCreateVault) {
+			if isForTokens(page.Action) || forVaults != (page.Action.Scope() == kms.ScopeVault || page.Action == kms.ActionCreateVault) {
 				continue
 			}
 			names := fmt.Sprintf("`%s`", page.Action)
@@ -135,14 +153,51 @@ func TestAccessDocument(t *testing.T) {
 	for _, call := range admin.Routes() {
 		fmt.Fprintf(&b, "| `%s %s%s` | %s | ✓ |\n", call.Method, client.AdminPrefix, call.Path, checkMark(call.Role == admin.Auditor))
 	}
-	const path = "../../docs/access.md"
+	const file = "../../docs/access.md"
 	if os.Getenv("UPDATE_GOLDEN") != "" {
-		if err := os.WriteFile(path, []byte(b.String()), 0o644); err != nil {
+		if err := os.WriteFile(file, []byte(b.String()), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if text, err := os.ReadFile(path); err != nil || string(text) != b.String() {
-		t.Errorf("%s is out of date: run this test with UPDATE_GOLDEN=1 (%v)", path, err)
+	if text, err := os.ReadFile(file); err != nil || string(text) != b.String() {
+		t.Errorf("%s is out of date: run this test with UPDATE_GOLDEN=1 (%v)", file, err)
+	}
+}
+
+// actionsByUser has the methods whose action depends on who logs in.
+var actionsByUser = map[string][]kms.Action{
+	wire.TokensService + "/Login":  {kms.ActionLoginUser, kms.ActionLoginOfficer},
+	wire.TokensService + "/SetPIN": {kms.ActionSetUserPIN, kms.ActionSetOfficerPIN},
+}
+
+func isForTokens(action kms.Action) bool {
+	return action.Scope() == kms.ScopeToken || action == kms.ActionCreateToken
+}
+
+// writeTokenCalls writes a row for each action of GREP11 and PKCS #11, with its endpoints, its pages and its methods.
+func writeTokenCalls(b *strings.Builder, calls map[kms.Action][]string) {
+	for _, page := range web.Routes() {
+		calls[page.Action] = append(calls[page.Action], page.Method+" "+page.Path)
+	}
+	methods := grep11.Actions()
+	for _, method := range slices.Sorted(maps.Keys(methods)) {
+		actions := []kms.Action{methods[method]}
+		if ofUsers, ok := actionsByUser[method]; ok {
+			actions = ofUsers
+		}
+		for _, action := range actions {
+			if name := path.Base(method); !slices.Contains(calls[action], name) { // both services have a Login
+				calls[action] = append(calls[action], name)
+			}
+		}
+	}
+	roles := []kms.Role{kms.RoleReader, kms.RoleKeyOperator, kms.RoleWriter, kms.RoleKeystoreOperator, kms.RoleManager}
+	b.WriteString(accessTokens)
+	fmt.Fprintf(b, "| Call, method or page | In the audit log |%s\n|---|---|%s\n", joinCells(roles, func(r kms.Role) string { return string(r) }), strings.Repeat(":-:|", len(roles)))
+	for _, action := range slices.Sorted(maps.Keys(calls)) {
+		if isForTokens(action) {
+			fmt.Fprintf(b, "| `%s` | `%s` |%s\n", strings.Join(calls[action], "`, `"), action, joinCells(roles, func(r kms.Role) string { return checkMark(r.Allows(action)) }))
+		}
 	}
 }
 

@@ -64,7 +64,7 @@ func buildBinary(name, binary string, race bool) error {
 	if err != nil {
 		return fmt.Errorf("go env GOMOD: %w", err)
 	}
-	args, env := []string{"build", "-buildvcs=false", "-tags", "hashicorpmetrics,failpoints", "-o", binary}, os.Environ()
+	args, env := []string{"build", "-buildvcs=false", "-tags", "hashicorpmetrics,pebblegozstd,failpoints", "-o", binary}, os.Environ()
 	if overlay := os.Getenv(overlayEnv); overlay != "" {
 		args = append(args, "-overlay", overlay)
 	}
@@ -91,9 +91,9 @@ func (c *Cluster) NextRelease(name string) string {
 		c.t.Fatal(err)
 	}
 	program := filepath.Join(c.t.TempDir(), "tumbler")
-	command := exec.CommandContext(c.t.Context(), "go", "build", "-o", program,
+	command := exec.CommandContext(c.t.Context(), "go", "build", "-buildvcs=false", "-trimpath=false", "-o", program,
 		fmt.Sprintf("-ldflags=-s -w -X tumbler/node.Version=%s -X tumbler/node.builtFeatureLevel=%d", name, fsm.FeatureLevel+1))
-	command.Env = append(os.Environ(), "GOFLAGS=-buildvcs=false")
+	command.Env = os.Environ()
 	for _, s := range first.Settings {
 		switch s.Key {
 		case "-tags", "-trimpath", "-race":

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"regexp"
 	"strconv"
+	"strings"
 	"testing"
 )
 
@@ -56,6 +57,8 @@ func install(t *testing.T) {
 	workstation.expect(t, "systemctl start tumbler; systemctl show tumbler", "^ActiveState=inactive$", "^ConditionResult=no$", "^UnitFileState=disabled$")
 	workstation.expect(t, ". /usr/share/bash-completion/completions/tumbler; complete -p tumbler", "tumbler$")
 	workstation.run(t, "cd /usr/share; ls zsh/vendor-completions/_tumbler fish/vendor_completions.d/tumbler.fish doc/tumbler/{docs/packages.md,configs/operational.yaml}")
+	must(t, machines("copy", strings.Replace(*deb, "/tumbler_", "/tumbler-pkcs11_", 1), string(workstation)+":")...)
+	workstation.expect(t, "dpkg --install tumbler-pkcs11_*.deb && LD_PRELOAD=libtumbler-pkcs11.so cat /proc/self/maps", `/usr/lib/libtumbler-pkcs11\.so$`)
 	if complaints := workstation.run(t, "systemd-analyze verify tumbler.service"); complaints != "" {
 		t.Errorf("systemd does not understand the unit:\n%s", complaints)
 	}

@@ -211,17 +211,18 @@ func TestViolationsAreFound(t *testing.T) {
 	}
 }
 
-// TestTheBoundaryIsTheStandardLibrary checks that package cryptounit depends on no other modules, so that the code could run in a hardware security module.
-func TestTheBoundaryIsTheStandardLibrary(t *testing.T) {
-	list := exec.Command("go", "list", "-deps", "-f", "{{if not .Standard}}{{.ImportPath}}{{end}}", "./cryptounit")
+// TestTheBoundaryHasFewModules checks on which modules package cryptounit depends, directly or not. Its mechanisms need some, and each new one must be audited.
+func TestTheBoundaryHasFewModules(t *testing.T) {
+	list := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}", "./cryptounit")
 	list.Dir = root
 	out, err := list.Output()
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := strings.Fields(string(out))
-	slices.Sort(got)
-	want := []string{"tumbler/cryptounit", "tumbler/cryptounit/importer", "tumbler/cryptounit/masterkey", "tumbler/cryptounit/order", "tumbler/failpoint", "tumbler/label"}
+	got := slices.Compact(slices.Sorted(strings.FieldsSeq(string(out))))
+	want := []string{
+		"filippo.io/bigmod", "filippo.io/nistec", "github.com/ProtonMail/go-crypto", "github.com/cloudflare/circl", "github.com/decred/dcrd/dcrec/secp256k1/v4", "golang.org/x/sys", "tumbler",
+	}
 	if !slices.Equal(got, want) {
 		t.Errorf("cryptounit depends on %v, but may depend only on %v and the standard library", got, want)
 	}
@@ -230,9 +231,10 @@ func TestTheBoundaryIsTheStandardLibrary(t *testing.T) {
 // TestOnlyCardsUseCgo checks that only the packages for smart cards and PKCS #11 tokens use C code.
 func TestOnlyCardsUseCgo(t *testing.T) {
 	for _, f := range sources(t) {
-		allowed := f.pkg == "cli/card" || f.pkg == "keystore/pkcs11" || f.name == "keystore/external/pkcs11_test.go" || f.name == "tests/orchestrator/keystores_test.go"
+		allowed := slices.Contains([]string{"cli/card", "keystore/pkcs11", "pkcs11/backend", "tests/pkcs11"}, f.pkg) ||
+			 f.name == "keystore/external/pkcs11_test.go" || f.name == "tests/orchestrator/keystores_test.go"
 		if imports := f.imports(); !allowed && (slices.Contains(imports, "C") || slices.Contains(imports, "github.com/miekg/pkcs11")) {
-			t.Errorf("%s uses C code: only cli/card and keystore/pkcs11 may", f.name)
+			t.Errorf("%s uses C code: only cli/card, keystore/pkcs11 and pkcs11/backend may", f.name)
 		}
 	}
 }

@@ -130,9 +130,9 @@ type demoRun struct {
 func build(t *testing.T, tags, program string, env ...string) string {
 	t.Helper()
 	binary := filepath.Join(t.TempDir(), filepath.Base(program))
-	command := exec.Command("go", "build", "-tags", "hashicorpmetrics"+tags, "-o", binary, program)
+	command := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-w", "-tags", "hashicorpmetrics,pebblegozstd"+tags, "-o", binary, program)
 	command.Dir = "../.."
-	command.Env = append(append(os.Environ(), "CGO_ENABLED=0", "GOEXPERIMENT=runtimesecret", "GOFLAGS=-buildvcs=false -trimpath"), env...)
+	command.Env = append(append(os.Environ(), "CGO_ENABLED=0", "GOEXPERIMENT=runtimesecret"), env...)
 	if out, err := command.CombinedOutput(); err != nil {
 		t.Fatalf("building the program: %v\n%s", err, out)
 	}
@@ -151,6 +151,7 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	r.Cluster = harness.NewCluster(t, 3, 2, harness.Passwords(r.custodians.sigPassword, r.custodians.partPassword))
 	many := r.MustCreateKeys(keyCount)
 	standard := r.createEveryKindOfKey(many)
+	useEP11Keys := r.createEP11Keys()
 
 	r.StartRotation("--policy", "online")
 	for i := range 5 {
@@ -162,6 +163,7 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	r.replaceUnit(3)
 	r.run("tke", "retired-key", "destroy", previous, "--yes")
 	r.rotateByParts()
+	useEP11Keys()
 	r.rotateByCards()
 
 	r.StartRotation("--hold")

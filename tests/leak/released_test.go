@@ -24,7 +24,7 @@ func TestReleasedBuildsLeaveTestCodeOut(t *testing.T) {
 	isTestFile := func(file string) bool {
 		return strings.HasPrefix(file, "tumbler/") && strings.HasSuffix(file, "_testbuild.go")
 	}
-	released := files("hashicorpmetrics")
+	released := files("hashicorpmetrics,pebblegozstd")
 	for _, file := range released {
 		if isTestFile(file) {
 			t.Errorf("a released program contains %s, which is only for test builds", file)
@@ -32,7 +32,7 @@ func TestReleasedBuildsLeaveTestCodeOut(t *testing.T) {
 	}
 	found := 0
 	for _, tags := range []string{",plantedkeys,failpoints", ",plantedkeys,unsealed"} {
-		for _, file := range files("hashicorpmetrics" + tags) {
+		for _, file := range files("hashicorpmetrics,pebblegozstd" + tags) {
 			switch {
 			case isTestFile(file):
 				found++

@@ -29,21 +29,22 @@ type Server struct {
 	process      *exec.Cmd // nil while it is stopped
 }
 
-// program builds the server, or finds it in Go's cache, and returns its path.
+// program builds the server, and returns its path.
 var program = sync.OnceValues(func() (string, error) {
 	module, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "tumbler").Output()
 	if err != nil {
 		return "", fmt.Errorf("finding the module's directory: %w", err)
 	}
-	var messages strings.Builder
-	build := exec.Command("go", "tool", "-modfile="+filepath.Join("scripts", "localkms.mod"), "-n", "server")
-	build.Dir, build.Stderr = strings.TrimSpace(string(module)), &messages
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOEXPERIMENT=runtimesecret", "GOFLAGS=-buildvcs=false -trimpath") // as for a release, to share its packages
-	path, err := build.Output()
-	if err != nil {
-		return "", fmt.Errorf("building local-kms: %w\n%s", err, &messages)
+	root := strings.TrimSpace(string(module))
+	path := filepath.Join(root, "bin", "local-kms")
+	built := fmt.Sprintf("%s.%d", path, os.Getpid()) // the tests of another package may run path at this moment
+	// The settings are those of a release, to share its compiled packages. `go tool` would ignore -trimpath.
+	build := exec.Command("go", "build", "-modfile=scripts/localkms.mod", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o", built, "tumbler/tests/localkms/testdata/server")
+	build.Dir, build.Env = root, append(os.Environ(), "CGO_ENABLED=0", "GOEXPERIMENT=runtimesecret")
+	if out, err := build.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("building local-kms: %w\n%s", err, out)
 	}
-	return strings.TrimSpace(string(path)), nil
+	return path, os.Rename(built, path)
 })
 
 // New starts a server without keys. It ends with the test.

@@ -190,7 +190,7 @@ func (r runner) overlay(m *mutant) (string, error) {
 }
 
 // buildTags are the build tags of a release.
-const buildTags = "hashicorpmetrics"
+const buildTags = "hashicorpmetrics,pebblegozstd"
 
 // build compiles the tests of a package to the file binary. more has additional arguments for `go test`.
 func (r runner) build(ctx context.Context, pkg, binary string, more ...string) error {

@@ -99,8 +99,8 @@ func (ks *clientKeys) recordEntry(e *entry) error {
 		for _, r := range command.Delete {
 			change(r.ID, keyPurged) // if it is a vault
 		}
-		if command.KEK != nil {
-			return ks.recordKey(&key{id: command.KEK.Key, isKEK: true}, e)
+		if len(command.Keys) > 0 {
+			return ks.recordKey(&key{id: command.Keys[0].Key, isKEK: true}, e)
 		}
 	case *fsm.AddKeyVersion:
 		return ks.recordVersion(ks.find(command.Key), e)

@@ -229,8 +229,8 @@ func newMaterial(command fsm.Command) *fsm.Material {
 	case *fsm.AddKeyVersion:
 		return &command.Material
 	case *fsm.ChangeVaults:
-		if command.KEK != nil {
-			return &command.KEK.Material
+		if len(command.Keys) > 0 {
+			return &command.Keys[0].Material
 		}
 	}
 	return nil

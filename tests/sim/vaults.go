@@ -175,7 +175,7 @@ func (n *node) createVault(name string) {
 	n.encryptAndPropose(h, false, func(m fsm.Material) fsm.Command {
 		at := n.cluster.fsmTime()
 		kek := &fsm.CreateKey{Key: id, Class: fsm.ClassSystem, State: fsm.KeyActive, Material: m, At: at}
-		return &fsm.ChangeVaults{Put: []fsm.VaultRecord{{ID: id, Kind: fsm.KindVault, Name: name, Revision: 1}}, KEK: kek, At: at}
+		return &fsm.ChangeVaults{Put: []fsm.VaultRecord{{ID: id, Kind: fsm.KindVault, Name: name, Revision: 1}}, Keys: []*fsm.CreateKey{kek}, At: at}
 	})
 }
 

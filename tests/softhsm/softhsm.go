@@ -82,6 +82,15 @@ func (c *Cards) runUtil(args ...string) {
 
 func findModule(t testing.TB) string {
 	t.Helper()
+	module := Module()
+	if module == "" {
+		t.Fatal("found no libsofthsm2.so: `make deps` installs SoftHSM2")
+	}
+	return module
+}
+
+// Module returns the path of the library, or "" if it is not installed.
+func Module() string {
 	for _, pattern := range []string{
 		"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib/*/softhsm/libsofthsm2.so", "/usr/lib64/pkcs11/libsofthsm2.so",
 		"/usr/local/lib/softhsm/libsofthsm2.so", "/opt/homebrew/lib/softhsm/libsofthsm2.so",
@@ -90,6 +99,5 @@ func findModule(t testing.TB) string {
 			return found[0]
 		}
 	}
-	t.Fatal("found no libsofthsm2.so: `make deps` installs SoftHSM2")
 	return ""
 }

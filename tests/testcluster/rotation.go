@@ -306,6 +306,9 @@ func (c *Cluster) NewAPIKey(grants ...fsm.Grant) (fsm.APIKeyRecord, string) {
 		if g.Vault != (fsm.ID{}) {
 			w.Vault = kms.FormatID(g.Vault)
 		}
+		if g.Token != (fsm.ID{}) {
+			w.Token = kms.FormatID(g.Token)
+		}
 		if g.Key != (fsm.ID{}) {
 			w.Key = kms.FormatID(g.Key)
 		}

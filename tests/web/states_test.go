@@ -24,6 +24,7 @@ import (
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testtoken"
 )
 
 // now is the time on all pages, so that their pictures are always the same.
@@ -165,7 +166,8 @@ var states = []state{
 		r.Keys = rotation(0, "", r.Keys.Total).Keys
 	})},
 	{Name: "overview, blocked", path: "/ui/", change: rotating(client.StateBlocked, func(r *client.RotationStatus) {
-		r.SuspectBlobs = []client.SuspectBlob{{Number: 7, Key: legacyKey, KeyName: "legacy-import-2019", Class: "KMS", Units: []uint32{1, 2, 3}}}
+		r.SuspectBlobs = []client.SuspectBlob{{Number: 7, Key: legacyKey, KeyName: "legacy-import-2019", Class: "KMS", Units: []uint32{1, 2, 3}},
+			{Number: 9, Key: keyID(99), Class: "EP11", Purpose: `an object of the PKCS #11 token "web"`, Units: []uint32{1, 2, 3}}}
 	})},
 	{Name: "overview, cancelling", path: "/ui/", change: rotating(client.StateCancelling, nil)},
 	{Name: "overview, key parts", path: "/ui/", change: func(p *picture) {
@@ -223,6 +225,8 @@ var states = []state{
 	{Name: "vault, managed key", path: "{managed key}"},
 	{Name: "vault, template", path: "{vault}/templates?open=add-template"},
 	{Name: "vault, approvals", path: "{vault}/approvals"},
+	{Name: "PKCS 11 tokens", path: "/ui/pkcs11"},
+	{Name: "PKCS 11 token, locked", path: "/ui/pkcs11/web"},
 	{Name: "network not allowed", path: "/ui/keys", from: "192.0.2.7:1234"},
 	{Name: "rotations", path: "/ui/rotations"},
 	{Name: "rotations, rotating", path: "/ui/rotations", change: rotating(client.StateRewrapping, nil)},
@@ -247,6 +251,8 @@ func TestEveryPage(t *testing.T) {
 	}
 	ctx, caller := createKeys(t, service, log, c.APIKey)
 	vaults, paths := createVault(ctx, t, service, caller)
+	testtoken.New(t, c, "web").AddKeys().Guess(10)
+	testtoken.New(t, c, "code-signing").Guess(1)
 	clock = now
 	only := regexp.MustCompile(*onlyStates)
 	all := slices.DeleteFunc(slices.Clone(states), func(s state) bool { return s.Name != "overview" && !only.MatchString(s.Name) }) // the script signs in there

@@ -294,7 +294,8 @@ func (a *app) choices(t *turn) (fields []choiceField) {
 	add(choiceField{"count", "Parts of the master key", []option{{"2", "2", t.count == 2}, {"3", "3", t.count == 3}}})
 	policy, suite := a.session.choice.policy, a.suite()
 	add(choiceField{"policy", "During the rotation, programs", []option{
-		{order.Restricted.String(), "cannot create keys", policy != order.Online.String()}, {order.Online.String(), "can create keys", policy == order.Online.String()}}})
+		{order.Restricted.String(), "cannot create keys or use PKCS #11", policy != order.Online.String()},
+		{order.Online.String(), "can create keys", policy == order.Online.String()}}})
 	encryption := choiceField{Name: "suite", Label: "Encryption of key parts"}
 	for _, one := range []order.Suite{order.SuiteHPKE, order.SuiteECDH, order.SuiteRSA} {
 		encryption.Options = append(encryption.Options, option{one.String(), signrequest.DescribeSuite(one.String()), one.String() == suite || suite == "" && one == order.SuiteHPKE})

@@ -47,7 +47,7 @@ func rotate(ctx context.Context, c *ceremony.Ceremony) error {
 		if err := c.CheckExclusive("dry-run", ceremony.FlagOrder, "detach"); err != nil {
 			return err
 		}
-		return dryRun(ctx, c)
+		return dryRun(ctx, c, policy, retire)
 	}
 	if err := c.ReadCluster(ctx); err != nil {
 		return err
@@ -72,6 +72,7 @@ func rotate(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	o.Policy, o.RetiredKey = policy, retire
+	ceremony.WarnAboutPrograms(c.HumanOutput(), c.Cluster, policy, retire)
 	if c.Bool("hold") {
 		o.Activate = order.NeedsApproval
 	}
@@ -123,7 +124,7 @@ func followActiveRotation(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.PrintOutcome(status)
 }
 
-func dryRun(ctx context.Context, c *ceremony.Ceremony) error {
+func dryRun(ctx context.Context, c *ceremony.Ceremony, policy order.Policy, retire order.RetiredKeyPolicy) error {
 	if err := c.Connect(); err != nil {
 		return err
 	}
@@ -139,6 +140,7 @@ func dryRun(ctx context.Context, c *ceremony.Ceremony) error {
 	if _, err := ceremony.ChooseGenerator(cluster); err != nil { // the cluster does not check this, since it can also rotate with key parts
 		result.Ready, result.Problems = false, append(result.Problems, client.Error{Code: client.CodeConflict, Message: err.Error()})
 	}
+	ceremony.WarnAboutPrograms(c.HumanOutput(), cluster, policy, retire)
 	shown := c.PrintResult(result, func(w io.Writer) { showDryRun(w, result) })
 	if !result.Ready {
 		return errors.New("a rotation would not succeed now: nothing was changed")

@@ -11,6 +11,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"time"
 
@@ -226,12 +227,14 @@ func (c *Ceremony) CheckNoActiveOrder() error {
 
 // PolicyFlag returns --policy, which says whether programs can create and import keys while all keys are rewrapped.
 func PolicyFlag() urfave.Flag {
-	return command.StringFlag("policy", "`POLICY` while keys are rewrapped: restricted (the default) blocks creating and importing keys, online blocks nothing")
+	return command.StringFlag("policy", "`POLICY` while keys are rewrapped: online blocks nothing; restricted (the default) blocks creating and importing keys, "+
+		"and all use of keys through GREP11 and PKCS #11. Afterwards programs must rewrap their blobs, and make their session objects again")
 }
 
 // RetireFlag returns --retired-key, which says whether recovery units keep the replaced master key.
 func RetireFlag() urfave.Flag {
-	return command.StringFlag("retired-key", "what recovery units do with the replaced master key: `ACTION` keep (the default), to restore old backups, or destroy")
+	return command.StringFlag("retired-key", "what recovery units do with the replaced master key: `ACTION` keep (the default), to restore old backups, or destroy. "+
+		"With destroy, the blobs of GREP11 that programs have not rewrapped are lost")
 }
 
 // PolicyAndRetirement reads --policy and --retired-key.
@@ -252,6 +255,20 @@ func (c *Ceremony) PolicyAndRetirement() (policy order.Policy, retire order.Reti
 		return 0, 0, c.UsageErrorf("--retired-key %s is not keep or destroy", text)
 	}
 	return policy, retire, nil
+}
+
+// WarnAboutPrograms says what a rotation would do to programs that use GREP11 or PKCS #11. It prints nothing if there are none.
+func WarnAboutPrograms(w io.Writer, cluster client.OrderContext, policy order.Policy, retire order.RetiredKeyPolicy) {
+	if policy == order.Restricted && (cluster.HeldBlobs || cluster.PKCS11Tokens > 0) {
+		command.PrintWarning(w, "The policy restricted interrupts GREP11 and PKCS #11.")
+		command.PrintWrapped(w, "", "Their calls fail with CKR_IBM_READONLY while keys are rewrapped. Afterwards programs must rewrap their blobs (RewrapKeyBlob), "+
+			"and make their session objects again. The objects of tokens work as before. With --policy online nothing is interrupted.")
+	}
+	if retire == order.Destroy && cluster.HeldBlobs {
+		command.PrintWarning(w, "--retired-key destroy loses the keys that programs hold.")
+		command.PrintWrapped(w, "", "Blobs of GREP11 and session objects of PKCS #11 can never be used again, unless the program calls RewrapKeyBlob before the "+
+			"new master key becomes the current one. To give programs that time, let the rotation wait (auto-mk-rotate --hold). The objects of tokens are kept.")
+	}
 }
 
 // DetachFlag returns --detach. With it a command does not wait until the order is complete.

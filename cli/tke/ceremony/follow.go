@@ -346,4 +346,9 @@ func ShowUndecryptable(w io.Writer, blobs []client.SuspectBlob) {
 		t.AddRow(b.Number, command.DashIfEmpty(b.Key), command.JoinNumbers(b.Units))
 	}
 	t.Print(w)
+	for _, b := range blobs {
+		if b.Purpose != "" {
+			command.PrintWrapped(w, "", command.Sprintf("Number %d is %s.", b.Number, b.Purpose))
+		}
+	}
 }

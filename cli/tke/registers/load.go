@@ -68,6 +68,7 @@ func load(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	o.Policy, o.RetiredKey = policy, retire
+	ceremony.WarnAboutPrograms(c.HumanOutput(), c.Cluster, policy, retire)
 	if c.Has(ceremony.FlagOrder) {
 		return writeLoadOrder(c, o, list)
 	}

@@ -59,7 +59,8 @@ func Command(s command.Streams) *urfave.Command {
 				Name:  "quarantine",
 				Usage: "Exclude keys that no crypto unit can decrypt, so that a blocked rotation can continue",
 				Description: "As many administrators sign as the signature threshold says. Programs that use these keys get an error until the same key material is\n" +
-					"imported again (`tumbler kms key restore --import`), or the key is purged.\n\n" +
+					"imported again (`tumbler kms key restore --import`), or the key is purged.\n" +
+					"A key of a PKCS #11 token cannot be imported again: destroy its object. If the key that decrypts the blobs of GREP11 is excluded, those blobs are lost.\n\n" +
 					"Example:\n   tumbler tke rotation quarantine --keynum 1,2 --yes",
 				Flags:  ceremony.OrderFlags(command.YesFlag("exclude the keys")),
 				Action: ceremony.Action(s, quarantine),

@@ -270,7 +270,7 @@ func describeRetirement(r order.RetiredKeyPolicy) string {
 	if r == order.Keep {
 		return "kept by recovery crypto units, to restore old backups"
 	}
-	return r.String()
+	return r.String() + ": GREP11 blobs that are not rewrapped are lost"
 }
 
 func unitsHeading(k order.Kind) string {

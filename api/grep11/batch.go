@@ -1,0 +1,97 @@
+package grep11
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"tumbler/api/grep11/wire"
+	"tumbler/audit"
+	ck "tumbler/cryptoki"
+	"tumbler/cryptounit"
+	"tumbler/kms"
+	"tumbler/overload"
+)
+
+// For a short operation, gRPC and the write to the audit log cost more than the cryptography. The operations of a batch share both.
+
+var actionOfFunction = map[ck.Function]kms.Action{
+	ck.Encrypt: kms.ActionEncrypt, ck.Decrypt: kms.ActionDecrypt, ck.Digest: kms.ActionDigest, ck.Sign: kms.ActionSign, ck.Verify: kms.ActionVerify,
+}
+
+// slowOperation is the time from which on an operation is worth waking other processors for the rest of its batch.
+const slowOperation = 300 * time.Microsecond
+
+// batch does each operation like a call of its own, with its own authorization and its own entry in the audit log.
+func batch(r *request, in *wire.Operations) (*wire.Results, error) {
+	n := len(in.Operations)
+	if n == 0 || n > wire.MaxBatch {
+		return nil, ck.CKR_ARGUMENTS_BAD.With("a batch has 1 to %d operations", wire.MaxBatch)
+	}
+	for _, o := range in.Operations {
+		if actionOfFunction[ck.Function(o.Function)] == "" {
+			return nil, ck.CKR_ARGUMENTS_BAD.With("a batch cannot have the function %#x", o.Function)
+		}
+	}
+	r.entry = nil
+	calls, results, errs := make([]*request, n), make([]*wire.Result, n), make([]error, n)
+	forEach(n, func(i int) {
+		o := in.Operations[i]
+		calls[i], results[i] = r.newRequest(r.ctx, r.caller, actionOfFunction[ck.Function(o.Function)]), new(wire.Result)
+		errs[i] = recovering(func() error { return calls[i].operate(o, results[i]) })
+	})
+	done := make([]*audit.Call, 0, n)
+	for i, call := range calls {
+		if errs[i] == nil {
+			done = append(done, call.entry)
+		}
+	}
+	unwritten := r.Audit.EndAll(done)
+	for i, call := range calls {
+		if errs[i] == nil && unwritten != nil {
+			errs[i] = kms.ErrUnavailable.WithDetail("this node cannot write its audit log").WithCause(unwritten)
+		}
+		if failure := call.end(errs[i]); failure != nil {
+			results[i] = &wire.Result{Error: failure.detail()}
+		}
+	}
+	return &wire.Results{Results: results}, nil
+}
+
+// forEach calls do for the numbers below n. If the first call is slow, it uses all processors for the others.
+func forEach(n int, do func(i int)) {
+	start := time.Now()
+	do(0)
+	var taken atomic.Int64
+	work := func() {
+		for i := int(taken.Add(1)); i < n; i = int(taken.Add(1)) {
+			do(i)
+		}
+	}
+	var others sync.WaitGroup
+	if time.Since(start) > slowOperation {
+		for range min(n-1, overload.Processors()) - 1 {
+			others.Go(work)
+		}
+	}
+	work()
+	others.Wait()
+}
+
+// operate does one step of an operation.
+func (r *request) operate(o *wire.Operation, result *wire.Result) error {
+	f := ck.Function(o.Function)
+	return r.use(actionOfFunction[f], "", o.Mech, func(u cryptounit.EP11) (err error) {
+		switch isFirst := len(o.State) == 0; {
+		case isFirst && o.More:
+			result.State, result.Output, err = u.Begin(f, o.Mech.Cryptoki(), o.Key, o.Data)
+		case isFirst:
+			result.Output, err = u.Single(f, o.Mech.Cryptoki(), o.Key, o.Data, o.Signature)
+		case o.More:
+			result.State, result.Output, err = u.Update(f, o.State, o.Data)
+		default:
+			result.Output, err = u.Finish(f, o.State, o.Data, o.Signature)
+		}
+		return err
+	})
+}

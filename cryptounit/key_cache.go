@@ -1,0 +1,83 @@
+package cryptounit
+
+import (
+	"sync"
+	"time"
+
+	"tumbler/cryptounit/mechanism"
+	"tumbler/cryptounit/order"
+)
+
+// A keyCache has two generations of at most keysPerGeneration keys. A key that is used moves to the newer one. The older one is dropped when the newer one is
+// full, or after generationTime. So a key stays for at most twice that time after its last use.
+const (
+	keysPerGeneration = 1024 // a key takes up to 100 KiB, and most take less than 5
+	generationTime    = 30 * time.Second
+)
+
+// openedKey is an EP11 key in the clear.
+type openedKey struct {
+	*mechanism.Key
+	id order.ID
+}
+
+// keyCache keeps opened keys by their blobs, since opening a key costs more than most operations with it. The keys are allocated in inSecret, so the garbage
+// collector erases those that the cache drops. It is safe for concurrent use.
+type keyCache struct {
+	mu           sync.Mutex
+	newer, older map[string]openedKey
+	timer        *time.Timer // nil while the cache is empty
+	closed       bool
+}
+
+func (c *keyCache) get(blob []byte) (key openedKey, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if key, ok = c.newer[string(blob)]; ok {
+		return key, true
+	}
+	if key, ok = c.older[string(blob)]; ok {
+		c.addLocked(blob, key)
+	}
+	return key, ok
+}
+
+func (c *keyCache) add(blob []byte, key openedKey) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.closed {
+		c.addLocked(blob, key)
+	}
+}
+
+func (c *keyCache) addLocked(blob []byte, key openedKey) {
+	if len(c.newer) == 0 || len(c.newer) == keysPerGeneration {
+		if len(c.newer) > 0 {
+			c.older = c.newer
+		}
+		c.newer = map[string]openedKey{}
+	}
+	c.newer[string(blob)] = key
+	if c.timer == nil {
+		c.timer = time.AfterFunc(generationTime, c.age)
+	}
+}
+
+// age drops the older generation.
+func (c *keyCache) age() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.older, c.newer, c.timer = c.newer, nil, nil; len(c.older) > 0 {
+		c.timer = time.AfterFunc(generationTime, c.age)
+	}
+}
+
+// close drops all keys for good.
+func (c *keyCache) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.timer != nil {
+		c.timer.Stop()
+	}
+	c.newer, c.older, c.timer, c.closed = nil, nil, nil, true
+}

@@ -1,0 +1,310 @@
+package mechanism
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+
+	ck "tumbler/cryptoki"
+)
+
+// Key is a key with its attributes, or a set of domain parameters, or the value of a private data object. It never changes, and is safe for concurrent use.
+type Key struct {
+	attributes ck.Template // what Encode writes: class, type, restrictions, origin, and the components of the key
+	computed   ck.Template // attributes that follow from the components, such as CKA_MODULUS_BITS
+	value      any         // the key as its algorithm needs it
+
+	public ck.Template // components of the public key, if the key is one of a pair
+	der    []byte      // see DER
+}
+
+// Format writes [redacted], whatever the verb is.
+func (Key) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[redacted]") }
+
+// keyType describes one type of key.
+type keyType struct {
+	uses []ck.Attribute // what a key of this type can do. Each key of a pair can do its half
+	// components has the attributes that make up a key, for each class that the type has.
+	components map[ck.Class][]ck.Attribute
+	// load checks the components in k.attributes, and sets the other fields of k.
+	load func(k *Key) error
+}
+
+var (
+	signingUses = []ck.Attribute{ck.CKA_SIGN, ck.CKA_VERIFY}
+	derivingUse = []ck.Attribute{ck.CKA_DERIVE}
+	cipherUses  = []ck.Attribute{ck.CKA_ENCRYPT, ck.CKA_DECRYPT, ck.CKA_WRAP, ck.CKA_UNWRAP, ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_IBM_USE_AS_DATA}
+
+	usesOfClass = map[ck.Class][]ck.Attribute{
+		ck.CKO_SECRET_KEY:  ck.Uses,
+		ck.CKO_PUBLIC_KEY:  {ck.CKA_ENCRYPT, ck.CKA_WRAP, ck.CKA_VERIFY, ck.CKA_DERIVE},
+		ck.CKO_PRIVATE_KEY: {ck.CKA_DECRYPT, ck.CKA_UNWRAP, ck.CKA_SIGN, ck.CKA_DERIVE},
+	}
+
+	secretComponents = map[ck.Class][]ck.Attribute{ck.CKO_SECRET_KEY: {ck.CKA_VALUE}}
+	curveComponents  = map[ck.Class][]ck.Attribute{ck.CKO_PUBLIC_KEY: {ck.CKA_EC_PARAMS, ck.CKA_EC_POINT}, ck.CKO_PRIVATE_KEY: {ck.CKA_EC_PARAMS, ck.CKA_VALUE}}
+	seedComponents   = map[ck.Class][]ck.Attribute{ck.CKO_PUBLIC_KEY: {ck.CKA_PARAMETER_SET, ck.CKA_VALUE}, ck.CKO_PRIVATE_KEY: {ck.CKA_PARAMETER_SET, ck.CKA_SEED}}
+	rsaComponents    = map[ck.Class][]ck.Attribute{
+		ck.CKO_PUBLIC_KEY:  {ck.CKA_MODULUS, ck.CKA_PUBLIC_EXPONENT},
+		ck.CKO_PRIVATE_KEY: {ck.CKA_MODULUS, ck.CKA_PUBLIC_EXPONENT, ck.CKA_PRIVATE_EXPONENT, ck.CKA_PRIME_1, ck.CKA_PRIME_2},
+	}
+)
+
+var keyTypes = map[ck.KeyType]keyType{
+	ck.CKK_GENERIC_SECRET: {append(signingUses, ck.CKA_IBM_USE_AS_DATA), secretComponents, loadSecret},
+	ck.CKK_AES:            {cipherUses, secretComponents, loadSecret},
+	ck.CKK_DES3:           {[]ck.Attribute{ck.CKA_ENCRYPT, ck.CKA_DECRYPT, ck.CKA_IBM_USE_AS_DATA}, secretComponents, loadSecret},
+	ck.CKK_RSA:            {cipherUses, rsaComponents, loadRSA},
+	ck.CKK_EC:             {append(signingUses, ck.CKA_DERIVE), curveComponents, loadOnCurve},
+	ck.CKK_EC_EDWARDS:     {signingUses, curveComponents, loadOnCurve},
+	ck.CKK_EC_MONTGOMERY:  {derivingUse, curveComponents, loadOnCurve},
+	ck.CKK_DSA:            {signingUses, groupComponents(ck.CKK_DSA), loadInGroup},
+	ck.CKK_DH:             {derivingUse, groupComponents(ck.CKK_DH), loadInGroup},
+	ck.CKK_ML_DSA:         {signingUses, seedComponents, loadMLDSA},
+	ck.CKK_ML_KEM:         {derivingUse, seedComponents, loadMLKEM},
+}
+
+// Decode returns the key that Key.Encode has encoded. The key shares memory with b.
+func Decode(b []byte) (*Key, error) {
+	attributes, err := ck.DecodeTemplate(b)
+	if err != nil {
+		return nil, err
+	}
+	return load(attributes)
+}
+
+// Encode returns the key with its attributes, in the clear.
+func (k *Key) Encode() []byte { return k.attributes.Encode() }
+
+// load returns the key with these attributes. It returns an error if they do not make a valid key.
+func load(attributes ck.Template) (*Key, error) {
+	k := &Key{attributes: attributes, computed: ck.Template{}}
+	if attributes.Class() == ck.CKO_DATA {
+		return k, nil
+	}
+	kind := keyTypes[attributes.KeyType()]
+	needed := kind.components[attributes.Class()]
+	if needed == nil {
+		return nil, ck.CKR_TEMPLATE_INCONSISTENT.With("objects of the class %v and the type %v are not supported", attributes.Class(), attributes.KeyType())
+	}
+	if err := require(attributes, needed...); err != nil {
+		return nil, err
+	}
+	return k, kind.load(k)
+}
+
+func require(t ck.Template, needed ...ck.Attribute) error {
+	for _, a := range needed {
+		if !t.Has(a) {
+			return ck.CKR_TEMPLATE_INCOMPLETE.With("%v is missing", a)
+		}
+	}
+	return nil
+}
+
+func (k *Key) isPrivate() bool { return k.attributes.Class() == ck.CKO_PRIVATE_KEY }
+
+// DER returns a public key as a SubjectPublicKeyInfo, and domain parameters as a sequence of numbers, both in the form of EP11. For other keys it returns nil.
+func (k *Key) DER() []byte {
+	if k.isPrivate() {
+		return nil
+	}
+	return k.der
+}
+
+// Attributes returns copies of the attributes of the key, without its secret values.
+func (k *Key) Attributes() ck.Template {
+	all := k.attributes.With(k.computed)
+	maps.DeleteFunc(all, func(a ck.Attribute, _ []byte) bool { return k.attributes.IsSecret(a) })
+	for a, value := range all {
+		all[a] = bytes.Clone(value) // the original shares its memory with the secret values, and would keep them from being erased
+	}
+	return all
+}
+
+// Value returns CKA_VALUE. For a key with secret values it returns CKR_ATTRIBUTE_SENSITIVE, unless the key is extractable and not sensitive.
+func (k *Key) Value() ([]byte, error) {
+	if t := k.attributes; t.IsKey() && t.IsSecret(ck.CKA_VALUE) && (t.Is(ck.CKA_SENSITIVE) || !t.Is(ck.CKA_EXTRACTABLE)) {
+		return nil, ck.CKR_ATTRIBUTE_SENSITIVE.With("the value of the key cannot be read")
+	}
+	return bytes.Clone(k.attributes[ck.CKA_VALUE]), nil
+}
+
+// Restricted returns the key with those of cryptoki.Restrictions that t has. It ignores the rest of t, so the result can never do more than k.
+func (k *Key) Restricted(t ck.Template) *Key {
+	restricted := k
+	for a, stricter := range ck.Restrictions {
+		if value, ok := t[a]; ok && bytes.Equal(value, stricter) && k.attributes.Has(a) && !bytes.Equal(k.attributes[a], stricter) {
+			if restricted == k {
+				restricted = &Key{k.attributes.With(), k.computed, k.value, k.public, k.der}
+			}
+			restricted.attributes[a] = stricter
+		}
+	}
+	return restricted
+}
+
+// Changed returns the key with other Boolean attributes. It returns an error if the change would widen what the key can do.
+func (k *Key) Changed(change ck.Template) (*Key, error) {
+	for _, a := range change.Sorted() {
+		if a.Kind() != ck.KindBool {
+			return nil, ck.CKR_ATTRIBUTE_READ_ONLY.With("only Boolean attributes of a blob can be changed, and %v is none", a)
+		}
+	}
+	if _, err := k.attributes.Changed(change); err != nil {
+		return nil, err
+	}
+	return k.Restricted(change), nil
+}
+
+// notGenerated is the origin of a key that was imported, unwrapped or derived (CK_UNAVAILABLE_INFORMATION).
+const notGenerated = ^uint64(0)
+
+// newKey returns the key that has these components, which include its class and type, and the restrictions that a template asks for. origin is the mechanism
+// that has generated the components, or notGenerated.
+//
+// A key is sensitive and not extractable unless the template says otherwise. A private key is always sensitive. If the template sets no use to true, the key
+// gets all uses of its type that the template does not set to false.
+func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
+	if err := checkTemplate(asked, components.Class(), origin); err != nil {
+		return nil, err
+	}
+	kind, isGenerated, isBound := keyTypes[components.KeyType()], origin != notGenerated, asked.Is(ck.CKA_IBM_ATTRBOUND)
+	t := components.Only(append([]ck.Attribute{ck.CKA_CLASS, ck.CKA_KEY_TYPE}, kind.components[components.Class()]...)...).With(ck.Template{
+		ck.CKA_LOCAL: ck.Bool(isGenerated), ck.CKA_KEY_GEN_MECHANISM: ck.Number(origin), ck.CKA_MODIFIABLE: ck.Bool(!asked.IsNot(ck.CKA_MODIFIABLE)),
+		ck.CKA_IBM_ATTRBOUND: ck.Bool(isBound), ck.CKA_ALLOWED_MECHANISMS: asked[ck.CKA_ALLOWED_MECHANISMS],
+	})
+	namesUses := slices.ContainsFunc(ck.Uses, asked.Is)
+	for _, use := range ck.Uses {
+		byDefault := !namesUses && !asked.Has(use) && slices.Contains(kind.uses, use)
+		t[use] = ck.Bool(slices.Contains(usesOfClass[t.Class()], use) && (asked.Is(use) || byDefault))
+	}
+	if isBound {
+		t[ck.CKA_IBM_USE_AS_DATA] = ck.Bool(false) // with DigestKey a caller could compute the key of an attribute-bound wrap
+	}
+	if t.IsSecret(ck.CKA_VALUE) {
+		isSensitive, isExtractable := !asked.IsNot(ck.CKA_SENSITIVE) || t.Class() == ck.CKO_PRIVATE_KEY || isBound, asked.Is(ck.CKA_EXTRACTABLE)
+		t[ck.CKA_SENSITIVE], t[ck.CKA_ALWAYS_SENSITIVE] = ck.Bool(isSensitive), ck.Bool(isSensitive && isGenerated)
+		t[ck.CKA_EXTRACTABLE], t[ck.CKA_NEVER_EXTRACTABLE] = ck.Bool(isExtractable), ck.Bool(!isExtractable && isGenerated)
+	}
+	return load(t)
+}
+
+// checkTemplate returns an error if a template for a new key is malformed, or asks for something that the unit would not enforce.
+func checkTemplate(asked ck.Template, class ck.Class, origin uint64) error {
+	if err := asked.Check(); err != nil {
+		return err
+	}
+	for _, a := range []ck.Attribute{ck.CKA_TRUSTED, ck.CKA_WRAP_WITH_TRUSTED, ck.CKA_ALWAYS_AUTHENTICATE} {
+		if asked.Is(a) {
+			return ck.CKR_ATTRIBUTE_VALUE_INVALID.With("%v is not supported, and must be false", a)
+		}
+	}
+	switch {
+	case asked.Has(ck.CKA_CLASS) && asked.Class() != class:
+		return ck.CKR_TEMPLATE_INCONSISTENT.With("CKA_CLASS must be %v", class)
+	case asked.Is(ck.CKA_IBM_ATTRBOUND) && origin == notGenerated && class != ck.CKO_PUBLIC_KEY:
+		return ck.CKR_TEMPLATE_INCONSISTENT.With("only a generated key can have CKA_IBM_ATTRBOUND, since somebody may know any other")
+	}
+	return nil
+}
+
+// Import returns the key whose components are in a template, in the clear. It also takes the value of a private data object.
+func Import(t ck.Template) (*Key, error) {
+	t, err := ck.DecodeTemplate(t.Encode()) // the key must not share memory with the request
+	if err == nil {
+		err = cmp.Or(t.Check(), require(t, ck.CKA_CLASS))
+	}
+	if err == nil && t.Class() == ck.CKO_DATA {
+		return load(ck.Template{ck.CKA_CLASS: t[ck.CKA_CLASS], ck.CKA_PRIVATE: ck.Bool(true), ck.CKA_VALUE: t[ck.CKA_VALUE]})
+	}
+	if err == nil {
+		err = require(t, ck.CKA_KEY_TYPE)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return newKey(t, t, notGenerated)
+}
+
+// Generate returns a new secret key, or new domain parameters.
+func Generate(m ck.Mechanism, asked ck.Template) (*Key, error) {
+	components, err := generate(ck.Generate, m, asked)
+	if err != nil {
+		return nil, err
+	}
+	return newKey(asked, components, m.Type)
+}
+
+// GeneratePair returns a new pair of keys.
+func GeneratePair(m ck.Mechanism, askedPublic, askedPrivate ck.Template) (public, private *Key, err error) {
+	components, err := generate(ck.GenerateKeyPair, m, askedPrivate.With(askedPublic))
+	if err == nil {
+		private, err = newKey(askedPrivate, components, m.Type)
+	}
+	if err == nil {
+		public, err = newKey(askedPublic, private.public.With(classAndType(ck.CKO_PUBLIC_KEY, components.KeyType())), m.Type)
+	}
+	return public, private, err
+}
+
+func generate(f ck.Function, m ck.Mechanism, asked ck.Template) (ck.Template, error) {
+	row, err := Check(f, m, nil)
+	if err == nil {
+		err = asked.Check()
+	}
+	if err != nil {
+		return nil, err
+	}
+	if asked.Has(ck.CKA_KEY_TYPE) && !slices.Contains(row.Types, asked.KeyType()) {
+		return nil, ck.CKR_TEMPLATE_INCONSISTENT.With("%s does not generate keys of the type %v", row.Name, asked.KeyType())
+	}
+	components, err := row.generate(asked)
+	if err == nil && !slices.Contains(row.Types, components.KeyType()) {
+		err = ck.CKR_TEMPLATE_INCONSISTENT.With("%s does not generate keys on this curve", row.Name)
+	}
+	return components, err
+}
+
+func classAndType(class ck.Class, keyType ck.KeyType) ck.Template {
+	return ck.Template{ck.CKA_CLASS: ck.Number(class), ck.CKA_KEY_TYPE: ck.Number(keyType)}
+}
+
+// Derive returns the secret key that a key agreement gives. With a public key of ML-KEM it also returns the ciphertext for the owner of the private key.
+func Derive(m ck.Mechanism, base *Key, asked ck.Template) (derived *Key, ciphertext []byte, err error) {
+	row, err := Check(ck.Derive, m, base.attributes)
+	if err != nil {
+		return nil, nil, err
+	}
+	if !base.isPrivate() && base.attributes.KeyType() != ck.CKK_ML_KEM {
+		return nil, nil, ck.CKR_KEY_TYPE_INCONSISTENT.With("%s needs a private key", row.Name)
+	}
+	keyType := secretTypeOf(asked)
+	size, err := secretSize(keyType, asked)
+	if err != nil {
+		return nil, nil, err
+	}
+	secret, ciphertext, err := row.derive(m, base, size)
+	if err == nil {
+		derived, err = newKey(asked, secretKey(keyType, secret), notGenerated)
+	}
+	return derived, ciphertext, err
+}
+
+// lastBytes shortens a shared secret to size bytes, unless size is 0. PKCS #11 removes bytes from the beginning.
+func lastBytes(secret []byte, size int) ([]byte, error) {
+	if size > len(secret) {
+		return nil, ck.CKR_KEY_SIZE_RANGE.With("the shared secret has only %d bytes", len(secret))
+	}
+	if size == 0 {
+		return secret, nil
+	}
+	return secret[len(secret)-size:], nil
+}
+
+func invalidKey(format string, args ...any) error {
+	return ck.CKR_ATTRIBUTE_VALUE_INVALID.With(format, args...)
+}

@@ -1,0 +1,351 @@
+package ep11
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	ck "tumbler/cryptoki"
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/kms"
+)
+
+const (
+	maxObjectSize = 64 << 10  // bytes of all attributes of an object
+	maxPageSize   = 512 << 10 // bytes of attributes after which a page of FindObjects ends
+	maxNewObjects = 2         // a key pair
+)
+
+// objectBody is the body of a record of the kind fsm.KindObject. The secret values of the object are not here, but in its blob.
+type objectBody struct {
+	Created    fsm.Change  `cbor:"1,keyasint"`
+	Attributes ck.Template `cbor:"2,keyasint"`
+}
+
+type object = record[objectBody]
+
+// Object is a key, a certificate or data in a token.
+type Object struct {
+	ID         fsm.ID
+	Created    time.Time
+	Attributes ck.Template // without secret values
+}
+
+func objectOf(o *object) Object { return Object{o.ID, o.body.Created.At.Time(), o.body.Attributes} }
+
+// Login says in which token a call works, and as whom.
+type Login struct {
+	Token  string // id or label
+	Ticket []byte // from Service.Login; empty: the caller sees only public objects, and changes none
+}
+
+// session is a call in one token.
+type session struct {
+	*call
+	token             *token
+	isUser, isOfficer bool
+}
+
+func (c *call) session(t *token, ticket []byte) (s session, err error) {
+	s = session{call: c, token: t}
+	if s.isUser, err = c.isLoggedIn(t, ck.NormalUser, ticket); err == nil {
+		s.isOfficer, err = c.isLoggedIn(t, ck.SecurityOfficer, ticket)
+	}
+	return s, err
+}
+
+// inSession is like Service.do, for a call that works with objects. Every change needs a login, since applications trust the certificates that they find.
+func (s *Service) inSession(ctx context.Context, caller kms.Caller, action kms.Action, login Login, step func(session) error) error {
+	return s.inToken(ctx, caller, action, login.Token, func(c *call, t *token) error {
+		s, err := c.session(t, login.Ticket)
+		if err == nil && action != kms.ActionFindObjects && !s.isUser && !s.isOfficer {
+			err = ck.CKR_USER_NOT_LOGGED_IN.With("log in to change the objects of the token %q", t.Name)
+		}
+		if err != nil {
+			return err
+		}
+		return step(s)
+	})
+}
+
+func (s session) sees(attributes ck.Template) bool { return s.isUser || !attributes.Is(ck.CKA_PRIVATE) }
+
+var errNoObject = ck.CKR_OBJECT_HANDLE_INVALID.With("there is no such object, or only the token's user sees it")
+
+// object returns an object of a token, whoever may see it.
+func (c *call) object(token, id fsm.ID) (*object, error) {
+	o, err := read[objectBody](c, fsm.KindObject, id)
+	if errors.Is(err, fsm.ErrNotFound) || err == nil && o.Vault != token {
+		return nil, errNoObject
+	}
+	return &o, err
+}
+
+// visible returns an object that the session sees, and names it in the audit log.
+func (s session) visible(id fsm.ID) (*object, error) {
+	o, err := s.object(s.token.ID, id)
+	if err == nil && !s.sees(o.body.Attributes) {
+		err = errNoObject
+	}
+	if err != nil {
+		return nil, err
+	}
+	return o, s.Audit(id, "token "+s.token.Name)
+}
+
+// commit proposes a change of objects. It fails if the token has changed, since the login may have ended.
+func (s session) commit(change *fsm.ChangeVaults) error {
+	change.Expect = append(change.Expect, s.token.asRead()...)
+	for _, r := range change.Put {
+		if len(r.Body) > maxObjectSize {
+			return ck.CKR_DEVICE_MEMORY.With("the object has %d bytes, and at most %d are allowed", len(r.Body), maxObjectSize)
+		}
+	}
+	return s.call.commit(change)
+}
+
+// Page is a part of a token's objects, in the order of their ids.
+type Page struct {
+	Objects []Object
+	More    bool // there may be further objects after the last one
+	Total   int  // objects in the token. Only ListObjects sets it
+}
+
+// page returns the objects after an id for which matches returns true. It stops after limit objects, or about maxPageSize bytes.
+func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bool) (p Page, total int, err error) {
+	ids, err := c.View().VaultRecords(fsm.KindObject, token)
+	size := 0
+	for _, id := range ids {
+		if bytes.Compare(id[:], after[:]) <= 0 {
+			continue
+		}
+		if p.More = len(p.Objects) == limit || size > maxPageSize; p.More {
+			break
+		}
+		var unchecked object // the crypto unit checks only those that match, which are mostly few
+		if unchecked.VaultRecord, err = c.View().VaultRecord(id); err == nil && unchecked.decode() == nil && !matches(unchecked.body.Attributes) {
+			continue
+		}
+		o, err := c.object(token, id)
+		if err == nil && matches(o.body.Attributes) {
+			p.Objects, size = append(p.Objects, objectOf(o)), size+len(o.Body)
+		} else if err != nil && !errors.Is(err, errNoObject) {
+			return p, 0, err
+		}
+	}
+	if errors.Is(err, fsm.ErrNotFound) { // the view has changed meanwhile
+		err = nil
+	}
+	return p, len(ids), err
+}
+
+// FindObjects returns the objects that the caller sees, and that have all attributes of wanted. after is zero, or the last id of the previous page.
+func (s *Service) FindObjects(ctx context.Context, caller kms.Caller, login Login, wanted ck.Template, after fsm.ID) (p Page, err error) {
+	err = s.inSession(ctx, caller, kms.ActionFindObjects, login, func(s session) (err error) {
+		p, _, err = s.page(s.token.ID, after, -1, func(t ck.Template) bool { return s.sees(t) && t.Matches(wanted) })
+		return err
+	})
+	return p, err
+}
+
+// ListObjects describes up to limit objects of a token for people, also private ones. It needs no PIN, and so returns only what tells objects apart.
+func (s *Service) ListObjects(ctx context.Context, caller kms.Caller, idOrLabel string, after fsm.ID, limit int) (of Token, p Page, err error) {
+	err = s.inToken(ctx, caller, kms.ActionListObjects, idOrLabel, func(c *call, t *token) error {
+		page, total, err := c.page(t.ID, after, limit, func(ck.Template) bool { return true })
+		of, p, p.Total = describe(t), page, total
+		return err
+	})
+	for i, o := range p.Objects {
+		p.Objects[i].Attributes = o.Attributes.Only(slices.Concat(ck.Uses, []ck.Attribute{
+			ck.CKA_CLASS, ck.CKA_KEY_TYPE, ck.CKA_LABEL, ck.CKA_ID, ck.CKA_PRIVATE, ck.CKA_EXTRACTABLE, ck.CKA_VALUE_LEN, ck.CKA_MODULUS_BITS, ck.CKA_PRIME_BITS,
+			ck.CKA_EC_PARAMS, ck.CKA_PARAMETER_SET,
+		})...)
+	}
+	return of, p, err
+}
+
+// NewObject says what a new object is to be.
+type NewObject struct {
+	ID         fsm.ID // a random UUID, and the same if the request is sent again
+	Attributes ck.Template
+	Blob       []byte // a held blob, if the object is a key or private data
+	CopyOf     fsm.ID // if it is not zero, the object is a copy of this one. Then Attributes has only what changes, and Blob is empty
+}
+
+// CreateObjects stores one object, or the two keys of a pair together.
+func (s *Service) CreateObjects(ctx context.Context, caller kms.Caller, login Login, wanted []NewObject) (created []Object, err error) {
+	err = s.inSession(ctx, caller, kms.ActionCreateObject, login, func(s session) error {
+		if len(wanted) == 0 || len(wanted) > maxNewObjects {
+			return ck.CKR_ARGUMENTS_BAD.With("a call creates 1 or %d objects", maxNewObjects)
+		}
+		change := new(fsm.ChangeVaults)
+		created = nil
+		for _, n := range wanted {
+			o, err := s.visible(n.ID) // an earlier attempt may have created it
+			if errors.Is(err, errNoObject) {
+				o, err = s.newObject(n, login.Ticket, change)
+			}
+			if err != nil {
+				return err
+			}
+			created = append(created, objectOf(o))
+		}
+		if len(change.Put) == 0 {
+			return nil
+		}
+		detail := "token " + s.token.Name
+		for _, other := range created[1:] {
+			detail += ", key " + kms.FormatID(other.ID)
+		}
+		if err := s.Audit(created[0].ID, detail); err != nil {
+			return err
+		}
+		return s.commit(change)
+	})
+	return created, err
+}
+
+// newObject adds a new object and its key to a change.
+func (s session) newObject(n NewObject, ticket []byte, change *fsm.ChangeVaults) (*object, error) {
+	if err := s.checkNewID(n.ID); err != nil {
+		return nil, err
+	}
+	if ck.IsReference(n.Blob) {
+		return nil, ck.CKR_ARGUMENTS_BAD.With("the blob of a new object cannot be a reference")
+	}
+	if n.CopyOf != (fsm.ID{}) {
+		original, err := s.visible(n.CopyOf)
+		if err == nil {
+			n.Attributes, err = original.body.Attributes.Copied(n.Attributes)
+		}
+		if err != nil {
+			return nil, err
+		}
+		if n.Blob = nil; original.body.Attributes.NeedsBlob() {
+			n.Blob = ck.Reference(n.CopyOf, ticket)
+		}
+		change.Expect = append(change.Expect, original.asRead()...)
+	}
+	bound, err := s.addKey(n, change)
+	if err != nil {
+		return nil, err
+	}
+	o := &object{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindObject, Vault: s.token.ID, Name: n.ID.String()}, body: objectBody{Created: s.stamp()}}
+	if o.body.Attributes, err = ck.NewObject(n.Attributes.With(ck.Template{ck.CKA_TOKEN: ck.Bool(true)}), bound); err != nil {
+		return nil, err
+	}
+	if !s.sees(o.body.Attributes) {
+		return nil, ck.CKR_USER_NOT_LOGGED_IN.With("only the token's user creates private objects")
+	}
+	change.Put = append(change.Put, o.next())
+	return o, nil
+}
+
+// addKey adds the key of a new object to a change, and returns the attributes in its blob. It returns nil for an object without a blob.
+func (s session) addKey(n NewObject, change *fsm.ChangeVaults) (ck.Template, error) {
+	if len(n.Blob) == 0 {
+		return nil, nil
+	}
+	material, bound, err := s.unit().Hide(n.Blob, n.Attributes)
+	if err != nil {
+		return nil, err
+	}
+	defer material.Erase()
+	key, err := s.NewOwnedKey(n.ID, "pkcs11-object", cryptounit.UseEP11, material, s.stamp())
+	change.Keys = append(change.Keys, key)
+	return bound, err
+}
+
+// UpdateObject changes attributes of an object, as cryptoki.Template.Changed allows.
+func (s *Service) UpdateObject(ctx context.Context, caller kms.Caller, login Login, id fsm.ID, change ck.Template) (updated Object, err error) {
+	err = s.inSession(ctx, caller, kms.ActionUpdateObject, login, func(s session) error {
+		o, err := s.visible(id)
+		if err != nil {
+			return err
+		}
+		if o.body.Attributes.Matches(change) { // perhaps an earlier attempt has made the object unmodifiable
+			updated = objectOf(o)
+			return nil
+		}
+		if o.body.Attributes, err = o.body.Attributes.Changed(change); err != nil {
+			return err
+		}
+		updated = objectOf(o)
+		return s.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{o.next()}})
+	})
+	return updated, err
+}
+
+// DestroyObject destroys an object for good. If there is none, it returns CKR_OBJECT_HANDLE_INVALID.
+func (s *Service) DestroyObject(ctx context.Context, caller kms.Caller, login Login, id fsm.ID) error {
+	return s.inSession(ctx, caller, kms.ActionDeleteObject, login, func(s session) error {
+		o, err := s.visible(id)
+		if err != nil {
+			return err
+		}
+		if o.body.Attributes.IsNot(ck.CKA_DESTROYABLE) {
+			return ck.CKR_ACTION_PROHIBITED.With("the object cannot be destroyed, since CKA_DESTROYABLE is false")
+		}
+		return s.commit(&fsm.ChangeVaults{Delete: o.asRead()})
+	})
+}
+
+// referenceKey is a reference with the API key that has used it.
+type referenceKey struct {
+	reference string
+	apiKey    fsm.ID
+}
+
+// storedKey is what a reference meant in one state. Calls share it, so they must not change it.
+type storedKey struct {
+	index      uint64 // fsm.View.VisibleIndex of that state
+	token      fsm.ID
+	blob       cryptounit.KeyBlob
+	attributes ck.Template // those that are cryptoki.Restrictions
+}
+
+var errNoKey = ck.CKR_KEY_HANDLE_INVALID.With("the key was destroyed, or only the token's user sees it")
+
+// Stored implements cryptounit.EP11Source.
+func (c *call) Stored(reference []byte) (cryptounit.KeyBlob, ck.Template, error) {
+	key, index := referenceKey{string(reference), c.User().APIKey}, c.View().VisibleIndex()
+	known, ok := c.service.references.Get(key)
+	if !ok || known.index != index || !c.AllowsInToken(c.action, known.token) { // a role can expire while the state stays the same
+		var err error
+		if known, err = c.resolve(reference); errors.Is(err, fsm.ErrNotFound) || errors.Is(err, ErrTokenNotFound) {
+			err = errNoKey
+		}
+		if err != nil {
+			return cryptounit.KeyBlob{}, nil, err
+		}
+		known.index = index
+		c.service.references.Add(key, known)
+	}
+	return known.blob, known.attributes, nil
+}
+
+// resolve finds the key of a reference, and checks that the caller may use it.
+func (c *call) resolve(reference []byte) (key storedKey, err error) {
+	id, ticket, _ := ck.ParseReference(reference)
+	o, err := read[objectBody](c, fsm.KindObject, id)
+	if err != nil {
+		return key, err
+	}
+	t, err := c.token(kms.FormatID(o.Vault))
+	if err != nil {
+		return key, err
+	}
+	s, err := c.session(t, ticket)
+	if err != nil {
+		return key, err
+	}
+	if !s.sees(o.body.Attributes) || !o.body.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
+		return key, errNoKey
+	}
+	key = storedKey{token: t.ID, attributes: o.body.Attributes.Only(ck.Restrictions.Sorted()...)}
+	key.blob, err = c.OwnedKey(id)
+	return key, err
+}

@@ -1,0 +1,185 @@
+package ep11
+
+import (
+	"context"
+	"crypto/hmac"
+	"slices"
+
+	ck "tumbler/cryptoki"
+	"tumbler/fsm"
+	"tumbler/kms"
+)
+
+// pin is what a token knows about one PIN. Only a crypto unit can compute Hash, so somebody with the disk or a backup cannot try PINs.
+type pin struct {
+	Salt     fsm.ID      `cbor:"1,keyasint"` // id of the request that has set the PIN; zero: there is no PIN
+	Hash     fsm.AuthTag `cbor:"2,keyasint"`
+	Failures int         `cbor:"3,keyasint"` // wrong attempts since the last right one
+}
+
+// PINStatus says whether somebody can log in with a PIN.
+type PINStatus struct {
+	IsSet        bool
+	AttemptsLeft int // 0: the PIN is locked
+}
+
+func (p pin) status() PINStatus { return PINStatus{p.Salt != fsm.ID{}, ck.MaxPINAttempts - p.Failures} }
+
+// mac returns a MAC that binds more to the present PIN of a user. purpose tells the uses apart.
+func (c *call) mac(purpose string, t *token, user ck.User, more []byte) (fsm.AuthTag, error) {
+	return c.MAC(slices.Concat([]byte("tumbler/v1/pkcs11-"+purpose+"\x00"), t.ID[:], []byte{byte(user)}, t.body.PINs[user].Salt[:], more))
+}
+
+func checkPIN(text []byte, request fsm.ID) error {
+	if len(text) < ck.MinPINSize || len(text) > ck.MaxPINSize {
+		return kms.ErrInvalidField.WithDetail("a PIN must have %d to %d bytes", ck.MinPINSize, ck.MaxPINSize).WithCause(ck.CKR_PIN_LEN_RANGE)
+	}
+	if request == (fsm.ID{}) {
+		return ck.CKR_ARGUMENTS_BAD.With("the request has no id")
+	}
+	return nil
+}
+
+// setPIN changes a PIN in t. That ends all logins with the previous one.
+func (c *call) setPIN(t *token, user ck.User, text []byte, request fsm.ID) (err error) {
+	if err := checkPIN(text, request); err != nil {
+		return err
+	}
+	t.body.PINs[user] = pin{Salt: request}
+	t.body.PINs[user].Hash, err = c.mac("pin", t, user, text)
+	return err
+}
+
+// withPIN checks a PIN, and counts the attempt. If the PIN is right, it also commits what change does to t. change may be nil.
+//
+// A right PIN goes through the log too, even if it changes nothing. Otherwise it would pass a thousand wrong ones that an attacker has sent at the same time,
+// before they lock the token.
+func (c *call) withPIN(t *token, user ck.User, text []byte, change func() error) error {
+	p := &t.body.PINs[user]
+	switch status := p.status(); {
+	case !status.IsSet:
+		return ck.CKR_USER_PIN_NOT_INITIALIZED.With("the token %q has no PIN for its user: the security officer must set one", t.Name)
+	case status.AttemptsLeft <= 0:
+		return ck.CKR_PIN_LOCKED.With("the PIN of the %v of the token %q is locked: see `tumbler pkcs11 token unlock`", user, t.Name)
+	}
+	hash, err := c.mac("pin", t, user, text)
+	switch {
+	case err != nil:
+		return err
+	case !hmac.Equal(hash[:], p.Hash[:]):
+		p.Failures++
+		if err := c.save(t); err != nil {
+			return err
+		}
+		return ck.CKR_PIN_INCORRECT.With("the PIN of the %v of the token %q is wrong (attempts left: %d)", user, t.Name, p.status().AttemptsLeft)
+	case p.Failures == 0 && change == nil:
+		return c.commit(&fsm.ChangeVaults{Expect: t.asRead()}) // so logins do not conflict with each other
+	}
+	if p.Failures = 0; change != nil {
+		if err := change(); err != nil {
+			return err
+		}
+	}
+	return c.save(t)
+}
+
+// A ticket proves a login. It has the user (1 byte) and a MAC. It is valid only with the API key that has logged in, and until the PIN changes.
+func (c *call) ticket(t *token, user ck.User) ([]byte, error) {
+	apiKey := c.User().APIKey
+	mac, err := c.mac("login", t, user, slices.Concat(apiKey[:], t.body.PINs[user].Hash[:])) // the caller chooses the salt, and can give it to another PIN
+	return append([]byte{byte(user)}, mac[:]...), err
+}
+
+// isLoggedIn reports whether a ticket is one of this user. It returns an error if it claims so, and is not valid.
+func (c *call) isLoggedIn(t *token, user ck.User, ticket []byte) (bool, error) {
+	if len(ticket) == 0 || ck.User(ticket[0]) != user {
+		return false, nil
+	}
+	if action, _ := actionFor(user, kms.ActionLoginOfficer, kms.ActionLoginUser); !c.AllowsInToken(action, t.ID) {
+		return false, ck.CKR_USER_NOT_LOGGED_IN.With("the roles of this API key no longer allow a login as the %v", user)
+	}
+	valid, err := c.ticket(t, user)
+	if err == nil && (!hmac.Equal(ticket, valid) || !t.body.PINs[user].status().IsSet) {
+		err = ck.CKR_USER_NOT_LOGGED_IN.With("the login to the token %q is no longer valid, since the PIN has changed: log in again", t.Name)
+	}
+	return err == nil, err
+}
+
+// actionFor returns the action of a user: each has its own roles.
+func actionFor(user ck.User, ofOfficer, ofUser kms.Action) (kms.Action, error) {
+	if action, ok := map[ck.User]kms.Action{ck.SecurityOfficer: ofOfficer, ck.NormalUser: ofUser}[user]; ok {
+		return action, nil
+	}
+	return "", ck.CKR_USER_TYPE_INVALID.With("a token has only a security officer and a user")
+}
+
+// Login checks a PIN, and returns the ticket for later calls. After cryptoki.MaxPINAttempts wrong PINs in a row it returns CKR_PIN_LOCKED.
+func (s *Service) Login(ctx context.Context, caller kms.Caller, idOrLabel string, user ck.User, text []byte) (ticket []byte, err error) {
+	action, err := actionFor(user, kms.ActionLoginOfficer, kms.ActionLoginUser)
+	if err != nil {
+		return nil, err
+	}
+	err = s.inToken(ctx, caller, action, idOrLabel, func(c *call, t *token) (err error) {
+		if err = c.withPIN(t, user, text, nil); err == nil {
+			ticket, err = c.ticket(t, user)
+		}
+		return err
+	})
+	return ticket, err
+}
+
+// PINChange is a new PIN.
+type PINChange struct {
+	Request fsm.ID // random, and the same if the request is sent again
+	New     []byte
+}
+
+// SetPIN changes the PIN of a user who knows the old one (C_SetPIN). It returns a ticket for the new PIN.
+func (s *Service) SetPIN(ctx context.Context, caller kms.Caller, idOrLabel string, user ck.User, old []byte, change PINChange) (ticket []byte, err error) {
+	action, err := actionFor(user, kms.ActionSetOfficerPIN, kms.ActionSetUserPIN)
+	if err != nil {
+		return nil, err
+	}
+	err = s.inToken(ctx, caller, action, idOrLabel, func(c *call, t *token) (err error) {
+		switch err = checkPIN(change.New, change.Request); {
+		case err != nil:
+		case t.body.PINs[user].Salt == change.Request: // an earlier attempt has made the change
+			err = c.withPIN(t, user, change.New, nil)
+		default:
+			err = c.withPIN(t, user, old, func() error { return c.setPIN(t, user, change.New, change.Request) })
+		}
+		if err == nil {
+			ticket, err = c.ticket(t, user)
+		}
+		return err
+	})
+	return ticket, err
+}
+
+// InitPIN lets the security officer set the user's PIN (C_InitPIN).
+func (s *Service) InitPIN(ctx context.Context, caller kms.Caller, login Login, change PINChange) error {
+	return s.inToken(ctx, caller, kms.ActionInitUserPIN, login.Token, func(c *call, t *token) error {
+		isOfficer, err := c.isLoggedIn(t, ck.SecurityOfficer, login.Ticket)
+		if err == nil && !isOfficer {
+			err = ck.CKR_USER_NOT_LOGGED_IN.With("only the security officer sets the user's PIN")
+		}
+		before := t.body.PINs[ck.NormalUser].Hash
+		if err == nil {
+			err = c.setPIN(t, ck.NormalUser, change.New, change.Request)
+		}
+		if err != nil || t.body.PINs[ck.NormalUser].Hash == before { // the hash covers the request's id, so an earlier attempt has made the change
+			return err
+		}
+		return c.save(t)
+	})
+}
+
+// UnlockToken gives both PINs of a token all their attempts back. It changes no PIN. Without it, whoever may call a token could make its keys unusable for good.
+func (s *Service) UnlockToken(ctx context.Context, caller kms.Caller, idOrLabel string) (unlocked Token, err error) {
+	err = s.inToken(ctx, caller, kms.ActionUnlockToken, idOrLabel, func(c *call, t *token) error {
+		t.body.PINs[ck.SecurityOfficer].Failures, t.body.PINs[ck.NormalUser].Failures = 0, 0
+		unlocked = describe(t)
+		return c.save(t)
+	})
+	return unlocked, err
+}

@@ -1,0 +1,175 @@
+// Package ep11 serves the programs that call GREP11 or use the PKCS #11 module. It authorizes their calls of the crypto unit, and stores PKCS #11 tokens with their
+// PINs and objects. It uses package kms for API keys, roles, the audit log and tags. Package api/grep11 is its adapter.
+//
+// A program has a key in one of two forms. It holds a blob, which the cluster does not store. Or it has a reference to an object of a token, which the cluster
+// stores and rewraps like every other key.
+//
+// The package promises:
+//
+//   - A rotation with the policy online interrupts nothing. The cluster keeps the EP11 subkey of each master key, so held blobs go on working.
+//   - While a rotation with the policy restricted rewraps keys, calls return kms.ErrRotationInProgress, except Rewrap and the lists of tokens and objects.
+//     Afterwards older blobs give CKR_IBM_WKID_MISMATCH until the program rewraps them.
+//   - Held blobs are lost only by a rotation that destroys the replaced master key.
+//   - Every use of a stored key checks again that the key exists, and that the caller's login is valid.
+//   - Every attempt with a PIN is in the replicated log before the caller learns whether the PIN is right.
+//   - A change of a token can be sent again, and is made once.
+//
+// Every error wraps a *kms.Error, or has a cryptoki.Code, or both.
+package ep11
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"github.com/fxamacker/cbor/v2"
+	lru "github.com/hashicorp/golang-lru/v2"
+
+	ck "tumbler/cryptoki"
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/kms"
+)
+
+// Errors about tokens.
+var (
+	ErrTokenNotFound = &kms.Error{Code: "PKCS11_TOKEN_NOT_FOUND_ERR"}
+	ErrLabelTaken    = &kms.Error{Code: "PKCS11_LABEL_NOT_UNIQUE_ERR"}
+	ErrTokenNotEmpty = &kms.Error{Code: "PKCS11_TOKEN_NOT_EMPTY_ERR"}
+	ErrTooManyTokens = &kms.Error{Code: "TOO_MANY_PKCS11_TOKENS_ERR"}
+)
+
+var errRestricted = kms.ErrRotationInProgress.WithDetail("the master key is being rotated with the policy restricted, and GREP11 and PKCS #11 wait for its end")
+
+// Service serves GREP11 and PKCS #11 for one instance. Its methods are safe for concurrent use.
+type Service struct {
+	kms        *kms.Service
+	references *lru.Cache[referenceKey, storedKey]
+	keptEpoch  atomic.Uint64 // the last epoch whose EP11 subkey this node has seen in the state
+}
+
+// maxCachedReferences is the largest number of entries in Service.references.
+const maxCachedReferences = 4096
+
+// New returns a Service.
+func New(keys *kms.Service) *Service {
+	references, _ := lru.New[referenceKey, storedKey](maxCachedReferences) // it fails only for a size below 1
+	return &Service{kms: keys, references: references}
+}
+
+// call is one call of a method of Service.
+type call struct {
+	*kms.Call
+	service *Service
+	action  kms.Action
+	used    []fsm.ID // the keys that the crypto unit has used for the call
+}
+
+// actionsInEveryRotation are those that a rotation with the policy restricted does not reject.
+var actionsInEveryRotation = []kms.Action{kms.ActionRewrapBlob, kms.ActionListTokens, kms.ActionListObjects}
+
+// do authorizes a call, and runs step. It runs step again if the master key or a record changes meanwhile.
+func (s *Service) do(ctx context.Context, caller kms.Caller, action kms.Action, step func(*call) error) error {
+	begun, err := s.kms.Begin(ctx, caller, action, "")
+	if err != nil {
+		return err
+	}
+	defer begun.End()
+	c := &call{Call: begun, service: s, action: action}
+	err = c.Retry(func() error {
+		if c.View().ServiceState().MasterKeyRotationInProgress && !slices.Contains(actionsInEveryRotation, action) {
+			return errRestricted
+		}
+		return step(c)
+	})
+	if rejection, ok := errors.AsType[*ck.Error](err); ok && errors.Is(err, kms.ErrInternal) { // package kms does not know return codes
+		return rejection
+	}
+	return err
+}
+
+// Use authorizes a call of GREP11, and lets use work with the crypto unit. It may call use more than once. detail is for the audit log.
+func (s *Service) Use(ctx context.Context, caller kms.Caller, action kms.Action, detail string, use func(cryptounit.EP11) error) error {
+	return s.do(ctx, caller, action, func(c *call) error { return c.use(c.unit(), detail, use) })
+}
+
+// unit returns the crypto unit, which seals under the current master key. There is one, since the caller's bearer token was authenticated with it.
+func (c *call) unit() cryptounit.EP11 {
+	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.View().Cluster().Pattern}
+}
+
+// use calls f, and adds the keys that it has used to the audit log: the first as the entry's key, and the others after the detail.
+func (c *call) use(unit cryptounit.EP11, detail string, f func(cryptounit.EP11) error) error {
+	c.used = c.used[:0]
+	err := f(unit)
+	var first fsm.ID
+	for i, id := range c.used {
+		if i == 0 {
+			first = id
+		} else {
+			detail += ", key " + kms.FormatID(id)
+		}
+	}
+	return cmp.Or(c.Audit(first, strings.TrimPrefix(detail, ", ")), err)
+}
+
+// Uses implements cryptounit.EP11Source.
+func (c *call) Uses(key fsm.ID) {
+	if key != (fsm.ID{}) && !slices.Contains(c.used, key) {
+		c.used = append(c.used, key)
+	}
+}
+
+// stamp returns who makes a change, and when.
+func (c *call) stamp() fsm.Change {
+	return fsm.Change{At: fsm.TimeOf(c.Now()), By: kms.FormatID(c.User().APIKey)}
+}
+
+// commit proposes a change of records.
+func (c *call) commit(change *fsm.ChangeVaults) error {
+	by := c.stamp()
+	change.By, change.At = by.By, by.At
+	err := c.Propose(change)
+	if errors.Is(err, fsm.ErrNameTaken) || errors.Is(err, fsm.ErrRecordInUse) { // the next attempt finds the reason, and says it
+		return fsm.ErrRecordChanged
+	}
+	return err
+}
+
+// record is a record of the state with its decoded body.
+type record[Body any] struct {
+	fsm.VaultRecord
+	body Body
+}
+
+// read returns an authentic record of this kind, or fsm.ErrNotFound.
+func read[Body any](c *call, kind fsm.RecordKind, id fsm.ID) (r record[Body], err error) {
+	if r.VaultRecord, err = c.View().VaultRecord(id); err != nil {
+		return r, err
+	}
+	if r.ID = id; r.Kind != kind { // with the id that was asked for, the tag shows whether somebody has exchanged two records
+		return r, fsm.ErrNotFound
+	}
+	if err := c.Authenticate(r.VaultRecord); err != nil {
+		return r, err
+	}
+	return r, r.decode()
+}
+
+func (r *record[Body]) decode() error { return cbor.Unmarshal(r.Body, &r.body) }
+
+// next returns the next revision of the record, with its present body.
+func (r *record[Body]) next() fsm.VaultRecord {
+	next := r.VaultRecord
+	next.Revision++
+	next.Body, _ = cbor.Marshal(&r.body) // the bodies of this package always encode
+	return next
+}
+
+// asRead names the record in a command that must fail if the record has changed.
+func (r *record[Body]) asRead() []fsm.RecordRevision {
+	return []fsm.RecordRevision{{ID: r.ID, Revision: r.Revision}}
+}

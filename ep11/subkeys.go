@@ -1,0 +1,106 @@
+package ep11
+
+import (
+	"context"
+	"errors"
+
+	ck "tumbler/cryptoki"
+	"tumbler/cryptounit"
+	"tumbler/cryptounit/masterkey"
+	"tumbler/fsm"
+	"tumbler/kms"
+)
+
+// The cluster cannot rewrap the blobs that programs hold. So it stores the EP11 subkey of a master key before it gives out the first blob under it. Each
+// rotation rewraps the EP11 subkeys like all other keys.
+
+type shortPattern = [masterkey.ShortPatternSize]byte
+
+// subkey is the body of a record of the kind fsm.KindSubkey.
+type subkey struct {
+	Epoch uint64 `cbor:"1,keyasint"` // the last epoch of the master key
+}
+
+// Subkey implements cryptounit.EP11Source.
+func (c *call) Subkey(pattern shortPattern) (*cryptounit.KeyBlob, error) {
+	cluster := c.View().Cluster()
+	if pattern == cluster.Pattern.Short() {
+		return nil, c.keepSubkey(pattern, cluster.Epochs.Current)
+	}
+	if patterns := c.View().ServiceState().Patterns; len(patterns) == 2 && pattern == patterns[1].Short() {
+		return nil, c.keepSubkey(pattern, cluster.Epochs.Next)
+	}
+	r, err := c.readSubkey(pattern)
+	switch {
+	case errors.Is(err, fsm.ErrNotFound):
+		return nil, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which this instance never had, or has destroyed", pattern)
+	case err != nil:
+		return nil, err
+	case r.body.Epoch < cluster.Epochs.Restricted && c.action != kms.ActionRewrapBlob:
+		return nil, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which was replaced: call RewrapKeyBlob, or make the key again", pattern)
+	}
+	blob, err := c.OwnedKey(r.ID)
+	return &blob, err
+}
+
+func (c *call) readSubkey(pattern shortPattern) (r record[subkey], err error) {
+	id, err := c.View().VaultRecordByName(fsm.KindSubkey, fsm.ID{}, fsm.SubkeyName(pattern))
+	if err == nil {
+		r, err = read[subkey](c, fsm.KindSubkey, id)
+	}
+	if err == nil && r.Name != fsm.SubkeyName(pattern) {
+		err = kms.ErrRecordNotAuthentic.WithDetail("somebody changed the list of EP11 subkeys on this node's disk")
+	}
+	return r, err
+}
+
+// keepSubkey stores the EP11 subkey of the master key of an epoch, unless the state has it.
+func (c *call) keepSubkey(pattern shortPattern, epoch uint64) error {
+	if c.service.keptEpoch.Load() == epoch {
+		return nil
+	}
+	r, err := c.readSubkey(pattern)
+	change := new(fsm.ChangeVaults)
+	switch {
+	case errors.Is(err, fsm.ErrNotFound):
+		r.VaultRecord = fsm.VaultRecord{ID: kms.NewID(), Kind: fsm.KindSubkey, Name: fsm.SubkeyName(pattern)}
+		material, err := c.Unit().EP11Subkey(pattern)
+		if err != nil {
+			return err
+		}
+		defer material.Erase()
+		key, err := c.NewOwnedKey(r.ID, "ep11-subkey", cryptounit.UseSubkey, material, c.stamp())
+		if err != nil {
+			return err
+		}
+		change.Keys = append(change.Keys, key)
+	case err != nil:
+		return err
+	case r.body.Epoch >= epoch:
+		c.service.keptEpoch.Store(epoch)
+		return nil
+	}
+	r.body.Epoch = epoch // if the record exists, custodians have loaded an earlier master key again
+	change.Put = append(change.Put, r.next())
+	if err := c.commit(change); err != nil {
+		return err
+	}
+	return c.Refresh()
+}
+
+// Rewrap returns a held key or state under the newest master key: during a rotation the new one, and otherwise the current one. It returns
+// CKR_IBM_WK_NOT_INITIALIZED for a blob that is under the current one outside a rotation, so that no program takes its blobs for rewrapped too early.
+func (s *Service) Rewrap(ctx context.Context, caller kms.Caller, blob []byte) (rewrapped []byte, err error) {
+	err = s.do(ctx, caller, kms.ActionRewrapBlob, func(c *call) error {
+		unit, state := c.unit(), c.View().ServiceState()
+		unit.Under = state.Patterns[len(state.Patterns)-1]
+		if pattern, ok := cryptounit.HeldPattern(blob); ok && len(state.Patterns) == 1 && pattern == unit.Under.Short() {
+			return ck.CKR_IBM_WK_NOT_INITIALIZED.With("the blob is sealed under the current master key, and no new master key is committed")
+		}
+		return c.use(unit, "", func(unit cryptounit.EP11) (err error) {
+			rewrapped, err = unit.Rewrap(blob)
+			return err
+		})
+	})
+	return rewrapped, err
+}

@@ -1,0 +1,213 @@
+package ep11
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	ck "tumbler/cryptoki"
+	"tumbler/fsm"
+	"tumbler/kms"
+	"tumbler/label"
+)
+
+const (
+	// MaxTokens is the largest number of tokens in an instance.
+	MaxTokens = 1000
+	// MaxLabelSize is the largest size of a token's label, in bytes. PKCS #11 has no room for more.
+	MaxLabelSize = 32
+
+	deletionsPerCommand = 500
+)
+
+// tokenBody is the body of a record of the kind fsm.KindToken. The name of the record is the token's label.
+type tokenBody struct {
+	Created fsm.Change `cbor:"1,keyasint"`
+	PINs    [2]pin     `cbor:"2,keyasint"` // by cryptoki.User
+}
+
+type token = record[tokenBody]
+
+// Token describes a PKCS #11 token. Its private keystore has the objects with CKA_PRIVATE, which only its user sees. Its public keystore has all others.
+type Token struct {
+	ID            fsm.ID
+	Label         string
+	Created       time.Time
+	Officer, User PINStatus
+}
+
+func describe(t *token) Token {
+	return Token{t.ID, t.Name, t.body.Created.At.Time(), t.body.PINs[ck.SecurityOfficer].status(), t.body.PINs[ck.NormalUser].status()}
+}
+
+// token returns the token with this id or label. A caller whose roles are for other tokens does not learn that it exists.
+func (c *call) token(idOrLabel string) (*token, error) {
+	id, _ := c.FindToken(idOrLabel)
+	t, err := read[tokenBody](c, fsm.KindToken, id)
+	if _, isID := kms.ParseID(idOrLabel); errors.Is(err, fsm.ErrNotFound) || !c.AllowsInToken(c.action, id) || err == nil && !isID && t.Name != idOrLabel {
+		return nil, ErrTokenNotFound.WithDetail("there is no PKCS #11 token %.64q for the roles of this API key", idOrLabel).WithCause(ck.CKR_TOKEN_NOT_PRESENT)
+	}
+	return &t, err
+}
+
+// inToken is like Service.do, for a call that is about one token.
+func (s *Service) inToken(ctx context.Context, caller kms.Caller, action kms.Action, idOrLabel string, step func(*call, *token) error) error {
+	return s.do(ctx, caller, action, func(c *call) error {
+		t, err := c.token(idOrLabel)
+		if err == nil {
+			err = c.Audit(t.ID, "token "+t.Name)
+		}
+		if err != nil {
+			return err
+		}
+		return step(c, t)
+	})
+}
+
+// Tokens returns the tokens for which the caller has a role, in the order of their labels.
+func (s *Service) Tokens(ctx context.Context, caller kms.Caller) (all []Token, err error) {
+	err = s.do(ctx, caller, kms.ActionListTokens, func(c *call) error {
+		ids, err := c.View().VaultRecords(fsm.KindToken, fsm.ID{})
+		all = nil
+		for _, id := range ids {
+			t, err := c.token(kms.FormatID(id))
+			if err == nil {
+				all = append(all, describe(t))
+			} else if !errors.Is(err, ErrTokenNotFound) {
+				return err
+			}
+		}
+		return err
+	})
+	return all, err
+}
+
+// NewToken says what a new token is to be.
+type NewToken struct {
+	ID                  fsm.ID // a random UUID, and the same if the request is sent again
+	Label               string
+	OfficerPIN, UserPIN []byte // without a PIN for the user, the security officer sets one later
+}
+
+// CreateToken creates an empty token.
+func (s *Service) CreateToken(ctx context.Context, caller kms.Caller, n NewToken) (created Token, err error) {
+	err = s.do(ctx, caller, kms.ActionCreateToken, func(c *call) error {
+		t := &token{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindToken}, body: tokenBody{Created: c.stamp()}}
+		if earlier, err := c.token(kms.FormatID(n.ID)); err == nil && earlier.Name == n.Label && earlier.body.Created.By == t.body.Created.By {
+			created = describe(earlier)
+			return nil
+		}
+		if err := c.checkNewID(n.ID); err != nil {
+			return err
+		}
+		if ids, err := c.View().VaultRecords(fsm.KindToken, fsm.ID{}); err != nil {
+			return err
+		} else if len(ids) >= MaxTokens {
+			return ErrTooManyTokens.WithDetail("the instance has %d PKCS #11 tokens, and cannot have more", len(ids)).WithCause(ck.CKR_DEVICE_MEMORY)
+		}
+		err := c.setLabel(t, n.Label)
+		if err == nil {
+			err = c.setPIN(t, ck.SecurityOfficer, n.OfficerPIN, n.ID)
+		}
+		if err == nil && len(n.UserPIN) > 0 {
+			err = c.setPIN(t, ck.NormalUser, n.UserPIN, n.ID)
+		}
+		if err == nil {
+			err = c.Audit(t.ID, "token "+t.Name)
+		}
+		if err != nil {
+			return err
+		}
+		created = describe(t)
+		return c.save(t)
+	})
+	return created, err
+}
+
+// checkNewID returns an error unless a new record can have an id that the caller has chosen.
+func (c *call) checkNewID(id fsm.ID) error {
+	if id[6]>>4 == 8 { // the caller could take an id that the orchestrator will need
+		return kms.ErrInvalidField.WithDetail("an id must not be a UUID of version 8: use version 4").WithCause(ck.CKR_ARGUMENTS_BAD)
+	}
+	if _, err := c.View().VaultRecord(id); id == (fsm.ID{}) || err == nil {
+		return kms.ErrInvalidField.WithDetail("the id %s is not new", kms.FormatID(id)).WithCause(ck.CKR_ARGUMENTS_BAD)
+	}
+	return nil
+}
+
+func (c *call) save(t *token) error {
+	return c.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{t.next()}})
+}
+
+// setLabel gives a token a label that no other token has.
+func (c *call) setLabel(t *token, text string) error {
+	if text == "" || len(text) > MaxLabelSize || text != strings.TrimSpace(text) || label.CheckText(text) != nil {
+		return kms.ErrInvalidField.WithDetail("a label must be printable text of 1 to %d bytes, without spaces at its ends", MaxLabelSize).WithCause(ck.CKR_ARGUMENTS_BAD)
+	}
+	if _, isID := kms.ParseID(text); isID {
+		return kms.ErrInvalidField.WithDetail("a label must not look like an id").WithCause(ck.CKR_ARGUMENTS_BAD)
+	}
+	if other, found := c.FindToken(text); found && other != t.ID {
+		return ErrLabelTaken.WithDetail("another PKCS #11 token has the label %q", text).WithCause(ck.CKR_IBM_GREP11_CONFLICT)
+	}
+	t.Name = text
+	return nil
+}
+
+// ResetToken initializes a token again (C_InitToken): it destroys all objects, removes the user's PIN, and sets the label.
+func (s *Service) ResetToken(ctx context.Context, caller kms.Caller, idOrLabel string, officerPIN []byte, newLabel string) error {
+	return s.inToken(ctx, caller, kms.ActionResetToken, idOrLabel, func(c *call, t *token) error {
+		if err := c.setLabel(&token{VaultRecord: t.VaultRecord}, newLabel); err != nil {
+			return err
+		}
+		err := c.withPIN(t, ck.SecurityOfficer, officerPIN, func() error {
+			t.Name, t.body.PINs[ck.NormalUser] = newLabel, pin{} // first, so that no user adds objects meanwhile
+			return nil
+		})
+		if err == nil {
+			err = c.Refresh() // a user may have added an object since the call began
+		}
+		if err != nil {
+			return err
+		}
+		return c.destroyAll(t.ID)
+	})
+}
+
+// destroyAll destroys all objects of a token. There may be too many for one command.
+func (c *call) destroyAll(token fsm.ID) error {
+	ids, err := c.View().VaultRecords(fsm.KindObject, token)
+	for some := range slices.Chunk(ids, deletionsPerCommand) {
+		change := new(fsm.ChangeVaults)
+		for _, id := range some {
+			o, err := c.object(token, id)
+			if err != nil {
+				return err
+			}
+			change.Delete = append(change.Delete, o.asRead()...)
+		}
+		if err := c.commit(change); err != nil {
+			return err
+		}
+	}
+	return err
+}
+
+// DeleteToken deletes a token for good. Without force it returns ErrTokenNotEmpty if the token has objects.
+func (s *Service) DeleteToken(ctx context.Context, caller kms.Caller, idOrLabel string, force bool) error {
+	return s.inToken(ctx, caller, kms.ActionDeleteToken, idOrLabel, func(c *call, t *token) error {
+		ids, err := c.View().VaultRecords(fsm.KindObject, t.ID)
+		if err == nil && len(ids) > 0 && !force {
+			return ErrTokenNotEmpty.WithDetail("the PKCS #11 token %q is not empty (objects: %d)", t.Name, len(ids))
+		}
+		if err == nil && force {
+			err = c.destroyAll(t.ID)
+		}
+		if err != nil {
+			return err
+		}
+		return c.commit(&fsm.ChangeVaults{Delete: t.asRead()})
+	})
+}

@@ -1,0 +1,123 @@
+package client
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"tumbler/api/grep11/wire"
+	ck "tumbler/cryptoki"
+)
+
+// maxBatchedSize is the largest size of an operation that shares a call with others, in bytes.
+const maxBatchedSize = wire.MaxMessageSize / wire.MaxBatch / 2
+
+// queue has the operations that wait for a call. A call is sent as soon as as many operations wait as are under way. So a single thread never waits, and many
+// threads share few calls.
+type queue struct {
+	mu       sync.Mutex
+	next     *batch // nil while nothing waits
+	underWay int
+}
+
+// batch has the operations of one call.
+type batch struct {
+	steps []*step
+	done  event
+}
+
+// step is an operation and its outcome.
+type step struct {
+	operation *wire.Operation
+	result    *wire.Result
+	err       error
+}
+
+// Operate does one step of an operation.
+func (c *Caller) Operate(o *wire.Operation) (*wire.Result, error) {
+	s := &step{operation: o}
+	if len(o.Key)+len(o.State)+len(o.Data)+len(o.Signature)+len(o.Mech.Cryptoki().Data) > maxBatchedSize {
+		c.send([]*step{s})
+		return s.result, s.err
+	}
+	q := &c.queue
+	q.mu.Lock()
+	if q.next == nil {
+		q.next = new(batch)
+	}
+	b := q.next
+	b.steps = append(b.steps, s)
+	isDue := q.take() != nil
+	q.mu.Unlock()
+	if isDue {
+		go c.sendBatches(b)
+	}
+	b.done.wait()
+	return s.result, s.err
+}
+
+// take returns the next batch if it must be sent now, and otherwise nil. The caller holds mu.
+func (q *queue) take() *batch {
+	b := q.next
+	if b == nil || len(b.steps) < min(q.underWay, wire.MaxBatch) {
+		return nil
+	}
+	q.next, q.underWay = nil, q.underWay+len(b.steps)
+	return b
+}
+
+// sendBatches sends b, and each batch that has waited for the one before.
+func (c *Caller) sendBatches(b *batch) {
+	for q := &c.queue; b != nil; {
+		c.send(b.steps)
+		q.mu.Lock()
+		q.underWay -= len(b.steps)
+		next := q.take()
+		q.mu.Unlock()
+		b.done.set()
+		b = next
+	}
+}
+
+// send completes steps. Those that a node could not serve go to the next node.
+func (c *Caller) send(steps []*step) {
+	err := c.authenticated(func(ctx context.Context) error {
+		return c.client.try(func(n *node, timeout time.Duration) (err error) {
+			in, out := &wire.Operations{Operations: make([]*wire.Operation, len(steps))}, new(wire.Results)
+			for i, s := range steps {
+				in.Operations[i] = s.operation
+			}
+			if err := n.invoke(ctx, Tokens+"Batch", in, out, timeout); err != nil {
+				return err
+			}
+			if len(out.Results) != len(steps) {
+				return status.Error(codes.Internal, "the answer lacks results")
+			}
+			steps, err = complete(steps, out.Results)
+			return err
+		})
+	})
+	for _, s := range steps {
+		s.err = err
+	}
+}
+
+// complete gives steps their results. It returns those that must be sent again, and the reason as an error of gRPC.
+func complete(steps []*step, results []*wire.Result) (rest []*step, err error) {
+	for i, s := range steps {
+		switch e := results[i].GetError(); {
+		case ck.Code(e.GetCode()) == ck.CKR_DEVICE_ERROR:
+			rest, err = append(rest, s), e.Status(codes.Unavailable)
+		case ck.Code(e.GetCode()) == ck.CKR_IBM_GREP11_NOT_AUTHENTICATED:
+			rest, err = append(rest, s), e.Status(codes.Unauthenticated)
+		case e == nil:
+			s.result = results[i]
+		default:
+			s.err = e.Err()
+		}
+	}
+	return rest, err
+}

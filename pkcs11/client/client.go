@@ -1,0 +1,258 @@
+// Package client calls GREP11 on the nodes of a cluster, for the PKCS #11 module. It has one connection to each node, and gives each call to the node that is
+// least busy. If that node dies, does not answer or cannot serve, it sends the call to another one. So every call must be safe to repeat.
+//
+// Every error has a cryptoki.Code.
+package client
+
+import (
+	"context"
+	"crypto/tls"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"tumbler/api/grep11/wire"
+	ck "tumbler/cryptoki"
+)
+
+const (
+	attemptTimeout    = 5 * time.Second // for one node's answer
+	generationTimeout = 5 * time.Minute // the same while it generates keys. A node that stops answering pings is given up earlier
+	connectInterval   = 2 * time.Millisecond
+	maxPause          = 100 * time.Millisecond // between two attempts
+)
+
+// Client is connected to a cluster. It is safe for concurrent use.
+type Client struct {
+	Anonymous, User, SO *Caller
+
+	nodes     []*node
+	timeout   time.Duration
+	hasServed atomic.Bool // some node has answered
+	closed    atomic.Bool
+}
+
+// node is the connection to one node.
+type node struct {
+	address string
+	conn    *grpc.ClientConn
+	running atomic.Int64
+	avoid   atomic.Int64 // Unix time in nanoseconds until which other nodes are preferred
+}
+
+// New returns a Client, and begins to connect. config must name no files.
+func New(config Config) (*Client, error) {
+	roots, err := config.authorities()
+	if err != nil {
+		return nil, err
+	}
+	c := &Client{timeout: config.Timeout}
+	for _, address := range config.Nodes {
+		conn, err := grpc.NewClient("passthrough:///"+address,
+			grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13})),
+			grpc.WithNoProxy(),
+			grpc.WithIdleTimeout(0),
+			grpc.WithStaticStreamWindowSize(1<<20),
+			grpc.WithStaticConnWindowSize(4<<20),
+			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: attemptTimeout}),
+			grpc.WithConnectParams(grpc.ConnectParams{
+				Backoff: backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}, MinConnectTimeout: 2 * attemptTimeout,
+			}))
+		if err != nil {
+			c.Close()
+			return nil, err
+		}
+		conn.Connect()
+		c.nodes = append(c.nodes, &node{address: address, conn: conn})
+	}
+	c.Anonymous = &Caller{client: c, apiKey: config.Secret}
+	callerFor := func(key APIKey) *Caller {
+		if key.Secret == "" {
+			return c.Anonymous
+		}
+		return &Caller{client: c, apiKey: key.Secret}
+	}
+	c.User, c.SO = callerFor(config.User), callerFor(config.SO)
+	return c, nil
+}
+
+// Close closes the connections, and ends the running calls.
+func (c *Client) Close() {
+	c.closed.Store(true)
+	for _, n := range c.nodes {
+		_ = n.conn.Close() // it fails only if it is closed already
+	}
+}
+
+// choose returns the best node for a call. If none is connected, it returns nil while one is still connecting, and otherwise one whose error says why.
+func (c *Client) choose() (best *node) {
+	const avoided, failed = 1 << 20, 1 << 40
+	least, first, now := int64(math.MaxInt64), rand.IntN(len(c.nodes)), time.Now().UnixNano()
+	for i := range c.nodes {
+		n := c.nodes[(first+i)%len(c.nodes)]
+		candidate, cost := n, n.running.Load()
+		switch state := n.conn.GetState(); {
+		case state == connectivity.Idle || state == connectivity.Connecting:
+			n.conn.Connect()
+			candidate, cost = nil, failed-1
+		case state != connectivity.Ready:
+			cost += failed
+		case n.avoid.Load() > now:
+			cost += avoided
+		}
+		if cost < least {
+			best, least = candidate, cost
+		}
+	}
+	return best
+}
+
+// isUnreachable reports whether all first attempts to connect have failed. Then the configuration is probably wrong, and waiting does not help.
+func (c *Client) isUnreachable() bool {
+	return !c.hasServed.Load() && !slices.ContainsFunc(c.nodes, func(n *node) bool { return n.conn.GetState() != connectivity.TransientFailure })
+}
+
+// invoke sends a call to the cluster. ctx has the metadata.
+func (c *Client) invoke(ctx context.Context, method string, in, out any) error {
+	return c.try(func(n *node, timeout time.Duration) error {
+		if method == Crypto+"GenerateKey" || method == Crypto+"GenerateKeyPair" {
+			timeout = generationTimeout
+		}
+		return n.invoke(ctx, method, in, out, timeout)
+	})
+}
+
+// try calls attempt with one node after the other, until one serves the call or the time is over. attempt returns an error of gRPC.
+func (c *Client) try(attempt func(n *node, timeout time.Duration) error) error {
+	deadline, problem := time.Now().Add(c.timeout), "no connection was established"
+	for failures := 0; time.Now().Before(deadline) && !c.closed.Load(); {
+		n := c.choose()
+		if n == nil {
+			time.Sleep(connectInterval)
+			continue
+		}
+		start := time.Now()
+		err := attempt(n, min(attemptTimeout, time.Until(deadline)))
+		if !isWorthRepeating(status.Code(err)) {
+			c.hasServed.Store(true)
+			return errorOf(err)
+		}
+		n.avoid.Store(time.Now().Add(time.Second + 4*time.Since(start)).UnixNano()) // the longer a failure takes, the more the next one would cost
+		if problem = n.address + ": " + status.Convert(err).Message(); c.isUnreachable() {
+			break
+		}
+		if failures++; failures >= len(c.nodes) {
+			time.Sleep(min(time.Duration(failures)*5*time.Millisecond, maxPause))
+		}
+	}
+	return ck.CKR_DEVICE_ERROR.With("no node has served the call. The last problem was: %s", problem)
+}
+
+func (n *node) invoke(ctx context.Context, method string, in, out any, timeout time.Duration) error {
+	if proto.Size(in.(proto.Message)) > wire.MaxMessageSize { // the node's answer would look like that of a busy one
+		return (&wire.Grep11Error{Code: uint64(ck.CKR_DEVICE_MEMORY), Detail: "the arguments of the call are too large"}).Status(codes.InvalidArgument)
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	n.running.Add(1)
+	defer n.running.Add(-1)
+	return n.conn.Invoke(ctx, method, in, out)
+}
+
+func isWorthRepeating(code codes.Code) bool {
+	return slices.Contains([]codes.Code{codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled}, code)
+}
+
+// errorOf returns the error of a call with its return code.
+func errorOf(err error) error {
+	if err == nil {
+		return nil
+	}
+	if detail := wire.DetailOf(err); detail != nil {
+		return detail.Err()
+	}
+	return ck.CKR_DEVICE_ERROR.With("%v. Do the nodes in the configuration have the port of GREP11?", err)
+}
+
+// The beginnings of the methods' names.
+const (
+	Crypto = "/" + wire.CryptoService + "/"
+	Tokens = "/" + wire.TokensService + "/"
+)
+
+// Caller calls the cluster with one API key.
+type Caller struct {
+	client *Client
+	apiKey string
+	queue  queue
+
+	renewing sync.Mutex
+	bearer   atomic.Pointer[bearer]
+}
+
+// bearer is a bearer token, as the metadata in a context.
+type bearer struct {
+	ctx     context.Context
+	renewAt time.Time
+}
+
+// token returns a bearer token that is not the rejected one, which may be nil.
+func (c *Caller) token(rejected *bearer) (*bearer, error) {
+	isUsable := func(b *bearer) bool { return b != nil && b != rejected && time.Now().Before(b.renewAt) }
+	if b := c.bearer.Load(); isUsable(b) {
+		return b, nil
+	}
+	asked := time.Now()
+	c.renewing.Lock()
+	defer c.renewing.Unlock()
+	if b := c.bearer.Load(); isUsable(b) {
+		return b, nil
+	}
+	if time.Since(asked) > c.client.timeout/2 { // or each thread would wait for the timeouts of all before it
+		return nil, ck.CKR_DEVICE_ERROR.With("no node has accepted the API key in time")
+	}
+	var out wire.BearerToken
+	if err := c.client.invoke(withHeader("apikey", c.apiKey), Tokens+"Authenticate", &wire.Empty{}, &out); err != nil {
+		return nil, err
+	}
+	b := &bearer{withHeader("authorization", "Bearer "+out.Token), time.Now().Add(time.Duration(out.Seconds) * time.Second * 4 / 5)}
+	c.bearer.Store(b)
+	return b, nil
+}
+
+func withHeader(name, value string) context.Context {
+	return metadata.NewOutgoingContext(context.Background(), metadata.Pairs(name, value))
+}
+
+// authenticated calls f with a bearer token. If that has become invalid, it calls f once more with a new one.
+func (c *Caller) authenticated(f func(context.Context) error) error {
+	var rejected *bearer
+	for {
+		b, err := c.token(rejected)
+		if err != nil {
+			return err
+		}
+		if err = f(b.ctx); ck.CodeOf(err) != ck.CKR_IBM_GREP11_NOT_AUTHENTICATED || rejected != nil {
+			return err
+		}
+		rejected = b
+	}
+}
+
+// Call sends a request to a method, such as Crypto+"GenerateKey", and fills in the answer out.
+func (c *Caller) Call(method string, in, out any) error {
+	return c.authenticated(func(ctx context.Context) error { return c.client.invoke(ctx, method, in, out) })
+}

@@ -1,0 +1,142 @@
+package client
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/goccy/go-yaml"
+)
+
+// Config is the module's YAML file. configs/pkcs11.yaml is an example. Relative paths begin in the directory of the file.
+type Config struct {
+	// Nodes has host:port of GREP11 on each operational node. Required.
+	Nodes []string `yaml:"nodes"`
+	// CA has the certificates of the cluster's CA: a path, or the PEM text itself. Default: the CAs of this machine.
+	CA string `yaml:"ca,omitempty"`
+	// APIKey is used while nobody is logged in, and for User and SO if they have none. Required.
+	APIKey `yaml:",inline"`
+	User   APIKey `yaml:"user,omitempty"` // is used while the user is logged in
+	SO     APIKey `yaml:"so,omitempty"`   // is used for C_InitToken, and while the security officer is logged in
+	// Tokens has the labels of the tokens that the application sees, in the order of their slots. Default: all for which the API key has a role.
+	Tokens []string `yaml:"tokens,omitempty"`
+	// Timeout is how long a call tries the nodes before it returns CKR_DEVICE_ERROR. Default 30s.
+	Timeout time.Duration `yaml:"timeout,omitempty"`
+	// Log says which errors the module explains on standard error: LogProblems (the default), LogAll or LogOff.
+	Log string `yaml:"log,omitempty"`
+}
+
+// Values of Config.Log.
+const (
+	LogProblems = "problems" // those that the application has not caused: the configuration, the API key, the cluster
+	LogAll      = "all"
+	LogOff      = "off"
+)
+
+// APIKey is the secret of an API key, or the file that has it.
+type APIKey struct {
+	Secret string `yaml:"api_key,omitempty"`
+	File   string `yaml:"api_key_file,omitempty"`
+}
+
+// ReadConfig reads a configuration and the files that it names. The result names no file.
+func ReadConfig(path string) (Config, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return Config{}, err
+	}
+	c, err := ParseConfig(text)
+	read := func(name string) string {
+		if !filepath.IsAbs(name) {
+			name = filepath.Join(filepath.Dir(path), name)
+		}
+		content, failed := os.ReadFile(name)
+		err = cmp.Or(err, failed)
+		return strings.TrimSpace(string(content))
+	}
+	for _, key := range c.apiKeys() {
+		if key.File != "" {
+			*key = APIKey{Secret: read(key.File)}
+		}
+	}
+	if c.CA != "" && !strings.Contains(c.CA, "-----BEGIN") {
+		c.CA = read(c.CA)
+	}
+	if err != nil {
+		return c, fmt.Errorf("%s: %w", path, err)
+	}
+	return c, nil
+}
+
+func (c *Config) apiKeys() []*APIKey { return []*APIKey{&c.APIKey, &c.User, &c.SO} }
+
+// ParseConfig decodes and checks a configuration, and sets its defaults.
+func ParseConfig(text []byte) (c Config, err error) {
+	if c, err = decodeConfig(text); err != nil {
+		return Config{}, err
+	}
+	c.Timeout, c.Log = cmp.Or(c.Timeout, 30*time.Second), cmp.Or(c.Log, LogProblems)
+	for _, node := range c.Nodes {
+		if _, _, err := net.SplitHostPort(node); err != nil {
+			return c, fmt.Errorf("nodes: %q is not host:port", node)
+		}
+	}
+	switch {
+	case len(c.Nodes) == 0:
+		return c, errors.New("nodes is missing: give host:port of GREP11 on each operational node")
+	case c.APIKey == APIKey{}:
+		return c, errors.New("api_key_file is missing: make an API key with `tumbler kms apikey create --role KeyOperator`")
+	case slices.ContainsFunc(c.apiKeys(), func(key *APIKey) bool { return key.Secret != "" && key.File != "" }):
+		return c, errors.New("give api_key or api_key_file, not both")
+	case c.Timeout < 0:
+		return c, errors.New("timeout is negative")
+	case !slices.Contains([]string{LogProblems, LogAll, LogOff}, c.Log):
+		return c, fmt.Errorf("log: %q is not %s, %s or %s", c.Log, LogProblems, LogAll, LogOff)
+	}
+	return c, nil
+}
+
+func decodeConfig(text []byte) (c Config, err error) {
+	defer func() {
+		if recover() != nil { // package yaml panics on some tags, and that would end the application
+			err = errors.New("the YAML is malformed")
+		}
+	}()
+	if err := yaml.NewDecoder(bytes.NewReader(text), yaml.Strict()).Decode(&c); err != nil {
+		return Config{}, errors.New(yaml.FormatError(err, false, false)) // without the lines around it, which may have an API key
+	}
+	return c, nil
+}
+
+// Encode returns the configuration as YAML.
+func (c Config) Encode() ([]byte, error) {
+	if len(c.Tokens) == 0 {
+		c.Tokens = nil // as after decoding
+	}
+	text, err := yaml.Marshal(c)
+	if decoded, _ := decodeConfig(text); err == nil && !reflect.DeepEqual(c, decoded) { // package yaml does not quote all that it must, such as the label "? a"
+		return yaml.MarshalWithOptions(c, yaml.JSON())
+	}
+	return text, err
+}
+
+// authorities returns the certificates in CA, or nil for those of this machine.
+func (c Config) authorities() (*x509.CertPool, error) {
+	if c.CA == "" {
+		return nil, nil
+	}
+	pool := x509.NewCertPool()
+	if !pool.AppendCertsFromPEM([]byte(c.CA)) {
+		return nil, errors.New("ca has no certificate in PEM")
+	}
+	return pool, nil
+}

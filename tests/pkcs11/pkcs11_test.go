@@ -1,0 +1,200 @@
+//go:build cgo
+
+// Package pkcs11_test runs real programs with the PKCS #11 module and GREP11, on a cluster of five nodes: first while it is quiet, then while its master key is
+// rotated again and again and nodes are killed. No check repeats a call that has failed: only the module does. The recipes come from docs/pkcs11.md.
+//
+// `make pkcs11` runs it. `make pkcs11 ONLY=quiet/nginx` runs some checks.
+package pkcs11_test
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	p11 "github.com/miekg/pkcs11"
+	"github.com/stretchr/testify/require"
+
+	"tumbler/api/client"
+	moduleclient "tumbler/pkcs11/client"
+	"tumbler/tests/harness"
+)
+
+func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
+
+const (
+	// sparedNode is never killed. The published examples call it, since their client knows only one node.
+	sparedNode = 3
+
+	userPIN, officerPIN = "739214", "13572468"
+
+	programTimeout = 5 * time.Minute
+)
+
+// suite has what all checks share.
+type suite struct {
+	cluster *harness.Cluster
+	module  string              // path of the library
+	config  moduleclient.Config // with an API key for each role
+	lib     *p11.Ctx            // the module in this process
+
+	creating sync.Mutex      // is held while a token is created, since there is only one empty slot
+	slots    map[string]uint // by label
+	tokens   atomic.Int64
+
+	examples, crypto11, calls func() (string, error) // each builds a program once, and returns its path
+}
+
+// check is a subtest.
+type check struct {
+	name string
+	run  func(*env)
+}
+
+func TestPKCS11(t *testing.T) {
+	harness.SkipUnderRaceDetector(t, "pkcs11")
+	s := newSuite(t)
+	c := s.cluster
+	c.Sub("quiet", func(t *testing.T) { s.start(t, slices.Concat(programChecks, moduleChecks), nil).Wait() })
+	c.Sub("disturbed", s.testDisturbed)
+	c.Sub("paused", s.testPausedNode)
+	c.Sub("restricted", s.testRestrictedRotation)
+	c.MustHaveEqualDigests()
+}
+
+func newSuite(t *testing.T) *suite {
+	s := &suite{module: must(filepath.Abs("../../bin/libtumbler-pkcs11.so")), slots: map[string]uint{}}
+	require.FileExists(t, s.module, "`make module` builds it")
+	c := harness.NewCluster(t, 3, 2)
+	apiKey := func(role string) moduleclient.APIKey {
+		request := client.CreateAPIKeyRequest{Name: role, Grants: []client.Grant{{Role: role}}}
+		return moduleclient.APIKey{Secret: must(c.KMS().CreateAPIKey(t.Context(), request)).Secret}
+	}
+	s.cluster, s.config = c, moduleclient.Config{CA: c.Path("pki/ca.pem"), APIKey: apiKey("KeyOperator"), SO: apiKey("KeystoreOperator")}
+	for _, number := range c.Operational() {
+		s.config.Nodes = append(s.config.Nodes, fmt.Sprintf("localhost:%d", c.Node(number).Port+2))
+	}
+	dir := t.TempDir()
+	s.examples = sync.OnceValues(func() (string, error) { return s.buildExamples(filepath.Join(dir, "examples")) })
+	s.crypto11 = sync.OnceValues(func() (string, error) { return buildCrypto11(filepath.Join(dir, "crypto11")) })
+	s.calls = sync.OnceValues(func() (string, error) { return buildCalls(filepath.Join(dir, "calls")) })
+
+	c.ReplaceFile("pkcs11.yaml", string(must(s.config.Encode())))
+	t.Setenv("TUMBLER_PKCS11_CONFIG", c.Path("pkcs11.yaml"))
+	s.lib = p11.New(s.module)
+	require.NoError(t, s.lib.Initialize())
+	t.Cleanup(func() { require.NoError(t, s.lib.Finalize()) })
+	return s
+}
+
+// must returns v. It ends the check with a panic if there is an error.
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// failOnPanic is deferred, so that a panic ends only one check.
+func failOnPanic(t *testing.T) {
+	if cause := recover(); cause != nil {
+		t.Errorf("%v\n%s", cause, debug.Stack())
+	}
+}
+
+// env is one run of a check.
+type env struct {
+	*testing.T
+	*suite
+	dir       string
+	variables []string  // for programs, besides those of this process
+	events    *timeline // nil while the cluster is quiet
+}
+
+func (s *suite) newEnv(t *testing.T) *env {
+	return &env{T: t, suite: s, dir: t.TempDir(), variables: []string{"MODULE=" + s.module, "PIN=" + userPIN}}
+}
+
+// start starts all checks at once.
+func (s *suite) start(t *testing.T, checks []check, events *timeline) *sync.WaitGroup {
+	group := new(sync.WaitGroup)
+	for _, one := range checks {
+		group.Go(func() {
+			t.Run(one.name, func(t *testing.T) {
+				defer failOnPanic(t)
+				e := s.newEnv(t)
+				e.events = events
+				one.run(e)
+			})
+		})
+	}
+	return group
+}
+
+func (e *env) write(name, text string) {
+	require.NoError(e, os.WriteFile(filepath.Join(e.dir, name), []byte(text), 0o700))
+}
+
+func (e *env) read(name string) string { return string(must(os.ReadFile(filepath.Join(e.dir, name)))) }
+
+// command returns a program that runs in the directory of the check.
+func (e *env) command(program string, args ...string) *exec.Cmd {
+	ctx, cancel := context.WithTimeout(e.Context(), programTimeout)
+	e.Cleanup(cancel)
+	command := exec.CommandContext(ctx, program, args...)
+	command.Dir, command.Env, command.WaitDelay = e.dir, slices.Concat(os.Environ(), e.variables), 5*time.Second
+	return command
+}
+
+// execute runs a program, and returns all that it prints.
+func (e *env) execute(program string, args ...string) string {
+	e.Helper()
+	out, err := e.command(program, args...).CombinedOutput()
+	require.NoError(e, err, "%s %q:\n%s", program, args, out)
+	return string(out)
+}
+
+// initToken gives the cluster an empty token with both PINs, and returns its slot. It empties a token that has this label already.
+func (e *env) initToken(label string) uint {
+	e.creating.Lock()
+	defer e.creating.Unlock()
+	slots := must(e.lib.GetSlotList(true))
+	slot := slots[len(slots)-1]
+	if known, ok := e.slots[label]; ok {
+		slot = known
+	}
+	e.slots[label] = slot
+	require.NoError(e, e.lib.InitToken(slot, officerPIN, label))
+	return slot
+}
+
+// newToken returns the slot of an empty token whose user has a PIN.
+func (e *env) newToken(label string) uint {
+	slot := e.initToken(label)
+	s := e.open(slot, p11.CKF_RW_SESSION)
+	require.NoError(e, e.lib.Login(s.handle, p11.CKU_SO, officerPIN))
+	require.NoError(e, e.lib.InitPIN(s.handle, userPIN))
+	require.NoError(e, e.lib.CloseSession(s.handle))
+	return slot
+}
+
+func (s *suite) newLabel() string { return fmt.Sprintf("token-%d", s.tokens.Add(1)) }
+
+// useTokens makes empty tokens. The programs of the check see only these. It returns the slot of the last one.
+func (e *env) useTokens(labels ...string) (slot uint) {
+	for _, label := range labels {
+		slot = e.newToken(label)
+	}
+	config := e.config
+	config.Tokens, config.SO = labels, moduleclient.APIKey{}
+	e.write("pkcs11.yaml", string(must(config.Encode())))
+	e.variables = append(e.variables, "TOKEN="+labels[0], "TUMBLER_PKCS11_CONFIG="+filepath.Join(e.dir, "pkcs11.yaml"))
+	return slot
+}

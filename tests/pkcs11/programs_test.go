@@ -1,0 +1,205 @@
+//go:build cgo
+
+package pkcs11_test
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/user"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+
+	p11 "github.com/miekg/pkcs11"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"tumbler/tests/harness"
+)
+
+// programChecks run on the quiet cluster, and on the disturbed one.
+var programChecks = []check{
+	{"grep11-examples", checkExamples},
+	{"crypto11", checkCrypto11},
+	{"pkcs11-tool", recipeCheck("pkcs11-tool", "Signature is valid", `(?s)Signatures.*RSA-PKCS: OK.*Decryption.*RSA-PKCS: OK.*No errors`)},
+	{"p11tool", recipeCheck("p11tool", `Verifying against public key in the token\.\.\. ok`)},
+	{"openssl", recipeCheck("OpenSSL", "Verified OK", "self-signature verify OK")},
+	{"java", recipeCheck("Java", "verified: true", "decrypted: hello")},
+	{"ssh", checkSSH},
+	{"nginx", checkNginx},
+	{"c-program", checkCalls},
+	{"threads", checkThreads},
+}
+
+// recipe returns the shell blocks below a heading of docs/pkcs11.md.
+func recipe(heading string) (blocks []string) {
+	_, section, _ := strings.Cut(string(must(os.ReadFile("../../docs/pkcs11.md"))), "# "+heading+"\n")
+	section, _, _ = strings.Cut(section, "\n##")
+	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(section, -1) {
+		blocks = append(blocks, block[1])
+	}
+	return blocks
+}
+
+func (e *env) shell(script string) string {
+	e.Helper()
+	return e.execute("bash", "-euo", "pipefail", "-c", script)
+}
+
+// recipeCheck runs a recipe with a new token. Its first block makes keys, and its second block uses them. The output of that must match the patterns.
+func recipeCheck(heading string, patterns ...string) func(*env) {
+	return func(e *env) {
+		blocks := recipe(heading)
+		e.useTokens(e.newLabel())
+		e.variables = append(e.variables, "JAVA_TOOL_OPTIONS=-XX:TieredStopAtLevel=1 -XX:+UseSerialGC") // Java starts faster
+		e.shell(blocks[0])
+		e.repeat(func() {
+			out := e.shell(blocks[1])
+			for _, pattern := range patterns {
+				require.Regexp(e, pattern, out)
+			}
+		})
+	}
+}
+
+// checkSSH logs in to an sshd that accepts only the key in the token.
+func checkSSH(e *env) {
+	blocks := recipe("ssh")
+	e.useTokens(e.newLabel())
+	e.shell(blocks[0])
+	e.execute("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "host_key")
+	e.write("sshd_config", fmt.Sprintf("HostKey %[1]s/host_key\nAuthorizedKeysFile %[1]s/authorized_keys\nAuthenticationMethods publickey\nStrictModes no\n", e.dir))
+	if os.Getuid() == 0 {
+		require.NoError(e, os.MkdirAll("/run/sshd", 0o755)) // sshd needs it, and its service would create it
+	}
+	listener := must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
+	defer listener.Close()
+	e.write("ssh_config", fmt.Sprintf("HostName 127.0.0.1\nPort %d\nUser %s\nIdentityFile none\nIdentityAgent none\nKexAlgorithms curve25519-sha256\n"+
+		"StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n", listener.Addr().(*net.TCPAddr).Port, must(user.Current()).Username))
+	e.write("askpass", "#!/bin/sh\necho $PIN\n")
+	e.variables = append(e.variables, "SSH_ASKPASS="+e.dir+"/askpass", "SSH_ASKPASS_REQUIRE=force")
+	e.repeat(func() {
+		sshd := e.command("/usr/sbin/sshd", "-i", "-f", "sshd_config", "-E", "sshd.log")
+		var server errgroup.Group
+		server.Go(func() error {
+			conn, err := listener.AcceptTCP()
+			if err != nil {
+				return err
+			}
+			socket, err := conn.File()
+			if err != nil {
+				return err
+			}
+			sshd.Stdin, sshd.Stdout = socket, socket
+			return errors.Join(sshd.Start(), socket.Close(), conn.Close())
+		})
+		require.Contains(e, e.shell(`ssh() { command ssh -F ssh_config "$@"; }; `+blocks[1]), "logged in\n")
+		require.NoError(e, server.Wait())
+		_ = sshd.Wait() // it fails when the client disconnects
+	})
+	require.Contains(e, e.read("sshd.log"), "Accepted publickey")
+}
+
+// checkNginx makes 1,000 full TLS handshakes with nginx. Both of its workers must serve some, and no worker may be replaced.
+func checkNginx(e *env) {
+	const handshakes, clients = 1000, 8
+	port := must(harness.FreeBasePort(1)) + 10 // that of the first node, if a cluster had this base
+	e.useTokens(e.newLabel())
+	e.variables = append(e.variables, fmt.Sprint("PORT=", port), "PATH="+os.Getenv("PATH")+":/usr/sbin")
+	e.shell(recipe("OpenSSL")[0] + recipe("nginx")[0])
+	defer func() {
+		require.NoError(e, syscall.Kill(must(strconv.Atoi(strings.TrimSpace(e.read("nginx.pid")))), syscall.SIGTERM))
+		if e.Failed() {
+			e.Log(e.read("error.log"))
+		}
+	}()
+	config := &tls.Config{RootCAs: x509.NewCertPool(), ServerName: "www.example.com", CurvePreferences: []tls.CurveID{tls.X25519}} // it resumes no session
+	require.True(e, config.RootCAs.AppendCertsFromPEM([]byte(e.read("cert.pem"))))
+	var mu sync.Mutex
+	served := map[string]int{}
+	e.repeat(func() {
+		group, ctx := errgroup.WithContext(e.Context())
+		group.SetLimit(clients)
+		for i := 0; i < handshakes && ctx.Err() == nil; i++ {
+			group.Go(func() error {
+				worker, err := get(fmt.Sprint("127.0.0.1:", port), config)
+				mu.Lock()
+				defer mu.Unlock()
+				served[worker]++
+				return err
+			})
+		}
+		require.NoError(e, group.Wait())
+		require.Len(e, served, 2, "the answers of the workers")
+	})
+}
+
+// get returns the first page of a server, through a new connection.
+func get(address string, config *tls.Config) (string, error) {
+	transport := &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}
+	answer, err := (&http.Client{Transport: transport, Timeout: programTimeout}).Get("https://" + address)
+	if err != nil {
+		return "", err
+	}
+	defer answer.Body.Close()
+	page, err := io.ReadAll(answer.Body)
+	return string(page), err
+}
+
+// buildCalls builds testdata/calls.c with the headers of OASIS, not with those of the module.
+func buildCalls(program string) (string, error) {
+	headers, err := outputOf("go", "list", "-m", "-f", "{{.Dir}}", "github.com/miekg/pkcs11")
+	if err == nil {
+		_, err = outputOf("gcc", "-Wall", "-Werror", "-I", headers, "-o", program, "testdata/calls.c", "-ldl")
+	}
+	return program, err
+}
+
+func checkCalls(e *env) {
+	program := must(e.calls())
+	e.useTokens(e.newLabel())
+	e.repeat(func() {
+		require.Equal(e, "generation 2 is done\ngeneration 1 is done\ngeneration 0 is done\n", e.execute(program))
+	})
+}
+
+// checkThreads keeps calls under way on every node, so that each kill hits some. The other programs mostly wait for one call at a time.
+func checkThreads(e *env) {
+	const threads, calls = 24, 50
+	first, mac := e.loggedIn(), with(p11.CKM_SHA256_HMAC, nil)
+	key := first.importSecret(p11.CKK_GENERIC_SECRET, secret)
+	e.repeat(func() {
+		var group errgroup.Group
+		for range threads {
+			s := e.open(first.slot, 0)
+			group.Go(func() error {
+				for range calls {
+					if err := s.verify(mac, key, message, hmacOf(message)); err != nil {
+						return err
+					}
+				}
+				return e.lib.CloseSession(s.handle)
+			})
+		}
+		require.NoError(e, group.Wait())
+	})
+}
+
+// checkSetUp runs the commands with which docs/pkcs11.md sets up a token, and then uses that token.
+func checkSetUp(e *env) {
+	e.write("tumbler", fmt.Sprintf("#!/bin/sh\nexec %q \"$@\"\n", e.cluster.Binary()))
+	e.write("so-pin.txt", officerPIN+"\n")
+	e.write("pin.txt", userPIN+"\n")
+	e.variables = append(append(e.variables, e.cluster.Env()...), "PATH="+e.dir+":"+os.Getenv("PATH"))
+	out := e.shell(recipe("Set up")[0] + `pkcs11-tool --module "$MODULE" --login --pin "$PIN" --keygen --key-type AES:32`)
+	require.Regexp(e, `token label +: web\n`, out)
+	require.Equal(e, 1, strings.Count(out, "token label"), "the application sees only its token")
+}
