@@ -50,7 +50,7 @@ SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards module generate deb image test test-computing test-with-race-detector test-package test-kills e2e conformance pkcs11 story rotation-modes alerts keep screenshots lint check-format linters demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-calls bench-vault bench-crypto micro ci ci-tests ci-computing compile-ahead
+.PHONY: help deps build cards module generate deb image test test-computing test-with-race-detector test-package test-kills test-openbao e2e conformance pkcs11 story rotation-modes alerts keep screenshots lint check-format linters demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-calls bench-vault bench-crypto micro ci ci-tests ci-computing compile-ahead
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -117,6 +117,9 @@ test-package: deps deb ## install the package on bare Debian machines with syste
 test-kills: ## kill nodes in every state of a rotation, and at each step of a restore
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 60m -v ./tests/kills -every
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -run '^TestARestoreIsKilledAtEachOfItsSteps$$' ./tests/operations -every
+
+test-openbao: deps ## seal the unit files of a cluster with a real OpenBao (OPENBAO=PATH of the program bao)
+	CGO_ENABLED=0 go test $(TAGS) -count 1 -v -run '^TestOpenBaoSealsTheUnitFiles$$' ./tests/operations -openbao '$(OPENBAO)'
 
 e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tke` command, and the commands of docs/ceremonies.md
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/e2e
@@ -243,6 +246,8 @@ COMPILE := go list -export -f '{{""}}'
 compile-ahead:
 	$(WITH_CARDS) $(COMPILE) $(TAGS),failpoints ./cli/tumbler
 	$(WITH_CARDS) $(COMPILE) $(TAGS) ./cli/tumbler
+	cd tests/conformance/transit && $(RELEASE) $(COMPILE) .
+	cd tests/conformance/kubernetes && $(RELEASE) $(COMPILE) .
 	$(RELEASE) $(COMPILE) $(NFPM)
 	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys ./cli/tumbler
 	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler

@@ -28,6 +28,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/dev"
 	"tumbler/cli/kms"
+	"tumbler/cli/kubernetes"
 	"tumbler/cli/node"
 	"tumbler/cli/notifications"
 	"tumbler/cli/orchestrator"
@@ -87,6 +88,7 @@ func newApp(s command.Streams) *urfave.App {
 			tke.Command(s),
 			kms.Command(s),
 			pkcs11.Command(s),
+			kubernetes.Command(s),
 		}, orchestrator.Commands(s), []*urfave.Command{
 			notifications.Command(s),
 			audit.Command(s),

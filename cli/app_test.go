@@ -334,7 +334,7 @@ func TestEveryCommandHasHelpAndWorkingExamples(t *testing.T) {
 			for line := range strings.Lines(strings.ReplaceAll(c.Description, "\\\n", " ")) {
 				_, example, found := strings.Cut(line, name+" ")
 				// These would end this process after an error, start a cluster, and run until Ctrl-C.
-				if !found || slices.Contains([]string{"tumbler node run", "tumbler dev up", "tumbler tke app"}, name) {
+				if !found || slices.Contains([]string{"tumbler node run", "tumbler dev up", "tumbler tke app", "tumbler kubernetes-kms"}, name) {
 					continue
 				}
 				examples++

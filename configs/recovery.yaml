@@ -44,12 +44,23 @@ tls:
   key: /etc/tumbler/tls/node-4.key
 
 sealing:
-  # What encrypts the file with the master keys: keyfile is a key in a file, and the only choice.
+  # What encrypts the file with the master keys: keyfile is a key in a file, and transit a key of another service.
   # type: keyfile
   # The file with that key: 32 random bytes in base64 (openssl rand -base64 32). Only the user of the node may be able to
   # read it. Keep it on another disk than data_dir. To renew the key, insert a line with the new one before the old one.
   # The node notices it, and logs when you can remove the old line. Keep a copy of the old key for the backups that need it.
   key_file: /etc/tumbler/sealing.key
+  # A key in the transit engine of another Tumbler, or of OpenBao or Vault: see docs/sealing.md. Default: none.
+  # transit:
+  #   # Its servers, which the node tries in turn.
+  #   addresses: [https://other-1.example.com:8443, https://other-2.example.com:8443]
+  #   # The name of the key, and the path of the engine.
+  #   key: unseal
+  #   mount: transit
+  #   # A file with a token, or with an API key of the other Tumbler. Only the user of the node may be able to read it.
+  #   token_file: /etc/tumbler/transit.token
+  #   # The CA of the servers. Default: the CAs of this machine.
+  #   ca: /etc/tumbler/transit-ca.pem
 
 disk:
   # The least free space in MiB. If a node has less, no node encrypts keys for a rotation. This node, and the whole cluster if

@@ -89,7 +89,14 @@ func (e EP11) heldKey(blob []byte) (openedKey, error) {
 	if err != nil {
 		return openedKey{}, err
 	}
-	return e.Unit.cachedKey(blob, h.id, h.pattern, kept, func() ([]byte, error) { return e.openHeld(h, kept) })
+	pattern := h.pattern
+	if kept != nil {
+		header, err := checkedHeader(*kept)
+		if pattern = header.Pattern; err != nil {
+			return openedKey{}, err
+		}
+	}
+	return e.Unit.cachedKey(blob, h.id, pattern, func() ([]byte, error) { return e.openHeld(h, kept) })
 }
 
 func (e EP11) storedKey(reference []byte) (openedKey, error) {
@@ -97,36 +104,39 @@ func (e EP11) storedKey(reference []byte) (openedKey, error) {
 	if err != nil {
 		return openedKey{}, err
 	}
-	key, err := e.Unit.cachedKey(stored.Blob, stored.Key, [masterkey.ShortPatternSize]byte{}, &stored, func() (plaintext []byte, err error) {
-		err = e.Unit.withKeyBlob(stored, func(h Header, material []byte) error {
-			if h.Use != UseEP11 {
-				return errorf(ErrWrongUse, "it is not the key of a PKCS #11 token")
-			}
-			plaintext = bytes.Clone(material)
-			return nil
-		})
-		return plaintext, err
-	})
+	key, err := e.Unit.openStored(stored, UseEP11)
 	if err != nil {
 		return openedKey{}, err
 	}
 	return openedKey{key.Restricted(attributes), key.id}, nil
 }
 
-// cachedKey returns the key with this blob and id from the cache, or else decodes what decrypt returns. The key is cached with the master key that is needed to
-// open it: that of the blob stored, or if that is nil, the one with the pattern.
-func (u *Unit) cachedKey(blob []byte, id order.ID, pattern [masterkey.ShortPatternSize]byte, stored *KeyBlob, decrypt func() ([]byte, error)) (openedKey, error) {
-	if stored != nil {
-		if _, err := headerLength(stored.Blob); err != nil {
-			return openedKey{}, err
-		}
-		pattern = blobPattern(stored.Blob)
+// openStored opens a blob of the key store whose material is a key of package mechanism.
+func (u *Unit) openStored(stored KeyBlob, use Use) (openedKey, error) {
+	h, err := checkedHeader(stored) // also if the key is in the cache
+	if err != nil {
+		return openedKey{}, err
 	}
+	if h.Use != use {
+		return openedKey{}, errorf(ErrWrongUse, "its use is %d, not %d", h.Use, use)
+	}
+	return u.cachedKey(stored.Blob, h.Key, h.Pattern, func() (plaintext []byte, err error) {
+		err = u.withMaterial(stored.Blob, func(material []byte) error {
+			plaintext = bytes.Clone(material)
+			return nil
+		})
+		return plaintext, err
+	})
+}
+
+// cachedKey returns the key with this blob and id from the cache, or else decodes what decrypt returns. The key is cached with the master key that is needed to
+// open it, which has the pattern.
+func (u *Unit) cachedKey(blob []byte, id order.ID, pattern [masterkey.ShortPatternSize]byte, decrypt func() ([]byte, error)) (openedKey, error) {
 	var cache *keyCache
 	if err := u.withRegister(pattern, func(register *secret) error { cache = &register.subkeys.opened; return nil }); err != nil {
 		return openedKey{}, err
 	}
-	if key, ok := cache.get(blob); ok && key.id == id {
+	if key, ok := cache.get(blob); ok {
 		return key, nil
 	}
 	plaintext, err := decrypt()

@@ -45,14 +45,23 @@ type KeyBlob struct {
 
 // withKeyBlob checks the header of a blob and decrypts the key in it. Then it calls f with the key, and erases the key.
 func (u *Unit) withKeyBlob(s KeyBlob, f func(h Header, material []byte) error) error {
-	h, err := ParseHeader(s.Blob)
+	h, err := checkedHeader(s)
 	if err != nil {
 		return err
 	}
-	if h.Key != s.Key || h.Version != s.Version || !bytes.Equal(h.Attributes, s.Attributes) {
-		return errorf(ErrBlobMismatch, "it is version %d of key %v, not version %d of key %v, or its attributes differ", h.Version, h.Key, s.Version, s.Key)
-	}
 	return u.withMaterial(s.Blob, func(material []byte) error { return f(h, material) })
+}
+
+// checkedHeader returns the header of a blob, or ErrBlobMismatch if it is not what the caller expects.
+func checkedHeader(s KeyBlob) (Header, error) {
+	h, err := ParseHeader(s.Blob)
+	if err != nil {
+		return h, err
+	}
+	if h.Key != s.Key || h.Version != s.Version || !bytes.Equal(h.Attributes, s.Attributes) {
+		return h, errorf(ErrBlobMismatch, "it is version %d of key %v, not version %d of key %v, or its attributes differ", h.Version, h.Key, s.Version, s.Key)
+	}
+	return h, nil
 }
 
 // blobMemory is the memory in which a unit decrypts one blob. Each allocation in inSecret costs about as much as a wrap, since the runtime must remember to erase

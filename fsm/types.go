@@ -210,6 +210,8 @@ type KeyMetadata struct {
 	Extra       []byte   `cbor:"8,keyasint,omitempty"`
 
 	Policies KeyPolicies `cbor:"9,keyasint,omitzero"`
+
+	Algorithm string `cbor:"10,keyasint,omitempty"` // of a signing key, such as ecdsa-p256; "": a root key or a standard key
 }
 
 // Key is the record of a key. Its material is in blobs.

@@ -21,6 +21,13 @@ type View struct {
 	openViews    *sync.WaitGroup
 }
 
+// Clone returns another view of the same state, which is closed by itself.
+func (v *View) Clone() *View {
+	v.openViews.Add(1)
+	v.snap.acquire()
+	return new(*v)
+}
+
 // Close closes the view. Call it once.
 func (v *View) Close() error {
 	defer v.openViews.Done()

@@ -8,16 +8,28 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
 
 // Caller has what an adapter reads from a request to find out who calls, and for which keys.
 type Caller struct {
 	Token         string // bearer token
+	TakesAPIKey   bool   // Token may also be the secret of an API key, since the client cannot fetch a token
 	Instance      string // id of the instance that the call is for
 	KeyRing       string // name of the key ring that the call is for; "": any
 	CorrelationID string
 	RemoteAddr    string
+
+	view *fsm.View // the state with which each call begins, see Service.ReadOnce; nil: each call reads it
+}
+
+func (c Caller) hasAPIKey() bool {
+	if !c.TakesAPIKey {
+		return false
+	}
+	_, _, ok := order.ParseAPIKeySecret(c.Token)
+	return ok
 }
 
 // call is one call of a method of Service.
@@ -27,6 +39,7 @@ type call struct {
 	caller  Caller
 	apiKey  fsm.APIKeyRecord // the caller's; zero until the caller is authenticated
 	person  Person           // the person who uses the API key; zero if the caller has its secret
+	expires time.Time        // when the caller's token ends; zero if it is the secret of an API key
 	event   Event            // the last event that the audit log got
 
 	hasMetrics bool // the instance has the policy metrics
@@ -136,7 +149,7 @@ func (s *Service) Authorize(ctx context.Context, caller Caller, action Action, t
 		return c.event.Principal, err
 	}
 	c.apiKey = fsm.APIKeyRecord{}
-	if _, _, _, ok := decodeToken(caller.Token); ok {
+	if _, _, _, ok := decodeToken(caller.Token); ok || caller.hasAPIKey() {
 		err = c.readAndCheckAccess(action)
 	} else {
 		err = errNoToken // no state makes such a token valid
@@ -178,7 +191,10 @@ func (s *Service) MayDo(ctx context.Context, caller Caller, action Action, key s
 
 // readAndCheckAccess reads the current state, and then calls checkAccess.
 func (c *call) readAndCheckAccess(action Action) error {
-	if err := c.refresh(); err != nil {
+	if c.caller.view != nil {
+		c.end()
+		c.view = c.caller.view.Clone()
+	} else if err := c.refresh(); err != nil {
 		return err
 	}
 	return c.checkAccess(action)

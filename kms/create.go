@@ -24,6 +24,7 @@ type NewKey struct {
 	Aliases     []string
 	Tags        []string
 	Extractable bool      // true for a standard key, false for a root key
+	Algorithm   string    // one of SigningAlgorithms for a signing key, and otherwise "". CreateMany does not take it
 	Expires     time.Time // when the key expires; zero: never
 	Payload     []byte    // material to import; nil: the crypto unit makes 32 random bytes. Create and CreateMany erase Payload
 
@@ -95,6 +96,9 @@ func (n NewKey) describe(keyRing string) string {
 	if keyRing != "" {
 		words = append(words, "in key ring "+printable(keyRing))
 	}
+	if n.Algorithm != "" {
+		words = append(words, "signing key "+printable(n.Algorithm))
+	}
 	if n.Encryption != nil {
 		words = append(words, "with the import token")
 	} else if n.Payload != nil && n.Overrides != nil { // the action does not say it
@@ -113,7 +117,7 @@ func (c *call) proposeKey(want NewKey, metadata fsm.KeyMetadata, id fsm.ID, othe
 		return key, nil, err
 	}
 	header := c.newBlobHeader(id, 1, useOf(want.Extractable))
-	err = c.makeKeyAndPropose(header, want.Payload, want.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, want.Algorithm, want.Payload, want.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
 		instance, err := c.instanceWithKeyRing(metadata.KeyRing)
 		if err == nil {
 			metadata.Policies, err = c.policiesOfNewKey(instance, want, created)
@@ -173,7 +177,7 @@ func useOf(extractable bool) cryptounit.Use {
 
 // requestContent returns everything that describes the new key, for call.digestRequest.
 func (n NewKey) requestContent() [][]byte {
-	flags := fmt.Appendf(nil, "%t %t", n.Extractable, n.Payload != nil)
+	flags := fmt.Appendf(nil, "%t %t%s", n.Extractable, n.Payload != nil, n.Algorithm)
 	expires := binary.BigEndian.AppendUint64(nil, uint64(fsm.TimeOf(n.Expires)))
 	parts := [][]byte{[]byte(n.Name), []byte(n.Description), flags, expires, n.Payload, encodeRequest([]any{n.Encryption, n.Overrides, n.InheritRotation})}
 	for _, list := range [][]string{n.Aliases, n.Tags} {
@@ -257,7 +261,7 @@ func (c *call) prepareBulkKeys(want []BulkKey) ([]fsm.BulkKey, error) {
 	keys := make([]fsm.BulkKey, len(want))
 	for i, w := range want {
 		metadata, err := w.checkedMetadata(c.keyRingOfNewKeys())
-		if err == nil && (w.Encryption != nil || w.Overrides != nil) {
+		if err == nil && (w.Encryption != nil || w.Overrides != nil || w.Algorithm != "") {
 			err = ErrInvalidField.WithDetail("a key with an import token or with its own policies needs a call of its own")
 		}
 		if err != nil {

@@ -1,11 +1,26 @@
 package kms
 
 import (
+	"context"
+
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 )
 
 // This file has what package ep11 needs from a Call, besides what package orchestrator needs too.
+
+// ReadOnce reads the state for calls that have arrived together, and calls do with a caller whose calls all begin with that state. Without a read lease, each of
+// them would otherwise ask the cluster, one after the other.
+func (s *Service) ReadOnce(ctx context.Context, caller Caller, do func(Caller)) error {
+	c := &call{service: s, ctx: ctx}
+	defer c.end()
+	if err := c.refresh(); err != nil {
+		return err
+	}
+	caller.view = c.view
+	do(caller)
+	return nil
+}
 
 // AllowsInToken reports whether the caller's roles allow an action in a PKCS #11 token.
 func (c *Call) AllowsInToken(action Action, token fsm.ID) bool {

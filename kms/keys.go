@@ -174,7 +174,7 @@ func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, p
 // proposeVersion proposes a new version of a root key, and returns the new record. by has the author and the request of the version.
 func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm.Change) (after fsm.Key, err error) {
 	header := c.newBlobHeader(key.ID, key.CurrentVersion().Number+1, cryptounit.UseRoot)
-	err = c.makeKeyAndPropose(header, payload, e, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, key.Metadata.Algorithm, payload, e, func(m fsm.Material) (_ fsm.Command, err error) {
 		rotate := &fsm.AddKeyVersion{
 			Key: key.ID, ExpectedRevision: key.Revision, Version: newID(), Material: m, Imported: payload != nil,
 			By: by.By, At: fsm.TimeOf(c.now()), Request: by.Request,

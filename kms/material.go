@@ -66,8 +66,13 @@ func isOutdated(err error) bool {
 }
 
 // makeKeyAndPropose does what makeKeysAndPropose does, for one key. payload is the material to import, or nil. e is nil unless the payload is encrypted.
-func (c *call) makeKeyAndPropose(h cryptounit.Header, payload []byte, e *Encryption, command func(fsm.Material) (fsm.Command, error)) error {
+// With an algorithm the key is a signing key, whatever use the header has.
+func (c *call) makeKeyAndPropose(h cryptounit.Header, algorithm string, payload []byte, e *Encryption, command func(fsm.Material) (fsm.Command, error)) error {
 	spec, err := c.newKeySpec(h, payload, e)
+	if err == nil && algorithm != "" {
+		spec.Header.Use = cryptounit.UseSigning
+		spec.Hidden, err = newSigningKey(algorithm)
+	}
 	if err != nil {
 		return err
 	}

@@ -91,6 +91,9 @@ func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request u
 
 // proposeMaterial checks the given material, and proposes it for the version of the key that had it before the quarantine.
 func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint64) (after fsm.Key, err error) {
+	if key.Metadata.Algorithm != "" {
+		return after, ErrInvalidField.WithDetail("key %s is a signing key, whose material nobody has: rotate it for a new version", FormatID(key.ID))
+	}
 	wrapped := ciphertext{version: key.CurrentVersion()}
 	if key.Metadata.Extractable {
 		err = given.checkStandardKey(key)
@@ -105,7 +108,7 @@ func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint
 	}
 	number := wrapped.version.Number
 	header := c.newBlobHeader(key.ID, number, useOf(key.Metadata.Extractable))
-	err = c.makeKeyAndPropose(header, given.Payload, given.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, "", given.Payload, given.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
 		if !key.Metadata.Extractable {
 			plaintext, err := c.decrypt(wrapped, newKeyBlob(header, m.Blobs[0].Blob))
 			clear(plaintext)

@@ -16,8 +16,8 @@ type Role string
 const (
 	RoleManager    Role = "Manager"    // disables, deletes and restores keys, and sets policies; a Manager of the whole instance also makes and deletes API keys
 	RoleWriter     Role = "Writer"     // creates, imports and rotates keys, and changes their aliases and registrations
-	RoleReaderPlus Role = "ReaderPlus" // reads the payloads of standard keys
-	RoleReader     Role = "Reader"     // lists keys, reads their metadata, wraps and unwraps
+	RoleReaderPlus Role = "ReaderPlus" // reads the payloads of standard keys, signs, and makes HMACs
+	RoleReader     Role = "Reader"     // lists keys, reads their metadata, wraps, unwraps and verifies
 
 	RoleKeyPurge Role = "KeyPurge" // purges deleted keys and does nothing else. No other role may purge keys
 
@@ -57,6 +57,12 @@ const (
 	ActionWrap            Action = "keys.wrap"
 	ActionUnwrap          Action = "keys.unwrap"
 	ActionRewrap          Action = "keys.rewrap"
+
+	ActionKeySign     Action = "keys.sign"
+	ActionKeyVerify   Action = "keys.verify"
+	ActionKeyHMAC     Action = "keys.hmac"
+	ActionKeyRandom   Action = "keys.random"
+	ActionLookupToken Action = "token.lookup"
 
 	ActionCreateWithPolicies Action = "keys.create.overrides" // creates or imports a key with its own policies
 	ActionDisable            Action = "keys.disable"
@@ -226,7 +232,9 @@ var permissions = func() map[Action]permission {
 		ActionList:     {readers, ScopeAny},
 		ActionMetadata: {readers, ScopeKey}, ActionVersions: {readers, ScopeKey},
 		ActionWrap: {readers, ScopeKey}, ActionUnwrap: {readers, ScopeKey}, ActionRewrap: {readers, ScopeKey},
-		ActionGet:    {payloadReaders, ScopeKey},
+		ActionGet:     {payloadReaders, ScopeKey},
+		ActionKeySign: {payloadReaders, ScopeKey}, ActionKeyHMAC: {payloadReaders, ScopeKey}, ActionKeyVerify: {readers, ScopeKey},
+		ActionKeyRandom: {readers, ScopeAny}, ActionLookupToken: {readers, ScopeAny},
 		ActionRotate: {writers, ScopeKey},
 		ActionCreate: {writers, ScopeKeyRing}, ActionImport: {writers, ScopeKeyRing}, ActionBulkCreate: {writers, ScopeKeyRing},
 		ActionDelete: {managers, ScopeKey}, ActionRestore: {managers, ScopeKey},

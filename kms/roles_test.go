@@ -85,12 +85,12 @@ func TestRoles(t *testing.T) {
 		},
 	}
 	maps.Copy(calls, c.callsThatChangeNothing())
-	ofAnything := []kms.Action{kms.ActionList, kms.ActionListKeyRings, kms.ActionListAllRegistrations, kms.ActionGetInstance}
+	ofAnything := []kms.Action{kms.ActionList, kms.ActionListKeyRings, kms.ActionListAllRegistrations, kms.ActionGetInstance, kms.ActionKeyRandom, kms.ActionLookupToken}
 	readers := slices.Concat(ofAnything, []kms.Action{
 		kms.ActionMetadata, kms.ActionVersions, kms.ActionWrap, kms.ActionUnwrap, kms.ActionRewrap, kms.ActionClusterRead,
-		kms.ActionGetKeyPolicies, kms.ActionListRegistrations,
+		kms.ActionGetKeyPolicies, kms.ActionListRegistrations, kms.ActionKeyVerify,
 	})
-	readersPlus := slices.Concat(readers, []kms.Action{kms.ActionGet})
+	readersPlus := slices.Concat(readers, []kms.Action{kms.ActionGet, kms.ActionKeySign, kms.ActionKeyHMAC})
 	writers := slices.Concat(readersPlus, []kms.Action{
 		kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionRotate, kms.ActionDismissNotifications,
 		kms.ActionCreateAlias, kms.ActionDeleteAlias, kms.ActionSetForDeletion, kms.ActionUnsetForDeletion, kms.ActionCreateKeyRing, kms.ActionSync,
@@ -161,7 +161,7 @@ func TestRoles(t *testing.T) {
 	}
 }
 
-// callsThatChangeNothing returns a call for each action on aliases, key rings, policies, import tokens and registrations. Most have an invalid argument.
+// callsThatChangeNothing returns a call for each action on aliases, key rings, policies, import tokens, registrations and signatures. Most have an invalid argument.
 func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, string) error {
 	ctx, s := c.t.Context(), c.service
 	type caller = kms.Caller
@@ -197,6 +197,11 @@ func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, s
 		kms.ActionGetImportToken:      func(w caller, _ string) error { return errorOf(s.RetrieveImportToken(ctx, w)) },
 		kms.ActionGetInstancePolicies: func(w caller, _ string) error { return errorOf(s.InstancePolicies(ctx, w)) },
 		kms.ActionSetInstancePolicies: func(w caller, _ string) error { return s.SetInstancePolicies(ctx, w, kms.InstancePolicyChanges{}) },
+		kms.ActionKeySign:             func(w caller, key string) error { return errorOf(s.Sign(ctx, w, key, kms.SignatureOptions{}, nil)) },
+		kms.ActionKeyVerify:           func(w caller, key string) error { return errorOf(s.Verify(ctx, w, key, kms.SignatureOptions{}, nil)) },
+		kms.ActionKeyHMAC:             func(w caller, key string) error { return errorOf(s.HMAC(ctx, w, key, 0, nil)) },
+		kms.ActionKeyRandom:           func(w caller, _ string) error { return errorOf(s.Identify(ctx, w, kms.ActionKeyRandom)) },
+		kms.ActionLookupToken:         func(w caller, _ string) error { return errorOf(s.Identify(ctx, w, kms.ActionLookupToken)) },
 		kms.ActionGetInstance:         func(w caller, _ string) error { return errorOf(s.Authorize(ctx, w, kms.ActionGetInstance, "")) },
 	}
 }

@@ -20,8 +20,31 @@ import (
 type Token struct {
 	AccessToken string
 	Expires     time.Time
-	APIKeyID    string // id of the API key that the token was issued for
-	Lifetime    time.Duration
+	Identity
+}
+
+// Identity describes the owner of a token.
+type Identity struct {
+	APIKeyID, Name string // of the API key that the token was issued for
+	Roles          []string
+	ValidFor       time.Duration // 0 for the secret of an API key, which does not end
+}
+
+func (c *call) identity(validFor time.Duration) Identity {
+	return Identity{c.apiKeyID(), c.apiKey.Name, strings.Split(roleNames(c.apiKey.Grants), ", "), validFor}
+}
+
+// Identify authorizes an action that needs nothing else from this package, and returns who the caller is.
+func (s *Service) Identify(ctx context.Context, caller Caller, action Action) (Identity, error) {
+	c, err := s.begin(ctx, caller, action, "")
+	if err != nil {
+		return Identity{}, err
+	}
+	defer c.end()
+	if c.expires.IsZero() {
+		return c.identity(0), nil
+	}
+	return c.identity(max(time.Second, c.expires.Sub(c.now()))), nil
 }
 
 // SessionLifetime is how long a token of IssueSession is valid.
@@ -81,7 +104,7 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	if len(token) > maxToken {
 		return Token{}, ErrInvalidField.WithDetail("the provider's id for this person is too long")
 	}
-	return Token{AccessToken: token, APIKeyID: c.apiKeyID(), Expires: expires, Lifetime: lifetime}, nil
+	return Token{AccessToken: token, Expires: expires, Identity: c.identity(lifetime)}, nil
 }
 
 // authenticateSecret finds the API key with this secret, and sets c.apiKey to its record.
@@ -92,6 +115,11 @@ func (c *call) authenticateSecret(secret string) error {
 	if !c.view.ServiceState().Bootstrapped {
 		return ErrNotBootstrapped
 	}
+	return c.findSecret(secret)
+}
+
+// findSecret is like authenticateSecret, in the view that the call has.
+func (c *call) findSecret(secret string) error {
 	id, hash, ok := order.ParseAPIKeySecret(secret)
 	if !ok {
 		return ErrAPIKeyNotFound.WithDetail("this is not the secret of an API key")
@@ -156,6 +184,13 @@ func (c *call) authenticateToken() error {
 	if c.view.CurrentEpoch() == 0 {
 		return ErrNoMasterKey
 	}
+	if c.caller.hasAPIKey() {
+		err := c.findSecret(c.caller.Token)
+		if errors.Is(err, ErrAPIKeyNotFound) {
+			return ErrUnauthorized.WithDetail("there is no API key with this secret")
+		}
+		return err
+	}
 	key := cacheKey{sha256.Sum256(append(make([]byte, 0, maxToken), c.caller.Token...)), c.view.CurrentEpoch()} // the copy is on the stack
 	known, ok, err := c.verifyToken(key)
 	if err != nil {
@@ -167,7 +202,7 @@ func (c *call) authenticateToken() error {
 	if known.expired(c.now()) {
 		return ErrTokenExpired.WithDetail("the token has expired")
 	}
-	c.person = known.Person
+	c.person, c.expires = known.Person, time.Unix(known.Expires, 0)
 	if known.index == c.view.VisibleIndex() {
 		c.apiKey = known.apiKey
 		return nil

@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"strings"
 	"time"
 	"unicode"
@@ -147,12 +148,12 @@ func (n NewKey) checkedMetadata(keyRing string) (fsm.KeyMetadata, error) {
 	if err := checkYear("expirationDate", n.Expires); err != nil {
 		return none, err
 	}
-	if err := checkPayload(n.Payload, n.Encryption, n.Extractable); err != nil {
+	if err := cmp.Or(checkPayload(n.Payload, n.Encryption, n.Extractable), n.checkAlgorithm()); err != nil {
 		return none, err
 	}
 	return fsm.KeyMetadata{
 		Name: n.Name, Description: n.Description, KeyRing: keyRing, Aliases: n.Aliases, Tags: n.Tags,
-		Extractable: n.Extractable, Expires: fsm.TimeOf(n.Expires),
+		Extractable: n.Extractable, Algorithm: n.Algorithm, Expires: fsm.TimeOf(n.Expires),
 	}, nil
 }
 

@@ -130,6 +130,9 @@ func (c *call) checkRootKey(key fsm.Key, states ...fsm.KeyState) error {
 	if key.Metadata.Extractable {
 		return ErrRootKeyRequired.WithDetail("key %s is a standard key; only a root key can wrap and unwrap", FormatID(key.ID))
 	}
+	if key.Metadata.Algorithm != "" {
+		return ErrRootKeyRequired.WithDetail("key %s is a signing key; only a root key can wrap and unwrap", FormatID(key.ID))
+	}
 	if !slices.Contains(states, key.StateAt(fsm.TimeOf(c.now()))) {
 		return c.keyStateError(key)
 	}

@@ -252,7 +252,7 @@ func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
 	return schedule.Source{Size: b.Size, Write: b.Write, Close: b.Close}, nil
 }
 
-// Check unpacks the state, reads all of it, and decrypts every key with the unit's file in the backup. It reads the sealing key from its file, as a restore does.
+// Check unpacks the state, reads all of it, and decrypts every key with the unit's file in the backup. It gets the sealing key anew, as a restore does.
 func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch string) error {
 	if err := storage.ExtractSnapshot(backup.NewProgressReader(file.State(), func(int64) error { return ctx.Err() }), scratch); err != nil {
 		return err
@@ -261,7 +261,7 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 	if err != nil {
 		return err
 	}
-	sealer, err := NewSealer(n.config.Sealing.KeyFile)
+	sealer, err := n.config.newSealer(nil)
 	if err != nil {
 		return err
 	}

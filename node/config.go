@@ -97,16 +97,30 @@ type TLS struct {
 	Key  string `yaml:"key"`  // its private key. Only the owner may be able to read it. Required.
 }
 
-// SealingKeyFile is the only Sealing.Type.
-const SealingKeyFile = "keyfile"
+// Values of Sealing.Type.
+const (
+	SealingKeyFile = "keyfile"
+	SealingTransit = "transit"
+)
 
 // Sealing says how the file of the crypto unit is encrypted.
 type Sealing struct {
-	// Type is keyfile: with a key in a file. Default keyfile.
+	// Type is keyfile: with a key in a file, or transit: with a key of another service. If both are configured, the other one only decrypts. That is how a node
+	// changes from one to the other. Default keyfile.
 	Type string `yaml:"type"`
 	// KeyFile has one or more keys. Each line is the base64 of 32 random bytes. The first key encrypts, and all of them decrypt. Only the owner may be able to
-	// read the file. It should be on another disk than DataDir. Required.
+	// read the file. It should be on another disk than DataDir. Required with the type keyfile.
 	KeyFile string `yaml:"key_file"`
+	// Transit is required with the type transit.
+	Transit *Transit `yaml:"transit"`
+}
+
+// secretFile returns the file with the secret that the type needs.
+func (s Sealing) secretFile() string {
+	if s.Type == SealingTransit {
+		return s.Transit.TokenFile
+	}
+	return s.KeyFile
 }
 
 // Disk says how much space must be free for DataDir. Sizes are in MiB.
@@ -400,6 +414,9 @@ func (c Config) ResolvePaths(dir string) Config {
 	}
 	if c.Backup != nil {
 		paths = append(paths, &c.Backup.To)
+	}
+	if t := c.Sealing.Transit; t != nil {
+		paths = append(paths, &t.TokenFile, &t.CA)
 	}
 	if c.OIDC != nil {
 		paths = append(paths, &c.OIDC.ClientSecretFile, &c.OIDC.CA)

@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -147,13 +148,21 @@ func (v *validation) checkFiles(c Config) {
 		{"tls.key", c.TLS.Key, "the PEM file of its private key"},
 		{"sealing.key_file", c.Sealing.KeyFile, "a file with the base64 of 32 random bytes (`openssl rand -base64 32`)"},
 	} {
+		if f.path == "" && f.key == "sealing.key_file" && c.Sealing.Type == SealingTransit {
+			continue
+		}
 		if f.path == "" {
 			v.addProblem(f.key, "is missing: give %s", f.what)
 		} else if err := label.CheckPath(f.path); err != nil {
 			v.addProblem(f.key, "%q: %v", f.path, err)
 		}
 	}
-	v.oneOf("sealing.type", c.Sealing.Type, SealingKeyFile)
+	v.oneOf("sealing.type", c.Sealing.Type, SealingKeyFile, SealingTransit)
+	if c.Sealing.Transit != nil {
+		v.checkTransit(c.Sealing.Transit)
+	} else if c.Sealing.Type == SealingTransit {
+		v.addProblem("sealing.transit", "is missing: give addresses, key and token_file")
+	}
 }
 
 func (v *validation) checkDisk(d Disk) {
@@ -318,6 +327,7 @@ func (v *validation) checkOIDC(o OIDC) {
 // returns all problems as joined *ConfigError.
 func (c Config) CheckFiles() error {
 	var problems []error
+	transit := cmp.Or(c.Sealing.Transit, new(Transit))
 	for _, f := range []struct {
 		key, path string
 		private   bool
@@ -328,15 +338,17 @@ func (c Config) CheckFiles() error {
 		{"tls.key", c.TLS.Key, true, "`tumbler pki node --number " + strconv.Itoa(int(c.Number)) + "` makes it with its certificate"},
 		{"sealing.key_file", c.Sealing.KeyFile, true, "`(umask 077; openssl rand -base64 32 > FILE)` makes one; " +
 			"without the old one the unit's file cannot be opened"},
+		{"sealing.transit.token_file", transit.TokenFile, true, "it has a token, or an API key with the role Reader for the key"},
+		{"sealing.transit.ca", transit.CA, false, "it has the CA of the transit engine"},
 	} {
-		if problem := checkFile(f.path, f.private, f.fix); problem != "" {
+		if problem := checkFile(f.path, f.private, f.fix); problem != "" && f.path != "" { // Validate has found those that are required
 			problems = append(problems, &ConfigError{f.key, problem})
 		}
 	}
 	if err := errors.Join(problems...); err != nil {
 		return err
 	}
-	if _, err := readSealingKeys(c.Sealing.KeyFile); err != nil {
+	if _, err := readSealingKeys(c.Sealing.KeyFile); err != nil && c.Sealing.KeyFile != "" {
 		problems = append(problems, &ConfigError{"sealing.key_file", err.Error()})
 	}
 	if c.Backup != nil {

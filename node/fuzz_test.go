@@ -193,3 +193,16 @@ func checkRoundTrip[T any](t *testing.T, body []byte) {
 		t.Errorf("%q is encoded as %s, which is decoded and encoded as %s, %v", body, written, again, err)
 	}
 }
+
+// FuzzTransitAnswer: only an answer with the status 200 is accepted, and its ciphertext fits into the unit's file. An error has no control characters.
+func FuzzTransitAnswer(f *testing.F) {
+	f.Add(200, []byte(`{"data":{"ciphertext":"vault:v1:AAAA","plaintext":"AAAA"}}`))
+	f.Add(200, []byte(`{"data":{"ciphertext":"a\u0000b"}}`))
+	f.Add(403, []byte(`{"errors":["permission\ndenied"]}`))
+	f.Fuzz(func(t *testing.T, status int, text []byte) {
+		data, err := decodeTransitAnswer(status, text)
+		if err == nil && (status != 200 || strings.Contains(data.Ciphertext, "\x00")) || err != nil && strings.ContainsAny(err.Error(), "\n\x1b") {
+			t.Errorf("%d %q is read as %+v, error %v", status, text, data, err)
+		}
+	})
+}

@@ -102,11 +102,14 @@ func Run(ctx context.Context, config Config) error {
 	log.captureLibraryLogs()
 	failed, opened := make(chan error, 1), make(chan result, 1)
 	go func() {
-		n, err := openNode(config, log, failed)
+		n, err := openNode(ctx, config, log, failed)
 		opened <- result{n, err}
 	}()
 	select {
 	case r := <-opened:
+		if ctx.Err() != nil && errors.Is(r.err, ctx.Err()) { // the node was waiting for its transit engine
+			return nil
+		}
 		if r.err != nil {
 			return config.explainError(r.err)
 		}
@@ -118,9 +121,9 @@ func Run(ctx context.Context, config Config) error {
 }
 
 // openNode opens all parts of a node, but no port for clients. If the node must stop, it sends the reason to failed.
-func openNode(config Config, log *queuedLog, failed chan error) (n *Node, err error) {
+func openNode(ctx context.Context, config Config, log *queuedLog, failed chan error) (n *Node, err error) {
 	n = &Node{config: config, started: time.Now(), log: log, requests: overload.NewRequestLimiter(), failed: failed}
-	if n.sealer, err = NewSealer(config.Sealing.KeyFile); err != nil {
+	if n.sealer, err = config.newSealer(waitForTransit(ctx, log.Named("sealing"))); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(config.DataDir, 0o700); err != nil {

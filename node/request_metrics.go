@@ -42,7 +42,7 @@ func newRequestMetrics() *requestMetrics {
 		}, []string{"key_ring", "call"}),
 		calls: http.NewServeMux(),
 	}
-	for _, path := range rest.TokenPaths() {
+	for _, path := range append(rest.TokenPaths(), rest.AppRolePath) {
 		m.calls.Handle("POST "+path, callName(kms.ActionIssueToken))
 	}
 	m.calls.Handle("GET "+rest.OpenAPIPath, callName("openapi.get"))
@@ -70,7 +70,7 @@ func (m *requestMetrics) measure(api string, next http.Handler) http.Handler {
 		next.ServeHTTP(answer, r)
 		call := callName(answer.action)
 		if call == "" {
-			handler, _ := m.calls.Handler(rest.WithActionInPath(r))
+			handler, _ := m.calls.Handler(rest.Canonical(r))
 			call, _ = handler.(callName)
 			call = cmp.Or(call, "unknown")
 		}

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"bytes"
 	"context"
 	"crypto/aes"
 	"crypto/cipher"
@@ -8,6 +9,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -15,16 +17,26 @@ import (
 )
 
 // Sealer implements cryptounit.Sealer. A crypto unit encrypts its file unit.sealed with a random key, the file key. Sealer encrypts the file key with a sealing
-// key, which is in the file sealing.key_file. An encrypted file key consists of sealedKeyFormat, a nonce, and the file key encrypted with AES-256-GCM.
+// key. An encrypted file key consists of a header, a nonce, and the file key encrypted with AES-256-GCM, which also authenticates the header.
+//
+// The sealing key is in the file sealing.key_file, or a transit engine has encrypted it. In the second case each start of the node makes a new one, and keeps it
+// in memory. So the node needs the transit engine only to start.
 type Sealer struct {
 	mu               sync.Mutex
-	keys             []cipher.AEAD // the first one encrypts; all of them decrypt
-	path             string        // path of the file with the sealing keys
-	openedWithOldKey bool          // the last call of Open needed another key than the first
+	keys             []cipher.AEAD // of sealing.key_file: the first one encrypts; all of them decrypt
+	path             string        // path of that file
+	openedWithOldKey bool          // the last call of Open needed another key than Seal uses
+
+	transit       *transitKey            // nil without sealing.transit
+	transitKeys   map[string]cipher.AEAD // by their headers
+	transitHeader string                 // of the key that encrypts instead of keys[0]; "" unless sealing.type is transit
 }
 
-// sealedKeyFormat is the first byte of an encrypted file key. It is authenticated too.
-const sealedKeyFormat = 1
+// The first byte of an encrypted file key.
+const (
+	sealedKeyFormat    = 1 // it is the whole header
+	sealedByTransitKey = 2 // the ciphertext of the sealing key follows, and a zero
+)
 
 // NewSealingKey returns the content of a new sealing.key_file.
 func NewSealingKey() string {
@@ -41,11 +53,7 @@ func NewSealer(path string) (*Sealer, error) {
 	}
 	s := &Sealer{path: path}
 	for _, key := range keys {
-		block, err := aes.NewCipher(key)
-		if err != nil {
-			return nil, err
-		}
-		gcm, err := cipher.NewGCMWithRandomNonce(block)
+		gcm, err := newSealingCipher(key)
 		if err != nil {
 			return nil, err
 		}
@@ -54,28 +62,84 @@ func NewSealer(path string) (*Sealer, error) {
 	return s, nil
 }
 
-// Seal encrypts a file key with the first sealing key.
+func newSealingCipher(key []byte) (cipher.AEAD, error) {
+	block, err := aes.NewCipher(key)
+	if err != nil {
+		return nil, err
+	}
+	return cipher.NewGCMWithRandomNonce(block)
+}
+
+// newSealer returns the Sealer of a configuration. It encrypts as sealing.type says, and decrypts with whatever the configuration has. See transitKey for wait.
+func (c Config) newSealer(wait func(problem error) error) (s *Sealer, err error) {
+	if s = new(Sealer); c.Sealing.KeyFile != "" {
+		if s, err = NewSealer(c.Sealing.KeyFile); err != nil {
+			return nil, err
+		}
+	}
+	if c.Sealing.Transit != nil {
+		s.transit, s.transitKeys = &transitKey{*c.Sealing.Transit, c.Instance, wait}, map[string]cipher.AEAD{}
+	}
+	if c.Sealing.Type == SealingTransit {
+		key, ciphertext, err := s.transit.newSealingKey()
+		if err != nil {
+			return nil, err
+		}
+		s.transitHeader = string([]byte{sealedByTransitKey}) + ciphertext + "\x00"
+		s.transitKeys[s.transitHeader] = key
+	}
+	return s, nil
+}
+
+// Seal encrypts a file key.
 func (s *Sealer) Seal(fileKey []byte) ([]byte, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	format := []byte{sealedKeyFormat}
-	return s.keys[0].Seal(format, nil, fileKey, format), nil
+	key, header := s.transitKeys[s.transitHeader], []byte(s.transitHeader)
+	if key == nil {
+		key, header = s.keys[0], []byte{sealedKeyFormat}
+	}
+	return key.Seal(slices.Clone(header), nil, fileKey, header), nil
 }
 
 // Open decrypts a file key with whichever sealing key encrypted it.
 func (s *Sealer) Open(sealed []byte) ([]byte, error) {
-	if len(sealed) == 0 || sealed[0] != sealedKeyFormat {
-		return nil, errors.New("the encrypted key of the crypto unit's file has an unknown format: the file may be damaged, or come from a newer release")
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	switch {
+	case bytes.HasPrefix(sealed, []byte{sealedByTransitKey}):
+		return s.openWithTransit(sealed)
+	case !bytes.HasPrefix(sealed, []byte{sealedKeyFormat}):
+		return nil, errors.New("the encrypted key of the crypto unit's file has an unknown format: the file may be damaged, or come from a newer release")
+	case s.path == "":
+		return nil, errors.New("a key file has sealed the crypto unit's file: keep it as sealing.key_file until the node has sealed the file with the transit key")
+	}
 	for i, key := range s.keys {
 		if fileKey, err := key.Open(nil, nil, sealed[1:], sealed[:1]); err == nil {
-			s.openedWithOldKey = i > 0
+			s.openedWithOldKey = i > 0 || s.transitHeader != ""
 			return fileKey, nil
 		}
 	}
 	return nil, fmt.Errorf("no sealing key in %s decrypts the crypto unit's file: give the one that encrypted it", s.path)
+}
+
+func (s *Sealer) openWithTransit(sealed []byte) (fileKey []byte, err error) {
+	if s.transit == nil {
+		return nil, errors.New("a transit engine has sealed the crypto unit's file: give its key as sealing.transit")
+	}
+	ciphertext, rest, _ := bytes.Cut(sealed[1:], []byte{0})
+	header := string(sealed[:len(sealed)-len(rest)])
+	key := s.transitKeys[header]
+	if key == nil {
+		if key, err = s.transit.sealingKey(string(ciphertext)); err != nil {
+			return nil, err
+		}
+	}
+	if fileKey, err = key.Open(nil, nil, rest, []byte(header)); err != nil {
+		return nil, errors.New("the encrypted key of the crypto unit's file is damaged")
+	}
+	s.transitKeys[header], s.openedWithOldKey = key, header != s.transitHeader
+	return fileKey, nil
 }
 
 // replaceKeys uses the keys of another Sealer from now on, and returns the previous ones.
@@ -86,7 +150,7 @@ func (s *Sealer) replaceKeys(keys []cipher.AEAD) (previous []cipher.AEAD) {
 	return previous
 }
 
-// needsReseal reports whether the last call of Open needed another key than the first. Then the unit's file should be encrypted again.
+// needsReseal reports whether the last call of Open needed another key than Seal uses. Then the unit's file should be encrypted again.
 func (s *Sealer) needsReseal() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -110,8 +174,8 @@ func (s restoreSealer) Open(sealed []byte) ([]byte, error) {
 }
 
 // newRestoreSealer returns the Sealer for a restore. If path is empty, the configured keys also decrypt.
-func newRestoreSealer(c Sealing, path string) (restoreSealer, error) {
-	own, err := NewSealer(c.KeyFile)
+func newRestoreSealer(c Config, path string) (restoreSealer, error) {
+	own, err := c.newSealer(nil)
 	if err != nil || path == "" {
 		return restoreSealer{own, own}, err
 	}
@@ -130,8 +194,12 @@ const renewalCheckInterval = 2 * time.Second
 func (n *Node) watchCredentials(ctx context.Context) {
 	path := n.config.Sealing.KeyFile
 	seen := cluster.FileVersionOf(path)
-	if n.sealer.needsReseal() { // the key was replaced while the node was down
+	switch {
+	case !n.sealer.needsReseal():
+	case n.config.Sealing.Transit == nil: // the key was replaced while the node was down
 		n.reloadSealingKeys()
+	default:
+		n.resealAfterStart()
 	}
 	ticker := time.NewTicker(renewalCheckInterval)
 	defer ticker.Stop()
@@ -146,11 +214,22 @@ func (n *Node) watchCredentials(ctx context.Context) {
 		case <-ticker.C:
 		}
 		n.credentials.Config()
-		if now := cluster.FileVersionOf(path); now != seen {
+		if now := cluster.FileVersionOf(path); now != seen && n.config.Sealing.Type == SealingKeyFile {
 			seen = now
 			n.reloadSealingKeys()
 		}
 	}
+}
+
+// resealAfterStart encrypts the unit's file as sealing.type says. With a transit engine, that is the newest version of its key.
+func (n *Node) resealAfterStart() {
+	if err := n.submitter.WithSigningLock(n.unit.Reseal); err != nil {
+		n.handleUnitError(err)
+		n.log.Error("cannot encrypt the crypto unit's file again: keep the previous sealing key", "error", err)
+		return
+	}
+	n.log.Info("the crypto unit's file is encrypted again, and needs only the key of this sealing.type: keep the previous key for the backups that need it",
+		"type", n.config.Sealing.Type)
 }
 
 // reloadSealingKeys encrypts the unit's file with the first key in the changed sealing.key_file, or logs why it cannot.

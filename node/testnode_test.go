@@ -22,7 +22,7 @@ func newTestNode(t *testing.T) *Node {
 	}
 	log := openLog(config, t.Output())
 	t.Cleanup(log.close)
-	n, err := openNode(config, log, make(chan error, 1))
+	n, err := openNode(t.Context(), config, log, make(chan error, 1))
 	if err != nil {
 		t.Fatal(err)
 	}

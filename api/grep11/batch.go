@@ -13,14 +13,14 @@ import (
 	"tumbler/overload"
 )
 
-// For a short operation, gRPC and the write to the audit log cost more than the cryptography. The operations of a batch share both.
+// For a short operation, gRPC, reading the state, and the write to the audit log cost more than the cryptography. The operations of a batch share them.
 
 var actionOfFunction = map[ck.Function]kms.Action{
 	ck.Encrypt: kms.ActionEncrypt, ck.Decrypt: kms.ActionDecrypt, ck.Digest: kms.ActionDigest, ck.Sign: kms.ActionSign, ck.Verify: kms.ActionVerify,
 }
 
-// slowOperation is the time from which on an operation is worth waking other processors for the rest of its batch.
-const slowOperation = 300 * time.Microsecond
+// longBatch is the time from which on a batch is worth waking other processors.
+const longBatch = 150 * time.Microsecond
 
 // batch does each operation like a call of its own, with its own authorization and its own entry in the audit log.
 func batch(r *request, in *wire.Operations) (*wire.Results, error) {
@@ -33,13 +33,19 @@ func batch(r *request, in *wire.Operations) (*wire.Results, error) {
 			return nil, ck.CKR_ARGUMENTS_BAD.With("a batch cannot have the function %#x", o.Function)
 		}
 	}
-	r.entry = nil
 	calls, results, errs := make([]*request, n), make([]*wire.Result, n), make([]error, n)
-	forEach(n, func(i int) {
-		o := in.Operations[i]
-		calls[i], results[i] = r.newRequest(r.ctx, r.caller, actionOfFunction[ck.Function(o.Function)]), new(wire.Result)
-		errs[i] = recovering(func() error { return calls[i].operate(o, results[i]) })
+	err := r.KMS.ReadOnce(r.ctx, r.caller, func(caller kms.Caller) {
+		forEach(n, func(i int) {
+			o := in.Operations[i]
+			calls[i], results[i] = r.newRequest(r.ctx, caller, actionOfFunction[ck.Function(o.Function)]), new(wire.Result)
+			errs[i] = recovering(func() error { return calls[i].operate(o, results[i]) })
+			calls[i].caller = r.caller // the other one is valid only until this function returns
+		})
 	})
+	if err != nil {
+		return nil, err
+	}
+	r.entry = nil
 	done := make([]*audit.Call, 0, n)
 	for i, call := range calls {
 		if errs[i] == nil {
@@ -58,7 +64,7 @@ func batch(r *request, in *wire.Operations) (*wire.Results, error) {
 	return &wire.Results{Results: results}, nil
 }
 
-// forEach calls do for the numbers below n. If the first call is slow, it uses all processors for the others.
+// forEach calls do for the numbers below n. If the first call shows that they will take long, it uses all processors for the others.
 func forEach(n int, do func(i int)) {
 	start := time.Now()
 	do(0)
@@ -69,7 +75,7 @@ func forEach(n int, do func(i int)) {
 		}
 	}
 	var others sync.WaitGroup
-	if time.Since(start) > slowOperation {
+	if n > 1 && time.Since(start)*time.Duration(n) > longBatch {
 		for range min(n-1, overload.Processors()) - 1 {
 			others.Go(work)
 		}

@@ -74,7 +74,7 @@ func objectsOf(objects ...ep11.Object) (out []*wire.Object) {
 // authenticate reads no message, since its caller is not known yet.
 func authenticate(r *request, _ func(any) error) (any, error) {
 	token, err := r.KMS.IssueToken(r.ctx, header(r.ctx, "apikey"), r.caller)
-	return &wire.BearerToken{Token: token.AccessToken, Seconds: int64(token.Lifetime.Seconds())}, err
+	return &wire.BearerToken{Token: token.AccessToken, Seconds: int64(token.ValidFor.Seconds())}, err
 }
 
 func listTokens(r *request, _ *wire.Empty) (*wire.TokenList, error) {

@@ -60,7 +60,7 @@ func (s *Server) issueToken(w http.ResponseWriter, r *http.Request) {
 	}
 	writeJSON(w, http.StatusOK, tokenResponse{
 		AccessToken: token.AccessToken, RefreshToken: "not_supported", TokenType: "Bearer",
-		ExpiresIn: int64(token.Lifetime.Seconds()), Expiration: token.Expires.Unix(), Scope: "tumbler kms",
+		ExpiresIn: int64(token.ValidFor.Seconds()), Expiration: token.Expires.Unix(), Scope: "tumbler kms",
 	})
 }
 

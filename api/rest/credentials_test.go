@@ -54,11 +54,13 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 						body = `{"metadata":{"collectionType":"application/vnd.ibm.kms.policy+json"},"resources":[]}`
 					case call.Action == kms.ActionCreateRegistration, call.Action == kms.ActionReplaceRegistration:
 						body = `{"metadata":{"collectionType":"application/vnd.ibm.kms.registration_input+json"},"resources":[{}]}`
+					case strings.HasPrefix(call.Path, "/v1/transit/") && transitBodies[strings.Split(call.Path, "/")[3]] != "":
+						body = transitBodies[strings.Split(call.Path, "/")[3]]
 					case call.Method == http.MethodPost:
 						body = `{}`
 					}
-					got := s.send(call.Method, strings.NewReplacer("{key}", key, "{instance}", kms.FormatID(instance)).Replace(call.Path), body,
-						http.Header{"Authorization": {"Bearer " + token}, "Bluemix-Instance": {kms.FormatID(instance)}})
+					path := strings.NewReplacer("{key}", key, "{instance}", kms.FormatID(instance), "{type}", "wrapped", "{option}", "sha2-256").Replace(call.Path)
+					got := s.send(call.Method, path, body, http.Header{"Authorization": {"Bearer " + token}, "Bluemix-Instance": {kms.FormatID(instance)}})
 					if (got.status == http.StatusForbidden) == may {
 						t.Errorf("%s of %s: %s %s, for the caller's own key: %v, answers %d %s", role, scope, call.Method, call.Path, key == mine, got.status,
 							got.body)
@@ -67,6 +69,12 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 			}
 		}
 	}
+}
+
+// transitBodies has a valid body for the calls of the transit interface that need one.
+var transitBodies = map[string]string{
+	"encrypt": `{"plaintext":""}`, "decrypt": `{"ciphertext":"vault:v1:"}`, "rewrap": `{"ciphertext":"vault:v1:"}`,
+	"sign": `{"input":""}`, "hmac": `{"input":""}`, "verify": `{"input":"","hmac":"vault:v1:"}`,
 }
 
 func TestAPIKeysAreMadeByManagers(t *testing.T) {

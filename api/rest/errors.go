@@ -174,6 +174,10 @@ func (s *Server) logFailure(r *http.Request, err, cause error) {
 // writeError answers a request with an error in the format of the key interface, and records it like rejectRequest.
 func (s *Server) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	e := s.rejectRequest(w, r, err)
+	if isTransit(r) {
+		writeVaultError(w, r, e, err)
+		return
+	}
 	if isV4(r) {
 		writeJSON(w, e.Status, toV4Error(r, e, err))
 		return
@@ -193,7 +197,7 @@ func (s *Server) rejectRequest(w http.ResponseWriter, r *http.Request, err error
 	}
 	entry, target := requestStateOf(r).entry, cmp.Or(r.PathValue("key"), r.PathValue("id"))
 	_, hasKeyID := kms.ParseID(entry.Key)
-	if r.Header.Get("Authorization") != "" && e.Code != kms.ErrUnauthorized.Code && // a token that was rejected need not be checked again
+	if callerOf(r).Token != "" && e.Code != kms.ErrUnauthorized.Code && // a token that was rejected need not be checked again
 		(entry.Caller == "" || target != "" && !hasKeyID) {
 		s.kms.IdentifyForAudit(r.Context(), callerOf(r), kms.Action(entry.Action), target, e.Code == kms.ErrTooManyRequests.Code)
 	}

@@ -97,7 +97,7 @@ func handle[In any](
 			query, err = parseQuery(r, parameters)
 		}
 		if err == nil { // only now, when the body has arrived: otherwise a caller who sends slowly would block heavy actions of others
-			err = requestStateOf(r).overload.Admit(r.Context(), apiKeyID, overload.Cost{Heavy: heavyActions[action]})
+			err = requestStateOf(r).overload.Admit(r.Context(), apiKeyID, overload.Cost{Heavy: costOf(r, action)})
 		}
 		if err == nil {
 			out, err = run(r.Context(), request{r, caller, query}, in)
@@ -135,6 +135,18 @@ var heavyActions = map[kms.Action]int64{
 	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
 	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionListVaults: 1,
 	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1,
+}
+
+// costOf returns overload.Cost.Heavy of a request. In the transit interface, a new key or version may be an RSA key, and a large request has many items.
+func costOf(r *http.Request, action kms.Action) int64 {
+	manyItems := int64(16 << 10) // bytes
+	if action == kms.ActionKeySign {
+		manyItems = 1 << 10 // an item of 13 bytes can take 10 ms
+	}
+	if isTransit(r) && (strings.HasPrefix(r.URL.Path, transitPrefix+"keys") || r.ContentLength < 0 || r.ContentLength > manyItems) {
+		return 1
+	}
+	return heavyActions[action]
 }
 
 // admit authorizes a request before its body is read, and counts the request for the limits of its caller. It returns the id of the caller's API key.
@@ -178,12 +190,15 @@ func callerOf(r *http.Request) kms.Caller {
 		Instance: cmp.Or(instanceOfPath(r.PathValue("instance")), r.Header.Get("Bluemix-Instance")), KeyRing: r.Header.Get("X-Kms-Key-Ring"),
 		CorrelationID: correlationID(r), RemoteAddr: r.RemoteAddr,
 	}
-	if isV4(r) {
+	if isV4(r) || isTransit(r) {
 		c.Instance, c.KeyRing = requestStateOf(r).instance, ""
 	}
 	scheme, token, found := strings.Cut(r.Header.Get("Authorization"), " ")
 	if found && strings.EqualFold(scheme, "Bearer") {
 		c.Token = strings.TrimSpace(token)
+	}
+	if isTransit(r) {
+		c.Token, c.TakesAPIKey, c.KeyRing = vaultToken(r, c.Token), true, keyRingOfNamespace(r)
 	}
 	return c
 }

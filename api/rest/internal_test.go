@@ -186,6 +186,7 @@ func FuzzRequests(f *testing.F) {
 	const again = `{"metadata":{"collectionType":"` + keyMediaType + `"},"resources":[{"payload":"AAAAAAAAAAAAAAAAAAAAAA==","ciphertext":"e30=","aad":["a"]}]}`
 	const apiKey = `{"name":"shop","grants":[{"role":"Reader","key":"a1","expires":"2099-12-31T00:00:00Z"},{"role":"Reader","key_ring":null}]}`
 	for _, body := range []string{apiKey, create, wrapped.Body.String(), `{"plaintext":"AAAA","aad":["a"]}`, `{"payload":"AAAA"}`, again, `{}`, ``, `null`, `[`,
+		`{"input":"","hmac":"vault:v1:AAAA","salt_length":"7"}`, `{"batch_input":[{"ciphertext":"vault:v1:","context":"AAAA"}],"key_version":"1"}`, `{"bits":128}`,
 		form + "x", "%zz", keyPolicyBody, instancePolicyBody, registrationBody} {
 		f.Add(body)
 	}
@@ -193,6 +194,11 @@ func FuzzRequests(f *testing.F) {
 	paths := []string{apiPrefix + "keys", apiPrefix + "apikeys", bulkPath, actions + "/restore", actions + "/actions/wrap", actions + "/actions/unwrap",
 		actions + "/actions/rewrap", actions + "/actions/rotate", apiPrefix + "keys_with_policy_overrides", "PATCH " + actions,
 		"PUT " + actions + "/policies", "PUT " + apiPrefix + "instance/policies", actions + "/registrations/crn:v1:a:b:c:d:e:f:g:h"}
+	for _, path := range []string{"encrypt/a1", "decrypt/a1", "rewrap/a1", "datakey/wrapped/a1", "sign/ec", "verify/ec", "hmac/a1", "random", "keys/a1", "keys/a1/config"} {
+		paths = append(paths, transitPrefix+path)
+	}
+	paths = append(paths, AppRolePath)
+	send(transitPrefix+"keys/ec", "application/json", secret, `{"type":"ecdsa-p256"}`)
 	check := func(t *testing.T, path, body string, answer *httptest.ResponseRecorder) {
 		if answer.Code == http.StatusInternalServerError || answer.Body.Len() > 0 && !json.Valid(answer.Body.Bytes()) {
 			t.Errorf("%s with %q: %d %s", path, body, answer.Code, answer.Body)

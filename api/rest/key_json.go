@@ -1,6 +1,7 @@
 package rest
 
 import (
+	"cmp"
 	"time"
 
 	"tumbler/kms"
@@ -134,7 +135,7 @@ func toKeyResource(k kms.Key) keyResource {
 		ID: k.ID, Type: keyMediaType, Name: k.Metadata.Name, Description: k.Metadata.Description, Aliases: k.Metadata.Aliases,
 		Tags: k.Metadata.Tags, State: int(k.State), Extractable: k.Metadata.Extractable, Payload: k.Payload,
 		CRN: crn(k.Instance, "key", k.ID), Imported: k.Imported,
-		KeyRingID: k.Metadata.KeyRing, AlgorithmType: "AES", KeyVersion: toKeyVersion(&k.Version),
+		KeyRingID: k.Metadata.KeyRing, AlgorithmType: cmp.Or(k.Metadata.Algorithm, "AES"), KeyVersion: toKeyVersion(&k.Version),
 		dates: dates{
 			CreatedBy: k.Created.By, CreationDate: dateOrNil(k.Created.At.Time()), LastUpdateDate: dateOrNil(k.Updated.At.Time()),
 			LastRotateDate: dateOrNil(k.Rotated), ExpirationDate: timeOrNil(k.Metadata.Expires.Time()), Deleted: k.State == kms.Destroyed,

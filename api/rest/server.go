@@ -1,6 +1,6 @@
 // Package rest serves the key interface over HTTP, under /api/v2 and at TokenPaths. Requests and answers have the format of IBM's key management service, so
 // that programs can use IBM's clients. This package parses a request, calls package kms, which decides what is allowed, and writes the answer. Under /api/v4 it
-// does the same for vaults and managed keys, with package orchestrator.
+// does the same for vaults and managed keys, with package orchestrator. Under /v1 it serves the keys of /api/v2 to the clients of Vault's transit engine.
 //
 // It promises:
 //   - A request that is malformed, unknown or too large changes nothing, and gets an error in IBM's format.
@@ -39,7 +39,7 @@ type Config struct {
 
 	EP11         *ep11.Service         // serves the PKCS #11 tokens; nil: a new one
 	Orchestrator *orchestrator.Service // serves /api/v4; nil: there are no such paths
-	Instance     string                // id of the instance, which requests to /api/v4 do not name
+	Instance     string                // id of the instance, which requests to /api/v4 and /v1 do not name
 	// Overview returns what this node knows about the cluster, for /api/v4/master_key_rotation and /api/v4/notifications; nil: there are no such paths.
 	Overview func(context.Context) (client.Overview, error)
 
@@ -111,7 +111,9 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	ctx := context.WithValue(audit.WithCall(r.Context(), entry), requestStateKey{}, requestState{entry, call, s.instance})
 	ctx, cancel := overload.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	r = WithActionInPath(r.WithContext(ctx))
+	if r = Canonical(r.WithContext(ctx)); isTransit(r) {
+		w.Header().Set(HeaderInstance, s.instance)
+	}
 	if err != nil {
 		s.writeError(w, r, err)
 		return
@@ -135,7 +137,7 @@ func (s *Server) bodyLimit(r *http.Request) int64 {
 	switch {
 	case r.URL.Path == bulkPath:
 		return max(s.maxBody, maxBulkBody)
-	case slices.Contains(TokenPaths(), r.URL.Path):
+	case slices.Contains(TokenPaths(), r.URL.Path), r.URL.Path == AppRolePath:
 		return min(s.maxBody, maxTokenBody)
 	}
 	return s.maxBody
@@ -144,9 +146,12 @@ func (s *Server) bodyLimit(r *http.Request) int64 {
 // TokenPaths returns the endpoints at which a program gets a token for its API key. They do the same: older programs use the second.
 func TokenPaths() []string { return []string{"/identity/token", "/oidc/token"} }
 
-// WithActionInPath returns the request POST keys/{key}/actions/NAME for POST keys/{key}?action=NAME, which older programs send. It returns all other requests as
-// they are.
-func WithActionInPath(r *http.Request) *http.Request {
+// Canonical returns a request in the form that its endpoint has. That is POST keys/{key}/actions/NAME for POST keys/{key}?action=NAME, which older programs
+// send. The clients of Vault have other forms too.
+func Canonical(r *http.Request) *http.Request {
+	if isTransit(r) {
+		return withVaultMethod(r)
+	}
 	if r.Method != http.MethodPost || r.URL.RawQuery == "" {
 		return r
 	}
@@ -261,7 +266,7 @@ func (s *Server) endpoints() []endpoint {
 
 		newEndpoint(s, "POST", "apikeys", kms.ActionCreateAPIKey, requiredBody, s.createAPIKey),
 		newEndpoint(s, "DELETE", "apikeys/{id}", kms.ActionDeleteAPIKey, noBody, s.deleteAPIKey),
-	}, s.v4Endpoints()...)
+	}, slices.Concat(s.transitEndpoints(), s.v4Endpoints())...)
 }
 
 // Routes returns the endpoints that need a role.
@@ -275,7 +280,9 @@ func Routes() []Route {
 
 // registerEndpoints registers a handler for each endpoint, and handlers that answer to all other methods and paths with an error.
 func (s *Server) registerEndpoints() {
-	handlers := map[string]map[string]http.HandlerFunc{OpenAPIPath: {http.MethodGet: s.serveOpenAPI}} // by path and method
+	handlers := map[string]map[string]http.HandlerFunc{ // by path and method
+		OpenAPIPath: {http.MethodGet: s.serveOpenAPI}, AppRolePath: {http.MethodPost: s.loginWithAppRole},
+	}
 	for _, path := range TokenPaths() {
 		handlers[path] = map[string]http.HandlerFunc{http.MethodPost: s.issueToken}
 	}

@@ -105,6 +105,8 @@ func describeKey(k kms.Key, now time.Time) heading {
 			theme.Moment(k.Authorization.Expires.Time()))
 	case k.State == kms.Suspended:
 		text = "It was disabled. Applications cannot use it until a Manager enables it."
+	case k.State != kms.Active && k.Metadata.Algorithm != "":
+		text = "Applications can still verify what it has signed."
 	case k.State != kms.Active:
 		text = when(!k.Metadata.Extractable, "Applications can still unwrap what it has wrapped.")
 	}

@@ -38,6 +38,9 @@ type keyRow struct {
 func newKeyRow(k kms.Key, o client.Overview, now time.Time) keyRow {
 	out := keyRow{k, keysPath + "/" + k.ID, "Root key", stateName(k.State), theme.Ago(k.Updated.At.Time(), now), k.Authorization != nil && k.Deletion == nil,
 		blockedReason("rotate", o), deletionObstacle(k)}
+	if k.Metadata.Algorithm != "" {
+		out.Type = "Signing key, " + k.Metadata.Algorithm
+	}
 	switch {
 	case k.Metadata.Extractable:
 		out.Type, out.CannotRotate = "Standard key", "Only root keys can be rotated."

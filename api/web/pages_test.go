@@ -189,6 +189,16 @@ func TestLiveUpdates(t *testing.T) {
 
 var formID = regexp.MustCompile(`name="form" value="([^"]+)"`)
 
+func TestSigningKeyIsShownAsOne(t *testing.T) {
+	s := newTestServer(t, testcluster.Options{})
+	ctx := audit.WithCall(t.Context(), s.audit.Begin("test", "", ""))
+	key, err := s.service.Create(ctx, kms.Caller{Token: s.APIKey, TakesAPIKey: true, Instance: testcluster.InstanceID.String()}, kms.NewKey{Name: "signer", Algorithm: "ed25519"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.signInAs(kms.RoleManager).post("/ui/keys/"+key.ID+"/rotate").want(t, "signer is active", "Signing key, ed25519", "<td>Earlier</td>")
+}
+
 // TestKeys creates, imports, finds, rotates, deletes and restores keys.
 func TestKeys(t *testing.T) {
 	s := newTestServer(t, testcluster.Options{})

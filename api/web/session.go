@@ -100,7 +100,7 @@ func (s *Server) startSession(w http.ResponseWriter, r *request, token kms.Token
 	if err := rest.EndEntry(r.entry); err != nil {
 		return err
 	}
-	setSession(w, token.AccessToken, token.Lifetime)
+	setSession(w, token.AccessToken, token.ValidFor)
 	return nil
 }
 

@@ -89,6 +89,9 @@ func keyType(k client.Key) string {
 	if k.Extractable {
 		return "standard"
 	}
+	if k.AlgorithmType != "" && k.AlgorithmType != "AES" {
+		return "signing (" + k.AlgorithmType + ")"
+	}
 	return "root"
 }
 

@@ -117,7 +117,8 @@ func (m machine) accept(v invitation) error {
 	if config.HasUnit() && v.Restore != nil {
 		return fmt.Errorf("%s has the data of a node, and a restore needs it empty: stop the node, and move the data away", config.DataDir)
 	}
-	if config.HasUnit() && !exists(config.Sealing.KeyFile) {
+	lacksSealingKey := config.Sealing.Type == node.SealingKeyFile && !exists(config.Sealing.KeyFile)
+	if config.HasUnit() && lacksSealingKey {
 		return fmt.Errorf("%s has the data of a node, but its sealing key %s is missing: put the key back, or move the data away", config.DataDir, config.Sealing.KeyFile)
 	}
 	err = os.MkdirAll(m.Config, 0o755)
@@ -127,7 +128,7 @@ func (m machine) accept(v invitation) error {
 	if err == nil && config.Backup != nil {
 		err = m.makePrivateDir(config.Backup.To)
 	}
-	if err == nil && !exists(config.Sealing.KeyFile) {
+	if err == nil && lacksSealingKey {
 		// The comment tells people which of their kept keys belongs to a backup.
 		comment := fmt.Appendf(nil, "# Sealing key of node %d at %s, for its backups from %s on\n", v.Node.Number, v.Node.Host, time.Now().UTC().Format(time.RFC3339))
 		err = m.writeSecret(config.Sealing.KeyFile, append(comment, node.NewSealingKey()...))

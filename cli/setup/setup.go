@@ -229,7 +229,7 @@ func startAndWait(ctx context.Context, i *command.Invocation, m machine, config 
 	if status.NotReady != "" {
 		out.Next = append(out.Next, "It does not serve yet: "+status.NotReady)
 	}
-	if config.Role == node.RoleRecovery {
+	if config.Role == node.RoleRecovery && config.Sealing.Type == node.SealingKeyFile {
 		out.Next = append(out.Next, "Keep a copy of "+config.Sealing.KeyFile+" in a safe place, apart from the backups.",
 			"Each new machine has a new one, and its backups cannot be restored without it.")
 	}

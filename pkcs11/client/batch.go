@@ -15,8 +15,8 @@ import (
 // maxBatchedSize is the largest size of an operation that shares a call with others, in bytes.
 const maxBatchedSize = wire.MaxMessageSize / wire.MaxBatch / 2
 
-// queue has the operations that wait for a call. A call is sent as soon as as many operations wait as are under way. So a single thread never waits, and many
-// threads share few calls.
+// queue has the operations that wait for a call. A call is sent as soon as they are more than about half as many as are under way. So few threads never wait,
+// and many threads share few calls.
 type queue struct {
 	mu       sync.Mutex
 	next     *batch // nil while nothing waits
@@ -62,7 +62,7 @@ func (c *Caller) Operate(o *wire.Operation) (*wire.Result, error) {
 // take returns the next batch if it must be sent now, and otherwise nil. The caller holds mu.
 func (q *queue) take() *batch {
 	b := q.next
-	if b == nil || len(b.steps) < min(q.underWay, wire.MaxBatch) {
+	if b == nil || len(b.steps) < min(q.underWay*3/5, wire.MaxBatch) {
 		return nil
 	}
 	q.next, q.underWay = nil, q.underWay+len(b.steps)

@@ -1,5 +1,5 @@
-// Package client calls GREP11 on the nodes of a cluster, for the PKCS #11 module. It has one connection to each node, and gives each call to the node that is
-// least busy. If that node dies, does not answer or cannot serve, it sends the call to another one. So every call must be safe to repeat.
+// Package client calls GREP11 on the nodes of a cluster, for the PKCS #11 module. It has one connection to each node, and spreads calls over the nodes as soon
+// as one makes them wait. If that node dies, does not answer or cannot serve, it sends the call to another one. So every call must be safe to repeat.
 //
 // Every error has a cryptoki.Code.
 package client
@@ -50,6 +50,7 @@ type node struct {
 	address string
 	conn    *grpc.ClientConn
 	running atomic.Int64
+	took    atomic.Int64 // nanoseconds of its last call
 	avoid   atomic.Int64 // Unix time in nanoseconds until which other nodes are preferred
 }
 
@@ -78,6 +79,7 @@ func New(config Config) (*Client, error) {
 		conn.Connect()
 		c.nodes = append(c.nodes, &node{address: address, conn: conn})
 	}
+	rand.Shuffle(len(c.nodes), func(i, j int) { c.nodes[i], c.nodes[j] = c.nodes[j], c.nodes[i] }) // so each process prefers another node
 	c.Anonymous = &Caller{client: c, apiKey: config.Secret}
 	callerFor := func(key APIKey) *Caller {
 		if key.Secret == "" {
@@ -100,10 +102,9 @@ func (c *Client) Close() {
 // choose returns the best node for a call. If none is connected, it returns nil while one is still connecting, and otherwise one whose error says why.
 func (c *Client) choose() (best *node) {
 	const avoided, failed = 1 << 20, 1 << 40
-	least, first, now := int64(math.MaxInt64), rand.IntN(len(c.nodes)), time.Now().UnixNano()
-	for i := range c.nodes {
-		n := c.nodes[(first+i)%len(c.nodes)]
-		candidate, cost := n, n.running.Load()
+	least, now := int64(math.MaxInt64), time.Now().UnixNano()
+	for _, n := range c.nodes {
+		candidate, cost := n, n.load()
 		switch state := n.conn.GetState(); {
 		case state == connectivity.Idle || state == connectivity.Connecting:
 			n.conn.Connect()
@@ -118,6 +119,15 @@ func (c *Client) choose() (best *node) {
 		}
 	}
 	return best
+}
+
+// load returns how many calls the node has, or 0 while it has few and answers them quickly. Waking a second node would cost more than it saves then.
+func (n *node) load() int64 {
+	const few, quickly = 8, 5 * time.Millisecond
+	if running := n.running.Load(); running >= few || time.Duration(n.took.Load()) > quickly {
+		return running
+	}
+	return 0
 }
 
 // isUnreachable reports whether all first attempts to connect have failed. Then the configuration is probably wrong, and waiting does not help.
@@ -168,7 +178,10 @@ func (n *node) invoke(ctx context.Context, method string, in, out any, timeout t
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	n.running.Add(1)
-	defer n.running.Add(-1)
+	defer func(start time.Time) {
+		n.took.Store(int64(time.Since(start)))
+		n.running.Add(-1)
+	}(time.Now())
 	return n.conn.Invoke(ctx, method, in, out)
 }
 

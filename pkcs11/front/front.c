@@ -16,6 +16,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <unistd.h>
 
 #include "cryptoki.h"
@@ -90,8 +91,12 @@ static void *open_backend(const char **reason) {
 		sigset_t all, previous;
 		sigfillset(&all);
 		pthread_sigmask(SIG_SETMASK, &all, &previous);
+		// They also inherit timers that may be 1 ms late. One of them would otherwise wake every 20 microseconds while threads wait for the cluster.
+		int slack = prctl(PR_GET_TIMERSLACK);
+		prctl(PR_SET_TIMERSLACK, 1000000UL);
 		library = dlopen(name, RTLD_NOW | RTLD_LOCAL);
 		*reason = dlerror();
+		prctl(PR_SET_TIMERSLACK, (unsigned long)(slack > 0 ? slack : 0));
 		pthread_sigmask(SIG_SETMASK, &previous, NULL);
 	}
 	if (file >= 0)

@@ -53,10 +53,14 @@ func makeForbiddenCalls(role kms.Role, oneKey bool) func(context.Context, *targe
 				continue
 			}
 			body, isSpecial := validBodies[c.Action]
+			if call, isTransit := strings.CutPrefix(c.Path, "/v1/transit/"); isTransit {
+				body, isSpecial = transitBodies[strings.Split(call, "/")[0]]
+			}
 			if !isSpecial && c.Method == http.MethodPost {
 				body = "{}"
 			}
-			path := strings.NewReplacer("{key}", t.secretKeyID, "{instance}", t.Instance, "{alias}", "beyond", "{crn}", someResource).Replace(c.Path)
+			path := strings.NewReplacer("{key}", t.secretKeyID, "{instance}", t.Instance, "{alias}", "beyond", "{crn}", someResource,
+				"{type}", "wrapped", "{option}", "sha2-256").Replace(c.Path)
 			request, err := floodWorker{target: t}.request(ctx, c.Method, limitedRole, path, strings.NewReader(body))
 			if err != nil {
 				return "", err
@@ -82,6 +86,12 @@ var validBodies = map[kms.Action]string{
 	kms.ActionSetKeyPolicies:      collectionOf("policy", `{"rotation":{"interval_month":1}}`),
 	kms.ActionCreateRegistration:  collectionOf("registration_input", "{}"),
 	kms.ActionReplaceRegistration: collectionOf("registration_input", "{}"),
+}
+
+// transitBodies is like validBodies, for the transit interface.
+var transitBodies = map[string]string{
+	"encrypt": `{"plaintext":""}`, "decrypt": `{"ciphertext":"vault:v1:"}`, "rewrap": `{"ciphertext":"vault:v1:"}`,
+	"sign": `{"input":""}`, "hmac": `{"input":""}`, "verify": `{"input":"","hmac":"vault:v1:"}`,
 }
 
 func collectionOf(kind, resource string) string {

@@ -227,7 +227,7 @@ func measureRates(ctx context.Context, operations []namedOperation) (rates, erro
 				if strings.HasPrefix(o.name, "create") != creates {
 					continue
 				}
-				rate, err := measureRate(ctx, callers, o.do)
+				rate, err := measureRate(ctx, callers, roundTime, o.do)
 				if err != nil {
 					return nil, fmt.Errorf("%s: %w", o.name, err)
 				}
@@ -243,7 +243,7 @@ func measureRates(ctx context.Context, operations []namedOperation) (rates, erro
 	return out, nil
 }
 
-func measureRate(ctx context.Context, callers int, do operation) (perSecond float64, err error) {
+func measureRate(ctx context.Context, callers int, roundTime time.Duration, do operation) (perSecond float64, err error) {
 	var calls atomic.Int64
 	var group errgroup.Group
 	began := time.Now()

@@ -14,6 +14,7 @@ import (
 	"os/exec"
 	"strconv"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
@@ -31,15 +32,20 @@ import (
 const (
 	cryptoCallers = 32 // threads that call a module, and goroutines that call gRPC
 	echoPort      = 103
+
+	// A round is longer than in measureCalls, since 32 callers take a while to finish their last RSA signatures.
+	cryptoRounds    = 13
+	cryptoRoundTime = 700 * time.Millisecond
 )
 
 // cryptoOutcome is the last line of the output with -crypto.
 type cryptoOutcome struct {
-	Callers      int     `json:"callers"`
-	P256Ratio    float64 `json:"p256_ratio"`    // a key of our token / SoftHSM2 with the faster of its two kinds of keys
-	RSARatio     float64 `json:"rsa_ratio"`     // a key of our token / crypto/rsa
-	EncryptRatio float64 `json:"encrypt_ratio"` // EncryptSingle / an echo
-	Rates        rates   `json:"per_second"`
+	Callers          int     `json:"callers"`
+	P256Ratio        float64 `json:"p256_ratio"`         // our module / SoftHSM2, each with a key of its token
+	P256SessionRatio float64 `json:"p256_session_ratio"` // the same with session keys
+	RSARatio         float64 `json:"rsa_ratio"`          // a key of our token / crypto/rsa
+	EncryptRatio     float64 `json:"encrypt_ratio"`      // EncryptSingle / an echo
+	Rates            rates   `json:"per_second"`
 }
 
 // contender is something whose rate is measured for one round.
@@ -69,7 +75,7 @@ func measureCrypto(ctx context.Context, binary, module, signers string, port int
 	}
 	all = append(all, encrypting...)
 	measured := map[string][]float64{}
-	for range rateRounds {
+	for range cryptoRounds {
 		for _, one := range all {
 			rate, err := one.round()
 			if err != nil {
@@ -84,7 +90,7 @@ func measureCrypto(ctx context.Context, binary, module, signers string, port int
 		fmt.Printf("  %-24s %6.0f a second\n", one.name, r[one.name])
 	}
 	return cryptoOutcome{
-		Callers: cryptoCallers, P256Ratio: r["tumbler p256 token"] / max(r["softhsm p256 token"], r["softhsm p256 session"]),
+		Callers: cryptoCallers, P256Ratio: r["tumbler p256 token"] / r["softhsm p256 token"], P256SessionRatio: r["tumbler p256 session"] / r["softhsm p256 session"],
 		RSARatio: r["tumbler rsa token"] / r["crypto/rsa"], EncryptRatio: r["EncryptSingle"] / r["echo"], Rates: r,
 	}, nil
 }
@@ -128,14 +134,14 @@ func signingContenders(ctx context.Context, c *devcluster.Cluster, module, signe
 
 // askSigners has testdata/signers.c measure one round.
 func askSigners(orders io.Writer, answers *bufio.Reader, what string) (rate float64, err error) {
-	if _, err = fmt.Fprintln(orders, what, roundTime.Seconds()); err == nil {
+	if _, err = fmt.Fprintln(orders, what, cryptoRoundTime.Seconds()); err == nil {
 		_, err = fmt.Fscanln(answers, &rate)
 	}
 	return rate, err
 }
 
 func callersOf(ctx context.Context, name string, do operation) contender {
-	return contender{name, func() (float64, error) { return measureRate(ctx, cryptoCallers, do) }}
+	return contender{name, func() (float64, error) { return measureRate(ctx, cryptoCallers, cryptoRoundTime, do) }}
 }
 
 // encryptingContenders returns EncryptSingle on one node, and an echo server that gets the same requests. Each has one connection.

@@ -46,6 +46,8 @@ func TestConformance(t *testing.T) {
 	s := &suite{cluster: c, admin: c.Admin(calledNode)}
 	s.secondAPIKey = s.newEnv(t).newAPIKey("Manager", "KeyPurge")
 	checks := slices.Concat(goClientChecks(t), integrationChecks(t), nodeClientChecks(t), exampleChecks(t), programChecks(), ukoChecks(t, s.newEnv(t)))
+	checks = append(checks, transitChecks(t)...)
+	checks = append(checks, kubernetesChecks(t)...)
 	keys := c.MustImportKeys(100)
 	c.TransferLeadership(firstLeader)
 	defer func() { fmt.Printf("conformance: %d checks passed, %d failed\n", s.passed, s.failed) }()

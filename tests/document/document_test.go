@@ -34,7 +34,7 @@ This file is generated from the code, and tests try each line. To update it, run
 
 const accessVaults = `
 If a call has several names in the audit log, its body decides: a new key with a payload is an import, and a restore with a payload restores quarantined material.
-A call that is rejected before its body is read has the first name. ` + "`POST /identity/token`, which takes the API key itself, is `token.issue`" + `.
+A call that is rejected before its body is read has the first name. ` + "`POST /identity/token` and `POST /v1/auth/approle/login`, which take the API key itself, are `token.issue`" + `.
 
 Without the right role the answer is 403, whether the key exists or not. With a role for a key ring, it is 404 for keys in other key rings, as for keys that do not exist.
 To move a key, a Manager needs a role for both key rings. [Policies](policies.md) can forbid what a role allows.
@@ -106,6 +106,9 @@ func TestAccessDocument(t *testing.T) {
 	for _, call := range rest.Routes() {
 		if isForTokens(call.Action) {
 			tokenCalls[call.Action] = append(tokenCalls[call.Action], call.Method+" "+call.Path)
+			continue
+		}
+		if strings.HasSuffix(call.Path, "/{option}") { // the same call as without it
 			continue
 		}
 		if strings.HasPrefix(call.Path, "/api/v4/") {

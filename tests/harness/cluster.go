@@ -154,6 +154,13 @@ func QuickTakeover(c *Cluster) {
 	}
 }
 
+// DefaultElections is an option of NewCluster. The nodes replace a dead leader as soon as those of a release do, and not four times later.
+func DefaultElections(c *Cluster) {
+	for _, n := range c.Nodes {
+		c.configure(n, "heartbeat: 2s, election: 2s, ", "")
+	}
+}
+
 // Configuration is an option of NewCluster. It adds keys to the configuration of all nodes.
 func Configuration(keys string) func(*Cluster) {
 	return func(c *Cluster) {

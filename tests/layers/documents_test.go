@@ -102,6 +102,7 @@ func TestEveryModelStepIsExplained(t *testing.T) {
 
 var (
 	modelStep = regexp.MustCompile(`(?m)^(?:inline|active (?:\[\w+\] )?proctype) (\w+)\(`)
+	goBlock   = regexp.MustCompile("(?s)```go\n.*?```") // generic functions look like links
 	link      = regexp.MustCompile(`\]\(([^)#]*)#?([^)]*)\)`)
 	heading   = regexp.MustCompile(`(?m)^#+ .+$`)
 	quote     = regexp.MustCompile(`(?m)^> (.+)$`)
@@ -119,7 +120,7 @@ func checkDocument(file, text string, names map[string]bool) (wrong []string, fu
 		_, err := os.Stat(filepath.Join(root, path))
 		return err == nil
 	}
-	for _, l := range link.FindAllStringSubmatch(text, -1) {
+	for _, l := range link.FindAllStringSubmatch(goBlock.ReplaceAllString(text, ""), -1) {
 		if strings.Contains(l[1], ":") {
 			continue
 		}

@@ -232,7 +232,7 @@ func TestTheBoundaryHasFewModules(t *testing.T) {
 func TestOnlyCardsUseCgo(t *testing.T) {
 	for _, f := range sources(t) {
 		allowed := slices.Contains([]string{"cli/card", "keystore/pkcs11", "pkcs11/backend", "tests/pkcs11"}, f.pkg) ||
-			 f.name == "keystore/external/pkcs11_test.go" || f.name == "tests/orchestrator/keystores_test.go"
+			f.name == "keystore/external/pkcs11_test.go" || f.name == "tests/orchestrator/keystores_test.go"
 		if imports := f.imports(); !allowed && (slices.Contains(imports, "C") || slices.Contains(imports, "github.com/miekg/pkcs11")) {
 			t.Errorf("%s uses C code: only cli/card, keystore/pkcs11 and pkcs11/backend may", f.name)
 		}

@@ -34,7 +34,8 @@ enum { read_write_session = 6, max_threads = 256 };
 
 static CK_BYTE pin[] = "12345678";
 static CK_ULONG slot, key, mechanism;
-static double end;
+static const double warm_up = 0.1; // seconds before a measurement, in which the threads start
+static double start, end;
 static atomic_long signatures;
 
 static double now(void) {
@@ -46,7 +47,7 @@ static double now(void) {
 static void *sign(void *session) {
 	CK_BYTE digest[32] = {1}, signature[256];
 	long n = 0;
-	for (; now() < end; n++) {
+	for (double time = 0; time < end; time = now(), n += time >= start && time < end) {
 		CK_ULONG size = sizeof signature;
 		MUST(SignInit(*(CK_ULONG *)session, &(CK_MECHANISM){mechanism, NULL, 0}, key));
 		MUST(Sign(*(CK_ULONG *)session, digest, sizeof digest, signature, &size));
@@ -72,7 +73,12 @@ int main(int count, char **args) {
 		return 2;
 	}
 	((CK_ULONG(*)(void *))dlsym(library, "C_GetFunctionList"))(&module);
-	MUST(Initialize(&(CK_C_INITIALIZE_ARGS){.flags = 2})); // CKF_OS_LOCKING_OK
+	struct {
+		void *mutex_functions[4];
+		CK_ULONG flags;
+		void *reserved;
+	} arguments = {.flags = 2}; // CKF_OS_LOCKING_OK
+	MUST(Initialize(&arguments));
 
 	int threads = atoi(args[2]);
 	CK_ULONG one = 1, sessions[max_threads], keys[2][2];
@@ -94,14 +100,14 @@ int main(int count, char **args) {
 		key = keys[is_rsa][strcmp(place, "token") == 0];
 		mechanism = is_rsa ? 0x1 : 0x1041; // CKM_RSA_PKCS, CKM_ECDSA
 		signatures = 0;
-		double start = now();
+		start = now() + warm_up;
 		end = start + seconds;
 		pthread_t running[max_threads];
 		for (int i = 0; i < threads; i++)
 			pthread_create(&running[i], NULL, sign, &sessions[i]);
 		for (int i = 0; i < threads; i++)
 			pthread_join(running[i], NULL);
-		printf("%f\n", signatures / (now() - start));
+		printf("%f\n", signatures / seconds);
 	}
 	return 0;
 }

@@ -1,0 +1,54 @@
+package rest
+
+import (
+	"encoding/base64"
+	"fmt"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"tumbler/kms"
+)
+
+// FuzzVersioned: a ciphertext, signature or HMAC has only one spelling.
+func FuzzVersioned(f *testing.F) {
+	for _, text := range []string{"vault:v1:AAAA", "vault:v01:AAAA", "vault:v0:", "1:AAAA", "vault:v4294967297:AA==", "vault:v1:AA\nAA", "vault:v2:AB=="} {
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		item, err := parseVersioned("field", text, base64.StdEncoding)
+		if err == nil && (item.Version == 0 || fmt.Sprintf("vault:v%d:%s", item.Version, base64.StdEncoding.EncodeToString(item.Data)) != text) {
+			t.Errorf("%q is read as %+v", text, item)
+		}
+	})
+}
+
+// FuzzLoose: a number other than 0 comes only from a text that has its digits.
+func FuzzLoose(f *testing.F) {
+	for _, text := range []string{`7`, `"7"`, `""`, `null`, `-1`, `4294967297`, `1.5`, `"true"`, `[1]`} {
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		var number loose[uint32]
+		if number.UnmarshalJSON([]byte(text)) == nil && number.value != 0 && !strings.Contains(text, `\`) &&
+			strings.Trim(text, "\"'` \t\r\n") != fmt.Sprint(number.value) {
+			t.Errorf("%q is read as %d", text, number.value)
+		}
+	})
+}
+
+func TestLongTransitCallsAreHeavy(t *testing.T) {
+	for _, c := range []struct {
+		path   string
+		action kms.Action
+		size   int
+		want   int64
+	}{
+		{"encrypt/a", kms.ActionWrap, 2000, 0}, {"encrypt/a", kms.ActionWrap, 20000, 1}, {"keys/a", kms.ActionCreate, 20, 1},
+		{"sign/a", kms.ActionKeySign, 200, 0}, {"sign/a", kms.ActionKeySign, 2000, 1},
+	} {
+		if got := costOf(httptest.NewRequest("POST", transitPrefix+c.path, strings.NewReader(strings.Repeat(" ", c.size))), c.action); got != c.want {
+			t.Errorf("%+v costs %d", c, got)
+		}
+	}
+}

@@ -1,0 +1,167 @@
+package rest
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"encoding/base64"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+
+	"tumbler/kms"
+)
+
+// rootKeyType is the type that a root key has in the transit interface.
+const rootKeyType = "aes256-gcm96"
+
+func transitType(k kms.Key) string { return cmp.Or(k.Metadata.Algorithm, rootKeyType) }
+
+// listTransitKeys returns the aliases of all keys but standard keys, and the ids of those without an alias.
+func (s *Server) listTransitKeys(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	page, err := s.kms.List(ctx, r.caller, kms.ListOptions{Limit: kms.MaxPageSize, Extractable: new(false)})
+	if err != nil {
+		return response{}, err
+	}
+	defer page.Close()
+	names, warnings := []string{}, []string(nil)
+	err = page.Each(func(k kms.Key) error {
+		if names = append(names, k.Metadata.Aliases...); len(k.Metadata.Aliases) == 0 {
+			names = append(names, k.ID)
+		}
+		return nil
+	})
+	if slices.Sort(names); page.Len() == kms.MaxPageSize {
+		warnings = append(warnings, fmt.Sprintf("This list ends after %d keys. `tumbler kms key list` shows all.", kms.MaxPageSize))
+	}
+	return r.answer(fields{"keys": names}, warnings...), err
+}
+
+// publicKeyNames has the name that Vault gives to the public keys of a type, unless it is the type itself.
+var publicKeyNames = map[string]string{"ecdsa-p256": "P-256", "ecdsa-p384": "P-384", "ecdsa-p521": "P-521"}
+
+func (s *Server) readTransitKey(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	key, versions, err := s.kms.NumberedVersions(ctx, r.caller, r.key())
+	if err == nil && (key.Metadata.Extractable || key.State == kms.Destroyed) {
+		err = kms.ErrKeyNotFound.WithDetail("key %s is deleted, or a standard key", key.ID)
+	}
+	if err != nil {
+		return response{}, err
+	}
+	kind, signs, byNumber := transitType(key), key.Metadata.Algorithm != "", fields{}
+	for _, v := range versions {
+		var described any = v.Created.Unix()
+		if signs {
+			described = fields{"name": cmp.Or(publicKeyNames[kind], kind), "creation_time": v.Created.UTC(), "public_key": formatPublicKey(kind, v.PublicKey)}
+		}
+		byNumber[strconv.Itoa(int(v.Number))] = described
+	}
+	return r.answer(fields{
+		"name": r.key(), "type": kind, "keys": byNumber, "latest_version": versions[len(versions)-1].Number, "imported_key": key.Imported,
+		"supports_encryption": !signs, "supports_decryption": !signs, "supports_signing": signs, "supports_derivation": false,
+		"min_available_version": 0, "min_decryption_version": 1, "min_encryption_version": 0, "auto_rotate_period": 0,
+		"derived": false, "exportable": false, "allow_plaintext_backup": false, "deletion_allowed": true,
+	}), nil
+}
+
+// formatPublicKey returns a SubjectPublicKeyInfo in PEM. Of Ed25519, Vault has only the key itself, which is at the end.
+func formatPublicKey(kind string, der []byte) string {
+	switch {
+	case der == nil:
+		return ""
+	case kind == "ed25519":
+		return base64.StdEncoding.EncodeToString(der[len(der)-ed25519.PublicKeySize:])
+	}
+	return string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}))
+}
+
+// keySettings are settings of Vault that every key has in only one way here. Clients send them with their default values.
+type keySettings struct {
+	Exportable loose[bool]     `json:"exportable"`
+	Backup     loose[bool]     `json:"allow_plaintext_backup"`
+	AutoRotate json.RawMessage `json:"auto_rotate_period"`
+}
+
+func (k keySettings) check() error {
+	if k.Exportable.value || k.Backup.value {
+		return kms.ErrInvalidField.WithDetail("exportable, allow_plaintext_backup: no key leaves the crypto units")
+	}
+	if !slices.Contains([]string{"", "null", "0", "0s"}, strings.Trim(string(k.AutoRotate), `"`)) {
+		return kms.ErrInvalidField.WithDetail("auto_rotate_period: give the key a rotation policy instead, with `tumbler kms key policy`")
+	}
+	return nil
+}
+
+type createTransitKeyRequest struct {
+	keySettings
+	Type       string      `json:"type"`
+	Derived    loose[bool] `json:"derived"`
+	Convergent loose[bool] `json:"convergent_encryption"`
+}
+
+// createTransitKey creates a key with this name and alias. It changes nothing if a key of the same type has the alias.
+func (s *Server) createTransitKey(ctx context.Context, r request, in createTransitKeyRequest) (response, error) {
+	var warnings []string
+	want := kms.NewKey{Name: r.key(), Aliases: []string{r.key()}, Algorithm: in.Type}
+	if in.Type == "chacha20-poly1305" { // Ceph asks for it, and never sees the algorithm
+		warnings = append(warnings, "The key has the type "+rootKeyType+".")
+	}
+	if in.Type == rootKeyType || warnings != nil {
+		want.Algorithm = ""
+	}
+	if in.Convergent.value || in.Derived.value && want.Algorithm != "" {
+		return response{}, kms.ErrInvalidField.WithDetail("convergent encryption and derived signing keys are not supported")
+	}
+	if in.Derived.value {
+		warnings = append(warnings, "No key is derived, and a context is optional. A ciphertext can be decrypted only with its own context.")
+	}
+	if err := in.check(); err != nil {
+		return response{}, err
+	}
+	_, err := s.kms.Create(ctx, r.caller, want)
+	if errors.Is(err, kms.ErrAliasTaken) {
+		if key, failed := s.kms.Metadata(ctx, r.caller, r.key()); failed == nil && !key.Metadata.Extractable && key.Metadata.Algorithm == want.Algorithm {
+			warnings, err = []string{"The key exists already."}, nil
+		}
+	}
+	if warnings == nil {
+		return response{status: http.StatusNoContent}, err
+	}
+	return r.answer(nil, warnings...), err
+}
+
+type configureTransitKeyRequest struct {
+	keySettings
+	DeletionAllowed *loose[bool]  `json:"deletion_allowed"`
+	MinDecryption   loose[uint32] `json:"min_decryption_version"`
+	MinEncryption   loose[uint32] `json:"min_encryption_version"`
+}
+
+// configureTransitKey changes nothing. It accepts the settings that every key has, since programs set deletion_allowed before they delete a key.
+func (s *Server) configureTransitKey(ctx context.Context, r request, in configureTransitKeyRequest) (response, error) {
+	_, err := s.kms.Metadata(ctx, r.caller, r.key())
+	switch {
+	case err != nil:
+	case in.DeletionAllowed != nil && !in.DeletionAllowed.value:
+		err = kms.ErrInvalidField.WithDetail("deletion_allowed: roles and the policy for dual authorization say who may delete a key")
+	case in.MinDecryption.value > 1 || in.MinEncryption.value > 1:
+		err = kms.ErrInvalidField.WithDetail("min_decryption_version, min_encryption_version: every version of a key can be used")
+	default:
+		err = in.check()
+	}
+	return response{status: http.StatusNoContent}, err
+}
+
+func (s *Server) rotateTransitKey(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	return response{status: http.StatusNoContent}, s.kms.Rotate(ctx, r.caller, r.key(), nil, nil)
+}
+
+func (s *Server) deleteTransitKey(ctx context.Context, r request, _ emptyRequest) (response, error) {
+	_, err := s.kms.Delete(ctx, r.caller, r.key(), false)
+	return response{status: http.StatusNoContent}, err
+}
