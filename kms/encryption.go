@@ -20,11 +20,11 @@ const ivSize = 12
 
 // Item is one piece of data in a call, or in its result.
 type Item struct {
-	Version uint32 // of the key. To encrypt or sign, 0 means the current one
-	Data    []byte // a ciphertext is the iv, followed by the output of AES-GCM
-	AAD     []byte // additional authenticated data of a ciphertext
-	Proof   []byte // the signature or HMAC that a call verifies
-	Valid   bool   // the result of verifying it
+	Version uint32   // of the key. To encrypt or sign, 0 means the current one
+	Data    []byte   // a ciphertext is the iv, followed by the output of AES-GCM
+	AAD     [][]byte // additional authenticated data of a ciphertext, in parts: items can share a large part without a copy
+	Proof   []byte   // the signature or HMAC that a call verifies
+	Valid   bool     // the result of verifying it
 }
 
 // eachItem authorizes a call with one key, and returns what do returns for each item. If one item fails, the whole call does. check says whether the key fits.
@@ -96,7 +96,7 @@ func (s *Service) Reencrypt(ctx context.Context, caller Caller, idOrAlias string
 
 func (c *call) encryptItem(key fsm.Key, in Item) (out Item, err error) {
 	out.Version, err = c.withVersion(key, in.Version, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob) error {
-		iv, ciphertext, err := unit.Wrap(blob, in.Data, in.AAD)
+		iv, ciphertext, err := unit.Wrap(blob, in.Data, slices.Concat(in.AAD...))
 		out.Data = append(iv, ciphertext...)
 		return err
 	})
@@ -106,7 +106,7 @@ func (c *call) encryptItem(key fsm.Key, in Item) (out Item, err error) {
 func (c *call) decryptItem(key fsm.Key, in Item) (out Item, err error) {
 	out.Version, err = c.withVersion(key, in.Version, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob) (err error) {
 		n := min(ivSize, len(in.Data))
-		out.Data, err = unit.Unwrap(blob, in.Data[:n], in.Data[n:], in.AAD)
+		out.Data, err = unit.Unwrap(blob, in.Data[:n], in.Data[n:], slices.Concat(in.AAD...))
 		return err
 	})
 	if errors.Is(err, cryptounit.ErrNotAuthentic) {

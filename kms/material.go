@@ -71,7 +71,7 @@ func (c *call) makeKeyAndPropose(h cryptounit.Header, algorithm string, payload 
 	spec, err := c.newKeySpec(h, payload, e)
 	if err == nil && algorithm != "" {
 		spec.Header.Use = cryptounit.UseSigning
-		spec.Hidden, err = newSigningKey(algorithm)
+		spec.Hidden, err = newSigningKey(c.ctx, algorithm)
 	}
 	if err != nil {
 		return err

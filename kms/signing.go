@@ -12,6 +12,7 @@ import (
 	"errors"
 	"maps"
 	"math/big"
+	"runtime"
 	"slices"
 	"time"
 
@@ -50,11 +51,20 @@ func (n NewKey) checkAlgorithm() error {
 	return nil
 }
 
+// rsaSlots has a value for each RSA key that this process generates now. One takes seconds, and a rotation through any interface can ask for it.
+var rsaSlots = make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2))
+
 // newSigningKey lets the crypto unit generate a signing key.
-func newSigningKey(algorithm string) (*cryptounit.HiddenMaterial, error) {
+func newSigningKey(ctx context.Context, algorithm string) (*cryptounit.HiddenMaterial, error) {
 	size, name := signingAlgorithms[algorithm], "CKM_EC_KEY_PAIR_GEN"
 	if size.Has(ck.CKA_MODULUS_BITS) {
 		name = "CKM_RSA_PKCS_KEY_PAIR_GEN"
+		select {
+		case rsaSlots <- struct{}{}:
+			defer func() { <-rsaSlots }()
+		case <-ctx.Done():
+			return nil, translateError(ctx.Err())
+		}
 	}
 	return cryptounit.GenerateSigningKey(ck.Mechanism{Type: mechanism.Number(name)}, size)
 }
@@ -267,7 +277,10 @@ func (s *Service) NumberedVersions(ctx context.Context, caller Caller, idOrAlias
 			all[i].PublicKey, err = s.cfg.Unit.PublicKey(blob)
 			return err
 		})
-		if err != nil && !errors.Is(err, fsm.ErrQuarantined) { // the other versions still work
+		if err == nil || errors.Is(err, fsm.ErrQuarantined) { // the other versions still work
+			err = ctx.Err()
+		}
+		if err != nil {
 			return Key{}, nil, translateError(err)
 		}
 	}

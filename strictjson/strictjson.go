@@ -182,26 +182,40 @@ func (t *Time) UnmarshalJSON(text []byte) error {
 	return t.Time.UnmarshalJSON(text)
 }
 
-const notBase64 = "is not base64 with padding, in one line"
-
 // Bytes is data that the JSON has as base64 (RFC 4648, section 4). It is nil only if the field is absent: "" and null give an empty slice.
 type Bytes []byte
 
 // UnmarshalJSON decodes the base64. It rejects line breaks, and unused bits in the last character that are not zero. For a []byte,
 // [encoding/json] ignores both mistakes.
 func (b *Bytes) UnmarshalJSON(raw []byte) error {
-	var text []byte
-	if rest := scanner(raw); bytes.HasPrefix(raw, []byte(`"`)) {
-		text = rest.text()
-	} else if string(raw) != "null" {
-		return reject(notBase64)
-	}
-	decoded, err := strictBase64.AppendDecode([]byte{}, text)
-	if err != nil || bytes.ContainsAny(text, "\r\n") {
-		return reject(notBase64)
+	decoded, text, ok := decodeBase64(raw)
+	if !ok || bytes.ContainsAny(text, "\r\n") {
+		return reject("is not base64 with padding, in one line")
 	}
 	*b = decoded
 	return nil
+}
+
+// WrappedBytes is like [Bytes], but the base64 may have line breaks, as the program base64 writes them.
+type WrappedBytes []byte
+
+func (b *WrappedBytes) UnmarshalJSON(raw []byte) error {
+	var ok bool
+	if *b, _, ok = decodeBase64(raw); !ok {
+		return reject("is not base64 with padding")
+	}
+	return nil
+}
+
+// decodeBase64 decodes a JSON string or null, and also returns the text of the string. It ignores line breaks.
+func decodeBase64(raw []byte) (decoded, text []byte, ok bool) {
+	if rest := scanner(raw); bytes.HasPrefix(raw, []byte(`"`)) {
+		text = rest.text()
+	} else if string(raw) != "null" {
+		return nil, nil, false
+	}
+	decoded, err := strictBase64.AppendDecode([]byte{}, text)
+	return decoded, text, err == nil
 }
 
 var strictBase64 = base64.StdEncoding.Strict()

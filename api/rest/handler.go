@@ -10,6 +10,7 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"reflect"
 	"strings"
 
 	"tumbler/audit"
@@ -97,7 +98,7 @@ func handle[In any](
 			query, err = parseQuery(r, parameters)
 		}
 		if err == nil { // only now, when the body has arrived: otherwise a caller who sends slowly would block heavy actions of others
-			err = requestStateOf(r).overload.Admit(r.Context(), apiKeyID, overload.Cost{Heavy: costOf(r, action)})
+			err = requestStateOf(r).overload.Admit(r.Context(), apiKeyID, overload.Cost{Heavy: costOf(r, action, in)})
 		}
 		if err == nil {
 			out, err = run(r.Context(), request{r, caller, query}, in)
@@ -137,13 +138,14 @@ var heavyActions = map[kms.Action]int64{
 	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1,
 }
 
-// costOf returns overload.Cost.Heavy of a request. In the transit interface, a new key or version may be an RSA key, and a large request has many items.
-func costOf(r *http.Request, action kms.Action) int64 {
-	manyItems := int64(16 << 10) // bytes
-	if action == kms.ActionKeySign {
-		manyItems = 1 << 10 // an item of 13 bytes can take 10 ms
+// costOf returns overload.Cost.Heavy of a request with the decoded body in. In the transit interface, a new key or version may be an RSA key, and a batch costs
+// as much as its items.
+func costOf(r *http.Request, action kms.Action, in any) int64 {
+	fewItems := 100
+	if action == kms.ActionKeySign || action == kms.ActionKeyVerify {
+		fewItems = 1 // an item of 13 bytes can take 10 ms
 	}
-	if isTransit(r) && (strings.HasPrefix(r.URL.Path, transitPrefix+"keys") || r.ContentLength < 0 || r.ContentLength > manyItems) {
+	if b, ok := in.(interface{ batchSize() int }); ok && b.batchSize() > fewItems || strings.HasPrefix(r.URL.Path, transitPrefix+"keys") {
 		return 1
 	}
 	return heavyActions[action]
@@ -219,35 +221,52 @@ func decodeBody(r *http.Request, rule bodyRule, into any) error {
 	if len(body) == 0 && rule != requiredBody || rule == optionalOrNullBody && (string(text) == "null" || string(text) == "{}") {
 		return nil
 	}
-	detail := ""
-	var kind *json.UnmarshalTypeError
-	var value *strictjson.ValueError
+	var ofItem itemError
 	switch err = strictjson.Unmarshal(body, into); {
 	case len(text) == 0:
-		detail = "the body is empty"
+		return badJSON("the body is empty", err)
 	case text[0] != '{':
-		detail = "the body is not an object"
+		return badJSON("the body is not an object", err)
 	case err == nil:
 		return nil
 	case isV4(r) && refuseForeignField(err) != nil:
 		return refuseForeignField(err)
-	case errors.As(err, &value):
-		field := fieldName(value.Field)
+	case errors.As(err, &ofItem):
+		return ofItem.error
+	}
+	return explainJSON(err, into, "")
+}
+
+func badJSON(detail string, cause error) error {
+	return kms.ErrBadBody.WithDetail("this call does not take this JSON: %s", detail).WithCause(cause)
+}
+
+// explainJSON returns the error for JSON that strictjson could not decode into the value that into points to. item names that value, unless it is the whole body.
+func explainJSON(err error, into any, item string) error {
+	name := func(path string) string { return strings.Trim(item+"."+fieldName(path, into), ".") }
+	if value, ok := errors.AsType[*strictjson.ValueError](err); ok {
+		field := name(value.Field)
 		if bulk, ok := into.(*bulkCreateRequest); ok { // package json has stopped at the key with the invalid value, so that key is the last one
 			field = strings.Replace(field, "resources", fmt.Sprintf("resources[%d]", len(bulk.Resources)-1), 1)
 		}
 		return kms.ErrInvalidField.WithDetail("%s %s", field, value.Problem)
-	case errors.As(err, &kind):
-		detail = fieldName(kind.Field) + " has the wrong JSON type"
-	default:
-		detail = fmt.Sprintf("%.200v", err)
 	}
-	return kms.ErrBadBody.WithDetail("this call does not take this JSON: %s", detail).WithCause(err)
+	if kind, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		return badJSON(name(kind.Field)+" has the wrong JSON type", err)
+	}
+	return badJSON(strings.TrimPrefix(fmt.Sprintf("%s: %.200v", item, err), ": "), err)
 }
 
-// fieldName returns the path of a JSON field as callers know it. In path, package json may have added the names of embedded Go types: fieldName keeps only the
-// first and the last name.
-func fieldName(path string) string {
+// fieldName returns the path of a JSON field as callers know it. In path, package json may have added the names of embedded Go types. fieldName drops those of
+// into, and keeps only the first and the last of the other names.
+func fieldName(path string, into any) string {
+	if t := reflect.TypeOf(into).Elem(); t.Kind() == reflect.Struct {
+		for _, field := range reflect.VisibleFields(t) { // an embedded type comes before those that it embeds
+			if field.Anonymous {
+				path = strings.TrimPrefix(path, field.Name+".")
+			}
+		}
+	}
 	list, _, found := strings.Cut(path, ".")
 	if !found {
 		return path

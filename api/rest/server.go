@@ -123,7 +123,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if p := r.URL.EscapedPath(); path.Clean(p) != p || p[0] != '/' || isV4(r) && s.orchestrator == nil { // http.ServeMux would redirect keys//purge to the key "purge"
-		s.writeError(w, r, errNoEndpoint)
+		s.writeError(w, r, noEndpoint(r))
 		return
 	}
 	r.Body = http.MaxBytesReader(w, r.Body, s.bodyLimit(r))
@@ -131,6 +131,13 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 var errNoEndpoint = kms.ErrEndpointNotFound.WithDetail("the key interface has no such path")
+
+func noEndpoint(r *http.Request) error {
+	if isTransit(r) {
+		return noTransitEndpoint(r.URL.Path)
+	}
+	return errNoEndpoint
+}
 
 // bodyLimit returns the largest size in bytes that the body of a request can have.
 func (s *Server) bodyLimit(r *http.Request) int64 {
@@ -304,6 +311,6 @@ func (s *Server) registerEndpoints() {
 		})
 	}
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		s.writeError(w, r, errNoEndpoint)
+		s.writeError(w, r, noEndpoint(r))
 	})
 }

@@ -8,14 +8,16 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
+	"reflect"
 	"strconv"
 	"strings"
 
 	"tumbler/kms"
+	"tumbler/overload"
 	"tumbler/strictjson"
 )
 
@@ -49,6 +51,21 @@ func withVaultMethod(r *http.Request) *http.Request {
 	// The names of Ceph's keys have dots, which an alias cannot have.
 	r.URL.Path, r.URL.RawPath = strings.ReplaceAll(r.URL.Path, ".", dotInAlias), strings.ReplaceAll(r.URL.RawPath, ".", dotInAlias)
 	return r
+}
+
+// transitName returns the name that an alias stands for.
+func transitName(alias string) string { return strings.ReplaceAll(alias, dotInAlias, ".") }
+
+// noTransitEndpoint returns the error for a path below /v1 that Vault has, and a node does not.
+func noTransitEndpoint(path string) error {
+	problem := "Tumbler has only a part of Vault's API"
+	switch {
+	case strings.HasPrefix(path, vaultPrefix+"sys/"):
+		problem = "there is no /v1/sys: the transit engine is mounted already at transit/, and a node has a port for health checks (listen.health)"
+	case strings.HasPrefix(path, transitPrefix+"export/"), strings.HasPrefix(path, transitPrefix+"backup/"):
+		problem = "keys cannot be exported: GET transit/keys/NAME returns the public keys of a signing key"
+	}
+	return kms.ErrEndpointNotFound.WithDetail("%s. docs/transit.md lists all paths", problem)
 }
 
 func (s *Server) transitEndpoints() []endpoint {
@@ -124,7 +141,7 @@ func (l *loose[T]) UnmarshalJSON(raw []byte) error {
 		return nil
 	}
 	if strictjson.Unmarshal(raw, &l.value) != nil {
-		return fmt.Errorf("%.40q is not a %T", raw, l.value)
+		return &json.UnmarshalTypeError{Type: reflect.TypeFor[T]()} // package json adds the name of the field
 	}
 	return nil
 }
@@ -152,6 +169,36 @@ type referenced struct {
 }
 
 func (r referenced) reference() string { return r.Reference }
+
+// batched is the part of a request with several items.
+type batched[In any] struct {
+	Batch batch[In] `json:"batch_input"`
+}
+
+func (b batched[In]) batchSize() int { return len(b.Batch) }
+
+// batch is a list that is counted before its items are decoded, and whose errors name the item.
+type batch[In any] []In
+
+// itemError is an error of a batch that is ready for the caller.
+type itemError struct{ error }
+
+func (b *batch[In]) UnmarshalJSON(raw []byte) error {
+	var items []json.RawMessage
+	if err := json.Unmarshal(raw, &items); err != nil || items == nil {
+		return err
+	}
+	if len(items) > kms.MaxItems {
+		return itemError{kms.ErrInvalidField.WithDetail("batch_input: %d items; want 1 to %d", len(items), kms.MaxItems)}
+	}
+	*b = make([]In, len(items))
+	for i, item := range items {
+		if err := strictjson.Unmarshal(item, &(*b)[i]); err != nil {
+			return itemError{explainJSON(err, new(In), fmt.Sprintf("batch_input[%d]", i))}
+		}
+	}
+	return nil
+}
 
 // processItems converts the items of a request, gives them to call, and returns the answer with the fields of each result. A request has either batch, or the
 // single item among its own fields.
@@ -189,20 +236,20 @@ func processItems[In interface{ reference() string }](
 
 // binding is what a ciphertext is bound to, besides its key.
 type binding struct {
-	Context        strictjson.Bytes `json:"context"`
-	AssociatedData strictjson.Bytes `json:"associated_data"`
+	Context        strictjson.WrappedBytes `json:"context"`
+	AssociatedData strictjson.WrappedBytes `json:"associated_data"`
 }
 
 // aad returns the additional authenticated data. Without a context it is what Vault uses, so a key that was imported from there decrypts its ciphertexts.
-func (b binding) aad() ([]byte, error) {
+func (b binding) aad() ([][]byte, error) {
 	const own = "tumbler/v1/"
 	switch {
 	case len(b.Context) > 0:
-		return slices.Concat(binary.BigEndian.AppendUint32([]byte(own+"transit-context\x00"), uint32(len(b.Context))), b.Context, b.AssociatedData), nil
+		return [][]byte{binary.BigEndian.AppendUint32([]byte(own+"transit-context\x00"), uint32(len(b.Context))), b.Context, b.AssociatedData}, nil
 	case bytes.HasPrefix(b.AssociatedData, []byte(own)): // it could pose as a context, or as the aad of a wrap
 		return nil, kms.ErrInvalidField.WithDetail("associated_data must not begin with %s", own)
 	}
-	return b.AssociatedData, nil
+	return [][]byte{b.AssociatedData}, nil
 }
 
 // or returns b with the fields of the whole request where an item has none.
@@ -217,15 +264,15 @@ func (b binding) or(whole binding) binding {
 }
 
 type plainItem struct {
-	Plaintext  strictjson.Bytes `json:"plaintext"`
-	KeyVersion loose[uint32]    `json:"key_version"`
+	Plaintext  strictjson.WrappedBytes `json:"plaintext"`
+	KeyVersion loose[uint32]           `json:"key_version"`
 	binding
 	referenced
 }
 
 type encryptRequest struct {
 	plainItem
-	Batch []plainItem `json:"batch_input"`
+	batched[plainItem]
 }
 
 func ciphertextFields(item kms.Item) fields {
@@ -250,7 +297,7 @@ type cipherItem struct {
 
 type decryptRequest struct {
 	cipherItem
-	Batch []cipherItem `json:"batch_input"`
+	batched[cipherItem]
 }
 
 func (in decryptRequest) convert(c cipherItem) (kms.Item, error) {
@@ -323,6 +370,10 @@ func (s *Server) random(ctx context.Context, r request, in randomRequest) (respo
 	encode := map[string]func([]byte) string{"base64": base64.StdEncoding.EncodeToString, "hex": hex.EncodeToString}[cmp.Or(in.Format, "base64")]
 	if err != nil || size == 0 || size > most || encode == nil {
 		return response{}, kms.ErrInvalidField.WithDetail("ask for 1 to %d bytes, in the format base64 or hex", most)
+	}
+	limits := requestStateOf(r.Request).overload
+	if err := limits.Admit(ctx, limits.Caller(), overload.Cost{Body: 2 * int64(size)}); err != nil { // the answer takes memory until the caller has read it
+		return response{}, err
 	}
 	random := make([]byte, size)
 	rand.Read(random)

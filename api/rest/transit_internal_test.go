@@ -41,14 +41,22 @@ func TestLongTransitCallsAreHeavy(t *testing.T) {
 	for _, c := range []struct {
 		path   string
 		action kms.Action
-		size   int
+		in     any
+		items  int
 		want   int64
 	}{
-		{"encrypt/a", kms.ActionWrap, 2000, 0}, {"encrypt/a", kms.ActionWrap, 20000, 1}, {"keys/a", kms.ActionCreate, 20, 1},
-		{"sign/a", kms.ActionKeySign, 200, 0}, {"sign/a", kms.ActionKeySign, 2000, 1},
+		{"encrypt/a", kms.ActionWrap, new(encryptRequest), 100, 0}, {"encrypt/a", kms.ActionWrap, new(encryptRequest), 101, 1},
+		{"decrypt/a", kms.ActionUnwrap, new(decryptRequest), 101, 1}, {"rewrap/a", kms.ActionRewrap, new(reencryptRequest), 101, 1},
+		{"sign/a", kms.ActionKeySign, new(signRequest), 1, 0}, {"sign/a", kms.ActionKeySign, new(signRequest), 2, 1},
+		{"verify/a", kms.ActionKeyVerify, new(signRequest), 2, 1}, {"hmac/a", kms.ActionKeyHMAC, new(signRequest), 101, 1},
+		{"keys/a", kms.ActionCreate, new(signRequest), 1, 1},
 	} {
-		if got := costOf(httptest.NewRequest("POST", transitPrefix+c.path, strings.NewReader(strings.Repeat(" ", c.size))), c.action); got != c.want {
-			t.Errorf("%+v costs %d", c, got)
+		r := httptest.NewRequest("POST", transitPrefix+c.path, strings.NewReader(`{"batch_input":[{}`+strings.Repeat(",{}", c.items-1)+"]}"))
+		if err := decodeBody(r, requiredBody, c.in); err != nil {
+			t.Fatal(err)
+		}
+		if got := costOf(r, c.action, c.in); got != c.want {
+			t.Errorf("%s with %d items costs %d", c.path, c.items, got)
 		}
 	}
 }

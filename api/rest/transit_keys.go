@@ -31,7 +31,10 @@ func (s *Server) listTransitKeys(ctx context.Context, r request, _ emptyRequest)
 	defer page.Close()
 	names, warnings := []string{}, []string(nil)
 	err = page.Each(func(k kms.Key) error {
-		if names = append(names, k.Metadata.Aliases...); len(k.Metadata.Aliases) == 0 {
+		for _, alias := range k.Metadata.Aliases {
+			names = append(names, transitName(alias))
+		}
+		if len(k.Metadata.Aliases) == 0 {
 			names = append(names, k.ID)
 		}
 		return nil
@@ -62,7 +65,7 @@ func (s *Server) readTransitKey(ctx context.Context, r request, _ emptyRequest) 
 		byNumber[strconv.Itoa(int(v.Number))] = described
 	}
 	return r.answer(fields{
-		"name": r.key(), "type": kind, "keys": byNumber, "latest_version": versions[len(versions)-1].Number, "imported_key": key.Imported,
+		"name": transitName(r.key()), "type": kind, "keys": byNumber, "latest_version": versions[len(versions)-1].Number, "imported_key": key.Imported,
 		"supports_encryption": !signs, "supports_decryption": !signs, "supports_signing": signs, "supports_derivation": false,
 		"min_available_version": 0, "min_decryption_version": 1, "min_encryption_version": 0, "auto_rotate_period": 0,
 		"derived": false, "exportable": false, "allow_plaintext_backup": false, "deletion_allowed": true,
@@ -92,7 +95,7 @@ func (k keySettings) check() error {
 		return kms.ErrInvalidField.WithDetail("exportable, allow_plaintext_backup: no key leaves the crypto units")
 	}
 	if !slices.Contains([]string{"", "null", "0", "0s"}, strings.Trim(string(k.AutoRotate), `"`)) {
-		return kms.ErrInvalidField.WithDetail("auto_rotate_period: give the key a rotation policy instead, with `tumbler kms key policy`")
+		return kms.ErrInvalidField.WithDetail("auto_rotate_period: give the key a rotation policy instead, with `tumbler kms key-policy set`")
 	}
 	return nil
 }
@@ -107,7 +110,7 @@ type createTransitKeyRequest struct {
 // createTransitKey creates a key with this name and alias. It changes nothing if a key of the same type has the alias.
 func (s *Server) createTransitKey(ctx context.Context, r request, in createTransitKeyRequest) (response, error) {
 	var warnings []string
-	want := kms.NewKey{Name: r.key(), Aliases: []string{r.key()}, Algorithm: in.Type}
+	want := kms.NewKey{Name: transitName(r.key()), Aliases: []string{r.key()}, Algorithm: in.Type}
 	if in.Type == "chacha20-poly1305" { // Ceph asks for it, and never sees the algorithm
 		warnings = append(warnings, "The key has the type "+rootKeyType+".")
 	}

@@ -16,16 +16,16 @@ import (
 )
 
 type signedItem struct {
-	Input     strictjson.Bytes `json:"input"`
-	Signature string           `json:"signature"` // only to verify
-	HMAC      string           `json:"hmac"`      // only to verify
+	Input     strictjson.WrappedBytes `json:"input"`
+	Signature string                  `json:"signature"` // only to verify
+	HMAC      string                  `json:"hmac"`      // only to verify
 	referenced
 }
 
 // signRequest is the body of sign, verify and hmac.
 type signRequest struct {
 	signedItem
-	Batch      []signedItem    `json:"batch_input"`
+	batched[signedItem]
 	KeyVersion loose[uint32]   `json:"key_version"`
 	Hash       string          `json:"hash_algorithm"`
 	OldHash    string          `json:"algorithm"` // the same for hmac, and in old clients

@@ -7,6 +7,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"runtime"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -184,7 +186,9 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 		status  int
 		message string
 	}{
-		{"encrypt/none", plain, 400, "KEY_NOT_FOUND_ERR"}, {"GET keys/standard", nil, 404, "[]"}, {"GET export/encryption-key/root", nil, 404, "ENDPOINT_NOT_FOUND"},
+		{"encrypt/none", plain, 400, "KEY_NOT_FOUND_ERR"}, {"GET keys/standard", nil, 404, "[]"}, {"GET export/encryption-key/root", nil, 404, "cannot be exported"},
+		{"/v1/sys/mounts/transit", nil, 404, "mounted already"}, {"GET /v1/secret/a", nil, 404, "docs/transit.md"},
+		{"rewrap/root", object{"context": "?"}, 400, "[context is not base64"}, {"keys/new", object{"exportable": "?"}, 400, ": exportable has the wrong"},
 		{"GET encrypt/root", nil, 405, "METHOD"}, {"encrypt/root", object{}, 400, "plaintext is missing"}, {"encrypt/root", object{"plaintext": "?"}, 400, "base64"},
 		{"encrypt/root", object{"plaintext": "", "nonce": message}, 400, "nonce"}, {"encrypt/root", object{"plaintext": "", "key_version": 2}, 400, "no version 2"},
 		{"decrypt/root", object{"ciphertext": "vault:v0:AAAA"}, 400, "exactly the text"}, {"decrypt/root", object{"ciphertext": "vault:v1:AAAA"}, 400, "was changed"},
@@ -250,12 +254,44 @@ func TestBatchSucceedsOrFailsAsAWhole(t *testing.T) {
 	batch[1]["context"] = "AAAA"
 	v.wantError("decrypt/root", object{"batch_input": batch}, 400, "batch_input[1]")
 	v.wantError("encrypt/root", object{"batch_input": []object{plain, {}}}, 400, "batch_input[1].plaintext")
+	for message, item := range map[string]object{
+		"[batch_input[1].context is not base64": {"context": "?"}, ": batch_input[1].key_version has the wrong": {"key_version": "a"},
+		": batch_input[1].reference has the wrong": {"reference": 1}, `: batch_input[1]: json: unknown field "nonce"`: {"nonce": ""},
+	} {
+		v.wantError("encrypt/root", object{"batch_input": []object{plain, item, plain}}, 400, message)
+	}
 	v.wantError("encrypt/root", object{"batch_input": []object{}}, 400, "0 items")
 	tooMany := make([]object, kms.MaxItems+1)
 	for i := range tooMany {
 		tooMany[i] = plain
 	}
 	v.wantError("encrypt/root", object{"batch_input": tooMany}, 400, "1001 items")
+}
+
+// TestItemsOfABatchShareTheContext does not run in parallel, since it measures the memory of the process.
+func TestItemsOfABatchShareTheContext(t *testing.T) {
+	v := vault{testServer: newTestServer(t)}.as(fsm.Grant{Role: "Reader"})
+	for path, item := range map[string]object{"encrypt": {"plaintext": ""}, "decrypt": {"ciphertext": "vault:v1:"}, "rewrap": {"ciphertext": "vault:v1:"}} {
+		item["associated_data"] = "AAAA"
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		v.wantError(path+"/none", object{"context": make([]byte, 50_000), "batch_input": slices.Repeat([]object{item}, kms.MaxItems)}, 400, "KEY_NOT_FOUND_ERR")
+		if runtime.ReadMemStats(&after); after.TotalAlloc-before.TotalAlloc > 25<<20 {
+			t.Errorf("%s takes %d MiB", path, (after.TotalAlloc-before.TotalAlloc)>>20)
+		}
+	}
+}
+
+func TestNamesHaveDotsAndBase64HasLineBreaks(t *testing.T) {
+	v := newVault(t)
+	v.must("keys/my.key", nil)
+	v.wantField("LIST keys", nil, "keys", "[my.key root signer]")
+	v.wantField("GET keys/my.key", nil, "name", "my.key")
+	if got := v.sendAs(kms.RoleReader, "GET", "/api/v2/keys/my_dot_key/metadata", "").body; !bytes.Contains(got, []byte(`"name":"my.key"`)) {
+		t.Errorf("the command line cannot find this key by its name: %s", got)
+	}
+	ciphertext := v.must("encrypt/my.key", object{"plaintext": message[:8] + "\n" + message[8:] + "\r\n"}).text("ciphertext")
+	v.wantField("decrypt/my.key", object{"ciphertext": ciphertext}, "plaintext", message)
 }
 
 func TestTransitObeysTheStatesOfKeys(t *testing.T) {
