@@ -53,7 +53,7 @@ sealing:
   # transit:
   #   # Its servers, which the node tries in turn.
   #   addresses: [https://other-1.example.com:8443, https://other-2.example.com:8443]
-  #   # The name of the key, and the path of the engine.
+  #   # The key (in a Tumbler its id, since an alias can move to another key), and the path of the engine.
   #   key: unseal
   #   mount: transit
   #   # A file with a token, or with an API key of the other Tumbler. Only the user of the node may be able to read it.

@@ -261,7 +261,7 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 	if err != nil {
 		return err
 	}
-	sealer, err := n.config.newSealer(nil)
+	sealer, err := n.config.newOpener(nil)
 	if err != nil {
 		return err
 	}

@@ -345,9 +345,12 @@ func checkNumbers(text string) error {
 	return nil
 }
 
-// withKey adds the key to an error about an invalid duration, because the decoder does not.
+// withKey explains the errors about an invalid duration, for which the decoder names no key, and about a URL that it has split at the colon.
 func withKey(err error, text string) error {
 	for _, t := range lexer.Tokenize(text) {
+		if strings.Contains(t.Value, "://") && t.NextType() == token.MappingValueType {
+			return fmt.Errorf("line %d: put the URL in quotes: between { and } its colon would end a key", t.Position.Line)
+		}
 		if _, wrong := time.ParseDuration(t.Value); wrong != nil && wrong.Error() == err.Error() && t.Prev != nil && t.Prev.Prev != nil {
 			return fmt.Errorf("line %d: %s: %w: write a duration such as 1h30m or 500ms", t.Position.Line, t.Prev.Prev.Value, err)
 		}

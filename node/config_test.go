@@ -69,6 +69,9 @@ func TestEveryFileInConfigsIsValid(t *testing.T) {
 		t.Fatalf("no files in configs/: %v", err)
 	}
 	for _, file := range files {
+		if filepath.Base(file) == "pkcs11.yaml" { // it is for the module, and pkcs11/client tests it
+			continue
+		}
 		c, err := LoadConfig(file)
 		if err != nil {
 			t.Error(err)
@@ -163,6 +166,7 @@ func TestABadValueIsNamedWithWhatToDo(t *testing.T) {
 		{"sealing", "sealing: {key_file", "sealing: {type: tpm, key_file", "sealing.type", "is not one of keyfile"},
 		{"no transit", "key_file: sealing.key", "type: transit", "sealing.transit", "give addresses, key and token_file"},
 		{"transit without TLS", "key_file: sealing.key", "type: transit, transit: {addresses: ['http://a:1'], key: k, token_file: t}", "sealing.transit.addresses", "https"},
+		{"URL without quotes", "key_file: sealing.key", "transit: {addresses: [https://a:1], key: k}", "", "line 6: put the URL in quotes"},
 		{"no token", "key_file: sealing.key", "type: transit, transit: {addresses: ['https://a:1'], key: k}", "sealing.transit.token_file", "is missing"},
 		{"min free", "role: recovery", "role: recovery\ndisk: {min_free_mib: 100}", "disk.min_free_mib", "below twice disk.reserve_mib (64)"},
 		{"reserve", "role: recovery", "role: recovery\ndisk: {reserve_mib: 9999999}", "disk.reserve_mib", "sizes are in MiB"},

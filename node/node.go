@@ -281,7 +281,8 @@ func (n *Node) serve(ctx context.Context) error {
 	for _, run := range []func(context.Context){n.followJoinPlan, n.start, n.peers.run, n.watchRemoval, n.logNextSteps, n.stopOnSignal, n.watchCredentials, n.runBackups} {
 		n.work.Go(func() { run(ctx) })
 	}
-	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API, "version", Version)
+	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API,
+		"sealing", n.config.Sealing.Type, "version", Version)
 	n.work.Go(func() { n.reportToSystemd(ctx) })
 	select {
 	case <-ctx.Done():

@@ -27,9 +27,11 @@ type Sealer struct {
 	path             string        // path of that file
 	openedWithOldKey bool          // the last call of Open needed another key than Seal uses
 
-	transit       *transitKey            // nil without sealing.transit
-	transitKeys   map[string]cipher.AEAD // by their headers
-	transitHeader string                 // of the key that encrypts instead of keys[0]; "" unless sealing.type is transit
+	transit           *transitKey            // nil without sealing.transit
+	transitKeys       map[string]cipher.AEAD // by their headers
+	transitHeader     string                 // of the key that encrypts instead of keys[0]; "" unless sealing.type is transit
+	expired           error                  // not nil if the transit key makes no new sealing key. Then the one that Open finds goes on encrypting
+	openedWithTransit bool                   // the last call of Open needed the transit key
 }
 
 // The first byte of an encrypted file key.
@@ -70,8 +72,8 @@ func newSealingCipher(key []byte) (cipher.AEAD, error) {
 	return cipher.NewGCMWithRandomNonce(block)
 }
 
-// newSealer returns the Sealer of a configuration. It encrypts as sealing.type says, and decrypts with whatever the configuration has. See transitKey for wait.
-func (c Config) newSealer(wait func(problem error) error) (s *Sealer, err error) {
+// newOpener returns a Sealer that is only for Open. It decrypts with whatever the configuration has. See transitKey for wait.
+func (c Config) newOpener(wait func(problem error) error) (s *Sealer, err error) {
 	if s = new(Sealer); c.Sealing.KeyFile != "" {
 		if s, err = NewSealer(c.Sealing.KeyFile); err != nil {
 			return nil, err
@@ -80,11 +82,22 @@ func (c Config) newSealer(wait func(problem error) error) (s *Sealer, err error)
 	if c.Sealing.Transit != nil {
 		s.transit, s.transitKeys = &transitKey{*c.Sealing.Transit, c.Instance, wait}, map[string]cipher.AEAD{}
 	}
-	if c.Sealing.Type == SealingTransit {
-		key, ciphertext, err := s.transit.newSealingKey()
-		if err != nil {
-			return nil, err
-		}
+	return s, nil
+}
+
+// newSealer is like newOpener, but the Sealer also encrypts, as sealing.type says.
+func (c Config) newSealer(wait func(problem error) error) (*Sealer, error) {
+	s, err := c.newOpener(wait)
+	if err != nil || c.Sealing.Type != SealingTransit {
+		return s, err
+	}
+	key, ciphertext, err := s.transit.newSealingKey()
+	switch {
+	case errors.Is(err, errTransitKeyExpired):
+		s.expired = err
+	case err != nil:
+		return nil, err
+	default:
 		s.transitHeader = string([]byte{sealedByTransitKey}) + ciphertext + "\x00"
 		s.transitKeys[s.transitHeader] = key
 	}
@@ -96,6 +109,9 @@ func (s *Sealer) Seal(fileKey []byte) ([]byte, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	key, header := s.transitKeys[s.transitHeader], []byte(s.transitHeader)
+	if key == nil && s.expired != nil {
+		return nil, s.expired
+	}
 	if key == nil {
 		key, header = s.keys[0], []byte{sealedKeyFormat}
 	}
@@ -111,12 +127,14 @@ func (s *Sealer) Open(sealed []byte) ([]byte, error) {
 		return s.openWithTransit(sealed)
 	case !bytes.HasPrefix(sealed, []byte{sealedKeyFormat}):
 		return nil, errors.New("the encrypted key of the crypto unit's file has an unknown format: the file may be damaged, or come from a newer release")
+	case s.expired != nil: // Seal would fail later
+		return nil, s.expired
 	case s.path == "":
 		return nil, errors.New("a key file has sealed the crypto unit's file: keep it as sealing.key_file until the node has sealed the file with the transit key")
 	}
 	for i, key := range s.keys {
 		if fileKey, err := key.Open(nil, nil, sealed[1:], sealed[:1]); err == nil {
-			s.openedWithOldKey = i > 0 || s.transitHeader != ""
+			s.openedWithOldKey, s.openedWithTransit = i > 0 || s.transitHeader != "", false
 			return fileKey, nil
 		}
 	}
@@ -138,7 +156,10 @@ func (s *Sealer) openWithTransit(sealed []byte) (fileKey []byte, err error) {
 	if fileKey, err = key.Open(nil, nil, rest, []byte(header)); err != nil {
 		return nil, errors.New("the encrypted key of the crypto unit's file is damaged")
 	}
-	s.transitKeys[header], s.openedWithOldKey = key, header != s.transitHeader
+	if s.expired != nil {
+		s.transitHeader = header
+	}
+	s.transitKeys[header], s.openedWithOldKey, s.openedWithTransit = key, header != s.transitHeader, true
 	return fileKey, nil
 }
 
@@ -155,6 +176,13 @@ func (s *Sealer) needsReseal() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.openedWithOldKey
+}
+
+// staysWithTransit reports whether the last call of Open needed the transit key, and Seal uses it too.
+func (s *Sealer) staysWithTransit() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.openedWithTransit && s.transitHeader != ""
 }
 
 // restoreSealer encrypts with the configured sealing keys, and decrypts only with those that were kept for a backup. So a restore for practice shows
@@ -194,6 +222,12 @@ const renewalCheckInterval = 2 * time.Second
 func (n *Node) watchCredentials(ctx context.Context) {
 	path := n.config.Sealing.KeyFile
 	seen := cluster.FileVersionOf(path)
+	if n.sealer.expired != nil {
+		n.log.Warn("the transit key has expired, so the crypto unit's file keeps its sealing key, and no new node can start", "error", n.sealer.expired)
+	}
+	if n.config.Sealing.Transit != nil && n.config.Sealing.Type == SealingKeyFile {
+		n.log.Warn("sealing.key_file seals this node, and sealing.transit only decrypts: to seal with it, set sealing.type to transit")
+	}
 	switch {
 	case !n.sealer.needsReseal():
 	case n.config.Sealing.Transit == nil: // the key was replaced while the node was down
@@ -223,9 +257,14 @@ func (n *Node) watchCredentials(ctx context.Context) {
 
 // resealAfterStart encrypts the unit's file as sealing.type says. With a transit engine, that is the newest version of its key.
 func (n *Node) resealAfterStart() {
+	isSameKey := n.sealer.staysWithTransit()
 	if err := n.submitter.WithSigningLock(n.unit.Reseal); err != nil {
 		n.handleUnitError(err)
 		n.log.Error("cannot encrypt the crypto unit's file again: keep the previous sealing key", "error", err)
+		return
+	}
+	if isSameKey {
+		n.log.Info("the crypto unit's file is sealed with the newest version of the transit key")
 		return
 	}
 	n.log.Info("the crypto unit's file is encrypted again, and needs only the key of this sealing.type: keep the previous key for the backups that need it",

@@ -13,6 +13,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -20,6 +21,7 @@ import (
 
 	"tumbler/api/rest"
 	"tumbler/durable"
+	"tumbler/kms"
 	"tumbler/label"
 )
 
@@ -27,7 +29,7 @@ import (
 type Transit struct {
 	// Addresses has https://host:port of one or more servers, which the node tries in turn. Required.
 	Addresses []string `yaml:"addresses"`
-	// Key is the name of the key. In a Tumbler that is the alias or the id of a root key. Required.
+	// Key is the name of the key. In a Tumbler give the id of a root key, since an alias can move to another key. Required.
 	Key string `yaml:"key"`
 	// Mount is the path of the engine. Default transit.
 	Mount string `yaml:"mount"`
@@ -92,30 +94,41 @@ func (t *transitKey) newSealingKey() (key cipher.AEAD, ciphertext string, err er
 	value := make([]byte, sealingKeySize)
 	rand.Read(value)
 	defer clear(value)
-	encrypted, err := t.call("encrypt", transitData{Plaintext: value})
-	if err != nil {
-		return nil, "", err
-	}
-	again, err := t.call("decrypt", transitData{Ciphertext: encrypted.Ciphertext})
-	defer clear(again.Plaintext)
-	if err == nil && !bytes.Equal(again.Plaintext, value) {
-		err = errors.New("sealing.transit: the server does not decrypt what it has encrypted")
-	}
+	err = t.call("encrypt", func(post transitPost) error {
+		encrypted, err := post("encrypt", transitData{Plaintext: value})
+		if err != nil {
+			return err
+		}
+		ciphertext = encrypted.Ciphertext
+		again, err := post("decrypt", transitData{Ciphertext: ciphertext})
+		defer clear(again.Plaintext)
+		if err == nil && (ciphertext == "" || !bytes.Equal(again.Plaintext, value)) {
+			err = errors.New("the server does not decrypt what it has encrypted")
+		}
+		return err
+	})
 	if err != nil {
 		return nil, "", err
 	}
 	key, err = newSealingCipher(value)
-	return key, encrypted.Ciphertext, err
+	return key, ciphertext, err
 }
 
 // sealingKey returns the sealing key that newSealingKey has made.
-func (t *transitKey) sealingKey(ciphertext string) (cipher.AEAD, error) {
-	decrypted, err := t.call("decrypt", transitData{Ciphertext: ciphertext})
-	if err != nil {
-		return nil, err
-	}
-	defer clear(decrypted.Plaintext)
-	return newSealingCipher(decrypted.Plaintext)
+func (t *transitKey) sealingKey(ciphertext string) (key cipher.AEAD, err error) {
+	err = t.call("decrypt", func(post transitPost) error {
+		decrypted, err := post("decrypt", transitData{Ciphertext: ciphertext})
+		defer clear(decrypted.Plaintext)
+		switch {
+		case err != nil:
+			return err
+		case len(decrypted.Plaintext) != sealingKeySize:
+			return errors.New("the answer has no sealing key")
+		}
+		key, err = newSealingCipher(decrypted.Plaintext)
+		return err
+	})
+	return key, err
 }
 
 // transitData is the body of a request, and the data in an answer.
@@ -124,28 +137,39 @@ type transitData struct {
 	Ciphertext string `json:"ciphertext,omitempty"`
 }
 
-// call encrypts or decrypts.
-func (t *transitKey) call(action string, in transitData) (transitData, error) {
+// transitPost calls one server.
+type transitPost func(action string, in transitData) (transitData, error)
+
+// transitRejection is the answer of a transit engine that will be the same next time. All other failures of a server may end by themselves.
+type transitRejection struct{ error }
+
+var (
+	errOwnInstance       = errors.New("this is a node of the same instance, which could not start again once all its nodes are down")
+	errTransitKeyExpired = errors.New("the key has expired, and only decrypts")
+)
+
+// call runs attempt with one server after the other, until it succeeds. action names it in an error.
+func (t *transitKey) call(action string, attempt func(transitPost) error) error {
 	for {
-		out, isTemporary, err := t.askEach(action, in)
+		isTemporary, err := t.askEach(action, attempt)
 		if err == nil || !isTemporary || t.wait == nil {
-			return out, err
+			return err
 		}
 		if err := t.wait(err); err != nil {
-			return out, err
+			return err
 		}
 	}
 }
 
-// askEach asks one server after the other. It reads the token and the CA each time, since they may be renewed.
-func (t *transitKey) askEach(action string, in transitData) (_ transitData, isTemporary bool, _ error) {
+// askEach asks each server once. It reads the token and the CA each time, since they may be renewed.
+func (t *transitKey) askEach(action string, attempt func(transitPost) error) (isTemporary bool, _ error) {
 	token, err := durable.ReadFile(t.TokenFile)
 	if err != nil {
-		return transitData{}, false, &ConfigError{"sealing.transit.token_file", err.Error()}
+		return false, &ConfigError{"sealing.transit.token_file", err.Error()}
 	}
 	authorities, err := readServerCA(t.CA)
 	if err != nil {
-		return transitData{}, false, &ConfigError{"sealing.transit.ca", err.Error()}
+		return false, &ConfigError{"sealing.transit.ca", err.Error()}
 	}
 	client := &http.Client{
 		Transport:     &http.Transport{TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities}, DisableKeepAlives: true},
@@ -153,57 +177,76 @@ func (t *transitKey) askEach(action string, in transitData) (_ transitData, isTe
 		Timeout:       transitTimeout,
 	}
 	var problems []string
+	advice := ""
 	for _, address := range t.Addresses {
-		out, status, err := t.post(client, address, action, strings.TrimSpace(string(token)), in)
-		if err == nil {
-			return out, false, nil
+		err := attempt(func(action string, in transitData) (transitData, error) {
+			return t.post(client, address, action, strings.TrimSpace(string(token)), in)
+		})
+		switch {
+		case err == nil:
+			return false, nil
+		case errors.Is(err, errTransitKeyExpired): // on all servers, so do not wait for one that is down
+			return false, fmt.Errorf("sealing.transit: cannot %s with the key %q: %w: change to another key (docs/sealing.md)", action, t.Key, err)
+		case errors.Is(err, errOwnInstance):
+		case errors.As(err, new(transitRejection)):
+			advice = ". Check the token and the key. An alias may have moved to another key: then set sealing.transit.key to the id of the old one. " +
+				"If a key of a Tumbler was deleted, `tumbler kms key restore ID` brings it back there (docs/sealing.md)"
+		case errors.As(err, new(*tls.CertificateVerificationError)):
+			isTemporary, err = true, fmt.Errorf("%w: check that sealing.transit.ca has the CA of this server, and that the certificate names this address", err)
+		default:
+			isTemporary = true
 		}
 		problems = append(problems, fmt.Sprintf("%s: %v", address, err))
-		isTemporary = isTemporary || status == 0 || status == http.StatusTooManyRequests || status >= http.StatusInternalServerError
 	}
-	return transitData{}, isTemporary, fmt.Errorf("sealing.transit: cannot %s with the key %q: %s", action, t.Key, strings.Join(problems, "; "))
+	return isTemporary, fmt.Errorf("sealing.transit: cannot %s with the key %q: %s%s", action, t.Key, strings.Join(problems, "; "), advice)
 }
 
-// post calls one server. status is 0 if it has not answered.
-func (t *transitKey) post(client *http.Client, address, action, token string, in transitData) (out transitData, status int, err error) {
+func (t *transitKey) post(client *http.Client, address, action, token string, in transitData) (none transitData, _ error) {
 	body, _ := json.Marshal(in) // bytes and texts always encode
 	defer clear(body)
 	target, err := url.JoinPath(address, "v1", cmp.Or(t.Mount, "transit"), action, url.PathEscape(t.Key))
 	if err != nil {
-		return out, 0, err
+		return none, err
 	}
 	request, err := http.NewRequest(http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
-		return out, 0, err
+		return none, err
 	}
 	request.Header.Set("X-Vault-Token", token)
 	response, err := client.Do(request)
 	if err != nil {
-		return out, 0, errors.Unwrap(err) // without the URL
+		return none, errors.Unwrap(err) // without the URL
 	}
 	defer response.Body.Close()
 	if strings.EqualFold(response.Header.Get(rest.HeaderInstance), t.instance) {
-		return out, http.StatusConflict, errors.New("this is a node of the same instance, which could not start again once all its nodes are down")
+		return none, errOwnInstance
 	}
 	text, err := io.ReadAll(io.LimitReader(response.Body, maxTransitAnswer))
 	defer clear(text)
 	if err != nil {
-		return out, 0, err
+		return none, err
 	}
-	out, err = decodeTransitAnswer(response.StatusCode, text)
-	return out, response.StatusCode, err
+	return decodeTransitAnswer(response.StatusCode, text)
 }
 
-func decodeTransitAnswer(status int, text []byte) (transitData, error) {
+func decodeTransitAnswer(status int, text []byte) (none transitData, _ error) {
 	var answer struct {
 		Data   transitData `json:"data"`
 		Errors []string    `json:"errors"`
 	}
-	if err := json.Unmarshal(text, &answer); err != nil || status != http.StatusOK {
-		return transitData{}, fmt.Errorf("%d %s: %.300s", status, http.StatusText(status), label.Escape(cmp.Or(strings.Join(answer.Errors, "; "), "no answer of a transit engine")))
+	if err := json.Unmarshal(text, &answer); err == nil && status == http.StatusOK {
+		if strings.ContainsRune(answer.Data.Ciphertext, 0) { // in the unit's file a zero ends the ciphertext
+			return none, errors.New("the answer has a ciphertext that is no text")
+		}
+		return answer.Data, nil
 	}
-	if strings.ContainsRune(answer.Data.Ciphertext, 0) { // in the unit's file a zero ends the ciphertext
-		return transitData{}, errors.New("the answer has a ciphertext that is no text")
+	message := strings.Join(answer.Errors, "; ")
+	err := fmt.Errorf("%d %s: %.300s", status, http.StatusText(status), label.Escape(cmp.Or(message, "no answer of a transit engine")))
+	switch {
+	case message == "" || !slices.Contains([]int{http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound, http.StatusMethodNotAllowed}, status):
+		return none, err // perhaps from a proxy that restarts
+	case strings.Contains(message, string(kms.ErrKeyState.Code)) && strings.Contains(message, "has expired"):
+		return none, errTransitKeyExpired
 	}
-	return answer.Data, nil
+	return none, transitRejection{err}
 }

@@ -58,8 +58,8 @@ func TestAnotherTumblerSealsTheUnitFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	e.token = reader.Secret
-	e.mustPost(t, "transit/keys/signer", `{"type":"ed25519"}`)
-	if out := other.MustRun("kms", "key", "show", "signer"); !strings.Contains(out, "signing (ed25519)") {
+	e.mustPost(t, "transit/keys/my.signer", `{"type":"ed25519"}`)
+	if out := other.MustRun("kms", "key", "show", "my.signer"); !strings.Contains(out, "signing (ed25519)") {
 		t.Errorf("the command line should show a signing key as one:\n%s", out)
 	}
 	sealWith(t, e)
@@ -117,12 +117,13 @@ func sealWith(t *testing.T, e engine, options ...func(*harness.Cluster)) {
 			c.Kill(1)
 		}
 	}
-	restart := func(sealing string) { // and wait until the file is sealed as it says
+	const changed, renewed = "the crypto unit's file is encrypted again", "sealed with the newest version of the transit key"
+	restart := func(sealing, message string) {
 		kill()
 		configure(c, 1, sealing)
 		before := len(c.Node(1).Log(t))
 		c.StartWithoutWaiting(1)
-		waitForLog("the crypto unit's file is encrypted again", before)
+		waitForLog(message, before)
 	}
 	refused := func(t *testing.T, sealing, message string) {
 		t.Helper()
@@ -159,7 +160,7 @@ func sealWith(t *testing.T, e engine, options ...func(*harness.Cluster)) {
 	})
 	c.Sub("AStartUsesTheNewestVersionOfTheKey", func(t *testing.T) {
 		e.mustPost(t, "transit/keys/unseal/rotate", "")
-		if restart("type: transit, " + transit); !strings.Contains(unitFile(), "vault:v2:") {
+		if restart("type: transit, "+transit, renewed); !strings.Contains(unitFile(), "vault:v2:") {
 			t.Error("the unit's file does not name version 2")
 		}
 	})
@@ -173,12 +174,12 @@ func sealWith(t *testing.T, e engine, options ...func(*harness.Cluster)) {
 		refused(t, "key_file: sealing.key", "give its key as sealing.transit")
 	})
 	c.Sub("ToAKeyFileAndBack", func(t *testing.T) {
-		restart("key_file: sealing.key, " + transit)
+		restart("key_file: sealing.key, "+transit, changed)
 		refused(t, "type: transit, "+transit, "keep it as sealing.key_file")
 		configure(c, 1, "key_file: sealing.key")
 		c.Start(1)
-		restart("type: transit, key_file: sealing.key, " + transit)
-		restart("type: transit, " + transit)
+		restart("type: transit, key_file: sealing.key, "+transit, changed)
+		restart("type: transit, "+transit, renewed)
 		c.WaitReady()
 		keys.MustUnwrapAll()
 	})
