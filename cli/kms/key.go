@@ -253,6 +253,7 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	before, _ := kms.Metadata(ctx, name) // only for its aliases: the restore explains every problem
 	if material == nil {
 		key, err := kms.Restore(ctx, name)
 		if client.HasReason(err, codeKeyState) { // the key is not deleted
@@ -263,7 +264,7 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 		if err != nil {
 			return err
 		}
-		return i.PrintOK(key, "The key was restored.")
+		return printRestored(i, before, key, "The key was restored.")
 	}
 	payload, encryption, err := encryptMaterial(ctx, i, kms, material, encryption)
 	if err != nil {
@@ -280,7 +281,18 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	return i.PrintOK(key, "The key has its key material again.")
+	return printRestored(i, before, key, "The key has its key material again.")
+}
+
+// printRestored prints the result of a restore, with the aliases that the key did not get back.
+func printRestored(i *command.Invocation, before, key client.Key, result string) error {
+	lines := []string{result}
+	for _, alias := range before.Aliases {
+		if !slices.Contains(key.Aliases, alias) {
+			lines = append(lines, fmt.Sprintf("Another key has taken its alias %s. Programs that need the restored key must use its ID, %s.", alias, key.ID))
+		}
+	}
+	return i.PrintOK(key, lines...)
 }
 
 // maxInput is the largest accepted file in bytes: more than any key or wrapped data has.

@@ -138,13 +138,15 @@ func isFinal(err error) bool {
 
 // noAnswer returns the error that lists the last problem of each node.
 func (n *nodes) noAnswer(problems []error) error {
-	lines := make([]string, len(problems))
+	lines, advice := make([]string, len(problems)), "correct --ca, --address, or the certificates of the nodes"
 	for i, problem := range problems {
+		if !errors.Is(problem, client.ErrCertificateRejected) {
+			advice = "check --address and the network, and start the nodes that are down, since more than half must run"
+		}
 		if unreachable, ok := errors.AsType[*client.UnreachableError](problem); ok {
 			problem = unreachable.Attempts[0].Err // without the address and the advice
 		}
 		lines[i] = fmt.Sprintf("%s: %v", n.config.Addresses[i], cmp.Or(problem, errors.New("no answer in time")))
 	}
-	return fmt.Errorf("%w (%s): check --address and the network, and start the nodes that are down, since more than half must run",
-		errNoNode, strings.Join(lines, "; "))
+	return fmt.Errorf("%w (%s): %s", errNoNode, strings.Join(lines, "; "), advice)
 }

@@ -95,8 +95,9 @@ func (p *plugin) Decrypt(ctx context.Context, request *kmsapi.DecryptRequest) (*
 
 // advice says what to do about an answer of a node, by its reason code. The other answers say that themselves.
 var advice = map[string]string{
-	"KEY_NOT_FOUND_ERR":      "restore the key if it was deleted (`tumbler kms key restore`); otherwise create it, or correct --root-key",
-	"FORBIDDEN_ERR":          "check that the key exists, and put an API key with the role Reader for it into the file of --api-key-file",
+	"KEY_NOT_FOUND_ERR": "restore the key if it was deleted (`tumbler kms key restore`). Otherwise correct --root-key, which takes an ID or an alias and no name, " +
+		"or give the plugin an API key with the role Reader for this key",
+	"FORBIDDEN_ERR":          "check that --root-key is the ID or an alias of the key, and put an API key with the role Reader for it into the file of --api-key-file",
 	"API_KEY_NOT_FOUND_ERR":  "the plugin's API key is wrong or was deleted: put the new one into the file of --api-key-file",
 	"INSTANCE_NOT_FOUND_ERR": "correct --instance; `tumbler cluster status` shows the UUID",
 }

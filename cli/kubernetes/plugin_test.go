@@ -104,6 +104,13 @@ func (f *fixture) reports(limit time.Duration, problem string) {
 	require.Empty(f, health.KeyId)
 }
 
+func TestAWrongCAIsNotTakenForNodesThatAreDown(t *testing.T) {
+	n := &nodes{config: client.Config{Addresses: []string{"node-1:8443"}}}
+	err := n.noAnswer([]error{&client.UnreachableError{Attempts: []client.Attempt{{Err: client.ErrCertificateRejected}}}})
+	require.ErrorContains(t, err, "correct --ca")
+	require.NotContains(t, err.Error(), "start the nodes")
+}
+
 func TestThePlugin(t *testing.T) {
 	harness.WithoutRaceDetector(t) // of the nodes, which must answer in time
 	c := harness.NewCluster(t, 2, 1, harness.DefaultElections, harness.Configuration("keys: {enable_after: 1ms, restore_after: 1ms}"))
@@ -122,7 +129,7 @@ func TestThePlugin(t *testing.T) {
 		require.Equal(f, f.key+"/"+used.KeyVersion.ID, rotated.KeyId)
 
 		require.NoError(f, f.manager.DeleteAlias(f.Context(), f.key, f.plugin.rootKey))
-		f.reports(timeout, "no key with the id or alias.*correct --root-key")
+		f.reports(timeout, "no key with the id or alias.*correct --root-key.*no name.*role Reader")
 		other := f.createKey(f.plugin.rootKey)
 		moved := f.encrypt()
 		require.Contains(f, moved.KeyId, other)
