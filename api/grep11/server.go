@@ -2,7 +2,8 @@
 // allowed, and writes the answer. Package wire has the messages.
 //
 // It promises:
-//   - It reads the message of a call only if a caller has authenticated on the connection.
+//   - It reads the message of a call only if a caller has authenticated on the connection. It decodes a large message only for a caller who may make the
+//     call, and no message with more than maxFields fields.
 //   - Every call is in the audit log before it is answered.
 //   - An error has exactly one detail, a wire.Grep11Error. Only errors of gRPC itself, such as for a message that is too large, have none.
 package grep11
@@ -227,11 +228,12 @@ func header(ctx context.Context, name string) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, name), " , ")
 }
 
-// receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. Only the first one on a connection is also
-// authorized here, so that strangers cannot make the node read messages.
+// receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. The first one on a connection is also
+// authorized here, so that strangers cannot make the node read messages. So is a large message, before it is decoded.
 func (r *request) receive(m method, limits *overload.Call, stream grpc.ServerStream, message any) (err error) {
 	caller := limits.Caller()
-	if caller == "" {
+	isFirst := caller == ""
+	if isFirst {
 		if caller, err = r.KMS.Authorize(r.ctx, r.caller, m.action, ""); err != nil {
 			return err
 		}
@@ -239,14 +241,20 @@ func (r *request) receive(m method, limits *overload.Call, stream grpc.ServerStr
 	if err := limits.Admit(r.ctx, caller, overload.Cost{Body: wire.MaxMessageSize}); err != nil { // gRPC does not say how large the message is
 		return err
 	}
-	if err := stream.RecvMsg(message); err != nil {
+	var raw rawMessage
+	if err := stream.RecvMsg(&raw); err != nil {
 		return kms.ErrBadBody.WithDetail("the message cannot be read").WithCause(err)
 	}
-	if proto.Size(message.(proto.Message)) <= smallMessage {
+	defer raw.Free()
+	if raw.Len() <= smallMessage {
 		limits.EndBody()
+	} else if !isFirst {
+		if _, err := r.KMS.Authorize(r.ctx, r.caller, m.action, ""); err != nil {
+			return err
+		}
 	}
-	if m.heavy == 0 {
-		return nil
+	if err := decode(raw.ReadOnlyData(), message.(proto.Message)); err != nil || m.heavy == 0 {
+		return err
 	}
 	return limits.Admit(r.ctx, caller, overload.Cost{Heavy: m.heavy})
 }

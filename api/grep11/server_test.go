@@ -259,6 +259,7 @@ func FuzzRequests(fuzz *testing.F) {
 		fuzz.Add(uint8(i), false, []byte{})
 		fuzz.Add(uint8(i), true, []byte("\x0a\x00\x12\x00"))
 		fuzz.Add(uint8(i), true, []byte("\x12\x02\x08\x01"))
+		fuzz.Add(uint8(i), true, bytes.Repeat([]byte("\x0a\x02\x12\x00"), 1025)) // so large that its fields are counted
 	}
 	fuzz.Fuzz(func(t *testing.T, i uint8, afterValid bool, data []byte) {
 		f, method, in := f, methods[int(i)%len(methods)], new(wire.Empty)
@@ -268,9 +269,7 @@ func FuzzRequests(fuzz *testing.F) {
 			data = append(valid, data...)
 		}
 		in.ProtoReflect().SetUnknown(data)
-		if proto.Unmarshal(data, requests[method].ProtoReflect().New().Interface()) != nil {
-			_ = f.invoke(method, in, new(wire.Empty)) // gRPC itself answers, and the server must go on
-		} else if code := f.code(method, in); code == ck.CKR_GENERAL_ERROR || code == ck.CKR_DEVICE_ERROR {
+		if code := f.code(method, in); code == ck.CKR_GENERAL_ERROR || code == ck.CKR_DEVICE_ERROR {
 			t.Errorf("%s: got %v", method, code)
 		}
 	})
