@@ -321,7 +321,8 @@ func compareDH(t *trial) {
 	other := must(newPair("DH_PKCS_KEY_PAIR_GEN", own.public.Attributes().Only(ck.CKA_PRIME, ck.CKA_BASE)))
 	t.derivesLikeOpenSSL(own, other, must(other.public.Value()), "-pkeyopt dh_pad:1")
 	p := number(own.public.attributes, ck.CKA_PRIME)
-	for _, weak := range []*big.Int{big.NewInt(0), big.NewInt(1), new(big.Int).Sub(p, big.NewInt(1)), p, new(big.Int).Add(p, big.NewInt(2))} {
+	noSquare := new(big.Int).Sub(p, big.NewInt(4))
+	for _, weak := range []*big.Int{big.NewInt(0), big.NewInt(1), new(big.Int).Sub(p, big.NewInt(1)), p, new(big.Int).Add(p, big.NewInt(2)), noSquare} {
 		wantCode(t.T, "a public key outside of the group", use(ck.Derive, withValue(t.m, weak.Bytes()), own.private, nil), ck.CKR_MECHANISM_PARAM_INVALID)
 	}
 }
@@ -389,6 +390,48 @@ func compareMLKEM(t *trial) {
 		received, _, _ := t.derive(withValue(t.m, ciphertext), p.private, 0)
 		if len(sent) != 32 || !bytes.Equal(sent, received) || len(ciphertext) != KEMCiphertextSize(p.public.Attributes()) {
 			t.Errorf("%s: sent %x in %d bytes, and received %x", name, sent, len(ciphertext), received)
+		}
+	}
+}
+
+func TestNoKeyIsInAGroupThatRevealsIt(t *testing.T) {
+	dsa := samples()[ck.CKK_DSA].public.attributes
+	p, q, g := number(dsa, ck.CKA_PRIME), number(dsa, ck.CKA_SUBPRIME), number(dsa, ck.CKA_BASE)
+	square, twicePlusOne := new(big.Int).Mul(p, p), new(big.Int).SetBit(new(big.Int).Lsh(p, 1), 0, 1)
+	type group struct {
+		generator string
+		keyType   ck.KeyType
+		p, g      *big.Int
+	}
+	groups := map[string]group{
+		"DH with small subgroups": {"DH_PKCS_KEY_PAIR_GEN", ck.CKK_DH, p, g},
+		"DSA without a prime":     {"DSA_KEY_PAIR_GEN", ck.CKK_DSA, square, new(big.Int).Exp(g, p, square)}, // this base has the order q too
+	}
+	if !twicePlusOne.ProbablyPrime(0) {
+		groups["DH without a prime"] = group{"DH_PKCS_KEY_PAIR_GEN", ck.CKK_DH, twicePlusOne, g}
+	}
+	for name, weak := range groups {
+		asked := ck.Template{ck.CKA_PRIME: weak.p.Bytes(), ck.CKA_SUBPRIME: q.Bytes(), ck.CKA_BASE: weak.g.Bytes()}
+		wantCode(t, name, errorOf(newPair(weak.generator, asked)), ck.CKR_DOMAIN_PARAMS_INVALID)
+		wantCode(t, name, errorOf(Import(asked.With(classAndType(ck.CKO_PRIVATE_KEY, weak.keyType), ck.Template{ck.CKA_VALUE: {7}}))), ck.CKR_DOMAIN_PARAMS_INVALID)
+	}
+}
+
+func TestNoCurveTakesAPointThatRevealsTheKey(t *testing.T) {
+	for _, c := range curves {
+		own := must(Import(c.privateKey(toDER(c.oid), slices.Concat([]byte{0}, someBytes(c.size-1)))))
+		zero := make([]byte, c.size)
+		one := slices.Concat([]byte{1}, zero[1:])
+		weak := [][]byte{zero, one} // they have the orders 2 and 4 on curve25519
+		if c.keyType == ck.CKK_EC_EDWARDS {
+			continue
+		} else if c.keyType == ck.CKK_EC {
+			offTheCurve := c.point(own.Attributes()[ck.CKA_EC_POINT])
+			offTheCurve[len(offTheCurve)-1] ^= 1
+			weak = [][]byte{{0}, slices.Concat([]byte{4}, zero, zero), slices.Concat([]byte{4}, one, zero), offTheCurve}
+		}
+		for _, point := range weak {
+			wantCode(t, c.name, use(ck.Derive, withValue(named("ECDH1_DERIVE"), point), own, nil), ck.CKR_MECHANISM_PARAM_INVALID)
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"encoding/asn1"
 	"math/big"
 	"slices"
+	"sync"
 
 	"filippo.io/bigmod"
 
@@ -35,7 +36,7 @@ func groupComponents(keyType ck.KeyType) map[ck.Class][]ck.Attribute {
 	return map[ck.Class][]ck.Attribute{ck.CKO_DOMAIN_PARAMETERS: groupAttributes(keyType), ck.CKO_PUBLIC_KEY: key, ck.CKO_PRIVATE_KEY: key}
 }
 
-// group has the domain parameters of DSA or DH. For DH, Q is P - 1: nobody says what the order of G is.
+// group has the domain parameters of DSA or DH. For DH, P is a safe prime and Q is P - 1: the order of G is Q or Q/2.
 type group struct {
 	dsa.Parameters
 	modulus *bigmod.Modulus
@@ -55,8 +56,40 @@ func loadGroup(keyType ck.KeyType, t ck.Template) (g group, err error) {
 	if g.P.Bit(0) == 0 || !g.contains(g.G) || keyType == ck.CKK_DSA && !g.hasDSAOrder() {
 		return g, ck.CKR_DOMAIN_PARAMS_INVALID.With("the numbers do not make a group for %v", keyType)
 	}
+	if !isPrime(g.P) {
+		return g, ck.CKR_DOMAIN_PARAMS_INVALID.With("CKA_PRIME is not a prime")
+	}
+	if keyType == ck.CKK_DH && !isPrime(new(big.Int).Rsh(g.P, 1)) { // the other party would learn the private key modulo each small factor of P - 1
+		return g, ck.CKR_DOMAIN_PARAMS_INVALID.With("CKA_PRIME is not a safe prime: use a group of RFC 7919 or RFC 3526")
+	}
 	g.modulus, err = bigmod.NewModulus(g.P.Bytes())
 	return g, err
+}
+
+// knownPrimes has up to maxKnownPrimes numbers that isPrime has accepted, since testing one takes up to a quarter of a second.
+var knownPrimes = struct {
+	sync.Mutex
+	has map[string]bool
+}{has: map[string]bool{}}
+
+const maxKnownPrimes = 256
+
+// isPrime reports whether a public number passes the Baillie-PSW test.
+func isPrime(n *big.Int) bool {
+	name := string(n.Bytes())
+	knownPrimes.Lock()
+	isKnown := knownPrimes.has[name]
+	knownPrimes.Unlock()
+	if isKnown || !n.ProbablyPrime(0) {
+		return isKnown
+	}
+	knownPrimes.Lock()
+	defer knownPrimes.Unlock()
+	if len(knownPrimes.has) == maxKnownPrimes {
+		clear(knownPrimes.has)
+	}
+	knownPrimes.has[name] = true
+	return true
 }
 
 // hasDSAOrder reports whether Q is a prime of a size that DSA allows, and the order of G.
@@ -169,7 +202,8 @@ func deriveDH(m ck.Mechanism, base *Key, size int) (secret, _ []byte, err error)
 		return nil, nil, err
 	}
 	other := new(big.Int).SetBytes(m.Value)
-	if !g.contains(other) {
+	// If G is a square, so are all its powers. Any other number would show the last bit of the private key.
+	if !g.contains(other) || big.Jacobi(g.G, g.P) == 1 && big.Jacobi(other, g.P) != 1 {
 		return nil, nil, badParameter("the other party's public key is not in the group")
 	}
 	secret, err = lastBytes(g.power(other, base.value.(*dsa.PrivateKey).X), size)
