@@ -22,6 +22,13 @@ type EP11 struct {
 	Under  masterkey.Pattern // the master key for new held blobs
 
 	Generated *Generated // may be nil
+	Turns     Turns      // may be nil
+}
+
+// Turns limits how many calls compute with slow keys at once, see mechanism.IsSlow.
+type Turns interface {
+	// WaitForTurn is called before each use of a slow key. Its error ends the call. The unit calls it without holding a lock.
+	WaitForTurn() error
 }
 
 // Generated keeps the keys that a call has generated, for its next attempt. Generating can take longer than a rotation, and then each attempt would find that
@@ -96,7 +103,7 @@ func (e EP11) heldKey(blob []byte) (openedKey, error) {
 			return openedKey{}, err
 		}
 	}
-	return e.Unit.cachedKey(blob, h.id, pattern, func() ([]byte, error) { return e.openHeld(h, kept) })
+	return e.Unit.cachedKey(blob, h.id, pattern, e.Turns, func() ([]byte, error) { return e.openHeld(h, kept) })
 }
 
 func (e EP11) storedKey(reference []byte) (openedKey, error) {
@@ -104,15 +111,16 @@ func (e EP11) storedKey(reference []byte) (openedKey, error) {
 	if err != nil {
 		return openedKey{}, err
 	}
-	key, err := e.Unit.openStored(stored, UseEP11)
+	key, err := e.Unit.openStored(stored, UseEP11, e.Turns)
 	if err != nil {
 		return openedKey{}, err
 	}
-	return openedKey{key.Restricted(attributes), key.id}, nil
+	key.Key = key.Restricted(attributes)
+	return key, nil
 }
 
 // openStored opens a blob of the key store whose material is a key of package mechanism.
-func (u *Unit) openStored(stored KeyBlob, use Use) (openedKey, error) {
+func (u *Unit) openStored(stored KeyBlob, use Use, turns Turns) (openedKey, error) {
 	h, err := checkedHeader(stored) // also if the key is in the cache
 	if err != nil {
 		return openedKey{}, err
@@ -120,7 +128,7 @@ func (u *Unit) openStored(stored KeyBlob, use Use) (openedKey, error) {
 	if h.Use != use {
 		return openedKey{}, errorf(ErrWrongUse, "its use is %d, not %d", h.Use, use)
 	}
-	return u.cachedKey(stored.Blob, h.Key, h.Pattern, func() (plaintext []byte, err error) {
+	return u.cachedKey(stored.Blob, h.Key, h.Pattern, turns, func() (plaintext []byte, err error) {
 		err = u.withMaterial(stored.Blob, func(material []byte) error {
 			plaintext = bytes.Clone(material)
 			return nil
@@ -130,24 +138,31 @@ func (u *Unit) openStored(stored KeyBlob, use Use) (openedKey, error) {
 }
 
 // cachedKey returns the key with this blob and id from the cache, or else decodes what decrypt returns. The key is cached with the master key that is needed to
-// open it, which has the pattern.
-func (u *Unit) cachedKey(blob []byte, id order.ID, pattern [masterkey.ShortPatternSize]byte, decrypt func() ([]byte, error)) (openedKey, error) {
+// open it, which has the pattern. turns may be nil.
+func (u *Unit) cachedKey(blob []byte, id order.ID, pattern [masterkey.ShortPatternSize]byte, turns Turns, decrypt func() ([]byte, error)) (openedKey, error) {
 	var cache *keyCache
 	if err := u.withRegister(pattern, func(register *secret) error { cache = &register.subkeys.opened; return nil }); err != nil {
 		return openedKey{}, err
 	}
-	if key, ok := cache.get(blob); ok {
-		return key, nil
+	key, isCached := cache.get(blob)
+	var plaintext []byte
+	var err error
+	if !isCached {
+		if plaintext, err = decrypt(); err != nil {
+			return openedKey{}, err
+		}
+		inSecret(func() { key = openedKey{id: id, isSlow: mechanism.IsSlow(plaintext)} })
 	}
-	plaintext, err := decrypt()
-	if err != nil {
-		return openedKey{}, err
+	if key.isSlow && turns != nil { // before decoding, which is as slow as an operation
+		err = turns.WaitForTurn()
 	}
-	key, err := secretly(func() (*mechanism.Key, error) { return mechanism.Decode(plaintext) })
-	if err == nil {
-		cache.add(blob, openedKey{key, id})
+	if err != nil || isCached {
+		return key, err
 	}
-	return openedKey{key, id}, err
+	if key.Key, err = secretly(func() (*mechanism.Key, error) { return mechanism.Decode(plaintext) }); err == nil {
+		cache.add(blob, key)
+	}
+	return key, err
 }
 
 // hold returns the held blob of a key.

@@ -18,7 +18,8 @@ const (
 // openedKey is an EP11 key in the clear.
 type openedKey struct {
 	*mechanism.Key
-	id order.ID
+	id     order.ID
+	isSlow bool
 }
 
 // keyCache keeps opened keys by their blobs, since opening a key costs more than most operations with it. The keys are allocated in inSecret, so the garbage

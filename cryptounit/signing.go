@@ -23,7 +23,7 @@ func GenerateSigningKey(m ck.Mechanism, size ck.Template) (*HiddenMaterial, erro
 
 // Sign signs data with the key in a blob with UseSigning.
 func (u *Unit) Sign(blob KeyBlob, m ck.Mechanism, data []byte) ([]byte, error) {
-	key, err := u.openStored(blob, UseSigning)
+	key, err := u.openStored(blob, UseSigning, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -33,7 +33,7 @@ func (u *Unit) Sign(blob KeyBlob, m ck.Mechanism, data []byte) ([]byte, error) {
 
 // PublicKey returns the SubjectPublicKeyInfo of the key in a blob with UseSigning.
 func (u *Unit) PublicKey(blob KeyBlob) ([]byte, error) {
-	key, err := u.openStored(blob, UseSigning)
+	key, err := u.openStored(blob, UseSigning, nil)
 	if err != nil {
 		return nil, err
 	}

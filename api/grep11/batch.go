@@ -35,9 +35,11 @@ func batch(r *request, in *wire.Operations) (*wire.Results, error) {
 	}
 	calls, results, errs := make([]*request, n), make([]*wire.Result, n), make([]error, n)
 	err := r.KMS.ReadOnce(r.ctx, r.caller, func(caller kms.Caller) {
+		deadline := time.Now().Add(turnTimeout)
 		forEach(n, func(i int) {
 			o := in.Operations[i]
 			calls[i], results[i] = r.newRequest(r.ctx, caller, actionOfFunction[ck.Function(o.Function)]), new(wire.Result)
+			calls[i].turn.deadline = deadline
 			errs[i] = recovering(func() error { return calls[i].operate(o, results[i]) })
 			calls[i].caller = r.caller // the other one is valid only until this function returns
 		})

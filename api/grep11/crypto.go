@@ -14,6 +14,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/mechanism"
 	"tumbler/kms"
+	"tumbler/overload"
 )
 
 // unit is the crypto unit, for an authorized call.
@@ -55,10 +56,14 @@ func (r *request) use(action kms.Action, name string, m *wire.Mechanism, do func
 		if err := checkParameter(m); err != nil {
 			return err
 		}
-		u.Generated = &r.generated
+		u.Generated, u.Turns = &r.generated, r
+		defer r.endTurn()
 		return do(u)
 	}
 	err := r.EP11.Use(r.ctx, r.caller, action, name, attempt)
+	if r.turn.refused { // package kms does not know this error
+		return overload.ErrBusy
+	}
 	if r.generated.HasKey() && errors.Is(err, kms.ErrUnavailable) { // generating may have used up the time of the call, and the master key has changed meanwhile
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(r.ctx), callTimeout)
 		defer cancel()

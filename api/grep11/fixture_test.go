@@ -51,6 +51,7 @@ var methods = slices.Sorted(maps.Keys(paths))
 type fixture struct {
 	t            testing.TB
 	cluster      *testcluster.Cluster
+	turns        *overload.Budget
 	clock        *atomic.Int64 // how far the cluster's time is ahead
 	rejectReason *atomic.Pointer[kms.Error]
 	closeAudit   func() error
@@ -93,7 +94,7 @@ func newFixture(t testing.TB) fixture {
 		}))
 	}()
 	t.Cleanup(func() { server.Close(time.Minute) })
-	f.address = port.Addr().String()
+	f.address, f.turns = port.Addr().String(), server.Turns()
 	return f.reconnected().withAPIKey(f.cluster.APIKey)
 }
 

@@ -1,12 +1,15 @@
 package grep11_test
 
 import (
+	"context"
 	"slices"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"tumbler/api/grep11/wire"
+	"tumbler/audit"
 	ck "tumbler/cryptoki"
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -46,4 +49,43 @@ func TestALargeMessageIsAuthorizedBeforeItIsDecoded(t *testing.T) {
 			withoutRole.expect(method, malformed, ck.CKR_FUNCTION_REJECTED)
 		}
 	}
+}
+
+// signature returns an operation with a new key. curve is the DER of a name.
+func (f fixture) signature(curve string) *wire.Operation {
+	pair := answer[wire.GenerateKeyPairResponse](f, "GenerateKeyPair", &wire.GenerateKeyPairRequest{
+		Mech: named("CKM_EC_KEY_PAIR_GEN"), PubKeyTemplate: wire.AttributesOf(ck.Template{ck.CKA_EC_PARAMS: []byte(curve)}),
+	})
+	return &wire.Operation{Function: uint64(ck.Sign), Mech: named("CKM_ECDSA"), Key: pair.PrivKeyBytes, Data: block}
+}
+
+func TestSlowOperationsTakeTurnsAndEndWhenTheirClientLeaves(t *testing.T) {
+	f := newFixture(t)
+	quick, slow := f.signature("\x13\x05P-256"), f.signature("\x13\x05P-384")
+	batch := &wire.Operations{Operations: append([]*wire.Operation{quick}, slices.Repeat([]*wire.Operation{slow}, 15)...)}
+	f.more = []string{"correlation-id", "served"}
+	for _, result := range answer[wire.Results](f, "Tokens.Batch", batch).Results { // more than there are turns
+		if result.Error != nil {
+			t.Fatal(result.Error)
+		}
+	}
+	for caller := f.entries("served")[0].Caller; f.turns.TryAcquire(caller, 1); {
+	}
+	f.expect("Tokens.Batch", &wire.Operations{Operations: []*wire.Operation{quick}}, ck.CKR_OK)
+	f.reconnected().as(fsm.Grant{Role: string(kms.RoleKeyOperator)}).expect("Tokens.Batch", &wire.Operations{Operations: []*wire.Operation{slow}}, ck.CKR_OK)
+
+	f.more = []string{"correlation-id", "abandoned"}
+	ctx, cancel := f.context()
+	defer cancel()
+	for start := time.Now(); !slices.ContainsFunc(f.entries("abandoned"), isBusySignature); { // a call may end before the node has read it
+		short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+		_ = f.conn.Invoke(short, paths["Tokens.Batch"], batch, new(wire.Results)) // the audit log has the results
+		if cancel(); time.Since(start) > 30*time.Second {
+			t.Fatalf("the caller has no turn, and the audit log has %+v", f.entries("abandoned")[0])
+		}
+	}
+}
+
+func isBusySignature(e audit.Event) bool {
+	return e.Detail == "CKM_ECDSA" && e.Code == ck.CKR_DEVICE_ERROR.String()
 }

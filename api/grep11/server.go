@@ -54,6 +54,7 @@ type Config struct {
 type Server struct {
 	Config
 	grpc     *grpc.Server
+	turns    *overload.Budget
 	logLimit overload.LogLimiter
 }
 
@@ -65,7 +66,7 @@ const (
 
 // New returns a Server.
 func New(c Config) *Server {
-	s := &Server{Config: c, logLimit: overload.LogLimiter{Burst: 100}, grpc: grpc.NewServer(
+	s := &Server{Config: c, turns: newTurns(), logLimit: overload.LogLimiter{Burst: 100}, grpc: grpc.NewServer(
 		grpc.Creds(established{insecure.NewCredentials(), overload.NewBudget(maxUnreadBytes)}),
 		grpc.ForceServerCodecV2(codec{encoding.GetCodecV2("proto")}),
 		grpc.ConnectionTimeout(10*time.Second),
@@ -160,6 +161,7 @@ type request struct {
 	start  time.Time
 
 	generated cryptounit.Generated
+	turn      turn
 }
 
 // newRequest begins the entry of a call in the audit log. The caller must call end.

@@ -12,7 +12,7 @@ func tokenMethods() []method {
 	return []method{
 		{name: "Authenticate", action: kms.ActionIssueToken, handle: authenticate},
 		rpc("Batch", kms.ActionSign, batch),
-		inUnit("ImportKey", kms.ActionImportBlob, importKey),
+		heavy(inUnit("ImportKey", kms.ActionImportBlob, importKey)), // it may have to test primes
 		rpc("ListTokens", kms.ActionListTokens, listTokens),
 		rpc("CreateToken", kms.ActionCreateToken, func(r *request, in *wire.InitTokenRequest) (*wire.Empty, error) {
 			_, err := r.EP11.CreateToken(r.ctx, r.caller, ep11.NewToken{ID: idOf(in.ID), Label: in.Label, OfficerPIN: in.OfficerPIN})

@@ -76,6 +76,16 @@ func Decode(b []byte) (*Key, error) {
 	return load(attributes)
 }
 
+// IsSlow reports whether an operation with an encoded key can compute for a millisecond or more, even with little data.
+func IsSlow(encoded []byte) bool {
+	t, _ := ck.DecodeTemplate(encoded) // Decode reports the error
+	if t.KeyType() == ck.CKK_EC {
+		return CurveName(t[ck.CKA_EC_PARAMS]) != "P-256"
+	}
+	return slices.Contains([]ck.KeyType{ck.CKK_DSA, ck.CKK_DH}, t.KeyType()) ||
+		slices.Contains([]ck.KeyType{ck.CKK_RSA, ck.CKK_ML_DSA}, t.KeyType()) && t.Class() == ck.CKO_PRIVATE_KEY
+}
+
 // Encode returns the key with its attributes, in the clear.
 func (k *Key) Encode() []byte { return k.attributes.Encode() }
 
