@@ -85,7 +85,7 @@ func (f fixture) inNewToken(label string) fixture {
 
 func (f fixture) loggedIn(user ck.User, pin []byte) fixture {
 	f.t.Helper()
-	ticket, err := f.Login(f.ctx, f.caller, f.login.Token, user, pin)
+	ticket, err := f.Login(f.ctx, f.caller, f.login.Token, user, pin, kms.NewID())
 	f.check(err)
 	return f.withTicket(ticket)
 }
@@ -96,7 +96,7 @@ func (f fixture) withTicket(ticket []byte) fixture {
 }
 
 func (f fixture) tryPIN(pin []byte) error {
-	return second(f.Login(f.ctx, f.caller, f.login.Token, ck.NormalUser, pin))
+	return second(f.Login(f.ctx, f.caller, f.login.Token, ck.NormalUser, pin, kms.NewID()))
 }
 
 func second[T any](_ T, err error) error { return err }

@@ -54,6 +54,9 @@ func (c *call) session(t *token, ticket []byte) (s session, err error) {
 	if s.isUser, err = c.isLoggedIn(t, ck.NormalUser, ticket); err == nil {
 		s.isOfficer, err = c.isLoggedIn(t, ck.SecurityOfficer, ticket)
 	}
+	if err == nil && t.body.IsResetting {
+		err = ck.CKR_TOKEN_NOT_RECOGNIZED.With("the reset of the token %q is not finished: wait, or initialize the token again", t.Name)
+	}
 	return s, err
 }
 

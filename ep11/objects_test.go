@@ -56,7 +56,7 @@ func TestARoleForOneTokenShowsNoOtherToken(t *testing.T) {
 	_, _, err := f.ListObjects(f.ctx, f.caller, "first", fsm.ID{}, 1)
 	for name, err := range map[string]error{
 		"list": err, "find": second(f.find(nil)), "log in": f.tryPIN(userPIN), "unlock": second(f.UnlockToken(f.ctx, f.caller, "first")),
-		"reset": f.ResetToken(f.ctx, f.caller, "first", officerPIN, "first"), "delete": f.DeleteToken(f.ctx, f.caller, "first", true),
+		"reset": f.ResetToken(f.ctx, f.caller, "first", officerPIN, "first", kms.NewID()), "delete": f.DeleteToken(f.ctx, f.caller, "first", true),
 	} {
 		f.expect(name, err, ep11.ErrTokenNotFound)
 	}
@@ -160,8 +160,8 @@ func TestTokensHaveUniqueLabelsAndPINsOfASoundSize(t *testing.T) {
 	f.expect("a short PIN", create("second", []byte("123")), ck.CKR_PIN_LEN_RANGE)
 	f.beforeNextCommand(func() { f.check(create("second", officerPIN)) })
 	f.expect("a label that is taken meanwhile", create("second", officerPIN), ep11.ErrLabelTaken)
-	f.expect("a reset to a taken label", f.ResetToken(f.ctx, f.caller, "first", officerPIN, "second"), ep11.ErrLabelTaken)
-	f.expect("a user without a PIN", second(f.Login(f.ctx, f.caller, "second", ck.NormalUser, nil)), ck.CKR_USER_PIN_NOT_INITIALIZED)
+	f.expect("a reset to a taken label", f.ResetToken(f.ctx, f.caller, "first", officerPIN, "second", kms.NewID()), ep11.ErrLabelTaken)
+	f.expect("a user without a PIN", second(f.Login(f.ctx, f.caller, "second", ck.NormalUser, nil, kms.NewID())), ck.CKR_USER_PIN_NOT_INITIALIZED)
 }
 
 func TestNoObjectOutlastsAResetOrItsToken(t *testing.T) {
@@ -169,12 +169,12 @@ func TestNoObjectOutlastsAResetOrItsToken(t *testing.T) {
 	held, other := f.heldKey(), f.inNewToken("second")
 	f.store(held, nil)
 	f.beforeNextCommand(func() { f.store(held, nil) })
-	f.check(f.ResetToken(f.ctx, f.caller, f.login.Token, officerPIN, "new"))
+	f.check(f.ResetToken(f.ctx, f.caller, f.login.Token, officerPIN, "new", kms.NewID()))
 	f.expect("the user's PIN", f.tryPIN(userPIN), ck.CKR_USER_PIN_NOT_INITIALIZED)
 
 	other.beforeNextCommand(func() { other.store(held, nil) })
 	f.expect("a token that gets an object meanwhile", f.DeleteToken(f.ctx, f.caller, "second", false), ep11.ErrTokenNotEmpty)
-	other.beforeNextCommand(func() { f.check(f.ResetToken(f.ctx, f.caller, "second", officerPIN, "second")) })
+	other.beforeNextCommand(func() { f.check(f.ResetToken(f.ctx, f.caller, "second", officerPIN, "second", kms.NewID())) })
 	f.expect("an object that a reset overtakes", second(other.create(ep11.NewObject{Blob: held})), ck.CKR_USER_NOT_LOGGED_IN)
 
 	f.check(f.DeleteToken(f.ctx, f.caller, "new", false), f.DeleteToken(f.ctx, f.caller, "second", false))
@@ -252,5 +252,5 @@ func TestRecordsThatWereChangedOnTheDiskAreRefused(t *testing.T) {
 	f.expect("a search that finds a changed object", second(f.find(nil)), kms.ErrRecordNotAuthentic)
 	f.expect("a token with another count of wrong PINs", third.restarted().tryPIN(userPIN), kms.ErrRecordNotAuthentic)
 	f.expect("a stale blob whose pattern leads to a newer record", second(f.encrypt(held)), kms.ErrRecordNotAuthentic)
-	f.expect("a label that leads to another token", second(f.Login(f.ctx, f.caller, "first", ck.NormalUser, userPIN)), ep11.ErrTokenNotFound)
+	f.expect("a label that leads to another token", second(f.Login(f.ctx, f.caller, "first", ck.NormalUser, userPIN, kms.NewID())), ep11.ErrTokenNotFound)
 }

@@ -15,6 +15,9 @@ type pin struct {
 	Salt     fsm.ID      `cbor:"1,keyasint"` // id of the request that has set the PIN; zero: there is no PIN
 	Hash     fsm.AuthTag `cbor:"2,keyasint"`
 	Failures int         `cbor:"3,keyasint"` // wrong attempts since the last right one
+
+	// Counted has a MAC of the request's id and the PIN, for each of the last wrong attempts. With it a request that is sent again costs no further attempt.
+	Counted []fsm.AuthTag `cbor:"4,keyasint,omitempty"`
 }
 
 // PINStatus says whether somebody can log in with a PIN.
@@ -30,12 +33,14 @@ func (c *call) mac(purpose string, t *token, user ck.User, more []byte) (fsm.Aut
 	return c.MAC(slices.Concat([]byte("tumbler/v1/pkcs11-"+purpose+"\x00"), t.ID[:], []byte{byte(user)}, t.body.PINs[user].Salt[:], more))
 }
 
+var errNoRequestID = ck.CKR_ARGUMENTS_BAD.With("the request has no id")
+
 func checkPIN(text []byte, request fsm.ID) error {
 	if len(text) < ck.MinPINSize || len(text) > ck.MaxPINSize {
 		return kms.ErrInvalidField.WithDetail("a PIN must have %d to %d bytes", ck.MinPINSize, ck.MaxPINSize).WithCause(ck.CKR_PIN_LEN_RANGE)
 	}
 	if request == (fsm.ID{}) {
-		return ck.CKR_ARGUMENTS_BAD.With("the request has no id")
+		return errNoRequestID
 	}
 	return nil
 }
@@ -52,9 +57,9 @@ func (c *call) setPIN(t *token, user ck.User, text []byte, request fsm.ID) (err 
 
 // withPIN checks a PIN, and counts the attempt. If the PIN is right, it also commits what change does to t. change may be nil.
 //
-// A right PIN goes through the log too, even if it changes nothing. Otherwise it would pass a thousand wrong ones that an attacker has sent at the same time,
-// before they lock the token.
-func (c *call) withPIN(t *token, user ck.User, text []byte, change func() error) error {
+// A right PIN goes through the log too, even if it changes nothing. Suppose that an attacker sends a thousand guesses at once. The wrong ones wait for the log.
+// If the right one did not, it would get its answer before ten of them are counted, and the lock would come too late.
+func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, change func() error) error {
 	p := &t.body.PINs[user]
 	switch status := p.status(); {
 	case !status.IsSet:
@@ -67,8 +72,7 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, change func() error)
 	case err != nil:
 		return err
 	case !hmac.Equal(hash[:], p.Hash[:]):
-		p.Failures++
-		if err := c.save(t); err != nil {
+		if err := c.countWrongPIN(t, user, text, request); err != nil {
 			return err
 		}
 		return ck.CKR_PIN_INCORRECT.With("the PIN of the %v of the token %q is wrong (attempts left: %d)", user, t.Name, p.status().AttemptsLeft)
@@ -79,6 +83,19 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, change func() error)
 		if err := change(); err != nil {
 			return err
 		}
+	}
+	return c.save(t)
+}
+
+// countWrongPIN commits a wrong attempt, unless the same request with the same PIN is counted already. A request without an id always counts.
+func (c *call) countWrongPIN(t *token, user ck.User, text []byte, request fsm.ID) error {
+	p := &t.body.PINs[user]
+	attempt, err := c.mac("attempt", t, user, slices.Concat(request[:], text))
+	if err != nil || slices.Contains(p.Counted, attempt) {
+		return err
+	}
+	if p.Failures++; request != (fsm.ID{}) {
+		p.Counted = append(p.Counted[max(0, len(p.Counted)+1-ck.MaxPINAttempts):], attempt)
 	}
 	return c.save(t)
 }
@@ -113,14 +130,15 @@ func actionFor(user ck.User, ofOfficer, ofUser kms.Action) (kms.Action, error) {
 	return "", ck.CKR_USER_TYPE_INVALID.With("a token has only a security officer and a user")
 }
 
-// Login checks a PIN, and returns the ticket for later calls. After cryptoki.MaxPINAttempts wrong PINs in a row it returns CKR_PIN_LOCKED.
-func (s *Service) Login(ctx context.Context, caller kms.Caller, idOrLabel string, user ck.User, text []byte) (ticket []byte, err error) {
+// Login checks a PIN, and returns the ticket for later calls. After cryptoki.MaxPINAttempts wrong PINs in a row it returns CKR_PIN_LOCKED. request is
+// random, and the same if the request is sent again.
+func (s *Service) Login(ctx context.Context, caller kms.Caller, idOrLabel string, user ck.User, text []byte, request fsm.ID) (ticket []byte, err error) {
 	action, err := actionFor(user, kms.ActionLoginOfficer, kms.ActionLoginUser)
 	if err != nil {
 		return nil, err
 	}
 	err = s.inToken(ctx, caller, action, idOrLabel, func(c *call, t *token) (err error) {
-		if err = c.withPIN(t, user, text, nil); err == nil {
+		if err = c.withPIN(t, user, text, request, nil); err == nil {
 			ticket, err = c.ticket(t, user)
 		}
 		return err
@@ -144,9 +162,9 @@ func (s *Service) SetPIN(ctx context.Context, caller kms.Caller, idOrLabel strin
 		switch err = checkPIN(change.New, change.Request); {
 		case err != nil:
 		case t.body.PINs[user].Salt == change.Request: // an earlier attempt has made the change
-			err = c.withPIN(t, user, change.New, nil)
+			err = c.withPIN(t, user, change.New, change.Request, nil)
 		default:
-			err = c.withPIN(t, user, old, func() error { return c.setPIN(t, user, change.New, change.Request) })
+			err = c.withPIN(t, user, old, change.Request, func() error { return c.setPIN(t, user, change.New, change.Request) })
 		}
 		if err == nil {
 			ticket, err = c.ticket(t, user)

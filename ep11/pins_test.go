@@ -36,9 +36,9 @@ func TestTenWrongPINsInARowLockThePIN(t *testing.T) {
 	f.check(second(f.UnlockToken(f.ctx, f.caller, "first")), f.tryPIN(userPIN))
 
 	for range ck.MaxPINAttempts {
-		f.expect("a reset with the user's PIN", f.ResetToken(f.ctx, f.caller, "first", userPIN, "first"), ck.CKR_PIN_INCORRECT)
+		f.expect("a reset with the user's PIN", f.ResetToken(f.ctx, f.caller, "first", userPIN, "first", kms.NewID()), ck.CKR_PIN_INCORRECT)
 	}
-	f.expect("a reset with the right PIN", f.ResetToken(f.ctx, f.caller, "first", officerPIN, "first"), ck.CKR_PIN_LOCKED)
+	f.expect("a reset with the right PIN", f.ResetToken(f.ctx, f.caller, "first", officerPIN, "first", kms.NewID()), ck.CKR_PIN_LOCKED)
 	f.expect("the user, who has own attempts", f.tryPIN(userPIN), nil)
 }
 
@@ -64,7 +64,7 @@ func TestEveryAttemptIsInTheLogBeforeItIsAnswered(t *testing.T) {
 	f := newFixture(t)
 	f.node.BeforePropose.Set(func(fsm.Command) error { return kms.ErrUnavailable })
 	for _, pin := range [][]byte{userPIN, otherPIN} {
-		if ticket, err := f.Login(f.ctx, f.caller, "first", ck.NormalUser, pin); ticket != nil || !errors.Is(err, kms.ErrUnavailable) {
+		if ticket, err := f.Login(f.ctx, f.caller, "first", ck.NormalUser, pin, kms.NewID()); ticket != nil || !errors.Is(err, kms.ErrUnavailable) {
 			t.Errorf("without the log, the PIN %q gets the ticket %x and the error %v", pin, ticket, err)
 		}
 	}
@@ -87,7 +87,7 @@ func TestATicketIsValidOnlyForItsAPIKeyTokenAndUser(t *testing.T) {
 		f.expect(name, second(other.find(nil)), ck.CKR_USER_NOT_LOGGED_IN)
 	}
 	f.expect("the user sets a PIN as the officer", f.InitPIN(f.ctx, f.caller, f.login, ep11.PINChange{Request: kms.NewID(), New: otherPIN}), ck.CKR_USER_NOT_LOGGED_IN)
-	f.expect("a third user", second(f.Login(f.ctx, f.caller, "first", 2, userPIN)), ck.CKR_USER_TYPE_INVALID)
+	f.expect("a third user", second(f.Login(f.ctx, f.caller, "first", 2, userPIN, kms.NewID())), ck.CKR_USER_TYPE_INVALID)
 }
 
 func TestAKeyStopsWorkingAtOnceAlsoInARunningOperation(t *testing.T) {
@@ -100,7 +100,9 @@ func TestAKeyStopsWorkingAtOnceAlsoInARunningOperation(t *testing.T) {
 	}{
 		"the object is destroyed": {func(f fixture, key fsm.ID) error { return f.DestroyObject(f.ctx, f.caller, f.login, key) }, ck.CKR_KEY_HANDLE_INVALID},
 		"the token is deleted":    {func(f fixture, _ fsm.ID) error { return f.DeleteToken(f.ctx, f.caller, "first", true) }, ck.CKR_KEY_HANDLE_INVALID},
-		"the token is reset":      {func(f fixture, _ fsm.ID) error { return f.ResetToken(f.ctx, f.caller, "first", officerPIN, "new") }, ck.CKR_KEY_HANDLE_INVALID},
+		"the token is reset": {func(f fixture, _ fsm.ID) error {
+			return f.ResetToken(f.ctx, f.caller, "first", officerPIN, "new", kms.NewID())
+		}, ck.CKR_KEY_HANDLE_INVALID},
 		"the object is restricted": {func(f fixture, key fsm.ID) error {
 			return second(f.UpdateObject(f.ctx, f.caller, f.login, key, ck.Template{ck.CKA_ENCRYPT: no}))
 		}, ck.CKR_KEY_FUNCTION_NOT_PERMITTED},
@@ -124,4 +126,46 @@ func TestAKeyStopsWorkingAtOnceAlsoInARunningOperation(t *testing.T) {
 			f.expect("a running operation", second(f.finish(state)), test.want)
 		})
 	}
+}
+
+func TestARequestThatIsSentAgainCostsOneAttempt(t *testing.T) {
+	f := newFixture(t)
+	for name, try := range map[string]func(pin []byte, request fsm.ID) error{
+		"Login": func(pin []byte, request fsm.ID) error {
+			return second(f.Login(f.ctx, f.caller, "first", ck.SecurityOfficer, pin, request))
+		},
+		"SetPIN": func(pin []byte, request fsm.ID) error {
+			return second(f.SetPIN(f.ctx, f.caller, "first", ck.SecurityOfficer, pin, ep11.PINChange{Request: request, New: otherPIN}))
+		},
+		"ResetToken": func(pin []byte, request fsm.ID) error {
+			return f.ResetToken(f.ctx, f.caller, "first", pin, "first", request)
+		},
+	} {
+		f.loggedIn(ck.SecurityOfficer, officerPIN)
+		request := kms.NewID()
+		for _, pin := range [][]byte{otherPIN, otherPIN, userPIN, otherPIN, userPIN} { // another PIN with the same id is another guess
+			f.expect(name, try(pin, request), ck.CKR_PIN_INCORRECT)
+		}
+		if tokens, err := f.Tokens(f.ctx, f.caller); err != nil || tokens[0].Officer.AttemptsLeft != ck.MaxPINAttempts-2 {
+			t.Errorf("%s: after two wrong PINs the tokens are %+v (%v)", name, tokens, err)
+		}
+	}
+}
+
+func TestAResetThatIsSentAgainIsFinishedOnce(t *testing.T) {
+	f := newFixture(t)
+	public, request := f.store(f.heldKey(), ck.Template{ck.CKA_PRIVATE: no}), kms.NewID()
+	reset := func() error { return f.ResetToken(f.ctx, f.caller, f.login.Token, officerPIN, "first", request) }
+	f.beforeNextCommand(func() { f.node.BeforePropose.Set(func(fsm.Command) error { return kms.ErrUnavailable }) })
+	f.expect("a reset whose second command fails", reset(), kms.ErrUnavailable)
+	f.node.BeforePropose.Set(nil)
+	f.expect("a key that is left", f.withTicket(nil).useKey(public), ck.CKR_TOKEN_NOT_RECOGNIZED)
+	f.check(reset())
+	f.withTicket(nil).expectObjects("after the reset", 0)
+
+	f.check(f.InitPIN(f.ctx, f.caller, f.loggedIn(ck.SecurityOfficer, officerPIN).login, ep11.PINChange{Request: kms.NewID(), New: userPIN}))
+	user := f.loggedIn(ck.NormalUser, userPIN)
+	user.store(f.heldKey(), nil)
+	f.check(reset())
+	user.expectObjects("after the same request has come late", 1)
 }

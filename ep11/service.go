@@ -12,7 +12,9 @@
 //   - Held blobs are lost only by a rotation that destroys the replaced master key.
 //   - Every use of a stored key checks again that the key exists, and that the caller's login is valid.
 //   - Every attempt with a PIN is in the replicated log before the caller learns whether the PIN is right.
-//   - A change of a token can be sent again, and is made once.
+//   - A request about a token can be sent again: its change is made once, and its wrong PIN is counted once. Repeating a deletion gives "not found".
+//   - ResetToken and DeleteToken take several commands. If one fails, call it again. Until then the token is unusable after a reset, and has fewer objects
+//     after a deletion.
 //
 // Every error wraps a *kms.Error, or has a cryptoki.Code, or both.
 package ep11

@@ -26,6 +26,9 @@ const (
 type tokenBody struct {
 	Created fsm.Change `cbor:"1,keyasint"`
 	PINs    [2]pin     `cbor:"2,keyasint"` // by cryptoki.User
+
+	LastReset   fsm.ID `cbor:"3,keyasint,omitzero"`  // id of the last request that has reset the token
+	IsResetting bool   `cbor:"4,keyasint,omitempty"` // that reset has not destroyed all objects yet
 }
 
 type token = record[tokenBody]
@@ -156,33 +159,53 @@ func (c *call) setLabel(t *token, text string) error {
 	return nil
 }
 
-// ResetToken initializes a token again (C_InitToken): it destroys all objects, removes the user's PIN, and sets the label.
-func (s *Service) ResetToken(ctx context.Context, caller kms.Caller, idOrLabel string, officerPIN []byte, newLabel string) error {
+// ResetToken initializes a token again (C_InitToken): it destroys all objects, removes the user's PIN, and sets the label. request is random, and the same if the
+// request is sent again. If a reset fails halfway, nobody can use the remaining objects, and the next reset destroys them.
+func (s *Service) ResetToken(ctx context.Context, caller kms.Caller, idOrLabel string, officerPIN []byte, newLabel string, request fsm.ID) error {
 	return s.inToken(ctx, caller, kms.ActionResetToken, idOrLabel, func(c *call, t *token) error {
-		if err := c.setLabel(&token{VaultRecord: t.VaultRecord}, newLabel); err != nil {
+		if request == (fsm.ID{}) {
+			return errNoRequestID
+		}
+		var begin func() error
+		if t.body.LastReset != request {
+			if err := c.setLabel(&token{VaultRecord: t.VaultRecord}, newLabel); err != nil {
+				return err
+			}
+			begin = func() error {
+				t.Name, t.body.PINs[ck.NormalUser], t.body.LastReset, t.body.IsResetting = newLabel, pin{}, request, true
+				return nil
+			}
+		}
+		if err := c.withPIN(t, ck.SecurityOfficer, officerPIN, request, begin); err != nil {
 			return err
 		}
-		err := c.withPIN(t, ck.SecurityOfficer, officerPIN, func() error {
-			t.Name, t.body.PINs[ck.NormalUser] = newLabel, pin{} // first, so that no user adds objects meanwhile
-			return nil
-		})
-		if err == nil {
-			err = c.Refresh() // a user may have added an object since the call began
-		}
-		if err != nil {
-			return err
-		}
-		return c.destroyAll(t.ID)
+		return c.finishReset(t.ID)
 	})
 }
 
+// finishReset destroys the objects of a token whose reset has begun, and makes the token usable again.
+func (c *call) finishReset(id fsm.ID) error {
+	if err := c.Refresh(); err != nil { // a user may have added an object since the call began
+		return err
+	}
+	t, err := c.token(kms.FormatID(id))
+	if err != nil || !t.body.IsResetting {
+		return err
+	}
+	if err := c.destroyAll(t); err != nil {
+		return err
+	}
+	t.body.IsResetting = false
+	return c.save(t)
+}
+
 // destroyAll destroys all objects of a token. There may be too many for one command.
-func (c *call) destroyAll(token fsm.ID) error {
-	ids, err := c.View().VaultRecords(fsm.KindObject, token)
+func (c *call) destroyAll(t *token) error {
+	ids, err := c.View().VaultRecords(fsm.KindObject, t.ID)
 	for some := range slices.Chunk(ids, deletionsPerCommand) {
-		change := new(fsm.ChangeVaults)
+		change := &fsm.ChangeVaults{Expect: t.asRead()} // another attempt may have finished the reset
 		for _, id := range some {
-			o, err := c.object(token, id)
+			o, err := c.object(t.ID, id)
 			if err != nil {
 				return err
 			}
@@ -203,7 +226,7 @@ func (s *Service) DeleteToken(ctx context.Context, caller kms.Caller, idOrLabel 
 			return ErrTokenNotEmpty.WithDetail("the PKCS #11 token %q is not empty (objects: %d)", t.Name, len(ids))
 		}
 		if err == nil && force {
-			err = c.destroyAll(t.ID)
+			err = c.destroyAll(t)
 		}
 		if err != nil {
 			return err

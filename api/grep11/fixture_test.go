@@ -285,7 +285,7 @@ func (f fixture) requests() (all map[string]proto.Message, session *wire.Session
 		})},
 		"Tokens.ListTokens":    &wire.Empty{},
 		"Tokens.CreateToken":   &wire.InitTokenRequest{ID: created, Label: "created", OfficerPIN: pin},
-		"Tokens.ResetToken":    &wire.InitTokenRequest{ID: created, Label: "reset", OfficerPIN: pin},
+		"Tokens.ResetToken":    &wire.InitTokenRequest{ID: created, Label: "reset", OfficerPIN: pin, RequestID: newID()},
 		"Tokens.Login":         &wire.PINRequest{Session: session, User: uint64(ck.NormalUser), PIN: pin},
 		"Tokens.SetPIN":        &wire.PINRequest{Session: session, User: uint64(ck.NormalUser), PIN: pin, NewPIN: pin, RequestID: newID()},
 		"Tokens.InitPIN":       &wire.PINRequest{Session: session, NewPIN: pin, RequestID: newID()},

@@ -19,11 +19,11 @@ func tokenMethods() []method {
 			return &wire.Empty{}, err
 		}),
 		rpc("ResetToken", kms.ActionResetToken, func(r *request, in *wire.InitTokenRequest) (*wire.Empty, error) {
-			return &wire.Empty{}, r.EP11.ResetToken(r.ctx, r.caller, kms.FormatID(idOf(in.ID)), in.OfficerPIN, in.Label)
+			return &wire.Empty{}, r.EP11.ResetToken(r.ctx, r.caller, kms.FormatID(idOf(in.ID)), in.OfficerPIN, in.Label, idOf(in.RequestID))
 		}),
 		// The action of the next two depends on the user, which is in the message. Both users may list tokens.
 		rpc("Login", kms.ActionListTokens, func(r *request, in *wire.PINRequest) (*wire.Session, error) {
-			ticket, err := r.EP11.Login(r.ctx, r.caller, loginOf(in.Session).Token, ck.User(in.User), in.PIN)
+			ticket, err := r.EP11.Login(r.ctx, r.caller, loginOf(in.Session).Token, ck.User(in.User), in.PIN, idOf(in.RequestID))
 			return &wire.Session{Token: in.Session.GetToken(), Ticket: ticket}, err
 		}),
 		rpc("SetPIN", kms.ActionListTokens, func(r *request, in *wire.PINRequest) (*wire.Session, error) {

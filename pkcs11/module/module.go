@@ -180,7 +180,7 @@ func (m *Module) InitToken(slotID uint64, officerPIN []byte, label string) error
 	if all, _ := m.countSessions(s); all > 0 {
 		return ck.CKR_SESSION_EXISTS
 	}
-	method, request := "ResetToken", &wire.InitTokenRequest{ID: s.token.Load().GetID(), Label: label, OfficerPIN: officerPIN}
+	method, request := "ResetToken", &wire.InitTokenRequest{ID: s.token.Load().GetID(), Label: label, OfficerPIN: officerPIN, RequestID: newID()}
 	if request.ID == nil {
 		method, request.ID = "CreateToken", newID()
 	}

@@ -156,7 +156,7 @@ func (s *Session) Login(user ck.User, pin []byte) error {
 		return ck.CKR_SESSION_READ_ONLY_EXISTS
 	default:
 		var out wire.Session
-		err := s.module.callerFor(user).Call(client.Tokens+"Login", &wire.PINRequest{Session: a.session, User: uint64(user), PIN: pin}, &out)
+		err := s.module.callerFor(user).Call(client.Tokens+"Login", &wire.PINRequest{Session: a.session, User: uint64(user), PIN: pin, RequestID: newID()}, &out)
 		if err == nil {
 			s.slot.login.Store(&login{user, out.Ticket})
 		}

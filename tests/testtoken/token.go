@@ -50,7 +50,7 @@ func New(t *testing.T, c *testcluster.Cluster, label string) *Token {
 	k.service, k.caller = ep11.New(keys), kms.Caller{Token: bearer.AccessToken, Instance: testcluster.InstanceID.String(), RemoteAddr: "127.0.0.1:1234"}
 	_, err = k.service.CreateToken(k.ctx, k.caller, ep11.NewToken{ID: id, Label: label, OfficerPIN: []byte(OfficerPIN), UserPIN: []byte(UserPIN)})
 	k.check(err)
-	k.login.Ticket, err = k.service.Login(k.ctx, k.caller, label, ck.NormalUser, []byte(UserPIN))
+	k.login.Ticket, err = k.service.Login(k.ctx, k.caller, label, ck.NormalUser, []byte(UserPIN), kms.NewID())
 	k.check(err)
 	return k
 }
@@ -109,7 +109,7 @@ func (k *Token) add(attributes ck.Template, blob []byte) {
 func (k *Token) Guess(times int) *Token {
 	k.t.Helper()
 	for range times {
-		if _, err := k.service.Login(k.ctx, k.caller, k.ID, ck.NormalUser, []byte("wrong")); ck.CodeOf(err) != ck.CKR_PIN_INCORRECT {
+		if _, err := k.service.Login(k.ctx, k.caller, k.ID, ck.NormalUser, []byte("wrong"), kms.NewID()); ck.CodeOf(err) != ck.CKR_PIN_INCORRECT {
 			k.t.Fatalf("a wrong PIN returns %v", err)
 		}
 	}

@@ -531,6 +531,7 @@ type InitTokenRequest struct {
 	ID            []byte                 `protobuf:"bytes,1,opt,name=ID,proto3" json:"ID,omitempty"`
 	Label         string                 `protobuf:"bytes,2,opt,name=Label,proto3" json:"Label,omitempty"`
 	OfficerPIN    []byte                 `protobuf:"bytes,3,opt,name=OfficerPIN,proto3" json:"OfficerPIN,omitempty"`
+	RequestID     []byte                 `protobuf:"bytes,4,opt,name=RequestID,proto3" json:"RequestID,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -582,6 +583,13 @@ func (x *InitTokenRequest) GetLabel() string {
 func (x *InitTokenRequest) GetOfficerPIN() []byte {
 	if x != nil {
 		return x.OfficerPIN
+	}
+	return nil
+}
+
+func (x *InitTokenRequest) GetRequestID() []byte {
+	if x != nil {
+		return x.RequestID
 	}
 	return nil
 }
@@ -1043,13 +1051,14 @@ const file_tokens_proto_rawDesc = "" +
 	"\x13OfficerAttemptsLeft\x18\x05 \x01(\x05R\x13OfficerAttemptsLeft\"Q\n" +
 	"\tTokenList\x12&\n" +
 	"\x06Tokens\x18\x01 \x03(\v2\x0e.tumbler.TokenR\x06Tokens\x12\x1c\n" +
-	"\tMayCreate\x18\x02 \x01(\bR\tMayCreate\"X\n" +
+	"\tMayCreate\x18\x02 \x01(\bR\tMayCreate\"v\n" +
 	"\x10InitTokenRequest\x12\x0e\n" +
 	"\x02ID\x18\x01 \x01(\fR\x02ID\x12\x14\n" +
 	"\x05Label\x18\x02 \x01(\tR\x05Label\x12\x1e\n" +
 	"\n" +
 	"OfficerPIN\x18\x03 \x01(\fR\n" +
-	"OfficerPIN\"7\n" +
+	"OfficerPIN\x12\x1c\n" +
+	"\tRequestID\x18\x04 \x01(\fR\tRequestID\"7\n" +
 	"\aSession\x12\x14\n" +
 	"\x05Token\x18\x01 \x01(\fR\x05Token\x12\x16\n" +
 	"\x06Ticket\x18\x02 \x01(\fR\x06Ticket\"\x94\x01\n" +
