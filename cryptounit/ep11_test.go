@@ -5,6 +5,8 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"runtime"
+	"runtime/debug"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -310,5 +312,21 @@ func TestTheNextAttemptOfACallDoesNotGenerateItsKeysAgain(t *testing.T) {
 		if key, err := generate(call); err != nil || *call.Generated != first || len(key.Blob) == 0 {
 			t.Errorf("%s: got error %v, or another key", name, err)
 		}
+	}
+}
+
+func TestTheKeyCacheFreesTheKeysThatItDrops(t *testing.T) {
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	for when, drop := range map[string]func(*keyCache){"after two generations": func(c *keyCache) { c.age(); c.age() }, "with its master key": (*keyCache).close} {
+		c, key, freed := new(keyCache), new(mechanism.Key), make(chan struct{})
+		runtime.AddCleanup(key, func(freed chan struct{}) { close(freed) }, freed)
+		c.add([]byte("blob"), openedKey{Key: key})
+		drop(c)
+		select {
+		case <-freed:
+		case <-time.After(generationTime / 2):
+			t.Errorf("a key is not freed %s", when)
+		}
+		runtime.KeepAlive(c)
 	}
 }

@@ -1,6 +1,7 @@
 package cryptounit
 
 import (
+	"runtime"
 	"sync"
 	"time"
 
@@ -23,7 +24,7 @@ type openedKey struct {
 }
 
 // keyCache keeps opened keys by their blobs, since opening a key costs more than most operations with it. The keys are allocated in inSecret, so the garbage
-// collector erases those that the cache drops. It is safe for concurrent use.
+// collector erases those that the cache drops. An idle process collects only every two minutes, so the cache starts collections. It is safe for concurrent use.
 type keyCache struct {
 	mu           sync.Mutex
 	newer, older map[string]openedKey
@@ -64,8 +65,9 @@ func (c *keyCache) addLocked(blob []byte, key openedKey) {
 	}
 }
 
-// age drops the older generation.
+// age drops the older generation, and erases all keys that were dropped.
 func (c *keyCache) age() {
+	defer runtime.GC()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.older, c.newer, c.timer = c.newer, nil, nil; len(c.older) > 0 {
@@ -73,12 +75,11 @@ func (c *keyCache) age() {
 	}
 }
 
-// close drops all keys for good.
+// close drops all keys for good, and begins to erase them. The timer goes on, and erases those that calls are still using now.
 func (c *keyCache) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.timer != nil {
-		c.timer.Stop()
+	if c.newer, c.older, c.closed = nil, nil, true; c.timer != nil {
+		go runtime.GC() // the caller holds the unit's lock, so it must not wait
 	}
-	c.newer, c.older, c.timer, c.closed = nil, nil, nil, true
 }
