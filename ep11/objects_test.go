@@ -254,3 +254,16 @@ func TestRecordsThatWereChangedOnTheDiskAreRefused(t *testing.T) {
 	f.expect("a stale blob whose pattern leads to a newer record", second(f.encrypt(held)), kms.ErrRecordNotAuthentic)
 	f.expect("a label that leads to another token", second(f.Login(f.ctx, f.caller, "first", ck.NormalUser, userPIN, kms.NewID())), ep11.ErrTokenNotFound)
 }
+
+func TestPrivateDataHasTheSizeThatTheDocumentSays(t *testing.T) {
+	f := newFixture(t)
+	data := ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_DATA), ck.CKA_PRIVATE: yes}
+	for size, want := range map[int]error{8147: nil, 8148: ck.CKR_DEVICE_MEMORY} {
+		var held cryptounit.HeldKey
+		f.check(f.use(func(u cryptounit.EP11) (err error) {
+			held, err = u.Import(data.With(ck.Template{ck.CKA_VALUE: make([]byte, size)}))
+			return err
+		}))
+		f.expect("private data", second(f.create(ep11.NewObject{Blob: held.Blob, Attributes: data})), want)
+	}
+}

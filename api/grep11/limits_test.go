@@ -89,3 +89,12 @@ func TestSlowOperationsTakeTurnsAndEndWhenTheirClientLeaves(t *testing.T) {
 func isBusySignature(e audit.Event) bool {
 	return e.Detail == "CKM_ECDSA" && e.Code == ck.CKR_DEVICE_ERROR.String()
 }
+
+func TestTheMostDataAndAdditionalDataOfGCMFitIntoARequest(t *testing.T) {
+	f := newFixture(t)
+	key := f.newKey(nil)
+	for size, want := range map[int]ck.Code{64 << 10: ck.CKR_OK, 64<<10 + 1: ck.CKR_MECHANISM_PARAM_INVALID} {
+		gcm := wire.MechanismOf(ck.Mechanism{Type: named("CKM_AES_GCM").Mechanism, Value: block[:12], Data: make([]byte, size)})
+		f.expect("EncryptSingle", &wire.EncryptSingleRequest{Mech: gcm, Key: key, Plain: make([]byte, 1<<20)}, want)
+	}
+}

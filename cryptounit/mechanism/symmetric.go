@@ -217,11 +217,14 @@ func ctr() Algorithm {
 // gcm returns AES-GCM (NIST SP 800-38D). A decryption returns nothing before it has checked the tag.
 func gcm() Algorithm {
 	const usualIV, maxIV, fullTag, shortestTag = 12, 256, 16, 12
+	const maxAdditional = 64 << 10 // so that it fits into a request beside MaxData
 	tagSize := func(m ck.Mechanism) int { return cmp.Or(int(m.Size/8), fullTag) }
 	check := func(m ck.Mechanism) error {
 		switch {
 		case len(m.Value) == 0 || len(m.Value) > maxIV:
 			return badParameter("the iv must have 1 to %d bytes", maxIV)
+		case len(m.Data) > maxAdditional:
+			return badParameter("the additional data can have at most %d bytes", maxAdditional)
 		case m.Size%8 != 0 || m.Size > 8*fullTag || tagSize(m) < shortestTag || tagSize(m) != fullTag && len(m.Value) != usualIV:
 			return badParameter("the tag must have 128 bits, or 96 to 128 bits with an iv of 12 bytes")
 		}
