@@ -42,11 +42,13 @@ func (g *Generated) HasKey() bool { return g.key != nil }
 type EP11Source interface {
 	// Stored returns the blob that a reference means, and the attributes of its object, which may be stricter than those in the blob.
 	Stored(reference []byte) (KeyBlob, ck.Template, error)
-	// Subkey returns nil for a master key that is in use, and the blob of its EP11 subkey for an earlier one. It returns an error if blobs under this
-	// master key must not be used. The unit calls it before it opens or seals a held blob.
-	Subkey(pattern [masterkey.ShortPatternSize]byte) (*KeyBlob, error)
-	// Uses is called with the id of each key that the call uses or makes.
-	Uses(key order.ID)
+	// StoreSubkeyIfInUse reports whether a master key is the current or the new one. If so, it first makes sure that the state has its EP11 subkey, which may
+	// commit a command. The unit calls it before it opens or seals a held blob.
+	StoreSubkeyIfInUse(pattern [masterkey.ShortPatternSize]byte) (isInUse bool, err error)
+	// RetiredSubkey returns the blob of the EP11 subkey of an earlier master key. It returns an error if held blobs under that master key must not be used.
+	RetiredSubkey(pattern [masterkey.ShortPatternSize]byte) (KeyBlob, error)
+	// RecordKeyUse is called with the id of each key that the call uses or makes.
+	RecordKeyUse(key order.ID)
 }
 
 // HeldKey is a new held blob with what a program may know about it.
@@ -70,7 +72,7 @@ func (e EP11) key(blob []byte) (key openedKey, err error) {
 		key, err = e.heldKey(blob)
 	}
 	if err == nil {
-		e.Source.Uses(key.id)
+		e.Source.RecordKeyUse(key.id)
 	}
 	return key, err
 }
@@ -168,7 +170,7 @@ func (u *Unit) cachedKey(blob []byte, id order.ID, pattern [masterkey.ShortPatte
 // hold returns the held blob of a key.
 func (e EP11) hold(key *mechanism.Key, id order.ID) (HeldKey, error) {
 	blob, err := e.sealHeld(heldBlob{der: key.DER(), kind: kindOfKey, id: id}, key.Encode)
-	e.Source.Uses(id)
+	e.Source.RecordKeyUse(id)
 	return HeldKey{blob, id, key.Attributes()}, err
 }
 
@@ -278,8 +280,9 @@ func (e EP11) Change(blob []byte, change ck.Template) (HeldKey, error) {
 	return e.hold(key.Key, key.id)
 }
 
-// Hide returns a key as the material of a blob with UseEP11, for the key store. It adds the restrictions that a template has, and returns the key's attributes.
-func (e EP11) Hide(blob []byte, restrictions ck.Template) (*HiddenMaterial, ck.Template, error) {
+// MaterialToStore returns a key as the material of a blob with UseEP11, for the key store. It adds the restrictions that a template has, and returns
+// the key's attributes.
+func (e EP11) MaterialToStore(blob []byte, restrictions ck.Template) (*HiddenMaterial, ck.Template, error) {
 	opened, err := e.key(blob)
 	if err != nil {
 		return nil, nil, err

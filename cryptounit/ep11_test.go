@@ -36,9 +36,15 @@ type testEP11 struct {
 }
 
 func (e *testEP11) Stored([]byte) (KeyBlob, ck.Template, error) { return e.stored, e.restrictions, nil }
-func (e *testEP11) Uses(order.ID)                               {}
+func (e *testEP11) RecordKeyUse(order.ID)                       {}
 
-func (e *testEP11) Subkey([masterkey.ShortPatternSize]byte) (*KeyBlob, error) { return e.kept, nil }
+func (e *testEP11) StoreSubkeyIfInUse([masterkey.ShortPatternSize]byte) (bool, error) {
+	return e.kept == nil, nil
+}
+
+func (e *testEP11) RetiredSubkey([masterkey.ShortPatternSize]byte) (KeyBlob, error) {
+	return *e.kept, nil
+}
 
 var anyReference = ck.Reference([16]byte{}, nil)
 
@@ -71,7 +77,7 @@ func (e *testEP11) store(m *HiddenMaterial, err error) KeyBlob {
 }
 
 func (e *testEP11) storeKey(held []byte) KeyBlob {
-	m, _, err := e.Hide(held, nil)
+	m, _, err := e.MaterialToStore(held, nil)
 	return e.store(m, err)
 }
 
@@ -232,7 +238,7 @@ func TestTheAttributesOfAKeyNeverWiden(t *testing.T) {
 		errorCases{a.String(): {second(e.Change(narrow.Blob, widening.Only(a))), ck.CKR_ATTRIBUTE_READ_ONLY}}.check(t)
 	}
 
-	m, _, err := e.Hide(narrow.Blob, widening)
+	m, _, err := e.MaterialToStore(narrow.Blob, widening)
 	e.stored, e.restrictions = e.store(m, err), widening
 	isNarrow("a narrow key in a wide object", anyReference)
 	e.stored, e.restrictions = e.storeKey(wide), narrow.Attributes

@@ -117,10 +117,19 @@ func (u *Unit) EP11Subkey(pattern [masterkey.ShortPatternSize]byte) (m *HiddenMa
 	return m, err
 }
 
+// prepareSubkey has the source store the EP11 subkey of a master key that is in use. For an earlier master key it returns the stored one, for withEP11Subkey.
+func (e EP11) prepareSubkey(pattern [masterkey.ShortPatternSize]byte) (kept *KeyBlob, err error) {
+	if isInUse, err := e.Source.StoreSubkeyIfInUse(pattern); isInUse || err != nil {
+		return nil, err
+	}
+	retired, err := e.Source.RetiredSubkey(pattern)
+	return &retired, err
+}
+
 // sealHeld returns the held blob h with this plaintext, under the master key for new blobs.
 func (e EP11) sealHeld(h heldBlob, plaintext func() []byte) (blob []byte, err error) {
 	h.pattern = e.Under.Short()
-	if _, err := e.Source.Subkey(h.pattern); err != nil {
+	if _, err := e.prepareSubkey(h.pattern); err != nil {
 		return nil, err
 	}
 	blob = h.header()
@@ -135,7 +144,7 @@ func (e EP11) sealHeld(h heldBlob, plaintext func() []byte) (blob []byte, err er
 	return blob, err
 }
 
-// openHeld returns the plaintext of a held blob, which only code in inSecret may use. kept is what EP11Source.Subkey has returned for it.
+// openHeld returns the plaintext of a held blob, which only code in inSecret may use. kept is what prepareSubkey has returned for it.
 func (e EP11) openHeld(h heldBlob, kept *KeyBlob) (plaintext []byte, err error) {
 	err = e.Unit.withEP11Subkey(h.pattern, kept, func(key []byte) error {
 		if plaintext, err = openXAES(key, h.sealed, h.header()); err != nil {
@@ -151,7 +160,7 @@ func (e EP11) parse(blob []byte, kind byte) (h heldBlob, kept *KeyBlob, err erro
 	if h, err = parseHeldBlob(blob); err != nil || h.kind != kind {
 		return h, nil, errNoBlob
 	}
-	kept, err = e.Source.Subkey(h.pattern)
+	kept, err = e.prepareSubkey(h.pattern)
 	return h, kept, err
 }
 
@@ -161,7 +170,7 @@ func (e EP11) Rewrap(blob []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	kept, err := e.Source.Subkey(h.pattern)
+	kept, err := e.prepareSubkey(h.pattern)
 	if err != nil {
 		return nil, err
 	}
@@ -172,7 +181,7 @@ func (e EP11) Rewrap(blob []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	e.Source.Uses(h.id)
+	e.Source.RecordKeyUse(h.id)
 	return e.sealHeld(h, func() []byte { return plaintext })
 }
 

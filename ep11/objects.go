@@ -114,13 +114,16 @@ func (s session) commit(change *fsm.ChangeVaults) error {
 type Page struct {
 	Objects []Object
 	More    bool // there may be further objects after the last one
-	Total   int  // objects in the token. Only ListObjects sets it
+	Total   int  // all objects in the token, also those that do not match or that the caller does not see
 }
 
 // page returns the objects after an id for which matches returns true. It stops after limit objects, or about maxPageSize bytes.
-func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bool) (p Page, total int, err error) {
+func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bool) (Page, error) {
 	ids, err := c.View().VaultRecords(fsm.KindObject, token)
-	size := 0
+	if err != nil {
+		return Page{}, err
+	}
+	p, size := Page{Total: len(ids)}, 0
 	for _, id := range ids {
 		if bytes.Compare(id[:], after[:]) <= 0 {
 			continue
@@ -128,27 +131,31 @@ func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bo
 		if p.More = len(p.Objects) == limit || size > maxPageSize; p.More {
 			break
 		}
-		var unchecked object // the crypto unit checks only those that match, which are mostly few
-		if unchecked.VaultRecord, err = c.View().VaultRecord(id); err == nil && unchecked.decode() == nil && !matches(unchecked.body.Attributes) {
+		if !c.mayMatch(id, matches) {
 			continue
 		}
-		o, err := c.object(token, id)
-		if err == nil && matches(o.body.Attributes) {
+		switch o, err := c.object(token, id); {
+		case errors.Is(err, errNoObject): // the view has changed meanwhile
+		case err != nil:
+			return Page{}, err
+		case matches(o.body.Attributes):
 			p.Objects, size = append(p.Objects, objectOf(o)), size+len(o.Body)
-		} else if err != nil && !errors.Is(err, errNoObject) {
-			return p, 0, err
 		}
 	}
-	if errors.Is(err, fsm.ErrNotFound) { // the view has changed meanwhile
-		err = nil
-	}
-	return p, len(ids), err
+	return p, nil
+}
+
+// mayMatch looks at an object without authenticating it. So the crypto unit checks only those that match, which are mostly few.
+func (c *call) mayMatch(id fsm.ID, matches func(ck.Template) bool) bool {
+	stored, err := c.View().VaultRecord(id)
+	unchecked := object{VaultRecord: stored}
+	return err != nil || unchecked.decode() != nil || matches(unchecked.body.Attributes)
 }
 
 // FindObjects returns the objects that the caller sees, and that have all attributes of wanted. after is zero, or the last id of the previous page.
 func (s *Service) FindObjects(ctx context.Context, caller kms.Caller, login Login, wanted ck.Template, after fsm.ID) (p Page, err error) {
 	err = s.inSession(ctx, caller, kms.ActionFindObjects, login, func(s session) (err error) {
-		p, _, err = s.page(s.token.ID, after, -1, func(t ck.Template) bool { return s.sees(t) && t.Matches(wanted) })
+		p, err = s.page(s.token.ID, after, -1, func(t ck.Template) bool { return s.sees(t) && t.Matches(wanted) })
 		return err
 	})
 	return p, err
@@ -156,9 +163,9 @@ func (s *Service) FindObjects(ctx context.Context, caller kms.Caller, login Logi
 
 // ListObjects describes up to limit objects of a token for people, also private ones. It needs no PIN, and so returns only what tells objects apart.
 func (s *Service) ListObjects(ctx context.Context, caller kms.Caller, idOrLabel string, after fsm.ID, limit int) (of Token, p Page, err error) {
-	err = s.inToken(ctx, caller, kms.ActionListObjects, idOrLabel, func(c *call, t *token) error {
-		page, total, err := c.page(t.ID, after, limit, func(ck.Template) bool { return true })
-		of, p, p.Total = describe(t), page, total
+	err = s.inToken(ctx, caller, kms.ActionListObjects, idOrLabel, func(c *call, t *token) (err error) {
+		of = describe(t)
+		p, err = c.page(t.ID, after, limit, func(ck.Template) bool { return true })
 		return err
 	})
 	for i, o := range p.Objects {
@@ -252,7 +259,7 @@ func (s session) addKey(n NewObject, change *fsm.ChangeVaults) (ck.Template, err
 	if len(n.Blob) == 0 {
 		return nil, nil
 	}
-	material, bound, err := s.unit().Hide(n.Blob, n.Attributes)
+	material, bound, err := s.unit().MaterialToStore(n.Blob, n.Attributes)
 	if err != nil {
 		return nil, err
 	}

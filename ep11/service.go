@@ -118,8 +118,8 @@ func (c *call) use(unit cryptounit.EP11, detail string, f func(cryptounit.EP11) 
 	return cmp.Or(c.Audit(first, strings.TrimPrefix(detail, ", ")), err)
 }
 
-// Uses implements cryptounit.EP11Source.
-func (c *call) Uses(key fsm.ID) {
+// RecordKeyUse implements cryptounit.EP11Source.
+func (c *call) RecordKeyUse(key fsm.ID) {
 	if key != (fsm.ID{}) && !slices.Contains(c.used, key) {
 		c.used = append(c.used, key)
 	}

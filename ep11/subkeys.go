@@ -21,26 +21,31 @@ type subkey struct {
 	Epoch uint64 `cbor:"1,keyasint"` // the last epoch of the master key
 }
 
-// Subkey implements cryptounit.EP11Source.
-func (c *call) Subkey(pattern shortPattern) (*cryptounit.KeyBlob, error) {
+// StoreSubkeyIfInUse implements cryptounit.EP11Source.
+func (c *call) StoreSubkeyIfInUse(pattern shortPattern) (isInUse bool, err error) {
 	cluster := c.View().Cluster()
 	if pattern == cluster.Pattern.Short() {
-		return nil, c.keepSubkey(pattern, cluster.Epochs.Current)
+		return true, c.keepSubkey(pattern, cluster.Epochs.Current)
 	}
 	if patterns := c.View().ServiceState().Patterns; len(patterns) == 2 && pattern == patterns[1].Short() {
-		return nil, c.keepSubkey(pattern, cluster.Epochs.Next)
+		return true, c.keepSubkey(pattern, cluster.Epochs.Next)
 	}
+	return false, nil
+}
+
+// RetiredSubkey implements cryptounit.EP11Source.
+func (c *call) RetiredSubkey(pattern shortPattern) (none cryptounit.KeyBlob, _ error) {
+	cluster := c.View().Cluster()
 	r, err := c.readSubkey(pattern)
 	switch {
 	case errors.Is(err, fsm.ErrNotFound):
-		return nil, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which this instance never had, or has destroyed", pattern)
+		return none, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which this instance never had, or has destroyed", pattern)
 	case err != nil:
-		return nil, err
+		return none, err
 	case r.body.Epoch < cluster.Epochs.Restricted && c.action != kms.ActionRewrapBlob:
-		return nil, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which was replaced: call RewrapKeyBlob, or make the key again", pattern)
+		return none, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which was replaced: call RewrapKeyBlob, or make the key again", pattern)
 	}
-	blob, err := c.OwnedKey(r.ID)
-	return &blob, err
+	return c.OwnedKey(r.ID)
 }
 
 func (c *call) readSubkey(pattern shortPattern) (r record[subkey], err error) {

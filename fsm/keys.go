@@ -82,33 +82,51 @@ type CreateKey struct {
 	InstanceRevision uint64 `cbor:"13,keyasint,omitempty"`
 }
 
-func (c *CreateKey) apply(t *tx) error { return c.create(t, t.checkNotRestricted()) }
-
-// create creates the key. If restriction is not nil, it is returned instead, unless the command is wrong anyway.
-func (c *CreateKey) create(t *tx, restriction error) error {
-	if found, err := t.exists(dbKey(prefixKey, c.Key[:])); err != nil {
-		return err
-	} else if found {
-		return ErrKeyExists
-	}
-	if err := t.checkAPIKeys(c.APIKeyDigests); err != nil {
-		return err
-	}
-	k, err := c.ApplyTo(Key{})
+func (c *CreateKey) apply(t *tx) error {
+	k, err := c.check(t)
 	if err != nil {
 		return err
 	}
-	if err := t.checkNotCreated(k.Created, c.OtherIDs); err != nil { // before the aliases: if the request has created the key already, that key has them
+	if err := t.checkNotRestricted(); err != nil {
 		return err
 	}
+	return c.store(t, k)
+}
+
+// applyInAnyRotation is like apply, but also creates the key during a rotation with the policy restricted.
+func (c *CreateKey) applyInAnyRotation(t *tx) error {
+	k, err := c.check(t)
+	if err != nil {
+		return err
+	}
+	return c.store(t, k)
+}
+
+// check returns the record of the new key, or the reason why the state cannot have it.
+func (c *CreateKey) check(t *tx) (Key, error) {
+	if found, err := t.exists(dbKey(prefixKey, c.Key[:])); err != nil {
+		return Key{}, err
+	} else if found {
+		return Key{}, ErrKeyExists
+	}
+	if err := t.checkAPIKeys(c.APIKeyDigests); err != nil {
+		return Key{}, err
+	}
+	k, err := c.ApplyTo(Key{})
+	if err != nil {
+		return Key{}, err
+	}
+	if err := t.checkNotCreated(k.Created, c.OtherIDs); err != nil { // before the aliases: if the request has created the key already, that key has them
+		return Key{}, err
+	}
 	if k.Class == ClassKMS { // policies do not hold for system internal keys
-		if err := t.checkInstanceRevision(c.InstanceRevision); err != nil {
-			return err
-		}
+		return k, t.checkInstanceRevision(c.InstanceRevision)
 	}
-	if restriction != nil {
-		return restriction
-	}
+	return k, nil
+}
+
+// store stores the record that check has returned, and the key's blobs.
+func (c *CreateKey) store(t *tx, k Key) error {
 	n, err := t.storeMaterial(c.Class, c.Material)
 	if err != nil {
 		return err

@@ -202,16 +202,18 @@ var permissions = func() map[Action]permission {
 	readers := []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader}
 	administrators, creators, deployers := []Role{RoleManager, RoleVaultAdministrator}, []Role{RoleManager, RoleKeyCreator}, []Role{RoleManager, RoleKeyDeployer}
 	vaultStaff := []Role{RoleManager, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer}
-	vaultReaders := slices.Concat(readers, vaultStaff[1:])
+	vaultReaders := slices.Concat(readers, []Role{RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer})
 	users, officers := []Role{RoleManager, RoleWriter, RoleKeyOperator}, []Role{RoleManager, RoleKeystoreOperator}
 	tokenStaff := []Role{RoleManager, RoleWriter, RoleKeyOperator, RoleKeystoreOperator}
+	objectListers := slices.Concat(readers, []Role{RoleKeystoreOperator})
+	tokenListers := slices.Concat(readers, []Role{RoleKeyOperator, RoleKeystoreOperator})
 	return map[Action]permission{
 		ActionMechanisms: {users, ScopeToken}, ActionRandom: {users, ScopeToken}, ActionDigest: {users, ScopeToken}, ActionEncrypt: {users, ScopeToken},
 		ActionDecrypt: {users, ScopeToken}, ActionReencrypt: {users, ScopeToken}, ActionSign: {users, ScopeToken}, ActionVerify: {users, ScopeToken},
 		ActionGenerate: {users, ScopeToken}, ActionImportBlob: {users, ScopeToken}, ActionWrapKey: {users, ScopeToken}, ActionUnwrapKey: {users, ScopeToken},
 		ActionDerive: {users, ScopeToken}, ActionReadBlob: {users, ScopeToken}, ActionChangeBlob: {users, ScopeToken}, ActionRewrapBlob: {users, ScopeToken},
 
-		ActionListTokens: {slices.Concat(readers, tokenStaff[2:]), ScopeToken}, ActionListObjects: {slices.Concat(readers, officers[1:]), ScopeToken},
+		ActionListTokens: {tokenListers, ScopeToken}, ActionListObjects: {objectListers, ScopeToken},
 		ActionCreateToken: {officers, ScopeInstance}, ActionResetToken: {officers, ScopeToken}, ActionUnlockToken: {officers, ScopeToken},
 		ActionDeleteToken: {officers, ScopeToken}, ActionLoginUser: {users, ScopeToken}, ActionSetUserPIN: {users, ScopeToken},
 		ActionLoginOfficer: {officers, ScopeToken}, ActionSetOfficerPIN: {officers, ScopeToken}, ActionInitUserPIN: {officers, ScopeToken},
