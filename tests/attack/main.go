@@ -210,6 +210,17 @@ func claims() []claim {
 			{name: "somebody with an invitation answers a caller in the place of a node", shouldSucceed: true, try: poseWithInvitation},
 		}},
 		{"an API key", apiKeys},
+		{"a blob of [GREP11](grep11.md)", []attempt{
+			{name: "a KeyOperator uses a stolen blob", shouldSucceed: true, try: inToken(kms.RoleKeyOperator, (*attackedToken).useBlob)},
+			{name: "somebody uses a stolen blob beyond its attributes, and without an API key", try: inToken(kms.RoleKeyOperator, (*attackedToken).misuseBlob)},
+		}},
+		{"the role KeyOperator for a PKCS #11 token", []attempt{
+			{name: "a KeyOperator uses a private key without the PIN, and guesses the PIN eleven times", try: inToken(kms.RoleKeyOperator, (*attackedToken).guessPIN)},
+		}},
+		{"the role KeystoreOperator", []attempt{
+			{name: "a KeystoreOperator without a PIN sets that of the user, and uses a key", try: inToken(kms.RoleKeystoreOperator, (*attackedToken).takeOver)},
+			{name: "a KeystoreOperator unlocks and deletes a token", shouldSucceed: true, try: inToken(kms.RoleKeystoreOperator, (*attackedToken).unlockAndDelete)},
+		}},
 		{"the role VaultAdministrator", []attempt{
 			{name: "a vault administrator adds an own keystore, and gets a new key", shouldSucceed: true, try: inVault((*attackedVault).administratorGetsKey)},
 			{name: "a vault administrator adds an own keystore alone, in spite of dual control", try: inVault((*attackedVault).administratorEvadesDualControl)},
