@@ -8,11 +8,12 @@
 package module
 
 import (
-	"crypto/rand"
 	"encoding/binary"
 	"slices"
 	"sync"
 	"sync/atomic"
+
+	"github.com/google/uuid"
 
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
@@ -60,10 +61,8 @@ func (m *Module) newHandle() uint64 {
 }
 
 func newID() []byte {
-	id := make([]byte, 16)
-	rand.Read(id)
-	id[6], id[8] = id[6]&0x0f|0x40, id[8]&0x3f|0x80 // a UUID of version 4 (RFC 9562, section 5.4)
-	return id
+	id := uuid.New()
+	return id[:]
 }
 
 // Slots is C_GetSlotList. With refresh it asks the cluster for new tokens. The last slot has a token that is not initialized, if the application can create one.
@@ -95,7 +94,8 @@ func (m *Module) Slots(refresh bool) ([]uint64, error) {
 	return m.slotList, nil
 }
 
-// slotFor returns the slot of a token, which may be nil. The id of a slot comes from that of its token, so that it is the same in every process. The caller holds mu.
+// slotFor returns the slot of a token, which may be nil. The id of a new slot comes from that of its token, so processes mostly agree on it. But the process
+// that has created a token keeps it in the slot that was empty, as PKCS #11 demands. The caller holds mu.
 func (m *Module) slotFor(t *wire.Token) *slot {
 	var id uint64
 	for _, s := range m.slots {

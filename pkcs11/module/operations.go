@@ -114,7 +114,7 @@ func (o *operation) send(a access, p Part) (state, output []byte, err error) {
 		}
 		result, err := a.Operate(step)
 		if err != nil {
-			return nil, nil, a.noted(err)
+			return nil, nil, a.endLoginIfRejected(err)
 		}
 		if state, output, p.Data = result.State, append(output, result.Output...), p.Data[n:]; len(p.Data) == 0 {
 			return state, output, nil

@@ -130,10 +130,12 @@ func (s *Session) access() access {
 }
 
 // call is like client.Caller.Call.
-func (a access) call(method string, in, out any) error { return a.noted(a.Call(method, in, out)) }
+func (a access) call(method string, in, out any) error {
+	return a.endLoginIfRejected(a.Call(method, in, out))
+}
 
-// noted returns err. If the cluster no longer accepts the user's login, it ends the login, so that the application can log in again.
-func (a access) noted(err error) error {
+// endLoginIfRejected ends the user's login if err says that the cluster no longer accepts it, so that the application can log in again. It returns err.
+func (a access) endLoginIfRejected(err error) error {
 	if err != nil && ck.CodeOf(err) == ck.CKR_USER_NOT_LOGGED_IN && a.login.is(ck.NormalUser) {
 		a.slot.login.CompareAndSwap(a.login, nil)
 	}
