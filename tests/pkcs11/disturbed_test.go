@@ -192,18 +192,21 @@ func (s *suite) testPausedNode(t *testing.T) {
 	s.restartApplication(t) // or the module would still avoid the nodes that were killed
 	c, in := s.cluster, s.newEnv(t).loggedIn()
 	key := in.importSecret(p11.CKK_GENERIC_SECRET, secret, p11.CKA_TOKEN, true)
-	paused := c.Leader()%3 + 1
-	c.Pause(paused)
-	slow := 0
-	for range calls {
-		start := time.Now()
-		require.Equal(t, hmacOf(message), must(in.sign(with(p11.CKM_SHA256_HMAC, nil), key, message)))
-		if time.Since(start) >= attemptTimeout {
-			slow++
+	// The module sends these calls to one node, which it has chosen at random. So pause one node after the other, the leader last, until a call waits.
+	slow, leader := 0, c.Leader()
+	for n := uint32(0); n < 3 && slow == 0; n++ {
+		paused := (leader+n)%3 + 1
+		c.Pause(paused)
+		for range calls {
+			start := time.Now()
+			require.Equal(t, hmacOf(message), must(in.sign(with(p11.CKM_SHA256_HMAC, nil), key, message)))
+			if time.Since(start) >= attemptTimeout {
+				slow++
+			}
 		}
+		c.Resume(paused)
+		c.WaitReady()
 	}
-	c.Resume(paused)
-	c.WaitReady()
 	require.Equal(t, 1, slow, "calls that have waited for the paused node")
 }
 
