@@ -8,6 +8,7 @@
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdatomic.h>
@@ -17,6 +18,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include "cryptoki.h"
@@ -69,6 +71,34 @@ static void in_child(void) {
 
 __attribute__((constructor)) static void watch_forks(void) { pthread_atfork(before_fork, in_parent, in_child); }
 
+static bool can_map(size_t size, int protection) {
+	void *memory = mmap(NULL, size, protection, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+	return memory != MAP_FAILED && munmap(memory, size) == 0;
+}
+
+static bool can_open(int files) {
+	int file = open("/", O_PATH | O_CLOEXEC);
+	if (file < 0)
+		return errno != EMFILE;
+	bool can = files == 1 || can_open(files - 1);
+	close(file);
+	return can;
+}
+
+// missing_resource returns what this process lacks to start a backend, or NULL. The Go runtime cannot report that: it would end the process.
+static const char *missing_resource(void) {
+	struct rlimit file_size;
+	if (getrlimit(RLIMIT_FSIZE, &file_size) == 0 && file_size.rlim_cur < (rlim_t)(backend_end - backend_start))
+		return "a file in memory that is as large as the library (ulimit -f)";
+	if (!can_map((size_t)2 << 30, PROT_NONE))
+		return "2 GiB of free address space (ulimit -v)";
+	if (!can_map((size_t)256 << 20, PROT_READ | PROT_WRITE))
+		return "room for 256 MiB of data (ulimit -d)";
+	if (!can_open(16))
+		return "16 free file descriptors (ulimit -n)";
+	return NULL;
+}
+
 // open_backend returns a new copy of the backend, or NULL with a reason.
 static void *open_backend(const char **reason) {
 	int file = memfd_create("tumbler-pkcs11", MFD_CLOEXEC);
@@ -108,7 +138,11 @@ static void *open_backend(const char **reason) {
 static bool load_backend(void) {
 	if (is_loaded)
 		return true;
-	const char *reason;
+	const char *reason = missing_resource();
+	if (reason) {
+		fprintf(stderr, "tumbler-pkcs11: a limit of this process is too low: the module needs %s\n", reason);
+		return false;
+	}
 	void *library = open_backend(&reason);
 	if (!library) {
 		fprintf(stderr, "tumbler-pkcs11: cannot load its second part, which needs memfd_create and /proc: %s\n", reason);

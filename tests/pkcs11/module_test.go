@@ -31,6 +31,7 @@ import (
 // moduleChecks run only on the quiet cluster. testdata/calls.c checks what package miekg/pkcs11 hides: sizes, small buffers, and version 3.0.
 var moduleChecks = []check{
 	{"set-up", checkSetUp},
+	{"low-limits-give-an-error", checkLimits},
 	{"a-token-is-initialized", checkInitToken},
 	{"wrong-PINs-lock-a-token", checkLockOut},
 	{"a-new-PIN-ends-other-logins", checkSetPIN},

@@ -192,14 +192,3 @@ func checkThreads(e *env) {
 		require.NoError(e, group.Wait())
 	})
 }
-
-// checkSetUp runs the commands with which docs/pkcs11.md sets up a token, and then uses that token.
-func checkSetUp(e *env) {
-	e.write("tumbler", fmt.Sprintf("#!/bin/sh\nexec %q \"$@\"\n", e.cluster.Binary()))
-	e.write("so-pin.txt", officerPIN+"\n")
-	e.write("pin.txt", userPIN+"\n")
-	e.variables = append(append(e.variables, e.cluster.Env()...), "PATH="+e.dir+":"+os.Getenv("PATH"))
-	out := e.shell(recipe("Set up")[0] + `pkcs11-tool --module "$MODULE" --login --pin "$PIN" --keygen --key-type AES:32`)
-	require.Regexp(e, `token label +: web\n`, out)
-	require.Equal(e, 1, strings.Count(out, "token label"), "the application sees only its token")
-}

@@ -129,6 +129,8 @@ static void live(int generation, CK_SESSION_HANDLE s, CK_BYTE signature[16]) {
 	pid_t child = generation < 2 ? fork() : -1;
 	if (child == 0) {
 		alarm(240); // a child that hangs must not outlast the test
+		for (int file = 3; generation == 1 && file < 64; file++) // as a daemon does
+			close(file);
 		GIVES(CKR_CRYPTOKI_NOT_INITIALIZED, p->C_VerifyUpdate(s, data, 1));
 		live(generation + 1, log_in(), signature);
 		OK(p->C_Finalize(NULL));
