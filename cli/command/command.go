@@ -175,6 +175,11 @@ func (i *Invocation) KMSClient(ctx context.Context) (*client.KMS, error) {
 	if key == "" {
 		return nil, &client.ConfigError{Field: "API key", Err: errors.New("not given. A Manager creates API keys with `tumbler kms apikey create`; if every Manager's API key is lost, administrators run `tumbler tke apikey-add`")}
 	}
+	return i.KMSClientWith(ctx, key)
+}
+
+// KMSClientWith is KMSClient with the secret of another API key.
+func (i *Invocation) KMSClientWith(ctx context.Context, key string) (*client.KMS, error) {
 	instance := i.String(flagInstance, EnvInstance)
 	config := i.ClientConfig()
 	if instance == "" && config.CertFile != "" {

@@ -10,11 +10,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cryptounit/order"
 	"tumbler/durable"
 	module "tumbler/pkcs11/client"
 )
@@ -29,12 +31,14 @@ func configCommand(s command.Streams) *urfave.Command {
 		Description: "The module reads the file that $TUMBLER_PKCS11_CONFIG names, or else /etc/tumbler-pkcs11.yaml. " +
 			"The file has the addresses of the nodes, the certificate of their CA, and the path of the application's API key. It has no secret, " +
 			"and your own API key ($" + command.EnvAPIKey + ") is never used.\n\n" +
-			"With a client certificate the command asks the cluster for its operational nodes. Without one it takes the nodes of --address.\n\n" +
+			"With a client certificate the command asks the cluster for its operational nodes. Without one it takes the nodes of --address. " +
+			"It checks that the API key of --api-key-file has a role for each token.\n\n" +
 			"Example:\n   tumbler kms apikey create --name web --role KeyOperator --only-token web --secret-out web.key\n" +
 			"   tumbler pkcs11 config --token web --api-key-file web.key --out pkcs11.yaml",
 		Flags: command.AdminFlags(
 			command.ListFlag("token", "`LABEL` of a token that the application sees; repeat the flag for more. Default: all that its API key has a role for"),
 			command.StringFlag("api-key-file", "`FILE` in which the module finds the application's API key. Default: "+usualKeyFile+" beside the configuration"),
+			command.StringFlag("so-api-key-file", "`FILE` with an API key that has the role KeystoreOperator, for a program that logs in as the security officer"),
 			command.StringFlag("port", fmt.Sprintf("`PORT` of GREP11 on every node (listen.grep11). Default: the node's API port + %d", client.GREP11PortOffset)),
 			command.StringFlag("out", "write a new `FILE` (mode 0600) instead of standard output"),
 		),
@@ -65,14 +69,14 @@ func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
 	config.CA = string(authorities) // grep11Addresses has checked that the file has only certificates
 	note := "Put the secret of an API key with the role KeyOperator into " + usualKeyFile + ",\nbeside the configuration. Your own API key was not used."
 	if path := i.String("api-key-file", ""); path != "" {
-		if config.File, err = filepath.Abs(path); err != nil {
+		if config.File, err = checkKeyFile(ctx, i, path, config.Tokens); err != nil {
 			return err
 		}
 		note = "The module reads its API key from " + config.File + "."
-		if secret, err := durable.ReadFile(path); err != nil {
-			command.PrintWarning(i.Streams.Err, "the module will need its API key: %v", err)
-		} else if own := strings.TrimSpace(i.Streams.Env(command.EnvAPIKey)); own != "" && own == strings.TrimSpace(string(secret)) {
-			command.PrintWarning(i.Streams.Err, "%s has your own API key: the application gets all your roles, and needs only KeyOperator", path)
+	}
+	if path := i.String("so-api-key-file", ""); path != "" {
+		if config.SO.File, err = checkKeyFile(ctx, i, path, config.Tokens); err != nil {
+			return err
 		}
 	}
 	text, err := config.Encode()
@@ -97,7 +101,50 @@ func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
 	}
 	return i.PrintOK(result, slices.Concat(
 		[]string{fmt.Sprintf("Wrote %s, with %s.", result.File, command.Plural(len(config.Nodes), "node"))}, strings.Split(note, "\n"),
-		[]string{"The application's user must be able to read both files.", "Give the application the path of the configuration in $TUMBLER_PKCS11_CONFIG."})...)
+		[]string{"The application's user must be able to read these files.", "Give the application the path of the configuration in $TUMBLER_PKCS11_CONFIG."})...)
+}
+
+// checkKeyFile checks that a file has an API key with a role for each token, and returns the absolute path. It only warns if it cannot read the file or ask
+// the cluster, since the configuration may be for another machine.
+func checkKeyFile(ctx context.Context, i *command.Invocation, path string, labels []string) (string, error) {
+	content, err := durable.ReadFile(path)
+	if err != nil {
+		command.PrintWarning(i.Streams.Err, "the module will need its API key: %v", err)
+		return filepath.Abs(path)
+	}
+	secret := strings.TrimSpace(string(content))
+	if _, _, ok := order.ParseAPIKeySecret(secret); !ok {
+		return "", fmt.Errorf("%s has no API key: `tumbler kms apikey create --secret-out FILE` writes one", path)
+	}
+	if secret == strings.TrimSpace(i.Streams.Env(command.EnvAPIKey)) {
+		command.PrintWarning(i.Streams.Err, "%s has your own API key: the application gets all your roles", path)
+	}
+	covered, err := tokensOf(ctx, i, secret)
+	if err != nil {
+		command.PrintWarning(i.Streams.Err, "the API key in %s could not list the tokens: %v", path, err)
+		return filepath.Abs(path)
+	}
+	for _, label := range labels {
+		if !slices.Contains(covered, label) {
+			return "", fmt.Errorf("the token %q does not exist, or the API key in %s has no role for it. Its roles cover these tokens: %q", label, path, covered)
+		}
+	}
+	return filepath.Abs(path)
+}
+
+// tokensOf returns the labels of the tokens for which an API key has a role.
+func tokensOf(ctx context.Context, i *command.Invocation, secret string) (labels []string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	kms, err := i.KMSClientWith(ctx, secret)
+	if err != nil {
+		return nil, err
+	}
+	all, err := kms.PKCS11Tokens(ctx)
+	for _, t := range all.Tokens {
+		labels = append(labels, t.Label)
+	}
+	return labels, err
 }
 
 // grep11Addresses returns host:port of GREP11 on each node that serves it.

@@ -67,7 +67,11 @@ func goInitialize(path *C.char, kept **C.char) C.CK_ULONG {
 		text, err = config.Encode()
 	}
 	if err == nil {
-		m, err = module.New(config)
+		m, err = module.New(config, func(problem string) {
+			if config.Log != client.LogOff {
+				fmt.Fprintln(os.Stderr, "tumbler-pkcs11:", problem)
+			}
+		})
 	}
 	if err != nil {
 		fmt.Fprintf(os.Stderr, "tumbler-pkcs11: %v. $TUMBLER_PKCS11_CONFIG names the configuration, and `tumbler pkcs11 config` writes one\n", err)

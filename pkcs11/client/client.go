@@ -7,6 +7,7 @@ package client
 import (
 	"context"
 	"crypto/tls"
+	"fmt"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -238,7 +239,11 @@ func (c *Caller) token(rejected *bearer) (*bearer, error) {
 		return nil, ck.CKR_DEVICE_ERROR.With("no node has accepted the API key in time")
 	}
 	var out wire.BearerToken
-	if err := c.client.invoke(withHeader("apikey", c.apiKey), Tokens+"Authenticate", &wire.Empty{}, &out); err != nil {
+	err := c.client.invoke(withHeader("apikey", c.apiKey), Tokens+"Authenticate", &wire.Empty{}, &out)
+	if ck.CodeOf(err) == ck.CKR_IBM_GREP11_NOT_AUTHENTICATED {
+		err = fmt.Errorf("%w. The module reads its API key only in C_Initialize: after you have replaced it, reload or restart the application", err)
+	}
+	if err != nil {
 		return nil, err
 	}
 	b := &bearer{withHeader("authorization", "Bearer "+out.Token), time.Now().Add(time.Duration(out.Seconds) * time.Second * 4 / 5)}

@@ -9,6 +9,7 @@ package module
 
 import (
 	"encoding/binary"
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -24,6 +25,7 @@ import (
 type Module struct {
 	client *client.Client
 	labels []string // see client.Config.Tokens
+	warn   func(string)
 
 	mu         sync.RWMutex // guards the fields below. Nobody holds it during a call to the cluster
 	slots      map[uint64]*slot
@@ -43,11 +45,12 @@ type slot struct {
 	changing sync.Mutex // is held while somebody logs in, or changes a PIN
 }
 
-// New returns a Module. It does not wait for the cluster.
-func New(config client.Config) (*Module, error) {
+// New returns a Module. It does not wait for the cluster. The Module calls warn with problems for which PKCS #11 has no error.
+func New(config client.Config, warn func(string)) (*Module, error) {
 	c, err := client.New(config)
 	return &Module{
-		client: c, labels: config.Tokens, slots: map[uint64]*slot{}, sessions: map[uint64]*Session{}, objects: map[uint64]*object{}, handles: map[string]uint64{},
+		client: c, labels: config.Tokens, warn: warn,
+		slots: map[uint64]*slot{}, sessions: map[uint64]*Session{}, objects: map[uint64]*object{}, handles: map[string]uint64{},
 	}, err
 }
 
@@ -77,12 +80,15 @@ func (m *Module) Slots(refresh bool) ([]uint64, error) {
 	if err := m.client.Anonymous.Call(client.Tokens+"ListTokens", &wire.Empty{}, &list); err != nil {
 		return nil, err
 	}
+	if known == nil {
+		m.warnOfMissingTokens(&list)
+	}
 	tokens := list.Tokens
 	if len(m.labels) > 0 {
 		position := func(t *wire.Token) int { return slices.Index(m.labels, t.Label) }
 		tokens = slices.DeleteFunc(tokens, func(t *wire.Token) bool { return position(t) < 0 })
 		slices.SortFunc(tokens, func(a, b *wire.Token) int { return position(a) - position(b) })
-	} else if list.MayCreate || m.client.SO != m.client.Anonymous {
+	} else if m.mayCreate(&list) {
 		tokens = append(tokens, nil)
 	}
 	m.mu.Lock()
@@ -92,6 +98,27 @@ func (m *Module) Slots(refresh bool) ([]uint64, error) {
 		m.slotList = append(m.slotList, m.slotFor(t).id)
 	}
 	return m.slotList, nil
+}
+
+// mayCreate reports whether the application may be able to create a token.
+func (m *Module) mayCreate(list *wire.TokenList) bool {
+	return list.MayCreate || m.client.SO != m.client.Anonymous
+}
+
+// warnOfMissingTokens explains why the application lacks a slot.
+func (m *Module) warnOfMissingTokens(list *wire.TokenList) {
+	var found []string
+	for _, t := range list.Tokens {
+		found = append(found, t.Label)
+	}
+	for _, label := range m.labels {
+		if !slices.Contains(found, label) {
+			m.warn(fmt.Sprintf("the token %q of the configuration does not exist, or the API key has no role for it. Its roles cover these tokens: %q", label, found))
+		}
+	}
+	if len(m.labels) == 0 && len(found) == 0 && !m.mayCreate(list) {
+		m.warn("the roles of the API key cover no token: see `tumbler pkcs11 token list` and `tumbler kms apikey list`")
+	}
 }
 
 // slotFor returns the slot of a token, which may be nil. The id of a new slot comes from that of its token, so processes mostly agree on it. But the process
@@ -185,7 +212,7 @@ func (m *Module) InitToken(slotID uint64, officerPIN []byte, label string) error
 		method, request.ID = "CreateToken", newID()
 	}
 	if err := m.client.SO.Call(client.Tokens+method, request, &wire.Empty{}); err != nil {
-		return err
+		return withAdvice(ck.SecurityOfficer, err)
 	}
 	s.token.Store(&wire.Token{ID: request.ID, Label: label})
 	m.forget(func(o *object) bool { return o.slot == s })

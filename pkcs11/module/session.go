@@ -1,6 +1,7 @@
 package module
 
 import (
+	"fmt"
 	"sync"
 
 	"tumbler/api/grep11/wire"
@@ -113,6 +114,14 @@ func (m *Module) callerFor(user ck.User) *client.Caller {
 	return m.client.User
 }
 
+// withAdvice returns err. If the API key of the security officer lacks a role, it adds which setting has that key.
+func withAdvice(user ck.User, err error) error {
+	if user == ck.SecurityOfficer && ck.CodeOf(err) == ck.CKR_FUNCTION_REJECTED {
+		return fmt.Errorf("%w. The setting `so` has the API key of the security officer: see `tumbler pkcs11 config --so-api-key-file`", err)
+	}
+	return err
+}
+
 // access is what a call needs to act as whoever was logged in when it began.
 type access struct {
 	*client.Caller
@@ -162,7 +171,7 @@ func (s *Session) Login(user ck.User, pin []byte) error {
 		if err == nil {
 			s.slot.login.Store(&login{user, out.Ticket})
 		}
-		return err
+		return withAdvice(user, err)
 	}
 }
 

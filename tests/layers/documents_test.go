@@ -43,7 +43,7 @@ func TestDocumentsNameWhatExists(t *testing.T) {
 // TestQuotedMessagesExist checks that the source code contains each message that docs/troubleshooting.md quotes.
 func TestQuotedMessagesExist(t *testing.T) {
 	var code []byte
-	for _, file := range files(t, ".go") {
+	for _, file := range append(files(t, ".go"), "pkcs11/front/front.c") {
 		if strings.HasPrefix(file, "tests/") || strings.HasSuffix(file, "_test.go") {
 			continue
 		}

@@ -31,13 +31,22 @@ func checkLimits(e *env) {
 	require.Contains(e, e.shell("ulimit -f 32000 -v 2200000 -d 280000 -n 24; "+tool+"--list-slots"), "token label")
 }
 
-// checkSetUp runs the commands with which docs/pkcs11.md sets up a token, and then uses that token.
+// checkSetUp runs the commands with which docs/pkcs11.md sets up a token, and then makes the mistakes that the module must explain.
 func checkSetUp(e *env) {
 	e.write("tumbler", fmt.Sprintf("#!/bin/sh\nexec %q \"$@\"\n", e.cluster.Binary()))
 	e.write("so-pin.txt", officerPIN+"\n")
 	e.write("pin.txt", userPIN+"\n")
 	e.variables = append(append(e.variables, e.cluster.Env()...), "PATH="+e.dir+":"+os.Getenv("PATH"))
-	out := e.shell(recipe("Set up")[0] + `pkcs11-tool --module "$MODULE" --login --pin "$PIN" --keygen --key-type AES:32`)
+	out := e.shell(recipe("Set up")[0])
 	require.Regexp(e, `token label +: web\n`, out)
 	require.Equal(e, 1, strings.Count(out, "token label"), "the application sees only its token")
+	require.NotContains(e, out, "tumbler-pkcs11:")
+	e.variables = append(e.variables, "TUMBLER_PKCS11_CONFIG=pkcs11.yaml", "PIN=a new PIN")
+
+	require.Contains(e, e.failure(tool+"--login --login-type so --so-pin "+officerPIN+" --init-pin --new-pin 1234"), "--so-api-key-file")
+	e.shell(recipe("A forgotten PIN")[0] + tool + `--login --pin "$PIN" --keygen --key-type AES:32`)
+
+	e.write("typo.yaml", strings.Replace(e.read("pkcs11.yaml"), "- web", "- wbe", 1))
+	require.Regexp(e, `the token "wbe" .* \["web"\]`, e.failure("TUMBLER_PKCS11_CONFIG=typo.yaml "+tool+"--list-slots"))
+	require.Contains(e, e.failure("cp so.key web.key; "+tool+"--list-slots"), "reload or restart", "that API key is deleted")
 }
