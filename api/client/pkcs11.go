@@ -57,6 +57,11 @@ type PKCS11Object struct {
 	CreatedAt   time.Time `json:"created_at"`
 }
 
+// NeedsNoPIN reports whether the object is a secret or private key that applications can use without a login.
+func (o PKCS11Object) NeedsNoPIN() bool {
+	return o.Keystore == "public" && (o.Class == "secret key" || o.Class == "private key")
+}
+
 // PKCS11Tokens is a list of tokens, in the order of their labels.
 type PKCS11Tokens struct {
 	Tokens []PKCS11Token `json:"tokens"`

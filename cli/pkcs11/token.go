@@ -189,10 +189,15 @@ func showToken(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 		t := command.NewTable("LABEL", "CKA_ID", "CLASS", "TYPE", "KEYSTORE", "USES")
 		for _, o := range token.Objects {
 			dash := command.DashIfEmpty
+			if o.NeedsNoPIN() {
+				o.Keystore += " (needs no PIN)"
+			}
 			t.AddRow(dash(o.Label), dash(command.ShortID(o.KeyID)), o.Class, dash(o.Type), o.Keystore, dash(strings.Join(o.Uses, ", ")))
 		}
 		command.PrintLine(w, "")
 		t.Print(w)
+		command.PrintLine(w, "")
+		command.PrintLine(w, "An application needs the user's PIN for objects in the private keystore. For those in the public one, its API key is enough.")
 	})
 }
 

@@ -74,7 +74,8 @@ func recipeCheck(heading string, patterns ...string) func(*env) {
 func checkSSH(e *env) {
 	blocks := recipe("ssh")
 	e.useTokens(e.newLabel())
-	e.shell(blocks[0])
+	e.shell(tool + `--login --pin "$PIN" --keypairgen --key-type EC:prime256v1 --id 09 --label "not ssh"; ` + blocks[0])
+	require.Regexp(e, `^\S+ \S+ ssh\n$`, e.read("authorized_keys"), "no other key of the token is authorized")
 	e.execute("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "host_key")
 	e.write("sshd_config", fmt.Sprintf("HostKey %[1]s/host_key\nAuthorizedKeysFile %[1]s/authorized_keys\nAuthenticationMethods publickey\nStrictModes no\n", e.dir))
 	if os.Getuid() == 0 {

@@ -44,7 +44,9 @@ func checkSetUp(e *env) {
 	e.variables = append(e.variables, "TUMBLER_PKCS11_CONFIG=pkcs11.yaml", "PIN=a new PIN")
 
 	require.Contains(e, e.failure(tool+"--login --login-type so --so-pin "+officerPIN+" --init-pin --new-pin 1234"), "--so-api-key-file")
-	e.shell(recipe("A forgotten PIN")[0] + tool + `--login --pin "$PIN" --keygen --key-type AES:32`)
+	e.shell(recipe("A forgotten PIN")[0] + tool + `--login --pin "$PIN" --keygen --key-type AES:32 --label open`)
+	_, privateKey, _ := strings.Cut(recipe("pkcs11-tool")[0], "\n")
+	require.Regexp(e, `\ndata .* private  .*\nopen .* public \(needs no PIN\)`, e.shell(privateKey+"tumbler pkcs11 token show web"))
 
 	e.write("typo.yaml", strings.Replace(e.read("pkcs11.yaml"), "- web", "- wbe", 1))
 	require.Regexp(e, `the token "wbe" .* \["web"\]`, e.failure("TUMBLER_PKCS11_CONFIG=typo.yaml "+tool+"--list-slots"))
