@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -149,14 +150,14 @@ func (s *Server) apiKeys(ctx context.Context, _ request) (client.APIKeys, error)
 	err := s.viewLinearizable(ctx, func(v *fsm.View) error {
 		records, err := v.APIKeys()
 		for _, record := range records {
-			out.APIKeys = append(out.APIKeys, apiKeyOf(record))
+			out.APIKeys = append(out.APIKeys, apiKeyOf(v, record))
 		}
 		return err
 	})
 	return out, err
 }
 
-func apiKeyOf(record fsm.APIKeyRecord) client.APIKey {
+func apiKeyOf(v *fsm.View, record fsm.APIKeyRecord) client.APIKey {
 	out := client.APIKey{ID: uuidText(record.ID), Name: record.Name, CreatedAt: record.Created.At.Time().UTC(), CreatedBy: record.Created.By}
 	for _, g := range record.Grants {
 		shown := client.Grant{Role: g.Role, KeyRing: g.KeyRing, Expires: g.Expires.Time().UTC()}
@@ -168,6 +169,9 @@ func apiKeyOf(record fsm.APIKeyRecord) client.APIKey {
 		}
 		if g.Key != (fsm.ID{}) {
 			shown.Key = uuidText(g.Key)
+		}
+		if named, err := v.VaultRecord(cmp.Or(g.Vault, g.Token)); err == nil {
+			shown.Name = named.Name
 		}
 		out.Grants = append(out.Grants, shown)
 	}

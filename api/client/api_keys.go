@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"net/url"
@@ -42,6 +43,7 @@ type Grant struct {
 	Key     string    `json:"key,omitempty"`    // id of the key; in a request also an alias
 	Vault   string    `json:"vault,omitempty"`  // id of a vault
 	Token   string    `json:"token,omitempty"`  // id of a PKCS #11 token; in a request also its label
+	Name    string    `json:"name,omitempty"`   // only in a list of API keys: that of the vault or token, if it still exists
 	Expires time.Time `json:"expires,omitzero"` // when the role ends; zero: never
 }
 
@@ -53,9 +55,9 @@ func (g Grant) String() string {
 	} else if g.KeyRing != "" {
 		text += " of key ring " + g.KeyRing
 	} else if g.Vault != "" {
-		text += " of vault " + g.Vault
+		text += " of vault " + cmp.Or(g.Name, g.Vault)
 	} else if g.Token != "" {
-		text += " of token " + g.Token
+		text += " of token " + cmp.Or(g.Name, g.Token)
 	}
 	if !g.Expires.IsZero() {
 		text += " until " + g.Expires.UTC().Format(time.RFC3339)
