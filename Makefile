@@ -248,6 +248,10 @@ compile-ahead:
 	$(WITH_CARDS) $(COMPILE) $(TAGS) ./cli/tumbler
 	cd tests/conformance/transit && $(RELEASE) $(COMPILE) .
 	cd tests/conformance/kubernetes && $(RELEASE) $(COMPILE) .
+	$(WITH_CARDS) $(COMPILE) -buildmode=c-shared ./pkcs11/module runtime/cgo runtime/debug # for pkcs11/backend itself Go would write a header file
+	$(WITH_CARDS) $(COMPILE) $(TAGS) -test ./tests/pkcs11
+	mkdir -p bin && for kind in mod sum; do cat go.$$kind tests/pkcs11/testdata/foreign.$$kind >bin/foreign.$$kind; done
+	$(WITH_CARDS) $(COMPILE) -mod=mod -modfile bin/foreign.mod -test github.com/ThalesGroup/crypto11 github.com/IBM-Cloud/hpcs-grep11-go/examples
 	$(RELEASE) $(COMPILE) $(NFPM)
 	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys ./cli/tumbler
 	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler
