@@ -28,6 +28,7 @@ const (
 	examplesModule    = "github.com/IBM-Cloud/hpcs-grep11-go"
 	enabledRewrapTest = "Test_rewrapKeyBlobEnabled"
 	passesWithSoftHSM = "testdata/crypto11.txt"
+	sleepingTest      = "TestThreadedRSA" // of crypto11. It sleeps for 14 seconds, so it runs beside the others
 )
 
 // foreignModules returns a function that runs the go command with the modules of Tumbler and those in testdata/foreign.mod. So the foreign tests share the
@@ -109,19 +110,26 @@ func buildCrypto11(dir string) (string, error) {
 	return program, err
 }
 
-// crypto11Config returns the file "config" of those tests. They need the tokens token1 and token2.
-func crypto11Config(module string) string {
-	return string(must(json.Marshal(map[string]string{"Path": module, "TokenLabel": "token1", "Pin": userPIN})))
+// crypto11Config returns the file "config" of those tests. One of them also needs the tokens token1 and token2.
+func crypto11Config(module, label string) string {
+	return string(must(json.Marshal(map[string]string{"Path": module, "TokenLabel": label, "Pin": userPIN})))
 }
 
-// checkCrypto11 runs the tests of crypto11 that SoftHSM2 passes. Each of them and of their subtests must pass, and must not be skipped.
+// checkCrypto11 runs the tests of crypto11 that SoftHSM2 passes, except the one of checkCrypto11Threads.
 func checkCrypto11(e *env) {
-	want := strings.Fields(string(must(os.ReadFile(passesWithSoftHSM))))
+	all := strings.Fields(string(must(os.ReadFile(passesWithSoftHSM))))
+	e.runCrypto11(slices.DeleteFunc(all, func(name string) bool { return name == sleepingTest }), "token1", "token2")
+}
+
+func checkCrypto11Threads(e *env) { e.runCrypto11([]string{sleepingTest}, e.newLabel()) }
+
+// runCrypto11 runs tests of crypto11 with empty tokens. Each test and subtest in want must pass, and must not be skipped.
+func (e *env) runCrypto11(want []string, labels ...string) {
 	tests := slices.DeleteFunc(slices.Clone(want), func(name string) bool { return strings.Contains(name, "/") })
 	program := must(e.crypto11())
-	e.write("config", crypto11Config(e.module))
+	e.write("config", crypto11Config(e.module, labels[0]))
 	e.repeat(func() {
-		e.useTokens("token1", "token2")
+		e.useTokens(labels...)
 		got := passed([]byte(e.execute(program, "-test.v", "-test.run=^("+strings.Join(tests, "|")+")$")))
 		require.Empty(e, slices.DeleteFunc(slices.Clone(want), func(name string) bool { return slices.Contains(got, name) }), "these were skipped")
 	})
@@ -136,7 +144,7 @@ func TestWhatSoftHSMPasses(t *testing.T) {
 	program := must(buildCrypto11(e.dir))
 	var all []string
 	for name := range strings.FieldsSeq(e.execute(program, "-test.list=^Test")) { // each alone, since a test that fails leaves keys that make others fail
-		e.write("config", crypto11Config(softhsm.WithPIN(t, userPIN, "token1", "token2").Module))
+		e.write("config", crypto11Config(softhsm.WithPIN(t, userPIN, "token1", "token2").Module, "token1"))
 		if out, err := e.command(program, "-test.v", "-test.run=^"+name+"$").CombinedOutput(); err != nil {
 			t.Logf("%s", out)
 		} else {

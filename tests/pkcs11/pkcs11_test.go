@@ -72,6 +72,11 @@ func TestPKCS11(t *testing.T) {
 func newSuite(t *testing.T) *suite {
 	s := &suite{module: must(filepath.Abs("../../bin/libtumbler-pkcs11.so")), slots: map[string]uint{}}
 	require.FileExists(t, s.module, "`make module` builds it")
+	dir := t.TempDir()
+	s.crypto11 = sync.OnceValues(func() (string, error) { return buildCrypto11(filepath.Join(dir, "crypto11")) })
+	var building sync.WaitGroup
+	building.Go(func() { _, _ = s.crypto11() }) // its checks take longest, so build it while the cluster starts. They get the error
+	t.Cleanup(building.Wait)
 	c := harness.NewCluster(t, 3, 2)
 	apiKey := func(role string) moduleclient.APIKey {
 		request := client.CreateAPIKeyRequest{Name: role, Grants: []client.Grant{{Role: role}}}
@@ -81,9 +86,7 @@ func newSuite(t *testing.T) *suite {
 	for _, number := range c.Operational() {
 		s.config.Nodes = append(s.config.Nodes, fmt.Sprintf("localhost:%d", c.Node(number).Port+2))
 	}
-	dir := t.TempDir()
 	s.examples = sync.OnceValues(func() (string, error) { return s.buildExamples(filepath.Join(dir, "examples")) })
-	s.crypto11 = sync.OnceValues(func() (string, error) { return buildCrypto11(filepath.Join(dir, "crypto11")) })
 	s.calls = sync.OnceValues(func() (string, error) { return buildCalls(filepath.Join(dir, "calls")) })
 
 	c.ReplaceFile("pkcs11.yaml", string(must(s.config.Encode())))

@@ -29,6 +29,7 @@ import (
 var programChecks = []check{
 	{"grep11-examples", checkExamples},
 	{"crypto11", checkCrypto11},
+	{"crypto11-threads", checkCrypto11Threads},
 	{"pkcs11-tool", recipeCheck("pkcs11-tool", "Signature is valid", `(?s)Signatures.*RSA-PKCS: OK.*Decryption.*RSA-PKCS: OK.*No errors`)},
 	{"p11tool", recipeCheck("p11tool", `Verifying against public key in the token\.\.\. ok`)},
 	{"openssl", recipeCheck("OpenSSL", "Verified OK", "self-signature verify OK")},
