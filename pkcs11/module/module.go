@@ -27,9 +27,14 @@ type Module struct {
 	labels []string // see client.Config.Tokens
 	warn   func(string)
 
+	// InitToken holds listing, and Slots holds it for reading. So no list lacks a token that has its slot, or has one that does not have its slot yet.
+	listing    sync.RWMutex
+	listsAsked atomic.Uint64
+
 	mu         sync.RWMutex // guards the fields below. Nobody holds it during a call to the cluster
 	slots      map[uint64]*slot
 	slotList   []uint64 // the slots that have a token, as Slots has last found them
+	listNumber uint64   // what listsAsked was for slotList
 	sessions   map[uint64]*Session
 	objects    map[uint64]*object // by handle
 	handles    map[string]uint64  // of token objects, by id
@@ -76,6 +81,9 @@ func (m *Module) Slots(refresh bool) ([]uint64, error) {
 	if known != nil && !refresh {
 		return known, nil
 	}
+	m.listing.RLock()
+	defer m.listing.RUnlock()
+	number := m.listsAsked.Add(1)
 	var list wire.TokenList
 	if err := m.client.Anonymous.Call(client.Tokens+"ListTokens", &wire.Empty{}, &list); err != nil {
 		return nil, err
@@ -93,7 +101,10 @@ func (m *Module) Slots(refresh bool) ([]uint64, error) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.slotList = []uint64{}
+	if number < m.listNumber { // another thread has asked later, and has its answer already
+		return m.slotList, nil
+	}
+	m.slotList, m.listNumber = []uint64{}, number
 	for _, t := range tokens {
 		m.slotList = append(m.slotList, m.slotFor(t).id)
 	}
@@ -207,6 +218,8 @@ func (m *Module) InitToken(slotID uint64, officerPIN []byte, label string) error
 	if all, _ := m.countSessions(s); all > 0 {
 		return ck.CKR_SESSION_EXISTS
 	}
+	m.listing.Lock()
+	defer m.listing.Unlock()
 	method, request := "ResetToken", &wire.InitTokenRequest{ID: s.token.Load().GetID(), Label: label, OfficerPIN: officerPIN, RequestID: newID()}
 	if request.ID == nil {
 		method, request.ID = "CreateToken", newID()

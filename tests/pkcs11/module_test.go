@@ -18,11 +18,13 @@ import (
 	"math/big"
 	"runtime"
 	"slices"
+	"sync/atomic"
 	"unsafe"
 
 	"github.com/cloudflare/circl/sign/mldsa/mldsa65"
 	p11 "github.com/miekg/pkcs11"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
@@ -33,6 +35,7 @@ var moduleChecks = []check{
 	{"set-up", checkSetUp},
 	{"low-limits-give-an-error", checkLimits},
 	{"a-token-is-initialized", checkInitToken},
+	{"a-new-token-keeps-its-slot", checkListsWhileCreating},
 	{"wrong-PINs-lock-a-token", checkLockOut},
 	{"a-new-PIN-ends-other-logins", checkSetPIN},
 	{"sessions-share-a-login", checkLoginStates},
@@ -65,6 +68,31 @@ func checkInitToken(e *env) {
 	require.Equal(e, "again", must(e.lib.GetTokenInfo(slot)).Label)
 	require.EqualValues(e, p11.CKF_TOKEN_INITIALIZED, e.tokenFlags(slot, initialized))
 	require.Empty(e, e.open(slot, 0).find())
+}
+
+// checkListsWhileCreating creates tokens while other threads list the slots.
+func checkListsWhileCreating(e *env) {
+	var listers errgroup.Group
+	var done atomic.Bool
+	defer func() {
+		done.Store(true)
+		require.NoError(e, listers.Wait())
+	}()
+	for range 3 {
+		listers.Go(func() (err error) {
+			for err == nil && !done.Load() {
+				_, err = e.lib.GetSlotList(true)
+			}
+			return err
+		})
+	}
+	for range 4 {
+		label := e.newLabel()
+		slot := e.initToken(label)
+		for range 5 {
+			require.Equal(e, label, must(e.lib.GetTokenInfo(slot)).Label)
+		}
+	}
 }
 
 func checkLockOut(e *env) {
