@@ -15,12 +15,13 @@ import (
 // maxBatchedSize is the largest size of an operation that shares a call with others, in bytes.
 const maxBatchedSize = wire.MaxMessageSize / wire.MaxBatch / 2
 
-// queue has the operations that wait for a call. A call is sent as soon as they are more than about half as many as are under way. So few threads never wait,
-// and many threads share few calls.
+// queue has the operations that wait for a call. They are sent as soon as they are as many as the operations in flight. So a single thread never waits, and
+// many threads form two groups, which share a call each.
 type queue struct {
-	mu       sync.Mutex
-	next     *batch // nil while nothing waits
-	underWay int
+	mu   sync.Mutex
+	next *batch // nil while nothing waits
+	// inFlight counts an operation until its thread has woken up. Otherwise the first thread that comes back would be sent alone.
+	inFlight int
 }
 
 // batch has the operations of one call.
@@ -50,36 +51,30 @@ func (c *Caller) Operate(o *wire.Operation) (*wire.Result, error) {
 	}
 	b := q.next
 	b.steps = append(b.steps, s)
-	isDue := q.take() != nil
+	c.sendIfDue()
 	q.mu.Unlock()
-	if isDue {
-		go c.sendBatches(b)
-	}
+
 	b.done.wait()
+
+	q.mu.Lock()
+	q.inFlight--
+	c.sendIfDue()
+	q.mu.Unlock()
 	return s.result, s.err
 }
 
-// take returns the next batch if it must be sent now, and otherwise nil. The caller holds mu.
-func (q *queue) take() *batch {
+// sendIfDue starts the call for the next batch, if that is large enough. The caller holds the queue's lock.
+func (c *Caller) sendIfDue() {
+	q := &c.queue
 	b := q.next
-	if b == nil || len(b.steps) < min(q.underWay*3/5, wire.MaxBatch) {
-		return nil
+	if b == nil || len(b.steps) < min(q.inFlight, wire.MaxBatch) {
+		return
 	}
-	q.next, q.underWay = nil, q.underWay+len(b.steps)
-	return b
-}
-
-// sendBatches sends b, and each batch that has waited for the one before.
-func (c *Caller) sendBatches(b *batch) {
-	for q := &c.queue; b != nil; {
+	q.next, q.inFlight = nil, q.inFlight+len(b.steps)
+	go func() {
 		c.send(b.steps)
-		q.mu.Lock()
-		q.underWay -= len(b.steps)
-		next := q.take()
-		q.mu.Unlock()
 		b.done.set()
-		b = next
-	}
+	}()
 }
 
 // send completes steps. Those that a node could not serve go to the next node.
