@@ -12,6 +12,9 @@ func FormatID(id fsm.ID) string { return id.String() }
 
 // ParseID parses a UUID in the form 8-4-4-4-12, with lower or upper case letters.
 func ParseID(s string) (fsm.ID, bool) {
+	if s == "" { // the usual case of many calls, for which the error below would be made in vain
+		return fsm.ID{}, false
+	}
 	id, err := order.ParseID(s)
 	return id, err == nil
 }

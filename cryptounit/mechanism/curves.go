@@ -223,7 +223,7 @@ func ecdsaWith(h crypto.Hash) Algorithm {
 		if c.name == "P-256" {
 			var d [p256Size]byte
 			private.D.FillBytes(d[:])
-			return signP256(&d, digest), nil
+			return signP256(o.Room, &d, digest), nil
 		}
 		r, s, err := ecdsa.Sign(rand.Reader, private, digest)
 		if err != nil {

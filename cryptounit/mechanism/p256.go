@@ -21,8 +21,8 @@ var (
 	p256Order      = uint256Of(p256Modulus.Nat())
 )
 
-// signP256 returns the ECDSA signature of a digest (FIPS 186-5, section 6.4.1), as r and s. private must be a valid key.
-func signP256(private *[p256Size]byte, digest []byte) []byte {
+// signP256 appends the ECDSA signature of a digest (FIPS 186-5, section 6.4.1) to room, as r and s. private must be a valid key.
+func signP256(room []byte, private *[p256Size]byte, digest []byte) []byte {
 	var z, nonce, mask [p256Size]byte
 	digest = digest[:min(len(digest), p256Size)]
 	copy(z[p256Size-len(digest):], digest)
@@ -34,16 +34,16 @@ func signP256(private *[p256Size]byte, digest []byte) []byte {
 		copy(input[2*p256Size:], z[:])
 		nonce = sha256.Sum256(input[:])
 		rand.Read(mask[:])
-		if signature := signP256With(private, &z, &nonce, &mask); signature != nil {
+		if signature := signP256With(room, private, &z, &nonce, &mask); signature != nil {
 			return signature
 		}
 	}
 }
 
-// signP256With returns the signature with a nonce k. It returns nil if k or the mask is out of range, or gives no valid signature: that happens once in 2^31 calls.
+// signP256With appends the signature with a nonce k. It returns nil if k or the mask is out of range, or gives no valid signature: that happens once in 2^31 calls.
 //
 // The only step that does not take constant time is an inversion. It sees k × mask, which is random and says nothing about k.
-func signP256With(private, digest, nonce, mask *[p256Size]byte) []byte {
+func signP256With(room []byte, private, digest, nonce, mask *[p256Size]byte) []byte {
 	n := p256Modulus
 	k, errNonce := bigmod.NewNat().SetBytes(nonce[:], n)
 	b, errMask := bigmod.NewNat().SetBytes(mask[:], n)
@@ -62,7 +62,7 @@ func signP256With(private, digest, nonce, mask *[p256Size]byte) []byte {
 	if r.IsZero()|s.IsZero() == 1 {
 		return nil
 	}
-	return uint256Of(s).appendTo(uint256Of(r).appendTo(make([]byte, 0, 2*p256Size)))
+	return uint256Of(s).appendTo(uint256Of(r).appendTo(room))
 }
 
 // uint256 is a number that is not secret, from its lowest word to its highest. Unlike a big.Int it needs no allocation.

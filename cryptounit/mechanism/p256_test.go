@@ -44,12 +44,12 @@ func TestP256WithAKnownNonce(t *testing.T) {
 	digest := sha256.Sum256([]byte("sample"))
 	for i := range 100 {
 		mask := sha256.Sum256([]byte{byte(i)})
-		if got := hex.EncodeToString(signP256With(private, &digest, nonce, &mask)); got != want {
+		if got := hex.EncodeToString(signP256With(nil, private, &digest, nonce, &mask)); got != want {
 			t.Fatalf("the signature with the mask %x is %s", mask, got)
 		}
 	}
 	for _, outOfRange := range []*[p256Size]byte{{}, (*[p256Size]byte)(elliptic.P256().Params().N.Bytes())} {
-		if signP256With(private, &digest, outOfRange, nonce) != nil || signP256With(private, &digest, nonce, outOfRange) != nil {
+		if signP256With(nil, private, &digest, outOfRange, nonce) != nil || signP256With(nil, private, &digest, nonce, outOfRange) != nil {
 			t.Errorf("%x was used as a nonce or a mask", outOfRange)
 		}
 	}
@@ -61,7 +61,7 @@ func TestP256SignsDigestsOfAnySizeWithNewNonces(t *testing.T) {
 	seen := map[string]bool{}
 	for i := range 400 {
 		digest := bytes.Repeat([]byte{0xff}, 1+i%66)
-		signature := signP256((*[p256Size]byte)(private), digest)
+		signature := signP256(nil, (*[p256Size]byte)(private), digest)
 		r, s := new(big.Int).SetBytes(signature[:p256Size]), new(big.Int).SetBytes(signature[p256Size:])
 		if !ecdsa.Verify(&key.PublicKey, digest, r, s) || seen[r.String()] {
 			t.Fatalf("the signature %x of %x is wrong, or has an earlier nonce", signature, digest)
