@@ -85,6 +85,10 @@ func (s *Session) Process(f ck.Function, p Part) error {
 		p.Output.Size = o.OutputSize(o.key.attributes, o.pending+len(p.Data))
 		return nil
 	}
+	if !p.More && len(p.Data) == 0 && o.hasNothingLeft() {
+		delete(s.operations, f)
+		return p.Output.Fill(nil)
+	}
 	state, output, err := o.send(s.access(), p)
 	if err == nil {
 		if err := p.Output.Fill(output); err != nil { // the operation keeps its state, so the application can repeat this part
@@ -96,6 +100,14 @@ func (s *Session) Process(f ck.Function, p Part) error {
 		delete(s.operations, f)
 	}
 	return err
+}
+
+// hasNothingLeft reports whether a cipher without padding or tag has given all its output. Its end needs neither the cluster nor the key. Some libraries end
+// such an operation only when they collect garbage, and panic if that fails because the key was destroyed meanwhile.
+func (o *operation) hasNothingLeft() bool {
+	isCipher := o.Function == ck.Encrypt || o.Function == ck.Decrypt
+	encryption := mechanism.Operation{Function: ck.Encrypt, Mechanism: o.Mechanism}
+	return isCipher && o.state != nil && o.pending == 0 && encryption.OutputSize(o.key.attributes, 0) == 0
 }
 
 // send has the cluster process a part, in several calls if it is large.

@@ -40,6 +40,7 @@ var moduleChecks = []check{
 	{"a-new-PIN-ends-other-logins", checkSetPIN},
 	{"sessions-share-a-login", checkLoginStates},
 	{"copies-and-changes-only-restrict", checkChanges},
+	{"a-destroyed-key-gives-no-more-output", checkDestroyedKey},
 	{"symmetric-parameters", checkSymmetricParameters},
 	{"asymmetric-parameters", checkAsymmetricParameters},
 	{"post-quantum", checkPostQuantum},
@@ -184,6 +185,25 @@ func checkChanges(e *env) {
 		e.refused(ck.CKR_OBJECT_HANDLE_INVALID, errorOf(s.get(key, p11.CKA_LABEL)))
 		require.Equal(e, secret, must(s.get(copied, p11.CKA_VALUE)))
 	}
+}
+
+// checkDestroyedKey destroys the key of an encryption that has begun. It can end only if it needs the key no more.
+func checkDestroyedKey(e *env) {
+	s := e.loggedIn()
+	begin := func(mechanism uint, data []byte) {
+		key := s.importSecret(p11.CKK_AES, secret, p11.CKA_TOKEN, true)
+		require.NoError(e, e.lib.EncryptInit(s.handle, with(mechanism, iv), key))
+		must(e.lib.EncryptUpdate(s.handle, data))
+		require.NoError(e, e.lib.DestroyObject(s.handle, key))
+	}
+	begin(p11.CKM_AES_CBC, iv)
+	require.Empty(e, must(e.lib.EncryptFinal(s.handle)))
+	begin(p11.CKM_AES_CBC, iv)
+	e.refused(ck.CKR_KEY_HANDLE_INVALID, errorOf(e.lib.EncryptUpdate(s.handle, iv)))
+	begin(p11.CKM_AES_CBC, iv[1:])
+	e.refused(ck.CKR_KEY_HANDLE_INVALID, errorOf(e.lib.EncryptFinal(s.handle)))
+	begin(p11.CKM_AES_CBC_PAD, iv)
+	e.refused(ck.CKR_KEY_HANDLE_INVALID, errorOf(e.lib.EncryptFinal(s.handle)))
 }
 
 // structOf returns a C structure of a machine with 64 bits. An int is a CK_ULONG, and a []byte is a pointer that a length follows.
