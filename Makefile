@@ -232,27 +232,28 @@ ci: deps check-format ## run all checks that a change must pass
 # Without the --jobs in MAKEFLAGS, make runs these targets one after the other.
 IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
 
+# The checks that wait most are first, while there is still much to compile.
 ci-tests:
-	@$(IN_ORDER) test conformance pkcs11 story test-package demo leak-test leak-proof
-	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
-	@$(IN_ORDER) chaos KILLS=10
 	@$(IN_ORDER) attack
+	@$(IN_ORDER) chaos KILLS=10
+	@$(IN_ORDER) demo story test-package leak-test leak-proof pkcs11 conformance test
+	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
 
 ci-computing:
 	@nice -n 19 $(IN_ORDER) compile-ahead linters
 
-# compile-ahead puts the packages that later tests need into Go's cache. It writes no program, so it cannot replace one that a test runs.
+# compile-ahead puts the packages that later tests need into Go's cache, in the order of ci-tests. It writes no program, so it cannot replace one that a test runs.
 COMPILE := go list -export -f '{{""}}'
 compile-ahead:
-	$(WITH_CARDS) $(COMPILE) $(TAGS),failpoints ./cli/tumbler
 	$(WITH_CARDS) $(COMPILE) $(TAGS) ./cli/tumbler
-	cd tests/conformance/transit && $(RELEASE) $(COMPILE) .
-	cd tests/conformance/kubernetes && $(RELEASE) $(COMPILE) .
-	$(WITH_CARDS) $(COMPILE) -buildmode=c-shared ./pkcs11/module runtime/cgo runtime/debug # for pkcs11/backend itself Go would write a header file
-	$(WITH_CARDS) $(COMPILE) $(TAGS) -test ./tests/pkcs11
-	mkdir -p bin && for kind in mod sum; do cat go.$$kind tests/pkcs11/testdata/foreign.$$kind >bin/foreign.$$kind; done
-	$(WITH_CARDS) $(COMPILE) -mod=mod -modfile bin/foreign.mod -test github.com/ThalesGroup/crypto11 github.com/IBM-Cloud/hpcs-grep11-go/examples
 	$(RELEASE) $(COMPILE) $(NFPM)
+	$(WITH_CARDS) $(COMPILE) -buildmode=c-shared ./pkcs11/module runtime/cgo runtime/debug # for pkcs11/backend itself Go would write a header file
 	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys ./cli/tumbler
 	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler
 	$(WITH_CARDS) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler
+	$(WITH_CARDS) $(COMPILE) $(TAGS),failpoints ./cli/tumbler
+	$(WITH_CARDS) $(COMPILE) $(TAGS) -test ./tests/pkcs11
+	mkdir -p bin && for kind in mod sum; do cat go.$$kind tests/pkcs11/testdata/foreign.$$kind >bin/foreign.$$kind; done
+	$(WITH_CARDS) $(COMPILE) -mod=mod -modfile bin/foreign.mod -test github.com/ThalesGroup/crypto11 github.com/IBM-Cloud/hpcs-grep11-go/examples
+	cd tests/conformance/transit && $(RELEASE) $(COMPILE) .
+	cd tests/conformance/kubernetes && $(RELEASE) $(COMPILE) .

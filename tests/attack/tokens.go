@@ -63,7 +63,7 @@ func newRequestID() []byte {
 func (a *attackedToken) expect(ctx context.Context, want ck.Code, method string, in, out any) error {
 	err := a.conn.Invoke(metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+a.bearer), method, in, out)
 	if got := ck.Code(wire.DetailOf(err).GetCode()); got != want || got == ck.CKR_OK && err != nil {
-		return errors.Join(fmt.Errorf("%s does not answer %v", method, want), err)
+		return errors.Join(fmt.Errorf("%s does not answer %s", method, want.String()), err)
 	}
 	return nil
 }
