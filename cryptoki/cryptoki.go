@@ -43,7 +43,7 @@ type Mechanism struct {
 	Type  uint64 // CKM_…; package cryptounit/mechanism has the numbers
 	Value []byte // iv, counter block, the other party's public key, ciphertext of ML-KEM, or context of ML-DSA
 	Data  []byte // additional data of GCM, label of OAEP, or shared data of ECDH
-	Size  uint64 // bits of GCM's tag or of CTR's counter; bytes of the salt of PSS or of a shortened HMAC
+	Size  uint64 // bits of GCM's tag or of CTR's counter; bytes of the salt of PSS or of a shortened HMAC. In the module also the handle of the MAC key of a wrap
 	Hash  uint64 // CKM_… of the hash function of OAEP or PSS
 	MGF   uint64 // CKG_… of OAEP or PSS
 	KDF   uint64 // CKD_… of ECDH

@@ -95,7 +95,7 @@ func NewObject(asked, bound Template) (Template, error) {
 
 // Changed returns the attributes of an object after a change. A change can describe the object anew and add Restrictions. It never widens what the object can do.
 func (t Template) Changed(change Template) (Template, error) {
-	if t.IsNot(CKA_MODIFIABLE) {
+	if t.IsFalse(CKA_MODIFIABLE) {
 		return nil, CKR_ACTION_PROHIBITED.With("the object cannot be changed, since CKA_MODIFIABLE is false")
 	}
 	return t.narrowed(change)
@@ -103,7 +103,7 @@ func (t Template) Changed(change Template) (Template, error) {
 
 // Copied returns the attributes of a copy of an object. Besides what Changed allows, the copy may be private, or a token object.
 func (t Template) Copied(change Template) (Template, error) {
-	if t.IsNot(CKA_COPYABLE) {
+	if t.IsFalse(CKA_COPYABLE) {
 		return nil, CKR_ACTION_PROHIBITED.With("the object cannot be copied, since CKA_COPYABLE is false")
 	}
 	for _, a := range []Attribute{CKA_TOKEN, CKA_PRIVATE} {

@@ -83,8 +83,8 @@ func (t Template) Has(a Attribute) bool {
 // Is reports whether a Boolean attribute is there and true.
 func (t Template) Is(a Attribute) bool { return len(t[a]) == 1 && t[a][0] != 0 }
 
-// IsNot reports whether a Boolean attribute is there and false.
-func (t Template) IsNot(a Attribute) bool { return t.Has(a) && !t.Is(a) }
+// IsFalse reports whether a Boolean attribute is there and false. For a missing one, Is and IsFalse both return false.
+func (t Template) IsFalse(a Attribute) bool { return t.Has(a) && !t.Is(a) }
 
 // Number returns an attribute that is a number, or 0 if it is missing.
 func (t Template) Number(a Attribute) uint64 { return NumberOf(t[a]) }

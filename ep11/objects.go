@@ -296,7 +296,7 @@ func (s *Service) DestroyObject(ctx context.Context, caller kms.Caller, login Lo
 		if err != nil {
 			return err
 		}
-		if o.body.Attributes.IsNot(ck.CKA_DESTROYABLE) {
+		if o.body.Attributes.IsFalse(ck.CKA_DESTROYABLE) {
 			return ck.CKR_ACTION_PROHIBITED.With("the object cannot be destroyed, since CKA_DESTROYABLE is false")
 		}
 		return s.commit(&fsm.ChangeVaults{Delete: o.asRead()})

@@ -110,7 +110,8 @@ func (s *Service) CreateToken(ctx context.Context, caller kms.Caller, n NewToken
 		} else if len(ids) >= MaxTokens {
 			return ErrTooManyTokens.WithDetail("the instance has %d PKCS #11 tokens, and cannot have more", len(ids)).WithCause(ck.CKR_DEVICE_MEMORY)
 		}
-		err := c.setLabel(t, n.Label)
+		t.Name = n.Label
+		err := c.checkLabel(t.ID, n.Label)
 		if err == nil {
 			err = c.setPIN(t, ck.SecurityOfficer, n.OfficerPIN, n.ID)
 		}
@@ -144,18 +145,17 @@ func (c *call) save(t *token) error {
 	return c.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{t.next()}})
 }
 
-// setLabel gives a token a label that no other token has.
-func (c *call) setLabel(t *token, text string) error {
+// checkLabel returns an error if a label is malformed, or if another token has it.
+func (c *call) checkLabel(token fsm.ID, text string) error {
 	if text == "" || len(text) > MaxLabelSize || text != strings.TrimSpace(text) || label.CheckText(text) != nil {
 		return kms.ErrInvalidField.WithDetail("a label must be printable text of 1 to %d bytes, without spaces at its ends", MaxLabelSize).WithCause(ck.CKR_ARGUMENTS_BAD)
 	}
 	if _, isID := kms.ParseID(text); isID {
 		return kms.ErrInvalidField.WithDetail("a label must not look like an id").WithCause(ck.CKR_ARGUMENTS_BAD)
 	}
-	if other, found := c.FindToken(text); found && other != t.ID {
+	if other, found := c.FindToken(text); found && other != token {
 		return ErrLabelTaken.WithDetail("another PKCS #11 token has the label %q", text).WithCause(ck.CKR_IBM_GREP11_CONFLICT)
 	}
-	t.Name = text
 	return nil
 }
 
@@ -168,7 +168,7 @@ func (s *Service) ResetToken(ctx context.Context, caller kms.Caller, idOrLabel s
 		}
 		var begin func() error
 		if t.body.LastReset != request {
-			if err := c.setLabel(&token{VaultRecord: t.VaultRecord}, newLabel); err != nil {
+			if err := c.checkLabel(t.ID, newLabel); err != nil {
 				return err
 			}
 			begin = func() error {

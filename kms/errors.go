@@ -174,3 +174,6 @@ func translateError(err error) error {
 func isNotFound(err error) bool {
 	return errors.Is(err, fsm.ErrNotFound) || errors.Is(err, fsm.ErrKeyNotFound)
 }
+
+// ExpiredKeyDetail is in the detail of ErrKeyState if the key has expired. A node that is sealed with a transit key looks for these words.
+const ExpiredKeyDetail = "has expired"

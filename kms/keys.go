@@ -63,7 +63,7 @@ func (c *call) keyStateError(key fsm.Key) error {
 	case fsm.KeyDestroyed:
 		return ErrKeyState.WithDetail("key %s was deleted; it must be restored first", FormatID(key.ID))
 	case fsm.KeyDeactivated:
-		return ErrKeyState.WithDetail("key %s has expired; it can still unwrap and rewrap, but no longer wrap or be rotated", FormatID(key.ID))
+		return ErrKeyState.WithDetail("key %s %s; it can still unwrap and rewrap, but no longer wrap or be rotated", FormatID(key.ID), ExpiredKeyDetail)
 	case fsm.KeySuspended:
 		return ErrKeyState.WithDetail("key %s is disabled; a Manager must enable it first", FormatID(key.ID))
 	case fsm.KeyPreActive, fsm.KeyActive:

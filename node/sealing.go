@@ -20,7 +20,7 @@ import (
 // key. An encrypted file key consists of a header, a nonce, and the file key encrypted with AES-256-GCM, which also authenticates the header.
 //
 // The sealing key is in the file sealing.key_file, or a transit engine has encrypted it. In the second case each start of the node makes a new one, and keeps it
-// in memory. So the node needs the transit engine only to start.
+// in memory. So the node needs the transit engine only to start, and to check a backup.
 type Sealer struct {
 	mu               sync.Mutex
 	keys             []cipher.AEAD // of sealing.key_file: the first one encrypts; all of them decrypt
@@ -30,7 +30,7 @@ type Sealer struct {
 	transit           *transitKey            // nil without sealing.transit
 	transitKeys       map[string]cipher.AEAD // by their headers
 	transitHeader     string                 // of the key that encrypts instead of keys[0]; "" unless sealing.type is transit
-	expired           error                  // not nil if the transit key makes no new sealing key. Then the one that Open finds goes on encrypting
+	errExpired        error                  // not nil if the transit key makes no new sealing key. Then the one that Open finds goes on encrypting
 	openedWithTransit bool                   // the last call of Open needed the transit key
 }
 
@@ -94,7 +94,7 @@ func (c Config) newSealer(wait func(problem error) error) (*Sealer, error) {
 	key, ciphertext, err := s.transit.newSealingKey()
 	switch {
 	case errors.Is(err, errTransitKeyExpired):
-		s.expired = err
+		s.errExpired = err
 	case err != nil:
 		return nil, err
 	default:
@@ -109,8 +109,8 @@ func (s *Sealer) Seal(fileKey []byte) ([]byte, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	key, header := s.transitKeys[s.transitHeader], []byte(s.transitHeader)
-	if key == nil && s.expired != nil {
-		return nil, s.expired
+	if key == nil && s.errExpired != nil {
+		return nil, s.errExpired
 	}
 	if key == nil {
 		key, header = s.keys[0], []byte{sealedKeyFormat}
@@ -127,8 +127,8 @@ func (s *Sealer) Open(sealed []byte) ([]byte, error) {
 		return s.openWithTransit(sealed)
 	case !bytes.HasPrefix(sealed, []byte{sealedKeyFormat}):
 		return nil, errors.New("the encrypted key of the crypto unit's file has an unknown format: the file may be damaged, or come from a newer release")
-	case s.expired != nil: // Seal would fail later
-		return nil, s.expired
+	case s.errExpired != nil: // Seal would fail later
+		return nil, s.errExpired
 	case s.path == "":
 		return nil, errors.New("a key file has sealed the crypto unit's file: keep it as sealing.key_file until the node has sealed the file with the transit key")
 	}
@@ -156,7 +156,7 @@ func (s *Sealer) openWithTransit(sealed []byte) (fileKey []byte, err error) {
 	if fileKey, err = key.Open(nil, nil, rest, []byte(header)); err != nil {
 		return nil, errors.New("the encrypted key of the crypto unit's file is damaged")
 	}
-	if s.expired != nil {
+	if s.errExpired != nil {
 		s.transitHeader = header
 	}
 	s.transitKeys[header], s.openedWithOldKey, s.openedWithTransit = key, header != s.transitHeader, true
@@ -222,8 +222,8 @@ const renewalCheckInterval = 2 * time.Second
 func (n *Node) watchCredentials(ctx context.Context) {
 	path := n.config.Sealing.KeyFile
 	seen := cluster.FileVersionOf(path)
-	if n.sealer.expired != nil {
-		n.log.Warn("the transit key has expired, so the crypto unit's file keeps its sealing key, and no new node can start", "error", n.sealer.expired)
+	if n.sealer.errExpired != nil {
+		n.log.Warn("the transit key has expired, so the crypto unit's file keeps its sealing key, and no new node can start", "error", n.sealer.errExpired)
 	}
 	if n.config.Sealing.Transit != nil && n.config.Sealing.Type == SealingKeyFile {
 		n.log.Warn("sealing.key_file seals this node, and sealing.transit only decrypts: to seal with it, set sealing.type to transit")

@@ -245,7 +245,7 @@ func decodeTransitAnswer(status int, text []byte) (none transitData, _ error) {
 	switch {
 	case message == "" || !slices.Contains([]int{http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound, http.StatusMethodNotAllowed}, status):
 		return none, err // perhaps from a proxy that restarts
-	case strings.Contains(message, string(kms.ErrKeyState.Code)) && strings.Contains(message, "has expired"):
+	case strings.Contains(message, string(kms.ErrKeyState.Code)) && strings.Contains(message, kms.ExpiredKeyDetail):
 		return none, errTransitKeyExpired
 	}
 	return none, transitRejection{err}

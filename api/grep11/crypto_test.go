@@ -144,7 +144,7 @@ func TestOnlyTheAttributesInsideABlobCount(t *testing.T) {
 	stricter := wire.AttributesOf(ck.Template{ck.CKA_DECRYPT: no})
 	blob = answer[wire.SetAttributeValueResponse](f, "SetAttributeValue", &wire.SetAttributeValueRequest{Object: blob, Attributes: stricter}).Object
 	got := wire.TemplateOf(answer[wire.GetAttributeValueResponse](f, "GetAttributeValue", &wire.GetAttributeValueRequest{Object: blob}).Attributes)
-	if !got.IsNot(ck.CKA_DECRYPT) || got.Has(ck.CKA_VALUE) || key.Attributes[uint64(ck.CKA_VALUE)] != nil {
+	if !got.IsFalse(ck.CKA_DECRYPT) || got.Has(ck.CKA_VALUE) || key.Attributes[uint64(ck.CKA_VALUE)] != nil {
 		t.Errorf("the key has the attributes %v", got)
 	}
 }

@@ -18,7 +18,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
-	module "tumbler/pkcs11/client"
+	moduleclient "tumbler/pkcs11/client"
 )
 
 // usualKeyFile is the file for the application's API key, if the command is given none. The module looks for it beside its configuration.
@@ -55,7 +55,7 @@ type configResult struct {
 }
 
 func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
-	config, connection := module.Config{Tokens: i.StringSlice("token"), APIKey: module.APIKey{File: usualKeyFile}}, i.ClientConfig()
+	config, connection := moduleclient.Config{Tokens: i.StringSlice("token"), APIKey: moduleclient.APIKey{File: usualKeyFile}}, i.ClientConfig()
 	if slices.Contains(config.Tokens, "") {
 		return i.UsageErrorf("--token names no token")
 	}

@@ -184,7 +184,7 @@ func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
 	}
 	kind, isGenerated, isBound := keyTypes[components.KeyType()], origin != notGenerated, asked.Is(ck.CKA_IBM_ATTRBOUND)
 	t := components.Only(append([]ck.Attribute{ck.CKA_CLASS, ck.CKA_KEY_TYPE}, kind.components[components.Class()]...)...).With(ck.Template{
-		ck.CKA_LOCAL: ck.Bool(isGenerated), ck.CKA_KEY_GEN_MECHANISM: ck.Number(origin), ck.CKA_MODIFIABLE: ck.Bool(!asked.IsNot(ck.CKA_MODIFIABLE)),
+		ck.CKA_LOCAL: ck.Bool(isGenerated), ck.CKA_KEY_GEN_MECHANISM: ck.Number(origin), ck.CKA_MODIFIABLE: ck.Bool(!asked.IsFalse(ck.CKA_MODIFIABLE)),
 		ck.CKA_IBM_ATTRBOUND: ck.Bool(isBound), ck.CKA_ALLOWED_MECHANISMS: asked[ck.CKA_ALLOWED_MECHANISMS],
 	})
 	namesUses := slices.ContainsFunc(ck.Uses, asked.Is)
@@ -196,7 +196,7 @@ func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
 		t[ck.CKA_IBM_USE_AS_DATA] = ck.Bool(false) // with DigestKey a caller could compute the key of an attribute-bound wrap
 	}
 	if t.IsSecret(ck.CKA_VALUE) {
-		isSensitive, isExtractable := !asked.IsNot(ck.CKA_SENSITIVE) || t.Class() == ck.CKO_PRIVATE_KEY || isBound, asked.Is(ck.CKA_EXTRACTABLE)
+		isSensitive, isExtractable := !asked.IsFalse(ck.CKA_SENSITIVE) || t.Class() == ck.CKO_PRIVATE_KEY || isBound, asked.Is(ck.CKA_EXTRACTABLE)
 		t[ck.CKA_SENSITIVE], t[ck.CKA_ALWAYS_SENSITIVE] = ck.Bool(isSensitive), ck.Bool(isSensitive && isGenerated)
 		t[ck.CKA_EXTRACTABLE], t[ck.CKA_NEVER_EXTRACTABLE] = ck.Bool(isExtractable), ck.Bool(!isExtractable && isGenerated)
 	}

@@ -53,12 +53,16 @@ type initialized struct {
 
 var current atomic.Pointer[initialized]
 
-// goInitialize reads the configuration, and keeps it in *kept for children of this process. If it cannot read the files, it uses what *kept has.
+// hasReadFiles is set once this process has read the configuration itself. It is false in a child, which loads a backend of its own. The front's lock guards it.
+var hasReadFiles bool
+
+// goInitialize reads the configuration, and keeps it in *kept for children of this process. A child that cannot read the files uses what *kept has.
 //
 //export goInitialize
 func goInitialize(path *C.char, kept **C.char) C.CK_ULONG {
 	config, err := client.ReadConfig(cmp.Or(C.GoString(path), defaultPath))
-	if *kept != nil && (errors.Is(err, fs.ErrPermission) || errors.Is(err, fs.ErrNotExist)) {
+	hasReadFiles = hasReadFiles || err == nil
+	if *kept != nil && !hasReadFiles && (errors.Is(err, fs.ErrPermission) || errors.Is(err, fs.ErrNotExist)) {
 		config, err = client.ParseConfig([]byte(C.GoString(*kept)))
 	}
 	var text []byte

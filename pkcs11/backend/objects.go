@@ -64,7 +64,8 @@ func goFindObjectsInit(session C.CK_ULONG, t *C.CK_ATTRIBUTE, n C.CK_ULONG) C.CK
 //export goFindObjects
 func goFindObjects(session C.CK_ULONG, objects *C.CK_ULONG, room C.CK_ULONG, found *C.CK_ULONG) C.CK_ULONG {
 	return inSession(session, func(s *module.Session) error {
-		*needed(found), objects = room, needed(objects)
+		needed(objects)
+		*needed(found) = room // fillList reads the room from there
 		handles, err := s.Find(uint64(room))
 		return cmp.Or(err, fillList(handles, objects, found))
 	})

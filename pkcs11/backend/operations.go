@@ -23,9 +23,24 @@ func begin(f ck.Function, session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG)
 	})
 }
 
+// inOperation is inSession for a part of an operation. A malformed argument ends the operation, like every other error.
+func inOperation(f ck.Function, session C.CK_ULONG, process func(*module.Session) error) C.CK_ULONG {
+	return inSession(session, func(s *module.Session) error {
+		hasPanicked := true
+		defer func() {
+			if hasPanicked {
+				_ = s.Cancel(uint64(f)) // it cannot fail
+			}
+		}()
+		err := process(s)
+		hasPanicked = false
+		return err
+	})
+}
+
 // produce processes a part that has an output.
 func produce(f ck.Function, hasMore bool, session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, out *C.CK_BYTE, size *C.CK_ULONG) C.CK_ULONG {
-	return inSession(session, func(s *module.Session) error {
+	return inOperation(f, session, func(s *module.Session) error {
 		return withOutput(out, size, func(b *module.Buffer) error {
 			return s.Process(f, module.Part{Data: bytesAt(in, n), More: hasMore, Output: b})
 		})
@@ -34,7 +49,7 @@ func produce(f ck.Function, hasMore bool, session C.CK_ULONG, in *C.CK_BYTE, n C
 
 // consume processes a part that has no output. Only the last part of a verification has a signature.
 func consume(f ck.Function, hasMore bool, session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, signature *C.CK_BYTE, k C.CK_ULONG) C.CK_ULONG {
-	return inSession(session, func(s *module.Session) error {
+	return inOperation(f, session, func(s *module.Session) error {
 		return s.Process(f, module.Part{Data: bytesAt(in, n), Signature: bytesAt(signature, k), More: hasMore})
 	})
 }

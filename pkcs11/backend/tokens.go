@@ -6,6 +6,7 @@ import "C"
 import (
 	"encoding/hex"
 	"strings"
+	"unicode/utf8"
 	"unsafe"
 
 	ck "tumbler/cryptoki"
@@ -26,8 +27,8 @@ const (
 	loginRequired      = 0x4
 	userPINInitialized = 0x8
 	tokenInitialized   = 0x400
-	userPINFlags       = 0x10000  // CKF_USER_PIN_COUNT_LOW. The next two bits are FINAL_TRY and LOCKED
-	officerPINFlags    = 0x100000 // the same for the security officer
+	userPINShift       = 16 // the bit of CKF_USER_PIN_COUNT_LOW. The next two bits are FINAL_TRY and LOCKED
+	officerPINShift    = 20 // the same for the security officer
 
 	readWriteSession = 0x2
 	serialSession    = 0x4
@@ -73,7 +74,7 @@ func goGetTokenInfo(slot C.CK_ULONG, info *C.CK_TOKEN_INFO) C.CK_ULONG {
 		pad(info.serial_number[:], hex.EncodeToString(t.GetID()))
 		pad(info.utc_time[:], "")
 		if t != nil {
-			info.flags |= tokenInitialized | userPINFlags*attemptFlags(t.UserAttemptsLeft) | officerPINFlags*attemptFlags(t.OfficerAttemptsLeft)
+			info.flags |= tokenInitialized | attemptFlags(t.UserAttemptsLeft)<<userPINShift | attemptFlags(t.OfficerAttemptsLeft)<<officerPINShift
 		}
 		if t.GetHasUserPIN() {
 			info.flags |= userPINInitialized
@@ -126,7 +127,10 @@ func goGetMechanismInfo(slot, number C.CK_ULONG, info *C.CK_MECHANISM_INFO) C.CK
 func goInitToken(slot C.CK_ULONG, pin *C.CK_BYTE, n C.CK_ULONG, label *C.CK_BYTE) C.CK_ULONG {
 	return run(func(m *module.Module) error {
 		text, _, _ := strings.Cut(string(bytesAt(label, C.CK_ULONG(len(C.CK_TOKEN_INFO{}.label)))), "\x00") // some applications end it like a C string
-		return m.InitToken(uint64(slot), bytesAt(pin, n), strings.ToValidUTF8(strings.TrimRight(text, " "), "\x00"))
+		if !utf8.ValidString(text) {
+			return ck.CKR_ARGUMENTS_BAD.With("the label is not UTF-8")
+		}
+		return m.InitToken(uint64(slot), bytesAt(pin, n), strings.TrimRight(text, " "))
 	})
 }
 

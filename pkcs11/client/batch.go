@@ -15,7 +15,7 @@ import (
 // maxBatchedSize is the largest size of an operation that shares a call with others, in bytes.
 const maxBatchedSize = wire.MaxMessageSize / wire.MaxBatch / 2
 
-// queue has the operations that wait for a call. They are sent as soon as they are as many as the operations in flight. So a single thread never waits, and
+// queue has the operations that wait for a call. A batch is sent when it has as many operations as are in flight. So a single thread never waits, and
 // many threads form two groups, which share a call each.
 type queue struct {
 	mu   sync.Mutex

@@ -29,7 +29,8 @@ type Config struct {
 	SO     APIKey `yaml:"so,omitempty"`   // is used for C_InitToken, and while the security officer is logged in
 	// Tokens has the labels of the tokens that the application sees, in the order of their slots. Default: all for which the API key has a role.
 	Tokens []string `yaml:"tokens,omitempty"`
-	// Timeout is how long a call tries the nodes before it returns CKR_DEVICE_ERROR. Default 30s.
+	// Timeout is how long a call tries the nodes before it returns CKR_DEVICE_ERROR. Default 30s. An operation that first waits for those of other
+	// threads can take twice as long, and a node may take 5 minutes to generate a key.
 	Timeout time.Duration `yaml:"timeout,omitempty"`
 	// Log says which errors the module explains on standard error: LogProblems (the default), LogAll or LogOff.
 	Log string `yaml:"log,omitempty"`

@@ -198,7 +198,7 @@ func (s *Session) DestroyObject(handle uint64) error {
 	if err != nil {
 		return err
 	}
-	if o.attributes.IsNot(ck.CKA_DESTROYABLE) {
+	if o.attributes.IsFalse(ck.CKA_DESTROYABLE) {
 		return ck.CKR_ACTION_PROHIBITED.With("the object cannot be destroyed, since CKA_DESTROYABLE is false")
 	}
 	if o.owner == nil {
@@ -246,7 +246,7 @@ func (s *Session) Attributes(handle uint64, withValue bool) (ck.Template, error)
 	if err != nil {
 		return nil, err
 	}
-	if t := o.attributes; !withValue || !t.IsSecret(ck.CKA_VALUE) || t.Is(ck.CKA_SENSITIVE) || t.IsNot(ck.CKA_EXTRACTABLE) {
+	if t := o.attributes; !withValue || !t.IsSecret(ck.CKA_VALUE) || t.Is(ck.CKA_SENSITIVE) || t.IsFalse(ck.CKA_EXTRACTABLE) {
 		return t, nil
 	}
 	var out wire.GetAttributeValueResponse
@@ -264,7 +264,7 @@ func (s *Session) FindInit(wanted ck.Template) error {
 	}
 	a, found := s.access(), []uint64{}
 	request := &wire.FindObjectsRequest{Session: a.session, Template: wire.AttributesOf(wanted)}
-	for more := !wanted.IsNot(ck.CKA_TOKEN); more; {
+	for more := !wanted.IsFalse(ck.CKA_TOKEN); more; {
 		var page wire.ObjectList
 		if err := a.call(client.Tokens+"FindObjects", request, &page); err != nil {
 			return err

@@ -144,6 +144,7 @@ func (a access) call(method string, in, out any) error {
 }
 
 // endLoginIfRejected ends the user's login if err says that the cluster no longer accepts it, so that the application can log in again. It returns err.
+// The security officer stays logged in, since a valid login of that role also gets this code for a private object.
 func (a access) endLoginIfRejected(err error) error {
 	if err != nil && ck.CodeOf(err) == ck.CKR_USER_NOT_LOGGED_IN && a.login.is(ck.NormalUser) {
 		a.slot.login.CompareAndSwap(a.login, nil)

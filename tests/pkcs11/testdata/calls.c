@@ -108,6 +108,8 @@ static void check_sizes(CK_SESSION_HANDLE s, CK_OBJECT_HANDLE key) {
 	CHECK(memcmp(whole, data, sizeof data) == 0);
 
 	OK(p->C_SignInit(s, &cmac, key));
+	GIVES(CKR_ARGUMENTS_BAD, p->C_Sign(s, data, sizeof data, whole, NULL)); // this ends the operation
+	OK(p->C_SignInit(s, &cmac, key));
 	GIVES(CKR_OPERATION_ACTIVE, p->C_SignInit(s, &cmac, key));
 	OK(p3->C_SessionCancel(s, CKF_SIGN));
 	GIVES(CKR_OPERATION_NOT_INITIALIZED, p->C_Sign(s, data, sizeof data, whole, &n));
@@ -161,4 +163,9 @@ int main(void) {
 	live(0, s, signature);
 	OK(p->C_DestroyObject(s, key));
 	OK(p->C_Finalize(NULL));
+
+	// Only a child goes on with a configuration that it cannot read.
+	CHECK(rename(getenv("TUMBLER_PKCS11_CONFIG"), "away.yaml") == 0);
+	GIVES(CKR_FUNCTION_FAILED, p->C_Initialize(NULL));
+	CHECK(rename("away.yaml", getenv("TUMBLER_PKCS11_CONFIG")) == 0);
 }
