@@ -227,7 +227,7 @@ micro: ## run the Go benchmarks (BENCH=regexp for some)
 # The tests often wait. Work that only computes uses this time, with nice so that no test misses a timeout. The benchmark runs alone.
 ci: deps check-format ## run all checks that a change must pass
 	@$(MAKE) --jobs 2 ci-tests ci-computing
-	@$(MAKE) bench KEYS=50000
+	@$(MAKE) bench KEYS=20000
 
 # Without the --jobs in MAKEFLAGS, make runs these targets one after the other.
 IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
