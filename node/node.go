@@ -80,6 +80,7 @@ type Node struct {
 
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
+	systemd        systemdState
 
 	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once

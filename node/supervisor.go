@@ -6,6 +6,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
@@ -31,7 +32,7 @@ func (n *Node) reportToSystemd(ctx context.Context) {
 		if reason := n.notReadyReason(); reason != "" {
 			status = "not ready: " + reason
 		}
-		if ctx.Err() != nil || status != shown && !n.notifySystemd(state, status) {
+		if status != shown && !n.notifySystemd(state, status) {
 			return
 		}
 		shown = status
@@ -51,8 +52,21 @@ func (n *Node) reportStopToSystemd(reason error) {
 // maxStatusSize is the size in bytes of the longest status. systemd ignores a message with more than 4,096 bytes.
 const maxStatusSize = 2000
 
-// notifySystemd sends a state, which may be "", and a status for people. It reports whether systemd supervises this process.
+// systemdState is what a node has told systemd.
+type systemdState struct {
+	mu         sync.Mutex
+	isStopping bool
+}
+
+// notifySystemd sends a state, which may be "", and a status for people. It reports whether systemd wants further ones. After the state SdNotifyStopping it sends
+// nothing: systemd keeps the last status, and that must say why the node has stopped.
 func (n *Node) notifySystemd(state, status string) bool {
+	n.systemd.mu.Lock()
+	defer n.systemd.mu.Unlock()
+	if n.systemd.isStopping {
+		return false
+	}
+	n.systemd.isStopping = state == daemon.SdNotifyStopping
 	// The status may quote another node, and a second line would be another command for systemd.
 	status = strings.NewReplacer("\n", " ", "\r", " ", "\x00", " ").Replace(status[:min(len(status), maxStatusSize)])
 	sent, err := daemon.SdNotify(false, "STATUS="+strings.ToValidUTF8(status, "")+"\n"+state)
