@@ -236,6 +236,9 @@ func (e EP11) Wrap(m ck.Mechanism, key, kek, mac []byte) ([]byte, error) {
 // Unwrap does what mechanism.Unwrap does. mac may be empty.
 func (e EP11) Unwrap(m ck.Mechanism, wrapped, kek, mac []byte, asked ck.Template) (HeldKey, error) {
 	keys, macKey, err := e.keys(mac, kek)
+	if err == nil && e.Turns != nil && mechanism.MayUnwrapSlowKey(m, asked) {
+		err = e.Turns.WaitForTurn()
+	}
 	if err != nil {
 		return HeldKey{}, err
 	}

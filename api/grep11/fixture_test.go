@@ -64,7 +64,7 @@ type fixture struct {
 	more           []string // further metadata
 }
 
-func newFixture(t testing.TB) fixture {
+func newFixture(t testing.TB, changes ...func(*grep11.Server)) fixture {
 	if t, ok := t.(*testing.T); ok {
 		t.Parallel()
 	}
@@ -81,6 +81,9 @@ func newFixture(t testing.TB) fixture {
 		KMS: service, EP11: ep11.New(service), Audit: log, Requests: overload.NewRequestLimiter(), Instance: kms.FormatID(testcluster.InstanceID),
 		Logger: hclog.NewNullLogger(), RejectReason: f.rejectReason.Load, OnCall: func(kms.Action, int, time.Duration) {},
 	})
+	for _, change := range changes {
+		change(server)
+	}
 	files := f.ca.Issue("tumbler://node/1", x509.ExtKeyUsageServerAuth)
 	pair, err := tls.LoadX509KeyPair(files.Cert, files.Key)
 	port, failed := net.Listen("tcp", "127.0.0.1:0")

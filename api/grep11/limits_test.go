@@ -6,8 +6,12 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"tumbler/api/grep11"
 	"tumbler/api/grep11/wire"
 	"tumbler/audit"
 	ck "tumbler/cryptoki"
@@ -37,11 +41,30 @@ func TestAMessageWithTooManyFieldsIsNotDecoded(t *testing.T) {
 	answer[wire.Results](f, "Tokens.Batch", &wire.Operations{Operations: slices.Repeat([]*wire.Operation{full}, wire.MaxBatch)})
 }
 
-// TestALargeMessageIsAuthorizedBeforeItIsDecoded uses a connection on which a Manager has authenticated.
-func TestALargeMessageIsAuthorizedBeforeItIsDecoded(t *testing.T) {
+// withoutMessage begins a call, never sends its message, and returns the error with which it ends.
+func (f fixture) withoutMessage(method string) error {
+	ctx, cancel := f.context()
+	defer cancel()
+	stream, err := f.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, paths[method])
+	f.check(err)
+	return stream.RecvMsg(new(wire.Empty))
+}
+
+func TestACallCannotKeepRoomForAMessageThatItDoesNotSend(t *testing.T) {
+	f := newFixture(t, func(s *grep11.Server) { s.SetReadTimeout(2 * time.Second) })
+	if err := f.anonymous().withoutMessage("GenerateRandom"); status.Code(err) != codes.Unauthenticated {
+		t.Errorf("a stranger on the connection of a Manager: %v", err)
+	}
+	if err := f.withoutMessage("GenerateRandom"); status.Code(err) != codes.Unavailable {
+		t.Errorf("a Manager: %v, want a closed connection", err)
+	}
+}
+
+// TestAMessageIsAuthorizedBeforeItIsDecoded uses a connection on which a Manager has authenticated.
+func TestAMessageIsAuthorizedBeforeItIsDecoded(t *testing.T) {
 	f := newFixture(t)
 	malformed, withoutRole := new(wire.Empty), f.as(fsm.Grant{Role: string(kms.RoleKeyPurge)})
-	malformed.ProtoReflect().SetUnknown(make([]byte, 33<<10))
+	malformed.ProtoReflect().SetUnknown(make([]byte, 1))
 	for _, method := range methods {
 		if method != "Tokens.Authenticate" {
 			f.expect(method, malformed, ck.CKR_IBM_GREP11_CANNOT_UNMARSHAL)
@@ -73,6 +96,10 @@ func TestSlowOperationsTakeTurnsAndEndWhenTheirClientLeaves(t *testing.T) {
 	}
 	f.expect("Tokens.Batch", &wire.Operations{Operations: []*wire.Operation{quick}}, ck.CKR_OK)
 	f.reconnected().as(fsm.Grant{Role: string(kms.RoleKeyOperator)}).expect("Tokens.Batch", &wire.Operations{Operations: []*wire.Operation{slow}}, ck.CKR_OK)
+	unwrap := &wire.UnwrapKeyRequest{Mech: named("CKM_AES_KEY_WRAP"), KeK: f.newKey(nil), Wrapped: make([]byte, 24)}
+	f.expect("UnwrapKey", unwrap, ck.CKR_WRAPPED_KEY_INVALID)
+	unwrap.Template = wire.AttributesOf(ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_PRIVATE_KEY)})
+	f.expect("UnwrapKey", unwrap, ck.CKR_DEVICE_ERROR)
 
 	f.more = []string{"correlation-id", "abandoned"}
 	ctx, cancel := f.context()

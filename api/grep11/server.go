@@ -2,8 +2,7 @@
 // allowed, and writes the answer. Package wire has the messages.
 //
 // It promises:
-//   - It reads the message of a call only if a caller has authenticated on the connection. It decodes a large message only for a caller who may make the
-//     call, and no message with more than maxFields fields.
+//   - It reads the message of a call only for a caller who may make the call, and decodes no message with more than maxFields fields.
 //   - Every call is in the audit log before it is answered.
 //   - An error has exactly one detail, a wire.Grep11Error. Only errors of gRPC itself, such as for a message that is too large, have none.
 package grep11
@@ -56,6 +55,8 @@ type Server struct {
 	grpc     *grpc.Server
 	turns    *overload.Budget
 	logLimit overload.LogLimiter
+
+	readTimeout time.Duration // a connection is closed if the message of a call takes longer to arrive
 }
 
 const (
@@ -66,7 +67,7 @@ const (
 
 // New returns a Server.
 func New(c Config) *Server {
-	s := &Server{Config: c, turns: newTurns(), logLimit: overload.LogLimiter{Burst: 100}, grpc: grpc.NewServer(
+	s := &Server{Config: c, turns: newTurns(), readTimeout: callTimeout, logLimit: overload.LogLimiter{Burst: 100}, grpc: grpc.NewServer(
 		grpc.Creds(established{insecure.NewCredentials(), overload.NewBudget(maxUnreadBytes)}),
 		grpc.ForceServerCodecV2(codec{encoding.GetCodecV2("proto")}),
 		grpc.ConnectionTimeout(10*time.Second),
@@ -77,7 +78,7 @@ func New(c Config) *Server {
 		grpc.StaticConnWindowSize(1<<20),
 		grpc.NumStreamWorkers(uint32(4*overload.Processors())), // new goroutines would have to grow their stacks for each call
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
-		// The age ends calls whose clients never send their message or never read the answer. Clients connect again without an error.
+		// The age ends calls whose clients never read the answer. Clients connect again without an error.
 		grpc.KeepaliveParams(keepalive.ServerParameters{
 			Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionAge: 10 * time.Minute, MaxConnectionAgeGrace: 5 * time.Minute,
 		}),
@@ -184,7 +185,7 @@ func (s *Server) serve(m method, stream grpc.ServerStream) error {
 	}
 	if err == nil {
 		err = recovering(func() (err error) {
-			out, err = m.handle(r, func(message any) error { return r.receive(m, limits, stream, message) })
+			out, err = m.handle(r, func(message any) error { return r.receive(m, conn, limits, stream, message) })
 			return err
 		})
 	}
@@ -230,30 +231,25 @@ func header(ctx context.Context, name string) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, name), " , ")
 }
 
-// receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. The first one on a connection is also
-// authorized here, so that strangers cannot make the node read messages. So is a large message, before it is decoded.
-func (r *request) receive(m method, limits *overload.Call, stream grpc.ServerStream, message any) (err error) {
-	caller := limits.Caller()
-	isFirst := caller == ""
-	if isFirst {
-		if caller, err = r.KMS.Authorize(r.ctx, r.caller, m.action, ""); err != nil {
-			return err
-		}
+// receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. It is also authorized here, so that neither a
+// stranger nor a deleted API key can make the node keep room for a message.
+func (r *request) receive(m method, conn *connection, limits *overload.Call, stream grpc.ServerStream, message any) error {
+	caller, err := r.KMS.Authorize(r.ctx, r.caller, m.action, "")
+	if err != nil {
+		return err
 	}
 	if err := limits.Admit(r.ctx, caller, overload.Cost{Body: wire.MaxMessageSize}); err != nil { // gRPC does not say how large the message is
 		return err
 	}
 	var raw rawMessage
-	if err := stream.RecvMsg(&raw); err != nil {
+	late := time.AfterFunc(r.readTimeout, func() { _ = conn.Close() }) // gRPC gives a server no other way to end RecvMsg
+	err = stream.RecvMsg(&raw)
+	if late.Stop(); err != nil {
 		return kms.ErrBadBody.WithDetail("the message cannot be read").WithCause(err)
 	}
 	defer raw.Free()
 	if raw.Len() <= smallMessage {
 		limits.EndBody()
-	} else if !isFirst {
-		if _, err := r.KMS.Authorize(r.ctx, r.caller, m.action, ""); err != nil {
-			return err
-		}
 	}
 	if err := decode(raw.ReadOnlyData(), message.(proto.Message)); err != nil || m.heavy == 0 {
 		return err

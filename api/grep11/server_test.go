@@ -76,9 +76,6 @@ func TestEachOperationOfABatchIsAuthorizedAndAuditedByItself(t *testing.T) {
 		"neighbour": {f.as(fsm.Grant{Role: string(kms.RoleKeyOperator), Token: fsm.ID(f.newToken("second").Token)}), []string{
 			"crypto.decrypt CKM_AES_ECB  CKR_KEY_HANDLE_INVALID", "crypto.encrypt CKM_AES_ECB " + heldID + " ", "crypto.sign CKM_AES_CMAC  CKR_IBM_BLOB_ERROR",
 		}},
-		"reader": {f.as(fsm.Grant{Role: string(kms.RoleReader)}), []string{
-			"crypto.decrypt   CKR_FUNCTION_REJECTED", "crypto.encrypt   CKR_FUNCTION_REJECTED", "crypto.sign   CKR_FUNCTION_REJECTED",
-		}},
 	} {
 		test.caller.more = []string{"correlation-id", name}
 		for i, result := range answer[wire.Results](test.caller, "Tokens.Batch", batch).Results {
@@ -94,6 +91,7 @@ func TestEachOperationOfABatchIsAuthorizedAndAuditedByItself(t *testing.T) {
 			t.Errorf("%s: the audit log has %q, want %q", name, got, test.want)
 		}
 	}
+	f.as(fsm.Grant{Role: string(kms.RoleReader)}).expect("Tokens.Batch", batch, ck.CKR_FUNCTION_REJECTED)
 	unwrap := &wire.Operation{Function: uint64(ck.Unwrap), Mech: aesWrap, Key: key.KeyBlobs[0]}
 	for _, operations := range [][]*wire.Operation{nil, slices.Repeat(batch.Operations[1:2], wire.MaxBatch+1), {unwrap}} {
 		f.expect("Tokens.Batch", &wire.Operations{Operations: operations}, ck.CKR_ARGUMENTS_BAD)

@@ -5,6 +5,8 @@ import (
 	"crypto/rsa"
 	"crypto/x509"
 	"encoding/asn1"
+	"math/big"
+	"slices"
 
 	ck "tumbler/cryptoki"
 )
@@ -78,6 +80,14 @@ func marshalPKCS8(k *Key) ([]byte, error) {
 	return toDER(privateKeyInfo{Algorithm: c.algorithm(), Key: toDER(value)}), nil
 }
 
+// hasSizesOfRSA reports whether der has the nine numbers of an RSAPrivateKey (RFC 8017, appendix A.1.2), and none is too large. Package x509 computes with whatever it
+// gets, which can take many seconds.
+func hasSizesOfRSA(der []byte) bool {
+	var numbers []*big.Int
+	return len(der) <= 5*maxRSABits/8 && fromDER(der, &numbers) && len(numbers) == 9 &&
+		!slices.ContainsFunc(numbers, func(n *big.Int) bool { return n.BitLen() > maxRSABits })
+}
+
 // parsePKCS8 returns the components of a private key that marshalPKCS8 can return, or nil.
 func parsePKCS8(der []byte) ck.Template {
 	var info privateKeyInfo
@@ -87,7 +97,7 @@ func parsePKCS8(der []byte) ck.Template {
 	var key ecPrivateKey
 	var curveName []byte
 	switch oid := info.Algorithm.Algorithm; {
-	case oid.Equal(oidRSA) && len(info.Key) <= 5*maxRSABits/8: // checking a larger key would take long
+	case oid.Equal(oidRSA) && hasSizesOfRSA(info.Key):
 		if private, err := x509.ParsePKCS1PrivateKey(info.Key); err == nil && len(private.Primes) == 2 {
 			return rsaPrivateComponents(private)
 		}

@@ -3,6 +3,7 @@ package mechanism
 import (
 	"bytes"
 	"fmt"
+	"math/big"
 	"slices"
 	"testing"
 
@@ -238,6 +239,20 @@ func TestWrongTemplatesHaveTheirCodes(t *testing.T) {
 	} {
 		for name, err := range cases {
 			wantCode(t, name, err, want)
+		}
+	}
+}
+
+// Without its last three numbers, or with a huge prime, a small RSA key would keep package x509 busy for many seconds.
+func TestTheNumbersOfAWrappedRSAKeyAreMeasuredFirst(t *testing.T) {
+	one, huge := big.NewInt(1), new(big.Int).Lsh(big.NewInt(1), maxRSABits)
+	nine := slices.Repeat([]*big.Int{one}, 9)
+	if !hasSizesOfRSA(toDER(nine)) || hasSizesOfRSA(toDER(nine[:6])) {
+		t.Error("a key must have nine numbers")
+	}
+	for i := range nine {
+		if hasSizesOfRSA(toDER(slices.Replace(slices.Clone(nine), i, i+1, huge))) {
+			t.Errorf("number %d may have more than %d bits", i, maxRSABits)
 		}
 	}
 }

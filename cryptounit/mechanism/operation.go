@@ -51,7 +51,11 @@ func (o *Operation) DigestKey(k *Key) error {
 	if !allowsMechanism(k.attributes, o.Mechanism.Type) {
 		return errNotAllowed
 	}
-	_, err := o.Update(nil, k.attributes[ck.CKA_VALUE])
+	value := k.attributes[ck.CKA_VALUE]
+	if row, err := Check(o.Function, o.Mechanism, nil); err == nil && len(value) > row.blockSize { // HMAC replaces such a key with its digest
+		return ck.CKR_KEY_INDIGESTIBLE.With("the digest of a key of more than %d bytes could be used as that key", row.blockSize)
+	}
+	_, err := o.Update(nil, value)
 	return err
 }
 
@@ -198,7 +202,8 @@ func fixedSize(n int) func(*Operation, ck.Template, int) int {
 }
 
 func digestWith(h crypto.Hash) Algorithm {
-	return Algorithm{size: fixedSize(h.Size()), run: hashed(h, func(_ *Operation, _ *Key, digest []byte) ([]byte, error) { return digest, nil })}
+	finish := func(_ *Operation, _ *Key, digest []byte) ([]byte, error) { return digest, nil }
+	return Algorithm{size: fixedSize(h.Size()), blockSize: h.New().BlockSize(), run: hashed(h, finish)}
 }
 
 // hmacWith returns HMAC (RFC 2104). It does not use package hmac, which cannot save its state between two parts.

@@ -170,3 +170,18 @@ func TestWrongParametersAndSizesHaveTheirCodes(t *testing.T) {
 		wantCode(t, what, use(c.f, c.parameter, sampleFor(*row).half(c.f), someBytes(c.size)), c.want)
 	}
 }
+
+// HMAC replaces a key that is longer than a block with its digest. Whoever has that digest can compute every HMAC of the key.
+func TestNoDigestOfAKeyCanBeUsedAsThatKey(t *testing.T) {
+	for _, hash := range []string{"SHA_1", "SHA224", "SHA256", "SHA384", "SHA512", "SHA3_224", "SHA3_256", "SHA3_384", "SHA3_512"} {
+		macOf := func(k *Key) string { return string(must(single(ck.Sign, named(hash+"_HMAC"), k, []byte("a"), nil))) }
+		for size := 64; size <= 145; size++ {
+			key, o := must(importSecret(ck.CKK_GENERIC_SECRET, someBytes(size), nil)), &Operation{Function: ck.Digest, Mechanism: named(hash)}
+			if err := o.DigestKey(key); err != nil && size > 64 {
+				wantCode(t, hash, err, ck.CKR_KEY_INDIGESTIBLE)
+			} else if err != nil || macOf(must(importSecret(ck.CKK_GENERIC_SECRET, must(o.Finish(nil, nil, nil)), nil))) == macOf(key) {
+				t.Errorf("%s of a key of %d bytes fails (%v), or gives the key away", hash, size, err)
+			}
+		}
+	}
+}

@@ -45,6 +45,11 @@ func Wrap(m ck.Mechanism, key, kek, mac *Key) ([]byte, error) {
 	return wrapped, err
 }
 
+// MayUnwrapSlowKey reports whether Unwrap may have to check a key for which IsSlow is true. That takes as long as an operation with the key.
+func MayUnwrapSlowKey(m ck.Mechanism, asked ck.Template) bool {
+	return m.Type == attributeBoundWrap || asked.Class() == ck.CKO_PRIVATE_KEY
+}
+
 // Unwrap returns the key that Wrap has encrypted, with the attributes of a template.
 func Unwrap(m ck.Mechanism, wrapped []byte, kek, mac *Key, asked ck.Template) (*Key, error) {
 	_, err := Check(ck.Unwrap, m, kek.attributes)
