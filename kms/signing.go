@@ -51,20 +51,35 @@ func (n NewKey) checkAlgorithm() error {
 	return nil
 }
 
-// rsaSlots has a value for each RSA key that this process generates now. One takes seconds, and a rotation through any interface can ask for it.
-var rsaSlots = make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2))
+// slots limits how many goroutines of this process do some slow work at once, so that other calls need not wait behind all of them for a processor.
+type slots chan struct{}
+
+var (
+	generatingSlots = make(slots, max(1, runtime.GOMAXPROCS(0)/2)) // an RSA key takes seconds, and a rotation through any interface can ask for one
+	signingSlots    = make(slots, runtime.GOMAXPROCS(0))           // a signature of RSA, P-384 or P-521 takes up to 10 ms
+)
+
+// take waits for a slot. Unless it returns an error, the caller must call free.
+func (s slots) take(ctx context.Context) error {
+	select {
+	case s <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return translateError(ctx.Err())
+	}
+}
+
+func (s slots) free() { <-s }
 
 // newSigningKey lets the crypto unit generate a signing key.
 func newSigningKey(ctx context.Context, algorithm string) (*cryptounit.HiddenMaterial, error) {
 	size, name := signingAlgorithms[algorithm], "CKM_EC_KEY_PAIR_GEN"
 	if size.Has(ck.CKA_MODULUS_BITS) {
 		name = "CKM_RSA_PKCS_KEY_PAIR_GEN"
-		select {
-		case rsaSlots <- struct{}{}:
-			defer func() { <-rsaSlots }()
-		case <-ctx.Done():
-			return nil, translateError(ctx.Err())
+		if err := generatingSlots.take(ctx); err != nil {
+			return nil, err
 		}
+		defer generatingSlots.free()
 	}
 	return cryptounit.GenerateSigningKey(ck.Mechanism{Type: mechanism.Number(name)}, size)
 }
@@ -182,6 +197,12 @@ func canHash(hash crypto.Hash, states ...State) func(*call, fsm.Key) error {
 
 // withDigest calls use with the blob and the public key of the item's version, and with the digest of its data.
 func (c *call) withDigest(key fsm.Key, o SignatureOptions, in Item, use func(cryptounit.KeyBlob, crypto.PublicKey, []byte) error) (version uint32, err error) {
+	if algorithm := key.Metadata.Algorithm; algorithm != "ecdsa-p256" && algorithm != "ed25519" {
+		if err := signingSlots.take(c.ctx); err != nil {
+			return 0, err
+		}
+		defer signingSlots.free()
+	}
 	return c.withVersion(key, in.Version, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob) error {
 		der, err := unit.PublicKey(blob)
 		if err != nil {

@@ -4,16 +4,34 @@ import (
 	"context"
 	"errors"
 	"testing"
+
+	"tumbler/fsm"
 )
 
-func TestOnlyFewRSAKeysAreGeneratedAtOnce(t *testing.T) {
-	for range cap(rsaSlots) {
-		rsaSlots <- struct{}{}
-		t.Cleanup(func() { <-rsaSlots })
+// takeAll takes all slots until the test ends, and returns the context of a caller who has left.
+func takeAll(t *testing.T, s slots) context.Context {
+	for range cap(s) {
+		s <- struct{}{}
+		t.Cleanup(s.free)
 	}
 	gone, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := newSigningKey(gone, "rsa-2048"); !errors.Is(err, ErrUnavailable) {
+	return gone
+}
+
+func TestOnlyFewRSAKeysAreGeneratedAtOnce(t *testing.T) {
+	if _, err := newSigningKey(takeAll(t, generatingSlots), "rsa-2048"); !errors.Is(err, ErrUnavailable) {
 		t.Errorf("a caller who has left gets the error %v", err)
+	}
+}
+
+func TestOnlySlowSignaturesWaitForEachOther(t *testing.T) {
+	c := &call{ctx: takeAll(t, signingSlots)}
+	for algorithm, want := range map[string]error{"rsa-2048": ErrUnavailable, "ecdsa-p384": ErrUnavailable, "ecdsa-p256": ErrInvalidField, "ed25519": ErrInvalidField} {
+		var key fsm.Key // without a version, which a call finds out if it need not wait
+		key.Metadata.Algorithm = algorithm
+		if _, err := c.withDigest(key, SignatureOptions{}, Item{}, nil); !errors.Is(err, want) {
+			t.Errorf("%s: %v, want %v", algorithm, err, want)
+		}
 	}
 }
