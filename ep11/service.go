@@ -44,7 +44,8 @@ var (
 	ErrTooManyTokens = &kms.Error{Code: "TOO_MANY_PKCS11_TOKENS_ERR"}
 )
 
-var errRestricted = kms.ErrRotationInProgress.WithDetail("the master key is being rotated with the policy restricted, and GREP11 and PKCS #11 wait for its end")
+var errRestricted = kms.ErrRotationInProgress.WithDetail("the master key is being rotated with the policy restricted, which rejects GREP11 and PKCS #11 until it ends. " +
+	"The policy online would not")
 
 // Service serves GREP11 and PKCS #11 for one instance. Its methods are safe for concurrent use.
 type Service struct {

@@ -141,7 +141,7 @@ func (n *nodes) noAnswer(problems []error) error {
 	lines, advice := make([]string, len(problems)), "correct --ca, --address, or the certificates of the nodes"
 	for i, problem := range problems {
 		if !errors.Is(problem, client.ErrCertificateRejected) {
-			advice = "check --address and the network, and start the nodes that are down, since more than half must run"
+			advice = "check that --address has the API ports, check the network, and start the nodes that are down, since more than half must run"
 		}
 		if unreachable, ok := errors.AsType[*client.UnreachableError](problem); ok {
 			problem = unreachable.Attempts[0].Err // without the address and the advice
