@@ -169,7 +169,8 @@ func checkCalls(e *env) {
 	program := must(e.calls())
 	e.useTokens(e.newLabel())
 	e.repeat(func() {
-		require.Equal(e, "generation 2 is done\ngeneration 1 is done\ngeneration 0 is done\n", e.execute(program))
+		const withoutConfig = "tumbler-pkcs11: open .*: no such file .*\n" // from its last C_Initialize
+		require.Regexp(e, "^generation 2 is done\ngeneration 1 is done\n"+withoutConfig+"generation 0 is done\n$", e.execute(program))
 	})
 }
 
