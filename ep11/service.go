@@ -45,7 +45,7 @@ var (
 )
 
 var errRestricted = kms.ErrRotationInProgress.WithDetail("the master key is being rotated with the policy restricted, which rejects GREP11 and PKCS #11 until it ends. " +
-	"The policy online would not")
+	"Try again then, and ask the administrators to rotate with --policy online")
 
 // Service serves GREP11 and PKCS #11 for one instance. Its methods are safe for concurrent use.
 type Service struct {

@@ -51,7 +51,8 @@ func (n NewKey) checkAlgorithm() error {
 	return nil
 }
 
-// slots limits how many goroutines of this process do some slow work at once, so that other calls need not wait behind all of them for a processor.
+// slots is a semaphore for work that computes for long. It keeps such work from taking the processors away from quick calls. Callers get a slot in the order in
+// which they ask.
 type slots chan struct{}
 
 var (

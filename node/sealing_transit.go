@@ -189,7 +189,7 @@ func (t *transitKey) askEach(action string, attempt func(transitPost) error) (is
 			return false, fmt.Errorf("sealing.transit: cannot %s with the key %q: %w: change to another key (docs/sealing.md)", action, t.Key, err)
 		case errors.Is(err, errOwnInstance):
 		case errors.As(err, new(transitRejection)):
-			advice = ". Check the token, and that the key is not disabled. sealing.transit.key must be its id or an alias: the name of a key of a Tumbler is neither. " +
+			advice = ". Check the token, and that the key is not disabled. sealing.transit.key must be the key's id or one of its aliases. " +
 				"An alias may have moved to another key: then set it to the id of the old one. " +
 				"If a key of a Tumbler was deleted, `tumbler kms key restore ID` brings it back there (docs/sealing.md)"
 		case errors.As(err, new(*tls.CertificateVerificationError)):

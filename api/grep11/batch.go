@@ -22,7 +22,8 @@ var actionOfFunction = map[ck.Function]kms.Action{
 // longBatch is the time from which on a batch is worth waking other processors.
 const longBatch = 150 * time.Microsecond
 
-// batch does each operation like a call of its own, with its own authorization and its own entry in the audit log.
+// batch does each operation like a call of its own, with its own authorization and its own entry in the audit log. A caller who may not sign does
+// not get here: the whole batch is rejected, with one entry. A role allows either all functions of a batch or none.
 func batch(r *request, in *wire.Operations) (*wire.Results, error) {
 	n := len(in.Operations)
 	if n == 0 || n > wire.MaxBatch {

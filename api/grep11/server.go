@@ -60,7 +60,7 @@ type Server struct {
 }
 
 const (
-	callTimeout        = 20 * time.Second // for the steps of a call that wait for the cluster. Generating a key may take longer
+	callTimeout        = 20 * time.Second // for the message of a call to arrive, and for the steps that wait for the cluster. Generating a key may take longer
 	callsPerConnection = 128
 	smallMessage       = 32 << 10 // bytes. A larger message counts for the limit on all bodies until its call ends
 )
@@ -232,7 +232,7 @@ func header(ctx context.Context, name string) string {
 }
 
 // receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. It is also authorized here, so that neither a
-// stranger nor a deleted API key can make the node keep room for a message.
+// stranger nor an API key whose deletion has reached this node can make it keep room for a message.
 func (r *request) receive(m method, conn *connection, limits *overload.Call, stream grpc.ServerStream, message any) error {
 	caller, err := r.KMS.Authorize(r.ctx, r.caller, m.action, "")
 	if err != nil {
@@ -244,7 +244,8 @@ func (r *request) receive(m method, conn *connection, limits *overload.Call, str
 	var raw rawMessage
 	late := time.AfterFunc(r.readTimeout, func() { _ = conn.Close() }) // gRPC gives a server no other way to end RecvMsg
 	err = stream.RecvMsg(&raw)
-	if late.Stop(); err != nil {
+	late.Stop()
+	if err != nil {
 		return kms.ErrBadBody.WithDetail("the message cannot be read").WithCause(err)
 	}
 	defer raw.Free()

@@ -7,7 +7,7 @@ import (
 )
 
 // An operation with a slow key, such as one of RSA or Brainpool, computes for up to 50 ms, and a connection can bring 8,192 operations at once. So they take turns.
-// An operation with a quick key needs no turn. But the answer to a batch waits for its slowest operation.
+// So does unwrapping a key that may turn out to be slow. An operation with a quick key needs no turn. But the answer to a batch waits for its slowest operation.
 
 // turnTimeout is how long an operation waits for its turn. For a batch it is the time in which its slow operations must begin. It is shorter than the module
 // waits for an answer, so the module gets the finished operations, and sends only the others again.

@@ -51,11 +51,15 @@ func (o *Operation) DigestKey(k *Key) error {
 	if !allowsMechanism(k.attributes, o.Mechanism.Type) {
 		return errNotAllowed
 	}
+	row, err := Check(o.Function, o.Mechanism, nil)
+	if err != nil {
+		return err
+	}
 	value := k.attributes[ck.CKA_VALUE]
-	if row, err := Check(o.Function, o.Mechanism, nil); err == nil && len(value) > row.blockSize { // HMAC replaces such a key with its digest
+	if len(value) > row.blockSize { // HMAC replaces such a key with its digest
 		return ck.CKR_KEY_INDIGESTIBLE.With("the digest of a key of more than %d bytes could be used as that key", row.blockSize)
 	}
-	_, err := o.Update(nil, value)
+	_, err = o.Update(nil, value)
 	return err
 }
 

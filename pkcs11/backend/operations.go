@@ -23,7 +23,7 @@ func begin(f ck.Function, session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG)
 	})
 }
 
-// inOperation is inSession for a part of an operation. A malformed argument ends the operation, like every other error.
+// inOperation is inSession for a part of an operation. A malformed argument ends the operation, like every error but CKR_BUFFER_TOO_SMALL.
 func inOperation(f ck.Function, session C.CK_ULONG, process func(*module.Session) error) C.CK_ULONG {
 	return inSession(session, func(s *module.Session) error {
 		hasPanicked := true
