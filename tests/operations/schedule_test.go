@@ -67,11 +67,11 @@ func TestScheduledBackups(t *testing.T) {
 		if b := s.waitFor("a failure", func(b client.NodeBackups) bool { return b.Overdue && strings.Contains(b.Error, "no sealing key") }); b.File != last.File {
 			t.Errorf("the last good backup should still be %s: %+v", last.File, b)
 		}
-		out, _ := c.Run("cluster", "status", "--address", c.Node(2).Address()) // the exit code is for monitoring
 		for _, want := range []string{"90 minutes ago", "the backup of node 3 is overdue", "backup of node 3 failed"} {
-			if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
-				t.Errorf("the status lacks %q:\n%s", want, out)
-			}
+			c.WaitFor("node 2 to say: "+want, func() (bool, string) { // each node asks node 3 at its own time
+				out, _ := c.Run("cluster", "status", "--address", c.Node(2).Address()) // the exit code is for monitoring
+				return strings.Contains(strings.Join(strings.Fields(out), " "), want), out
+			})
 		}
 		s.waitForFiles(before)
 		c.ReplaceFile("node-3/sealing.key", key)
