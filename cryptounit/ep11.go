@@ -19,7 +19,7 @@ import (
 type EP11 struct {
 	Unit   *Unit
 	Source EP11Source
-	Under  masterkey.Pattern // the master key for new held blobs
+	Under  [masterkey.ShortPatternSize]byte // the pattern of the master key for new held blobs
 
 	Generated *Generated // may be nil
 	Turns     Turns      // may be nil
@@ -271,8 +271,16 @@ func (e EP11) Attributes(blob []byte, withValue bool) (ck.Template, error) {
 	return attributes, err
 }
 
-// Change returns a held key with stricter Boolean attributes.
+// Change returns a held key with stricter Boolean attributes. A key that was rewrapped for the new master key stays under it: the current one may be about to be
+// destroyed.
 func (e EP11) Change(blob []byte, change ck.Template) (HeldKey, error) {
+	h, kept, err := e.parse(blob, kindOfKey)
+	if err != nil {
+		return HeldKey{}, err
+	}
+	if kept == nil { // its master key is the current or the new one
+		e.Under = h.pattern
+	}
 	key, err := e.heldKey(blob)
 	if err == nil {
 		key.Key, err = key.Changed(change)
@@ -298,12 +306,15 @@ func (e EP11) MaterialToStore(blob []byte, restrictions ck.Template) (*HiddenMat
 	return m, key.Attributes(), nil
 }
 
-// keyOf opens the key of an operation. A digest has none.
+// keyOf opens the key of an operation. A digest has none. But if it includes a stored key, blob is the reference, and the caller must still be allowed to use it.
 func (e EP11) keyOf(f ck.Function, blob []byte) (*mechanism.Key, error) {
-	if f == ck.Digest {
+	if f == ck.Digest && !ck.IsReference(blob) {
 		return nil, nil
 	}
 	key, err := e.key(blob)
+	if f == ck.Digest {
+		return nil, err
+	}
 	return key.Key, err
 }
 
@@ -361,11 +372,17 @@ func (e EP11) Finish(f ck.Function, state, data, signature []byte) ([]byte, erro
 	return secretly(func() ([]byte, error) { return o.Finish(key, data, signature) })
 }
 
-// DigestKey adds the value of a key to a digest, and returns the next state.
+// DigestKey adds the value of a key to a digest, and returns the next state. A digest can include only one stored key, which every later part checks again.
 func (e EP11) DigestKey(state, blob []byte) ([]byte, error) {
-	o, _, err := e.operation(ck.Digest, state)
+	o, stored, err := e.operation(ck.Digest, state)
 	if err != nil {
 		return nil, err
+	}
+	if ck.IsReference(blob) {
+		if len(stored) > 0 && !bytes.Equal(stored, blob) {
+			return nil, ck.CKR_KEY_INDIGESTIBLE.With("a digest can include only one key of a token")
+		}
+		stored = blob
 	}
 	key, err := e.key(blob)
 	if err == nil {
@@ -374,7 +391,7 @@ func (e EP11) DigestKey(state, blob []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return e.sealHeld(heldBlob{kind: kindOfState}, o.Encode)
+	return e.sealHeld(heldBlob{kind: kindOfState, key: stored}, o.Encode)
 }
 
 func (e EP11) step(o *mechanism.Operation, blob, data []byte) (state, out []byte, err error) {

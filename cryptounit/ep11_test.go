@@ -50,7 +50,7 @@ var anyReference = ck.Reference([16]byte{}, nil)
 
 func newTestEP11(t *testing.T) *testEP11 {
 	e := &testEP11{testInstance: newInitializedInstance(t, 1, 1)}
-	e.EP11 = EP11{Unit: e.unit(1), Source: e, Under: e.currentPattern(1)}
+	e.EP11 = EP11{Unit: e.unit(1), Source: e, Under: e.currentPattern(1).Short()}
 	return e
 }
 
@@ -71,7 +71,7 @@ func (e *testEP11) importAES(attributes ck.Template) []byte {
 // store returns a blob of the key store.
 func (e *testEP11) store(m *HiddenMaterial, err error) KeyBlob {
 	e.check(err)
-	blobs, err := e.Unit.MakeKeys([]KeySpec{{Header: e.keyHeader(1, m.use, order.EP11), Hidden: m}}, e.Under)
+	blobs, err := e.Unit.MakeKeys([]KeySpec{{Header: e.keyHeader(1, m.use, order.EP11), Hidden: m}}, e.currentPattern(1))
 	e.check(err)
 	return keyBlobFromHeader(blobs[0][0])
 }
@@ -180,7 +180,7 @@ func FuzzHeldBlob(f *testing.F) {
 func TestEachKindOfBlobServesOnlyItsPurpose(t *testing.T) {
 	e := newTestEP11(t)
 	held := e.importAES(nil)
-	stored, sealing := e.storeKey(held), e.store(e.Unit.EP11Subkey(e.Under.Short()))
+	stored, sealing := e.storeKey(held), e.store(e.Unit.EP11Subkey(e.Under))
 	root := keyBlobFromHeader(e.generateBlob(1, e.keyHeader(1, UseRoot, order.KMS)))
 	asStored := func(blob KeyBlob) error { e.stored = blob; return e.encrypt(anyReference) }
 	asSubkey := func(blob KeyBlob) error {
@@ -254,7 +254,7 @@ func TestOpenedKeysAreGoneWithTheirMasterKey(t *testing.T) {
 	e.stored = e.storeKey(held)
 	e.check(e.encrypt(anyReference))
 	var cache *keyCache
-	e.check(e.Unit.withRegister(e.Under.Short(), func(register *secret) error { cache = &register.subkeys.opened; return nil }))
+	e.check(e.Unit.withRegister(e.Under, func(register *secret) error { cache = &register.subkeys.opened; return nil }))
 	if cache.size() != 2 {
 		t.Fatalf("the cache has %d keys, want 2", cache.size())
 	}
@@ -309,7 +309,7 @@ func TestTheNextAttemptOfACallDoesNotGenerateItsKeysAgain(t *testing.T) {
 			return public, err
 		},
 	} {
-		call := EP11{Unit: e.Unit, Source: e, Under: masterkey.Pattern{1}, Generated: new(Generated)}
+		call := EP11{Unit: e.Unit, Source: e, Under: masterkey.Pattern{1}.Short(), Generated: new(Generated)}
 		if _, err := generate(call); !errors.Is(err, ErrPatternUnknown) || !call.Generated.HasKey() {
 			t.Fatalf("%s under a replaced master key: got error %v, or the key is lost", name, err)
 		}

@@ -128,7 +128,7 @@ func (e EP11) prepareSubkey(pattern [masterkey.ShortPatternSize]byte) (kept *Key
 
 // sealHeld returns the held blob h with this plaintext, under the master key for new blobs.
 func (e EP11) sealHeld(h heldBlob, plaintext func() []byte) (blob []byte, err error) {
-	h.pattern = e.Under.Short()
+	h.pattern = e.Under
 	if _, err := e.prepareSubkey(h.pattern); err != nil {
 		return nil, err
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	ck "tumbler/cryptoki"
+	"tumbler/cryptounit"
 	"tumbler/ep11"
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -168,4 +169,27 @@ func TestAResetThatIsSentAgainIsFinishedOnce(t *testing.T) {
 	user.store(f.heldKey(), nil)
 	f.check(reset())
 	user.expectObjects("after the same request has come late", 1)
+}
+
+func TestADigestStopsWorkingWithTheStoredKeyThatItIncludes(t *testing.T) {
+	f := newFixture(t)
+	key, other := f.store(f.heldKey(), nil), f.store(f.heldKey(), nil)
+	var state []byte
+	add := func(blob []byte) error {
+		return f.use(func(u cryptounit.EP11) error {
+			next, err := u.DigestKey(state, blob)
+			if err == nil {
+				state = next
+			}
+			return err
+		})
+	}
+	finish := func(u cryptounit.EP11) error { return second(u.Finish(ck.Digest, state, nil, nil)) }
+	f.check(f.use(func(u cryptounit.EP11) (err error) {
+		state, _, err = u.Begin(ck.Digest, named("CKM_SHA256"), nil, nil)
+		return err
+	}), add(f.reference(key)), add(f.heldKey()), f.use(finish))
+	f.expect("a second stored key", add(f.reference(other)), ck.CKR_KEY_INDIGESTIBLE)
+	f.check(f.DestroyObject(f.ctx, f.caller, f.login, key))
+	f.expect("after the key was destroyed", f.use(finish), ck.CKR_KEY_HANDLE_INVALID)
 }

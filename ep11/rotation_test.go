@@ -160,6 +160,11 @@ func TestARotationThatDestroysTheMasterKeyDestroysAllEarlierSubkeys(t *testing.T
 	latest := f.newPossessions()
 	f.rotateUntil(fsm.StateRewrapping, destroying)
 	rewrapped := f.rewrapped(first)
+	f.check(f.use(func(u cryptounit.EP11) error { // a change must not move the key back
+		changed, err := u.Change(rewrapped.held, ck.Template{ck.CKA_SIGN: no})
+		rewrapped.held = changed.Blob
+		return err
+	}))
 	f.cluster.AdvanceTo(fsm.StateComplete)
 	for _, p := range []possessions{first, latest} {
 		f.expectUsable("without a rewrap", p, ck.CKR_IBM_WKID_MISMATCH)

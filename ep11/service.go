@@ -101,7 +101,7 @@ func (s *Service) Use(ctx context.Context, caller kms.Caller, action kms.Action,
 
 // unit returns the crypto unit, which seals under the current master key. There is one, since the caller's bearer token was authenticated with it.
 func (c *call) unit() cryptounit.EP11 {
-	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.View().Cluster().Pattern}
+	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.View().Cluster().Pattern.Short()}
 }
 
 // use calls f, and adds the keys that it has used to the audit log: the first as the entry's key, and the others after the detail.

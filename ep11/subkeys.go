@@ -98,8 +98,8 @@ func (c *call) keepSubkey(pattern shortPattern, epoch uint64) error {
 func (s *Service) Rewrap(ctx context.Context, caller kms.Caller, blob []byte) (rewrapped []byte, err error) {
 	err = s.do(ctx, caller, kms.ActionRewrapBlob, func(c *call) error {
 		unit, state := c.unit(), c.View().ServiceState()
-		unit.Under = state.Patterns[len(state.Patterns)-1]
-		if pattern, ok := cryptounit.HeldPattern(blob); ok && len(state.Patterns) == 1 && pattern == unit.Under.Short() {
+		unit.Under = state.Patterns[len(state.Patterns)-1].Short()
+		if pattern, ok := cryptounit.HeldPattern(blob); ok && len(state.Patterns) == 1 && pattern == unit.Under {
 			return ck.CKR_IBM_WK_NOT_INITIALIZED.With("the blob is sealed under the current master key, and no new master key is committed")
 		}
 		return c.use(unit, "", func(unit cryptounit.EP11) (err error) {

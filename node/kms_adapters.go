@@ -64,13 +64,14 @@ func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Resu
 	return p.batcher.Propose(ctx, command)
 }
 
-// takesDiskSpace reports whether a command adds key material, or a new record of a vault.
+// takesDiskSpace reports whether a command adds key material, or a new record of a vault. So does each change of a PKCS #11 object, which can make it a thousand
+// times as large. A change of a token does not: a wrong PIN must always be counted.
 func takesDiskSpace(command fsm.Command) bool {
 	switch c := command.(type) {
 	case *fsm.CreateKey, *fsm.CreateKeys, *fsm.AddKeyVersion:
 		return true
 	case *fsm.ChangeVaults:
-		return len(c.Put) > 0 && c.Put[0].Revision == 1 && c.Put[0].Kind != fsm.KindLease
+		return len(c.Put) > 0 && (c.Put[0].Revision == 1 && c.Put[0].Kind != fsm.KindLease || c.Put[0].Kind == fsm.KindObject)
 	}
 	return false
 }

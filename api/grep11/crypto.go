@@ -28,7 +28,7 @@ func (u unit) key(v1 []byte, v2 *wire.KeyBlob) []byte {
 	}
 	return blobs[max(0, slices.IndexFunc(blobs, func(blob []byte) bool {
 		pattern, _ := cryptounit.HeldPattern(blob)
-		return pattern == u.Under.Short()
+		return pattern == u.Under
 	}))]
 }
 

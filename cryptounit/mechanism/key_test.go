@@ -143,6 +143,9 @@ func TestAnAttributeBoundKeyMovesOnlyWithItsAttributes(t *testing.T) {
 	wantBytes(t, "with a wider template", must(Unwrap(m, wrapped, kek, mac, readable.With(allUses(), allowing()))).Encode(), key.Encode())
 	narrow := ck.Template{ck.CKA_SIGN: no, ck.CKA_EXTRACTABLE: no}
 	wantBytes(t, "with a stricter template", must(Unwrap(m, wrapped, kek, mac, narrow)).Encode(), key.attributes.With(narrow).Encode())
+	wantBytes(t, "with one use", must(Unwrap(m, wrapped, kek, mac, ck.Template{ck.CKA_ENCRYPT: yes})).Encode(), key.attributes.With(ck.Template{ck.CKA_SIGN: no}).Encode())
+	wantCode(t, "with other mechanisms", errorOf(Unwrap(m, wrapped, kek, mac, allowing("AES_CBC"))), ck.CKR_TEMPLATE_INCONSISTENT)
+	wantCode(t, "with what nothing enforces", errorOf(Unwrap(m, wrapped, kek, mac, ck.Template{ck.CKA_WRAP_WITH_TRUSTED: yes})), ck.CKR_ATTRIBUTE_VALUE_INVALID)
 	for i := range wrapped {
 		changed := slices.Concat(wrapped[:i], []byte{wrapped[i] ^ 1}, wrapped[i+1:])
 		wantCode(t, "a changed byte", errorOf(Unwrap(m, changed, kek, mac, nil)), ck.CKR_WRAPPED_KEY_INVALID)
@@ -218,6 +221,7 @@ func TestWrongTemplatesHaveTheirCodes(t *testing.T) {
 			"CKA_ALWAYS_AUTHENTICATE": importLike(ec.private, with{ck.CKA_ALWAYS_AUTHENTICATE: yes}),
 			"a class of four bytes":   importLike(transportKey, with{ck.CKA_CLASS: {0, 0, 0, 4}}),
 			"the exponent 1":          importLike(rsa.public, with{ck.CKA_PUBLIC_EXPONENT: {1}}),
+			"a composite exponent":    generate("RSA_PKCS_KEY_PAIR_GEN", sized(ck.CKA_MODULUS_BITS, 1024), with{ck.CKA_PUBLIC_EXPONENT: {3 * 5 * 7}}),
 			"an even exponent":        generate("RSA_PKCS_KEY_PAIR_GEN", sized(ck.CKA_MODULUS_BITS, 1024), with{ck.CKA_PUBLIC_EXPONENT: {4}}),
 			"a wrong prime":           importLike(rsa.private, with{ck.CKA_PRIME_1: rsa.private.attributes[ck.CKA_PRIME_2]}),
 			"the scalar 0":            importLike(ec.private, with{ck.CKA_VALUE: {0}}),

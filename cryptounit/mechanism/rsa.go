@@ -43,6 +43,9 @@ func generateRSA(asked ck.Template) (ck.Template, error) {
 	if err := checkRSA(bits, exponent); err != nil {
 		return nil, err
 	}
+	if !exponent.ProbablyPrime(0) { // few primes would fit a product of many small factors
+		return nil, invalidKey("CKA_PUBLIC_EXPONENT of a new key must be a prime, such as %d", usualExponent)
+	}
 	for { // the standard library knows only the usual exponent, but its primes mostly fit another one too
 		key, err := rsa.GenerateKey(rand.Reader, int(bits))
 		if err != nil {

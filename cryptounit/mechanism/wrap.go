@@ -155,7 +155,16 @@ func unwrapBound(wrapped []byte, kek, mac *Key, asked ck.Template) (_ *Key, err 
 	if err != nil {
 		return nil, err
 	}
-	return key.Restricted(asked), asked.Check()
+	if list := asked[ck.CKA_ALLOWED_MECHANISMS]; len(list) > 0 && !bytes.Equal(list, key.attributes[ck.CKA_ALLOWED_MECHANISMS]) {
+		return nil, ck.CKR_TEMPLATE_INCONSISTENT.With("an attribute-bound key keeps its CKA_ALLOWED_MECHANISMS")
+	}
+	restrictions := asked.With()
+	if slices.ContainsFunc(ck.Uses, asked.Is) { // as for a new key, only those uses remain
+		for _, use := range ck.Uses {
+			restrictions[use] = ck.Bool(asked.Is(use))
+		}
+	}
+	return key.Restricted(restrictions), checkTemplate(asked, key.attributes.Class(), attributeBoundWrap)
 }
 
 // AES key wrap works on half blocks.
