@@ -247,10 +247,12 @@ func LimitResponses(handler http.Handler, sender func(*http.Request) string) htt
 		defer waiting.Release(name, 1)
 		handler.ServeHTTP(w, r)
 		control, known := http.NewResponseController(w), waiting == callers || sender(r) != ""
+		deadline := time.Now().Add(anonymousReadTimeout)
 		if !known {
-			_ = control.SetWriteDeadline(time.Now().Add(anonymousReadTimeout)) // if this fails, Flush fails too
+			_ = control.SetWriteDeadline(deadline) // if this fails, Flush fails too
 		}
-		if control.Flush() != nil && !known { // Flush waits while the client does not read
+		// Flush waits while the client does not read. For HEAD it also fails at once, because the body that the handler has written is not sent.
+		if control.Flush() != nil && !known && (r.Method != http.MethodHead || time.Now().After(deadline)) {
 			conn.evict()
 		}
 	})

@@ -100,3 +100,27 @@ func TestClientThatReadsNoResponsesIsDisconnected(t *testing.T) {
 	}
 	get()
 }
+
+// The answer to HEAD has no body. If the handler has written one, Flush fails although the client reads.
+func TestAStrangerWhoSendsHEADKeepsTheConnection(t *testing.T) {
+	l := newTestListener(t, Limits{Accepted: 9, Handshaking: 9, Anonymous: 9, Authenticated: 9, PerCaller: 9})
+	server := &http.Server{ConnContext: ConnContext, Handler: LimitResponses(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		http.Error(w, "no", http.StatusForbidden)
+	}), Caller)}
+	go func() { _ = server.Serve(l) }()
+	t.Cleanup(func() { server.Close() })
+	transport := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, ForceAttemptHTTP2: true}
+	client, err := transport.NewClientConn(t.Context(), "https", l.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+	for i := range 200 {
+		request, _ := http.NewRequestWithContext(t.Context(), http.MethodHead, "https://localhost", nil)
+		response, err := client.RoundTrip(request)
+		if err != nil {
+			t.Fatalf("request %d: %v", i, err)
+		}
+		_ = response.Body.Close() // it is empty
+	}
+}
