@@ -254,6 +254,14 @@ func TestTheNumbersOfAWrappedRSAKeyAreMeasuredFirst(t *testing.T) {
 	if !hasSizesOfRSA(toDER(nine)) || hasSizesOfRSA(toDER(nine[:6])) {
 		t.Error("a key must have nine numbers")
 	}
+	var info privateKeyInfo
+	var numbers []*big.Int
+	if !fromDER(pkcs8Of(samples()[ck.CKK_RSA].private), &info) || !fromDER(info.Key, &numbers) {
+		t.Fatal("the sample is no RSA key")
+	}
+	wantCode(t, "a whole key", errorOf(unwrapPlain(toDER(info), asPrivateKey)), ck.CKR_OK)
+	info.Key = toDER(numbers[:6]) // package x509 would accept this
+	wantCode(t, "a key without its last three numbers", errorOf(unwrapPlain(toDER(info), asPrivateKey)), ck.CKR_WRAPPED_KEY_INVALID)
 	for i := range nine {
 		if hasSizesOfRSA(toDER(slices.Replace(slices.Clone(nine), i, i+1, huge))) {
 			t.Errorf("number %d may have more than %d bits", i, maxRSABits)
