@@ -16,6 +16,8 @@ import (
 	"slices"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/mechanism"
@@ -51,36 +53,21 @@ func (n NewKey) checkAlgorithm() error {
 	return nil
 }
 
-// slots is a semaphore for work that computes for long. It keeps such work from taking the processors away from quick calls. Callers get a slot in the order in
-// which they ask.
-type slots chan struct{}
-
+// These semaphores keep slow work from taking the processors away from quick calls. Callers get a slot in the order in which they ask.
 var (
-	generatingSlots = make(slots, max(1, runtime.GOMAXPROCS(0)/2)) // an RSA key takes seconds, and a rotation through any interface can ask for one
-	signingSlots    = make(slots, runtime.GOMAXPROCS(0))           // a signature of RSA, P-384 or P-521 takes up to 10 ms
+	generatingSlots = semaphore.NewWeighted(int64(max(1, runtime.GOMAXPROCS(0)/2))) // an RSA key takes seconds, and a rotation through any interface can ask for one
+	signingSlots    = semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))           // a signature of RSA, P-384 or P-521 takes up to 10 ms
 )
-
-// take waits for a slot. Unless it returns an error, the caller must call free.
-func (s slots) take(ctx context.Context) error {
-	select {
-	case s <- struct{}{}:
-		return nil
-	case <-ctx.Done():
-		return translateError(ctx.Err())
-	}
-}
-
-func (s slots) free() { <-s }
 
 // newSigningKey lets the crypto unit generate a signing key.
 func newSigningKey(ctx context.Context, algorithm string) (*cryptounit.HiddenMaterial, error) {
 	size, name := signingAlgorithms[algorithm], "CKM_EC_KEY_PAIR_GEN"
 	if size.Has(ck.CKA_MODULUS_BITS) {
 		name = "CKM_RSA_PKCS_KEY_PAIR_GEN"
-		if err := generatingSlots.take(ctx); err != nil {
-			return nil, err
+		if err := generatingSlots.Acquire(ctx, 1); err != nil {
+			return nil, translateError(err)
 		}
-		defer generatingSlots.free()
+		defer generatingSlots.Release(1)
 	}
 	return cryptounit.GenerateSigningKey(ck.Mechanism{Type: mechanism.Number(name)}, size)
 }
@@ -199,10 +186,10 @@ func canHash(hash crypto.Hash, states ...State) func(*call, fsm.Key) error {
 // withDigest calls use with the blob and the public key of the item's version, and with the digest of its data.
 func (c *call) withDigest(key fsm.Key, o SignatureOptions, in Item, use func(cryptounit.KeyBlob, crypto.PublicKey, []byte) error) (version uint32, err error) {
 	if algorithm := key.Metadata.Algorithm; algorithm != "ecdsa-p256" && algorithm != "ed25519" {
-		if err := signingSlots.take(c.ctx); err != nil {
-			return 0, err
+		if err := signingSlots.Acquire(c.ctx, 1); err != nil {
+			return 0, translateError(err)
 		}
-		defer signingSlots.free()
+		defer signingSlots.Release(1)
 	}
 	return c.withVersion(key, in.Version, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob) error {
 		der, err := unit.PublicKey(blob)

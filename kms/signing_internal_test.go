@@ -5,14 +5,15 @@ import (
 	"errors"
 	"testing"
 
+	"golang.org/x/sync/semaphore"
+
 	"tumbler/fsm"
 )
 
 // takeAll takes all slots until the test ends, and returns the context of a caller who has left.
-func takeAll(t *testing.T, s slots) context.Context {
-	for range cap(s) {
-		s <- struct{}{}
-		t.Cleanup(s.free)
+func takeAll(t *testing.T, s *semaphore.Weighted) context.Context {
+	for s.TryAcquire(1) {
+		t.Cleanup(func() { s.Release(1) })
 	}
 	gone, cancel := context.WithCancel(t.Context())
 	cancel()
