@@ -306,7 +306,8 @@ func (e EP11) MaterialToStore(blob []byte, restrictions ck.Template) (*HiddenMat
 	return m, key.Attributes(), nil
 }
 
-// keyOf opens the key of an operation. A digest has none. But if it includes a stored key, blob is the reference, and the caller must still be allowed to use it.
+// keyOf opens the key of an operation. For a digest it returns nil. If DigestKey has added a stored key to the digest, blob is the reference to that key, and
+// keyOf checks that the caller may still use it.
 func (e EP11) keyOf(f ck.Function, blob []byte) (*mechanism.Key, error) {
 	if f == ck.Digest && !ck.IsReference(blob) {
 		return nil, nil

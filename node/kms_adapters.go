@@ -64,8 +64,8 @@ func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Resu
 	return p.batcher.Propose(ctx, command)
 }
 
-// takesDiskSpace reports whether a command adds key material, or a new record of a vault. So does each change of a PKCS #11 object, which can make it a thousand
-// times as large. A change of a token does not: a wrong PIN must always be counted.
+// takesDiskSpace reports whether a command must be rejected on a nearly full disk: it adds key material or a record of a vault, or it changes a PKCS #11 object,
+// which may then grow to 64 KiB. A change of a token is not rejected, because a wrong PIN must always be counted.
 func takesDiskSpace(command fsm.Command) bool {
 	switch c := command.(type) {
 	case *fsm.CreateKey, *fsm.CreateKeys, *fsm.AddKeyVersion:

@@ -231,8 +231,8 @@ func header(ctx context.Context, name string) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, name), " , ")
 }
 
-// receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. It is also authorized here, so that neither a
-// stranger nor an API key whose deletion has reached this node can make it keep room for a message.
+// receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. It is also authorized here, before memory is
+// reserved for the message. Otherwise a stranger or a deleted API key could use up that memory.
 func (r *request) receive(m method, conn *connection, limits *overload.Call, stream grpc.ServerStream, message any) error {
 	caller, err := r.KMS.Authorize(r.ctx, r.caller, m.action, "")
 	if err != nil {

@@ -43,7 +43,7 @@ func generateRSA(asked ck.Template) (ck.Template, error) {
 	if err := checkRSA(bits, exponent); err != nil {
 		return nil, err
 	}
-	if !exponent.ProbablyPrime(0) { // few primes would fit a product of many small factors
+	if !exponent.ProbablyPrime(0) { // with many small factors, the loop below would discard most keys
 		return nil, invalidKey("CKA_PUBLIC_EXPONENT of a new key must be a prime, such as %d", usualExponent)
 	}
 	for { // the standard library knows only the usual exponent, but its primes mostly fit another one too

@@ -44,7 +44,7 @@ type Algorithm struct {
 	run func(o *Operation, k *Key, data []byte, last bool) ([]byte, error)
 	// size returns the most bytes that run returns for n bytes of data. key has the public attributes of the key.
 	size func(o *Operation, key ck.Template, n int) int
-	// blockSize is that of a digest's hash function, in bytes.
+	// blockSize is the block size of the hash function, in bytes. Only digests have one.
 	blockSize int
 
 	// generate returns the type and the components of a new secret key, private key, or set of domain parameters.
