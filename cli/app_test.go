@@ -94,6 +94,32 @@ func TestClusterStatusText(t *testing.T) {
 	checkGolden(t, "cluster-upgrade-status.txt", f.mustRun("", "cluster", "upgrade", "status"))
 }
 
+func TestUpgradeCommandsWaitForTheReleaseOfANodeThatHasJustStarted(t *testing.T) {
+	for _, c := range []struct {
+		command string
+		alive   bool   // gossip has noticed the node already
+		level   uint32 // the cluster is at level 3
+		want    string
+	}{
+		{"finalize", false, 3, "already at feature level 3"},
+		{"status", true, 4, "run `tumbler cluster upgrade finalize`"},
+	} {
+		f, calls := newFakeNode(t), 0
+		f.answer("GET /status", func(*http.Request) any {
+			s := testStatus()
+			s.Members = []client.Member{{Number: 1, Alive: true, FeatureLevel: c.level}, {Number: 2, Alive: c.alive}}
+			if calls++; calls > 1 {
+				s.Members[1].Alive, s.Members[1].FeatureLevel = true, c.level
+			}
+			return s
+		})
+		f.answer("POST /cluster/upgrade/finalize", func(*http.Request) any { return client.Result{Unchanged: true} })
+		if out := f.mustRun("", "cluster", "upgrade", c.command); !strings.Contains(out, c.want) {
+			t.Errorf("%s should say %q:\n%s", c.command, c.want, out)
+		}
+	}
+}
+
 func TestMembersText(t *testing.T) {
 	f := newFakeNode(t)
 	bootstrapped := false

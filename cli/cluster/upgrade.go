@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
+	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -73,13 +75,28 @@ func upgradeOf(s client.Status) upgrade {
 	return u
 }
 
+// releasesTimeout is how long readUpgrade waits for a node to learn the releases of the members. A node asks them once a second. So after a restart, which is
+// when operators use these commands, it does not know them all at once.
+const releasesTimeout = 5 * time.Second
+
 // readUpgrade returns the status of a node that has a leader, and the upgrade in it.
 func readUpgrade(ctx context.Context, i *command.Invocation) (client.Status, upgrade, error) {
-	s, err := i.Admin.Status(ctx)
-	if err == nil && (!s.Cluster.Bootstrapped || s.Cluster.Leader == 0) {
-		err = fmt.Errorf("node %d does not know the releases of the members, because it has no leader: see `tumbler cluster status`", s.Node.Number)
+	for start := time.Now(); ; {
+		s, err := i.Admin.Status(ctx)
+		if err == nil && (!s.Cluster.Bootstrapped || s.Cluster.Leader == 0) {
+			err = fmt.Errorf("node %d does not know the releases of the members, because it has no leader: see `tumbler cluster status`", s.Node.Number)
+		}
+		u := upgradeOf(s)
+		mayLearnMore := u.State == upgradeUnknown || slices.ContainsFunc(s.Members, func(m client.Member) bool { return m.Alive && m.FeatureLevel == 0 })
+		if err != nil || !mayLearnMore || time.Since(start) > releasesTimeout {
+			return s, u, err
+		}
+		select {
+		case <-ctx.Done():
+			return s, u, ctx.Err()
+		case <-time.After(200 * time.Millisecond):
+		}
 	}
-	return s, upgradeOf(s), err
 }
 
 func upgradeStatus(ctx context.Context, i *command.Invocation) error {
