@@ -27,6 +27,8 @@ const (
 	firstTimeInterval = 50 * time.Millisecond
 	// missedUntilDown is how many times in a row a member must not answer before the leader reports that it is down: about 10 seconds.
 	missedUntilDown = 10
+	// oldReportLifetime is how long the last report of a slow member counts. Otherwise one late answer would hide that its disk is full, or that it is not ready.
+	oldReportLifetime = 5 * time.Second
 )
 
 var errTimeUnknown = errors.New("this node does not know the cluster's time yet: more than half of the members with a vote must answer it first")
@@ -50,6 +52,7 @@ type peerReport struct {
 	SelfCheck client.SelfCheck `json:"self_check"`
 
 	sampledAt time.Time // when the node made the report, with a monotonic clock reading
+	old       bool      // the node has not answered the last call in time, so this is an earlier report
 }
 
 // peerMonitor collects the reports of all members, and adjusts the cluster's time with them. Every node asks all others itself. So a compromised leader cannot
@@ -69,7 +72,7 @@ type peerMonitor struct {
 	asking sync.Mutex // locked while askAll asks the members
 
 	mu      sync.Mutex
-	reports []peerReport   // from the last call of askAll
+	reports []peerReport   // see storeReports
 	missed  map[uint32]int // for each other member: how many times in a row run got no report
 }
 
@@ -105,19 +108,30 @@ func (p *peerMonitor) askAll(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, peerInterval)
 	defer cancel()
 	others := slices.DeleteFunc(memberNumbers(members), func(number uint32) bool { return number == p.number })
+	p.storeReports(callAll(ctx, p.cluster, others, callPeerReport, nil))
+	p.clock.adjust(voterReports(members, p.allReports()))
+}
+
+// storeReports replaces the reports with those in answers. A member whose call ran out of time keeps its last report for oldReportLifetime.
+func (p *peerMonitor) storeReports(answers []answer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	var reports []peerReport
-	for _, a := range callAll(ctx, p.cluster, others, callPeerReport, nil) {
+	for _, a := range answers {
 		var r peerReport
 		if a.err == nil && json.Unmarshal(a.body, &r) == nil && r.Number == a.node {
 			r.sampledAt = a.answeredAt
 			reports = append(reports, r)
 			p.selfChecks.Store(r.Number, r.SelfCheck)
 		}
+		last := slices.IndexFunc(p.reports, func(r peerReport) bool { return r.Number == a.node })
+		if errors.Is(a.err, context.DeadlineExceeded) && last >= 0 && time.Since(p.reports[last].sampledAt) < oldReportLifetime {
+			r = p.reports[last]
+			r.old = true
+			reports = append(reports, r)
+		}
 	}
-	p.mu.Lock()
 	p.reports = reports
-	p.mu.Unlock()
-	p.clock.adjust(voterReports(members, p.allReports()))
 }
 
 // countMissed notes which members have not answered the last call of askAll.
@@ -127,7 +141,7 @@ func (p *peerMonitor) countMissed(members []uint32, hasMajority bool) {
 	missed := map[uint32]int{}
 	for _, number := range members {
 		switch {
-		case number == p.number || slices.ContainsFunc(p.reports, func(r peerReport) bool { return r.Number == number }):
+		case number == p.number || slices.ContainsFunc(p.reports, func(r peerReport) bool { return r.Number == number && !r.old }):
 			missed[number] = 0
 		case !hasMajority: // then even nodes that run do not answer each other
 			missed[number] = 1 // makes isDown keep its previous answer
@@ -149,7 +163,7 @@ func (p *peerMonitor) isDown(number uint32, wasDown bool) bool {
 	return missed > 0
 }
 
-// voterReports returns the reports of members with a vote, and the number of all members with a vote. A node that is joining has no vote yet. Its report does
+// voterReports returns the new reports of members with a vote, and the number of all members with a vote. A node that is joining has no vote yet. Its report does
 // not count, because it may never answer again.
 func voterReports(members []cluster.Member, reports []peerReport) ([]peerReport, int) {
 	votes := map[uint32]bool{}
@@ -158,7 +172,7 @@ func voterReports(members []cluster.Member, reports []peerReport) ([]peerReport,
 			votes[m.Number] = true
 		}
 	}
-	return slices.DeleteFunc(reports, func(r peerReport) bool { return !votes[r.Number] }), len(votes)
+	return slices.DeleteFunc(reports, func(r peerReport) bool { return !votes[r.Number] || r.old }), len(votes)
 }
 
 // handleReport answers callPeerReport.
@@ -204,7 +218,7 @@ func (p *peerMonitor) ownReport() peerReport {
 		Version: Version, FeatureLevel: supportedFeatureLevel(), sampledAt: time.Now()}
 }
 
-// allReports returns this node's report and those that askAll received last.
+// allReports returns this node's report and the last ones of the other members.
 func (p *peerMonitor) allReports() []peerReport {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -2,6 +2,8 @@ package node
 
 import (
 	"bytes"
+	"context"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -122,6 +124,31 @@ func TestAnUnreachableMemberIsDown(t *testing.T) {
 		p.countMissed([]uint32{1, 2, 3}, false)
 	}
 	check("this node has reached no majority", 2, false, false)
+}
+
+func TestOneLateAnswerDoesNotHideAFullDisk(t *testing.T) {
+	late := fmt.Errorf("calling: %w", context.DeadlineExceeded)
+	for _, c := range []struct {
+		name string
+		age  time.Duration
+		err  error
+		kept bool
+	}{
+		{"a slow node", time.Second, late, true},
+		{"a node that is slow for a long time", oldReportLifetime, late, false},
+		{"a node that has stopped", time.Second, cluster.ErrUnreachable, false},
+	} {
+		p := &peerMonitor{number: 1}
+		p.storeReports([]answer{{node: 2, body: []byte(`{"number":2,"low":true}`), answeredAt: time.Now().Add(-c.age)}})
+		p.storeReports([]answer{{node: 2, err: c.err}})
+		if kept := len(p.reports) == 1 && p.reports[0].Low; kept != c.kept {
+			t.Errorf("%s: the reports are %+v", c.name, p.reports)
+		}
+		p.countMissed([]uint32{1, 2}, true)
+		if answers, _ := voterReports([]cluster.Member{{Number: 2, Voter: true}}, p.reports); len(answers) > 0 || p.missed[2] != 1 {
+			t.Errorf("%s: an old report counts as an answer", c.name)
+		}
+	}
 }
 
 func TestAWrongClockIsReported(t *testing.T) {

@@ -29,10 +29,13 @@ func startPartialRewrap(t *testing.T, c *harness.Cluster, leader, owner uint32) 
 	status := c.WaitRotation(leader, "the other owners to rewrap some keys", func(s client.RotationStatus) bool {
 		return s.State == client.StateRewrapped || harness.PartlyRewrapped(s)
 	})
-	c.Pause(owner)
 	if status.State == client.StateRewrapped {
 		t.Fatalf("the keys of crypto unit %d were rewrapped although it was blocked", owner)
 	}
+	for _, n := range c.All() { // the leader has needed only a majority so far
+		c.WaitRotation(n, "the rewrap to begin", func(s client.RotationStatus) bool { return s.State == client.StateRewrapping })
+	}
+	c.Pause(owner)
 	return status
 }
 

@@ -117,6 +117,15 @@ func (c *Cluster) Run(args ...string) (string, error) {
 	return out.String(), err
 }
 
+// WaitForOutput runs a command again and again until it prints text, whatever its exit code is. Use it for what a node learns from the others only after a while.
+func (c *Cluster) WaitForOutput(text string, args ...string) {
+	c.t.Helper()
+	c.WaitFor(fmt.Sprintf("tumbler %s to print %q", strings.Join(args, " "), text), func() (bool, string) {
+		out, _ := c.Run(args...)
+		return strings.Contains(strings.Join(strings.Fields(out), " "), text), out // the command may break a line anywhere
+	})
+}
+
 // MustRun runs a command like Run, and fails the test if the command fails.
 func (c *Cluster) MustRun(args ...string) string {
 	c.t.Helper()

@@ -12,9 +12,9 @@ import (
 const portsPerNode = 4
 
 // Nodes get ports from firstPort to lastPort. The system gives higher ports to outgoing connections, which could take the port of a node while the node is
-// down. A test process reserves portsPerBlock ports at a time.
+// down. A test process reserves portsPerBlock ports at a time. The 200 ports below firstPort belong to the saved clusters of tests/upgrade.
 const (
-	firstPort     = 12_000
+	firstPort     = 12_600
 	lastPort      = 32_000
 	portsPerBlock = 200
 )

@@ -193,7 +193,7 @@ func (c *Cluster) DamageKey(id string) {
 		c.Tamper(number, at, bad)
 	}
 	c.Start(c.All()...)
-	if _, err := c.KMS().Wrap(c.t.Context(), id, nil); err == nil {
+	if _, err := c.KMS(1).Wrap(c.t.Context(), id, nil); err == nil {
 		c.t.Fatalf("the damaged key %s still wraps data", id)
 	}
 }

@@ -71,12 +71,8 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 		})
 	}
 	c.Sub("IsShown", func(t *testing.T) {
-		if out := c.MustRun("cluster", "members"); !strings.Contains(out, "WRONG") {
-			t.Errorf("the list of members does not show the wrong clock:\n%s", out)
-		}
-		if out, _ := c.Run("cluster", "status"); !strings.Contains(out, "WARNING: the clock of node 2 is 14") {
-			t.Errorf("the status does not warn of the wrong clock:\n%s", out)
-		}
+		c.WaitForOutput("WRONG", "cluster", "members")
+		c.WaitForOutput("WARNING: the clock of node 2 is 14", "cluster", "status")
 		if out := c.Metrics(wrong); !strings.Contains(out, "\ntumbler_clock_ahead_seconds -5.18") {
 			t.Errorf("the metrics do not show that the clock is 5,184,000 seconds behind:\n%s", out)
 		}

@@ -54,9 +54,7 @@ func TestADiskFillsUp(t *testing.T) {
 		if out, err := c.Run("tke", "auto-mk-rotate"); err == nil || !strings.Contains(out, "too little free disk space") {
 			t.Errorf("a rotation should not start with too little free disk space: %v\n%s", err, out)
 		}
-		if out, _ := c.Run("cluster", "status"); !strings.Contains(out, "the disk of node 2 is nearly full") {
-			t.Errorf("the status does not warn of the disk that is nearly full:\n%s", out)
-		}
+		c.WaitForOutput("the disk of node 2 is nearly full", "cluster", "status")
 		c.UndoFillDisk(small)
 		waitForLowDisk(t, c, small, false)
 		c.TransferLeadership(1)

@@ -132,7 +132,7 @@ func testUnreadLog(t *testing.T, c *harness.Cluster) {
 }
 
 // connectUntilLinesAreDropped makes connections that a node rejects and logs, until the node has dropped more log lines than before. It returns the number of
-// dropped lines. A node logs at most ten rejected connections per second, so this takes some seconds.
+// dropped lines.
 func connectUntilLinesAreDropped(t *testing.T, c *harness.Cluster, number uint32, before int) (dropped int) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 40*time.Second)

@@ -44,9 +44,7 @@ func TestScheduledBackups(t *testing.T) {
 		if want := fmt.Sprint("tumbler_backup_last_success_timestamp_seconds ", float64(last.Last.Unix())); !strings.Contains(c.Metrics(3), want) {
 			t.Errorf("the metrics lack %q", want)
 		}
-		if out := c.MustRun("audit", "show", filepath.Join(c.Node(3).DataDir(), "audit"), "--output", "json"); !strings.Contains(out, last.File) {
-			t.Errorf("the audit log does not name %s:\n%s", last.File, out)
-		}
+		c.WaitForOutput(last.File, "audit", "show", filepath.Join(c.Node(3).DataDir(), "audit"), "--output", "json")
 		keys = c.MustCreateKeys(20)
 	})
 	c.Sub("DeletesOnlyItsOwnFiles", func(t *testing.T) {
@@ -68,10 +66,7 @@ func TestScheduledBackups(t *testing.T) {
 			t.Errorf("the last good backup should still be %s: %+v", last.File, b)
 		}
 		for _, want := range []string{"90 minutes ago", "the backup of node 3 is overdue", "backup of node 3 failed"} {
-			c.WaitFor("node 2 to say: "+want, func() (bool, string) { // each node asks node 3 at its own time
-				out, _ := c.Run("cluster", "status", "--address", c.Node(2).Address()) // the exit code is for monitoring
-				return strings.Contains(strings.Join(strings.Fields(out), " "), want), out
-			})
+			c.WaitForOutput(want, "cluster", "status", "--address", c.Node(2).Address())
 		}
 		s.waitForFiles(before)
 		c.ReplaceFile("node-3/sealing.key", key)
@@ -80,7 +75,10 @@ func TestScheduledBackups(t *testing.T) {
 	c.Sub("SurvivesACrash", func(t *testing.T) {
 		before, release := s.files(), c.BlockAtFailpoint("before-backup-rename", 3)
 		s.letPass(time.Hour)
-		c.WaitFor("an unfinished backup", func() (bool, string) { return len(s.files()) > len(before), fmt.Sprint(s.files()) })
+		c.WaitFor("an unfinished backup", func() (bool, string) {
+			files := fmt.Sprint(s.files())
+			return strings.Contains(files, ".unfinished-"), files
+		})
 		c.Kill(3)
 		s.letPass(time.Hour)
 		s.waitFor("another node to say that the backup is overdue", func(b client.NodeBackups) bool { return b.Overdue && b.File == last.File })

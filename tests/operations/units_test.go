@@ -308,13 +308,17 @@ func TestCurrentRegisterIsClearedAndRecovered(t *testing.T) {
 	mustFail(t, c, fmt.Sprintf("crypto unit %d", victim), "tke", "auto-mk-rotate", "--detach", "--address", c.Node(1).Address())
 	c.Kill(victim)
 	release()
-	c.Start(victim)
+	c.StartWithoutWaiting(victim) // it does not serve without the master key
 	if err := <-ended; err != nil {
 		t.Logf("the command may fail, because its node was killed: %v", err)
 	}
 	c.WaitFor("the register to be empty", func() (bool, string) {
 		units, err := c.Admin().Units(t.Context())
-		return err == nil && units.Units[victim-1].Registers.Current.State == client.RegisterEmpty, fmt.Sprintf("%+v %v", units, err)
+		return err == nil && units.Units[victim-1].Error == "" && units.Units[victim-1].Registers.Current.State == client.RegisterEmpty, fmt.Sprintf("%+v %v", units, err)
+	})
+	c.WaitFor("the cluster to have the unit's new report", func() (bool, string) {
+		status, err := c.Admin(victim).Status(t.Context())
+		return err == nil && status.Node.Reconciled, fmt.Sprintf("%+v %v", status.Node, err)
 	})
 	mustRecover(t, c)
 	keys.MustUnwrapAll()
