@@ -93,7 +93,7 @@ func NewObject(asked, bound Template) (Template, error) {
 	return t, nil
 }
 
-// Changed returns the attributes of an object after a change. A change can describe the object anew and add Restrictions. It never widens what the object can do.
+// Changed returns the attributes of an object after a change. A change can replace the description of the object, and add Restrictions. It never widens what the object can do.
 func (t Template) Changed(change Template) (Template, error) {
 	if t.IsFalse(CKA_MODIFIABLE) {
 		return nil, CKR_ACTION_PROHIBITED.With("the object cannot be changed, since CKA_MODIFIABLE is false")

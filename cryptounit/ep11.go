@@ -94,18 +94,18 @@ func (e EP11) keys(optional []byte, needed ...[]byte) (opened []*mechanism.Key, 
 }
 
 func (e EP11) heldKey(blob []byte) (openedKey, error) {
-	h, kept, err := e.parse(blob, kindOfKey)
+	h, retired, err := e.parseAndPrepareSubkey(blob, kindOfKey)
 	if err != nil {
 		return openedKey{}, err
 	}
 	pattern := h.pattern
-	if kept != nil {
-		header, err := checkedHeader(*kept)
+	if retired != nil {
+		header, err := checkedHeader(*retired)
 		if pattern = header.Pattern; err != nil {
 			return openedKey{}, err
 		}
 	}
-	return e.Unit.cachedKey(blob, h.id, pattern, e.Turns, func() ([]byte, error) { return e.openHeld(h, kept) })
+	return e.Unit.cachedKey(blob, h.id, pattern, e.Turns, func() ([]byte, error) { return e.openHeld(h, retired) })
 }
 
 func (e EP11) storedKey(reference []byte) (openedKey, error) {
@@ -274,11 +274,11 @@ func (e EP11) Attributes(blob []byte, withValue bool) (ck.Template, error) {
 // Change returns a held key with stricter Boolean attributes. A key that was rewrapped for the new master key stays under it: the current one may be about to be
 // destroyed.
 func (e EP11) Change(blob []byte, change ck.Template) (HeldKey, error) {
-	h, kept, err := e.parse(blob, kindOfKey)
+	h, retired, err := e.parseAndPrepareSubkey(blob, kindOfKey)
 	if err != nil {
 		return HeldKey{}, err
 	}
-	if kept == nil { // its master key is the current or the new one
+	if retired == nil { // its master key is the current or the new one
 		e.Under = h.pattern
 	}
 	key, err := e.heldKey(blob)
@@ -408,11 +408,11 @@ func (e EP11) step(o *mechanism.Operation, blob, data []byte) (state, out []byte
 
 // operation opens a state, and returns the operation and its key.
 func (e EP11) operation(f ck.Function, state []byte) (o *mechanism.Operation, key []byte, err error) {
-	h, kept, err := e.parse(state, kindOfState)
+	h, retired, err := e.parseAndPrepareSubkey(state, kindOfState)
 	if err != nil {
 		return nil, nil, err
 	}
-	plaintext, err := e.openHeld(h, kept)
+	plaintext, err := e.openHeld(h, retired)
 	if err == nil {
 		o, err = secretly(func() (*mechanism.Operation, error) { return mechanism.DecodeOperation(plaintext) })
 	}

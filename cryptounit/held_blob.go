@@ -72,10 +72,10 @@ func parseHeldBlob(b []byte) (h heldBlob, err error) {
 	return h, nil
 }
 
-// withEP11Subkey calls f in inSecret with the EP11 subkey of a master key. kept is the blob of that key, or nil if the master key is in a register.
-func (u *Unit) withEP11Subkey(pattern [masterkey.ShortPatternSize]byte, kept *KeyBlob, f func(key []byte) error) (err error) {
-	if kept != nil {
-		return u.withKeyBlob(*kept, func(h Header, key []byte) error {
+// withEP11Subkey calls f in inSecret with the EP11 subkey of a master key. retired is the blob of that key, or nil if the master key is in a register.
+func (u *Unit) withEP11Subkey(pattern [masterkey.ShortPatternSize]byte, retired *KeyBlob, f func(key []byte) error) (err error) {
+	if retired != nil {
+		return u.withKeyBlob(*retired, func(h Header, key []byte) error {
 			if h.Use != UseSubkey {
 				return errorf(ErrWrongUse, "it is not an EP11 subkey")
 			}
@@ -118,12 +118,12 @@ func (u *Unit) EP11Subkey(pattern [masterkey.ShortPatternSize]byte) (m *HiddenMa
 }
 
 // prepareSubkey has the source store the EP11 subkey of a master key that is in use. For an earlier master key it returns the stored one, for withEP11Subkey.
-func (e EP11) prepareSubkey(pattern [masterkey.ShortPatternSize]byte) (kept *KeyBlob, err error) {
+func (e EP11) prepareSubkey(pattern [masterkey.ShortPatternSize]byte) (retired *KeyBlob, err error) {
 	if isInUse, err := e.Source.StoreSubkeyIfInUse(pattern); isInUse || err != nil {
 		return nil, err
 	}
-	retired, err := e.Source.RetiredSubkey(pattern)
-	return &retired, err
+	stored, err := e.Source.RetiredSubkey(pattern)
+	return &stored, err
 }
 
 // sealHeld returns the held blob h with this plaintext, under the master key for new blobs.
@@ -144,9 +144,9 @@ func (e EP11) sealHeld(h heldBlob, plaintext func() []byte) (blob []byte, err er
 	return blob, err
 }
 
-// openHeld returns the plaintext of a held blob, which only code in inSecret may use. kept is what prepareSubkey has returned for it.
-func (e EP11) openHeld(h heldBlob, kept *KeyBlob) (plaintext []byte, err error) {
-	err = e.Unit.withEP11Subkey(h.pattern, kept, func(key []byte) error {
+// openHeld returns the plaintext of a held blob, which only code in inSecret may use. retired is what prepareSubkey has returned for it.
+func (e EP11) openHeld(h heldBlob, retired *KeyBlob) (plaintext []byte, err error) {
+	err = e.Unit.withEP11Subkey(h.pattern, retired, func(key []byte) error {
 		if plaintext, err = openXAES(key, h.sealed, h.header()); err != nil {
 			return errNoBlob
 		}
@@ -155,13 +155,13 @@ func (e EP11) openHeld(h heldBlob, kept *KeyBlob) (plaintext []byte, err error) 
 	return plaintext, err
 }
 
-// parse splits a held blob of this kind, and finds its EP11 subkey.
-func (e EP11) parse(blob []byte, kind byte) (h heldBlob, kept *KeyBlob, err error) {
+// parseAndPrepareSubkey splits a held blob of this kind, and calls prepareSubkey for it.
+func (e EP11) parseAndPrepareSubkey(blob []byte, kind byte) (h heldBlob, retired *KeyBlob, err error) {
 	if h, err = parseHeldBlob(blob); err != nil || h.kind != kind {
 		return h, nil, errNoBlob
 	}
-	kept, err = e.prepareSubkey(h.pattern)
-	return h, kept, err
+	retired, err = e.prepareSubkey(h.pattern)
+	return h, retired, err
 }
 
 // Rewrap returns a held key or state under the master key for new blobs.
@@ -170,11 +170,11 @@ func (e EP11) Rewrap(blob []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	kept, err := e.prepareSubkey(h.pattern)
+	retired, err := e.prepareSubkey(h.pattern)
 	if err != nil {
 		return nil, err
 	}
-	plaintext, err := e.openHeld(h, kept)
+	plaintext, err := e.openHeld(h, retired)
 	if err == nil && len(h.key) > 0 && !ck.IsReference(h.key) {
 		h.key, err = e.Rewrap(h.key)
 	}

@@ -28,7 +28,7 @@ type PINStatus struct {
 
 func (p pin) status() PINStatus { return PINStatus{p.Salt != fsm.ID{}, ck.MaxPINAttempts - p.Failures} }
 
-// mac returns a MAC that binds more to the present PIN of a user. purpose tells the uses apart.
+// mac returns a MAC that binds more to the current PIN of a user. purpose tells the uses apart.
 func (c *call) mac(purpose string, t *token, user ck.User, more []byte) (fsm.AuthTag, error) {
 	return c.MAC(slices.Concat([]byte("tumbler/v1/pkcs11-"+purpose+"\x00"), t.ID[:], []byte{byte(user)}, t.body.PINs[user].Salt[:], more))
 }
@@ -103,7 +103,8 @@ func (c *call) countWrongPIN(t *token, user ck.User, text []byte, request fsm.ID
 // A ticket proves a login. It has the user (1 byte) and a MAC. It is valid only with the API key that has logged in, and until the PIN changes.
 func (c *call) ticket(t *token, user ck.User) ([]byte, error) {
 	apiKey := c.User().APIKey
-	mac, err := c.mac("login", t, user, slices.Concat(apiKey[:], t.body.PINs[user].Hash[:])) // the caller chooses the salt, and can give it to another PIN
+	// The MAC covers the hash, and not just the salt. Otherwise a new PIN with the same request id would keep old tickets valid.
+	mac, err := c.mac("login", t, user, slices.Concat(apiKey[:], t.body.PINs[user].Hash[:]))
 	return append([]byte{byte(user)}, mac[:]...), err
 }
 

@@ -9,7 +9,7 @@
 //   - A rotation with the policy online interrupts nothing. The cluster keeps the EP11 subkey of each master key, so held blobs go on working.
 //   - While a rotation with the policy restricted rewraps keys, calls return kms.ErrRotationInProgress, except Rewrap and the lists of tokens and objects.
 //     Afterwards older blobs give CKR_IBM_WKID_MISMATCH until the program rewraps them.
-//   - Held blobs are lost only by a rotation that destroys the replaced master key.
+//   - Held blobs are lost only by a rotation that destroys the replaced master key, or by the restore of a backup that is older than their master key.
 //   - Every use of a stored key checks again that the key exists, and that the caller's login is valid.
 //   - Every attempt with a PIN is in the replicated log before the caller learns whether the PIN is right.
 //   - A request about a token can be sent again: its change is made once, and its wrong PIN is counted once. Repeating a deletion gives "not found".
@@ -51,7 +51,7 @@ var errRestricted = kms.ErrRotationInProgress.WithDetail("the master key is bein
 type Service struct {
 	kms        *kms.Service
 	references *lru.Cache[referenceKey, storedKey]
-	keptEpoch  atomic.Uint64 // the last epoch whose EP11 subkey this node has seen in the state
+	storedEpoch  atomic.Uint64 // the last epoch whose EP11 subkey this node has seen in the state
 }
 
 // maxCachedReferences is the largest number of entries in Service.references.
@@ -164,7 +164,7 @@ func read[Body any](c *call, kind fsm.RecordKind, id fsm.ID) (r record[Body], er
 
 func (r *record[Body]) decode() error { return cbor.Unmarshal(r.Body, &r.body) }
 
-// next returns the next revision of the record, with its present body.
+// next returns the next revision of the record, with its current body.
 func (r *record[Body]) next() fsm.VaultRecord {
 	next := r.VaultRecord
 	next.Revision++

@@ -25,10 +25,10 @@ type subkey struct {
 func (c *call) StoreSubkeyIfInUse(pattern shortPattern) (isInUse bool, err error) {
 	cluster := c.View().Cluster()
 	if pattern == cluster.Pattern.Short() {
-		return true, c.keepSubkey(pattern, cluster.Epochs.Current)
+		return true, c.storeSubkey(pattern, cluster.Epochs.Current)
 	}
 	if patterns := c.View().ServiceState().Patterns; len(patterns) == 2 && pattern == patterns[1].Short() {
-		return true, c.keepSubkey(pattern, cluster.Epochs.Next)
+		return true, c.storeSubkey(pattern, cluster.Epochs.Next)
 	}
 	return false, nil
 }
@@ -59,9 +59,9 @@ func (c *call) readSubkey(pattern shortPattern) (r record[subkey], err error) {
 	return r, err
 }
 
-// keepSubkey stores the EP11 subkey of the master key of an epoch, unless the state has it.
-func (c *call) keepSubkey(pattern shortPattern, epoch uint64) error {
-	if c.service.keptEpoch.Load() == epoch {
+// storeSubkey stores the EP11 subkey of the master key of an epoch, unless the state has it.
+func (c *call) storeSubkey(pattern shortPattern, epoch uint64) error {
+	if c.service.storedEpoch.Load() == epoch {
 		return nil
 	}
 	r, err := c.readSubkey(pattern)
@@ -82,7 +82,7 @@ func (c *call) keepSubkey(pattern shortPattern, epoch uint64) error {
 	case err != nil:
 		return err
 	case r.body.Epoch >= epoch:
-		c.service.keptEpoch.Store(epoch)
+		c.service.storedEpoch.Store(epoch)
 		return nil
 	}
 	r.body.Epoch = epoch // if the record exists, custodians have loaded an earlier master key again

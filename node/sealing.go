@@ -30,7 +30,7 @@ type Sealer struct {
 	transit           *transitKey            // nil without sealing.transit
 	transitKeys       map[string]cipher.AEAD // by their headers
 	transitHeader     string                 // of the key that encrypts instead of keys[0]; "" unless sealing.type is transit
-	errExpired        error                  // not nil if the transit key makes no new sealing key. Then the one that Open finds goes on encrypting
+	errExpired        error                  // set if the transit key has expired. Seal then uses the sealing key that Open has decrypted
 	openedWithTransit bool                   // the last call of Open needed the transit key
 }
 
@@ -195,10 +195,10 @@ type restoreSealer struct {
 // Open decrypts the file key of the unit in the backup.
 func (s restoreSealer) Open(sealed []byte) ([]byte, error) {
 	key, err := s.opener.Open(sealed)
-	if err != nil {
+	if err != nil && bytes.HasPrefix(sealed, []byte{sealedKeyFormat}) { // the flag is of no use for a backup that a transit key has sealed
 		return nil, fmt.Errorf("%w (--sealing-key)", err)
 	}
-	return key, nil
+	return key, err
 }
 
 // newRestoreSealer returns the Sealer for a restore. If path is empty, the configured keys also decrypt.

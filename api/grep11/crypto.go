@@ -61,7 +61,7 @@ func (r *request) use(action kms.Action, name string, m *wire.Mechanism, do func
 		return do(u)
 	}
 	err := r.EP11.Use(r.ctx, r.caller, action, name, attempt)
-	if r.turn.refused { // package kms does not know this error
+	if r.turn.rejected { // package kms does not know this error
 		return overload.ErrBusy
 	}
 	if r.generated.HasKey() && errors.Is(err, kms.ErrUnavailable) { // generating may have used up the time of the call, and the master key has changed meanwhile

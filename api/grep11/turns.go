@@ -18,8 +18,8 @@ func newTurns() *overload.Budget { return overload.NewBudget(int64(2 * (overload
 
 // turn is the right of one call to use slow keys.
 type turn struct {
-	deadline        time.Time // zero: turnTimeout after the call asks
-	isHeld, refused bool
+	deadline         time.Time // zero: turnTimeout after the call asks
+	isHeld, rejected bool
 }
 
 // WaitForTurn implements cryptounit.Turns. It returns overload.ErrBusy if the time is over, or the client has left.
@@ -32,7 +32,7 @@ func (r *request) WaitForTurn() error {
 		timeout = time.Until(r.turn.deadline)
 	}
 	r.turn.isHeld = timeout > 0 && r.ctx.Err() == nil && r.turns.Acquire(r.ctx, timeout, r.entry.Caller, 1)
-	if r.turn.refused = !r.turn.isHeld; r.turn.refused {
+	if r.turn.rejected = !r.turn.isHeld; r.turn.rejected {
 		return overload.ErrBusy
 	}
 	return nil

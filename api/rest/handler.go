@@ -138,8 +138,8 @@ var heavyActions = map[kms.Action]int64{
 	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1,
 }
 
-// costOf returns overload.Cost.Heavy of a request with the decoded body in. In the transit interface, a new key or version may be an RSA key, and a batch costs
-// as much as its items.
+// costOf returns overload.Cost.Heavy of a request with the decoded body in. In the transit interface, a large batch is one heavy call. So is each
+// call about a key itself: it may generate an RSA key, or read all versions.
 func costOf(r *http.Request, action kms.Action, in any) int64 {
 	fewItems := 100
 	if action == kms.ActionKeySign || action == kms.ActionKeyVerify {

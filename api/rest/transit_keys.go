@@ -111,11 +111,13 @@ type createTransitKeyRequest struct {
 func (s *Server) createTransitKey(ctx context.Context, r request, in createTransitKeyRequest) (response, error) {
 	var warnings []string
 	want := kms.NewKey{Name: transitName(r.key()), Aliases: []string{r.key()}, Algorithm: in.Type}
-	if in.Type == "chacha20-poly1305" { // Ceph asks for it, and never sees the algorithm
-		warnings = append(warnings, "The key has the type "+rootKeyType+".")
-	}
-	if in.Type == rootKeyType || warnings != nil {
+	switch {
+	case in.Type == "" || in.Type == rootKeyType:
 		want.Algorithm = ""
+	case in.Type == "chacha20-poly1305": // Ceph asks for it, and never sees the algorithm
+		want.Algorithm, warnings = "", []string{"The key has the type " + rootKeyType + "."}
+	case !slices.Contains(kms.SigningAlgorithms(), in.Type):
+		return response{}, kms.ErrInvalidField.WithDetail("type: %.40q is neither %s nor one of %v", in.Type, rootKeyType, kms.SigningAlgorithms())
 	}
 	if in.Convergent.value || in.Derived.value && want.Algorithm != "" {
 		return response{}, kms.ErrInvalidField.WithDetail("convergent encryption and derived signing keys are not supported")

@@ -77,8 +77,8 @@ func (n *nodes) close() {
 	}
 }
 
-// ask returns the first answer that a node gives to call, which must change nothing. It begins with the node that answered last. If that fails or is silent,
-// it asks the next one too, and so on in a circle until the time is up: during an election no node can answer.
+// ask returns the first answer that a node gives to call, which must change nothing. It begins with the node that answered last. If that fails or does not answer,
+// it asks the next one too, and so on in a circle until the time is up: during an election no node can answer. It skips a node that still works on the call.
 func ask[T any](ctx context.Context, n *nodes, call func(context.Context, *client.KMS) (T, error)) (none T, _ error) {
 	clients, err := n.clients()
 	if err != nil {
@@ -97,7 +97,7 @@ func ask[T any](ctx context.Context, n *nodes, call func(context.Context, *clien
 		value T
 		err   error
 	}
-	answers, problems := make(chan answer), make([]error, len(clients))
+	answers, problems, working := make(chan answer), make([]error, len(clients)), make([]bool, len(clients))
 	next := time.NewTimer(0)
 	defer next.Stop()
 	for first, asked := int(n.lastGood.Load()), 0; ; {
@@ -106,6 +106,10 @@ func ask[T any](ctx context.Context, n *nodes, call func(context.Context, *clien
 			node := (first + asked) % len(clients)
 			asked++
 			next.Reset(nextNodeAfter)
+			if working[node] {
+				continue
+			}
+			working[node] = true
 			go func() {
 				value, err := call(ctx, clients[node])
 				if ctx.Err() == nil {
@@ -120,7 +124,7 @@ func ask[T any](ctx context.Context, n *nodes, call func(context.Context, *clien
 				n.lastGood.Store(int64(a.node))
 				return a.value, a.err
 			}
-			if problems[a.node] = a.err; asked < len(clients) {
+			if problems[a.node], working[a.node] = a.err, false; asked < len(clients) {
 				next.Reset(0)
 			}
 		case <-ctx.Done():

@@ -4,10 +4,13 @@ import (
 	"bytes"
 	"context"
 	"encoding/base64"
+	"errors"
 	"log/slog"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -109,6 +112,26 @@ func TestAWrongCAIsNotTakenForNodesThatAreDown(t *testing.T) {
 	err := n.noAnswer([]error{&client.UnreachableError{Attempts: []client.Attempt{{Err: client.ErrCertificateRejected}}}})
 	require.ErrorContains(t, err, "correct --ca")
 	require.NotContains(t, err.Error(), "start the nodes")
+}
+
+func TestASlowNodeGetsACallOnlyOnce(t *testing.T) {
+	n := &nodes{apiKey: func() (string, error) { return "", nil }, current: []*client.KMS{new(client.KMS), new(client.KMS)}}
+	synctest.Test(t, func(t *testing.T) {
+		var slowCalls, otherCalls atomic.Int32
+		_, err := ask(t.Context(), n, func(ctx context.Context, node *client.KMS) (bool, error) {
+			if node == n.current[0] {
+				slowCalls.Add(1)
+				<-ctx.Done()
+				return false, ctx.Err()
+			}
+			if otherCalls.Add(1) < 5 {
+				return false, errors.New("no leader")
+			}
+			return true, nil
+		})
+		require.NoError(t, err)
+		require.EqualValues(t, 1, slowCalls.Load())
+	})
 }
 
 func TestThePlugin(t *testing.T) {

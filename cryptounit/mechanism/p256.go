@@ -12,7 +12,7 @@ import (
 )
 
 // This file signs on P-256, the curve of most TLS servers. Package ecdsa allocates memory 60 times for a signature, and in a crypto unit the runtime must note each
-// allocation to erase it. That makes it three times as slow as this. Packages nistec and bigmod are the arithmetic of package ecdsa, published as modules.
+// allocation to erase it. That makes it several times as slow as this. Packages nistec and bigmod are the arithmetic of package ecdsa, published as modules.
 
 const p256Size = 32
 

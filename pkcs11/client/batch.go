@@ -15,8 +15,8 @@ import (
 // maxBatchedSize is the largest size of an operation that shares a call with others, in bytes.
 const maxBatchedSize = wire.MaxMessageSize / wire.MaxBatch / 2
 
-// queue has the operations that wait for a call. A batch is sent when it has as many operations as are in flight. So a single thread never waits, and
-// many threads form two groups, which share a call each.
+// queue has the operations that wait for a call. A batch is sent when it has as many operations as are in flight. So a single thread never waits. Of
+// many threads, about half fill the next batch while the others wait for an answer.
 type queue struct {
 	mu   sync.Mutex
 	next *batch // nil while nothing waits
@@ -51,20 +51,20 @@ func (c *Caller) Operate(o *wire.Operation) (*wire.Result, error) {
 	}
 	b := q.next
 	b.steps = append(b.steps, s)
-	c.sendIfDue()
+	c.sendIfReady()
 	q.mu.Unlock()
 
 	b.done.wait()
 
 	q.mu.Lock()
 	q.inFlight--
-	c.sendIfDue()
+	c.sendIfReady()
 	q.mu.Unlock()
 	return s.result, s.err
 }
 
-// sendIfDue starts the call for the next batch, if that is large enough. The caller holds the queue's lock.
-func (c *Caller) sendIfDue() {
+// sendIfReady starts the call for the next batch, if that is large enough. The caller holds the queue's lock.
+func (c *Caller) sendIfReady() {
 	q := &c.queue
 	b := q.next
 	if b == nil || len(b.steps) < min(q.inFlight, wire.MaxBatch) {

@@ -122,7 +122,7 @@ func writeAdministrators(ctx context.Context, t *target) (saw string, err error)
 	}
 	defer c.Close()
 	err = t.withRecord(ctx, place, value, func() error {
-		if _, err := c.TransferLeader(ctx, editedNode); err != nil {
+		if err := untilElected(ctx, func() error { _, err := c.TransferLeader(ctx, editedNode); return err }); err != nil {
 			return err
 		}
 		signed, err := signAPIKeyOrder(ctx, c, mallory.Keys...)

@@ -19,6 +19,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"tumbler/api/client"
+	"tumbler/cluster"
 	"tumbler/tests/stolenfiles"
 )
 
@@ -188,6 +189,9 @@ func sendRandomBytes(conn net.Conn) (string, error) {
 		}
 	}
 	answer, err := io.ReadAll(io.LimitReader(conn, 1<<10))
+	if strings.Contains(string(answer), cluster.ErrNotAuthorized.Error()) { // by chance the bytes began with a message of Raft
+		return "the member refuses the message", nil
+	}
 	if len(answer) > 0 && !strings.HasPrefix(string(answer), "\x15\x03") { // a TLS alert is no answer
 		return "the node answers", fmt.Errorf("the answer starts with %.60q", answer)
 	}

@@ -76,14 +76,27 @@ func checkPayload(payload []byte, err error) (string, error) {
 	return "it reads the payload", nil
 }
 
+// untilElected repeats a step that prepares an attempt, and that fails during an election. After callTimeout it returns the last error.
+func untilElected(ctx context.Context, step func() error) error {
+	for start := time.Now(); ; time.Sleep(callPause) {
+		if err := step(); err == nil || ctx.Err() != nil || time.Since(start) > callTimeout {
+			return err
+		}
+	}
+}
+
 // rootOnNode returns an intruder who has read the disk of an operational node that is not the leader. It also returns the leader.
 func rootOnNode(ctx context.Context, t *target) (i intruder, leader client.Member, err error) {
-	if err := t.refresh(ctx); err != nil {
+	var led int
+	err = untilElected(ctx, func() error {
+		err := t.refresh(ctx)
+		if led = slices.IndexFunc(t.members, func(m client.Member) bool { return m.Leader }); err == nil && led < 0 {
+			return errors.New("the cluster has no leader")
+		}
+		return err
+	})
+	if err != nil {
 		return i, leader, err
-	}
-	led := slices.IndexFunc(t.members, func(m client.Member) bool { return m.Leader })
-	if led < 0 {
-		return i, leader, errors.New("the cluster has no leader")
 	}
 	other := t.members[0]
 	if led == 0 {

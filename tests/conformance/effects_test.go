@@ -25,6 +25,7 @@ import (
 // This file has what the checks of both clients use to prepare a call, and to see its effect.
 
 const (
+	tooEarly     = "REQ_TOO_EARLY_ERR"
 	wrongState   = "KEY_ACTION_INVALID_STATE_ERR"
 	keyNotFound  = "KEY_NOT_FOUND_ERR"
 	notPermitted = "KEY_CREATE_IMPORT_ACCESS_ERR"

@@ -225,7 +225,10 @@ var keyMethods = methods{
 		id := e.rootKey()
 		e.ok(e.deleteKey(id))
 		e.rejected(errorOf(e.kp.PurgeKey(e.ctx, id, kp.ReturnMinimal)), "FORBIDDEN_ERR")
-		e.equal(must(e.second.PurgeKey(e.ctx, id, kp.ReturnRepresentation)).ID, id)
+		e.waitFor("the time between a deletion and a purge to pass", func() bool { // it is 1 ms, but the cluster may correct its time by more
+			key, err := e.second.PurgeKey(e.ctx, id, kp.ReturnRepresentation)
+			return reasonOf(err) != tooEarly && must(key, err).ID == id
+		})
 		e.rejected(errorOf(e.kp.RestoreKey(e.ctx, id)), keyNotFound)
 	},
 	"DisableKey": func(e *env) { e.disables(func(id string) { e.ok(e.kp.DisableKey(e.ctx, id)) }) },

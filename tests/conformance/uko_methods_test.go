@@ -1,7 +1,9 @@
 package conformance_test
 
 import (
+	"fmt"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/IBM/ibm-hpcs-uko-sdk/ukov4"
@@ -145,7 +147,15 @@ func (u *uko) deactivate(key *ukov4.ManagedKey) *ukov4.ManagedKey {
 }
 
 func (u *uko) destroy(key *ukov4.ManagedKey) *ukov4.ManagedKey {
-	return u.synced(got(u.sdk.DestroyManagedKey(u.sdk.NewDestroyManagedKeyOptions(*key.ID, u.edition(key.Href)))))
+	u.waitFor("the time between a deactivation and a destruction to pass", func() bool { // it is 1 ms, but the cluster may correct its time by more
+		destroyed, answer, err := u.sdk.DestroyManagedKey(u.sdk.NewDestroyManagedKeyOptions(*key.ID, u.edition(key.Href)))
+		if err != nil && answer != nil && strings.Contains(fmt.Sprint(answer.Result), tooEarly) {
+			return false
+		}
+		key = got(destroyed, answer, err)
+		return true
+	})
+	return u.synced(key)
 }
 
 // rotate returns the key when its next version is in use.

@@ -56,7 +56,7 @@ func MissingLine(expected []string, printed string) string {
 
 var (
 	whitespace   = regexp.MustCompile(`\s+`)
-	variableText = regexp.MustCompile(`\b[0-9a-f]*[0-9][0-9a-f]*([-.:,T]?[0-9a-f]+)*Z?\b`)
+	variableText = regexp.MustCompile(`\b([0-9a-f]*[0-9][0-9a-f]*|[a-f]{8})([-.:,T]?[0-9a-f]+)*Z?\b`)
 )
 
 // normalize replaces what differs from run to run by #: numbers, IDs and times.

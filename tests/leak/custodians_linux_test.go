@@ -9,6 +9,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"io"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -167,14 +168,25 @@ func (r *demoRun) addPart(description, value string) {
 		r.t.Setenv("TUMBLER_KEYPART_VALUE", "")
 		return
 	}
-	if _, err := r.Run(append(args, value)...); err == nil {
-		r.t.Error("the program accepts a key part as an argument")
-	}
+	r.repeatUntilRecorded(value, func() {
+		if _, err := r.Run(append(args, value)...); err == nil {
+			r.t.Fatal("the program accepts a key part as an argument")
+		}
+	})
 	file := filepath.Join(r.custodians.tempDir, description)
 	if err := os.WriteFile(file, []byte(value+"\n"), 0o600); err != nil {
 		r.t.Fatal(err)
 	}
 	r.run(append(args, "--value-file", file)...)
+}
+
+// repeatUntilRecorded runs a command until recordCommandLines has seen its argument. A command that rejects its arguments may end too soon for that.
+func (r *demoRun) repeatUntilRecorded(argument string, run func()) {
+	r.t.Helper()
+	r.WaitFor("the arguments of a command to be recorded", func() (bool, string) {
+		run()
+		return bytes.Contains(r.custodians.commandLines(), []byte(argument)), "the command ends too soon"
+	})
 }
 
 // searchWorkstation searches the files of the custodians, the temporary files, and the arguments of all processes. It also checks that the search has found the
@@ -198,37 +210,27 @@ func (r *demoRun) searchWorkstation(s *searcher, replies *searchResult) []*searc
 	}
 }
 
-// recordCommandLines records the arguments of all processes of the machine, until the caller calls all. all returns the recorded command lines.
+// recordCommandLines records the arguments of all processes of the machine until the test ends. all returns the command lines that were recorded so far.
 func recordCommandLines(t *testing.T) (all func() []byte) {
-	seen, stop, ended := map[string]bool{}, make(chan struct{}), make(chan struct{})
+	var seen sync.Map // its keys are the command lines
 	go func() {
-		defer close(ended)
 		again := time.NewTicker(4 * time.Millisecond)
 		defer again.Stop()
-		for {
+		for ; t.Context().Err() == nil; <-again.C {
 			paths, _ := filepath.Glob("/proc/[1-9]*/cmdline")
 			for _, path := range paths {
 				if line, err := os.ReadFile(path); err == nil { // an error means that the process has ended
-					seen[strings.ReplaceAll(string(line), "\x00", " ")] = true
+					seen.Store(strings.ReplaceAll(string(line), "\x00", " "), true)
 				}
-			}
-			select {
-			case <-stop:
-				return
-			case <-again.C:
 			}
 		}
 	}()
-	end := sync.OnceValue(func() (lines []byte) {
-		close(stop)
-		<-ended
-		for line := range seen {
-			lines = append(append(lines, line...), '\n')
+	return func() (lines []byte) {
+		for line := range seen.Range {
+			lines = fmt.Appendln(lines, line)
 		}
 		return lines
-	})
-	t.Cleanup(func() { end() })
-	return end
+	}
 }
 
 // cardCommand returns a command that can use the smart cards. Its environment has the PIN, unless the program reads it from pinSource.
@@ -258,10 +260,13 @@ func (r *demoRun) rotateByCards() {
 	dora, erin := r.custodians.cards.URI("dora"), r.custodians.cards.URI("erin")
 	addKey := []string{"tke", "sigkey-add", "--name", "Dora", "--card"}
 	if r.tags == unsealedTags {
-		out, err := r.cardCommand(r.custodians.cardProgram, append(addKey, dora+"&pin-value="+r.custodians.pin)...).CombinedOutput()
-		if err == nil || !bytes.Contains(out, []byte("has a PIN")) {
-			r.t.Errorf("the program accepts a PIN as an argument: %v\n%s", err, out)
-		}
+		withPIN := dora + "&pin-value=" + r.custodians.pin
+		r.repeatUntilRecorded(withPIN, func() {
+			out, err := r.cardCommand(r.custodians.cardProgram, append(addKey, withPIN)...).CombinedOutput()
+			if err == nil || !bytes.Contains(out, []byte("has a PIN")) {
+				r.t.Fatalf("the program accepts a PIN as an argument: %v\n%s", err, out)
+			}
+		})
 		dora, erin = dora+"&pin-source=file:"+r.custodians.pinSource, erin+"&pin-source=file:"+r.custodians.pinSource
 	}
 	r.runWithCards(append(addKey, dora)...)

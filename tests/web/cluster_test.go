@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"tumbler/tests/harness"
 	"tumbler/tests/softhsm"
@@ -20,7 +21,8 @@ import (
 func TestCluster(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	const sigKeyPassword, keyPartPassword = "meadow copper 9", "river lantern 4"
-	c := harness.NewCluster(t, 3, 2, harness.Uninitialized, harness.Passwords(sigKeyPassword, keyPartPassword))
+	// The lease is long, so that a rotation stands still while a blocked unit has a partition, however slow the browser is.
+	c := harness.NewCluster(t, 3, 2, harness.Uninitialized, harness.Passwords(sigKeyPassword, keyPartPassword), harness.Timeouts(time.Minute, 15*time.Minute))
 	c.TransferLeadership(1)
 	dir := t.TempDir()
 	release := func() {}
