@@ -49,9 +49,9 @@ var errRestricted = kms.ErrRotationInProgress.WithDetail("the master key is bein
 
 // Service serves GREP11 and PKCS #11 for one instance. Its methods are safe for concurrent use.
 type Service struct {
-	kms        *kms.Service
-	references *lru.Cache[referenceKey, storedKey]
-	storedEpoch  atomic.Uint64 // the last epoch whose EP11 subkey this node has seen in the state
+	kms         *kms.Service
+	references  *lru.Cache[referenceKey, storedKey]
+	storedEpoch atomic.Uint64 // the last epoch whose EP11 subkey this node has seen in the state
 }
 
 // maxCachedReferences is the largest number of entries in Service.references.
@@ -128,7 +128,10 @@ func (c *call) RecordKeyUse(key fsm.ID) {
 
 // stamp returns who makes a change, and when.
 func (c *call) stamp() fsm.Change {
-	return fsm.Change{At: fsm.TimeOf(c.Now()), By: kms.FormatID(c.User().APIKey)}
+	if apiKey := c.User().APIKey; apiKey != (fsm.ID{}) {
+		return fsm.Change{At: fsm.TimeOf(c.Now()), By: kms.FormatID(apiKey)}
+	}
+	return fsm.Change{At: fsm.TimeOf(c.Now()), By: "tumbler"} // see PrepareRotation
 }
 
 // commit proposes a change of records.

@@ -33,6 +33,27 @@ func (c *call) StoreSubkeyIfInUse(pattern shortPattern) (isInUse bool, err error
 	return false, nil
 }
 
+// PrepareRotation must succeed before a rotation begins. In a restored cluster it stores the EP11 subkey of the backup's master key: the lost cluster may have
+// given out its first blob after the backup, and then the rotation would lose all of them.
+func (s *Service) PrepareRotation(ctx context.Context) error {
+	begun, err := s.kms.BeginOwn(ctx, true)
+	if err != nil {
+		return err
+	}
+	defer begun.End()
+	c := &call{Call: begun, service: s}
+	err = c.Retry(func() error {
+		if cluster := c.View().Cluster(); cluster.Epochs.CurrentIsRestored() {
+			return c.storeSubkey(cluster.Pattern.Short(), cluster.Epochs.Current)
+		}
+		return nil
+	})
+	if errors.Is(err, cryptounit.ErrInvalidBlob) { // a system internal key is damaged, and only a rotation can replace it
+		return nil
+	}
+	return err
+}
+
 // RetiredSubkey implements cryptounit.EP11Source.
 func (c *call) RetiredSubkey(pattern shortPattern) (none cryptounit.KeyBlob, _ error) {
 	cluster := c.View().Cluster()

@@ -70,7 +70,7 @@ func (t *tx) restore(c *Restoration) error {
 	retired := t.retiredKeysOf(self.Number, append(slices.Clip(c.Retired), s.Report.Registers.CurrentPattern), c.At)
 	cluster := t.mutableCluster()
 	cluster.Incarnation, cluster.LastOrder, cluster.Administrators, cluster.Retired = uint32(o.Subject.Incarnation), o.Number, c.Administrators, retired
-	cluster.Practice = c.Practice
+	cluster.Practice, cluster.Epochs.Restored = c.Practice, cluster.Epochs.Current
 	t.notifyWatchers()
 	return nil
 }

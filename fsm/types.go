@@ -166,7 +166,12 @@ type Epochs struct {
 	Last    uint64 `cbor:"4,keyasint"` // the highest number so far
 	// Restricted is the epoch that the last rotation with the policy restricted has begun. Blobs that programs hold from before are stale.
 	Restricted uint64 `cbor:"5,keyasint,omitempty"`
+	// Restored is the epoch of the backup from which the cluster was last restored. Programs may hold blobs of that epoch which are newer than the backup.
+	Restored uint64 `cbor:"6,keyasint,omitempty"`
 }
+
+// CurrentIsRestored reports whether the cluster was restored from a backup, and has not replaced its master key since.
+func (e Epochs) CurrentIsRestored() bool { return e.Restored != 0 && e.Restored == e.Current }
 
 // Unit is the record of a crypto unit.
 type Unit struct {

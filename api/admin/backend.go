@@ -49,6 +49,8 @@ type Node interface {
 	FinalizeUpgrade(ctx context.Context, level uint32) error
 	// Webhooks asks the leader for the status of the webhooks in its configuration.
 	Webhooks(ctx context.Context) ([]client.Webhook, error)
+	// PrepareRotation stores what must survive the current master key. See ep11.Service.PrepareRotation.
+	PrepareRotation(ctx context.Context) error
 	// TagGrant returns the tag for the record of an API key that the administrators make with an order. The crypto unit verifies the order first. See
 	// kms.Service.TagGrant.
 	TagGrant(ctx context.Context, signed order.SignedOrder, at fsm.Time) (fsm.AuthTag, error)

@@ -128,7 +128,7 @@ func (s *Server) orderContext(ctx context.Context, _ request) (client.OrderConte
 		if err != nil {
 			return err
 		}
-		out.HeldBlobs, out.PKCS11Tokens = len(subkeys) > 0, len(tokens)
+		out.HeldBlobs, out.PKCS11Tokens = len(subkeys) > 0 || c.Epochs.CurrentIsRestored(), len(tokens)
 		for _, u := range v.Units() {
 			if u.UnenrolledBy == (fsm.Digest{}) {
 				out.Units = append(out.Units, client.OrderUnit{Number: u.Number, Role: u.Role.String(), Identity: u.Identity[:],
@@ -219,6 +219,8 @@ func (s *Server) proposeOrder(ctx context.Context, signed parsedOrder, der []byt
 	}
 	if signed.order.Kind != order.Rotate { // only a rotation writes every key a second time
 		lowDisk = nil
+	} else if err := s.backend.Node.PrepareRotation(ctx); err != nil {
+		return &client.Error{Code: client.CodeNotReady, Message: "cannot prepare the rotation: " + err.Error(), Hint: "nothing was changed: see `tumbler cluster status`"}
 	}
 	submit := &fsm.SubmitOrder{Order: der, At: fsm.TimeOf(s.now()), LowDiskUnits: lowDisk}
 	if signed.order.Kind == order.GrantAPIKey {

@@ -14,11 +14,13 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"time"
 
 	kp "github.com/IBM/keyprotect-go-client"
 
 	"tumbler/api/client"
 	"tumbler/fsm"
+	moduleclient "tumbler/pkcs11/client"
 	"tumbler/tests/stolenfiles"
 )
 
@@ -80,6 +82,20 @@ func (c *Cluster) KeyProtectClient(number uint32) *kp.Client {
 		c.t.Fatal(err)
 	}
 	return published
+}
+
+// GREP11 returns a caller of a node's GREP11 port, with the cluster's first API key. Its connection ends with the test.
+func (c *Cluster) GREP11(number uint32) *moduleclient.Caller {
+	c.t.Helper()
+	made, err := moduleclient.New(moduleclient.Config{
+		Nodes: []string{fmt.Sprintf("127.0.0.1:%d", c.Node(number).Port+client.GREP11PortOffset)}, CA: c.ReadFile("pki/ca.pem"),
+		APIKey: moduleclient.APIKey{Secret: c.APIKey}, Timeout: time.Minute,
+	})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	c.t.Cleanup(made.Close)
+	return made.Anonymous
 }
 
 // Environment returns the environment variables that make the program use the nodes that can answer, and the directory of the administrators' workstation.

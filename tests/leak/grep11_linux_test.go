@@ -1,10 +1,6 @@
 package leak
 
 import (
-	"fmt"
-	"time"
-
-	api "tumbler/api/client"
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
@@ -18,13 +14,9 @@ import (
 // last use and a search of the memory. The search then shows that the rotation has erased the keys.
 func (r *demoRun) createEP11Keys() (useAgain func()) {
 	r.t.Helper()
-	c := must[*client.Client](r.t)(client.New(client.Config{
-		Nodes: []string{fmt.Sprintf("127.0.0.1:%d", r.Node(1).Port+api.GREP11PortOffset)}, CA: r.ReadFile("pki/ca.pem"),
-		APIKey: client.APIKey{Secret: r.APIKey}, Timeout: time.Minute,
-	}))
-	r.t.Cleanup(c.Close)
+	caller := r.GREP11(1)
 	call := func(method string, in, out any) {
-		if err := c.Anonymous.Call(method, in, out); err != nil {
+		if err := caller.Call(method, in, out); err != nil {
 			r.t.Fatalf("%s: %v", method, err)
 		}
 	}

@@ -17,8 +17,12 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/api/grep11/wire"
 	"tumbler/backup"
+	ck "tumbler/cryptoki"
+	"tumbler/cryptounit/mechanism"
 	"tumbler/node"
+	moduleclient "tumbler/pkcs11/client"
 	"tumbler/tests/harness"
 )
 
@@ -32,6 +36,10 @@ func TestALostClusterIsRestored(t *testing.T) {
 	dir := t.TempDir()
 	whole, state, later, kept := filepath.Join(dir, "whole"), filepath.Join(dir, "state"), filepath.Join(dir, "later"), filepath.Join(dir, "sealing.key")
 	c.MustRun("cluster", "backup", "save", "--unit", "2", whole)
+	var held wire.GenerateKeyResponse // the first blob of GREP11 is newer than this backup
+	mustCallGREP11(t, c, "GenerateKey", &wire.GenerateKeyRequest{
+		Mech: &wire.Mechanism{Mechanism: mechanism.Number("CKM_AES_KEY_GEN")}, Template: wire.AttributesOf(ck.Template{ck.CKA_VALUE_LEN: ck.Number(32)}),
+	}, &held)
 	c.StartRotation("--hold")
 	c.WaitRotationState(client.StateRewrapped)
 	c.MustRun("cluster", "backup", "save", state) // this backup has an open rotation, which a restore cancels
@@ -123,6 +131,7 @@ func TestALostClusterIsRestored(t *testing.T) {
 		c.Start(2)
 		c.ReplaceNode(1)
 		mustJoinRestoredCluster(t, c, keys)
+		mustCallGREP11(t, c, "RewrapKeyBlob", &wire.RewrapKeyBlobRequest{WrappedKeyBytes: held.KeyBytes}, &wire.Empty{})
 		for i := range late.Len() {
 			_, err := c.KMS(1).Get(t.Context(), late.ID(i))
 			if refused := new(client.KMSError); !errors.As(err, &refused) || refused.Status != http.StatusNotFound {
@@ -234,6 +243,13 @@ func mustJoinRestoredCluster(t *testing.T, c *harness.Cluster, keys *harness.Key
 	})
 	c.MustRun("tke", "auto-mk-rotate")
 	keys.MustUnwrapAll()
+}
+
+func mustCallGREP11(t *testing.T, c *harness.Cluster, method string, in, out any) {
+	t.Helper()
+	if err := c.GREP11(1).Call(moduleclient.Crypto+method, in, out); err != nil {
+		t.Fatalf("%s: %v", method, err)
+	}
 }
 
 // mustForgeBackup writes a copy of a backup with a changed manifest. The digests in the copy are correct.
