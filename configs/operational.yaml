@@ -54,7 +54,7 @@ sealing:
   #   # Its servers, which the node tries in turn.
   #   addresses: [https://other-1.example.com:8443, https://other-2.example.com:8443]
   #   # The key (in a Tumbler its id, since an alias can move to another key), and the path of the engine.
-  #   key: unseal
+  #   key: 5d4c2a1e-7b3f-4c8a-9e21-6f0d8a4b7c55
   #   mount: transit
   #   # A file with a token, or with an API key of the other Tumbler. Only the user of the node may be able to read it.
   #   token_file: /etc/tumbler/transit.token

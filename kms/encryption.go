@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,10 @@ import (
 // MaxItems is the largest number of items in one call.
 const MaxItems = 1000
 
+// MaxItemSize is the most bytes of data and additional data in an item that is encrypted, signed or authenticated. It leaves room in a request, so that the
+// result can always be sent back to be decrypted or verified.
+const MaxItemSize = 64 << 10
+
 // ivSize is the size of the iv that cryptounit.Unit.Wrap returns, in bytes.
 const ivSize = 12
 
@@ -25,6 +30,18 @@ type Item struct {
 	AAD     [][]byte // additional authenticated data of a ciphertext, in parts: items can share a large part without a copy
 	Proof   []byte   // the signature or HMAC that a call verifies
 	Valid   bool     // the result of verifying it
+}
+
+// checkSize returns an error if the item is too large for an action.
+func (in Item) checkSize(action Action) error {
+	size := len(in.Data)
+	for _, part := range in.AAD {
+		size += len(part)
+	}
+	if size > MaxItemSize && slices.Contains([]Action{ActionWrap, ActionKeySign, ActionKeyHMAC}, action) {
+		return ErrInvalidField.WithDetail("the data has %d bytes with its context, and the limit is %d: use a data key, or sign a digest", size, MaxItemSize)
+	}
+	return nil
 }
 
 // eachItem authorizes a call with one key, and returns what do returns for each item. If one item fails, the whole call does. check says whether the key fits.
@@ -44,7 +61,7 @@ func (s *Service) eachItem(
 	}
 	results := make([]Item, len(items))
 	for i := 0; err == nil && i < len(items); i++ {
-		if err = ctx.Err(); err == nil {
+		if err = cmp.Or(ctx.Err(), items[i].checkSize(action)); err == nil {
 			results[i], err = do(c, key, items[i])
 		}
 		if e, ok := errors.AsType[*Error](err); ok && len(items) > 1 && (errors.Is(e, ErrInvalidField) || errors.Is(e, ErrInvalidCiphertext)) {

@@ -170,7 +170,8 @@ func (s *Server) admit(r *http.Request, caller kms.Caller, action kms.Action, ru
 	return apiKeyID, requestStateOf(r).overload.Admit(r.Context(), apiKeyID, cost)
 }
 
-// checkHeaders returns an error if a header that callerOf reads is given twice, if the correlation id is not valid, or if the key ring is given and empty.
+// checkHeaders returns an error if a header that callerOf reads is given twice, if the correlation id is not valid, if the key ring is given and empty, or
+// if the request asks for Vault's response wrapping.
 func checkHeaders(r *http.Request) error {
 	for _, name := range []string{"Authorization", "Bluemix-Instance", "Correlation-Id", "X-Kms-Key-Ring"} {
 		if len(r.Header.Values(name)) > 1 {
@@ -182,6 +183,9 @@ func checkHeaders(r *http.Request) error {
 	}
 	if rings := r.Header.Values("X-Kms-Key-Ring"); len(rings) > 0 && rings[0] == "" {
 		return kms.ErrBadHeader.WithDetail("the header x-kms-key-ring is empty: give the id of a key ring, or omit the header")
+	}
+	if r.Header.Get("X-Vault-Wrap-Ttl") != "" { // the caller expects that the answer does not have its secret in the clear
+		return kms.ErrBadHeader.WithDetail("the header x-vault-wrap-ttl asks for response wrapping, which Tumbler does not have")
 	}
 	return nil
 }

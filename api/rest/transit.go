@@ -122,6 +122,8 @@ func writeVaultError(w http.ResponseWriter, r *http.Request, e Rejection, err er
 		e.Status, messages[0] = http.StatusForbidden, fmt.Sprintf("permission denied: %s: send an API key, or a token from auth/approle/login (%s)", e.Problem, e.Code)
 	case e.Status == http.StatusForbidden:
 		messages[0] = "permission denied: " + messages[0]
+	case errors.Is(err, kms.ErrRotationInProgress): // the clients repeat a call only after a status of 500 or more
+		e.Status = http.StatusServiceUnavailable
 	case errors.Is(err, kms.ErrKeyNotFound) && r.Method == http.MethodGet:
 		messages = []string{} // so the clients return no key, and no error
 	case errors.Is(err, kms.ErrKeyNotFound), e.Status == http.StatusConflict, e.Status == http.StatusGone, e.Status == http.StatusUnprocessableEntity:

@@ -129,9 +129,13 @@ func (s *Server) createTransitKey(ctx context.Context, r request, in createTrans
 		return response{}, err
 	}
 	_, err := s.kms.Create(ctx, r.caller, want)
-	if errors.Is(err, kms.ErrAliasTaken) {
-		if key, failed := s.kms.Metadata(ctx, r.caller, r.key()); failed == nil && !key.Metadata.Extractable && key.Metadata.Algorithm == want.Algorithm {
+	if errors.Is(err, kms.ErrAliasTaken) || errors.Is(err, kms.ErrRotationInProgress) {
+		switch key, failed := s.kms.Metadata(ctx, r.caller, r.key()); {
+		case failed != nil || key.Metadata.Extractable:
+		case key.Metadata.Algorithm == want.Algorithm:
 			warnings, err = []string{"The key exists already."}, nil
+		default:
+			err = kms.ErrAliasTaken.WithDetail("a key with this name exists, and has the type %s", cmp.Or(key.Metadata.Algorithm, rootKeyType))
 		}
 	}
 	if warnings == nil {

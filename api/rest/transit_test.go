@@ -197,7 +197,7 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 		{"sign/root", input, 400, "no signing key"}, {"sign/standard", input, 400, "no signing key"}, {"verify/root", v.signed("signer"), 400, "no signing key"},
 		{"sign/signer/sha1", input, 400, "sha2-256"}, {"sign/signer", object{"input": message, "prehashed": true}, 400, "a digest of SHA-256 has 32"},
 		{"verify/signer", input, 400, "either signature or hmac"}, {"datakey/plaintext/root", object{"bits": 8}, 400, "128"}, {"random/999999", nil, 400, "1 to"},
-		{"keys/root", object{"type": "ed25519"}, 400, "alias"}, {"keys/standard", nil, 400, "alias"}, {"keys/new", object{"type": "hmac"}, 400, "is not one of"},
+		{"keys/root", object{"type": "ed25519"}, 400, "has the type aes256-gcm96"}, {"keys/standard", nil, 400, "alias"}, {"keys/new", object{"type": "hmac"}, 400, "neither aes256-gcm96 nor"},
 		{"keys/new", object{"exportable": true}, 400, "no key leaves"}, {"keys/new", object{"convergent_encryption": true}, 400, "not supported"},
 		{"keys/new", object{"auto_rotate_period": "24h"}, 400, "rotation policy"}, {"keys/root/config", object{"min_decryption_version": 2}, 400, "every version"},
 		{"keys/root/config", object{"deletion_allowed": false}, 400, "roles"},
@@ -205,6 +205,9 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 		v.wantError(c.request, c.body, c.status, c.message)
 	}
 	v.wantField("LIST keys", nil, "keys", "[root signer]")
+	if got := v.send("PUT", "/v1/transit/datakey/plaintext/root", "", http.Header{"X-Vault-Token": {v.vaultToken}, "X-Vault-Wrap-Ttl": {"60"}}); got.status != 400 {
+		t.Errorf("a request for response wrapping gets: %s", got.body)
+	}
 	if got := v.sendAs(kms.RoleManager, "POST", "/api/v2/keys/signer/actions/wrap", "{}"); !strings.Contains(got.reasonAndMessage(), "is a signing key") {
 		t.Errorf("a signing key wraps: %s", got.body)
 	}
@@ -214,6 +217,21 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 }
 
 // TestImportedKeyDecryptsWhatVaultEncrypted has two versions of a key that Vault 1.21 has exported, and ciphertexts that it has made.
+func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
+	v := newVault(t)
+	data := func(size int) string { return base64.StdEncoding.EncodeToString(make([]byte, size)) }
+	largest, tooLarge := data(kms.MaxItemSize), data(kms.MaxItemSize+1)
+	ciphertext := object{"ciphertext": v.must("encrypt/root", object{"plaintext": largest}).text("ciphertext")}
+	v.wantField("decrypt/root", ciphertext, "plaintext", largest)
+	v.must("rewrap/root", ciphertext)
+	v.wantField("verify/signer", object{"input": largest, "signature": v.must("sign/signer", object{"input": largest}).text("signature")}, "valid", true)
+	v.wantError("encrypt/root", object{"plaintext": tooLarge}, 400, "the limit is")
+	v.wantError("encrypt/root", object{"plaintext": largest, "context": message}, 400, "the limit is")
+	v.wantError("datakey/wrapped/root", object{"associated_data": largest}, 400, "the limit is")
+	v.wantError("sign/signer", object{"input": tooLarge}, 400, "the limit is")
+	v.wantError("hmac/root", object{"input": tooLarge}, 400, "the limit is")
+}
+
 func TestImportedKeyDecryptsWhatVaultEncrypted(t *testing.T) {
 	v := newVault(t)
 	material := func(text string) []byte {
@@ -445,7 +463,9 @@ func TestTransitKeysSurviveRotationsOfTheMasterKey(t *testing.T) {
 		v.cluster.Submit(order.Rotate, func(o *order.Order) { o.Policy = policy })
 		v.cluster.AdvanceTo(fsm.StateRewrapping)
 		use()
-		if status, answer := v.call("keys/signer/rotate", nil); (status == http.StatusNoContent) != (policy == order.Online) {
+		v.must("keys/root", nil) // programs create their key at each start
+		want := map[order.Policy]int{order.Online: http.StatusNoContent, order.Restricted: http.StatusServiceUnavailable}[policy]
+		if status, answer := v.call("keys/signer/rotate", nil); status != want {
 			t.Errorf("a new version during a rotation with the policy %v: %d %v", policy, status, answer.Errors)
 		}
 		v.cluster.AdvanceTo(fsm.StateComplete)

@@ -78,6 +78,7 @@ func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
 		if config.SO.File, err = checkKeyFile(ctx, i, path, config.Tokens); err != nil {
 			return err
 		}
+		note += "\nFor the security officer it reads " + config.SO.File + "."
 	}
 	text, err := config.Encode()
 	if err != nil {

@@ -76,14 +76,19 @@ func Decode(b []byte) (*Key, error) {
 	return load(attributes)
 }
 
-// IsSlow reports whether an operation with an encoded key can compute for a millisecond or more, even with little data.
+// IsSlow reports whether an operation with an encoded key can compute for about a millisecond or more. With 3DES that takes only 20 KiB of data.
 func IsSlow(encoded []byte) bool {
 	t, _ := ck.DecodeTemplate(encoded) // Decode reports the error
-	if t.KeyType() == ck.CKK_EC {
+	switch isPrivate := t.Class() == ck.CKO_PRIVATE_KEY; t.KeyType() {
+	case ck.CKK_EC:
 		return CurveName(t[ck.CKA_EC_PARAMS]) != "P-256"
+	case ck.CKK_RSA:
+		return isPrivate || len(t[ck.CKA_MODULUS]) > 2048/8+1 // it may begin with a zero
+	case ck.CKK_ML_DSA:
+		return isPrivate
+	default:
+		return slices.Contains([]ck.KeyType{ck.CKK_DSA, ck.CKK_DH, ck.CKK_DES3}, t.KeyType())
 	}
-	return slices.Contains([]ck.KeyType{ck.CKK_DSA, ck.CKK_DH}, t.KeyType()) ||
-		slices.Contains([]ck.KeyType{ck.CKK_RSA, ck.CKK_ML_DSA}, t.KeyType()) && t.Class() == ck.CKO_PRIVATE_KEY
 }
 
 // Encode returns the key with its attributes, in the clear.

@@ -25,6 +25,23 @@ func withAttributes(k *Key, t ck.Template) *Key {
 	return &changed
 }
 
+func TestKeysThatCanKeepAProcessorBusyAreSlow(t *testing.T) {
+	for _, c := range []struct {
+		class   ck.Class
+		keyType ck.KeyType
+		bits    int
+		want    bool
+	}{
+		{ck.CKO_PRIVATE_KEY, ck.CKK_RSA, 2048, true}, {ck.CKO_PUBLIC_KEY, ck.CKK_RSA, 2048, false}, {ck.CKO_PUBLIC_KEY, ck.CKK_RSA, 4096, true},
+		{ck.CKO_SECRET_KEY, ck.CKK_DES3, 0, true}, {ck.CKO_SECRET_KEY, ck.CKK_AES, 0, false},
+	} {
+		key := ck.Template{ck.CKA_CLASS: ck.Number(c.class), ck.CKA_KEY_TYPE: ck.Number(c.keyType), ck.CKA_MODULUS: make([]byte, c.bits/8)}
+		if IsSlow(key.Encode()) != c.want {
+			t.Errorf("IsSlow is wrong for %+v", c)
+		}
+	}
+}
+
 func TestEveryFunctionNeedsItsUseItsKeyTypeAndAnAllowedMechanism(t *testing.T) {
 	uses := map[ck.Function]ck.Attribute{
 		ck.Encrypt: ck.CKA_ENCRYPT, ck.Decrypt: ck.CKA_DECRYPT, ck.Sign: ck.CKA_SIGN, ck.Verify: ck.CKA_VERIFY, ck.Wrap: ck.CKA_WRAP, ck.Unwrap: ck.CKA_UNWRAP,

@@ -45,7 +45,7 @@ func Wrap(m ck.Mechanism, key, kek, mac *Key) ([]byte, error) {
 	return wrapped, err
 }
 
-// MayUnwrapSlowKey reports whether Unwrap may have to check a key for which IsSlow is true. That takes as long as an operation with the key.
+// MayUnwrapSlowKey reports whether Unwrap may have to check a private key. That takes as long as an operation with the key, see IsSlow.
 func MayUnwrapSlowKey(m ck.Mechanism, asked ck.Template) bool {
 	return m.Type == attributeBoundWrap || asked.Class() == ck.CKO_PRIVATE_KEY
 }

@@ -38,7 +38,7 @@ const (
 
 // Client is connected to a cluster. It is safe for concurrent use.
 type Client struct {
-	Anonymous, User, SO *Caller
+	Anonymous, User, SO *Caller // each has an API key. Anonymous is for calls while nobody is logged in
 
 	nodes     []*node
 	timeout   time.Duration
