@@ -60,9 +60,10 @@ type members struct {
 	nodes []*testcluster.Node
 }
 
-func (m members) Status() client.NodeStatus       { return client.NodeStatus{Number: 1, Ready: true} }
-func (m members) RemovedMembers() []uint32        { return nil }
-func (m members) MembersInOtherCluster() []uint32 { return nil }
+func (m members) Status() client.NodeStatus             { return client.NodeStatus{Number: 1, Ready: true} }
+func (m members) PrepareRotation(context.Context) error { return nil }
+func (m members) RemovedMembers() []uint32              { return nil }
+func (m members) MembersInOtherCluster() []uint32       { return nil }
 func (m members) Members() (list []client.Member) {
 	for _, n := range m.nodes {
 		m := client.Member{Number: n.Number, Voter: true, Alive: n.Unreachable.Get() == nil, Leader: n.Number == 1}

@@ -16,7 +16,7 @@ import (
 func TestRemovedNodeStaysRejectedWhenItsNumberIsReused(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	leader, old := nodes[0], nodes[2]
 	f.noError(leader.Remove(f.ctx(), 3))
 	f.stop(old)
@@ -88,7 +88,7 @@ func TestMembershipAnswerIsBoundToTheAsker(t *testing.T) {
 // clusterWithReplacedMembers creates a cluster of nodes 1, 2 and 3, stops node 3, and replaces nodes 1 and 2 with 4 and 5. It returns all five.
 func (f *fixture) clusterWithReplacedMembers() []*node {
 	nodes := f.cluster(3)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	f.kill(nodes[2])
 	for number := uint32(4); number <= 5; number++ {
 		n := f.open(f.config(number))
@@ -133,7 +133,7 @@ func TestRemovedNodeCannotUseOldConfiguration(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	one, two, away := nodes[0], nodes[1], nodes[2]
-	f.noError(one.TransferLeadership(f.ctx(), 2))
+	f.transfer(one, 2)
 	f.kill(away)
 	_ = must(two.Propose(f.ctx(), []byte("a table"), bigTable()))
 	four := f.open(f.config(4))
@@ -185,7 +185,7 @@ func TestReturningMemberCompletesMajority(t *testing.T) {
 func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(5)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	four, five := nodes[3], nodes[4]
 	f.network.Cut(5, 1, 2, 3)
 	f.noError(nodes[0].Remove(f.ctx(), 4))
@@ -201,7 +201,7 @@ func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
 func TestMembersAreConfirmedThroughTheLeader(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(5)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	f.network.Cut(2, 3, 4, 5)
 	f.network.Cut(3, 4, 5)
 	f.network.Cut(4, 5)
@@ -222,7 +222,7 @@ func TestMemberDownForTooManyChangesTrustsNobody(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	one, away := nodes[0], nodes[2]
-	f.noError(one.TransferLeadership(f.ctx(), 1))
+	f.transfer(one, 1)
 	f.kill(away)
 	for number := uint32(4); number <= 5; number++ {
 		n := f.open(f.config(number))
@@ -262,7 +262,7 @@ func TestPausedNodeConfirmsMembersFirst(t *testing.T) {
 func TestUncommittedConfigurationHasNoEffect(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	f.network.Cut(1, 2, 3)
 	_ = nodes[0].raft.AddVoter("4-"+unknownLogName, "127.0.0.1:1", 0, configTimeout).Error()
 	if known := len(nodes[0].Members()); known != 4 {

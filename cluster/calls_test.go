@@ -174,7 +174,6 @@ func TestNonMembersCannotExhaustNode(t *testing.T) {
 	for _, method := range []string{methodJoin, methodPropose} { // one for any node, and one for members only
 		if method == methodPropose { // the comparison of memberships takes long
 			member.compareMu.Lock()
-			time.AfterFunc(config.callTimeout, member.compareMu.Unlock)
 		}
 		var busy, other atomic.Int64
 		var all sync.WaitGroup
@@ -195,6 +194,12 @@ func TestNonMembersCannotExhaustNode(t *testing.T) {
 					other.Add(1)
 				}
 			})
+		}
+		if method == methodPropose {
+			unlock := sync.OnceFunc(member.compareMu.Unlock)
+			defer unlock() // also if the test fails
+			f.waitFor("most requests to be rejected", func() bool { return busy.Load() >= many-maxNonMemberCalls })
+			unlock()
 		}
 		all.Wait()
 		if busy.Load() < many-maxNonMemberCalls || other.Load() == 0 {
@@ -233,7 +238,7 @@ func TestBurstOfCallsUsesFewConnections(t *testing.T) {
 	check(syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: min(1024, limit.Cur), Max: limit.Max}))
 	defer func() { check(syscall.Setrlimit(syscall.RLIMIT_NOFILE, &limit)) }()
 	f := newFixture(t)
-	nodes := f.cluster(2)
+	nodes := f.steadyCluster(2)
 	leader := f.leader(nodes...)
 	other := others(nodes, leader)[0]
 	leader.Handle("burst", func(context.Context, Peer, []byte) ([]byte, error) { return nil, nil })

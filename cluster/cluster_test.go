@@ -20,7 +20,7 @@ import (
 
 func TestAnyMemberCanPropose(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	for i, n := range nodes {
 		word := fmt.Sprintf("word%d", i)
 		if got, want := f.propose(n, word), word+" 1"; got != want {

@@ -148,6 +148,9 @@ func (f nodeNetwork) Dial(ctx context.Context, address string) (net.Conn, error)
 	out := &testConn{conn, f.testNetwork, ends, f.number}
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	if f.separated[ends] {
+		return nil, errors.Join(errors.New("the test cut this connection meanwhile"), conn.Close())
+	}
 	f.conns[out] = true
 	return out, nil
 }
@@ -249,6 +252,35 @@ func (f *fixture) cluster(n uint32) []*node {
 		f.noError(nodes[number-1].Join(f.ctx(), nodes[number-2].Address(), goodToken))
 	}
 	return nodes
+}
+
+// steadyCluster is like cluster, for tests in which the leader must stay. Its timeouts are so long that a busy machine causes no election. n is at least 2.
+func (f *fixture) steadyCluster(n uint32) []*node {
+	f.t.Helper()
+	openSteady := func(config Config) *node {
+		config.HeartbeatTimeout, config.ElectionTimeout, config.commitTimeout = 5*time.Second, 5*time.Second, 200*time.Millisecond
+		return f.open(config)
+	}
+	nodes := f.cluster(1) // with short timeouts at first, so that the first election comes soon
+	for number := uint32(2); number <= n; number++ {
+		nodes = append(nodes, openSteady(f.config(number)))
+		f.noError(nodes[number-1].Join(f.ctx(), nodes[0].Address(), goodToken))
+	}
+	f.transfer(nodes[0], 2)
+	nodes[0] = openSteady(f.kill(nodes[0]).config)
+	f.noError(nodes[0].ReadIndex(f.ctx()))
+	return nodes
+}
+
+// transfer asks a node to make the node with this number the leader. It tries again if that takes longer than an election timeout.
+func (f *fixture) transfer(asked *node, number uint32) {
+	f.t.Helper()
+	var err error
+	f.waitFor("the transfer of the leadership", func() bool {
+		err = asked.TransferLeadership(f.ctx(), number)
+		return !errors.Is(err, ErrUnreachable)
+	})
+	f.noError(err)
 }
 
 // stop closes a node.

@@ -87,7 +87,7 @@ func TestJoinWaitsForVote(t *testing.T) {
 func TestJoiningNodeRejectsRemovedMember(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	joining := f.open(f.config(4))
 	check(joining.setClusterID([16]byte(must(hex.DecodeString(nodes[0].clusterID())))))
 	defer joining.joinState.begin("secret")()

@@ -137,11 +137,17 @@ func (c *Cluster) TransferLeadership(ctx context.Context, number uint32) error {
 	if err != nil {
 		return err
 	}
+	// Raft reports success as soon as the old leader has stepped down, although another node may win the election.
+	ctx, cancel := context.WithTimeoutCause(ctx, transferElections*c.cfg.ElectionTimeout, fmt.Errorf("%w: the leader has stepped down, but the chosen node did not take over", ErrUnreachable))
+	defer cancel()
 	return c.waitUntil(ctx, func() bool {
 		leader, _ := c.leaderTracker.get()
 		return leader != 0 && (leader == number || number == 0 && leader != old)
 	})
 }
+
+// transferElections is how many election timeouts TransferLeadership waits for the new leader.
+const transferElections = 10
 
 // handleTransfer makes the node with the number in the request the leader. It returns the number of this node, which was the leader before.
 func (c *Cluster) handleTransfer(ctx context.Context, body []byte) ([]byte, error) {

@@ -154,7 +154,7 @@ func TestOpenRejectsStateWithoutLog(t *testing.T) {
 func TestVoterWithoutItsLogNeverVotes(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(5)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	f.kill(nodes[3])
 	f.kill(nodes[4])
 	for i := range 20 {

@@ -21,7 +21,7 @@ func TestMemberRemovedDuringAddressChangeStaysRemoved(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader, moving := nodes[0], nodes[2]
-	f.noError(leader.TransferLeadership(f.ctx(), 1))
+	f.transfer(leader, 1)
 	f.kill(moving)
 	moving.config.Address = "127.0.0.1:0"
 	f.network.Cut(1, 3)
@@ -71,9 +71,9 @@ func TestNodeMovesToAnotherAddress(t *testing.T) {
 	two := f.open(f.config(2))
 	f.noError(two.Join(f.ctx(), one.Address(), goodToken))
 	f.propose(two, "x")
-	f.noError(two.TransferLeadership(f.ctx(), 1))
+	f.transfer(two, 1)
 	two = f.restart(f.kill(two))
-	f.noError(one.TransferLeadership(f.ctx(), 1))
+	f.transfer(one, 1)
 	two.config.Address = "127.0.0.1:0"
 	f.kill(two)
 	two = f.restart(two)
@@ -102,7 +102,7 @@ func TestMembersSwapAddresses(t *testing.T) {
 			return m.Number == two.Number() && m.Address != two.Address() || m.Number == three.Number() && m.Address != three.Address()
 		})
 	})
-	f.noError(f.leader(one, three, two).TransferLeadership(f.ctx(), one.Number()))
+	f.transfer(f.leader(one, three, two), one.Number())
 	f.kill(two)
 	next := f.config(9)
 	next.Address = two.Address()
@@ -115,7 +115,7 @@ func TestMovedMemberIsFoundThroughGossip(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	one, two := nodes[0], nodes[1]
-	f.noError(one.TransferLeadership(f.ctx(), 1))
+	f.transfer(one, 1)
 	f.propose(one, "x")
 	f.network.Cut(1, 2)
 	ahead := one.raft.LastIndex()

@@ -68,7 +68,7 @@ func FuzzProposal(f *testing.F) {
 
 func TestBackpressure(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
 	slow := others(nodes, leader)[0]
 	release := slow.fsm.Block()
@@ -97,7 +97,7 @@ func TestBackpressure(t *testing.T) {
 
 func TestForwardedProposalIsRetriedWhenLeaderHangs(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
 	rest := others(nodes, leader)
 	// The leader accepts the call and never answers it, like a stopped process.
@@ -113,6 +113,6 @@ func TestForwardedProposalIsRetriedWhenLeaderHangs(t *testing.T) {
 		answer <- err
 	}()
 	<-taken
-	f.noError(rest[1].TransferLeadership(f.ctx(), rest[1].Number()))
+	f.transfer(rest[1], rest[1].Number())
 	f.noError(<-answer)
 }

@@ -67,7 +67,7 @@ func (f *fixture) clusterWithStaleLeader() (leader *node, rest []*node) {
 	config.HeartbeatTimeout, config.ElectionTimeout, config.commitTimeout = time.Hour, time.Hour, time.Millisecond
 	old, rest := f.open(config), nodes[1:]
 	f.noError(old.ReadIndex(f.ctx()))
-	f.noError(rest[0].TransferLeadership(f.ctx(), old.Number()))
+	f.transfer(rest[0], old.Number())
 	return old, rest
 }
 
@@ -194,7 +194,7 @@ func TestReadHasNoUnknownOutcome(t *testing.T) {
 
 func TestFollowerReadWaitsUntilApplied(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
 	slow := others(nodes, leader)[0]
 	release := slow.fsm.Block()

@@ -58,7 +58,7 @@ func TestRemovalNeedsMajorityOfRemainingVoters(t *testing.T) {
 
 func TestTransferLeadership(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
 	rest := others(nodes, leader)
 	leading := rest[0].LeaderCh()
@@ -102,7 +102,7 @@ func testRemovalRejectedBy(t *testing.T, who uint32) {
 	for number := uint32(2); number <= 3; number++ {
 		f.noError(f.open(config(number)).Join(f.ctx(), leader.Address(), goodToken))
 	}
-	f.noError(leader.TransferLeadership(f.ctx(), 1))
+	f.transfer(leader, 1)
 	f.isError(f.nodes[2].Remove(f.ctx(), 3), ErrNotRemovable)
 	f.isError(f.nodes[2].Remove(f.ctx(), 1), ErrNotRemovable) // the leader must check this before it transfers the leadership
 }

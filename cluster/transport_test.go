@@ -76,7 +76,7 @@ const unknownLogName = "0123456789abcdef0123456789abcdef"
 // TestRaftAcceptsOnlyMembers: no other node can add an entry or raise the term, whichever sender its messages name.
 func TestRaftAcceptsOnlyMembers(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
 	follower, gone := others(nodes, leader)[0], others(nodes, leader)[1]
 	before := f.intruder(follower, gone.memberships.signer, gone.id)
@@ -128,7 +128,7 @@ func TestRaftAcceptsOnlyMembers(t *testing.T) {
 // TestHugeTermsAreRejected: after a message with the highest term, no election would ever be possible again.
 func TestHugeTermsAreRejected(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(4)
+	nodes := f.steadyCluster(4)
 	leader := f.leader(nodes...)
 	victim, hostile, slow := others(nodes, leader)[0], others(nodes, leader)[1], others(nodes, leader)[2]
 	forger := f.intruder(victim, hostile.memberships.signer, hostile.id)
@@ -242,7 +242,7 @@ func TestStalledSnapshotDoesNotBlockVotes(t *testing.T) {
 	nodes := f.cluster(3)
 	nodes[2].config.callTimeout = time.Second
 	receiver := f.restart(f.kill(nodes[2]))
-	f.noError(nodes[1].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[1], 1)
 	f.sendPartialSnapshot(nodes[0], receiver)
 	f.sendPartialSnapshot(nodes[1], receiver) // waits until Raft has finished with the first one
 	defer f.network.Pause(1, 2, 3)()
@@ -253,7 +253,7 @@ func TestStalledSnapshotDoesNotBlockVotes(t *testing.T) {
 func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
-	f.noError(nodes[1].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[1], 1)
 	closes := func(n *node) {
 		t.Helper()
 		closed := make(chan error, 1)
@@ -269,7 +269,7 @@ func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 	receiver := f.restart(f.kill(nodes[1]))
 	f.sendPartialSnapshot(nodes[0], receiver)
 	closes(receiver)
-	f.noError(f.restart(receiver).TransferLeadership(f.ctx(), 1)) // because only node 1 will delete entries and so need a snapshot
+	f.transfer(f.restart(receiver), 1) // because only node 1 will delete entries and so need a snapshot
 
 	for i := range minTrailing + 60 { // a snapshot of several MB: Raft waits 10 seconds for each 256 KiB, so longer than closes waits
 		f.propose(nodes[0], fmt.Sprintf("%d%020000d", i, 0))
@@ -291,7 +291,7 @@ func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 func TestOutdatedVoterVotesForNewMember(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
-	f.noError(nodes[0].TransferLeadership(f.ctx(), 1))
+	f.transfer(nodes[0], 1)
 	fourth, away := f.open(f.config(4)), nodes[2]
 	release := blockCalls(fourth, methodProgress)
 	joined := make(chan error, 1)

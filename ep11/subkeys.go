@@ -42,16 +42,12 @@ func (s *Service) PrepareRotation(ctx context.Context) error {
 	}
 	defer begun.End()
 	c := &call{Call: begun, service: s}
-	err = c.Retry(func() error {
+	return c.Retry(func() error {
 		if cluster := c.View().Cluster(); cluster.Epochs.CurrentIsRestored() {
 			return c.storeSubkey(cluster.Pattern.Short(), cluster.Epochs.Current)
 		}
 		return nil
 	})
-	if errors.Is(err, cryptounit.ErrInvalidBlob) { // a system internal key is damaged, and only a rotation can replace it
-		return nil
-	}
-	return err
 }
 
 // RetiredSubkey implements cryptounit.EP11Source.

@@ -16,8 +16,8 @@ import (
 // MaxItems is the largest number of items in one call.
 const MaxItems = 1000
 
-// MaxItemSize is the most bytes of data and additional data in an item that is encrypted, signed or authenticated. It leaves room in a request, so that the
-// result can always be sent back to be decrypted or verified.
+// MaxItemSize is the most bytes of data and additional data in an item that is encrypted, signed or authenticated. It leaves room in a request, so that each
+// result on its own can be sent back to be decrypted or verified.
 const MaxItemSize = 64 << 10
 
 // ivSize is the size of the iv that cryptounit.Unit.Wrap returns, in bytes.

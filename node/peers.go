@@ -127,7 +127,7 @@ func (p *peerMonitor) storeReports(answers []answer) {
 		last := slices.IndexFunc(p.reports, func(r peerReport) bool { return r.Number == a.node })
 		if errors.Is(a.err, context.DeadlineExceeded) && last >= 0 && time.Since(p.reports[last].sampledAt) < oldReportLifetime {
 			r = p.reports[last]
-			r.old = true
+			r.old, r.Version, r.FeatureLevel = true, "", 0 // the node may be starting with another release
 			reports = append(reports, r)
 		}
 	}

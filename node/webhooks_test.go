@@ -161,11 +161,12 @@ func (w webhookTest) waitTaken(s *webhookSender, taken uint64) client.Webhook {
 		}
 		list, err := s.describe(view)
 		position, known, _ := view.WebhookPosition(s.webhooks[0].id)
+		_, lastIsKnown, _ := view.WebhookPosition(s.webhooks[len(s.webhooks)-1].id) // otherwise it would skip the next notifications
 		view.Close()
 		if err != nil || time.Now().After(deadline) {
 			w.t.Fatalf("the webhooks are %+v, %v", list, err)
 		}
-		if known && position.Taken == taken {
+		if known && lastIsKnown && position.Taken == taken {
 			return list[0]
 		}
 	}
@@ -174,9 +175,10 @@ func (w webhookTest) waitTaken(s *webhookSender, taken uint64) client.Webhook {
 // TestWebhookGetsNotificationsInOrder: a receiver that fails gets the same notification again, and then the others in their order. Another one that hangs does
 // not delay it. When the leader changes, the next leader continues.
 func TestWebhookGetsNotificationsInOrder(t *testing.T) {
-	w, r, abandoned := newWebhookTest(t), newReceiver(t), make(chan struct{}, 10)
+	w, r, arrived, abandoned := newWebhookTest(t), newReceiver(t), make(chan struct{}, 10), make(chan struct{}, 10)
 	hangs := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, request *http.Request) {
 		_, _ = io.Copy(io.Discard, request.Body) // only then does the server notice that the sender has given up
+		arrived <- struct{}{}
 		<-request.Context().Done()
 		abandoned <- struct{}{}
 	}))
@@ -192,6 +194,7 @@ func TestWebhookGetsNotificationsInOrder(t *testing.T) {
 	w.notify(3)
 	r.wait(7)
 	w.waitTaken(first, 5)
+	<-arrived
 	stop()
 	<-abandoned
 	w.notify(2)
@@ -205,6 +208,7 @@ func TestWebhookGetsNotificationsInOrder(t *testing.T) {
 	leading <- true
 	r.wait(2)
 	w.waitTaken(second, 7)
+	<-arrived
 	leading <- false
 	select {
 	case <-abandoned:

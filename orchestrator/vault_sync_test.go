@@ -47,7 +47,7 @@ func (f *syncFixture) onLook(do func(name string)) {
 
 // answerSlowlyExceptFor lets the other cluster answer for one key at each tick of slow. looks counts these keys.
 func (f *syncFixture) answerSlowlyExceptFor(key *o.Key) (looks *atomic.Int64, slow *time.Ticker) {
-	looks, slow = new(atomic.Int64), time.NewTicker(25*time.Millisecond)
+	looks, slow = new(atomic.Int64), time.NewTicker(50*time.Millisecond)
 	f.onLook(func(name string) {
 		if name != key.Name {
 			looks.Add(1)

@@ -69,7 +69,7 @@ func (f *fakeNode) Webhooks(context.Context) ([]client.Webhook, error) {
 func (f *fakeNode) TagGrant(context.Context, order.SignedOrder, fsm.Time) (fsm.AuthTag, error) {
 	return fsm.AuthTag{1}, f.recordCall("tag")
 }
-func (f *fakeNode) PrepareRotation(context.Context) error         { return nil }
+func (f *fakeNode) PrepareRotation(context.Context) error         { return f.err }
 func (f *fakeNode) FinalizeUpgrade(context.Context, uint32) error { return f.recordCall("finalize") }
 func (f *fakeNode) Members() []client.Member                      { return f.memberList }
 func (f *fakeNode) RemovedMembers() []uint32                      { return []uint32{7} }

@@ -128,6 +128,7 @@ func (s *Server) orderContext(ctx context.Context, _ request) (client.OrderConte
 		if err != nil {
 			return err
 		}
+		// A restored cluster does not know whether the lost one gave out blobs after the backup.
 		out.HeldBlobs, out.PKCS11Tokens = len(subkeys) > 0 || c.Epochs.CurrentIsRestored(), len(tokens)
 		for _, u := range v.Units() {
 			if u.UnenrolledBy == (fsm.Digest{}) {
@@ -220,7 +221,8 @@ func (s *Server) proposeOrder(ctx context.Context, signed parsedOrder, der []byt
 	if signed.order.Kind != order.Rotate { // only a rotation writes every key a second time
 		lowDisk = nil
 	} else if err := s.backend.Node.PrepareRotation(ctx); err != nil {
-		return &client.Error{Code: client.CodeNotReady, Message: "cannot prepare the rotation: " + err.Error(), Hint: "nothing was changed: see `tumbler cluster status`"}
+		return &client.Error{Code: client.CodeNotReady, Message: "cannot prepare the rotation: " + err.Error(),
+			Hint: "the rotation has not started: see `tumbler cluster status`, or ask another node"}
 	}
 	submit := &fsm.SubmitOrder{Order: der, At: fsm.TimeOf(s.now()), LowDiskUnits: lowDisk}
 	if signed.order.Kind == order.GrantAPIKey {

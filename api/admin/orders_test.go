@@ -39,6 +39,14 @@ func TestSubmitOrderRefreshesUnits(t *testing.T) {
 	}
 }
 
+func TestNoRotationStartsUnlessItWasPrepared(t *testing.T) {
+	w := newTestCluster(t)
+	w.err = errors.New("a key is damaged")
+	if _, err := w.client.SubmitOrder(t.Context(), w.signedOrder(order.Rotate, nil)); !client.HasCode(err, client.CodeNotReady) || len(w.proposed) > 0 {
+		t.Errorf("proposed %v, with the error %v", w.proposed, err)
+	}
+}
+
 // TestErrorAfterAcceptanceIsOutcomeUnknown lets the node fail after the cluster has accepted an order or an approval. The error must not say that nothing was
 // done.
 func TestErrorAfterAcceptanceIsOutcomeUnknown(t *testing.T) {

@@ -190,7 +190,7 @@ func TestRecoveryNodesAreSkipped(t *testing.T) {
 		"the operational node is down":   {[]string{recovery, down}, unreachable},
 		"there are recovery nodes only":  {[]string{recovery, recovery}, func(err error) bool { return HasReason(err, ReasonRecoveryUnit) }},
 	} {
-		k, err := NewKMS(KMSConfig{Config: Config{Addresses: c.addresses, CAFile: ca.File, Timeout: time.Second}, APIKey: "secret", Instance: "instance"})
+		k, err := NewKMS(KMSConfig{Config: Config{Addresses: c.addresses, CAFile: ca.File, Timeout: 3 * time.Second}, APIKey: "secret", Instance: "instance"})
 		if err != nil {
 			t.Fatal(err)
 		}

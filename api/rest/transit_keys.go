@@ -131,7 +131,7 @@ func (s *Server) createTransitKey(ctx context.Context, r request, in createTrans
 	_, err := s.kms.Create(ctx, r.caller, want)
 	if errors.Is(err, kms.ErrAliasTaken) || errors.Is(err, kms.ErrRotationInProgress) {
 		switch key, failed := s.kms.Metadata(ctx, r.caller, r.key()); {
-		case failed != nil || key.Metadata.Extractable:
+		case failed != nil || key.Metadata.Extractable: // the error of Create stays
 		case key.Metadata.Algorithm == want.Algorithm:
 			warnings, err = []string{"The key exists already."}, nil
 		default:

@@ -216,7 +216,6 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 	}
 }
 
-// TestImportedKeyDecryptsWhatVaultEncrypted has two versions of a key that Vault 1.21 has exported, and ciphertexts that it has made.
 func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
 	v := newVault(t)
 	data := func(size int) string { return base64.StdEncoding.EncodeToString(make([]byte, size)) }
@@ -232,6 +231,7 @@ func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
 	v.wantError("hmac/root", object{"input": tooLarge}, 400, "the limit is")
 }
 
+// TestImportedKeyDecryptsWhatVaultEncrypted has two versions of a key that Vault 1.21 has exported, and ciphertexts that it has made.
 func TestImportedKeyDecryptsWhatVaultEncrypted(t *testing.T) {
 	v := newVault(t)
 	material := func(text string) []byte {

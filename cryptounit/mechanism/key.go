@@ -76,7 +76,7 @@ func Decode(b []byte) (*Key, error) {
 	return load(attributes)
 }
 
-// IsSlow reports whether an operation with an encoded key can compute for about a millisecond or more. With 3DES that takes only 20 KiB of data.
+// IsSlow reports whether an operation with an encoded key can compute for about a millisecond or more. 3DES needs that long for 20 KiB.
 func IsSlow(encoded []byte) bool {
 	t, _ := ck.DecodeTemplate(encoded) // Decode reports the error
 	switch isPrivate := t.Class() == ck.CKO_PRIVATE_KEY; t.KeyType() {

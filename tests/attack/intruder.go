@@ -19,7 +19,6 @@ import (
 	"github.com/hashicorp/raft"
 
 	"tumbler/api/client"
-	"tumbler/cluster"
 	"tumbler/tests/stolenfiles"
 )
 
@@ -183,15 +182,14 @@ func sendRandomBytes(conn net.Conn) (string, error) {
 	if err := conn.SetDeadline(time.Now().Add(replyTime)); err != nil {
 		return "", err
 	}
+	// The first byte is no type of a Raft message. Otherwise the bytes could form one by chance, which a node rightly answers if a member sends it.
+	random := io.MultiReader(strings.NewReader("\xff"), rand.Reader)
 	for range 64 {
-		if _, err := io.CopyN(conn, rand.Reader, 64<<10); err != nil {
+		if _, err := io.CopyN(conn, random, 64<<10); err != nil {
 			break
 		}
 	}
 	answer, err := io.ReadAll(io.LimitReader(conn, 1<<10))
-	if strings.Contains(string(answer), cluster.ErrNotAuthorized.Error()) { // by chance the bytes began with a message of Raft
-		return "the member refuses the message", nil
-	}
 	if len(answer) > 0 && !strings.HasPrefix(string(answer), "\x15\x03") { // a TLS alert is no answer
 		return "the node answers", fmt.Errorf("the answer starts with %.60q", answer)
 	}

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -72,36 +73,54 @@ func (b *browser) get(ctx context.Context, path string, read func(io.Reader) err
 	return read(answer.Body)
 }
 
-// showPages opens the overview openPages times, with live updates, until the function that it returns is called. That function returns an error unless each page
-// got updates.
+// showPages opens the overview openPages times, with live updates, until the function that it returns is called. That function waits until each page has got
+// an update, and returns an error if one gets none.
 func showPages(ctx context.Context, c *devcluster.Cluster) (end func() error, err error) {
+	const patience = 30 * time.Second
 	ctx, cancel := context.WithCancel(ctx)
 	group := new(errgroup.Group)
+	var shown, updated sync.WaitGroup
+	wait := func(pages *sync.WaitGroup) {
+		defer time.AfterFunc(patience, cancel).Stop()
+		pages.Wait()
+	}
 	end = func() error {
+		wait(&updated)
 		cancel()
 		return group.Wait()
 	}
 	for i := range openPages {
 		b, err := signIn(c, c.Nodes[i%operational])
 		if err != nil {
+			cancel()
 			return nil, errors.Join(err, end())
 		}
+		shown.Add(1)
+		updated.Add(1)
 		group.Go(func() error {
 			defer b.CloseIdleConnections()
+			isShown, isUpdated := sync.OnceFunc(shown.Done), sync.OnceFunc(updated.Done)
+			defer isShown()
+			defer isUpdated()
 			return b.get(ctx, "/ui/events", func(events io.Reader) error {
-				updates := 0
+				received := 0 // the first event has the page as it is
 				for lines := bufio.NewScanner(events); lines.Scan(); {
-					if lines.Text() == "" {
-						updates++
+					if lines.Text() != "" {
+						continue
+					}
+					isShown()
+					if received++; received > 1 {
+						isUpdated()
 					}
 				}
-				if updates < 2 {
-					return fmt.Errorf("an open page got %d updates during a rotation", updates)
+				if received < 2 {
+					return errors.New("an open page got no update from a rotation")
 				}
 				return nil
 			})
 		})
 	}
+	wait(&shown)
 	return end, nil
 }
 

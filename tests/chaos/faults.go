@@ -177,6 +177,9 @@ func (r *run) crashAtFailpoint(ctx context.Context) error {
 	for deadline := time.Now().Add(3 * time.Second); time.Now().Before(deadline) && anyRunning(victims); {
 		sleep(ctx, 20*time.Millisecond)
 	}
+	if err := r.cluster.kill(victims...); err != nil { // one that has just reached its failpoint would otherwise die after the others have started again
+		return err
+	}
 	for _, n := range victims {
 		for _, point := range n.killedAt() {
 			r.out.Kills++

@@ -72,6 +72,7 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 	}
 	c.Sub("IsShown", func(t *testing.T) {
 		c.WaitForOutput("WRONG", "cluster", "members")
+		c.MustRun("cluster", "members") // unlike the status, it succeeds in spite of warnings
 		c.WaitForOutput("WARNING: the clock of node 2 is 14", "cluster", "status")
 		if out := c.Metrics(wrong); !strings.Contains(out, "\ntumbler_clock_ahead_seconds -5.18") {
 			t.Errorf("the metrics do not show that the clock is 5,184,000 seconds behind:\n%s", out)

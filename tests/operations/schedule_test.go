@@ -44,7 +44,10 @@ func TestScheduledBackups(t *testing.T) {
 		if want := fmt.Sprint("tumbler_backup_last_success_timestamp_seconds ", float64(last.Last.Unix())); !strings.Contains(c.Metrics(3), want) {
 			t.Errorf("the metrics lack %q", want)
 		}
-		c.WaitForOutput(last.File, "audit", "show", filepath.Join(c.Node(3).DataDir(), "audit"), "--output", "json")
+		c.WaitFor("the audit log to name "+last.File, func() (bool, string) {
+			out, err := c.Run("audit", "show", filepath.Join(c.Node(3).DataDir(), "audit"), "--output", "json")
+			return err == nil && strings.Contains(out, last.File), out
+		})
 		keys = c.MustCreateKeys(20)
 	})
 	c.Sub("DeletesOnlyItsOwnFiles", func(t *testing.T) {

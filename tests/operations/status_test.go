@@ -101,10 +101,14 @@ func TestStatusOfASickCluster(t *testing.T) {
 		waitForStatus(c, nodes, degraded, "is not a member of this cluster")
 		for args, want := range map[string]string{
 			"cluster members": "leader", "tke cryptounits": "RECOVERY", "cluster log dump --limit 1": "This is the log of node 1",
-			"cluster bootstrap": "no cluster was created", "cluster leave --yes": "name the node to remove",
 		} {
 			// The new node gets the call if node 1 is slow to answer.
 			c.WaitForOutput(want, append(strings.Fields(args), "--address", c.Node(added).Address(), "--address", c.Node(1).Address())...)
+		}
+		for args, want := range map[string]string{"cluster bootstrap": "no cluster was created", "cluster leave --yes": "name the node to remove"} {
+			if out, _ := runAt(c, nodes, strings.Fields(args)...); !strings.Contains(out, want) {
+				t.Errorf("tumbler %s should say %q:\n%s", args, want, out)
+			}
 		}
 		logWatch{c, c.Node(added), 0}.waitFor(t, 1, "next step: this node does not belong to a cluster yet")
 	})

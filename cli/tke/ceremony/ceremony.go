@@ -257,11 +257,11 @@ func (c *Ceremony) PolicyAndRetirement() (policy order.Policy, retire order.Reti
 	return policy, retire, nil
 }
 
-// WarnAboutPrograms says what a rotation would do to programs that use GREP11 or PKCS #11. It prints nothing if there are none.
+// WarnAboutPrograms says what a rotation would do to programs that use GREP11 or PKCS #11. It prints nothing if the cluster knows that there are none.
 func WarnAboutPrograms(w io.Writer, cluster client.OrderContext, policy order.Policy, retire order.RetiredKeyPolicy) {
 	if policy == order.Restricted && (cluster.HeldBlobs || cluster.PKCS11Tokens > 0) {
 		command.PrintWarning(w, "The policy restricted interrupts GREP11 and PKCS #11.")
-		command.PrintWrapped(w, "", "Their calls fail with CKR_IBM_READONLY while keys are rewrapped. Afterwards programs must rewrap their blobs (RewrapKeyBlob), "+
+		command.PrintWrapped(w, "", "If programs use them, their calls fail with CKR_IBM_READONLY while keys are rewrapped. Afterwards they must rewrap their blobs (RewrapKeyBlob), "+
 			"and make their session objects again. The objects of tokens work as before. With --policy online nothing is interrupted.")
 	}
 	if retire == order.Destroy && cluster.HeldBlobs {
