@@ -137,6 +137,9 @@ type Cluster struct {
 	// Practice is set if the cluster was restored while the original one stays in use. Its nodes then write no scheduled backups and call no webhooks, since
 	// people would take those for the original's.
 	Practice bool `cbor:"16,keyasint,omitempty"`
+	// BackupNeeded is the index of the last log entry that stored the EP11 subkey of a master key before its cutover. Programs then move their blobs to that
+	// master key, and no earlier backup can decrypt them, even if the rotation is cancelled.
+	BackupNeeded uint64 `cbor:"17,keyasint,omitempty"`
 }
 
 // KeyStates has the number of KMS keys in each state, by KeyState. Keys that have expired count as active, and purged keys do not count.

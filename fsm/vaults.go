@@ -220,6 +220,9 @@ func (c *ChangeVaults) createKey(t *tx, r *VaultRecord) error {
 	case i < 0 || c.Keys[i].Class != r.Kind.keyClass():
 		return ErrInvalid.with("record %s needs a new %v key with its id", r.ID, r.Kind.keyClass())
 	case r.Kind == KindSubkey: // RewrapKeyBlob needs it in every rotation
+		if r.Name != SubkeyName(t.control.cluster.Pattern.Short()) {
+			t.mutableCluster().BackupNeeded = t.index
+		}
 		return c.Keys[i].applyInAnyRotation(t)
 	}
 	return c.Keys[i].apply(t)

@@ -234,6 +234,15 @@ func (n scheduleBackend) Epoch() uint64 {
 	return view.Cluster().Epochs.Current
 }
 
+func (n scheduleBackend) NeededIndex() uint64 {
+	view, err := n.store.View()
+	if err != nil {
+		return 0
+	}
+	defer view.Close()
+	return view.Cluster().BackupNeeded
+}
+
 // backupReadTimeout is how long a scheduled backup waits until the node has all changes of the cluster.
 const backupReadTimeout = time.Minute
 

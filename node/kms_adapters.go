@@ -65,13 +65,14 @@ func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Resu
 }
 
 // takesDiskSpace reports whether a command must be rejected on a nearly full disk: it adds key material or a record of a vault, or it changes a PKCS #11 object,
-// which may then grow to 64 KiB. A change of a token is not rejected, because a wrong PIN must always be counted.
+// which may then grow to 64 KiB. A change of a token is not rejected, because a wrong PIN must always be counted. Nor is an EP11 subkey,
+// without which existing keys cannot be used in several steps.
 func takesDiskSpace(command fsm.Command) bool {
 	switch c := command.(type) {
 	case *fsm.CreateKey, *fsm.CreateKeys, *fsm.AddKeyVersion:
 		return true
 	case *fsm.ChangeVaults:
-		return len(c.Put) > 0 && (c.Put[0].Revision == 1 && c.Put[0].Kind != fsm.KindLease || c.Put[0].Kind == fsm.KindObject)
+		return len(c.Put) > 0 && (c.Put[0].Revision == 1 && c.Put[0].Kind != fsm.KindLease && c.Put[0].Kind != fsm.KindSubkey || c.Put[0].Kind == fsm.KindObject)
 	}
 	return false
 }

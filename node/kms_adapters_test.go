@@ -78,4 +78,7 @@ func TestOnANearlyFullDiskNoObjectGrowsButPINsAreCounted(t *testing.T) {
 			t.Errorf("a change of a record of the kind %d: %v, want %v", kind, got, want)
 		}
 	}
+	if takesDiskSpace(&fsm.ChangeVaults{Put: []fsm.VaultRecord{{Kind: fsm.KindSubkey, Revision: 1}}}) {
+		t.Error("the EP11 subkey cannot be stored")
+	}
 }

@@ -128,12 +128,9 @@ func generateRandom(_ unit, in *wire.GenerateRandomRequest) (*wire.GenerateRando
 }
 
 // keyBlob returns a new key in the form of version 2. Its attributes include those of the template that only describe it, such as CKA_LABEL.
-func keyBlob(key cryptounit.HeldKey, asked wire.Attributes) *wire.KeyBlob {
+func keyBlob(key cryptounit.HeldKey, asked wire.Attributes) (*wire.KeyBlob, error) {
 	attributes, err := ck.NewObject(wire.TemplateOf(asked), key.Attributes)
-	if err != nil {
-		attributes = key.Attributes
-	}
-	return &wire.KeyBlob{KeyBlobID: key.ID[:], Attributes: wire.AttributesOf(attributes), KeyBlobs: [][]byte{key.Blob}}
+	return &wire.KeyBlob{KeyBlobID: key.ID[:], Attributes: wire.AttributesOf(attributes), KeyBlobs: [][]byte{key.Blob}}, err
 }
 
 // checkSum returns the check value of a secret key and its length in bits. For other keys they are zero.
@@ -145,19 +142,21 @@ func checkSum(key cryptounit.HeldKey) []byte {
 
 func generateKey(u unit, in *wire.GenerateKeyRequest) (*wire.GenerateKeyResponse, error) {
 	key, err := u.Generate(in.Mech.Cryptoki(), wire.TemplateOf(in.Template))
-	return &wire.GenerateKeyResponse{KeyBytes: key.Blob, CheckSum: checkSum(key), Key: keyBlob(key, in.Template)}, err
+	blob, errBlob := keyBlob(key, in.Template)
+	return &wire.GenerateKeyResponse{KeyBytes: key.Blob, CheckSum: checkSum(key), Key: blob}, cmp.Or(err, errBlob)
 }
 
 func generateKeyPair(u unit, in *wire.GenerateKeyPairRequest) (*wire.GenerateKeyPairResponse, error) {
 	public, private, err := u.GeneratePair(in.Mech.Cryptoki(), wire.TemplateOf(in.PubKeyTemplate), wire.TemplateOf(in.PrivKeyTemplate))
-	return &wire.GenerateKeyPairResponse{
-		PrivKeyBytes: private.Blob, PubKeyBytes: public.Blob, PrivKey: keyBlob(private, in.PrivKeyTemplate), PubKey: keyBlob(public, in.PubKeyTemplate),
-	}, err
+	publicBlob, errPublic := keyBlob(public, in.PubKeyTemplate)
+	privateBlob, errPrivate := keyBlob(private, in.PrivKeyTemplate)
+	return &wire.GenerateKeyPairResponse{PrivKeyBytes: private.Blob, PubKeyBytes: public.Blob, PrivKey: privateBlob, PubKey: publicBlob}, cmp.Or(err, errPublic, errPrivate)
 }
 
 func importKey(u unit, in *wire.ImportKeyRequest) (*wire.KeyBlob, error) {
 	key, err := u.Import(wire.TemplateOf(in.Template))
-	return keyBlob(key, in.Template), err
+	blob, errBlob := keyBlob(key, in.Template)
+	return blob, cmp.Or(err, errBlob)
 }
 
 func wrapKey(u unit, in *wire.WrapKeyRequest) (*wire.WrapKeyResponse, error) {
@@ -167,7 +166,8 @@ func wrapKey(u unit, in *wire.WrapKeyRequest) (*wire.WrapKeyResponse, error) {
 
 func unwrapKey(u unit, in *wire.UnwrapKeyRequest) (*wire.UnwrapKeyResponse, error) {
 	key, err := u.Unwrap(in.Mech.Cryptoki(), in.Wrapped, u.key(in.KeKBytes, in.KeK), u.key(in.MacKeyBytes, in.MacKey), wire.TemplateOf(in.Template))
-	return &wire.UnwrapKeyResponse{UnwrappedBytes: key.Blob, CheckSum: checkSum(key), Unwrapped: keyBlob(key, in.Template)}, err
+	blob, errBlob := keyBlob(key, in.Template)
+	return &wire.UnwrapKeyResponse{UnwrappedBytes: key.Blob, CheckSum: checkSum(key), Unwrapped: blob}, cmp.Or(err, errBlob)
 }
 
 func deriveKey(u unit, in *wire.DeriveKeyRequest) (*wire.DeriveKeyResponse, error) {
@@ -175,7 +175,8 @@ func deriveKey(u unit, in *wire.DeriveKeyRequest) (*wire.DeriveKeyResponse, erro
 		return nil, ck.CKR_ARGUMENTS_BAD.With("no supported mechanism takes the field Data")
 	}
 	key, ciphertext, err := u.Derive(in.Mech.Cryptoki(), u.key(in.BaseKeyBytes, in.BaseKey), wire.TemplateOf(in.Template))
-	return &wire.DeriveKeyResponse{NewKeyBytes: key.Blob, CheckSum: append(checkSum(key), ciphertext...), NewKey: keyBlob(key, in.Template)}, err
+	blob, errBlob := keyBlob(key, in.Template)
+	return &wire.DeriveKeyResponse{NewKeyBytes: key.Blob, CheckSum: append(checkSum(key), ciphertext...), NewKey: blob}, cmp.Or(err, errBlob)
 }
 
 // getAttributes returns the attributes that the request names, in the form in which it names them. If it names none, the answer has all but the secret ones.

@@ -41,6 +41,8 @@ type Node interface {
 	Unit() (identity string, ready bool)
 	// Epoch returns the number of the current master key, or 0 while a rotation is open. A backup is due when it has grown.
 	Epoch() uint64
+	// NeededIndex returns an index of the log. A backup is due if the last one is from before that.
+	NeededIndex() uint64
 	// Open begins a backup.
 	Open(ctx context.Context) (Source, error)
 	// Check returns an error unless a restore could use the backup. It may fill the empty directory scratch with as much as the backup has.
@@ -73,7 +75,7 @@ type Schedule struct {
 
 	mu     sync.Mutex // is never held while the schedule uses the disk
 	status Status
-	epoch  uint64 // of the last good backup; only the goroutine of Run uses it
+	last   entry // the last good backup; only the goroutine of Run uses it
 }
 
 // New returns a schedule, which does nothing before Run.
@@ -159,15 +161,15 @@ func (s *Schedule) resume(dir directory) {
 }
 
 func (s *Schedule) setLast(e entry) {
-	s.epoch = e.epoch
+	s.last = e
 	s.change(func(status *Status) { *status = Status{Last: e.made, File: e.path, Due: e.made.Add(s.config.Every)} })
 }
 
 // isDue reports whether a backup should be made now.
 func (s *Schedule) isDue() (due bool) {
-	now, rotated := s.config.Now(), s.config.Node.Epoch() > s.epoch
+	now, outdated := s.config.Now(), s.config.Node.Epoch() > s.last.epoch || s.config.Node.NeededIndex() > s.last.index
 	s.change(func(status *Status) {
-		if rotated && status.Due.After(now) {
+		if outdated && status.Due.After(now) {
 			status.Due = now
 		}
 		if status.Due.IsZero() || status.Due.Sub(now) > s.config.Every+time.Minute { // the first backup, or the last one was dated by a wrong clock

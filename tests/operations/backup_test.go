@@ -36,10 +36,7 @@ func TestALostClusterIsRestored(t *testing.T) {
 	dir := t.TempDir()
 	whole, state, later, kept := filepath.Join(dir, "whole"), filepath.Join(dir, "state"), filepath.Join(dir, "later"), filepath.Join(dir, "sealing.key")
 	c.MustRun("cluster", "backup", "save", "--unit", "2", whole)
-	var held wire.GenerateKeyResponse // the first blob of GREP11 is newer than this backup
-	mustCallGREP11(t, c, "GenerateKey", &wire.GenerateKeyRequest{
-		Mech: &wire.Mechanism{Mechanism: mechanism.Number("CKM_AES_KEY_GEN")}, Template: wire.AttributesOf(ck.Template{ck.CKA_VALUE_LEN: ck.Number(32)}),
-	}, &held)
+	held := mustGenerateHeldKey(t, c) // the first blob of GREP11 is newer than this backup
 	c.StartRotation("--hold")
 	c.WaitRotationState(client.StateRewrapped)
 	c.MustRun("cluster", "backup", "save", state) // this backup has an open rotation, which a restore cancels
@@ -131,7 +128,7 @@ func TestALostClusterIsRestored(t *testing.T) {
 		c.Start(2)
 		c.ReplaceNode(1)
 		mustJoinRestoredCluster(t, c, keys)
-		mustCallGREP11(t, c, "RewrapKeyBlob", &wire.RewrapKeyBlobRequest{WrappedKeyBytes: held.KeyBytes}, &wire.Empty{})
+		mustRewrapHeldKey(t, c, held)
 		for i := range late.Len() {
 			_, err := c.KMS(1).Get(t.Context(), late.ID(i))
 			if refused := new(client.KMSError); !errors.As(err, &refused) || refused.Status != http.StatusNotFound {
@@ -245,11 +242,23 @@ func mustJoinRestoredCluster(t *testing.T, c *harness.Cluster, keys *harness.Key
 	keys.MustUnwrapAll()
 }
 
-func mustCallGREP11(t *testing.T, c *harness.Cluster, method string, in, out any) {
+func mustGenerateHeldKey(t *testing.T, c *harness.Cluster) []byte {
 	t.Helper()
-	if err := c.GREP11(1).Call(moduleclient.Crypto+method, in, out); err != nil {
-		t.Fatalf("%s: %v", method, err)
+	var out wire.GenerateKeyResponse
+	aes := &wire.GenerateKeyRequest{Mech: &wire.Mechanism{Mechanism: mechanism.Number("CKM_AES_KEY_GEN")}, Template: wire.AttributesOf(ck.Template{ck.CKA_VALUE_LEN: ck.Number(32)})}
+	if err := c.GREP11(1).Call(moduleclient.Crypto+"GenerateKey", aes, &out); err != nil {
+		t.Fatal(err)
 	}
+	return out.KeyBytes
+}
+
+func mustRewrapHeldKey(t *testing.T, c *harness.Cluster, blob []byte) []byte {
+	t.Helper()
+	var out wire.RewrapKeyBlobResponse
+	if err := c.GREP11(1).Call(moduleclient.Crypto+"RewrapKeyBlob", &wire.RewrapKeyBlobRequest{WrappedKeyBytes: blob}, &out); err != nil {
+		t.Fatal(err)
+	}
+	return out.RewrappedKeyBytes
 }
 
 // mustForgeBackup writes a copy of a backup with a changed manifest. The digests in the copy are correct.

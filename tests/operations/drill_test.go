@@ -14,7 +14,8 @@ import (
 )
 
 // testDrill restores a scheduled backup for practice while its cluster runs, uses the keys, and administers both clusters from the same workstation.
-func testDrill(t *testing.T, live *scheduleTest, file string, keys *harness.Keys) {
+// held is a blob of GREP11 under another master key than the current one.
+func testDrill(t *testing.T, live *scheduleTest, file string, keys *harness.Keys, held []byte) {
 	drill, backups, otherWorkstation := live.NewDrill(t), live.files(), filepath.Join(t.TempDir(), "tke")
 	live.configure(drill) // as if somebody had copied the configuration
 	if err := os.CopyFS(otherWorkstation, os.DirFS(live.WorkstationDir())); err != nil {
@@ -49,6 +50,7 @@ func testDrill(t *testing.T, live *scheduleTest, file string, keys *harness.Keys
 	drill.MustRun("tke", "auto-recover", "--files", otherWorkstation)
 	drill.WaitReady()
 	keys.In(drill).MustUnwrapAll()
+	mustRewrapHeldKey(t, drill, held)
 	drill.MustRun("tke", "cryptounit-thrhld-set", "--signature-threshold", "1", "--revocation-threshold", "1", "--files", otherWorkstation)
 	if status, err := drill.Admin(3).Status(t.Context()); err != nil || !strings.Contains(strings.Join(status.Warnings, "\n"), "restored for practice") {
 		t.Errorf("the status should say that the cluster is for practice: %q, %v", status.Warnings, err)

@@ -30,6 +30,7 @@ func TestScheduledBackups(t *testing.T) {
 	})
 	s.Cluster = c
 	var keys *harness.Keys
+	var held []byte
 	var last client.NodeBackups
 
 	c.Sub("QuietUntilThereIsAMasterKey", func(t *testing.T) {
@@ -95,14 +96,26 @@ func TestScheduledBackups(t *testing.T) {
 		s.waitForFiles(append(slices.DeleteFunc(before, func(f string) bool { return strings.Contains(f, "-node-3-") && !strings.Contains(f, "00000000") }),
 			previous.File, last.File))
 	})
-	c.Sub("TheClocksAreSetBack", func(t *testing.T) {
-		s.letPass(-s.ahead)
-		last = s.waitFor("a backup with the right time", func(b client.NodeBackups) bool { return b.Last.Before(time.Now()) })
+	waitForPruning := func() {
 		c.WaitFor("the old backups to be deleted", func() (bool, string) {
 			return len(s.files()) == 5 && slices.Contains(s.files(), last.File), fmt.Sprint(s.files())
 		})
+	}
+	c.Sub("TheClocksAreSetBack", func(t *testing.T) {
+		s.letPass(-s.ahead)
+		last = s.waitFor("a backup with the right time", func(b client.NodeBackups) bool { return b.Last.Before(time.Now()) })
+		waitForPruning()
 	})
-	c.Sub("Drill", func(t *testing.T) { testDrill(t, s, last.File, keys) })
+	c.Sub("ProgramsRewrapTheirBlobsAndTheRotationIsCancelled", func(t *testing.T) {
+		held = mustGenerateHeldKey(t, c)
+		c.StartRotation("--hold", "--policy", "online")
+		c.WaitRotationState(client.StateRewrapped)
+		held = mustRewrapHeldKey(t, c, held)
+		last = s.waitFor("a new backup", func(b client.NodeBackups) bool { return b.File != last.File })
+		c.MustCancelRotation()
+		waitForPruning()
+	})
+	c.Sub("Drill", func(t *testing.T) { testDrill(t, s, last.File, keys, held) })
 	c.Sub("AKeyCannotBeDecrypted", func(t *testing.T) {
 		c.DamageKey(keys.ID(0))
 		before := slices.DeleteFunc(s.files(), func(file string) bool { return !strings.Contains(file, "-node-3-") }) // an attempt may be running
