@@ -86,9 +86,11 @@ func IsSlow(encoded []byte) bool {
 		return isPrivate || len(t[ck.CKA_MODULUS]) > 2048/8+1 // it may begin with a zero
 	case ck.CKK_ML_DSA:
 		return isPrivate
-	default:
-		return slices.Contains([]ck.KeyType{ck.CKK_DSA, ck.CKK_DH, ck.CKK_DES3}, t.KeyType())
+	case ck.CKK_DSA, ck.CKK_DH, ck.CKK_DES3:
+		return true
+	case ck.CKK_GENERIC_SECRET, ck.CKK_AES, ck.CKK_EC_EDWARDS, ck.CKK_EC_MONTGOMERY, ck.CKK_ML_KEM:
 	}
+	return false
 }
 
 // Encode returns the key with its attributes, in the clear.
