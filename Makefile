@@ -22,7 +22,9 @@ WITHOUT_RACE_DETECTOR := tumbler/tests/sim tumbler/tests/model tumbler/tests/mut
 
 # The race detector does not check these packages of pure arithmetic. No goroutines share their data, and the tests would be several times slower.
 ARITHMETIC := $(addprefix crypto/internal/fips140/,nistec/... edwards25519/... bigmod mlkem) golang.org/x/crypto/scrypt
-RACE := -race $(ARITHMETIC:%=-gcflags=%=-race=false)
+# -race also checks each conversion of a pointer. In these packages of others, that alone takes a tenth of the time of some tests. Races in them are still found.
+REFLECTION := reflect internal/abi encoding/json github.com/fxamacker/cbor/v2
+RACE := -race $(ARITHMETIC:%=-gcflags=%=-race=false) $(REFLECTION:%=-gcflags=%=-d=checkptr=0)
 
 # How many packages are tested at the same time. It is one more than the processors, because tests with clusters mostly wait.
 PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))

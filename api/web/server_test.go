@@ -270,9 +270,9 @@ func TestSignIn(t *testing.T) {
 
 // TestRolesOfPages asks for each page and sends each form with each role.
 func TestRolesOfPages(t *testing.T) {
-	s := newTestServer(t, testcluster.Options{})
-	key := s.createKeys(1)[0]
 	for _, role := range kms.Roles() {
+		s := newTestServer(t, testcluster.Options{}) // one for each role, because the test reads its whole audit log after each request
+		key := s.createKeys(1)[0]
 		b := s.browser()
 		_, secret := s.NewAPIKey(fsm.Grant{Role: string(role)})
 		b.post("/ui/signin", "key", secret)
