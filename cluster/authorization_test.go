@@ -31,7 +31,12 @@ func TestRemovedNodeStaysRejectedWhenItsNumberIsReused(t *testing.T) {
 		}
 	}
 	for method, h := range leader.calls.handlers {
-		if _, err := removed.calls.callMember(f.ctx(), leader.id, method, nil); h.callers == membersOnly && !errors.Is(err, ErrNotAuthorized) {
+		var err error
+		f.waitFor("an answer to "+method, func() bool { // the leader closes the connection of a stranger who is slow to read
+			_, err = removed.calls.callMember(f.ctx(), leader.id, method, nil)
+			return h.callers != membersOnly || !errors.Is(err, ErrUnreachable)
+		})
+		if h.callers == membersOnly && !errors.Is(err, ErrNotAuthorized) {
 			t.Errorf("the removed node called %s: got %v, want ErrNotAuthorized", method, err)
 		}
 	}

@@ -252,7 +252,7 @@ func TestStalledSnapshotDoesNotBlockVotes(t *testing.T) {
 // TestCloseDoesNotWaitForSnapshot closes a node that is receiving a snapshot, and a leader whose snapshot is being restored by another node.
 func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 	f := newFixture(t)
-	nodes := f.cluster(2)
+	nodes := f.steadyCluster(2)
 	f.transfer(nodes[1], 1)
 	closes := func(n *node) {
 		t.Helper()
