@@ -34,9 +34,10 @@ func (c *call) StoreSubkeyIfInUse(pattern shortPattern) (isInUse bool, err error
 }
 
 // PrepareRotation must succeed before a rotation begins. In a restored cluster it stores the EP11 subkey of the backup's master key: the lost cluster may have
-// given out its first blob after the backup, and then the rotation would lose all of them.
+// given out its first blob after the backup, and then the rotation would lose all of them. The caller has just read the current state.
 func (s *Service) PrepareRotation(ctx context.Context) error {
-	begun, err := s.kms.BeginOwn(ctx, true)
+	// Another read of the current state would count as a call of a client, for which the rewrap slows down.
+	begun, err := s.kms.BeginOwn(ctx, false)
 	if err != nil {
 		return err
 	}
