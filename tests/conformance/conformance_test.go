@@ -54,12 +54,11 @@ func TestConformance(t *testing.T) {
 
 	c.Sub("quiet", func(t *testing.T) {
 		s.pass(t, checks, func(*env) func() string { return func() string { return "" } }, func() {})
-		if c.Leader() == calledNode {
-			t.Errorf("node %d leads now, so the checks may have called the leader", calledNode)
+		if leader := c.Leader(); leader != firstLeader {
+			t.Errorf("node %d leads now, so the checks may have called the leader", leader)
 		}
 	})
 	c.Sub("rotating", func(t *testing.T) {
-		c.TransferLeadership(firstLeader) // a busy machine may have caused an election
 		startSlowRotation(c)
 		s.pass(t, checks, s.watchRotation, func() { s.killLeader(t) })
 		s.completeRotation(t)
