@@ -1,0 +1,60 @@
+// Package release lists the releases of Tumbler, and builds them from the Git history. Tests use it
+// to check that this source tree keeps what those releases promised.
+package release
+
+import (
+	"bytes"
+	"os/exec"
+	"path/filepath"
+	"testing"
+)
+
+// A Release is a commit whose interface and stored data every later commit must support.
+type Release struct {
+	Version      string
+	Commit       string
+	FeatureLevel uint32 // the highest one that the release supports
+}
+
+// All has the releases that can be upgraded in place, the oldest first. Never change or remove a row.
+var All = []Release{
+	{Version: "0.1.0", Commit: "9ec2e77b480c7c420044479031216e8a9a8cb2a0", FeatureLevel: 1},
+}
+
+// Format0 is the release before All. Its data must be converted, and its nodes cannot be members of
+// one cluster with later ones.
+var Format0 = Release{Version: "0.0.0", Commit: "73211af5cdb4c7bc4740abd4bfb6432d92262702"}
+
+// Source writes the files of the release to a temporary directory, and returns its path.
+func (r Release) Source(t testing.TB) string {
+	t.Helper()
+	dir := t.TempDir()
+	archive := filepath.Join(t.TempDir(), "source.tar")
+	root, err := exec.CommandContext(t.Context(), "git", "rev-parse", "--show-toplevel").Output()
+	if err != nil {
+		t.Fatalf("release %s is built from the Git history: run this test in a clone (%v)", r.Version, err)
+	}
+	git := exec.CommandContext(t.Context(), "git", "archive", "--output", archive, r.Commit)
+	git.Dir = string(bytes.TrimSpace(root))
+	if out, err := git.CombinedOutput(); err != nil {
+		t.Fatalf("reading release %s from Git: %v\n%sIn a shallow clone, run `git fetch --unshallow`.", r.Version, err, out)
+	}
+	if out, err := exec.CommandContext(t.Context(), "tar", "-xf", archive, "-C", dir).CombinedOutput(); err != nil {
+		t.Fatalf("unpacking release %s: %v\n%s", r.Version, err, out)
+	}
+	return dir
+}
+
+// Build runs targets of the release's own Makefile, such as build, cards and module. It returns the
+// temporary directory that has the programs.
+func (r Release) Build(t testing.TB, targets ...string) string {
+	t.Helper()
+	dir := r.Source(t)
+	build := exec.CommandContext(t.Context(), "make", append([]string{"VERSION=" + r.Version}, targets...)...)
+	build.Dir = dir
+	build.Env = append(build.Environ(), "MAKEFLAGS=") // the variables of the make that runs this test are not for that Makefile
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("building release %s: %v\n%s", r.Version, err, out)
+	}
+	return filepath.Join(dir, "bin")
+}
