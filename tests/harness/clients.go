@@ -109,6 +109,8 @@ func (c *Cluster) Environment() []string {
 func (c *Cluster) Binary() string {
 	plain := os.Getenv(binaryWithoutRaceEnv)
 	switch {
+	case c.CommandProgram != "":
+		return c.CommandProgram
 	case c.cards:
 		return initialBinary
 	case raceDetector && plain != "":

@@ -24,6 +24,7 @@ type Cluster struct {
 	*devcluster.Cluster          // has the directory, the certificates and the API key
 	Nodes               []*Node  // Nodes[n-1] is node n
 	CommandEnv          []string // Run adds these variables to the environment of commands
+	CommandProgram      string   // path of the program for commands, if it is not that of this source tree
 
 	t           *testing.T // the running test, or the subtest that Sub runs
 	nodeBinary  string     // path of the program that the nodes run
@@ -32,6 +33,17 @@ type Cluster struct {
 
 	initialize                      func() // NewCluster calls it when all nodes have joined
 	sigKeyPassword, keyPartPassword string
+}
+
+// WithProgram is an option of NewCluster: the nodes and the commands run the program at path, such
+// as that of an earlier release.
+func WithProgram(path string) func(*Cluster) {
+	return func(c *Cluster) {
+		c.CommandProgram = path
+		for _, n := range c.Nodes {
+			n.Program = path
+		}
+	}
 }
 
 // Uninitialized is an option of NewCluster: the crypto units stay in imprint mode and have no master key.
