@@ -26,8 +26,8 @@ import (
 	"github.com/goccy/go-yaml/token"
 )
 
-// Config is the configuration file of a node. It is YAML. An unknown or repeated key is an error. configs/ explains every key. Relative paths are relative to
-// the directory of the file.
+// Config is the configuration file of a node. It is YAML. An unknown or repeated key is an error; keyAliases has the keys of earlier releases.
+// configs/ explains every key. Relative paths are relative to the directory of the file.
 type Config struct {
 	// Instance is the UUID of the service instance: all crypto units that share one master key. Required.
 	Instance string `yaml:"instance"`
@@ -70,6 +70,9 @@ type Config struct {
 
 	// AcceptCopy is a flag of `tumbler node run`. The node starts although its Raft log was copied, for instance to another disk. Only the newest copy may run.
 	AcceptCopy bool `yaml:"-"`
+
+	warnings   []string // about replaced keys in the file
+	gossipPort int      // listen.gossip of format 0
 }
 
 // Listen has the addresses of the node. A port that is 0 or missing gets its default, which depends on the unit's number.
@@ -314,9 +317,12 @@ func ParseConfig(data []byte) (Config, error) {
 	}
 	c := defaults()
 	decoder := yaml.NewDecoder(bytes.NewReader(data), yaml.Strict())
-	if err := decoder.Decode(&c); err != nil {
+	if err := c.decode(decoder); err != nil {
 		if errors.Is(err, io.EOF) {
 			return Config{}, errors.New("the file is empty: copy one of configs/ and adapt it")
+		}
+		if _, ok := errors.AsType[*ConfigError](err); ok {
+			return Config{}, err
 		}
 		return Config{}, fmt.Errorf("%s\nconfigs/ lists every key with its meaning", yaml.FormatError(withKey(err, string(data)), false, true))
 	}

@@ -22,6 +22,7 @@ func FuzzParseConfig(f *testing.F) {
 	f.Add([]byte(minimalConfig + "timeouts: {lease: 6s}\nlog: {level: debug}\n"))
 	f.Add([]byte(minimalConfig + "webhooks: [{url: \"https://localhost/a\", secret_file: s}, {url: \"http://[::1]:1\", secret_file: s, ca: c}]\n"))
 	f.Add([]byte(minimalConfig + "oidc:" + oidcSection))
+	f.Add([]byte(minimalConfig + "gossip: {key_file: g}\nlisten: {gossip: 9000}\ntimeouts: {client: 1s, lease: 0s}\n"))
 	f.Add([]byte("number: -1"))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		c, err := ParseConfig(data)

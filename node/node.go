@@ -101,6 +101,9 @@ func Run(ctx context.Context, config Config) error {
 	log := openLog(config, os.Stderr)
 	defer log.close()
 	log.captureLibraryLogs()
+	for _, warning := range config.warnings {
+		log.Warn("the configuration has a key of an earlier release", "advice", warning)
+	}
 	failed, opened := make(chan error, 1), make(chan result, 1)
 	go func() {
 		n, err := openNode(ctx, config, log, failed)

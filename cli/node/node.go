@@ -66,6 +66,9 @@ func run(ctx context.Context, i *command.Invocation) error {
 			return err
 		}
 		lines := []string{"The configuration is valid: " + path}
+		for _, warning := range config.Warnings() {
+			command.PrintWarning(i.Streams.Err, "%s", warning)
+		}
 		for _, warning := range warnings {
 			lines = append(lines, "Warning: "+warning)
 		}
