@@ -94,11 +94,13 @@ func newApp(s command.Streams) *urfave.App {
 			audit.Command(s),
 			pki.Command(s),
 			completionCommand(s),
+			manualCommand(s),
 			versionCommand(s),
 		}),
 	}
 	app.Action = groupAction
 	app.OnUsageError = usageError
+	addVersionFlag(app, s)
 	setCommandDefaults(app.Commands)
 	return app
 }

@@ -17,11 +17,24 @@ func init() {
 	urfave.HelpPrinter = func(w io.Writer, _ string, subject any) {
 		switch s := subject.(type) {
 		case *urfave.App:
-			printHelp(w, &urfave.Command{HelpName: s.Name, Usage: s.Usage, Description: s.Description, Subcommands: s.Commands, Flags: s.Flags})
+			printHelp(w, rootCommand(s))
 		case *urfave.Command:
 			printHelp(w, s)
 		}
 	}
+}
+
+// rootCommand returns the program as a command.
+func rootCommand(app *urfave.App) *urfave.Command {
+	return &urfave.Command{HelpName: app.Name, Usage: app.Usage, Description: app.Description, Subcommands: app.Commands, Flags: app.Flags}
+}
+
+// argumentsOf returns what follows the name of a command, without its flags.
+func argumentsOf(c *urfave.Command) string {
+	if len(c.Subcommands) > 0 {
+		return "COMMAND"
+	}
+	return c.ArgsUsage
 }
 
 const helpIndent = "   "
@@ -31,11 +44,7 @@ func printHelp(w io.Writer, c *urfave.Command) {
 	name := cmp.Or(c.HelpName, c.Name)
 	_, _ = fmt.Fprintln(w, "NAME:")
 	command.PrintWrapped(w, helpIndent, name+" - "+c.Usage)
-	arguments := c.ArgsUsage
-	if len(c.Subcommands) > 0 {
-		arguments = "COMMAND"
-	}
-	_, _ = fmt.Fprintf(w, "\nUSAGE:\n%s%s [options]\n", helpIndent, strings.TrimSpace(name+" "+arguments))
+	_, _ = fmt.Fprintf(w, "\nUSAGE:\n%s%s [options]\n", helpIndent, strings.TrimSpace(name+" "+argumentsOf(c)))
 	if c.Description != "" {
 		_, _ = fmt.Fprintln(w, "\nDESCRIPTION:")
 		printDescription(w, c.Description)
@@ -114,7 +123,7 @@ func printDescription(w io.Writer, text string) {
 			_, _ = fmt.Fprintln(w)
 		case line[0] == ' ':
 			flush()
-			printExample(w, line)
+			printExample(w, line, command.Columns)
 		default:
 			paragraph = strings.TrimSpace(paragraph + " " + line)
 		}
@@ -126,14 +135,14 @@ func printDescription(w io.Writer, text string) {
 var exampleWord = regexp.MustCompile(`#.*|(--[a-z-]+|>) [^\s'"-][^\s'"]{0,40}( |$)|('[^']*'|"[^"]*"|\S)+`)
 
 // printExample prints a command line. It breaks a long one so that a shell still reads it as one command.
-func printExample(w io.Writer, example string) {
+func printExample(w io.Writer, example string, columns int) {
 	line := helpIndent + " "
 	words := exampleWord.FindAllString(example, -1)
 	for n, word := range words {
 		word = strings.TrimSpace(word)
-		room := command.Columns - len(` \`)
+		room := columns - len(` \`)
 		if n == len(words)-1 {
-			room = command.Columns
+			room = columns
 		}
 		if n > 0 && len(line)+1+len(word) > room {
 			_, _ = fmt.Fprintln(w, line+` \`)

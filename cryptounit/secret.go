@@ -150,3 +150,8 @@ func protectProcess() error {
 	}
 	return nil
 }
+
+// ErasesKeys reports whether this program erases the stack, the registers and the heap memory in
+// which it has used a key. That needs a build with GOEXPERIMENT=runtimesecret, on Linux with amd64
+// or arm64. Master keys are in locked memory in every build.
+func ErasesKeys() bool { return canErase }

@@ -86,7 +86,7 @@ func (n adminBackend) Status() client.NodeStatus {
 		Number: n.config.Number, Role: n.config.Role, Location: n.config.Location, Version: Version, StartedAt: n.started.UTC(),
 		Ready: reason == "", NotReady: reason, Joining: n.joiningReason() != "", Stale: n.isStale(),
 		AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
-		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.droppedLines(),
+		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.droppedLines(), ErasesKeys: new(ErasesKeys()),
 	}
 }
 

@@ -47,9 +47,6 @@ import (
 	"tumbler/rewrap"
 )
 
-// Version is the release of this program. The value here names the next release. `make build` replaces it with the exact version: see scripts/version.sh.
-var Version = "0.1.0-dev"
-
 // Node is one running node.
 type Node struct {
 	config  Config
@@ -287,6 +284,9 @@ func (n *Node) serve(ctx context.Context) error {
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API,
 		"sealing", n.config.Sealing.Type, "version", Version)
+	if !ErasesKeys() {
+		n.log.Warn("this program does not erase keys from memory after use: " + ErasureAdvice)
+	}
 	n.work.Go(func() { n.reportToSystemd(ctx) })
 	select {
 	case <-ctx.Done():

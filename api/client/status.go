@@ -41,6 +41,7 @@ type NodeStatus struct {
 	Disk         Disk      `json:"disk"`
 	Clock        *Clock    `json:"clock,omitempty"`             // nil: the node does not know the cluster's time yet
 	DroppedLines int       `json:"dropped_log_lines,omitempty"` // lines lost since the node started, because nothing read its log fast enough
+	ErasesKeys   *bool     `json:"erases_keys,omitempty"`       // its program erases keys from memory after use; nil: release 0.1.0, which does not say
 }
 
 // ReasonNoLeader is how NodeStatus.NotReady begins if the node only waits for other members to start, or for an election.

@@ -13,6 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/node"
 )
 
 func statusCommand(s command.Streams) *urfave.Command {
@@ -57,13 +58,31 @@ func (r report) print(w io.Writer) {
 	for _, warning := range r.Warnings {
 		command.PrintWarning(w, "%s", warning)
 	}
-	if len(r.Warnings) > 0 {
+	unerased := r.nodesWithoutErasure()
+	if len(unerased) > 0 {
+		command.PrintWrapped(w, "NOTE: ", fmt.Sprintf("the program of node %s does not erase keys from memory after use: %s", command.JoinNumbers(unerased), node.ErasureAdvice))
+	}
+	if len(r.Warnings)+len(unerased) > 0 {
 		command.PrintLine(w, "")
 	}
 	if r.Cluster.Bootstrapped {
 		r.printCluster(w)
 	}
 	printNode(w, r.Node)
+}
+
+// nodesWithoutErasure returns the nodes whose program does not erase keys from memory. They do not
+// change the verdict, which is about serving keys.
+func (r report) nodesWithoutErasure() (numbers []uint32) {
+	for _, m := range r.Members {
+		if m.ErasesKeys != nil && !*m.ErasesKeys {
+			numbers = append(numbers, m.Number)
+		}
+	}
+	if own := r.Node; own.ErasesKeys != nil && !*own.ErasesKeys && !slices.Contains(numbers, own.Number) { // it is not a member yet
+		numbers = append(numbers, own.Number)
+	}
+	return numbers
 }
 
 func (r report) printCluster(w io.Writer) {
