@@ -2,7 +2,6 @@
 version: "2"
 run:
   build-tags: [hashicorpmetrics, pebblegozstd]
-  timeout: 60m # in `make ci` the linter gets only the time that the tests leave
 linters:
   default: none
   enable:

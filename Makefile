@@ -4,6 +4,10 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 MAKEFLAGS += --no-print-directory
 
+export PREFIX ?= /usr/local
+export DESTDIR ?=
+# Smart cards and the PKCS #11 module need a C compiler. `make install CARDS=` leaves them out.
+CARDS ?= $(if $(shell command -v gcc),yes)
 KEYS ?= 10000
 bench: KEYS = 1000000
 bench-calls: KEYS = 300000
@@ -45,20 +49,24 @@ WITH_CARDS := CGO_ENABLED=1 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trim
 # Tools are built with `go build` or `go run`. `go tool` ignores the build flags in GOFLAGS, so it would compile the standard library once more.
 NFPM := -modfile=scripts/nfpm.mod github.com/goreleaser/nfpm/v2/cmd/nfpm
 LINTER := -modfile=scripts/tools.mod github.com/golangci/golangci-lint/v2/cmd/golangci-lint
-# The linker writes the version into the program, so a new commit changes no compiled package. `make build VERSION=0.1.0` chooses another version.
+# The linker writes the version into the program, so a new commit changes no compiled package. `make build VERSION=0.2.0` chooses another version.
 VERSION := $(shell bash scripts/version.sh)
 SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
 # The program that builds container images: podman, buildah or docker.
 CONTAINERS ?= podman
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build cards module generate deb image test test-computing test-with-race-detector test-package test-kills test-openbao e2e conformance pkcs11 story rotation-modes alerts keep screenshots lint check-format linters demo model sim mutants chaos attack leak-test leak-proof up down fuzz bench bench-calls bench-vault bench-crypto micro ci ci-tests ci-computing compile-ahead
+.PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-deps: ## install the system packages that build and tests need (as root), or list the missing ones
+deps: ## install the system packages that all targets need (as root), or list the missing ones
 	@bash scripts/deps.sh
+
+# deps-GROUP installs only one group of scripts/deps.sh.
+deps-%:
+	@bash scripts/deps.sh $*
 
 build: ## build bin/tumbler
 	$(RELEASE) go build $(TAGS) $(SET_VERSION) -o bin/tumbler ./cli/tumbler
@@ -75,12 +83,30 @@ module: ## build the PKCS #11 module bin/libtumbler-pkcs11.so (needs gcc)
 generate: ## write the generated Go files again (needs protoc)
 	go generate ./cryptoki ./api/grep11/wire
 
-deb: build module ## build the Debian packages bin/tumbler_VERSION_ARCH.deb and bin/tumbler-pkcs11_VERSION_ARCH.deb
-	rm -rf bin/completions bin/tumbler_*.deb bin/tumbler-pkcs11_*.deb
-	mkdir bin/completions
-	for shell in bash zsh fish; do bin/tumbler completion $$shell >bin/completions/$$shell; done
+# bin/share has the layout of PREFIX/share.
+share: build
+	@rm -rf bin/share
+	@umask 022; cd bin; mkdir -p share/{bash-completion/completions,zsh/site-functions,fish/vendor_completions.d,doc/tumbler}; \
+	./tumbler completion bash >share/bash-completion/completions/tumbler; \
+	./tumbler completion zsh >share/zsh/site-functions/_tumbler; \
+	./tumbler completion fish >share/fish/vendor_completions.d/tumbler.fish; \
+	./tumbler manual share/man/man1 >/dev/null; gzip -9n share/man/man1/*; \
+	cp -R ../*.md ../LICENSE ../docs ../configs share/doc/tumbler; chmod -R u=rwX,go=rX share
+
+all: share $(if $(CARDS),cards module) ## build all that `make install` installs
+
+# sudo often has no Go on its PATH. Then install takes what `make all` has built.
+install: $(if $(shell command -v go),all) ## install programs, manual pages and completions in PREFIX=/usr/local (and below DESTDIR)
+	@CARDS=$(CARDS) bash scripts/install.sh install
+
+uninstall: ## remove what `make install` has put into PREFIX
+	@bash scripts/install.sh uninstall
+
+# nfpm turns the - of a version into ~, which sorts before the release.
+deb: share cards module ## build the Debian packages tumbler, tumbler-cards and tumbler-pkcs11 in bin/
+	rm -f bin/tumbler*.deb
 	for config in packaging/nfpm*.yaml; do \
-		VERSION=$(VERSION) ARCH=$$(go env GOARCH) $(RELEASE) go run $(NFPM) package --config $$config --packager deb --target bin; done
+		VERSION=$(VERSION) PACKAGE_VERSION=$$(sed 's/-/~/' <<<$(VERSION)) ARCH=$$(go env GOARCH) $(RELEASE) go run $(NFPM) package --config $$config --packager deb --target bin; done
 
 image: build ## build the container image tumbler (CONTAINERS=docker for another builder than podman)
 	rm -rf bin/image
@@ -88,8 +114,9 @@ image: build ## build the container image tumbler (CONTAINERS=docker for another
 	cp bin/tumbler LICENSE bin/image
 	$(CONTAINERS) build --file packaging/Containerfile --build-arg VERSION=$(VERSION) --tag tumbler bin/image
 
-test: deps ## run all tests with the race detector (TEST=./fsm/... for some)
+test: deps-test ## run the tests with the race detector; needs no root (TEST=./fsm/... for some)
 	@$(MAKE) --jobs 2 --keep-going test-computing test-with-race-detector
+	@bash scripts/deps.sh test # says again which tests were skipped
 
 # -vet=off, because `make lint` runs go vet. The timeout is long because the machine may be busy with other programs.
 GO_TEST := go test -vet=off $(TAGS) -timeout 60m
@@ -112,7 +139,13 @@ test-with-race-detector:
 		$(GO_TEST) $(RACE) -p $(PACKAGES) $$packages || failed=1; \
 	exit $$failed
 
-test-package: deps deb ## install the package on bare Debian machines with systemd, set up a cluster and use it; run the container image (as root)
+test-releases: deps-cards deps-pkcs11 module ## build earlier releases from Git: compare their interface with this one, and run both in one cluster
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -p 1 -timeout 30m -v ./tests/compatibility ./tests/tworeleases -args -releases
+
+test-install: deps-c deps-install ## clone the last commit, install it, delete the clone, and rotate a master key; import the Go client from Git
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/install -args -source
+
+test-package: deps-c deps-network deps-package deb ## install the package on bare Debian machines with systemd, set up a cluster and use it; run the container image (as root)
 	trap 'scripts/machines.sh down test-package' EXIT; \
 	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/install -args -deb $(CURDIR)/bin/tumbler_*.deb -version $(VERSION)
 
@@ -120,47 +153,44 @@ test-kills: ## kill nodes in every state of a rotation, and at each step of a re
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 60m -v ./tests/kills -every
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -run '^TestARestoreIsKilledAtEachOfItsSteps$$' ./tests/operations -every
 
-test-openbao: deps ## seal the unit files of a cluster with a real OpenBao (OPENBAO=PATH of the program bao)
+test-openbao: ## seal the unit files of a cluster with a real OpenBao (OPENBAO=PATH of the program bao)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -v -run '^TestOpenBaoSealsTheUnitFiles$$' ./tests/operations -openbao '$(OPENBAO)'
 
-e2e: deps ## test the command line: the prompts of a ceremony, every `tumbler tke` command, and the commands of docs/ceremonies.md
+e2e: ## test the command line: the prompts of a ceremony, every `tumbler tke` command, and the commands of docs/ceremonies.md
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/e2e
 
-conformance: deps ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed (ONLY=quiet/go-client for some)
+conformance: deps-c deps-cards deps-conformance ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed (ONLY=quiet/go-client for some)
 	@$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-cards-points ./cli/tumbler
 	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/conformance $(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
-pkcs11: deps module ## run real programs with the PKCS #11 module and GREP11, also during rotations in which nodes are killed (ONLY=quiet/nginx for some)
+pkcs11: deps-c deps-cards deps-pkcs11 module ## run real programs with the PKCS #11 module and GREP11, also during rotations in which nodes are killed (ONLY=quiet/nginx for some)
 	@$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-cards-points ./cli/tumbler
 	@$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/pkcs11 $(TAGS) -vet=off -count 1 -timeout 20m -v -run 'PKCS11/$(ONLY)'
 
-story: deps cards ## keep keys in four kinds of keystores, while the master key is rotated, nodes are killed, and a keystore is away
+story: deps-c deps-cards deps-network cards ## keep keys in four kinds of keystores, while the master key is rotated, nodes are killed, and a keystore is away
 	$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/orchestrator
 
-rotation-modes: deps ## rotate the master key in every way (recovery units, key parts in files, smart cards), with KEYS=10000
+rotation-modes: deps-c deps-cards ## rotate the master key in every way (recovery units, key parts in files, smart cards), with KEYS=10000
 	CGO_ENABLED=1 go test $(TAGS) -count 1 -timeout 30m -v ./tests/rotationmodes -keys $(KEYS)
 
-alerts: deps ## test the alert rules: cause each trouble in a cluster that Prometheus watches, one at a time (as root)
+alerts: deps-alerts ## test the alert rules: cause each trouble in a cluster that Prometheus watches, one at a time (as root)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/alerts -one-by-one
 
 keep: ## save data directories of this release for tests/upgrade (NAME=0.1.0)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -run '^TestSaveReleaseData$$' ./tests/upgrade -args -keep $(CURDIR)/tests/upgrade/testdata/$(NAME).tar.gz
 
-screenshots: deps ## take pictures of every web page in each of its states (bin/pictures/index.html), and those in the documents
+screenshots: deps-web ## take pictures of every web page in each of its states (bin/pictures/index.html), and those in the documents
 	rm -rf bin/pictures
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -v ./tests/web -args -pictures $(CURDIR)/bin/pictures
 	cp bin/pictures/overview-rotating-1440-light.png docs/pictures/rotation.png
 	cp bin/pictures/application-3-Commit-1440-light.png docs/pictures/trusted-key-entry.png
 
-lint: check-format linters ## check the format with gofmt, and run all linters, go vet included
+lint: deps-c check-format linters ## check the format with gofmt, and run all linters, go vet included
 
 check-format:
 	@unformatted=$$(gofmt -l .); \
 	if [ -n "$$unformatted" ]; then printf 'not in the format of gofmt:\n%s\n' "$$unformatted" >&2; exit 1; fi
 
-# The linter is faster if it collects garbage less often.
-linters: export GOGC = 400
-linters: export GOMEMLIMIT = 4GiB
 linters:
 	$(RELEASE) go build -ldflags='-s -w' -o bin/golangci-lint $(LINTER)
 	$(RELEASE) bin/golangci-lint run ./...
@@ -169,7 +199,7 @@ linters:
 demo: build ## start a cluster of five nodes, and rotate its master key (KEYS=10000)
 	@$(RELEASE) go run $(TAGS) ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
 
-model: deps ## check every state of the Promela model of a rotation, and compare the model with the code
+model: deps-c deps-model ## check every state of the Promela model of a rotation, and compare the model with the code
 	@go test $(TAGS) -count 1 -timeout 30m -v ./tests/model -whole
 	@go test $(TAGS) -count 1 -timeout 30m -v -run '^TestModel' ./tests/sim -whole
 
@@ -178,10 +208,10 @@ sim: ## rotate the master keys of SEEDS=10000 simulated clusters with faults, fr
 	@CGO_ENABLED=0 go test $(TAGS) -count=1 -timeout=0 -v -run Linearizable ./tests/readsim -worlds $$(($(SEEDS) / 5 + 1)) -seed $(SEED)
 	@bin/sim -seeds $(SEEDS) -seed $(SEED)
 
-mutants: deps ## plant bugs, one at a time, and check that a test catches each (ONLY=regexp for some)
+mutants: deps-test ## plant bugs, one at a time, and check that a test catches each (ONLY=regexp for some)
 	@$(RELEASE) go run $(TAGS) ./tests/mutants -only '$(ONLY)'
 
-chaos: deps ## inject faults into a cluster in use until KILLS=200 nodes were killed (as root; SEED=1; ONLY=kill for one kind of fault)
+chaos: deps-network deps-chaos ## inject faults into a cluster in use until KILLS=200 nodes were killed (as root; SEED=1; ONLY=kill for one kind of fault)
 	@$(RELEASE) go build $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
 	@$(RELEASE) go build $(TAGS) -o bin/chaos ./tests/chaos
 	@bin/chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)"
@@ -190,7 +220,7 @@ attack: build ## attack a cluster, and print a line for each attempt (ONLY=regex
 	@$(RELEASE) go build $(TAGS) -o bin/attack ./tests/attack
 	@bin/attack -only '$(ONLY)'
 
-leak-test: deps build cards ## search the files, connections and memory of a cluster for keys (with SEALING=off nothing is encrypted, so it must fail)
+leak-test: deps-c deps-cards build cards ## search the files, connections and memory of a cluster for keys (with SEALING=off nothing is encrypted, so it must fail)
 	@$(RELEASE) go test $(TAGS) -vet=off -count=1 -timeout 10m -v ./tests/leak -run '^TestNoKeyIsFound$$' \
 		-args -sealing=$(SEALING) -released=$(CURDIR)/bin/tumbler -cards=$(CURDIR)/bin/tumbler-cards
 
@@ -218,7 +248,7 @@ bench-vault: build ## measure a sync of KEYS=10000 managed keys in three keystor
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
 	bin/bench -vault -keys $(KEYS)
 
-bench-crypto: deps build module ## measure signatures through the PKCS #11 module beside SoftHSM2 and crypto/rsa, and GREP11 beside a gRPC echo
+bench-crypto: deps-c deps-cards build module ## measure signatures through the PKCS #11 module beside SoftHSM2 and crypto/rsa, and GREP11 beside a gRPC echo
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
 	gcc -O2 -Wall -Werror -o bin/signers tests/bench/testdata/signers.c
 	bin/bench -crypto $(CURDIR)/bin/libtumbler-pkcs11.so
@@ -226,36 +256,7 @@ bench-crypto: deps build module ## measure signatures through the PKCS #11 modul
 micro: ## run the Go benchmarks (BENCH=regexp for some)
 	go test $(TAGS) -run '^$$' -bench '$(BENCH)' -benchmem ./...
 
-# The tests often wait. Work that only computes uses this time, with nice so that no test misses a timeout. The benchmark runs alone.
-ci: deps check-format ## run all checks that a change must pass
-	@$(MAKE) --jobs 2 ci-tests ci-computing
-	@$(MAKE) bench KEYS=20000
-
-# Without the --jobs in MAKEFLAGS, make runs these targets one after the other.
-IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
-
-# The checks that wait most are first, while there is still much to compile.
-ci-tests:
-	@$(IN_ORDER) attack
-	@$(IN_ORDER) chaos KILLS=10
-	@$(IN_ORDER) demo story test-package leak-test leak-proof pkcs11 conformance test
+ci: lint test test-releases test-install test-package demo story conformance pkcs11 leak-test leak-proof attack ## run all checks that a change must pass
+	@$(MAKE) chaos KILLS=10
 	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
-
-ci-computing:
-	@nice -n 19 $(IN_ORDER) compile-ahead linters
-
-# compile-ahead puts the packages that later tests need into Go's cache, in the order of ci-tests. It writes no program, so it cannot replace one that a test runs.
-COMPILE := go list -export -f '{{""}}'
-compile-ahead:
-	$(WITH_CARDS) $(COMPILE) $(TAGS) ./cli/tumbler
-	$(RELEASE) $(COMPILE) $(NFPM)
-	$(WITH_CARDS) $(COMPILE) -buildmode=c-shared ./pkcs11/module runtime/cgo runtime/debug # for pkcs11/backend itself Go would write a header file
-	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys ./cli/tumbler
-	$(RELEASE) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler
-	$(WITH_CARDS) $(COMPILE) $(TAGS),plantedkeys,unsealed ./cli/tumbler
-	$(WITH_CARDS) $(COMPILE) $(TAGS),failpoints ./cli/tumbler
-	$(WITH_CARDS) $(COMPILE) $(TAGS) -test ./tests/pkcs11
-	mkdir -p bin && for kind in mod sum; do cat go.$$kind tests/pkcs11/testdata/foreign.$$kind >bin/foreign.$$kind; done
-	$(WITH_CARDS) $(COMPILE) -mod=mod -modfile bin/foreign.mod -test github.com/ThalesGroup/crypto11 github.com/IBM-Cloud/hpcs-grep11-go/examples
-	cd tests/conformance/transit && $(RELEASE) $(COMPILE) .
-	cd tests/conformance/kubernetes && $(RELEASE) $(COMPILE) .
+	@$(MAKE) bench KEYS=20000

@@ -13,6 +13,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
+	"tumbler/tests/need"
 )
 
 // forEachCommand calls do with every command and group of commands, and with the words that name it.
@@ -59,12 +60,13 @@ func TestCompletionInShells(t *testing.T) {
 	} {
 		t.Run(shell, func(t *testing.T) {
 			dir, words := t.TempDir(), strings.Fields(start.command)
+			need.Programs(t, words[0])
 			mustWrite(t, filepath.Join(dir, "rotate.order"), "")
 			process := exec.Command(words[0], words[1:]...)
 			process.Dir, process.Env = dir, []string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir(), "TERM=dumb", "CLOUDTKEFILES=tke", "GORACE=atexit_sleep_ms=0"}
 			terminal, err := pty.StartWithSize(process, &pty.Winsize{Rows: 50, Cols: 300})
 			if err != nil {
-				t.Fatalf("%v: `make deps` installs the shells", err)
+				t.Fatal(err)
 			}
 			defer func() { _, _, _ = process.Process.Kill(), process.Wait(), terminal.Close() }()
 			screen := newScreen(terminal)

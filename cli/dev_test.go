@@ -16,6 +16,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/devcluster"
 	"tumbler/tests/harness"
+	"tumbler/tests/need"
 )
 
 // devCommands runs `tumbler dev` in an empty directory.
@@ -66,6 +67,7 @@ func (d devCommands) run(code int, text, line string) (stdout []byte) {
 
 // TestDevCluster runs the commands that `tumbler dev` suggests, ends it with Ctrl-C, and continues with the same cluster in the background.
 func TestDevCluster(t *testing.T) {
+	need.Programs(t, "curl")
 	d := newDevCommands(t)
 	t.Cleanup(func() {
 		if c, err := devcluster.Open("kept"); err == nil {

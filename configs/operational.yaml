@@ -129,7 +129,7 @@ keys:
 #   ca: /etc/tumbler/keystores-ca.pem
 #   # Whether a keystore on this machine may have an endpoint with http://. All others need https://. Default: false.
 #   plain_http_on_loopback: false
-#   # The PKCS #11 libraries that keystores may name. A library runs inside the node, and needs the program of `make cards`.
+#   # The PKCS #11 libraries that keystores may name. A library runs inside the node, and needs the program tumbler-cards.
 #   pkcs11_modules:
 #     softhsm: /usr/lib/softhsm/libsofthsm2.so
 

@@ -19,10 +19,12 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster"
+	"tumbler/tests/need"
 )
 
 // TestHealthPortForOtherMachines calls the health port at an address that is not loopback, in a network namespace of its own. The node's certificate has expired.
 func TestHealthPortForOtherMachines(t *testing.T) {
+	need.Programs(t, "ip")
 	n := newTestNode(t)
 	handler, err := healthHandler(n)
 	if err != nil {

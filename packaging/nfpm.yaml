@@ -1,6 +1,9 @@
 # The Debian package. `make deb` builds it with nfpm, and docs/packages.md describes it. Paths start at the root of the repository.
 name: tumbler
 version: ${VERSION}
+# Debian and Ubuntu have another package with this name, at version 4. Without the epoch,
+# `apt upgrade` would replace this package with that one.
+epoch: 1
 arch: ${ARCH}
 section: admin
 maintainer: The Tumbler authors
@@ -20,13 +23,12 @@ umask: 0o022
 contents:
   - {src: bin/tumbler, dst: /usr/bin/tumbler, file_info: {mode: 0755}}
   - {src: packaging/tumbler.service, dst: /lib/systemd/system/tumbler.service, file_info: {mode: 0644}}
-  - {src: bin/completions/bash, dst: /usr/share/bash-completion/completions/tumbler, file_info: {mode: 0644}}
-  - {src: bin/completions/zsh, dst: /usr/share/zsh/vendor-completions/_tumbler, file_info: {mode: 0644}}
-  - {src: bin/completions/fish, dst: /usr/share/fish/vendor_completions.d/tumbler.fish, file_info: {mode: 0644}}
+  - {src: bin/share/bash-completion/completions/tumbler, dst: /usr/share/bash-completion/completions/tumbler}
+  - {src: bin/share/zsh/site-functions/_tumbler, dst: /usr/share/zsh/vendor-completions/_tumbler}
+  - {src: bin/share/fish/vendor_completions.d/tumbler.fish, dst: /usr/share/fish/vendor_completions.d/tumbler.fish}
+  - {src: "bin/share/man/man1/*", dst: /usr/share/man/man1/}
+  - {src: bin/share/doc/tumbler, dst: /usr/share/doc/tumbler, type: tree}
   - {src: LICENSE, dst: /usr/share/doc/tumbler/copyright, file_info: {mode: 0644}}
-  - {src: "./*.md", dst: /usr/share/doc/tumbler/}
-  - {src: docs, dst: /usr/share/doc/tumbler/docs, type: tree}
-  - {src: configs, dst: /usr/share/doc/tumbler/configs, type: tree}
 
 scripts:
   postinstall: packaging/postinst

@@ -1,30 +1,43 @@
 #!/usr/bin/env bash
-# Installs the Debian or Ubuntu packages that the build and the tests need. Without root it only lists those that are missing.
+# Installs the Debian or Ubuntu packages that the targets of the Makefile need:
+#
+#   scripts/deps.sh GROUP…    the packages of some groups below
+#   scripts/deps.sh           those of all groups
+#
+# Without root it installs no package, and lists those that are missing. That is no error for the
+# group test: `make test` skips the tests whose program is missing (package tests/need).
 set -euo pipefail
+cd "$(dirname "$0")/.."
 
-# A command, and the package of Debian and Ubuntu that has it
-needed=(chromium:chromium curl:curl fish:fish gcc:gcc git:git ip:iproute2 iptables:iptables jq:jq make:make node:nodejs npm:npm prometheus:prometheus ps:procps softhsm2-util:softhsm2 spin:spin strace:strace tcc:tcc zsh:zsh)
-# For `make test-package`
-needed+=(crun:crun mmdebstrap:mmdebstrap podman:podman systemd-nspawn:systemd-container)
-# For `make pkcs11`
-needed+=(javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl p11tool:gnutls-bin pkcs11-tool:opensc ssh:openssh-client /usr/sbin/sshd:openssh-server)
+# For each group: a command or a file, and the package that has it.
+declare -A groups=(
+  [c]='gcc:gcc /usr/include/stdlib.h:libc6-dev'
+  [cards]='softhsm2-util:softhsm2'
+  [model]='spin:spin tcc:tcc'
+  [alerts]='prometheus:prometheus'
+  [web]='chromium:chromium node:nodejs npm:npm'
+  [network]='ip:iproute2'
+  [test]='curl:curl fish:fish openssl:openssl zsh:zsh'
+  [chaos]='iptables:iptables strace:strace'
+  [conformance]='curl:curl git:git jq:jq node:nodejs npm:npm openssl:openssl'
+  [package]='crun:crun git:git mmdebstrap:mmdebstrap podman:podman ps:procps systemd-nspawn:systemd-container'
+  [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
+    p11tool:gnutls-bin pkcs11-tool:opensc ssh:openssh-client /usr/sbin/sshd:openssh-server'
+  [install]='git:git groff:groff-base make:make man:man-db'
+)
+wanted=("$@")
+[ $# -gt 0 ] || wanted=("${!groups[@]}")
+[ "$*" != test ] || wanted+=(c cards model alerts web network)
 
 missing=()
-for pair in "${needed[@]}"; do
-  command -v "${pair%%:*}" >/dev/null || missing+=("${pair##*:}")
+for group in "${wanted[@]}"; do
+  read -rd '' -a pairs <<<"${groups[$group]:?is not a group}" || true # read ends with the text
+  for pair in "${pairs[@]}"; do
+    command -v "${pair%%:*}" >/dev/null || compgen -G "${pair%%:*}" | grep -q ^/ || [[ " ${missing[*]} " == *" ${pair##*:} "* ]] || missing+=("${pair##*:}")
+  done
 done
-openssl engine pkcs11 >/dev/null 2>&1 || missing+=(libengine-pkcs11-openssl)
-# The race detector needs the headers of the C library.
-if command -v gcc >/dev/null && ! echo 'int main(void) { return 0; }' | gcc -include stdlib.h -x c -o /dev/null - 2>/dev/null; then
-  missing+=(libc6-dev)
-fi
-case " ${missing[*]-} " in *' gcc '*) missing+=(libc6-dev) ;; esac
 
-if [ ${#missing[@]} -gt 0 ]; then
-  if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
-    printf 'deps: these packages are missing: %s\ndeps: install them, or run `make deps` as root on Debian or Ubuntu\n' "${missing[*]}" >&2
-    exit 1
-  fi
+install_packages() {
   export DEBIAN_FRONTEND=noninteractive
   # These packages would start servers, now and at each boot. The tests need only the programs, so mask their units.
   for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket; do
@@ -38,22 +51,33 @@ if [ ${#missing[@]} -gt 0 ]; then
   fi
   apt-get update -qq
   apt-get install -y -qq --no-install-recommends "${missing[@]}"
+}
+
+if [ ${#missing[@]} -gt 0 ]; then
+  if [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
+    install_packages
+  else
+    printf 'deps: some programs are missing. On Debian or Ubuntu: sudo apt-get install %s\n' "${missing[*]}" >&2
+    [[ "$*" = test && " ${missing[*]} " != *' gcc '* ]] || exit 1 # the race detector needs gcc
+    echo 'deps: the tests that need them are skipped' >&2
+  fi
 fi
 
 # Playwright and axe for the tests of the web pages, and the published Node.js client. npm writes node_modules/.package-lock.json.
-for dir in tests/web tests/conformance; do
-  if ! [ $dir/node_modules/.package-lock.json -nt $dir/package-lock.json ]; then
+for group in web conformance; do
+  dir=tests/$group
+  if [[ " ${wanted[*]} " == *" $group "* ]] && command -v npm >/dev/null && ! [ $dir/node_modules/.package-lock.json -nt $dir/package-lock.json ]; then
     npm ci --prefix $dir --silent
   fi
 done
 
-wanted=$(awk '$1 == "go" { print $2 }' go.mod)
+oldest=$(awk '$1 == "go" { print $2 }' go.mod)
 if ! command -v go >/dev/null; then
-  printf 'deps: Go is missing: install Go %s or later from https://go.dev/dl/\n' "$wanted" >&2
+  printf 'deps: Go is missing: install Go %s or later from https://go.dev/dl/\n' "$oldest" >&2
   exit 1
 fi
 # Go 1.21 and later download the toolchain that go.mod asks for, unless GOTOOLCHAIN=local is set.
 if ! found=$(go version 2>&1) || ! go list -m >/dev/null 2>&1; then
-  printf 'deps: this version of Go cannot build Tumbler (%s): install Go %s or later from https://go.dev/dl/\n' "$found" "$wanted" >&2
+  printf 'deps: this version of Go cannot build Tumbler (%s): install Go %s or later from https://go.dev/dl/\n' "$found" "$oldest" >&2
   exit 1
 fi

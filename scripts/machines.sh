@@ -28,8 +28,8 @@ fail() {
 self=$(realpath "$0")
 top=$(realpath -m "${MACHINES_DIR:-$(dirname "$self")/../bin/.machines}")
 
-# What a machine has besides Debian's required packages: systemd, and some tools for people.
-packages=systemd-sysv,dbus,bash-completion,curl,iproute2,jq,less,nano,openssl,procps,sudo
+# What a machine has besides Debian's required packages: systemd, some tools for people, and a smart card in software.
+packages=systemd-sysv,dbus,bash-completion,curl,iproute2,jq,less,nano,openssl,procps,softhsm2,sudo
 base=$top/base.$(cat /etc/debian_version - <<<"$packages" | cksum | cut -d ' ' -f 1)
 
 # make_base installs Debian once, from the source and in the release that this machine uses. The disk of each machine is an overlay on it.

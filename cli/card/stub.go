@@ -4,5 +4,5 @@ package card
 
 // New returns an error, because the program was built without cgo.
 func New(Prompter) (Sessions, error) {
-	return nil, errorf(ErrNotBuilt, "use bin/tumbler-cards, which `make cards` builds if there is a C compiler")
+	return nil, errorf(ErrNotBuilt, "install the package tumbler-cards, or run the program tumbler-cards of `make install` or `make cards`")
 }

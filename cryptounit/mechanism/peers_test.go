@@ -15,6 +15,7 @@ import (
 	"testing"
 
 	ck "tumbler/cryptoki"
+	"tumbler/tests/need"
 )
 
 // This file has the other implementations: the program openssl, and the test vectors of Project Wycheproof.
@@ -24,6 +25,7 @@ var everything = flag.Bool("everything", false, "check all test vectors and not 
 // openssl runs the program, and returns its output. An argument that is a []byte becomes the name of a file with these bytes. A string can have several arguments.
 func openssl(t *testing.T, arguments ...any) []byte {
 	t.Helper()
+	need.Programs(t, "openssl")
 	var words []string
 	dir := t.TempDir()
 	for i, argument := range arguments {

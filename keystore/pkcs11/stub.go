@@ -9,5 +9,6 @@ import (
 )
 
 func open(_, _, _ string) (keystore.Keystore, error) {
-	return nil, fmt.Errorf("%w: this node's program cannot load PKCS #11 modules: run bin/tumbler-cards, which `make cards` builds", keystore.ErrConfiguration)
+	return nil, fmt.Errorf("%w: this node's program cannot load PKCS #11 modules: "+
+		"install the package tumbler-cards, or run the program tumbler-cards of `make install` or `make cards`", keystore.ErrConfiguration)
 }

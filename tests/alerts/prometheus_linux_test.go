@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"tumbler/tests/harness"
+	"tumbler/tests/need"
 )
 
 // prometheus is a Prometheus process that watches a cluster.
@@ -27,6 +28,7 @@ type prometheus struct {
 // second, and looks back for two.
 func startPrometheus(t *testing.T, c *harness.Cluster) *prometheus {
 	t.Helper()
+	need.Programs(t, "prometheus")
 	var targets []string
 	for _, n := range c.Nodes {
 		targets = append(targets, n.HealthAddress())
@@ -45,7 +47,7 @@ func startPrometheus(t *testing.T, c *harness.Cluster) *prometheus {
 		"--web.listen-address", p.address, "--log.level", "warn")
 	process.Stderr, process.SysProcAttr = os.Stderr, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := process.Start(); err != nil {
-		t.Fatalf("%v: `make deps` installs it", err)
+		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = process.Wait() }) // the end of t.Context has killed it
 	return p

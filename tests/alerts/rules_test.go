@@ -12,6 +12,7 @@ import (
 	"github.com/goccy/go-yaml"
 
 	"tumbler/tests/harness"
+	"tumbler/tests/need"
 )
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
@@ -51,9 +52,10 @@ func readFile(t *testing.T, path string) string {
 }
 
 func TestRulesWithPromtool(t *testing.T) {
+	need.Programs(t, "promtool")
 	for _, args := range [][]string{{"check", "config", shipped + "prometheus.yml", "--syntax-only"}, {"test", "rules", "testdata/rules.yml"}} {
 		if out, err := exec.CommandContext(t.Context(), "promtool", args...).CombinedOutput(); err != nil {
-			t.Errorf("promtool %s: %v (`make deps` installs it)\n%s", strings.Join(args, " "), err, out)
+			t.Errorf("promtool %s: %v\n%s", strings.Join(args, " "), err, out)
 		}
 	}
 }

@@ -1,5 +1,5 @@
 // Package install_test installs Tumbler as an operator does: the Debian package on bare machines with systemd (scripts/machines.sh), and the container image
-// with podman. `make test-package` runs it, as root.
+// with podman. `make test-package` runs those tests, as root. `make test-install` runs those that install from a clone.
 package install_test
 
 import (
@@ -21,7 +21,7 @@ const (
 	root  = "../.."
 	group = "test-package" // of the machines. The Makefile has this name too
 
-	commandTimeout = 5 * time.Minute // the first `machines.sh up` installs Debian
+	commandTimeout = 15 * time.Minute // the first `machines.sh up` installs Debian, and `make install` may compile everything
 	waitTimeout    = time.Minute
 )
 

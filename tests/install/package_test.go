@@ -40,6 +40,8 @@ func TestPackageOnBareDebian(t *testing.T) {
 		{"an upgrade restarts only a node that runs", upgrade},
 		{"a node with a wrong configuration stays down", breakConfiguration},
 		{"a removed node stays down", removeNode},
+		{"smart cards work without a compiler", rotateWithCards},
+		{"a PKCS #11 keystore works in the sandbox", useKeystore},
 		{"remove and purge keep keys and data", removePackage},
 	} {
 		if !t.Run(step.name, step.run) {
@@ -56,12 +58,20 @@ func install(t *testing.T) {
 	workstation.expect(t, "tumbler version", "^tumbler "+regexp.QuoteMeta(*version)+" ")
 	workstation.expect(t, "systemctl start tumbler; systemctl show tumbler", "^ActiveState=inactive$", "^ConditionResult=no$", "^UnitFileState=disabled$")
 	workstation.expect(t, ". /usr/share/bash-completion/completions/tumbler; complete -p tumbler", "tumbler$")
-	workstation.run(t, "cd /usr/share; ls zsh/vendor-completions/_tumbler fish/vendor_completions.d/tumbler.fish doc/tumbler/{docs/packages.md,configs/operational.yaml}")
-	must(t, machines("copy", strings.Replace(*deb, "/tumbler_", "/tumbler-pkcs11_", 1), string(workstation)+":")...)
-	workstation.expect(t, "dpkg --install tumbler-pkcs11_*.deb && LD_PRELOAD=libtumbler-pkcs11.so cat /proc/self/maps", `/usr/lib/libtumbler-pkcs11\.so$`)
+	workstation.run(t, "cd /usr/share; ls zsh/vendor-completions/_tumbler fish/vendor_completions.d/tumbler.fish doc/tumbler/{docs/packages.md,configs/operational.yaml} man/man1/tumbler-tke.1.gz")
+	workstation.run(t, "dpkg --compare-versions $(dpkg-query --show --showformat '${Version}' tumbler) gt 999") // Debian's package of this name
+	workstation.install(t, "tumbler-pkcs11")
+	workstation.expect(t, "LD_PRELOAD=libtumbler-pkcs11.so cat /proc/self/maps", `/usr/lib/libtumbler-pkcs11\.so$`)
 	if complaints := workstation.run(t, "systemd-analyze verify tumbler.service"); complaints != "" {
 		t.Errorf("systemd does not understand the unit:\n%s", complaints)
 	}
+}
+
+// install installs a package that was built beside the package tumbler, and returns what apt prints.
+func (m machine) install(t *testing.T, name string) string {
+	t.Helper()
+	must(t, machines("copy", strings.Replace(*deb, "/tumbler_", "/"+name+"_", 1), string(m)+":")...)
+	return m.run(t, "apt install ./"+name+"_*.deb")
 }
 
 func setUp(t *testing.T) {
@@ -175,9 +185,41 @@ func removeNode(t *testing.T) {
 	node2.expect(t, "systemctl show tumbler", "^ExecMainStatus=78$", "^NRestarts=0$", "^StatusText=stopped: .*was removed")
 }
 
+const softHSM = "/usr/lib/softhsm/libsofthsm2.so"
+
+// rotateWithCards replaces the master key with one from two key parts on smart cards.
+func rotateWithCards(t *testing.T) {
+	const addPart = operator + "TUMBLER_CARD_PIN=739214 tumbler tke mk-add --random --description $card --card \"pkcs11:token=$card?module-path=" + softHSM + "\""
+	workstation.expect(t, "! command -v gcc; card=alice; ("+addPart+") || true", "install the package tumbler-cards")
+	workstation.install(t, "tumbler-cards")
+	workstation.run(t, "for card in alice bob; do softhsm2-util --init-token --free --label $card --so-pin 12345678 --pin 739214; "+addPart+"; done")
+	workstation.run(t, operator+"export TUMBLER_CARD_PIN=739214; tumbler tke cryptounit-mk-load --mk '1 2' --yes; tumbler tke cryptounit-mk-commit")
+	workstation.expect(t, operator+"tumbler tke cryptounit-mk-rotate --keynum 1 --yes", "^OK$")
+	workstation.expect(t, unwrap, "^a secret$")
+
+	// An upgrade of the package tumbler leaves the program with smart cards in its place.
+	workstation.expect(t, "apt install --reinstall ./tumbler_*.deb; tumbler version", "with smart cards")
+	workstation.expect(t, "apt remove --yes tumbler-cards; tumbler version --output json", `"pkcs11": false`)
+}
+
+// useKeystore follows docs/packages.md on node 1, which is the only operational node that is left.
+func useKeystore(t *testing.T) {
+	find(t, node1.install(t, "tumbler-cards"), "Restarting the Tumbler node")
+	node1.run(t, "runuser -u tumbler -g tumbler -G softhsm -- softhsm2-util --init-token --free --label shop --so-pin 12345678 --pin 739214")
+	node1.run(t, `mkdir /etc/systemd/system/tumbler.service.d
+		printf '[Service]\nSupplementaryGroups=softhsm\nReadWritePaths=/var/lib/softhsm/tokens\n' >/etc/systemd/system/tumbler.service.d/override.conf
+		echo 'keystores: {pkcs11_modules: {softhsm: `+softHSM+`}}' >>/etc/tumbler/node.yaml
+		systemctl daemon-reload; systemctl restart tumbler`)
+	node1.waitReady(t)
+	workstation.run(t, operator+`tumbler vault create payments
+		echo 739214 | tumbler keystore create hsm --type pkcs11 --module softhsm --token shop --credentials-file -
+		tumbler template create standard; tumbler key create invoices`)
+	waitFor(t, `hsm .*in sync`, workstation.bash(operator+"tumbler key show invoices")...)
+}
+
 func removePackage(t *testing.T) {
 	const kept = "were not deleted. They are in: /etc/tumbler /var/lib/tumbler"
-	node1.expect(t, "apt remove --yes tumbler; ! pgrep -x tumbler", kept)
+	node1.expect(t, "apt remove --yes tumbler; test ! -e /usr/bin/tumbler -a ! -e /usr/bin/tumbler-static; ! pgrep -x tumbler", kept)
 	before := node1.run(t, nodeFiles)
 	node1.expect(t, "apt purge --yes tumbler; test ! -L /etc/systemd/system/multi-user.target.wants/tumbler.service", kept)
 	if after := node1.run(t, nodeFiles); after != before {

@@ -3,6 +3,8 @@ package model
 import (
 	"flag"
 	"testing"
+
+	"tumbler/tests/need"
 )
 
 var whole = flag.Bool("whole", false, "also run the large searches, which take many minutes")
@@ -33,6 +35,7 @@ func searches() map[string]Search {
 
 // TestSearches checks that no state of the model, and no run, violates a condition.
 func TestSearches(t *testing.T) {
+	need.Programs(t, "spin", "tcc")
 	for name, search := range searches() {
 		if search.Large && !*whole {
 			continue
@@ -68,6 +71,7 @@ func bugs() map[string]Search {
 
 // TestPlantedBugsAreFound plants one bug in the model at a time, and checks that a search finds it.
 func TestPlantedBugsAreFound(t *testing.T) {
+	need.Programs(t, "spin", "tcc")
 	for bug, search := range bugs() {
 		t.Run(bug, func(t *testing.T) {
 			t.Parallel()

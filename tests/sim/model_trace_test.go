@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"tumbler/tests/model"
+	"tumbler/tests/need"
 )
 
 var whole = flag.Bool("whole", false, "compare many runs with the model, with any number of units")
@@ -39,6 +40,7 @@ type replayers map[int]*model.Replayer
 // replay returns an error if the model does not allow a trace.
 func (r replayers) replay(t *testing.T, trace model.Trace) error {
 	t.Helper()
+	need.Programs(t, "spin", "tcc")
 	units := len(trace.Units)
 	if r[units] == nil {
 		var err error

@@ -8,6 +8,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+
+	"tumbler/tests/need"
 )
 
 // PIN is the PIN of the tokens that New creates.
@@ -76,7 +78,7 @@ func (c *Cards) runUtil(args ...string) {
 	command := exec.Command("softhsm2-util", args...)
 	command.Env = append(os.Environ(), "SOFTHSM2_CONF="+c.Config)
 	if out, err := command.CombinedOutput(); err != nil {
-		c.t.Fatalf("softhsm2-util %q: %v\n%s\n(`make deps` installs SoftHSM2)", args, err, out)
+		c.t.Fatalf("softhsm2-util %q: %v\n%s", args, err, out)
 	}
 }
 
@@ -84,8 +86,9 @@ func findModule(t testing.TB) string {
 	t.Helper()
 	module := Module()
 	if module == "" {
-		t.Fatal("found no libsofthsm2.so: `make deps` installs SoftHSM2")
+		need.Missing(t, "libsofthsm2.so")
 	}
+	need.Programs(t, "softhsm2-util")
 	return module
 }
 

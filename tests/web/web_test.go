@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"tumbler/tests/harness"
+	"tumbler/tests/need"
 )
 
 var pictures = flag.String("pictures", "", "`directory` for pictures of every page in each of its states")
@@ -38,7 +39,7 @@ func runScript(t *testing.T, name string, f functions) {
 		}
 	}
 	if _, err := os.Stat("node_modules"); err != nil || chromium == "" {
-		t.Fatal("Chromium or node_modules is missing: `make deps` installs both. If Chromium is not on PATH, set CHROMIUM to its path")
+		need.Missing(t, "node_modules or Chromium (on PATH, or at $CHROMIUM)")
 	}
 	calls, output, err := os.Pipe()
 	if err != nil {

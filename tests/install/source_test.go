@@ -1,0 +1,109 @@
+package install_test
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"tumbler/tests/harness"
+)
+
+var fromSource = flag.Bool("source", false, "install the last commit from a clone")
+
+// user is somebody with a directory of their own, and without the settings of the make that runs
+// this test.
+type user struct {
+	t         *testing.T
+	home      string
+	settings  string // commands of bash that run before each script
+	sourceURL string
+}
+
+func newUser(t *testing.T) *user {
+	if !*fromSource {
+		t.Skip("`make test-install` runs this test")
+	}
+	port, err := harness.FreeBasePort(3)
+	if err != nil {
+		t.Fatal(err)
+	}
+	u := &user{t: t, home: filepath.Join(t.TempDir(), "a user"), sourceURL: "file://" + must(t, "git", "rev-parse", "--show-toplevel")}
+	u.settings = fmt.Sprintf(`set -eo pipefail; unset MAKEFLAGS MAKELEVEL PREFIX DESTDIR CGO_ENABLED GOEXPERIMENT GOFLAGS
+		mkdir -p '%s'; cd '%[1]s'; export PATH="$PWD/prefix/bin:$PATH" TUMBLER_DEV_PORT=%d; `, u.home, port)
+	t.Cleanup(func() { _, _ = try("bash", "-c", u.settings+"tumbler dev down") }) // there may be no cluster
+	return u
+}
+
+// expect runs a script, whose output must match each regular expression. It returns the output.
+func (u *user) expect(script string, patterns ...string) string {
+	u.t.Helper()
+	out := must(u.t, "bash", "-c", u.settings+script)
+	for _, pattern := range patterns {
+		find(u.t, out, pattern)
+	}
+	return out
+}
+
+const (
+	startCluster = "tumbler dev up --nodes 2+1; . .dev-cluster/env; tumbler kms key create --name orders --alias orders; "
+	noErasure    = "does not erase keys from memory"
+)
+
+func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
+	u := newUser(t)
+	u.expect("git clone --quiet '"+u.sourceURL+`' clone; umask 077; make -C clone install PREFIX="$PWD/prefix"`, "^Installed tumbler ")
+
+	// A packager's directory gets the same files. sudo, which has no Go, installs what is built.
+	u.expect(`PATH=/usr/bin:/bin make -C clone install DESTDIR="$PWD/staged" PREFIX=/opt/tumbler; diff -r prefix staged/opt/tumbler`)
+	u.expect(`make -C clone uninstall DESTDIR="$PWD/staged" PREFIX=/opt/tumbler; echo "left: $(find staged -type f)"`, "^left: $")
+	u.expect("! make -C clone install PREFIX=relative", "must be an absolute path")
+	u.expect(`rm -rf clone; echo "private: $(find prefix -mindepth 1 ! -perm -o=r)"`, "^private: $")
+
+	u.expect(startCluster + "echo 'a secret' | tumbler kms key wrap orders --in - >secret.wrapped")
+	u.expect(". .dev-cluster/env; tumbler tke auto-mk-rotate; tumbler kms key unwrap orders --in secret.wrapped",
+		"Master key rotation successful", "^a secret$")
+	if out := u.expect(". .dev-cluster/env; tumbler --version; tumbler-cards version; tumbler cluster status; cat .dev-cluster/node-1/log",
+		"with smart cards", "^HEALTHY", "the node has started"); strings.Contains(out, "erase keys") {
+		t.Errorf("the installed programs must erase keys:\n%s", out)
+	}
+	u.expect("LD_PRELOAD=libtumbler-pkcs11.so LD_LIBRARY_PATH=prefix/lib cat /proc/self/maps", `/lib/libtumbler-pkcs11\.so$`)
+
+	// man finds the pages beside a directory of PATH.
+	u.expect("man tumbler-tke-auto-mk-rotate", `--policy POLICY`)
+	u.expect(`echo "faults: $(zcat prefix/share/man/man1/* | groff -k -t -man -Tutf8 -ww -z 2>&1)"`, "^faults: $")
+}
+
+func TestAPlainGoInstallSaysThatItDoesNotEraseKeys(t *testing.T) {
+	u := newUser(t)
+	// With -trimpath, Go finds most packages in its cache.
+	u.expect("git clone --quiet '" + u.sourceURL + `' clone; GOBIN="$PWD/prefix/bin" go install -C clone -trimpath ./cli/tumbler`)
+	u.expect("tumbler version", noErasure)
+	u.expect("tumbler --version --output json", `"erases_keys": false`)
+	u.expect(startCluster+"cat .dev-cluster/node-1/log", `WARN.*`+noErasure)
+	waitFor(t, "^NOTE: the program of node 1, 2, 3 "+noErasure, "bash", "-c", u.settings+". .dev-cluster/env; tumbler cluster status")
+}
+
+// TestAnotherModuleImportsTheClient follows docs/go-package.md. Git reads the URL of that page as
+// this repository, and may use no network.
+func TestAnotherModuleImportsTheClient(t *testing.T) {
+	u := newUser(t)
+	page, err := os.ReadFile(filepath.Join(root, "docs/go-package.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	commands, example := find(t, string(page), "(?s)^```sh\n(.*?)^```"), find(t, string(page), "(?s)^```go\n(.*?)^```")
+	u.expect("git clone --quiet '" + u.sourceURL + `' clone; git -C clone checkout --quiet -B main; make -C clone install CARDS= PREFIX="$PWD/prefix"
+		git config --file gitconfig "url.file://$PWD/clone.insteadOf" https://git.example.com/keys/tumbler
+		git config --file gitconfig protocol.allow never; git config --file gitconfig protocol.file.allow always
+		mkdir shop; cd shop; go mod init example.com/shop`)
+	if err := os.WriteFile(filepath.Join(u.home, "shop/main.go"), []byte(example), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	// The module cache is a new one, which takes other modules from the usual one.
+	u.expect(`export GIT_CONFIG_GLOBAL="$PWD/gitconfig" GOPROXY="file://$(go env GOMODCACHE)/cache/download,$(go env GOPROXY)"
+		export GOMODCACHE="$PWD/modules" GOFLAGS='-modcacherw -trimpath'; cd shop; ` + commands + "go build")
+	u.expect("rm -rf clone; "+startCluster+"shop/shop", "^a data key$")
+}
