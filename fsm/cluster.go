@@ -2,12 +2,17 @@ package fsm
 
 import "fmt"
 
-// FeatureLevel is the highest feature level that this release supports. A feature level is a version of the log's format. An operator raises the level of a
-// cluster (`tumbler cluster upgrade finalize`) when all members support a higher one. Until then the former release must be able to start again on every node.
+// FeatureLevel is the highest feature level that this release supports. A feature level is a version
+// of everything that Tumbler stores, logs or signs. An operator raises the level of a cluster
+// (`tumbler cluster upgrade finalize`) when all members support a higher one. Until then the former
+// release must be able to start again on every node.
 //
-// Add 1 in the first change after a release that puts something into the log which that release does not know: a new command, or a new effect of an old one.
-// The new effect must depend on Cluster.FeatureLevel. For a new command, commandTypes has the level. The same holds for everything else that a node
-// writes or sends: a new format of the store, of snapshots, of backups or of the crypto unit's file may be used only at the new level.
+// Add 1 in the first change after a release that adds a command, a field, a value or a file, or that
+// gives an old command a new effect. A node may use what is new only if Cluster.FeatureLevel allows
+// it. For a new command, commandTypes has the level.
+//
+// tests/formats records the formats of each level, and fails if a new one has no new level. It cannot
+// see a new effect of an old command. docs/formats.md says how to change a format.
 const FeatureLevel = 1
 
 // Bootstrap creates a cluster. It is the first command of the log.

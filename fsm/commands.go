@@ -29,8 +29,9 @@ type Command interface {
 //   - If only the leader may propose it, name it in reconcile.ProposalVerifier.Verify.
 //   - If it is small and changes the record of one key, set canGroup, so that it can share a log entry with commands of other callers.
 //   - If a program can cause it, add a case to changedKeyIDs (package node), so that the audit log names the keys that it changes.
-//   - If a release exists that does not know the command, set level to FeatureLevel. Add 1 to FeatureLevel first, unless that was done since the release. No
-//     test notices if you forget this: nodes of the older release would stop when they read the command in the log.
+//   - Set level to the number of a feature level that no release has yet (see FeatureLevel), and run
+//     `go test ./tests/formats -update`. That test fails without the level, because nodes of an earlier
+//     release would stop when they read the command in the log.
 var commandTypes = [...]struct {
 	command  Command
 	verify   bool   // the leader must check signatures or a time before the command enters the log

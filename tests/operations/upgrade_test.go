@@ -7,6 +7,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/fsm"
 	"tumbler/tests/harness"
 )
 
@@ -17,6 +18,7 @@ func TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo(t *testing.T) {
 	c := harness.NewCluster(t, 2, 1)
 	const former = ""
 	next := c.NextRelease("99.0.0")
+	nextLevel := fmt.Sprint("feature level ", fsm.FeatureLevel+1)
 	keys := c.MustCreateKeys(5)
 	restart := func(program string, numbers ...uint32) {
 		for _, number := range numbers {
@@ -36,7 +38,7 @@ func TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo(t *testing.T) {
 	c.Sub("NotWhileANodeHasTheFormerRelease", func(t *testing.T) {
 		restart(next, 1, 2)
 		waitForUpgrade("in progress")
-		mustFail(t, c, "node 3 runs a release that supports feature level 1, not 2", finalize...)
+		mustFail(t, c, fmt.Sprintf("node 3 runs a release that supports feature level %d, not %d", fsm.FeatureLevel, fsm.FeatureLevel+1), finalize...)
 	})
 	c.Sub("NotWhileANodeIsDown", func(t *testing.T) {
 		c.Stop(3)
@@ -64,7 +66,7 @@ func TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo(t *testing.T) {
 				t.Errorf("the command should say %q:\n%s", want, out)
 			}
 		}
-		if out := c.MustRun("audit", "show", follower.Path("data/audit"), "--output", "json"); !strings.Contains(out, "feature level 2") {
+		if out := c.MustRun("audit", "show", follower.Path("data/audit"), "--output", "json"); !strings.Contains(out, nextLevel) {
 			t.Errorf("the audit log has no entry about the upgrade:\n%s", out)
 		}
 	})
@@ -91,7 +93,7 @@ func TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = c.Admin(added).Join(t.Context(), fmt.Sprintf("localhost:%d", c.Node(1).Port+1), token.Secret)
-		if err == nil || !strings.Contains(err.Error(), "the cluster is at feature level 2") {
+		if err == nil || !strings.Contains(err.Error(), "the cluster is at "+nextLevel) {
 			t.Errorf("a node with the former release should not join: %v", err)
 		}
 	})

@@ -1,0 +1,112 @@
+// Package formats_test fails if something that Tumbler stores, logs or signs has changed, or is new
+// and has no new feature level. docs/formats.md says how to change a format.
+//
+// The test finds formats in the source. testdata/catalog.txt gives each a name that never changes.
+// testdata/level-N.txt records what is new at feature level N, with one fact in each line.
+package formats_test
+
+import (
+	"crypto/sha256"
+	"errors"
+	"flag"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"tumbler/fsm"
+	"tumbler/tests/release"
+)
+
+var update = flag.Bool("update", false, "write the record of fsm.FeatureLevel, unless that level is frozen")
+
+// frozen has the SHA-256 of the record of each level that a release has. Never change a line: if the
+// test fails, restore the record from Git.
+var frozen = map[uint32]string{
+	1: "7ddc383deb555baa7f8aaca229905effa010dd8b152935e6d4fd804406ea479c",
+}
+
+// readFrozen returns the facts of all frozen levels, and the highest of these levels.
+func readFrozen(t *testing.T) (facts []fact, last uint32) {
+	last = max(release.All[len(release.All)-1].FeatureLevel, uint32(len(frozen)))
+	for level := uint32(1); level <= last; level++ {
+		text, err := os.ReadFile(recordFile(level))
+		check(t, err)
+		switch sum := fmt.Sprintf("%x", sha256.Sum256(text)); frozen[level] {
+		case sum:
+		case "":
+			t.Fatalf("A release has feature level %d. Freeze its record: add `%[1]d: %q,` to frozen in formats_test.go.", level, sum)
+		default:
+			t.Fatalf("%s is frozen, and has changed. Restore it from Git. What is new belongs to a higher level.", recordFile(level))
+		}
+		facts = append(facts, decodeRecord(string(text))...)
+	}
+	return facts, last
+}
+
+func TestNewFormatsHaveANewFeatureLevel(t *testing.T) {
+	recorded, last := readFrozen(t)
+	if fsm.FeatureLevel != last && fsm.FeatureLevel != last+1 {
+		t.Fatalf("fsm.FeatureLevel is %d. The last frozen level is %d, so it must be %[2]d or %d.", fsm.FeatureLevel, last, last+1)
+	}
+	if files, _ := filepath.Glob("testdata/level-*"); len(files) > fsm.FeatureLevel {
+		t.Fatalf("fsm.FeatureLevel is %d, but there are the records %q. Raise it, or delete the last record.", fsm.FeatureLevel, files)
+	}
+	found := find(loadSource(t), readCatalog(t))
+	now, wrong := found.describeAll()
+	if len(wrong) > 0 {
+		t.Fatalf("tests/formats/%s must list all that may be stored:\n%s", catalogFile, list(wrong))
+	}
+	added, broken := compare(recorded, now, found.allTexts)
+	if len(broken) > 0 {
+		t.Fatalf("Released data would no longer be read, or earlier releases could not read ours:\n%s\n"+
+			"Keep what is recorded as it is. Add a new field, value, command or format beside it.", list(broken))
+	}
+
+	level, record := last+1, encodeRecord(added)
+	wrong = commandsWithoutLevel(added, level)
+	if fsm.FeatureLevel < level && len(added) > 0 {
+		wrong = append(wrong, fmt.Sprintf("set FeatureLevel in fsm/cluster.go to %d, since level %d is frozen", level, last))
+	}
+	advice := fmt.Sprintf("Nodes may write it only if Cluster.FeatureLevel is at least %d. `go test ./tests/formats -update` records it.\n"+
+		"If it is neither stored nor signed, say so in tests/formats/%s instead.", level, catalogFile)
+	if len(wrong) > 0 {
+		t.Fatalf("This is new, and has no new feature level:\n%s\nTo do:\n%s\n%s", list(lines(record)), list(wrong), advice)
+	}
+	if fsm.FeatureLevel < level {
+		return
+	}
+	if *update {
+		check(t, os.WriteFile(recordFile(level), []byte(record), 0o644))
+	}
+	text, err := os.ReadFile(recordFile(level))
+	if errors.Is(err, fs.ErrNotExist) {
+		t.Fatalf("Feature level %d has no record. This is new:\n%s\n%s", level, list(lines(record)), advice)
+	}
+	check(t, err)
+	if added, broken = compare(decodeRecord(string(text)), withoutRequired(added), found.allTexts); len(added)+len(broken) > 0 {
+		t.Fatalf("%s differs from the source:\n%s\n%s", recordFile(level), list(append(lines(encodeRecord(added)), broken...)), advice)
+	}
+}
+
+// withoutRequired clears isRequired, because a level that is not frozen may get any new field.
+func withoutRequired(facts []fact) []fact {
+	for i := range facts {
+		facts[i].isRequired = false
+	}
+	return facts
+}
+
+func lines(text string) []string { return slices.Collect(strings.Lines(text)) }
+
+// list returns an indented line for each item.
+func list(items []string) string {
+	var text []string
+	for _, item := range items {
+		text = append(text, "  "+strings.TrimSpace(item))
+	}
+	return strings.Join(text, "\n")
+}
