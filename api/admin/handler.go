@@ -103,7 +103,7 @@ func (s *Server) respond(w http.ResponseWriter, r *http.Request, out any, err er
 		err = endEntry(r, out)
 	}
 	if err == nil {
-		writeJSON(w, http.StatusOK, out)
+		writeJSON(w, http.StatusOK, withOldFields(out))
 		return
 	}
 	clientErr := s.clientError(err)

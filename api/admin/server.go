@@ -77,6 +77,7 @@ func New(b Backend) *Server {
 type Route struct {
 	Method, Path string // the path follows client.AdminPrefix
 	Role         Role
+	Successor    string // today's path if Path is that of an earlier release; otherwise ""
 }
 
 type endpoint struct {
@@ -88,7 +89,7 @@ type endpoint struct {
 // endpoints returns all endpoints. limitConcurrency wraps the handlers that read many records or much of the log.
 func (s *Server) endpoints() []endpoint {
 	route := func(method, path string, role Role, handle http.HandlerFunc, query ...string) endpoint {
-		return endpoint{Route{method, path, role}, handle, query}
+		return endpoint{Route{Method: method, Path: path, Role: role}, handle, query}
 	}
 	return []endpoint{
 		route("GET", "/status", Auditor, handleNoBody(s, s.status)),
@@ -133,17 +134,24 @@ func (s *Server) endpoints() []endpoint {
 	}
 }
 
-// Routes returns the method, the path and the role of every endpoint, for tests and for docs/access.md.
+// Routes returns the method, the path and the role of every endpoint, for tests and for docs/access.md. The paths of earlier releases follow their
+// successors.
 func Routes() []Route {
 	var routes []Route
 	for _, e := range (&Server{}).endpoints() {
 		routes = append(routes, e.Route)
+		for _, a := range pathAliases {
+			if a.successor == e.Path {
+				routes = append(routes, Route{Method: e.Method, Path: a.old, Role: e.Role, Successor: e.Path})
+			}
+		}
 	}
 	return routes
 }
 
 // ServeHTTP identifies the client, applies its limits, and begins the entry in the audit log. selectMethod then checks the client's role.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	r = resolveAlias(w, r)
 	call, err := s.backend.Requests.Begin(w, r)
 	defer call.End()
 	caller, identifyErr := identify(s.clientCertificate(r.Context()))
@@ -157,6 +165,9 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	r = s.beginEntry(w, r.WithContext(context.WithValue(r.Context(), callerKey{}, callerContext{caller, call, time.Now()})))
 	if ids := r.Header.Values("Correlation-Id"); err == nil && (len(ids) > 1 || len(ids) == 1 && ids[0] != audit.CallFromContext(r.Context()).CorrelationID) {
 		err = invalid("the header correlation-id is given twice, or is not 1 to 128 visible ASCII characters")
+	}
+	if err == nil {
+		err = checkRemoved(w, r)
 	}
 	if err != nil {
 		s.respond(w, r, nil, err)
@@ -286,6 +297,9 @@ func identify(certificate *x509.Certificate, expired bool) (identity, error) {
 				found = append(found, identity{role, name})
 			}
 		}
+	}
+	if err := checkFormat0Certificate(certificate.URIs); err != nil && len(found) == 0 {
+		return identity{}, err
 	}
 	if len(found) != 1 {
 		return identity{}, &client.Error{Code: client.CodeForbidden,

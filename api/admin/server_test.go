@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -89,14 +90,15 @@ func TestAuditorsAreReadOnly(t *testing.T) {
 	for _, role := range []Role{Auditor, Operator} {
 		c := ca.httpClient("tumbler://" + string(role) + "/carol")
 		for _, call := range Routes() {
-			path := strings.NewReplacer("/cluster/backup", "/cluster/backup?unit=x", "{number}", "1", "{id}", uuidText(fsm.ID{1}), "{digest}",
+			path := strings.NewReplacer("/cluster/backup", "/cluster/backup?unit=x", "/cluster/snapshot", "/cluster/snapshot?unit=x",
+				"{number}", "1", "{id}", uuidText(fsm.ID{1}), "{digest}",
 				strings.Repeat("0", 64)).Replace(call.Path)
 			status, refusal, _ := doRequest(t, c, call.Method, "https://"+address+client.AdminPrefix+path, "application/json",
 				map[bool]string{true: "{}"}[call.Method == "POST"])
 			if forbidden := status == 403 && strings.Contains(refusal.Message, "is read-only"); forbidden != (role == Auditor && call.Role == Operator) {
 				t.Errorf("%s: %s %s answers %d %+v", role, call.Method, call.Path, status, refusal)
 			}
-			if changes := call.Method != "GET" && call.Path != "/cluster/digest" || call.Path == "/cluster/backup" ||
+			if changes := call.Method != "GET" && call.Path != "/cluster/digest" || cmp.Or(call.Successor, call.Path) == "/cluster/backup" ||
 				call.Path == "/cluster/log"; changes != (call.Role == Operator) {
 				t.Errorf("%s %s is for every %s", call.Method, call.Path, call.Role)
 			}

@@ -154,6 +154,9 @@ func TestAccessDocument(t *testing.T) {
 	b.WriteString(accessPeople)
 	fmt.Fprintf(&b, "| Call | auditor | operator |\n|---|:-:|:-:|\n")
 	for _, call := range admin.Routes() {
+		if call.Successor != "" { // docs/compatibility.md has the old paths
+			continue
+		}
 		fmt.Fprintf(&b, "| `%s %s%s` | %s | ✓ |\n", call.Method, client.AdminPrefix, call.Path, checkMark(call.Role == admin.Auditor))
 	}
 	const file = "../../docs/access.md"
