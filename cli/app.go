@@ -47,12 +47,20 @@ func Main(args []string, s command.Streams) int {
 }
 
 func run(ctx context.Context, args []string, s command.Streams) int {
+	s, envErr := withEnvAliases(s)
 	app := newApp(s)
 	if len(args) > 2 && args[1] == completeWord {
 		printCompletions(s.Out, app, args[2:])
 		return command.ExitDone
 	}
+	if last := len(args) - 1; last > 0 && args[last] == oldCompleteFlag {
+		printOldCompletions(s.Out, app, args[1:last])
+		return command.ExitDone
+	}
 	asJSON := wantsJSON(args, s)
+	if envErr != nil {
+		return command.PrintError(s, envErr, asJSON)
+	}
 	args = append(args[:1:1], moveFlagsFirst(app.Commands, app.Flags, args[1:])...)
 	err := app.RunContext(ctx, args)
 	if err == nil {
@@ -101,6 +109,7 @@ func newApp(s command.Streams) *urfave.App {
 	app.Action = groupAction
 	app.OnUsageError = usageError
 	addVersionFlag(app, s)
+	addAliases(app, s.Err)
 	setCommandDefaults(app.Commands)
 	return app
 }
@@ -149,7 +158,7 @@ func suggestCommand(name string, commands []*urfave.Command) string {
 	if name == "" {
 		return ""
 	}
-	alike := slices.DeleteFunc(slices.Clone(commands), func(c *urfave.Command) bool { return c.Name[:1] != name[:1] })
+	alike := slices.DeleteFunc(slices.Clone(commands), func(c *urfave.Command) bool { return c.Hidden || c.Name[:1] != name[:1] })
 	if len(alike) == 0 {
 		return ""
 	}

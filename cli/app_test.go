@@ -338,6 +338,9 @@ func TestEveryCommandHasHelpAndWorkingExamples(t *testing.T) {
 	var check func(path string, list []*urfave.Command)
 	check = func(path string, list []*urfave.Command) {
 		for _, c := range list {
+			if c.Hidden { // an alias has the help of its successor
+				continue
+			}
 			name := path + " " + c.Name
 			if c.Usage == "" || strings.HasSuffix(c.Usage, ".") {
 				t.Errorf("%s: usage %q", name, c.Usage)

@@ -147,3 +147,19 @@ func printCompletions(w io.Writer, app *urfave.App, words []string) {
 		}
 	}
 }
+
+// oldCompleteFlag is the last argument when an installed script of format 0 asks for completions.
+const oldCompleteFlag = "--generate-bash-completion"
+
+// printOldCompletions answers such a script. It sends the word under the cursor only if that is a
+// flag, and takes no descriptions.
+func printOldCompletions(w io.Writer, app *urfave.App, words []string) {
+	if len(words) == 0 || !strings.HasPrefix(words[len(words)-1], "-") {
+		words = append(slices.Clip(words), "")
+	}
+	var found strings.Builder
+	printCompletions(&found, app, words)
+	for line := range strings.Lines(found.String()) {
+		_, _ = fmt.Fprintln(w, strings.Fields(line)[0])
+	}
+}

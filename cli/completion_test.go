@@ -16,11 +16,14 @@ import (
 	"tumbler/tests/need"
 )
 
-// forEachCommand calls do with every command and group of commands, and with the words that name it.
+// forEachCommand calls do with every visible command and group of commands, and with the words that name it.
 func forEachCommand(do func(words []string, c *urfave.Command)) {
 	var walk func(words []string, list []*urfave.Command)
 	walk = func(words []string, list []*urfave.Command) {
 		for _, c := range list {
+			if c.Hidden {
+				continue
+			}
 			words := append(words[:len(words):len(words)], c.Name)
 			do(words, c)
 			walk(words, c.Subcommands)

@@ -26,7 +26,7 @@ func TestCommandsThatMessagesNameExist(t *testing.T) {
 		for _, match := range quoted.FindAllSubmatch(text, -1) {
 			found++
 			for list, words := all, strings.Fields(string(match[1])); len(list) > 0 && len(words) > 0; words = words[1:] {
-				n := slices.IndexFunc(list, func(c *urfave.Command) bool { return c.HasName(words[0]) })
+				n := slices.IndexFunc(list, func(c *urfave.Command) bool { return c.HasName(words[0]) && !c.Hidden })
 				if n < 0 {
 					t.Errorf("%s names the command tumbler%s, which does not exist", path, match[1])
 					break

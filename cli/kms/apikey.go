@@ -127,7 +127,7 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 	if request.Grants, err = readGrants(i); err != nil {
 		return err
 	}
-	kms, err := i.KMSClient(ctx)
+	kms, err := managerClient(ctx, i)
 	if err != nil {
 		return err
 	}
@@ -165,6 +165,16 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 	return i.PrintOK(created, lines...)
 }
 
+// managerClient returns the client with which a Manager creates and deletes API keys. In format 0 a
+// client certificate was enough for that, so the error explains why it is not.
+func managerClient(ctx context.Context, i *command.Invocation) (*client.KMS, error) {
+	kms, err := i.KMSClient(ctx)
+	if missing, ok := errors.AsType[*client.ConfigError](err); ok && missing.Field == "API key" {
+		err = fmt.Errorf("%w. For safety, a client certificate alone cannot create or delete API keys", err)
+	}
+	return kms, err
+}
+
 // findVault returns the ID of the vault that word names.
 func findVault(ctx context.Context, i *command.Invocation, kms *client.KMS, word string) (string, error) {
 	vaults, err := kms.Vaults().List(ctx, nil)
@@ -195,7 +205,7 @@ func deleteAPIKey(ctx context.Context, i *command.Invocation) error {
 			return err
 		}
 	}
-	kms, err := i.KMSClient(ctx)
+	kms, err := managerClient(ctx, i)
 	if err != nil {
 		return err
 	}

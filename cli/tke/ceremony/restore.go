@@ -37,7 +37,7 @@ func (c *Ceremony) AskPractice() (bool, error) {
 	if practice, lost := c.Bool(flagPractice), c.Bool(flagLost); practice || lost {
 		return practice, c.CheckExclusive(flagPractice, flagLost)
 	}
-	unanswered := c.UsageErrorf("say why you restore: --%s if the original cluster stays in use, or --%s if none of its nodes will run again", flagPractice, flagLost)
+	unanswered := c.UsageErrorf("for safety, say why you restore: --%s if the original cluster stays in use, or --%s if none of its nodes will run again", flagPractice, flagLost)
 	if c.Bool(command.FlagYes) || c.Has(flagPractice) {
 		return false, unanswered
 	}
