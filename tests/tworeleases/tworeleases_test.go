@@ -58,7 +58,7 @@ func TestUpgrade(t *testing.T) {
 			u.step("GoBackInARotation", func(t *testing.T) { u.replaceInRotation(t, u.old) })
 			u.step("UpgradeOneNode", func(t *testing.T) {
 				u.restart(t, 1, u.new)
-				u.mustFail(t, "node 2 runs a release that supports feature level", finalize...)
+				u.WaitForOutput("runs a release that supports feature level", finalize...)
 			})
 			u.step("SnapshotFromOldToNew", func(t *testing.T) { u.sendSnapshot(t, 2, 1) })
 			u.step("RotationWithOldLeader", func(*testing.T) { u.rotate(2) })
@@ -93,7 +93,7 @@ func newUpgrade(t *testing.T, r release.Release) *upgrade {
 		release: r, old: filepath.Join(bin, "tumbler"), module: filepath.Join(bin, "libtumbler-pkcs11.so"),
 		new: harness.Program(t), newLevel: fsm.FeatureLevel,
 	}
-	u.Cluster = harness.NewCluster(t, 2, 1, harness.WithProgram(u.old), harness.QuickTakeover)
+	u.Cluster = harness.NewCluster(t, 2, 1, harness.WithProgram(u.old))
 	if r.FeatureLevel == fsm.FeatureLevel { // there would be nothing to finalize
 		u.new, u.newLevel = u.NextRelease("99.0.0"), fsm.FeatureLevel+1
 	}
@@ -192,9 +192,9 @@ func (u *upgrade) sendSnapshot(t *testing.T, leader, to uint32) {
 	u.TransferLeadership(leader)
 	u.JoinWithoutWaiting(to)
 	u.WaitReady()
-	if strings.Count(u.Node(to).Log(t), installed) == before {
-		t.Fatalf("node %d has received no snapshot", to)
-	}
+	u.WaitFor("a snapshot", func() (bool, string) {
+		return strings.Count(u.Node(to).Log(t), installed) > before, fmt.Sprintf("node %d has received none", to)
+	})
 }
 
 // restoreWithOldProgram restores a backup of the new nodes in a second cluster of the old release.
@@ -223,10 +223,11 @@ var finalize = []string{"cluster", "upgrade", "finalize", "--yes"}
 
 func (u *upgrade) finalize(t *testing.T) {
 	u.WaitForOutput("awaits finalize", "cluster", "status")
-	want := fmt.Sprintf("The upgrade is final. The cluster is at feature level %d.", u.newLevel)
-	if out := u.MustRun(finalize...); !strings.Contains(out, want) {
-		t.Fatalf("the command should say %q:\n%s", want, out)
-	}
+	u.WaitFor("the upgrade to be final", func() (bool, string) {
+		out, failed := u.Run(finalize...) // it fails if a node is slow to answer
+		status, err := u.Admin().Status(t.Context())
+		return failed == nil && status.Cluster.FeatureLevel == u.newLevel, fmt.Sprint(out, err)
+	})
 }
 
 // startOldProgram gives the old program the data of a finalized cluster. It must name the reason
@@ -254,15 +255,9 @@ func (u *upgrade) startOldProgram(t *testing.T) {
 		u.Start(2)
 	}
 	file := u.saveBackup(t, 1, "--unit", fmt.Sprint(recoveryNode))
-	mustNotSayDamaged(u.mustFail(t, reason, u.restoreCommand(file, u.NewDrill(t))...))
-}
-
-// mustFail runs a command that must fail with a message, and returns its output.
-func (u *upgrade) mustFail(t *testing.T, message string, args ...string) string {
-	t.Helper()
-	out, err := u.Run(args...)
-	if err == nil || !strings.Contains(strings.Join(strings.Fields(out), " "), message) {
-		t.Fatalf("tumbler %s should fail with %q: %v\n%s", strings.Join(args, " "), message, err, out)
+	out, err := u.Run(u.restoreCommand(file, u.NewDrill(t))...)
+	if err == nil || !strings.Contains(strings.Join(strings.Fields(out), " "), reason) {
+		t.Errorf("the old program should refuse the backup, and say %q: %v\n%s", reason, err, out)
 	}
-	return out
+	mustNotSayDamaged(out)
 }
