@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/hashicorp/raft"
 )
 
@@ -268,5 +270,22 @@ func TestFeatureLevel(t *testing.T) {
 	}
 	if store, err := Open(Config{Dir: newer.store.config.Dir}); !errors.Is(err, ErrNewerCluster) {
 		t.Errorf("a node of an older release opens the store: %v, %v", store, err)
+	}
+}
+
+// TestNewerClusterRecordIsNotUndecodable: a newer release may add a field to the record that has the
+// feature level.
+func TestNewerClusterRecordIsNotUndecodable(t *testing.T) {
+	db := must(pebble.Open("", &pebble.Options{FS: vfs.NewMem()}))
+	defer db.Close()
+	store := &Store{config: Config{FeatureLevel: FeatureLevel}}
+	for level, want := range map[uint32]error{FeatureLevel: ErrUndecodable, FeatureLevel + 1: ErrNewerCluster} {
+		record := must(encMode.Marshal(map[int]any{4: level, 999: "a new field"}))
+		if err := db.Set(keyCluster, record, nil); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := store.loadControl(db); !errors.Is(err, want) {
+			t.Errorf("level %d: got %v, want %v", level, err, want)
+		}
 	}
 }

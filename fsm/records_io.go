@@ -220,10 +220,11 @@ func (c *controlState) openRotation() *Rotation {
 func (s *Store) loadControl(from reader) (*controlState, error) {
 	c := &controlState{settings: new(InstanceSettings)}
 	err := getRecord(from, keyCluster, &c.cluster)
-	if err != nil && !errors.Is(err, ErrNotFound) {
+	// The record of a newer release may have unknown fields. The decoder reads the level before them.
+	if err := s.checkSupported(c.cluster.FeatureLevel); err != nil {
 		return nil, err
 	}
-	if err := s.checkSupported(c.cluster.FeatureLevel); err != nil {
+	if err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
 	if err := getRecord(from, keyInstance, c.settings); err != nil && !errors.Is(err, ErrNotFound) {
