@@ -63,10 +63,10 @@ func TestEveryCommandOfFormat0TakesAllItsFlags(t *testing.T) {
 	}
 }
 
-func TestEveryVariableOfFormat0IsInTheHelp(t *testing.T) {
+func TestEveryVariableOfFormat0BelongsToAFlag(t *testing.T) {
 	var help strings.Builder
 	help.WriteString(signing.EnvLastTry + "\n") // only the error of a smart card names it
-	forEachCommand(func(_ []string, c *urfave.Command) { printHelp(&help, c) })
+	forEachCommand(func(_ []string, c *urfave.Command) { printHelp(&help, &urfave.Command{Flags: c.Flags}) })
 	for _, name := range format0(t, "env") {
 		if !regexp.MustCompile(`\b` + name[0] + `(\b|<)`).MatchString(help.String()) {
 			t.Errorf("no command reads %s", name[0])
