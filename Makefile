@@ -143,11 +143,11 @@ test-releases: deps-cards deps-pkcs11 module ## build earlier releases from Git:
 	$(RELEASE) go test $(TAGS) -vet=off -count 1 -p 1 -timeout 30m -v ./tests/compatibility ./tests/tworeleases -args -releases
 
 test-install: deps-c deps-install ## clone the last commit, install it, delete the clone, and rotate a master key; import the Go client from Git
-	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/install -args -source
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v -run "Source|Module" ./tests/install -args -source
 
 test-package: deps-c deps-network deps-package deb ## install the package on bare Debian machines with systemd, set up a cluster and use it; run the container image (as root)
 	trap 'scripts/machines.sh down test-package' EXIT; \
-	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/install -args -deb $(CURDIR)/bin/tumbler_*.deb -version $(VERSION)
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v -run "Package|Image" ./tests/install -args -deb $(CURDIR)/bin/tumbler_*.deb -version $(VERSION)
 
 test-kills: ## kill nodes in every state of a rotation, and at each step of a restore
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 60m -v ./tests/kills -every

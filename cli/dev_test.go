@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"syscall"
@@ -92,6 +93,7 @@ func TestDevCluster(t *testing.T) {
 	d.run(0, `"name":"orders"`, printed)
 	d.run(0, "Sign in to Tumbler", `. kept/env; curl -sL --cacert "$TUMBLER_CA" -H 'accept: text/html' $(tumbler dev status --dir kept | sed -n 's/^Web pages: //p')`)
 	d.run(0, "a secret", printed[:strings.Index(printed, "\n")]+"; tumbler kms key unwrap orders --in secret.wrapped")
+	d.checkWarningsAboutErasure()
 	d.run(1, "another program uses", "tumbler dev --nodes 1+1")
 	if left, _ := filepath.Glob("tumbler-dev-*"); left != nil {
 		t.Errorf("a cluster that did not start is still there: %s", left)
@@ -122,6 +124,26 @@ func TestDevCluster(t *testing.T) {
 	d.run(0, "Ready nodes: 1, 2", "sed -i /nmber/d kept/node-2/node.yaml; tumbler dev start 2; tumbler dev wait 1 2")
 	d.run(0, "stopped and deleted", "tumbler dev down --delete")
 	d.run(1, "there is no development cluster", "tumbler dev status")
+}
+
+// checkWarningsAboutErasure checks that version, log and status say so if the program does not erase
+// keys, and only then. `make test` builds it as a plain `go install` does, without runtime/secret.
+func (d devCommands) checkWarningsAboutErasure() {
+	d.t.Helper()
+	erases := strings.Contains(runtime.Version(), "runtimesecret")
+	d.run(0, fmt.Sprintf(`"erases_keys": %v`, erases), "tumbler version --output json")
+	// Node 1 must have the report of node 2.
+	const status = ". kept/env; until [ $SECONDS -gt 60 ] || tumbler cluster status --output json | grep -c erases_keys | grep -qx 3; do :; done; " +
+		"tumbler cluster status | cat"
+	for line, warning := range map[string]string{
+		"tumbler version 2>&1 >/dev/null": "this program does not erase keys",
+		"cat kept/node-1/log":             "this program does not erase keys",
+		status:                            "the program of node 1, 2 does not erase keys",
+	} {
+		if out := d.run(0, "", line); strings.Contains(string(out), warning) == erases {
+			d.t.Errorf("the program erases keys: %v. But %s prints:\n%s", erases, line, out)
+		}
+	}
 }
 
 func TestWrongUseOfDev(t *testing.T) {

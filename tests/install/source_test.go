@@ -47,10 +47,7 @@ func (u *user) expect(script string, patterns ...string) string {
 	return out
 }
 
-const (
-	startCluster = "tumbler dev up --nodes 2+1; . .dev-cluster/env; tumbler kms key create --name orders --alias orders; "
-	noErasure    = "does not erase keys from memory"
-)
+const startCluster = "tumbler dev up --nodes 2+1; . .dev-cluster/env; tumbler kms key create --name orders --alias orders; "
 
 func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 	u := newUser(t)
@@ -58,9 +55,9 @@ func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 
 	// A packager's directory gets the same files. sudo, which has no Go, installs what is built.
 	u.expect(`PATH=/usr/bin:/bin make -C clone install DESTDIR="$PWD/staged" PREFIX=/opt/tumbler; diff -r prefix staged/opt/tumbler`)
-	u.expect(`make -C clone uninstall DESTDIR="$PWD/staged" PREFIX=/opt/tumbler; echo "left: $(find staged -type f)"`, "^left: $")
+	u.expect(`make -C clone uninstall DESTDIR="$PWD/staged" PREFIX=/opt/tumbler; echo "left: [$(find staged -type f)]"`, `^left: \[\]$`)
 	u.expect("! make -C clone install PREFIX=relative", "must be an absolute path")
-	u.expect(`rm -rf clone; echo "private: $(find prefix -mindepth 1 ! -perm -o=r)"`, "^private: $")
+	u.expect(`rm -rf clone; echo "private: [$(find prefix -mindepth 1 ! -perm -o=r)]"`, `^private: \[\]$`)
 
 	u.expect(startCluster + "echo 'a secret' | tumbler kms key wrap orders --in - >secret.wrapped")
 	u.expect(". .dev-cluster/env; tumbler tke auto-mk-rotate; tumbler kms key unwrap orders --in secret.wrapped",
@@ -73,17 +70,7 @@ func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 
 	// man finds the pages beside a directory of PATH.
 	u.expect("man tumbler-tke-auto-mk-rotate", `--policy POLICY`)
-	u.expect(`echo "faults: $(zcat prefix/share/man/man1/* | groff -k -t -man -Tutf8 -ww -z 2>&1)"`, "^faults: $")
-}
-
-func TestAPlainGoInstallSaysThatItDoesNotEraseKeys(t *testing.T) {
-	u := newUser(t)
-	// With -trimpath, Go finds most packages in its cache.
-	u.expect("git clone --quiet '" + u.sourceURL + `' clone; GOBIN="$PWD/prefix/bin" go install -C clone -trimpath ./cli/tumbler`)
-	u.expect("tumbler version", noErasure)
-	u.expect("tumbler --version --output json", `"erases_keys": false`)
-	u.expect(startCluster+"cat .dev-cluster/node-1/log", `WARN.*`+noErasure)
-	waitFor(t, "^NOTE: the program of node 1, 2, 3 "+noErasure, "bash", "-c", u.settings+". .dev-cluster/env; tumbler cluster status")
+	u.expect(`echo "faults: [$(zcat prefix/share/man/man1/* | groff -k -man -Tutf8 -ww -z 2>&1)]"`, `^faults: \[\]$`)
 }
 
 // TestAnotherModuleImportsTheClient follows docs/go-package.md. Git reads the URL of that page as
