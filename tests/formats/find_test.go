@@ -123,9 +123,10 @@ func (f *finder) inspectCall(d declaration, call *ast.CallExpr) {
 	}
 	switch encoder := encoders.FindStringSubmatch(called); {
 	case encoder != nil && strings.HasSuffix(called, "Indent"):
-		f.addEncoded(d, call.Args[0], encoder[1])
+		f.addEncoded(d, call.Args[0], encoder[1], true)
 	case encoder != nil:
-		f.addEncoded(d, call.Args[len(call.Args)-1], encoder[1])
+		writes := strings.HasSuffix(called, ".Marshal") || strings.HasSuffix(called, ".Encode")
+		f.addEncoded(d, call.Args[len(call.Args)-1], encoder[1], writes)
 	case byteWriters.MatchString(called):
 		f.findings[d.name] = finding{d.object, "lays out bytes by hand", ""}
 	case pathUsers.MatchString(called):
@@ -185,8 +186,8 @@ func canBeText(t types.Type) bool {
 }
 
 // addEncoded finds the types that the argument of an encoder can have. If it cannot name a type, the
-// finding is the function that has the value.
-func (f *finder) addEncoded(d declaration, argument ast.Expr, encoding string) {
+// finding is the function that has the value, unless that only reads.
+func (f *finder) addEncoded(d declaration, argument ast.Expr, encoding string, writes bool) {
 	f.trace(argument, func(e ast.Expr) bool {
 		if f.catalog.ignores(f.enclosing(e)) {
 			return false
@@ -201,7 +202,7 @@ func (f *finder) addEncoded(d declaration, argument ast.Expr, encoding string) {
 		case isBasic, encoding == "cbor" && types.IsInterface(t): // types for CBOR are also found by their tags
 		case isNamed && !types.IsInterface(t):
 			f.findings[nameOf(named.Obj())] = finding{named.Obj(), "is encoded as " + encoding + " in " + d.name, encoding}
-		default:
+		case writes:
 			f.findings[f.enclosing(e)] = finding{nil, "encodes a value of type " + t.String() + " as " + encoding, ""}
 		}
 		return false

@@ -37,11 +37,12 @@ type declaration struct {
 	node   ast.Node
 }
 
-// isProduct reports whether a package may write data. Package format0 only reads an older format.
 func isProduct(path string) bool {
-	return strings.HasPrefix(path, "tumbler/") && !strings.HasPrefix(path, "tumbler/tests/") &&
-		!strings.HasPrefix(path, "tumbler/internal/format0")
+	return strings.HasPrefix(path, "tumbler/") && !strings.HasPrefix(path, "tumbler/tests/")
 }
+
+// olderFormat is the package that only reads the format before 0.1.0. The test does not search it.
+const olderFormat = "tumbler/internal/format0"
 
 type listedPackage struct {
 	ImportPath, Dir, Export string
@@ -97,15 +98,11 @@ func loadSource(t *testing.T) *source {
 	}}
 	positions := token.NewFileSet()
 	compiled := importer.ForCompiler(positions, "gc", func(path string) (io.ReadCloser, error) { return os.Open(exports[path]) })
-	// Errors are left to the compiler. A package that imports format0 has some here, because the
-	// compiled format0 has copies of the product's types.
-	config := types.Config{Error: func(error) {}, Importer: importerFunc(func(path string) (*types.Package, error) {
+	config := types.Config{Importer: importerFunc(func(path string) (*types.Package, error) {
 		if p := s.own[path]; p != nil {
 			return p, nil
 		}
-		p, err := compiled.Import(path)
-		check(t, err)
-		return p, nil
+		return compiled.Import(path)
 	})}
 	for _, p := range product { // each comes after those that it imports
 		_, err := os.ReadDir(p.Dir) // so that `go test` does not use a cached result if a file is added
@@ -117,7 +114,11 @@ func loadSource(t *testing.T) *source {
 			check(t, err)
 			files = append(files, file)
 		}
-		s.own[p.ImportPath], _ = config.Check(p.ImportPath, positions, files, s.Info)
+		s.own[p.ImportPath], err = config.Check(p.ImportPath, positions, files, s.Info)
+		check(t, err)
+		if strings.HasPrefix(p.ImportPath, olderFormat) {
+			continue
+		}
 		for _, file := range files {
 			s.addDeclarations(file)
 		}
