@@ -108,7 +108,7 @@ func namesNearYAML(s *dryrun.Source) (tags map[string]token.Pos, texts []string)
 
 // keysOf returns the paths of the fields in a type, such as webhooks[].url.
 func keysOf(t reflect.Type, path string) (keys []string) {
-	switch t.Kind() { //nolint:exhaustive // other kinds have no fields
+	switch t.Kind() {
 	case reflect.Pointer:
 		return keysOf(t.Elem(), path)
 	case reflect.Slice:
