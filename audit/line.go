@@ -170,7 +170,7 @@ func (c *codec) decode(text []byte) (*Line, error) {
 		return nil, err
 	}
 	if again, err := c.encode(line); err != nil || !bytes.Equal(again, text) {
-		return nil, errors.New("it is not in the form that nodes write")
+		return nil, errors.New("it is not in the form that nodes write. If a newer release wrote the file, use that release")
 	}
 	return line, nil
 }

@@ -102,13 +102,17 @@ func (m *Manifest) encode() ([]byte, error) {
 // decodeManifest decodes a manifest. It accepts only the exact bytes that encode returns.
 func decodeManifest(line []byte) (*Manifest, error) {
 	m := new(Manifest)
-	d := json.NewDecoder(bytes.NewReader(line))
-	d.DisallowUnknownFields()
-	if err := d.Decode(m); err != nil {
+	err := json.Unmarshal(line, m) // it reads the format even if other fields have new types
+	if m.Format > format {
+		return nil, fmt.Errorf("%w: it has format %d, and this release reads format %d: use a newer release", ErrFormat, m.Format, format)
+	}
+	if err != nil {
 		return nil, damaged("decoding its manifest: %v", err)
 	}
-	if m.Format != format {
-		return nil, fmt.Errorf("%w: it has format %d, and this release reads format %d: use a newer release", ErrFormat, m.Format, format)
+	strict := json.NewDecoder(bytes.NewReader(line))
+	strict.DisallowUnknownFields()
+	if err := strict.Decode(new(Manifest)); err != nil { // the manifest has its digest, so this is no damage
+		return nil, fmt.Errorf("%w: another release wrote its manifest (%w)", ErrFormat, err)
 	}
 	again, err := m.encode()
 	switch {
@@ -116,7 +120,7 @@ func decodeManifest(line []byte) (*Manifest, error) {
 		return nil, damaged("decoding its manifest: %v", err)
 	case !bytes.Equal(again, line):
 		return nil, damaged("its manifest was changed")
-	case m.State.Size <= 0 || m.Index == 0 || m.Incarnation == 0 || len(m.Patterns) == 0:
+	case m.Format != format || m.State.Size <= 0 || m.Index == 0 || m.Incarnation == 0 || len(m.Patterns) == 0:
 		return nil, damaged("its manifest has impossible values")
 	case m.Unit != nil && (m.Unit.File.Size <= 0 || m.Unit.File.Size > MaxUnit || m.Unit.Number == 0):
 		return nil, damaged("its manifest has impossible values")

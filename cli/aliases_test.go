@@ -23,8 +23,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// format0 returns the items of one kind in the interface of that release, each as its words.
-func format0(t *testing.T, kind string) (items [][]string) {
+// format0Interface returns the items of one kind in the interface of that release, each as its words.
+func format0Interface(t *testing.T, kind string) (items [][]string) {
 	t.Helper()
 	for line := range strings.Lines(string(mustRead(t, "testdata/format0.txt"))) {
 		if words := strings.Fields(line); words[0] == kind {
@@ -50,7 +50,7 @@ func parse(args []string, do func(*urfave.Context)) (string, error) {
 }
 
 func TestEveryCommandOfFormat0TakesAllItsFlags(t *testing.T) {
-	for _, args := range format0(t, "command") {
+	for _, args := range format0Interface(t, "command") {
 		for n, arg := range args {
 			if strings.HasSuffix(arg, "=") {
 				args[n] += "1"
@@ -67,7 +67,7 @@ func TestEveryVariableOfFormat0BelongsToAFlag(t *testing.T) {
 	var help strings.Builder
 	help.WriteString(signing.EnvLastTry + "\n") // only the error of a smart card names it
 	forEachCommand(func(_ []string, c *urfave.Command) { printHelp(&help, &urfave.Command{Flags: c.Flags}) })
-	for _, name := range format0(t, "env") {
+	for _, name := range format0Interface(t, "env") {
 		if !regexp.MustCompile(`\b` + name[0] + `(\b|<)`).MatchString(help.String()) {
 			t.Errorf("no command reads %s", name[0])
 		}
@@ -191,7 +191,7 @@ func TestCompletionScriptsOfFormat0GetWords(t *testing.T) {
 // TestFormat0OnARealCluster uses old keys of the configuration, old commands, and every old route
 // and metric.
 func TestFormat0OnARealCluster(t *testing.T) {
-	routes, health, metrics := format0(t, "route"), format0(t, "health"), format0(t, "metric")
+	routes, health, metrics := format0Interface(t, "route"), format0Interface(t, "health"), format0Interface(t, "metric")
 	d := newDevCommands(t)
 	t.Cleanup(func() {
 		if c, err := devcluster.Open(command.DefaultDevDir); err == nil {

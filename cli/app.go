@@ -36,6 +36,7 @@ import (
 	"tumbler/cli/pki"
 	"tumbler/cli/setup"
 	"tumbler/cli/tke"
+	"tumbler/internal/format0"
 )
 
 // Main runs a command and returns the exit code. args[0] is the name of the program.
@@ -108,6 +109,7 @@ func newApp(s command.Streams) *urfave.App {
 	}
 	app.Action = groupAction
 	app.OnUsageError = usageError
+	format0.Mount(app, s)
 	addVersionFlag(app, s)
 	addAliases(app, s.Err)
 	setCommandDefaults(app.Commands)

@@ -185,8 +185,8 @@ func unmarshalContent(b []byte) (*content, error) {
 	c := new(content)
 	decoder := json.NewDecoder(bytes.NewReader(publicJSON))
 	decoder.DisallowUnknownFields()
-	if err := decoder.Decode(&c.publicFields); err != nil {
-		return nil, err
+	if err := decoder.Decode(&c.publicFields); err != nil { // the content was authenticated, so this is no damage
+		return nil, fmt.Errorf("another release wrote it: run that release (%w)", err)
 	}
 	if again, err := json.Marshal(c.publicFields); err != nil || !bytes.Equal(again, publicJSON) {
 		return nil, errors.New("its JSON does not have the form that this release writes")

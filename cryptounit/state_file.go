@@ -93,7 +93,7 @@ func (f *stateFile) open(file []byte) ([]byte, error) {
 		return nil, errorf(ErrStateFile, "%s has more than %d bytes", f.path, maxStateFileSize)
 	}
 	if format := file[len(stateFileMagic)]; format != stateFileFormat {
-		return nil, errorf(ErrStateFile, "%s has format %d, and this release reads format %d: run the release that wrote the file",
+		return nil, errorf(ErrStateFile, "%s has format %d, and this release reads format %d: run the newer release that wrote the file",
 			f.path, format, stateFileFormat)
 	}
 	n := binary.BigEndian.Uint32(file[len(stateFileMagic)+1:])

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -147,20 +148,25 @@ func (r RestoreOptions) readUnitFile(a *backup.File) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if other, err := backup.Open(r.UnitFile); err == nil {
+	other, notBackup := backup.Open(r.UnitFile)
+	if notBackup == nil {
 		defer func() { _ = other.Close() }()
 		file, err := other.Unit()
 		if err == nil && file == nil {
 			err = fmt.Errorf("%s is a backup without the file of a crypto unit", r.UnitFile)
 		}
 		return file, err
-	} else if !errors.Is(err, backup.ErrFormat) {
-		return nil, err
+	} else if !errors.Is(notBackup, backup.ErrFormat) {
+		return nil, notBackup
 	}
 	if info.Size() > backup.MaxUnit {
-		return nil, fmt.Errorf("%s has %d bytes, so it is not the file of a crypto unit", r.UnitFile, info.Size())
+		return nil, fmt.Errorf("%s has %d bytes, so it is not the file of a crypto unit. %w", r.UnitFile, info.Size(), notBackup)
 	}
-	return os.ReadFile(r.UnitFile)
+	file, err := os.ReadFile(r.UnitFile)
+	if bytes.HasPrefix(file, []byte("TUMBLERARCHIVE")) { // a backup of another release
+		return nil, notBackup
+	}
+	return file, err
 }
 
 // prepareEmptyDir returns an error if data_dir is not empty. Before that it removes the files of an interrupted restore.

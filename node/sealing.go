@@ -126,7 +126,8 @@ func (s *Sealer) Open(sealed []byte) ([]byte, error) {
 	case bytes.HasPrefix(sealed, []byte{sealedByTransitKey}):
 		return s.openWithTransit(sealed)
 	case !bytes.HasPrefix(sealed, []byte{sealedKeyFormat}):
-		return nil, errors.New("the encrypted key of the crypto unit's file has an unknown format: the file may be damaged, or come from a newer release")
+		return nil, errors.New("the encrypted key of the crypto unit's file has an unknown format: if a newer release wrote the file, run that release. " +
+			"If no other release has used it, put back an intact copy")
 	case s.errExpired != nil: // Seal would fail later
 		return nil, s.errExpired
 	case s.path == "":

@@ -114,6 +114,13 @@ func (v invitation) encode() ([]byte, error) {
 
 // decodeInvitation reads an invitation. Its errors do not quote the file, which has secrets.
 func decodeInvitation(data []byte) (v invitation, err error) {
+	var header struct{ Format string }
+	var number int
+	if json.Unmarshal(data, &header) == nil {
+		if _, err := fmt.Sscanf(header.Format, "tumbler-invitation-%d", &number); err == nil && number > 1 {
+			return v, fmt.Errorf("it has format %d, which this release does not read: install a newer release on this machine", number)
+		}
+	}
 	if strictjson.Unmarshal(data, &v) != nil || v.Format != invitationFormat {
 		return v, errors.New("it is no invitation, it is incomplete, or another release wrote it")
 	}

@@ -232,5 +232,16 @@ func (f *Dir) changeIdentities(cluster Incarnation, change func(map[uint32]strin
 func (f *Dir) loadIdentities() (identities, error) {
 	all := identities{Instances: map[string]map[uint64]map[uint32]string{}}
 	err := f.read(identitiesFile, &all)
-	return all, err
+	// The first files had no incarnations. Their crypto units are those of the cluster in use.
+	var first struct {
+		Instances map[string]map[uint32]string `json:"instances"`
+	}
+	if err == nil || f.read(identitiesFile, &first) != nil {
+		return all, err
+	}
+	all.Instances = map[string]map[uint64]map[uint32]string{}
+	for instance, units := range first.Instances {
+		all.Instances[instance] = map[uint64]map[uint32]string{1: units}
+	}
+	return all, nil
 }

@@ -70,6 +70,10 @@ func (f *Dir) read(name string, value any) error {
 	if err != nil {
 		return err
 	}
+	var header struct{ Format int }
+	if json.Unmarshal(data, &header) == nil && header.Format > cardFormat {
+		return fmt.Errorf("%s has format %d, which this release does not read: use a newer release", path, header.Format)
+	}
 	if err := strictjson.Unmarshal(data, value); err != nil {
 		return fmt.Errorf("%s is damaged: %w: correct it, or restore it from a backup", path, err)
 	}
@@ -221,6 +225,9 @@ func ReadAdministrators(path string) (*order.Administrators, error) {
 	}
 	if err != nil {
 		return nil, err
+	}
+	if err := order.CheckFormat(der); err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	list, err := order.DecodeAdministrators(der)
 	if err != nil {

@@ -162,6 +162,9 @@ func (s *Snapshots) meta(id string) (*raft.SnapshotMeta, error) {
 	if err == nil && meta.ID != id {
 		err = fmt.Errorf("%w: it belongs to snapshot %s", errSnapshotMeta, meta.ID)
 	}
+	if errors.Is(err, errNewerSnapshot) {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
 	if err != nil {
 		return nil, damage(err)
 	}
@@ -444,9 +447,13 @@ func decodeMeta(b []byte) (meta *raft.SnapshotMeta, cluster string, err error) {
 	return parseMeta(line)
 }
 
+var errNewerSnapshot = errors.New("a newer release wrote the snapshot: start the node with that release")
+
 func parseMeta(line []byte) (meta *raft.SnapshotMeta, cluster string, err error) {
 	var m snapshotMeta
-	if err := json.Unmarshal(line, &m); err != nil {
+	if err := json.Unmarshal(line, &m); m.Format > snapshotFormat {
+		return nil, "", fmt.Errorf("%w: %w (format %d)", errSnapshotMeta, errNewerSnapshot, m.Format)
+	} else if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", errSnapshotMeta, err)
 	}
 	again, err := json.Marshal(&m)

@@ -24,6 +24,16 @@ func malformed(format string, args ...any) error {
 	return fmt.Errorf("%w: %w", ErrMalformed, fmt.Errorf(format, args...))
 }
 
+// CheckFormat returns an error if a message has a newer format than this release reads. The Decode
+// functions return ErrMalformed for such a message too, so call it first for a file from a user.
+func CheckFormat(der []byte) error {
+	var first struct{ Format int64 } // package asn1 ignores the other fields
+	if _, err := asn1.Unmarshal(der, &first); err == nil && first.Format > formatVersion {
+		return fmt.Errorf("it has format %d, and this release reads format %d: use a newer release", first.Format, formatVersion)
+	}
+	return nil
+}
+
 // signedBytes returns the bytes that a signature covers. They begin with the domain, which is the kind of message, so that a signature for
 // one kind is never valid for another.
 func signedBytes(domain string, der []byte) []byte {

@@ -131,6 +131,12 @@ func verifyReceipt(i *command.Invocation, path string) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
+	return CheckReceipt(i, evidence, o, evidence.Verify)
+}
+
+// CheckReceipt does the work of `rotation receipt --verify` for a receipt that is decoded already. o
+// is its order. verify must verify all its signatures, as order.Evidence.Verify does.
+func CheckReceipt(i *command.Invocation, evidence *order.Evidence, o *order.Order, verify func(*order.Administrators) (*order.DecodedEvidence, error)) error {
 	trusted := i.String("administrators", "")
 	if trusted == "" {
 		dir, err := i.WorkstationDir()
@@ -145,7 +151,7 @@ func verifyReceipt(i *command.Invocation, path string) error {
 	if err != nil {
 		return err
 	}
-	decoded, err := evidence.Verify(list)
+	decoded, err := verify(list)
 	if errors.Is(err, order.ErrAdministratorsMismatch) {
 		return fmt.Errorf("the receipt does not match the administrators in %s: %w. Give the list that was valid for order %d with --administrators FILE", trusted, err, o.Number)
 	}
@@ -177,6 +183,9 @@ func readReceipt(path string) (*order.Evidence, error) {
 	}
 	if block, _ := pem.Decode(data); block != nil && block.Type == receiptBlock {
 		data = block.Bytes
+	}
+	if err := order.CheckFormat(data); err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	evidence, err := order.DecodeEvidence(data)
 	if err != nil {

@@ -176,11 +176,26 @@ func Read(path string) (*SigningRequest, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := checkFormat(der); err != nil {
+		return nil, fmt.Errorf("%s: %w. Nothing was signed", path, err)
+	}
 	r, err := decode(der)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w: nothing was signed. The file may be damaged, or written by another release", path, err)
 	}
 	return r, nil
+}
+
+// checkFormat returns an error if a newer release has written the file.
+func checkFormat(der []byte) error {
+	var first struct {
+		Magic  string `asn1:"utf8"`
+		Format int
+	}
+	if _, err := asn1.Unmarshal(der, &first); err == nil && first.Magic == approvalsMagic && first.Format > approvalsFormat {
+		return fmt.Errorf("it has format %d, and this release reads format %d: use a newer release", first.Format, approvalsFormat)
+	}
+	return order.CheckFormat(der)
 }
 
 func decode(der []byte) (*SigningRequest, error) {
