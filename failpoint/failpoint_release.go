@@ -2,6 +2,11 @@
 
 package failpoint
 
+import "time"
+
+// Now returns time.Now() in this build.
+func Now() time.Time { return time.Now() }
+
 // At marks a point. It does nothing in this build.
 func At(string) {}
 

@@ -14,6 +14,20 @@ import (
 // mu guards the files in $TUMBLER_FAILPOINTS, which evaluate reads and rewrites.
 var mu sync.Mutex
 
+// Now returns the machine's time plus the duration in the file $TUMBLER_CLOCK, so that a test can
+// change the clock of one process.
+func Now() time.Time {
+	text, err := os.ReadFile(os.Getenv("TUMBLER_CLOCK"))
+	if err != nil {
+		return time.Now()
+	}
+	by, err := time.ParseDuration(strings.TrimSpace(string(text)))
+	if err != nil {
+		panic(err) // the test wrote the file
+	}
+	return time.Now().Add(by)
+}
+
 // At marks the point NAME. If the file $TUMBLER_FAILPOINTS/NAME exists and is empty, At waits until the file is removed. If the file
 // contains `kill N`, the process removes it and kills itself with SIGKILL at the N-th call from now.
 func At(name string) {

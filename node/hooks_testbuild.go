@@ -9,11 +9,11 @@ import (
 	"os/signal"
 	"runtime"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
 
 	"tumbler/cluster/reads"
+	"tumbler/failpoint"
 	"tumbler/fsm"
 )
 
@@ -28,19 +28,8 @@ func supportedFeatureLevel() uint32 {
 	return fsm.FeatureLevel
 }
 
-// wallClock returns the machine's time plus the duration in the file $TUMBLER_CLOCK, so that a test can change the clock of one node.
-func wallClock() time.Time {
-	now := time.Now().Round(0)
-	text, err := os.ReadFile(os.Getenv("TUMBLER_CLOCK"))
-	if err != nil {
-		return now
-	}
-	by, err := time.ParseDuration(strings.TrimSpace(string(text)))
-	if err != nil {
-		panic(err) // the test wrote the file
-	}
-	return now.Add(by)
-}
+// wallClock returns a time that a test can change for one node.
+func wallClock() time.Time { return failpoint.Now().Round(0) }
 
 // leaseClock returns a clock that runs $TUMBLER_CLOCK_RATE times as fast as the machine's, so that a test can let the clocks of nodes run apart.
 func leaseClock() func() time.Duration {

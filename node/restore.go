@@ -117,7 +117,7 @@ func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan,
 		return none, err
 	}
 	s := &restorer{config: config, options: r, backup: a, ctx: ctx}
-	err = s.run(cryptounit.Config{Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: sealer}, file)
+	err = s.run(cryptounit.Config{Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: sealer, Now: wallClock}, file)
 	if err != nil {
 		return none, errors.Join(err, config.removeRestored())
 	}

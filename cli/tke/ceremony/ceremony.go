@@ -23,6 +23,7 @@ import (
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/failpoint"
 )
 
 // Ceremony is one run of a command that signs, submits or follows orders.
@@ -83,7 +84,7 @@ func (c *Ceremony) Draft(kind order.Kind) (order.Order, error) {
 	if err := c.CheckKnownIdentities(); err != nil {
 		return order.Order{}, err
 	}
-	return DraftOrder(kind, c.Cluster, time.Now())
+	return DraftOrder(kind, c.Cluster, failpoint.Now())
 }
 
 // CheckKnownIdentities returns an error if a crypto unit of the instance has another identity than this workstation remembers.

@@ -8,7 +8,6 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -20,6 +19,7 @@ import (
 	"tumbler/cli/tke/units"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
+	"tumbler/failpoint"
 )
 
 // Command returns `tke order`.
@@ -75,7 +75,7 @@ func sign(_ context.Context, c *ceremony.Ceremony) error {
 		r.Show(c.HumanOutput())
 		signrequest.ShowSigners(c.HumanOutput(), signers, needed)
 	}
-	if err := r.CheckExpiry(time.Now()); err != nil {
+	if err := r.CheckExpiry(failpoint.Now()); err != nil {
 		return err
 	}
 	if r.IsRestore() {
