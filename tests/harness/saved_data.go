@@ -8,12 +8,13 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
-	"syscall"
 	"testing"
+
+	"tumbler/cli/devcluster"
 )
 
 // savedCluster is the content of savedClusterFile, which describes the cluster in an archive of SaveData.
@@ -57,17 +58,20 @@ func (c *Cluster) SaveData(keys *Keys, path string) {
 		c.t.Fatal(err)
 	}
 	c.writeFile(savedClusterFile, string(text)+"\n")
-	if err := pack(c.Dir, path); err != nil {
+	if err := Pack(c.Dir, path, "pki"); err != nil { // certificates would expire
 		c.t.Fatal(err)
 	}
 }
 
-// isTransient reports whether archives do not contain the file with this name. Certificates would expire, and a node creates the other transient files again.
+// isTransient reports whether archives leave out the files with this name, because a node or the
+// harness creates them again.
 func isTransient(name string) bool {
-	return slices.Contains([]string{"pki", "log", "pid", "lock", "reserve"}, name)
+	return slices.Contains([]string{"log", "pid", "lock", "reserve", "points"}, name)
 }
 
-func pack(dir, path string) error {
+// Pack writes the files below dir to a new archive, with their modes and times, and without their
+// owners. It leaves out transient files, and those with one of the names in skip.
+func Pack(dir, path string, skip ...string) error {
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
 	if err != nil {
 		return err
@@ -77,23 +81,30 @@ func pack(dir, path string) error {
 	if err != nil {
 		return err
 	}
-	out := tar.NewWriter(zipped)
-	err = filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-		if err == nil && isTransient(entry.Name()) && entry.IsDir() {
-			return fs.SkipDir
-		}
-		if err != nil || !entry.Type().IsRegular() || isTransient(entry.Name()) {
+	out, files := tar.NewWriter(zipped), os.DirFS(dir)
+	err = fs.WalkDir(files, ".", func(name string, entry fs.DirEntry, err error) error {
+		if err != nil || name == "." {
 			return err
 		}
-		name, err := filepath.Rel(dir, path)
+		if isTransient(entry.Name()) || slices.Contains(skip, entry.Name()) {
+			if entry.IsDir() {
+				return fs.SkipDir
+			}
+			return nil
+		}
+		info, err := entry.Info()
 		if err != nil {
 			return err
 		}
-		content, err := os.ReadFile(path)
-		if err != nil {
+		header := &tar.Header{Name: name, Mode: int64(info.Mode().Perm()), ModTime: info.ModTime()}
+		var content []byte
+		if entry.IsDir() {
+			header.Name += "/"
+		} else if content, err = fs.ReadFile(files, name); err != nil {
 			return err
 		}
-		if err := out.WriteHeader(&tar.Header{Name: filepath.ToSlash(name), Mode: 0o600, Size: int64(len(content))}); err != nil {
+		header.Size = int64(len(content))
+		if err := out.WriteHeader(header); err != nil {
 			return err
 		}
 		_, err = out.Write(content)
@@ -102,7 +113,8 @@ func pack(dir, path string) error {
 	return errors.Join(err, out.Close(), zipped.Close())
 }
 
-func unpack(path, dir string) error {
+// Unpack writes the files of an archive of Pack to dir.
+func Unpack(path, dir string) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
@@ -121,26 +133,62 @@ func unpack(path, dir string) error {
 			return err
 		}
 		into := filepath.Join(dir, filepath.FromSlash(header.Name))
-		if err := os.MkdirAll(filepath.Dir(into), 0o700); err != nil {
-			return err
+		if header.Typeflag == tar.TypeDir {
+			err = os.MkdirAll(into, 0o700)
+		} else {
+			err = unpackFile(into, header, in)
 		}
-		content, err := io.ReadAll(in)
 		if err != nil {
 			return err
 		}
-		if err := os.WriteFile(into, content, 0o600); err != nil {
-			return err
+	}
+}
+
+func unpackFile(path string, header *tar.Header, in io.Reader) error {
+	content, err := io.ReadAll(in)
+	if err != nil {
+		return err
+	}
+	err = errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, content, header.FileInfo().Mode()))
+	if err != nil || header.ModTime.Unix() == 0 {
+		return err
+	}
+	return os.Chtimes(path, header.ModTime, header.ModTime) // a node keeps the cluster's time there
+}
+
+// AdoptDevCluster returns a stopped cluster of `tumbler dev up --nodes 1+1 --base-port basePort`.
+// fill must create it in dir, with that command or from an archive. Until the test ends, no other
+// test of this machine adopts a cluster with this basePort.
+func AdoptDevCluster(t *testing.T, basePort int, fill func(dir string)) *Cluster {
+	t.Helper()
+	reservePort(t, basePort)
+	c := newCluster(t)
+	c.prepareNode("operational", basePort+10)
+	c.prepareNode("recovery", basePort+20)
+	if err := os.RemoveAll(c.Dir); err != nil {
+		t.Fatal(err)
+	}
+	fill(c.Dir)
+	filled, err := devcluster.Open(c.Dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.Instance, c.APIKey, c.sigKeyPassword = filled.Instance, filled.APIKey, filled.Password
+	for _, n := range c.Nodes {
+		if err := os.Mkdir(n.failpointDir(), 0o700); err != nil {
+			t.Fatal(err)
 		}
 	}
+	return c
 }
 
 // OpenSavedData starts the nodes in an archive of SaveData, which an older release may have written, and waits until they serve clients. The nodes get new
 // certificates, and keep their ports.
 func OpenSavedData(t *testing.T, path string) (*Cluster, *Keys) {
 	t.Helper()
-	lockSavedPorts(t)
+	reservePort(t, firstSavedPort)
 	saved := t.TempDir()
-	if err := unpack(path, saved); err != nil {
+	if err := Unpack(path, saved); err != nil {
 		t.Fatal(err)
 	}
 	text, err := os.ReadFile(filepath.Join(saved, savedClusterFile))
@@ -160,7 +208,7 @@ func OpenSavedData(t *testing.T, path string) (*Cluster, *Keys) {
 			return portsAreFree(n.Port, portsPerNode), fmt.Sprintf("another program uses port %d or one of the next three", n.Port)
 		})
 	}
-	if err := unpack(path, c.Dir); err != nil { // overwrites the new configurations and sealing keys
+	if err := Unpack(path, c.Dir); err != nil { // overwrites the new configurations and sealing keys
 		t.Fatal(err)
 	}
 	c.Start(c.All()...)
@@ -174,15 +222,18 @@ func OpenSavedData(t *testing.T, path string) (*Cluster, *Keys) {
 	return c, keys
 }
 
-// lockSavedPorts waits until no other test of this machine uses the ports of saved clusters.
-func lockSavedPorts(t *testing.T) {
+// firstSavedPort is the first of the ports that belong to saved clusters.
+const firstSavedPort = firstPort - portsPerBlock
+
+// reservePort waits until it can listen at a port, and listens there until the test ends. So tests
+// take turns with the ports of a saved cluster, also those of different users.
+func reservePort(t *testing.T, port int) {
 	t.Helper()
-	lock, err := os.OpenFile(filepath.Join(os.TempDir(), "tumbler-kept.lock"), os.O_CREATE|os.O_RDWR, 0o666)
-	if err == nil {
-		t.Cleanup(func() { _ = lock.Close() })
-		err = syscall.Flock(int(lock.Fd()), syscall.LOCK_EX)
-	}
-	if err != nil {
-		t.Fatal(strings.TrimSpace(err.Error()))
-	}
+	(&Cluster{t: t}).WaitFor(fmt.Sprintf("port %d, which another test may hold", port), func() (bool, string) {
+		claim, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+		if err == nil {
+			t.Cleanup(func() { _ = claim.Close() })
+		}
+		return err == nil, fmt.Sprint(err)
+	})
 }

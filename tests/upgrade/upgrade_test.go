@@ -1,73 +1,148 @@
-// Package upgrade_test checks that this release can use the data directories of earlier releases. testdata has an archive for each release, with the
-// directories of a cluster of two nodes that was stopped during a rotation. `make keep NAME=…` writes this archive for a new release. Run the test
-// with `go test ./tests/upgrade`.
+// Package upgrade_test checks that this source tree can use the data of every release.
+//
+// testdata has one archive for each release in release.All. The program of that release wrote it,
+// once (`make keep`), and nobody writes it again. It has a cluster that was stopped during a
+// rotation, the files of its workstation, and the answers that the release gave to calls.
+// kinds_test.go lists the kinds of data, and says how to add one.
 package upgrade_test
 
 import (
+	"crypto/sha256"
 	"flag"
+	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
+	"slices"
 	"testing"
 
-	"tumbler/api/client"
+	"tumbler/fsm"
 	"tumbler/tests/harness"
+	"tumbler/tests/release"
 )
 
-var saveTo = flag.String("keep", "", "write the data directories of this release to an archive with this path")
+// checksums has the SHA-256 of each file in testdata. Never change or remove a row: if a test fails
+// with an archive, users of that release fail too.
+var checksums = map[string]string{
+	"0.1.0.tar.gz":          "7d73cbf484265e32db7b70ca54d614a4e96850b80b3e6eac57c8e4a2c24ef272",
+	"0.1.0-9ec2e77b.tar.gz": "589ff884f55af3a3d36176029a5789edae2b6338fb5fd2b48862c5c231392229",
+}
+
+var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
-// TestSaveReleaseData saves the directories of a cluster with as many kinds of data as possible. The cluster was restored from a backup, so it has a snapshot.
-// It also has a retired master key, and an open rotation with all keys under both master keys.
-func TestSaveReleaseData(t *testing.T) {
-	if *saveTo == "" {
-		t.Skip("`make keep NAME=…` writes the data directories of a release")
+func archiveOf(r release.Release) string {
+	return filepath.Join("testdata", fmt.Sprintf("%s-%.8s.tar.gz", r.Version, r.Commit))
+}
+
+func checksumOf(t *testing.T, path string) string {
+	t.Helper()
+	content, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
 	}
-	c := harness.NewCluster(t, 1, 1)
-	keys := c.MustCreateKeys(25)
-	c.MustRun("tke", "auto-mk-rotate")
-	c.MustRun("cluster", "backup", "save", "--unit", "2", backupPath(c))
-	c.Kill(1, 2)
-	c.WipeDisk(2)
-	c.MustRun("cluster", "backup", "restore", backupPath(c), "--config", filepath.Join(c.Node(2).Dir, "node.yaml"), "--lost", "--yes")
-	c.Start(2)
-	c.ReplaceNode(1)
-	c.JoinWithoutWaiting(1)
-	c.MustRun("tke", "enroll", "--units", "1", "--yes")
-	c.MustRun("tke", "auto-recover")
-	c.WaitReady()
-	keys.MustUnwrapAll()
-	c.StartRotation("--hold")
-	c.WaitRotationState(client.StateRewrapped)
-	c.Stop(1)
-	c.Kill(2)
-	c.SaveData(keys, *saveTo)
+	return fmt.Sprintf("%x", sha256.Sum256(content))
 }
 
-// backupPath returns a path for a backup in the directory of the cluster, so that the archive contains the backup.
-func backupPath(c *harness.Cluster) string {
-	return filepath.Join(filepath.Dir(c.Node(1).Dir), "archive")
-}
-
-// TestDataOfEarlierReleasesOpens starts nodes with the data directories of each earlier release. The cluster must unwrap all data keys, complete the open
-// rotation, and complete another rotation.
-func TestDataOfEarlierReleasesOpens(t *testing.T) {
-	files, err := filepath.Glob("testdata/*.tar.gz")
-	if err != nil || len(files) == 0 {
-		t.Fatalf("found no archives of earlier releases in testdata: %v", err)
+func TestNoArchiveWasWrittenAgain(t *testing.T) {
+	for name, want := range checksums {
+		if got := checksumOf(t, filepath.Join("testdata", name)); got != want {
+			t.Errorf("testdata/%s has the SHA-256 %s, want %s. The data of a release is never written again: restore the file from Git", name, got, want)
+		}
+	}
+	files, err := os.ReadDir("testdata")
+	if err != nil {
+		t.Fatal(err)
 	}
 	for _, file := range files {
-		t.Run(strings.TrimSuffix(filepath.Base(file), ".tar.gz"), func(t *testing.T) {
-			c, keys := harness.OpenSavedData(t, file)
-			keys.MustUnwrapAll()
-			c.MustRun("cluster", "backup", "show", backupPath(c))
-			c.MustCompleteRotation(keys)
-			if err := keys.Add("made by this release"); err != nil {
-				t.Fatal(err)
+		if checksums[file.Name()] == "" {
+			t.Errorf("testdata/%s has no row in checksums: add the one that `make keep` printed", file.Name())
+		}
+	}
+}
+
+func TestEveryReleaseAndFeatureLevelIsFrozen(t *testing.T) {
+	var frozen uint32
+	for _, r := range release.All {
+		if checksums[filepath.Base(archiveOf(r))] == "" {
+			t.Fatalf("release %s has no archive with a checksum: run `make keep`", r.Version)
+		}
+		if r.FeatureLevel > frozen+1 {
+			t.Errorf("feature level %d has no release in release.All, and so no archive", frozen+1)
+		}
+		frozen = max(frozen, r.FeatureLevel)
+	}
+	if fsm.FeatureLevel > frozen+1 {
+		t.Errorf("fsm.FeatureLevel is %d, but the newest frozen level is %d. Freeze level %d first: add its commit to release.All, and run `make keep`",
+			fsm.FeatureLevel, frozen, frozen+1)
+	}
+}
+
+// TestFreezeTheNewestRelease builds the newest release from Git, and has it write every kind of data.
+func TestFreezeTheNewestRelease(t *testing.T) {
+	if !*keep {
+		t.Skip("`make keep` writes the archive of a release")
+	}
+	r := release.All[len(release.All)-1]
+	path := archiveOf(r)
+	if _, err := os.Lstat(path); err == nil || checksums[filepath.Base(path)] != "" {
+		t.Fatalf("release %s is frozen already, and %s is never written again. For a new release, add a row to release.All", r.Version, path)
+	}
+	s := newSite(t, r.Build(t, "build", "module"))
+	all := kindsOf(t, r)
+	s.serve(all)
+	for _, k := range all {
+		s.archive.Kinds = append(s.archive.Kinds, k.name)
+		s.in(k.name, k, k.write)
+		if k.use == nil && k.consume == nil && len(s.archive.Calls[k.name]) == 0 {
+			t.Fatalf("nothing would check the kind %q: record calls, or give it use or consume", k.name)
+		}
+	}
+	s.freeze(path)
+	t.Logf("Add this row to checksums, and run the other tests before you commit it:\n%q: %q,", filepath.Base(path), checksumOf(t, path))
+}
+
+// TestTheDataOfEveryReleaseWorks uses every kind of data in the open rotation, after it, and after
+// two more rotations. Then it does what can be done only once, such as restoring the backup.
+func TestTheDataOfEveryReleaseWorks(t *testing.T) {
+	t.Parallel()
+	harness.WithoutRaceDetector(t)
+	for _, r := range release.All {
+		t.Run(r.Version, func(t *testing.T) {
+			s := openSite(t, archiveOf(r))
+			s.kinds = kindsOf(t, r)
+			if !slices.EqualFunc(s.kinds, s.archive.Kinds, func(k kind, name string) bool { return k.name == name }) {
+				t.Fatalf("the archive has the kinds %q, and the list kinds has others for its release. Never remove, rename or move a kind, "+
+					"and give a new one the next release as since", s.archive.Kinds)
 			}
-			c.MustRun("tke", "auto-mk-rotate")
-			keys.MustUnwrapAll()
+			s.serve(s.kinds)
+			s.startCopy()
+			s.MustHaveEqualDigests() // one node has replayed the log, and the other has opened the store
+			s.useAll("in the open rotation")
+			completeOpenRotation(s)
+			s.useAll("after the open rotation")
+			s.rotateFromKeyParts("3 4")
+			s.MustRun("tke", "auto-mk-rotate", "--policy", "online")
+			s.useAll("after new rotations")
+			for _, k := range s.kinds {
+				s.in("once/"+k.name, k, k.consume)
+			}
 		})
 	}
+}
+
+// TestTheRootKeysOfAnEarlierCommitWork opens an archive from before commit 9ec2e77b. It has the
+// formats of 0.1.0, root keys, a backup and an open rotation.
+func TestTheRootKeysOfAnEarlierCommitWork(t *testing.T) {
+	t.Parallel()
+	harness.WithoutRaceDetector(t)
+	c, keys := harness.OpenSavedData(t, "testdata/0.1.0.tar.gz")
+	keys.MustUnwrapAll()
+	c.MustRun("cluster", "backup", "show", c.Path("archive"))
+	c.MustCompleteRotation(keys)
+	if err := keys.Add("made by this release"); err != nil {
+		t.Fatal(err)
+	}
+	c.MustRun("tke", "auto-mk-rotate")
+	keys.MustUnwrapAll()
 }

@@ -1,0 +1,80 @@
+package upgrade_test
+
+import (
+	"slices"
+	"testing"
+
+	"tumbler/tests/release"
+)
+
+// A kind is one kind of data that a release stores, or gives to its users to store.
+//
+// To add a kind, add a row to kinds whose since is the new row of release.All, and run `make keep`.
+// Earlier archives lack the kind, and later ones must have it. Most kinds need only write: it makes
+// the data, and passes calls that depend on the data to site.record. The test repeats those calls.
+type kind struct {
+	name  string
+	since string // version of the first release whose archive has this kind
+
+	write   func(*site) // runs once for each release, with the programs of that release
+	use     func(*site) // runs before and after rotations, so it must leave the data usable
+	consume func(*site) // runs once, after the rotations, and may use the data up
+	serve   func(*site) // starts a server that the cluster calls, for write and for the test
+}
+
+// kinds are written, used and consumed in this order.
+var kinds = []kind{
+	// These are in the snapshot.
+	{name: "root keys", since: "0.1.0", write: writeRootKeys, use: useRootKeys},
+	{name: "quarantined key", since: "0.1.0", write: writeQuarantinedKey, consume: repairQuarantinedKey},
+	{name: "snapshot and join token", since: "0.1.0", write: writeSnapshot, consume: joinFromSnapshot},
+
+	// These are in the log beyond the snapshot.
+	{name: "operations", since: "0.1.0", write: writeOperations},
+	{name: "standard keys", since: "0.1.0", write: writeStandardKeys},
+	{name: "imported keys", since: "0.1.0", write: writeImportedKeys},
+	{name: "transit ciphertexts and HMACs", since: "0.1.0", write: writeTransit},
+	{name: "signing keys", since: "0.1.0", write: writeSigningKeys, use: useSigningKeys},
+	{name: "Kubernetes secrets", since: "0.1.0", write: writeKubernetes, use: useKubernetes},
+	{name: "disabled, deleted and purged keys", since: "0.1.0", write: writeKeyStates, consume: reviveKeys},
+	{name: "key rings and aliases", since: "0.1.0", write: writeKeyRings},
+	{name: "registrations", since: "0.1.0", write: writeRegistrations},
+	{name: "policies of keys", since: "0.1.0", write: writeKeyPolicies, consume: deleteAsSecondUser},
+	{name: "API keys", since: "0.1.0", write: writeAPIKeys, consume: useAccessToken},
+	{name: "vault with an internal keystore", since: "0.1.0", write: writeVault, use: useVault},
+	{name: "keystore with /api/v2", since: "0.1.0", write: writeKMSKeystore, use: useKMSKeystore},
+	{name: "keystore in AWS", since: "0.1.0", serve: serveAWS, write: writeAWSKeystore, use: useAWSKeystore},
+	{name: "approval in a vault", since: "0.1.0", write: writeApproval, consume: approve},
+	{name: "import token", since: "0.1.0", write: writeImportToken, use: useImportToken},
+	{name: "policies of the instance", since: "0.1.0", write: writeInstancePolicies},
+	{name: "PKCS #11 token", since: "0.1.0", write: writeToken, use: useToken},
+	{name: "locked PIN", since: "0.1.0", write: writeLockedPIN, consume: unlockPIN},
+	{name: "held blobs of a replaced master key", since: "0.1.0", write: writeHeldBlobs, use: useHeldBlobs},
+	{name: "invitations", since: "0.1.0", write: writeInvitations, consume: setUpFromInvitations},
+	{name: "unit file sealed by a transit engine", since: "0.1.0", write: writeSealedUnit, consume: openSealedUnit},
+	{name: "workstation", since: "0.1.0", write: writeWorkstation, use: useWorkstation},
+	{name: "notifications and webhook", since: "0.1.0", serve: serveWebhook, write: writeNotifications, consume: checkWebhook},
+
+	// Consuming these stops or replaces the cluster, so add new kinds above.
+	{name: "audit logs", since: "0.1.0", write: writeAuditLogs, consume: verifyAuditLogs},
+	{name: "retired master key", since: "0.1.0", write: writeRetiredKey, consume: restoreWithRetiredKey},
+	{name: "receipts", since: "0.1.0", write: writeReceipts, use: verifyReceipts},
+	{name: "held blobs of the current master key", since: "0.1.0", write: writeHeldBlobs, use: useHeldBlobs},
+	{name: "open rotation", since: "0.1.0", write: writeOpenRotation, use: useHeldBlobs},
+	{name: "backup", since: "0.1.0", write: writeBackup, consume: restoreBackup},
+}
+
+// kindsOf returns the kinds that the archive of a release must have.
+func kindsOf(t *testing.T, r release.Release) (found []kind) {
+	t.Helper()
+	for _, k := range kinds {
+		since := slices.IndexFunc(release.All, func(r release.Release) bool { return r.Version == k.since })
+		if since < 0 {
+			t.Fatalf("no archive has the kind %q, because release.All lacks release %q: add it, and run `make keep`", k.name, k.since)
+		}
+		if since <= slices.Index(release.All, r) {
+			found = append(found, k)
+		}
+	}
+	return found
+}
