@@ -19,10 +19,10 @@ BENCH ?= .
 SEALING ?= on
 ONLY ?=
 # The packages with the longest tests are first, so that they start first. Those that mostly wait alternate with those that mostly compute.
-TEST ?= ./tests/operations ./cluster ./cli ./tests/web ./tests/cluster ./tests/alerts ./fsm ./tests/e2e ./tests/kills ./tests/rotationmodes ./rewrap ./...
+TEST ?= ./tests/operations ./cluster ./cli ./tests/web ./tests/cluster ./tests/alerts ./fsm ./tests/e2e ./tests/upgrade ./tests/format0 ./tests/kills ./tests/rotationmodes ./rewrap ./...
 # These packages are tested without the race detector. It would find nothing, and make the tests ten times slower: a simulated cluster runs in one goroutine,
-# the model in another program, and planted bugs are only type-checked. The code that readsim runs meets the race detector in the tests of cluster.
-WITHOUT_RACE_DETECTOR := tumbler/tests/sim tumbler/tests/model tumbler/tests/mutants tumbler/tests/readsim
+# the model in another program, and the last three only read the source. The code that readsim runs meets the race detector in the tests of cluster.
+WITHOUT_RACE_DETECTOR := $(addprefix tumbler/tests/,sim readsim model mutants compatibility formats)
 
 # The race detector does not check these packages of pure arithmetic. No goroutines share their data, and the tests would be several times slower.
 ARITHMETIC := $(addprefix crypto/internal/fips140/,nistec/... edwards25519/... bigmod mlkem) golang.org/x/crypto/scrypt

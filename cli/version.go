@@ -66,7 +66,7 @@ func printVersion(_ context.Context, i *command.Invocation) error {
 		}
 	})
 	if !b.ErasesKeys {
-		command.PrintWarning(i.Streams.Err, "this program does not erase keys from memory after use: %s", node.ErasureAdvice)
+		command.PrintWarning(i.Streams.Err, "this program does not erase keys from memory after use: %s", node.ErasureAdvice())
 	}
 	return err
 }

@@ -285,7 +285,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API,
 		"sealing", n.config.Sealing.Type, "version", Version)
 	if !ErasesKeys() {
-		n.log.Warn("this program does not erase keys from memory after use: " + ErasureAdvice)
+		n.log.Warn("this program does not erase keys from memory after use: " + ErasureAdvice())
 	}
 	n.work.Go(func() { n.reportToSystemd(ctx) })
 	select {

@@ -10,5 +10,7 @@ var Version = "0.2.0-dev"
 // `go build` or `go install` has made does not.
 func ErasesKeys() bool { return cryptounit.ErasesKeys() }
 
-// ErasureAdvice says how to get a program that erases keys.
-const ErasureAdvice = "for real keys, use the program of the package or of `make install`, on Linux with amd64 or arm64"
+// ErasureAdvice returns a text that says how to get a program that erases keys.
+func ErasureAdvice() string {
+	return "for real keys, use the program of the package or of `make install`, on Linux with amd64 or arm64"
+}

@@ -60,7 +60,7 @@ func (r report) print(w io.Writer) {
 	}
 	unerased := r.nodesWithoutErasure()
 	if len(unerased) > 0 {
-		command.PrintWrapped(w, "NOTE: ", fmt.Sprintf("the program of node %s does not erase keys from memory after use: %s", command.JoinNumbers(unerased), node.ErasureAdvice))
+		command.PrintWrapped(w, "NOTE: ", fmt.Sprintf("the program of node %s does not erase keys from memory after use: %s", command.JoinNumbers(unerased), node.ErasureAdvice()))
 	}
 	if len(r.Warnings)+len(unerased) > 0 {
 		command.PrintLine(w, "")
