@@ -176,8 +176,8 @@ rotation-modes: deps-c deps-cards ## rotate the master key in every way (recover
 alerts: deps-alerts ## test the alert rules: cause each trouble in a cluster that Prometheus watches, one at a time (as root)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/alerts -one-by-one
 
-keep: ## save data directories of this release for tests/upgrade (NAME=0.1.0)
-	CGO_ENABLED=0 go test $(TAGS) -count 1 -run '^TestSaveReleaseData$$' ./tests/upgrade -args -keep $(CURDIR)/tests/upgrade/testdata/$(NAME).tar.gz
+keep: deps-c deps-pkcs11 ## have the newest release in tests/release write its data for tests/upgrade, once
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 30m -v -run '^TestFreezeTheNewestRelease$$' ./tests/upgrade -args -keep
 
 screenshots: deps-web ## take pictures of every web page in each of its states (bin/pictures/index.html), and those in the documents
 	rm -rf bin/pictures
