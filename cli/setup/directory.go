@@ -51,7 +51,7 @@ func openDirectory(path string) (*directory, error) {
 		return d, err
 	}
 	if err := strictjson.Unmarshal(data, d); err != nil {
-		return d, fmt.Errorf("%s is damaged: %w", d.file(directoryFile), err)
+		return d, fmt.Errorf("%s is damaged, or comes from a newer release: %w", d.file(directoryFile), err)
 	}
 	return d, nil
 }

@@ -244,7 +244,9 @@ func (c *conversion) checkUnit() error {
 	if unit.Role != order.Recovery {
 		c.warn("crypto unit %d is operational, and has no retired master keys: to keep them, convert with a recovery unit", unit.Number)
 	}
-	if list, err := unit.Administrators.Encode(); err == nil && unit.LastOrder < old.LastOrder && len(old.Administrators) > 0 && !bytes.Equal(list, old.Administrators) {
+	list, err := unit.Administrators.Encode()
+	differs := err == nil && len(old.Administrators) > 0 && !bytes.Equal(list, old.Administrators)
+	if differs && unit.LastOrder < old.LastOrder || unit.LastOrder < c.state.lastAdministration {
 		c.warn("the administrators of crypto unit %d may be older than those of the cluster: check them", unit.Number)
 	}
 	for _, a := range unit.Administrators.List {

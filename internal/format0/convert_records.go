@@ -153,15 +153,15 @@ func (c *conversion) convertKey(k key) (out fsm.ImportedKey, err error) {
 		out.Key.Versions = append(out.Key.Versions, fsm.KeyVersion{
 			Number: v.Number, ID: v.ID, Imported: v.Imported, Created: v.Created.convert(), MaterialID: materialID,
 		})
-		if blob, found := c.state.bytes(quarantineKey(v.Blob)); found {
-			out.Blobs = append(out.Blobs, fsm.ImportedBlob{Blob: blob, Quarantined: true})
-			c.result.Quarantined++
-			continue
-		}
+		quarantined, isQuarantined := c.state.bytes(quarantineKey(v.Blob))
 		blob, _ := c.state.bytes(blobKey(c.state.cluster.Epochs.Current, v.Blob))
 		switch bound, err := c.bind(k, v, blob, materialID); {
-		case err == nil:
+		case err == nil: // also after an order for its quarantine: the cluster has then rejected that
 			blob = bound
+		case isQuarantined:
+			out.Blobs = append(out.Blobs, fsm.ImportedBlob{Blob: quarantined, Quarantined: true})
+			c.result.Quarantined++
+			continue
 		case !c.allowDamaged:
 			return out, fmt.Errorf("version %d of key %v (%q) cannot be converted: %w. Use another node or backup, "+
 				"or give --allow-damaged-keys to convert the other keys", v.Number, k.ID, m.Name, err)

@@ -31,9 +31,12 @@ type state struct {
 	recent    []answer // the oldest first
 	forgotten uint64   // log index of the last answer that was removed from recent
 
-	rotation    rotation                      // the open or the last order with several steps
-	submitted   map[order.Digest]*order.Order // orders in the log that may have begun a rotation
-	generations map[order.Identity]uint64     // of each unit's last statement
+	rotation  rotation                      // the open or the last order with several steps
+	submitted map[order.Digest]*order.Order // orders in the log that may have begun a rotation
+
+	lastAdministration uint64 // number of the last order in the log that changes the administrators
+
+	generations map[order.Identity]uint64 // of each unit's last statement
 }
 
 type answer struct {

@@ -46,6 +46,10 @@ type rotation struct {
 		Partitions []partition `cbor:"4,keyasint"`
 	} `cbor:"16,keyasint"`
 
+	// quarantines has the orders for a quarantine in the log, by number. The log does not show
+	// whether the cluster accepted them.
+	quarantines map[uint64]order.Digest
+
 	done []uint32 // units that have taken the step which the state waits for, or were fenced
 }
 
@@ -170,15 +174,28 @@ func (s *state) submitOrder(payload []byte) {
 		o.Number <= s.cluster.LastOrder || time.Unix(0, c.At).After(o.NotAfter) {
 		return
 	}
+	s.takeOrder(signed.Digest(), o)
+}
+
+// takeOrder applies an order that has a free number.
+func (s *state) takeOrder(digest order.Digest, o *order.Order) {
 	r := &s.rotation
 	isAboutOpen := o.Subject.Order == r.Order && (r.State == statePreparing || r.State == stateRewrapping)
-	switch {
+	switch other, isTaken := r.quarantines[o.Number]; {
+	case isTaken && other == digest:
+	case isTaken && isAboutOpen: // the cluster has rejected one of the two, and a guess could drop keys
+		s.fail(errLostTrack)
+	case o.Kind == order.ChangeAdministrators:
+		s.lastAdministration = o.Number
 	case o.Kind.StaysOpen():
-		s.submitted[signed.Digest()] = o
+		s.submitted[digest] = o
 	case o.Kind == order.Cancel && isAboutOpen:
 		r.State, r.done, s.cluster.Epochs.Next = stateCancelling, nil, 0
 	case o.Kind == order.Quarantine && isAboutOpen && r.isRewrapping(o.Subject.Order):
-		s.cluster.LastOrder = o.Number
+		if r.quarantines == nil {
+			r.quarantines = map[uint64]order.Digest{}
+		}
+		r.quarantines[o.Number] = digest
 		for _, b := range o.Subject.Blobs {
 			s.quarantine(b.Number)
 		}
@@ -231,7 +248,8 @@ func (s *state) submitStatement(payload []byte) {
 		if r.done = append(r.done, stated.Unit); stated.Kind == order.Committed {
 			r.NewPattern = stated.Pattern
 		}
-	case stated.Kind == order.Activated && r.State != stateComplete, v != nil && v.LastBlob != r.Rewrap.LastBlob:
+	case stated.Kind == order.Activated && r.State != stateComplete, stated.Kind == order.Cleared && r.State == stateRewrapping,
+		v != nil && v.LastBlob != r.Rewrap.LastBlob:
 		s.fail(errLostTrack)
 	case v != nil && r.isRewrapping(r.Order) && int(v.Partition) < len(r.Rewrap.Partitions):
 		p := &r.Rewrap.Partitions[v.Partition]

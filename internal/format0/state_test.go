@@ -108,6 +108,24 @@ func TestARestrictedRotationRejectsKeysUntilTheLastUnitIsFenced(t *testing.T) {
 	require.Equal(t, []bool{false, true}, []bool{l.hasKey(1), l.hasKey(2)})
 }
 
+// The cluster gives the number of a rejected order to the next one.
+func TestACancelWithTheNumberOfAQuarantineIsNotDroppedInSilence(t *testing.T) {
+	l := newTestLog(t)
+	r := &l.rotation
+	r.Order, r.State, r.Rewrap.Partitions = order.Digest{1}, stateRewrapping, []partition{{}}
+	quarantine := order.Order{Kind: order.Quarantine, Number: 5}
+	quarantine.Subject.Order = r.Order
+	cancel := quarantine
+	cancel.Kind = order.Cancel
+	for range 2 {
+		l.takeOrder(order.Digest{2}, &quarantine)
+	}
+	require.NoError(t, l.err)
+	require.Less(t, l.cluster.LastOrder, cancel.Number, "the cancel must not be skipped for its number")
+	l.takeOrder(order.Digest{3}, &cancel)
+	require.ErrorIs(t, l.err, errLostTrack)
+}
+
 // FuzzCommands checks that a command with a correct checksum causes no panic, and leaves every version
 // of a key with a blob. The decoders skip fields, so a command does not encode to the same bytes.
 func FuzzCommands(f *testing.F) {
