@@ -34,7 +34,7 @@ func OpenConverter(sealer Sealer, sealedFile []byte) (_ *Converter, err error) {
 		var plain []byte
 		if plain, err = source.open(sealedFile); err == nil {
 			defer erase(plain)
-			err = c.read(plain)
+			err = c.takeContent(plain)
 		}
 	})
 	if err != nil {
@@ -44,8 +44,8 @@ func OpenConverter(sealer Sealer, sealedFile []byte) (_ *Converter, err error) {
 	return c, nil
 }
 
-// read decodes the content of a file. It leaves out fields that this release does not know.
-func (c *Converter) read(b []byte) (err error) {
+// takeContent decodes the content of a file. It leaves out fields that this release does not know.
+func (c *Converter) takeContent(b []byte) (err error) {
 	if len(b) < 4 || uint64(binary.BigEndian.Uint32(b)) > uint64(len(b)-4) {
 		return errorf(ErrStateFile, "its end is missing")
 	}

@@ -31,7 +31,7 @@ func contentToConvert(t testing.TB) []byte {
 
 func converterOf(plain []byte) (*Converter, error) {
 	c := &Converter{decrypts: map[[masterkey.ShortPatternSize]byte]*Unit{}}
-	return c, c.read(bytes.Clone(plain))
+	return c, c.takeContent(bytes.Clone(plain))
 }
 
 func TestAConverterBindsABlobOnlyOnce(t *testing.T) {
