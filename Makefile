@@ -19,7 +19,8 @@ BENCH ?= .
 SEALING ?= on
 ONLY ?=
 # The packages with the longest tests are first, so that they start first. Those that mostly wait alternate with those that mostly compute.
-TEST ?= ./tests/operations ./cluster ./cli ./tests/web ./tests/cluster ./tests/alerts ./fsm ./tests/e2e ./tests/upgrade ./tests/format0 ./tests/kills ./tests/rotationmodes ./rewrap ./...
+SYSTEM_TESTS := $(addprefix tumbler/tests/,operations web e2e alerts kills)
+TEST ?= $(filter-out $(SYSTEM_TESTS),$(shell go list ./cluster ./cli ./tests/cluster ./fsm ./tests/upgrade ./rewrap ./api/rest ./orchestrator ./tests/format0 ./tests/rotationmodes ./...))
 # These packages are tested without the race detector. It would find nothing, and make the tests ten times slower: a simulated cluster runs in one goroutine,
 # the model in another program, and the last three only read the source. The code that readsim runs meets the race detector in the tests of cluster.
 WITHOUT_RACE_DETECTOR := $(addprefix tumbler/tests/,sim readsim model mutants compatibility formats)
@@ -95,8 +96,8 @@ share: build
 
 all: share $(if $(CARDS),cards module) ## build all that `make install` installs
 
-# sudo often has no Go on its PATH. Then install takes what `make all` has built.
-install: $(if $(shell command -v go),all) ## install programs, manual pages and completions in PREFIX=/usr/local (and below DESTDIR)
+# With sudo, or without Go, install takes what `make all` has built. Files of root in bin/ would stop the user's next build.
+install: $(if $(SUDO_USER),,$(if $(shell command -v go),all)) ## install programs, manual pages and completions in PREFIX=/usr/local (and below DESTDIR)
 	@CARDS=$(CARDS) bash scripts/install.sh install
 
 uninstall: ## remove what `make install` has put into PREFIX
@@ -118,19 +119,22 @@ test: deps-test ## run the tests with the race detector; needs no root (TEST=./f
 	@$(MAKE) --jobs 2 --keep-going test-computing test-with-race-detector
 	@bash scripts/deps.sh test # says again which tests were skipped
 
+test-system: deps-c deps-cards deps-alerts deps-web deps-network ## run the long tests of whole clusters: operations, web pages in a browser, ceremonies, alerts and kills
+	@$(MAKE) test-with-race-detector TEST='$(SYSTEM_TESTS)'
+
 # -vet=off, because `make lint` runs go vet. The timeout is long because the machine may be busy with other programs.
 GO_TEST := go test -vet=off $(TAGS) -timeout 60m
 
 # These tests only compute, so they can use the time in which the others wait. With nice they do not make the others miss a timeout.
 test-computing:
-	packages=$$(go list $(TAGS) $(TEST)); \
+	@packages=$$(go list $(TAGS) $(TEST)); \
 	packages=$$(grep -xF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
 	[ -z "$$packages" ] || $(RELEASE) nice -n 19 $(GO_TEST) $$packages
 
 test-with-race-detector:
 	CGO_ENABLED=1 go build $(RACE) -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-race ./cli/tumbler
 	$(RELEASE) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
-	packages=$$(go list $(TAGS) $(TEST)); \
+	@packages=$$(go list $(TAGS) $(TEST)); \
 	packages=$$(grep -vxF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
 	failed=0; \
 	! grep -qx tumbler/cluster <<<"$$packages" || $(RELEASE) $(GO_TEST) -run 'Move|Address' ./cluster || failed=1; \
@@ -139,8 +143,8 @@ test-with-race-detector:
 		$(GO_TEST) $(RACE) -p $(PACKAGES) $$packages || failed=1; \
 	exit $$failed
 
-test-releases: deps-cards deps-pkcs11 module ## build earlier releases from Git: compare their interface with this one, and run both in one cluster
-	$(RELEASE) go test $(TAGS) -vet=off -count 1 -p 1 -timeout 30m -v ./tests/compatibility ./tests/tworeleases -args -releases
+test-releases: deps-c deps-releases module ## build earlier releases from Git: compare their interface with this one, and run both in one cluster
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -p 1 -timeout 30m -v -run 'Release|Commit|Upgrade' ./tests/compatibility ./tests/tworeleases -args -releases
 
 test-install: deps-c deps-install ## clone the last commit, install it, delete the clone, and rotate a master key; import the Go client from Git
 	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v -run "Source|Module" ./tests/install -args -source
@@ -176,7 +180,7 @@ rotation-modes: deps-c deps-cards ## rotate the master key in every way (recover
 alerts: deps-alerts ## test the alert rules: cause each trouble in a cluster that Prometheus watches, one at a time (as root)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/alerts -one-by-one
 
-keep: deps-c deps-pkcs11 ## have the newest release in tests/release write its data for tests/upgrade, once
+keep: deps-c deps-releases ## have the newest release in tests/release write its data for tests/upgrade, once
 	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 30m -v -run '^TestFreezeTheNewestRelease$$' ./tests/upgrade -args -keep
 
 screenshots: deps-web ## take pictures of every web page in each of its states (bin/pictures/index.html), and those in the documents
@@ -256,7 +260,18 @@ bench-crypto: deps-c deps-cards build module ## measure signatures through the P
 micro: ## run the Go benchmarks (BENCH=regexp for some)
 	go test $(TAGS) -run '^$$' -bench '$(BENCH)' -benchmem ./...
 
-ci: lint test test-releases test-install test-package demo story conformance pkcs11 leak-test leak-proof attack ## run all checks that a change must pass
-	@$(MAKE) chaos KILLS=10
-	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
+ci: deps ## run all checks that a change must pass
+	@$(MAKE) --jobs 2 ci-tests ci-lint
 	@$(MAKE) bench KEYS=20000
+
+# Without the --jobs in MAKEFLAGS, make runs these targets one after the other.
+IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
+
+ci-tests:
+	@$(IN_ORDER) test test-system test-releases test-install test-package demo story conformance pkcs11 leak-test leak-proof attack
+	@$(IN_ORDER) chaos KILLS=10
+	@$(RELEASE) go run $(TAGS) ./tests/mutants -short
+
+# The linters use the time in which clusters wait.
+ci-lint:
+	@nice -n 19 $(IN_ORDER) lint

@@ -62,7 +62,8 @@ func manualPage(words []string, c *urfave.Command) string {
 	var page strings.Builder
 	add := func(lines ...string) { page.WriteString(strings.Join(lines, "\n") + "\n") }
 	name := strings.Join(words, "-")
-	add(fmt.Sprintf(`.TH %s 1 "" "Tumbler %s" "Tumbler Manual"`, roff(strings.ToUpper(name)), roff(node.Version)),
+	// The middle of the header stays empty: a long name needs the room, on both sides.
+	add(fmt.Sprintf(`.TH %s 1 "" "Tumbler %s" "\&"`, roff(strings.ToUpper(name)), roff(node.Version)),
 		".nh", ".ad l", // a hyphen must not split a flag
 		".SH NAME", roff(name+" - "+c.Usage),
 		".SH SYNOPSIS", ".B "+roff(strings.Join(words, " ")), roff(strings.TrimSpace(argumentsOf(c)+" [options]")))

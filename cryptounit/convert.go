@@ -29,7 +29,7 @@ func OpenConverter(sealer Sealer, sealedFile []byte) (_ *Converter, err error) {
 		return nil, err
 	}
 	c := &Converter{sealer: sealer, decrypts: map[[masterkey.ShortPatternSize]byte]*Unit{}}
-	source := stateFile{path: "the one to convert", sealer: sealer}
+	source := stateFile{path: "it", sealer: sealer}
 	inSecret(func() {
 		var plain []byte
 		if plain, err = source.open(sealedFile); err == nil {

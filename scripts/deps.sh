@@ -23,11 +23,12 @@ declare -A groups=(
   [package]='crun:crun git:git mmdebstrap:mmdebstrap podman:podman ps:procps systemd-nspawn:systemd-container'
   [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
     p11tool:gnutls-bin pkcs11-tool:opensc ssh:openssh-client /usr/sbin/sshd:openssh-server'
+  [releases]='git:git make:make pkcs11-tool:opensc'
   [install]='git:git groff:groff-base make:make man:man-db'
 )
 wanted=("$@")
 [ $# -gt 0 ] || wanted=("${!groups[@]}")
-[ "$*" != test ] || wanted+=(c cards model alerts web network)
+[ "$*" != test ] || wanted+=(c cards model network)
 
 missing=()
 for group in "${wanted[@]}"; do
@@ -67,7 +68,10 @@ fi
 for group in web conformance; do
   dir=tests/$group
   if [[ " ${wanted[*]} " == *" $group "* ]] && command -v npm >/dev/null && ! [ $dir/node_modules/.package-lock.json -nt $dir/package-lock.json ]; then
-    npm ci --prefix $dir --silent
+    npm ci --prefix $dir --silent || {
+      echo "deps: \`npm ci --prefix $dir\` has failed: is its registry reachable?" >&2
+      exit 1
+    }
   fi
 done
 

@@ -45,7 +45,11 @@ remove() {
 case ${1:-} in
   install)
     if ! [ -x bin/tumbler ] || ! [ -d bin/share ]; then
-      echo 'install: nothing is built, and Go is not on PATH: run `make all` first, as a user who has Go' >&2
+      echo 'install: nothing is built: run `make all` first, without sudo, as a user who has Go' >&2
+      exit 1
+    fi
+    if [ -n "${CARDS:-}" ] && ! [[ -f bin/libtumbler-pkcs11.so && $(bin/tumbler-cards version 2>&1 | head -1 | cut -d' ' -f2) = $(bin/tumbler version | head -1 | cut -d' ' -f2) ]]; then
+      echo 'install: tumbler-cards and the PKCS #11 module of this version are not built: run `make all`, or `make install CARDS=` without them' >&2
       exit 1
     fi
     if ! mkdir -p "$to/share/doc/tumbler" "$to/bin" 2>/dev/null || ! [ -w "$to/bin" ]; then
@@ -58,7 +62,7 @@ case ${1:-} in
     # Without a compiler an earlier tumbler-cards stays: a node may run it.
     comm -23 <(sort <<<"$before") <(sort "$to/$list") | { grep ^share/ || true; } | remove
     echo "Installed $("$to/bin/tumbler" version) in $to. Next: \`tumbler dev up\`, or $prefix/share/doc/tumbler/docs/install.md"
-    [ -n "${CARDS:-}" ] || echo 'There is no gcc, so tumbler-cards (for smart cards) and the PKCS #11 module were not built or replaced.'
+    [ -n "${CARDS:-}" ] || echo 'tumbler-cards (for smart cards) and the PKCS #11 module were not built or replaced: they need gcc, and no CARDS=.'
     ;;
   uninstall)
     if ! [ -e "$to/$list" ]; then

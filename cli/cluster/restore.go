@@ -127,7 +127,7 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 	m, unit := r.Manifest, r.Order.Subject.Units[0]
 	c.Infof("The backup was created at %s: %s of epoch %d of instance %s, at index %s.", command.FormatTime(m.Time()),
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
-	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units (%s) are not part of it.", r.Order.Subject.Incarnation,
+	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units are not part of it (their numbers: %s).", r.Order.Subject.Incarnation,
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
 	question := "Restore it? All changes after the backup are lost, and no node of the original cluster may run again."
 	if practice {

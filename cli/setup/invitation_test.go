@@ -2,11 +2,19 @@ package setup
 
 import (
 	"bytes"
+	"strings"
 	"testing"
 	"time"
 
 	"tumbler/node"
 )
+
+func TestAnInvitationOfANewerReleaseSaysSo(t *testing.T) {
+	_, err := decodeInvitation([]byte(`{"format":"tumbler-invitation-2","more":1}`))
+	if err == nil || !strings.Contains(err.Error(), "install a newer release") {
+		t.Errorf("the error is %v", err)
+	}
+}
 
 func FuzzInvitation(f *testing.F) {
 	plans, _, err := node.PlanCluster([]string{"a:8444", "b:8444"}, "alice", time.Unix(1e9, 0).UTC())

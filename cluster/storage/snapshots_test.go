@@ -2,7 +2,9 @@ package storage
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -166,6 +168,17 @@ func TestDamagedSnapshotIsDetected(t *testing.T) {
 	check(os.Truncate(filepath.Join(s.Checkpoint(id), "file"), 10))
 	if _, _, err := s.Open(id); !errors.Is(err, ErrDamaged) {
 		t.Errorf("a truncated checkpoint: Open returned %v, want ErrDamaged", err)
+	}
+}
+
+func TestSnapshotOfANewerReleaseIsNotCalledDamaged(t *testing.T) {
+	s := newTestSnapshotStore(t)
+	id := s.addSnapshot(t, 9, "state")
+	line := `{"format":2,"index":"of another type"}` + "\n"
+	meta := fmt.Appendf(nil, "%s%x\n", line, sha256.Sum256([]byte(line)))
+	check(os.WriteFile(filepath.Join(s.dir, id, metaName), meta, 0o600))
+	if _, err := openTestSnapshotStore(filepath.Dir(s.dir)); !errors.Is(err, errNewerSnapshot) || errors.Is(err, ErrDamaged) {
+		t.Errorf("OpenSnapshots returned %v, want errNewerSnapshot", err)
 	}
 }
 

@@ -97,7 +97,7 @@ func refuseDataDir(i *command.Invocation) func(*command.Invocation) error {
 	if dir == "" {
 		return nil
 	}
-	return fail(&command.ExitCodeError{Err: needsConversion(dir, "a data_dir", dir), Code: command.ExitNeedsOperator})
+	return fail(&command.ExitCodeError{Err: needsConversion(dir, "a data_dir", dir+" OTHER_DATA_DIR..."), Code: command.ExitNeedsOperator})
 }
 
 func refuseBackup(i *command.Invocation) func(*command.Invocation) error {
@@ -233,6 +233,7 @@ func showConverted(w io.Writer, r converted, sealingKey string) {
 	for _, warning := range r.Warnings {
 		command.PrintWarning(w, "%s", warning)
 	}
-	command.PrintLine(w, "Next, with the configuration of node %d and an empty data_dir:\n   tumbler cluster backup restore %s --config FILE --sealing-key %s",
+	command.PrintLine(w, "Next, with the configuration of node %d and an empty data_dir:\n   tumbler cluster backup restore %s --config FILE --sealing-key %s --lost",
 		unit.Number, r.File, sealingKey)
+	command.PrintLine(w, "While the old cluster is in use, give --practice instead of --lost.")
 }

@@ -55,6 +55,7 @@ type converted struct {
 	Versions    uint64   `json:"versions"`
 	Quarantined uint64   `json:"quarantined"` // versions that a quorum has excluded from a rotation
 	Damaged     []string `json:"damaged"`     // ids of the keys with a version that cannot be decrypted
+	Rejected    []string `json:"rejected"`    // ids of the keys for which a rotation has rejected new material
 
 	APIKeys             []convertedAPIKey `json:"api_keys"`
 	Administrators      []string          `json:"administrators"`
@@ -74,7 +75,7 @@ func (c *conversion) warn(format string, args ...any) {
 }
 
 func (c *conversion) run() (err error) {
-	c.result = converted{File: c.out, Damaged: []string{}, APIKeys: []convertedAPIKey{}, Warnings: []string{}}
+	c.result = converted{File: c.out, Damaged: []string{}, Rejected: []string{}, APIKeys: []convertedAPIKey{}, Warnings: []string{}}
 	isDir, err := c.checkPaths()
 	if err != nil {
 		return err
@@ -114,14 +115,16 @@ func (c *conversion) run() (err error) {
 
 // checkPaths reports whether the sources are directories.
 func (c *conversion) checkPaths() (isDir bool, err error) {
-	if _, err := os.Lstat(c.out); !errors.Is(err, fs.ErrNotExist) {
-		return false, cmp.Or(err, error(command.FileExistsError(c.out)))
+	if _, err := os.Lstat(c.out); err == nil {
+		return false, command.FileExistsError(c.out)
 	}
 	outDir, err := filepath.Abs(filepath.Dir(c.out))
 	if err == nil {
 		outDir, err = filepath.EvalSymlinks(outDir)
 	}
-	if err != nil {
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, fmt.Errorf("there is no directory %s for --out: create it", filepath.Dir(c.out))
+	} else if err != nil {
 		return false, fmt.Errorf("the directory of --out: %w", err)
 	}
 	for _, path := range c.sources {
@@ -157,7 +160,10 @@ func (c *conversion) openUnit(isDir bool) error {
 	if err != nil {
 		return err
 	}
-	if c.unit, err = cryptounit.OpenConverter(sealer, file); err != nil {
+	switch c.unit, err = cryptounit.OpenConverter(sealer, file); {
+	case errors.Is(err, errWrongSealingKey):
+		return fmt.Errorf("%s: no key in %s decrypts it: give the sealing key of the node of that crypto unit (--sealing-key)", path, c.sealingKey)
+	case err != nil:
 		return fmt.Errorf("%s: %w", path, err)
 	}
 	return nil
@@ -209,51 +215,21 @@ func (c *conversion) readDataDirs() (_ func(), err error) {
 		units[string(d.unitFile)] = path
 	}
 	newest := slices.MaxFunc(dirs, compareLogs)
-	var voters int
-	if c.state, voters, err = newest.replay(c.progress); err != nil {
+	var last members
+	if c.state, last, err = newest.replay(c.progress); err != nil {
 		return nil, err
 	}
 	c.result.Source, c.made = newest.path, time.Now()
-	if 2*len(dirs) <= voters {
-		c.warn("the cluster had %d voters, and you gave the data_dir of %d: if these nodes were behind, the newest keys are missing. "+
-			"Give the directories of at least %d voters to be sure", voters, len(dirs), voters/2+1)
+	if len(dirs) < last.needed() {
+		c.warn("the cluster had %d nodes, and you gave the data_dir of %d: if these nodes were behind, the newest keys are missing. "+
+			"Give the directories of at least %d nodes to be sure", last.voters+last.others, len(dirs), last.needed())
+	}
+	if c.result.Rejected = c.state.rejectedKeys(); len(c.result.Rejected) > 0 {
+		c.warn("the log has requests for %s or versions that came at the wrong time of a rotation. They are left out, since the cluster "+
+			"rejected them (--output json lists the keys). If programs miss one, start the old cluster, save a backup, and convert that",
+			command.Plural(len(c.result.Rejected), "new key"))
 	}
 	return closeAll, nil
-}
-
-// checkUnit returns an error unless the unit belongs to the state, and can decrypt its keys.
-func (c *conversion) checkUnit() error {
-	unit, old := c.unit.Status(), &c.state.cluster
-	switch {
-	case old.Pattern.IsZero():
-		return fmt.Errorf("%s has no master key, and so no keys: create a new cluster", c.result.Source)
-	case unit.Cluster != old.ID || unit.Instance != old.Instance || unit.Incarnation < uint64(old.Incarnation):
-		return fmt.Errorf("the crypto unit's file is from cluster %v, incarnation %d, and %s from cluster %v, incarnation %d: "+
-			"give the file of a unit of that cluster and incarnation, or of a later one (--unit-file)",
-			unit.Cluster, unit.Incarnation, c.result.Source, old.ID, old.Incarnation)
-	case !c.unit.Decrypts(old.Pattern):
-		return fmt.Errorf("the keys in %s need master key %v, which crypto unit %d does not have: give the file of a unit that has it (--unit-file)",
-			c.result.Source, old.Pattern, unit.Number)
-	}
-	if unit.Registers.CurrentPattern != old.Pattern && !slices.Contains(unit.Retired, old.Pattern) {
-		c.warn("crypto unit %d had not activated the master key of the last rotation, so the keys are under the one before it again: "+
-			"rotate the master key after the restore", unit.Number)
-	} else if s := c.state.rotation.State; c.state.rotation.Plan.Kind == order.Rotate.String() && (s == statePreparing || s == stateRewrapping) {
-		c.warn("a rotation was open, and is left out: start it again after the restore")
-	}
-	if unit.Role != order.Recovery {
-		c.warn("crypto unit %d is operational, and has no retired master keys: to keep them, convert with a recovery unit", unit.Number)
-	}
-	list, err := unit.Administrators.Encode()
-	differs := err == nil && len(old.Administrators) > 0 && !bytes.Equal(list, old.Administrators)
-	if differs && unit.LastOrder < old.LastOrder || unit.LastOrder < c.state.lastAdministration {
-		c.warn("the administrators of crypto unit %d may be older than those of the cluster: check them", unit.Number)
-	}
-	for _, a := range unit.Administrators.List {
-		c.result.Administrators = append(c.result.Administrators, a.Name)
-	}
-	c.result.SignatureThreshold, c.result.RevocationThreshold = unit.Administrators.SignatureThreshold, unit.Administrators.RevocationThreshold
-	return nil
 }
 
 // writeBackup writes the store and the unit's file to c.out.

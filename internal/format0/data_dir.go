@@ -158,12 +158,26 @@ func (d *dataDir) openStore() (*state, error) {
 	return openState(d.checkpoint)
 }
 
-// replay returns the state after the last entry of the log, and how many nodes vote then. A node does
+// members counts the nodes of a cluster that vote, and the others.
+type members struct{ voters, others int }
+
+func (m *members) add(isVoter bool) {
+	if isVoter {
+		m.voters++
+	} else {
+		m.others++
+	}
+}
+
+// needed returns how many nodes include a majority of the voters. A log does not say whose it is.
+func (m members) needed() int { return m.voters/2 + 1 + m.others }
+
+// replay returns the state after the last entry of the log, and the members then. A node does
 // not store which entries are committed. One that is not has a request that got no answer, and its
 // caller knows that it may have been applied.
-func (d *dataDir) replay(progress progressFunc) (s *state, voters int, err error) {
+func (d *dataDir) replay(progress progressFunc) (s *state, m members, err error) {
 	if s, err = d.openStore(); err != nil {
-		return nil, 0, err
+		return nil, m, err
 	}
 	defer func() {
 		if err != nil {
@@ -174,12 +188,10 @@ func (d *dataDir) replay(progress progressFunc) (s *state, voters int, err error
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer recoverDamage(&err)
 	if s.applied > d.lastIndex {
-		return s, 0, fmt.Errorf("%w: its log ends at entry %d, before its store", errDamaged, d.lastIndex)
+		return s, m, fmt.Errorf("%w: its log ends at entry %d, before its store", errDamaged, d.lastIndex)
 	}
 	for _, server := range d.snapshot.Servers {
-		if server.Voter {
-			voters++
-		}
+		m.add(server.Voter)
 	}
 	for index, inStore := d.snapshot.Index+1, s.applied; index <= d.lastIndex; index++ {
 		var entry raft.Log
@@ -188,19 +200,21 @@ func (d *dataDir) replay(progress progressFunc) (s *state, voters int, err error
 		case err != nil || entry.Index != index:
 			err = errors.Join(errDamaged, err)
 		case entry.Type == raft.LogConfiguration:
-			servers := raft.DecodeConfiguration(entry.Data).Servers
-			voters = len(slices.DeleteFunc(servers, func(s raft.Server) bool { return s.Suffrage != raft.Voter }))
+			m = members{}
+			for _, server := range raft.DecodeConfiguration(entry.Data).Servers {
+				m.add(server.Suffrage == raft.Voter)
+			}
 		case entry.Type == raft.LogCommand && index > inStore:
 			err = s.applyEntry(index, entry.Data, func() ([]byte, error) {
 				return storage.ReadTable(filepath.Join(d.path, "raft"), &entry)
 			})
 		}
 		if err != nil {
-			return s, 0, fmt.Errorf("entry %d of the log: %w", index, err)
+			return s, m, fmt.Errorf("entry %d of the log: %w", index, err)
 		}
 		if err := progress("Reading the log", int64(index-d.snapshot.Index), int64(d.lastIndex-d.snapshot.Index)); err != nil {
-			return s, 0, err
+			return s, m, err
 		}
 	}
-	return s, voters, nil
+	return s, m, nil
 }

@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"strings"
 
@@ -186,7 +187,10 @@ type sealer struct {
 }
 
 func newSealer(path string) (sealer, error) {
-	present, err := node.NewSealer(path) // it also checks the form of the file
+	present, err := node.NewSealer(path)                   // it also checks the form of the file
+	if err != nil && !errors.As(err, new(*fs.PathError)) { // its advice is to make a new key
+		err = fmt.Errorf("%s is not a file with sealing keys: give sealing.key_file of the node of the crypto unit (--sealing-key)", path)
+	}
 	return sealer{present, path}, err
 }
 
@@ -214,5 +218,7 @@ func (s sealer) Open(sealed []byte) ([]byte, error) {
 			return fileKey, nil
 		}
 	}
-	return nil, fmt.Errorf("no key in %s decrypts it: give the sealing key of the node of that crypto unit (--sealing-key)", s.path)
+	return nil, errWrongSealingKey
 }
+
+var errWrongSealingKey = errors.New("the sealing key is wrong")

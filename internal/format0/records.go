@@ -42,7 +42,13 @@ type cluster struct {
 		Next    uint64 `cbor:"2,keyasint"` // from the start of a rewrap until its cutover or cancel
 		Last    uint64 `cbor:"4,keyasint"`
 	} `cbor:"9,keyasint"`
-	NextBlob uint64 `cbor:"10,keyasint"`
+	NextBlob uint64       `cbor:"10,keyasint"`
+	Retired  []retiredKey `cbor:"14,keyasint"`
+}
+
+type retiredKey struct {
+	Pattern      masterkey.Pattern `cbor:"1,keyasint"`
+	DestroyOrder uint64            `cbor:"4,keyasint"` // its number; 0: none
 }
 
 type unit struct {

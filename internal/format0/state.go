@@ -37,6 +37,16 @@ type state struct {
 	lastAdministration uint64 // number of the last order in the log that changes the administrators
 
 	generations map[order.Identity]uint64 // of each unit's last statement
+
+	// rejected has the versions whose material a rotation did not accept, and that no later attempt
+	// has brought in. state must infer whether it did, so a conversion reports them.
+	rejected map[attempt]bool
+}
+
+// attempt names the version of a key for which a command has material.
+type attempt struct {
+	key, version order.ID
+	replaces     uint32
 }
 
 type answer struct {
@@ -64,6 +74,7 @@ func openState(dir string) (*state, error) {
 	s := &state{
 		records: records{changes: db.NewIndexedBatch()}, db: db, answered: map[requestID]bool{},
 		submitted: map[order.Digest]*order.Order{}, generations: map[order.Identity]uint64{},
+		rejected: map[attempt]bool{},
 	}
 	if value, found := s.bytes(dbKey(prefixMeta, []byte("applied"))); found {
 		if s.applied = s.number(value); len(value) != 8 {

@@ -25,6 +25,16 @@ func (s *state) accepts(m material) bool {
 	return len(patterns) > 0 && m.Order == digest && slices.EqualFunc(m.Blobs, patterns, same)
 }
 
+// rejectedKeys returns the ids of the keys in s.rejected.
+func (s *state) rejectedKeys() []string {
+	ids := []string{}
+	for a := range s.rejected {
+		ids = append(ids, a.key.String())
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}
+
 // storeMaterial stores material that the state accepts, and returns the number of its blob.
 func (s *state) storeMaterial(m material) uint64 {
 	n, epochs := s.cluster.NextBlob, []uint64{s.cluster.Epochs.Current, s.cluster.Epochs.Next}
@@ -92,11 +102,18 @@ func (s *state) createAllOrNone(keys []newKey) {
 	}
 	for _, c := range keys {
 		isTaken := func(alias string) bool { return !claim(dbKey(prefixAlias, []byte(alias))) }
-		if !claim(dbKey(prefixKey, c.ID[:])) || slices.ContainsFunc(c.Metadata.Aliases, isTaken) || !s.accepts(c.Material) {
+		if !claim(dbKey(prefixKey, c.ID[:])) || slices.ContainsFunc(c.Metadata.Aliases, isTaken) {
 			return
 		}
 	}
+	if slices.ContainsFunc(keys, func(c newKey) bool { return !s.accepts(c.Material) }) {
+		for _, c := range keys {
+			s.rejected[attempt{key: c.ID}] = true
+		}
+		return
+	}
 	for _, c := range keys {
+		delete(s.rejected, attempt{key: c.ID})
 		created := change{c.At, c.By}
 		s.put(dbKey(prefixKey, c.ID[:]), key{
 			ID: c.ID, Class: c.Class, Metadata: c.Metadata, State: c.State, Revision: 1, Created: created, Updated: created,
@@ -132,9 +149,15 @@ func (s *state) addKeyVersion(payload []byte) {
 	}
 	s.decode(payload, &c)
 	k, found := s.key(c.Key, c.Revision)
-	if !found || k.State == keyDestroyed || !s.accepts(c.Material) {
+	if !found || k.State == keyDestroyed {
 		return
 	}
+	this := attempt{c.Key, c.Version, c.Replaces}
+	if !s.accepts(c.Material) {
+		s.rejected[this] = true
+		return
+	}
+	delete(s.rejected, this)
 	now := change{c.At, c.By}
 	replaced := slices.IndexFunc(k.Versions, func(v version) bool { return v.Number == c.Replaces })
 	switch {

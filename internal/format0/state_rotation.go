@@ -187,6 +187,12 @@ func (s *state) takeOrder(digest order.Digest, o *order.Order) {
 		s.fail(errLostTrack)
 	case o.Kind == order.ChangeAdministrators:
 		s.lastAdministration = o.Number
+	case o.Kind == order.DestroyRetiredKey && !r.isOpen():
+		for i, k := range s.cluster.Retired {
+			if k.Pattern == o.Subject.Pattern {
+				s.cluster.Retired[i].DestroyOrder = o.Number
+			}
+		}
 	case o.Kind.StaysOpen():
 		s.submitted[digest] = o
 	case o.Kind == order.Cancel && isAboutOpen:
@@ -229,10 +235,13 @@ func (s *state) submitStatement(payload []byte) {
 		Statement []byte `cbor:"1,keyasint"`
 	}
 	s.decode(payload, &c)
-	stated, by := decodeStatement(c.Statement)
-	if stated == nil || stated.Generation <= s.generations[by] {
-		return
+	if stated, by := decodeStatement(c.Statement); stated != nil && stated.Generation > s.generations[by] {
+		s.takeStatement(stated, by)
 	}
+}
+
+// takeStatement applies a statement that is newer than the last one of its unit.
+func (s *state) takeStatement(stated *order.Statement, by order.Identity) {
 	r := &s.rotation
 	if o := s.submitted[stated.Order]; o != nil && o.Number > r.Number {
 		s.open(stated.Order, o)
@@ -301,6 +310,9 @@ func (s *state) advance() {
 	}
 	switch {
 	case r.State == stateRewrapping && r.isVerified() && !r.Plan.Hold:
+		if o := s.submitted[r.Order]; o == nil || o.RetiredKey == order.Keep { // without the order, assume the default
+			s.cluster.Retired = append(s.cluster.Retired, retiredKey{Pattern: s.cluster.Pattern})
+		}
 		r.State, s.cluster.Pattern, epochs.Current, epochs.Next = stateActivating, r.NewPattern, epochs.Next, 0
 	case r.State == stateActivating && allDone:
 		r.State = stateComplete

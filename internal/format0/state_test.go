@@ -81,6 +81,19 @@ func TestAKeyHasTheMaterialOfItsAcceptedAttempt(t *testing.T) {
 	k, _ := l.key(order.ID{1}, 0)
 	blob, _ := l.bytes(blobKey(1, k.Versions[0].Blob))
 	require.Equal(t, []byte{1}, blob)
+	require.Empty(t, l.rejectedKeys())
+}
+
+func TestMaterialThatARotationRejectsIsReported(t *testing.T) {
+	l := newTestLog(t)
+	replaced := creation(2, masterkey.Pattern{9})
+	l.propose(cmdCreateKey, creation(1, l.cluster.Pattern, "orders"))
+	l.propose(cmdCreateKey, replaced)
+	l.propose(cmdCreateKey, creation(3, l.cluster.Pattern, "orders")) // rejected whatever the rotation does
+	l.propose(cmdAddKeyVersion, fields{1: order.ID{1}, 3: order.ID{4}, 4: replaced.Material})
+	require.Equal(t, []string{order.ID{1}.String(), order.ID{2}.String()}, l.rejectedKeys())
+	l.propose(cmdAddKeyVersion, fields{1: order.ID{1}, 3: order.ID{4}, 4: creation(1, l.cluster.Pattern).Material})
+	require.Equal(t, []string{order.ID{2}.String()}, l.rejectedKeys())
 }
 
 func TestARepeatedRequestIsAppliedOnce(t *testing.T) {
@@ -124,6 +137,21 @@ func TestACancelWithTheNumberOfAQuarantineIsNotDroppedInSilence(t *testing.T) {
 	require.Less(t, l.cluster.LastOrder, cancel.Number, "the cancel must not be skipped for its number")
 	l.takeOrder(order.Digest{3}, &cancel)
 	require.ErrorIs(t, l.err, errLostTrack)
+}
+
+// A unit clears its new register only after a cancel, so the state has missed one.
+func TestAClearedRegisterInARewrapIsNotIgnored(t *testing.T) {
+	l := newTestLog(t)
+	r := &l.rotation
+	r.Order, r.State, r.Plan.Kind, r.Plan.Units = order.Digest{1}, stateRewrapping, order.Rotate.String(), []uint32{1}
+	l.takeStatement(&order.Statement{Kind: order.Cleared, Order: r.Order, Unit: 1, Generation: 1}, order.Identity{1})
+	require.ErrorIs(t, l.err, errLostTrack)
+}
+
+func TestAMajorityOfNodesMayLackAMajorityOfVoters(t *testing.T) {
+	require.Equal(t, 2, members{voters: 3}.needed())
+	require.Equal(t, 3, members{voters: 4}.needed())
+	require.Equal(t, 3, members{voters: 3, others: 1}.needed())
 }
 
 // FuzzCommands checks that a command with a correct checksum causes no panic, and leaves every version

@@ -21,7 +21,7 @@ func goCommand(t *testing.T, dir, cgo, program string, args ...string) string {
 	command := exec.CommandContext(t.Context(), program, args...)
 	command.Dir = dir
 	command.Env = append(command.Environ(), "CGO_ENABLED="+cgo, "GOEXPERIMENT=runtimesecret",
-		"GOFLAGS=-buildvcs=false -trimpath -tags=hashicorpmetrics,pebblegozstd")
+		"GOFLAGS="+os.Getenv("GOFLAGS")+" -buildvcs=false -trimpath -tags=hashicorpmetrics,pebblegozstd")
 	var problems bytes.Buffer
 	command.Stderr = &problems
 	out, err := command.Output()

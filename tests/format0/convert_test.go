@@ -41,7 +41,9 @@ func TestConvertedDataWorksBeforeAndAfterARotation(t *testing.T) {
 				require.NoError(t, os.RemoveAll(f.path(name)))
 			}
 			files := f.digests()
-			require.Contains(t, f.mustRun("cluster backup convert --out new.tumbler "+test.sources+keyOfNode3), test.warns)
+			out := f.mustRun("cluster backup convert --out new.tumbler " + test.sources + keyOfNode3)
+			require.Contains(t, out, test.warns)
+			require.NotRegexp(t, "(lacks|still has) the retired master key", out)
 			files["new.tumbler"] = sha256.Sum256(f.read("new.tumbler"))
 			require.Equal(t, files, f.digests(), "the conversion must write one file, and change none")
 			m := f.Moments[test.moment]

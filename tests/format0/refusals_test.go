@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"encoding/asn1"
+	"encoding/binary"
 	"encoding/pem"
 	"os"
 	"slices"
@@ -111,6 +112,9 @@ func TestBadInputIsRefusedWhole(t *testing.T) {
 		f.mustRefuse(convert+sources, says)
 	}
 	f.mustRefuse("cluster backup convert open.tumbler --out new.tumbler"+keyOfNode3, "exists")
+	f.mustRefuse("cluster backup convert open.tumbler --out nowhere/new.tumbler"+keyOfNode3, "there is no directory nowhere")
+	out := f.mustRefuse("cluster backup convert open.tumbler --out out.tumbler --sealing-key expected.json", "is not a file with sealing keys")
+	require.NotContains(t, out, "openssl rand", "a new key would not help")
 	f.mustRefuse("cluster backup convert node-3/data --out node-3/data/raft/new"+keyOfNode3, "must not change")
 	f.mustRefuse("cluster backup convert first.tumbler --unit-file node-1/data/unit/unit.sealed --sealing-key node-1/sealing.key --out out.tumbler",
 		"which crypto unit 1 does not have")
@@ -139,30 +143,49 @@ func TestARecordThatContradictsItsBlobIsRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := thaw(t)
-			var id uuid.UUID
-			for _, k := range f.Moments["first"].Keys {
-				if k.Name == "bulk 0" {
-					id = uuid.MustParse(k.ID)
-				}
-			}
-			db, err := pebble.Open(f.path("node-3/data/state/store-0"), fsm.PebbleOptions(nil))
-			require.NoError(t, err)
-			at := append([]byte("k"), id[:]...)
-			value, closer, err := db.Get(at)
-			require.NoError(t, err)
-			var record map[int]any
-			require.NoError(t, cbor.Unmarshal(value, &record))
-			require.NoError(t, closer.Close())
-			change(record)
-			value, err = cbor.Marshal(record)
-			require.NoError(t, err)
-			require.NoError(t, db.Set(at, value, pebble.NoSync))
-			require.NoError(t, db.Flush())
-			require.NoError(t, db.Close())
-
+			id := f.editStore(func(_ *pebble.DB, record map[int]any) { change(record) })
 			const line = "cluster backup convert node-3/data --out new.tumbler" + keyOfNode3
 			f.mustRefuse(line, id.String()+` ("bulk 0") cannot be converted: its record does not match`)
 			require.Contains(t, f.mustRun(line+" --allow-damaged-keys"), "key "+id.String()+" has a version that cannot be decrypted")
 		})
 	}
+}
+
+// The log has the orders for a quarantine, but does not show whether the cluster accepted them.
+func TestAKeyThatDecryptsIsNotQuarantined(t *testing.T) {
+	t.Parallel()
+	f := thaw(t)
+	const line = "cluster backup convert node-3/data" + keyOfNode3
+	require.Contains(t, f.mustRun(line+" --out before.tumbler"), "Quarantined: 1 version,")
+	f.editStore(func(db *pebble.DB, record map[int]any) {
+		number := record[5].([]any)[0].(map[any]any)[uint64(3)].(uint64)
+		require.NoError(t, db.Set(binary.BigEndian.AppendUint64([]byte("x"), number), []byte("blob"), pebble.NoSync))
+	})
+	require.Contains(t, f.mustRun(line+" --out after.tumbler"), "Quarantined: 1 version,")
+}
+
+// editStore lets edit change the store of node 3 and the record of one key, whose id it returns.
+func (f *frozen) editStore(edit func(db *pebble.DB, record map[int]any)) (id uuid.UUID) {
+	t := f.t
+	t.Helper()
+	for _, k := range f.Moments["first"].Keys {
+		if k.Name == "bulk 0" {
+			id = uuid.MustParse(k.ID)
+		}
+	}
+	db, err := pebble.Open(f.path("node-3/data/state/store-0"), fsm.PebbleOptions(nil))
+	require.NoError(t, err)
+	at := append([]byte("k"), id[:]...)
+	value, closer, err := db.Get(at)
+	require.NoError(t, err)
+	var record map[int]any
+	require.NoError(t, cbor.Unmarshal(value, &record))
+	require.NoError(t, closer.Close())
+	edit(db, record)
+	value, err = cbor.Marshal(record)
+	require.NoError(t, err)
+	require.NoError(t, db.Set(at, value, pebble.NoSync))
+	require.NoError(t, db.Flush())
+	require.NoError(t, db.Close())
+	return id
 }

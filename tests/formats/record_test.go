@@ -58,7 +58,8 @@ func compare(recorded, now []fact, texts map[string]bool) (added []fact, broken 
 		moved, hasName := byName[[2]string{was.parent(), was.goName}]
 		switch changed := slices.IndexFunc(there, func(f fact) bool { return f.shape != was.shape }); {
 		case isText(was): // it may reach its use in a way that the test cannot follow
-			if _, text, _ := strings.Cut(was.path, separator); !texts[text] {
+			_, text, _ := strings.Cut(was.path, separator)
+			if len(there) == 0 && (!texts[text] || hasName) { // with hasName, its constant has another text
 				broken = append(broken, fmt.Sprintf("%s is gone", was))
 			}
 		case len(there) == 0:
@@ -112,7 +113,7 @@ func TestEveryKindOfChangeIsNoticed(t *testing.T) {
 		text := strings.NewReplacer(c.replace...).Replace(record)
 		now := decodeRecord(text)
 		now[len(now)-1].isRequired = strings.Contains(text, "Required")
-		added, broken := compare(decodeRecord(record), now, map[string]bool{`"lock"`: strings.Contains(text, `"lock"`)})
+		added, broken := compare(decodeRecord(record), now, map[string]bool{`"lock"`: true}) // another use may have the text
 		for _, pair := range [][2]string{{encodeRecord(added), c.added}, {strings.Join(broken, "\n"), c.broken}} {
 			if got, want := pair[0], pair[1]; !strings.Contains(got, want) || want == "" && got != "" {
 				t.Errorf("%s: got %q, want %q", name, got, want)

@@ -190,7 +190,7 @@ const softHSM = "/usr/lib/softhsm/libsofthsm2.so"
 // rotateWithCards replaces the master key with one from two key parts on smart cards.
 func rotateWithCards(t *testing.T) {
 	const addPart = operator + "TUMBLER_CARD_PIN=739214 tumbler tke mk-add --random --description $card --card \"pkcs11:token=$card?module-path=" + softHSM + "\""
-	workstation.expect(t, "! command -v gcc; card=alice; ("+addPart+") || true", "install the package tumbler-cards")
+	workstation.expect(t, "test -z \"$(command -v gcc)\"; card=alice; ("+addPart+") || true", "install the package tumbler-cards")
 	workstation.install(t, "tumbler-cards")
 	workstation.run(t, "for card in alice bob; do softhsm2-util --init-token --free --label $card --so-pin 12345678 --pin 739214; "+addPart+"; done")
 	workstation.run(t, operator+"export TUMBLER_CARD_PIN=739214; tumbler tke cryptounit-mk-load --mk '1 2' --yes; tumbler tke cryptounit-mk-commit")

@@ -31,7 +31,8 @@ func newUser(t *testing.T) *user {
 		t.Fatal(err)
 	}
 	u := &user{t: t, home: filepath.Join(t.TempDir(), "a user"), sourceURL: "file://" + must(t, "git", "rev-parse", "--show-toplevel")}
-	u.settings = fmt.Sprintf(`set -eo pipefail; unset MAKEFLAGS MAKELEVEL PREFIX DESTDIR CGO_ENABLED GOEXPERIMENT GOFLAGS
+	u.settings = fmt.Sprintf(`set -eo pipefail; unset MAKEFLAGS MAKELEVEL PREFIX DESTDIR SUDO_USER CGO_ENABLED GOEXPERIMENT
+		GOFLAGS=${GOFLAGS%%%% -trimpath} # keeps those of CI, and so its compiled packages
 		mkdir -p '%s'; cd '%[1]s'; export PATH="$PWD/prefix/bin:$PATH" TUMBLER_DEV_PORT=%d; `, u.home, port)
 	t.Cleanup(func() { _, _ = try("bash", "-c", u.settings+"tumbler dev down") }) // there may be no cluster
 	return u
@@ -56,7 +57,9 @@ func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 	// A packager's directory gets the same files. sudo, which has no Go, installs what is built.
 	u.expect(`PATH=/usr/bin:/bin make -C clone install DESTDIR="$PWD/staged" PREFIX=/opt/tumbler; diff -r prefix staged/opt/tumbler`)
 	u.expect(`make -C clone uninstall DESTDIR="$PWD/staged" PREFIX=/opt/tumbler; echo "left: [$(find staged -type f)]"`, `^left: \[\]$`)
-	u.expect("! make -C clone install PREFIX=relative", "must be an absolute path")
+	// sudo builds nothing, also if it has Go. If a file is missing, nothing is installed.
+	u.expect(`rm clone/bin/tumbler-cards; SUDO_USER=user make -C clone install PREFIX="$PWD/partial" || test ! -e partial`, "are not built")
+	u.expect("! SUDO_USER=user make -C clone install PREFIX=relative", "must be an absolute path")
 	u.expect(`rm -rf clone; echo "private: [$(find prefix -mindepth 1 ! -perm -o=r)]"`, `^private: \[\]$`)
 
 	u.expect(startCluster + "echo 'a secret' | tumbler kms key wrap orders --in - >secret.wrapped")

@@ -1,5 +1,5 @@
 // Package kills_test kills nodes of a cluster in every state of a rotation. Afterwards the rotation must still complete, or the administrators must be able to
-// cancel it. A cancelled rotation must leave every blob unchanged, and no key may be lost. Run the tests with `make test-kills`. `make test` makes only a few
+// cancel it. A cancelled rotation must leave every blob unchanged, and no key may be lost. Run the tests with `make test-kills`. `make test-system` makes only a few
 // of the kills.
 package kills_test
 

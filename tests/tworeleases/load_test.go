@@ -135,12 +135,12 @@ func (l *load) mustHaveWrites(t *testing.T, from int) {
 	l.mu.Lock()
 	checks := slices.Clone(l.acknowledged[from:])
 	l.mu.Unlock()
-	var group errgroup.Group
+	group, ctx := errgroup.WithContext(t.Context())
 	group.SetLimit(4)
 	for _, check := range checks {
 		for _, c := range l.callers {
 			group.Go(func() error {
-				if err := check(t.Context(), c); err != nil {
+				if err := check.patiently(ctx, c); err != nil {
 					return fmt.Errorf("node %d: %w", c.node, err)
 				}
 				return nil
@@ -156,13 +156,27 @@ func (l *load) mustHaveWrites(t *testing.T, from int) {
 	t.Logf("checked %d acknowledged writes", len(checks))
 }
 
+// patiently repeats a check that gets no result, since an election may come at any time. A key that
+// is lost fails each attempt.
+func (check check) patiently(ctx context.Context, c *caller) error {
+	retry, deadline := time.NewTicker(time.Second), time.Now().Add(20*time.Second)
+	defer retry.Stop()
+	for ; ; <-retry.C {
+		if err := check(ctx, c); err == nil || errors.Is(err, errWrongResult) || ctx.Err() != nil || time.Now().After(deadline) {
+			return err
+		}
+	}
+}
+
+var errWrongResult = errors.New("wrong result")
+
 // equal returns err, or an error if the results differ.
 func equal(what string, got, want []byte, err error) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
 	if len(want) == 0 || !bytes.Equal(got, want) {
-		return fmt.Errorf("%s: got %x, want %x", what, got, want)
+		return fmt.Errorf("%s: %w %x, want %x", what, errWrongResult, got, want)
 	}
 	return nil
 }
