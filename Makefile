@@ -144,7 +144,7 @@ test-with-race-detector:
 	exit $$failed
 
 test-releases: deps-c deps-releases module ## build earlier releases from Git: compare their interface with this one, and run both in one cluster
-	$(RELEASE) go test $(TAGS) -vet=off -count 1 -p 1 -timeout 30m -v -run 'Release|Commit|Upgrade' ./tests/compatibility ./tests/tworeleases -args -releases
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -p 1 -timeout 30m -run 'Release|Commit|Upgrade' ./tests/compatibility ./tests/tworeleases -args -releases
 
 test-install: deps-c deps-install ## clone the last commit, install it, delete the clone, and rotate a master key; import the Go client from Git
 	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 20m -v -run "Source|Module" ./tests/install -args -source

@@ -49,3 +49,12 @@ func (d *damagedBlobs) count(view *fsm.View, check func(blob []byte) error) (dam
 	}
 	return damaged
 }
+
+// countDamagedBlobs returns how many blobs this node cannot decrypt. That is not known while the crypto unit lacks the master key of the view: the unit may be new,
+// or the view may be old, because the node is still applying its log after a start.
+func (n *Node) countDamagedBlobs(view *fsm.View) (damaged int, known bool) {
+	if n.unitNotReadyReason(view) != "" {
+		return 0, false
+	}
+	return n.damaged.count(view, n.unit.Check), true
+}

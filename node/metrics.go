@@ -158,14 +158,13 @@ func (n *Node) collectKeys(send sendMetric, view *fsm.View) {
 	if quarantined, err := view.QuarantinedBlobs(); err == nil {
 		send(gauge, "blobs_quarantined", "Encrypted keys that administrators have excluded from a rotation, and that are not restored or purged yet.", float64(quarantined))
 	}
-	if n.unitNotReadyReason(view) != "" { // a unit without the master key can decrypt nothing
-		return
-	}
 	rotation, _ := view.Rotation()
 	for _, suspect := range rotation.SuspectBlobs {
 		n.damaged.add(suspect.Number)
 	}
-	send(gauge, "blobs_undecryptable", "Encrypted keys that this node has tried to decrypt, and cannot.", float64(n.damaged.count(view, n.unit.Check)))
+	if damaged, known := n.countDamagedBlobs(view); known {
+		send(gauge, "blobs_undecryptable", "Encrypted keys that this node has tried to decrypt, and cannot.", float64(damaged))
+	}
 }
 
 // collectRotation sends the state and the progress of the current or last rotation.

@@ -188,7 +188,7 @@ func (n *Node) ownSelfCheck() client.SelfCheck {
 	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport(), ErasesKeys: new(ErasesKeys())}
 	if view, err := n.store.View(); err == nil {
 		defer view.Close()
-		check.Undecryptable = n.damaged.count(view, n.unit.Check)
+		check.Undecryptable, _ = n.countDamagedBlobs(view)
 	}
 	return check
 }

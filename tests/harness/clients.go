@@ -144,6 +144,16 @@ func (c *Cluster) WaitForOutput(text string, args ...string) {
 	})
 }
 
+// WaitForSuccess runs a command again and again until its exit code is 0. `cluster status` needs that after a restart, because what nodes know about each other
+// can be a second old.
+func (c *Cluster) WaitForSuccess(args ...string) {
+	c.t.Helper()
+	c.WaitFor(fmt.Sprintf("tumbler %s to succeed", strings.Join(args, " ")), func() (bool, string) {
+		out, err := c.Run(args...)
+		return err == nil, out
+	})
+}
+
 // MustRun runs a command like Run, and fails the test if the command fails.
 func (c *Cluster) MustRun(args ...string) string {
 	c.t.Helper()

@@ -65,7 +65,8 @@ func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 	u.expect(startCluster + "echo 'a secret' | tumbler kms key wrap orders --in - >secret.wrapped")
 	u.expect(". .dev-cluster/env; tumbler tke auto-mk-rotate; tumbler kms key unwrap orders --in secret.wrapped",
 		"Master key rotation successful", "^a secret$")
-	if out := u.expect(". .dev-cluster/env; tumbler --version; tumbler-cards version; tumbler cluster status; cat .dev-cluster/node-1/log",
+	const status = "until tumbler cluster status || [ $SECONDS -gt 30 ]; do sleep 1; done; "
+	if out := u.expect(". .dev-cluster/env; tumbler --version; tumbler-cards version; "+status+"cat .dev-cluster/node-1/log",
 		"with smart cards", "^HEALTHY", "the node has started"); strings.Contains(out, "erase keys") {
 		t.Errorf("the installed programs must erase keys:\n%s", out)
 	}

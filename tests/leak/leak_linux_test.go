@@ -182,7 +182,7 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	} {
 		r.run(args...)
 	}
-	r.WaitFor("a healthy cluster", func() (bool, string) { out, err := r.Run("cluster", "status"); return err == nil, out })
+	r.WaitForSuccess("cluster", "status")
 	r.run("cluster", "status")
 	r.searchMemory("core dumps")
 	r.PauseAfterGC(r.All()...)

@@ -1,6 +1,7 @@
 package operations_test
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -184,6 +185,12 @@ func TestStatusOfASickCluster(t *testing.T) {
 		c.JoinWithoutWaiting(added)
 		waitForStatus(c, nodes, degraded, "node 4 is not ready", "tke enroll")
 		log.waitFor(t, 1, "next step: the crypto unit is not enrolled")
+		// The unit cannot decrypt the keys that a call needs. That must not be reported as damage.
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		if _, err := c.KMS(added).Create(ctx, client.CreateKeyRequest{Name: "too early"}); err == nil {
+			t.Error("a node without the master key has created a key")
+		}
 		c.MustRun("tke", "enroll", "--yes")
 		waitForStatus(c, nodes, degraded, "node 4 is not ready", "tke auto-recover")
 		log.waitFor(t, 1, "next step: the crypto unit does not have the instance's master key")

@@ -41,8 +41,9 @@ func (u *upgrade) useBothCommandLines(t *testing.T) {
 	for _, program := range []string{u.new, u.old} { // the old one stays in use afterwards
 		u.CommandProgram = program
 		u.makeKeyWithCommands(t)
+		u.WaitForSuccess("cluster", "status")
 		for _, args := range []string{
-			"cluster status", "cluster upgrade status", "cluster digest", "cluster log dump --limit 5", "notifications list",
+			"cluster upgrade status", "cluster digest", "cluster log dump --limit 5", "notifications list",
 			"tke cryptounits", "tke cryptounit-admins", "tke cryptounit-mk", "tke rotation status",
 			"kms key list", "kms apikey list", "pkcs11 token show web",
 		} {
