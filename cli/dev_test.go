@@ -138,7 +138,7 @@ func (d devCommands) checkWarningsAboutErasure() {
 	for line, warning := range map[string]string{
 		"tumbler version 2>&1 >/dev/null": "this program does not erase keys",
 		"cat kept/node-1/log":             "this program does not erase keys",
-		status:                            "the program of node 1, 2 does not erase keys",
+		status:                            "nodes 1, 2 are running a program that does not erase keys",
 	} {
 		if out := d.run(0, "", line); strings.Contains(string(out), warning) == erases {
 			d.t.Errorf("the program erases keys: %v. But %s prints:\n%s", erases, line, out)

@@ -3,11 +3,14 @@ package cli
 import (
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
 	urfave "github.com/urfave/cli/v2"
 )
+
+var brokenListItem = regexp.MustCompile(`(?m)^\.nf\n +[0-9-].*\\e$`)
 
 func TestEveryCommandHasAManualPageWithItsFlags(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "man1")
@@ -20,6 +23,9 @@ func TestEveryCommandHasAManualPageWithItsFlags(t *testing.T) {
 		text := strings.ReplaceAll(string(page), `\-`, "-")
 		if !strings.Contains(text, "\n.B tumbler "+strings.Join(words, " ")+"\n") {
 			t.Errorf("the page of %q is about another command:\n%s", words, text)
+		}
+		if line := brokenListItem.FindString(text); line != "" {
+			t.Errorf("the page of %q breaks an item of a list as if it were a command: shorten %q", words, line)
 		}
 		for _, flag := range c.VisibleFlags() {
 			if !strings.Contains(text, "\n.B --"+flag.Names()[0]) {

@@ -31,6 +31,7 @@ put_all() {
   put 755 bin/tumbler bin/tumbler
   if [ -n "${CARDS:-}" ]; then
     put 755 bin/tumbler-cards bin/tumbler-cards
+    put 644 bin/share/man/man1/tumbler.1.gz share/man/man1/tumbler-cards.1.gz
     put 644 bin/libtumbler-pkcs11.so lib/libtumbler-pkcs11.so
   fi
   (cd bin && find share -type f) | while read -r file; do put 644 "bin/$file" "$file"; done

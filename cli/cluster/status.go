@@ -25,7 +25,7 @@ func statusCommand(s command.Streams) *urfave.Command {
 			"   0  healthy\n" +
 			"   1  no node answers, or the command failed for another reason\n" +
 			"   2  wrong usage\n" +
-			"   3  degraded: the cluster serves keys, but a node is down or there is a warning\n" +
+			"   3  degraded: it serves keys, with a node down or a warning\n" +
 			"   4  unavailable: the cluster serves no keys\n\n" +
 			"Example:\n   tumbler cluster status --address localhost:8443,localhost:8453",
 		Flags:  command.AdminFlags(),
@@ -60,7 +60,7 @@ func (r report) print(w io.Writer) {
 	}
 	unerased := r.nodesWithoutErasure()
 	if len(unerased) > 0 {
-		command.PrintWrapped(w, "NOTE: ", fmt.Sprintf("the program of node %s does not erase keys from memory after use: %s", command.JoinNumbers(unerased), node.ErasureAdvice()))
+		command.PrintWrapped(w, "NOTE: ", nodesAre(unerased, "running a program that does not erase keys from memory after use: ")[0]+node.ErasureAdvice())
 	}
 	if len(r.Warnings)+len(unerased) > 0 {
 		command.PrintLine(w, "")

@@ -74,6 +74,7 @@ func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 
 	// man finds the pages beside a directory of PATH.
 	u.expect("man tumbler-tke-auto-mk-rotate", `--policy POLICY`)
+	u.expect("man tumbler-cards", `^COMMANDS`)
 	u.expect(`echo "faults: [$(zcat prefix/share/man/man1/* | groff -k -man -Tutf8 -ww -z 2>&1)]"`, `^faults: \[\]$`)
 }
 
