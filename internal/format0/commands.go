@@ -16,6 +16,7 @@ import (
 	rotationcli "tumbler/cli/tke/rotation"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
+	"tumbler/label"
 	"tumbler/node"
 )
 
@@ -234,6 +235,6 @@ func showConverted(w io.Writer, r converted, sealingKey string) {
 		command.PrintWarning(w, "%s", warning)
 	}
 	command.PrintLine(w, "Next, with the configuration of node %d and an empty data_dir:\n   tumbler cluster backup restore %s --config FILE --sealing-key %s --lost",
-		unit.Number, r.File, sealingKey)
+		unit.Number, label.ShellQuote(r.File), label.ShellQuote(sealingKey))
 	command.PrintLine(w, "While the old cluster is in use, give --practice instead of --lost.")
 }

@@ -94,6 +94,9 @@ func (c *conversion) run() (err error) {
 		read = c.readDataDirs
 	}
 	closeSources, err := read()
+	if isDir && errors.Is(err, errDamaged) {
+		err = fmt.Errorf("%w. Give the directories of other nodes, or a backup", err)
+	}
 	if err != nil {
 		return err
 	}
@@ -146,7 +149,7 @@ func (c *conversion) checkPaths() (isDir bool, err error) {
 
 func (c *conversion) openUnit(isDir bool) error {
 	path := cmp.Or(c.unitFile, c.sources[0])
-	if isDir && c.unitFile == "" {
+	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		path = unitPath(path)
 	}
 	file, err := readUnitFile(path)
@@ -213,6 +216,10 @@ func (c *conversion) readDataDirs() (_ func(), err error) {
 			return nil, fmt.Errorf("%s and %s are of the same node: give each node once", other, path)
 		}
 		units[string(d.unitFile)] = path
+		if !hasBothMetaPages(logPath(path)) {
+			c.warn("the log in %s may lack its last write, from damage or a loss of power: if no other node that you gave has that write, "+
+				"the newest keys are missing. Give the directories of all nodes to be sure", path)
+		}
 	}
 	newest := slices.MaxFunc(dirs, compareLogs)
 	var last members

@@ -3,6 +3,7 @@ package format0
 import (
 	"bytes"
 	"cmp"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -45,6 +46,16 @@ type snapshotMeta struct {
 
 func unitPath(dataDir string) string { return filepath.Join(dataDir, "unit", "unit.sealed") }
 
+func logPath(dataDir string) string { return filepath.Join(dataDir, "raft", "log.bolt") }
+
+// openError returns the error for a log or a store that does not open.
+func openError(what string, err error) error {
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("opening %s: %w", what, err)
+	}
+	return fmt.Errorf("%w: opening %s: %w", errDamaged, what, err)
+}
+
 func noDataDirError(path string) error {
 	return fmt.Errorf("%s has no unit/unit.sealed: give the data_dir of a node, or a backup", path)
 }
@@ -80,14 +91,15 @@ func openDataDir(path string) (_ *dataDir, err error) {
 	if _, err := os.Stat(filepath.Join(path, "restoring")); err == nil {
 		return nil, errors.New("a restore into it was interrupted: convert the backup that was restored")
 	}
-	d.log, err = raftboltdb.New(raftboltdb.Options{
-		Path: filepath.Join(path, "raft", "log.bolt"), BoltOptions: &bbolt.Options{ReadOnly: true, Timeout: time.Second},
-	})
+	if info, err := os.Stat(logPath(path)); err == nil && info.Size() == 0 { // Bolt would try to write a new one
+		return nil, fmt.Errorf("%w: raft/log.bolt is empty", errDamaged)
+	}
+	d.log, err = raftboltdb.New(raftboltdb.Options{Path: logPath(path), BoltOptions: &bbolt.Options{ReadOnly: true, Timeout: time.Second}})
 	if errors.Is(err, bolterrors.ErrTimeout) {
 		return nil, errors.New("its node is running: stop all nodes first")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("opening raft/log.bolt: %w", err)
+		return nil, openError("raft/log.bolt", err)
 	}
 	if d.cluster, err = d.log.Get([]byte("tumbler/cluster")); err != nil {
 		return nil, fmt.Errorf("its node is not a member of a cluster: %w", err)
@@ -95,14 +107,7 @@ func openDataDir(path string) (_ *dataDir, err error) {
 	if err := d.findSnapshot(); err != nil {
 		return nil, err
 	}
-	d.lastTerm, d.lastIndex = d.snapshot.Term, d.snapshot.Index
-	last, err := d.log.LastIndex()
-	if err == nil && last > d.lastIndex {
-		var entry raft.Log
-		err = d.log.GetLog(last, &entry)
-		d.lastTerm, d.lastIndex = entry.Term, last
-	}
-	return d, err
+	return d, d.checkLog()
 }
 
 func (d *dataDir) close() {
@@ -125,7 +130,10 @@ func (d *dataDir) findSnapshot() error {
 		if err != nil {
 			return err
 		}
-		line, _, _ := bytes.Cut(meta, []byte("\n"))
+		line, digest, _ := bytes.Cut(meta, []byte("\n"))
+		if string(digest) != fmt.Sprintf("%x\n", sha256.Sum256(meta[:len(meta)-len(digest)])) {
+			return fmt.Errorf("%w: snapshot %s: the checksum of its metadata is wrong", errDamaged, entry.Name())
+		}
 		if err := json.Unmarshal(line, &d.snapshot); err != nil {
 			return fmt.Errorf("%w: snapshot %s: %w", errDamaged, entry.Name(), err)
 		}
@@ -197,8 +205,7 @@ func (d *dataDir) replay(progress progressFunc) (s *state, m members, err error)
 		var entry raft.Log
 		err := d.log.GetLog(index, &entry)
 		switch {
-		case err != nil || entry.Index != index:
-			err = errors.Join(errDamaged, err)
+		case err != nil:
 		case entry.Type == raft.LogConfiguration:
 			m = members{}
 			for _, server := range raft.DecodeConfiguration(entry.Data).Servers {

@@ -17,5 +17,5 @@ const commit = "73211af5"
 
 var (
 	errDamaged    = errors.New("it is damaged or incomplete")
-	errNotFormat0 = errors.New("it does not have format 0, and only that needs a conversion: use it as it is")
+	errNotFormat0 = errors.New("it does not have format 0, and only that needs a conversion. If a later release wrote it, use it as it is. If not, use another copy")
 )

@@ -80,6 +80,8 @@ func readBackup(file io.ReaderAt, size int64) (*oldBackup, error) {
 		return nil, failed
 	case len(head) < len(backupHead) || !strings.HasPrefix(backupHead, string(head[:len(head)-1])):
 		return nil, errNoBackup
+	case head[len(head)-1] == 0:
+		return nil, fmt.Errorf("%w: no release writes its version. Use another copy", errDamaged)
 	case string(head) != backupHead:
 		return nil, errNotFormat0
 	case len(tail) < backupTail:
@@ -167,6 +169,8 @@ func readUnitFile(path string) (file []byte, err error) {
 		}
 		if !bytes.HasPrefix(file, []byte(unitHead[:len(unitHead)-1])) {
 			err = errors.New("it is neither a backup nor the file of a crypto unit")
+		} else if len(file) <= len(unitHead)+4 || file[len(unitHead)-1] == 0 {
+			err = errDamaged
 		} else if !isUnitFile(file) {
 			err = errNotFormat0
 		}

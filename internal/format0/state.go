@@ -69,7 +69,7 @@ func openState(dir string) (*state, error) {
 	}
 	db, err := pebble.Open(dir, options)
 	if err != nil {
-		return nil, fmt.Errorf("opening the store in %s: %w", dir, err)
+		return nil, openError("the store in "+dir, err)
 	}
 	s := &state{
 		records: records{changes: db.NewIndexedBatch()}, db: db, answered: map[requestID]bool{},

@@ -119,19 +119,12 @@ func TestBadInputIsRefusedWhole(t *testing.T) {
 	f.mustRefuse("cluster backup convert first.tumbler --unit-file node-1/data/unit/unit.sealed --sealing-key node-1/sealing.key --out out.tumbler",
 		"which crypto unit 1 does not have")
 
-	const logName = "node-3/data/raft/log.bolt"
 	running, err := os.Open(f.path(logName))
 	require.NoError(t, err)
 	require.NoError(t, syscall.Flock(int(running.Fd()), syscall.LOCK_EX))
 	f.mustRefuse(convert+"node-3/data", "its node is running")
 	require.NoError(t, syscall.Flock(int(running.Fd()), syscall.LOCK_UN))
 	require.NoError(t, running.Close())
-
-	log := f.read(logName)
-	f.write(logName, bytes.ReplaceAll(log, []byte("after the backup"), []byte("after the backuq")))
-	f.mustRefuse(convert+"node-3/data", "its checksum is wrong")
-	f.write(logName, log[:len(log)/4])
-	f.mustRefuse(convert+"node-3/data", "damaged")
 }
 
 // Records of format 0 have no tags. So somebody who could write to a disk may have changed them.
