@@ -19,8 +19,8 @@ BENCH ?= .
 SEALING ?= on
 ONLY ?=
 # The packages with the longest tests are first, so that they start first. Those that mostly wait alternate with those that mostly compute.
-SYSTEM_TESTS := $(addprefix tumbler/tests/,operations web e2e alerts kills)
-TEST ?= $(filter-out $(SYSTEM_TESTS),$(shell go list ./cluster ./cli ./tests/cluster ./fsm ./tests/upgrade ./rewrap ./api/rest ./orchestrator ./tests/format0 ./tests/rotationmodes ./...))
+SYSTEM_TESTS := $(addprefix tumbler/tests/,operations web e2e cluster alerts kills rotationmodes)
+TEST ?= $(filter-out $(SYSTEM_TESTS),$(shell go list ./cluster ./cli ./fsm ./tests/upgrade ./rewrap ./api/rest ./orchestrator ./tests/format0 ./...))
 # These packages are tested without the race detector. It would find nothing, and make the tests ten times slower: a simulated cluster runs in one goroutine,
 # the model in another program, and the last three only read the source. The code that readsim runs meets the race detector in the tests of cluster.
 WITHOUT_RACE_DETECTOR := $(addprefix tumbler/tests/,sim readsim model mutants compatibility formats)
@@ -119,7 +119,7 @@ test: deps-test ## run the tests with the race detector; needs no root (TEST=./f
 	@$(MAKE) --jobs 2 --keep-going test-computing test-with-race-detector
 	@bash scripts/deps.sh test # says again which tests were skipped
 
-test-system: deps-c deps-cards deps-alerts deps-web deps-network ## run the long tests of whole clusters: operations, web pages in a browser, ceremonies, alerts and kills
+test-system: deps-c deps-cards deps-alerts deps-web deps-network ## run the long tests of whole clusters: rotations, operations, web pages in a browser, ceremonies, alerts and kills
 	@$(MAKE) test-with-race-detector TEST='$(SYSTEM_TESTS)'
 
 # -vet=off, because `make lint` runs go vet. The timeout is long because the machine may be busy with other programs.
