@@ -191,8 +191,9 @@ type sealer struct {
 }
 
 func newSealer(path string) (sealer, error) {
-	present, err := node.NewSealer(path)                   // it also checks the form of the file
-	if err != nil && !errors.As(err, new(*fs.PathError)) { // its advice is to make a new key
+	// NewSealer checks the form of the file. Its error advises making a new key, which cannot decrypt old data.
+	present, err := node.NewSealer(path)
+	if err != nil && !errors.As(err, new(*fs.PathError)) {
 		err = fmt.Errorf("%s is not a file with sealing keys: give sealing.key_file of the node of the crypto unit (--sealing-key)", path)
 	}
 	return sealer{present, path}, err
