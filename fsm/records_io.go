@@ -44,6 +44,8 @@ const (
 
 	prefixNotification byte = 'n' // number → Notification
 	prefixWebhook      byte = 'h' // id → WebhookPosition
+
+	prefixRetirement byte = 'R' // nothing → Retirement
 )
 
 var (
@@ -51,6 +53,8 @@ var (
 	keyForgotten = dbKey(prefixMeta, []byte("forgotten"))
 	keyCluster   = dbKey(prefixCluster)
 	keyInstance  = dbKey(prefixInstance)
+
+	keyRetirement = dbKey(prefixRetirement)
 )
 
 func dbKey(prefix byte, fields ...[]byte) []byte {
@@ -178,6 +182,8 @@ type controlState struct {
 	units    []Unit                 // by number
 	rotation *Rotation              // the open init, rotation or recovery, or else the last one; nil: there was none
 	evidence *order.DecodedEvidence // evidence of the rotation's order; nil: there was no rotation
+
+	retirement Retirement
 }
 
 // clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are still shared.
@@ -228,6 +234,9 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 		return nil, err
 	}
 	if err := getRecord(from, keyInstance, c.settings); err != nil && !errors.Is(err, ErrNotFound) {
+		return nil, err
+	}
+	if err := getRecord(from, keyRetirement, &c.retirement); err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
 	if c.units, err = getRecords[Unit](from, dbKey(prefixUnit)); err != nil {

@@ -151,6 +151,7 @@ func (t *tx) cutover(at Time) {
 	case order.Rotate:
 		cluster.Epochs.Old, cluster.Epochs.Current, cluster.Epochs.Next = cluster.Epochs.Current, cluster.Epochs.Next, 0
 		t.addRetiredKey(o, at)
+		t.startRetirement(o, at)
 		t.err = errors.Join(t.err, t.retireSubkeys(o, at))
 	case order.Init:
 		cluster.Epochs.Last++
@@ -171,6 +172,7 @@ func (t *tx) complete(at Time) {
 	if cluster.Epochs.Old != 0 {
 		t.removePrefix(epochPrefix(cluster.Epochs.Old))
 		cluster.Epochs.Old = 0
+		t.finishReplacement(at)
 	}
 }
 

@@ -61,9 +61,12 @@ type RetiredKeyPolicy uint8
 const (
 	Keep    RetiredKeyPolicy = 1
 	Destroy RetiredKeyPolicy = 2
+	// AfterBreakIn is Destroy for a master key that an intruder may know. The rotation also ends all
+	// tokens, sessions and logins, and replaces the key that authenticates records.
+	AfterBreakIn RetiredKeyPolicy = 3
 )
 
-func (r RetiredKeyPolicy) String() string { return nameOf(r, "keep", "destroy") }
+func (r RetiredKeyPolicy) String() string { return nameOf(r, "keep", "destroy", "after-break-in") }
 
 // UnitRef names a crypto unit in an order by its number. The role and the identity must be those of the unit.
 type UnitRef struct {

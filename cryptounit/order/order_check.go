@@ -42,7 +42,7 @@ func (o *Order) Check() error {
 		return invalid("policy %d is unknown", o.Policy)
 	case o.Commit != Automatic && o.Commit != NeedsApproval, o.Activate != Automatic && o.Activate != NeedsApproval:
 		return invalid("commit and activate must be automatic or signed")
-	case o.RetiredKey != Keep && o.RetiredKey != Destroy:
+	case o.RetiredKey != Keep && o.RetiredKey != Destroy && (o.RetiredKey != AfterBreakIn || o.Kind != Rotate):
 		return invalid("retired key policy %d is unknown", o.RetiredKey)
 	case o.Suite.ImporterKeySize() == 0:
 		return invalid("importer suite %d is unknown", o.Suite)
