@@ -5,6 +5,7 @@ import (
 	"crypto/aes"
 	"crypto/rand"
 	"crypto/rsa"
+	"crypto/subtle"
 	"encoding/binary"
 	"slices"
 
@@ -154,4 +155,40 @@ func (u *Unit) OpenSecret(kek KeyBlob, owner order.ID, sealed []byte) (secret []
 		return err
 	})
 	return secret, err
+}
+
+// ResealManagedKey returns ManagedKey.Sealed under a newer version of the same KEK.
+func (u *Unit) ResealManagedKey(from, to KeyBlob, key ManagedKey) ([]byte, error) {
+	return u.reseal(from, to, key.Sealed, key.additionalData())
+}
+
+// ResealSecret returns a result of SealSecret under a newer version of the same KEK.
+func (u *Unit) ResealSecret(from, to KeyBlob, owner order.ID, sealed []byte) ([]byte, error) {
+	return u.reseal(from, to, sealed, secretData(owner))
+}
+
+// reseal decrypts its result once more and compares it, since that will be the only copy.
+func (u *Unit) reseal(from, to KeyBlob, sealed, additional []byte) (resealed []byte, err error) {
+	if from.Key != to.Key || from.Version >= to.Version {
+		return nil, errorf(ErrWrongUse, "a value can move only to a newer version of its own KEK")
+	}
+	var value, again []byte
+	defer func() { erase(value); erase(again) }()
+	err = u.withKEK(from, func(kek []byte) (err error) {
+		value, err = openUnderKEK(kek, sealed, additional)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	err = u.withKEK(to, func(kek []byte) (err error) {
+		if resealed, err = sealUnderKEK(kek, value, additional); err == nil {
+			again, err = openUnderKEK(kek, resealed, additional)
+		}
+		if err == nil && subtle.ConstantTimeCompare(value, again) != 1 {
+			err = ErrNotAuthentic
+		}
+		return err
+	})
+	return resealed, err
 }

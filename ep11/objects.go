@@ -313,6 +313,7 @@ type referenceKey struct {
 type storedKey struct {
 	index      uint64 // fsm.View.VisibleIndex of that state
 	token      fsm.ID
+	loginEnd   time.Time // see call.loginEnd
 	blob       cryptounit.KeyBlob
 	attributes ck.Template // those that are cryptoki.Restrictions
 }
@@ -323,7 +324,8 @@ var errNoKey = ck.CKR_KEY_HANDLE_INVALID.With("the key was destroyed, or only th
 func (c *call) Stored(reference []byte) (cryptounit.KeyBlob, ck.Template, error) {
 	key, index := referenceKey{string(reference), c.User().APIKey}, c.View().VisibleIndex()
 	known, ok := c.service.references.Get(key)
-	if !ok || known.index != index || !c.AllowsInToken(c.action, known.token) { // a role can expire while the state stays the same
+	hasEnded := !known.loginEnd.IsZero() && !c.Now().Before(known.loginEnd)
+	if !ok || hasEnded || known.index != index || !c.AllowsInToken(c.action, known.token) { // a role can expire while the state stays the same
 		var err error
 		if known, err = c.resolve(reference); errors.Is(err, fsm.ErrNotFound) || errors.Is(err, ErrTokenNotFound) {
 			err = errNoKey
@@ -355,7 +357,7 @@ func (c *call) resolve(reference []byte) (key storedKey, err error) {
 	if !s.sees(o.body.Attributes) || !o.body.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
 		return key, errNoKey
 	}
-	key = storedKey{token: t.ID, attributes: o.body.Attributes.Only(ck.Restrictions.Sorted()...)}
+	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: o.body.Attributes.Only(ck.Restrictions.Sorted()...)}
 	key.blob, err = c.OwnedKey(id)
 	return key, err
 }

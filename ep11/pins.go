@@ -18,6 +18,13 @@ type pin struct {
 
 	// Counted has a MAC of the request's id and the PIN, for each of the last wrong attempts. With it a request that is sent again costs no further attempt.
 	Counted []fsm.AuthTag `cbor:"4,keyasint,omitempty"`
+
+	// FirstKey and LastKey are the first and the last version of the record key that have made Hash.
+	// See fsm.StoredVersion.
+	FirstKey uint32 `cbor:"5,keyasint,omitzero"`
+	LastKey  uint32 `cbor:"6,keyasint,omitzero"`
+	// OnlyRenewable means that nobody has got a lasting ticket for this PIN, so none is valid.
+	OnlyRenewable bool `cbor:"7,keyasint,omitzero"`
 }
 
 // PINStatus says whether somebody can log in with a PIN.
@@ -27,11 +34,6 @@ type PINStatus struct {
 }
 
 func (p pin) status() PINStatus { return PINStatus{p.Salt != fsm.ID{}, ck.MaxPINAttempts - p.Failures} }
-
-// mac returns a MAC that binds more to the current PIN of a user. purpose tells the uses apart.
-func (c *call) mac(purpose string, t *token, user ck.User, more []byte) (fsm.AuthTag, error) {
-	return c.MAC(slices.Concat([]byte("tumbler/v1/pkcs11-"+purpose+"\x00"), t.ID[:], []byte{byte(user)}, t.body.PINs[user].Salt[:], more))
-}
 
 var errNoRequestID = ck.CKR_ARGUMENTS_BAD.With("the request has no id")
 
@@ -50,8 +52,9 @@ func (c *call) setPIN(t *token, user ck.User, text []byte, request fsm.ID) (err 
 	if err := checkPIN(text, request); err != nil {
 		return err
 	}
-	t.body.PINs[user] = pin{Salt: request}
-	t.body.PINs[user].Hash, err = c.mac("pin", t, user, text)
+	key := c.View().Retirement().RecordKey
+	t.body.PINs[user] = pin{Salt: request, FirstKey: key, LastKey: key, OnlyRenewable: c.knowsRenewableTickets()}
+	t.body.PINs[user].Hash, err = c.hashPIN(t, user, text)
 	return err
 }
 
@@ -67,7 +70,11 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, chan
 	case status.AttemptsLeft <= 0:
 		return ck.CKR_PIN_LOCKED.With("the PIN of the %v of the token %q is locked: see `tumbler pkcs11 token unlock`", user, t.Name)
 	}
-	hash, err := c.mac("pin", t, user, text)
+	isRehashed, err := c.rehashPINs(t) // a later change of the hash would end this login
+	if err != nil {
+		return err
+	}
+	hash, err := c.hashPIN(t, user, text)
 	switch {
 	case err != nil:
 		return err
@@ -76,7 +83,7 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, chan
 			return err
 		}
 		return ck.CKR_PIN_INCORRECT.With("the PIN of the %v of the token %q is wrong (attempts left: %d)", user, t.Name, p.status().AttemptsLeft)
-	case p.Failures == 0 && change == nil:
+	case p.Failures == 0 && change == nil && !isRehashed:
 		return c.commit(&fsm.ChangeVaults{Expect: t.asRead()}) // so logins do not conflict with each other
 	}
 	if p.Failures = 0; change != nil {
@@ -90,7 +97,7 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, chan
 // countWrongPIN commits a wrong attempt, unless the same request with the same PIN is counted already. A request without an id always counts.
 func (c *call) countWrongPIN(t *token, user ck.User, text []byte, request fsm.ID) error {
 	p := &t.body.PINs[user]
-	attempt, err := c.mac("attempt", t, user, slices.Concat(request[:], text))
+	attempt, err := c.MAC(pinMessage("attempt", t, user, slices.Concat(request[:], text)))
 	if err != nil || slices.Contains(p.Counted, attempt) {
 		return err
 	}
@@ -98,29 +105,6 @@ func (c *call) countWrongPIN(t *token, user ck.User, text []byte, request fsm.ID
 		p.Counted = append(p.Counted[max(0, len(p.Counted)+1-ck.MaxPINAttempts):], attempt)
 	}
 	return c.save(t)
-}
-
-// A ticket proves a login. It has the user (1 byte) and a MAC. It is valid only with the API key that has logged in, and until the PIN changes.
-func (c *call) ticket(t *token, user ck.User) ([]byte, error) {
-	apiKey := c.User().APIKey
-	// The MAC covers the hash, and not just the salt. Otherwise a new PIN with the same request id would keep old tickets valid.
-	mac, err := c.mac("login", t, user, slices.Concat(apiKey[:], t.body.PINs[user].Hash[:]))
-	return append([]byte{byte(user)}, mac[:]...), err
-}
-
-// isLoggedIn reports whether a ticket is one of this user. It returns an error if it claims so, and is not valid.
-func (c *call) isLoggedIn(t *token, user ck.User, ticket []byte) (bool, error) {
-	if len(ticket) == 0 || ck.User(ticket[0]) != user {
-		return false, nil
-	}
-	if action, _ := actionFor(user, kms.ActionLoginOfficer, kms.ActionLoginUser); !c.AllowsInToken(action, t.ID) {
-		return false, ck.CKR_USER_NOT_LOGGED_IN.With("the roles of this API key no longer allow a login as the %v", user)
-	}
-	valid, err := c.ticket(t, user)
-	if err == nil && (!hmac.Equal(ticket, valid) || !t.body.PINs[user].status().IsSet) {
-		err = ck.CKR_USER_NOT_LOGGED_IN.With("the login to the token %q is no longer valid, since the PIN has changed: log in again", t.Name)
-	}
-	return err == nil, err
 }
 
 // actionFor returns the action of a user: each has its own roles.
@@ -134,13 +118,32 @@ func actionFor(user ck.User, ofOfficer, ofUser kms.Action) (kms.Action, error) {
 // Login checks a PIN, and returns the ticket for later calls. After cryptoki.MaxPINAttempts wrong PINs in a row it returns CKR_PIN_LOCKED. request is
 // random, and the same if the request is sent again.
 func (s *Service) Login(ctx context.Context, caller kms.Caller, idOrLabel string, user ck.User, text []byte, request fsm.ID) (ticket []byte, err error) {
+	return s.login(ctx, caller, Login{Token: idOrLabel}, user, text, request, false)
+}
+
+// LoginRenewable is like Login, but the ticket ends 12 hours after the next rotation. The caller then
+// logs in again, with the old ticket in earlier. If the PIN has changed since that ticket, the error
+// is CKR_USER_NOT_LOGGED_IN, and no attempt is counted.
+func (s *Service) LoginRenewable(ctx context.Context, caller kms.Caller, earlier Login, user ck.User, text []byte, request fsm.ID) (ticket []byte, err error) {
+	return s.login(ctx, caller, earlier, user, text, request, true)
+}
+
+func (s *Service) login(ctx context.Context, caller kms.Caller, earlier Login, user ck.User, text []byte, request fsm.ID, renewable bool) (ticket []byte, err error) {
 	action, err := actionFor(user, kms.ActionLoginOfficer, kms.ActionLoginUser)
 	if err != nil {
 		return nil, err
 	}
-	err = s.inToken(ctx, caller, action, idOrLabel, func(c *call, t *token) (err error) {
-		if err = c.withPIN(t, user, text, request, nil); err == nil {
-			ticket, err = c.ticket(t, user)
+	err = s.inToken(ctx, caller, action, earlier.Token, func(c *call, t *token) (err error) {
+		p := &t.body.PINs[user]
+		if len(earlier.Ticket) > 0 && !p.hasMade(earlier.Ticket) {
+			return loginEnded(t)
+		}
+		var change func() error
+		if p.OnlyRenewable && !renewable {
+			change = func() error { p.OnlyRenewable = false; return nil }
+		}
+		if err = c.withPIN(t, user, text, request, change); err == nil {
+			ticket, err = c.newTicket(t, user, renewable)
 		}
 		return err
 	})
@@ -151,6 +154,8 @@ func (s *Service) Login(ctx context.Context, caller kms.Caller, idOrLabel string
 type PINChange struct {
 	Request fsm.ID // random, and the same if the request is sent again
 	New     []byte
+	// Renewable asks SetPIN for a ticket like that of LoginRenewable.
+	Renewable bool
 }
 
 // SetPIN changes the PIN of a user who knows the old one (C_SetPIN). It returns a ticket for the new PIN.
@@ -165,10 +170,16 @@ func (s *Service) SetPIN(ctx context.Context, caller kms.Caller, idOrLabel strin
 		case t.body.PINs[user].Salt == change.Request: // an earlier attempt has made the change
 			err = c.withPIN(t, user, change.New, change.Request, nil)
 		default:
-			err = c.withPIN(t, user, old, change.Request, func() error { return c.setPIN(t, user, change.New, change.Request) })
+			err = c.withPIN(t, user, old, change.Request, func() error {
+				err := c.setPIN(t, user, change.New, change.Request)
+				if !change.Renewable {
+					t.body.PINs[user].OnlyRenewable = false
+				}
+				return err
+			})
 		}
 		if err == nil {
-			ticket, err = c.ticket(t, user)
+			ticket, err = c.newTicket(t, user, change.Renewable)
 		}
 		return err
 	})

@@ -26,6 +26,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/fxamacker/cbor/v2"
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -69,6 +70,8 @@ type call struct {
 	service *Service
 	action  kms.Action
 	used    []fsm.ID // the keys that the crypto unit has used for the call
+	// loginEnd is when the last ticket ends that the call has checked; zero: not known yet.
+	loginEnd time.Time
 }
 
 // actionsInEveryRotation are those that a rotation with the policy restricted does not reject.

@@ -142,6 +142,10 @@ func (c *call) checkNewID(id fsm.ID) error {
 }
 
 func (c *call) save(t *token) error {
+	if _, err := c.rehashPINs(t); err != nil { // the record key may have changed during the call
+		return err
+	}
+	t.KeyVersion = t.body.oldestRecordKey()
 	return c.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{t.next()}})
 }
 

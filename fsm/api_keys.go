@@ -12,6 +12,7 @@ import (
 
 // CreateAPIKey adds an API key.
 type CreateAPIKey struct {
+	TagVersion
 	APIKey APIKeyRecord `cbor:"1,keyasint"`
 	// Replaces is the API key that an earlier attempt of the same request created. It is removed, because nobody has its secret. Zero: none.
 	Replaces ID `cbor:"2,keyasint,omitzero"`
@@ -148,6 +149,9 @@ func (t *tx) grantAPIKey(o *order.Order, digest Digest, c *SubmitOrder) error {
 	}
 	k, err := GrantedAPIKey(o, c.At)
 	if err != nil {
+		return err
+	}
+	if err := t.checkTagVersion(TagVersion{c.RecordKey}); err != nil {
 		return err
 	}
 	k.Tag = c.Tag

@@ -272,6 +272,7 @@ type tx struct {
 
 	existsIter    *pebble.Iterator // iterator of the method exists; nil: not needed yet
 	checkedCaller string           // the last caller whose API key checkCaller found
+	bringsNewTags bool             // see noteNewTag
 }
 
 // apply checks what every command needs, and applies the command.
@@ -282,6 +283,11 @@ func (t *tx) apply(command Command) error {
 	}
 	if err := checkFeatureLevel(command, cluster.FeatureLevel); err != nil {
 		return err
+	}
+	if tagged, ok := command.(taggedCommand); ok {
+		if err := t.checkTagVersion(*tagged.tagVersion()); err != nil {
+			return err
+		}
 	}
 	return command.apply(t)
 }
@@ -320,6 +326,7 @@ func (t *tx) put(key []byte, record any) {
 		t.err = err
 	}
 	t.putBytes(key, value)
+	t.noteNewTag(key)
 }
 
 // addOp adds a change of key, or of a range that begins with key. Changes of one kind of records stay together and in order. Pebble adds many keys faster if

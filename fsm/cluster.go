@@ -1,6 +1,10 @@
 package fsm
 
-import "fmt"
+import (
+	"fmt"
+
+	"tumbler/cryptounit/order"
+)
 
 // FeatureLevel is the highest feature level that this release supports. A feature level is a version
 // of everything that Tumbler stores, logs or signs. An operator raises the level of a cluster
@@ -80,10 +84,20 @@ func (s *Store) checkSupported(level uint32) error {
 
 // checkFeatureLevel returns ErrFeatureLevel if a cluster at this feature level may have members that do not know the command.
 func checkFeatureLevel(c Command, level uint32) error {
-	if needs := commandTypes[CommandNumber(c)].level; needs > max(level, 1) {
+	if needs := neededLevel(c); needs > max(level, 1) {
 		return ErrFeatureLevel.with("it needs level %d, and the cluster is at level %d until the upgrade is finalized", needs, level)
 	}
 	return nil
+}
+
+// neededLevel returns the lowest feature level at which all members understand the command.
+func neededLevel(c Command) uint32 {
+	if submit, ok := c.(*SubmitOrder); ok {
+		if o, _, err := decodeOrder(submit.Order); err == nil && o.RetiredKey == order.AfterBreakIn {
+			return RetirementLevel
+		}
+	}
+	return commandTypes[CommandNumber(c)].level
 }
 
 // CheckFeatureLevel returns ErrFeatureLevel if members of the cluster may not know the command. Such a command must not enter the log, because these members

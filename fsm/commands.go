@@ -28,6 +28,7 @@ type Command interface {
 //     reconcile.ProposalVerifier.
 //   - If only the leader may propose it, name it in reconcile.ProposalVerifier.Verify.
 //   - If it is small and changes the record of one key, set canGroup, so that it can share a log entry with commands of other callers.
+//   - If it brings tags of records, embed TagVersion.
 //   - If a program can cause it, add a case to changedKeyIDs (package node), so that the audit log names the keys that it changes.
 //   - Set level to the number of a feature level that no release has yet (see FeatureLevel), and run
 //     `go test ./tests/formats -update`. That test fails without the level, because nodes of an earlier
@@ -73,6 +74,10 @@ var commandTypes = [...]struct {
 	33: {command: &UpdateKey{}, canGroup: true, verify: true},
 	34: {command: &UpdateInstance{}, verify: true},
 	35: {command: &ChangeVaults{}, canGroup: true, verify: true},
+	36: {command: &ReplaceOwnKey{}, level: 2},
+	37: {command: &RemoveOwnVersions{}, level: 2},
+	46: {command: &Retag{}, level: 2},
+	47: {command: &FinishReplacement{}, level: 2},
 }
 
 var commandNumbers = func() map[reflect.Type]uint8 {

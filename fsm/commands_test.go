@@ -96,6 +96,10 @@ func sampleCommands() []sample {
 			Put:    []VaultRecord{{ID: id, Kind: KindTemplate, Vault: ID{2}, Name: "n", Uses: []ID{{3}}, Due: 72, Revision: 1, Body: []byte{73}, Tag: AuthTag{74}}},
 			Delete: []RecordRevision{{id, 75}}, Expect: []RecordRevision{{id, 76}}, Keys: []*CreateKey{{Key: id, Material: material}}, By: "b", At: 77,
 		}},
+		{"15b62f40b97fb0d6", &ReplaceOwnKey{Key: id, Version: 78, Material: material, At: 79}},
+		{"d97e29fcb5f0821e", &RemoveOwnVersions{Key: id, Below: 80}},
+		{"046481fa544340f3", &Retag{RecordKey: 81, After: RecordRef{82}, Until: RecordRef{83}, Tags: []NewTag{{Digest{84}, AuthTag{85}}}}},
+		{"909991ad4c2891d5", &FinishReplacement{Order: Digest{86}, At: 87}},
 	}
 }
 

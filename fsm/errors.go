@@ -140,6 +140,10 @@ var (
 	ErrRecordChanged = newError(120, "a record of a vault has been changed by another request")
 	ErrNameTaken     = newError(121, "another record of the vault has this name")
 	ErrRecordInUse   = newError(122, "another record of the vault needs this one")
+
+	ErrOwnKeyChanged = newError(130, "one of Tumbler's own keys was replaced in the meantime")
+	ErrVersionInUse  = newError(131, "an old version of one of Tumbler's own keys is still in use")
+	ErrRecordsDiffer = newError(132, "the nodes have different records: run `tumbler cluster digest`")
 )
 
 // Errors of Store and View. They are not results of commands.

@@ -120,6 +120,7 @@ const MaxMovedKeys = 5000
 
 // UpdateInstance replaces the settings of the instance.
 type UpdateInstance struct {
+	TagVersion
 	Settings InstanceSettings `cbor:"1,keyasint"` // its revision must be the next one
 	// TokenKey creates the key of a new import token. The key of the previous token is purged.
 	TokenKey *CreateKey `cbor:"2,keyasint,omitempty"`

@@ -28,6 +28,7 @@ type Registration struct {
 
 // UpdateKey changes the record of a key, but not its material. Fields with a zero value change nothing. The proposer has checked that the key allows the change.
 type UpdateKey struct {
+	TagVersion
 	Key              ID      `cbor:"1,keyasint"`
 	ExpectedRevision uint64  `cbor:"2,keyasint"`
 	By               string  `cbor:"3,keyasint"`

@@ -66,6 +66,7 @@ func (t *tx) storeMaterial(class Class, m Material) (uint64, error) {
 
 // CreateKey creates or imports a key with its first version.
 type CreateKey struct {
+	TagVersion
 	Key           ID          `cbor:"1,keyasint"`
 	Class         Class       `cbor:"2,keyasint"`
 	Metadata      KeyMetadata `cbor:"3,keyasint"`
@@ -167,6 +168,7 @@ func (c *CreateKey) ApplyTo(Key) (Key, error) {
 
 // AddKeyVersion gives a key new material: a new version, or the material of a version whose blob is quarantined.
 type AddKeyVersion struct {
+	TagVersion
 	Key              ID       `cbor:"1,keyasint"`
 	ExpectedRevision uint64   `cbor:"2,keyasint"` // revision that the key must have, as in all commands with this field; 0: any
 	Version          ID       `cbor:"3,keyasint"` // id of the new version
@@ -237,6 +239,7 @@ func (c *AddKeyVersion) ApplyTo(k Key) (Key, error) {
 
 // DeleteKey puts a key in state KeyDestroyed. RestoreKey can undo that until PurgeKey. The material stays until SweepPurged.
 type DeleteKey struct {
+	TagVersion
 	Key              ID      `cbor:"1,keyasint"`
 	ExpectedRevision uint64  `cbor:"2,keyasint"`
 	By               string  `cbor:"3,keyasint"`
@@ -265,6 +268,7 @@ func (c *DeleteKey) ApplyTo(k Key) (Key, error) {
 
 // RestoreKey gives a destroyed key the state back that it had before.
 type RestoreKey struct {
+	TagVersion
 	Key              ID       `cbor:"1,keyasint"`
 	ExpectedRevision uint64   `cbor:"2,keyasint"`
 	By               string   `cbor:"3,keyasint"`
@@ -294,6 +298,7 @@ func (c *RestoreKey) ApplyTo(k Key) (Key, error) {
 
 // PurgeKey removes a destroyed key for good: nobody can see or restore it any more. SweepPurged deletes its material.
 type PurgeKey struct {
+	TagVersion
 	Key              ID      `cbor:"1,keyasint"`
 	ExpectedRevision uint64  `cbor:"2,keyasint"`
 	By               string  `cbor:"3,keyasint"`
@@ -357,8 +362,15 @@ func (t *tx) sweepKey(id ID) error {
 	if err := getRecord(t.from, dbKey(prefixKey, id[:]), &k); err != nil {
 		return err
 	}
+	t.storeKey(&k, &Key{ID: id, Purged: true})
+	t.remove(dbKey(prefixPurged, id[:]))
+	return t.removeBlobs(k.Class, k.Versions)
+}
+
+// removeBlobs removes the blobs of versions. No order may be open.
+func (t *tx) removeBlobs(class Class, versions []KeyVersion) error {
 	cluster := t.mutableCluster()
-	for _, v := range k.Versions {
+	for _, v := range versions {
 		quarantined, err := t.isQuarantined(v.BlobNumber)
 		if err != nil {
 			return err
@@ -368,10 +380,8 @@ func (t *tx) sweepKey(id ID) error {
 			continue
 		}
 		t.remove(blobKey(cluster.Epochs.Current, v.BlobNumber))
-		cluster.KeyCounts[k.Class-1]--
+		cluster.KeyCounts[class-1]--
 	}
-	t.storeKey(&k, &Key{ID: id, Purged: true})
-	t.remove(dbKey(prefixPurged, id[:]))
 	return nil
 }
 
@@ -381,6 +391,7 @@ const MaxBulkKeys = 2048
 // CreateKeys creates or imports many keys: all of them, or none. Result.BlobNumber is the blob number of the first key. The others have the numbers after it.
 // Result.Count says how many keys were created.
 type CreateKeys struct {
+	TagVersion
 	Order    Digest    `cbor:"1,keyasint"` // Material.Order of every key
 	Patterns []Pattern `cbor:"2,keyasint"` // PatternBlob.Pattern of the blobs of every key
 	Class    Class     `cbor:"3,keyasint"`

@@ -16,6 +16,7 @@ type SubmitOrder struct {
 	At           Time     `cbor:"2,keyasint"`
 	LowDiskUnits []uint32 `cbor:"3,keyasint,omitempty"` // units whose disk has no space for a second copy of all keys
 	Tag          AuthTag  `cbor:"4,keyasint"`           // for an order of kind grant-api-key: tag of the record that GrantedAPIKey returns
+	RecordKey    uint32   `cbor:"5,keyasint,omitzero"`  // TagVersion.RecordKey of that tag
 }
 
 func (c *SubmitOrder) apply(t *tx) error {

@@ -38,7 +38,7 @@ const (
 	prefixRegistered byte = 'z' // id of a key with registrations → nothing
 
 	prefixVaultRecord byte = 'v' // id → VaultRecord
-	prefixRecordName  byte = 'l' // kind, vault, name → id of a VaultRecord
+	prefixRecordName  byte = 'l' // kind, vault, name → VaultRecord.nameValue
 	prefixRecordUser  byte = 'j' // id of a VaultRecord, kind and id of one that needs it → the second id
 	prefixRecordDue   byte = 'D' // time, id of a VaultRecord → that id
 
@@ -46,6 +46,7 @@ const (
 	prefixWebhook      byte = 'h' // id → WebhookPosition
 
 	prefixRetirement byte = 'R' // nothing → Retirement
+	prefixNewTag     byte = 'T' // key of a record that was stored while Retag is at work → nothing
 )
 
 var (

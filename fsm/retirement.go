@@ -1,6 +1,10 @@
 package fsm
 
-import "tumbler/cryptounit/order"
+import (
+	"errors"
+
+	"tumbler/cryptounit/order"
+)
 
 // RetirementLevel is the feature level from which a rotation retires the old master key.
 const RetirementLevel = 2
@@ -15,6 +19,13 @@ type Retirement struct {
 	// Replaced is the index of the log entry that completed the replacement of Tumbler's own keys;
 	// 0: it is not complete.
 	Replaced uint64 `cbor:"3,keyasint,omitzero"`
+	// VaultsLeft is the number of vaults that still needed an old KEK then.
+	VaultsLeft uint32 `cbor:"4,keyasint,omitzero"`
+
+	RecordKey uint32    `cbor:"5,keyasint,omitzero"` // its current version, see StoredVersion
+	OldTags   uint32    `cbor:"6,keyasint,omitzero"` // see OldestTagVersion; 0: all tags are new
+	Retagged  RecordRef `cbor:"7,keyasint,omitzero"` // the last record that Retag has visited
+	Untagged  uint64    `cbor:"8,keyasint,omitzero"` // how many records had a wrong old tag
 }
 
 // Cutover describes the cutover of a rotation.
@@ -54,6 +65,7 @@ func (t *tx) startRetirement(o *order.Order, at Time) {
 		r.BreakIn = r.Cutover
 	}
 	t.setRetirement(r)
+	t.err = errors.Join(t.err, t.retireTokenKey(at))
 }
 
 // finishReplacement records that Tumbler's own keys are replaced.

@@ -172,7 +172,6 @@ func (t *tx) complete(at Time) {
 	if cluster.Epochs.Old != 0 {
 		t.removePrefix(epochPrefix(cluster.Epochs.Old))
 		cluster.Epochs.Old = 0
-		t.finishReplacement(at)
 	}
 }
 

@@ -58,6 +58,9 @@ type VaultRecord struct {
 	Revision uint64     `cbor:"7,keyasint"`           // grows with each change, from 1
 	Body     []byte     `cbor:"8,keyasint"`
 	Tag      AuthTag    `cbor:"9,keyasint"` // authenticates the record, see AuthTag
+	// KeyVersion is the version of the vault's KEK that seals the values in Body. For a token it is the
+	// oldest version of the record key that its PINs need. See StoredVersion.
+	KeyVersion uint32 `cbor:"10,keyasint,omitzero"`
 }
 
 // AuthenticatedData returns the bytes that the tag of the record covers: all other fields.
@@ -80,7 +83,7 @@ func namePrefix(kind RecordKind, vault ID) []byte {
 
 func (r *VaultRecord) nameKey() []byte { return append(namePrefix(r.Kind, r.Vault), r.Name...) }
 
-// indexKeys returns the keys of the record's entries in the indexes. The value of each is the record's id. An empty record has none.
+// indexKeys returns the keys of the record's entries in the indexes. The value of each ends with the record's id. An empty record has none.
 func (r *VaultRecord) indexKeys() [][]byte {
 	if r.Revision == 0 {
 		return nil
@@ -110,6 +113,7 @@ type RecordRevision struct {
 
 // ChangeVaults changes records of vaults: all of them, or none. It is rejected with ErrRecordChanged if any record is not as the proposer has read it.
 type ChangeVaults struct {
+	TagVersion
 	// Put has records with their next revisions. Only the first may be new, or get another name, or need more records than before. New objects are an exception.
 	Put    []VaultRecord    `cbor:"1,keyasint,omitempty"`
 	Delete []RecordRevision `cbor:"2,keyasint,omitempty"` // the key of a deleted record is purged
@@ -192,6 +196,12 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 			return ErrRecordChanged.with("record %s does not exist", id)
 		}
 	}
+	isMoved := isNew || before.KeyVersion != after.KeyVersion
+	if isMoved {
+		if err := t.checkKeyVersion(after); err != nil {
+			return err
+		}
+	}
 	if isNew && after.Kind.keyClass() != 0 {
 		if err := c.createKey(t, after); err != nil {
 			return err
@@ -203,6 +213,9 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 	}
 	for _, key := range keysNotIn(current, old) {
 		t.putBytes(key, after.ID[:])
+	}
+	if isMoved || isRenamed {
+		t.putBytes(after.nameKey(), after.nameValue())
 	}
 	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)
 	return nil

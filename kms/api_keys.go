@@ -72,7 +72,7 @@ func (s *Service) CreateAPIKey(ctx context.Context, caller Caller, name string, 
 	if err := c.recordEvent(); err != nil {
 		return record, "", err
 	}
-	return record, secret, translateError(s.propose(ctx, &fsm.CreateAPIKey{APIKey: record, Replaces: earlier.ID}))
+	return record, secret, translateError(c.propose(&fsm.CreateAPIKey{APIKey: record, Replaces: earlier.ID}))
 }
 
 // apiKeyOfSameRequest returns the API key that the same request has made before. If there is none, it returns an empty record, and ErrTooManyAPIKeys if the
@@ -109,7 +109,7 @@ func (s *Service) DeleteAPIKey(ctx context.Context, caller Caller, id string) (e
 		last, err = c.isLastManager(parsed)
 	}
 	if err == nil {
-		err = s.propose(ctx, &fsm.DeleteAPIKey{ID: parsed, By: c.apiKeyID()})
+		err = c.propose(&fsm.DeleteAPIKey{ID: parsed, By: c.apiKeyID()})
 	}
 	if errors.Is(err, fsm.ErrAPIKeyNotFound) {
 		return false, false, nil
@@ -170,11 +170,11 @@ func (s *Service) TagGrant(ctx context.Context, signed order.SignedOrder, at fsm
 	if len(c.view.ServiceState().Patterns) == 0 {
 		return tag, ErrNoMasterKey
 	}
-	if err := c.createMissingSystemKeys(); err != nil {
+	if err := c.prepareSystemKeys(); err != nil {
 		return tag, translateError(err)
 	}
 	err = c.retryWithFreshView(func() error {
-		_, key, err := c.lookupSystemKey(recordAuthenticationKey)
+		_, key, err := c.lookupSystemKey(recordAuthenticationKey, currentVersion)
 		if err != nil {
 			return err
 		}

@@ -48,6 +48,9 @@ type call struct {
 	// mac, withMaterial, makeKeysAndPropose, and all that call them.
 	view *fsm.View
 
+	taggedWith uint32 // oldest version of the record key that has made a tag for the next command; 0: none
+	tagsEnded  bool   // tags that were valid in an earlier view of the call are not valid any more
+
 	// cachedOnly means that the call must not use the crypto unit. A token or record is then valid only if the unit has authenticated it before.
 	cachedOnly bool
 }
@@ -239,6 +242,9 @@ func (c *call) refresh() error {
 			err = ErrUnavailable.WithDetail("this node cannot read the current state").WithCause(err)
 		}
 		return err
+	}
+	if c.view != nil && c.view.Retirement().OldestTagVersion() != view.Retirement().OldestTagVersion() {
+		c.tagsEnded = true
 	}
 	c.end()
 	c.view = view

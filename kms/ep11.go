@@ -2,6 +2,8 @@ package kms
 
 import (
 	"context"
+	"errors"
+	"time"
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
@@ -30,11 +32,30 @@ func (c *Call) AllowsInToken(action Action, token fsm.ID) bool {
 // MAC returns an HMAC-SHA-256 that only the crypto units of this instance can compute. It uses the key of the records' tags, so message must begin with a text
 // that no record begins with.
 func (c *Call) MAC(message []byte) (fsm.AuthTag, error) {
-	tags, err := c.call.recordTags(message)
+	return c.MACWithVersion(currentVersion, message)
+}
+
+// MACWithVersion is like MAC, for one version of the key. If that was removed, the caller's record is
+// outdated, and the error makes Retry start over.
+func (c *Call) MACWithVersion(number uint32, message []byte) (fsm.AuthTag, error) {
+	macs, _, err := c.call.macWithVersion(recordAuthenticationKey, number, message)
+	if errors.Is(err, errNoSystemKey) {
+		err = fsm.ErrOwnKeyChanged
+	}
 	if err != nil {
 		return fsm.AuthTag{}, err
 	}
-	return tags[0], nil
+	return fsm.AuthTag(macs[0]), nil
+}
+
+// CurrentTokenVersion returns the version of the token key that TokenMAC must use for a new ticket.
+func (c *Call) CurrentTokenVersion() (uint32, error) { return c.call.currentTokenVersion() }
+
+// TokenMAC returns an HMAC-SHA-256 under a version of the key that signs bearer tokens, or nil if
+// that version is not valid. end is when it stops being valid, or zero before the next rotation.
+// message must begin with a text that no token begins with.
+func (c *Call) TokenMAC(version uint32, message []byte) (mac []byte, end time.Time, err error) {
+	return c.call.tokenMAC(version, message)
 }
 
 // NewOwnedKey returns the command that creates the key of a record. Call it inside Retry.

@@ -154,6 +154,7 @@ func translateError(err error) error {
 		{fsm.ErrInvalid, ErrInvalidField.WithDetail("the cluster rejected a value in the request")},
 		{fsm.ErrStopped, ErrUnavailable.WithDetail("this node is stopping")},
 		{fsm.ErrClockSkew, ErrUnavailable.WithDetail("this node's clock was wrong")},
+		{fsm.ErrOwnKeyChanged, ErrUnavailable.WithDetail("a master key rotation replaced one of Tumbler's own keys during the call")},
 		{fsm.ErrMasterKeyChanged, ErrUnavailable.WithDetail("a master key rotation began or ended during the call")},
 		{cryptounit.ErrPatternUnknown, ErrUnavailable.WithDetail("this node's crypto unit does not have the current master key yet")},
 		{cryptounit.ErrBlobMismatch, ErrRecordNotAuthentic},

@@ -163,6 +163,9 @@ func (c *call) withImportToken(use func(fsm.ImportToken, cryptounit.KeyBlob) err
 		}
 		// The record of this key has no tag. It needs none: the settings name the key, and the crypto unit checks that the blob belongs to it.
 		record, err := c.view.Key(token.Key)
+		if err == nil && c.view.Retirement().BreakIn.Exposes(record.CurrentVersion()) {
+			return ErrImportTokenExpired.WithDetail("the rotation after a break-in has ended the import token")
+		}
 		var key cryptounit.KeyBlob
 		if err == nil {
 			key, err = c.currentBlob(token.Key, record.CurrentVersion())

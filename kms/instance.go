@@ -34,7 +34,7 @@ func (c *call) instance() (*instance, error) {
 	}
 	settings := new(fsm.InstanceSettings) // nobody has set anything yet, so there is no tag, and whatever else the record has does not count
 	if record.Revision != 0 {
-		authentic, err := c.isAuthentic(record.AuthenticatedData(), record.Tag, nil)
+		authentic, err := c.isAuthentic(record.AuthenticatedData(), record.Tag)
 		if err == nil && !authentic {
 			err = changedOnDisk("instance", c.view.Cluster().Instance)
 		}
@@ -77,7 +77,7 @@ func (c *call) updateInstance(content []byte, change func(update *fsm.UpdateInst
 			return err
 		}
 		update.Settings.Tag, after = tags[0], &update.Settings
-		err = c.service.propose(c.ctx, update)
+		err = c.propose(update)
 		if errors.Is(err, fsm.ErrRevisionConflict) || errors.Is(err, fsm.ErrKeyNotFound) { // one of update.MovedKeys was changed or purged
 			return fsm.ErrInstanceChanged
 		}

@@ -226,7 +226,7 @@ func earliestTime(at fsm.Time, after time.Duration) string {
 func (c *call) proposeChange(before fsm.Key, change fsm.KeyCommand, tag *fsm.AuthTag) (fsm.Key, error) {
 	after, err := c.applyAndTag(before, change, tag)
 	if err == nil {
-		err = c.service.propose(c.ctx, change)
+		err = c.propose(change)
 	}
 	return after, err
 }

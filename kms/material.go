@@ -62,7 +62,7 @@ func (c *call) retryWithFreshView(step func() error) error {
 func isOutdated(err error) bool {
 	return errors.Is(err, cryptounit.ErrPatternUnknown) || errors.Is(err, cryptounit.ErrImprint) ||
 		errors.Is(err, fsm.ErrMasterKeyChanged) || errors.Is(err, order.ErrAdministratorsMismatch) || errors.Is(err, fsm.ErrInstanceChanged) ||
-		errors.Is(err, fsm.ErrRecordChanged)
+		errors.Is(err, fsm.ErrRecordChanged) || errors.Is(err, fsm.ErrOwnKeyChanged)
 }
 
 // makeKeyAndPropose does what makeKeysAndPropose does, for one key. payload is the material to import, or nil. e is nil unless the payload is encrypted.
@@ -116,6 +116,6 @@ func (c *call) makeKeysAndPropose(keys []cryptounit.KeySpec, command func(state 
 		if err != nil {
 			return err
 		}
-		return c.service.propose(c.ctx, proposed)
+		return c.propose(proposed)
 	}))
 }

@@ -1,8 +1,8 @@
 package kms
 
 import (
+	"cmp"
 	"context"
-	"crypto/hmac"
 	"errors"
 	"slices"
 	"time"
@@ -120,36 +120,31 @@ func (c *Call) Audit(target fsm.ID, detail string) error {
 
 // Authenticate returns ErrRecordNotAuthentic unless every record has its correct tag.
 func (c *Call) Authenticate(records ...fsm.VaultRecord) error {
-	tags, err := c.tags(records)
-	for i := range tags {
-		if !hmac.Equal(tags[i][:], records[i].Tag[:]) {
-			return changedOnDisk("vault entry", records[i].ID)
-		}
+	valid, err := c.call.checkTags(dataAndTags(records))
+	if i := slices.Index(valid, false); i >= 0 {
+		return changedOnDisk("vault entry", records[i].ID)
 	}
 	return translateError(err)
 }
 
-func (c *Call) tags(records []fsm.VaultRecord) ([]fsm.AuthTag, error) {
-	if len(records) == 0 {
-		return nil, nil
+func dataAndTags(records []fsm.VaultRecord) (data [][]byte, tags []fsm.AuthTag) {
+	for _, r := range records {
+		data, tags = append(data, r.AuthenticatedData()), append(tags, r.Tag)
 	}
-	messages := make([][]byte, len(records))
-	for i := range records {
-		messages[i] = records[i].AuthenticatedData()
-	}
-	return c.call.recordTags(messages...)
+	return data, tags
 }
 
 // Propose gives the records of a command their tags, and proposes it. If the state rejects it, the error is a *fsm.CommandError.
 func (c *Call) Propose(change *fsm.ChangeVaults) error {
-	tags, err := c.tags(change.Put)
+	data, _ := dataAndTags(change.Put)
+	tags, err := c.call.recordTags(data...)
 	if err != nil {
 		return err
 	}
 	for i := range tags {
 		change.Put[i].Tag = tags[i]
 	}
-	return c.call.service.propose(c.call.ctx, change)
+	return c.call.propose(change)
 }
 
 // Retry runs step. While step fails because a record or the master key has changed meanwhile, Retry refreshes the view and runs it again, for at most
@@ -166,10 +161,38 @@ func (c *Call) NewKEK(vault fsm.ID, by fsm.Change) (*fsm.CreateKey, error) {
 
 // WithKEK calls use with the blob of a vault's key-encryption key. If the master key changes meanwhile, it calls use again with the new blob.
 func (c *Call) WithKEK(vault fsm.ID, use func(cryptounit.KeyBlob) error) error {
-	// The record of this key has no tag. It needs none: the crypto unit checks that the blob has the vault's id, and that it is a key-encryption key.
-	record, err := c.View().Key(vault)
-	if record.ID = vault; err == nil {
-		err = c.call.withMaterial(record, record.CurrentVersion(), use)
+	return c.WithKEKVersions(vault, []uint32{currentVersion}, func(keks []cryptounit.KeyBlob) error { return use(keks[0]) })
+}
+
+// WithKEKVersions is like WithKEK, for the versions with these numbers. If one was removed, the
+// caller's record is outdated, and the error makes Retry start over.
+func (c *Call) WithKEKVersions(vault fsm.ID, numbers []uint32, use func([]cryptounit.KeyBlob) error) error {
+	isRemoved := false
+	err := c.call.retryWithFreshView(func() error {
+		// The record of this key has no tag. It needs none: the crypto unit checks that the blob has the vault's id, and that it is a key-encryption key.
+		record, err := c.View().Key(vault)
+		if err != nil {
+			return err
+		}
+		versions, keks := make([]fsm.KeyVersion, len(numbers)), make([]cryptounit.KeyBlob, len(numbers))
+		for i, number := range numbers {
+			var found bool
+			if versions[i], found = record.Version(cmp.Or(number, record.CurrentVersion().Number)); !found {
+				isRemoved = true
+				return nil
+			}
+			if keks[i], err = c.call.currentBlob(vault, versions[i]); err != nil {
+				return err
+			}
+		}
+		err = use(keks)
+		for _, version := range versions {
+			err = c.call.reportDamage(version, err)
+		}
+		return err
+	})
+	if isRemoved {
+		err = fsm.ErrOwnKeyChanged
 	}
 	if errors.Is(err, fsm.ErrQuarantined) {
 		return ErrQuarantined.WithDetail("the key-encryption key of vault %s is quarantined, so nothing in the vault can be decrypted", FormatID(vault))

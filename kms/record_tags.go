@@ -1,11 +1,15 @@
 package kms
 
 import (
+	"cmp"
 	"crypto/hmac"
 	"crypto/sha256"
+	"encoding/binary"
+	"errors"
 	"slices"
 
 	"tumbler/cryptounit"
+	"tumbler/failpoint"
 	"tumbler/fsm"
 )
 
@@ -22,9 +26,10 @@ type cachedKey struct {
 	index uint64 // fsm.View.VisibleIndex of the state that had this record
 }
 
-// recordTags returns the tag of each record.
+// recordTags returns the tag of each record, for the next command that the call proposes.
 func (c *call) recordTags(records ...[]byte) ([]fsm.AuthTag, error) {
-	macs, err := c.mac(recordAuthenticationKey, records...)
+	macs, version, err := c.macWithVersion(recordAuthenticationKey, currentVersion, records...)
+	c.taggedWith = cmp.Or(c.taggedWith, version.Number)
 	return toTags(macs), err
 }
 
@@ -48,35 +53,81 @@ func (c *call) applyAndTag(before fsm.Key, change fsm.KeyCommand, tag *fsm.AuthT
 	return after, err
 }
 
-// isAuthentic reports whether tag is the correct tag of record. If tag is zero and others is not nil, it reports instead whether one of the tags that others
-// returns is correct.
-func (c *call) isAuthentic(record []byte, tag fsm.AuthTag, others func() ([]fsm.AuthTag, error)) (bool, error) {
+// isAuthentic reports whether tag is a valid tag of record.
+func (c *call) isAuthentic(record []byte, tag fsm.AuthTag) (bool, error) {
 	digest := sha256.New()
 	digest.Write(record)
-	digest.Write(tag[:])
+	digest.Write(binary.BigEndian.AppendUint32(tag[:], c.view.Retirement().OldestTagVersion()))
 	seen := cacheKey{[sha256.Size]byte(digest.Sum(nil)), c.view.Cluster().Epochs.Current}
 	if _, ok := c.service.recordCache.Get(seen); ok {
 		return true, nil
 	}
-	tags := []fsm.AuthTag{tag}
-	if others != nil && tag == (fsm.AuthTag{}) {
-		var err error
-		if tags, err = others(); err != nil {
-			return false, err
-		}
-	}
-	want, err := c.recordTags(record)
-	if err != nil || !slices.ContainsFunc(tags, func(tag fsm.AuthTag) bool { return hmac.Equal(tag[:], want[0][:]) }) {
+	valid, err := c.checkTags([][]byte{record}, []fsm.AuthTag{tag})
+	if err != nil || !valid[0] {
 		return false, err
 	}
 	c.service.recordCache.Add(seen, struct{}{})
 	return true, nil
 }
 
+// checkTags reports for each record whether a version of the record key whose tags are valid has
+// made its tag.
+func (c *call) checkTags(records [][]byte, tags []fsm.AuthTag) (valid []bool, err error) {
+	var initial []fsm.AuthTag
+	if slices.Contains(tags, fsm.AuthTag{}) {
+		if initial, err = c.initialAPIKeyTags(); err != nil && !isNotFound(err) {
+			return nil, err
+		}
+	}
+	valid = make([]bool, len(records))
+	r := c.view.Retirement()
+	for version := r.TagVersion(); version >= r.OldestTagVersion() && slices.Contains(valid, false); version-- {
+		macs, _, err := c.macWithVersion(recordAuthenticationKey, version, records...)
+		if err != nil && !(c.tagsEnded && errors.Is(err, errNoSystemKey)) {
+			return nil, err
+		}
+		for i, want := range toTags(macs) {
+			isWanted := func(tag fsm.AuthTag) bool { return hmac.Equal(tag[:], want[:]) }
+			valid[i] = valid[i] || isWanted(tags[i]) || tags[i] == fsm.AuthTag{} && slices.ContainsFunc(initial, isWanted)
+		}
+	}
+	if c.tagsEnded && slices.Contains(valid, false) { // the record may be from the earlier view
+		return nil, fsm.ErrOwnKeyChanged
+	}
+	return valid, nil
+}
+
+// retagNext gives the next records tags of the current record key, if their old tags are valid.
+func (c *call) retagNext() error {
+	retag, records, err := c.view.NextRetag()
+	if err != nil {
+		return err
+	}
+	data, tags := make([][]byte, len(records)), make([]fsm.AuthTag, len(records))
+	for i, r := range records {
+		data[i], tags[i] = r.Data, r.Tag
+	}
+	valid, err := c.checkTags(data, tags)
+	if err != nil {
+		return err
+	}
+	macs, _, err := c.macWithVersion(recordAuthenticationKey, retag.RecordKey, data...)
+	if err != nil {
+		return err
+	}
+	for i, tag := range toTags(macs) {
+		if !valid[i] {
+			tag = fsm.AuthTag{}
+		}
+		retag.Tags = append(retag.Tags, fsm.NewTag{Digest: records[i].Digest, Tag: tag})
+	}
+	return failpoint.Step("retag", func() error { return c.propose(retag) })
+}
+
 // checkKey returns ErrRecordNotAuthentic if the record of a key is not authentic, or if isRequested is false: then the state has returned the record of
 // another key than the caller asked for.
 func (c *call) checkKey(key fsm.Key, record []byte, isRequested bool) error {
-	authentic, err := c.isAuthentic(record, key.Tag, nil)
+	authentic, err := c.isAuthentic(record, key.Tag)
 	if err == nil && !(authentic && isRequested) {
 		err = changedOnDisk("key", key.ID)
 	}
@@ -85,7 +136,7 @@ func (c *call) checkKey(key fsm.Key, record []byte, isRequested bool) error {
 
 // checkAPIKey returns ErrRecordNotAuthentic unless the record of an API key is authentic and has this id.
 func (c *call) checkAPIKey(record fsm.APIKeyRecord, id fsm.ID) error {
-	authentic, err := c.isAuthentic(record.AuthenticatedData(), record.Tag, c.initialAPIKeyTags)
+	authentic, err := c.isAuthentic(record.AuthenticatedData(), record.Tag)
 	if err == nil && !(authentic && record.ID == id) {
 		err = changedOnDisk("API key", id)
 	}

@@ -22,10 +22,12 @@
 //
 // Some methods do not go through Service.begin. IssueToken and IssueSession authenticate a caller who has no token yet. Before that they create the system
 // internal keys, if they are missing. IssuePersonSession does the same for a person whom the adapter has authenticated. Adapters call Authorize,
-// IdentifyForAudit, MayDo and Hints besides the method that does the work. The node itself calls TagGrant, EnsureSystemKeys, KeysDueForRotation and RotateIfDue.
+// IdentifyForAudit, MayDo and Hints besides the method that does the work. The node itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys,
+// KeysDueForRotation and RotateIfDue.
 package kms
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/netip"
@@ -118,8 +120,11 @@ func New(c Config) (*Service, error) {
 	return &Service{cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1)}, err
 }
 
-func (s *Service) propose(ctx context.Context, command fsm.Command) error {
-	_, err := s.cfg.Proposer.Propose(ctx, command)
+// propose proposes a command, with the tags that the call has made since its last one.
+func (c *call) propose(command fsm.Command) error {
+	fsm.SetTagVersion(command, cmp.Or(c.taggedWith, c.view.Retirement().TagVersion()))
+	c.taggedWith = 0
+	_, err := c.service.cfg.Proposer.Propose(c.ctx, command)
 	return err
 }
 

@@ -1,8 +1,8 @@
 package kms
 
 import (
+	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 
 	"tumbler/cryptounit"
@@ -10,34 +10,35 @@ import (
 )
 
 // systemKey is the name of a system internal key: a key with which the crypto unit makes HMACs for Tumbler itself. A master key rotation rewraps it like every
-// other key.
+// other key, and Service.ReplaceOwnKeys replaces it.
 type systemKey string
 
 const (
-	tokenSigningKey         systemKey = "token-signing-key"         // signs bearer tokens
+	tokenSigningKey         systemKey = "token-signing-key"         // signs bearer tokens and tickets
 	recordAuthenticationKey systemKey = "record-authentication-key" // authenticates the records that decide who may use a key
 )
 
 // id returns the id of the key, which is the same in every cluster.
-func (k systemKey) id() fsm.ID {
-	sum := sha256.Sum256([]byte("tumbler/v1/" + k))
-	return fsm.ID(sum[:16])
-}
+func (k systemKey) id() fsm.ID { return fsm.SystemKeyID(string(k)) }
 
 // errNoSystemKey means that a system internal key does not exist yet, or that its material is quarantined and can be replaced with new material.
 var errNoSystemKey = errors.New("there is no such system internal key")
 
-// lookupSystemKey returns the record and the blob of a system internal key. If it returns errNoSystemKey because the material is quarantined, it also returns
-// the record.
-func (c *call) lookupSystemKey(k systemKey) (fsm.Key, cryptounit.KeyBlob, error) {
+// currentVersion is the number that asks for the current version of a system internal key.
+const currentVersion = 0
+
+// lookupSystemKey returns the record of a system internal key, and the blob of one version. If it returns errNoSystemKey because the material is quarantined,
+// it also returns the record.
+func (c *call) lookupSystemKey(k systemKey, number uint32) (fsm.Key, cryptounit.KeyBlob, error) {
 	key, err := c.view.Key(k.id())
-	if isNotFound(err) {
+	version, found := key.Version(cmp.Or(number, key.CurrentVersion().Number))
+	if isNotFound(err) || err == nil && !found {
 		return key, cryptounit.KeyBlob{}, errNoSystemKey
 	}
 	if err != nil {
 		return key, cryptounit.KeyBlob{}, err
 	}
-	material, err := c.currentBlob(k.id(), key.CurrentVersion())
+	material, err := c.currentBlob(k.id(), version)
 	if errors.Is(err, fsm.ErrQuarantined) {
 		if err = errNoSystemKey; k == recordAuthenticationKey {
 			err = ErrRecordKeyLost
@@ -47,19 +48,26 @@ func (c *call) lookupSystemKey(k systemKey) (fsm.Key, cryptounit.KeyBlob, error)
 }
 
 // mac returns the HMAC of each message, made with a system internal key. It returns errNoSystemKey if there is no such key.
-func (c *call) mac(k systemKey, messages ...[]byte) (macs [][]byte, err error) {
+func (c *call) mac(k systemKey, messages ...[]byte) ([][]byte, error) {
+	macs, _, err := c.macWithVersion(k, currentVersion, messages...)
+	return macs, err
+}
+
+// macWithVersion is like mac for one version of the key, which it also returns.
+func (c *call) macWithVersion(k systemKey, number uint32, messages ...[]byte) (macs [][]byte, version fsm.KeyVersion, err error) {
 	if c.cachedOnly {
-		return nil, ErrTooManyRequests
+		return nil, version, ErrTooManyRequests
 	}
 	err = c.retryWithFreshView(func() error {
-		record, key, err := c.lookupSystemKey(k)
+		record, key, err := c.lookupSystemKey(k, number)
 		if err != nil {
 			return err
 		}
+		version, _ = record.Version(key.Version)
 		macs, err = c.service.cfg.Unit.MAC(key, messages...)
-		return c.reportDamage(record.CurrentVersion(), err)
+		return c.reportDamage(version, err)
 	})
-	return macs, err
+	return macs, version, err
 }
 
 // EnsureSystemKeys creates the system internal keys that do not exist yet. A node calls it as soon as there is a master key, so that the first caller does not
@@ -70,13 +78,14 @@ func (s *Service) EnsureSystemKeys(ctx context.Context) error {
 	if err := c.refresh(); err != nil {
 		return err
 	}
-	return translateError(c.createMissingSystemKeys())
+	return translateError(c.prepareSystemKeys())
 }
 
-// createMissingSystemKeys creates the system internal keys that do not exist yet.
-func (c *call) createMissingSystemKeys() error {
+// prepareSystemKeys creates the system internal keys that do not exist yet. After a break-in it
+// replaces the record key.
+func (c *call) prepareSystemKeys() error {
 	for _, k := range []systemKey{recordAuthenticationKey, tokenSigningKey} {
-		lost, _, err := c.lookupSystemKey(k)
+		lost, _, err := c.lookupSystemKey(k, currentVersion)
 		if errors.Is(err, errNoSystemKey) {
 			if err = c.createSystemKey(k, lost); err == nil {
 				err = c.refresh()
@@ -86,7 +95,11 @@ func (c *call) createMissingSystemKeys() error {
 			return err
 		}
 	}
-	return nil
+	if !c.view.Retirement().Replacing() {
+		return nil
+	}
+	_, err := c.renewOwnKey(recordAuthenticationKey.id(), cryptounit.UseMAC)
+	return err
 }
 
 // createSystemKey creates a system internal key. It returns nil too if another node has just created it. If lost is not zero, it is the record of a key with

@@ -96,11 +96,21 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 		Issued: now.Unix(), Expires: expires.Unix(), Person: c.person,
 	}
 	cl.UserID, cl.Account.ID = cl.Subject, cl.Audience
-	macs, err := c.mac(tokenSigningKey, []byte(cl.signingInput()))
+	var mac []byte
+	err = c.retryWithFreshView(func() error {
+		version, err := c.currentTokenVersion()
+		if cl.KeyVersion = fsm.StoredVersion(version); err == nil {
+			mac, _, err = c.tokenMAC(version, []byte(cl.signingInput()))
+		}
+		if mac == nil && err == nil { // a cutover came in between
+			err = fsm.ErrOwnKeyChanged
+		}
+		return err
+	})
 	if err != nil {
 		return Token{}, translateError(err)
 	}
-	token := encodeToken(cl, macs[0])
+	token := encodeToken(cl, mac)
 	if len(token) > maxToken {
 		return Token{}, ErrInvalidField.WithDetail("the provider's id for this person is too long")
 	}
@@ -162,8 +172,11 @@ func (c *call) authenticateAs(record fsm.APIKeyRecord, id fsm.ID) error {
 	if len(c.view.ServiceState().Patterns) == 0 {
 		return ErrNoMasterKey
 	}
-	if err := c.createMissingSystemKeys(); err != nil {
+	if err := c.prepareSystemKeys(); err != nil {
 		return translateError(err)
+	}
+	if current, err := c.view.APIKey(id); err == nil && c.tagsEnded {
+		record.Tag = current.Tag
 	}
 	if err := c.checkAPIKey(record, id); err != nil {
 		return translateError(err)
@@ -236,14 +249,13 @@ func (c *call) verifyToken(key cacheKey) (known cachedToken, ok bool, err error)
 	if !ok {
 		return known, false, nil
 	}
-	want, err := c.mac(tokenSigningKey, []byte(input))
-	if errors.Is(err, errNoSystemKey) {
-		return known, false, nil
-	}
-	if err != nil || subtle.ConstantTimeCompare(want[0], mac) != 1 {
+	want, end, err := c.tokenMAC(claims.KeyVersion, []byte(input))
+	if err != nil || subtle.ConstantTimeCompare(want, mac) != 1 {
 		return known, false, err
 	}
-	known.claims = claims
+	if known.claims = claims; !end.IsZero() { // whoever has the old key can choose any time
+		known.Expires = min(known.Expires, end.Unix())
+	}
 	c.service.tokenCache.Add(key, known)
 	return known, true, nil
 }
@@ -281,6 +293,8 @@ type claims struct {
 	Issued   int64  `json:"iat"` // seconds since the Unix epoch
 	Expires  int64  `json:"exp"` // seconds since the Unix epoch
 	Person   Person `json:"person,omitzero"`
+	// KeyVersion is the version of the token key, see fsm.StoredVersion.
+	KeyVersion uint32 `json:"key_version,omitzero"`
 
 	// IBM's Terraform provider reads these two. They repeat Subject and Audience.
 	UserID  string `json:"id"`

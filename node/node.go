@@ -380,7 +380,7 @@ func (n *Node) start(ctx context.Context) {
 			n.webhooks.run(ctx, n.cluster.LeaderCh())
 		}
 	}
-	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.distributeKeys, n.watchProcessors} {
+	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors} {
 		n.work.Go(func() { run(ctx) })
 	}
 }

@@ -49,7 +49,7 @@ func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
 	a.Expires = a.Created.At + fsm.Time(ApprovalLifetime)
 	if credentials := r.Keystore.Credentials; credentials != nil {
 		a.Request.Keystore.Credentials = nil
-		a.SealedCredentials, err = c.seal(a.Entry, *credentials)
+		a.SealedCredentials, err = c.seal(&a.Entry, *credentials)
 	}
 	return &plan{changes{put: []record{a}, expect: []record{vault}}, vault, a, "asks for approval: " + a.Summary}, err
 }

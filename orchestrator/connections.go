@@ -86,7 +86,14 @@ func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, er
 	if c == nil {
 		var credentials keystore.Credentials
 		err := d.own(ctx, false, func(c *call) (err error) {
-			credentials, err = c.unseal(k.Entry, k.SealedCredentials)
+			if credentials, err = c.unseal(k.Entry, k.SealedCredentials); !errors.Is(err, fsm.ErrOwnKeyChanged) {
+				return err
+			}
+			current, err := load[Keystore](c, k.ID) // its KEK was replaced since the turn began
+			if err == nil {
+				k = current
+				credentials, err = c.unseal(k.Entry, k.SealedCredentials)
+			}
 			return err
 		})
 		c = &connection{record: k}

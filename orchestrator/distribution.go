@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/keystore"
 	"tumbler/kms"
@@ -352,7 +351,7 @@ func (t *turn) wanted(ctx context.Context, held *Copy, inUse uint32) keystore.Ke
 			version.State = keystore.Inactive
 		default:
 			version.State = keystore.Active
-			version.Material = material{t.Service, ctx, k.Vault, cryptounit.ManagedKey{Key: k.ID, Version: version.Number, Sealed: v.Sealed}}
+			version.Material = material{t.Service, ctx, k, version.Number}
 		}
 		want.Versions = append(want.Versions, version)
 	}

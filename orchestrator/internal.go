@@ -20,28 +20,41 @@ import (
 type material struct {
 	service *Service
 	ctx     context.Context
-	vault   fsm.ID
-	key     cryptounit.ManagedKey
+	key     *Key
+	version uint32
 }
 
-func (m material) withKEK(use func(*cryptounit.Unit, cryptounit.KeyBlob) error) error {
-	return m.service.own(m.ctx, false, func(c *call) error {
-		return c.WithKEK(m.vault, func(kek cryptounit.KeyBlob) error { return use(c.Unit(), kek) })
-	})
+// with calls use with the sealed version and its KEK.
+func (m material) with(c *call, use func(cryptounit.KeyBlob, cryptounit.ManagedKey) error) error {
+	open := func(k *Key) error {
+		return c.withKEK(&k.Entry, func(kek cryptounit.KeyBlob) error { return use(kek, k.sealedVersion(m.version)) })
+	}
+	if err := open(m.key); !errors.Is(err, fsm.ErrOwnKeyChanged) {
+		return err
+	}
+	current, err := load[Key](c, m.key.ID) // the KEK was replaced since the turn began
+	if err != nil {
+		return err
+	}
+	return open(current)
 }
 
 func (m material) Wrap(public *rsa.PublicKey, hash crypto.Hash) (wrapped []byte, err error) {
-	err = m.withKEK(func(unit *cryptounit.Unit, kek cryptounit.KeyBlob) (err error) {
-		wrapped, err = unit.WrapManagedKey(kek, m.key, public, hash)
-		return err
+	err = m.service.own(m.ctx, false, func(c *call) error {
+		return m.with(c, func(kek cryptounit.KeyBlob, key cryptounit.ManagedKey) (err error) {
+			wrapped, err = c.Unit().WrapManagedKey(kek, key, public, hash)
+			return err
+		})
 	})
 	return wrapped, err
 }
 
 func (m material) EncryptNonce(nonce []byte, cbc bool) (encrypted, iv []byte, err error) {
-	err = m.withKEK(func(unit *cryptounit.Unit, kek cryptounit.KeyBlob) (err error) {
-		encrypted, iv, err = unit.EncryptNonce(kek, m.key, nonce, cbc)
-		return err
+	err = m.service.own(m.ctx, false, func(c *call) error {
+		return m.with(c, func(kek cryptounit.KeyBlob, key cryptounit.ManagedKey) (err error) {
+			encrypted, iv, err = c.Unit().EncryptNonce(kek, key, nonce, cbc)
+			return err
+		})
 	})
 	return encrypted, iv, err
 }
@@ -221,8 +234,8 @@ func holdingOf(want keystore.Key, key fsm.Key) keystore.Holding {
 func (s internalKeystore) put(c *call, want keystore.Key, id fsm.ID, key fsm.Key) (fsm.Key, error) {
 	source := want.Current().Material.(material)
 	var hidden *cryptounit.HiddenMaterial
-	err := c.WithKEK(source.vault, func(kek cryptounit.KeyBlob) (err error) {
-		hidden, err = c.Unit().OpenManagedKey(kek, source.key)
+	err := source.with(c, func(kek cryptounit.KeyBlob, sealed cryptounit.ManagedKey) (err error) {
+		hidden, err = c.Unit().OpenManagedKey(kek, sealed)
 		return err
 	})
 	if err != nil {

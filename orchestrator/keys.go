@@ -214,7 +214,10 @@ func createKey(c *call, r Request, k *Key, p *plan) error {
 
 // addVersion lets the crypto unit generate the next version of a key.
 func (c *call) addVersion(k *Key) error {
-	return c.WithKEK(k.Vault, func(kek cryptounit.KeyBlob) error {
+	if err := c.moveToNewKEK(k); err != nil {
+		return err
+	}
+	return c.withKEK(&k.Entry, func(kek cryptounit.KeyBlob) error {
 		made, check, err := c.Unit().GenerateManagedKey(kek, k.ID, uint32(len(k.Versions)+1), k.Bits/8)
 		if err == nil {
 			k.Versions = append(k.Versions, Version{Sealed: made.Sealed, Check: check, Created: c.now()})

@@ -196,7 +196,7 @@ func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials) (er
 		}
 	}
 	c.pinged = true
-	k.SealedCredentials, err = c.seal(k.Entry, credentials)
+	k.SealedCredentials, err = c.seal(&k.Entry, credentials)
 	return err
 }
 
@@ -255,13 +255,18 @@ func shorten(text string) string {
 }
 
 // seal encrypts credentials under the KEK of the vault. They can be decrypted only for the same owner.
-func (c *call) seal(owner Entry, credentials keystore.Credentials) (sealed []byte, err error) {
+func (c *call) seal(owner *Entry, credentials keystore.Credentials) (sealed []byte, err error) {
+	current, err := c.ReplaceKEK(owner.Vault)
+	if err != nil {
+		return nil, err
+	}
+	owner.kekVersion = current.CurrentVersion().Number // the credentials are its only sealed value
 	plain, err := cbor.Marshal(credentials)
 	if err != nil {
 		return nil, err
 	}
 	defer clear(plain)
-	err = c.WithKEK(owner.Vault, func(kek cryptounit.KeyBlob) (err error) {
+	err = c.withKEK(owner, func(kek cryptounit.KeyBlob) (err error) {
 		sealed, err = c.Unit().SealSecret(kek, owner.ID, plain)
 		return err
 	})
@@ -273,7 +278,7 @@ func (c *call) unseal(owner Entry, sealed []byte) (credentials keystore.Credenti
 	if sealed == nil {
 		return credentials, nil
 	}
-	err = c.WithKEK(owner.Vault, func(kek cryptounit.KeyBlob) error {
+	err = c.withKEK(&owner, func(kek cryptounit.KeyBlob) error {
 		plain, err := c.Unit().OpenSecret(kek, owner.ID, sealed)
 		if err != nil {
 			return err

@@ -25,7 +25,8 @@ type Entry struct {
 	Created     fsm.Change `cbor:"3,keyasint"`
 	Updated     fsm.Change `cbor:"4,keyasint"`
 
-	revision uint64 // of the record in the state; 0: it is new
+	revision   uint64 // of the record in the state; 0: it is new
+	kekVersion uint32 // see sealedRecord; 0: the record has no sealed value, and no version yet
 }
 
 // ETag returns the edition as the value of the header ETag (RFC 9110, section 8.8.3).
@@ -70,7 +71,7 @@ var kindNames = map[fsm.RecordKind]string{
 // encode returns the next revision of a record, without its tag.
 func encode(r record) (fsm.VaultRecord, error) {
 	e := r.entry()
-	out := fsm.VaultRecord{ID: e.ID, Vault: e.Vault, Name: e.Name, Revision: e.revision + 1}
+	out := fsm.VaultRecord{ID: e.ID, Vault: e.Vault, Name: e.Name, Revision: e.revision + 1, KeyVersion: fsm.StoredVersion(e.kekVersion)}
 	if out.Kind, out.Uses, out.Due = r.describe(); out.Kind == fsm.KindVault {
 		out.Vault = fsm.ID{}
 	}
@@ -106,6 +107,7 @@ func loadAll[T any, P pointerTo[T]](c *call, ids []fsm.ID) (all []P, err error) 
 				return nil, err
 			}
 			e := loaded.entry()
+			e.kekVersion = max(1, r.KeyVersion)
 			if e.ID, e.Vault, e.Name, e.revision = r.ID, r.Vault, r.Name, r.Revision; kind == fsm.KindVault {
 				e.Vault = r.ID
 			}
@@ -189,6 +191,13 @@ func (c *call) commit(ch changes) error {
 		command.Keys = []*fsm.CreateKey{ch.kek}
 	}
 	for _, r := range ch.put {
+		if _, ok := r.(sealedRecord); ok && r.entry().kekVersion == 0 {
+			kek, err := c.View().Key(r.entry().Vault)
+			if err != nil {
+				return err
+			}
+			r.entry().kekVersion = kek.CurrentVersion().Number
+		}
 		encoded, err := encode(r)
 		if err != nil {
 			return err

@@ -226,11 +226,28 @@ func (s *Server) proposeOrder(ctx context.Context, signed parsedOrder, der []byt
 	}
 	submit := &fsm.SubmitOrder{Order: der, At: fsm.TimeOf(s.now()), LowDiskUnits: lowDisk}
 	if signed.order.Kind == order.GrantAPIKey {
-		if submit.Tag, err = s.backend.Node.TagGrant(ctx, *signed.signed, submit.At); err != nil {
+		if err := s.proposeGrant(ctx, *signed.signed, submit); !errors.Is(err, fsm.ErrOwnKeyChanged) {
 			return err
 		}
+		return s.proposeGrant(ctx, *signed.signed, submit) // with the new record key
 	}
 	_, err = s.backend.Proposer.Propose(ctx, submit)
+	return err
+}
+
+// proposeGrant proposes an order for an API key, with the tag of its record.
+func (s *Server) proposeGrant(ctx context.Context, signed order.SignedOrder, submit *fsm.SubmitOrder) error {
+	// The version is read first, so it is never newer than the tag.
+	err := s.viewLinearizable(ctx, func(v *fsm.View) error {
+		submit.RecordKey = v.Retirement().RecordKey
+		return nil
+	})
+	if err == nil {
+		submit.Tag, err = s.backend.Node.TagGrant(ctx, signed, submit.At)
+	}
+	if err == nil {
+		_, err = s.backend.Proposer.Propose(ctx, submit)
+	}
 	return err
 }
 

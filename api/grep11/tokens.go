@@ -22,10 +22,7 @@ func tokenMethods() []method {
 			return &wire.Empty{}, r.EP11.ResetToken(r.ctx, r.caller, kms.FormatID(idOf(in.ID)), in.OfficerPIN, in.Label, idOf(in.RequestID))
 		}),
 		// The action of the next two depends on the user, which is in the message. Both users may list tokens.
-		rpc("Login", kms.ActionListTokens, func(r *request, in *wire.PINRequest) (*wire.Session, error) {
-			ticket, err := r.EP11.Login(r.ctx, r.caller, loginOf(in.Session).Token, ck.User(in.User), in.PIN, idOf(in.RequestID))
-			return &wire.Session{Token: in.Session.GetToken(), Ticket: ticket}, err
-		}),
+		rpc("Login", kms.ActionListTokens, login),
 		rpc("SetPIN", kms.ActionListTokens, func(r *request, in *wire.PINRequest) (*wire.Session, error) {
 			ticket, err := r.EP11.SetPIN(r.ctx, r.caller, loginOf(in.Session).Token, ck.User(in.User), in.PIN, pinChangeOf(in))
 			return &wire.Session{Token: in.Session.GetToken(), Ticket: ticket}, err
@@ -61,7 +58,7 @@ func loginOf(s *wire.Session) ep11.Login {
 }
 
 func pinChangeOf(in *wire.PINRequest) ep11.PINChange {
-	return ep11.PINChange{Request: idOf(in.RequestID), New: in.NewPIN}
+	return ep11.PINChange{Request: idOf(in.RequestID), New: in.NewPIN, Renewable: in.Renewable}
 }
 
 func objectsOf(objects ...ep11.Object) (out []*wire.Object) {
@@ -75,6 +72,16 @@ func objectsOf(objects ...ep11.Object) (out []*wire.Object) {
 func authenticate(r *request, _ func(any) error) (any, error) {
 	token, err := r.KMS.IssueToken(r.ctx, header(r.ctx, "apikey"), r.caller)
 	return &wire.BearerToken{Token: token.AccessToken, Seconds: int64(token.ValidFor.Seconds())}, err
+}
+
+func login(r *request, in *wire.PINRequest) (_ *wire.Session, err error) {
+	out, earlier := &wire.Session{Token: in.Session.GetToken()}, loginOf(in.Session)
+	if in.Renewable {
+		out.Ticket, err = r.EP11.LoginRenewable(r.ctx, r.caller, earlier, ck.User(in.User), in.PIN, idOf(in.RequestID))
+	} else {
+		out.Ticket, err = r.EP11.Login(r.ctx, r.caller, earlier.Token, ck.User(in.User), in.PIN, idOf(in.RequestID))
+	}
+	return out, err
 }
 
 func listTokens(r *request, _ *wire.Empty) (*wire.TokenList, error) {

@@ -60,7 +60,14 @@ func New(config client.Config, warn func(string)) (*Module, error) {
 }
 
 // Close is C_Finalize.
-func (m *Module) Close() { m.client.Close() }
+func (m *Module) Close() {
+	m.client.Close()
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for _, s := range m.slots {
+		s.login.Swap(nil).erase()
+	}
+}
 
 // newHandle returns a handle for a session or an object. The caller holds mu.
 func (m *Module) newHandle() uint64 {

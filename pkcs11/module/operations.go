@@ -1,6 +1,7 @@
 package module
 
 import (
+	"errors"
 	"maps"
 
 	"tumbler/api/grep11/wire"
@@ -89,7 +90,13 @@ func (s *Session) Process(f ck.Function, p Part) error {
 		delete(s.operations, f)
 		return p.Output.Fill(nil)
 	}
+	if o.state == nil && p.More {
+		s.access().renewIfOld()
+	}
 	state, output, err := o.send(s.access(), p)
+	if errors.Is(err, errRenewed) { // the operation stays for the second attempt
+		return err
+	}
 	if err == nil {
 		if err := p.Output.Fill(output); err != nil { // the operation keeps its state, so the application can repeat this part
 			return err
@@ -126,7 +133,7 @@ func (o *operation) send(a access, p Part) (state, output []byte, err error) {
 		}
 		result, err := a.Operate(step)
 		if err != nil {
-			return nil, nil, a.endLoginIfRejected(err)
+			return nil, nil, a.renewIfRejected(err)
 		}
 		if state, output, p.Data = result.State, append(output, result.Output...), p.Data[n:]; len(p.Data) == 0 {
 			return state, output, nil
@@ -144,6 +151,9 @@ func (s *Session) DigestKey(handle uint64) error {
 	key, err := s.object(a, handle, ck.CKR_KEY_HANDLE_INVALID)
 	if err == nil {
 		err = a.call(client.Crypto+"DigestKey", &wire.DigestKeyRequest{State: o.state, KeyBytes: key.key(a)}, &out)
+	}
+	if errors.Is(err, errRenewed) {
+		return err
 	}
 	if o.state = out.State; err != nil {
 		delete(s.operations, ck.Digest)

@@ -1,6 +1,7 @@
 package module
 
 import (
+	"errors"
 	"fmt"
 	"sync"
 
@@ -20,14 +21,6 @@ type Session struct {
 	operations map[ck.Function]*operation
 	found      []uint64 // the handles that C_FindObjects has not returned yet; nil: no search is active
 }
-
-// login says who is logged in to a token.
-type login struct {
-	user   ck.User
-	ticket []byte
-}
-
-func (l *login) is(user ck.User) bool { return l != nil && l.user == user }
 
 // OpenSession is C_OpenSession.
 func (m *Module) OpenSession(slotID uint64, readWrite bool) (uint64, error) {
@@ -54,7 +47,8 @@ func (m *Module) OpenSessions() int {
 	return len(m.sessions)
 }
 
-// InSession calls f with a session. Calls in one session run one after the other.
+// InSession calls f with a session. Calls in one session run one after the other. If f fails because a
+// rotation has ended the login, InSession calls it once more with the new login.
 func (m *Module) InSession(handle uint64, f func(*Session) error) error {
 	m.mu.RLock()
 	s := m.sessions[handle]
@@ -64,6 +58,9 @@ func (m *Module) InSession(handle uint64, f func(*Session) error) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if err := f(s); !errors.Is(err, errRenewed) {
+		return err
+	}
 	return f(s)
 }
 
@@ -94,7 +91,7 @@ func (m *Module) closeSessions(in *slot, isClosed func(*Session) bool) {
 		}
 	}
 	if left == 0 {
-		in.login.Store(nil)
+		in.login.Swap(nil).erase()
 	}
 	m.mu.Unlock()
 	m.forget(func(o *object) bool { return o.slot == in && o.owner != nil && isClosed(o.owner) })
@@ -128,28 +125,21 @@ type access struct {
 	session *wire.Session
 	slot    *slot
 	login   *login
+	ticket  *ticket
 }
 
 func (s *Session) access() access {
-	a := access{s.module.client.Anonymous, &wire.Session{Token: s.slot.token.Load().ID}, s.slot, s.slot.login.Load()}
+	a := access{s.module.client.Anonymous, &wire.Session{Token: s.slot.token.Load().ID}, s.slot, s.slot.login.Load(), nil}
 	if a.login != nil {
-		a.Caller, a.session.Ticket = s.module.callerFor(a.login.user), a.login.ticket
+		a.ticket = a.login.ticket.Load()
+		a.Caller, a.session.Ticket = s.module.callerFor(a.login.user), a.ticket.value
 	}
 	return a
 }
 
 // call is like client.Caller.Call.
 func (a access) call(method string, in, out any) error {
-	return a.endLoginIfRejected(a.Call(method, in, out))
-}
-
-// endLoginIfRejected ends the user's login if err says that the cluster no longer accepts it, so that the application can log in again. It returns err.
-// The security officer stays logged in, since a valid login of that role also gets this code for a private object.
-func (a access) endLoginIfRejected(err error) error {
-	if err != nil && ck.CodeOf(err) == ck.CKR_USER_NOT_LOGGED_IN && a.login.is(ck.NormalUser) {
-		a.slot.login.CompareAndSwap(a.login, nil)
-	}
-	return err
+	return a.renewIfRejected(a.Call(method, in, out))
 }
 
 // Login is C_Login.
@@ -168,9 +158,9 @@ func (s *Session) Login(user ck.User, pin []byte) error {
 		return ck.CKR_SESSION_READ_ONLY_EXISTS
 	default:
 		var out wire.Session
-		err := s.module.callerFor(user).Call(client.Tokens+"Login", &wire.PINRequest{Session: a.session, User: uint64(user), PIN: pin, RequestID: newID()}, &out)
+		err := s.module.callerFor(user).Call(client.Tokens+"Login", &wire.PINRequest{Session: a.session, User: uint64(user), PIN: pin, RequestID: newID(), Renewable: true}, &out)
 		if err == nil {
-			s.slot.login.Store(&login{user, out.Ticket})
+			s.slot.login.Store(newLogin(user, pin, out.Ticket))
 		}
 		return withAdvice(user, err)
 	}
@@ -178,9 +168,11 @@ func (s *Session) Login(user ck.User, pin []byte) error {
 
 // Logout is C_Logout. It destroys the private session objects.
 func (s *Session) Logout() error {
-	if s.slot.login.Swap(nil) == nil {
+	ended := s.slot.login.Swap(nil)
+	if ended == nil {
 		return ck.CKR_USER_NOT_LOGGED_IN
 	}
+	ended.erase()
 	s.module.forget(func(o *object) bool { return o.slot == s.slot && o.owner != nil && o.attributes.Is(ck.CKA_PRIVATE) })
 	return nil
 }
@@ -206,9 +198,9 @@ func (s *Session) SetPIN(old, pin []byte) error {
 		user = a.login.user
 	}
 	var out wire.Session
-	err := s.module.callerFor(user).Call(client.Tokens+"SetPIN", &wire.PINRequest{Session: a.session, User: uint64(user), PIN: old, NewPIN: pin, RequestID: newID()}, &out)
+	err := s.module.callerFor(user).Call(client.Tokens+"SetPIN", &wire.PINRequest{Session: a.session, User: uint64(user), PIN: old, NewPIN: pin, RequestID: newID(), Renewable: true}, &out)
 	if err == nil && a.login != nil {
-		s.slot.login.Store(&login{user, out.Ticket})
+		s.slot.login.Swap(newLogin(user, pin, out.Ticket)).erase()
 	}
 	return err
 }

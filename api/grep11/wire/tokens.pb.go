@@ -647,6 +647,7 @@ func (x *Session) GetTicket() []byte {
 	return nil
 }
 
+// With Renewable the caller says that it logs in again when a rotation has ended its ticket.
 type PINRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Session       *Session               `protobuf:"bytes,1,opt,name=Session,proto3" json:"Session,omitempty"`
@@ -654,6 +655,7 @@ type PINRequest struct {
 	PIN           []byte                 `protobuf:"bytes,3,opt,name=PIN,proto3" json:"PIN,omitempty"`
 	NewPIN        []byte                 `protobuf:"bytes,4,opt,name=NewPIN,proto3" json:"NewPIN,omitempty"`
 	RequestID     []byte                 `protobuf:"bytes,5,opt,name=RequestID,proto3" json:"RequestID,omitempty"`
+	Renewable     bool                   `protobuf:"varint,6,opt,name=Renewable,proto3" json:"Renewable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -721,6 +723,13 @@ func (x *PINRequest) GetRequestID() []byte {
 		return x.RequestID
 	}
 	return nil
+}
+
+func (x *PINRequest) GetRenewable() bool {
+	if x != nil {
+		return x.Renewable
+	}
+	return false
 }
 
 // Object is an object of a token. Only a new one has a Blob, or names the object of which it is a copy.
@@ -1061,14 +1070,15 @@ const file_tokens_proto_rawDesc = "" +
 	"\tRequestID\x18\x04 \x01(\fR\tRequestID\"7\n" +
 	"\aSession\x12\x14\n" +
 	"\x05Token\x18\x01 \x01(\fR\x05Token\x12\x16\n" +
-	"\x06Ticket\x18\x02 \x01(\fR\x06Ticket\"\x94\x01\n" +
+	"\x06Ticket\x18\x02 \x01(\fR\x06Ticket\"\xb2\x01\n" +
 	"\n" +
 	"PINRequest\x12*\n" +
 	"\aSession\x18\x01 \x01(\v2\x10.tumbler.SessionR\aSession\x12\x12\n" +
 	"\x04User\x18\x02 \x01(\x04R\x04User\x12\x10\n" +
 	"\x03PIN\x18\x03 \x01(\fR\x03PIN\x12\x16\n" +
 	"\x06NewPIN\x18\x04 \x01(\fR\x06NewPIN\x12\x1c\n" +
-	"\tRequestID\x18\x05 \x01(\fR\tRequestID\"\xdc\x01\n" +
+	"\tRequestID\x18\x05 \x01(\fR\tRequestID\x12\x1c\n" +
+	"\tRenewable\x18\x06 \x01(\bR\tRenewable\"\xdc\x01\n" +
 	"\x06Object\x12\x0e\n" +
 	"\x02ID\x18\x01 \x01(\fR\x02ID\x12?\n" +
 	"\n" +
