@@ -210,6 +210,7 @@ model: deps-c deps-model ## check every state of the Promela model of a rotation
 sim: ## rotate the master keys of SEEDS=10000 simulated clusters with faults, from SEED=1 on, and read in a fifth as many; the last line is JSON
 	@CGO_ENABLED=0 go build $(TAGS) -o bin/sim ./tests/sim
 	@CGO_ENABLED=0 go test $(TAGS) -count=1 -timeout=0 -v -run Linearizable ./tests/readsim -worlds $$(($(SEEDS) / 5 + 1)) -seed $(SEED)
+	@CGO_ENABLED=0 go test $(TAGS) -count=1 -timeout=0 -run OwnKeys ./tests/sim -own-key-seeds $$(($(SEEDS) / 20 + 1))
 	@bin/sim -seeds $(SEEDS) -seed $(SEED)
 
 mutants: deps-test ## plant bugs, one at a time, and check that a test catches each (ONLY=regexp for some)

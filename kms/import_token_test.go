@@ -94,7 +94,7 @@ func TestImportToken(t *testing.T) {
 	c.cluster.MustPropose(&fsm.SweepPurged{Limit: 9})
 	view := c.cluster.View()
 	defer view.Close()
-	if blobs := view.KeyCounts()[fsm.ClassSystem-1]; blobs != 3 {
-		t.Errorf("there are %d system internal keys, want 3: the key of the first token must be gone", blobs)
+	if blobs := view.KeyCounts()[fsm.ClassSystem-1]; blobs != 4 { // the token key has two versions
+		t.Errorf("there are %d system internal keys, want 4: the key of the first token must be gone", blobs)
 	}
 }
