@@ -12,7 +12,7 @@ import (
 
 // The hash of a PIN is a MAC under the record key. The cluster does not know the PIN when that key
 // is replaced. So each new version of the key hashes the old hash once more, and the old version
-// stays until the PIN changes. It does not help to try PINs without the new one.
+// stays until the PIN changes. The old version alone cannot test a PIN against the new hash.
 
 // pinMessage returns a message that binds more to the current PIN of a user. purpose tells the uses
 // apart.

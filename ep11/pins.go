@@ -141,6 +141,8 @@ func (s *Service) login(ctx context.Context, caller kms.Caller, earlier Login, u
 		var change func() error
 		if p.OnlyRenewable && !renewable {
 			change = func() error { p.OnlyRenewable = false; return nil }
+		} else if failures := p.Failures; len(earlier.Ticket) > 0 && failures > 0 {
+			change = func() error { p.Failures = failures; return nil } // a renewal gives nobody more guesses
 		}
 		if err = c.withPIN(t, user, text, request, change); err == nil {
 			ticket, err = c.newTicket(t, user, renewable)

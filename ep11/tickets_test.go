@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/fxamacker/cbor/v2"
+
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/order"
 	"tumbler/ep11"
@@ -39,6 +41,10 @@ func TestRenewableTicketEndsTwelveHoursAfterARotation(t *testing.T) {
 	f.expect("a ticket from after the rotation", newer.useKey(key), nil)
 	f.expect("a lasting ticket", f.useKey(key), nil)
 	f.expect("a renewal without the PIN", second(f.LoginRenewable(f.ctx, f.caller, newer.login, ck.NormalUser, otherPIN, kms.NewID())), ck.CKR_PIN_INCORRECT)
+	f.expect("a renewal", second(f.LoginRenewable(f.ctx, f.caller, renewable.login, ck.NormalUser, userPIN, kms.NewID())), nil)
+	if tokens, err := f.Tokens(f.ctx, f.caller); err != nil || tokens[0].User.AttemptsLeft != ck.MaxPINAttempts-1 {
+		t.Errorf("a renewal must not forget the wrong attempt: %+v (%v)", tokens, err)
+	}
 }
 
 // The same PIN with the same request id has the same lasting ticket, so the test knows the ticket
@@ -56,13 +62,17 @@ func TestLastingTicketIsInvalidUntilSomebodyAsksForOne(t *testing.T) {
 func TestBreakInEndsLoginsAndKeepsPINs(t *testing.T) {
 	f := newFixture(t).withoutBearerToken()
 	key, renewable, idle := f.store(f.heldKey(), nil), f.loggedInRenewably(userPIN), f.inNewToken("idle")
-	read := func() (body []byte, recordKeys int) {
+	read := func() (hash []byte, recordKeys int) {
 		view := f.cluster.View()
 		defer view.Close()
 		token, _ := view.VaultRecord(idle.token)
 		record, err := view.Key(fsm.SystemKeyID("record-authentication-key"))
 		f.check(err)
-		return token.Body, len(record.Versions)
+		var body struct {
+			PINs []map[int]any `cbor:"2,keyasint"`
+		}
+		f.check(cbor.Unmarshal(token.Body, &body))
+		return body.PINs[ck.NormalUser][2].([]byte), len(record.Versions)
 	}
 	for range 2 {
 		before, _ := read()

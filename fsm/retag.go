@@ -46,6 +46,12 @@ func (r Retirement) OldestTagVersion() uint32 { return cmp.Or(r.OldTags, r.TagVe
 // IsRetagging reports whether records may still have tags of an old record key.
 func (r Retirement) IsRetagging() bool { return r.OldTags != 0 }
 
+// NeedsNewTags reports whether tags of a record key from before a break-in are still valid.
+func (v *View) NeedsNewTags() bool {
+	key, err := v.Key(recordKeyID)
+	return v.Retirement().IsRetagging() || err == nil && v.Retirement().MustReplace(&key)
+}
+
 func (t *tx) startRetagging(version uint32) {
 	r := t.control.retirement
 	r.OldTags = r.OldestTagVersion()

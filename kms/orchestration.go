@@ -149,7 +149,12 @@ func (c *Call) Propose(change *fsm.ChangeVaults) error {
 
 // Retry runs step. While step fails because a record or the master key has changed meanwhile, Retry refreshes the view and runs it again, for at most
 // Config.RetryTimeout. Its error is nil, or wraps an *Error.
-func (c *Call) Retry(step func() error) error { return translateError(c.call.retryWithFreshView(step)) }
+func (c *Call) Retry(step func() error) error {
+	return translateError(c.call.retryWithFreshView(func() error {
+		c.call.tagsEnded = false // step reads its records again
+		return step()
+	}))
+}
 
 // NewKEK lets the crypto unit make the key-encryption key of a new vault, and returns the command that creates it. Call it inside Retry.
 func (c *Call) NewKEK(vault fsm.ID, by fsm.Change) (*fsm.CreateKey, error) {

@@ -11,7 +11,8 @@ import (
 )
 
 // ReplaceOwnKeys does what is left of the replacement of Tumbler's own keys after a cutover, and
-// removes the old versions that nothing needs any more. It does nothing while an order is open.
+// removes the old versions that nothing needs any more. While an order is open it removes nothing,
+// and so cannot finish.
 // Every step follows from the replicated state, so after an error any node can call it again.
 //
 // moves move the records of other packages to the new versions, see Call.ReplaceKEK.
@@ -27,7 +28,7 @@ func (s *Service) ReplaceOwnKeys(ctx context.Context, moves ...func(context.Cont
 	}
 	var r fsm.Retirement
 	err := step(func(c *call) error {
-		if c.view.ServiceState().Rotation == fsm.StateNone {
+		if c.view.ServiceState().Rotation != fsm.StateActivating {
 			r = c.view.Retirement()
 		}
 		return nil
@@ -56,13 +57,15 @@ func (s *Service) ReplaceOwnKeys(ctx context.Context, moves ...func(context.Cont
 		return err
 	}
 	return step(func(c *call) error {
-		if err := c.removeOldSystemVersions(); err != nil {
+		if err := c.removeOldSystemVersions(); err != nil || c.isOrderOpen() {
 			return err
 		}
 		finish := &fsm.FinishReplacement{Order: r.Cutover.Order, At: fsm.TimeOf(c.now())}
 		return failpoint.Step("own-keys-finish", func() error { return c.propose(finish) })
 	})
 }
+
+func (c *call) isOrderOpen() bool { return c.view.ServiceState().Rotation != fsm.StateNone }
 
 // renewOwnKey returns the record of an own key. If a cutover has retired its current version, it
 // first gives the key a new one. So no call has to wait for ReplaceOwnKeys, or uses an old version
@@ -172,7 +175,7 @@ func (c *call) removeUnusedVersions(key fsm.Key) error {
 }
 
 func (c *call) removeVersions(key fsm.Key, below uint32) error {
-	if _, hasOlder := key.Version(below - 1); !hasOlder {
+	if _, hasOlder := key.Version(below - 1); !hasOlder || c.isOrderOpen() {
 		return nil
 	}
 	return failpoint.Step("own-key-remove", func() error { return c.propose(&fsm.RemoveOwnVersions{Key: key.ID, Below: below}) })

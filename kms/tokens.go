@@ -176,7 +176,7 @@ func (c *call) authenticateAs(record fsm.APIKeyRecord, id fsm.ID) error {
 		return translateError(err)
 	}
 	if current, err := c.view.APIKey(id); err == nil && c.tagsEnded {
-		record.Tag = current.Tag
+		record.Tag = current.Tag // the record has got a new tag since the caller read it
 	}
 	if err := c.checkAPIKey(record, id); err != nil {
 		return translateError(err)

@@ -3,8 +3,10 @@ package node
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
+	"tumbler/api/client"
 	"tumbler/fsm"
 	"tumbler/quiet"
 )
@@ -13,10 +15,14 @@ import (
 // other than the leader take part. The leader's crypto unit may have no master key.
 const ownKeysTakeover = time.Minute
 
+// compareTimeout is how long checkOwnState waits for a node that hangs.
+const compareTimeout = 5 * time.Minute
+
 // replaceOwnKeys replaces Tumbler's own keys after each rotation, and removes their old versions.
 func (n *Node) replaceOwnKeys(ctx context.Context) {
 	log := quiet.New(n.log.Named("retirement"), quiet.Retries)
 	var last fsm.Retirement
+	var state fsm.RotationState
 	var since, tried time.Time
 	for {
 		_, changed := n.store.Watch()
@@ -24,18 +30,24 @@ func (n *Node) replaceOwnKeys(ctx context.Context) {
 		if err != nil {
 			return // the node stops
 		}
-		if r := view.Retirement(); r != last || view.ServiceState().Rotation != fsm.StateNone {
-			last, since, tried = r, time.Now(), time.Time{}
+		if r, s := view.Retirement(), view.ServiceState().Rotation; r != last || s != state {
+			last, state, since, tried = r, s, time.Now(), time.Time{}
 		}
+		needsTags := view.NeedsNewTags()
 		view.Close()
 		pause := time.Minute // old versions of the token key expire by the clock
-		if last.Replacing() {
+		if last.Replacing() && state == fsm.StateNone {
 			pause = time.Second
 		}
 		leader, _ := n.cluster.Leader()
 		isOwnTurn := leader == n.config.Number || last.Replacing() && time.Since(since) > ownKeysTakeover
-		if isOwnTurn && time.Since(tried) >= pause {
-			err := n.kms.ReplaceOwnKeys(ctx, n.ep11.RehashPINs, n.orchestrator.ReplaceKEKs)
+		if isOwnTurn && state != fsm.StateActivating && time.Since(tried) >= pause {
+			if needsTags {
+				err = n.checkOwnState(ctx)
+			}
+			if err == nil {
+				err = n.kms.ReplaceOwnKeys(ctx, n.ep11.RehashPINs, n.orchestrator.ReplaceKEKs)
+			}
 			if tried = time.Now(); err != nil && ctx.Err() == nil && !errors.Is(err, fsm.ErrSweepLater) {
 				log.Warn("cannot replace Tumbler's own keys after the rotation, will try again", "error", err)
 			}
@@ -47,4 +59,19 @@ func (n *Node) replaceOwnKeys(ctx context.Context) {
 		case <-time.After(pause):
 		}
 	}
+}
+
+// checkOwnState returns an error unless this node has the state of the majority, and stops the nodes
+// that do not. A record that an intruder has written to one disk must not get a new tag.
+func (n *Node) checkOwnState(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
+	defer cancel()
+	report, err := adminBackend{n}.Digest(ctx)
+	isMajority := func(d client.NodeDigest) bool {
+		return d.Number == n.config.Number && d.Digest != "" && d.Digest == report.Majority
+	}
+	if err == nil && !slices.ContainsFunc(report.Nodes, isMajority) {
+		err = fsm.ErrRecordsDiffer
+	}
+	return err
 }

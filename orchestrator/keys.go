@@ -217,7 +217,7 @@ func (c *call) addVersion(k *Key) error {
 	if err := c.moveToNewKEK(k); err != nil {
 		return err
 	}
-	return c.withKEK(&k.Entry, func(kek cryptounit.KeyBlob) error {
+	return c.withNewKEK(&k.Entry, func(kek cryptounit.KeyBlob) error {
 		made, check, err := c.Unit().GenerateManagedKey(kek, k.ID, uint32(len(k.Versions)+1), k.Bits/8)
 		if err == nil {
 			k.Versions = append(k.Versions, Version{Sealed: made.Sealed, Check: check, Created: c.now()})

@@ -266,7 +266,7 @@ func (c *call) seal(owner *Entry, credentials keystore.Credentials) (sealed []by
 		return nil, err
 	}
 	defer clear(plain)
-	err = c.withKEK(owner, func(kek cryptounit.KeyBlob) (err error) {
+	err = c.withNewKEK(owner, func(kek cryptounit.KeyBlob) (err error) {
 		sealed, err = c.Unit().SealSecret(kek, owner.ID, plain)
 		return err
 	})

@@ -1,8 +1,10 @@
 package orchestrator
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"tumbler/cryptounit"
@@ -61,6 +63,19 @@ func (c *call) withKEK(e *Entry, use func(cryptounit.KeyBlob) error) error {
 	return c.WithKEKVersions(e.Vault, []uint32{e.kekVersion}, func(keks []cryptounit.KeyBlob) error { return use(keks[0]) })
 }
 
+// withNewKEK is withKEK for sealing a new value. If a cutover has made that version an old one
+// since the call chose it, the error makes the call start over.
+func (c *call) withNewKEK(e *Entry, use func(cryptounit.KeyBlob) error) error {
+	if err := c.withKEK(e, use); err != nil {
+		return err
+	}
+	kek, err := c.View().Key(e.Vault)
+	if version, _ := kek.Version(e.kekVersion); err == nil && c.View().Retirement().Cutover.Exposes(version) {
+		err = fsm.ErrOwnKeyChanged
+	}
+	return err
+}
+
 // moveToNewKEK seals the values of a record under a KEK that is newer than the last cutover. It
 // must come before the record gets a new value. The caller stores the record.
 func (c *call) moveToNewKEK(r sealedRecord) error {
@@ -88,11 +103,11 @@ func (s *Service) ReplaceKEKs(ctx context.Context) error {
 		return err
 	})
 	for _, vault := range vaults {
-		switch err := s.replaceKEK(ctx, vault); {
-		case isDamage(err):
-			s.cfg.Logger.Error("cannot replace the key-encryption key of a vault", "vault", kms.FormatID(vault), "error", err)
-		case err != nil && !errors.Is(err, kms.ErrKeyNotFound): // the vault may have been deleted
-			return err
+		switch failed := s.replaceKEK(ctx, vault); {
+		case isDamage(failed):
+			s.cfg.Logger.Error("cannot replace the key-encryption key of a vault", "vault", kms.FormatID(vault), "error", failed)
+		case failed != nil && !errors.Is(failed, kms.ErrKeyNotFound): // the vault may have been deleted
+			err = cmp.Or(err, fmt.Errorf("vault %s: %w", kms.FormatID(vault), failed))
 		}
 	}
 	return err
@@ -121,7 +136,7 @@ func (s *Service) replaceKEK(ctx context.Context, vault fsm.ID) error {
 			return err
 		}
 		for batch := range slices.Chunk(ids, keysPerCommand) {
-			if err := s.own(ctx, false, func(c *call) error { return c.resealRecords(batch) }); err != nil {
+			if err := s.resealBatch(ctx, batch); err != nil {
 				return err
 			}
 			for _, id := range batch {
@@ -129,6 +144,19 @@ func (s *Service) replaceKEK(ctx context.Context, vault fsm.ID) error {
 			}
 		}
 	}
+}
+
+// resealBatch makes one attempt with all records. If others change some of them, each tries alone.
+func (s *Service) resealBatch(ctx context.Context, ids []fsm.ID) error {
+	isStored := false
+	err := s.own(ctx, false, func(c *call) error {
+		isStored = c.resealRecords(ids) == nil
+		return nil
+	})
+	for i := 0; i < len(ids) && !isStored && err == nil; i++ {
+		err = s.own(ctx, false, func(c *call) error { return c.resealRecords(ids[i : i+1]) })
+	}
+	return err
 }
 
 // resealRecords moves records to the new KEK with one command.

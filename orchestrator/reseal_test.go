@@ -79,6 +79,20 @@ func TestKEKIsReplacedDuringATurn(t *testing.T) {
 	}
 }
 
+func TestSlowCallSealsNothingUnderTheOldKEK(t *testing.T) {
+	t.Parallel()
+	f, other := newFixture(t), newOtherCluster(t)
+	f.stop()
+	rotate := sync.OnceFunc(f.completeRotation)
+	other.before.Store(new(func(*http.Request) { rotate() }))
+	store := f.addKeystore("t", other.fields)
+	view := f.cluster.View()
+	defer view.Close()
+	if record, err := view.VaultRecord(store.ID); err != nil || record.KeyVersion != 2 {
+		t.Errorf("the credentials are under version %d of the KEK (%v)", record.KeyVersion, err)
+	}
+}
+
 func TestApprovalKeepsItsCredentialsUnderANewKEK(t *testing.T) {
 	t.Parallel()
 	f, other := newFixture(t), newOtherCluster(t)

@@ -31,8 +31,9 @@ func TestOwnKeysWithFaults(t *testing.T) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			w := newWorld(t, seed)
 			for range 24 {
-				w.randomStep()
-				w.checkNothingIsLost()
+				if w.randomStep(); w.rng.IntN(2) == 0 { // the check itself can make new versions
+					w.checkNothingIsLost()
+				}
 			}
 			w.rotate()
 			w.replace(w.nodes[1], -1)
@@ -131,7 +132,7 @@ func (w *world) randomStep() {
 		w.cluster.AdvanceTo(fsm.StateRewrapping)
 		w.replace(other, -1)
 		w.cluster.MustPropose(w.cluster.CancelOrder())
-		if w.cluster.AdvanceTo(fsm.StateCancelled); w.retirement() != before {
+		if w.cluster.AdvanceTo(fsm.StateCancelled); w.retirement().Cutover != before.Cutover || w.retirement().BreakIn != before.BreakIn {
 			w.t.Fatalf("a cancelled rotation changed the retirement from %+v to %+v", before, w.retirement())
 		}
 	case 2, 3:
@@ -191,8 +192,9 @@ func (w *world) call() {
 		w.check(err)
 		w.rootKeys = append(w.rootKeys, key.ID)
 	case 1:
+		before := w.retirement().BreakIn
 		_, secret, err := w.kms.CreateAPIKey(ctx, w.manager(), name, []kms.Grant{{Role: kms.RoleReader}})
-		if !errors.Is(err, fsm.ErrOwnKeyChanged) { // a break-in has ended the caller's token too
+		if !errors.Is(err, fsm.ErrOwnKeyChanged) || w.retirement().BreakIn == before { // a break-in has ended the caller's token too
 			w.check(err)
 			w.apiKeys = append(w.apiKeys, secret)
 		}
