@@ -77,6 +77,8 @@ func sampleCommands() []sample {
 		{"3e51af2f8d8a75d7", &DismissNotifications{Numbers: []uint64{54}, Through: 55}},
 		{"f9382bf5f4a65229", &AdvanceWebhook{Webhook: id, Taken: 56, At: 57}},
 		{"53a2a75e1fe15b6c", &AnnounceExpiry{Unit: 58, OfCA: true, Expires: 59, At: 60}},
+		{"dd0f42799ba260f7", &CountEncryptions{Counts: []EncryptionCount{{Key: id, Version: 1, Messages: 2}}, At: 3}},
+		{"67b5c50d22326ba3", &UpdateKey{Key: id, MinVersion: 2}},
 		{"bd08d845be96ae35", &UpdateKey{
 			Key: id, ExpectedRevision: 1, By: "b", At: 61, Tag: AuthTag{62}, Request: 63, State: KeySuspended, KeyRing: "r", AddAlias: "a", RemoveAlias: "b",
 			Policies: &policies, Authorization: &DeletionAuthorization{APIKey: id, Person: "p", Expires: 64}, Unregister: "u", Sync: true,
@@ -125,7 +127,7 @@ func TestCommandEncodingIsStable(t *testing.T) {
 		}
 	}
 	for number, c := range commandTypes {
-		if number > 0 && !types[uint8(number)] {
+		if c.command != nil && !types[uint8(number)] {
 			t.Errorf("there is no sample of command %d, %T", number, c.command)
 		}
 	}

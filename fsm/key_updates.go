@@ -45,9 +45,13 @@ type UpdateKey struct {
 	Register      *Registration          `cbor:"13,keyasint,omitempty"` // replaces a registration of the same resource
 	Unregister    string                 `cbor:"14,keyasint,omitempty"` // name of a resource
 	Sync          bool                   `cbor:"15,keyasint,omitempty"` // make a notification of kind KeySync
+	MinVersion    uint32                 `cbor:"16,keyasint,omitzero"`  // needs RetirementLevel
 }
 
 func (c *UpdateKey) apply(t *tx) error {
+	if c.MinVersion != 0 && t.control.cluster.FeatureLevel < RetirementLevel {
+		return ErrFeatureLevel.with("a lowest version needs level %d", RetirementLevel)
+	}
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
 	if err != nil {
 		return err
@@ -73,6 +77,8 @@ func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
 		return k, ErrKeyState.with("the key is destroyed")
 	case c.State > KeySuspended:
 		return k, ErrInvalid.with("an update cannot give a key state %d", c.State)
+	case c.MinVersion > k.CurrentVersion().Number:
+		return k, ErrInvalid.with("the key has no version %d", c.MinVersion)
 	case c.State == KeyActive:
 		k.State, k.DisabledAt = KeyActive, 0
 	case c.State == KeySuspended:
@@ -84,6 +90,9 @@ func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
 	k.Metadata.Aliases = without(k.Metadata.Aliases, c.RemoveAlias, c.AddAlias)
 	if c.AddAlias != "" {
 		k.Metadata.Aliases = append(k.Metadata.Aliases, c.AddAlias)
+	}
+	if c.MinVersion != 0 {
+		k.MinVersion = c.MinVersion
 	}
 	if c.Policies != nil {
 		k.Metadata.Policies = *c.Policies

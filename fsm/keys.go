@@ -362,6 +362,7 @@ func (t *tx) sweepKey(id ID) error {
 	if err := getRecord(t.from, dbKey(prefixKey, id[:]), &k); err != nil {
 		return err
 	}
+	t.removeEncryptions(&k)
 	t.storeKey(&k, &Key{ID: id, Purged: true})
 	t.remove(dbKey(prefixPurged, id[:]))
 	return t.removeBlobs(k.Class, k.Versions)

@@ -45,10 +45,12 @@ const (
 	CertificateExpiring NotificationKind = 11 // see AnnounceExpiry
 	CAExpiring          NotificationKind = 12
 	KeySync             NotificationKind = 13 // a program asks the resources that are registered with a key to read its state again
+	KeyWearing          NotificationKind = 22 // see EncryptionLimit. Keys has the number of messages
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
-	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync"}
+	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync",
+	KeyWearing: "key-wearing"}
 
 func (k NotificationKind) String() string {
 	if int(k) < len(notificationNames) {

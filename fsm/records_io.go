@@ -37,6 +37,8 @@ const (
 	prefixSchedule   byte = 'y' // months of the rotation policy, time of the current version, key id → expiration date of the key (unsigned varint)
 	prefixRegistered byte = 'z' // id of a key with registrations → nothing
 
+	prefixEncryptions byte = 'U' // key id, number of a version → EncryptionCount
+
 	prefixVaultRecord byte = 'v' // id → VaultRecord
 	prefixRecordName  byte = 'l' // kind, vault, name → VaultRecord.nameValue
 	prefixRecordUser  byte = 'j' // id of a VaultRecord, kind and id of one that needs it → the second id

@@ -242,6 +242,9 @@ type Key struct {
 	DisabledAt            Time                  `cbor:"14,keyasint,omitempty"` // when the key got state KeySuspended
 	DeletionAuthorization DeletionAuthorization `cbor:"15,keyasint,omitzero"`
 	Registrations         []Registration        `cbor:"16,keyasint,omitempty"` // the oldest first
+
+	// MinVersion is the number of the lowest version that calls may use; 0 or 1: they may use all.
+	MinVersion uint32 `cbor:"17,keyasint,omitzero"`
 }
 
 // CurrentVersion returns the last version.

@@ -64,7 +64,7 @@ func (s *Service) eachItem(
 		if err = cmp.Or(ctx.Err(), items[i].checkSize(action)); err == nil {
 			results[i], err = do(c, key, items[i])
 		}
-		if e, ok := errors.AsType[*Error](err); ok && len(items) > 1 && (errors.Is(e, ErrInvalidField) || errors.Is(e, ErrInvalidCiphertext)) {
+		if e, ok := errors.AsType[*Error](err); ok && len(items) > 1 && (errors.Is(e, ErrInvalidField) || errors.Is(e, ErrInvalidCiphertext) || errors.Is(e, ErrVersionDisabled)) {
 			err = e.WithDetail("batch_input[%d]: %s", i, e.Detail)
 		}
 	}
@@ -75,6 +75,7 @@ func (s *Service) eachItem(
 }
 
 // withVersion calls use with the blob of a key's version, and returns the number of the version. The number 0 means the current one.
+// Every use of a version that a caller chooses goes through it, so only it enforces MinVersion.
 func (c *call) withVersion(key fsm.Key, number uint32, use func(*cryptounit.Unit, cryptounit.KeyBlob) error) (uint32, error) {
 	i := len(key.Versions) - 1
 	if number != 0 {
@@ -82,6 +83,10 @@ func (c *call) withVersion(key fsm.Key, number uint32, use func(*cryptounit.Unit
 	}
 	if i < 0 {
 		return 0, ErrInvalidField.WithDetail("key %s has no version %d", FormatID(key.ID), number)
+	}
+	if key.Versions[i].Number < key.MinVersion {
+		return 0, ErrVersionDisabled.WithDetail("version %d of key %s is switched off, like all below %d",
+			number, FormatID(key.ID), key.MinVersion)
 	}
 	return key.Versions[i].Number, c.withMaterial(key, key.Versions[i], func(blob cryptounit.KeyBlob) error { return use(c.service.cfg.Unit, blob) })
 }
@@ -117,6 +122,9 @@ func (c *call) encryptItem(key fsm.Key, in Item) (out Item, err error) {
 		out.Data = append(iv, ciphertext...)
 		return err
 	})
+	if err == nil {
+		c.service.encryptions.count(key.ID, out.Version)
+	}
 	return out, err
 }
 

@@ -44,16 +44,21 @@ type Key struct {
 	Authorization      *fsm.DeletionAuthorization
 	AuthorizedByCaller bool // the caller has given Authorization, so another user must delete the key
 	Registrations      []Registration
+	MinVersion         uint32 // number of the lowest version that is not switched off
 }
 
 // Version is a version of a key. Each version has its own material.
 type Version struct {
-	ID      string
-	Created time.Time
+	ID       string
+	Created  time.Time
+	Number   uint32 // from 1
+	Disabled bool   // the version is below Key.MinVersion. Only Versions sets this field and the next
+	// Encryptions is about how many messages count towards fsm.EncryptionLimit.
+	Encryptions uint64
 }
 
 func versionOf(v fsm.KeyVersion) Version {
-	return Version{ID: FormatID(v.ID), Created: v.Created.At.Time()}
+	return Version{ID: FormatID(v.ID), Created: v.Created.At.Time(), Number: v.Number}
 }
 
 // keyStateError returns ErrKeyState for an action that the state of a key does not allow.
@@ -78,6 +83,7 @@ func (c *call) toKey(k fsm.Key) Key {
 	out := Key{
 		ID: FormatID(k.ID), Metadata: k.Metadata, State: k.StateAt(fsm.TimeOf(now)), Version: versionOf(current),
 		Imported: current.Imported, Created: k.Created, Updated: k.Updated, Instance: FormatID(c.view.Cluster().Instance),
+		MinVersion: max(k.MinVersion, 1),
 	}
 	if out.Versions = len(k.Versions); out.Versions > 1 {
 		out.Rotated = current.Created.At.Time()
@@ -148,7 +154,13 @@ func (s *Service) Versions(ctx context.Context, caller Caller, idOrAlias string,
 	}
 	out := []Version{}
 	for i := len(key.Versions) - 1 - offset; i >= 0 && len(out) < limit; i-- {
-		out = append(out, versionOf(key.Versions[i]))
+		v := versionOf(key.Versions[i])
+		saved, err := c.view.Encryptions(key.ID, v.Number)
+		if err != nil {
+			return nil, 0, translateError(err)
+		}
+		v.Disabled, v.Encryptions = v.Number < key.MinVersion, saved+s.encryptions.of(key.ID, v.Number)
+		out = append(out, v)
 	}
 	return out, len(key.Versions), nil
 }

@@ -67,6 +67,7 @@ const (
 	ActionCreateWithPolicies Action = "keys.create.overrides" // creates or imports a key with its own policies
 	ActionDisable            Action = "keys.disable"
 	ActionEnable             Action = "keys.enable"
+	ActionSetMinVersion      Action = "keys.minversion.set"
 	ActionSetForDeletion     Action = "keys.deletion.set"
 	ActionUnsetForDeletion   Action = "keys.deletion.unset"
 	ActionSetKeyRing         Action = "keys.move"
@@ -245,6 +246,7 @@ var permissions = func() map[Action]permission {
 
 		ActionCreateWithPolicies: {managers, ScopeKeyRing}, ActionSetKeyRing: {managers, ScopeKeyRing},
 		ActionDisable: {managers, ScopeKey}, ActionEnable: {managers, ScopeKey},
+		ActionSetMinVersion:  {managers, ScopeKey},
 		ActionSetForDeletion: {writers, ScopeKey}, ActionUnsetForDeletion: {writers, ScopeKey},
 		ActionCreateAlias: {writers, ScopeKey}, ActionDeleteAlias: {writers, ScopeKey},
 		ActionGetKeyPolicies: {readers, ScopeKey}, ActionSetKeyPolicies: {managers, ScopeKey},

@@ -98,7 +98,7 @@ func TestRoles(t *testing.T) {
 	})
 	managers := slices.Concat(writers, []kms.Action{
 		kms.ActionDelete, kms.ActionRestore, kms.ActionRestoreMaterial, kms.ActionRestoreUnprovenMaterial, kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
-		kms.ActionDisable, kms.ActionEnable, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
+		kms.ActionDisable, kms.ActionEnable, kms.ActionSetMinVersion, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
 		kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
 	})
 	allowed := map[kms.Role][]kms.Action{
@@ -171,6 +171,7 @@ func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, s
 		},
 		kms.ActionDisable:          func(w caller, key string) error { return s.Disable(ctx, w, key) },
 		kms.ActionEnable:           func(w caller, key string) error { return s.Enable(ctx, w, key) },
+		kms.ActionSetMinVersion:    func(w caller, key string) error { return errorOf(s.SetMinVersion(ctx, w, key, 1)) },
 		kms.ActionSetForDeletion:   func(w caller, key string) error { return s.SetKeyForDeletion(ctx, w, key) },
 		kms.ActionUnsetForDeletion: func(w caller, key string) error { return s.UnsetKeyForDeletion(ctx, w, key) },
 		kms.ActionSetKeyRing:       func(w caller, key string) error { return errorOf(s.SetKeyRing(ctx, w, key, "default")) },

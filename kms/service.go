@@ -76,6 +76,7 @@ type Service struct {
 
 	instanceCache atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
 	generating    chan struct{}            // has a value while the key of an import token is generated
+	encryptions   encryptionCounter
 }
 
 // New returns a Service. It returns an error if a required field of c is missing, or a duration is negative.

@@ -269,15 +269,18 @@ type NumberedVersion struct {
 	PublicKey []byte // SubjectPublicKeyInfo, if it is a signing key
 }
 
-// NumberedVersions returns a key with all its versions, the oldest first. It is the action ActionVersions.
+// NumberedVersions returns a key with the versions that are not switched off, the oldest first. So
+// a program that verifies by itself gets no public key that it must not trust. It is the action ActionVersions.
 func (s *Service) NumberedVersions(ctx context.Context, caller Caller, idOrAlias string) (Key, []NumberedVersion, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionVersions, idOrAlias)
 	if err != nil {
 		return Key{}, nil, err
 	}
 	defer c.end()
-	all := make([]NumberedVersion, len(key.Versions))
-	for i, v := range key.Versions {
+	isOff := func(v fsm.KeyVersion) bool { return v.Number < key.MinVersion }
+	versions := slices.DeleteFunc(slices.Clone(key.Versions), isOff)
+	all := make([]NumberedVersion, len(versions))
+	for i, v := range versions {
 		all[i] = NumberedVersion{Number: v.Number, Created: v.Created.At.Time()}
 		if key.Metadata.Algorithm == "" {
 			continue

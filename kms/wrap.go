@@ -87,7 +87,7 @@ func (c *call) unwrapAndRewrap(key fsm.Key, text string, aad []string, always bo
 		return Wrapped{}, err
 	}
 	out := Wrapped{Version: versionOf(wrapped.version)}
-	err = c.withMaterial(key, wrapped.version, func(material cryptounit.KeyBlob) (err error) {
+	_, err = c.withVersion(key, wrapped.version.Number, func(_ *cryptounit.Unit, material cryptounit.KeyBlob) (err error) {
 		out.Plaintext, err = c.decrypt(wrapped, material)
 		return err
 	})
@@ -111,9 +111,13 @@ func (c *call) unwrapAndRewrap(key fsm.Key, text string, aad []string, always bo
 
 // wrapUnder encrypts plaintext with one version of a key.
 func (c *call) wrapUnder(key fsm.Key, version fsm.KeyVersion, plaintext []byte, aad []string) (string, error) {
+	wrap := (*cryptounit.Unit).WrapXAES
+	if c.view.Cluster().FeatureLevel < fsm.RetirementLevel { // other nodes may not know XAES yet
+		wrap = (*cryptounit.Unit).Wrap
+	}
 	var out string
 	err := c.withMaterial(key, version, func(material cryptounit.KeyBlob) error {
-		iv, sealed, err := c.service.cfg.Unit.Wrap(material, plaintext, additionalData(version.ID, aad))
+		iv, sealed, err := wrap(c.service.cfg.Unit, material, plaintext, additionalData(version.ID, aad))
 		if err == nil {
 			out = encodeCiphertext(version.ID, iv, sealed)
 		}
@@ -164,7 +168,10 @@ func parseCiphertext(key fsm.Key, text string, aad []string) (none ciphertext, e
 
 // decrypt returns the plaintext of a ciphertext, or cryptounit.ErrNotAuthentic if the ciphertext was not made with this material.
 func (c *call) decrypt(w ciphertext, material cryptounit.KeyBlob) ([]byte, error) {
-	return c.service.cfg.Unit.Unwrap(material, w.iv, w.data, w.aad)
+	if len(w.iv) == ivSize { // made below fsm.RetirementLevel
+		return c.service.cfg.Unit.Unwrap(material, w.iv, w.data, w.aad)
+	}
+	return c.service.cfg.Unit.UnwrapXAES(material, w.iv, w.data, w.aad)
 }
 
 // ciphertextVersion is the version of the ciphertext format. It must never change, since clients store ciphertexts.

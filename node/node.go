@@ -298,6 +298,7 @@ func (n *Node) serve(ctx context.Context) error {
 	if err = n.config.explainError(err); err != nil {
 		n.log.Error("the node cannot go on, and stops", "error", err)
 	} else {
+		n.saveEncryptionCounts(context.WithoutCancel(ctx), lastCountTimeout)
 		n.cluster.PrepareShutdown()
 		n.log.Info("the node was asked to stop")
 	}
@@ -380,7 +381,7 @@ func (n *Node) start(ctx context.Context) {
 			n.webhooks.run(ctx, n.cluster.LeaderCh())
 		}
 	}
-	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors} {
+	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors} {
 		n.work.Go(func() { run(ctx) })
 	}
 }

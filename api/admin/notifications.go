@@ -132,7 +132,7 @@ func severity(kind fsm.NotificationKind) string {
 	switch kind { //nolint:exhaustive // all others only inform
 	case fsm.RotationBlocked:
 		return "error"
-	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.CertificateExpiring, fsm.CAExpiring:
+	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.CertificateExpiring, fsm.CAExpiring:
 		return "warning"
 	}
 	return "info"
@@ -185,6 +185,10 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 	case fsm.CertificateExpiring, fsm.CAExpiring:
 		text := certificate.End{Node: n.Unit, At: n.Expires.Time()}.Describe(n.At.Time())
 		return strings.ToUpper(text[:1]) + text[1:]
+	case fsm.KeyWearing:
+		return fmt.Sprintf("A version of key %s has made %d%% of the transit encryptions that are safe. "+
+			"Run `tumbler kms key rotate %[1]s`, and let no program ask for the old key_version",
+			n.Key, n.Keys/(fsm.EncryptionLimit/100))
 	case fsm.KeySync:
 		return fmt.Sprintf("A sync of key %s was requested: the resources that are registered with it should read its state and version again", n.Key)
 	}

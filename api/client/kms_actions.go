@@ -31,6 +31,14 @@ func (k *KMS) Enable(ctx context.Context, idOrAlias string) error {
 	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "enable"), nil)
 }
 
+// SetMinVersion switches off all versions of a key with a lower number, and switches on the others.
+// A call that needs a version that is off fails with the reason KEY_VERSION_DISABLED_ERR.
+func (k *KMS) SetMinVersion(ctx context.Context, idOrAlias string, number uint32) (Key, error) {
+	path := keyPath(idOrAlias, "actions", "setMinVersion")
+	return k.callForKey(ctx, request{method: http.MethodPost, path: path, effect: nonIdempotent},
+		map[string]uint32{"minVersion": number})
+}
+
 // SetForDeletion gives the first authorization to delete a key with the policy dualAuthDelete. Another user can then delete the key within 7 days.
 func (k *KMS) SetForDeletion(ctx context.Context, idOrAlias string) error {
 	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "setKeyForDeletion"), nil)

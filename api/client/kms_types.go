@@ -44,12 +44,19 @@ type Key struct {
 	LastRotateDate        *time.Time `json:"lastRotateDate,omitempty"`
 	RestoreExpirationDate *time.Time `json:"restoreExpirationDate,omitempty"` // until when a deleted key can be restored
 	KeyPolicies
+
+	MinVersion uint32 `json:"minVersion,omitempty"` // versions below it are switched off; 0: none
 }
 
 // KeyVersion is one version of a key. Rotating a root key adds one.
 type KeyVersion struct {
 	ID           string     `json:"id,omitempty"`
 	CreationDate *time.Time `json:"creationDate,omitempty"`
+	Number       uint32     `json:"number,omitempty"` // from 1; only in a Key, and from Versions
+
+	// Only Versions sets these fields. The count is rough, and must stay below 2^32.
+	Disabled           bool   `json:"disabled,omitempty"` // the version is below Key.MinVersion
+	TransitEncryptions uint64 `json:"transitEncryptions,omitempty"`
 }
 
 // CreateKeyRequest describes a new key.

@@ -13,7 +13,7 @@ type Notification struct {
 	Number uint64    `json:"number"` // from 1
 	At     time.Time `json:"at"`
 	// Kind is rotation-started, rewrap-started, rewrap-complete, rotation-complete, rotation-cancelled, rotation-blocked, key-undecryptable, unit-down, unit-up,
-	// unit-fenced, certificate-expiring, ca-expiring or key-sync.
+	// unit-fenced, certificate-expiring, ca-expiring, key-wearing or key-sync.
 	Kind      string `json:"kind"`
 	Severity  string `json:"severity"`        // info | warning | error
 	Text      string `json:"text"`            // for people

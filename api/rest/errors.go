@@ -45,6 +45,7 @@ var errorTable = []struct {
 	{kms.ErrKeyNotFound, http.StatusNotFound, ""},
 	{kms.ErrKeyDeleted, http.StatusGone, ""},
 	{kms.ErrKeyState, http.StatusConflict, ""},
+	{kms.ErrVersionDisabled, http.StatusConflict, "a Manager can switch it on with `tumbler kms key min-version`"},
 	{kms.ErrRootKeyRequired, http.StatusBadRequest, ""},
 	{kms.ErrAliasTaken, http.StatusConflict, ""},
 	{kms.ErrTooEarly, http.StatusConflict, ""},

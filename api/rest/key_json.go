@@ -28,6 +28,7 @@ type keyResource struct {
 	KeyVersion     *keyVersion    `json:"keyVersion,omitempty"`
 	DualAuthDelete dualAuthState  `json:"dualAuthDelete"`
 	Rotation       *rotationState `json:"rotation,omitempty"`
+	MinVersion     uint32         `json:"minVersion,omitempty"` // only if versions are switched off
 	dates
 	*deletion
 }
@@ -68,6 +69,11 @@ type deletion struct {
 type keyVersion struct {
 	ID           string     `json:"id"`
 	CreationDate *time.Time `json:"creationDate,omitempty"`
+
+	// The published service does not have these fields.
+	Number      uint32 `json:"number,omitempty"`
+	Disabled    bool   `json:"disabled,omitempty"`
+	Encryptions uint64 `json:"transitEncryptions,omitempty"`
 }
 
 // createKeyRequest is the body of a request that creates or imports a key.
@@ -135,11 +141,14 @@ func toKeyResource(k kms.Key) keyResource {
 		ID: k.ID, Type: keyMediaType, Name: k.Metadata.Name, Description: k.Metadata.Description, Aliases: k.Metadata.Aliases,
 		Tags: k.Metadata.Tags, State: int(k.State), Extractable: k.Metadata.Extractable, Payload: k.Payload,
 		CRN: crn(k.Instance, "key", k.ID), Imported: k.Imported,
-		KeyRingID: k.Metadata.KeyRing, AlgorithmType: cmp.Or(k.Metadata.Algorithm, "AES"), KeyVersion: toKeyVersion(&k.Version),
+		KeyRingID: k.Metadata.KeyRing, AlgorithmType: cmp.Or(k.Metadata.Algorithm, "AES"), KeyVersion: toNumberedVersion(k.Version),
 		dates: dates{
 			CreatedBy: k.Created.By, CreationDate: dateOrNil(k.Created.At.Time()), LastUpdateDate: dateOrNil(k.Updated.At.Time()),
 			LastRotateDate: dateOrNil(k.Rotated), ExpirationDate: timeOrNil(k.Metadata.Expires.Time()), Deleted: k.State == kms.Destroyed,
 		},
+	}
+	if k.MinVersion > 1 {
+		out.MinVersion = k.MinVersion
 	}
 	policies := k.Metadata.Policies
 	if policies.DualAuthDelete.Enabled {
@@ -165,6 +174,11 @@ func toKeyVersion(v *kms.Version) *keyVersion {
 		return nil
 	}
 	return &keyVersion{ID: v.ID, CreationDate: dateOrNil(v.Created)}
+}
+
+// toNumberedVersion returns a version for a key, or for the list of its versions.
+func toNumberedVersion(v kms.Version) *keyVersion {
+	return &keyVersion{v.ID, dateOrNil(v.Created), v.Number, v.Disabled, v.Encryptions}
 }
 
 // dateOrNil returns t with the precision that callers see, or nil for the zero time.

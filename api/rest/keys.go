@@ -142,6 +142,16 @@ func (s *Server) setKeyRing(ctx context.Context, r request, in patchKeyRequest) 
 	return keyResponse(http.StatusOK, k, err)
 }
 
+// minVersionRequest is the body of a request that switches versions of a key off or on.
+type minVersionRequest struct {
+	MinVersion uint32 `json:"minVersion"`
+}
+
+func (s *Server) setMinVersion(ctx context.Context, r request, in minVersionRequest) (response, error) {
+	k, err := s.kms.SetMinVersion(ctx, r.caller, r.key(), in.MinVersion)
+	return keyResponse(http.StatusOK, k, err)
+}
+
 type aliasResource struct {
 	KeyID        string     `json:"keyId"`
 	Alias        string     `json:"alias"`
@@ -174,7 +184,7 @@ func (s *Server) listVersions(ctx context.Context, r request, _ emptyRequest) (r
 	versions, count, err := s.kms.Versions(ctx, r.caller, r.key(), limit, offset)
 	resources := make([]*keyVersion, len(versions))
 	for i := range versions {
-		resources[i] = toKeyVersion(&versions[i])
+		resources[i] = toNumberedVersion(versions[i])
 	}
 	return response{http.StatusOK, newCollection("application/vnd.ibm.kms.key.version+json", resources...).withTotal(total, count)}, err
 }

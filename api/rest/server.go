@@ -241,6 +241,7 @@ func (s *Server) endpoints() []endpoint {
 		newEndpoint(s, "POST", "keys/{key}/actions/rotate", kms.ActionRotate, optionalOrNullBody, s.rotate),
 		newEndpoint(s, "POST", "keys/{key}/actions/disable", kms.ActionDisable, optionalOrNullBody, keyAction(s.kms.Disable)),
 		newEndpoint(s, "POST", "keys/{key}/actions/enable", kms.ActionEnable, optionalOrNullBody, keyAction(s.kms.Enable)),
+		newEndpoint(s, "POST", "keys/{key}/actions/setMinVersion", kms.ActionSetMinVersion, requiredBody, s.setMinVersion),
 		newEndpoint(s, "POST", "keys/{key}/actions/setKeyForDeletion", kms.ActionSetForDeletion, optionalOrNullBody, keyAction(s.kms.SetKeyForDeletion)),
 		newEndpoint(s, "POST", "keys/{key}/actions/unsetKeyForDeletion", kms.ActionUnsetForDeletion, optionalOrNullBody, keyAction(s.kms.UnsetKeyForDeletion)),
 		newEndpoint(s, "POST", "keys/{key}/actions/sync", kms.ActionSync, optionalOrNullBody, keyAction(s.kms.Sync)),

@@ -70,6 +70,8 @@ func noTransitEndpoint(path string) error {
 
 func (s *Server) transitEndpoints() []endpoint {
 	const p = transitPrefix
+	configure := newEndpoint(s, "POST", p+"keys/{key}/config", kms.ActionMetadata, optionalOrNullBody, s.configureTransitKey)
+	configure.ActionsByBody = []kms.Action{kms.ActionSetMinVersion}
 	all := []endpoint{
 		newEndpoint(s, "POST", p+"encrypt/{key}", kms.ActionWrap, requiredBody, s.encrypt),
 		newEndpoint(s, "POST", p+"decrypt/{key}", kms.ActionUnwrap, requiredBody, s.decrypt),
@@ -81,7 +83,7 @@ func (s *Server) transitEndpoints() []endpoint {
 		newEndpoint(s, "POST", p+"keys/{key}", kms.ActionCreate, optionalOrNullBody, s.createTransitKey),
 		newEndpoint(s, "DELETE", p+"keys/{key}", kms.ActionDelete, noBody, s.deleteTransitKey),
 		newEndpoint(s, "POST", p+"keys/{key}/rotate", kms.ActionRotate, optionalOrNullBody, s.rotateTransitKey),
-		newEndpoint(s, "POST", p+"keys/{key}/config", kms.ActionMetadata, optionalOrNullBody, s.configureTransitKey),
+		configure,
 
 		newEndpoint(s, "GET", vaultPrefix+"auth/token/lookup-self", kms.ActionLookupToken, noBody, s.lookupToken),
 		newEndpoint(s, "POST", vaultPrefix+"auth/token/renew-self", kms.ActionLookupToken, optionalOrNullBody, s.renewToken),
@@ -124,6 +126,9 @@ func writeVaultError(w http.ResponseWriter, r *http.Request, e Rejection, err er
 		messages[0] = "permission denied: " + messages[0]
 	case errors.Is(err, kms.ErrRotationInProgress): // the clients repeat a call only after a status of 500 or more
 		e.Status = http.StatusServiceUnavailable
+	case errors.Is(err, kms.ErrVersionDisabled): // programs look for Vault's words
+		e.Status = http.StatusBadRequest
+		messages[0] = "ciphertext or signature version is disallowed by policy (too old): " + messages[0]
 	case errors.Is(err, kms.ErrKeyNotFound) && r.Method == http.MethodGet:
 		messages = []string{} // so the clients return no key, and no error
 	case errors.Is(err, kms.ErrKeyNotFound), e.Status == http.StatusConflict, e.Status == http.StatusGone, e.Status == http.StatusUnprocessableEntity:

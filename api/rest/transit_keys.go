@@ -67,7 +67,7 @@ func (s *Server) readTransitKey(ctx context.Context, r request, _ emptyRequest) 
 	return r.answer(fields{
 		"name": transitName(r.key()), "type": kind, "keys": byNumber, "latest_version": versions[len(versions)-1].Number, "imported_key": key.Imported,
 		"supports_encryption": !signs, "supports_decryption": !signs, "supports_signing": signs, "supports_derivation": false,
-		"min_available_version": 0, "min_decryption_version": 1, "min_encryption_version": 0, "auto_rotate_period": 0,
+		"min_available_version": 0, "min_decryption_version": key.MinVersion, "min_encryption_version": 0, "auto_rotate_period": 0,
 		"derived": false, "exportable": false, "allow_plaintext_backup": false, "deletion_allowed": true,
 	}), nil
 }
@@ -146,22 +146,31 @@ func (s *Server) createTransitKey(ctx context.Context, r request, in createTrans
 
 type configureTransitKeyRequest struct {
 	keySettings
-	DeletionAllowed *loose[bool]  `json:"deletion_allowed"`
-	MinDecryption   loose[uint32] `json:"min_decryption_version"`
-	MinEncryption   loose[uint32] `json:"min_encryption_version"`
+	DeletionAllowed *loose[bool]   `json:"deletion_allowed"`
+	MinDecryption   *loose[uint32] `json:"min_decryption_version"`
+	MinEncryption   loose[uint32]  `json:"min_encryption_version"`
 }
 
-// configureTransitKey changes nothing. It accepts the settings that every key has, since programs set deletion_allowed before they delete a key.
+// configureTransitKey changes min_decryption_version. Of the other settings it accepts the values
+// that every key has, since programs set deletion_allowed before they delete a key.
 func (s *Server) configureTransitKey(ctx context.Context, r request, in configureTransitKeyRequest) (response, error) {
-	_, err := s.kms.Metadata(ctx, r.caller, r.key())
+	key, err := s.kms.Metadata(ctx, r.caller, r.key())
+	lowest := key.MinVersion
+	if in.MinDecryption != nil {
+		lowest = max(in.MinDecryption.value, 1) // as in Vault
+	}
 	switch {
 	case err != nil:
 	case in.DeletionAllowed != nil && !in.DeletionAllowed.value:
 		err = kms.ErrInvalidField.WithDetail("deletion_allowed: roles and the policy for dual authorization say who may delete a key")
-	case in.MinDecryption.value > 1 || in.MinEncryption.value > 1:
-		err = kms.ErrInvalidField.WithDetail("min_decryption_version, min_encryption_version: every version of a key can be used")
+	case in.MinEncryption.value != 0 && in.MinEncryption.value != lowest:
+		err = kms.ErrInvalidField.WithDetail("min_encryption_version must be 0 or %d: "+
+			"min_decryption_version is also the lowest version that encrypts and signs", lowest)
 	default:
 		err = in.check()
+	}
+	if err == nil && lowest != key.MinVersion { // a request that changes nothing needs no Manager
+		_, err = s.kms.SetMinVersion(ctx, r.caller, key.ID, lowest)
 	}
 	return response{status: http.StatusNoContent}, err
 }

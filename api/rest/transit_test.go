@@ -199,7 +199,7 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 		{"verify/signer", input, 400, "either signature or hmac"}, {"datakey/plaintext/root", object{"bits": 8}, 400, "128"}, {"random/999999", nil, 400, "1 to"},
 		{"keys/root", object{"type": "ed25519"}, 400, "has the type aes256-gcm96"}, {"keys/standard", nil, 400, "alias"}, {"keys/new", object{"type": "hmac"}, 400, "neither aes256-gcm96 nor"},
 		{"keys/new", object{"exportable": true}, 400, "no key leaves"}, {"keys/new", object{"convergent_encryption": true}, 400, "not supported"},
-		{"keys/new", object{"auto_rotate_period": "24h"}, 400, "rotation policy"}, {"keys/root/config", object{"min_decryption_version": 2}, 400, "every version"},
+		{"keys/new", object{"auto_rotate_period": "24h"}, 400, "rotation policy"}, {"keys/root/config", object{"min_decryption_version": 9}, 400, "its current version"},
 		{"keys/root/config", object{"deletion_allowed": false}, 400, "roles"},
 	} {
 		v.wantError(c.request, c.body, c.status, c.message)

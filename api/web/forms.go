@@ -37,6 +37,7 @@ var formKinds = map[string]formKind{
 	"rotate":                 {"Rotate key…", "Rotate $name?", "Rotate key", false, "name imported", "rotate"},
 	"disable":                {"Disable…", "Disable $name?", "Disable key", true, "name", ""},
 	"enable":                 {"Enable key", "Enable $name?", "Enable key", false, "name", ""},
+	"min-version":            {"Set lowest version…", "Lowest version of $name", "Set lowest version", true, "name current", ""},
 	"move":                   {"Move to key ring…", "Move $name to another key ring", "Move key", false, "name from", ""},
 	"set-for-deletion":       {"Set for deletion…", "Set $name for deletion?", "Set for deletion", true, "name", ""},
 	"unset-for-deletion":     {"Unset for deletion", "Unset $name for deletion?", "Unset for deletion", false, "name", ""},

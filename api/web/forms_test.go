@@ -120,6 +120,8 @@ func TestAliasesAndDisabledKeys(t *testing.T) {
 	list.want(t, "Two keys", "One key on this page", ">Suspended</td>", `"tag compact">Suspended<`, ">Not deleted</a>")
 	s.clock.Add(int64(time.Minute))
 	b.send(b.get(p.path), "/enable").want(t, "orders is active")
+	rotated := b.send(b.get(p.path), "/rotate")
+	b.send(rotated, "/min-version", "version", "2").want(t, "orders is active", "<td>Switched off</td>")
 
 	b.post("/ui/keys/alias-0/delete", "name", "orders", "confirm", "orders").want(t, "orders was deleted", "has freed these aliases", disabled("add-alias", "Restore"))
 	b.get("/ui/keys/alias-0").wantRejected(t, http.StatusNotFound, "was deleted")

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/api/web/theme"
+	"tumbler/fsm"
 	"tumbler/kms"
 )
 
@@ -46,11 +47,16 @@ type registration struct {
 // keyCall is a call that used a key.
 type keyCall struct{ Action, Name, Outcome, Ago string }
 
-// keyVersion is a version of a key with its number.
+// keyVersion is a row in the table of versions.
 type keyVersion struct {
-	Number  int
+	kms.Version
 	Current bool
-	Created time.Time
+}
+
+// Wear says how much the version has encrypted through the transit interface, or returns "".
+func (v keyVersion) Wear() string {
+	return when(v.Encryptions > 0, fmt.Sprintf("%s: %d%% of the limit",
+		theme.Words(v.Encryptions, "transit encryption"), v.Encryptions/(fsm.EncryptionLimit/100)))
 }
 
 func (s *Server) showKey(w http.ResponseWriter, r *request) error {
@@ -68,12 +74,15 @@ func (s *Server) showKey(w http.ResponseWriter, r *request) error {
 	}
 	p.key, p.Key, p.heading = k, newKeyRow(k, p.overview, s.now()), describeKey(k, s.now())
 	for i, v := range versions { // the newest comes first
-		p.Versions = append(p.Versions, keyVersion{total - i, i == 0, v.Created})
+		p.Versions = append(p.Versions, keyVersion{v, i == 0})
 	}
 	if p.ShowCalls = s.missingRole(r, kms.ActionDelete, k.ID) == ""; p.ShowCalls { // others need not know who uses the key
 		p.Calls = s.lastCalls(k.ID)
 	}
 	p.addActions()
+	if k.Versions > 1 {
+		p.add("min-version", p.ifDeleted(), "version", fmt.Sprint(k.MinVersion), "current", fmt.Sprint(k.Version.Number))
+	}
 	p.addAliases()
 	p.addPolicies()
 	p.addRegistrations()
@@ -233,6 +242,11 @@ func (s *Server) rotateKey(r *request, key string) error {
 		return err
 	}
 	return s.Service.Rotate(r.Context(), r.caller, key, payload, encryption)
+}
+
+func (s *Server) setMinVersion(r *request, key string) error {
+	_, err := s.Service.SetMinVersion(r.Context(), r.caller, key, uint32(max(r.number("version"), 0)))
+	return err
 }
 
 func (s *Server) moveKey(r *request, key string) error {

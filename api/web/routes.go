@@ -67,6 +67,7 @@ func (s *Server) pages() []page {
 		post(keyPath+"/rotate", kms.ActionRotate, 0, "rotate", s.changeKey(s.rotateKey)),
 		post(keyPath+"/disable", kms.ActionDisable, 0, "disable", s.actOnKey((*kms.Service).Disable)),
 		post(keyPath+"/enable", kms.ActionEnable, 0, "enable", s.actOnKey((*kms.Service).Enable)),
+		post(keyPath+"/min-version", kms.ActionSetMinVersion, 0, "min-version", s.changeKey(s.setMinVersion)),
 		post(keyPath+"/move", kms.ActionSetKeyRing, 0, "move", s.changeKey(s.moveKey)),
 		post(keyPath+"/set-for-deletion", kms.ActionSetForDeletion, 0, "set-for-deletion", s.actOnKey((*kms.Service).SetKeyForDeletion)),
 		post(keyPath+"/unset-for-deletion", kms.ActionUnsetForDeletion, 0, "unset-for-deletion", s.actOnKey((*kms.Service).UnsetKeyForDeletion)),

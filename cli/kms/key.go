@@ -120,11 +120,17 @@ func keyCommands(s command.Streams) *urfave.Command {
 			},
 			{
 				Name:      "rotate",
-				Usage:     "Give a root key new key material, as a new version",
-				ArgsUsage: "KEY",
+				Usage:     "Give a key, or all keys, new key material as a new version",
+				ArgsUsage: "[KEY]",
 				Description: "From now on the key wraps with the new version. It still unwraps what older versions wrapped. This does not change the master key: for that, see\n" +
-					"`tumbler tke auto-mk-rotate`. For a rotation by schedule, see `tumbler kms key-policy set`.\n\nExamples:\n   tumbler kms key rotate orders\n   tumbler kms key rotate legacy --import material.bin --import-token",
-				Flags:  flags(importFlags("`FILE` with the new key material of a key that was imported")...),
+					"`tumbler tke auto-mk-rotate`. For a rotation by schedule, see `tumbler kms key-policy set`.\n\n" +
+					"--all rotates all root keys, signing keys and managed keys for which the API key has a role. " +
+					"It lists the keys that it cannot rotate, with what to do. The exit code is 1 only if a rotation has failed. " +
+					"It prints the value of --older-than that continues an interrupted run.\n\n" +
+					"Examples:\n   tumbler kms key rotate orders\n   tumbler kms key rotate --all\n   tumbler kms key rotate legacy --import material.bin --import-token",
+				Flags: flags(append(importFlags("`FILE` with the new key material of a key that was imported"),
+					command.BoolFlag("all", "rotate all keys instead of KEY"),
+					command.StringFlag("older-than", "with --all: only keys whose current version was made before this `TIME`"))...),
 				Action: command.Action(s, rotateKey),
 			},
 			{
@@ -137,13 +143,16 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Action: command.Action(s, rewrap),
 			},
 			{
-				Name:        "versions",
-				Usage:       "List the versions of a key, the newest first",
-				ArgsUsage:   "KEY",
-				Description: "Example:\n   tumbler kms key versions orders",
-				Flags:       flags(pageFlags("versions")...),
-				Action:      command.Action(s, listVersions),
+				Name:      "versions",
+				Usage:     "List the versions of a key, the newest first",
+				ArgsUsage: "KEY",
+				Description: "A second table shows about how many messages each version has encrypted through the " +
+					"transit interface. Rotate the key before that reaches the limit of 2^32.\n\n" +
+					"Example:\n   tumbler kms key versions orders",
+				Flags:  flags(pageFlags("versions")...),
+				Action: command.Action(s, listVersions),
 			},
+			minVersionCommand(s),
 		},
 	}
 	group.Subcommands = append(group.Subcommands, changeCommands(s, keyChanges())...)

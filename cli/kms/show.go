@@ -31,6 +31,10 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 	return i.PrintResult(k, func(w io.Writer) {
 		aliases, created, deleted := command.DashIfEmpty(strings.Join(k.Aliases, ", ")), "", ""
 		kind, restorable := keyType(k.Key), ""
+		switchedOff := ""
+		if k.MinVersion > 1 {
+			switchedOff = fmt.Sprintf("versions below %d", k.MinVersion)
+		}
 		if k.Imported {
 			kind += ", imported"
 		}
@@ -55,6 +59,7 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 			"Aliases", aliases,
 			"Key ring", command.DashIfEmpty(k.KeyRingID),
 			"Version", versionID(k.KeyVersion),
+			"Switched off", switchedOff,
 			"Created", created,
 			"Deleted", deleted,
 			"Restorable until", restorable,

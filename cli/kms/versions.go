@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -10,11 +11,22 @@ import (
 )
 
 func rotateKey(ctx context.Context, i *command.Invocation) error {
+	switch err := cmp.Or(i.CheckExclusive("all", "import"), i.CheckRequires("older-than", "all")); {
+	case err != nil:
+		return err
+	case i.Bool("all") && i.Args[0] != "":
+		return i.UsageErrorf("give KEY or --all, but not both")
+	case !i.Bool("all") && i.Args[0] == "":
+		return i.UsageErrorf("KEY is missing")
+	}
 	material, encryption, err := readMaterial(i, true)
 	if err != nil {
 		return err
 	}
 	defer clear(material)
+	if i.Bool("all") {
+		return rotateAllKeys(ctx, i)
+	}
 	kms, id, err := keyToChange(ctx, i, false)
 	if err != nil {
 		return err
@@ -48,15 +60,26 @@ func listVersions(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	return i.PrintResult(map[string]any{"versions": versions, "total": total}, func(w io.Writer) {
-		t := command.NewTable("VERSION", "CREATED", "REMARK")
+		t := command.NewTable("VERSION", "CREATED", "NO.", "REMARK")
+		wear, isUsed := command.NewTable("NO.", "TRANSIT ENCRYPTIONS", "OF THE LIMIT"), false
 		for n, v := range versions {
 			remark := "-"
 			if offset+n == 0 {
 				remark = "current"
+			} else if v.Disabled {
+				remark = "off"
 			}
-			t.AddRow(v.ID, formatDate(v.CreationDate), remark)
+			t.AddRow(v.ID, formatDate(v.CreationDate), total-offset-n, remark)
+			if count := v.TransitEncryptions; count > 0 {
+				wear.AddRow(v.Number, command.FormatCount(count), fmt.Sprintf("%d%%", count/(1<<32/100)))
+				isUsed = true
+			}
 		}
 		t.Print(w)
+		if isUsed {
+			command.PrintLine(w, "")
+			wear.Print(w)
+		}
 		printRest(w, "version", offset, len(versions), total)
 	})
 }

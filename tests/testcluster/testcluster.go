@@ -5,6 +5,7 @@ package testcluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,6 +38,8 @@ type Options struct {
 	Uninitialized         bool // there is no master key
 	ImprintMode           bool // there is no master key, and the units have no administrators
 	NotBootstrapped       bool // the nodes are new, and have no state
+
+	FeatureLevel uint32 // 0: fsm.FeatureLevel
 }
 
 // The ids of every cluster.
@@ -154,7 +157,7 @@ func newImage(t testing.TB, o Options) *image {
 		return m
 	}
 	c := start(t, o, m)
-	c.MustPropose(&fsm.Bootstrap{Cluster: ClusterID, Instance: InstanceID, Incarnation: 1, FeatureLevel: fsm.FeatureLevel, APIKey: &record})
+	c.MustPropose(&fsm.Bootstrap{Cluster: ClusterID, Instance: InstanceID, Incarnation: 1, FeatureLevel: cmp.Or(o.FeatureLevel, fsm.FeatureLevel), APIKey: &record})
 	for _, n := range c.Nodes {
 		if o.ImprintMode {
 			break

@@ -1,0 +1,171 @@
+package kms
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+// rotatedKeys is the result of `tumbler kms key rotate --all`.
+type rotatedKeys struct {
+	allResult
+	OlderThan time.Time `json:"older_than"` // the value of --older-than that continues this run
+}
+
+func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
+	var result rotatedKeys
+	if i.Has("older-than") {
+		if result.OlderThan, err = time.Parse(time.RFC3339, i.String("older-than", "")); err != nil {
+			return i.UsageErrorf("--older-than must be a time such as 2026-01-31T12:00:00Z")
+		}
+	}
+	kms, err := i.KMSClient(ctx)
+	if err != nil {
+		return err
+	}
+	keys, managed, notes, err := listKeysToRotate(ctx, i, kms)
+	if err != nil {
+		return err
+	}
+	if !i.Has("older-than") {
+		result.OlderThan = afterAll(keys, managed)
+	}
+	var jobs []keyJob
+	var generating sync.Mutex
+	for n := range keys {
+		k := &keys[n]
+		if !versionDate(k).Before(result.OlderThan) {
+			continue
+		}
+		jobs = append(jobs, keyJob{k.ID, k.Name, func(ctx context.Context) error {
+			if why := whyNotRotate(k); why != nil {
+				return why
+			}
+			if strings.HasPrefix(k.AlgorithmType, "rsa-") { // each takes seconds, so many would time out
+				generating.Lock()
+				defer generating.Unlock()
+			}
+			return kms.Rotate(ctx, k.ID, nil)
+		}})
+	}
+	for _, k := range managed {
+		if k.State != "destroyed" && k.CreatedAt.Before(result.OlderThan) && k.RotatedAt.Before(result.OlderThan) {
+			jobs = append(jobs, keyJob{k.ID, k.Label, func(ctx context.Context) error { return rotateManagedKey(ctx, kms, k) }})
+		}
+	}
+	result.Unchanged = len(keys) + len(managed) - len(jobs)
+	again := "tumbler kms key rotate --all --older-than " + result.OlderThan.UTC().Format(time.RFC3339Nano)
+	if len(jobs) > 0 {
+		i.Infof("To continue this run later, without rotating a key twice:\n  %s", again)
+	}
+	if err := result.run(ctx, i, jobs); err != nil {
+		return fmt.Errorf("%w. Continue with `%s`", err, again)
+	}
+	summary := fmt.Sprintf("%s rotated, %s left, %s needed no rotation.", command.Plural(result.Changed, "key"),
+		command.FormatCount(uint64(len(result.Left))), command.FormatCount(uint64(result.Unchanged)))
+	for _, note := range notes {
+		command.PrintLine(i.Streams.Err, "Note: %s", note)
+	}
+	return result.print(i, result, summary, "Older versions still work: see `tumbler kms key min-version --help`.")
+}
+
+// listKeysToRotate returns the keys and the managed keys that the caller may see. It leaves out the
+// copies of those managed keys, which get their versions from the vault.
+func listKeysToRotate(
+	ctx context.Context, i *command.Invocation, kms *client.KMS,
+) (keys []client.Key, managed []client.ManagedKey, notes []string, err error) {
+	all, err := listAllKeys(ctx, i, kms)
+	if err != nil {
+		return nil, nil, nil, err
+	}
+	managed, err = kms.ManagedKeys().List(ctx, nil)
+	if hasStatus(err, http.StatusForbidden) {
+		notes, err = []string{"this API key may not list managed keys, so none was rotated."}, nil
+	}
+	isCopy := map[string]bool{}
+	for _, k := range managed {
+		for _, held := range k.Copies {
+			isCopy[held.ID] = true
+		}
+	}
+	keys = all[:0]
+	for _, k := range all {
+		if !isCopy[k.ID] || k.CreatedBy != byOrchestrator {
+			keys = append(keys, k)
+		}
+	}
+	return keys, managed, notes, err
+}
+
+// byOrchestrator is Key.CreatedBy of the copy of a managed key in an internal keystore.
+const byOrchestrator = "orchestrator"
+
+// afterAll returns a time just after the newest version of all keys. It does not use this machine's
+// clock, because a slow clock would leave keys out.
+func afterAll(keys []client.Key, managed []client.ManagedKey) time.Time {
+	var newest int64
+	for n := range keys {
+		newest = max(newest, versionDate(&keys[n]).UnixMilli())
+	}
+	for _, k := range managed {
+		newest = max(newest, k.CreatedAt.UnixMilli(), k.RotatedAt.UnixMilli(), k.UpdatedAt.UnixMilli())
+	}
+	return time.UnixMilli(newest + 1).UTC()
+}
+
+// versionDate returns when the current version of a key was made.
+func versionDate(k *client.Key) time.Time {
+	if k.KeyVersion == nil || k.KeyVersion.CreationDate == nil {
+		return time.Time{}
+	}
+	return *k.KeyVersion.CreationDate
+}
+
+// whyNotRotate returns the reason why the cluster cannot give a key new material, or nil.
+func whyNotRotate(k *client.Key) error {
+	switch {
+	case k.State == client.KeyDestroyed:
+		return reason{"deleted", "A restore brings back the old key material. Rotate the key then, " +
+			"or run `tumbler kms key purge KEY`."}
+	case k.CreatedBy == byOrchestrator, k.Imported && strings.HasPrefix(k.Description, "Managed by Tumbler as key "):
+		return reason{"copy", "A copy of a managed key gets its versions from a vault that this API key " +
+			"does not see. Run `tumbler key rotate KEY` there."}
+	case k.Extractable:
+		return reason{"standard", "A standard key has no versions. Create a new key, " +
+			"move your programs to it, and delete the old one."}
+	case k.State == client.KeySuspended:
+		return reason{"disabled", "Run `tumbler kms key enable KEY`, rotate the key, and disable it again."}
+	case k.State != client.KeyActive:
+		return reason{"expired", "Create a new key, encrypt or sign the data again, and delete the old key."}
+	case k.Imported:
+		return reason{"imported", "Make new key material, and run " +
+			"`tumbler kms key rotate KEY --import FILE --import-token`."}
+	}
+	return nil
+}
+
+func rotateManagedKey(ctx context.Context, kms *client.KMS, k client.ManagedKey) (err error) {
+	if k.State != "active" {
+		return reason{"managed-inactive", "Run `tumbler key activate KEY` and rotate the key, or destroy it."}
+	}
+	if k.PendingVersion == 0 {
+		k, err = kms.ManagedKeys().Do(ctx, k.ID, client.ActionRotate, client.ChangeOptions{})
+	}
+	switch {
+	case client.PendingApproval(err) != "":
+		return reason{"managed-approval", "The vault has dual control. Another user must run " +
+			"`tumbler vault approve` for each key."}
+	case hasStatus(err, http.StatusForbidden):
+		return reason{"managed-role", "Continue this run with an API key that is a Manager of the vault."}
+	case err == nil && k.PendingVersion != 0:
+		return reason{"managed-pending", "A new version has not reached every keystore yet: " +
+			"`tumbler key show KEY` says why. Continue this run when it has."}
+	}
+	return err
+}

@@ -1,0 +1,30 @@
+package cli
+
+import (
+	"encoding/json"
+	"net/http"
+	"strconv"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"tumbler/api/client"
+)
+
+func TestAPurgeBetweenTwoPagesHidesNoKey(t *testing.T) {
+	f := newFakeNode(t)
+	f.serveKMS()
+	keys := make([]client.Key, 5200)
+	for n := range keys {
+		keys[n] = client.Key{ID: strconv.Itoa(n), KeyVersion: &client.KeyVersion{Number: 1}}
+	}
+	left := keys
+	// A pattern with a host comes before that of serveKMS.
+	f.mux.HandleFunc("GET 127.0.0.1/api/v2/keys", func(w http.ResponseWriter, r *http.Request) {
+		offset, _ := strconv.Atoi(r.FormValue("offset"))
+		page := left[offset:min(offset+5000, len(left))]
+		left = keys[100:]
+		_ = json.NewEncoder(w).Encode(map[string]any{"resources": page})
+	})
+	require.Contains(t, f.mustRun("", "kms", "key", "min-version", "--all", "current"), "5,200 keys needed no change")
+}
