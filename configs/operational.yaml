@@ -120,6 +120,9 @@ keys:
   # destroy_after: 4h
   # The time between two checks of a managed key in each of its keystores.
   # check_every: 6h
+  # If the master key is older than this, the status warns and an alert fires. 2160h are 90 days.
+  # With 0s there is no limit.
+  # max_master_key_age: 0s
   # The networks that the policy allowedNetwork calls private.
   # private_networks: [127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "::1/128", "fc00::/7"]
 

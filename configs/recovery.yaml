@@ -126,6 +126,7 @@ keys:
   # policy_month: 720h
   # destroy_after: 4h
   # check_every: 6h
+  # max_master_key_age: 0s
 
 log:
   # trace, debug, info, warn or error

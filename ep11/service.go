@@ -8,6 +8,7 @@
 //
 //   - A rotation with the policy online interrupts nothing. The cluster keeps the EP11 subkey of each master key, so held blobs go on working.
 //   - While a rotation with the policy restricted rewraps keys, calls return kms.ErrRotationInProgress, except Rewrap and the lists of tokens and objects.
+//     With key parts that begins only when an administrator approves the activation.
 //     Afterwards older blobs give CKR_IBM_WKID_MISMATCH until the program rewraps them.
 //   - Held blobs are lost only by a rotation that destroys the replaced master key, or by the restore of a backup that is older than their master key.
 //   - Every use of a stored key checks again that the key exists, and that the caller's login is valid.
@@ -102,9 +103,9 @@ func (s *Service) Use(ctx context.Context, caller kms.Caller, action kms.Action,
 	return s.do(ctx, caller, action, func(c *call) error { return c.use(c.unit(), detail, use) })
 }
 
-// unit returns the crypto unit, which seals under the current master key. There is one, since the caller's bearer token was authenticated with it.
+// unit returns the crypto unit, which seals under sealingPattern. There is a master key, since the caller's bearer token was authenticated with it.
 func (c *call) unit() cryptounit.EP11 {
-	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.View().Cluster().Pattern.Short()}
+	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.sealingPattern()}
 }
 
 // use calls f, and adds the keys that it has used to the audit log: the first as the entry's key, and the others after the detail.

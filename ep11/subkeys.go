@@ -7,6 +7,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/masterkey"
+	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
 )
@@ -19,6 +20,17 @@ type shortPattern = [masterkey.ShortPatternSize]byte
 // subkey is the body of a record of the kind fsm.KindSubkey.
 type subkey struct {
 	Epoch uint64 `cbor:"1,keyasint"` // the last epoch of the master key
+}
+
+// sealingPattern returns the master key under which programs get new blobs. Usually that is the
+// current one. But a restricted rotation promises that a program which has rewrapped its blobs after
+// the commit loses none. With key parts it serves calls in that time, under the new master key.
+func (c *call) sealingPattern() shortPattern {
+	state := c.View().ServiceState()
+	if len(state.Patterns) == 2 && state.Policy == order.Restricted.String() {
+		return state.Patterns[1].Short()
+	}
+	return c.View().Cluster().Pattern.Short()
 }
 
 // StoreSubkeyIfInUse implements cryptounit.EP11Source.

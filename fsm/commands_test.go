@@ -74,6 +74,7 @@ func sampleCommands() []sample {
 			{&DeleteKey{Key: id, ExpectedRevision: 1, By: "b", At: 49}}, {&RestoreKey{Key: id, ExpectedRevision: 2, By: "b", At: 50}},
 		}}},
 		{"6160e3d1116ef95e", &SetUnitDown{Unit: 52, Down: true, At: 53}},
+		{"a4e026ccbfd2dff9", &ReportStall{Order: digest, Stall: Stall{Cause: "c", Units: []uint32{1}, By: "b"}, Progress: 2, Expected: true, At: 3}},
 		{"3e51af2f8d8a75d7", &DismissNotifications{Numbers: []uint64{54}, Through: 55}},
 		{"f9382bf5f4a65229", &AdvanceWebhook{Webhook: id, Taken: 56, At: 57}},
 		{"53a2a75e1fe15b6c", &AnnounceExpiry{Unit: 58, OfCA: true, Expires: 59, At: 60}},

@@ -25,6 +25,7 @@ type Notification struct {
 	Dismissed   bool             `cbor:"8,keyasint,omitempty"` // somebody has read it
 	Expires     Time             `cbor:"9,keyasint,omitempty"` // when the certificate expires that the notification is about
 	Key         ID               `cbor:"10,keyasint,omitzero"` // the key that the notification is about
+	Stall       *Stall           `cbor:"11,keyasint,omitzero"` // why the order stands still
 }
 
 // NotificationKind says what has happened. The state contains the numbers: never use one again for something else.
@@ -45,11 +46,14 @@ const (
 	CertificateExpiring NotificationKind = 11 // see AnnounceExpiry
 	CAExpiring          NotificationKind = 12
 	KeySync             NotificationKind = 13 // a program asks the resources that are registered with a key to read its state again
+	RotationStalled     NotificationKind = 19 // see ReportStall
+	RotationWaiting     NotificationKind = 20 // for key parts or signatures
 	KeyWearing          NotificationKind = 22 // see EncryptionLimit. Keys has the number of messages
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
 	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync",
+	RotationStalled: "rotation-stalled", RotationWaiting: "rotation-waiting",
 	KeyWearing: "key-wearing"}
 
 func (k NotificationKind) String() string {

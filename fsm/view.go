@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"sync"
@@ -119,6 +120,27 @@ func (v *View) Rotations() ([]Rotation, error) {
 	return getRecords[Rotation](v.snap.get(), dbKey(prefixRotation))
 }
 
+// MasterKeySince returns when the master key first became the current one, or 0 if there is none.
+// A state that was converted from format 0 does not know that. Then isExact is false, and since is
+// the time of its first order. MasterKeySince reads all rotations.
+func (v *View) MasterKeySince() (since Time, isExact bool, err error) {
+	pattern := v.control.cluster.Pattern
+	rotations, err := v.Rotations()
+	if err != nil || pattern.IsZero() {
+		return 0, false, err
+	}
+	for _, r := range rotations {
+		if r.NewPattern == pattern && r.CutoverAt != 0 && r.Params.Kind != order.Recover.String() {
+			return r.CutoverAt, true, nil
+		}
+	}
+	orders, err := getRecords[OrderRecord](v.snap.get(), dbKey(prefixOrder))
+	for _, o := range orders {
+		since = min(cmp.Or(since, o.At), o.At)
+	}
+	return since, false, err
+}
+
 // Order returns the accepted order with that digest, or ErrNotFound.
 func (v *View) Order(digest Digest) (r OrderRecord, err error) {
 	return r, getRecord(v.snap.get(), dbKey(prefixOrder, digest[:]), &r)
@@ -153,7 +175,7 @@ type ServiceState struct {
 	Rotation     RotationState // state of the open order; StateNone: no order is open
 	Policy       string        // policy of the open order
 	// MasterKeyRotationInProgress reports whether the state rejects new keys and key versions: from the start of the rewrap on, if the order has the policy
-	// restricted.
+	// restricted. With key parts that begins only when an administrator approves the activation.
 	MasterKeyRotationInProgress bool
 	// Order and Patterns say what Material must have. Usually that is no order, and the pattern of the current master key. During a rewrap it is the open
 	// order, and the patterns of the current and the new master key. Before there is a master key, Patterns is empty.
@@ -177,8 +199,16 @@ func (c *controlState) serviceState() ServiceState {
 	if c.cluster.Epochs.Next != 0 {
 		s.Order, s.Patterns = r.Order, append(s.Patterns, r.NewPattern)
 	}
-	s.MasterKeyRotationInProgress = r.Rewrap.Epoch != 0 && r.Params.Policy == order.Restricted.String()
+	s.MasterKeyRotationInProgress = r.Rewrap.Epoch != 0 && r.Params.Policy == order.Restricted.String() &&
+		!c.awaitsRotate(r)
 	return s
+}
+
+// awaitsRotate reports whether a rotation from key parts still lacks the approval of its last step.
+// That can take days, so the state rejects nothing meanwhile. Nodes of level 1 do reject.
+func (c *controlState) awaitsRotate(r *Rotation) bool {
+	return c.cluster.FeatureLevel >= RetirementLevel && r.Params.Generator == 0 &&
+		c.evidence.LatestApproval(order.StepActivate) == nil
 }
 
 // Key returns a key, or ErrNotFound if it does not exist or was purged.

@@ -65,6 +65,8 @@ func (n *Node) newAdminBackend() admin.Backend {
 		},
 		BlobKeyID: blobKeyID,
 		Logger:    n.log.Named("admin"),
+
+		MaxMasterKeyAge: n.config.Keys.MaxMasterKeyAge,
 	}
 }
 

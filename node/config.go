@@ -200,6 +200,9 @@ type Keys struct {
 	DestroyAfter time.Duration `yaml:"destroy_after"`
 	// CheckEvery is the time between two checks of a managed key in each of its keystores. Default 6h.
 	CheckEvery time.Duration `yaml:"check_every"`
+	// MaxMasterKeyAge is the age of the master key above which the status warns, and an alert fires.
+	// 0s: no limit, which is the default.
+	MaxMasterKeyAge time.Duration `yaml:"max_master_key_age,omitempty"`
 	// PrivateNetworks are the networks that the policy allowedNetwork calls private. Default: loopback, and those of RFC 1918 and RFC 4193.
 	PrivateNetworks []string `yaml:"private_networks,omitempty"`
 }

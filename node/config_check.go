@@ -229,6 +229,10 @@ func (v *validation) checkKeys(k Keys) {
 			v.addProblem("keys."+d.key, "%v is not between %v and %v", d.value, d.least, d.most)
 		}
 	}
+	if age := k.MaxMasterKeyAge; age != 0 && age < time.Second {
+		v.addProblem("keys.max_master_key_age", "%v is less than 1s: give an age such as 2160h "+
+			"(90 days), or 0s for no limit", age)
+	}
 	if k.PrivateNetworks != nil && len(k.PrivateNetworks) == 0 {
 		v.addProblem("keys.private_networks", "is empty: name a network, or remove the key to get the default")
 	}

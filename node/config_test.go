@@ -92,8 +92,8 @@ func TestCommentedDefaultsInConfigsAreTheDefaults(t *testing.T) {
 			t.Fatal(err)
 		}
 		found := commented.FindAllSubmatch(data, -1)
-		if len(found) != 24 {
-			t.Errorf("%s shows %d defaults, not 24", name, len(found))
+		if len(found) != 25 {
+			t.Errorf("%s shows %d defaults, not 25", name, len(found))
 		}
 		asIs, err := ParseConfig(data)
 		if err != nil {

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -26,7 +27,7 @@ func TestANodeOfAnotherInstanceDoesNotJoin(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), other) || !strings.Contains(err.Error(), n.config.Instance) {
 		t.Errorf("a node of instance %s: %v", other, err)
 	}
-	if err := n.admit(t.Context(), 2, text+"/identity/"+n.config.Instance); err != nil {
+	if err := n.admit(t.Context(), 2, fmt.Sprint(text, "/identity/", n.config.Instance, "/", fsm.FeatureLevel)); err != nil {
 		t.Error(err)
 	}
 }

@@ -79,6 +79,10 @@ func (c nodeCollector) Collect(metrics chan<- prometheus.Metric) {
 	n.collectMembers(send, view)
 	n.collectKeys(send, view)
 	collectRotation(send, view)
+	if age := n.administration.MasterKeyAge(view); age != nil {
+		send(gauge, "master_key_age_seconds", "Time since the master key became the current one.", float64(age.Seconds))
+		send(gauge, "master_key_max_age_seconds", "keys.max_master_key_age; 0 if there is no limit.", float64(age.MaxSeconds))
+	}
 	webhooks, _ := n.webhooks.describe(view) // if the store cannot be read, these metrics are missing
 	for i, w := range webhooks {
 		number := strconv.Itoa(i + 1) // the URL can have a secret

@@ -30,6 +30,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"tumbler/api/admin"
 	"tumbler/api/rest"
 	"tumbler/audit"
 	"tumbler/backup/schedule"
@@ -75,6 +76,7 @@ type Node struct {
 	requests      *overload.RequestLimiter // at the API port
 	lockFile      *os.File                 // in data_dir
 
+	administration *admin.Server
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
 	systemd        systemdState
@@ -180,6 +182,7 @@ func openNode(ctx context.Context, config Config, log *queuedLog, failed chan er
 	if err != nil {
 		return nil, errors.Join(err, n.close())
 	}
+	n.administration = admin.New(n.newAdminBackend())
 	return n, nil
 }
 
@@ -381,7 +384,10 @@ func (n *Node) start(ctx context.Context) {
 			n.webhooks.run(ctx, n.cluster.LeaderCh())
 		}
 	}
-	for _, run := range []func(context.Context){reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy, n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors} {
+	for _, run := range []func(context.Context){
+		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
+		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
+	} {
 		n.work.Go(func() { run(ctx) })
 	}
 }

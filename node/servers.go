@@ -16,7 +16,6 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"tumbler/api/admin"
 	"tumbler/api/client"
 	"tumbler/api/grep11"
 	"tumbler/api/rest"
@@ -89,7 +88,7 @@ func apiConnectionLimits() overload.Limits {
 // apiHandler serves the key interface, the administration interface and the web pages. endStreams ends the live updates of the pages: the server calls it before
 // it waits for running requests.
 func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error) {
-	administration := admin.New(n.newAdminBackend())
+	administration := n.administration
 	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
 		EP11: n.ep11, Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview})
 	if err != nil {

@@ -250,6 +250,7 @@ func TestUnknownCommandsAreNotProposed(t *testing.T) {
 		"another bootstrap":     {must[[]byte](t)(fsm.Encode(&fsm.Bootstrap{FeatureLevel: 1000}, fsm.RequestID{})), fsm.ErrAlreadyBootstrapped},
 		"a level of the future": {level, fsm.ErrFeatureLevel},
 		"another node is down":  {must[[]byte](t)(fsm.Encode(&fsm.SetUnitDown{Unit: 3, Down: true}, fsm.RequestID{})), fsm.ErrInvalid},
+		"a stall":               {must[[]byte](t)(fsm.Encode(&fsm.ReportStall{}, fsm.RequestID{})), fsm.ErrInvalid},
 		"a webhook's position":  {must[[]byte](t)(fsm.Encode(&fsm.AdvanceWebhook{Taken: 9}, fsm.RequestID{})), fsm.ErrInvalid},
 	} {
 		if err := verify(t, v, c.data); !errors.Is(err, c.want) {

@@ -128,6 +128,8 @@ type Backend struct {
 	// BlobKeyID returns the id of the key that a blob belongs to, or "" if the blob is too damaged to tell. BlobKeyID may be nil.
 	BlobKeyID func(blob []byte) string
 
+	MaxMasterKeyAge time.Duration // the status warns of an older master key; 0: no limit
+
 	Audit    *audit.Log
 	Requests *overload.RequestLimiter // limits requests that run at the same time; nil: a new limiter
 

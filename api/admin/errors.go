@@ -47,6 +47,9 @@ var errorTable = []errorRow{
 	{fsm.ErrFeatureLevel, "feature_level", 409, "see `tumbler cluster upgrade status`"},
 	{ErrUpgradeIncomplete, "upgrade_incomplete", 409, "start every member with the new release, or remove a node that is lost. Then run the command again"},
 	{fsm.ErrInvalid, client.CodeInvalidRequest, 400, ""},
+	{fsm.ErrOwnKeyChanged, client.CodeNotReady, 503, "run the same command again"},
+	{fsm.ErrVersionInUse, client.CodeConflict, 409, ""},
+	{fsm.ErrRecordsDiffer, client.CodeConflict, 409, ""},
 	{fsm.ErrClockSkew, client.CodeNotReady, 503, hintTryAnotherNode},
 	{fsm.ErrNotificationUnknown, client.CodeNotFound, 404, "list the notifications: `tumbler notifications list`"},
 

@@ -132,7 +132,8 @@ func severity(kind fsm.NotificationKind) string {
 	switch kind { //nolint:exhaustive // all others only inform
 	case fsm.RotationBlocked:
 		return "error"
-	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.CertificateExpiring, fsm.CAExpiring:
+	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.CertificateExpiring, fsm.CAExpiring,
+		fsm.RotationStalled:
 		return "warning"
 	}
 	return "info"
@@ -173,6 +174,10 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 	case fsm.RotationBlocked:
 		return fmt.Sprintf("%s is blocked: no reachable crypto unit can decrypt %s. Start the crypto units that are down, exclude the keys "+
 			"(`tumbler tke rotation quarantine`), or cancel (`tumbler tke rotation cancel`)", what, countKeys(n.Keys))
+	case fsm.RotationStalled, fsm.RotationWaiting:
+		if n.Stall != nil {
+			return what + stallText(describeStall(*n.Stall))
+		}
 	case fsm.KeyUndecryptable:
 		return fmt.Sprintf("Crypto unit %d cannot decrypt its copy of a key: check the disk of node %d. A crypto unit that has a good copy repairs this one",
 			n.Unit, n.Unit)

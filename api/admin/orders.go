@@ -120,16 +120,10 @@ func (s *Server) orderContext(ctx context.Context, _ request) (client.OrderConte
 		out.Now = s.now().UTC()
 		out.Cluster, out.Incarnation, out.Instance = uuidText(c.ID), c.Incarnation, uuidText(c.Instance)
 		out.NextNumber, out.CurrentPattern, out.Administrators = c.LastOrder+1, hexText(c.Pattern), c.Administrators
-		subkeys, err := v.VaultRecords(fsm.KindSubkey, fsm.ID{})
-		if err != nil {
+		var err error
+		if out.HeldBlobs, out.PKCS11Tokens, err = ep11Use(v); err != nil {
 			return err
 		}
-		tokens, err := v.VaultRecords(fsm.KindToken, fsm.ID{})
-		if err != nil {
-			return err
-		}
-		// A restored cluster does not know whether the lost one gave out blobs after the backup.
-		out.HeldBlobs, out.PKCS11Tokens = len(subkeys) > 0 || c.Epochs.CurrentIsRestored(), len(tokens)
 		for _, u := range v.Units() {
 			if u.UnenrolledBy == (fsm.Digest{}) {
 				out.Units = append(out.Units, client.OrderUnit{Number: u.Number, Role: u.Role.String(), Identity: u.Identity[:],

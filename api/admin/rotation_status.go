@@ -56,11 +56,13 @@ func (s *Server) rotationStatus(v *fsm.View, r fsm.Rotation) (client.RotationSta
 	}
 	out.SuspectBlobs = s.suspectBlobs(v, r, evidence.Statements)
 	out.WaitingFor = waitingFor(r, out)
-	if lowDisk := s.nodesLowOnDisk(); r.State == fsm.StateRewrapping && lowDisk != nil && !r.CurrentThrottle().Paused {
-		out.WaitingFor = "free space on the disk of node " + joinNumbers(lowDisk)
-	}
 	if r.State.Open() {
 		out.BlockedOperations = serviceStatus(v).BlockedOperations
+		report, _ := s.observeStall(v, out)
+		out.Stall = describeStall(report.Stall)
+		if report.Stall.Cause == client.StallDisk {
+			out.WaitingFor = out.Stall.WaitsFor
+		}
 	}
 	return out, nil
 }

@@ -40,6 +40,8 @@ type Server struct {
 	mux       *http.ServeMux
 
 	history      historyCache
+	age          ageCache
+	stalls       stallWatch
 	backupBudget *overload.Budget // allows one backup per client, and two in all, at the same time. Each backup keeps a snapshot on the disk
 
 	clientCertificate func(context.Context) (certificate *x509.Certificate, expired bool) // overload.ClientCertificate, except in tests

@@ -47,10 +47,12 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 		return out
 	}
 	fillClusterStatus(&out.Cluster, v.Cluster())
+	out.Cluster.MasterKeyAge = s.MasterKeyAge(v)
+	out.Warnings = append(out.Warnings, rotationWarnings(out.Cluster.MasterKeyAge, rotation)...)
 	out.Service = nodeService(out, v)
 	if isOpen {
 		out.Rotation = &client.RotationSummary{Digest: rotation.Order.Digest, Number: rotation.Order.Number, Kind: rotation.Order.Kind,
-			State: rotation.State, Percent: rotation.Keys.Percent, WaitingFor: rotation.WaitingFor}
+			State: rotation.State, Percent: rotation.Keys.Percent, WaitingFor: rotation.WaitingFor, Stall: rotation.Stall}
 	}
 	if rotation.State == client.StateBlocked {
 		out.Warnings = append(out.Warnings, "the rotation is blocked: see `tumbler tke rotation status`")

@@ -12,8 +12,7 @@ import (
 type Notification struct {
 	Number uint64    `json:"number"` // from 1
 	At     time.Time `json:"at"`
-	// Kind is rotation-started, rewrap-started, rewrap-complete, rotation-complete, rotation-cancelled, rotation-blocked, key-undecryptable, unit-down, unit-up,
-	// unit-fenced, certificate-expiring, ca-expiring, key-wearing or key-sync.
+	// Kind is one of those that docs/notifications.md lists, such as rotation-complete or unit-down.
 	Kind      string `json:"kind"`
 	Severity  string `json:"severity"`        // info | warning | error
 	Text      string `json:"text"`            // for people

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -21,6 +22,40 @@ type Overview struct {
 	History       []RotationStatus   `json:"history"`            // the last 3 finished orders that made a master key current, newest first, without their partitions
 	Notifications []Notification     `json:"notifications"`      // the newest 10 that nobody has dismissed, newest first
 	Warnings      []string           `json:"warnings,omitempty"` // text for the user about what the other fields do not show
+
+	HeldBlobs    bool `json:"held_blobs,omitempty"`    // programs may hold blobs of GREP11
+	PKCS11Tokens int  `json:"pkcs11_tokens,omitempty"` // number of tokens
+}
+
+// MasterKeyAge says how long the master key has been in use.
+type MasterKeyAge struct {
+	Since      time.Time `json:"since"` // when it first became the current one
+	Seconds    int64     `json:"seconds"`
+	OrLonger   bool      `json:"or_longer,omitempty"`   // it is older than the cluster's records
+	MaxSeconds int64     `json:"max_seconds,omitempty"` // keys.max_master_key_age; 0: no limit
+}
+
+// TooOld reports whether the master key is older than the operator allows. a may be nil.
+func (a *MasterKeyAge) TooOld() bool { return a != nil && a.MaxSeconds > 0 && a.Seconds > a.MaxSeconds }
+
+// String returns text such as "5 hours" or "at least 90 days".
+func (a *MasterKeyAge) String() string {
+	n, unit := a.Seconds, "second"
+	switch {
+	case n >= 48*3600:
+		n, unit = n/(24*3600), "day"
+	case n >= 2*3600:
+		n, unit = n/3600, "hour"
+	case n >= 60:
+		n, unit = n/60, "minute"
+	}
+	if n != 1 {
+		unit += "s"
+	}
+	if a.OrLonger {
+		return fmt.Sprintf("at least %d %s", n, unit)
+	}
+	return fmt.Sprintf("%d %s", n, unit)
 }
 
 // SignatureThreshold says who the administrators are, and how many of them must sign.

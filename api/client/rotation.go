@@ -37,6 +37,7 @@ type RotationStatus struct {
 	Hold       bool   `json:"hold"`                  // the rotation activates the new master key only after the administrators have approved that
 	WaitingFor string `json:"waiting_for,omitempty"` // text for the user
 	Warning    string `json:"warning,omitempty"`     // text for the user: why this status may be old
+	Stall      *Stall `json:"stall,omitempty"`       // nil: the rotation goes on, or has ended
 
 	Order *RotationOrder `json:"order,omitempty"` // nil: there was no rotation yet
 
@@ -54,6 +55,39 @@ type RotationStatus struct {
 	Seconds           float64        `json:"seconds"`                      // time from the acceptance of the order until now, or until the rotation ended
 	BlockedOperations []string       `json:"blocked_operations,omitempty"` // see ServiceStatus
 }
+
+// Awaits reports whether the rotation cannot go on without a unit: the unit must confirm this step,
+// or must still commit the new master key.
+func (r RotationStatus) Awaits(u RotationUnit) bool {
+	switch r.State {
+	case StatePreparing, StateGenerating, StateLoading, StateCommitting:
+		if r.Order.Kind != "recover" && u.Registers.New.State != RegisterFullCommitted {
+			return true
+		}
+	}
+	return u.AwaitedStatement != ""
+}
+
+// Stall says why a rotation stands still.
+type Stall struct {
+	Cause    string   `json:"cause"`
+	Units    []uint32 `json:"units,omitempty"` // the crypto units whose nodes hold it up
+	WaitsFor string   `json:"waits_for"`       // text that completes "the rotation waits for"
+	Advice   string   `json:"advice"`          // what to do: a sentence without its full stop
+}
+
+// Values of Stall.Cause. The cluster stores them in notifications. Later releases may add others.
+const (
+	StallDisk       = "disk" // a disk is nearly full
+	StallUnitDown   = "unit-down"
+	StallNoLeader   = "no-leader"
+	StallPaused     = "paused"
+	StallBlocked    = "blocked" // see StateBlocked
+	StallKeyParts   = "key-parts"
+	StallSignatures = "signatures"  // of a commit, or of the first master key's activation
+	StallActivation = "activation"  // all keys are rewrapped, and an administrator must sign
+	StallNoProgress = "no-progress" // the cause is unknown
+)
 
 // RotationOrder is the order of a rotation.
 type RotationOrder struct {

@@ -69,6 +69,8 @@ type ClusterStatus struct {
 	CurrentPattern string    `json:"current_pattern,omitempty"`
 	Epoch          uint64    `json:"epoch"`
 	Blobs          KeyCounts `json:"blobs"`
+
+	MasterKeyAge *MasterKeyAge `json:"master_key_age,omitempty"` // nil: there is no master key
 }
 
 // ServiceStatus says which operations on keys the cluster rejects now, and why.
@@ -85,6 +87,7 @@ type RotationSummary struct {
 	State      string  `json:"state"`
 	Percent    float64 `json:"percent"`
 	WaitingFor string  `json:"waiting_for,omitempty"`
+	Stall      *Stall  `json:"stall,omitempty"`
 }
 
 // RetiredKey is a replaced master key that recovery units keep, so that old backups can be restored.

@@ -230,9 +230,18 @@ func describeUnits(o client.Overview) (heading, *theme.Commands) {
 				Command: "tumbler tke enroll --units " + numbers(others)}}}
 	}
 	out := heading{Headline: allUnits(len(enrolled)) + " hold the same master key", Dialogs: []theme.Dialog{rotateDialog(o)}}
+	if age := o.Cluster.MasterKeyAge; age != nil {
+		out.Text = fmt.Sprintf("It has been in use since %s, and is %v old.", theme.Moment(age.Since), age)
+		if age.OrLonger {
+			out.Text = fmt.Sprintf("It is %v old.", age)
+		}
+		if age.TooOld() {
+			out.Headline = "The master key is older than allowed: rotate it"
+			out.Text = "Applications work as always. " + strings.Replace(out.Text, "It", "The key", 1)
+		}
+	}
 	if len(o.History) > 0 {
 		last := o.History[0]
-		out.Text = "It has been in use since " + theme.Moment(cutover(last)) + "."
 		if last.Order.Kind == "rotate" && last.Keys.Verified == last.Keys.Total && last.Keys.Quarantined == 0 {
 			out.Text += " Every key was verified under it."
 		}
@@ -286,12 +295,6 @@ func signersOf(n int) string {
 	return theme.Sentence(theme.Words(uint64(max(1, n)), "administrator signs", "administrators sign"))
 }
 
-func rotateDialog(o client.Overview) theme.Dialog {
-	return theme.Dialog{ID: "rotate", Button: "Rotate master key…", Main: true, Title: "Rotate the master key",
-		Text:    onWorkstation + ". " + signers(o) + " it there. If custodians bring the new master key in parts, run `tumbler tke app` instead.",
-		Command: "tumbler tke auto-mk-rotate"}
-}
-
 func cancelDialog() theme.Dialog {
 	return theme.Dialog{ID: "cancel", Button: "Cancel rotation…", Title: "Cancel the rotation",
 		Text: onWorkstation + ". One administrator signs it there. The new master key is discarded, and no key changes.", Command: "tumbler tke rotation cancel"}
@@ -309,66 +312,28 @@ func describeRotation(o client.Overview) (heading, *theme.Commands) {
 	default:
 		out.Headline, out.Text = "The master key rotation has started", serviceText(o, r)
 	}
-	if down := theme.AwaitedAndDown(r); len(down) > 0 {
-		out.Headline = fmt.Sprintf("The new master key waits for crypto %s, which %s down", theme.UnitNames(down), isOrAre(down))
-		return out, &theme.Commands{Where: "Every crypto unit must confirm this step", Items: []theme.Command{
-			{Heading: "Start " + theme.UnitNames(down), Text: "Run this on the machine of each node that is down.", Command: startNode},
-			{Heading: "Or cancel the rotation, if a machine is lost", Text: onWorkstation + ". No key changes. One administrator signs.", Command: "tumbler tke rotation cancel"},
-		}}
+	if r.State == client.StateActivating || r.State == client.StateCancelling {
+		out.Dialogs = nil
+	}
+	if r.Stall != nil {
+		return describeStall(o, out)
 	}
 	switch r.State {
-	case client.StateLoading:
-		if r.Order.KeyParts > 0 {
-			out.Headline = "The crypto units wait for the parts of the new master key"
-			return out, &theme.Commands{Where: "On the workstations of the custodians", Items: []theme.Command{{Heading: "Load the parts", Text: "Each custodian brings one.", Command: "tumbler tke app"}}}
-		}
-	case client.StateCommitting:
-		if r.Order.Commit != "signed" || waitsForUnits(r) {
-			break
-		}
-		out.Headline = "Administrators must approve the new master key"
-		next := theme.Command{Heading: "Compare the verification pattern, and commit the key", Text: signers(o) + ".", Command: "tumbler tke app"}
-		if !slices.ContainsFunc(r.Units, func(u client.RotationUnit) bool { return u.Registers.New.State != client.RegisterFullCommitted }) {
-			next.Heading, next.Text = "Make the committed key the current one", "One administrator signs."
-		}
-		return out, &theme.Commands{Where: onWorkstation, Items: []theme.Command{next}}
 	case client.StateRewrapping, client.StateVerifying:
 		out.Headline = fmt.Sprintf("The master key is being rotated: %d%% of the keys are done", int(r.Keys.Percent))
-		if p := r.Throttle; p != nil && p.Paused && r.State == client.StateRewrapping {
-			out.Headline = fmt.Sprintf("The rotation is paused: %d%% of the keys are done", int(r.Keys.Percent))
-			return out, &theme.Commands{Where: "Run this with the certificate of an operator", Items: []theme.Command{{Heading: "Continue the rotation", Text: p.By + " paused it.", Command: "tumbler tke rotation resume"}}}
-		}
-	case client.StateRewrapped:
-		out.Headline = "All keys are rewrapped and verified"
-		if r.Keys.Quarantined > 0 {
-			out.Headline = "All keys but the excluded ones are rewrapped and verified"
-		}
-		if r.Hold {
-			out.Headline += ": approve the new master key"
-			activate := theme.Dialog{ID: "activate", Button: "Activate master key…", Main: true, Title: "Activate the new master key",
-				Text: onWorkstation + ". One administrator signs it there. All crypto units then use the new master key.", Command: "tumbler tke rotation activate"}
-			out.Dialogs = []theme.Dialog{activate, cancelDialog()}
-		}
 	case client.StateActivating:
-		out.Headline, out.Dialogs = "The new master key is in use, and the crypto units switch to it", nil
+		out.Headline = "The new master key is in use, and the crypto units switch to it"
 		if r.Order.Kind != "rotate" {
 			out.Headline = "The crypto units switch to the master key"
 		}
 	case client.StateCancelling:
-		out.Headline, out.Dialogs = "The rotation is being cancelled", nil
+		out.Headline = "The rotation is being cancelled"
 		out.Text = "The new master key is discarded, and no key changes."
-	case client.StateBlocked:
-		return describeBlocked(o, r)
 	}
 	if down := unitsDown(r); len(down) > 0 {
 		out.Text += fmt.Sprintf(" Crypto %s %s down; the others go on.", theme.UnitNames(down), isOrAre(down))
 	}
 	return out, nil
-}
-
-// waitsForUnits reports whether the next step needs the statement of a unit.
-func waitsForUnits(r client.RotationStatus) bool {
-	return slices.ContainsFunc(r.Units, func(u client.RotationUnit) bool { return u.AwaitedStatement != "" })
 }
 
 func unitsDown(r client.RotationStatus) (down []uint32) {
@@ -383,6 +348,9 @@ func unitsDown(r client.RotationStatus) (down []uint32) {
 // serviceText says what applications can do during a rotation.
 func serviceText(o client.Overview, r client.RotationStatus) string {
 	if !slices.Contains(o.Service.BlockedOperations, "create") {
+		if r.Order.KeyParts > 0 && r.Order.Policy == "restricted" && r.Keys.Highest > 0 && r.State != client.StateCancelling {
+			return "Applications work as always. The policy restricted begins when an administrator signs Rotate."
+		}
 		return "Applications work as always."
 	}
 	when := "after the rotation"
@@ -390,26 +358,4 @@ func serviceText(o client.Overview, r client.RotationStatus) string {
 		when = "in about " + theme.Estimate(left)
 	}
 	return "Applications can read, wrap and unwrap as always. They can create and rotate keys again " + when + ". GREP11 and PKCS #11 wait until then."
-}
-
-func describeBlocked(o client.Overview, r client.RotationStatus) (heading, *theme.Commands) {
-	n := uint64(len(r.SuspectBlobs))
-	these := "this key"
-	if n > 1 {
-		these = "these keys"
-	}
-	out := heading{Headline: "The rotation is blocked: " + theme.Words(n, "key") + " cannot be decrypted", Text: "The current master key stays in use, and every other key works."}
-	if slices.Contains(o.Service.BlockedOperations, "create") {
-		out.Text += " Applications cannot create or rotate keys, or use GREP11 and PKCS #11, until you decide."
-	}
-	commands := &theme.Commands{Where: "Run one of these on an administrator’s workstation", Items: []theme.Command{
-		{Heading: "Continue without " + these, Text: "Tumbler puts the key material in quarantine, and deletes nothing. Whoever imported it can import it again. " + signers(o) + ".",
-			Command: "tumbler tke rotation quarantine"},
-		{Heading: "Or cancel the rotation", Text: "No key changes. One administrator signs.", Command: "tumbler tke rotation cancel"},
-	}}
-	if down := unitsDown(r); len(down) > 0 {
-		commands.Items = slices.Insert(commands.Items, 0, theme.Command{Heading: fmt.Sprintf("Start %s", theme.UnitNames(down)),
-			Text: "A crypto unit that is down may still be able to decrypt the key. The rotation then continues by itself.", Command: startNode})
-	}
-	return out, commands
 }

@@ -53,27 +53,45 @@ func TestHeadlines(t *testing.T) {
 		"Crypto unit 3 is not enrolled | tumbler tke enroll --units 3 | tumbler tke auto-mk-rotate": func(o *client.Overview) { o.Units[2].Enrolled = false },
 		"The crypto units wait for the parts of the new master key | tumbler tke app | tumbler tke rotation cancel": rotation(client.StateLoading, func(r *client.RotationStatus) {
 			r.Order.KeyParts, r.Order.Generator = 3, 0
+			r.Stall = &client.Stall{Cause: client.StallKeyParts}
 		}),
-		"Administrators must approve the new master key | tumbler tke app": rotation(client.StateCommitting, func(r *client.RotationStatus) { r.Order.Commit = "signed" }),
-		"Administrators must approve the new master key | Make the committed key the current one | One administrator signs.": rotation(client.StateCommitting, func(r *client.RotationStatus) {
-			r.Order.Commit = "signed"
+		"The new master key waits for the administrators’ approval | and commit the key | tumbler tke app": rotation(client.StateCommitting, func(r *client.RotationStatus) {
+			r.Stall = &client.Stall{Cause: client.StallSignatures}
+		}),
+		"The new master key waits for the administrators’ approval | Make the committed key the current one | One administrator signs.": rotation(client.StateCommitting, func(r *client.RotationStatus) {
+			r.Stall = &client.Stall{Cause: client.StallSignatures}
 			for i := range r.Units {
 				r.Units[i].Registers.New.State = client.RegisterFullCommitted
 			}
 		}),
-		"All keys but the excluded ones are rewrapped and verified": rotation(client.StateRewrapped, func(r *client.RotationStatus) { r.Keys.Quarantined = 1 }),
+		"The rotation waits for approval | All keys but the excluded ones are rewrapped and verified": rotation(client.StateRewrapped, func(r *client.RotationStatus) {
+			r.Keys.Quarantined, r.Stall = 1, &client.Stall{Cause: client.StallActivation, WaitsFor: "approval"}
+		}),
 		"The new master key waits for crypto unit 3, which is down | tumbler node run | tumbler tke rotation cancel": rotation(client.StateLoading, func(r *client.RotationStatus) {
 			r.Order.KeyParts, r.Units[2].Alive, r.Units[2].AwaitedStatement = 2, false, "loaded"
+			r.Stall = &client.Stall{Cause: client.StallUnitDown, Units: []uint32{3}}
 		}),
 		"The master key is being rotated: 0% of the keys are done | They can create and rotate keys again after the rotation. | Crypto unit 3 is down; the others go on.": rotation(client.StateRewrapping,
 			func(r *client.RotationStatus) { r.Units[2].Alive = false }),
-		"The rotation is paused: 40% of the keys are done | alice paused it. | tumbler tke rotation resume": rotation(client.StateRewrapping, func(r *client.RotationStatus) {
+		"The rotation waits for alice, who paused it | 40% of the keys are done | tumbler tke rotation resume": rotation(client.StateRewrapping, func(r *client.RotationStatus) {
 			r.Keys.Percent, r.Throttle = 40, &client.Throttle{Paused: true, By: "alice"}
+			r.Stall = &client.Stall{Cause: client.StallPaused, WaitsFor: "alice, who paused it"}
 		}),
+		"The rotation waits for space | again after the rotation. | Make space. | low disk warn": rotation(client.StateRewrapping, func(r *client.RotationStatus) {
+			r.Keys = client.KeyProgress{Rewrapped: 900, Percent: 40, KeysPerSecond: 9}
+			r.Stall = &client.Stall{Cause: client.StallDisk, Units: []uint32{2}, WaitsFor: "space", Advice: "Make space"}
+		}),
+		"The end of the rotation waits for crypto unit 3, which is down | timeouts.fence": rotation(client.StateActivating, func(r *client.RotationStatus) {
+			r.Stall = &client.Stall{Cause: client.StallUnitDown, Units: []uint32{3}}
+		}),
+		"The master key is older than allowed: rotate it | is 3 days old | --policy online | your two PKCS #11 tokens stops": func(o *client.Overview) {
+			o.Cluster.MasterKeyAge, o.PKCS11Tokens = &client.MasterKeyAge{Seconds: 3 * 86400, MaxSeconds: 86400}, 2
+		},
 		"The new master key is in use, and the crypto units switch to it":   rotation(client.StateActivating, nil),
 		"The rotation is being cancelled | The new master key is discarded": rotation(client.StateCancelling, nil),
 		"The rotation is blocked: two keys cannot be decrypted | Start unit 3 | tumbler tke rotation quarantine": rotation(client.StateBlocked, func(r *client.RotationStatus) {
 			r.SuspectBlobs, r.Units[2].Alive = make([]client.SuspectBlob, 2), false
+			r.Stall = &client.Stall{Cause: client.StallBlocked}
 		}),
 	} {
 		o := client.Overview{Cluster: client.ClusterStatus{Bootstrapped: true, Initialized: true, Leader: 1, Members: 3, Alive: 3}, Signatures: client.SignatureThreshold{Sign: 2},
@@ -87,7 +105,10 @@ func TestHeadlines(t *testing.T) {
 		got := describe(o, now)
 		shown := []string{got.Text}
 		for _, d := range got.Dialogs {
-			shown = append(shown, d.Command)
+			shown = append(shown, d.Command, fmt.Sprint(d.Choices))
+		}
+		for _, u := range got.Units {
+			shown = append(shown, u.State+" "+u.Health)
 		}
 		if got.Commands != nil {
 			for _, w := range got.Commands.Items {

@@ -51,7 +51,7 @@ func TestRotation(t *testing.T) {
 	b.get("/ui/keys").want(t, "20 keys", "This has to wait for the end of the master key rotation.", `commandfor="create" disabled`, "disabled>Rotate…")
 	b.get("/ui/rotations").want(t, "No rotation yet", "Rewrap</th><td>This step is in progress.", "0 of 20")
 	s.AdvanceTo(fsm.StateRewrapped)
-	overview().want(t, "All keys are rewrapped and verified: approve the new master key", "tumbler tke rotation activate")
+	overview().want(t, "The rotation waits for an administrator to activate the new master key", "All keys are rewrapped and verified", "tumbler tke rotation activate")
 	s.MustPropose(s.Approval(order.StepActivate))
 	s.AdvanceTo(fsm.StateComplete)
 	overview().want(t, "All three crypto units hold the same master key", "Every key was verified under it.", "22 keys <")

@@ -99,6 +99,9 @@ func (r report) printCluster(w io.Writer) {
 		first, second := command.SplitPattern(c.CurrentPattern)
 		command.PrintFields(w, "Current pattern", first)
 		command.PrintLine(w, "%22s%s", "", second)
+		if age := c.MasterKeyAge; age != nil {
+			command.PrintFields(w, "Master key age", age.String()+", since "+command.FormatTime(age.Since))
+		}
 		command.PrintFields(w, "Epoch", c.Epoch, "Keys", fmt.Sprintf("%s (system internal %s, KMS %s, EP11 %s)", command.FormatCount(c.Blobs.Total()),
 			command.FormatCount(c.Blobs.SystemInternal), command.FormatCount(c.Blobs.KMS), command.FormatCount(c.Blobs.EP11)))
 	}
@@ -112,6 +115,9 @@ func (r report) printCluster(w io.Writer) {
 	if o := r.Rotation; o != nil {
 		command.PrintLine(w, "ROTATION %d", o.Number)
 		command.PrintFields(w, "State", fmt.Sprintf("%s, %.0f%%", o.State, o.Percent), "Waiting for", o.WaitingFor)
+		if o.Stall != nil {
+			command.PrintFields(w, "Stands still", "it waits for "+o.Stall.WaitsFor, "What to do", o.Stall.Advice)
+		}
 	}
 	showBackups(w, r.Backups, r.Members)
 	if keys := slices.DeleteFunc(slices.Clone(r.RetiredKeys), func(k client.RetiredKey) bool { return len(k.Units) == 0 }); len(keys) > 0 {

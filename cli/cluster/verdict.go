@@ -46,6 +46,9 @@ func newReport(survey client.Survey) report {
 		}
 	}
 	r.Verdict, r.Summary = judge(r.Status)
+	if o := r.Rotation; o != nil && o.Stall != nil && r.Verdict != unavailable {
+		r.Summary += ". The rotation waits for " + o.Stall.WaitsFor
+	}
 	return r
 }
 

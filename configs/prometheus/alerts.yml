@@ -62,6 +62,19 @@ groups:
           summary: "{{ $labels.job }} has keys in quarantine, which programs cannot use"
           description: Import their material again with `tumbler kms key restore`, or delete and purge them. See "A rotation is blocked" in docs/troubleshooting.md.
 
+      # Fires only if a node has keys.max_master_key_age in its configuration.
+      - alert: TumblerMasterKeyTooOld
+        expr: |
+          max by (job) (
+            tumbler_master_key_age_seconds > (tumbler_master_key_max_age_seconds > 0)
+            and tumbler_has_leader == 1
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The master key of {{ $labels.job }} is older than keys.max_master_key_age allows"
+          description: Rotate it (docs/operators.md). If it should have rotated by itself, look at `tumbler notifications list`.
+
       - alert: TumblerRotationStalled
         expr: |
           max by (job, state) (

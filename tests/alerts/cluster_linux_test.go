@@ -12,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -97,7 +98,11 @@ func (w *watched) testSingleNodes(t *testing.T) {
 	}
 	const day = 24 * time.Hour
 	audit := filepath.Join(w.Node(1).DataDir(), "audit")
+	config := w.ReadFile("node-2/node.yaml")
+	restartWith := func(more string) { w.Kill(2); w.ReplaceFile("node-2/node.yaml", config+more); w.Start(2) }
 	troubles := []trouble{
+		{"OldMasterKey", func() { restartWith("keys: {max_master_key_age: 1s}\n"); w.WaitReady() }, func() { restartWith("") },
+			[]string{"TumblerMasterKeyTooOld"}},
 		{"AuditLog", func() { must(t, os.Rename(audit, audit+".away")); w.tryToCreateKey(t) }, func() { must(t, os.Rename(audit+".away", audit)) },
 			[]string{"TumblerAuditLogUnwritable 1", "TumblerNodeNotReady 1", "TumblerRequestsFail 1"}},
 		{"Clock", func() { w.SetClock(-time.Minute, 3) }, func() { w.SetClock(0, 3) },
@@ -145,6 +150,12 @@ func (w *watched) testRotation(t *testing.T) {
 	}
 	release()
 	w.mustShow(w.use, "TumblerRotationStalled rewrapping", "TumblerDiskLow 3")
+	for _, args := range [][]string{{"notifications", "list"}, {"tke", "rotation", "status"}, {"cluster", "status"}} {
+		w.WaitFor(fmt.Sprint(args, " to name the full disk"), func() (bool, string) {
+			out, _ := w.Run(args...) // the status of a degraded cluster has an exit code
+			return strings.Contains(strings.Join(strings.Fields(out), " "), "waits for free space on the disk of node 3"), out
+		})
+	}
 	w.MustRun("tke", "rotation", "pause")
 	w.UndoFillDisk(3)
 	w.mustShow(w.use, "TumblerRotationWaitsForPeople")

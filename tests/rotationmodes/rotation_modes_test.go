@@ -61,6 +61,14 @@ func TestRotationModesWithoutRecoveryUnits(t *testing.T) {
 		i.commitAndRotate()
 	})
 	i.rotateByCards(order.SuiteRSA, "dora", "erin", "faye")
+	c.Sub("KeysBetweenCommitAndRotate", func(*testing.T) {
+		c.MustLoadParts(c.MustAddParts(2), "--keynum", "1,2,3")
+		c.MustCommitMasterKey()
+		c.WaitRotationState(client.StateRewrapped)
+		keys := c.MustImportKeys(3)
+		c.MustRun("tke", "cryptounit-mk-rotate", "--keynum", "3", "--yes")
+		keys.MustUnwrapAll()
+	})
 }
 
 // instance is a cluster with some keys.
@@ -97,7 +105,13 @@ func (i *instance) rotate(way string, by func(t *testing.T)) {
 		if done.PatternBefore != pattern || done.PatternAfter == pattern {
 			t.Errorf("before the rotation the master key was %s, but the status says that it changed from %s to %s", pattern, done.PatternBefore, done.PatternAfter)
 		}
-		if k, all := done.Keys, before.Total(); k.Total != all || k.Rewrapped != all || k.Verified != all || all < uint64(*keyCount) || blobs() != before {
+		after := before
+		after.SystemInternal++ // the old version of the token key stays for 12 hours
+		i.cluster.WaitFor("the new version of the token key", func() (bool, string) {
+			now := blobs()
+			return now != before, fmt.Sprint(now)
+		})
+		if k, all := done.Keys, before.Total(); k.Total != all || k.Rewrapped != all || k.Verified != all || all < uint64(*keyCount) || blobs() != after {
 			t.Errorf("the rotation has %d keys, rewrapped %d, and verified %d. The key counts were %+v before it, and are %+v now", k.Total, k.Rewrapped, k.Verified, before, blobs())
 		}
 		i.cluster.MustHaveMasterKey(done.PatternAfter)

@@ -11,10 +11,10 @@ const healthy = 'All five crypto units hold the same master key'
 /** Runs a command that the page shows. */
 const run = async (shown, ...flags) => call('run', ...(await shown.textContent()).split(/\s+/).slice(1), ...flags)
 
-/** Opens the dialog of a button, runs the command in it, and closes the dialog. */
+/** Opens the dialog of a button, runs the last command in it, and closes the dialog. */
 async function runFrom(name, ...flags) {
   await press(page, button(name))
-  await run(page.locator('dialog:modal .command code'), ...flags)
+  await run(page.locator('dialog:modal .command code').last(), ...flags)
   await page.keyboard.press('Escape')
 }
 
@@ -72,7 +72,7 @@ await step(page, 'watch a rotation from start to end, while a node is killed', a
   await call('killNode3')
   await page.getByText('Crypto unit 3 is down; the others go on.').waitFor()
   await page.locator('#unit-3', { hasText: 'down' }).waitFor()
-  await headline(page, 'The new master key is in use, and the crypto units switch to it')
+  await headline(page, 'The end of the rotation waits for crypto unit 3, which is down')
   await call('startNode3')
   await headline(page, healthy)
   const after = await masterKeys('Current')
@@ -85,7 +85,7 @@ await step(page, 'watch a rotation from start to end, while a node is killed', a
 
 await step(page, 'cancel a rotation', async () => {
   await runFrom('Rotate master key…', '--hold', '--detach')
-  await headline(page, 'All keys are rewrapped and verified: approve the new master key')
+  await headline(page, 'The rotation waits for an administrator to activate the new master key')
   await press(page, link('Rotations'))
   await headline(page, 'One rotation')
   await runFrom('Cancel rotation…', '--yes')

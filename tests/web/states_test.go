@@ -67,6 +67,8 @@ func newPicture(change func(*picture)) picture {
 		Rotation:   &p.rotations[0], History: slices.Clone(p.rotations[:3]),
 		Notifications: []client.Notification{{Number: 9, At: before(5 * day), Severity: "info", Text: "The master key rotation is complete"}},
 	}
+	p.overview.Cluster.MasterKeyAge = &client.MasterKeyAge{Since: before(5 * day), Seconds: 5 * 86400}
+	p.overview.PKCS11Tokens = 2
 	for i, location := range []string{"fra-1.rack-07", "fra-2.rack-03", "fra-3.rack-11", "ber-1.rack-02", "ber-2.rack-09"} {
 		u := client.OverviewUnit{Number: uint32(i + 1), Role: "operational", Location: location, Enrolled: true, Alive: true, Ready: true, Leader: i == 1,
 			Registers: client.Registers{Current: client.Register{State: client.RegisterValid, Pattern: patterns[0]}}}
@@ -160,18 +162,26 @@ var states = []state{
 	{Name: "overview, rotating", path: "/ui/", change: rotating(client.StateRewrapping, nil)},
 	{Name: "overview, paused", path: "/ui/", change: rotating(client.StateRewrapping, func(r *client.RotationStatus) {
 		r.Throttle = &client.Throttle{Paused: true, By: "Dora", At: before(time.Minute)}
+		r.Stall = &client.Stall{Cause: client.StallPaused, WaitsFor: "Dora, who paused it"}
+	})},
+	{Name: "overview, disk nearly full", path: "/ui/", change: rotating(client.StateRewrapping, func(r *client.RotationStatus) {
+		r.Stall = &client.Stall{Cause: client.StallDisk, Units: []uint32{3}, WaitsFor: "free space on the disk of node 3",
+			Advice: "Make space in `data_dir`, and the rotation continues by itself"}
 	})},
 	{Name: "overview, approval", path: "/ui/", change: rotating(client.StateRewrapped, func(r *client.RotationStatus) {
 		r.Hold = true
+		r.Stall = &client.Stall{Cause: client.StallActivation, WaitsFor: "an administrator to activate the new master key"}
 		r.Keys = rotation(0, "", r.Keys.Total).Keys
 	})},
 	{Name: "overview, blocked", path: "/ui/", change: rotating(client.StateBlocked, func(r *client.RotationStatus) {
+		r.Stall = &client.Stall{Cause: client.StallBlocked, WaitsFor: "a decision about keys that cannot be decrypted"}
 		r.SuspectBlobs = []client.SuspectBlob{{Number: 7, Key: legacyKey, KeyName: "legacy-import-2019", Class: "KMS", Units: []uint32{1, 2, 3}},
 			{Number: 9, Key: keyID(99), Class: "EP11", Purpose: `an object of the PKCS #11 token "web"`, Units: []uint32{1, 2, 3}}}
 	})},
 	{Name: "overview, cancelling", path: "/ui/", change: rotating(client.StateCancelling, nil)},
 	{Name: "overview, key parts", path: "/ui/", change: func(p *picture) {
 		rotating(client.StateLoading, func(r *client.RotationStatus) { r.Order.KeyParts, r.Order.Generator, r.PatternAfter = 3, 0, "" })(p)
+		p.overview.Rotation.Stall = &client.Stall{Cause: client.StallKeyParts}
 		for i := range p.overview.Units {
 			p.overview.Units[i].KeyParts = []client.KeyPart{{Number: 1, Custodian: "Alice"}}
 		}

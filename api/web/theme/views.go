@@ -45,6 +45,10 @@ func Units(o client.Overview) []Unit {
 		add(u.Fenced, "fenced", "bad")
 		add(u.Alive && !u.Ready && !u.Fenced && (u.Enrolled || !o.Cluster.Initialized), "not ready", "warn")
 		add(!u.Enrolled && o.Cluster.Initialized, "not enrolled", "warn")
+		if r := o.Rotation; r != nil && r.Stall != nil && slices.Contains(r.Stall.Units, u.Number) {
+			add(r.Stall.Cause == client.StallDisk, "low disk", "warn")
+			add(r.Stall.Cause == client.StallNoProgress, "no progress", "warn")
+		}
 		current := register("Current", u.Registers.Current)
 		if current.Pattern != "" && o.Cluster.CurrentPattern != "" && current.Pattern != o.Cluster.CurrentPattern {
 			current.State += " · old"
@@ -131,8 +135,7 @@ func AwaitedAndDown(r client.RotationStatus) (down []uint32) {
 		return nil
 	}
 	for _, u := range r.Units {
-		mustCommit := r.Order.Kind != "recover" && u.Registers.New.State != client.RegisterFullCommitted
-		if !u.Alive && (mustCommit || u.AwaitedStatement != "") {
+		if !u.Alive && r.Awaits(u) {
 			down = append(down, u.Number)
 		}
 	}
@@ -207,7 +210,9 @@ func RewrapProgress(r client.RotationStatus) Progress {
 		out.Classes = append(out.Classes, Class{c.name, c.keys.Done, c.keys.Total, verified, percentOf(c.keys.Done-min(c.keys.Done, c.keys.Verified), c.keys.Total)})
 	}
 	var details []string
-	if r.Keys.KeysPerSecond >= 1 && r.State == client.StateRewrapping {
+	if r.Stall != nil {
+		details = append(details, "Waits for "+r.Stall.WaitsFor)
+	} else if r.Keys.KeysPerSecond >= 1 && r.State == client.StateRewrapping {
 		details = append(details, Count(uint64(r.Keys.KeysPerSecond))+" keys a second")
 	}
 	if left := TimeLeft(r); left > 0 {
@@ -222,6 +227,9 @@ func RewrapProgress(r client.RotationStatus) Progress {
 
 // TimeLeft estimates how long the rewrap and its verification still take. It returns 0 if nobody can know that, for instance during a pause.
 func TimeLeft(r client.RotationStatus) time.Duration {
+	if r.Stall != nil {
+		return 0
+	}
 	if r.State != client.StateRewrapping && r.State != client.StateVerifying || r.Throttle != nil && r.Throttle.Paused || r.Keys.KeysPerSecond < 1 || r.Keys.Percent <= 0 {
 		return 0
 	}
@@ -262,5 +270,6 @@ type Command struct{ Heading, Text, Command string }
 // Dialog shows a command to run. The template "dialog" shows it, and "opener" the button that opens it.
 type Dialog struct {
 	ID, Button, Title, Text, Command string
-	Main                             bool // the button is the main one of the page
+	Main                             bool      // the button is the main one of the page
+	Choices                          *Commands // shown instead of Command, without their Where
 }

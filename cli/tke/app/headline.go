@@ -2,6 +2,7 @@ package app
 
 import (
 	"fmt"
+	"strings"
 
 	"tumbler/api/client"
 	"tumbler/api/web/theme"
@@ -38,6 +39,8 @@ func (a *app) headline(next *turn) (headline, text string) {
 		return "The rotation is blocked: some keys cannot be decrypted", "The current master key stays in use."
 	case len(s.awaitedAndDown()) > 0:
 		return "The new master key waits for crypto " + theme.UnitNames(s.awaitedAndDown()), "Start the nodes that are down. If a machine is lost, cancel the order."
+	case s.trouble() != nil:
+		return "The rotation waits for " + s.trouble().WaitsFor, strings.ReplaceAll(s.trouble().Advice, "`", "") + "."
 	case !s.usesKeyParts():
 		return "Another change of the master key is in progress", "It needs no key parts from here."
 	case !s.allLoaded():
@@ -48,6 +51,17 @@ func (a *app) headline(next *turn) (headline, text string) {
 		return a.rotateHeadline()
 	}
 	return a.progressHeadline()
+}
+
+// trouble returns why the order stands still, unless it waits for a step on this page.
+func (s *situation) trouble() *client.Stall {
+	if r := s.overview.Rotation; r != nil && r.Stall != nil {
+		switch r.Stall.Cause {
+		case client.StallDisk, client.StallPaused, client.StallUnitDown, client.StallNoProgress:
+			return r.Stall
+		}
+	}
+	return nil
 }
 
 func (a *app) startHeadline(next *turn) (headline, text string) {

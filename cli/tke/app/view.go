@@ -293,7 +293,11 @@ func (a *app) choices(t *turn) (fields []choiceField) {
 	}
 	add(choiceField{"count", "Parts of the master key", []option{{"2", "2", t.count == 2}, {"3", "3", t.count == 3}}})
 	policy, suite := a.session.choice.policy, a.suite()
-	add(choiceField{"policy", "During the rotation, programs", []option{
+	when := "From Rotate to the end, programs"
+	if a.situation.overview.Cluster.FeatureLevel == 1 {
+		when = "From Commit to the end, programs"
+	}
+	add(choiceField{"policy", when, []option{
 		{order.Restricted.String(), "cannot create keys or use PKCS #11", policy != order.Online.String()},
 		{order.Online.String(), "can create keys", policy == order.Online.String()}}})
 	encryption := choiceField{Name: "suite", Label: "Encryption of key parts"}

@@ -229,7 +229,8 @@ func (c *Ceremony) CheckNoActiveOrder() error {
 // PolicyFlag returns --policy, which says whether programs can create and import keys while all keys are rewrapped.
 func PolicyFlag() urfave.Flag {
 	return command.StringFlag("policy", "`POLICY` while keys are rewrapped: online blocks nothing; restricted (the default) blocks creating and importing keys, "+
-		"and all use of keys through GREP11 and PKCS #11. Afterwards programs must rewrap their blobs, and make their session objects again")
+		"and all use of keys through GREP11 and PKCS #11. Afterwards programs must rewrap their blobs, and make their session objects again. "+
+		"With key parts nothing is blocked before cryptounit-mk-rotate")
 }
 
 // RetireFlag returns --retired-key, which says whether recovery units keep the replaced master key.
@@ -262,7 +263,7 @@ func (c *Ceremony) PolicyAndRetirement() (policy order.Policy, retire order.Reti
 func WarnAboutPrograms(w io.Writer, cluster client.OrderContext, policy order.Policy, retire order.RetiredKeyPolicy) {
 	if policy == order.Restricted && (cluster.HeldBlobs || cluster.PKCS11Tokens > 0) {
 		command.PrintWarning(w, "The policy restricted interrupts GREP11 and PKCS #11.")
-		command.PrintWrapped(w, "", "If programs use them, their calls fail with CKR_IBM_READONLY while keys are rewrapped. Afterwards they must rewrap their blobs (RewrapKeyBlob), "+
+		command.PrintWrapped(w, "", "If programs use them, their calls fail with CKR_IBM_READONLY while keys are rewrapped (with key parts: from Rotate on). Afterwards they must rewrap their blobs (RewrapKeyBlob), "+
 			"and make their session objects again. The objects of tokens work as before. With --policy online nothing is interrupted.")
 	}
 	if retire == order.Destroy && cluster.HeldBlobs {

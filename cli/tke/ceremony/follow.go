@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -188,11 +189,13 @@ type display struct {
 	command   string // the name of the command that shows the order
 	state     string
 	throttle  string
+	waitsFor  string // of the stall that was printed last
 	rewrapped bool
 	loaded    int // how many crypto units have the first master key
 }
 
 func (d *display) show(s client.RotationStatus) {
+	defer d.showStall(s)
 	if s.Order != nil && s.Order.Kind == order.Init.String() && s.Order.KeyParts == 0 {
 		d.showInit(s)
 		return
@@ -213,9 +216,24 @@ func (d *display) show(s client.RotationStatus) {
 			d.Infof("%s", text)
 		}
 	}
-	if s.State == client.StateRewrapping || s.State == client.StateVerifying {
+	if s.Stall == nil && (s.State == client.StateRewrapping || s.State == client.StateVerifying) {
 		d.Show(s.Keys.Percent, "rewrapped %s of %s, verified %s, %s keys/s", command.FormatCount(s.Keys.Rewrapped), command.Plural(s.Keys.Total, "key"),
 			command.FormatCount(s.Keys.Verified), command.FormatCount(uint64(s.Keys.KeysPerSecond)))
+	}
+}
+
+// showStall says when an order begins to stand still, and when it goes on.
+func (d *display) showStall(s client.RotationStatus) {
+	hasOwnMessage := []string{client.StallPaused, client.StallBlocked, client.StallKeyParts, client.StallActivation}
+	before := d.waitsFor
+	d.waitsFor = ""
+	switch {
+	case s.Stall == nil && before != "" && !client.Finished(s.State) && s.State != client.StateCancelling:
+		d.Infof("The rotation continues.")
+	case s.Stall != nil && !slices.Contains(hasOwnMessage, s.Stall.Cause):
+		if d.waitsFor = s.Stall.WaitsFor; d.waitsFor != before {
+			d.Infof("The rotation waits for %s. %s.", d.waitsFor, s.Stall.Advice)
+		}
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
@@ -137,6 +138,9 @@ func showRotation(w io.Writer, s client.RotationStatus) {
 	}
 	command.PrintLine(w, "ORDER %d: %s", o.Number, o.Kind)
 	command.PrintFields(w, "Digest", o.Digest, "State", s.State, "Waiting for", s.WaitingFor)
+	if s.Stall != nil {
+		command.PrintFields(w, "Stands still", "it waits for "+s.Stall.WaitsFor, "What to do", s.Stall.Advice)
+	}
 	if s.Throttle != nil && !client.Finished(s.State) {
 		command.PrintFields(w, "Throttle", ceremony.DescribeThrottle(s.Throttle))
 	}
@@ -158,9 +162,13 @@ func showRotation(w io.Writer, s client.RotationStatus) {
 		"Seconds", fmt.Sprintf("%.1f", s.Seconds),
 		"Blocked operations", strings.Join(s.BlockedOperations, ", "))
 	if k := s.Keys; k.Highest > 0 {
+		rate := command.FormatCount(uint64(k.KeysPerSecond)) + " keys/s"
+		if s.Stall != nil {
+			rate = "waiting"
+		}
 		command.PrintLine(w, "KEYS")
 		command.PrintFields(w, "Rewrapped", progress(k.Rewrapped, k.Total), "Verified", progress(k.Verified, k.Total),
-			"Progress", fmt.Sprintf("%.0f%%, %s keys/s", k.Percent, command.FormatCount(uint64(k.KeysPerSecond))))
+			"Progress", fmt.Sprintf("%.0f%%, %s", k.Percent, rate))
 		for _, class := range []struct {
 			name string
 			client.Progress
@@ -182,6 +190,8 @@ func showRotation(w io.Writer, s client.RotationStatus) {
 			remark = "fenced"
 		} else if !u.Alive {
 			remark = "unreachable"
+		} else if s.Stall != nil && slices.Contains(s.Stall.Units, u.Number) {
+			remark = "holds up the rotation"
 		}
 		t.AddRow(u.Number, strings.ToUpper(u.Role), u.Registers.Current.State, u.Registers.New.State, statement, command.DashIfEmpty(u.AwaitedStatement), remark)
 	}

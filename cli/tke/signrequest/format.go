@@ -64,10 +64,14 @@ func showOrder(w io.Writer, o *order.Order, list *order.Administrators) {
 	}
 	command.PrintFields(w, "Encryption", DescribeSuite(o.Suite.String()))
 	showSubject(w, o, list)
+	when := "while keys are rewrapped"
+	if o.Kind == order.Rotate && o.Parts != 0 && o.Policy == order.Restricted {
+		when = "from Rotate on (at feature level 1: from Commit on)"
+	}
 	command.PrintFields(w,
 		"Commit", describeApprovalMode(o.Commit),
 		"Activation", describeApprovalMode(o.Activate),
-		"Policy", fmt.Sprintf("%v while keys are rewrapped", o.Policy),
+		"Policy", fmt.Sprintf("%v %s", o.Policy, when),
 		"Replaced key", describeRetirement(o.RetiredKey),
 		"Submit until", command.FormatTime(o.NotAfter),
 		"Signed by", fmt.Sprintf("administrators of the list %v", o.Administrators))

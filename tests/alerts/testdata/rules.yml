@@ -316,3 +316,23 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="TumblerBackupDue", alertstate="firing"})
         eval_time: 121m
         exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - name: a master key passes its limit after 10 minutes, one has no limit, and one node is cut off
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_master_key_age_seconds{job="old", instance="a"}', values: 0+60x20}
+      - {series: 'tumbler_master_key_max_age_seconds{job="old", instance="a"}', values: 600x20}
+      - {series: 'tumbler_has_leader{job="old", instance="a"}', values: 1x20}
+      - {series: 'tumbler_master_key_age_seconds{job="unlimited", instance="a"}', values: 0+60x20}
+      - {series: 'tumbler_master_key_max_age_seconds{job="unlimited", instance="a"}', values: 0x20}
+      - {series: 'tumbler_has_leader{job="unlimited", instance="a"}', values: 1x20}
+      - {series: 'tumbler_master_key_age_seconds{job="cut off", instance="a"}', values: 0+60x20}
+      - {series: 'tumbler_master_key_max_age_seconds{job="cut off", instance="a"}', values: 600x20}
+      - {series: 'tumbler_has_leader{job="cut off", instance="a"}', values: 0x20}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerMasterKeyTooOld", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerMasterKeyTooOld", alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{labels: '{job="old"}', value: 1}]
