@@ -84,6 +84,9 @@ func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batc
 	if err != nil {
 		return nil, b, err
 	}
+	if s.control.isLateWrite(command) {
+		s.lateWrite.Store(log.Index)
+	}
 	if answer, known, err := s.results.find(b, request, log.Index); known || err != nil {
 		s.applied, s.checksum = log.Index, checksumOf(log.Data)
 		return answer, b, err
@@ -344,6 +347,9 @@ func (t *tx) putBytes(key, value []byte) {
 }
 
 func (t *tx) remove(key []byte) {
+	if slices.Contains(secretPrefixes, key[0]) {
+		t.requestCleanup()
+	}
 	t.addOp(key, func(b *pebble.Batch) error { return b.Delete(key, nil) })
 }
 

@@ -216,6 +216,7 @@ func TestApplyIsDeterministic(t *testing.T) {
 		"EstimateDiskUsage": "an estimate", "Metrics": "an estimate", "Hostname": "the machine", "Getenv": "the machine", "Statfs": "the machine",
 	}
 	exceptions := []string{"NewRequestID", "EpochBytes", "PaceBackgroundWork"} // no command calls these functions
+	exceptions = append(exceptions, "CleanupBytes", "CleanCopy", "poll", "waitForViews")
 	packages := []string{"math/rand", "math/rand/v2", "net", "net/http"}
 	entries, err := os.ReadDir(".")
 	if err != nil {

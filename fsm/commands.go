@@ -76,6 +76,8 @@ var commandTypes = [...]struct {
 	35: {command: &ChangeVaults{}, canGroup: true, verify: true},
 	36: {command: &ReplaceOwnKey{}, level: 2},
 	37: {command: &RemoveOwnVersions{}, level: 2},
+	38: {command: &StartCleanup{}, level: 2},
+	39: {command: &FinishCleanup{}, level: 2},
 	43: {command: &ReportStall{}, level: 2},
 	44: {command: &CountEncryptions{}, level: 2},
 	46: {command: &Retag{}, level: 2},

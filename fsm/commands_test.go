@@ -78,6 +78,8 @@ func sampleCommands() []sample {
 		{"3e51af2f8d8a75d7", &DismissNotifications{Numbers: []uint64{54}, Through: 55}},
 		{"f9382bf5f4a65229", &AdvanceWebhook{Webhook: id, Taken: 56, At: 57}},
 		{"53a2a75e1fe15b6c", &AnnounceExpiry{Unit: 58, OfCA: true, Expires: 59, At: 60}},
+		{"b92bb86f59d5fbd5", &StartCleanup{At: 1}},
+		{"18f7c233ff83fa26", &FinishCleanup{Index: 1, At: 2}},
 		{"dd0f42799ba260f7", &CountEncryptions{Counts: []EncryptionCount{{Key: id, Version: 1, Messages: 2}}, At: 3}},
 		{"67b5c50d22326ba3", &UpdateKey{Key: id, MinVersion: 2}},
 		{"bd08d845be96ae35", &UpdateKey{

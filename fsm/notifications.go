@@ -46,6 +46,7 @@ const (
 	CertificateExpiring NotificationKind = 11 // see AnnounceExpiry
 	CAExpiring          NotificationKind = 12
 	KeySync             NotificationKind = 13 // a program asks the resources that are registered with a key to read its state again
+	CleanupComplete     NotificationKind = 14 // all members have finished the clean-up of a rotation; Keys are in quarantine
 	RotationStalled     NotificationKind = 19 // see ReportStall
 	RotationWaiting     NotificationKind = 20 // for key parts or signatures
 	KeyWearing          NotificationKind = 22 // see EncryptionLimit. Keys has the number of messages
@@ -53,6 +54,7 @@ const (
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
 	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync",
+	CleanupComplete: "cleanup-complete",
 	RotationStalled: "rotation-stalled", RotationWaiting: "rotation-waiting",
 	KeyWearing: "key-wearing"}
 

@@ -50,6 +50,7 @@ const (
 
 	prefixRetirement byte = 'R' // nothing → Retirement
 	prefixNewTag     byte = 'T' // key of a record that was stored while Retag is at work → nothing
+	prefixCleanup    byte = 'S' // nothing → Cleanup
 )
 
 var (
@@ -188,6 +189,7 @@ type controlState struct {
 	evidence *order.DecodedEvidence // evidence of the rotation's order; nil: there was no rotation
 
 	retirement Retirement
+	cleanup    Cleanup
 }
 
 // clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are still shared.
@@ -241,6 +243,9 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 		return nil, err
 	}
 	if err := getRecord(from, keyRetirement, &c.retirement); err != nil && !errors.Is(err, ErrNotFound) {
+		return nil, err
+	}
+	if err := getRecord(from, dbKey(prefixCleanup), &c.cleanup); err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
 	if c.units, err = getRecords[Unit](from, dbKey(prefixUnit)); err != nil {

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -53,6 +54,8 @@ type Store struct {
 	config Config
 	pacer  pacing.Pacer
 
+	lateWrite atomic.Uint64 // index of the last entry since the start for which isLateWrite was true
+
 	// Only the apply goroutine uses these.
 	control         *controlState
 	results         *recentResults
@@ -68,6 +71,7 @@ type Store struct {
 	records   *recordCache    // of db. Only the apply goroutine replaces it
 	cache     *pebble.Cache
 	subdir    string
+	cleaned   uint64 // of subdir, see Cleaned
 	published published
 	changed   chan struct{}           // closed when published.control changes
 	advanced  chan struct{}           // closed when published.index changes, and when the store stops
@@ -175,9 +179,11 @@ func (s *Store) openSubdir(subdir string) error {
 	}
 	s.control, s.results, s.applied, s.checksum = control, results, last.index, last.checksum
 	s.visible = last.index // the store does not say what kind of command that was
+	cleaned := s.readCleaned(path)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.db, s.subdir, s.views, s.records = db, subdir, new(sync.WaitGroup), newRecordCache()
+	s.cleaned = cleaned
 	s.publishLocked() // together with db: a view must not mix the records of two stores
 	return nil
 }

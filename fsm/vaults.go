@@ -207,6 +207,9 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 			return err
 		}
 	}
+	if !isNew && after.Kind != KindLease { // the old body may have a key or credentials
+		t.requestCleanup()
+	}
 	old, current := before.indexKeys(), after.indexKeys()
 	for _, key := range keysNotIn(old, current) {
 		t.remove(key)

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"time"
 
 	"tumbler/api/admin"
@@ -151,7 +152,7 @@ func (n *Node) checkBackupAllowed(ctx context.Context, unit uint32) error {
 // takeSnapshot makes a snapshot of the state, and the manifest that describes it.
 func (n *Node) takeSnapshot(ctx context.Context) (*cluster.SnapshotStream, backup.Manifest, error) {
 	none := backup.Manifest{}
-	snapshot, err := n.cluster.OpenSnapshot(ctx)
+	snapshot, err := n.openCleanSnapshot(ctx)
 	if err != nil {
 		return nil, none, err
 	}
@@ -167,6 +168,48 @@ func (n *Node) takeSnapshot(ctx context.Context) (*cluster.SnapshotStream, backu
 		State:     backup.Part{Size: snapshot.Size},
 	}, nil
 }
+
+// openCleanSnapshot returns a snapshot without blobs under an old master key. Until this node has
+// finished its clean-up, that is a cleaned copy of Raft's snapshot.
+func (n *Node) openCleanSnapshot(ctx context.Context) (*cluster.SnapshotStream, error) {
+	cleaned := n.store.Cleaned()
+	snapshot, err := n.cluster.OpenSnapshot(ctx)
+	if err != nil {
+		return nil, err
+	}
+	view, err := n.store.View()
+	if err != nil {
+		return nil, errors.Join(err, snapshot.Close())
+	}
+	cleaned = min(cleaned, n.store.Cleaned()) // the node may have installed a snapshot meanwhile
+	isClean := view.Retirement().CoveredBy(cleaned) && cleaned >= view.Cleanup().Index
+	view.Close()
+	if isClean {
+		return snapshot, nil
+	}
+	defer snapshot.Close()
+	if err := n.checkSpaceToRewrite(n.config.Disk.reserveBytes()); err != nil {
+		return nil, fmt.Errorf("%w: until its clean-up is done, node %d copies the store for a backup, but %w, or ask another node",
+			admin.ErrNotReady, n.config.Number, err)
+	}
+	dir, err := n.store.CleanCopy(ctx, snapshot.Dir)
+	if err != nil {
+		return nil, fmt.Errorf("copying the store without its deleted keys: %w", err)
+	}
+	stream, size, err := storage.PackSnapshot(dir)
+	if err != nil {
+		return nil, errors.Join(err, os.RemoveAll(dir))
+	}
+	return &cluster.SnapshotStream{ReadCloser: temporaryStream{stream, dir}, Dir: dir, Size: size}, nil
+}
+
+// temporaryStream removes the directory that it reads when it is closed.
+type temporaryStream struct {
+	io.ReadCloser
+	dir string
+}
+
+func (s temporaryStream) Close() error { return errors.Join(s.ReadCloser.Close(), os.RemoveAll(s.dir)) }
 
 func newBackup(snapshot *cluster.SnapshotStream, m backup.Manifest, unitFile []byte) *admin.Backup {
 	size, _ := m.Size() // it only fails if the manifest cannot be encoded

@@ -67,6 +67,9 @@ func (l *leaderLoop) proposeNext(ctx context.Context, tasks *reconcile.LeaderTas
 	if err := l.announceExpiries(ctx, view); err != nil {
 		l.log.Debug("cannot announce that a certificate expires, will try again", "error", err)
 	}
+	if err := l.leadCleanup(ctx, view); err != nil {
+		l.log.Debug("cannot start or end a clean-up, will try again", "error", err)
+	}
 	if err := l.reportDownUnits(ctx, view); err != nil {
 		return err
 	}

@@ -14,6 +14,7 @@
 //   - advice.go says why a node does not serve, and what to do. upgrade.go finalizes the change to a new release.
 //   - webhooks.go and webhook_request.go send notifications to other systems.
 //   - disk.go watches the disk, and peers.go the other members and their clocks.
+//   - cleanup.go removes deleted keys, and keys under old master keys, from the files.
 //   - certificates.go announces when certificates expire. backup.go also connects package schedule, which writes backups.
 //   - sealing.go encrypts the key of the crypto unit's file. restore.go creates a node from a backup.
 package node
@@ -79,6 +80,7 @@ type Node struct {
 	administration *admin.Server
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
+	cleanup        cleanupState
 	systemd        systemdState
 
 	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
@@ -378,6 +380,7 @@ func (n *Node) start(ctx context.Context) {
 			n.fail(err)
 		}
 	}
+	n.work.Go(func() { n.runCleanups(ctx) })
 	leader := &leaderLoop{Node: n, log: quiet.New(n.log.Named("leader"), quiet.Retries)}
 	sendWebhooks := func(ctx context.Context) {
 		if !n.isPractice() {

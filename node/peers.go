@@ -186,6 +186,7 @@ func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 // ownSelfCheck describes this node's certificate, its scheduled backups and its damaged keys.
 func (n *Node) ownSelfCheck() client.SelfCheck {
 	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport(), ErasesKeys: new(ErasesKeys())}
+	check.Cleanup = n.cleanupReport()
 	if view, err := n.store.View(); err == nil {
 		defer view.Close()
 		check.Undecryptable, _ = n.countDamagedBlobs(view)

@@ -43,7 +43,8 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 		return fsm.EncodeCommandError(fsm.ErrAlreadyBootstrapped)
 	case *fsm.RaiseFeatureLevel:
 		return fsm.EncodeCommandError(commandError(fsm.ErrFeatureLevel, "only the leader may raise the feature level, and node %d is not the leader", from))
-	case *fsm.SetUnitDown, *fsm.AnnounceExpiry, *fsm.AdvanceWebhook, *fsm.ReportStall:
+	case *fsm.SetUnitDown, *fsm.AnnounceExpiry, *fsm.AdvanceWebhook, *fsm.StartCleanup, *fsm.FinishCleanup,
+		*fsm.ReportStall:
 		return fsm.EncodeCommandError(commandError(fsm.ErrInvalid, "only the leader may propose this, and node %d is not the leader", from))
 	}
 	err = v.checkSignatures(command)

@@ -190,6 +190,8 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 	case fsm.CertificateExpiring, fsm.CAExpiring:
 		text := certificate.End{Node: n.Unit, At: n.Expires.Time()}.Describe(n.At.Time())
 		return strings.ToUpper(text[:1]) + text[1:]
+	case fsm.CleanupComplete:
+		return cleanupText(n)
 	case fsm.KeyWearing:
 		return fmt.Sprintf("A version of key %s has made %d%% of the transit encryptions that are safe. "+
 			"Run `tumbler kms key rotate %[1]s`, and let no program ask for the old key_version",

@@ -40,7 +40,11 @@ func (s *Server) lastRotation(v *fsm.View) (client.RotationStatus, error) {
 	if !ok {
 		return noRotation(), nil
 	}
-	return s.rotationStatus(v, rotation)
+	out, err := s.rotationStatus(v, rotation)
+	if err == nil {
+		out.Retirement, err = s.retirement(v)
+	}
+	return out, err
 }
 
 // waitForChange waits until this node has applied everything that is committed. If the request has the query parameter wait, it waits instead until State.Watch

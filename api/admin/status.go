@@ -59,6 +59,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	}
 	out.RetiredKeys = retiredKeys(v.Cluster())
 	out.Warnings = slices.Concat(out.Warnings, clusterWarnings(out, v), s.memberWarnings(), s.retiredKeyWarnings(out.RetiredKeys))
+	out.Retirement, out.Warnings = rotation.Retirement, append(out.Warnings, s.cleanupWarnings(v, out.Members)...)
 	s.addSelfCheck(&out, v.Cluster())
 	return out
 }

@@ -54,6 +54,8 @@ type RotationStatus struct {
 	Times             []StateTime    `json:"times"`                        // every change of the state, in order
 	Seconds           float64        `json:"seconds"`                      // time from the acceptance of the order until now, or until the rotation ended
 	BlockedOperations []string       `json:"blocked_operations,omitempty"` // see ServiceStatus
+
+	Retirement *Retirement `json:"retirement,omitempty"` // the steps after the newest cutover; only for the open or last order
 }
 
 // Awaits reports whether the rotation cannot go on without a unit: the unit must confirm this step,

@@ -8,6 +8,7 @@ type SelfCheck struct {
 	Backups       *BackupSchedule `json:"backups,omitempty"`       // nil: the node has no schedule, or it is unknown
 	Undecryptable int             `json:"undecryptable,omitempty"` // keys that the node has tried to decrypt since it started, and still cannot
 	ErasesKeys    *bool           `json:"erases_keys,omitempty"`   // its program erases keys from memory after use; nil: unknown
+	Cleanup       NodeCleanup     `json:"cleanup,omitzero"`
 }
 
 // Certificate describes the certificate that a node uses.

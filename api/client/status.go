@@ -23,6 +23,8 @@ type Status struct {
 
 	Certificates []NodeCertificate `json:"certificates,omitempty"`
 	Backups      []NodeBackups     `json:"backups,omitempty"` // of the members that have a schedule
+
+	Retirement *Retirement `json:"retirement,omitempty"` // the steps after the newest cutover
 }
 
 // NodeStatus describes one node.

@@ -135,6 +135,7 @@ func describe(o client.Overview, now time.Time) overviewBody {
 	default:
 		p.CommandsLast = true
 		p.heading, p.Commands = describeUnits(o)
+		p.addRetirement(o)
 	}
 	return p
 }

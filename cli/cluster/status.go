@@ -119,6 +119,7 @@ func (r report) printCluster(w io.Writer) {
 			command.PrintFields(w, "Stands still", "it waits for "+o.Stall.WaitsFor, "What to do", o.Stall.Advice)
 		}
 	}
+	command.PrintRetirement(w, r.Retirement)
 	showBackups(w, r.Backups, r.Members)
 	if keys := slices.DeleteFunc(slices.Clone(r.RetiredKeys), func(k client.RetiredKey) bool { return len(k.Units) == 0 }); len(keys) > 0 {
 		command.PrintLine(w, "RETIRED MASTER KEYS")

@@ -102,6 +102,17 @@ func (e *sameBytesWriter) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
+// PackSnapshot returns a checkpoint directory as a stream for UnpackSnapshot, and its size in bytes.
+func PackSnapshot(dir string) (io.ReadCloser, int64, error) {
+	size, err := tarSize(dir)
+	if err != nil {
+		return nil, 0, err
+	}
+	reader, writer := io.Pipe()
+	go func() { writer.CloseWithError(writeTar(writer, dir)) }()
+	return reader, size, nil
+}
+
 // UnpackSnapshot unpacks the stream that Snapshots.Open returns into an empty directory, and syncs it to disk.
 func UnpackSnapshot(stream io.Reader, dir string) error {
 	if err := extractTar(stream, dir); err != nil {

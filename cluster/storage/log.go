@@ -15,16 +15,11 @@
 package storage
 
 import (
-	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"hash/fnv"
-	"io/fs"
 	"os"
 	"path/filepath"
-	"sort"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -300,83 +295,6 @@ func (s *Log) removeTables(gone func(index, term uint64) bool) error {
 	return nil
 }
 
-// Repair checks the log at a start, and completes what a crash has interrupted. It checks every entry after the newest snapshot, deletes a log that the
-// snapshot replaces, and deletes tables without an entry. snapshotIndex and snapshotTerm are 0 if there is no snapshot. Before anything is deleted, Repair
-// calls accept with the index of the last entry that remains, or 0. If accept returns an error, nothing is deleted.
-func (s *Log) Repair(snapshotIndex, snapshotTerm uint64, accept func(last uint64) error) error {
-	first, err := s.Bolt.FirstIndex()
-	if err != nil {
-		return err
-	}
-	last, err := s.Bolt.LastIndex()
-	if err != nil {
-		return err
-	}
-	replaced, err := s.isReplaced(first, last, snapshotIndex, snapshotTerm)
-	if err != nil {
-		return err
-	}
-	if replaced {
-		err = accept(0)
-	} else if err = s.checkEntries(first, last, snapshotIndex); err == nil {
-		err = accept(last)
-	}
-	if err != nil {
-		return err
-	}
-	if replaced {
-		s.logger.Warn("the newest snapshot replaces the log, so the log is deleted", "first", first, "last", last, "snapshot", snapshotIndex)
-		if err := s.DeleteRange(first, last); err != nil {
-			return fmt.Errorf("deleting the log that a snapshot replaces: %w", err)
-		}
-	}
-	return s.removeTables(func(index, term uint64) bool {
-		entry, table, err := s.stub(index)
-		if err == nil && entry.Term == term && table.size > 0 && table.inline == nil {
-			return false
-		}
-		return err == nil || errors.Is(err, raft.ErrLogNotFound)
-	})
-}
-
-// isReplaced reports whether the log ends before the snapshot, or has another entry at the index of the snapshot. This happens if the node crashed after it had
-// received the snapshot, but before Raft deleted the log.
-func (s *Log) isReplaced(first, last, snapshotIndex, snapshotTerm uint64) (bool, error) {
-	if snapshotIndex == 0 || last == 0 || first > snapshotIndex {
-		return false, nil
-	}
-	entry, _, err := s.stub(snapshotIndex)
-	if errors.Is(err, raft.ErrLogNotFound) {
-		return true, nil
-	}
-	return err == nil && entry.Term != snapshotTerm, err
-}
-
-// checkEntries reads every entry after the snapshot. Raft will read them too, but would panic if one is damaged. checkEntries also counts the bytes of the
-// entries, and notes the last configuration.
-func (s *Log) checkEntries(first, last, snapshotIndex uint64) error {
-	if last == 0 {
-		return nil
-	}
-	if first > snapshotIndex+1 {
-		return fmt.Errorf("%w: the log in %s starts at entry %d, and no snapshot has the entries before it; %s", ErrDamaged, s.Dir, first, ReplaceHint)
-	}
-	for index := max(first, snapshotIndex+1); index <= last; index++ {
-		entry, table, err := s.stub(index)
-		if err == nil && table.size > 0 {
-			_, err = readStubTable(TablePath(s.Dir, index, entry.Term), table)
-		}
-		if err != nil {
-			return fmt.Errorf("%w: entry %d of the log in %s: %w; %s", ErrDamaged, index, s.Dir, err, ReplaceHint)
-		}
-		if entry.Type == raft.LogConfiguration {
-			s.configurationIndex.Store(index)
-		}
-		s.logByteCounter.add(index, entryBytes(len(entry.Data), table.size))
-	}
-	return nil
-}
-
 // Entry returns an entry without its table, or nil if it is not in the log.
 func (s *Log) Entry(index uint64) (*raft.Log, error) {
 	entry, _, err := s.stub(index)
@@ -440,120 +358,4 @@ func logTypeName(t raft.LogType) string {
 	case raft.LogAddPeerDeprecated, raft.LogRemovePeerDeprecated:
 	}
 	return fmt.Sprintf("type %d", t)
-}
-
-// logByteCounter knows roughly how many bytes the log has after an index. It is used to decide when to take a snapshot.
-type logByteCounter struct {
-	mu      sync.Mutex
-	total   int64
-	samples []byteSample // by index, one for each sampleInterval
-}
-
-// byteSample has the number of bytes of all entries up to index, including that entry.
-type byteSample struct {
-	index uint64
-	total int64
-}
-
-const sampleInterval = 256 << 10
-
-func (s *logByteCounter) add(index uint64, bytes int64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.total += bytes
-	if n := len(s.samples); n == 0 || s.total-s.samples[n-1].total >= sampleInterval {
-		s.samples = append(s.samples, byteSample{index, s.total})
-	}
-}
-
-// remove removes the samples of deleted entries.
-func (s *logByteCounter) remove(from, to uint64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	kept := s.samples[:0]
-	areLast := len(s.samples) > 0 && to >= s.samples[len(s.samples)-1].index
-	for _, sample := range s.samples {
-		if sample.index < from || sample.index > to {
-			kept = append(kept, sample)
-		}
-	}
-	s.samples = kept
-	if n := len(kept); areLast && n > 0 {
-		s.total = kept[n-1].total
-	}
-}
-
-// BytesAbove returns roughly how many bytes the log has after an index.
-func (s *logByteCounter) BytesAbove(index uint64) int64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	i := sort.Search(len(s.samples), func(i int) bool { return s.samples[i].index > index })
-	switch {
-	case i > 0:
-		return s.total - s.samples[i-1].total
-	case len(s.samples) > 0:
-		return s.total - s.samples[0].total + sampleInterval
-	default:
-		return 0
-	}
-}
-
-// TrailingIndex returns the lowest index after which the log has at most the given number of bytes, or 0 if the whole log is smaller.
-func (s *logByteCounter) TrailingIndex(bytes int64) uint64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	i := sort.Search(len(s.samples), func(i int) bool { return s.total-s.samples[i].total <= bytes })
-	if i == 0 || len(s.samples) == 0 {
-		return 0
-	}
-	return s.samples[min(i, len(s.samples)-1)].index
-}
-
-// Offsets in a meta page of Bolt. The page has a header (16 bytes), magic, version, page size and flags (4 each), the root bucket (16), the page of the free
-// list, the number of pages, the transaction (8 each), and the FNV-1a hash of the fields after the header.
-const (
-	boltMagic    = 0xED0CDAED
-	boltHeader   = 16
-	boltPageSize = boltHeader + 8
-	boltPages    = boltHeader + 40
-	boltTx       = boltHeader + 48
-	boltSum      = boltHeader + 56
-	boltMeta     = boltHeader + 64
-)
-
-// checkNotTruncated returns ErrDamaged if the Bolt file at path is shorter than its meta pages say. Bolt itself would read beyond the end, and crash the
-// process. A file without a valid meta page is not checked, because Bolt returns an error for it.
-func checkNotTruncated(path string) error {
-	file, err := os.Open(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-	info, err := file.Stat()
-	if err != nil {
-		return err
-	}
-	var newest, need uint64
-	for _, at := range []int64{0, int64(os.Getpagesize())} {
-		page := make([]byte, boltMeta)
-		if _, err := file.ReadAt(page, at); err != nil {
-			continue
-		}
-		sum := fnv.New64a()
-		_, _ = sum.Write(page[boltHeader:boltSum])
-		order := binary.NativeEndian
-		if order.Uint32(page[boltHeader:]) != boltMagic || order.Uint64(page[boltSum:]) != sum.Sum64() {
-			continue
-		}
-		if tx := order.Uint64(page[boltTx:]); need == 0 || tx > newest {
-			newest, need = tx, order.Uint64(page[boltPages:])*uint64(order.Uint32(page[boltPageSize:]))
-		}
-	}
-	if size := uint64(info.Size()); size < need {
-		return fmt.Errorf("%w: %s is truncated: it has %d bytes instead of %d; %s", ErrDamaged, path, size, need, ReplaceHint)
-	}
-	return nil
 }

@@ -41,6 +41,7 @@ type outcome struct {
 	Rotated       uint64  `json:"rotated"`         // keys that the rotation rewrapped
 	Verified      uint64  `json:"verified"`        // keys that the rotation verified
 	Lost          int     `json:"lost"`            // keys that no longer unwrap their data key
+	OldBlobs      int     `json:"old_blobs"`       // blobs under the old master key after the clean-up
 	Seconds       float64 `json:"seconds"`         // duration of the rotation
 	KeysPerSecond float64 `json:"keys_per_second"` // speed of the rotation
 	PatternBefore string  `json:"vp_before"`       // verification pattern of the master key before the rotation
@@ -84,6 +85,9 @@ func run() error {
 	if out.Lost > 0 || out.Rotated != uint64(*keys) || out.Verified != uint64(*keys) {
 		return errLost
 	}
+	if out.OldBlobs > 0 {
+		return errors.New("keys are left under the old master key")
+	}
 	return nil
 }
 
@@ -108,12 +112,20 @@ func demonstrate(ctx context.Context, c *devcluster.Cluster, keys, callers int) 
 	if err := load.createAll(ctx); err != nil {
 		return none, err
 	}
+	if err := searchBefore(ctx, c, keys); err != nil {
+		return none, err
+	}
 	out, err := rotate(ctx, c, keys)
 	if err != nil {
 		return none, err
 	}
 	printTitle("Unwrapping every data key, and comparing it with the original")
-	out.Lost, err = load.countLost(ctx)
+	if out.Lost, err = load.countLost(ctx); err != nil {
+		return none, err
+	}
+	if out.OldBlobs, err = searchAfter(ctx, c); err == nil && out.OldBlobs == 0 {
+		fmt.Println("Nothing is left under the old master key.")
+	}
 	return out, err
 }
 

@@ -130,6 +130,9 @@ func TestADiskFillsUp(t *testing.T) {
 		c.MustCompleteRotation(keys)
 	})
 	c.Sub("Full", func(t *testing.T) {
+		waitForCleanup(c, 1)   // it frees space
+		c.MustCreateKeys(1000) // uses up the pages that it has freed in the log
+
 		for c.DiskFree(small) > 0 { // the node deletes its reserve file, which frees space that must be filled too
 			c.FillDisk(small, 0)
 			if _, err := os.Stat(filepath.Join(c.Node(small).DataDir(), "reserve")); err == nil {

@@ -179,6 +179,7 @@ func showRotation(w io.Writer, s client.RotationStatus) {
 		}
 		command.PrintFields(w, "Partitions", fmt.Sprintf("%d written and %d verified of %d", s.Partitions.Written, s.Partitions.Verified, s.Partitions.Total))
 	}
+	command.PrintRetirement(w, s.Retirement)
 	command.PrintLine(w, "CRYPTO UNITS")
 	t := command.NewTable("UNIT", "TYPE", "CURRENT", "NEW", "STATEMENT", "WAITING FOR", "REMARK")
 	for _, u := range s.Units {

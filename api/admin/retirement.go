@@ -1,0 +1,87 @@
+package admin
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/fsm"
+)
+
+// retirement describes the steps after the newest cutover, or returns nil if there are none.
+func (s *Server) retirement(v *fsm.View) (*client.Retirement, error) {
+	r, c := v.Retirement(), v.Cleanup()
+	if r.Cutover.Index == 0 {
+		return nil, nil
+	}
+	quarantined, err := v.QuarantinedBlobs()
+	out := &client.Retirement{
+		Order: r.Cutover.OrderNumber, CutoverAt: r.Cutover.At.Time(), LateNodes: []uint32{},
+		QuarantinedBlobs: quarantined, VaultsLeft: r.VaultsLeft,
+	}
+	members := s.backend.Cluster.Members()
+	for _, m := range members {
+		out.EarlierBackups += m.Cleanup.EarlierBackups
+	}
+	switch {
+	case r.Replacing():
+		out.State, out.Summary = client.RetirementReplacingKeys, "replacing Tumbler's own keys; the clean-up follows"
+	case r.CoveredBy(c.Finished):
+		out.State, out.Summary = client.RetirementDone, "the clean-up is done on all nodes"
+		out.FinishedAt = c.RetiredAt.Time()
+	default:
+		out.State, out.Summary = client.RetirementCleaning, "the clean-up is ending"
+		var names []string
+		for _, m := range members {
+			if m.Cleanup.Index >= max(c.Index, r.Replaced) {
+				continue
+			}
+			name := fmt.Sprint("node ", m.Number)
+			if !m.Alive {
+				name += " (down)"
+			} else if m.Cleanup.Error != "" {
+				name += " (" + m.Cleanup.Error + ")"
+			}
+			out.LateNodes, names = append(out.LateNodes, m.Number), append(names, name)
+		}
+		if len(names) > 0 {
+			out.Summary = "the clean-up waits for " + joinNames(names)
+		}
+	}
+	return out, err
+}
+
+// cleanupGrace is how long a step after the cutover may take before the status warns.
+const cleanupGrace = 10 * time.Minute
+
+// cleanupWarnings returns warnings about an overdue replacement of keys or clean-up.
+func (s *Server) cleanupWarnings(v *fsm.View, members []client.Member) (list []string) {
+	isOverdue := func(since fsm.Time) bool { return s.now().Sub(since.Time()) > cleanupGrace }
+	if last, _ := v.Rotation(); v.Retirement().Replacing() && !last.State.Open() && isOverdue(last.Closed) {
+		list = append(list, "Tumbler has not replaced its own keys since the last rotation, "+
+			"so the old master key is not retired: see the log of the leader")
+	}
+	c := v.Cleanup()
+	for _, m := range members {
+		if m.Cleanup.Index >= c.Index || m.Cleanup.Error == "" && (c.Finished == c.Index || !isOverdue(c.At)) {
+			continue
+		}
+		reason := cmp.Or(m.Cleanup.Error, "check its disk, and whether a backup from it hangs")
+		if !m.Alive {
+			reason = "start it, or remove it and wipe its disk"
+		}
+		list = append(list, fmt.Sprintf("node %d has not finished the clean-up, so its files may still have "+
+			"purged keys, or keys under an old master key: %s", m.Number, reason))
+	}
+	return list
+}
+
+// cleanupText returns the text of a notification of kind fsm.CleanupComplete.
+func cleanupText(n fsm.Notification) string {
+	text := "The clean-up is done: no node has a key under the old master key"
+	if n.Keys > 0 {
+		text += ", except for " + countKeys(n.Keys) + " in quarantine"
+	}
+	return text + ". Earlier backups still have such keys"
+}

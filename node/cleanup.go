@@ -1,0 +1,158 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cluster"
+	"tumbler/fsm"
+	"tumbler/quiet"
+)
+
+const (
+	// followerTimeout is how long a node keeps its log for a member that answers, but is behind.
+	followerTimeout = 30 * time.Second
+	// maxCleanupRetry is the longest pause after a failed clean-up.
+	maxCleanupRetry = time.Minute
+	// backupCountInterval is how often a node looks whether somebody has deleted earlier backups.
+	backupCountInterval = 10 * time.Second
+)
+
+// cleanupState is what a node reports about its clean-up, besides fsm.Store.Cleaned.
+type cleanupState struct {
+	problem        atomic.Value // a string: why the last attempt failed
+	earlierBackups atomic.Int64
+}
+
+// sleep waits for some time, and returns false if ctx ends before.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+// leadCleanup starts a clean-up when one is due, and ends it when all members have finished.
+func (l *leaderLoop) leadCleanup(ctx context.Context, view *fsm.View) (err error) {
+	now, c := l.clock.Now(), view.Cleanup()
+	isLate := func(m cluster.Member) bool { return l.lastSelfCheck(m.Number).Cleanup.Index < c.Index }
+	switch {
+	case now.IsZero():
+	case l.store.CleanupDue(now):
+		_, err = l.replica.Propose(ctx, &fsm.StartCleanup{At: fsm.TimeOf(now)})
+	case c.Finished < c.Index && l.store.Cleaned() >= c.Index && !slices.ContainsFunc(l.cluster.Members(), isLate):
+		_, err = l.replica.Propose(ctx, &fsm.FinishCleanup{Index: c.Index, At: fsm.TimeOf(now)})
+	}
+	return err
+}
+
+// runCleanups does this node's part of each clean-up, until ctx ends.
+func (n *Node) runCleanups(ctx context.Context) {
+	go n.countEarlierBackups(ctx) // not in n.work: the node must stop even if that disk hangs
+	log := quiet.New(n.log.Named("cleanup"), quiet.Retries)
+	for pause := checkInterval; sleep(ctx, pause); {
+		view, err := n.store.View()
+		if err != nil {
+			return
+		}
+		index, started := view.Cleanup().Index, time.Now()
+		view.Close()
+		if n.store.Cleaned() >= index {
+			continue
+		}
+		if err := n.cleanUp(ctx, index); err == nil {
+			pause = checkInterval
+			n.cleanup.problem.Store("")
+			log.Info("removed deleted and replaced keys from the files of this node",
+				"took", time.Since(started).Round(time.Millisecond).String())
+		} else if ctx.Err() == nil {
+			pause = min(2*pause, maxCleanupRetry)
+			n.cleanup.problem.Store(err.Error())
+			log.Warn("cannot finish the clean-up, will try again", "error", err)
+		}
+	}
+}
+
+func (n *Node) cleanUp(ctx context.Context, index uint64) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	n.work.Go(func() {
+		for sleep(ctx, checkInterval) {
+			_, _ = n.backpressure(ctx) // slows the compactions down while clients wait
+		}
+	})
+	// With less than min_free_mib, the node would reject new keys.
+	if keep := n.config.Disk.minFreeBytes(); n.checkSpaceToRewrite(keep) != nil {
+		if err := n.cleanLog(ctx, index); err != nil { // frees the old snapshot and the log's tables
+			return err
+		}
+		if err := n.checkSpaceToRewrite(keep); err != nil {
+			return err
+		}
+	}
+	return n.store.Clean(ctx, func(index uint64) error { return n.cleanLog(ctx, index) })
+}
+
+// checkSpaceToRewrite returns an error unless keep bytes stay free while the store is written again.
+func (n *Node) checkSpaceToRewrite(keep uint64) error {
+	size, sizeErr := n.store.CleanupBytes()
+	free, freeErr := diskFree(n.config.DataDir)
+	if err := errors.Join(sizeErr, freeErr); err != nil || free >= size+keep {
+		return err
+	}
+	return fmt.Errorf("the disk of data_dir has %d MiB free, and needs %d MiB: free some space",
+		free>>20, (size+keep)>>20+1)
+}
+
+// cleanLog replaces the snapshot, and erases the entries before index. It first lets the members
+// that answer get these entries. A follower waits too, because it may become the leader.
+func (n *Node) cleanLog(ctx context.Context, index uint64) error {
+	isBehind := func(r peerReport) bool { return r.Applied < index }
+	waiting, cancel := context.WithTimeout(ctx, followerTimeout)
+	defer cancel()
+	for slices.ContainsFunc(n.peers.allReports(), isBehind) {
+		if !sleep(waiting, checkInterval) {
+			break
+		}
+	}
+	if err := n.cluster.EraseBefore(ctx, index); !errors.Is(err, cluster.ErrNoNewEntry) {
+		return err
+	}
+	if _, err := n.replica.Propose(ctx, &fsm.DismissNotifications{}); err != nil { // changes nothing
+		return err
+	}
+	return n.cluster.EraseBefore(ctx, index)
+}
+
+// countEarlierBackups keeps the number of backups under earlier master keys up to date.
+func (n *Node) countEarlierBackups(ctx context.Context) {
+	var countedEpoch uint64
+	var countedAt time.Time
+	for n.backups != nil && sleep(ctx, checkInterval) {
+		view, err := n.store.View()
+		if err != nil {
+			return
+		}
+		c, retires := view.Cluster(), view.Retirement().Cutover.Index != 0
+		view.Close()
+		if retires && (c.Epochs.Current != countedEpoch || time.Since(countedAt) > backupCountInterval) {
+			countedEpoch, countedAt = c.Epochs.Current, time.Now()
+			count := n.backups.CountEarlier(c.Instance.String(), n.config.Number, countedEpoch)
+			n.cleanup.earlierBackups.Store(int64(count))
+		}
+	}
+}
+
+func (n *Node) cleanupReport() client.NodeCleanup {
+	problem, _ := n.cleanup.problem.Load().(string)
+	return client.NodeCleanup{
+		Index: n.store.Cleaned(), Error: problem, EarlierBackups: int(n.cleanup.earlierBackups.Load()),
+	}
+}
