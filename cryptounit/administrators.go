@@ -58,6 +58,7 @@ func (u *Unit) ChangeAdministrators(signed order.SignedOrder) error {
 			return errorf(order.ErrSignatureThresholdZero, "to return the unit to imprint mode, zeroize it")
 		}
 		c.Administrators = o.Subject.Administrators
+		c.endStandingOrder() // also if a later order brings the same administrators back
 		return nil
 	})
 }
@@ -90,7 +91,7 @@ func (u *Unit) applyOrder(
 		if _, err := c.verifyOneStepOrder(signed, kind); err != nil {
 			return err
 		}
-		c.LastOrder = o.Number
+		c.noteOrder(o)
 		return change(c, o)
 	})
 }
@@ -121,7 +122,7 @@ func (u *Unit) ClearCurrent(approval order.SignedApproval) error {
 			return err
 		}
 		c.Registers, err = c.Registers.ClearCurrent()
-		c.currentKey = nil
+		c.currentKey, c.SetAside, c.setAsideKey = nil, nil, nil
 		return err
 	})
 }

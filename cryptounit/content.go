@@ -23,6 +23,7 @@ type content struct {
 	importerSecret *secret        // secret from newImporterKey; nil if the unit waits for no master key
 	keyParts       []*secret      // key parts that the unit has so far, in the order of openOrder.PartNumbers
 	retiredKeys    []*secret      // replaced master keys, in the order of publicFields.Retired
+	setAsideKey    *secret        // master key of publicFields.SetAside, or nil
 }
 
 // publicFields is the part of the content that is not secret. The file contains it as JSON.
@@ -39,6 +40,8 @@ type publicFields struct {
 	OpenOrder      *openOrder // nil before the first order with several steps
 	Retired        []retiredKeyInfo
 	AuditHead      order.AuditHead `json:",omitzero"` // see KeepAuditHead
+	Standing       standingOrder   `json:",omitzero"`
+	SetAside       *openOrder      `json:",omitzero"` // see setNewKeyAside
 }
 
 // openOrder is the last order with several steps that the unit accepted or cancelled. It is open until the unit has completed it, see
@@ -93,7 +96,11 @@ func (c *content) clone() *content {
 
 // secrets returns all secrets in the order in which the file has them. Some may be nil.
 func (c *content) secrets() []*secret {
-	return slices.Concat([]*secret{c.identitySeed, c.currentKey, c.newKey, c.importerSecret}, c.keyParts, c.retiredKeys)
+	all := slices.Concat([]*secret{c.identitySeed, c.currentKey, c.newKey, c.importerSecret}, c.keyParts, c.retiredKeys)
+	if c.SetAside != nil {
+		all = append(all, c.setAsideKey)
+	}
+	return all
 }
 
 // check returns an error if the public fields do not agree with the secrets or with each other.
@@ -108,6 +115,8 @@ func (c *content) check() error {
 		return errors.New("it has no valid generation, number or role")
 	case !c.currentKey.hasPattern(c.Registers.CurrentPattern) || !c.newKey.hasPattern(c.Registers.NewPattern):
 		return errors.New("the master key in a register does not have the pattern of the register")
+	case c.SetAside != nil && (c.setAsideKey == nil || !c.setAsideKey.hasPattern(c.SetAside.Pattern)):
+		return errors.New("the master key that it has set aside is missing, or has another pattern")
 	case len(c.retiredKeys) != len(c.Retired):
 		return fmt.Errorf("it lists %d retired keys, but has %d", len(c.Retired), len(c.retiredKeys))
 	case len(c.Retired) > 0 && c.Role != order.Recovery:
@@ -195,7 +204,11 @@ func unmarshalContent(b []byte) (*content, error) {
 	if c.OpenOrder != nil {
 		parts = len(c.OpenOrder.PartNumbers)
 	}
-	if len(b) != (1+secretSize)*(4+parts+len(c.Retired)) {
+	count := 4 + parts + len(c.Retired)
+	if c.SetAside != nil {
+		count++
+	}
+	if len(b) != (1+secretSize)*count {
 		return nil, fmt.Errorf("its secrets have %d bytes, which does not match the JSON", len(b))
 	}
 	all, err := unmarshalSecrets(b)
@@ -203,7 +216,10 @@ func unmarshalContent(b []byte) (*content, error) {
 		return nil, err
 	}
 	c.identitySeed, c.currentKey, c.newKey, c.importerSecret = all[0], all[1], all[2], all[3]
-	c.keyParts, c.retiredKeys = all[4:4+parts:4+parts], all[4+parts:]
+	c.keyParts, c.retiredKeys = all[4:4+parts:4+parts], slices.Clip(all[4+parts:][:len(c.Retired)])
+	if c.SetAside != nil {
+		c.setAsideKey = all[count-1]
+	}
 	if err := c.check(); err != nil {
 		freeAll(all)
 		return nil, err

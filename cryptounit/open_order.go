@@ -42,6 +42,9 @@ func (c *content) checkOrderNumber(o *order.Order) error {
 	if o.Number <= c.LastOrder {
 		return errorf(ErrOrderNumber, "it has number %d, and the last one has %d", o.Number, c.LastOrder)
 	}
+	if o.IsDerived() {
+		return c.checkDerivedNumber(o)
+	}
 	return nil
 }
 
@@ -90,7 +93,8 @@ func (u *Unit) beginOrder(c *content, signed *order.SignedOrder) error {
 		return err
 	}
 	c.Cluster, c.Instance, c.Incarnation = o.Cluster, o.Instance, o.Incarnation
-	c.LastOrder, c.OpenOrder, c.keyParts = o.Number, open, nil
+	c.OpenOrder, c.keyParts = open, nil
+	c.noteOrder(o)
 	return nil
 }
 
@@ -109,6 +113,9 @@ func (u *Unit) checkAcceptable(c *content, o *order.Order) error {
 		return err
 	}
 	if err := u.checkNotExpired(o); err != nil {
+		return err
+	}
+	if err := u.checkDue(c, o); err != nil {
 		return err
 	}
 	sendsKey := o.Kind == order.Recover && c.Number == o.Generator
@@ -174,6 +181,11 @@ func (u *Unit) takeStep(
 	evidence *order.Evidence, step order.Step, kind order.StatementKind, change func(*content, *order.DecodedEvidence) error,
 ) (order.SignedStatement, error) {
 	return u.updateAndSign(func(c *content) (*order.Statement, error) {
+		if step == order.StepActivate {
+			if err := c.resumeSetAside(evidence); err != nil {
+				return nil, err
+			}
+		}
 		decoded, err := c.verifyEvidence(evidence, step)
 		if err != nil {
 			return nil, err
@@ -195,6 +207,7 @@ func (u *Unit) Commit(evidence *order.Evidence) (order.SignedStatement, error) {
 		if c.Registers.New == masterkey.NewRegisterFullCommitted || c.OpenOrder.Activated {
 			return nil
 		}
+		c.SetAside, c.setAsideKey = nil, nil // see setNewKeyAside
 		c.Registers, err = c.Registers.Commit(c.OpenOrder.Pattern)
 		return err
 	})
@@ -252,7 +265,7 @@ func (u *Unit) activateNewKey(c *content, o *order.Order) error {
 	}
 	c.Registers, c.currentKey, c.newKey, c.importerSecret = registers, c.newKey, nil, nil
 	c.OpenOrder.Activated, c.OpenOrder.ImporterKey, c.OpenOrder.Envelopes, c.OpenOrder.Rewrapped = true, nil, nil, nil
-	return nil
+	return u.noteActivation(c, o)
 }
 
 // ClearNew cancels an order that is not activated. It clears the new register, erases the importer key, and returns the signed statement
@@ -285,10 +298,13 @@ func (u *Unit) ClearNew(evidence *order.Evidence) (order.SignedStatement, error)
 		} else if c.OpenOrder.Activated {
 			return nil, ErrAlreadyActivated
 		}
+		if decoded.Cancel.IsDerived() {
+			c.setNewKeyAside()
+		}
 		c.Registers, c.newKey, c.importerSecret, c.keyParts = c.Registers.ClearNew(), nil, nil, nil
 		c.OpenOrder = &openOrder{Digest: decoded.Digest, Cleared: true}
 		// Do not store the number of the cancel. One administrator alone can sign a cancel, and could block all later orders with a high number.
-		c.LastOrder = max(c.LastOrder, o.Number)
+		c.noteOrder(o)
 		// A new unit belongs to no cluster yet, but the statement must name one.
 		c.Cluster, c.Instance, c.Incarnation = o.Cluster, o.Instance, o.Incarnation
 		return &order.Statement{Kind: order.Cleared, Order: decoded.Digest}, nil

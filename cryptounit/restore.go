@@ -84,6 +84,7 @@ func (u *Unit) restoreContent(c *content, sign func(Status) (order.SignedOrder, 
 	next.identitySeed, next.publicIdentity = fresh.identitySeed, fresh.publicIdentity
 	next.Incarnation, next.LastOrder, next.OpenOrder = o.Subject.Incarnation, o.Number, nil
 	next.Registers, next.newKey, next.importerSecret, next.keyParts = c.Registers.ClearNew(), nil, nil, nil
+	next.Standing, next.SetAside, next.setAsideKey = standingOrder{}, nil, nil
 	next.AuditHead = order.AuditHead{} // the new node has its own audit log
 	next.Generation++
 	if err := u.file.write(next); err != nil {

@@ -53,11 +53,14 @@ type Config struct {
 	AllowSingleCustodian bool
 	// Now returns the time with which the unit decides whether an order has expired. If it is nil, the unit uses time.Now.
 	Now func() time.Time
+	// OwnClock returns the time by which the unit waits between the rotations of a standing order. No
+	// other node may have an influence on it. If it is nil, the unit uses Now.
+	OwnClock func() time.Time
 }
 
 // Unit is a crypto unit. Its methods are safe for concurrent use.
 type Unit struct {
-	now                  func() time.Time
+	now, ownClock        func() time.Time
 	allowSingleCustodian bool // see Config
 
 	// updateMu is held during each change of the unit, including the write to disk. It guards file.
@@ -112,6 +115,9 @@ func newUnit(config Config) (*Unit, error) {
 	if u.now == nil {
 		u.now = time.Now
 	}
+	if u.ownClock = config.OwnClock; u.ownClock == nil {
+		u.ownClock = u.now
+	}
 	return u, nil
 }
 
@@ -164,6 +170,8 @@ type Status struct {
 	OpenOrder      order.Digest        // order that the unit has not completed, or zero
 	Retired        []masterkey.Pattern // patterns of the retired keys, which a recovery unit keeps
 	KeyParts       []ReceivedPart      // parts of the new master key, by number, until the unit has all of them
+	StandingOrder  order.Digest        // standing order that has not ended in this unit, or zero
+	SetAside       masterkey.Pattern   // committed key of a rotation that cancelled itself, or zero
 }
 
 // ReceivedPart is a key part that a unit keeps until it has all parts of the order.
@@ -186,7 +194,10 @@ func (c *content) status() Status {
 	s := Status{
 		Number: c.Number, Role: c.Role, Identity: c.publicIdentity, Cluster: c.Cluster, Instance: c.Instance,
 		Incarnation: c.Incarnation, Generation: c.Generation, Registers: c.Registers, LastOrder: c.LastOrder,
-		OpenOrder: c.openDigest(),
+		OpenOrder: c.openDigest(), StandingOrder: c.standingDigest(),
+	}
+	if c.SetAside != nil {
+		s.SetAside = c.SetAside.Pattern
 	}
 	if list, err := order.DecodeAdministrators(c.Administrators); err == nil {
 		s.Administrators = *list
@@ -362,6 +373,8 @@ var (
 	ErrOrderForeign = errors.New("the order or approval is not for this crypto unit in its present state")
 	// ErrOrderExpired: the unit did not get the order before the end of its validity, Order.NotAfter.
 	ErrOrderExpired = errors.New("the order has expired")
+	// ErrNotDue: the standing order has ended, or its interval has not passed.
+	ErrNotDue = errors.New("the standing order allows no rotation at this crypto unit now")
 	// ErrOtherOrderOpen: the unit can have only one open order.
 	ErrOtherOrderOpen = errors.New("another order is open at this crypto unit: complete or cancel it first")
 	// ErrOrderNotOpen: the step belongs to an order that is not open.

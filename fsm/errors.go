@@ -144,6 +144,8 @@ var (
 	ErrOwnKeyChanged = newError(130, "one of Tumbler's own keys was replaced in the meantime")
 	ErrVersionInUse  = newError(131, "an old version of one of Tumbler's own keys is still in use")
 	ErrRecordsDiffer = newError(132, "the nodes have different records: run `tumbler cluster digest`")
+
+	ErrStandingOrder = newError(150, "the state of the standing order does not allow this")
 )
 
 // Errors of Store and View. They are not results of commands.

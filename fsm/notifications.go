@@ -46,17 +46,20 @@ const (
 	CertificateExpiring NotificationKind = 11 // see AnnounceExpiry
 	CAExpiring          NotificationKind = 12
 	KeySync             NotificationKind = 13 // a program asks the resources that are registered with a key to read its state again
-	CleanupComplete     NotificationKind = 14 // all members have finished the clean-up of a rotation; Keys are in quarantine
-	RotationStalled     NotificationKind = 19 // see ReportStall
-	RotationWaiting     NotificationKind = 20 // for key parts or signatures
-	KeyWearing          NotificationKind = 22 // see EncryptionLimit. Keys has the number of messages
+
+	CleanupComplete       NotificationKind = 14 // of a rotation, on all members; Keys are in quarantine
+	StandingOrderStarted  NotificationKind = 15
+	StandingOrderEnded    NotificationKind = 16 // Order is StandingOrder.EndedBy, OrderNumber its Number
+	StandingRotationStuck NotificationKind = 17 // see CancelStandingRotation
+	RotationStalled       NotificationKind = 18 // see ReportStall
+	RotationWaiting       NotificationKind = 19 // for key parts or signatures
+	KeyWearing            NotificationKind = 20 // see EncryptionLimit. Keys has the number of messages
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
 	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync",
-	CleanupComplete: "cleanup-complete",
-	RotationStalled: "rotation-stalled", RotationWaiting: "rotation-waiting",
-	KeyWearing: "key-wearing"}
+	"cleanup-complete", "standing-order-started", "standing-order-ended", "standing-rotation-stuck",
+	"rotation-stalled", "rotation-waiting", "key-wearing"}
 
 func (k NotificationKind) String() string {
 	if int(k) < len(notificationNames) {

@@ -24,6 +24,9 @@ func (c *SubmitOrder) apply(t *tx) error {
 	if err != nil {
 		return err
 	}
+	if err := t.control.cluster.CheckSubmittable(o); err != nil {
+		return err
+	}
 	if known, err := t.exists(dbKey(prefixOrder, digest[:])); err != nil || known {
 		return err
 	}
@@ -45,11 +48,18 @@ func (c *SubmitOrder) apply(t *tx) error {
 		err = t.destroyRetiredKey(o, digest, c)
 	case order.GrantAPIKey:
 		err = t.grantAPIKey(o, digest, c)
+	case order.Standing:
+		err = t.beginStandingOrder(o, digest, c)
+	case order.EndStanding:
+		return t.applyEndStanding(o, digest, c) // it uses up no number
 	case order.Restore:
 		err = ErrOrderKind.with("a running cluster cannot be restored")
 	}
 	if err != nil {
 		return err
+	}
+	if endsStandingOrder(o) {
+		t.endStandingOrder(digest, c.At)
 	}
 	if cluster := t.mutableCluster(); o.Kind == order.Cancel {
 		cluster.LastOrder++ // one administrator alone can sign a cancel: a very high number in it must not make all later orders invalid
@@ -79,7 +89,7 @@ func (t *tx) checkOrder(o *order.Order, at Time) error {
 	switch {
 	case o.Cluster != cluster.ID || o.Instance != cluster.Instance || o.Incarnation != uint64(cluster.Incarnation):
 		return ErrOrderCluster.with("the order names cluster %v, instance %v, incarnation %d", o.Cluster, o.Instance, o.Incarnation)
-	case o.Number <= cluster.LastOrder:
+	case o.Number <= cluster.LastOrder && o.Kind != order.EndStanding: // rotations must not outrun their end
 		return ErrOrderNumber.with("it has number %d, the last one had %d", o.Number, cluster.LastOrder)
 	case at.Time().After(o.NotAfter):
 		return ErrOrderExpired.with("at %v", o.NotAfter)
@@ -296,6 +306,7 @@ func (t *tx) undoRotation(o *order.Order, digest Digest, state RotationState, at
 	t.setState(state, at)
 	t.addRotationNotification(RotationCancelled, at, 0, 0)
 	r.Cancel, r.SuspectBlobs = digest, nil
+	t.noteStandingFailure(at)
 	if epochs := &t.mutableCluster().Epochs; epochs.Next != 0 {
 		t.removePrefix(epochPrefix(epochs.Next))
 		epochs.Next = 0

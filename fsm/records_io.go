@@ -51,6 +51,7 @@ const (
 	prefixRetirement byte = 'R' // nothing → Retirement
 	prefixNewTag     byte = 'T' // key of a record that was stored while Retag is at work → nothing
 	prefixCleanup    byte = 'S' // nothing → Cleanup
+	prefixStanding   byte = 'O' // nothing → StandingOrder
 )
 
 var (
@@ -190,6 +191,7 @@ type controlState struct {
 
 	retirement Retirement
 	cleanup    Cleanup
+	standing   StandingOrder
 }
 
 // clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are still shared.
@@ -246,6 +248,9 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 		return nil, err
 	}
 	if err := getRecord(from, dbKey(prefixCleanup), &c.cleanup); err != nil && !errors.Is(err, ErrNotFound) {
+		return nil, err
+	}
+	if err := getRecord(from, dbKey(prefixStanding), &c.standing); err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
 	if c.units, err = getRecords[Unit](from, dbKey(prefixUnit)); err != nil {

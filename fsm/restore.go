@@ -58,6 +58,7 @@ func (t *tx) restore(c *Restoration) error {
 		return ErrStatementMalformed.with("the crypto unit made the report before it applied the order")
 	}
 	t.recordOrder(o, digest, &SubmitOrder{Order: c.Order, At: c.At}, c.Administrators)
+	t.endStandingOrder(digest, c.At)
 	if err := t.closeOpenOrder(o, digest, c.At); err != nil {
 		return err
 	}

@@ -151,6 +151,7 @@ func (t *tx) cutover(at Time) {
 	case order.Rotate:
 		cluster.Epochs.Old, cluster.Epochs.Current, cluster.Epochs.Next = cluster.Epochs.Current, cluster.Epochs.Next, 0
 		t.addRetiredKey(o, at)
+		t.noteStandingCutover(o, at)
 		t.startRetirement(o, at)
 		t.err = errors.Join(t.err, t.retireSubkeys(o, at))
 	case order.Init:

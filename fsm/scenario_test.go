@@ -187,6 +187,7 @@ func (s *scenario) submitOrder(d *datadriven.TestData) string {
 	kinds := map[string]order.Kind{
 		"rotate": order.Rotate, "cancel": order.Cancel, "quarantine": order.Quarantine, "unenroll": order.Unenroll, "enroll": order.Enroll,
 		"recover": order.Recover, "administrators": order.ChangeAdministrators, "destroy-retired-key": order.DestroyRetiredKey, "restore": order.Restore,
+		"standing": order.Standing,
 	}
 	kind, ok := kinds[firstArg(d)]
 	if !ok {
@@ -551,6 +552,8 @@ func (s *scenario) fillSubject(d *datadriven.TestData, o *order.Order, next *cry
 	case order.Recover:
 		o.Subject.Pattern = o.CurrentPattern
 		o.Generator = uintArg(d, "source", o.Generator)
+	case order.Standing:
+		o.Policy, o.Schedule = order.Online, order.Schedule{Seconds: 3600, Until: o.NotAfter, Keep: 1}
 	case order.Restore:
 		o.Subject.Backup, o.Subject.Incarnation = order.Digest{1}, o.Incarnation+1
 	case order.ChangeAdministrators:

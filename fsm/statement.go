@@ -118,6 +118,7 @@ func (t *tx) applyStatement(s *order.Statement, c *SubmitStatement) error {
 		return t.checkPattern(s)
 	case order.Activated:
 		t.mutableUnit(s.Unit).FencedBy = Digest{}
+		t.noteStandingActivation(c.At)
 		return t.checkPattern(s)
 	case order.Cleared:
 		if r.Params.Kind != order.Recover.String() || !slices.Contains(r.Params.Targets, s.Unit) { // the target of a recovery still has no master key

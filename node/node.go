@@ -155,7 +155,7 @@ func openNode(ctx context.Context, config Config, log *queuedLog, failed chan er
 	n.backups = n.newBackupSchedule()
 	if n.unit, err = cryptounit.Open(cryptounit.Config{
 		Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: n.sealer, Now: n.clock.Now,
-		AllowSingleCustodian: config.AllowSingleCustodian,
+		AllowSingleCustodian: config.AllowSingleCustodian, OwnClock: wallClock,
 	}); err != nil {
 		return nil, err
 	}
@@ -390,6 +390,7 @@ func (n *Node) start(ctx context.Context) {
 	for _, run := range []func(context.Context){
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
 		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
+		n.followStandingOrder,
 	} {
 		n.work.Go(func() { run(ctx) })
 	}

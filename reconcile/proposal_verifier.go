@@ -44,7 +44,7 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 	case *fsm.RaiseFeatureLevel:
 		return fsm.EncodeCommandError(commandError(fsm.ErrFeatureLevel, "only the leader may raise the feature level, and node %d is not the leader", from))
 	case *fsm.SetUnitDown, *fsm.AnnounceExpiry, *fsm.AdvanceWebhook, *fsm.StartCleanup, *fsm.FinishCleanup,
-		*fsm.ReportStall:
+		*fsm.ReportStall, *fsm.StartStandingRotation, *fsm.CancelStandingRotation, *fsm.ExpireStandingOrder:
 		return fsm.EncodeCommandError(commandError(fsm.ErrInvalid, "only the leader may propose this, and node %d is not the leader", from))
 	}
 	err = v.checkSignatures(command)
@@ -137,6 +137,9 @@ func checkOrderSignatures(view *fsm.View, der []byte) error {
 	o, err := signed.Decode()
 	if err != nil {
 		return commandError(fsm.ErrOrderMalformed, "%v", err)
+	}
+	if err := view.Cluster().CheckSubmittable(o); err != nil {
+		return err
 	}
 	lists, err := candidateAdministrators(view, signed.Digest(), o)
 	if err != nil {

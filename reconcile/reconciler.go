@@ -70,9 +70,12 @@ func (r *Reconciler) Step(ctx context.Context) (acted bool, err error) {
 	defer view.Close()
 	rotation, ok := view.Rotation()
 	if ok && unitsIdle(rotation.State) {
-		return false, nil
+		return r.endStandingOrder(ctx, view)
 	}
 	if acted, err := r.applyClearCurrent(ctx, view); acted || err != nil {
+		return acted, err
+	}
+	if acted, err := r.endStandingOrder(ctx, view); acted || err != nil {
 		return acted, err
 	}
 	if missed, ok, err := r.missedRotation(view, rotation); ok || err != nil {
@@ -111,6 +114,19 @@ func (r *Reconciler) Step(ctx context.Context) (acted bool, err error) {
 	r.config.Logger.Info("the crypto unit took a step", "rotation", rotation.State.String(), "order", rotation.Number, "registers",
 		r.config.Unit.Status().Registers)
 	return true, nil
+}
+
+// endStandingOrder ends the standing order in the unit, if it has ended in the state.
+func (r *Reconciler) endStandingOrder(ctx context.Context, view *fsm.View) (acted bool, err error) {
+	if s := view.StandingOrder(); s.EndedBy.IsZero() || s.Order != r.config.Unit.Status().StandingOrder {
+		return false, nil
+	}
+	return true, r.submitter.WithSigningLock(func() error {
+		if err := r.config.Unit.EndStandingOrder(); err != nil {
+			return err
+		}
+		return r.submitter.registerLocked(ctx)
+	})
 }
 
 // unitsIdle reports whether in this state no unit has a step to take or an order to apply. That is so from the start of the rewrap to its end.
@@ -216,8 +232,8 @@ func (r *Reconciler) signLoaded(evidence *order.Evidence) (order.SignedStatement
 	return *statement, nil
 }
 
-// nextUnitOrder returns the next order that this unit must apply without waiting for other units: its enrollment, a change of administrators, or the
-// destruction of a retired key. A unit that was down applies all orders that it missed, in the order of their numbers.
+// nextUnitOrder returns the next order that this unit must apply without waiting for other units: its enrollment, a change of administrators,
+// a standing order, or the destruction of a retired key. A unit that was down applies all orders that it missed, in the order of their numbers.
 func (r *Reconciler) nextUnitOrder(view *fsm.View) (fsm.OrderRecord, bool, error) {
 	none := fsm.OrderRecord{}
 	self, known := view.Unit(r.config.Number)
@@ -259,6 +275,8 @@ func (r *Reconciler) applyOrder(ctx context.Context, record fsm.OrderRecord) err
 			err = r.config.Unit.ChangeAdministrators(*signed)
 		case order.DestroyRetiredKey:
 			err = r.config.Unit.DestroyRetiredKey(*signed)
+		case order.Standing:
+			err = r.config.Unit.SetStandingOrder(*signed)
 		}
 		if err != nil {
 			return err

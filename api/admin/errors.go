@@ -134,6 +134,7 @@ var errorTable = []errorRow{
 	{fsm.ErrNewRegister, "new_register", 409, hintCancelRotation},
 	{fsm.ErrNewKeyIsCurrent, "new_key_is_current", 409, "load other key parts"},
 	{fsm.ErrNoMasterKey, "no_master_key", 409, "initialize the crypto units: `tumbler tke auto-init`"},
+	{fsm.ErrStandingOrder, "standing_order", 409, "see `tumbler tke standing-order show`"},
 	{fsm.ErrRetiredUnknown, "retired_unknown", 409, "list them: `tumbler tke retired-key list`"},
 	{fsm.ErrIdentityChanged, "identity_changed", 409,
 		"do not trust this unit. If the enrolled unit is lost or was zeroized, remove it (`tumbler tke unenroll`), and enroll this one by its fingerprint"},

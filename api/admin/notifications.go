@@ -133,7 +133,7 @@ func severity(kind fsm.NotificationKind) string {
 	case fsm.RotationBlocked:
 		return "error"
 	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.CertificateExpiring, fsm.CAExpiring,
-		fsm.RotationStalled:
+		fsm.RotationStalled, fsm.StandingOrderEnded, fsm.StandingRotationStuck:
 		return "warning"
 	}
 	return "info"
@@ -154,7 +154,12 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 		}
 	}
 	switch n.Kind {
+	case fsm.StandingOrderStarted, fsm.StandingOrderEnded, fsm.StandingRotationStuck:
+		return standingNotificationText(n, o.Order)
 	case fsm.RotationStarted:
+		if number := standingNumber(o.Order); number != 0 {
+			return fmt.Sprintf("%s started under standing order %d", what, number)
+		}
 		if len(o.signers) == 0 {
 			return what + " started"
 		}

@@ -40,13 +40,13 @@ func (p parsedOrder) digest() fsm.Digest { return p.signed.Digest() }
 // quarantine, must work while units are down.
 func (p parsedOrder) unitsToRefresh() (units []uint32, all bool) {
 	switch p.order.Kind {
-	case order.Init, order.Rotate, order.Recover:
+	case order.Init, order.Rotate, order.Recover, order.Standing:
 		return p.order.Participants(), true
 	case order.Enroll:
 		return unitNumbers(p.order.Subject.Units), true
 	case order.Unenroll:
 		return unitNumbers(p.order.Units), false
-	case order.ChangeAdministrators, order.Quarantine, order.Restore, order.DestroyRetiredKey, order.Cancel, order.GrantAPIKey:
+	case order.ChangeAdministrators, order.Quarantine, order.Restore, order.DestroyRetiredKey, order.Cancel, order.GrantAPIKey, order.EndStanding:
 	}
 	return nil, false
 }
@@ -124,6 +124,9 @@ func (s *Server) orderContext(ctx context.Context, _ request) (client.OrderConte
 		if out.HeldBlobs, out.PKCS11Tokens, err = ep11Use(v); err != nil {
 			return err
 		}
+		if out.StandingOrder, err = s.standingOrder(v); err != nil {
+			return err
+		}
 		for _, u := range v.Units() {
 			if u.UnenrolledBy == (fsm.Digest{}) {
 				out.Units = append(out.Units, client.OrderUnit{Number: u.Number, Role: u.Role.String(), Identity: u.Identity[:],
@@ -158,6 +161,9 @@ func (s *Server) submitOrder(ctx context.Context, _ request, in client.SubmitOrd
 	err = s.viewLinearizable(ctx, func(v *fsm.View) error {
 		if !v.ServiceState().Bootstrapped {
 			return fsm.ErrNotBootstrapped
+		}
+		if err := v.Cluster().CheckSubmittable(signed.order); err != nil {
+			return err
 		}
 		administrators = v.Cluster().Administrators
 		record, err := v.Order(signed.digest())

@@ -111,6 +111,7 @@ func rotationOrder(e *order.DecodedEvidence) *client.RotationOrder {
 	o := e.Order
 	out := &client.RotationOrder{Digest: e.Digest.String(), Number: o.Number, Kind: o.Kind.String(), Policy: o.Policy.String(),
 		Commit: o.Commit.String(), Activate: o.Activate.String(), RetiredKey: o.RetiredKey.String(), KeyParts: int(o.Parts), NotAfter: o.NotAfter.UTC()}
+	out.StandingOrder = standingNumber(o)
 	if o.Parts > 0 {
 		out.Suite = o.Suite.String()
 	}

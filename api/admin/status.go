@@ -58,7 +58,11 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 		out.Warnings = append(out.Warnings, "the rotation is blocked: see `tumbler tke rotation status`")
 	}
 	out.RetiredKeys = retiredKeys(v.Cluster())
-	out.Warnings = slices.Concat(out.Warnings, clusterWarnings(out, v), s.memberWarnings(), s.retiredKeyWarnings(out.RetiredKeys))
+	out.Warnings = slices.Concat(out.Warnings, clusterWarnings(out, v), s.memberWarnings())
+	if !v.StandingOrder().InForce() { // otherwise administrators have signed how many to keep
+		out.Warnings = append(out.Warnings, s.retiredKeyWarnings(out.RetiredKeys)...)
+	}
+	s.addStandingOrder(&out, v)
 	out.Retirement, out.Warnings = rotation.Retirement, append(out.Warnings, s.cleanupWarnings(v, out.Members)...)
 	s.addSelfCheck(&out, v.Cluster())
 	return out

@@ -24,6 +24,8 @@ type OrderContext struct {
 
 	Open *OpenOrder `json:"open,omitempty"` // nil if no order is open. Otherwise the cluster accepts only a `cancel` or `quarantine` order
 	Now  time.Time  `json:"now"`            // the cluster's time, from which the workstation computes when the order expires
+
+	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
 }
 
 // OrderUnit is a crypto unit as an order names it, with its current state.

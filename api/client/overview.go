@@ -23,6 +23,8 @@ type Overview struct {
 	Notifications []Notification     `json:"notifications"`      // the newest 10 that nobody has dismissed, newest first
 	Warnings      []string           `json:"warnings,omitempty"` // text for the user about what the other fields do not show
 
+	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
+
 	HeldBlobs    bool `json:"held_blobs,omitempty"`    // programs may hold blobs of GREP11
 	PKCS11Tokens int  `json:"pkcs11_tokens,omitempty"` // number of tokens
 }

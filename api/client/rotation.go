@@ -106,6 +106,8 @@ type RotationOrder struct {
 	Source     uint32    `json:"source,omitempty"`      // for recover: number of the unit that gives the master key to the others
 	NotAfter   time.Time `json:"not_after"`
 	SignedBy   []string  `json:"signed_by"` // names of the administrators
+
+	StandingOrder uint64 `json:"standing_order,omitempty"` // number of the standing order that allowed the rotation
 }
 
 // KeyProgress says how many keys are rewrapped. Before the rewrap begins, Highest is 0 and Total is the current number of keys.

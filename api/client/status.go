@@ -24,7 +24,8 @@ type Status struct {
 	Certificates []NodeCertificate `json:"certificates,omitempty"`
 	Backups      []NodeBackups     `json:"backups,omitempty"` // of the members that have a schedule
 
-	Retirement *Retirement `json:"retirement,omitempty"` // the steps after the newest cutover
+	Retirement    *Retirement    `json:"retirement,omitempty"`     // the steps after the newest cutover
+	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
 }
 
 // NodeStatus describes one node.

@@ -58,6 +58,7 @@ func TestTextFromOthers(t *testing.T) {
 	const hostile = "\"'><img src=x>\r\rdata: </script><b>\u202eabc\x00"
 	change := func(o *client.Overview) {
 		o.Node.Location, o.Node.NotReady, o.Warnings, o.Signatures.Administrators = hostile, hostile, []string{hostile}, []string{hostile}
+		o.StandingOrder = &client.StandingOrder{Summary: hostile}
 		for i := range o.Units {
 			u := &o.Units[i]
 			u.Location, u.NotReady, u.APIAddress, u.KeyParts, u.Registers.Current.Pattern = hostile, hostile, hostile, []client.KeyPart{{Number: 1, Custodian: hostile}}, hostile

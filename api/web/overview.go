@@ -58,6 +58,7 @@ type overviewBody struct {
 	Progress      *theme.Progress
 	HasMasterKey  bool
 	History       []pastRotation
+	StandingOrder *client.StandingOrder
 	Notifications []theme.Notice
 	Warnings      []string
 }
@@ -108,6 +109,7 @@ const (
 func describe(o client.Overview, now time.Time) overviewBody {
 	p := overviewBody{Side: newSide("overview", o), Units: theme.Units(o), HasMasterKey: o.Cluster.Initialized, Warnings: o.Warnings,
 		Notifications: theme.Notices(o.Notifications, now, dismissURL)}
+	p.StandingOrder = o.StandingOrder
 	for _, r := range o.History {
 		p.History = append(p.History, newPastRotation(r))
 	}

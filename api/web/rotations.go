@@ -196,6 +196,10 @@ func stepTexts(r client.RotationStatus) map[string][2]string {
 		load = [2]string{"Load", fmt.Sprintf("Custodians brought %d parts of the new master key.", r.Order.KeyParts)}
 	}
 	signed := theme.Sentence(theme.List(r.Order.SignedBy)) + " signed the order."
+	cancelled := "An administrator cancelled the rotation."
+	if n := r.Order.StandingOrder; n != 0 {
+		signed, cancelled = fmt.Sprintf("Standing order %d started the rotation.", n), "The rotation was stuck, or an administrator stopped it."
+	}
 	return map[string][2]string{
 		client.StatePreparing:  {"Prepare", signed},
 		client.StateGenerating: {"Generate", made},
@@ -206,7 +210,7 @@ func stepTexts(r client.RotationStatus) map[string][2]string {
 		client.StateRewrapped:  {"Approve", "An administrator had to approve the new master key."},
 		client.StateActivating: {"Activate", "The crypto units switched to the new master key."},
 		client.StateBlocked:    {"Blocked", "Some keys could not be decrypted."},
-		client.StateCancelling: {"Cancel", "An administrator cancelled the rotation."},
+		client.StateCancelling: {"Cancel", cancelled},
 		client.StateCancelled:  {"Cancelled", "The previous master key stayed in use."},
 		client.StateComplete:   {"Complete", "Each crypto unit confirmed the end, or was fenced."},
 	}

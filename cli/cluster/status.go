@@ -105,6 +105,9 @@ func (r report) printCluster(w io.Writer) {
 		command.PrintFields(w, "Epoch", c.Epoch, "Keys", fmt.Sprintf("%s (system internal %s, KMS %s, EP11 %s)", command.FormatCount(c.Blobs.Total()),
 			command.FormatCount(c.Blobs.SystemInternal), command.FormatCount(c.Blobs.KMS), command.FormatCount(c.Blobs.EP11)))
 	}
+	if o := r.StandingOrder; o != nil {
+		command.PrintFields(w, "Standing order", o.Summary)
+	}
 	if blocked := r.Service.BlockedOperations; len(blocked) > 0 {
 		list := strings.Join(blocked, ", ")
 		if slices.Contains(blocked, "list") {

@@ -33,7 +33,7 @@ func Command(s command.Streams) *urfave.Command {
 			group("Administrators", append(administrators.Commands(s), administrators.APIKeyCommand(s))...),
 			group("Master key registers", append(registers.Commands(s), registers.RetiredCommand(s))...),
 			group("Master keys from recovery crypto units", auto.InitCommand(s), auto.RotateCommand(s), auto.RecoverCommand(s)),
-			group("Orders and rotations", orders.Command(s), rotation.Command(s)),
+			group("Orders and rotations", orders.Command(s), orders.StandingCommand(s), rotation.Command(s)),
 		),
 	}
 }

@@ -23,10 +23,13 @@ const (
 	DestroyRetiredKey    Kind = 9 // erase a replaced master key that recovery units keep
 	Cancel               Kind = 10
 	GrantAPIKey          Kind = 11 // create an API key with the role Manager
+	Standing             Kind = 12 // allow rotations by a schedule, without further signatures
+	EndStanding          Kind = 13 // end a standing order
 )
 
 func (k Kind) String() string {
-	return nameOf(k, "init", "rotate", "recover", "enroll", "unenroll", "administrators", "quarantine", "restore", "destroy-retired", "cancel", "grant-api-key")
+	return nameOf(k, "init", "rotate", "recover", "enroll", "unenroll", "administrators", "quarantine", "restore", "destroy-retired", "cancel", "grant-api-key",
+		"standing", "end-standing")
 }
 
 // StaysOpen reports whether orders of this kind have several steps. An order of another kind is complete as soon as it is accepted.
@@ -84,7 +87,7 @@ type BlobRef struct {
 
 // Subject has the fields of an order that only some kinds have. The table subjectFields lists them for each kind.
 type Subject struct {
-	// Order and OrderNumber are the digest and the number of the order that is cancelled, or whose blobs are quarantined.
+	// Order and OrderNumber are the digest and the number of the order that is cancelled or ended, or whose blobs are quarantined.
 	Order       Digest
 	OrderNumber uint64
 	// Units are the units that are enrolled or unenrolled, that get the master key, or the one unit that continues after a restore.
@@ -129,6 +132,11 @@ type Order struct {
 	RetiredKey     RetiredKeyPolicy // for the master key that a rotation replaces
 	// NotAfter is the last time, in whole seconds, at which a unit may accept the order. An accepted order does not expire.
 	NotAfter time.Time
+	// Schedule is set only in an order of kind Standing.
+	Schedule Schedule
+	// DerivedFrom is the standing order (an encoded SignedOrder) that allows this rotation or its
+	// cancel. A derived order has no signatures of its own. See DeriveRotation.
+	DerivedFrom []byte
 }
 
 // Unit returns the unit with the given number. It returns false if the order does not name that unit.
@@ -218,6 +226,10 @@ type wireOrder struct {
 	Activate       int64
 	RetiredKey     int64
 	NotAfter       int64 // Unix time in seconds
+
+	// An order without these fields has the same bytes as at feature level 1.
+	Schedule    wireSchedule `asn1:"optional"`
+	DerivedFrom []byte       `asn1:"optional,omitempty"`
 }
 
 // Encode returns the DER of the order. It returns the error of Check if the order is invalid.
@@ -225,7 +237,11 @@ func (o *Order) Encode() ([]byte, error) {
 	if err := o.Check(); err != nil {
 		return nil, err
 	}
-	return encode(wireOrder{
+	return encode(o.toWire())
+}
+
+func (o *Order) toWire() wireOrder {
+	return wireOrder{
 		Format: formatVersion, Kind: int64(o.Kind), Cluster: o.Cluster[:], Incarnation: int64(o.Incarnation),
 		Instance: o.Instance[:], Number: int64(o.Number), CurrentPattern: emptyIfZero(o.CurrentPattern[:]),
 		Units: toWireUnits(o.Units), Generator: int64(o.Generator), Parts: int64(o.Parts), Suite: int64(o.Suite),
@@ -237,7 +253,8 @@ func (o *Order) Encode() ([]byte, error) {
 		},
 		Administrators: o.Administrators[:], Policy: int64(o.Policy), Commit: int64(o.Commit),
 		Activate: int64(o.Activate), RetiredKey: int64(o.RetiredKey), NotAfter: o.NotAfter.Unix(),
-	})
+		Schedule: toWireSchedule(o.Schedule), DerivedFrom: o.DerivedFrom,
+	}
 }
 
 // DecodeOrder decodes an order. It returns ErrMalformed for anything that Encode does not write.
@@ -246,12 +263,12 @@ func DecodeOrder(der []byte) (*Order, error) {
 	r := decode(der, &w, "order")
 	r.format(w.Format)
 	o := &Order{
-		Kind: Kind(r.enum(w.Kind, uint8(GrantAPIKey), "kind")), Incarnation: r.u64(w.Incarnation, "incarnation"),
+		Kind: Kind(r.enum(w.Kind, uint8(EndStanding), "kind")), Incarnation: r.u64(w.Incarnation, "incarnation"),
 		Number: r.u64(w.Number, "number"), Units: r.units(w.Units), Generator: r.u32(w.Generator, "generator"),
 		Parts: r.u32(w.Parts, "parts"), Suite: Suite(r.enum(w.Suite, 255, "suite")),
 		Policy: Policy(r.enum(w.Policy, 255, "policy")), Commit: ApprovalMode(r.enum(w.Commit, 255, "commit")),
 		Activate: ApprovalMode(r.enum(w.Activate, 255, "activate")), RetiredKey: RetiredKeyPolicy(r.enum(w.RetiredKey, 255, "retired key")),
-		NotAfter: time.Unix(w.NotAfter, 0).UTC(),
+		NotAfter: time.Unix(w.NotAfter, 0).UTC(), Schedule: r.schedule(w.Schedule), DerivedFrom: w.DerivedFrom,
 		Subject: Subject{
 			OrderNumber: r.u64(w.Subject.OrderNumber, "subject order number"), Units: r.units(w.Subject.Units),
 			Administrators: w.Subject.Administrators, Blobs: r.blobs(w.Subject.Blobs),

@@ -1,6 +1,7 @@
 package order
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -28,7 +29,7 @@ func invalid(format string, args ...any) error {
 // unit or cluster.
 func (o *Order) Check() error {
 	switch {
-	case o.Kind < Init || o.Kind > GrantAPIKey:
+	case o.Kind < Init || o.Kind > EndStanding:
 		return invalid("kind %d is unknown", o.Kind)
 	case o.Cluster.IsZero() || o.Instance.IsZero():
 		return invalid("it names no cluster or no instance")
@@ -59,7 +60,7 @@ func (o *Order) Check() error {
 	if err := o.checkKeySource(); err != nil {
 		return err
 	}
-	return o.checkSubject()
+	return cmp.Or(o.checkSubject(), o.checkSchedule(), o.checkDerived())
 }
 
 func checkUnits(units []UnitRef) error {
@@ -122,6 +123,8 @@ var subjectFields = map[Kind]string{
 	DestroyRetiredKey:    "pattern",
 	Cancel:               "order, order number",
 	GrantAPIKey:          "API key",
+	Standing:             "",
+	EndStanding:          "order, order number",
 }
 
 // field says whether a message has a field that only some kinds have.

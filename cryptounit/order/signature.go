@@ -277,7 +277,7 @@ func (s *SignedOrder) Signers(admins *Administrators) ([]Administrator, error) {
 }
 
 // Verify returns the order if enough of the given administrators have signed it, and nobody else. The order must name the same list of
-// administrators.
+// administrators. For a derived order, they must have signed its standing order.
 func (s *SignedOrder) Verify(admins *Administrators) (*Order, error) {
 	o, err := s.Decode()
 	if err != nil {
@@ -290,6 +290,9 @@ func (s *SignedOrder) Verify(admins *Administrators) (*Order, error) {
 	if o.Administrators != digest {
 		return nil, fmt.Errorf("%w: it names list %v, not list %v", ErrAdministratorsMismatch, o.Administrators, digest)
 	}
+	if o.IsDerived() {
+		return s.verifyDerived(o, admins)
+	}
 	need, err := o.Threshold(admins)
 	if err != nil {
 		return nil, err
@@ -300,11 +303,12 @@ func (s *SignedOrder) Verify(admins *Administrators) (*Order, error) {
 	return o, nil
 }
 
-// Threshold returns how many of the given administrators must sign the order: one for a cancel, otherwise a quorum. See thresholdForChange
+// Threshold returns how many of the given administrators must sign the order: one for a cancel or
+// the end of a standing order, otherwise a quorum. See thresholdForChange
 // for an order that changes the administrators.
 func (o *Order) Threshold(admins *Administrators) (uint32, error) {
 	switch o.Kind { //nolint:exhaustive // the others need a quorum
-	case Cancel:
+	case Cancel, EndStanding:
 		return 1, nil
 	case ChangeAdministrators:
 		next, err := DecodeAdministrators(o.Subject.Administrators)

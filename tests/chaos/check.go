@@ -21,6 +21,9 @@ func (r *run) check(ctx context.Context) error {
 	}
 	r.rotator.inProgress.Lock()
 	defer r.rotator.inProgress.Unlock()
+	if err := r.rotator.endStandingOrder(ctx); err != nil {
+		return err
+	}
 	r.workload.paused.Lock()
 	defer r.workload.paused.Unlock()
 	checked, lost := r.workload.verify(ctx)
@@ -111,9 +114,6 @@ func (r *run) checkDigests(ctx context.Context) error {
 
 // checkReceipt verifies the receipt of the last rotation.
 func (r *run) checkReceipt(ctx context.Context) error {
-	if r.rotator.completed.Load() == 0 {
-		return nil
-	}
 	file := r.cluster.Path("receipt")
 	if err := os.RemoveAll(file); err != nil {
 		return err

@@ -211,6 +211,9 @@ func (r *run) damageFile(ctx context.Context) error {
 	r.out.Disk++
 	r.rotator.inProgress.Lock() // crypto units can be added and removed only while no order is open
 	defer r.rotator.inProgress.Unlock()
+	if err := r.rotator.endStandingOrder(ctx); err != nil {
+		return err
+	}
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
 	}
@@ -306,6 +309,9 @@ func (r *run) runUntilSuccess(ctx context.Context, args ...string) (err error) {
 func (r *run) loseVoterDisk(ctx context.Context) error {
 	r.rotator.inProgress.Lock() // crypto units can be added and removed only while no order is open
 	defer r.rotator.inProgress.Unlock()
+	if err := r.rotator.endStandingOrder(ctx); err != nil {
+		return err
+	}
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
 	}

@@ -5,4 +5,7 @@
 // A run has rounds. In each round the command injects some faults, which a seed selects, and repairs all nodes. Then it checks that each key unwraps what it
 // has wrapped, that the history of all calls is linearizable, that all nodes have the same replicated state, that all crypto units have only the current master
 // key, and that the receipt of the last rotation is valid. The last line of the output is one JSON object.
+//
+// Signed rotations take turns with those of a standing order. Unless one with the policy restricted
+// is open, no node may refuse a call because of a rotation.
 package main

@@ -50,6 +50,7 @@ type outcome struct {
 	Restored    int     `json:"restored"` // deleted keys that were restored while clocks were wrong
 	Unread      int     `json:"unread"`   // logs that nobody read for a while
 	Rotations   int64   `json:"rotations"`
+	Standing    uint64  `json:"standing_rotations"`
 	Keys        int     `json:"keys"`
 	Calls       int     `json:"calls"`
 	Unanswered  int     `json:"unanswered"`
@@ -136,7 +137,7 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 	if err := startRelay(ctx, r.cluster.nodes); err != nil {
 		return err
 	}
-	r.rotator = &rotator{cluster: r.cluster, failures: r.workload.failures}
+	r.rotator = &rotator{cluster: r.cluster, failures: r.workload.failures, restrictions: &r.workload.restrictions, counted: map[uint64]uint64{}}
 	ctx, cancel := context.WithCancelCause(ctx)
 	var group sync.WaitGroup
 	defer func() {
@@ -156,6 +157,9 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 		if err := r.round(ctx); err != nil {
 			return errors.Join(err, context.Cause(ctx))
 		}
+	}
+	if r.out.Standing == 0 {
+		return errors.New("the master key never rotated under the standing order")
 	}
 	if r.out.ManagedKeys == 0 {
 		return errors.New("no client could create a managed key, so the vaults were not checked")
@@ -185,8 +189,8 @@ func (r *run) round(ctx context.Context) error {
 		return fmt.Errorf("round %d, after %v: %w", r.out.Rounds, names, err)
 	}
 	r.updateOutcome()
-	logf("round %d: %v; %d kills, %d rotations, %d keys, %d managed keys, %d calls: nothing lost",
-		r.out.Rounds, names, r.out.Kills, r.out.Rotations, r.out.Keys, r.out.ManagedKeys, r.out.Calls)
+	logf("round %d: %v; %d kills, %d signed and %d standing rotations, %d keys, %d managed keys, %d calls: nothing lost",
+		r.out.Rounds, names, r.out.Kills, r.out.Rotations, r.out.Standing, r.out.Keys, r.out.ManagedKeys, r.out.Calls)
 	return nil
 }
 
@@ -194,7 +198,7 @@ func (r *run) round(ctx context.Context) error {
 func (r *run) updateOutcome() {
 	r.out.Seconds, r.out.Failpoints = time.Since(startTime).Seconds(), len(r.failpointHits)
 	if r.rotator != nil {
-		r.out.Rotations = r.rotator.completed.Load()
+		r.out.Rotations, r.out.Standing = r.rotator.completed.Load(), r.rotator.standing.Load()
 		r.out.Keys = r.workload.keys.total()
 		r.out.Calls, r.out.Unanswered = r.workload.history.size()
 	}
@@ -216,6 +220,10 @@ type rotator struct {
 	inProgress sync.Mutex // locked during a rotation
 	completed  atomic.Int64
 	failures   chan error
+
+	restrictions *restrictions
+	standing     atomic.Uint64     // rotations under standing orders
+	counted      map[uint64]uint64 // the same, by the number of the standing order
 }
 
 // rotationTimeout is how long one rotation command may take. It is long because nodes end and start meanwhile.
@@ -224,7 +232,7 @@ const rotationTimeout = time.Minute
 func (r *rotator) run(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
 		r.inProgress.Lock()
-		err := r.rotate(ctx, []string{"restricted", "online"}[n%2])
+		err := r.rotate(ctx, []string{"", "restricted", "online"}[n%3])
 		r.inProgress.Unlock()
 		if err != nil && ctx.Err() == nil {
 			select {
@@ -237,19 +245,36 @@ func (r *rotator) run(ctx context.Context) {
 	}
 }
 
+// rotate orders a rotation with a policy. Without a policy it waits for the standing order.
 func (r *rotator) rotate(ctx context.Context, policy string) error {
-	var err error
-	for deadline := time.Now().Add(2 * recoveryTimeout); time.Now().Before(deadline) && ctx.Err() == nil; {
-		call, cancel := context.WithTimeout(ctx, rotationTimeout)
-		_, err = r.cluster.Run(call, "tke", "auto-mk-rotate", "--policy", policy)
-		cancel()
+	switch policy {
+	case "":
+		return r.awaitStandingRotation(ctx)
+	case "restricted":
+		r.restrictions.changes.Add(1)
+		defer r.restrictions.changes.Add(1)
+	}
+	return retry(ctx, "no rotation was completed", func(ctx context.Context) error {
+		_, err := r.cluster.Run(ctx, "tke", "auto-mk-rotate", "--policy", policy)
 		if err == nil {
 			r.completed.Add(1)
+		}
+		return err
+	})
+}
+
+// retry calls do until it succeeds. failure begins the error if that takes too long.
+func retry(ctx context.Context, failure string, do func(context.Context) error) (err error) {
+	for deadline := time.Now().Add(2 * recoveryTimeout); time.Now().Before(deadline) && ctx.Err() == nil; {
+		call, cancel := context.WithTimeout(ctx, rotationTimeout)
+		err = do(call)
+		cancel()
+		if err == nil {
 			return nil
 		}
 		sleep(ctx, 200*time.Millisecond)
 	}
-	return fmt.Errorf("no rotation was completed within %v: %w", 2*recoveryTimeout, err)
+	return fmt.Errorf("%s within %v: %w", failure, 2*recoveryTimeout, errors.Join(err, ctx.Err()))
 }
 
 // sleep waits for d, or until the context ends.

@@ -49,9 +49,10 @@ type managedKey struct {
 func (c *vaultCaller) run(ctx context.Context, random *rand.Rand) {
 	for ; ctx.Err() == nil; sleep(ctx, time.Duration(random.IntN(300))*time.Millisecond) {
 		c.workload.paused.RLock()
+		restricted := c.workload.restrictions.watch()
 		err := c.randomCall(ctx, random)
 		c.workload.paused.RUnlock()
-		if isWrongAnswer(err) {
+		if isWrongAnswer(err) || client.HasReason(err, "MASTER_KEY_ROTATION_IN_PROGRESS") && !restricted() {
 			c.workload.fail("client %d of vaults: %w", c.number, err)
 		}
 	}

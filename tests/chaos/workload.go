@@ -39,6 +39,7 @@ type workload struct {
 	keys    *keys
 
 	vaultCallers []*vaultCaller // one for each operational node
+	restrictions restrictions
 
 	paused         sync.RWMutex        // clients make calls only with the read lock. Lock it to pause them
 	answeredWrites chan time.Time      // when a write started that has succeeded. See waitForWrite
@@ -84,7 +85,12 @@ func (l *workload) run(ctx context.Context, seed uint64) {
 		group.Go(func() {
 			for ctx.Err() == nil {
 				l.paused.RLock()
+				restricted := l.restrictions.watch()
+				c.refusal = nil
 				c.randomCall(ctx)
+				if c.refusal != nil && !restricted() {
+					l.fail("a call was refused under the policy online: %w", c.refusal)
+				}
 				l.paused.RUnlock()
 				c.pauseBetweenCalls(ctx)
 			}
@@ -153,7 +159,8 @@ type caller struct {
 	client     *kp.Client
 	number     int
 	random     *rand.Rand
-	unanswered bool // the last call got no answer
+	unanswered bool  // the last call got no answer
+	refusal    error // a node has refused a call because of a rotation
 }
 
 // randomCall makes a random call with a random key.
@@ -182,13 +189,14 @@ func (c *caller) randomCall(ctx context.Context) {
 func (c *caller) create(ctx context.Context) {
 	k := c.workload.keys.newKey()
 	began, at := c.workload.history.now(), time.Now()
-	made, err := c.client.CreateRootKey(ctx, k.name, nil)
-	result, err := c.classify(err)
+	made, answer := c.client.CreateRootKey(ctx, k.name, nil)
+	result, err := c.classify(answer)
 	if err != nil {
 		c.workload.fail("creating %s: %w", k.name, err)
 		return
 	}
 	if result == rejected {
+		c.refusal = answer // a new key conflicts with no other call
 		c.workload.keys.discard(k)
 		return
 	}
@@ -354,7 +362,10 @@ func (c *caller) classify(err error) (observation, error) {
 		return keyIsDeleted, nil
 	case strings.Contains(code, "KEY_NOT_FOUND_ERR"):
 		return keyNotFound, nil
-	case strings.Contains(code, "MASTER_KEY_ROTATION_IN_PROGRESS"), strings.Contains(code, "CONFLICT_ERR"):
+	case strings.Contains(code, "MASTER_KEY_ROTATION_IN_PROGRESS"):
+		c.refusal = err
+		return rejected, nil
+	case strings.Contains(code, "CONFLICT_ERR"):
 		return rejected, nil // this call has changed nothing
 	case answer.StatusCode >= http.StatusInternalServerError:
 		return outcomeUnknown, nil

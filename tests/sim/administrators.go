@@ -153,6 +153,7 @@ func (n *node) newOrder(view *fsm.View, arg uint64) (*order.Order, error) {
 		if c.compromised == nil && c.seed%4 == 2 && arg%3 != 0 { // custodians bring the master key in parts
 			o.Generator, o.Parts, o.Commit, o.Activate = 0, 2+uint32(arg%2), order.NeedsApproval, order.NeedsApproval
 		}
+		return c.standingOrderInstead(view, o, arg), nil
 	}
 	return o, nil
 }

@@ -303,6 +303,11 @@ func (n *node) callUnit(arg uint64) (bool, error) {
 		return false, err
 	}
 	method, variant := arg%8, arg/1024
+	if n.cluster.usesStandingOrders() && (method == 0 || method == 5) && variant%4 != 0 {
+		if err := n.deriveOrders(e, method == 5); err != nil {
+			return false, err
+		}
+	}
 	var signed order.SignedStatement
 	switch method {
 	case 0:

@@ -55,6 +55,7 @@ func (c *testCluster) checkEntry(e *entry, from *node, before *fsm.View) error {
 		return nil
 	}
 	c.history.recordEntry(e, from)
+	c.history.recordDerived(after.Evidence())
 	c.managedKeys.recordEntry(e)
 	if err := c.clientKeys.recordEntry(e); err != nil {
 		return err

@@ -56,6 +56,7 @@ type process struct {
 	repairer    *reconcile.Repairer
 	runner      *rewrap.Runner
 	leaderTasks *reconcile.LeaderTasks
+	standing    standingState
 	workers     map[role]*worker
 	idle        map[role]uint64 // store version at which a role had no work
 	started     bool            // the startup check succeeded

@@ -100,11 +100,11 @@ func (n *node) checkUnitChange(old cryptounit.Status) error {
 	if old.Identity != n.status.Identity || old.Number == 0 {
 		return nil
 	}
-	if err := n.checkAuthorized(old); err != nil {
+	if err := errors.Join(n.checkAuthorized(old), n.checkStandingOrder(old)); err != nil {
 		return err
 	}
 	activated := before.CurrentPattern != after.CurrentPattern
-	if before.New != masterkey.NewRegisterEmpty && after.New == masterkey.NewRegisterEmpty && !activated && !h.cancelled[old.OpenOrder] {
+	if before.New != masterkey.NewRegisterEmpty && after.New == masterkey.NewRegisterEmpty && !activated && !h.cancelled[old.OpenOrder] && !h.isDerived(old.OpenOrder) {
 		return violated("only a signed cancel order clears the new register", "unit %d", n.number)
 	}
 	if !activated || c.compromised != nil {
@@ -141,6 +141,7 @@ func (n *node) checkAuthorized(old cryptounit.Status) error {
 	if before.CurrentPattern == after.CurrentPattern {
 		return nil
 	}
+	old.OpenOrder = n.activatedOrder(old)
 	o = h.orders[old.OpenOrder]
 	if after.Current == masterkey.CurrentRegisterEmpty || o == nil {
 		return violated(masterKeyIsKept, "unit %d has no open order, or lost its master key: %v", n.number, after)

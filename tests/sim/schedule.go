@@ -222,6 +222,7 @@ func (n *node) runLeaderTasks(ctx context.Context) {
 	alive := func(unit uint32) bool {
 		return n.cluster.nodes[unit-1].isReachable() && n.cluster.nodes[unit-1].isServing()
 	}
+	n.followStandingOrder(ctx, view, alive)
 	for _, command := range n.leaderTasks.Next(view, alive, true, n.cluster.now) {
 		if _, err := n.Propose(ctx, command); err != nil {
 			return

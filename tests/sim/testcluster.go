@@ -154,7 +154,7 @@ func (c *testCluster) proposeToLeader(p *proposal) (bool, error) {
 	if err != nil || leader.store.AppliedIndex() < request.AppliedIndex() {
 		return false, err // the leader must first apply what the proposer has applied
 	}
-	verifier := &reconcile.ProposalVerifier{Store: leader.store, Logger: hclog.NewNullLogger()}
+	verifier := &reconcile.ProposalVerifier{Number: leader.number, Store: leader.store, Logger: hclog.NewNullLogger()}
 	answer, err := verifier.Verify(context.Background(), p.from.number, p.data)
 	if err != nil {
 		return false, err

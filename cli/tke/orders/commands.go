@@ -1,4 +1,5 @@
 // Package orders has `tke order sign` and `tke order submit`, for administrators who sign on different workstations.
+// It also has `tke standing-order`.
 package orders
 
 import (
@@ -180,6 +181,10 @@ func submitOrder(ctx context.Context, c *ceremony.Ceremony, r *signrequest.Signi
 		return c.FinishUnenroll(ctx, answer.Digest, ceremony.NumbersOf(o.Subject.Units))
 	case order.DestroyRetiredKey:
 		return c.FinishDestroyRetired(ctx, o.Subject.Pattern.String(), ceremony.NumbersOf(o.Units))
+	case order.Standing:
+		return finishStanding(ctx, c, answer.Digest, true)
+	case order.EndStanding:
+		return finishStanding(ctx, c, o.Subject.Order.String(), false)
 	case order.GrantAPIKey:
 		if err := checkAPIKeyExists(ctx, c, o); err != nil {
 			return err

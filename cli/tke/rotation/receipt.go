@@ -111,11 +111,20 @@ type checkedReceipt struct {
 	// Unconfirmed are the crypto units that have not yet confirmed the end of the order: that they activated the new master key, or cleared it after a
 	// cancellation.
 	Unconfirmed []uint32 `json:"unconfirmed"`
+
+	StandingOrder *receiptStandingOrder `json:"standing_order,omitempty"`
+}
+
+// receiptStandingOrder is the standing order that allowed a rotation.
+type receiptStandingOrder struct {
+	Number   uint64 `json:"number"`
+	Digest   string `json:"digest"`
+	Schedule string `json:"schedule"`
 }
 
 // signedStep is an order, or a step of it, with the names of the administrators who signed it.
 type signedStep struct {
-	Step    string   `json:"step"` // order, commit, activate, set-immediate, cancel or quarantine
+	Step    string   `json:"step"` // order, standing-order, commit, activate, set-immediate, cancel or quarantine
 	Pattern string   `json:"pattern,omitempty"`
 	By      []string `json:"by"`
 }
@@ -163,7 +172,7 @@ func CheckReceipt(i *command.Invocation, evidence *order.Evidence, o *order.Orde
 		return fmt.Errorf("the receipt is not complete: %w. Get it again when the rotation has ended", err)
 	}
 	if err == nil {
-		checked.Signed, err = listSigners(evidence, list)
+		checked.Signed, err = listSigners(evidence, decoded, list)
 	}
 	if err != nil {
 		return fmt.Errorf("the receipt is not valid: %w", err)
@@ -195,7 +204,7 @@ func readReceipt(path string) (*order.Evidence, error) {
 }
 
 // listSigners returns who signed the evidence. All signatures were verified before.
-func listSigners(e *order.Evidence, list *order.Administrators) ([]signedStep, error) {
+func listSigners(e *order.Evidence, decoded *order.DecodedEvidence, list *order.Administrators) ([]signedStep, error) {
 	var steps []signedStep
 	var failed error
 	add := func(step, pattern string, by []order.Administrator, err error) {
@@ -206,8 +215,15 @@ func listSigners(e *order.Evidence, list *order.Administrators) ([]signedStep, e
 		}
 		steps = append(steps, signedStep{step, pattern, names})
 	}
-	by, err := e.Order.Signers(list)
-	add("order", "", by, err)
+	step, signed := "order", &e.Order
+	if decoded.Order.IsDerived() {
+		step = "standing-order"
+		if signed, _, failed = decoded.Order.StandingOrder(); failed != nil {
+			return nil, failed
+		}
+	}
+	by, err := signed.Signers(list)
+	add(step, "", by, err)
 	for n := range e.Approvals {
 		a, err := order.DecodeApproval(e.Approvals[n].Approval)
 		if err != nil {
@@ -220,7 +236,7 @@ func listSigners(e *order.Evidence, list *order.Administrators) ([]signedStep, e
 		by, err := e.Quarantines[n].Signers(list)
 		add(order.Quarantine.String(), "", by, err)
 	}
-	if e.Cancel != nil {
+	if e.Cancel != nil && !decoded.Cancel.IsDerived() {
 		by, err := e.Cancel.Signers(list)
 		add(order.Cancel.String(), "", by, err)
 	}
@@ -255,9 +271,23 @@ func checkEvidence(r *order.DecodedEvidence) (checkedReceipt, error) {
 	if checked.KeyParts = r.Order.Parts; checked.KeyParts > 0 {
 		checked.Suite = r.Order.Suite.String()
 	}
+	if r.Order.IsDerived() {
+		signed, standing, err := r.Order.StandingOrder()
+		if err != nil {
+			return checked, err
+		}
+		checked.StandingOrder = &receiptStandingOrder{standing.Number, signed.Digest().String(), standing.Schedule.String()}
+	}
 	last := order.Activated
 	checked.Outcome = "complete"
 	if r.Cancel != nil {
+		// Anybody can derive a cancel, so only the units' statements prove that there was one.
+		if r.Cancel.IsDerived() && hasStatement(r, order.Activated) {
+			return checked, errors.New("it says that the rotation cancelled itself, but a crypto unit activated the new master key")
+		}
+		if r.Cancel.IsDerived() && !hasStatement(r, order.Cleared) {
+			return checked, fmt.Errorf("%w: no crypto unit has confirmed the cancel", order.ErrMissingEvidence)
+		}
 		last = order.Cleared
 		checked.Outcome = "cancelled"
 	} else {
@@ -292,6 +322,10 @@ func checkEvidence(r *order.DecodedEvidence) (checkedReceipt, error) {
 	return checked, nil
 }
 
+func hasStatement(r *order.DecodedEvidence, kind order.StatementKind) bool {
+	return slices.ContainsFunc(r.Statements, func(s *order.Statement) bool { return s.Kind == kind })
+}
+
 func showReceipt(w io.Writer, r checkedReceipt, trusted string) {
 	command.PrintLine(w, "OK\nThe receipt is valid. It was checked with the administrators in %s", trusted)
 	command.PrintFields(w,
@@ -301,6 +335,9 @@ func showReceipt(w io.Writer, r checkedReceipt, trusted string) {
 		"Outcome", r.Outcome,
 		"Pattern before", command.DashIfEmpty(r.PatternBefore),
 		"Pattern after", command.DashIfEmpty(r.PatternAfter))
+	if s := r.StandingOrder; s != nil {
+		command.PrintFields(w, "Standing order", fmt.Sprintf("%d, %s", s.Number, s.Schedule), "Its digest", s.Digest)
+	}
 	if r.KeyParts > 0 {
 		command.PrintFields(w, "Key parts", fmt.Sprintf("%d, encrypted with %s", r.KeyParts, signrequest.DescribeSuite(r.Suite)))
 	}

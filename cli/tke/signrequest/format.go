@@ -64,6 +64,7 @@ func showOrder(w io.Writer, o *order.Order, list *order.Administrators) {
 	}
 	command.PrintFields(w, "Encryption", DescribeSuite(o.Suite.String()))
 	showSubject(w, o, list)
+	ShowSchedule(w, o.Schedule)
 	when := "while keys are rewrapped"
 	if o.Kind == order.Rotate && o.Parts != 0 && o.Policy == order.Restricted {
 		when = "from Rotate on (at feature level 1: from Commit on)"
@@ -219,6 +220,10 @@ func DescribeKind(k order.Kind) string {
 		return "destroy a retired master key"
 	case order.Cancel:
 		return "cancel an order"
+	case order.Standing:
+		return "let the master key rotate by itself"
+	case order.EndStanding:
+		return "end a standing order"
 	case order.GrantAPIKey:
 		return "create an API key that can use and delete every key, and create more API keys"
 	}
@@ -256,6 +261,8 @@ func CommandFor(o *order.Order) string {
 		order.DestroyRetiredKey:    "tke retired-key destroy",
 		order.Cancel:               "tke rotation cancel",
 		order.GrantAPIKey:          "tke apikey-add",
+		order.Standing:             "tke standing-order create",
+		order.EndStanding:          "tke standing-order end",
 	}[o.Kind]
 	if o.Parts > 0 {
 		name = "tke cryptounit-mk-load"

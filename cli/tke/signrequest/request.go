@@ -217,6 +217,9 @@ func decode(der []byte) (*SigningRequest, error) {
 	if r.Order, err = e.Order.Decode(); err != nil {
 		return nil, err
 	}
+	if r.Order.IsDerived() {
+		return nil, errors.New("this order is derived from a standing order, and takes no signatures")
+	}
 	r.Instance = r.Order.Instance
 	if err := r.decodeAdministrators(e.Administrators); err != nil {
 		return nil, err

@@ -1,0 +1,121 @@
+package admin
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cryptounit/order"
+	"tumbler/fsm"
+	"tumbler/internal/standing"
+)
+
+// addStandingOrder adds the last standing order to a status, and a warning if a rotation is late.
+func (s *Server) addStandingOrder(out *client.Status, v *fsm.View) {
+	var err error
+	if out.StandingOrder, err = s.standingOrder(v); err != nil {
+		out.Warnings = append(out.Warnings, "cannot read the standing order: "+err.Error())
+	} else if o := out.StandingOrder; o != nil && o.Problem != "" {
+		out.Warnings = append(out.Warnings,
+			fmt.Sprintf("the rotation under standing order %d is late: %s", o.Number, o.Problem))
+	}
+}
+
+// standingOrder describes the last standing order. It returns nil if there was none.
+func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
+	record := v.StandingOrder()
+	if record.Order.IsZero() {
+		return nil, nil
+	}
+	o, err := acceptedOrder(v, record.Order)
+	if err != nil {
+		return nil, err
+	}
+	out := &client.StandingOrder{Digest: hexText(record.Order), Number: o.Number, InForce: record.InForce(),
+		IntervalSeconds: record.Seconds, Until: o.Schedule.Until, Keep: record.Keep, Units: unitNumbers(o.Units),
+		Rotations: record.Rotations, Failures: record.Failures, Ended: record.Ended.Time()}
+	if out.SignedBy, err = signerNames(v, record.Order); err != nil {
+		return nil, err
+	}
+	if !out.InForce {
+		by, err := acceptedOrder(v, record.EndedBy)
+		if err != nil {
+			return nil, err
+		}
+		out.EndedBecause = whyStandingOrderEnded(by)
+		out.Summary = fmt.Sprintf("ended on %s, because %s", out.Ended.Format(time.DateOnly), out.EndedBecause)
+		return out, nil
+	}
+	switch next := record.Next(); {
+	case v.CanCancelItself():
+		out.Summary = fmt.Sprintf("%v; a rotation is in progress", o.Schedule)
+	case next.After(out.Until):
+		out.Summary = fmt.Sprintf("%v; no further rotation is due: sign a new order", o.Schedule)
+	default:
+		out.Next = next.Truncate(time.Second)
+		out.Summary = fmt.Sprintf("%v; next at %s", o.Schedule, next.Format(time.RFC3339))
+	}
+	out.Problem = s.standingProblem(v)
+	return out, nil
+}
+
+// standingProblem says why the standing order has not replaced the master key in time, or "".
+func (s *Server) standingProblem(v *fsm.View) string {
+	record, now := v.StandingOrder(), s.now()
+	if !v.CanCancelItself() && now.Sub(record.Next()) > standing.Patience(record) {
+		alive, other := s.aliveNodes(), "it cannot start: see `tumbler tke auto-mk-rotate --dry-run`, and the leader's log"
+		return cmp.Or(standing.Obstacle(v, func(unit uint32) bool { return alive[unit] }, now), other)
+	}
+	if record.Failures > 0 {
+		return fmt.Sprintf("attempt %d was cancelled: see `tumbler tke rotation history`", record.Failures)
+	}
+	return ""
+}
+
+func acceptedOrder(v *fsm.View, digest fsm.Digest) (*order.Order, error) {
+	record, err := v.Order(digest)
+	if err != nil {
+		return nil, err
+	}
+	parsed, err := parseOrder(record.Order)
+	return parsed.order, err
+}
+
+// standingNumber returns the number of the standing order from which o is derived, or 0.
+func standingNumber(o *order.Order) uint64 {
+	if o != nil && o.IsDerived() {
+		if _, from, err := o.StandingOrder(); err == nil {
+			return from.Number
+		}
+	}
+	return 0
+}
+
+// whyStandingOrderEnded describes the order fsm.StandingOrder.EndedBy.
+func whyStandingOrderEnded(by *order.Order) string {
+	return map[order.Kind]string{
+		order.Standing:             "it has expired",
+		order.EndStanding:          "an administrator ended it",
+		order.Restore:              "the cluster was restored from a backup",
+		order.Rotate:               "administrators ordered a rotation after a break-in",
+		order.ChangeAdministrators: "the administrators or thresholds were changed",
+		order.Enroll:               "a crypto unit was added",
+		order.Unenroll:             "a crypto unit was removed",
+	}[by.Kind]
+}
+
+// standingNotificationText returns the text of a notification about a standing order.
+func standingNotificationText(n fsm.Notification, o *order.Order) string {
+	switch {
+	case o == nil:
+		return "The standing order has changed: see `tumbler tke standing-order show`"
+	case n.Kind == fsm.StandingOrderStarted:
+		return fmt.Sprintf("Standing order %d is in force: the master key rotates %v", o.Number, o.Schedule)
+	case n.Kind == fsm.StandingOrderEnded:
+		return fmt.Sprintf("Standing order %d has ended, because %s. The master key no longer rotates by itself: "+
+			"sign a new order with `tumbler tke standing-order create`", n.OrderNumber, whyStandingOrderEnded(o))
+	}
+	return fmt.Sprintf("The rotation under standing order %d made no progress, so it cancels itself and is tried again. "+
+		"Look for the cause with `tumbler cluster status`", standingNumber(o))
+}

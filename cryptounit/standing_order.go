@@ -1,0 +1,167 @@
+package cryptounit
+
+import (
+	"slices"
+	"time"
+
+	"tumbler/cryptounit/masterkey"
+	"tumbler/cryptounit/order"
+)
+
+// standingOrder is what a unit remembers of its last standing order.
+type standingOrder struct {
+	Digest order.Digest
+	Units  []order.Identity
+	Ended  bool
+	// Since is when the unit last activated a rotation, or else got its first standing order: Unix
+	// time in nanoseconds, by Config.OwnClock.
+	Since int64
+	// LastRotation is the number of the last derived rotation that the unit accepted or cancelled.
+	// Nobody signs these numbers, so they never become publicFields.LastOrder.
+	LastRotation uint64
+}
+
+func identitiesOf(o *order.Order) (all []order.Identity) {
+	for _, u := range o.Units {
+		all = append(all, u.Identity)
+	}
+	return all
+}
+
+// SetStandingOrder applies a standing order, which replaces the previous one. From then on the unit
+// accepts the rotations that are derived from it, one for each interval.
+func (u *Unit) SetStandingOrder(signed order.SignedOrder) error {
+	applied := func(c *content, _ *order.Order) bool { return c.Standing.Digest == signed.Digest() }
+	return u.applyOrder(signed, order.Standing, applied, func(c *content, o *order.Order) error {
+		if c.Standing.Digest.IsZero() {
+			c.Standing.Since = u.ownClock().UnixNano()
+		}
+		c.Standing = standingOrder{Digest: signed.Digest(), Units: identitiesOf(o), Since: c.Standing.Since}
+		return nil
+	})
+}
+
+// EndStandingOrder ends the unit's standing order for good. It needs no signature: it only takes
+// authority away, and a host can keep every rotation from its unit anyway.
+func (u *Unit) EndStandingOrder() error {
+	return u.update(func(c *content) error {
+		if c.standingDigest().IsZero() {
+			return errUnchanged
+		}
+		c.endStandingOrder()
+		return nil
+	})
+}
+
+// endStandingOrder changes nothing in a unit that never had a standing order, so that release 0.1.0
+// can still read its file.
+func (c *content) endStandingOrder() { c.Standing.Ended = !c.Standing.Digest.IsZero() }
+
+// standingDigest returns the digest of the standing order in force, or zero.
+func (c *content) standingDigest() order.Digest {
+	if c.Standing.Ended {
+		return order.Digest{}
+	}
+	return c.Standing.Digest
+}
+
+// noteOrder records a verified order, so that the unit does not accept it again. An order that
+// shows a break-in or other units ends the standing order.
+func (c *content) noteOrder(o *order.Order) {
+	if o.IsDerived() {
+		c.Standing.LastRotation = max(c.Standing.LastRotation, o.Number)
+		return
+	}
+	c.LastOrder = max(c.LastOrder, o.Number)
+	if o.RetiredKey == order.AfterBreakIn || !slices.Equal(identitiesOf(o), c.Standing.Units) {
+		c.endStandingOrder()
+	}
+}
+
+// checkDerivedNumber returns an error unless a derived order belongs to the unit's last standing
+// order, and is new to the unit.
+func (c *content) checkDerivedNumber(o *order.Order) error {
+	signed, standing, err := o.StandingOrder()
+	switch last := c.Standing.LastRotation; {
+	case err != nil:
+		return err
+	case signed.Digest() != c.Standing.Digest:
+		return errorf(ErrOrderForeign, "the unit does not have standing order %d", standing.Number)
+	case o.Number <= last:
+		return errorf(ErrOrderNumber, "it has number %d, and the last one has %d", o.Number, last)
+	}
+	return nil
+}
+
+// checkDue returns an error if o is derived, and its standing order allows no rotation now.
+func (u *Unit) checkDue(c *content, o *order.Order) error {
+	if !o.IsDerived() {
+		return nil
+	}
+	_, standing, err := o.StandingOrder()
+	switch since, now := time.Unix(0, c.Standing.Since).UTC(), u.ownClock(); {
+	case err != nil:
+		return err
+	case c.Standing.Ended:
+		return errorf(ErrNotDue, "standing order %d has ended", standing.Number)
+	case !standing.Schedule.Elapsed(since, now):
+		return errorf(ErrNotDue, "the unit waits until this machine's clock shows %s",
+			since.Add(standing.Schedule.Interval()).Format(time.RFC3339))
+	}
+	return nil
+}
+
+// noteActivation begins the next interval. After a derived rotation it also erases the oldest
+// retired keys, but never the key that this rotation has replaced.
+func (u *Unit) noteActivation(c *content, o *order.Order) error {
+	if o.Kind == order.Rotate && !c.Standing.Digest.IsZero() {
+		c.Standing.Since = u.ownClock().UnixNano()
+	}
+	if !o.IsDerived() {
+		return nil
+	}
+	_, standing, err := o.StandingOrder()
+	if err != nil {
+		return err
+	}
+	for len(c.Retired) > int(standing.Schedule.Keep) {
+		i := slices.IndexFunc(c.Retired, func(r retiredKeyInfo) bool { return r.Pattern != o.CurrentPattern })
+		c.Retired, c.retiredKeys = slices.Delete(c.Retired, i, i+1), slices.Delete(c.retiredKeys, i, i+1)
+	}
+	return nil
+}
+
+// setNewKeyAside keeps the committed master key of a rotation that cancels itself. Nobody has
+// signed that cancel, so a host may have let another unit activate the key. The unit uses the key
+// for nothing, and erases it when it commits the next rotation: all units have then accepted that
+// rotation under the old master key, so none has activated this one, and none can be the first.
+func (c *content) setNewKeyAside() {
+	if c.Registers.New == masterkey.NewRegisterFullCommitted {
+		c.SetAside, c.setAsideKey = c.OpenOrder, c.newKey
+		c.SetAside.Envelopes = nil
+	}
+}
+
+// resumeSetAside opens the rotation again whose key the unit has set aside, if the evidence says
+// that another unit has activated that key. The caller verifies the evidence afterwards.
+func (c *content) resumeSetAside(evidence *order.Evidence) error {
+	if c.SetAside == nil || evidence == nil || evidence.Order.Digest() != c.SetAside.Digest {
+		return nil
+	}
+	decoded, err := evidence.Decode()
+	if err != nil {
+		return err
+	}
+	activated := func(s *order.Statement) bool { return s.Kind == order.Activated }
+	if !slices.ContainsFunc(decoded.Statements, activated) {
+		return nil
+	}
+	if c.Registers.New != masterkey.NewRegisterEmpty {
+		return masterkey.ErrNewNotEmpty
+	}
+	open := *c.SetAside // the previous content shares it
+	c.Registers.New, c.Registers.NewPattern = masterkey.NewRegisterFullCommitted, open.Pattern
+	c.OpenOrder, c.newKey, c.importerSecret, c.keyParts = &open, c.setAsideKey, nil, nil
+	c.SetAside, c.setAsideKey = nil, nil
+	return nil
+}

@@ -1,0 +1,103 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"tumbler/audit"
+	"tumbler/fsm"
+	"tumbler/internal/standing"
+	"tumbler/quiet"
+)
+
+// followStandingOrder starts and cancels the rotations of the standing order, while this node is
+// the Raft leader.
+func (n *Node) followStandingOrder(ctx context.Context) {
+	log := quiet.New(n.log.Named("standing-order"), quiet.Retries)
+	var scheduler standing.Scheduler
+	for pause := time.Second; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(pause):
+		}
+		var err error
+		if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance {
+			scheduler = standing.Scheduler{}
+		} else {
+			err = n.takeStandingStep(ctx, &scheduler)
+		}
+		if err == nil || ctx.Err() != nil {
+			pause = time.Second
+			continue
+		}
+		pause = min(2*pause, time.Minute) // each attempt puts the reports of all units into the log
+		log.Warn("cannot do what the standing order asks for, will try again", "error", err)
+	}
+}
+
+func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Scheduler) error {
+	now := n.clock.reliableNow()
+	if now.IsZero() {
+		return nil
+	}
+	alive := map[uint32]bool{}
+	for _, m := range n.cluster.Members() {
+		alive[m.Number] = m.Alive
+	}
+	view, err := n.store.View()
+	if err != nil {
+		return err
+	}
+	command := scheduler.Next(view, func(unit uint32) bool { return alive[unit] }, now)
+	number, units := view.StandingOrder().Number, view.Units()
+	view.Close()
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout+requestTimeout)
+	defer cancel()
+	action := "standing-order.expire"
+	switch command.(type) {
+	case nil:
+		return nil
+	case *fsm.CancelStandingRotation:
+		action = "standing-order.cancel-rotation"
+	case *fsm.StartStandingRotation:
+		action = "standing-order.start-rotation"
+		if err := n.prepareStandingRotation(ctx, units); err != nil {
+			return err
+		}
+	}
+	call := n.beginOwnCall(action, fmt.Sprintf("standing order %d", number))
+	if err := call.Start(); err != nil {
+		return err
+	}
+	_, err = n.replica.Propose(ctx, command)
+	outcome := audit.Done
+	if _, rejected := errors.AsType[*fsm.CommandError](err); rejected {
+		outcome = audit.Rejected
+	} else if err != nil {
+		outcome = audit.Failed
+	}
+	_ = call.End(outcome, "") // the audit log reports its own failure
+	return err
+}
+
+// prepareStandingRotation does what package admin does before it submits a signed rotation.
+func (n *Node) prepareStandingRotation(ctx context.Context, units []fsm.Unit) error {
+	var enrolled []uint32
+	for _, u := range units {
+		if u.IsEnrolled() {
+			enrolled = append(enrolled, u.Number)
+		}
+	}
+	backend := adminBackend{n}
+	lowDisk, err := backend.Refresh(ctx, enrolled)
+	if err != nil {
+		return fmt.Errorf("getting new reports from the crypto units: %w", err)
+	}
+	if len(lowDisk) > 0 {
+		return fmt.Errorf("%w: nodes %v", fsm.ErrDiskSpace, lowDisk)
+	}
+	return backend.PrepareRotation(ctx)
+}
