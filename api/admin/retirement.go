@@ -18,7 +18,7 @@ func (s *Server) retirement(v *fsm.View) (*client.Retirement, error) {
 	quarantined, err := v.QuarantinedBlobs()
 	out := &client.Retirement{
 		Order: r.Cutover.OrderNumber, CutoverAt: r.Cutover.At.Time(), LateNodes: []uint32{},
-		QuarantinedBlobs: quarantined, VaultsLeft: r.VaultsLeft,
+		QuarantinedBlobs: quarantined, VaultsLeft: r.VaultsLeft, UntaggedRecords: r.Untagged,
 	}
 	members := s.backend.Cluster.Members()
 	for _, m := range members {
@@ -61,6 +61,10 @@ func (s *Server) cleanupWarnings(v *fsm.View, members []client.Member) (list []s
 	if last, _ := v.Rotation(); v.Retirement().Replacing() && !last.State.Open() && isOverdue(last.Closed) {
 		list = append(list, "Tumbler has not replaced its own keys since the last rotation, "+
 			"so the old master key is not retired: see the log of the leader")
+	}
+	if r := v.Retirement(); r.VaultsLeft > 0 && !r.Replacing() {
+		list = append(list, fmt.Sprintf("some vaults (%d) keep a KEK from before the last rotation, because they are damaged: "+
+			"the log of the leader names them. Run `tumbler cluster digest`, delete what is damaged, and rotate again", r.VaultsLeft))
 	}
 	c := v.Cleanup()
 	for _, m := range members {

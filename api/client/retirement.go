@@ -24,6 +24,9 @@ type Retirement struct {
 
 	// VaultsLeft is how many vaults had to keep an old KEK, because something in them was damaged.
 	VaultsLeft uint32 `json:"vaults_left"`
+	// UntaggedRecords is how many records got no new tag after the last break-in, because their old
+	// one was wrong. Nobody can use them.
+	UntaggedRecords uint64 `json:"untagged_records"`
 }
 
 // NodeCleanup is what a node reports about removing deleted and replaced keys from its files.

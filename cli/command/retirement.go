@@ -18,6 +18,9 @@ func PrintRetirement(w io.Writer, r *client.Retirement) {
 	}
 	PrintFields(w, "Quarantined blobs", FormatCount(r.QuarantinedBlobs),
 		"Earlier backups", Sprintf("%d on the nodes, besides your own copies", r.EarlierBackups))
+	if r.UntaggedRecords > 0 {
+		PrintFields(w, "Unusable records", Sprintf("%d: their tags were wrong after the break-in", r.UntaggedRecords))
+	}
 	if r.VaultsLeft > 0 {
 		PrintFields(w, "Vaults with old KEK", Sprintf("%d: something in them was damaged", r.VaultsLeft))
 	}
