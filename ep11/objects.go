@@ -23,6 +23,7 @@ const (
 type objectBody struct {
 	Created    fsm.Change  `cbor:"1,keyasint"`
 	Attributes ck.Template `cbor:"2,keyasint"`
+	Stamp      fsm.ID      `cbor:"3,keyasint,omitzero"` // see fsm.Lockout.Stamp
 }
 
 type object = record[objectBody]
@@ -226,6 +227,11 @@ func (s session) newObject(n NewObject, ticket []byte, change *fsm.ChangeVaults)
 	if ck.IsReference(n.Blob) {
 		return nil, ck.CKR_ARGUMENTS_BAD.With("the blob of a new object cannot be a reference")
 	}
+	lockout, err := s.View().Lockout()
+	if err != nil {
+		return nil, err
+	}
+	stamp := lockout.Stamp
 	if n.CopyOf != (fsm.ID{}) {
 		original, err := s.visible(n.CopyOf)
 		if err == nil {
@@ -238,12 +244,13 @@ func (s session) newObject(n NewObject, ticket []byte, change *fsm.ChangeVaults)
 			n.Blob = ck.Reference(n.CopyOf, ticket)
 		}
 		change.Expect = append(change.Expect, original.asRead()...)
+		stamp = original.body.Stamp
 	}
 	bound, err := s.addKey(n, change)
 	if err != nil {
 		return nil, err
 	}
-	o := &object{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindObject, Vault: s.token.ID, Name: n.ID.String()}, body: objectBody{Created: s.stamp()}}
+	o := &object{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindObject, Vault: s.token.ID, Name: n.ID.String()}, body: objectBody{Created: s.stamp(), Stamp: stamp}}
 	if o.body.Attributes, err = ck.NewObject(n.Attributes.With(ck.Template{ck.CKA_TOKEN: ck.Bool(true)}), bound); err != nil {
 		return nil, err
 	}

@@ -25,6 +25,8 @@ type pin struct {
 	LastKey  uint32 `cbor:"6,keyasint,omitzero"`
 	// OnlyRenewable means that nobody has got a lasting ticket for this PIN, so none is valid.
 	OnlyRenewable bool `cbor:"7,keyasint,omitzero"`
+
+	Stamp fsm.ID `cbor:"8,keyasint,omitzero"` // see fsm.Lockout.Stamp
 }
 
 // PINStatus says whether somebody can log in with a PIN.
@@ -52,8 +54,12 @@ func (c *call) setPIN(t *token, user ck.User, text []byte, request fsm.ID) (err 
 	if err := checkPIN(text, request); err != nil {
 		return err
 	}
+	stamp, err := c.stampOfPIN(t, user, text)
+	if err != nil {
+		return err
+	}
 	key := c.View().Retirement().RecordKey
-	t.body.PINs[user] = pin{Salt: request, FirstKey: key, LastKey: key, OnlyRenewable: c.knowsRenewableTickets()}
+	t.body.PINs[user] = pin{Salt: request, FirstKey: key, LastKey: key, OnlyRenewable: c.knowsRenewableTickets(), Stamp: stamp}
 	t.body.PINs[user].Hash, err = c.hashPIN(t, user, text)
 	return err
 }

@@ -19,7 +19,21 @@ type CreateAPIKey struct {
 }
 
 func (c *CreateAPIKey) apply(t *tx) error {
-	k := c.APIKey
+	if err := t.addAPIKey(c.APIKey); err != nil {
+		return err
+	}
+	replaced, err := t.replaceAPIKey(c)
+	if err != nil {
+		return err
+	}
+	t.advanceLockout(func(l *Lockout) {
+		l.inherit(c.APIKey)
+		l.forget(replaced)
+	})
+	return t.checkCaller(c.APIKey.Created.By)
+}
+
+func (t *tx) addAPIKey(k APIKeyRecord) error {
 	if err := k.validate(); err != nil {
 		return err
 	}
@@ -28,33 +42,31 @@ func (c *CreateAPIKey) apply(t *tx) error {
 	} else if found {
 		return ErrAPIKeyExists
 	}
-	if err := t.replaceAPIKey(c); err != nil {
-		return err
-	}
 	t.put(dbKey(prefixAPIKey, k.ID[:]), k)
-	return t.checkCaller(k.Created.By)
+	return nil
 }
 
 // replaceAPIKey removes the API key c.Replaces, which an earlier attempt of the same request created. It returns ErrAPIKeyExists if the request has created an
 // API key that the proposer did not know: then another node has handled the same request, and the caller may have the secret of that API key.
-func (t *tx) replaceAPIKey(c *CreateAPIKey) error {
+func (t *tx) replaceAPIKey(c *CreateAPIKey) (removed ID, err error) {
 	if c.APIKey.Created.Request == 0 {
-		return nil
+		return ID{}, nil
 	}
 	all, err := getRecords[APIKeyRecord](t.from, dbKey(prefixAPIKey))
 	if err != nil {
-		return err
+		return ID{}, err
 	}
 	for _, other := range all {
 		if !other.Created.SameRequest(c.APIKey.Created) {
 			continue
 		}
 		if other.ID != c.Replaces {
-			return ErrAPIKeyExists.with("the same request has already created API key %s", other.ID)
+			return ID{}, ErrAPIKeyExists.with("the same request has already created API key %s", other.ID)
 		}
 		t.remove(dbKey(prefixAPIKey, other.ID[:]))
+		removed = other.ID
 	}
-	return nil
+	return removed, nil
 }
 
 // DeleteAPIKey removes an API key.
@@ -70,6 +82,7 @@ func (c *DeleteAPIKey) apply(t *tx) error {
 	} else if !found {
 		return ErrAPIKeyNotFound
 	}
+	t.advanceLockout(func(l *Lockout) { l.forget(c.ID) })
 	t.remove(key)
 	return t.checkCaller(c.By)
 }
@@ -156,7 +169,7 @@ func (t *tx) grantAPIKey(o *order.Order, digest Digest, c *SubmitOrder) error {
 	}
 	k.Tag = c.Tag
 	t.recordOrder(o, digest, c, t.control.cluster.Administrators)
-	return (&CreateAPIKey{APIKey: k}).apply(t)
+	return t.addAPIKey(k)
 }
 
 // CreateToken adds a join token.

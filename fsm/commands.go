@@ -83,6 +83,7 @@ var commandTypes = [...]struct {
 	42: {command: &ExpireStandingOrder{}, level: 2},
 	43: {command: &ReportStall{}, level: 2},
 	44: {command: &CountEncryptions{}, level: 2},
+	45: {command: &NoteBackup{}, level: 2},
 	46: {command: &Retag{}, level: 2},
 	47: {command: &FinishReplacement{}, level: 2},
 }

@@ -106,6 +106,7 @@ func sampleCommands() []sample {
 		}},
 		{"15b62f40b97fb0d6", &ReplaceOwnKey{Key: id, Version: 78, Material: material, At: 79}},
 		{"d97e29fcb5f0821e", &RemoveOwnVersions{Key: id, Below: 80}},
+		{"37d21d46803bc73f", &NoteBackup{Index: 180}},
 		{"046481fa544340f3", &Retag{RecordKey: 81, After: RecordRef{82}, Until: RecordRef{83}, Tags: []NewTag{{Digest{84}, AuthTag{85}}}}},
 		{"909991ad4c2891d5", &FinishReplacement{Order: Digest{86}, At: 87}},
 	}

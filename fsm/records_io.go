@@ -52,6 +52,7 @@ const (
 	prefixNewTag     byte = 'T' // key of a record that was stored while Retag is at work → nothing
 	prefixCleanup    byte = 'S' // nothing → Cleanup
 	prefixStanding   byte = 'O' // nothing → StandingOrder
+	prefixLockout    byte = 'X' // nothing → Lockout
 )
 
 var (

@@ -63,6 +63,7 @@ func (t *tx) startRetirement(o *order.Order, at Time) {
 	r.Replaced = 0
 	if o.RetiredKey == order.AfterBreakIn {
 		r.BreakIn = r.Cutover
+		t.startLockout()
 	}
 	t.setRetirement(r)
 	t.err = errors.Join(t.err, t.retireTokenKey(at))
@@ -73,5 +74,6 @@ func (t *tx) finishReplacement(_ Time) {
 	if r := t.control.retirement; r.Replacing() {
 		r.Replaced = t.index
 		t.setRetirement(r)
+		t.noteReplacement()
 	}
 }

@@ -414,6 +414,7 @@ func FuzzRecords(f *testing.F) {
 		checkRoundTrip[OrderRecord](t, value)
 		checkRoundTrip[APIKeyRecord](t, value)
 		checkRoundTrip[TokenRecord](t, value)
+		checkRoundTrip[Lockout](t, value)
 		checkRoundTrip[Notification](t, value)
 		checkRoundTrip[WebhookPosition](t, value)
 		checkRoundTrip[resultRecord](t, value)

@@ -59,11 +59,11 @@ func (n adminBackend) Backup(ctx context.Context, unit uint32) (*admin.Backup, e
 	if err := n.checkBackupAllowed(ctx, unit); err != nil {
 		return nil, err
 	}
-	return n.openBackup(ctx, unit)
+	return n.openBackup(ctx, unit, true)
 }
 
 // openBackup makes a snapshot of the state, and then gets the file of the unit. If the master key was replaced in between, it starts again.
-func (n *Node) openBackup(ctx context.Context, unit uint32) (*admin.Backup, error) {
+func (n *Node) openBackup(ctx context.Context, unit uint32, forOperator bool) (*admin.Backup, error) {
 	waitCtx, cancel := context.WithTimeout(ctx, backupWaitTimeout)
 	defer cancel()
 	for {
@@ -85,7 +85,11 @@ func (n *Node) openBackup(ctx context.Context, unit uint32) (*admin.Backup, erro
 		}
 		if f.Unit.Pattern == manifest.Patterns[0] {
 			manifest.Unit = &f.Unit
-			return newBackup(snapshot, manifest, f.File), nil
+			b := newBackup(snapshot, manifest, f.File)
+			if forOperator {
+				n.verifyIfAwaited(ctx, b, snapshot.Dir, manifest)
+			}
+			return b, nil
 		}
 		if err := snapshot.Close(); err != nil {
 			return nil, err
@@ -233,6 +237,7 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 	return schedule.New(schedule.Config{
 		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
 		Node: scheduleBackend{n}, Now: n.clock.nowOrMachineTime, Logger: n.log.Named("backup"),
+		Saved: n.noteScheduledBackup,
 	})
 }
 
@@ -297,7 +302,7 @@ func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
 		return schedule.Source{}, fmt.Errorf("getting the newest state of the cluster: %w", err)
 	}
 	view.Close()
-	b, err := n.openBackup(ctx, n.config.Number)
+	b, err := n.openBackup(ctx, n.config.Number, false)
 	if err != nil {
 		return schedule.Source{}, err
 	}

@@ -58,6 +58,7 @@ type Version struct {
 	Check       [3]byte  `cbor:"2,keyasint"`           // see keystore.Version.Check
 	Created     fsm.Time `cbor:"3,keyasint"`
 	Deactivated bool     `cbor:"4,keyasint,omitempty"` // by RotationRules.DeactivateOnRotation
+	Stamp       fsm.ID   `cbor:"5,keyasint,omitzero"`  // see fsm.Lockout.Stamp
 }
 
 // Copy is a key in one keystore. It is in one of these states:
@@ -214,13 +215,17 @@ func createKey(c *call, r Request, k *Key, p *plan) error {
 
 // addVersion lets the crypto unit generate the next version of a key.
 func (c *call) addVersion(k *Key) error {
+	stamp, err := c.stampOfVersion(k.Vault)
+	if err != nil {
+		return err
+	}
 	if err := c.moveToNewKEK(k); err != nil {
 		return err
 	}
 	return c.withNewKEK(&k.Entry, func(kek cryptounit.KeyBlob) error {
 		made, check, err := c.Unit().GenerateManagedKey(kek, k.ID, uint32(len(k.Versions)+1), k.Bits/8)
 		if err == nil {
-			k.Versions = append(k.Versions, Version{Sealed: made.Sealed, Check: check, Created: c.now()})
+			k.Versions = append(k.Versions, Version{Sealed: made.Sealed, Check: check, Created: c.now(), Stamp: stamp})
 		}
 		return err
 	})

@@ -28,6 +28,8 @@ type Keystore struct {
 	Closing Mode `cbor:"13,keyasint,omitempty"`
 	// MustMarkKeys means that Service.Run has yet to mark its keys: for the closing, or else for a check, since the address or the credentials are new.
 	MustMarkKeys bool `cbor:"14,keyasint,omitempty"`
+
+	Stamp fsm.ID `cbor:"15,keyasint,omitzero"` // of the credentials, see fsm.Lockout.Stamp
 }
 
 func (k *Keystore) describe() (_ fsm.RecordKind, _ []fsm.ID, due fsm.Time) {
@@ -196,6 +198,9 @@ func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials) (er
 		}
 	}
 	c.pinged = true
+	if err := c.stampCredentials(k, credentials); err != nil {
+		return err
+	}
 	k.SealedCredentials, err = c.seal(&k.Entry, credentials)
 	return err
 }

@@ -33,6 +33,8 @@ type Config struct {
 	Node   Node
 	Now    func() time.Time // the cluster's time, by which backups are dated
 	Logger hclog.Logger
+	// Saved is called with the log index of each good backup, once that has its name. It may be nil.
+	Saved func(ctx context.Context, index uint64)
 }
 
 // Node is what a schedule needs from its node.
@@ -192,6 +194,9 @@ func (s *Schedule) attempt(ctx context.Context, dir directory) (path string, err
 	s.config.Logger.Info("wrote and checked a backup", "file", made.path, "took", time.Since(started).Round(time.Millisecond).String(), "old_ones_deleted", deleted)
 	if err != nil { // the backup is good nevertheless
 		s.config.Logger.Warn("cannot delete an old backup, will try again after the next one", "error", err)
+	}
+	if s.config.Saved != nil {
+		s.config.Saved(ctx, made.index)
 	}
 	return made.path, nil
 }

@@ -21,6 +21,7 @@ func Command(s command.Streams) *urfave.Command {
 			transferLeaderCommand(s),
 			upgradeCommands(s),
 			digestCommand(s),
+			exposedCommand(s),
 			backupCommands(s),
 			tokenCommands(s),
 			logCommands(s),

@@ -7,6 +7,9 @@
 //   - Claims are the lines of the table in docs/security.md, which says what somebody with a certain access can do. The attempts check that this person can do
 //     what the table says, and no more.
 //
+// The break-in comes last, in a cluster of its own (-only break-in). It tries the secrets of one
+// node before and after the commands of "After a break-in" in docs/security.md.
+//
 // The first word of a line is the result. "refused" means that an intrusion failed, "withstood" that a flood had no effect, and "granted" that somebody could
 // do what docs/security.md says. Two results mean that docs/security.md is wrong: "SUCCEEDED", if an attack worked, and "DENIED", if somebody could not do what
 // the table says.

@@ -74,15 +74,23 @@ func run() error {
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer cancel()
 	began := time.Now()
-	t, err := startTarget(ctx, *binary, *port)
-	if err != nil {
-		return errors.Join(err, t.cleanUp())
-	}
-	t.floodTime = *flood
 	out := outcome{}
-	err = out.runAttempts(ctx, t, slices.DeleteFunc(attempts(), func(a attempt) bool { return !names.MatchString(a.name) }))
-	err = errors.Join(err, t.cleanUp())
-	out.Calls, out.Slowest = t.callers.total()
+	chosen := slices.DeleteFunc(attempts(), func(a attempt) bool { return !names.MatchString(a.name) })
+	if len(chosen) > 0 {
+		var t *target
+		if t, err = startTarget(ctx, *binary, *port); err != nil {
+			return errors.Join(err, t.cleanUp())
+		}
+		t.floodTime = *flood
+		err = errors.Join(out.runAttempts(ctx, t, chosen), t.cleanUp())
+		out.Calls, out.Slowest = t.callers.total()
+	}
+	if names.MatchString(breakInName) && ctx.Err() == nil {
+		err = errors.Join(err, out.runBreakIn(ctx, *binary, *port))
+	}
+	if out.Succeeded+out.Denied > 0 {
+		err = errors.Join(err, errUnexpectedResult)
+	}
 	out.Seconds = time.Since(began).Seconds()
 	return errors.Join(json.NewEncoder(os.Stdout).Encode(out), err)
 }
@@ -97,25 +105,8 @@ func (o *outcome) runAttempts(ctx context.Context, t *target, all []attempt) err
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		o.Attempts++
 		o.PeakMiB = max(o.PeakMiB, peak)
-		switch {
-		case err != nil && a.shouldSucceed:
-			o.Denied++
-			fmt.Printf("%-10s%s: %s: %s\n", "DENIED", a.name, saw, strings.ReplaceAll(err.Error(), "\n", "; "))
-		case err != nil:
-			o.Succeeded++
-			fmt.Printf("%-10s%s: %s: %s\n", "SUCCEEDED", a.name, saw, strings.ReplaceAll(err.Error(), "\n", "; "))
-		case a.flood:
-			o.Withstood++
-			fmt.Printf("%-10s%s: %s\n", "withstood", a.name, saw)
-		case a.shouldSucceed:
-			o.Granted++
-			fmt.Printf("%-10s%s: %s\n", "granted", a.name, saw)
-		default:
-			o.Rejected++
-			fmt.Printf("%-10s%s: %s\n", "refused", a.name, saw)
-		}
+		o.record(a, saw, err)
 		if err == nil {
 			continue
 		}
@@ -123,10 +114,29 @@ func (o *outcome) runAttempts(ctx context.Context, t *target, all []attempt) err
 			return fmt.Errorf("the cluster does not work after this attempt, so %[2]d attempts are left out: %[1]w", err, len(all)-i-1)
 		}
 	}
-	if o.Succeeded+o.Denied > 0 {
-		return errUnexpectedResult
-	}
 	return nil
+}
+
+// record counts the result of an attempt, and prints its line.
+func (o *outcome) record(a attempt, saw string, err error) {
+	o.Attempts++
+	switch {
+	case err != nil && a.shouldSucceed:
+		o.Denied++
+		fmt.Printf("%-10s%s: %s: %s\n", "DENIED", a.name, saw, strings.ReplaceAll(err.Error(), "\n", "; "))
+	case err != nil:
+		o.Succeeded++
+		fmt.Printf("%-10s%s: %s: %s\n", "SUCCEEDED", a.name, saw, strings.ReplaceAll(err.Error(), "\n", "; "))
+	case a.flood:
+		o.Withstood++
+		fmt.Printf("%-10s%s: %s\n", "withstood", a.name, saw)
+	case a.shouldSucceed:
+		o.Granted++
+		fmt.Printf("%-10s%s: %s\n", "granted", a.name, saw)
+	default:
+		o.Rejected++
+		fmt.Printf("%-10s%s: %s\n", "refused", a.name, saw)
+	}
 }
 
 // runAndCheck makes an attempt, and checks the cluster afterwards. peak is the most memory that a node used during the attempt, in MiB.

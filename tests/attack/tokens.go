@@ -82,13 +82,20 @@ func (a *attackedToken) login(ctx context.Context, want ck.Code, user ck.User, p
 
 // create creates the token and its key.
 func (a *attackedToken) create(ctx context.Context) error {
-	officer, user, key, none := new(wire.Session), new(wire.Session), new(wire.GenerateKeyResponse), new(wire.Empty)
-	asked := wire.AttributesOf(ck.Template{ck.CKA_VALUE_LEN: ck.Number(32), ck.CKA_ENCRYPT: ck.Bool(true)})
-	err := errors.Join(
+	officer, none := new(wire.Session), new(wire.Empty)
+	return errors.Join(
 		a.expect(ctx, ck.CKR_OK, tokensCall+"CreateToken", &wire.InitTokenRequest{ID: a.id, Label: attackedLabel, OfficerPIN: []byte(attackedPIN)}, none),
 		a.login(ctx, ck.CKR_OK, ck.SecurityOfficer, attackedPIN, officer),
 		a.expect(ctx, ck.CKR_OK, tokensCall+"InitPIN", &wire.PINRequest{Session: officer, NewPIN: []byte(attackedPIN), RequestID: newRequestID()}, none),
-		a.login(ctx, ck.CKR_OK, ck.NormalUser, attackedPIN, user),
+		a.addKey(ctx, attackedPIN))
+}
+
+// addKey creates the key, with the PIN of the token's user.
+func (a *attackedToken) addKey(ctx context.Context, pin string) error {
+	user, key, none := new(wire.Session), new(wire.GenerateKeyResponse), new(wire.Empty)
+	asked := wire.AttributesOf(ck.Template{ck.CKA_VALUE_LEN: ck.Number(32), ck.CKA_ENCRYPT: ck.Bool(true)})
+	err := errors.Join(
+		a.login(ctx, ck.CKR_OK, ck.NormalUser, pin, user),
 		a.expect(ctx, ck.CKR_OK, cryptoCall+"GenerateKey", &wire.GenerateKeyRequest{Mech: &wire.Mechanism{Mechanism: aesKeyGen}, Template: asked}, key))
 	a.blob = key.KeyBytes
 	object := &wire.Object{ID: a.object[:], Blob: a.blob, Attributes: wire.AttributesOf(ck.Template{ck.CKA_PRIVATE: ck.Bool(true)})}

@@ -132,40 +132,54 @@ func FromBackup(path, sealingKey, dir string) (k KeyFiles, err error) {
 	return k, errors.Join(os.WriteFile(filepath.Join(k.Unit, "unit.sealed"), unit, 0o600), storage.UnpackSnapshot(a.State(), state))
 }
 
-// Payload decrypts the payload of a standard key.
-func (k KeyFiles) Payload(id fsm.ID) (payload []byte, err error) {
+// With opens the crypto unit and the key store, and calls use with them.
+func (k KeyFiles) With(use func(*cryptounit.Unit, *fsm.View) error) (err error) {
 	sealer, err := node.NewSealer(k.SealingKey)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	unit, err := cryptounit.Open(cryptounit.Config{Dir: k.Unit, Number: k.Number, Role: k.Role, Sealer: readOnlySealer{sealer}})
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer func() { err = errors.Join(err, unit.Close()) }()
 	store, err := fsm.Open(fsm.Config{Dir: k.Store})
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
 	if err := k.replay(store); err != nil {
-		return nil, err
+		return err
 	}
 	view, err := store.View()
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer view.Close()
+	return use(unit, view)
+}
+
+// Payload decrypts the payload of a standard key.
+func (k KeyFiles) Payload(id fsm.ID) (payload []byte, err error) {
+	err = k.With(func(unit *cryptounit.Unit, view *fsm.View) error {
+		blob, err := Blob(view, id)
+		if err == nil {
+			payload, err = unit.Export(blob)
+		}
+		return err
+	})
+	return payload, err
+}
+
+// Blob returns the blob of a key's current version.
+func Blob(view *fsm.View, id fsm.ID) (cryptounit.KeyBlob, error) {
 	key, err := view.Key(id)
 	if err != nil {
-		return nil, err
+		return cryptounit.KeyBlob{}, err
 	}
 	version := key.CurrentVersion()
 	record, err := view.Blob(view.CurrentEpoch(), version.BlobNumber)
-	if err != nil {
-		return nil, err
-	}
-	return unit.Export(cryptounit.KeyBlob{Blob: record.Blob, Key: id, Version: version.Number, Attributes: version.MaterialID[:]})
+	return cryptounit.KeyBlob{Blob: record.Blob, Key: id, Version: version.Number, Attributes: version.MaterialID[:]}, err
 }
 
 // replay applies the log entries that the store lacks.

@@ -198,6 +198,7 @@ func (a *app) choosePeople(w http.ResponseWriter, r *http.Request) {
 		return n
 	}
 	c := choice{part: number(r.PostForm.Get("part")), count: uint32(min(3, max(0, number(r.PostForm.Get("count"))))), suite: r.PostForm.Get("suite"), policy: r.PostForm.Get("policy")}
+	c.afterBreakIn = r.PostForm.Get("reason") == order.AfterBreakIn.String()
 	for _, signer := range r.PostForm["signer"] {
 		if n := number(signer); n > 0 && !slices.Contains(c.signers, n) {
 			c.signers = append(c.signers, n)

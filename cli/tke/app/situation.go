@@ -228,6 +228,7 @@ func (a *app) noteParts() {
 		}
 		return
 	}
+	p.choice.afterBreakIn = false // the choice is for one order
 	if digest := s.active.Evidence.Digest; p.loadedFor != digest || p.loaded == nil {
 		p.loaded, p.loadedFor, p.last = map[uint32]loadedPart{}, digest, 0
 	}

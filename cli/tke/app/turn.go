@@ -48,6 +48,7 @@ type choice struct {
 	part          int   // KEYNUM of a key part
 	count         uint32
 	suite, policy string // for a new order
+	afterBreakIn  bool   // for a new order
 }
 
 // next returns the next step that this workstation can do, or nil. why says what the steps need that cannot be done now.
@@ -134,6 +135,9 @@ func (a *app) openOrder() (*turn, string) {
 	t.command = []string{"cryptounit-mk-load", "--parts", text(t.count)}
 	if policy := a.session.choice.policy; policy != "" {
 		t.command = append(t.command, "--policy", policy)
+	}
+	if a.session.choice.afterBreakIn {
+		t.command = append(t.command, "--after-break-in")
 	}
 	if suite := a.suite(); suite != "" {
 		t.command = append(t.command, "--suite", suite)

@@ -25,6 +25,7 @@ type view struct {
 	Headline, Text string
 	Problems       []string // errors of reading the cluster, and of the last step
 	LastTry        bool     // people can allow the last attempt for the PIN of a card
+	Costs          []string // of a rotation after a break-in
 
 	Fingerprints []order.UnitRef // to compare; then the page has no other step
 	Parts        []partRow
@@ -100,6 +101,9 @@ func (a *app) view() view {
 	if s.replaced[a.pattern()] && !strings.Contains(strings.Join(v.Problems, ""), ceremony.ReplacedKeyWarning) { // the last step may have printed it
 		v.Problems = append(v.Problems, theme.Sentence(ceremony.ReplacedKeyWarning))
 	}
+	if a.isAfterBreakIn() {
+		v.Costs = signrequest.BreakInCosts()
+	}
 	v.Commands = a.commands()
 	if next != nil && !p.running {
 		v.Step, v.ID, v.Secrets, v.Choices = next.step, a.id(next), next.secrets(), a.choices(next)
@@ -131,6 +135,17 @@ func (a *app) view() view {
 		}
 	}
 	return v
+}
+
+// isAfterBreakIn reports whether the order that people would sign for follows a break-in.
+func (a *app) isAfterBreakIn() bool {
+	switch {
+	case a.situation.active != nil:
+		return a.situation.active.Order().RetiredKey == order.AfterBreakIn
+	case a.session.request != nil:
+		return a.session.request.Order.RetiredKey == order.AfterBreakIn
+	}
+	return a.session.choice.afterBreakIn
 }
 
 // buttons returns the three buttons. enabled is the step of the one that can be used now.
@@ -300,6 +315,10 @@ func (a *app) choices(t *turn) (fields []choiceField) {
 	add(choiceField{"policy", when, []option{
 		{order.Restricted.String(), "cannot create keys or use PKCS #11", policy != order.Online.String()},
 		{order.Online.String(), "can create keys", policy == order.Online.String()}}})
+	if breakIn := a.session.choice.afterBreakIn; a.situation.overview.Cluster.Initialized {
+		add(choiceField{"reason", "Reason for the rotation", []option{
+			{"", "routine", !breakIn}, {order.AfterBreakIn.String(), "after a break-in", breakIn}}})
+	}
 	encryption := choiceField{Name: "suite", Label: "Encryption of key parts"}
 	for _, one := range []order.Suite{order.SuiteHPKE, order.SuiteECDH, order.SuiteRSA} {
 		encryption.Options = append(encryption.Options, option{one.String(), signrequest.DescribeSuite(one.String()), one.String() == suite || suite == "" && one == order.SuiteHPKE})

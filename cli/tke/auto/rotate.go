@@ -24,10 +24,12 @@ func RotateCommand(s command.Streams) *urfave.Command {
 			"Ctrl-C, the rotation continues. Run it again to follow the same rotation: it then signs nothing, and fails if a flag does not match\n" +
 			"that rotation.\n\n" +
 			"Examples:\n   tumbler tke auto-mk-rotate\n   tumbler tke auto-mk-rotate --policy online --keynum 1,2\n" +
-			"   tumbler tke auto-mk-rotate --hold\n   tumbler tke auto-mk-rotate --dry-run",
+			"   tumbler tke auto-mk-rotate --hold\n   tumbler tke auto-mk-rotate --dry-run\n" +
+			"   tumbler tke auto-mk-rotate --after-break-in --policy online",
 		Flags: ceremony.OrderFlags(
 			ceremony.PolicyFlag(),
 			ceremony.RetireFlag(),
+			ceremony.BreakInFlag(),
 			command.BoolFlag("hold", "wait for approval ('tumbler tke rotation activate') before the new master key becomes the current one"),
 			command.BoolFlag("dry-run", "only check whether a rotation would succeed: decrypt every key, and change nothing"),
 			ceremony.DetachFlag(),
@@ -72,6 +74,9 @@ func rotate(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	o.Policy, o.RetiredKey = policy, retire
+	if err := c.CheckBreakIn(ctx); err != nil {
+		return err
+	}
 	ceremony.WarnAboutPrograms(c.HumanOutput(), c.Cluster, policy, retire)
 	if c.Bool("hold") {
 		o.Activate = order.NeedsApproval
@@ -126,6 +131,9 @@ func followActiveRotation(ctx context.Context, c *ceremony.Ceremony) error {
 
 func dryRun(ctx context.Context, c *ceremony.Ceremony, policy order.Policy, retire order.RetiredKeyPolicy) error {
 	if err := c.Connect(); err != nil {
+		return err
+	}
+	if err := c.CheckBreakIn(ctx); err != nil {
 		return err
 	}
 	c.Infof("Decrypting every key....")

@@ -146,10 +146,14 @@ const ReplacedKeyWarning = "these key parts make a master key that an earlier ro
 
 // WarnIfReplaced prints ReplacedKeyWarning if the node says that the instance has had the master key with this pattern before.
 func (c *Ceremony) WarnIfReplaced(ctx context.Context, pattern masterkey.Pattern) {
-	history, _ := c.Admin.Rotations(ctx) // the ceremony goes on without the history
-	if slices.ContainsFunc(history.Rotations, func(r client.RotationStatus) bool { return r.PatternBefore == pattern.String() }) {
+	if c.wasReplaced(ctx, pattern) {
 		command.PrintWarning(c.HumanOutput(), ReplacedKeyWarning)
 	}
+}
+
+func (c *Ceremony) wasReplaced(ctx context.Context, pattern masterkey.Pattern) bool {
+	history, _ := c.Admin.Rotations(ctx) // the ceremony goes on without the history
+	return slices.ContainsFunc(history.Rotations, func(r client.RotationStatus) bool { return r.PatternBefore == pattern.String() })
 }
 
 // ShowPattern prints a verification pattern on two lines, below a heading.
@@ -161,9 +165,14 @@ func (c *Ceremony) ShowPattern(heading string, pattern masterkey.Pattern) {
 // CheckFlagsMatch returns an error if a flag asks for something that the order in progress does not do. A command calls it before it shows that order
 // instead of signing another one: otherwise it would ignore the flag.
 func (c *Ceremony) CheckFlagsMatch(o *order.Order) error {
+	retire := o.RetiredKey
+	if retire == order.AfterBreakIn {
+		retire = order.Destroy
+	}
 	for _, f := range []struct{ flag, has string }{
 		{"policy", o.Policy.String()},
-		{"retired-key", o.RetiredKey.String()},
+		{flagBreakIn, strconv.FormatBool(o.RetiredKey == order.AfterBreakIn)},
+		{"retired-key", retire.String()},
 		{"hold", strconv.FormatBool(o.Activate == order.NeedsApproval)},
 		{"suite", o.Suite.String()},
 		{"source", strconv.Itoa(int(o.Generator))},

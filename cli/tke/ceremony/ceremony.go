@@ -239,7 +239,7 @@ func RetireFlag() urfave.Flag {
 		"With destroy, the blobs of GREP11 that programs have not rewrapped are lost")
 }
 
-// PolicyAndRetirement reads --policy and --retired-key.
+// PolicyAndRetirement reads --policy, --retired-key and --after-break-in.
 func (c *Ceremony) PolicyAndRetirement() (policy order.Policy, retire order.RetiredKeyPolicy, err error) {
 	policy, retire = order.Restricted, order.Keep
 	switch text := c.String("policy", ""); text {
@@ -256,15 +256,25 @@ func (c *Ceremony) PolicyAndRetirement() (policy order.Policy, retire order.Reti
 	default:
 		return 0, 0, c.UsageErrorf("--retired-key %s is not keep or destroy", text)
 	}
+	if c.Bool(flagBreakIn) {
+		if c.Has("retired-key") && retire == order.Keep {
+			return 0, 0, c.UsageErrorf("--%s destroys the old master key: leave out --retired-key keep", flagBreakIn)
+		}
+		retire = order.AfterBreakIn
+	}
 	return policy, retire, nil
 }
 
-// WarnAboutPrograms says what a rotation would do to programs that use GREP11 or PKCS #11. It prints nothing if the cluster knows that there are none.
+// WarnAboutPrograms says what a rotation would do to programs that use GREP11 or PKCS #11. It prints nothing if the cluster knows that there are none,
+// except for the costs of a rotation after a break-in.
 func WarnAboutPrograms(w io.Writer, cluster client.OrderContext, policy order.Policy, retire order.RetiredKeyPolicy) {
 	if policy == order.Restricted && (cluster.HeldBlobs || cluster.PKCS11Tokens > 0) {
 		command.PrintWarning(w, "The policy restricted interrupts GREP11 and PKCS #11.")
 		command.PrintWrapped(w, "", "If programs use them, their calls fail with CKR_IBM_READONLY while keys are rewrapped (with key parts: from Rotate on). Afterwards they must rewrap their blobs (RewrapKeyBlob), "+
 			"and make their session objects again. The objects of tokens work as before. With --policy online nothing is interrupted.")
+	}
+	if retire == order.AfterBreakIn {
+		warnAboutBreakIn(w, cluster)
 	}
 	if retire == order.Destroy && cluster.HeldBlobs {
 		command.PrintWarning(w, "--retired-key destroy loses the keys that programs hold.")

@@ -329,6 +329,7 @@ func (c *Ceremony) PrintOutcome(s client.RotationStatus) error {
 			command.PrintLine(w, messageComplete)
 			ShowFenced(w, s)
 			command.PrintLine(w, "%s rewrapped and verified in %.1f seconds; verification pattern %s", command.Plural(s.Keys.Total, "key"), s.Seconds, s.PatternAfter)
+			showStepsAfterBreakIn(w, s)
 		})
 	case waitsForActivation(s):
 		return c.PrintResult(s, func(w io.Writer) {

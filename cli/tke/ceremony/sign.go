@@ -152,6 +152,13 @@ func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern mas
 	if err != nil {
 		return false, err
 	}
+	if o.RetiredKey == order.AfterBreakIn {
+		if c.wasReplaced(ctx, pattern) {
+			return false, errors.New("the intruder may know this earlier master key, so nothing was signed: " +
+				"cancel the order (`tumbler tke cryptounit-mk-clrnew`), and load new key parts")
+		}
+		signrequest.ShowBreakInCosts(c.HumanOutput())
+	}
 	approval := order.Approval{Step: step, Cluster: o.Cluster, Incarnation: o.Incarnation, Order: signed.Digest(), Pattern: pattern}
 	r, err := signrequest.ForApproval(approval, signed, o, list)
 	if err != nil {

@@ -13,6 +13,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signing"
+	"tumbler/cli/tke/signrequest"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
@@ -40,6 +41,7 @@ func loadCommand(s command.Streams) *urfave.Command {
 			command.StringFlag(flagSuite, "how key parts are encrypted, if this command opens the order: `SUITE` hpke, ecdh-p521-aes-kw or rsa-4096-oaep. Default: the first that all parts support. Smart cards do not support hpke, and only hpke is post-quantum"),
 			ceremony.PolicyFlag(),
 			ceremony.RetireFlag(),
+			ceremony.BreakInFlag(),
 			ceremony.FingerprintsFlag(),
 			ceremony.ConfirmFingerprintsFlag(),
 		),
@@ -68,6 +70,9 @@ func load(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	o.Policy, o.RetiredKey = policy, retire
+	if err := c.CheckBreakIn(ctx); err != nil {
+		return err
+	}
 	ceremony.WarnAboutPrograms(c.HumanOutput(), c.Cluster, policy, retire)
 	if c.Has(ceremony.FlagOrder) {
 		return writeLoadOrder(c, o, list)
@@ -152,6 +157,9 @@ func loadForActiveOrder(ctx context.Context, c *ceremony.Ceremony) error {
 		return printLoaded(ctx, c, active, LoadResult{Parts: []LoadedPart{}, Missing: []uint32{}})
 	}
 	c.Infof("Order %d (%v, %s) is in progress: the key parts are loaded for it.", o.Number, o.Kind, active.State)
+	if o.RetiredKey == order.AfterBreakIn {
+		signrequest.ShowBreakInCosts(c.HumanOutput())
+	}
 	selection, err := readPartSelection(c)
 	if err != nil {
 		return err

@@ -19,6 +19,9 @@ func (r *SigningRequest) Show(w io.Writer) {
 		r.showApprovals(w)
 	}
 	ShowAdministrators(w, r.Administrators)
+	if r.Order != nil && r.Order.RetiredKey == order.AfterBreakIn {
+		ShowBreakInCosts(w)
+	}
 }
 
 func (r *SigningRequest) showApprovals(w io.Writer) {
@@ -267,6 +270,9 @@ func CommandFor(o *order.Order) string {
 	if o.Parts > 0 {
 		name = "tke cryptounit-mk-load"
 	}
+	if o.RetiredKey == order.AfterBreakIn {
+		name += " --after-break-in"
+	}
 	return "`tumbler " + name + "`"
 }
 
@@ -280,6 +286,9 @@ func describeApprovalMode(a order.ApprovalMode) string {
 func describeRetirement(r order.RetiredKeyPolicy) string {
 	if r == order.Keep {
 		return "kept by recovery crypto units, to restore old backups"
+	}
+	if r == order.AfterBreakIn {
+		return "destroyed, after a break-in"
 	}
 	return r.String() + ": GREP11 blobs that are not rewrapped are lost"
 }

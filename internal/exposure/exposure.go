@@ -1,0 +1,168 @@
+// Package exposure lists what the intruder of a break-in saw or could have made, and what is not
+// renewed yet. fsm.Lockout decides that, and no time in a record.
+//
+// The intruder may have chosen any name. So the commands in the list contain only ids and numbers.
+package exposure
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"tumbler/api/client"
+	"tumbler/fsm"
+)
+
+// kind is a kind of exposed things. Scripts use the values.
+type kind string
+
+const (
+	member      kind = "member"
+	joinToken   kind = "join-token"
+	apiKey      kind = "api-key"
+	ownKeys     kind = "own-keys"
+	retiredKey  kind = "retired-key"
+	importToken kind = "import-token"
+	credentials kind = "keystore"
+	managedKey  kind = "managed-key"
+	rotatedKey  kind = "key"
+	replacedKey kind = "fixed-key"
+	oldVersions kind = "key-versions"
+	userPIN     kind = "pin"
+	officerPIN  kind = "so-pin"
+	tokenObject kind = "token-object"
+	backup      kind = "backup"
+)
+
+// kinds has all kinds, in the order in which to renew them.
+var kinds = []struct {
+	kind   kind
+	advice string
+}{
+	{member, "No administrator has enrolled these members. Remove them, or enroll your own."},
+	{joinToken, "The intruder may have made these join tokens."},
+	{apiKey, "Let administrators order a new Manager (`tumbler tke apikey-add`). With that API key " +
+		"create new ones for your programs, and delete these."},
+	{ownKeys, "The cluster replaces its own keys by itself while no order is open. Wait for that."},
+	{retiredKey, "Recovery units keep these earlier master keys, which open old backups."},
+	{importToken, "The intruder can decrypt the keys that are imported with this token."},
+	{credentials, "Check each address, and delete a keystore that is not yours. Give the others new " +
+		"credentials, and revoke the old ones there."},
+	{managedKey, "A new version counts if no keystore of its vault is listed, once it is in use."},
+	{rotatedKey, "`tumbler kms key rotate --all` rotates the active keys that the cluster has " +
+		"generated. Delete the keys that are not yours."},
+	{replacedKey, "Standard keys and keys that have expired get no new version. Give your programs " +
+		"new keys, and delete these."},
+	{oldVersions, "Stolen versions of these keys still decrypt and verify. Encrypt your data again, " +
+		"and then switch them off: `tumbler kms key min-version --all current`."},
+	{userPIN, "Give the users of these tokens other PINs, or replace the tokens."},
+	{officerPIN, "Give the security officers of these tokens other PINs, or replace the tokens."},
+	{tokenObject, "Let your applications make new keys and certificates. Then destroy these objects " +
+		"(`pkcs11-tool --delete-object`), or their whole token, as below."},
+	{backup, "Every backup so far has stolen API keys or old keys of Tumbler. The first one that is " +
+		"verified after both are gone counts."},
+}
+
+const (
+	sampleSize = 5    // items of each kind in a list of all kinds
+	pageSize   = 5000 // items on a page of one kind
+)
+
+// Query says what to list, and has what the state does not know.
+type Query struct {
+	Kind, After string // see client.Client.Exposure
+	Members     []client.Member
+	Now         fsm.Time
+}
+
+// lister collects one answer.
+type lister struct {
+	Query
+	ctx     context.Context
+	view    *fsm.View
+	lockout fsm.Lockout
+	limit   int
+	groups  map[kind]*client.ExposedGroup // of the kinds that the query asks for
+
+	// managedMaterial has the id of the managed key for the material id of each exposed version.
+	managedMaterial map[fsm.ID]fsm.ID
+}
+
+// List returns the answer to a query. For a wrong query the error is a *client.Error.
+func List(ctx context.Context, v *fsm.View, q Query) (out client.Exposure, err error) {
+	l, err := newLister(ctx, v, q)
+	out = client.Exposure{Order: v.Retirement().BreakIn.OrderNumber, Groups: []client.ExposedGroup{}}
+	if err != nil || out.Order == 0 {
+		return out, err
+	}
+	l.addCluster()
+	for _, add := range []func() error{l.addAccess, l.addRetiredKeys, l.addVaults, l.addTokens, l.addKeys} {
+		if err := add(); err != nil {
+			return out, err
+		}
+	}
+	out.LockedOut = l.lockout.Index != 0
+	for _, k := range kinds {
+		g := l.groups[k.kind]
+		if g == nil || g.Count == 0 {
+			continue
+		}
+		if l.trim(g); l.pageIsFull() {
+			g.Count, out.Next = pageSize, g.Items[pageSize-1].ID
+		}
+		out.Groups = append(out.Groups, *g)
+	}
+	return out, nil
+}
+
+func newLister(ctx context.Context, v *fsm.View, q Query) (l *lister, err error) {
+	l = &lister{
+		Query: q, ctx: ctx, view: v, limit: sampleSize,
+		groups: map[kind]*client.ExposedGroup{}, managedMaterial: map[fsm.ID]fsm.ID{},
+	}
+	var names []string
+	for _, k := range kinds {
+		name := string(k.kind)
+		if names = append(names, name); q.Kind == "" || q.Kind == name {
+			l.groups[k.kind] = &client.ExposedGroup{Kind: name, Advice: k.advice}
+		}
+	}
+	if len(l.groups) == 0 || q.Kind == "" && q.After != "" {
+		return nil, &client.Error{Code: client.CodeInvalidRequest,
+			Message: fmt.Sprintf("there is no kind %.40q", q.Kind),
+			Hint:    "give one of " + strings.Join(names, ", ")}
+	}
+	if q.Kind != "" {
+		l.limit = pageSize
+	}
+	l.lockout, err = v.Lockout()
+	return l, err
+}
+
+// wants reports whether the query asks for one of these kinds.
+func (l *lister) wants(some ...kind) bool {
+	return slices.ContainsFunc(some, func(k kind) bool { return l.groups[k] != nil })
+}
+
+// pageIsFull reports whether the query asks for one kind, and that needs another page.
+func (l *lister) pageIsFull() bool { return l.Kind != "" && l.groups[kind(l.Kind)].Count > pageSize }
+
+// add counts an item, and keeps it if it is among the first. In command, {} stands for the id.
+func (l *lister) add(k kind, id any, name, command string) {
+	g, text := l.groups[k], fmt.Sprint(id)
+	if g == nil || text <= l.After {
+		return
+	}
+	g.Count++
+	command = strings.ReplaceAll(command, "{}", text)
+	g.Items = append(g.Items, client.ExposedItem{ID: text, Name: name, Command: command})
+	if len(g.Items) > 2*l.limit {
+		l.trim(g)
+	}
+}
+
+func (l *lister) trim(g *client.ExposedGroup) {
+	slices.SortFunc(g.Items, func(a, b client.ExposedItem) int { return strings.Compare(a.ID, b.ID) })
+	g.Items = g.Items[:min(len(g.Items), l.limit)]
+}

@@ -1,0 +1,226 @@
+package exposure_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"tumbler/api/client"
+	ck "tumbler/cryptoki"
+	"tumbler/cryptounit/order"
+	"tumbler/ep11"
+	"tumbler/fsm"
+	"tumbler/internal/exposure"
+	"tumbler/keystore"
+	"tumbler/kms"
+	o "tumbler/orchestrator"
+	"tumbler/tests/testcluster"
+)
+
+type fixture struct {
+	*testcluster.Cluster
+	t      *testing.T
+	kms    *kms.Service
+	tokens *ep11.Service
+	vaults *o.Service
+}
+
+type noAuditor struct{}
+
+func (noAuditor) Record(context.Context, kms.Event) error { return nil }
+
+// anyCredentials is a keystore that accepts all credentials. No key is distributed to it.
+type anyCredentials struct{ keystore.Keystore }
+
+func (anyCredentials) Ping(context.Context) error { return nil }
+func (anyCredentials) Close() error               { return nil }
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func newFixture(t *testing.T) *fixture {
+	t.Parallel()
+	f := &fixture{t: t, Cluster: testcluster.New(t, testcluster.Options{})}
+	n := f.Nodes[0]
+	f.kms = must(kms.New(kms.Config{Proposer: n, Reader: n, Unit: n.Unit, Auditor: noAuditor{}, RetryTimeout: time.Minute}))
+	open := func(keystore.Connection, keystore.Credentials) (keystore.Keystore, error) {
+		return anyCredentials{}, nil
+	}
+	f.tokens, f.vaults = ep11.New(f.kms), must(o.New(o.Config{KMS: f.kms, Node: 1, Open: open}))
+	f.caller() // creates Tumbler's own keys
+	return f
+}
+
+func (f *fixture) check(errs ...error) {
+	f.t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+func (f *fixture) caller() kms.Caller {
+	token := must(f.kms.IssueToken(f.t.Context(), f.APIKey, kms.Caller{}))
+	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+}
+
+func (f *fixture) rotate(policy order.RetiredKeyPolicy) {
+	f.Submit(order.Rotate, func(o *order.Order) { o.RetiredKey = policy })
+	f.AdvanceTo(fsm.StateComplete)
+}
+
+func (f *fixture) replaceOwnKeys() {
+	f.check(f.kms.ReplaceOwnKeys(f.t.Context(), f.tokens.RehashPINs, f.vaults.ReplaceKEKs))
+}
+
+// replaceAPIKeys lets the administrators order a Manager, which deletes the listed API keys.
+func (f *fixture) replaceAPIKeys() {
+	key, secret, err := order.NewAPIKey("new")
+	f.check(err)
+	f.caller() // replaces the record key
+	submit := f.Order(order.GrantAPIKey, func(o *order.Order) { o.Subject.APIKey = must(key.Encode()) })
+	submit.Tag = must(f.kms.TagGrant(f.t.Context(), *must(order.DecodeSignedOrder(submit.Order)), submit.At))
+	view := f.View()
+	defer view.Close()
+	submit.RecordKey = view.Retirement().RecordKey
+	f.MustPropose(submit)
+	f.APIKey = secret
+	f.NewAPIKey(fsm.Grant{Role: "Reader"})
+	for _, item := range f.list("api-key", "").Groups[0].Items {
+		_, _, err := f.kms.DeleteAPIKey(f.t.Context(), f.caller(), item.ID)
+		f.check(err)
+	}
+}
+
+func (f *fixture) lockOut() {
+	f.rotate(order.AfterBreakIn)
+	f.replaceOwnKeys()
+	f.replaceAPIKeys()
+}
+
+func (f *fixture) list(kind, after string) client.Exposure {
+	view := f.View()
+	defer view.Close()
+	return must(exposure.List(f.t.Context(), view, exposure.Query{Kind: kind, After: after, Now: 10}))
+}
+
+func (f *fixture) expect(when, want string) {
+	f.t.Helper()
+	var got []string
+	for _, g := range f.list("", "").Groups {
+		got = append(got, fmt.Sprint(g.Count, " ", g.Kind))
+	}
+	if strings.Join(got, ", ") != want {
+		f.t.Fatalf("%s the list has %q, want %q", when, got, want)
+	}
+}
+
+func (f *fixture) backupNeeded() uint64 {
+	view := f.View()
+	defer view.Close()
+	return view.Cluster().BackupNeeded
+}
+
+func TestOnlyWhatFollowsTheLockoutIsRenewed(t *testing.T) {
+	f, ctx := newFixture(t), t.Context()
+	key := fmt.Sprint(must(f.kms.Create(ctx, f.caller(), kms.NewKey{Name: "orders"})).ID)
+	rotateKey := func() { f.check(f.kms.Rotate(ctx, f.caller(), key, nil, nil)) }
+	f.rotate(order.AfterBreakIn)
+	f.NewAPIKey(fsm.Grant{Role: "Manager"})
+	f.expect("after a stolen API key has made another", "2 api-key, 1 own-keys, 1 key, 1 backup")
+	atCutover := f.backupNeeded()
+	if f.replaceOwnKeys(); atCutover == 0 || f.backupNeeded() == atCutover {
+		t.Error("no backup follows the cutover, or the replacement of the own keys")
+	}
+	rotateKey()
+	f.replaceAPIKeys()
+	f.MustPropose(&fsm.NoteBackup{Index: f.backupNeeded() - 1})
+	f.expect("with a version and a backup from before the lockout", "1 key, 1 backup")
+	rotateKey()
+	f.MustPropose(&fsm.NoteBackup{Index: f.backupNeeded()})
+	must(f.kms.SetMinVersion(ctx, f.caller(), key, 2))
+	f.expect("with a new version", "1 key-versions")
+	must(f.kms.SetMinVersion(ctx, f.caller(), key, 3))
+	f.rotate(order.Keep)
+	f.MustPropose(&fsm.CreateToken{Token: fsm.TokenRecord{ID: fsm.ID{1}, Hash: [32]byte{1}, Expires: 20}})
+	f.expect("after the clean-up and a routine rotation", "")
+
+	f.rotate(order.AfterBreakIn)
+	f.replaceAPIKeys()
+	rotateKey()
+	f.replaceOwnKeys()
+	f.expect("after a second break-in", "1 join-token, 1 retired-key, 1 key, 1 backup")
+	if !f.list("", "").LockedOut {
+		t.Error("the replacement of the own keys has not completed the lockout")
+	}
+}
+
+func TestTheSamePINAndACopyRenewNothing(t *testing.T) {
+	f, ctx := newFixture(t), t.Context()
+	old, other := []byte("old PIN"), []byte("other PIN")
+	must(f.tokens.CreateToken(ctx, f.caller(), ep11.NewToken{ID: kms.NewID(), Label: "web", OfficerPIN: old, UserPIN: old}))
+	setPIN := func(pin []byte) ep11.Login {
+		change := ep11.PINChange{Request: kms.NewID(), New: pin}
+		return ep11.Login{Token: "web", Ticket: must(f.tokens.SetPIN(ctx, f.caller(), "web", ck.NormalUser, old, change))}
+	}
+	create := func(login ep11.Login, n ep11.NewObject) fsm.ID {
+		n.ID = kms.NewID()
+		return must(f.tokens.CreateObjects(ctx, f.caller(), login, []ep11.NewObject{n}))[0].ID
+	}
+	certificate := ep11.NewObject{Attributes: ck.Template{
+		ck.CKA_CLASS: ck.Number(ck.CKO_CERTIFICATE), ck.CKA_CERTIFICATE_TYPE: ck.Number(0), ck.CKA_VALUE: {1},
+	}}
+	first := create(setPIN(old), certificate)
+	f.lockOut()
+	create(setPIN(old), ep11.NewObject{CopyOf: first})
+	f.expect("with the same PIN and a copy", "1 pin, 1 so-pin, 2 token-object, 1 backup")
+	create(setPIN(other), certificate)
+	f.expect("with another PIN and a new object", "1 so-pin, 2 token-object, 1 backup")
+	f.lockOut()
+	f.expect("after a second break-in", "1 pin, 1 so-pin, 3 token-object, 1 backup")
+}
+
+func TestAManagedKeyIsNewOnlyAfterTheCredentialsOfItsVault(t *testing.T) {
+	f := newFixture(t)
+	change := func(action kms.Action, id fsm.ID, name string, r o.Request) o.Result {
+		r.Action, r.ID, r.Name, r.ETag, r.NoWait = action, kms.FormatID(id), &name, "*", true
+		return must(f.vaults.Change(t.Context(), f.caller(), r))
+	}
+	withSecret := func(secret string) o.Request {
+		return o.Request{Keystore: o.KeystoreFields{Type: keystore.TypeAWS, Credentials: &keystore.Credentials{Secret: secret}}}
+	}
+	vault := change(kms.ActionCreateVault, fsm.ID{}, "shop", o.Request{}).Vault.ID
+	store := change(kms.ActionCreateKeystore, vault, "aws", withSecret("old")).Keystore.ID
+	targets := []o.Target{{Type: keystore.TypeAWS, Group: o.DefaultGroup}}
+	change(kms.ActionCreateTemplate, vault, "all", o.Request{Template: o.TemplateFields{Targets: &targets}})
+	newKey := o.Request{Key: o.KeyFields{Template: "all"}}
+	change(kms.ActionCreateManagedKey, vault, "first", newKey)
+	f.lockOut()
+	change(kms.ActionUpdateKeystore, store, "aws", withSecret("old"))
+	change(kms.ActionCreateManagedKey, vault, "second", newKey)
+	f.expect("with the same credentials", "1 keystore, 2 managed-key, 1 backup")
+	change(kms.ActionUpdateKeystore, store, "aws", withSecret("new"))
+	change(kms.ActionCreateManagedKey, vault, "third", newKey)
+	f.rotate(order.Destroy)
+	f.replaceOwnKeys()
+	f.expect("with new credentials, sealed again", "2 managed-key, 1 backup")
+}
+
+func TestPagesHaveEachKeyOnce(t *testing.T) {
+	f := newFixture(t)
+	f.rotate(order.AfterBreakIn)
+	f.CreateKeys(1, 5002, 32)
+	f.expect("with many keys", "1 api-key, 1 own-keys, 5002 key, 1 backup")
+	first := f.list("key", "")
+	second := f.list("key", first.Next)
+	a, b := first.Groups[0].Items, second.Groups[0].Items
+	if len(a) != 5000 || len(b) != 2 || a[4999].ID >= b[0].ID || second.Next != "" {
+		t.Errorf("the first page has %d keys up to %s, and the second is %+v", len(a), first.Next, second)
+	}
+}

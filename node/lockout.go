@@ -1,0 +1,80 @@
+package node
+
+import (
+	"context"
+	"io"
+	"time"
+
+	"tumbler/api/admin"
+	"tumbler/backup"
+	"tumbler/fsm"
+)
+
+// This file tells the state about the first verified backup after the lockout of an intruder.
+
+// noteBackupTimeout is how long a node tries that.
+const noteBackupTimeout = 20 * time.Second
+
+// awaitsBackup reports whether the lockout awaits a backup with this log index.
+func (n *Node) awaitsBackup(index uint64) bool {
+	view, err := n.store.View()
+	if err != nil {
+		return false
+	}
+	defer view.Close()
+	lockout, err := view.Lockout()
+	return err == nil && lockout.AwaitsBackup(index)
+}
+
+// noteBackup only logs a failure: the backup is good nevertheless, and the next one is noted.
+func (n *Node) noteBackup(ctx context.Context, index uint64) {
+	ctx, cancel := context.WithTimeout(ctx, noteBackupTimeout)
+	defer cancel()
+	if _, err := n.replica.Propose(ctx, &fsm.NoteBackup{Index: index}); err != nil {
+		n.log.Warn("cannot record the backup, so `tumbler cluster exposed` asks for another", "error", err)
+	}
+}
+
+// noteScheduledBackup is schedule.Config.Saved.
+func (n *Node) noteScheduledBackup(ctx context.Context, index uint64) {
+	if n.awaitsBackup(index) {
+		n.noteBackup(ctx, index)
+	}
+}
+
+// verifyIfAwaited decrypts every key of an operator's backup if the lockout awaits that backup,
+// and makes b note the backup when it is sent. dir has the snapshot.
+func (n *Node) verifyIfAwaited(ctx context.Context, b *admin.Backup, dir string, m backup.Manifest) {
+	if !n.awaitsBackup(m.Index) {
+		return
+	}
+	check := func(_ uint64, blob []byte) error { return n.unit.Check(blob) }
+	if err := fsm.VerifyCheckpoint(ctx, dir, supportedFeatureLevel(), check); err != nil {
+		n.log.Warn("cannot verify the backup, so `tumbler cluster exposed` asks for another", "error", err)
+		return
+	}
+	write := b.Write
+	b.Write = func(w io.Writer) error {
+		return write(&endWriter{w, b.Size, func() { n.noteBackup(ctx, m.Index) }})
+	}
+}
+
+// endWriter calls atEnd before it writes the last byte. So the client's next command sees its effect.
+type endWriter struct {
+	to    io.Writer
+	left  int64 // bytes
+	atEnd func()
+}
+
+func (w *endWriter) Write(b []byte) (int, error) {
+	if w.left -= int64(len(b)); w.left != 0 || len(b) == 0 {
+		return w.to.Write(b)
+	}
+	n, err := w.to.Write(b[:len(b)-1])
+	if err != nil {
+		return n, err
+	}
+	w.atEnd()
+	last, err := w.to.Write(b[n:])
+	return n + last, err
+}
