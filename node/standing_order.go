@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"tumbler/audit"
+	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/internal/standing"
 	"tumbler/quiet"
@@ -72,7 +73,10 @@ func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Schedul
 	if err := call.Start(); err != nil {
 		return err
 	}
-	_, err = n.replica.Propose(ctx, command)
+	err = failpoint.Step("standing-order", func() error {
+		_, err := n.replica.Propose(ctx, command)
+		return err
+	})
 	outcome := audit.Done
 	if _, rejected := errors.AsType[*fsm.CommandError](err); rejected {
 		outcome = audit.Rejected

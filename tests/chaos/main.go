@@ -17,6 +17,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"tumbler/api/client"
 )
 
 func main() {
@@ -76,9 +78,11 @@ type run struct {
 	resumeTimes   []time.Duration // see outcome.Median
 	pauseTimes    []time.Duration // see outcome.PauseMedian
 	deleted       deletedKey
-	failpointHits map[string]int // how often nodes killed themselves, by failpoint
-	damageCount   int            // calls of damageFile
-	selfExits     int            // how often a node ended by itself because of a disk fault
+	keystore      client.Keystore // see storeCredentials
+	isLong        bool            // see longRun
+	failpointHits map[string]int  // how often nodes killed themselves, by failpoint
+	damageCount   int             // calls of damageFile
+	selfExits     int             // how often a node ended by itself because of a disk fault
 	out           outcome
 }
 
@@ -103,6 +107,7 @@ func runInNamespaces() error {
 		return err
 	}
 	r := &run{random: rand.New(rand.NewPCG(*seed, 0)), failpointHits: map[string]int{}, out: outcome{Seed: *seed, History: "linearizable"}}
+	r.isLong = *kills >= longRun && *only == ""
 	err = r.runRounds(ctx, dir, program, *kills)
 	if r.cluster != nil {
 		err = errors.Join(err, r.cluster.kill(r.cluster.nodes...))
@@ -137,6 +142,9 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 	if err := startRelay(ctx, r.cluster.nodes); err != nil {
 		return err
 	}
+	if err := r.storeCredentials(ctx); err != nil {
+		return err
+	}
 	r.rotator = &rotator{cluster: r.cluster, failures: r.workload.failures, restrictions: &r.workload.restrictions, counted: map[uint64]uint64{}}
 	ctx, cancel := context.WithCancelCause(ctx)
 	var group sync.WaitGroup
@@ -153,7 +161,7 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 		case <-ctx.Done():
 		}
 	})
-	for r.out.Kills < kills || r.out.LeaderKills < kills/10 {
+	for r.out.Kills < kills || r.out.LeaderKills < kills/10 || r.isLong && len(r.missedFailpoints()) > 0 {
 		if err := r.round(ctx); err != nil {
 			return errors.Join(err, context.Cause(ctx))
 		}
@@ -177,6 +185,8 @@ func (r *run) round(ctx context.Context) error {
 		f := r.chooseFault()
 		if n == 0 {
 			f = faults[0] // so that enough leaders are killed
+		} else if (n == 1 || r.isLong && n%3 == 1) && len(r.missedFailpoints()) > 0 {
+			f = fault{name: "crash in retirement", inject: (*run).crashInRetirement}
 		}
 		names = append(names, f.name)
 		r.out.Faults++
@@ -189,7 +199,7 @@ func (r *run) round(ctx context.Context) error {
 		return fmt.Errorf("round %d, after %v: %w", r.out.Rounds, names, err)
 	}
 	r.updateOutcome()
-	logf("round %d: %v; %d kills, %d signed and %d standing rotations, %d keys, %d managed keys, %d calls: nothing lost",
+	logf("round %d: %v; %d kills, %d rotation commands, %d standing rotations, %d keys, %d managed keys, %d calls: nothing lost",
 		r.out.Rounds, names, r.out.Kills, r.out.Rotations, r.out.Standing, r.out.Keys, r.out.ManagedKeys, r.out.Calls)
 	return nil
 }
@@ -221,6 +231,7 @@ type rotator struct {
 	completed  atomic.Int64
 	failures   chan error
 
+	wantsBreakIn atomic.Bool // the next rotation is to have --after-break-in
 	restrictions *restrictions
 	standing     atomic.Uint64     // rotations under standing orders
 	counted      map[uint64]uint64 // the same, by the number of the standing order
@@ -254,8 +265,12 @@ func (r *rotator) rotate(ctx context.Context, policy string) error {
 		r.restrictions.changes.Add(1)
 		defer r.restrictions.changes.Add(1)
 	}
+	args := []string{"tke", "auto-mk-rotate", "--policy", policy}
+	if r.wantsBreakIn.Swap(false) {
+		args = append(args, "--after-break-in")
+	}
 	return retry(ctx, "no rotation was completed", func(ctx context.Context) error {
-		_, err := r.cluster.Run(ctx, "tke", "auto-mk-rotate", "--policy", policy)
+		_, err := r.cluster.Run(ctx, args...)
 		if err == nil {
 			r.completed.Add(1)
 		}

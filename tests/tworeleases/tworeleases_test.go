@@ -75,13 +75,14 @@ func TestUpgrade(t *testing.T) {
 			u.step("Finalize", u.finalize)
 			u.step("OldProgramIsRefused", u.startOldProgram)
 			u.step("RotationAfterFinalize", func(t *testing.T) {
-				u.rotate(1)
+				u.rotateAndRetire(t)
 				u.useBothCommandLines(t)
 			})
 			u.Sub("NothingIsLost", func(t *testing.T) {
 				u.load.stop()
 				u.load.mustHaveWrites(t, 0)
 			})
+			u.Sub("AfterABreakIn", u.rotateAfterBreakIn)
 		})
 	}
 }
@@ -99,6 +100,7 @@ func newUpgrade(t *testing.T, r release.Release) *upgrade {
 	}
 	u.keys = u.MustImportKeys(300)
 	u.createToken(t)
+	u.createVault()
 	u.truncateLogs(t)
 	u.load = startLoad(t, u.Cluster)
 	return u
