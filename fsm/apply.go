@@ -355,6 +355,9 @@ func (t *tx) remove(key []byte) {
 
 // removeRange removes all keys from lower up to but not including upper, in one operation. They must be records of one kind.
 func (t *tx) removeRange(lower, upper []byte) {
+	if slices.Contains(secretPrefixes, lower[0]) {
+		t.requestCleanup()
+	}
 	t.store.records.noteRangeChange(lower[0], t.index)
 	t.addOp(lower, func(b *pebble.Batch) error { return b.DeleteRange(lower, upper, nil) })
 }

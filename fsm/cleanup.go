@@ -30,6 +30,10 @@ const (
 	maxCleanupInterval = 20 * time.Hour
 )
 
+// maxCleanupDelay is how long the old epoch waits for the replacement of Tumbler's own keys, which
+// the next order can hold up. A second clean-up then follows that replacement.
+const maxCleanupDelay = time.Minute
+
 // Cleanup returns the record of the newest clean-up.
 func (v *View) Cleanup() Cleanup { return v.control.cleanup }
 
@@ -44,15 +48,25 @@ func (s *Store) CleanupDue(now time.Time) bool {
 	c, r, isOpen := state.cleanup, state.retirement, state.openRotation() != nil
 	age, purged := now.Sub(c.At.Time()).Abs(), state.cluster.PurgedKeys
 	switch {
-	case c.Pending && age >= maxCleanupInterval:
+	case state.cluster.Epochs.Old != 0:
+		return false
+	case c.Index < r.Cutover.Index && now.Sub(r.Cutover.At.Time()).Abs() >= maxCleanupDelay:
+		return true
+	case c.Index > r.Cutover.Index && s.HasLateWrite(c):
+		return true
+	case c.Index >= r.Cutover.Index && c.Pending && age >= maxCleanupInterval:
 		return true
 	case r.Replacing() || purged > MaxSweep || purged > 0 && isOpen:
 		return false
-	case !r.CoveredBy(c.Index) || c.Index != 0 && s.lateWrite.Load() > c.Index:
+	case !r.CoveredBy(c.Index):
 		return true
 	}
 	return c.Pending && age >= cleanupInterval && !isOpen
 }
+
+// HasLateWrite reports whether a delayed command has brought an old blob into the log after the start
+// of a clean-up. It knows only the commands that this process has applied.
+func (s *Store) HasLateWrite(c Cleanup) bool { return s.lateWrite.Load() > c.Index }
 
 // isLateWrite reports whether a command has blobs under a master key that is no longer current. The
 // state does not store them, but they are in the log, perhaps after the start of the clean-up.
@@ -99,6 +113,8 @@ func (t *tx) requestCleanup() {
 // propose the command.
 type StartCleanup struct {
 	At Time `cbor:"1,keyasint"`
+	// Repeats means that the earlier clean-ups do not count, see Store.HasLateWrite.
+	Repeats bool `cbor:"2,keyasint,omitzero"`
 }
 
 func (c *StartCleanup) apply(t *tx) error {
@@ -110,6 +126,9 @@ func (c *StartCleanup) apply(t *tx) error {
 	}
 	record := t.control.cleanup
 	record.Index, record.At, record.Pending = t.index, c.At, false
+	if c.Repeats {
+		record.Finished = 0
+	}
 	t.setCleanup(record)
 	t.notifyWatchers()
 	return nil

@@ -76,6 +76,9 @@ func TestRotationLeavesNoOldBlob(t *testing.T) {
 	if w.store.CleanupDue(w.clock.Time()) {
 		t.Error("a clean-up is due before Tumbler's own keys are replaced")
 	}
+	if !w.store.CleanupDue(w.clock.Time().Add(maxCleanupDelay)) {
+		t.Error("the old epoch waits for that replacement without a limit")
+	}
 	w.mustPropose(&FinishReplacement{Order: w.store.control.retirement.Cutover.Order})
 	if !w.store.CleanupDue(w.clock.Time()) {
 		t.Error("no clean-up is due after a rotation")
@@ -93,6 +96,9 @@ func TestRotationLeavesNoOldBlob(t *testing.T) {
 	w.expectRejected(t, rejected{"the end of an earlier clean-up", &FinishCleanup{Index: first}, nil})
 	w.mustPropose(finish)
 	w.expectRejected(t, rejected{"the same end again", finish, nil})
+	if w.mustPropose(&StartCleanup{Repeats: true}); w.store.control.cleanup.Finished != 0 {
+		t.Error("the retirement counts as done while its clean-up is repeated")
+	}
 }
 
 func TestDestroyedObjectLeavesNoBlob(t *testing.T) {

@@ -42,11 +42,13 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // leadCleanup starts a clean-up when one is due, and ends it when all members have finished.
 func (l *leaderLoop) leadCleanup(ctx context.Context, view *fsm.View) (err error) {
 	now, c := l.clock.Now(), view.Cleanup()
-	isLate := func(m cluster.Member) bool { return l.lastSelfCheck(m.Number).Cleanup.Index < c.Index }
+	isLate := func(m cluster.Member) bool { // a node that is down may have installed a snapshot since its report
+		return !m.Alive || l.lastSelfCheck(m.Number).Cleanup.Index < c.Index
+	}
 	switch {
 	case now.IsZero():
 	case l.store.CleanupDue(now):
-		_, err = l.replica.Propose(ctx, &fsm.StartCleanup{At: fsm.TimeOf(now)})
+		_, err = l.replica.Propose(ctx, &fsm.StartCleanup{At: fsm.TimeOf(now), Repeats: l.store.HasLateWrite(c)})
 	case c.Finished < c.Index && l.store.Cleaned() >= c.Index && !slices.ContainsFunc(l.cluster.Members(), isLate):
 		_, err = l.replica.Propose(ctx, &fsm.FinishCleanup{Index: c.Index, At: fsm.TimeOf(now)})
 	}
@@ -73,8 +75,9 @@ func (n *Node) runCleanups(ctx context.Context) {
 			log.Info("removed deleted and replaced keys from the files of this node",
 				"took", time.Since(started).Round(time.Millisecond).String())
 		} else if ctx.Err() == nil {
-			pause = min(2*pause, maxCleanupRetry)
-			n.cleanup.problem.Store(err.Error())
+			if pause = min(2*pause, maxCleanupRetry); pause > time.Second { // a snapshot can disturb an attempt
+				n.cleanup.problem.Store(err.Error())
+			}
 			log.Warn("cannot finish the clean-up, will try again", "error", err)
 		}
 	}

@@ -314,7 +314,6 @@ func (n *Node) serve(ctx context.Context) error {
 		closing.Go(func() { closeServer(shutdownTimeout) })
 	}
 	closing.Wait()
-	n.work.Wait()
 	return errors.Join(err, n.closeAfter(err))
 }
 
@@ -328,14 +327,18 @@ func (n *Node) close() error {
 // closeTimeout is how long a node that stops because of ErrDisk or ErrDescriptors waits for its parts to close.
 const closeTimeout = 15 * time.Second
 
-// closeAfter closes everything. If the node stops because it cannot write or open files, some part may never close. Then closeAfter returns after closeTimeout,
+// closeAfter waits for the node's work, and closes everything.
+// If the node stops because it cannot write or open files, some part may never close. Then closeAfter returns after closeTimeout,
 // and the process ends.
 func (n *Node) closeAfter(reason error) error {
-	if !errors.Is(reason, ErrDisk) && !errors.Is(reason, ErrDescriptors) {
-		return n.close()
-	}
 	closed := make(chan error, 1)
-	go func() { closed <- n.close() }()
+	go func() {
+		n.work.Wait()
+		closed <- n.close()
+	}()
+	if !errors.Is(reason, ErrDisk) && !errors.Is(reason, ErrDescriptors) {
+		return <-closed
+	}
 	select {
 	case err := <-closed:
 		return err

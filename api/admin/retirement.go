@@ -34,7 +34,7 @@ func (s *Server) retirement(v *fsm.View) (*client.Retirement, error) {
 		out.State, out.Summary = client.RetirementCleaning, "the clean-up is ending"
 		var names []string
 		for _, m := range members {
-			if m.Cleanup.Index >= max(c.Index, r.Replaced) {
+			if m.Alive && m.Cleanup.Index >= max(c.Index, r.Replaced) {
 				continue
 			}
 			name := fmt.Sprint("node ", m.Number)
@@ -61,6 +61,10 @@ func (s *Server) cleanupWarnings(v *fsm.View, members []client.Member) (list []s
 	if last, _ := v.Rotation(); v.Retirement().Replacing() && !last.State.Open() && isOverdue(last.Closed) {
 		list = append(list, "Tumbler has not replaced its own keys since the last rotation, "+
 			"so the old master key is not retired: see the log of the leader")
+	}
+	if last, _ := v.Rotation(); last.State.Open() && v.Cluster().PurgedKeys > 0 && s.now().Sub(last.Opened.Time()) > 20*time.Hour {
+		list = append(list, fmt.Sprintf("purged keys (%d) stay on the disks until order %d ends: finish it, or cancel it",
+			v.Cluster().PurgedKeys, last.Number))
 	}
 	if r := v.Retirement(); r.VaultsLeft > 0 && !r.Replacing() {
 		list = append(list, fmt.Sprintf("some vaults (%d) keep a KEK from before the last rotation, because they are damaged: "+

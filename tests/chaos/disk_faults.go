@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -226,7 +227,8 @@ func (r *run) damageFile(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if len(files) == 0 { // there is no snapshot yet
+	files = slices.DeleteFunc(files, func(path string) bool { return strings.Contains(path, ".unfinished-") })
+	if len(files) == 0 { // there is no snapshot yet, or a clean-up has removed the tables
 		return r.replaceNode(ctx, n)
 	}
 	if err := d.do(r, files[len(files)-1]); err != nil {

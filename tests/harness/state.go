@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 
+	"tumbler/api/client"
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -135,6 +136,10 @@ type BlobSummaries map[uint32]BlobSummary
 // not current.
 func (c *Cluster) ReadBlobsFromDisks() BlobSummaries {
 	c.t.Helper()
+	c.WaitFor("the replacement of Tumbler's own keys, which adds a blob", func() (bool, string) {
+		status, err := c.Admin().Rotation(c.t.Context())
+		return err == nil && (status.Retirement == nil || status.Retirement.State == client.RetirementDone), fmt.Sprint(status.Retirement, err)
+	})
 	c.Stop(c.All()...)
 	disks := BlobSummaries{}
 	for _, number := range c.All() {

@@ -30,8 +30,8 @@ var (
 
 // Build tags of the program in the demo.
 const (
-	plantedTags  = ",plantedkeys"          // crypto units generate keys that the test recognizes, and nodes record connections
-	unsealedTags = ",plantedkeys,unsealed" // in addition, nothing is encrypted or erased
+	plantedTags  = ",failpoints,plantedkeys" // crypto units generate keys that the test recognizes, and nodes record connections
+	unsealedTags = plantedTags + ",unsealed" // in addition, nothing is encrypted or erased
 )
 
 // TestNoKeyIsFound runs the demo, and searches all its files, connections and memory. Only memory that core dumps do not contain may have keys, and the search
@@ -149,6 +149,7 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	t.Setenv("TUMBLER_SNAPSHOT_BYTES", strconv.Itoa(128<<10)) // low, so that nodes take snapshots, which the test can search
 	r.custodians = newCustodians(t, tags)
 	r.Cluster = harness.NewCluster(t, 3, 2, harness.Passwords(r.custodians.sigPassword, r.custodians.partPassword))
+	r.BlockAtFailpoint("before-cleanup-touch", 5) // so that one node keeps the files of earlier epochs
 	many := r.MustCreateKeys(keyCount)
 	standard := r.createEveryKindOfKey(many)
 	useEP11Keys := r.createEP11Keys()
