@@ -186,6 +186,6 @@ func waitForLowDisk(t *testing.T, c *harness.Cluster, number uint32, low bool) {
 func TestTheOperationsDocumentIsTrue(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
-	programs := map[string]string{"bin/tumbler": "", "new/tumbler": "TUMBLER_FEATURE_LEVEL=2"}
+	programs := map[string]string{"bin/tumbler": "TUMBLER_FEATURE_LEVEL=1", "new/tumbler": "TUMBLER_FEATURE_LEVEL=2"}
 	document.NewShell(t, 4, programs).RunDocument("../../docs/operations.md", 30)
 }
