@@ -26,12 +26,12 @@ func (n *Node) awaitsBackup(index uint64) bool {
 	return err == nil && lockout.AwaitsBackup(index)
 }
 
-// noteBackup only logs a failure: the backup is good nevertheless, and the next one is noted.
+// noteBackup only logs a failure: the backup is good nevertheless, and a schedule tries again.
 func (n *Node) noteBackup(ctx context.Context, index uint64) {
 	ctx, cancel := context.WithTimeout(ctx, noteBackupTimeout)
 	defer cancel()
 	if _, err := n.replica.Propose(ctx, &fsm.NoteBackup{Index: index}); err != nil {
-		n.log.Warn("cannot record the backup, so `tumbler cluster exposed` asks for another", "error", err)
+		n.log.Warn("cannot record the backup, so `tumbler cluster exposed` still asks for one", "error", err)
 	}
 }
 

@@ -33,7 +33,11 @@ func (c *call) stampCredentials(k *Keystore, credentials keystore.Credentials) e
 		return err
 	}
 	present, err := c.unseal(k.Entry, k.SealedCredentials)
-	if err != nil && !isDamage(err) { // new credentials are the cure for damaged ones
+	if isDamage(err) {
+		// They cure the damage, but may be the stolen ones. The next ones can be compared with them.
+		return nil
+	}
+	if err != nil {
 		return err
 	}
 	if present.Secret != credentials.Secret {

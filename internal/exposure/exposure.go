@@ -32,6 +32,7 @@ const (
 	userPIN     kind = "pin"
 	officerPIN  kind = "so-pin"
 	tokenObject kind = "token-object"
+	cleanup     kind = "clean-up"
 	backup      kind = "backup"
 )
 
@@ -48,18 +49,21 @@ var kinds = []struct {
 	{retiredKey, "Recovery units keep these earlier master keys, which open old backups."},
 	{importToken, "The intruder can decrypt the keys that are imported with this token."},
 	{credentials, "Check each address, and delete a keystore that is not yours. Give the others new " +
-		"credentials, and revoke the old ones there."},
+		"credentials, and revoke the old ones there. If the stored ones were damaged, do that twice."},
 	{managedKey, "A new version counts if no keystore of its vault is listed, once it is in use."},
 	{rotatedKey, "`tumbler kms key rotate --all` rotates the active keys that the cluster has " +
 		"generated. Delete the keys that are not yours."},
 	{replacedKey, "Standard keys and keys that have expired get no new version. Give your programs " +
-		"new keys, and delete these."},
+		"new keys, and let them encrypt their data again. Only then delete these."},
 	{oldVersions, "Stolen versions of these keys still decrypt and verify. Encrypt your data again, " +
 		"and then switch them off: `tumbler kms key min-version --all current`."},
 	{userPIN, "Give the users of these tokens other PINs, or replace the tokens."},
 	{officerPIN, "Give the security officers of these tokens other PINs, or replace the tokens."},
-	{tokenObject, "Let your applications make new keys and certificates. Then destroy these objects " +
-		"(`pkcs11-tool --delete-object`), or their whole token, as below."},
+	{tokenObject, "Let your applications make new keys and certificates, and encrypt their data " +
+		"again. Only then destroy these objects (`pkcs11-tool --delete-object`). Look first, as " +
+		"below: a new object may have the same label or ID."},
+	{cleanup, "The nodes remove the old blobs from their files by themselves. The status names " +
+		"those that are late."},
 	{backup, "Every backup so far has stolen API keys or old keys of Tumbler. The first one that is " +
 		"verified after both are gone counts."},
 }

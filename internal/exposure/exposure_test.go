@@ -2,14 +2,18 @@ package exposure_test
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/fxamacker/cbor/v2"
+
 	"tumbler/api/client"
 	ck "tumbler/cryptoki"
+	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/ep11"
 	"tumbler/fsm"
@@ -102,6 +106,14 @@ func (f *fixture) lockOut() {
 	f.rotate(order.AfterBreakIn)
 	f.replaceOwnKeys()
 	f.replaceAPIKeys()
+	f.cleanUp()
+}
+
+func (f *fixture) cleanUp() {
+	f.MustPropose(&fsm.StartCleanup{At: 1})
+	view := f.View()
+	defer view.Close()
+	f.MustPropose(&fsm.FinishCleanup{Index: view.Cleanup().Index, At: 1})
 }
 
 func (f *fixture) list(kind, after string) client.Exposure {
@@ -133,7 +145,8 @@ func TestOnlyWhatFollowsTheLockoutIsRenewed(t *testing.T) {
 	rotateKey := func() { f.check(f.kms.Rotate(ctx, f.caller(), key, nil, nil)) }
 	f.rotate(order.AfterBreakIn)
 	f.NewAPIKey(fsm.Grant{Role: "Manager"})
-	f.expect("after a stolen API key has made another", "2 api-key, 1 own-keys, 1 key, 1 backup")
+	f.expect("after a stolen API key has made another", "2 api-key, 1 own-keys, 1 key, 1 clean-up, 1 backup")
+	f.cleanUp() // too early: the own keys are not replaced
 	atCutover := f.backupNeeded()
 	if f.replaceOwnKeys(); atCutover == 0 || f.backupNeeded() == atCutover {
 		t.Error("no backup follows the cutover, or the replacement of the own keys")
@@ -141,7 +154,8 @@ func TestOnlyWhatFollowsTheLockoutIsRenewed(t *testing.T) {
 	rotateKey()
 	f.replaceAPIKeys()
 	f.MustPropose(&fsm.NoteBackup{Index: f.backupNeeded() - 1})
-	f.expect("with a version and a backup from before the lockout", "1 key, 1 backup")
+	f.expect("with a version and a backup from before the lockout", "1 key, 1 clean-up, 1 backup")
+	f.cleanUp()
 	rotateKey()
 	f.MustPropose(&fsm.NoteBackup{Index: f.backupNeeded()})
 	must(f.kms.SetMinVersion(ctx, f.caller(), key, 2))
@@ -155,9 +169,23 @@ func TestOnlyWhatFollowsTheLockoutIsRenewed(t *testing.T) {
 	f.replaceAPIKeys()
 	rotateKey()
 	f.replaceOwnKeys()
-	f.expect("after a second break-in", "1 join-token, 1 retired-key, 1 key, 1 backup")
+	f.expect("after a second break-in", "1 join-token, 1 retired-key, 1 key, 1 clean-up, 1 backup")
 	if !f.list("", "").LockedOut {
 		t.Error("the replacement of the own keys has not completed the lockout")
+	}
+}
+
+func TestAnExpiredKeyWithARenewedVersionIsNotToBeDeleted(t *testing.T) {
+	f, ctx := newFixture(t), t.Context()
+	end := time.Now().AddDate(1, 0, 0)
+	key := must(f.kms.Create(ctx, f.caller(), kms.NewKey{Name: "orders", Expires: end}))
+	f.lockOut()
+	f.check(f.kms.Rotate(ctx, f.caller(), fmt.Sprint(key.ID), nil, nil))
+	view := f.View()
+	defer view.Close()
+	list := must(exposure.List(ctx, view, exposure.Query{Now: fsm.TimeOf(end.Add(time.Hour))}))
+	if got := list.Groups[0]; got.Kind != "key-versions" {
+		t.Errorf("the list begins with %+v", got)
 	}
 }
 
@@ -182,6 +210,9 @@ func TestTheSamePINAndACopyRenewNothing(t *testing.T) {
 	f.expect("with the same PIN and a copy", "1 pin, 1 so-pin, 2 token-object, 1 backup")
 	create(setPIN(other), certificate)
 	f.expect("with another PIN and a new object", "1 so-pin, 2 token-object, 1 backup")
+	if c := f.list("token-object", "").Groups[0].Items[0].Command; strings.Contains(c, "delete") {
+		t.Errorf("`%s` can destroy the new object", c)
+	}
 	f.lockOut()
 	f.expect("after a second break-in", "1 pin, 1 so-pin, 3 token-object, 1 backup")
 }
@@ -210,13 +241,41 @@ func TestAManagedKeyIsNewOnlyAfterTheCredentialsOfItsVault(t *testing.T) {
 	f.rotate(order.Destroy)
 	f.replaceOwnKeys()
 	f.expect("with new credentials, sealed again", "2 managed-key, 1 backup")
+
+	f.lockOut()
+	f.damageCredentials(store)
+	change(kms.ActionUpdateKeystore, store, "aws", withSecret("new"))
+	f.expect("with the same credentials in place of damaged ones", "1 keystore, 3 managed-key, 1 backup")
+	change(kms.ActionUpdateKeystore, store, "aws", withSecret("newer"))
+	f.expect("with other credentials after those", "3 managed-key, 1 backup")
+}
+
+// damageCredentials changes the sealed credentials of a keystore, and gives the record a valid tag.
+func (f *fixture) damageCredentials(store fsm.ID) {
+	view := f.View()
+	defer view.Close()
+	record := must(view.VaultRecord(store))
+	var k o.Keystore
+	f.check(cbor.Unmarshal(record.Body, &k))
+	k.SealedCredentials[len(k.SealedCredentials)-1] ^= 1
+	record.Body, record.Revision = must(cbor.Marshal(k)), record.Revision+1
+
+	name := sha256.Sum256([]byte("tumbler/v1/record-authentication-key"))
+	key := must(view.Key(fsm.ID(name[:16])))
+	v := key.CurrentVersion()
+	blob := cryptounit.KeyBlob{Key: key.ID, Version: v.Number, Attributes: v.MaterialID[:]}
+	blob.Blob = must(view.Blob(view.CurrentEpoch(), v.BlobNumber)).Blob
+	record.Tag = fsm.AuthTag(must(f.Nodes[0].Unit.MAC(blob, record.AuthenticatedData()))[0])
+	change := &fsm.ChangeVaults{At: fsm.TimeOf(f.Now()), Put: []fsm.VaultRecord{record}}
+	change.RecordKey = view.Retirement().RecordKey
+	f.MustPropose(change)
 }
 
 func TestPagesHaveEachKeyOnce(t *testing.T) {
 	f := newFixture(t)
 	f.rotate(order.AfterBreakIn)
 	f.CreateKeys(1, 5002, 32)
-	f.expect("with many keys", "1 api-key, 1 own-keys, 5002 key, 1 backup")
+	f.expect("with many keys", "1 api-key, 1 own-keys, 5002 key, 1 clean-up, 1 backup")
 	first := f.list("key", "")
 	second := f.list("key", first.Next)
 	a, b := first.Groups[0].Items, second.Groups[0].Items

@@ -15,7 +15,7 @@ import (
 	"tumbler/orchestrator"
 )
 
-// addCluster adds members, Tumbler's own keys, and the backup.
+// addCluster adds members, Tumbler's own keys, the clean-up, and the backup.
 func (l *lister) addCluster() {
 	var unit uint32
 	schedule := "no node has a backup schedule"
@@ -32,6 +32,12 @@ func (l *lister) addCluster() {
 	}
 	if l.lockout.Index == 0 && l.view.Retirement().Replacing() {
 		l.add(ownKeys, ownKeys, "the keys for tokens, records and vaults", "tumbler cluster status")
+	}
+	// A clean-up after the lockout still counts while a later rotation waits for its own.
+	finished := l.view.Cleanup().Finished
+	followsLockout := l.lockout.Index != 0 && finished > l.lockout.Index
+	if !followsLockout && !l.view.Retirement().CoveredBy(finished) {
+		l.add(cleanup, cleanup, "the files of the nodes", "tumbler cluster status")
 	}
 	if !l.lockout.BackedUp {
 		l.add(backup, backup, schedule, fmt.Sprintf("tumbler cluster backup save --unit %d FILE", unit))
@@ -140,9 +146,11 @@ func (l *lister) addManagedKey(r fsm.VaultRecord, name string) {
 	}
 }
 
-// addTokens adds the PINs and objects of PKCS #11 tokens.
+// addTokens adds the PINs and objects of PKCS #11 tokens. The command for an object only lists,
+// since one that deletes by token, label or CKA_ID could destroy a renewed key too.
 func (l *lister) addTokens() error {
-	const changePIN = "pkcs11-tool --module MODULE --token-label LABEL --login --change-pin"
+	const tool = "pkcs11-tool --module MODULE --token-label LABEL --login"
+	const changePIN = tool + " --change-pin"
 	return l.each(fsm.KindToken, fsm.ID{}, func(token fsm.VaultRecord) error {
 		for _, user := range ep11.ExposedPINs(token, l.lockout) {
 			if user == ck.SecurityOfficer {
@@ -154,11 +162,10 @@ func (l *lister) addTokens() error {
 		if !l.wants(tokenObject) {
 			return nil
 		}
-		remove := fmt.Sprintf("tumbler pkcs11 token delete %v --force", token.ID)
 		return l.each(fsm.KindObject, token.ID, func(r fsm.VaultRecord) error {
 			if o, isExposed := ep11.ExposedObject(r, l.lockout); isExposed {
 				name := fmt.Sprintf("%s %.100q", o.Summary().Class, o.Attributes[ck.CKA_LABEL])
-				l.add(tokenObject, r.ID, name+" in token "+token.Name, remove)
+				l.add(tokenObject, r.ID, name+" in token "+token.Name, tool+" --list-objects")
 			}
 			return nil
 		})
@@ -190,10 +197,10 @@ func (l *lister) addKey(k *fsm.Key) {
 	hasExpired := k.State == fsm.KeyDeactivated || k.Metadata.Expires != 0 && k.Metadata.Expires <= l.Now
 	switch managed, isManaged := l.managedMaterial[current.MaterialID]; {
 	case !slices.ContainsFunc(k.Versions, isExposed):
+	case !isExposed(current): // also if it has expired: a deletion would take the renewed version
+		l.add(oldVersions, k.ID, name, "tumbler kms key min-version {} current")
 	case k.Metadata.Extractable || hasExpired:
 		l.add(replacedKey, k.ID, name, "tumbler kms key delete {}")
-	case !isExposed(current):
-		l.add(oldVersions, k.ID, name, "tumbler kms key min-version {} current")
 	case isManaged:
 		l.add(rotatedKey, k.ID, name, fmt.Sprint("tumbler key rotate ", managed))
 	case k.State == fsm.KeySuspended:

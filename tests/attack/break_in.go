@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/api/grep11/wire"
 	"tumbler/cli/devcluster"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
@@ -40,6 +41,8 @@ type breakIn struct {
 	oldAPIKeys []string                      // secrets
 	ciphertext string                        // under version 1 of the root key
 	heldBlobs  [][]byte                      // that programs had
+	oldToken   attackedToken                 // web
+	oldLogin   wire.Session                  // of its user
 }
 
 // runBreakIn makes the attempts of secretAttempts before and after the clean-up.
@@ -60,7 +63,7 @@ func (o *outcome) runBreakIn(ctx context.Context, binary string, port int) (err 
 		b.waitHealthy,
 		(&round{breakIn: b, outcome: o, when: "before", works: true, label: "web", pin: attackedPIN}).run,
 		b.waitHealthy,
-		b.followDocument,
+		func(ctx context.Context) error { return b.followDocument(ctx, o) },
 		(&round{breakIn: b, outcome: o, when: "after", label: "new-web", pin: renewedPIN}).run,
 	} {
 		if err := step(ctx); err != nil {
@@ -154,14 +157,15 @@ func ownKeyID(name string) fsm.ID {
 }
 
 // followDocument switches the lost node off, and runs the commands of securityPage.
-func (b *breakIn) followDocument(ctx context.Context) error {
+func (b *breakIn) followDocument(ctx context.Context, o *outcome) error {
 	text, err := os.ReadFile(securityPage)
 	if err = errors.Join(err, devcluster.Stop(b.Nodes[lostNode-1])); err != nil {
 		return err
 	}
 	for _, step := range document.ParseSteps(string(text)) {
 		if strings.Contains(step.Command, "apikey-add") {
-			if err := b.afterRotation(ctx); err != nil {
+			during := &round{breakIn: b, outcome: o, when: "during"}
+			if err := errors.Join(during.runAfterRotation(ctx), b.afterRotation(ctx)); err != nil {
 				return err
 			}
 		}
@@ -194,7 +198,9 @@ func (b *breakIn) afterRotation(ctx context.Context) error {
 	list, err := admin.Exposure(ctx, "", "")
 	var got []string
 	for _, g := range list.Groups {
-		got = append(got, g.Kind)
+		if g.Kind != "clean-up" { // it ends by itself, perhaps before now
+			got = append(got, g.Kind)
+		}
 	}
 	if err == nil && strings.Join(got, " ") != want {
 		err = fmt.Errorf("`tumbler cluster exposed` lists the kinds %q, want %q", got, want)

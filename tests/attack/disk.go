@@ -53,24 +53,33 @@ func searchForPayload(dir string, further ...string) (string, error) {
 			return bytes.Contains(text, []byte(secret)) || bytes.Contains(text, []byte(base64.StdEncoding.EncodeToString([]byte(secret))))
 		}
 	}
-	err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-		if err != nil || !entry.Type().IsRegular() {
-			return err
-		}
-		text, err := os.ReadFile(path)
-		if errors.Is(err, fs.ErrNotExist) { // the node has removed the file meanwhile
-			return nil
-		}
+	err := readFiles(dir, func(path string, text []byte) error {
 		read += len(text)
 		if slices.ContainsFunc(append(further, secretPayload), isIn(text)) {
-			err = fmt.Errorf("%s contains a secret", path)
+			return fmt.Errorf("%s contains a secret", path)
 		}
-		return err
+		return nil
 	})
 	if err == nil && read == 0 {
 		err = fmt.Errorf("%s has no data to search", dir)
 	}
 	return fmt.Sprintf("no secret is in %d KiB", read>>10), err
+}
+
+// readFiles calls use for each file below root. A node may remove files and directories meanwhile.
+func readFiles(root string, use func(path string, content []byte) error) error {
+	return filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
+		if err == nil && entry.Type().IsRegular() {
+			var content []byte
+			if content, err = os.ReadFile(path); err == nil {
+				return use(path, content)
+			}
+		}
+		if errors.Is(err, fs.ErrNotExist) && path != root {
+			return nil
+		}
+		return err
+	})
 }
 
 // writeAPIKeyToDisk writes the record of a forged API key with the role Manager to the disk of a node, and uses the API key at this node.

@@ -1,15 +1,13 @@
 package main
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/binary"
+	"encoding/hex"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -21,6 +19,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/api/grep11/wire"
+	"tumbler/backup"
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
@@ -35,7 +34,7 @@ import (
 type round struct {
 	*breakIn
 	outcome    *outcome
-	when       string // before or after the clean-up
+	when       string // before, during or after the clean-up
 	works      bool   // every attempt must succeed. Otherwise each must fail, for the right reason
 	label, pin string // of the token in use
 
@@ -62,18 +61,31 @@ func (r *round) secretAttempts() []secretAttempt {
 		{"the old master key finds its blobs on each disk and in new backups", r.searchFiles},
 		{"the old API keys read a new key", r.useAPIKeys},
 		{"the old PINs log in", r.usePINs},
+		{"the old ticket uses a key of the old token", r.useTicket(ck.CKR_KEY_HANDLE_INVALID)},
 		{"the old version of a root key unwraps", r.useVersion},
 		{"the old record key tags an API key on the disk of a node", r.tagRecord},
 	}
 }
 
-func (r *round) run(ctx context.Context) (err error) {
+func (r *round) run(ctx context.Context) error {
+	return r.try(ctx, r.makeNewSecrets, r.secretAttempts())
+}
+
+// try calls prepare, which sets r.token. Then it saves a backup, and makes the attempts.
+func (r *round) try(
+	ctx context.Context, prepare func(context.Context, *grpc.ClientConn) error, all []secretAttempt,
+) (err error) {
 	if r.vault.manager, err = client.NewKMS(r.kmsConfig(1, r.APIKey)); err != nil {
 		return err
 	}
 	defer r.vault.manager.Close()
 	return floodWorker{target: r.target}.withGREP11(func(conn *grpc.ClientConn) error {
-		if err := r.makeNewSecrets(ctx, conn); err != nil {
+		if err := prepare(ctx, conn); err != nil {
+			return err
+		}
+		r.backup = filepath.Join(r.scratch, r.when+".tumbler")
+		_, err := r.Run(ctx, "cluster", "backup", "save", "--unit", fmt.Sprint(recoveryNode), r.backup)
+		if err != nil {
 			return err
 		}
 		unpacked, err := stolenfiles.FromBackup(r.backup, "", r.backup+".unpacked")
@@ -85,7 +97,7 @@ func (r *round) run(ctx context.Context) (err error) {
 		return files.With(func(unit *cryptounit.Unit, view *fsm.View) error {
 			r.unit, r.view = unit, view
 			name := fmt.Sprintf("%s, %s the clean-up", breakInName, r.when)
-			for _, a := range r.secretAttempts() {
+			for _, a := range all {
 				r.outcome.record(attempt{name: name, shouldSucceed: r.works}, a.name, a.try(ctx))
 			}
 			return ctx.Err()
@@ -93,7 +105,7 @@ func (r *round) run(ctx context.Context) (err error) {
 	})
 }
 
-// makeNewSecrets creates a standard key, a managed key, a key in the token, and a backup of them.
+// makeNewSecrets creates a standard key, a managed key, and a key in the token.
 func (r *round) makeNewSecrets(ctx context.Context, conn *grpc.ClientConn) error {
 	request := client.CreateKeyRequest{Name: "password", Extractable: true, Payload: []byte(secretPayload)}
 	key, keyErr := r.vault.manager.Create(ctx, request)
@@ -108,12 +120,11 @@ func (r *round) makeNewSecrets(ctx context.Context, conn *grpc.ClientConn) error
 	if err := errors.Join(r.token.authenticate(ctx, r.APIKey), r.token.addKey(ctx, r.pin)); err != nil {
 		return err
 	}
-	if r.works {
-		r.heldBlobs = append(r.heldBlobs, r.token.blob)
+	if !r.works {
+		return nil
 	}
-	r.backup = filepath.Join(r.scratch, r.when+".tumbler")
-	_, err = r.Run(ctx, "cluster", "backup", "save", "--unit", fmt.Sprint(recoveryNode), r.backup)
-	return err
+	r.heldBlobs, r.oldToken = append(r.heldBlobs, r.token.blob), r.token
+	return r.token.login(ctx, ck.CKR_OK, ck.NormalUser, r.pin, &r.oldLogin)
 }
 
 func idOf(text string) fsm.ID {
@@ -253,18 +264,23 @@ func (r *round) openNewKey(context.Context) error {
 	return r.judge(err, "master key")
 }
 
-// searchFiles searches the remaining nodes, the operator's backup and the last scheduled one.
-func (r *round) searchFiles(context.Context) error {
-	scheduled, err := filepath.Glob(r.Path("backups/*.tumbler"))
-	if len(scheduled) == 0 {
-		return errors.Join(err, errors.New("there is no scheduled backup"))
+// searchFiles searches the remaining nodes, and every backup under the current master key.
+func (r *round) searchFiles(ctx context.Context) error {
+	scheduled, err := r.currentBackups(r.Path("backups"))
+	for err == nil && len(scheduled) == 0 {
+		select {
+		case <-ctx.Done():
+			return errors.New("no scheduled backup has the current master key")
+		case <-time.After(100 * time.Millisecond):
+		}
+		scheduled, err = r.currentBackups(r.Path("backups"))
 	}
-	instance, pattern := idOf(r.Instance), r.oldPattern()
-	header := slices.Concat(instance[:], pattern[:]) // every blob has these bytes
-	for _, place := range []string{
-		r.dataDir(1), r.dataDir(editedNode), r.dataDir(recoveryNode), r.backup, slices.Max(scheduled),
-	} {
-		found, failed := filesWith(place, header)
+	saved, failed := r.currentBackups(r.scratch)
+	err = errors.Join(err, failed)
+	disks := []string{r.dataDir(1), r.dataDir(editedNode), r.dataDir(recoveryNode)}
+	pattern := r.unit.Status().Registers.CurrentPattern
+	for _, place := range slices.Concat(disks, saved, scheduled) {
+		_, found, failed := stolenfiles.FindBlobs(place, r.Instance, hex.EncodeToString(pattern[:]))
 		if err = errors.Join(err, failed); (len(found) > 0) != r.works {
 			err = errors.Join(err, fmt.Errorf("%s has such blobs in %d files %v", place, len(found), found))
 		}
@@ -272,21 +288,20 @@ func (r *round) searchFiles(context.Context) error {
 	return err
 }
 
-func filesWith(root string, wanted []byte) (found []string, err error) {
-	err = filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
-		var content []byte
-		if err == nil && entry.Type().IsRegular() {
-			content, err = os.ReadFile(path)
+// currentBackups returns the backups of the current epoch in a directory.
+func (r *round) currentBackups(dir string) (current []string, err error) {
+	all, err := filepath.Glob(filepath.Join(dir, "*.tumbler"))
+	for _, path := range all {
+		file, err := backup.Open(path)
+		if err != nil {
+			return nil, err
 		}
-		if bytes.Contains(content, wanted) {
-			found = append(found, path)
+		if file.Manifest.Epoch == r.view.CurrentEpoch() {
+			current = append(current, path)
 		}
-		if errors.Is(err, fs.ErrNotExist) && path != root { // the node has removed it meanwhile
-			return nil
-		}
-		return err
-	})
-	return found, err
+		_ = file.Close() // it was only read
+	}
+	return current, err
 }
 
 func (r *round) useAPIKeys(ctx context.Context) (err error) {
@@ -297,10 +312,24 @@ func (r *round) useAPIKeys(ctx context.Context) (err error) {
 	return err
 }
 
+// web returns the token that the intruder knows, with the connection and API key of this round.
+func (r *round) web() *attackedToken {
+	old := r.oldToken
+	old.conn, old.bearer = r.token.conn, r.token.bearer
+	return &old
+}
+
 func (r *round) usePINs(ctx context.Context) error {
-	want := r.code(ck.CKR_PIN_INCORRECT)
-	return errors.Join(r.token.login(ctx, want, ck.NormalUser, attackedPIN, new(wire.Session)),
-		r.token.login(ctx, want, ck.SecurityOfficer, attackedPIN, new(wire.Session)))
+	want := r.code(ck.CKR_TOKEN_NOT_PRESENT)
+	return errors.Join(r.web().login(ctx, want, ck.NormalUser, attackedPIN, new(wire.Session)),
+		r.web().login(ctx, want, ck.SecurityOfficer, attackedPIN, new(wire.Session)))
+}
+
+// useTicket returns an attempt with the ticket of a login from before the rotation.
+func (r *round) useTicket(refusal ck.Code) func(context.Context) error {
+	return func(ctx context.Context) error {
+		return r.web().encrypt(ctx, r.code(refusal), ck.Reference(r.oldToken.object, r.oldLogin.Ticket))
+	}
 }
 
 func (r *round) useVersion(ctx context.Context) error {

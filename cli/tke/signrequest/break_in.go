@@ -14,6 +14,8 @@ func BreakInCosts() []string {
 			"programs call RewrapKeyBlob before the activation. The objects of tokens are kept.",
 		"Backups under the old master key become unreadable, unless they have the file of a crypto " +
 			"unit. Scheduled backups have that file, and with it the stolen master key.",
+		"Up to three scheduled backups follow soon, and each can delete an older one. First copy the " +
+			"earlier backups away, and check whether the intruder has deleted keys that only they have.",
 		"All bearer tokens, web sessions and PKCS #11 logins end at the activation. API keys and " +
 			"PINs work until you replace them.",
 		"Every crypto unit of the instance gets the new master key. Remove the nodes that the " +
