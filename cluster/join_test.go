@@ -40,12 +40,14 @@ func TestJoinCanBeRepeatedAfterCrash(t *testing.T) {
 	second := f.open(config)
 	// The leader adds the node without a vote. Then the node crashes.
 	ctx, cancel := context.WithCancel(f.ctx())
-	release := blockCalls(second, methodProgress)
+	replaceHandler(second, methodProgress, func(ctx context.Context, _ Peer, _ []byte) ([]byte, error) {
+		<-ctx.Done() // an answer could overtake the cancel, and the node would get a vote
+		return nil, ctx.Err()
+	})
 	done := make(chan error, 1)
 	go func() { done <- second.Join(ctx, first.Address(), goodToken) }()
 	f.waitFor("the node to be a member", func() bool { return len(first.Members()) == 2 })
 	cancel()
-	release()
 	if err := <-done; err == nil {
 		t.Fatal("Join succeeded although it was cancelled")
 	}
