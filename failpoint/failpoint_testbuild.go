@@ -71,7 +71,9 @@ func evaluate(path string) bool {
 		_ = os.WriteFile(path, []byte("kill "+strconv.Itoa(n-1)), 0o600) // if this fails, the kill comes one call later
 		return false
 	}
-	_ = os.Remove(path) // so that the process can start again
+	if os.Remove(path) != nil { // so that the process can start again
+		return false // the test has removed the point just now
+	}
 	self, err := os.FindProcess(os.Getpid())
 	if err == nil {
 		err = self.Kill()

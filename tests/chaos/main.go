@@ -145,7 +145,7 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 	if err := r.storeCredentials(ctx); err != nil {
 		return err
 	}
-	r.rotator = &rotator{cluster: r.cluster, failures: r.workload.failures, restrictions: &r.workload.restrictions, counted: map[uint64]uint64{}}
+	r.rotator = &rotator{cluster: r.cluster, workload: r.workload, counted: map[uint64]uint64{}}
 	ctx, cancel := context.WithCancelCause(ctx)
 	var group sync.WaitGroup
 	defer func() {
@@ -229,10 +229,9 @@ type rotator struct {
 	cluster    *cluster
 	inProgress sync.Mutex // locked during a rotation
 	completed  atomic.Int64
-	failures   chan error
+	workload   *workload
 
-	wantsBreakIn atomic.Bool // the next rotation is to have --after-break-in
-	restrictions *restrictions
+	wantsBreakIn atomic.Bool       // the next rotation is to have --after-break-in
 	standing     atomic.Uint64     // rotations under standing orders
 	counted      map[uint64]uint64 // the same, by the number of the standing order
 }
@@ -246,10 +245,7 @@ func (r *rotator) run(ctx context.Context) {
 		err := r.rotate(ctx, []string{"", "restricted", "online"}[n%3])
 		r.inProgress.Unlock()
 		if err != nil && ctx.Err() == nil {
-			select {
-			case r.failures <- err:
-			default:
-			}
+			r.workload.fail("%w", err)
 			return
 		}
 		sleep(ctx, 100*time.Millisecond) // so that check and others can lock inProgress
@@ -262,12 +258,17 @@ func (r *rotator) rotate(ctx context.Context, policy string) error {
 	case "":
 		return r.awaitStandingRotation(ctx)
 	case "restricted":
-		r.restrictions.changes.Add(1)
-		defer r.restrictions.changes.Add(1)
+		r.workload.restrictions.changes.Add(1)
+		defer r.workload.restrictions.changes.Add(1)
 	}
 	args := []string{"tke", "auto-mk-rotate", "--policy", policy}
 	if r.wantsBreakIn.Swap(false) {
 		args = append(args, "--after-break-in")
+		r.workload.paused.Lock()
+		defer r.workload.paused.Unlock()
+		if err := r.workload.signIn(r.cluster); err != nil { // they get tokens with their next calls
+			return err
+		}
 	}
 	return retry(ctx, "no rotation was completed", func(ctx context.Context) error {
 		_, err := r.cluster.Run(ctx, args...)

@@ -39,14 +39,18 @@ func (r *run) crashInRetirement(ctx context.Context) error {
 	if len(points) == 0 {
 		return nil
 	}
+	needsBreakIn := strings.HasSuffix(points[0], "retag")
+	if points = points[:min(len(points), 4)]; needsBreakIn {
+		points = points[:1]
+	}
 	for _, n := range nodes {
-		for _, point := range points[:min(len(points), 4)] {
+		for _, point := range points {
 			if err := n.arm(point, 1); err != nil {
 				return err
 			}
 		}
 	}
-	r.rotator.wantsBreakIn.Store(strings.HasSuffix(points[0], "retag"))
+	r.rotator.wantsBreakIn.Store(needsBreakIn)
 	defer r.rotator.wantsBreakIn.Store(false)
 	hasDied := func(n *node) bool { return !n.Running() }
 	for deadline := time.Now().Add(recoveryTimeout); !slices.ContainsFunc(nodes, hasDied); sleep(ctx, 20*time.Millisecond) {
@@ -54,7 +58,7 @@ func (r *run) crashInRetirement(ctx context.Context) error {
 			return fmt.Errorf("no node has reached the failpoint %s", points[0])
 		}
 	}
-	// A node deletes the file of a failpoint before it dies there. So it is safe if this loop is first.
+	// A node deletes the file of a failpoint, and then dies. Others may be about to die too.
 	for _, n := range nodes {
 		for _, point := range n.armedFailpoints {
 			if err := os.Remove(n.Path("points/" + point)); errors.Is(err, os.ErrNotExist) {
@@ -69,7 +73,12 @@ func (r *run) crashInRetirement(ctx context.Context) error {
 			return err
 		}
 	}
-	return r.cluster.startStopped()
+	if err := r.cluster.startStopped(); err != nil {
+		return err
+	}
+	r.workload.paused.RLock() // waits until the clients call again after a break-in
+	defer r.workload.paused.RUnlock()
+	return nil
 }
 
 // checkRetirement checks that the steps after the last cutover end, and leave nothing behind.

@@ -34,9 +34,10 @@ const (
 
 // workload has the clients of the operational nodes. They create, use, list and delete keys.
 type workload struct {
-	clients []*kp.Client
-	history *history
-	keys    *keys
+	clients   [operational]*kp.Client
+	addresses []string // of these clients
+	history   *history
+	keys      *keys
 
 	vaultCallers []*vaultCaller // one for each operational node
 	restrictions restrictions
@@ -65,28 +66,36 @@ func newWorkload(c *cluster, h *history) (*workload, error) {
 			return nil, err
 		}
 		l.vaultCallers = append(l.vaultCallers, &vaultCaller{workload: l, kms: kms, number: number})
-		base := "https://" + n.Address()
+		l.addresses = append(l.addresses, "https://"+n.Address())
+	}
+	return l, l.signIn(c)
+}
+
+// signIn replaces the published clients. They keep a token until it expires, even if a rotation
+// after a break-in has ended it. The clients must be paused.
+func (l *workload) signIn(c *cluster) error {
+	for i, base := range l.addresses {
 		published, err := kp.New(kp.ClientConfig{
 			BaseURL: base, TokenURL: base + "/identity/token", APIKey: c.APIKey, InstanceID: c.Instance, Timeout: callTimeout.Seconds(),
-		}, transport)
+		}, http.DefaultTransport)
 		if err != nil {
-			return nil, err
+			return err
 		}
-		l.clients = append(l.clients, published)
+		l.clients[i] = published
 	}
-	return l, nil
+	return nil
 }
 
 // run makes calls with all clients until the context ends.
 func (l *workload) run(ctx context.Context, seed uint64) {
 	var group sync.WaitGroup
 	for number := range callerCount {
-		c := &caller{workload: l, client: l.clients[number%len(l.clients)], number: number, random: rand.New(rand.NewPCG(seed, uint64(number)))}
+		c := &caller{workload: l, number: number, random: rand.New(rand.NewPCG(seed, uint64(number)))}
 		group.Go(func() {
 			for ctx.Err() == nil {
 				l.paused.RLock()
 				restricted := l.restrictions.watch()
-				c.refusal = nil
+				c.client, c.refusal = l.clients[number%len(l.clients)], nil
 				c.randomCall(ctx)
 				if c.refusal != nil && !restricted() {
 					l.fail("a call was refused under the policy online: %w", c.refusal)

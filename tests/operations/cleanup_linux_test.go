@@ -119,3 +119,19 @@ func TestCleanupWaitsForDiskSpace(t *testing.T) {
 	c.UndoFillDisk(1)
 	waitForCleanup(c, 1)
 }
+
+func TestAChangedDiskGetsNoNewTagsAfterABreakIn(t *testing.T) {
+	t.Parallel()
+	c := harness.NewCluster(t, 2, 1)
+	keys := c.MustImportKeys(3)
+	c.Stop(2)
+	c.Tamper(2, []byte("aplanted"), make([]byte, 16)) // an alias
+	c.Start(2)
+	c.TransferLeadership(2)
+	c.StartRotation("--after-break-in")
+	c.MustExitWithMessage(2, "differs from that of the majority")
+	waitForCleanup(c, 1, 2)
+	if _, err := c.KMS(1).Wrap(t.Context(), keys.ID(0), nil); err != nil {
+		t.Error(err)
+	}
+}

@@ -17,7 +17,7 @@ func BreakInCosts() []string {
 		"Up to three scheduled backups follow soon, and each can delete an older one. First copy the " +
 			"earlier backups away, and check whether the intruder has deleted keys that only they have.",
 		"All bearer tokens, web sessions and PKCS #11 logins end at the activation. API keys and " +
-			"PINs work until you replace them.",
+			"PINs work until you replace them. Restart programs that do not sign in again by themselves.",
 		"Every crypto unit of the instance gets the new master key. Remove the nodes that the " +
 			"intruder has had before you order this rotation (`tumbler tke unenroll`).",
 	}
