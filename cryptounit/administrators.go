@@ -68,9 +68,7 @@ func (u *Unit) ChangeAdministrators(signed order.SignedOrder) error {
 func (u *Unit) DestroyRetiredKey(signed order.SignedOrder) error {
 	applied := func(c *content, o *order.Order) bool { return c.retiredIndex(o.Subject.Pattern) < 0 }
 	return u.applyOrder(signed, order.DestroyRetiredKey, applied, func(c *content, o *order.Order) error {
-		if i := c.retiredIndex(o.Subject.Pattern); i >= 0 {
-			c.Retired, c.retiredKeys = slices.Delete(c.Retired, i, i+1), slices.Delete(c.retiredKeys, i, i+1)
-		}
+		c.dropRetiredKey(o.Subject.Pattern)
 		return nil
 	})
 }
@@ -89,6 +87,9 @@ func (u *Unit) applyOrder(
 			return errUnchanged
 		}
 		if _, err := c.verifyOneStepOrder(signed, kind); err != nil {
+			return err
+		}
+		if err := c.checkNotOvertaken(o); err != nil {
 			return err
 		}
 		c.noteOrder(o)

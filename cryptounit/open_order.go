@@ -142,11 +142,20 @@ func (c *content) retiredIndex(p masterkey.Pattern) int {
 	return slices.IndexFunc(c.Retired, func(r retiredKeyInfo) bool { return r.Pattern == p })
 }
 
-// retireCurrentKey adds the current master key to the retired keys. It does not change the current register.
+// retireCurrentKey makes the current master key the newest retired key, as the replicated state
+// does, also if it was retired before. It does not change the current register.
 func (u *Unit) retireCurrentKey(c *content) {
-	if c.currentKey != nil && c.retiredIndex(c.Registers.CurrentPattern) < 0 {
+	if c.currentKey != nil {
+		c.dropRetiredKey(c.Registers.CurrentPattern)
 		c.Retired = append(c.Retired, retiredKeyInfo{c.Registers.CurrentPattern, u.now().Unix()})
 		c.retiredKeys = append(c.retiredKeys, c.currentKey)
+	}
+}
+
+// dropRetiredKey removes the retired key with this pattern, if there is one.
+func (c *content) dropRetiredKey(p masterkey.Pattern) {
+	if i := c.retiredIndex(p); i >= 0 {
+		c.Retired, c.retiredKeys = slices.Delete(c.Retired, i, i+1), slices.Delete(c.retiredKeys, i, i+1)
 	}
 }
 
@@ -269,7 +278,7 @@ func (u *Unit) activateNewKey(c *content, o *order.Order) error {
 }
 
 // ClearNew cancels an order that is not activated. It clears the new register, erases the importer key, and returns the signed statement
-// Cleared. If the unit did not accept the order before, it can never accept it afterwards. ClearNew ignores all statements in the evidence,
+// Cleared. After a signed cancel the unit can never accept the order. ClearNew ignores all statements in the evidence,
 // so a forged statement cannot prevent a cancel.
 func (u *Unit) ClearNew(evidence *order.Evidence) (order.SignedStatement, error) {
 	return u.updateAndSign(func(c *content) (*order.Statement, error) {
@@ -292,8 +301,11 @@ func (u *Unit) ClearNew(evidence *order.Evidence) (order.SignedStatement, error)
 			return nil, err
 		}
 		if c.OpenOrder == nil || c.OpenOrder.Digest != decoded.Digest {
-			if err := c.checkOrderNumber(o); err != nil {
+			if err := c.checkClearable(o); err != nil {
 				return nil, err
+			}
+			if o.IsDerived() && decoded.Cancel.IsDerived() { // a host can make up both, with any number
+				return &order.Statement{Kind: order.Cleared, Order: decoded.Digest}, nil
 			}
 		} else if c.OpenOrder.Activated {
 			return nil, ErrAlreadyActivated

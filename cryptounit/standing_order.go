@@ -1,6 +1,7 @@
 package cryptounit
 
 import (
+	"errors"
 	"slices"
 	"time"
 
@@ -14,11 +15,13 @@ type standingOrder struct {
 	Units  []order.Identity
 	Ended  bool
 	// Since is when the unit last activated a rotation, or else got its first standing order: Unix
-	// time in nanoseconds, by Config.OwnClock.
+	// time in nanoseconds, by Config.OwnClock. CheckClock sets it to 0.
 	Since int64
-	// LastRotation is the number of the last derived rotation that the unit accepted or cancelled.
-	// Nobody signs these numbers, so they never become publicFields.LastOrder.
+	// LastRotation is the number of the last derived rotation that the unit accepted, or that an
+	// administrator cancelled. No quorum signs these numbers, so they never become LastOrder.
 	LastRotation uint64
+	// Rotated says that the unit has activated a derived rotation, under any standing order.
+	Rotated bool `json:",omitzero"`
 }
 
 func identitiesOf(o *order.Order) (all []order.Identity) {
@@ -36,7 +39,8 @@ func (u *Unit) SetStandingOrder(signed order.SignedOrder) error {
 		if c.Standing.Digest.IsZero() {
 			c.Standing.Since = u.ownClock().UnixNano()
 		}
-		c.Standing = standingOrder{Digest: signed.Digest(), Units: identitiesOf(o), Since: c.Standing.Since}
+		c.Standing = standingOrder{Digest: signed.Digest(), Units: identitiesOf(o),
+			Since: c.Standing.Since, Rotated: c.Standing.Rotated}
 		return nil
 	})
 }
@@ -93,6 +97,43 @@ func (c *content) checkDerivedNumber(o *order.Order) error {
 	return nil
 }
 
+// checkNotOvertaken returns an error if an order with one step was signed before a derived
+// rotation, which its number cannot show. A unit that catches up gets each order under the master
+// key that the order names, since no rotation happens without the unit. Only a cleared or a
+// restored unit does not, and a restore resets Rotated.
+func (c *content) checkNotOvertaken(o *order.Order) error {
+	if c.Standing.Rotated && c.currentKey != nil && o.CurrentPattern != c.Registers.CurrentPattern {
+		return errorf(ErrOrderForeign, "it was signed under master key %v, but the unit has %v",
+			o.CurrentPattern, c.Registers.CurrentPattern)
+	}
+	return nil
+}
+
+// checkClearable returns an error unless the unit may confirm the cancel of an order that it does
+// not have open. A host may have used up the numbers of derived rotations. Then the current master
+// key shows that the unit has not activated this one.
+func (c *content) checkClearable(o *order.Order) error {
+	err := c.checkOrderNumber(o)
+	if errors.Is(err, ErrOrderNumber) && o.IsDerived() && o.Number > c.LastOrder &&
+		o.CurrentPattern == c.Registers.CurrentPattern {
+		return nil
+	}
+	return err
+}
+
+// CheckClock notes that the interval of the standing order has passed if its start lies in the
+// future. Call it regularly: when the clock has reached that time, the mistake no longer shows.
+func (u *Unit) CheckClock() error {
+	return u.update(func(c *content) error {
+		if c.Standing.Since == 0 || time.Unix(0, c.Standing.Since).Sub(u.ownClock()) <= order.MaxAhead {
+			return errUnchanged
+		}
+		c.Standing.Since = 0
+		c.Generation-- // as in KeepAuditHead
+		return nil
+	})
+}
+
 // checkDue returns an error if o is derived, and its standing order allows no rotation now.
 func (u *Unit) checkDue(c *content, o *order.Order) error {
 	if !o.IsDerived() {
@@ -124,9 +165,9 @@ func (u *Unit) noteActivation(c *content, o *order.Order) error {
 	if err != nil {
 		return err
 	}
+	c.Standing.Rotated = true
 	for len(c.Retired) > int(standing.Schedule.Keep) {
-		i := slices.IndexFunc(c.Retired, func(r retiredKeyInfo) bool { return r.Pattern != o.CurrentPattern })
-		c.Retired, c.retiredKeys = slices.Delete(c.Retired, i, i+1), slices.Delete(c.retiredKeys, i, i+1)
+		c.dropRetiredKey(c.Retired[0].Pattern)
 	}
 	return nil
 }

@@ -176,3 +176,79 @@ func TestStandingRotationLosesNoKeyWhenItCancelsItself(t *testing.T) {
 		t.Errorf("the unit still has the cancelled master key %v", kept)
 	}
 }
+
+func (s *orderRun) complete() { s.accept().generate().load().commit().activate() }
+
+func (c *standingInstance) destruction(p masterkey.Pattern) order.SignedOrder {
+	o := c.draftOrder(order.DestroyRetiredKey)
+	o.Subject.Pattern = p
+	return c.signOrder(o, 2)
+}
+
+func TestStandingRotationOvertakesAbandonedOrders(t *testing.T) {
+	c := newStandingInstance(t)
+	first := c.currentPattern(2)
+	// A restored unit can get a standing order, and later ones, while it has another master key.
+	o := c.draftOrder(order.DestroyRetiredKey)
+	o.CurrentPattern, o.Subject.Pattern = masterkey.Pattern{1}, first
+	c.succeeds(c.unit(2).DestroyRetiredKey(c.signOrder(o, 2)))
+
+	abandoned := c.destruction(first)
+	c.after(time.Hour).complete()
+	c.crash(2)
+	c.expectRejected(2, ErrOrderForeign, func(u *Unit) error { return u.DestroyRetiredKey(abandoned) })
+
+	s := c.unit(1).Status()
+	approval := order.Approval{Step: order.StepClearCurrent, Unit: s.Identity, Generation: s.Generation}
+	c.succeeds(c.unit(1).ClearCurrent(c.signApproval(approval, 2)))
+	fresh := c.destruction(first)
+	c.succeeds(errors.Join(c.unit(1).DestroyRetiredKey(fresh), c.unit(2).DestroyRetiredKey(fresh)))
+}
+
+func TestStandingOrderKeepsAKeyThatWasRetiredAgain(t *testing.T) {
+	c := newStandingInstance(t)
+	c.after(time.Hour).complete()
+	u, back := c.unit(2), c.currentPattern(2)
+	c.succeeds(u.update(func(c *content) error { // as if key parts had brought the oldest key back
+		c.Retired = slices.Insert(c.Retired, 0, retiredKeyInfo{Pattern: back})
+		c.retiredKeys = slices.Insert(c.retiredKeys, 0, c.currentKey)
+		return nil
+	}))
+	c.after(time.Hour).complete()
+	want := []masterkey.Pattern{back, c.currentPattern(2)}
+	c.after(time.Hour).complete()
+	if got := c.unit(2).Status().Retired; !slices.Equal(got, want) {
+		t.Errorf("the recovery unit keeps %v, want %v", got, want)
+	}
+}
+
+func TestStandingOrderForgetsATimeInTheFuture(t *testing.T) {
+	c := newStandingInstance(t)
+	c.now = c.now.Add(-time.Minute)
+	c.succeeds(c.unit(1).CheckClock())
+	c.refuses(c.after(0), ErrNotDue)
+	c.after(-30 * time.Minute).complete()
+	c.now = c.now.Add(-30 * time.Minute)
+	c.succeeds(errors.Join(c.unit(1).CheckClock(), c.unit(2).CheckClock()))
+	c.crash(1)
+	c.after(time.Hour).complete()
+	c.refuses(c.after(time.Minute), ErrNotDue)
+}
+
+func TestStandingCancelWithAHighNumberBlocksNothing(t *testing.T) {
+	c := newStandingInstance(t)
+	highest := func() *orderRun {
+		defer func(last uint64) { c.orderNumber = last }(c.orderNumber)
+		c.orderNumber = math.MaxInt64 - 1
+		return c.after(time.Hour)
+	}
+	c.cancelsItself(highest(), 1)
+	done := c.after(0)
+	done.complete()
+	c.cancelsItself(highest().accept(), 1)
+	c.cancelsItself(c.after(0), 1) // so the unit is not fenced
+	cancel, err := order.DeriveCancel(done.order)
+	c.succeeds(err)
+	done.evidence.Cancel = new(cryptounittest.SignOrder(cancel))
+	c.expectRejected(1, ErrOrderNumber, func(u *Unit) error { _, err := u.ClearNew(&done.evidence); return err })
+}

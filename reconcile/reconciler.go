@@ -27,6 +27,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
+	"time"
 
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
@@ -49,6 +51,9 @@ func NewReconciler(submitter *StatementSubmitter, onReconciled func(bool)) *Reco
 
 // Run lets the unit take its steps until ctx ends.
 func (r *Reconciler) Run(ctx context.Context) {
+	var clock sync.WaitGroup
+	defer clock.Wait()
+	clock.Go(func() { r.watchClock(ctx) })
 	onChange(ctx, r.config.Store, r.submitter.wake, func() (stop bool, err error) {
 		for acted := true; acted && err == nil && ctx.Err() == nil; {
 			acted, err = r.Step(ctx)
@@ -59,6 +64,20 @@ func (r *Reconciler) Run(ctx context.Context) {
 		}
 		return false, err
 	})
+}
+
+// watchClock lets the unit check its clock at once, and then every minute.
+func (r *Reconciler) watchClock(ctx context.Context) {
+	for {
+		if err := r.config.Unit.CheckClock(); err != nil {
+			r.config.Logger.Warn("the crypto unit could not check its clock, will try again", "error", err)
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(time.Minute):
+		}
+	}
 }
 
 // Step lets the unit take its next step or apply its next order. It returns false if there is none.

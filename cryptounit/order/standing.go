@@ -30,9 +30,14 @@ type Schedule struct {
 // Interval returns Seconds as a duration.
 func (s Schedule) Interval() time.Duration { return time.Duration(s.Seconds) * time.Second }
 
-// Elapsed reports whether an interval lies between since and now. since may be the later time: a
-// clock that once was years ahead must not stop rotations for years.
-func (s Schedule) Elapsed(since, now time.Time) bool { return now.Sub(since).Abs() >= s.Interval() }
+// MaxAhead is how far a stored time may lie in the future before it counts as a clock's mistake.
+const MaxAhead = 10 * time.Minute
+
+// Elapsed reports whether an interval has passed since that time, or the time is a mistake: a clock
+// that once was months ahead must not stop rotations for months.
+func (s Schedule) Elapsed(since, now time.Time) bool {
+	return now.Sub(since).Abs() >= s.Interval() || since.Sub(now) > MaxAhead
+}
 
 // String returns text such as "every 90d until 2030-01-01T00:00:00Z".
 func (s Schedule) String() string {
