@@ -133,6 +133,7 @@ func (t *tx) openOrder(o *order.Order, digest Digest, c *SubmitOrder) error {
 	params := RotationParams{
 		Kind: o.Kind.String(), Policy: o.Policy.String(), Generator: o.Generator, Units: o.Participants(), Targets: o.Targets(),
 		SignedCommit: o.Commit == order.NeedsApproval, SignedActivation: o.Activate == order.NeedsApproval,
+		Derived: o.IsDerived(),
 	}
 	control := t.mutableControl()
 	control.rotation = &Rotation{Order: digest, Number: o.Number, Params: params, OldPattern: o.CurrentPattern, Opened: c.At}

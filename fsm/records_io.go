@@ -257,11 +257,10 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 	if c.units, err = getRecords[Unit](from, dbKey(prefixUnit)); err != nil {
 		return nil, err
 	}
-	rotations, err := getRecords[Rotation](from, dbKey(prefixRotation))
-	if err != nil || len(rotations) == 0 {
+	err = eachRotation(from, func(r Rotation) bool { c.rotation = &r; return false })
+	if err != nil || c.rotation == nil {
 		return c, err
 	}
-	c.rotation = &rotations[len(rotations)-1]
 	receipt, err := readReceipt(from, c.rotation.Order)
 	if err != nil {
 		return nil, err

@@ -81,7 +81,9 @@ func (t *tx) advanceOnce(at Time) {
 			t.block(at)
 		case t.stepReady(order.StepActivate, true):
 			t.setState(StateRewrapped, at)
-			t.addRotationNotification(RewrapComplete, at, 0, r.Rewrap.KeyCounts.Total())
+			if !r.Params.Derived { // routine must not push warnings out
+				t.addRotationNotification(RewrapComplete, at, 0, r.Rewrap.KeyCounts.Total())
+			}
 		}
 	case StateRewrapped:
 		if t.stepReady(order.StepActivate, false) {
@@ -138,7 +140,9 @@ func (t *tx) startRewrap(at Time) {
 	}
 	evidence := t.mutableControl().evidence
 	evidence.LastBlob, evidence.KeyCounts = n, cluster.KeyCounts
-	t.addRotationNotification(RewrapStarted, at, 0, cluster.KeyCounts.Total())
+	if !r.Params.Derived { // routine must not push warnings out
+		t.addRotationNotification(RewrapStarted, at, 0, cluster.KeyCounts.Total())
+	}
 }
 
 // cutover makes the new master key and its epoch the current ones. It copies no blob.

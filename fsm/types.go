@@ -364,6 +364,8 @@ type RotationParams struct {
 	Targets          []uint32 `cbor:"5,keyasint"` // numbers of the units that get the master key
 	SignedCommit     bool     `cbor:"6,keyasint"` // administrators must approve the commit
 	SignedActivation bool     `cbor:"7,keyasint"` // administrators must approve the activation
+
+	Derived bool `cbor:"8,keyasint,omitzero"` // the order is derived from a standing order
 }
 
 // Rewrap says which blobs a rotation rewraps: all that existed when the rewrap started. Newer keys get a blob in both epochs at once.

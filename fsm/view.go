@@ -122,17 +122,21 @@ func (v *View) Rotations() ([]Rotation, error) {
 
 // MasterKeySince returns when the master key first became the current one, or 0 if there is none.
 // A state that was converted from format 0 does not know that. Then isExact is false, and since is
-// the time of its first order. MasterKeySince reads all rotations.
+// the time of its first order. Only for a generated key does it stop before the oldest rotation.
 func (v *View) MasterKeySince() (since Time, isExact bool, err error) {
 	pattern := v.control.cluster.Pattern
-	rotations, err := v.Rotations()
-	if err != nil || pattern.IsZero() {
-		return 0, false, err
+	if pattern.IsZero() {
+		return 0, false, nil
 	}
-	for _, r := range rotations {
-		if r.NewPattern == pattern && r.CutoverAt != 0 && r.Params.Kind != order.Recover.String() {
-			return r.CutoverAt, true, nil
+	err = v.EachRotation(func(r Rotation) bool {
+		if r.NewPattern != pattern || r.CutoverAt == 0 || r.Params.Kind == order.Recover.String() {
+			return true
 		}
+		since = r.CutoverAt
+		return r.Params.Generator == 0 // key parts can bring an earlier key back
+	})
+	if err != nil || since != 0 {
+		return since, err == nil, err
 	}
 	orders, err := getRecords[OrderRecord](v.snap.get(), dbKey(prefixOrder))
 	for _, o := range orders {
