@@ -297,6 +297,10 @@ func (v *ProposalVerifier) checkTime(command fsm.Command) error {
 			}
 		}
 		return nil
+	case *fsm.SubmitStatement:
+		return v.checkNotAhead(c.At)
+	case *fsm.SubmitApproval:
+		return v.checkNotAhead(c.At)
 	case *fsm.SubmitOrder:
 		at = c.At
 	case *fsm.DeleteKey:
@@ -327,6 +331,28 @@ func (v *ProposalVerifier) checkTime(command fsm.Command) error {
 	}
 	if wrong := at.Time().Sub(now); wrong.Abs() > maxTimeDeviation {
 		return commandError(fsm.ErrClockSkew, "the time in the command differs from the cluster's time by %v", wrong.Abs().Round(time.Second))
+	}
+	return nil
+}
+
+// checkNotAhead checks the time of a step of a rotation. The next interval of a standing order
+// begins at the latest such time, so only one in the future does harm.
+func (v *ProposalVerifier) checkNotAhead(at fsm.Time) error {
+	view, err := v.Store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	if v.Now == nil || !view.StandingOrder().InForce() {
+		return nil
+	}
+	now := v.Now()
+	if now.IsZero() {
+		return errTimeUnknown
+	}
+	if ahead := at.Time().Sub(now); ahead > order.MaxAhead {
+		return commandError(fsm.ErrClockSkew, "the time in the command is %v ahead of the cluster's time",
+			ahead.Round(time.Second))
 	}
 	return nil
 }

@@ -1,14 +1,18 @@
 package standing
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"testing"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/reconcile"
 	"tumbler/tests/testcluster"
 )
 
@@ -145,5 +149,68 @@ func TestStandingOrderDoesNotEnterTheLogOfLevel1(t *testing.T) {
 	}))
 	if !errors.Is(err, fsm.ErrFeatureLevel) || len(c.Commands) != before {
 		t.Errorf("got %v, and %d new log entries", err, len(c.Commands)-before)
+	}
+}
+
+func TestFencedUnitCatchesUp(t *testing.T) {
+	c := newCluster(t)
+	c.after(time.Hour, fsm.StatePreparing)
+	c.work()
+	c.after(maxReplacementWait, fsm.StatePreparing)
+	c.AdvanceTo(fsm.StateActivating)
+	late := c.Nodes[2]
+	late.Unreachable.Set(errors.New("down"))
+	c.MustPropose(&fsm.FenceUnit{Order: c.Rotation().Order, Unit: late.Number, At: fsm.TimeOf(c.now)})
+	c.AdvanceTo(fsm.StateComplete)
+	c.Submit(order.DestroyRetiredKey, func(o *order.Order) { o.Subject.Pattern = c.Rotation().OldPattern })
+	late.Unreachable.Set(nil)
+	c.work()
+	if s := late.Unit.Status(); len(s.Retired) != 0 || s.Registers.CurrentPattern != c.Rotation().NewPattern {
+		t.Errorf("the unit has %+v", s)
+	}
+}
+
+func TestRewrapIsNotAnnounced(t *testing.T) {
+	c := newCluster(t)
+	c.after(time.Hour, fsm.StatePreparing)
+	c.AdvanceTo(fsm.StateComplete)
+	view := c.View()
+	defer view.Close()
+	all, err := view.Notifications(0)
+	aboutRewrap := func(n fsm.Notification) bool { return n.Kind == fsm.RewrapStarted || n.Kind == fsm.RewrapComplete }
+	if err != nil || slices.ContainsFunc(all, aboutRewrap) {
+		t.Errorf("got %v, %v", all, err)
+	}
+}
+
+func TestReconcilerChecksTheClock(t *testing.T) {
+	c := newCluster(t)
+	c.now = c.now.Add(-30 * time.Minute)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	for _, n := range c.Nodes {
+		reconcile.NewReconciler(n.Submitter, func(bool) {}).Run(ctx)
+	}
+	c.after(0, fsm.StatePreparing)
+	c.now = c.now.Add(30 * time.Minute)
+	c.AdvanceTo(fsm.StateComplete)
+}
+
+func TestStatementCannotPostponeTheSchedule(t *testing.T) {
+	c := newCluster(t)
+	c.after(time.Hour, fsm.StatePreparing)
+	c.AdvanceTo(fsm.StateComplete)
+	view := c.View()
+	defer view.Close()
+	unit, _ := view.Unit(2)
+	verifier := reconcile.ProposalVerifier{Number: 1, Store: c.Nodes[0].Store, Logger: hclog.NewNullLogger(), Now: c.Now}
+	for ahead, rejected := range map[time.Duration]bool{-time.Hour: false, time.Minute: false, 30 * time.Minute: true} {
+		data, err := fsm.Encode(&fsm.SubmitStatement{Statement: unit.GenerationProof, At: fsm.TimeOf(c.now.Add(ahead))}, fsm.RequestID{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if answer, err := verifier.Verify(t.Context(), 2, data); err != nil || (answer != nil) != rejected {
+			t.Errorf("%v ahead: got %q, %v", ahead, answer, err)
+		}
 	}
 }
