@@ -9,7 +9,7 @@ import (
 	"tumbler/fsm"
 )
 
-// ageCache has the result of fsm.View.MasterKeySince, which reads all rotations.
+// ageCache has the result of fsm.View.MasterKeySince, which may read all rotations.
 type ageCache struct {
 	mu      sync.Mutex
 	pattern fsm.Pattern

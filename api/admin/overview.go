@@ -125,7 +125,7 @@ func signatureThreshold(der []byte) (client.SignatureThreshold, error) {
 // recentRotationCount is how many rotations Overview.History has.
 const recentRotationCount = 3
 
-// historyCache has the result of recentRotations, since that reads all rotations, and an overview is made every second while one is open.
+// historyCache has the result of recentRotations, since that decodes their evidence, and an overview is made every second while one is open.
 type historyCache struct {
 	mu        sync.Mutex
 	last      fsm.Digest // the last order
@@ -145,15 +145,18 @@ func (s *Server) recentRotations(v *fsm.View) ([]client.RotationStatus, error) {
 	if s.history.rotations != nil && s.history.last == last.Order && s.history.version == version {
 		return s.history.rotations, nil
 	}
-	all, err := v.Rotations()
+	var recent []fsm.Rotation
+	err := v.EachRotation(func(r fsm.Rotation) bool {
+		if r.State == fsm.StateComplete && r.Params.Kind != order.Recover.String() {
+			recent = append(recent, r)
+		}
+		return len(recent) < recentRotationCount
+	})
 	if err != nil {
 		return nil, err
 	}
 	out := []client.RotationStatus{}
-	for _, r := range slices.Backward(all) {
-		if r.State != fsm.StateComplete || r.Params.Kind == order.Recover.String() || len(out) == recentRotationCount {
-			continue
-		}
+	for _, r := range recent {
 		status, err := s.rotationStatus(v, r)
 		if err != nil {
 			return nil, err

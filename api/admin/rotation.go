@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -107,56 +108,6 @@ func (s *Server) catchUp(ctx context.Context) {
 	}
 }
 
-// rotations returns all rotations, newest first.
-func (s *Server) rotations(ctx context.Context, _ request) (out client.Rotations, err error) {
-	err = s.viewLinearizable(ctx, func(v *fsm.View) error {
-		history, err := v.Rotations()
-		if err == nil {
-			out, err = s.rotationStatuses(v, history)
-		}
-		return err
-	})
-	return out, err
-}
-
-// shownRotations is how many rotations a web page shows. Each takes about half a millisecond.
-const shownRotations = 50
-
-// Rotations returns the newest rotations that this node knows, newest first, and then the one of the order with this digest if it is older. The digest is in hex,
-// and can be "". older is the number of all that are too old for the list. Rotations also works without a leader.
-func (s *Server) Rotations(_ context.Context, digest string) (out client.Rotations, older int, err error) {
-	err = s.viewLocal(func(v *fsm.View) error {
-		history, err := v.Rotations()
-		if err != nil {
-			return err
-		}
-		older = max(0, len(history)-shownRotations)
-		shown, wanted := history[older:], fsm.Digest{}
-		if digest != "" {
-			wanted, _ = parseDigest(digest) // no order has the digest 0
-		}
-		if at := slices.IndexFunc(history[:older], func(r fsm.Rotation) bool { return r.Order == wanted }); at >= 0 {
-			shown = append([]fsm.Rotation{history[at]}, shown...)
-		}
-		out, err = s.rotationStatuses(v, shown)
-		return err
-	})
-	return out, older, s.explain(err)
-}
-
-// rotationStatuses returns the status of each rotation in history, the last one first.
-func (s *Server) rotationStatuses(v *fsm.View, history []fsm.Rotation) (client.Rotations, error) {
-	out := client.Rotations{Rotations: []client.RotationStatus{}}
-	for _, rotation := range slices.Backward(history) {
-		status, err := s.rotationStatus(v, rotation)
-		if err != nil {
-			return out, err
-		}
-		out.Rotations = append(out.Rotations, status)
-	}
-	return out, nil
-}
-
 // noRotation is the status before the first rotation.
 func noRotation() client.RotationStatus {
 	return client.RotationStatus{State: client.StateNone, Units: []client.RotationUnit{}, Fenced: []uint32{},
@@ -207,7 +158,10 @@ func (s *Server) readReceipt(ctx context.Context, hexDigest string) (client.Rece
 	}
 	out := client.Receipt{Digest: hexText(digest)}
 	err = s.viewLinearizable(ctx, func(v *fsm.View) error {
-		rotation, err := findRotation(v, digest)
+		rotation, err := v.RotationOf(digest)
+		if errors.Is(err, fsm.ErrNotFound) {
+			return fsm.ErrOrderUnknown
+		}
 		if err != nil {
 			return err
 		}
@@ -224,16 +178,4 @@ func (s *Server) readReceipt(ctx context.Context, hexDigest string) (client.Rece
 		return err
 	})
 	return out, err
-}
-
-// findRotation returns the rotation of the order with this digest.
-func findRotation(v *fsm.View, digest fsm.Digest) (fsm.Rotation, error) {
-	history, err := v.Rotations()
-	if err != nil {
-		return fsm.Rotation{}, err
-	}
-	if at := slices.IndexFunc(history, func(r fsm.Rotation) bool { return r.Order == digest }); at >= 0 {
-		return history[at], nil
-	}
-	return fsm.Rotation{}, fsm.ErrOrderUnknown
 }

@@ -128,7 +128,7 @@ func (s *Server) endpoints() []endpoint {
 
 		route("GET", "/rotation", Auditor, handleNoBody(s, s.rotation), "version", "wait"),
 		route("POST", "/rotation/throttle", Operator, handleJSON(s, s.setThrottle)),
-		route("GET", "/rotations", Auditor, s.limitConcurrency(handleNoBody(s, s.rotations))),
+		route("GET", "/rotations", Auditor, s.limitConcurrency(handleNoBody(s, s.rotations)), "before", "find"),
 		route("GET", "/rotations/{digest}/receipt", Auditor, handleNoBody(s, s.receipt)),
 
 		route("GET", "/notifications", Auditor, handleNoBody(s, s.notifications), "after", "all", "wait"),

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"time"
 )
@@ -236,14 +237,40 @@ func (c *Client) SetThrottle(ctx context.Context, r SetThrottleRequest) (Rotatio
 	return post[RotationStatus](ctx, c, "/rotation/throttle", idempotent, r)
 }
 
-// Rotations lists all rotations, newest first.
+// Rotations lists rotations, newest first. It has all that administrators have signed. Of those
+// under a standing order it has the newest 50, and each that has replaced a signed order's key.
 type Rotations struct {
 	Rotations []RotationStatus `json:"rotations"`
+	// MoreBefore is 0 if the list is complete. Otherwise RotationsBefore goes on at this number.
+	MoreBefore uint64 `json:"more_before,omitempty"`
 }
 
-// Rotations lists all rotations, newest first.
+// Rotations lists rotations, newest first.
 func (c *Client) Rotations(ctx context.Context) (Rotations, error) {
 	return get[Rotations](ctx, c, "/rotations")
+}
+
+// RotationsBefore lists the rotations whose orders have a lower number.
+func (c *Client) RotationsBefore(ctx context.Context, number uint64) (Rotations, error) {
+	list, err := c.queryRotations(ctx, url.Values{"before": {strconv.FormatUint(number, 10)}})
+	list.Rotations = slices.DeleteFunc(list.Rotations, func(r RotationStatus) bool {
+		return r.Order != nil && r.Order.Number >= number
+	})
+	return list, err
+}
+
+// RotationsWith returns a list with the rotations that word names, however old, and perhaps others.
+// word is an order's number, or at least 8 digits of its digest or of the replaced key's pattern.
+func (c *Client) RotationsWith(ctx context.Context, word string) (Rotations, error) {
+	return c.queryRotations(ctx, url.Values{"find": {word}})
+}
+
+// queryRotations sends the query only if the plain list is incomplete: release 0.1.0 rejects it.
+func (c *Client) queryRotations(ctx context.Context, query url.Values) (Rotations, error) {
+	if list, err := c.Rotations(ctx); err != nil || list.MoreBefore == 0 {
+		return list, err
+	}
+	return call[Rotations](ctx, c, request{method: http.MethodGet, path: "/rotations", query: query}, nil)
 }
 
 // Receipt has the evidence of an order. Anybody can verify it offline with a list of administrators from a trusted source.

@@ -156,7 +156,7 @@ func (w *watcher) fetch(ctx context.Context) (client.RotationStatus, error) {
 		return status, err
 	}
 	// There is a newer order, or this node has not applied ours yet.
-	history, err := w.admin.Rotations(ctx)
+	history, err := w.admin.RotationsWith(ctx, w.digest)
 	if err != nil {
 		return status, err
 	}

@@ -133,7 +133,7 @@ func findRetired(ctx context.Context, c *ceremony.Ceremony, pattern string) (cli
 // findReplacedPattern returns the full verification pattern that begins with these digits, among the master keys that were replaced. It returns an error if
 // the instance never had such a master key.
 func findReplacedPattern(ctx context.Context, c *ceremony.Ceremony, pattern string) (string, error) {
-	history, err := c.Admin.Rotations(ctx)
+	history, err := c.Admin.RotationsWith(ctx, pattern)
 	if err != nil {
 		return "", err
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strconv"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
@@ -67,11 +68,12 @@ func Command(s command.Streams) *urfave.Command {
 				Action: ceremony.Action(s, quarantine),
 			},
 			{
-				Name:        "history",
-				Usage:       "List rotations, newest first",
-				Description: "Example:\n   tumbler tke rotation history",
-				Flags:       command.AdminFlags(),
-				Action:      command.AdminAction(s, history),
+				Name:  "history",
+				Usage: "List rotations, newest first",
+				Description: "Of the rotations under a standing order it lists 50 at a time.\n\n" +
+					"Example:\n   tumbler tke rotation history",
+				Flags:  command.AdminFlags(command.StringFlag("before", "list only orders below this `NUMBER`")),
+				Action: command.AdminAction(s, history),
 			},
 			{
 				Name:  "receipt",
@@ -207,8 +209,19 @@ func progress(done, total uint64) string {
 	return command.FormatCount(done) + " of " + command.FormatCount(total)
 }
 
+func readHistory(ctx context.Context, i *command.Invocation) (client.Rotations, error) {
+	if !i.Has("before") {
+		return i.Admin.Rotations(ctx)
+	}
+	before, err := strconv.ParseUint(i.String("before", ""), 10, 64)
+	if err != nil {
+		return client.Rotations{}, i.UsageErrorf("--before needs the number of an order")
+	}
+	return i.Admin.RotationsBefore(ctx, before)
+}
+
 func history(ctx context.Context, i *command.Invocation) error {
-	list, err := i.Admin.Rotations(ctx)
+	list, err := readHistory(ctx, i)
 	if err != nil {
 		return err
 	}
@@ -225,6 +238,10 @@ func history(ctx context.Context, i *command.Invocation) error {
 			t.AddRow(r.Order.Number, r.Order.Kind, r.State, started, fmt.Sprintf("%.1f", r.Seconds), command.FormatCount(r.Keys.Total), command.ShortID(r.Order.Digest))
 		}
 		t.Print(w)
+		if list.MoreBefore != 0 {
+			command.PrintLine(w, "Older rotations under a standing order: `tumbler tke rotation history --before %d`",
+				list.MoreBefore)
+		}
 	})
 }
 

@@ -51,7 +51,7 @@ func receipt(ctx context.Context, i *command.Invocation) error {
 		}
 		digest = last.Order.Digest
 	} else if len(digest) < len(order.Digest{}.String()) {
-		history, err := i.Admin.Rotations(ctx)
+		history, err := i.Admin.RotationsWith(ctx, digest)
 		if err != nil {
 			return err
 		}
