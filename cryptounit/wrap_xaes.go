@@ -63,7 +63,8 @@ func (u *Unit) withWrapCipher(key KeyBlob, nonce []byte, f func(cipher.AEAD) err
 		if err := m.cipher.setKey(derived); err != nil {
 			return err
 		}
-		gcm, err := m.cipher.derive((*[xaesHalfNonce]byte)(nonce), &m.key)
+		var gcm cipher.AEAD
+		inSecret(func() { gcm, err = m.cipher.derive((*[xaesHalfNonce]byte)(nonce), &m.key) })
 		if err != nil {
 			return err
 		}

@@ -237,7 +237,6 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 	return schedule.New(schedule.Config{
 		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
 		Node: scheduleBackend{n}, Now: n.clock.nowOrMachineTime, Logger: n.log.Named("backup"),
-		Saved: n.noteScheduledBackup,
 	})
 }
 

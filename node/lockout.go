@@ -8,25 +8,28 @@ import (
 	"tumbler/api/admin"
 	"tumbler/backup"
 	"tumbler/fsm"
+	"tumbler/internal/exposure"
 )
 
-// This file tells the state about the first verified backup after the lockout of an intruder.
+// This file tells the state about the first verified backup after everything that an intruder
+// knew is renewed.
 
 // noteBackupTimeout is how long a node tries that.
 const noteBackupTimeout = 20 * time.Second
 
-// awaitsBackup reports whether the lockout awaits a backup with this log index.
-func (n *Node) awaitsBackup(index uint64) bool {
+// awaitsBackup reports whether the lockout awaits a backup with this log index, and all else
+// is renewed. A restore of an earlier backup would bring stolen keys back.
+func (n *Node) awaitsBackup(ctx context.Context, index uint64) bool {
 	view, err := n.store.View()
 	if err != nil {
 		return false
 	}
 	defer view.Close()
 	lockout, err := view.Lockout()
-	return err == nil && lockout.AwaitsBackup(index)
+	return err == nil && lockout.AwaitsBackup(index) && exposure.AllRenewed(ctx, view, fsm.TimeOf(n.clock.Now()))
 }
 
-// noteBackup only logs a failure: the backup is good nevertheless, and a schedule tries again.
+// noteBackup only logs a failure: the backup is good nevertheless.
 func (n *Node) noteBackup(ctx context.Context, index uint64) {
 	ctx, cancel := context.WithTimeout(ctx, noteBackupTimeout)
 	defer cancel()
@@ -35,17 +38,10 @@ func (n *Node) noteBackup(ctx context.Context, index uint64) {
 	}
 }
 
-// noteScheduledBackup is schedule.Config.Saved.
-func (n *Node) noteScheduledBackup(ctx context.Context, index uint64) {
-	if n.awaitsBackup(index) {
-		n.noteBackup(ctx, index)
-	}
-}
-
 // verifyIfAwaited decrypts every key of an operator's backup if the lockout awaits that backup,
 // and makes b note the backup when it is sent. dir has the snapshot.
 func (n *Node) verifyIfAwaited(ctx context.Context, b *admin.Backup, dir string, m backup.Manifest) {
-	if !n.awaitsBackup(m.Index) {
+	if !n.awaitsBackup(ctx, m.Index) {
 		return
 	}
 	check := func(_ uint64, blob []byte) error { return n.unit.Check(blob) }

@@ -55,7 +55,7 @@ func (s *Server) retirement(v *fsm.View) (*client.Retirement, error) {
 // cleanupGrace is how long a step after the cutover may take before the status warns.
 const cleanupGrace = 10 * time.Minute
 
-// cleanupWarnings returns warnings about an overdue replacement of keys or clean-up.
+// cleanupWarnings returns warnings about the steps after a cutover that are overdue.
 func (s *Server) cleanupWarnings(v *fsm.View, members []client.Member) (list []string) {
 	isOverdue := func(since fsm.Time) bool { return s.now().Sub(since.Time()) > cleanupGrace }
 	if last, _ := v.Rotation(); v.Retirement().Replacing() && !last.State.Open() && isOverdue(last.Closed) {
@@ -65,6 +65,10 @@ func (s *Server) cleanupWarnings(v *fsm.View, members []client.Member) (list []s
 	if last, _ := v.Rotation(); last.State.Open() && v.Cluster().PurgedKeys > 0 && s.now().Sub(last.Opened.Time()) > 20*time.Hour {
 		list = append(list, fmt.Sprintf("purged keys (%d) stay on the disks until order %d ends: finish it, or cancel it",
 			v.Cluster().PurgedKeys, last.Number))
+	}
+	if l, err := v.Lockout(); err == nil && len(l.APIKeys) > 0 {
+		list = append(list, fmt.Sprintf("the intruder is not locked out, since API keys from before the break-in (%d) "+
+			"still work: see `tumbler cluster exposed`", len(l.APIKeys)))
 	}
 	if r := v.Retirement(); r.VaultsLeft > 0 && !r.Replacing() {
 		list = append(list, fmt.Sprintf("some vaults (%d) keep a KEK from before the last rotation, because they are damaged: "+

@@ -55,6 +55,10 @@ func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
 	default:
 		out.Next = next.Truncate(time.Second)
 		out.Summary = fmt.Sprintf("%v; next at %s", o.Schedule, next.Format(time.RFC3339))
+		alive, now := s.aliveNodes(), s.now()
+		if why := standing.Obstacle(v, func(unit uint32) bool { return alive[unit] }, now); why != "" && now.After(next) {
+			out.Summary = fmt.Sprintf("%v; a rotation is due, but %s", o.Schedule, why)
+		}
 	}
 	out.Problem = s.standingProblem(v)
 	return out, nil

@@ -33,9 +33,6 @@ type Config struct {
 	Node   Node
 	Now    func() time.Time // the cluster's time, by which backups are dated
 	Logger hclog.Logger
-	// Saved is called with the log index of the last good backup, every few seconds and also after a
-	// restart. So it can repeat what has failed. It may be nil.
-	Saved func(ctx context.Context, index uint64)
 }
 
 // Node is what a schedule needs from its node.
@@ -79,8 +76,6 @@ type Schedule struct {
 	mu     sync.Mutex // is never held while the schedule uses the disk
 	status Status
 	last   entry // the last good backup; only the goroutine of Run uses it
-
-	reported time.Time // when Config.Saved last returned; only the goroutine of Run uses it
 }
 
 // New returns a schedule, which does nothing before Run.
@@ -136,7 +131,6 @@ func (s *Schedule) loop(ctx context.Context) {
 			dir = directory{path: s.config.Dir, unit: identity}
 			s.resume(dir)
 		}
-		s.reportLast(ctx)
 		if !ready || !s.isDue() {
 			continue
 		}
@@ -148,14 +142,6 @@ func (s *Schedule) loop(ctx context.Context) {
 		pause, retry = min(retry, s.config.Every), min(2*retry, lastRetry)
 		s.change(func(status *Status) { status.Error = err.Error() })
 		s.config.Logger.Error("the scheduled backup failed, will try again", "in", pause.String(), "error", err)
-	}
-}
-
-// reportLast calls Config.Saved, if there is a backup and the last call is long enough ago.
-func (s *Schedule) reportLast(ctx context.Context) {
-	if s.config.Saved != nil && s.Status().File != "" && time.Since(s.reported) >= firstRetry {
-		s.config.Saved(ctx, s.last.index)
-		s.reported = time.Now()
 	}
 }
 

@@ -47,7 +47,8 @@ func listExposed(ctx context.Context, i *command.Invocation) error {
 		return err
 	case list.Order == 0:
 		return errors.New("no rotation after a break-in has replaced the master key, so an intruder " +
-			"would have everything: begin with `tumbler tke auto-mk-rotate --after-break-in`")
+			"would have everything: finish that rotation, or begin it with " +
+			"`tumbler tke auto-mk-rotate --after-break-in`")
 	case i.Bool("ids"):
 		ids := []string{}
 		for _, g := range list.Groups {

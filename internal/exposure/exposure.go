@@ -43,8 +43,9 @@ var kinds = []struct {
 }{
 	{member, "No administrator has enrolled these members. Remove them, or enroll your own."},
 	{joinToken, "The intruder may have made these join tokens."},
-	{apiKey, "Let administrators order a new Manager (`tumbler tke apikey-add`). With that API key " +
-		"create new ones for your programs, and delete these."},
+	{apiKey, "Let administrators order a new Manager " +
+		"(`tumbler tke apikey-add --name new-manager --secret-out FILE`). Put it into TUMBLER_API_KEY, " +
+		"create new API keys for your programs, and delete these."},
 	{ownKeys, "The cluster replaces its own keys by itself while no order is open. Wait for that."},
 	{retiredKey, "Recovery units keep these earlier master keys, which open old backups."},
 	{importToken, "The intruder can decrypt the keys that are imported with this token."},
@@ -64,8 +65,8 @@ var kinds = []struct {
 		"below: a new object may have the same label or ID."},
 	{cleanup, "The nodes remove the old blobs from their files by themselves. The status names " +
 		"those that are late."},
-	{backup, "Every backup so far has stolen API keys or old keys of Tumbler. The first one that is " +
-		"verified after both are gone counts."},
+	{backup, "Do this last. A backup from before everything above is renewed brings stolen secrets " +
+		"back, so it does not count."},
 }
 
 const (
@@ -118,6 +119,14 @@ func List(ctx context.Context, v *fsm.View, q Query) (out client.Exposure, err e
 		out.Groups = append(out.Groups, *g)
 	}
 	return out, nil
+}
+
+// AllRenewed reports whether a backup of this state has no stolen secret in use.
+func AllRenewed(ctx context.Context, v *fsm.View, now fsm.Time) bool {
+	list, err := List(ctx, v, Query{Now: now})
+	return err == nil && !slices.ContainsFunc(list.Groups, func(g client.ExposedGroup) bool {
+		return kind(g.Kind) != backup && kind(g.Kind) != cleanup
+	})
 }
 
 func newLister(ctx context.Context, v *fsm.View, q Query) (l *lister, err error) {

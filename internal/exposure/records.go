@@ -18,16 +18,12 @@ import (
 // addCluster adds members, Tumbler's own keys, the clean-up, and the backup.
 func (l *lister) addCluster() {
 	var unit uint32
-	schedule := "no node has a backup schedule"
 	for _, m := range l.Members {
 		switch u, _ := l.view.Unit(m.Number); {
 		case !u.IsEnrolled():
 			l.add(member, m.Number, m.Address, "tumbler cluster leave --number {}")
 		case unit == 0 || u.Role == fsm.RoleRecovery && m.Alive:
 			unit = m.Number
-		}
-		if m.Backups != nil {
-			schedule = fmt.Sprintf("node %d makes one by itself: see `tumbler cluster status`", m.Number)
 		}
 	}
 	if l.lockout.Index == 0 && l.view.Retirement().Replacing() {
@@ -40,7 +36,7 @@ func (l *lister) addCluster() {
 		l.add(cleanup, cleanup, "the files of the nodes", "tumbler cluster status")
 	}
 	if !l.lockout.BackedUp {
-		l.add(backup, backup, schedule, fmt.Sprintf("tumbler cluster backup save --unit %d FILE", unit))
+		l.add(backup, backup, "a backup with the new keys", fmt.Sprintf("tumbler cluster backup save --unit %d FILE", unit))
 	}
 }
 

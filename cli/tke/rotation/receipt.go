@@ -97,6 +97,7 @@ type checkedReceipt struct {
 	Digest        string       `json:"digest"`
 	Number        uint64       `json:"number"`
 	Kind          string       `json:"kind"`
+	AfterBreakIn  bool         `json:"after_break_in,omitempty"`
 	Instance      string       `json:"instance"`
 	Outcome       string       `json:"outcome"` // complete or cancelled
 	PatternBefore string       `json:"pattern_before,omitempty"`
@@ -267,6 +268,7 @@ func completedSteps(r *order.DecodedEvidence) map[order.Step][]uint32 {
 // order.Needs, before they take a step.
 func checkEvidence(r *order.DecodedEvidence) (checkedReceipt, error) {
 	checked := checkedReceipt{Valid: true, Digest: r.Digest.String(), Number: r.Order.Number, Kind: r.Order.Kind.String(), Instance: r.Order.Instance.String(),
+		AfterBreakIn:  r.Order.RetiredKey == order.AfterBreakIn,
 		PatternBefore: ceremony.FormatPattern(r.Order.CurrentPattern), KeyCounts: r.KeyCounts, Quarantined: r.Quarantined, Statements: len(r.Statements), Unconfirmed: []uint32{}}
 	if checked.KeyParts = r.Order.Parts; checked.KeyParts > 0 {
 		checked.Suite = r.Order.Suite.String()
@@ -335,6 +337,9 @@ func showReceipt(w io.Writer, r checkedReceipt, trusted string) {
 		"Outcome", r.Outcome,
 		"Pattern before", command.DashIfEmpty(r.PatternBefore),
 		"Pattern after", command.DashIfEmpty(r.PatternAfter))
+	if r.AfterBreakIn {
+		command.PrintFields(w, "Reason", "a break-in")
+	}
 	if s := r.StandingOrder; s != nil {
 		command.PrintFields(w, "Standing order", fmt.Sprintf("%d, %s", s.Number, s.Schedule), "Its digest", s.Digest)
 	}
