@@ -174,6 +174,7 @@ func newOrder(t testing.TB, kind order.Kind) *order.Order {
 		s.Order, s.OrderNumber = rotateDigest(t), 7
 	case order.GrantAPIKey:
 		s.APIKey = must(testAPIKey().Encode())(t)
+	case order.Standing, order.EndStanding: // these have no sample here
 	}
 	if kind == order.Cancel || kind == order.Quarantine {
 		o.Number = 8
