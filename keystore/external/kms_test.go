@@ -1,11 +1,8 @@
 package external_test
 
 import (
-	"encoding/base64"
-	"encoding/json"
 	"encoding/pem"
 	"net/http/httptest"
-	"slices"
 	"strings"
 	"testing"
 
@@ -13,8 +10,8 @@ import (
 	"tumbler/keystore"
 	"tumbler/keystore/external"
 	"tumbler/tests/harness"
+	"tumbler/tests/wrapformat"
 
-	"github.com/google/uuid"
 	"github.com/stretchr/testify/require"
 )
 
@@ -55,14 +52,7 @@ func (p *otherCluster) mustUse(t *testing.T, name string, v value) {
 	t.Helper()
 	wrapped, err := p.keys.Wrap(t.Context(), name, nil)
 	require.NoError(t, err)
-	text, err := base64.StdEncoding.DecodeString(wrapped.Ciphertext)
-	require.NoError(t, err)
-	var parts struct {
-		Ciphertext, IV []byte
-		Handle         uuid.UUID
-	}
-	require.NoError(t, json.Unmarshal(text, &parts))
-	_, err = v.gcm().Open(nil, nil, slices.Concat(parts.IV, parts.Ciphertext), slices.Concat([]byte("tumbler/v1/wrap\x00"), parts.Handle[:], make([]byte, 4)))
+	_, err = wrapformat.Open(v, wrapped.Ciphertext)
 	require.NoError(t, err)
 }
 

@@ -1,8 +1,6 @@
 package conformance_test
 
 import (
-	"crypto/aes"
-	"crypto/cipher"
 	"crypto/rand"
 	"encoding/base64"
 	"encoding/json"
@@ -16,10 +14,10 @@ import (
 
 	kp "github.com/IBM/keyprotect-go-client"
 	"github.com/IBM/keyprotect-go-client/iam"
-	"github.com/google/uuid"
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/wrapformat"
 )
 
 // This file has what the checks of both clients use to prepare a call, and to see its effect.
@@ -113,14 +111,7 @@ func (e *env) hasMaterial(id, material string) {
 	}
 	e.equal(key.Payload, "")
 	answer := must(e.kp.WrapCreateDEKV2(e.ctx, id, nil))
-	var wrapped struct {
-		Ciphertext, IV []byte
-		Handle         uuid.UUID
-	}
-	e.ok(json.Unmarshal(fromBase64(answer.CipherText), &wrapped))
-	gcm := must(cipher.NewGCM(must(aes.NewCipher(fromBase64(material)))))
-	additional := slices.Concat([]byte("tumbler/v1/wrap\x00"), wrapped.Handle[:], make([]byte, 4))
-	e.equal(must(gcm.Open(nil, wrapped.IV, wrapped.Ciphertext, additional)), fromBase64(answer.PlainText))
+	e.equal(must(wrapformat.Open(fromBase64(material), answer.CipherText)), fromBase64(answer.PlainText))
 }
 
 // Each import token costs an RSA key of 4096 bits, so checks share one. Checks that replace it run alone, and leave one that lasts as long.

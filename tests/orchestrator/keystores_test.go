@@ -3,15 +3,17 @@
 package orchestrator_test
 
 import (
+	"bytes"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/service/kms"
-	"github.com/google/uuid"
 	"github.com/miekg/pkcs11"
 	"github.com/stretchr/testify/require"
 
@@ -30,49 +32,72 @@ type place interface {
 
 // version is one version of a key in one place. Every place encrypts with AES-GCM, an iv of 12 bytes and a tag of 16.
 type version struct {
-	aad      []byte // the additional data that the place uses by itself
-	takesAAD bool   // the caller chooses the additional data instead
-	encrypt  func(plaintext, aad []byte) sealed
-	decrypt  func(sealed) ([]byte, error)
+	encrypt func(plaintext []byte) sealed
+	decrypt func(sealed) ([]byte, error)
 }
 
 // sealed is a ciphertext without the format of a place.
-type sealed struct{ iv, data, aad []byte }
+type sealed struct{ iv, data []byte }
 
 const ivSize = 12
 
 // rootKeys are the keys of a cluster's /api/v2.
 type rootKeys struct{ *harness.Cluster }
 
-// wrappedData is the format of a cluster's ciphertexts.
-type wrappedData struct {
-	Ciphertext []byte    `json:"ciphertext"`
-	IV         []byte    `json:"iv"`
-	Version    string    `json:"version"`
-	Handle     uuid.UUID `json:"handle"`
+// transitData is a request or a result of the transit interface.
+type transitData struct {
+	Plaintext  []byte `json:"plaintext,omitempty"`
+	Ciphertext string `json:"ciphertext,omitempty"`
 }
 
-func (p rootKeys) use(t *testing.T, name string) version {
-	keys := p.KMS()
-	wrap := func(plaintext []byte) (w wrappedData) {
-		answer, err := keys.Wrap(t.Context(), name, plaintext)
-		require.NoError(t, err)
-		text, err := base64.StdEncoding.DecodeString(answer.Ciphertext)
-		require.NoError(t, errors.Join(err, json.Unmarshal(text, &w)))
-		return w
+func (p rootKeys) transit(t *testing.T, path string, in transitData) (transitData, error) {
+	body, err := json.Marshal(in)
+	require.NoError(t, err)
+	node := p.Node(p.Operational()[0])
+	url := "https://" + node.Address() + "/v1/transit/" + path
+	request, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, bytes.NewReader(body))
+	require.NoError(t, err)
+	request.Header.Set("X-Vault-Token", p.APIKey)
+	request.Close = true
+	answer, err := p.Transport().RoundTrip(request)
+	require.NoError(t, err)
+	defer answer.Body.Close()
+	var out struct {
+		Data   transitData
+		Errors []string
 	}
-	sample := wrap(nil)
-	aad := slices.Concat([]byte("tumbler/v1/wrap\x00"), sample.Handle[:], make([]byte, 4))
+	require.NoError(t, json.NewDecoder(answer.Body).Decode(&out))
+	if answer.StatusCode != http.StatusOK {
+		return out.Data, fmt.Errorf("%s: %s %v", path, answer.Status, out.Errors)
+	}
+	return out.Data, nil
+}
+
+// use encrypts through the transit interface, since `wrap` uses a key that it derives.
+func (p rootKeys) use(t *testing.T, name string) version {
+	encrypt := func(plaintext []byte) (prefix string, rest []byte) {
+		answer, err := p.transit(t, "encrypt/"+name, transitData{Plaintext: plaintext})
+		require.NoError(t, err)
+		size := strings.LastIndex(answer.Ciphertext, ":") + 1
+		rest, err = base64.StdEncoding.DecodeString(answer.Ciphertext[size:])
+		require.NoError(t, err)
+		return answer.Ciphertext[:size], rest
+	}
+	prefix, _ := encrypt([]byte("sample"))
+	keys := p.KMS()
+	wrapped, err := keys.Wrap(t.Context(), name, nil)
+	require.NoError(t, err)
 	return version{
-		aad: aad,
-		encrypt: func(plaintext, _ []byte) sealed {
-			w := wrap(plaintext)
-			return sealed{w.IV, w.Ciphertext, aad}
+		encrypt: func(plaintext []byte) sealed {
+			_, rest := encrypt(plaintext)
+			return sealed{iv: rest[:ivSize], data: rest[ivSize:]}
 		},
 		decrypt: func(s sealed) ([]byte, error) {
-			text, err := json.Marshal(wrappedData{s.data, s.iv, sample.Version, sample.Handle})
+			unwrapped, err := keys.Unwrap(t.Context(), name, wrapped.Ciphertext)
 			require.NoError(t, err)
-			answer, err := keys.Unwrap(t.Context(), name, base64.StdEncoding.EncodeToString(text))
+			require.Equal(t, wrapped.Plaintext, unwrapped.Plaintext)
+			text := prefix + base64.StdEncoding.EncodeToString(slices.Concat(s.iv, s.data))
+			answer, err := p.transit(t, "decrypt/"+name, transitData{Ciphertext: text})
 			return answer.Plaintext, err
 		},
 	}
@@ -105,7 +130,7 @@ func (p account) use(t *testing.T, name string) version {
 	}
 	header, _ := encrypt([]byte("sample"))
 	return version{
-		encrypt: func(plaintext, _ []byte) sealed {
+		encrypt: func(plaintext []byte) sealed {
 			_, rest := encrypt(plaintext)
 			return sealed{iv: rest[:ivSize], data: rest[ivSize:]}
 		},
@@ -170,14 +195,13 @@ func (p token) use(t *testing.T, name string) version {
 	}
 	id := p.idOf(t, only(pkcs11.CKA_LABEL, name))
 	begin := func(init func(pkcs11.SessionHandle, []*pkcs11.Mechanism, pkcs11.ObjectHandle) error, s sealed) {
-		parameters := pkcs11.NewGCMParams(s.iv, s.aad, 128)
+		parameters := pkcs11.NewGCMParams(s.iv, nil, 128)
 		t.Cleanup(parameters.Free)
 		require.NoError(t, init(p.session, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_GCM, parameters)}, only(pkcs11.CKA_ID, id)))
 	}
 	return version{
-		takesAAD: true,
-		encrypt: func(plaintext, aad []byte) sealed {
-			s := sealed{iv: random(ivSize), aad: aad}
+		encrypt: func(plaintext []byte) sealed {
+			s := sealed{iv: random(ivSize)}
 			begin(p.EncryptInit, s)
 			var err error
 			s.data, err = p.Encrypt(p.session, plaintext)

@@ -201,12 +201,7 @@ func (s *story) waitInSync(label string, except ...string) (key client.ManagedKe
 }
 
 // exchangeData encrypts data with a key in each keystore but those in except, and gives each ciphertext to each of them.
-//
-// AES-GCM opens a ciphertext only with the additional data that it was made with. A token takes any, so it exchanges data with every keystore, in both
-// directions. That also shows that all four have the same key. No other pair can work:
-//
-//   - A cluster adds the id of its own version of the root key, so the two clusters have different additional data.
-//   - local-kms takes additional data only as text in JSON, and such an id is 16 bytes that are no text. AWS itself has a format that only AWS knows.
+// That shows that all have the same key.
 func (s *story) exchangeData(label string, except ...string) {
 	t, versions := s.t, map[string]version{}
 	t.Helper()
@@ -218,12 +213,7 @@ func (s *story) exchangeData(label string, except ...string) {
 	for from, source := range versions {
 		for to, target := range versions {
 			plaintext, pair := random(32), fmt.Sprintf("key %s, from %s to %s", label, from, to)
-			ciphertext := source.encrypt(plaintext, target.aad)
-			if from != to && !source.takesAAD && !target.takesAAD {
-				_, err := target.decrypt(ciphertext)
-				require.Error(t, err, pair)
-				continue
-			}
+			ciphertext := source.encrypt(plaintext)
 			open := func() {
 				opened, err := target.decrypt(ciphertext)
 				require.NoError(t, err, pair)
