@@ -56,7 +56,7 @@ func (s *Store) CleanupDue(now time.Time) bool {
 		return true
 	case c.Index >= r.Cutover.Index && c.Pending && age >= maxCleanupInterval:
 		return true
-	case r.Replacing() || purged > MaxSweep || purged > 0 && isOpen:
+	case r.Replacing() || purged > MaxSweep || purged > 0 && !state.canSweep():
 		return false
 	case !r.CoveredBy(c.Index):
 		return true
@@ -119,7 +119,7 @@ type StartCleanup struct {
 
 func (c *StartCleanup) apply(t *tx) error {
 	// While programs keep destroying objects, the leader would never see that all are swept.
-	if t.control.cluster.PurgedKeys > 0 && t.control.openRotation() == nil {
+	if t.control.cluster.PurgedKeys > 0 && t.control.canSweep() {
 		if err := (&SweepPurged{Limit: MaxSweep}).apply(t); err != nil {
 			return err
 		}

@@ -142,3 +142,37 @@ func TestDestroyedObjectLeavesNoBlob(t *testing.T) {
 		t.Error("a restart repeats the clean-up")
 	}
 }
+
+// Custodians may commit on Friday and rotate on Monday.
+func TestPurgedKeyGoesWhileAnOrderWaitsForPeople(t *testing.T) {
+	w := newInitializedCluster(t, 4)
+	purge := func(id byte) {
+		w.mustPropose(&DeleteKey{Key: ID{id}})
+		w.mustPropose(&PurgeKey{Key: ID{id}})
+	}
+	w.mustPropose(w.order(order.Rotate, func(o *order.Order) { o.Activate = order.NeedsApproval }))
+	w.advanceTo(StateCommitting)
+	before, during := w.blob(1), w.blob(2)
+	purge(1)
+	w.mustPropose(&SweepPurged{Limit: 1})
+	w.advanceTo(StateRewrapping)
+	purge(2)
+	w.expectRejected(t, rejected{"during the rewrap", &SweepPurged{Limit: 1}, ErrSweepLater})
+	w.rewrap(1, 2)
+	rewrapped := must(getBytes(w.store.db, blobKey(w.store.control.cluster.Epochs.Next, 2)))
+	w.mustPropose(&SweepPurged{Limit: 1})
+	if !w.store.CleanupDue(w.clock.Time().Add(maxCleanupInterval)) {
+		t.Error("no clean-up is due within a day")
+	}
+	w.mustCleanUp(before, during, rewrapped)
+}
+
+// Nodes of release 0.1.0 apply the same log.
+func TestLevel1SweepsDuringNoOrder(t *testing.T) {
+	for state := StatePreparing; state <= StateBlocked; state++ {
+		c := controlState{cluster: Cluster{FeatureLevel: 1}, rotation: &Rotation{State: state}}
+		if c.canSweep() == state.Open() {
+			t.Errorf("in the state %v, canSweep returns %v", state, c.canSweep())
+		}
+	}
+}

@@ -342,7 +342,7 @@ func (c *SweepPurged) apply(t *tx) error {
 	if c.Limit == 0 || c.Limit > MaxSweep {
 		return ErrInvalid.with("a limit of %d keys, not 1 to %d", c.Limit, MaxSweep)
 	}
-	if t.control.openRotation() != nil {
+	if !t.control.canSweep() {
 		return ErrSweepLater
 	}
 	err := scanPrefix(t.from, dbKey(prefixPurged), func(key, _ []byte) (bool, error) {
@@ -354,6 +354,17 @@ func (c *SweepPurged) apply(t *tx) error {
 	})
 	t.mutableCluster().PurgedKeys -= t.result.Count
 	return err
+}
+
+// CanSweep reports whether the state accepts SweepPurged.
+func (v *View) CanSweep() bool { return v.control.canSweep() }
+
+// canSweep reports whether blobs can go without changing the counts that units sign. An order can
+// wait for people for days, but only before the blobs are counted and after all are verified.
+func (c *controlState) canSweep() bool {
+	r := c.openRotation()
+	return r == nil || c.cluster.FeatureLevel >= RetirementLevel &&
+		(r.State < StateRewrapping || r.State == StateRewrapped)
 }
 
 // sweepKey removes the blobs of a purged key. The record stays, nearly empty, so that the id is never used again: API keys may still have roles for that id.
@@ -368,7 +379,7 @@ func (t *tx) sweepKey(id ID) error {
 	return t.removeBlobs(k.Class, k.Versions)
 }
 
-// removeBlobs removes the blobs of versions. No order may be open.
+// removeBlobs removes the blobs of versions. Check canSweep first.
 func (t *tx) removeBlobs(class Class, versions []KeyVersion) error {
 	cluster := t.mutableCluster()
 	for _, v := range versions {
@@ -381,6 +392,9 @@ func (t *tx) removeBlobs(class Class, versions []KeyVersion) error {
 			continue
 		}
 		t.remove(blobKey(cluster.Epochs.Current, v.BlobNumber))
+		if cluster.Epochs.Next != 0 {
+			t.remove(blobKey(cluster.Epochs.Next, v.BlobNumber))
+		}
 		cluster.KeyCounts[class-1]--
 	}
 	return nil

@@ -30,13 +30,10 @@ func NewLeaderTasks(lease, fenceTimeout time.Duration) *LeaderTasks {
 // Next returns the commands that the leader should propose now, in this order. alive reports whether the leader has contact with a unit. hasFreeSpace is false
 // if the disk of some member is nearly full. Then no unit rewraps.
 func (l *LeaderTasks) Next(view *fsm.View, alive func(unit uint32) bool, hasFreeSpace bool, now time.Time) []fsm.Command {
-	rotation, ok := view.Rotation()
-	if !ok || !rotation.State.Open() {
-		if cluster := view.Cluster(); cluster.Pattern != (fsm.Pattern{}) && cluster.PurgedKeys > 0 {
-			return []fsm.Command{&fsm.SweepPurged{Limit: fsm.MaxSweep}}
-		}
-		return nil
+	if c := view.Cluster(); c.Pattern != (fsm.Pattern{}) && c.PurgedKeys > 0 && view.CanSweep() {
+		return []fsm.Command{&fsm.SweepPurged{Limit: fsm.MaxSweep}}
 	}
+	rotation, _ := view.Rotation()
 	switch rotation.State { //nolint:exhaustive // in all other states the leader has nothing to do
 	case fsm.StateRewrapping, fsm.StateVerifying, fsm.StateBlocked:
 		if !hasFreeSpace { // as in a paused rotation, the planner must not take partitions away from units that wait

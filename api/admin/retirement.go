@@ -62,8 +62,8 @@ func (s *Server) cleanupWarnings(v *fsm.View, members []client.Member) (list []s
 		list = append(list, "Tumbler has not replaced its own keys since the last rotation, "+
 			"so the old master key is not retired: see the log of the leader")
 	}
-	if last, _ := v.Rotation(); last.State.Open() && v.Cluster().PurgedKeys > 0 && s.now().Sub(last.Opened.Time()) > 20*time.Hour {
-		list = append(list, fmt.Sprintf("purged keys (%d) stay on the disks until order %d ends: finish it, or cancel it",
+	if last, _ := v.Rotation(); !v.CanSweep() && v.Cluster().PurgedKeys > 0 && s.now().Sub(last.Opened.Time()) > 20*time.Hour {
+		list = append(list, fmt.Sprintf("purged keys (%d) stay on the disks while order %d rewraps: let it finish, or cancel it",
 			v.Cluster().PurgedKeys, last.Number))
 	}
 	if l, err := v.Lockout(); err == nil && len(l.APIKeys) > 0 {
