@@ -345,15 +345,11 @@ func (r *Reconciler) missedRotation(view *fsm.View, last fsm.Rotation) (fsm.Rota
 	if open == (fsm.Digest{}) || open == last.Order {
 		return fsm.Rotation{}, false, nil
 	}
-	all, err := view.Rotations()
-	if err != nil {
-		return fsm.Rotation{}, false, err
-	}
-	at := slices.IndexFunc(all, func(rotation fsm.Rotation) bool { return rotation.Order == open })
-	if at < 0 || all[at].State.Open() {
+	missed, err := view.RotationOf(open)
+	if errors.Is(err, fsm.ErrNotFound) || err == nil && missed.State.Open() {
 		return fsm.Rotation{}, false, nil // this node's state is old or of another cluster: the unit will reject its next step and return the reason
 	}
-	return all[at], true, nil
+	return missed, err == nil, err
 }
 
 // finishMissedRotation lets the unit take the last step of a rotation that the other units have finished, and submits its new report. It does not submit the

@@ -56,16 +56,15 @@ const (
 func (s *Server) estimate(ctx context.Context, run client.DryRun) (*client.Estimate, error) {
 	out := &client.Estimate{}
 	err := s.viewLinearizable(ctx, func(v *fsm.View) error {
-		history, err := v.Rotations()
-		if err != nil {
-			return err
-		}
-		for i := len(history) - 1; i >= 0 && out.Basis == ""; i-- {
-			r := history[i]
+		err := v.EachRotation(func(r fsm.Rotation) bool {
 			k := keyProgress(r, fsm.Counts{}, s.now())
 			if r.State == fsm.StateComplete && !r.Params.SignedActivation && k.Rewrapped >= minMeasuredKeys && k.KeysPerSecond > 0 {
 				*out = client.Estimate{KeysPerSecond: k.KeysPerSecond, Basis: client.EstimateRotation, Order: r.Number}
 			}
+			return out.Basis == ""
+		})
+		if err != nil {
+			return err
 		}
 		enrolled := 0
 		for _, u := range v.Units() {
