@@ -100,7 +100,7 @@ type RotationOrder struct {
 	Policy     string    `json:"policy,omitempty"`      // restricted | online
 	Commit     string    `json:"commit"`                // automatic | signed
 	Activate   string    `json:"activate"`              // automatic | signed
-	RetiredKey string    `json:"retired_key,omitempty"` // keep | destroy
+	RetiredKey string    `json:"retired_key,omitempty"` // keep | destroy | after-break-in
 	Generator  uint32    `json:"generator,omitempty"`   // number of the unit that generates the master key; 0 if the key comes from key parts
 	KeyParts   int       `json:"key_parts,omitempty"`   // number of key parts that are combined into the master key
 	Suite      string    `json:"suite,omitempty"`       // how key parts are encrypted: hpke | rsa-4096-oaep | ecdh-p521-aes-kw

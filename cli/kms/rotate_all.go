@@ -33,8 +33,9 @@ func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	if err != nil {
 		return err
 	}
-	if !i.Has("older-than") {
-		result.OlderThan = afterAll(keys, managed)
+	// With a time in the future, the command that continues this run would rotate keys again.
+	if latest := afterAll(keys, managed); !i.Has("older-than") || result.OlderThan.After(latest) {
+		result.OlderThan = latest
 	}
 	var jobs []keyJob
 	var generating sync.Mutex

@@ -135,3 +135,19 @@ func TestAChangedDiskGetsNoNewTagsAfterABreakIn(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestOnlyABackupWithAUnitsFileCountsAfterABreakIn(t *testing.T) {
+	t.Parallel()
+	harness.WithoutRaceDetector(t)
+	c := harness.NewCluster(t, 1, 1)
+	c.StartRotation("--after-break-in")
+	waitForCleanup(c, 1)
+	c.MustRun("tke", "apikey-add", "--name", "new", "--secret-out", c.Path("new.key"))
+	for id := range strings.FieldsSeq(c.MustRun("cluster", "exposed", "--kind", "api-key", "--ids")) {
+		c.MustRun("kms", "apikey", "delete", "--yes", "--api-key-file", c.Path("new.key"), id)
+	}
+	c.MustRun("cluster", "backup", "save", c.Path("without"))
+	c.WaitForOutput("1 thing to renew", "cluster", "exposed")
+	c.MustRun("cluster", "backup", "save", "--unit", "2", c.Path("with"))
+	c.WaitForOutput("Nothing is left to renew", "cluster", "exposed")
+}

@@ -238,6 +238,11 @@ func history(ctx context.Context, i *command.Invocation) error {
 			t.AddRow(r.Order.Number, r.Order.Kind, r.State, started, fmt.Sprintf("%.1f", r.Seconds), command.FormatCount(r.Keys.Total), command.ShortID(r.Order.Digest))
 		}
 		t.Print(w)
+		for _, r := range list.Rotations {
+			if r.Order != nil && r.Order.RetiredKey == order.AfterBreakIn.String() {
+				command.PrintLine(w, "Order %d is a rotation after a break-in.", r.Order.Number)
+			}
+		}
 		if list.MoreBefore != 0 {
 			command.PrintLine(w, "Older rotations under a standing order: `tumbler tke rotation history --before %d`",
 				list.MoreBefore)
