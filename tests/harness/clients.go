@@ -19,6 +19,7 @@ import (
 	kp "github.com/IBM/keyprotect-go-client"
 
 	"tumbler/api/client"
+	"tumbler/cli/devcluster"
 	"tumbler/fsm"
 	moduleclient "tumbler/pkcs11/client"
 	"tumbler/tests/stolenfiles"
@@ -38,19 +39,23 @@ func (c *Cluster) Admin(numbers ...uint32) *client.Client {
 // KMS returns a client that uses keys on the nodes with these numbers. Without numbers the client uses all operational nodes that can answer.
 func (c *Cluster) KMS(numbers ...uint32) *client.KMS {
 	c.t.Helper()
-	if len(numbers) == 0 {
-		for _, number := range c.Operational() {
-			if c.Node(number).canAnswer() {
-				numbers = append(numbers, number)
-			}
-		}
+	nodes := c.Serving()
+	if len(numbers) > 0 {
+		nodes = c.answering(numbers...)
 	}
-	keys, err := client.NewKMS(client.KMSConfig{Config: c.ClientConfig(c.answering(numbers...)...), APIKey: c.APIKey, Instance: c.Instance})
+	keys, err := client.NewKMS(client.KMSConfig{Config: c.ClientConfig(nodes...), APIKey: c.APIKey, Instance: c.Instance})
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	c.t.Cleanup(keys.Close)
 	return keys
+}
+
+// Serving returns the operational nodes that can answer, or else all nodes that can.
+func (c *Cluster) Serving() []*devcluster.Node {
+	c.t.Helper()
+	isSilent := func(number uint32) bool { return !c.Node(number).canAnswer() }
+	return c.answering(slices.DeleteFunc(c.Operational(), isSilent)...)
 }
 
 // Transport returns an HTTP transport that trusts the CA of the cluster.

@@ -53,8 +53,7 @@ type transitData struct {
 func (p rootKeys) transit(t *testing.T, path string, in transitData) (transitData, error) {
 	body, err := json.Marshal(in)
 	require.NoError(t, err)
-	node := p.Node(p.Operational()[0])
-	url := "https://" + node.Address() + "/v1/transit/" + path
+	url := "https://" + p.Serving()[0].Address() + "/v1/transit/" + path
 	request, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, bytes.NewReader(body))
 	require.NoError(t, err)
 	request.Header.Set("X-Vault-Token", p.APIKey)

@@ -15,7 +15,7 @@ func (u *upgrade) createVault() {
 	u.MustRun("keystore", "create", "self", "--type", "kms", "--endpoint", "https://"+u.Node(1).Address(),
 		"--endpoint-ca", u.ClientConfig().CAFile, "--remote-instance", u.Instance, "--credentials-file", u.Path("self.key"))
 	u.MustRun("keystore", "create", "here", "--type", "internal", "--group", "here")
-	u.MustRun("template", "create", "aes", "--to", "internal:here")
+	u.MustRun("template", "create", "aes", "--to", "kms:here")
 	u.MustRun("key", "create", "managed", "--template", "aes")
 	u.uses = append(u.uses, func(*testing.T) { u.WaitForSuccess("keystore", "status", "self") })
 }
