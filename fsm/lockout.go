@@ -93,12 +93,6 @@ func (t *tx) advanceLockout(change func(*Lockout)) {
 	t.put(keyLockout, l)
 }
 
-// noteReplacement tells the lockout that Tumbler's own keys are replaced, and asks for a backup
-// that has the new ones.
-func (t *tx) noteReplacement() {
-	t.advanceLockout(func(*Lockout) { t.mutableCluster().BackupNeeded = t.index })
-}
-
 // inherit counts a new API key as stolen, unless an API key has created it that is not stolen.
 func (l *Lockout) inherit(k APIKeyRecord) {
 	if creator, err := order.ParseID(k.Created.By); err != nil || slices.Contains(l.APIKeys, creator) {

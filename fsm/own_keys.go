@@ -250,12 +250,22 @@ func (c *FinishReplacement) apply(t *tx) error {
 	r.VaultsLeft = 0
 	err := scanPrefix(t.from, namePrefix(KindVault, ID{}), func(_, id []byte) (bool, error) {
 		kek, err := t.key(idAtEnd(id), 0)
-		if slices.ContainsFunc(kek.Versions, r.Cutover.Exposes) {
-			r.VaultsLeft++
+		if err != nil || !slices.ContainsFunc(kek.Versions, r.Cutover.Exposes) {
+			return true, err
 		}
+		used, err := oldestVersionInUse(t.from, r, &kek)
+		if err == nil && !r.MustReplace(&kek) && used > kek.Versions[0].Number {
+			// The old KEK can go, but an order was open at this vault's turn.
+			err = ErrSweepLater
+		}
+		r.VaultsLeft++
 		return true, err
 	})
+	if err != nil {
+		return err
+	}
+	r.Replaced = t.index
 	t.setRetirement(r)
-	t.finishReplacement(c.At)
-	return err
+	t.advanceLockout(func(*Lockout) { t.mutableCluster().BackupNeeded = t.index })
+	return nil
 }

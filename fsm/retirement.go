@@ -68,12 +68,3 @@ func (t *tx) startRetirement(o *order.Order, at Time) {
 	t.setRetirement(r)
 	t.err = errors.Join(t.err, t.retireTokenKey(at))
 }
-
-// finishReplacement records that Tumbler's own keys are replaced.
-func (t *tx) finishReplacement(_ Time) {
-	if r := t.control.retirement; r.Replacing() {
-		r.Replaced = t.index
-		t.setRetirement(r)
-		t.noteReplacement()
-	}
-}

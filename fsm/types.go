@@ -138,7 +138,8 @@ type Cluster struct {
 	// people would take those for the original's.
 	Practice bool `cbor:"16,keyasint,omitempty"`
 	// BackupNeeded is the index of the last log entry that stored the EP11 subkey of a master key before its cutover. Programs then move their blobs to that
-	// master key, and no earlier backup can decrypt them, even if the rotation is cancelled.
+	// master key, and no earlier backup can decrypt them, even if the rotation is cancelled. The
+	// cutover after a break-in, the replacement of the own keys then, and the lockout set it too.
 	BackupNeeded uint64 `cbor:"17,keyasint,omitempty"`
 }
 

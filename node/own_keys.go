@@ -67,11 +67,14 @@ func (n *Node) checkOwnState(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
 	report, err := adminBackend{n}.Digest(ctx)
-	isMajority := func(d client.NodeDigest) bool {
-		return d.Number == n.config.Number && d.Digest != "" && d.Digest == report.Majority
+	own := slices.IndexFunc(report.Nodes, func(d client.NodeDigest) bool { return d.Number == n.config.Number })
+	switch {
+	case err != nil:
+		return err
+	case own < 0 || report.Nodes[own].Digest == "" || report.Majority == "":
+		return errors.New("the comparison of the nodes' states has no majority: see `tumbler cluster digest`")
+	case report.Nodes[own].Digest != report.Majority:
+		return fsm.ErrRecordsDiffer
 	}
-	if err == nil && !slices.ContainsFunc(report.Nodes, isMajority) {
-		err = fsm.ErrRecordsDiffer
-	}
-	return err
+	return nil
 }

@@ -1,6 +1,7 @@
 package orchestrator_test
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"slices"
@@ -116,5 +117,23 @@ func TestADamagedVaultDoesNotHoldUpTheRetirement(t *testing.T) {
 	f.cluster.Quarantine(f.vault)
 	if r := f.replaceOwnKeys(); r.Replacing() || r.VaultsLeft != 2 {
 		t.Errorf("the retirement is %+v, want it complete with 2 vaults left", r)
+	}
+}
+
+func TestAnOrderInBetweenLeavesNoVaultBehind(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	f.completeRotation()
+	f.cluster.Submit(order.Rotate, nil)
+	cancel := func(context.Context) error {
+		f.cluster.MustPropose(f.cluster.CancelOrder())
+		f.cluster.AdvanceTo(fsm.StateCancelled)
+		return nil
+	}
+	if err := f.kms.ReplaceOwnKeys(t.Context(), f.service.ReplaceKEKs, cancel); !errors.Is(err, fsm.ErrSweepLater) {
+		t.Errorf("the replacement ends with %v, although the old KEK is still stored", err)
+	}
+	if r := f.replaceOwnKeys(); r.Replacing() || r.VaultsLeft != 0 {
+		t.Errorf("the retirement is %+v, want it complete with no vault left", r)
 	}
 }
