@@ -23,6 +23,7 @@ const (
 	apiKey      kind = "api-key"
 	ownKeys     kind = "own-keys"
 	retiredKey  kind = "retired-key"
+	subkey      kind = "subkey"
 	importToken kind = "import-token"
 	credentials kind = "keystore"
 	managedKey  kind = "managed-key"
@@ -48,6 +49,8 @@ var kinds = []struct {
 		"create new API keys for your programs, and delete these."},
 	{ownKeys, "The cluster replaces its own keys by itself while no order is open. Wait for that."},
 	{retiredKey, "Recovery units keep these earlier master keys, which open old backups."},
+	{subkey, "Programs got blobs of GREP11 under the new master key before the cutover, so the stolen " +
+		"master key opens and forges all such blobs. Rotate once more, and let programs make new keys."},
 	{importToken, "The intruder can decrypt the keys that are imported with this token."},
 	{credentials, "Check each address, and delete a keystore that is not yours. Give the others new " +
 		"credentials, and revoke the old ones there. If the stored ones were damaged, do that twice."},
@@ -102,7 +105,7 @@ func List(ctx context.Context, v *fsm.View, q Query) (out client.Exposure, err e
 		return out, err
 	}
 	l.addCluster()
-	for _, add := range []func() error{l.addAccess, l.addRetiredKeys, l.addVaults, l.addTokens, l.addKeys} {
+	for _, add := range []func() error{l.addAccess, l.addRetiredKeys, l.addSubkeys, l.addVaults, l.addTokens, l.addKeys} {
 		if err := add(); err != nil {
 			return out, err
 		}

@@ -14,6 +14,7 @@ import (
 	"tumbler/api/client"
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
+	"tumbler/cryptounit/mechanism"
 	"tumbler/cryptounit/order"
 	"tumbler/ep11"
 	"tumbler/fsm"
@@ -281,5 +282,33 @@ func TestPagesHaveEachKeyOnce(t *testing.T) {
 	a, b := first.Groups[0].Items, second.Groups[0].Items
 	if len(a) != 5000 || len(b) != 2 || a[4999].ID >= b[0].ID || second.Next != "" {
 		t.Errorf("the first page has %d keys up to %s, and the second is %+v", len(a), first.Next, second)
+	}
+}
+
+func TestASubkeyFromBeforeTheCutoverIsExposed(t *testing.T) {
+	f := newFixture(t)
+	generate := func() (key cryptounit.HeldKey) {
+		f.check(f.tokens.Use(t.Context(), f.caller(), kms.ActionEncrypt, "", func(u cryptounit.EP11) (err error) {
+			aes := ck.Mechanism{Type: mechanism.Number("CKM_AES_KEY_GEN")}
+			key, err = u.Generate(aes, ck.Template{ck.CKA_VALUE_LEN: ck.Number(32)})
+			return err
+		}))
+		return key
+	}
+	isListed := func() bool { return len(f.list("subkey", "").Groups) > 0 }
+	f.rotate(order.AfterBreakIn)
+	held := generate()
+	if isListed() {
+		t.Error("a subkey from after the cutover is listed")
+	}
+	f.Submit(order.Rotate, func(o *order.Order) { o.RetiredKey = order.AfterBreakIn })
+	f.AdvanceTo(fsm.StateRewrapping)
+	must(f.tokens.Rewrap(t.Context(), f.caller(), held.Blob))
+	f.AdvanceTo(fsm.StateComplete)
+	if f.rotate(order.Keep); !isListed() {
+		t.Error("the subkey that was stored under the stolen master key is not listed")
+	}
+	if f.rotate(order.Destroy); isListed() {
+		t.Error("the advised rotation does not end that")
 	}
 }

@@ -84,6 +84,18 @@ func (l *lister) addRetiredKeys() error {
 	return err
 }
 
+// addSubkeys adds the EP11 subkeys that the state has stored under the stolen master key.
+func (l *lister) addSubkeys() error {
+	return l.each(fsm.KindSubkey, fsm.ID{}, func(r fsm.VaultRecord) error {
+		k, err := l.view.Key(r.ID)
+		if err == nil && l.view.Retirement().BreakIn.Exposes(k.CurrentVersion()) {
+			l.add(subkey, r.ID, "of the master key "+r.Name,
+				"tumbler tke auto-mk-rotate --retired-key destroy --policy online")
+		}
+		return err
+	})
+}
+
 // each calls f for the records of one kind in a vault or token.
 func (l *lister) each(k fsm.RecordKind, in fsm.ID, f func(fsm.VaultRecord) error) error {
 	ids, err := l.view.VaultRecords(k, in)
