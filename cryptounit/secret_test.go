@@ -139,7 +139,12 @@ func TestUnusedSecretsAreErased(t *testing.T) {
 	expectErased("an importer key after the master key was loaded", importer, true)
 	s.commit()
 	serving, kept, next := c.unit(1).content.currentKey, c.unit(2).content.currentKey, c.unit(1).content.newKey
+	subkey, err := kept.subkey(purposeBlob)
+	if err != nil {
+		t.Fatal(err)
+	}
 	s.activate()
+	expectErased("a subkey of a retired master key", subkey, true)
 	expectErased("the replaced master key of an operational unit", serving, true)
 	expectErased("the replaced master key of a recovery unit", kept, false)
 	expectErased("the master key that became the current one", next, false)

@@ -312,6 +312,11 @@ func (u *Unit) updateLocked(change func(*content) error) error {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	freeUnused(u.content, next)
+	// The subkeys of all retired keys would use up the memory that the process may lock.
+	if old := u.content.currentKey; old != next.currentKey && slices.Contains(next.retiredKeys, old) {
+		old.subkeys.free()
+		old.subkeys = new(subkeys)
+	}
 	u.content = next
 	return nil
 }
