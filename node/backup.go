@@ -192,10 +192,13 @@ func (n *Node) openCleanSnapshot(ctx context.Context) (*cluster.SnapshotStream, 
 		return snapshot, nil
 	}
 	defer snapshot.Close()
-	if err := n.checkSpaceToRewrite(n.config.Disk.reserveBytes()); err != nil {
+	// That is more than the audit log leaves free, so the node goes on serving.
+	release, err := n.claimSpaceToRewrite(2 * n.config.Disk.reserveBytes())
+	if err != nil {
 		return nil, fmt.Errorf("%w: until its clean-up is done, node %d copies the store for a backup, but %w, or ask another node",
 			admin.ErrNotReady, n.config.Number, err)
 	}
+	defer release()
 	dir, err := n.store.CleanCopy(ctx, snapshot.Dir)
 	if err != nil {
 		return nil, fmt.Errorf("copying the store without its deleted keys: %w", err)

@@ -27,6 +27,7 @@ const (
 type cleanupState struct {
 	problem        atomic.Value // a string: why the last attempt failed
 	earlierBackups atomic.Int64
+	claimed        atomic.Uint64 // bytes, see claimSpaceToRewrite
 }
 
 // sleep waits for some time, and returns false if ctx ends before.
@@ -92,26 +93,35 @@ func (n *Node) cleanUp(ctx context.Context, index uint64) error {
 		}
 	})
 	// With less than min_free_mib, the node would reject new keys.
-	if keep := n.config.Disk.minFreeBytes(); n.checkSpaceToRewrite(keep) != nil {
+	keep := n.config.Disk.minFreeBytes()
+	release, err := n.claimSpaceToRewrite(keep)
+	if err != nil {
 		if err := n.cleanLog(ctx, index); err != nil { // frees the old snapshot and the log's tables
 			return err
 		}
-		if err := n.checkSpaceToRewrite(keep); err != nil {
+		if release, err = n.claimSpaceToRewrite(keep); err != nil {
 			return err
 		}
 	}
+	defer release()
 	return n.store.Clean(ctx, func(index uint64) error { return n.cleanLog(ctx, index) })
 }
 
-// checkSpaceToRewrite returns an error unless keep bytes stay free while the store is written again.
-func (n *Node) checkSpaceToRewrite(keep uint64) error {
+// claimSpaceToRewrite returns an error unless keep bytes stay free while the store is written again.
+// A backup and a clean-up both follow a rotation, so the space counts as used until release.
+func (n *Node) claimSpaceToRewrite(keep uint64) (release func(), err error) {
 	size, sizeErr := n.store.CleanupBytes()
 	free, freeErr := diskFree(n.config.DataDir)
-	if err := errors.Join(sizeErr, freeErr); err != nil || free >= size+keep {
-		return err
+	if err := errors.Join(sizeErr, freeErr); err != nil {
+		return nil, err
 	}
-	return fmt.Errorf("the disk of data_dir has %d MiB free, and needs %d MiB: free some space",
-		free>>20, (size+keep)>>20+1)
+	release = func() { n.cleanup.claimed.Add(-size) }
+	if needed := n.cleanup.claimed.Add(size) + keep; free < needed {
+		release()
+		return nil, fmt.Errorf("the disk of data_dir has %d MiB free, and needs %d MiB: free some space",
+			free>>20, needed>>20+1)
+	}
+	return release, nil
 }
 
 // cleanLog replaces the snapshot, and erases the entries before index. It first lets the members

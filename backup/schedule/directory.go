@@ -67,20 +67,34 @@ func (d directory) list() (own []entry, err error) {
 }
 
 // prune deletes old backups, and one with damaged keys. newest stays, with keep-1 others.
-func (d directory) prune(keep int, newest entry) (deleted int, err error) {
+func (d directory) prune(keep int, every time.Duration, newest entry) (deleted int, err error) {
 	own, err := d.list()
 	if failed := os.Remove(d.damagedPath()); !errors.Is(failed, fs.ErrNotExist) {
 		err = errors.Join(err, failed)
 	}
 	own = slices.DeleteFunc(own, func(e entry) bool { return e.path == newest.path })
-	for _, e := range own[:max(0, len(own)-(keep-1))] {
-		if failed := os.Remove(e.path); failed != nil {
+	for own = append(own, newest); len(own) > keep; {
+		i := leastNeeded(own, every)
+		if failed := os.Remove(own[i].path); failed != nil {
 			err = errors.Join(err, failed)
 		} else {
 			deleted++
 		}
+		own = slices.Delete(own, i, i+1)
 	}
 	return deleted, err
+}
+
+// leastNeeded returns the index of the backup to delete: the first one whose neighbors are at most
+// one interval apart, or else the oldest. Each rotation causes a backup, so frequent rotations would
+// otherwise push out the backups of all earlier days.
+func leastNeeded(all []entry, every time.Duration) int {
+	for i := 1; i < len(all)-1; i++ {
+		if gap := all[i+1].made.Sub(all[i-1].made); gap >= 0 && gap <= every {
+			return i
+		}
+	}
+	return 0
 }
 
 // add writes a backup, checks it, and then gives it its name.

@@ -5,8 +5,10 @@ import (
 	"errors"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"tumbler/backup"
 )
@@ -43,7 +45,7 @@ func TestOnlyOldBackupsOfTheSameUnitAreDeleted(t *testing.T) {
 	if err := os.Rename(renamed.path, renamed.path+".kept"+suffix); err != nil {
 		t.Fatal(err)
 	}
-	if deleted, err := (directory{path, "own"}).prune(2, newest); deleted != 1 || err != nil {
+	if deleted, err := (directory{path, "own"}).prune(2, time.Hour, newest); deleted != 1 || err != nil {
 		t.Errorf("deleted %d backups, not 1: %v", deleted, err)
 	}
 	for name, stays := range map[string]bool{foreign.path: true, renamed.path + ".kept" + suffix: true, old.path: false, kept.path: true, newest.path: true} {
@@ -64,6 +66,22 @@ func TestAFailedAttemptLeavesNothing(t *testing.T) {
 		}
 		if left, err := os.ReadDir(dir.path); len(left) > 0 || err != nil {
 			t.Errorf("%s: the directory has %v, %v", says, left, err)
+		}
+	}
+}
+
+func TestHourlyRotationsLeaveTheBackupsOfEarlierDays(t *testing.T) {
+	const day, keep = 24 * time.Hour, 7
+	var all []entry
+	for hour := range 30 * 24 {
+		all = append(all, entry{made: time.Unix(int64(hour)*3600, 0)})
+		if len(all) > keep {
+			i := leastNeeded(all, day)
+			all = slices.Delete(all, i, i+1)
+		}
+		age := all[len(all)-1].made.Sub(all[0].made)
+		if hour > keep*24 && (age < (keep-2)*day || age > keep*day) {
+			t.Fatalf("after %d hours the oldest backup is %v old", hour, age)
 		}
 	}
 }

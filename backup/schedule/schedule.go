@@ -188,7 +188,7 @@ func (s *Schedule) attempt(ctx context.Context, dir directory) (path string, err
 		return "", err
 	}
 	s.setLast(made)
-	deleted, err := dir.prune(s.config.Keep, made)
+	deleted, err := dir.prune(s.config.Keep, s.config.Every, made)
 	s.config.Logger.Info("wrote and checked a backup", "file", made.path, "took", time.Since(started).Round(time.Millisecond).String(), "old_ones_deleted", deleted)
 	if err != nil { // the backup is good nevertheless
 		s.config.Logger.Warn("cannot delete an old backup, will try again after the next one", "error", err)
