@@ -8,14 +8,7 @@ import (
 // watchProgress lets package admin notice a rotation that stands still. It is no part of
 // leaderLoop: every node shows the stall, and the leader's own work may be what hangs.
 func (n *Node) watchProgress(ctx context.Context) {
-	ticker := time.NewTicker(time.Second)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
+	for sleep(ctx, time.Second) {
 		leader, _ := n.cluster.Leader()
 		err := n.administration.CheckProgress(ctx, leader == n.config.Number)
 		if err != nil && ctx.Err() == nil {

@@ -18,12 +18,7 @@ import (
 func (n *Node) followStandingOrder(ctx context.Context) {
 	log := quiet.New(n.log.Named("standing-order"), quiet.Retries)
 	var scheduler standing.Scheduler
-	for pause := time.Second; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(pause):
-		}
+	for pause := time.Second; sleep(ctx, pause); {
 		var err error
 		if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance {
 			scheduler = standing.Scheduler{}

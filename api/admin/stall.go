@@ -25,12 +25,7 @@ const (
 // findStall decides whether an open order stands still, and why. The result is zero if it goes on.
 // isIdle says that the order has made no progress for too long.
 func findStall(r client.RotationStatus, members []client.Member, isIdle bool) fsm.Stall {
-	var lowDisk []uint32
-	for _, m := range members {
-		if m.DiskLow {
-			lowDisk = append(lowDisk, m.Number)
-		}
-	}
+	lowDisk := lowOnDisk(members)
 	var awaited, down []uint32
 	for _, u := range r.Units {
 		if u.AwaitedStatement != "" {
@@ -179,6 +174,9 @@ func (s *Server) CheckProgress(ctx context.Context, leads bool) error {
 			return err
 		}
 		report, lasted := s.observeStall(v, status)
+		if c := report.Stall.Cause; c == client.StallBlocked || c == client.StallActivation {
+			report.Stall = fsm.Stall{} // the state has made a notification, but an earlier stall ends
+		}
 		last, err := v.LastStall(report.Order)
 		if isStallNews(report, last, lasted) {
 			news = &report
@@ -195,8 +193,6 @@ func (s *Server) CheckProgress(ctx context.Context, leads bool) error {
 func isStallNews(report, last fsm.ReportStall, lasted time.Duration) bool {
 	switch report.Stall.Cause {
 	case last.Stall.Cause, client.StallNoLeader:
-		return false
-	case client.StallBlocked, client.StallActivation: // the state itself has made a notification
 		return false
 	case "": // only progress ends a stall: a leader that has just started may not know the cause yet
 		return report.Progress != last.Progress

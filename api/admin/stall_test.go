@@ -86,8 +86,16 @@ func TestEachStallIsShownAndNotifiedOnce(t *testing.T) {
 	after(55, client.StallPaused, "")
 	pause(false)
 	after(20, "", "")
+	w.memberList[1].DiskLow = true
+	after(55, client.StallDisk, "node 2")
+	w.memberList[1].DiskLow = false
 	w.AdvanceTo(fsm.StateRewrapped)
 	after(55, client.StallActivation, "") // rewrap-complete has said so
+	view := w.View()
+	if last, err := view.LastStall(w.Rotation().Order); err != nil || last.Stall.Cause != "" {
+		t.Errorf("the stall %+v has not ended, so its cause would not be notified again: %v", last, err)
+	}
+	view.Close()
 	w.MustPropose(w.Approval(order.StepActivate))
 	after(55, client.StallUnitDown, "crypto unit 5 to answer")
 	w.memberList[4].Alive = true

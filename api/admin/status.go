@@ -188,7 +188,7 @@ func (s *Server) memberWarnings() (list []string) {
 		list = append(list, fmt.Sprintf("node %d has dropped %d lines of its log since it started, because nothing read them in time: "+
 			"check the program that reads its standard error", own.Number, own.DroppedLines))
 	}
-	for _, number := range s.nodesLowOnDisk() {
+	for _, number := range lowOnDisk(s.backend.Cluster.Members()) {
 		list = append(list, fmt.Sprintf("the disk of node %d is nearly full: until there is free space, no node rewraps, and new keys may be rejected", number))
 	}
 	for _, m := range s.backend.Cluster.Members() {

@@ -90,9 +90,9 @@ func (s *Server) aliveNodes() map[uint32]bool {
 	return alive
 }
 
-// nodesLowOnDisk returns the numbers of the members that had too little free disk space when this node last heard from them.
-func (s *Server) nodesLowOnDisk() (numbers []uint32) {
-	for _, m := range s.backend.Cluster.Members() {
+// lowOnDisk returns the numbers of the members that had too little free disk space when this node last heard from them.
+func lowOnDisk(members []client.Member) (numbers []uint32) {
+	for _, m := range members {
 		if m.DiskLow {
 			numbers = append(numbers, m.Number)
 		}
