@@ -137,3 +137,17 @@ func TestAnOrderInBetweenLeavesNoVaultBehind(t *testing.T) {
 		t.Errorf("the retirement is %+v, want it complete with no vault left", r)
 	}
 }
+
+func TestNothingIsStoredUnderARemovedKEK(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	f.stop()
+	late := &fsm.ChangeVaults{At: fsm.TimeOf(f.cluster.Now()), Put: []fsm.VaultRecord{
+		{ID: kms.NewID(), Kind: fsm.KindManagedKey, Vault: f.vault, Revision: 1},
+	}}
+	f.completeRotation()
+	f.replaceOwnKeys()
+	if _, err := f.cluster.Nodes[0].Propose(t.Context(), late); !errors.Is(err, fsm.ErrOwnKeyChanged) {
+		t.Errorf("storing a record under the first KEK: %v", err)
+	}
+}
