@@ -18,11 +18,13 @@ type smallNode struct {
 	Node
 	unit     string
 	index    uint64
+	epoch    uint64
+	restores uint32
 	checkErr error
 }
 
 func (n smallNode) Open(context.Context) (Source, error) {
-	m := backup.Manifest{CreatedAt: 1_800_000_000 - int64(n.index), Incarnation: 1, Index: n.index, Patterns: []string{"p"}, State: backup.Part{Size: 1}, // the clock goes back
+	m := backup.Manifest{CreatedAt: 1_800_000_000 - int64(n.index), Incarnation: 1 + n.restores, Epoch: n.epoch, Index: n.index, Patterns: []string{"p"}, State: backup.Part{Size: 1}, // the clock goes back
 		Unit: &backup.Unit{Number: 3, Identity: n.unit, File: backup.Part{Size: 1}}}
 	return Source{Size: 1, Close: func() error { return nil }, Write: func(w io.Writer) error {
 		_, err := backup.Write(w, m, func(w io.Writer) error { _, err := w.Write([]byte{1}); return err }, []byte{2})
@@ -83,5 +85,18 @@ func TestHourlyRotationsLeaveTheBackupsOfEarlierDays(t *testing.T) {
 		if hour > keep*24 && (age < (keep-2)*day || age > keep*day) {
 			t.Fatalf("after %d hours the oldest backup is %v old", hour, age)
 		}
+	}
+}
+
+func TestBackupsFromBeforeARestoreCountAsEarlier(t *testing.T) {
+	dir := directory{t.TempDir(), "own"}
+	for i, n := range []smallNode{{epoch: 9}, {epoch: 2, restores: 1}, {epoch: 3, restores: 1}} {
+		n.unit, n.index = dir.unit, uint64(i+1)
+		if _, err := dir.add(t.Context(), n, 0); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := New(Config{Dir: dir.path}).CountEarlier("", 3, 3); got != 2 {
+		t.Errorf("%d backups count as earlier, want 2", got)
 	}
 }
