@@ -49,7 +49,11 @@ func (s *Server) retirement(v *fsm.View) (*client.Retirement, error) {
 			out.Summary = "the clean-up waits for " + joinNames(names)
 		}
 	}
-	return out, err
+	lockout, lockoutErr := v.Lockout()
+	if r.BreakIn.Index != 0 && !lockout.BackedUp { // that backup is the last step
+		out.Summary += "; `tumbler cluster exposed` lists what is left to do after the break-in"
+	}
+	return out, cmp.Or(err, lockoutErr)
 }
 
 // cleanupGrace is how long a step after the cutover may take before the status warns.

@@ -60,8 +60,14 @@ func (s *Server) rotationStatus(v *fsm.View, r fsm.Rotation) (client.RotationSta
 		out.BlockedOperations = serviceStatus(v).BlockedOperations
 		report, _ := s.observeStall(v, out)
 		out.Stall = describeStall(report.Stall)
-		if report.Stall.Cause == client.StallDisk {
+		switch report.Stall.Cause {
+		case client.StallDisk:
 			out.WaitingFor = out.Stall.WaitsFor
+		case client.StallActivation:
+			out.Stall.Advice = "Run " + activationCommand(r)
+			if allRecoveryUnitsDown(out) {
+				out.Stall.Advice = "Start a recovery node, and then run " + activationCommand(r)
+			}
 		}
 	}
 	return out, nil
@@ -172,12 +178,11 @@ func waitingFor(r fsm.Rotation, status client.RotationStatus) string {
 	case fsm.StateVerifying:
 		return fmt.Sprintf("%d of %d partitions to be verified", status.Partitions.Total-status.Partitions.Verified, status.Partitions.Total)
 	case fsm.StateRewrapped:
-		if r.Params.SignedActivation && !slices.ContainsFunc(status.Units, func(u client.RotationUnit) bool { return u.Alive && u.Role == order.Recovery.String() }) &&
-			slices.ContainsFunc(status.Units, func(u client.RotationUnit) bool { return u.Role == order.Recovery.String() }) {
+		if r.Params.SignedActivation && allRecoveryUnitsDown(status) {
 			return "an administrator's signature. First start a recovery node, or cancel the rotation if all recovery nodes are lost: only they keep the old master key"
 		}
 		if r.Params.SignedActivation {
-			return "an administrator's signature: `tumbler tke rotation activate`"
+			return "an administrator's signature: " + activationCommand(r)
 		}
 		return ""
 	case fsm.StateBlocked:
@@ -342,4 +347,25 @@ func purposeOf(v *fsm.View, key fsm.ID) string {
 		return fmt.Sprintf("an object of the PKCS #11 token %q", token.Name)
 	}
 	return ""
+}
+
+// activationCommand returns the command that approves the activation, as the last step has named it.
+func activationCommand(r fsm.Rotation) string {
+	if r.Params.Generator == 0 {
+		return "`tumbler tke cryptounit-mk-rotate`"
+	}
+	return "`tumbler tke rotation activate`"
+}
+
+// allRecoveryUnitsDown reports whether a rotation has recovery units, and none of them answers.
+func allRecoveryUnitsDown(status client.RotationStatus) (down bool) {
+	for _, u := range status.Units {
+		if u.Role == order.Recovery.String() {
+			if u.Alive {
+				return false
+			}
+			down = true
+		}
+	}
+	return down
 }

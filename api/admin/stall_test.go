@@ -91,6 +91,11 @@ func TestEachStallIsShownAndNotifiedOnce(t *testing.T) {
 	w.memberList[1].DiskLow = false
 	w.AdvanceTo(fsm.StateRewrapped)
 	after(55, client.StallActivation, "") // rewrap-complete has said so
+	w.memberList[3].Alive = false
+	if got := w.overviewOf(s).Rotation.Stall.Advice; !strings.HasPrefix(got, "Start a recovery node") {
+		t.Errorf("without a recovery node the advice is %q", got)
+	}
+	w.memberList[3].Alive = true
 	view := w.View()
 	if last, err := view.LastStall(w.Rotation().Order); err != nil || last.Stall.Cause != "" {
 		t.Errorf("the stall %+v has not ended, so its cause would not be notified again: %v", last, err)

@@ -212,7 +212,7 @@ func (l *lister) addKey(k *fsm.Key) {
 	case isManaged:
 		l.add(rotatedKey, k.ID, name, fmt.Sprint("tumbler key rotate ", managed))
 	case k.State == fsm.KeySuspended:
-		l.add(rotatedKey, k.ID, name, "tumbler kms key enable {} && "+rotate)
+		l.add(rotatedKey, k.ID, name, "tumbler kms key enable {} && "+rotate+" && tumbler kms key disable {}")
 	default:
 		l.add(rotatedKey, k.ID, name, rotate)
 	}

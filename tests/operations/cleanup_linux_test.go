@@ -148,6 +148,10 @@ func TestOnlyABackupWithAUnitsFileCountsAfterABreakIn(t *testing.T) {
 	}
 	c.MustRun("cluster", "backup", "save", c.Path("without"))
 	c.WaitForOutput("1 thing to renew", "cluster", "exposed")
+	c.WaitForOutput("left to do after the break-in", "cluster", "status")
 	c.MustRun("cluster", "backup", "save", "--unit", "2", c.Path("with"))
 	c.WaitForOutput("Nothing is left to renew", "cluster", "exposed")
+	if got := c.Rotation().Retirement.Summary; strings.Contains(got, "break-in") {
+		t.Errorf("the status still says: %s", got)
+	}
 }

@@ -90,7 +90,7 @@ func (c *Ceremony) follow(ctx context.Context, digest string, done func(*display
 	for {
 		status, err := w.next(ctx)
 		if ctx.Err() != nil {
-			return status, fmt.Errorf("%w: the order continues without this command. To see it again, run `tumbler tke rotation watch`; to cancel it, run `tumbler tke rotation cancel`", command.ErrInterrupted)
+			return status, fmt.Errorf("%w: the order continues without this command. To see it again, run `tumbler tke rotation watch`; to cancel it before its activation, run `tumbler tke rotation cancel`", command.ErrInterrupted)
 		}
 		if err != nil {
 			return status, fmt.Errorf("the order continues, but this command cannot follow it: %w", err)

@@ -159,6 +159,10 @@ func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern mas
 		}
 		signrequest.ShowBreakInCosts(c.HumanOutput())
 	}
+	isRecovery := func(u order.UnitRef) bool { return u.Role == order.Recovery }
+	if _, none := ChooseGenerator(c.Cluster); none != nil && step == order.StepActivate && slices.ContainsFunc(o.Units, isRecovery) {
+		command.PrintWarning(c.HumanOutput(), "No recovery node answers. If they are lost, no crypto unit keeps the old master key for old backups. To keep it, cancel instead.")
+	}
 	approval := order.Approval{Step: step, Cluster: o.Cluster, Incarnation: o.Incarnation, Order: signed.Digest(), Pattern: pattern}
 	r, err := signrequest.ForApproval(approval, signed, o, list)
 	if err != nil {

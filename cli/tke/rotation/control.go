@@ -50,9 +50,6 @@ func activate(ctx context.Context, c *ceremony.Ceremony) error {
 		return fmt.Errorf("decoding the new master key's verification pattern: %w", err)
 	}
 	c.Infof("Order %d makes the master key %s the current one.", o.Number, pattern)
-	if _, none := ceremony.ChooseGenerator(c.Cluster); none != nil && o.Generator != 0 {
-		command.PrintWarning(c.HumanOutput(), "No recovery node answers. If they are lost, no crypto unit keeps the old master key for old backups. To keep it, cancel instead.")
-	}
 	if submitted, err := c.ApproveStep(ctx, order.StepActivate, pattern); err != nil || !submitted {
 		return err
 	}
