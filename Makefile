@@ -211,6 +211,8 @@ sim: ## rotate the master keys of SEEDS=10000 simulated clusters with faults, fr
 	@CGO_ENABLED=0 go build $(TAGS) -o bin/sim ./tests/sim
 	@CGO_ENABLED=0 go test $(TAGS) -count=1 -timeout=0 -v -run Linearizable ./tests/readsim -worlds $$(($(SEEDS) / 5 + 1)) -seed $(SEED)
 	@CGO_ENABLED=0 go test $(TAGS) -count=1 -timeout=0 -run OwnKeys ./tests/sim -own-key-seeds $$(($(SEEDS) / 20 + 1))
+	@CGO_ENABLED=0 go test $(TAGS) -count=1 -timeout=0 -run '(Retirement|KeyParts|Cleanup)WithFaults' ./tests/sim \
+		-retirement-seeds $$(($(SEEDS) / 50 + 1)) -cleanup-seeds $$(($(SEEDS) / 100 + 1))
 	@bin/sim -seeds $(SEEDS) -seed $(SEED)
 
 mutants: deps-test ## plant bugs, one at a time, and check that a test catches each (ONLY=regexp for some)

@@ -133,7 +133,8 @@ func (m *clusterImage) newCluster(seed uint64) (*testCluster, error) {
 		managedKeys: managedKeys{proposed: map[string]managedVersion{}}, counts: counts{FaultsByKind: map[string]int{}},
 	}
 	var err error
-	if c.reference, err = openReferenceStore(m.referenceFS.CrashClone(vfs.CrashCloneCfg{})); err != nil {
+	c.referenceFS = m.referenceFS.CrashClone(vfs.CrashCloneCfg{})
+	if c.reference, err = openReferenceStore(c.referenceFS); err != nil {
 		return nil, err
 	}
 	for _, n := range m.nodes {

@@ -46,6 +46,8 @@ func TestOwnKeysWithFaults(t *testing.T) {
 // world is a cluster whose first node serves clients, with all that they have got acknowledged.
 type world struct {
 	*services
+	model
+	now     time.Time
 	t       *testing.T
 	rng     *rand.Rand
 	cluster *testcluster.Cluster
@@ -55,6 +57,8 @@ type world struct {
 	rootKeys     []string
 	managedKeys  []string
 	apiKeys      []string
+	held         []heldKey
+	token        string // id of the PKCS #11 token
 	pin          []byte
 	credentials  string
 	names        int
@@ -78,14 +82,10 @@ func (openKeystore) Close() error               { return nil }
 
 func newWorld(t *testing.T, seed uint64) *world {
 	w := &world{t: t, rng: rand.New(rand.NewPCG(seed, 0)), cluster: testcluster.New(t, testcluster.Options{}), pin: []byte("first"), credentials: "first"}
+	w.now, w.apiKeys = time.Now().Truncate(time.Second), []string{w.cluster.APIKey}
+	w.cluster.Now = func() time.Time { return w.now }
 	for _, n := range w.cluster.Nodes {
-		keys, err := kms.New(kms.Config{Proposer: n, Reader: n, Unit: n.Unit, Auditor: w, RetryTimeout: time.Minute})
-		vaults, failed := orchestrator.New(orchestrator.Config{KMS: keys, Open: func(_ keystore.Connection, c keystore.Credentials) (keystore.Keystore, error) {
-			w.presented = c.Secret
-			return openKeystore{}, nil
-		}})
-		w.check(err, failed)
-		w.nodes = append(w.nodes, &services{n, keys, vaults, ep11.New(keys)})
+		w.nodes = append(w.nodes, w.newServices(n))
 	}
 	w.services = w.nodes[0]
 	w.vault = kms.FormatID(w.change(orchestrator.Request{Action: kms.ActionCreateVault, Name: new("v")}).Vault.ID)
@@ -95,9 +95,25 @@ func newWorld(t *testing.T, seed uint64) *world {
 	w.change(orchestrator.Request{Action: kms.ActionCreateTemplate, ID: w.vault, Name: new("t"), Template: orchestrator.TemplateFields{
 		Targets: &[]orchestrator.Target{{Type: keystore.TypeAWS, Group: "g"}}, State: new(orchestrator.PreActivation),
 	}})
-	_, err := w.tokens.CreateToken(t.Context(), w.manager(), ep11.NewToken{ID: kms.NewID(), Label: "p", OfficerPIN: []byte("officer"), UserPIN: w.pin})
+	id := kms.NewID()
+	_, err := w.tokens.CreateToken(t.Context(), w.manager(), ep11.NewToken{ID: id, Label: "p", OfficerPIN: []byte("officer"), UserPIN: w.pin})
 	w.check(err)
+	w.token = kms.FormatID(id)
+	w.stolen, w.exposed = map[string]bool{}, map[string]bool{w.token: true, w.store: true}
 	return w
+}
+
+func (w *world) newServices(n *testcluster.Node) *services {
+	keys, err := kms.New(kms.Config{
+		Proposer: n, Reader: n, Unit: n.Unit, Auditor: w, RetryTimeout: time.Minute, Now: w.cluster.Now,
+		TokenLifetime: 10000 * time.Hour, // whoever has the token key can choose any expiry
+	})
+	vaults, failed := orchestrator.New(orchestrator.Config{KMS: keys, Open: func(_ keystore.Connection, c keystore.Credentials) (keystore.Keystore, error) {
+		w.presented = c.Secret
+		return openKeystore{}, nil
+	}})
+	w.check(err, failed)
+	return &services{n, keys, vaults, ep11.New(keys)}
 }
 
 func (w *world) check(errs ...error) {
@@ -138,11 +154,9 @@ func (w *world) randomStep() {
 	case 2, 3:
 		w.replace(other, w.rng.IntN(8))
 	case 4:
-		w.node.BeforePropose.Set(func(fsm.Command) error {
-			w.node.BeforePropose.Set(nil)
+		w.beforeNextCommand(func() {
 			w.rotate()
 			w.replace(other, -1)
-			return nil
 		})
 		fallthrough
 	default:
@@ -154,6 +168,7 @@ func (w *world) rotate() {
 	policy := []order.RetiredKeyPolicy{order.Keep, order.AfterBreakIn}[w.rng.IntN(2)]
 	w.cluster.Submit(order.Rotate, func(o *order.Order) { o.RetiredKey = policy })
 	w.cluster.AdvanceTo(fsm.StateComplete)
+	w.noteCutover(policy)
 }
 
 func (w *world) retirement() fsm.Retirement {
@@ -179,37 +194,48 @@ func (w *world) replace(s *services, commands int) {
 	defer s.node.BeforePropose.Set(nil)
 	if err := s.kms.ReplaceOwnKeys(w.t.Context(), s.tokens.RehashPINs, s.vaults.ReplaceKEKs); !errors.Is(err, errCrash) {
 		w.check(err)
+		w.replaced = w.replaced || !w.cluster.Rotation().State.Open()
+		w.noteLockout()
 	}
 }
+
+var asManager = []kms.Grant{{Role: kms.RoleManager}}
 
 // call makes a random change as a client.
 func (w *world) call() {
 	w.names++
-	ctx, name := w.t.Context(), fmt.Sprint("name-", w.names)
+	ctx, name, lockout := w.t.Context(), fmt.Sprint("name-", w.names), w.lockout
 	switch w.rng.IntN(7) {
 	case 0:
 		key, err := w.kms.Create(ctx, w.manager(), kms.NewKey{Name: name})
 		w.check(err)
 		w.rootKeys = append(w.rootKeys, key.ID)
+		w.noteSecret(key.ID, lockout, false)
 	case 1:
 		before := w.retirement().BreakIn
-		_, secret, err := w.kms.CreateAPIKey(ctx, w.manager(), name, []kms.Grant{{Role: kms.RoleReader}})
+		_, secret, err := w.kms.CreateAPIKey(ctx, w.manager(), name, asManager)
 		if !errors.Is(err, fsm.ErrOwnKeyChanged) || w.retirement().BreakIn == before { // a break-in has ended the caller's token too
 			w.check(err)
-			w.apiKeys = append(w.apiKeys, secret)
+			w.noteAPIKey(secret, w.cluster.APIKey)
 		}
 	case 2:
 		_, err := w.tokens.SetPIN(ctx, w.manager(), "p", ck.NormalUser, w.pin, ep11.PINChange{Request: kms.NewID(), New: []byte(name)})
 		w.check(err)
 		w.pin = []byte(name)
+		w.noteSecret(w.token, lockout, false)
 	case 3:
 		w.credentials = name
 		w.change(orchestrator.Request{Action: kms.ActionUpdateKeystore, ID: w.store, Keystore: orchestrator.KeystoreFields{Credentials: &keystore.Credentials{ID: "id", Secret: name}}})
+		w.noteSecret(w.store, lockout, false)
 	case 4:
 		w.check(w.kms.CreateKeyRing(ctx, w.manager(), name))
 	default:
 		key := w.change(orchestrator.Request{Action: kms.ActionCreateManagedKey, ID: w.vault, Name: &name, Key: orchestrator.KeyFields{Template: "t"}}).Key
 		w.managedKeys = append(w.managedKeys, kms.FormatID(key.ID))
+		isExposed, isKnown := w.exposed[w.store] // the key may go to that keystore
+		if isKnown {
+			w.noteSecret(kms.FormatID(key.ID), lockout, isExposed)
+		}
 	}
 }
 
