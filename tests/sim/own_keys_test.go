@@ -40,6 +40,9 @@ func TestOwnKeysWithFaults(t *testing.T) {
 			w.checkNothingIsLost()
 			w.checkNothingOldIsLeft()
 		})
+		if t.Failed() {
+			return // a call can retry for a minute before it fails
+		}
 	}
 }
 
