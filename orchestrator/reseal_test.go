@@ -142,8 +142,9 @@ func TestNothingIsStoredUnderARemovedKEK(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
 	f.stop()
+	vault, _ := kms.ParseID(f.vault)
 	late := &fsm.ChangeVaults{At: fsm.TimeOf(f.cluster.Now()), Put: []fsm.VaultRecord{
-		{ID: kms.NewID(), Kind: fsm.KindManagedKey, Vault: f.vault, Revision: 1},
+		{ID: kms.NewID(), Kind: fsm.KindManagedKey, Vault: vault, Revision: 1},
 	}}
 	f.completeRotation()
 	f.replaceOwnKeys()

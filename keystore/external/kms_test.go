@@ -12,6 +12,7 @@ import (
 	"tumbler/tests/harness"
 	"tumbler/tests/wrapformat"
 
+	"github.com/google/uuid"
 	"github.com/stretchr/testify/require"
 )
 
