@@ -131,7 +131,7 @@ func prepareCalls(ctx context.Context, c *devcluster.Cluster, o callOptions, ser
 	if err != nil {
 		return nil, err
 	}
-	if _, err := rotate(ctx, c); err != nil { // meanwhile the stores finish their work on the import
+	if _, _, err := rotateAndRetire(ctx, c); err != nil { // meanwhile the stores finish their work on the import
 		return nil, err
 	}
 	admin, err := client.New(c.ClientConfig(c.Nodes[0]))

@@ -41,6 +41,7 @@ type outcome struct {
 	PipelineRate    float64 `json:"pipeline_keys_per_second"` // records that the pipeline replicates and stores
 	Ratio           float64 `json:"ratio"`                    // RotationRate / PipelineRate
 	RewrapRate      float64 `json:"rewrap_keys_per_second"`   // measured from the start of the rewrap to the cutover
+	Cleanup         float64 `json:"cleanup_seconds"`          // from the end of the rotation until all nodes have cleaned up
 	PeakMiB         []int   `json:"peak_rss_mib"`             // largest resident memory of each node
 	ActivationStall float64 `json:"activation_stall_ms"`      // by how much the slowest call around the cutover is slower than the 99th percentile before it
 	P99Ratio        float64 `json:"p99_ratio"`                // 99th percentile of the call duration during the rewrap / without a rotation
@@ -64,6 +65,7 @@ func run() error {
 	port := flag.Int("base-port", devcluster.DefaultBasePort, "node N has its API at this port + 10 N")
 	node := flag.Uint("pipeline-node", 0, "run the node of the pipeline with this number (only bench itself uses this flag)")
 	dir := flag.String("pipeline-dir", "", "directory of the cluster, for -pipeline-node")
+	onlyRotation := flag.Bool("rotation", false, "only measure a rotation without clients, to compare two programs")
 	calls := flag.Bool("calls", false, "only measure wrap, unwrap and create, beside a trivial handler")
 	reads := flag.String("reads", "", "with -calls, the setting \"reads\" of the nodes: lease or quorum")
 	bao := flag.String("openbao", "", "with -calls, the path of the program bao: also measure its transit engine")
@@ -96,7 +98,7 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	out, err := measure(ctx, c, *port, *keys)
+	out, err := measure(ctx, c, *port, *keys, *onlyRotation)
 	return printOutcome(out, errors.Join(err, c.Stop(), os.RemoveAll(c.Dir)))
 }
 
@@ -127,7 +129,7 @@ func startCluster(ctx context.Context, binary string, port, operational, recover
 	return devcluster.Up(ctx, dir, devcluster.Options{Operational: operational, Recovery: recovery, BasePort: port, Program: program})
 }
 
-func measure(ctx context.Context, c *devcluster.Cluster, port, keys int) (*outcome, error) {
+func measure(ctx context.Context, c *devcluster.Cluster, port, keys int, onlyRotation bool) (*outcome, error) {
 	out := &outcome{Keys: keys, Nodes: operational + recovery}
 	clients, err := newClients(c.Nodes[:operational], c)
 	if err != nil {
@@ -137,8 +139,10 @@ func measure(ctx context.Context, c *devcluster.Cluster, port, keys int) (*outco
 	if err != nil {
 		return out, err
 	}
+	if err := out.measureRotation(ctx, c); err != nil || onlyRotation {
+		return out, err
+	}
 	for _, step := range []func() error{
-		func() error { return out.measureRotation(ctx, c) },
 		func() error { return out.measurePages(ctx, c) },
 		func() error { return out.measureSlowestPage(ctx, c, some[0]) },
 		func() error { return out.measureService(ctx, c, clients, some) },
@@ -161,13 +165,14 @@ func measure(ctx context.Context, c *devcluster.Cluster, port, keys int) (*outco
 
 // measureRotation measures a rotation without clients. Before that, another rotation warms up the cluster.
 func (o *outcome) measureRotation(ctx context.Context, c *devcluster.Cluster) error {
-	if _, err := rotate(ctx, c); err != nil {
+	if _, _, err := rotateAndRetire(ctx, c); err != nil {
 		return err
 	}
-	r, err := rotate(ctx, c)
+	r, cleanup, err := rotateAndRetire(ctx, c)
 	if err != nil {
 		return err
 	}
+	o.Cleanup = cleanup.Seconds()
 	started, err := stateEnteredAt(r, client.StateRewrapping)
 	if err != nil {
 		return err

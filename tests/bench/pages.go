@@ -137,7 +137,7 @@ func (o *outcome) measurePages(ctx context.Context, c *devcluster.Cluster) error
 				return err
 			}
 		}
-		r, err := rotate(ctx, c)
+		r, _, err := rotateAndRetire(ctx, c)
 		if err := errors.Join(err, end()); err != nil {
 			return err
 		}

@@ -56,6 +56,23 @@ func rotate(ctx context.Context, c *devcluster.Cluster) (client.RotationStatus, 
 	return r, nil
 }
 
+// rotateAndRetire also waits for the clean-up, which would slow down the next measurement. It
+// returns how long that took after the end of the rotation. Release 0.1.0 has no clean-up.
+func rotateAndRetire(ctx context.Context, c *devcluster.Cluster) (client.RotationStatus, time.Duration, error) {
+	r, err := rotate(ctx, c)
+	ended := time.Now()
+	for err == nil && r.Retirement != nil && r.Retirement.State != client.RetirementDone {
+		if time.Since(ended) > retirementTimeout {
+			return r, 0, fmt.Errorf("after %v: %s", retirementTimeout, r.Retirement.Summary)
+		}
+		time.Sleep(500 * time.Millisecond)
+		err = c.RunJSON(ctx, &r, "tke", "rotation", "status")
+	}
+	return r, time.Since(ended), err
+}
+
+const retirementTimeout = 30 * time.Minute
+
 // stateEnteredAt returns when a rotation entered a state.
 func stateEnteredAt(r client.RotationStatus, state string) (time.Time, error) {
 	for _, t := range r.Times {

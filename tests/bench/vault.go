@@ -122,7 +122,7 @@ func (b *vaultBench) compareRotations(ctx context.Context, binary string, port i
 	var times [2][]float64
 	for range rotationRounds {
 		for i, c := range []*devcluster.Cluster{b.cluster, other} {
-			r, err := rotate(ctx, c)
+			r, _, err := rotateAndRetire(ctx, c)
 			if err != nil {
 				return 0, 0, err
 			}
