@@ -34,6 +34,7 @@ const unreleased = "testdata/unreleased.txt"
 // checksums has the SHA-256 of the record of each release. Never change or remove a row.
 var checksums = map[string]string{
 	"0.1.0": "96497cfeb8d50052af83f3fe1c9a3ba2fab391be1b30d2f632204a71b8f36312",
+	"0.2.0": "8358984d3fb17aab4e3da1a1de7e8c989b7b8afe3ababc24f49b2752ffcb8614",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

@@ -27,6 +27,7 @@ var update = flag.Bool("update", false, "write the record of fsm.FeatureLevel, u
 // test fails, restore the record from Git.
 var frozen = map[uint32]string{
 	1: "7ddc383deb555baa7f8aaca229905effa010dd8b152935e6d4fd804406ea479c",
+	2: "84e09940e68aa7713650a5ec9104ed493e3b70fa6b51664b7d3230d2fab40884",
 }
 
 // readFrozen returns the facts of all frozen levels, and the highest of these levels.

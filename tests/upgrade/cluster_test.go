@@ -90,7 +90,8 @@ func joinFromSnapshot(s *site) {
 	_, err := s.Admin(number).Join(s.t.Context(), s.Node(1).ClusterAddress(), kept[snapshot](s).JoinToken)
 	s.must(err)
 	s.MustHaveEqualDigests()
-	if s.Leader() == 1 { // if the machine has stalled, node 2 may have sent its later snapshot
+	// A clean-up replaces the snapshot. If the machine has stalled, node 2 may have sent its later one.
+	if s.Rotation().Retirement == nil && s.Leader() == 1 {
 		s.equal("the index of the new node's snapshot", s.snapshotIndex(number), kept[snapshot](s).Index)
 	}
 	s.run("cluster leave --yes --number 3")

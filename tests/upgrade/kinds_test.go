@@ -29,7 +29,7 @@ var kinds = []kind{
 	{name: "quarantined key", since: "0.1.0", write: writeQuarantinedKey, consume: repairQuarantinedKey},
 	{name: "snapshot and join token", since: "0.1.0", write: writeSnapshot, consume: joinFromSnapshot},
 
-	// These are in the log beyond the snapshot.
+	// These are in the log beyond the snapshot. From 0.2.0 on, each rotation cuts the log.
 	{name: "operations", since: "0.1.0", write: writeOperations},
 	{name: "standard keys", since: "0.1.0", write: writeStandardKeys},
 	{name: "imported keys", since: "0.1.0", write: writeImportedKeys},
@@ -40,6 +40,8 @@ var kinds = []kind{
 	{name: "key rings and aliases", since: "0.1.0", write: writeKeyRings},
 	{name: "registrations", since: "0.1.0", write: writeRegistrations},
 	{name: "policies of keys", since: "0.1.0", write: writeKeyPolicies, consume: deleteAsSecondUser},
+	{name: "switched-off version", since: "0.2.0", write: writeSwitchedOffVersion, consume: switchVersionOn},
+	{name: "break-in", since: "0.2.0", write: writeBreakIn, use: useBreakIn},
 	{name: "API keys", since: "0.1.0", write: writeAPIKeys, consume: useAccessToken},
 	{name: "vault with an internal keystore", since: "0.1.0", write: writeVault, use: useVault},
 	{name: "keystore with /api/v2", since: "0.1.0", write: writeKMSKeystore, use: useKMSKeystore},
@@ -53,6 +55,7 @@ var kinds = []kind{
 	{name: "invitations", since: "0.1.0", write: writeInvitations, consume: setUpFromInvitations},
 	{name: "unit file sealed by a transit engine", since: "0.1.0", write: writeSealedUnit, consume: openSealedUnit},
 	{name: "workstation", since: "0.1.0", write: writeWorkstation, use: useWorkstation},
+	{name: "standing order", since: "0.2.0", write: writeStandingOrder, use: verifyReceipts, consume: endStandingOrder},
 	{name: "notifications and webhook", since: "0.1.0", serve: serveWebhook, write: writeNotifications, consume: checkWebhook},
 
 	// Consuming these stops or replaces the cluster, so add new kinds above.

@@ -25,6 +25,7 @@ import (
 var checksums = map[string]string{
 	"0.1.0.tar.gz":          "7d73cbf484265e32db7b70ca54d614a4e96850b80b3e6eac57c8e4a2c24ef272",
 	"0.1.0-9ec2e77b.tar.gz": "589ff884f55af3a3d36176029a5789edae2b6338fb5fd2b48862c5c231392229",
+	"0.2.0-32a7f803.tar.gz": "82199d421f1ef1cf53daccd470080382dae9ad9cb5c4bd47e850f755c07518e4",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
@@ -104,6 +105,7 @@ func TestFreezeTheNewestRelease(t *testing.T) {
 
 // TestTheDataOfEveryReleaseWorks uses every kind of data in the open rotation, after it, and after
 // two more rotations. Then it does what can be done only once, such as restoring the backup.
+// At last it finalizes the upgrade, and rotates as after a break-in.
 func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -127,6 +129,7 @@ func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 			for _, k := range s.kinds {
 				s.in("once/"+k.name, k, k.consume)
 			}
+			s.retireEverything(r.FeatureLevel)
 		})
 	}
 }
