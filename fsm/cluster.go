@@ -17,7 +17,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It cannot
 // see a new effect of an old command. docs/formats.md says how to change a format.
-const FeatureLevel = 2
+const FeatureLevel = 3
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
