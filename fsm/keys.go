@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -182,6 +183,16 @@ type AddKeyVersion struct {
 	Request  uint64  `cbor:"10,keyasint,omitempty"`
 
 	InstanceRevision uint64 `cbor:"11,keyasint,omitempty"`
+	// Number is that of the new version if it skips numbers, and otherwise 0. See SetNumber.
+	Number uint32 `cbor:"12,keyasint,omitzero"`
+}
+
+// SetNumber gives the new version of k the number that View.NextVersion has returned. Without a gap
+// the command stays one that every feature level has.
+func (c *AddKeyVersion) SetNumber(k *Key, number uint32) {
+	if number != k.CurrentVersion().Number+1 {
+		c.Number = number
+	}
 }
 
 func (c *AddKeyVersion) apply(t *tx) error {
@@ -195,6 +206,9 @@ func (c *AddKeyVersion) apply(t *tx) error {
 		}
 	}
 	version := &k.Versions[len(k.Versions)-1]
+	if next := t.control.nextVersion(&before); c.Replaces == 0 && version.Number != next {
+		return ErrRevisionConflict.with("its next version is %d, not %d", next, version.Number)
+	}
 	if c.Replaces != 0 {
 		version = &k.Versions[k.versionIndex(c.Replaces)]
 		quarantined, err := t.isQuarantined(version.BlobNumber)
@@ -225,7 +239,8 @@ func (c *AddKeyVersion) ApplyTo(k Key) (Key, error) {
 	k.Versions = slices.Clone(k.Versions)
 	if c.Replaces == 0 {
 		k.Versions = append(k.Versions, KeyVersion{
-			Number: k.CurrentVersion().Number + 1, ID: c.Version, Imported: c.Imported, Created: change, MaterialID: c.Material.ID,
+			Number: cmp.Or(c.Number, k.CurrentVersion().Number+1),
+			ID:     c.Version, Imported: c.Imported, Created: change, MaterialID: c.Material.ID,
 		})
 		return k.withChange(change), nil
 	}

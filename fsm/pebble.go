@@ -21,6 +21,12 @@ import (
 // tableFormat is the format of the tables in the log. All members of a cluster must be able to read it: changing it needs a new feature level.
 const tableFormat = sstable.TableFormatPebblev4
 
+// maxManifestSize is the size in bytes from which Pebble starts a new manifest, its log of changes to
+// the list of tables. Each snapshot copies that log, and allocates 32 KiB for each change. With
+// Pebble's default of 128 MiB, every rotation would make all later snapshots need more memory and
+// time. A large store writes a new manifest only after as many changes as it has tables.
+const maxManifestSize = 32 << 10
+
 func (s *Store) options() *pebble.Options {
 	o := PebbleOptions(s.cache)
 	o.Logger, o.EventListener = pebbleLogger{s}, s.eventListener()
@@ -44,7 +50,12 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 		L0StopWritesThreshold:       1000,
 		LBaseMaxBytes:               64 << 20,
 		MaxOpenFiles:                1000,
+		MaxManifestFileSize:         maxManifestSize,
 	}
+	// If a table overlaps the memtable, wait for its flush. Pebble would otherwise queue the table,
+	// and double the size of all later memtables, however empty they are. Only the write of a clean-up
+	// overlaps the tables of a rewrap, and the clean-up flushes that write at once anyway.
+	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	// Ingest the tables of a rewrap into the lowest level, even if a file there has keys on both sides of a table. Pebble would soon write a table in a higher
 	// level again, to merge it with others.
 	o.Experimental.IngestSplit = func() bool { return true }

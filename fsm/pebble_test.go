@@ -1,11 +1,16 @@
 package fsm
 
 import (
+	"bytes"
 	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/hashicorp/go-hclog"
+	"github.com/stretchr/testify/require"
 )
 
 // syncCounter counts the disk syncs of files inside and outside of checkpoints.
@@ -76,4 +81,27 @@ func TestCheckpointsAreMadeWithoutDiskSyncs(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+}
+
+// TestRotationsGrowNeitherMemtableNorManifest does to Pebble what rotations do if each begins during
+// the clean-up of the last one. Memtable and manifest decide how much memory a small store needs.
+func TestRotationsGrowNeitherMemtableNorManifest(t *testing.T) {
+	files, options := vfs.NewMem(), PebbleOptions(nil)
+	options.FS, options.Logger = files, pebbleLogger{&Store{config: Config{Logger: hclog.NewNullLogger()}}}
+	db := must(pebble.Open("store", options))
+	defer db.Close()
+	empty := db.Metrics().MemTable.Size
+	for epoch := range uint64(500) {
+		must(touch(db, dbKey(prefixBlob), dbKey(prefixBlob+1)))
+		table := must(BuildTable(epoch, []BlobRecord{{1, []byte("blob")}}))
+		require.NoError(t, writeFileSync(files, "table", bytes.NewReader(table)))
+		require.NoError(t, db.Ingest(t.Context(), []string{"table"}))
+		require.NoError(t, db.DeleteRange(dbKey(prefixBlob), epochPrefix(epoch), pebble.NoSync))
+		require.NoError(t, db.Flush())
+	}
+	require.LessOrEqual(t, db.Metrics().MemTable.Size, 2*empty)
+	require.NoError(t, db.Checkpoint("snapshot"))
+	names := must(files.List("snapshot"))
+	manifest := names[slices.IndexFunc(names, func(n string) bool { return strings.HasPrefix(n, "MANIFEST") })]
+	require.Less(t, must(files.Stat("snapshot/"+manifest)).Size(), int64(64<<10))
 }

@@ -53,6 +53,8 @@ const (
 	prefixCleanup    byte = 'S' // nothing → Cleanup
 	prefixStanding   byte = 'O' // nothing → StandingOrder
 	prefixLockout    byte = 'X' // nothing → Lockout
+
+	prefixLoss byte = 'G' // nothing → Loss
 )
 
 var (
@@ -193,6 +195,7 @@ type controlState struct {
 	retirement Retirement
 	cleanup    Cleanup
 	standing   StandingOrder
+	loss       Loss
 }
 
 // clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are still shared.
@@ -252,6 +255,9 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 		return nil, err
 	}
 	if err := getRecord(from, dbKey(prefixStanding), &c.standing); err != nil && !errors.Is(err, ErrNotFound) {
+		return nil, err
+	}
+	if c.loss, err = loadLoss(from, &c.cluster); err != nil {
 		return nil, err
 	}
 	if c.units, err = getRecords[Unit](from, dbKey(prefixUnit)); err != nil {

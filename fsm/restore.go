@@ -17,6 +17,7 @@ type Restoration struct {
 	Retired        []Pattern // retired master keys of that unit
 	At             Time
 	Practice       bool // see Cluster.Practice
+	Backup         Time // when the backup was made
 }
 
 // ApplyRestoration changes the state from a backup: it becomes the state of a new cluster with one unit, in a new incarnation. Raft must not use the store yet.
@@ -72,6 +73,7 @@ func (t *tx) restore(c *Restoration) error {
 	cluster := t.mutableCluster()
 	cluster.Incarnation, cluster.LastOrder, cluster.Administrators, cluster.Retired = uint32(o.Subject.Incarnation), o.Number, c.Administrators, retired
 	cluster.Practice, cluster.Epochs.Restored = c.Practice, cluster.Epochs.Current
+	t.recordLoss(c)
 	t.notifyWatchers()
 	return nil
 }

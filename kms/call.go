@@ -310,10 +310,11 @@ func (c *call) explainNoRole(key fsm.Key, idOrAlias string) error {
 }
 
 func (c *call) keyNotFound(idOrAlias string) error {
+	e := ErrKeyNotFound.WithDetail("this instance has no key with the id or alias %q", printable(idOrAlias))
 	if !slices.ContainsFunc(c.apiKey.Grants, ScopeInstance.satisfiedBy) {
-		return ErrKeyNotFound.WithDetail("there is no key with the id or alias %q for the roles of this API key (%s)", printable(idOrAlias), FormatGrants(c.apiKey.Grants))
+		e = e.WithDetail("there is no key with the id or alias %q for the roles of this API key (%s)", printable(idOrAlias), FormatGrants(c.apiKey.Grants))
 	}
-	return ErrKeyNotFound.WithDetail("this instance has no key with the id or alias %q", printable(idOrAlias))
+	return c.withLostKey(e)
 }
 
 // lookupKey returns the key with this id or alias, after the crypto unit has authenticated its record. It does not check the caller's roles.

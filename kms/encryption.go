@@ -82,7 +82,7 @@ func (c *call) withVersion(key fsm.Key, number uint32, use func(*cryptounit.Unit
 		i = slices.IndexFunc(key.Versions, func(v fsm.KeyVersion) bool { return v.Number == number })
 	}
 	if i < 0 {
-		return 0, ErrInvalidField.WithDetail("key %s has no version %d", FormatID(key.ID), number)
+		return 0, c.withLoss(ErrInvalidField.WithDetail("key %s has no version %d", FormatID(key.ID), number))
 	}
 	if key.Versions[i].Number < key.MinVersion {
 		return 0, ErrVersionDisabled.WithDetail("version %d of key %s is switched off, like all below %d",
@@ -135,7 +135,8 @@ func (c *call) decryptItem(key fsm.Key, in Item) (out Item, err error) {
 		return err
 	})
 	if errors.Is(err, cryptounit.ErrNotAuthentic) {
-		err = ErrInvalidCiphertext.WithDetail("the ciphertext was changed, or made with another key, context or associated data").WithCause(err)
+		e := ErrInvalidCiphertext.WithDetail("the ciphertext was changed, or made with another key, context or associated data")
+		err = c.withReusedNumber(e.WithCause(err), key, out.Version)
 	}
 	return out, err
 }

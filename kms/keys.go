@@ -51,7 +51,7 @@ type Key struct {
 type Version struct {
 	ID       string
 	Created  time.Time
-	Number   uint32 // from 1
+	Number   uint32 // from 1, with a gap after a restore of the cluster
 	Disabled bool   // the version is below Key.MinVersion. Only Versions sets this field and the next
 	// Encryptions is about how many messages count towards fsm.EncryptionLimit.
 	Encryptions uint64
@@ -185,12 +185,13 @@ func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, p
 
 // proposeVersion proposes a new version of a root key, and returns the new record. by has the author and the request of the version.
 func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm.Change) (after fsm.Key, err error) {
-	header := c.newBlobHeader(key.ID, key.CurrentVersion().Number+1, cryptounit.UseRoot)
+	header := c.newBlobHeader(key.ID, c.view.NextVersion(&key), cryptounit.UseRoot)
 	err = c.makeKeyAndPropose(header, key.Metadata.Algorithm, payload, e, func(m fsm.Material) (_ fsm.Command, err error) {
 		rotate := &fsm.AddKeyVersion{
 			Key: key.ID, ExpectedRevision: key.Revision, Version: newID(), Material: m, Imported: payload != nil,
 			By: by.By, At: fsm.TimeOf(c.now()), Request: by.Request,
 		}
+		rotate.SetNumber(&key, header.Version)
 		if rotate.InstanceRevision, err = c.checkNewMaterial(key, payload, e); err == nil {
 			after, err = c.applyAndTag(key, rotate, &rotate.Tag)
 		}

@@ -215,7 +215,7 @@ func (c *Call) Key(idOrAlias string) (fsm.Key, error) { return c.call.lookupKey(
 
 // PutRootKey creates the root key with this id if key is empty, and otherwise gives key a new version. The version has the material and the material id.
 func (c *Call) PutRootKey(key fsm.Key, id fsm.ID, metadata fsm.KeyMetadata, material *cryptounit.HiddenMaterial, materialID fsm.ID) (after fsm.Key, err error) {
-	spec := cryptounit.KeySpec{Header: c.call.newBlobHeader(id, key.CurrentVersion().Number+1, cryptounit.UseRoot), Hidden: material}
+	spec := cryptounit.KeySpec{Header: c.call.newBlobHeader(id, c.View().NextVersion(&key), cryptounit.UseRoot), Hidden: material}
 	spec.Header.Attributes = materialID[:]
 	err = c.call.makeKeysAndPropose([]cryptounit.KeySpec{spec}, func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error) {
 		m, by := newMaterial(spec.Header, state, blobs[0]), fsm.Change{At: fsm.TimeOf(c.Now()), By: ByOrchestrator}
@@ -230,6 +230,7 @@ func (c *Call) PutRootKey(key fsm.Key, id fsm.ID, metadata fsm.KeyMetadata, mate
 			add := &fsm.AddKeyVersion{
 				Key: id, ExpectedRevision: key.Revision, Version: newID(), Material: m, Imported: true, By: by.By, At: by.At, InstanceRevision: i.Revision,
 			}
+			add.SetNumber(&key, spec.Header.Version)
 			after, err = c.call.applyAndTag(key, add, &add.Tag)
 			return add, err
 		}

@@ -64,7 +64,7 @@ func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request u
 	if err != nil {
 		return key, err
 	}
-	probe, err := parseCiphertext(key, text, nil)
+	probe, err := c.parseCiphertext(key, text, nil)
 	if err != nil {
 		return key, err
 	}
@@ -98,7 +98,7 @@ func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint
 	if key.Metadata.Extractable {
 		err = given.checkStandardKey(key)
 	} else {
-		wrapped, err = given.parseCiphertext(key)
+		wrapped, err = given.parseCiphertext(c, key)
 	}
 	if err == nil {
 		err = c.checkQuarantined(key, wrapped.version)
@@ -145,14 +145,14 @@ func (m RestoredMaterial) checkPayload(extractable bool) error {
 	return checkPayload(m.Payload, m.Encryption, extractable)
 }
 
-func (m RestoredMaterial) parseCiphertext(key fsm.Key) (ciphertext, error) {
+func (m RestoredMaterial) parseCiphertext(c *call, key fsm.Key) (ciphertext, error) {
 	if m.Ciphertext == "" {
 		return ciphertext{}, ErrInvalidField.WithDetail("ciphertext: give one that key %s has wrapped, to check the payload", FormatID(key.ID))
 	}
 	if err := m.checkPayload(false); err != nil {
 		return ciphertext{}, err
 	}
-	return parseCiphertext(key, m.Ciphertext, m.AAD)
+	return c.parseCiphertext(key, m.Ciphertext, m.AAD)
 }
 
 // checkQuarantined returns an error if the key is deleted, or if the material of this version is not quarantined.

@@ -82,7 +82,7 @@ func (c *call) unwrapAndRewrap(key fsm.Key, text string, aad []string, always bo
 	if err := c.checkRootKey(key, fsm.KeyActive, fsm.KeyDeactivated); err != nil {
 		return Wrapped{}, err
 	}
-	wrapped, err := parseCiphertext(key, text, aad)
+	wrapped, err := c.parseCiphertext(key, text, aad)
 	if err != nil {
 		return Wrapped{}, err
 	}
@@ -150,7 +150,7 @@ type ciphertext struct {
 }
 
 // parseCiphertext parses a text that Wrap returned for this key and this aad.
-func parseCiphertext(key fsm.Key, text string, aad []string) (none ciphertext, err error) {
+func (c *call) parseCiphertext(key fsm.Key, text string, aad []string) (none ciphertext, err error) {
 	if err := checkAAD(aad); err != nil {
 		return none, err
 	}
@@ -162,6 +162,10 @@ func parseCiphertext(key fsm.Key, text string, aad []string) (none ciphertext, e
 		if version.ID == id {
 			return ciphertext{version, iv, data, additionalData(id, aad)}, nil
 		}
+	}
+	if c.view.Loss().At != 0 { // a lost version of the key may have made it
+		return none, c.withLoss(ErrInvalidCiphertext.WithDetail(
+			"key %s has no version %s, which made this ciphertext", FormatID(key.ID), FormatID(id)))
 	}
 	return none, ErrInvalidCiphertext.WithDetail("key %s did not make this ciphertext", FormatID(key.ID))
 }

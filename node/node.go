@@ -384,6 +384,7 @@ func (n *Node) start(ctx context.Context) {
 		}
 	}
 	n.work.Go(func() { n.runCleanups(ctx) })
+	n.work.Go(func() { n.flushAfterRotations(ctx) })
 	leader := &leaderLoop{Node: n, log: quiet.New(n.log.Named("leader"), quiet.Retries)}
 	sendWebhooks := func(ctx context.Context) {
 		if !n.isPractice() {

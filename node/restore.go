@@ -50,6 +50,8 @@ type RestorePlan struct {
 	// Restore sets these at its end.
 	Decrypted, Undecryptable uint64 // how many keys the restored unit could decrypt, and how many not. Both are 0 if Retired is set
 	Owner                    string // the user who got the files; "": they belong to the user of this process
+	NextVersion              uint32 // fsm.Loss.FirstVersion; 0 after a restore for practice
+	MustFinalize             bool   // the cluster's feature level does not allow NextVersion yet
 }
 
 // restoringDirName is a directory in data_dir that exists only during a restore. If it is there at the start, the restore was interrupted, and the other files
@@ -389,8 +391,18 @@ func (s *restorer) applyOrder(unit *cryptounit.Unit, signed order.SignedOrder) e
 	if c.Administrators, err = status.Administrators.Encode(); err != nil {
 		return err
 	}
-	c.Retired = status.Retired
-	return s.store.ApplyRestoration(c)
+	c.Retired, c.Backup = status.Retired, fsm.TimeOf(s.plan.Manifest.Time())
+	if err := s.store.ApplyRestoration(c); err != nil || c.Practice {
+		return err
+	}
+	view, err := s.store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	s.plan.NextVersion = view.Loss().FirstVersion
+	s.plan.MustFinalize = view.Cluster().FeatureLevel < fsm.VersionGapLevel
+	return nil
 }
 
 // createRaftLog creates a Raft log that begins with the restored state.

@@ -35,6 +35,7 @@ type restoredCluster struct {
 	Practice      bool           `json:"practice"`
 	Decrypted     uint64         `json:"decrypted"`     // keys that the restored crypto unit has decrypted as a test; 0 if Recover is set
 	Undecryptable uint64         `json:"undecryptable"` // keys that it could not decrypt
+	restoreLosses
 }
 
 func restore(ctx context.Context, c *ceremony.Ceremony) error {
@@ -103,6 +104,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		Backup: plan.Digest, Cluster: plan.Order.Cluster.String(), Instance: plan.Order.Instance.String(), Incarnation: incarnation,
 		Order: digest, Unit: unit.Number, Fingerprint: unit.Identity, Removed: ceremony.NumbersOf(plan.Order.Units), Recover: plan.Retired, DataDir: config.DataDir,
 		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
+		restoreLosses: lossesOf(plan),
 	}
 	if practice && plan.Undecryptable > 0 { // after a real disaster, the other keys are worth having
 		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe this machine afterwards: %s has the other keys",
@@ -129,9 +131,10 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
 	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units are not part of it (their numbers: %s).", r.Order.Subject.Incarnation,
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
-	question := "Restore it? All changes after the backup are lost, and no node of the original cluster may run again."
-	if practice {
-		question = "Restore it for practice? The original cluster stays in use."
+	question := "Restore it for practice? The original cluster stays in use."
+	if !practice {
+		c.Infof("Keys and versions of keys from after %s will be lost.", command.FormatTime(m.Time()))
+		question = "Restore it? All changes after the backup are lost, and no node of the original cluster may run again."
 	}
 	if err := c.Confirm("%s", question); err != nil {
 		return signed, err
@@ -164,6 +167,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	default:
 		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
 	}
+	r.restoreLosses.show(w)
 	if r.Practice && r.Recover {
 		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")
 	} else if r.Practice {
