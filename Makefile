@@ -119,7 +119,7 @@ test: deps-test ## run the tests with the race detector; needs no root (TEST=./f
 	@$(MAKE) --jobs 2 --keep-going test-computing test-with-race-detector
 	@bash scripts/deps.sh test # says again which tests were skipped
 
-test-system: deps-c deps-cards deps-alerts deps-web deps-network ## run the long tests of whole clusters: rotations, operations, web pages in a browser, ceremonies, alerts and kills
+test-system: deps-c deps-cards deps-alerts deps-web deps-network deps-s3 ## run the long tests of whole clusters: rotations, operations, web pages in a browser, ceremonies, alerts and kills
 	@$(MAKE) test-with-race-detector TEST='$(SYSTEM_TESTS)'
 
 # -vet=off, because `make lint` runs go vet. The timeout is long because the machine may be busy with other programs.
@@ -156,6 +156,9 @@ test-package: deps-c deps-network deps-package deb ## install the package on bar
 test-kills: ## kill nodes in every state of a rotation, and at each step of a restore
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 60m -v ./tests/kills -every
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -run '^TestARestoreIsKilledAtEachOfItsSteps$$' ./tests/operations -every
+
+test-total-loss: deps-s3 ## destroy all disks of a cluster with 100,000 keys under load, and restore it from a bucket
+	$(RELEASE) go test $(TAGS) -vet=off -count 1 -timeout 60m -v -run '^TestAllDisksAreLost$$' ./tests/operations -lost-keys 100000
 
 test-openbao: ## seal the unit files of a cluster with a real OpenBao (OPENBAO=PATH of the program bao)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -v -run '^TestOpenBaoSealsTheUnitFiles$$' ./tests/operations -openbao '$(OPENBAO)'

@@ -29,6 +29,9 @@ const (
 	MaxUnit = 16 << 20
 )
 
+// Suffix is how the names of scheduled backups end.
+const Suffix = ".tumbler"
+
 // Errors of Open, Verify and the readers of a File.
 var (
 	ErrFormat  = errors.New("this is not a backup that this release can read")
@@ -121,6 +124,16 @@ func Open(path string) (*File, error) {
 	}
 	a.file = f
 	return a, nil
+}
+
+// ReadManifest is like Open for a backup of size bytes that is not in a file. It returns the
+// manifest, and the digest that identifies the backup.
+func ReadManifest(from io.ReaderAt, size int64) (Manifest, Digest, error) {
+	a, err := read(from, size)
+	if err != nil {
+		return Manifest{}, Digest{}, err
+	}
+	return a.Manifest, a.Digest, nil
 }
 
 // read reads the beginning and the manifest of a backup of size bytes.

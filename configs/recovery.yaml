@@ -86,6 +86,20 @@ backup:
   keep: 7
   # Their directory, outside of data_dir. Its disk needs space for two more backups than stay. Copy them to another machine.
   to: /var/backups/tumbler
+  # New keys are in an extra backup within this time. Up to six extra backups stay, besides those above. Default: no extra backups.
+  new_keys_within: 1m
+  # An S3 bucket that gets a further copy. The names and metadata of all keys leave the machine with it. Default: none.
+  # bucket:
+  #   # The URL of the service, and the PEM file of its CA. Default for ca: the CAs of the system.
+  #   endpoint: https://s3.example.com
+  #   ca: /etc/tumbler/bucket-ca.pem
+  #   # A file with the lines "aws_access_key_id = ID" and "aws_secret_access_key = SECRET". Only the user of the node may read it.
+  #   credentials_file: /etc/tumbler/bucket.credentials
+  #   # The bucket, which must exist, and its region. Default for region: us-east-1.
+  #   name: backups
+  #   region: eu-central-1
+  #   # The folder in the bucket. Each instance needs its own. Default: none.
+  #   prefix: tumbler/production
 
 # How a node makes sure that programs get the current state: see docs/reads.md. A recovery node serves no programs, so it ignores this.
 # reads: lease

@@ -149,6 +149,7 @@ func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (R
 	if !t.isRewrapStep(command, s.control) {
 		s.visible = log.Index
 	}
+	s.noteNewKeys(t, command)
 	s.control = t.control
 	return t.result, b, nil
 }
@@ -276,6 +277,7 @@ type tx struct {
 	existsIter    *pebble.Iterator // iterator of the method exists; nil: not needed yet
 	checkedCaller string           // the last caller whose API key checkCaller found
 	bringsNewTags bool             // see noteNewTag
+	keysInRecords uint64           // see countKeysInRecord
 }
 
 // apply checks what every command needs, and applies the command.

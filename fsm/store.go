@@ -33,6 +33,9 @@ type Config struct {
 	// TableDigest returns the SHA-256 of the table of a log entry and whether the log knows it. Otherwise the store computes it, which is most of the work of
 	// checking a table. May be nil.
 	TableDigest func(index, term uint64) ([32]byte, bool)
+	// ManagedKeyVersions returns the number of versions in the body of a managed key's record, for
+	// View.NewKeys. nil: managed keys are not counted.
+	ManagedKeyVersions func(body []byte) int
 	// OnFatal is called with the reason when the store has failed, and the node must stop. It must not call the store. May be nil.
 	OnFatal func(error)
 	// MinIngestSize is the size in bytes from which a table is ingested. The blobs of smaller tables are written like other records: to ingest a table takes
@@ -69,6 +72,7 @@ type Store struct {
 	db        *pebble.DB
 	views     *sync.WaitGroup // open views of db
 	records   *recordCache    // of db. Only the apply goroutine replaces it
+	newKeys   *newKeyLedger   // of db, like records
 	cache     *pebble.Cache
 	subdir    string
 	cleaned   uint64 // of subdir, see Cleaned
@@ -183,7 +187,7 @@ func (s *Store) openSubdir(subdir string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.db, s.subdir, s.views, s.records = db, subdir, new(sync.WaitGroup), newRecordCache()
-	s.cleaned = cleaned
+	s.cleaned, s.newKeys = cleaned, &newKeyLedger{from: last.index}
 	s.publishLocked() // together with db: a view must not mix the records of two stores
 	return nil
 }
@@ -319,7 +323,7 @@ func (s *Store) View() (*View, error) {
 	}
 	s.views.Add(1)
 	p := s.published
-	return &View{snap: p.snap.acquire(), cache: s.records, control: p.control, appliedIndex: p.index, visibleIndex: p.visible, openViews: s.views}, nil
+	return &View{snap: p.snap.acquire(), cache: s.records, newKeys: s.newKeys, control: p.control, appliedIndex: p.index, visibleIndex: p.visible, openViews: s.views}, nil
 }
 
 // EpochBytes estimates the size of the current epoch on this node's disk, in bytes. Blobs that are only in memory do not count.

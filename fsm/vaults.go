@@ -202,11 +202,13 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 			return err
 		}
 	}
+	nextBlob := t.control.cluster.NextBlob
 	if isNew && after.Kind.keyClass() != 0 {
 		if err := c.createKey(t, after); err != nil {
 			return err
 		}
 	}
+	t.countKeysInRecord(&before, after, t.control.cluster.NextBlob > nextBlob)
 	if !isNew && after.Kind != KindLease { // the old body may have a key or credentials
 		t.requestCleanup()
 	}

@@ -16,6 +16,7 @@ import (
 type View struct {
 	snap         *lazySnapshot
 	cache        *recordCache
+	newKeys      *newKeyLedger
 	control      *controlState
 	appliedIndex uint64
 	visibleIndex uint64

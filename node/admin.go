@@ -23,6 +23,8 @@ import (
 // newAdminBackend returns what package admin needs from this node.
 func (n *Node) newAdminBackend() admin.Backend {
 	return admin.Backend{
+		KeptBackups: n.keptBackups,
+
 		Now:      n.clock.Now,
 		Audit:    n.audit,
 		Requests: n.requests,

@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -12,12 +11,9 @@ import (
 
 	"tumbler/api/admin"
 	"tumbler/api/client"
-	"tumbler/audit"
 	"tumbler/backup"
-	"tumbler/backup/schedule"
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
-	"tumbler/cryptounit"
 	"tumbler/fsm"
 )
 
@@ -228,135 +224,4 @@ func newBackup(snapshot *cluster.SnapshotStream, m backup.Manifest, unitFile []b
 		},
 		Close: snapshot.Close,
 	}
-}
-
-// newBackupSchedule returns the configured schedule, or nil. It leaves as much space free as data_dir needs, since nothing shows for sure whether two
-// directories share a disk.
-func (n *Node) newBackupSchedule() *schedule.Schedule {
-	b := n.config.Backup
-	if b == nil {
-		return nil
-	}
-	return schedule.New(schedule.Config{
-		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
-		Node: scheduleBackend{n}, Now: n.clock.nowOrMachineTime, Logger: n.log.Named("backup"),
-	})
-}
-
-func (n *Node) runBackups(ctx context.Context) {
-	if n.backups != nil {
-		n.backups.Run(ctx)
-	}
-}
-
-// backupReport describes the schedule, or returns nil if the node has none.
-func (n *Node) backupReport() *client.BackupSchedule {
-	if n.backups == nil || n.isPractice() {
-		return nil
-	}
-	s := n.backups.Status()
-	return &client.BackupSchedule{EverySeconds: int64(n.config.Backup.Every.Seconds()), Last: s.Last, File: s.File, Due: s.Due.UTC(), Error: s.Error}
-}
-
-// scheduleBackend implements schedule.Node. Its backups have the file of this node's unit, because the node can check only that one.
-type scheduleBackend struct{ *Node }
-
-func (n scheduleBackend) Unit() (identity string, ready bool) {
-	status := n.unit.Status()
-	view, err := n.store.View()
-	if err != nil {
-		return status.Identity.String(), false
-	}
-	defer view.Close()
-	hasKeys := view.KeyCounts().Total() > 0 // the leader creates the system keys as soon as there is a master key
-	return status.Identity.String(), n.caughtUp.Load() && hasKeys && !view.Cluster().Practice && !status.Registers.CurrentPattern.IsZero()
-}
-
-func (n scheduleBackend) Epoch() uint64 {
-	view, err := n.store.View()
-	if err != nil {
-		return 0
-	}
-	defer view.Close()
-	if rotation, ok := view.Rotation(); ok && rotation.State.Open() {
-		return 0
-	}
-	return view.Cluster().Epochs.Current
-}
-
-func (n scheduleBackend) NeededIndex() uint64 {
-	view, err := n.store.View()
-	if err != nil {
-		return 0
-	}
-	defer view.Close()
-	return view.Cluster().BackupNeeded
-}
-
-// backupReadTimeout is how long a scheduled backup waits until the node has all changes of the cluster.
-const backupReadTimeout = time.Minute
-
-func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
-	readCtx, cancel := context.WithTimeout(ctx, backupReadTimeout)
-	defer cancel()
-	view, err := n.replica.Read(readCtx) // otherwise a node that is cut off would save its old state again and again
-	if err != nil {
-		return schedule.Source{}, fmt.Errorf("getting the newest state of the cluster: %w", err)
-	}
-	view.Close()
-	b, err := n.openBackup(ctx, n.config.Number, false)
-	if err != nil {
-		return schedule.Source{}, err
-	}
-	return schedule.Source{Size: b.Size, Write: b.Write, Close: b.Close}, nil
-}
-
-// Check unpacks the state, reads all of it, and decrypts every key with the unit's file in the backup. It gets the sealing key anew, as a restore does.
-func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch string) error {
-	if err := storage.ExtractSnapshot(backup.NewProgressReader(file.State(), func(int64) error { return ctx.Err() }), scratch); err != nil {
-		return err
-	}
-	unitFile, err := file.Unit()
-	if err != nil {
-		return err
-	}
-	sealer, err := n.config.newOpener(nil)
-	if err != nil {
-		return err
-	}
-	var good, damaged int
-	var first error
-	err = cryptounit.CheckSealedFile(sealer, unitFile, func(check func([]byte) error) error {
-		return fsm.VerifyCheckpoint(ctx, scratch, supportedFeatureLevel(), func(number uint64, blob []byte) error {
-			err := check(blob)
-			if err == nil {
-				good++
-				return nil
-			}
-			n.damaged.add(number)
-			if damaged++; first == nil {
-				first = fmt.Errorf("key %s cannot be decrypted: %w", blobKeyID(blob), err)
-			}
-			return nil
-		})
-	})
-	if err != nil || damaged == 0 || good == 0 {
-		return cmp.Or(err, first)
-	}
-	return fmt.Errorf("%w (%d of %d): %w. `tumbler cluster digest` shows whether only this node has the damage", schedule.ErrDamagedKeys, damaged, good+damaged, first)
-}
-
-func (n scheduleBackend) Audit(attempt func() (path string, err error)) error {
-	call := n.beginOwnCall("scheduled-backup", "schedule")
-	if err := call.Start(); err != nil {
-		return err
-	}
-	path, err := attempt()
-	if err != nil {
-		call.Detail = err.Error()
-		return errors.Join(err, call.End(audit.Failed, "backup_failed"))
-	}
-	call.Detail = fmt.Sprintf("%s, with the file of crypto unit %d", path, n.config.Number)
-	_ = call.End(audit.Done, "") // the backup is good nevertheless, and the audit log reports its own failure
-	return nil
 }

@@ -37,6 +37,7 @@ const (
 	callFinalizeUpgrade   = "finalize-upgrade"
 	callPeerReport        = "peer-report"
 	callWebhooks          = "webhooks"
+	callKeptBackups       = "kept-backups"
 )
 
 // handleCalls registers the handlers of all calls. This node calls itself in the same way as others.
@@ -59,6 +60,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callFinalizeUpgrade, n.handleFinalizeUpgrade)
 	n.cluster.Handle(callPeerReport, withoutBody(n.peers.handleReport))
 	n.cluster.Handle(callWebhooks, withoutBody(n.handleWebhooks))
+	n.cluster.Handle(callKeptBackups, withoutBody(n.handleKeptBackups))
 }
 
 // answer is the answer of one node to callAll.

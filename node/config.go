@@ -154,13 +154,6 @@ type Audit struct {
 	Keep time.Duration `yaml:"keep"`
 }
 
-// Backup is the schedule of a node's backups. Each has the file of this node's crypto unit. All fields are required.
-type Backup struct {
-	Every time.Duration `yaml:"every"` // time between two backups
-	Keep  int           `yaml:"keep"`  // how many backups stay
-	To    string        `yaml:"to"`    // their directory, outside of DataDir
-}
-
 // Values of Config.Reads. docs/reads.md says which to choose.
 const (
 	ReadsUnderLease = "lease"  // from the node's own state. This assumes that the machine is never stopped together with its clock
@@ -426,6 +419,9 @@ func (c Config) ResolvePaths(dir string) Config {
 	}
 	if c.Backup != nil {
 		paths = append(paths, &c.Backup.To)
+		if b := c.Backup.Bucket; b != nil {
+			paths = append(paths, &b.CA, &b.CredentialsFile)
+		}
 	}
 	if t := c.Sealing.Transit; t != nil {
 		paths = append(paths, &t.TokenFile, &t.CA)

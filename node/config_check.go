@@ -195,23 +195,6 @@ func (v *validation) checkAudit(a Audit) {
 	}
 }
 
-func (v *validation) checkBackup(b *Backup) {
-	if b == nil {
-		return
-	}
-	if b.Every < time.Second || b.Every > 366*24*time.Hour {
-		v.addProblem("backup.every", "is missing, or not between 1s and a year: give the time between two backups, such as 24h")
-	}
-	if b.Keep < 1 {
-		v.addProblem("backup.keep", "is missing or below 1: give the number of backups to keep, such as 7")
-	}
-	if b.To == "" {
-		v.addProblem("backup.to", "is missing: give the directory for the backups")
-	} else if err := label.CheckPath(b.To); err != nil {
-		v.addProblem("backup.to", "%q: %v", b.To, err)
-	}
-}
-
 func (v *validation) checkKeys(k Keys) {
 	const day = 24 * time.Hour
 	for _, d := range []struct {

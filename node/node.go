@@ -141,8 +141,8 @@ func openNode(ctx context.Context, config Config, log *queuedLog, failed chan er
 		return nil, err
 	}
 	n.checkDescriptors()
-	if err := errors.Join(config.CheckWebhookFiles(), config.CheckOIDCFiles()); err != nil {
-		n.log.Warn("correct the files for webhooks or for the OpenID provider", "error", err)
+	if err := errors.Join(config.CheckWebhookFiles(), config.CheckOIDCFiles(), config.CheckBucketFiles()); err != nil {
+		n.log.Warn("correct the files for webhooks, for the OpenID provider or for the bucket", "error", err)
 	}
 	n.disk, n.clientLatency = newDiskMonitor(config, n.log.Named("disk"), n.fail), newClientLatency(time.Now)
 	n.clock = newClusterClock(config.DataDir, n.log.Named("clock"))
@@ -193,6 +193,8 @@ func (n *Node) openState() error {
 	raftDir := filepath.Join(n.config.DataDir, "raft")
 	var opened atomic.Pointer[cluster.Cluster] // Raft applies entries to the store before cluster.Open returns
 	store, err := fsm.Open(fsm.Config{
+		ManagedKeyVersions: orchestrator.CountKeyVersions,
+
 		Dir:           filepath.Join(n.config.DataDir, "state"),
 		TablePath:     func(index, term uint64) string { return storage.TablePath(raftDir, index, term) },
 		MinIngestSize: storage.MinTableFileSize,

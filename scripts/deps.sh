@@ -24,11 +24,12 @@ declare -A groups=(
   [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
     p11tool:gnutls-bin pkcs11-tool:opensc ssh:openssh-client /usr/sbin/sshd:openssh-server'
   [releases]='git:git make:make pkcs11-tool:opensc'
+  [s3]=' ' # Debian has no SeaweedFS: see below
   [install]='git:git groff:groff-base make:make man:man-db'
 )
 wanted=("$@")
 [ $# -gt 0 ] || wanted=("${!groups[@]}")
-[ "$*" != test ] || wanted+=(c cards model network)
+[ "$*" != test ] || wanted+=(c cards model network s3)
 
 missing=()
 for group in "${wanted[@]}"; do
@@ -74,6 +75,15 @@ for group in web conformance; do
     }
   fi
 done
+
+# SeaweedFS is the S3 service for the tests of buckets. Package tests/s3server looks for it in bin/s3.
+if [[ " ${wanted[*]} " == *" s3 "* ]] && ! command -v weed >/dev/null && ! [ -x bin/s3/bin/weed ]; then
+  if ! command -v micromamba >/dev/null; then
+    echo 'deps: the tests of buckets need weed (SeaweedFS): put it on PATH, or install micromamba, which then gets it from conda-forge' >&2
+  elif ! micromamba create --yes --quiet --prefix "$PWD/bin/s3" --override-channels --channel conda-forge seaweedfs; then
+    echo 'deps: micromamba cannot install seaweedfs, which the tests of buckets need: is conda-forge reachable?' >&2
+  fi
+fi
 
 oldest=$(awk '$1 == "go" { print $2 }' go.mod)
 if ! command -v go >/dev/null; then

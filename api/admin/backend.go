@@ -128,6 +128,9 @@ type Backend struct {
 	// BlobKeyID returns the id of the key that a blob belongs to, or "" if the blob is too damaged to tell. BlobKeyID may be nil.
 	BlobKeyID func(blob []byte) string
 
+	// KeptBackups asks all members for the backups in their directories and buckets. It may be nil.
+	KeptBackups func(context.Context) client.KeptBackups
+
 	MaxMasterKeyAge time.Duration // the status warns of an older master key; 0: no limit
 
 	Audit    *audit.Log

@@ -35,7 +35,7 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 			rotation.Version = version
 			out.Rotation = &rotation
 		}
-		out.StandingOrder = status.StandingOrder
+		out.StandingOrder, out.Unsaved = status.StandingOrder, status.Unsaved
 		out.Units = s.overviewUnits(v, rotation)
 		if out.Signatures, err = signatureThreshold(v.Cluster().Administrators); err != nil {
 			return err

@@ -25,6 +25,12 @@ type BackupSchedule struct {
 	File         string    `json:"file,omitempty"`  // its path on the node
 	Due          time.Time `json:"due,omitzero"`    // when the next one is or was due; zero: there is nothing to back up yet
 	Error        string    `json:"error,omitempty"` // why the last attempt failed
+
+	Index uint64 `json:"index,omitempty"` // log index of the last good backup; 0 also from release 0.2.0
+	Keys  uint64 `json:"keys,omitempty"`  // how many blobs it has
+	// NewKeysWithinSeconds is backup.new_keys_within, or the longer time that a large store needs.
+	NewKeysWithinSeconds int64         `json:"new_keys_within_seconds,omitempty"`
+	Bucket               *BackupBucket `json:"bucket,omitempty"` // nil: the node has none
 }
 
 // NodeCertificate is the certificate of one member in a Status.

@@ -23,6 +23,7 @@ type Status struct {
 
 	Certificates []NodeCertificate `json:"certificates,omitempty"`
 	Backups      []NodeBackups     `json:"backups,omitempty"` // of the members that have a schedule
+	Unsaved      *Unsaved          `json:"unsaved,omitempty"` // nil: no member is known to have a schedule
 
 	Retirement    *Retirement    `json:"retirement,omitempty"`     // the steps after the newest cutover
 	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one

@@ -59,6 +59,7 @@ type overviewBody struct {
 	HasMasterKey  bool
 	History       []pastRotation
 	StandingOrder *client.StandingOrder
+	Unsaved       *client.Unsaved
 	Notifications []theme.Notice
 	Warnings      []string
 }
@@ -109,7 +110,7 @@ const (
 func describe(o client.Overview, now time.Time) overviewBody {
 	p := overviewBody{Side: newSide("overview", o), Units: theme.Units(o), HasMasterKey: o.Cluster.Initialized, Warnings: o.Warnings,
 		Notifications: theme.Notices(o.Notifications, now, dismissURL)}
-	p.StandingOrder = o.StandingOrder
+	p.StandingOrder, p.Unsaved = o.StandingOrder, o.Unsaved
 	for _, r := range o.History {
 		p.History = append(p.History, newPastRotation(r))
 	}

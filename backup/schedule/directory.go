@@ -27,22 +27,37 @@ type directory struct {
 
 // entry is a backup that the schedule wrote.
 type entry struct {
-	path  string
-	made  time.Time
-	index uint64 // in the log
-	epoch uint64
+	path   string
+	name   string // see nameOf
+	kind   kind
+	digest backup.Digest
+	made   time.Time
+	index  uint64 // in the log
+	epoch  uint64
+	keys   uint64
 }
 
-const suffix = ".tumbler"
+func (e entry) mark() Mark { return Mark{Last: e.made, Index: e.index, Keys: e.keys} }
 
-// entryOf returns the entry that a backup has in the directory, and false if the backup is not one of this unit. Names sort by time.
-func (d directory) entryOf(file *backup.File) (entry, bool) {
+const (
+	suffix     = backup.Suffix
+	timeInName = "20060102T150405Z"
+)
+
+// nameOf returns the name of a backup with the file of a crypto unit. Names sort by time.
+func nameOf(m backup.Manifest, digest backup.Digest, k kind) string {
+	return fmt.Sprintf("%s-node-%d-%.8s%s%s", m.Time().Format(timeInName), m.Unit.Number, digest, k, suffix)
+}
+
+// entryOf returns the entry that a backup has in the directory, and false if the backup is not one
+// of this unit.
+func (d directory) entryOf(file *backup.File, k kind) (entry, bool) {
 	m := file.Manifest
 	if m.Unit == nil || m.Unit.Identity != d.unit {
 		return entry{}, false
 	}
-	name := fmt.Sprintf("%s-node-%d-%.8s%s", m.Time().Format("20060102T150405Z"), m.Unit.Number, file.Digest, suffix)
-	return entry{filepath.Join(d.path, name), m.Time(), m.Index, m.Epoch}, true
+	name, keys := nameOf(m, file.Digest, k), m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11
+	return entry{filepath.Join(d.path, name), name, k, file.Digest, m.Time(), m.Index, m.Epoch, keys}, true
 }
 
 // list returns the backups that the schedule wrote, the oldest first. The log decides which is older, because a clock may have been wrong.
@@ -57,8 +72,10 @@ func (d directory) list() (own []entry, err error) {
 		if err != nil {
 			continue // nothing shows that the schedule wrote it
 		}
-		if e, ok := d.entryOf(file); ok && e.path == path {
-			own = append(own, e)
+		for _, k := range []kind{regular, extra} {
+			if e, ok := d.entryOf(file, k); ok && e.path == path {
+				own = append(own, e)
+			}
 		}
 		_ = file.Close() // it was only read
 	}
@@ -66,39 +83,26 @@ func (d directory) list() (own []entry, err error) {
 	return own, err
 }
 
-// prune deletes old backups, and one with damaged keys. newest stays, with keep-1 others.
+// prune deletes old backups, and one with damaged keys. See surplus for those that stay.
 func (d directory) prune(keep int, every time.Duration, newest entry) (deleted int, err error) {
 	own, err := d.list()
 	if failed := os.Remove(d.damagedPath()); !errors.Is(failed, fs.ErrNotExist) {
 		err = errors.Join(err, failed)
 	}
 	own = slices.DeleteFunc(own, func(e entry) bool { return e.path == newest.path })
-	for own = append(own, newest); len(own) > keep; {
-		i := leastNeeded(own, every)
-		if failed := os.Remove(own[i].path); failed != nil {
+	for _, e := range surplus(append(own, newest), keep, every) {
+		if failed := os.Remove(e.path); failed != nil {
 			err = errors.Join(err, failed)
 		} else {
 			deleted++
 		}
-		own = slices.Delete(own, i, i+1)
 	}
 	return deleted, err
 }
 
-// leastNeeded returns the index of the backup to delete: the first one whose neighbors are at most
-// one interval apart, or else the oldest. Each rotation causes a backup, so frequent rotations would
-// otherwise push out the backups of all earlier days.
-func leastNeeded(all []entry, every time.Duration) int {
-	for i := 1; i < len(all)-1; i++ {
-		if gap := all[i+1].made.Sub(all[i-1].made); gap >= 0 && gap <= every {
-			return i
-		}
-	}
-	return 0
-}
-
-// add writes a backup, checks it, and then gives it its name.
-func (d directory) add(ctx context.Context, node Node, minFree uint64) (entry, error) {
+// add writes a backup, checks it, and then gives it its name. With ErrDamagedKeys it returns the
+// entry of the damaged backup, if it could keep that.
+func (d directory) add(ctx context.Context, node Node, minFree uint64, k kind) (entry, error) {
 	work := filepath.Join(d.path, fmt.Sprintf(".unfinished-%.16s", d.unit))
 	path, scratch := filepath.Join(work, "backup"), filepath.Join(work, "check")
 	if err := cmp.Or(os.RemoveAll(work), os.MkdirAll(scratch, 0o700)); err != nil {
@@ -114,11 +118,11 @@ func (d directory) add(ctx context.Context, node Node, minFree uint64) (entry, e
 	}
 	defer func() { _ = file.Close() }() // it was only read
 	if err := node.Check(ctx, file, scratch); errors.Is(err, ErrDamagedKeys) {
-		return entry{}, d.keepDamaged(path, err)
+		return d.keepDamaged(path, file, err)
 	} else if err != nil {
 		return entry{}, fmt.Errorf("checking the new backup: %w", err)
 	}
-	e, ok := d.entryOf(file)
+	e, ok := d.entryOf(file, k)
 	if !ok {
 		return entry{}, errors.New("the crypto unit was zeroized during the backup")
 	}
@@ -134,12 +138,16 @@ func (d directory) damagedPath() string {
 
 // keepDamaged keeps a backup in which some keys are damaged, in place of the last such backup. Otherwise one damaged key would leave all newer keys without a
 // backup. It returns damage, with the path.
-func (d directory) keepDamaged(path string, damage error) error {
+func (d directory) keepDamaged(path string, file *backup.File, damage error) (entry, error) {
 	kept := d.damagedPath()
 	if err := failpoint.Step("damaged-backup-rename", func() error { return cmp.Or(os.Rename(path, kept), durable.SyncDir(d.path)) }); err != nil {
-		return errors.Join(damage, err)
+		return entry{}, errors.Join(damage, err)
 	}
-	return fmt.Errorf("%w. All other keys are in %s", damage, kept)
+	e, ok := d.entryOf(file, damaged)
+	if ok {
+		e.path = kept
+	}
+	return e, fmt.Errorf("%w. All other keys are in %s", damage, kept)
 }
 
 // write writes a backup to a new file, if the disk has space for it and for its check.

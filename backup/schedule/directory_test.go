@@ -37,7 +37,7 @@ func (n smallNode) Check(context.Context, *backup.File, string) error { return n
 func TestOnlyOldBackupsOfTheSameUnitAreDeleted(t *testing.T) {
 	path := t.TempDir()
 	add := func(unit string, index uint64) entry {
-		e, err := directory{path, unit}.add(t.Context(), smallNode{unit: unit, index: index}, 0)
+		e, err := directory{path, unit}.add(t.Context(), smallNode{unit: unit, index: index}, 0, regular)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -63,7 +63,7 @@ func TestAFailedAttemptLeavesNothing(t *testing.T) {
 		checkErr error
 	}{"Free some space": {minFree: 1 << 62}, "no key fits": {checkErr: errors.New("no key fits")}} {
 		dir := directory{t.TempDir(), "own"}
-		if _, err := dir.add(t.Context(), smallNode{unit: "own", index: 1, checkErr: c.checkErr}, c.minFree); err == nil || !strings.Contains(err.Error(), says) {
+		if _, err := dir.add(t.Context(), smallNode{unit: "own", index: 1, checkErr: c.checkErr}, c.minFree, regular); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("the error should say %q: %v", says, err)
 		}
 		if left, err := os.ReadDir(dir.path); len(left) > 0 || err != nil {
@@ -92,7 +92,7 @@ func TestBackupsFromBeforeARestoreCountAsEarlier(t *testing.T) {
 	dir := directory{t.TempDir(), "own"}
 	for i, n := range []smallNode{{epoch: 9}, {epoch: 2, restores: 1}, {epoch: 3, restores: 1}} {
 		n.unit, n.index = dir.unit, uint64(i+1)
-		if _, err := dir.add(t.Context(), n, 0); err != nil {
+		if _, err := dir.add(t.Context(), n, 0, regular); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -1,4 +1,5 @@
-// Package schedule writes backups of a node to a directory at regular intervals.
+// Package schedule writes backups of a node to a directory at regular intervals, and extra ones
+// soon after new keys. It copies them to a bucket.
 //
 //   - A backup gets its name only after it is on the disk, and was read from there and checked. Until then it is in a hidden directory, which the next attempt
 //     removes. So every backup with a time in its name was good, also after a crash.
@@ -7,6 +8,8 @@
 //   - The schedule deletes only its own files: those that contain the file of its crypto unit, and have the name that it derives from their content. To keep a
 //     backup forever, rename it.
 //   - The directory is the schedule's only memory. After a restart, the newest backup in it says when the next one is due.
+//   - A copy in the bucket counts only after it was read back. No trouble of the bucket delays a
+//     backup. The schedule overwrites no object, and deletes only its own, by the rules for files.
 package schedule
 
 import (
@@ -26,9 +29,12 @@ import (
 // Config configures a Schedule.
 type Config struct {
 	Every   time.Duration
-	Keep    int    // how many backups stay, at least 1
+	Keep    int    // how many regular backups stay, at least 1
 	Dir     string // the schedule creates it if it does not exist
 	MinFree uint64 // bytes that must stay free on the disk of Dir
+
+	NewKeysWithin time.Duration // how soon new keys must be in a backup; 0: there are no extra backups
+	Bucket        *BucketConfig // nil: there are no further copies
 
 	Node   Node
 	Now    func() time.Time // the cluster's time, by which backups are dated
@@ -43,6 +49,8 @@ type Node interface {
 	Epoch() uint64
 	// NeededIndex returns an index of the log. A backup is due if the last one is from before that.
 	NeededIndex() uint64
+	// HasNewKeys reports whether the log may have key material after an index.
+	HasNewKeys(index uint64) bool
 	// Open begins a backup.
 	Open(ctx context.Context) (Source, error)
 	// Check returns an error unless a restore could use the backup. It may fill the empty directory scratch with as much as the backup has.
@@ -61,31 +69,57 @@ type Source struct {
 	Close func() error
 }
 
+// Mark says how far a backup reaches.
+type Mark struct {
+	Last  time.Time // when it was made
+	Index uint64    // in the log
+	Keys  uint64    // how many blobs it has
+}
+
 // Status says how a schedule is doing.
 type Status struct {
-	Last  time.Time // when the last good backup was made; zero: there is none
+	Mark            // of the last good backup; zero: there is none
 	File  string    // its path
-	Due   time.Time // when the next backup should be made, or should have been made; zero: there is nothing to back up yet
+	Due   time.Time // when the next regular backup should be made, or should have been made; zero: there is nothing to back up yet
 	Error string    // why the last attempt failed; "" if it did not
+
+	// NewKeysWithin is Config.NewKeysWithin, or the longer time that a large store needs.
+	NewKeysWithin time.Duration
+	Bucket        *BucketStatus // nil: there is no bucket
 }
 
 // Schedule makes the backups of one node. Its methods are safe for concurrent use.
 type Schedule struct {
 	config Config
+	copier *copier // nil: there is no bucket
 
-	mu     sync.Mutex // is never held while the schedule uses the disk
-	status Status
-	last   entry // the last good backup; only the goroutine of Run uses it
+	mu       sync.Mutex // is never held while the schedule uses the disk
+	status   Status
+	interval time.Duration // the last result of extraInterval
+
+	// Only the goroutine of loop uses these. An entry is empty if there is no such backup.
+	last        entry // the last good backup
+	lastRegular entry
+	lastDamaged entry // only if it is newer than last
 }
 
 // New returns a schedule, which does nothing before Run.
-func New(config Config) *Schedule { return &Schedule{config: config} }
+func New(config Config) *Schedule {
+	s := &Schedule{config: config}
+	if config.Bucket != nil {
+		s.copier = &copier{config: config}
+	}
+	return s
+}
 
-// Status returns at once, even if the disk hangs.
+// Status returns at once, even if the disk or the bucket hangs.
 func (s *Schedule) Status() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.status
+	status := s.status
+	status.NewKeysWithin = max(s.config.NewKeysWithin, 2*s.interval)
+	status.Bucket, _ = s.copier.state()
+	return status
 }
 
 func (s *Schedule) change(change func(*Status)) {
@@ -108,7 +142,12 @@ func (s *Schedule) Run(ctx context.Context) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
+		var loops sync.WaitGroup
+		if s.copier != nil {
+			loops.Go(func() { s.copier.run(ctx) })
+		}
 		s.loop(ctx)
+		loops.Wait()
 	}()
 	<-ctx.Done()
 	select {
@@ -117,57 +156,111 @@ func (s *Schedule) Run(ctx context.Context) {
 	}
 }
 
+// sleep reports whether the time has passed before ctx has ended.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
 func (s *Schedule) loop(ctx context.Context) {
 	var dir directory
-	for pause, retry := time.Duration(0), firstRetry; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(pause):
-		}
-		pause = pollInterval
+	var retryAt, extraAt time.Time // retryAt is zero unless the last attempt has failed
+	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); pause = pollInterval {
 		identity, ready := s.config.Node.Unit()
-		if identity != dir.unit || s.lastIsGone() { // also at the start, and after the unit was zeroized
+		if identity != dir.unit || isGone(s.last) || isGone(s.lastRegular) || isGone(s.lastDamaged) { // also at the start, and after the unit was zeroized
 			dir = directory{path: s.config.Dir, unit: identity}
 			s.resume(dir)
 		}
-		if !ready || !s.isDue() {
+		if !ready {
 			continue
 		}
-		err := s.config.Node.Audit(func() (string, error) { return s.attempt(ctx, dir) })
+		s.wantCopies(dir)
+		started, k := time.Now(), extra
+		if s.isDue() {
+			k = regular
+		}
+		mustTry := (k == regular || !retryAt.IsZero() && s.config.NewKeysWithin > 0) && started.After(retryAt)
+		if !mustTry && (started.Before(extraAt) || !s.needsExtra()) {
+			continue
+		}
+		var err error
+		cost := processorTime(func() {
+			err = s.config.Node.Audit(func() (string, error) { return s.attempt(ctx, dir, k) })
+		})
+		s.wantCopies(dir)
+		extraAt = started.Add(s.pace(cost))
 		if err == nil || ctx.Err() != nil {
-			retry = firstRetry
+			retryAt, retry = time.Time{}, firstRetry
 			continue
 		}
-		pause, retry = min(retry, s.config.Every), min(2*retry, lastRetry)
+		wait := min(retry, s.config.Every)
+		retryAt, retry = time.Now().Add(wait), min(2*retry, lastRetry)
 		s.change(func(status *Status) { status.Error = err.Error() })
-		s.config.Logger.Error("the scheduled backup failed, will try again", "in", pause.String(), "error", err)
+		s.config.Logger.Error("the scheduled backup failed, will try again", "in", wait.String(), "error", err)
 	}
 }
 
-// lastIsGone reports whether somebody has deleted or moved the last good backup. Then it must no longer count.
-func (s *Schedule) lastIsGone() bool {
-	last := s.Status().File
-	_, err := os.Lstat(last)
-	return last != "" && errors.Is(err, fs.ErrNotExist)
+// needsExtra reports whether there are new keys that no backup has, not even a damaged one.
+func (s *Schedule) needsExtra() bool {
+	return s.config.NewKeysWithin > 0 && s.config.Node.HasNewKeys(max(s.last.index, s.lastDamaged.index))
 }
 
-// resume continues after the newest backup in the directory.
+// pace returns the time from the start of an attempt with this cost to the next extra backup.
+func (s *Schedule) pace(cost time.Duration) time.Duration {
+	if s.config.NewKeysWithin == 0 {
+		return 0
+	}
+	_, copyCost := s.copier.state()
+	interval := extraInterval(s.config.NewKeysWithin, cost+copyCost, max(s.last.keys, s.lastDamaged.keys))
+	s.config.Logger.Debug("measured a backup and the last copy", "processor_time", (cost + copyCost).String(), "interval", interval.String())
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.interval = interval
+	return interval
+}
+
+func (s *Schedule) wantCopies(dir directory) {
+	s.copier.want(dir.unit, s.lastDamaged, s.last, s.lastRegular)
+}
+
+// isGone reports whether somebody has deleted or moved a backup. Then it must no longer count.
+func isGone(e entry) bool {
+	_, err := os.Lstat(e.path)
+	return e.path != "" && errors.Is(err, fs.ErrNotExist)
+}
+
+// resume continues after the newest backups in the directory.
 func (s *Schedule) resume(dir directory) {
-	s.change(func(status *Status) { *status = Status{} })
-	if own, _ := dir.list(); len(own) > 0 { // if the directory cannot be read, the first attempt says why
-		s.setLast(own[len(own)-1])
+	s.last, s.lastRegular, s.lastDamaged = entry{}, entry{}, entry{}
+	own, _ := dir.list() // if the directory cannot be read, the first attempt says why
+	for _, e := range own {
+		s.setLast(e)
 	}
+	s.publishLast()
 }
 
 func (s *Schedule) setLast(e entry) {
-	s.last = e
-	s.change(func(status *Status) { *status = Status{Last: e.made, File: e.path, Due: e.made.Add(s.config.Every)} })
+	s.last, s.lastDamaged = e, entry{}
+	if e.kind == regular {
+		s.lastRegular = e
+	}
 }
 
-// isDue reports whether a backup should be made now.
+func (s *Schedule) publishLast() {
+	status := Status{Mark: s.last.mark(), File: s.last.path}
+	if s.lastRegular.path != "" {
+		status.Due = s.lastRegular.made.Add(s.config.Every)
+	}
+	s.change(func(shown *Status) { *shown = status })
+}
+
+// isDue reports whether a regular backup should be made now.
 func (s *Schedule) isDue() (due bool) {
-	now, outdated := s.config.Now(), s.config.Node.Epoch() > s.last.epoch || s.config.Node.NeededIndex() > s.last.index
+	now, outdated := s.config.Now(), s.config.Node.Epoch() > s.lastRegular.epoch || s.config.Node.NeededIndex() > s.lastRegular.index
 	s.change(func(status *Status) {
 		if outdated && status.Due.After(now) {
 			status.Due = now
@@ -181,13 +274,17 @@ func (s *Schedule) isDue() (due bool) {
 }
 
 // attempt writes and checks one backup, and then deletes old ones.
-func (s *Schedule) attempt(ctx context.Context, dir directory) (path string, err error) {
+func (s *Schedule) attempt(ctx context.Context, dir directory, k kind) (path string, err error) {
 	started := time.Now()
-	made, err := dir.add(ctx, s.config.Node, s.config.MinFree)
+	made, err := dir.add(ctx, s.config.Node, s.config.MinFree, k)
+	if made.kind == damaged {
+		s.lastDamaged = made
+	}
 	if err != nil {
 		return "", err
 	}
 	s.setLast(made)
+	s.publishLast()
 	deleted, err := dir.prune(s.config.Keep, s.config.Every, made)
 	s.config.Logger.Info("wrote and checked a backup", "file", made.path, "took", time.Since(started).Round(time.Millisecond).String(), "old_ones_deleted", deleted)
 	if err != nil { // the backup is good nevertheless

@@ -40,11 +40,13 @@ func backupCommands(s command.Streams) *urfave.Command {
 				Name:      "show",
 				Usage:     "Check a backup, and show its content",
 				ArgsUsage: "FILE",
-				Description: "This needs neither a cluster nor a key.\n\n" +
-					"Example:\n   tumbler cluster backup show 2026-11-28.tumbler",
-				Flags:  command.OutputFlags(),
+				Description: "This needs neither a cluster nor a key.\n" + urlHelp + "\n" +
+					"Examples:\n   tumbler cluster backup show 2026-11-28.tumbler\n" +
+					"   tumbler cluster backup show s3://backups/tumbler/ --bucket-endpoint https://s3.example.com --bucket-credentials bucket.credentials",
+				Flags:  slices.Concat(bucketFlags(), command.OutputFlags()),
 				Action: command.Action(s, show),
 			},
+			listCommand(s),
 			{
 				Name:      "restore",
 				Usage:     "Create a cluster with one node from a backup",
@@ -52,7 +54,8 @@ func backupCommands(s command.Streams) *urfave.Command {
 				Description: "Run this on the machine of the new node, before you start it. The node's data_dir must be empty, and its configuration must have the number and role of the\n" +
 					"crypto unit whose file is restored. That crypto unit's administrators sign the restore.\n" +
 					"With --lost, no node of the original cluster may run again. With --practice that cluster stays in use, and the restored one writes no backups and calls no webhooks.\n" +
-					"If root runs the command, the files get the owner of sealing.key_file. Other nodes join the new cluster with an empty data_dir, as new nodes do.\n\n" +
+					"If root runs the command, the files get the owner of sealing.key_file. Other nodes join the new cluster with an empty data_dir, as new nodes do.\n" +
+					urlHelp + "\n" +
 					"Examples:\n   tumbler cluster backup restore 2026-11-28.tumbler --practice --config node.yaml --sealing-key kept/node-4-sealing.key\n" +
 					"   tumbler cluster backup restore 2026-01-01.tumbler --lost --config node.yaml --unit-file 2026-11-28.tumbler",
 				Flags: slices.Concat([]urfave.Flag{
@@ -62,7 +65,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 					command.StringFlag("incarnation", "`NUMBER` of the new incarnation, higher than that of any running cluster of the instance (`tumbler cluster status`). Default: one more than the highest that is known here"),
 					command.StringFlag("order", "write the restore order to this new `FILE`, and wait until it was signed on other machines (`tumbler tke order sign`)"),
 					command.YesFlag("restore"),
-				}, ceremony.PurposeFlags(), signing.KeyFlags(), command.OutputFlags(), command.WorkstationFlags()),
+				}, bucketFlags(), ceremony.PurposeFlags(), signing.KeyFlags(), command.OutputFlags(), command.WorkstationFlags()),
 				Action: ceremony.Action(s, restore),
 			},
 			acceptCommand(s),
@@ -154,8 +157,12 @@ func receiveBackup(ctx context.Context, i *command.Invocation, file *os.File, un
 }
 
 func show(ctx context.Context, i *command.Invocation) error {
-	path := i.Args[0]
-	b, err := backup.Open(path)
+	local := i.Args[0]
+	path, err := fetch(ctx, i, &local)
+	if err != nil {
+		return err
+	}
+	b, err := backup.Open(local)
 	if err != nil {
 		return err
 	}

@@ -9,8 +9,10 @@ import (
 	"tumbler/cli/command"
 )
 
-// showBackups says for each member with a schedule how old its last good backup is.
-func showBackups(w io.Writer, all []client.NodeBackups, members []client.Member) {
+// showBackups says for each member with a schedule how old its last good backup is, and how many
+// keys are in no backup.
+func showBackups(w io.Writer, status client.Status) {
+	all, members := status.Backups, status.Members
 	if len(all) > 0 {
 		command.PrintLine(w, "LAST GOOD BACKUP")
 	}
@@ -29,6 +31,19 @@ func showBackups(w io.Writer, all []client.NodeBackups, members []client.Member)
 			text += ", node is down"
 		}
 		command.PrintFields(w, command.Sprintf("Node %d", b.Node), text)
+		if b.Bucket != nil {
+			text = "none read back yet from " + b.Bucket.URL
+			if !b.Bucket.Last.IsZero() {
+				text = command.FormatTime(b.Bucket.Last) + ", in " + b.Bucket.URL
+			}
+			command.PrintFields(w, command.Sprintf("Bucket of node %d", b.Node), text)
+		}
+	}
+	if u := status.Unsaved; u != nil {
+		command.PrintFields(w, "Keys in no backup", u.InNoBackup.String())
+		if u.InNoBucket != nil {
+			command.PrintFields(w, "Keys in no bucket", u.InNoBucket.String())
+		}
 	}
 }
 

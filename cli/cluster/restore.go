@@ -66,11 +66,15 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
+	backupFile, unitFile := c.Args[0], c.String("unit-file", "")
+	if err := download(ctx, c.Invocation, &backupFile, &unitFile); err != nil {
+		return err
+	}
 	progress := c.NewProgress()
 	defer progress.Stop()
 	var digest order.Digest
 	plan, err := node.Restore(ctx, config, node.RestoreOptions{
-		BackupFile: c.Args[0], UnitFile: c.String("unit-file", ""), SealingKey: c.String("sealing-key", ""), OnProgress: progress.ShowBytes,
+		BackupFile: backupFile, UnitFile: unitFile, SealingKey: c.String("sealing-key", ""), OnProgress: progress.ShowBytes,
 		Practice: practice,
 		Sign: func(r node.RestorePlan) (order.SignedOrder, error) {
 			progress.Stop()

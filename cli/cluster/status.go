@@ -123,7 +123,7 @@ func (r report) printCluster(w io.Writer) {
 		}
 	}
 	command.PrintRetirement(w, r.Retirement)
-	showBackups(w, r.Backups, r.Members)
+	showBackups(w, r.Status)
 	if keys := slices.DeleteFunc(slices.Clone(r.RetiredKeys), func(k client.RetiredKey) bool { return len(k.Units) == 0 }); len(keys) > 0 {
 		command.PrintLine(w, "RETIRED MASTER KEYS")
 		command.PrintFields(w, "Kept", fmt.Sprintf("%d: see `tumbler tke retired-key list`", len(keys)), "Oldest retired", command.FormatTime(keys[0].Since))

@@ -78,6 +78,9 @@ func run(ctx context.Context, i *command.Invocation) error {
 		if err := config.CheckOIDCFiles(); err != nil {
 			lines = append(lines, "Correct the files for the OpenID provider: "+err.Error())
 		}
+		if err := config.CheckBucketFiles(); err != nil {
+			lines = append(lines, "Correct the files for the bucket: "+err.Error())
+		}
 		return i.PrintOK(map[string]string{"config": path}, lines...)
 	}
 	return runNode(ctx, i, config)

@@ -181,10 +181,12 @@ log:
 		pki.CAFile, certFile, keyFile, sealingKeyFile)
 	if v.Node.Role == node.RoleRecovery {
 		text = fmt.Appendf(text, `
-# Copy the backups to another machine. To restore one, you also need a copy of the sealing key.
+# Copy the backups to another machine, or add a bucket: see docs/backups.md. To restore one, you
+# also need a copy of the sealing key.
 backup:
   every: 24h
   keep: 7
+  new_keys_within: 1m
   to: %q
 `, at.Backups)
 	}

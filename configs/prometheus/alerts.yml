@@ -202,6 +202,22 @@ groups:
           summary: "{{ $labels.instance }} has missed a scheduled backup"
           description: "`tumbler cluster status` and the log of the node say why. Check that the directory backup.to exists, can be written, and has space."
 
+      - alert: TumblerKeysUnsaved
+        expr: max by (job) (tumbler_unsaved_keys_age_seconds > (tumbler_unsaved_keys_max_age_seconds > 0))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "New keys of {{ $labels.job }} are in no backup, or in no bucket"
+          description: A total loss would cost these keys. `tumbler cluster status` says how many they are, and which node or bucket has trouble.
+
+      - alert: TumblerBucketFailing
+        expr: tumbler_backup_bucket_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot copy its backups to its bucket"
+          description: "`tumbler cluster status` has the reason. Until it is corrected, copy the backups to another machine yourself."
+
       # Delete this rule if a program of your own runs `tumbler cluster backup save`.
       - alert: TumblerNoBackupSchedule
         expr: max by (job) (tumbler_serves_keys) == 1 unless on (job) tumbler_backup_interval_seconds

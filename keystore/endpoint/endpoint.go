@@ -48,7 +48,7 @@ func (p Policy) Parse(what, text string) (*url.URL, error) {
 		return nil, fmt.Errorf("%w: the %s is not a URL such as https://example.com:8443, without user, password, query and fragment", keystore.ErrConfiguration, what)
 	}
 	address, _ := netip.ParseAddr(u.Hostname())
-	if isForbidden(address) {
+	if IsForbidden(address) {
 		return nil, fmt.Errorf("%w: the %s: %w", keystore.ErrConfiguration, what, errForbidden)
 	}
 	if u.Scheme != "https" && (u.Scheme != "http" || !p.PlainHTTPOnLoopback || !address.IsLoopback() && u.Hostname() != "localhost") {
@@ -69,7 +69,8 @@ var (
 	nat64 = netip.MustParsePrefix("64:ff9b::/96") // RFC 6052
 )
 
-func isForbidden(a netip.Addr) bool {
+// IsForbidden reports whether a node must not connect to an address that a user has given.
+func IsForbidden(a netip.Addr) bool {
 	if a = a.WithZone("").Unmap(); nat64.Contains(a) {
 		a = netip.AddrFrom4([4]byte(a.AsSlice()[12:]))
 	}
@@ -78,7 +79,7 @@ func isForbidden(a netip.Addr) bool {
 
 // checkAddress runs after a name is resolved, so a name cannot hide a forbidden address.
 func checkAddress(_, address string, _ syscall.RawConn) error {
-	if a, err := netip.ParseAddrPort(address); err != nil || isForbidden(a.Addr()) {
+	if a, err := netip.ParseAddrPort(address); err != nil || IsForbidden(a.Addr()) {
 		return errForbidden
 	}
 	return nil

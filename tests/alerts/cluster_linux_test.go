@@ -76,6 +76,15 @@ func TestAlertsOnARealCluster(t *testing.T) {
 			t.Error("the operational node should pass /readyz/keys, and the recovery node only /readyz")
 		}
 	})
+	c.Sub("Bucket", func(*testing.T) { // without credentials the node calls nobody
+		config := c.ReadFile("node-2/node.yaml")
+		restartWith := func(text string) { c.Kill(backupNode); c.ReplaceFile("node-2/node.yaml", text); c.Start(backupNode) }
+		restartWith(strings.Replace(config, "backup: {",
+			fmt.Sprintf("backup: {new_keys_within: 1s, bucket: {endpoint: %q, name: backups, credentials_file: missing}, ", receiver.URL), 1))
+		w.mustShow(w.use, "TumblerBucketFailing 2", "TumblerKeysUnsaved")
+		restartWith(config)
+		w.mustShow(w.use)
+	})
 	w.testSingleNodes(t)
 	c.Sub("Rotation", w.testRotation)
 	c.Sub("NodesFail", w.testNodesFail)

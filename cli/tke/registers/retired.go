@@ -94,6 +94,7 @@ func retiredDestroy(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
+	showBackupsWith(ctx, c, pattern)
 	if key.Pattern == "" {
 		destroyed, err := findReplacedPattern(ctx, c, pattern)
 		if err != nil {

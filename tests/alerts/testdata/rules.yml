@@ -317,6 +317,28 @@ tests:
         eval_time: 121m
         exp_samples: [{labels: '{instance="a"}', value: 1}]
 
+  - name: the bucket of node a fails, so that new keys stay unsaved; job daily has no limit, and job sound keeps it
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_backup_bucket_failing{job="t", instance="a"}', values: 1x20}
+      - {series: 'tumbler_backup_bucket_failing{job="sound", instance="b"}', values: 1x10 0x9}
+      - {series: 'tumbler_unsaved_keys_age_seconds{job="t", instance="a", place="bucket"}', values: 0+60x20}
+      - {series: 'tumbler_unsaved_keys_max_age_seconds{job="t", instance="a", place="bucket"}', values: 60x20}
+      - {series: 'tumbler_unsaved_keys_age_seconds{job="daily", instance="c", place="any"}', values: 0+60x20}
+      - {series: 'tumbler_unsaved_keys_max_age_seconds{job="daily", instance="c", place="any"}', values: 0x20}
+      - {series: 'tumbler_unsaved_keys_age_seconds{job="sound", instance="b", place="any"}', values: 40x20}
+      - {series: 'tumbler_unsaved_keys_max_age_seconds{job="sound", instance="b", place="any"}', values: 60x20}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerKeysUnsaved", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerKeysUnsaved", alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{job="t"}', value: 1}]
+      - expr: count by (instance) (ALERTS{alertname="TumblerBucketFailing", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
   - name: a master key passes its limit after 10 minutes, one has no limit, and one node is cut off
     interval: 1m
     input_series:

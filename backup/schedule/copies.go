@@ -1,0 +1,326 @@
+package schedule
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"regexp"
+	"slices"
+	"sync"
+	"time"
+
+	"tumbler/backup"
+	"tumbler/internal/bucket"
+)
+
+// BucketConfig says where the further copies go.
+type BucketConfig struct {
+	bucket.Config
+	Prefix string // below it each crypto unit has a folder
+}
+
+// BucketStatus says how the copies in the bucket are doing.
+type BucketStatus struct {
+	Mark                  // of the newest good backup that was read back; zero: none since the start
+	Object      string    // its URL
+	Waiting     time.Time // since when a backup waits for its copy; zero: none does
+	Error       string    // why the last attempt to copy failed
+	DeleteError string    // why old copies could not be listed or deleted
+}
+
+const (
+	// tidyInterval is how often a copier lists its objects without a new backup, and how long it
+	// waits after the bucket has refused a deletion.
+	tidyInterval = 10 * time.Minute
+	// minCopyRate is the slowest rate of an upload and of the download after it, in bytes a second.
+	minCopyRate = 64 << 10
+	// maxRefusals is how many deletions may fail before a copier leaves the others for later.
+	maxRefusals = 3
+)
+
+// copier copies backups to the bucket in a goroutine of its own, so that the bucket cannot delay
+// the next backup. It skips extra backups that a newer one has replaced meanwhile.
+type copier struct {
+	config Config
+
+	mu     sync.Mutex // is never held while the copier uses the disk or the network
+	unit   string
+	wanted []entry // the newest first
+	status BucketStatus
+	cost   time.Duration // processor time of the last copy
+
+	// Only the goroutine of run uses these.
+	copied      []string // keys of the wanted backups that were read back
+	tidyAt      time.Time
+	isForbidden bool // the last tidy has failed, so only tidyAt starts the next one
+}
+
+// want sets the backups that the bucket should have. It ignores empty entries.
+func (c *copier) want(unit string, entries ...entry) {
+	if c == nil {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if unit != c.unit {
+		c.unit, c.status = unit, BucketStatus{}
+	}
+	entries = slices.Compact(slices.DeleteFunc(entries, func(e entry) bool { return e.path == "" }))
+	if !slices.Equal(entries, c.wanted) && c.status.Waiting.IsZero() {
+		c.status.Waiting = c.config.Now()
+	}
+	c.wanted = entries
+}
+
+// state returns the status, and the processor time of the last copy.
+func (c *copier) state() (*BucketStatus, time.Duration) {
+	if c == nil {
+		return nil, 0
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return new(c.status), c.cost
+}
+
+func (c *copier) change(change func(*BucketStatus)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	change(&c.status)
+}
+
+func (c *copier) folder(unit string) string {
+	return path.Join(c.config.Bucket.Prefix, fmt.Sprintf("unit-%.16s", unit))
+}
+
+func (c *copier) key(unit string, e entry) string { return c.folder(unit) + "/" + e.name }
+
+func (c *copier) run(ctx context.Context) {
+	longestPause := cmp.Or(c.config.NewKeysWithin/2, min(lastRetry, c.config.Every))
+	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); {
+		pause = pollInterval
+		err := c.step(ctx)
+		if err == nil || ctx.Err() != nil {
+			retry = firstRetry
+			continue
+		}
+		pause, retry = min(retry, longestPause), min(2*retry, lastRetry)
+		c.change(func(s *BucketStatus) { s.Error = err.Error() })
+		c.config.Logger.Error("cannot copy a backup to the bucket, will try again", "in", pause.String(), "error", err)
+	}
+}
+
+// step copies the wanted backups that the bucket lacks, and then deletes old copies.
+func (c *copier) step(ctx context.Context) error {
+	c.mu.Lock()
+	unit, wanted := c.unit, c.wanted
+	missing := slices.DeleteFunc(slices.Clone(wanted), func(e entry) bool { return slices.Contains(c.copied, c.key(unit, e)) })
+	if len(missing) == 0 {
+		c.status.Waiting, c.status.Error = time.Time{}, ""
+	}
+	c.mu.Unlock()
+	if len(wanted) == 0 || len(missing) == 0 && time.Now().Before(c.tidyAt) {
+		return nil
+	}
+	b, err := bucket.Open(c.config.Bucket.Config) // each time, so that new credentials need no restart
+	if err != nil {
+		return err
+	}
+	defer b.Close()
+	files := make([]*os.File, len(missing))
+	for i, e := range missing { // all at once: the schedule may delete one during the first upload
+		if files[i], err = os.Open(e.path); errors.Is(err, fs.ErrNotExist) {
+			return nil // the schedule notices that too, and wants another one
+		} else if err != nil {
+			return err
+		}
+		defer files[i].Close()
+	}
+	c.copied = slices.DeleteFunc(c.copied, func(key string) bool {
+		return !slices.ContainsFunc(wanted, func(e entry) bool { return c.key(unit, e) == key })
+	})
+	for i, e := range missing {
+		key := c.key(unit, e)
+		cost := processorTime(func() { err = copyFile(ctx, b, key, files[i], e.digest) })
+		if err != nil {
+			return fmt.Errorf("%s: %w", b.URL(key), err)
+		}
+		c.copied = append(c.copied, key)
+		c.noteCopied(unit, e, b.URL(key), cost)
+	}
+	if !c.isForbidden || !time.Now().Before(c.tidyAt) {
+		c.tidyAndReport(ctx, b, unit, wanted)
+	}
+	return nil
+}
+
+func (c *copier) noteCopied(unit string, e entry, url string, cost time.Duration) {
+	c.config.Logger.Info("copied a backup to the bucket, and read it back", "object", url, "processor_time", cost.Round(time.Millisecond).String())
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if unit != c.unit {
+		return
+	}
+	c.cost, c.status.Error, c.status.Waiting = cost, "", time.Time{}
+	if len(c.wanted) > 0 && c.wanted[0].index > e.index {
+		c.status.Waiting = c.config.Now()
+	}
+	if e.kind != damaged && e.index >= c.status.Index {
+		c.status.Mark, c.status.Object = e.mark(), url
+	}
+}
+
+var errDiffers = errors.New("the object is not the backup that the node has written")
+
+// copyFile makes sure that an object has the content of a backup.
+func copyFile(ctx context.Context, b *bucket.Bucket, key string, file *os.File, digest backup.Digest) error {
+	info, err := file.Stat()
+	if err != nil {
+		return err
+	}
+	size := info.Size()
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute+2*time.Duration(size/minCopyRate)*time.Second)
+	defer cancel()
+	if _, found, err := backup.ReadManifest(file, size); err != nil || found != digest {
+		return cmp.Or(err, fmt.Errorf("%s was replaced before it was copied", file.Name()))
+	}
+	sum, err := sumOf(io.NewSectionReader(file, 0, size))
+	if err != nil {
+		return err
+	}
+	readBack := func() error {
+		body, _, err := b.Get(ctx, key)
+		if err != nil {
+			return err
+		}
+		defer body.Close()
+		if found, err := sumOf(io.LimitReader(body, size+1)); err != nil || found != sum {
+			return cmp.Or(err, errDiffers)
+		}
+		return nil
+	}
+	// The object exists after a restart. And not every service knows conditional writes. S3 denies
+	// the read of a missing object to callers who may not list the bucket.
+	if err := readBack(); errors.Is(err, errDiffers) {
+		return fmt.Errorf("%w, and the node overwrites nothing: delete the object, or wait for the next backup", err)
+	} else if !errors.Is(err, bucket.ErrNotFound) && !errors.Is(err, bucket.ErrDenied) {
+		return err
+	}
+	created := b.Create(ctx, key, io.NewSectionReader(file, 0, size), sum)
+	if created != nil && !errors.Is(created, bucket.ErrExists) {
+		return created
+	}
+	if err = readBack(); errors.Is(err, errDiffers) && created == nil {
+		err = errors.Join(err, b.Delete(ctx, key)) // a restore would take it for the newest backup
+	}
+	if err != nil {
+		return fmt.Errorf("reading the copy back: %w", err)
+	}
+	return nil
+}
+
+func sumOf(r io.Reader) (sum [sha256.Size]byte, err error) {
+	h := sha256.New()
+	_, err = io.Copy(h, r)
+	h.Sum(sum[:0])
+	return sum, err
+}
+
+func (c *copier) tidyAndReport(ctx context.Context, b *bucket.Bucket, unit string, wanted []entry) {
+	limited, cancel := context.WithTimeout(ctx, 20*time.Second) // the next copy may be waiting
+	defer cancel()
+	deleted, err := c.tidy(limited, b, unit, wanted)
+	problem := ""
+	if err != nil && ctx.Err() == nil && (deleted == 0 || limited.Err() == nil) {
+		problem = err.Error()
+		c.config.Logger.Warn("cannot delete old backups in the bucket, will try again", "error", err)
+	}
+	c.tidyAt, c.isForbidden = time.Now().Add(tidyInterval), errors.Is(err, bucket.ErrDenied)
+	c.change(func(s *BucketStatus) { s.DeleteError = problem })
+}
+
+// ownName matches the result of nameOf.
+var ownName = regexp.MustCompile(`^(\d{8}T\d{6}Z)-node-\d+-[0-9a-f]{8}(|-extra|-damaged)\.tumbler$`)
+
+// tidy deletes the unit's surplus copies, and notices if a wanted one has disappeared. The bucket
+// must have had all wanted backups.
+func (c *copier) tidy(ctx context.Context, b *bucket.Bucket, unit string, wanted []entry) (deleted int, err error) {
+	all, err := b.ListBackups(ctx, c.folder(unit))
+	if err != nil {
+		return 0, fmt.Errorf("listing %s: %w", b.URL(c.folder(unit)), err)
+	}
+	objects, own := map[string]bucket.Object{}, []entry(nil)
+	for _, o := range all {
+		if parts := ownName.FindStringSubmatch(path.Base(o.Key)); parts != nil && path.Dir(o.Key) == c.folder(unit) {
+			made, _ := time.Parse(timeInName, parts[1]) // with an impossible time it is the oldest
+			objects[parts[0]], own = o, append(own, entry{name: parts[0], made: made, kind: kind(parts[2])})
+		}
+	}
+	for _, e := range wanted {
+		if _, found := objects[e.name]; !found {
+			c.forget(c.key(unit, e))
+			return 0, nil
+		}
+	}
+	// The wanted backups are the newest, even if a wrong clock has given others later names.
+	isWanted := func(e entry) bool {
+		return slices.ContainsFunc(wanted, func(w entry) bool { return w.name == e.name })
+	}
+	own = slices.DeleteFunc(own, isWanted)
+	for _, e := range slices.Backward(wanted) {
+		if e.kind != damaged {
+			own = append(own, e)
+		}
+	}
+	position := func(e entry) int64 {
+		if !isWanted(e) && e.made.After(wanted[0].made) {
+			return 0
+		}
+		return e.made.Unix()
+	}
+	slices.SortStableFunc(own, func(x, y entry) int { return cmp.Compare(position(x), position(y)) })
+	refusals := 0
+	for _, e := range slices.DeleteFunc(surplus(own, c.config.Keep, c.config.Every), isWanted) {
+		found := b.Describe(ctx, objects[e.name])[0]
+		if found.IsInvalid() || found.Err == nil && !isOwn(found.Manifest, found.Digest, unit, e) {
+			continue // only its name is like ours
+		}
+		if found.Manifest.Index > wanted[0].index {
+			continue // the directory has lost this backup, and no newer one is in the bucket yet
+		}
+		failed := found.Err
+		if failed == nil {
+			failed = b.Delete(ctx, found.Key)
+		}
+		if failed == nil || errors.Is(failed, bucket.ErrNotFound) {
+			deleted++
+			continue
+		}
+		err = cmp.Or(err, fmt.Errorf("deleting %s: %w", b.URL(found.Key), failed))
+		if refusals++; refusals == maxRefusals {
+			break
+		}
+	}
+	return deleted, err
+}
+
+func isOwn(m backup.Manifest, digest backup.Digest, unit string, e entry) bool {
+	return m.Unit != nil && m.Unit.Identity == unit && nameOf(m, digest, e.kind) == e.name
+}
+
+// forget makes the next step copy an object again, which somebody has deleted.
+func (c *copier) forget(key string) {
+	url := c.config.Bucket.URL(key)
+	c.config.Logger.Warn("a backup has disappeared from the bucket, will copy it again", "object", url)
+	c.copied = slices.DeleteFunc(c.copied, func(other string) bool { return other == key })
+	c.change(func(s *BucketStatus) {
+		if s.Object == url {
+			s.Mark, s.Object, s.Waiting = Mark{}, "", c.config.Now()
+		}
+	})
+}

@@ -1,0 +1,122 @@
+package bucket
+
+import (
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net/netip"
+	"net/url"
+	"os"
+	"regexp"
+	"strings"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+
+	"tumbler/durable"
+	"tumbler/keystore/endpoint"
+	"tumbler/overload"
+)
+
+// DefaultRegion is the region that services without regions expect in a signature.
+const DefaultRegion = "us-east-1"
+
+// Config says where a bucket is.
+type Config struct {
+	Endpoint        string // see ParseEndpoint
+	Region          string // "": DefaultRegion
+	Name            string
+	CAFile          string // "": the CAs of the system
+	CredentialsFile string // in the format of ~/.aws/credentials, with one profile
+}
+
+const scheme = "s3://"
+
+// URL returns s3://BUCKET/KEY.
+func (c Config) URL(key string) string { return scheme + c.Name + "/" + key }
+
+// IsURL reports whether text begins like the result of Config.URL.
+func IsURL(text string) bool { return strings.HasPrefix(text, scheme) }
+
+// SplitURL returns the name of the bucket in a URL, and the key or prefix after it.
+func SplitURL(text string) (name, key string) {
+	name, key, _ = strings.Cut(strings.TrimPrefix(text, scheme), "/")
+	return name, key
+}
+
+// ParseEndpoint returns the URL of a service. Only one on this machine may be without TLS.
+func ParseEndpoint(text string) (*url.URL, error) {
+	u, err := url.Parse(text)
+	if err != nil || u.Hostname() == "" || u.User != nil || strings.Trim(u.Path, "/") != "" || strings.ContainsAny(text, "?#") {
+		return nil, errors.New("the endpoint is not a URL such as https://s3.example.com, without user, password, path and query")
+	}
+	address, _ := netip.ParseAddr(u.Hostname())
+	if endpoint.IsForbidden(address) {
+		return nil, errForbidden
+	}
+	if u.Scheme != "https" && (u.Scheme != "http" || !address.IsLoopback() && u.Hostname() != "localhost") {
+		return nil, errors.New("the endpoint must begin with https://, unless the service is on this machine")
+	}
+	return u, nil
+}
+
+var (
+	validName   = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]$`)
+	validPrefix = regexp.MustCompile(`^([\w-][\w.-]*(/|$))*$`)
+)
+
+// CheckName returns an error unless a bucket can have this name.
+func CheckName(name string) error {
+	if !validName.MatchString(name) {
+		return fmt.Errorf("%q is not the name of a bucket: that has 3 to 63 small letters, digits, dots and hyphens", name)
+	}
+	return nil
+}
+
+// CheckPrefix returns an error unless prefix is empty, or a folder that every service accepts.
+func CheckPrefix(prefix string) error {
+	if len(prefix) > 512 || !validPrefix.MatchString(prefix) {
+		return fmt.Errorf("%q is not a prefix such as tumbler/production: use at most 512 letters, digits and . _ - /, and begin no part with / or a dot", prefix)
+	}
+	return nil
+}
+
+func readAuthorities(path string) (*x509.CertPool, error) {
+	if path == "" {
+		return nil, nil
+	}
+	pem, err := durable.ReadFile(path)
+	if err != nil {
+		return nil, fmt.Errorf("reading the CA of the bucket: %w", err)
+	}
+	pool, err := overload.ParseAuthorities(pem)
+	if err != nil {
+		return nil, fmt.Errorf("the CA of the bucket in %s: %w", path, err)
+	}
+	return pool, nil
+}
+
+// readCredentials reads an access key. Its errors show nothing of the file's content.
+func readCredentials(path string) (c aws.Credentials, err error) {
+	text, err := durable.ReadFile(path)
+	if err != nil {
+		return c, fmt.Errorf("reading the credentials of the bucket: %w", err)
+	}
+	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o077 != 0 {
+		return c, fmt.Errorf("other users can read the credentials in %s (mode %04o): run chmod 600 on it", path, info.Mode().Perm())
+	}
+	fields := map[string]*string{
+		"aws_access_key_id": &c.AccessKeyID, "aws_secret_access_key": &c.SecretAccessKey, "aws_session_token": &c.SessionToken,
+	}
+	for line := range strings.Lines(string(text)) {
+		name, value, _ := strings.Cut(line, "=")
+		if field := fields[strings.TrimSpace(name)]; field != nil && *field != "" {
+			return aws.Credentials{}, fmt.Errorf("%s has several access keys: leave only that of the bucket", path)
+		} else if field != nil {
+			*field = strings.TrimSpace(value)
+		}
+	}
+	if !c.HasKeys() {
+		return aws.Credentials{}, fmt.Errorf("%s needs the lines `aws_access_key_id = ID` and `aws_secret_access_key = SECRET`", path)
+	}
+	return c, nil
+}
