@@ -55,7 +55,11 @@ func (n adminBackend) Backup(ctx context.Context, unit uint32) (*admin.Backup, e
 	if err := n.checkBackupAllowed(ctx, unit); err != nil {
 		return nil, err
 	}
-	return n.openBackup(ctx, unit, true)
+	b, err := n.openBackup(ctx, unit, true)
+	if err == nil {
+		b.SealingProblem = n.sealingProblem(ctx, unit)
+	}
+	return b, err
 }
 
 // openBackup makes a snapshot of the state, and then gets the file of the unit. If the master key was replaced in between, it starts again.

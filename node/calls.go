@@ -29,6 +29,7 @@ const (
 	callReportIfStaying   = "unit-stays"
 	callLoadPart          = "unit-load-part"
 	callUnitFile          = "unit-file"
+	callSealingCheck      = "sealing-check"
 	callMembershipStatus  = "membership-status"
 	callDigest            = "state-digest"
 	callDiverged          = "state-differs"
@@ -52,6 +53,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callReportIfStaying, withoutBody(n.lastKeyGuard.reportIfStaying))
 	n.cluster.Handle(callLoadPart, n.handleLoadPart)
 	n.cluster.Handle(callUnitFile, withoutBody(n.handleUnitFile))
+	n.cluster.Handle(callSealingCheck, withoutBody(n.handleSealingCheck))
 	n.cluster.HandleAnyNode(callMembershipStatus, n.handleMembershipStatus)
 	n.cluster.Handle(callDigest, n.handleDigest)
 	n.cluster.Handle(callDiverged, n.handleDiverged)

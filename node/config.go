@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -73,6 +74,7 @@ type Config struct {
 
 	warnings   []string // about replaced keys in the file
 	gossipPort int      // listen.gossip of format 0
+	file       string   // from which LoadConfig has read it; "" if that cannot be read again
 }
 
 // Listen has the addresses of the node. A port that is 0 or missing gets its default, which depends on the unit's number.
@@ -297,6 +299,9 @@ func LoadConfig(path string) (Config, error) {
 	c, err := ParseConfig(data)
 	if err != nil {
 		return Config{}, fmt.Errorf("configuration %s: %w", path, err)
+	}
+	if info, err := os.Stat(absolute); err == nil && info.Mode().IsRegular() { // and not a pipe
+		c.file = absolute
 	}
 	return c.ResolvePaths(filepath.Dir(absolute)), nil
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/common/expfmt"
 
+	"tumbler/api/admin"
 	"tumbler/fsm"
 	"tumbler/overload"
 )
@@ -115,6 +116,8 @@ func (n *Node) collectProcess(send sendMetric) {
 	}
 
 	selfCheck := n.ownSelfCheck()
+	send(gauge, "can_start", "1 if the node could start again; otherwise the status has the reason.",
+		oneIf(selfCheck.StartProblem == ""))
 	const expiryHelp = "When the certificate that the node uses expires (node), or the CA that signed it (ca), in seconds since 1970."
 	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(selfCheck.Certificate.Expires.Unix()), "certificate", "node")
 	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(selfCheck.Certificate.CAExpires.Unix()), "certificate", "ca")
@@ -148,6 +151,10 @@ func (n *Node) collectMembers(send sendMetric, view *fsm.View) {
 	}
 	send(gauge, "voters", "Members with a vote.", voters)
 	send(gauge, "voters_alive", "Members with a vote that answer this node, itself included.", votersAlive)
+	if !view.Cluster().Pattern.IsZero() {
+		send(gauge, "recovery_units", "Enrolled recovery units. Missing while there is no master key.",
+			float64(admin.RecoveryUnits(view)))
+	}
 	for _, u := range view.Units() {
 		if u.UnenrolledBy == (fsm.Digest{}) {
 			send(gauge, "unit_missing", "1 if the node of a crypto unit does not answer this node.", oneIf(!alive[u.Number]), "unit", strconv.Itoa(int(u.Number)))
@@ -163,6 +170,8 @@ func (n *Node) collectKeys(send sendMetric, view *fsm.View) {
 	if quarantined, err := view.QuarantinedBlobs(); err == nil {
 		send(gauge, "blobs_quarantined", "Encrypted keys that administrators have excluded from a rotation, and that are not restored or purged yet.", float64(quarantined))
 	}
+	send(gauge, "managed_keys_out_of_sync", "Managed keys that stay out of sync; 0 on a node that serves no keys.",
+		float64(n.stuckKeys.Load()))
 	rotation, _ := view.Rotation()
 	for _, suspect := range rotation.SuspectBlobs {
 		n.damaged.add(suspect.Number)

@@ -14,6 +14,7 @@
 //   - advice.go says why a node does not serve, and what to do. upgrade.go finalizes the change to a new release.
 //   - webhooks.go and webhook_request.go send notifications to other systems.
 //   - disk.go watches the disk, and peers.go the other members and their clocks.
+//   - start_check.go checks that the node could start again. stuck_keys.go counts managed keys that stay out of sync.
 //   - cleanup.go removes deleted keys, and keys under old master keys, from the files.
 //   - certificates.go announces when certificates expire. backup.go also connects package schedule, which writes backups.
 //   - sealing.go encrypts the key of the crypto unit's file. restore.go creates a node from a backup.
@@ -72,6 +73,7 @@ type Node struct {
 	peers         *peerMonitor
 	clientLatency *clientLatency
 	webhooks      *webhookSender
+	startCheck    *startCheck
 	credentials   *cluster.CertReloader    // of the API port
 	backups       *schedule.Schedule       // nil: the node has no schedule
 	requests      *overload.RequestLimiter // at the API port
@@ -80,6 +82,7 @@ type Node struct {
 	administration *admin.Server
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
+	stuckKeys      atomic.Int64 // managed keys that stay out of sync
 	cleanup        cleanupState
 	systemd        systemdState
 
@@ -166,6 +169,7 @@ func openNode(ctx context.Context, config Config, log *queuedLog, failed chan er
 		selfCheck: n.ownSelfCheck}
 	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = newWebhookSender(n)
+	n.startCheck = newStartCheck(config, n.unit)
 	n.requestMetrics = newRequestMetrics()
 	n.lastKeyGuard = n.newLastKeyGuard()
 	n.submitter = n.newStatementSubmitter()
@@ -295,6 +299,7 @@ func (n *Node) serve(ctx context.Context) error {
 		n.log.Warn("this program does not erase keys from memory after use: " + ErasureAdvice())
 	}
 	n.work.Go(func() { n.reportToSystemd(ctx) })
+	n.work.Go(func() { n.watchStart(ctx) })
 	select {
 	case <-ctx.Done():
 		err = nil
@@ -396,7 +401,7 @@ func (n *Node) start(ctx context.Context) {
 	for _, run := range []func(context.Context){
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
 		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder,
+		n.followStandingOrder, n.countStuckKeys,
 	} {
 		n.work.Go(func() { run(ctx) })
 	}

@@ -183,10 +183,12 @@ func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 	return json.Marshal(report)
 }
 
-// ownSelfCheck describes this node's certificate, its scheduled backups and its damaged keys.
+// ownSelfCheck describes this node's certificate, its scheduled backups, its next start, and the
+// keys that need attention. It reads no file.
 func (n *Node) ownSelfCheck() client.SelfCheck {
 	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport(), ErasesKeys: new(ErasesKeys())}
 	check.Cleanup = n.cleanupReport()
+	check.StartProblem, check.OutOfSync = n.startCheck.problem(), int(n.stuckKeys.Load())
 	if view, err := n.store.View(); err == nil {
 		defer view.Close()
 		check.Undecryptable, _ = n.countDamagedBlobs(view)

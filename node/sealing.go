@@ -20,7 +20,7 @@ import (
 // key. An encrypted file key consists of a header, a nonce, and the file key encrypted with AES-256-GCM, which also authenticates the header.
 //
 // The sealing key is in the file sealing.key_file, or a transit engine has encrypted it. In the second case each start of the node makes a new one, and keeps it
-// in memory. So the node needs the transit engine only to start, and to check a backup.
+// in memory. So the node needs the transit engine only to start, and for checks.
 type Sealer struct {
 	mu               sync.Mutex
 	keys             []cipher.AEAD // of sealing.key_file: the first one encrypts; all of them decrypt
@@ -246,6 +246,7 @@ func (n *Node) watchCredentials(ctx context.Context) {
 			return
 		case <-n.hangup:
 			n.log.Info("received SIGHUP: checking for changed certificates and keys")
+			n.startCheck.requestCheck()
 		case <-ticker.C:
 		}
 		n.credentials.Config()

@@ -25,7 +25,7 @@ import (
 	"tumbler/label"
 )
 
-// Transit is a key in the transit engine of another Tumbler, or of OpenBao or Vault. A node calls it when it starts, and when it checks a backup.
+// Transit is a key in the transit engine of another Tumbler, or of OpenBao or Vault. A node calls it when it starts, and for checks.
 type Transit struct {
 	// Addresses has https://host:port of one or more servers, which the node tries in turn. Required.
 	Addresses []string `yaml:"addresses"`

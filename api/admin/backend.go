@@ -110,6 +110,8 @@ type Backup struct {
 	Size  int64                 // bytes that Write writes
 	Write func(io.Writer) error // writes the backup
 	Close func() error          // deletes the snapshot that the backup is made from
+
+	SealingProblem string // see client.Backup
 }
 
 // Backend has what Server needs from the node.

@@ -15,6 +15,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/fsm"
+	"tumbler/label"
 	"tumbler/overload"
 )
 
@@ -284,6 +285,9 @@ func (s *Server) backup(w http.ResponseWriter, r *http.Request) {
 	if err := endEntry(r, nil); err != nil {
 		s.respond(w, r, nil, err)
 		return
+	}
+	if backup.SealingProblem != "" {
+		w.Header().Set(client.HeaderSealingProblem, label.Escape(backup.SealingProblem))
 	}
 	w.Header().Set("Content-Type", client.BackupMediaType)
 	w.Header().Set("Content-Length", strconv.FormatInt(backup.Size, 10))

@@ -31,6 +31,7 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 			Keys: v.Cluster().KeyStates.NotDestroyed()}
 		known := slices.Concat(clusterWarnings(status, v), ownWarning(client.Status{Node: status.Node})) // the overview has fields for these
 		out.Warnings = slices.DeleteFunc(out.Warnings, func(text string) bool { return slices.Contains(known, text) })
+		out.Warnings = append(out.Warnings, status.Advisories...)
 		if rotation.Order != nil {
 			rotation.Version = version
 			out.Rotation = &rotation

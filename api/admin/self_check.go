@@ -3,6 +3,7 @@ package admin
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"tumbler/api/client"
@@ -10,7 +11,8 @@ import (
 	"tumbler/fsm"
 )
 
-// addSelfCheck adds the certificates and the scheduled backups of all members to a status, with the warnings about them and about damaged keys.
+// addSelfCheck adds the certificates and the scheduled backups of all members to a status, with the warnings about them,
+// about damaged keys, and about nodes that could not start again.
 func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 	now := s.now()
 	if now.IsZero() { // the node does not know the cluster's time yet
@@ -25,6 +27,7 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			out.Certificates = append(out.Certificates, client.NodeCertificate{Node: m.Number, Certificate: *m.Certificate})
 			warnings = append(warnings, certificateWarnings(m.Number, *m.Certificate, now)...)
 		}
+		warnings = append(warnings, startWarnings(m)...)
 		if m.Undecryptable > 0 {
 			warnings = append(warnings, fmt.Sprintf("node %d cannot decrypt some keys (%d): `tumbler cluster digest` shows whether only this node has the damage", m.Number, m.Undecryptable))
 		}
@@ -38,6 +41,17 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			out.Warnings = append(out.Warnings, w)
 		}
 	}
+}
+
+// startWarnings returns a warning if a member that runs could not start again.
+func startWarnings(m client.Member) []string {
+	// certificateWarnings has that one.
+	isRejected := m.Certificate != nil && m.Certificate.Rejected != "" && strings.HasPrefix(m.StartProblem, "tls.")
+	if m.StartProblem == "" || !m.Alive || isRejected {
+		return nil
+	}
+	return []string{fmt.Sprintf("node %d could not start again, so do not stop it: %s. "+
+		"See \"A node could not start again\" in troubleshooting.md", m.Number, m.StartProblem)}
 }
 
 func certificateWarnings(node uint32, c client.Certificate, now time.Time) (list []string) {

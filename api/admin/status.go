@@ -66,7 +66,49 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	out.Retirement, out.Warnings = rotation.Retirement, append(out.Warnings, s.cleanupWarnings(v, out.Members)...)
 	s.addSelfCheck(&out, v.Cluster())
 	s.addUnsavedKeys(&out, v)
+	out.Warnings = append(out.Warnings, keyWarnings(v, out.Members)...)
+	if out.Cluster.Initialized && RecoveryUnits(v) == 0 {
+		out.Advisories = append(out.Advisories, noRecoveryUnit)
+	}
 	return out
+}
+
+const noRecoveryUnit = "the cluster has no recovery unit, so no unit keeps retired master keys, " +
+	"and a backup opens only with a unit's file of its own time: " +
+	"add a recovery node (\"Add or replace a node\" in install.md)"
+
+// RecoveryUnits returns how many recovery units are enrolled.
+func RecoveryUnits(v *fsm.View) (count int) {
+	for _, u := range v.Units() {
+		if u.IsEnrolled() && u.Role == fsm.RoleRecovery {
+			count++
+		}
+	}
+	return count
+}
+
+// keyWarnings returns warnings about keys in quarantine, and managed keys that stay out of sync.
+func keyWarnings(v *fsm.View, members []client.Member) (list []string) {
+	switch count, err := v.QuarantinedBlobs(); {
+	case err != nil:
+		list = append(list, "cannot count the keys in quarantine: "+err.Error())
+	case count > 0:
+		list = append(list, fmt.Sprintf("some keys are in quarantine (%d), and programs cannot use them: "+
+			"import their material again with `tumbler kms key restore`, or delete and purge them. "+
+			"See \"A rotation is blocked\" in troubleshooting.md", count))
+	}
+	outOfSync := 0
+	for _, m := range members {
+		if m.Alive {
+			outOfSync = max(outOfSync, m.OutOfSync)
+		}
+	}
+	if outOfSync > 0 {
+		list = append(list, fmt.Sprintf("some managed keys stay out of sync with their keystores (%d): "+
+			"`tumbler key list --out-of-sync` lists those of a vault, and `tumbler key show KEY` says why",
+			outOfSync))
+	}
+	return list
 }
 
 func isLeader(m client.Member) bool { return m.Leader }

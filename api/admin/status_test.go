@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -61,4 +62,41 @@ func TestLostLogAdviceFitsTheState(t *testing.T) {
 			t.Errorf("the warnings are %q, want %q (%v)", text, test.want, err)
 		}
 	}
+}
+
+func TestTheStatusWarnsOfKeysInDanger(t *testing.T) {
+	w := newTestCluster(t)
+	w.CreateKeys(1, 10, 32)
+	expect := func(when, want string) {
+		t.Helper()
+		status, err := w.client.Status(t.Context())
+		overview, overviewErr := w.client.Overview(t.Context())
+		if err := errors.Join(err, overviewErr); err != nil {
+			t.Fatal(err)
+		}
+		for _, list := range [][]string{status.Warnings, overview.Warnings} {
+			if text := strings.Join(list, "\n"); len(list) > 1 || !strings.Contains(text, want) || want == "" && text != "" {
+				t.Errorf("%s the warnings are %q, want only %q", when, list, want)
+			}
+		}
+	}
+	expect("with the reports of release 0.2.0", "")
+	report := &w.memberList[1].SelfCheck
+	report.StartProblem = "tls.key: it is gone"
+	expect("without a file", "node 2 could not start again, so do not stop it: tls.key: it is gone")
+	far := testTime.AddDate(1, 0, 0)
+	report.Certificate = &client.Certificate{Expires: far, CAExpires: far, Rejected: "it is gone"}
+	expect("if the node has rejected the same file", "cannot use its changed certificate files")
+	*report = client.SelfCheck{OutOfSync: 3}
+	expect("with managed keys", "stay out of sync with their keystores (3)")
+	*report = client.SelfCheck{}
+
+	for _, n := range w.Nodes {
+		n.DamageBlobs(8)
+	}
+	w.Submit(order.Rotate, nil)
+	w.AdvanceTo(fsm.StateBlocked)
+	w.QuarantineSuspects()
+	w.AdvanceTo(fsm.StateComplete)
+	expect("after a quarantine", "some keys are in quarantine (1)")
 }

@@ -228,6 +228,10 @@ type Backup struct {
 	io.ReadCloser        // returns an error if the connection ends before Size bytes have arrived
 	Size          int64  // bytes
 	Address       string // API address of the node that sends the backup
+
+	// SealingProblem says why the sealing key on the unit's node does not open the unit's file in the
+	// backup. It is empty if the key does, or if a node of release 0.2.0 takes part.
+	SealingProblem string
 }
 
 // Backup lets a node make a backup of the cluster's state. If unit is not 0, the backup includes the sealed file of this crypto unit. The caller
@@ -244,7 +248,8 @@ func (c *Client) Backup(ctx context.Context, unit uint32) (*Backup, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Backup{ReadCloser: answer.Body, Size: answer.ContentLength, Address: answer.Request.URL.Host}, nil
+	return &Backup{ReadCloser: answer.Body, Size: answer.ContentLength, Address: answer.Request.URL.Host,
+		SealingProblem: answer.Header.Get(HeaderSealingProblem)}, nil
 }
 
 // Tokens lists join tokens.

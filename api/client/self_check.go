@@ -9,7 +9,16 @@ type SelfCheck struct {
 	Undecryptable int             `json:"undecryptable,omitempty"` // keys that the node has tried to decrypt since it started, and still cannot
 	ErasesKeys    *bool           `json:"erases_keys,omitempty"`   // its program erases keys from memory after use; nil: unknown
 	Cleanup       NodeCleanup     `json:"cleanup,omitzero"`
+
+	// StartProblem says why the node could not start again. It is empty if the node could, or if
+	// its release does not check that.
+	StartProblem string `json:"start_problem,omitempty"`
+	// OutOfSync is the number of managed keys that stay out of sync. Nodes that serve keys count.
+	OutOfSync int `json:"managed_keys_out_of_sync,omitempty"`
 }
+
+// HeaderSealingProblem is the header of a backup that has Backup.SealingProblem.
+const HeaderSealingProblem = "Tumbler-Sealing-Problem"
 
 // Certificate describes the certificate that a node uses.
 type Certificate struct {

@@ -20,6 +20,8 @@ type Status struct {
 	Rotation    *RotationSummary `json:"rotation,omitempty"` // the open order, if there is one
 	RetiredKeys []RetiredKey     `json:"retired_keys,omitempty"`
 	Warnings    []string         `json:"warnings,omitempty"` // text for the user
+	// Advisories are warnings about a supported set-up. Unlike Warnings, they do not degrade the cluster.
+	Advisories []string `json:"advisories,omitempty"`
 
 	Certificates []NodeCertificate `json:"certificates,omitempty"`
 	Backups      []NodeBackups     `json:"backups,omitempty"` // of the members that have a schedule

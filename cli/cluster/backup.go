@@ -79,6 +79,8 @@ type savedBackup struct {
 	Digest   backup.Digest   `json:"digest"`
 	Size     int64           `json:"size"`
 	Manifest backup.Manifest `json:"manifest"`
+
+	sealingProblem string // see client.Backup
 }
 
 func save(ctx context.Context, i *command.Invocation) error {
@@ -109,6 +111,11 @@ func save(ctx context.Context, i *command.Invocation) error {
 	}
 	if err := durable.SyncDir(filepath.Dir(path)); err != nil {
 		return err
+	}
+	if saved.sealingProblem != "" {
+		return fmt.Errorf("%s was saved, but the sealing key on node %d does not open the crypto unit's file in it: %s\n"+
+			"Without a copy of that key, the backup cannot be restored. Keep it, and save another one with another --unit",
+			path, unit, saved.sealingProblem)
 	}
 	saved.File = path
 	return i.PrintResult(saved, func(w io.Writer) { showSaved(w, saved) })
@@ -153,7 +160,7 @@ func receiveBackup(ctx context.Context, i *command.Invocation, file *os.File, un
 	if u := b.Manifest.Unit; unit != 0 && (u == nil || u.Number != unit) {
 		return saved, fmt.Errorf("the backup from %s does not have the file of crypto unit %d: use another node (--address)", stream.Address, unit)
 	}
-	return savedBackup{Digest: b.Digest, Size: stream.Size, Manifest: b.Manifest}, nil
+	return savedBackup{Digest: b.Digest, Size: stream.Size, Manifest: b.Manifest, sealingProblem: stream.SealingProblem}, nil
 }
 
 func show(ctx context.Context, i *command.Invocation) error {

@@ -22,7 +22,7 @@ func statusCommand(s command.Streams) *urfave.Command {
 		Usage: "Say whether the cluster is healthy, and which nodes are down",
 		Description: "The command asks all addresses at once, and shows the answer of the first node that is up to date.\n\n" +
 			"Exit codes:\n" +
-			"   0  healthy\n" +
+			"   0  healthy: every node serves, and could start again after a power failure\n" +
 			"   1  no node answers, or the command failed for another reason\n" +
 			"   2  wrong usage\n" +
 			"   3  degraded: it serves keys, with a node down or a warning\n" +
@@ -55,14 +55,15 @@ func (r report) print(w io.Writer) {
 		t.Print(w)
 		command.PrintLine(w, "")
 	}
-	for _, warning := range r.Warnings {
+	warnings := slices.Concat(r.Warnings, r.Advisories)
+	for _, warning := range warnings {
 		command.PrintWarning(w, "%s", warning)
 	}
 	unerased := r.nodesWithoutErasure()
 	if len(unerased) > 0 {
 		command.PrintWrapped(w, "NOTE: ", nodesAre(unerased, "running a program that does not erase keys from memory after use: ")[0]+node.ErasureAdvice())
 	}
-	if len(r.Warnings)+len(unerased) > 0 {
+	if len(warnings)+len(unerased) > 0 {
 		command.PrintLine(w, "")
 	}
 	if r.Cluster.Bootstrapped {

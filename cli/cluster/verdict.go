@@ -13,7 +13,7 @@ import (
 
 // The verdicts of `tumbler cluster status`.
 const (
-	healthy     = "healthy"     // every node serves, and there is no warning
+	healthy     = "healthy"     // every node serves and could start again, and there is no warning
 	degraded    = "degraded"    // the cluster serves keys, but somebody should look at it
 	unavailable = "unavailable" // the cluster serves no keys
 )

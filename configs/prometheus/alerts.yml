@@ -34,6 +34,25 @@ groups:
           summary: "The node of crypto unit {{ $labels.unit }} does not answer other nodes of {{ $labels.job }}"
           description: No rotation can start without it. Start the node, or check its network. If it is lost, replace it (docs/operations.md).
 
+      - alert: TumblerClusterCannotStart
+        expr: 2 * count by (job) (tumbler_can_start == 0) >= max by (job) (tumbler_voters > 0)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} would not survive a power failure"
+          description: >-
+            Half of its nodes or more could not start again. Stop no node. `tumbler cluster status` says what
+            each one needs. See "A node could not start again" in docs/troubleshooting.md.
+
+      # Delete this rule if the cluster has no recovery unit on purpose.
+      - alert: TumblerNoRecoveryUnit
+        expr: max by (job) (tumbler_recovery_units == 0 and tumbler_has_leader == 1)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has no recovery unit"
+          description: No unit keeps retired master keys. Add a recovery node (docs/install.md).
+
       - alert: TumblerWebhookStuck
         expr: max by (job, webhook) (tumbler_webhook_waiting > 0 and on (job, instance) tumbler_has_leader == 1)
         for: 30m
@@ -61,6 +80,16 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has keys in quarantine, which programs cannot use"
           description: Import their material again with `tumbler kms key restore`, or delete and purge them. See "A rotation is blocked" in docs/troubleshooting.md.
+
+      - alert: TumblerManagedKeysOutOfSync
+        expr: max by (job) (tumbler_managed_keys_out_of_sync > 0 and tumbler_has_leader == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has managed keys that stay out of sync with their keystores"
+          description: >-
+            `tumbler key list --out-of-sync` lists those of a vault, and `tumbler key show KEY` says why.
+            See "A keystore does not follow its vault" in docs/troubleshooting.md.
 
       # Fires only if a node has keys.max_master_key_age in its configuration.
       - alert: TumblerMasterKeyTooOld
@@ -132,6 +161,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs, but does not do its work"
           description: "`tumbler cluster status` shows the reason, and so does /readyz if you ask on the node itself."
+
+      - alert: TumblerNodeCannotStart
+        expr: tumbler_can_start == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but could not start again"
+          description: >-
+            Do not stop it. `tumbler cluster status` and its log say what it needs.
+            See "A node could not start again" in docs/troubleshooting.md.
 
       # 501 is the answer to a feature that Tumbler does not have.
       - alert: TumblerRequestsFail

@@ -86,9 +86,15 @@ func TestAlertsOnARealCluster(t *testing.T) {
 		w.mustShow(w.use)
 	})
 	w.testSingleNodes(t)
+	c.Sub("ManagedKey", w.testManagedKey)
 	c.Sub("Rotation", w.testRotation)
 	c.Sub("NodesFail", w.testNodesFail)
 	c.Sub("DamagedKey", w.testDamagedKey)
+	c.Sub("NoRecoveryUnit", func(*testing.T) {
+		c.MustRun("tke", "unenroll", "--units", "3", "--yes")
+		w.mustShow(w.use, "TumblerNoRecoveryUnit", "TumblerNodeDown 3")
+		w.WaitForOutput("the cluster has no recovery unit", "cluster", "status")
+	})
 	c.Sub("EveryRuleHasFired", func(t *testing.T) {
 		for _, r := range shippedRules(t) {
 			if !w.fired[r.Alert] {
@@ -109,6 +115,11 @@ func (w *watched) testSingleNodes(t *testing.T) {
 	audit := filepath.Join(w.Node(1).DataDir(), "audit")
 	config := w.ReadFile("node-2/node.yaml")
 	restartWith := func(more string) { w.Kill(2); w.ReplaceFile("node-2/node.yaml", config+more); w.Start(2) }
+	renameSealingKeys := func(from, to string) {
+		for _, n := range []*harness.Node{w.Node(1), w.Node(3)} { // node 2 is restarted meanwhile
+			must(t, os.Rename(n.Path(from), n.Path(to)))
+		}
+	}
 	troubles := []trouble{
 		{"OldMasterKey", func() { restartWith("keys: {max_master_key_age: 1s}\n"); w.WaitReady() }, func() { restartWith("") },
 			[]string{"TumblerMasterKeyTooOld"}},
@@ -122,6 +133,8 @@ func (w *watched) testSingleNodes(t *testing.T) {
 			[]string{"TumblerCertificateDue 3", "TumblerCertificateExpiring 3"}},
 		{"BackupDisk", func() { w.mountBackupDisk(t, "gone") }, func() { w.mountBackupDisk(t, w.Dir) },
 			[]string{"TumblerBackupDue 2"}},
+		{"SealingKeys", func() { renameSealingKeys("sealing.key", "away") }, func() { renameSealingKeys("away", "sealing.key") },
+			[]string{"TumblerNodeCannotStart 1", "TumblerNodeCannotStart 3", "TumblerClusterCannotStart"}},
 		{"LogReader", func() { w.Node(backupNode).LogReader.Close() }, func() { w.Kill(backupNode); w.Start(backupNode) }, // each backup writes a line
 			[]string{"TumblerLogLinesDropped 2"}},
 	}
@@ -142,6 +155,36 @@ func (w *watched) testSingleNodes(t *testing.T) {
 		}
 		w.mustShow(w.use)
 	}
+}
+
+// testManagedKey creates a managed key whose alias another key has in its keystore.
+func (w *watched) testManagedKey(t *testing.T) {
+	keys, ctx, groups := w.KMS(1), t.Context(), []string{"all"}
+	foreign, err := keys.Create(ctx, client.CreateKeyRequest{Name: "foreign", Aliases: []string{"orders"}})
+	must(t, err)
+	made, err := keys.Vaults().Create(ctx, client.VaultFields{Name: "shop"}, client.ChangeOptions{})
+	must(t, err)
+	vault := client.Reference{ID: made.ID}
+	_, err = keys.Keystores().Create(ctx, client.KeystoreFields{
+		Vault: vault, Name: "here", Groups: groups,
+		KeystoreConnection: client.KeystoreConnection{Type: client.KeystoreKMS, Variant: client.VariantInternal},
+	}, client.ChangeOptions{})
+	must(t, err)
+	_, err = keys.Templates().Create(ctx, client.TemplateFields{
+		Vault: vault, Name: "aes", Key: client.TemplateKey{Algorithm: "aes", Size: "256", State: "active"},
+		Keystores: []client.TemplateTarget{{Type: client.KeystoreKMS, Group: groups[0]}},
+	}, client.ChangeOptions{})
+	must(t, err)
+	fields := client.ManagedKeyFields{Vault: vault, Template: "aes", Label: "orders"}
+	key, err := keys.ManagedKeys().Create(ctx, fields, client.ChangeOptions{})
+	must(t, err)
+	w.mustShow(w.use, "TumblerManagedKeysOutOfSync")
+	// The recovery node knows it from the reports of the others.
+	w.WaitForOutput("stay out of sync with their keystores (1)", "cluster", "status", "--address", w.Node(3).Address())
+	must(t, keys.DeleteAlias(ctx, foreign.ID, "orders"))
+	_, err = keys.SyncManagedKey(ctx, key.ID)
+	must(t, err)
+	w.mustShow(w.use)
 }
 
 // testRotation lets a rotation wait for a crypto unit that hangs, then for a full disk, then for an operator, and then for an administrator.

@@ -144,6 +144,18 @@ func sealWith(t *testing.T, e engine, options ...func(*harness.Cluster)) {
 		})
 		c.MustRun("cluster", "backup", "save", "--unit", "2", backup)
 	})
+	c.Sub("TheStatusWarnsOfABadToken", func(t *testing.T) {
+		mustWrite(t, token, "revoked")
+		mustFail(t, c, "was saved, but", "cluster", "backup", "save", "--unit", "2", backup+"-doubtful")
+		// A node needs two answers of the engine, and SIGHUP saves the wait for the second.
+		c.WaitFor("the status to warn", func() (bool, string) {
+			c.Hangup(1)
+			out, _ := c.Run("cluster", "status")
+			return regexp.MustCompile("node 1 could not start again.*permission denied").MatchString(out), out
+		})
+		mustWrite(t, token, e.token+"\n")
+		c.WaitForSuccess("cluster", "status")
+	})
 	c.Sub("OnlyAStartNeedsTheEngine", func(*testing.T) {
 		e.stop()
 		c.MustRun("tke", "auto-mk-rotate")

@@ -358,3 +358,62 @@ tests:
       - expr: count by (job) (ALERTS{alertname="TumblerMasterKeyTooOld", alertstate="firing"})
         eval_time: 16m
         exp_samples: [{labels: '{job="old"}', value: 1}]
+
+  - name: nodes could not start again; one only for three minutes, and one belongs to no cluster
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_can_start{job="1-of-3", instance="a"}', values: 0x9}
+      - {series: 'tumbler_can_start{job="1-of-3", instance="b"}', values: 0x2 1x6}
+      - {series: 'tumbler_voters{job="1-of-3", instance="a"}', values: 3x9}
+      - {series: 'tumbler_can_start{job="2-of-4", instance="a"}', values: 0x9}
+      - {series: 'tumbler_can_start{job="2-of-4", instance="c"}', values: 0x9}
+      - {series: 'tumbler_voters{job="2-of-4", instance="a"}', values: 4x9}
+      - {series: 'tumbler_can_start{job="new", instance="a"}', values: 0x9}
+      - {series: 'tumbler_voters{job="new", instance="a"}', values: 0x9}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerNodeCannotStart", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (job, instance) (ALERTS{alertname="TumblerNodeCannotStart", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{job="1-of-3", instance="a"}', value: 1}, {labels: '{job="2-of-4", instance="a"}', value: 1}, {labels: '{job="2-of-4", instance="c"}', value: 1}, {labels: '{job="new", instance="a"}', value: 1}]
+      - expr: count by (job) (ALERTS{alertname="TumblerClusterCannotStart", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerClusterCannotStart", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{job="2-of-4"}', value: 1}]
+
+  - name: a cluster has no recovery unit; in another only a node that is cut off thinks so
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_recovery_units{job="none", instance="a"}', values: 0x70}
+      - {series: 'tumbler_has_leader{job="none", instance="a"}', values: 1x70}
+      - {series: 'tumbler_recovery_units{job="split", instance="a"}', values: 0x70}
+      - {series: 'tumbler_has_leader{job="split", instance="a"}', values: 0x70}
+      - {series: 'tumbler_recovery_units{job="split", instance="b"}', values: 1x70}
+      - {series: 'tumbler_has_leader{job="split", instance="b"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerNoRecoveryUnit", alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerNoRecoveryUnit", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{labels: '{job="none"}', value: 1}]
+
+  - name: managed keys stay out of sync; others are synced after 10 minutes, or seen by a node that is cut off
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_managed_keys_out_of_sync{job="stuck", instance="a"}', values: 2x20}
+      - {series: 'tumbler_has_leader{job="stuck", instance="a"}', values: 1x20}
+      - {series: 'tumbler_managed_keys_out_of_sync{job="synced", instance="a"}', values: 2x9 0x10}
+      - {series: 'tumbler_has_leader{job="synced", instance="a"}', values: 1x20}
+      - {series: 'tumbler_managed_keys_out_of_sync{job="cut off", instance="a"}', values: 2x20}
+      - {series: 'tumbler_has_leader{job="cut off", instance="a"}', values: 0x20}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerManagedKeysOutOfSync", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerManagedKeysOutOfSync", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{job="stuck"}', value: 1}]
