@@ -59,6 +59,11 @@ type openOrder struct {
 	Activated        bool              // the unit has activated the master key
 	Cleared          bool              // the order was cancelled, and the unit has cleared the new register
 	SourceDone       bool              // the unit has sent the master key of a recover, and has nothing more to do
+
+	// Retired names the retired keys that the unit has loaded with the master key of a recover, until
+	// it activates. retiredKeys has them.
+	Retired     []masterkey.Pattern `json:",omitempty"`
+	retiredKeys []*secret
 }
 
 // partitionPass is an attempt to rewrap a partition, which is a range of blobs.
@@ -97,6 +102,9 @@ func (c *content) clone() *content {
 // secrets returns all secrets in the order in which the file has them. Some may be nil.
 func (c *content) secrets() []*secret {
 	all := slices.Concat([]*secret{c.identitySeed, c.currentKey, c.newKey, c.importerSecret}, c.keyParts, c.retiredKeys)
+	if c.OpenOrder != nil {
+		all = append(all, c.OpenOrder.retiredKeys...)
+	}
 	if c.SetAside != nil {
 		all = append(all, c.setAsideKey)
 	}
@@ -147,6 +155,10 @@ func (c *content) checkOpenOrder() error {
 		return errors.New("a key part, or the number or the custodian of a key part, is missing")
 	case !isOpen && (c.importerSecret != nil || c.newKey != nil || len(c.keyParts) > 0):
 		return errors.New("it has secrets of an order that is not open")
+	case !open.hasNamedRetiredKeys():
+		return errors.New("a retired key of its open order does not have the pattern that is listed for it")
+	case len(open.Retired) > 0 && (c.newKey == nil || c.Role != order.Recovery):
+		return errors.New("its open order has retired keys, but it is no recovery unit that has loaded a master key")
 	case c.newKey != nil && open.Pattern != c.Registers.NewPattern:
 		return errors.New("the master key in its new register is not that of its open order")
 	case c.OpenOrder == nil || open.Cleared:
@@ -200,11 +212,11 @@ func unmarshalContent(b []byte) (*content, error) {
 	if again, err := json.Marshal(c.publicFields); err != nil || !bytes.Equal(again, publicJSON) {
 		return nil, errors.New("its JSON does not have the form that this release writes")
 	}
-	parts := 0
+	parts, loaded := 0, 0
 	if c.OpenOrder != nil {
-		parts = len(c.OpenOrder.PartNumbers)
+		parts, loaded = len(c.OpenOrder.PartNumbers), len(c.OpenOrder.Retired)
 	}
-	count := 4 + parts + len(c.Retired)
+	count := 4 + parts + len(c.Retired) + loaded
 	if c.SetAside != nil {
 		count++
 	}
@@ -217,6 +229,9 @@ func unmarshalContent(b []byte) (*content, error) {
 	}
 	c.identitySeed, c.currentKey, c.newKey, c.importerSecret = all[0], all[1], all[2], all[3]
 	c.keyParts, c.retiredKeys = all[4:4+parts:4+parts], slices.Clip(all[4+parts:][:len(c.Retired)])
+	if loaded > 0 {
+		c.OpenOrder.retiredKeys = slices.Clip(all[4+parts+len(c.Retired):][:loaded])
+	}
 	if c.SetAside != nil {
 		c.setAsideKey = all[count-1]
 	}

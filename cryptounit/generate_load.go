@@ -128,6 +128,9 @@ func (c *content) encryptForLoaders(evidence *order.DecodedEvidence, value []byt
 			return err
 		}
 		e := order.Envelope{Suite: order.SuiteHPKE, Order: evidence.Digest, Unit: n, Source: context.Source, Sealed: sealed}
+		if e.Retired, err = c.sealRetiredKeys(evidence.Order.RetiredFor(n), key, info); err != nil {
+			return err
+		}
 		if err := e.SignAsUnit(info, c.signMessage); err != nil {
 			return err
 		}
@@ -180,6 +183,9 @@ func (c *content) loadEnvelope(evidence *order.DecodedEvidence, e *order.Envelop
 		return err
 	}
 	inSecret(func() {
+		if err = c.loadRetiredKeys(evidence.Order.RetiredFor(c.Number), e, info); err != nil {
+			return
+		}
 		var value []byte
 		if value, err = c.decryptEnvelope(order.SuiteHPKE, e, info); err == nil {
 			defer erase(value)

@@ -128,14 +128,14 @@ func (u *Unit) checkAcceptable(c *content, o *order.Order) error {
 		return errorf(ErrOrderForeign, "it replaces master key %v, but the unit's current master key is %v", o.CurrentPattern, c.Registers.CurrentPattern)
 	case o.Kind != order.Rotate && !sendsKey && c.Registers.Current != masterkey.CurrentRegisterEmpty:
 		return masterkey.ErrCurrentNotEmpty
+	case sendsKey:
+		return c.checkHasMasterKeys(o.Retired)
 	}
 	return nil
 }
 
 // hasMasterKey reports whether the unit has the master key with this pattern as its current key or as a retired one.
-func (c *content) hasMasterKey(p masterkey.Pattern) bool {
-	return c.currentKey != nil && c.Registers.CurrentPattern == p || c.retiredIndex(p) >= 0
-}
+func (c *content) hasMasterKey(p masterkey.Pattern) bool { return c.masterKey(p) != nil }
 
 // retiredIndex returns the index of the retired key with this pattern, or -1.
 func (c *content) retiredIndex(p masterkey.Pattern) int {
@@ -269,6 +269,7 @@ func (u *Unit) activateNewKey(c *content, o *order.Order) error {
 	if err != nil {
 		return err
 	}
+	u.takeOverRetiredKeys(c)
 	if c.Role == order.Recovery && o.RetiredKey == order.Keep {
 		u.retireCurrentKey(c)
 	}

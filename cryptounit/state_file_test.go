@@ -229,8 +229,10 @@ func TestOpenRejectsAnotherNumberOrRole(t *testing.T) {
 func FuzzStateFile(f *testing.F) {
 	c := newInitializedInstance(f, 1, 1)
 	c.rotateUntilCommitted()
+	replaced, retired := newReplacedInstance(f)
+	replaced.startRecovery(retired, 3).accept().generate().load()
 	sealer := &testSealer{}
-	for _, u := range c.units {
+	for _, u := range append(c.units, replaced.unit(3)) {
 		plain, err := u.content.marshal()
 		if err != nil {
 			f.Fatal(err)

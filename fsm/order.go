@@ -168,6 +168,9 @@ func (t *tx) checkPreconditions(o *order.Order, c *SubmitOrder) ([]byte, error) 
 			return nil, ErrUnitFenced.with("crypto unit %d", u.Number)
 		}
 	}
+	if err := t.checkRetiredMove(o); err != nil {
+		return nil, err
+	}
 	administrators := t.control.cluster.Administrators
 	if o.Kind == order.Init { // the administrators of the first unit, which all others must have too
 		administrators = nil

@@ -151,7 +151,9 @@ func (t *tx) cutover(at Time) {
 	t.setState(StateActivating, at)
 	r.CutoverAt = at
 	cluster.Pattern = r.NewPattern
-	switch o := t.control.evidence.Order; o.Kind { //nolint:exhaustive // a recovery changes neither epochs nor units, and other orders have no cutover
+	switch o := t.control.evidence.Order; o.Kind { //nolint:exhaustive // other orders have no cutover
+	case order.Recover:
+		t.addRetiredKeyHolders(o)
 	case order.Rotate:
 		cluster.Epochs.Old, cluster.Epochs.Current, cluster.Epochs.Next = cluster.Epochs.Current, cluster.Epochs.Next, 0
 		t.addRetiredKey(o, at)

@@ -552,6 +552,9 @@ func (s *scenario) fillSubject(d *datadriven.TestData, o *order.Order, next *cry
 	case order.Recover:
 		o.Subject.Pattern = o.CurrentPattern
 		o.Generator = uintArg(d, "source", o.Generator)
+		for _, n := range uintArgs(d, "retired") { // as the directive `retired` numbers them
+			o.Retired = append(o.Retired, v.Cluster().Retired[n-1].Pattern)
+		}
 	case order.Standing:
 		o.Policy, o.Schedule = order.Online, order.Schedule{Seconds: 3600, Until: o.NotAfter, Keep: 1}
 	case order.Restore:

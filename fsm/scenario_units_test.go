@@ -157,6 +157,8 @@ func (s *scenario) describeRetiredKeys(*datadriven.TestData) string {
 		fmt.Fprintf(&b, "key %d: in units %v", i+1, k.Units)
 		if k.DestroyOrder != 0 {
 			b.WriteString(", to be destroyed")
+		} else if !slices.ContainsFunc(must(v.MovableRetiredKeys()), func(m RetiredKey) bool { return m.Pattern == k.Pattern }) {
+			b.WriteString(", was destroyed before")
 		}
 		b.WriteString("\n")
 	}

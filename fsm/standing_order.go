@@ -71,6 +71,9 @@ func (c Cluster) CheckSubmittable(o *order.Order) error {
 	case (o.Kind == order.Standing || o.Kind == order.EndStanding) && c.FeatureLevel < RetirementLevel:
 		return ErrFeatureLevel.with("a standing order needs level %d: finalize the upgrade with "+
 			"`tumbler cluster upgrade finalize`", RetirementLevel)
+	case len(o.Retired) > 0 && c.FeatureLevel < retiredMoveLevel:
+		return ErrFeatureLevel.with("moving retired master keys needs level %d: finalize the upgrade with "+
+			"`tumbler cluster upgrade finalize`", retiredMoveLevel)
 	}
 	return nil
 }

@@ -167,6 +167,9 @@ func (t *tx) applyGenerated(s *order.Statement, envelopes [][]byte) error {
 		if e.Unit != loaders[i] || s.Envelopes[i] != (order.EnvelopeRef{Unit: e.Unit, Digest: digest}) {
 			return ErrEnvelopes.with("envelope %d is not the one in the statement for crypto unit %d", i+1, loaders[i])
 		}
+		if (len(e.Retired) > 0) != (len(o.RetiredFor(e.Unit)) > 0) {
+			return ErrEnvelopes.with("envelope %d and the order disagree on whether crypto unit %d gets retired keys", i+1, e.Unit)
+		}
 		t.putBytes(dbKey(prefixEnvelope, r.Order[:], u32(e.Unit)), der)
 	}
 	r.NewPattern = s.Pattern

@@ -49,8 +49,9 @@ func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Schedul
 	}
 	command := scheduler.Next(view, func(unit uint32) bool { return alive[unit] }, now)
 	number, units := view.StandingOrder().Number, view.Units()
+	retired, keep := view.Cluster().Retired, view.StandingOrder().Keep
 	view.Close()
-	ctx, cancel := context.WithTimeout(ctx, refreshTimeout+requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout+prunedKeysTimeout+requestTimeout)
 	defer cancel()
 	action := "standing-order.expire"
 	switch command.(type) {
@@ -63,6 +64,7 @@ func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Schedul
 		if err := n.prepareStandingRotation(ctx, units); err != nil {
 			return err
 		}
+		n.logPrunedKeys(ctx, retired, keep)
 	}
 	call := n.beginOwnCall(action, fmt.Sprintf("standing order %d", number))
 	if err := call.Start(); err != nil {

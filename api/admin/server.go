@@ -120,6 +120,8 @@ func (s *Server) endpoints() []endpoint {
 		route("POST", "/units/{number}/parts", Operator, handleJSON(s, s.loadPart)),
 		route("POST", "/units/{number}/clear-current", Operator, handleJSON(s, s.clearCurrent)),
 
+		route("GET", "/retired-keys/movable", Auditor, s.limitConcurrency(handleNoBody(s, s.movableRetiredKeys))),
+
 		route("GET", "/apikeys", Auditor, s.limitConcurrency(handleNoBody(s, s.apiKeys))),
 
 		route("GET", "/orders/context", Auditor, handleNoBody(s, s.orderContext)),

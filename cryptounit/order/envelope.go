@@ -22,9 +22,12 @@ type Envelope struct {
 	Source [32]byte
 	// Sealed is the encrypted key, with the encapsulated key if the suite has one.
 	Sealed []byte
-	// Signature covers Suite, Unit, Sealed and the context (see EnvelopeContext). It is an Ed25519 signature of the unit in Source, or an
+	// Signature covers Suite, Unit, Sealed, Retired and the context (see EnvelopeContext). It is an Ed25519 signature of the unit in Source, or an
 	// encoded Signature of the administrator in Source.
 	Signature []byte
+	// Retired has the keys of Order.RetiredFor, one after the other, encrypted with HPKE to the same
+	// importer key (see RetiredInfo). It is empty if the unit gets none.
+	Retired []byte
 }
 
 // EnvelopeContext says what an envelope is for. The envelope is invalid in any other context.
@@ -67,6 +70,7 @@ type wireEnvelope struct {
 	Source    []byte
 	Sealed    []byte
 	Signature []byte
+	Retired   []byte `asn1:"optional,omitempty"`
 }
 
 // wireEnvelopeBody is what the signature of an envelope covers.
@@ -75,10 +79,12 @@ type wireEnvelopeBody struct {
 	Suite  int64
 	Unit   int64
 	Sealed []byte
+
+	Retired []byte `asn1:"optional,omitempty"`
 }
 
 func (e *Envelope) body(info []byte) ([]byte, error) {
-	return encode(wireEnvelopeBody{info, int64(e.Suite), int64(e.Unit), e.Sealed})
+	return encode(wireEnvelopeBody{info, int64(e.Suite), int64(e.Unit), e.Sealed, e.Retired})
 }
 
 // SignAsUnit signs the envelope of a master key. sign must return the Ed25519 signature of the unit that e.Source names.
@@ -138,7 +144,10 @@ func (e *Envelope) Encode() ([]byte, error) {
 	if !e.Suite.validSealedSize(len(e.Sealed)) || len(e.Signature) > 2*maxSignature || e.Unit == 0 || e.Part > maxParts || e.Part == 0 && e.Suite != SuiteHPKE {
 		return nil, malformed("envelope: a field is out of range")
 	}
-	return encode(wireEnvelope{formatVersion, int64(e.Suite), e.Order[:], int64(e.Unit), int64(e.Part), e.Source[:], e.Sealed, e.Signature})
+	if len(e.Retired) > maxSealedRetired || len(e.Retired) > 0 && e.Part != 0 {
+		return nil, malformed("envelope: it has too many retired keys, or has some with a key part")
+	}
+	return encode(wireEnvelope{formatVersion, int64(e.Suite), e.Order[:], int64(e.Unit), int64(e.Part), e.Source[:], e.Sealed, e.Signature, e.Retired})
 }
 
 // DecodeEnvelope decodes an envelope. It does not verify the signature.
@@ -148,7 +157,7 @@ func DecodeEnvelope(der []byte) (*Envelope, error) {
 	r.format(w.Format)
 	e := &Envelope{
 		Suite: Suite(r.enum(w.Suite, 255, "suite")), Unit: r.u32(w.Unit, "unit"), Part: r.u32(w.Part, "part"),
-		Sealed: w.Sealed, Signature: w.Signature,
+		Sealed: w.Sealed, Signature: w.Signature, Retired: w.Retired,
 	}
 	r.fixed(e.Order[:], w.Order, "order")
 	r.fixed(e.Source[:], w.Source, "source")

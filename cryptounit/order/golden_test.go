@@ -81,6 +81,8 @@ func vectors(t testing.TB) []vector {
 		{"signed-approval", "commit", newSignedApproval(t, newApproval(t, order.StepCommit), admins[0], admins[1]), nil},
 		{"envelope", "", newEnvelope(t), newEnvelope(t).Digest},
 		{"envelope", "part", newPart(t), newPart(t).Digest},
+		{"envelope", "retired", newEnvelopeWithRetired(t), newEnvelopeWithRetired(t).Digest},
+		{"order", "recover-retired", newMove(t), nil},
 		{"evidence", "rotate", completeEvidence(t), nil},
 		{"evidence", "cancelled", cancelledEvidence(t), nil},
 		{"signature", "", &rotate.Signatures[0], nil},

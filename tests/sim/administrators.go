@@ -136,6 +136,7 @@ func (n *node) newOrder(view *fsm.View, arg uint64) (*order.Order, error) {
 		if o.Generator == 0 {
 			return nil, nil
 		}
+		return o, addRetiredKeys(view, o)
 	case order.Rotate:
 		o.Generator = firstRecoveryUnit(o)
 		if o.Generator == 0 {
@@ -156,6 +157,18 @@ func (n *node) newOrder(view *fsm.View, arg uint64) (*order.Order, error) {
 		return c.standingOrderInstead(view, o, arg), nil
 	}
 	return o, nil
+}
+
+// addRetiredKeys lets a recovery move the retired keys of its source, if a target can take them.
+func addRetiredKeys(view *fsm.View, o *order.Order) error {
+	keys, err := view.MovableRetiredKeys()
+	hasTarget := slices.ContainsFunc(o.Subject.Units, func(u order.UnitRef) bool { return u.Role == order.Recovery })
+	for _, k := range keys {
+		if hasTarget && slices.Contains(k.Units, o.Generator) {
+			o.Retired = append(o.Retired, k.Pattern)
+		}
+	}
+	return err
 }
 
 // chooseOrder returns the kind of the next order, and the units that it is about.

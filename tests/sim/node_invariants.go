@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"errors"
+	"slices"
 
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/masterkey"
@@ -145,6 +146,9 @@ func (n *node) checkAuthorized(old cryptounit.Status) error {
 	o = h.orders[old.OpenOrder]
 	if after.Current == masterkey.CurrentRegisterEmpty || o == nil {
 		return violated(masterKeyIsKept, "unit %d has no open order, or lost its master key: %v", n.number, after)
+	}
+	if moved := o.RetiredFor(n.number); o.Kind == order.Recover && len(old.Retired) == 0 && !slices.Equal(n.status.Retired, moved) {
+		return violated("a new unit gets the retired keys that its order names", "unit %d has %v, not %v", n.number, n.status.Retired, moved)
 	}
 	for _, unit := range o.Targets() {
 		if !h.signed[unitStep{old.OpenOrder, order.Committed, after.CurrentPattern, unit}] {

@@ -25,10 +25,12 @@ func RecoverCommand(s command.Streams) *urfave.Command {
 		Description: "As many administrators sign as the signature threshold says. A crypto unit that has the master key encrypts it for the others. If you end the command\n" +
 			"with Ctrl-C, the recovery continues. Run it again to follow the same recovery: it then signs nothing, and fails if a flag does not match that\n" +
 			"recovery.\n\n" +
+			"Recovery units also get the retired master keys of the source, to restore old backups.\n\n" +
 			"Examples:\n   tumbler tke auto-recover\n   tumbler tke auto-recover --units 6 --source 4",
 		Flags: ceremony.OrderFlags(
 			command.StringFlag("units", "CRYPTO UNIT `NUM`s that get the master key, separated by spaces or commas. Default: all whose registers are Empty"),
-			command.StringFlag("source", "CRYPTO UNIT `NUM` that provides the master key. Default: the first recovery unit that has it, or else the first operational one"),
+			command.StringFlag("source", "CRYPTO UNIT `NUM` that provides the master key. Default: the recovery unit with the most retired master keys that has it, or else the first operational one"),
+			command.BoolFlag(flagNoRetiredKeys, "give recovery units only the current master key"),
 			ceremony.DetachFlag(),
 			ceremony.FingerprintsFlag(),
 			ceremony.ConfirmFingerprintsFlag(),
@@ -77,6 +79,13 @@ func recoverKey(ctx context.Context, c *ceremony.Ceremony) error {
 	if len(chosen) > 0 { // recoverTargets has checked that these respond
 		unreachable = nil
 	}
+	retired, err := readRetiredKeys(ctx, c)
+	if err != nil {
+		return err
+	}
+	if len(o.Subject.Units) == 0 {
+		retired.warnAboutMissing(c, &o)
+	}
 	const problem = "crypto unit %s does not respond, and may not have the master key: start its node, and run the command again"
 	switch {
 	case len(o.Subject.Units) == 0 && len(unreachable) > 0:
@@ -88,10 +97,14 @@ func recoverKey(ctx context.Context, c *ceremony.Ceremony) error {
 	case len(unreachable) > 0:
 		command.PrintWarning(c.HumanOutput(), problem+".", command.JoinNumbers(unreachable))
 	}
-	if o.Generator, err = recoverSource(o, units, source); err != nil {
+	if o.Generator, err = recoverSource(o, units, source, retired); err != nil {
 		return err
 	}
 	o.Subject.Pattern = o.CurrentPattern
+	if err := retired.addTo(c, &o); err != nil {
+		return err
+	}
+	retired.warnAboutMissing(c, &o)
 	digest, err := c.SignAndSubmit(ctx, o)
 	if err != nil || digest == "" {
 		return err
@@ -111,6 +124,9 @@ func checkRecovery(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) e
 	}
 	if err := c.CheckFlagsMatch(o); err != nil {
 		return err
+	}
+	if c.Bool(flagNoRetiredKeys) && len(o.Retired) > 0 {
+		return ceremony.FlagMismatchError(o, flagNoRetiredKeys, "true", "false")
 	}
 	recovered := ceremony.NumbersOf(o.Subject.Units)
 	others := slices.DeleteFunc(slices.Clone(chosen), func(n uint32) bool { return slices.Contains(recovered, n) })
@@ -152,9 +168,10 @@ func recoverTargets(o order.Order, units map[uint32]ceremony.Unit, chosen []uint
 	return targets, nil
 }
 
-// recoverSource returns the crypto unit that provides the master key: the chosen one, or else the first one that has it, recovery units first. After a
-// restore from an old backup, perhaps no crypto unit has this master key as its current one. Then a recovery unit may have it as a retired key.
-func recoverSource(o order.Order, units map[uint32]ceremony.Unit, chosen uint32) (uint32, error) {
+// recoverSource returns the crypto unit that provides the master key: the chosen one, or else one that has it: recovery units first, and among
+// them the one with the most retired keys. After a restore from an old backup,
+// perhaps no crypto unit has this master key as its current one. Then a recovery unit may have it as a retired key.
+func recoverSource(o order.Order, units map[uint32]ceremony.Unit, chosen uint32, retired retiredKeys) (uint32, error) {
 	has := func(r *order.Report) bool { return r.Registers.CurrentPattern == o.CurrentPattern }
 	mayHave := func(r *order.Report) bool { return r.Role == order.Recovery && r.Retired > 0 }
 	if chosen != 0 {
@@ -163,9 +180,11 @@ func recoverSource(o order.Order, units map[uint32]ceremony.Unit, chosen uint32)
 		}
 		return chosen, nil
 	}
+	candidates := slices.Clone(o.Units)
+	slices.SortStableFunc(candidates, func(a, b order.UnitRef) int { return len(retired.in(b.Number)) - len(retired.in(a.Number)) })
 	for _, suitable := range []func(*order.Report) bool{has, mayHave} {
 		for _, role := range []order.Role{order.Recovery, order.Operational} {
-			for _, ref := range o.Units {
+			for _, ref := range candidates {
 				if r := units[ref.Number].Report; r != nil && ref.Role == role && suitable(r) && r.Registers.New == masterkey.NewRegisterEmpty {
 					return ref.Number, nil
 				}

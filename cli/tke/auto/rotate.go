@@ -78,6 +78,7 @@ func rotate(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	ceremony.WarnAboutPrograms(c.HumanOutput(), c.Cluster, policy, retire)
+	c.WarnAboutLostKeys(ctx, &o)
 	if c.Bool("hold") {
 		o.Activate = order.NeedsApproval
 	}
@@ -149,6 +150,8 @@ func dryRun(ctx context.Context, c *ceremony.Ceremony, policy order.Policy, reti
 		result.Ready, result.Problems = false, append(result.Problems, client.Error{Code: client.CodeConflict, Message: err.Error()})
 	}
 	ceremony.WarnAboutPrograms(c.HumanOutput(), cluster, policy, retire)
+	c.Cluster = cluster
+	c.WarnAboutReplacedKey(ctx, retire)
 	shown := c.PrintResult(result, func(w io.Writer) { showDryRun(w, result) })
 	if !result.Ready {
 		return errors.New("a rotation would not succeed now: nothing was changed")

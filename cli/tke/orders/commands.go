@@ -160,6 +160,7 @@ func submit(ctx context.Context, c *ceremony.Ceremony) error {
 
 // submitOrder submits an order. It waits until the order is done, except for orders in several steps, such as a rotation.
 func submitOrder(ctx context.Context, c *ceremony.Ceremony, r *signrequest.SigningRequest) error {
+	c.WarnAboutLostKeys(ctx, r.Order)
 	answer, err := c.SubmitSigned(ctx, *r.SignedOrder)
 	if err != nil {
 		return staleOrderError(err, r.Order)
@@ -299,6 +300,11 @@ func submitUnitApprovals(ctx context.Context, c *ceremony.Ceremony, r *signreque
 	if r.Step() == order.StepClearCurrent {
 		return c.ClearCurrent(ctx, remaining)
 	}
+	var zeroized []uint32
+	for _, a := range remaining {
+		zeroized = append(zeroized, a.Unit)
+	}
+	c.WarnAboutKeysIn(ctx, zeroized)
 	for _, a := range remaining {
 		der, err := a.Signed.Encode()
 		if err != nil {

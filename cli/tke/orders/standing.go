@@ -145,10 +145,7 @@ func createStanding(ctx context.Context, c *ceremony.Ceremony) error {
 	if previous := c.Cluster.StandingOrder; previous != nil && previous.InForce {
 		command.PrintFields(c.HumanOutput(), "Replaces", fmt.Sprintf("standing order %d", previous.Number))
 	}
-	if excess := len(status.RetiredKeys) + 1 - int(schedule.Keep); excess > 0 {
-		command.PrintWarning(c.HumanOutput(), "The first rotation destroys %s: see `tumbler tke retired-key list`.",
-			command.Plural(excess, "retired master key"))
-	}
+	c.WarnAboutLostKeys(ctx, &o)
 	if err := c.Confirm("Let the master key rotate by itself?"); err != nil {
 		return err
 	}
@@ -209,7 +206,12 @@ func showStanding(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	return i.PrintResult(standingOutput{cluster.StandingOrder}, func(w io.Writer) { printStanding(w, cluster.StandingOrder) })
+	return i.PrintResult(standingOutput{cluster.StandingOrder}, func(w io.Writer) {
+		printStanding(w, cluster.StandingOrder)
+		if s := cluster.StandingOrder; s != nil && s.InForce {
+			ceremony.WarnAboutPrunedKeys(ctx, i, s.Keep, "next")
+		}
+	})
 }
 
 func printStanding(w io.Writer, s *client.StandingOrder) {

@@ -74,6 +74,7 @@ func load(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	ceremony.WarnAboutPrograms(c.HumanOutput(), c.Cluster, policy, retire)
+	c.WarnAboutLostKeys(ctx, &o)
 	if c.Has(ceremony.FlagOrder) {
 		return writeLoadOrder(c, o, list)
 	}

@@ -158,6 +158,7 @@ func submitDestruction(ctx context.Context, c *ceremony.Ceremony, key client.Ret
 	if o.Subject.Pattern == o.CurrentPattern {
 		return false, errors.New("the node lists the current master key as a retired one: nothing was signed. Use another node (--address)")
 	}
+	c.WarnAboutLostKeys(ctx, &o)
 	// After a restore from an old backup, a crypto unit may still have this master key as its current one. The recovery of that crypto unit would retire
 	// the master key again.
 	units, err := c.ReadResponding(ctx, o.Units)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"tumbler/cli/command"
@@ -19,6 +20,7 @@ func (r *SigningRequest) Show(w io.Writer) {
 		r.showApprovals(w)
 	}
 	ShowAdministrators(w, r.Administrators)
+	r.showRemovedKeys(w)
 	if r.Order != nil && r.Order.RetiredKey == order.AfterBreakIn {
 		ShowBreakInCosts(w)
 	}
@@ -67,6 +69,7 @@ func showOrder(w io.Writer, o *order.Order, list *order.Administrators) {
 	}
 	command.PrintFields(w, "Encryption", DescribeSuite(o.Suite.String()))
 	showSubject(w, o, list)
+	ShowRetired(w, o)
 	ShowSchedule(w, o.Schedule)
 	when := "while keys are rewrapped"
 	if o.Kind == order.Rotate && o.Parts != 0 && o.Policy == order.Restricted {
@@ -126,6 +129,36 @@ func showSubject(w io.Writer, o *order.Order, list *order.Administrators) {
 			WarnAllMustSign(w)
 		}
 	}
+}
+
+// ShowRetired prints the retired master keys that an order moves, if there are any.
+func ShowRetired(w io.Writer, o *order.Order) {
+	if len(o.Retired) > 0 {
+		command.PrintLine(w, "  Recovery units that get the master key also get these retired master keys:")
+	}
+	for _, p := range o.Retired {
+		command.PrintLine(w, "    %v", p)
+	}
+}
+
+// showRemovedKeys says that a request can remove the last copy of a master key, if that is so. It
+// is for a workstation that cannot ask the cluster.
+func (r *SigningRequest) showRemovedKeys(w io.Writer) {
+	if r.removesKeys() {
+		command.PrintWrapped(w, "", "This can remove the last copy of a master key that older backups need. "+
+			"The command that wrote this file names those backups, and so does `tumbler tke order submit`.")
+	}
+}
+
+func (r *SigningRequest) removesKeys() bool {
+	o := r.Order
+	if o == nil {
+		return r.Step() == order.StepZeroize
+	}
+	isRecovery := func(u order.UnitRef) bool { return u.Role == order.Recovery }
+	return o.Kind == order.DestroyRetiredKey || o.Kind == order.Standing ||
+		o.Kind == order.Unenroll && slices.ContainsFunc(o.Subject.Units, isRecovery) ||
+		o.Kind == order.Rotate && (o.RetiredKey != order.Keep || !slices.ContainsFunc(o.Units, isRecovery))
 }
 
 func showUnits(w io.Writer, units []order.UnitRef) {

@@ -27,7 +27,7 @@ func TestEveryFieldOfAnOrderIsShown(t *testing.T) {
 			Blobs: []order.BlobRef{{Number: 3, Class: order.KMS, Digest: order.Digest{4}}}, Backup: order.Digest{5}, Incarnation: 2,
 		},
 		Administrators: order.Digest{6}, Policy: order.Restricted, Commit: order.Automatic, Activate: order.Automatic, RetiredKey: order.Keep,
-		NotAfter: time.Unix(1_900_000_000, 0).UTC(),
+		NotAfter: time.Unix(1_900_000_000, 0).UTC(), Retired: []masterkey.Pattern{masterkey.PatternOf([]byte("retired"))},
 	}
 	words := func(o order.Order) string {
 		var b strings.Builder
@@ -80,7 +80,7 @@ func changeEach(t *testing.T, v reflect.Value, name string, check func(field str
 		for n := range v.NumField() {
 			changeEach(t, v.Field(n), name+"."+v.Type().Field(n).Name, check)
 		}
-	case v.Kind() == reflect.Slice && v.Type().Elem().Kind() == reflect.Struct:
+	case v.Kind() == reflect.Slice && v.Type().Elem().Kind() != reflect.Uint8:
 		changeEach(t, v.Index(0), name, check)
 	case v.Kind() == reflect.Array:
 		v.Index(0).SetUint(v.Index(0).Uint() ^ 1)

@@ -168,6 +168,7 @@ func unenroll(ctx context.Context, c *ceremony.Ceremony) error {
 		command.PrintWarning(c.HumanOutput(), "No recovery unit will be left. The cluster loses its retired master keys, and has no automatic rotation until you add one. "+
 			"Keep the backups and the sealing key of the old node.")
 	}
+	c.WarnAboutKeysIn(ctx, ceremony.NumbersOf(removed))
 	if err := c.Confirm("Remove crypto unit %s from the instance, and its node from the cluster?", command.JoinNumbers(ceremony.NumbersOf(removed))); err != nil {
 		return err
 	}

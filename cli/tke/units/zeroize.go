@@ -75,6 +75,7 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 	if !c.JSON {
 		showUnitsToZeroize(c.Streams.Out, units)
 	}
+	c.WarnAboutKeysIn(ctx, units.Numbers())
 	if err := c.Confirm("Are you sure you want to zeroize the selected crypto units?"); err != nil {
 		return err
 	}
