@@ -45,6 +45,8 @@ type Manifest struct {
 	KeyCounts KeyCounts `json:"keys"`
 	State     Part      `json:"state"`
 	Unit      *Unit     `json:"unit"` // null if the backup has no crypto unit
+
+	Rescue *Rescue `json:"rescue,omitempty"` // nil unless the backup is a rescue
 }
 
 // KeyCounts is the number of keys under the current master key, for each key class.

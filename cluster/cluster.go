@@ -12,7 +12,7 @@
 //	         port: one TLS 1.3 port for both. Both ends prove which node they are
 //
 // To read the code, begin with Open in this file and with propose.go, leader.go and reads.go. How members are managed is in membership.go,
-// authorization.go, join.go, members.go, reconfigure.go and lost_log.go.
+// authorization.go, join.go, members.go, reconfigure.go and lost_log.go. history.go protects this node from a majority that has lost entries.
 //
 // # Promises
 //
@@ -104,6 +104,7 @@ type Cluster struct {
 	inOtherCluster    atomic.Pointer[[]uint32]                // numbers of members whose node belongs to another cluster
 
 	leaderTracker     *leaderTracker
+	comparedLeader    atomic.Value // the last leaderTerm whose log checkHistory has compared
 	reads             *reads.Protocol
 	backpressureCache backpressureCache
 
@@ -200,7 +201,8 @@ func (c *Cluster) openStores() (err error) {
 		return err
 	}
 	c.snapshots.Reap()
-	return nil
+	c.snapshots.Accept = c.acceptSnapshot
+	return c.applyCommitted()
 }
 
 // openNetwork opens the port for other nodes, and registers the handlers of their calls.
@@ -235,6 +237,7 @@ func (c *Cluster) openNetwork() error {
 		methodTransfer:     {membersOnly, c.withCommitNotice(c.handleTransfer)},
 		methodBackpressure: {membersOnly, c.withCommitNotice(c.handleBackpressure)},
 		methodTerm:         {membersOnly, c.handleTerm},
+		methodEntryDigest:  {membersOnly, c.handleEntryDigest},
 		methodCommitted:    {membersOnly, c.handleCommitted},
 		methodProgress:     {membersOnly, c.handleProgress},
 		methodRelay:        {membersOnly, c.handleRelay},
@@ -275,7 +278,7 @@ func (c *Cluster) startRaft() error {
 	c.raftStore = storage.NewRaftStore(c.log, c.cfg.FSM.AppliedIndex)
 	c.transport = newTransport(c, logger)
 	c.reads = c.newReads()
-	c.applier = &applier{fsm: c.cfg.FSM, onApplied: c.reads.Applied, lastApplied: c.lastApplied, onFatal: c.fail, onConfiguration: c.memberships.addCommitted}
+	c.applier = &applier{fsm: c.cfg.FSM, onCommitted: c.log.NoteCommitted, onApplied: c.reads.Applied, lastApplied: c.lastApplied, onFatal: c.fail, onConfiguration: c.memberships.addCommitted}
 	c.applier.deliveredIndex.Store(c.snapshots.Newest().Index)
 	r, err := c.raftStore.NewRaft(c.raftConfig(logger), c.applier, c.snapshots, c.transport)
 	if err != nil {

@@ -58,6 +58,12 @@ type Config struct {
 	// the state machine is behind it. If it returns an error, so does Open.
 	Recover func(PersistedState) error
 
+	// CompareSnapshot is called before a received snapshot, which ends at an index, replaces the state.
+	// It returns storage.ErrEntriesLost if the snapshot lacks what the state machine has applied.
+	// Otherwise it returns those of the commands that the snapshot lacks, and this node sets them
+	// aside. They are in the log, but not applied. Default: it returns all commands.
+	CompareSnapshot func(checkpoint string, index uint64, commands []*raft.Log) ([]*raft.Log, error)
+
 	// Admit decides on the leader whether a node may join. If it is nil, no node can join. A node that has used a token must be able to use it again, because an
 	// interrupted join is repeated.
 	Admit func(ctx context.Context, number uint32, token string) error
@@ -128,6 +134,9 @@ func (c Config) withDefaults() (Config, error) {
 	c.trailingBytes = cmp.Or(c.trailingBytes, c.SnapshotBytes)
 	if c.VerifyProposal == nil {
 		c.VerifyProposal = func(context.Context, uint32, []byte) ([]byte, error) { return nil, nil }
+	}
+	if c.CompareSnapshot == nil {
+		c.CompareSnapshot = func(_ string, _ uint64, commands []*raft.Log) ([]*raft.Log, error) { return commands, nil }
 	}
 	if c.ClientLatency == nil {
 		c.ClientLatency = func() time.Duration { return 0 }

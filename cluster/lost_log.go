@@ -201,7 +201,7 @@ func (m *logMarks) refresh(changes uint64) error {
 	if changes == m.markedChanges {
 		return nil
 	}
-	err := m.writeNext(m.current())
+	err := errors.Join(m.log.SyncCommitted(), m.writeNext(m.current()))
 	if err == nil {
 		m.markedChanges = changes
 	}

@@ -23,7 +23,8 @@ import (
 type applier struct {
 	fsm             StateMachine
 	lastApplied     *lastApplied
-	onApplied       func() // called after each change of the state machine
+	onCommitted     func(*raft.Log) error // called with the last entry of each batch, before it is applied
+	onApplied       func()                // called after each change of the state machine
 	onFatal         func(error)
 	onConfiguration func(index uint64, configuration raft.Configuration) error // called with each committed configuration
 	failed          atomic.Bool
@@ -45,6 +46,11 @@ func (a *applier) ApplyBatch(entries []*raft.Log) []any {
 		}
 		if err := a.onConfiguration(entry.Index, raft.DecodeConfiguration(entry.Data)); err != nil {
 			a.stop(err)
+		}
+	}
+	if last := entries[len(entries)-1]; last.Index > a.fsm.AppliedIndex() { // after a start, Raft repeats entries
+		if err := a.onCommitted(last); err != nil {
+			a.stop(fmt.Errorf("noting the last committed entry: %w", err))
 		}
 	}
 	if a.failed.Load() {

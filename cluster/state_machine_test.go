@@ -211,7 +211,7 @@ func TestFailedStateMachineIsNotCalledAgain(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c.fsm.testFSM = newTestFSM(t.TempDir())
 			var failure error
-			a := &applier{onApplied: func() {}, fsm: c.fsm, lastApplied: newLastApplied(), onFatal: func(err error) { failure = err },
+			a := &applier{onApplied: func() {}, onCommitted: func(*raft.Log) error { return nil }, fsm: c.fsm, lastApplied: newLastApplied(), onFatal: func(err error) { failure = err },
 				onConfiguration: func(uint64, raft.Configuration) error { return nil }}
 			c.do(a)
 			if c.want == "" {

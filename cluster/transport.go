@@ -203,6 +203,9 @@ func (t *transport) prepareMessage(sender raft.ServerID, message raft.RPC) bool 
 	if err == nil {
 		err = t.checkTerm(sender, termOf(message.Command))
 	}
+	if m, ok := message.Command.(*raft.AppendEntriesRequest); ok && err == nil {
+		err = t.cluster.checkHistory(sender, m)
+	}
 	if err != nil {
 		message.Respond(nil, err)
 		return false

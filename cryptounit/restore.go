@@ -81,9 +81,10 @@ func (u *Unit) restoreContent(c *content, sign func(Status) (order.SignedOrder, 
 		return err
 	}
 	next := c.clone()
+	u.activateCommitted(next, o.CurrentPattern)
 	next.identitySeed, next.publicIdentity = fresh.identitySeed, fresh.publicIdentity
 	next.Incarnation, next.LastOrder, next.OpenOrder = o.Subject.Incarnation, o.Number, nil
-	next.Registers, next.newKey, next.importerSecret, next.keyParts = c.Registers.ClearNew(), nil, nil, nil
+	next.Registers, next.newKey, next.importerSecret, next.keyParts = next.Registers.ClearNew(), nil, nil, nil
 	next.Standing, next.SetAside, next.setAsideKey = standingOrder{}, nil, nil
 	next.AuditHead = order.AuditHead{} // the new node has its own audit log
 	next.Generation++
@@ -111,7 +112,7 @@ func (u *Unit) checkRestorable(c *content, o *order.Order, identity order.Identi
 		return errorf(order.ErrUnitNotNamed, "it must name only crypto unit %d (%v) with identity %v", c.Number, c.Role, identity)
 	case o.Number <= c.LastOrder:
 		return errorf(ErrOrderNumber, "it has number %d, and the last one has %d", o.Number, c.LastOrder)
-	case o.CurrentPattern.IsZero() || !c.hasMasterKey(o.CurrentPattern):
+	case o.CurrentPattern.IsZero() || !c.hasMasterKey(o.CurrentPattern) && !c.status().HasCommitted(o.CurrentPattern):
 		return errorf(ErrNoRetiredKey, "%v", o.CurrentPattern)
 	}
 	return u.checkNotExpired(o)

@@ -57,6 +57,23 @@ func (s *Store) Snapshot() (raft.FSMSnapshot, error) {
 	return &checkpoint{path, s.config.FS}, nil
 }
 
+// Checkpoint writes what the store has flushed to a new directory, by hard links. It is safe for
+// concurrent use.
+func (s *Store) Checkpoint(dir string) error {
+	view, err := s.View() // keeps the store open
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	s.mu.RLock()
+	db, views := s.db, s.views
+	s.mu.RUnlock()
+	if db == nil || views != view.openViews {
+		return errStoreReplaced
+	}
+	return failpoint.Step("rescue-checkpoint", func() error { return db.Checkpoint(dir) })
+}
+
 // checkpoint is a directory that Persist gives to Raft's snapshot store.
 type checkpoint struct {
 	path  string

@@ -196,8 +196,7 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 			return ErrRecordChanged.with("record %s does not exist", id)
 		}
 	}
-	isMoved := isNew || before.KeyVersion != after.KeyVersion
-	if isMoved {
+	if isNew || before.KeyVersion != after.KeyVersion {
 		if err := t.checkKeyVersion(after); err != nil {
 			return err
 		}
@@ -209,6 +208,13 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 		}
 	}
 	t.countKeysInRecord(&before, after, t.control.cluster.NextBlob > nextBlob)
+	t.storeRecord(&before, after)
+	return nil
+}
+
+// storeRecord stores a record and updates the indexes. For a new record, before is empty.
+func (t *tx) storeRecord(before, after *VaultRecord) {
+	isNew := before.Revision == 0
 	if !isNew && after.Kind != KindLease { // the old body may have a key or credentials
 		t.requestCleanup()
 	}
@@ -219,11 +225,10 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 	for _, key := range keysNotIn(current, old) {
 		t.putBytes(key, after.ID[:])
 	}
-	if isMoved || isRenamed {
+	if isNew || before.KeyVersion != after.KeyVersion || before.Name != after.Name {
 		t.putBytes(after.nameKey(), after.nameValue())
 	}
 	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)
-	return nil
 }
 
 // createKey creates the key of a new record.

@@ -27,7 +27,7 @@ func TestOnlyFewRSAKeysAreGeneratedAtOnce(t *testing.T) {
 }
 
 func TestOnlySlowSignaturesWaitForEachOther(t *testing.T) {
-	c := &call{ctx: takeAll(t, signingSlots)}
+	c := &call{ctx: takeAll(t, signingSlots), view: emptyView(t)}
 	for algorithm, want := range map[string]error{"rsa-2048": ErrUnavailable, "ecdsa-p384": ErrUnavailable, "ecdsa-p256": ErrInvalidField, "ed25519": ErrInvalidField} {
 		var key fsm.Key // without a version, which a call finds out if it need not wait
 		key.Metadata.Algorithm = algorithm
@@ -35,4 +35,21 @@ func TestOnlySlowSignaturesWaitForEachOther(t *testing.T) {
 			t.Errorf("%s: %v, want %v", algorithm, err, want)
 		}
 	}
+}
+
+func emptyView(t *testing.T) *fsm.View {
+	t.Helper()
+	store, err := fsm.Open(fsm.Config{Dir: t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	view, err := store.View()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		view.Close()
+		_ = store.Close()
+	})
+	return view
 }

@@ -24,6 +24,7 @@ import (
 func (n *Node) newAdminBackend() admin.Backend {
 	return admin.Backend{
 		KeptBackups: n.keptBackups,
+		Rescue:      n.rescue,
 
 		Now:      n.clock.Now,
 		Audit:    n.audit,

@@ -9,11 +9,14 @@ import (
 	"os"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
 	"tumbler/api/admin"
 	"tumbler/api/client"
 	"tumbler/backup"
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
+	"tumbler/cryptounit"
 	"tumbler/fsm"
 )
 
@@ -28,6 +31,10 @@ func (n *Node) handleUnitFile(context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+	return json.Marshal(describeUnitFile(file, status))
+}
+
+func describeUnitFile(file []byte, status cryptounit.Status) unitFileResponse {
 	u := backup.Unit{
 		Number: status.Number, Role: status.Role.String(), Identity: status.Identity.String(), Generation: status.Generation,
 		Pattern: status.Registers.CurrentPattern.String(), Retired: []string{}, File: backup.Part{Size: int64(len(file))},
@@ -35,7 +42,7 @@ func (n *Node) handleUnitFile(context.Context) ([]byte, error) {
 	for _, p := range status.Retired {
 		u.Retired = append(u.Retired, p.String())
 	}
-	return json.Marshal(unitFileResponse{file, u})
+	return unitFileResponse{file, u}
 }
 
 func (n *Node) fetchUnitFile(ctx context.Context, number uint32) (f unitFileResponse, err error) {
@@ -160,17 +167,23 @@ func (n *Node) takeSnapshot(ctx context.Context) (*cluster.SnapshotStream, backu
 	if err != nil {
 		return nil, none, err
 	}
-	index, state, err := fsm.InspectCheckpoint(snapshot.Dir, n.log)
+	m, err := describeState(snapshot.Dir, snapshot.Size, n.clock.Now(), n.log)
 	if err != nil {
 		return nil, none, errors.Join(err, snapshot.Close())
 	}
-	return snapshot, backup.Manifest{
-		CreatedAt: n.clock.Now().Unix(), Release: Version, Cluster: state.ID.String(), Instance: state.Instance.String(),
+	return snapshot, m, nil
+}
+
+// describeState returns the manifest for a checkpoint that has size bytes when it is packed.
+func describeState(dir string, size int64, now time.Time, log hclog.Logger) (backup.Manifest, error) {
+	index, state, err := fsm.InspectCheckpoint(dir, log)
+	return backup.Manifest{
+		CreatedAt: now.Unix(), Release: Version, Cluster: state.ID.String(), Instance: state.Instance.String(),
 		Incarnation: state.Incarnation, FeatureLevel: state.FeatureLevel, Index: index, Epoch: state.Epochs.Current,
 		Patterns:  []string{state.Pattern.String()},
 		KeyCounts: backup.KeyCounts{SystemInternal: state.KeyCounts[0], KMS: state.KeyCounts[1], EP11: state.KeyCounts[2]},
-		State:     backup.Part{Size: snapshot.Size},
-	}, nil
+		State:     backup.Part{Size: size},
+	}, err
 }
 
 // openCleanSnapshot returns a snapshot without blobs under an old master key. Until this node has

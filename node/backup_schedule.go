@@ -25,7 +25,7 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 	}
 	return schedule.New(schedule.Config{
 		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
-		NewKeysWithin: b.NewKeysWithin, Bucket: b.Bucket.forSchedule(),
+		NewKeysWithin: b.NewKeysWithin, Bucket: b.Bucket.forSchedule(), HasNewKeys: scheduleBackend{n}.HasNewKeys,
 		Node: scheduleBackend{n}, Now: n.clock.nowOrMachineTime, Logger: n.log.Named("backup"),
 	})
 }

@@ -92,6 +92,9 @@ func (n *Node) cleanUp(ctx context.Context, index uint64) error {
 			_, _ = n.backpressure(ctx) // slows the compactions down while clients wait
 		}
 	})
+	if err := n.pruneSetAside(ctx); err != nil {
+		return err
+	}
 	// With less than min_free_mib, the node would reject new keys.
 	keep := n.config.Disk.minFreeBytes()
 	release, err := n.claimSpaceToRewrite(keep)

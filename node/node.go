@@ -18,6 +18,7 @@
 //   - cleanup.go removes deleted keys, and keys under old master keys, from the files.
 //   - certificates.go announces when certificates expire. backup.go also connects package schedule, which writes backups.
 //   - sealing.go encrypts the key of the crypto unit's file. restore.go creates a node from a backup.
+//   - rescue.go makes a backup without a majority. set_aside.go watches the commands that a leader has replaced.
 package node
 
 import (
@@ -83,6 +84,7 @@ type Node struct {
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
 	stuckKeys      atomic.Int64 // managed keys that stay out of sync
+	keysSetAside   atomic.Int64 // keys and versions that this node has set aside, and the cluster lacks
 	cleanup        cleanupState
 	systemd        systemdState
 
@@ -246,6 +248,8 @@ func (n *Node) clusterConfig(dir string, store *fsm.Store) cluster.Config {
 		Recover: func(d cluster.PersistedState) error {
 			return store.Recover(d.Snapshot, d.SnapshotIndex, d.LastIndex, d.Entry)
 		},
+		CompareSnapshot: compareSnapshot(store),
+
 		Admit:          n.admit,
 		MayRemove:      n.mayRemove,
 		VerifyProposal: (&reconcile.ProposalVerifier{Number: n.config.Number, Store: store, Logger: n.log.Named("verifier"), Now: n.clock.Now}).Verify,
@@ -401,7 +405,7 @@ func (n *Node) start(ctx context.Context) {
 	for _, run := range []func(context.Context){
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
 		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder, n.countStuckKeys,
+		n.followStandingOrder, n.countStuckKeys, n.watchSetAside,
 	} {
 		n.work.Go(func() { run(ctx) })
 	}

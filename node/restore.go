@@ -19,12 +19,12 @@ import (
 
 	"tumbler/backup"
 	"tumbler/cluster"
-	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/rescue"
 )
 
 // RestoreOptions says what Restore restores.
@@ -32,7 +32,9 @@ type RestoreOptions struct {
 	BackupFile string
 	UnitFile   string // a unit's file, or a backup with one; "": the one in BackupFile
 	SealingKey string // path of the sealing key for the unit's file; "": use the configured sealing keys
-	Practice   bool   // the original cluster stays in use: see fsm.Cluster.Practice
+	// KeysFrom has more backups of the same incarnation. The restore takes the keys that only they have.
+	KeysFrom []string
+	Practice bool // the original cluster stays in use: see fsm.Cluster.Practice
 	// OnProgress is called with the progress of a step in bytes. It may be nil.
 	OnProgress func(step string, done, total int64)
 	// Sign lets the administrators check what would be restored, and returns the signed order. Before it returns, Restore has only copied files.
@@ -46,12 +48,18 @@ type RestorePlan struct {
 	Retired        bool // the backup needs a master key that the unit has retired: the administrators must recover it afterwards
 	Administrators order.Administrators
 	Order          order.Order // to be signed
+	// LostAfter is the time of the newest backup. Keys and versions from after it are lost.
+	LostAfter time.Time
+	// LacksRetired has the retired master keys of the cluster that the crypto unit's file lacks.
+	LacksRetired []string
 
 	// Restore sets these at its end.
 	Decrypted, Undecryptable uint64 // how many keys the restored unit could decrypt, and how many not. Both are 0 if Retired is set
 	Owner                    string // the user who got the files; "": they belong to the user of this process
 	NextVersion              uint32 // fsm.Loss.FirstVersion; 0 after a restore for practice
 	MustFinalize             bool   // the cluster's feature level does not allow NextVersion yet
+
+	Rescued RescueReport
 }
 
 // restoringDirName is a directory in data_dir that exists only during a restore. If it is there at the start, the restore was interrupted, and the other files
@@ -207,7 +215,8 @@ type restorer struct {
 	config  Config
 	options RestoreOptions
 	backup  *backup.File
-	store   *fsm.Store
+	store   *rescue.Unpacked
+	others  []*rescue.Unpacked // see RestoreOptions.KeysFrom
 	plan    RestorePlan
 }
 
@@ -227,6 +236,9 @@ func (s *restorer) run(config cryptounit.Config, file []byte) (err error) {
 		if s.store != nil {
 			err = errors.Join(err, s.store.Close())
 		}
+		for _, other := range s.others {
+			err = errors.Join(err, other.Close())
+		}
 		if err == nil {
 			s.plan.Owner, err = s.config.giveToNodeUser()
 		}
@@ -240,6 +252,9 @@ func (s *restorer) run(config cryptounit.Config, file []byte) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, unit.Close()) }()
+	if err := s.takeKeys(unit); err != nil {
+		return fmt.Errorf("taking the keys that the state of the backup lacks: %w", err)
+	}
 	if err := s.applyOrder(unit, signed); err != nil {
 		return fmt.Errorf("applying the order to the restored state: %w", err)
 	}
@@ -308,8 +323,10 @@ func (s *restorer) unpackState(unit cryptounit.Status) error {
 			unit.Cluster, unit.Incarnation, m.Cluster, m.Incarnation)
 	}
 	needed, current := m.Patterns[0], unit.Registers.CurrentPattern
-	retired := slices.ContainsFunc(unit.Retired, func(p masterkey.Pattern) bool { return p.String() == needed })
-	if current.String() != needed && !retired {
+	isCurrent := slices.ContainsFunc([]masterkey.Pattern{current, unit.Registers.NewPattern, unit.SetAside}, func(p masterkey.Pattern) bool {
+		return p.String() == needed && (p == current || unit.HasCommitted(p))
+	})
+	if !isCurrent && !slices.ContainsFunc(unit.Retired, func(p masterkey.Pattern) bool { return p.String() == needed }) {
 		return fmt.Errorf("nothing was changed: the backup needs master key %s, but crypto unit %d has %v and %d retired ones: "+
 			"give the file of a unit that has the key (--unit-file)",
 			needed, unit.Number, current, len(unit.Retired))
@@ -321,20 +338,16 @@ func (s *restorer) unpackState(unit cryptounit.Status) error {
 	if err := syncDir(s.config.DataDir); err != nil {
 		return err
 	}
-	stateDir := filepath.Join(dir, fsm.FirstSubdir)
-	if err := os.Mkdir(stateDir, 0o700); err != nil {
+	onProgress := s.options.progressFunc(s.ctx, "Unpacking the state", m.State.Size)
+	store, err := rescue.Unpack(backup.NewProgressReader(s.backup.State(), onProgress), dir, supportedFeatureLevel())
+	if err != nil {
 		return err
 	}
-	onProgress := s.options.progressFunc(s.ctx, "Unpacking the state", m.State.Size)
-	if err := storage.UnpackSnapshot(backup.NewProgressReader(s.backup.State(), onProgress), stateDir); err != nil {
-		return fmt.Errorf("unpacking the state: %w", err)
-	}
-	store, err := fsm.Open(fsm.Config{Dir: dir, FeatureLevel: supportedFeatureLevel()})
-	if err != nil {
-		return fmt.Errorf("opening the restored state: %w", err)
-	}
 	s.store = store
-	return s.draftOrder(unit, current.String() != needed)
+	if err := s.draftOrder(unit, !isCurrent); err != nil {
+		return err
+	}
+	return s.unpackOthers(dir)
 }
 
 // draftOrder sets s.plan, with the order that the administrators of the unit must sign.
@@ -362,6 +375,12 @@ func (s *restorer) draftOrder(unit cryptounit.Status, retired bool) error {
 			Units: []order.UnitRef{{Number: unit.Number, Role: unit.Role, Identity: unit.Identity}},
 		},
 	}}
+	s.plan.LostAfter = m.StateTime()
+	for _, k := range c.Retired {
+		if k.DestroyOrder == 0 && !slices.Contains(unit.Retired, k.Pattern) && k.Pattern != unit.Registers.CurrentPattern {
+			s.plan.LacksRetired = append(s.plan.LacksRetired, k.Pattern.String())
+		}
+	}
 	for _, u := range view.Units() {
 		if u.IsEnrolled() {
 			s.plan.Order.Units = append(s.plan.Order.Units, order.UnitRef{Number: u.Number, Role: u.Role, Identity: u.Identity})
@@ -391,7 +410,7 @@ func (s *restorer) applyOrder(unit *cryptounit.Unit, signed order.SignedOrder) e
 	if c.Administrators, err = status.Administrators.Encode(); err != nil {
 		return err
 	}
-	c.Retired, c.Backup = status.Retired, fsm.TimeOf(s.plan.Manifest.Time())
+	c.Retired, c.Backup = status.Retired, fsm.TimeOf(s.plan.LostAfter)
 	if err := s.store.ApplyRestoration(c); err != nil || c.Practice {
 		return err
 	}

@@ -208,11 +208,16 @@ func newRestoreSealer(c Config, path string) (restoreSealer, error) {
 	if err != nil || path == "" {
 		return restoreSealer{own, own}, err
 	}
-	if problem := checkFile(path, true, "give the file with the sealing key of the unit's node"); problem != "" {
-		return restoreSealer{}, errors.New(problem)
-	}
-	opener, err := NewSealer(path)
+	opener, err := openSealingKey(path)
 	return restoreSealer{own, opener}, err
+}
+
+// openSealingKey returns the Sealer for a file that an operator has named.
+func openSealingKey(path string) (*Sealer, error) {
+	if problem := checkFile(path, true, "give the file with the sealing key of the unit's node"); problem != "" {
+		return nil, errors.New(problem)
+	}
+	return NewSealer(path)
 }
 
 // renewalCheckInterval is how often a node checks whether its certificates and sealing keys were replaced. SIGHUP makes it check at once.

@@ -133,6 +133,10 @@ type Backend struct {
 	// KeptBackups asks all members for the backups in their directories and buckets. It may be nil.
 	KeptBackups func(context.Context) client.KeptBackups
 
+	// Rescue is like Checks.Backup, but uses only the files of this node, and needs no leader.
+	// It may be nil.
+	Rescue func(ctx context.Context, unit uint32) (*Backup, error)
+
 	MaxMasterKeyAge time.Duration // the status warns of an older master key; 0: no limit
 
 	Audit    *audit.Log

@@ -250,8 +250,20 @@ func (p deadlineWriter) Write(b []byte) (int, error) {
 	return p.Writer.Write(b)
 }
 
-// backup answers with a backup. The header Content-Length has the size, so the client notices if the backup is incomplete.
 func (s *Server) backup(w http.ResponseWriter, r *http.Request) {
+	s.sendBackup(w, r, s.backend.Checks.Backup)
+}
+
+func (s *Server) rescue(w http.ResponseWriter, r *http.Request) {
+	if s.backend.Rescue == nil {
+		s.respond(w, r, nil, notFound("this node makes no rescues"))
+		return
+	}
+	s.sendBackup(w, r, s.backend.Rescue)
+}
+
+// sendBackup answers with a backup. The header Content-Length has the size, so the client notices if the backup is incomplete.
+func (s *Server) sendBackup(w http.ResponseWriter, r *http.Request, begin func(context.Context, uint32) (*Backup, error)) {
 	unit, err := queryNumber(request{r, callerOf(r).identity.name}, "unit", 0)
 	if err == nil && (unit > math.MaxUint32 || unit == 0 && r.URL.Query().Has("unit")) {
 		err = invalid("unit=%d is not the number of a crypto unit: give 1 or more", unit)
@@ -271,7 +283,7 @@ func (s *Server) backup(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	disableDeadlines(w)
-	backup, err := s.backend.Checks.Backup(r.Context(), uint32(unit))
+	backup, err := begin(r.Context(), uint32(unit))
 	if err != nil {
 		s.respond(w, r, nil, err)
 		return

@@ -28,6 +28,10 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			warnings = append(warnings, certificateWarnings(m.Number, *m.Certificate, now)...)
 		}
 		warnings = append(warnings, startWarnings(m)...)
+		if m.KeysSetAside > 0 {
+			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
+				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in disasters.md", m.Number, m.KeysSetAside))
+		}
 		if m.Undecryptable > 0 {
 			warnings = append(warnings, fmt.Sprintf("node %d cannot decrypt some keys (%d): `tumbler cluster digest` shows whether only this node has the damage", m.Number, m.Undecryptable))
 		}

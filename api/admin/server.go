@@ -108,6 +108,7 @@ func (s *Server) endpoints() []endpoint {
 		// Not for auditors: the log has encrypted keys.
 		route("GET", "/cluster/log", Operator, s.limitConcurrency(handleNoBody(s, s.logEntries)), "from", "limit"),
 		route("GET", "/cluster/backup", Operator, s.limitConcurrency(s.backup), "unit"),
+		route("GET", "/cluster/rescue", Operator, s.limitConcurrency(s.rescue), "unit"),
 		route("GET", "/cluster/backups", Auditor, s.limitConcurrency(handleNoBody(s, s.keptBackups))),
 		route("GET", "/cluster/exposed", Operator, s.limitConcurrency(handleNoBody(s, s.exposed)), "kind", "after"),
 		route("GET", "/cluster/tokens", Auditor, s.limitConcurrency(handleNoBody(s, s.tokens))),

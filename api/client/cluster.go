@@ -237,12 +237,22 @@ type Backup struct {
 // Backup lets a node make a backup of the cluster's state. If unit is not 0, the backup includes the sealed file of this crypto unit. The caller
 // must close the result.
 func (c *Client) Backup(ctx context.Context, unit uint32) (*Backup, error) {
+	return c.streamBackup(ctx, "/cluster/backup", unit)
+}
+
+// Rescue is like Backup, but the node uses only its own files, and needs no leader. The result may
+// lack the newest changes. If unit is not 0, the node of that crypto unit must answer.
+func (c *Client) Rescue(ctx context.Context, unit uint32) (*Backup, error) {
+	return c.streamBackup(ctx, "/cluster/rescue", unit)
+}
+
+func (c *Client) streamBackup(ctx context.Context, path string, unit uint32) (*Backup, error) {
 	query := url.Values{}
 	if unit > 0 {
 		query.Set("unit", strconv.FormatUint(uint64(unit), 10))
 	}
 	answer, err := c.transport.stream(ctx, request{
-		method: http.MethodGet, path: AdminPrefix + "/cluster/backup", query: query,
+		method: http.MethodGet, path: AdminPrefix + path, query: query,
 		header: http.Header{"Accept": {BackupMediaType}}, decodeError: decodeAdminError,
 	})
 	if err != nil {

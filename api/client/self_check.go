@@ -15,6 +15,9 @@ type SelfCheck struct {
 	StartProblem string `json:"start_problem,omitempty"`
 	// OutOfSync is the number of managed keys that stay out of sync. Nodes that serve keys count.
 	OutOfSync int `json:"managed_keys_out_of_sync,omitempty"`
+	// KeysSetAside is the number of keys and versions that the cluster lacks, in log entries that
+	// the node has set aside when a new leader replaced them.
+	KeysSetAside int `json:"keys_set_aside,omitempty"`
 }
 
 // HeaderSealingProblem is the header of a backup that has Backup.SealingProblem.

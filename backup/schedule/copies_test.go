@@ -79,7 +79,7 @@ func newBucketTest(t *testing.T, server *s3server.Server) *bucketTest {
 	must(t, err)
 	b.node.index.Store(1)
 	b.start(Config{
-		Every: 4 * time.Hour, Keep: 2, Dir: t.TempDir(), NewKeysWithin: 100 * time.Millisecond, Node: b.node, Now: b.node.now,
+		Every: 4 * time.Hour, Keep: 2, Dir: t.TempDir(), NewKeysWithin: 100 * time.Millisecond, HasNewKeys: b.node.HasNewKeys, Node: b.node, Now: b.node.now,
 		Logger: hclog.NewNullLogger(), Bucket: &BucketConfig{server.Proxied, t.Name()},
 	})
 	t.Cleanup(func() { b.stop(); b.bucket.Close(); server.Intercept(nil) })

@@ -46,7 +46,7 @@ const (
 
 // nameOf returns the name of a backup with the file of a crypto unit. Names sort by time.
 func nameOf(m backup.Manifest, digest backup.Digest, k kind) string {
-	return fmt.Sprintf("%s-node-%d-%.8s%s%s", m.Time().Format(timeInName), m.Unit.Number, digest, k, suffix)
+	return fmt.Sprintf("%s-node-%d-%.8s%s", m.Time().Format(timeInName), m.Unit.Number, digest, string(k)+suffix)
 }
 
 // entryOf returns the entry that a backup has in the directory, and false if the backup is not one

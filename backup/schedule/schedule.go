@@ -36,6 +36,9 @@ type Config struct {
 	NewKeysWithin time.Duration // how soon new keys must be in a backup; 0: there are no extra backups
 	Bucket        *BucketConfig // nil: there are no further copies
 
+	// HasNewKeys reports whether the log may have key material after an index. NewKeysWithin needs it.
+	HasNewKeys func(index uint64) bool
+
 	Node   Node
 	Now    func() time.Time // the cluster's time, by which backups are dated
 	Logger hclog.Logger
@@ -49,8 +52,6 @@ type Node interface {
 	Epoch() uint64
 	// NeededIndex returns an index of the log. A backup is due if the last one is from before that.
 	NeededIndex() uint64
-	// HasNewKeys reports whether the log may have key material after an index.
-	HasNewKeys(index uint64) bool
 	// Open begins a backup.
 	Open(ctx context.Context) (Source, error)
 	// Check returns an error unless a restore could use the backup. It may fill the empty directory scratch with as much as the backup has.
@@ -78,7 +79,9 @@ type Mark struct {
 
 // Status says how a schedule is doing.
 type Status struct {
-	Mark            // of the last good backup; zero: there is none
+	Last  time.Time // when the last good backup was made; zero: there is none
+	Index uint64    // its index in the log
+	Keys  uint64    // how many blobs it has
 	File  string    // its path
 	Due   time.Time // when the next regular backup should be made, or should have been made; zero: there is nothing to back up yet
 	Error string    // why the last attempt failed; "" if it did not
@@ -206,7 +209,7 @@ func (s *Schedule) loop(ctx context.Context) {
 
 // needsExtra reports whether there are new keys that no backup has, not even a damaged one.
 func (s *Schedule) needsExtra() bool {
-	return s.config.NewKeysWithin > 0 && s.config.Node.HasNewKeys(max(s.last.index, s.lastDamaged.index))
+	return s.config.NewKeysWithin > 0 && s.config.HasNewKeys(max(s.last.index, s.lastDamaged.index))
 }
 
 // pace returns the time from the start of an attempt with this cost to the next extra backup.
@@ -251,7 +254,7 @@ func (s *Schedule) setLast(e entry) {
 }
 
 func (s *Schedule) publishLast() {
-	status := Status{Mark: s.last.mark(), File: s.last.path}
+	status := Status{Last: s.last.made, Index: s.last.index, Keys: s.last.keys, File: s.last.path}
 	if s.lastRegular.path != "" {
 		status.Due = s.lastRegular.made.Add(s.config.Every)
 	}

@@ -31,9 +31,20 @@ func backupCommands(s command.Streams) *urfave.Command {
 				Description: "With --unit the backup also has the encrypted file of that crypto unit, which a restore needs. Choose a recovery unit, if there is one. Keep the sealing\n" +
 					"key of its node in another place: a restore needs it too.\n" +
 					"Without --unit the backup has only the replicated state: encrypted keys, their names and metadata, and API keys. To restore it, you need the file of a\n" +
-					"crypto unit that has the same master key.\n\n" +
-					"Example:\n   tumbler cluster backup save --unit 4 /backup/$(date +%F).tumbler",
-				Flags:  command.AdminFlags(command.StringFlag("unit", "include the encrypted file of the crypto unit with this CRYPTO UNIT `NUM`")),
+					"crypto unit that has the same master key.\n" +
+					"A node without a leader sends a rescue: a backup from its own files, with what its log has beyond\n" +
+					"them. For a stopped node, give --config or --data-dir on its machine. That only reads data_dir,\n" +
+					"and needs three times the size of the store beside FILE. See docs/disasters.md.\n\n" +
+					"Examples:\n   tumbler cluster backup save --unit 4 /backup/$(date +%F).tumbler\n" +
+					"   tumbler cluster backup save --rescue --address node-3:8463 node-3.tumbler\n" +
+					"   sudo tumbler cluster backup save --config /etc/tumbler/node.yaml node-3.tumbler",
+				Flags: command.AdminFlags(
+					command.StringFlag("unit", "include the encrypted file of the crypto unit with this CRYPTO UNIT `NUM`"),
+					command.BoolFlag("rescue", "save the node's own files and crypto unit, even if it has a leader"),
+					command.StringFlag("config", "rescue the stopped node that has this configuration `FILE`"),
+					command.StringFlag("data-dir", "rescue the stopped node whose data_dir is `DIR`"),
+					command.StringFlag("sealing-key", "`FILE` with the sealing key of the stopped node. With --data-dir and without it, the rescue has no crypto unit"),
+				),
 				Action: command.Action(s, save),
 			},
 			{
@@ -47,6 +58,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 				Action: command.Action(s, show),
 			},
 			listCommand(s),
+			compareCommand(s),
 			{
 				Name:      "restore",
 				Usage:     "Create a cluster with one node from a backup",
@@ -61,6 +73,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 				Flags: slices.Concat([]urfave.Flag{
 					command.StringFlag("config", "configuration `FILE` of the new node [$TUMBLER_CONFIG]"),
 					command.StringFlag("unit-file", "`FILE` with the crypto unit's encrypted file: unit.sealed, or a newer backup. Use it if the backup has none, or if the master key of an old backup is a retired key now"),
+					command.ListFlag("keys-from", "also take the keys that only the backup in this `FILE` has. `tumbler cluster backup compare` says when"),
 					command.StringFlag("sealing-key", "`FILE` with the key that encrypted the crypto unit's file. Default: sealing.key_file of the configuration"),
 					command.StringFlag("incarnation", "`NUMBER` of the new incarnation, higher than that of any running cluster of the instance (`tumbler cluster status`). Default: one more than the highest that is known here"),
 					command.StringFlag("order", "write the restore order to this new `FILE`, and wait until it was signed on other machines (`tumbler tke order sign`)"),
@@ -94,7 +107,8 @@ func save(ctx context.Context, i *command.Invocation) error {
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if err := i.Connect(); err != nil {
+	source, err := chooseSource(ctx, i, path, unit)
+	if err != nil {
 		return err
 	}
 	file, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".unfinished-*") // mode 0600
@@ -102,7 +116,7 @@ func save(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	defer func() { _ = os.Remove(file.Name()) }() // if an error came before the file was renamed
-	saved, err := receiveBackup(ctx, i, file, unit)
+	saved, err := receiveBackup(i, source, file, unit)
 	if err = errors.Join(err, file.Close()); err != nil {
 		return err
 	}
@@ -112,10 +126,10 @@ func save(ctx context.Context, i *command.Invocation) error {
 	if err := durable.SyncDir(filepath.Dir(path)); err != nil {
 		return err
 	}
-	if saved.sealingProblem != "" {
+	if u := saved.Manifest.Unit; u != nil && saved.sealingProblem != "" {
 		return fmt.Errorf("%s was saved, but the sealing key on node %d does not open the crypto unit's file in it: %s\n"+
-			"Without a copy of that key, the backup cannot be restored. Keep it, and save another one with another --unit",
-			path, unit, saved.sealingProblem)
+			"Without a copy of that key, the backup cannot be restored. Keep it, and save one with the crypto unit of another node",
+			path, u.Number, saved.sealingProblem)
 	}
 	saved.File = path
 	return i.PrintResult(saved, func(w io.Writer) { showSaved(w, saved) })
@@ -134,8 +148,8 @@ func (p *progressWriter) Write(b []byte) (int, error) {
 }
 
 // receiveBackup writes a backup to a file, and checks all of it.
-func receiveBackup(ctx context.Context, i *command.Invocation, file *os.File, unit uint32) (saved savedBackup, err error) {
-	stream, err := i.Admin.Backup(ctx, unit)
+func receiveBackup(i *command.Invocation, source backupSource, file *os.File, unit uint32) (saved savedBackup, err error) {
+	stream, err := source()
 	if err != nil {
 		return saved, err
 	}
@@ -203,8 +217,11 @@ func showSaved(w io.Writer, s savedBackup) {
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Patterns[0])
 	if m.Unit != nil {
 		command.PrintLine(w, "It has the encrypted file of crypto unit %d. To restore it you also need the sealing key of node %d: keep that key in another place.", m.Unit.Number, m.Unit.Number)
+	} else if m.Rescue != nil {
+		command.PrintLine(w, "It has no crypto unit's file. To restore it you also need unit/unit.sealed of a node with this master key (--unit-file), and its sealing key.")
 	} else {
 		command.PrintLine(w, "It has no crypto unit's file. To restore it you also need the file of a crypto unit with this master key, and its sealing key. --unit includes the file.")
 	}
+	showRescue(w, m.Rescue)
 	command.PrintFields(w, "Digest", s.Digest, "Size", command.FormatCount(uint64(s.Size))+" bytes")
 }

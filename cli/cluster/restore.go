@@ -36,6 +36,9 @@ type restoredCluster struct {
 	Decrypted     uint64         `json:"decrypted"`     // keys that the restored crypto unit has decrypted as a test; 0 if Recover is set
 	Undecryptable uint64         `json:"undecryptable"` // keys that it could not decrypt
 	restoreLosses
+
+	Rescued      node.RescueReport `json:"rescued,omitzero"`
+	LacksRetired []string          `json:"lacks_retired,omitempty"` // see node.RestorePlan
 }
 
 func restore(ctx context.Context, c *ceremony.Ceremony) error {
@@ -67,7 +70,14 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	backupFile, unitFile := c.Args[0], c.String("unit-file", "")
-	if err := download(ctx, c.Invocation, &backupFile, &unitFile); err != nil {
+	keysFrom, locations := c.StringSlice("keys-from"), []*string{&backupFile, &unitFile}
+	if len(keysFrom) >= maxSurvivors {
+		return c.UsageErrorf("give --keys-from at most %d times", maxSurvivors-1)
+	}
+	for at := range keysFrom {
+		locations = append(locations, &keysFrom[at])
+	}
+	if err := download(ctx, c.Invocation, locations...); err != nil {
 		return err
 	}
 	progress := c.NewProgress()
@@ -75,7 +85,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	var digest order.Digest
 	plan, err := node.Restore(ctx, config, node.RestoreOptions{
 		BackupFile: backupFile, UnitFile: unitFile, SealingKey: c.String("sealing-key", ""), OnProgress: progress.ShowBytes,
-		Practice: practice,
+		Practice: practice, KeysFrom: keysFrom,
 		Sign: func(r node.RestorePlan) (order.SignedOrder, error) {
 			progress.Stop()
 			free, err := freeIncarnation(c, r)
@@ -108,7 +118,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		Backup: plan.Digest, Cluster: plan.Order.Cluster.String(), Instance: plan.Order.Instance.String(), Incarnation: incarnation,
 		Order: digest, Unit: unit.Number, Fingerprint: unit.Identity, Removed: ceremony.NumbersOf(plan.Order.Units), Recover: plan.Retired, DataDir: config.DataDir,
 		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
-		restoreLosses: lossesOf(plan),
+		restoreLosses: lossesOf(plan), Rescued: plan.Rescued, LacksRetired: plan.LacksRetired,
 	}
 	if practice && plan.Undecryptable > 0 { // after a real disaster, the other keys are worth having
 		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe this machine afterwards: %s has the other keys",
@@ -135,9 +145,13 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
 	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units are not part of it (their numbers: %s).", r.Order.Subject.Incarnation,
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
+	for _, pattern := range r.LacksRetired {
+		command.PrintWarning(c.Streams.Err, "the file of crypto unit %d lacks the retired master key %s, which older backups need. "+
+			"If you have the file of a recovery unit, restore that one (--unit-file), or keep it with its sealing key", unit.Number, command.ShortHash(pattern))
+	}
 	question := "Restore it for practice? The original cluster stays in use."
 	if !practice {
-		c.Infof("Keys and versions of keys from after %s will be lost.", command.FormatTime(m.Time()))
+		c.Infof("Keys and versions of keys from after %s will be lost.", command.FormatTime(r.LostAfter))
 		question = "Restore it? All changes after the backup are lost, and no node of the original cluster may run again."
 	}
 	if err := c.Confirm("%s", question); err != nil {
@@ -171,6 +185,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	default:
 		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
 	}
+	showRescued(w, r.Rescued)
 	r.restoreLosses.show(w)
 	if r.Practice && r.Recover {
 		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")

@@ -21,7 +21,7 @@ func lossesOf(plan node.RestorePlan) restoreLosses {
 	if plan.NextVersion == 0 {
 		return restoreLosses{}
 	}
-	return restoreLosses{plan.Manifest.Time().UTC(), plan.NextVersion, plan.MustFinalize}
+	return restoreLosses{plan.LostAfter, plan.NextVersion, plan.MustFinalize}
 }
 
 func (l restoreLosses) show(w io.Writer) {

@@ -22,7 +22,7 @@ func statusCommand(s command.Streams) *urfave.Command {
 		Usage: "Say whether the cluster is healthy, and which nodes are down",
 		Description: "The command asks all addresses at once, and shows the answer of the first node that is up to date.\n\n" +
 			"Exit codes:\n" +
-			"   0  healthy: every node serves, and could start again after a power failure\n" +
+			"   0  healthy: every node serves, and could start again\n" +
 			"   1  no node answers, or the command failed for another reason\n" +
 			"   2  wrong usage\n" +
 			"   3  degraded: it serves keys, with a node down or a warning\n" +

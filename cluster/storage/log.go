@@ -3,6 +3,8 @@
 //
 //	log.bolt              entries, term and vote (Log, RaftStore)
 //	tables/               large tables, one file for each (table.go)
+//	committed             the newest entry that is known to be committed (committed.go)
+//	set-aside/            commands that a leader has replaced (set_aside.go)
 //	snapshots/<id>/meta   index, term and members
 //	snapshots/<id>/checkpoint/   copy of the state machine (Snapshots)
 //
@@ -10,6 +12,7 @@
 //
 //   - An entry is in the log only if its table is on disk.
 //   - Damaged tables, and damaged metadata of a snapshot, are found by checksum. Other files are only checked for their size. The error is ErrDamaged.
+//   - A leader cannot replace an applied entry. Other commands that it replaces are set aside first.
 //   - After a write has failed, Raft writes nothing more. See RaftStore.
 //   - A snapshot has its final name only after all of it is on disk.
 package storage
@@ -55,8 +58,9 @@ type Log struct {
 	Appended chan struct{}
 
 	logByteCounter
-	digests digestCache
-	logger  hclog.Logger
+	digests   digestCache
+	committed *os.File // see committedFileName; nil after ReadLog
+	logger    hclog.Logger
 
 	configurationIndex atomic.Uint64
 	changes            atomic.Uint64
@@ -90,8 +94,12 @@ func OpenLog(dir string, logger hclog.Logger) (*Log, error) {
 		}
 		return nil, fmt.Errorf("opening %s: %w; %s", path, err, hint)
 	}
+	committed, err := os.OpenFile(filepath.Join(dir, committedFileName), os.O_WRONLY|os.O_CREATE, 0o600)
+	if err != nil {
+		return nil, errors.Join(err, bolt.Close())
+	}
 	return &Log{
-		Dir: dir, Bolt: bolt, Appended: make(chan struct{}, 1), logger: logger,
+		Dir: dir, Bolt: bolt, committed: committed, Appended: make(chan struct{}, 1), logger: logger,
 		SnapshotIndex: func() uint64 { return 0 }, OnFatal: func(error) {}, WaitForCapacity: func(uint64, int64) {},
 	}, nil
 }
@@ -116,7 +124,12 @@ func (s *Log) ConfigurationIndex() uint64 { return s.configurationIndex.Load() }
 // ChangeCount returns how many times the log, the term or the vote has changed since the start.
 func (s *Log) ChangeCount() uint64 { return s.changes.Load() }
 
-func (s *Log) Close() error { return s.Bolt.Close() }
+func (s *Log) Close() error {
+	if s.committed != nil {
+		_ = s.committed.Close() // without the last note, entries are set aside instead of stopping the node
+	}
+	return s.Bolt.Close()
+}
 
 // IsMonotonic returns true, so that Raft deletes the whole log after it has received a snapshot. Otherwise entries that were never committed could stay in the
 // log, and be sent to other members later.

@@ -23,7 +23,7 @@ func (s *Log) Repair(snapshotIndex, snapshotTerm uint64, accept func(last uint64
 	if err != nil {
 		return err
 	}
-	replaced, err := s.isReplaced(first, last, snapshotIndex, snapshotTerm)
+	replaced, err := s.IsReplaced(snapshotIndex, snapshotTerm)
 	if err != nil {
 		return err
 	}
@@ -50,11 +50,11 @@ func (s *Log) Repair(snapshotIndex, snapshotTerm uint64, accept func(last uint64
 	})
 }
 
-// isReplaced reports whether the log ends before the snapshot, or has another entry at the index of the snapshot. This happens if the node crashed after it had
+// IsReplaced reports whether the log ends before the snapshot, or has another entry at the index of the snapshot. This happens if the node crashed after it had
 // received the snapshot, but before Raft deleted the log.
-func (s *Log) isReplaced(first, last, snapshotIndex, snapshotTerm uint64) (bool, error) {
-	if snapshotIndex == 0 || last == 0 || first > snapshotIndex {
-		return false, nil
+func (s *Log) IsReplaced(snapshotIndex, snapshotTerm uint64) (bool, error) {
+	if first, err := s.FirstIndex(); err != nil || snapshotIndex == 0 || first == 0 || first > snapshotIndex {
+		return false, err
 	}
 	entry, _, err := s.stub(snapshotIndex)
 	if errors.Is(err, raft.ErrLogNotFound) {

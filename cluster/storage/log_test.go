@@ -322,6 +322,21 @@ func FuzzStub(f *testing.F) {
 	})
 }
 
+// FuzzCommitted: only the exact note for an entry of the log says that it is committed.
+func FuzzCommitted(f *testing.F) {
+	log, note := openTestLog(f, f.TempDir()), encodeCommitted(2, 7)
+	check(log.StoreLogs([]*raft.Log{testEntry(2, 7, nil)}))
+	for _, seed := range [][]byte{note, note[:19], encodeCommitted(2, 6), encodeCommitted(3, 7), nil} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		check(os.WriteFile(filepath.Join(log.Dir, committedFileName), b, 0o600))
+		if index := log.CommittedIndex(); (index != 0) != bytes.Equal(b, note) {
+			t.Errorf("%x is decoded as index %d", b, index)
+		}
+	})
+}
+
 func FuzzTableName(f *testing.F) {
 	f.Add(tableName(1, 2))
 	f.Fuzz(func(t *testing.T, name string) {

@@ -45,7 +45,7 @@ var (
 	// ErrEntriesLost means that the leader has other entries in the place of some that this node has applied.
 	ErrEntriesLost = errors.New("the other members have lost confirmed changes that this node still has: " +
 		"a member was probably started with an older copy of its log. " +
-		"Keep this node's data directory, and see \"The other members have lost changes\" in docs/troubleshooting.md")
+		"Keep this node's data directory, and see \"The other members have lost changes\" in docs/disasters.md")
 
 	errRestartNeeded = errors.New("a snapshot has replaced the log, and Raft needs a restart to continue: start the node again. No data is lost")
 	errDiskHangs     = errors.New("the disk hangs: a write to the log takes too long")
@@ -124,7 +124,7 @@ func (s *RaftStore) cache(entries []*raft.Log) {
 // DeleteRange stops this node if the deletion fails, and in two more cases:
 //
 //   - A new leader replaces entries that this state machine has applied. They were confirmed to clients, so other members must have lost a part of their logs.
-//     This is not detected if the leader replaces all entries of the log, because Raft also deletes the first entries after a snapshot.
+//     Entries that it replaces and that are not applied are set aside.
 //   - Raft deletes the log after it has received a snapshot, but the log had entries after that snapshot. Then Raft still expects the next entry after the old
 //     end of the log, and accepts no other (https://github.com/hashicorp/raft/issues/697). The next start deletes the log.
 func (s *RaftStore) DeleteRange(from, to uint64) error {
@@ -135,10 +135,12 @@ func (s *RaftStore) DeleteRange(from, to uint64) error {
 	applied, covered := s.appliedIndex(), s.SnapshotIndex()
 	switch {
 	case err != nil:
-	case from > first && from <= applied:
+	case (from > first || from > covered) && from <= applied:
 		err = fmt.Errorf("entries %d to %d: %w", from, min(to, applied), ErrEntriesLost)
 	case from <= covered && to > covered:
 		err = errRestartNeeded
+	case from > covered:
+		err = s.setAside(from, to)
 	}
 	if err == nil {
 		err = s.Log.DeleteRange(from, to)

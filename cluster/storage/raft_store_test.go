@@ -3,6 +3,7 @@ package storage
 import (
 	"errors"
 	"math"
+	"path/filepath"
 	"syscall"
 	"testing"
 	"time"
@@ -17,6 +18,13 @@ func TestAppliedEntriesAreNotReplaced(t *testing.T) {
 	s.OnFatal = func(err error) { failure = err }
 	check(s.StoreLogs([]*raft.Log{testEntry(1, 1, nil), testEntry(2, 1, nil), testEntry(3, 1, nil), testEntry(4, 1, nil), testEntry(5, 1, nil)}))
 	check(s.DeleteRange(4, 5)) // not applied yet
+	if kept := must(ReadCommands(filepath.Join(s.Dir, SetAsideDir))); len(kept) != 2 || kept[0].Index != 4 {
+		t.Errorf("entries 4 and 5 should be set aside: %v", kept)
+	}
+	if err := s.DeleteRange(1, 3); !errors.Is(err, ErrEntriesLost) {
+		t.Errorf("replacing the whole log: got %v, want ErrEntriesLost", err)
+	}
+	failure, s.SnapshotIndex = nil, func() uint64 { return 1 }
 	check(s.DeleteRange(1, 1)) // the first entries are deleted after a snapshot
 	if failure != nil {
 		t.Error(failure)

@@ -25,6 +25,10 @@ import (
 // Snapshots keeps the newest snapshot. It is a directory with the checkpoint of the state machine and a file with metadata. Older snapshots are deleted as soon
 // as nobody reads them. The methods are safe for concurrent use.
 type Snapshots struct {
+	// Accept is called with a received snapshot, before it replaces the older ones. If it returns an
+	// error, the snapshot is deleted. It may be nil.
+	Accept func(meta *raft.SnapshotMeta, checkpoint string) error
+
 	dir     string
 	cluster func() string // returns the id of this node's cluster, or ""
 	logger  hclog.Logger
@@ -360,6 +364,11 @@ func (s *snapshotSink) finish() error {
 	}
 	if s.pipe != nil && size != s.received {
 		return fmt.Errorf("%w: received %d bytes instead of %d", ErrDamaged, s.received, size)
+	}
+	if s.pipe != nil && s.store.Accept != nil {
+		if err := s.store.Accept(&s.meta, s.checkpoint()); err != nil {
+			return err
+		}
 	}
 	s.meta.Size = size
 	meta, err := encodeMeta(&s.meta, s.store.cluster())

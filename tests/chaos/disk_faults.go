@@ -261,16 +261,8 @@ func (r *run) replaceNode(ctx context.Context, n *node) error {
 	if err := r.runUntilSuccess(ctx, "tke", "unenroll", "--units", number, "--yes"); err != nil {
 		return err
 	}
-	entries, err := os.ReadDir(n.Path("data")) // delete only what is in data, because data may be a mounted disk
-	if err != nil && !os.IsNotExist(err) {
-		return err
-	}
-	for _, e := range entries {
-		if err := os.RemoveAll(n.Path("data/" + e.Name())); err != nil && !os.IsNotExist(err) {
-			return err
-		}
-	}
-	if err := n.start(); err != nil {
+	err := errors.Join(n.wipe(), n.start())
+	if err != nil {
 		return err
 	}
 	for !n.Healthy("/healthz") {

@@ -67,6 +67,9 @@ type outcome struct {
 
 	ManagedKeys     int `json:"managed_keys"` // at the last check
 	ManagedVersions int `json:"managed_versions"`
+
+	Disasters int `json:"disasters"`
+	Taken     int `json:"keys_taken"` // by restores, from unconfirmed commands and other histories
 }
 
 // run is the state of one run of the command.
@@ -90,7 +93,7 @@ func runInNamespaces() error {
 	kills := flag.Int("kills", 200, "end after this number of killed nodes")
 	seed := flag.Uint64("seed", 1, "seed of the faults")
 	binary := flag.String("binary", "bin/tumbler-points", "path of the program tumbler, built with the tag failpoints")
-	only := flag.String("only", "", "inject only the fault with this name, and kill the leader in each round")
+	only := flag.String("only", "", "inject only the fault with this name, and kill the leader in each round. With disaster, -kills counts the disasters")
 	keep := flag.Bool("keep", false, "do not delete the directory of the cluster")
 	flag.Parse()
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -108,7 +111,16 @@ func runInNamespaces() error {
 	}
 	r := &run{random: rand.New(rand.NewPCG(*seed, 0)), failpointHits: map[string]int{}, out: outcome{Seed: *seed, History: "linearizable"}}
 	r.isLong = *kills >= longRun && *only == ""
-	err = r.runRounds(ctx, dir, program, *kills)
+	roundKills := *kills
+	if *only == "disaster" {
+		roundKills = 1
+	}
+	err = r.runRounds(ctx, dir, program, roundKills)
+	if count := max(2, *kills/16); err == nil && *only == "" {
+		err = r.runDisasters(ctx, count)
+	} else if err == nil && *only == "disaster" {
+		err = r.runDisasters(ctx, *kills)
+	}
 	if r.cluster != nil {
 		err = errors.Join(err, r.cluster.kill(r.cluster.nodes...))
 	}

@@ -24,6 +24,7 @@ type node struct {
 	log             *harness.LogReader
 	armedFailpoints []string
 	moved           bool // the node is at its second address now
+	isSetBack       bool // the next start accepts a copied log, and takes many snapshots
 }
 
 // newNode adds a node to the cluster, and creates its directory. The node has the default Raft timeouts, because the run measures how soon writes succeed after
@@ -47,6 +48,9 @@ func newNode(c *cluster, number uint32) (*node, error) {
 		command.Path, command.Args = enter.Path, append(enter.Args, command.Args[1:]...)
 		command.Env = append(os.Environ(), "TUMBLER_FAILPOINTS="+n.Path("points"), "TUMBLER_CLOCK="+n.Path("clock"))
 		command.Env = append(command.Env, "TUMBLER_CLOCK_RATE="+[]string{"0.9", "1.1"}[number%2]) // read leases must hold with the slowest and the fastest clock
+		if n.isSetBack {                                                                          // the snapshot of a real disk would keep the inodes, so that the node sees no copy
+			command.Args, command.Env = append(command.Args, "--accept-copy"), append(command.Env, "TUMBLER_SNAPSHOT_BYTES=20000")
+		}
 		n.log = harness.NewLogReader(command.Stdout.(*os.File))
 		command.Stdout, command.Stderr = n.log, n.log
 	}
@@ -89,4 +93,13 @@ func (n *node) disarm() error {
 		return err
 	}
 	return os.Mkdir(n.Path("points"), 0o700)
+}
+
+// wipe deletes the data of a stopped node. The directory stays, because it may be a mounted disk.
+func (n *node) wipe() error {
+	entries, err := os.ReadDir(n.Path("data"))
+	for _, e := range entries {
+		err = errors.Join(err, os.RemoveAll(n.Path("data/"+e.Name())))
+	}
+	return err
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/cluster/storage"
 	"tumbler/tests/stolenfiles"
 )
 
@@ -95,9 +96,11 @@ func (r *run) checkRetirement(ctx context.Context) error {
 		return nil
 	}
 	for _, n := range r.cluster.nodes {
-		count, files, err := stolenfiles.FindBlobs(n.Path("data"), r.cluster.Instance, status.PatternBefore)
-		if err != nil || count > 0 {
-			return errors.Join(err, fmt.Errorf("%d blobs under the old master key are in %v", count, files))
+		_, files, err := stolenfiles.FindBlobs(n.Path("data"), r.cluster.Instance, status.PatternBefore)
+		// Keys that were set aside stay until an operator deletes them.
+		files = slices.DeleteFunc(files, func(path string) bool { return strings.Contains(path, "/"+storage.SetAsideDir+"/") })
+		if err != nil || len(files) > 0 {
+			return errors.Join(err, fmt.Errorf("blobs under the old master key are in %v", files))
 		}
 	}
 	return nil

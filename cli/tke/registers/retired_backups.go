@@ -12,8 +12,8 @@ import (
 )
 
 // showBackupsWith names the backups on nodes and in buckets that have the master key whose
-// verification pattern begins with these digits, and those that need it and lack it. A node or a
-// bucket that does not answer causes only a warning.
+// verification pattern begins with these digits. A node or a bucket
+// that does not answer causes only a warning.
 func showBackupsWith(ctx context.Context, c *ceremony.Ceremony, pattern string) {
 	w := c.HumanOutput()
 	kept, err := c.Admin.KeptBackups(ctx)
@@ -21,8 +21,8 @@ func showBackupsWith(ctx context.Context, c *ceremony.Ceremony, pattern string) 
 		kept.Problems = []string{err.Error()}
 	}
 	isKey := func(other string) bool { return strings.HasPrefix(other, pattern) }
-	const has, mayHave, needs = 0, 1, 2
-	var groups [3][]client.KeptBackup
+	const has, mayHave = 0, 1
+	var groups [2][]client.KeptBackup
 	var rotations []client.RotationStatus
 	if len(kept.Backups) > 0 {
 		history, err := c.Admin.RotationsWith(ctx, pattern)
@@ -39,8 +39,6 @@ func showBackupsWith(ctx context.Context, c *ceremony.Ceremony, pattern string) 
 		switch {
 		case slices.ContainsFunc(b.Has, isKey):
 			groups[has] = append(groups[has], b)
-		case slices.ContainsFunc(b.Needs, isKey):
-			groups[needs] = append(groups[needs], b)
 		case slices.ContainsFunc(rotations, wasNew):
 			groups[mayHave] = append(groups[mayHave], b)
 		}
@@ -48,7 +46,6 @@ func showBackupsWith(ctx context.Context, c *ceremony.Ceremony, pattern string) 
 	for i, heading := range []string{
 		has:     "These backups still have the master key. Delete them, and your own copies:",
 		mayHave: "These backups are from the rotation that made the master key, and may have it too:",
-		needs:   "These backups need the master key, and do not have it:",
 	} {
 		if len(groups[i]) > 0 {
 			command.PrintLine(w, "%s", heading)

@@ -1,0 +1,29 @@
+package backup
+
+import "time"
+
+// Rescue describes a backup that was made from the files of one node, without a majority. Its state
+// may lack the newest changes of the cluster. Releases before 0.3.0 reject a manifest with it, since
+// they would ignore the commands.
+type Rescue struct {
+	Node      uint32 `json:"node"`       // 0: unknown
+	LastIndex uint64 `json:"last_index"` // of the node's last log entry
+	LastTerm  uint64 `json:"last_term"`  // of that entry; 0: unknown
+	// LastEntryAt is when the leader wrote that entry, in seconds since 1970. If that is unknown, it is
+	// the time of the rescue.
+	LastEntryAt int64 `json:"last_entry_at"`
+
+	// These count the commands beside the state: those after it in the log, and those set aside.
+	Unconfirmed int `json:"unconfirmed"`
+	SetAside    int `json:"set_aside"`
+
+	Problems []string `json:"problems,omitempty"` // what could not be read
+}
+
+// StateTime returns the time after which the backup has no changes, in UTC.
+func (m *Manifest) StateTime() time.Time {
+	if m.Rescue != nil {
+		return time.Unix(m.Rescue.LastEntryAt, 0).UTC()
+	}
+	return m.Time()
+}

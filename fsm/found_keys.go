@@ -1,0 +1,177 @@
+package fsm
+
+import (
+	"errors"
+	"slices"
+)
+
+// FoundKey is key material from outside of the state: from a command that was never applied, or
+// from the store of another node. It is a key, a version of a key, or a vault record.
+type FoundKey struct {
+	ID   ID
+	Name string // "" if only a version was found
+	Kind string // for people: key, version, managed key, and so on
+
+	key     *Key                 // the whole record, or nil
+	version *KeyVersion          // only one version, or nil. Its number is in the header of the blob
+	record  *VaultRecord         // nil for KMS keys
+	blobs   map[ID][]PatternBlob // by KeyVersion.MaterialID
+}
+
+// VersionsOf returns when each version of a managed key was made. The state cannot read the body.
+type VersionsOf func(*VaultRecord) []Time
+
+// foundKinds has the kinds of vault records that are key material, or that key material needs.
+var foundKinds = map[RecordKind]string{
+	KindVault: "vault", KindKeystore: "keystore", KindTemplate: "template", KindManagedKey: "managed key",
+	KindToken: "PKCS #11 token", KindObject: "PKCS #11 object", KindSubkey: "EP11 subkey",
+}
+
+// KeysIn returns the key material that a command would add. It leaves out Tumbler's own keys.
+func KeysIn(command Command) (found []FoundKey) {
+	switch c := command.(type) {
+	case *Group:
+		for _, grouped := range c.Commands {
+			found = append(found, KeysIn(grouped.Command)...)
+		}
+	case *CreateKey:
+		if f := c.found(); f.key != nil && c.Class == ClassKMS {
+			found = append(found, f)
+		}
+	case *CreateKeys:
+		for i, k := range c.Keys {
+			create := c.CommandAt(i)
+			for j := range min(len(k.Blobs), len(c.Patterns)) {
+				create.Material.Blobs = append(create.Material.Blobs, PatternBlob{c.Patterns[j], k.Blobs[j]})
+			}
+			found = append(found, KeysIn(create)...)
+		}
+	case *AddKeyVersion:
+		if c.Replaces == 0 {
+			version := KeyVersion{ID: c.Version, Imported: c.Imported, Created: Change{c.At, c.By, c.Request}, MaterialID: c.Material.ID}
+			found = append(found, FoundKey{ID: c.Key, Kind: "version", version: &version, blobs: c.Material.byID()})
+		}
+	case *ChangeVaults:
+		for i, r := range c.Put {
+			if foundKinds[r.Kind] == "" || r.Revision != 1 && r.Kind != KindManagedKey {
+				continue
+			}
+			var f FoundKey
+			if at := slices.IndexFunc(c.Keys, func(k *CreateKey) bool { return k != nil && k.Key == r.ID }); at >= 0 {
+				f = c.Keys[at].found()
+			}
+			f.ID, f.Name, f.Kind, f.record = r.ID, r.Name, foundKinds[r.Kind], &c.Put[i]
+			found = append(found, f)
+		}
+	}
+	return found
+}
+
+func (m Material) byID() map[ID][]PatternBlob { return map[ID][]PatternBlob{m.ID: m.Blobs} }
+
+func (c *CreateKey) found() FoundKey {
+	k, err := c.ApplyTo(Key{})
+	if err != nil {
+		return FoundKey{}
+	}
+	k.Tag = c.Tag
+	return FoundKey{ID: c.Key, Name: c.Metadata.Name, Kind: "key", key: &k, blobs: c.Material.byID()}
+}
+
+// Lacks reports whether the state has never had found key material. It has had a purged key.
+func (v *View) Lacks(f FoundKey, versionsOf VersionsOf) (bool, error) {
+	return lacks(v.snap.get(), f, versionsOf)
+}
+
+func lacks(from reader, f FoundKey, versionsOf VersionsOf) (bool, error) {
+	var k Key
+	err := getRecord(from, dbKey(prefixKey, f.ID[:]), &k)
+	switch {
+	case err != nil && !errors.Is(err, ErrNotFound):
+		return false, err
+	case err == nil && (k.Purged || k.Class != ClassKMS):
+		return false, nil
+	case f.version != nil:
+		return !k.hasVersion(*f.version), nil
+	case f.record == nil:
+		return !k.hasVersion(f.key.Versions[0]), nil
+	}
+	var r VaultRecord
+	if err := getRecord(from, dbKey(prefixVaultRecord, f.ID[:]), &r); errors.Is(err, ErrNotFound) {
+		return true, nil
+	} else if err != nil || r.Kind != KindManagedKey {
+		return false, err
+	}
+	return !beginsWith(versionsOf(&r), versionsOf(f.record)), nil
+}
+
+func beginsWith(list, first []Time) bool {
+	return len(list) >= len(first) && slices.Equal(list[:len(first)], first)
+}
+
+// hasVersion does not compare the id of the material, which changes after a quarantine.
+func (k *Key) hasVersion(v KeyVersion) bool {
+	return slices.ContainsFunc(k.Versions, func(own KeyVersion) bool { return own.ID == v.ID && own.Created == v.Created })
+}
+
+// EachKey calls visit with all key material of the state, until that returns an error. Vault records
+// follow those that they need. Each KMS key comes as a whole, and then each of its later versions.
+func (v *View) EachKey(visit func(FoundKey) error) error {
+	from := v.snap.get()
+	err := scanPrefix(from, dbKey(prefixKey), func(key, value []byte) (bool, error) {
+		var k Key
+		if err := decodeRecord(key, value, &k); err != nil || k.Purged || k.Class != ClassKMS || len(k.Versions) == 0 {
+			return true, err
+		}
+		blobs, err := v.blobsOf(&k)
+		if err == nil {
+			err = visit(FoundKey{ID: k.ID, Name: k.Metadata.Name, Kind: "key", key: &k, blobs: blobs})
+		}
+		for i := 1; i < len(k.Versions) && err == nil; i++ {
+			err = visit(FoundKey{ID: k.ID, Name: k.Metadata.Name, Kind: "version", version: &k.Versions[i], blobs: blobs})
+		}
+		return true, err
+	})
+	for kind := KindVault; kind <= KindSubkey && err == nil; kind++ {
+		if foundKinds[kind] != "" {
+			err = scanPrefix(from, dbKey(prefixRecordName, []byte{byte(kind)}), func(_, value []byte) (bool, error) {
+				f, err := v.foundRecord(idAtEnd(value))
+				if err != nil {
+					return false, err
+				}
+				return true, visit(f)
+			})
+		}
+	}
+	return err
+}
+
+func (v *View) foundRecord(id ID) (FoundKey, error) {
+	r, err := v.VaultRecord(id)
+	if err != nil {
+		return FoundKey{}, err
+	}
+	f := FoundKey{ID: id, Name: r.Name, Kind: foundKinds[r.Kind], record: &r}
+	k, err := v.Key(id)
+	if errors.Is(err, ErrNotFound) {
+		return f, nil
+	}
+	if f.key = &k; err == nil {
+		f.blobs, err = v.blobsOf(&k)
+	}
+	return f, err
+}
+
+// blobsOf returns the blobs of a key in the current epoch, except for quarantined ones.
+func (v *View) blobsOf(k *Key) (map[ID][]PatternBlob, error) {
+	blobs, cluster := map[ID][]PatternBlob{}, &v.control.cluster
+	for _, version := range k.Versions {
+		blob, err := getBytes(v.snap.get(), blobKey(cluster.Epochs.Current, version.BlobNumber))
+		if err == nil {
+			blobs[version.MaterialID] = []PatternBlob{{cluster.Pattern, blob}}
+		} else if !errors.Is(err, ErrNotFound) {
+			return nil, err
+		}
+	}
+	return blobs, nil
+}

@@ -1,0 +1,125 @@
+package fsm
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/hashicorp/raft"
+)
+
+// ErrOtherHistory means that two stores have applied different commands.
+var ErrOtherHistory = errors.New("the states have different histories")
+
+// CheckHistory returns ErrOtherHistory unless one of two states follows from the other.
+func (v *View) CheckHistory(other *View) error {
+	_, err := compareHistories(v.snap.get(), other.snap.get(), v.Index(), other.Index())
+	return err
+}
+
+// CompareSnapshot is like View.CheckHistory for a checkpoint with the state at an index of Raft. It
+// also returns those of the commands that the checkpoint lacks. Of commands that are older than its
+// stored results, it can only look for the key material.
+func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raft.Log, versionsOf VersionsOf) (lacking []*raft.Log, err error) {
+	view, err := s.View()
+	if err != nil {
+		return nil, err
+	}
+	defer view.Close()
+	if view.Index() == 0 && len(commands) == 0 {
+		return nil, nil
+	}
+	db, err := openCheckpoint(s.config.FS, checkpoint, s.config.Logger)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, db.Close()) }()
+	results, err := compareHistories(view.snap.get(), db, view.Index(), index)
+	if err != nil {
+		return nil, err
+	}
+	for _, entry := range commands {
+		command, request, _ := Decode(entry.Data) // a command that cannot be decoded is lacking too
+		_, isApplied := results.byID[request]
+		isLacking := !isApplied && (command == nil || entry.Index > results.lastForgotten)
+		for _, f := range KeysIn(command) {
+			if !isApplied && !isLacking {
+				if isLacking, err = lacks(db, f, versionsOf); err != nil {
+					return nil, err
+				}
+			}
+		}
+		if isLacking {
+			lacking = append(lacking, entry)
+		}
+	}
+	return lacking, nil
+}
+
+// compareHistories compares two stores that have all commands up to their indexes, and returns the
+// results of the second. The last request that both must have is random, so it identifies the history.
+// If the newer store has forgotten that request, it must have every key of the older one.
+func compareHistories(a, b reader, indexA, indexB uint64) (*recentResults, error) {
+	resultsA, errA := loadResults(a)
+	resultsB, errB := loadResults(b)
+	if err := errors.Join(errA, errB); err != nil {
+		return nil, err
+	}
+	older, newer, oldResults, newResults, common := a, b, resultsA, resultsB, min(indexA, indexB)
+	if indexA > indexB {
+		older, newer, oldResults, newResults = b, a, resultsB, resultsA
+	}
+	index, request := oldResults.lastUntil(common)
+	if index <= newResults.lastForgotten {
+		return resultsB, checkHasKeys(newer, older)
+	}
+	if otherIndex, other := newResults.lastUntil(common); otherIndex != index || other != request {
+		return nil, fmt.Errorf("%w: they differ at entry %d or before", ErrOtherHistory, max(index, otherIndex))
+	}
+	return resultsB, nil
+}
+
+// lastUntil returns the last request up to an index, or zeros.
+func (r *recentResults) lastUntil(until uint64) (index uint64, request RequestID) {
+	for id, at := range r.byID {
+		if at <= until && at > index {
+			index, request = at, id
+		}
+	}
+	return index, request
+}
+
+// checkHasKeys returns ErrOtherHistory if the newer store has never had a version of a key that the
+// older one has. The record of a purged key stays forever.
+func checkHasKeys(newer, older reader) error {
+	return scanPrefix(older, dbKey(prefixKey), func(key, value []byte) (bool, error) {
+		theirs, err := getBytes(newer, key)
+		if errors.Is(err, ErrNotFound) {
+			return false, fmt.Errorf("%w: the newer one lacks key %s", ErrOtherHistory, idAtEnd(key))
+		}
+		if err != nil || slices.Equal(value, theirs) {
+			return true, err
+		}
+		var before, after Key
+		if err := errors.Join(decodeRecord(key, value, &before), decodeRecord(key, theirs, &after)); err != nil {
+			return false, err
+		}
+		if before.Class == ClassKMS && !after.Purged && !after.hasVersion(before.CurrentVersion()) {
+			return false, fmt.Errorf("%w: the newer one lacks a version of key %s", ErrOtherHistory, before.ID)
+		}
+		return true, nil
+	})
+}
+
+// Requests returns the requests that the state has applied last.
+func (v *View) Requests() (map[RequestID]bool, error) {
+	results, err := loadResults(v.snap.get())
+	if err != nil {
+		return nil, err
+	}
+	requests := make(map[RequestID]bool, len(results.byID))
+	for id := range results.byID {
+		requests[id] = true
+	}
+	return requests, nil
+}

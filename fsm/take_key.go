@@ -1,0 +1,183 @@
+package fsm
+
+import (
+	"errors"
+	"slices"
+)
+
+// KeyTaker is what TakeKey needs from a crypto unit, and from package orchestrator.
+type KeyTaker struct {
+	VersionsOf VersionsOf
+	// Authenticate returns the number of the version in a blob. It returns an error unless a crypto
+	// unit has made the blob for this key and material.
+	Authenticate func(blob []byte, key, material ID) (uint32, error)
+	// Retag returns this state's tag for the record after, or an error unless tag is a valid one for the
+	// record before. Another history may have another record key.
+	Retag func(before []byte, tag AuthTag, after []byte) (AuthTag, error)
+}
+
+// TakeKey adds key material that the state lacks to the state in a backup. Call it only before
+// ApplyRestoration, which cancels an open rewrap: the new epoch gets no blob. If the error is a
+// *CommandError, nothing was changed, and its Detail says why.
+func (s *Store) TakeKey(f FoundKey, taker KeyTaker) error {
+	if err := s.checkStopped(); err != nil {
+		return err
+	}
+	b := s.db.NewIndexedBatch()
+	t := &tx{from: b, store: s, control: s.control, index: s.applied + 1}
+	if err := errors.Join(t.take(f, taker), t.close()); err != nil {
+		return errors.Join(err, b.Close())
+	}
+	if err := t.write(b); err != nil {
+		return s.fail(err)
+	}
+	s.control = t.control
+	if err := s.commit(b); err != nil {
+		return s.fail(err)
+	}
+	return nil
+}
+
+func (t *tx) take(f FoundKey, taker KeyTaker) error {
+	if f.version != nil {
+		return t.takeVersion(f, taker)
+	}
+	if f.record != nil {
+		if err := t.takeRecord(f.record, taker); err != nil || f.key == nil {
+			return err
+		}
+	}
+	if taken, err := t.exists(dbKey(prefixKey, f.ID[:])); err != nil {
+		return err
+	} else if taken {
+		return ErrKeyExists.with("another key has its id")
+	}
+	k := *f.key
+	k.Versions = slices.Clone(k.Versions)
+	if tag, err := taker.Retag(k.AuthenticatedData(), k.Tag, k.AuthenticatedData()); err == nil {
+		k.Tag = tag
+	} else if k.Class == ClassKMS { // the vault record authenticates other keys
+		return ErrInvalid.with("%v", err)
+	}
+	for i := range k.Versions {
+		if _, err := t.takeBlob(f, k.Class, &k.Versions[i]); err != nil {
+			return err
+		}
+	}
+	for _, alias := range k.Metadata.Aliases { // the key is worth more than an alias that is taken
+		if holder, err := t.aliasHolder(alias); err != nil {
+			return err
+		} else if holder.Revision == 0 {
+			t.putBytes(dbKey(prefixAlias, []byte(alias)), k.ID[:])
+		}
+	}
+	t.storeKey(&Key{}, &k)
+	return nil
+}
+
+// takeBlob stores and returns the blob of a version, and sets its BlobNumber.
+func (t *tx) takeBlob(f FoundKey, class Class, version *KeyVersion) ([]byte, error) {
+	cluster, blobs := t.mutableCluster(), f.blobs[version.MaterialID]
+	at := slices.IndexFunc(blobs, func(b PatternBlob) bool { return b.Pattern == cluster.Pattern })
+	switch {
+	case len(blobs) == 0 || class < ClassSystem || class > ClassEP11:
+		return nil, ErrInvalid.with("its material is quarantined or missing")
+	case at < 0:
+		return nil, ErrMasterKeyChanged.with("it is encrypted under master key %v: restore a backup of that master key", blobs[0].Pattern)
+	}
+	version.BlobNumber = cluster.NextBlob
+	cluster.NextBlob++
+	cluster.KeyCounts[class-1]++
+	t.putBytes(blobKey(cluster.Epochs.Current, version.BlobNumber), blobs[at].Blob)
+	return blobs[at].Blob, nil
+}
+
+// takeVersion adds a version to a record. Nothing else of the record changes, so it needs a new tag.
+func (t *tx) takeVersion(f FoundKey, taker KeyTaker) error {
+	before, err := t.key(f.ID, 0)
+	if errors.Is(err, ErrKeyNotFound) {
+		return ErrKeyNotFound.with("its key is missing")
+	} else if err != nil {
+		return err
+	}
+	version := *f.version
+	blob, err := t.takeBlob(f, before.Class, &version)
+	if err != nil {
+		return err
+	}
+	if version.Number, err = taker.Authenticate(blob, f.ID, version.MaterialID); err != nil {
+		return ErrInvalid.with("%v", err)
+	}
+	if version.Number <= before.CurrentVersion().Number {
+		return ErrKeyExists.with("the key has other material as version %d or later", version.Number)
+	}
+	after := before
+	after.Versions = append(slices.Clip(before.Versions), version)
+	after.Revision++
+	if after.Tag, err = taker.Retag(before.AuthenticatedData(), before.Tag, after.AuthenticatedData()); err != nil {
+		return ErrInvalid.with("%v", err)
+	}
+	t.storeKey(&before, &after)
+	return nil
+}
+
+// takeRecord stores a new vault record, or a managed key with more versions.
+func (t *tx) takeRecord(r *VaultRecord, taker KeyTaker) error {
+	var before VaultRecord
+	if err := getRecord(t.from, dbKey(prefixVaultRecord, r.ID[:]), &before); err != nil && !errors.Is(err, ErrNotFound) {
+		return err
+	}
+	if before.Revision != 0 && !beginsWith(taker.VersionsOf(r), taker.VersionsOf(&before)) {
+		return ErrKeyExists.with("the key has other versions")
+	}
+	if taken, err := t.exists(r.nameKey()); err != nil {
+		return err
+	} else if taken && (before.Revision == 0 || before.Name != r.Name) {
+		return ErrNameTaken.with("another record has its name")
+	}
+	for _, id := range r.needs() {
+		if found, err := t.exists(dbKey(prefixVaultRecord, id[:])); err != nil {
+			return err
+		} else if !found {
+			return ErrRecordChanged.with("it needs record %s, which is missing", id)
+		}
+	}
+	if err := t.checkKeyVersion(r); err != nil {
+		return err
+	}
+	after := *r
+	var err error
+	if after.Tag, err = taker.Retag(r.AuthenticatedData(), r.Tag, r.AuthenticatedData()); err != nil {
+		return ErrInvalid.with("%v", err)
+	}
+	t.storeRecord(&before, &after)
+	return nil
+}
+
+// RecordKeyBlobs returns the blobs of the versions of the record key whose tags are valid. The one
+// that makes new tags comes first.
+func (v *View) RecordKeyBlobs() (blobs [][]byte) {
+	k, _ := v.Key(recordKeyID) // without it there are no versions
+	r := v.Retirement()
+	for _, version := range slices.Backward(k.Versions) {
+		blob, err := v.CurrentBlob(version.BlobNumber)
+		if err == nil && version.Number <= r.TagVersion() && version.Number >= r.OldestTagVersion() {
+			blobs = append(blobs, blob)
+		}
+	}
+	return blobs
+}
+
+// RecordKeyBlobsIn returns the blobs of the record key that a command would add.
+func RecordKeyBlobsIn(command Command) (blobs [][]byte) {
+	var material Material
+	if c, ok := command.(*CreateKey); ok && c.Key == recordKeyID {
+		material = c.Material
+	} else if c, ok := command.(*ReplaceOwnKey); ok && c.Key == recordKeyID {
+		material = c.Material
+	}
+	for _, b := range material.Blobs {
+		blobs = append(blobs, b.Blob)
+	}
+	return blobs
+}

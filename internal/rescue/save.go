@@ -1,0 +1,248 @@
+// Package rescue gets keys out of nodes whose cluster has lost its majority.
+//
+// A rescue is a backup from one node's own files. Its state has every entry that the node knew to be
+// committed. Beside the state it has the commands that may have been committed: the rest of the log,
+// and what the node has set aside. A restore takes new keys and versions from those commands, since a
+// client may use them. It only lists the other changes, since nobody may have wanted them to happen.
+//
+// Making a rescue only reads the node's files, and needs no key.
+package rescue
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
+
+	"tumbler/backup"
+	"tumbler/cluster/storage"
+	"tumbler/fsm"
+)
+
+// commandsDir is the directory in the state of a rescue that has the commands.
+const commandsDir = "unconfirmed"
+
+// Source is the files of a node.
+type Source struct {
+	RaftDir string
+	Log     *storage.Log // nil: Make opens the log in RaftDir, whose node must be stopped
+	// CopyStore copies the node's store to a new directory.
+	CopyStore func(dir string) error
+	// Pattern is the current master key of the node's crypto unit, or zero if that is unknown.
+	Pattern      fsm.Pattern
+	FeatureLevel uint32 // see fsm.Config
+}
+
+// State is the state of a rescue.
+type State struct {
+	Dir    string // a checkpoint, with commandsDir
+	Rescue backup.Rescue
+}
+
+// CopyStoreOf returns a Source.CopyStore for the directory of a stopped node's store.
+func CopyStoreOf(stateDir string) func(string) error {
+	return func(to string) error {
+		current, err := os.ReadFile(filepath.Join(stateDir, "CURRENT"))
+		if err != nil {
+			return err
+		}
+		return copyDir(filepath.Join(stateDir, filepath.Base(strings.TrimSpace(string(current)))), to)
+	}
+}
+
+// copyDir makes no hard links, which would change the original files' metadata.
+func copyDir(from, to string) error { return os.CopyFS(to, os.DirFS(from)) }
+
+// maker makes one rescue.
+type maker struct {
+	Source
+	store    *fsm.Store
+	rescue   backup.Rescue
+	commands []*raft.Log
+}
+
+// Make writes the state of a rescue below scratch, an empty directory that the caller must remove.
+// It saves what it can read: Rescue.Problems names the damaged parts.
+func Make(ctx context.Context, source Source, scratch string) (_ State, err error) {
+	m := &maker{Source: source}
+	if m.Log == nil {
+		m.noteProblem(withoutCrash(func() (err error) {
+			m.Log, err = storage.ReadLog(m.RaftDir)
+			return err
+		}))
+		if m.Log != nil {
+			defer func() { _ = m.Log.Close() }() // it was only read
+		}
+	}
+	if err := m.openStore(ctx, scratch); err != nil {
+		return State{}, err
+	}
+	defer func() { err = errors.Join(err, m.store.Close()) }()
+	if m.Log != nil {
+		m.noteProblem(withoutCrash(m.applyLog))
+	}
+	setAside, err := storage.ReadCommands(filepath.Join(m.RaftDir, storage.SetAsideDir))
+	m.noteProblem(err)
+	m.rescue.LastIndex = max(m.rescue.LastIndex, m.store.AppliedIndex())
+	m.rescue.Unconfirmed, m.rescue.SetAside = len(m.commands), len(setAside)
+
+	checkpoint := filepath.Join(scratch, "checkpoint")
+	if err := errors.Join(m.store.Flush(), m.store.Checkpoint(checkpoint)); err != nil {
+		return State{}, err
+	}
+	dir, err := m.store.CleanCopy(ctx, checkpoint)
+	if err != nil {
+		return State{}, fmt.Errorf("copying the store without its deleted keys: %w", err)
+	}
+	return State{dir, m.rescue}, storage.WriteCommands(filepath.Join(dir, commandsDir), slices.Concat(setAside, m.commands))
+}
+
+func (m *maker) noteProblem(err error) {
+	if err != nil {
+		// The advice of a node would be to empty the directories.
+		text := strings.ReplaceAll(err.Error(), "; "+storage.ReplaceHint, "")
+		m.rescue.Problems = append(m.rescue.Problems, strings.ToValidUTF8(text, "?"))
+	}
+}
+
+// withoutCrash calls read. Bolt panics, or reads outside of its file, if that file is damaged.
+func withoutCrash(read func() error) (err error) {
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() {
+		if why := recover(); why != nil {
+			err = fmt.Errorf("the log is damaged: %v", why)
+		}
+	}()
+	return read()
+}
+
+// openStore opens a copy of the store, or of the newest snapshot if that is newer or the only one
+// without damage.
+func (m *maker) openStore(ctx context.Context, scratch string) error {
+	snapshot, index, term, err := storage.NewestSnapshot(m.RaftDir, func() string { return "" })
+	m.noteProblem(err)
+	m.rescue.LastIndex, m.rescue.LastTerm = index, term
+	dir := filepath.Join(scratch, "store")
+	applied, err := m.copyVerified(ctx, dir, m.CopyStore)
+	if err != nil {
+		m.noteProblem(fmt.Errorf("the store cannot be used: %w", err))
+	}
+	if snapshot != "" && applied < index {
+		other := filepath.Join(scratch, "snapshot")
+		inSnapshot, snapshotErr := m.copyVerified(ctx, other, func(to string) error { return copyDir(snapshot, to) })
+		if snapshotErr != nil {
+			m.noteProblem(fmt.Errorf("the snapshot cannot be used: %w", snapshotErr))
+		} else if inSnapshot > applied {
+			dir, err = other, nil
+		}
+	}
+	if errors.Is(err, fsm.ErrNewerCluster) || ctx.Err() != nil {
+		return errors.Join(err, ctx.Err())
+	}
+	if err != nil { // the log may have all entries
+		dir = filepath.Join(scratch, "empty")
+	}
+	m.store, err = fsm.Open(fsm.Config{Dir: dir, FeatureLevel: m.FeatureLevel})
+	return err
+}
+
+// copyVerified copies a store to where fsm.Open finds it, reads all of it, and returns its index.
+func (m *maker) copyVerified(ctx context.Context, dir string, copyTo func(string) error) (uint64, error) {
+	if err := os.Mkdir(dir, 0o700); err != nil {
+		return 0, err
+	}
+	dir = filepath.Join(dir, fsm.FirstSubdir)
+	if err := copyTo(dir); err != nil {
+		return 0, err
+	}
+	if err := fsm.VerifyCheckpoint(ctx, dir, m.FeatureLevel, func(uint64, []byte) error { return nil }); err != nil {
+		return 0, err
+	}
+	index, _, err := fsm.InspectCheckpoint(dir, hclog.NewNullLogger())
+	return index, err
+}
+
+// applyLog applies the entries that are known to be committed, and keeps the later commands.
+func (m *maker) applyLog() error {
+	first, firstErr := m.Log.FirstIndex()
+	last, lastErr := m.Log.LastIndex()
+	if err := errors.Join(firstErr, lastErr); err != nil || last == 0 {
+		return err
+	}
+	applied, inSnapshot := m.store.AppliedIndex(), m.rescue.LastIndex
+	isReplaced, err := m.Log.IsReplaced(inSnapshot, m.rescue.LastTerm)
+	if err != nil || isReplaced { // the node has set aside what the snapshot lacks
+		return err
+	}
+	if entry, err := m.Log.Entry(last); err == nil && entry != nil {
+		m.rescue.LastIndex, m.rescue.LastTerm = last, entry.Term
+		m.rescue.LastEntryAt = max(entry.AppendedAt.Unix(), 0)
+	}
+	m.commands, err = m.Log.Commands(max(first, applied+1), last)
+	m.noteProblem(err)
+	if first > applied+1 && (first > inSnapshot+1 || len(m.rescue.Problems) > 0) {
+		return fmt.Errorf("entries %d to %d are missing", applied+1, first-1)
+	}
+	committed := max(inSnapshot, m.Log.CommittedIndex())
+	for _, entry := range m.commands {
+		// A request names an entry that its proposer had applied.
+		if _, request, err := fsm.Decode(entry.Data); err == nil && request.AppliedIndex() < entry.Index {
+			committed = max(committed, request.AppliedIndex())
+		}
+	}
+	defer func() {
+		m.commands = slices.DeleteFunc(m.commands, func(e *raft.Log) bool { return e.Index <= m.store.AppliedIndex() })
+	}()
+	after := max(applied, first-1)
+	err = m.Log.Replay(m.store, after, committed)
+	for after = max(after, committed); err == nil && after < last && m.awaitsCutover(); after++ {
+		err = m.Log.Replay(m.store, after, after+1)
+	}
+	return err
+}
+
+// awaitsCutover reports whether the crypto unit has activated a master key before the cutover in the
+// store. A unit does that only after the cutover is committed.
+func (m *maker) awaitsCutover() bool {
+	view, err := m.store.View()
+	if err != nil {
+		return false
+	}
+	defer view.Close()
+	rotation, ok := view.Rotation()
+	return ok && rotation.State.Open() && !m.Pattern.IsZero() && rotation.NewPattern == m.Pattern && view.Cluster().Pattern != m.Pattern
+}
+
+// Unpacked is the state of a backup in a store.
+type Unpacked struct {
+	*fsm.Store
+	Commands []*raft.Log // those of a rescue that may have been committed
+}
+
+// Unpack opens the state of a backup as a store in a directory, which must exist and be empty.
+func Unpack(state io.Reader, dir string, featureLevel uint32) (*Unpacked, error) {
+	stateDir := filepath.Join(dir, fsm.FirstSubdir)
+	if err := os.Mkdir(stateDir, 0o700); err != nil {
+		return nil, err
+	}
+	if err := storage.UnpackSnapshot(state, stateDir); err != nil {
+		return nil, fmt.Errorf("unpacking the state: %w", err)
+	}
+	commands, err := storage.ReadCommands(filepath.Join(stateDir, commandsDir))
+	if err := errors.Join(err, os.RemoveAll(filepath.Join(stateDir, commandsDir))); err != nil {
+		return nil, err
+	}
+	store, err := fsm.Open(fsm.Config{Dir: dir, FeatureLevel: featureLevel})
+	if err != nil {
+		return nil, fmt.Errorf("opening the restored state: %w", err)
+	}
+	return &Unpacked{store, commands}, nil
+}

@@ -1,0 +1,213 @@
+package rescue
+
+import (
+	"bytes"
+	"crypto/hmac"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/raft"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/kms"
+	"tumbler/orchestrator"
+)
+
+// Change is key material or another change that the state of a backup lacks.
+type Change struct {
+	Index  uint64 `json:"index,omitempty"` // of its log entry; 0: it is from the state of another backup
+	Kind   string `json:"kind"`            // key, version, managed key and so on, or the name of a command
+	ID     string `json:"id,omitempty"`    // of the key or record
+	Name   string `json:"name,omitempty"`
+	Reason string `json:"reason,omitempty"` // why key material was not taken
+}
+
+func (c Change) String() string {
+	text := strings.TrimSpace(c.Kind + " " + c.ID)
+	if c.Name != "" {
+		text += fmt.Sprintf(" %q", c.Name)
+	}
+	if c.Index != 0 {
+		text += fmt.Sprintf(" (entry %d)", c.Index)
+	}
+	if c.Reason != "" {
+		text += ": " + c.Reason
+	}
+	return text
+}
+
+// Report says what a restore has done with the changes that the state of its backup lacks.
+type Report struct {
+	Taken    []Change `json:"taken,omitempty"`     // key material that the restored cluster has
+	NotTaken []Change `json:"not_taken,omitempty"` // key material that it cannot have
+	Ignored  []Change `json:"ignored,omitempty"`   // other commands that may have been committed
+}
+
+// Taker adds key material to the state of a backup, before that state is restored.
+type Taker struct {
+	Store  *fsm.Store
+	Unit   *cryptounit.Unit // the restored unit
+	Report Report
+
+	seen            map[fsm.RequestID]bool // several survivors have the same commands
+	otherRecordKeys [][]byte               // blobs from the commands and the other states
+}
+
+// TakeCommands takes the key material in commands, and lists the other commands.
+func (t *Taker) TakeCommands(entries []*raft.Log) error {
+	view, err := t.Store.View()
+	if err != nil {
+		return err
+	}
+	if t.seen == nil {
+		t.seen, err = view.Requests()
+	}
+	if view.Close(); err != nil {
+		return err
+	}
+	for _, entry := range entries {
+		command, request, err := fsm.Decode(entry.Data)
+		if err != nil {
+			t.Report.NotTaken = append(t.Report.NotTaken, Change{Index: entry.Index, Kind: "command", Reason: err.Error()})
+		} else if !t.seen[request] {
+			t.seen[request] = true
+			if err := t.takeCommand(entry.Index, command); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (t *Taker) takeCommand(index uint64, command fsm.Command) (err error) {
+	if group, ok := command.(*fsm.Group); ok {
+		for _, grouped := range group.Commands {
+			err = errors.Join(err, t.takeCommand(index, grouped.Command))
+		}
+		return err
+	}
+	t.otherRecordKeys = append(t.otherRecordKeys, fsm.RecordKeyBlobsIn(command)...)
+	listed := len(t.Report.Taken) + len(t.Report.NotTaken)
+	found := fsm.KeysIn(command)
+	for _, f := range found {
+		if err := t.take(index, f); err != nil {
+			return err
+		}
+	}
+	_, mayChangeMore := command.(*fsm.ChangeVaults)
+	if len(found) == 0 || mayChangeMore && listed == len(t.Report.Taken)+len(t.Report.NotTaken) {
+		t.Report.Ignored = append(t.Report.Ignored, describe(index, command))
+	}
+	return nil
+}
+
+// describe names a command, and the key or API key that it takes away or changes.
+func describe(index uint64, command fsm.Command) Change {
+	change := Change{Index: index, Kind: strings.TrimPrefix(fmt.Sprintf("%T", command), "*fsm.")}
+	switch c := command.(type) {
+	case *fsm.DeleteKey:
+		change.ID = kms.FormatID(c.Key)
+	case *fsm.PurgeKey:
+		change.ID = kms.FormatID(c.Key)
+	case *fsm.RestoreKey:
+		change.ID = kms.FormatID(c.Key)
+	case *fsm.UpdateKey:
+		change.ID = kms.FormatID(c.Key)
+	case *fsm.CreateAPIKey:
+		change.ID = kms.FormatID(c.APIKey.ID)
+	case *fsm.DeleteAPIKey:
+		change.ID = kms.FormatID(c.ID)
+	}
+	return change
+}
+
+// TakeState takes the key material in the state of another backup, unless that is only older. An
+// older state has nothing more, except for what was deleted since.
+func (t *Taker) TakeState(other *fsm.Store) error {
+	theirs, err := other.View()
+	if err != nil {
+		return err
+	}
+	defer theirs.Close()
+	own, err := t.Store.View()
+	if err != nil {
+		return err
+	}
+	isOlder, err := theirs.Index() <= own.Index(), own.CheckHistory(theirs)
+	if own.Close(); err == nil && isOlder || err != nil && !errors.Is(err, fsm.ErrOtherHistory) {
+		return err
+	}
+	t.otherRecordKeys = append(t.otherRecordKeys, theirs.RecordKeyBlobs()...)
+	return theirs.EachKey(func(f fsm.FoundKey) error { return t.take(0, f) })
+}
+
+func (t *Taker) take(index uint64, f fsm.FoundKey) error {
+	view, err := t.Store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	if lacks, err := view.Lacks(f, orchestrator.VersionsOf); err != nil || !lacks {
+		return err
+	}
+	err = t.Store.TakeKey(f, fsm.KeyTaker{
+		VersionsOf: orchestrator.VersionsOf, Authenticate: t.authenticate,
+		Retag: func(before []byte, tag fsm.AuthTag, after []byte) (fsm.AuthTag, error) {
+			return t.retag(view.RecordKeyBlobs(), before, tag, after)
+		},
+	})
+	change := Change{Index: index, Kind: f.Kind, ID: kms.FormatID(f.ID), Name: f.Name}
+	if rejection, ok := errors.AsType[*fsm.CommandError](err); ok {
+		change.Reason = rejection.Detail
+		t.Report.NotTaken = append(t.Report.NotTaken, change)
+		return nil
+	}
+	t.Report.Taken = append(t.Report.Taken, change)
+	return err
+}
+
+func (t *Taker) authenticate(blob []byte, key, material fsm.ID) (uint32, error) {
+	header, err := cryptounit.ParseHeader(blob)
+	if err == nil && (header.Key != key || !bytes.Equal(header.Attributes, material[:])) {
+		err = cryptounit.ErrBlobMismatch
+	}
+	if err != nil {
+		return 0, err
+	}
+	return header.Version, t.Unit.Check(blob)
+}
+
+// retag implements fsm.KeyTaker.Retag. own has the blobs of the state's record key.
+func (t *Taker) retag(own [][]byte, before []byte, tag fsm.AuthTag, after []byte) (fsm.AuthTag, error) {
+	if len(own) == 0 {
+		return tag, errors.New("the restored state has no keys yet: restore the backup that has this one")
+	}
+	newTag, err := t.tag(own[0], after)
+	if err != nil {
+		return tag, fmt.Errorf("the crypto unit needs the backup's master key as its current one: %w", err)
+	}
+	for _, blob := range slices.Concat(own, t.otherRecordKeys) {
+		if wanted, err := t.tag(blob, before); err == nil && hmac.Equal(wanted[:], tag[:]) {
+			return newTag, nil
+		}
+	}
+	return tag, errors.New("its record is not authentic, or belongs to another master key")
+}
+
+// tag returns the tag that a blob of the record key gives a record.
+func (t *Taker) tag(blob, record []byte) (fsm.AuthTag, error) {
+	header, err := cryptounit.ParseHeader(blob)
+	if err != nil {
+		return fsm.AuthTag{}, err
+	}
+	macs, err := t.Unit.MAC(cryptounit.KeyBlob{
+		Blob: blob, Key: fsm.SystemKeyID("record-authentication-key"), Version: header.Version, Attributes: header.Attributes,
+	}, record)
+	if err != nil {
+		return fsm.AuthTag{}, err
+	}
+	return fsm.AuthTag(macs[0]), nil
+}

@@ -1,0 +1,189 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"syscall"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+
+	"tumbler/api/admin"
+	"tumbler/cluster"
+	"tumbler/cluster/storage"
+	"tumbler/cryptounit"
+	"tumbler/durable"
+	"tumbler/fsm"
+	"tumbler/internal/rescue"
+)
+
+// rescue begins a backup from this node's own files. Unless unit is 0, it has the file of that unit,
+// which must be this node's.
+func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
+	if unit != 0 && unit != n.config.Number { // with this error, a client tries its next address
+		return nil, fmt.Errorf("%w: a rescue has the crypto unit of the node that makes it, and this is node %d: "+
+			"give the --address of node %d, or --rescue without --unit", admin.ErrNotReady, n.config.Number, unit)
+	}
+	// The store and its cleaned copy share their tables, so this is enough for both.
+	release, err := n.claimSpaceToRewrite(2 * n.config.Disk.reserveBytes())
+	if err != nil {
+		return nil, fmt.Errorf("%w: node %d copies its store for a rescue, but %w, or stop the node and give --config",
+			admin.ErrNotReady, n.config.Number, err)
+	}
+	defer release()
+	file, status, err := n.unit.SealedFile() // first, so that the log has the cutover to its master key
+	if err != nil {
+		return nil, err
+	}
+	r := rescuer{number: n.config.Number, now: n.clock.nowOrMachineTime(), source: rescue.Source{
+		RaftDir: n.cluster.Log().Dir, Log: n.cluster.Log(), Pattern: status.Registers.CurrentPattern,
+		CopyStore: func(dir string) error { return errors.Join(n.store.Flush(), n.store.Checkpoint(dir)) },
+	}}
+	if unit != 0 {
+		r.unit = describeUnitFile(file, status)
+	}
+	// A start removes directories with this prefix, and a clean-up waits until they are gone.
+	b, err := r.begin(ctx, filepath.Join(n.config.DataDir, "state", "checkpoint-rescue-"+rand.Text()))
+	if err == nil {
+		b.SealingProblem = n.sealingProblem(ctx, unit)
+	}
+	return b, err
+}
+
+// StoppedNode is the files of a node that does not run.
+type StoppedNode struct {
+	DataDir string
+	// Config is the node's configuration, or nil. It says how the crypto unit's file is sealed.
+	Config *Config
+	// SealingKey is the path of the key that opens the crypto unit's file. If it is "" and Config is
+	// nil, the rescue lacks that file.
+	SealingKey string
+}
+
+// UnitFile returns the path of the crypto unit's file.
+func (s StoppedNode) UnitFile() string { return filepath.Join(s.DataDir, "unit", "unit.sealed") }
+
+// Rescue begins a backup from the node's files, which it only reads. It creates the directory
+// scratch for a copy of the store. The caller must close the result, which removes that directory.
+func (s StoppedNode) Rescue(ctx context.Context, scratch string) (*admin.Backup, error) {
+	r := rescuer{now: wallClock(), source: rescue.Source{
+		RaftDir: filepath.Join(s.DataDir, "raft"), CopyStore: rescue.CopyStoreOf(filepath.Join(s.DataDir, "state")),
+	}}
+	unlock, err := s.lock()
+	if err != nil {
+		return nil, err
+	}
+	defer unlock()
+	sealingProblem, unitProblem := s.readUnit(&r)
+	if unitProblem != nil {
+		r.problems = []string{"the crypto unit's file cannot be used: " + firstLine(unitProblem)}
+	}
+	b, err := r.begin(ctx, scratch)
+	if err == nil && sealingProblem != nil {
+		b.SealingProblem = firstLine(sealingProblem)
+	}
+	return b, err
+}
+
+// lock keeps a node from starting. It works on a disk that is mounted read-only.
+func (s StoppedNode) lock() (unlock func(), err error) {
+	_, raftErr := os.Stat(filepath.Join(s.DataDir, "raft"))
+	if _, err := os.Stat(filepath.Join(s.DataDir, "state")); err != nil && raftErr != nil {
+		return nil, fmt.Errorf("%s has neither raft/ nor state/ that this user can read: give the data_dir of a node (%w)", s.DataDir, err)
+	}
+	file, err := os.Open(filepath.Join(s.DataDir, lockFileName))
+	if errors.Is(err, fs.ErrNotExist) {
+		return func() {}, nil
+	} else if err != nil {
+		return nil, fmt.Errorf("data_dir: %w", err)
+	}
+	if err := syscall.Flock(int(file.Fd()), syscall.LOCK_SH|syscall.LOCK_NB); errors.Is(err, syscall.EWOULDBLOCK) {
+		return nil, errors.Join(fmt.Errorf("%w %s: stop the node, or ask it with --rescue and its --address", ErrDataDirInUse, s.DataDir), file.Close())
+	}
+	return func() { _ = file.Close() }, nil
+}
+
+// readUnit adds the crypto unit's file to a rescue. A file that the sealing key does not open is added
+// too if its number is known, since somebody may find the right key.
+func (s StoppedNode) readUnit(r *rescuer) (sealingProblem, err error) {
+	var sealer cryptounit.Sealer
+	switch {
+	case s.SealingKey != "":
+		sealer, sealingProblem = openSealingKey(s.SealingKey)
+	case s.Config != nil:
+		sealer, sealingProblem = s.Config.newSealer(nil)
+	default:
+		return nil, nil
+	}
+	if s.Config != nil {
+		r.number = s.Config.Number
+	}
+	file, err := durable.ReadFile(s.UnitFile())
+	if err != nil {
+		return nil, err
+	}
+	var status cryptounit.Status
+	if sealingProblem == nil {
+		status, sealingProblem = cryptounit.InspectSealedFile(sealer, file)
+	}
+	if sealingProblem != nil {
+		if s.Config == nil || len(file) == 0 {
+			return nil, sealingProblem
+		}
+		status = cryptounit.Status{Number: s.Config.Number, Role: unitRole(s.Config.Role)}
+	}
+	r.number, r.unit, r.source.Pattern = status.Number, describeUnitFile(file, status), status.Registers.CurrentPattern
+	return sealingProblem, nil
+}
+
+// rescuer makes one rescue.
+type rescuer struct {
+	source   rescue.Source
+	number   uint32           // of the node; 0: unknown
+	unit     unitFileResponse // may be empty
+	now      time.Time
+	problems []string
+}
+
+func (r rescuer) begin(ctx context.Context, scratch string) (_ *admin.Backup, err error) {
+	if err := os.Mkdir(scratch, 0o700); err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, os.RemoveAll(scratch))
+		}
+	}()
+	r.source.FeatureLevel = supportedFeatureLevel()
+	state, err := rescue.Make(ctx, r.source, scratch)
+	if err != nil {
+		return nil, err
+	}
+	stream, size, err := storage.PackSnapshot(state.Dir)
+	if err != nil {
+		return nil, err
+	}
+	m, err := describeState(state.Dir, size, r.now, hclog.NewNullLogger())
+	if err == nil && m.Patterns[0] == (fsm.Pattern{}).String() {
+		err = fmt.Errorf("%w in the files of this node, so there is nothing to rescue", fsm.ErrNoMasterKey)
+	}
+	if err != nil {
+		for _, problem := range state.Rescue.Problems {
+			err = fmt.Errorf("%w; %s", err, problem)
+		}
+		return nil, errors.Join(err, stream.Close())
+	}
+	m.Rescue = &state.Rescue
+	m.Rescue.Node, m.Rescue.Problems = r.number, append(m.Rescue.Problems, r.problems...)
+	m.Rescue.LastEntryAt = min(cmp.Or(m.Rescue.LastEntryAt, m.CreatedAt), m.CreatedAt)
+	if r.unit.File != nil {
+		m.Unit = &r.unit.Unit
+	}
+	return newBackup(&cluster.SnapshotStream{ReadCloser: temporaryStream{stream, scratch}}, m, r.unit.File), nil
+}
