@@ -9,21 +9,27 @@ type Rescue struct {
 	Node      uint32 `json:"node"`       // 0: unknown
 	LastIndex uint64 `json:"last_index"` // of the node's last log entry
 	LastTerm  uint64 `json:"last_term"`  // of that entry; 0: unknown
-	// LastEntryAt is when the leader wrote that entry, in seconds since 1970. If that is unknown, it is
-	// the time of the rescue.
+	// LastEntryAt is when the leader wrote that entry, in seconds since 1970. It is 0 if that is
+	// unknown, or if the log is damaged.
 	LastEntryAt int64 `json:"last_entry_at"`
 
 	// These count the commands beside the state: those after it in the log, and those set aside.
 	Unconfirmed int `json:"unconfirmed"`
 	SetAside    int `json:"set_aside"`
 
+	// NoState means that the state is empty, since the store is damaged. Manifest.Index is 1.
+	NoState  bool     `json:"no_state,omitempty"`
 	Problems []string `json:"problems,omitempty"` // what could not be read
 }
 
-// StateTime returns the time after which the backup has no changes, in UTC.
+// StateTime returns the time after which the backup has no changes, in UTC. It is zero if that
+// is unknown.
 func (m *Manifest) StateTime() time.Time {
-	if m.Rescue != nil {
-		return time.Unix(m.Rescue.LastEntryAt, 0).UTC()
+	switch {
+	case m.Rescue == nil:
+		return m.Time()
+	case m.Rescue.LastEntryAt == 0:
+		return time.Time{}
 	}
-	return m.Time()
+	return time.Unix(m.Rescue.LastEntryAt, 0).UTC()
 }

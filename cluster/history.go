@@ -81,39 +81,70 @@ type leaderTerm struct {
 }
 
 // checkHistory stops this node if a leader has another entry than this node with the same index and
-// term. It compares the entries in a message, and once for each leader the entry before them.
+// term. It compares the entries in a message, and once for each leader the entry before them. Of the
+// entries in this node's snapshot it knows only that none has a later term than the snapshot.
 func (c *Cluster) checkHistory(leader raft.ServerID, m *raft.AppendEntriesRequest) error {
-	r := c.atomicRaft.Load()
+	r, snapshot := c.atomicRaft.Load(), c.snapshots.Newest()
 	if r == nil || m.Term < r.CurrentTerm() {
 		return nil
 	}
-	last, isAsked := r.LastIndex(), false
-	differs := func(index, term uint64, theirs func() []byte) bool {
+	last := r.LastIndex()
+	ownDigest := func(index, term uint64) []byte {
+		if index != 0 && index <= snapshot.Index && term > snapshot.Term {
+			c.fail(fmt.Errorf("%s has another entry %d: %w", nodeName(leader), index, storage.ErrEntriesLost))
+		}
 		var own raft.Log
 		if index == 0 || index > last || c.log.Bolt.GetLog(index, &own) != nil || own.Term != term {
-			return false
+			return nil
 		}
-		digest := theirs()
-		return len(digest) > 0 && !bytes.Equal(digest, entryDigest(&own))
+		return entryDigest(&own)
 	}
-	sender := leaderTerm{leader, m.Term}
-	isOther := c.comparedLeader.Load() != sender && differs(m.PrevLogEntry, m.PrevLogTerm, func() []byte {
-		isAsked = true
-		ctx, cancel := context.WithTimeout(c.ctx, entryDigestTimeout)
-		defer cancel()
-		// An earlier release lacks the method, and the network may work in one direction only.
-		digest, _ := c.calls.callMember(ctx, leader, methodEntryDigest, encodeEntryID(m.PrevLogEntry, m.PrevLogTerm))
-		return digest
-	})
 	for _, entry := range m.Entries {
-		isOther = isOther || differs(entry.Index, entry.Term, func() []byte { return entryDigest(entry) })
+		if own := ownDigest(entry.Index, entry.Term); own != nil {
+			c.compareDigests(leader, own, entryDigest(entry))
+		}
 	}
-	if isOther {
-		c.fail(fmt.Errorf("%s has other entries of the same term: %w", nodeName(leader), storage.ErrEntriesLost))
-	} else if isAsked {
-		c.comparedLeader.Store(sender)
+	if sender := (leaderTerm{leader, m.Term}); c.comparedLeader.Load() != sender {
+		if own := ownDigest(m.PrevLogEntry, m.PrevLogTerm); own != nil {
+			c.comparedLeader.Store(sender)
+			c.askForDigest(sender, encodeEntryID(m.PrevLogEntry, m.PrevLogTerm), own)
+		}
 	}
 	return c.Err()
+}
+
+// askForDigest compares an entry with that of a leader. The network may work in one direction only,
+// so it waits for one call, and repeats that in the background while the leader stays.
+func (c *Cluster) askForDigest(leader leaderTerm, entry, own []byte) {
+	isAnswered := func() bool {
+		ctx, cancel := context.WithTimeout(c.ctx, entryDigestTimeout)
+		defer cancel()
+		theirs, err := c.calls.callMember(ctx, leader.id, methodEntryDigest, entry)
+		c.compareDigests(leader.id, own, theirs)
+		return err == nil || errors.Is(err, ErrUnknownMethod) // an earlier release
+	}
+	if isAnswered() {
+		return
+	}
+	go func() {
+		for {
+			select {
+			case <-c.ctx.Done():
+				return
+			case <-time.After(entryDigestTimeout):
+			}
+			if isAnswered() || c.comparedLeader.Load() != leader {
+				return
+			}
+		}
+	}()
+}
+
+// compareDigests stops this node if a leader's digest is known, and is not its own.
+func (c *Cluster) compareDigests(leader raft.ServerID, own, theirs []byte) {
+	if len(theirs) > 0 && !bytes.Equal(own, theirs) {
+		c.fail(fmt.Errorf("%s has other entries of the same term: %w", nodeName(leader), storage.ErrEntriesLost))
+	}
 }
 
 func encodeEntryID(index, term uint64) []byte {

@@ -39,13 +39,12 @@ func (f *fixture) forkHistory() (ahead, leader *node) {
 }
 
 // raiseTerm makes sure that the leader's term is higher than any in the log of a stopped node.
-func (f *fixture) raiseTerm(ahead, leader *node) *node {
+func (f *fixture) raiseTerm(ahead, leader *node) {
 	for leader.raft.CurrentTerm() <= ahead.raft.CurrentTerm() {
 		f.transfer(leader, 5-leader.Number())
 		leader = f.leader(f.nodes[2], f.nodes[3])
 	}
 	f.propose(leader, "in a later term")
-	return leader
 }
 
 // TestAnotherHistoryErasesNothing: a node that starts again keeps what a majority has forgotten.
@@ -55,7 +54,7 @@ func TestAnotherHistoryErasesNothing(t *testing.T) {
 			t.Parallel()
 			f := newFixture(t)
 			ahead, leader := f.forkHistory()
-			leader = f.raiseTerm(ahead, leader)
+			f.raiseTerm(ahead, leader)
 			if c.bySnapshot {
 				for _, n := range f.nodes {
 					f.noError(n.ReadIndex(f.ctx()))
@@ -105,4 +104,15 @@ func TestOtherEntriesOfTheSameTermStopANode(t *testing.T) {
 		}
 		f.isError(n.checkHistory(leader.id, m), storage.ErrEntriesLost)
 	}
+}
+
+// TestALaterTermBelowTheSnapshotStopsANode: Raft would only reject the entries, again and again.
+func TestALaterTermBelowTheSnapshotStopsANode(t *testing.T) {
+	f := newFixture(t)
+	n := f.cluster(1)[0]
+	f.propose(n, "acknowledged")
+	f.noError(n.EraseBefore(f.ctx(), n.fsm.AppliedIndex()))
+	term := n.raft.CurrentTerm()
+	f.noError(n.checkHistory("2-other", &raft.AppendEntriesRequest{Term: term + 1, PrevLogEntry: 2, PrevLogTerm: term}))
+	f.isError(n.checkHistory("2-other", &raft.AppendEntriesRequest{Term: term + 1, PrevLogEntry: 2, PrevLogTerm: term + 1}), storage.ErrEntriesLost)
 }

@@ -282,7 +282,7 @@ func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 	joining, giveUp := context.WithCancel(f.ctx())
 	defer giveUp()
 	go func() { _ = third.Join(joining, nodes[0].Address(), goodToken) }() // waits for the snapshot
-	f.waitFor("the snapshot to arrive", func() bool { return third.snapshots.Newest().Index > 0 })
+	f.waitFor("the snapshot to arrive", func() bool { return len(must(os.ReadDir(filepath.Join(third.config.Dir, "snapshots")))) > 0 })
 	closes(nodes[0])
 }
 

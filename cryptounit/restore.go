@@ -34,7 +34,7 @@ func Restore(config Config, sealedFile []byte, sign func(Status) (order.SignedOr
 	if _, err := u.file.dir.Read(stateFileName, 1); !errors.Is(err, fs.ErrNotExist) {
 		return nil, errors.Join(err, errorf(ErrStateFile, "%s already exists: restore to an empty directory", u.file.path))
 	}
-	source := stateFile{path: "the one in the backup", sealer: config.Sealer}
+	source := stateFile{path: "the one to restore", sealer: config.Sealer}
 	c, err := source.decode(sealedFile)
 	if err != nil {
 		return nil, err
@@ -121,7 +121,7 @@ func (u *Unit) checkRestorable(c *content, o *order.Order, identity order.Identi
 // CheckSealedFile decrypts a file that SealedFile returned, to test a backup. It calls use with a function that does what Unit.Check does, with the master keys
 // in that file. The keys are erased when use returns.
 func CheckSealedFile(sealer Sealer, sealedFile []byte, use func(check func(blob []byte) error) error) error {
-	source := stateFile{path: "the one in the backup", sealer: sealer}
+	source := stateFile{path: "the one to restore", sealer: sealer}
 	c, err := source.decode(sealedFile)
 	if err != nil {
 		return err

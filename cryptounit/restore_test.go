@@ -220,3 +220,24 @@ func TestRestoreToARetiredKey(t *testing.T) {
 		t.Errorf("after the next rotation the recovery unit has the retired keys %v", s.Retired)
 	}
 }
+
+// TestRestoreToACommittedKey: the only survivor has missed the cutover that the state has.
+func TestRestoreToACommittedKey(t *testing.T) {
+	c := newInitializedInstance(t, 1, 1)
+	old, rotation := c.currentPattern(2), c.startOrder(order.Rotate, nil).accept().generate().load()
+	loaded := c.sealedFile(2)
+	rotation.commit()
+	committed := c.sealedFile(2)
+	rotation.activate()
+	blob := c.generateBlob(1, c.keyHeader(1, UseRoot, order.KMS))
+	if _, err := c.restoreUnit(2, loaded, c.currentPattern(1), nil, 2); !errors.Is(err, ErrNoRetiredKey) {
+		t.Errorf("a key that is not committed: %v", err)
+	}
+	u, err := c.restoreUnit(2, committed, c.currentPattern(1), nil, 2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if s := u.Status(); u.Check(blob) != nil || len(s.Retired) != 1 || s.Retired[0] != old {
+		t.Errorf("the unit should use the new key, and keep the old one: %+v", s)
+	}
+}

@@ -18,7 +18,8 @@ type FoundKey struct {
 	blobs   map[ID][]PatternBlob // by KeyVersion.MaterialID
 }
 
-// VersionsOf returns when each version of a managed key was made. The state cannot read the body.
+// VersionsOf returns when each version of a managed key was made, or nil if the key is destroyed.
+// The state cannot read the body.
 type VersionsOf func(*VaultRecord) []Time
 
 // foundKinds has the kinds of vault records that are key material, or that key material needs.
@@ -53,7 +54,8 @@ func KeysIn(command Command) (found []FoundKey) {
 		}
 	case *ChangeVaults:
 		for i, r := range c.Put {
-			if foundKinds[r.Kind] == "" || r.Revision != 1 && r.Kind != KindManagedKey {
+			// A command without a time is from setAsideRecord. Others may only update a deleted record.
+			if foundKinds[r.Kind] == "" || r.Revision != 1 && r.Kind != KindManagedKey && c.At != 0 {
 				continue
 			}
 			var f FoundKey
@@ -78,7 +80,8 @@ func (c *CreateKey) found() FoundKey {
 	return FoundKey{ID: c.Key, Name: c.Metadata.Name, Kind: "key", key: &k, blobs: c.Material.byID()}
 }
 
-// Lacks reports whether the state has never had found key material. It has had a purged key.
+// Lacks reports whether the state has never had found key material. It has had a purged key, and
+// every version of a destroyed managed key.
 func (v *View) Lacks(f FoundKey, versionsOf VersionsOf) (bool, error) {
 	return lacks(v.snap.get(), f, versionsOf)
 }
@@ -98,11 +101,11 @@ func lacks(from reader, f FoundKey, versionsOf VersionsOf) (bool, error) {
 	}
 	var r VaultRecord
 	if err := getRecord(from, dbKey(prefixVaultRecord, f.ID[:]), &r); errors.Is(err, ErrNotFound) {
-		return true, nil
+		return f.record.Kind != KindManagedKey || versionsOf(f.record) != nil, nil
 	} else if err != nil || r.Kind != KindManagedKey {
 		return false, err
 	}
-	return !beginsWith(versionsOf(&r), versionsOf(f.record)), nil
+	return versionsOf(&r) != nil && !beginsWith(versionsOf(&r), versionsOf(f.record)), nil
 }
 
 func beginsWith(list, first []Time) bool {

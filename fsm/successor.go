@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -19,7 +20,8 @@ func (v *View) CheckHistory(other *View) error {
 
 // CompareSnapshot is like View.CheckHistory for a checkpoint with the state at an index of Raft. It
 // also returns those of the commands that the checkpoint lacks. Of commands that are older than its
-// stored results, it can only look for the key material.
+// stored results, it can only look for the key material. If the whole state is that old, it adds
+// a command for each managed key that the checkpoint lacks.
 func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raft.Log, versionsOf VersionsOf) (lacking []*raft.Log, err error) {
 	view, err := s.View()
 	if err != nil {
@@ -38,6 +40,11 @@ func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raf
 	if err != nil {
 		return nil, err
 	}
+	if last, _ := results.lastUntil(view.Index()); last == 0 && index > view.Index() { // the histories were not compared
+		if lacking, err = lackingManagedKeys(db, view, versionsOf); err != nil {
+			return nil, err
+		}
+	}
 	for _, entry := range commands {
 		command, request, _ := Decode(entry.Data) // a command that cannot be decoded is lacking too
 		_, isApplied := results.byID[request]
@@ -54,6 +61,47 @@ func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raf
 		}
 	}
 	return lacking, nil
+}
+
+// lackingManagedKeys returns a command for each managed key of a state that a newer store lacks. The
+// key may have been deleted, which leaves no trace. A missing version means another history.
+func lackingManagedKeys(newer reader, older *View, versionsOf VersionsOf) (commands []*raft.Log, err error) {
+	err = scanPrefix(older.snap.get(), dbKey(prefixRecordName, []byte{byte(KindManagedKey)}), func(_, value []byte) (bool, error) {
+		r, err := older.VaultRecord(idAtEnd(value))
+		if err != nil {
+			return false, err
+		}
+		if isLacking, err := lacks(newer, FoundKey{ID: r.ID, record: &r}, versionsOf); err != nil || !isLacking {
+			return true, err
+		}
+		if _, err := getBytes(newer, dbKey(prefixVaultRecord, r.ID[:])); err == nil {
+			return false, fmt.Errorf("%w: the newer one lacks a version of managed key %s", ErrOtherHistory, r.ID)
+		}
+		entry, err := setAsideRecord(newer, older, r)
+		commands = append(commands, entry)
+		return true, err
+	})
+	return commands, err
+}
+
+// setAsideRecord returns an entry with a record, after those that it needs and a newer store lacks.
+// The entry has no index. Its term and its request come from the record's id.
+func setAsideRecord(newer reader, older *View, r VaultRecord) (*raft.Log, error) {
+	var c ChangeVaults
+	for _, id := range r.Uses {
+		needed, err := older.VaultRecord(id)
+		if _, missing := getBytes(newer, dbKey(prefixVaultRecord, id[:])); err == nil && missing != nil {
+			c.Put = append(c.Put, needed)
+		}
+	}
+	c.Put = append(c.Put, r)
+	var request RequestID
+	copy(request[8:], r.ID[:])
+	data, err := Encode(&c, request)
+	if err != nil { // too large
+		data, err = Encode(&ChangeVaults{Put: []VaultRecord{r}}, request)
+	}
+	return &raft.Log{Term: binary.BigEndian.Uint64(r.ID[8:]), Data: data}, err
 }
 
 // compareHistories compares two stores that have all commands up to their indexes, and returns the

@@ -14,6 +14,8 @@ type KeyTaker struct {
 	// Retag returns this state's tag for the record after, or an error unless tag is a valid one for the
 	// record before. Another history may have another record key.
 	Retag func(before []byte, tag AuthTag, after []byte) (AuthTag, error)
+	// OnAliasTaken is called if another key has an alias of the key, which then loses it.
+	OnAliasTaken func(alias string)
 }
 
 // TakeKey adds key material that the state lacks to the state in a backup. Call it only before
@@ -54,22 +56,26 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 	}
 	k := *f.key
 	k.Versions = slices.Clone(k.Versions)
-	if tag, err := taker.Retag(k.AuthenticatedData(), k.Tag, k.AuthenticatedData()); err == nil {
-		k.Tag = tag
-	} else if k.Class == ClassKMS { // the vault record authenticates other keys
-		return ErrInvalid.with("%v", err)
+	k.Metadata.Aliases = nil
+	for _, alias := range f.key.Metadata.Aliases { // the key is worth more than an alias that is taken
+		if holder, err := t.aliasHolder(alias); err != nil {
+			return err
+		} else if holder.Revision != 0 {
+			taker.OnAliasTaken(alias)
+			continue
+		}
+		k.Metadata.Aliases = append(k.Metadata.Aliases, alias)
+		t.putBytes(dbKey(prefixAlias, []byte(alias)), k.ID[:])
 	}
 	for i := range k.Versions {
 		if _, err := t.takeBlob(f, k.Class, &k.Versions[i]); err != nil {
 			return err
 		}
 	}
-	for _, alias := range k.Metadata.Aliases { // the key is worth more than an alias that is taken
-		if holder, err := t.aliasHolder(alias); err != nil {
-			return err
-		} else if holder.Revision == 0 {
-			t.putBytes(dbKey(prefixAlias, []byte(alias)), k.ID[:])
-		}
+	if tag, err := taker.Retag(f.key.AuthenticatedData(), k.Tag, k.AuthenticatedData()); err == nil {
+		k.Tag = tag
+	} else if k.Class == ClassKMS { // the vault record authenticates other keys
+		return ErrInvalid.with("%v", err)
 	}
 	t.storeKey(&Key{}, &k)
 	return nil

@@ -84,7 +84,7 @@ func (i isolation) reason() string {
 		return fmt.Sprintf("no other member answers (%s), and this node has a new address: start them. If they have new addresses too, "+
 			"run `tumbler cluster join --member HOST:PORT` for this node, with the new cluster address of one of them; this needs no token", strings.Join(down, ", "))
 	}
-	return fmt.Sprintf(client.ReasonNoLeader+": %d of %d members with a vote answer, and more than half must. Start %s, or check the network",
+	return fmt.Sprintf(client.ReasonNoLeader+": %d of %d members with a vote answer, and more than half must. Start %s, or check the network. If their disks are lost, see docs/disasters.md",
 		alive, voters, strings.Join(down, ", "))
 }
 

@@ -42,7 +42,7 @@ func TestAdviceFitsTheState(t *testing.T) {
 		{"all others are down", alone("dd", nil), "Start node 2 at b:1, node 3 at b:1", ""},
 		{"a majority is down", alone("addd", nil), "2 of 5", ""},
 		{"one is down, and one has lost its log", alone("ld", nil), "Start node 3 at b:1, or", ""},
-		{"a majority has lost its logs", alone("ll", nil), "mount them", "cluster backup restore"},
+		{"a majority has lost its logs", alone("ll", nil), "mount them", "cluster backup save"},
 		{"this node has moved, and finds nobody", alone("dd", moved), "needs no token", "cluster join --member HOST:PORT"},
 		{"this node has moved, and has found a member", alone("addd", moved), "2 of 5", ""},
 		{"the others were restored", alone("ll", func(i *isolation) { moved(i); i.inOtherCluster = []uint32{2, 3} }), "stop node 1", ""},

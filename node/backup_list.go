@@ -59,6 +59,7 @@ func (n *Node) handleKeptBackups(ctx context.Context) ([]byte, error) {
 				Incarnation: m.Incarnation, Index: m.Index, Epoch: m.Epoch, Needs: m.Patterns, Has: []string{},
 			}
 			if m.Unit != nil {
+				b.Node = m.Unit.Number // nodes can share a bucket
 				b.Has = append([]string{m.Unit.Pattern}, m.Unit.Retired...)
 			}
 			if m.Instance == n.config.Instance {

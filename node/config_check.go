@@ -324,7 +324,7 @@ func (c Config) CheckFiles() error {
 		{"tls.cert", c.TLS.Cert, false, "`tumbler pki node --number " + strconv.Itoa(int(c.Number)) + "` makes one"},
 		{"tls.key", c.TLS.Key, true, "`tumbler pki node --number " + strconv.Itoa(int(c.Number)) + "` makes it with its certificate"},
 		{"sealing.key_file", c.Sealing.KeyFile, true, "`(umask 077; openssl rand -base64 32 > FILE)` makes one; " +
-			"without the old one the unit's file cannot be opened"},
+			"an existing unit's file needs its old key, which a restore takes from --sealing-key"},
 		{"sealing.transit.token_file", transit.TokenFile, true, "it has a token, or an API key with the role Reader for the key"},
 		{"sealing.transit.ca", transit.CA, false, "it has the CA of the transit engine"},
 	} {

@@ -280,7 +280,7 @@ func TestCheckFilesNamesEachProblem(t *testing.T) {
 		{"sealing.key", "\n", 0o600, "sealing.key_file", "has no key"},
 		{"sealing.key", "c2hvcnQ=\n", 0o600, "sealing.key_file", "line 1 is not the base64 of 32 bytes"},
 		{"sealing.key", strings.Repeat(key, 9), 0o600, "sealing.key_file", "has 9 keys, and at most 8 are allowed"},
-		{"sealing.key", "", 0, "sealing.key_file", "cannot be opened"},
+		{"sealing.key", "", 0, "sealing.key_file", "needs its old key"},
 	} {
 		path := filepath.Join(dir, tc.file)
 		good, err := os.ReadFile(path)

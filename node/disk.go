@@ -173,9 +173,15 @@ func (c Config) explainError(err error) error {
 			"The cluster works without it while a majority of the nodes runs: %w", ErrDisk, c.DataDir, err)
 	case errors.Is(err, syscall.EROFS) || errors.Is(err, syscall.EIO) || (errors.Is(err, syscall.EACCES) || errors.Is(err, syscall.EPERM)) && c.isInDataDir(err):
 		return c.unwritableError(err)
+	case strings.Contains(err.Error(), "raft/ and state/") && !errors.Is(err, errMayBeLastCopy):
+		return fmt.Errorf("%w. But %w", err, errMayBeLastCopy)
 	}
 	return err
 }
+
+// errMayBeLastCopy follows every advice to replace the log and the state.
+var errMayBeLastCopy = errors.New("if the other nodes do not serve, or if a machine was set back, this disk may have the only copy " +
+	"of some keys: then delete nothing, and see docs/disasters.md")
 
 // isInDataDir reports whether an error is about a file in data_dir, and not for instance about a port.
 func (c Config) isInDataDir(err error) bool {

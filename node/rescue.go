@@ -1,12 +1,12 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/http"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/admin"
+	"tumbler/api/client"
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
@@ -27,8 +28,11 @@ import (
 // which must be this node's.
 func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 	if unit != 0 && unit != n.config.Number { // with this error, a client tries its next address
-		return nil, fmt.Errorf("%w: a rescue has the crypto unit of the node that makes it, and this is node %d: "+
-			"give the --address of node %d, or --rescue without --unit", admin.ErrNotReady, n.config.Number, unit)
+		return nil, &client.Error{
+			Code: client.CodeNotReady, Status: http.StatusServiceUnavailable,
+			Message: fmt.Sprintf("a rescue has the crypto unit of the node that makes it, and this is node %d", n.config.Number),
+			Hint:    fmt.Sprintf("give the --address of node %d, or --rescue without --unit", unit),
+		}
 	}
 	// The store and its cleaned copy share their tables, so this is enough for both.
 	release, err := n.claimSpaceToRewrite(2 * n.config.Disk.reserveBytes())
@@ -41,8 +45,8 @@ func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := rescuer{number: n.config.Number, now: n.clock.nowOrMachineTime(), source: rescue.Source{
-		RaftDir: n.cluster.Log().Dir, Log: n.cluster.Log(), Pattern: status.Registers.CurrentPattern,
+	r := rescuer{number: n.config.Number, status: status, now: n.clock.nowOrMachineTime(), source: rescue.Source{
+		RaftDir: n.cluster.Log().Dir, Log: n.cluster.Log(),
 		CopyStore: func(dir string) error { return errors.Join(n.store.Flush(), n.store.Checkpoint(dir)) },
 	}}
 	if unit != 0 {
@@ -134,19 +138,20 @@ func (s StoppedNode) readUnit(r *rescuer) (sealingProblem, err error) {
 	}
 	if sealingProblem != nil {
 		if s.Config == nil || len(file) == 0 {
-			return nil, sealingProblem
+			return sealingProblem, nil
 		}
 		status = cryptounit.Status{Number: s.Config.Number, Role: unitRole(s.Config.Role)}
 	}
-	r.number, r.unit, r.source.Pattern = status.Number, describeUnitFile(file, status), status.Registers.CurrentPattern
+	r.number, r.unit, r.status = status.Number, describeUnitFile(file, status), status
 	return sealingProblem, nil
 }
 
 // rescuer makes one rescue.
 type rescuer struct {
 	source   rescue.Source
-	number   uint32           // of the node; 0: unknown
-	unit     unitFileResponse // may be empty
+	number   uint32            // of the node; 0: unknown
+	unit     unitFileResponse  // may be empty
+	status   cryptounit.Status // of that unit; zero: unknown
 	now      time.Time
 	problems []string
 }
@@ -160,7 +165,7 @@ func (r rescuer) begin(ctx context.Context, scratch string) (_ *admin.Backup, er
 			err = errors.Join(err, os.RemoveAll(scratch))
 		}
 	}()
-	r.source.FeatureLevel = supportedFeatureLevel()
+	r.source.FeatureLevel, r.source.Pattern = supportedFeatureLevel(), r.status.Registers.CurrentPattern
 	state, err := rescue.Make(ctx, r.source, scratch)
 	if err != nil {
 		return nil, err
@@ -170,8 +175,12 @@ func (r rescuer) begin(ctx context.Context, scratch string) (_ *admin.Backup, er
 		return nil, err
 	}
 	m, err := describeState(state.Dir, size, r.now, hclog.NewNullLogger())
+	if u := r.status; state.Rescue.NoState && len(state.Rescue.Problems) > 0 && !u.Cluster.IsZero() {
+		m.Cluster, m.Instance, m.Incarnation = u.Cluster.String(), u.Instance.String(), uint32(u.Incarnation)
+		m.Index, m.Patterns = 1, []string{u.Registers.CurrentPattern.String()}
+	}
 	if err == nil && m.Patterns[0] == (fsm.Pattern{}).String() {
-		err = fmt.Errorf("%w in the files of this node, so there is nothing to rescue", fsm.ErrNoMasterKey)
+		err = fmt.Errorf("%w in the files of this node. If its store is damaged, give its --config or --sealing-key", fsm.ErrNoMasterKey)
 	}
 	if err != nil {
 		for _, problem := range state.Rescue.Problems {
@@ -181,7 +190,6 @@ func (r rescuer) begin(ctx context.Context, scratch string) (_ *admin.Backup, er
 	}
 	m.Rescue = &state.Rescue
 	m.Rescue.Node, m.Rescue.Problems = r.number, append(m.Rescue.Problems, r.problems...)
-	m.Rescue.LastEntryAt = min(cmp.Or(m.Rescue.LastEntryAt, m.CreatedAt), m.CreatedAt)
 	if r.unit.File != nil {
 		m.Unit = &r.unit.Unit
 	}

@@ -48,7 +48,8 @@ type RestorePlan struct {
 	Retired        bool // the backup needs a master key that the unit has retired: the administrators must recover it afterwards
 	Administrators order.Administrators
 	Order          order.Order // to be signed
-	// LostAfter is the time of the newest backup. Keys and versions from after it are lost.
+	// LostAfter is the time of the newest backup. Keys and versions from after it are lost. It is
+	// zero if it is unknown.
 	LostAfter time.Time
 	// LacksRetired has the retired master keys of the cluster that the crypto unit's file lacks.
 	LacksRetired []string
@@ -95,6 +96,9 @@ func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan,
 	if a.Manifest.Instance != config.Instance {
 		return none, fmt.Errorf("%s is a backup of instance %s, and the node is configured for instance %s: use the configuration of the instance in the backup",
 			r.BackupFile, a.Manifest.Instance, config.Instance)
+	}
+	if rescued := a.Manifest.Rescue; rescued != nil && rescued.NoState {
+		return none, fmt.Errorf("%s has no state, because the node's store is damaged: restore another backup, and give this one as --keys-from", r.BackupFile)
 	}
 	if err := a.Verify(r.progressFunc(ctx, "Checking the backup", a.Manifest.State.Size)); err != nil {
 		return none, fmt.Errorf("%s: %w", r.BackupFile, err)
@@ -410,7 +414,9 @@ func (s *restorer) applyOrder(unit *cryptounit.Unit, signed order.SignedOrder) e
 	if c.Administrators, err = status.Administrators.Encode(); err != nil {
 		return err
 	}
-	c.Retired, c.Backup = status.Retired, fsm.TimeOf(s.plan.LostAfter)
+	if c.Retired = status.Retired; !s.plan.LostAfter.IsZero() {
+		c.Backup = fsm.TimeOf(s.plan.LostAfter)
+	}
 	if err := s.store.ApplyRestoration(c); err != nil || c.Practice {
 		return err
 	}

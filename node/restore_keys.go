@@ -1,7 +1,6 @@
 package node
 
 import (
-	"errors"
 	"fmt"
 
 	"tumbler/cryptounit"
@@ -34,11 +33,8 @@ func (s *restorer) unpackOthers(dir string) error {
 
 // takeKeys adds the keys in the commands of a rescue, and in the other backups, to the state.
 func (s *restorer) takeKeys(unit *cryptounit.Unit) error {
-	taker := rescue.Taker{Store: s.store.Store, Unit: unit}
-	err := taker.TakeCommands(s.store.Commands)
-	for _, other := range s.others {
-		err = errors.Join(err, taker.TakeState(other.Store), taker.TakeCommands(other.Commands), s.ctx.Err())
-	}
+	taker := rescue.Taker{Unit: unit}
+	err := taker.TakeAll(s.store, s.others)
 	s.plan.Rescued = taker.Report
 	return err
 }

@@ -6,11 +6,11 @@ import (
 	"tumbler/fsm"
 )
 
-// VersionsOf returns when each version of a managed key was made, or nil for another record. It does
-// not check the record's tag. It implements fsm.VersionsOf.
+// VersionsOf returns when each version of a managed key was made, or nil for a destroyed key or
+// another record. It does not check the record's tag. It implements fsm.VersionsOf.
 func VersionsOf(r *fsm.VaultRecord) (created []fsm.Time) {
 	var key Key
-	if r.Kind != fsm.KindManagedKey || cbor.Unmarshal(r.Body, &key) != nil {
+	if r.Kind != fsm.KindManagedKey || cbor.Unmarshal(r.Body, &key) != nil || key.State == Destroyed {
 		return nil
 	}
 	for _, version := range key.Versions {

@@ -206,7 +206,7 @@ func clusterWarnings(out client.Status, v *fsm.View) []string {
 			text = fmt.Sprintf("node %d has not answered %s %s (%s)", m.Number, since, d.Since.Format(time.RFC3339), d.Duration())
 		}
 		if out.Cluster.Leader != 0 && !out.Node.Stale {
-			text += ": start it, or check its network. If it is lost for good, see \"Add or replace a node\" in install.md"
+			text += ": start it, or check its network. If it stops by itself, keep its disk, and read its log. If it is lost for good, see \"Add or replace a node\" in install.md"
 		}
 		list = append(list, text)
 	}

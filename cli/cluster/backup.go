@@ -131,6 +131,10 @@ func save(ctx context.Context, i *command.Invocation) error {
 			"Without a copy of that key, the backup cannot be restored. Keep it, and save one with the crypto unit of another node",
 			path, u.Number, saved.sealingProblem)
 	}
+	if saved.sealingProblem != "" {
+		return fmt.Errorf("%s was saved, but without the crypto unit's file: %s\nKeep it, and run the command again with the right --sealing-key",
+			path, saved.sealingProblem)
+	}
 	saved.File = path
 	return i.PrintResult(saved, func(w io.Writer) { showSaved(w, saved) })
 }

@@ -65,11 +65,16 @@ func showComparison(w io.Writer, c rescue.Comparison) {
 		}
 		return command.FormatCount(n)
 	}
-	table := command.NewTable("FILE", "NODE", "UNIT'S FILE", "TERM", "LAST INDEX", "COMMITTED", "KEYS")
+	table := command.NewFixedTable("FILE", "NODE", "UNIT'S FILE", "TERM", "LAST INDEX", "COMMITTED", "KEYS")
 	for _, s := range c.Survivors {
 		table.AddRow(s.File, known(uint64(s.Node)), command.DashIfEmpty(s.Unit), known(s.Term), known(s.LastIndex), known(s.Committed), known(s.Keys))
 	}
 	table.Print(w)
+	for _, s := range c.Survivors {
+		for _, problem := range s.Problems {
+			command.PrintWarning(w, "%s may lack keys: %s", s.File, problem)
+		}
+	}
 	if c.Diverged {
 		command.PrintWarning(w, "the backups diverge, so each may have keys that the others lack")
 		for _, reason := range c.Reasons {
@@ -92,4 +97,9 @@ func showComparison(w io.Writer, c rescue.Comparison) {
 	} else {
 		command.PrintWarning(w, "no backup has the file of a crypto unit with that master key: give --unit-file with unit/unit.sealed from a data_dir")
 	}
+	if c.OwnUnit != 0 {
+		command.PrintLine(w, "If that sealing key is lost, leave out --unit-file, and restore as node %d.\nYou then have all keys, but perhaps no retired master keys.", c.OwnUnit)
+	}
+	showChanges(w, "That restore CANNOT TAKE these. Another order of the files may suit you better:", c.Expected.NotTaken)
+	showChanges(w, "It takes these with a change:", slices.DeleteFunc(c.Expected.Taken, func(c rescue.Change) bool { return c.Reason == "" }))
 }

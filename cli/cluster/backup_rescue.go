@@ -8,7 +8,6 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"time"
 
 	"tumbler/api/client"
 	"tumbler/backup"
@@ -92,7 +91,7 @@ func stoppedNodeSource(ctx context.Context, i *command.Invocation, path string) 
 	}, nil
 }
 
-// isBelow reports whether a directory is another one or in it, also through links.
+// isBelow reports whether a file or directory is another one or in it, also through links.
 func isBelow(dir, other string) bool {
 	wanted, err := os.Stat(other)
 	if err != nil {
@@ -114,8 +113,12 @@ func showRescue(w io.Writer, r *backup.Rescue) {
 	if r == nil {
 		return
 	}
-	command.PrintLine(w, "It is a rescue from the files of %s, whose log ends at index %s of term %d (%s).", nodeName(r.Node),
-		command.FormatCount(r.LastIndex), r.LastTerm, command.FormatTime(time.Unix(r.LastEntryAt, 0)))
+	command.PrintLine(w, "It is a rescue from the files of %s, whose log ends at index %s of term %d.", nodeName(r.Node),
+		command.FormatCount(r.LastIndex), r.LastTerm)
+	if r.NoState {
+		command.PrintWarning(w, "it has no state. Give it as --keys-from when you restore another backup, and keep the disk: "+
+			"keys that were only in the store are missing")
+	}
 	if count := r.Unconfirmed + r.SetAside; count > 0 {
 		command.PrintLine(w, "It also has %s that may have been committed. A restore takes their keys.", command.Plural(count, "command"))
 	}
@@ -137,22 +140,19 @@ const maxListedChanges = 50
 
 // showRescued says what a restore has done with the changes beside the state of its backup.
 func showRescued(w io.Writer, r node.RescueReport) {
-	for _, group := range []struct {
-		title   string
-		changes []node.RescuedChange
-	}{
-		{"Taken from the logs and the other backups:", r.Taken},
-		{"These commands may have been committed, and were not applied. Repeat those that you need:", r.Ignored},
-		{"NOT TAKEN, so keep the backups:", r.NotTaken},
-	} {
-		if len(group.changes) > 0 {
-			command.PrintLine(w, "%s", group.title)
-		}
-		for _, c := range group.changes[:min(len(group.changes), maxListedChanges)] {
-			command.PrintLine(w, "  %s", c.String())
-		}
-		if more := len(group.changes) - maxListedChanges; more > 0 {
-			command.PrintLine(w, "  and %d more. A restore with --practice and --output json lists all", more)
-		}
+	showChanges(w, "Taken from the logs and the other backups:", r.Taken)
+	showChanges(w, "These commands may have been committed, and were not applied. Repeat those that you need:", r.Ignored)
+	showChanges(w, "NOT TAKEN, so keep the backups:", r.NotTaken)
+}
+
+func showChanges(w io.Writer, title string, changes []node.RescuedChange) {
+	if len(changes) > 0 {
+		command.PrintLine(w, "%s", title)
+	}
+	for _, c := range changes[:min(len(changes), maxListedChanges)] {
+		command.PrintLine(w, "  %s", c.String())
+	}
+	if more := len(changes) - maxListedChanges; more > 0 {
+		command.PrintLine(w, "  and %d more: `tumbler cluster backup compare --output json` lists all", more)
 	}
 }

@@ -124,7 +124,15 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe this machine afterwards: %s has the other keys",
 			command.Plural(plan.Undecryptable, "key"), config.DataDir)
 	}
-	return c.PrintResult(restored, func(w io.Writer) { showRestored(w, restored, path) })
+	return c.PrintResult(restored, func(w io.Writer) {
+		showRestored(w, restored, path)
+		// Without another key, the node's own sealing key has opened the backup, and must stay.
+		if kept := c.String("sealing-key", ""); kept != "" && !isBelow(kept, config.Sealing.KeyFile) {
+			command.PrintWarning(w, "Together the backup and %s reveal every key. When the keys work, delete both from this machine, and keep your copies elsewhere.", kept)
+		} else {
+			command.PrintWarning(w, "Together with this node's sealing key, the backup reveals every key. When the keys work, move the backup off this machine.")
+		}
+	})
 }
 
 // freeIncarnation returns the lowest incarnation that the new cluster can have. No other cluster that this workstation knows has it, because that cluster
@@ -145,13 +153,18 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
 	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units are not part of it (their numbers: %s).", r.Order.Subject.Incarnation,
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
+	if m.Rescue != nil {
+		for _, problem := range m.Rescue.Problems {
+			command.PrintWarning(c.Streams.Err, "the rescue may lack keys: %s", problem)
+		}
+	}
 	for _, pattern := range r.LacksRetired {
 		command.PrintWarning(c.Streams.Err, "the file of crypto unit %d lacks the retired master key %s, which older backups need. "+
 			"If you have the file of a recovery unit, restore that one (--unit-file), or keep it with its sealing key", unit.Number, command.ShortHash(pattern))
 	}
 	question := "Restore it for practice? The original cluster stays in use."
 	if !practice {
-		c.Infof("Keys and versions of keys from after %s will be lost.", command.FormatTime(r.LostAfter))
+		c.Infof("Keys and versions of keys from after %s will be lost.", lostAfter(r.LostAfter))
 		question = "Restore it? All changes after the backup are lost, and no node of the original cluster may run again."
 	}
 	if err := c.Confirm("%s", question); err != nil {
@@ -203,7 +216,6 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 		command.PrintLine(w, "5. Somebody may have the old disks: run `tumbler tke auto-mk-rotate`.")
 		command.PrintLine(w, "6. If this node has a new sealing key, keep a copy: new backups need it.")
 	}
-	command.PrintWarning(w, "Together the backup and the kept sealing key reveal every key. When the keys work, delete both from this machine, and keep your copies elsewhere.")
 }
 
 // signedPollInterval is how often the command looks for the signed order.

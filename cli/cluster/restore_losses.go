@@ -31,10 +31,18 @@ func (l restoreLosses) show(w io.Writer) {
 	command.PrintLine(w, "Keys and versions of keys from after %s are lost.\n"+
 		"What they have encrypted cannot be decrypted. The next version of each\n"+
 		"restored root key and signing key skips a gap, and gets the number %d.",
-		command.FormatTime(l.LostAfter), l.NextVersion)
+		lostAfter(l.LostAfter), l.NextVersion)
 	if l.Finalize {
 		command.PrintWarning(w, "The backup is of an earlier release, so the gap needs "+
 			"`tumbler cluster upgrade finalize`. Run it right after step 1: until then, a rotated "+
 			"key can get the number of a lost version.")
 	}
+}
+
+// lostAfter names the time after which keys are lost.
+func lostAfter(t time.Time) string {
+	if t.IsZero() {
+		return "an unknown time"
+	}
+	return command.FormatTime(t)
 }

@@ -69,7 +69,7 @@ func listVersions(ctx context.Context, i *command.Invocation) error {
 			} else if v.Disabled {
 				remark = "off"
 			}
-			t.AddRow(v.ID, formatDate(v.CreationDate), total-offset-n, remark)
+			t.AddRow(v.ID, formatDate(v.CreationDate), cmp.Or(int(v.Number), total-offset-n), remark)
 			if count := v.TransitEncryptions; count > 0 {
 				wear.AddRow(v.Number, command.FormatCount(count), fmt.Sprintf("%d%%", count/(1<<32/100)))
 				isUsed = true

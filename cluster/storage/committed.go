@@ -36,15 +36,28 @@ func (s *Log) SyncCommitted() error { return failpoint.Step("log-committed-sync"
 // CommittedIndex returns the index that NoteCommitted has recorded. It returns 0 if the note is
 // missing or damaged, or if the log does not have its entry.
 func (s *Log) CommittedIndex() uint64 {
-	b, err := os.ReadFile(filepath.Join(s.Dir, committedFileName))
-	if err != nil || len(b) < 8 {
+	index, term := readCommitted(s.Dir)
+	if entry, _, err := s.stub(index); err != nil || entry.Term != term {
 		return 0
 	}
-	entry, _, err := s.stub(binary.BigEndian.Uint64(b))
-	if err != nil || string(b) != string(encodeCommitted(entry.Index, entry.Term)) {
-		return 0
+	return index
+}
+
+// NotedIndex is like Log.CommittedIndex for the log in a directory, but does not read the log.
+func NotedIndex(dir string) uint64 {
+	index, _ := readCommitted(dir)
+	return index
+}
+
+func readCommitted(dir string) (index, term uint64) {
+	b, err := os.ReadFile(filepath.Join(dir, committedFileName))
+	if err != nil || len(b) < 16 {
+		return 0, 0
 	}
-	return entry.Index
+	if index, term = binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]); string(b) != string(encodeCommitted(index, term)) {
+		return 0, 0
+	}
+	return index, term
 }
 
 // replayBatch is how many entries Replay applies together. Each can have a table of megabytes.

@@ -23,6 +23,8 @@ type Survivor struct {
 	Keys      uint64 `json:"keys"`      // in its state
 	Commands  int    `json:"commands"`  // that may have been committed
 
+	Problems []string `json:"problems,omitempty"` // see backup.Rescue
+
 	manifest backup.Manifest
 }
 
@@ -37,6 +39,11 @@ type Comparison struct {
 	KeysFrom []string `json:"keys_from"`
 	UnitFile string   `json:"unit_file,omitempty"`
 	Unit     uint32   `json:"unit,omitempty"` // whose file the restore uses; 0: none has the master key
+	// OwnUnit is the unit in the backup to restore, if it can take the place of UnitFile.
+	OwnUnit uint32 `json:"own_unit,omitempty"`
+
+	// Expected is what that restore will report, unless a record is not authentic.
+	Expected Report `json:"expected"`
 }
 
 // File is a backup to compare.
@@ -47,7 +54,7 @@ type File struct {
 
 // Compare compares backups. It unpacks them below scratch, which the caller must remove.
 func Compare(ctx context.Context, files []File, scratch string, featureLevel uint32) (c Comparison, err error) {
-	views := map[string]*fsm.View{}
+	views, states := map[string]*fsm.View{}, map[string]*Unpacked{}
 	for _, file := range files {
 		path := file.Name
 		s, state, err := openSurvivor(ctx, file, scratch, featureLevel)
@@ -70,10 +77,19 @@ func Compare(ctx context.Context, files []File, scratch string, featureLevel uin
 				return c, err
 			}
 		}
-		views[path], c.Survivors = view, append(c.Survivors, s)
+		views[path], states[path], c.Survivors = view, state, append(c.Survivors, s)
 	}
-	c.choose()
-	return c, nil
+	if c.choose(); states[c.Restore].AppliedIndex() == 0 {
+		return c, errors.New("none of these has a state: add your newest backup")
+	}
+	var others []*Unpacked
+	for _, path := range c.KeysFrom {
+		others = append(others, states[path])
+	}
+	var taker Taker
+	err = taker.TakeAll(states[c.Restore], others)
+	c.Expected = taker.Report
+	return c, err
 }
 
 // CheckSameCluster returns an error unless two backups are from the same incarnation of a cluster.
@@ -92,7 +108,7 @@ func openSurvivor(ctx context.Context, file File, scratch string, featureLevel u
 		return Survivor{}, nil, err
 	}
 	s := Survivor{
-		File: file.Name, LastIndex: m.Index, Committed: m.Index, Commands: len(state.Commands), manifest: m,
+		File: file.Name, LastIndex: m.Index, Committed: m.Index, Commands: len(state.Commands) + len(state.SetAside), manifest: m,
 		Keys: m.KeyCounts.SystemInternal + m.KeyCounts.KMS + m.KeyCounts.EP11,
 	}
 	if m.Unit != nil {
@@ -100,6 +116,7 @@ func openSurvivor(ctx context.Context, file File, scratch string, featureLevel u
 	}
 	if r := m.Rescue; r != nil {
 		s.Node, s.Term, s.LastIndex = cmp.Or(r.Node, s.Node), r.LastTerm, r.LastIndex
+		s.Problems, s.Committed = r.Problems, state.AppliedIndex()
 	}
 	return s, state, nil
 }
@@ -128,7 +145,7 @@ func Open(ctx context.Context, path, scratch string, featureLevel uint32) (backu
 
 // checkTerms returns fsm.ErrOtherHistory if a leader of a later term lacked committed entries.
 func checkTerms(later, earlier Survivor) error {
-	if earlier.Term != 0 && later.Term > earlier.Term && later.LastIndex <= earlier.Committed {
+	if earlier.Term != 0 && len(later.Problems) == 0 && later.Term > earlier.Term && later.LastIndex <= earlier.Committed {
 		return fmt.Errorf("%w: term %d lacks entry %d", fsm.ErrOtherHistory, later.Term, earlier.Committed)
 	}
 	return nil
@@ -145,7 +162,7 @@ func (c *Comparison) choose() {
 		return cmp.Or(cmp.Compare(b.LastIndex, a.LastIndex), cmp.Compare(b.Committed, a.Committed), cmp.Compare(b.Unit, a.Unit))
 	})
 	best := c.Survivors[0]
-	if !c.Diverged {
+	if !c.Diverged || best.Committed == 0 {
 		best = slices.MaxFunc(c.Survivors, func(a, b Survivor) int { return cmp.Compare(a.Committed, b.Committed) })
 	}
 	c.Restore, c.KeysFrom = best.File, []string{}
@@ -157,6 +174,9 @@ func (c *Comparison) choose() {
 		if s.unitRank(best) > unit.unitRank(best) {
 			unit, c.UnitFile = s, s.File
 		}
+	}
+	if c.UnitFile != "" && best.unitRank(best) > 0 {
+		c.OwnUnit = best.manifest.Unit.Number
 	}
 	if unit.unitRank(best) > 0 {
 		c.Unit = unit.manifest.Unit.Number

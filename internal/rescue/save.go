@@ -9,14 +9,14 @@
 package rescue
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"runtime/debug"
-	"slices"
 	"strings"
 
 	"github.com/hashicorp/go-hclog"
@@ -27,7 +27,8 @@ import (
 	"tumbler/fsm"
 )
 
-// commandsDir is the directory in the state of a rescue that has the commands.
+// commandsDir is the directory in the state of a rescue that has the commands. Those that were set
+// aside are in a directory in it.
 const commandsDir = "unconfirmed"
 
 // Source is the files of a node.
@@ -67,17 +68,19 @@ type maker struct {
 	store    *fsm.Store
 	rescue   backup.Rescue
 	commands []*raft.Log
+	noted    uint64 // see storage.NotedIndex
 }
 
 // Make writes the state of a rescue below scratch, an empty directory that the caller must remove.
 // It saves what it can read: Rescue.Problems names the damaged parts.
 func Make(ctx context.Context, source Source, scratch string) (_ State, err error) {
-	m := &maker{Source: source}
+	m := &maker{Source: source, noted: storage.NotedIndex(source.RaftDir)}
+	var damage error
 	if m.Log == nil {
-		m.noteProblem(withoutCrash(func() (err error) {
+		damage = withoutCrash(func() (err error) {
 			m.Log, err = storage.ReadLog(m.RaftDir)
 			return err
-		}))
+		})
 		if m.Log != nil {
 			defer func() { _ = m.Log.Close() }() // it was only read
 		}
@@ -86,8 +89,17 @@ func Make(ctx context.Context, source Source, scratch string) (_ State, err erro
 		return State{}, err
 	}
 	defer func() { err = errors.Join(err, m.store.Close()) }()
-	if m.Log != nil {
-		m.noteProblem(withoutCrash(m.applyLog))
+	if damage == nil {
+		damage = withoutCrash(m.readLog)
+	}
+	if damage != nil {
+		m.noteProblem(damage)
+		if err := m.searchLog(); !errors.Is(err, fs.ErrNotExist) {
+			m.noteProblem(err)
+		}
+	}
+	if len(m.rescue.Problems) > 0 && (damage != nil || m.store.AppliedIndex() == 0) {
+		m.rescue.LastEntryAt = 0 // earlier keys may be missing too
 	}
 	setAside, err := storage.ReadCommands(filepath.Join(m.RaftDir, storage.SetAsideDir))
 	m.noteProblem(err)
@@ -98,27 +110,31 @@ func Make(ctx context.Context, source Source, scratch string) (_ State, err erro
 	if err := errors.Join(m.store.Flush(), m.store.Checkpoint(checkpoint)); err != nil {
 		return State{}, err
 	}
-	dir, err := m.store.CleanCopy(ctx, checkpoint)
-	if err != nil {
-		return State{}, fmt.Errorf("copying the store without its deleted keys: %w", err)
+	dir := checkpoint
+	if m.rescue.NoState = m.store.AppliedIndex() == 0; !m.rescue.NoState {
+		if dir, err = m.store.CleanCopy(ctx, checkpoint); err != nil {
+			return State{}, fmt.Errorf("copying the store without its deleted keys: %w", err)
+		}
 	}
-	return State{dir, m.rescue}, storage.WriteCommands(filepath.Join(dir, commandsDir), slices.Concat(setAside, m.commands))
+	return State{dir, m.rescue}, errors.Join(storage.WriteCommands(filepath.Join(dir, commandsDir), m.commands),
+		storage.WriteCommands(filepath.Join(dir, commandsDir, storage.SetAsideDir), setAside))
 }
 
 func (m *maker) noteProblem(err error) {
 	if err != nil {
 		// The advice of a node would be to empty the directories.
 		text := strings.ReplaceAll(err.Error(), "; "+storage.ReplaceHint, "")
+		text, _, _ = strings.Cut(text, "\n")
 		m.rescue.Problems = append(m.rescue.Problems, strings.ToValidUTF8(text, "?"))
 	}
 }
 
-// withoutCrash calls read. Bolt panics, or reads outside of its file, if that file is damaged.
+// withoutCrash calls read. Bolt and Pebble panic if a file is damaged, or read outside of it.
 func withoutCrash(read func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if why := recover(); why != nil {
-			err = fmt.Errorf("the log is damaged: %v", why)
+			err = fmt.Errorf("a file is damaged: %v", why)
 		}
 	}()
 	return read()
@@ -163,86 +179,11 @@ func (m *maker) copyVerified(ctx context.Context, dir string, copyTo func(string
 	if err := copyTo(dir); err != nil {
 		return 0, err
 	}
-	if err := fsm.VerifyCheckpoint(ctx, dir, m.FeatureLevel, func(uint64, []byte) error { return nil }); err != nil {
+	if err := withoutCrash(func() error {
+		return cmp.Or(fsm.CheckTables(dir), fsm.VerifyCheckpoint(ctx, dir, m.FeatureLevel, func(uint64, []byte) error { return nil }))
+	}); err != nil {
 		return 0, err
 	}
 	index, _, err := fsm.InspectCheckpoint(dir, hclog.NewNullLogger())
 	return index, err
-}
-
-// applyLog applies the entries that are known to be committed, and keeps the later commands.
-func (m *maker) applyLog() error {
-	first, firstErr := m.Log.FirstIndex()
-	last, lastErr := m.Log.LastIndex()
-	if err := errors.Join(firstErr, lastErr); err != nil || last == 0 {
-		return err
-	}
-	applied, inSnapshot := m.store.AppliedIndex(), m.rescue.LastIndex
-	isReplaced, err := m.Log.IsReplaced(inSnapshot, m.rescue.LastTerm)
-	if err != nil || isReplaced { // the node has set aside what the snapshot lacks
-		return err
-	}
-	if entry, err := m.Log.Entry(last); err == nil && entry != nil {
-		m.rescue.LastIndex, m.rescue.LastTerm = last, entry.Term
-		m.rescue.LastEntryAt = max(entry.AppendedAt.Unix(), 0)
-	}
-	m.commands, err = m.Log.Commands(max(first, applied+1), last)
-	m.noteProblem(err)
-	if first > applied+1 && (first > inSnapshot+1 || len(m.rescue.Problems) > 0) {
-		return fmt.Errorf("entries %d to %d are missing", applied+1, first-1)
-	}
-	committed := max(inSnapshot, m.Log.CommittedIndex())
-	for _, entry := range m.commands {
-		// A request names an entry that its proposer had applied.
-		if _, request, err := fsm.Decode(entry.Data); err == nil && request.AppliedIndex() < entry.Index {
-			committed = max(committed, request.AppliedIndex())
-		}
-	}
-	defer func() {
-		m.commands = slices.DeleteFunc(m.commands, func(e *raft.Log) bool { return e.Index <= m.store.AppliedIndex() })
-	}()
-	after := max(applied, first-1)
-	err = m.Log.Replay(m.store, after, committed)
-	for after = max(after, committed); err == nil && after < last && m.awaitsCutover(); after++ {
-		err = m.Log.Replay(m.store, after, after+1)
-	}
-	return err
-}
-
-// awaitsCutover reports whether the crypto unit has activated a master key before the cutover in the
-// store. A unit does that only after the cutover is committed.
-func (m *maker) awaitsCutover() bool {
-	view, err := m.store.View()
-	if err != nil {
-		return false
-	}
-	defer view.Close()
-	rotation, ok := view.Rotation()
-	return ok && rotation.State.Open() && !m.Pattern.IsZero() && rotation.NewPattern == m.Pattern && view.Cluster().Pattern != m.Pattern
-}
-
-// Unpacked is the state of a backup in a store.
-type Unpacked struct {
-	*fsm.Store
-	Commands []*raft.Log // those of a rescue that may have been committed
-}
-
-// Unpack opens the state of a backup as a store in a directory, which must exist and be empty.
-func Unpack(state io.Reader, dir string, featureLevel uint32) (*Unpacked, error) {
-	stateDir := filepath.Join(dir, fsm.FirstSubdir)
-	if err := os.Mkdir(stateDir, 0o700); err != nil {
-		return nil, err
-	}
-	if err := storage.UnpackSnapshot(state, stateDir); err != nil {
-		return nil, fmt.Errorf("unpacking the state: %w", err)
-	}
-	commands, err := storage.ReadCommands(filepath.Join(stateDir, commandsDir))
-	if err := errors.Join(err, os.RemoveAll(filepath.Join(stateDir, commandsDir))); err != nil {
-		return nil, err
-	}
-	store, err := fsm.Open(fsm.Config{Dir: dir, FeatureLevel: featureLevel})
-	if err != nil {
-		return nil, fmt.Errorf("opening the restored state: %w", err)
-	}
-	return &Unpacked{store, commands}, nil
 }

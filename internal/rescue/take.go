@@ -22,7 +22,7 @@ type Change struct {
 	Kind   string `json:"kind"`            // key, version, managed key and so on, or the name of a command
 	ID     string `json:"id,omitempty"`    // of the key or record
 	Name   string `json:"name,omitempty"`
-	Reason string `json:"reason,omitempty"` // why key material was not taken
+	Reason string `json:"reason,omitempty"` // why key material was not taken, or what it has lost
 }
 
 func (c Change) String() string {
@@ -48,17 +48,30 @@ type Report struct {
 
 // Taker adds key material to the state of a backup, before that state is restored.
 type Taker struct {
-	Store  *fsm.Store
-	Unit   *cryptounit.Unit // the restored unit
+	Unit   *cryptounit.Unit // the restored unit; nil: only predict, and check no blob or tag
 	Report Report
 
+	store           *fsm.Store
 	seen            map[fsm.RequestID]bool // several survivors have the same commands
 	otherRecordKeys [][]byte               // blobs from the commands and the other states
 }
 
-// TakeCommands takes the key material in commands, and lists the other commands.
-func (t *Taker) TakeCommands(entries []*raft.Log) error {
-	view, err := t.Store.View()
+// TakeAll takes the key material beside the state of a backup, and that in other backups. Two
+// commands can have the same version of a key, and the first one wins. So it begins with what was
+// committed, and ends with what a leader has replaced.
+func (t *Taker) TakeAll(own *Unpacked, others []*Unpacked) (err error) {
+	t.store = own.Store
+	commands, setAside := own.Commands, own.SetAside
+	for _, other := range others {
+		err = errors.Join(err, t.takeState(other.Store))
+		commands, setAside = slices.Concat(commands, other.Commands), slices.Concat(setAside, other.SetAside)
+	}
+	return errors.Join(err, t.takeCommands(slices.Concat(commands, setAside)))
+}
+
+// takeCommands takes the key material in commands, and lists the other commands.
+func (t *Taker) takeCommands(entries []*raft.Log) error {
+	view, err := t.store.View()
 	if err != nil {
 		return err
 	}
@@ -124,15 +137,15 @@ func describe(index uint64, command fsm.Command) Change {
 	return change
 }
 
-// TakeState takes the key material in the state of another backup, unless that is only older. An
+// takeState takes the key material in the state of another backup, unless that is only older. An
 // older state has nothing more, except for what was deleted since.
-func (t *Taker) TakeState(other *fsm.Store) error {
+func (t *Taker) takeState(other *fsm.Store) error {
 	theirs, err := other.View()
 	if err != nil {
 		return err
 	}
 	defer theirs.Close()
-	own, err := t.Store.View()
+	own, err := t.store.View()
 	if err != nil {
 		return err
 	}
@@ -145,7 +158,7 @@ func (t *Taker) TakeState(other *fsm.Store) error {
 }
 
 func (t *Taker) take(index uint64, f fsm.FoundKey) error {
-	view, err := t.Store.View()
+	view, err := t.store.View()
 	if err != nil {
 		return err
 	}
@@ -153,13 +166,14 @@ func (t *Taker) take(index uint64, f fsm.FoundKey) error {
 	if lacks, err := view.Lacks(f, orchestrator.VersionsOf); err != nil || !lacks {
 		return err
 	}
-	err = t.Store.TakeKey(f, fsm.KeyTaker{
-		VersionsOf: orchestrator.VersionsOf, Authenticate: t.authenticate,
+	change := Change{Index: index, Kind: f.Kind, ID: kms.FormatID(f.ID), Name: f.Name}
+	err = t.store.TakeKey(f, fsm.KeyTaker{
+		OnAliasTaken: func(alias string) { change.Reason = fmt.Sprintf("another key has its alias %q, so use its id", alias) },
+		VersionsOf:   orchestrator.VersionsOf, Authenticate: t.authenticate,
 		Retag: func(before []byte, tag fsm.AuthTag, after []byte) (fsm.AuthTag, error) {
 			return t.retag(view.RecordKeyBlobs(), before, tag, after)
 		},
 	})
-	change := Change{Index: index, Kind: f.Kind, ID: kms.FormatID(f.ID), Name: f.Name}
 	if rejection, ok := errors.AsType[*fsm.CommandError](err); ok {
 		change.Reason = rejection.Detail
 		t.Report.NotTaken = append(t.Report.NotTaken, change)
@@ -174,8 +188,8 @@ func (t *Taker) authenticate(blob []byte, key, material fsm.ID) (uint32, error) 
 	if err == nil && (header.Key != key || !bytes.Equal(header.Attributes, material[:])) {
 		err = cryptounit.ErrBlobMismatch
 	}
-	if err != nil {
-		return 0, err
+	if err != nil || t.Unit == nil {
+		return header.Version, err
 	}
 	return header.Version, t.Unit.Check(blob)
 }
@@ -184,6 +198,9 @@ func (t *Taker) authenticate(blob []byte, key, material fsm.ID) (uint32, error) 
 func (t *Taker) retag(own [][]byte, before []byte, tag fsm.AuthTag, after []byte) (fsm.AuthTag, error) {
 	if len(own) == 0 {
 		return tag, errors.New("the restored state has no keys yet: restore the backup that has this one")
+	}
+	if t.Unit == nil {
+		return tag, nil
 	}
 	newTag, err := t.tag(own[0], after)
 	if err != nil {

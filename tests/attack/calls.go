@@ -45,6 +45,7 @@ func nodeCalls() []nodeCall {
 		{method: "gossip-packet", body: object},
 		{method: "gossip-exchange", body: object},
 		{method: "committed", body: func(*target) []byte { return bytes.Repeat([]byte{0x01}, 24) }},
+		{method: "entry-digest", body: func(*target) []byte { return make([]byte, 16) }},
 		{method: "progress"},
 		{method: "lost-log", body: func(t *target) []byte { return []byte(t.strangers[0].MemberID(firstStranger)) }},
 		{method: "relay-membership", body: object},
@@ -62,6 +63,8 @@ func nodeCalls() []nodeCall {
 		{method: "x-finalize-upgrade", body: number(2)},
 		{method: "x-peer-report"},
 		{method: "x-webhooks"},
+		{method: "x-kept-backups"},
+		{method: "x-sealing-check"},
 	}
 }
 

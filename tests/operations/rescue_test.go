@@ -47,6 +47,17 @@ func copyData(t *testing.T, c *harness.Cluster, number uint32) string {
 	return dir
 }
 
+// damageFile inverts some bytes of a file.
+func damageFile(t *testing.T, path string, from, count int) {
+	t.Helper()
+	content, err := os.ReadFile(path)
+	require.NoError(t, err)
+	for i := range count {
+		content[from+i] ^= 0xff
+	}
+	mustWrite(t, path, string(content))
+}
+
 func runJSON[T any](t *testing.T, c *harness.Cluster, args ...string) (result T) {
 	t.Helper()
 	out := c.MustRun(append(args, "--output", "json")...)
@@ -129,6 +140,16 @@ func TestASurvivorIsRescued(t *testing.T) {
 	withoutStore := copyData(t, c, 1)
 	require.NoError(t, os.RemoveAll(filepath.Join(withoutStore, "state")))
 	require.Contains(t, save("log-only", append(key, "--data-dir", withoutStore)...), "the store cannot be used")
+	// Without the first pages of the log, Bolt finds no entry. The earlier state has the other keys.
+	damagedLog := copyData(t, c, 1)
+	require.NoError(t, os.RemoveAll(filepath.Join(damagedLog, "state")))
+	damageFile(t, filepath.Join(damagedLog, "raft", storage.LogFileName), 0, 2*os.Getpagesize())
+	require.Contains(t, save("damaged-log", append(key, "--data-dir", damagedLog)...), "it has no state")
+	save("earlier", append(key, "--data-dir", earlier)...)
+	damagedStore := copyData(t, c, 1)
+	tables, _ := filepath.Glob(filepath.Join(damagedStore, "state", "*", "*.sst"))
+	damageFile(t, tables[len(tables)-1], 50, 1)
+	require.Contains(t, save("damaged-store", append(key, "--data-dir", damagedStore)...), "the store cannot be used")
 	log, err := storage.ReadLog(filepath.Join(data, "raft"))
 	require.NoError(t, err)
 	commands, err := log.Commands(1, log.CommittedIndex())
@@ -152,12 +173,16 @@ func TestASurvivorIsRescued(t *testing.T) {
 	require.Equal(t, file("stopped"), compared.Survivors[0].File)
 	require.Equal(t, file("stopped"), compared.Restore)
 
-	for _, name := range []string{"running", "stopped", "log-only"} {
+	mustFail(t, c, "give this one as --keys-from", "cluster", "backup", "restore", file("damaged-log"),
+		"--config", c.Node(1).Path("node.yaml"), "--lost", "--yes")
+	for _, name := range []string{"running", "stopped", "log-only", "damaged-store"} {
 		restoreNode1(t, c, file(name))
 		mustHaveKeys()
 		_, err := c.KMS(1).Wrap(t.Context(), old.ID(1), nil)
 		require.Error(t, err, "the rescue %s has a deleted key", name)
 	}
+	require.Empty(t, restoreNode1(t, c, file("earlier"), "--keys-from", file("damaged-log")).NotTaken)
+	mustHaveKeys()
 	report := restoreNode1(t, c, file("unconfirmed"))
 	require.Subset(t, kindsOf(report.Taken), []string{"key", "version", "vault", "managed key"})
 	require.Contains(t, kindsOf(report.Ignored), "DeleteKey")
@@ -182,11 +207,17 @@ func TestASnapshotOfADiskErasesNoKeys(t *testing.T) {
 
 func testDiskSetBack(t *testing.T, variant string) {
 	c := harness.NewCluster(t, 2, 1)
+	both := c.MustCreateKeys(1).ID(0)
+	conflict := func() {
+		c.MustRun("kms", "key", "rotate", both)
+		c.MustRun("kms", "key", "create", "--name", "same", "--alias", "same")
+	}
 	c.Kill(3, 2)
 	older := copyData(t, c, 2)
 	c.Start(2)
 	c.WaitFor("node 1 to serve", func() (bool, string) { return c.Ready(1), "it does not" })
 	forgotten := c.MustCreateKeys(3)
+	conflict()
 	c.Kill(1, 2)
 	c.WipeDisk(2)
 	require.NoError(t, os.Rename(older, c.Node(2).DataDir()))
@@ -197,10 +228,11 @@ func testDiskSetBack(t *testing.T, variant string) {
 		}
 	}
 	c.Start(2, 3)
-	for range 3 { // so that no entry of node 1 has the term of the leader
+	for range 3 { // a later term: otherwise node 1 stops in every variant
 		c.TransferLeadership(5 - c.Leader())
 	}
 	later := c.MustCreateKeys(3)
+	conflict()
 	for i := 0; variant == "TheLeaderSendsASnapshot" && i < 100; i++ {
 		require.NoError(t, later.Add(fmt.Sprint("later-", i)))
 	}
@@ -214,8 +246,8 @@ func testDiskSetBack(t *testing.T, variant string) {
 	c.StartWithoutWaiting(1)
 	c.WaitFor("node 1 to stop or serve", func() (bool, string) { return !c.Node(1).Running() || c.Ready(1), "it runs" })
 	if variant == "TheNodeCannotKnow" && c.Node(1).Running() {
-		c.WaitForOutput("node 1 has set aside keys that the cluster lacks (3)", "cluster", "status")
-		require.Contains(t, c.Metrics(1), "tumbler_keys_set_aside 3")
+		c.WaitForOutput("node 1 has set aside keys that the cluster lacks (5)", "cluster", "status")
+		require.Contains(t, c.Metrics(1), "tumbler_keys_set_aside 5")
 		from = []string{"--rescue", "--address", c.Node(1).Address()}
 	} else {
 		c.MustExitWithMessage(1, "lost confirmed changes")
@@ -227,12 +259,15 @@ func testDiskSetBack(t *testing.T, variant string) {
 	}
 	c.MustRun(append([]string{"cluster", "backup", "save", c.Path("rescue")}, from...)...)
 	compared := runJSON[rescue.Comparison](t, c, "cluster", "backup", "compare", c.Path("rescue"), c.Path("majority"))
-	require.Equal(t, variant != "TheNodeCannotKnow", compared.Diverged, "%+v", compared)
+	require.True(t, compared.Diverged || variant == "TheNodeCannotKnow", "%+v", compared)
 	args := []string{compared.Restore, "--unit-file", c.Path("rescue")}
 	for _, file := range compared.KeysFrom {
 		args = append(args, "--keys-from", file)
 	}
-	require.Empty(t, restoreNode1(t, c, args...).NotTaken)
+	report := restoreNode1(t, c, args...)
+	require.Equal(t, compared.Expected, report)
+	require.Equal(t, []string{"version"}, kindsOf(report.NotTaken))
+	require.Contains(t, fmt.Sprint(report.Taken), `another key has its alias "same"`)
 	forgotten.MustUnwrapAll()
 	later.MustUnwrapAll()
 }
