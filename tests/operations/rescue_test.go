@@ -94,6 +94,7 @@ func TestASurvivorIsRescued(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)
 	old := c.MustCreateKeys(3)
+	c.MustRun("kms", "apikey", "create", "--name", "token", "--role", "KeyOperator", "--secret-out", c.Path("token.key"))
 	c.Kill(1)
 	earlier := copyData(t, c, 1)
 	c.Start(1)
@@ -107,7 +108,9 @@ func TestASurvivorIsRescued(t *testing.T) {
 	} {
 		c.MustRun(strings.Fields(line)...)
 	}
+	mustHaveTokenKey := createTokenKey(t, c)
 	mustHaveKeys := func() {
+		mustHaveTokenKey()
 		created.MustUnwrapAll()
 		imported.MustUnwrapAll()
 		opened, err := c.KMS(1).Unwrap(t.Context(), old.ID(0), rotated.Ciphertext)
