@@ -27,10 +27,12 @@ var kinds = []kind{
 	// These are in the snapshot.
 	{name: "root keys", since: "0.1.0", write: writeRootKeys, use: useRootKeys},
 	{name: "quarantined key", since: "0.1.0", write: writeQuarantinedKey, consume: repairQuarantinedKey},
+	{name: "key from before a restore", since: "0.3.0", write: writeUnrotatedKey, consume: rotateAcrossTheGap},
 	{name: "snapshot and join token", since: "0.1.0", write: writeSnapshot, consume: joinFromSnapshot},
 
 	// These are in the log beyond the snapshot. From 0.2.0 on, each rotation cuts the log.
 	{name: "operations", since: "0.1.0", write: writeOperations},
+	{name: "version after a gap", since: "0.3.0", write: writeVersionAfterGap},
 	{name: "standard keys", since: "0.1.0", write: writeStandardKeys},
 	{name: "imported keys", since: "0.1.0", write: writeImportedKeys},
 	{name: "transit ciphertexts and HMACs", since: "0.1.0", write: writeTransit},
@@ -61,6 +63,7 @@ var kinds = []kind{
 	// Consuming these stops or replaces the cluster, so add new kinds above.
 	{name: "audit logs", since: "0.1.0", write: writeAuditLogs, consume: verifyAuditLogs},
 	{name: "retired master key", since: "0.1.0", write: writeRetiredKey, consume: restoreWithRetiredKey},
+	{name: "rescue", since: "0.3.0", write: writeRescue, consume: restoreRescue},
 	{name: "receipts", since: "0.1.0", write: writeReceipts, use: verifyReceipts},
 	{name: "held blobs of the current master key", since: "0.1.0", write: writeHeldBlobs, use: useHeldBlobs},
 	{name: "open rotation", since: "0.1.0", write: writeOpenRotation, use: useHeldBlobs},

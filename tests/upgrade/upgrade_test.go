@@ -26,6 +26,7 @@ var checksums = map[string]string{
 	"0.1.0.tar.gz":          "7d73cbf484265e32db7b70ca54d614a4e96850b80b3e6eac57c8e4a2c24ef272",
 	"0.1.0-9ec2e77b.tar.gz": "589ff884f55af3a3d36176029a5789edae2b6338fb5fd2b48862c5c231392229",
 	"0.2.0-32a7f803.tar.gz": "82199d421f1ef1cf53daccd470080382dae9ad9cb5c4bd47e850f755c07518e4",
+	"0.3.0-cbc88b9d.tar.gz": "0d6f0784582dcd44dda92942cd59c4775c986328ad508e7b1829ca320924022c",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
@@ -105,7 +106,8 @@ func TestFreezeTheNewestRelease(t *testing.T) {
 
 // TestTheDataOfEveryReleaseWorks uses every kind of data in the open rotation, after it, and after
 // two more rotations. Then it does what can be done only once, such as restoring the backup.
-// At last it finalizes the upgrade, and rotates as after a break-in.
+// At last it finalizes the upgrade, rotates as after a break-in, and restores a rescue of the
+// release's own disks.
 func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -118,6 +120,7 @@ func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 					"and give a new one the next release as since", s.archive.Kinds)
 			}
 			s.serve(s.kinds)
+			s.rescueStoppedNodes()
 			s.startCopy()
 			s.MustHaveEqualDigests() // one node has replayed the log, and the other has opened the store
 			s.useAll("in the open rotation")
@@ -130,6 +133,7 @@ func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 				s.in("once/"+k.name, k, k.consume)
 			}
 			s.retireEverything(r.FeatureLevel)
+			s.restoreStoppedNodes()
 		})
 	}
 }
