@@ -163,7 +163,7 @@ test-total-loss: deps-s3 ## destroy all disks of a cluster with 100,000 keys und
 test-openbao: ## seal the unit files of a cluster with a real OpenBao (OPENBAO=PATH of the program bao)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -v -run '^TestOpenBaoSealsTheUnitFiles$$' ./tests/operations -openbao '$(OPENBAO)'
 
-e2e: ## test the command line: the prompts of a ceremony, every `tumbler tke` command, and the commands of docs/ceremonies.md
+e2e: ## test the command line: the prompts of a ceremony, every `tumbler tke` command, and the commands of docs/administer/ceremonies.md
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 20m -v ./tests/e2e
 
 conformance: deps-c deps-cards deps-conformance ## call a cluster with the published clients and as real programs do, also during a rotation in which a node is killed (ONLY=quiet/go-client for some)
@@ -201,7 +201,7 @@ check-format:
 linters:
 	$(RELEASE) go build -ldflags='-s -w' -o bin/golangci-lint $(LINTER)
 	$(RELEASE) bin/golangci-lint run ./...
-	$(WITH_CARDS) bin/golangci-lint run ./cli/... ./keystore/... ./orchestrator/... ./pkcs11/... ./tests/orchestrator/... ./tests/pkcs11/... ./tests/rotationmodes/... ./tests/softhsm/...
+	$(WITH_CARDS) bin/golangci-lint run ./cli/... ./keystore/... ./orchestrator/... ./pkcs11/... ./tests/orchestrator/... ./tests/pkcs11/... ./tests/rotationmodes/... ./tests/fixtures/softhsm/...
 
 demo: build ## start a cluster of five nodes, and rotate its master key (KEYS=10000)
 	@$(RELEASE) go run $(TAGS) ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)

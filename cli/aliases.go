@@ -14,7 +14,7 @@ import (
 // An alias is a name that an earlier release had, with today's name. It works like its successor,
 // and names that on standard error. Help, completion and suggestions do not show it.
 //
-// To rename something, add a row at the end of its table, and one to docs/compatibility.md. Never
+// To rename something, add a row at the end of its table, and one to docs/reference/compatibility.md. Never
 // remove a row. If a successor is renamed again, give its rows the newest name.
 type alias struct {
 	in             string // for flags and values: the command, or a group of commands; "" is all

@@ -124,7 +124,7 @@ func TestOldCommandsSubmitTheOrdersOfTheirSuccessors(t *testing.T) {
 }
 
 func TestAliasesAreHiddenAndDocumented(t *testing.T) {
-	f, document := newFakeNode(t), string(mustRead(t, "../docs/compatibility.md"))
+	f, document := newFakeNode(t), string(mustRead(t, "../docs/reference/compatibility.md"))
 	hidden := func(old string, args ...string) {
 		t.Helper()
 		_, out, errs := f.run(t.Context(), "", args...)
@@ -149,7 +149,7 @@ func TestAliasesAreHiddenAndDocumented(t *testing.T) {
 	})
 	for _, a := range slices.Concat(commandAliases, flagAliases, valueAliases, envAliases) {
 		if !regexp.MustCompile(a.old + "`.*" + a.successor + "`").MatchString(document) {
-			t.Errorf("docs/compatibility.md has no row for %s", a.old)
+			t.Errorf("docs/reference/compatibility.md has no row for %s", a.old)
 		}
 	}
 }

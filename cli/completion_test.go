@@ -13,7 +13,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
-	"tumbler/tests/need"
+	"tumbler/tests/fixtures/need"
 )
 
 // forEachCommand calls do with every visible command and group of commands, and with the words that name it.

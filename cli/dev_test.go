@@ -16,8 +16,8 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cli/devcluster"
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
-	"tumbler/tests/need"
 )
 
 // devCommands runs `tumbler dev` in an empty directory.

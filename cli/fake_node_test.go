@@ -20,7 +20,7 @@ import (
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 	"tumbler/tests/testcluster"
 )
 

@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"tumbler/cli/command"
+	"tumbler/tests/fixtures/testtoken"
 	"tumbler/tests/testcluster"
-	"tumbler/tests/testtoken"
 )
 
 func TestAdministratorsAreWarnedBeforeARotationHarmsGREP11(t *testing.T) {

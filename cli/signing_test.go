@@ -16,7 +16,7 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
-	"tumbler/tests/signingservice"
+	"tumbler/tests/fixtures/signingservice"
 )
 
 // TestOrdersAreSignedOnSeveralWorkstations writes each kind of order to a file, signs it on two workstations, and submits it.

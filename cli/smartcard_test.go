@@ -15,7 +15,7 @@ import (
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 )
 
 // hideCards replaces text that is different in every run.

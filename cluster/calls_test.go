@@ -65,7 +65,7 @@ func TestCalls(t *testing.T) {
 	f.isError(err, ErrUnreachable)
 }
 
-// TestCallPermissions: a node that is not a member can call only the methods in open. docs/formats.md lists all methods.
+// TestCallPermissions: a node that is not a member can call only the methods in open. docs/reference/formats.md lists all methods.
 func TestCallPermissions(t *testing.T) {
 	f := newFixture(t)
 	member := f.cluster(1)[0]

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"testing"
 
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 func TestConfigErrorsNameKey(t *testing.T) {

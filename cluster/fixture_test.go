@@ -19,7 +19,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster/storage"
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 // issueCertificate returns the files of a new certificate with a URI, for instance tumbler://node/1.

@@ -31,7 +31,7 @@ listen:
   # cluster: 8444  # for other nodes; TLS 1.3 with certificates on both sides
   # grep11: 8445   # for programs that use GREP11 or the PKCS #11 module; gRPC with TLS 1.3
   # health: 8446   # /healthz, /readyz and /metrics; TLS 1.3 without client certificates, and plain HTTP on 127.0.0.1
-  # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see docs/monitoring.md.
+  # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see docs/operate/monitoring.md.
   # health_host: 127.0.0.1
 
 tls:
@@ -49,7 +49,7 @@ sealing:
   # read it. Keep it on another disk than data_dir. To renew the key, insert a line with the new one before the old one.
   # The node notices it, and logs when you can remove the old line. Keep a copy of the old key for the backups that need it.
   key_file: /etc/tumbler/sealing.key
-  # A key in the transit engine of another Tumbler, or of OpenBao or Vault: see docs/sealing.md. Default: none.
+  # A key in the transit engine of another Tumbler, or of OpenBao or Vault: see docs/operate/sealing.md. Default: none.
   # transit:
   #   # Its servers, which the node tries in turn.
   #   addresses: [https://other-1.example.com:8443, https://other-2.example.com:8443]
@@ -70,13 +70,13 @@ disk:
   # reserve_mib: 64
 
 audit:
-  # The audit log is in audit/ under data_dir: see docs/audit.md. A new file begins at this size in MiB, or at this age.
+  # The audit log is in audit/ under data_dir: see docs/operate/audit.md. A new file begins at this size in MiB, or at this age.
   # file_mib: 64
   # file_age: 24h
   # The node deletes a file this long after its end, for instance 8760h for a year. 0s: never. At least file_age.
   # keep: 0s
 
-# Backups that this node writes by itself: see docs/backups.md. Each has all keys and the file of this node's crypto unit, both
+# Backups that this node writes by itself: see docs/operate/backup-and-restore.md. Each has all keys and the file of this node's crypto unit, both
 # encrypted. To restore one you need this node's sealing key, so keep a copy of that key in another place. Default: no backups.
 # backup:
 #   # The time between two backups. The first one is made as soon as there is a master key.
@@ -102,7 +102,7 @@ audit:
 
 # How this node makes sure that programs get the current state. "lease" answers from the node's own state, and is several times as
 # fast. It assumes that the machine is never stopped together with its clock, as some hypervisors do in a pause or a live migration.
-# "quorum" asks the leader and a majority for each call, and assumes nothing. See docs/reads.md.
+# "quorum" asks the leader and a majority for each call, and assumes nothing. See docs/operate/reads.md.
 # reads: lease
 
 timeouts:
@@ -121,7 +121,7 @@ rewrap:
   # cluster. 24h turns that off.
   # max_client_latency: 20ms
 
-# Times and networks in the rules for keys: see docs/policies.md. All nodes need the same values.
+# Times and networks in the rules for keys: see docs/use/policies.md. All nodes need the same values.
 keys:
   # How long after it was disabled a key can be enabled again.
   # enable_after: 30s
@@ -130,7 +130,7 @@ keys:
   # purge_after: 4h
   # The length of a month in rotation policies. Make it shorter only to try out a policy.
   # policy_month: 720h
-  # How long after its deactivation a managed key can be destroyed: see docs/orchestrator.md.
+  # How long after its deactivation a managed key can be destroyed: see docs/use/orchestrator.md.
   # destroy_after: 4h
   # The time between two checks of a managed key in each of its keystores.
   # check_every: 6h
@@ -140,7 +140,7 @@ keys:
   # The networks that the policy allowedNetwork calls private.
   # private_networks: [127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "::1/128", "fc00::/7"]
 
-# Connections to keystores outside of the cluster: see docs/keystores.md. All operational nodes need the same values.
+# Connections to keystores outside of the cluster: see docs/use/keystores.md. All operational nodes need the same values.
 # keystores:
 #   # The certificates of the CAs that verify a keystore without a CA of its own. Default: the CAs of the system.
 #   ca: /etc/tumbler/keystores-ca.pem
@@ -151,7 +151,7 @@ keys:
 #     softhsm: /usr/lib/softhsm/libsofthsm2.so
 
 # Systems that get every new notification, at most 8. Any node may have to send them, so all nodes need the same ones: see
-# docs/notifications.md. Default: none.
+# docs/operate/notifications.md. Default: none.
 # webhooks:
 #   # It must begin with https://, except for a receiver on this machine. Logs and metrics show it up to its question mark, so a
 #   # secret belongs behind that.
@@ -168,7 +168,7 @@ log:
   # json, or text for people. The log goes to standard error.
   # format: json
 
-# Lets people sign in to the web pages with an OpenID provider, besides API keys. docs/access.md explains it.
+# Lets people sign in to the web pages with an OpenID provider, besides API keys. docs/reference/access.md explains it.
 # oidc:
 #   name: Example                                # for the button "Sign in with Example"
 #   issuer: https://login.example.com            # exactly as the provider writes it

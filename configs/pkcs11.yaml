@@ -1,4 +1,4 @@
-# The configuration of the PKCS #11 module, libtumbler-pkcs11.so. See docs/pkcs11.md. `tumbler pkcs11 config` writes one for your cluster.
+# The configuration of the PKCS #11 module, libtumbler-pkcs11.so. See docs/use/pkcs11.md. `tumbler pkcs11 config` writes one for your cluster.
 # The module reads the file that $TUMBLER_PKCS11_CONFIG names, or /etc/tumbler-pkcs11.yaml. Relative paths begin in the directory of the file.
 
 # GREP11 on each operational node: its API port plus 2. Required.

@@ -32,7 +32,7 @@ listen:
   # cluster: 8474  # for other nodes; TLS 1.3 with certificates on both sides
   # grep11: 8475   # a recovery node rejects all calls there, so that programs go to another node
   # health: 8476   # /healthz, /readyz and /metrics; TLS 1.3 without client certificates, and plain HTTP on 127.0.0.1
-  # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see docs/monitoring.md.
+  # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see docs/operate/monitoring.md.
   # health_host: 127.0.0.1
 
 tls:
@@ -50,7 +50,7 @@ sealing:
   # read it. Keep it on another disk than data_dir. To renew the key, insert a line with the new one before the old one.
   # The node notices it, and logs when you can remove the old line. Keep a copy of the old key for the backups that need it.
   key_file: /etc/tumbler/sealing.key
-  # A key in the transit engine of another Tumbler, or of OpenBao or Vault: see docs/sealing.md. Default: none.
+  # A key in the transit engine of another Tumbler, or of OpenBao or Vault: see docs/operate/sealing.md. Default: none.
   # transit:
   #   # Its servers, which the node tries in turn.
   #   addresses: [https://other-1.example.com:8443, https://other-2.example.com:8443]
@@ -71,13 +71,13 @@ disk:
   # reserve_mib: 64
 
 audit:
-  # The audit log is in audit/ under data_dir: see docs/audit.md. A new file begins at this size in MiB, or at this age.
+  # The audit log is in audit/ under data_dir: see docs/operate/audit.md. A new file begins at this size in MiB, or at this age.
   # file_mib: 64
   # file_age: 24h
   # The node deletes a file this long after its end, for instance 8760h for a year. 0s: never. At least file_age.
   # keep: 0s
 
-# Backups that this node writes by itself: see docs/backups.md. Each has all keys and the file of this node's crypto unit, both
+# Backups that this node writes by itself: see docs/operate/backup-and-restore.md. Each has all keys and the file of this node's crypto unit, both
 # encrypted. To restore one you need this node's sealing key, so keep a copy of that key in another place. Default: no backups.
 backup:
   # The time between two backups. The first one is made as soon as there is a master key.
@@ -101,7 +101,7 @@ backup:
   #   # The folder in the bucket. Each instance needs its own. Default: none.
   #   prefix: tumbler/production
 
-# How a node makes sure that programs get the current state: see docs/reads.md. A recovery node serves no programs, so it ignores this.
+# How a node makes sure that programs get the current state: see docs/operate/reads.md. A recovery node serves no programs, so it ignores this.
 # reads: lease
 
 timeouts:
@@ -121,7 +121,7 @@ rewrap:
   # max_client_latency: 20ms
 
 # Systems that get every new notification, at most 8. Any node may have to send them, so all nodes need the same ones: see
-# docs/notifications.md. Default: none.
+# docs/operate/notifications.md. Default: none.
 # webhooks:
 #   # It must begin with https://, except for a receiver on this machine. Logs and metrics show it up to its question mark, so a
 #   # secret belongs behind that.

@@ -16,7 +16,7 @@ import (
 // it. For a new command, commandTypes has the level.
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It cannot
-// see a new effect of an old command. docs/formats.md says how to change a format.
+// see a new effect of an old command. docs/reference/formats.md says how to change a format.
 const FeatureLevel = 3
 
 // Bootstrap creates a cluster. It is the first command of the log.

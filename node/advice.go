@@ -79,12 +79,12 @@ func (i isolation) reason() string {
 		return fmt.Sprintf(client.ReasonNoLeader+" yet: it elects one if more than half of its %d members with a vote run", voters)
 	case voters-lostLogs <= voters/2:
 		return fmt.Sprintf("%d of %d members with a vote run without their logs, so there is no leader. If their disks are missing, mount them and restart "+
-			"the nodes. If the disks are lost, save the keys of the other nodes (`tumbler cluster backup save`), and see docs/disasters.md", lostLogs, voters)
+			"the nodes. If the disks are lost, save the keys of the other nodes (`tumbler cluster backup save`), and see docs/operate/disasters.md", lostLogs, voters)
 	case moved && alive <= 1: // members that have moved find a node that has not, so only a node with a new address needs the command
 		return fmt.Sprintf("no other member answers (%s), and this node has a new address: start them. If they have new addresses too, "+
 			"run `tumbler cluster join --member HOST:PORT` for this node, with the new cluster address of one of them; this needs no token", strings.Join(down, ", "))
 	}
-	return fmt.Sprintf(client.ReasonNoLeader+": %d of %d members with a vote answer, and more than half must. Start %s, or check the network. If their disks are lost, see docs/disasters.md",
+	return fmt.Sprintf(client.ReasonNoLeader+": %d of %d members with a vote answer, and more than half must. Start %s, or check the network. If their disks are lost, see docs/operate/disasters.md",
 		alive, voters, strings.Join(down, ", "))
 }
 

@@ -156,7 +156,7 @@ type Audit struct {
 	Keep time.Duration `yaml:"keep"`
 }
 
-// Values of Config.Reads. docs/reads.md says which to choose.
+// Values of Config.Reads. docs/operate/reads.md says which to choose.
 const (
 	ReadsUnderLease = "lease"  // from the node's own state. This assumes that the machine is never stopped together with its clock
 	ReadsByQuorum   = "quorum" // each call waits for the leader and a majority
@@ -216,7 +216,7 @@ type Log struct {
 	Format string `yaml:"format"` // json or text. Default json.
 }
 
-// Webhook is a receiver of notifications. docs/notifications.md says how it must answer.
+// Webhook is a receiver of notifications. docs/operate/notifications.md says how it must answer.
 type Webhook struct {
 	// URL is where the receiver accepts notifications. It must begin with https://, except for a receiver on this machine. Required.
 	URL string `yaml:"url"`
@@ -233,7 +233,7 @@ func (w Webhook) name() string {
 	return name
 }
 
-// OIDC configures signing in with an OpenID provider. docs/access.md has an example.
+// OIDC configures signing in with an OpenID provider. docs/reference/access.md has an example.
 type OIDC struct {
 	// Name is the name of the provider, for the button "Sign in with NAME". Required.
 	Name string `yaml:"name"`

@@ -22,7 +22,7 @@ type keyAlias struct {
 }
 
 // keyAliases has every key that was replaced. To rename a key, add a row here and one to
-// docs/compatibility.md. Never remove a row.
+// docs/reference/compatibility.md. Never remove a row.
 var keyAliases = []keyAlias{
 	{name: "key_parts_by_one_administrator", successor: "allow_single_custodian",
 		field: func(c *Config) any { return &c.AllowSingleCustodian }},

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"tumbler/api/web"
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 const minimalConfig = `instance: 0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10

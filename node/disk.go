@@ -181,7 +181,7 @@ func (c Config) explainError(err error) error {
 
 // errMayBeLastCopy follows every advice to replace the log and the state.
 var errMayBeLastCopy = errors.New("if the other nodes do not serve, or if a machine was set back, this disk may have the only copy " +
-	"of some keys: then delete nothing, and see docs/disasters.md")
+	"of some keys: then delete nothing, and see docs/operate/disasters.md")
 
 // isInDataDir reports whether an error is about a file in data_dir, and not for instance about a port.
 func (c Config) isInDataDir(err error) bool {

@@ -19,7 +19,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster"
-	"tumbler/tests/need"
+	"tumbler/tests/fixtures/need"
 )
 
 // TestHealthPortForOtherMachines calls the health port at an address that is not loopback, in a network namespace of its own. The node's certificate has expired.

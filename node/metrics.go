@@ -16,7 +16,7 @@ import (
 	"tumbler/overload"
 )
 
-// newRegistry returns the metrics of the node and of its libraries. docs/monitoring.md lists them. Whoever reaches the health port can read them, so no label may
+// newRegistry returns the metrics of the node and of its libraries. docs/operate/monitoring.md lists them. Whoever reaches the health port can read them, so no label may
 // have an address, a file, or the name of a key or a person.
 func newRegistry(n *Node) (*prometheus.Registry, error) {
 	registry := prometheus.NewRegistry()

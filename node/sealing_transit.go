@@ -186,12 +186,12 @@ func (t *transitKey) askEach(action string, attempt func(transitPost) error) (is
 		case err == nil:
 			return false, nil
 		case errors.Is(err, errTransitKeyExpired): // on all servers, so do not wait for one that is down
-			return false, fmt.Errorf("sealing.transit: cannot %s with the key %q: %w: change to another key (docs/sealing.md)", action, t.Key, err)
+			return false, fmt.Errorf("sealing.transit: cannot %s with the key %q: %w: change to another key (docs/operate/sealing.md)", action, t.Key, err)
 		case errors.Is(err, errOwnInstance):
 		case errors.As(err, new(transitRejection)):
 			advice = ". Check the token, and that the key is not disabled. sealing.transit.key must be the key's id or one of its aliases. " +
 				"An alias may have moved to another key: then set it to the id of the old one. " +
-				"If a key of a Tumbler was deleted, `tumbler kms key restore ID` brings it back there (docs/sealing.md)"
+				"If a key of a Tumbler was deleted, `tumbler kms key restore ID` brings it back there (docs/operate/sealing.md)"
 		case errors.As(err, new(*tls.CertificateVerificationError)):
 			isTemporary, err = true, fmt.Errorf("%w: check that sealing.transit.ca has the CA of this server, and that the certificate names this address", err)
 		default:

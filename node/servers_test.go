@@ -49,7 +49,7 @@ func TestMaintenanceModeServesNoKeys(t *testing.T) {
 	}
 }
 
-// TestHeaderSizeLimit: docs/integrators.md promises 3 KiB. HTTP/2 counts 32 bytes more for each header.
+// TestHeaderSizeLimit: docs/use/api-v2.md promises 3 KiB. HTTP/2 counts 32 bytes more for each header.
 func TestHeaderSizeLimit(t *testing.T) {
 	const promised, count = 3 << 10, 24
 	port, err := listenTCP("listen.api", "127.0.0.1", 0)

@@ -27,7 +27,7 @@ func (n *Node) pruneSetAside(context.Context) error {
 	lacking, err := rescue.PruneSetAside(n.cluster.Log().Dir, view)
 	if before := n.keysSetAside.Swap(int64(lacking)); int64(lacking) > before {
 		n.log.Warn("a new leader has replaced log entries with keys that the cluster lacks, and this node keeps them: "+
-			"see \"Keys were set aside\" in docs/disasters.md", "keys", lacking)
+			"see \"Keys were set aside\" in docs/operate/disasters.md", "keys", lacking)
 	}
 	return err
 }

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 // newTestNode returns a node without open ports for clients. It belongs to no cluster yet.

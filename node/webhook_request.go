@@ -25,7 +25,7 @@ import (
 	"tumbler/overload"
 )
 
-// A notification is sent as a CloudEvent 1.0 in JSON, signed as Standard Webhooks 1.0 specifies. docs/notifications.md has an example.
+// A notification is sent as a CloudEvent 1.0 in JSON, signed as Standard Webhooks 1.0 specifies. docs/operate/notifications.md has an example.
 
 // Limits of one request to a receiver.
 const (

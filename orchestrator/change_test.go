@@ -13,7 +13,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
-	"tumbler/tests/localkms"
+	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/testcluster"
 )
 

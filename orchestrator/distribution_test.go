@@ -13,7 +13,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
-	"tumbler/tests/localkms"
+	"tumbler/tests/fixtures/localkms"
 )
 
 // TestChangesByHandAreNoticedAndSynced changes the key in the internal keystore. The check must report that, and only a sync may undo it.

@@ -17,7 +17,7 @@ import (
 	"tumbler/keystore/external"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
-	"tumbler/tests/localkms"
+	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/testcluster"
 )
 

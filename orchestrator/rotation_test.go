@@ -11,7 +11,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
-	"tumbler/tests/localkms"
+	"tumbler/tests/fixtures/localkms"
 )
 
 func TestOperationsDuringAMasterKeyRotation(t *testing.T) {

@@ -17,7 +17,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
-	"tumbler/tests/localkms"
+	"tumbler/tests/fixtures/localkms"
 )
 
 // pausable returns a keystore in AWS that answers nothing after pause. waiting gets a value for each call that hangs.

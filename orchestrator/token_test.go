@@ -7,7 +7,7 @@ import (
 
 	"tumbler/keystore"
 	o "tumbler/orchestrator"
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 )
 
 // TestOperationsOnATokenDuringAMasterKeyRotation is not parallel, because SoftHSM2 finds its tokens through the environment.

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 // listenWithClientCerts starts a listener that verifies client certificates at the time that now returns. The function dial connects with a

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 // testPort is a listener with TLS. It accepts all connections, and does not close them.

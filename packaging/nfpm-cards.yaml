@@ -1,5 +1,5 @@
 # The Debian package with the program that loads PKCS #11 libraries. It is a package of its own, so
-# that other nodes run no C code. See docs/packages.md.
+# that other nodes run no C code. See docs/operate/packages.md.
 name: tumbler-cards
 version: ${VERSION}
 epoch: 1

@@ -1,4 +1,4 @@
-# The Debian package of the PKCS #11 module. It is a package of its own, since it needs the C library, and the node does not. See docs/packages.md.
+# The Debian package of the PKCS #11 module. It is a package of its own, since it needs the C library, and the node does not. See docs/operate/packages.md.
 name: tumbler-pkcs11
 version: ${VERSION}
 arch: ${ARCH}
@@ -16,4 +16,4 @@ umask: 0o022
 contents:
   - {src: bin/libtumbler-pkcs11.so, dst: /usr/lib/libtumbler-pkcs11.so, file_info: {mode: 0644}}
   - {src: LICENSE, dst: /usr/share/doc/tumbler-pkcs11/copyright, file_info: {mode: 0644}}
-  - {src: "docs/pkcs11.md", dst: /usr/share/doc/tumbler-pkcs11/pkcs11.md, file_info: {mode: 0644}}
+  - {src: "docs/use/pkcs11.md", dst: /usr/share/doc/tumbler-pkcs11/pkcs11.md, file_info: {mode: 0644}}

@@ -1,4 +1,4 @@
-# The Debian package. `make deb` builds it with nfpm, and docs/packages.md describes it. Paths start at the root of the repository.
+# The Debian package. `make deb` builds it with nfpm, and docs/operate/packages.md describes it. Paths start at the root of the repository.
 name: tumbler
 version: ${VERSION}
 # Debian and Ubuntu have another package with this name, at version 4. Without the epoch,

@@ -5,7 +5,7 @@
 #   scripts/deps.sh           those of all groups
 #
 # Without root it installs no package, and lists those that are missing. That is no error for the
-# group test: `make test` skips the tests whose program is missing (package tests/need).
+# group test: `make test` skips the tests whose program is missing (package tests/fixtures/need).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -76,7 +76,7 @@ for group in web conformance; do
   fi
 done
 
-# SeaweedFS is the S3 service for the tests of buckets. Package tests/s3server looks for it in bin/s3.
+# SeaweedFS is the S3 service for the tests of buckets. Package tests/fixtures/s3server looks for it in bin/s3.
 if [[ " ${wanted[*]} " == *" s3 "* ]] && ! command -v weed >/dev/null && ! [ -x bin/s3/bin/weed ]; then
   if ! command -v micromamba >/dev/null; then
     echo 'deps: the tests of buckets need weed (SeaweedFS): put it on PATH, or install micromamba, which then gets it from conda-forge' >&2

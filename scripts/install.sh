@@ -62,7 +62,7 @@ case ${1:-} in
     mv -f "$to/$list.new" "$to/$list"
     # Without a compiler an earlier tumbler-cards stays: a node may run it.
     comm -23 <(sort <<<"$before") <(sort "$to/$list") | { grep ^share/ || true; } | remove
-    echo "Installed $("$to/bin/tumbler" version) in $to. Next: \`tumbler dev up\`, or $prefix/share/doc/tumbler/docs/install.md"
+    echo "Installed $("$to/bin/tumbler" version) in $to. Next: \`tumbler dev up\`, or $prefix/share/doc/tumbler/docs/operate/install.md"
     [ -n "${CARDS:-}" ] || echo 'tumbler-cards (for smart cards) and the PKCS #11 module were not built or replaced: they need gcc, and no CARDS=.'
     ;;
   uninstall)

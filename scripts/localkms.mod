@@ -3,7 +3,7 @@ module tumbler
 
 go 1.26.4
 
-tool tumbler/tests/localkms/testdata/server
+tool tumbler/tests/fixtures/localkms/testdata/server
 
 require (
 	github.com/aws/aws-sdk-go v1.44.295 // indirect

@@ -20,7 +20,7 @@ type pathAlias struct {
 var release010 = time.Date(2026, time.December, 26, 0, 0, 0, 0, time.UTC)
 
 // pathAliases has every path that was replaced. To rename a path, add a row here and one to
-// docs/compatibility.md. Never remove a row.
+// docs/reference/compatibility.md. Never remove a row.
 var pathAliases = []pathAlias{
 	{"/cluster/snapshot", "/cluster/backup", release010},
 	{"/rotation/pace", "/rotation/throttle", release010},

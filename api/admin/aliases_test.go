@@ -138,7 +138,7 @@ func TestAnswersHaveTheFieldsOfFormat0(t *testing.T) {
 		"receipt": client.Receipt{}, "dry_run": client.DryRun{}, "digest_report": client.DigestReport{}, "units": client.Units{},
 		"zeroized": client.ZeroizeResult{}, "api_keys": client.APIKeys{}, "unit_answer": client.UnitResult{},
 	}
-	gone := []string{ // docs/compatibility.md lists them
+	gone := []string{ // docs/reference/compatibility.md lists them
 		"units.statement.at", "rotations.units.statement.at", "api_key.name", "api_key.role", "api_key.created_at", "api_key.created_by",
 		"api_keys.role", // the API key of this example has limits
 	}

@@ -23,7 +23,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 	"tumbler/tests/testcluster"
 )
 

@@ -141,7 +141,7 @@ func (s *Server) endpoints() []endpoint {
 	}
 }
 
-// Routes returns the method, the path and the role of every endpoint, for tests and for docs/access.md. The paths of earlier releases follow their
+// Routes returns the method, the path and the role of every endpoint, for tests and for docs/reference/access.md. The paths of earlier releases follow their
 // successors.
 func Routes() []Route {
 	var routes []Route

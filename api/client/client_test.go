@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 func newClient(t *testing.T, c Config) *Client {

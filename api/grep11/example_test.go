@@ -18,10 +18,10 @@ func TestTheExampleOfTheDocumentRuns(t *testing.T) {
 		t.Errorf("got the blob %x, the ciphertext %x and the error %v", blob, ciphertext, err)
 	}
 	source, err := os.ReadFile("example_test.go")
-	document, failed := os.ReadFile("../../docs/grep11.md")
+	document, failed := os.ReadFile("../../docs/use/grep11.md")
 	f.check(err, failed)
 	if _, example, _ := strings.Cut(string(source), "\n}\n\n"); !strings.Contains(string(document), "```go\n"+example+"```") {
-		t.Errorf("docs/grep11.md does not have the example\n%s", example)
+		t.Errorf("docs/use/grep11.md does not have the example\n%s", example)
 	}
 }
 

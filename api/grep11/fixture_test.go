@@ -32,7 +32,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/overload"
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 	"tumbler/tests/testcluster"
 )
 

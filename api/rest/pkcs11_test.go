@@ -12,7 +12,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/kms"
-	"tumbler/tests/testtoken"
+	"tumbler/tests/fixtures/testtoken"
 )
 
 func TestLifeOfAPKCS11Token(t *testing.T) {

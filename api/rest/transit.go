@@ -65,7 +65,7 @@ func noTransitEndpoint(path string) error {
 	case strings.HasPrefix(path, transitPrefix+"export/"), strings.HasPrefix(path, transitPrefix+"backup/"):
 		problem = "keys cannot be exported: GET transit/keys/NAME returns the public keys of a signing key"
 	}
-	return kms.ErrEndpointNotFound.WithDetail("%s. docs/transit.md lists all paths", problem)
+	return kms.ErrEndpointNotFound.WithDetail("%s. docs/use/transit.md lists all paths", problem)
 }
 
 func (s *Server) transitEndpoints() []endpoint {

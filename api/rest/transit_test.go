@@ -187,7 +187,7 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 		message string
 	}{
 		{"encrypt/none", plain, 400, "KEY_NOT_FOUND_ERR"}, {"GET keys/standard", nil, 404, "[]"}, {"GET export/encryption-key/root", nil, 404, "cannot be exported"},
-		{"/v1/sys/mounts/transit", nil, 404, "mounted already"}, {"GET /v1/secret/a", nil, 404, "docs/transit.md"},
+		{"/v1/sys/mounts/transit", nil, 404, "mounted already"}, {"GET /v1/secret/a", nil, 404, "docs/use/transit.md"},
 		{"rewrap/root", object{"context": "?"}, 400, "[context is not base64"}, {"keys/new", object{"exportable": "?"}, 400, ": exportable has the wrong"},
 		{"GET encrypt/root", nil, 405, "METHOD"}, {"encrypt/root", object{}, 400, "plaintext is missing"}, {"encrypt/root", object{"plaintext": "?"}, 400, "base64"},
 		{"encrypt/root", object{"plaintext": "", "nonce": message}, 400, "nonce"}, {"encrypt/root", object{"plaintext": "", "key_version": 2}, 400, "no version 2"},

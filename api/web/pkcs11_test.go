@@ -8,8 +8,8 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/testtoken"
 	"tumbler/tests/testcluster"
-	"tumbler/tests/testtoken"
 )
 
 func TestPagesOfPKCS11Tokens(t *testing.T) {

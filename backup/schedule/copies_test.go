@@ -21,7 +21,7 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/bucket"
-	"tumbler/tests/s3server"
+	"tumbler/tests/fixtures/s3server"
 )
 
 // busyNode has new keys whenever the test raises its index. Each index takes an hour of its clock.

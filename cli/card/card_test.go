@@ -15,7 +15,7 @@ import (
 	"tumbler/cryptounit/importer"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 )
 
 // deck has the cards of a test, the cards whose PIN was asked for, and the warnings.

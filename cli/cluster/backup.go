@@ -34,7 +34,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 					"crypto unit that has the same master key.\n" +
 					"A node without a leader sends a rescue: a backup from its own files, with what its log has beyond\n" +
 					"them. For a stopped node, give --config or --data-dir on its machine. That only reads data_dir,\n" +
-					"and needs three times the size of the store beside FILE. See docs/disasters.md.\n\n" +
+					"and needs three times the size of the store beside FILE. See docs/operate/disasters.md.\n\n" +
 					"Examples:\n   tumbler cluster backup save --unit 4 /backup/$(date +%F).tumbler\n" +
 					"   tumbler cluster backup save --rescue --address node-3:8463 node-3.tumbler\n" +
 					"   sudo tumbler cluster backup save --config /etc/tumbler/node.yaml node-3.tumbler",

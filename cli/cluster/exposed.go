@@ -128,6 +128,6 @@ func showExposure(w io.Writer, list client.Exposure, kind string) {
 	default:
 		command.PrintLine(w, "Nothing is left to renew after order %d.", list.Order)
 		command.PrintWrapped(w, "", "The cluster cannot check certificates, sealing keys, old backups, "+
-			"policies, and keys that programs or keystores hold: see docs/security.md.")
+			"policies, and keys that programs or keystores hold: see docs/design/security.md.")
 	}
 }

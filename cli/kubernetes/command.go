@@ -35,7 +35,7 @@ func Command(s command.Streams) *urfave.Command {
 		Usage: "Run the plugin with which Kubernetes encrypts its Secrets",
 		Description: "The plugin serves KMS v2 to kube-apiserver until it gets SIGTERM or SIGINT. Run it on each machine of the control plane, and name all " +
 			"operational nodes. It starts also while no node answers.\n" +
-			"It logs to standard error, with --output json as lines of JSON. docs/programs/kubernetes.md has the whole setup.\n\n" +
+			"It logs to standard error, with --output json as lines of JSON. docs/use/programs/kubernetes.md has the whole setup.\n\n" +
 			"Example:\n   tumbler kubernetes-kms --socket /run/tumbler-kms/kms.sock \\\n     --root-key kubernetes --api-key-file api.key \\\n     --address node-1.example.com:8443 --ca ca.pem --instance ID",
 		Flags: slices.Concat([]urfave.Flag{
 			command.StringFlag(flagSocket, "`PATH` of the Unix socket to create. Only this user and root can use it"),

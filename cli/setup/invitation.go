@@ -181,7 +181,7 @@ log:
 		pki.CAFile, certFile, keyFile, sealingKeyFile)
 	if v.Node.Role == node.RoleRecovery {
 		text = fmt.Appendf(text, `
-# Copy the backups to another machine, or add a bucket: see docs/backups.md. To restore one, you
+# Copy the backups to another machine, or add a bucket: see docs/operate/backup-and-restore.md. To restore one, you
 # also need a copy of the sealing key.
 backup:
   every: 24h

@@ -15,7 +15,7 @@ import (
 
 	"tumbler/cli/signservice"
 	"tumbler/cryptounit/order"
-	"tumbler/tests/signingservice"
+	"tumbler/tests/fixtures/signingservice"
 )
 
 func connect(t *testing.T, s *signingservice.Service) *signservice.Service {

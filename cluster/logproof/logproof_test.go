@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 // connect returns both ends of a TLS connection.

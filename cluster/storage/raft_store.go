@@ -45,7 +45,7 @@ var (
 	// ErrEntriesLost means that the leader has other entries in the place of some that this node has applied.
 	ErrEntriesLost = errors.New("the other members have lost confirmed changes that this node still has: " +
 		"a member was probably started with an older copy of its log. " +
-		"Keep this node's data directory, and see \"The other members have lost changes\" in docs/disasters.md")
+		"Keep this node's data directory, and see \"The other members have lost changes\" in docs/operate/disasters.md")
 
 	errRestartNeeded = errors.New("a snapshot has replaced the log, and Raft needs a restart to continue: start the node again. No data is lost")
 	errDiskHangs     = errors.New("the disk hangs: a write to the log takes too long")

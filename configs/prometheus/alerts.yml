@@ -24,7 +24,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} stops if one more node fails"
-          description: Stop no other node. Start those that `tumbler cluster status` shows as down, or replace them if they are lost (docs/operations.md).
+          description: Stop no other node. Start those that `tumbler cluster status` shows as down, or replace them if they are lost (docs/operate/operations.md).
 
       - alert: TumblerUnitMissing
         expr: max by (job, unit) (tumbler_unit_missing == 1 and on (job, instance) tumbler_has_leader == 1)
@@ -32,7 +32,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The node of crypto unit {{ $labels.unit }} does not answer other nodes of {{ $labels.job }}"
-          description: No rotation can start without it. Start the node, or check its network. If it is lost, replace it (docs/operations.md).
+          description: No rotation can start without it. Start the node, or check its network. If it is lost, replace it (docs/operate/operations.md).
 
       - alert: TumblerClusterCannotStart
         expr: 2 * count by (job) (tumbler_can_start == 0) >= max by (job) (tumbler_voters > 0)
@@ -42,7 +42,7 @@ groups:
           summary: "{{ $labels.job }} would not survive a power failure"
           description: >-
             Half of its nodes or more could not start again. Stop no node. `tumbler cluster status` says what
-            each one needs. See "A node could not start again" in docs/troubleshooting.md.
+            each one needs. See "A node could not start again" in docs/operate/troubleshooting.md.
 
       # Delete this rule if the cluster has no recovery unit on purpose.
       - alert: TumblerNoRecoveryUnit
@@ -51,7 +51,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has no recovery unit"
-          description: No unit keeps retired master keys. Add a recovery node (docs/install.md).
+          description: No unit keeps retired master keys. Add a recovery node (docs/operate/install.md).
 
       - alert: TumblerWebhookStuck
         expr: max by (job, webhook) (tumbler_webhook_waiting > 0 and on (job, instance) tumbler_has_leader == 1)
@@ -71,7 +71,7 @@ groups:
           summary: "A node of {{ $labels.job }} cannot decrypt a key"
           description: >-
             The key is damaged on the disk. Keep all backups. The metric tumbler_blobs_undecryptable names the node, and `tumbler tke auto-mk-rotate --dry-run` with its
-            address names the key. A rotation repairs the key if another node has a good copy. Otherwise see "A rotation is blocked" in docs/troubleshooting.md.
+            address names the key. A rotation repairs the key if another node has a good copy. Otherwise see "A rotation is blocked" in docs/operate/troubleshooting.md.
 
       - alert: TumblerKeyQuarantined
         expr: max by (job) (tumbler_blobs_quarantined > 0 and tumbler_has_leader == 1)
@@ -79,7 +79,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has keys in quarantine, which programs cannot use"
-          description: Import their material again with `tumbler kms key restore`, or delete and purge them. See "A rotation is blocked" in docs/troubleshooting.md.
+          description: Import their material again with `tumbler kms key restore`, or delete and purge them. See "A rotation is blocked" in docs/operate/troubleshooting.md.
 
       - alert: TumblerManagedKeysOutOfSync
         expr: max by (job) (tumbler_managed_keys_out_of_sync > 0 and tumbler_has_leader == 1)
@@ -89,7 +89,7 @@ groups:
           summary: "{{ $labels.job }} has managed keys that stay out of sync with their keystores"
           description: >-
             `tumbler key list --out-of-sync` lists those of a vault, and `tumbler key show KEY` says why.
-            See "A keystore does not follow its vault" in docs/troubleshooting.md.
+            See "A keystore does not follow its vault" in docs/operate/troubleshooting.md.
 
       # Fires only if a node has keys.max_master_key_age in its configuration.
       - alert: TumblerMasterKeyTooOld
@@ -102,7 +102,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The master key of {{ $labels.job }} is older than keys.max_master_key_age allows"
-          description: Rotate it (docs/operators.md). If it should have rotated by itself, look at `tumbler notifications list`.
+          description: Rotate it (docs/operate/operators.md). If it should have rotated by itself, look at `tumbler notifications list`.
 
       - alert: TumblerRotationStalled
         expr: |
@@ -118,7 +118,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The master key rotation of {{ $labels.job }} makes no progress in the state {{ $labels.state }}"
-          description: "`tumbler tke rotation status` shows what it waits for. Usually a node is down, or a disk is nearly full. See docs/troubleshooting.md."
+          description: "`tumbler tke rotation status` shows what it waits for. Usually a node is down, or a disk is nearly full. See docs/operate/troubleshooting.md."
 
       - alert: TumblerRotationBlocked
         expr: max by (job) (tumbler_rotation_state{state="blocked"} and on (job, instance) tumbler_has_leader == 1)
@@ -126,7 +126,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The master key rotation of {{ $labels.job }} is blocked by keys that no running node can decrypt"
-          description: Start the nodes that are down, or cancel the rotation, or quarantine the keys. See "A rotation is blocked" in docs/troubleshooting.md.
+          description: Start the nodes that are down, or cancel the rotation, or quarantine the keys. See "A rotation is blocked" in docs/operate/troubleshooting.md.
 
       - alert: TumblerRotationWaitsForPeople
         expr: max by (job) (tumbler_rotation_waits_for_people == 1 and tumbler_has_leader == 1)
@@ -170,7 +170,7 @@ groups:
           summary: "{{ $labels.instance }} runs, but could not start again"
           description: >-
             Do not stop it. `tumbler cluster status` and its log say what it needs.
-            See "A node could not start again" in docs/troubleshooting.md.
+            See "A node could not start again" in docs/operate/troubleshooting.md.
 
       # 501 is the answer to a feature that Tumbler does not have.
       - alert: TumblerRequestsFail
@@ -197,7 +197,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full"
-          description: The node accepts no new keys, and rotations stop. Make space. For instance, move old files of the audit log to another machine (docs/audit.md).
+          description: The node accepts no new keys, and rotations stop. Make space. For instance, move old files of the audit log to another machine (docs/operate/audit.md).
 
       - alert: TumblerClockWrong
         expr: abs(tumbler_clock_ahead_seconds) > 5
@@ -222,7 +222,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 30 days"
-          description: Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/certificates.md). The node needs no restart.
+          description: Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/operate/certificates.md). The node needs no restart.
 
       - alert: TumblerCertificateExpiring
         expr: tumbler_certificate_expiry_timestamp_seconds - time() < 7 * 86400
@@ -230,7 +230,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 7 days"
-          description: Then nobody can connect to the node. Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/certificates.md).
+          description: Then nobody can connect to the node. Renew it with `tumbler pki renew` or at your own CA, and copy it to the node (docs/operate/certificates.md).
 
       # Also fires if the node has never made a backup.
       - alert: TumblerBackupDue
@@ -264,4 +264,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No running node of {{ $labels.job }} makes backups"
-          description: Add `backup` to the configuration of a node, and start it again (docs/backups.md).
+          description: Add `backup` to the configuration of a node, and start it again (docs/operate/backup-and-restore.md).

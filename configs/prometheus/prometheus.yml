@@ -1,4 +1,4 @@
-# An example for Prometheus. Each node needs `listen.health_host` in its configuration: see docs/monitoring.md.
+# An example for Prometheus. Each node needs `listen.health_host` in its configuration: see docs/operate/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

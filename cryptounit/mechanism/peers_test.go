@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	ck "tumbler/cryptoki"
-	"tumbler/tests/need"
+	"tumbler/tests/fixtures/need"
 )
 
 // This file has the other implementations: the program openssl, and the test vectors of Project Wycheproof.

@@ -76,7 +76,7 @@ func peek(path string) (data []byte) {
 
 func needsConversion(path, what, arguments string) error {
 	return fmt.Errorf("%s is %s of format 0, from the release before 0.1.0 (commit %s). Nothing was changed. "+
-		"Convert it with `tumbler cluster backup convert %s --sealing-key FILE --out NEW_FILE`, and restore the new file: see docs/format-0.md",
+		"Convert it with `tumbler cluster backup convert %s --sealing-key FILE --out NEW_FILE`, and restore the new file: see docs/operate/format-0.md",
 		path, what, commit, arguments)
 }
 
@@ -133,7 +133,7 @@ func refuseOrder(i *command.Invocation) func(*command.Invocation) error {
 		return nil
 	}
 	return fail(fmt.Errorf("%s is for a cluster of format 0, the release before 0.1.0 (commit %s): nothing was signed or submitted. "+
-		"Use the program of that release for it, or move the cluster with `tumbler cluster backup convert` and make a new order: see docs/format-0.md",
+		"Use the program of that release for it, or move the cluster with `tumbler cluster backup convert` and make a new order: see docs/operate/format-0.md",
 		path, commit))
 }
 
@@ -162,7 +162,7 @@ func convertCommand(s command.Streams) *urfave.Command {
 			"data_dir of a stopped node. Give the directories of more than half of the nodes, a recovery node first:\n" +
 			"the crypto unit comes from the first one, and the keys from the one with the newest log.\n" +
 			"The result has all keys, the API keys, the administrators and the retired master keys. The same\n" +
-			"sealing key seals it. The sources do not change. docs/format-0.md has all steps.\n\n" +
+			"sealing key seals it. The sources do not change. docs/operate/format-0.md has all steps.\n\n" +
 			"Examples:\n   tumbler cluster backup convert old.tumbler --sealing-key node-3/sealing.key --out new.tumbler\n" +
 			"   tumbler cluster backup convert node-3/data node-1/data --sealing-key node-3/sealing.key --out new.tumbler",
 		Flags: slices.Concat([]urfave.Flag{

@@ -1,6 +1,6 @@
 // Package format0 has what the program knows about the data of commit 73211af5, the release before
 // 0.1.0. Its files have the number 1 in their headers too, so their content tells them apart. The
-// documents call them format 0: see docs/format-0.md.
+// documents call them format 0: see docs/operate/format-0.md.
 //
 // Mount adds all of it to the command line: `tumbler cluster backup convert`, the check of old
 // receipts, and messages for old files. Nothing else imports this package. To drop format 0, delete

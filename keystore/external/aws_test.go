@@ -10,7 +10,7 @@ import (
 
 	"tumbler/keystore"
 	"tumbler/keystore/external"
-	"tumbler/tests/localkms"
+	"tumbler/tests/fixtures/localkms"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/kms"

@@ -1,4 +1,4 @@
-// Package external opens the keystores outside of this cluster. docs/keystores.md describes each kind.
+// Package external opens the keystores outside of this cluster. docs/use/keystores.md describes each kind.
 package external
 
 import (

@@ -9,8 +9,8 @@ import (
 	"tumbler/api/client"
 	"tumbler/keystore"
 	"tumbler/keystore/external"
+	"tumbler/tests/fixtures/wrapformat"
 	"tumbler/tests/harness"
-	"tumbler/tests/wrapformat"
 
 	"github.com/google/uuid"
 	"github.com/stretchr/testify/require"

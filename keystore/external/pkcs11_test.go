@@ -17,7 +17,7 @@ import (
 
 	"tumbler/keystore"
 	"tumbler/keystore/external"
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 
 	"github.com/miekg/pkcs11"
 	"github.com/stretchr/testify/require"

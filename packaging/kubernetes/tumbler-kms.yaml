@@ -1,4 +1,4 @@
-# The KMS plugin as a static Pod: copy this file to /etc/kubernetes/manifests on each machine of the control plane. See docs/programs/kubernetes.md.
+# The KMS plugin as a static Pod: copy this file to /etc/kubernetes/manifests on each machine of the control plane. See docs/use/programs/kubernetes.md.
 # Replace the image, the addresses, THE_INSTANCE and my-kubernetes.
 apiVersion: v1
 kind: Pod

@@ -13,8 +13,8 @@ import (
 	"syscall"
 	"testing"
 
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
-	"tumbler/tests/need"
 )
 
 // prometheus is a Prometheus process that watches a cluster.

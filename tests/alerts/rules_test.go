@@ -11,15 +11,15 @@ import (
 
 	"github.com/goccy/go-yaml"
 
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
-	"tumbler/tests/need"
 )
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
 const (
 	shipped  = "../../configs/prometheus/"
-	document = "../../docs/monitoring.md"
+	document = "../../docs/operate/monitoring.md"
 )
 
 type rule struct {

@@ -12,7 +12,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // runAfterRotation checks what the rotation alone must achieve. Later steps would hide a failure,

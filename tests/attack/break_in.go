@@ -17,14 +17,14 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/tests/document"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/document"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 const (
 	breakInName    = "break-in"
 	breakInTimeout = 10 * time.Minute
-	securityPage   = "docs/security.md"
+	securityPage   = "docs/design/security.md"
 
 	lostNode     = 2               // as in securityPage
 	recoveryNode = operational + 1 // has a backup schedule

@@ -37,9 +37,9 @@ func TestIntrudersMakeEveryCall(t *testing.T) {
 	}
 }
 
-// TestEachClaimHasAttempts checks that claims has the same lines as the table in docs/security.md, and attempts for each line.
+// TestEachClaimHasAttempts checks that claims has the same lines as the table in docs/design/security.md, and attempts for each line.
 func TestEachClaimHasAttempts(t *testing.T) {
-	document, err := os.ReadFile("../../docs/security.md")
+	document, err := os.ReadFile("../../docs/design/security.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,6 +56,6 @@ func TestEachClaimHasAttempts(t *testing.T) {
 		}
 	}
 	if !slices.Equal(got, want) {
-		t.Errorf("claims has the lines\n%s\nbut the table in docs/security.md has\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+		t.Errorf("claims has the lines\n%s\nbut the table in docs/design/security.md has\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
 	}
 }

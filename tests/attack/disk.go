@@ -22,7 +22,7 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/fsm"
 	"tumbler/kms"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // searchBackup searches a backup and the Raft log, which an operator can read, for the secret payload.

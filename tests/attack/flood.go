@@ -19,8 +19,8 @@ import (
 	"golang.org/x/net/http2"
 
 	"tumbler/api/client"
-	"tumbler/tests/authority"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/authority"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // floodBuildTime is how long a flood waits at most until all its workers are ready.

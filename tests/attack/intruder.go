@@ -19,7 +19,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"tumbler/api/client"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // Protocols at the port for other nodes. A client selects one with ALPN (RFC 7301).

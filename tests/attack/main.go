@@ -27,15 +27,15 @@ func main() {
 	}
 }
 
-// attempt is one attack, or one action that docs/security.md allows.
+// attempt is one attack, or one action that docs/design/security.md allows.
 type attempt struct {
 	name  string // who tries what
 	flood bool
 
-	// try makes the attempt, and returns a description of what happened. It returns an error if the result is not what docs/security.md promises: an attack
+	// try makes the attempt, and returns a description of what happened. It returns an error if the result is not what docs/design/security.md promises: an attack
 	// worked, or an allowed action failed.
 	try func(ctx context.Context, t *target) (saw string, err error)
-	// shouldSucceed is set if docs/security.md says that the attempt succeeds.
+	// shouldSucceed is set if docs/design/security.md says that the attempt succeeds.
 	shouldSucceed bool
 }
 
@@ -59,7 +59,7 @@ type outcome struct {
 	Seconds   float64 `json:"seconds"`
 }
 
-var errUnexpectedResult = errors.New("not every attempt ended as docs/security.md promises")
+var errUnexpectedResult = errors.New("not every attempt ended as docs/design/security.md promises")
 
 func run() error {
 	binary := flag.String("binary", "bin/tumbler", "path of the program tumbler")
@@ -149,7 +149,7 @@ func (a attempt) runAndCheck(ctx context.Context, t *target) (saw string, peak i
 	return saw, peak, errors.Join(achieved, err, tooMuch)
 }
 
-// claim is a line of the table in docs/security.md, with the attempts that check it.
+// claim is a line of the table in docs/design/security.md, with the attempts that check it.
 type claim struct {
 	who      string // first cell of the line: what somebody has
 	attempts []attempt

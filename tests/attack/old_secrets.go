@@ -26,7 +26,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/orchestrator"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // round tries the old secrets on what the owners have just made. The intruder also gets a new

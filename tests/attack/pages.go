@@ -24,7 +24,7 @@ import (
 	"tumbler/kms"
 )
 
-// cookieAttempts are for the line about cookies in docs/security.md.
+// cookieAttempts are for the line about cookies in docs/design/security.md.
 func cookieAttempts() (all []attempt) {
 	for _, role := range kms.Roles() {
 		all = append(all,

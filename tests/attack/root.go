@@ -24,7 +24,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // openBackup reads the secret payload from a backup that contains the file of a recovery unit, with the sealing key of that unit's node.

@@ -14,7 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 const (

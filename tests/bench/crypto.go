@@ -26,7 +26,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
 	pkcs11 "tumbler/pkcs11/client"
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 )
 
 const (

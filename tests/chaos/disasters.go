@@ -243,7 +243,7 @@ func (n *node) snapshotDisk(ctx context.Context) error {
 	return errors.Join(err, n.Signal(syscall.SIGCONT))
 }
 
-// restore does what docs/disasters.md says, and returns what it has found.
+// restore does what docs/operate/disasters.md says, and returns what it has found.
 func (d *disasters) restore(ctx context.Context, survivors []*node) (string, error) {
 	c, compare := d.cluster, []string{"cluster", "backup", "compare"}
 	for _, n := range survivors {

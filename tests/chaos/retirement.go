@@ -13,7 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cluster/storage"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // retirementSteps are the start of a rotation under a standing order, and the steps after a cutover.

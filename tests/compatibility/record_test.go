@@ -135,7 +135,7 @@ func TestTheInterfaceIsAsRecorded(t *testing.T) {
 	switch {
 	case len(broken) > 0:
 		t.Errorf("Users rely on these facts, and they are no longer true:%s"+
-			"Bring them back. To replace a name, keep the old one as an alias (docs/compatibility.md). In Go,\n"+
+			"Bring them back. To replace a name, keep the old one as an alias (docs/reference/compatibility.md). In Go,\n"+
 			"keep a type alias or a function that calls the new one. Delete a line of the record only if it\n"+
 			"has never been on main. If users see no change, teach this package to read the new code.", listed(broken))
 		if len(added) > 0 {

@@ -1,4 +1,4 @@
-// Package conformance_test calls a cluster of five nodes with the clients of the published service, and as the programs of docs/programs do. Each check runs
+// Package conformance_test calls a cluster of five nodes with the clients of the published service, and as the programs of docs/use/programs do. Each check runs
 // twice: on a quiet cluster, and while the master key is rotated and the leader is killed. No check repeats a call that has failed: only the clients do.
 //
 // `make conformance` runs it, and prints a line for each check. `make conformance ONLY=quiet/go-client/Wrap` runs some. The nodes run the build with
@@ -22,8 +22,8 @@ import (
 	kp "github.com/IBM/keyprotect-go-client"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/softhsm"
 	"tumbler/tests/harness"
-	"tumbler/tests/softhsm"
 )
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }

@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
-	"tumbler/tests/wrapformat"
+	"tumbler/tests/fixtures/wrapformat"
 )
 
 // This file has what the checks of both clients use to prepare a call, and to see its effect.

@@ -65,7 +65,7 @@ func integrationChecks(t *testing.T) (checks []check) {
 // exampleChecks returns checks that run the examples on the pages about the two clients.
 func exampleChecks(t *testing.T) []check {
 	example := func(page, language string) string {
-		text := must(os.ReadFile("../../docs/programs/" + page))
+		text := must(os.ReadFile("../../docs/use/programs/" + page))
 		return regexp.MustCompile("(?s)\n```" + language + "\n(.*?)\n```").FindStringSubmatch(string(text))[1]
 	}
 	dir := t.TempDir()

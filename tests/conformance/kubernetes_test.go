@@ -69,7 +69,7 @@ func kubernetesChecks(t *testing.T) []check {
 	}
 }
 
-// kubernetesMachine is a machine of the control plane that was set up as docs/programs/kubernetes.md says.
+// kubernetesMachine is a machine of the control plane that was set up as docs/use/programs/kubernetes.md says.
 type kubernetesMachine struct {
 	*programPage
 	rootKey, addresses string

@@ -92,7 +92,7 @@ func (a jsonAnswer) has(path string, want any) jsonAnswer {
 // fixedNamesOnce makes only the first check renew the certificates.
 var fixedNamesOnce sync.Once
 
-// withFixedNames follows the section "Fixed host names" of docs/programs/README.md. Its caller reaches the node of the check at port 443 of the names there.
+// withFixedNames follows the section "Fixed host names" of docs/use/programs/README.md. Its caller reaches the node of the check at port 443 of the names there.
 func (e *env) withFixedNames() plainCaller {
 	e.Helper()
 	p := e.readPage("README.md")

@@ -14,7 +14,7 @@ import (
 	"github.com/goccy/go-yaml"
 )
 
-// programPage is a page of docs/programs, with the values of this cluster in place of those that its reader must replace.
+// programPage is a page of docs/use/programs, with the values of this cluster in place of those that its reader must replace.
 type programPage struct {
 	*env
 	file string
@@ -22,10 +22,10 @@ type programPage struct {
 	dir  string // in which its commands run
 }
 
-// readPage returns a page of docs/programs.
+// readPage returns a page of docs/use/programs.
 func (e *env) readPage(file string) *programPage {
 	e.Helper()
-	text, err := os.ReadFile(filepath.Join("../../docs/programs", file))
+	text, err := os.ReadFile(filepath.Join("../../docs/use/programs", file))
 	e.ok(err)
 	own := strings.NewReplacer("https://keys.example.com:8443", e.url, "THE_INSTANCE", e.instance, "/etc/tumbler-ca.pem", e.ca, "my-", e.prefix)
 	return &programPage{e, file, own.Replace(string(text)), e.TempDir()}

@@ -15,7 +15,7 @@ import (
 	"github.com/google/uuid"
 )
 
-// programChecks returns a check for each program that docs/programs describes. Each runs the commands of its page, and takes its settings from the example.
+// programChecks returns a check for each program that docs/use/programs describes. Each runs the commands of its page, and takes its settings from the example.
 func programChecks() []check {
 	return []check{
 		{name: "replay/argocd", run: replayArgoCD},

@@ -11,9 +11,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/localkms"
+	"tumbler/tests/fixtures/softhsm"
 	"tumbler/tests/harness"
-	"tumbler/tests/localkms"
-	"tumbler/tests/softhsm"
 )
 
 // The nodes know SoftHSM2 by the name tokenModule, and it has a token with the label tokenLabel.

@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/harness"
-	"tumbler/tests/localkms"
 )
 
 // otherUKOChecks returns the checks of /api/v4 that are not about one method of the SDK. It starts the keystores that they need.

@@ -7,7 +7,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // searchDisks saves a backup. It returns how many blobs under a master key are in that backup and in

@@ -21,7 +21,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"tumbler/cryptounit/order"
-	"tumbler/tests/document"
+	"tumbler/tests/fixtures/document"
 	"tumbler/tests/harness"
 )
 
@@ -33,10 +33,10 @@ func TestTranscripts(t *testing.T) { runScripts(t, "testdata/*.txtar") }
 // TestCeremonyByPrompts runs commands without flags on a terminal, and answers their prompts.
 func TestCeremonyByPrompts(t *testing.T) { runScripts(t, "testdata/prompts/*.txtar") }
 
-// TestTheCeremoniesDocumentIsTrue runs the commands of docs/ceremonies.md, and compares their output with the document.
+// TestTheCeremoniesDocumentIsTrue runs the commands of docs/administer/ceremonies.md, and compares their output with the document.
 func TestTheCeremoniesDocumentIsTrue(t *testing.T) {
 	harness.WithoutRaceDetector(t)
-	document.NewShell(t, 4, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/ceremonies.md", 60)
+	document.NewShell(t, 4, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/administer/ceremonies.md", 60)
 }
 
 // TestTranscriptsShowEveryCommandAndReturnCode checks that the scripts in testdata run every command of `tumbler tke`, and get every return and reason code.

@@ -1,5 +1,5 @@
 // Package formats_test fails if something that Tumbler stores, logs or signs has changed, or is new
-// and has no new feature level. docs/formats.md says how to change a format.
+// and has no new feature level. docs/reference/formats.md says how to change a format.
 //
 // The test finds formats in the source. testdata/catalog.txt gives each a name that never changes.
 // testdata/level-N.txt records what is new at feature level N, with one fact in each line.

@@ -22,7 +22,7 @@ import (
 	"tumbler/cli/devcluster"
 	"tumbler/fsm"
 	moduleclient "tumbler/pkcs11/client"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // Admin returns an operator's client for the nodes with these numbers. Without numbers the client uses all nodes that can answer.

@@ -19,7 +19,7 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
 	"tumbler/kms"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // StateOnDisk returns the replicated state of a stopped node. It copies the key store, and applies to the copy the log entries that the store lacks, like a

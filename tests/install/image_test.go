@@ -16,7 +16,7 @@ exec unshare --mount sh -ec '[ -e /sys/fs/cgroup/cgroup.controllers ] || mount -
   --root %[1]s/root --runroot %[1]s/run --tmpdir %[1]s/tmp --storage-driver vfs --cgroup-manager cgroupfs --events-backend none "$@"
 `
 
-// TestImage sets up a node in a container as docs/packages.md says, and replaces the container.
+// TestImage sets up a node in a container as docs/operate/packages.md says, and replaces the container.
 func TestImage(t *testing.T) {
 	skipWithoutPackage(t)
 	t.Parallel()

@@ -58,7 +58,7 @@ func install(t *testing.T) {
 	workstation.expect(t, "tumbler version", "^tumbler "+regexp.QuoteMeta(*version)+" ")
 	workstation.expect(t, "systemctl start tumbler; systemctl show tumbler", "^ActiveState=inactive$", "^ConditionResult=no$", "^UnitFileState=disabled$")
 	workstation.expect(t, ". /usr/share/bash-completion/completions/tumbler; complete -p tumbler", "tumbler$")
-	workstation.run(t, "cd /usr/share; ls zsh/vendor-completions/_tumbler fish/vendor_completions.d/tumbler.fish doc/tumbler/{docs/packages.md,configs/operational.yaml} man/man1/tumbler-tke.1.gz")
+	workstation.run(t, "cd /usr/share; ls zsh/vendor-completions/_tumbler fish/vendor_completions.d/tumbler.fish doc/tumbler/{docs/operate/packages.md,configs/operational.yaml} man/man1/tumbler-tke.1.gz")
 	workstation.run(t, "dpkg --compare-versions $(dpkg-query --show --showformat '${Version}' tumbler) gt 999") // Debian's package of this name
 	workstation.install(t, "tumbler-pkcs11")
 	workstation.expect(t, "LD_PRELOAD=libtumbler-pkcs11.so cat /proc/self/maps", `/usr/lib/libtumbler-pkcs11\.so$`)
@@ -202,7 +202,7 @@ func rotateWithCards(t *testing.T) {
 	workstation.expect(t, "apt remove --yes tumbler-cards; tumbler version --output json", `"pkcs11": false`)
 }
 
-// useKeystore follows docs/packages.md on node 1, which is the only operational node that is left.
+// useKeystore follows docs/operate/packages.md on node 1, which is the only operational node that is left.
 func useKeystore(t *testing.T) {
 	find(t, node1.install(t, "tumbler-cards"), "Restarting the Tumbler node")
 	node1.run(t, "runuser -u tumbler -g tumbler -G softhsm -- softhsm2-util --init-token --free --label shop --so-pin 12345678 --pin 739214")

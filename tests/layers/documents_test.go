@@ -40,7 +40,30 @@ func TestDocumentsNameWhatExists(t *testing.T) {
 	}
 }
 
-// TestQuotedMessagesExist checks that the source code contains each message that docs/troubleshooting.md quotes.
+// TestSourcesNameExistingPages checks each page of the manual that code, configurations, scripts
+// and packaging name.
+func TestSourcesNameExistingPages(t *testing.T) {
+	found := 0
+	for _, suffix := range []string{".go", ".c", ".html", ".yaml", ".yml", ".sh", ".mk", ".service", "Makefile"} {
+		for _, file := range files(t, suffix) {
+			text, err := os.ReadFile(filepath.Join(root, file))
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, page := range manualPage.FindAllString(string(text), -1) {
+				found++
+				if _, err := os.Stat(filepath.Join(root, page)); err != nil {
+					t.Errorf("%s names %s, which does not exist", file, page)
+				}
+			}
+		}
+	}
+	if found < 50 {
+		t.Errorf("found only %d names of pages: the test does not recognize them", found)
+	}
+}
+
+// TestQuotedMessagesExist checks that the source code contains each message that docs/operate/troubleshooting.md quotes.
 func TestQuotedMessagesExist(t *testing.T) {
 	var code []byte
 	for _, file := range append(files(t, ".go"), "pkcs11/front/front.c") {
@@ -53,18 +76,18 @@ func TestQuotedMessagesExist(t *testing.T) {
 		}
 		code = append(code, text...)
 	}
-	document, err := os.ReadFile(filepath.Join(root, "docs/troubleshooting.md"))
+	document, err := os.ReadFile(filepath.Join(root, "docs/operate/troubleshooting.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	quotes := quote.FindAllSubmatch(document, -1)
 	for _, q := range quotes {
 		if !bytes.Contains(code, q[1]) {
-			t.Errorf("docs/troubleshooting.md quotes %q, but no source file contains this text: quote the current message", q[1])
+			t.Errorf("docs/operate/troubleshooting.md quotes %q, but no source file contains this text: quote the current message", q[1])
 		}
 	}
 	if len(quotes) < 10 {
-		t.Errorf("found only %d quotes in docs/troubleshooting.md: the test does not recognize them", len(quotes))
+		t.Errorf("found only %d quotes in docs/operate/troubleshooting.md: the test does not recognize them", len(quotes))
 	}
 }
 
@@ -101,15 +124,16 @@ func TestEveryModelStepIsExplained(t *testing.T) {
 }
 
 var (
-	modelStep = regexp.MustCompile(`(?m)^(?:inline|active (?:\[\w+\] )?proctype) (\w+)\(`)
-	goBlock   = regexp.MustCompile("(?s)```go\n.*?```") // generic functions look like links
-	link      = regexp.MustCompile(`\]\(([^)#]*)#?([^)]*)\)`)
-	heading   = regexp.MustCompile(`(?m)^#+ .+$`)
-	quote     = regexp.MustCompile(`(?m)^> (.+)$`)
-	codeSpan  = regexp.MustCompile("`([^`\n]+)`")
-	function  = regexp.MustCompile(`^([a-z/]+)\.((?:[A-Za-z]+\.)?[A-Za-z]+)$`)
+	manualPage = regexp.MustCompile(`\bdocs/[\w/-]+\.md`)
+	modelStep  = regexp.MustCompile(`(?m)^(?:inline|active (?:\[\w+\] )?proctype) (\w+)\(`)
+	goBlock    = regexp.MustCompile("(?s)```go\n.*?```") // generic functions look like links
+	link       = regexp.MustCompile(`\]\(([^)#]*)#?([^)]*)\)`)
+	heading    = regexp.MustCompile(`(?m)^#+ .+$`)
+	quote      = regexp.MustCompile(`(?m)^> (.+)$`)
+	codeSpan   = regexp.MustCompile("`([^`\n]+)`")
+	function   = regexp.MustCompile(`^([a-z/]+)\.((?:[A-Za-z]+\.)?[A-Za-z]+)$`)
 	// Documents for users: names like a.b in them are configuration keys and loggers, not functions.
-	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(install|packages|operators|performance|security|troubleshooting|operations|ceremonies|integrators|reliability|access|audit|smart-cards|monitoring|notifications))`)
+	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(operate|administer|reference/(access|performance|ports)|design/(security|testing)|use/api-v2))`)
 	source   = regexp.MustCompile(`^[\w/.-]+/[\w.-]+\.(?:go|md|txt|pml|sh)$`)
 )
 

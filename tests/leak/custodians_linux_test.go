@@ -23,7 +23,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cryptounit/masterkey"
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 )
 
 // custodians has the secrets, the files and the programs of the administrators and custodians in the demo.

@@ -4,7 +4,7 @@ import (
 	"flag"
 	"testing"
 
-	"tumbler/tests/need"
+	"tumbler/tests/fixtures/need"
 )
 
 var whole = flag.Bool("whole", false, "also run the large searches, which take many minutes")

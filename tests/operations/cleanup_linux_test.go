@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/stolenfiles"
 	"tumbler/tests/harness"
-	"tumbler/tests/stolenfiles"
 )
 
 var cleanupKeys = flag.Int("cleanup-keys", 100, "number of keys in TestNothingStaysUnderTheOldMasterKey")

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/tests/document"
+	"tumbler/tests/fixtures/document"
 	"tumbler/tests/harness"
 )
 
@@ -181,11 +181,11 @@ func waitForLowDisk(t *testing.T, c *harness.Cluster, number uint32, low bool) {
 	})
 }
 
-// TestTheOperationsDocumentIsTrue runs the commands of docs/operations.md in their order. The document upgrades a cluster to a new release, which the second
+// TestTheOperationsDocumentIsTrue runs the commands of docs/operate/operations.md in their order. The document upgrades a cluster to a new release, which the second
 // program stands for.
 func TestTheOperationsDocumentIsTrue(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	programs := map[string]string{"bin/tumbler": "TUMBLER_FEATURE_LEVEL=1", "new/tumbler": "TUMBLER_FEATURE_LEVEL=2"}
-	document.NewShell(t, 4, programs).RunDocument("../../docs/operations.md", 30)
+	document.NewShell(t, 4, programs).RunDocument("../../docs/operate/operations.md", 30)
 }

@@ -16,15 +16,15 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
 	"tumbler/internal/rescue"
-	"tumbler/tests/document"
+	"tumbler/tests/fixtures/document"
 	"tumbler/tests/harness"
 )
 
-// TestTheDisastersDocumentIsTrue rescues the survivors of a cluster as docs/disasters.md says.
+// TestTheDisastersDocumentIsTrue rescues the survivors of a cluster as docs/operate/disasters.md says.
 func TestTheDisastersDocumentIsTrue(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
-	document.NewShell(t, 4, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/disasters.md", 15)
+	document.NewShell(t, 4, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/operate/disasters.md", 15)
 }
 
 // describeFiles returns the name, mode, time and digest of everything in a directory.

@@ -14,8 +14,8 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/internal/bucket"
+	"tumbler/tests/fixtures/s3server"
 	"tumbler/tests/harness"
-	"tumbler/tests/s3server"
 )
 
 var lostKeys = flag.Int("lost-keys", 0, "run TestAllDisksAreLost with so many keys, and with the minute that tumbler setup configures")

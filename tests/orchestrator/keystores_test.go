@@ -18,8 +18,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/softhsm"
 	"tumbler/tests/harness"
-	"tumbler/tests/softhsm"
 )
 
 // A place is a keystore as its applications see it.

@@ -15,9 +15,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/localkms"
+	"tumbler/tests/fixtures/softhsm"
 	"tumbler/tests/harness"
-	"tumbler/tests/localkms"
-	"tumbler/tests/softhsm"
 )
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }

@@ -17,7 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 )
 
 // This file runs the tests of two other modules, from their sources in Go's module cache.

@@ -1,7 +1,7 @@
 //go:build cgo
 
 // Package pkcs11_test runs real programs with the PKCS #11 module and GREP11, on a cluster of five nodes: first while it is quiet, then while its master key is
-// rotated again and again and nodes are killed. No check repeats a call that has failed: only the module does. The recipes come from docs/pkcs11.md.
+// rotated again and again and nodes are killed. No check repeats a call that has failed: only the module does. The recipes come from docs/use/pkcs11.md.
 //
 // `make pkcs11` runs it. `make pkcs11 ONLY=quiet/nginx` runs some checks.
 package pkcs11_test

@@ -40,9 +40,9 @@ var programChecks = []check{
 	{"threads", checkThreads},
 }
 
-// recipe returns the shell blocks below a heading of docs/pkcs11.md.
+// recipe returns the shell blocks below a heading of docs/use/pkcs11.md.
 func recipe(heading string) (blocks []string) {
-	_, section, _ := strings.Cut(string(must(os.ReadFile("../../docs/pkcs11.md"))), "# "+heading+"\n")
+	_, section, _ := strings.Cut(string(must(os.ReadFile("../../docs/use/pkcs11.md"))), "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n##")
 	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(section, -1) {
 		blocks = append(blocks, block[1])

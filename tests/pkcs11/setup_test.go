@@ -31,7 +31,7 @@ func checkLimits(e *env) {
 	require.Contains(e, e.shell("ulimit -f 32000 -v 2200000 -d 280000 -n 24; "+tool+"--list-slots"), "token label")
 }
 
-// checkSetUp runs the commands with which docs/pkcs11.md sets up a token, and then makes the mistakes that the module must explain.
+// checkSetUp runs the commands with which docs/use/pkcs11.md sets up a token, and then makes the mistakes that the module must explain.
 func checkSetUp(e *env) {
 	e.write("tumbler", fmt.Sprintf("#!/bin/sh\nexec %q \"$@\"\n", e.cluster.Binary()))
 	e.write("so-pin.txt", officerPIN+"\n")

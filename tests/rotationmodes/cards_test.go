@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"tumbler/cryptounit/order"
-	"tumbler/tests/softhsm"
+	"tumbler/tests/fixtures/softhsm"
 )
 
 // rotateByCards rotates the master key to one that is made of key parts on smart cards. Each owner has a card with one key part. The first owner also becomes

@@ -24,7 +24,7 @@ import (
 
 var cleanupSeeds = flag.Uint64("cleanup-seeds", 3, "number of clusters in TestCleanupWithFaults")
 
-// TestCleanupWithFaults checks rules 57 to 59 of docs/protocol.md. A follower with real files gets
+// TestCleanupWithFaults checks rules 57 to 59 of docs/design/protocol.md. A follower with real files gets
 // the log of a simulated cluster. It lags, installs snapshots, and crashes during clean-ups. The
 // test calls store, log and snapshots in the order of node.Node.cleanUp, which needs a real Raft.
 func TestCleanupWithFaults(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"testing"
 
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/model"
-	"tumbler/tests/need"
 )
 
 var whole = flag.Bool("whole", false, "compare many runs with the model, with any number of units")

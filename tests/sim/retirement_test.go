@@ -25,7 +25,7 @@ import (
 
 var retirementSeeds = flag.Uint64("retirement-seeds", 3, "clusters in each test of retirement_test.go")
 
-// TestRetirementWithFaults checks rules 53 and 67 to 70 of docs/protocol.md. It adds logins, steps
+// TestRetirementWithFaults checks rules 53 and 67 to 70 of docs/design/protocol.md. It adds logins, steps
 // of the clock, restarts, versions of a key and lockouts to the steps of TestOwnKeysWithFaults.
 func TestRetirementWithFaults(t *testing.T) {
 	for seed := range *retirementSeeds {

@@ -433,7 +433,7 @@ func OpenDB(files vfs.FS, path string) (*pebble.DB, error) {
 	return pebble.Open(path, options)
 }
 
-// EditRecord changes a record in a database, or adds it. docs/formats.md has the keys of the records.
+// EditRecord changes a record in a database, or adds it. docs/reference/formats.md has the keys of the records.
 func EditRecord[Record any](db *pebble.DB, key []byte, edit func(*Record)) error {
 	var record Record
 	value, closer, err := db.Get(key)

@@ -12,7 +12,7 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
 	"tumbler/overload"
-	"tumbler/tests/authority"
+	"tumbler/tests/fixtures/authority"
 )
 
 // Units calls the crypto units of a cluster. It implements admin.Units.

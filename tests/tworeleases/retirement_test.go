@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"tumbler/api/client"
-	"tumbler/tests/stolenfiles"
+	"tumbler/tests/fixtures/stolenfiles"
 )
 
 // createVault has the old release seal credentials and a managed key under a KEK.

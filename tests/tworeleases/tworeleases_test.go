@@ -15,8 +15,8 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
-	"tumbler/tests/need"
 	"tumbler/tests/release"
 )
 

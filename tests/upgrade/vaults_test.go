@@ -22,7 +22,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	signer "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 
-	"tumbler/tests/localkms"
+	"tumbler/tests/fixtures/localkms"
 )
 
 const v4 = "/api/v4/"

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/tests/fixtures/softhsm"
 	"tumbler/tests/harness"
-	"tumbler/tests/softhsm"
 )
 
 // TestCluster uses the pages of a real cluster of five nodes: from its first master key on, and while nodes are killed and started again. Then two custodians

@@ -23,8 +23,8 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
+	"tumbler/tests/fixtures/testtoken"
 	"tumbler/tests/testcluster"
-	"tumbler/tests/testtoken"
 )
 
 // now is the time on all pages, so that their pictures are always the same.

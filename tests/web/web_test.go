@@ -13,8 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
-	"tumbler/tests/need"
 )
 
 var pictures = flag.String("pictures", "", "`directory` for pictures of every page in each of its states")
