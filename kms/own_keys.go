@@ -143,21 +143,29 @@ func (c *call) tokenMAC(number uint32, message []byte) (mac []byte, end time.Tim
 	return macs[0], end, nil
 }
 
-// removeOldSystemVersions removes the versions of the token key that verify nothing any more, and
-// those of the record key that no record needs.
+// maxTokenVersions limits the versions of the token key. Each rotation adds one, and writes the
+// record with all of them again. Without a limit, rotations in a row would cost ever more memory.
+const maxTokenVersions = 250
+
+// oldestTokenVersion returns the number of the oldest version of the token key that must stay.
+func (c *call) oldestTokenVersion(key fsm.Key) (number uint32) {
+	for _, v := range key.Versions[max(0, len(key.Versions)-maxTokenVersions):] {
+		number = v.Number
+		if _, isValid := c.tokenVersionEnd(v); isValid {
+			break
+		}
+	}
+	return number
+}
+
+// removeOldSystemVersions removes the versions of the token key that verify nothing any more or
+// exceed maxTokenVersions, and those of the record key that no record needs.
 func (c *call) removeOldSystemVersions() error {
 	key, err := c.view.Key(tokenSigningKey.id())
 	if err != nil {
 		return err
 	}
-	var below uint32
-	for _, v := range key.Versions {
-		below = v.Number
-		if _, isValid := c.tokenVersionEnd(v); isValid {
-			break
-		}
-	}
-	if err := c.removeVersions(key, below); err != nil {
+	if err := c.removeVersions(key, c.oldestTokenVersion(key)); err != nil {
 		return err
 	}
 	if key, err = c.view.Key(recordAuthenticationKey.id()); err != nil {

@@ -27,7 +27,7 @@ var kinds = []kind{
 	// These are in the snapshot.
 	{name: "root keys", since: "0.1.0", write: writeRootKeys, use: useRootKeys},
 	{name: "quarantined key", since: "0.1.0", write: writeQuarantinedKey, consume: repairQuarantinedKey},
-	{name: "key from before a restore", since: "0.3.0", write: writeUnrotatedKey, consume: rotateAcrossTheGap},
+	{name: "key from before a restore", since: "0.3.0", write: writeKeysBeforeRestore, consume: rotateAcrossTheGap},
 	{name: "snapshot and join token", since: "0.1.0", write: writeSnapshot, consume: joinFromSnapshot},
 
 	// These are in the log beyond the snapshot. From 0.2.0 on, each rotation cuts the log.

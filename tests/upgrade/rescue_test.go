@@ -1,8 +1,8 @@
 package upgrade_test
 
-// writeUnrotatedKey makes two keys before the restore in writeSnapshot. Their next versions skip a
+// writeKeysBeforeRestore makes two keys that writeSnapshot then restores. Their next versions skip a
 // gap: the release makes that of "gapped", and the test that of "unrotated".
-func writeUnrotatedKey(s *site) {
+func writeKeysBeforeRestore(s *site) {
 	for _, name := range []string{"gapped", "unrotated"} {
 		s.post(transit+"keys/"+name, object{})
 	}
