@@ -30,7 +30,7 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 		warnings = append(warnings, startWarnings(m)...)
 		if m.KeysSetAside > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
-				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in disasters.md", m.Number, m.KeysSetAside))
+				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in docs/operate/disasters.md", m.Number, m.KeysSetAside))
 		}
 		if m.Undecryptable > 0 {
 			warnings = append(warnings, fmt.Sprintf("node %d cannot decrypt some keys (%d): `tumbler cluster digest` shows whether only this node has the damage", m.Number, m.Undecryptable))
@@ -55,7 +55,7 @@ func startWarnings(m client.Member) []string {
 		return nil
 	}
 	return []string{fmt.Sprintf("node %d could not start again, so do not stop it: %s. "+
-		"See \"A node could not start again\" in troubleshooting.md", m.Number, m.StartProblem)}
+		"See \"A node could not start again\" in docs/operate/troubleshooting.md", m.Number, m.StartProblem)}
 }
 
 func certificateWarnings(node uint32, c client.Certificate, now time.Time) (list []string) {

@@ -75,7 +75,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 
 const noRecoveryUnit = "the cluster has no recovery unit, so no unit keeps retired master keys, " +
 	"and a backup opens only with a unit's file of its own time: " +
-	"add a recovery node (\"Add or replace a node\" in install.md)"
+	"add a recovery node (\"Add or replace a node\" in docs/operate/nodes.md)"
 
 // RecoveryUnits returns how many recovery units are enrolled.
 func RecoveryUnits(v *fsm.View) (count int) {
@@ -95,7 +95,7 @@ func keyWarnings(v *fsm.View, members []client.Member) (list []string) {
 	case count > 0:
 		list = append(list, fmt.Sprintf("some keys are in quarantine (%d), and programs cannot use them: "+
 			"import their material again with `tumbler kms key restore`, or delete and purge them. "+
-			"See \"A rotation is blocked\" in troubleshooting.md", count))
+			"See \"A rotation is blocked\" in docs/operate/troubleshooting.md", count))
 	}
 	outOfSync := 0
 	for _, m := range members {
@@ -206,7 +206,7 @@ func clusterWarnings(out client.Status, v *fsm.View) []string {
 			text = fmt.Sprintf("node %d has not answered %s %s (%s)", m.Number, since, d.Since.Format(time.RFC3339), d.Duration())
 		}
 		if out.Cluster.Leader != 0 && !out.Node.Stale {
-			text += ": start it, or check its network. If it stops by itself, keep its disk, and read its log. If it is lost for good, see \"Add or replace a node\" in install.md"
+			text += ": start it, or check its network. If it stops by itself, keep its disk, and read its log. If it is lost for good, see \"Add or replace a node\" in docs/operate/nodes.md"
 		}
 		list = append(list, text)
 	}

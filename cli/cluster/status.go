@@ -36,7 +36,7 @@ func statusCommand(s command.Streams) *urfave.Command {
 func status(ctx context.Context, i *command.Invocation) error {
 	survey, err := i.Admin.Survey(ctx)
 	if unreachable := new(client.UnreachableError); errors.As(err, &unreachable) && len(unreachable.Attempts) > 1 && !errors.Is(err, client.ErrCertificateRejected) {
-		return fmt.Errorf("%w\nIf the disks of the nodes are lost, see \"Restore a lost cluster\" in install.md", err)
+		return fmt.Errorf("%w\nIf the disks of the nodes are lost, see docs/operate/disasters.md", err)
 	}
 	if err != nil {
 		return err

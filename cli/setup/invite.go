@@ -166,7 +166,8 @@ func inviteToNewCluster(i *command.Invocation, d *directory, nodes []member, exp
 	}
 	next := []string{"Then create the master key here:", "    . " + label.ShellQuote(d.file(envFile)), "    tumbler tke auto-init"}
 	if nodes[len(nodes)-1].Role != node.RoleRecovery {
-		next[2] = "Without a recovery node, administrators make it from key parts: see ceremonies.md."
+		next[2] = "Without a recovery node, administrators make it from key parts:"
+		next = append(next, "see docs/administer/ceremonies.md.")
 	}
 	if request != "" {
 		next = append([]string{"Let your CA also sign " + request + ", and save the", "certificate as " + operator.Files(d.path).Cert + "."}, next...)

@@ -42,7 +42,7 @@ func Command(s command.Streams) *urfave.Command {
 			command.StringFlag("certificate", "install the node's certificate from this `FILE`: a renewed one, or one from your own CA"),
 			command.BoolFlag("no-start", "only write the files"),
 			command.StringFlag("config-dir", "`DIRECTORY` for the configuration and the keys, "+usualPlaces.Config+" by default. With another one, you start the node yourself"),
-			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default. The systemd unit must be allowed to write there: see packages.md"),
+			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default. The systemd unit must be allowed to write there: see docs/operate/packages.md"),
 			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default. The systemd unit must be allowed to write there"),
 		}, command.OutputFlags()),
 		Subcommands: []*urfave.Command{inviteCommand(s)},

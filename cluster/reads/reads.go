@@ -7,7 +7,7 @@
 //     holder of a lease has applied it, or when that lease is over. The command is then settled. This assumes that no clock runs more than a fifth slower than
 //     another one, and that no machine is stopped together with its clock.
 //
-// docs/operate/reads.md has the rules, each with what goes wrong without it. Comments here name them by number. holder.go has what every node does, leader.go what the
+// docs/design/read-leases.md has the rules, each with what goes wrong without it. Comments here name them by number. holder.go has what every node does, leader.go what the
 // leader does, and voter.go what the voters do. Raft is used as it is: no rule depends on how or when Raft elects a leader.
 package reads
 

@@ -24,7 +24,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} stops if one more node fails"
-          description: Stop no other node. Start those that `tumbler cluster status` shows as down, or replace them if they are lost (docs/operate/operations.md).
+          description: Stop no other node. Start those that `tumbler cluster status` shows as down, or replace them if they are lost (docs/operate/nodes.md).
 
       - alert: TumblerUnitMissing
         expr: max by (job, unit) (tumbler_unit_missing == 1 and on (job, instance) tumbler_has_leader == 1)
@@ -32,7 +32,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The node of crypto unit {{ $labels.unit }} does not answer other nodes of {{ $labels.job }}"
-          description: No rotation can start without it. Start the node, or check its network. If it is lost, replace it (docs/operate/operations.md).
+          description: No rotation can start without it. Start the node, or check its network. If it is lost, replace it (docs/operate/nodes.md).
 
       - alert: TumblerClusterCannotStart
         expr: 2 * count by (job) (tumbler_can_start == 0) >= max by (job) (tumbler_voters > 0)
@@ -51,7 +51,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has no recovery unit"
-          description: No unit keeps retired master keys. Add a recovery node (docs/operate/install.md).
+          description: No unit keeps retired master keys. Add a recovery node (docs/operate/nodes.md).
 
       - alert: TumblerWebhookStuck
         expr: max by (job, webhook) (tumbler_webhook_waiting > 0 and on (job, instance) tumbler_has_leader == 1)
@@ -102,7 +102,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The master key of {{ $labels.job }} is older than keys.max_master_key_age allows"
-          description: Rotate it (docs/operate/operators.md). If it should have rotated by itself, look at `tumbler notifications list`.
+          description: Rotate it (docs/operate/rotation.md). If it should have rotated by itself, look at `tumbler notifications list`.
 
       - alert: TumblerRotationStalled
         expr: |

@@ -181,11 +181,17 @@ func waitForLowDisk(t *testing.T, c *harness.Cluster, number uint32, low bool) {
 	})
 }
 
-// TestTheOperationsDocumentIsTrue runs the commands of docs/operate/operations.md in their order. The document upgrades a cluster to a new release, which the second
-// program stands for.
-func TestTheOperationsDocumentIsTrue(t *testing.T) {
+// TestTheOperationsDocumentsAreTrue runs the commands of three pages on one cluster. The restore
+// comes last, so that its backup is from the former release, and older than the master key and the
+// replaced nodes. The second program plays the new release.
+func TestTheOperationsDocumentsAreTrue(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	programs := map[string]string{"bin/tumbler": "TUMBLER_FEATURE_LEVEL=1", "new/tumbler": "TUMBLER_FEATURE_LEVEL=2"}
-	document.NewShell(t, 4, programs).RunDocument("../../docs/operate/operations.md", 30)
+	const backups, restore = "../../docs/operate/backup-and-restore.md", "## Restore a backup"
+	shell := document.NewShell(t, 4, programs)
+	shell.RunBefore(backups, restore, 10)
+	shell.RunDocument("../../docs/operate/upgrade.md", 5)
+	shell.RunDocument("../../docs/operate/nodes.md", 30)
+	shell.RunFrom(backups, restore, 15)
 }
