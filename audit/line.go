@@ -151,9 +151,7 @@ func newCodec() *codec {
 // encode returns a line without its line break. The bytes are valid until the next call.
 func (c *codec) encode(line *Line) ([]byte, error) {
 	c.text.Reset()
-	if text, ok := appendPlainCall(c.text.AvailableBuffer(), line); ok {
-		c.text.Write(text)
-	} else if err := c.encoder.Encode(line); err != nil {
+	if err := c.encoder.Encode(line); err != nil {
 		return nil, err
 	}
 	text := c.text.Bytes()
