@@ -1,8 +1,8 @@
 // Package card uses smart cards (PKCS #11 tokens) for administrators' signature keys and for key parts, which are parts of a master key.
 //
 // A private key never leaves the card, and a key part leaves it only encrypted for a crypto unit. A wrong PIN is never tried twice. The last attempt before
-// the card locks itself needs the user's permission (TUMBLER_LAST_PIN_TRY=yes). This is the only package that needs cgo. In a build without cgo, New
-// returns an error.
+// the card locks itself needs the user's permission (TUMBLER_LAST_PIN_TRY=yes). The package needs cgo,
+// as keystore/pkcs11 and pkcs11/backend do. In a build without cgo, New returns an error.
 package card
 
 import (
