@@ -5,7 +5,6 @@ go 1.26.4
 require (
 	filippo.io/age v1.3.2
 	filippo.io/bigmod v0.1.0
-	filippo.io/nistec v0.0.4
 	github.com/IBM/go-sdk-core/v5 v5.22.1
 	github.com/IBM/ibm-hpcs-uko-sdk v1.0.0
 	github.com/IBM/keyprotect-go-client v0.17.3

@@ -326,10 +326,6 @@ func (e EP11) Single(f ck.Function, m ck.Mechanism, blob, data, signature []byte
 		return nil, err
 	}
 	o := &mechanism.Operation{Function: f, Mechanism: m}
-	if f == ck.Sign { // a signature is no secret, and memory that is allocated in inSecret costs much more
-		const p256Signature = 64
-		o.Room = make([]byte, 0, p256Signature)
-	}
 	return secretly(func() ([]byte, error) { return o.Finish(key, data, signature) })
 }
 

@@ -16,15 +16,14 @@ import (
 	"crypto/rsa"
 	"crypto/sha1" // smart cards have no other hash for OAEP, which needs no resistance to collisions
 	"crypto/sha512"
-	"crypto/subtle"
 	"crypto/x509"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"math/big"
 	"slices"
 
 	"tumbler/cryptounit/order"
+	"tumbler/internal/keywrap"
 )
 
 // ErrPublicKey is returned for a public key that is not an importer key of the suite.
@@ -141,7 +140,7 @@ func sealECDH(public, value []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer clear(key)
-	wrapped, err := wrapKey(key, keyWrapIV, value)
+	wrapped, err := wrapKey(key, value)
 	return append(from.PublicKey().Bytes(), wrapped...), err
 }
 
@@ -177,59 +176,26 @@ func sharedKey(private *ecdh.PrivateKey, public *ecdh.PublicKey) ([]byte, error)
 	return slices.Clone(secret[len(secret)-32:]), nil
 }
 
-// The initial values of AES key wrap for a key of 32 bytes: RFC 3394, section 2.2.3.1, and RFC 5649, section 3.
-var (
-	keyWrapIV       = [8]byte{0xa6, 0xa6, 0xa6, 0xa6, 0xa6, 0xa6, 0xa6, 0xa6}
-	paddedKeyWrapIV = [8]byte{0xa6, 0x59, 0x59, 0xa6, 0, 0, 0, 32}
-)
-
-// wrapKey wraps two or more blocks of 8 bytes (RFC 3394, section 2.2.1).
-func wrapKey(key []byte, iv [8]byte, value []byte) ([]byte, error) {
-	block, err := aes.NewCipher(key)
-	if err != nil || len(value) < 16 || len(value)%8 != 0 {
+// wrapKey wraps a value with AES key wrap (RFC 3394).
+func wrapKey(key, value []byte) ([]byte, error) {
+	kek, err := aes.NewCipher(key)
+	if err != nil || !keywrap.CanWrap(len(value)) {
 		return nil, fmt.Errorf("%d bytes cannot be wrapped under a key of %d bytes", len(value), len(key))
 	}
-	out := append(iv[:], value...)
-	var b [aes.BlockSize]byte
-	for t := range uint64(6 * len(value) / 8) {
-		r := out[8+t*8%uint64(len(value)):][:8]
-		copy(b[:], out[:8])
-		copy(b[8:], r)
-		block.Encrypt(b[:], b[:])
-		binary.BigEndian.PutUint64(out, binary.BigEndian.Uint64(b[:])^(t+1))
-		copy(r, b[8:])
-	}
-	return out, nil
-}
-
-// unwrapUnchecked unwraps what wrapKey returned. The caller must check the initial value that it returns.
-func unwrapUnchecked(key, wrapped []byte) (iv [8]byte, value []byte, err error) {
-	block, err := aes.NewCipher(key)
-	if err != nil || len(wrapped) < 24 || len(wrapped)%8 != 0 {
-		return iv, nil, errorf(ErrSealed, "%d bytes cannot be unwrapped under a key of %d bytes", len(wrapped), len(key))
-	}
-	copy(iv[:], wrapped)
-	value = append([]byte{}, wrapped[8:]...)
-	var b [aes.BlockSize]byte
-	for t := uint64(6 * len(value) / 8); t > 0; t-- {
-		r := value[(t-1)*8%uint64(len(value)):][:8]
-		binary.BigEndian.PutUint64(b[:], binary.BigEndian.Uint64(iv[:])^t)
-		copy(b[8:], r)
-		block.Decrypt(b[:], b[:])
-		copy(iv[:], b[:8])
-		copy(r, b[8:])
-	}
-	return iv, value, nil
+	return keywrap.Wrap(kek, keywrap.DefaultIV(), value), nil
 }
 
 // unwrapKey unwraps a key of 32 bytes. It accepts the initial values of both RFCs.
 func unwrapKey(key, wrapped []byte) ([]byte, error) {
-	iv, value, err := unwrapUnchecked(key, wrapped)
-	if err != nil {
-		return nil, err
+	kek, err := aes.NewCipher(key)
+	if err != nil || !keywrap.CanUnwrap(len(wrapped)) {
+		return nil, errorf(ErrSealed, "%d bytes cannot be unwrapped under a key of %d bytes", len(wrapped), len(key))
 	}
-	known := subtle.ConstantTimeCompare(iv[:], keyWrapIV[:]) | subtle.ConstantTimeCompare(iv[:], paddedKeyWrapIV[:])
-	if known != 1 || len(value) != 32 {
+	value, ok := keywrap.Unwrap(kek, keywrap.DefaultIV(), wrapped)
+	if !ok {
+		value, ok = keywrap.UnwrapPadded(kek, wrapped)
+	}
+	if !ok || len(value) != 32 {
 		clear(value)
 		return nil, errorf(ErrSealed, "its initial value or its length is wrong")
 	}

@@ -2,7 +2,7 @@ package importer
 
 import (
 	"bytes"
-	"encoding/hex"
+	"crypto/aes"
 	"errors"
 	"flag"
 	"fmt"
@@ -12,44 +12,10 @@ import (
 	"testing"
 
 	"tumbler/cryptounit/order"
+	"tumbler/internal/keywrap"
 )
 
 var update = flag.Bool("update", false, "write the golden file")
-
-func unhex(t testing.TB, text string) []byte {
-	t.Helper()
-	b, err := hex.DecodeString(strings.ReplaceAll(text, " ", ""))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return b
-}
-
-// TestKeyWrapVectors checks the test vectors of RFC 3394, section 4, and of RFC 5649, section 6.
-func TestKeyWrapVectors(t *testing.T) {
-	key := "000102030405060708090A0B0C0D0E0F101112131415161718191A1B1C1D1E1F"
-	data := "00112233445566778899AABBCCDDEEFF000102030405060708090A0B0C0D0E0F"
-	iv := "A6A6A6A6A6A6A6A6"
-	for name, v := range map[string]struct{ key, iv, data, wrapped string }{
-		"3394 4.1": {key[:32], iv, data[:32], "1FA68B0A8112B447 AEF34BD8FB5A7B82 9D3E862371D2CFE5"},
-		"3394 4.2": {key[:48], iv, data[:32], "96778B25AE6CA435 F92B5B97C050AED2 468AB8A17AD84E5D"},
-		"3394 4.3": {key, iv, data[:32], "64E8C3F9CE0F5BA2 63E9777905818A2A 93C8191E7D6E8AE7"},
-		"3394 4.4": {key[:48], iv, data[:48], "031D33264E15D332 68F24EC260743EDC E1C6C7DDEE725A93 6BA814915C6762D2"},
-		"3394 4.5": {key, iv, data[:48], "A8F9BC1612C68B3F F6E6F4FBE30E71E4 769C8B80A32CB895 8CD5D17D6B254DA1"},
-		"3394 4.6": {key, iv, data, "28C9F404C4B810F4 CBCCB35CFB87F826 3F5786E2D80ED326 CBC7F0E71A99F43B FB988B9B7A02DD21"},
-		"5649 6": {"5840df6e29b02af1ab493b705bf16ea1ae8338f4dcc176a8", "A65959A600000014",
-			"c37b7e6492584340 bed1220780894115 5068f738 00000000", "138bdeaa9b8fa7fc 61f97742e72248ee 5ae6ae5360d1ae6a 5f54f373fa543b6a"},
-	} {
-		wrapped, err := wrapKey(unhex(t, v.key), [8]byte(unhex(t, v.iv)), unhex(t, v.data))
-		if err != nil || !bytes.Equal(wrapped, unhex(t, v.wrapped)) {
-			t.Errorf("RFC %s: wrapped as %x (%v)", name, wrapped, err)
-		}
-		gotIV, got, err := unwrapUnchecked(unhex(t, v.key), unhex(t, v.wrapped))
-		if err != nil || !bytes.Equal(gotIV[:], unhex(t, v.iv)) || !bytes.Equal(got, unhex(t, v.data)) {
-			t.Errorf("RFC %s: unwrapped as initial value %x and key %x (%v)", name, gotIV, got, err)
-		}
-	}
-}
 
 // importerKey is an importer key for key parts from smart cards.
 type importerKey struct {
@@ -109,28 +75,22 @@ func TestSealAndOpen(t *testing.T) {
 // TestUnwrapKeyAcceptsBothKeyWraps checks that a key of 32 bytes may be wrapped with RFC 3394 or RFC 5649.
 func TestUnwrapKeyAcceptsBothKeyWraps(t *testing.T) {
 	key, part := bytes.Repeat([]byte{1}, 32), bytes.Repeat([]byte{2}, 32)
-	for _, iv := range [][8]byte{keyWrapIV, paddedKeyWrapIV} {
-		wrapped, err := wrapKey(key, iv, part)
-		if err != nil {
-			t.Fatal(err)
-		}
+	kek, err := aes.NewCipher(key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	iv := keywrap.DefaultIV()
+	for _, wrapped := range [][]byte{keywrap.Wrap(kek, iv, part), keywrap.WrapPadded(kek, part)} {
 		if got, err := unwrapKey(key, wrapped); err != nil || !bytes.Equal(got, part) {
-			t.Errorf("initial value %x: unwrapped as %x (%v)", iv, got, err)
+			t.Errorf("%x: unwrapped as %x (%v)", wrapped, got, err)
 		}
 	}
-	for name, v := range map[string]struct {
-		iv   [8]byte
-		part []byte
-	}{
-		"another initial value": {[8]byte{}, part},
-		"a length of 31":        {[8]byte{0xa6, 0x59, 0x59, 0xa6, 0, 0, 0, 31}, part},
-		"24 bytes":              {keyWrapIV, part[:24]},
-		"40 bytes":              {keyWrapIV, append([]byte("8 more..")[:8:8], part...)},
+	for name, wrapped := range map[string][]byte{
+		"another initial value": keywrap.Wrap(kek, keywrap.IV{}, part),
+		"a length of 31":        keywrap.WrapPadded(kek, part[:31]),
+		"24 bytes":              keywrap.Wrap(kek, iv, part[:24]),
+		"40 bytes":              keywrap.Wrap(kek, iv, make([]byte, 40)),
 	} {
-		wrapped, err := wrapKey(key, v.iv, v.part)
-		if err != nil {
-			t.Fatal(err)
-		}
 		if got, err := unwrapKey(key, wrapped); !errors.Is(err, ErrSealed) {
 			t.Errorf("%s: unwrapped as %x, %v; want ErrSealed", name, got, err)
 		}

@@ -219,13 +219,7 @@ func ecdsaWith(h crypto.Hash) Algorithm {
 		if o.Function == ck.Verify {
 			return o.verifiedPair(c.size, func(r, s *big.Int) bool { return ecdsa.Verify(k.value.(*ecdsa.PublicKey), digest, r, s) })
 		}
-		private := k.value.(*ecdsa.PrivateKey)
-		if c.name == "P-256" {
-			var d [p256Size]byte
-			private.D.FillBytes(d[:])
-			return signP256(o.Room, &d, digest), nil
-		}
-		r, s, err := ecdsa.Sign(rand.Reader, private, digest)
+		r, s, err := ecdsa.Sign(rand.Reader, k.value.(*ecdsa.PrivateKey), digest)
 		if err != nil {
 			return nil, ck.CKR_FUNCTION_FAILED.With("%v", err)
 		}

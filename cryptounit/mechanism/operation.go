@@ -23,7 +23,7 @@ const MaxData = 1 << 20
 type Operation struct {
 	Function  ck.Function
 	Mechanism ck.Mechanism // block modes keep their next iv or counter in Value
-	Room      []byte       // may be nil. An empty slice that a mechanism can append its output to, instead of allocating memory
+	Room      []byte       // no mechanism uses it: each allocates its output
 
 	progress  []byte // state of the hash function, or of CMAC
 	pending   []byte // data that is not processed yet

@@ -8,12 +8,11 @@ import (
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/sha256"
-	"crypto/subtle"
-	"encoding/binary"
 	"errors"
 	"slices"
 
 	ck "tumbler/cryptoki"
+	"tumbler/internal/keywrap"
 )
 
 // Wrap encrypts an extractable key with the key-encryption key kek. A secret key is encrypted as its value, and a private key as PKCS #8. Only
@@ -167,10 +166,8 @@ func unwrapBound(wrapped []byte, kek, mac *Key, asked ck.Template) (_ *Key, err 
 	return key.Restricted(restrictions), checkTemplate(asked, key.attributes.Class(), attributeBoundWrap)
 }
 
-// AES key wrap works on half blocks.
-const halfBlock = aes.BlockSize / 2
-
 func keyWrapSize(o *Operation, _ ck.Template, n int) int {
+	const halfBlock = keywrap.HalfBlock
 	if o.decrypts() {
 		return max(0, n-halfBlock)
 	}
@@ -183,88 +180,36 @@ func keyWrap() Algorithm {
 		if len(m.Value) == 0 {
 			return nil
 		}
-		return checkIV(halfBlock)(m)
+		return checkIV(keywrap.HalfBlock)(m)
 	}
 	return Algorithm{check: check, size: keyWrapSize, run: whole(func(o *Operation, k *Key, data []byte) ([]byte, error) {
-		iv := o.Mechanism.Value
-		if len(iv) == 0 {
-			iv = bytes.Repeat([]byte{0xa6}, halfBlock)
-		}
+		iv := keywrap.DefaultIV()
+		copy(iv[:], o.Mechanism.Value)
 		switch {
-		case len(data)%halfBlock != 0 || len(data) < 2*halfBlock || o.decrypts() && len(data) < 3*halfBlock:
+		case !keywrap.CanWrap(len(data)) || o.decrypts() && !keywrap.CanUnwrap(len(data)):
 			return nil, o.badLength("key wrap needs a key of at least 16 bytes, and a multiple of 8")
 		case !o.decrypts():
-			return wrapBlocks(k.block(), slices.Concat(iv, data)), nil
+			return keywrap.Wrap(k.block(), iv, data), nil
 		}
-		out := unwrapBlocks(k.block(), bytes.Clone(data))
-		if subtle.ConstantTimeCompare(out[:halfBlock], iv) != 1 {
-			return nil, errCannotDecrypt
+		if key, ok := keywrap.Unwrap(k.block(), iv, data); ok {
+			return key, nil
 		}
-		return out[halfBlock:], nil
+		return nil, errCannotDecrypt
 	})}
 }
 
 // keyWrapWithPadding returns AES key wrap with padding (RFC 5649).
 func keyWrapWithPadding() Algorithm {
-	padded := func(key []byte) []byte {
-		iv := binary.BigEndian.AppendUint32([]byte{0xa6, 0x59, 0x59, 0xa6}, uint32(len(key)))
-		return slices.Concat(iv, key, make([]byte, -len(key)&(halfBlock-1)))
-	}
 	return Algorithm{size: keyWrapSize, run: whole(func(o *Operation, k *Key, data []byte) ([]byte, error) {
 		switch {
-		case len(data) == 0 || o.decrypts() && (len(data)%halfBlock != 0 || len(data) < 2*halfBlock):
+		case len(data) == 0 || o.decrypts() && !keywrap.CanUnwrapPadded(len(data)):
 			return nil, o.badLength("key wrap with padding cannot take %d bytes", len(data))
 		case !o.decrypts():
-			return wrapBlocks(k.block(), padded(data)), nil
+			return keywrap.WrapPadded(k.block(), data), nil
 		}
-		out := unwrapBlocks(k.block(), bytes.Clone(data))
-		key := out[halfBlock:min(halfBlock+int(binary.BigEndian.Uint32(out[4:])), len(out))]
-		if subtle.ConstantTimeCompare(out, padded(key)) != 1 {
-			return nil, errCannotDecrypt
+		if key, ok := keywrap.UnwrapPadded(k.block(), data); ok {
+			return key, nil
 		}
-		return key, nil
+		return nil, errCannotDecrypt
 	})}
-}
-
-// wrapBlocks encrypts an iv and a key in place, with the function W of NIST SP 800-38F, section 6.1. A single block is simply encrypted.
-func wrapBlocks(block cipher.Block, b []byte) []byte {
-	n := len(b)/halfBlock - 1
-	if n == 1 {
-		block.Encrypt(b, b)
-		return b
-	}
-	for step := 1; step <= 6*n; step++ {
-		cryptHalves(block.Encrypt, b, (step-1)%n+1)
-		xorStep(b, step)
-	}
-	return b
-}
-
-// unwrapBlocks undoes wrapBlocks.
-func unwrapBlocks(block cipher.Block, b []byte) []byte {
-	n := len(b)/halfBlock - 1
-	if n == 1 {
-		block.Decrypt(b, b)
-		return b
-	}
-	for step := 6 * n; step >= 1; step-- {
-		xorStep(b, step)
-		cryptHalves(block.Decrypt, b, (step-1)%n+1)
-	}
-	return b
-}
-
-// cryptHalves encrypts or decrypts the half blocks 0 and i of b as one block, in place.
-func cryptHalves(crypt func(dst, src []byte), b []byte, i int) {
-	first, other := b[:aes.BlockSize], (*[halfBlock]byte)(b[i*halfBlock:])
-	second := (*[halfBlock]byte)(first[halfBlock:])
-	*second, *other = *other, *second
-	crypt(first, first)
-	*second, *other = *other, *second
-}
-
-func xorStep(b []byte, step int) {
-	for i := range halfBlock {
-		b[halfBlock-1-i] ^= byte(step >> (8 * i))
-	}
 }
