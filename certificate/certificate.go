@@ -1,5 +1,7 @@
 // Package certificate says what is wrong with the certificate of a node, when it expires, and what an operator must do then. The check of a configuration,
 // the log, the status, /readyz and the notifications all use these texts.
+//
+// The package also reads the certificates of CAs strictly, and verifies chains at a bounded cost.
 package certificate
 
 import (
@@ -8,8 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"time"
-
-	"tumbler/overload"
 )
 
 // Notice is how long before a certificate expires the nodes begin to announce that.
@@ -31,7 +31,7 @@ type Problem struct {
 // Check returns nil if a node can use the certificate now, as a server and as a client, with other nodes that trust roots.
 func Check(pair tls.Certificate, roots *x509.CertPool, now time.Time) *Problem {
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
-		if err := overload.VerifyChain(chainOf(pair), roots, usage, now); err != nil {
+		if err := VerifyChain(chainOf(pair), roots, usage, now); err != nil {
 			return explain(err, pair.Leaf, now)
 		}
 	}

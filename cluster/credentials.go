@@ -19,7 +19,6 @@ import (
 	"tumbler/certificate"
 	"tumbler/cluster/logproof"
 	"tumbler/cluster/tap"
-	"tumbler/overload"
 )
 
 const (
@@ -75,7 +74,7 @@ func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 		return nil, &ConfigError{Key: "tls.cert", Value: tlsFiles.Certificate, Err: err,
 			Hint: "tls.cert and tls.key must be PEM files that belong together: check that both are those of this node"}
 	}
-	roots, err := overload.ParseAuthorities(pem[2])
+	roots, err := certificate.ParseAuthorities(pem[2])
 	if err != nil {
 		return nil, &ConfigError{Key: "tls.ca", Value: tlsFiles.CA, Err: err,
 			Hint: "write the path of the PEM file with the authority that signed the nodes' certificates"}
@@ -127,7 +126,7 @@ func (c credentials) clientConfig(protocol string, id raft.ServerID) *tls.Config
 			if err != nil {
 				return err
 			}
-			if err := overload.VerifyChain(state.PeerCertificates, current.ClientCAs, x509.ExtKeyUsageServerAuth, time.Now()); err != nil {
+			if err := certificate.VerifyChain(state.PeerCertificates, current.ClientCAs, x509.ExtKeyUsageServerAuth, time.Now()); err != nil {
 				return fmt.Errorf("%w: %w", ErrWrongPeer, err)
 			}
 			if number != 0 && got != number {

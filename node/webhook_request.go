@@ -19,10 +19,10 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/certificate"
 	"tumbler/durable"
 	"tumbler/fsm"
 	"tumbler/label"
-	"tumbler/overload"
 )
 
 // A notification is sent as a CloudEvent 1.0 in JSON, signed as Standard Webhooks 1.0 specifies. docs/operate/notifications.md has an example.
@@ -139,7 +139,7 @@ func readServerCA(path string) (*x509.CertPool, error) {
 	if err != nil {
 		return nil, err
 	}
-	return overload.ParseAuthorities(pem)
+	return certificate.ParseAuthorities(pem)
 }
 
 // signWebhook returns the header webhook-signature of Standard Webhooks 1.0, with a signature for each secret.

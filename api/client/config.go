@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"tumbler/overload"
+	"tumbler/certificate"
 )
 
 // DefaultTimeout is the time limit for one attempt at one address, if Config.Timeout is 0. Calls that can take minutes, such as a dry run, are limited only by
@@ -102,7 +102,7 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	if err != nil {
 		return nil, &ConfigError{"CA file", fmt.Errorf("%w: make a CA with `tumbler pki init`, or name another file", err)}
 	}
-	roots, err := overload.ParseAuthorities(pem)
+	roots, err := certificate.ParseAuthorities(pem)
 	if err != nil {
 		return nil, &ConfigError{"CA file", fmt.Errorf("%s: %w", c.CAFile, err)}
 	}

@@ -20,6 +20,7 @@ import (
 
 	"tumbler/api/web/theme"
 	"tumbler/audit"
+	"tumbler/certificate"
 	"tumbler/kms"
 	"tumbler/overload"
 )
@@ -203,7 +204,7 @@ func (o *OIDC) readDiscovery(ctx context.Context) (d discovery, err error) {
 		if err != nil {
 			return d, err
 		}
-		if transport.TLSClientConfig.RootCAs, err = overload.ParseAuthorities(pem); err != nil {
+		if transport.TLSClientConfig.RootCAs, err = certificate.ParseAuthorities(pem); err != nil {
 			return d, fmt.Errorf("%s: %w", o.CAFile, err)
 		}
 	}

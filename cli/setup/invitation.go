@@ -19,7 +19,6 @@ import (
 	"tumbler/certificate"
 	"tumbler/cli/pki"
 	"tumbler/node"
-	"tumbler/overload"
 	"tumbler/strictjson"
 )
 
@@ -97,7 +96,7 @@ func (v invitation) checkCertificate() error {
 	if err != nil {
 		return err
 	}
-	roots, err := overload.ParseAuthorities([]byte(v.CA))
+	roots, err := certificate.ParseAuthorities([]byte(v.CA))
 	if err != nil {
 		return err
 	}

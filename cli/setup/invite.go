@@ -17,12 +17,12 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/api/client"
+	"tumbler/certificate"
 	"tumbler/cli/command"
 	"tumbler/cli/pki"
 	"tumbler/durable"
 	"tumbler/label"
 	"tumbler/node"
-	"tumbler/overload"
 )
 
 func inviteCommand(s command.Streams) *urfave.Command {
@@ -205,7 +205,7 @@ func (d *directory) createCA(ownCA string, operator pki.Owner) (requestFile stri
 	}
 	authority, err := durable.ReadFile(ownCA)
 	if err == nil {
-		_, err = overload.ParseAuthorities(authority)
+		_, err = certificate.ParseAuthorities(authority)
 	}
 	if err == nil && hasPrivateKey(authority) {
 		err = errors.New("the file has a private key, which must not get to the nodes: give a file with only the certificate")

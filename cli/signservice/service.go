@@ -34,9 +34,9 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/certificate"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
-	"tumbler/overload"
 	"tumbler/strictjson"
 )
 
@@ -81,7 +81,7 @@ func New(address, caFile string) (*Service, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", EnvCA, err)
 		}
-		if config.RootCAs, err = overload.ParseAuthorities(pem); err != nil {
+		if config.RootCAs, err = certificate.ParseAuthorities(pem); err != nil {
 			return nil, fmt.Errorf("%s: %s: %w", EnvCA, caFile, err)
 		}
 	}

@@ -12,9 +12,9 @@ import (
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 
+	"tumbler/certificate"
 	"tumbler/durable"
 	"tumbler/keystore/endpoint"
-	"tumbler/overload"
 )
 
 // DefaultRegion is the region that services without regions expect in a signature.
@@ -88,7 +88,7 @@ func readAuthorities(path string) (*x509.CertPool, error) {
 	if err != nil {
 		return nil, fmt.Errorf("reading the CA of the bucket: %w", err)
 	}
-	pool, err := overload.ParseAuthorities(pem)
+	pool, err := certificate.ParseAuthorities(pem)
 	if err != nil {
 		return nil, fmt.Errorf("the CA of the bucket in %s: %w", path, err)
 	}

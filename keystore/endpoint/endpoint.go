@@ -19,9 +19,9 @@ import (
 	"syscall"
 	"time"
 
+	"tumbler/certificate"
 	"tumbler/keystore"
 	"tumbler/label"
-	"tumbler/overload"
 )
 
 const (
@@ -91,7 +91,7 @@ type Client struct{ transport *http.Transport }
 // NewClient returns a client. ca has the PEM certificates that verify the endpoints; "": those of the policy.
 func (p Policy) NewClient(ca string) (_ *Client, err error) {
 	if ca != "" {
-		if p.Authorities, err = overload.ParseAuthorities([]byte(ca)); err != nil {
+		if p.Authorities, err = certificate.ParseAuthorities([]byte(ca)); err != nil {
 			return nil, fmt.Errorf("%w: the CA %s is not a list of certificates in PEM format", keystore.ErrConfiguration, whereCA)
 		}
 	}
