@@ -12,8 +12,10 @@ import (
 // instance has the settings of the instance, after the crypto unit has authenticated them. Calls share it, so they must not change it.
 type instance struct {
 	*fsm.InstanceSettings
-	cachedFor  *fsm.InstanceSettings // the record in the view. Service.instanceCache is valid for as long as views return this pointer
-	allowedIPs []netip.Prefix        // Policies.AllowedIP.Networks
+	// cachedFor is the stored record from which this value was made. Views return the same pointer
+	// until the settings change, so comparing pointers shows whether a cached instance is current.
+	cachedFor  *fsm.InstanceSettings
+	allowedIPs []netip.Prefix // Policies.AllowedIP.Networks
 }
 
 func newInstance(settings *fsm.InstanceSettings) *instance {
