@@ -143,7 +143,7 @@ func (c *PutBatch) apply(t *tx) error {
 	case c.Lease != p.Lease:
 		return ErrStaleLease.with("partition %d has lease %d, not %d", p.Index, p.Lease, c.Lease)
 	case c.To <= p.Cursor && c.From >= p.From && c.To > c.From:
-		return nil // it was added before
+		return nil // a repeated batch: the partition already has these blobs
 	case c.From != p.Cursor || c.To <= c.From || c.To > p.End:
 		return ErrCursor.with("blobs %d to %d, the cursor of partition %d is at %d", c.From, c.To-1, p.Index, p.Cursor)
 	}

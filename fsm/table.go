@@ -91,8 +91,13 @@ func checkKeys(c *PutBatch, epoch uint64, r *sstable.Reader, each func(key, blob
 			return ErrTable.with("it has records that are not blobs of epoch %d", epoch)
 		}
 		n := binary.BigEndian.Uint64(key[len(prefix):])
-		if n < next || n >= c.To {
-			return ErrTable.with("blob %d is outside %d to %d, repeated, or out of order", n, c.From, c.To-1)
+		switch {
+		case n < c.From || n >= c.To:
+			return ErrTable.with("blob %d is outside %d to %d", n, c.From, c.To-1)
+		case n+1 == next:
+			return ErrTable.with("blob %d is repeated", n)
+		case n < next:
+			return ErrTable.with("blob %d is out of order: it follows blob %d", n, next-1)
 		}
 		blob, _, err := kv.Value(nil)
 		if err != nil || len(blob) == 0 || len(blob) > MaxBlobSize {

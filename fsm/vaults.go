@@ -46,7 +46,16 @@ func SubkeyName(p [masterkey.ShortPatternSize]byte) string { return hex.EncodeTo
 // MaxVaultRecordSize is the maximum size of VaultRecord.Body in bytes. A Group of such records fits into MaxCommandSize.
 const MaxVaultRecordSize = 100 << 10
 
-// VaultRecord is a vault, or something in it. Package orchestrator or ep11 decides what its body means. The state promises only that names are unique, and that no record
+// VaultRecord is the general record of the services beside package kms. Despite its name, it is
+// not only for vaults. Kind says what it holds:
+//
+//   - for package orchestrator: a vault, a keystore, a template, a managed key, a change that waits
+//     for approval, or the lease of the node that distributes keys;
+//   - for package ep11: a PKCS #11 token, an object in a token, or an EP11 subkey.
+//
+// ChangeVaults is the command that writes all of them.
+//
+// Package orchestrator or ep11 decides what its body means. The state promises only that names are unique, and that no record
 // is deleted while another one needs it. So the key-encryption key (KEK) of a vault exists for as long as anything is encrypted under it.
 type VaultRecord struct {
 	ID       ID         `cbor:"1,keyasint"` // unique among all kinds. The KEK of a vault is the system internal key with the vault's id

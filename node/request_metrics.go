@@ -55,7 +55,7 @@ func newRequestMetrics() *requestMetrics {
 	return m
 }
 
-// countKeyUse is kms.Config.OnKeyUse.
+// countKeyUse counts one use of a key, by key ring and action.
 func (m *requestMetrics) countKeyUse(keyRing string, action kms.Action) {
 	m.keyUses.WithLabelValues(keyRing, string(action)).Inc()
 }

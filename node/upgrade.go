@@ -41,7 +41,8 @@ func (n *Node) handleFinalizeUpgrade(ctx context.Context, caller cluster.Peer, b
 		return nil, err
 	}
 	if level > math.MaxUint32 {
-		return nil, fmt.Errorf("%d is not a feature level", level)
+		return nil, fmt.Errorf("%d is not a feature level: this release supports levels 1 to %d",
+			level, supportedFeatureLevel())
 	}
 	if level <= uint64(n.store.FeatureLevel()) {
 		return nil, nil

@@ -63,7 +63,8 @@ func (c *call) checkOwnApprovals(vault *Vault) error {
 	return err
 }
 
-// approve returns the plan of the change that an approval has, and deletes the approval.
+// approve lets a second user approve a waiting change. The plan that it returns makes the change,
+// and deletes the Approval record in which the change has waited.
 func approve(c *call, r Request) (*plan, error) {
 	a, err := loadVisible[Approval](c, r.ID)
 	if err != nil {

@@ -53,7 +53,8 @@ type record interface {
 	describe() (kind fsm.RecordKind, uses []fsm.ID, due fsm.Time)
 }
 
-// pointerTo is the type *T, if that is a record.
+// pointerTo is the type constraint for a *T that implements record. With it, a generic function
+// can allocate a T and call the methods of record on it.
 type pointerTo[T any] interface {
 	*T
 	record

@@ -50,7 +50,8 @@ type Config struct {
 	Clock func() time.Duration
 }
 
-// Raft is this node's part of Raft.
+// Raft is what this package needs from the node's consensus module: its term, the commit index,
+// the voters, and a way to wait for the log.
 type Raft interface {
 	// Term returns the current term, and whether this node is its leader.
 	Term() (term uint64, isLeader bool)
