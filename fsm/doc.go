@@ -3,7 +3,8 @@
 // Every node applies the same log entries (Store.ApplyBatch), and so has the same state. commands.go lists all commands. Each has a struct, and a method apply
 // that checks the command and changes the state:
 //
-//	keys.go, api_keys.go           keys, API keys and join tokens
+//	keys.go, key_deletion.go       new keys and versions; deleting, restoring and purging keys
+//	api_keys.go                    API keys and join tokens
 //	key_records.go, key_index.go   the records of keys, and the index that finds them by name
 //	cluster.go, units.go           the cluster, and what is known of its crypto units
 //	order.go, unit_orders.go       orders that administrators have signed
