@@ -18,6 +18,8 @@ type CreateAPIKey struct {
 	Replaces ID `cbor:"2,keyasint,omitzero"`
 }
 
+func (c *CreateAPIKey) changedKeys() []ID { return []ID{c.APIKey.ID} }
+
 func (c *CreateAPIKey) apply(t *tx) error {
 	if err := t.addAPIKey(c.APIKey); err != nil {
 		return err
@@ -74,6 +76,8 @@ type DeleteAPIKey struct {
 	ID ID     `cbor:"1,keyasint"`
 	By string `cbor:"2,keyasint"` // id of the API key with which the caller deletes this one
 }
+
+func (c *DeleteAPIKey) changedKeys() []ID { return []ID{c.ID} }
 
 func (c *DeleteAPIKey) apply(t *tx) error {
 	key := dbKey(prefixAPIKey, c.ID[:])
@@ -177,6 +181,8 @@ type CreateToken struct {
 	Token TokenRecord `cbor:"1,keyasint"`
 }
 
+func (c *CreateToken) proposedAt() Time { return c.Token.Created.At }
+
 func (c *CreateToken) apply(t *tx) error {
 	key := dbKey(prefixToken, c.Token.ID[:])
 	if found, err := t.exists(key); err != nil {
@@ -199,6 +205,8 @@ type UseToken struct {
 	Unit uint32   `cbor:"3,keyasint"`
 	At   Time     `cbor:"4,keyasint"`
 }
+
+func (c *UseToken) proposedAt() Time { return c.At }
 
 func (c *UseToken) apply(t *tx) error {
 	var k TokenRecord

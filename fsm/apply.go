@@ -84,7 +84,7 @@ func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batc
 	if err != nil {
 		return nil, b, err
 	}
-	if s.control.isLateWrite(command) {
+	if isLateWrite(command, &s.control.cluster) {
 		s.lateWrite.Store(log.Index)
 	}
 	if answer, known, err := s.results.find(b, request, log.Index); known || err != nil {
@@ -201,6 +201,10 @@ const MaxGroupCommands = 32
 // still applied. Result.GroupResults has their results.
 type Group struct {
 	Commands []GroupedCommand `cbor:"1,keyasint"`
+}
+
+func (c *Group) hasOldBlobs(now *Cluster) bool {
+	return slices.ContainsFunc(c.Commands, func(g GroupedCommand) bool { return isLateWrite(g.Command, now) })
 }
 
 func (c *Group) apply(*tx) error {

@@ -1,9 +1,6 @@
 package fsm
 
-import (
-	"slices"
-	"time"
-)
+import "time"
 
 // Cleanup records the newest clean-up. In a clean-up each node removes from its files all encrypted
 // keys that the state has deleted or replaced. The record is zero below RetirementLevel.
@@ -70,25 +67,14 @@ func (s *Store) HasLateWrite(c Cleanup) bool { return s.lateWrite.Load() > c.Ind
 
 // isLateWrite reports whether a command has blobs under a master key that is no longer current. The
 // state does not store them, but they are in the log, perhaps after the start of the clean-up.
-func (c *controlState) isLateWrite(command Command) bool {
-	isOld := func(m Material) bool { return len(m.Blobs) > 0 && m.Blobs[0].Pattern != c.cluster.Pattern }
-	switch w := command.(type) {
-	case *CreateKey:
-		return isOld(w.Material)
-	case *AddKeyVersion:
-		return isOld(w.Material)
-	case *ReplaceOwnKey:
-		return isOld(w.Material)
-	case *CreateKeys:
-		return len(w.Patterns) > 0 && w.Patterns[0] != c.cluster.Pattern
-	case *RepairBlob:
-		return w.Epoch < c.cluster.Epochs.Current
-	case *ChangeVaults:
-		return slices.ContainsFunc(w.Keys, func(k *CreateKey) bool { return k != nil && isOld(k.Material) })
-	case *Group:
-		return slices.ContainsFunc(w.Commands, func(g GroupedCommand) bool { return c.isLateWrite(g.Command) })
-	}
-	return false
+func isLateWrite(command Command, now *Cluster) bool {
+	carrier, ok := command.(blobCarrier)
+	return ok && carrier.hasOldBlobs(now)
+}
+
+// isOld reports whether the material is encrypted under another master key than the current one.
+func (m Material) isOld(now *Cluster) bool {
+	return len(m.Blobs) > 0 && m.Blobs[0].Pattern != now.Pattern
 }
 
 func (t *tx) setCleanup(c Cleanup) {

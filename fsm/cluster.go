@@ -29,6 +29,8 @@ type Bootstrap struct {
 	Tokens       []TokenRecord `cbor:"6,keyasint,omitempty"` // join tokens of the nodes that were invited together with the first one
 }
 
+func (c *Bootstrap) rejectFollower(uint32) *CommandError { return ErrAlreadyBootstrapped }
+
 func (c *Bootstrap) apply(t *tx) error {
 	switch {
 	case t.control.cluster.ID != (ID{}):
@@ -58,6 +60,10 @@ func (c *Bootstrap) apply(t *tx) error {
 // RaiseFeatureLevel raises the feature level of the cluster. Before the leader proposes it, it asks every member whether the member supports the new level.
 type RaiseFeatureLevel struct {
 	Level uint32 `cbor:"1,keyasint"`
+}
+
+func (c *RaiseFeatureLevel) rejectFollower(node uint32) *CommandError {
+	return ErrFeatureLevel.with("only the leader may raise the feature level, and node %d is not the leader", node)
 }
 
 func (c *RaiseFeatureLevel) apply(t *tx) error {
@@ -97,7 +103,7 @@ func neededLevel(c Command) uint32 {
 			return RetirementLevel
 		}
 	}
-	return commandTypes[CommandNumber(c)].level
+	return typeOf(c).level
 }
 
 // CheckFeatureLevel returns ErrFeatureLevel if members of the cluster may not know the command. Such a command must not enter the log, because these members

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"fmt"
-	"reflect"
 
 	"github.com/fxamacker/cbor/v2"
 )
@@ -16,105 +15,6 @@ type Command interface {
 	// apply checks the command and changes the state through t. A *CommandError rejects the command, and the state stays as it was. Any other error stops the
 	// node.
 	apply(t *tx) error
-}
-
-// commandTypes has all commands. The index is the command's number in the log: once a release has the command, never change its number, and never give the
-// number to another command.
-//
-// To add a command:
-//
-//   - Write a struct with a method apply, and add it here with the next number. Add a sample with every field set to sampleCommands (commands_test.go).
-//   - If the command has signatures, or a time on which something depends, set verify. Add a case to checkSignatures or checkTime of
-//     reconcile.ProposalVerifier.
-//   - If only the leader may propose it, name it in reconcile.ProposalVerifier.Verify.
-//   - If it is small and changes the record of one key, set canGroup, so that it can share a log entry with commands of other callers.
-//   - If it brings tags of records, embed TagVersion.
-//   - If a program can cause it, add a case to changedKeyIDs (package node), so that the audit log names the keys that it changes.
-//   - Set level to the number of a feature level that no release has yet (see FeatureLevel), and run
-//     `go test ./tests/formats -update`. That test fails without the level, because nodes of an earlier
-//     release would stop when they read the command in the log.
-var commandTypes = [...]struct {
-	command  Command
-	verify   bool   // the leader must check signatures or a time before the command enters the log
-	canGroup bool   // the command changes one key, and can be part of a Group
-	level    uint32 // lowest feature level of a cluster that can use the command; 0: any
-}{
-	1:  {command: &Bootstrap{}},
-	2:  {command: &RegisterUnit{}, verify: true},
-	3:  {command: &SubmitOrder{}, verify: true},
-	4:  {command: &SubmitStatement{}, verify: true},
-	5:  {command: &SubmitApproval{}, verify: true},
-	6:  {command: &AssignPartitions{}},
-	7:  {command: &PutBatch{}},
-	8:  {command: &FenceUnit{}},
-	9:  {command: &RepairBlob{}},
-	10: {command: &CreateKey{}, canGroup: true},
-	11: {command: &AddKeyVersion{}, canGroup: true},
-	12: {command: &CreateKeys{}},
-	13: {command: &DeleteKey{}, canGroup: true, verify: true},
-	14: {command: &RestoreKey{}, canGroup: true, verify: true},
-	15: {command: &PurgeKey{}, canGroup: true, verify: true},
-	16: {command: &SweepPurged{}},
-	17: {command: &CreateAPIKey{}},
-	18: {command: &DeleteAPIKey{}},
-	19: {command: &CreateToken{}, verify: true},
-	20: {command: &UseToken{}, verify: true},
-	21: {command: &RevokeToken{}},
-	22: {command: &DigestState{}},
-	23: {command: &RaiseFeatureLevel{}},
-	24: {command: &RemoveUnit{}},
-	25: {command: &SetThrottle{}},
-	26: {command: &ClearCurrent{}, verify: true},
-	27: {command: &DiscardForgedStatement{}, verify: true},
-	28: {command: &Group{}, verify: true},
-	29: {command: &SetUnitDown{}},
-	30: {command: &DismissNotifications{}},
-	31: {command: &AdvanceWebhook{}},
-	32: {command: &AnnounceExpiry{}},
-	33: {command: &UpdateKey{}, canGroup: true, verify: true},
-	34: {command: &UpdateInstance{}, verify: true},
-	35: {command: &ChangeVaults{}, canGroup: true, verify: true},
-	36: {command: &ReplaceOwnKey{}, level: 2},
-	37: {command: &RemoveOwnVersions{}, level: 2},
-	38: {command: &StartCleanup{}, level: 2},
-	39: {command: &FinishCleanup{}, level: 2},
-	40: {command: &StartStandingRotation{}, level: 2},
-	41: {command: &CancelStandingRotation{}, level: 2},
-	42: {command: &ExpireStandingOrder{}, level: 2},
-	43: {command: &ReportStall{}, level: 2},
-	44: {command: &CountEncryptions{}, level: 2},
-	45: {command: &NoteBackup{}, level: 2},
-	46: {command: &Retag{}, level: 2},
-	47: {command: &FinishReplacement{}, level: 2},
-}
-
-var commandNumbers = func() map[reflect.Type]uint8 {
-	numbers := map[reflect.Type]uint8{}
-	for number, t := range commandTypes {
-		if t.command != nil {
-			numbers[reflect.TypeOf(t.command)] = uint8(number)
-		}
-	}
-	return numbers
-}()
-
-// CommandNumber returns the number of the command's type in the log.
-func CommandNumber(c Command) uint8 { return commandNumbers[reflect.TypeOf(c)] }
-
-// CanGroup reports whether the command can be part of a Group.
-func CanGroup(c Command) bool {
-	if change, ok := c.(*ChangeVaults); ok && !change.isSmall() {
-		return false
-	}
-	return commandTypes[CommandNumber(c)].canGroup
-}
-
-// newCommand returns an empty command of the type with that number, or nil if there is no such type.
-func newCommand(number uint8) Command {
-	if int(number) >= len(commandTypes) || commandTypes[number].command == nil {
-		return nil
-	}
-	return reflect.New(reflect.TypeOf(commandTypes[number].command).Elem()).Interface().(Command)
 }
 
 // MaxCommandSize is the maximum size of an encoded command in bytes, without its table.
@@ -194,7 +94,7 @@ func NeedsVerification(data []byte) bool {
 	if number == 0x18 { // CBOR has numbers from 24 on in the next byte
 		number = data[3]
 	}
-	return int(number) < len(commandTypes) && commandTypes[number].verify
+	return int(number) < len(commandTypes) && commandTypes[number].needsVerification()
 }
 
 // Decode returns the command that Encode encoded, and its request id. For all other data it returns ErrUndecodable.

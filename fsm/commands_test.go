@@ -129,7 +129,7 @@ func TestCommandEncodingIsStable(t *testing.T) {
 			t.Errorf("%T is decoded as %+v, %v", s.command, again, err)
 		}
 		number := CommandNumber(s.command)
-		if types[number] = true; NeedsVerification(data) != commandTypes[number].verify {
+		if types[number] = true; NeedsVerification(data) != commandTypes[number].needsVerification() {
 			t.Errorf("NeedsVerification is wrong for %T", s.command)
 		}
 	}
@@ -263,7 +263,7 @@ func FuzzDecodeResult(f *testing.F) {
 func TestFeatureLevel(t *testing.T) {
 	setThrottle := &commandTypes[CommandNumber(&SetThrottle{})]
 	setThrottle.level = FeatureLevel + 1
-	defer func() { setThrottle.level = 0 }()
+	defer func() { setThrottle.level = 1 }()
 	older := newTestStore(t)
 	older.expect(ErrFeatureLevel, &SetThrottle{})
 	raise := must(Encode(&RaiseFeatureLevel{Level: FeatureLevel + 1}, RequestID{}))

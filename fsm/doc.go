@@ -1,6 +1,6 @@
 // Package fsm is the replicated state of a cluster. It applies the commands in Raft's log, and keeps the result in a Pebble store.
 //
-// Every node applies the same log entries (Store.ApplyBatch), and so has the same state. commands.go lists all commands. Each has a struct, and a method apply
+// Every node applies the same log entries (Store.ApplyBatch), and so has the same state. command_types.go lists all commands. Each has a struct, and a method apply
 // that checks the command and changes the state:
 //
 //	keys.go, key_deletion.go       new keys and versions; deleting, restoring and purging keys

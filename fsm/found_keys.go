@@ -35,36 +35,8 @@ func KeysIn(command Command) (found []FoundKey) {
 		for _, grouped := range c.Commands {
 			found = append(found, KeysIn(grouped.Command)...)
 		}
-	case *CreateKey:
-		if f := c.found(); f.key != nil && c.Class == ClassKMS {
-			found = append(found, f)
-		}
-	case *CreateKeys:
-		for i, k := range c.Keys {
-			create := c.CommandAt(i)
-			for j := range min(len(k.Blobs), len(c.Patterns)) {
-				create.Material.Blobs = append(create.Material.Blobs, PatternBlob{c.Patterns[j], k.Blobs[j]})
-			}
-			found = append(found, KeysIn(create)...)
-		}
-	case *AddKeyVersion:
-		if c.Replaces == 0 {
-			version := KeyVersion{ID: c.Version, Imported: c.Imported, Created: Change{c.At, c.By, c.Request}, MaterialID: c.Material.ID}
-			found = append(found, FoundKey{ID: c.Key, Kind: "version", version: &version, blobs: c.Material.byID()})
-		}
-	case *ChangeVaults:
-		for i, r := range c.Put {
-			// A command without a time is from setAsideRecord. Others may only update a deleted record.
-			if foundKinds[r.Kind] == "" || r.Revision != 1 && r.Kind != KindManagedKey && c.At != 0 {
-				continue
-			}
-			var f FoundKey
-			if at := slices.IndexFunc(c.Keys, func(k *CreateKey) bool { return k != nil && k.Key == r.ID }); at >= 0 {
-				f = c.Keys[at].found()
-			}
-			f.ID, f.Name, f.Kind, f.record = r.ID, r.Name, foundKinds[r.Kind], &c.Put[i]
-			found = append(found, f)
-		}
+	case materialCommand:
+		found = c.foundKeys()
 	}
 	return found
 }

@@ -1,8 +1,6 @@
 package fsm
 
-import (
-	"slices"
-)
+import "slices"
 
 // DefaultKeyRing is the key ring that every instance has. InstanceSettings.KeyRings does not list it.
 const DefaultKeyRing = "default"
@@ -129,6 +127,21 @@ type UpdateInstance struct {
 	By        string      `cbor:"4,keyasint"`
 	At        Time        `cbor:"5,keyasint"`
 }
+
+func (c *UpdateInstance) proposedAt() Time { return c.At }
+
+func (c *UpdateInstance) changedKeys() (ids []ID) {
+	for _, k := range c.MovedKeys {
+		ids = append(ids, k.Key)
+	}
+	return ids
+}
+
+// hasOldBlobs ignores the key of an import token: a late one does not restart a clean-up.
+func (c *UpdateInstance) hasOldBlobs(*Cluster) bool { return false }
+
+// foundKeys returns nothing: a rescue leaves out the key of an import token.
+func (c *UpdateInstance) foundKeys() []FoundKey { return nil }
 
 func (c *UpdateInstance) apply(t *tx) error {
 	before, after := t.control.settings, c.Settings

@@ -11,6 +11,10 @@ type DeleteKey struct {
 	Request          uint64  `cbor:"6,keyasint,omitempty"`
 }
 
+func (c *DeleteKey) proposedAt() Time { return c.At }
+
+func (c *DeleteKey) changedKeys() []ID { return []ID{c.Key} }
+
 func (c *DeleteKey) apply(t *tx) error {
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
 	if err != nil {
@@ -41,6 +45,10 @@ type RestoreKey struct {
 	TakenAliases     []string `cbor:"7,keyasint,omitempty"` // aliases that other keys have now. The key gets its other aliases back
 }
 
+func (c *RestoreKey) proposedAt() Time { return c.At }
+
+func (c *RestoreKey) changedKeys() []ID { return []ID{c.Key} }
+
 func (c *RestoreKey) apply(t *tx) error {
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
 	if err != nil {
@@ -68,6 +76,10 @@ type PurgeKey struct {
 	At               Time    `cbor:"4,keyasint"`
 	Tag              AuthTag `cbor:"5,keyasint"`
 }
+
+func (c *PurgeKey) proposedAt() Time { return c.At }
+
+func (c *PurgeKey) changedKeys() []ID { return []ID{c.Key} }
 
 func (c *PurgeKey) apply(t *tx) error {
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)

@@ -48,6 +48,10 @@ type UpdateKey struct {
 	MinVersion    uint32                 `cbor:"16,keyasint,omitzero"`  // needs RetirementLevel
 }
 
+func (c *UpdateKey) proposedAt() Time { return c.At }
+
+func (c *UpdateKey) changedKeys() []ID { return []ID{c.Key} }
+
 func (c *UpdateKey) apply(t *tx) error {
 	if c.MinVersion != 0 && t.control.cluster.FeatureLevel < RetirementLevel {
 		return ErrFeatureLevel.with("a lowest version needs level %d", RetirementLevel)

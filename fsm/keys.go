@@ -84,6 +84,19 @@ type CreateKey struct {
 	InstanceRevision uint64 `cbor:"13,keyasint,omitempty"`
 }
 
+func (c *CreateKey) proposedAt() Time { return c.At }
+
+func (c *CreateKey) changedKeys() []ID { return []ID{c.Key} }
+
+func (c *CreateKey) hasOldBlobs(now *Cluster) bool { return c.Material.isOld(now) }
+
+func (c *CreateKey) foundKeys() (found []FoundKey) {
+	if f := c.found(); f.key != nil && c.Class == ClassKMS {
+		found = append(found, f)
+	}
+	return found
+}
+
 func (c *CreateKey) apply(t *tx) error {
 	k, err := c.check(t)
 	if err != nil {
@@ -195,6 +208,20 @@ func (c *AddKeyVersion) SetNumber(k *Key, number uint32) {
 	}
 }
 
+func (c *AddKeyVersion) proposedAt() Time { return c.At }
+
+func (c *AddKeyVersion) changedKeys() []ID { return []ID{c.Key} }
+
+func (c *AddKeyVersion) hasOldBlobs(now *Cluster) bool { return c.Material.isOld(now) }
+
+func (c *AddKeyVersion) foundKeys() (found []FoundKey) {
+	if c.Replaces == 0 {
+		version := KeyVersion{ID: c.Version, Imported: c.Imported, Created: Change{c.At, c.By, c.Request}, MaterialID: c.Material.ID}
+		found = append(found, FoundKey{ID: c.Key, Kind: "version", version: &version, blobs: c.Material.byID()})
+	}
+	return found
+}
+
 func (c *AddKeyVersion) apply(t *tx) error {
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
 	if err != nil {
@@ -293,6 +320,30 @@ func (c *CreateKeys) CommandAt(i int) *CreateKey {
 		create.OtherIDs = c.OtherIDs
 	}
 	return create
+}
+
+func (c *CreateKeys) proposedAt() Time { return c.At }
+
+func (c *CreateKeys) changedKeys() (ids []ID) {
+	for _, k := range c.Keys {
+		ids = append(ids, k.Key)
+	}
+	return ids
+}
+
+func (c *CreateKeys) hasOldBlobs(now *Cluster) bool {
+	return len(c.Patterns) > 0 && c.Patterns[0] != now.Pattern
+}
+
+func (c *CreateKeys) foundKeys() (found []FoundKey) {
+	for i, k := range c.Keys {
+		create := c.CommandAt(i)
+		for j := range min(len(k.Blobs), len(c.Patterns)) {
+			create.Material.Blobs = append(create.Material.Blobs, PatternBlob{c.Patterns[j], k.Blobs[j]})
+		}
+		found = append(found, KeysIn(create)...)
+	}
+	return found
 }
 
 func (c *CreateKeys) apply(t *tx) error {

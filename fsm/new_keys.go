@@ -92,19 +92,8 @@ func (s *Store) noteNewKeys(t *tx, command Command) {
 		return
 	}
 	var at Time
-	switch c := command.(type) {
-	case *CreateKey:
-		at = c.At
-	case *CreateKeys:
-		at = c.At
-	case *AddKeyVersion:
-		at = c.At
-	case *ReplaceOwnKey:
-		at = c.At
-	case *ChangeVaults:
-		at = c.At
-	case *UpdateInstance:
-		at = c.At
+	if c, ok := command.(materialCommand); ok {
+		at = c.proposedAt()
 	}
 	s.newKeys.add(t.index, count, at)
 }

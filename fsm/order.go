@@ -19,6 +19,8 @@ type SubmitOrder struct {
 	RecordKey    uint32   `cbor:"5,keyasint,omitzero"`  // TagVersion.RecordKey of that tag
 }
 
+func (c *SubmitOrder) proposedAt() Time { return c.At }
+
 func (c *SubmitOrder) apply(t *tx) error {
 	o, digest, err := decodeOrder(c.Order)
 	if err != nil {

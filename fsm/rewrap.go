@@ -178,6 +178,8 @@ type RepairBlob struct {
 	At      Time   `cbor:"6,keyasint,omitempty"`
 }
 
+func (c *RepairBlob) hasOldBlobs(now *Cluster) bool { return c.Epoch < now.Epochs.Current }
+
 func (c *RepairBlob) apply(t *tx) error {
 	epochs := t.control.cluster.Epochs
 	if c.Epoch == 0 || c.Epoch != epochs.Current && c.Epoch != epochs.Next {

@@ -223,6 +223,8 @@ type SubmitApproval struct {
 	At       Time   `cbor:"3,keyasint"`
 }
 
+func (c *SubmitApproval) proposedAt() Time { return c.At }
+
 func (c *SubmitApproval) apply(t *tx) error {
 	signed, err := order.DecodeSignedApproval(c.Approval)
 	if err != nil {

@@ -15,6 +15,8 @@ type SubmitStatement struct {
 	At        Time     `cbor:"3,keyasint"`
 }
 
+func (c *SubmitStatement) proposedAt() Time { return c.At }
+
 func (c *SubmitStatement) apply(t *tx) error {
 	signed, err := order.DecodeSignedStatement(c.Statement)
 	if err != nil {

@@ -135,6 +135,39 @@ type ChangeVaults struct {
 // isSmall reports whether the command can be part of a Group.
 func (c *ChangeVaults) isSmall() bool { return len(c.Put) <= 1 && len(c.Keys) == 0 }
 
+func (c *ChangeVaults) proposedAt() Time { return c.At }
+
+func (c *ChangeVaults) hasOldBlobs(now *Cluster) bool {
+	return slices.ContainsFunc(c.Keys, func(k *CreateKey) bool { return k != nil && k.hasOldBlobs(now) })
+}
+
+// takesDiskSpace reports whether the command adds a record, or changes a PKCS #11 object, which may
+// then grow to 64 KiB. A change of a token does not count, because a wrong PIN must always be
+// counted. Nor does an EP11 subkey, without which existing keys cannot be used in several steps.
+func (c *ChangeVaults) takesDiskSpace() bool {
+	if len(c.Put) == 0 {
+		return false
+	}
+	first := &c.Put[0]
+	return first.Kind == KindObject || first.Revision == 1 && first.Kind != KindLease && first.Kind != KindSubkey
+}
+
+func (c *ChangeVaults) foundKeys() (found []FoundKey) {
+	for i, r := range c.Put {
+		// A command without a time is from setAsideRecord. Others may only update a deleted record.
+		if foundKinds[r.Kind] == "" || r.Revision != 1 && r.Kind != KindManagedKey && c.At != 0 {
+			continue
+		}
+		var f FoundKey
+		if at := slices.IndexFunc(c.Keys, func(k *CreateKey) bool { return k != nil && k.Key == r.ID }); at >= 0 {
+			f = c.Keys[at].found()
+		}
+		f.ID, f.Name, f.Kind, f.record = r.ID, r.Name, foundKinds[r.Kind], &c.Put[i]
+		found = append(found, f)
+	}
+	return found
+}
+
 func (c *ChangeVaults) apply(t *tx) error {
 	changed, deleted := map[ID]bool{}, map[ID]bool{}
 	for _, r := range c.Delete {

@@ -45,7 +45,7 @@ func newKMSProposer(r *replica, w *clientLatency) kmsProposer {
 }
 
 func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	if takesDiskSpace(command) {
+	if fsm.TakesDiskSpace(command) {
 		leader, _ := p.peers.cluster.Leader()
 		for _, number := range []uint32{p.peers.number, leader} {
 			if r, known := p.peers.lastReport(number); known && r.Low {
@@ -58,52 +58,16 @@ func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Resu
 			return fsm.Result{}, kms.ErrUnavailable.WithDetail("this node cannot write its audit log").WithCause(err)
 		}
 	}
-	if _, bulk := command.(*fsm.CreateKeys); !bulk { // many new keys take long even if the cluster is idle
+	if !fsm.IsSlow(command) {
 		defer p.latency.measure()()
 	}
 	return p.batcher.Propose(ctx, command)
 }
 
-// takesDiskSpace reports whether a command must be rejected on a nearly full disk: it adds key material or a record of a vault, or it changes a PKCS #11 object,
-// which may then grow to 64 KiB. A change of a token is not rejected, because a wrong PIN must always be counted. Nor is an EP11 subkey,
-// without which existing keys cannot be used in several steps.
-func takesDiskSpace(command fsm.Command) bool {
-	switch c := command.(type) {
-	case *fsm.CreateKey, *fsm.CreateKeys, *fsm.AddKeyVersion:
-		return true
-	case *fsm.ChangeVaults:
-		return len(c.Put) > 0 && (c.Put[0].Revision == 1 && c.Put[0].Kind != fsm.KindLease && c.Put[0].Kind != fsm.KindSubkey || c.Put[0].Kind == fsm.KindObject)
-	}
-	return false
-}
-
 // changedKeyIDs returns the ids of the keys or API keys that a command changes.
 func changedKeyIDs(command fsm.Command) (keys []string) {
-	switch c := command.(type) {
-	case *fsm.CreateKeys:
-		for _, key := range c.Keys {
-			keys = append(keys, kms.FormatID(key.Key))
-		}
-	case *fsm.CreateKey:
-		keys = []string{kms.FormatID(c.Key)}
-	case *fsm.AddKeyVersion:
-		keys = []string{kms.FormatID(c.Key)}
-	case *fsm.DeleteKey:
-		keys = []string{kms.FormatID(c.Key)}
-	case *fsm.RestoreKey:
-		keys = []string{kms.FormatID(c.Key)}
-	case *fsm.PurgeKey:
-		keys = []string{kms.FormatID(c.Key)}
-	case *fsm.UpdateKey:
-		keys = []string{kms.FormatID(c.Key)}
-	case *fsm.UpdateInstance:
-		for _, moved := range c.MovedKeys {
-			keys = append(keys, kms.FormatID(moved.Key))
-		}
-	case *fsm.CreateAPIKey:
-		keys = []string{kms.FormatID(c.APIKey.ID)}
-	case *fsm.DeleteAPIKey:
-		keys = []string{kms.FormatID(c.ID)}
+	for _, id := range fsm.ChangedKeys(command) {
+		keys = append(keys, kms.FormatID(id))
 	}
 	return keys
 }

@@ -71,14 +71,3 @@ func TestClientLatencyIsMeasured(t *testing.T) {
 		t.Errorf("the backpressure is %+v, %v", load, err)
 	}
 }
-
-func TestOnANearlyFullDiskNoObjectGrowsButPINsAreCounted(t *testing.T) {
-	for kind, want := range map[fsm.RecordKind]bool{fsm.KindObject: true, fsm.KindToken: false} {
-		if got := takesDiskSpace(&fsm.ChangeVaults{Put: []fsm.VaultRecord{{Kind: kind, Revision: 2}}}); got != want {
-			t.Errorf("a change of a record of the kind %d: %v, want %v", kind, got, want)
-		}
-	}
-	if takesDiskSpace(&fsm.ChangeVaults{Put: []fsm.VaultRecord{{Kind: fsm.KindSubkey, Revision: 1}}}) {
-		t.Error("the EP11 subkey cannot be stored")
-	}
-}

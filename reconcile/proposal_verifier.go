@@ -38,14 +38,9 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 	if err != nil {
 		return fsm.EncodeCommandError(commandError(fsm.ErrInvalid, "%v", err))
 	}
-	switch command.(type) { // only the leader may propose these, and its own are accepted above
-	case *fsm.Bootstrap:
-		return fsm.EncodeCommandError(fsm.ErrAlreadyBootstrapped)
-	case *fsm.RaiseFeatureLevel:
-		return fsm.EncodeCommandError(commandError(fsm.ErrFeatureLevel, "only the leader may raise the feature level, and node %d is not the leader", from))
-	case *fsm.SetUnitDown, *fsm.AnnounceExpiry, *fsm.AdvanceWebhook, *fsm.StartCleanup, *fsm.FinishCleanup,
-		*fsm.ReportStall, *fsm.StartStandingRotation, *fsm.CancelStandingRotation, *fsm.ExpireStandingOrder:
-		return fsm.EncodeCommandError(commandError(fsm.ErrInvalid, "only the leader may propose this, and node %d is not the leader", from))
+	// The leader's own commands that only it may propose are accepted above.
+	if rejected := fsm.CheckFollowerMayPropose(command, from); rejected != nil {
+		return fsm.EncodeCommandError(rejected)
 	}
 	err = v.checkSignatures(command)
 	if errors.Is(err, fsm.ErrOrderUnknown) || errors.Is(err, fsm.ErrAdministratorsMismatch) {
@@ -75,14 +70,14 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 
 // checkSignatures checks all signatures in a command. Most commands have none.
 func (v *ProposalVerifier) checkSignatures(command fsm.Command) error {
+	if !fsm.HasSignatures(command) {
+		return nil
+	}
 	switch c := command.(type) {
 	case *fsm.SubmitStatement:
 		return checkStatementSignature(c.Statement)
 	case *fsm.RegisterUnit:
 		return checkStatementSignature(c.Report)
-	case *fsm.DiscardForgedStatement, *fsm.SubmitOrder, *fsm.SubmitApproval, *fsm.ClearCurrent:
-	default:
-		return nil
 	}
 	view, err := v.Store.View()
 	if err != nil {
@@ -99,7 +94,7 @@ func (v *ProposalVerifier) checkSignatures(command fsm.Command) error {
 	case *fsm.ClearCurrent:
 		return checkClearSignatures(view, c)
 	}
-	return nil
+	return commandError(fsm.ErrInvalid, "this release cannot verify the signatures in %T", command)
 }
 
 // checkStatementSignature returns an error unless the identity in a statement has signed it.
@@ -288,40 +283,20 @@ var errTimeUnknown = errors.New("the leader does not know the cluster's time yet
 // decides when the key may be purged. The node that proposes the command sets the time, and its clock may be hours behind if its virtual machine was just
 // resumed.
 func (v *ProposalVerifier) checkTime(command fsm.Command) error {
-	var at fsm.Time
-	switch c := command.(type) {
-	case *fsm.Group:
-		for _, one := range c.Commands {
-			if err := v.checkTime(one.Command); err != nil {
-				return err
-			}
+	for _, t := range fsm.CheckedTimes(command) {
+		check := v.checkNear
+		if t.MayBePast {
+			check = v.checkNotAhead
 		}
-		return nil
-	case *fsm.SubmitStatement:
-		return v.checkNotAhead(c.At)
-	case *fsm.SubmitApproval:
-		return v.checkNotAhead(c.At)
-	case *fsm.SubmitOrder:
-		at = c.At
-	case *fsm.DeleteKey:
-		at = c.At
-	case *fsm.RestoreKey:
-		at = c.At
-	case *fsm.PurgeKey:
-		at = c.At
-	case *fsm.UpdateKey:
-		at = c.At
-	case *fsm.ChangeVaults:
-		at = c.At
-	case *fsm.UpdateInstance:
-		at = c.At
-	case *fsm.CreateToken:
-		at = c.Token.Created.At
-	case *fsm.UseToken:
-		at = c.At
-	default:
-		return nil
+		if err := check(t.At); err != nil {
+			return err
+		}
 	}
+	return nil
+}
+
+// checkNear returns fsm.ErrClockSkew if a time is too far from the cluster's time.
+func (v *ProposalVerifier) checkNear(at fsm.Time) error {
 	if v.Now == nil {
 		return nil
 	}
@@ -335,8 +310,8 @@ func (v *ProposalVerifier) checkTime(command fsm.Command) error {
 	return nil
 }
 
-// checkNotAhead checks the time of a step of a rotation. The next interval of a standing order
-// begins at the latest such time, so only one in the future does harm.
+// checkNotAhead returns fsm.ErrClockSkew if a standing order is in force and a time is in the
+// future. See fsm.CheckedTime.MayBePast.
 func (v *ProposalVerifier) checkNotAhead(at fsm.Time) error {
 	view, err := v.Store.View()
 	if err != nil {
