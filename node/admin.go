@@ -91,7 +91,7 @@ func (n adminBackend) Status() client.NodeStatus {
 		Number: n.config.Number, Role: n.config.Role, Location: n.config.Location, Version: Version, StartedAt: n.started.UTC(),
 		Ready: reason == "", NotReady: reason, Joining: n.joiningReason() != "", Stale: n.isStale(),
 		AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
-		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.droppedLines(), ErasesKeys: new(ErasesKeys()),
+		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.DroppedLines(), ErasesKeys: new(ErasesKeys()),
 	}
 }
 
@@ -215,7 +215,7 @@ func (c adminCluster) Members() []client.Member {
 		}
 		if !m.Alive {
 			downFor := time.Since(m.LastAnswer)
-			member.Down = &client.Absence{Since: c.node.clock.nowOrMachineTime().Add(-downFor).UTC().Truncate(time.Second), Seconds: int64(downFor.Seconds()),
+			member.Down = &client.Absence{Since: c.node.clock.NowOrMachineTime().Add(-downFor).UTC().Truncate(time.Second), Seconds: int64(downFor.Seconds()),
 				OrLonger: m.NeverAnswered}
 		}
 		members = append(members, member)

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"slices"
@@ -13,6 +14,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/certificate"
 	"tumbler/cluster"
+	"tumbler/durable"
 	"tumbler/fsm"
 )
 
@@ -61,7 +63,7 @@ func (n *Node) certificateReport() *client.Certificate {
 // expiredReason returns why callers reject this node's certificate, or "" if it has not expired.
 func (n *Node) expiredReason() string {
 	expiry, _ := n.credentials.Status()
-	now := n.clock.nowOrMachineTime()
+	now := n.clock.NowOrMachineTime()
 	for _, end := range expiry.Due(n.config.Number, now) {
 		if end.Passed(now) {
 			return end.Describe(now)
@@ -78,7 +80,7 @@ type expiryLog struct {
 
 func (l *expiryLog) update(n *Node) {
 	expiry, _ := n.credentials.Status()
-	now, level := n.clock.nowOrMachineTime(), hclog.Warn
+	now, level := n.clock.NowOrMachineTime(), hclog.Warn
 	var lines []string
 	for _, end := range expiry.Due(n.config.Number, now) {
 		if lines = append(lines, end.Describe(now)); end.Passed(now) {
@@ -111,4 +113,58 @@ func (l *leaderLoop) announceExpiries(ctx context.Context, view *fsm.View) (err 
 		}
 	}
 	return err
+}
+
+// readServerCA reads the CA of a server that this node calls, such as the receiver of a webhook. Without a path it returns nil, which stands for the CAs of the system.
+func readServerCA(path string) (*x509.CertPool, error) {
+	if path == "" {
+		return nil, nil
+	}
+	pem, err := durable.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	return certificate.ParseAuthorities(pem)
+}
+
+// renewalCheckInterval is how often a node checks whether its certificates and sealing keys were replaced. SIGHUP makes it check at once.
+const renewalCheckInterval = 2 * time.Second
+
+// watchCredentials loads changed certificates and sealing keys while the node runs. If it cannot use them, it logs why, and uses the previous ones until the
+// file changes again.
+func (n *Node) watchCredentials(ctx context.Context) {
+	path := n.config.Sealing.KeyFile
+	seen := cluster.FileVersionOf(path)
+	if n.sealer.Expired() != nil {
+		n.log.Warn("the transit key has expired, so the crypto unit's file keeps its sealing key, and no new node can start", "error", n.sealer.Expired())
+	}
+	if n.config.Sealing.Transit != nil && n.config.Sealing.Type == SealingKeyFile {
+		n.log.Warn("sealing.key_file seals this node, and sealing.transit only decrypts: to seal with it, set sealing.type to transit")
+	}
+	switch {
+	case !n.sealer.NeedsReseal():
+	case n.config.Sealing.Transit == nil: // the key was replaced while the node was down
+		n.reloadSealingKeys()
+	default:
+		n.resealAfterStart()
+	}
+	ticker := time.NewTicker(renewalCheckInterval)
+	defer ticker.Stop()
+	var expiries expiryLog
+	for {
+		expiries.update(n)
+		select {
+		case <-ctx.Done():
+			return
+		case <-n.hangup:
+			n.log.Info("received SIGHUP: checking for changed certificates and keys")
+			n.startCheck.requestCheck()
+		case <-ticker.C:
+		}
+		n.credentials.Config()
+		if now := cluster.FileVersionOf(path); now != seen && n.config.Sealing.Type == SealingKeyFile {
+			seen = now
+			n.reloadSealingKeys()
+		}
+	}
 }

@@ -30,16 +30,6 @@ type cleanupState struct {
 	claimed        atomic.Uint64 // bytes, see claimSpaceToRewrite
 }
 
-// sleep waits for some time, and returns false if ctx ends before.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
-}
-
 // leadCleanup starts a clean-up when one is due, and ends it when all members have finished.
 func (l *leaderLoop) leadCleanup(ctx context.Context, view *fsm.View) (err error) {
 	now, c := l.clock.Now(), view.Cleanup()

@@ -18,13 +18,14 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"tumbler/api/client"
-	"tumbler/api/web"
-	"tumbler/durable"
-
 	"github.com/goccy/go-yaml"
 	"github.com/goccy/go-yaml/lexer"
 	"github.com/goccy/go-yaml/token"
+
+	"tumbler/api/client"
+	"tumbler/api/web"
+	"tumbler/durable"
+	"tumbler/node/internal/webhook"
 )
 
 // Config is the configuration file of a node. It is YAML. An unknown or repeated key is an error; keyAliases has the keys of earlier releases.
@@ -228,10 +229,7 @@ type Webhook struct {
 }
 
 // name returns the URL without its query, which may have a secret.
-func (w Webhook) name() string {
-	name, _, _ := strings.Cut(w.URL, "?")
-	return name
-}
+func (w Webhook) name() string { return webhook.Receiver(w).Name() }
 
 // OIDC configures signing in with an OpenID provider. docs/reference/access.md has an example.
 type OIDC struct {

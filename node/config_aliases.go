@@ -7,10 +7,10 @@ import (
 	"slices"
 	"strings"
 
-	"tumbler/api/client"
-
 	"github.com/goccy/go-yaml"
 	"github.com/goccy/go-yaml/ast"
+
+	"tumbler/api/client"
 )
 
 // A keyAlias is a key that an earlier release had in its configuration file.

@@ -1,9 +1,7 @@
 package node
 
 import (
-	"bytes"
 	"cmp"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -18,22 +16,20 @@ import (
 	"strings"
 	"time"
 
-	"tumbler/cluster"
-	"tumbler/durable"
-	"tumbler/label"
-
 	"github.com/google/uuid"
+
+	"tumbler/cluster"
+	"tumbler/label"
+	"tumbler/node/internal/sealing"
 )
 
 // MaxNumber is the highest number of a node. Its default ports are still below 65536.
 const MaxNumber = 5000
 
 const (
-	maxHostLength  = 253 // length of a DNS name
-	sealingKeySize = 32  // bytes
-	maxSealingKeys = 8   // in a file
-	maxWebhooks    = 8
-	maxURLLength   = 2048
+	maxHostLength = 253 // length of a DNS name
+	maxWebhooks   = 8
+	maxURLLength  = 2048
 )
 
 // ConfigError is a problem in a configuration.
@@ -232,38 +228,6 @@ func (v *validation) checkRewrap(r Rewrap) {
 	}
 }
 
-func (v *validation) checkWebhooks(all []Webhook) {
-	if len(all) > maxWebhooks {
-		v.addProblem("webhooks", "has %d webhooks, and at most %d are allowed", len(all), maxWebhooks)
-	}
-	for i, w := range all {
-		u, err := url.Parse(w.URL)
-		switch {
-		case w.URL == "":
-			v.addProblem("webhooks.url", "is missing: give the URL of the receiver")
-		case err != nil || u.Hostname() == "" || len(w.URL) > maxURLLength || label.CheckText(w.URL) != nil || u.User != nil || u.Fragment != "":
-			v.addProblem("webhooks.url", "number %d is not a URL such as https://example.com/notifications, without user, password and fragment", i+1)
-		case u.Scheme != "https" && (u.Scheme != "http" || !isLoopback(u.Hostname())):
-			v.addProblem("webhooks.url", "number %d does not begin with https://: only a receiver on this machine can have http://", i+1)
-		case slices.ContainsFunc(all[:i], func(other Webhook) bool { return other.name() == w.name() }):
-			v.addProblem("webhooks.url", "number %d is there twice: remove one. The part after a question mark does not count", i+1)
-		}
-		if w.SecretFile == "" {
-			v.addProblem("webhooks.secret_file", "is missing: give a file with a secret (%s makes one)", webhookSecretHint)
-		}
-		for key, path := range map[string]string{"webhooks.secret_file": w.SecretFile, "webhooks.ca": w.CA} {
-			if err := label.CheckPath(path); path != "" && err != nil {
-				v.addProblem(key, "%q: %v", path, err)
-			}
-		}
-	}
-}
-
-func isLoopback(host string) bool {
-	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
-}
-
 func (v *validation) checkTimeouts(t Timeouts) {
 	const least = 5_000_000 // 5 ms; raft does not work with less
 	switch {
@@ -335,7 +299,7 @@ func (c Config) CheckFiles() error {
 	if err := errors.Join(problems...); err != nil {
 		return err
 	}
-	if _, err := readSealingKeys(c.Sealing.KeyFile); err != nil && c.Sealing.KeyFile != "" {
+	if _, err := sealing.ReadKeys(c.Sealing.KeyFile); err != nil && c.Sealing.KeyFile != "" {
 		problems = append(problems, &ConfigError{"sealing.key_file", err.Error()})
 	}
 	if c.Backup != nil {
@@ -349,23 +313,6 @@ func (c Config) CheckFiles() error {
 	var wrong *cluster.ConfigError
 	if _, err := c.TLS.read(c.Number); errors.As(err, &wrong) {
 		problems = append(problems, &ConfigError{wrong.Key, fmt.Sprintf("%s: %v; %s", wrong.Value, wrong.Err, wrong.Hint)})
-	}
-	return errors.Join(problems...)
-}
-
-// CheckWebhookFiles checks the files of the webhooks. It returns all problems as joined *ConfigError. A node starts nevertheless, since keys are more important
-// than notifications.
-func (c Config) CheckWebhookFiles() error {
-	var problems []error
-	for _, w := range c.Webhooks {
-		if problem := checkFile(w.SecretFile, true, webhookSecretHint+" makes one"); problem != "" {
-			problems = append(problems, &ConfigError{"webhooks.secret_file", problem})
-		} else if _, err := readWebhookSecrets(w.SecretFile); err != nil {
-			problems = append(problems, &ConfigError{"webhooks.secret_file", err.Error()})
-		}
-		if _, err := readServerCA(w.CA); err != nil {
-			problems = append(problems, &ConfigError{"webhooks.ca", err.Error()})
-		}
 	}
 	return errors.Join(problems...)
 }
@@ -399,32 +346,4 @@ func checkFile(path string, private bool, fix string) string {
 		return fmt.Sprintf("other users can read %s (mode %04o): run chmod 600 on it", path, info.Mode().Perm())
 	}
 	return ""
-}
-
-// readSealingKeys reads a file with sealing keys. Each line is the base64 of 32 bytes. Empty lines and lines that begin with # are ignored.
-func readSealingKeys(path string) ([][]byte, error) {
-	data, err := durable.ReadFile(path)
-	if err != nil {
-		return nil, err
-	}
-	var keys [][]byte
-	for number, line := range bytes.Split(data, []byte("\n")) {
-		text := strings.TrimSpace(string(line))
-		if text == "" || strings.HasPrefix(text, "#") {
-			continue
-		}
-		key, err := base64.StdEncoding.Strict().DecodeString(text)
-		if err != nil || len(key) != sealingKeySize || strings.Contains(text, "\r") { // even the strict decoder ignores \r
-			return nil, fmt.Errorf("%s: line %d is not the base64 of %d bytes: make a key with `openssl rand -base64 32`", path, number+1, sealingKeySize)
-		}
-		keys = append(keys, key)
-	}
-	if len(keys) > maxSealingKeys {
-		return nil, fmt.Errorf("%s has %d keys, and at most %d are allowed: remove the last ones, "+
-			"and keep a copy for the backups that need them", path, len(keys), maxSealingKeys)
-	}
-	if len(keys) == 0 {
-		return nil, fmt.Errorf("%s has no key: make one with `openssl rand -base64 32`", path)
-	}
-	return keys, nil
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"tumbler/api/web"
+	"tumbler/node/internal/sealing"
 	"tumbler/tests/fixtures/authority"
 )
 
@@ -240,7 +241,7 @@ func TestEveryProblemIsNamedAtOnce(t *testing.T) {
 
 func TestCheckFilesNamesEachProblem(t *testing.T) {
 	dir, ca := t.TempDir(), authority.New(t)
-	key := base64.StdEncoding.EncodeToString(make([]byte, sealingKeySize)) + "\n"
+	key := base64.StdEncoding.EncodeToString(make([]byte, sealing.KeySize)) + "\n"
 	read := func(path string) string {
 		content, err := os.ReadFile(path)
 		if err != nil {

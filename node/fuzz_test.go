@@ -2,10 +2,7 @@ package node
 
 import (
 	"bytes"
-	"encoding/base64"
 	"encoding/json"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -69,94 +66,6 @@ func FuzzJoinPlan(f *testing.F) {
 	})
 }
 
-// FuzzReadSealingKeys: each key has only one encoding, so an accepted line is the encoding of its key.
-func FuzzReadSealingKeys(f *testing.F) {
-	key := base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{7}, sealingKeySize))
-	f.Add([]byte(key))
-	f.Add([]byte("# two\n\n " + key + " \r\n" + key + "\n"))
-	f.Add([]byte(key[:8] + "\r" + key[8:]))
-	path := filepath.Join(f.TempDir(), "keys")
-	f.Fuzz(func(t *testing.T, data []byte) {
-		if err := os.WriteFile(path, data, 0o600); err != nil {
-			t.Fatal(err)
-		}
-		keys, err := readSealingKeys(path)
-		if err != nil {
-			return
-		}
-		for line := range strings.Lines(string(data)) {
-			if line = strings.TrimSpace(line); line == "" || strings.HasPrefix(line, "#") {
-				continue
-			}
-			if len(keys) == 0 || base64.StdEncoding.EncodeToString(keys[0]) != line {
-				t.Fatalf("the line %q is not the encoding of the next key in %x", line, keys)
-			}
-			keys = keys[1:]
-		}
-		if len(keys) > 0 {
-			t.Errorf("no line has the keys %x", keys)
-		}
-	})
-}
-
-// FuzzReadWebhookSecrets: each secret has only one encoding, so an accepted line is the encoding of its secret.
-func FuzzReadWebhookSecrets(f *testing.F) {
-	secret := webhookSecretPrefix + base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{7}, 24))
-	f.Add([]byte(secret))
-	f.Add([]byte("# two\n\n " + secret + " \r\n" + secret + "\n"))
-	f.Add([]byte(secret[:8] + "\r" + secret[8:]))
-	path := filepath.Join(f.TempDir(), "secrets")
-	f.Fuzz(func(t *testing.T, data []byte) {
-		if err := os.WriteFile(path, data, 0o600); err != nil {
-			t.Fatal(err)
-		}
-		secrets, err := readWebhookSecrets(path)
-		if err != nil {
-			return
-		}
-		for line := range strings.Lines(string(data)) {
-			if line = strings.TrimSpace(line); line == "" || strings.HasPrefix(line, "#") {
-				continue
-			}
-			if len(secrets) == 0 || webhookSecretPrefix+base64.StdEncoding.EncodeToString(secrets[0]) != line {
-				t.Fatalf("the line %q is not the encoding of the next secret in %x", line, secrets)
-			}
-			secrets = secrets[1:]
-		}
-		if len(secrets) > 0 {
-			t.Errorf("no line has the secrets %x", secrets)
-		}
-	})
-}
-
-// FuzzSealedKey: only the bytes that Seal returned can be opened.
-func FuzzSealedKey(f *testing.F) {
-	path := filepath.Join(f.TempDir(), "sealing.key")
-	if err := os.WriteFile(path, []byte(base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{7}, sealingKeySize))), 0o600); err != nil {
-		f.Fatal(err)
-	}
-	s, err := NewSealer(path)
-	if err != nil {
-		f.Fatal(err)
-	}
-	fileKey := bytes.Repeat([]byte{9}, 32)
-	sealed, err := s.Seal(fileKey)
-	if err != nil {
-		f.Fatal(err)
-	}
-	f.Add(sealed)
-	f.Add(sealed[:len(sealed)-1])
-	f.Add(append([]byte{sealedKeyFormat + 1}, sealed[1:]...))
-	f.Add([]byte{sealedKeyFormat})
-	f.Add([]byte{})
-	f.Fuzz(func(t *testing.T, data []byte) {
-		opened, err := s.Open(data)
-		if isSealed := bytes.Equal(data, sealed); isSealed != (err == nil) || isSealed && !bytes.Equal(opened, fileKey) {
-			t.Errorf("%x opens to %x, %v", data, opened, err)
-		}
-	})
-}
-
 // FuzzCalls: the JSON of calls between nodes does not change when it is decoded and encoded again. Unknown fields are allowed, because a later release may have
 // more.
 func FuzzCalls(f *testing.F) {
@@ -193,17 +102,4 @@ func checkRoundTrip[T any](t *testing.T, body []byte) {
 	if again, failed := json.Marshal(second); err != nil || failed != nil || !bytes.Equal(again, written) {
 		t.Errorf("%q is encoded as %s, which is decoded and encoded as %s, %v", body, written, again, err)
 	}
-}
-
-// FuzzTransitAnswer: only an answer with the status 200 is accepted, and its ciphertext fits into the unit's file. An error has no control characters.
-func FuzzTransitAnswer(f *testing.F) {
-	f.Add(200, []byte(`{"data":{"ciphertext":"vault:v1:AAAA","plaintext":"AAAA"}}`))
-	f.Add(200, []byte(`{"data":{"ciphertext":"a\u0000b"}}`))
-	f.Add(403, []byte(`{"errors":["permission\ndenied"]}`))
-	f.Fuzz(func(t *testing.T, status int, text []byte) {
-		data, err := decodeTransitAnswer(status, text)
-		if err == nil && (status != 200 || strings.Contains(data.Ciphertext, "\x00")) || err != nil && strings.ContainsAny(err.Error(), "\n\x1b") {
-			t.Errorf("%d %q is read as %+v, error %v", status, text, data, err)
-		}
-	})
 }

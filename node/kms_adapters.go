@@ -13,13 +13,14 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/node/internal/latency"
 	"tumbler/overload"
 )
 
 // kmsReader implements kms.Reader.
 type kmsReader struct {
 	*replica
-	latency *clientLatency
+	latency *latency.Meter
 }
 
 // clientReadTimeout is how long a call waits for the cluster to confirm that this node has the current state.
@@ -28,7 +29,7 @@ const clientReadTimeout = 10 * time.Second
 func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
 	ctx, cancel := overload.WithTimeout(ctx, clientReadTimeout)
 	defer cancel()
-	defer k.latency.measure()()
+	defer k.latency.Measure()()
 	return k.readWith(ctx, reads.Read)
 }
 
@@ -37,10 +38,10 @@ func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
 type kmsProposer struct {
 	batcher *commandBatcher
 	peers   *peerMonitor
-	latency *clientLatency
+	latency *latency.Meter
 }
 
-func newKMSProposer(r *replica, w *clientLatency) kmsProposer {
+func newKMSProposer(r *replica, w *latency.Meter) kmsProposer {
 	return kmsProposer{&commandBatcher{proposeEntry: r.Propose}, r.peers, w}
 }
 
@@ -59,7 +60,7 @@ func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Resu
 		}
 	}
 	if !fsm.IsSlow(command) {
-		defer p.latency.measure()()
+		defer p.latency.Measure()()
 	}
 	return p.batcher.Propose(ctx, command)
 }

@@ -2,8 +2,12 @@ package node
 
 import (
 	"bytes"
+	"errors"
+	"maps"
 	"runtime"
+	"slices"
 	"strconv"
+	"sync"
 
 	gometrics "github.com/hashicorp/go-metrics"
 	goprometheus "github.com/hashicorp/go-metrics/prometheus"
@@ -85,7 +89,7 @@ func (c nodeCollector) Collect(metrics chan<- prometheus.Metric) {
 		send(gauge, "master_key_age_seconds", "Time since the master key became the current one.", float64(age.Seconds))
 		send(gauge, "master_key_max_age_seconds", "keys.max_master_key_age; 0 if there is no limit.", float64(age.MaxSeconds))
 	}
-	webhooks, _ := n.webhooks.describe(view) // if the store cannot be read, these metrics are missing
+	webhooks, _ := n.webhooks.Describe(view) // if the store cannot be read, these metrics are missing
 	for i, w := range webhooks {
 		number := strconv.Itoa(i + 1) // the URL can have a secret
 		send(gauge, "webhook_waiting", "Notifications that the receiver of a webhook has not accepted yet.", float64(w.Waiting), "webhook", number)
@@ -105,7 +109,7 @@ func (n *Node) collectProcess(send sendMetric) {
 		send(counter, "connections_closed_total", "Connections that this node closed because of a limit, by port.", float64(port.EvictedCount()), "port", port.Port)
 	}
 	send(counter, "requests_refused_total", "Requests answered with status 429, because too many were running.", float64(n.requests.RejectedCount()))
-	send(counter, "log_dropped_lines_total", "Log lines that were dropped: nobody read them, or they could not be written.", float64(n.log.droppedLines()))
+	send(counter, "log_dropped_lines_total", "Log lines that were dropped: nobody read them, or they could not be written.", float64(n.log.DroppedLines()))
 
 	disk := n.disk.status()
 	send(gauge, "disk_free_bytes", "Free space on the disk of data_dir.", float64(disk.Free))
@@ -202,4 +206,54 @@ func oneIf(condition bool) float64 {
 		return 1
 	}
 	return 0
+}
+
+// damagedBlobs remembers the blobs that this node's crypto unit could not decrypt since the node started. So the metric for them stays above 0 until they are
+// repaired, also if nobody uses them again. Its methods are safe for concurrent use.
+type damagedBlobs struct {
+	mu      sync.Mutex
+	numbers map[uint64]bool
+}
+
+// maxDamagedBlobs limits the memory of damagedBlobs, and the time that count takes.
+const maxDamagedBlobs = 1000
+
+// add remembers a blob that may be damaged.
+func (d *damagedBlobs) add(number uint64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.numbers == nil {
+		d.numbers = map[uint64]bool{}
+	}
+	if len(d.numbers) < maxDamagedBlobs {
+		d.numbers[number] = true
+	}
+}
+
+// count tries the blobs again with check, and returns how many are still damaged. It forgets those that were repaired, purged or quarantined.
+func (d *damagedBlobs) count(view *fsm.View, check func(blob []byte) error) (damaged int) {
+	d.mu.Lock()
+	numbers := slices.Collect(maps.Keys(d.numbers))
+	d.mu.Unlock()
+	for _, number := range numbers {
+		record, err := view.Blob(view.CurrentEpoch(), number)
+		gone := errors.Is(err, fsm.ErrNotFound) || errors.Is(err, fsm.ErrQuarantined)
+		if !gone && (err != nil || check(record.Blob) != nil) {
+			damaged++
+			continue
+		}
+		d.mu.Lock()
+		delete(d.numbers, number)
+		d.mu.Unlock()
+	}
+	return damaged
+}
+
+// countDamagedBlobs returns how many blobs this node cannot decrypt. That is not known while the crypto unit lacks the master key of the view: the unit may be new,
+// or the view may be old, because the node is still applying its log after a start.
+func (n *Node) countDamagedBlobs(view *fsm.View) (damaged int, known bool) {
+	if n.unitNotReadyReason(view) != "" {
+		return 0, false
+	}
+	return n.damaged.count(view, n.unit.Check), true
 }

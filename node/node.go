@@ -1,30 +1,14 @@
-// Package node runs one node of a cluster in this process. It opens the crypto unit, the replicated state, Raft, the audit log and the servers, and connects
-// them.
-//
-// A node that starts first catches up with its cluster. Only then does its crypto unit take steps, and only then is the node ready (/readyz). A node stops by
-// itself if it cannot go on: its disk fails, its unit was removed, somebody restored an old copy of its unit's file, or its state differs from that of the
-// other nodes. The error says what to do.
-//
-//   - node.go starts and stops everything. config.go has the configuration. supervisor.go reports to systemd.
-//   - servers.go has the API port, and health.go the health port. metrics.go, request_metrics.go and damaged_blobs.go have the metrics.
-//   - replica.go reads and changes the replicated state. kms_adapters.go connects package kms to it and to the crypto unit.
-//   - admin.go, calls.go, zeroize.go, divergence.go and backup.go are what package api/admin needs, and the calls between nodes.
-//   - leader_loop.go is the work of the Raft leader, and membership.go decides who may join and who must leave.
-//   - join.go creates a cluster, or joins one. A node that `tumbler setup` has prepared does that by itself.
-//   - advice.go says why a node does not serve, and what to do. upgrade.go finalizes the change to a new release.
-//   - webhooks.go and webhook_request.go send notifications to other systems.
-//   - disk.go watches the disk, and peers.go the other members and their clocks.
-//   - start_check.go checks that the node could start again. stuck_keys.go counts managed keys that stay out of sync.
-//   - cleanup.go removes deleted keys, and keys under old master keys, from the files.
-//   - certificates.go announces when certificates expire. backup.go also connects package schedule, which writes backups.
-//   - sealing.go encrypts the key of the crypto unit's file. restore.go creates a node from a backup.
-//   - rescue.go makes a backup without a majority. set_aside.go watches the commands that a leader has replaced.
+// Package node runs one node of a cluster in this process. It reads the configuration, builds the
+// parts (crypto unit, replicated state, Raft, audit log and servers), and connects them. A node
+// serves once it has caught up with its cluster, and if it cannot go on, it stops with an error
+// that says what to do.
 package node
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"path/filepath"
@@ -44,6 +28,11 @@ import (
 	"tumbler/ep11"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/node/internal/clock"
+	"tumbler/node/internal/latency"
+	"tumbler/node/internal/logqueue"
+	"tumbler/node/internal/sealing"
+	"tumbler/node/internal/webhook"
 	"tumbler/orchestrator"
 	"tumbler/overload"
 	"tumbler/quiet"
@@ -54,13 +43,13 @@ import (
 // Node is one running node.
 type Node struct {
 	config  Config
-	log     *queuedLog
+	log     *logqueue.Log
 	hangup  <-chan os.Signal // gets an element for each SIGHUP
 	started time.Time
 
 	unit          *cryptounit.Unit
 	audit         *audit.Log
-	sealer        *Sealer
+	sealer        *sealing.Sealer
 	store         *fsm.Store
 	cluster       *cluster.Cluster
 	replica       *replica
@@ -70,10 +59,10 @@ type Node struct {
 	submitter     *reconcile.StatementSubmitter
 	lastKeyGuard  *lastKeyGuard
 	disk          *diskMonitor
-	clock         *clusterClock
+	clock         *clock.Clock
 	peers         *peerMonitor
-	clientLatency *clientLatency
-	webhooks      *webhookSender
+	clientLatency *latency.Meter
+	webhooks      *webhook.Sender
 	startCheck    *startCheck
 	credentials   *cluster.CertReloader    // of the API port
 	backups       *schedule.Schedule       // nil: the node has no schedule
@@ -98,6 +87,10 @@ type Node struct {
 }
 
 // Run runs a node until ctx ends, and then returns nil. If the node cannot start or cannot go on, Run returns the reason.
+//
+// The node first catches up with its cluster. Only then does its crypto unit take steps, and only
+// then is the node ready (/readyz). It stops by itself if its disk fails, its unit was removed,
+// somebody restored an old copy of its unit's file, or its state differs from that of the others.
 func Run(ctx context.Context, config Config) error {
 	type result struct {
 		node *Node
@@ -105,8 +98,8 @@ func Run(ctx context.Context, config Config) error {
 	}
 	hangup := handleSignals()
 	log := openLog(config, os.Stderr)
-	defer log.close()
-	log.captureLibraryLogs()
+	defer log.Close()
+	log.CaptureLibraryLogs()
 	for _, warning := range config.warnings {
 		log.Warn("the configuration has a key of an earlier release", "advice", warning)
 	}
@@ -130,8 +123,13 @@ func Run(ctx context.Context, config Config) error {
 	}
 }
 
+// openLog starts the log of a node, which writes to a stream.
+func openLog(c Config, to io.Writer) *logqueue.Log {
+	return logqueue.Open(logqueue.Config{Level: c.Log.Level, JSON: c.Log.Format == "json", Unit: c.Number}, to)
+}
+
 // openNode opens all parts of a node, but no port for clients. If the node must stop, it sends the reason to failed.
-func openNode(ctx context.Context, config Config, log *queuedLog, failed chan error) (n *Node, err error) {
+func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan error) (n *Node, err error) {
 	n = &Node{config: config, started: time.Now(), log: log, requests: overload.NewRequestLimiter(), failed: failed}
 	if n.sealer, err = config.newSealer(waitForTransit(ctx, log.Named("sealing"))); err != nil {
 		return nil, err
@@ -149,9 +147,9 @@ func openNode(ctx context.Context, config Config, log *queuedLog, failed chan er
 	if err := errors.Join(config.CheckWebhookFiles(), config.CheckOIDCFiles(), config.CheckBucketFiles()); err != nil {
 		n.log.Warn("correct the files for webhooks, for the OpenID provider or for the bucket", "error", err)
 	}
-	n.disk, n.clientLatency = newDiskMonitor(config, n.log.Named("disk"), n.fail), newClientLatency(time.Now)
-	n.clock = newClusterClock(config.DataDir, n.log.Named("clock"))
-	if n.credentials, err = newAPICredentials(config.TLS, config.Number, n.clock.nowOrMachineTime, n.log.Named("api")); err != nil {
+	n.disk, n.clientLatency = newDiskMonitor(config, n.log.Named("disk"), n.fail), latency.NewMeter(time.Now)
+	n.clock = clock.New(config.DataDir, wallClock, n.log.Named("clock"))
+	if n.credentials, err = newAPICredentials(config.TLS, config.Number, n.clock.NowOrMachineTime, n.log.Named("api")); err != nil {
 		return nil, err
 	}
 	if _, err := config.CheckCertificate(); err != nil {
@@ -170,7 +168,7 @@ func openNode(ctx context.Context, config Config, log *queuedLog, failed chan er
 	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason,
 		selfCheck: n.ownSelfCheck}
 	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
-	n.webhooks = newWebhookSender(n)
+	n.webhooks = n.newWebhookSender()
 	n.startCheck = newStartCheck(config, n.unit)
 	n.requestMetrics = newRequestMetrics()
 	n.lastKeyGuard = n.newLastKeyGuard()
@@ -253,7 +251,7 @@ func (n *Node) clusterConfig(dir string, store *fsm.Store) cluster.Config {
 		Admit:          n.admit,
 		MayRemove:      n.mayRemove,
 		VerifyProposal: (&reconcile.ProposalVerifier{Number: n.config.Number, Store: store, Logger: n.log.Named("verifier"), Now: n.clock.Now}).Verify,
-		ClientLatency:  n.clientLatency.longest,
+		ClientLatency:  n.clientLatency.Longest,
 		Logger:         n.log.Named("cluster"),
 	}
 }
@@ -399,7 +397,7 @@ func (n *Node) start(ctx context.Context) {
 	leader := &leaderLoop{Node: n, log: quiet.New(n.log.Named("leader"), quiet.Retries)}
 	sendWebhooks := func(ctx context.Context) {
 		if !n.isPractice() {
-			n.webhooks.run(ctx, n.cluster.LeaderCh())
+			n.webhooks.Run(ctx, n.cluster.LeaderCh())
 		}
 	}
 	for _, run := range []func(context.Context){

@@ -5,19 +5,15 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
-
-	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/client"
 	"tumbler/cluster"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/node/internal/clock"
 )
 
 const (
@@ -55,6 +51,10 @@ type peerReport struct {
 	old       bool      // the node has not answered the last call in time, so this is an earlier report
 }
 
+func (r peerReport) times() clock.Report {
+	return clock.Report{Clock: r.Clock, Time: r.Time, SampledAt: r.sampledAt}
+}
+
 // peerMonitor collects the reports of all members, and adjusts the cluster's time with them. Every node asks all others itself. So a compromised leader cannot
 // make the others accept an expired order with a wrong time.
 type peerMonitor struct {
@@ -62,7 +62,7 @@ type peerMonitor struct {
 	cluster        *cluster.Cluster
 	store          *fsm.Store
 	disk           *diskMonitor
-	clock          *clusterClock
+	clock          *clock.Clock
 	unit           *cryptounit.Unit
 	notReadyReason func() string           // Node.notReadyReason
 	selfCheck      func() client.SelfCheck // Node.ownSelfCheck
@@ -109,7 +109,17 @@ func (p *peerMonitor) askAll(ctx context.Context) {
 	defer cancel()
 	others := slices.DeleteFunc(memberNumbers(members), func(number uint32) bool { return number == p.number })
 	p.storeReports(callAll(ctx, p.cluster, others, callPeerReport, nil))
-	p.clock.adjust(voterReports(members, p.allReports()))
+	p.adjustClock(members, p.allReports())
+}
+
+// adjustClock sets the cluster's time from the new reports of members with a vote.
+func (p *peerMonitor) adjustClock(members []cluster.Member, reports []peerReport) {
+	answers, voters := voterReports(members, reports)
+	times := make([]clock.Report, len(answers))
+	for i, r := range answers {
+		times[i] = r.times()
+	}
+	p.clock.Adjust(times, voters)
 }
 
 // storeReports replaces the reports with those in answers. A member whose call ran out of time keeps its last report for oldReportLifetime.
@@ -217,7 +227,7 @@ func keyParts(unit *cryptounit.Unit) (parts []client.KeyPart) {
 // ownReport returns this node's report, without NotReady, KeyParts and SelfCheck.
 func (p *peerMonitor) ownReport() peerReport {
 	disk := p.disk.status()
-	return peerReport{Number: p.number, Free: disk.Free, Low: disk.Low, Clock: wallClock(), Time: p.clock.reliableNow(), Applied: p.store.AppliedIndex(),
+	return peerReport{Number: p.number, Free: disk.Free, Low: disk.Low, Clock: wallClock(), Time: p.clock.ReliableNow(), Applied: p.store.AppliedIndex(),
 		Version: Version, FeatureLevel: supportedFeatureLevel(), sampledAt: time.Now()}
 }
 
@@ -249,14 +259,14 @@ func (p *peerMonitor) clockOf(number uint32) *client.Clock {
 	if !known || now.IsZero() {
 		return nil
 	}
-	ahead := reading{r.Clock, r.sampledAt}.now().Sub(now)
-	return &client.Clock{AheadSeconds: ahead.Round(time.Millisecond).Seconds(), Wrong: ahead.Abs() > clockTolerance}
+	ahead := r.times().ClockNow().Sub(now)
+	return &client.Clock{AheadSeconds: ahead.Round(time.Millisecond).Seconds(), Wrong: ahead.Abs() > clock.Tolerance}
 }
 
 // waitForTime returns nil when this node knows the cluster's time, and an error if ctx ends before.
 func (p *peerMonitor) waitForTime(ctx context.Context) error {
-	for p.clock.reliableNow().IsZero() {
-		if p.askAll(ctx); !p.clock.reliableNow().IsZero() {
+	for p.clock.ReliableNow().IsZero() {
+		if p.askAll(ctx); !p.clock.ReliableNow().IsZero() {
 			break
 		}
 		select {
@@ -266,172 +276,4 @@ func (p *peerMonitor) waitForTime(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-const (
-	// clockTolerance is how far a clock may be from the cluster's time. If it is further away, the clock is wrong.
-	clockTolerance = 5 * time.Second
-	// clockSaveInterval is how often a node saves the cluster's time.
-	clockSaveInterval = time.Minute
-	// clockFileName is the file in data_dir whose modification time is the cluster's time when this node last saved it.
-	clockFileName = "clock"
-)
-
-// clusterClock has the cluster's time. The node uses it for all decisions and records, because the clock of one machine may be wrong. With a wrong clock, a
-// deleted key could be purged too early.
-//
-// The cluster's time is the time on which the clocks of more than half of the members with a vote agree. Until the next reports arrive, and while no such
-// majority agrees, the cluster's time goes on with the monotonic clock of this process.
-//
-// Only one goroutine at a time may call adjust. All other methods are safe for concurrent use.
-type clusterClock struct {
-	log         hclog.Logger
-	path        string
-	reading     atomic.Pointer[reading] // nil: the cluster's time is not known yet
-	machineTime atomic.Int64            // the time of this machine's clock at the reading, in nanoseconds since 1970
-
-	lastSaved time.Time // the zero time if none was saved
-	wrong     bool      // the log says that this machine's clock is wrong
-}
-
-// reading is what a clock showed at some moment.
-type reading struct {
-	time time.Time
-	at   time.Time // with a monotonic clock reading
-}
-
-// now returns what the clock shows now.
-func (r reading) now() time.Time { return r.time.Add(time.Since(r.at)) }
-
-func newClusterClock(dataDir string, log hclog.Logger) *clusterClock {
-	c := &clusterClock{log: log, path: filepath.Join(dataDir, clockFileName)}
-	if info, err := os.Stat(c.path); err == nil {
-		c.lastSaved = info.ModTime()
-	}
-	return c
-}
-
-// Now returns the cluster's time, or the zero time if this node does not know it yet. After replica.Read the node knows it.
-func (c *clusterClock) Now() time.Time {
-	if r := c.reading.Load(); r != nil {
-		return r.now()
-	}
-	return time.Time{}
-}
-
-// reliableNow returns the cluster's time, or the zero time if this node does not know it. If the machine's clock has jumped since the last reports, the node
-// does not know it either: the machine may have been suspended, and the monotonic clock does not run then.
-func (c *clusterClock) reliableNow() time.Time {
-	r := c.reading.Load()
-	if r == nil || (wallClock().Sub(time.Unix(0, c.machineTime.Load()))-time.Since(r.at)).Abs() >= clockTolerance {
-		return time.Time{}
-	}
-	return r.now()
-}
-
-// nowOrMachineTime returns the cluster's time, or this machine's time if the node does not know it. A node that belongs to no cluster yet needs that to check
-// certificates.
-func (c *clusterClock) nowOrMachineTime() time.Time {
-	if now := c.Now(); !now.IsZero() {
-		return now
-	}
-	return wallClock()
-}
-
-// adjust sets the cluster's time from the reports of members with a vote. members is the number of all members with a vote.
-func (c *clusterClock) adjust(reports []peerReport, members int) {
-	var clocks, kept []time.Time
-	for _, r := range reports {
-		clocks = append(clocks, reading{r.Clock, r.sampledAt}.now())
-		if !r.Time.IsZero() {
-			kept = append(kept, reading{r.Time, r.sampledAt}.now())
-		}
-	}
-	before := c.reliableNow()
-	next, agreed := majorityTime(clocks, members)
-	if !agreed {
-		next = before
-	}
-	if next.IsZero() {
-		next = initialTime(clocks, kept, members, c.lastSaved)
-	}
-	if next.IsZero() {
-		return
-	}
-	if step := next.Sub(before); !before.IsZero() && step.Abs() > clockTolerance {
-		c.log.Warn("the cluster's time has changed, because the clocks of most nodes have changed", "by", step.Round(time.Second).String())
-	}
-	c.machineTime.Store(wallClock().UnixNano())
-	c.reading.Store(&reading{next, time.Now()})
-	c.reportWrongClock(wallClock().Sub(next))
-	c.save(next)
-}
-
-// majorityTime returns the time that more than half of all members' clocks show, and false if there is none.
-func majorityTime(clocks []time.Time, members int) (time.Time, bool) {
-	if len(clocks) == 0 {
-		return time.Time{}, false
-	}
-	middle, near := median(clocks), 0
-	for _, t := range clocks {
-		if t.Sub(middle).Abs() <= clockTolerance {
-			near++
-		}
-	}
-	return middle, near > members/2
-}
-
-// initialTime returns the cluster's time if this node does not know it, and no majority of the clocks agrees. kept has the cluster's time as other members know
-// it. If no member knows it, because all nodes have just started, initialTime returns the median of the clocks. Then more than half of the members must have
-// answered, and a clock that is behind last, the last saved time, does not count. initialTime returns the zero time if the cluster's time cannot be known yet.
-func initialTime(clocks, kept []time.Time, members int, last time.Time) time.Time {
-	switch {
-	case len(kept) > 0:
-		return median(kept)
-	case len(clocks) <= members/2:
-		return time.Time{}
-	}
-	if possible := slices.DeleteFunc(slices.Clone(clocks), last.Add(-clockTolerance).After); len(possible) > 0 {
-		clocks = possible
-	}
-	return median(clocks)
-}
-
-// median returns the time in the middle. If there are two, it returns the earlier one: it is better to purge a deleted key too late than too early.
-func median(times []time.Time) time.Time {
-	sorted := slices.SortedFunc(slices.Values(times), time.Time.Compare)
-	return sorted[(len(sorted)-1)/2]
-}
-
-// reportWrongClock logs when this machine's clock becomes wrong, and when it is right again.
-func (c *clusterClock) reportWrongClock(ahead time.Duration) {
-	limit := clockTolerance
-	if c.wrong {
-		limit /= 2 // so that a clock near the limit does not fill the log
-	}
-	wrong := ahead.Abs() > limit
-	if wrong == c.wrong {
-		return
-	}
-	c.wrong = wrong
-	if wrong {
-		c.log.Warn("the clock of this machine is wrong: set it. The node uses the time of the cluster", "ahead_of_cluster", ahead.Round(time.Second).String())
-	} else {
-		c.log.Info("the clock of this machine is right again")
-	}
-}
-
-// save saves the cluster's time for initialTime at the next start.
-func (c *clusterClock) save(now time.Time) {
-	if now.Sub(c.lastSaved).Abs() < clockSaveInterval {
-		return
-	}
-	c.lastSaved = now
-	file, err := os.OpenFile(c.path, os.O_CREATE|os.O_RDONLY, 0o600)
-	if err == nil {
-		err = errors.Join(file.Close(), os.Chtimes(c.path, now, now))
-	}
-	if err != nil {
-		c.log.Debug("cannot save the cluster's time", "file", c.path, "error", err)
-	}
 }

@@ -45,7 +45,7 @@ func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := rescuer{number: n.config.Number, status: status, now: n.clock.nowOrMachineTime(), source: rescue.Source{
+	r := rescuer{number: n.config.Number, status: status, now: n.clock.NowOrMachineTime(), source: rescue.Source{
 		RaftDir: n.cluster.Log().Dir, Log: n.cluster.Log(),
 		CopyStore: func(dir string) error { return errors.Join(n.store.Flush(), n.store.Checkpoint(dir)) },
 	}}
@@ -194,4 +194,36 @@ func (r rescuer) begin(ctx context.Context, scratch string) (_ *admin.Backup, er
 		m.Unit = &r.unit.Unit
 	}
 	return newBackup(&cluster.SnapshotStream{ReadCloser: temporaryStream{stream, scratch}}, m, r.unit.File), nil
+}
+
+// RescueReport says what a restore has done with the changes that the state of its backup lacks.
+type RescueReport = rescue.Report
+
+// RescuedChange is one of those changes.
+type RescuedChange = rescue.Change
+
+// unpackOthers checks and unpacks the backups of RestoreOptions.KeysFrom, below a directory.
+func (s *restorer) unpackOthers(dir string) error {
+	for _, path := range s.options.KeysFrom {
+		m, other, err := rescue.Open(s.ctx, path, dir, supportedFeatureLevel())
+		if err != nil {
+			return err
+		}
+		s.others = append(s.others, other)
+		if err := rescue.CheckSameCluster(s.backup.Manifest, m); err != nil {
+			return fmt.Errorf("nothing was changed: %s and %s: %w", s.options.BackupFile, path, err)
+		}
+		if m.StateTime().After(s.plan.LostAfter) {
+			s.plan.LostAfter = m.StateTime()
+		}
+	}
+	return nil
+}
+
+// takeKeys adds the keys in the commands of a rescue, and in the other backups, to the state.
+func (s *restorer) takeKeys(unit *cryptounit.Unit) error {
+	taker := rescue.Taker{Unit: unit}
+	err := taker.TakeAll(s.store, s.others)
+	s.plan.Rescued = taker.Report
+	return err
 }

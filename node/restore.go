@@ -25,6 +25,7 @@ import (
 	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/internal/rescue"
+	"tumbler/node/internal/clock"
 )
 
 // RestoreOptions says what Restore restores.
@@ -103,7 +104,7 @@ func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan,
 	if err := a.Verify(r.progressFunc(ctx, "Checking the backup", a.Manifest.State.Size)); err != nil {
 		return none, fmt.Errorf("%s: %w", r.BackupFile, err)
 	}
-	if made := time.Unix(a.Manifest.CreatedAt, 0); wallClock().Add(clockTolerance).Before(made) {
+	if made := time.Unix(a.Manifest.CreatedAt, 0); wallClock().Add(clock.Tolerance).Before(made) {
 		return none, fmt.Errorf("the clock of this machine shows %v, but the backup was made at %v: set the clock first, "+
 			"because the restored cluster starts with the time of this machine",
 			wallClock().UTC().Format(time.DateTime), made.UTC().Format(time.DateTime))

@@ -12,6 +12,7 @@ import (
 
 	"tumbler/cluster"
 	"tumbler/cryptounit"
+	"tumbler/node/internal/sealing"
 )
 
 const (
@@ -161,7 +162,7 @@ func (c Config) openInputs() string {
 }
 
 // checkUnitFile returns an error unless sealer opens the file in data_dir, and it is that of unit.
-func (c Config) checkUnitFile(sealer *Sealer, unit *cryptounit.Unit) error {
+func (c Config) checkUnitFile(sealer *sealing.Sealer, unit *cryptounit.Unit) error {
 	return cryptounit.CheckFile(cryptounit.Config{
 		Dir: filepath.Join(c.DataDir, "unit"), Number: c.Number, Role: unitRole(c.Role), Sealer: sealer,
 	}, unit.Status().Generation)

@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"os"
+	"os/signal"
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
@@ -83,4 +86,14 @@ func NeedsOperator(err error) bool {
 		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
 		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
+}
+
+// handleSignals keeps signals from stopping the node. Without it, the process would end after a write to a closed pipe (SIGPIPE) or when its terminal is closed
+// (SIGHUP), and could stop after a write from the background (SIGTTOU). The returned channel gets an element for each SIGHUP. Then the node reads its
+// certificates and keys again.
+func handleSignals() <-chan os.Signal {
+	signal.Ignore(syscall.SIGPIPE, syscall.SIGTTOU)
+	hangup := make(chan os.Signal, 1)
+	signal.Notify(hangup, syscall.SIGHUP)
+	return hangup
 }

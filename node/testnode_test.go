@@ -21,7 +21,7 @@ func newTestNode(t *testing.T) *Node {
 		Sealing: Sealing{KeyFile: keys}, Disk: Disk{MinFree: 2, Reserve: 1}, Audit: Audit{FileSize: 1, FileAge: time.Hour}, Log: Log{Level: "error"},
 	}
 	log := openLog(config, t.Output())
-	t.Cleanup(log.close)
+	t.Cleanup(log.Close)
 	n, err := openNode(t.Context(), config, log, make(chan error, 1))
 	if err != nil {
 		t.Fatal(err)

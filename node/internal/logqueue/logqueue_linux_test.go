@@ -1,4 +1,4 @@
-package node
+package logqueue
 
 import (
 	"bufio"
@@ -31,8 +31,8 @@ func TestALogGoesOnAfterAnError(t *testing.T) {
 	if err := raw.Control(func(fd uintptr) { _, err = unix.FcntlInt(fd, unix.F_SETPIPE_SZ, room) }); err != nil {
 		t.Fatal(err)
 	}
-	log := openLog(Config{Number: 1, Log: Log{Level: "info", Format: "json"}}, writer)
-	defer log.close()
+	log := Open(Config{Unit: 1, Level: "info", JSON: true}, writer)
+	defer log.Close()
 	lines := bufio.NewReader(reader)
 
 	log.Info(strings.Repeat("long ", room))
@@ -43,7 +43,7 @@ func TestALogGoesOnAfterAnError(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range time.Tick(time.Millisecond) {
-		if log.droppedLines() > 0 {
+		if log.DroppedLines() > 0 {
 			break
 		}
 	}
@@ -76,7 +76,7 @@ func TestALogGoesOnAfterAnError(t *testing.T) {
 func TestLogLinesEscapeControlCharacters(t *testing.T) {
 	for _, format := range []string{"text", "json"} {
 		var out bytes.Buffer
-		newLogger(Config{Number: 1, Log: Log{Level: "info", Format: format}}, &out).Info("a call", "path", "/\x1b[2K\u009b2J\u202e")
+		newLogger(Config{Unit: 1, Level: "info", JSON: format == "json"}, &out).Info("a call", "path", "/\x1b[2K\u009b2J\u202e")
 		if line := strings.TrimSuffix(out.String(), "\n"); label.Escape(line) != line || !strings.Contains(line, "a call") {
 			t.Errorf("%s: %q", format, line)
 		}

@@ -1,13 +1,13 @@
-package node
+// Package logqueue is the log of a node. A queue lies between the logger and its stream, so a slow
+// reader or a full disk never delays the node. If the queue is full, the log drops lines, and says
+// later how many.
+package logqueue
 
 import (
 	"bytes"
 	"io"
 	"log"
-	"os"
-	"os/signal"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -21,8 +21,15 @@ const (
 	logRetryDelay   = time.Second     // pause after a failed write, for instance to a full disk or a closed pipe
 )
 
-// captureLibraryLogs writes to the log what libraries write to the standard logger.
-func (q *queuedLog) captureLibraryLogs() {
+// Config configures a Log.
+type Config struct {
+	Level string // trace, debug, info, warn or error
+	JSON  bool   // write JSON instead of text
+	Unit  uint32 // the number of the node's crypto unit, which every line shows
+}
+
+// CaptureLibraryLogs writes to the log what libraries write to the standard logger.
+func (q *Log) CaptureLibraryLogs() {
 	log.SetFlags(0)
 	log.SetOutput(q.Named("library").StandardWriter(&hclog.StandardLoggerOptions{ForceLevel: hclog.Info}))
 }
@@ -31,15 +38,15 @@ func (q *queuedLog) captureLibraryLogs() {
 func newLogger(c Config, w io.Writer) hclog.Logger {
 	return hclog.New(&hclog.LoggerOptions{
 		Name:       "tumbler",
-		Level:      hclog.LevelFromString(c.Log.Level),
+		Level:      hclog.LevelFromString(c.Level),
 		Output:     label.Writer{To: w}, // a line may have control characters that a client or another node sent
-		JSONFormat: c.Log.Format == "json",
-	}).With("unit", c.Number)
+		JSONFormat: c.JSON,
+	}).With("unit", c.Unit)
 }
 
-// queuedLog is a logger that never waits for whoever reads the log. A goroutine writes the lines. If its queue is full, lines are dropped until the queue is
+// Log is a logger that never waits for whoever reads the log. A goroutine writes the lines. If its queue is full, lines are dropped until the queue is
 // empty again. Then one line says how many were dropped.
-type queuedLog struct {
+type Log struct {
 	hclog.Logger
 	to      io.Writer
 	torn    bool                     // only a part of the last line was written
@@ -55,9 +62,9 @@ type queuedLog struct {
 	closed   bool
 }
 
-// openLog starts the log of a node, which writes to a stream.
-func openLog(c Config, to io.Writer) *queuedLog {
-	q := &queuedLog{to: to, closing: make(chan struct{}), done: make(chan struct{})}
+// Open starts the log of a node, which writes to a stream.
+func Open(c Config, to io.Writer) *Log {
+	q := &Log{to: to, closing: make(chan struct{}), done: make(chan struct{})}
 	q.Logger = newLogger(c, q)
 	q.changed.L = &q.mu
 	q.report = func(dropped int) []byte {
@@ -71,7 +78,7 @@ func openLog(c Config, to io.Writer) *queuedLog {
 }
 
 // Write queues a line, or drops and counts it. It never fails.
-func (q *queuedLog) Write(line []byte) (int, error) {
+func (q *Log) Write(line []byte) (int, error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.closed || q.dropped > q.reported || len(q.lines)+len(line) > maxQueuedBytes {
@@ -85,15 +92,15 @@ func (q *queuedLog) Write(line []byte) (int, error) {
 
 func countLines(text []byte) int { return bytes.Count(text, []byte("\n")) }
 
-// droppedLines returns how many lines were dropped since the start.
-func (q *queuedLog) droppedLines() int {
+// DroppedLines returns how many lines were dropped since the start.
+func (q *Log) DroppedLines() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.dropped
 }
 
-// close writes the queued lines. It does not wait longer than logFlushTimeout.
-func (q *queuedLog) close() {
+// Close writes the queued lines. It does not wait longer than logFlushTimeout.
+func (q *Log) Close() {
 	q.mu.Lock()
 	q.closed = true
 	close(q.closing)
@@ -106,7 +113,7 @@ func (q *queuedLog) close() {
 }
 
 // run writes the queued lines. It returns when the log is closed and the queue is empty, or when a write fails after that.
-func (q *queuedLog) run() {
+func (q *Log) run() {
 	defer close(q.done)
 	for {
 		lines, reported, ok := q.next()
@@ -134,7 +141,7 @@ func (q *queuedLog) run() {
 
 // next waits for lines. If none are queued but some were dropped, it returns the line that reports them, and their number. It returns false when the log is
 // closed.
-func (q *queuedLog) next() (lines []byte, reported int, ok bool) {
+func (q *Log) next() (lines []byte, reported int, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for len(q.lines) == 0 && q.dropped == q.reported {
@@ -153,7 +160,7 @@ func (q *queuedLog) next() (lines []byte, reported int, ok bool) {
 
 // writeLines writes one line at a time, so that processes that share a pipe do not mix their lines. It returns how many lines were not written because of an
 // error.
-func (q *queuedLog) writeLines(lines []byte) (lost int) {
+func (q *Log) writeLines(lines []byte) (lost int) {
 	if q.torn {
 		if _, err := q.to.Write([]byte("\n")); err != nil {
 			return countLines(lines)
@@ -169,14 +176,4 @@ func (q *queuedLog) writeLines(lines []byte) (lost int) {
 		done += len(line)
 	}
 	return 0
-}
-
-// handleSignals keeps signals from stopping the node. Without it, the process would end after a write to a closed pipe (SIGPIPE) or when its terminal is closed
-// (SIGHUP), and could stop after a write from the background (SIGTTOU). The returned channel gets an element for each SIGHUP. Then the node reads its
-// certificates and keys again.
-func handleSignals() <-chan os.Signal {
-	signal.Ignore(syscall.SIGPIPE, syscall.SIGTTOU)
-	hangup := make(chan os.Signal, 1)
-	signal.Notify(hangup, syscall.SIGHUP)
-	return hangup
 }

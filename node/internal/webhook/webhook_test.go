@@ -1,9 +1,11 @@
-package node
+package webhook
 
 import (
+	"bytes"
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
+	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
 	"encoding/pem"
@@ -11,6 +13,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -21,6 +24,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/client"
+	"tumbler/certificate"
 	"tumbler/fsm"
 	"tumbler/tests/testcluster"
 )
@@ -29,7 +33,7 @@ import (
 type receiver struct {
 	*httptest.Server
 	t      *testing.T
-	config Webhook
+	config Receiver
 
 	mu       sync.Mutex
 	answers  []int // status codes of the next answers; then 204
@@ -48,7 +52,7 @@ func newReceiver(t *testing.T) *receiver {
 	for _, s := range receiverSecrets {
 		secrets += "whsec_" + base64.StdEncoding.EncodeToString(s) + "\n"
 	}
-	r.config = Webhook{URL: r.URL + "/notifications?token=a-secret", SecretFile: filepath.Join(dir, "secret"), CA: filepath.Join(dir, "ca.pem")}
+	r.config = Receiver{URL: r.URL + "/notifications?token=a-secret", SecretFile: filepath.Join(dir, "secret"), CA: filepath.Join(dir, "ca.pem")}
 	writeFile(t, r.config.SecretFile, secrets, 0o600)
 	writeFile(t, r.config.CA, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: r.Certificate().Raw})), 0o644)
 	return r
@@ -125,16 +129,25 @@ func newWebhookTest(t *testing.T) webhookTest {
 }
 
 // newSender returns the sender of a node.
-func (w webhookTest) newSender(node int, webhooks ...Webhook) *webhookSender {
+func (w webhookTest) newSender(node int, webhooks ...Receiver) *Sender {
 	n := w.Nodes[node-1]
-	s := &webhookSender{
-		store: n.Store, propose: n.Propose, read: n.Read, readOwn: n.Read,
-		now: func() time.Time { return webhookTestTime }, log: hclog.NewNullLogger(), pause: time.Millisecond,
-	}
-	for _, one := range webhooks {
-		s.webhooks = append(s.webhooks, newWebhook(one))
-	}
+	s := NewSender(Config{
+		Receivers: webhooks, Store: n.Store, Propose: n.Propose, Read: n.Read, ReadOwn: n.Read, ReadCA: readCA,
+		Now: func() time.Time { return webhookTestTime }, UserAgent: "test", Logger: hclog.NewNullLogger(),
+	})
+	s.pause = time.Millisecond
 	return s
+}
+
+func readCA(path string) (*x509.CertPool, error) {
+	if path == "" {
+		return nil, nil
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	return certificate.ParseAuthorities(text)
 }
 
 // notify makes notifications: a unit is down, or up again.
@@ -152,14 +165,14 @@ func (w webhookTest) notify(count int) {
 }
 
 // waitTaken waits until the state has the position of a webhook.
-func (w webhookTest) waitTaken(s *webhookSender, taken uint64) client.Webhook {
+func (w webhookTest) waitTaken(s *Sender, taken uint64) client.Webhook {
 	w.t.Helper()
 	for deadline := time.Now().Add(20 * time.Second); ; time.Sleep(time.Millisecond) {
-		view, err := s.store.View()
+		view, err := s.config.Store.View()
 		if err != nil {
 			w.t.Fatal(err)
 		}
-		list, err := s.describe(view)
+		list, err := s.Describe(view)
 		position, known, _ := view.WebhookPosition(s.webhooks[0].id)
 		_, lastIsKnown, _ := view.WebhookPosition(s.webhooks[len(s.webhooks)-1].id) // otherwise it would skip the next notifications
 		view.Close()
@@ -183,7 +196,7 @@ func TestWebhookGetsNotificationsInOrder(t *testing.T) {
 		abandoned <- struct{}{}
 	}))
 	defer hangs.Close()
-	both := []Webhook{r.config, {URL: hangs.URL, SecretFile: r.config.SecretFile}}
+	both := []Receiver{r.config, {URL: hangs.URL, SecretFile: r.config.SecretFile}}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 
@@ -202,7 +215,7 @@ func TestWebhookGetsNotificationsInOrder(t *testing.T) {
 	second := w.newSender(2, both...)
 	leading, stopped := make(chan bool), make(chan struct{})
 	go func() {
-		second.run(ctx, leading)
+		second.Run(ctx, leading)
 		close(stopped)
 	}()
 	leading <- true
@@ -212,7 +225,7 @@ func TestWebhookGetsNotificationsInOrder(t *testing.T) {
 	leading <- false
 	select {
 	case <-abandoned:
-	case <-time.After(webhookTimeout / 2): // after webhookTimeout it gives up anyway
+	case <-time.After(requestTimeout / 2): // after requestTimeout it gives up anyway
 		t.Error("a node that no longer leads goes on sending")
 	}
 	cancel()
@@ -228,18 +241,18 @@ func TestWebhookStatusSaysWhyItIsStuck(t *testing.T) {
 	closed := httptest.NewServer(http.NotFoundHandler())
 	closed.Close()
 	for name, c := range map[string]struct {
-		change func(*Webhook)
+		change func(*Receiver)
 		answer int
 		want   string
 	}{
-		"error with a query": {func(*Webhook) {}, 503, "the receiver answered 503 Service Unavailable"},
-		"error":              {func(w *Webhook) { w.URL, _, _ = strings.Cut(w.URL, "?") }, 503, "the receiver answered 503 Service Unavailable (not now\\u001b)"},
-		"redirect":           {func(*Webhook) {}, 307, "redirects are not followed"},
-		"gone":               {func(*Webhook) {}, 410, "remove the webhook from the configuration"},
-		"nobody listens":     {func(w *Webhook) { w.URL = closed.URL }, 0, "connection refused"},
-		"an unknown CA":      {func(w *Webhook) { w.CA = "" }, 0, "name the CA of the receiver in webhooks.ca"},
-		"a CA file is gone":  {func(w *Webhook) { w.CA += "x" }, 0, "webhooks.ca: "},
-		"the secret is gone": {func(w *Webhook) { w.SecretFile += "x" }, 0, "webhooks.secret_file: "},
+		"error with a query": {func(*Receiver) {}, 503, "the receiver answered 503 Service Unavailable"},
+		"error":              {func(w *Receiver) { w.URL, _, _ = strings.Cut(w.URL, "?") }, 503, "the receiver answered 503 Service Unavailable (not now\\u001b)"},
+		"redirect":           {func(*Receiver) {}, 307, "redirects are not followed"},
+		"gone":               {func(*Receiver) {}, 410, "remove the webhook from the configuration"},
+		"nobody listens":     {func(w *Receiver) { w.URL = closed.URL }, 0, "connection refused"},
+		"an unknown CA":      {func(w *Receiver) { w.CA = "" }, 0, "name the CA of the receiver in webhooks.ca"},
+		"a CA file is gone":  {func(w *Receiver) { w.CA += "x" }, 0, "webhooks.ca: "},
+		"the secret is gone": {func(w *Receiver) { w.SecretFile += "x" }, 0, "webhooks.secret_file: "},
 	} {
 		t.Run(name, func(t *testing.T) {
 			config := r.config
@@ -252,7 +265,7 @@ func TestWebhookStatusSaysWhyItIsStuck(t *testing.T) {
 			s.pause = time.Hour
 			stop := s.start(t.Context())
 			defer stop()
-			view, err := s.store.View()
+			view, err := s.config.Store.View()
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -265,7 +278,7 @@ func TestWebhookStatusSaysWhyItIsStuck(t *testing.T) {
 				status = w.waitTaken(s, last)
 			}
 			if !strings.Contains(status.Error, c.want) || strings.Contains(fmt.Sprint(status), "a-secret") || status.Waiting != 1 || status.FailedAttempts != 1 ||
-				!status.FailingSince.Equal(webhookTestTime) || status.NextAttempt.Sub(webhookTestTime) < maxWebhookPause {
+				!status.FailingSince.Equal(webhookTestTime) || status.NextAttempt.Sub(webhookTestTime) < maxPause {
 				t.Errorf("the status is %+v, and should have the error %q", status, c.want)
 			}
 		})
@@ -278,14 +291,14 @@ func TestWebhookSignature(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := signWebhook([][]byte{secret}, "msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", []byte(`{"test": 2432232314}`))
+	got := sign([][]byte{secret}, "msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", []byte(`{"test": 2432232314}`))
 	if got != "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=" {
 		t.Errorf("the signature is %s", got)
 	}
 }
 
 func TestWebhookPauses(t *testing.T) {
-	s, w := &webhookSender{now: time.Now, log: hclog.NewNullLogger(), pause: time.Second}, newWebhook(Webhook{})
+	s, w := NewSender(Config{Now: time.Now, Logger: hclog.NewNullLogger()}), newWebhook(Receiver{})
 	for attempt, least := range []time.Duration{time.Second, 2 * time.Second, 4 * time.Second, 8 * time.Second} {
 		if pause := s.fail(w, io.EOF); pause < least || pause > least*5/4 {
 			t.Errorf("after failure %d the pause is %v", attempt+1, pause)
@@ -294,16 +307,56 @@ func TestWebhookPauses(t *testing.T) {
 	for range 100 {
 		s.fail(w, io.EOF)
 	}
-	if pause := s.fail(w, io.EOF); pause < maxWebhookPause || pause > maxWebhookPause*5/4 {
+	if pause := s.fail(w, io.EOF); pause < maxPause || pause > maxPause*5/4 {
 		t.Errorf("after many failures the pause is %v", pause)
 	}
 	now := time.Date(2026, 12, 23, 9, 0, 0, 0, time.UTC)
 	for header, want := range map[string]time.Duration{
 		"": 0, "soon": 0, "-5": 0, "1200": 20 * time.Minute, "Wed, 23 Dec 2026 09:30:00 GMT": 30 * time.Minute, "Wed, 23 Dec 2026 08:30:00 GMT": 0, "99999999": maxRetryAfter,
 	} {
-		pause := s.fail(w, &webhookRejection{retryAfter: parseRetryAfter(header, now)})
-		if want = max(want, maxWebhookPause); pause < want || pause > want*5/4 {
+		pause := s.fail(w, &rejection{retryAfter: parseRetryAfter(header, now)})
+		if want = max(want, maxPause); pause < want || pause > want*5/4 {
 			t.Errorf("Retry-After: %s makes a pause of %v", header, pause)
 		}
+	}
+}
+
+// FuzzReadSecrets: each secret has only one encoding, so an accepted line is the encoding of its secret.
+func FuzzReadSecrets(f *testing.F) {
+	secret := secretPrefix + base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{7}, 24))
+	f.Add([]byte(secret))
+	f.Add([]byte("# two\n\n " + secret + " \r\n" + secret + "\n"))
+	f.Add([]byte(secret[:8] + "\r" + secret[8:]))
+	path := filepath.Join(f.TempDir(), "secrets")
+	f.Fuzz(func(t *testing.T, data []byte) {
+		if err := os.WriteFile(path, data, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		secrets, err := ReadSecrets(path)
+		if err != nil {
+			return
+		}
+		for line := range strings.Lines(string(data)) {
+			if line = strings.TrimSpace(line); line == "" || strings.HasPrefix(line, "#") {
+				continue
+			}
+			if len(secrets) == 0 || secretPrefix+base64.StdEncoding.EncodeToString(secrets[0]) != line {
+				t.Fatalf("the line %q is not the encoding of the next secret in %x", line, secrets)
+			}
+			secrets = secrets[1:]
+		}
+		if len(secrets) > 0 {
+			t.Errorf("no line has the secrets %x", secrets)
+		}
+	})
+}
+
+func writeFile(t *testing.T, path, content string, mode os.FileMode) {
+	t.Helper()
+	if err := os.WriteFile(path, []byte(content), mode); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Chmod(path, mode); err != nil {
+		t.Fatal(err)
 	}
 }

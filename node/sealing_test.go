@@ -20,6 +20,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/node/internal/sealing"
 	"tumbler/tests/testcluster"
 )
 
@@ -106,5 +107,5 @@ func TestSealingWithATransitEngine(t *testing.T) {
 	fresh, err := config(id, engine.URL).newSealer(wait)
 	require.NoError(t, err)
 	_, err = fresh.Seal([]byte("file key"))
-	require.ErrorIs(t, err, errTransitKeyExpired)
+	require.ErrorIs(t, err, sealing.ErrTransitKeyExpired)
 }

@@ -1,4 +1,4 @@
-package node
+package webhook
 
 import (
 	"bytes"
@@ -19,7 +19,6 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/certificate"
 	"tumbler/durable"
 	"tumbler/fsm"
 	"tumbler/label"
@@ -29,9 +28,9 @@ import (
 
 // Limits of one request to a receiver.
 const (
-	webhookTimeout    = 15 * time.Second // until the whole answer has arrived
-	maxWebhookHeaders = 16 << 10         // bytes of an answer
-	maxWebhookReason  = 200              // bytes of an answer that become part of an error
+	requestTimeout = 15 * time.Second // until the whole answer has arrived
+	maxHeaders     = 16 << 10         // bytes of an answer
+	maxReason      = 200              // bytes of an answer that become part of an error
 )
 
 // cloudEvent is a CloudEvent 1.0 (https://github.com/cloudevents/spec) in JSON.
@@ -52,14 +51,14 @@ func newCloudEvent(c fsm.Cluster, n client.Notification) cloudEvent {
 	}
 }
 
-// webhookRejection is an answer whose status is not 2xx.
-type webhookRejection struct {
+// rejection is an answer whose status is not 2xx.
+type rejection struct {
 	status     string        // such as "503 Service Unavailable"
 	reason     string        // the beginning of the body
 	retryAfter time.Duration // from the header Retry-After, or 0
 }
 
-func (e *webhookRejection) Error() string {
+func (e *rejection) Error() string {
 	text := "the receiver answered " + e.status
 	switch {
 	case strings.HasPrefix(e.status, "3"):
@@ -74,14 +73,15 @@ func (e *webhookRejection) Error() string {
 }
 
 // post sends an event. It returns nil if the receiver accepts it. The files of the configuration are read each time, so that they can be replaced.
-func (w *webhook) post(ctx context.Context, event cloudEvent, now time.Time) error {
-	ctx, cancel := context.WithTimeout(ctx, webhookTimeout)
+func (s *Sender) post(ctx context.Context, w *webhook, event cloudEvent) error {
+	now := s.config.Now()
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	secrets, err := readWebhookSecrets(w.SecretFile)
+	secrets, err := ReadSecrets(w.SecretFile)
 	if err != nil {
 		return fmt.Errorf("webhooks.secret_file: %w", err)
 	}
-	receiver, err := w.httpClient()
+	receiver, err := s.httpClient(w)
 	if err != nil {
 		return fmt.Errorf("webhooks.ca: %w", err)
 	}
@@ -95,13 +95,13 @@ func (w *webhook) post(ctx context.Context, event cloudEvent, now time.Time) err
 	}
 	timestamp := strconv.FormatInt(now.Unix(), 10)
 	request.Header.Set("Content-Type", "application/cloudevents+json")
-	request.Header.Set("User-Agent", "tumbler/"+Version)
+	request.Header.Set("User-Agent", s.config.UserAgent)
 	request.Header.Set("Webhook-Id", event.ID)
 	request.Header.Set("Webhook-Timestamp", timestamp)
-	request.Header.Set("Webhook-Signature", signWebhook(secrets, event.ID, timestamp, body))
+	request.Header.Set("Webhook-Signature", sign(secrets, event.ID, timestamp, body))
 	answer, err := receiver.Do(request)
 	if err != nil {
-		return explainWebhookError(err)
+		return explainError(err)
 	}
 	defer answer.Body.Close()
 	if answer.StatusCode/100 == 2 {
@@ -109,41 +109,29 @@ func (w *webhook) post(ctx context.Context, event cloudEvent, now time.Time) err
 	}
 	var reason []byte
 	if request.URL.RawQuery == "" { // a query may have a secret, and the receiver may repeat it
-		reason, _ = io.ReadAll(io.LimitReader(answer.Body, maxWebhookReason)) // without it the error still has the status
+		reason, _ = io.ReadAll(io.LimitReader(answer.Body, maxReason)) // without it the error still has the status
 	}
 	status := fmt.Sprint(answer.StatusCode, " ", http.StatusText(answer.StatusCode))
-	return &webhookRejection{status, label.Escape(strings.TrimSpace(string(reason))), parseRetryAfter(answer.Header.Get("Retry-After"), time.Now())}
+	return &rejection{status, label.Escape(strings.TrimSpace(string(reason))), parseRetryAfter(answer.Header.Get("Retry-After"), time.Now())}
 }
 
 // httpClient returns a client for one request.
-func (w *webhook) httpClient() (*http.Client, error) {
-	authorities, err := readServerCA(w.CA)
+func (s *Sender) httpClient(w *webhook) (*http.Client, error) {
+	authorities, err := s.config.ReadCA(w.CA)
 	if err != nil {
 		return nil, err
 	}
 	return &http.Client{
 		Transport: &http.Transport{
 			TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities}, Proxy: http.ProxyFromEnvironment,
-			DisableKeepAlives: true, MaxResponseHeaderBytes: maxWebhookHeaders, ForceAttemptHTTP2: true,
+			DisableKeepAlives: true, MaxResponseHeaderBytes: maxHeaders, ForceAttemptHTTP2: true,
 		},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the notification is only for the configured receiver
 	}, nil
 }
 
-// readServerCA reads the CA of a server that this node calls, such as the receiver of a webhook. Without a path it returns nil, which stands for the CAs of the system.
-func readServerCA(path string) (*x509.CertPool, error) {
-	if path == "" {
-		return nil, nil
-	}
-	pem, err := durable.ReadFile(path)
-	if err != nil {
-		return nil, err
-	}
-	return certificate.ParseAuthorities(pem)
-}
-
-// signWebhook returns the header webhook-signature of Standard Webhooks 1.0, with a signature for each secret.
-func signWebhook(secrets [][]byte, id, timestamp string, body []byte) string {
+// sign returns the header webhook-signature of Standard Webhooks 1.0, with a signature for each secret.
+func sign(secrets [][]byte, id, timestamp string, body []byte) string {
 	var signatures []string
 	for _, secret := range secrets {
 		mac := hmac.New(sha256.New, secret)
@@ -153,8 +141,8 @@ func signWebhook(secrets [][]byte, id, timestamp string, body []byte) string {
 	return strings.Join(signatures, " ")
 }
 
-// explainWebhookError removes the URL, which may have a secret, and adds what the operator can do.
-func explainWebhookError(err error) error {
+// explainError removes the URL, which may have a secret, and adds what the operator can do.
+func explainError(err error) error {
 	var wrapped *url.Error
 	if errors.As(err, &wrapped) {
 		err = wrapped.Err
@@ -164,7 +152,7 @@ func explainWebhookError(err error) error {
 	case errors.As(err, &unknown):
 		return fmt.Errorf("%w: name the CA of the receiver in webhooks.ca", err)
 	case errors.Is(err, context.DeadlineExceeded):
-		return fmt.Errorf("the receiver did not answer within %v", webhookTimeout)
+		return fmt.Errorf("the receiver did not answer within %v", requestTimeout)
 	}
 	return err
 }
@@ -180,17 +168,17 @@ func parseRetryAfter(text string, now time.Time) time.Duration {
 	return 0
 }
 
-// webhookSecretPrefix begins each line of a file with webhook secrets.
-const webhookSecretPrefix = "whsec_"
+// secretPrefix begins each line of a file with webhook secrets.
+const secretPrefix = "whsec_"
 
-const (
-	maxWebhookSecrets = 4 // in a file
-	webhookSecretHint = "`(umask 077; echo whsec_$(openssl rand -base64 32) > FILE)`"
-)
+const maxSecrets = 4 // in a file
 
-// readWebhookSecrets reads a file with the secrets of a webhook. Each line is whsec_ and the base64 of 24 to 64 random bytes, as Standard Webhooks specifies.
+// SecretHint is the command that makes a file with a secret.
+const SecretHint = "`(umask 077; echo whsec_$(openssl rand -base64 32) > FILE)`"
+
+// ReadSecrets reads a file with the secrets of a webhook. Each line is whsec_ and the base64 of 24 to 64 random bytes, as Standard Webhooks specifies.
 // Empty lines and lines that begin with # are ignored.
-func readWebhookSecrets(path string) ([][]byte, error) {
+func ReadSecrets(path string) ([][]byte, error) {
 	data, err := durable.ReadFile(path)
 	if err != nil {
 		return nil, err
@@ -201,16 +189,16 @@ func readWebhookSecrets(path string) ([][]byte, error) {
 		if text == "" || strings.HasPrefix(text, "#") {
 			continue
 		}
-		encoded, ok := strings.CutPrefix(text, webhookSecretPrefix)
+		encoded, ok := strings.CutPrefix(text, secretPrefix)
 		secret, err := base64.StdEncoding.Strict().DecodeString(encoded)
 		if !ok || err != nil || len(secret) < 24 || len(secret) > 64 || strings.Contains(text, "\r") { // even the strict decoder ignores \r
 			return nil, fmt.Errorf("%s: line %d is not %s and the base64 of 24 to 64 bytes: %s makes a secret",
-				path, number+1, webhookSecretPrefix, webhookSecretHint)
+				path, number+1, secretPrefix, SecretHint)
 		}
 		secrets = append(secrets, secret)
 	}
-	if len(secrets) == 0 || len(secrets) > maxWebhookSecrets {
-		return nil, fmt.Errorf("%s has %d secrets, not 1 to %d", path, len(secrets), maxWebhookSecrets)
+	if len(secrets) == 0 || len(secrets) > maxSecrets {
+		return nil, fmt.Errorf("%s has %d secrets, not 1 to %d", path, len(secrets), maxSecrets)
 	}
 	return secrets, nil
 }

@@ -1,4 +1,6 @@
-package node
+// Package latency measures how long the clients of a node wait, so that a rotation can give way to
+// them.
+package latency
 
 import (
 	"context"
@@ -10,13 +12,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// latencyWindow is how long clientLatency remembers the latency of a call at least. It remembers it for up to twice that time.
-const latencyWindow = 250 * time.Millisecond
+// window is how long Meter remembers the latency of a call at least. It remembers it for up to twice that time.
+const window = 250 * time.Millisecond
 
-// clientLatency measures how long this node's clients wait: until the node turns to their request, until a read is linearizable, or until a change is committed.
+// Meter measures how long this node's clients wait: until the node turns to their request, until a read is linearizable, or until a change is committed.
 // If that is too long, all nodes rewrap more slowly (rewrap.Backpressure). The methods are safe for concurrent use.
-type clientLatency struct {
-	now func() time.Time
+type Meter struct {
+	Now func() time.Time // the clock. Do not change it while calls are measured
 
 	mu                sync.Mutex
 	lastCall          time.Time
@@ -24,31 +26,32 @@ type clientLatency struct {
 	previous, current time.Duration // the highest latency in the previous and in the current window
 }
 
-func newClientLatency(now func() time.Time) *clientLatency {
-	return &clientLatency{now: now, windowStart: now()}
+// NewMeter returns a Meter that reads the time from now.
+func NewMeter(now func() time.Time) *Meter {
+	return &Meter{Now: now, windowStart: now()}
 }
 
-// measure starts to measure the latency of a call. The caller must call end when the call is done.
-func (w *clientLatency) measure() (end func()) {
-	start := w.now()
+// Measure starts to measure the latency of a call. The caller must call end when the call is done.
+func (w *Meter) Measure() (end func()) {
+	start := w.Now()
 	return func() {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.lastCall = w.now()
+		w.lastCall = w.Now()
 		w.advance(w.lastCall)
 		w.current = max(w.current, w.lastCall.Sub(start))
 	}
 }
 
 const (
-	probeInterval = 5 * time.Millisecond // between two measurements of probeProcessors
+	probeInterval = 5 * time.Millisecond // between two measurements of ProbeProcessors
 	probeWeight   = 3                    // multiplies its results: rewrap.max_client_latency is chosen for changes, which take much longer than wraps
 )
 
-// probeProcessors measures how long a request waits for a processor, while clients call and isRotating reports true. A call cannot measure that itself: its
+// ProbeProcessors measures how long a request waits for a processor, while clients call and isRotating reports true. A call cannot measure that itself: its
 // time begins when it has one. So a timer of the kernel stands in for a request. Go's runtime notices it in the same way as data on a connection, which is later
 // than its own timers.
-func (w *clientLatency) probeProcessors(ctx context.Context, isRotating func() bool) error {
+func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) error {
 	fd, err := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK|unix.TFD_CLOEXEC)
 	if err != nil {
 		return fmt.Errorf("creating a timer: %w", err)
@@ -57,8 +60,8 @@ func (w *clientLatency) probeProcessors(ctx context.Context, isRotating func() b
 	defer timer.Close()
 	for ctx.Err() == nil {
 		w.mu.Lock()
-		pause := latencyWindow / 2
-		hasClients := w.now().Sub(w.lastCall) < latencyWindow
+		pause := window / 2
+		hasClients := w.Now().Sub(w.lastCall) < window
 		w.mu.Unlock()
 		if hasClients && isRotating() {
 			pause = probeInterval
@@ -79,36 +82,21 @@ func (w *clientLatency) probeProcessors(ctx context.Context, isRotating func() b
 	return nil
 }
 
-// longest returns the highest recent latency, or 0 if no client called.
-func (w *clientLatency) longest() time.Duration {
+// Longest returns the highest recent latency, or 0 if no client called.
+func (w *Meter) Longest() time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.advance(w.now())
+	w.advance(w.Now())
 	return max(w.previous, w.current)
 }
 
 // advance starts a new window if the current one is over.
-func (w *clientLatency) advance(now time.Time) {
+func (w *Meter) advance(now time.Time) {
 	switch elapsed := now.Sub(w.windowStart); {
-	case elapsed < latencyWindow:
-	case elapsed < 2*latencyWindow:
-		w.previous, w.current, w.windowStart = w.current, 0, w.windowStart.Add(latencyWindow)
+	case elapsed < window:
+	case elapsed < 2*window:
+		w.previous, w.current, w.windowStart = w.current, 0, w.windowStart.Add(window)
 	default:
 		w.previous, w.current, w.windowStart = 0, 0, now
-	}
-}
-
-// watchProcessors runs clientLatency.probeProcessors.
-func (n *Node) watchProcessors(ctx context.Context) {
-	err := n.clientLatency.probeProcessors(ctx, func() bool {
-		view, err := n.store.View()
-		if err != nil {
-			return false
-		}
-		defer view.Close()
-		return view.Cluster().Epochs.Next != 0
-	})
-	if err != nil {
-		n.log.Warn("a rotation will not notice when it takes the processors from clients", "error", err)
 	}
 }

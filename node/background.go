@@ -1,0 +1,169 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"tumbler/cluster/storage"
+	"tumbler/fsm"
+	"tumbler/internal/rescue"
+	"tumbler/orchestrator"
+	"tumbler/quiet"
+)
+
+// This file has the small loops that run beside a node's main work.
+
+// sleep waits for some time, and returns false if ctx ends before.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+// recountInterval is the shortest pause between two counts. After a slow count the pause is longer,
+// so that counting takes a hundredth of a processor.
+const recountInterval = 2 * time.Second
+
+// recount calls count again and again, until ctx ends. It logs errors with the text failure.
+func (n *Node) recount(ctx context.Context, failure string, count func(context.Context) error) {
+	log := quiet.New(n.log.Named("status"), quiet.Retries)
+	for {
+		began := time.Now()
+		if err := count(ctx); err != nil && ctx.Err() == nil {
+			log.Warn(failure, "error", err)
+		}
+		if !sleep(ctx, min(max(recountInterval, 100*time.Since(began)), 10*time.Minute)) {
+			return
+		}
+	}
+}
+
+// countStuckKeys keeps Node.stuckKeys up to date on a node that serves keys.
+func (n *Node) countStuckKeys(ctx context.Context) {
+	n.recount(ctx, "cannot count the managed keys that are out of sync", func(ctx context.Context) error {
+		if n.noKeysReason() != "" {
+			n.stuckKeys.Store(0) // other nodes know better
+			return nil
+		}
+		count, err := n.orchestrator.CountStuckKeys(ctx)
+		if err == nil {
+			n.stuckKeys.Store(int64(count))
+		}
+		return err
+	})
+}
+
+// watchProcessors measures how long clients wait for a processor during a rotation.
+func (n *Node) watchProcessors(ctx context.Context) {
+	err := n.clientLatency.ProbeProcessors(ctx, func() bool {
+		view, err := n.store.View()
+		if err != nil {
+			return false
+		}
+		defer view.Close()
+		return view.Cluster().Epochs.Next != 0
+	})
+	if err != nil {
+		n.log.Warn("a rotation will not notice when it takes the processors from clients", "error", err)
+	}
+}
+
+// watchProgress lets package admin notice a rotation that stands still. It is no part of
+// leaderLoop: every node shows the stall, and the leader's own work may be what hangs.
+func (n *Node) watchProgress(ctx context.Context) {
+	for sleep(ctx, time.Second) {
+		leader, _ := n.cluster.Leader()
+		err := n.administration.CheckProgress(ctx, leader == n.config.Number)
+		if err != nil && ctx.Err() == nil {
+			n.log.Debug("cannot check whether the rotation stands still, will try again", "error", err)
+		}
+	}
+}
+
+const (
+	countInterval    = 30 * time.Second // a crash loses the counts of at most this time
+	lastCountTimeout = time.Second      // a node that stops may have no leader any more
+)
+
+// countEncryptions regularly tells the cluster how many messages this node has encrypted.
+func (n *Node) countEncryptions(ctx context.Context) {
+	ticker := time.NewTicker(countInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+			n.saveEncryptionCounts(ctx, countInterval)
+		}
+	}
+}
+
+func (n *Node) saveEncryptionCounts(ctx context.Context, timeout time.Duration) {
+	limited, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if err := n.kms.SaveEncryptionCounts(limited); err != nil && ctx.Err() == nil {
+		n.log.Warn("cannot save how many messages each key has encrypted", "error", err)
+	}
+}
+
+// flushAfterRotations flushes the store after each cutover. Pebble doubles its memtables whenever one
+// gets half full, and never makes them smaller. Rotations in a row would fill them with versions of
+// the same few records, because they leave little time for clean-ups, which also flush.
+func (n *Node) flushAfterRotations(ctx context.Context) {
+	for flushed := uint64(0); ; {
+		_, changed := n.store.Watch()
+		view, err := n.store.View()
+		if err != nil {
+			return
+		}
+		epoch := view.CurrentEpoch()
+		view.Close()
+		if flushed != 0 && epoch != flushed {
+			_ = n.store.Flush() // the store itself reports a disk that fails
+		}
+		flushed = epoch
+		select {
+		case <-ctx.Done():
+			return
+		case <-changed:
+		}
+	}
+}
+
+// watchSetAside keeps Node.keysSetAside up to date, and deletes the commands that nobody needs.
+func (n *Node) watchSetAside(ctx context.Context) {
+	n.recount(ctx, "cannot read the log entries that were set aside", n.pruneSetAside)
+}
+
+func (n *Node) pruneSetAside(context.Context) error {
+	view, err := n.store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	lacking, err := rescue.PruneSetAside(n.cluster.Log().Dir, view)
+	if before := n.keysSetAside.Swap(int64(lacking)); int64(lacking) > before {
+		n.log.Warn("a new leader has replaced log entries with keys that the cluster lacks, and this node keeps them: "+
+			"see \"Keys were set aside\" in docs/operate/disasters.md", "keys", lacking)
+	}
+	return err
+}
+
+// compareSnapshot returns the cluster.Config.CompareSnapshot for a store.
+func compareSnapshot(store *fsm.Store) func(string, uint64, []*raft.Log) ([]*raft.Log, error) {
+	return func(checkpoint string, index uint64, commands []*raft.Log) ([]*raft.Log, error) {
+		lacking, err := store.CompareSnapshot(checkpoint, index, commands, orchestrator.VersionsOf)
+		if errors.Is(err, fsm.ErrOtherHistory) {
+			err = fmt.Errorf("%w: %w", err, storage.ErrEntriesLost)
+		}
+		return lacking, err
+	}
+}

@@ -1,0 +1,38 @@
+package latency
+
+import (
+	"testing"
+	"time"
+)
+
+func TestClientLatency(t *testing.T) {
+	now := time.Unix(1_800_000_000, 0)
+	advance := func(d time.Duration) { now = now.Add(d) }
+	w := NewMeter(func() time.Time { return now })
+	if got := w.Longest(); got != 0 {
+		t.Errorf("no client called, and the latency is %v", got)
+	}
+	endSlow, endFast := w.Measure(), w.Measure()
+	advance(time.Millisecond)
+	endFast()
+	advance(30 * time.Millisecond)
+	endSlow()
+	if got := w.Longest(); got != 31*time.Millisecond {
+		t.Errorf("the highest latency is %v", got)
+	}
+	advance(window)
+	w.Measure()()
+	if got := w.Longest(); got != 31*time.Millisecond {
+		t.Errorf("after one window the latency is %v", got)
+	}
+	advance(window)
+	if got := w.Longest(); got != 0 {
+		t.Errorf("after two windows the latency is %v", got)
+	}
+	end := w.Measure()
+	advance(10 * window)
+	end()
+	if got := w.Longest(); got != 10*window {
+		t.Errorf("the latency of a long call is %v", got)
+	}
+}
