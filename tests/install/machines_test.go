@@ -19,7 +19,7 @@ var (
 
 const (
 	root  = "../.."
-	group = "test-package" // of the machines. The Makefile has this name too
+	group = "test-package" // of the machines. tests/checks.mk has this name too
 
 	commandTimeout = 15 * time.Minute // the first `machines.sh up` installs Debian, and `make install` may compile everything
 	waitTimeout    = time.Minute
