@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"unicode"
 )
@@ -92,7 +93,7 @@ func TestQuotedMessagesExist(t *testing.T) {
 }
 
 func TestWrongNamesInDocumentsAreFound(t *testing.T) {
-	text := "## A `heading`: of two\n[a](missing.md) [b](https://example.org) [c](#a-heading-of-two) [d](#a-heading) [e](README.md#nothing) `fsm.tx.cutover` `fsm.tx.flap` `order.Needs` `make help` `make nothing` `fsm/nothing.go` `raft.Apply`"
+	text := "## A `heading`: of two\n[a](missing.md) [b](https://example.org) [c](#a-heading-of-two) [d](#a-heading) [e](README.md#nothing) `fsm.tx.cutover` `fsm.tx.flap` `order.Needs` `make help` `make chaos` `make nothing` `fsm/nothing.go` `raft.Apply`"
 	want := []string{"no file missing.md", "no heading #a-heading", "no heading README.md#nothing", "no function fsm.tx.flap", "no make target nothing", "no file fsm/nothing.go"}
 	if got, _ := checkDocument("CONTRIBUTING.md", text, declarations(t)); !slices.Equal(got, want) {
 		t.Errorf("%q, not %q", got, want)
@@ -123,7 +124,43 @@ func TestEveryModelStepIsExplained(t *testing.T) {
 	}
 }
 
+// TestEveryFolderOfTestsIsExplained compares the folders of tests with the tables in its README.
+func TestEveryFolderOfTestsIsExplained(t *testing.T) {
+	readme, err := os.ReadFile(filepath.Join(root, "tests/README.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, parent := range []string{"", "fixtures"} {
+		entries, err := os.ReadDir(filepath.Join(root, "tests", parent))
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, entry := range entries {
+			name := path.Join(parent, entry.Name())
+			hasRow := bytes.Contains(readme, []byte("\n| `"+name+"` |"))
+			if entry.IsDir() && name != "fixtures" && !hasRow {
+				t.Errorf("tests/README.md has no row for the folder %s", name)
+			}
+		}
+	}
+}
+
+// makefiles returns the text of the Makefile, and of the files that it includes. If it cannot read
+// a file, the targets of that file count as missing.
+var makefiles = sync.OnceValue(func() string {
+	text, _ := os.ReadFile(filepath.Join(root, "Makefile"))
+	all := string(text)
+	for _, line := range include.FindAllStringSubmatch(all, -1) {
+		for file := range strings.FieldsSeq(line[1]) {
+			text, _ = os.ReadFile(filepath.Join(root, file))
+			all += "\n" + string(text)
+		}
+	}
+	return all
+})
+
 var (
+	include    = regexp.MustCompile(`(?m)^include (.+)$`)
 	manualPage = regexp.MustCompile(`\bdocs/[\w/-]+\.md`)
 	modelStep  = regexp.MustCompile(`(?m)^(?:inline|active (?:\[\w+\] )?proctype) (\w+)\(`)
 	goBlock    = regexp.MustCompile("(?s)```go\n.*?```") // generic functions look like links
@@ -134,7 +171,7 @@ var (
 	function   = regexp.MustCompile(`^([a-z/]+)\.((?:[A-Za-z]+\.)?[A-Za-z]+)$`)
 	// Documents for users: names like a.b in them are configuration keys and loggers, not functions.
 	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(operate|administer|reference/(access|performance|ports)|design/(security|testing)|use/api-v2))`)
-	source   = regexp.MustCompile(`^[\w/.-]+/[\w.-]+\.(?:go|md|txt|pml|sh)$`)
+	source   = regexp.MustCompile(`^[\w/.-]+/[\w.-]+\.(?:go|md|mk|txt|pml|sh)$`)
 )
 
 // checkDocument returns a message for each file, heading, make target and function that a document names but that does not exist. It also returns how many
@@ -163,8 +200,7 @@ func checkDocument(file, text string, names map[string]bool) (wrong []string, fu
 	for _, span := range codeSpan.FindAllStringSubmatch(text, -1) {
 		name := span[1]
 		if target, ok := strings.CutPrefix(name, "make "); ok {
-			makefile, err := os.ReadFile(filepath.Join(root, "Makefile"))
-			if target, _, _ = strings.Cut(target, " "); err != nil || !strings.Contains(string(makefile), "\n"+target+":") {
+			if target, _, _ = strings.Cut(target, " "); !strings.Contains(makefiles(), "\n"+target+":") {
 				wrong = append(wrong, "no make target "+target)
 			}
 			continue
