@@ -189,12 +189,11 @@ type wrappedData struct {
 	Handle     string `json:"handle"` // id of the version of the key
 }
 
-// encodeCiphertext writes wrappedData as package json would, but faster.
+// encodeCiphertext returns the text that a client gets from a wrap: wrappedData, in base64.
 func encodeCiphertext(version fsm.ID, iv, ciphertext []byte) string {
-	raw := base64.StdEncoding.AppendEncode(append(make([]byte, 0, 256), `{"ciphertext":"`...), ciphertext)
-	raw = base64.StdEncoding.AppendEncode(append(raw, `","iv":"`...), iv)
-	raw = append(append(raw, `","version":"`+ciphertextVersion+`","handle":"`...), FormatID(version)...)
-	return base64.StdEncoding.EncodeToString(append(raw, `"}`...))
+	data := wrappedData{Ciphertext: ciphertext, IV: iv, Version: ciphertextVersion, Handle: FormatID(version)}
+	raw, _ := json.Marshal(data) // it has only bytes and texts
+	return base64.StdEncoding.EncodeToString(raw)
 }
 
 var errMalformedCiphertext = ErrInvalidCiphertext.WithDetail("the ciphertext is malformed: give exactly the text that a wrap returned")

@@ -14,7 +14,6 @@ import (
 	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/node/internal/latency"
-	"tumbler/overload"
 )
 
 // kmsReader implements kms.Reader.
@@ -27,7 +26,7 @@ type kmsReader struct {
 const clientReadTimeout = 10 * time.Second
 
 func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
-	ctx, cancel := overload.WithTimeout(ctx, clientReadTimeout)
+	ctx, cancel := context.WithTimeout(ctx, clientReadTimeout)
 	defer cancel()
 	defer k.latency.Measure()()
 	return k.readWith(ctx, reads.Read)

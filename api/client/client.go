@@ -26,6 +26,10 @@ import (
 // AdminPrefix is the path of the administration interface on a node's API port.
 const AdminPrefix = "/admin/v1"
 
+// HeaderInstance is in each answer below /v1. It has the id of the instance, so that a node does
+// not seal its unit's file with its own cluster.
+const HeaderInstance = "Tumbler-Instance"
+
 // GREP11PortOffset is the distance from a node's API port to its port of GREP11, unless its configuration names another one.
 const GREP11PortOffset = 2
 

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"tumbler/api/grep11/wire"
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/audit"
 	ck "tumbler/cryptoki"
 	"tumbler/kms"
@@ -61,7 +61,7 @@ func explain(err error) *failure {
 	if e, ok := errors.AsType[*ck.Error](err); ok {
 		return &failure{answer{e.Code, codes.InvalidArgument, false}, e.Detail, http.StatusBadRequest, audit.Rejected, nil}
 	}
-	e, cause := rest.Explain(err)
+	e, cause := call.Explain(err)
 	f := &failure{answers[http.StatusConflict], e.Problem, e.Status, e.Outcome(), cause}
 	if a, ok := answers[e.Status]; ok {
 		f.answer = a

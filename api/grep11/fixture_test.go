@@ -23,7 +23,7 @@ import (
 
 	"tumbler/api/grep11"
 	"tumbler/api/grep11/wire"
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/audit"
 	"tumbler/audit/audittest"
 	ck "tumbler/cryptoki"
@@ -75,7 +75,7 @@ func newFixture(t testing.TB, changes ...func(*grep11.Server)) fixture {
 	f.closeAudit = sync.OnceValue(log.Close)
 	t.Cleanup(func() { f.check(f.closeAudit()) })
 	node := f.cluster.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: rest.Auditor{}, Now: f.cluster.Now})
+	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: call.Auditor{}, Now: f.cluster.Now})
 	f.check(err)
 	server := grep11.New(grep11.Config{
 		KMS: service, EP11: ep11.New(service), Audit: log, Requests: overload.NewRequestLimiter(), Instance: kms.FormatID(testcluster.InstanceID),

@@ -26,7 +26,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"tumbler/api/grep11/wire"
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/audit"
 	"tumbler/cryptounit"
 	"tumbler/ep11"
@@ -172,7 +172,7 @@ func (s *Server) newRequest(ctx context.Context, caller kms.Caller, action kms.A
 }
 
 func (s *Server) serve(m method, stream grpc.ServerStream) error {
-	ctx, cancel := overload.WithTimeout(stream.Context(), callTimeout)
+	ctx, cancel := context.WithTimeout(stream.Context(), callTimeout)
 	defer cancel()
 	from, _ := peer.FromContext(ctx)
 	conn := from.AuthInfo.(*connection)
@@ -267,7 +267,7 @@ func (r *request) end(err error) *failure {
 		return nil
 	}
 	if err == nil {
-		err = rest.EndEntry(r.entry)
+		err = call.EndEntry(r.entry)
 	}
 	action, status := kms.Action(r.entry.Action), http.StatusOK
 	defer func() { r.OnCall(action, status, time.Since(r.start)) }()

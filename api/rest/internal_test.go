@@ -1,17 +1,13 @@
 package rest
 
 import (
-	"bytes"
-	"context"
 	"encoding/json"
-	"fmt"
-	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"testing"
 
-	"tumbler/audit"
+	"tumbler/api/rest/internal/route"
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -20,6 +16,17 @@ import (
 )
 
 var instance = testcluster.InstanceID
+
+const (
+	apiPrefix     = "/api/v2/"
+	transitPrefix = "/v1/transit/"
+	apiKeyGrant   = "urn:ibm:params:oauth:grant-type:apikey"
+	keyMediaType  = "application/vnd.ibm.kms.key+json"
+)
+
+type tokenResponse struct {
+	AccessToken string `json:"access_token"`
+}
 
 // newServerWithAPIKey returns a server, the secret of an API key, and the directory of the audit log.
 func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, secret, auditDir string) {
@@ -56,9 +63,9 @@ func TestCallerRejectedDuringOverloadIsAudited(t *testing.T) {
 			server.ServeHTTP(httptest.NewRecorder(), r)
 		}
 		before := len(audittest.Calls(t, dir))
-		entry := server.audit.Begin(unknownAction, "cid", r.RemoteAddr)
-		server.writeError(httptest.NewRecorder(), r.WithContext(context.WithValue(audit.WithCall(r.Context(), entry), requestStateKey{},
-			requestState{entry: entry})), overload.ErrBusy)
+		entry, p := server.audit.Begin(route.UnknownAction, "cid", r.RemoteAddr), server.protocols.Of(r)
+		ctx := route.WithState(r.Context(), &route.State{Gate: server.gate, Protocol: p, Entry: entry})
+		p.Fail(httptest.NewRecorder(), r.WithContext(ctx), overload.ErrBusy)
 		calls := audittest.Calls(t, dir)[before:]
 		if (len(calls) == 1) != isKnown || isKnown && (calls[0].Name != "a Reader" || calls[0].Code != string(kms.ErrTooManyRequests.Code) ||
 			calls[0].Detail != "GET /api/v2/keys") {
@@ -67,92 +74,12 @@ func TestCallerRejectedDuringOverloadIsAudited(t *testing.T) {
 	}
 }
 
-// TestErrorAdvice checks that the first matching entry of errorTable counts, also for wrapped errors, and that clients do not see the cause.
-func TestErrorAdvice(t *testing.T) {
-	for _, test := range []struct {
-		err    error
-		status int
-		says   string
-	}{
-		{fmt.Errorf("%w: %w: %w", io.EOF, kms.ErrOutcomeUnknown, kms.ErrUnavailable), 503, "the call may have been done; send the same request again"},
-		{kms.ErrUnavailable.WithDetail("this node is stopping"), 503, "this node is stopping: nothing was done; retry"},
-		{kms.ErrNoLeader.WithCause(io.EOF), 503, "the cluster has no leader: nothing was done; start the nodes that are down"},
-		{kms.ErrNoMasterKey, 409, "the instance has no master key yet: run `tumbler tke auto-init`"},
-		{io.EOF, 500, "unexpected error; this node's log has the details"},
-	} {
-		if got, _ := Explain(test.err); got.Status != test.status || !strings.HasPrefix(got.message(), test.says) ||
-			strings.Contains(got.message(), io.EOF.Error()) {
-			t.Errorf("for the error %v, the client gets %d %s", test.err, got.Status, got.message())
-		}
-	}
-}
-
 const (
-	policyMetadata     = `{"metadata":{"collectionType":"` + policyMediaType + `"},`
+	policyMetadata     = `{"metadata":{"collectionType":"application/vnd.ibm.kms.policy+json"},`
 	keyPolicyBody      = policyMetadata + `"resources":[{"rotation":{"interval_month":3}},{"dualAuthDelete":{"enabled":false}}]}`
 	instancePolicyBody = policyMetadata + `"resources":[{"policy_type":"allowedIP","policy_data":{"enabled":false,"attributes":{"allowed_ip":["::/0"]}}}]}`
-	registrationBody   = `{"metadata":{"collectionType":"` + registrationInputMediaType + `"},"resources":[{"description":"d","preventKeyDeletion":true}]}`
+	registrationBody   = `{"metadata":{"collectionType":"application/vnd.ibm.kms.registration_input+json"},"resources":[{"description":"d","preventKeyDeletion":true}]}`
 )
-
-// FuzzBodies checks that an accepted body has only known fields, and encodes to a body with the same content.
-func FuzzBodies(f *testing.F) {
-	for _, body := range []string{
-		`{"metadata":{"collectionType":"application/vnd.ibm.kms.key+json","collectionTotal":1},"resources":[{"type":"t","name":"orders","payload":"AAAA","tags":["a"],"extractable":true,"rotation":{"interval_month":1}}]}`,
-		`{"metadata":{},"resources":[{"id":"11220000-0000-0000-0000-000000000000","name":"orders","expirationDate":"2027-01-02T03:04:05Z"}]}`,
-		`{"plaintext":"AAAA","aad":["a","b"]}`, `{"ciphertext":"e30=","keyVersion":{"id":"x"}}`, `{"payload":"AAAA","iv":"x"}`,
-		`{"metadata":{},"resources":[{"payload":"AAAA","ciphertext":"e30=","aad":["a"]}]}`,
-		`{"plaintext":"AA\nAA"}`, `{"plaintext":null}`, `{} {}`, `{}]`, `null`, `{"Plaintext":""}`, "\x00",
-		keyPolicyBody, instancePolicyBody, registrationBody, `{"keyRingID":"a"}`, `{"expiration":300,"maxAllowedRetrievals":2}`,
-		`{"name":"a","dual_control":true}`, `{"vault":{"id":"a"},"type":"aws_kms","groups":["a"],"aws_region":"a"}`, `{"label":"a","activation_date":"2030-01-02"}`,
-		`{"key":{"size":"256","rotation_period":""},"keystores":[{"group":"a"}]}`, `{"template_name":"a","label_tags":[{"name":"a","value":"b"}]}`,
-	} {
-		f.Add(body)
-	}
-	f.Fuzz(func(t *testing.T, body string) {
-		checkRoundTrip[createKeyRequest](t, body)
-		checkRoundTrip[bulkCreateRequest](t, body)
-		checkRoundTrip[wrapRequest](t, body)
-		checkRoundTrip[unwrapRequest](t, body)
-		checkRoundTrip[material](t, body)
-		checkRoundTrip[patchKeyRequest](t, body)
-		checkRoundTrip[importTokenRequest](t, body)
-		checkRoundTrip[collectionRequest[newKeyPolicy]](t, body)
-		checkRoundTrip[collectionRequest[newInstancePolicy]](t, body)
-		checkRoundTrip[collectionRequest[newRegistration]](t, body)
-		checkRoundTrip[restoreRequest](t, body)
-		checkRoundTrip[v4NewVault](t, body)
-		checkRoundTrip[v4NewKeystore](t, body)
-		checkRoundTrip[v4NewTemplate](t, body)
-		checkRoundTrip[v4NewKey](t, body)
-		checkRoundTrip[v4KeyChange](t, body)
-	})
-}
-
-func checkRoundTrip[In any](t *testing.T, body string) {
-	t.Helper()
-	read := func(body []byte) (string, error) {
-		var in In
-		if err := decodeBody(httptest.NewRequest("POST", "/", bytes.NewReader(body)), requiredBody, &in); err != nil {
-			return "", err
-		}
-		again, err := json.Marshal(in)
-		if err != nil {
-			t.Fatalf("%T of %q cannot be written: %v", in, body, err)
-		}
-		return string(again), nil
-	}
-	first, err := read([]byte(body))
-	if err != nil {
-		return
-	}
-	if second, err := read([]byte(first)); err != nil || second != first {
-		t.Errorf("%q is read as %s, and that as %s, %v", body, first, second, err)
-	}
-	more := strings.Replace(first, "{", `{"no such field":0,`, 1)
-	if _, err := read([]byte(more)); err == nil {
-		t.Errorf("a body with an unknown field was accepted: %s", more)
-	}
-}
 
 // FuzzRequests sends any body to every endpoint that takes one, except the slow one for import tokens, as a Manager. The answer must be JSON, and never an internal error.
 func FuzzRequests(f *testing.F) {
@@ -176,7 +103,7 @@ func FuzzRequests(f *testing.F) {
 		answer.Code != http.StatusOK {
 		f.Fatal(answer.Body)
 	}
-	var made collection[keyReference]
+	var made struct{ Resources []struct{ ID string } }
 	const create = `{"metadata":{"collectionType":"` + keyMediaType + `","collectionTotal":1},"resources":[{"type":"` + keyMediaType + `","name":"orders","aliases":["a1"]}]}`
 	if answer := send(apiPrefix+"keys", "application/json", signedIn.AccessToken, create); json.Unmarshal(answer.Body.Bytes(), &made) != nil ||
 		len(made.Resources) != 1 {
@@ -191,7 +118,7 @@ func FuzzRequests(f *testing.F) {
 		f.Add(body)
 	}
 	actions := apiPrefix + "keys/" + made.Resources[0].ID
-	paths := []string{apiPrefix + "keys", apiPrefix + "apikeys", bulkPath, actions + "/restore", actions + "/actions/wrap", actions + "/actions/unwrap",
+	paths := []string{apiPrefix + "keys", apiPrefix + "apikeys", apiPrefix + "bulk/keys", actions + "/restore", actions + "/actions/wrap", actions + "/actions/unwrap",
 		actions + "/actions/rewrap", actions + "/actions/rotate", apiPrefix + "keys_with_policy_overrides", "PATCH " + actions,
 		"PUT " + actions + "/policies", "PUT " + apiPrefix + "instance/policies", actions + "/registrations/crn:v1:a:b:c:d:e:f:g:h"}
 	for _, path := range []string{"encrypt/a1", "decrypt/a1", "rewrap/a1", "datakey/wrapped/a1", "sign/ec", "verify/ec", "hmac/a1", "random", "keys/a1", "keys/a1/config"} {

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/kms"
 	"tumbler/overload"
 )
@@ -130,7 +130,7 @@ func (s *Server) sendEvents(w http.ResponseWriter, r *request) error {
 	if _, err := s.live.rendering(0); err != nil { // otherwise the first event could be old
 		return err
 	}
-	if err := rest.EndEntry(r.entry); err != nil {
+	if err := call.EndEntry(r.entry); err != nil {
 		return err
 	}
 	control := http.NewResponseController(w)

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"tumbler/api/client"
-	"tumbler/api/rest"
+	"tumbler/api/internal/tokenview"
 	"tumbler/api/web/theme"
 	"tumbler/kms"
 )
@@ -39,7 +39,7 @@ func (s *Server) showTokens(w http.ResponseWriter, r *request) error {
 		return err
 	}
 	for _, t := range all {
-		p.Tokens = append(p.Tokens, rest.PKCS11Token(t))
+		p.Tokens = append(p.Tokens, tokenview.Token(t))
 	}
 	p.Headline = theme.Sentence(words(len(all), "PKCS #11 token"))
 	p.Text = "Applications such as nginx and ssh keep their keys in a token, and use them through the PKCS #11 module." +
@@ -58,7 +58,7 @@ func (s *Server) showToken(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
-	p := tokenPage{PKCS11Page: rest.PKCS11Page(token, objects)}
+	p := tokenPage{PKCS11Page: tokenview.Page(token, objects)}
 	if p.formPage, err = s.newFormPage(r, "pkcs11", p.Label); err != nil {
 		return err
 	}

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/api/web/theme"
 	"tumbler/kms"
 )
@@ -228,7 +228,7 @@ func (s *Server) sendReceipt(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
-	if err := rest.EndEntry(r.entry); err != nil {
+	if err := call.EndEntry(r.entry); err != nil {
 		return err
 	}
 	r.overload.EndHeavy() // the rest may have to wait for the client

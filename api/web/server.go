@@ -29,7 +29,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/client"
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/ep11"
@@ -273,7 +273,7 @@ func (r *request) readForm() error {
 
 // show ends the entry in the audit log, and answers with a page.
 func (s *Server) show(w http.ResponseWriter, r *request, name string, data any) error {
-	if err := rest.EndEntry(r.entry); err != nil {
+	if err := call.EndEntry(r.entry); err != nil {
 		return err
 	}
 	r.overload.EndHeavy()
@@ -300,7 +300,7 @@ func (s *Server) render(name string, data any) ([]byte, error) {
 
 // redirect ends the entry in the audit log, and sends the browser to another page after a form was processed.
 func (s *Server) redirect(w http.ResponseWriter, r *request, to string) error {
-	if err := rest.EndEntry(r.entry); err != nil {
+	if err := call.EndEntry(r.entry); err != nil {
 		return err
 	}
 	http.Redirect(w, r.Request, to, http.StatusSeeOther)
@@ -346,12 +346,12 @@ func (s *Server) fail(w http.ResponseWriter, r *request, err error) {
 
 // reject records that a request was rejected or failed: in the audit log, and in this node's log if this node or the cluster caused the error. The result has a
 // problem for people to read.
-func (s *Server) reject(w http.ResponseWriter, r *request, err error) rest.Rejection {
+func (s *Server) reject(w http.ResponseWriter, r *request, err error) call.Rejection {
 	var rejected *client.Error // from package admin
 	if errors.As(err, &rejected) {
 		err = adminError(rejected, err)
 	}
-	e, cause := rest.Explain(err)
+	e, cause := call.Explain(err)
 	if e.Status >= http.StatusInternalServerError && !errors.Is(r.Context().Err(), context.Canceled) {
 		if skipped, allowed := s.logLimit.Allow(); allowed {
 			s.Logger.Error("a page could not be shown", "correlation", r.entry.CorrelationID, "method", r.Method, "path", fmt.Sprintf("%.200s", r.URL.Path),

@@ -16,7 +16,7 @@ import (
 
 	"tumbler/api/admin"
 	"tumbler/api/client"
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/api/web"
 	"tumbler/audit"
 	"tumbler/audit/audittest"
@@ -58,7 +58,7 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 	var log *audit.Log
 	log, s.auditDir = audittest.Open(t)
 	node := s.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: rest.Auditor{}, Now: s.Now})
+	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: call.Auditor{}, Now: s.Now})
 	if err != nil {
 		t.Fatal(err)
 	}

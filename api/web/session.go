@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"tumbler/api/rest"
+	"tumbler/api/internal/call"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/kms"
@@ -97,7 +97,7 @@ func (s *Server) startSession(w http.ResponseWriter, r *request, token kms.Token
 	if err := r.overload.Admit(r.Context(), token.APIKeyID, overload.Cost{}); err != nil {
 		return err
 	}
-	if err := rest.EndEntry(r.entry); err != nil {
+	if err := call.EndEntry(r.entry); err != nil {
 		return err
 	}
 	setSession(w, token.AccessToken, token.ValidFor)

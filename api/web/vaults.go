@@ -71,7 +71,8 @@ func words(n int, thing string) string { return theme.Words(uint64(n), thing) }
 // byNumber returns one if n is 1, and otherwise many.
 func byNumber(n int, one, many string) string { return cmp.Or(when(n == 1, one), many) }
 
-// newVaultPage returns a page about something in a vault. tab is the vault's page above it.
+// newVaultPage returns a page about the record e of a vault. The page links back to the vault: tab
+// is the end of that link's path, and selects the tab that lists the record.
 func (s *Server) newVaultPage(r *request, e *orchestrator.Entry, tab string) (_ *vaultPage, err error) {
 	p := &vaultPage{Menu: "Actions"}
 	if p.formPage, err = s.newFormPage(r, "vaults", e.Name); err != nil {

@@ -235,7 +235,7 @@ func anchor(heading string) string {
 	}, strings.TrimLeft(heading, "# "))
 }
 
-// declarations returns the names of all packages, and of their top-level declarations and methods: `fsm`, `fsm.Store`, `fsm.Store.View`.
+// declarations returns the names of all packages, and of their top-level declarations and methods: `fsm`, `fsm.Store`, `fsm.Store.View`. It adds the constants whose values look like such a name, as the action `keys.wrap` does.
 func declarations(t *testing.T) map[string]bool {
 	t.Helper()
 	names := map[string]bool{}
@@ -254,6 +254,11 @@ func declarations(t *testing.T) map[string]bool {
 					case *ast.ValueSpec:
 						for _, n := range spec.Names {
 							names[pkg+"."+n.Name] = true
+						}
+						for _, value := range spec.Values {
+							if text, ok := value.(*ast.BasicLit); ok && strings.Contains(text.Value, ".") {
+								names[strings.Trim(text.Value, `"`)] = true
+							}
 						}
 					}
 				}
