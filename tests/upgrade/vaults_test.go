@@ -41,8 +41,15 @@ func (s *site) createManagedKey(vault, name string) string {
 	s.t.Helper()
 	id := s.field(s.run("key create "+name+" --template standard --description frozen --vault "+vault), "id")
 	s.run("key rotate " + id)
-	s.run("key sync " + id) // fails unless the keystore has the key
+	s.sync(id)
 	return id
+}
+
+// sync waits until the keystores have a managed key. One command may end before that: a new import
+// token needs an RSA key of 4096 bits, which can take a busy machine longer than the command waits.
+func (s *site) sync(key string) {
+	s.t.Helper()
+	s.WaitForSuccess(words("key sync " + key)...)
 }
 
 // mustDistributeAgain takes a managed key out of its keystore, which is a key ring of this cluster.
@@ -53,7 +60,7 @@ func (s *site) mustDistributeAgain(vault, name string) {
 	id := s.field(s.get(keys+name+"/metadata"), "resources", 0, "id")
 	s.send(call{Request: "DELETE " + keys + id})
 	s.purge(id)
-	s.run("key sync " + name + " --vault " + vault)
+	s.sync(name + " --vault " + vault)
 	s.equal("the HMAC with the new copy", s.hmac(name), kept[string](s))
 }
 
@@ -157,7 +164,7 @@ func writeAWSKeystore(s *site) {
 }
 
 // useAWSKeystore imports the key into the empty AWS KMS the first time, and later compares it.
-func useAWSKeystore(s *site) { s.run("key sync buckets --vault cloud") }
+func useAWSKeystore(s *site) { s.sync("buckets --vault cloud") }
 
 func writeApproval(s *site) {
 	vault := s.field(s.run("vault create treasury --dual-control on"), "id")
