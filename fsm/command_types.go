@@ -234,10 +234,3 @@ func ChangedKeys(c Command) []ID {
 // IsSlow reports whether the command takes long even in an idle cluster. Its latency says nothing
 // about the load.
 func IsSlow(c Command) bool { return typeOf(c).slow }
-
-func (c *ReplaceOwnKey) proposedAt() Time { return c.At }
-
-func (c *ReplaceOwnKey) hasOldBlobs(now *Cluster) bool { return c.Material.isOld(now) }
-
-// foundKeys returns nothing: a rescue leaves out Tumbler's own keys.
-func (c *ReplaceOwnKey) foundKeys() []FoundKey { return nil }

@@ -88,6 +88,13 @@ type ReplaceOwnKey struct {
 	At       Time     `cbor:"4,keyasint"`
 }
 
+func (c *ReplaceOwnKey) proposedAt() Time { return c.At }
+
+func (c *ReplaceOwnKey) hasOldBlobs(now *Cluster) bool { return c.Material.isOld(now) }
+
+// foundKeys returns nothing: a rescue leaves out Tumbler's own keys.
+func (c *ReplaceOwnKey) foundKeys() []FoundKey { return nil }
+
 func (c *ReplaceOwnKey) apply(t *tx) error {
 	before, err := t.ownKey(c.Key)
 	if err != nil {
