@@ -32,9 +32,10 @@ TEST ?= $(filter-out $(SYSTEM_TESTS),$(shell go list ./cluster ./cli ./fsm ./tes
 	./rewrap ./api/rest ./orchestrator ./tests/format0 ./...))
 # These packages are tested without the race detector. It would find nothing, and make the tests
 # ten times slower: a simulated cluster runs in one goroutine, the model in another program, and
-# the last three only read the source. The code that readsim runs meets the race detector in the
+# the last four only read the source. The code that readsim runs meets the race detector in the
 # tests of cluster.
-WITHOUT_RACE_DETECTOR := $(addprefix tumbler/tests/,sim readsim model mutants compatibility formats)
+WITHOUT_RACE_DETECTOR := $(addprefix tumbler/tests/,sim readsim model mutants compatibility formats \
+	reflow)
 
 # The race detector does not check these packages of pure arithmetic. No goroutines share their
 # data, and the tests would be several times slower.
