@@ -18,8 +18,8 @@ linters:
     - usetesting
   settings:
     errcheck:
-      # An error of Close does not matter for what was only read, for a connection, and for a listener. It matters for a store, for
-      # a crypto unit, and for a file that was written.
+      # An error of Close does not matter for what was only read, for a connection, and for a
+      # listener. It matters for a store, for a crypto unit, and for a file that was written.
       exclude-functions:
         - (io.Closer).Close
         - (io.ReadCloser).Close
@@ -45,14 +45,16 @@ linters:
       require-explanation: true
       require-specific: true
     staticcheck:
-      # All checks, except those for the form of comments and names (ST), and for rewrites that are not simpler (QF1001, QF1008).
+      # All checks, except those for the form of comments and names (ST), and for rewrites that are
+      # not simpler (QF1001, QF1008).
       checks: ["all", "-ST1000", "-ST1003", "-ST1016", "-ST1020", "-ST1021", "-ST1022", "-QF1001", "-QF1008"]
   exclusions:
     rules:
       - path: _test\.go
         linters: [errcheck]
         text: '\.Close` is not checked'
-      # PKCS #11 has algorithms that Go calls deprecated: DSA, encryption with PKCS #1 v1.5, and curves that the standard library lacks.
+      # PKCS #11 has algorithms that Go calls deprecated: DSA, encryption with PKCS #1 v1.5, and
+      # curves that the standard library lacks.
       - path: ^cryptounit/mechanism/
         linters: [staticcheck]
         text: ^SA1019

@@ -12,14 +12,15 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// Call is a call that the audit log records. Log.Begin creates it when the call arrives, and End writes its last entry before the call is
-// answered. Its methods are not safe for concurrent use.
+// Call is a call that the audit log records. Log.Begin creates it when the call arrives, and End
+// writes its last entry before the call is answered. Its methods are not safe for concurrent use.
 type Call struct {
-	// Event has the fields of the entries. The API fills them in while it processes the call. An empty Caller means that the call has no
-	// valid credentials. Until Caller is known, Action must be one of a few constants, since summaries count calls by action.
+	// Event has the fields of the entries. The API fills them in while it processes the call. An
+	// empty Caller means that the call has no valid credentials. Until Caller is known, Action must
+	// be one of a few constants, since summaries count calls by action.
 	Event
-	// Operator reports that an operator makes the call. Such a call can also use the reserved disk space: an operator must be able to
-	// cancel a rotation, for instance.
+	// Operator reports that an operator makes the call. Such a call can also use the reserved
+	// disk space: an operator must be able to cancel a rotation, for instance.
 	Operator bool
 
 	line         Line // the entry that is written. line.Call points to Event
@@ -50,11 +51,13 @@ func CallFromContext(ctx context.Context) *Call {
 	return c
 }
 
-// Ready returns ErrUnwritable if the log cannot be written at the moment. The call must then be rejected.
+// Ready returns ErrUnwritable if the log cannot be written at the moment. The call must then be
+// rejected.
 func (c *Call) Ready() error { return c.log.checkWritable(c.Operator) }
 
-// Start writes an entry which says that the call is about to change the keys with these ids. It returns when the entry is on the disk. If
-// it returns an error, which is ErrUnwritable, the change must not be made.
+// Start writes an entry which says that the call is about to change the keys with these ids. It
+// returns when the entry is on the disk. If it returns an error, which is ErrUnwritable, the change
+// must not be made.
 func (c *Call) Start(keys ...string) error {
 	c.startCalled = true
 	if len(keys) == 1 {
@@ -66,9 +69,11 @@ func (c *Call) Start(keys ...string) error {
 	return err
 }
 
-// End writes the entry with the result of the call, and the code of the error if there was one. If the call has no valid credentials, End
-// only counts it for a summary. The call must not be answered before End returns. If the call made a change, the entry is on the disk then.
-// If End returns an error, which is ErrUnwritable, the caller must not get the result. Further calls of End do nothing.
+// End writes the entry with the result of the call, and the code of the error if there was one. If
+// the call has no valid credentials, End only counts it for a summary. The call must not be
+// answered before End returns. If the call made a change, the entry is on the disk then. If End
+// returns an error, which is ErrUnwritable, the caller must not get the result. Further calls of
+// End do nothing.
 func (c *Call) End(outcome Outcome, code string) error {
 	if c.ended {
 		return nil
@@ -85,7 +90,8 @@ func (c *Call) End(outcome Outcome, code string) error {
 	return err
 }
 
-// EndAll is like End with the outcome Done, for several authenticated calls. One write takes all their entries.
+// EndAll is like End with the outcome Done, for several authenticated calls. One write takes all
+// their entries.
 func (l *Log) EndAll(calls []*Call) error {
 	lines, durable := make([]*Line, len(calls)), false
 	for i, c := range calls {
@@ -114,7 +120,8 @@ func (c *Call) entry(outcome Outcome, code string) *Line {
 	return &c.line
 }
 
-// truncateMiddle returns a text as valid UTF-8. It removes the middle of a text with more than 512 bytes.
+// truncateMiddle returns a text as valid UTF-8. It removes the middle of a text with more than 512
+// bytes.
 func truncateMiddle(text string) string {
 	if len(text) > 512 {
 		text = text[:250] + " … " + text[len(text)-250:]
@@ -122,8 +129,8 @@ func truncateMiddle(text string) string {
 	return strings.ToValidUTF8(text, "?")
 }
 
-// CorrelationID returns given, the correlation id from the caller, if it has 1 to 128 visible ASCII characters. Otherwise it returns a
-// random UUID.
+// CorrelationID returns given, the correlation id from the caller, if it has 1 to 128 visible ASCII
+// characters. Otherwise it returns a random UUID.
 func CorrelationID(given string) string {
 	if given != "" && len(given) <= 128 && !strings.ContainsFunc(given, func(c rune) bool { return c <= ' ' || c > '~' }) {
 		return given
@@ -140,7 +147,8 @@ const (
 	otherAddresses  = "others"    // address in the summary of all other addresses
 )
 
-// summaries counts the calls without valid credentials by address. They are written after summaryInterval.
+// summaries counts the calls without valid credentials by address. They are written after
+// summaryInterval.
 type summaries struct {
 	since     time.Time // when the first of these calls came
 	byAddress map[string]*Summary
@@ -167,8 +175,8 @@ func (l *Log) countUnauthenticated(address, action string) {
 	summary.Actions[action]++
 }
 
-// networkOf returns the IPv4 address of a caller, or the first 64 bits of its IPv6 address, since one machine can use all addresses with the
-// same first 64 bits. address also has the port.
+// networkOf returns the IPv4 address of a caller, or the first 64 bits of its IPv6 address, since
+// one machine can use all addresses with the same first 64 bits. address also has the port.
 func networkOf(address string) string {
 	parsed, err := netip.ParseAddrPort(address)
 	if err != nil {
@@ -185,7 +193,8 @@ func networkOf(address string) string {
 	return network.String()
 }
 
-// queueSummaries adds the summaries to the pending lines if summaryInterval has passed, or if now is the zero time. The caller holds l.mu.
+// queueSummaries adds the summaries to the pending lines if summaryInterval has passed, or if now
+// is the zero time. The caller holds l.mu.
 func (l *Log) queueSummaries(now time.Time) error {
 	if s := &l.summaries; len(s.byAddress) == 0 || !now.IsZero() && now.Sub(s.since) < summaryInterval {
 		return nil

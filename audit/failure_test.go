@@ -60,8 +60,8 @@ func TestAnUnwritableLogRejectsCallsAndRecovers(t *testing.T) {
 	}
 }
 
-// TestLogLeavesFreeSpace checks that the log does not use the reserved disk space, except for operators and for the results of changes.
-// When there is free space again, the log continues.
+// TestLogLeavesFreeSpace checks that the log does not use the reserved disk space, except for
+// operators and for the results of changes. When there is free space again, the log continues.
 func TestLogLeavesFreeSpace(t *testing.T) {
 	const freeSpace = 5000
 	dir, left := t.TempDir(), int64(freeSpace)
@@ -115,8 +115,8 @@ func TestLogLeavesFreeSpace(t *testing.T) {
 	}
 }
 
-// TestCallsAreRejectedWhileTheDiskHangs writes the log to a full pipe that nobody reads. Calls must get an error, except the one that
-// writes. When the pipe is read, the log must continue.
+// TestCallsAreRejectedWhileTheDiskHangs writes the log to a full pipe that nobody reads. Calls must
+// get an error, except the one that writes. When the pipe is read, the log must continue.
 func TestCallsAreRejectedWhileTheDiskHangs(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "hangs")
 	err := syscall.Mkfifo(path, 0o600)
@@ -178,7 +178,8 @@ func TestCallsAreRejectedWhileTheDiskHangs(t *testing.T) {
 	closeLog(t, l)
 }
 
-// TestVerifySucceedsAfterFullDisk makes a write end in the middle of a line. Verify must succeed while the disk is full, and afterwards.
+// TestVerifySucceedsAfterFullDisk makes a write end in the middle of a line. Verify must succeed
+// while the disk is full, and afterwards.
 func TestVerifySucceedsAfterFullDisk(t *testing.T) {
 	if os.Getenv("TUMBLER_AUDIT_TEST") == "" { // run in another process, since the limit below is for all files of a process
 		process := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^"+t.Name()+"$")
@@ -227,7 +228,8 @@ func TestVerifySucceedsAfterFullDisk(t *testing.T) {
 	}
 }
 
-// TestVerifySucceedsAfterFailedSync lets a sync fail. After that, the system may lose the lines at once, later or never.
+// TestVerifySucceedsAfterFailedSync lets a sync fail. After that, the system may lose the lines at
+// once, later or never.
 func TestVerifySucceedsAfterFailedSync(t *testing.T) {
 	for lostBefore := range 3 { // the lines are lost before the tick with this number
 		dir := t.TempDir()
@@ -258,7 +260,8 @@ func TestVerifySucceedsAfterFailedSync(t *testing.T) {
 	}
 }
 
-// TestAnsweredCallsSurviveKill kills a process that answers calls. The log must have every answered call.
+// TestAnsweredCallsSurviveKill kills a process that answers calls. The log must have every answered
+// call.
 func TestAnsweredCallsSurviveKill(t *testing.T) {
 	if dir := os.Getenv("TUMBLER_AUDIT_TEST"); dir != "" {
 		l := openLog(t, dir, nil)

@@ -18,15 +18,17 @@ import (
 	"tumbler/failpoint"
 )
 
-// fileNameFormat is the form of a file name. It has the first digits of the fingerprint of the crypto unit that signs the file, and the
-// number of the file. So one directory can have files of different units.
+// fileNameFormat is the form of a file name. It has the first digits of the fingerprint of the
+// crypto unit that signs the file, and the number of the file. So one directory can have files of
+// different units.
 const fileNameFormat = "audit-%8s-%08d.jsonl"
 
 func logFileName(unit order.Identity, number uint64) string {
 	return fmt.Sprintf(fileNameFormat, unit.String()[:8], number)
 }
 
-// logFileNumber returns the number in the name of a log file, or 0 if path is not named like a log file.
+// logFileNumber returns the number in the name of a log file, or 0 if path is not named like a log
+// file.
 func logFileNumber(path string) (number uint64) {
 	name, unit := filepath.Base(path), ""
 	if _, err := fmt.Sscanf(name, fileNameFormat, &unit, &number); err != nil || name != fmt.Sprintf(fileNameFormat, unit, number) {
@@ -35,8 +37,8 @@ func logFileNumber(path string) (number uint64) {
 	return number
 }
 
-// listFiles returns the paths of the log files in a directory, sorted by crypto unit and number. If unit is not nil, it returns only the
-// files of that unit.
+// listFiles returns the paths of the log files in a directory, sorted by crypto unit and number. If
+// unit is not nil, it returns only the files of that unit.
 func listFiles(dir string, unit *order.Identity) ([]string, error) {
 	entries, err := os.ReadDir(dir) // sorted by name
 	if err != nil {
@@ -54,7 +56,8 @@ func listFiles(dir string, unit *order.Identity) ([]string, error) {
 // errLineTooLong means that a line is longer than any line of a node.
 var errLineTooLong = fmt.Errorf("it has more than %d bytes", maxLineSize)
 
-// readLines calls f for each complete line, without its line break. It returns torn, the number of bytes after the last complete line.
+// readLines calls f for each complete line, without its line break. It returns torn, the number of
+// bytes after the last complete line.
 func readLines(r io.Reader, f func(text []byte) error) (torn int64, err error) {
 	reader := bufio.NewReaderSize(r, maxLineSize)
 	for {
@@ -74,8 +77,9 @@ func readLines(r io.Reader, f func(text []byte) error) (torn int64, err error) {
 	}
 }
 
-// readEnd reads a file. It returns how the file ended, and the hash of its last complete line. It returns an error if the line known is not
-// in the file. A known.Line of 0 means that no line is known.
+// readEnd reads a file. It returns how the file ended, and the hash of its last complete line. It
+// returns an error if the line known is not in the file. A known.Line of 0 means that no line is
+// known.
 func readEnd(path string, known order.AuditHead) (end PreviousFile, head order.Digest, err error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -99,11 +103,12 @@ func readEnd(path string, known order.AuditHead) (end PreviousFile, head order.D
 	return end, head, err
 }
 
-// previousFile returns how the previous file of a crypto unit ended, and the hash of its last line, or nil if the log is new.
+// previousFile returns how the previous file of a crypto unit ended, and the hash of its last line,
+// or nil if the log is new.
 //
-// old is the last file that this process wrote for the unit, or nil. If it is not nil, the result describes what this process wrote to old,
-// and names the problem if the file on the disk differs. closed says that this process has just closed old, so previousFile does not read
-// the file again.
+// old is the last file that this process wrote for the unit, or nil. If it is not nil, the result
+// describes what this process wrote to old, and names the problem if the file on the disk differs.
+// closed says that this process has just closed old, so previousFile does not read the file again.
 func (c Config) previousFile(unit order.Identity, old *logFile, closed bool) (*PreviousFile, order.Digest, error) {
 	if old == nil {
 		return newestFile(c.Dir, unit, c.Unit.AuditHead())
@@ -125,10 +130,12 @@ func (c Config) previousFile(unit order.Identity, old *logFile, closed bool) (*P
 	return end, hash, nil
 }
 
-// newestFile returns how the newest file of a crypto unit in a directory ended, and the hash of its last line, or nil if the log is new.
+// newestFile returns how the newest file of a crypto unit in a directory ended, and the hash of its
+// last line, or nil if the log is new.
 //
-// known is a line that the log must have. If that line is missing, or if the disk fails, the result describes the log only up to that line.
-// newestFile removes files after it that have no complete line.
+// known is a line that the log must have. If that line is missing, or if the disk fails, the result
+// describes the log only up to that line. newestFile removes files after it that have no complete
+// line.
 func newestFile(dir string, unit order.Identity, known order.AuditHead) (*PreviousFile, order.Digest, error) {
 	files, err := listFiles(dir, &unit)
 	if err != nil {
@@ -205,8 +212,8 @@ func (e writePosition) advance(text []byte) writePosition {
 	return e
 }
 
-// createFile creates the next file, and writes its first line. old is the last file that this process wrote, or nil. closed says that this
-// process has just closed it.
+// createFile creates the next file, and writes its first line. old is the last file that this
+// process wrote, or nil. closed says that this process has just closed it.
 func (c Config) createFile(first FileHeader, old *logFile, closed bool) (*logFile, error) {
 	f := &logFile{codec: newCodec(), opened: time.Now(), unit: c.Unit.Identity(), number: 1}
 	if old != nil && old.unit != f.unit {
@@ -258,15 +265,16 @@ func (f *logFile) lastHead() order.AuditHead {
 	return order.AuditHead{File: f.number, Line: f.lines, Hash: f.lastHash}
 }
 
-// describeEnd returns how the file ended, and the hash of its last line. It describes what this process wrote, and does not read the file.
+// describeEnd returns how the file ended, and the hash of its last line. It describes what this
+// process wrote, and does not read the file.
 func (f *logFile) describeEnd() (*PreviousFile, order.Digest) {
 	return &PreviousFile{
 		Number: f.number, Lines: f.synced.Line, Known: f.synced.Line, MayHaveMore: f.damaged, Torn: f.synced.torn, Open: !f.closed,
 	}, f.synced.Hash
 }
 
-// encode returns the next line of the file, with its line break. now is the cluster's time, or zero if that is not known. If unit is not
-// nil, the unit signs the line.
+// encode returns the next line of the file, with its line break. now is the cluster's time, or zero
+// if that is not known. If unit is not nil, the unit signs the line.
 func (f *logFile) encode(line *Line, now time.Time, unit Unit) ([]byte, error) {
 	line.Number, line.PreviousHash, line.Time, line.MachineTime = f.lines+1, f.lastHash, cmp.Or(now, time.Now()).UTC(), now.IsZero()
 	if unit != nil {
@@ -294,8 +302,9 @@ func (f *logFile) encode(line *Line, now time.Time, unit Unit) ([]byte, error) {
 
 const checkInterval = 5 * time.Millisecond
 
-// appendLines writes lines to the end of the file, unless somebody else moved or changed the file. It returns the new end, also if it
-// returns an error. If isBusy is true, it looks for such changes only every checkInterval: that costs almost as much as the write.
+// appendLines writes lines to the end of the file, unless somebody else moved or changed the file.
+// It returns the new end, also if it returns an error. If isBusy is true, it looks for such changes
+// only every checkInterval: that costs almost as much as the write.
 func (f *logFile) appendLines(lines []byte, isBusy bool) (writePosition, error) {
 	if !isBusy || time.Since(f.checked) > checkInterval {
 		if err := f.checkInPlace(); err != nil {
@@ -307,8 +316,8 @@ func (f *logFile) appendLines(lines []byte, isBusy bool) (writePosition, error) 
 	return f.written.advance(lines[:n]), err
 }
 
-// checkInPlace returns an error if the file was moved or removed, so that new lines would be lost, or if somebody else wrote to it. The
-// caller makes sure that no write is in progress.
+// checkInPlace returns an error if the file was moved or removed, so that new lines would be lost,
+// or if somebody else wrote to it. The caller makes sure that no write is in progress.
 func (f *logFile) checkInPlace() error {
 	info, err := os.Stat(f.Name())
 	switch {
@@ -322,11 +331,12 @@ func (f *logFile) checkInPlace() error {
 	return nil
 }
 
-// removeOldFiles removes the files that ended more than Keep ago, the oldest first. current is the file that the node is writing. Only earlier
-// files of the same crypto unit are removed.
+// removeOldFiles removes the files that ended more than Keep ago, the oldest first. current is the
+// file that the node is writing. Only earlier files of the same crypto unit are removed.
 //
-// The end of a file is the time of its last line. The modification time of the file may be wrong, since it comes from the clock of this
-// machine. If the last line does not have the cluster's time, the file is removed together with the next one.
+// The end of a file is the time of its last line. The modification time of the file may be wrong,
+// since it comes from the clock of this machine. If the last line does not have the cluster's time,
+// the file is removed together with the next one.
 func (c Config) removeOldFiles(current *logFile, now time.Time) {
 	files, err := listFiles(c.Dir, &current.unit)
 	if err != nil {

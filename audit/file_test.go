@@ -34,8 +34,8 @@ func TestAFileEndsBySizeAndByAge(t *testing.T) {
 	closeLog(t, l)
 }
 
-// TestOldFilesAreRemovedByTheClustersTime checks that a wrong clock of the machine does not matter. That clock sets the modification times
-// of the files.
+// TestOldFilesAreRemovedByTheClustersTime checks that a wrong clock of the machine does not matter.
+// That clock sets the modification times of the files.
 func TestOldFilesAreRemovedByTheClustersTime(t *testing.T) {
 	dir, start := t.TempDir(), time.Now().AddDate(0, 0, -40) // the machine's clock is 40 days ahead
 	now := start
@@ -58,8 +58,8 @@ func TestOldFilesAreRemovedByTheClustersTime(t *testing.T) {
 	}
 }
 
-// TestWrongClockRemovesNoFiles lets the machine's clock be behind or ahead. While the cluster's time is not known, lines have the time of
-// that clock.
+// TestWrongClockRemovesNoFiles lets the machine's clock be behind or ahead. While the cluster's
+// time is not known, lines have the time of that clock.
 func TestWrongClockRemovesNoFiles(t *testing.T) {
 	for _, wrong := range []time.Duration{-48 * time.Hour, 10 * 365 * 24 * time.Hour} {
 		dir, now := t.TempDir(), time.Time{}
@@ -78,7 +78,8 @@ func TestWrongClockRemovesNoFiles(t *testing.T) {
 	}
 }
 
-// TestEachCryptoUnitHasItsOwnLog zeroizes a unit while its node runs. Afterwards one directory has the files of three units.
+// TestEachCryptoUnitHasItsOwnLog zeroizes a unit while its node runs. Afterwards one directory has
+// the files of three units.
 func TestEachCryptoUnitHasItsOwnLog(t *testing.T) {
 	dir, u := t.TempDir(), newTestUnit(1)
 	config := Config{Dir: dir, Unit: u, Node: 1, MaxFileSize: 1 << 20, MaxFileAge: time.Hour}

@@ -11,17 +11,20 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// maxLineSize is the largest size of a line in bytes. A line with the ids of all keys that one call can create fits.
+// maxLineSize is the largest size of a line in bytes. A line with the ids of all keys that one call
+// can create fits.
 const maxLineSize = 256 << 10
 
 // Line is one line of a file: a JSON object with these fields in this order, without spaces.
 type Line struct {
 	Number uint64 `json:"line"` // position in the file, from 1
-	// PreviousHash is the SHA-256 of the previous line without its line break. In the first line of a file it is the hash of the last line
-	// of the previous file, or zero if there is no previous file.
+	// PreviousHash is the SHA-256 of the previous line without its line break. In the first line of
+	// a file it is the hash of the last line of the previous file, or zero if there is no previous
+	// file.
 	PreviousHash order.Digest `json:"previous"`
 	Time         time.Time    `json:"time"` // cluster's time in UTC
-	// MachineTime reports that Time is the time of this machine, since the cluster's time was not known.
+	// MachineTime reports that Time is the time of this machine, since the cluster's time was not
+	// known.
 	MachineTime bool `json:"machine_time,omitempty"`
 
 	// A line has one of the first four fields, or only a signature.
@@ -44,8 +47,9 @@ type FileHeader struct {
 	Error        string        `json:"error,omitempty"`   // why the node could not write the log before this file
 }
 
-// PreviousUnit describes the log that the node wrote before its crypto unit was zeroized. A zeroized unit has a new identity, and begins a
-// new log. PreviousUnit is only in the first file of that log.
+// PreviousUnit describes the log that the node wrote before its crypto unit was zeroized. A
+// zeroized unit has a new identity, and begins a new log. PreviousUnit is only in the first file of
+// that log.
 type PreviousUnit struct {
 	Unit     order.Identity `json:"unit"`  // identity of the unit before it was zeroized
 	LastFile uint64         `json:"files"` // number of the last file that this identity signed
@@ -55,23 +59,27 @@ type PreviousUnit struct {
 type PreviousFile struct {
 	Number uint64 `json:"number"` // number of the previous file
 	Lines  uint64 `json:"lines"`  // number of its lines
-	// Known is the number of the last line whose hash the node itself knew. After a crash, the node finds later lines on the disk, where
-	// somebody else may have written them. Only the signatures in the previous file prove those lines.
+	// Known is the number of the last line whose hash the node itself knew. After a crash, the node
+	// finds later lines on the disk, where somebody else may have written them. Only the signatures
+	// in the previous file prove those lines.
 	Known uint64 `json:"known"`
-	// MayHaveMore reports that the file may have more lines than Lines, because a sync failed, or because the file was missing or changed
-	// after a crash. If MayHaveMore is false, the node wrote no further line.
+	// MayHaveMore reports that the file may have more lines than Lines, because a sync failed, or
+	// because the file was missing or changed after a crash. If MayHaveMore is false, the node
+	// wrote no further line.
 	MayHaveMore bool `json:"more,omitempty"`
-	// Torn is the number of bytes after the last complete line. A crash or a failed write can leave such bytes. They belong to no call that
-	// was answered.
+	// Torn is the number of bytes after the last complete line. A crash or a failed write can leave
+	// such bytes. They belong to no call that was answered.
 	Torn int64 `json:"torn,omitempty"`
-	// Open reports that the file has no last line with End, because the node crashed or could not write it.
+	// Open reports that the file has no last line with End, because the node crashed or could not
+	// write it.
 	Open bool `json:"open,omitempty"`
-	// Problem says how the file differed from what the node had written, or is empty. If it is not empty, Lines is equal to Known.
+	// Problem says how the file differed from what the node had written, or is empty. If it is not
+	// empty, Lines is equal to Known.
 	Problem string `json:"problem,omitempty"`
 }
 
-// Signed is the signature of a crypto unit. It covers the line without this field (see order.AuditHead), and all previous lines, whose
-// hashes are chained.
+// Signed is the signature of a crypto unit. It covers the line without this field (see
+// order.AuditHead), and all previous lines, whose hashes are chained.
 type Signed struct {
 	Unit      order.Identity `json:"unit"`
 	Signature []byte         `json:"signature"`
@@ -106,7 +114,8 @@ type Event struct {
 	Grants   []string `json:"grants,omitempty"`   // roles of a new API key
 	Networks []string `json:"networks,omitempty"` // the networks of the policy allowedIP
 
-	// Administrators has the administrators that the call adds: their names, and the first digits of their key identifiers.
+	// Administrators has the administrators that the call adds: their names, and the first digits
+	// of their key identifiers.
 	Administrators []string `json:"administrators,omitempty"`
 
 	CorrelationID string `json:"correlation"`            // the same in all entries of a call, and in its answer
@@ -135,7 +144,8 @@ func (r *lineRate) isHigh() bool {
 	return time.Since(r.times[r.oldest]) < time.Duration(len(r.times))*time.Second/2000
 }
 
-// codec encodes lines. It decodes a line only if it would encode the line to the same bytes. It is not safe for concurrent use.
+// codec encodes lines. It decodes a line only if it would encode the line to the same bytes. It is
+// not safe for concurrent use.
 type codec struct {
 	text    bytes.Buffer // the encoded line
 	encoder *json.Encoder
@@ -173,7 +183,8 @@ func (c *codec) decode(text []byte) (*Line, error) {
 	return line, nil
 }
 
-// head returns what the signature of a line covers: the number of its file, its own number, and its hash without the signature.
+// head returns what the signature of a line covers: the number of its file, its own number, and its
+// hash without the signature.
 func (c *codec) head(file uint64, line Line) (order.AuditHead, error) {
 	line.Signed = nil
 	text, err := c.encode(&line)

@@ -1,14 +1,18 @@
-// Package audit writes the audit log of a node: for each call the caller, the action, the key and the result.
+// Package audit writes the audit log of a node: for each call the caller, the action, the key and
+// the result.
 //
 // It promises:
 //
-//   - A call is answered only after its entry was written. A change has an entry on the disk before it is made, and a second one before it
-//     is answered. If the entry before a change cannot be written, the change is not made. If the last entry of a call cannot be written, the
-//     caller gets an error instead of the result.
-//   - Each line holds the hash of the previous line. The node's crypto unit signs the newest line every second, and the last line of each
-//     file. With the unit's fingerprint alone, [Verify] finds lines that were changed, added, removed or reordered.
-//   - Calls without valid credentials have no entries of their own. They share one line for each address and minute. Beyond maxAddresses
-//     addresses, the calls from all other addresses share one line.
+//   - A call is answered only after its entry was written. A change has an entry on the disk before
+//     it is made, and a second one before it is answered. If the entry before a change cannot be
+//     written, the change is not made. If the last entry of a call cannot be written, the caller
+//     gets an error instead of the result.
+//   - Each line holds the hash of the previous line. The node's crypto unit signs the newest line
+//     every second, and the last line of each file. With the unit's fingerprint alone, [Verify]
+//     finds lines that were changed, added, removed or reordered.
+//   - Calls without valid credentials have no entries of their own. They share one line for each
+//     address and minute. Beyond maxAddresses addresses, the calls from all other addresses share
+//     one line.
 //   - No entry holds the material of a key, a plaintext or a secret.
 package audit
 
@@ -26,7 +30,8 @@ import (
 	"tumbler/failpoint"
 )
 
-// ErrUnwritable means that the audit log of this node cannot be written. The node retries every second, in a new file.
+// ErrUnwritable means that the audit log of this node cannot be written. The node retries every
+// second, in a new file.
 var ErrUnwritable = errors.New("the audit log of this node cannot be written")
 
 var (
@@ -35,25 +40,27 @@ var (
 	errDiskHangs = fmt.Errorf("%w: its disk does not answer", ErrUnwritable)
 )
 
-// tickInterval is the time between two signatures. If the log cannot be written, it is the time between two attempts.
+// tickInterval is the time between two signatures. If the log cannot be written, it is the time
+// between two attempts.
 const tickInterval = time.Second
 
 // Unit is the crypto unit that signs the log.
 type Unit interface {
 	// Identity returns the public key of the unit. The unit changes it only during Log.ReplaceUnit.
 	Identity() order.Identity
-	// SignAuditHead signs a head, which identifies a line of the log. It returns the identity that signed, and the signature.
+	// SignAuditHead signs a head, which identifies a line of the log. It returns the identity that
+	// signed, and the signature.
 	SignAuditHead(order.AuditHead) (order.Identity, []byte, error)
-	// KeepAuditHead stores a head in the unit's encrypted file, so that somebody who can write to the disk cannot change it. AuditHead
-	// returns the stored head, or zero if there is none.
+	// KeepAuditHead stores a head in the unit's encrypted file, so that somebody who can write to
+	// the disk cannot change it. AuditHead returns the stored head, or zero if there is none.
 	KeepAuditHead(order.AuditHead) error
 	AuditHead() order.AuditHead
 }
 
 // Config configures a Log. Dir, Unit, MaxFileSize and MaxFileAge are required.
 type Config struct {
-	// Dir is the directory of the log files. Open creates it. If the directory disappears later, the log does not create it again, since
-	// its disk may be unmounted.
+	// Dir is the directory of the log files. Open creates it. If the directory disappears later,
+	// the log does not create it again, since its disk may be unmounted.
 	Dir  string
 	Unit Unit
 
@@ -65,17 +72,20 @@ type Config struct {
 	MaxFileAge  time.Duration // age after which a new file begins
 	Keep        time.Duration // time from the last line of a file until the file is removed; 0: never
 
-	// FreeSpace returns how many more bytes the log may write. The log calls it every second. When these bytes are used up, the log takes
-	// only entries of operators (see Call.Operator), and results of changes whose Start is in the log. If FreeSpace is nil, there is no
-	// limit.
+	// FreeSpace returns how many more bytes the log may write. The log calls it every second. When
+	// these bytes are used up, the log takes only entries of operators (see Call.Operator), and
+	// results of changes whose Start is in the log. If FreeSpace is nil, there is no limit.
 	FreeSpace func() int64
-	// Timeout is how long one write may take. After that, the log rejects calls until the write ends. 0 means 10 seconds.
+	// Timeout is how long one write may take. After that, the log rejects calls until the write
+	// ends. 0 means 10 seconds.
 	Timeout time.Duration
 
-	// Now returns the cluster's time, or the zero time while the cluster's time is not known. In that case lines have this machine's time
-	// (see Line.MachineTime), and no file is removed. If Now is nil, the log uses time.Now.
+	// Now returns the cluster's time, or the zero time while the cluster's time is not known. In
+	// that case lines have this machine's time (see Line.MachineTime), and no file is removed. If
+	// Now is nil, the log uses time.Now.
 	Now func() time.Time
-	// OnChange, if set, is called with the reason when the log can no longer be written, and with nil when it can be written again.
+	// OnChange, if set, is called with the reason when the log can no longer be written, and with
+	// nil when it can be written again.
 	OnChange func(error)
 }
 
@@ -90,14 +100,15 @@ type Log struct {
 	changed sync.Cond  // signals the end of a write, of a sync, or of the replacement of the file
 	file    *logFile   // the file that the log writes, or nil until the first one is created
 
-	// Numbers of the last line that was queued, written and synced, counted over all files since Open. Lines up to lost were dropped after an
-	// error.
+	// Numbers of the last line that was queued, written and synced, counted over all files since
+	// Open. Lines up to lost were dropped after an error.
 	queued, written, synced, lost uint64
 	pending, spare                []byte // encoded lines that are not written yet, and an empty buffer for later lines
 	freeSpace                     int64  // bytes that may be written until the next call of Config.FreeSpace
 	diskFull                      bool   // the last call of Config.FreeSpace returned no space
 
-	// When the current write, sync and replacement of the file began, or zero if there is none. New lines wait for a replacement.
+	// When the current write, sync and replacement of the file began, or zero if there is none. New
+	// lines wait for a replacement.
 	writingSince, syncingSince, replacingSince time.Time
 
 	err             error  // why the log cannot be written, or nil
@@ -109,7 +120,8 @@ type Log struct {
 	rate      lineRate
 }
 
-// Open opens the log of a node, and begins a new file. If the file cannot be created, the log rejects calls and tries again every second.
+// Open opens the log of a node, and begins a new file. If the file cannot be created, the log
+// rejects calls and tries again every second.
 func Open(config Config) *Log {
 	if config.Now == nil {
 		config.Now = time.Now
@@ -155,8 +167,8 @@ func (l *Log) run() {
 	}
 }
 
-// detectHangs makes the log reject calls while the disk does not answer, including calls that wait for the write of another call. It has
-// its own goroutine, since run may wait for the disk too.
+// detectHangs makes the log reject calls while the disk does not answer, including calls that wait
+// for the write of another call. It has its own goroutine, since run may wait for the disk too.
 func (l *Log) detectHangs(closing <-chan struct{}) {
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
@@ -176,9 +188,10 @@ func (l *Log) detectHangs(closing <-chan struct{}) {
 	}
 }
 
-// ReplaceUnit calls replace, which may give the crypto unit another identity. Each identity has its own log. So the current file ends
-// before the call of replace, and a new one begins after it. Meanwhile calls wait. If the file cannot be ended, ReplaceUnit returns the
-// error and does not call replace.
+// ReplaceUnit calls replace, which may give the crypto unit another identity. Each identity has its
+// own log. So the current file ends before the call of replace, and a new one begins after it.
+// Meanwhile calls wait. If the file cannot be ended, ReplaceUnit returns the error and does not
+// call replace.
 func (l *Log) ReplaceUnit(replace func() error) error {
 	result := make(chan error, 1)
 	select {
@@ -194,7 +207,8 @@ func (l *Log) ReplaceUnit(replace func() error) error {
 	}
 }
 
-// Close writes the last line of the file, with a signature, and closes the file. The log rejects later calls.
+// Close writes the last line of the file, with a signature, and closes the file. The log rejects
+// later calls.
 func (l *Log) Close() error {
 	close(l.closing)
 	<-l.done
@@ -238,8 +252,8 @@ func (l *Log) Status() Status {
 	return s
 }
 
-// unwritable returns why the log cannot take another line, or nil. useReserved allows the disk space that is reserved for operators and for
-// the results of changes.
+// unwritable returns why the log cannot take another line, or nil. useReserved allows the disk
+// space that is reserved for operators and for the results of changes.
 func (l *Log) unwritable(useReserved bool) error {
 	if l.err == nil && l.freeSpace <= 0 && !useReserved {
 		return errDiskSpace
@@ -260,8 +274,9 @@ func (l *Log) countMissing() {
 	l.missingCalls++
 }
 
-// writeLines writes lines, and returns when they are written or, if durable is true, synced to the disk. Calls that come at the same
-// time share one write and one sync. useReserved allows the disk space that is reserved for operators and for the results of changes.
+// writeLines writes lines, and returns when they are written or, if durable is true, synced to the
+// disk. Calls that come at the same time share one write and one sync. useReserved allows the disk
+// space that is reserved for operators and for the results of changes.
 func (l *Log) writeLines(durable, useReserved bool, lines ...*Line) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -291,8 +306,9 @@ func (l *Log) queueLine(line *Line, unit Unit) error {
 	return nil
 }
 
-// waitForLine returns when a line is written or, if durable is true, synced to the disk. It returns an error if the line is lost. If no
-// other goroutine is writing or syncing, waitForLine does it, for all goroutines that wait.
+// waitForLine returns when a line is written or, if durable is true, synced to the disk. It returns
+// an error if the line is lost. If no other goroutine is writing or syncing, waitForLine does it,
+// for all goroutines that wait.
 func (l *Log) waitForLine(line uint64, durable bool) error {
 	for {
 		switch {
@@ -315,8 +331,9 @@ func (l *Log) writePending() {
 	l.writingSince = time.Now()
 	isBusy := l.rate.isHigh()
 	if isBusy {
-		// Calls that are ready to run first add their lines, and share the system calls. With few calls that would save nothing, and during a rotation it can take
-		// milliseconds until this goroutine runs again.
+		// Calls that are ready to run first add their lines, and share the system calls. With few
+		// calls that would save nothing, and during a rotation it can take milliseconds until this
+		// goroutine runs again.
 		l.mu.Unlock()
 		runtime.Gosched()
 		l.mu.Lock()
@@ -353,13 +370,15 @@ func (l *Log) sync() {
 	l.changed.Broadcast()
 }
 
-// fail drops all lines that may not be on the disk. The log rejects new lines until the file is replaced.
+// fail drops all lines that may not be on the disk. The log rejects new lines until the file is
+// replaced.
 func (l *Log) fail(err error) {
 	l.pending, l.lost = l.pending[:0], l.queued
 	l.setError(err)
 }
 
-// setError makes the log reject new lines with err. If the log was writable before, setError calls OnChange.
+// setError makes the log reject new lines with err. If the log was writable before, setError calls
+// OnChange.
 func (l *Log) setError(err error) {
 	if !errors.Is(err, ErrUnwritable) {
 		err = fmt.Errorf("%w: %w", ErrUnwritable, err)
@@ -371,8 +390,8 @@ func (l *Log) setError(err error) {
 	l.changed.Broadcast()
 }
 
-// tick writes summaries, and signs new lines. It begins a new file if the current one is large, old or unwritable, or if the disk has free
-// space again. Then it removes old files.
+// tick writes summaries, and signs new lines. It begins a new file if the current one is large, old
+// or unwritable, or if the disk has free space again. Then it removes old files.
 func (l *Log) tick(now time.Time) {
 	free := l.config.FreeSpace()
 	l.mu.Lock()
@@ -398,8 +417,9 @@ func (l *Log) tick(now time.Time) {
 	}
 }
 
-// finishNewFile does the work for a new file that no call has to wait for: it stores the hash of the first line in the crypto unit, and
-// removes old files. If a part fails, the next tick tries it again. finishNewFile releases l.mu meanwhile.
+// finishNewFile does the work for a new file that no call has to wait for: it stores the hash of
+// the first line in the crypto unit, and removes old files. If a part fails, the next tick tries it
+// again. finishNewFile releases l.mu meanwhile.
 func (l *Log) finishNewFile() {
 	file := l.file
 	l.mu.Unlock()
@@ -413,8 +433,8 @@ func (l *Log) finishNewFile() {
 	}
 }
 
-// signNewLines writes the summaries of the last minute, and a line with a signature of all new lines. It returns when these lines are on
-// the disk.
+// signNewLines writes the summaries of the last minute, and a line with a signature of all new
+// lines. It returns when these lines are on the disk.
 func (l *Log) signNewLines(now time.Time) error {
 	if l.freeSpace > 0 { // callers without credentials must not fill the disk
 		if err := l.queueSummaries(now); err != nil {
@@ -431,8 +451,8 @@ func (l *Log) signNewLines(now time.Time) error {
 	return l.waitForLine(l.queued, true)
 }
 
-// endFile writes the last line of the file, with a signature, and closes the file. The caller has set replacingSince, so no other line can
-// follow. endFile releases l.mu meanwhile.
+// endFile writes the last line of the file, with a signature, and closes the file. The caller has
+// set replacingSince, so no other line can follow. endFile releases l.mu meanwhile.
 func (l *Log) endFile() error {
 	if err := l.queueLine(&Line{End: true}, l.config.Unit); err != nil {
 		return err
@@ -446,8 +466,9 @@ func (l *Log) endFile() error {
 	return l.file.Close()
 }
 
-// nextFile ends the current file if possible, and begins the next one. If between is not nil, nextFile calls it after the end of one file
-// and before the beginning of the next, with the error that prevented the end, or nil. It releases l.mu meanwhile.
+// nextFile ends the current file if possible, and begins the next one. If between is not nil,
+// nextFile calls it after the end of one file and before the beginning of the next, with the error
+// that prevented the end, or nil. It releases l.mu meanwhile.
 func (l *Log) nextFile(between func(error)) {
 	l.replacingSince = time.Now()
 	defer func() {
@@ -487,7 +508,8 @@ func (l *Log) nextFile(between func(error)) {
 		return
 	}
 	if l.lastErr != nil && l.lost == l.queued {
-		// All earlier lines were lost. Count the new file's first line. Otherwise waitForLine(l.queued) would return the old error.
+		// All earlier lines were lost. Count the new file's first line. Otherwise
+		// waitForLine(l.queued) would return the old error.
 		l.queued++
 	}
 	l.file, l.written, l.synced, l.reportedMissing = next, l.queued, l.queued, missing

@@ -13,7 +13,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// testUnit implements Unit with a key and a head in memory. audittest.Unit cannot be used here, since that package imports this one.
+// testUnit implements Unit with a key and a head in memory. audittest.Unit cannot be used here,
+// since that package imports this one.
 type testUnit struct {
 	key  ed25519.PrivateKey
 	head order.AuditHead
@@ -151,8 +152,8 @@ func TestCallersShareWritesAndEveryEntryIsThere(t *testing.T) {
 	}
 }
 
-// TestAChangeIsSynced checks that each entry of a change is on the disk when Start or End returns, and that a read does not wait for the
-// disk.
+// TestAChangeIsSynced checks that each entry of a change is on the disk when Start or End returns,
+// and that a read does not wait for the disk.
 func TestAChangeIsSynced(t *testing.T) {
 	l := openLog(t, t.TempDir(), nil)
 	mustLogCall(t, l, "read")

@@ -13,14 +13,15 @@ type RecentCall struct {
 	Event
 }
 
-// RecentCalls reads at most this much of the log, so that it never takes more than some milliseconds.
+// RecentCalls reads at most this much of the log, so that it never takes more than some
+// milliseconds.
 const (
 	maxRecentBytes = 1 << 20
 	maxRecentFiles = 3
 )
 
-// RecentCalls returns up to limit calls that used a key, the newest first. It leaves out the actions in ignore.
-// It looks only at the newest entries of the log, so there may be older calls.
+// RecentCalls returns up to limit calls that used a key, the newest first. It leaves out the
+// actions in ignore. It looks only at the newest entries of the log, so there may be older calls.
 func (l *Log) RecentCalls(key string, limit int, ignore ...string) (calls []RecentCall, err error) {
 	l.mu.Lock()
 	file := l.file

@@ -35,7 +35,8 @@ type VerifiedFile struct {
 	Unit order.Identity `json:"unit"` // identity that signed the file
 	FileHeader
 	Lines uint64 `json:"lines"` // number of lines
-	// Covered is the number of lines, from the first one, that a signature in this file or in the next file proves.
+	// Covered is the number of lines, from the first one, that a signature in this file or in the
+	// next file proves.
 	Covered uint64    `json:"covered"`
 	From    time.Time `json:"from"`   // time of the first line
 	To      time.Time `json:"to"`     // time of the last line
@@ -48,17 +49,20 @@ type VerifiedFile struct {
 	unsignedSince time.Time    // time of the first line that is not covered
 }
 
-// maxUnsignedTime is the longest time that lines without a signature may span. A node signs every second, but a slow disk may delay it.
+// maxUnsignedTime is the longest time that lines without a signature may span. A node signs every
+// second, but a slow disk may delay it.
 const maxUnsignedTime = time.Minute
 
-// Verify checks log files, given in any order, and returns them sorted by crypto unit and number. units are the identities of the crypto
-// units that signed the files. Each unit has its own log, in which only its own signatures count.
+// Verify checks log files, given in any order, and returns them sorted by crypto unit and number.
+// units are the identities of the crypto units that signed the files. Each unit has its own log, in
+// which only its own signatures count.
 //
-// If open is true, the newest file of each unit may have no end. This is so if the node was still writing the file when it was copied, or
-// if the node no longer exists.
+// If open is true, the newest file of each unit may have no end. This is so if the node was still
+// writing the file when it was copied, or if the node no longer exists.
 //
-// The error joins a *Problem for each file that was changed, has no end or does not follow the previous one, and the error of each file that
-// cannot be read. Lines that a node wrote just before a crash may have no signature: see VerifiedFile.Covered.
+// The error joins a *Problem for each file that was changed, has no end or does not follow the
+// previous one, and the error of each file that cannot be read. Lines that a node wrote just before
+// a crash may have no signature: see VerifiedFile.Covered.
 func Verify(paths []string, units []order.Identity, open bool) ([]VerifiedFile, error) {
 	var files []VerifiedFile
 	var problems []error
@@ -107,8 +111,8 @@ func Verify(paths []string, units []order.Identity, open bool) ([]VerifiedFile, 
 	return files, errors.Join(problems...)
 }
 
-// checkNextFile returns an error unless next is the file after f, and f ended as next says. It adds to f.Covered the lines that next
-// proves.
+// checkNextFile returns an error unless next is the file after f, and f ended as next says. It adds
+// to f.Covered the lines that next proves.
 func (f *VerifiedFile) checkNextFile(next VerifiedFile) error {
 	end, found := next.PreviousFile, ""
 	if end != nil && end.Problem != "" {
@@ -139,7 +143,8 @@ func (f *VerifiedFile) checkNextFile(next VerifiedFile) error {
 	return nil
 }
 
-// checkUnsigned returns an error if lines have no signature although the node had enough time to sign them.
+// checkUnsigned returns an error if lines have no signature although the node had enough time to
+// sign them.
 func (f *VerifiedFile) checkUnsigned() error {
 	if span := f.To.Sub(f.unsignedSince); f.Covered < f.Lines && span > maxUnsignedTime {
 		return &Problem{f.Path, f.Covered + 1, fmt.Sprintf("lines %d to %d have no signature. They cover %v, and a node signs every second: "+
@@ -148,8 +153,8 @@ func (f *VerifiedFile) checkUnsigned() error {
 	return nil
 }
 
-// checkPreviousFile returns an error if the node found the previous file missing or changed when it created f. Verify calls it only if it
-// does not have the previous file.
+// checkPreviousFile returns an error if the node found the previous file missing or changed when it
+// created f. Verify calls it only if it does not have the previous file.
 func (f *VerifiedFile) checkPreviousFile() error {
 	if f.PreviousFile == nil || f.PreviousFile.Problem == "" {
 		return nil
@@ -291,7 +296,8 @@ func Read(path string, f func(*Line) error) error {
 	return err
 }
 
-// Files returns paths in the same order. It replaces each directory by the log files in the directory.
+// Files returns paths in the same order. It replaces each directory by the log files in the
+// directory.
 func Files(paths ...string) ([]string, error) {
 	var files []string
 	for _, path := range paths {

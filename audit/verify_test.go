@@ -14,7 +14,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// writeTwoFiles returns the content of two complete files of a log. Each file has a signature in the middle.
+// writeTwoFiles returns the content of two complete files of a log. Each file has a signature in
+// the middle.
 func writeTwoFiles(t testing.TB) [2][]byte {
 	t.Helper()
 	dir := t.TempDir()
@@ -39,8 +40,8 @@ func writeTwoFiles(t testing.TB) [2][]byte {
 	return files
 }
 
-// repairChain corrects the numbers and the hashes of changed lines, but not the signatures. An attacker who can write to the disk can do
-// the same.
+// repairChain corrects the numbers and the hashes of changed lines, but not the signatures. An
+// attacker who can write to the disk can do the same.
 func repairChain(t testing.TB, lines [][]byte) [][]byte {
 	t.Helper()
 	codec, out := newCodec(), [][]byte{}
@@ -119,8 +120,8 @@ func TestVerifyFindsEveryChange(t *testing.T) {
 	}
 }
 
-// TestVerifyFindsRewrittenLog changes the newest file while the node runs, after the node was stopped, or after it was killed. Then the
-// node begins the next file.
+// TestVerifyFindsRewrittenLog changes the newest file while the node runs, after the node was
+// stopped, or after it was killed. Then the node begins the next file.
 func TestVerifyFindsRewrittenLog(t *testing.T) {
 	remove := func([]byte) []byte { return nil }
 	forge := func(text []byte) []byte { // removes all signatures but that of the first line
@@ -252,7 +253,8 @@ func TestVerifyFindsFilesOfOtherLogs(t *testing.T) {
 	}
 }
 
-// appendEnd returns text, the content of a file, with one more line: an end with the signature of the crypto unit by.
+// appendEnd returns text, the content of a file, with one more line: an end with the signature of
+// the crypto unit by.
 func appendEnd(t testing.TB, by *testUnit, text []byte) []byte {
 	t.Helper()
 	lines := bytes.Split(bytes.TrimSpace(text), []byte("\n"))
@@ -278,7 +280,8 @@ func writeThirdFile(t testing.TB) []byte {
 	return text
 }
 
-// FuzzVerify replaces some bytes of a file. Verify must reject the result unless it is the same as before.
+// FuzzVerify replaces some bytes of a file. Verify must reject the result unless it is the same as
+// before.
 func FuzzVerify(f *testing.F) {
 	file := writeTwoFiles(f)[0]
 	f.Add(0, 0, []byte{})

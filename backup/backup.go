@@ -1,9 +1,11 @@
-// Package backup writes and reads the file from which a lost cluster is restored. The file has the replicated state at one log index, the encrypted file of one
-// crypto unit (optional), and a manifest. The manifest has the digest of each part, and says which master keys a restore needs.
+// Package backup writes and reads the file from which a lost cluster is restored. The file has the
+// replicated state at one log index, the encrypted file of one crypto unit (optional), and a
+// manifest. The manifest has the digest of each part, and says which master keys a restore needs.
 //
-// Call File.Verify before a restore. It rejects a backup that was truncated or changed, or whose parts come from several backups. Of the parts, only the unit's
-// file is read into memory as a whole. This package does not interpret the parts. A backup contains no key in the clear, and does not contain the key that
-// encrypts the unit's file.
+// Call File.Verify before a restore. It rejects a backup that was truncated or changed, or whose
+// parts come from several backups. Of the parts, only the unit's file is read into memory as a
+// whole. This package does not interpret the parts. A backup contains no key in the clear, and does
+// not contain the key that encrypts the unit's file.
 package backup
 
 import (
@@ -17,7 +19,8 @@ import (
 	"os"
 )
 
-// The file is magic ‖ format ‖ state ‖ unit's file ‖ manifest ‖ length of the manifest (4 bytes, big endian) ‖ SHA-256 of the manifest.
+// The file is magic ‖ format ‖ state ‖ unit's file ‖ manifest ‖ length of the manifest (4 bytes,
+// big endian) ‖ SHA-256 of the manifest.
 const (
 	magic    = "TUMBLERARCHIVE"
 	format   = 1
@@ -43,8 +46,9 @@ func damaged(how string, args ...any) error {
 	return fmt.Errorf("%w: %s", ErrDamaged, fmt.Sprintf(how, args...))
 }
 
-// Write writes a backup and returns its digest. state must write exactly m.State.Size bytes. unit is the encrypted file that m.Unit
-// describes, or empty. Write sets the format and the digests in the manifest.
+// Write writes a backup and returns its digest. state must write exactly m.State.Size bytes. unit
+// is the encrypted file that m.Unit describes, or empty. Write sets the format and the digests in
+// the manifest.
 func Write(w io.Writer, m Manifest, state func(io.Writer) error, unit []byte) (Digest, error) {
 	m.Format = format
 	if int64(len(unit)) != m.unitSize() {
@@ -178,8 +182,9 @@ func read(from io.ReaderAt, size int64) (*File, error) {
 
 func (a *File) Close() error { return a.file.Close() }
 
-// Verify reads every part and compares it with its digest. Unless progress is nil, Verify calls it with the number of bytes of the state read so far. If
-// progress returns an error, Verify returns that error.
+// Verify reads every part and compares it with its digest. Unless progress is nil, Verify calls it
+// with the number of bytes of the state read so far. If progress returns an error, Verify returns
+// that error.
 func (a *File) Verify(progress func(done int64) error) error {
 	if _, err := io.Copy(io.Discard, NewProgressReader(a.State(), progress)); err != nil {
 		return err
@@ -188,8 +193,8 @@ func (a *File) Verify(progress func(done int64) error) error {
 	return err
 }
 
-// NewProgressReader returns a reader of r that calls progress with the number of bytes read so far. If progress returns an error, reading
-// ends with it. progress may be nil.
+// NewProgressReader returns a reader of r that calls progress with the number of bytes read so far.
+// If progress returns an error, reading ends with it. progress may be nil.
 func NewProgressReader(r io.Reader, progress func(done int64) error) io.Reader {
 	if progress == nil {
 		return r
@@ -212,7 +217,8 @@ func (t *progressReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// State returns a reader of the replicated state. At its end, the reader returns ErrDamaged if the state is not what the manifest says.
+// State returns a reader of the replicated state. At its end, the reader returns ErrDamaged if the
+// state is not what the manifest says.
 func (a *File) State() io.Reader {
 	return &verifyingReader{r: io.NewSectionReader(a.reader, headSize, a.Manifest.State.Size), h: sha256.New(), part: a.Manifest.State, name: "its state"}
 }
@@ -228,7 +234,8 @@ func (a *File) Unit() ([]byte, error) {
 	})
 }
 
-// verifyingReader reads a part of a backup. At the end it returns ErrDamaged if the size or the digest is not what the manifest says.
+// verifyingReader reads a part of a backup. At the end it returns ErrDamaged if the size or the
+// digest is not what the manifest says.
 type verifyingReader struct {
 	r    io.Reader
 	h    hash.Hash

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// Digest is the SHA-256 of a part or of the manifest. The digest of the manifest identifies a backup.
+// Digest is the SHA-256 of a part or of the manifest. The digest of the manifest identifies a
+// backup.
 type Digest [32]byte
 
 func (d Digest) String() string { return hex.EncodeToString(d[:]) }
@@ -26,8 +27,8 @@ func (d *Digest) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// Manifest describes a backup, and says what a restore needs. People keep backups for years, so later releases must be able to read the
-// manifest.
+// Manifest describes a backup, and says what a restore needs. People keep backups for years, so
+// later releases must be able to read the manifest.
 type Manifest struct {
 	Format    int    `json:"format"`
 	CreatedAt int64  `json:"created_at"` // seconds since 1970
@@ -40,7 +41,8 @@ type Manifest struct {
 
 	Index uint64 `json:"index"` // log index of the last command that the state includes
 	Epoch uint64 `json:"epoch"` // number of the current master key in the key store
-	// Patterns has the verification patterns (in hex) of the master keys that decrypt the keys in the state.
+	// Patterns has the verification patterns (in hex) of the master keys that decrypt the keys in
+	// the state.
 	Patterns  []string  `json:"patterns"`
 	KeyCounts KeyCounts `json:"keys"`
 	State     Part      `json:"state"`
@@ -62,8 +64,8 @@ type Part struct {
 	SHA256 Digest `json:"sha256"`
 }
 
-// Unit describes the crypto unit whose encrypted file is in the backup, as the unit was at the time of the backup. The key that encrypts
-// the file is not in the backup.
+// Unit describes the crypto unit whose encrypted file is in the backup, as the unit was at the time
+// of the backup. The key that encrypts the file is not in the backup.
 type Unit struct {
 	Number     uint32   `json:"number"`
 	Role       string   `json:"role"`       // operational or recovery

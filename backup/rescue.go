@@ -3,8 +3,8 @@ package backup
 import "time"
 
 // Rescue describes a backup that was made from the files of one node, without a majority. Its state
-// may lack the newest changes of the cluster. Releases before 0.3.0 reject a manifest with it, since
-// they would ignore the commands.
+// may lack the newest changes of the cluster. Releases before 0.3.0 reject a manifest with it,
+// since they would ignore the commands.
 type Rescue struct {
 	Node      uint32 `json:"node"`       // 0: unknown
 	LastIndex uint64 `json:"last_index"` // of the node's last log entry

@@ -1,5 +1,6 @@
-// Package certificate says what is wrong with the certificate of a node, when it expires, and what an operator must do then. The check of a configuration,
-// the log, the status, /readyz and the notifications all use these texts.
+// Package certificate says what is wrong with the certificate of a node, when it expires, and what
+// an operator must do then. The check of a configuration, the log, the status, /readyz and the
+// notifications all use these texts.
 //
 // The package also reads the certificates of CAs strictly, and verifies chains at a bounded cost.
 package certificate
@@ -28,7 +29,8 @@ type Problem struct {
 	Advice string
 }
 
-// Check returns nil if a node can use the certificate now, as a server and as a client, with other nodes that trust roots.
+// Check returns nil if a node can use the certificate now, as a server and as a client, with other
+// nodes that trust roots.
 func Check(pair tls.Certificate, roots *x509.CertPool, now time.Time) *Problem {
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 		if err := VerifyChain(chainOf(pair), roots, usage, now); err != nil {
@@ -79,7 +81,8 @@ type Expiry struct {
 	CA   time.Time // when the first of the CAs above it expires. Other CAs in the same file do not count
 }
 
-// ExpiryOf returns the expiry of a certificate that Check accepts now. If the certificate has several chains, the one that lasts longest counts.
+// ExpiryOf returns the expiry of a certificate that Check accepts now. If the certificate has
+// several chains, the one that lasts longest counts.
 func ExpiryOf(pair tls.Certificate, roots *x509.CertPool, now time.Time) Expiry {
 	intermediates := x509.NewCertPool()
 	for _, c := range chainOf(pair)[1:] {
@@ -107,7 +110,8 @@ type End struct {
 	At   time.Time
 }
 
-// Due returns those of a node's two certificates that expire within Notice or have expired, the CA first.
+// Due returns those of a node's two certificates that expire within Notice or have expired, the CA
+// first.
 func (e Expiry) Due(node uint32, now time.Time) (due []End) {
 	for _, end := range []End{{0, e.CA}, {node, e.Node}} {
 		if end.At.Sub(now) <= Notice {

@@ -10,19 +10,21 @@ import (
 	"time"
 )
 
-// Limits for the certificate chains of clients. Without them crypto/tls would verify a dozen certificates with large RSA keys and
-// exponents, and try each key on each certificate. That can take a hundred times as long as the rest of a handshake.
+// Limits for the certificate chains of clients. Without them crypto/tls would verify a dozen
+// certificates with large RSA keys and exponents, and try each key on each certificate. That can
+// take a hundred times as long as the rest of a handshake.
 const (
 	maxChain    = 4     // certificates in a chain
 	maxRSABits  = 4096  // bits of an RSA key
 	maxExponent = 65537 // exponent of an RSA key
 )
 
-// ErrCostlyChain means that a certificate chain was rejected because its verification would take too much time.
+// ErrCostlyChain means that a certificate chain was rejected because its verification would take
+// too much time.
 var ErrCostlyChain = errors.New("verifying the certificates would take too much time")
 
-// ParseAuthorities reads CA certificates in PEM. It returns an error if some part of the data cannot be read.
-// x509.CertPool.AppendCertsFromPEM would ignore that part.
+// ParseAuthorities reads CA certificates in PEM. It returns an error if some part of the data
+// cannot be read. x509.CertPool.AppendCertsFromPEM would ignore that part.
 func ParseAuthorities(data []byte) (*x509.CertPool, error) {
 	authorities, read := x509.NewCertPool(), 0
 	for block, rest := pem.Decode(data); block != nil; block, rest = pem.Decode(rest) {
@@ -43,8 +45,8 @@ func ParseAuthorities(data []byte) (*x509.CertPool, error) {
 	return authorities, nil
 }
 
-// VerifyChain verifies the certificate chain that the other end of a connection has sent: first its own certificate, then those of CAs. The
-// chain must have at least one certificate.
+// VerifyChain verifies the certificate chain that the other end of a connection has sent: first its
+// own certificate, then those of CAs. The chain must have at least one certificate.
 func VerifyChain(chain []*x509.Certificate, roots *x509.CertPool, usage x509.ExtKeyUsage, now time.Time) error {
 	if len(chain) > maxChain {
 		return fmt.Errorf("%w: the chain has %d certificates, and at most %d are allowed", ErrCostlyChain, len(chain), maxChain)

@@ -8,8 +8,8 @@ import (
 	"tumbler/tests/fixtures/authority"
 )
 
-// FuzzAuthorities checks that ParseAuthorities ignores no part of the data that it accepts: it must reject the same data without the end of
-// the last certificate.
+// FuzzAuthorities checks that ParseAuthorities ignores no part of the data that it accepts: it must
+// reject the same data without the end of the last certificate.
 func FuzzAuthorities(f *testing.F) {
 	var both []byte
 	for range 2 {

@@ -16,7 +16,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// newThreeAdministratorCluster returns an instance with the administrators Alice, Bob and Carol. Two of them must sign.
+// newThreeAdministratorCluster returns an instance with the administrators Alice, Bob and Carol.
+// Two of them must sign.
 func newThreeAdministratorCluster(t *testing.T) *fakeCluster {
 	t.Helper()
 	f := newFakeCluster(t, 2, 1)
@@ -47,7 +48,8 @@ func TestALostAdministratorKeyIsReplaced(t *testing.T) {
 	if o.Kind != order.ChangeAdministrators || len(o.Units) != 3 || o.CurrentPattern != f.pattern {
 		t.Errorf("the last order: %+v", o)
 	}
-	// The workstation keeps every list of administrators, because an old receipt is checked with the list of its time.
+	// The workstation keeps every list of administrators, because an old receipt is checked with
+	// the list of its time.
 	id, err := order.ParseID(testInstance)
 	if err != nil {
 		t.Fatal(err)
@@ -179,7 +181,8 @@ func TestRetiredKeysAreListedAndDestroyed(t *testing.T) {
 	}
 }
 
-// TestAPIKeySecretIsKeptIfTheKeyMayExist checks that the file with the secret is deleted only if the cluster has surely not created the API key.
+// TestAPIKeySecretIsKeptIfTheKeyMayExist checks that the file with the secret is deleted only if
+// the cluster has surely not created the API key.
 func TestAPIKeySecretIsKeptIfTheKeyMayExist(t *testing.T) {
 	for name, tc := range map[string]struct {
 		answer func() any
@@ -209,8 +212,8 @@ func TestAPIKeySecretIsKeptIfTheKeyMayExist(t *testing.T) {
 	}
 }
 
-// TestAdministratorsAreSetInImprintMode checks that adding administrators needs no signature in imprint mode, and that setting the thresholds, which ends it,
-// does.
+// TestAdministratorsAreSetInImprintMode checks that adding administrators needs no signature in
+// imprint mode, and that setting the thresholds, which ends it, does.
 func TestAdministratorsAreSetInImprintMode(t *testing.T) {
 	f := newFakeCluster(t, 2, 1)
 	f.env[signing.EnvSigKeyPassword] = testPassword
@@ -259,7 +262,8 @@ func TestAdministratorsAreSetInImprintMode(t *testing.T) {
 	}
 }
 
-// TestImprintModeRejects checks for return codes of the crypto module that the command ends before it asks or changes anything.
+// TestImprintModeRejects checks for return codes of the crypto module that the command ends before
+// it asks or changes anything.
 func TestImprintModeRejects(t *testing.T) {
 	for name, tc := range map[string]struct {
 		prepare  []string // more administrators, by KEYNUM
@@ -305,7 +309,8 @@ func TestImprintModeRejects(t *testing.T) {
 	}
 }
 
-// TestInterruptedImprintChangeResumes checks that a command that changed one of two units only changes the other one when it runs again.
+// TestInterruptedImprintChangeResumes checks that a command that changed one of two units only
+// changes the other one when it runs again.
 func TestInterruptedImprintChangeResumes(t *testing.T) {
 	f := newFakeCluster(t, 1, 1)
 	f.env[signing.EnvSigKeyPassword] = testPassword

@@ -14,8 +14,9 @@ import (
 // An alias is a name that an earlier release had, with today's name. It works like its successor,
 // and names that on standard error. Help, completion and suggestions do not show it.
 //
-// To rename something, add a row at the end of its table, and one to docs/reference/compatibility.md. Never
-// remove a row. If a successor is renamed again, give its rows the newest name.
+// To rename something, add a row at the end of its table, and one to
+// docs/reference/compatibility.md. Never remove a row. If a successor is renamed again, give its
+// rows the newest name.
 type alias struct {
 	in             string // for flags and values: the command, or a group of commands; "" is all
 	flag           string // for values: the flag that takes them

@@ -23,7 +23,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// format0Interface returns the items of one kind in the interface of that release, each as its words.
+// format0Interface returns the items of one kind in the interface of that release, each as its
+// words.
 func format0Interface(t *testing.T, kind string) (items [][]string) {
 	t.Helper()
 	for line := range strings.Lines(string(mustRead(t, "testdata/format0.txt"))) {
@@ -216,7 +217,8 @@ func TestFormat0OnARealCluster(t *testing.T) {
 
 	call := operatorCalls(t, c.ClientConfig())
 	for _, route := range append(routes, []string{"GET", "/admin/v1/never"}, []string{"GET", "/api/v2/never"}) {
-		// Without a token and with this query a route does nothing, but its error shows that it exists.
+		// Without a token and with this query a route does nothing, but its error shows that it
+		// exists.
 		path := strings.NewReplacer("{", "", "}", "").Replace(route[1])
 		status, body := call(route[0], "https://"+c.Nodes[0].Address()+path+"?unknown=1")
 		exists := status == http.StatusBadRequest || status == http.StatusUnauthorized || status == http.StatusUnsupportedMediaType

@@ -1,15 +1,19 @@
-// Package cli is the command line `tumbler`. Each directory below has the commands about one subject: cli/cluster, cli/kms, cli/tke and so on.
+// Package cli is the command line `tumbler`. Each directory below has the commands about
+// one subject: cli/cluster, cli/kms, cli/tke and so on.
 //
-// Scripts for `ibmcloud tke` must continue to work, so the commands of Trusted Key Entry keep their prompts, messages and tables. Each prompt
-// can also be answered by a flag, a file or an environment variable, but a password never by a flag. Each command takes --output json. The exit
-// code is 0 for success, 1 for a failure, whose first line is FAILED, and 2 for wrong usage. A change that waits for a second user also ends
-// with 1, and its first line is WAITING FOR APPROVAL.
+// Scripts for `ibmcloud tke` must continue to work, so the commands of Trusted Key Entry keep their
+// prompts, messages and tables. Each prompt can also be answered by a flag, a file or an
+// environment variable, but a password never by a flag. Each command takes --output json. The exit
+// code is 0 for success, 1 for a failure, whose first line is FAILED, and 2 for wrong usage. A
+// change that waits for a second user also ends with 1, and its first line is WAITING FOR APPROVAL.
 //
-// Orders are created and signed on the workstation of an administrator. A node never gets a signature key, and cannot choose which crypto
-// units an order names: the workstation checks their identities.
+// Orders are created and signed on the workstation of an administrator. A node never gets a
+// signature key, and cannot choose which crypto units an order names: the workstation checks their
+// identities.
 //
-// A flag is defined where its command is, and read in the function of that command with the methods of command.Invocation. Flags of several commands are
-// read in one function each, in cli/command, cli/tke/signing and cli/tke/ceremony.
+// A flag is defined where its command is, and read in the function of that command with the methods
+// of command.Invocation. Flags of several commands are read in one function each, in cli/command,
+// cli/tke/signing and cli/tke/ceremony.
 package cli
 
 import (
@@ -87,7 +91,8 @@ func newApp(s command.Streams) *urfave.App {
 		HideVersion:    true,
 		Flags:          slices.Concat(command.OutputFlags(), command.ConnectionFlags(), command.WorkstationFlags()),
 		ExitErrHandler: func(*urfave.Context, error) {}, // run prints errors
-		// The library must not split values at commas. Invocation.CommaSeparated does that for the flags that allow it.
+		// The library must not split values at commas. Invocation.CommaSeparated does that for the
+		// flags that allow it.
 		DisableSliceFlagSeparator: true,
 		Commands: slices.Concat([]*urfave.Command{
 			dev.Command(s),
@@ -116,7 +121,8 @@ func newApp(s command.Streams) *urfave.App {
 	return app
 }
 
-// setCommandDefaults sets how commands and their subcommands report wrong flags. A command without an action lists its subcommands.
+// setCommandDefaults sets how commands and their subcommands report wrong flags. A command without
+// an action lists its subcommands.
 func setCommandDefaults(commands []*urfave.Command) {
 	for _, c := range commands {
 		c.OnUsageError = usageError
@@ -138,7 +144,8 @@ func usageError(c *urfave.Context, err error, _ bool) error {
 	return &command.UsageError{Problem: err.Error(), Command: command.CommandPath(c)}
 }
 
-// groupAction is the action of a command that only has subcommands. It lists them, or returns an error for an unknown one.
+// groupAction is the action of a command that only has subcommands. It lists them, or returns an
+// error for an unknown one.
 func groupAction(c *urfave.Context) error {
 	if !c.Args().Present() {
 		return urfave.ShowSubcommandHelp(c)
@@ -154,8 +161,8 @@ func groupAction(c *urfave.Context) error {
 	return &command.UsageError{Problem: problem, Command: command.CommandPath(c)}
 }
 
-// suggestCommand returns a text that suggests the command whose name is most similar to a misspelled one, among those that begin with the same letter. It
-// returns "" if there is none.
+// suggestCommand returns a text that suggests the command whose name is most similar to a
+// misspelled one, among those that begin with the same letter. It returns "" if there is none.
 func suggestCommand(name string, commands []*urfave.Command) string {
 	if name == "" {
 		return ""
@@ -171,8 +178,8 @@ func suggestCommand(name string, commands []*urfave.Command) string {
 	return suggestion
 }
 
-// moveFlagsFirst moves a command's flags before its arguments, because the library accepts them only there. So users can give flags anywhere after the
-// command.
+// moveFlagsFirst moves a command's flags before its arguments, because the library accepts them
+// only there. So users can give flags anywhere after the command.
 func moveFlagsFirst(commands []*urfave.Command, flags []urfave.Flag, args []string) []string {
 	var ahead, rest []string
 	for i := 0; i < len(args); i++ {
@@ -217,7 +224,8 @@ func takesValue(flags []urfave.Flag, arg string) bool {
 	return false
 }
 
-// wantsJSON reports whether the output is JSON. It reads args itself, so that an error in the flags is printed as JSON too.
+// wantsJSON reports whether the output is JSON. It reads args itself, so that an error in the flags
+// is printed as JSON too.
 func wantsJSON(args []string, s command.Streams) bool {
 	value := s.Env(command.EnvOutput)
 	for i, arg := range args {

@@ -26,7 +26,8 @@ import (
 func TestMain(m *testing.M) {
 	testscript.Main(m, map[string]func(){
 		"tumbler": func() { os.Exit(Main(os.Args, command.ProcessStreams())) },
-		// These programs run tumbler, and succeed only if its exit code is 1 (fails), 2 (wrong) or 78 (stops). `! exec` would accept every exit code except 0.
+		// These programs run tumbler, and succeed only if its exit code is 1 (fails), 2 (wrong) or
+		// 78 (stops). `! exec` would accept every exit code except 0.
 		"fails": func() { expectExitCode(command.ExitFailed) },
 		"wrong": func() { expectExitCode(command.ExitUsage) },
 		"stops": func() { expectExitCode(command.ExitNeedsOperator) },
@@ -70,7 +71,8 @@ func testStatus() client.Status {
 	}
 }
 
-// testMembers returns members with long addresses and large numbers, which the tables must have room for.
+// testMembers returns members with long addresses and large numbers, which the tables must have
+// room for.
 func testMembers() (members []client.Member) {
 	for n := uint32(1); n <= 5; n++ {
 		members = append(members, client.Member{Number: n, Address: fmt.Sprintf("node-%d.example.com:8444", n), APIAddress: fmt.Sprintf("node-%d.example.com:8443", n),
@@ -329,7 +331,8 @@ func TestLeavingAsksFirst(t *testing.T) {
 	}
 }
 
-// TestEveryCommandHasHelpAndWorkingExamples checks the help of every command and flag, and runs the examples with a node that answers nothing.
+// TestEveryCommandHasHelpAndWorkingExamples checks the help of every command and flag, and runs the
+// examples with a node that answers nothing.
 func TestEveryCommandHasHelpAndWorkingExamples(t *testing.T) {
 	f := newFakeNode(t)
 	f.env[signing.EnvSigKeyPassword], f.env["TUMBLER_KEYPART_PASSWORD"] = testPassword, testPassword
@@ -362,7 +365,8 @@ func TestEveryCommandHasHelpAndWorkingExamples(t *testing.T) {
 			}
 			for line := range strings.Lines(strings.ReplaceAll(c.Description, "\\\n", " ")) {
 				_, example, found := strings.Cut(line, name+" ")
-				// These would end this process after an error, start a cluster, and run until Ctrl-C.
+				// These would end this process after an error, start a cluster, and run until
+				// Ctrl-C.
 				if !found || slices.Contains([]string{"tumbler node run", "tumbler dev up", "tumbler tke app", "tumbler kubernetes-kms"}, name) {
 					continue
 				}
@@ -402,7 +406,8 @@ func TestFlagsMayStandAnywhere(t *testing.T) {
 	}
 }
 
-// TestBlankAndDoubledValuesAreRejected checks values that could be mistaken for no value, and flags that are given twice.
+// TestBlankAndDoubledValuesAreRejected checks values that could be mistaken for no value, and flags
+// that are given twice.
 func TestBlankAndDoubledValuesAreRejected(t *testing.T) {
 	f := newFakeNode(t)
 	f.serveKMS()

@@ -45,7 +45,8 @@ func TestAutoInitAsksAndInstalls(t *testing.T) {
 			t.Errorf("the administrators of crypto unit %d: %+v, %v", u.number, list, err)
 		}
 	}
-	// The workstation stores the list of administrators, to check receipts with it. Their keys are the current signature keys.
+	// The workstation stores the list of administrators, to check receipts with it. Their keys are
+	// the current signature keys.
 	id, err := order.ParseID(testInstance)
 	if err != nil {
 		t.Fatal(err)
@@ -64,7 +65,8 @@ func TestAutoInitResumesAfterAnInterruption(t *testing.T) {
 	f.rotation = client.RotationStatus{State: client.StateComplete}
 	args := []string{"tke", "auto-init", "--signature-threshold", "1", "--revocation-threshold", "1", "--administrators", "2"}
 	f.mustRun("", append(args, "--name", "Alice", "--name", "Bob", "--fingerprints", f.writeFingerprints())...)
-	// As if the command had ended after the first unit: the second has no administrators, and there is no order.
+	// As if the command had ended after the first unit: the second has no administrators, and there
+	// is no order.
 	names := []string{"--name", "Alice", "--name", "Bob"}
 	for _, flags := range [][]string{names, {"--keynum", "2,1"}, nil} {
 		f.units[1].administrators = nil
@@ -74,7 +76,8 @@ func TestAutoInitResumesAfterAnInterruption(t *testing.T) {
 			t.Errorf("%v: %d orders", flags, len(f.orders))
 		}
 	}
-	// With flags that do not match those administrators the command fails, and says which flags to use.
+	// With flags that do not match those administrators the command fails, and says which flags to
+	// use.
 	f.orders = nil
 	for _, flags := range []string{
 		"2 --administrators 2 --all-administrators-must-sign",
@@ -94,7 +97,8 @@ func TestAutoInitResumesAfterAnInterruption(t *testing.T) {
 	f.mustExit(command.ExitUsage, "Bob has several signature keys (KEYNUM 2, 3)", "", append(args, names...)...)
 }
 
-// TestPasswordFileLinesFollowTheOrderOfTheKeys checks that each line of a password file belongs to the key at the same place in --keynum or --name.
+// TestPasswordFileLinesFollowTheOrderOfTheKeys checks that each line of a password file belongs to
+// the key at the same place in --keynum or --name.
 func TestPasswordFileLinesFollowTheOrderOfTheKeys(t *testing.T) {
 	lines := func(passwords ...string) string {
 		path := filepath.Join(t.TempDir(), "passwords")
@@ -116,7 +120,8 @@ func TestPasswordFileLinesFollowTheOrderOfTheKeys(t *testing.T) {
 	f.mustRun("", "tke", "auto-mk-rotate", "--detach", "--password-file", lines("that of Alice, who signs no more", testPassword, testPassword))
 }
 
-// TestAutoInitAsksWhetherEveryAdministratorMustSign checks that --yes does not answer this question.
+// TestAutoInitAsksWhetherEveryAdministratorMustSign checks that --yes does not answer this
+// question.
 func TestAutoInitAsksWhetherEveryAdministratorMustSign(t *testing.T) {
 	f := newFakeCluster(t, 2, 1)
 	flags := []string{"tke", "auto-init", "--signature-threshold", "2", "--revocation-threshold", "2", "--administrators", "2", "--name", "Alice", "--name", "Bob", "--yes"}

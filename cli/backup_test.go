@@ -34,7 +34,8 @@ func testBackup(t *testing.T, unit bool) []byte {
 	return b.Bytes()
 }
 
-// serveBackup makes the node send a file as its backup. size returns what the node says in Content-Length.
+// serveBackup makes the node send a file as its backup. size returns what the node says in
+// Content-Length.
 func (f *fakeNode) serveBackup(asked *string, file func() []byte, size func([]byte) int) {
 	f.mux.HandleFunc("GET "+client.AdminPrefix+"/cluster/backup", func(w http.ResponseWriter, r *http.Request) {
 		*asked = r.URL.RawQuery

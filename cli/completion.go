@@ -14,11 +14,13 @@ import (
 	"tumbler/cli/command"
 )
 
-// completeWord is the first argument when a shell asks for completions. The words of the command line follow, up to the one under the cursor. They never
-// reach the library, whose own completion runs the command if the line contains "--".
+// completeWord is the first argument when a shell asks for completions. The words of the command
+// line follow, up to the one under the cursor. They never reach the library, whose own completion
+// runs the command if the line contains "--".
 const completeWord = "__complete"
 
-// completionScripts has a script for each shell. A script passes the words on without evaluating them, and completes file names if it gets no answer.
+// completionScripts has a script for each shell. A script passes the words on without evaluating
+// them, and completes file names if it gets no answer.
 var completionScripts = map[string]string{
 	"bash": `# bash completion for tumbler: source this file, or install it as /usr/share/bash-completion/completions/tumbler
 _tumbler() {
@@ -83,7 +85,8 @@ func completionCommand(s command.Streams) *urfave.Command {
 	}
 }
 
-// flagValues has the values of flags that take one of a few words, by the flag's name and the name of its value.
+// flagValues has the values of flags that take one of a few words, by the flag's name and the name
+// of its value.
 var flagValues = map[string][]string{
 	"--output FORMAT":      {"text", command.OutputJSON},
 	"--policy POLICY":      {"restricted", "online"},
@@ -91,7 +94,8 @@ var flagValues = map[string][]string{
 	"--role ROLE":          client.Roles(),
 }
 
-// printCompletions prints what the last of words can become, one on each line. A tab and a description may follow.
+// printCompletions prints what the last of words can become, one on each line. A tab and a
+// description may follow.
 func printCompletions(w io.Writer, app *urfave.App, words []string) {
 	c := &urfave.Command{Subcommands: app.Commands, Flags: app.Flags}
 	current, valueOf, arguments := words[len(words)-1], "", 0

@@ -16,7 +16,8 @@ import (
 	"tumbler/tests/fixtures/need"
 )
 
-// forEachCommand calls do with every visible command and group of commands, and with the words that name it.
+// forEachCommand calls do with every visible command and group of commands, and with the words that
+// name it.
 func forEachCommand(do func(words []string, c *urfave.Command)) {
 	var walk func(words []string, list []*urfave.Command)
 	walk = func(words []string, list []*urfave.Command) {
@@ -53,7 +54,8 @@ func TestEveryCommandAndFlagIsCompleted(t *testing.T) {
 	})
 }
 
-// TestCompletionInShells types command lines into each shell, presses Tab, and has the shell show the line.
+// TestCompletionInShells types command lines into each shell, presses Tab, and has the shell show
+// the line.
 func TestCompletionInShells(t *testing.T) {
 	for shell, start := range map[string]struct{ command, setup string }{
 		"bash": {"bash --norc", `source <(tumbler completion bash); bind -x '"\C-t": echo "[$READLINE_LINE]"; READLINE_LINE='`},

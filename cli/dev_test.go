@@ -66,7 +66,8 @@ func (d devCommands) run(code int, text, line string) (stdout []byte) {
 	return stdout
 }
 
-// TestDevCluster runs the commands that `tumbler dev` suggests, ends it with Ctrl-C, and continues with the same cluster in the background.
+// TestDevCluster runs the commands that `tumbler dev` suggests, ends it with Ctrl-C, and continues
+// with the same cluster in the background.
 func TestDevCluster(t *testing.T) {
 	need.Programs(t, "curl")
 	d := newDevCommands(t)
@@ -126,8 +127,9 @@ func TestDevCluster(t *testing.T) {
 	d.run(1, "there is no development cluster", "tumbler dev status")
 }
 
-// checkWarningsAboutErasure checks that version, log and status say so if the program does not erase
-// keys, and only then. `make test` builds it as a plain `go install` does, without runtime/secret.
+// checkWarningsAboutErasure checks that version, log and status say so if the program does not
+// erase keys, and only then. `make test` builds it as a plain `go install` does, without
+// runtime/secret.
 func (d devCommands) checkWarningsAboutErasure() {
 	d.t.Helper()
 	erases := strings.Contains(runtime.Version(), "runtimesecret")
@@ -174,7 +176,8 @@ func TestWrongUseOfDev(t *testing.T) {
 	}
 }
 
-// TestDevClusterNeverKillsAnotherProgram checks a process that has the ID of a node that ended long ago.
+// TestDevClusterNeverKillsAnotherProgram checks a process that has the ID of a node that ended long
+// ago.
 func TestDevClusterNeverKillsAnotherProgram(t *testing.T) {
 	dir := t.TempDir()
 	c, err := devcluster.Create(dir)

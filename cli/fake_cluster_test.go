@@ -20,8 +20,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// fakeCluster is a fakeNode with all crypto units of an instance. It checks the signatures that a command makes, as crypto units do. The status of the
-// rotation is what the test has set.
+// fakeCluster is a fakeNode with all crypto units of an instance. It checks the signatures that a
+// command makes, as crypto units do. The status of the rotation is what the test has set.
 type fakeCluster struct {
 	submitResponse func() any // if set, its result is the response to every order
 	*fakeNode
@@ -247,7 +247,8 @@ func (f *fakeCluster) applyOrder(o *order.Order) {
 // testPassword protects signature keys and key parts.
 const testPassword = "correct horse"
 
-// mustInit initializes the instance with the administrators Alice and Bob, who both must sign. The workstation has their keys, and knows the units.
+// mustInit initializes the instance with the administrators Alice and Bob, who both must sign. The
+// workstation has their keys, and knows the units.
 func (f *fakeCluster) mustInit() {
 	f.t.Helper()
 	f.env[signing.EnvSigKeyPassword] = testPassword
@@ -257,7 +258,8 @@ func (f *fakeCluster) mustInit() {
 	f.rotation = client.RotationStatus{}
 }
 
-// setOpenOrder makes the cluster report an order in progress. The order is a rotation whose activation needs an approval; change can modify it.
+// setOpenOrder makes the cluster report an order in progress. The order is a rotation whose
+// activation needs an approval; change can modify it.
 func (f *fakeCluster) setOpenOrder(kind, state string, change ...func(*order.Order)) {
 	f.t.Helper()
 	c, ok := f.orderContext(nil).(client.OrderContext)
@@ -308,7 +310,8 @@ func (f *fakeCluster) setMasterKey() {
 	}
 }
 
-// mustPinIdentities stores the identities of the units on the workstation, as if somebody had compared the fingerprints.
+// mustPinIdentities stores the identities of the units on the workstation, as if somebody had
+// compared the fingerprints.
 func (f *fakeCluster) mustPinIdentities() {
 	f.t.Helper()
 	identities := map[uint32]order.Identity{}

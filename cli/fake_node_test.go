@@ -177,7 +177,8 @@ func patternOf(firsts ...byte) masterkey.Pattern {
 	return masterkey.PatternOf(value)
 }
 
-// onAnotherWorkstation calls a function while a new workstation is in use. It has only one signature key, and knows no crypto unit.
+// onAnotherWorkstation calls a function while a new workstation is in use. It has only one
+// signature key, and knows no crypto unit.
 func (f *fakeNode) onAnotherWorkstation(sigKey string, do func()) {
 	f.t.Helper()
 	first, another := f.env[workstation.EnvDir], f.t.TempDir()
@@ -187,7 +188,8 @@ func (f *fakeNode) onAnotherWorkstation(sigKey string, do func()) {
 	do()
 }
 
-// administratorKeyRegexp matches a key identifier as the commands show it. The keys are new in every run.
+// administratorKeyRegexp matches a key identifier as the commands show it. The keys are new in
+// every run.
 var administratorKeyRegexp = regexp.MustCompile(`(?m)^(    (?:NEW      |REMOVED  |RENAMED  |         )?)[0-9a-f]{64}  `)
 
 // checkGolden compares text with a file in testdata/golden. UPDATE_GOLDEN=1 writes the file.

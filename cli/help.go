@@ -12,7 +12,8 @@ import (
 	"tumbler/cli/command"
 )
 
-// The library has one help printer for the whole process. Its own does not fit lists and examples into a width.
+// The library has one help printer for the whole process. Its own does not fit lists and examples
+// into a width.
 func init() {
 	urfave.HelpPrinter = func(w io.Writer, _ string, subject any) {
 		switch s := subject.(type) {
@@ -80,7 +81,8 @@ func describeFlag(f urfave.Flag) (name, usage string) {
 	return name, usage
 }
 
-// printList prints names with their descriptions beside them. A name without a description is a heading.
+// printList prints names with their descriptions beside them. A name without a description is a
+// heading.
 func printList(w io.Writer, title string, items [][2]string) {
 	if len(items) == 0 {
 		return
@@ -131,10 +133,12 @@ func printDescription(w io.Writer, text string) {
 	flush()
 }
 
-// exampleWord matches what stays on one line: a comment, or a word of the shell. A flag keeps a short value with it.
+// exampleWord matches what stays on one line: a comment, or a word of the shell. A flag keeps a
+// short value with it.
 var exampleWord = regexp.MustCompile(`#.*|(--[a-z-]+|>) [^\s'"-][^\s'"]{0,40}( |$)|('[^']*'|"[^"]*"|\S)+`)
 
-// printExample prints a command line. It breaks a long one so that a shell still reads it as one command.
+// printExample prints a command line. It breaks a long one so that a shell still reads it as one
+// command.
 func printExample(w io.Writer, example string, columns int) {
 	line := helpIndent + " "
 	words := exampleWord.FindAllString(example, -1)

@@ -14,10 +14,12 @@ import (
 	"tumbler/label"
 )
 
-// hostileText would clear a line on a terminal, write another one, and hide or reverse the text after it.
+// hostileText would clear a line on a terminal, write another one, and hide or reverse the text
+// after it.
 const hostileText = "x\x1b[2K\x1b[1A\rOK\nforged: all is well\n\u202e\u2066\u200b\u009b2J\xff"
 
-// mustBeEscaped fails the test if a terminal would obey the text, or if it has the line that hostileText writes.
+// mustBeEscaped fails the test if a terminal would obey the text, or if it has the line that
+// hostileText writes.
 func mustBeEscaped(t *testing.T, what, text string) {
 	t.Helper()
 	if label.EscapeLines(text) != text || strings.Contains("\n"+text, "\nforged") {
@@ -60,8 +62,8 @@ func TestTextFromAHostileNodeIsEscaped(t *testing.T) {
 	}
 }
 
-// TestAHostileNameHidesNoKey checks an order that adds two administrators. The name of one would clear the other's line on a terminal. The command does not
-// ask anybody to sign it.
+// TestAHostileNameHidesNoKey checks an order that adds two administrators. The name of one would
+// clear the other's line on a terminal. The command does not ask anybody to sign it.
 func TestAHostileNameHidesNoKey(t *testing.T) {
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
@@ -105,7 +107,8 @@ func TestAHostileNameHidesNoKey(t *testing.T) {
 	}
 }
 
-// TestYesDoesNotTrustTheUnitsOfAHostileNode checks that --yes accepts the fingerprints of the crypto units that the command adds, and no others.
+// TestYesDoesNotTrustTheUnitsOfAHostileNode checks that --yes accepts the fingerprints of the
+// crypto units that the command adds, and no others.
 func TestYesDoesNotTrustTheUnitsOfAHostileNode(t *testing.T) {
 	restore := order.Order{Incarnation: 1, Subject: order.Subject{Incarnation: 2, Units: []order.UnitRef{{Number: 9, Identity: order.Identity{9}}}}}
 	var err error

@@ -19,7 +19,8 @@ import (
 // signedCount returns how many orders and approvals were signed.
 func (f *fakeNode) signedCount() int { return len(f.orders) + len(f.approvals) }
 
-// checkRepeatable runs a command twice. The second run must succeed, say that the work is already done, and sign nothing.
+// checkRepeatable runs a command twice. The second run must succeed, say that the work is already
+// done, and sign nothing.
 func (f *fakeNode) checkRepeatable(wantText string, args ...string) {
 	f.t.Helper()
 	f.mustRun("", args...)
@@ -66,7 +67,8 @@ func TestRepeatedCommandsSucceed(t *testing.T) {
 	}
 }
 
-// TestRepeatedRegisterCommandsSucceed checks that each command succeeds again as long as its master key is in use.
+// TestRepeatedRegisterCommandsSucceed checks that each command succeeds again as long as its master
+// key is in use.
 func TestRepeatedRegisterCommandsSucceed(t *testing.T) {
 	for _, rotate := range []bool{true, false} {
 		p := newLoadedCluster(t, rotate)
@@ -92,7 +94,8 @@ func TestRepeatedRegisterCommandsSucceed(t *testing.T) {
 	p.checkRepeatable("were zeroized before", "tke", "cryptounit-zeroize", "--units", "3", "--yes")
 }
 
-// TestRepeatedCommandsCheckTheExistingResult checks that a command fails if something similar was done before, but not the same.
+// TestRepeatedCommandsCheckTheExistingResult checks that a command fails if something similar was
+// done before, but not the same.
 func TestRepeatedCommandsCheckTheExistingResult(t *testing.T) {
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
@@ -112,7 +115,8 @@ func TestRepeatedCommandsCheckTheExistingResult(t *testing.T) {
 	f.mustFail("order 2 (rotate) is complete and can no longer be cancelled", "", "tke", "rotation", "cancel", "--yes")
 }
 
-// TestFlagsMustMatchTheActiveOrder checks that a command continues with the order in progress only if that order matches its flags.
+// TestFlagsMustMatchTheActiveOrder checks that a command continues with the order in progress only
+// if that order matches its flags.
 func TestFlagsMustMatchTheActiveOrder(t *testing.T) {
 	f := newFakeCluster(t, 3, 1)
 	f.mustInit()
@@ -160,7 +164,8 @@ func TestFlagsMustMatchTheActiveOrder(t *testing.T) {
 	})
 }
 
-// TestRepeatedBootstrapSucceeds checks that bootstrap succeeds again only if its file still has the API key, which is shown once.
+// TestRepeatedBootstrapSucceeds checks that bootstrap succeeds again only if its file still has the
+// API key, which is shown once.
 func TestRepeatedBootstrapSucceeds(t *testing.T) {
 	f := newFakeNode(t)
 	id := uuid.New()

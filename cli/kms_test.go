@@ -18,7 +18,8 @@ import (
 	"tumbler/cli/command"
 )
 
-// serveKMS serves the key interface with one key, "orders". It wraps data by putting a prefix before it.
+// serveKMS serves the key interface with one key, "orders". It wraps data by putting a prefix
+// before it.
 func (f *fakeNode) serveKMS() {
 	f.env[command.EnvAPIKey], f.env[command.EnvInstance] = "the-secret", testInstance
 	write := func(w http.ResponseWriter, status int, value any) {
@@ -401,7 +402,8 @@ func TestABulkFileIsCheckedBeforeAnythingIsSent(t *testing.T) {
 	}
 }
 
-// TestAFreedAliasLeadsToNoOtherKey checks a word that was the alias of a deleted key, and is the name of another key.
+// TestAFreedAliasLeadsToNoOtherKey checks a word that was the alias of a deleted key, and is the
+// name of another key.
 func TestAFreedAliasLeadsToNoOtherKey(t *testing.T) {
 	f := newFakeNode(t)
 	f.serveKMS()

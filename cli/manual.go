@@ -40,8 +40,8 @@ func manualCommand(s command.Streams) *urfave.Command {
 	}
 }
 
-// writeManual writes the page of a command, and those of all commands below it. words is the command
-// as it is typed. It returns the number of pages.
+// writeManual writes the page of a command, and those of all commands below it. words is the
+// command as it is typed. It returns the number of pages.
 func writeManual(dir string, words []string, c *urfave.Command) (int, error) {
 	if err := os.WriteFile(filepath.Join(dir, strings.Join(words, "-")+".1"), []byte(manualPage(words, c)), 0o644); err != nil {
 		return 0, err
@@ -95,8 +95,8 @@ func manualPage(words []string, c *urfave.Command) string {
 	return page.String()
 }
 
-// addDescription adds the paragraphs of a description. Indented lines are examples, which keep their
-// line breaks.
+// addDescription adds the paragraphs of a description. Indented lines are examples, which keep
+// their line breaks.
 func addDescription(add func(lines ...string), text string) {
 	for n, paragraph := range strings.Split(strings.ReplaceAll(text, "\\\n", " "), "\n\n") {
 		if n > 0 {

@@ -14,7 +14,8 @@ import (
 	"tumbler/cli/command"
 )
 
-// TestCommandsThatMessagesNameExist checks each command that the source code quotes, as in `tumbler kms key list`.
+// TestCommandsThatMessagesNameExist checks each command that the source code quotes, as in
+// `tumbler kms key list`.
 func TestCommandsThatMessagesNameExist(t *testing.T) {
 	all, found := newApp(command.Streams{Env: func(string) string { return "" }}).Commands, 0
 	quoted := regexp.MustCompile("`tumbler((?: [a-z][a-z0-9-]*)+)")

@@ -250,8 +250,9 @@ func TestAWrongPartIsNamedWithItsUnit(t *testing.T) {
 	p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "1 2")
 }
 
-// newForgedOrder returns a cluster where an order waits for two key parts, and the evidence of that order, which a test can change. reply changes what crypto
-// unit 2 answers when it gets a key part, before the unit signs it.
+// newForgedOrder returns a cluster where an order waits for two key parts, and the evidence of that
+// order, which a test can change. reply changes what crypto unit 2 answers when it gets a key part,
+// before the unit signs it.
 func newForgedOrder(t *testing.T, reply func(*fakeUnit, *order.PartReply)) (*fakeCluster, *order.Evidence) {
 	t.Helper()
 	f := newFakeCluster(t, 2, 1)
@@ -326,7 +327,8 @@ func TestNoPartGoesToAUnitWithOtherAdministrators(t *testing.T) {
 	f.mustFail("crypto unit 2 has other administrators or thresholds than those that signed the order", "", "tke", "cryptounit-mk-load", "--part", "1", "--mk", "1")
 }
 
-// TestUnitsWithDifferentNewMasterKeys gives crypto unit 1 another last part than the others, and loses its statement as a crash would.
+// TestUnitsWithDifferentNewMasterKeys gives crypto unit 1 another last part than the others, and
+// loses its statement as a crash would.
 func TestUnitsWithDifferentNewMasterKeys(t *testing.T) {
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70, 33)
@@ -372,7 +374,8 @@ func TestLoadFailsIfAnotherCommandCancelsItsOrder(t *testing.T) {
 	p.mustFail("was cancelled by another command", "", "tke", "cryptounit-mk-load", "--mk", "1 2")
 }
 
-// TestAnOldMasterKeyIsLoadedAgain checks that the command warns, and that a master key which was retired twice can be destroyed.
+// TestAnOldMasterKeyIsLoadedAgain checks that the command warns, and that a master key which was
+// retired twice can be destroyed.
 func TestAnOldMasterKeyIsLoadedAgain(t *testing.T) {
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)

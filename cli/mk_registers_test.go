@@ -17,7 +17,8 @@ import (
 	"tumbler/fsm"
 )
 
-// newLoadedCluster returns a cluster where Alice and Bob, who both must sign, have loaded two key parts.
+// newLoadedCluster returns a cluster where Alice and Bob, who both must sign, have loaded two key
+// parts.
 func newLoadedCluster(t *testing.T, rotate bool) *realCluster {
 	t.Helper()
 	p := newPartsCluster(t, 2, rotate, "Alice", "Bob")
@@ -181,7 +182,8 @@ func TestClearCurrentNeedsAnotherUnitWithTheKey(t *testing.T) {
 	p.mustFail("order 2 (rotate, committing) is in progress", "", "tke", "cryptounit-mk-clrcur", "--units", "2", "--yes")
 }
 
-// TestSignaturesForPartsAreCollectedInFiles writes every order and approval of a ceremony to a file, and signs it on two workstations.
+// TestSignaturesForPartsAreCollectedInFiles writes every order and approval of a ceremony to a
+// file, and signs it on two workstations.
 func TestSignaturesForPartsAreCollectedInFiles(t *testing.T) {
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustAddParts(1, 70)
@@ -223,7 +225,8 @@ func TestSignaturesToClearCurrentAreCollectedInAFile(t *testing.T) {
 	}
 }
 
-// interruptAt starts a command, types input, waits until the command shows a text, and interrupts it.
+// interruptAt starts a command, types input, waits until the command shows a text, and interrupts
+// it.
 func (p *realCluster) interruptAt(shows, typed string, args ...string) {
 	p.t.Helper()
 	in, typing, err := os.Pipe()
@@ -253,7 +256,8 @@ func (p *realCluster) interruptAt(shows, typed string, args ...string) {
 	}
 }
 
-// TestASignalAtAPromptLeavesNothingSigned interrupts each command at every prompt. Nothing may be signed, and the command must succeed afterwards.
+// TestASignalAtAPromptLeavesNothingSigned interrupts each command at every prompt. Nothing may be
+// signed, and the command must succeed afterwards.
 func TestASignalAtAPromptLeavesNothingSigned(t *testing.T) {
 	const password, part = testPassword + "\n", "meadow-copper-9\n"
 	load := []string{"tke", "cryptounit-mk-load"}
@@ -369,7 +373,8 @@ func TestASignalAfterASignatureLetsTheClusterGoOn(t *testing.T) {
 	}
 }
 
-// interruptAfterApprovals interrupts a command as soon as the cluster has accepted this number of approvals.
+// interruptAfterApprovals interrupts a command as soon as the cluster has accepted this number of
+// approvals.
 func (p *realCluster) interruptAfterApprovals(approvals int, args ...string) {
 	p.t.Helper()
 	ctx, interrupt := context.WithCancel(p.t.Context())

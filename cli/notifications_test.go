@@ -64,7 +64,8 @@ func TestWebhooksText(t *testing.T) {
 	checkGolden(t, "notifications-webhooks.txt", before+f.mustRun("", "notifications", "webhooks"))
 }
 
-// TestFollowNotifications: follow shows each notification once, survives that the node has fewer of them for a while, and ends without an error.
+// TestFollowNotifications: follow shows each notification once, survives that the node has fewer of
+// them for a while, and ends without an error.
 func TestFollowNotifications(t *testing.T) {
 	f := newFakeNode(t)
 	all, calls := testNotifications(), 0

@@ -21,8 +21,9 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// realCluster is a test cluster with real crypto units, two operational ones and a recovery unit. Commands reach the real administration server of its first
-// node. What a command lets the cluster do is done before the command gets its response.
+// realCluster is a test cluster with real crypto units, two operational ones and a recovery unit.
+// Commands reach the real administration server of its first node. What a command lets the cluster
+// do is done before the command gets its response.
 type realCluster struct {
 	*fakeNode
 	testcluster.Units
@@ -75,7 +76,8 @@ func (m members) Members() (list []client.Member) {
 	return list
 }
 
-// newPartsCluster returns a cluster with administrators. It also has a master key and 9 other keys if rotate is true.
+// newPartsCluster returns a cluster with administrators. It also has a master key and 9 other keys
+// if rotate is true.
 func newPartsCluster(t *testing.T, threshold int, rotate bool, names ...string) *realCluster {
 	t.Helper()
 	c := newRealCluster(t)
@@ -89,7 +91,8 @@ func newPartsCluster(t *testing.T, threshold int, rotate bool, names ...string) 
 	return c
 }
 
-// mustInstallAdministrators makes the owners of all signature keys on the workstation the administrators. If initialize is true, it also creates a master key.
+// mustInstallAdministrators makes the owners of all signature keys on the workstation the
+// administrators. If initialize is true, it also creates a master key.
 func (c *realCluster) mustInstallAdministrators(threshold int, initialize bool) {
 	c.t.Helper()
 	keys, err := c.workstationDir().SigKeys()

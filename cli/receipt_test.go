@@ -19,8 +19,8 @@ import (
 
 var hex64Regexp = regexp.MustCompile(`[0-9a-f]{64}`)
 
-// newEvidence returns the evidence of a complete order: a rotation of 2,000 keys, or a first master key. The master key comes from key parts, or from a
-// recovery unit if there are none.
+// newEvidence returns the evidence of a complete order: a rotation of 2,000 keys, or a first master
+// key. The master key comes from key parts, or from a recovery unit if there are none.
 func (f *fakeCluster) newEvidence(kind order.Kind, suite order.Suite, parts uint32) *order.Evidence {
 	f.t.Helper()
 	f.setOpenOrder(kind.String(), client.StateComplete, func(o *order.Order) {
@@ -139,7 +139,8 @@ func TestAReceiptIsCheckedOffline(t *testing.T) {
 	f.stop() // offline
 	path := f.writeReceipt(e)
 	out := f.mustRun("", "tke", "rotation", "receipt", "--verify", path)
-	// Without the last statement of a unit, the command warns that this unit may still use the old key.
+	// Without the last statement of a unit, the command warns that this unit may still use the old
+	// key.
 	e.Statements = e.Statements[:len(e.Statements)-1]
 	out += f.mustRun("", "tke", "rotation", "receipt", "--verify", f.writeReceipt(e))
 	digest := hex64Regexp.ReplaceAllStringFunc(out, func(s string) string {
@@ -181,7 +182,8 @@ func TestForgedReceiptIsRejected(t *testing.T) {
 	}
 }
 
-// TestReceiptIsCheckedAgainstTheAdministratorsOfItsTime replaces the administrators twice after the order.
+// TestReceiptIsCheckedAgainstTheAdministratorsOfItsTime replaces the administrators twice after the
+// order.
 func TestReceiptIsCheckedAgainstTheAdministratorsOfItsTime(t *testing.T) {
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
@@ -197,7 +199,8 @@ func TestReceiptIsCheckedAgainstTheAdministratorsOfItsTime(t *testing.T) {
 	f.mustFail("Give the list that was valid for order 2", "", "tke", "rotation", "receipt", "--verify", path, "--administrators", current)
 }
 
-// TestOnlyTheNamedAdministratorsAreTrusted checks a receipt that has its own list of administrators.
+// TestOnlyTheNamedAdministratorsAreTrusted checks a receipt that has its own list of
+// administrators.
 func TestOnlyTheNamedAdministratorsAreTrusted(t *testing.T) {
 	honest, forger := newFakeCluster(t, 1, 1), newFakeCluster(t, 1, 1)
 	honest.mustInit()
@@ -226,7 +229,8 @@ func TestAReceiptIsPrintedAndWritten(t *testing.T) {
 	}
 }
 
-// TestReceiptsOfKeyPartsAreCheckedOffline checks receipts of rotations and of first master keys, with only the file and the list of administrators.
+// TestReceiptsOfKeyPartsAreCheckedOffline checks receipts of rotations and of first master keys,
+// with only the file and the list of administrators.
 func TestReceiptsOfKeyPartsAreCheckedOffline(t *testing.T) {
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
@@ -258,7 +262,8 @@ func TestReceiptsOfKeyPartsAreCheckedOffline(t *testing.T) {
 	}
 }
 
-// TestForgedKeyPartReceiptIsRejected removes or replaces approvals and statements, one in each case.
+// TestForgedKeyPartReceiptIsRejected removes or replaces approvals and statements, one in each
+// case.
 func TestForgedKeyPartReceiptIsRejected(t *testing.T) {
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()

@@ -100,7 +100,8 @@ func TestProgressOnATerminal(t *testing.T) {
 	go func() {
 		ended <- run(t.Context(), []string{"tumbler", "tke", "rotation", "watch"}, command.Streams{In: strings.NewReader(""), Out: tty, Err: tty, Env: f.getenv})
 	}()
-	// The node returns each status only after the terminal has shown the one before, so that the test sees each step.
+	// The node returns each status only after the terminal has shown the one before, so that the
+	// test sees each step.
 	screen.wait(t, ` 5%   rewrapped 100 of 1,000 keys`)
 	next <- newRotationStatus(2, client.StateRewrapping, 470, 250)
 	screen.wait(t, `rewrapped 470 of 1,000 keys`)

@@ -19,7 +19,8 @@ import (
 	"tumbler/tests/fixtures/signingservice"
 )
 
-// TestOrdersAreSignedOnSeveralWorkstations writes each kind of order to a file, signs it on two workstations, and submits it.
+// TestOrdersAreSignedOnSeveralWorkstations writes each kind of order to a file, signs it on two
+// workstations, and submits it.
 func TestOrdersAreSignedOnSeveralWorkstations(t *testing.T) {
 	old := masterkey.PatternOf([]byte("old"))
 	for name, tc := range map[string]struct {
@@ -278,7 +279,8 @@ func TestRestoreOrdersAreSignedOnAnotherWorkstation(t *testing.T) {
 	}
 }
 
-// useSigningService starts a signing service with these keys, and writes the workstation's list of keys.
+// useSigningService starts a signing service with these keys, and writes the workstation's list of
+// keys.
 func (f *fakeCluster) useSigningService(list string, names ...string) *signingservice.Service {
 	f.t.Helper()
 	s := signingservice.New(f.t, names...)
@@ -290,7 +292,8 @@ func (f *fakeCluster) useSigningService(list string, names ...string) *signingse
 	return s
 }
 
-// TestASigningServiceTakesThePlaceOfFiles initializes the instance and rotates with signature keys that only a signing service has.
+// TestASigningServiceTakesThePlaceOfFiles initializes the instance and rotates with signature keys
+// that only a signing service has.
 func TestASigningServiceTakesThePlaceOfFiles(t *testing.T) {
 	f := newFakeCluster(t, 1, 1)
 	s := f.useSigningService(`[{"key":"alice-1","name":"Alice"},{"key":"bob","token":"token-for-bob"},{"key":"carol"}]`, "alice-1", "bob", "carol")

@@ -81,7 +81,8 @@ func TestSignatureKeysOnSmartCards(t *testing.T) {
 	}
 }
 
-// mustAddCards creates a signature key and a key part on each card, and makes the owners the administrators of every unit.
+// mustAddCards creates a signature key and a key part on each card, and makes the owners the
+// administrators of every unit.
 func mustAddCards(p *realCluster, cards *softhsm.Cards, names ...string) {
 	p.t.Helper()
 	p.env[signing.EnvCardPIN] = softhsm.PIN
@@ -170,7 +171,8 @@ func TestKeyPartsOnSmartCardsAreCheckedAgainstTheirFiles(t *testing.T) {
 	}
 }
 
-// TestThreeButtonsWithSmartCards loads, commits and activates a master key in the browser. Signature keys and key parts are on two cards.
+// TestThreeButtonsWithSmartCards loads, commits and activates a master key in the browser.
+// Signature keys and key parts are on two cards.
 func TestThreeButtonsWithSmartCards(t *testing.T) {
 	cards := softhsm.New(t, "alice", "bob")
 	p := newRealCluster(t)

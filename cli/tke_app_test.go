@@ -134,8 +134,8 @@ var (
 	buttonRegexp = regexp.MustCompile(`name="step" value="(\w+)"( disabled)?`)
 )
 
-// form returns what the browser sends when somebody presses the enabled button. secrets has a name and a value for each field. The page must ask for these
-// secrets, and for no others.
+// form returns what the browser sends when somebody presses the enabled button. secrets has a name
+// and a value for each field. The page must ask for these secrets, and for no others.
 func (b *browser) form(button string, secrets ...string) url.Values {
 	b.t.Helper()
 	form := formRegexp.FindString(b.page)
@@ -179,7 +179,8 @@ const (
 	partPassword     = "meadow-copper-9"
 )
 
-// newCustodians returns a cluster with a master key, whose administrators Alice and Bob both must sign. Each has a key part on the workstation.
+// newCustodians returns a cluster with a master key, whose administrators Alice and Bob both must
+// sign. Each has a key part on the workstation.
 func newCustodians(t *testing.T) *realCluster {
 	t.Helper()
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
@@ -241,7 +242,8 @@ func TestRotationByThreeButtons(t *testing.T) {
 	p.openApp().see("Load needs a new key part of Alice.") // the same parts would make the same master key again
 }
 
-// TestCustodiansOnTwoWorkstations has Alice and Bob sign and load on workstations of their own. A file carries the signatures from one to the other.
+// TestCustodiansOnTwoWorkstations has Alice and Bob sign and load on workstations of their own. A
+// file carries the signatures from one to the other.
 func TestCustodiansOnTwoWorkstations(t *testing.T) {
 	p := newCustodians(t)
 	dir := p.env[workstation.EnvDir]
@@ -296,7 +298,8 @@ func TestCustodiansOnTwoWorkstations(t *testing.T) {
 	}
 }
 
-// reload loads the page again until it has a text. It shows the cluster as it was at most a second ago.
+// reload loads the page again until it has a text. It shows the cluster as it was at most a second
+// ago.
 func (b *browser) reload(text string) {
 	b.t.Helper()
 	for deadline := time.Now().Add(10 * time.Second); !strings.Contains(b.page, text) && time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
@@ -348,7 +351,8 @@ func TestFirstMasterKeyByThreeButtons(t *testing.T) {
 	}
 }
 
-// TestACustodianRepeatsAPart has one crypto unit miss the first part, and checks that the page asks for the same part again.
+// TestACustodianRepeatsAPart has one crypto unit miss the first part, and checks that the page asks
+// for the same part again.
 func TestACustodianRepeatsAPart(t *testing.T) {
 	p := newCustodians(t)
 	b := p.openApp()
@@ -368,7 +372,8 @@ func TestACustodianRepeatsAPart(t *testing.T) {
 	}
 }
 
-// TestAnotherCustodianIsFaster has no crypto unit take Alice's part, and then Bob load that part on another workstation. Alice's key part is still unused.
+// TestAnotherCustodianIsFaster has no crypto unit take Alice's part, and then Bob load that part on
+// another workstation. Alice's key part is still unused.
 func TestAnotherCustodianIsFaster(t *testing.T) {
 	p := newCustodians(t)
 	b := p.openApp()
@@ -385,7 +390,8 @@ func TestAnotherCustodianIsFaster(t *testing.T) {
 	p.checkRegisters(masterkey.NewRegisterFullUncommitted, patternOf(1, 70))
 }
 
-// TestAppNamesAdministratorsAsTheListDoes has another name for Alice on the workstation. Crypto units report her key part by the name in the list.
+// TestAppNamesAdministratorsAsTheListDoes has another name for Alice on the workstation. Crypto
+// units report her key part by the name in the list.
 func TestAppNamesAdministratorsAsTheListDoes(t *testing.T) {
 	p := newCustodians(t)
 	path := filepath.Join(p.env[workstation.EnvDir], "1.sigkey")
@@ -393,7 +399,8 @@ func TestAppNamesAdministratorsAsTheListDoes(t *testing.T) {
 	p.openApp().see("Alice, load part 1 of 2")
 }
 
-// TestAppWithoutCluster starts the application while no node answers. It shows that, and goes on when one does.
+// TestAppWithoutCluster starts the application while no node answers. It shows that, and goes on
+// when one does.
 func TestAppWithoutCluster(t *testing.T) {
 	p := newCustodians(t)
 	var down atomic.Bool
@@ -411,7 +418,8 @@ func TestAppWithoutCluster(t *testing.T) {
 	b.reload("Alice, load part 1 of 2")
 }
 
-// TestAppReadsAgainAfterAnError lets the application fail to read the evidence, just after another command has loaded the last key part.
+// TestAppReadsAgainAfterAnError lets the application fail to read the evidence, just after another
+// command has loaded the last key part.
 func TestAppReadsAgainAfterAnError(t *testing.T) {
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)
@@ -433,7 +441,8 @@ func TestAppReadsAgainAfterAnError(t *testing.T) {
 	b.reload("Compare the new master key, then commit it")
 }
 
-// TestOpenBrowser checks that the address does not become an argument of a program, which other users can see.
+// TestOpenBrowser checks that the address does not become an argument of a program, which other
+// users can see.
 func TestOpenBrowser(t *testing.T) {
 	dir := t.TempDir()
 	mustWrite(t, filepath.Join(dir, "xdg-open"), "#!/bin/sh\ncp \"$1\" "+dir+"/opened.part\necho \"$@\" > "+dir+"/arguments\nmv "+dir+"/opened.part "+dir+"/opened\n")
@@ -488,7 +497,8 @@ func TestAppWaitsForAUnitThatIsDown(t *testing.T) {
 	p.openApp().see("The new master key waits for crypto unit 2", `value="commit" disabled`, `value="rotate" disabled`, "Cancel as Alice")
 }
 
-// TestPeopleChooseWhoSigns has Bob bring the first part, and Alice's signature come from another workstation.
+// TestPeopleChooseWhoSigns has Bob bring the first part, and Alice's signature come from another
+// workstation.
 func TestPeopleChooseWhoSigns(t *testing.T) {
 	p := newCustodians(t)
 	b := p.openApp()

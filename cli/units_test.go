@@ -150,7 +150,8 @@ func TestAutoRecoverNamesSourceAndTargets(t *testing.T) {
 	}
 }
 
-// TestARetiredKeyIsRecovered restores a backup from before a rotation: no unit has its master key as the current one, but a recovery unit has kept it.
+// TestARetiredKeyIsRecovered restores a backup from before a rotation: no unit has its master key
+// as the current one, but a recovery unit has kept it.
 func TestARetiredKeyIsRecovered(t *testing.T) {
 	f := newFakeCluster(t, 1, 2)
 	f.mustInit()

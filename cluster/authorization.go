@@ -14,17 +14,21 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// This file decides which nodes may send Raft messages and calls to this one. See "Who is a member" in the package documentation.
+// This file decides which nodes may send Raft messages and calls to this one. See "Who is a member"
+// in the package documentation.
 
 const (
 	methodMembership = "membership"
 	methodRelay      = "relay-membership"
 
-	// membershipTTL is how long a node relies on its memberships after a comparison with more than half of the voters.
+	// membershipTTL is how long a node relies on its memberships after a comparison with more than
+	// half of the voters.
 	membershipTTL = 10 * time.Second
 
-	// startupGrace is how long after its start a node needs the answers of all voters, if those that answer have just started too. Later, the answers of more than
-	// half are enough. So if a whole cluster starts at once, a node whose log is an older copy has time to learn that from the others.
+	// startupGrace is how long after its start a node needs the answers of all voters, if those
+	// that answer have just started too. Later, the answers of more than half are enough. So if a
+	// whole cluster starts at once, a node whose log is an older copy has time to learn that from
+	// the others.
 	startupGrace = 5 * time.Second
 
 	backgroundTimeout  = 2 * time.Second        // for answers, if no message waits for the comparison
@@ -44,16 +48,17 @@ type atomicTime struct{ at atomic.Pointer[time.Time] }
 
 func (t *atomicTime) set(at time.Time) { t.at.Store(&at) }
 
-// within reports whether the event was less than d ago. It checks two clocks: the monotonic clock stops while a machine is suspended, and the wall clock can
-// jump.
+// within reports whether the event was less than d ago. It checks two clocks: the monotonic clock
+// stops while a machine is suspended, and the wall clock can jump.
 func (t *atomicTime) within(d time.Duration) bool {
 	at := t.at.Load()
 	return at != nil && time.Since(*at) < d && time.Now().Round(0).Sub(at.Round(0)).Abs() < d
 }
 
-// authorize returns nil if this node accepts Raft messages and calls from a node. The connection has proven the id of the sender. If this node does not know
-// the sender as a member, or cannot be sure that its memberships are the newest, it first compares them with the other members. Then it checks again, because
-// the sender may have been removed.
+// authorize returns nil if this node accepts Raft messages and calls from a node. The connection
+// has proven the id of the sender. If this node does not know the sender as a member, or cannot be
+// sure that its memberships are the newest, it first compares them with the other members. Then it
+// checks again, because the sender may have been removed.
 func (c *Cluster) authorize(sender raft.ServerID) error {
 	if c.checkMember(sender) != nil {
 		c.compareMemberships()
@@ -61,7 +66,8 @@ func (c *Cluster) authorize(sender raft.ServerID) error {
 	return c.checkMember(sender)
 }
 
-// checkMember returns nil if the sender is a member, and this node has confirmed that its memberships are the newest.
+// checkMember returns nil if the sender is a member, and this node has confirmed that its
+// memberships are the newest.
 func (c *Cluster) checkMember(sender raft.ServerID) error {
 	if !c.isMember(sender) {
 		return notMemberError(sender)
@@ -88,7 +94,8 @@ func (c *Cluster) isMember(id raft.ServerID) bool {
 	return false
 }
 
-// ensureMembersConfirmed compares memberships if the last comparison is too old. It returns an error if this node still cannot confirm who the members are.
+// ensureMembersConfirmed compares memberships if the last comparison is too old. It returns an
+// error if this node still cannot confirm who the members are.
 func (c *Cluster) ensureMembersConfirmed() error {
 	if !c.membersConfirmedAt.within(membershipTTL) {
 		c.compareMemberships()
@@ -96,7 +103,8 @@ func (c *Cluster) ensureMembersConfirmed() error {
 	return c.checkMembersConfirmed()
 }
 
-// checkMembersConfirmed returns nil if this node has compared its memberships with more than half of the voters during the last membershipTTL.
+// checkMembersConfirmed returns nil if this node has compared its memberships with more than half
+// of the voters during the last membershipTTL.
 func (c *Cluster) checkMembersConfirmed() error {
 	if !c.membersConfirmedAt.within(membershipTTL) {
 		return fmt.Errorf("%w (%w)", errMembersUnconfirmed, errNotLeader) // with errNotLeader, callLeader continues to look for the leader
@@ -107,9 +115,10 @@ func (c *Cluster) checkMembersConfirmed() error {
 // memberAddresses returns the addresses of the members by id.
 func (c *Cluster) memberAddresses() map[raft.ServerID]string { return maps.Collect(c.eachMember) }
 
-// eachMember yields the ids and addresses of the members. It can yield a member twice: then the second address is the newer one. The members are those in
-// Raft's configuration, or those in the newest membership if that is newer. While Raft's configuration is not committed, it may still be dropped, so the
-// members in the newest membership count too.
+// eachMember yields the ids and addresses of the members. It can yield a member twice: then the
+// second address is the newer one. The members are those in Raft's configuration, or those in the
+// newest membership if that is newer. While Raft's configuration is not committed, it may still be
+// dropped, so the members in the newest membership count too.
 func (c *Cluster) eachMember(yield func(id raft.ServerID, address string) bool) {
 	for id, address := range c.membersFromWelcome() {
 		if !yield(id, address) {
@@ -134,8 +143,8 @@ func (c *Cluster) eachMember(yield func(id raft.ServerID, address string) bool) 
 	}
 }
 
-// electorate returns the current voters, of which a majority must agree. While Raft's configuration is not committed, it may still be dropped, so the voters of
-// the newest membership count instead.
+// electorate returns the current voters, of which a majority must agree. While Raft's configuration
+// is not committed, it may still be dropped, so the voters of the newest membership count instead.
 func (c *Cluster) electorate() map[raft.ServerID]string {
 	newest, configured, r := c.memberships.newest(), c.configurationIndex(), c.atomicRaft.Load()
 	if newest.Index > configured || newest.Index > 0 && (r == nil || r.CommitIndex() < configured) {
@@ -150,8 +159,9 @@ func (c *Cluster) electorate() map[raft.ServerID]string {
 	return voters
 }
 
-// membershipRequest has the memberships (signed lists of voters) that the receiver may not have. The answer has those that the sender may not have. If the
-// sender cannot reach the receiver, another member forwards the request.
+// membershipRequest has the memberships (signed lists of voters) that the receiver may not have.
+// The answer has those that the sender may not have. If the sender cannot reach the receiver,
+// another member forwards the request.
 type membershipRequest struct {
 	ID          raft.ServerID `json:"id"`                    // id of the sender
 	Nonce       string        `json:"nonce"`                 // random
@@ -185,8 +195,8 @@ type relayRequest struct {
 	Request json.RawMessage `json:"request"`
 }
 
-// handleMembership accepts memberships from any node, because they are signed. It answers only current and removed members. Removed members learn from the answer
-// that they were removed.
+// handleMembership accepts memberships from any node, because they are signed. It answers only
+// current and removed members. Removed members learn from the answer that they were removed.
 func (c *Cluster) handleMembership(_ context.Context, caller Peer, body []byte) ([]byte, error) {
 	if !c.isMember(caller.ID) { // one request at a time, because decoded JSON can take thirty times its size in memory
 		c.nonMemberCompareMu.Lock()
@@ -229,7 +239,8 @@ func (c *Cluster) handleRelay(ctx context.Context, _ Peer, body []byte) ([]byte,
 	return c.calls.callMember(ctx, relay.To, methodMembership, relay.Request)
 }
 
-// compareMemberships compares memberships with the other members, unless the last comparison was less than minCompareInterval ago.
+// compareMemberships compares memberships with the other members, unless the last comparison was
+// less than minCompareInterval ago.
 func (c *Cluster) compareMemberships() {
 	c.compareMu.Lock()
 	defer c.compareMu.Unlock()
@@ -238,8 +249,9 @@ func (c *Cluster) compareMemberships() {
 	}
 }
 
-// compareMembershipsNow compares memberships with all other members. If too few voters answer within the timeout, it tries again to reach the others through
-// those that have answered, because a follower may be able to reach only its leader. The caller holds compareMu.
+// compareMembershipsNow compares memberships with all other members. If too few voters answer
+// within the timeout, it tries again to reach the others through those that have answered, because
+// a follower may be able to reach only its leader. The caller holds compareMu.
 func (c *Cluster) compareMembershipsNow(timeout time.Duration) {
 	began, mark := time.Now(), c.marks.current().Number
 	defer func() { c.comparedAt = time.Now() }()
@@ -272,7 +284,8 @@ func (c *Cluster) compareMembershipsNow(timeout time.Duration) {
 // justStarted reports whether this node started less than startupGrace ago.
 func (c *Cluster) justStarted() bool { return time.Since(c.openedAt) < startupGrace }
 
-// countVoters returns how many of the nodes, together with this one, are voters, and the number of all voters.
+// countVoters returns how many of the nodes, together with this one, are voters, and the number of
+// all voters.
 func (c *Cluster) countVoters(others []raft.ServerID) (voters, all int) {
 	electorate := c.electorate()
 	for id := range electorate {
@@ -283,8 +296,9 @@ func (c *Cluster) countVoters(others []raft.ServerID) (voters, all int) {
 	return voters, len(electorate)
 }
 
-// compareWithAll compares memberships with several members at the same time. through are the nodes that may deliver the requests, in the order in which they
-// are tried. compareWithAll returns the members with which this node now agrees, and whether all of them have just started.
+// compareWithAll compares memberships with several members at the same time. through are the nodes
+// that may deliver the requests, in the order in which they are tried. compareWithAll returns the
+// members with which this node now agrees, and whether all of them have just started.
 func (c *Cluster) compareWithAll(ids, through []raft.ServerID, timeout time.Duration) (agreed []raft.ServerID, allJustStarted bool) {
 	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
@@ -313,7 +327,8 @@ func (c *Cluster) compareWithAll(ids, through []raft.ServerID, timeout time.Dura
 	return agreed, allJustStarted
 }
 
-// compareWith compares memberships with one member, in both directions. A member that does not know this node yet gets all memberships.
+// compareWith compares memberships with one member, in both directions. A member that does not know
+// this node yet gets all memberships.
 func (c *Cluster) compareWith(ctx context.Context, id raft.ServerID, through []raft.ServerID) (theirs membershipAnswer, err error) {
 	theirs, err = c.askMemberships(ctx, id, through, c.memberships.unproven())
 	if errors.Is(err, ErrNotAuthorized) {
@@ -357,8 +372,8 @@ func (c *Cluster) askMemberships(ctx context.Context, id raft.ServerID, through 
 	return theirs, nil
 }
 
-// callVia sends a membershipRequest to a member. It tries the nodes in through in order, until one of them can deliver the request. This node can be one of
-// them.
+// callVia sends a membershipRequest to a member. It tries the nodes in through in order, until one
+// of them can deliver the request. This node can be one of them.
 func (c *Cluster) callVia(ctx context.Context, through []raft.ServerID, to raft.ServerID, body []byte) (answer []byte, err error) {
 	relay, err := json.Marshal(relayRequest{to, body})
 	if err != nil {
@@ -377,7 +392,8 @@ func (c *Cluster) callVia(ctx context.Context, through []raft.ServerID, to raft.
 	return answer, err
 }
 
-// RemovedBy returns the numbers of the current voters if more than half of them have signed a membership without this node. Otherwise it returns nil.
+// RemovedBy returns the numbers of the current voters if more than half of them have signed a
+// membership without this node. Otherwise it returns nil.
 func (c *Cluster) RemovedBy() (numbers []uint32) {
 	newest := c.memberships.newest()
 	if _, votes := newest.Voters[c.id]; votes || !newest.isProven() || !c.memberships.hadVoter(c.id) {
@@ -391,7 +407,8 @@ func (c *Cluster) RemovedBy() (numbers []uint32) {
 	return numbers
 }
 
-// inParallel calls a function for all nodes at the same time. The channel gets one result for each, in any order.
+// inParallel calls a function for all nodes at the same time. The channel gets one result for each,
+// in any order.
 func inParallel[Node, T any](nodes []Node, call func(Node) T) <-chan T {
 	results := make(chan T, len(nodes))
 	for _, node := range nodes {

@@ -12,7 +12,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// TestRemovedNodeStaysRejectedWhenItsNumberIsReused: the removed node still has its log and its certificate, and knows the id of the new node.
+// TestRemovedNodeStaysRejectedWhenItsNumberIsReused: the removed node still has its log and its
+// certificate, and knows the id of the new node.
 func TestRemovedNodeStaysRejectedWhenItsNumberIsReused(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -47,8 +48,9 @@ func TestRemovedNodeStaysRejectedWhenItsNumberIsReused(t *testing.T) {
 	}
 }
 
-// TestOutdatedNodeRejectsRemovedMember: a node that was disconnected gets a message, and first compares memberships. If the result is that the sender was
-// removed, the node must reject the message.
+// TestOutdatedNodeRejectsRemovedMember: a node that was disconnected gets a message, and first
+// compares memberships. If the result is that the sender was removed, the node must reject the
+// message.
 func TestOutdatedNodeRejectsRemovedMember(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(4)
@@ -72,8 +74,8 @@ func TestOutdatedNodeRejectsRemovedMember(t *testing.T) {
 	f.isError(<-heard, ErrNotAuthorized)
 }
 
-// TestMembershipAnswerIsBoundToTheAsker: otherwise a compromised member could forward a request under its own id, so that this node never learns that its log
-// is old.
+// TestMembershipAnswerIsBoundToTheAsker: otherwise a compromised member could forward a request
+// under its own id, so that this node never learns that its log is old.
 func TestMembershipAnswerIsBoundToTheAsker(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -90,7 +92,8 @@ func TestMembershipAnswerIsBoundToTheAsker(t *testing.T) {
 	f.isError(err, ErrWrongPeer)
 }
 
-// clusterWithReplacedMembers creates a cluster of nodes 1, 2 and 3, stops node 3, and replaces nodes 1 and 2 with 4 and 5. It returns all five.
+// clusterWithReplacedMembers creates a cluster of nodes 1, 2 and 3, stops node 3, and replaces
+// nodes 1 and 2 with 4 and 5. It returns all five.
 func (f *fixture) clusterWithReplacedMembers() []*node {
 	nodes := f.cluster(3)
 	f.transfer(nodes[0], 1)
@@ -107,7 +110,8 @@ func (f *fixture) clusterWithReplacedMembers() []*node {
 	return nodes
 }
 
-// TestReturningMemberFollowsNewMembers: all other members were replaced while node 3 was down. It follows the new ones, and a removed node cannot deceive it.
+// TestReturningMemberFollowsNewMembers: all other members were replaced while node 3 was down. It
+// follows the new ones, and a removed node cannot deceive it.
 func TestReturningMemberFollowsNewMembers(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.clusterWithReplacedMembers()
@@ -132,8 +136,8 @@ func TestReturningMemberFollowsNewMembers(t *testing.T) {
 	}
 }
 
-// TestRemovedNodeCannotUseOldConfiguration: node 1 was replaced with node 4 while node 3 was down. Node 3 knows the leader again, but has not stored the
-// entries yet that remove node 1.
+// TestRemovedNodeCannotUseOldConfiguration: node 1 was replaced with node 4 while node 3 was down.
+// Node 3 knows the leader again, but has not stored the entries yet that remove node 1.
 func TestRemovedNodeCannotUseOldConfiguration(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -175,7 +179,8 @@ func TestRemovedNodeCannotUseOldConfiguration(t *testing.T) {
 	}
 }
 
-// TestReturningMemberCompletesMajority: the voters are 3, 4 and 5. Node 5 is down, so node 4 needs the vote of node 3, which does not know node 4 yet.
+// TestReturningMemberCompletesMajority: the voters are 3, 4 and 5. Node 5 is down, so node 4 needs
+// the vote of node 3, which does not know node 4 yet.
 func TestReturningMemberCompletesMajority(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.clusterWithReplacedMembers()
@@ -186,7 +191,8 @@ func TestReturningMemberCompletesMajority(t *testing.T) {
 	f.noError(away.ReadIndex(f.ctx()))
 }
 
-// TestRemovedNodeCannotDeceiveIsolatedMember: node 5 reaches only node 4, which is removed. Messages of node 4 do not prove that it is still a member.
+// TestRemovedNodeCannotDeceiveIsolatedMember: node 5 reaches only node 4, which is removed.
+// Messages of node 4 do not prove that it is still a member.
 func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(5)
@@ -202,7 +208,8 @@ func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
 	}
 }
 
-// TestMembersAreConfirmedThroughTheLeader: the followers reach only the leader, and compare memberships with each other through it.
+// TestMembersAreConfirmedThroughTheLeader: the followers reach only the leader, and compare
+// memberships with each other through it.
 func TestMembersAreConfirmedThroughTheLeader(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(5)
@@ -219,7 +226,8 @@ func TestMembersAreConfirmedThroughTheLeader(t *testing.T) {
 	}
 }
 
-// TestMemberDownForTooManyChangesTrustsNobody: node 3 cannot verify who the members are now. So it must also reject the members that it knew before.
+// TestMemberDownForTooManyChangesTrustsNobody: node 3 cannot verify who the members are now. So it
+// must also reject the members that it knew before.
 func TestMemberDownForTooManyChangesTrustsNobody(t *testing.T) {
 	previous := maxMembershipBytes
 	t.Cleanup(func() { maxMembershipBytes = previous }) // after all nodes are closed
@@ -263,7 +271,8 @@ func TestPausedNodeConfirmsMembersFirst(t *testing.T) {
 	f.waitFor("both to be connected again", func() bool { return one.authorize(two.id) == nil })
 }
 
-// TestUncommittedConfigurationHasNoEffect: a disconnected leader adds a voter. The change is never committed.
+// TestUncommittedConfigurationHasNoEffect: a disconnected leader adds a voter. The change is never
+// committed.
 func TestUncommittedConfigurationHasNoEffect(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)

@@ -10,7 +10,8 @@ import (
 	"time"
 )
 
-// BenchmarkTables proposes tables of 4,096 blobs with 150 bytes each. Three members propose three tables at the same time.
+// BenchmarkTables proposes tables of 4,096 blobs with 150 bytes each. Three members propose three
+// tables at the same time.
 func BenchmarkTables(b *testing.B) {
 	for _, size := range []uint32{3, 5} {
 		b.Run(fmt.Sprintf("nodes=%d", size), func(b *testing.B) {

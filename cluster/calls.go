@@ -20,8 +20,9 @@ import (
 	"tumbler/overload"
 )
 
-// calls makes and answers requests between nodes: POST /rpc/<method> over HTTP/2. Both ends of a connection have proven who they are, see port. Requests and
-// answers are bytes of any kind, up to maxBody of them. frames.go has a shortcut for the most frequent calls.
+// calls makes and answers requests between nodes: POST /rpc/<method> over HTTP/2. Both ends of a
+// connection have proven who they are, see port. Requests and answers are bytes of any kind, up to
+// maxBody of them. frames.go has a shortcut for the most frequent calls.
 type calls struct {
 	id      raft.ServerID // id of this node
 	network network
@@ -64,10 +65,11 @@ type callerKind int
 const (
 	// membersOnly is for nodes that Cluster.authorize accepts.
 	membersOnly callerKind = iota
-	// anyNode is for every node with a certificate of the cluster's CA, also one that wants to join or was removed. The number, size and duration of these calls
-	// are limited.
+	// anyNode is for every node with a certificate of the cluster's CA, also one that wants to join
+	// or was removed. The number, size and duration of these calls are limited.
 	anyNode
-	// joiningNode is like anyNode, but the handler may take any time. It must itself reject callers without a valid token.
+	// joiningNode is like anyNode, but the handler may take any time. It must itself reject callers
+	// without a valid token.
 	joiningNode
 )
 
@@ -141,7 +143,8 @@ func newCalls(cfg Config, creds credentials, logger hclog.Logger) *calls {
 	return c
 }
 
-// limitNonMembers returns the handler of all calls. For nodes that are not members, it limits how many answers may wait until they are read.
+// limitNonMembers returns the handler of all calls. For nodes that are not members, it limits how
+// many answers may wait until they are read.
 func (c *calls) limitNonMembers() http.Handler {
 	limited := overload.LimitResponses(http.HandlerFunc(c.serveNonMember), func(r *http.Request) string { // the caller can become a member during the call
 		if caller := callerOf(r); c.isMember(caller) {
@@ -179,7 +182,8 @@ func (c *calls) Close() error {
 	return err
 }
 
-// dial connects to a member if the host name of the target stands for one (see memberHost), and otherwise to any node at that address.
+// dial connects to a member if the host name of the target stands for one (see memberHost), and
+// otherwise to any node at that address.
 func (c *calls) dial(ctx context.Context, target string) (net.Conn, error) {
 	host, _, err := net.SplitHostPort(target)
 	if err != nil {
@@ -283,8 +287,9 @@ func (c *calls) callAddress(ctx context.Context, address, method string, body []
 	return answer, err
 }
 
-// post calls a method of the node at target: the address of a node, or the host name of a member (see dial). number is 0 if the caller does not know which node
-// that is. post returns the answer and the number of the node that answered.
+// post calls a method of the node at target: the address of a node, or the host name of a member
+// (see dial). number is 0 if the caller does not know which node that is. post returns the answer
+// and the number of the node that answered.
 func (c *calls) post(ctx context.Context, target string, number uint32, method string, body []byte) (answer []byte, peer uint32, err error) {
 	if len(body) > maxBody {
 		return nil, 0, fmt.Errorf("%w: %d bytes, the limit is %d", ErrTooLarge, len(body), maxBody)
@@ -325,8 +330,8 @@ func callError(ctx context.Context, callee, method string, err error) error {
 	return fmt.Errorf("calling %s on %s: %w: %w", method, callee, ErrUnreachable, err)
 }
 
-// readBody reads a body of up to limit bytes. size is the announced length, or negative. Memory is allocated only as bytes arrive, since the announcement can
-// be false.
+// readBody reads a body of up to limit bytes. size is the announced length, or negative. Memory is
+// allocated only as bytes arrive, since the announcement can be false.
 func readBody(r io.Reader, size, limit int64) ([]byte, error) {
 	if size > limit {
 		return nil, fmt.Errorf("%w: %d bytes, the limit is %d", ErrTooLarge, size, limit)
@@ -340,8 +345,9 @@ func readBody(r io.Reader, size, limit int64) ([]byte, error) {
 	return buffer.Bytes(), err
 }
 
-// serveNonMember answers a call of a node that is not a member. It limits how many run at the same time, because authorize may have to ask the other members,
-// and the caller may read the answer slowly.
+// serveNonMember answers a call of a node that is not a member. It limits how many run at the same
+// time, because authorize may have to ask the other members, and the caller may read the answer
+// slowly.
 func (c *calls) serveNonMember(w http.ResponseWriter, r *http.Request) {
 	owner := overload.Caller(r)
 	if !c.nonMemberCalls.TryAcquire(owner, 1) {

@@ -65,7 +65,8 @@ func TestCalls(t *testing.T) {
 	f.isError(err, ErrUnreachable)
 }
 
-// TestCallPermissions: a node that is not a member can call only the methods in open. docs/reference/formats.md lists all methods.
+// TestCallPermissions: a node that is not a member can call only the methods in open.
+// docs/reference/formats.md lists all methods.
 func TestCallPermissions(t *testing.T) {
 	f := newFixture(t)
 	member := f.cluster(1)[0]
@@ -123,8 +124,8 @@ func TestRemovedNodeCannotFinishCall(t *testing.T) {
 	}
 }
 
-// TestRequestBodiesAreBounded: a member announces many large requests, and sends only one byte of each. The other node rejects most of them, and does not
-// allocate the announced size.
+// TestRequestBodiesAreBounded: a member announces many large requests, and sends only one byte of
+// each. The other node rejects most of them, and does not allocate the announced size.
 func TestRequestBodiesAreBounded(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -161,8 +162,8 @@ func TestRequestBodiesAreBounded(t *testing.T) {
 	}
 }
 
-// TestNonMembersCannotExhaustNode: a node that is not a member sends many requests that never end. It also sends an address to which the leader must not
-// connect.
+// TestNonMembersCannotExhaustNode: a node that is not a member sends many requests that never end.
+// It also sends an address to which the leader must not connect.
 func TestNonMembersCannotExhaustNode(t *testing.T) {
 	f := newFixture(t)
 	config := f.config(1)
@@ -230,8 +231,9 @@ func TestNonMembersCannotExhaustNode(t *testing.T) {
 	}
 }
 
-// TestBurstOfCallsUsesFewConnections: without a limit, each concurrent call opens a connection if there is none, and the other node closes connections that are
-// in use. Here the nodes may open only a few files.
+// TestBurstOfCallsUsesFewConnections: without a limit, each concurrent call opens a connection if
+// there is none, and the other node closes connections that are in use. Here the nodes may open
+// only a few files.
 func TestBurstOfCallsUsesFewConnections(t *testing.T) {
 	var limit syscall.Rlimit
 	check(syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit))
@@ -266,7 +268,8 @@ func TestBurstOfCallsUsesFewConnections(t *testing.T) {
 	}
 }
 
-// TestErrorMessagesAreTruncated: otherwise a node that is not a member could make this one keep many long answers in memory.
+// TestErrorMessagesAreTruncated: otherwise a node that is not a member could make this one keep
+// many long answers in memory.
 func TestErrorMessagesAreTruncated(t *testing.T) {
 	_, err := parseMemberID(raft.ServerID(strings.Repeat("<", maxNonMemberBody)))
 	if n := len(encodeError(err, 0)); n > 8*maxMessage {
@@ -284,7 +287,8 @@ func FuzzWireError(f *testing.F) {
 	})
 }
 
-// FuzzCalls decodes the JSON in calls between nodes, and checks that encoding it again does not change its meaning. Unknown fields are allowed.
+// FuzzCalls decodes the JSON in calls between nodes, and checks that encoding it again does not
+// change its meaning. Unknown fields are allowed.
 func FuzzCalls(f *testing.F) {
 	f.Add([]byte(`{"id":"2-0123456789abcdef0123456789abcdef","cluster":"00","address":"127.0.0.1:8444","token":"x"}`))
 	f.Add([]byte(`{"last":9,"applied":8,"latency":7,"lag":6}`))

@@ -1,4 +1,5 @@
-// Package cluster replicates commands between the nodes of a cluster, and manages who its members are. It does not know what the commands mean.
+// Package cluster replicates commands between the nodes of a cluster, and manages who its members
+// are. It does not know what the commands mean.
 //
 //	    Propose, ReadIndex                             Call, Handle
 //	            │ to the leader (leader.go)                 │
@@ -11,37 +12,47 @@
 //	            ▼                                           ▼
 //	         port: one TLS 1.3 port for both. Both ends prove which node they are
 //
-// To read the code, begin with Open in this file and with propose.go, leader.go and reads.go. How members are managed is in membership.go,
-// authorization.go, join.go, members.go, reconfigure.go and lost_log.go. history.go protects this node from a majority that has lost entries.
+// To read the code, begin with Open in this file and with propose.go, leader.go and reads.go. How
+// members are managed is in membership.go, authorization.go, join.go, members.go, reconfigure.go
+// and lost_log.go. history.go protects this node from a majority that has lost entries.
 //
 // # Promises
 //
-//   - Propose works on every member. It returns the state machine's answer after a majority has stored the command on disk. If the leader changes, it proposes
-//     the same bytes again, so the state machine must recognize a repeated command by the request id inside it.
-//   - After ReadIndex, the state of any member has every command that was answered before the call. So has a view from reads.Read, which needs no call to
-//     another node while this one has a read lease.
-//   - Large tables travel beside the commands. Each node writes a table once, to a file that the state machine can link.
+//   - Propose works on every member. It returns the state machine's answer after a majority has
+//     stored the command on disk. If the leader changes, it proposes the same bytes again, so the
+//     state machine must recognize a repeated command by the request id inside it.
+//   - After ReadIndex, the state of any member has every command that was answered before the call.
+//     So has a view from reads.Read, which needs no call to another node while this one has a read
+//     lease.
+//   - Large tables travel beside the commands. Each node writes a table once, to a file that the
+//     state machine can link.
 //   - Gossip only shows which nodes are alive and where they are. It never decides who is a member.
 //
 // # Who is a member
 //
-// The certificate of a node proves its number, but not that it is a member. So each log has a key pair. The id of a member is its number and a hash of the
-// public key (see memberID), and both ends of every connection prove their ids (package logproof). A node whose disk was replaced has another log, so it cannot
-// vote in the place of the old one.
+// The certificate of a node proves its number, but not that it is a member. So each log has a key
+// pair. The id of a member is its number and a hash of the public key (see memberID), and both ends
+// of every connection prove their ids (package logproof). A node whose disk was replaced has
+// another log, so it cannot vote in the place of the old one.
 //
-// Raft's configuration lists the members. The voters sign every configuration that Raft commits. A signed configuration is called a membership. It is proven as
-// soon as more than half of its voters have signed it. Then any node can check it without trusting the sender. Raft changes one voter at a time, so a node that
-// was away can follow the changes from the membership that it knows to the newest one.
+// Raft's configuration lists the members. The voters sign every configuration that Raft commits. A
+// signed configuration is called a membership. It is proven as soon as more than half of its voters
+// have signed it. Then any node can check it without trusting the sender. Raft changes one voter at
+// a time, so a node that was away can follow the changes from the membership that it knows to the
+// newest one.
 //
 // A node accepts Raft messages, and calls that are for members only, under two conditions:
 //
 //   - The sender is in the newest membership that this node knows.
-//   - In the last ten seconds, this node has compared memberships with more than half of the voters, itself included. If too few voters answer directly, it
-//     asks the members that have answered to forward the request. The answers are signed.
+//   - In the last ten seconds, this node has compared memberships with more than half of the
+//     voters, itself included. If too few voters answer directly, it asks the members that have
+//     answered to forward the request. The answers are signed.
 //
-// So even a node that was down during a removal rejects the removed member. One risk remains. A node that was away and reaches no current member knows only an
-// old membership. If half of the voters in that membership (rounded down) were removed since, and all of them are compromised, they can deceive the node. With
-// two or three voters, one removed node is enough. So before a removed machine is given away, make sure that every member has run since the removal, and has
+// So even a node that was down during a removal rejects the removed member. One risk remains. A
+// node that was away and reaches no current member knows only an old membership. If half of the
+// voters in that membership (rounded down) were removed since, and all of them are compromised,
+// they can deceive the node. With two or three voters, one removed node is enough. So before a
+// removed machine is given away, make sure that every member has run since the removal, and has
 // reached the others.
 package cluster
 
@@ -135,7 +146,8 @@ type lifecycle struct {
 // leadershipTransferTimeout is how long a leader that closes tries to make another node the leader.
 const leadershipTransferTimeout = 2 * time.Second
 
-// Open starts this node. A member continues where it stopped. A new node waits for Bootstrap or Join. The node accepts connections when Open returns.
+// Open starts this node. A member continues where it stopped. A new node waits for Bootstrap or
+// Join. The node accepts connections when Open returns.
 func Open(config Config) (*Cluster, error) {
 	cfg, err := config.withDefaults()
 	if err != nil {
@@ -154,7 +166,8 @@ func Open(config Config) (*Cluster, error) {
 	return c, nil
 }
 
-// openStores opens and repairs the log and the snapshots, and calls Config.Recover with what they have.
+// openStores opens and repairs the log and the snapshots, and calls Config.Recover with what they
+// have.
 func (c *Cluster) openStores() (err error) {
 	if c.log, err = storage.OpenLog(c.cfg.Dir, c.logger); err != nil {
 		return err
@@ -289,7 +302,8 @@ func (c *Cluster) startRaft() error {
 	return c.Err() // the state machine may have failed in the meantime
 }
 
-// commitIndex returns the index of the last committed entry that Raft knows of, or 0 before Raft has started.
+// commitIndex returns the index of the last committed entry that Raft knows of, or 0 before Raft
+// has started.
 func (c *Cluster) commitIndex() uint64 {
 	if r := c.atomicRaft.Load(); r != nil {
 		return r.CommitIndex()
@@ -323,14 +337,15 @@ func (c *Cluster) fail(err error) {
 	})
 }
 
-// stopRaft starts the shutdown of Raft, and returns a future that waits until Raft has stopped. Every call returns the same future, because the future of a
-// second raft.Shutdown would not wait.
+// stopRaft starts the shutdown of Raft, and returns a future that waits until Raft has stopped.
+// Every call returns the same future, because the future of a second raft.Shutdown would not wait.
 func (c *Cluster) stopRaft(r *raft.Raft) raft.Future {
 	c.stopOnce.Do(func() { c.stopped = r.Shutdown() })
 	return c.stopped
 }
 
-// Failed returns a channel that is closed when this node can no longer follow the log. Then the process should end. Err returns the reason.
+// Failed returns a channel that is closed when this node can no longer follow the log. Then the
+// process should end. Err returns the reason.
 func (c *Cluster) Failed() <-chan struct{} { return c.failedCh }
 
 // Err returns the reason why the channel of Failed is closed, or nil.
@@ -343,7 +358,8 @@ func (c *Cluster) Err() error {
 	}
 }
 
-// Close stops this node. A leader first makes another node the leader. After Close has returned, the state machine is no longer called.
+// Close stops this node. A leader first makes another node the leader. After Close has returned,
+// the state machine is no longer called.
 func (c *Cluster) Close() error {
 	var err error
 	c.closeOnce.Do(func() {
@@ -392,7 +408,8 @@ func (c *Cluster) closeAll() error {
 	return errors.Join(errs...)
 }
 
-// DiskHangs reports whether a write to the log takes too long. Then this node cannot stay the leader.
+// DiskHangs reports whether a write to the log takes too long. Then this node cannot stay the
+// leader.
 func (c *Cluster) DiskHangs() bool { return c.raftStore.CheckDisk() != nil }
 
 func (c *Cluster) Number() uint32 { return c.cfg.Number }
@@ -406,37 +423,42 @@ func (c *Cluster) Leader() (number uint32, ok bool) {
 	return number, number != 0
 }
 
-// LeaderCh returns a channel that gets true when this node becomes the leader, and false when it no longer is. The current value comes at once. A slow receiver
-// gets only the latest value. The channel is closed when this node stops.
+// LeaderCh returns a channel that gets true when this node becomes the leader, and false when it no
+// longer is. The current value comes at once. A slow receiver gets only the latest value. The
+// channel is closed when this node stops.
 func (c *Cluster) LeaderCh() <-chan bool { return c.leaderTracker.subscribe() }
 
-// Handle registers the handler for a method that members call with Call. The name consists of a-z, 0-9 and hyphens. Handle panics if the method already has a
-// handler.
+// Handle registers the handler for a method that members call with Call. The name consists of a-z,
+// 0-9 and hyphens. Handle panics if the method already has a handler.
 func (c *Cluster) Handle(method string, handler Handler) {
 	c.calls.handle("x-"+method, membersOnly, handler)
 }
 
-// HandleAnyNode is like Handle, but every node with a certificate of the cluster's CA can call the method, also one that was removed.
+// HandleAnyNode is like Handle, but every node with a certificate of the cluster's CA can call the
+// method, also one that was removed.
 func (c *Cluster) HandleAnyNode(method string, handler Handler) {
 	c.calls.handle("x-"+method, anyNode, handler)
 }
 
-// Call calls a method of a member, which can be this node, and returns the answer. The error is ErrUnreachable if the node does not answer, and a *RemoteError
-// if the handler of another node returns an error.
+// Call calls a method of a member, which can be this node, and returns the answer. The error is
+// ErrUnreachable if the node does not answer, and a *RemoteError if the handler of another node
+// returns an error.
 func (c *Cluster) Call(ctx context.Context, number uint32, method string, body []byte) ([]byte, error) {
 	return c.calls.call(ctx, number, "x-"+method, body)
 }
 
-// LogEntries returns up to limit entries of this node's log, beginning with the index from. The last entries of the log may not be committed yet.
+// LogEntries returns up to limit entries of this node's log, beginning with the index from. The
+// last entries of the log may not be committed yet.
 func (c *Cluster) LogEntries(from uint64, limit int) ([]storage.LogEntry, error) {
 	return c.log.Entries(from, limit)
 }
 
-// TableDigest returns the SHA-256 of the table of an entry. It returns false if this node has not stored the entry recently.
+// TableDigest returns the SHA-256 of the table of an entry. It returns false if this node has not
+// stored the entry recently.
 func (c *Cluster) TableDigest(index, term uint64) ([sha256.Size]byte, bool) {
 	return c.log.TableDigest(index, term)
 }
 
-// PrepareShutdown announces that this node will close soon. From now on, errors of Raft and memberlist are logged at debug level, because each closed
-// connection causes some.
+// PrepareShutdown announces that this node will close soon. From now on, errors of Raft and
+// memberlist are logged at debug level, because each closed connection causes some.
 func (c *Cluster) PrepareShutdown() { c.shuttingDown.Store(true) }

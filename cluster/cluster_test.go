@@ -210,7 +210,8 @@ func clusterGoroutines() map[string]string {
 }
 
 func TestCloseLeavesNothingRunning(t *testing.T) {
-	// Other tests stop nodes during requests. Raft may never answer those, so their goroutines can stay.
+	// Other tests stop nodes during requests. Raft may never answer those, so their goroutines can
+	// stay.
 	earlier := clusterGoroutines()
 	f := newFixture(t)
 	nodes := f.cluster(3)

@@ -13,9 +13,10 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// commitNotice tells a follower which entry is committed. Without it, the follower would learn that only from Raft's next message, up to twice
-// Config.commitTimeout later. The leader appends a notice to its answers to callLeader, and sends one to the other members soon after. The follower passes it
-// to its own Raft as a message of the leader.
+// commitNotice tells a follower which entry is committed. Without it, the follower would learn that
+// only from Raft's next message, up to twice Config.commitTimeout later. The leader appends a
+// notice to its answers to callLeader, and sends one to the other members soon after. The follower
+// passes it to its own Raft as a message of the leader.
 type commitNotice struct {
 	term  uint64 // current term of the leader, or 0 if the notice is empty
 	entry entryID
@@ -55,7 +56,8 @@ func (c *Cluster) withCommitNotice(handler leaderHandler) Handler {
 	}
 }
 
-// lastApplied is the newest command or configuration that this node has applied. Its methods are safe for concurrent use.
+// lastApplied is the newest command or configuration that this node has applied. Its methods are
+// safe for concurrent use.
 type lastApplied struct {
 	entry   atomic.Pointer[entryID]
 	changed chan struct{} // gets an element after a change
@@ -78,7 +80,8 @@ func (l *lastApplied) get() entryID {
 	return entryID{}
 }
 
-// commitNotice returns a notice of the newest applied entry. It is empty if this node is not the leader, or if the term has changed during the call.
+// commitNotice returns a notice of the newest applied entry. It is empty if this node is not the
+// leader, or if the term has changed during the call.
 func (c *Cluster) commitNotice() commitNotice {
 	term := c.raft.CurrentTerm()
 	entry := c.lastApplied.get()
@@ -88,8 +91,9 @@ func (c *Cluster) commitNotice() commitNotice {
 	return commitNotice{term, entry}
 }
 
-// deliverCommitNotice passes a notice to Raft, unless Raft already knows that the entry is committed, or does not have it. As for every message, the transport
-// checks the sender and the term, and Raft checks that it has the same entry.
+// deliverCommitNotice passes a notice to Raft, unless Raft already knows that the entry is
+// committed, or does not have it. As for every message, the transport checks the sender and the
+// term, and Raft checks that it has the same entry.
 func (c *Cluster) deliverCommitNotice(ctx context.Context, leader uint32, notice commitNotice) {
 	if notice.term == 0 || notice.entry.index <= c.raft.CommitIndex() || notice.entry.index > c.raft.LastIndex() {
 		return
@@ -119,8 +123,9 @@ type memberNotifier struct {
 	running atomic.Bool  // a goroutine is sending notices
 }
 
-// commitNoticeLoop sends commit notices to the other members after this node has applied an entry as the leader. Members with a read lease get them at once,
-// since the answer to a command waits for these members.
+// commitNoticeLoop sends commit notices to the other members after this node has applied an entry
+// as the leader. Members with a read lease get them at once, since the answer to a command waits
+// for these members.
 func (c *Cluster) commitNoticeLoop() {
 	members := map[uint32]*memberNotifier{}
 	var pause <-chan time.Time // nil: no member waits for a notice
@@ -153,7 +158,8 @@ func (c *Cluster) commitNoticeLoop() {
 	}
 }
 
-// notifyMember sends the current notice to a member in the background. If an earlier notice to that member is still on its way, the current one follows it.
+// notifyMember sends the current notice to a member in the background. If an earlier notice to that
+// member is still on its way, the current one follows it.
 func (c *Cluster) notifyMember(number uint32, member *memberNotifier) {
 	member.pending.Store(true)
 	if !member.running.CompareAndSwap(false, true) {
@@ -169,7 +175,8 @@ func (c *Cluster) notifyMember(number uint32, member *memberNotifier) {
 	})
 }
 
-// sendCommitNotice sends the current notice to a member, and repeats that while the member answers that it does not have the entry yet.
+// sendCommitNotice sends the current notice to a member, and repeats that while the member answers
+// that it does not have the entry yet.
 func (c *Cluster) sendCommitNotice(number uint32) {
 	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.callTimeout)
 	defer cancel()
@@ -200,7 +207,8 @@ func (c *Cluster) handleCommitted(ctx context.Context, peer Peer, body []byte) (
 	if len(rest) > 0 {
 		return nil, fmt.Errorf("%w: %d bytes", errCommitNotice, len(body))
 	}
-	// A member that is not part of the first majority is usually just writing the entry. Raft has no way to wait for that.
+	// A member that is not part of the first majority is usually just writing the entry. Raft has
+	// no way to wait for that.
 	for start := time.Now(); notice.entry.index > c.raft.LastIndex(); time.Sleep(max(entryPollInterval, time.Since(start)/4)) {
 		if time.Since(start) >= commitNoticeRetryInterval {
 			return lacksEntry, nil

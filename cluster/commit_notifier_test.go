@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// TestCommitNoticesReachFollowersEarly: a follower learns what is committed long before Raft's next message, which comes after commitTimeout. That is true for
-// commands that the follower has proposed, and for commands of other members.
+// TestCommitNoticesReachFollowersEarly: a follower learns what is committed long before Raft's next
+// message, which comes after commitTimeout. That is true for commands that the follower has
+// proposed, and for commands of other members.
 func TestCommitNoticesReachFollowersEarly(t *testing.T) {
 	f := newFixture(t)
 	slow := func(number uint32) *node {

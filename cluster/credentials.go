@@ -41,7 +41,8 @@ func newCredentials(files TLSFiles, number uint32, signer signer, logger hclog.L
 	return credentials{r, signer}, err
 }
 
-// exchangeProofs proves to the other end which log this node has, and returns the node at the other end.
+// exchangeProofs proves to the other end which log this node has, and returns the node at the other
+// end.
 func (c credentials) exchangeProofs(conn *tls.Conn, end logproof.End) (Peer, error) {
 	state := conn.ConnectionState()
 	number, err := peerNumber(&state)
@@ -55,7 +56,8 @@ func (c credentials) exchangeProofs(conn *tls.Conn, end logproof.End) (Peer, err
 	return Peer{number, memberID(number, logproof.Name(key))}, nil
 }
 
-// ReadCredentials returns the TLS configuration of a node's port for other nodes. It accepts only certificates of nodes. The error is a *ConfigError.
+// ReadCredentials returns the TLS configuration of a node's port for other nodes. It accepts only
+// certificates of nodes. The error is a *ConfigError.
 func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 	files := []struct{ key, path string }{{"tls.cert", tlsFiles.Certificate}, {"tls.key", tlsFiles.Key}, {"tls.ca", tlsFiles.CA}}
 	var pem [3][]byte
@@ -106,8 +108,9 @@ func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 	}), nil
 }
 
-// clientConfig returns the TLS configuration for a connection to a member, or to any node if id is "". The server name stands for the member (see memberHost),
-// so a node with the same number and another log rejects the connection.
+// clientConfig returns the TLS configuration for a connection to a member, or to any node if id is
+// "". The server name stands for the member (see memberHost), so a node with the same number and
+// another log rejects the connection.
 func (c credentials) clientConfig(protocol string, id raft.ServerID) *tls.Config {
 	current := c.Config()
 	host := ""
@@ -193,8 +196,9 @@ func parseNumber(text string) (uint32, error) {
 	return uint32(n), nil
 }
 
-// CertReloader holds the TLS configuration of a port, and reads its files again when one of them changes. If they are not valid, or the file system hangs, it
-// keeps the last configuration. Its methods are safe for concurrent use.
+// CertReloader holds the TLS configuration of a port, and reads its files again when one of them
+// changes. If they are not valid, or the file system hangs, it keeps the last configuration. Its
+// methods are safe for concurrent use.
 type CertReloader struct {
 	files  []string
 	read   func() (*tls.Config, error)
@@ -219,14 +223,15 @@ func newLoadedFiles(config *tls.Config) *loadedFiles {
 	return &loadedFiles{config: config, expiry: certificate.ExpiryOf(config.Certificates[0], config.ClientCAs, time.Now())}
 }
 
-// rereadInterval is how often files that were rejected are read again. They can become valid without a change: by a new owner, or when their time has come.
+// rereadInterval is how often files that were rejected are read again. They can become valid
+// without a change: by a new owner, or when their time has come.
 const rereadInterval = time.Second
 
 // reloadWait is how long Config waits for the files at most, since the file system can hang.
 const reloadWait = 2 * time.Second
 
-// NewCertReloader returns a CertReloader. It calls read at once, and again when one of the files has changed. read must return a configuration with one
-// certificate.
+// NewCertReloader returns a CertReloader. It calls read at once, and again when one of the files
+// has changed. read must return a configuration with one certificate.
 func NewCertReloader(files []string, read func() (*tls.Config, error), logger hclog.Logger) (*CertReloader, error) {
 	r := &CertReloader{files: files, read: read, logger: logger}
 	r.seen = r.versions()
@@ -255,13 +260,15 @@ func (r *CertReloader) Config() *tls.Config {
 	return r.current.Load().config
 }
 
-// Status returns when the certificate in use expires. If the files have changed and cannot be used, it also returns why. It reads no file.
+// Status returns when the certificate in use expires. If the files have changed and cannot be used,
+// it also returns why. It reads no file.
 func (r *CertReloader) Status() (expiry certificate.Expiry, rejected string) {
 	current := r.current.Load()
 	return current.expiry, current.rejected
 }
 
-// ServerConfig returns the configuration for a listener. Each new connection uses the current certificate.
+// ServerConfig returns the configuration for a listener. Each new connection uses the current
+// certificate.
 func (r *CertReloader) ServerConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:         tls.VersionTLS13,
@@ -296,7 +303,8 @@ func (r *CertReloader) versions() (all []FileVersion) {
 	return all
 }
 
-// FileVersion identifies the content of a file without reading it. The inode shows that a file was replaced, even if the modification time is the same.
+// FileVersion identifies the content of a file without reading it. The inode shows that a file was
+// replaced, even if the modification time is the same.
 type FileVersion struct {
 	modified time.Time
 	size     int64

@@ -22,18 +22,22 @@ var (
 	ErrNotBootstrapped = errors.New("this node does not belong to a cluster yet: set it up with an invitation (`tumbler setup`), " +
 		"or add it to a cluster by hand (`tumbler cluster join`). Run `tumbler cluster bootstrap` only if no cluster exists yet")
 
-	// ErrAlreadyBootstrapped means that this node cannot create a cluster, because it belongs to one.
+	// ErrAlreadyBootstrapped means that this node cannot create a cluster, because it belongs to
+	// one.
 	ErrAlreadyBootstrapped = errors.New("this node already belongs to a cluster: to move it, remove it there, copy the audit log (audit/ in its data directory) " +
 		"elsewhere, empty the directory, and join again")
 
-	// ErrOtherCluster means that this node belongs to another cluster than the member to which it should connect.
+	// ErrOtherCluster means that this node belongs to another cluster than the member to which it
+	// should connect.
 	ErrOtherCluster = errors.New("this node already belongs to a cluster, and the member to which it should connect belongs to another one")
 
-	// ErrInterrupted means that this node has a term but no log, because it stopped during Bootstrap or Join.
+	// ErrInterrupted means that this node has a term but no log, because it stopped during
+	// Bootstrap or Join.
 	ErrInterrupted = errors.New("an earlier bootstrap or join of this node was interrupted")
 
-	// ErrOutcomeUnknown means that the context ended, or this node closed, after a command was proposed. The command may still be committed. Proposing the same
-	// bytes again gives the answer.
+	// ErrOutcomeUnknown means that the context ended, or this node closed, after a command was
+	// proposed. The command may still be committed. Proposing the same bytes again gives the
+	// answer.
 	ErrOutcomeUnknown = errors.New("the change may or may not have been made: send the same request again to find out")
 
 	// ErrShutdown means that the cluster is closed on this node, or has failed.
@@ -69,16 +73,19 @@ var (
 	// ErrNotRemovable means that Config.MayRemove rejected the removal. Nothing was changed.
 	ErrNotRemovable = errors.New("the member cannot be removed")
 
-	// ErrNoMajority means that too few of the other members answer to remove one. Nothing was changed.
+	// ErrNoMajority means that too few of the other members answer to remove one. Nothing was
+	// changed.
 	ErrNoMajority = errors.New("more than half of the remaining voters must agree to remove a member")
 
-	// ErrLostLog means that the node with the number of a member does not have the log with which it joined. It must not vote as that member.
+	// ErrLostLog means that the node with the number of a member does not have the log with which
+	// it joined. It must not vote as that member.
 	ErrLostLog = errors.New("the node does not have the log with which it became a member, so it cannot vote: if a disk is missing, " +
 		"mount it and restart the node. " +
 		"If the log is lost, remove the node and join it again with a new token: remove it with `tumbler cluster leave --number N` on another node " +
 		"if its data directory still has unit/, otherwise with `tumbler tke unenroll --units N`")
 
-	// ErrLogCopied means that the log is a copy, or was overwritten with an older copy. Votes and entries that the node has confirmed may be missing in it.
+	// ErrLogCopied means that the log is a copy, or was overwritten with an older copy. Votes and
+	// entries that the node has confirmed may be missing in it.
 	ErrLogCopied = errors.New("this log is not the one that last ran here: it was copied, moved from another disk, or restored from an older copy. " +
 		"If it is the newest copy of this node's data, and no other copy will ever run, start the node once with --accept-copy. " + replaceLogHint)
 
@@ -131,7 +138,8 @@ func (e *RemoteError) Error() string {
 	return fmt.Sprintf("calling %s on node %d: %s", e.Method, e.Node, e.Message)
 }
 
-// errNotLeader means that the called node is not the leader, or cannot act as the leader now. It has done nothing, so callLeader tries again.
+// errNotLeader means that the called node is not the leader, or cannot act as the leader now. It
+// has done nothing, so callLeader tries again.
 var errNotLeader = reads.ErrNotLeader
 
 // wireError is the answer to a call that failed.
@@ -147,7 +155,8 @@ type wireCode struct {
 	err  error
 }
 
-// wireCodes returns the errors that errors.Is finds in a RemoteError. If an error wraps several of them, the first one is sent.
+// wireCodes returns the errors that errors.Is finds in a RemoteError. If an error wraps several of
+// them, the first one is sent.
 func wireCodes() []wireCode {
 	return []wireCode{
 		{"unconfirmed", errUnconfirmed},
@@ -175,7 +184,8 @@ func wireCodes() []wireCode {
 	}
 }
 
-// maxMessage is the largest size of an error message for another node, in bytes. The message can repeat what that node has sent.
+// maxMessage is the largest size of an error message for another node, in bytes. The message can
+// repeat what that node has sent.
 const maxMessage = 4 << 10
 
 func encodeError(err error, leader uint32) []byte {
@@ -191,7 +201,8 @@ func encodeError(err error, leader uint32) []byte {
 	return b
 }
 
-// decodeError returns the error in a node's answer. If this release cannot decode the body, the returned error says so.
+// decodeError returns the error in a node's answer. If this release cannot decode the body, the
+// returned error says so.
 func decodeError(body []byte, node uint32, method string) *RemoteError {
 	var in wireError
 	if err := json.Unmarshal(body, &in); err != nil || in.Message == "" {

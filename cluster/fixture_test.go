@@ -22,7 +22,8 @@ import (
 	"tumbler/tests/fixtures/authority"
 )
 
-// issueCertificate returns the files of a new certificate with a URI, for instance tumbler://node/1.
+// issueCertificate returns the files of a new certificate with a URI, for instance
+// tumbler://node/1.
 func issueCertificate(ca *authority.CA, uri string, usage ...x509.ExtKeyUsage) TLSFiles {
 	files := ca.Issue(uri, usage...)
 	return TLSFiles{Certificate: files.Cert, Key: files.Key, CA: files.CA}
@@ -50,8 +51,9 @@ func newTestNetwork() *testNetwork {
 	return &testNetwork{hosts: map[string]uint32{}, separated: map[[2]uint32]bool{}, conns: map[*testConn]bool{}, paused: map[uint32]chan struct{}{}}
 }
 
-// Pause makes a node look like a stopped process to the others. The answers to the node's earlier requests wait, and arrive when resume is called. Everything
-// that the node sends is lost, and nobody can connect to it.
+// Pause makes a node look like a stopped process to the others. The answers to the node's earlier
+// requests wait, and arrive when resume is called. Everything that the node sends is lost, and
+// nobody can connect to it.
 func (w *testNetwork) Pause(a uint32, others ...uint32) (resume func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -254,7 +256,8 @@ func (f *fixture) cluster(n uint32) []*node {
 	return nodes
 }
 
-// steadyCluster is like cluster, for tests in which the leader must stay. Its timeouts are so long that a busy machine causes no election. n is at least 2.
+// steadyCluster is like cluster, for tests in which the leader must stay. Its timeouts are so long
+// that a busy machine causes no election. n is at least 2.
 func (f *fixture) steadyCluster(n uint32) []*node {
 	f.t.Helper()
 	openSteady := func(config Config) *node {
@@ -272,7 +275,8 @@ func (f *fixture) steadyCluster(n uint32) []*node {
 	return nodes
 }
 
-// transfer asks a node to make the node with this number the leader. It tries again if that takes longer than an election timeout.
+// transfer asks a node to make the node with this number the leader. It tries again if that takes
+// longer than an election timeout.
 func (f *fixture) transfer(asked *node, number uint32) {
 	f.t.Helper()
 	var err error

@@ -14,13 +14,17 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Clients wait for a few small calls between members. An HTTP/2 request costs several times as much as such a call itself. So these calls have a shortcut:
-// connections that stay open, with one call at a time, in one frame each way. Whenever no such connection is free, or the other member does not want to answer on
-// it, the call is made with HTTP/2. So everything else, such as the limits for nodes that are not members, is decided only there.
+// Clients wait for a few small calls between members. An HTTP/2 request costs several times as much
+// as such a call itself. So these calls have a shortcut: connections that stay open, with one call
+// at a time, in one frame each way. Whenever no such connection is free, or the other member does
+// not want to answer on it, the call is made with HTTP/2. So everything else, such as the limits
+// for nodes that are not members, is decided only there.
 //
-// A frame has its kind (1 byte), the size of its body (4 bytes, big endian), and the body. The kind of a request is the index of its method in frameMethods.
+// A frame has its kind (1 byte), the size of its body (4 bytes, big endian), and the body. The kind
+// of a request is the index of its method in frameMethods.
 
-// frameMethods are the methods that have the shortcut. They must be for members only, and a caller must be able to repeat them after a timeout.
+// frameMethods are the methods that have the shortcut. They must be for members only, and a caller
+// must be able to repeat them after a timeout.
 var frameMethods = []string{methodRead, methodTerm, methodCommitted, methodPropose}
 
 // Kinds of frames that the called member sends.
@@ -65,7 +69,8 @@ func readFrame(r io.Reader, limit int64) (f frame, err error) {
 	return f, err
 }
 
-// serveFrames answers the calls on a connection, until the caller closes it or is no longer a member.
+// serveFrames answers the calls on a connection, until the caller closes it or is no longer a
+// member.
 func (c *calls) serveFrames(caller raft.ServerID, conn net.Conn) {
 	defer conn.Close()
 	defer context.AfterFunc(c.ctx, func() { conn.Close() })()
@@ -117,7 +122,8 @@ type frameConn struct {
 // errNoShortcut means that nothing was done, and that the call needs HTTP/2.
 var errNoShortcut = errors.New("the call cannot be made in a frame")
 
-// callInFrame makes a call on a free connection. If there is none, it returns errNoShortcut, and makes one for later calls.
+// callInFrame makes a call on a free connection. If there is none, it returns errNoShortcut, and
+// makes one for later calls.
 func (c *calls) callInFrame(ctx context.Context, member Peer, method string, body []byte) ([]byte, error) {
 	kind := slices.Index(frameMethods, method)
 	if kind < 0 || len(body) > maxFrameRequest || ctx.Err() != nil {
@@ -188,7 +194,8 @@ func (conn *frameConn) abort() {
 	}
 }
 
-// runFrameConn connects to a member, and reads the answers until the connection ends. So a connection that the member has closed leaves the pool at once.
+// runFrameConn connects to a member, and reads the answers until the connection ends. So a
+// connection that the member has closed leaves the pool at once.
 func (c *calls) runFrameConn(id raft.ServerID, pool *framePool) {
 	conn := &frameConn{answers: make(chan frame, 1)}
 	defer pool.remove(conn)

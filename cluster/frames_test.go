@@ -25,7 +25,8 @@ func (p *framePool) idleCount() int {
 	return len(p.idle)
 }
 
-// TestFramesCarryWhatHTTPCarries makes the same calls in both ways. A call that hangs or is abandoned does not disturb the next one.
+// TestFramesCarryWhatHTTPCarries makes the same calls in both ways. A call that hangs or is
+// abandoned does not disturb the next one.
 func TestFramesCarryWhatHTTPCarries(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)

@@ -18,21 +18,23 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// gossip runs memberlist between the members. It shows which of them seem to be alive, and at which address. It never decides who is a member.
+// gossip runs memberlist between the members. It shows which of them seem to be alive, and at which
+// address. It never decides who is a member.
 type gossip struct {
 	list      *memberlist.Memberlist
 	transport *gossipTransport
 	live      *liveNodes
 }
 
-// liveNodes are the addresses of the nodes that memberlist reports as alive. (Memberlist.Members returns nodes that memberlist changes later, so reading them
-// is a data race.)
+// liveNodes are the addresses of the nodes that memberlist reports as alive. (Memberlist.Members
+// returns nodes that memberlist changes later, so reading them is a data race.)
 type liveNodes struct {
 	mu        sync.Mutex
 	addresses map[raft.ServerID]string
 }
 
-// Memberlist calls NotifyJoin, NotifyUpdate and NotifyLeave when a node comes alive, changes its address, or is gone.
+// Memberlist calls NotifyJoin, NotifyUpdate and NotifyLeave when a node comes alive, changes its
+// address, or is gone.
 
 func (l *liveNodes) NotifyJoin(n *memberlist.Node)   { l.set(n, true) }
 func (l *liveNodes) NotifyUpdate(n *memberlist.Node) { l.set(n, true) }
@@ -50,8 +52,8 @@ func (l *liveNodes) set(n *memberlist.Node, alive bool) {
 	}
 }
 
-// gossipMeta is what a node tells the others about itself. It is signed, so that no other member can change it. The JSON names are short because memberlist
-// repeats them often.
+// gossipMeta is what a node tells the others about itself. It is signed, so that no other member
+// can change it. The JSON names are short because memberlist repeats them often.
 type gossipMeta struct {
 	Address   string `json:"a"`
 	Key       []byte `json:"k"` // public key of the node's log
@@ -143,14 +145,15 @@ func (metaDelegate) GetBroadcasts(int, int) [][]byte { return nil }
 func (metaDelegate) LocalState(bool) []byte          { return nil }
 func (metaDelegate) MergeRemoteState([]byte, bool)   {}
 
-// aliveDelegate decides which nodes memberlist may list as alive: members, and this node itself, which may not be a member yet.
+// aliveDelegate decides which nodes memberlist may list as alive: members, and this node itself,
+// which may not be a member yet.
 type aliveDelegate struct {
 	isMember func(raft.ServerID) bool
 	self     raft.ServerID
 }
 
-// NotifyAlive returns an error for a node that memberlist must not list: no member, another version of memberlist's protocol, or data that the node has not
-// signed.
+// NotifyAlive returns an error for a node that memberlist must not list: no member, another version
+// of memberlist's protocol, or data that the node has not signed.
 func (d aliveDelegate) NotifyAlive(n *memberlist.Node) error {
 	if id := raft.ServerID(n.Name); id != d.self && !d.isMember(id) {
 		return notMemberError(id)
@@ -176,11 +179,13 @@ const (
 	exchangeTimeout = 2 * time.Second // for both messages of an exchange. It is short because memberlist makes one exchange after the other
 )
 
-// placeholderAddr is the address of every node in memberlist. The transport finds nodes by id instead.
+// placeholderAddr is the address of every node in memberlist. The transport finds nodes by id
+// instead.
 var placeholderAddr = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1}
 
-// gossipTransport sends memberlist's messages as calls between members, so that no other node can take part. Memberlist sends packets, which get no answer, and
-// makes exchanges, with one message in each direction.
+// gossipTransport sends memberlist's messages as calls between members, so that no other node can
+// take part. Memberlist sends packets, which get no answer, and makes exchanges, with one message
+// in each direction.
 type gossipTransport struct {
 	calls     *calls
 	packets   chan *memberlist.Packet
@@ -256,7 +261,8 @@ func (t *gossipTransport) WriteToAddress(b []byte, to memberlist.Address) (time.
 	return time.Now(), nil
 }
 
-// DialAddressTimeout returns a connection for one exchange. It connects only when memberlist sends the message.
+// DialAddressTimeout returns a connection for one exchange. It connects only when memberlist sends
+// the message.
 func (t *gossipTransport) DialAddressTimeout(to memberlist.Address, _ time.Duration) (net.Conn, error) {
 	id := raft.ServerID(to.Name)
 	if !t.calls.isMember(id) {
@@ -273,7 +279,8 @@ func (t *gossipTransport) DialAddressTimeout(to memberlist.Address, _ time.Durat
 	}}, nil
 }
 
-// exchangeConn is the connection that memberlist uses for an exchange, on either side. Memberlist writes each message with one call of Write.
+// exchangeConn is the connection that memberlist uses for an exchange, on either side. Memberlist
+// writes each message with one call of Write.
 type exchangeConn struct {
 	in     *bytes.Reader                        // the message of the other side; nil before it has arrived
 	call   func(message []byte) ([]byte, error) // only on the side that starts the exchange: sends the message and returns the answer
@@ -341,7 +348,8 @@ func (t *gossipTransport) Shutdown() error {
 	return nil
 }
 
-// Types of memberlist's messages, from its net.go. Types below deadMsg are questions, answers and the states of single nodes.
+// Types of memberlist's messages, from its net.go. Types below deadMsg are questions, answers and
+// the states of single nodes.
 const (
 	deadMsg     = 5
 	pushPullMsg = 6  // all nodes that the sender knows; only in an exchange
@@ -354,8 +362,9 @@ const (
 // maxGossipNodes is the largest number of nodes in a pushPullMsg.
 const maxGossipNodes = 1024
 
-// errInvalidGossip rejects a message before it reaches memberlist, which does not check its input: wrong lengths make it panic, and a few compressed bytes
-// expand to gigabytes. The host of a member can be compromised, so only the messages that nodes of a cluster send are accepted.
+// errInvalidGossip rejects a message before it reaches memberlist, which does not check its input:
+// wrong lengths make it panic, and a few compressed bytes expand to gigabytes. The host of a member
+// can be compromised, so only the messages that nodes of a cluster send are accepted.
 var errInvalidGossip = errors.New("invalid gossip message")
 
 // isValidPacket reports whether a node of a cluster can have sent the packet.
@@ -373,7 +382,8 @@ func isValidMessage(message []byte) bool {
 	return len(message) > 0 && (message[0] <= deadMsg || message[0] == nackRespMsg)
 }
 
-// isValidCompound checks a compound message without its type. It consists of the number of messages (1 byte), their lengths (2 bytes each), and the messages.
+// isValidCompound checks a compound message without its type. It consists of the number of messages
+// (1 byte), their lengths (2 bytes each), and the messages.
 func isValidCompound(parts []byte) bool {
 	if len(parts) == 0 || len(parts) <= 2*int(parts[0]) {
 		return false
@@ -407,7 +417,8 @@ type (
 	}
 )
 
-// sanitizeExchange decodes and encodes a pushPullMsg, so that memberlist gets only valid fields. It returns an errMsg unchanged.
+// sanitizeExchange decodes and encodes a pushPullMsg, so that memberlist gets only valid fields. It
+// returns an errMsg unchanged.
 func sanitizeExchange(message []byte) ([]byte, error) {
 	if len(message) == 0 || message[0] != pushPullMsg {
 		if len(message) > 0 && message[0] == errMsg {

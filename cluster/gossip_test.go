@@ -64,7 +64,8 @@ func TestInvalidGossipIsRejected(t *testing.T) {
 	f.waitFor("both nodes to be alive in gossip", func() bool { return len(nodes[0].gossip.alive()) == 2 && len(nodes[1].gossip.alive()) == 2 })
 }
 
-// FuzzGossipMessage passes accepted messages to memberlist, which must not panic or block. Messages of memberlist itself must be accepted.
+// FuzzGossipMessage passes accepted messages to memberlist, which must not panic or block. Messages
+// of memberlist itself must be accepted.
 func FuzzGossipMessage(f *testing.F) {
 	whole := pushPullMessage(pushPullHeader{Nodes: 1, Join: true}, pushNodeState{Name: "2", Addr: []byte{127, 0, 0, 1}, Port: 1, Vsn: protocolVersions})
 	if again, err := sanitizeExchange(whole); err != nil || !bytes.Equal(again, whole) {

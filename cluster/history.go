@@ -81,8 +81,8 @@ type leaderTerm struct {
 }
 
 // checkHistory stops this node if a leader has another entry than this node with the same index and
-// term. It compares the entries in a message, and once for each leader the entry before them. Of the
-// entries in this node's snapshot it knows only that none has a later term than the snapshot.
+// term. It compares the entries in a message, and once for each leader the entry before them. Of
+// the entries in this node's snapshot it knows only that none has a later term than the snapshot.
 func (c *Cluster) checkHistory(leader raft.ServerID, m *raft.AppendEntriesRequest) error {
 	r, snapshot := c.atomicRaft.Load(), c.snapshots.Newest()
 	if r == nil || m.Term < r.CurrentTerm() {

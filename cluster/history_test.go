@@ -13,8 +13,9 @@ import (
 	"tumbler/cluster/storage"
 )
 
-// forkHistory lets nodes 1 and 2 commit "acknowledged" while node 3 is down. Then it sets node 2 back,
-// and lets it commit other entries with node 3. It returns node 1, which is down, and the new leader.
+// forkHistory lets nodes 1 and 2 commit "acknowledged" while node 3 is down. Then it sets node 2
+// back, and lets it commit other entries with node 3. It returns node 1, which is down, and the new
+// leader.
 func (f *fixture) forkHistory() (ahead, leader *node) {
 	nodes := f.cluster(3)
 	f.propose(nodes[0], "common")
@@ -64,7 +65,8 @@ func TestAnotherHistoryErasesNothing(t *testing.T) {
 			if c.forgetsCommit { // as after a power failure
 				check(os.Remove(filepath.Join(ahead.config.Dir, "committed")))
 			}
-			// The real state machine compares histories. This one only knows that it has applied a word.
+			// The real state machine compares histories. This one only knows that it has applied a
+			// word.
 			ahead.config.CompareSnapshot = func(_ string, _ uint64, commands []*raft.Log) ([]*raft.Log, error) {
 				if !c.forgetsCommit {
 					return nil, storage.ErrEntriesLost

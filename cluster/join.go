@@ -52,8 +52,9 @@ func newClusterID() (id [16]byte) {
 	return id
 }
 
-// setClusterID stores the id of the cluster that this node creates or joins. An earlier join of another cluster may have been interrupted. Then setClusterID
-// removes the memberships of that cluster, or returns ErrInterrupted if this node already has a term from there.
+// setClusterID stores the id of the cluster that this node creates or joins. An earlier join of
+// another cluster may have been interrupted. Then setClusterID removes the memberships of that
+// cluster, or returns ErrInterrupted if this node already has a term from there.
 func (c *Cluster) setClusterID(id [16]byte) error {
 	if hex.EncodeToString(id[:]) != c.log.ClusterID() {
 		if term := c.raftTerm(); term > 0 { // in this cluster, the term from the other one could be so high that the leader must step down
@@ -77,7 +78,8 @@ func (c *Cluster) clusterID() string {
 	return c.log.ClusterID()
 }
 
-// handleHello returns the id of this node and of its cluster. If the caller is a member, this node remembers its address.
+// handleHello returns the id of this node and of its cluster. If the caller is a member, this node
+// remembers its address.
 func (c *Cluster) handleHello(_ context.Context, caller Peer, body []byte) ([]byte, error) {
 	var request helloRequest
 	if err := json.Unmarshal(body, &request); err != nil {
@@ -89,11 +91,13 @@ func (c *Cluster) handleHello(_ context.Context, caller Peer, body []byte) ([]by
 	return json.Marshal(helloAnswer{ID: string(c.id), Cluster: c.clusterID()})
 }
 
-// Join makes this node a member of the cluster to which the node at the address seed belongs. It returns as soon as this node is a voter and has the state. The
-// leader checks the token with Config.Admit. After a crash or a broken connection, Join can be called again with the same token.
+// Join makes this node a member of the cluster to which the node at the address seed belongs. It
+// returns as soon as this node is a voter and has the state. The leader checks the token with
+// Config.Admit. After a crash or a broken connection, Join can be called again with the same token.
 //
-// A member can call Join without a token to find the others, if all of them have moved. Then the seed must be a member that this node can verify. Join returns
-// after rejoinTimeout even if there is no leader, because there can be none until enough members have found each other.
+// A member can call Join without a token to find the others, if all of them have moved. Then the
+// seed must be a member that this node can verify. Join returns after rejoinTimeout even if there
+// is no leader, because there can be none until enough members have found each other.
 func (c *Cluster) Join(ctx context.Context, seed, token string) error {
 	if _, _, err := net.SplitHostPort(seed); err != nil {
 		return fmt.Errorf("invalid address %q of a member: %w; write host:port, as `tumbler cluster members` shows it", seed, err)
@@ -163,8 +167,9 @@ func isRetriable(err error) bool {
 	return false
 }
 
-// prepareJoin gets the id of the cluster from the node at an address, and stores it. If this node is already a member, prepareJoin instead verifies that the
-// other node is a member too, and returns the id of that member.
+// prepareJoin gets the id of the cluster from the node at an address, and stores it. If this node
+// is already a member, prepareJoin instead verifies that the other node is a member too, and
+// returns the id of that member.
 func (c *Cluster) prepareJoin(ctx context.Context, address string) (request joinRequest, member raft.ServerID, err error) {
 	hello, number, err := c.hello(ctx, address)
 	for errors.Is(err, overload.ErrBusy) && c.waitForLeaderChange(ctx, nil) == nil {
@@ -201,7 +206,8 @@ func (c *Cluster) prepareJoin(ctx context.Context, address string) (request join
 	return request, member, nil
 }
 
-// handleJoin handles a joinRequest on the leader. Any other member forwards the request to the leader.
+// handleJoin handles a joinRequest on the leader. Any other member forwards the request to the
+// leader.
 func (c *Cluster) handleJoin(ctx context.Context, caller Peer, body []byte) ([]byte, error) {
 	var request joinRequest
 	if err := json.Unmarshal(body, &request); err != nil {
@@ -232,8 +238,9 @@ func (c *Cluster) handleJoin(ctx context.Context, caller Peer, body []byte) ([]b
 	return answer, err
 }
 
-// admit makes a node a voter. It first adds the node without a vote until the node has the log, so that the cluster never needs the vote of a node that is not
-// ready. The leader connects to an address in the request only after it has checked the token, or if the node is already a member.
+// admit makes a node a voter. It first adds the node without a vote until the node has the log, so
+// that the cluster never needs the vote of a node that is not ready. The leader connects to an
+// address in the request only after it has checked the token, or if the node is already a member.
 func (c *Cluster) admit(ctx context.Context, number uint32, request joinRequest) error {
 	if request.Cluster != c.clusterID() {
 		return ErrOtherCluster
@@ -321,7 +328,8 @@ func (c *Cluster) checkToken(ctx context.Context, number uint32, token string) e
 	return fmt.Errorf("%w: %w", ErrNotAdmitted, err)
 }
 
-// sendWelcome tells a joining node who the members are. Without that, the node would reject their Raft messages.
+// sendWelcome tells a joining node who the members are. Without that, the node would reject their
+// Raft messages.
 func (c *Cluster) sendWelcome(ctx context.Context, request joinRequest) error {
 	body, err := json.Marshal(welcomeRequest{Secret: request.Secret, Members: c.memberAddresses(), Memberships: c.memberships.all()})
 	if err != nil {
@@ -347,7 +355,8 @@ func (c *Cluster) encodeHello() []byte {
 	return body
 }
 
-// hello sends a helloRequest to the node at an address. It returns the answer, and the number that the node has proven.
+// hello sends a helloRequest to the node at an address. It returns the answer, and the number that
+// the node has proven.
 func (c *Cluster) hello(ctx context.Context, address string) (hello helloAnswer, number uint32, err error) {
 	answer, number, err := c.calls.post(ctx, address, 0, methodHello, c.encodeHello())
 	if err == nil {
@@ -359,7 +368,8 @@ func (c *Cluster) hello(ctx context.Context, address string) (hello helloAnswer,
 	return hello, number, nil
 }
 
-// waitForCatchUp waits until a member's log has all entries that this log had at the time of the call.
+// waitForCatchUp waits until a member's log has all entries that this log had at the time of the
+// call.
 func (c *Cluster) waitForCatchUp(ctx context.Context, id raft.ServerID) error {
 	target := c.raft.LastIndex()
 	var last error

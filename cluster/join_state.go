@@ -11,7 +11,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// welcomeRequest tells a joining node who the members are, so that it accepts Raft messages from them.
+// welcomeRequest tells a joining node who the members are, so that it accepts Raft messages from
+// them.
 type welcomeRequest struct {
 	Secret      string                   `json:"secret"`  // secret of the joinRequest
 	Members     map[raft.ServerID]string `json:"members"` // address by id
@@ -73,8 +74,9 @@ func (c *Cluster) IsMemberAt(ctx context.Context, address string) bool {
 	return err == nil && hello.Cluster != ""
 }
 
-// membersFromWelcome returns the addresses of the members in the leader's welcomeRequest by id, while this node joins. It returns nil as soon as the node knows
-// a newer membership, because a member may be removed before the join ends. The caller must not change the map.
+// membersFromWelcome returns the addresses of the members in the leader's welcomeRequest by id,
+// while this node joins. It returns nil as soon as the node knows a newer membership, because a
+// member may be removed before the join ends. The caller must not change the map.
 func (c *Cluster) membersFromWelcome() map[raft.ServerID]string {
 	c.joinState.mu.Lock()
 	defer c.joinState.mu.Unlock()

@@ -60,8 +60,8 @@ func TestJoinCanBeRepeatedAfterCrash(t *testing.T) {
 	}
 }
 
-// TestJoinWaitsForVote: a joining node has already received entries, and then loses its connections for longer than rejoinTimeout. Join must not return before
-// the node is a voter.
+// TestJoinWaitsForVote: a joining node has already received entries, and then loses its connections
+// for longer than rejoinTimeout. Join must not return before the node is a voter.
 func TestJoinWaitsForVote(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -85,7 +85,8 @@ func TestJoinWaitsForVote(t *testing.T) {
 	}
 }
 
-// TestJoiningNodeRejectsRemovedMember: a member is removed after the leader has sent the list of members to a joining node.
+// TestJoiningNodeRejectsRemovedMember: a member is removed after the leader has sent the list of
+// members to a joining node.
 func TestJoiningNodeRejectsRemovedMember(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -104,7 +105,8 @@ func TestJoiningNodeRejectsRemovedMember(t *testing.T) {
 	}
 }
 
-// TestJoiningNodeKnowsMembersBeforeLog: the log begins with old memberships, and their voters may have been removed since.
+// TestJoiningNodeKnowsMembersBeforeLog: the log begins with old memberships, and their voters may
+// have been removed since.
 func TestJoiningNodeKnowsMembersBeforeLog(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -143,7 +145,8 @@ func TestInterruptedJoinLeavesNoMembers(t *testing.T) {
 	other.propose(joining, "in the second cluster")
 }
 
-// TestInterruptedNodeCannotJoinWithAnOldTerm: the node has a high term from another cluster. In this one, the leader would step down because of it.
+// TestInterruptedNodeCannotJoinWithAnOldTerm: the node has a high term from another cluster. In
+// this one, the leader would step down because of it.
 func TestInterruptedNodeCannotJoinWithAnOldTerm(t *testing.T) {
 	f := newFixture(t)
 	member, joining := f.cluster(1)[0], f.open(f.config(2))
@@ -157,8 +160,9 @@ func TestInterruptedNodeCannotJoinWithAnOldTerm(t *testing.T) {
 	f.isError(joining.Bootstrap(f.ctx()), ErrInterrupted)
 }
 
-// TestJoinRejectsTooLongAddress: members reject a membership with an address that is longer than maxAddress, so they could no longer confirm who the members
-// are. The address works, because Go accepts a port with leading zeros.
+// TestJoinRejectsTooLongAddress: members reject a membership with an address that is longer than
+// maxAddress, so they could no longer confirm who the members are. The address works, because Go
+// accepts a port with leading zeros.
 func TestJoinRejectsTooLongAddress(t *testing.T) {
 	f := newFixture(t)
 	member := f.cluster(1)[0]
@@ -173,7 +177,8 @@ func TestJoinRejectsTooLongAddress(t *testing.T) {
 	f.propose(next, "after the join")
 }
 
-// TestWelcomeNeedsTheJoinSecret: a node that is not a member sends a welcome to a member that joins again.
+// TestWelcomeNeedsTheJoinSecret: a node that is not a member sends a welcome to a member that joins
+// again.
 func TestWelcomeNeedsTheJoinSecret(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -197,8 +202,9 @@ func TestWelcomeNeedsTheJoinSecret(t *testing.T) {
 	f.noError(<-done)
 }
 
-// TestRejoiningMemberIgnoresNonMembers: a member must not join through a node that is not a member. It must also reject a welcome of such a node that knows the
-// secret, because a compromised member has forwarded it.
+// TestRejoiningMemberIgnoresNonMembers: a member must not join through a node that is not a member.
+// It must also reject a welcome of such a node that knows the secret, because a compromised member
+// has forwarded it.
 func TestRejoiningMemberIgnoresNonMembers(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -232,7 +238,8 @@ func TestRejoiningMemberIgnoresNonMembers(t *testing.T) {
 	f.noError(<-welcomes)
 }
 
-// TestOnlyOneOfTwoNodesWithSameNumberJoins: two new nodes with the number 2 join at the same time, with the same token.
+// TestOnlyOneOfTwoNodesWithSameNumberJoins: two new nodes with the number 2 join at the same time,
+// with the same token.
 func TestOnlyOneOfTwoNodesWithSameNumberJoins(t *testing.T) {
 	f := newFixture(t)
 	leader := f.cluster(1)[0]

@@ -10,7 +10,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// leaderTracker knows who the leader is, as far as Raft on this node knows, and notifies others when that changes.
+// leaderTracker knows who the leader is, as far as Raft on this node knows, and notifies others
+// when that changes.
 type leaderTracker struct {
 	raft *raft.Raft
 	self uint32
@@ -80,7 +81,8 @@ func (l *leaderTracker) update() {
 	}
 }
 
-// sendLatest replaces the value in a channel with room for one. The caller holds the lock, so there is only one sender.
+// sendLatest replaces the value in a channel with room for one. The caller holds the lock, so there
+// is only one sender.
 func sendLatest(c chan bool, leading bool) {
 	select {
 	case <-c:
@@ -127,7 +129,8 @@ func (l *leaderTracker) close() {
 	}
 }
 
-// TransferLeadership makes another node the leader. With the number 0, Raft chooses one. It returns as soon as this node knows the new leader.
+// TransferLeadership makes another node the leader. With the number 0, Raft chooses one. It returns
+// as soon as this node knows the new leader.
 func (c *Cluster) TransferLeadership(ctx context.Context, number uint32) error {
 	answer, err := c.callLeader(ctx, methodTransfer, encodeNumber(number), c.handleTransfer)
 	if err != nil {
@@ -137,7 +140,8 @@ func (c *Cluster) TransferLeadership(ctx context.Context, number uint32) error {
 	if err != nil {
 		return err
 	}
-	// Raft reports success as soon as the old leader has stepped down, although another node may win the election.
+	// Raft reports success as soon as the old leader has stepped down, although another node may
+	// win the election.
 	ctx, cancel := context.WithTimeoutCause(ctx, transferElections*c.cfg.ElectionTimeout, fmt.Errorf("%w: the leader has stepped down, but the chosen node did not take over", ErrUnreachable))
 	defer cancel()
 	return c.waitUntil(ctx, func() bool {
@@ -149,7 +153,8 @@ func (c *Cluster) TransferLeadership(ctx context.Context, number uint32) error {
 // transferElections is how many election timeouts TransferLeadership waits for the new leader.
 const transferElections = 10
 
-// handleTransfer makes the node with the number in the request the leader. It returns the number of this node, which was the leader before.
+// handleTransfer makes the node with the number in the request the leader. It returns the number of
+// this node, which was the leader before.
 func (c *Cluster) handleTransfer(ctx context.Context, body []byte) ([]byte, error) {
 	number, err := decodeNumber[uint32](body)
 	if err != nil {
@@ -188,17 +193,20 @@ func (c *Cluster) handleTransfer(ctx context.Context, body []byte) ([]byte, erro
 // retryInterval is how long callLeader waits for a change of the leader before it tries again.
 const retryInterval = 50 * time.Millisecond
 
-// errUnconfirmed means that a request may or may not have had an effect. The same request can be sent again.
+// errUnconfirmed means that a request may or may not have had an effect. The same request can be
+// sent again.
 var errUnconfirmed = errors.New("the leader did not confirm the request")
 
 // errRetried is added to the error of a request that was sent again after errUnconfirmed.
 var errRetried = errors.New("an earlier attempt may have succeeded")
 
-// leaderHandler handles a request on this node. If the node does not lead, it does nothing and returns errNotLeader.
+// leaderHandler handles a request on this node. If the node does not lead, it does nothing and
+// returns errNotLeader.
 type leaderHandler func(ctx context.Context, body []byte) ([]byte, error)
 
-// callLeader sends a request to the leader and returns the answer. If this node is the leader, it calls the handler instead. Until the context ends, it tries
-// again if there is no leader, if the node is no longer the leader, and if the outcome is unknown.
+// callLeader sends a request to the leader and returns the answer. If this node is the leader, it
+// calls the handler instead. Until the context ends, it tries again if there is no leader, if the
+// node is no longer the leader, and if the outcome is unknown.
 func (c *Cluster) callLeader(ctx context.Context, method string, body []byte, handler leaderHandler) ([]byte, error) {
 	var hint uint32 // number of the leader, according to the last node that was called
 	var last error
@@ -245,8 +253,8 @@ func (c *Cluster) callLeader(ctx context.Context, method string, body []byte, ha
 	}
 }
 
-// attempt sends a request to one node. It stops when the leader changes, because the old leader may hang. A transfer of the leadership continues, because it
-// causes that change.
+// attempt sends a request to one node. It stops when the leader changes, because the old leader may
+// hang. A transfer of the leadership continues, because it causes that change.
 func (c *Cluster) attempt(ctx context.Context, number uint32, changed <-chan struct{}, method string, body []byte, handler leaderHandler) ([]byte, error) {
 	if number == c.cfg.Number {
 		return handler(ctx, body)

@@ -11,8 +11,8 @@ import (
 	"tumbler/quiet"
 )
 
-// routineLines are the beginnings of lines that Raft and memberlist write for as long as a member or the leader is missing, and when it returns. presence logs
-// these events once.
+// routineLines are the beginnings of lines that Raft and memberlist write for as long as a member
+// or the leader is missing, and when it returns. presence logs these events once.
 var routineLines = []string{
 	"entering follower state", "entering candidate state", "entering leader state", "heartbeat timeout reached", "Election timeout reached", "no known peers",
 	"pre-vote successful", "pre-vote campaign failed", "election won", "duplicate requestVote", "rejecting vote request", "rejecting pre-vote request",
@@ -20,12 +20,14 @@ var routineLines = []string{
 	"memberlist: Suspect ", "memberlist: Marking ", "memberlist: Refuting a ", "memberlist: Push/Pull with ",
 }
 
-// connectionLines are the beginnings of Raft's lines about a message that was not sent or received. They are routine only if the other end is gone.
+// connectionLines are the beginnings of Raft's lines about a message that was not sent or received.
+// They are routine only if the other end is gone.
 var connectionLines = []string{
 	"failed to heartbeat to", "failed to appendEntries to", "failed to make requestVote RPC", "failed to decode incoming command", "failed to flush response",
 }
 
-// libraryRule returns the rule for the lines of Raft and memberlist. A warning or an error that it does not know is logged, but not its repetitions.
+// libraryRule returns the rule for the lines of Raft and memberlist. A warning or an error that it
+// does not know is logged, but not its repetitions.
 func libraryRule(shuttingDown func() bool) quiet.Rule {
 	return func(level hclog.Level, message string, args []any) quiet.Treatment {
 		begins := func(prefix string) bool { return strings.HasPrefix(message, prefix) }
@@ -41,14 +43,15 @@ func libraryRule(shuttingDown func() bool) quiet.Rule {
 	}
 }
 
-// isAbsence reports whether the value of a field is an error that only says that one member does not answer, or that too few do. An error of another node arrives
-// as text.
+// isAbsence reports whether the value of a field is an error that only says that one member does
+// not answer, or that too few do. An error of another node arrives as text.
 func isAbsence(value any) bool {
 	err, ok := value.(error)
 	return ok && (quiet.Kind(err) == quiet.NoAnswer || errors.Is(err, ErrLostLog) || strings.Contains(err.Error(), errMembersUnconfirmed.Error()))
 }
 
-// ownRule is the rule for the lines of this package. A node that is rejected connects again several times a second.
+// ownRule is the rule for the lines of this package. A node that is rejected connects again several
+// times a second.
 func ownRule(level hclog.Level, message string, args []any) quiet.Treatment {
 	switch {
 	case message != rejectedConnection:

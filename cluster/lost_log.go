@@ -22,18 +22,24 @@ import (
 	"tumbler/failpoint"
 )
 
-// A node must never continue with an older copy of its log, because the copy lacks votes and entries that the node has confirmed to others. The copy itself
-// does not show that it is old. So a node marks its log: at each start, when it closes, and about every second if the log has changed.
+// A node must never continue with an older copy of its log, because the copy lacks votes and
+// entries that the node has confirmed to others. The copy itself does not show that it is old. So a
+// node marks its log: at each start, when it closes, and about every second if the log has changed.
 //
-//   - A mark is a small file beside the log, and each mark is a new file. The log stores the inodes of the mark and of itself. So the next start detects that
-//     the log was copied, or overwritten with an older copy.
-//   - Marks are numbered and signed, and the members remember each other's newest mark. So a node also detects that its whole disk or virtual machine was
-//     rolled back, if one member that answers has seen a mark that is newer than the copy. It finds out before it votes or accepts an entry.
+//   - A mark is a small file beside the log, and each mark is a new file. The log stores the inodes
+//     of the mark and of itself. So the next start detects that the log was copied, or overwritten
+//     with an older copy.
+//   - Marks are numbered and signed, and the members remember each other's newest mark. So a node
+//     also detects that its whole disk or virtual machine was rolled back, if one member that
+//     answers has seen a mark that is newer than the copy. It finds out before it votes or accepts
+//     an entry.
 //
-// The number alone is not enough: the older copy continues to count, and soon passes the number that the members remember. So each mark also belongs to a
-// period with a random name. A new period begins at each start, unless the last one was not confirmed, and again when more than half of the voters have
-// confirmed that they know no newer mark. Example: A copy was made at mark 100, and the log continued to mark 150. Then the copy is restored, and begins a
-// period at mark 101. A member remembers mark 150 of another period, so the copy is old.
+// The number alone is not enough: the older copy continues to count, and soon passes the number
+// that the members remember. So each mark also belongs to a period with a random name. A new period
+// begins at each start, unless the last one was not confirmed, and again when more than half of the
+// voters have confirmed that they know no newer mark. Example: A copy was made at mark 100, and the
+// log continued to mark 150. Then the copy is restored, and begins a period at mark 101. A member
+// remembers mark 150 of another period, so the copy is old.
 
 const logMarkName = "start"
 
@@ -70,7 +76,8 @@ func (m logMark) signingInput(id raft.ServerID) []byte {
 	return fmt.Appendf(nil, "tumbler mark %s %d %s %d", id, m.Number, m.Period, m.PeriodStart)
 }
 
-// logMarks makes the marks of this node's log, and remembers those of the other members. Its methods are safe for concurrent use.
+// logMarks makes the marks of this node's log, and remembers those of the other members. Its
+// methods are safe for concurrent use.
 type logMarks struct {
 	log    *storage.Log
 	signer signer
@@ -85,7 +92,8 @@ type logMarks struct {
 	seenChanged bool                      // since seen was written to Bolt
 }
 
-// openLogMarks makes a new mark of the log. If the log is a copy, it returns ErrLogCopied instead, unless acceptCopy is true.
+// openLogMarks makes a new mark of the log. If the log is a copy, it returns ErrLogCopied instead,
+// unless acceptCopy is true.
 func openLogMarks(log *storage.Log, signer signer, acceptCopy bool) (*logMarks, error) {
 	m := &logMarks{log: log, signer: signer, seen: map[raft.ServerID]logMark{}}
 	for key, value := range map[string]any{string(logMarkKey): &m.record, string(seenMarksKey): &m.seen} {
@@ -135,8 +143,8 @@ func (m *logMarks) logFingerprint() (string, error) {
 	return fileFingerprint(filepath.Join(m.log.Dir, storage.LogFileName), func(string) ([]byte, error) { return nil, nil })
 }
 
-// writeNext makes the next mark, and stores the record of it in the log. A crash between the two steps leaves a mark that the log knows. The caller holds
-// writeMu, or is the only user.
+// writeNext makes the next mark, and stores the record of it in the log. A crash between the two
+// steps leaves a mark that the log knows. The caller holds writeMu, or is the only user.
 func (m *logMarks) writeNext(record logMarkRecord) error {
 	next := m.path() + ".next"
 	if err := os.Remove(next); err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -191,7 +199,8 @@ func (m *logMarks) current() logMarkRecord {
 	return m.record
 }
 
-// refresh makes a new mark if the log has changed, and stores new marks of other members. changes is Log.ChangeCount.
+// refresh makes a new mark if the log has changed, and stores new marks of other members. changes
+// is Log.ChangeCount.
 func (m *logMarks) refresh(changes uint64) error {
 	m.writeMu.Lock()
 	defer m.writeMu.Unlock()
@@ -226,7 +235,8 @@ func (m *logMarks) storeSeen() error {
 	return err
 }
 
-// confirm stores that more than half of the voters know no newer mark. The first confirmation after a start begins a new period.
+// confirm stores that more than half of the voters know no newer mark. The first confirmation after
+// a start begins a new period.
 func (m *logMarks) confirm() error {
 	m.writeMu.Lock()
 	defer m.writeMu.Unlock()
@@ -247,7 +257,8 @@ func (m *logMarks) ownMark() logMark {
 	return own
 }
 
-// recordSeen remembers the mark of another member, unless it comes from an older copy of that member's log. It returns the newest mark of the member.
+// recordSeen remembers the mark of another member, unless it comes from an older copy of that
+// member's log. It returns the newest mark of the member.
 func (m *logMarks) recordSeen(id raft.ServerID, theirs logMark) logMark {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -278,8 +289,8 @@ func (m *logMarks) isOlderThan(seen logMark) bool {
 	return newer && seen.Signature.verify(m.signer.id, seen.signingInput(m.signer.id))
 }
 
-// checkRollback stops this node if its log is older than a mark that another member has seen. One member is enough, because this node has signed the mark
-// itself.
+// checkRollback stops this node if its log is older than a mark that another member has seen. One
+// member is enough, because this node has signed the mark itself.
 func (c *Cluster) checkRollback(seen logMark) error {
 	if !c.marks.isOlderThan(seen) {
 		return nil
@@ -289,7 +300,8 @@ func (c *Cluster) checkRollback(seen logMark) error {
 	return err
 }
 
-// recordExpectedID is called when another node expects this node's number with another log. If this node is not a member itself, it has lost its log.
+// recordExpectedID is called when another node expects this node's number with another log. If this
+// node is not a member itself, it has lost its log.
 func (c *Cluster) recordExpectedID(by uint32, id raft.ServerID) {
 	// before Raft runs, a node does not know whether it is a member
 	if !hasNumber(id, c.cfg.Number) || id == c.id || c.atomicRaft.Load() == nil || c.Bootstrapped() {
@@ -302,15 +314,18 @@ func (c *Cluster) recordExpectedID(by uint32, id raft.ServerID) {
 	c.lostLogReportedAt.set(time.Now())
 }
 
-// lostLogTTL is how long a report of a lost log counts. Members repeat it every second. A node without a log cannot verify the report, so one report must not
-// count forever.
+// lostLogTTL is how long a report of a lost log counts. Members repeat it every second. A node
+// without a log cannot verify the report, so one report must not count forever.
 const lostLogTTL = 10 * time.Second
 
-// LostLog reports whether this node does not have the log with which it became a member, according to other nodes.
+// LostLog reports whether this node does not have the log with which it became a member, according
+// to other nodes.
 func (c *Cluster) LostLog() bool { return c.lostLogReportedAt.within(lostLogTTL) && !c.Bootstrapped() }
 
-// HasLostLog reports whether the node of a member runs without the log with which the member joined. The leader connects to the address of the member, and to
-// the address from which a node with its number last tried to join. HasLostLog returns false if no node answers, or if the member answers with its log.
+// HasLostLog reports whether the node of a member runs without the log with which the member
+// joined. The leader connects to the address of the member, and to the address from which a node
+// with its number last tried to join. HasLostLog returns false if no node answers, or if the member
+// answers with its log.
 func (c *Cluster) HasLostLog(ctx context.Context, number uint32) bool {
 	member, known := c.server(number)
 	if !known {
@@ -320,8 +335,8 @@ func (c *Cluster) HasLostLog(ctx context.Context, number uint32) bool {
 	return err == nil
 }
 
-// handleLostLog returns an error unless the member has lost its log. The caller sends the whole id and not only the number, because the state on the leader's
-// disk may have been changed.
+// handleLostLog returns an error unless the member has lost its log. The caller sends the whole id
+// and not only the number, because the state on the leader's disk may have been changed.
 func (c *Cluster) handleLostLog(ctx context.Context, body []byte) ([]byte, error) {
 	id := raft.ServerID(body)
 	if c.raft.State() != raft.Leader {
@@ -351,8 +366,9 @@ func (c *Cluster) handleLostLog(ctx context.Context, body []byte) ([]byte, error
 	return nil, nil
 }
 
-// checkLogAt returns nil if the node at an address has the log of the member. It returns ErrLostLog if the node has another log, or a copy of the member's disk
-// from before it joined: that copy has the key of the member's log, but does not belong to this cluster.
+// checkLogAt returns nil if the node at an address has the log of the member. It returns ErrLostLog
+// if the node has another log, or a copy of the member's disk from before it joined: that copy has
+// the key of the member's log, but does not belong to this cluster.
 func (c *Cluster) checkLogAt(ctx context.Context, address string, id raft.ServerID) error {
 	if err := c.checkMemberAt(ctx, address, id); err != nil {
 		return err
@@ -364,7 +380,8 @@ func (c *Cluster) checkLogAt(ctx context.Context, address string, id raft.Server
 	return nil // also if hello failed: the node has proven its id
 }
 
-// fileID returns the inode of a file, and the time of its creation in nanoseconds, or 0 if the file system does not store that time.
+// fileID returns the inode of a file, and the time of its creation in nanoseconds, or 0 if the file
+// system does not store that time.
 func fileID(path string) (inode uint64, created int64, err error) {
 	var stat unix.Statx_t
 	if err := unix.Statx(unix.AT_FDCWD, path, unix.AT_SYMLINK_NOFOLLOW, unix.STATX_INO|unix.STATX_BTIME, &stat); err != nil {

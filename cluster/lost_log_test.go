@@ -70,8 +70,9 @@ func TestNewestCopyOfLogIsAcceptedOnce(t *testing.T) {
 	f.noError(f.restart(n).ReadIndex(f.ctx()))
 }
 
-// TestDiskRollbackIsDetected: the whole disk is rolled back, so nothing on it shows that the log is old. But the other members have seen a newer mark. The old
-// log must be detected even if it was started several times without a connection, and has made new marks.
+// TestDiskRollbackIsDetected: the whole disk is rolled back, so nothing on it shows that the log is
+// old. But the other members have seen a newer mark. The old log must be detected even if it was
+// started several times without a connection, and has made new marks.
 func TestDiskRollbackIsDetected(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -86,7 +87,8 @@ func TestDiskRollbackIsDetected(t *testing.T) {
 	f.waitFor("another member to see the new mark", func() bool { return nodes[0].marks.recordSeen(n.id, logMark{}).Period == n.marks.ownMark().Period })
 	f.kill(n)
 	check(os.WriteFile(path(storage.LogFileName), older, 0o600))
-	// A real rollback would also restore the old mark, with its inode. A test cannot do that, so the old log stores a new mark instead.
+	// A real rollback would also restore the old mark, with its inode. A test cannot do that, so
+	// the old log stores a new mark instead.
 	log := openTestLog(t, n.config.Dir)
 	marks := &logMarks{log: log, signer: must(openSigner(log, 3))}
 	check(json.Unmarshal(must(log.Bolt.Get(logMarkKey)), &marks.record))
@@ -105,7 +107,8 @@ func TestDiskRollbackIsDetected(t *testing.T) {
 	f.isError(n.Err(), ErrOldLogCopy)
 }
 
-// TestCrashDuringFirstMark: a node can start again after a crash during the first mark. The first mark is written before the log stores it.
+// TestCrashDuringFirstMark: a node can start again after a crash during the first mark. The first
+// mark is written before the log stores it.
 func TestCrashDuringFirstMark(t *testing.T) {
 	log := openTestLog(t, t.TempDir())
 	signer := must(openSigner(log, 1))
@@ -139,7 +142,8 @@ func TestBusyMemberIsNotReportedAsLost(t *testing.T) {
 	f.noError(nodes[0].checkLogAt(f.ctx(), nodes[1].Address(), nodes[1].id))
 }
 
-// TestOpenRejectsStateWithoutLog: the log can be on another disk than the state, and that disk may not be mounted.
+// TestOpenRejectsStateWithoutLog: the log can be on another disk than the state, and that disk may
+// not be mounted.
 func TestOpenRejectsStateWithoutLog(t *testing.T) {
 	f := newFixture(t)
 	config, state := f.config(1), newTestFSM("")
@@ -149,8 +153,9 @@ func TestOpenRejectsStateWithoutLog(t *testing.T) {
 	f.isError(err, ErrLostLog)
 }
 
-// TestVoterWithoutItsLogNeverVotes: nodes 1, 2 and 3 have confirmed commands that 4 and 5 do not have. Then node 3 loses its disk. With its vote, node 4 or 5
-// could become the leader, and the commands would be lost.
+// TestVoterWithoutItsLogNeverVotes: nodes 1, 2 and 3 have confirmed commands that 4 and 5 do not
+// have. Then node 3 loses its disk. With its vote, node 4 or 5 could become the leader, and the
+// commands would be lost.
 func TestVoterWithoutItsLogNeverVotes(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(5)

@@ -21,7 +21,8 @@ type Member struct {
 	Alive   bool // its node answers, as far as this node knows
 	LostLog bool // the node with this number has another log. Remove the member, and let the node join again
 
-	// LastAnswer is when the member last answered this node. If it has not since this node started, NeverAnswered is set, and LastAnswer is the first attempt.
+	// LastAnswer is when the member last answered this node. If it has not since this node started,
+	// NeverAnswered is set, and LastAnswer is the first attempt.
 	LastAnswer    time.Time
 	NeverAnswered bool
 }
@@ -32,7 +33,8 @@ type server struct {
 	number uint32
 }
 
-// serverCache keeps the members of the last configuration, because every message and call needs them.
+// serverCache keeps the members of the last configuration, because every message and call needs
+// them.
 type serverCache struct {
 	last atomic.Pointer[decodedServers]
 }
@@ -58,7 +60,8 @@ func (c *serverCache) decode(from []raft.Server) []server {
 	return out
 }
 
-// servers returns the members in Raft's newest configuration, sorted by number. There are none before Bootstrap or Join. The caller must not change the slice.
+// servers returns the members in Raft's newest configuration, sorted by number. There are none
+// before Bootstrap or Join. The caller must not change the slice.
 func (c *Cluster) servers() []server {
 	r := c.atomicRaft.Load()
 	if r == nil {
@@ -99,9 +102,10 @@ func (c *Cluster) memberIDByNumber(number uint32) (id raft.ServerID, ok bool) {
 	return "", false
 }
 
-// addressesOf returns the addresses at which a member may answer: from the membership, from movedAddresses, and from gossip. The last two are needed after a
-// move, because two members must reach each other before they can agree on a new address. They are only hints, since the node that answers must prove that it
-// is the member.
+// addressesOf returns the addresses at which a member may answer: from the membership, from
+// movedAddresses, and from gossip. The last two are needed after a move, because two members must
+// reach each other before they can agree on a new address. They are only hints, since the node that
+// answers must prove that it is the member.
 func (c *Cluster) addressesOf(id raft.ServerID) (addresses []string) {
 	if address, ok := c.memberAddresses()[id]; ok {
 		addresses = append(addresses, address)
@@ -137,7 +141,8 @@ func (p *addressBook) get(id raft.ServerID) (address string, known bool) {
 	return address, known
 }
 
-// RemovedMembers returns the numbers of previous voters that are no longer members, as far as this node knows.
+// RemovedMembers returns the numbers of previous voters that are no longer members, as far as this
+// node knows.
 func (c *Cluster) RemovedMembers() []uint32 {
 	var numbers []uint32
 	for _, m := range c.memberships.all() {
@@ -152,8 +157,9 @@ func (c *Cluster) RemovedMembers() []uint32 {
 	return numbers
 }
 
-// MembersInOtherCluster returns the numbers of members whose nodes now belong to another cluster, if this cluster has no leader. Then the cluster was probably
-// restored from a backup, and this node still belongs to the old one.
+// MembersInOtherCluster returns the numbers of members whose nodes now belong to another cluster,
+// if this cluster has no leader. Then the cluster was probably restored from a backup, and this
+// node still belongs to the old one.
 func (c *Cluster) MembersInOtherCluster() []uint32 {
 	seen := c.inOtherCluster.Load()
 	if leader, _ := c.leaderTracker.get(); leader != 0 || seen == nil {
@@ -186,11 +192,13 @@ func (c *Cluster) Members() []Member {
 	return out
 }
 
-// memberCheckInterval is how often a node looks for removed members, for members that it does not reach, and for members that have moved.
+// memberCheckInterval is how often a node looks for removed members, for members that it does not
+// reach, and for members that have moved.
 const memberCheckInterval = time.Second
 
-// memberLoop closes the connections of removed members, compares memberships with the other members, and marks the log (see lost_log.go). While nothing
-// changes, it compares only so often that the last comparison is never older than membershipTTL.
+// memberLoop closes the connections of removed members, compares memberships with the other
+// members, and marks the log (see lost_log.go). While nothing changes, it compares only so often
+// that the last comparison is never older than membershipTTL.
 func (c *Cluster) memberLoop() {
 	ticker := time.NewTicker(memberCheckInterval)
 	defer ticker.Stop()
@@ -222,8 +230,8 @@ func (c *Cluster) memberLoop() {
 	}
 }
 
-// signSnapshotMembership signs the configuration in the newest snapshot, if this node does not know it yet. If the entry with the configuration is not in the
-// log, Raft does not pass it to applier.
+// signSnapshotMembership signs the configuration in the newest snapshot, if this node does not know
+// it yet. If the entry with the configuration is not in the log, Raft does not pass it to applier.
 func (c *Cluster) signSnapshotMembership() error {
 	newest := c.snapshots.Newest()
 	if newest.ConfigurationIndex <= c.memberships.newest().Index {
@@ -242,7 +250,8 @@ func (c *Cluster) markLog() {
 	}
 }
 
-// reconnectLoop connects to members that gossip does not list as alive. On the leader it also corrects the addresses of members that have moved.
+// reconnectLoop connects to members that gossip does not list as alive. On the leader it also
+// corrects the addresses of members that have moved.
 func (c *Cluster) reconnectLoop() {
 	ticker := time.NewTicker(memberCheckInterval)
 	defer ticker.Stop()
@@ -257,8 +266,9 @@ func (c *Cluster) reconnectLoop() {
 	}
 }
 
-// joinMissingGossip exchanges gossip with all members that are not listed as alive. It records how their nodes answer, and which belong to another cluster.
-// It also calls members that did not answer last time, and all members while there is no leader.
+// joinMissingGossip exchanges gossip with all members that are not listed as alive. It records how
+// their nodes answer, and which belong to another cluster. It also calls members that did not
+// answer last time, and all members while there is no leader.
 func (c *Cluster) joinMissingGossip() {
 	ctx, cancel := context.WithTimeout(c.ctx, memberCheckInterval)
 	defer cancel()
@@ -320,8 +330,9 @@ func (c *Cluster) isInOtherCluster(ctx context.Context, id raft.ServerID) bool {
 	return false
 }
 
-// followMoves corrects the addresses of members that have moved, if this node is the leader. Gossip has the new address of a member. The leader changes the
-// address only if the member answers at the new address, and no longer at the old one.
+// followMoves corrects the addresses of members that have moved, if this node is the leader. Gossip
+// has the new address of a member. The leader changes the address only if the member answers at the
+// new address, and no longer at the old one.
 func (c *Cluster) followMoves() {
 	if c.raft.State() != raft.Leader {
 		return

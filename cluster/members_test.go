@@ -13,10 +13,12 @@ import (
 	"time"
 )
 
-// These tests do not run with the race detector. It finds a race in Raft when the address of a member changes: the leader writes the address while another
-// goroutine reads the id (raft v1.7.3, replication.go:660). The id does not change, so the race does no harm.
+// These tests do not run with the race detector. It finds a race in Raft when the address of a
+// member changes: the leader writes the address while another goroutine reads the id (raft v1.7.3,
+// replication.go:660). The id does not change, so the race does no harm.
 
-// TestMemberRemovedDuringAddressChangeStaysRemoved: a member is removed while the leader connects to its new address.
+// TestMemberRemovedDuringAddressChangeStaysRemoved: a member is removed while the leader connects
+// to its new address.
 func TestMemberRemovedDuringAddressChangeStaysRemoved(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -84,7 +86,8 @@ func TestNodeMovesToAnotherAddress(t *testing.T) {
 	}
 }
 
-// TestMembersSwapAddresses: two members exchange their addresses. Raft never accepts two members with the same address, not even for a moment.
+// TestMembersSwapAddresses: two members exchange their addresses. Raft never accepts two members
+// with the same address, not even for a moment.
 func TestMembersSwapAddresses(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -109,8 +112,9 @@ func TestMembersSwapAddresses(t *testing.T) {
 	f.noError(f.open(next).Join(f.ctx(), one.Address(), goodToken)) // at the address of a member that is down
 }
 
-// TestMovedMemberIsFoundThroughGossip: node 2 moves. Node 1 has an entry that node 2 does not have, so only node 1 can become the leader, and needs the vote of
-// node 2. The new address can enter the configuration only after that.
+// TestMovedMemberIsFoundThroughGossip: node 2 moves. Node 1 has an entry that node 2 does not have,
+// so only node 1 can become the leader, and needs the vote of node 2. The new address can enter the
+// configuration only after that.
 func TestMovedMemberIsFoundThroughGossip(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -135,7 +139,8 @@ func TestMovedMemberIsFoundThroughGossip(t *testing.T) {
 	}
 }
 
-// TestMembersAnswerWithoutMajority: two of four nodes run. Neither can confirm who the members are, so they exchange no gossip.
+// TestMembersAnswerWithoutMajority: two of four nodes run. Neither can confirm who the members are,
+// so they exchange no gossip.
 func TestMembersAnswerWithoutMajority(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(4)

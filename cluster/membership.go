@@ -24,15 +24,17 @@ import (
 	"tumbler/failpoint"
 )
 
-// membership is a committed configuration of Raft, signed by its voters. See "Who is a member" in the package documentation.
+// membership is a committed configuration of Raft, signed by its voters. See "Who is a member" in
+// the package documentation.
 type membership struct {
 	Index      uint64                      `json:"index"`  // index of the log entry with this configuration
 	Voters     map[raft.ServerID]string    `json:"voters"` // address by id
 	Signatures map[raft.ServerID]signature `json:"signatures"`
 }
 
-// maxMembershipBytes limits the memberships that a node keeps, in bytes of JSON. They fit into a request that any node may send, see maxNonMemberBody. A member
-// that missed so many changes that the others no longer keep them must be removed and join again. Tests change the limit.
+// maxMembershipBytes limits the memberships that a node keeps, in bytes of JSON. They fit into a
+// request that any node may send, see maxNonMemberBody. A member that missed so many changes that
+// the others no longer keep them must be removed and join again. Tests change the limit.
 var maxMembershipBytes = 192 << 10
 
 var errMemberships = errors.New("invalid memberships")
@@ -49,8 +51,9 @@ func (m membership) isProven() bool { return len(m.Signatures) > len(m.Voters)/2
 // maxAddress is the length of the longest host:port with a name from DNS, in bytes.
 const maxAddress = 253 + len(":65535")
 
-// checkAddress returns ErrInvalidAddress if an address is not host:port, or too long. Call it before an address enters Raft's configuration, because the
-// members reject a membership with a longer one.
+// checkAddress returns ErrInvalidAddress if an address is not host:port, or too long. Call it
+// before an address enters Raft's configuration, because the members reject a membership with a
+// longer one.
 func checkAddress(address string) error {
 	if _, _, err := net.SplitHostPort(address); err != nil || len(address) > maxAddress {
 		return fmt.Errorf("%w: %.300q", ErrInvalidAddress, address)
@@ -58,8 +61,8 @@ func checkAddress(address string) error {
 	return nil
 }
 
-// isWellFormed reports whether a membership has voters, with valid ids and addresses of at most maxAddress. Without the limit, a voter could make other nodes
-// store large data.
+// isWellFormed reports whether a membership has voters, with valid ids and addresses of at most
+// maxAddress. Without the limit, a voter could make other nodes store large data.
 func (m membership) isWellFormed() bool {
 	if len(m.Voters) == 0 {
 		return false
@@ -72,7 +75,8 @@ func (m membership) isWellFormed() bool {
 	return true
 }
 
-// differsByOneVoter reports whether two memberships differ in at most one voter, as after one change by Raft.
+// differsByOneVoter reports whether two memberships differ in at most one voter, as after one
+// change by Raft.
 func (m membership) differsByOneVoter(other membership) bool {
 	different := 0
 	for _, pair := range [][2]membership{{m, other}, {other, m}} {
@@ -85,7 +89,8 @@ func (m membership) differsByOneVoter(other membership) bool {
 	return different <= 1
 }
 
-// membershipStore keeps the memberships that this node knows. Its methods are safe for concurrent use.
+// membershipStore keeps the memberships that this node knows. Its methods are safe for concurrent
+// use.
 type membershipStore struct {
 	signer  signer
 	log     *storage.Log
@@ -137,12 +142,14 @@ func (l *membershipStore) newestProven() uint64 {
 	return 0
 }
 
-// findMembership returns the position in the list of the membership with an index, or the position at which it would have to be inserted.
+// findMembership returns the position in the list of the membership with an index, or the position
+// at which it would have to be inserted.
 func findMembership(list []membership, index uint64) (at int, known bool) {
 	return slices.BinarySearchFunc(list, index, func(m membership, index uint64) int { return cmp.Compare(m.Index, index) })
 }
 
-// store replaces the stored list. If the new list is larger than maxMembershipBytes, store drops its oldest memberships. The caller holds mu.
+// store replaces the stored list. If the new list is larger than maxMembershipBytes, store drops
+// its oldest memberships. The caller holds mu.
 func (l *membershipStore) store(list []membership) error {
 	b, err := json.Marshal(list)
 	for err == nil && len(list) > 1 && len(b) > maxMembershipBytes {
@@ -163,7 +170,8 @@ func (l *membershipStore) store(list []membership) error {
 	return nil
 }
 
-// addCommitted adds a configuration that Raft has committed. This node signs it if it is one of the voters.
+// addCommitted adds a configuration that Raft has committed. This node signs it if it is one of the
+// voters.
 func (l *membershipStore) addCommitted(index uint64, configuration raft.Configuration) error {
 	m := membership{Index: index, Voters: map[raft.ServerID]string{}, Signatures: map[raft.ServerID]signature{}}
 	for _, s := range configuration.Servers {
@@ -193,8 +201,9 @@ func (l *membershipStore) addCommitted(index uint64, configuration raft.Configur
 	return l.store(list)
 }
 
-// replaceAll replaces the list by the one that a leader sends when this node joins. So this node knows the current voters before it receives the log, which
-// begins with old memberships. Otherwise removed voters could deceive it with a forged successor of an old membership.
+// replaceAll replaces the list by the one that a leader sends when this node joins. So this node
+// knows the current voters before it receives the log, which begins with old memberships. Otherwise
+// removed voters could deceive it with a forged successor of an old membership.
 func (l *membershipStore) replaceAll(list []membership) error {
 	for i, m := range list {
 		if !m.isWellFormed() || i > 0 && m.Index <= list[i-1].Index {
@@ -216,9 +225,11 @@ func (l *membershipStore) clear() error {
 	return l.store(nil)
 }
 
-// merge adds memberships and signatures from another node, which need not be trusted. It adds a membership only if that is newer than the newest known one, if
-// the two differ in at most one voter, and if more than half of the new voters have signed. It never adds older memberships, because removed voters could sign
-// any number of them. If a signature is wrong, merge rejects the whole list.
+// merge adds memberships and signatures from another node, which need not be trusted. It adds a
+// membership only if that is newer than the newest known one, if the two differ in at most one
+// voter, and if more than half of the new voters have signed. It never adds older memberships,
+// because removed voters could sign any number of them. If a signature is wrong, merge rejects the
+// whole list.
 func (l *membershipStore) merge(received []membership) error {
 	for {
 		known := l.list.Load()
@@ -235,7 +246,8 @@ func (l *membershipStore) merge(received []membership) error {
 	}
 }
 
-// mergeMemberships returns a copy of the list with the new memberships and signatures, or nil if there are none.
+// mergeMemberships returns a copy of the list with the new memberships and signatures, or nil if
+// there are none.
 func mergeMemberships(list, received []membership, cluster string) (extended []membership, err error) {
 	if len(list) == 0 {
 		return nil, nil // this node is not a member yet, and cannot verify to which cluster they belong
@@ -282,13 +294,14 @@ func mergeMemberships(list, received []membership, cluster string) (extended []m
 	return extended, nil
 }
 
-// unproven returns the memberships that at most half of their voters have signed. Usually there is none, or only the newest one.
+// unproven returns the memberships that at most half of their voters have signed. Usually there is
+// none, or only the newest one.
 func (l *membershipStore) unproven() []membership {
 	return slices.DeleteFunc(slices.Clone(l.all()), membership.isProven)
 }
 
-// missingAt returns what another node lacks: memberships with an index above newest, and this node's copies of the memberships in unproven, which may have more
-// signatures.
+// missingAt returns what another node lacks: memberships with an index above newest, and this
+// node's copies of the memberships in unproven, which may have more signatures.
 func (l *membershipStore) missingAt(newest uint64, unproven []membership) (missing []membership) {
 	asked := map[uint64]bool{}
 	for _, m := range unproven {
@@ -309,7 +322,8 @@ func (l *membershipStore) after(index uint64) []membership {
 	return all[at:]
 }
 
-// memberHostSuffix follows the id of a member in the host name that stands for it. The top-level domain .invalid never exists (RFC 6761).
+// memberHostSuffix follows the id of a member in the host name that stands for it. The top-level
+// domain .invalid never exists (RFC 6761).
 const memberHostSuffix = ".node.invalid"
 
 // logPrivateKeyKey is the key in Bolt of the log's private key, a seed of 32 bytes.
@@ -317,16 +331,19 @@ var logPrivateKeyKey = []byte("tumbler/log-key")
 
 var errMemberID = errors.New("invalid member id")
 
-// memberID returns the id of a member in Raft: the number of its crypto unit and the name of its log, for instance 3-9f86d081884c7d659a2feaa0c55ad015.
+// memberID returns the id of a member in Raft: the number of its crypto unit and the name of its
+// log, for instance 3-9f86d081884c7d659a2feaa0c55ad015.
 //
-// A node may vote only with the log with which it joined. After its disk was replaced, it creates a log with another name, and so has an id that is in no
-// membership. It can neither vote nor lead until it was removed and has joined again. The name is a hash of the log's public key, so only a node with that log
-// can sign as this member.
+// A node may vote only with the log with which it joined. After its disk was replaced, it creates a
+// log with another name, and so has an id that is in no membership. It can neither vote nor lead
+// until it was removed and has joined again. The name is a hash of the log's public key, so only a
+// node with that log can sign as this member.
 func memberID(number uint32, log string) raft.ServerID {
 	return raft.ServerID(strconv.FormatUint(uint64(number), 10) + "-" + log)
 }
 
-// parseMemberID returns the number in the id of a member, and an error unless memberID can return that id.
+// parseMemberID returns the number in the id of a member, and an error unless memberID can return
+// that id.
 func parseMemberID(id raft.ServerID) (number uint32, err error) {
 	digits, log, _ := strings.Cut(string(id), "-")
 	number, err = parseNumber(digits)
@@ -337,13 +354,15 @@ func parseMemberID(id raft.ServerID) (number uint32, err error) {
 	return number, nil
 }
 
-// nodeName returns the name of a node in errors, for instance "node 3 (log 9f86d081884c7d659a2feaa0c55ad015)".
+// nodeName returns the name of a node in errors, for instance "node 3 (log
+// 9f86d081884c7d659a2feaa0c55ad015)".
 func nodeName(id raft.ServerID) string {
 	number, log, _ := strings.Cut(string(id), "-")
 	return fmt.Sprintf("node %.10s (log %.32s)", number, log)
 }
 
-// memberHost returns the host name that stands for a member, in the URL of a call and as the server name in TLS.
+// memberHost returns the host name that stands for a member, in the URL of a call and as the server
+// name in TLS.
 func memberHost(id raft.ServerID) string { return string(id) + memberHostSuffix }
 
 // parseMemberHost is the inverse of memberHost. It returns false for any other host.

@@ -52,7 +52,8 @@ func newTestMembershipStore(t testing.TB, s signer, committed membership) *membe
 	return l
 }
 
-// FuzzMemberships merges memberships from another node, and checks that all stored memberships are in order and correctly signed.
+// FuzzMemberships merges memberships from another node, and checks that all stored memberships are
+// in order and correctly signed.
 func FuzzMemberships(f *testing.F) {
 	s := testSigners(1, 2, 3, 4, 66)
 	l := newTestMembershipStore(f, s[3], signedMembership(5, s, []uint32{1, 2, 3}))
@@ -85,7 +86,8 @@ func FuzzMemberships(f *testing.F) {
 	})
 }
 
-// TestRemovedVotersCannotForgeHistory: node 1 was once the only voter, and was removed later. It can still sign successors of that first membership.
+// TestRemovedVotersCannotForgeHistory: node 1 was once the only voter, and was removed later. It
+// can still sign successors of that first membership.
 func TestRemovedVotersCannotForgeHistory(t *testing.T) {
 	s := testSigners(1, 2, 3, 4, 66)
 	history := []membership{signedMembership(10, s, []uint32{1}, 1), signedMembership(20, s, []uint32{1, 2}, 1, 2),
@@ -115,7 +117,8 @@ func TestRemovedVotersCannotForgeHistory(t *testing.T) {
 	}
 }
 
-// TestOnlyProvenMembershipsAreAccepted: node 3 knows a membership with the voters 1, 2 and 3. Nodes 66 and 67 never joined.
+// TestOnlyProvenMembershipsAreAccepted: node 3 knows a membership with the voters 1, 2 and 3. Nodes
+// 66 and 67 never joined.
 func TestOnlyProvenMembershipsAreAccepted(t *testing.T) {
 	s := testSigners(1, 2, 3, 4, 5, 66, 67)
 	all := []uint32{1, 2, 3}

@@ -18,8 +18,9 @@ import (
 	"tumbler/overload"
 )
 
-// port is the listener of a node for other nodes. Both ends of a connection prove their number by certificate, and their log by a signature. The protocol in
-// the TLS handshake (ALPN, RFC 7301) decides whether the connection is for Raft or for calls.
+// port is the listener of a node for other nodes. Both ends of a connection prove their number by
+// certificate, and their log by a signature. The protocol in the TLS handshake (ALPN, RFC 7301)
+// decides whether the connection is for Raft or for calls.
 type port struct {
 	listener     *overload.Listener
 	creds        credentials
@@ -65,9 +66,10 @@ func openPort(ctx context.Context, cfg Config, creds credentials, isMember func(
 	return p, nil
 }
 
-// authenticate returns the id of the node at the other end, and the owner under whose name the limits count its connections. For a member, the owner is its id.
-// For any other node it is a hash of the certificate, because such a node can create any number of ids. The hash covers only the signed part of the
-// certificate, because a certificate stays valid if bytes are appended.
+// authenticate returns the id of the node at the other end, and the owner under whose name the
+// limits count its connections. For a member, the owner is its id. For any other node it is a hash
+// of the certificate, because such a node can create any number of ids. The hash covers only the
+// signed part of the certificate, because a certificate stays valid if bytes are appended.
 func (p *port) authenticate(conn *tls.Conn) (identity, owner string, err error) {
 	state := conn.ConnectionState()
 	if state.NegotiatedProtocol == "" { // TLS also accepts a client that offers no protocol
@@ -87,7 +89,8 @@ func (p *port) authenticate(conn *tls.Conn) (identity, owner string, err error) 
 	return string(sender.ID), fmt.Sprintf("certificate %x", sha256.Sum256(state.PeerCertificates[0].RawTBSCertificate)), nil
 }
 
-// serve starts to accept connections. It calls onRaft with each connection for Raft, and onFrames with each one for frames.
+// serve starts to accept connections. It calls onRaft with each connection for Raft, and onFrames
+// with each one for frames.
 func (p *port) serve(onRaft, onFrames func(sender raft.ServerID, conn net.Conn)) {
 	p.onRaft, p.onFrames = onRaft, onFrames
 	p.wg.Go(p.accept)
@@ -101,8 +104,10 @@ func (p *port) closeRaftConns(from func(sender raft.ServerID) bool) {
 	p.raftConns.closeIf(from)
 }
 
-// connectionLimits returns the limits of the port. A member has about five connections to each other member, and up to maxConns and maxFrameConns more when it makes many calls.
-// PerCaller is set after WithinDescriptors, so that members keep their connections even if this process may open only a few files.
+// connectionLimits returns the limits of the port. A member has about five connections to each
+// other member, and up to maxConns and maxFrameConns more when it makes many calls. PerCaller is
+// set after WithinDescriptors, so that members keep their connections even if this process may open
+// only a few files.
 func connectionLimits() overload.Limits {
 	limits := overload.Limits{Accepted: 512, Handshaking: 256, Authenticated: 1024}.WithinDescriptors(20)
 	limits.PerCaller = 32
@@ -168,7 +173,8 @@ func (p *port) dispatch(conn *tls.Conn) {
 	}
 }
 
-// Close stops listening, and closes the connections for Raft. calls.Close closes the others, and must come first.
+// Close stops listening, and closes the connections for Raft. calls.Close closes the others, and
+// must come first.
 func (p *port) Close() error {
 	err := p.listener.Close()
 	_, _ = p.memberConns.Close(), p.nonMemberConns.Close() // never an error
@@ -185,7 +191,8 @@ type chanListener struct {
 	once    sync.Once
 }
 
-// connSet are the open connections for Raft, in one direction. Raft's transport does not close them at a shutdown, but waits for the other end.
+// connSet are the open connections for Raft, in one direction. Raft's transport does not close them
+// at a shutdown, but waits for the other end.
 type connSet struct {
 	mu    sync.Mutex
 	conns map[*trackedConn]struct{} // nil after Close
@@ -305,7 +312,8 @@ func dialTLS(ctx context.Context, dialer network, creds credentials, address, pr
 	return conn, nil
 }
 
-// checkServer returns an error if the node at the other end of a new connection is not the expected member. If id is "", any node will do.
+// checkServer returns an error if the node at the other end of a new connection is not the expected
+// member. If id is "", any node will do.
 func (c credentials) checkServer(ctx context.Context, conn *tls.Conn, protocol string, id raft.ServerID) error {
 	if conn.ConnectionState().NegotiatedProtocol != protocol {
 		return fmt.Errorf("%w: the node does not support the protocol %s", ErrWrongPeer, protocol)

@@ -20,7 +20,8 @@ import (
 	"tumbler/tests/fixtures/authority"
 )
 
-// dialAndRead connects to a node, and reads from the connection. It returns an error if the node closes the connection.
+// dialAndRead connects to a node, and reads from the connection. It returns an error if the node
+// closes the connection.
 func dialAndRead(ctx context.Context, address string, config *tls.Config) error {
 	conn, err := (&tls.Dialer{Config: config}).DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -160,8 +161,9 @@ func serverCertificateSerial(t *testing.T, address string, files TLSFiles) inter
 	return conn.ConnectionState().PeerCertificates[0].SerialNumber
 }
 
-// TestNonMembersAreCountedByCertificate: a replaced machine has the same number as the new one, and must not use up its limits. A certificate stays valid if
-// bytes are appended, so it must not be identified by the hash of all its bytes.
+// TestNonMembersAreCountedByCertificate: a replaced machine has the same number as the new one, and
+// must not use up its limits. A certificate stays valid if bytes are appended, so it must not be
+// identified by the hash of all its bytes.
 func TestNonMembersAreCountedByCertificate(t *testing.T) {
 	f := newFixture(t)
 	signers := testSigners(1, 66)

@@ -12,8 +12,9 @@ import (
 	"tumbler/quiet"
 )
 
-// presence remembers when each member last answered. It logs one line when a member or the leader goes, and one when it returns. Raft and memberlist say the same
-// several times a second, so their lines about that are at debug level: see logging.go.
+// presence remembers when each member last answered. It logs one line when a member or the leader
+// goes, and one when it returns. Raft and memberlist say the same several times a second, so their
+// lines about that are at debug level: see logging.go.
 type presence struct {
 	logger hclog.Logger
 
@@ -29,10 +30,12 @@ type sighting struct {
 	faults   []string  // kinds of the errors that were logged since it last answered
 }
 
-// maxLoggedFaults limits the lines about one absence of a member, whose node may choose the text of its errors.
+// maxLoggedFaults limits the lines about one absence of a member, whose node may choose the text of
+// its errors.
 const maxLoggedFaults = 8
 
-// update notes the result of one round of calls. addresses has the other members. failures has an error for each of them that does not answer.
+// update notes the result of one round of calls. addresses has the other members. failures has an
+// error for each of them that does not answer.
 func (p *presence) update(addresses map[raft.ServerID]string, failures map[raft.ServerID]error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -83,7 +86,8 @@ func (p *presence) updateLeader(number uint32) {
 	p.leader = number
 }
 
-// lastAnswer returns when a member last answered. If it has not answered since this node started, it returns when this node first tried, and false.
+// lastAnswer returns when a member last answered. If it has not answered since this node started,
+// it returns when this node first tried, and false.
 func (p *presence) lastAnswer(id raft.ServerID) (at time.Time, answered bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

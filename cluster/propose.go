@@ -14,14 +14,17 @@ import (
 
 const methodPropose = "propose"
 
-// enqueueTimeout is how long a command waits until Raft accepts it. After that, callLeader looks for the leader again.
+// enqueueTimeout is how long a command waits until Raft accepts it. After that, callLeader looks
+// for the leader again.
 const enqueueTimeout = 500 * time.Millisecond
 
-// Propose replicates a command and its table (see StateMachine), which may be empty, and returns the state machine's answer. The caller must not change the
-// slices afterwards, not even after an error.
+// Propose replicates a command and its table (see StateMachine), which may be empty, and returns
+// the state machine's answer. The caller must not change the slices afterwards, not even after an
+// error.
 //
-// Propose can propose the same bytes more than once, so the state machine must recognize a repeated command. If the context ends first, the error is
-// ErrOutcomeUnknown if the command may still be committed, and ErrNoLeader if it cannot. Both also wrap the error of the context.
+// Propose can propose the same bytes more than once, so the state machine must recognize a repeated
+// command. If the context ends first, the error is ErrOutcomeUnknown if the command may still be
+// committed, and ErrNoLeader if it cannot. Both also wrap the error of the context.
 func (c *Cluster) Propose(ctx context.Context, command, table []byte) ([]byte, error) {
 	if len(command) == 0 {
 		return nil, errors.New("cluster: the proposed command is empty")
@@ -33,7 +36,8 @@ func (c *Cluster) Propose(ctx context.Context, command, table []byte) ([]byte, e
 	return c.callLeader(ctx, methodPropose, body, c.proposeFor(c.cfg.Number))
 }
 
-// maxProposal is the largest size of a command with its table, in bytes. Raft sends up to maxAppendEntries of them in one message.
+// maxProposal is the largest size of a command with its table, in bytes. Raft sends up to
+// maxAppendEntries of them in one message.
 const maxProposal = 6 << 20
 
 func checkProposal(body []byte) error {
@@ -43,7 +47,8 @@ func checkProposal(body []byte) error {
 	return nil
 }
 
-// encodeProposal encodes the length of the command (8 bytes, big endian), the command and its table.
+// encodeProposal encodes the length of the command (8 bytes, big endian), the command and its
+// table.
 func encodeProposal(command, table []byte) []byte {
 	b := make([]byte, 0, 8+len(command)+len(table))
 	b = binary.BigEndian.AppendUint64(b, uint64(len(command)))
@@ -94,7 +99,8 @@ func (c *Cluster) proposeFor(from uint32) leaderHandler {
 	}
 }
 
-// apply replicates a command with Raft, and returns the state machine's answer when the command is settled.
+// apply replicates a command with Raft, and returns the state machine's answer when the command is
+// settled.
 func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, error) {
 	future := c.raft.ApplyLog(raft.Log{Data: command, Extensions: table}, enqueueTimeout)
 	if err := waitForFuture(ctx, future); err != nil {
@@ -111,7 +117,8 @@ func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, err
 	}
 }
 
-// waitForFuture returns the result of a future of Raft, or errUnconfirmed if the context ends first.
+// waitForFuture returns the result of a future of Raft, or errUnconfirmed if the context ends
+// first.
 func waitForFuture(ctx context.Context, future raft.Future) error {
 	done := make(chan error, 1)
 	go func() { done <- future.Error() }()
@@ -123,7 +130,8 @@ func waitForFuture(ctx context.Context, future raft.Future) error {
 	}
 }
 
-// raftError returns errNotLeader if a request had no effect, and errUnconfirmed if the outcome is unknown.
+// raftError returns errNotLeader if a request had no effect, and errUnconfirmed if the outcome is
+// unknown.
 func (c *Cluster) raftError(err error) error {
 	switch {
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrEnqueueTimeout), errors.Is(err, raft.ErrLeadershipTransferInProgress):
@@ -137,11 +145,13 @@ func (c *Cluster) raftError(err error) error {
 
 // Backpressure shows heavy writers when to slow down.
 type Backpressure struct {
-	// ReplicationLag is the number of entries that the slowest reachable voter is behind the leader, in its log or in its state. Heavy writers should wait
-	// while it is above 64, because a node that is further behind may need a snapshot.
+	// ReplicationLag is the number of entries that the slowest reachable voter is behind the
+	// leader, in its log or in its state. Heavy writers should wait while it is above 64, because a
+	// node that is further behind may need a snapshot.
 	ReplicationLag uint64 `json:"lag"`
 
-	// ClientLatency is the longest time that a client of any member waited recently, or 0 if there are no clients. See Config.ClientLatency.
+	// ClientLatency is the longest time that a client of any member waited recently, or 0 if there
+	// are no clients. See Config.ClientLatency.
 	ClientLatency time.Duration `json:"latency"` // ns
 }
 
@@ -205,7 +215,8 @@ func (c *Cluster) handleBackpressure(context.Context, []byte) ([]byte, error) {
 	return json.Marshal(cache.last)
 }
 
-// measureBackpressure calls all other members. It does not use the context of a caller, because several callers get the result.
+// measureBackpressure calls all other members. It does not use the context of a caller, because
+// several callers get the result.
 func (c *Cluster) measureBackpressure() Backpressure {
 	ctx, cancel := context.WithTimeout(c.ctx, backpressureTimeout)
 	defer cancel()

@@ -10,8 +10,9 @@ import (
 	"time"
 )
 
-// TestLeaderVerifiesProposals: the leader calls VerifyProposal for every command, with the number of the node that proposed it. A command that VerifyProposal
-// answers is not in the log. After an error the command is tried again.
+// TestLeaderVerifiesProposals: the leader calls VerifyProposal for every command, with the number
+// of the node that proposed it. A command that VerifyProposal answers is not in the log. After an
+// error the command is tried again.
 func TestLeaderVerifiesProposals(t *testing.T) {
 	f := newFixture(t)
 	var failures atomic.Int32

@@ -19,8 +19,9 @@ const (
 // Reads returns this node's part of the protocol for reads: see reads.Read.
 func (c *Cluster) Reads() *reads.Protocol { return c.reads }
 
-// ReadIndex waits until this node has applied every command that was committed before the call. It needs no clock. It tries again until the context ends. Then
-// it returns the error of the context, wrapped with ErrNoLeader if no leader has answered.
+// ReadIndex waits until this node has applied every command that was committed before the call. It
+// needs no clock. It tries again until the context ends. Then it returns the error of the context,
+// wrapped with ErrNoLeader if no leader has answered.
 func (c *Cluster) ReadIndex(ctx context.Context) error { return c.reads.ReadIndex(ctx) }
 
 func (c *Cluster) newReads() *reads.Protocol {
@@ -45,7 +46,8 @@ func (c *Cluster) handleTerm(_ context.Context, _ Peer, body []byte) ([]byte, er
 	return c.reads.HandleQuestion(body)
 }
 
-// withoutLeases waits until all read leases are over, and then returns the result of the future that submit returns. Until then this leader grants no lease.
+// withoutLeases waits until all read leases are over, and then returns the result of the future
+// that submit returns. Until then this leader grants no lease.
 func (c *Cluster) withoutLeases(ctx context.Context, submit func() raft.Future) raft.Future {
 	return futureFunc(func() error {
 		resume, err := c.reads.SuspendLeases(ctx)
@@ -73,7 +75,8 @@ func (a readsAdapter) Barrier(ctx context.Context) error {
 	return waitForFuture(ctx, a.c.raft.Barrier(enqueueTimeout))
 }
 
-// NewestCommitted looks into the log. The leader's state machine may not have applied the command yet, for instance during a checkpoint, while a follower has.
+// NewestCommitted looks into the log. The leader's state machine may not have applied the command
+// yet, for instance during a checkpoint, while a follower has.
 func (a readsAdapter) NewestCommitted() (uint64, error) {
 	c := a.c
 	committed, applied := c.raft.CommitIndex(), c.cfg.FSM.AppliedIndex()

@@ -16,8 +16,8 @@ import (
 	"tumbler/cluster/reads"
 )
 
-// TestDeposedLeaderServesNoReads: the old leader is disconnected, but does not step down, because its lease is longer than the test. The others have elected
-// another leader.
+// TestDeposedLeaderServesNoReads: the old leader is disconnected, but does not step down, because
+// its lease is longer than the test. The others have elected another leader.
 func TestDeposedLeaderServesNoReads(t *testing.T) {
 	f := newFixture(t)
 	old, rest := f.clusterWithStaleLeader()
@@ -58,7 +58,8 @@ func TestDeposedLeaderServesNoReads(t *testing.T) {
 	f.waitFor("the table of the replaced entry to be deleted", func() bool { return len(tableFiles(old.config.Dir)) == 0 })
 }
 
-// clusterWithStaleLeader creates a cluster whose leader, node 1, does not step down when it loses the connection to the others.
+// clusterWithStaleLeader creates a cluster whose leader, node 1, does not step down when it loses
+// the connection to the others.
 func (f *fixture) clusterWithStaleLeader() (leader *node, rest []*node) {
 	f.t.Helper()
 	nodes := f.cluster(3)
@@ -71,9 +72,11 @@ func (f *fixture) clusterWithStaleLeader() (leader *node, rest []*node) {
 	return old, rest
 }
 
-// TestVerifyLeaderIsNotEnoughForReads shows why ReadIndex does not use Raft's VerifyLeader. The leader is paused while acknowledgements are on their way to it.
-// The others elect another leader, which confirms a command. Then the old leader resumes and gets the old acknowledgements, so VerifyLeader succeeds, but
-// ReadIndex must not. It depends on chance whether acknowledgements are on their way, so the test tries several times.
+// TestVerifyLeaderIsNotEnoughForReads shows why ReadIndex does not use Raft's VerifyLeader. The
+// leader is paused while acknowledgements are on their way to it. The others elect another leader,
+// which confirms a command. Then the old leader resumes and gets the old acknowledgements, so
+// VerifyLeader succeeds, but ReadIndex must not. It depends on chance whether acknowledgements are
+// on their way, so the test tries several times.
 func TestVerifyLeaderIsNotEnoughForReads(t *testing.T) {
 	believed := 0
 	for range 8 {
@@ -132,7 +135,8 @@ func verifyLeaderBelievesOldAcknowledgements(t *testing.T) (believed bool) {
 	}
 }
 
-// TestReadsSeeFinishedWritesWhileLeadersChange: after a command was answered, ReadIndex on any node waits for it, even while the leader changes.
+// TestReadsSeeFinishedWritesWhileLeadersChange: after a command was answered, ReadIndex on any node
+// waits for it, even while the leader changes.
 func TestReadsSeeFinishedWritesWhileLeadersChange(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -168,8 +172,8 @@ func TestReadsSeeFinishedWritesWhileLeadersChange(t *testing.T) {
 	wg.Wait()
 }
 
-// TestReadHasNoUnknownOutcome: a node closes while it waits for the leader's answer to a read. A read changes nothing, so the error must not be
-// ErrOutcomeUnknown.
+// TestReadHasNoUnknownOutcome: a node closes while it waits for the leader's answer to a read. A
+// read changes nothing, so the error must not be ErrOutcomeUnknown.
 func TestReadHasNoUnknownOutcome(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -210,8 +214,9 @@ func TestFollowerReadWaitsUntilApplied(t *testing.T) {
 	}
 }
 
-// TestReadsNeverGoBackInTime: the leader's state machine is busy, for instance with a checkpoint, so a follower applies a command first. After a read on the
-// follower has seen the command, a read on the leader must see it too.
+// TestReadsNeverGoBackInTime: the leader's state machine is busy, for instance with a checkpoint,
+// so a follower applies a command first. After a read on the follower has seen the command, a read
+// on the leader must see it too.
 func TestReadsNeverGoBackInTime(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -251,7 +256,8 @@ func (n *node) read(ctx context.Context) (int, error) {
 	return view.count, err
 }
 
-// clusterWithLeases creates a cluster whose leases end only if the test advances their clock. Its leader rejects the command "rejected" without the log.
+// clusterWithLeases creates a cluster whose leases end only if the test advances their clock. Its
+// leader rejects the command "rejected" without the log.
 func (f *fixture) clusterWithLeases() (leader *node, followers []*node, endLeases func()) {
 	f.t.Helper()
 	var now atomic.Int64

@@ -20,7 +20,8 @@ const (
 	pollInterval    = 20 * time.Millisecond
 )
 
-// Bootstrap creates a cluster with this node as its only member. It returns as soon as the node is the leader.
+// Bootstrap creates a cluster with this node as its only member. It returns as soon as the node is
+// the leader.
 func (c *Cluster) Bootstrap(ctx context.Context) error {
 	c.joinMu.Lock()
 	defer c.joinMu.Unlock()
@@ -49,7 +50,8 @@ func (c *Cluster) Bootstrap(ctx context.Context) error {
 // Bootstrapped reports whether this node belongs to a cluster.
 func (c *Cluster) Bootstrapped() bool { return len(c.servers()) > 0 }
 
-// Leave removes this node from the cluster. A leader first makes another node the leader. Close the node afterwards. It can join again with a new token.
+// Leave removes this node from the cluster. A leader first makes another node the leader. Close the
+// node afterwards. It can join again with a new token.
 func (c *Cluster) Leave(ctx context.Context) error {
 	err := c.Remove(ctx, c.cfg.Number)
 	if errors.Is(err, ErrNotMember) || errors.Is(err, ErrNotAuthorized) {
@@ -121,9 +123,10 @@ func (c *Cluster) handleRemovable(ctx context.Context, _ Peer, body []byte) ([]b
 	return nil, c.mayRemove(ctx, number)
 }
 
-// checkVotersAgree returns nil if more than half of the remaining voters agree to the removal of a member. The leader alone must not decide, because the state
-// on its disk may have been changed. If too few voters answer, checkVotersAgree returns ErrNoMajority. Raft would accept the removal, but could never commit
-// it, and the cluster would lose its leader.
+// checkVotersAgree returns nil if more than half of the remaining voters agree to the removal of a
+// member. The leader alone must not decide, because the state on its disk may have been changed. If
+// too few voters answer, checkVotersAgree returns ErrNoMajority. Raft would accept the removal, but
+// could never commit it, and the cluster would lose its leader.
 func (c *Cluster) checkVotersAgree(ctx context.Context, number uint32, id raft.ServerID) error {
 	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
 	defer cancel()
@@ -163,8 +166,9 @@ func (c *Cluster) configurationIndex() uint64 {
 	return max(c.log.ConfigurationIndex(), c.snapshots.Newest().ConfigurationIndex)
 }
 
-// configuredMember returns the member with a number, and the index of Raft's configuration. Pass the index to Raft with a change: Raft rejects the change if
-// the configuration is no longer the same. So a decision after long calls cannot undo a change that was made in the meantime.
+// configuredMember returns the member with a number, and the index of Raft's configuration. Pass
+// the index to Raft with a change: Raft rejects the change if the configuration is no longer the
+// same. So a decision after long calls cannot undo a change that was made in the meantime.
 func (c *Cluster) configuredMember(number uint32) (index uint64, member server, known bool) {
 	c.configurationMu.Lock() // so that the index and the members belong to the same configuration
 	defer c.configurationMu.Unlock()
@@ -172,11 +176,12 @@ func (c *Cluster) configuredMember(number uint32) (index uint64, member server, 
 	return c.configurationIndex(), member, known
 }
 
-// signatureTimeout is how long the leader waits until more than half of the voters have signed a membership.
+// signatureTimeout is how long the leader waits until more than half of the voters have signed a
+// membership.
 const signatureTimeout = 5 * time.Second
 
-// waitForSignatures waits until more than half of the voters have signed the newest membership. Without these signatures, a member that is down now could not
-// verify the change later.
+// waitForSignatures waits until more than half of the voters have signed the newest membership.
+// Without these signatures, a member that is down now could not verify the change later.
 func (c *Cluster) waitForSignatures(ctx context.Context) {
 	limited, cancel := context.WithTimeout(ctx, signatureTimeout)
 	defer cancel()
@@ -189,7 +194,8 @@ func (c *Cluster) waitForSignatures(ctx context.Context) {
 	}
 }
 
-// changeConfiguration submits a change of the configuration to Raft, and returns the index of the new configuration.
+// changeConfiguration submits a change of the configuration to Raft, and returns the index of the
+// new configuration.
 func (c *Cluster) changeConfiguration(ctx context.Context, submit func() raft.IndexFuture) (index uint64, err error) {
 	c.waitForSignatures(ctx) // the voters must sign the previous change first
 	if ctx.Err() != nil {
@@ -217,9 +223,11 @@ type futureFunc func() error
 
 func (f futureFunc) Error() error { return f() }
 
-// freeAddress makes an address available for the member with the given id, which answers there. Raft needs a different address for each member. If its
-// configuration still has this address for another member, which has moved or is down, freeAddress gives that member an address that does not exist, until the
-// leader finds the member again. freeAddress returns the index of the configuration.
+// freeAddress makes an address available for the member with the given id, which answers there.
+// Raft needs a different address for each member. If its configuration still has this address for
+// another member, which has moved or is down, freeAddress gives that member an address that does
+// not exist, until the leader finds the member again. freeAddress returns the index of the
+// configuration.
 func (c *Cluster) freeAddress(ctx context.Context, address raft.ServerAddress, id raft.ServerID, index uint64) (uint64, error) {
 	for _, s := range c.servers() {
 		if s.ID == id || s.Address != address {
@@ -239,7 +247,8 @@ func (c *Cluster) setAddress(s server, address raft.ServerAddress, index uint64)
 	return c.raft.AddVoter(s.ID, address, index, configTimeout)
 }
 
-// configurationError returns errNotLeader or errUnconfirmed if the change can be tried again, and otherwise a final error.
+// configurationError returns errNotLeader or errUnconfirmed if the change can be tried again, and
+// otherwise a final error.
 func (c *Cluster) configurationError(err error) error {
 	for _, temporary := range []error{
 		errUnconfirmed, raft.ErrNotLeader, raft.ErrEnqueueTimeout, raft.ErrLeadershipTransferInProgress, raft.ErrLeadershipLost, raft.ErrRaftShutdown,

@@ -35,8 +35,8 @@ func TestLeave(t *testing.T) {
 	f.isError(next.TransferLeadership(f.ctx(), 0), ErrLastVoter)
 }
 
-// TestRemovalNeedsMajorityOfRemainingVoters: two of five nodes are down. If a running one is removed, only two of the four remaining voters are left, which is
-// no majority.
+// TestRemovalNeedsMajorityOfRemainingVoters: two of five nodes are down. If a running one is
+// removed, only two of the four remaining voters are left, which is no majority.
 func TestRemovalNeedsMajorityOfRemainingVoters(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(5)
@@ -87,7 +87,8 @@ func TestLeaderChecksRemoval(t *testing.T) { testRemovalRejectedBy(t, 1) }
 // TestRemovalNeedsOtherVoters: the state on the leader's disk may have been changed.
 func TestRemovalNeedsOtherVoters(t *testing.T) { testRemovalRejectedBy(t, 2) }
 
-// testRemovalRejectedBy checks that no member can be removed if the given member rejects it. Node 1 is the leader.
+// testRemovalRejectedBy checks that no member can be removed if the given member rejects it. Node 1
+// is the leader.
 func testRemovalRejectedBy(t *testing.T, who uint32) {
 	f := newFixture(t)
 	config := func(number uint32) Config {

@@ -19,7 +19,8 @@ import (
 	"tumbler/failpoint"
 )
 
-// applier passes Raft's entries to the state machine. After an error of the state machine it passes on nothing more.
+// applier passes Raft's entries to the state machine. After an error of the state machine it passes
+// on nothing more.
 type applier struct {
 	fsm             StateMachine
 	lastApplied     *lastApplied
@@ -29,8 +30,8 @@ type applier struct {
 	onConfiguration func(index uint64, configuration raft.Configuration) error // called with each committed configuration
 	failed          atomic.Bool
 
-	// deliveredIndex is the index up to which Raft has passed on entries or a snapshot. After a start it can be lower than the index of the state machine, because
-	// Raft repeats entries.
+	// deliveredIndex is the index up to which Raft has passed on entries or a snapshot. After a
+	// start it can be lower than the index of the state machine, because Raft repeats entries.
 	deliveredIndex atomic.Uint64
 }
 
@@ -38,7 +39,8 @@ var _ raft.BatchingFSM = (*applier)(nil)
 
 func (a *applier) Apply(entry *raft.Log) any { return a.ApplyBatch([]*raft.Log{entry})[0] }
 
-// ApplyBatch gives entries to the state machine, and configurations also to onConfiguration. If one of them fails, this node stops.
+// ApplyBatch gives entries to the state machine, and configurations also to onConfiguration. If one
+// of them fails, this node stops.
 func (a *applier) ApplyBatch(entries []*raft.Log) []any {
 	for _, entry := range entries {
 		if entry.Type != raft.LogConfiguration || a.failed.Load() {
@@ -104,8 +106,9 @@ func (a *applier) Restore(snapshot io.ReadCloser) error {
 	return nil
 }
 
-// applyBacklog limits the memory of tables that wait for the state machine. While the committed tables that are not applied yet are larger than the limit, the
-// log stores no further table. Raft's own limit is 128 groups of entries, which would be gigabytes.
+// applyBacklog limits the memory of tables that wait for the state machine. While the committed
+// tables that are not applied yet are larger than the limit, the log stores no further table.
+// Raft's own limit is 128 groups of entries, which would be gigabytes.
 type applyBacklog struct {
 	limit       int64 // bytes
 	committed   func() uint64
@@ -121,15 +124,17 @@ type waitingTable struct {
 	bytes int64
 }
 
-// waitForCapacity waits until the log may store the table of an entry, or the context ends. Raft's main goroutine calls it. That goroutine has already passed
-// on every committed entry, so the state machine can apply them meanwhile.
+// waitForCapacity waits until the log may store the table of an entry, or the context ends. Raft's
+// main goroutine calls it. That goroutine has already passed on every committed entry, so the state
+// machine can apply them meanwhile.
 func (b *applyBacklog) waitForCapacity(ctx context.Context, index uint64, bytes int64) {
 	if target := b.add(index, bytes); target > 0 {
 		_ = b.waitApplied(ctx, target) // an error means that this node is closing
 	}
 }
 
-// add records a table. It returns the index of the entry that must be applied first, or 0 if there is none.
+// add records a table. It returns the index of the entry that must be applied first, or 0 if there
+// is none.
 func (b *applyBacklog) add(index uint64, bytes int64) uint64 {
 	applied, committed := b.applied(), b.committed()
 	b.mu.Lock()
@@ -163,8 +168,9 @@ const (
 	snapshotRetryInterval = time.Second
 )
 
-// Snapshot takes a snapshot, unless nothing has changed since the last one. After a start it first waits until Raft has repeated the entries that the state
-// machine already has. Otherwise Raft would give the snapshot an index that is too low, or take none.
+// Snapshot takes a snapshot, unless nothing has changed since the last one. After a start it first
+// waits until Raft has repeated the entries that the state machine already has. Otherwise Raft
+// would give the snapshot an index that is too low, or take none.
 func (c *Cluster) Snapshot(ctx context.Context) error {
 	c.snapshotMu.Lock()
 	defer c.snapshotMu.Unlock()
@@ -187,8 +193,8 @@ func (c *Cluster) Snapshot(ctx context.Context) error {
 	return nil
 }
 
-// setTrailingLogs tells Raft how many entries to keep below the next snapshot: the newest ones that together have trailingBytes, and at least minTrailing
-// entries.
+// setTrailingLogs tells Raft how many entries to keep below the next snapshot: the newest ones that
+// together have trailingBytes, and at least minTrailing entries.
 func (c *Cluster) setTrailingLogs() error {
 	trailing := uint64(minTrailing)
 	last := c.raft.LastIndex()
@@ -221,7 +227,8 @@ func (c *Cluster) snapshotLoop() {
 			if err != nil && c.ctx.Err() == nil {
 				c.logger.Warn("cannot take a snapshot, and will try again", "error", err)
 			}
-			// Even after a success another one may be needed: the snapshot has only the applied entries, and the log may have more.
+			// Even after a success another one may be needed: the snapshot has only the applied
+			// entries, and the log may have more.
 			select {
 			case <-time.After(snapshotRetryInterval):
 			case <-c.ctx.Done():
@@ -231,14 +238,16 @@ func (c *Cluster) snapshotLoop() {
 	}
 }
 
-// SnapshotStream reads a snapshot as a tar of its checkpoint directory, see StateMachine. The snapshot is not deleted before Close.
+// SnapshotStream reads a snapshot as a tar of its checkpoint directory, see StateMachine. The
+// snapshot is not deleted before Close.
 type SnapshotStream struct {
 	io.ReadCloser
 	Dir  string // the checkpoint directory. Its files may be read or linked, but not changed
 	Size int64  // size of the stream in bytes
 }
 
-// OpenSnapshot takes a snapshot and opens it. The snapshot has every command that this node had applied before the call.
+// OpenSnapshot takes a snapshot and opens it. The snapshot has every command that this node had
+// applied before the call.
 func (c *Cluster) OpenSnapshot(ctx context.Context) (*SnapshotStream, error) {
 	if err := c.Snapshot(ctx); err != nil {
 		return nil, err
@@ -262,7 +271,8 @@ func (c *Cluster) OpenSnapshot(ctx context.Context) (*SnapshotStream, error) {
 	}
 }
 
-// InitialState describes a new cluster with one member that starts with existing state, for instance from a backup.
+// InitialState describes a new cluster with one member that starts with existing state, for
+// instance from a backup.
 type InitialState struct {
 	Dir     string // Config.Dir of the member. It must be empty, or not exist
 	Number  uint32
@@ -272,12 +282,14 @@ type InitialState struct {
 	Logger  hclog.Logger                  // default: none
 }
 
-// initialTerm is the term of the first snapshot in the new cluster. In every other cluster, entries after the first election have a higher term, so no log of
-// the old cluster can continue from this snapshot.
+// initialTerm is the term of the first snapshot in the new cluster. In every other cluster, entries
+// after the first election have a higher term, so no log of the old cluster can continue from this
+// snapshot.
 const initialTerm = 1
 
-// CreateFromState creates the directory of the first member. Open then starts the member. The new cluster has its own id and an empty log, so it never mixes
-// with the cluster from which the state was taken, even if the nodes are the same.
+// CreateFromState creates the directory of the first member. Open then starts the member. The new
+// cluster has its own id and an empty log, so it never mixes with the cluster from which the state
+// was taken, even if the nodes are the same.
 func CreateFromState(s InitialState) error {
 	logger := s.Logger
 	if logger == nil {

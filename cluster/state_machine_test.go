@@ -19,7 +19,8 @@ import (
 	"tumbler/cluster/storage"
 )
 
-// TestCreateFromState creates a new cluster from a snapshot of another one. Nodes can join the new cluster, and the old one is not affected.
+// TestCreateFromState creates a new cluster from a snapshot of another one. Nodes can join the new
+// cluster, and the old one is not affected.
 func TestCreateFromState(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -65,7 +66,8 @@ func TestCreateFromState(t *testing.T) {
 	}
 }
 
-// TestSnapshotAfterRestartIsComplete: after a restart, Raft repeats entries only when there is a leader. A snapshot before that would not be complete.
+// TestSnapshotAfterRestartIsComplete: after a restart, Raft repeats entries only when there is a
+// leader. A snapshot before that would not be complete.
 func TestSnapshotAfterRestartIsComplete(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(2)
@@ -94,8 +96,9 @@ func TestSnapshotAfterRestartIsComplete(t *testing.T) {
 	}
 }
 
-// TestRestoredClusterIgnoresOldCluster: the first node of the restored cluster has the number and the address of a member of the old one, which still runs.
-// Neither cluster accepts entries of the other.
+// TestRestoredClusterIgnoresOldCluster: the first node of the restored cluster has the number and
+// the address of a member of the old one, which still runs. Neither cluster accepts entries of the
+// other.
 func TestRestoredClusterIgnoresOldCluster(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -314,7 +317,8 @@ func TestJoiningNodeGetsSnapshot(t *testing.T) {
 	}
 }
 
-// TestSnapshotOfAnotherClusterIsRejected: the node must not delete its own snapshot and log. It starts again after the foreign snapshot was removed.
+// TestSnapshotOfAnotherClusterIsRejected: the node must not delete its own snapshot and log. It
+// starts again after the foreign snapshot was removed.
 func TestSnapshotOfAnotherClusterIsRejected(t *testing.T) {
 	f := newFixture(t)
 	n := f.cluster(1)[0]

@@ -17,8 +17,8 @@ import (
 	"tumbler/cluster/storage"
 )
 
-// testFSM is a state machine whose commands are words. It counts how often each word was applied, and remembers the size of its table. The command "fail"
-// causes an error.
+// testFSM is a state machine whose commands are words. It counts how often each word was applied,
+// and remembers the size of its table. The command "fail" causes an error.
 type testFSM struct {
 	flushes       atomic.Int64 // number of calls of Flush
 	dir           string       // Config.Dir

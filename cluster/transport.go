@@ -14,13 +14,17 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// transport sends and receives Raft's messages. It uses raft.NetworkTransport, and protects this node against members whose host is compromised or broken:
+// transport sends and receives Raft's messages. It uses raft.NetworkTransport, and protects this
+// node against members whose host is compromised or broken:
 //
-//   - It connects to the id of a member, not to an address. So members are found after they moved, and no other node can answer in their place.
-//   - It has one receiver for each member. So it knows who has sent a message, and rejects one that names another sender.
+//   - It connects to the id of a member, not to an address. So members are found after they moved,
+//     and no other node can answer in their place.
+//   - It has one receiver for each member. So it knows who has sent a message, and rejects one that
+//     names another sender.
 //   - It compares memberships with other members before it asks for votes.
 //   - It rejects terms that no election can have reached.
-//   - It sends no entries and heartbeats while the disk hangs, so that another node becomes the leader.
+//   - It sends no entries and heartbeats while the disk hangs, so that another node becomes the
+//     leader.
 //   - It gives up a snapshot whose sender sends nothing more while other messages wait.
 type transport struct {
 	*raft.NetworkTransport // only sends
@@ -83,8 +87,9 @@ func newTransport(c *Cluster, logger hclog.Logger) *transport {
 func newRaftTransport(stream raft.StreamLayer, timeout time.Duration, logger hclog.Logger) *raft.NetworkTransport {
 	return raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Stream: stream, ServerAddressProvider: idAsAddress{}, Logger: logger, MaxPool: 4, Timeout: timeout, MsgpackUseNewTimeFormat: true,
-		// No pipelines: in raft v1.7.3 a leader can block forever if the answer to a pipelined message has a newer term. Then it sends heartbeats of its old
-		// term, and does not shut down.
+		// No pipelines: in raft v1.7.3 a leader can block forever if the answer to a pipelined
+		// message has a newer term. Then it sends heartbeats of its old term, and does not shut
+		// down.
 		MaxRPCsInFlight: 1,
 	})
 }
@@ -100,8 +105,8 @@ func (c *Cluster) dialRaft(id raft.ServerID, timeout time.Duration) (net.Conn, e
 	return c.dialed.add(conn, id), nil
 }
 
-// acceptRaft receives Raft's messages on a connection, and closes it if the sender is not a member: messages can be large, and are decoded before they are
-// checked.
+// acceptRaft receives Raft's messages on a connection, and closes it if the sender is not a member:
+// messages can be large, and are decoded before they are checked.
 func (c *Cluster) acceptRaft(sender raft.ServerID, conn net.Conn) {
 	if !c.isMember(sender) || c.authorize(sender) != nil { // without isMember, every connection of a non-member would make this node ask the other members
 		conn.Close()
@@ -158,8 +163,9 @@ func (t *transport) removeReceivers(isMember func(raft.ServerID) bool) {
 	}
 }
 
-// passToRaft checks a message and passes it to Raft. Every message reaches Raft through this method. Heartbeats do not wait for other messages. passToRaft
-// returns early if the transport or stop is closed.
+// passToRaft checks a message and passes it to Raft. Every message reaches Raft through this
+// method. Heartbeats do not wait for other messages. passToRaft returns early if the transport or
+// stop is closed.
 func (t *transport) passToRaft(sender raft.ServerID, message raft.RPC, isHeartbeat bool, stop <-chan struct{}) {
 	if !t.prepareMessage(sender, message) {
 		return
@@ -189,12 +195,14 @@ func (t *transport) passToRaft(sender raft.ServerID, message raft.RPC, isHeartbe
 	}
 }
 
-// inject passes a message to Raft as if the member had sent it, and ignores the answer. It returns early if stop is closed.
+// inject passes a message to Raft as if the member had sent it, and ignores the answer. It returns
+// early if stop is closed.
 func (t *transport) inject(sender raft.ServerID, message any, stop <-chan struct{}) {
 	t.passToRaft(sender, raft.RPC{Command: message, RespChan: make(chan raft.RPCResponse, 1)}, false, stop)
 }
 
-// prepareMessage adapts a message for Raft, and reports whether Raft may get it. If not, the message is already answered.
+// prepareMessage adapts a message for Raft, and reports whether Raft may get it. If not, the
+// message is already answered.
 func (t *transport) prepareMessage(sender raft.ServerID, message raft.RPC) bool {
 	err := t.cluster.authorize(sender)
 	if m, ok := message.Command.(raft.WithRPCHeader); err == nil && !(ok && namesSender(m.GetRPCHeader(), sender)) {
@@ -211,8 +219,8 @@ func (t *transport) prepareMessage(sender raft.ServerID, message raft.RPC) bool 
 		return false
 	}
 	if m, ok := message.Command.(*raft.AppendEntriesRequest); ok && t.cluster.isLastInSnapshot(m.PrevLogEntry, m.PrevLogTerm) {
-		// Raft looks for the previous entry only in the log. If it is the last one in the snapshot, Raft would reject the entries, and the leader would send
-		// the same snapshot again.
+		// Raft looks for the previous entry only in the log. If it is the last one in the snapshot,
+		// Raft would reject the entries, and the leader would send the same snapshot again.
 		m.PrevLogEntry, m.PrevLogTerm = 0, 0
 	}
 	return !t.voteForNewMember(message)
@@ -220,19 +228,21 @@ func (t *transport) prepareMessage(sender raft.ServerID, message raft.RPC) bool 
 
 var errSender = fmt.Errorf("%w: the message names another sender", ErrNotAuthorized)
 
-// namesSender reports whether a message names its sender, both as id and as address (see idAsAddress). The address matters, because Raft stores the address of
-// the node that it votes for.
+// namesSender reports whether a message names its sender, both as id and as address (see
+// idAsAddress). The address matters, because Raft stores the address of the node that it votes for.
 func namesSender(header raft.RPCHeader, sender raft.ServerID) bool {
 	return raft.ServerID(header.ID) == sender && raft.ServerID(header.Addr) == sender
 }
 
-// maxTermJump is how far the term of another member may be ahead of this node's. Each election adds one. Without the limit, a member whose host is compromised
-// could use up all terms with one message, and the cluster could never elect a leader again.
+// maxTermJump is how far the term of another member may be ahead of this node's. Each election adds
+// one. Without the limit, a member whose host is compromised could use up all terms with one
+// message, and the cluster could never elect a leader again.
 const maxTermJump = 1 << 32
 
 var errTerm = errors.New("no election can have reached this term")
 
-// checkTerm returns errTerm if the term in a message or an answer of a member is too far ahead. Raft would adopt it.
+// checkTerm returns errTerm if the term in a message or an answer of a member is too far ahead.
+// Raft would adopt it.
 func (t *transport) checkTerm(member raft.ServerID, term uint64) error {
 	own := t.cluster.raftTerm()
 	if term <= own || term-own <= maxTermJump {
@@ -265,15 +275,17 @@ func (c *Cluster) raftTerm() uint64 {
 	return 0
 }
 
-// isLastInSnapshot reports whether this node's newest snapshot ends with that entry, and the state machine has it.
+// isLastInSnapshot reports whether this node's newest snapshot ends with that entry, and the state
+// machine has it.
 func (c *Cluster) isLastInSnapshot(index, term uint64) bool {
 	newest, r := c.snapshots.Newest(), c.atomicRaft.Load()
 	return index > 0 && newest.Index == index && newest.Term == term && r != nil && r.AppliedIndex() >= index
 }
 
-// voteForNewMember lets this node vote for a member that joined while this node was away. Raft rejects a candidate that is not in its own configuration, but
-// without this vote there may be no majority, and so no leader that could send the new configuration. voteForNewMember reports whether it has answered the
-// message.
+// voteForNewMember lets this node vote for a member that joined while this node was away. Raft
+// rejects a candidate that is not in its own configuration, but without this vote there may be no
+// majority, and so no leader that could send the new configuration. voteForNewMember reports
+// whether it has answered the message.
 func (t *transport) voteForNewMember(message raft.RPC) bool {
 	switch m := message.Command.(type) {
 	case *raft.RequestPreVoteRequest:
@@ -289,7 +301,8 @@ func (t *transport) voteForNewMember(message raft.RPC) bool {
 	return false
 }
 
-// isNewVoter reports whether a member became a voter while this node was away, so that Raft's configuration does not list it as one yet.
+// isNewVoter reports whether a member became a voter while this node was away, so that Raft's
+// configuration does not list it as one yet.
 func (c *Cluster) isNewVoter(id raft.ServerID) bool {
 	server, known := c.serverByID(id)
 	_, votes := c.memberships.newest().Voters[id]
@@ -297,8 +310,9 @@ func (c *Cluster) isNewVoter(id raft.ServerID) bool {
 	return votes && !(known && server.Suffrage == raft.Voter) && leader == 0 && c.Bootstrapped()
 }
 
-// incomingSnapshot is the stream of a snapshot that a member sends. Raft reads it in the same goroutine in which it votes and follows the leader. So passToRaft
-// closes the connection if other messages wait and the sender sends nothing more.
+// incomingSnapshot is the stream of a snapshot that a member sends. Raft reads it in the same
+// goroutine in which it votes and follows the leader. So passToRaft closes the connection if other
+// messages wait and the sender sends nothing more.
 type incomingSnapshot struct {
 	io.Reader
 	size          int64        // bytes, as the sender says
@@ -334,7 +348,8 @@ func (t *transport) Close() error {
 	return t.NetworkTransport.Close()
 }
 
-// RequestPreVote asks whether a member would vote for this node, under the same conditions as RequestVote.
+// RequestPreVote asks whether a member would vote for this node, under the same conditions as
+// RequestVote.
 func (t *transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestPreVoteRequest,
 	answer *raft.RequestPreVoteResponse) error {
 	if err := t.cluster.ensureMembersConfirmed(); err != nil {
@@ -346,8 +361,8 @@ func (t *transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, 
 	return t.checkTerm(id, answer.Term)
 }
 
-// RequestVote asks for a vote only after this node has confirmed who the members are. It returns errTerm if the answer has a term that no election can have
-// reached.
+// RequestVote asks for a vote only after this node has confirmed who the members are. It returns
+// errTerm if the answer has a term that no election can have reached.
 func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestVoteRequest, answer *raft.RequestVoteResponse) error {
 	if err := t.cluster.ensureMembersConfirmed(); err != nil {
 		return err

@@ -26,7 +26,8 @@ type intruder struct {
 	id raft.ServerID // the sender that its messages name
 }
 
-// intruder connects to a node with the log and a certificate of another one. Its messages can name any sender.
+// intruder connects to a node with the log and a certificate of another one. Its messages can name
+// any sender.
 func (f *fixture) intruder(to *node, from signer, id raft.ServerID) intruder {
 	f.t.Helper()
 	number := must(parseMemberID(from.id))
@@ -44,7 +45,8 @@ func (f *fixture) intruder(to *node, from signer, id raft.ServerID) intruder {
 	return intruder{t, id}
 }
 
-// appendForged sends the command "forged" as the next entry of the victim's log, like the leader of a term.
+// appendForged sends the command "forged" as the next entry of the victim's log, like the leader of
+// a term.
 func (i intruder) appendForged(victim *node, term uint64) error {
 	last := victim.raft.LastIndex()
 	var previous raft.Log
@@ -64,7 +66,8 @@ func (i intruder) appendForged(victim *node, term uint64) error {
 	return err
 }
 
-// heartbeat sends a heartbeat like the leader of a term. Raft answers heartbeats even while it writes to the log.
+// heartbeat sends a heartbeat like the leader of a term. Raft answers heartbeats even while it
+// writes to the log.
 func (i intruder) heartbeat(victim *node, term uint64) error {
 	request := &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(i.id), Addr: []byte(i.id)}, Term: term}
 	return i.AppendEntries(victim.id, raft.ServerAddress(victim.id), request, &raft.AppendEntriesResponse{})
@@ -73,7 +76,8 @@ func (i intruder) heartbeat(victim *node, term uint64) error {
 // unknownLogName is the name of a log that no node has.
 const unknownLogName = "0123456789abcdef0123456789abcdef"
 
-// TestRaftAcceptsOnlyMembers: no other node can add an entry or raise the term, whichever sender its messages name.
+// TestRaftAcceptsOnlyMembers: no other node can add an entry or raise the term, whichever sender
+// its messages name.
 func TestRaftAcceptsOnlyMembers(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
@@ -125,7 +129,8 @@ func TestRaftAcceptsOnlyMembers(t *testing.T) {
 	}
 }
 
-// TestHugeTermsAreRejected: after a message with the highest term, no election would ever be possible again.
+// TestHugeTermsAreRejected: after a message with the highest term, no election would ever be
+// possible again.
 func TestHugeTermsAreRejected(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.steadyCluster(4)
@@ -204,7 +209,8 @@ func TestHugeTermsAreRejected(t *testing.T) {
 	}
 }
 
-// TestVoteRequestMustNameItsSender: Raft stores the address in the request, and would later vote again for the node with that address without comparing logs.
+// TestVoteRequestMustNameItsSender: Raft stores the address in the request, and would later vote
+// again for the node with that address without comparing logs.
 func TestVoteRequestMustNameItsSender(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -218,7 +224,8 @@ func TestVoteRequestMustNameItsSender(t *testing.T) {
 	}
 }
 
-// sendPartialSnapshot sends only the beginning of a snapshot from one member to another. It returns when Raft on the receiver waits for the rest.
+// sendPartialSnapshot sends only the beginning of a snapshot from one member to another. It returns
+// when Raft on the receiver waits for the rest.
 func (f *fixture) sendPartialSnapshot(from, to *node) {
 	f.t.Helper()
 	rest, end := io.Pipe()
@@ -235,8 +242,8 @@ func (f *fixture) sendPartialSnapshot(from, to *node) {
 	f.waitFor("the snapshot to begin", func() bool { return len(must(os.ReadDir(filepath.Join(to.config.Dir, "snapshots")))) > 0 })
 }
 
-// TestStalledSnapshotDoesNotBlockVotes: the leader is paused while it sends a snapshot. The others can elect a new leader only if the receiver gives up the
-// snapshot.
+// TestStalledSnapshotDoesNotBlockVotes: the leader is paused while it sends a snapshot. The others
+// can elect a new leader only if the receiver gives up the snapshot.
 func TestStalledSnapshotDoesNotBlockVotes(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -249,7 +256,8 @@ func TestStalledSnapshotDoesNotBlockVotes(t *testing.T) {
 	f.propose(f.leader(nodes[1], receiver), "without the old leader")
 }
 
-// TestCloseDoesNotWaitForSnapshot closes a node that is receiving a snapshot, and a leader whose snapshot is being restored by another node.
+// TestCloseDoesNotWaitForSnapshot closes a node that is receiving a snapshot, and a leader whose
+// snapshot is being restored by another node.
 func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
@@ -286,8 +294,8 @@ func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 	closes(nodes[0])
 }
 
-// TestOutdatedVoterVotesForNewMember: node 3 was down when node 4 became a voter. Then the leader crashes, and only node 4 has the newest entry, so it needs
-// the vote of node 3.
+// TestOutdatedVoterVotesForNewMember: node 3 was down when node 4 became a voter. Then the leader
+// crashes, and only node 4 has the newest entry, so it needs the vote of node 3.
 func TestOutdatedVoterVotesForNewMember(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)

@@ -1,6 +1,6 @@
 # The configuration of an operational node, which serves programs.
-# This file has every configuration key. A key behind # shows its default value. The node rejects unknown keys.
-# A relative path starts at the directory of this file.
+# This file has every configuration key. A key behind # shows its default value. The node rejects
+# unknown keys. A relative path starts at the directory of this file.
 
 # The id of the whole instance, a UUID in lower case (uuidgen). All nodes have the same one.
 instance: 0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10
@@ -14,24 +14,28 @@ role: operational
 # [region].[zone].[nn].[nn], shown by `tumbler tke cryptounits`. Default: local.zone-1.01.<number>
 location: eu-de.zone-1.01.01
 
-# The directory for all data of this node, and of no other. Its disk needs three times the size of the key store.
+# The directory for all data of this node, and of no other. Its disk needs three times the size of
+# the key store.
 data_dir: /var/lib/tumbler
 
-# If two or more administrators must sign, each key part of a new master key must come from another administrator. With
-# true, one administrator may load several parts. All nodes need the same value.
+# If two or more administrators must sign, each key part of a new master key must come from another
+# administrator. With true, one administrator may load several parts. All nodes need the same value.
 # allow_single_custodian: false
 
 listen:
   # The address on which the node listens. The default, 127.0.0.1, is for a cluster on one machine.
   host: 0.0.0.0
-  # The name or address under which other nodes reach this one. Default: host. You must set it if host is 0.0.0.0 or ::.
+  # The name or address under which other nodes reach this one. Default: host. You must set it if
+  # host is 0.0.0.0 or ::.
   advertise: node-1.example.com
-  # The ports. By default node N has 8433 + 10 N, and 1 and 3 more. The default of grep11 is api + 2.
+  # The ports. By default node N has 8433 + 10 N, and 1 and 3 more. The default of grep11 is
+  # api + 2.
   # api: 8443      # for programs and the command line; TLS 1.3
   # cluster: 8444  # for other nodes; TLS 1.3 with certificates on both sides
   # grep11: 8445   # for programs that use GREP11 or the PKCS #11 module; gRPC with TLS 1.3
   # health: 8446   # /healthz, /readyz and /metrics; TLS 1.3 without client certificates, and plain HTTP on 127.0.0.1
-  # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see docs/operate/monitoring.md.
+  # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see
+  # docs/operate/monitoring.md.
   # health_host: 127.0.0.1
 
 tls:
@@ -43,66 +47,78 @@ tls:
   key: /etc/tumbler/tls/node-1.key
 
 sealing:
-  # What encrypts the file with the master keys: keyfile is a key in a file, and transit a key of another service.
+  # What encrypts the file with the master keys: keyfile is a key in a file, and transit a key of
+  # another service.
   # type: keyfile
-  # The file with that key: 32 random bytes in base64 (openssl rand -base64 32). Only the user of the node may be able to
-  # read it. Keep it on another disk than data_dir. To renew the key, insert a line with the new one before the old one.
-  # The node notices it, and logs when you can remove the old line. Keep a copy of the old key for the backups that need it.
+  # The file with that key: 32 random bytes in base64 (openssl rand -base64 32). Only the user of
+  # the node may be able to read it. Keep it on another disk than data_dir. To renew the key, insert
+  # a line with the new one before the old one. The node notices it, and logs when you can remove
+  # the old line. Keep a copy of the old key for the backups that need it.
   key_file: /etc/tumbler/sealing.key
-  # A key in the transit engine of another Tumbler, or of OpenBao or Vault: see docs/operate/sealing.md. Default: none.
+  # A key in the transit engine of another Tumbler, or of OpenBao or Vault: see
+  # docs/operate/sealing.md. Default: none.
   # transit:
   #   # Its servers, which the node tries in turn.
   #   addresses: [https://other-1.example.com:8443, https://other-2.example.com:8443]
-  #   # The key (in a Tumbler its id, since an alias can move to another key), and the path of the engine.
+  #   # The key (in a Tumbler its id, since an alias can move to another key), and the path of the
+  #   # engine.
   #   key: 5d4c2a1e-7b3f-4c8a-9e21-6f0d8a4b7c55
   #   mount: transit
-  #   # A file with a token, or with an API key of the other Tumbler. Only the user of the node may be able to read it.
+  #   # A file with a token, or with an API key of the other Tumbler. Only the user of the node may
+  #   # be able to read it.
   #   token_file: /etc/tumbler/transit.token
   #   # The CA of the servers. Default: the CAs of this machine.
   #   ca: /etc/tumbler/transit-ca.pem
 
 disk:
-  # The least free space in MiB. If a node has less, no node encrypts keys for a rotation. This node, and the whole cluster if
-  # it is the leader, reject new keys. At least twice reserve_mib.
+  # The least free space in MiB. If a node has less, no node encrypts keys for a rotation. This
+  # node, and the whole cluster if it is the leader, reject new keys. At least twice reserve_mib.
   # min_free_mib: 512
-  # The size in MiB of a file that the node deletes when the disk is nearly full, so that you can still cancel a rotation.
-  # With less than one and a half times this size free, the node rejects all calls except those of operators.
+  # The size in MiB of a file that the node deletes when the disk is nearly full, so that you can
+  # still cancel a rotation. With less than one and a half times this size free, the node rejects
+  # all calls except those of operators.
   # reserve_mib: 64
 
 audit:
-  # The audit log is in audit/ under data_dir: see docs/operate/audit.md. A new file begins at this size in MiB, or at this age.
+  # The audit log is in audit/ under data_dir: see docs/operate/audit.md. A new file begins at this
+  # size in MiB, or at this age.
   # file_mib: 64
   # file_age: 24h
-  # The node deletes a file this long after its end, for instance 8760h for a year. 0s: never. At least file_age.
+  # The node deletes a file this long after its end, for instance 8760h for a year. 0s: never. At
+  # least file_age.
   # keep: 0s
 
-# Backups that this node writes by itself: see docs/operate/backup-and-restore.md. Each has all keys and the file of this node's crypto unit, both
-# encrypted. To restore one you need this node's sealing key, so keep a copy of that key in another place. Default: no backups.
+# Backups that this node writes by itself: see docs/operate/backup-and-restore.md. Each has all keys
+# and the file of this node's crypto unit, both encrypted. To restore one you need this node's
+# sealing key, so keep a copy of that key in another place. Default: no backups.
 # backup:
 #   # The time between two backups. The first one is made as soon as there is a master key.
 #   every: 24h
 #   # How many backups stay. The node deletes an old one only after it has checked a new one.
 #   keep: 7
-#   # Their directory, outside of data_dir. Its disk needs space for two more backups than stay. Copy them to another machine.
+#   # Their directory, outside of data_dir. Its disk needs space for two more backups than stay.
+#   # Copy them to another machine.
 #   to: /var/backups/tumbler
-#   # New keys are in an extra backup within this time. Up to six extra backups stay, besides those above. Default: no extra backups.
+#   # New keys are in an extra backup within this time. Up to six extra backups stay, besides those
+#   # above. Default: no extra backups.
 #   new_keys_within: 1m
-#   # An S3 bucket that gets a further copy. The names and metadata of all keys leave the machine with it. Default: none.
-#   # bucket:
+#   # An S3 bucket that gets a further copy. The names and metadata of all keys leave the machine
+#   # with it. Default: none. bucket:
 #   #   # The URL of the service, and the PEM file of its CA. Default for ca: the CAs of the system.
 #   #   endpoint: https://s3.example.com
 #   #   ca: /etc/tumbler/bucket-ca.pem
-#   #   # A file with the lines "aws_access_key_id = ID" and "aws_secret_access_key = SECRET". Only the user of the node may read it.
-#   #   credentials_file: /etc/tumbler/bucket.credentials
-#   #   # The bucket, which must exist, and its region. Default for region: us-east-1.
+#   #   # A file with the lines "aws_access_key_id = ID" and "aws_secret_access_key = SECRET". Only
+#   #   the user of the node may read it. credentials_file: /etc/tumbler/bucket.credentials # The
+#   #   bucket, which must exist, and its region. Default for region: us-east-1.
 #   #   name: backups
 #   #   region: eu-central-1
 #   #   # The folder in the bucket. Each instance needs its own. Default: none.
 #   #   prefix: tumbler/production
 
-# How this node makes sure that programs get the current state. "lease" answers from the node's own state, and is several times as
-# fast. It assumes that the machine is never stopped together with its clock, as some hypervisors do in a pause or a live migration.
-# "quorum" asks the leader and a majority for each call, and assumes nothing. See docs/operate/reads.md.
+# How this node makes sure that programs get the current state. "lease" answers from the node's own
+# state, and is several times as fast. It assumes that the machine is never stopped together with
+# its clock, as some hypervisors do in a pause or a live migration. "quorum" asks the leader and a
+# majority for each call, and assumes nothing. See docs/operate/reads.md.
 # reads: lease
 
 timeouts:
@@ -110,18 +126,20 @@ timeouts:
   # heartbeat: 500ms
   # How long an election may take before the next one starts. At least heartbeat.
   # election: 500ms
-  # During a rotation, other nodes do the work of a node that makes no progress for this time. At least four times election.
+  # During a rotation, other nodes do the work of a node that makes no progress for this time. At
+  # least four times election.
   # lease: 5s
-  # At the end of a rotation, the cluster waits this long for a node that does not answer. Then it excludes the node until it
-  # has installed the new master key. At least lease.
+  # At the end of a rotation, the cluster waits this long for a node that does not answer. Then it
+  # excludes the node until it has installed the new master key. At least lease.
   # fence: 30s
 
 rewrap:
-  # A rotation encrypts every key again. All nodes do this more slowly when a program has waited longer than this for the
-  # cluster. 24h turns that off.
+  # A rotation encrypts every key again. All nodes do this more slowly when a program has waited
+  # longer than this for the cluster. 24h turns that off.
   # max_client_latency: 20ms
 
-# Times and networks in the rules for keys: see docs/use/policies.md. All nodes need the same values.
+# Times and networks in the rules for keys: see docs/use/policies.md. All nodes need the same
+# values.
 keys:
   # How long after it was disabled a key can be enabled again.
   # enable_after: 30s
@@ -140,26 +158,31 @@ keys:
   # The networks that the policy allowedNetwork calls private.
   # private_networks: [127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "::1/128", "fc00::/7"]
 
-# Connections to keystores outside of the cluster: see docs/use/keystores.md. All operational nodes need the same values.
+# Connections to keystores outside of the cluster: see docs/use/keystores.md. All operational nodes
+# need the same values.
 # keystores:
-#   # The certificates of the CAs that verify a keystore without a CA of its own. Default: the CAs of the system.
+#   # The certificates of the CAs that verify a keystore without a CA of its own. Default: the CAs
+#   # of the system.
 #   ca: /etc/tumbler/keystores-ca.pem
-#   # Whether a keystore on this machine may have an endpoint with http://. All others need https://. Default: false.
+#   # Whether a keystore on this machine may have an endpoint with http://. All others need
+#   # https://. Default: false.
 #   plain_http_on_loopback: false
-#   # The PKCS #11 libraries that keystores may name. A library runs inside the node, and needs the program tumbler-cards.
+#   # The PKCS #11 libraries that keystores may name. A library runs inside the node, and needs the
+#   # program tumbler-cards.
 #   pkcs11_modules:
 #     softhsm: /usr/lib/softhsm/libsofthsm2.so
 
-# Systems that get every new notification, at most 8. Any node may have to send them, so all nodes need the same ones: see
-# docs/operate/notifications.md. Default: none.
+# Systems that get every new notification, at most 8. Any node may have to send them, so all nodes
+# need the same ones: see docs/operate/notifications.md. Default: none.
 # webhooks:
-#   # It must begin with https://, except for a receiver on this machine. Logs and metrics show it up to its question mark, so a
-#   # secret belongs behind that.
+#   # It must begin with https://, except for a receiver on this machine. Logs and metrics show it
+#   # up to its question mark, so a secret belongs behind that.
 #   - url: https://example.com/tumbler
-#     # The file with the secret that signs the notifications. Only the user of the node may be able to read it. To make one:
-#     # (umask 077; echo whsec_$(openssl rand -base64 32) > FILE)
+#     # The file with the secret that signs the notifications. Only the user of the node may be able
+#     # to read it. To make one: (umask 077; echo whsec_$(openssl rand -base64 32) > FILE)
 #     secret_file: /etc/tumbler/webhook.secret
-#     # The certificate of the CA that issued the receiver's certificate. Default: the CAs of the system.
+#     # The certificate of the CA that issued the receiver's certificate. Default: the CAs of the
+#     # system.
 #     ca: /etc/tumbler/webhook-ca.pem
 
 log:
@@ -168,7 +191,8 @@ log:
   # json, or text for people. The log goes to standard error.
   # format: json
 
-# Lets people sign in to the web pages with an OpenID provider, besides API keys. docs/reference/access.md explains it.
+# Lets people sign in to the web pages with an OpenID provider, besides API keys.
+# docs/reference/access.md explains it.
 # oidc:
 #   name: Example                                # for the button "Sign in with Example"
 #   issuer: https://login.example.com            # exactly as the provider writes it

@@ -1,7 +1,9 @@
-// Package cryptoki has the vocabulary of PKCS #11, whose interface is called Cryptoki: return codes, attributes, templates, and mechanisms with their parameters.
-// The crypto unit, GREP11 and the PKCS #11 module all use it. It does no cryptography.
+// Package cryptoki has the vocabulary of PKCS #11, whose interface is called Cryptoki: return
+// codes, attributes, templates, and mechanisms with their parameters. The crypto unit, GREP11 and
+// the PKCS #11 module all use it. It does no cryptography.
 //
-// Constants have the names and numbers of OASIS PKCS #11 3.2. Those with IBM in their names come from IBM's Enterprise PKCS #11 (EP11).
+// Constants have the names and numbers of OASIS PKCS #11 3.2. Those with IBM in their names come
+// from IBM's Enterprise PKCS #11 (EP11).
 package cryptoki
 
 import (
@@ -38,7 +40,8 @@ func CodeOf(err error) Code {
 	return CKR_GENERAL_ERROR
 }
 
-// Mechanism names an algorithm, and has its parameters. The parameter structures of all mechanisms share these fields. Unused ones are zero.
+// Mechanism names an algorithm, and has its parameters. The parameter structures of all mechanisms
+// share these fields. Unused ones are zero.
 type Mechanism struct {
 	Type  uint64 // CKM_…; package cryptounit/mechanism has the numbers
 	Value []byte // iv, counter block, the other party's public key, ciphertext of ML-KEM, or context of ML-DSA
@@ -49,7 +52,8 @@ type Mechanism struct {
 	KDF   uint64 // CKD_… of ECDH
 }
 
-// Function is a set of things that a mechanism can do. Its values are the flags of CK_MECHANISM_INFO.
+// Function is a set of things that a mechanism can do. Its values are the flags of
+// CK_MECHANISM_INFO.
 type Function uint64
 
 // Values of Function.
@@ -100,7 +104,8 @@ const (
 // ReferenceMark is the first byte of a reference. No blob begins with it.
 const ReferenceMark = 'R'
 
-// Reference returns what a call of GREP11 takes instead of a blob, to use a key that a token stores. ticket proves a login, and may be empty.
+// Reference returns what a call of GREP11 takes instead of a blob, to use a key that a token
+// stores. ticket proves a login, and may be empty.
 func Reference(object [16]byte, ticket []byte) []byte {
 	return append(append([]byte{ReferenceMark}, object[:]...), ticket...)
 }

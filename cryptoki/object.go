@@ -5,12 +5,14 @@ import (
 	"slices"
 )
 
-// This file has the rules for objects (PKCS #11, chapter 4). They are the same for objects that the cluster stores, and for those in an application's memory.
+// This file has the rules for objects (PKCS #11, chapter 4). They are the same for objects that the
+// cluster stores, and for those in an application's memory.
 
 // Uses are the Boolean attributes that allow a key to do something.
 var Uses = []Attribute{CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE, CKA_IBM_USE_AS_DATA}
 
-// Restrictions has the attributes that limit an object, each with its stricter value. A change of an object can give them only that value.
+// Restrictions has the attributes that limit an object, each with its stricter value. A change of
+// an object can give them only that value.
 var Restrictions = func() Template {
 	t := Template{CKA_SENSITIVE: Bool(true), CKA_EXTRACTABLE: Bool(false), CKA_MODIFIABLE: Bool(false), CKA_COPYABLE: Bool(false), CKA_DESTROYABLE: Bool(false)}
 	for _, use := range Uses {
@@ -31,7 +33,8 @@ func (a Attribute) isDescription() bool {
 // secrets are the attributes with the secret values of a private or secret key.
 var secrets = []Attribute{CKA_VALUE, CKA_PRIVATE_EXPONENT, CKA_PRIME_1, CKA_PRIME_2, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_COEFFICIENT, CKA_SEED}
 
-// IsSecret reports whether an attribute of this object is stored only in a blob, under the master key.
+// IsSecret reports whether an attribute of this object is stored only in a blob, under the master
+// key.
 func (t Template) IsSecret(a Attribute) bool {
 	if t.Class() == CKO_DATA {
 		return a == CKA_VALUE && t.Is(CKA_PRIVATE)
@@ -47,8 +50,9 @@ func (t Template) IsKey() bool {
 // NeedsBlob reports whether the object has a blob: it is a key, or private data.
 func (t Template) NeedsBlob() bool { return t.IsKey() || t.IsSecret(CKA_VALUE) }
 
-// NewObject returns all attributes of a new object. asked is the application's template. bound has the attributes of the object's blob, as the crypto unit
-// reports them, and is nil for an object without a blob. The result has no secret values.
+// NewObject returns all attributes of a new object. asked is the application's template. bound has
+// the attributes of the object's blob, as the crypto unit reports them, and is nil for an object
+// without a blob. The result has no secret values.
 func NewObject(asked, bound Template) (Template, error) {
 	if err := asked.Check(); err != nil {
 		return nil, err
@@ -93,7 +97,8 @@ func NewObject(asked, bound Template) (Template, error) {
 	return t, nil
 }
 
-// Changed returns the attributes of an object after a change. A change can replace the description of the object, and add Restrictions. It never widens what the object can do.
+// Changed returns the attributes of an object after a change. A change can replace the description
+// of the object, and add Restrictions. It never widens what the object can do.
 func (t Template) Changed(change Template) (Template, error) {
 	if t.IsFalse(CKA_MODIFIABLE) {
 		return nil, CKR_ACTION_PROHIBITED.With("the object cannot be changed, since CKA_MODIFIABLE is false")
@@ -101,7 +106,8 @@ func (t Template) Changed(change Template) (Template, error) {
 	return t.narrowed(change)
 }
 
-// Copied returns the attributes of a copy of an object. Besides what Changed allows, the copy may be private, or a token object.
+// Copied returns the attributes of a copy of an object. Besides what Changed allows, the copy may
+// be private, or a token object.
 func (t Template) Copied(change Template) (Template, error) {
 	if t.IsFalse(CKA_COPYABLE) {
 		return nil, CKR_ACTION_PROHIBITED.With("the object cannot be copied, since CKA_COPYABLE is false")

@@ -7,7 +7,8 @@ import (
 	"slices"
 )
 
-// Template is a set of attributes with their values. A Boolean is one byte, 0 or 1. A number is 8 bytes in big-endian order, on every machine.
+// Template is a set of attributes with their values. A Boolean is one byte, 0 or 1. A number is 8
+// bytes in big-endian order, on every machine.
 type Template map[Attribute][]byte
 
 // Kind says how the value of an attribute is encoded.
@@ -83,7 +84,8 @@ func (t Template) Has(a Attribute) bool {
 // Is reports whether a Boolean attribute is there and true.
 func (t Template) Is(a Attribute) bool { return len(t[a]) == 1 && t[a][0] != 0 }
 
-// IsFalse reports whether a Boolean attribute is there and false. For a missing one, Is and IsFalse both return false.
+// IsFalse reports whether a Boolean attribute is there and false. For a missing one, Is and IsFalse
+// both return false.
 func (t Template) IsFalse(a Attribute) bool { return t.Has(a) && !t.Is(a) }
 
 // Number returns an attribute that is a number, or 0 if it is missing.
@@ -95,7 +97,8 @@ func (t Template) Class() Class { return Class(t.Number(CKA_CLASS)) }
 // KeyType returns CKA_KEY_TYPE.
 func (t Template) KeyType() KeyType { return KeyType(t.Number(CKA_KEY_TYPE)) }
 
-// With returns a copy of t that also has the attributes of the others. Later values replace earlier ones.
+// With returns a copy of t that also has the attributes of the others. Later values replace earlier
+// ones.
 func (t Template) With(others ...Template) Template {
 	all := make(Template, len(t))
 	maps.Copy(all, t)
@@ -129,8 +132,9 @@ func (t Template) Matches(wanted Template) bool {
 // Sorted returns the attributes of t in the order of their numbers.
 func (t Template) Sorted() []Attribute { return slices.Sorted(maps.Keys(t)) }
 
-// Check returns an error if a value does not fit its attribute, or if the template has an attribute of the standard that Tumbler does not know. It allows
-// unknown attributes of vendors, which some applications always send.
+// Check returns an error if a value does not fit its attribute, or if the template has an attribute
+// of the standard that Tumbler does not know. It allows unknown attributes of vendors, which some
+// applications always send.
 func (t Template) Check() error {
 	for _, a := range t.Sorted() {
 		switch kind, value := a.Kind(), t[a]; {
@@ -145,10 +149,12 @@ func (t Template) Check() error {
 	return nil
 }
 
-// encodedHeaderSize is the size of an attribute's number (8 bytes) and the length of its value (4 bytes).
+// encodedHeaderSize is the size of an attribute's number (8 bytes) and the length of its value (4
+// bytes).
 const encodedHeaderSize = 12
 
-// Encode returns the number, the length and the value of each attribute, in the order of the numbers.
+// Encode returns the number, the length and the value of each attribute, in the order of the
+// numbers.
 func (t Template) Encode() []byte {
 	size := 0
 	for _, value := range t {
@@ -163,7 +169,8 @@ func (t Template) Encode() []byte {
 	return b
 }
 
-// DecodeTemplate returns the template that Template.Encode has encoded. Its values share memory with b. For other bytes it returns CKR_IBM_BLOB_ERROR.
+// DecodeTemplate returns the template that Template.Encode has encoded. Its values share memory
+// with b. For other bytes it returns CKR_IBM_BLOB_ERROR.
 func DecodeTemplate(b []byte) (Template, error) {
 	t := Template{}
 	for previous := Attribute(0); len(b) >= encodedHeaderSize; {

@@ -24,9 +24,9 @@ func decodeList(der []byte) (*order.Administrators, error) {
 	return list, nil
 }
 
-// SetAdministrators sets the administrators and thresholds of a unit in imprint mode. A quorum of the new administrators must have signed
-// the list for this unit (see order.SignedAdministrators). With thresholds of 0 the unit stays in imprint mode, and the list needs no
-// signature.
+// SetAdministrators sets the administrators and thresholds of a unit in imprint mode. A quorum of
+// the new administrators must have signed the list for this unit (see order.SignedAdministrators).
+// With thresholds of 0 the unit stays in imprint mode, and the list needs no signature.
 func (u *Unit) SetAdministrators(list order.Administrators, signatures []order.Signature) error {
 	der, err := list.Encode()
 	if err != nil {
@@ -63,8 +63,8 @@ func (u *Unit) ChangeAdministrators(signed order.SignedOrder) error {
 	})
 }
 
-// DestroyRetiredKey applies an order to destroy a retired key. An operational unit has no retired keys, and only records the number of the
-// order.
+// DestroyRetiredKey applies an order to destroy a retired key. An operational unit has no retired
+// keys, and only records the number of the order.
 func (u *Unit) DestroyRetiredKey(signed order.SignedOrder) error {
 	applied := func(c *content, o *order.Order) bool { return c.retiredIndex(o.Subject.Pattern) < 0 }
 	return u.applyOrder(signed, order.DestroyRetiredKey, applied, func(c *content, o *order.Order) error {
@@ -73,8 +73,9 @@ func (u *Unit) DestroyRetiredKey(signed order.SignedOrder) error {
 	})
 }
 
-// applyOrder applies an order of the given kind, which has only one step. applied reports whether the unit has already applied the order.
-// In that case applyOrder does nothing and returns nil. Otherwise it verifies the order, and change changes the content.
+// applyOrder applies an order of the given kind, which has only one step. applied reports whether
+// the unit has already applied the order. In that case applyOrder does nothing and returns nil.
+// Otherwise it verifies the order, and change changes the content.
 func (u *Unit) applyOrder(
 	signed order.SignedOrder, kind order.Kind, applied func(*content, *order.Order) bool, change func(*content, *order.Order) error,
 ) error {
@@ -97,7 +98,8 @@ func (u *Unit) applyOrder(
 	})
 }
 
-// verifyOneStepOrder returns the order if it has the given kind, is for this unit, and is signed by a quorum of its administrators.
+// verifyOneStepOrder returns the order if it has the given kind, is for this unit, and is signed by
+// a quorum of its administrators.
 func (c *content) verifyOneStepOrder(signed order.SignedOrder, kind order.Kind) (*order.Order, error) {
 	list, err := c.decodeAdministrators()
 	if err != nil {
@@ -116,7 +118,8 @@ func (c *content) verifyOneStepOrder(signed order.SignedOrder, kind order.Kind) 
 	return o, c.checkOrderNumber(o)
 }
 
-// ClearCurrent erases the current master key. A quorum must have approved this for the unit and its present generation.
+// ClearCurrent erases the current master key. A quorum must have approved this for the unit and its
+// present generation.
 func (u *Unit) ClearCurrent(approval order.SignedApproval) error {
 	return u.update(func(c *content) (err error) {
 		if err := c.verifyApproval(&approval, order.StepClearCurrent); err != nil {
@@ -128,8 +131,9 @@ func (u *Unit) ClearCurrent(approval order.SignedApproval) error {
 	})
 }
 
-// Zeroize erases everything except the unit's number, role and generation. Afterwards the unit is in imprint mode and has a new identity. A
-// quorum must have approved this for the unit and its present generation. If the unit is in imprint mode already, approval is nil.
+// Zeroize erases everything except the unit's number, role and generation. Afterwards the unit is
+// in imprint mode and has a new identity. A quorum must have approved this for the unit and its
+// present generation. If the unit is in imprint mode already, approval is nil.
 func (u *Unit) Zeroize(approval *order.SignedApproval) error {
 	return u.update(func(c *content) error {
 		if approval != nil {
@@ -149,7 +153,8 @@ func (u *Unit) Zeroize(approval *order.SignedApproval) error {
 	})
 }
 
-// verifyApproval returns an error unless a quorum approved the step for this unit and its present generation.
+// verifyApproval returns an error unless a quorum approved the step for this unit and its present
+// generation.
 func (c *content) verifyApproval(signed *order.SignedApproval, step order.Step) error {
 	list, err := c.decodeAdministrators()
 	if err != nil {
@@ -166,11 +171,13 @@ func (c *content) verifyApproval(signed *order.SignedApproval, step order.Step) 
 	return nil
 }
 
-// Enroll applies an order that enrolls this unit. The unit then belongs to the cluster and the instance of the order, but has no master key
-// yet. It gets the master key by an order of kind Recover.
+// Enroll applies an order that enrolls this unit. The unit then belongs to the cluster and the
+// instance of the order, but has no master key yet. It gets the master key by an order of kind
+// Recover.
 //
-// administrators is the encoded list of administrators (order.Administrators) who signed the order. A unit in imprint mode takes over this
-// list. Any other unit ignores it, and verifies the order with its own list.
+// administrators is the encoded list of administrators (order.Administrators) who signed the order.
+// A unit in imprint mode takes over this list. Any other unit ignores it, and verifies the order
+// with its own list.
 func (u *Unit) Enroll(signed order.SignedOrder, administrators []byte) error {
 	return u.update(func(c *content) error {
 		o, err := signed.Decode()
@@ -199,7 +206,8 @@ func (u *Unit) Enroll(signed order.SignedOrder, administrators []byte) error {
 	})
 }
 
-// checkEnrollable returns an error unless the order enrolls this unit, and the unit belongs to no other cluster and has no other master key.
+// checkEnrollable returns an error unless the order enrolls this unit, and the unit belongs to no
+// other cluster and has no other master key.
 func (c *content) checkEnrollable(o *order.Order) error {
 	if o.Kind != order.Enroll {
 		return errorf(ErrOrderForeign, "its kind is %v, not %v", o.Kind, order.Enroll)

@@ -7,8 +7,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestSetAdministratorsInImprintMode checks that a unit stays in imprint mode until it gets a signed list with thresholds, and that
-// afterwards only an order changes the list.
+// TestSetAdministratorsInImprintMode checks that a unit stays in imprint mode until it gets a
+// signed list with thresholds, and that afterwards only an order changes the list.
 func TestSetAdministratorsInImprintMode(t *testing.T) {
 	c := newImprintInstance(t, 1, 0)
 	withoutThresholds := func(people int) order.Administrators { return newAdministrators(people, 0, 0) }

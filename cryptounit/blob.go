@@ -23,17 +23,20 @@ const (
 	UseSigning   Use = 8 // signing key: the private key of a pair, which signs data of programs
 )
 
-// Header describes the key in a blob. The header is not encrypted, but it is authenticated together with the key: a unit rejects the blob if
-// somebody has changed the header. Rewrapping a blob changes only Pattern.
+// Header describes the key in a blob. The header is not encrypted, but it is authenticated together
+// with the key: a unit rejects the blob if somebody has changed the header. Rewrapping a blob
+// changes only Pattern.
 type Header struct {
 	Use      Use
 	Class    order.Class
 	Instance order.ID
-	// Pattern is the first half of the verification pattern of the master key under which the key is encrypted. MakeKeys sets it.
+	// Pattern is the first half of the verification pattern of the master key under which the key
+	// is encrypted. MakeKeys sets it.
 	Pattern [masterkey.ShortPatternSize]byte
 	Key     order.ID // id of the key
 	Version uint32   // version of the key
-	// WrappingKey is the id of the key under which the blob is encrypted, or zero for the master key.
+	// WrappingKey is the id of the key under which the blob is encrypted, or zero for the master
+	// key.
 	WrappingKey order.ID
 	Owner       string // interface that the key belongs to, such as kms. At most 255 bytes
 	Attributes  []byte // further data that the key is bound to, at most 1,024 bytes
@@ -43,10 +46,12 @@ type Header struct {
 //   - format, use, class and 0, in one byte each
 //   - instance, pattern, and key, in 16 bytes each
 //   - version (4 bytes) and wrapping key (16 bytes)
-//   - length of the owner (1 byte) and the owner, length of the attributes (2 bytes) and the attributes
+//   - length of the owner (1 byte) and the owner, length of the attributes (2 bytes) and the
+//     attributes
 //   - nonce (24 bytes), ciphertext, and tag (16 bytes)
 //
-// All bytes before the nonce are the header. The blob of a key of 32 bytes without owner and attributes has 147 bytes.
+// All bytes before the nonce are the header. The blob of a key of 32 bytes without owner and
+// attributes has 147 bytes.
 const (
 	blobFormat      = 1
 	patternOffset   = 4 + 16
@@ -75,7 +80,8 @@ func (h *Header) append(b []byte) ([]byte, error) {
 	return append(b, h.Attributes...), nil
 }
 
-// headerLength returns the length of a blob's header in bytes. It returns an error if the bytes cannot be a blob.
+// headerLength returns the length of a blob's header in bytes. It returns an error if the bytes
+// cannot be a blob.
 func headerLength(blob []byte) (int, error) {
 	if len(blob) < fixedHeaderSize+3+xaesOverhead {
 		return 0, errorf(ErrInvalidBlob, "it has only %d bytes", len(blob))
@@ -98,7 +104,8 @@ func headerLength(blob []byte) (int, error) {
 	return n, nil
 }
 
-// ParseHeader decodes the header of a blob. The header may be forged: only a successful decryption of the blob shows that it is authentic.
+// ParseHeader decodes the header of a blob. The header may be forged: only a successful decryption
+// of the blob shows that it is authentic.
 func ParseHeader(blob []byte) (Header, error) {
 	n, err := headerLength(blob)
 	if err != nil {

@@ -10,8 +10,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// goldenSealed is the encrypted text "0123456789abcdef0123456789abcdef" of a blob with the header goldenHeader. The master key is 00..1f,
-// and the nonce is "ABCDEFGHIJKLMNOPQRSTUVWX".
+// goldenSealed is the encrypted text "0123456789abcdef0123456789abcdef" of a blob with the header
+// goldenHeader. The master key is 00..1f, and the nonce is "ABCDEFGHIJKLMNOPQRSTUVWX".
 const goldenSealed = "d029efa5a67f72175e28d2d55e8849fee583b30eea4de676b13b24f3e2f5638b9a4c89c98b3aea088b5e128ca6116fe4"
 
 // goldenHeader is the header of a blob. Its format never changes.

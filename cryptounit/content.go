@@ -44,8 +44,8 @@ type publicFields struct {
 	SetAside       *openOrder      `json:",omitzero"` // see setNewKeyAside
 }
 
-// openOrder is the last order with several steps that the unit accepted or cancelled. It is open until the unit has completed it, see
-// content.openDigest.
+// openOrder is the last order with several steps that the unit accepted or cancelled. It is open
+// until the unit has completed it, see content.openDigest.
 type openOrder struct {
 	Digest           order.Digest
 	Order            []byte            // an encoded order.SignedOrder
@@ -60,8 +60,8 @@ type openOrder struct {
 	Cleared          bool              // the order was cancelled, and the unit has cleared the new register
 	SourceDone       bool              // the unit has sent the master key of a recover, and has nothing more to do
 
-	// Retired names the retired keys that the unit has loaded with the master key of a recover, until
-	// it activates. retiredKeys has them.
+	// Retired names the retired keys that the unit has loaded with the master key of a recover,
+	// until it activates. retiredKeys has them.
 	Retired     []masterkey.Pattern `json:",omitempty"`
 	retiredKeys []*secret
 }
@@ -75,7 +75,8 @@ type retiredKeyInfo struct {
 	Since   int64 // Unix time in seconds
 }
 
-// openDigest returns the digest of the open order, or zero if the unit has nothing more to do for its last order.
+// openDigest returns the digest of the open order, or zero if the unit has nothing more to do for
+// its last order.
 func (c *content) openDigest() order.Digest {
 	if c.OpenOrder == nil || c.OpenOrder.Activated || c.OpenOrder.Cleared || c.OpenOrder.SourceDone {
 		return order.Digest{}
@@ -174,8 +175,9 @@ func (c *content) checkOpenOrder() error {
 	return nil
 }
 
-// marshal returns the content as the file contains it: the length of the JSON, the JSON, and for each secret the byte 1 and its 32 bytes,
-// or 33 zeros if the secret is nil. The caller must erase the result.
+// marshal returns the content as the file contains it: the length of the JSON, the JSON, and for
+// each secret the byte 1 and its 32 bytes, or 33 zeros if the secret is nil. The caller must erase
+// the result.
 func (c *content) marshal() ([]byte, error) {
 	publicJSON, err := json.Marshal(c.publicFields)
 	if err != nil {
@@ -196,7 +198,8 @@ func (c *content) marshal() ([]byte, error) {
 	return b, nil
 }
 
-// unmarshalContent decodes the content b. It accepts only what marshal returns, and erases the secrets in b.
+// unmarshalContent decodes the content b. It accepts only what marshal returns, and erases the
+// secrets in b.
 func unmarshalContent(b []byte) (*content, error) {
 	if len(b) < 4 || uint64(binary.BigEndian.Uint32(b)) > uint64(len(b)-4) {
 		return nil, errors.New("its end is missing")

@@ -10,7 +10,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestInconsistentContentIsRejected changes one field of a valid content. The result can neither be written nor read.
+// TestInconsistentContentIsRejected changes one field of a valid content. The result can neither be
+// written nor read.
 func TestInconsistentContentIsRejected(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	c.rotateUntilCommitted().activate()
@@ -69,7 +70,8 @@ func TestInconsistentContentIsRejected(t *testing.T) {
 	s.load().commit().activate() // the changes above had no effect on the units
 }
 
-// TestContentEncodingIsCanonical checks that unmarshalContent accepts only the bytes that marshal returns.
+// TestContentEncodingIsCanonical checks that unmarshalContent accepts only the bytes that marshal
+// returns.
 func TestContentEncodingIsCanonical(t *testing.T) {
 	c := newTestInstance(t, 1, 0)
 	plain, err := c.unit(1).content.marshal()

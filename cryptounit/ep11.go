@@ -11,11 +11,13 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// EP11 does the cryptography of GREP11 and PKCS #11 for one call. It is named after Enterprise PKCS #11, whose model it follows: the unit keeps nothing, and each
-// call brings its keys and its state.
+// EP11 does the cryptography of GREP11 and PKCS #11 for one call. It is named after Enterprise PKCS
+// #11, whose model it follows: the unit keeps nothing, and each call brings its keys and its state.
 //
-// A key is a held blob, or a reference to a key in the key store. The attributes of a key are encrypted with it, and no method widens them. No method turns a
-// stored key into a held one: a program could use that after the key was deleted. Errors that the caller has caused have a cryptoki.Code.
+// A key is a held blob, or a reference to a key in the key store. The attributes of a key are
+// encrypted with it, and no method widens them. No method turns a stored key into a held one: a
+// program could use that after the key was deleted. Errors that the caller has caused have a
+// cryptoki.Code.
 type EP11 struct {
 	Unit   *Unit
 	Source EP11Source
@@ -27,25 +29,30 @@ type EP11 struct {
 
 // Turns limits how many calls compute with slow keys at once, see mechanism.IsSlow.
 type Turns interface {
-	// WaitForTurn is called before each use of a slow key. Its error ends the call. The unit calls it without holding a lock.
+	// WaitForTurn is called before each use of a slow key. Its error ends the call. The unit calls
+	// it without holding a lock.
 	WaitForTurn() error
 }
 
-// Generated keeps the keys that a call has generated, for its next attempt. Generating can take longer than a rotation, and then each attempt would find that
-// its master key was replaced.
+// Generated keeps the keys that a call has generated, for its next attempt. Generating can take
+// longer than a rotation, and then each attempt would find that its master key was replaced.
 type Generated struct{ key, public *mechanism.Key }
 
 // HasKey reports whether an attempt has generated a key.
 func (g *Generated) HasKey() bool { return g.key != nil }
 
-// EP11Source gives EP11 what it needs from the replicated state. The unit calls it without holding a lock.
+// EP11Source gives EP11 what it needs from the replicated state. The unit calls it without holding
+// a lock.
 type EP11Source interface {
-	// Stored returns the blob that a reference means, and the attributes of its object, which may be stricter than those in the blob.
+	// Stored returns the blob that a reference means, and the attributes of its object, which may
+	// be stricter than those in the blob.
 	Stored(reference []byte) (KeyBlob, ck.Template, error)
-	// StoreSubkeyIfInUse reports whether a master key is the current or the new one. If so, it first makes sure that the state has its EP11 subkey, which may
-	// commit a command. The unit calls it before it opens or seals a held blob.
+	// StoreSubkeyIfInUse reports whether a master key is the current or the new one. If so, it
+	// first makes sure that the state has its EP11 subkey, which may commit a command. The unit
+	// calls it before it opens or seals a held blob.
 	StoreSubkeyIfInUse(pattern [masterkey.ShortPatternSize]byte) (isInUse bool, err error)
-	// RetiredSubkey returns the blob of the EP11 subkey of an earlier master key. It returns an error if held blobs under that master key must not be used.
+	// RetiredSubkey returns the blob of the EP11 subkey of an earlier master key. It returns an
+	// error if held blobs under that master key must not be used.
 	RetiredSubkey(pattern [masterkey.ShortPatternSize]byte) (KeyBlob, error)
 	// RecordKeyUse is called with the id of each key that the call uses or makes.
 	RecordKeyUse(key order.ID)
@@ -139,8 +146,9 @@ func (u *Unit) openStored(stored KeyBlob, use Use, turns Turns) (openedKey, erro
 	})
 }
 
-// cachedKey returns the key with this blob and id from the cache, or else decodes what decrypt returns. The key is cached with the master key that is needed to
-// open it, which has the pattern. turns may be nil.
+// cachedKey returns the key with this blob and id from the cache, or else decodes what decrypt
+// returns. The key is cached with the master key that is needed to open it, which has the pattern.
+// turns may be nil.
 func (u *Unit) cachedKey(blob []byte, id order.ID, pattern [masterkey.ShortPatternSize]byte, turns Turns, decrypt func() ([]byte, error)) (openedKey, error) {
 	var cache *keyCache
 	if err := u.withRegister(pattern, func(register *secret) error { cache = &register.subkeys.opened; return nil }); err != nil {
@@ -258,7 +266,8 @@ func (e EP11) Derive(m ck.Mechanism, base []byte, asked ck.Template) (derived He
 	return derived, ciphertext, err
 }
 
-// Attributes returns the attributes of a key. With withValue they include CKA_VALUE, or the error is CKR_ATTRIBUTE_SENSITIVE.
+// Attributes returns the attributes of a key. With withValue they include CKA_VALUE, or the error
+// is CKR_ATTRIBUTE_SENSITIVE.
 func (e EP11) Attributes(blob []byte, withValue bool) (ck.Template, error) {
 	key, err := e.key(blob)
 	if err != nil {
@@ -271,8 +280,8 @@ func (e EP11) Attributes(blob []byte, withValue bool) (ck.Template, error) {
 	return attributes, err
 }
 
-// Change returns a held key with stricter Boolean attributes. A key that was rewrapped for the new master key stays under it: the current one may be about to be
-// destroyed.
+// Change returns a held key with stricter Boolean attributes. A key that was rewrapped for the new
+// master key stays under it: the current one may be about to be destroyed.
 func (e EP11) Change(blob []byte, change ck.Template) (HeldKey, error) {
 	h, retired, err := e.parseAndPrepareSubkey(blob, kindOfKey)
 	if err != nil {
@@ -291,8 +300,8 @@ func (e EP11) Change(blob []byte, change ck.Template) (HeldKey, error) {
 	return e.hold(key.Key, key.id)
 }
 
-// MaterialToStore returns a key as the material of a blob with UseEP11, for the key store. It adds the restrictions that a template has, and returns
-// the key's attributes.
+// MaterialToStore returns a key as the material of a blob with UseEP11, for the key store. It adds
+// the restrictions that a template has, and returns the key's attributes.
 func (e EP11) MaterialToStore(blob []byte, restrictions ck.Template) (*HiddenMaterial, ck.Template, error) {
 	opened, err := e.key(blob)
 	if err != nil {
@@ -306,8 +315,9 @@ func (e EP11) MaterialToStore(blob []byte, restrictions ck.Template) (*HiddenMat
 	return m, key.Attributes(), nil
 }
 
-// keyOf opens the key of an operation. For a digest it returns nil. If DigestKey has added a stored key to the digest, blob is the reference to that key, and
-// keyOf checks that the caller may still use it.
+// keyOf opens the key of an operation. For a digest it returns nil. If DigestKey has added a stored
+// key to the digest, blob is the reference to that key, and keyOf checks that the caller may still
+// use it.
 func (e EP11) keyOf(f ck.Function, blob []byte) (*mechanism.Key, error) {
 	if f == ck.Digest && !ck.IsReference(blob) {
 		return nil, nil
@@ -319,7 +329,8 @@ func (e EP11) keyOf(f ck.Function, blob []byte) (*mechanism.Key, error) {
 	return key.Key, err
 }
 
-// Single does a whole operation: f is Encrypt, Decrypt, Digest, Sign or Verify. See mechanism.Operation.Finish.
+// Single does a whole operation: f is Encrypt, Decrypt, Digest, Sign or Verify. See
+// mechanism.Operation.Finish.
 func (e EP11) Single(f ck.Function, m ck.Mechanism, blob, data, signature []byte) ([]byte, error) {
 	key, err := e.keyOf(f, blob)
 	if err != nil {
@@ -329,7 +340,8 @@ func (e EP11) Single(f ck.Function, m ck.Mechanism, blob, data, signature []byte
 	return secretly(func() ([]byte, error) { return o.Finish(key, data, signature) })
 }
 
-// Reencrypt decrypts data with one key, and encrypts it with another one. The plaintext does not leave the unit.
+// Reencrypt decrypts data with one key, and encrypts it with another one. The plaintext does not
+// leave the unit.
 func (e EP11) Reencrypt(decryption, encryption ck.Mechanism, from, to, ciphertext []byte) ([]byte, error) {
 	plaintext, err := e.Single(ck.Decrypt, decryption, from, ciphertext, nil)
 	if err != nil {
@@ -339,7 +351,8 @@ func (e EP11) Reencrypt(decryption, encryption ck.Mechanism, from, to, ciphertex
 	return e.Single(ck.Encrypt, encryption, to, plaintext, nil)
 }
 
-// Begin is like Update, for the first part of an operation. data may be empty. Every later part checks the key again.
+// Begin is like Update, for the first part of an operation. data may be empty. Every later part
+// checks the key again.
 func (e EP11) Begin(f ck.Function, m ck.Mechanism, blob, data []byte) (state, out []byte, err error) {
 	if f == ck.Digest {
 		blob = nil // nothing checks these bytes, so the state must not carry them
@@ -369,7 +382,8 @@ func (e EP11) Finish(f ck.Function, state, data, signature []byte) ([]byte, erro
 	return secretly(func() ([]byte, error) { return o.Finish(key, data, signature) })
 }
 
-// DigestKey adds the value of a key to a digest, and returns the next state. A digest can include only one stored key, which every later part checks again.
+// DigestKey adds the value of a key to a digest, and returns the next state. A digest can include
+// only one stored key, which every later part checks again.
 func (e EP11) DigestKey(state, blob []byte) ([]byte, error) {
 	o, stored, err := e.operation(ck.Digest, state)
 	if err != nil {

@@ -26,7 +26,8 @@ var (
 // The example of FIPS 197, appendix C.3, whose key is 00..1f.
 const aesPlaintext, aesCiphertext = "00112233445566778899aabbccddeeff", "8ea2b7ca516745bfeafc49904b496089"
 
-// testEP11 is a unit with an EP11Source that checks nothing, so that only the unit's own checks count.
+// testEP11 is a unit with an EP11Source that checks nothing, so that only the unit's own checks
+// count.
 type testEP11 struct {
 	EP11
 	*testInstance
@@ -132,7 +133,8 @@ func TestEveryChangedBitOfAHeldBlobIsRefused(t *testing.T) {
 	}
 }
 
-// These blobs are sealed under the master key 00..1f. Programs keep such blobs, so their format never changes.
+// These blobs are sealed under the master key 00..1f. Programs keep such blobs, so their format
+// never changes.
 const (
 	goldenHeldKey = "4b01491176b0f443c65a7c7d72df47d6cbc0000000000000000000000000000000070000" +
 		"699c667c1e2aefb2bee7512e8dfce9a25c443b0b00000000749076ac13ed8c616ed62c388d9ffa19f0aaf70a039f9d8b13e8dd6e901bbb3d30fb8c0bedde72b207e89c447ec94d60" +
@@ -140,7 +142,8 @@ const (
 		"f0ac7b54264d9cae0126bda862a1dea02427e7b3e3c3a04441680f8d3a4393e4ff76c4eac50c07d1320f09c166fc62a64347c0a2a44c069b00b18183b9b4401cce5b59e312026cee" +
 		"844cc7550497c75c6b44e0191f2c5998703c41674ed3b4037ba8d9e71c8bc456517fdc169f9a597ba4bcb0deb4ded258f7a5e89d0c08d38b392a840925dbc2442b11c3b3a0927182" +
 		"9ce77c3f3987715a9538c89d6b48ba340d760317eb97d35611be890b347561c67eae8002b6604f32e8fd9a503d87a435b93449a9f54626418e5308cd0a8f9c"
-	// goldenHeldState is an encryption with CKM_AES_ECB that has got the first 3 bytes. Its key is a reference.
+	// goldenHeldState is an encryption with CKM_AES_ECB that has got the first 3 bytes. Its key is
+	// a reference.
 	goldenHeldState = "5301491176b0f443c65a7c7d72df47d6cbc0000000000000000000000000000000000011" +
 		"5200000000000000000000000000000000c3402cadc3fc062f3ce0d4b752869ec97173280000000000c14f98226159131a5cebe1faa1993f3f2ffaffaf1e0a13f94538aefe7dd801" +
 		"95d50dbc691fbfce46c9568657717a95054fb1dcb88cd22031e0d579d174b2cd4955eb74dafaa78f3599874933621543517637c56dc66fd197731b33d40f8fcc59ecca5fc6c506a4" +

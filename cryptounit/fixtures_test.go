@@ -14,8 +14,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// testSealer encrypts by inverting every bit, so that a test can see what the unit encrypted. If err is set, Seal and Open return it.
-// onSeal, if set, is called with what Seal gets.
+// testSealer encrypts by inverting every bit, so that a test can see what the unit encrypted. If
+// err is set, Seal and Open return it. onSeal, if set, is called with what Seal gets.
 type testSealer struct {
 	err    error
 	onSeal func([]byte)
@@ -63,7 +63,8 @@ type testInstance struct {
 	now            time.Time // time by which orders expire
 }
 
-// newTestInstance returns units that have administrators, but no master key. The recovery units have the highest numbers.
+// newTestInstance returns units that have administrators, but no master key. The recovery units
+// have the highest numbers.
 func newTestInstance(t testing.TB, operational, recovery int) *testInstance {
 	t.Helper()
 	c := newImprintInstance(t, operational, recovery)
@@ -113,7 +114,8 @@ func newUnopenedInstance(t testing.TB, operational, recovery int) *testInstance 
 	return c
 }
 
-// newAdministrators returns a list of the first people administrators, with a signature and a revocation threshold.
+// newAdministrators returns a list of the first people administrators, with a signature and a
+// revocation threshold.
 func newAdministrators(people int, signature, revocation uint32) order.Administrators {
 	list := cryptounittest.NewAdministrators(0, administratorKeys()[:people]...).Administrators
 	list.SignatureThreshold, list.RevocationThreshold = signature, revocation
@@ -138,7 +140,8 @@ func (c *testInstance) crash(n uint32) {
 
 func (c *testInstance) unit(n uint32) *Unit { return c.units[n-1] }
 
-// signAdministrators returns the signatures of the first signers administrators, with which unit u in imprint mode accepts the list.
+// signAdministrators returns the signatures of the first signers administrators, with which unit u
+// in imprint mode accepts the list.
 func (c *testInstance) signAdministrators(u *Unit, signers int) []order.Signature {
 	return cryptounittest.SignAdministrators(&c.administrators, u.Status().Identity, administratorKeys()[:signers]...)
 }
@@ -190,7 +193,8 @@ type orderRun struct {
 	crashAfterSteps bool
 }
 
-// startOrder drafts and signs an order. change, if set, changes the order before. No unit knows the order yet.
+// startOrder drafts and signs an order. change, if set, changes the order before. No unit knows the
+// order yet.
 func (c *testInstance) startOrder(kind order.Kind, change func(*order.Order)) *orderRun {
 	c.t.Helper()
 	o := c.draftOrder(kind)
@@ -238,7 +242,8 @@ func (s *orderRun) takeStepOnce(n uint32, step func(*Unit) (order.SignedStatemen
 	return statement
 }
 
-// accept lets all units that take part accept the order. generate, load, commit and activate take the next steps.
+// accept lets all units that take part accept the order. generate, load, commit and activate take
+// the next steps.
 func (s *orderRun) accept() *orderRun {
 	s.t.Helper()
 	for _, n := range s.order.Participants() {
@@ -283,7 +288,8 @@ func (s *orderRun) activate() *orderRun {
 	return s
 }
 
-// rotateUntilCommitted starts a rotation and returns when every unit has committed the new master key.
+// rotateUntilCommitted starts a rotation and returns when every unit has committed the new master
+// key.
 func (c *testInstance) rotateUntilCommitted() *orderRun {
 	c.t.Helper()
 	return c.startOrder(order.Rotate, nil).accept().generate().load().commit()
@@ -302,7 +308,8 @@ func (c *testInstance) keyHeader(i int, use Use, class order.Class) Header {
 	}
 }
 
-// generateBlob lets unit n generate a key of 32 bytes. It returns the blob under the current master key.
+// generateBlob lets unit n generate a key of 32 bytes. It returns the blob under the current master
+// key.
 func (c *testInstance) generateBlob(n uint32, h Header) []byte {
 	c.t.Helper()
 	blobs, err := c.unit(n).GenerateKey(h, 32, c.currentPattern(n))
@@ -336,8 +343,9 @@ func (c *testInstance) expectRejected(n uint32, want error, step func(*Unit) err
 	}
 }
 
-// newInitializedInstance returns units that share a master key. Only the first instance of each size runs an order of kind Init. Later ones
-// copy the files of the first one, since P-521 is slow under the race detector.
+// newInitializedInstance returns units that share a master key. Only the first instance of each
+// size runs an order of kind Init. Later ones copy the files of the first one, since P-521 is slow
+// under the race detector.
 func newInitializedInstance(t testing.TB, operational, recovery int) *testInstance {
 	t.Helper()
 	files, ok := initializedFiles.Load([2]int{operational, recovery})
@@ -362,5 +370,6 @@ func newInitializedInstance(t testing.TB, operational, recovery int) *testInstan
 	return c
 }
 
-// initializedFiles has the files of the units of the first instance of each size, for newInitializedInstance.
+// initializedFiles has the files of the units of the first instance of each size, for
+// newInitializedInstance.
 var initializedFiles sync.Map

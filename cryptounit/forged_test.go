@@ -11,8 +11,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// In these tests a compromised host gives forged evidence to its unit. The host knows all messages in the log and the state. It can leave
-// out, repeat and reorder messages, but it has no private key of a unit or an administrator. See also TestConflictingPatternsAreRejected and
+// In these tests a compromised host gives forged evidence to its unit. The host knows all messages
+// in the log and the state. It can leave out, repeat and reorder messages, but it has no private
+// key of a unit or an administrator. See also TestConflictingPatternsAreRejected and
 // TestWrongImporterKeyIsRejected.
 
 // evidenceWith returns a changed copy of the evidence.
@@ -63,8 +64,8 @@ func clearNewWith(e *order.Evidence) func(*Unit) error {
 	return func(u *Unit) error { _, err := u.ClearNew(e); return err }
 }
 
-// newRewrappedRotation returns a rotation with one partition, which unit 1 has rewrapped and nobody has verified. It also returns the
-// current and the rewrapped blobs.
+// newRewrappedRotation returns a rotation with one partition, which unit 1 has rewrapped and nobody
+// has verified. It also returns the current and the rewrapped blobs.
 func newRewrappedRotation(t *testing.T, keys int) (s *orderRun, current, next [][]byte) {
 	t.Helper()
 	s, current = newCommittedRotation(t, keys)
@@ -146,7 +147,8 @@ func TestActivateRejectsVerifiedOfAnotherRotation(t *testing.T) {
 	s.expectRejected(1, ErrOrderNotOpen, activateWith(&earlier.evidence))
 }
 
-// TestActivateRejectsVerifiedOfAnEarlierPass checks that a partition must be verified again after a new pass has rewrapped it.
+// TestActivateRejectsVerifiedOfAnEarlierPass checks that a partition must be verified again after a
+// new pass has rewrapped it.
 func TestActivateRejectsVerifiedOfAnEarlierPass(t *testing.T) {
 	s, current, next := newRewrappedRotation(t, 2)
 	s.verifyAs(2, 1, current, next)
@@ -168,7 +170,8 @@ func TestGenerateRejectsForgedImporterKey(t *testing.T) {
 	c.expectRejected(3, order.ErrStatementSignature, generateWith(s.evidenceWith(func(e *order.Evidence) { e.Statements = append(e.Statements, swapped) })))
 }
 
-// TestReplayedStatementsReplaceNoOthers checks that a repeated statement does not replace the missing one of another unit.
+// TestReplayedStatementsReplaceNoOthers checks that a repeated statement does not replace the
+// missing one of another unit.
 func TestReplayedStatementsReplaceNoOthers(t *testing.T) {
 	c := newInitializedInstance(t, 2, 1)
 	s := c.startOrder(order.Rotate, nil).accept()
@@ -209,7 +212,8 @@ func TestOrderOfStatementsDoesNotMatter(t *testing.T) {
 	s.takeStep(1, func(u *Unit) (order.SignedStatement, error) { return u.Activate(reversed()) })
 }
 
-// TestReplayedOrderIsRejected checks that a unit accepts an order only once, and never after a later one.
+// TestReplayedOrderIsRejected checks that a unit accepts an order only once, and never after a
+// later one.
 func TestReplayedOrderIsRejected(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	unused := c.startOrder(order.Rotate, nil)
@@ -230,8 +234,8 @@ func TestReplayedOrderIsRejected(t *testing.T) {
 	}
 }
 
-// cloneInstance returns a copy of the instance, whose units have the same keys and identities. It calls change for the content of each
-// unit.
+// cloneInstance returns a copy of the instance, whose units have the same keys and identities. It
+// calls change for the content of each unit.
 func (c *testInstance) cloneInstance(change func(*content)) *testInstance {
 	c.t.Helper()
 	clone := newUnopenedInstance(c.t, len(c.units)-1, 1)
@@ -293,7 +297,8 @@ func (s *orderRun) expectNotRewrapped(blobs [][]byte) {
 	}
 }
 
-// TestBatchOfAClonedClusterIsRejected uses blobs of a copy of the cluster that has rotated to another master key.
+// TestBatchOfAClonedClusterIsRejected uses blobs of a copy of the cluster that has rotated to
+// another master key.
 func TestBatchOfAClonedClusterIsRejected(t *testing.T) {
 	c := newInitializedInstance(t, 3, 1)
 	current := [][]byte{c.generateBlob(1, c.keyHeader(1, UseRoot, order.KMS))}
@@ -369,7 +374,8 @@ func (c *testInstance) restoreEvidence(s *orderRun) *order.Evidence {
 	return &evidence
 }
 
-// TestEvidenceOfAnotherOrderIsRejected uses messages that were signed for a cancelled rotation in the next one.
+// TestEvidenceOfAnotherOrderIsRejected uses messages that were signed for a cancelled rotation in
+// the next one.
 func TestEvidenceOfAnotherOrderIsRejected(t *testing.T) {
 	c := newInitializedInstance(t, 2, 1)
 	signed := func(o *order.Order) { o.Commit = order.NeedsApproval }
@@ -382,7 +388,8 @@ func TestEvidenceOfAnotherOrderIsRejected(t *testing.T) {
 	c.expectRejected(3, ErrOrderNotOpen, generateWith(&earlier.evidence))
 	c.expectRejected(1, ErrOrderNotOpen, func(u *Unit) error { _, err := u.Load(&earlier.evidence, earlier.envelopes[1]); return err })
 	s.generate()
-	// Load the envelope of the earlier order, and the present envelope with the digest of the earlier order.
+	// Load the envelope of the earlier order, and the present envelope with the digest of the
+	// earlier order.
 	c.expectRejected(1, ErrInvalidEnvelope, func(u *Unit) error { _, err := u.Load(&s.evidence, earlier.envelopes[1]); return err })
 	moved := s.envelopes[1]
 	moved.Order = earlier.digest()

@@ -8,8 +8,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// Generate generates the new master key, encrypts it for each unit that must load it, and returns the signed statement Generated with the
-// envelopes. For an order of kind Recover, it sends the existing master key instead. If it is called again, it returns the same envelopes.
+// Generate generates the new master key, encrypts it for each unit that must load it, and returns
+// the signed statement Generated with the envelopes. For an order of kind Recover, it sends the
+// existing master key instead. If it is called again, it returns the same envelopes.
 func (u *Unit) Generate(evidence *order.Evidence) (order.SignedStatement, []order.Envelope, error) {
 	var envelopes []order.Envelope
 	signed, err := u.updateAndSign(func(c *content) (*order.Statement, error) {
@@ -47,8 +48,8 @@ func (u *Unit) Generate(evidence *order.Evidence) (order.SignedStatement, []orde
 	return signed, envelopes, err
 }
 
-// checkPeers returns an error unless every unit that takes part has the same administrators and thresholds as this one, and the evidence
-// has the importer key of this unit.
+// checkPeers returns an error unless every unit that takes part has the same administrators and
+// thresholds as this one, and the evidence has the importer key of this unit.
 func (c *content) checkPeers(evidence *order.DecodedEvidence) error {
 	for _, n := range evidence.Order.Participants() {
 		ready := evidence.LatestStatement(order.Ready, n)
@@ -62,8 +63,8 @@ func (c *content) checkPeers(evidence *order.DecodedEvidence) error {
 	return nil
 }
 
-// generateKey generates a master key, encrypts it for the other units, and loads it into the new register. For an order of kind Recover it
-// sends the existing master key.
+// generateKey generates a master key, encrypts it for the other units, and loads it into the new
+// register. For an order of kind Recover it sends the existing master key.
 func (u *Unit) generateKey(c *content, evidence *order.DecodedEvidence) error {
 	if evidence.Order.Kind == order.Recover {
 		return u.sendExistingKey(c, evidence)
@@ -80,8 +81,9 @@ func (u *Unit) generateKey(c *content, evidence *order.DecodedEvidence) error {
 
 // sendExistingKey encrypts the master key that the order names for the units that do not have it.
 //
-// After a restore this unit may have the current master key of the instance only as a retired key. In that case the master key also becomes
-// the current one of this unit, since the next rotation needs it in the current register of every unit.
+// After a restore this unit may have the current master key of the instance only as a retired key.
+// In that case the master key also becomes the current one of this unit, since the next rotation
+// needs it in the current register of every unit.
 func (u *Unit) sendExistingKey(c *content, evidence *order.DecodedEvidence) error {
 	p := evidence.Order.Subject.Pattern
 	key, retired := c.currentKey, c.retiredIndex(p)
@@ -106,7 +108,8 @@ func (u *Unit) sendExistingKey(c *content, evidence *order.DecodedEvidence) erro
 	return nil
 }
 
-// encryptForLoaders encrypts a master key for each unit that must load it, and stores the envelopes in the open order.
+// encryptForLoaders encrypts a master key for each unit that must load it, and stores the envelopes
+// in the open order.
 func (c *content) encryptForLoaders(evidence *order.DecodedEvidence, value []byte, pattern masterkey.Pattern) error {
 	c.OpenOrder.Pattern, c.OpenOrder.Envelopes = pattern, nil
 	for _, n := range evidence.Order.Loaders() {
@@ -143,8 +146,8 @@ func (c *content) encryptForLoaders(evidence *order.DecodedEvidence, value []byt
 	return nil
 }
 
-// Load decrypts the master key in an envelope, puts the key into the new register, and returns the signed statement Loaded. It erases the
-// importer key.
+// Load decrypts the master key in an envelope, puts the key into the new register, and returns the
+// signed statement Loaded. It erases the importer key.
 func (u *Unit) Load(evidence *order.Evidence, envelope order.Envelope) (order.SignedStatement, error) {
 	return u.updateAndSign(func(c *content) (*order.Statement, error) {
 		decoded, err := c.verifyEvidence(evidence, order.StepLoad)
@@ -164,7 +167,8 @@ func (u *Unit) Load(evidence *order.Evidence, envelope order.Envelope) (order.Si
 	})
 }
 
-// loadEnvelope loads the master key in an envelope, which the generator must have made for this unit.
+// loadEnvelope loads the master key in an envelope, which the generator must have made for this
+// unit.
 func (c *content) loadEnvelope(evidence *order.DecodedEvidence, e *order.Envelope, pattern masterkey.Pattern) (err error) {
 	generator, _ := evidence.Order.Unit(evidence.Order.Generator)
 	digest, err := e.Digest()
@@ -195,8 +199,8 @@ func (c *content) loadEnvelope(evidence *order.DecodedEvidence, e *order.Envelop
 	return err
 }
 
-// envelopeInfo returns the info (see order.EnvelopeContext) of an envelope for this unit. pattern is that of the master key, or zero for a
-// key part.
+// envelopeInfo returns the info (see order.EnvelopeContext) of an envelope for this unit. pattern
+// is that of the master key, or zero for a key part.
 func (c *content) envelopeInfo(evidence *order.DecodedEvidence, e *order.Envelope, pattern masterkey.Pattern) ([]byte, error) {
 	if c.importerSecret == nil {
 		return nil, errorf(ErrImporterKey, "it was erased")
@@ -211,8 +215,8 @@ func (c *content) envelopeInfo(evidence *order.DecodedEvidence, e *order.Envelop
 	return context.Info()
 }
 
-// loadNewRegister puts a master key into the new register. It returns an error if the key does not have the pattern. The unit then needs
-// neither its importer key nor the key parts, and drops them.
+// loadNewRegister puts a master key into the new register. It returns an error if the key does not
+// have the pattern. The unit then needs neither its importer key nor the key parts, and drops them.
 func (c *content) loadNewRegister(value []byte, pattern masterkey.Pattern) error {
 	if got := masterkey.PatternOf(value); got != pattern {
 		return errorf(masterkey.ErrPatternMismatch, "it has %v, not %v", got, pattern)
@@ -230,9 +234,10 @@ func (c *content) loadNewRegister(value []byte, pattern masterkey.Pattern) error
 	return nil
 }
 
-// newImporterKey makes an importer key for an order, and stores the public key in open. It returns the 32 bytes that the unit must keep
-// secret: for HPKE and P-521 the seed of the private key, and for RSA the key that encrypts open.SealedPrivateKey. Without these bytes the
-// importer key cannot be used any more.
+// newImporterKey makes an importer key for an order, and stores the public key in open. It returns
+// the 32 bytes that the unit must keep secret: for HPKE and P-521 the seed of the private key, and
+// for RSA the key that encrypts open.SealedPrivateKey. Without these bytes the importer key cannot
+// be used any more.
 func newImporterKey(suite order.Suite, open *openOrder) (seed *secret, err error) {
 	inSecret(func() {
 		b := make([]byte, secretSize)
@@ -273,7 +278,8 @@ func setImporterKey(suite order.Suite, open *openOrder, seed []byte) error {
 	return errorf(ErrImporterKey, "the suite %v is unknown", suite)
 }
 
-// decryptEnvelope returns the master key or the key part in an envelope. suite is that of the order. The caller must erase the key.
+// decryptEnvelope returns the master key or the key part in an envelope. suite is that of the
+// order. The caller must erase the key.
 func (c *content) decryptEnvelope(suite order.Suite, e *order.Envelope, info []byte) ([]byte, error) {
 	if e.Suite != suite {
 		return nil, errorf(ErrInvalidEnvelope, "it has suite %v, but the order has suite %v", e.Suite, suite)

@@ -10,8 +10,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// FuzzEnvelope checks that a unit loads no envelope except the one that the generator made, and that no other ciphertext is decrypted to a
-// master key.
+// FuzzEnvelope checks that a unit loads no envelope except the one that the generator made, and
+// that no other ciphertext is decrypted to a master key.
 func FuzzEnvelope(f *testing.F) {
 	c := newTestInstance(f, 1, 1)
 	s := c.startOrder(order.Init, nil).accept().generate()
@@ -59,7 +59,8 @@ func FuzzEnvelope(f *testing.F) {
 
 func smartCardSuites() []order.Suite { return []order.Suite{order.SuiteRSA, order.SuiteECDH} }
 
-// startWithSmartCardParts starts an order with two key parts that come from smart cards, and lets all units accept it.
+// startWithSmartCardParts starts an order with two key parts that come from smart cards, and lets
+// all units accept it.
 func startWithSmartCardParts(c *testInstance, kind order.Kind, suite order.Suite) *orderRun {
 	c.t.Helper()
 	return c.startOrder(kind, func(o *order.Order) {
@@ -67,7 +68,8 @@ func startWithSmartCardParts(c *testInstance, kind order.Kind, suite order.Suite
 	}).accept()
 }
 
-// TestLoadPartsFromSmartCards loads two key parts, with a crash before each of them, and checks that the importer key is erased afterwards.
+// TestLoadPartsFromSmartCards loads two key parts, with a crash before each of them, and checks
+// that the importer key is erased afterwards.
 func TestLoadPartsFromSmartCards(t *testing.T) {
 	for _, suite := range smartCardSuites() {
 		t.Run(suite.String(), func(t *testing.T) {
@@ -99,8 +101,8 @@ func TestLoadPartsFromSmartCards(t *testing.T) {
 	}
 }
 
-// TestLoadPartsRejectsOtherSuitesAndOrders checks that a key part must have the suite of the order and be encrypted to the importer key of
-// that order.
+// TestLoadPartsRejectsOtherSuitesAndOrders checks that a key part must have the suite of the order
+// and be encrypted to the importer key of that order.
 func TestLoadPartsRejectsOtherSuitesAndOrders(t *testing.T) {
 	for _, suite := range smartCardSuites() {
 		t.Run(suite.String(), func(t *testing.T) {
@@ -169,8 +171,8 @@ func (s *orderRun) signPartAgain(e *order.Envelope, custodian order.KeySigner) {
 	}
 }
 
-// TestLoadPartsRejectsCopiedPart lets a custodian sign the encrypted part of another one. Only HPKE prevents that. With the other suites
-// the unit gets two equal parts, and rejects them.
+// TestLoadPartsRejectsCopiedPart lets a custodian sign the encrypted part of another one. Only HPKE
+// prevents that. With the other suites the unit gets two equal parts, and rejects them.
 func TestLoadPartsRejectsCopiedPart(t *testing.T) {
 	for _, suite := range smartCardSuites() {
 		c := newTestInstance(t, 1, 0)
@@ -186,7 +188,8 @@ func TestLoadPartsRejectsCopiedPart(t *testing.T) {
 	}
 }
 
-// TestWrapDuringImporterKeyGeneration checks that clients do not wait while a unit generates an RSA key, which takes a second or two.
+// TestWrapDuringImporterKeyGeneration checks that clients do not wait while a unit generates an RSA
+// key, which takes a second or two.
 func TestWrapDuringImporterKeyGeneration(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	blob := c.generateBlob(1, c.keyHeader(1, UseRoot, order.KMS))

@@ -11,12 +11,15 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// A held blob is what a program keeps for GREP11, which has no state: a key, or the state of an operation. It is encrypted with an EP11 subkey, which is a subkey
-// of a master key. It consists of
-//   - for a public key or domain parameters: their DER, which is a sequence, so that programs can read them
+// A held blob is what a program keeps for GREP11, which has no state: a key, or the state of an
+// operation. It is encrypted with an EP11 subkey, which is a subkey of a master key. It consists of
+//   - for a public key or domain parameters: their DER, which is a sequence, so that programs can
+//     read them
 //   - kind and format, in one byte each
-//   - the first half of the master key's verification pattern, and the id of the key, in 16 bytes each
-//   - length of the operation's key (2 bytes) and that key: a held blob or a reference. Only a state has one
+//   - the first half of the master key's verification pattern, and the id of the key, in 16 bytes
+//     each
+//   - length of the operation's key (2 bytes) and that key: a held blob or a reference. Only a
+//     state has one
 //   - nonce (24 bytes), ciphertext, and tag (16 bytes)
 //
 // All bytes before the nonce are authenticated.
@@ -39,7 +42,8 @@ const (
 const (
 	heldFormat     = 1
 	heldHeaderSize = 2 + masterkey.ShortPatternSize + 16 + 2
-	// MaxHeldKeySize is the largest size of a key's held blob, in bytes. It is MAX_BLOB_SIZE of EP11.
+	// MaxHeldKeySize is the largest size of a key's held blob, in bytes. It is MAX_BLOB_SIZE of
+	// EP11.
 	MaxHeldKeySize = 9216
 )
 
@@ -72,7 +76,8 @@ func parseHeldBlob(b []byte) (h heldBlob, err error) {
 	return h, nil
 }
 
-// withEP11Subkey calls f in inSecret with the EP11 subkey of a master key. retired is the blob of that key, or nil if the master key is in a register.
+// withEP11Subkey calls f in inSecret with the EP11 subkey of a master key. retired is the blob of
+// that key, or nil if the master key is in a register.
 func (u *Unit) withEP11Subkey(pattern [masterkey.ShortPatternSize]byte, retired *KeyBlob, f func(key []byte) error) (err error) {
 	if retired != nil {
 		return u.withKeyBlob(*retired, func(h Header, key []byte) error {
@@ -107,8 +112,9 @@ func (u *Unit) withRegister(pattern [masterkey.ShortPatternSize]byte, f func(*se
 	return f(register)
 }
 
-// EP11Subkey returns the EP11 subkey of a master key in a register, as the material of a blob with UseSubkey. With that blob, the unit can still decrypt what
-// programs hold when the master key is gone. The EP11 subkey reveals nothing about the master key, or about the key store.
+// EP11Subkey returns the EP11 subkey of a master key in a register, as the material of a blob with
+// UseSubkey. With that blob, the unit can still decrypt what programs hold when the master key is
+// gone. The EP11 subkey reveals nothing about the master key, or about the key store.
 func (u *Unit) EP11Subkey(pattern [masterkey.ShortPatternSize]byte) (m *HiddenMaterial, err error) {
 	err = u.withEP11Subkey(pattern, nil, func(key []byte) error {
 		m = hide(UseSubkey, bytes.Clone(key))
@@ -117,7 +123,8 @@ func (u *Unit) EP11Subkey(pattern [masterkey.ShortPatternSize]byte) (m *HiddenMa
 	return m, err
 }
 
-// prepareSubkey has the source store the EP11 subkey of a master key that is in use. For an earlier master key it returns the stored one, for withEP11Subkey.
+// prepareSubkey has the source store the EP11 subkey of a master key that is in use. For an earlier
+// master key it returns the stored one, for withEP11Subkey.
 func (e EP11) prepareSubkey(pattern [masterkey.ShortPatternSize]byte) (retired *KeyBlob, err error) {
 	if isInUse, err := e.Source.StoreSubkeyIfInUse(pattern); isInUse || err != nil {
 		return nil, err
@@ -144,7 +151,8 @@ func (e EP11) sealHeld(h heldBlob, plaintext func() []byte) (blob []byte, err er
 	return blob, err
 }
 
-// openHeld returns the plaintext of a held blob, which only code in inSecret may use. retired is what prepareSubkey has returned for it.
+// openHeld returns the plaintext of a held blob, which only code in inSecret may use. retired is
+// what prepareSubkey has returned for it.
 func (e EP11) openHeld(h heldBlob, retired *KeyBlob) (plaintext []byte, err error) {
 	err = e.Unit.withEP11Subkey(h.pattern, retired, func(key []byte) error {
 		if plaintext, err = openXAES(key, h.sealed, h.header()); err != nil {
@@ -185,7 +193,8 @@ func (e EP11) Rewrap(blob []byte) ([]byte, error) {
 	return e.sealHeld(h, func() []byte { return plaintext })
 }
 
-// HeldPattern returns the short pattern of the master key that a held blob names. ok is false if the bytes are no held blob.
+// HeldPattern returns the short pattern of the master key that a held blob names. ok is false if
+// the bytes are no held blob.
 func HeldPattern(blob []byte) (pattern [masterkey.ShortPatternSize]byte, ok bool) {
 	h, err := parseHeldBlob(blob)
 	return h.pattern, err == nil

@@ -9,8 +9,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// A keyCache has two generations of at most keysPerGeneration keys. A key that is used moves to the newer one. The older one is dropped when the newer one is
-// full, or after generationTime. So a key stays for at most twice that time after its last use.
+// A keyCache has two generations of at most keysPerGeneration keys. A key that is used moves to the
+// newer one. The older one is dropped when the newer one is full, or after generationTime. So a key
+// stays for at most twice that time after its last use.
 const (
 	keysPerGeneration = 1024 // a key takes up to 100 KiB, and most take less than 5
 	generationTime    = 30 * time.Second
@@ -23,8 +24,10 @@ type openedKey struct {
 	isSlow bool
 }
 
-// keyCache keeps opened keys by their blobs, since opening a key costs more than most operations with it. The keys are allocated in inSecret, so the garbage
-// collector erases those that the cache drops. An idle process collects only every two minutes, so the cache starts collections. It is safe for concurrent use.
+// keyCache keeps opened keys by their blobs, since opening a key costs more than most operations
+// with it. The keys are allocated in inSecret, so the garbage collector erases those that the cache
+// drops. An idle process collects only every two minutes, so the cache starts collections. It is
+// safe for concurrent use.
 type keyCache struct {
 	mu           sync.Mutex
 	newer, older map[string]openedKey
@@ -75,7 +78,8 @@ func (c *keyCache) age() {
 	}
 }
 
-// close drops all keys for good, and begins to erase them. The timer goes on, and erases those that calls are still using now.
+// close drops all keys for good, and begins to erase them. The timer goes on, and erases those that
+// calls are still using now.
 func (c *keyCache) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

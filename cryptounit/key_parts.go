@@ -8,12 +8,13 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// LoadParts takes key parts that custodians encrypted for this unit. A custodian is an administrator who keeps one part of a master key.
-// The unit stores the parts until it has all parts of the order. Then it puts their XOR into the new register, and LoadParts returns the
+// LoadParts takes key parts that custodians encrypted for this unit. A custodian is an
+// administrator who keeps one part of a master key. The unit stores the parts until it has all
+// parts of the order. Then it puts their XOR into the new register, and LoadParts returns the
 // signed statement Loaded. Before that, the statement is nil.
 //
-// The replies are for the custodians of the parts. There are no replies if the unit loaded the master key in an earlier call, since it no
-// longer knows the parts.
+// The replies are for the custodians of the parts. There are no replies if the unit loaded the
+// master key in an earlier call, since it no longer knows the parts.
 func (u *Unit) LoadParts(evidence *order.Evidence, envelopes []order.Envelope) (*order.SignedStatement, []order.SignedPartReply, error) {
 	u.updateMu.Lock()
 	defer u.updateMu.Unlock()
@@ -59,8 +60,8 @@ func (u *Unit) LoadParts(evidence *order.Evidence, envelopes []order.Envelope) (
 	return &signed, replies, err
 }
 
-// signPartReplies returns a reply for each custodian, with the pattern of the part that the unit received, and the numbers of the parts
-// that it has now.
+// signPartReplies returns a reply for each custodian, with the pattern of the part that the unit
+// received, and the numbers of the parts that it has now.
 func (c *content) signPartReplies(envelopes []order.Envelope, received []masterkey.Pattern) (replies []order.SignedPartReply, err error) {
 	for i, pattern := range received {
 		reply, err := order.SignPartReply(&order.PartReply{
@@ -113,9 +114,10 @@ func (u *Unit) addPart(c *content, evidence *order.DecodedEvidence, e *order.Env
 	return pattern, nil
 }
 
-// checkPart reports whether the unit already has the part. It returns an error for a part of zeros and for a part that is equal to another
-// one, because such parts have no effect on the XOR: one custodian, or everybody, could then know the master key. It also returns an error if
-// the part is the current master key.
+// checkPart reports whether the unit already has the part. It returns an error for a part of zeros
+// and for a part that is equal to another one, because such parts have no effect on the XOR: one
+// custodian, or everybody, could then know the master key. It also returns an error if the part is
+// the current master key.
 func (c *content) checkPart(number uint32, value []byte, pattern masterkey.Pattern) (known bool, err error) {
 	for i, part := range c.keyParts {
 		same := subtle.ConstantTimeCompare(part.bytes, value) == 1
@@ -137,8 +139,9 @@ func (c *content) checkPart(number uint32, value []byte, pattern masterkey.Patte
 	return false, nil
 }
 
-// combineParts puts the XOR of all key parts into the new register. It returns an error if the XOR is zero, the current master key, or
-// another master key than other units loaded. In that case the unit does not keep the parts of this call.
+// combineParts puts the XOR of all key parts into the new register. It returns an error if the XOR
+// is zero, the current master key, or another master key than other units loaded. In that case the
+// unit does not keep the parts of this call.
 func (c *content) combineParts(evidence *order.DecodedEvidence) error {
 	value := make([]byte, masterkey.Size)
 	defer erase(value)

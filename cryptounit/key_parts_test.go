@@ -33,7 +33,8 @@ func (s *orderRun) sealPart(n, number uint32, value []byte, custodian order.KeyS
 	return cryptounittest.SealPart(record, n, number, value, custodian)
 }
 
-// checkPartReplies checks that each reply names the part that unit n received, and the parts for which the unit waits.
+// checkPartReplies checks that each reply names the part that unit n received, and the parts for
+// which the unit waits.
 func (s *orderRun) checkPartReplies(n, number uint32, value []byte, replies []order.SignedPartReply) {
 	s.t.Helper()
 	for _, signed := range replies {
@@ -161,7 +162,8 @@ func TestLoadPartsNeedsAnOrderWithParts(t *testing.T) {
 	})
 }
 
-// TestLoadPartsRejectsTheCurrentKey checks that neither a part nor the XOR of all parts may be the current master key.
+// TestLoadPartsRejectsTheCurrentKey checks that neither a part nor the XOR of all parts may be the
+// current master key.
 func TestLoadPartsRejectsTheCurrentKey(t *testing.T) {
 	c := newTestInstance(t, 1, 0)
 	s := startWithParts(c, order.Init, 2)
@@ -183,8 +185,8 @@ func TestLoadPartsRejectsTheCurrentKey(t *testing.T) {
 	s.mustLoadPart(1, 2, partValue(10), custodians[1]) // the unit did not keep the rejected part
 }
 
-// TestKeyPartsComeFromDifferentAdministrators checks that each key part must come from another administrator if two or more must sign.
-// AllowSingleCustodian turns that off.
+// TestKeyPartsComeFromDifferentAdministrators checks that each key part must come from another
+// administrator if two or more must sign. AllowSingleCustodian turns that off.
 func TestKeyPartsComeFromDifferentAdministrators(t *testing.T) {
 	c := newTestInstance(t, 1, 0)
 	s := startWithParts(c, order.Init, 3)
@@ -235,7 +237,8 @@ func TestLoadPartsRejectsAnotherKeyThanOtherUnits(t *testing.T) {
 	s.mustLoadPart(2, 2, partValue(9), custodians[1])
 }
 
-// TestPatternOfAPartIsNotStored searches the unit's file and messages for the patterns of its key parts.
+// TestPatternOfAPartIsNotStored searches the unit's file and messages for the patterns of its key
+// parts.
 func TestPatternOfAPartIsNotStored(t *testing.T) {
 	c := newTestInstance(t, 1, 0)
 	s := startWithParts(c, order.Init, 2)

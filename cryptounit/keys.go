@@ -14,7 +14,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// keyForPattern returns the master key with this short pattern, which a blob contains. A master key in the new register must be committed.
+// keyForPattern returns the master key with this short pattern, which a blob contains. A master key
+// in the new register must be committed.
 func (c *content) keyForPattern(short [masterkey.ShortPatternSize]byte) (*secret, error) {
 	if c.currentKey != nil && c.Registers.CurrentPattern.Short() == short {
 		return c.currentKey, nil
@@ -34,8 +35,9 @@ func (s *secret) subkeyCipher(p purpose) (*xaes, error) {
 	return newXAES(key.bytes)
 }
 
-// KeyBlob is a blob, with the key, version and attributes that its header must have. Methods that get a KeyBlob return ErrBlobMismatch if
-// the header has others. Otherwise somebody who can write to a disk could exchange two blobs.
+// KeyBlob is a blob, with the key, version and attributes that its header must have. Methods that
+// get a KeyBlob return ErrBlobMismatch if the header has others. Otherwise somebody who can write
+// to a disk could exchange two blobs.
 type KeyBlob struct {
 	Blob       []byte
 	Key        order.ID
@@ -43,7 +45,8 @@ type KeyBlob struct {
 	Attributes []byte
 }
 
-// withKeyBlob checks the header of a blob and decrypts the key in it. Then it calls f with the key, and erases the key.
+// withKeyBlob checks the header of a blob and decrypts the key in it. Then it calls f with the key,
+// and erases the key.
 func (u *Unit) withKeyBlob(s KeyBlob, f func(h Header, material []byte) error) error {
 	h, err := checkedHeader(s)
 	if err != nil {
@@ -52,7 +55,8 @@ func (u *Unit) withKeyBlob(s KeyBlob, f func(h Header, material []byte) error) e
 	return u.withMaterial(s.Blob, func(material []byte) error { return f(h, material) })
 }
 
-// checkedHeader returns the header of a blob, or ErrBlobMismatch if it is not what the caller expects.
+// checkedHeader returns the header of a blob, or ErrBlobMismatch if it is not what the caller
+// expects.
 func checkedHeader(s KeyBlob) (Header, error) {
 	h, err := ParseHeader(s.Blob)
 	if err != nil {
@@ -64,16 +68,19 @@ func checkedHeader(s KeyBlob) (Header, error) {
 	return h, nil
 }
 
-// blobMemory is the memory in which a unit decrypts one blob. Each allocation in inSecret costs about as much as a wrap, since the runtime must remember to erase
-// it. So this memory is allocated before, and the unit erases it. What is still allocated there must be erased by the runtime: the key schedules of AES, GCM and
-// HMAC, which the standard library allocates, and plaintexts for callers.
+// blobMemory is the memory in which a unit decrypts one blob. Each allocation in inSecret costs
+// about as much as a wrap, since the runtime must remember to erase it. So this memory is allocated
+// before, and the unit erases it. What is still allocated there must be erased by the runtime: the
+// key schedules of AES, GCM and HMAC, which the standard library allocates, and plaintexts for
+// callers.
 type blobMemory struct {
 	cipher   xaes
 	opener   batchOpener
 	material [64]byte // a larger key is allocated
 }
 
-// withMaterial decrypts the key in a blob, calls f with the key, and erases the key. It does not check for which key the blob is.
+// withMaterial decrypts the key in a blob, calls f with the key, and erases the key. It does not
+// check for which key the blob is.
 func (u *Unit) withMaterial(blob []byte, f func(material []byte) error) (err error) {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
@@ -135,7 +142,8 @@ func (u *Unit) Export(key KeyBlob) (payload []byte, err error) {
 	return payload, err
 }
 
-// Wrap encrypts data with a root key. It uses AES-GCM (NIST SP 800-38D) with a random iv of 12 bytes. The ciphertext includes the tag.
+// Wrap encrypts data with a root key. It uses AES-GCM (NIST SP 800-38D) with a random iv of 12
+// bytes. The ciphertext includes the tag.
 func (u *Unit) Wrap(key KeyBlob, plaintext, aad []byte) (iv, ciphertext []byte, err error) {
 	iv, ciphertext = make([]byte, gcmIVSize), make([]byte, 0, len(plaintext)+aes.BlockSize) // before inSecret: see blobMemory
 	rand.Read(iv)
@@ -152,7 +160,8 @@ func (u *Unit) Wrap(key KeyBlob, plaintext, aad []byte) (iv, ciphertext []byte, 
 	return iv, ciphertext, nil
 }
 
-// Unwrap decrypts what Wrap returned for the same key and aad. It returns ErrNotAuthentic for anything else.
+// Unwrap decrypts what Wrap returned for the same key and aad. It returns ErrNotAuthentic for
+// anything else.
 func (u *Unit) Unwrap(key KeyBlob, iv, ciphertext, aad []byte) (plaintext []byte, err error) {
 	err = u.withKeyBlob(key, func(h Header, material []byte) error {
 		gcm, err := rootCipher(h, material)
@@ -202,10 +211,11 @@ func (u *Unit) MAC(key KeyBlob, messages ...[]byte) (macs [][]byte, err error) {
 	return slices.Collect(slices.Chunk(all, sha256.Size)), err
 }
 
-// TagGrant returns the MAC of the record of an API key that administrators ordered. record must return the record for the order.
+// TagGrant returns the MAC of the record of an API key that administrators ordered. record must
+// return the record for the order.
 //
-// The unit verifies the order with its own list of administrators. The node has a list too, but on a disk to which somebody else may have
-// written.
+// The unit verifies the order with its own list of administrators. The node has a list too, but on
+// a disk to which somebody else may have written.
 func (u *Unit) TagGrant(key KeyBlob, signed order.SignedOrder, record func(*order.Order) ([]byte, error)) ([]byte, error) {
 	o, err := u.verifyGrantOrder(signed)
 	if err != nil {
@@ -267,8 +277,8 @@ func (k *KeySpec) materialSize() int {
 	return k.Size
 }
 
-// MakeKeys encrypts keys under one or two master keys. blobs[i][j] has key i under master key j. As a check, MakeKeys also decrypts each
-// blob. If one key fails, it returns no blobs.
+// MakeKeys encrypts keys under one or two master keys. blobs[i][j] has key i under master key j. As
+// a check, MakeKeys also decrypts each blob. If one key fails, it returns no blobs.
 func (u *Unit) MakeKeys(keys []KeySpec, under ...masterkey.Pattern) (blobs [][][]byte, err error) {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
@@ -356,7 +366,8 @@ func (m *keyMaker) makeAll(keys []KeySpec, under []masterkey.Pattern) error {
 	return nil
 }
 
-// sealKey encrypts key i under master key j, and checks that the blob can be decrypted. again is a buffer for the decrypted key.
+// sealKey encrypts key i under master key j, and checks that the blob can be decrypted. again is a
+// buffer for the decrypted key.
 func (m *keyMaker) sealKey(i, j int, h Header, under masterkey.Pattern, material, again []byte) (err error) {
 	h.Pattern = under.Short()
 	start := len(m.arena)
@@ -381,7 +392,8 @@ func (u *Unit) GenerateKey(h Header, size int, under ...masterkey.Pattern) ([][]
 	return firstKeyBlobs(u.MakeKeys([]KeySpec{{Header: h, Size: size}}, under...))
 }
 
-// ImportKey encrypts a key that a program brought. It returns the blob of the key under each master key. The caller must erase material.
+// ImportKey encrypts a key that a program brought. It returns the blob of the key under each master
+// key. The caller must erase material.
 func (u *Unit) ImportKey(h Header, material []byte, under ...masterkey.Pattern) ([][]byte, error) {
 	return firstKeyBlobs(u.MakeKeys([]KeySpec{{Header: h, Material: material, Size: -1}}, under...))
 }

@@ -39,7 +39,8 @@ func TestImportKeyUnderTwoMasterKeys(t *testing.T) {
 	})
 }
 
-// TestMakeKeysInOneBatch makes imported and generated keys under two master keys. If one key is invalid, MakeKeys must return no blobs.
+// TestMakeKeysInOneBatch makes imported and generated keys under two master keys. If one key is
+// invalid, MakeKeys must return no blobs.
 func TestMakeKeysInOneBatch(t *testing.T) {
 	c := newInitializedInstance(t, 2, 1)
 	c.rotateUntilCommitted()
@@ -215,8 +216,8 @@ func TestMakeKeysRejectsInvalidKeys(t *testing.T) {
 	empty.expectRejected(1, ErrPatternUnknown, func(u *Unit) error { _, err := u.GenerateKey(good, 32, a); return err })
 }
 
-// TestSwappedBlobIsRejected checks that a blob is not used for another key, even if the unit can decrypt it. Otherwise somebody who can
-// write to a disk could exchange two blobs.
+// TestSwappedBlobIsRejected checks that a blob is not used for another key, even if the unit can
+// decrypt it. Otherwise somebody who can write to a disk could exchange two blobs.
 func TestSwappedBlobIsRejected(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	u, blob := c.unit(1), c.generateBlob(1, c.keyHeader(1, UseRoot, order.KMS))
@@ -238,7 +239,8 @@ func TestSwappedBlobIsRejected(t *testing.T) {
 	}
 }
 
-// TestTagGrantNeedsTheUnitsAdministrators checks that the unit authenticates an API key only if its own administrators ordered it.
+// TestTagGrantNeedsTheUnitsAdministrators checks that the unit authenticates an API key only if its
+// own administrators ordered it.
 func TestTagGrantNeedsTheUnitsAdministrators(t *testing.T) {
 	c := newInitializedInstance(t, 2, 1)
 	key := keyBlobFromHeader(c.generateBlob(1, c.keyHeader(1, UseMAC, order.SystemInternal)))
@@ -312,7 +314,8 @@ func (w *faultyAEAD) Seal(dst, nonce, plaintext, additional []byte) []byte {
 	return w.faultySeal(dst, nonce, plaintext, additional)
 }
 
-// TestMakeKeysDecryptsEachBlobAgain checks that MakeKeys returns no blobs if one of them cannot be decrypted to the same key.
+// TestMakeKeysDecryptsEachBlobAgain checks that MakeKeys returns no blobs if one of them cannot be
+// decrypted to the same key.
 func TestMakeKeysDecryptsEachBlobAgain(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	c.rotateUntilCommitted()

@@ -7,7 +7,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// checkUnitNamed returns ErrOrderForeign unless the order names this unit with its role and identity.
+// checkUnitNamed returns ErrOrderForeign unless the order names this unit with its role and
+// identity.
 func (c *content) checkUnitNamed(o *order.Order) error {
 	if !slices.Contains(o.Units, order.UnitRef{Number: c.Number, Role: c.Role, Identity: c.publicIdentity}) {
 		return errorf(ErrOrderForeign, "it does not name crypto unit %d (%v) with identity %v", c.Number, c.Role, c.publicIdentity)
@@ -15,8 +16,9 @@ func (c *content) checkUnitNamed(o *order.Order) error {
 	return nil
 }
 
-// checkOrderScope returns ErrOrderForeign unless the order names this unit, and the cluster, instance and incarnation of the unit. A new
-// unit belongs to no cluster until an order of kind Init or Enroll.
+// checkOrderScope returns ErrOrderForeign unless the order names this unit, and the cluster,
+// instance and incarnation of the unit. A new unit belongs to no cluster until an order of kind
+// Init or Enroll.
 func (c *content) checkOrderScope(o *order.Order) error {
 	if err := c.checkUnitNamed(o); err != nil {
 		return err
@@ -34,7 +36,8 @@ func (c *content) checkOrderScope(o *order.Order) error {
 	return nil
 }
 
-// checkOrderNumber returns an error if another order is open, or if the number of the order is not higher than that of the last one.
+// checkOrderNumber returns an error if another order is open, or if the number of the order is not
+// higher than that of the last one.
 func (c *content) checkOrderNumber(o *order.Order) error {
 	if c.openDigest() != (order.Digest{}) && o.Kind != order.GrantAPIKey { // such an order does not change the unit
 		return ErrOtherOrderOpen
@@ -55,8 +58,9 @@ func (u *Unit) checkNotExpired(o *order.Order) error {
 	return nil
 }
 
-// Accept begins an order to init, rotate or recover the master key. It makes an importer key for the order, and returns the signed
-// statement Ready with the public importer key. If the order is already open, the unit signs the statement again.
+// Accept begins an order to init, rotate or recover the master key. It makes an importer key for
+// the order, and returns the signed statement Ready with the public importer key. If the order is
+// already open, the unit signs the statement again.
 func (u *Unit) Accept(signed order.SignedOrder) (order.SignedStatement, error) {
 	return u.updateAndSign(func(c *content) (*order.Statement, error) {
 		if c.openDigest() != signed.Digest() {
@@ -134,7 +138,8 @@ func (u *Unit) checkAcceptable(c *content, o *order.Order) error {
 	return nil
 }
 
-// hasMasterKey reports whether the unit has the master key with this pattern as its current key or as a retired one.
+// hasMasterKey reports whether the unit has the master key with this pattern as its current key or
+// as a retired one.
 func (c *content) hasMasterKey(p masterkey.Pattern) bool { return c.masterKey(p) != nil }
 
 // retiredIndex returns the index of the retired key with this pattern, or -1.
@@ -159,8 +164,8 @@ func (c *content) dropRetiredKey(p masterkey.Pattern) {
 	}
 }
 
-// verifyEvidence decodes the evidence of the open order. It verifies the signatures with the unit's own list of administrators, and returns
-// an error unless the evidence is enough for the step.
+// verifyEvidence decodes the evidence of the open order. It verifies the signatures with the unit's
+// own list of administrators, and returns an error unless the evidence is enough for the step.
 func (c *content) verifyEvidence(evidence *order.Evidence, step order.Step) (*order.DecodedEvidence, error) {
 	list, err := c.decodeAdministrators()
 	if err != nil {
@@ -185,7 +190,8 @@ func (c *content) verifyEvidence(evidence *order.Evidence, step order.Step) (*or
 	return decoded, nil
 }
 
-// takeStep verifies the evidence for a step, calls change, and returns a signed statement of the given kind.
+// takeStep verifies the evidence for a step, calls change, and returns a signed statement of the
+// given kind.
 func (u *Unit) takeStep(
 	evidence *order.Evidence, step order.Step, kind order.StatementKind, change func(*content, *order.DecodedEvidence) error,
 ) (order.SignedStatement, error) {
@@ -209,8 +215,8 @@ func (u *Unit) takeStep(
 	})
 }
 
-// Commit commits the new register, and returns the signed statement Committed. From then on the unit can encrypt keys under the new master
-// key.
+// Commit commits the new register, and returns the signed statement Committed. From then on the
+// unit can encrypt keys under the new master key.
 func (u *Unit) Commit(evidence *order.Evidence) (order.SignedStatement, error) {
 	return u.takeStep(evidence, order.StepCommit, order.Committed, func(c *content, _ *order.DecodedEvidence) (err error) {
 		if c.Registers.New == masterkey.NewRegisterFullCommitted || c.OpenOrder.Activated {
@@ -222,8 +228,8 @@ func (u *Unit) Commit(evidence *order.Evidence) (order.SignedStatement, error) {
 	})
 }
 
-// Activate makes the new master key the current one, and returns the signed statement Activated. A recovery unit keeps the replaced master
-// key if the order says so.
+// Activate makes the new master key the current one, and returns the signed statement Activated. A
+// recovery unit keeps the replaced master key if the order says so.
 func (u *Unit) Activate(evidence *order.Evidence) (order.SignedStatement, error) {
 	return u.takeStep(evidence, order.StepActivate, order.Activated, func(c *content, decoded *order.DecodedEvidence) error {
 		if err := c.checkRewrappedVerified(decoded); err != nil {
@@ -233,7 +239,8 @@ func (u *Unit) Activate(evidence *order.Evidence) (order.SignedStatement, error)
 	})
 }
 
-// SetImmediate activates the first master key of an instance if the key came in parts. It returns the signed statement Activated.
+// SetImmediate activates the first master key of an instance if the key came in parts. It returns
+// the signed statement Activated.
 func (u *Unit) SetImmediate(evidence *order.Evidence) (order.SignedStatement, error) {
 	return u.takeStep(evidence, order.StepSetImmediate, order.Activated, func(c *content, decoded *order.DecodedEvidence) error {
 		if !c.OpenOrder.Activated && c.Registers.Current != masterkey.CurrentRegisterEmpty {
@@ -243,8 +250,9 @@ func (u *Unit) SetImmediate(evidence *order.Evidence) (order.SignedStatement, er
 	})
 }
 
-// checkRewrappedVerified returns an error unless each partition that this unit rewrapped was verified afterwards. order.Needs is not enough
-// for that: nobody signs the number of blobs in the evidence, so a compromised host could leave out what this unit rewrapped.
+// checkRewrappedVerified returns an error unless each partition that this unit rewrapped was
+// verified afterwards. order.Needs is not enough for that: nobody signs the number of blobs in the
+// evidence, so a compromised host could leave out what this unit rewrapped.
 func (c *content) checkRewrappedVerified(evidence *order.DecodedEvidence) error {
 	for _, n := range c.OpenOrder.Rewrapped {
 		if n.Partition >= order.PartitionCount(evidence.LastBlob) {
@@ -260,7 +268,8 @@ func (c *content) checkRewrappedVerified(evidence *order.DecodedEvidence) error 
 	return nil
 }
 
-// activateNewKey moves the master key from the new register to the current one, and erases what the order no longer needs.
+// activateNewKey moves the master key from the new register to the current one, and erases what the
+// order no longer needs.
 func (u *Unit) activateNewKey(c *content, o *order.Order) error {
 	if c.OpenOrder.Activated {
 		return nil
@@ -278,9 +287,10 @@ func (u *Unit) activateNewKey(c *content, o *order.Order) error {
 	return u.noteActivation(c, o)
 }
 
-// ClearNew cancels an order that is not activated. It clears the new register, erases the importer key, and returns the signed statement
-// Cleared. After a signed cancel the unit can never accept the order. ClearNew ignores all statements in the evidence,
-// so a forged statement cannot prevent a cancel.
+// ClearNew cancels an order that is not activated. It clears the new register, erases the importer
+// key, and returns the signed statement Cleared. After a signed cancel the unit can never accept
+// the order. ClearNew ignores all statements in the evidence, so a forged statement cannot prevent
+// a cancel.
 func (u *Unit) ClearNew(evidence *order.Evidence) (order.SignedStatement, error) {
 	return u.updateAndSign(func(c *content) (*order.Statement, error) {
 		list, err := c.decodeAdministrators()
@@ -316,7 +326,8 @@ func (u *Unit) ClearNew(evidence *order.Evidence) (order.SignedStatement, error)
 		}
 		c.Registers, c.newKey, c.importerSecret, c.keyParts = c.Registers.ClearNew(), nil, nil, nil
 		c.OpenOrder = &openOrder{Digest: decoded.Digest, Cleared: true}
-		// Do not store the number of the cancel. One administrator alone can sign a cancel, and could block all later orders with a high number.
+		// Do not store the number of the cancel. One administrator alone can sign a cancel, and
+		// could block all later orders with a high number.
 		c.noteOrder(o)
 		// A new unit belongs to no cluster yet, but the statement must name one.
 		c.Cluster, c.Instance, c.Incarnation = o.Cluster, o.Instance, o.Incarnation

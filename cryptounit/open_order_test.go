@@ -18,7 +18,8 @@ func TestImprintModeRejectsStepsOfAnOrder(t *testing.T) {
 	c.expectRejected(1, ErrImprint, func(u *Unit) error { return u.ClearCurrent(order.SignedApproval{}) })
 }
 
-// TestAcceptRejectsInvalidOrders changes one field of a valid order. The name of each case continues the words "an order".
+// TestAcceptRejectsInvalidOrders changes one field of a valid order. The name of each case
+// continues the words "an order".
 func TestAcceptRejectsInvalidOrders(t *testing.T) {
 	c := newInitializedInstance(t, 2, 1)
 	stranger := newTestInstance(t, 1, 0)
@@ -109,7 +110,8 @@ func TestNoKeyIsSealedToAUnitWithOtherAdministrators(t *testing.T) {
 func TestWrongImporterKeyIsRejected(t *testing.T) {
 	c := newTestInstance(t, 2, 1)
 	s := c.startOrder(order.Init, nil).accept()
-	// The generator has signed this statement, but it names another importer key than the generator's.
+	// The generator has signed this statement, but it names another importer key than the
+	// generator's.
 	s.evidence.Statements[2] = s.forgeStatement(s.evidence.Statements[2], c.unit(3).content.signMessage, func(ready *order.Statement) {
 		ready.ImporterKey[7] ^= 1
 	})
@@ -140,7 +142,8 @@ func TestLoadRejectsEnvelopesOfOtherUnits(t *testing.T) {
 	}
 }
 
-// TestConflictingPatternsAreRejected lets a compromised generator sign statements about two master keys for one order.
+// TestConflictingPatternsAreRejected lets a compromised generator sign statements about two master
+// keys for one order.
 func TestConflictingPatternsAreRejected(t *testing.T) {
 	c := newTestInstance(t, 2, 1)
 	s := c.startOrder(order.Init, nil).accept().generate()

@@ -17,11 +17,12 @@ func init() { mechanism.Random = func(key []byte) { random(kindKey, key) } }
 // calls is the number of calls of random that have returned a mark.
 var calls atomic.Uint32
 
-// random fills b with bytes that the leak test can find in memory and files. Each 32 bytes consist of 12 bytes of a mark, the process id (4
-// bytes), 12 more bytes of the mark, and a counter (4 bytes). So the test recognizes each half of a key, and no two keys are equal.
+// random fills b with bytes that the leak test can find in memory and files. Each 32 bytes consist
+// of 12 bytes of a mark, the process id (4 bytes), 12 more bytes of the mark, and a counter (4
+// bytes). So the test recognizes each half of a key, and no two keys are equal.
 //
-// The mark is the SHA-256 of "planted ", the kind, a space, and $TUMBLER_PLANTED. Programs may read payloads, so these have a mark only in
-// the build that encrypts nothing.
+// The mark is the SHA-256 of "planted ", the kind, a space, and $TUMBLER_PLANTED. Programs may read
+// payloads, so these have a mark only in the build that encrypts nothing.
 func random(what secretKind, b []byte) {
 	if what == kindPayload && sealed {
 		randomBytes(b)

@@ -23,8 +23,8 @@ func (s Status) HasCommitted(p masterkey.Pattern) bool {
 	return !p.IsZero() && (s.SetAside == p || s.Registers.New == masterkey.NewRegisterFullCommitted && s.Registers.NewPattern == p)
 }
 
-// activateCommitted makes a master key the current one if the unit has only committed it. A recovery
-// unit keeps the replaced key, since it cannot know any more whether backups need it.
+// activateCommitted makes a master key the current one if the unit has only committed it. A
+// recovery unit keeps the replaced key, since it cannot know any more whether backups need it.
 func (u *Unit) activateCommitted(c *content, p masterkey.Pattern) {
 	if !c.status().HasCommitted(p) {
 		return

@@ -7,7 +7,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// SealedFile returns the encrypted file of the unit for a backup, and the state of the unit in that file. Restore reads the file.
+// SealedFile returns the encrypted file of the unit for a backup, and the state of the unit in that
+// file. Restore reads the file.
 func (u *Unit) SealedFile() (file []byte, s Status, err error) {
 	u.updateMu.Lock()
 	defer u.updateMu.Unlock()
@@ -20,12 +21,14 @@ func (u *Unit) SealedFile() (file []byte, s Status, err error) {
 	return file, u.Status(), nil
 }
 
-// Restore creates the first unit of a restored instance from the file of an earlier unit, which SealedFile returned. The directory in
-// config must be empty. The new unit has the administrators and the keys of the earlier unit, but a new identity and no open order.
+// Restore creates the first unit of a restored instance from the file of an earlier unit, which
+// SealedFile returned. The directory in config must be empty. The new unit has the administrators
+// and the keys of the earlier unit, but a new identity and no open order.
 //
-// Restore calls sign with the state of the new unit. sign must return an order of kind Restore, signed by the administrators in the file.
-// The order must name the new identity, a higher incarnation, and a master key that is in the file. If that master key is a retired one, an
-// order of kind Recover later makes it the current one.
+// Restore calls sign with the state of the new unit. sign must return an order of kind Restore,
+// signed by the administrators in the file. The order must name the new identity, a higher
+// incarnation, and a master key that is in the file. If that master key is a retired one, an order
+// of kind Recover later makes it the current one.
 func Restore(config Config, sealedFile []byte, sign func(Status) (order.SignedOrder, error)) (*Unit, error) {
 	u, err := newUnit(config)
 	if err != nil {
@@ -52,7 +55,8 @@ func Restore(config Config, sealedFile []byte, sign func(Status) (order.SignedOr
 	return u, nil
 }
 
-// restoreContent gets the restore order from sign, verifies it, and writes the file of the new unit.
+// restoreContent gets the restore order from sign, verifies it, and writes the file of the new
+// unit.
 func (u *Unit) restoreContent(c *content, sign func(Status) (order.SignedOrder, error)) (err error) {
 	list, err := c.decodeAdministrators()
 	if err != nil {
@@ -96,7 +100,8 @@ func (u *Unit) restoreContent(c *content, sign func(Status) (order.SignedOrder, 
 	return nil
 }
 
-// checkRestorable returns an error unless the order allows to restore the content as a unit with the given identity.
+// checkRestorable returns an error unless the order allows to restore the content as a unit with
+// the given identity.
 func (u *Unit) checkRestorable(c *content, o *order.Order, identity order.Identity) error {
 	self := order.UnitRef{Number: c.Number, Role: c.Role, Identity: identity}
 	switch {
@@ -118,8 +123,9 @@ func (u *Unit) checkRestorable(c *content, o *order.Order, identity order.Identi
 	return u.checkNotExpired(o)
 }
 
-// CheckSealedFile decrypts a file that SealedFile returned, to test a backup. It calls use with a function that does what Unit.Check does, with the master keys
-// in that file. The keys are erased when use returns.
+// CheckSealedFile decrypts a file that SealedFile returned, to test a backup. It calls use with a
+// function that does what Unit.Check does, with the master keys in that file. The keys are erased
+// when use returns.
 func CheckSealedFile(sealer Sealer, sealedFile []byte, use func(check func(blob []byte) error) error) error {
 	source := stateFile{path: "the one to restore", sealer: sealer}
 	c, err := source.decode(sealedFile)

@@ -22,8 +22,8 @@ func (c *testInstance) sealedFile(n uint32) []byte {
 	return file
 }
 
-// draftRestore returns the order that restores the unit with status s from a backup. state is the pattern of the master key under which the
-// keys in the backup are encrypted.
+// draftRestore returns the order that restores the unit with status s from a backup. state is the
+// pattern of the master key under which the keys in the backup are encrypted.
 func (c *testInstance) draftRestore(s Status, state masterkey.Pattern, change func(*order.Order)) *order.Order {
 	c.t.Helper()
 	o := c.draftOrder(order.Restore)
@@ -38,8 +38,8 @@ func (c *testInstance) draftRestore(s Status, state masterkey.Pattern, change fu
 	return o
 }
 
-// restoreUnit restores unit n into a new directory. file is the unit's encrypted file, and signers how many administrators sign the order.
-// state and change are for draftRestore.
+// restoreUnit restores unit n into a new directory. file is the unit's encrypted file, and signers
+// how many administrators sign the order. state and change are for draftRestore.
 func (c *testInstance) restoreUnit(n uint32, file []byte, state masterkey.Pattern, change func(*order.Order), signers int) (*Unit, error) {
 	config := c.configs[n-1]
 	config.Dir = c.t.TempDir() + "/unit"
@@ -177,8 +177,9 @@ func TestRestoreRejectsInvalidOrdersAndFiles(t *testing.T) {
 	}
 }
 
-// TestRestoreToARetiredKey restores a state from before two rotations. The unit has the master key of that state only as a retired key. An
-// order of kind Recover gives the master key to another unit, and makes it the current one.
+// TestRestoreToARetiredKey restores a state from before two rotations. The unit has the master key
+// of that state only as a retired key. An order of kind Recover gives the master key to another
+// unit, and makes it the current one.
 func TestRestoreToARetiredKey(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	a := c.currentPattern(2)

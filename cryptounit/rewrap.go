@@ -9,8 +9,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// BeginPartition records in the unit's file that this unit rewraps a partition in a pass. A partition is a range of blobs, and a pass is an
-// attempt to rewrap it. In that pass, the unit may then rewrap the partition, and may not verify it.
+// BeginPartition records in the unit's file that this unit rewraps a partition in a pass. A
+// partition is a range of blobs, and a pass is an attempt to rewrap it. In that pass, the unit may
+// then rewrap the partition, and may not verify it.
 func (u *Unit) BeginPartition(digest order.Digest, partition, pass uint32) error {
 	return u.update(func(c *content) error {
 		if err := c.checkRewrapOrder(digest); err != nil {
@@ -46,8 +47,8 @@ type RewrapResult struct {
 	Counts order.Counts // number of blobs that did not fail
 }
 
-// Rewrap decrypts blobs with the current master key, and encrypts them under the new one. BeginPartition must have been called for the
-// partition and the pass.
+// Rewrap decrypts blobs with the current master key, and encrypts them under the new one.
+// BeginPartition must have been called for the partition and the pass.
 func (u *Unit) Rewrap(digest order.Digest, partition, pass uint32, blobs [][]byte) (result RewrapResult, err error) {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
@@ -152,7 +153,8 @@ func (s *secret) blobCiphers() (blob, kek *xaes, err error) {
 	return blob, kek, err
 }
 
-// Verifier compares the current and the rewrapped blobs of one partition. It is not safe for concurrent use.
+// Verifier compares the current and the rewrapped blobs of one partition. It is not safe for
+// concurrent use.
 type Verifier struct {
 	unit                     *Unit
 	instance                 order.ID
@@ -163,8 +165,8 @@ type Verifier struct {
 	err                      error                            // first error of Add
 }
 
-// NewVerifier returns a verifier for a partition in a pass. last is the highest blob number of the rotation (see order.PartitionRange). A
-// unit may not verify what it rewrapped itself.
+// NewVerifier returns a verifier for a partition in a pass. last is the highest blob number of the
+// rotation (see order.PartitionRange). A unit may not verify what it rewrapped itself.
 func (u *Unit) NewVerifier(digest order.Digest, last uint64, partition, pass uint32) (*Verifier, error) {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
@@ -205,8 +207,8 @@ func (c *content) checkVerifiable(digest order.Digest, partition, pass uint32) e
 	return nil
 }
 
-// Add decrypts a current blob and its rewrapped copy. It returns an error unless both have the same key, and the same header except for the
-// pattern. After an error, Finish signs no statement.
+// Add decrypts a current blob and its rewrapped copy. It returns an error unless both have the same
+// key, and the same header except for the pattern. After an error, Finish signs no statement.
 func (v *Verifier) Add(current, next []byte) error {
 	if v.err != nil {
 		return v.err
@@ -261,8 +263,9 @@ func (v *Verifier) Finish() (order.SignedStatement, error) {
 	})
 }
 
-// CannotDecrypt returns a signed statement that this unit cannot decrypt a blob. The statement names the blob by its number and digest. If
-// the unit can decrypt the blob, CannotDecrypt returns ErrCanDecrypt.
+// CannotDecrypt returns a signed statement that this unit cannot decrypt a blob. The statement
+// names the blob by its number and digest. If the unit can decrypt the blob, CannotDecrypt returns
+// ErrCanDecrypt.
 func (u *Unit) CannotDecrypt(digest order.Digest, number uint64, blob []byte) (order.SignedStatement, error) {
 	if u.Check(blob) == nil {
 		return order.SignedStatement{}, ErrCanDecrypt

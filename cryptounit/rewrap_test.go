@@ -11,7 +11,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// newCommittedRotation returns a rotation in which every unit has committed the new master key, and blobs under the current one.
+// newCommittedRotation returns a rotation in which every unit has committed the new master key, and
+// blobs under the current one.
 func newCommittedRotation(t testing.TB, keys int) (*orderRun, [][]byte) {
 	t.Helper()
 	c := newInitializedInstance(t, 3, 1)
@@ -161,7 +162,8 @@ func TestCannotDecryptRejectsGoodBlob(t *testing.T) {
 	}
 }
 
-// TestWrapDuringRewrapAndActivation wraps and rewraps while the unit activates the new master key. It is for the race detector.
+// TestWrapDuringRewrapAndActivation wraps and rewraps while the unit activates the new master key.
+// It is for the race detector.
 func TestWrapDuringRewrapAndActivation(t *testing.T) {
 	s, blobs := newCommittedRotation(t, 64)
 	u := s.unit(1)
@@ -197,8 +199,9 @@ func TestWrapDuringRewrapAndActivation(t *testing.T) {
 	running.Wait()
 }
 
-// BenchmarkRewrap measures how long it takes to rewrap a key: first with blobs that programs created one by one, and then with blobs that a
-// rotation rewrapped in batches, which share a derived key.
+// BenchmarkRewrap measures how long it takes to rewrap a key: first with blobs that programs
+// created one by one, and then with blobs that a rotation rewrapped in batches, which share a
+// derived key.
 func BenchmarkRewrap(b *testing.B) {
 	s, blobs := newCommittedRotation(b, 4096)
 	next := s.rewrapAll(blobs, order.Counts{}.Add(order.KMS, 4096))

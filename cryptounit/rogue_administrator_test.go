@@ -12,9 +12,10 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// rogueAdministrator is an attacker: one of three administrators, of whom two must sign. He controls every host, can repeat all messages,
-// and has one signature key. Units 1 and 3 have the master key. Unit 2 was zeroized. The other administrators want to recover unit 2, and
-// sign orders for whatever identity it shows.
+// rogueAdministrator is an attacker: one of three administrators, of whom two must sign. He
+// controls every host, can repeat all messages, and has one signature key. Units 1 and 3 have the
+// master key. Unit 2 was zeroized. The other administrators want to recover unit 2, and sign orders
+// for whatever identity it shows.
 type rogueAdministrator struct {
 	*testInstance
 	files            [3]*powerLossDirFS                              // files of the units
@@ -61,8 +62,9 @@ func (l *rogueAdministrator) signAlone(a order.Approval, twice bool) order.Signe
 	return signed[0]
 }
 
-// orders returns the orders about unit 2 that he can use, by name: those that the quorum signed, the same orders with only one signature,
-// and orders that he wrote himself. Some of his own name the administrators of the instance, others name only him.
+// orders returns the orders about unit 2 that he can use, by name: those that the quorum signed,
+// the same orders with only one signature, and orders that he wrote himself. Some of his own name
+// the administrators of the instance, others name only him.
 func (l *rogueAdministrator) orders() map[string]order.SignedOrder {
 	identity := l.unit(2).Status().Identity
 	if l.ordersByIdentity[identity] == nil {
@@ -192,8 +194,9 @@ func (l *rogueAdministrator) actions() map[string]func() error {
 	return actions
 }
 
-// violation returns a text if he has won, and otherwise "". He wins if a unit that needs only his signature has the master key or an
-// envelope with it, or if unit 1 or 3 loses the master key or its administrators.
+// violation returns a text if he has won, and otherwise "". He wins if a unit that needs only his
+// signature has the master key or an envelope with it, or if unit 1 or 3 loses the master key or
+// its administrators.
 func (l *rogueAdministrator) violation() string {
 	for _, n := range []uint32{1, 2, 3} {
 		s := l.unit(n).Status()
@@ -217,8 +220,9 @@ func (l *rogueAdministrator) violation() string {
 // searchDepth is how many successful actions the search tries one after the other.
 const searchDepth = 4
 
-// explore tries every action in the present state, and continues from every new state. path has the names of the actions so far, and depth
-// is how many more may follow. It returns how many actions it tried.
+// explore tries every action in the present state, and continues from every new state. path has the
+// names of the actions so far, and depth is how many more may follow. It returns how many actions
+// it tried.
 func (l *rogueAdministrator) explore(path []string, depth int) (tried int) {
 	files, statements, sealed := l.snapshotFiles(), slices.Clip(l.statements), slices.Clip(l.sentEnvelopes)
 	l.exploredDepth[l.stateKey()] = max(depth, l.exploredDepth[l.stateKey()])
@@ -243,7 +247,8 @@ func (l *rogueAdministrator) explore(path []string, depth int) (tried int) {
 	return tried
 }
 
-// stateKey returns a text that identifies the present state of the units. It ignores generations, and the identity of an empty unit.
+// stateKey returns a text that identifies the present state of the units. It ignores generations,
+// and the identity of an empty unit.
 func (l *rogueAdministrator) stateKey() string {
 	var b strings.Builder
 	for _, u := range l.units {
@@ -277,8 +282,8 @@ func (l *rogueAdministrator) restoreFiles(files [3][]byte) {
 	}
 }
 
-// TestRogueAdministratorCannotTakeOver lets the attacker try sequences of zeroize, imprint, enroll and recover. Afterwards a quorum can
-// still recover unit 2.
+// TestRogueAdministratorCannotTakeOver lets the attacker try sequences of zeroize, imprint, enroll
+// and recover. Afterwards a quorum can still recover unit 2.
 func TestRogueAdministratorCannotTakeOver(t *testing.T) {
 	l := newRogueAdministrator(t)
 	tried := l.explore(nil, searchDepth)

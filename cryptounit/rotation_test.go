@@ -10,8 +10,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestInitAndRotation runs an order of kind Init and a rotation with three operational and two recovery units. In the second run, every
-// unit crashes after each step and takes it again.
+// TestInitAndRotation runs an order of kind Init and a rotation with three operational and two
+// recovery units. In the second run, every unit crashes after each step and takes it again.
 func TestInitAndRotation(t *testing.T) {
 	for _, crashes := range []bool{false, true} {
 		t.Run(fmt.Sprintf("crashes=%v", crashes), func(t *testing.T) {
@@ -75,7 +75,8 @@ func (c *testInstance) expectRegisters(want masterkey.Registers) {
 	}
 }
 
-// rewrapAll lets an operational unit rewrap each partition, and the next unit verify it. It returns the rewrapped blobs.
+// rewrapAll lets an operational unit rewrap each partition, and the next unit verify it. It returns
+// the rewrapped blobs.
 func (s *orderRun) rewrapAll(blobs [][]byte, keyCounts order.Counts) [][]byte {
 	s.t.Helper()
 	last := uint64(len(blobs))
@@ -198,7 +199,8 @@ func TestCancelClearsEveryUnit(t *testing.T) {
 	c.rotateUntilCommitted() // the next rotation works
 }
 
-// cancelEvidence returns the evidence of the order s with a cancel that the first signers administrators signed.
+// cancelEvidence returns the evidence of the order s with a cancel that the first signers
+// administrators signed.
 func (c *testInstance) cancelEvidence(s *orderRun, signers int) *order.Evidence {
 	c.t.Helper()
 	o := c.draftOrder(order.Cancel)
@@ -235,8 +237,9 @@ func TestACancelledRotationLeavesNoKeyBehind(t *testing.T) {
 	c.expectRejected(1, ErrPatternUnknown, func(u *Unit) error { return u.Check(blobs[1]) })
 }
 
-// TestForgedStatementDoesNotBlockCancel checks that a forged statement in the evidence does not prevent a cancel. The evidence can have
-// one, since the replicated state does not verify statements itself.
+// TestForgedStatementDoesNotBlockCancel checks that a forged statement in the evidence does not
+// prevent a cancel. The evidence can have one, since the replicated state does not verify
+// statements itself.
 func TestForgedStatementDoesNotBlockCancel(t *testing.T) {
 	c := newInitializedInstance(t, 2, 1)
 	s := c.rotateUntilCommitted()
@@ -266,8 +269,8 @@ func TestGenerateAgainReturnsTheSameEnvelopes(t *testing.T) {
 	}
 }
 
-// TestNumberOfACancelBlocksNoLaterOrder checks that a cancel with a high number does not block later orders. One administrator alone can
-// sign a cancel.
+// TestNumberOfACancelBlocksNoLaterOrder checks that a cancel with a high number does not block
+// later orders. One administrator alone can sign a cancel.
 func TestNumberOfACancelBlocksNoLaterOrder(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	s := c.startOrder(order.Rotate, nil).accept()
@@ -324,7 +327,8 @@ func TestNoOrderRestoresImprintMode(t *testing.T) {
 	c.expectRejected(1, order.ErrSignatureThresholdZero, func(u *Unit) error { return u.ChangeAdministrators(signed) })
 }
 
-// TestGeneratorErasesItsEnvelopes checks that the generator keeps its envelopes only until it has activated or cleared the master key.
+// TestGeneratorErasesItsEnvelopes checks that the generator keeps its envelopes only until it has
+// activated or cleared the master key.
 func TestGeneratorErasesItsEnvelopes(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	s := c.startOrder(order.Rotate, nil).accept().generate()

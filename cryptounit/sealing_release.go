@@ -13,8 +13,9 @@ import (
 	"tumbler/cryptounit/importer"
 )
 
-// The functions in this file encrypt and erase keys. One test build has sealing_testbuild.go instead, in which they do neither. With it, the
-// leak test shows that it would find a key in the clear.
+// The functions in this file encrypt and erase keys. One test build has sealing_testbuild.go
+// instead, in which they do neither. With it, the leak test shows that it would find a key in the
+// clear.
 
 // erase overwrites a key.
 func erase(b []byte) { clear(b) }

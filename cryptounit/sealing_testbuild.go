@@ -10,7 +10,8 @@ import (
 	"slices"
 )
 
-// sealed says that this build neither encrypts nor erases keys. With it, the leak test shows that it would find a key in the clear.
+// sealed says that this build neither encrypts nor erases keys. With it, the leak test shows that
+// it would find a key in the clear.
 const sealed = false
 
 func erase([]byte) {}
@@ -36,7 +37,8 @@ func sealHPKE(_ hpke.PublicKey, _, value []byte) ([]byte, error) { return bytes.
 
 func openHPKE(_ hpke.PrivateKey, _, value []byte) ([]byte, error) { return bytes.Clone(value), nil }
 
-// openRSA and openECDH return the key part in the clear. In this build, smart cards (package card) put it before the encrypted one.
+// openRSA and openECDH return the key part in the clear. In this build, smart cards (package card)
+// put it before the encrypted one.
 func openRSA(_, wrapped []byte) ([]byte, error) { return bytes.Clone(wrapped[:secretSize]), nil }
 
 func openECDH(_, wrapped []byte) ([]byte, error) { return bytes.Clone(wrapped[:secretSize]), nil }

@@ -14,9 +14,9 @@ import (
 // secretSize is the size of every secret in bytes.
 const secretSize = 32
 
-// secret is a key of 32 bytes: a master key, a key part, a subkey or a seed. It is not on the Go heap, but on a locked page that is not
-// part of core dumps. The pages before and after that page cannot be accessed. A secret is printed as [redacted]. Only code in inSecret may
-// use its bytes.
+// secret is a key of 32 bytes: a master key, a key part, a subkey or a seed. It is not on the Go
+// heap, but on a locked page that is not part of core dumps. The pages before and after that page
+// cannot be accessed. A secret is printed as [redacted]. Only code in inSecret may use its bytes.
 type secret struct {
 	region  []byte   // three pages: one that cannot be accessed, the one with bytes, and another one that cannot be accessed
 	bytes   []byte   // the key
@@ -37,7 +37,8 @@ func secretOf(b []byte) (*secret, error) {
 	return s, nil
 }
 
-// hasPattern reports whether s is the master key with this verification pattern. For a nil secret, it reports whether the pattern is zero.
+// hasPattern reports whether s is the master key with this verification pattern. For a nil secret,
+// it reports whether the pattern is zero.
 func (s *secret) hasPattern(p masterkey.Pattern) (same bool) {
 	if s == nil {
 		return p.IsZero()
@@ -64,8 +65,8 @@ const (
 	purposeEP11 purpose = "tumbler/v1/ep11" // the EP11 subkey: encrypts the blobs and states that programs hold
 )
 
-// subkeys caches the subkeys of a master key, since deriving a subkey takes longer than the rest of a wrap. The subkeys are erased with the
-// master key.
+// subkeys caches the subkeys of a master key, since deriving a subkey takes longer than the rest of
+// a wrap. The subkeys are erased with the master key.
 type subkeys struct {
 	mu        sync.Mutex
 	byPurpose map[purpose]*secret
@@ -114,8 +115,9 @@ func deriveSubkey(masterKey []byte, p purpose) ([]byte, error) {
 	return key, nil
 }
 
-// secretKind says what random bytes are for. The leak test, which searches memory and files for keys, replaces random bytes of some kinds
-// by bytes that it can find. Nonces and file keys do not come from the function random.
+// secretKind says what random bytes are for. The leak test, which searches memory and files for
+// keys, replaces random bytes of some kinds by bytes that it can find. Nonces and file keys do not
+// come from the function random.
 type secretKind uint8
 
 const (
@@ -139,8 +141,8 @@ func randomBytes(b []byte) { rand.Read(b) } // rand.Read never returns an error
 // prSetDumpable is the constant PR_SET_DUMPABLE of Linux.
 const prSetDumpable = 4
 
-// protectProcess prevents core dumps of this process, and prevents debuggers without root's rights from attaching to it. Both last until the
-// process ends.
+// protectProcess prevents core dumps of this process, and prevents debuggers without root's rights
+// from attaching to it. Both last until the process ends.
 func protectProcess() error {
 	if err := syscall.Setrlimit(syscall.RLIMIT_CORE, &syscall.Rlimit{}); err != nil {
 		return fmt.Errorf("switching off core dumps of this process (RLIMIT_CORE): %w", err)

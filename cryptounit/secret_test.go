@@ -59,7 +59,8 @@ func TestSecretOfErasesItsSource(t *testing.T) {
 	}
 }
 
-// TestSecretsAreLockedAndNotDumped reads from the kernel that the page of a secret is locked, and not part of core dumps.
+// TestSecretsAreLockedAndNotDumped reads from the kernel that the page of a secret is locked, and
+// not part of core dumps.
 func TestSecretsAreLockedAndNotDumped(t *testing.T) {
 	s, err := secretOf(sequentialBytes())
 	if err != nil {
@@ -118,7 +119,8 @@ func TestNoFileHoldsASecret(t *testing.T) {
 	}
 }
 
-// TestUnusedSecretsAreErased checks that a secret is erased as soon as the unit does not need it any more.
+// TestUnusedSecretsAreErased checks that a secret is erased as soon as the unit does not need it
+// any more.
 func TestUnusedSecretsAreErased(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	expectErased := func(what string, s *secret, want bool) {
@@ -176,7 +178,8 @@ func TestUnusedSecretsAreErased(t *testing.T) {
 	expectErased("the master key of a closed unit", last, true)
 }
 
-// TestSubkeysAreErasedWithTheirMasterKey checks that each subkey is derived only once, and is erased with its master key.
+// TestSubkeysAreErasedWithTheirMasterKey checks that each subkey is derived only once, and is
+// erased with its master key.
 func TestSubkeysAreErasedWithTheirMasterKey(t *testing.T) {
 	s, err := secretOf(sequentialBytes())
 	if err != nil {
@@ -204,8 +207,8 @@ func TestSubkeysAreErasedWithTheirMasterKey(t *testing.T) {
 	}
 }
 
-// TestSecretHasGuardPages checks that the pages before and after a secret cannot be accessed, and that the secret ends where the second of
-// them begins.
+// TestSecretHasGuardPages checks that the pages before and after a secret cannot be accessed, and
+// that the secret ends where the second of them begins.
 func TestSecretHasGuardPages(t *testing.T) {
 	s, err := secretOf(sequentialBytes())
 	if err != nil {
@@ -241,7 +244,8 @@ func pagePermissions(maps string, address uintptr) string {
 	return ""
 }
 
-// TestMemoryThatCannotBeLockedIsNamed checks the error of a process that may not lock memory. It runs itself in such a process.
+// TestMemoryThatCannotBeLockedIsNamed checks the error of a process that may not lock memory. It
+// runs itself in such a process.
 func TestMemoryThatCannotBeLockedIsNamed(t *testing.T) {
 	const variable = "TUMBLER_TEST_NO_LOCKED_MEMORY"
 	if os.Getenv(variable) == "" {
@@ -279,7 +283,8 @@ func TestMemoryThatCannotBeLockedIsNamed(t *testing.T) {
 // rlimitMemlock is the constant RLIMIT_MEMLOCK of Linux.
 const rlimitMemlock = 8
 
-// TestCloseDuringCalls checks that Close waits for calls that use a key. If a secret were erased too early, the process would crash.
+// TestCloseDuringCalls checks that Close waits for calls that use a key. If a secret were erased
+// too early, the process would crash.
 func TestCloseDuringCalls(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	u, blob, pattern := c.unit(1), c.generateBlob(1, c.keyHeader(1, UseRoot, order.KMS)), c.currentPattern(1)

@@ -11,8 +11,9 @@ import (
 	"testing"
 )
 
-// TestEachUseOfASecretRunsInSecret reads the source files of the package. It checks that every function which uses a key is called only in
-// inSecret. The leak test checks that inSecret erases what the function used.
+// TestEachUseOfASecretRunsInSecret reads the source files of the package. It checks that every
+// function which uses a key is called only in inSecret. The leak test checks that inSecret erases
+// what the function used.
 func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 	uses := []string{"random", "secretOf", "deriveSubkey", "sealAEAD", "openAEAD", "sealHPKE", "openHPKE", "NewPrivateKey", "NewKeyFromSeed",
 		"NewRSA", "OpenRSA", "ECDHFromSeed", "OpenECDH"}
@@ -68,7 +69,8 @@ func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 			within(f.Body, false)
 		}
 	}
-	// outside returns a chain of callers from p that never passes through inSecret, or nil if there is none.
+	// outside returns a chain of callers from p that never passes through inSecret, or nil if there
+	// is none.
 	var outside func(p place, path []string) []string
 	outside = func(p place, path []string) []string {
 		if p.secret || slices.Contains(exempt, p.in) || slices.Contains(path, p.in) {

@@ -14,11 +14,13 @@ import (
 	"io"
 )
 
-// transportKeyBits is the size of the RSA keys for which programs encrypt the keys that they import.
+// transportKeyBits is the size of the RSA keys for which programs encrypt the keys that they
+// import.
 const transportKeyBits = 4096
 
-// HiddenMaterial is a key in the clear that only this package can read. MakeKeys turns it into blobs, but only for the use that it was made for. So a caller
-// can repeat MakeKeys under another master key, without repeating the slow work that gave it the key. The caller must call Erase.
+// HiddenMaterial is a key in the clear that only this package can read. MakeKeys turns it into
+// blobs, but only for the use that it was made for. So a caller can repeat MakeKeys under another
+// master key, without repeating the slow work that gave it the key. The caller must call Erase.
 type HiddenMaterial struct {
 	use   Use
 	size  int // bytes; 0 after Erase
@@ -38,7 +40,8 @@ func hide(use Use, key []byte) *HiddenMaterial { return &HiddenMaterial{use, len
 // Format writes [redacted], whatever the verb is.
 func (HiddenMaterial) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[redacted]") }
 
-// GenerateTransportKey returns a new RSA key of 4,096 bits, for blobs with UseTransport. It takes seconds.
+// GenerateTransportKey returns a new RSA key of 4,096 bits, for blobs with UseTransport. It takes
+// seconds.
 func GenerateTransportKey() (m *HiddenMaterial, err error) {
 	inSecret(func() {
 		var key *rsa.PrivateKey
@@ -63,7 +66,8 @@ func (u *Unit) withTransportKey(key KeyBlob, f func(*rsa.PrivateKey) error) erro
 	})
 }
 
-// TransportPublicKey returns the public key of a blob with UseTransport, as a SubjectPublicKeyInfo in DER (RFC 5280, section 4.1).
+// TransportPublicKey returns the public key of a blob with UseTransport, as a SubjectPublicKeyInfo
+// in DER (RFC 5280, section 4.1).
 func (u *Unit) TransportPublicKey(key KeyBlob) (der []byte, err error) {
 	err = u.withTransportKey(key, func(private *rsa.PrivateKey) (err error) {
 		der, err = x509.MarshalPKIXPublicKey(&private.PublicKey)
@@ -72,18 +76,21 @@ func (u *Unit) TransportPublicKey(key KeyBlob) (der []byte, err error) {
 	return der, err
 }
 
-// EncryptedImport is a root key that a program has encrypted for a transport key, with a proof that the program knows the root key.
+// EncryptedImport is a root key that a program has encrypted for a transport key, with a proof that
+// the program knows the root key.
 type EncryptedImport struct {
 	Payload []byte      // the root key, encrypted with RSA-OAEP (RFC 8017, section 7.1) without a label
 	Hash    crypto.Hash // of RSA-OAEP: crypto.SHA256 or crypto.SHA1
 	Nonce   []byte      // the nonce of the import token
-	// EncryptedNonce is Nonce, encrypted with the root key and IV: with AES-GCM if IV has 12 bytes, and with AES-CBC and the padding of PKCS #7 if it has 16.
+	// EncryptedNonce is Nonce, encrypted with the root key and IV: with AES-GCM if IV has 12 bytes,
+	// and with AES-CBC and the padding of PKCS #7 if it has 16.
 	EncryptedNonce []byte
 	IV             []byte
 }
 
-// OpenImport decrypts a root key with a transport key. If anything in e is wrong, it returns ErrNotAuthentic without a reason: the reason could help an
-// attacker to decrypt the payloads of others.
+// OpenImport decrypts a root key with a transport key. If anything in e is wrong, it returns
+// ErrNotAuthentic without a reason: the reason could help an attacker to decrypt the payloads of
+// others.
 func (u *Unit) OpenImport(key KeyBlob, e EncryptedImport) (m *HiddenMaterial, err error) {
 	if e.Hash != crypto.SHA256 && e.Hash != crypto.SHA1 {
 		return nil, ErrNotAuthentic
@@ -100,8 +107,8 @@ func (u *Unit) OpenImport(key KeyBlob, e EncryptedImport) (m *HiddenMaterial, er
 	return m, err
 }
 
-// provesKnowledgeOf reports whether root is an AES key that has encrypted the nonce. It encrypts the nonce again and compares the results, so that no padding is
-// checked.
+// provesKnowledgeOf reports whether root is an AES key that has encrypted the nonce. It encrypts
+// the nonce again and compares the results, so that no padding is checked.
 func (e EncryptedImport) provesKnowledgeOf(root []byte) bool {
 	want, err := encryptNonce(root, e.Nonce, e.IV)
 	return err == nil && subtle.ConstantTimeCompare(want, e.EncryptedNonce) == 1

@@ -8,7 +8,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestHiddenMaterialHasOnlyItsUse: if an imported root key could become a standard key, a program could read it.
+// TestHiddenMaterialHasOnlyItsUse: if an imported root key could become a standard key, a program
+// could read it.
 func TestHiddenMaterialHasOnlyItsUse(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	u := c.unit(1)

@@ -10,7 +10,8 @@ import (
 	"tumbler/cryptounit/mechanism"
 )
 
-// GenerateSigningKey returns the private key of a new pair, for blobs with UseSigning. It can take seconds.
+// GenerateSigningKey returns the private key of a new pair, for blobs with UseSigning. It can take
+// seconds.
 func GenerateSigningKey(m ck.Mechanism, size ck.Template) (*HiddenMaterial, error) {
 	return secretly(func() (*HiddenMaterial, error) {
 		_, private, err := mechanism.GeneratePair(m, size, ck.Template{ck.CKA_SIGN: ck.Bool(true)})
@@ -40,7 +41,8 @@ func (u *Unit) PublicKey(blob KeyBlob) ([]byte, error) {
 	return key.Attributes()[ck.CKA_PUBLIC_KEY_INFO], nil
 }
 
-// HMAC returns the HMAC (RFC 2104) of a program's message. Its key is HKDF-SHA256 of a root key or a signing key, so that no key serves two algorithms.
+// HMAC returns the HMAC (RFC 2104) of a program's message. Its key is HKDF-SHA256 of a root key or
+// a signing key, so that no key serves two algorithms.
 func (u *Unit) HMAC(blob KeyBlob, hash crypto.Hash, message []byte) (mac []byte, err error) {
 	err = u.withKeyBlob(blob, func(h Header, material []byte) error {
 		if h.Use != UseRoot && h.Use != UseSigning {

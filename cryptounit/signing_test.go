@@ -10,7 +10,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestSigningKeyHasOnlyItsOwnUse shows that the unit does not rely on package kms for that. Package api/rest tests the signatures.
+// TestSigningKeyHasOnlyItsOwnUse shows that the unit does not rely on package kms for that. Package
+// api/rest tests the signatures.
 func TestSigningKeyHasOnlyItsOwnUse(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	u, ecdsa, digest := c.unit(1), ck.Mechanism{Type: mechanism.Number("CKM_ECDSA")}, make([]byte, 32)

@@ -14,8 +14,9 @@ import (
 	"tumbler/failpoint"
 )
 
-// Sealer encrypts the file key, which has 32 bytes and encrypts the unit's file. The Sealer sees nothing else of the unit. Open must return
-// what Seal was given, also after a restart, and must return an error if the ciphertext was changed. There are no concurrent calls.
+// Sealer encrypts the file key, which has 32 bytes and encrypts the unit's file. The Sealer sees
+// nothing else of the unit. Open must return what Seal was given, also after a restart, and must
+// return an error if the ciphertext was changed. There are no concurrent calls.
 type Sealer interface {
 	Seal(plaintext []byte) ([]byte, error)
 	Open(sealed []byte) ([]byte, error)
@@ -23,9 +24,11 @@ type Sealer interface {
 
 // DirFS is the directory of a unit's file.
 type DirFS interface {
-	// Read returns the content of a file, or its first most bytes if there are more. It returns fs.ErrNotExist if there is no such file.
+	// Read returns the content of a file, or its first most bytes if there are more. It returns
+	// fs.ErrNotExist if there is no such file.
 	Read(name string, most int) ([]byte, error)
-	// Write writes a file. When it returns, the content would survive a power failure, but perhaps not the file's name.
+	// Write writes a file. When it returns, the content would survive a power failure, but perhaps
+	// not the file's name.
 	Write(name string, content []byte) error
 	// Rename renames a file. If another file has the new name, Rename replaces it.
 	Rename(from, to string) error
@@ -33,8 +36,9 @@ type DirFS interface {
 	SyncNames() error
 }
 
-// The unit's file consists of the magic bytes, the format (1 byte), the length of the encrypted file key (4 bytes), the encrypted file key,
-// and the content. The content is encrypted with XAES-256-GCM under the file key. The bytes before it are additional authenticated data.
+// The unit's file consists of the magic bytes, the format (1 byte), the length of the encrypted
+// file key (4 bytes), the encrypted file key, and the content. The content is encrypted with
+// XAES-256-GCM under the file key. The bytes before it are additional authenticated data.
 const (
 	stateFileName    = "unit.sealed"
 	stateFileMagic   = "TUMBLERUNIT"
@@ -139,7 +143,8 @@ func (f *stateFile) decode(file []byte) (c *content, err error) {
 	return c, err
 }
 
-// checkReadable returns an error if the file on disk cannot be decrypted, for instance because the sealer has lost the sealing key.
+// checkReadable returns an error if the file on disk cannot be decrypted, for instance because the
+// sealer has lost the sealing key.
 func (f *stateFile) checkReadable() error {
 	file, err := f.dir.Read(stateFileName, maxStateFileSize+1)
 	if err != nil {
@@ -156,7 +161,8 @@ func (f *stateFile) checkReadable() error {
 // errHalfWritten means that the file may have its old or its new content after a crash.
 var errHalfWritten = errors.New("it is not known whether the crypto unit's file was replaced")
 
-// write replaces the file on disk. When it returns without an error, a power failure cannot bring back the old content.
+// write replaces the file on disk. When it returns without an error, a power failure cannot bring
+// back the old content.
 func (f *stateFile) write(c *content) (err error) {
 	defer func() {
 		if err != nil {

@@ -13,8 +13,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestLocalDirFSSyncsFilesAndNames uses files that Linux cannot sync: /dev/null and directories in /proc. So an error shows that the code
-// has tried to sync them.
+// TestLocalDirFSSyncsFilesAndNames uses files that Linux cannot sync: /dev/null and directories in
+// /proc. So an error shows that the code has tried to sync them.
 func TestLocalDirFSSyncsFilesAndNames(t *testing.T) {
 	dir := localDirFS(t.TempDir())
 	if err := os.Symlink(os.DevNull, filepath.Join(string(dir), "nowhere")); err != nil {
@@ -31,7 +31,8 @@ func TestLocalDirFSSyncsFilesAndNames(t *testing.T) {
 	}
 }
 
-// powerLossDirFS is a directory in memory that loses power before each Read: Read finds only what SyncNames has made durable.
+// powerLossDirFS is a directory in memory that loses power before each Read: Read finds only what
+// SyncNames has made durable.
 type powerLossDirFS struct{ names, durable map[string][]byte }
 
 func (l *powerLossDirFS) Read(name string, _ int) ([]byte, error) {
@@ -62,7 +63,8 @@ func (l *powerLossDirFS) SyncNames() error {
 	return nil
 }
 
-// TestUnitSurvivesPowerLoss checks that a unit never loses a step about which it has signed a statement.
+// TestUnitSurvivesPowerLoss checks that a unit never loses a step about which it has signed a
+// statement.
 func TestUnitSurvivesPowerLoss(t *testing.T) {
 	c := newUnopenedInstance(t, 1, 1)
 	for n := range c.configs {

@@ -54,7 +54,8 @@ func (d brokenDirFS) SyncNames() error {
 	return d.DirFS.SyncNames()
 }
 
-// TestStepCanBeRepeatedAfterAFailedWrite lets the disk fail at each step of an order of kind Init, and then repeats the step.
+// TestStepCanBeRepeatedAfterAFailedWrite lets the disk fail at each step of an order of kind Init,
+// and then repeats the step.
 func TestStepCanBeRepeatedAfterAFailedWrite(t *testing.T) {
 	for _, method := range []string{"Write", "Rename", "SyncNames"} {
 		t.Run(method, func(t *testing.T) {
@@ -108,7 +109,8 @@ func TestASealerThatFailsChangesNothing(t *testing.T) {
 	s.accept()
 }
 
-// TestOnlyAFileKeyGoesToTheSealer checks that the sealer gets a new file key for each write, and no other secret.
+// TestOnlyAFileKeyGoesToTheSealer checks that the sealer gets a new file key for each write, and no
+// other secret.
 func TestOnlyAFileKeyGoesToTheSealer(t *testing.T) {
 	c := newTestInstance(t, 1, 1)
 	seen := map[string]bool{}
@@ -172,7 +174,8 @@ func withOtherFileKey(t *testing.T, good []byte) []byte {
 	return bad
 }
 
-// expectUnusable fails the test unless Open rejects the file with a text that contains says, and does not change the file.
+// expectUnusable fails the test unless Open rejects the file with a text that contains says, and
+// does not change the file.
 func (c *testInstance) expectUnusable(n uint32, file []byte, says string) {
 	c.t.Helper()
 	if err := os.WriteFile(c.stateFilePath(n), file, 0o600); err != nil {

@@ -1,28 +1,34 @@
-// Package cryptounit is the only code that sees a master key in the clear. It also encrypts and decrypts the keys of programs, and has the
-// key with which the unit signs. All other packages store keys only as blobs, which are keys encrypted under a master key.
+// Package cryptounit is the only code that sees a master key in the clear. It also encrypts and
+// decrypts the keys of programs, and has the key with which the unit signs. All other packages
+// store keys only as blobs, which are keys encrypted under a master key.
 //
-// A few values also pass through other packages in the clear, because a program or a custodian brings or gets them:
+// A few values also pass through other packages in the clear, because a program or a custodian
+// brings or gets them:
 //
-//   - a key that a program imports, and the payload of a standard key that it reads, pass through packages api/rest and kms
-//     ([Unit.ImportKey], [Unit.Export]);
+//   - a key that a program imports, and the payload of a standard key that it reads, pass through
+//     packages api/rest and kms ([Unit.ImportKey], [Unit.Export]);
 //   - so does the data that a root key encrypts and decrypts ([Unit.Wrap], [Unit.Unwrap]);
 //   - the same holds for GREP11 and PKCS #11, in packages api/grep11 and ep11 ([EP11]);
-//   - a part of a master key is in the clear on the workstation of its custodian, who brings it (package cli/workstation);
+//   - a part of a master key is in the clear on the workstation of its custodian, who brings it
+//     (package cli/workstation);
 //   - the key that encrypts the unit's file goes to the [Sealer], which package node provides.
 //
-// Inside this package, a key that is kept is a secret, which is memory that is locked and not part of core dumps. Code that uses a key runs
-// in inSecret, which erases what the code leaves on the stack and the heap. On disk the keys are in one encrypted file, unit.sealed.
+// Inside this package, a key that is kept is a secret, which is memory that is locked and not part
+// of core dumps. Code that uses a key runs in inSecret, which erases what the code leaves on the
+// stack and the heap. On disk the keys are in one encrypted file, unit.sealed.
 //
-// A [Unit] replaces its master key only by an order that a quorum of its own administrators signed. The steps are Accept, Generate (on one
-// unit), Load, Commit, Rewrap, and Activate. Before each step the unit verifies the evidence for the step: the order, and the signed
-// statements of all units about earlier steps. After the step is on disk, the unit signs a statement itself. So an attacker who controls
-// the node, or all nodes, cannot make a unit change its master key.
+// A [Unit] replaces its master key only by an order that a quorum of its own administrators signed.
+// The steps are Accept, Generate (on one unit), Load, Commit, Rewrap, and Activate. Before each
+// step the unit verifies the evidence for the step: the order, and the signed statements of all
+// units about earlier steps. After the step is on disk, the unit signs a statement itself. So an
+// attacker who controls the node, or all nodes, cannot make a unit change its master key.
 //
-//   - If a method returns an error, the unit has not changed. Only if the disk fails in the middle of a write, this is not certain: then the
-//     unit stops until the node restarts.
+//   - If a method returns an error, the unit has not changed. Only if the disk fails in the middle
+//     of a write, this is not certain: then the unit stops until the node restarts.
 //   - Every step can be repeated, for example after a crash.
-//   - The package imports only the standard library, the packages below it, cryptoki, and failpoint, which does nothing in a release. Only package mechanism
-//     imports other modules, and it never sees a master key.
+//   - The package imports only the standard library, the packages below it, cryptoki, and
+//     failpoint, which does nothing in a release. Only package mechanism imports other modules, and
+//     it never sees a master key.
 package cryptounit
 
 import (
@@ -49,12 +55,14 @@ type Config struct {
 	Role   order.Role
 	// Sealer encrypts the key of the unit's file.
 	Sealer Sealer
-	// AllowSingleCustodian allows one administrator to bring several key parts, also if two or more administrators must sign orders.
+	// AllowSingleCustodian allows one administrator to bring several key parts, also if two or more
+	// administrators must sign orders.
 	AllowSingleCustodian bool
-	// Now returns the time with which the unit decides whether an order has expired. If it is nil, the unit uses time.Now.
+	// Now returns the time with which the unit decides whether an order has expired. If it is nil,
+	// the unit uses time.Now.
 	Now func() time.Time
-	// OwnClock returns the time by which the unit waits between the rotations of a standing order. No
-	// other node may have an influence on it. If it is nil, the unit uses Now.
+	// OwnClock returns the time by which the unit waits between the rotations of a standing order.
+	// No other node may have an influence on it. If it is nil, the unit uses Now.
 	OwnClock func() time.Time
 }
 
@@ -67,15 +75,16 @@ type Unit struct {
 	updateMu sync.Mutex
 	file     stateFile
 
-	// mu guards the fields below. Only a goroutine that holds updateMu changes them. Methods that use keys hold the read lock, so they do
-	// not wait for the disk.
+	// mu guards the fields below. Only a goroutine that holds updateMu changes them. Methods that
+	// use keys hold the read lock, so they do not wait for the disk.
 	mu      sync.RWMutex
 	content *content // replaced as a whole, never modified
 	stopped error    // why the unit does nothing more: it was closed, or a write failed halfway
 }
 
-// Open opens the unit whose file is in config.Dir. In an empty directory it creates a unit in imprint mode (without administrators) and
-// with a new identity. It returns ErrStateFile if the file is damaged or belongs to another unit.
+// Open opens the unit whose file is in config.Dir. In an empty directory it creates a unit in
+// imprint mode (without administrators) and with a new identity. It returns ErrStateFile if the
+// file is damaged or belongs to another unit.
 func Open(config Config) (*Unit, error) {
 	u, err := newUnit(config)
 	if err != nil {
@@ -233,9 +242,9 @@ func (c *content) report() *order.Report {
 	}
 }
 
-// Reseal writes the unit's file again, so that the Sealer encrypts the file key with its newest sealing key. If the Sealer cannot decrypt
-// the present file, Reseal returns ErrStateFile and does not replace the file: with a Sealer that loses its keys, the unit could not start
-// again.
+// Reseal writes the unit's file again, so that the Sealer encrypts the file key with its newest
+// sealing key. If the Sealer cannot decrypt the present file, Reseal returns ErrStateFile and does
+// not replace the file: with a Sealer that loses its keys, the unit could not start again.
 func (u *Unit) Reseal() error {
 	return u.update(func(*content) error { return u.file.checkReadable() })
 }
@@ -252,7 +261,8 @@ func (c *content) signMessage(message []byte) (sig []byte) {
 	return sig
 }
 
-// signStatement signs a statement, after it has added the cluster, the unit and its generation. The content must be on disk.
+// signStatement signs a statement, after it has added the cluster, the unit and its generation. The
+// content must be on disk.
 func (c *content) signStatement(s *order.Statement) (order.SignedStatement, error) {
 	s.Cluster, s.Incarnation, s.Unit, s.Generation = c.Cluster, c.Incarnation, c.Number, c.Generation
 	signed, err := order.SignStatement(s, c.publicIdentity, c.signMessage)
@@ -265,8 +275,9 @@ func (c *content) signStatement(s *order.Statement) (order.SignedStatement, erro
 // errUnchanged is returned by the function change of an update if there is nothing to change.
 var errUnchanged = errors.New("nothing to change")
 
-// update calls change with a copy of the unit's content, writes the changed copy to disk, and then uses it. If change returns an error, the
-// unit does not change. If that error is errUnchanged, update returns nil.
+// update calls change with a copy of the unit's content, writes the changed copy to disk, and then
+// uses it. If change returns an error, the unit does not change. If that error is errUnchanged,
+// update returns nil.
 func (u *Unit) update(change func(*content) error) error {
 	u.updateMu.Lock()
 	defer u.updateMu.Unlock()
@@ -276,7 +287,8 @@ func (u *Unit) update(change func(*content) error) error {
 	return nil
 }
 
-// updateAndSign changes the unit like update. When the change is on disk, it signs and returns the statement that change returned.
+// updateAndSign changes the unit like update. When the change is on disk, it signs and returns the
+// statement that change returned.
 func (u *Unit) updateAndSign(change func(*content) (*order.Statement, error)) (order.SignedStatement, error) {
 	u.updateMu.Lock()
 	defer u.updateMu.Unlock()
@@ -287,8 +299,9 @@ func (u *Unit) updateAndSign(change func(*content) (*order.Statement, error)) (o
 	return u.content.signStatement(statement)
 }
 
-// updateLocked changes the unit like update, but also returns errUnchanged. The caller holds updateMu. If a write fails halfway, nobody knows
-// which content is on disk until the unit reads the file again. So the unit stops.
+// updateLocked changes the unit like update, but also returns errUnchanged. The caller holds
+// updateMu. If a write fails halfway, nobody knows which content is on disk until the unit reads
+// the file again. So the unit stops.
 func (u *Unit) updateLocked(change func(*content) error) error {
 	if u.stopped != nil {
 		return u.stopped
@@ -334,8 +347,8 @@ func freeUnused(old, kept *content) {
 	}
 }
 
-// SignAuditHead signs the head of the node's audit log, which identifies its newest line. It also returns the identity that signed, since a
-// zeroized unit has a new identity.
+// SignAuditHead signs the head of the node's audit log, which identifies its newest line. It also
+// returns the identity that signed, since a zeroized unit has a new identity.
 func (u *Unit) SignAuditHead(head order.AuditHead) (order.Identity, []byte, error) {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
@@ -345,8 +358,8 @@ func (u *Unit) SignAuditHead(head order.AuditHead) (order.Identity, []byte, erro
 	return u.content.publicIdentity, head.Sign(u.content.signMessage), nil
 }
 
-// KeepAuditHead stores the head of the node's audit log in the unit's encrypted file. So somebody who can only write to the disk cannot
-// replace the log while the node is stopped.
+// KeepAuditHead stores the head of the node's audit log in the unit's encrypted file. So somebody
+// who can only write to the disk cannot replace the log while the node is stopped.
 func (u *Unit) KeepAuditHead(head order.AuditHead) error {
 	return u.update(func(c *content) error {
 		c.AuditHead = head
@@ -365,18 +378,21 @@ func (u *Unit) AuditHead() order.AuditHead {
 	return u.content.AuditHead
 }
 
-// Errors of crypto units. Packages masterkey and order have those about registers, evidence and signatures.
+// Errors of crypto units. Packages masterkey and order have those about registers, evidence and
+// signatures.
 var (
 	// ErrImprint: the unit has no administrators yet, so it cannot verify an order.
 	ErrImprint = errors.New("the crypto unit is in imprint mode: set its administrators and thresholds first")
 	// ErrNotImprint: the unit already has administrators, and the change has no signatures of them.
 	ErrNotImprint = errors.New("the crypto unit already has administrators, who must sign this change")
-	// ErrOrderNumber: the number is not higher than that of the last order, so the order may be a replay.
+	// ErrOrderNumber: the number is not higher than that of the last order, so the order may be a
+	// replay.
 	ErrOrderNumber = errors.New("the order's number is not higher than the last one that this crypto unit knows")
-	// ErrOrderForeign: the order or approval has another kind or step, or names another cluster, instance, incarnation, unit, generation or
-	// master key.
+	// ErrOrderForeign: the order or approval has another kind or step, or names another cluster,
+	// instance, incarnation, unit, generation or master key.
 	ErrOrderForeign = errors.New("the order or approval is not for this crypto unit in its present state")
-	// ErrOrderExpired: the unit did not get the order before the end of its validity, Order.NotAfter.
+	// ErrOrderExpired: the unit did not get the order before the end of its validity,
+	// Order.NotAfter.
 	ErrOrderExpired = errors.New("the order has expired")
 	// ErrNotDue: the standing order has ended, or its interval has not passed.
 	ErrNotDue = errors.New("the standing order allows no rotation at this crypto unit now")
@@ -384,43 +400,55 @@ var (
 	ErrOtherOrderOpen = errors.New("another order is open at this crypto unit: complete or cancel it first")
 	// ErrOrderNotOpen: the step belongs to an order that is not open.
 	ErrOrderNotOpen = errors.New("the order is not open at this crypto unit")
-	// ErrImporterKey: an importer key was erased or is invalid, or a statement names another one than the unit has.
+	// ErrImporterKey: an importer key was erased or is invalid, or a statement names another one
+	// than the unit has.
 	ErrImporterKey = errors.New("the importer key for the order cannot be used")
-	// ErrPeerAdministrators: a unit that would get the master key has other administrators or thresholds than this unit.
+	// ErrPeerAdministrators: a unit that would get the master key has other administrators or
+	// thresholds than this unit.
 	ErrPeerAdministrators = errors.New("another crypto unit of the order has other administrators or thresholds than this crypto unit " +
 		"(`tumbler tke cryptounit-compare` shows them)")
 	// ErrInvalidEnvelope: the envelope is not for this unit and order, or cannot be decrypted.
 	ErrInvalidEnvelope = errors.New("the envelope is invalid")
-	// ErrInvalidPart: a key part is all zero or equal to another part, or all parts together are zero.
+	// ErrInvalidPart: a key part is all zero or equal to another part, or all parts together are
+	// zero.
 	ErrInvalidPart = errors.New("the key part cannot be used")
 	// ErrPartNumberTaken: the unit already has another key part with that number.
 	ErrPartNumberTaken = errors.New("the crypto unit already has another key part with that number")
 	// ErrPartsMismatch: on another unit, the key parts gave another master key.
 	ErrPartsMismatch = errors.New("the key parts give another master key than on the other crypto units")
-	// ErrSameCustodian: if two or more administrators must sign orders, each key part must come from another administrator.
+	// ErrSameCustodian: if two or more administrators must sign orders, each key part must come
+	// from another administrator.
 	ErrSameCustodian = errors.New("this administrator already brought another key part, and each part must come from another administrator")
-	// ErrAlreadyActivated: the unit has activated the master key, so the order cannot be cancelled any more.
+	// ErrAlreadyActivated: the unit has activated the master key, so the order cannot be cancelled
+	// any more.
 	ErrAlreadyActivated = errors.New("the crypto unit has already activated the order's master key")
-	// ErrPatternUnknown: the unit does not have the master key that a blob or a caller names. This happens after a rotation: read the blob
-	// again, which is now encrypted under the new master key.
+	// ErrPatternUnknown: the unit does not have the master key that a blob or a caller names. This
+	// happens after a rotation: read the blob again, which is now encrypted under the new master
+	// key.
 	ErrPatternUnknown = errors.New("neither register of this crypto unit has that master key")
 	// ErrInvalidBlob: the blob is malformed, damaged or forged.
 	ErrInvalidBlob = errors.New("the blob is not valid")
-	// ErrBlobMismatch: the blob belongs to another key, version or material than the caller says. Perhaps somebody exchanged two blobs.
+	// ErrBlobMismatch: the blob belongs to another key, version or material than the caller says.
+	// Perhaps somebody exchanged two blobs.
 	ErrBlobMismatch = errors.New("the blob belongs to another key")
 	// ErrWrongUse: the key in the blob is for another use.
 	ErrWrongUse = errors.New("the key is not for this use")
-	// ErrNotAuthentic: the ciphertext was not made with this key and this additional data, or was changed.
+	// ErrNotAuthentic: the ciphertext was not made with this key and this additional data, or was
+	// changed.
 	ErrNotAuthentic = errors.New("the ciphertext is not authentic")
-	// ErrPartitionNotAllowed: the unit rewraps only partitions for which BeginPartition was called, and verifies only the others.
+	// ErrPartitionNotAllowed: the unit rewraps only partitions for which BeginPartition was called,
+	// and verifies only the others.
 	ErrPartitionNotAllowed = errors.New("this crypto unit may not rewrap or verify the partition")
-	// ErrContentMismatch: a new blob does not contain the key that was encrypted, or a rewrapped one differs from the original.
+	// ErrContentMismatch: a new blob does not contain the key that was encrypted, or a rewrapped
+	// one differs from the original.
 	ErrContentMismatch = errors.New("the new blob does not have the expected content")
 	// ErrCanDecrypt: the unit does not sign that it cannot decrypt a blob, since it can.
 	ErrCanDecrypt = errors.New("the crypto unit can decrypt the blob")
-	// ErrNoRetiredKey: the unit needs a master key that is neither its current one nor a retired one.
+	// ErrNoRetiredKey: the unit needs a master key that is neither its current one nor a retired
+	// one.
 	ErrNoRetiredKey = errors.New("the crypto unit does not have the master key, neither as its current one nor as a retired one")
-	// ErrStateFile: the unit's file is damaged or belongs to another unit. The file was not changed.
+	// ErrStateFile: the unit's file is damaged or belongs to another unit. The file was not
+	// changed.
 	ErrStateFile = errors.New("the crypto unit's file cannot be used")
 	// ErrClosed: the unit is closed, or stopped after a failed write.
 	ErrClosed = errors.New("the crypto unit is closed")

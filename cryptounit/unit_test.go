@@ -8,8 +8,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// keyedSealer encrypts with the first of its keys, and decrypts with any of them. A key is one byte, which is combined with each byte of
-// the text by XOR.
+// keyedSealer encrypts with the first of its keys, and decrypts with any of them. A key is one
+// byte, which is combined with each byte of the text by XOR.
 type keyedSealer struct{ keys []byte }
 
 func (s *keyedSealer) Seal(b []byte) ([]byte, error) {
@@ -76,7 +76,8 @@ func TestReseal(t *testing.T) {
 	}
 }
 
-// TestAuditHeadIsStored checks that the audit head survives a restart, does not change the generation, and is erased by Zeroize.
+// TestAuditHeadIsStored checks that the audit head survives a restart, does not change the
+// generation, and is erased by Zeroize.
 func TestAuditHeadIsStored(t *testing.T) {
 	config := Config{Dir: t.TempDir(), Number: 1, Role: 1, Sealer: &keyedSealer{keys: []byte{1}}}
 	u, err := Open(config)

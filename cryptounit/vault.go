@@ -12,8 +12,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// Each vault has a key-encryption key (KEK), which is a blob with UseKEK. The KEK encrypts the vault's managed keys, and the credentials of its keystores, with
-// XAES-256-GCM. So a master key rotation rewraps one blob for a vault, however many keys it has.
+// Each vault has a key-encryption key (KEK), which is a blob with UseKEK. The KEK encrypts the
+// vault's managed keys, and the credentials of its keystores, with XAES-256-GCM. So a master key
+// rotation rewraps one blob for a vault, however many keys it has.
 
 // KEKSize is the size of a KEK in bytes.
 const KEKSize = 32
@@ -21,7 +22,8 @@ const KEKSize = 32
 // minWrappingBits is the smallest RSA key for which the unit encrypts a managed key.
 const minWrappingBits = 2048
 
-// ManagedKey is one version of a managed key, encrypted under the KEK of its vault. It can be decrypted only with the same Key and Version.
+// ManagedKey is one version of a managed key, encrypted under the KEK of its vault. It can be
+// decrypted only with the same Key and Version.
 type ManagedKey struct {
 	Key     order.ID
 	Version uint32
@@ -32,7 +34,8 @@ func (k ManagedKey) additionalData() []byte {
 	return binary.BigEndian.AppendUint32(slices.Concat([]byte("tumbler/v1/managed-key\x00"), k.Key[:]), k.Version)
 }
 
-// secretData returns the additional data of a secret. It differs from that of every managed key, so OpenSecret never returns one.
+// secretData returns the additional data of a secret. It differs from that of every managed key, so
+// OpenSecret never returns one.
 func secretData(owner order.ID) []byte {
 	return slices.Concat([]byte("tumbler/v1/vault-secret\x00"), owner[:])
 }
@@ -42,7 +45,8 @@ func sealUnderKEK(kek, plaintext, additional []byte) (sealed []byte, err error) 
 	return sealed, err
 }
 
-// openUnderKEK returns ErrNotAuthentic unless sealUnderKEK has returned sealed for the same KEK and additional data.
+// openUnderKEK returns ErrNotAuthentic unless sealUnderKEK has returned sealed for the same KEK and
+// additional data.
 func openUnderKEK(kek, sealed, additional []byte) (plaintext []byte, err error) {
 	inSecret(func() { plaintext, err = openXAES(kek, sealed, additional) })
 	if err != nil {
@@ -61,7 +65,8 @@ func (u *Unit) withKEK(kek KeyBlob, f func(kek []byte) error) error {
 	})
 }
 
-// GenerateManagedKey generates an AES key of size bytes, as this version of this key. check has the first bytes of a block of zeros, encrypted with the key.
+// GenerateManagedKey generates an AES key of size bytes, as this version of this key. check has the
+// first bytes of a block of zeros, encrypted with the key.
 func (u *Unit) GenerateManagedKey(kek KeyBlob, key order.ID, version uint32, size int) (made ManagedKey, check [3]byte, err error) {
 	if size != 16 && size != 24 && size != 32 {
 		return made, check, errorf(ErrWrongUse, "an AES key cannot have %d bytes", size)
@@ -92,7 +97,8 @@ func checkValue(key []byte) (check [3]byte, err error) {
 	return [3]byte(zeros[:]), nil
 }
 
-// withManagedKey decrypts a managed key, calls f with it, and erases it. It returns ErrNotAuthentic if the KEK has not encrypted this version of this key.
+// withManagedKey decrypts a managed key, calls f with it, and erases it. It returns ErrNotAuthentic
+// if the KEK has not encrypted this version of this key.
 func (u *Unit) withManagedKey(kek KeyBlob, key ManagedKey, f func(value []byte) error) error {
 	return u.withKEK(kek, func(kek []byte) error {
 		value, err := openUnderKEK(kek, key.Sealed, key.additionalData())
@@ -113,8 +119,9 @@ func (u *Unit) OpenManagedKey(kek KeyBlob, key ManagedKey) (m *HiddenMaterial, e
 	return m, err
 }
 
-// WrapManagedKey encrypts a managed key for another keystore, with RSA-OAEP (RFC 8017, section 7.1) without a label. hash is crypto.SHA256 or crypto.SHA1. No
-// other key can leave the unit in this way.
+// WrapManagedKey encrypts a managed key for another keystore, with RSA-OAEP (RFC 8017, section 7.1)
+// without a label. hash is crypto.SHA256 or crypto.SHA1. No other key can leave the unit in this
+// way.
 func (u *Unit) WrapManagedKey(kek KeyBlob, key ManagedKey, public *rsa.PublicKey, hash crypto.Hash) (wrapped []byte, err error) {
 	if bits := public.Size() * 8; bits < minWrappingBits || bits > 8*minWrappingBits || hash != crypto.SHA256 && hash != crypto.SHA1 {
 		return nil, errorf(ErrWrongUse, "the unit does not wrap with an RSA key of %d bits and %v", bits, hash)
@@ -126,7 +133,8 @@ func (u *Unit) WrapManagedKey(kek KeyBlob, key ManagedKey, public *rsa.PublicKey
 	return wrapped, err
 }
 
-// EncryptNonce encrypts the nonce of another service's import token with a managed key and a random iv, as EncryptedImport describes it.
+// EncryptNonce encrypts the nonce of another service's import token with a managed key and a random
+// iv, as EncryptedImport describes it.
 func (u *Unit) EncryptNonce(kek KeyBlob, key ManagedKey, nonce []byte, cbc bool) (encrypted, iv []byte, err error) {
 	if iv = make([]byte, gcmIVSize); cbc {
 		iv = make([]byte, aes.BlockSize)
@@ -139,7 +147,8 @@ func (u *Unit) EncryptNonce(kek KeyBlob, key ManagedKey, nonce []byte, cbc bool)
 	return encrypted, iv, err
 }
 
-// SealSecret encrypts a secret that belongs to a vault, such as the credentials of a keystore. owner is the id of what has the secret.
+// SealSecret encrypts a secret that belongs to a vault, such as the credentials of a keystore.
+// owner is the id of what has the secret.
 func (u *Unit) SealSecret(kek KeyBlob, owner order.ID, secret []byte) (sealed []byte, err error) {
 	err = u.withKEK(kek, func(kek []byte) (err error) {
 		sealed, err = sealUnderKEK(kek, secret, secretData(owner))
@@ -148,7 +157,8 @@ func (u *Unit) SealSecret(kek KeyBlob, owner order.ID, secret []byte) (sealed []
 	return sealed, err
 }
 
-// OpenSecret decrypts what SealSecret returned for the same owner. It returns ErrNotAuthentic for anything else.
+// OpenSecret decrypts what SealSecret returned for the same owner. It returns ErrNotAuthentic for
+// anything else.
 func (u *Unit) OpenSecret(kek KeyBlob, owner order.ID, sealed []byte) (secret []byte, err error) {
 	err = u.withKEK(kek, func(kek []byte) (err error) {
 		secret, err = openUnderKEK(kek, sealed, secretData(owner))

@@ -11,7 +11,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestAManagedKeyLeavesOnlyWrapped also tries to get the key as a secret, as another version, and with the KEK of another vault.
+// TestAManagedKeyLeavesOnlyWrapped also tries to get the key as a secret, as another version, and
+// with the KEK of another vault.
 func TestAManagedKeyLeavesOnlyWrapped(t *testing.T) {
 	c := newInitializedInstance(t, 1, 1)
 	u := c.unit(1)

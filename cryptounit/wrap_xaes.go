@@ -11,7 +11,8 @@ import (
 const wrapKeyLabel = "tumbler/v1/wrap-key"
 
 // WrapXAES encrypts data with XAES-256-GCM, under a key that it derives from a root key. The nonce
-// has 24 random bytes, so unlike Wrap it can encrypt 2^80 messages. The ciphertext includes the tag.
+// has 24 random bytes, so unlike Wrap it can encrypt 2^80 messages. The ciphertext includes the
+// tag.
 func (u *Unit) WrapXAES(key KeyBlob, plaintext, aad []byte) (nonce, ciphertext []byte, err error) {
 	out := make([]byte, xaesNonceSize, xaesOverhead+len(plaintext)) // before inSecret: see blobMemory
 	nonce = out[:xaesNonceSize:xaesNonceSize]
@@ -44,7 +45,8 @@ func (u *Unit) UnwrapXAES(key KeyBlob, nonce, ciphertext, aad []byte) (plaintext
 
 // withWrapCipher calls f with the AES-GCM that XAES uses for a root key and a nonce.
 //
-// A root key is a uniformly random key already, so HKDF needs no extraction (RFC 5869, section 3.3).
+// A root key is a uniformly random key already, so HKDF needs no extraction (RFC 5869, section
+// 3.3).
 func (u *Unit) withWrapCipher(key KeyBlob, nonce []byte, f func(cipher.AEAD) error) error {
 	m := new(struct { // before inSecret: see blobMemory
 		key    [xaesKeySize]byte

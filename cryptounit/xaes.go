@@ -11,8 +11,9 @@ import (
 	"tumbler/cryptounit/mechanism"
 )
 
-// XAES-256-GCM (c2sp.org/XAES-256-GCM) is AES-256-GCM with a nonce of 24 bytes. The first half of the nonce and the key give a derived key,
-// by the counter KDF of NIST SP 800-108r1 with AES-CMAC. The second half is the nonce for AES-256-GCM with the derived key.
+// XAES-256-GCM (c2sp.org/XAES-256-GCM) is AES-256-GCM with a nonce of 24 bytes. The first half of
+// the nonce and the key give a derived key, by the counter KDF of NIST SP 800-108r1 with AES-CMAC.
+// The second half is the nonce for AES-256-GCM with the derived key.
 const (
 	xaesKeySize   = 32
 	xaesNonceSize = 24
@@ -46,7 +47,8 @@ func (x *xaes) setKey(key []byte) error {
 	return nil
 }
 
-// derive returns AES-256-GCM with the key that is derived from the first half of a nonce. It computes that key in key, and erases it there.
+// derive returns AES-256-GCM with the key that is derived from the first half of a nonce. It
+// computes that key in key, and erases it there.
 func (x *xaes) derive(half *[xaesHalfNonce]byte, key *[xaesKeySize]byte) (cipher.AEAD, error) {
 	clear(key[:]) // it may have been used before, and erase does nothing in one of the test builds
 	defer erase(key[:])
@@ -68,9 +70,9 @@ func (x *xaes) derive(half *[xaesHalfNonce]byte, key *[xaesKeySize]byte) (cipher
 
 var errNoncesUsedUp = errors.New("a batch has at most 4,294,967,296 messages")
 
-// batchSealer encrypts a batch of messages under one derived key. The nonces of a batch begin with the same 20 random bytes, and end with a
-// counter of 4 bytes. Each batch has new random bytes, so no nonce is used twice, even after a restart. A batchSealer is not safe for
-// concurrent use.
+// batchSealer encrypts a batch of messages under one derived key. The nonces of a batch begin with
+// the same 20 random bytes, and end with a counter of 4 bytes. Each batch has new random bytes, so
+// no nonce is used twice, even after a restart. A batchSealer is not safe for concurrent use.
 type batchSealer struct {
 	aead    cipher.AEAD         // with the derived key
 	nonce   [xaesNonceSize]byte // nonce of the last message
@@ -99,8 +101,8 @@ func (s *batchSealer) seal(dst, plaintext, additional []byte) ([]byte, error) {
 	return sealAEAD(s.aead, dst, s.nonce[xaesHalfNonce:], plaintext, additional), nil
 }
 
-// batchOpener decrypts messages. It keeps the last derived key, since messages of one batch are mostly decrypted together. It is not safe
-// for concurrent use.
+// batchOpener decrypts messages. It keeps the last derived key, since messages of one batch are
+// mostly decrypted together. It is not safe for concurrent use.
 type batchOpener struct {
 	x    *xaes
 	half [xaesHalfNonce]byte // first half of the last nonce

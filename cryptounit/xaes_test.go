@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// TestXAESMatchesTheAccumulatedVector encrypts 10,000 random messages, and compares a hash of the results with the one in the specification.
+// TestXAESMatchesTheAccumulatedVector encrypts 10,000 random messages, and compares a hash of the
+// results with the one in the specification.
 func TestXAESMatchesTheAccumulatedVector(t *testing.T) {
 	rng, digest := sha3.NewSHAKE128(), sha3.NewSHAKE128()
 	read := func(n int) []byte {

@@ -1,5 +1,6 @@
-// Package durable writes files that survive a crash of the machine. After the crash, a file that Replace wrote has its old content or its new content, never a
-// mixture. A file that Create wrote is complete, or does not exist.
+// Package durable writes files that survive a crash of the machine. After the crash, a file that
+// Replace wrote has its old content or its new content, never a mixture. A file that Create wrote
+// is complete, or does not exist.
 package durable
 
 import (
@@ -16,8 +17,8 @@ import (
 // maxRead is the largest size, in bytes, of a file that ReadFile reads.
 const maxRead = 16 << 20
 
-// ReadFile reads a file that a user named. The file may be a pipe. ReadFile returns an error if there are more than 16 MiB, for instance
-// because the user named /dev/zero.
+// ReadFile reads a file that a user named. The file may be a pipe. ReadFile returns an error if
+// there are more than 16 MiB, for instance because the user named /dev/zero.
 func ReadFile(path string) ([]byte, error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -31,11 +32,12 @@ func ReadFile(path string) ([]byte, error) {
 	return content, err
 }
 
-// Replace writes a file that only its owner may read. If the file exists, it keeps its old content until the new content is on disk.
+// Replace writes a file that only its owner may read. If the file exists, it keeps its old content
+// until the new content is on disk.
 func Replace(path string, content []byte) error { return write(path, content, nil, os.Rename) }
 
-// ReplaceWith is like Replace, but it calls prepare before the file gets its name. prepare can change the mode or the owner, so that no reader ever sees the
-// file without them.
+// ReplaceWith is like Replace, but it calls prepare before the file gets its name. prepare can
+// change the mode or the owner, so that no reader ever sees the file without them.
 func ReplaceWith(path string, content []byte, prepare func(*os.File) error) error {
 	return write(path, content, prepare, os.Rename)
 }
@@ -45,11 +47,12 @@ func ReplacePublic(path string, content []byte) error {
 	return ReplaceWith(path, content, func(file *os.File) error { return file.Chmod(0o644) })
 }
 
-// Create writes a new file that only its owner may read. If the file exists, Create returns fs.ErrExist and changes nothing.
+// Create writes a new file that only its owner may read. If the file exists, Create returns
+// fs.ErrExist and changes nothing.
 func Create(path string, content []byte) error { return write(path, content, nil, os.Link) }
 
-// write writes content to a temporary file beside path. Then it calls install, which is os.Rename or os.Link, to give the file the name
-// path. prepare may be nil.
+// write writes content to a temporary file beside path. Then it calls install, which is os.Rename
+// or os.Link, to give the file the name path. prepare may be nil.
 func write(path string, content []byte, prepare func(*os.File) error, install func(from, to string) error) error {
 	file, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".unfinished-*") // mode 0600
 	if err != nil {
@@ -70,8 +73,9 @@ func write(path string, content []byte, prepare func(*os.File) error, install fu
 	return SyncDir(filepath.Dir(path))
 }
 
-// WriteAndClose writes content to a new file and closes the file. It returns when the content and the file's name are on disk. After a crash before that, the
-// file can have only a part of the content.
+// WriteAndClose writes content to a new file and closes the file. It returns when the content and
+// the file's name are on disk. After a crash before that, the file can have only a part of the
+// content.
 func WriteAndClose(file *os.File, content []byte) error {
 	if err := writeSyncClose(file, content); err != nil {
 		return err
@@ -88,8 +92,9 @@ func writeSyncClose(file *os.File, content []byte) error {
 	return errors.Join(err, file.Close())
 }
 
-// SyncDir makes earlier changes of a directory durable: files that were created, renamed or removed. If the process has no free file descriptor, SyncDir closes
-// connections to get one, see overload.OpenFile.
+// SyncDir makes earlier changes of a directory durable: files that were created, renamed or
+// removed. If the process has no free file descriptor, SyncDir closes connections to get one, see
+// overload.OpenFile.
 func SyncDir(path string) error {
 	dir, err := overload.OpenFile(func() (*os.File, error) { return os.Open(path) })
 	if err != nil {

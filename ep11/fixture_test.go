@@ -28,7 +28,8 @@ var (
 
 func named(name string) ck.Mechanism { return ck.Mechanism{Type: mechanism.Number(name)} }
 
-// fixture is a cluster with one token. Its caller is a Manager, who has logged in as the token's user. A copy can have another caller or login.
+// fixture is a cluster with one token. Its caller is a Manager, who has logged in as the token's
+// user. A copy can have another caller or login.
 type fixture struct {
 	*ep11.Service
 	t       *testing.T
@@ -70,7 +71,8 @@ func (f fixture) withSecret(secret string) fixture {
 	return f
 }
 
-// as returns the fixture with a new API key as its caller. The login stays that of the previous caller.
+// as returns the fixture with a new API key as its caller. The login stays that of the previous
+// caller.
 func (f fixture) as(grants ...fsm.Grant) fixture {
 	_, secret := f.cluster.NewAPIKey(grants...)
 	return f.withSecret(secret)

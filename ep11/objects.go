@@ -19,7 +19,8 @@ const (
 	maxNewObjects = 2         // a key pair
 )
 
-// objectBody is the body of a record of the kind fsm.KindObject. The secret values of the object are not here, but in its blob.
+// objectBody is the body of a record of the kind fsm.KindObject. The secret values of the object
+// are not here, but in its blob.
 type objectBody struct {
 	Created    fsm.Change  `cbor:"1,keyasint"`
 	Attributes ck.Template `cbor:"2,keyasint"`
@@ -61,7 +62,8 @@ func (c *call) session(t *token, ticket []byte) (s session, err error) {
 	return s, err
 }
 
-// inSession is like Service.do, for a call that works with objects. Every change needs a login, since applications trust the certificates that they find.
+// inSession is like Service.do, for a call that works with objects. Every change needs a login,
+// since applications trust the certificates that they find.
 func (s *Service) inSession(ctx context.Context, caller kms.Caller, action kms.Action, login Login, step func(session) error) error {
 	return s.inToken(ctx, caller, action, login.Token, func(c *call, t *token) error {
 		s, err := c.session(t, login.Ticket)
@@ -100,7 +102,8 @@ func (s session) visible(id fsm.ID) (*object, error) {
 	return o, s.Audit(id, "token "+s.token.Name)
 }
 
-// commit proposes a change of objects. It fails if the token has changed, since the login may have ended.
+// commit proposes a change of objects. It fails if the token has changed, since the login may have
+// ended.
 func (s session) commit(change *fsm.ChangeVaults) error {
 	change.Expect = append(change.Expect, s.token.asRead()...)
 	for _, r := range change.Put {
@@ -118,7 +121,8 @@ type Page struct {
 	Total   int  // all objects in the token, also those that do not match or that the caller does not see
 }
 
-// page returns the objects after an id for which matches returns true. It stops after limit objects, or about maxPageSize bytes.
+// page returns the objects after an id for which matches returns true. It stops after limit
+// objects, or about maxPageSize bytes.
 func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bool) (Page, error) {
 	ids, err := c.View().VaultRecords(fsm.KindObject, token)
 	if err != nil {
@@ -146,14 +150,16 @@ func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bo
 	return p, nil
 }
 
-// mayMatch looks at an object without authenticating it. So the crypto unit checks only those that match, which are mostly few.
+// mayMatch looks at an object without authenticating it. So the crypto unit checks only those that
+// match, which are mostly few.
 func (c *call) mayMatch(id fsm.ID, matches func(ck.Template) bool) bool {
 	stored, err := c.View().VaultRecord(id)
 	unchecked := object{VaultRecord: stored}
 	return err != nil || unchecked.decode() != nil || matches(unchecked.body.Attributes)
 }
 
-// FindObjects returns the objects that the caller sees, and that have all attributes of wanted. after is zero, or the last id of the previous page.
+// FindObjects returns the objects that the caller sees, and that have all attributes of wanted.
+// after is zero, or the last id of the previous page.
 func (s *Service) FindObjects(ctx context.Context, caller kms.Caller, login Login, wanted ck.Template, after fsm.ID) (p Page, err error) {
 	err = s.inSession(ctx, caller, kms.ActionFindObjects, login, func(s session) (err error) {
 		p, err = s.page(s.token.ID, after, -1, func(t ck.Template) bool { return s.sees(t) && t.Matches(wanted) })
@@ -162,7 +168,8 @@ func (s *Service) FindObjects(ctx context.Context, caller kms.Caller, login Logi
 	return p, err
 }
 
-// ListObjects describes up to limit objects of a token for people, also private ones. It needs no PIN, and so returns only what tells objects apart.
+// ListObjects describes up to limit objects of a token for people, also private ones. It needs no
+// PIN, and so returns only what tells objects apart.
 func (s *Service) ListObjects(ctx context.Context, caller kms.Caller, idOrLabel string, after fsm.ID, limit int) (of Token, p Page, err error) {
 	err = s.inToken(ctx, caller, kms.ActionListObjects, idOrLabel, func(c *call, t *token) (err error) {
 		of = describe(t)
@@ -261,7 +268,8 @@ func (s session) newObject(n NewObject, ticket []byte, change *fsm.ChangeVaults)
 	return o, nil
 }
 
-// addKey adds the key of a new object to a change, and returns the attributes in its blob. It returns nil for an object without a blob.
+// addKey adds the key of a new object to a change, and returns the attributes in its blob. It
+// returns nil for an object without a blob.
 func (s session) addKey(n NewObject, change *fsm.ChangeVaults) (ck.Template, error) {
 	if len(n.Blob) == 0 {
 		return nil, nil
@@ -296,7 +304,8 @@ func (s *Service) UpdateObject(ctx context.Context, caller kms.Caller, login Log
 	return updated, err
 }
 
-// DestroyObject destroys an object for good. If there is none, it returns CKR_OBJECT_HANDLE_INVALID.
+// DestroyObject destroys an object for good. If there is none, it returns
+// CKR_OBJECT_HANDLE_INVALID.
 func (s *Service) DestroyObject(ctx context.Context, caller kms.Caller, login Login, id fsm.ID) error {
 	return s.inSession(ctx, caller, kms.ActionDeleteObject, login, func(s session) error {
 		o, err := s.visible(id)

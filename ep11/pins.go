@@ -10,17 +10,19 @@ import (
 	"tumbler/kms"
 )
 
-// pin is what a token knows about one PIN. Only a crypto unit can compute Hash, so somebody with the disk or a backup cannot try PINs.
+// pin is what a token knows about one PIN. Only a crypto unit can compute Hash, so somebody with
+// the disk or a backup cannot try PINs.
 type pin struct {
 	Salt     fsm.ID      `cbor:"1,keyasint"` // id of the request that has set the PIN; zero: there is no PIN
 	Hash     fsm.AuthTag `cbor:"2,keyasint"`
 	Failures int         `cbor:"3,keyasint"` // wrong attempts since the last right one
 
-	// Counted has a MAC of the request's id and the PIN, for each of the last wrong attempts. With it a request that is sent again costs no further attempt.
+	// Counted has a MAC of the request's id and the PIN, for each of the last wrong attempts. With
+	// it a request that is sent again costs no further attempt.
 	Counted []fsm.AuthTag `cbor:"4,keyasint,omitempty"`
 
-	// FirstKey and LastKey are the first and the last version of the record key that have made Hash.
-	// See fsm.StoredVersion.
+	// FirstKey and LastKey are the first and the last version of the record key that have made
+	// Hash. See fsm.StoredVersion.
 	FirstKey uint32 `cbor:"5,keyasint,omitzero"`
 	LastKey  uint32 `cbor:"6,keyasint,omitzero"`
 	// OnlyRenewable means that nobody has got a lasting ticket for this PIN, so none is valid.
@@ -64,10 +66,12 @@ func (c *call) setPIN(t *token, user ck.User, text []byte, request fsm.ID) (err 
 	return err
 }
 
-// withPIN checks a PIN, and counts the attempt. If the PIN is right, it also commits what change does to t. change may be nil.
+// withPIN checks a PIN, and counts the attempt. If the PIN is right, it also commits what change
+// does to t. change may be nil.
 //
-// A right PIN goes through the log too, even if it changes nothing. Suppose that an attacker sends a thousand guesses at once. The wrong ones wait for the log.
-// If the right one did not, it would get its answer before ten of them are counted, and the lock would come too late.
+// A right PIN goes through the log too, even if it changes nothing. Suppose that an attacker sends
+// a thousand guesses at once. The wrong ones wait for the log. If the right one did not, it would
+// get its answer before ten of them are counted, and the lock would come too late.
 func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, change func() error) error {
 	p := &t.body.PINs[user]
 	switch status := p.status(); {
@@ -100,7 +104,8 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, chan
 	return c.save(t)
 }
 
-// countWrongPIN commits a wrong attempt, unless the same request with the same PIN is counted already. A request without an id always counts.
+// countWrongPIN commits a wrong attempt, unless the same request with the same PIN is counted
+// already. A request without an id always counts.
 func (c *call) countWrongPIN(t *token, user ck.User, text []byte, request fsm.ID) error {
 	p := &t.body.PINs[user]
 	attempt, err := c.MAC(pinMessage("attempt", t, user, slices.Concat(request[:], text)))
@@ -121,15 +126,16 @@ func actionFor(user ck.User, ofOfficer, ofUser kms.Action) (kms.Action, error) {
 	return "", ck.CKR_USER_TYPE_INVALID.With("a token has only a security officer and a user")
 }
 
-// Login checks a PIN, and returns the ticket for later calls. After cryptoki.MaxPINAttempts wrong PINs in a row it returns CKR_PIN_LOCKED. request is
-// random, and the same if the request is sent again.
+// Login checks a PIN, and returns the ticket for later calls. After cryptoki.MaxPINAttempts wrong
+// PINs in a row it returns CKR_PIN_LOCKED. request is random, and the same if the request is sent
+// again.
 func (s *Service) Login(ctx context.Context, caller kms.Caller, idOrLabel string, user ck.User, text []byte, request fsm.ID) (ticket []byte, err error) {
 	return s.login(ctx, caller, Login{Token: idOrLabel}, user, text, request, false)
 }
 
-// LoginRenewable is like Login, but the ticket ends 12 hours after the next rotation. The caller then
-// logs in again, with the old ticket in earlier. If the PIN has changed since that ticket, the error
-// is CKR_USER_NOT_LOGGED_IN, and no attempt is counted.
+// LoginRenewable is like Login, but the ticket ends 12 hours after the next rotation. The caller
+// then logs in again, with the old ticket in earlier. If the PIN has changed since that ticket, the
+// error is CKR_USER_NOT_LOGGED_IN, and no attempt is counted.
 func (s *Service) LoginRenewable(ctx context.Context, caller kms.Caller, earlier Login, user ck.User, text []byte, request fsm.ID) (ticket []byte, err error) {
 	return s.login(ctx, caller, earlier, user, text, request, true)
 }
@@ -166,7 +172,8 @@ type PINChange struct {
 	Renewable bool
 }
 
-// SetPIN changes the PIN of a user who knows the old one (C_SetPIN). It returns a ticket for the new PIN.
+// SetPIN changes the PIN of a user who knows the old one (C_SetPIN). It returns a ticket for the
+// new PIN.
 func (s *Service) SetPIN(ctx context.Context, caller kms.Caller, idOrLabel string, user ck.User, old []byte, change PINChange) (ticket []byte, err error) {
 	action, err := actionFor(user, kms.ActionSetOfficerPIN, kms.ActionSetUserPIN)
 	if err != nil {
@@ -212,7 +219,8 @@ func (s *Service) InitPIN(ctx context.Context, caller kms.Caller, login Login, c
 	})
 }
 
-// UnlockToken gives both PINs of a token all their attempts back. It changes no PIN. Without it, whoever may call a token could make its keys unusable for good.
+// UnlockToken gives both PINs of a token all their attempts back. It changes no PIN. Without it,
+// whoever may call a token could make its keys unusable for good.
 func (s *Service) UnlockToken(ctx context.Context, caller kms.Caller, idOrLabel string) (unlocked Token, err error) {
 	err = s.inToken(ctx, caller, kms.ActionUnlockToken, idOrLabel, func(c *call, t *token) error {
 		t.body.PINs[ck.SecurityOfficer].Failures, t.body.PINs[ck.NormalUser].Failures = 0, 0

@@ -31,7 +31,8 @@ func (f fixture) newPossessions() possessions {
 	return possessions{held, f.begin(held), f.store(held, nil), ciphertext}
 }
 
-// expectUsable checks that the object still has the key, and that the blobs have it too or give the error ofBlobs.
+// expectUsable checks that the object still has the key, and that the blobs have it too or give the
+// error ofBlobs.
 func (f fixture) expectUsable(when string, p possessions, ofBlobs error) {
 	f.t.Helper()
 	for form, use := range map[string]func() ([]byte, error){
@@ -92,7 +93,8 @@ func TestOnlineRotationsInterruptNothing(t *testing.T) {
 	}))
 }
 
-// TestACallThatARotationOvertakesSucceeds lets a whole rotation happen after the call has read the state.
+// TestACallThatARotationOvertakesSucceeds lets a whole rotation happen after the call has read the
+// state.
 func TestACallThatARotationOvertakesSucceeds(t *testing.T) {
 	f := newFixture(t)
 	overtakeNextCall := func() {

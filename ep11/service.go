@@ -1,21 +1,29 @@
-// Package ep11 serves the programs that call GREP11 or use the PKCS #11 module. It authorizes their calls of the crypto unit, and stores PKCS #11 tokens with their
-// PINs and objects. It uses package kms for API keys, roles, the audit log and tags. Package api/grep11 is its adapter.
+// Package ep11 serves the programs that call GREP11 or use the PKCS #11 module. It authorizes their
+// calls of the crypto unit, and stores PKCS #11 tokens with their PINs and objects. It uses package
+// kms for API keys, roles, the audit log and tags. Package api/grep11 is its adapter.
 //
-// A program has a key in one of two forms. It holds a blob, which the cluster does not store. Or it has a reference to an object of a token, which the cluster
-// stores and rewraps like every other key.
+// A program has a key in one of two forms. It holds a blob, which the cluster does not store. Or it
+// has a reference to an object of a token, which the cluster stores and rewraps like every other
+// key.
 //
 // The package promises:
 //
-//   - A rotation with the policy online interrupts nothing. The cluster keeps the EP11 subkey of each master key, so held blobs go on working.
-//   - While a rotation with the policy restricted rewraps keys, calls return kms.ErrRotationInProgress, except Rewrap and the lists of tokens and objects.
-//     With key parts that begins only when an administrator approves the activation.
+//   - A rotation with the policy online interrupts nothing. The cluster keeps the EP11 subkey of
+//     each master key, so held blobs go on working.
+//   - While a rotation with the policy restricted rewraps keys, calls return
+//     kms.ErrRotationInProgress, except Rewrap and the lists of tokens and objects. With key parts
+//     that begins only when an administrator approves the activation.
 //     Afterwards older blobs give CKR_IBM_WKID_MISMATCH until the program rewraps them.
-//   - Held blobs are lost only by a rotation that destroys the replaced master key, or by the restore of a backup that is older than their master key.
-//   - Every use of a stored key checks again that the key exists, and that the caller's login is valid.
-//   - Every attempt with a PIN is in the replicated log before the caller learns whether the PIN is right.
-//   - A request about a token can be sent again: its change is made once, and its wrong PIN is counted once. Repeating a deletion gives "not found".
-//   - ResetToken and DeleteToken take several commands. If one fails, call it again. Until then the token is unusable after a reset, and has fewer objects
-//     after a deletion.
+//   - Held blobs are lost only by a rotation that destroys the replaced master key, or by the
+//     restore of a backup that is older than their master key.
+//   - Every use of a stored key checks again that the key exists, and that the caller's login is
+//     valid.
+//   - Every attempt with a PIN is in the replicated log before the caller learns whether the PIN is
+//     right.
+//   - A request about a token can be sent again: its change is made once, and its wrong PIN is
+//     counted once. Repeating a deletion gives "not found".
+//   - ResetToken and DeleteToken take several commands. If one fails, call it again. Until then the
+//     token is unusable after a reset, and has fewer objects after a deletion.
 //
 // Every error wraps a *kms.Error, or has a cryptoki.Code, or both.
 package ep11
@@ -78,7 +86,8 @@ type call struct {
 // actionsInEveryRotation are those that a rotation with the policy restricted does not reject.
 var actionsInEveryRotation = []kms.Action{kms.ActionRewrapBlob, kms.ActionListTokens, kms.ActionListObjects}
 
-// do authorizes a call, and runs step. It runs step again if the master key or a record changes meanwhile.
+// do authorizes a call, and runs step. It runs step again if the master key or a record changes
+// meanwhile.
 func (s *Service) do(ctx context.Context, caller kms.Caller, action kms.Action, step func(*call) error) error {
 	begun, err := s.kms.Begin(ctx, caller, action, "")
 	if err != nil {
@@ -98,17 +107,20 @@ func (s *Service) do(ctx context.Context, caller kms.Caller, action kms.Action, 
 	return err
 }
 
-// Use authorizes a call of GREP11, and lets use work with the crypto unit. It may call use more than once. detail is for the audit log.
+// Use authorizes a call of GREP11, and lets use work with the crypto unit. It may call use more
+// than once. detail is for the audit log.
 func (s *Service) Use(ctx context.Context, caller kms.Caller, action kms.Action, detail string, use func(cryptounit.EP11) error) error {
 	return s.do(ctx, caller, action, func(c *call) error { return c.use(c.unit(), detail, use) })
 }
 
-// unit returns the crypto unit, which seals under sealingPattern. There is a master key, since the caller's bearer token was authenticated with it.
+// unit returns the crypto unit, which seals under sealingPattern. There is a master key, since the
+// caller's bearer token was authenticated with it.
 func (c *call) unit() cryptounit.EP11 {
 	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.sealingPattern()}
 }
 
-// use calls f, and adds the keys that it has used to the audit log: the first as the entry's key, and the others after the detail.
+// use calls f, and adds the keys that it has used to the audit log: the first as the entry's key,
+// and the others after the detail.
 func (c *call) use(unit cryptounit.EP11, detail string, f func(cryptounit.EP11) error) error {
 	c.used = c.used[:0]
 	err := f(unit)

@@ -12,8 +12,9 @@ import (
 	"tumbler/kms"
 )
 
-// The cluster cannot rewrap the blobs that programs hold. So it stores the EP11 subkey of a master key before it gives out the first blob under it. Each
-// rotation rewraps the EP11 subkeys like all other keys.
+// The cluster cannot rewrap the blobs that programs hold. So it stores the EP11 subkey of a master
+// key before it gives out the first blob under it. Each rotation rewraps the EP11 subkeys like all
+// other keys.
 
 type shortPattern = [masterkey.ShortPatternSize]byte
 
@@ -23,8 +24,9 @@ type subkey struct {
 }
 
 // sealingPattern returns the master key under which programs get new blobs. Usually that is the
-// current one. But a restricted rotation promises that a program which has rewrapped its blobs after
-// the commit loses none. With key parts it serves calls in that time, under the new master key.
+// current one. But a restricted rotation promises that a program which has rewrapped its blobs
+// after the commit loses none. With key parts it serves calls in that time, under the new master
+// key.
 func (c *call) sealingPattern() shortPattern {
 	state := c.View().ServiceState()
 	if len(state.Patterns) == 2 && state.Policy == order.Restricted.String() {
@@ -45,10 +47,12 @@ func (c *call) StoreSubkeyIfInUse(pattern shortPattern) (isInUse bool, err error
 	return false, nil
 }
 
-// PrepareRotation must succeed before a rotation begins. In a restored cluster it stores the EP11 subkey of the backup's master key: the lost cluster may have
-// given out its first blob after the backup, and then the rotation would lose all of them. The caller has just read the current state.
+// PrepareRotation must succeed before a rotation begins. In a restored cluster it stores the EP11
+// subkey of the backup's master key: the lost cluster may have given out its first blob after the
+// backup, and then the rotation would lose all of them. The caller has just read the current state.
 func (s *Service) PrepareRotation(ctx context.Context) error {
-	// Another read of the current state would count as a call of a client, for which the rewrap slows down.
+	// Another read of the current state would count as a call of a client, for which the rewrap
+	// slows down.
 	begun, err := s.kms.BeginOwn(ctx, false)
 	if err != nil {
 		return err
@@ -123,8 +127,9 @@ func (c *call) storeSubkey(pattern shortPattern, epoch uint64) error {
 	return c.Refresh()
 }
 
-// Rewrap returns a held key or state under the newest master key: during a rotation the new one, and otherwise the current one. It returns
-// CKR_IBM_WK_NOT_INITIALIZED for a blob that is under the current one outside a rotation, so that no program takes its blobs for rewrapped too early.
+// Rewrap returns a held key or state under the newest master key: during a rotation the new one,
+// and otherwise the current one. It returns CKR_IBM_WK_NOT_INITIALIZED for a blob that is under the
+// current one outside a rotation, so that no program takes its blobs for rewrapped too early.
 func (s *Service) Rewrap(ctx context.Context, caller kms.Caller, blob []byte) (rewrapped []byte, err error) {
 	err = s.do(ctx, caller, kms.ActionRewrapBlob, func(c *call) error {
 		unit, state := c.unit(), c.View().ServiceState()

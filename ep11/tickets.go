@@ -15,8 +15,8 @@ import (
 // A ticket proves a login. It is valid only with the API key that has logged in, and until the PIN
 // changes. It has one of two forms:
 //
-//   - A renewable ticket has the user (1 byte), a version of the token key (4), the beginning of the
-//     PIN's salt (8), and a MAC under that version (16). It ends with the version.
+//   - A renewable ticket has the user (1 byte), a version of the token key (4), the beginning of
+//     the PIN's salt (8), and a MAC under that version (16). It ends with the version.
 //   - A lasting ticket has the user and a MAC under the record key. It is for callers that cannot
 //     log in again by themselves, such as the module of release 0.1.0.
 const (

@@ -22,7 +22,8 @@ const (
 	deletionsPerCommand = 500
 )
 
-// tokenBody is the body of a record of the kind fsm.KindToken. The name of the record is the token's label.
+// tokenBody is the body of a record of the kind fsm.KindToken. The name of the record is the
+// token's label.
 type tokenBody struct {
 	Created fsm.Change `cbor:"1,keyasint"`
 	PINs    [2]pin     `cbor:"2,keyasint"` // by cryptoki.User
@@ -33,7 +34,8 @@ type tokenBody struct {
 
 type token = record[tokenBody]
 
-// Token describes a PKCS #11 token. Its private keystore has the objects with CKA_PRIVATE, which only its user sees. Its public keystore has all others.
+// Token describes a PKCS #11 token. Its private keystore has the objects with CKA_PRIVATE, which
+// only its user sees. Its public keystore has all others.
 type Token struct {
 	ID            fsm.ID
 	Label         string
@@ -45,7 +47,8 @@ func describe(t *token) Token {
 	return Token{t.ID, t.Name, t.body.Created.At.Time(), t.body.PINs[ck.SecurityOfficer].status(), t.body.PINs[ck.NormalUser].status()}
 }
 
-// token returns the token with this id or label. A caller whose roles are for other tokens does not learn that it exists.
+// token returns the token with this id or label. A caller whose roles are for other tokens does not
+// learn that it exists.
 func (c *call) token(idOrLabel string) (*token, error) {
 	id, _ := c.FindToken(idOrLabel)
 	t, err := read[tokenBody](c, fsm.KindToken, id)
@@ -163,8 +166,9 @@ func (c *call) checkLabel(token fsm.ID, text string) error {
 	return nil
 }
 
-// ResetToken initializes a token again (C_InitToken): it destroys all objects, removes the user's PIN, and sets the label. request is random, and the same if the
-// request is sent again. If a reset fails halfway, nobody can use the remaining objects, and the next reset destroys them.
+// ResetToken initializes a token again (C_InitToken): it destroys all objects, removes the user's
+// PIN, and sets the label. request is random, and the same if the request is sent again. If a reset
+// fails halfway, nobody can use the remaining objects, and the next reset destroys them.
 func (s *Service) ResetToken(ctx context.Context, caller kms.Caller, idOrLabel string, officerPIN []byte, newLabel string, request fsm.ID) error {
 	return s.inToken(ctx, caller, kms.ActionResetToken, idOrLabel, func(c *call, t *token) error {
 		if request == (fsm.ID{}) {
@@ -187,7 +191,8 @@ func (s *Service) ResetToken(ctx context.Context, caller kms.Caller, idOrLabel s
 	})
 }
 
-// finishReset destroys the objects of a token whose reset has begun, and makes the token usable again.
+// finishReset destroys the objects of a token whose reset has begun, and makes the token usable
+// again.
 func (c *call) finishReset(id fsm.ID) error {
 	if err := c.Refresh(); err != nil { // a user may have added an object since the call began
 		return err
@@ -222,7 +227,8 @@ func (c *call) destroyAll(t *token) error {
 	return err
 }
 
-// DeleteToken deletes a token for good. Without force it returns ErrTokenNotEmpty if the token has objects.
+// DeleteToken deletes a token for good. Without force it returns ErrTokenNotEmpty if the token has
+// objects.
 func (s *Service) DeleteToken(ctx context.Context, caller kms.Caller, idOrLabel string, force bool) error {
 	return s.inToken(ctx, caller, kms.ActionDeleteToken, idOrLabel, func(c *call, t *token) error {
 		ids, err := c.View().VaultRecords(fsm.KindObject, t.ID)

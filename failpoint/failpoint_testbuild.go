@@ -28,8 +28,9 @@ func Now() time.Time {
 	return time.Now().Add(by)
 }
 
-// At marks the point NAME. If the file $TUMBLER_FAILPOINTS/NAME exists and is empty, At waits until the file is removed. If the file
-// contains `kill N`, the process removes it and kills itself with SIGKILL at the N-th call from now.
+// At marks the point NAME. If the file $TUMBLER_FAILPOINTS/NAME exists and is empty, At waits until
+// the file is removed. If the file contains `kill N`, the process removes it and kills itself with
+// SIGKILL at the N-th call from now.
 func At(name string) {
 	dir := os.Getenv("TUMBLER_FAILPOINTS")
 	if dir == "" {
@@ -51,7 +52,8 @@ func Step(name string, do func() error) error {
 	return err
 }
 
-// evaluate does what the file of a point says. It reports whether At must wait, and does not return if the process must kill itself.
+// evaluate does what the file of a point says. It reports whether At must wait, and does not return
+// if the process must kill itself.
 func evaluate(path string) bool {
 	if _, err := os.Lstat(path); err != nil {
 		return false

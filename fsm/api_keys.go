@@ -14,7 +14,8 @@ import (
 type CreateAPIKey struct {
 	TagVersion
 	APIKey APIKeyRecord `cbor:"1,keyasint"`
-	// Replaces is the API key that an earlier attempt of the same request created. It is removed, because nobody has its secret. Zero: none.
+	// Replaces is the API key that an earlier attempt of the same request created. It is removed,
+	// because nobody has its secret. Zero: none.
 	Replaces ID `cbor:"2,keyasint,omitzero"`
 }
 
@@ -48,8 +49,10 @@ func (t *tx) addAPIKey(k APIKeyRecord) error {
 	return nil
 }
 
-// replaceAPIKey removes the API key c.Replaces, which an earlier attempt of the same request created. It returns ErrAPIKeyExists if the request has created an
-// API key that the proposer did not know: then another node has handled the same request, and the caller may have the secret of that API key.
+// replaceAPIKey removes the API key c.Replaces, which an earlier attempt of the same request
+// created. It returns ErrAPIKeyExists if the request has created an API key that the proposer did
+// not know: then another node has handled the same request, and the caller may have the secret of
+// that API key.
 func (t *tx) replaceAPIKey(c *CreateAPIKey) (removed ID, err error) {
 	if c.APIKey.Created.Request == 0 {
 		return ID{}, nil
@@ -91,8 +94,10 @@ func (c *DeleteAPIKey) apply(t *tx) error {
 	return t.checkCaller(c.By)
 }
 
-// checkCaller returns ErrCallerDeleted if by is the id of an API key that does not exist. The proposing node may still accept a deleted API key, if somebody
-// has restored an older copy of that node's disk. If by is no id, an operator or an order made the change, and there is nothing to check.
+// checkCaller returns ErrCallerDeleted if by is the id of an API key that does not exist. The
+// proposing node may still accept a deleted API key, if somebody has restored an older copy of that
+// node's disk. If by is no id, an operator or an order made the change, and there is nothing to
+// check.
 func (t *tx) checkCaller(by string) error {
 	id, err := order.ParseID(by)
 	if err != nil || t.checkedCaller == by {
@@ -106,11 +111,14 @@ func (t *tx) checkCaller(by string) error {
 	return err
 }
 
-// checkAPIKeys compares the API keys of the proposing node with the state. It returns ErrInvalid if the proposer has an API key that the state does not have,
-// or has none although the state has some: somebody may have changed the proposer's disk. If digests is nil, there is nothing to compare.
+// checkAPIKeys compares the API keys of the proposing node with the state. It returns ErrInvalid if
+// the proposer has an API key that the state does not have, or has none although the state
+// has some: somebody may have changed the proposer's disk. If digests is nil, there is nothing to
+// compare.
 //
-// The state may have API keys that the proposer does not have. Otherwise, if somebody adds an API key to the disk of a node, this node would reject older
-// commands when it applies them again after a restart, and its state would differ from that of the other nodes.
+// The state may have API keys that the proposer does not have. Otherwise, if somebody adds an API
+// key to the disk of a node, this node would reject older commands when it applies them again after
+// a restart, and its state would differ from that of the other nodes.
 func (t *tx) checkAPIKeys(digests []Digest) error {
 	if digests == nil {
 		return nil
@@ -142,7 +150,8 @@ func (r APIKeyRecord) AuthenticatedData() []byte {
 // Digest returns the SHA-256 of all fields but the tag.
 func (r APIKeyRecord) Digest() Digest { return sha256.Sum256(r.AuthenticatedData()) }
 
-// GrantedAPIKey returns the API key that an order of kind grant-api-key creates, without its tag. It has the role Manager.
+// GrantedAPIKey returns the API key that an order of kind grant-api-key creates, without its tag.
+// It has the role Manager.
 func GrantedAPIKey(o *order.Order, at Time) (APIKeyRecord, error) {
 	k, err := order.DecodeAPIKey(o.Subject.APIKey)
 	if err != nil {
@@ -153,7 +162,8 @@ func GrantedAPIKey(o *order.Order, at Time) (APIKeyRecord, error) {
 	}, nil
 }
 
-// byOrder is the beginning of APIKeyRecord.Created.By if administrators have ordered the API key. The number of the order follows.
+// byOrder is the beginning of APIKeyRecord.Created.By if administrators have ordered the API key.
+// The number of the order follows.
 const byOrder = "order "
 
 // IsOrdered reports whether administrators have made the API key with an order.
@@ -197,8 +207,8 @@ func (c *CreateToken) apply(t *tx) error {
 	return nil
 }
 
-// UseToken marks a join token as used by a unit. The same unit can use it again until it has joined or the token expires: its join may have been
-// interrupted.
+// UseToken marks a join token as used by a unit. The same unit can use it again until it has joined
+// or the token expires: its join may have been interrupted.
 type UseToken struct {
 	ID   ID       `cbor:"1,keyasint"`
 	Hash [32]byte `cbor:"2,keyasint"` // hash of the token's secret
@@ -232,7 +242,8 @@ func (c *UseToken) apply(t *tx) error {
 	return nil
 }
 
-// spendTokens ends the tokens with which a unit has joined. Otherwise its node, or a copy of its invitation, could join again after it was removed.
+// spendTokens ends the tokens with which a unit has joined. Otherwise its node, or a copy of its
+// invitation, could join again after it was removed.
 func (t *tx) spendTokens(unit uint32) error {
 	tokens, err := getRecords[TokenRecord](t.from, dbKey(prefixToken))
 	for _, k := range tokens {

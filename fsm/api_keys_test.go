@@ -73,8 +73,9 @@ func TestAPIKeys(t *testing.T) {
 	s.expect(ErrUnitUnknown, &RemoveUnit{Number: 1})
 }
 
-// TestRepeatedRequestCreatesOneAPIKey: a client may repeat a request at another node, before that node has applied the first CreateAPIKey. Then the second one
-// is rejected, unless it replaces the first API key.
+// TestRepeatedRequestCreatesOneAPIKey: a client may repeat a request at another node, before that
+// node has applied the first CreateAPIKey. Then the second one is rejected, unless it replaces the
+// first API key.
 func TestRepeatedRequestCreatesOneAPIKey(t *testing.T) {
 	s := newTestStore(t)
 	create := func(id byte, request uint64, after time.Duration, replaces byte) *CreateAPIKey {
@@ -95,7 +96,8 @@ func TestRepeatedRequestCreatesOneAPIKey(t *testing.T) {
 	}
 }
 
-// TestCommandsOfDeletedAPIKeyAreRejected: a node may still accept a deleted API key, if somebody has restored an older copy of its disk.
+// TestCommandsOfDeletedAPIKeyAreRejected: a node may still accept a deleted API key, if somebody
+// has restored an older copy of its disk.
 func TestCommandsOfDeletedAPIKeyAreRejected(t *testing.T) {
 	s := newTestStore(t)
 	create := func(n byte, by string) *CreateAPIKey {

@@ -17,8 +17,9 @@ import (
 // Apply implements raft.FSM. It is ApplyBatch for one entry.
 func (s *Store) Apply(log *raft.Log) any { return s.ApplyBatch([]*raft.Log{log})[0] }
 
-// ApplyBatch applies committed log entries in order. It returns an encoded Result for each command, or an error after which this node must stop. After a
-// restart Raft repeats entries that were applied before: their results are empty.
+// ApplyBatch applies committed log entries in order. It returns an encoded Result for each command,
+// or an error after which this node must stop. After a restart Raft repeats entries that were
+// applied before: their results are empty.
 func (s *Store) ApplyBatch(logs []*raft.Log) []any {
 	answers := make([]any, len(logs))
 	if err := s.checkStopped(); err != nil {
@@ -78,7 +79,8 @@ func (s *Store) commit(b *pebble.Batch) error {
 	return nil
 }
 
-// applyEntry applies one entry on top of b. It returns the encoded result, and the batch for the next entry: b, or a new one if it had to commit b.
+// applyEntry applies one entry on top of b. It returns the encoded result, and the batch for the
+// next entry: b, or a new one if it had to commit b.
 func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batch, error) {
 	command, request, err := Decode(log.Data)
 	if err != nil {
@@ -126,7 +128,8 @@ func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batc
 	return answer, b, nil
 }
 
-// applyCommand adds the changes of one command to b. If the command is rejected, it adds nothing, and the result has the code of the error.
+// applyCommand adds the changes of one command to b. If the command is rejected, it adds nothing,
+// and the result has the code of the error.
 func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (Result, *pebble.Batch, error) {
 	t := &tx{from: b, store: s, control: s.control, entry: log, index: log.Index, result: Result{Index: log.Index}}
 	err := t.apply(command)
@@ -154,7 +157,8 @@ func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (R
 	return t.result, b, nil
 }
 
-// isRewrapStep reports whether an accepted command has only brought a rewrap forward. before is the state before the command.
+// isRewrapStep reports whether an accepted command has only brought a rewrap forward. before is the
+// state before the command.
 func (t *tx) isRewrapStep(command Command, before *controlState) bool {
 	switch command.(type) {
 	case *PutBatch, *AssignPartitions, *SubmitStatement:
@@ -164,8 +168,9 @@ func (t *tx) isRewrapStep(command Command, before *controlState) bool {
 	return false
 }
 
-// queueTable keeps the table of an accepted PutBatch for ingestAndCommit, which ingests the tables of consecutive entries together. First the changes of
-// earlier entries are committed, then the tables are ingested, and then the other changes of their entries are committed.
+// queueTable keeps the table of an accepted PutBatch for ingestAndCommit, which ingests the tables
+// of consecutive entries together. First the changes of earlier entries are committed, then the
+// tables are ingested, and then the other changes of their entries are committed.
 func (s *Store) queueTable(b *pebble.Batch, t *tx, command Command) (*pebble.Batch, error) {
 	batch, ok := command.(*PutBatch)
 	if !ok || int(batch.Size) < s.config.MinIngestSize || !t.rotationChanged {
@@ -193,12 +198,14 @@ func (s *Store) ingestAndCommit(b *pebble.Batch) error {
 	return s.commit(b)
 }
 
-// MaxGroupCommands is the maximum number of commands in a Group. That many always fit into MaxCommandSize, even if each command has two blobs of MaxBlobSize
-// and all metadata that the API accepts.
+// MaxGroupCommands is the maximum number of commands in a Group. That many always fit into
+// MaxCommandSize, even if each command has two blobs of MaxBlobSize and all metadata that the API
+// accepts.
 const MaxGroupCommands = 32
 
-// Group has commands of several callers in one log entry. They are applied in order, each as if it had an entry of its own: if one is rejected, the others are
-// still applied. Result.GroupResults has their results.
+// Group has commands of several callers in one log entry. They are applied in order, each as if it
+// had an entry of its own: if one is rejected, the others are still applied. Result.GroupResults
+// has their results.
 type Group struct {
 	Commands []GroupedCommand `cbor:"1,keyasint"`
 }
@@ -228,7 +235,8 @@ func (s *Store) applyGroup(b *pebble.Batch, group *Group, log *raft.Log) ([]Resu
 // GroupedCommand is a command in a Group. CanGroup must be true for it.
 type GroupedCommand struct{ Command }
 
-// rawGroupedCommand is an encoded GroupedCommand. It needs no request id and no checksum, because the group has them.
+// rawGroupedCommand is an encoded GroupedCommand. It needs no request id and no checksum, because
+// the group has them.
 type rawGroupedCommand struct {
 	_       struct{} `cbor:",toarray"`
 	Number  uint8
@@ -262,8 +270,8 @@ func (g *GroupedCommand) UnmarshalCBOR(data []byte) error {
 	return nil
 }
 
-// tx applies one command. It reads the state that all earlier entries left, and collects the changes. If the command is rejected, tx is dropped together with
-// the changes.
+// tx applies one command. It reads the state that all earlier entries left, and collects the
+// changes. If the command is rejected, tx is dropped together with the changes.
 type tx struct {
 	store   *Store
 	from    reader    // the state before this command: the store, with the changes that are still in the batch
@@ -301,8 +309,8 @@ func (t *tx) apply(command Command) error {
 	return command.apply(t)
 }
 
-// mutableControl returns the control records, which the caller can change. write stores only records that mutableCluster, mutableUnit or mutableRotation
-// returned.
+// mutableControl returns the control records, which the caller can change. write stores only
+// records that mutableCluster, mutableUnit or mutableRotation returned.
 func (t *tx) mutableControl() *controlState {
 	if !t.controlCloned {
 		t.control, t.controlCloned = t.control.clone(), true
@@ -338,8 +346,8 @@ func (t *tx) put(key []byte, record any) {
 	t.noteNewTag(key)
 }
 
-// addOp adds a change of key, or of a range that begins with key. Changes of one kind of records stay together and in order. Pebble adds many keys faster if
-// neighbors follow each other.
+// addOp adds a change of key, or of a range that begins with key. Changes of one kind of records
+// stay together and in order. Pebble adds many keys faster if neighbors follow each other.
 func (t *tx) addOp(key []byte, op func(*pebble.Batch) error) {
 	if t.ops == nil {
 		t.ops = map[byte][]func(*pebble.Batch) error{}
@@ -359,7 +367,8 @@ func (t *tx) remove(key []byte) {
 	t.addOp(key, func(b *pebble.Batch) error { return b.Delete(key, nil) })
 }
 
-// removeRange removes all keys from lower up to but not including upper, in one operation. They must be records of one kind.
+// removeRange removes all keys from lower up to but not including upper, in one operation. They
+// must be records of one kind.
 func (t *tx) removeRange(lower, upper []byte) {
 	if slices.Contains(secretPrefixes, lower[0]) {
 		t.requestCleanup()
@@ -370,7 +379,8 @@ func (t *tx) removeRange(lower, upper []byte) {
 
 func (t *tx) removePrefix(prefix []byte) { t.removeRange(prefix, prefixEnd(prefix)) }
 
-// exists reports whether the store has the key. For a missing key it is faster than Get, which does not use the Bloom filters of the lowest level.
+// exists reports whether the store has the key. For a missing key it is faster than Get, which does
+// not use the Bloom filters of the lowest level.
 func (t *tx) exists(key []byte) (bool, error) {
 	if t.existsIter == nil {
 		iter, err := t.from.NewIter(&pebble.IterOptions{UseL6Filters: true})
@@ -418,11 +428,12 @@ func (t *tx) write(b *pebble.Batch) error {
 	return nil
 }
 
-// maxResults is the number of recent results that the state keeps. It is part of the state: all nodes keep the same ones.
+// maxResults is the number of recent results that the state keeps. It is part of the state: all
+// nodes keep the same ones.
 const maxResults = 8192
 
-// recentResults finds the results of recent requests, so that a command that is proposed twice gets its first result again. The results are in the store, by
-// log index.
+// recentResults finds the results of recent requests, so that a command that is proposed twice gets
+// its first result again. The results are in the store, by log index.
 type recentResults struct {
 	byID          map[RequestID]uint64 // log index of each result
 	indexes       []uint64             // ascending
@@ -456,8 +467,9 @@ func loadResults(from reader) (*recentResults, error) {
 	})
 }
 
-// find returns the encoded result of a request that was applied before, and whether there is one. For a request that is so old that its result may be
-// forgotten, it returns ErrOutcomeUnknown as the result.
+// find returns the encoded result of a request that was applied before, and whether there is one.
+// For a request that is so old that its result may be forgotten, it returns ErrOutcomeUnknown as
+// the result.
 func (r *recentResults) find(from reader, request RequestID, index uint64) (answer []byte, known bool, err error) {
 	if at, known := r.byID[request]; known {
 		var record resultRecord

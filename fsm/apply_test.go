@@ -30,7 +30,8 @@ const (
 	faultRestart         // the process stops and starts
 )
 
-// replayWithFaults applies a log to a new replica in batches of size entries. After each batch it causes the fault that faultAfter returns.
+// replayWithFaults applies a log to a new replica in batches of size entries. After each batch it
+// causes the fault that faultAfter returns.
 func replayWithFaults(t testing.TB, log []*raft.Log, size int, faultAfter func(batch int) fault) *Store {
 	t.Helper()
 	dir, kept := t.TempDir(), filepath.Join(t.TempDir(), "kept")
@@ -94,7 +95,8 @@ func logLookup(log []*raft.Log) func(uint64) (*raft.Log, error) {
 	}
 }
 
-// recoverStore opens the store in dir again, with its log and the snapshot in kept, if there is one. Before that it kills store, unless store is nil.
+// recoverStore opens the store in dir again, with its log and the snapshot in kept, if there is
+// one. Before that it kills store, unless store is nil.
 func recoverStore(t testing.TB, store *Store, dir, kept string, log []*raft.Log) *Store {
 	t.Helper()
 	if store != nil {
@@ -152,7 +154,8 @@ func hashStore(t testing.TB, store *Store) [32]byte {
 	return sum
 }
 
-// TestStateDoesNotDependOnBatches: a log always leads to the same bytes in the store, in whatever batches it is applied, and whatever faults happen.
+// TestStateDoesNotDependOnBatches: a log always leads to the same bytes in the store, in whatever
+// batches it is applied, and whatever faults happen.
 func TestStateDoesNotDependOnBatches(t *testing.T) {
 	w := newRewrappingCluster(t, 5)
 	w.createKey(9)
@@ -209,7 +212,8 @@ func limitRapidChecks(t *testing.T, checks string) {
 	t.Cleanup(func() { _ = f.Value.Set(f.DefValue) })
 }
 
-// TestApplyIsDeterministic reads the source code of the package. No function uses anything that differs between nodes, or checks a signature.
+// TestApplyIsDeterministic reads the source code of the package. No function uses anything that
+// differs between nodes, or checks a signature.
 func TestApplyIsDeterministic(t *testing.T) {
 	forbidden := map[string]string{
 		"Verify": "a signature", "VerifyFor": "a signature", "VerifyASN1": "a signature", "VerifyUnit": "a signature", "VerifyAdministrator": "a signature",
@@ -266,7 +270,8 @@ func TestApplyIsDeterministic(t *testing.T) {
 	}
 }
 
-// TestGroupAppliesEachCommandSeparately: each command of a group sees the changes of the commands before it. If one is rejected, the others are still applied.
+// TestGroupAppliesEachCommandSeparately: each command of a group sees the changes of the commands
+// before it. If one is rejected, the others are still applied.
 func TestGroupAppliesEachCommandSeparately(t *testing.T) {
 	w := newInitializedCluster(t, 0)
 	create := func(id byte) GroupedCommand {
@@ -309,7 +314,8 @@ func TestGroupAppliesEachCommandSeparately(t *testing.T) {
 	}
 }
 
-// TestGroupDuringRewrap: a key that was encrypted before the rewrap has no blob for the next epoch, and is rejected. The other key in the group is created.
+// TestGroupDuringRewrap: a key that was encrypted before the rewrap has no blob for the next epoch,
+// and is rejected. The other key in the group is created.
 func TestGroupDuringRewrap(t *testing.T) {
 	w := newInitializedCluster(t, 1)
 	one := w.material(ID{3})
@@ -361,7 +367,8 @@ func TestRepeatedGroupIsAppliedOnce(t *testing.T) {
 	}
 }
 
-// TestGroupLimits: a group has 1 to MaxGroupCommands commands, and only commands that change one key.
+// TestGroupLimits: a group has 1 to MaxGroupCommands commands, and only commands that change one
+// key.
 func TestGroupLimits(t *testing.T) {
 	purge := GroupedCommand{&PurgeKey{Key: ID{1}}}
 	s := newTestStore(t)

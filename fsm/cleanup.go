@@ -7,7 +7,8 @@ import "time"
 type Cleanup struct {
 	// Index is the log entry that started it. Nodes delete all entries before that one.
 	Index uint64 `cbor:"1,keyasint,omitzero"`
-	// At is when it started. Before the first clean-up it is the time from which that one is planned.
+	// At is when it started. Before the first clean-up it is the time from which that one is
+	// planned.
 	At Time `cbor:"2,keyasint,omitzero"`
 	// Pending is set if a secret was deleted or replaced after Index.
 	Pending bool `cbor:"3,keyasint,omitzero"`
@@ -61,8 +62,8 @@ func (s *Store) CleanupDue(now time.Time) bool {
 	return c.Pending && age >= cleanupInterval && !isOpen
 }
 
-// HasLateWrite reports whether a delayed command has brought an old blob into the log after the start
-// of a clean-up. It knows only the commands that this process has applied.
+// HasLateWrite reports whether a delayed command has brought an old blob into the log after the
+// start of a clean-up. It knows only the commands that this process has applied.
 func (s *Store) HasLateWrite(c Cleanup) bool { return s.lateWrite.Load() > c.Index }
 
 // isLateWrite reports whether a command has blobs under a master key that is no longer current. The

@@ -121,7 +121,8 @@ func (s *Store) poll(ctx context.Context, db *pebble.DB, done func() (bool, erro
 	}
 }
 
-// waitForViews waits until all views of earlier states are closed. A compaction keeps what they show.
+// waitForViews waits until all views of earlier states are closed. A compaction keeps what they
+// show.
 func (s *Store) waitForViews(ctx context.Context, db *pebble.DB) error {
 	now, err := touch(db, dbKey(prefixBlob), epochPrefix(0))
 	if err != nil {
@@ -146,7 +147,8 @@ func touch(db *pebble.DB, lower, upper []byte) (pebble.SeqNum, error) {
 }
 
 // rewrite replaces all tables that have keys in a range. A compaction alone would only move some
-// tables, and skip those of the lowest level, although they may have kept deleted values for a view.
+// tables, and skip those of the lowest level, although they may have kept deleted values for a
+// view.
 func rewrite(ctx context.Context, db *pebble.DB, lower, upper []byte) error {
 	if _, err := touch(db, lower, upper); err != nil {
 		return err

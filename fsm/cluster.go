@@ -6,17 +6,17 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// FeatureLevel is the highest feature level that this release supports. A feature level is a version
-// of everything that Tumbler stores, logs or signs. An operator raises the level of a cluster
-// (`tumbler cluster upgrade finalize`) when all members support a higher one. Until then the former
-// release must be able to start again on every node.
+// FeatureLevel is the highest feature level that this release supports. A feature level is a
+// version of everything that Tumbler stores, logs or signs. An operator raises the level of a
+// cluster (`tumbler cluster upgrade finalize`) when all members support a higher one. Until then
+// the former release must be able to start again on every node.
 //
-// Add 1 in the first change after a release that adds a command, a field, a value or a file, or that
-// gives an old command a new effect. A node may use what is new only if Cluster.FeatureLevel allows
-// it. For a new command, commandTypes has the level.
+// Add 1 in the first change after a release that adds a command, a field, a value or a file, or
+// that gives an old command a new effect. A node may use what is new only if Cluster.FeatureLevel
+// allows it. For a new command, commandTypes has the level.
 //
-// tests/formats records the formats of each level, and fails if a new one has no new level. It cannot
-// see a new effect of an old command. docs/reference/formats.md says how to change a format.
+// tests/formats records the formats of each level, and fails if a new one has no new level. It
+// cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
 const FeatureLevel = 3
 
 // Bootstrap creates a cluster. It is the first command of the log.
@@ -57,7 +57,8 @@ func (c *Bootstrap) apply(t *tx) error {
 	return nil
 }
 
-// RaiseFeatureLevel raises the feature level of the cluster. Before the leader proposes it, it asks every member whether the member supports the new level.
+// RaiseFeatureLevel raises the feature level of the cluster. Before the leader proposes it, it asks
+// every member whether the member supports the new level.
 type RaiseFeatureLevel struct {
 	Level uint32 `cbor:"1,keyasint"`
 }
@@ -78,8 +79,9 @@ func (c *RaiseFeatureLevel) apply(t *tx) error {
 	return nil
 }
 
-// checkSupported returns an error that stops the node if the cluster has a feature level that this release does not support. The error is not a *CommandError:
-// the command is not rejected, since newer members accept the same log entry.
+// checkSupported returns an error that stops the node if the cluster has a feature level that this
+// release does not support. The error is not a *CommandError: the command is not rejected, since
+// newer members accept the same log entry.
 func (s *Store) checkSupported(level uint32) error {
 	if level > s.config.FeatureLevel {
 		return fmt.Errorf("%w: it is at feature level %d, and this release supports %d. The data of this node is not damaged: "+
@@ -88,7 +90,8 @@ func (s *Store) checkSupported(level uint32) error {
 	return nil
 }
 
-// checkFeatureLevel returns ErrFeatureLevel if a cluster at this feature level may have members that do not know the command.
+// checkFeatureLevel returns ErrFeatureLevel if a cluster at this feature level may have members
+// that do not know the command.
 func checkFeatureLevel(c Command, level uint32) error {
 	if needs := neededLevel(c); needs > max(level, 1) {
 		return ErrFeatureLevel.with("it needs level %d, and the cluster is at level %d until the upgrade is finalized", needs, level)
@@ -106,8 +109,8 @@ func neededLevel(c Command) uint32 {
 	return typeOf(c).level
 }
 
-// CheckFeatureLevel returns ErrFeatureLevel if members of the cluster may not know the command. Such a command must not enter the log, because these members
-// would stop.
+// CheckFeatureLevel returns ErrFeatureLevel if members of the cluster may not know the command.
+// Such a command must not enter the log, because these members would stop.
 func (s *Store) CheckFeatureLevel(c Command) error { return checkFeatureLevel(c, s.FeatureLevel()) }
 
 // FeatureLevel returns the feature level of the cluster; 0 before Bootstrap.
@@ -117,7 +120,8 @@ func (s *Store) FeatureLevel() uint32 {
 	return s.published.control.cluster.FeatureLevel
 }
 
-// DigestState makes every node compute a digest of its state, as it is after this log entry. Store.DigestAt returns the digest.
+// DigestState makes every node compute a digest of its state, as it is after this log entry.
+// Store.DigestAt returns the digest.
 type DigestState struct{}
 
 func (*DigestState) apply(*tx) error { return nil } // Store.applyEntry starts the computation

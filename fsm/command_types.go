@@ -68,8 +68,9 @@ var commandTypes = [...]commandType{
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.
 type commandType struct {
 	command Command
-	// level is the lowest feature level of a cluster that can use the command. A new command needs a
-	// level that no release has yet (see FeatureLevel): nodes of earlier releases would stop at it.
+	// level is the lowest feature level of a cluster that can use the command. A new command needs
+	// a level that no release has yet (see FeatureLevel): nodes of earlier releases would stop at
+	// it.
 	level uint32
 	from  proposerRule
 	check leaderChecks
@@ -119,7 +120,8 @@ const (
 // The optional methods of a command.
 type (
 	followerRejecter interface {
-		// rejectFollower returns the error for a node that proposes the command and is not the leader.
+		// rejectFollower returns the error for a node that proposes the command and is not the
+		// leader.
 		rejectFollower(node uint32) *CommandError
 	}
 	timedCommand interface {
@@ -170,7 +172,8 @@ func CanGroup(c Command) bool {
 	return typeOf(c).canGroup
 }
 
-// newCommand returns an empty command of the type with that number, or nil if there is no such type.
+// newCommand returns an empty command of the type with that number, or nil if there is no such
+// type.
 func newCommand(number uint8) Command {
 	if int(number) >= len(commandTypes) || commandTypes[number].command == nil {
 		return nil
@@ -199,8 +202,8 @@ func HasSignatures(c Command) bool { return typeOf(c).check&signatures != 0 }
 // CheckedTime is a time in a command that the leader must compare with the cluster's time.
 type CheckedTime struct {
 	At Time
-	// MayBePast is set for a step of a rotation. The next interval of a standing order begins at the
-	// latest such time, so only one in the future does harm.
+	// MayBePast is set for a step of a rotation. The next interval of a standing order begins at
+	// the latest such time, so only one in the future does harm.
 	MayBePast bool
 }
 

@@ -8,12 +8,13 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// A Command is a change of the state: one entry of Raft's log. The proposer has chosen everything that could differ between nodes: times, ids, ciphertext.
+// A Command is a change of the state: one entry of Raft's log. The proposer has chosen everything
+// that could differ between nodes: times, ids, ciphertext.
 //
 // The comment of commandTypes says how to add a command.
 type Command interface {
-	// apply checks the command and changes the state through t. A *CommandError rejects the command, and the state stays as it was. Any other error stops the
-	// node.
+	// apply checks the command and changes the state through t. A *CommandError rejects the
+	// command, and the state stays as it was. Any other error stops the node.
 	apply(t *tx) error
 }
 
@@ -23,8 +24,8 @@ const MaxCommandSize = 4 << 20
 // logCommandFormat is the format of a command in the log.
 const logCommandFormat = 1
 
-// logCommand is a command as the log has it: deterministic CBOR (RFC 8949, section 4.2). Checksum is the first 8 bytes of the SHA-256 of number, request id and
-// payload.
+// logCommand is a command as the log has it: deterministic CBOR (RFC 8949, section 4.2). Checksum
+// is the first 8 bytes of the SHA-256 of number, request id and payload.
 type logCommand struct {
 	_        struct{} `cbor:",toarray"`
 	Format   uint8
@@ -84,8 +85,9 @@ func Encode(command Command, request RequestID) ([]byte, error) {
 	return data, err
 }
 
-// NeedsVerification reports whether the leader must check an encoded command before it enters the log, even if the leader itself proposes it. NeedsVerification
-// reads only the first bytes: the rest may be invalid.
+// NeedsVerification reports whether the leader must check an encoded command before it enters the
+// log, even if the leader itself proposes it. NeedsVerification reads only the first bytes: the
+// rest may be invalid.
 func NeedsVerification(data []byte) bool {
 	if len(data) < 4 || data[0] != 0x85 || data[1] != logCommandFormat { // a CBOR array of five elements
 		return false
@@ -97,7 +99,8 @@ func NeedsVerification(data []byte) bool {
 	return int(number) < len(commandTypes) && commandTypes[number].needsVerification()
 }
 
-// Decode returns the command that Encode encoded, and its request id. For all other data it returns ErrUndecodable.
+// Decode returns the command that Encode encoded, and its request id. For all other data it returns
+// ErrUndecodable.
 func Decode(data []byte) (Command, RequestID, error) {
 	var c logCommand
 	var request RequestID
@@ -150,7 +153,8 @@ func (r *Result) Err() error {
 	return &CommandError{Code: r.Code, Detail: r.Detail}
 }
 
-// DecodeResult returns the result that ApplyBatch encoded. The error is a *CommandError if the command was rejected.
+// DecodeResult returns the result that ApplyBatch encoded. The error is a *CommandError if the
+// command was rejected.
 func DecodeResult(answer []byte) (Result, error) {
 	var r Result
 	if err := decMode.Unmarshal(answer, &r); err != nil {
@@ -159,5 +163,6 @@ func DecodeResult(answer []byte) (Result, error) {
 	return r, r.Err()
 }
 
-// EncodeCommandError returns the encoded result of a command that the leader rejects before it enters the log.
+// EncodeCommandError returns the encoded result of a command that the leader rejects before it
+// enters the log.
 func EncodeCommandError(e *CommandError) ([]byte, error) { return encMode.Marshal(e.result(0)) }

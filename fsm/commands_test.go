@@ -112,7 +112,8 @@ func sampleCommands() []sample {
 	}
 }
 
-// TestCommandEncodingIsStable: if a command were encoded in another way, a node could not read the log of its own cluster after an upgrade.
+// TestCommandEncodingIsStable: if a command were encoded in another way, a node could not read the
+// log of its own cluster after an upgrade.
 func TestCommandEncodingIsStable(t *testing.T) {
 	request := RequestID{7: 42, 23: 43}
 	types := map[uint8]bool{}
@@ -144,8 +145,8 @@ func TestCommandEncodingIsStable(t *testing.T) {
 	}
 }
 
-// FuzzDecode checks that Decode accepts only canonical encodings. With number 0, data is a whole encoded command. Otherwise data is the payload of the command
-// with that number.
+// FuzzDecode checks that Decode accepts only canonical encodings. With number 0, data is a whole
+// encoded command. Otherwise data is the payload of the command with that number.
 func FuzzDecode(f *testing.F) {
 	for _, s := range sampleCommands() {
 		data, err := Encode(s.command, RequestID{1})
@@ -193,7 +194,8 @@ func TestDecodeDetectsEveryChangedByte(t *testing.T) {
 	}
 }
 
-// TestUndecodableEntryStopsTheNode: if a node cannot apply a log entry, it must not apply later ones either.
+// TestUndecodableEntryStopsTheNode: if a node cannot apply a log entry, it must not apply later
+// ones either.
 func TestUndecodableEntryStopsTheNode(t *testing.T) {
 	var fatalErrors []error
 	store, err := Open(Config{Dir: t.TempDir(), OnFatal: func(err error) { fatalErrors = append(fatalErrors, err) }})
@@ -258,8 +260,8 @@ func FuzzDecodeResult(f *testing.F) {
 	})
 }
 
-// TestFeatureLevel: a command of a newer release is rejected until the level of the cluster is raised. When the level is raised, a node of an older release
-// stops, and cannot start again.
+// TestFeatureLevel: a command of a newer release is rejected until the level of the cluster is
+// raised. When the level is raised, a node of an older release stops, and cannot start again.
 func TestFeatureLevel(t *testing.T) {
 	setThrottle := &commandTypes[CommandNumber(&SetThrottle{})]
 	setThrottle.level = FeatureLevel + 1
@@ -286,8 +288,8 @@ func TestFeatureLevel(t *testing.T) {
 	}
 }
 
-// TestNewerClusterRecordIsNotUndecodable: a newer release may add a field to the record that has the
-// feature level.
+// TestNewerClusterRecordIsNotUndecodable: a newer release may add a field to the record that has
+// the feature level.
 func TestNewerClusterRecordIsNotUndecodable(t *testing.T) {
 	db := must(pebble.Open("", &pebble.Options{FS: vfs.NewMem()}))
 	defer db.Close()

@@ -12,7 +12,8 @@ const EncryptionLimit uint64 = 1 << 32
 // MaxEncryptionCounts is the maximum length of CountEncryptions.Counts.
 const MaxEncryptionCounts = 500
 
-// EncryptionCount is a number of messages that one version of a root key has encrypted with AES-GCM.
+// EncryptionCount is a number of messages that one version of a root key has encrypted with
+// AES-GCM.
 type EncryptionCount struct {
 	Key      ID     `cbor:"1,keyasint"`
 	Version  uint32 `cbor:"2,keyasint"`

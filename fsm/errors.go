@@ -5,10 +5,12 @@ import (
 	"fmt"
 )
 
-// ErrorCode identifies the reason why a command was rejected. Codes are part of the state: never change one, and never use it again.
+// ErrorCode identifies the reason why a command was rejected. Codes are part of the state: never
+// change one, and never use it again.
 type ErrorCode uint16
 
-// A CommandError says why a command was rejected. The command changed nothing. errors.Is compares only the codes.
+// A CommandError says why a command was rejected. The command changed nothing. errors.Is compares
+// only the codes.
 type CommandError struct {
 	Code   ErrorCode
 	Detail string // what the text of the code leaves out, for instance which key or unit; may be empty
@@ -49,8 +51,9 @@ func (e *CommandError) result(index uint64) Result {
 	return Result{Index: index, Code: e.Code, Detail: e.Detail}
 }
 
-// The reasons why a command is rejected. Logs and the command line show these texts, each followed by its detail. So a text must be true for every use of its
-// error. Only the leader returns ErrClockSkew and ErrSignature, before a command enters the log.
+// The reasons why a command is rejected. Logs and the command line show these texts, each followed
+// by its detail. So a text must be true for every use of its error. Only the leader returns
+// ErrClockSkew and ErrSignature, before a command enters the log.
 var (
 	ErrNotBootstrapped     = newError(1, "the cluster has not been bootstrapped")
 	ErrAlreadyBootstrapped = newError(2, "the cluster has been bootstrapped already")

@@ -89,8 +89,9 @@ func (k *Key) hasVersion(v KeyVersion) bool {
 	return slices.ContainsFunc(k.Versions, func(own KeyVersion) bool { return own.ID == v.ID && own.Created == v.Created })
 }
 
-// EachKey calls visit with all key material of the state, until that returns an error. Vault records
-// follow those that they need. Each KMS key comes as a whole, and then each of its later versions.
+// EachKey calls visit with all key material of the state, until that returns an error. Vault
+// records follow those that they need. Each KMS key comes as a whole, and then each of its later
+// versions.
 func (v *View) EachKey(visit func(FoundKey) error) error {
 	from := v.snap.get()
 	err := scanPrefix(from, dbKey(prefixKey), func(key, value []byte) (bool, error) {

@@ -2,10 +2,12 @@ package fsm
 
 import "slices"
 
-// DefaultKeyRing is the key ring that every instance has. InstanceSettings.KeyRings does not list it.
+// DefaultKeyRing is the key ring that every instance has. InstanceSettings.KeyRings does not list
+// it.
 const DefaultKeyRing = "default"
 
-// InstanceSettings is what programs have set for the whole instance. Package kms decides what it means. Until the first UpdateInstance it is the zero value.
+// InstanceSettings is what programs have set for the whole instance. Package kms decides what it
+// means. Until the first UpdateInstance it is the zero value.
 type InstanceSettings struct {
 	Revision    uint64           `cbor:"1,keyasint"`           // grows with each change
 	KeyRings    []KeyRing        `cbor:"2,keyasint,omitempty"` // the oldest first
@@ -96,7 +98,8 @@ func (s *InstanceSettings) HasKeyRing(name string) bool {
 // maxRecentInstanceChanges is the maximum length of InstanceSettings.RecentChanges.
 const maxRecentInstanceChanges = 100
 
-// WithChange returns a copy of the record with the next revision, which remembers the change. The copy shares its other slices with s.
+// WithChange returns a copy of the record with the next revision, which remembers the change. The
+// copy shares its other slices with s.
 func (s InstanceSettings) WithChange(change Change) InstanceSettings {
 	s.Revision++
 	s.RecentChanges = slices.DeleteFunc(slices.Clone(s.RecentChanges), func(c Change) bool { return change.At.Time().Sub(c.At.Time()) > RepeatTime })
@@ -110,7 +113,8 @@ func (s InstanceSettings) AuthenticatedData() []byte {
 	return append([]byte("tumbler/v1/instance-record\x00"), must(encMode.Marshal(&s))...)
 }
 
-// InstanceSettings returns the settings of the instance. Views return the same pointer until the settings change, or the store is opened again.
+// InstanceSettings returns the settings of the instance. Views return the same pointer until the
+// settings change, or the store is opened again.
 func (v *View) InstanceSettings() *InstanceSettings { return v.control.settings }
 
 // MaxMovedKeys is the maximum length of UpdateInstance.MovedKeys.
@@ -122,7 +126,8 @@ type UpdateInstance struct {
 	Settings InstanceSettings `cbor:"1,keyasint"` // its revision must be the next one
 	// TokenKey creates the key of a new import token. The key of the previous token is purged.
 	TokenKey *CreateKey `cbor:"2,keyasint,omitempty"`
-	// MovedKeys move keys out of the key rings that Settings no longer has. No other key may be in these key rings.
+	// MovedKeys move keys out of the key rings that Settings no longer has. No other key may be in
+	// these key rings.
 	MovedKeys []UpdateKey `cbor:"3,keyasint,omitempty"`
 	By        string      `cbor:"4,keyasint"`
 	At        Time        `cbor:"5,keyasint"`
@@ -175,8 +180,8 @@ func (c *UpdateInstance) apply(t *tx) error {
 	return t.checkCaller(c.By)
 }
 
-// replaceTokenKey creates the key of a new import token, if there is one, and purges the key of the previous token. That key has the id previous, or else
-// previous is zero.
+// replaceTokenKey creates the key of a new import token, if there is one, and purges the key of the
+// previous token. That key has the id previous, or else previous is zero.
 func (c *UpdateInstance) replaceTokenKey(t *tx, previous ID) error {
 	next := c.Settings.ImportToken.Key
 	switch {
@@ -198,7 +203,8 @@ func (c *UpdateInstance) moveKeys(t *tx) (map[ID]bool, error) {
 	}
 	moved := map[ID]bool{}
 	for _, m := range c.MovedKeys {
-		// Each command reads the state before this entry. So two commands must not change the same key, or the same alias.
+		// Each command reads the state before this entry. So two commands must not change the same
+		// key, or the same alias.
 		onlyMoves := UpdateKey{Key: m.Key, ExpectedRevision: m.ExpectedRevision, KeyRing: DefaultKeyRing, By: m.By, At: m.At, Tag: m.Tag}
 		if moved[m.Key] || m != onlyMoves {
 			return nil, ErrInvalid.with("key %s must be moved once, to the default key ring, without another change", m.Key)
@@ -211,8 +217,9 @@ func (c *UpdateInstance) moveKeys(t *tx) (map[ID]bool, error) {
 	return moved, nil
 }
 
-// checkInstanceRevision returns ErrInstanceChanged unless the settings of the instance have this revision. So a command whose proposer has checked key rings or
-// policies is applied only while they are still the same.
+// checkInstanceRevision returns ErrInstanceChanged unless the settings of the instance have this
+// revision. So a command whose proposer has checked key rings or policies is applied only while
+// they are still the same.
 func (t *tx) checkInstanceRevision(revision uint64) error {
 	if current := t.control.settings.Revision; revision != current {
 		return ErrInstanceChanged.with("they have revision %d, not %d", current, revision)
@@ -220,7 +227,8 @@ func (t *tx) checkInstanceRevision(revision uint64) error {
 	return nil
 }
 
-// KeysInKeyRing calls f with the id and the stored state of each key in a key ring, until f returns false or an error. Deleted keys come last.
+// KeysInKeyRing calls f with the id and the stored state of each key in a key ring, until f returns
+// false or an error. Deleted keys come last.
 func (v *View) KeysInKeyRing(name string, f func(ID, KeyState) (bool, error)) error {
 	return scanKeyRing(v.snap.get(), name, f)
 }

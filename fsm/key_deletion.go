@@ -1,6 +1,7 @@
 package fsm
 
-// DeleteKey puts a key in state KeyDestroyed. RestoreKey can undo that until PurgeKey. The material stays until SweepPurged.
+// DeleteKey puts a key in state KeyDestroyed. RestoreKey can undo that until PurgeKey. The material
+// stays until SweepPurged.
 type DeleteKey struct {
 	TagVersion
 	Key              ID      `cbor:"1,keyasint"`
@@ -67,7 +68,8 @@ func (c *RestoreKey) ApplyTo(k Key) (Key, error) {
 	return k.withChange(Change{At: c.At, By: c.By, Request: c.Request}), nil
 }
 
-// PurgeKey removes a destroyed key for good: nobody can see or restore it any more. SweepPurged deletes its material.
+// PurgeKey removes a destroyed key for good: nobody can see or restore it any more. SweepPurged
+// deletes its material.
 type PurgeKey struct {
 	TagVersion
 	Key              ID      `cbor:"1,keyasint"`
@@ -142,7 +144,8 @@ func (c *controlState) canSweep() bool {
 		(r.State < StateRewrapping || r.State == StateRewrapped)
 }
 
-// sweepKey removes the blobs of a purged key. The record stays, nearly empty, so that the id is never used again: API keys may still have roles for that id.
+// sweepKey removes the blobs of a purged key. The record stays, nearly empty, so that the id is
+// never used again: API keys may still have roles for that id.
 func (t *tx) sweepKey(id ID) error {
 	var k Key
 	if err := getRecord(t.from, dbKey(prefixKey, id[:]), &k); err != nil {

@@ -12,10 +12,13 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// KMS keys have an index, so that FindKeys does not have to read the records of millions of keys. tx.storeKey updates the index together with the record.
+// KMS keys have an index, so that FindKeys does not have to read the records of millions of keys.
+// tx.storeKey updates the index together with the record.
 //
-// A key has an entry for its name, and one for each alias. The first part of an entry's key is its group: the state and the key ring. The second part is a
-// position. A search returns keys in the order of their positions: by name, then by alias, then by id. Ids need no entries, because the records are in their order.
+// A key has an entry for its name, and one for each alias. The first part of an entry's key is
+// its group: the state and the key ring. The second part is a position. A search returns keys in
+// the order of their positions: by name, then by alias, then by id. Ids need no entries, because
+// the records are in their order.
 const (
 	positionName  byte = 1         // the name in lower case, a zero byte, and the id follow
 	positionAlias byte = 2         // an alias in lower case, a zero byte, and the id follow
@@ -25,9 +28,11 @@ const (
 // indexExpires is set in the state of an entry if the key is active and has an expiration date.
 const indexExpires = 0x80
 
-// indexEntry is an entry of the index. Its value has two numbers (unsigned varints). The first is the minimum length of a text that finds the key by this entry:
-// a shorter text finds the key by its name or by another alias. For example, the alias orders-eu of the key orders has 7: the text orders finds the key by its name.
-// The second is the expiration date if the key is active; 0: none.
+// indexEntry is an entry of the index. Its value has two numbers (unsigned varints). The first is
+// the minimum length of a text that finds the key by this entry: a shorter text finds the key by
+// its name or by another alias. For example, the alias orders-eu of the key orders has 7: the text
+// orders finds the key by its name. The second is the expiration date if the key is active; 0:
+// none.
 type indexEntry struct{ key, value []byte }
 
 func (e indexEntry) equal(other indexEntry) bool {
@@ -91,11 +96,13 @@ func commonPrefix(a, b string) int {
 	return n
 }
 
-// casedLetters has the letters that lowerCase changes, as ranges: Latin, Greek, Cyrillic and Armenian, with all accents. Package unicode knows more letters in each
-// release of Go, but in these ranges it will not get any.
+// casedLetters has the letters that lowerCase changes, as ranges: Latin, Greek, Cyrillic and
+// Armenian, with all accents. Package unicode knows more letters in each release of Go, but in
+// these ranges it will not get any.
 var casedLetters = [...]struct{ first, last rune }{{0, 0x52f}, {0x531, 0x556}, {0x1e00, 0x1fff}, {0xff21, 0xff3a}}
 
-// lowerCase returns s with the letters of casedLetters in lower case. The index depends on the result, so it must never change.
+// lowerCase returns s with the letters of casedLetters in lower case. The index depends on the
+// result, so it must never change.
 func lowerCase(s string) string {
 	return strings.Map(func(r rune) rune {
 		for _, letters := range casedLetters {
@@ -107,7 +114,8 @@ func lowerCase(s string) string {
 	}, s)
 }
 
-// StateAt returns the state of the key at a time. An active key that has expired is deactivated, although its record still says active.
+// StateAt returns the state of the key at a time. An active key that has expired is deactivated,
+// although its record still says active.
 func (k *Key) StateAt(now Time) KeyState { return stateAt(k.State, k.Metadata.Expires, now) }
 
 func stateAt(state KeyState, expires, now Time) KeyState {
@@ -117,7 +125,8 @@ func stateAt(state KeyState, expires, now Time) KeyState {
 	return state
 }
 
-// minIDText is the length from which a text also finds keys by their ids. A shorter one would find many keys that nobody looks for.
+// minIDText is the length from which a text also finds keys by their ids. A shorter one would find
+// many keys that nobody looks for.
 const minIDText = 4
 
 // KeyQuery selects KMS keys.
@@ -130,13 +139,15 @@ type KeyQuery struct {
 	MaxReads int      // approximate limit of the index entries that FindKeys reads
 }
 
-// Matches reports whether the key has the text and one of the states. It does not check the key ring.
+// Matches reports whether the key has the text and one of the states. It does not check the key
+// ring.
 func (q KeyQuery) Matches(k *Key) bool {
 	q.Text = lowerCase(q.Text)
 	return q.position(k) != nil
 }
 
-// position returns the position at which the query finds a key, or nil. It does not check the key ring.
+// position returns the position at which the query finds a key, or nil. It does not check the key
+// ring.
 func (q *KeyQuery) position(k *Key) []byte {
 	if k.Class != ClassKMS || k.Purged || !slices.Contains(q.States, k.StateAt(q.Now)) {
 		return nil
@@ -152,11 +163,13 @@ func (q *KeyQuery) position(k *Key) []byte {
 	return nil
 }
 
-// FindKeys returns the ids of up to limit keys that q selects. First come the keys whose names match, by name in lower case, then those with a matching alias, by
-// this alias, and then those whose ids match, by id. next is the position where the next call must continue, or nil if there are no more keys. For the first
-// call, after is nil.
+// FindKeys returns the ids of up to limit keys that q selects. First come the keys whose names
+// match, by name in lower case, then those with a matching alias, by this alias, and then those
+// whose ids match, by id. next is the position where the next call must continue, or nil if there
+// are no more keys. For the first call, after is nil.
 //
-// Because of q.MaxReads, FindKeys can return fewer keys than limit, or none, although there are more. next is then not nil.
+// Because of q.MaxReads, FindKeys can return fewer keys than limit, or none, although there are
+// more. next is then not nil.
 func (v *View) FindKeys(q KeyQuery, after []byte, limit int) (ids []ID, next []byte, err error) {
 	q.Text = lowerCase(q.Text)
 	groups, err := v.indexGroups(&q)
@@ -233,8 +246,9 @@ func (q *KeyQuery) hasKeyRing(name string) bool {
 	return q.KeyRings == nil || slices.Contains(q.KeyRings, name)
 }
 
-// findPositions returns the positions in r of the first keys that q selects, in order: at least limit, unless there are fewer. If it stops before the end of r,
-// it also returns the position up to which it has found all keys.
+// findPositions returns the positions in r of the first keys that q selects, in order: at least
+// limit, unless there are fewer. If it stops before the end of r, it also returns the position up
+// to which it has found all keys.
 func (v *View) findPositions(q *KeyQuery, groups [][]byte, r positionRange, limit int) (found [][]byte, stopped []byte, err error) {
 	selects, maxReads := q.selectsEntry, q.MaxReads
 	if r.from[0] == positionID && len(groups) > 0 {
@@ -278,7 +292,8 @@ func (v *View) findPositions(q *KeyQuery, groups [][]byte, r positionRange, limi
 	return found, stopped, nil
 }
 
-// selectsEntry reports whether the query finds a key by this entry of the index. The caller has checked the text and the key ring.
+// selectsEntry reports whether the query finds a key by this entry of the index. The caller has
+// checked the text and the key ring.
 func (q *KeyQuery) selectsEntry(key, value []byte) (bool, error) {
 	minLength, n := binary.Uvarint(value)
 	expires, _ := binary.Uvarint(value[max(n, 0):])

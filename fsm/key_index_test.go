@@ -13,7 +13,8 @@ import (
 	"unicode"
 )
 
-// checkIndex checks that the index of a store has exactly the entries of its keys, and that the number of keys in each state is right.
+// checkIndex checks that the index of a store has exactly the entries of its keys, and that the
+// number of keys in each state is right.
 func checkIndex(t testing.TB, store *Store) {
 	t.Helper()
 	v := must(store.View())
@@ -218,7 +219,8 @@ func FuzzSearchText(f *testing.F) {
 	})
 }
 
-// TestLowerCaseNeverChanges fails if a new release of Go gives other results. The nodes of a cluster would then have different states during an upgrade.
+// TestLowerCaseNeverChanges fails if a new release of Go gives other results. The nodes of a
+// cluster would then have different states during an upgrade.
 func TestLowerCaseNeverChanges(t *testing.T) {
 	h := sha256.New()
 	for r := rune(0); r <= unicode.MaxRune; r++ {

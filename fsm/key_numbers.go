@@ -17,9 +17,9 @@ const (
 	versionBlocks    = 100_000 // programs may read a version number as an int32
 )
 
-// Loss records the last restore that replaced a lost cluster. Keys and versions that were newer than
-// the backup are gone, but programs may still have their ciphertexts and signatures. Loss is zero if
-// there was no such restore.
+// Loss records the last restore that replaced a lost cluster. Keys and versions that were newer
+// than the backup are gone, but programs may still have their ciphertexts and signatures. Loss is
+// zero if there was no such restore.
 type Loss struct {
 	At Time `cbor:"1,keyasint"` // of the restore
 	// FirstVersion is the lowest number of a new version of a restored key.
@@ -45,8 +45,8 @@ func (c *controlState) nextVersion(k *Key) uint32 {
 	return max(next, c.loss.FirstVersion)
 }
 
-// restored reports whether a key is older than the restore. One sign is enough: a clock may have been
-// wrong, and new material for a quarantined version has a new blob number.
+// restored reports whether a key is older than the restore. One sign is enough: a clock may have
+// been wrong, and new material for a quarantined version has a new blob number.
 func (l Loss) restored(k *Key) bool {
 	if len(k.Versions) == 0 {
 		return false

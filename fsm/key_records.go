@@ -9,8 +9,9 @@ import (
 // A KeyCommand changes the record of one key.
 type KeyCommand interface {
 	Command
-	// ApplyTo returns the record of the key after the command, or a *CommandError. The state stores this record, and only adds the blob number of new material.
-	// So the proposer can compute the record's tag in advance.
+	// ApplyTo returns the record of the key after the command, or a *CommandError. The state stores
+	// this record, and only adds the blob number of new material. So the proposer can compute the
+	// record's tag in advance.
 	ApplyTo(before Key) (Key, error)
 }
 
@@ -38,8 +39,8 @@ func (t *tx) applyTo(id ID, expectedRevision uint64, c KeyCommand, tag AuthTag) 
 	return before, after, err
 }
 
-// changeKey stores the changed record of a key, unless one of its aliases is taken, or the API key of the caller was deleted.
-// For a new key, before is empty.
+// changeKey stores the changed record of a key, unless one of its aliases is taken, or the API key
+// of the caller was deleted. For a new key, before is empty.
 func (t *tx) changeKey(before, after *Key) error {
 	if err := t.updateAliases(before, after); err != nil {
 		return err
@@ -49,8 +50,9 @@ func (t *tx) changeKey(before, after *Key) error {
 	return t.checkCaller(after.Updated.By)
 }
 
-// storeKey stores the record of a key. It also updates the index, and the number of keys in each state. So all commands must store records with it. before is
-// the record that the state has; for a new key it is empty.
+// storeKey stores the record of a key. It also updates the index, and the number of keys in each
+// state. So all commands must store records with it. before is the record that the state has; for a
+// new key it is empty.
 func (t *tx) storeKey(before, after *Key) {
 	t.put(dbKey(prefixKey, after.ID[:]), after)
 	old, entries := indexEntries(before), indexEntries(after)
@@ -72,12 +74,13 @@ func (t *tx) storeKey(before, after *Key) {
 	}
 }
 
-// AuthTag authenticates a record: the first 16 bytes of an HMAC-SHA-256 (RFC 2104) with a key that only crypto units have. The state stores tags and does not
-// check them. Readers do.
+// AuthTag authenticates a record: the first 16 bytes of an HMAC-SHA-256 (RFC 2104) with a key that
+// only crypto units have. The state stores tags and does not check them. Readers do.
 type AuthTag [16]byte
 
-// AuthenticatedData returns the bytes that the tag of the record covers: all fields but the tag and the blob numbers, which only the state can choose. Nobody
-// can swap two blobs unnoticed, since blob and version both have the id of the material.
+// AuthenticatedData returns the bytes that the tag of the record covers: all fields but the tag and
+// the blob numbers, which only the state can choose. Nobody can swap two blobs unnoticed, since
+// blob and version both have the id of the material.
 func (k Key) AuthenticatedData() []byte {
 	k.Tag = AuthTag{}
 	k.Versions = slices.Clone(k.Versions)
@@ -95,11 +98,13 @@ func (c Change) SameRequest(other Change) bool {
 	return c.Request != 0 && c.Request == other.Request && c.By == other.By && c.At.Time().Sub(other.At.Time()).Abs() < RepeatTime
 }
 
-// maxRecentChanges is the maximum length of Key.RecentChanges: after more changes of a key, a repeated request counts as a new one. A record with 20 changes is
-// small enough for the cache of package kms.
+// maxRecentChanges is the maximum length of Key.RecentChanges: after more changes of a key, a
+// repeated request counts as a new one. A record with 20 changes is small enough for the cache of
+// package kms.
 const maxRecentChanges = 20
 
-// withChange returns the record after a change, with the next revision. It keeps earlier changes in RecentChanges that a client may still repeat.
+// withChange returns the record after a change, with the next revision. It keeps earlier changes in
+// RecentChanges that a client may still repeat.
 func (k Key) withChange(change Change) Key {
 	k.Revision++
 	isInVersions := func(c Change) bool {

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// DeletionAuthorization is the first of two authorizations to delete a key that has the policy DualAuthDelete.
+// DeletionAuthorization is the first of two authorizations to delete a key that has the policy
+// DualAuthDelete.
 type DeletionAuthorization struct {
 	APIKey  ID     `cbor:"1,keyasint"`
 	Person  string `cbor:"2,keyasint,omitempty"` // the OpenID provider's id for the person who used the API key; "": the caller had its secret
@@ -26,7 +27,8 @@ type Registration struct {
 	Updated            Change `cbor:"7,keyasint"`
 }
 
-// UpdateKey changes the record of a key, but not its material. Fields with a zero value change nothing. The proposer has checked that the key allows the change.
+// UpdateKey changes the record of a key, but not its material. Fields with a zero value change
+// nothing. The proposer has checked that the key allows the change.
 type UpdateKey struct {
 	TagVersion
 	Key              ID      `cbor:"1,keyasint"`
@@ -125,8 +127,9 @@ func (k *Key) RegistrationIndex(resource string) int {
 	return slices.IndexFunc(k.Registrations, func(r Registration) bool { return r.Resource == resource })
 }
 
-// Limits for the notifications of kind KeySync in 24 hours. Without the first, programs could replace all notifications that operators have not read yet. Without
-// the second, a caller with a role for one key could use up the first.
+// Limits for the notifications of kind KeySync in 24 hours. Without the first, programs could
+// replace all notifications that operators have not read yet. Without the second, a caller with a
+// role for one key could use up the first.
 const (
 	MaxSyncsPerDay       = MaxNotifications / 10
 	MaxSyncsOfAKeyPerDay = 10
@@ -134,7 +137,8 @@ const (
 	day = Time(24 * time.Hour)
 )
 
-// CheckSync returns ErrTooManySyncs if the state would not make another notification of kind KeySync for this key.
+// CheckSync returns ErrTooManySyncs if the state would not make another notification of kind
+// KeySync for this key.
 func (v *View) CheckSync(key ID, at Time) error { return checkSync(v.snap.get(), key, at) }
 
 func checkSync(from reader, key ID, at Time) error {
@@ -146,9 +150,11 @@ func checkSync(from reader, key ID, at Time) error {
 	return err
 }
 
-// updateAliases makes the aliases of a key lead to it. It returns ErrAliasTaken if one of them belongs to another key that is not destroyed.
+// updateAliases makes the aliases of a key lead to it. It returns ErrAliasTaken if one of them
+// belongs to another key that is not destroyed.
 //
-// An alias of a destroyed key is free, but leads to that key until another key takes it. So people can still restore or purge a key by its alias.
+// An alias of a destroyed key is free, but leads to that key until another key takes it. So people
+// can still restore or purge a key by its alias.
 func (t *tx) updateAliases(before, after *Key) error {
 	isRestored := before.State == KeyDestroyed && after.State != KeyDestroyed
 	for _, alias := range after.Metadata.Aliases {
@@ -195,7 +201,8 @@ func (t *tx) aliasHolder(alias string) (holder Key, err error) {
 	return holder, err
 }
 
-// policyAndRegistrationEntries returns the entries of a key in two more indexes: that of the active keys which a policy rotates, and that of the keys with registrations.
+// policyAndRegistrationEntries returns the entries of a key in two more indexes: that of the active
+// keys which a policy rotates, and that of the keys with registrations.
 func policyAndRegistrationEntries(k *Key) (entries []indexEntry) {
 	if policy := k.Metadata.Policies.Rotation; policy.Enabled && k.State == KeyActive {
 		key := dbKey(prefixSchedule, []byte{policy.Months}, u64(uint64(k.CurrentVersion().Created.At)), k.ID[:])
@@ -207,8 +214,9 @@ func policyAndRegistrationEntries(k *Key) (entries []indexEntry) {
 	return entries
 }
 
-// KeysDueForRotation calls f with the id of each active key whose current version is as old as its rotation policy allows, until f returns false. month is the
-// length of a month in nanoseconds, at most that of a year.
+// KeysDueForRotation calls f with the id of each active key whose current version is as old as its
+// rotation policy allows, until f returns false. month is the length of a month in nanoseconds, at
+// most that of a year.
 func (v *View) KeysDueForRotation(now, month Time, f func(ID) bool) (err error) {
 	more := true
 	for months := Time(1); months <= math.MaxUint8 && months*month < now && more && err == nil; months++ {
@@ -224,7 +232,8 @@ func (v *View) KeysDueForRotation(now, month Time, f func(ID) bool) (err error) 
 	return err
 }
 
-// RegisteredKeys returns the ids of the keys that have registrations and are not destroyed, in ascending order.
+// RegisteredKeys returns the ids of the keys that have registrations and are not destroyed, in
+// ascending order.
 func (v *View) RegisteredKeys() (ids []ID, err error) {
 	err = scanPrefix(v.snap.get(), dbKey(prefixRegistered), func(key, _ []byte) (bool, error) {
 		ids = append(ids, idAtEnd(key))

@@ -11,9 +11,10 @@ import (
 // MaxBlobSize is the maximum size of a blob in bytes.
 const MaxBlobSize = 16 << 10
 
-// Material is the encrypted material of one key version. Usually it has one blob, encrypted under the current master key. From the start of a rewrap until the
-// cutover or a cancel it must have two blobs with the same material: one under the current and one under the new master key. ServiceState says what the state
-// accepts now.
+// Material is the encrypted material of one key version. Usually it has one blob, encrypted under
+// the current master key. From the start of a rewrap until the cutover or a cancel it must have two
+// blobs with the same material: one under the current and one under the new master key.
+// ServiceState says what the state accepts now.
 type Material struct {
 	Order Digest        `cbor:"1,keyasint"` // the open order that requires two blobs; zero: none
 	Blobs []PatternBlob `cbor:"2,keyasint"`
@@ -26,7 +27,8 @@ type PatternBlob struct {
 	Blob    []byte  `cbor:"2,keyasint"`
 }
 
-// checkNotRestricted returns an error while a rotation with the policy restricted allows no new material.
+// checkNotRestricted returns an error while a rotation with the policy restricted allows no new
+// material.
 func (t *tx) checkNotRestricted() error {
 	if t.control.serviceState().MasterKeyRotationInProgress {
 		return ErrMasterKeyRotationInProgress
@@ -34,8 +36,8 @@ func (t *tx) checkNotRestricted() error {
 	return nil
 }
 
-// storeMaterial stores the blobs of a new key version, and returns their number. It returns ErrMasterKeyChanged if they are not encrypted under the master keys
-// that the state requires now.
+// storeMaterial stores the blobs of a new key version, and returns their number. It returns
+// ErrMasterKeyChanged if they are not encrypted under the master keys that the state requires now.
 func (t *tx) storeMaterial(class Class, m Material) (uint64, error) {
 	service := t.control.serviceState()
 	switch {
@@ -80,7 +82,8 @@ type CreateKey struct {
 	Request       uint64      `cbor:"10,keyasint,omitempty"` // identifies the client's request, see Change.Request
 	APIKeyDigests []Digest    `cbor:"11,keyasint,omitzero"`  // APIKeyRecord.Digest of all API keys that the proposing node has; nil: do not compare them
 	OtherIDs      []ID        `cbor:"12,keyasint,omitempty"` // ids that the key may have from an earlier attempt of the same request
-	// InstanceRevision is the revision that the settings of the instance must have, as in all commands with this field. It matters only for KMS keys.
+	// InstanceRevision is the revision that the settings of the instance must have, as in all
+	// commands with this field. It matters only for KMS keys.
 	InstanceRevision uint64 `cbor:"13,keyasint,omitempty"`
 }
 
@@ -108,7 +111,8 @@ func (c *CreateKey) apply(t *tx) error {
 	return c.store(t, k)
 }
 
-// applyInAnyRotation is like apply, but also creates the key during a rotation with the policy restricted.
+// applyInAnyRotation is like apply, but also creates the key during a rotation with the policy
+// restricted.
 func (c *CreateKey) applyInAnyRotation(t *tx) error {
 	k, err := c.check(t)
 	if err != nil {
@@ -150,7 +154,8 @@ func (c *CreateKey) store(t *tx, k Key) error {
 	return t.changeKey(&Key{}, &k)
 }
 
-// checkNotCreated returns ErrKeyExists if the request has already created a key with one of the ids.
+// checkNotCreated returns ErrKeyExists if the request has already created a key with one of the
+// ids.
 func (t *tx) checkNotCreated(request Change, ids []ID) error {
 	for _, id := range ids {
 		found, err := t.exists(dbKey(prefixKey, id[:]))
@@ -180,7 +185,8 @@ func (c *CreateKey) ApplyTo(Key) (Key, error) {
 	}, nil
 }
 
-// AddKeyVersion gives a key new material: a new version, or the material of a version whose blob is quarantined.
+// AddKeyVersion gives a key new material: a new version, or the material of a version whose blob is
+// quarantined.
 type AddKeyVersion struct {
 	TagVersion
 	Key              ID       `cbor:"1,keyasint"`
@@ -188,7 +194,8 @@ type AddKeyVersion struct {
 	Version          ID       `cbor:"3,keyasint"` // id of the new version
 	Material         Material `cbor:"4,keyasint"`
 	Imported         bool     `cbor:"5,keyasint"`
-	// Replaces is the number of the version with the quarantined blob; 0: add a version. The proposer has checked that the material is the same.
+	// Replaces is the number of the version with the quarantined blob; 0: add a version. The
+	// proposer has checked that the material is the same.
 	Replaces uint32  `cbor:"6,keyasint,omitempty"`
 	By       string  `cbor:"7,keyasint"`
 	At       Time    `cbor:"8,keyasint"`
@@ -282,8 +289,9 @@ func (c *AddKeyVersion) ApplyTo(k Key) (Key, error) {
 // MaxBulkKeys is the maximum number of keys in a CreateKeys.
 const MaxBulkKeys = 2048
 
-// CreateKeys creates or imports many keys: all of them, or none. Result.BlobNumber is the blob number of the first key. The others have the numbers after it.
-// Result.Count says how many keys were created.
+// CreateKeys creates or imports many keys: all of them, or none. Result.BlobNumber is the blob
+// number of the first key. The others have the numbers after it. Result.Count says how many keys
+// were created.
 type CreateKeys struct {
 	TagVersion
 	Order    Digest    `cbor:"1,keyasint"` // Material.Order of every key
@@ -308,8 +316,8 @@ type BulkKey struct {
 	Tag        AuthTag     `cbor:"6,keyasint"`
 }
 
-// CommandAt returns the command that creates the i-th key alone, without its blobs. Only the command for the first key has OtherIDs: if it is rejected,
-// CreateKeys creates no key at all.
+// CommandAt returns the command that creates the i-th key alone, without its blobs. Only the
+// command for the first key has OtherIDs: if it is rejected, CreateKeys creates no key at all.
 func (c *CreateKeys) CommandAt(i int) *CreateKey {
 	k := &c.Keys[i]
 	create := &CreateKey{
@@ -376,7 +384,8 @@ func (c *CreateKeys) apply(t *tx) error {
 	return nil
 }
 
-// checkDistinct returns an error if two keys have the same id or alias. CreateKey.apply cannot see this: it reads the state before this entry.
+// checkDistinct returns an error if two keys have the same id or alias. CreateKey.apply cannot
+// see this: it reads the state before this entry.
 func (c *CreateKeys) checkDistinct() error {
 	keys := make(map[ID]bool, len(c.Keys))
 	aliases := map[string]bool{}

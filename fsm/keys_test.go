@@ -7,7 +7,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// createKeysCommand returns a command that creates keys with these ids, encrypted as the state requires it now.
+// createKeysCommand returns a command that creates keys with these ids, encrypted as the state
+// requires it now.
 func (w *testCluster) createKeysCommand(ids ...byte) *CreateKeys {
 	v := w.view()
 	defer v.Close()
@@ -23,7 +24,8 @@ func (w *testCluster) createKeysCommand(ids ...byte) *CreateKeys {
 	return c
 }
 
-// TestCreateKeys: keys that are created together get consecutive blob numbers, and are rotated like other keys.
+// TestCreateKeys: keys that are created together get consecutive blob numbers, and are rotated like
+// other keys.
 func TestCreateKeys(t *testing.T) {
 	w := newInitializedCluster(t, 1)
 	if r := w.mustPropose(w.createKeysCommand(2, 3, 4)); r.BlobNumber != 2 || r.Count != 3 {
@@ -90,8 +92,8 @@ func TestCreateKeysIsAllOrNothing(t *testing.T) {
 	w.expectRejected(t, rejected{"the policy restricted", early, ErrMasterKeyRotationInProgress})
 }
 
-// TestRepeatedRequestCreatesKeysOnce: two nodes can get the same request at different times, and then give the keys different ids. Only the first command is
-// accepted.
+// TestRepeatedRequestCreatesKeysOnce: two nodes can get the same request at different times, and
+// then give the keys different ids. Only the first command is accepted.
 func TestRepeatedRequestCreatesKeysOnce(t *testing.T) {
 	w := newInitializedCluster(t, 0)
 	one := func(id byte, at, request uint64, others ...ID) *CreateKey {

@@ -10,8 +10,8 @@ import (
 type NewKeys struct {
 	Count uint64 // may be too high by a thousandth, but is 0 if there is no such material
 	Since Time   // when the first of it was made; 0 if Count is 0
-	// Partial is set if the index is from before this node opened its store or installed a snapshot.
-	// Count and Since then cover only the entries that it has applied since.
+	// Partial is set if the index is from before this node opened its store or installed a
+	// snapshot. Count and Since then cover only the entries that it has applied since.
 	Partial bool
 }
 

@@ -10,10 +10,12 @@ import (
 // MaxNotifications is the number of notifications that the state keeps: the newest ones.
 const MaxNotifications = 1000
 
-// maxWebhooks is the number of webhooks whose positions the state keeps. A configuration has fewer, but the state does not know which webhooks are still in use.
+// maxWebhooks is the number of webhooks whose positions the state keeps. A configuration has fewer,
+// but the state does not know which webhooks are still in use.
 const maxWebhooks = 64
 
-// Notification tells people that something has happened. The state makes it with the command that causes it. Package api/admin makes the text.
+// Notification tells people that something has happened. The state makes it with the command that
+// causes it. Package api/admin makes the text.
 type Notification struct {
 	Number      uint64           `cbor:"1,keyasint"` // from 1
 	At          Time             `cbor:"2,keyasint"`
@@ -28,7 +30,8 @@ type Notification struct {
 	Stall       *Stall           `cbor:"11,keyasint,omitzero"` // why the order stands still
 }
 
-// NotificationKind says what has happened. The state contains the numbers: never use one again for something else.
+// NotificationKind says what has happened. The state contains the numbers: never use one again for
+// something else.
 type NotificationKind uint8
 
 // Values of NotificationKind. As in type Rotation, a rotation can also be an init or a recovery.
@@ -68,7 +71,8 @@ func (k NotificationKind) String() string {
 	return fmt.Sprintf("kind %d", uint8(k))
 }
 
-// addNotification adds a notification with the next number, and removes the oldest one if there are too many.
+// addNotification adds a notification with the next number, and removes the oldest one if there are
+// too many.
 func (t *tx) addNotification(n Notification) {
 	t.notifyWatchers()
 	cluster := t.mutableCluster()
@@ -86,8 +90,8 @@ func (t *tx) addRotationNotification(kind NotificationKind, at Time, unit uint32
 	t.addNotification(Notification{At: at, Kind: kind, Order: r.Order, OrderNumber: r.Number, Unit: unit, Keys: keys})
 }
 
-// SetUnitDown notes that the node of a unit does not answer the leader, or answers again. The state makes a notification if that is new. Only the leader may
-// propose the command.
+// SetUnitDown notes that the node of a unit does not answer the leader, or answers again. The state
+// makes a notification if that is new. Only the leader may propose the command.
 type SetUnitDown struct {
 	Unit uint32 `cbor:"1,keyasint"`
 	Down bool   `cbor:"2,keyasint"`
@@ -111,8 +115,9 @@ func (c *SetUnitDown) apply(t *tx) error {
 	return nil
 }
 
-// AnnounceExpiry notes that the certificate of a unit's node expires soon, or that of its CA. The state makes one notification for each certificate, which it
-// recognizes by the time of its expiry. Only the leader may propose the command.
+// AnnounceExpiry notes that the certificate of a unit's node expires soon, or that of its CA. The
+// state makes one notification for each certificate, which it recognizes by the time of its expiry.
+// Only the leader may propose the command.
 type AnnounceExpiry struct {
 	Unit    uint32 `cbor:"1,keyasint"`
 	OfCA    bool   `cbor:"2,keyasint"`
@@ -147,8 +152,8 @@ func (c *AnnounceExpiry) apply(t *tx) error {
 	return nil
 }
 
-// DismissNotifications marks notifications as read. Result.Count says how many were not marked before. Numbers of notifications that the state no longer keeps
-// have no effect.
+// DismissNotifications marks notifications as read. Result.Count says how many were not marked
+// before. Numbers of notifications that the state no longer keeps have no effect.
 type DismissNotifications struct {
 	Numbers []uint64 `cbor:"1,keyasint,omitempty"`
 	Through uint64   `cbor:"2,keyasint,omitempty"` // also dismiss all notifications up to this number
@@ -186,8 +191,8 @@ type WebhookPosition struct {
 	At      Time   `cbor:"3,keyasint"` // when it accepted that one
 }
 
-// AdvanceWebhook stores the position of a webhook. A position never decreases. Only the leader may propose the command: with a wrong position, another node
-// could keep notifications from people.
+// AdvanceWebhook stores the position of a webhook. A position never decreases. Only the leader may
+// propose the command: with a wrong position, another node could keep notifications from people.
 type AdvanceWebhook WebhookPosition
 
 func (c *AdvanceWebhook) apply(t *tx) error {

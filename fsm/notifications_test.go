@@ -74,7 +74,8 @@ func TestOnlyNewNotificationsAreKept(t *testing.T) {
 	)
 }
 
-// TestWebhookPositions: a position never decreases, and the state does not grow with each webhook that was ever configured.
+// TestWebhookPositions: a position never decreases, and the state does not grow with each webhook
+// that was ever configured.
 func TestWebhookPositions(t *testing.T) {
 	w := newTestCluster(t, 1, 1)
 	position := func(webhook byte) (taken uint64, known bool) {

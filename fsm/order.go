@@ -9,8 +9,10 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// SubmitOrder submits an order that administrators have signed. The leader has checked the signatures. An init, a rotation and a recovery stay open, a cancel
-// and a quarantine change the open order, and all other orders are complete with this log entry. To submit an order again is no error.
+// SubmitOrder submits an order that administrators have signed. The leader has checked the
+// signatures. An init, a rotation and a recovery stay open, a cancel and a quarantine change the
+// open order, and all other orders are complete with this log entry. To submit an order again is no
+// error.
 type SubmitOrder struct {
 	Order        []byte   `cbor:"1,keyasint"` // order.SignedOrder, DER
 	At           Time     `cbor:"2,keyasint"`
@@ -84,8 +86,9 @@ func decodeOrder(der []byte) (*order.Order, Digest, error) {
 	return o, signed.Digest(), nil
 }
 
-// checkOrder makes the checks for orders of all kinds. The leader checks signatures (reconcile.ProposalVerifier). Here every node checks that the order names
-// the administrators of the instance. So nobody gains authority by changing the disk of one node, not even of the leader.
+// checkOrder makes the checks for orders of all kinds. The leader checks signatures
+// (reconcile.ProposalVerifier). Here every node checks that the order names the administrators of
+// the instance. So nobody gains authority by changing the disk of one node, not even of the leader.
 func (t *tx) checkOrder(o *order.Order, at Time) error {
 	cluster := &t.control.cluster
 	switch {
@@ -146,8 +149,9 @@ func (t *tx) openOrder(o *order.Order, digest Digest, c *SubmitOrder) error {
 	return nil
 }
 
-// checkPreconditions checks whether an init, a rotation or a recovery can start, according to the last reports of the units. It returns the administrators
-// (DER), which must be the same in all units.
+// checkPreconditions checks whether an init, a rotation or a recovery can start, according to the
+// last reports of the units. It returns the administrators (DER), which must be the same in all
+// units.
 func (t *tx) checkPreconditions(o *order.Order, c *SubmitOrder) ([]byte, error) {
 	if err := t.checkNoOpenOrder(o); err != nil {
 		return nil, err
@@ -200,7 +204,8 @@ func joinNumbers(numbers []uint32) string {
 	return strings.Trim(strings.ReplaceAll(fmt.Sprint(numbers), " ", ", "), "[]")
 }
 
-// checkNoOpenOrder returns an error if an order is open, or if o was signed for another master key than the current one.
+// checkNoOpenOrder returns an error if an order is open, or if o was signed for another master key
+// than the current one.
 func (t *tx) checkNoOpenOrder(o *order.Order) error {
 	if open := t.control.openRotation(); open != nil {
 		return ErrOrderOpen.with("order %d is %v", open.Number, open.State)
@@ -211,7 +216,8 @@ func (t *tx) checkNoOpenOrder(o *order.Order) error {
 	return nil
 }
 
-// checkUnitList returns ErrOrderUnits if the order names other units than the enrolled ones and those that it enrolls itself. An init enrolls all known units.
+// checkUnitList returns ErrOrderUnits if the order names other units than the enrolled ones and
+// those that it enrolls itself. An init enrolls all known units.
 func (t *tx) checkUnitList(o *order.Order) error {
 	want := 0
 	for _, u := range t.control.units {
@@ -243,8 +249,8 @@ func (t *tx) lastReport(number uint32) (*order.Report, error) {
 	return s.Report, nil
 }
 
-// checkUnitReport checks whether a unit can take part in an init, a rotation or a recovery, according to its last report. administrators (DER) is what the unit
-// must have.
+// checkUnitReport checks whether a unit can take part in an init, a rotation or a recovery,
+// according to its last report. administrators (DER) is what the unit must have.
 func checkUnitReport(o *order.Order, number uint32, r *order.Report, administrators []byte) error {
 	list, err := order.DecodeAdministrators(r.Administrators)
 	if err != nil {
@@ -265,7 +271,8 @@ func checkUnitReport(o *order.Order, number uint32, r *order.Report, administrat
 	if mustBeEmpty != (r.Registers.Current == masterkey.CurrentRegisterEmpty) {
 		return ErrCurrentRegister.with("the register of crypto unit %d is %v", number, r.Registers.Current)
 	}
-	// The unit that sends the master key in a recovery may have it as a retired key. The unit checks that itself.
+	// The unit that sends the master key in a recovery may have it as a retired key. The unit
+	// checks that itself.
 	canDiffer := mustBeEmpty || o.Kind == order.Recover && r.Retired > 0
 	if !canDiffer && r.Registers.CurrentPattern != o.CurrentPattern {
 		return ErrCurrentRegister.with("the register of crypto unit %d has %v", number, r.Registers.CurrentPattern)
@@ -273,7 +280,8 @@ func checkUnitReport(o *order.Order, number uint32, r *order.Report, administrat
 	return nil
 }
 
-// subjectRotation returns the open rotation that a cancel or a quarantine names. It returns an error if it is too late to change that rotation.
+// subjectRotation returns the open rotation that a cancel or a quarantine names. It returns an
+// error if it is too late to change that rotation.
 func (t *tx) subjectRotation(o *order.Order) (*Rotation, error) {
 	r := t.control.rotation
 	switch {
@@ -300,7 +308,8 @@ func (t *tx) cancel(o *order.Order, digest Digest, c *SubmitOrder) error {
 	return nil
 }
 
-// undoRotation notes that o cancels the open order, puts that order in the given state, and deletes the next epoch. The current epoch was never changed.
+// undoRotation notes that o cancels the open order, puts that order in the given state, and deletes
+// the next epoch. The current epoch was never changed.
 func (t *tx) undoRotation(o *order.Order, digest Digest, state RotationState, at Time) error {
 	r := t.mutableRotation()
 	if err := t.relateOrder(r.Order, digest); err != nil {

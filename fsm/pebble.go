@@ -18,11 +18,12 @@ import (
 	"tumbler/overload"
 )
 
-// tableFormat is the format of the tables in the log. All members of a cluster must be able to read it: changing it needs a new feature level.
+// tableFormat is the format of the tables in the log. All members of a cluster must be able to
+// read it: changing it needs a new feature level.
 const tableFormat = sstable.TableFormatPebblev4
 
-// maxManifestSize is the size in bytes from which Pebble starts a new manifest, its log of changes to
-// the list of tables. Each snapshot copies that log, and allocates 32 KiB for each change. With
+// maxManifestSize is the size in bytes from which Pebble starts a new manifest, its log of changes
+// to the list of tables. Each snapshot copies that log, and allocates 32 KiB for each change. With
 // Pebble's default of 128 MiB, every rotation would make all later snapshots need more memory and
 // time. A large store writes a new manifest only after as many changes as it has tables.
 const maxManifestSize = 32 << 10
@@ -37,8 +38,8 @@ func (s *Store) options() *pebble.Options {
 	return o
 }
 
-// PebbleOptions returns the options of a store. The store needs no write-ahead log, since Raft has a log, and no compression, since ciphertext does not get
-// smaller.
+// PebbleOptions returns the options of a store. The store needs no write-ahead log, since Raft has
+// a log, and no compression, since ciphertext does not get smaller.
 func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 	o := &pebble.Options{
 		Cache:                       cache,
@@ -53,11 +54,12 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 		MaxManifestFileSize:         maxManifestSize,
 	}
 	// If a table overlaps the memtable, wait for its flush. Pebble would otherwise queue the table,
-	// and double the size of all later memtables, however empty they are. Only the write of a clean-up
-	// overlaps the tables of a rewrap, and the clean-up flushes that write at once anyway.
+	// and double the size of all later memtables, however empty they are. Only the write of a
+	// clean-up overlaps the tables of a rewrap, and the clean-up flushes that write at once anyway.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
-	// Ingest the tables of a rewrap into the lowest level, even if a file there has keys on both sides of a table. Pebble would soon write a table in a higher
-	// level again, to merge it with others.
+	// Ingest the tables of a rewrap into the lowest level, even if a file there has keys on both
+	// sides of a table. Pebble would soon write a table in a higher level again, to merge it with
+	// others.
 	o.Experimental.IngestSplit = func() bool { return true }
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
@@ -66,12 +68,14 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 	return o
 }
 
-// maxPacedSublevels is the depth of Pebble's level 0 from which nothing is paced, since each sublevel makes reads slower.
+// maxPacedSublevels is the depth of Pebble's level 0 from which nothing is paced, since each
+// sublevel makes reads slower.
 const maxPacedSublevels = 8
 
-// PaceBackgroundWork slows down the store's flushes and compactions for some seconds. Call it again and again while clients wait during a rotation: all nodes
-// then compact at the same time, and for longer than they rewrap. The store keeps its full speed while a command waits for this work, and when it has fallen
-// behind.
+// PaceBackgroundWork slows down the store's flushes and compactions for some seconds. Call it again
+// and again while clients wait during a rotation: all nodes then compact at the same time, and for
+// longer than they rewrap. The store keeps its full speed while a command waits for this work, and
+// when it has fallen behind.
 func (s *Store) PaceBackgroundWork() {
 	s.pacer.Renew(func() bool {
 		s.mu.RLock()
@@ -128,8 +132,9 @@ func isDiskError(err error) bool {
 	return false
 }
 
-// eventListener stops the node if the disk cannot be written. Pebble would retry for ever, and the apply goroutine would wait. The callback does not call
-// Store.fail, because Pebble holds a mutex during the call.
+// eventListener stops the node if the disk cannot be written. Pebble would retry for ever, and the
+// apply goroutine would wait. The callback does not call Store.fail, because Pebble holds a mutex
+// during the call.
 func (s *Store) eventListener() *pebble.EventListener {
 	listener := &pebble.EventListener{
 		WriteStallBegin: func(pebble.WriteStallBeginInfo) { s.pacer.Suspend() },
@@ -145,8 +150,9 @@ func (s *Store) eventListener() *pebble.EventListener {
 	return listener
 }
 
-// descriptorRetryFS opens files with overload.OpenFile. If the process has no file descriptor left, that closes connections and tries again. Otherwise too many
-// connections would stop the store, and with it the node.
+// descriptorRetryFS opens files with overload.OpenFile. If the process has no file descriptor left,
+// that closes connections and tries again. Otherwise too many connections would stop the store, and
+// with it the node.
 type descriptorRetryFS struct{ vfs.FS }
 
 func (f descriptorRetryFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
@@ -173,8 +179,8 @@ func (f descriptorRetryFS) Unwrap() vfs.FS { return f.FS }
 
 const checkpointPrefix = "checkpoint-"
 
-// unsyncedCheckpointFS does not sync the files of checkpoints. While a checkpoint is made, no log entry is applied, so it must be fast. The snapshot store
-// syncs the files later.
+// unsyncedCheckpointFS does not sync the files of checkpoints. While a checkpoint is made, no log
+// entry is applied, so it must be fast. The snapshot store syncs the files later.
 type unsyncedCheckpointFS struct{ vfs.FS }
 
 func inCheckpoint(path string) bool {
@@ -238,7 +244,8 @@ func syncDir(files vfs.FS, path string) error {
 	return errors.Join(failpoint.Step("store-dir-sync", dir.Sync), dir.Close())
 }
 
-// walk calls each for every file and directory below root/dir, with its path relative to root. A directory comes before its content.
+// walk calls each for every file and directory below root/dir, with its path relative to root. A
+// directory comes before its content.
 func walk(files vfs.FS, root, dir string, each func(relative string, isDir bool) error) error {
 	names, err := files.List(files.PathJoin(root, dir))
 	if err != nil {

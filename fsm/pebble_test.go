@@ -46,8 +46,9 @@ func (f *countedFile) count() {
 	}
 }
 
-// TestCheckpointsAreMadeWithoutDiskSyncs: no log entry is applied while a checkpoint is made, so unsyncedCheckpointFS makes checkpoints without disk syncs.
-// Without it there are syncs. A flush always syncs.
+// TestCheckpointsAreMadeWithoutDiskSyncs: no log entry is applied while a checkpoint is made, so
+// unsyncedCheckpointFS makes checkpoints without disk syncs. Without it there are syncs. A flush
+// always syncs.
 func TestCheckpointsAreMadeWithoutDiskSyncs(t *testing.T) {
 	for _, unsynced := range []bool{true, false} {
 		counter := &syncCounter{FS: vfs.Default}
@@ -83,8 +84,9 @@ func TestCheckpointsAreMadeWithoutDiskSyncs(t *testing.T) {
 	}
 }
 
-// TestRotationsGrowNeitherMemtableNorManifest does to Pebble what rotations do if each begins during
-// the clean-up of the last one. Memtable and manifest decide how much memory a small store needs.
+// TestRotationsGrowNeitherMemtableNorManifest does to Pebble what rotations do if each begins
+// during the clean-up of the last one. Memtable and manifest decide how much memory a small store
+// needs.
 func TestRotationsGrowNeitherMemtableNorManifest(t *testing.T) {
 	files, options := vfs.NewMem(), PebbleOptions(nil)
 	options.FS, options.Logger = files, pebbleLogger{&Store{config: Config{Logger: hclog.NewNullLogger()}}}

@@ -5,16 +5,19 @@ import (
 	"sync/atomic"
 )
 
-// MaxCachedSize is the size in bytes of the largest record that views keep in memory after they have decoded it.
+// MaxCachedSize is the size in bytes of the largest record that views keep in memory after they
+// have decoded it.
 const MaxCachedSize = 2048
 
 // recordSlots is how many such records there are at most.
 const recordSlots = 8192
 
-// recordCache keeps decoded records for as long as no command changes them. All views of one Pebble store share it, whatever their index.
+// recordCache keeps decoded records for as long as no command changes them. All views of one Pebble
+// store share it, whatever their index.
 //
-// Each key of the store belongs to one slot. A slot has one record, and "changed": the index of the last command that changed any key of the slot. The apply
-// goroutine sets it before a view can show the command. So two views have the same record if changed ≤ the index of the older view.
+// Each key of the store belongs to one slot. A slot has one record, and "changed": the index of the
+// last command that changed any key of the slot. The apply goroutine sets it before a view can show
+// the command. So two views have the same record if changed ≤ the index of the older view.
 type recordCache struct {
 	seed          maphash.Seed
 	slots         [recordSlots]cacheSlot
@@ -46,7 +49,8 @@ func (c *recordCache) noteRangeChange(prefix byte, index uint64) {
 	c.prefixChanged[prefix].Store(index)
 }
 
-// getCached returns the value of a key in a view, or ErrNotFound. Unless the cache has the value, it calls decode. Callers share the result.
+// getCached returns the value of a key in a view, or ErrNotFound. Unless the cache has the value,
+// it calls decode. Callers share the result.
 func getCached[T any](v *View, key []byte, decode func(key, value []byte) (T, error)) (decoded T, err error) {
 	slot := v.cache.slot(key)
 	known := slot.record.Load() // first the record: its view may be newer than v, and changed must have every command of that view

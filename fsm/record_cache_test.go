@@ -9,8 +9,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestEachViewShowsItsOwnRecords keeps a view of each state open. After each change it reads all views, from the oldest to the newest and back, so that each
-// finds records in the cache that an older or a newer one has put there.
+// TestEachViewShowsItsOwnRecords keeps a view of each state open. After each change it reads all
+// views, from the oldest to the newest and back, so that each finds records in the cache that an
+// older or a newer one has put there.
 func TestEachViewShowsItsOwnRecords(t *testing.T) {
 	w := newInitializedCluster(t, 2)
 	var views []*View

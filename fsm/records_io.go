@@ -11,8 +11,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// Prefixes of the keys in the store. Each comment has the rest of the key, an arrow, and the value. Numbers in keys have a fixed width, big-endian. Never
-// change a prefix: snapshots contain it.
+// Prefixes of the keys in the store. Each comment has the rest of the key, an arrow, and the value.
+// Numbers in keys have a fixed width, big-endian. Never change a prefix: snapshots contain it.
 const (
 	prefixMeta       byte = 'm' // "applied" → lastCommand; "forgotten" → recentResults.lastForgotten
 	prefixCluster    byte = 'c' // nothing → Cluster
@@ -126,11 +126,12 @@ func getBytes(from reader, key []byte) ([]byte, error) {
 	return slices.Clone(value), nil
 }
 
-// scanBatchSize is the number of keys that are read with one iterator. While an iterator is open, Pebble deletes none of the files that it started with.
+// scanBatchSize is the number of keys that are read with one iterator. While an iterator is open,
+// Pebble deletes none of the files that it started with.
 const scanBatchSize = 4096
 
-// scanRange calls f for every key from lower up to but not including upper (nil: all following ones), in order, until f returns false or an error. The bytes
-// are valid until f returns.
+// scanRange calls f for every key from lower up to but not including upper (nil: all following
+// ones), in order, until f returns false or an error. The bytes are valid until f returns.
 func scanRange(from reader, lower, upper []byte, f func(key, value []byte) (bool, error)) error {
 	for more := true; more; {
 		var err error
@@ -141,7 +142,8 @@ func scanRange(from reader, lower, upper []byte, f func(key, value []byte) (bool
 	return nil
 }
 
-// scanBatch does the work of scanRange for at most scanBatchSize keys. more reports whether scanRange must continue, and next is the key where it continues.
+// scanBatch does the work of scanRange for at most scanBatchSize keys. more reports whether
+// scanRange must continue, and next is the key where it continues.
 func scanBatch(from reader, lower, upper []byte, f func(key, value []byte) (bool, error)) (next []byte, more bool, err error) {
 	iter, err := from.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	if err != nil {
@@ -183,8 +185,8 @@ func getRecordsBetween[T any](from reader, lower, upper []byte) ([]T, error) {
 	return all, err
 }
 
-// controlState is the small part of the state that nearly every command and call needs. The store keeps it decoded in memory. Readers share it: a command that
-// changes it makes a copy.
+// controlState is the small part of the state that nearly every command and call needs. The store
+// keeps it decoded in memory. Readers share it: a command that changes it makes a copy.
 type controlState struct {
 	cluster  Cluster
 	settings *InstanceSettings      // never nil. A command replaces the record, and does not change it
@@ -198,7 +200,8 @@ type controlState struct {
 	loss       Loss
 }
 
-// clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are still shared.
+// clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are
+// still shared.
 func (c *controlState) clone() *controlState {
 	d := *c
 	d.units = slices.Clone(c.units)
@@ -238,7 +241,8 @@ func (c *controlState) openRotation() *Rotation {
 func (s *Store) loadControl(from reader) (*controlState, error) {
 	c := &controlState{settings: new(InstanceSettings)}
 	err := getRecord(from, keyCluster, &c.cluster)
-	// The record of a newer release may have unknown fields. The decoder reads the level before them.
+	// The record of a newer release may have unknown fields. The decoder reads the level before
+	// them.
 	if err := s.checkSupported(c.cluster.FeatureLevel); err != nil {
 		return nil, err
 	}

@@ -31,7 +31,8 @@ func TestRejectedKeyCommands(t *testing.T) {
 	another := apiKey
 	another.ID = ID{77}
 	w.mustPropose(&CreateAPIKey{APIKey: another})
-	// Somebody may add an API key to the disk of a node. When that node then applies older commands again, it must accept them.
+	// Somebody may add an API key to the disk of a node. When that node then applies older commands
+	// again, it must accept them.
 	w.mustPropose(create(func(c *CreateKey) { c.Key, c.APIKeyDigests = ID{88}, []Digest{apiKey.Digest()} }))
 	w.expectRejected(t,
 		rejected{"create: the key exists", create(func(c *CreateKey) { c.Key = one }), ErrKeyExists},

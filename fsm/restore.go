@@ -8,8 +8,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// Restoration is an order that restores a cluster from a backup. It is applied to the state in the backup, before a cluster starts with that state. It is no
-// command: a running cluster cannot be restored.
+// Restoration is an order that restores a cluster from a backup. It is applied to the state in the
+// backup, before a cluster starts with that state. It is no command: a running cluster cannot be
+// restored.
 type Restoration struct {
 	Order          []byte    // order.SignedOrder, DER
 	Administrators []byte    // who signed it: the administrators (DER) of the unit that the new cluster starts with
@@ -20,8 +21,10 @@ type Restoration struct {
 	Backup         Time // when the backup was made
 }
 
-// ApplyRestoration changes the state from a backup: it becomes the state of a new cluster with one unit, in a new incarnation. Raft must not use the store yet.
-// The caller has checked the signatures, and the unit has applied the order. If the error is a *CommandError, nothing was changed.
+// ApplyRestoration changes the state from a backup: it becomes the state of a new cluster with one
+// unit, in a new incarnation. Raft must not use the store yet. The caller has checked the
+// signatures, and the unit has applied the order. If the error is a *CommandError, nothing was
+// changed.
 func (s *Store) ApplyRestoration(c Restoration) error {
 	if err := s.checkStopped(); err != nil {
 		return err
@@ -105,8 +108,8 @@ func (t *tx) checkRestoration(o *order.Order, c *Restoration) error {
 	return t.checkUnitList(o)
 }
 
-// closeOpenOrder closes the order that was open in the backup. An order that had no cutover yet is cancelled. An order after its cutover is complete, because
-// the units that it waited for are gone.
+// closeOpenOrder closes the order that was open in the backup. An order that had no cutover yet is
+// cancelled. An order after its cutover is complete, because the units that it waited for are gone.
 func (t *tx) closeOpenOrder(o *order.Order, digest Digest, at Time) error {
 	open := t.control.openRotation()
 	if open == nil {
@@ -120,8 +123,9 @@ func (t *tx) closeOpenOrder(o *order.Order, digest Digest, at Time) error {
 	return t.undoRotation(o, digest, StateCancelled, at)
 }
 
-// retiredKeysOf returns the retired keys of the restored cluster, whose only unit has the given master keys. The master key of the cluster is not one of them,
-// even if the unit has it as a retired key: the recovery after the restore makes it the current one again.
+// retiredKeysOf returns the retired keys of the restored cluster, whose only unit has the given
+// master keys. The master key of the cluster is not one of them, even if the unit has it as a
+// retired key: the recovery after the restore makes it the current one again.
 func (t *tx) retiredKeysOf(unit uint32, keys []Pattern, now Time) (retired []RetiredKey) {
 	for _, p := range keys {
 		if p == (Pattern{}) || p == t.control.cluster.Pattern {

@@ -20,7 +20,8 @@ func (v *TagVersion) tagVersion() *TagVersion { return v }
 
 type taggedCommand interface{ tagVersion() *TagVersion }
 
-// SetTagVersion notes in a command which version of the record key has made its tags, if it has any.
+// SetTagVersion notes in a command which version of the record key has made its tags, if it has
+// any.
 func SetTagVersion(c Command, number uint32) {
 	if tagged, ok := c.(taggedCommand); ok {
 		tagged.tagVersion().RecordKey = StoredVersion(number)

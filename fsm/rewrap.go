@@ -66,7 +66,8 @@ func (c *AssignPartitions) apply(t *tx) error {
 	return nil
 }
 
-// rewrappingRotation returns the rotation with that order. It returns an error if its state does not accept rewrapped blobs now.
+// rewrappingRotation returns the rotation with that order. It returns an error if its state does
+// not accept rewrapped blobs now.
 func (t *tx) rewrappingRotation(digest Digest) (*Rotation, error) {
 	r := t.control.rotation
 	switch {
@@ -80,7 +81,8 @@ func (t *tx) rewrappingRotation(digest Digest) (*Rotation, error) {
 	return r, nil
 }
 
-// resetPartition starts a partition over in a new pass. It deletes the rewrapped blobs, and the statements of units that verified them.
+// resetPartition starts a partition over in a new pass. It deletes the rewrapped blobs, and the
+// statements of units that verified them.
 func (t *tx) resetPartition(p *Partition, at Time) error {
 	r := t.mutableRotation()
 	t.removeRange(blobKey(r.Rewrap.Epoch, p.From), blobKey(r.Rewrap.Epoch, p.End))
@@ -111,8 +113,9 @@ func (t *tx) resetPartition(p *Partition, at Time) error {
 	})
 }
 
-// PutBatch adds one rewrapped batch of a partition: the blobs with the numbers From to To-1. The blobs are in a table (BuildTable) in the Extensions of the log
-// entry. Pass and Lease must be those of the partition, and From must be its cursor. To submit a batch again is no error.
+// PutBatch adds one rewrapped batch of a partition: the blobs with the numbers From to To-1. The
+// blobs are in a table (BuildTable) in the Extensions of the log entry. Pass and Lease must be
+// those of the partition, and From must be its cursor. To submit a batch again is no error.
 type PutBatch struct {
 	Order     Digest `cbor:"1,keyasint"`
 	Partition uint32 `cbor:"2,keyasint"`
@@ -167,8 +170,8 @@ func (c *PutBatch) apply(t *tx) error {
 	return nil
 }
 
-// RepairBlob writes the same copy of a blob to all replicas, since at least one replica has a damaged copy. Some unit could decrypt the new copy. The blob is
-// no longer suspect.
+// RepairBlob writes the same copy of a blob to all replicas, since at least one replica has a
+// damaged copy. Some unit could decrypt the new copy. The blob is no longer suspect.
 type RepairBlob struct {
 	Key     ID     `cbor:"1,keyasint"`
 	Version uint32 `cbor:"2,keyasint"`
@@ -233,7 +236,8 @@ func (t *tx) resume(at Time) {
 	t.advance(at)
 }
 
-// quarantine applies an order that takes blobs out of the key store, because no unit can decrypt them.
+// quarantine applies an order that takes blobs out of the key store, because no unit can decrypt
+// them.
 func (t *tx) quarantine(o *order.Order, digest Digest, c *SubmitOrder) error {
 	open, err := t.subjectRotation(o)
 	if err != nil {
@@ -258,8 +262,9 @@ func (t *tx) quarantine(o *order.Order, digest Digest, c *SubmitOrder) error {
 	return nil
 }
 
-// checkQuarantine returns ErrQuarantineMismatch unless the rotation is blocked, and every reachable unit has reported that it cannot decrypt the blobs.
-// checkQuarantine does not read the blobs, because this replica may be the damaged one.
+// checkQuarantine returns ErrQuarantineMismatch unless the rotation is blocked, and every reachable
+// unit has reported that it cannot decrypt the blobs. checkQuarantine does not read the blobs,
+// because this replica may be the damaged one.
 func (t *tx) checkQuarantine(open *Rotation, o *order.Order) error {
 	if open.State != StateBlocked {
 		return ErrQuarantineMismatch.with("the rotation is not blocked")
@@ -282,7 +287,8 @@ func (t *tx) checkQuarantine(open *Rotation, o *order.Order) error {
 	return nil
 }
 
-// quarantineBlob removes a blob from both epochs. If the blob was rewrapped already, its partition starts over.
+// quarantineBlob removes a blob from both epochs. If the blob was rewrapped already, its partition
+// starts over.
 func (t *tx) quarantineBlob(number uint64, class Class, at Time) error {
 	r, cluster := t.mutableRotation(), t.mutableCluster()
 	key := blobKey(cluster.Epochs.Current, number)
@@ -304,7 +310,8 @@ func (t *tx) quarantineBlob(number uint64, class Class, at Time) error {
 	return nil
 }
 
-// Throttle is the limit that an operator has set for a rotation. Several copies of a Rotation share a Throttle: replace it, never change it.
+// Throttle is the limit that an operator has set for a rotation. Several copies of a Rotation share
+// a Throttle: replace it, never change it.
 type Throttle struct {
 	Paused  bool   `cbor:"1,keyasint"`
 	Rate    uint64 `cbor:"2,keyasint"` // keys per second, of all units together; 0: no limit
@@ -317,7 +324,8 @@ const MaxThrottleRate = 1_000_000_000
 // maxOperatorName is the maximum length of an operator's name in bytes.
 const maxOperatorName = 256
 
-// SetThrottle pauses, resumes or limits the rewrap of the open rotation. Fields that are nil do not change.
+// SetThrottle pauses, resumes or limits the rewrap of the open rotation. Fields that are nil do not
+// change.
 type SetThrottle struct {
 	Order  Digest  `cbor:"1,keyasint"`
 	Paused *bool   `cbor:"2,keyasint,omitempty"`

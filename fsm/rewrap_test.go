@@ -22,8 +22,8 @@ func (w *testCluster) quarantineOrder(numbers ...uint64) *SubmitOrder {
 	})
 }
 
-// TestQuarantineNeedsEveryReachableUnit: a blob becomes suspect while another one blocks the rotation. The new one can be quarantined only when every reachable
-// unit has tried to decrypt it.
+// TestQuarantineNeedsEveryReachableUnit: a blob becomes suspect while another one blocks the
+// rotation. The new one can be quarantined only when every reachable unit has tried to decrypt it.
 func TestQuarantineNeedsEveryReachableUnit(t *testing.T) {
 	w := newRewrappingCluster(t, 3)
 	w.reportSuspect(1, 1, 2, 3)
@@ -43,8 +43,8 @@ func TestQuarantineNeedsEveryReachableUnit(t *testing.T) {
 	w.advanceTo(StateComplete)
 }
 
-// TestQuarantinedBlobIsNotSuspectAgain: a unit may report a blob after it was quarantined. No other unit would try the blob, and the rotation would wait for
-// ever.
+// TestQuarantinedBlobIsNotSuspectAgain: a unit may report a blob after it was quarantined. No other
+// unit would try the blob, and the rotation would wait for ever.
 func TestQuarantinedBlobIsNotSuspectAgain(t *testing.T) {
 	w := newRewrappingCluster(t, 2)
 	w.reportSuspect(1, 1, 2, 3)
@@ -56,7 +56,8 @@ func TestQuarantinedBlobIsNotSuspectAgain(t *testing.T) {
 	w.advanceTo(StateComplete)
 }
 
-// TestRepairedBlobCanBecomeSuspectAgain: a new statement makes a repaired blob suspect again. An old statement that is submitted again does not.
+// TestRepairedBlobCanBecomeSuspectAgain: a new statement makes a repaired blob suspect again. An
+// old statement that is submitted again does not.
 func TestRepairedBlobCanBecomeSuspectAgain(t *testing.T) {
 	w := newRewrappingCluster(t, 2)
 	expectSuspects := func(want int, when string) {
@@ -80,7 +81,8 @@ func TestRepairedBlobCanBecomeSuspectAgain(t *testing.T) {
 	w.advanceTo(StateComplete)
 }
 
-// TestBatchWhileBlocked: units continue to rewrap and verify while the rotation is blocked. Then the repair of the last suspect blob leads to the cutover.
+// TestBatchWhileBlocked: units continue to rewrap and verify while the rotation is blocked. Then
+// the repair of the last suspect blob leads to the cutover.
 func TestBatchWhileBlocked(t *testing.T) {
 	w := newRewrappingCluster(t, 2)
 	repair := &RepairBlob{Key: ID{2}, Version: 1, Epoch: 1, Number: 2, Blob: w.blob(2)}
@@ -96,8 +98,8 @@ func TestBatchWhileBlocked(t *testing.T) {
 	w.advanceTo(StateComplete)
 }
 
-// TestDamagedReplicaIsRepairedAfterCutover: all blobs were verified before the cutover. If a unit cannot decrypt one later, only its replica is damaged, and
-// the rotation is not blocked.
+// TestDamagedReplicaIsRepairedAfterCutover: all blobs were verified before the cutover. If a unit
+// cannot decrypt one later, only its replica is damaged, and the rotation is not blocked.
 func TestDamagedReplicaIsRepairedAfterCutover(t *testing.T) {
 	w := newRewrappingCluster(t, 2)
 	cannotDecrypt := w.forgedStatement(order.CannotDecrypt, 3, func(s *order.Statement) {

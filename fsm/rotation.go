@@ -9,7 +9,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// advance moves the open order on until it has to wait for more evidence. order.Needs says which evidence each step needs. The units call it too.
+// advance moves the open order on until it has to wait for more evidence. order.Needs says which
+// evidence each step needs. The units call it too.
 func (t *tx) advance(at Time) {
 	for {
 		before := t.control.rotation.State
@@ -21,10 +22,12 @@ func (t *tx) advance(at Time) {
 	}
 }
 
-// maxSteps is the maximum length of Rotation.Steps. A rotation exceeds it only if its partitions start over many times.
+// maxSteps is the maximum length of Rotation.Steps. A rotation exceeds it only if its partitions
+// start over many times.
 const maxSteps = 64
 
-// setState puts the open order into a state, and adds that to Rotation.Steps. If there are too many steps, it leaves out one in the middle.
+// setState puts the open order into a state, and adds that to Rotation.Steps. If there are too many
+// steps, it leaves out one in the middle.
 func (t *tx) setState(state RotationState, at Time) {
 	r := t.mutableRotation()
 	r.State = state
@@ -34,7 +37,8 @@ func (t *tx) setState(state RotationState, at Time) {
 	}
 }
 
-// stepReady reports whether the evidence for step is complete. With ignoreApproval, a missing approval does not count.
+// stepReady reports whether the evidence for step is complete. With ignoreApproval, a missing
+// approval does not count.
 func (t *tx) stepReady(step order.Step, ignoreApproval bool) bool {
 	err := order.Needs(step, 0, t.control.evidence)
 	var missing *order.MissingEvidenceError
@@ -102,7 +106,8 @@ func (t *tx) advanceOnce(at Time) {
 	}
 }
 
-// allConfirmedOrFenced reports whether each of the units has made a statement of that kind, or was fenced by the open order.
+// allConfirmedOrFenced reports whether each of the units has made a statement of that kind, or was
+// fenced by the open order.
 func (t *tx) allConfirmedOrFenced(kind order.StatementKind, units []uint32) bool {
 	for _, n := range units {
 		u := t.control.unit(n)
@@ -113,7 +118,8 @@ func (t *tx) allConfirmedOrFenced(kind order.StatementKind, units []uint32) bool
 	return true
 }
 
-// isBlocked reports whether there are suspect blobs, and every reachable unit failed to decrypt each of them.
+// isBlocked reports whether there are suspect blobs, and every reachable unit failed to decrypt
+// each of them.
 func (t *tx) isBlocked() bool {
 	r := t.control.rotation
 	return len(r.SuspectBlobs) > 0 && !slices.ContainsFunc(r.SuspectBlobs, func(b SuspectBlob) bool { return !r.undecryptable(b) })
@@ -126,7 +132,8 @@ func (t *tx) block(at Time) {
 	t.addRotationNotification(RotationBlocked, at, 0, uint64(len(r.SuspectBlobs)))
 }
 
-// startRewrap opens the next epoch, and splits all blobs into partitions. From now on new keys have a blob in both epochs.
+// startRewrap opens the next epoch, and splits all blobs into partitions. From now on new keys have
+// a blob in both epochs.
 func (t *tx) startRewrap(at Time) {
 	r, cluster := t.mutableRotation(), t.mutableCluster()
 	cluster.Epochs.Last++
@@ -182,8 +189,8 @@ func (t *tx) complete(at Time) {
 	}
 }
 
-// FenceUnit fences a unit that has not confirmed the end of the open order in time, so that the order can close without it. The unit must install the current
-// master key before it serves again.
+// FenceUnit fences a unit that has not confirmed the end of the open order in time, so that the
+// order can close without it. The unit must install the current master key before it serves again.
 type FenceUnit struct {
 	Order Digest `cbor:"1,keyasint"`
 	Unit  uint32 `cbor:"2,keyasint"`
@@ -215,8 +222,8 @@ func (c *FenceUnit) apply(t *tx) error {
 	return nil
 }
 
-// SubmitApproval adds the administrators' approval of a step to the evidence of the open order. The leader has checked the signatures. To submit an approval
-// again is no error.
+// SubmitApproval adds the administrators' approval of a step to the evidence of the open order. The
+// leader has checked the signatures. To submit an approval again is no error.
 type SubmitApproval struct {
 	Order    Digest `cbor:"1,keyasint"`
 	Approval []byte `cbor:"2,keyasint"` // order.SignedApproval, DER
@@ -258,8 +265,9 @@ func (c *SubmitApproval) apply(t *tx) error {
 	return nil
 }
 
-// checkStepOrder returns ErrApprovalEarly if earlier steps are not complete: administrators must not approve a result that they cannot see yet. It returns
-// ErrApprovalNotRequired if the order needs no approval of the step.
+// checkStepOrder returns ErrApprovalEarly if earlier steps are not complete: administrators must
+// not approve a result that they cannot see yet. It returns ErrApprovalNotRequired if the order
+// needs no approval of the step.
 func (t *tx) checkStepOrder(step order.Step) error {
 	state, o := t.control.rotation.State, t.control.evidence.Order
 	withKeyParts := o.Kind == order.Init && o.Generator == 0
@@ -329,7 +337,8 @@ func readReceipt(from reader, digest Digest) (Receipt, error) {
 	return r, nil
 }
 
-// Evidence returns the receipt in the form that units and auditors check. rotation must be the record of the same order.
+// Evidence returns the receipt in the form that units and auditors check. rotation must be the
+// record of the same order.
 func (r Receipt) Evidence(rotation Rotation) (*order.Evidence, error) {
 	signed, err := order.DecodeSignedOrder(r.Order)
 	if err != nil {

@@ -62,7 +62,8 @@ func TestInitAndRotation(t *testing.T) {
 	}
 }
 
-// TestStepsOfARotation: the record has every state of a rotation with its time. A partition that starts over many times does not make the record long.
+// TestStepsOfARotation: the record has every state of a rotation with its time. A partition that
+// starts over many times does not make the record long.
 func TestStepsOfARotation(t *testing.T) {
 	w := newRewrappingCluster(t, 1)
 	for range maxSteps {
@@ -90,7 +91,8 @@ func TestStepsOfARotation(t *testing.T) {
 	}
 }
 
-// TestCancelAtEveryStateKeepsTheBytes: after a cancel, the blobs of the current epoch are unchanged, and there is no other epoch.
+// TestCancelAtEveryStateKeepsTheBytes: after a cancel, the blobs of the current epoch are
+// unchanged, and there is no other epoch.
 func TestCancelAtEveryStateKeepsTheBytes(t *testing.T) {
 	w := newInitializedCluster(t, 3)
 	blobs := func() (all []byte) {
@@ -145,13 +147,15 @@ func (w *testCluster) submitForged(kind order.StatementKind, pattern Pattern, un
 	}
 }
 
-// withKeyParts changes an order so that its master key comes from two key parts, and its steps need approvals.
+// withKeyParts changes an order so that its master key comes from two key parts, and its steps need
+// approvals.
 func withKeyParts(o *order.Order) {
 	o.Generator, o.Parts, o.Commit, o.Activate = 0, 2, order.NeedsApproval, order.NeedsApproval
 }
 
-// TestApprovalOrderOfInitWithKeyParts: administrators can approve a step only when the steps before it are complete. A rejected approval of another master key
-// does not keep the right one from being accepted.
+// TestApprovalOrderOfInitWithKeyParts: administrators can approve a step only when the steps before
+// it are complete. A rejected approval of another master key does not keep the right one from being
+// accepted.
 func TestApprovalOrderOfInitWithKeyParts(t *testing.T) {
 	w := newTestCluster(t, 2, 1)
 	w.mustPropose(w.order(order.Init, withKeyParts))
@@ -191,8 +195,8 @@ func TestApprovalOrderOfInitWithKeyParts(t *testing.T) {
 	}
 }
 
-// TestActivationApprovalNeedsEveryUnitCommitted: the state accepts an approval of the activation once every unit has committed, even before the rewrap is
-// complete.
+// TestActivationApprovalNeedsEveryUnitCommitted: the state accepts an approval of the activation
+// once every unit has committed, even before the rewrap is complete.
 func TestActivationApprovalNeedsEveryUnitCommitted(t *testing.T) {
 	w := newInitializedCluster(t, 1)
 	w.mustPropose(w.order(order.Rotate, withKeyParts))
@@ -230,8 +234,9 @@ func TestActivationApprovalOfInitNeedsEveryUnitCommitted(t *testing.T) {
 	w.advanceTo(StateComplete)
 }
 
-// TestEnvelopesAreDeletedAfterUse: an envelope is deleted when its unit has loaded the key, and at the latest when the order ends. So somebody who steals the
-// file of a unit later finds no envelope in the state that the file could decrypt.
+// TestEnvelopesAreDeletedAfterUse: an envelope is deleted when its unit has loaded the key, and at
+// the latest when the order ends. So somebody who steals the file of a unit later finds no envelope
+// in the state that the file could decrypt.
 func TestEnvelopesAreDeletedAfterUse(t *testing.T) {
 	w := newTestCluster(t, 2, 1)
 	expectEnvelope := func(unit uint32, want bool) {

@@ -31,7 +31,8 @@ func FindCommands(data []byte) iter.Seq2[RequestID, []byte] {
 	}
 }
 
-// CheckTables reads every block of the tables in a checkpoint, and returns an error if one is damaged.
+// CheckTables reads every block of the tables in a checkpoint, and returns an error if one is
+// damaged.
 func CheckTables(checkpoint string) error {
 	db, err := openCheckpoint(vfs.Default, checkpoint, hclog.NewNullLogger())
 	if err != nil {

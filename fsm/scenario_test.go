@@ -17,8 +17,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// scenario runs a file of testdata/scenarios. A file has directives with arguments, each with its expected answer. `go test ./fsm -run TestScenarios -rewrite`
-// replaces the answers in the files with the current ones.
+// scenario runs a file of testdata/scenarios. A file has directives with arguments, each with its
+// expected answer. `go test ./fsm -run TestScenarios -rewrite` replaces the answers in the files
+// with the current ones.
 type scenario struct {
 	*testCluster
 	t       testing.TB // the test of the whole file; testCluster.t is that of the directive
@@ -26,7 +27,8 @@ type scenario struct {
 	backups map[string]keptBackup
 }
 
-// keptProposal is a command that a directive with keep=NAME made, but did not propose. `propose NAME` proposes it later.
+// keptProposal is a command that a directive with keep=NAME made, but did not propose.
+// `propose NAME` proposes it later.
 type keptProposal struct {
 	command Command
 	table   []byte
@@ -91,7 +93,8 @@ func stringArg(d *datadriven.TestData, name string) string {
 	return ""
 }
 
-// firstArg returns the first argument if it is a word without a value, like rotate in `order rotate`.
+// firstArg returns the first argument if it is a word without a value, like rotate in
+// `order rotate`.
 func firstArg(d *datadriven.TestData) string {
 	if len(d.CmdArgs) == 0 || len(d.CmdArgs[0].Vals) > 0 {
 		return ""
@@ -114,7 +117,8 @@ func describeResult(r Result, err error) string {
 	return "ok\n"
 }
 
-// proposeOrKeep proposes a command and returns the answer. With keep=NAME it only keeps the command, for `propose NAME`.
+// proposeOrKeep proposes a command and returns the answer. With keep=NAME it only keeps the
+// command, for `propose NAME`.
 func (s *scenario) proposeOrKeep(d *datadriven.TestData, c Command, table []byte) string {
 	if name := stringArg(d, "keep"); name != "" {
 		s.kept[name] = keptProposal{c, table}
@@ -131,7 +135,8 @@ func (s *scenario) proposeKept(d *datadriven.TestData) string {
 	return describeResult(s.testCluster.propose(p.command, p.table))
 }
 
-// newCluster creates a cluster with a master key. Arguments: operational=N, recovery=N, keys=N, policy=restricted.
+// newCluster creates a cluster with a master key.
+// Arguments: operational=N, recovery=N, keys=N, policy=restricted.
 func (s *scenario) newCluster(d *datadriven.TestData) string {
 	if s.testCluster != nil {
 		s.checkReplicas()
@@ -181,8 +186,8 @@ func (s *scenario) state(*datadriven.TestData) string {
 	return b.String()
 }
 
-// submitOrder submits an order of the kind that the first argument names. A cancel and a quarantine change the order that was opened last. The other arguments
-// are those of fillSubject.
+// submitOrder submits an order of the kind that the first argument names. A cancel and a quarantine
+// change the order that was opened last. The other arguments are those of fillSubject.
 func (s *scenario) submitOrder(d *datadriven.TestData) string {
 	kinds := map[string]order.Kind{
 		"rotate": order.Rotate, "cancel": order.Cancel, "quarantine": order.Quarantine, "unenroll": order.Unenroll, "enroll": order.Enroll,
@@ -208,7 +213,8 @@ func (s *scenario) submitOrder(d *datadriven.TestData) string {
 	return answer
 }
 
-// approve submits the administrators' approval of the activation. With the argument wrong, the approval is for another master key.
+// approve submits the administrators' approval of the activation. With the argument wrong, the
+// approval is for another master key.
 func (s *scenario) approve(d *datadriven.TestData) string {
 	r, _, _ := s.evidence()
 	pattern := r.NewPattern
@@ -218,7 +224,8 @@ func (s *scenario) approve(d *datadriven.TestData) string {
 	return s.proposeOrKeep(d, s.approval(order.StepActivate, pattern, r.Order), nil) + s.rotationState().String() + "\n"
 }
 
-// reconcileUnits lets the units take their steps until no unit has a next one. Arguments: only=N or except=N choose the units, until=STATE stops earlier.
+// reconcileUnits lets the units take their steps until no unit has a next one. Arguments: only=N
+// or except=N choose the units, until=STATE stops earlier.
 func (s *scenario) reconcileUnits(d *datadriven.TestData) string {
 	idle := uintArgs(d, "except")
 	if only := uintArgs(d, "only"); len(only) > 0 {
@@ -260,7 +267,8 @@ func (s *scenario) fences(*datadriven.TestData) string {
 	return cmp.Or(b.String(), "none\n")
 }
 
-// assign assigns partitions. Arguments: partition=N, owner=N, verifier=N, reset, unreachable=N, lease=N.
+// assign assigns partitions. Arguments: partition=N, owner=N, verifier=N,
+// reset, unreachable=N, lease=N.
 func (s *scenario) assign(d *datadriven.TestData) string {
 	r, _, _ := s.evidence()
 	c := &AssignPartitions{Order: r.Order, Unreachable: uintArgs(d, "unreachable"), At: s.clock}
@@ -283,8 +291,8 @@ func (s *scenario) replica(d *datadriven.TestData) *Store {
 	return s.store
 }
 
-// putBatch lets unit=N rewrap the blobs from=N to=N (not included) of partition=N, and proposes the batch. The arguments count=N, claim-to=N and damaged make a
-// command that does not fit its table.
+// putBatch lets unit=N rewrap the blobs from=N to=N (not included) of partition=N, and proposes the
+// batch. The arguments count=N, claim-to=N and damaged make a command that does not fit its table.
 func (s *scenario) putBatch(d *datadriven.TestData) string {
 	from, to := uint64(uintArg(d, "from", 0)), uint64(uintArg(d, "to", 0))
 	c, table, failed := s.rewrapBatch(s.replica(d), uintArg(d, "unit", 0), uintArg(d, "partition", 0), from, to)
@@ -358,7 +366,8 @@ func (s *scenario) keyCommand(verb string, number byte) Command {
 	return nil
 }
 
-// everyKeyCommand makes every possible change of keys. Each round=N uses other keys. The answer lists the changes that are rejected.
+// everyKeyCommand makes every possible change of keys. Each round=N uses other keys. The answer
+// lists the changes that are rejected.
 func (s *scenario) everyKeyCommand(d *datadriven.TestData) string {
 	var b strings.Builder
 	base := byte(uintArg(d, "round", 0) * 4)
@@ -386,7 +395,8 @@ func (s *scenario) createKeys(d *datadriven.TestData) string {
 	return s.state(d)
 }
 
-// decryptAll lets every unit that has the master key decrypt every key. The answer has the number of blobs in each epoch, and of decrypted keys.
+// decryptAll lets every unit that has the master key decrypt every key. The answer has the number
+// of blobs in each epoch, and of decrypted keys.
 func (s *scenario) decryptAll(d *datadriven.TestData) string {
 	v := must(s.replica(d).View())
 	defer v.Close()
@@ -424,7 +434,8 @@ func (s *scenario) decryptAll(d *datadriven.TestData) string {
 	return b.String()
 }
 
-// canDecrypt reports whether every unit that has the blob's master key can decrypt the blob, and at least one unit has that key.
+// canDecrypt reports whether every unit that has the blob's master key can decrypt the blob, and at
+// least one unit has that key.
 func (s *scenario) canDecrypt(blob []byte) bool {
 	decrypted := false
 	for _, u := range s.units {
@@ -440,7 +451,8 @@ func (s *scenario) canDecrypt(blob []byte) bool {
 	return decrypted
 }
 
-// damage changes a byte of blob=N on replica=N, or on both replicas. After that, checkReplicas does not compare the replicas.
+// damage changes a byte of blob=N on replica=N, or on both replicas. After that, checkReplicas does
+// not compare the replicas.
 func (s *scenario) damage(d *datadriven.TestData) string {
 	s.damaged = true
 	replicas := []*Store{s.store, s.other}
@@ -458,7 +470,8 @@ func (s *scenario) damage(d *datadriven.TestData) string {
 	return "ok\n"
 }
 
-// cannotDecrypt lets each unit=N try to decrypt blob=N of a replica, and submits the statements of the units that fail.
+// cannotDecrypt lets each unit=N try to decrypt blob=N of a replica, and submits the statements of
+// the units that fail.
 func (s *scenario) cannotDecrypt(d *datadriven.TestData) string {
 	var answers strings.Builder
 	for _, unit := range uintArgs(d, "unit") {
@@ -478,7 +491,8 @@ func (s *scenario) cannotDecrypt(d *datadriven.TestData) string {
 	return answers.String() + s.rotationState().String() + "\n"
 }
 
-// repair writes blob=N of the key id=N to all replicas, as the replica has it that replica=N selects.
+// repair writes blob=N of the key id=N to all replicas, as the replica has it that replica=N
+// selects.
 func (s *scenario) repair(d *datadriven.TestData) string {
 	n, replica := uint64(uintArg(d, "blob", 0)), s.replica(d)
 	epoch := replica.control.cluster.Epochs.Current
@@ -496,8 +510,8 @@ func (s *scenario) restart(d *datadriven.TestData) string {
 	return "ok\n"
 }
 
-// checkReplicas checks that both replicas have the same bytes. A third replica, which gets the log in other batches, with restarts and snapshots, must have
-// them too.
+// checkReplicas checks that both replicas have the same bytes. A third replica, which gets the log
+// in other batches, with restarts and snapshots, must have them too.
 func (s *scenario) checkReplicas() {
 	w := s.testCluster
 	w.t.Helper()
@@ -517,9 +531,10 @@ func (s *scenario) checkReplicas() {
 	}
 }
 
-// fillSubject completes an order. unit=N and blob=N are what the order changes, and source=N is the unit that sends the key of a recovery. With hold, the
-// activation needs an approval. With destroy, no unit keeps the replaced key. pattern=current, other-administrators, without-last-unit and wrong-identity make
-// the order wrong.
+// fillSubject completes an order. unit=N and blob=N are what the order changes, and source=N is the
+// unit that sends the key of a recovery. With hold, the activation needs an approval. With destroy,
+// no unit keeps the replaced key. pattern=current, other-administrators, without-last-unit and
+// wrong-identity make the order wrong.
 func (s *scenario) fillSubject(d *datadriven.TestData, o *order.Order, next *cryptounittest.Administrators) {
 	v := s.view()
 	defer v.Close()

@@ -17,7 +17,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// unitRef returns a unit in the form in which an order names it. If the order enrolls or recovers units, unitRef also adds the unit to o.Units.
+// unitRef returns a unit in the form in which an order names it. If the order enrolls or recovers
+// units, unitRef also adds the unit to o.Units.
 func (s *scenario) unitRef(o *order.Order, n uint32) order.UnitRef {
 	status := s.units[n-1].Status()
 	ref := order.UnitRef{Number: n, Role: status.Role, Identity: status.Identity}
@@ -40,7 +41,8 @@ func (s *scenario) noteAcceptedOrder(kind order.Kind, units []uint32, next *cryp
 	}
 }
 
-// join registers a new unit in imprint mode. Arguments: unit=N, role=recovery. The number is the next one, or that of an unenrolled unit.
+// join registers a new unit in imprint mode. Arguments: unit=N, role=recovery. The number is the
+// next one, or that of an unenrolled unit.
 func (s *scenario) join(d *datadriven.TestData) string {
 	n, role, dir := uintArg(d, "unit", 0), order.Operational, s.testCluster.t.TempDir()
 	if stringArg(d, "role") == "recovery" {
@@ -58,7 +60,8 @@ func (s *scenario) join(d *datadriven.TestData) string {
 	return describeResult(s.testCluster.propose(s.registerCommand(n), nil))
 }
 
-// applyUnitOrders lets each unit apply the orders that View.NextUnitOrder has for it, and submits a new report of the unit. Arguments: except=N.
+// applyUnitOrders lets each unit apply the orders that View.NextUnitOrder has for it, and submits a
+// new report of the unit. Arguments: except=N.
 func (s *scenario) applyUnitOrders(d *datadriven.TestData) string {
 	var b strings.Builder
 	for i := range s.units {
@@ -75,7 +78,8 @@ func (s *scenario) applyUnitOrders(d *datadriven.TestData) string {
 	return cmp.Or(b.String(), "nothing to do\n")
 }
 
-// nextUnitOrder returns the next order that a unit must apply on its own. It chooses the order as package reconcile does.
+// nextUnitOrder returns the next order that a unit must apply on its own. It chooses the order as
+// package reconcile does.
 func (s *scenario) nextUnitOrder(n uint32) (OrderRecord, bool) {
 	v := s.view()
 	defer v.Close()
@@ -113,7 +117,8 @@ func (s *scenario) applyUnitOrder(n uint32, record OrderRecord) {
 	}
 }
 
-// removeUnit removes unit=N from the state, as the leader does with a unit that is not enrolled and has no node.
+// removeUnit removes unit=N from the state, as the leader does with a unit that is not enrolled and
+// has no node.
 func (s *scenario) removeUnit(d *datadriven.TestData) string {
 	return describeResult(s.testCluster.propose(&RemoveUnit{Number: uintArg(d, "unit", 0)}, nil))
 }
@@ -186,8 +191,9 @@ func (s *scenario) backup(d *datadriven.TestData) string {
 	return "kept\n"
 }
 
-// restore starts a cluster of unit=N alone, with the state of backup state=NAME and the unit's file of backup file=NAME, by default the same backup. wrong=WHAT
-// makes the order, the report or the list of administrators wrong, so that the state rejects the restore.
+// restore starts a cluster of unit=N alone, with the state of backup state=NAME and the unit's file
+// of backup file=NAME, by default the same backup. wrong=WHAT makes the order, the report or the
+// list of administrators wrong, so that the state rejects the restore.
 func (s *scenario) restore(d *datadriven.TestData) string {
 	n, state, wrong := uintArg(d, "unit", 0), stringArg(d, "state"), stringArg(d, "wrong")
 	file := cmp.Or(stringArg(d, "file"), state)
@@ -226,7 +232,8 @@ func (s *scenario) restore(d *datadriven.TestData) string {
 	return s.state(d)
 }
 
-// signRestoreOrder returns a signed order that restores a cluster from the state in store, with the unit that has this status.
+// signRestoreOrder returns a signed order that restores a cluster from the state in store, with the
+// unit that has this status.
 func (s *scenario) signRestoreOrder(store *Store, status cryptounit.Status, wrong string) order.SignedOrder {
 	v := must(store.View())
 	defer v.Close()

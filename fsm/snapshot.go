@@ -19,8 +19,8 @@ import (
 	"tumbler/failpoint"
 )
 
-// Flush writes the applied entries to the disk. Further entries are applied meanwhile. No entry is applied during Snapshot, so call Flush before it: then
-// Snapshot has little to write.
+// Flush writes the applied entries to the disk. Further entries are applied meanwhile. No entry is
+// applied during Snapshot, so call Flush before it: then Snapshot has little to write.
 func (s *Store) Flush() error {
 	s.mu.RLock()
 	db, open, err := s.db, s.views, s.stopped
@@ -35,8 +35,9 @@ func (s *Store) Flush() error {
 	return failpoint.Step("store-flush", db.Flush)
 }
 
-// Snapshot implements raft.FSM. It flushes the store, so that the applied index is on the disk, and makes a checkpoint: a directory with hard links to the
-// files of the store. The sink that gets the checkpoint must sync it.
+// Snapshot implements raft.FSM. It flushes the store, so that the applied index is on the disk, and
+// makes a checkpoint: a directory with hard links to the files of the store. The sink that gets the
+// checkpoint must sync it.
 func (s *Store) Snapshot() (raft.FSMSnapshot, error) {
 	if err := s.checkStopped(); err != nil {
 		return nil, err
@@ -95,8 +96,8 @@ func (c *checkpoint) Persist(sink raft.SnapshotSink) error {
 // Release implements raft.FSMSnapshot. It removes the directory if no sink has moved it.
 func (c *checkpoint) Release() { _ = c.files.RemoveAll(c.path) } // if that fails, Recover removes it at the next start
 
-// Restore implements raft.FSM. It replaces the store with a snapshot from the disk of this machine. After a crash, the node has either the old or the new
-// store.
+// Restore implements raft.FSM. It replaces the store with a snapshot from the disk of this machine.
+// After a crash, the node has either the old or the new store.
 func (s *Store) Restore(from io.ReadCloser) error {
 	defer from.Close()
 	if err := s.checkStopped(); err != nil {
@@ -159,8 +160,8 @@ func (s *Store) replaceDB(checkpoint string) error {
 	return nil
 }
 
-// closeReplaced waits until all views of the replaced store are closed, and removes it. Restore must not wait for that: the owner of a view may wait for a
-// later log entry.
+// closeReplaced waits until all views of the replaced store are closed, and removes it. Restore
+// must not wait for that: the owner of a view may wait for a later log entry.
 func (s *Store) closeReplaced(db *pebble.DB, views *sync.WaitGroup, path string) {
 	views.Wait()
 	err := db.Close()
@@ -172,8 +173,8 @@ func (s *Store) closeReplaced(db *pebble.DB, views *sync.WaitGroup, path string)
 	}
 }
 
-// checkCheckpoint returns the last command in a checkpoint. It returns ErrWrongCluster if the checkpoint is of another cluster, or of another incarnation:
-// their logs differ.
+// checkCheckpoint returns the last command in a checkpoint. It returns ErrWrongCluster if the
+// checkpoint is of another cluster, or of another incarnation: their logs differ.
 func (s *Store) checkCheckpoint(path string) (lastCommand, error) {
 	last, theirs, err := readCheckpoint(s.config.FS, path, s.config.Logger)
 	if err != nil {
@@ -187,19 +188,22 @@ func (s *Store) checkCheckpoint(path string) (lastCommand, error) {
 	return last, nil
 }
 
-// noLockFS opens a store for reading without a lock file: a checkpoint is sent to other nodes, and must not change.
+// noLockFS opens a store for reading without a lock file: a checkpoint is sent to other nodes, and
+// must not change.
 type noLockFS struct{ vfs.FS }
 
 func (noLockFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
 
-// InspectCheckpoint returns the applied index and the cluster record of a checkpoint, without changing it. The record is empty before Bootstrap.
+// InspectCheckpoint returns the applied index and the cluster record of a checkpoint, without
+// changing it. The record is empty before Bootstrap.
 func InspectCheckpoint(path string, logger hclog.Logger) (applied uint64, cluster Cluster, err error) {
 	last, cluster, err := readCheckpoint(vfs.Default, path, logger)
 	return last.index, cluster, err
 }
 
-// VerifyCheckpoint reads every record of a checkpoint, and calls check for each blob of the current epoch. It returns an error if a file is damaged, if blobs
-// are missing, or if a store that supports featureLevel could not open the checkpoint.
+// VerifyCheckpoint reads every record of a checkpoint, and calls check for each blob of the current
+// epoch. It returns an error if a file is damaged, if blobs are missing, or if a store that
+// supports featureLevel could not open the checkpoint.
 func VerifyCheckpoint(ctx context.Context, path string, featureLevel uint32, check func(n uint64, blob []byte) error) (err error) {
 	db, err := openCheckpoint(vfs.Default, path, hclog.NewNullLogger())
 	if err != nil {
@@ -224,7 +228,8 @@ func VerifyCheckpoint(ctx context.Context, path string, featureLevel uint32, che
 	return err
 }
 
-// openCheckpoint opens a checkpoint for reading. If a file is damaged, reads return an error. By default Pebble would end the process.
+// openCheckpoint opens a checkpoint for reading. If a file is damaged, reads return an error. By
+// default Pebble would end the process.
 func openCheckpoint(files vfs.FS, path string, logger hclog.Logger) (*pebble.DB, error) {
 	db, err := pebble.Open(path, &pebble.Options{
 		ReadOnly: true, DisableWAL: true, FormatMajorVersion: pebble.FormatColumnarBlocks, FS: noLockFS{files}, MaxOpenFiles: 100,
@@ -259,7 +264,8 @@ func nextSubdir(subdir string) (string, error) {
 	return subdirPrefix + strconv.FormatUint(n+1, 10), nil
 }
 
-// linkCheckpoint copies a checkpoint into an empty directory. It links the tables, because Pebble never changes them.
+// linkCheckpoint copies a checkpoint into an empty directory. It links the tables, because Pebble
+// never changes them.
 func linkCheckpoint(files vfs.FS, from, to string) error {
 	return walk(files, from, "", func(relative string, isDir bool) error {
 		source, target := filepath.Join(from, relative), filepath.Join(to, relative)
@@ -273,11 +279,13 @@ func linkCheckpoint(files vfs.FS, from, to string) error {
 	})
 }
 
-// Recover compares the store with the log and its newest snapshot, before Raft starts. If the store is older than the snapshot, Recover replaces it, because
-// Raft repeats only entries after the snapshot. It returns ErrWrongCluster or ErrAheadOfLog if the store does not belong to the log.
+// Recover compares the store with the log and its newest snapshot, before Raft starts. If the store
+// is older than the snapshot, Recover replaces it, because Raft repeats only entries after the
+// snapshot. It returns ErrWrongCluster or ErrAheadOfLog if the store does not belong to the log.
 //
-// checkpoint is the directory of the newest snapshot, or "" if there is none. snapshotIndex is the index of that snapshot, and lastIndex that of the last entry
-// in the log. entry returns an entry of the log, or nil if the log does not have it.
+// checkpoint is the directory of the newest snapshot, or "" if there is none. snapshotIndex is the
+// index of that snapshot, and lastIndex that of the last entry in the log. entry returns an entry
+// of the log, or nil if the log does not have it.
 func (s *Store) Recover(checkpoint string, snapshotIndex, lastIndex uint64, entry func(index uint64) (*raft.Log, error)) error {
 	if err := s.removeLeftovers(); err != nil {
 		return err

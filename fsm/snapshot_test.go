@@ -17,7 +17,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// newClusterWithSnapshot returns a cluster with a key, and the directory with a snapshot of its state.
+// newClusterWithSnapshot returns a cluster with a key, and the directory with a snapshot of its
+// state.
 func newClusterWithSnapshot(t *testing.T) (*testCluster, string) {
 	t.Helper()
 	w := newInitializedCluster(t, 1)
@@ -33,8 +34,9 @@ func (s snapshotDir) Dir() string            { return string(s) }
 func (snapshotDir) Read([]byte) (int, error) { return 0, io.EOF }
 func (snapshotDir) Close() error             { return nil }
 
-// TestSnapshotIsExact: a restored snapshot has the state at its log index, and later entries lead to the same state as on other nodes. After a crash the store
-// is at the index of the snapshot again.
+// TestSnapshotIsExact: a restored snapshot has the state at its log index, and later entries lead
+// to the same state as on other nodes. After a crash the store is at the index of the snapshot
+// again.
 func TestSnapshotIsExact(t *testing.T) {
 	w, kept := newClusterWithSnapshot(t)
 	at, want := w.store.AppliedIndex(), hashStore(t, w.store)
@@ -57,7 +59,8 @@ func TestSnapshotIsExact(t *testing.T) {
 	}
 }
 
-// TestSnapshotExcludesLaterEntries: an entry that is applied after Snapshot, but before Persist, is not in the snapshot.
+// TestSnapshotExcludesLaterEntries: an entry that is applied after Snapshot, but before Persist, is
+// not in the snapshot.
 func TestSnapshotExcludesLaterEntries(t *testing.T) {
 	w, _ := newClusterWithSnapshot(t)
 	at, want, kept := w.store.AppliedIndex(), hashStore(t, w.store), filepath.Join(t.TempDir(), "kept")
@@ -78,7 +81,8 @@ func TestSnapshotExcludesLaterEntries(t *testing.T) {
 	}
 }
 
-// TestSnapshotHasBothEpochs: a snapshot during a rewrap also has the blobs that were rewrapped so far.
+// TestSnapshotHasBothEpochs: a snapshot during a rewrap also has the blobs that were rewrapped so
+// far.
 func TestSnapshotHasBothEpochs(t *testing.T) {
 	for _, minIngestSize := range []int{1, MaxTableSize} {
 		w := newRewrappingCluster(t, 4)
@@ -123,7 +127,8 @@ func TestRecover(t *testing.T) {
 	at, before := w.store.AppliedIndex(), listFiles(t, kept)
 	t.Run("older than the snapshot", func(t *testing.T) {
 		store := openStore(t, t.TempDir())
-		// Raft's index may be higher than that of the last command, because not all entries are commands.
+		// Raft's index may be higher than that of the last command, because not all entries are
+		// commands.
 		if err := store.Recover(kept, at+1, at+1, logLookup(w.log)); err != nil || store.AppliedIndex() != at {
 			t.Fatal(store.AppliedIndex(), err)
 		}
@@ -211,7 +216,8 @@ func TestDamagedSnapshotChangesNothing(t *testing.T) {
 	w.createKey(3)
 }
 
-// crashAfterSwitchFS keeps an image of the disk as a crash would leave it right after the new store has replaced the old one.
+// crashAfterSwitchFS keeps an image of the disk as a crash would leave it right after the new store
+// has replaced the old one.
 type crashAfterSwitchFS struct {
 	*vfs.MemFS
 	image *vfs.MemFS
@@ -265,7 +271,8 @@ func TestRestoreIsDurable(t *testing.T) {
 	check("a crash before the new store is opened", switched.image)
 }
 
-// TestRestoreDoesNotWaitForViews: the owner of a view may wait for a later log entry. The old store is removed when the view is closed.
+// TestRestoreDoesNotWaitForViews: the owner of a view may wait for a later log entry. The old store
+// is removed when the view is closed.
 func TestRestoreDoesNotWaitForViews(t *testing.T) {
 	w, kept := newClusterWithSnapshot(t)
 	w.createKey(2)
@@ -295,7 +302,8 @@ func TestRestoreDoesNotWaitForViews(t *testing.T) {
 	}
 }
 
-// TestTableIsLinked: a replica that links the log's file with the table gets the same state as a replica that writes the table again.
+// TestTableIsLinked: a replica that links the log's file with the table gets the same state as a
+// replica that writes the table again.
 func TestTableIsLinked(t *testing.T) {
 	w := newRewrappingCluster(t, 1)
 	dir := t.TempDir()
@@ -320,7 +328,8 @@ func TestTableIsLinked(t *testing.T) {
 	}
 }
 
-// TestDigestAt: all replicas have the same digest of the state at one index, also if one of them has a release that describes errors in other words.
+// TestDigestAt: all replicas have the same digest of the state at one index, also if one of them
+// has a release that describes errors in other words.
 func TestDigestAt(t *testing.T) {
 	w, _ := newClusterWithSnapshot(t)
 	if err := w.other.db.Set(dbKey(prefixResult, u64(w.index)), []byte("other words"), pebble.NoSync); err != nil {
@@ -345,7 +354,8 @@ func TestDigestAt(t *testing.T) {
 	}
 }
 
-// TestOneDigestIsComputedAtATime: however many digests are requested, a node computes one at a time, and keeps a snapshot for only one more.
+// TestOneDigestIsComputedAtATime: however many digests are requested, a node computes one at a
+// time, and keeps a snapshot for only one more.
 func TestOneDigestIsComputedAtATime(t *testing.T) {
 	w, _ := newClusterWithSnapshot(t)
 	w.store.mu.Lock()
@@ -373,7 +383,8 @@ func TestOneDigestIsComputedAtATime(t *testing.T) {
 	}
 }
 
-// TestDigestIsRegisteredBeforeItsIndex: DigestAt never returns ErrNotFound to a caller who has waited for the index.
+// TestDigestIsRegisteredBeforeItsIndex: DigestAt never returns ErrNotFound to a caller who has
+// waited for the index.
 func TestDigestIsRegisteredBeforeItsIndex(t *testing.T) {
 	w, _ := newClusterWithSnapshot(t)
 	for range 300 {
@@ -438,7 +449,8 @@ func checkRoundTrip[T any](t *testing.T, value []byte) {
 	}
 }
 
-// TestVerifyCheckpointFindsDamage: the check of a backup must return an error, and must not end the process.
+// TestVerifyCheckpointFindsDamage: the check of a backup must return an error, and must not end the
+// process.
 func TestVerifyCheckpointFindsDamage(t *testing.T) {
 	w, kept := newClusterWithSnapshot(t)
 	verify := func(path string, result error) error {

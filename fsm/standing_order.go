@@ -16,8 +16,8 @@ type StandingOrder struct {
 	Until   Time   `cbor:"4,keyasint"`
 	Keep    uint32 `cbor:"5,keyasint"`
 	Since   Time   `cbor:"6,keyasint"` // when the present interval began
-	// Rotations counts its cutovers. Failures counts its rotations that were cancelled since the last
-	// cutover, and Failed is the time of the newest of these cancels.
+	// Rotations counts its cutovers. Failures counts its rotations that were cancelled since the
+	// last cutover, and Failed is the time of the newest of these cancels.
 	Rotations uint64 `cbor:"7,keyasint,omitzero"`
 	Failures  uint32 `cbor:"8,keyasint,omitzero"`
 	Failed    Time   `cbor:"9,keyasint,omitzero"`

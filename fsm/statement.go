@@ -7,8 +7,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// SubmitStatement adds a crypto unit's statement about the open order to the evidence. The leader has checked the signature. To submit a statement again is no
-// error.
+// SubmitStatement adds a crypto unit's statement about the open order to the evidence. The leader
+// has checked the signature. To submit a statement again is no error.
 type SubmitStatement struct {
 	Statement []byte   `cbor:"1,keyasint"`           // order.SignedStatement, DER
 	Envelopes [][]byte `cbor:"2,keyasint,omitempty"` // with a statement of kind Generated: an order.Envelope (DER) for each unit that loads the key
@@ -57,8 +57,8 @@ func (c *SubmitStatement) apply(t *tx) error {
 	return nil
 }
 
-// failsAgainAfterRepair reports whether the statement says that the unit cannot decrypt a blob, although the blob was repaired after the unit's previous
-// statement about it.
+// failsAgainAfterRepair reports whether the statement says that the unit cannot decrypt a blob,
+// although the blob was repaired after the unit's previous statement about it.
 func (t *tx) failsAgainAfterRepair(s *order.Statement, u *Unit) bool {
 	if s.Kind != order.CannotDecrypt || s.Generation <= u.Generation || t.checkExpected(s) != nil {
 		return false
@@ -68,7 +68,8 @@ func (t *tx) failsAgainAfterRepair(s *order.Statement, u *Unit) bool {
 	})
 }
 
-// checkExpected returns ErrUnexpectedStatement or ErrRotationCancelled if the rotation does not need such a statement in its current state.
+// checkExpected returns ErrUnexpectedStatement or ErrRotationCancelled if the rotation does not
+// need such a statement in its current state.
 func (t *tx) checkExpected(s *order.Statement) error {
 	r := t.control.rotation
 	expected := false
@@ -142,7 +143,8 @@ func (t *tx) checkPattern(s *order.Statement) error {
 	return nil
 }
 
-// applyGenerated stores the pattern of the new master key, and an envelope for each unit that loads it.
+// applyGenerated stores the pattern of the new master key, and an envelope for each unit that loads
+// it.
 func (t *tx) applyGenerated(s *order.Statement, envelopes [][]byte) error {
 	o := t.control.evidence.Order
 	if o.Kind == order.Rotate && s.Pattern == o.CurrentPattern {
@@ -178,7 +180,8 @@ func (t *tx) applyGenerated(s *order.Statement, envelopes [][]byte) error {
 	return nil
 }
 
-// applyVerified notes that a partition is verified in its current pass. A unit cannot verify a partition that it wrote itself, not even a part of it.
+// applyVerified notes that a partition is verified in its current pass. A unit cannot verify a
+// partition that it wrote itself, not even a part of it.
 func (t *tx) applyVerified(s *order.Statement) error {
 	r, v := t.mutableRotation(), s.Verification
 	if v.LastBlob != r.Rewrap.LastBlob || int(v.Partition) >= len(r.Rewrap.Partitions) {
@@ -208,7 +211,8 @@ func (t *tx) applyCannotDecrypt(s *order.Statement, at Time) error {
 	if s.Blob.Number == 0 || s.Blob.Number > r.Rewrap.LastBlob {
 		return ErrBlobUnknown.with("the rewrap has no blob %d", s.Blob.Number)
 	}
-	// A quarantined blob must not become suspect again: no other unit would try it, and the rotation would wait for ever.
+	// A quarantined blob must not become suspect again: no other unit would try it, and the
+	// rotation would wait for ever.
 	if quarantined, err := t.isQuarantined(s.Blob.Number); err != nil {
 		return err
 	} else if quarantined {

@@ -24,35 +24,40 @@ import (
 
 // Config configures a Store.
 type Config struct {
-	// Dir is the directory of the store. Open creates it. It must be on the same file system as Raft's log.
+	// Dir is the directory of the store. Open creates it. It must be on the same file system as
+	// Raft's log.
 	Dir string
 	// FS is the file system. Default: the machine's.
 	FS vfs.FS
-	// TablePath returns the file with the table of a log entry. The store links it instead of writing the table again. nil: there are no such files.
+	// TablePath returns the file with the table of a log entry. The store links it instead of
+	// writing the table again. nil: there are no such files.
 	TablePath func(index, term uint64) string
-	// TableDigest returns the SHA-256 of the table of a log entry and whether the log knows it. Otherwise the store computes it, which is most of the work of
-	// checking a table. May be nil.
+	// TableDigest returns the SHA-256 of the table of a log entry and whether the log knows it.
+	// Otherwise the store computes it, which is most of the work of checking a table. May be nil.
 	TableDigest func(index, term uint64) ([32]byte, bool)
 	// ManagedKeyVersions returns the number of versions in the body of a managed key's record, for
 	// View.NewKeys. nil: managed keys are not counted.
 	ManagedKeyVersions func(body []byte) int
-	// OnFatal is called with the reason when the store has failed, and the node must stop. It must not call the store. May be nil.
+	// OnFatal is called with the reason when the store has failed, and the node must stop. It must
+	// not call the store. May be nil.
 	OnFatal func(error)
-	// MinIngestSize is the size in bytes from which a table is ingested. The blobs of smaller tables are written like other records: to ingest a table takes
-	// two disk syncs, and later entries wait for them. The state is the same. Default: 256 KiB.
+	// MinIngestSize is the size in bytes from which a table is ingested. The blobs of smaller
+	// tables are written like other records: to ingest a table takes two disk syncs, and later
+	// entries wait for them. The state is the same. Default: 256 KiB.
 	MinIngestSize int
 	// CacheSize is the size of Pebble's block cache in bytes. Default: 64 MiB.
 	CacheSize int64
 	// MaxOpenFiles is the number of files that Pebble may keep open. Default: 1,000.
 	MaxOpenFiles int
-	// FeatureLevel is the highest feature level that the node supports. Default: FeatureLevel. Tests set a higher one.
+	// FeatureLevel is the highest feature level that the node supports. Default: FeatureLevel.
+	// Tests set a higher one.
 	FeatureLevel uint32
 	// Logger may be nil.
 	Logger hclog.Logger
 }
 
-// Store is one node's copy of the state. Raft calls ApplyBatch, Snapshot and Restore from one goroutine, the apply goroutine. All other methods are safe for
-// concurrent use.
+// Store is one node's copy of the state. Raft calls ApplyBatch, Snapshot and Restore from one
+// goroutine, the apply goroutine. All other methods are safe for concurrent use.
 type Store struct {
 	config Config
 	pacer  pacing.Pacer
@@ -100,7 +105,8 @@ const (
 	currentFileName = "CURRENT" // the file that names the subdirectory in use
 	subdirPrefix    = "store-"
 
-	// FirstSubdir is the subdirectory of Config.Dir that a new store uses. It may have a checkpoint already.
+	// FirstSubdir is the subdirectory of Config.Dir that a new store uses. It may have a checkpoint
+	// already.
 	FirstSubdir = subdirPrefix + "0"
 )
 
@@ -156,7 +162,8 @@ func currentSubdir(files vfs.FS, dir string) (string, error) {
 	return subdir, nil
 }
 
-// setCurrentSubdir makes subdir the one in use. After a crash, either the old or the new one is in use.
+// setCurrentSubdir makes subdir the one in use. After a crash, either the old or the new one is in
+// use.
 func setCurrentSubdir(files vfs.FS, dir, subdir string) error {
 	path := filepath.Join(dir, currentFileName)
 	if err := writeFileSync(files, path+".tmp", strings.NewReader(subdir+"\n")); err != nil {
@@ -192,8 +199,8 @@ func (s *Store) openSubdir(subdir string) error {
 	return nil
 }
 
-// lastCommand identifies the last command in a store. The checksum shows whether store and log belong together, because it covers the request id, which is
-// random.
+// lastCommand identifies the last command in a store. The checksum shows whether store and log
+// belong together, because it covers the request id, which is random.
 type lastCommand struct {
 	index    uint64
 	checksum checksum
@@ -201,7 +208,8 @@ type lastCommand struct {
 
 func (c lastCommand) encode() []byte { return append(u64(c.index), c.checksum[:]...) }
 
-// readLastCommand returns the last command that was applied to the store. For an empty store it returns the zero value.
+// readLastCommand returns the last command that was applied to the store. For an empty store it
+// returns the zero value.
 func readLastCommand(from reader) (last lastCommand, err error) {
 	value, err := getBytes(from, keyApplied)
 	if errors.Is(err, ErrNotFound) {
@@ -247,7 +255,8 @@ func (s *Store) fail(err error) error {
 	return stopped
 }
 
-// Close waits until all views are closed, and closes the store. At the next start, Raft repeats the entries whose changes were not flushed.
+// Close waits until all views are closed, and closes the store. At the next start, Raft repeats the
+// entries whose changes were not flushed.
 func (s *Store) Close() error {
 	s.mu.Lock()
 	db, views := s.db, s.views
@@ -279,15 +288,17 @@ func (s *Store) AppliedIndex() uint64 {
 	return s.published.index
 }
 
-// VisibleIndex is like AppliedIndex, but leaves out rejected commands and the steps within a rewrap, which no program that uses keys can tell. So their reads and writes need not wait
-// until a node has applied these steps, which are many and large.
+// VisibleIndex is like AppliedIndex, but leaves out rejected commands and the steps within a
+// rewrap, which no program that uses keys can tell. So their reads and writes need not wait until a
+// node has applied these steps, which are many and large.
 func (s *Store) VisibleIndex() uint64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.published.visible
 }
 
-// WaitApplied waits until AppliedIndex is at least index. It returns an error if the store stops or ctx ends first.
+// WaitApplied waits until AppliedIndex is at least index. It returns an error if the store stops or
+// ctx ends first.
 func (s *Store) WaitApplied(ctx context.Context, index uint64) error {
 	for {
 		s.mu.RLock()
@@ -307,7 +318,8 @@ func (s *Store) WaitApplied(ctx context.Context, index uint64) error {
 	}
 }
 
-// Watch returns a number that grows with each change of a record about the cluster, a unit or a rotation, and a channel that is closed at the next such change.
+// Watch returns a number that grows with each change of a record about the cluster, a unit or a
+// rotation, and a channel that is closed at the next such change.
 func (s *Store) Watch() (version uint64, changed <-chan struct{}) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -326,7 +338,8 @@ func (s *Store) View() (*View, error) {
 	return &View{snap: p.snap.acquire(), cache: s.records, newKeys: s.newKeys, control: p.control, appliedIndex: p.index, visibleIndex: p.visible, openViews: s.views}, nil
 }
 
-// EpochBytes estimates the size of the current epoch on this node's disk, in bytes. Blobs that are only in memory do not count.
+// EpochBytes estimates the size of the current epoch on this node's disk, in bytes. Blobs that are
+// only in memory do not count.
 func (s *Store) EpochBytes() (uint64, error) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -341,7 +354,8 @@ func (s *Store) EpochBytes() (uint64, error) {
 	return bytes, nil
 }
 
-// errSuperseded is the result of a digest if a later one was requested before the node began to compute it.
+// errSuperseded is the result of a digest if a later one was requested before the node began to
+// compute it.
 var errSuperseded = errors.New("the digest was not computed, since a later one was requested: retry")
 
 // stateDigest is the digest of the state at one log index.
@@ -365,8 +379,8 @@ func (d *stateDigest) finish(sum [32]byte, err error) {
 // maxDigests is the number of digests that the store keeps.
 const maxDigests = 16
 
-// registerDigest adds a digest that is not computed yet, so that DigestAt can wait for it. Call it before the entry is committed: a caller that waits for the
-// entry must find the digest.
+// registerDigest adds a digest that is not computed yet, so that DigestAt can wait for it. Call it
+// before the entry is committed: a caller that waits for the entry must find the digest.
 func (s *Store) registerDigest(index uint64) *stateDigest {
 	d := &stateDigest{done: make(chan struct{})}
 	s.mu.Lock()
@@ -380,8 +394,9 @@ func (s *Store) registerDigest(index uint64) *stateDigest {
 	return d
 }
 
-// startDigest starts to compute a digest of the committed state in another goroutine. Auditors can request digests faster than a node can compute them. So the
-// node computes one at a time. Of the digests that wait, it computes only the newest.
+// startDigest starts to compute a digest of the committed state in another goroutine. Auditors can
+// request digests faster than a node can compute them. So the node computes one at a time. Of the
+// digests that wait, it computes only the newest.
 func (s *Store) startDigest(d *stateDigest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -409,14 +424,14 @@ func (s *Store) computeDigests(d *stateDigest) {
 	}
 }
 
-// hashState returns the SHA-256 of all records except the results of commands. A node with another release may describe an error in other words, and must still
-// have the same digest.
+// hashState returns the SHA-256 of all records except the results of commands. A node with another
+// release may describe an error in other words, and must still have the same digest.
 func hashState(from reader) (sum [32]byte, err error) {
 	return hashRanges(from, [][2][]byte{{nil, {prefixResult}}, {{prefixResult + 1}, nil}})
 }
 
-// hashRanges returns the SHA-256 of all keys and values in ranges of keys, each after its length. A range has its first key, and the key after its last one;
-// nil: it has no limit there.
+// hashRanges returns the SHA-256 of all keys and values in ranges of keys, each after its length. A
+// range has its first key, and the key after its last one; nil: it has no limit there.
 func hashRanges(from reader, ranges [][2][]byte) (sum [32]byte, err error) {
 	h := sha256.New()
 	var length [8]byte
@@ -439,8 +454,10 @@ func hashRanges(from reader, ranges [][2][]byte) (sum [32]byte, err error) {
 	return sum, nil
 }
 
-// DigestAt waits until this node has computed the digest of the state at the index of a DigestState, and returns it. It returns ErrNotFound if the node applied
-// that entry long ago, or before its last start. If many digests are requested at once, the node does not compute all: the error then says to retry.
+// DigestAt waits until this node has computed the digest of the state at the index of a
+// DigestState, and returns it. It returns ErrNotFound if the node applied that entry long ago, or
+// before its last start. If many digests are requested at once, the node does not compute all: the
+// error then says to retry.
 func (s *Store) DigestAt(ctx context.Context, index uint64) (sum [32]byte, err error) {
 	if err := s.WaitApplied(ctx, index); err != nil {
 		return sum, err
@@ -459,7 +476,8 @@ func (s *Store) DigestAt(ctx context.Context, index uint64) (sum [32]byte, err e
 	}
 }
 
-// Digest returns the SHA-256 of all records that accepted commands change: all but the last command and the results.
+// Digest returns the SHA-256 of all records that accepted commands change: all but the last command
+// and the results.
 func (v *View) Digest() ([32]byte, error) {
 	return hashRanges(v.snap.get(), [][2][]byte{{nil, {prefixMeta}}, {{prefixMeta + 1}, {prefixResult}}, {{prefixResult + 1}, nil}})
 }

@@ -15,8 +15,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestRepeatedProposalReturnsFirstResult: a command that is proposed twice is applied once, and gets its first result again, also after a restart. If the
-// request is so old that its result may be forgotten, the command is not applied.
+// TestRepeatedProposalReturnsFirstResult: a command that is proposed twice is applied once, and
+// gets its first result again, also after a restart. If the request is so old that its result may
+// be forgotten, the command is not applied.
 func TestRepeatedProposalReturnsFirstResult(t *testing.T) {
 	s := newTestStore(t)
 	accepted, rejected := NewRequestID(s.index), NewRequestID(s.index)
@@ -95,7 +96,8 @@ func TestWaitAndWatch(t *testing.T) {
 	}
 }
 
-// TestCloseWaitsOnlyForViews: an open view stays usable while Close waits for it, and Close does not hold the mutex meanwhile.
+// TestCloseWaitsOnlyForViews: an open view stays usable while Close waits for it, and Close does
+// not hold the mutex meanwhile.
 func TestCloseWaitsOnlyForViews(t *testing.T) {
 	s := newTestStore(t)
 	v := must(s.store.View())
@@ -131,7 +133,8 @@ func TestCloseWaitsOnlyForViews(t *testing.T) {
 	}
 }
 
-// TestViewIsConsistent: a view that is opened while entries are applied has the records that belong to its index.
+// TestViewIsConsistent: a view that is opened while entries are applied has the records that belong
+// to its index.
 func TestViewIsConsistent(t *testing.T) {
 	const keys = 400
 	s := newTestStore(t)
@@ -184,8 +187,8 @@ func TestViewIsConsistent(t *testing.T) {
 	reading.Wait()
 }
 
-// TestIteratorsAreReopenedForEachBatch: a long scan uses a new iterator after each scanBatchSize keys. Otherwise Pebble would keep all files that existed when
-// the scan began.
+// TestIteratorsAreReopenedForEachBatch: a long scan uses a new iterator after each scanBatchSize
+// keys. Otherwise Pebble would keep all files that existed when the scan began.
 func TestIteratorsAreReopenedForEachBatch(t *testing.T) {
 	const keys = 2*scanBatchSize + 1
 	db := newTestStore(t).store.db

@@ -63,8 +63,8 @@ func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raf
 	return lacking, nil
 }
 
-// lackingManagedKeys returns a command for each managed key of a state that a newer store lacks. The
-// key may have been deleted, which leaves no trace. A missing version means another history.
+// lackingManagedKeys returns a command for each managed key of a state that a newer store lacks.
+// The key may have been deleted, which leaves no trace. A missing version means another history.
 func lackingManagedKeys(newer reader, older *View, versionsOf VersionsOf) (commands []*raft.Log, err error) {
 	err = scanPrefix(older.snap.get(), dbKey(prefixRecordName, []byte{byte(KindManagedKey)}), func(_, value []byte) (bool, error) {
 		r, err := older.VaultRecord(idAtEnd(value))
@@ -105,8 +105,8 @@ func setAsideRecord(newer reader, older *View, r VaultRecord) (*raft.Log, error)
 }
 
 // compareHistories compares two stores that have all commands up to their indexes, and returns the
-// results of the second. The last request that both must have is random, so it identifies the history.
-// If the newer store has forgotten that request, it must have every key of the older one.
+// results of the second. The last request that both must have is random, so it identifies the
+// history. If the newer store has forgotten that request, it must have every key of the older one.
 func compareHistories(a, b reader, indexA, indexB uint64) (*recentResults, error) {
 	resultsA, errA := loadResults(a)
 	resultsB, errB := loadResults(b)

@@ -16,8 +16,8 @@ func versionsInBody(r *VaultRecord) (created []Time) {
 	return created
 }
 
-// TestASnapshotIsComparedWithTheState: the second replica misses a command or not, and goes on for a
-// short or a long time. The first one then gets its snapshot.
+// TestASnapshotIsComparedWithTheState: the second replica misses a command or not, and goes on for
+// a short or a long time. The first one then gets its snapshot.
 func TestASnapshotIsComparedWithTheState(t *testing.T) {
 	vault := VaultRecord{ID: ID{9}, Kind: KindVault, Name: "vault", Revision: 1}
 	managed := func(id byte, revision uint64, versions ...byte) Command {

@@ -49,8 +49,9 @@ func (f *memoryFile) Write(p []byte) error { f.content = append(f.content, p...)
 func (f *memoryFile) Finish() error        { return nil }
 func (f *memoryFile) Abort()               {}
 
-// checkTable returns ErrTable unless the table has exactly what the command says: blobs From to To-1 of the epoch, and nothing else. digest returns the SHA-256
-// of the table. checkTable calls each with every blob.
+// checkTable returns ErrTable unless the table has exactly what the command says: blobs From to
+// To-1 of the epoch, and nothing else. digest returns the SHA-256 of the table. checkTable calls
+// each with every blob.
 func checkTable(c *PutBatch, epoch uint64, table []byte, digest func() Digest, each func(key, blob []byte)) error {
 	if len(table) != int(c.Size) || len(table) > MaxTableSize || c.Count > MaxTableCount {
 		return ErrTable.with("it has %d bytes, the command says %d bytes and %d blobs", len(table), c.Size, c.Count)
@@ -115,8 +116,8 @@ func checkKeys(c *PutBatch, epoch uint64, r *sstable.Reader, each func(key, blob
 	return nil
 }
 
-// checkNoRanges returns ErrTable if the table deletes or sets ranges of keys. It reads the blocks of the table, because the properties of a forged table can be
-// wrong.
+// checkNoRanges returns ErrTable if the table deletes or sets ranges of keys. It reads the blocks
+// of the table, because the properties of a forged table can be wrong.
 func checkNoRanges(r *sstable.Reader) error {
 	deletions, err := r.NewRawRangeDelIter(context.Background(), sstable.NoFragmentTransforms, sstable.NoReadEnv)
 	if err != nil {
@@ -147,7 +148,8 @@ func (s *Store) tableDigest(log *raft.Log) Digest {
 	return sha256.Sum256(log.Extensions)
 }
 
-// ingest adds the tables of the log entries to the store. If the log has a table in a file of its own, ingest links this file. Otherwise it writes a new one.
+// ingest adds the tables of the log entries to the store. If the log has a table in a file of its
+// own, ingest links this file. Otherwise it writes a new one.
 func (s *Store) ingest(logs []*raft.Log) error {
 	files := s.config.FS
 	var paths []string

@@ -15,7 +15,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// craftTable returns a table with the records that write adds. BuildTable could not add some of them.
+// craftTable returns a table with the records that write adds. BuildTable could not add some of
+// them.
 func craftTable(t testing.TB, o sstable.WriterOptions, write func(*sstable.Writer) error) []byte {
 	t.Helper()
 	memory := vfs.NewMem()
@@ -139,7 +140,8 @@ func TestCheckTable(t *testing.T) {
 	}
 }
 
-// mustIngest ingests a table that checkTable has accepted. A table that is accepted but cannot be ingested would stop every node.
+// mustIngest ingests a table that checkTable has accepted. A table that is accepted but cannot be
+// ingested would stop every node.
 func mustIngest(t testing.TB, table []byte) {
 	t.Helper()
 	path := t.TempDir() + "/table"
@@ -167,8 +169,8 @@ func (quietLogger) Fatalf(format string, _ ...any) {
 	panic(format)
 }
 
-// TestCheckTableWithChangedBits: if one bit of a table is changed, the table is rejected, or it can still be ingested. That holds even if the command has the
-// digest of the changed table.
+// TestCheckTableWithChangedBits: if one bit of a table is changed, the table is rejected, or it can
+// still be ingested. That holds even if the command has the digest of the changed table.
 func TestCheckTableWithChangedBits(t *testing.T) {
 	good := tableOfThree(t, nil)
 	for i := range good {
@@ -210,7 +212,8 @@ func digestFunc(table []byte) func() Digest {
 	return func() Digest { return sha256.Sum256(table) }
 }
 
-// TestTableIsIngestedIntoLowestLevel: Pebble ingests a table into the lowest level, even if a file there has keys on both sides of the table.
+// TestTableIsIngestedIntoLowestLevel: Pebble ingests a table into the lowest level, even if a file
+// there has keys on both sides of the table.
 func TestTableIsIngestedIntoLowestLevel(t *testing.T) {
 	dir := t.TempDir()
 	db, err := pebble.Open(filepath.Join(dir, "store-0"), PebbleOptions(nil))
@@ -246,7 +249,8 @@ func TestTableIsIngestedIntoLowestLevel(t *testing.T) {
 	}
 }
 
-// TestTableDigestComesFromLog: the store computes the digest of a table only if the log does not know it.
+// TestTableDigestComesFromLog: the store computes the digest of a table only if the log does not
+// know it.
 func TestTableDigestComesFromLog(t *testing.T) {
 	table := tableOfThree(t, nil)
 	log := &raft.Log{Index: 7, Term: 2, Extensions: table}

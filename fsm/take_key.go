@@ -11,8 +11,8 @@ type KeyTaker struct {
 	// Authenticate returns the number of the version in a blob. It returns an error unless a crypto
 	// unit has made the blob for this key and material.
 	Authenticate func(blob []byte, key, material ID) (uint32, error)
-	// Retag returns this state's tag for the record after, or an error unless tag is a valid one for the
-	// record before. Another history may have another record key.
+	// Retag returns this state's tag for the record after, or an error unless tag is a valid one
+	// for the record before. Another history may have another record key.
 	Retag func(before []byte, tag AuthTag, after []byte) (AuthTag, error)
 	// OnAliasTaken is called if another key has an alias of the key, which then loses it.
 	OnAliasTaken func(alias string)
@@ -98,7 +98,8 @@ func (t *tx) takeBlob(f FoundKey, class Class, version *KeyVersion) ([]byte, err
 	return blobs[at].Blob, nil
 }
 
-// takeVersion adds a version to a record. Nothing else of the record changes, so it needs a new tag.
+// takeVersion adds a version to a record. Nothing else of the record changes, so it needs a new
+// tag.
 func (t *tx) takeVersion(f FoundKey, taker KeyTaker) error {
 	before, err := t.key(f.ID, 0)
 	if errors.Is(err, ErrKeyNotFound) {

@@ -18,8 +18,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// testCluster has real crypto units, and two replicas of the state that must give the same result for each entry. There is no Raft: propose applies a command
-// at once.
+// testCluster has real crypto units, and two replicas of the state that must give the same result
+// for each entry. There is no Raft: propose applies a command at once.
 type testCluster struct {
 	t              testing.TB
 	store, other   *Store // the replicas
@@ -39,7 +39,8 @@ type testCluster struct {
 	orderNumber    uint64 // number of the last order
 }
 
-// newTestCluster returns a cluster without a master key. The recovery units have the highest numbers.
+// newTestCluster returns a cluster without a master key. The recovery units have the highest
+// numbers.
 func newTestCluster(t testing.TB, operational, recovery int) *testCluster {
 	t.Helper()
 	w := &testCluster{
@@ -64,7 +65,8 @@ func newTestCluster(t testing.TB, operational, recovery int) *testCluster {
 	return w
 }
 
-// newInitializedCluster returns a cluster of two operational units and one recovery unit, with a master key and some keys.
+// newInitializedCluster returns a cluster of two operational units and one recovery unit, with a
+// master key and some keys.
 func newInitializedCluster(t testing.TB, keys int) *testCluster {
 	t.Helper()
 	w := newTestCluster(t, 2, 1)
@@ -86,7 +88,8 @@ func newRewrappingCluster(t testing.TB, keys int) *testCluster {
 	return w
 }
 
-// openStore opens a store. Config.MinIngestSize is random, so that the store ingests all tables, some or none: the state must not depend on that.
+// openStore opens a store. Config.MinIngestSize is random, so that the store ingests all tables,
+// some or none: the state must not depend on that.
 func openStore(t testing.TB, dir string) *Store {
 	t.Helper()
 	store, err := Open(Config{Dir: dir, CacheSize: 1 << 20, MinIngestSize: []int{1, 1200, MaxTableSize}[mathrand.IntN(3)]})
@@ -162,8 +165,8 @@ func (w *testCluster) mustPropose(c Command) Result {
 	return r
 }
 
-// order returns a signed order that names all enrolled units. change, if not nil, completes the order before it is signed. An init and an enrollment also name
-// units that are not enrolled yet.
+// order returns a signed order that names all enrolled units. change, if not nil, completes the
+// order before it is signed. An init and an enrollment also name units that are not enrolled yet.
 func (w *testCluster) order(kind order.Kind, change func(*order.Order)) *SubmitOrder {
 	w.t.Helper()
 	w.orderNumber++
@@ -246,8 +249,8 @@ func (w *testCluster) rotationState() RotationState {
 	return r.State
 }
 
-// takeStep lets a unit take its next step of the open order, as package reconcile does. It returns the command with the unit's statement, or false if the unit
-// has nothing to do.
+// takeStep lets a unit take its next step of the open order, as package reconcile does. It returns
+// the command with the unit's statement, or false if the unit has nothing to do.
 func (w *testCluster) takeStep(n uint32) (*SubmitStatement, order.StatementKind, bool) {
 	w.t.Helper()
 	r, evidence, decoded := w.evidence()
@@ -301,8 +304,8 @@ func (w *testCluster) statement(s order.SignedStatement, envelopes []order.Envel
 	return c
 }
 
-// forgedStatement returns a statement in the name of a unit, with an invalid signature. The state does not check signatures. change, if not nil, changes the
-// statement.
+// forgedStatement returns a statement in the name of a unit, with an invalid signature. The state
+// does not check signatures. change, if not nil, changes the statement.
 func (w *testCluster) forgedStatement(kind order.StatementKind, unit uint32, change func(*order.Statement)) *SubmitStatement {
 	w.t.Helper()
 	r, _, _ := w.evidence()
@@ -319,7 +322,8 @@ func (w *testCluster) forgedStatement(kind order.StatementKind, unit uint32, cha
 	return w.statement(*must(order.SignStatement(s, u.Identity, func([]byte) []byte { return make([]byte, ed25519.SignatureSize) })), nil)
 }
 
-// reconcile lets all units except the idle ones take steps, until the rotation is in the state until, or no unit has a next step.
+// reconcile lets all units except the idle ones take steps, until the rotation is in the state
+// until, or no unit has a next step.
 func (w *testCluster) reconcile(until RotationState, idle ...uint32) {
 	w.t.Helper()
 	for acted := true; acted; {
@@ -394,8 +398,9 @@ func (w *testCluster) rewrapPartition(owner, index uint32) {
 	}
 }
 
-// rewrapBatch lets a unit rewrap the blobs from to to-1 of a partition, which it reads from one replica. from 0 stands for the partition's cursor, and to 0 for
-// its end. If the unit cannot decrypt some of the blobs, rewrapBatch returns only their numbers.
+// rewrapBatch lets a unit rewrap the blobs from to to-1 of a partition, which it reads from one
+// replica. from 0 stands for the partition's cursor, and to 0 for its end. If the unit cannot
+// decrypt some of the blobs, rewrapBatch returns only their numbers.
 func (w *testCluster) rewrapBatch(replica *Store, owner, index uint32, from, to uint64) (*PutBatch, []byte, []uint64) {
 	w.t.Helper()
 	r, _, _ := w.evidence()
@@ -443,7 +448,8 @@ func (w *testCluster) rewrapBatch(replica *Store, owner, index uint32, from, to 
 	return c, table, nil
 }
 
-// verifyPartition lets a unit verify a partition of one replica, and returns the command with the unit's statement.
+// verifyPartition lets a unit verify a partition of one replica, and returns the command with the
+// unit's statement.
 func (w *testCluster) verifyPartition(replica *Store, verifier, index uint32) *SubmitStatement {
 	w.t.Helper()
 	r, _, _ := w.evidence()
@@ -459,7 +465,8 @@ func (w *testCluster) verifyPartition(replica *Store, verifier, index uint32) *S
 	return w.statement(must(check.Finish()), nil)
 }
 
-// reportSuspect lets units report that they cannot decrypt a blob, as if their replicas had a damaged copy.
+// reportSuspect lets units report that they cannot decrypt a blob, as if their replicas had a
+// damaged copy.
 func (w *testCluster) reportSuspect(n uint64, units ...uint32) (submitted []*SubmitStatement) {
 	w.t.Helper()
 	r, _, _ := w.evidence()
@@ -495,7 +502,8 @@ func (w *testCluster) restartStore(store *Store) *Store {
 	return again
 }
 
-// rejected is a command that the state must reject with the error want. If want is nil, the state must accept the command, which has no effect.
+// rejected is a command that the state must reject with the error want. If want is nil, the state
+// must accept the command, which has no effect.
 type rejected struct {
 	name    string
 	command Command
@@ -517,7 +525,8 @@ func (w *testCluster) expectRejected(t *testing.T, all ...rejected) {
 	}
 }
 
-// contentDigest returns a digest of everything that an accepted command can change, in the store and in memory.
+// contentDigest returns a digest of everything that an accepted command can change, in the store
+// and in memory.
 func (w *testCluster) contentDigest() [32]byte {
 	w.t.Helper()
 	v := w.view()

@@ -66,8 +66,8 @@ const (
 // RotationState is the state of an init, a rotation or a recovery.
 type RotationState uint8
 
-// Values of RotationState. Without a cancel, a rotation has the states from StatePreparing to StateComplete, one after another. An init and a recovery skip the
-// states of the rewrap.
+// Values of RotationState. Without a cancel, a rotation has the states from StatePreparing to
+// StateComplete, one after another. An init and a recovery skip the states of the rewrap.
 const (
 	StateNone       RotationState = 0
 	StatePreparing  RotationState = 1 // units check the order, and make a key pair for the envelope
@@ -99,8 +99,9 @@ func (s RotationState) Open() bool {
 	return s != StateNone && s != StateComplete && s != StateCancelled
 }
 
-// RequestID identifies a request. It stays the same when a command is proposed again, so that the state applies it once. The first 8 bytes are the applied
-// index of the proposer when it made the request: they show whether the state may have forgotten the result. The rest is random.
+// RequestID identifies a request. It stays the same when a command is proposed again, so that the
+// state applies it once. The first 8 bytes are the applied index of the proposer when it made
+// the request: they show whether the state may have forgotten the result. The rest is random.
 type RequestID [24]byte
 
 // NewRequestID returns a new id. applied is Store.AppliedIndex of the proposer.
@@ -134,16 +135,19 @@ type Cluster struct {
 	KeyStates      KeyStates    `cbor:"14,keyasint"`
 
 	LastNotification uint64 `cbor:"15,keyasint,omitempty"` // number of the newest notification; 0: there was none
-	// Practice is set if the cluster was restored while the original one stays in use. Its nodes then write no scheduled backups and call no webhooks, since
-	// people would take those for the original's.
+	// Practice is set if the cluster was restored while the original one stays in use. Its nodes
+	// then write no scheduled backups and call no webhooks, since people would take those for the
+	// original's.
 	Practice bool `cbor:"16,keyasint,omitempty"`
-	// BackupNeeded is the index of the last log entry that stored the EP11 subkey of a master key before its cutover. Programs then move their blobs to that
-	// master key, and no earlier backup can decrypt them, even if the rotation is cancelled. The
-	// cutover after a break-in, the replacement of the own keys then, and the lockout set it too.
+	// BackupNeeded is the index of the last log entry that stored the EP11 subkey of a master key
+	// before its cutover. Programs then move their blobs to that master key, and no earlier backup
+	// can decrypt them, even if the rotation is cancelled. The cutover after a break-in, the
+	// replacement of the own keys then, and the lockout set it too.
 	BackupNeeded uint64 `cbor:"17,keyasint,omitempty"`
 }
 
-// KeyStates has the number of KMS keys in each state, by KeyState. Keys that have expired count as active, and purged keys do not count.
+// KeyStates has the number of KMS keys in each state, by KeyState. Keys that have expired count as
+// active, and purged keys do not count.
 type KeyStates [KeyDestroyed + 1]uint64
 
 // NotDestroyed returns the number of keys in all states but KeyDestroyed.
@@ -168,13 +172,16 @@ type Epochs struct {
 	Next    uint64 `cbor:"2,keyasint"` // from the start of a rewrap until the cutover
 	Old     uint64 `cbor:"3,keyasint"` // from the cutover until the rotation is complete
 	Last    uint64 `cbor:"4,keyasint"` // the highest number so far
-	// Restricted is the epoch that the last rotation with the policy restricted has begun. Blobs that programs hold from before are stale.
+	// Restricted is the epoch that the last rotation with the policy restricted has begun. Blobs
+	// that programs hold from before are stale.
 	Restricted uint64 `cbor:"5,keyasint,omitempty"`
-	// Restored is the epoch of the backup from which the cluster was last restored. Programs may hold blobs of that epoch which are newer than the backup.
+	// Restored is the epoch of the backup from which the cluster was last restored. Programs may
+	// hold blobs of that epoch which are newer than the backup.
 	Restored uint64 `cbor:"6,keyasint,omitempty"`
 }
 
-// CurrentIsRestored reports whether the cluster was restored from a backup, and has not replaced its master key since.
+// CurrentIsRestored reports whether the cluster was restored from a backup, and has not replaced
+// its master key since.
 func (e Epochs) CurrentIsRestored() bool { return e.Restored != 0 && e.Restored == e.Current }
 
 // Unit is the record of a crypto unit.
@@ -189,14 +196,17 @@ type Unit struct {
 	EnrolledBy   Digest   `cbor:"8,keyasint"`  // the order that enrolled the unit; zero: none did
 	UnenrolledBy Digest   `cbor:"9,keyasint"`  // the order that unenrolled the unit; zero: none did
 	FencedBy     Digest   `cbor:"10,keyasint"` // the order that fenced the unit; zero: it is not fenced
-	// GenerationProof is the report or statement (DER) that has this generation. The state has not checked its signature. The unit's own node checks it
-	// before it believes that an older copy of the unit's file was restored.
+	// GenerationProof is the report or statement (DER) that has this generation. The state has not
+	// checked its signature. The unit's own node checks it before it believes that an older copy of
+	// the unit's file was restored.
 	GenerationProof []byte `cbor:"11,keyasint,omitempty"`
-	// ClearApproval is the approval (order.SignedApproval, DER) with which the unit will clear its current register. Empty: none.
+	// ClearApproval is the approval (order.SignedApproval, DER) with which the unit will clear its
+	// current register. Empty: none.
 	ClearApproval []byte `cbor:"12,keyasint,omitempty"`
 	// Down is set while the unit's node does not answer the leader. See SetUnitDown.
 	Down bool `cbor:"13,keyasint,omitempty"`
-	// AnnouncedExpiry and AnnouncedCAExpiry are the last expiries of the node's certificate and of its CA that were announced. See AnnounceExpiry.
+	// AnnouncedExpiry and AnnouncedCAExpiry are the last expiries of the node's certificate and of
+	// its CA that were announced. See AnnounceExpiry.
 	AnnouncedExpiry   Time `cbor:"14,keyasint,omitempty"`
 	AnnouncedCAExpiry Time `cbor:"15,keyasint,omitempty"`
 }
@@ -237,7 +247,8 @@ type Key struct {
 	PreviousState KeyState     `cbor:"10,keyasint"` // state before the key was deleted
 	Purged        bool         `cbor:"11,keyasint"` // the key is hidden for good, see PurgeKey
 	Tag           AuthTag      `cbor:"12,keyasint"` // authenticates the record, see AuthTag
-	// RecentChanges has the changes before Updated that a client may still repeat, the oldest first. It leaves out the changes that Created and Versions have.
+	// RecentChanges has the changes before Updated that a client may still repeat, the oldest
+	// first. It leaves out the changes that Created and Versions have.
 	RecentChanges []Change `cbor:"13,keyasint,omitempty"`
 
 	DisabledAt            Time                  `cbor:"14,keyasint,omitempty"` // when the key got state KeySuspended
@@ -369,7 +380,8 @@ type RotationParams struct {
 	Derived bool `cbor:"8,keyasint,omitzero"` // the order is derived from a standing order
 }
 
-// Rewrap says which blobs a rotation rewraps: all that existed when the rewrap started. Newer keys get a blob in both epochs at once.
+// Rewrap says which blobs a rotation rewraps: all that existed when the rewrap started. Newer keys
+// get a blob in both epochs at once.
 type Rewrap struct {
 	LastBlob   uint64      `cbor:"1,keyasint"` // highest number of a blob that is rewrapped
 	Epoch      uint64      `cbor:"2,keyasint"` // the epoch that gets the rewrapped blobs
@@ -413,7 +425,8 @@ type OrderRecord struct {
 	Related        []Digest `cbor:"7,keyasint,omitempty"` // orders that change this one: quarantines, and a cancel or a restore
 }
 
-// Receipt is an order with all its evidence. Everything is DER. Statements, approvals and quarantines are in the order of the log.
+// Receipt is an order with all its evidence. Everything is DER. Statements, approvals and
+// quarantines are in the order of the log.
 type Receipt struct {
 	Order          []byte
 	Administrators []byte

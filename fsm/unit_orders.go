@@ -7,8 +7,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// checkImmediateOrder makes the checks for orders that are complete with the log entry that accepts them. They are rejected while a rotation is open, so that
-// the rotation has the same units and administrators from its first step to its last.
+// checkImmediateOrder makes the checks for orders that are complete with the log entry that accepts
+// them. They are rejected while a rotation is open, so that the rotation has the same units and
+// administrators from its first step to its last.
 func (t *tx) checkImmediateOrder(o *order.Order) error {
 	if err := t.checkNoOpenOrder(o); err != nil {
 		return err
@@ -90,7 +91,8 @@ func (t *tx) checkUnitChange(o *order.Order, named order.UnitRef) error {
 	return nil
 }
 
-// checkRemainingUnits returns ErrTooFewUnitsLeft if the order would leave fewer than two units, or none with the master key.
+// checkRemainingUnits returns ErrTooFewUnitsLeft if the order would leave fewer than two units, or
+// none with the master key.
 func (t *tx) checkRemainingUnits(o *order.Order) error {
 	remaining := slices.DeleteFunc(slices.Clone(t.control.units), func(u Unit) bool { return !u.IsEnrolled() || isSubject(o, u.Number) })
 	holders, err := t.countMasterKeyHolders(remaining)
@@ -133,7 +135,8 @@ func (t *tx) changeAdministrators(o *order.Order, digest Digest, c *SubmitOrder)
 	return nil
 }
 
-// destroyRetiredKey applies an order that destroys a retired key. Each unit that has the key erases it when it applies the order.
+// destroyRetiredKey applies an order that destroys a retired key. Each unit that has the key erases
+// it when it applies the order.
 func (t *tx) destroyRetiredKey(o *order.Order, digest Digest, c *SubmitOrder) error {
 	if err := t.checkImmediateOrder(o); err != nil {
 		return err
@@ -154,7 +157,8 @@ func (t *tx) destroyRetiredKey(o *order.Order, digest Digest, c *SubmitOrder) er
 	return nil
 }
 
-// addRetiredKey adds the master key that a rotation replaces to the retired keys, if the order says that recovery units keep it.
+// addRetiredKey adds the master key that a rotation replaces to the retired keys, if the order says
+// that recovery units keep it.
 func (t *tx) addRetiredKey(o *order.Order, at Time) {
 	var units []uint32
 	for _, u := range o.Units {
@@ -163,7 +167,8 @@ func (t *tx) addRetiredKey(o *order.Order, at Time) {
 		}
 	}
 	if o.RetiredKey == order.Keep && len(units) > 0 {
-		// Key parts can bring a retired key back, so it may be in the list already. The order names all units that have it.
+		// Key parts can bring a retired key back, so it may be in the list already. The order names
+		// all units that have it.
 		others := slices.DeleteFunc(t.mutableRetiredKeys(), func(k RetiredKey) bool { return k.Pattern == o.CurrentPattern })
 		t.mutableCluster().Retired = append(others, RetiredKey{Pattern: o.CurrentPattern, Since: at, Units: units})
 	}
@@ -176,7 +181,8 @@ func (t *tx) mutableRetiredKeys() []RetiredKey {
 	return cluster.Retired
 }
 
-// removeRetiredKeyHolder notes that a unit no longer has the retired keys for which chosen returns true. A retired key that no unit has any more is removed.
+// removeRetiredKeyHolder notes that a unit no longer has the retired keys for which chosen returns
+// true. A retired key that no unit has any more is removed.
 func (t *tx) removeRetiredKeyHolder(chosen func(RetiredKey) bool, unit uint32) {
 	loses := func(k RetiredKey) bool { return chosen(k) && slices.Contains(k.Units, unit) }
 	if !slices.ContainsFunc(t.control.cluster.Retired, loses) {

@@ -10,8 +10,9 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// RegisterUnit adds a crypto unit, or updates its record. Each node proposes it for its own unit when the node starts, when its addresses change, and before an
-// order is submitted: the order is checked against the last reports of all units. An enrolled unit cannot change its identity.
+// RegisterUnit adds a crypto unit, or updates its record. Each node proposes it for its own unit
+// when the node starts, when its addresses change, and before an order is submitted: the order is
+// checked against the last reports of all units. An enrolled unit cannot change its identity.
 type RegisterUnit struct {
 	Number     uint32   `cbor:"1,keyasint"`
 	Identity   Identity `cbor:"2,keyasint"`
@@ -43,7 +44,8 @@ func (c *RegisterUnit) apply(t *tx) error {
 	u := t.mutableUnit(c.Number)
 	u.Role, u.Location, u.APIAddress, u.Report = c.Role, c.Location, c.APIAddress, c.Report
 	t.setGeneration(c.Number, s.Generation, c.Report)
-	// A unit applies orders in the order of their numbers. If it has applied the order that destroys a retired key, or a later one, it no longer has that key.
+	// A unit applies orders in the order of their numbers. If it has applied the order that
+	// destroys a retired key, or a later one, it no longer has that key.
 	t.removeRetiredKeyHolder(func(k RetiredKey) bool { return k.DestroyOrder != 0 && s.Report.LastOrder >= k.DestroyOrder }, c.Number)
 	t.unfenceIfKeyReported(c.Number, s.Report)
 	t.notifyWatchers()
@@ -63,7 +65,8 @@ func decodeReport(number uint32, identity Identity, der []byte) (*order.Statemen
 	return s, nil
 }
 
-// namedByOpenOrder reports whether the unit takes part in the open order, which also names its identity.
+// namedByOpenOrder reports whether the unit takes part in the open order, which also names its
+// identity.
 func (t *tx) namedByOpenOrder(number uint32) bool {
 	r := t.control.openRotation()
 	return r != nil && slices.Contains(r.Params.Units, number)
@@ -87,8 +90,9 @@ func (t *tx) setGeneration(number uint32, generation uint64, proof []byte) {
 	u.Generation = generation
 }
 
-// unfenceIfKeyReported removes the fence of a unit that has the master key although the recovery that was to give it the key was cancelled. Nothing else would
-// remove that fence: a recovery is only for units without the key, and no rotation starts while a unit is fenced.
+// unfenceIfKeyReported removes the fence of a unit that has the master key although the recovery
+// that was to give it the key was cancelled. Nothing else would remove that fence: a recovery is
+// only for units without the key, and no rotation starts while a unit is fenced.
 func (t *tx) unfenceIfKeyReported(number uint32, r *order.Report) {
 	rotation := t.control.rotation
 	if rotation == nil || rotation.State != StateCancelled || !t.control.unit(number).IsFenced() {
@@ -102,8 +106,10 @@ func (t *tx) unfenceIfKeyReported(number uint32, r *order.Report) {
 	}
 }
 
-// DiscardForgedStatement removes a statement that a unit never made, and with it the generation that the statement claims. The unit's own node proposes it if
-// the signature of Unit.GenerationProof is invalid: a compromised node must have added it. Statements in the evidence stay, but no unit acts on a forged one.
+// DiscardForgedStatement removes a statement that a unit never made, and with it the generation
+// that the statement claims. The unit's own node proposes it if the signature of
+// Unit.GenerationProof is invalid: a compromised node must have added it. Statements in the
+// evidence stay, but no unit acts on a forged one.
 type DiscardForgedStatement struct {
 	Number      uint32   `cbor:"1,keyasint"`
 	Identity    Identity `cbor:"2,keyasint"`
@@ -154,10 +160,13 @@ func (c *RemoveUnit) apply(t *tx) error {
 	return nil
 }
 
-// ClearCurrent makes a unit clear its current register. The unit's node gives it the approval once this entry is applied. From then on the state no longer
-// counts the unit as one that has the master key. So two commands together cannot clear the last two copies. To submit an approval again is no error.
+// ClearCurrent makes a unit clear its current register. The unit's node gives it the approval once
+// this entry is applied. From then on the state no longer counts the unit as one that has the
+// master key. So two commands together cannot clear the last two copies. To submit an approval
+// again is no error.
 type ClearCurrent struct {
-	// Approval is the order.SignedApproval (DER) of the step clear-current, for the unit's current generation. The leader has checked the signatures.
+	// Approval is the order.SignedApproval (DER) of the step clear-current, for the unit's current
+	// generation. The leader has checked the signatures.
 	Approval []byte `cbor:"1,keyasint"`
 }
 
@@ -186,8 +195,8 @@ func (c *ClearCurrent) apply(t *tx) error {
 	return nil
 }
 
-// checkClearCurrent checks whether the unit may clear its current register now. It returns ErrLastMasterKeyCopy if no other unit has the master key, according
-// to the last reports.
+// checkClearCurrent checks whether the unit may clear its current register now. It returns
+// ErrLastMasterKeyCopy if no other unit has the master key, according to the last reports.
 func (t *tx) checkClearCurrent(u *Unit, a *order.Approval) error {
 	cluster := &t.control.cluster
 	switch {
@@ -221,8 +230,8 @@ func (t *tx) checkClearCurrent(u *Unit, a *order.Approval) error {
 	return err
 }
 
-// countMasterKeyHolders returns how many of the units have the master key, according to their last reports. It does not count a unit that is about to clear its
-// current register.
+// countMasterKeyHolders returns how many of the units have the master key, according to their last
+// reports. It does not count a unit that is about to clear its current register.
 func (t *tx) countMasterKeyHolders(units []Unit) (holders int, err error) {
 	for _, u := range units {
 		report, err := t.lastReport(u.Number)

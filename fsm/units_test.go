@@ -8,8 +8,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestIdentityIsFixedWhileOrderIsOpen: a unit cannot change its identity while an order of kind Init is open, because that order enrolls the units with the
-// identities that it names.
+// TestIdentityIsFixedWhileOrderIsOpen: a unit cannot change its identity while an order of kind
+// Init is open, because that order enrolls the units with the identities that it names.
 func TestIdentityIsFixedWhileOrderIsOpen(t *testing.T) {
 	w := newTestCluster(t, 2, 1)
 	another := registerCommand(openUnit(t, t.TempDir(), 2, order.Operational))
@@ -21,7 +21,8 @@ func TestIdentityIsFixedWhileOrderIsOpen(t *testing.T) {
 	w.mustPropose(another) // the unit was never enrolled
 }
 
-// TestUnenrolledUnitRejoins: another unit can have the number of an unenrolled one, and inherits nothing from it.
+// TestUnenrolledUnitRejoins: another unit can have the number of an unenrolled one, and inherits
+// nothing from it.
 func TestUnenrolledUnitRejoins(t *testing.T) {
 	w := newInitializedCluster(t, 0)
 	w.mustPropose(w.order(order.Unenroll, func(o *order.Order) { o.Subject.Units = o.Units[1:2] }))
@@ -47,8 +48,8 @@ func TestUnenrolledUnitRejoins(t *testing.T) {
 	}
 }
 
-// clearCurrentCommand returns a command with the administrators' approval that a unit clears its current register. change, if not nil, changes the approval
-// before it is signed.
+// clearCurrentCommand returns a command with the administrators' approval that a unit clears its
+// current register. change, if not nil, changes the approval before it is signed.
 func (w *testCluster) clearCurrentCommand(unit uint32, change func(*order.Approval)) *ClearCurrent {
 	w.t.Helper()
 	s := w.units[unit-1].Status()
@@ -71,8 +72,8 @@ func (w *testCluster) applyClearCurrent(unit uint32) {
 	w.mustPropose(w.registerCommand(unit))
 }
 
-// TestClearCurrentKeepsLastMasterKeyCopy: the last unit that has the master key keeps it. A unit that is about to clear its current register does not count as
-// one that has it.
+// TestClearCurrentKeepsLastMasterKeyCopy: the last unit that has the master key keeps it. A unit
+// that is about to clear its current register does not count as one that has it.
 func TestClearCurrentKeepsLastMasterKeyCopy(t *testing.T) {
 	w := newTestCluster(t, 2, 1)
 	w.expectRejected(t, rejected{"before the init", w.clearCurrentCommand(1, nil), ErrUnitUnknown})
@@ -123,7 +124,8 @@ func TestClearCurrentKeepsLastMasterKeyCopy(t *testing.T) {
 	w.mustPropose(w.clearCurrentCommand(3, nil))
 }
 
-// TestClearCurrentApprovalIsForOneGeneration: once the unit has written its file again, the approval is no longer valid.
+// TestClearCurrentApprovalIsForOneGeneration: once the unit has written its file again, the
+// approval is no longer valid.
 func TestClearCurrentApprovalIsForOneGeneration(t *testing.T) {
 	w := newInitializedCluster(t, 0)
 	w.mustPropose(w.clearCurrentCommand(1, nil))
@@ -136,7 +138,8 @@ func TestClearCurrentApprovalIsForOneGeneration(t *testing.T) {
 	w.mustPropose(w.order(order.Rotate, nil))
 }
 
-// TestRolledBackUnitIsRejected: somebody has restored an older copy of a unit's file. The state rejects the unit's report and its new statements.
+// TestRolledBackUnitIsRejected: somebody has restored an older copy of a unit's file. The state
+// rejects the unit's report and its new statements.
 func TestRolledBackUnitIsRejected(t *testing.T) {
 	w := newInitializedCluster(t, 2)
 	w.mustPropose(w.order(order.Rotate, nil))

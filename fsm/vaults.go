@@ -11,7 +11,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// RecordKind says what a VaultRecord describes. The state contains the numbers: never use one again for something else.
+// RecordKind says what a VaultRecord describes. The state contains the numbers: never use one again
+// for something else.
 type RecordKind uint8
 
 // Values of RecordKind.
@@ -39,11 +40,13 @@ func (k RecordKind) keyClass() Class {
 	return map[RecordKind]Class{KindVault: ClassSystem, KindSubkey: ClassSystem, KindObject: ClassEP11}[k]
 }
 
-// SubkeyName returns the name of the record for the EP11 subkey of a master key, which encrypts the blobs that programs hold. The state keeps that key, so
-// that those blobs can still be decrypted after a rotation.
+// SubkeyName returns the name of the record for the EP11 subkey of a master key, which encrypts the
+// blobs that programs hold. The state keeps that key, so that those blobs can still be decrypted
+// after a rotation.
 func SubkeyName(p [masterkey.ShortPatternSize]byte) string { return hex.EncodeToString(p[:]) }
 
-// MaxVaultRecordSize is the maximum size of VaultRecord.Body in bytes. A Group of such records fits into MaxCommandSize.
+// MaxVaultRecordSize is the maximum size of VaultRecord.Body in bytes. A Group of such records fits
+// into MaxCommandSize.
 const MaxVaultRecordSize = 100 << 10
 
 // VaultRecord is the general record of the services beside package kms. Despite its name, it is
@@ -55,8 +58,9 @@ const MaxVaultRecordSize = 100 << 10
 //
 // ChangeVaults is the command that writes all of them.
 //
-// Package orchestrator or ep11 decides what its body means. The state promises only that names are unique, and that no record
-// is deleted while another one needs it. So the key-encryption key (KEK) of a vault exists for as long as anything is encrypted under it.
+// Package orchestrator or ep11 decides what its body means. The state promises only that names are
+// unique, and that no record is deleted while another one needs it. So the key-encryption key (KEK)
+// of a vault exists for as long as anything is encrypted under it.
 type VaultRecord struct {
 	ID       ID         `cbor:"1,keyasint"` // unique among all kinds. The KEK of a vault is the system internal key with the vault's id
 	Kind     RecordKind `cbor:"2,keyasint"`
@@ -67,8 +71,8 @@ type VaultRecord struct {
 	Revision uint64     `cbor:"7,keyasint"`           // grows with each change, from 1
 	Body     []byte     `cbor:"8,keyasint"`
 	Tag      AuthTag    `cbor:"9,keyasint"` // authenticates the record, see AuthTag
-	// KeyVersion is the version of the vault's KEK that seals the values in Body. For a token it is the
-	// oldest version of the record key that its PINs need. See StoredVersion.
+	// KeyVersion is the version of the vault's KEK that seals the values in Body. For a token it is
+	// the oldest version of the record key that its PINs need. See StoredVersion.
 	KeyVersion uint32 `cbor:"10,keyasint,omitzero"`
 }
 
@@ -92,7 +96,8 @@ func namePrefix(kind RecordKind, vault ID) []byte {
 
 func (r *VaultRecord) nameKey() []byte { return append(namePrefix(r.Kind, r.Vault), r.Name...) }
 
-// indexKeys returns the keys of the record's entries in the indexes. The value of each ends with the record's id. An empty record has none.
+// indexKeys returns the keys of the record's entries in the indexes. The value of each ends with
+// the record's id. An empty record has none.
 func (r *VaultRecord) indexKeys() [][]byte {
 	if r.Revision == 0 {
 		return nil
@@ -120,10 +125,12 @@ type RecordRevision struct {
 	Revision uint64 `cbor:"2,keyasint"`
 }
 
-// ChangeVaults changes records of vaults: all of them, or none. It is rejected with ErrRecordChanged if any record is not as the proposer has read it.
+// ChangeVaults changes records of vaults: all of them, or none. It is rejected with
+// ErrRecordChanged if any record is not as the proposer has read it.
 type ChangeVaults struct {
 	TagVersion
-	// Put has records with their next revisions. Only the first may be new, or get another name, or need more records than before. New objects are an exception.
+	// Put has records with their next revisions. Only the first may be new, or get another name, or
+	// need more records than before. New objects are an exception.
 	Put    []VaultRecord    `cbor:"1,keyasint,omitempty"`
 	Delete []RecordRevision `cbor:"2,keyasint,omitempty"` // the key of a deleted record is purged
 	Expect []RecordRevision `cbor:"3,keyasint,omitempty"` // other records on which the proposer's decision depends
@@ -197,7 +204,8 @@ func (c *ChangeVaults) apply(t *tx) error {
 	return t.checkCaller(c.By)
 }
 
-// vaultRecord returns a record, or ErrRecordChanged unless it has this revision. A record that does not exist is empty, and has revision 0.
+// vaultRecord returns a record, or ErrRecordChanged unless it has this revision. A record that does
+// not exist is empty, and has revision 0.
 func (t *tx) vaultRecord(want RecordRevision) (r VaultRecord, err error) {
 	if err := getRecord(t.from, dbKey(prefixVaultRecord, want.ID[:]), &r); err != nil && !errors.Is(err, ErrNotFound) {
 		return r, err
@@ -319,8 +327,9 @@ func (t *tx) removeRecord(r *VaultRecord, by Change) error {
 	return t.purgeOwnedKey(r.ID, r.Kind.keyClass(), by)
 }
 
-// retireSubkeys applies the rules of a rotation to the blobs that programs hold, at its cutover. After a restricted rotation they must be rewrapped before
-// they are used. A rotation that destroys the replaced master key also destroys all earlier EP11 subkeys.
+// retireSubkeys applies the rules of a rotation to the blobs that programs hold, at its cutover.
+// After a restricted rotation they must be rewrapped before they are used. A rotation that destroys
+// the replaced master key also destroys all earlier EP11 subkeys.
 func (t *tx) retireSubkeys(o *order.Order, at Time) error {
 	cluster := t.mutableCluster()
 	if o.Policy == order.Restricted {
@@ -339,7 +348,8 @@ func (t *tx) retireSubkeys(o *order.Order, at Time) error {
 	})
 }
 
-// purgeOwnedKey purges a key that belongs to something which no longer exists. It does nothing unless the key has this class.
+// purgeOwnedKey purges a key that belongs to something which no longer exists. It does nothing
+// unless the key has this class.
 func (t *tx) purgeOwnedKey(id ID, class Class, by Change) error {
 	if class == 0 {
 		return nil
@@ -361,13 +371,15 @@ func (v *View) VaultRecord(id ID) (VaultRecord, error) {
 	return getCached(v, dbKey(prefixVaultRecord, id[:]), asRecord[VaultRecord])
 }
 
-// VaultRecordByName returns the id of the record with this name, or ErrNotFound. For a vault, vault is zero.
+// VaultRecordByName returns the id of the record with this name, or ErrNotFound. For a vault, vault
+// is zero.
 func (v *View) VaultRecordByName(kind RecordKind, vault ID, name string) (ID, error) {
 	id, err := getBytes(v.snap.get(), append(namePrefix(kind, vault), name...))
 	return idAtEnd(id), err
 }
 
-// VaultRecords returns the ids of the records of one kind in a vault, in the order of their names. For vaults, vault is zero.
+// VaultRecords returns the ids of the records of one kind in a vault, in the order of their names.
+// For vaults, vault is zero.
 func (v *View) VaultRecords(kind RecordKind, vault ID) ([]ID, error) {
 	prefix := namePrefix(kind, vault)
 	return v.indexedIDs(prefix, prefixEnd(prefix), -1)
@@ -379,7 +391,8 @@ func (v *View) VaultRecordUsers(id ID, kind RecordKind) ([]ID, error) {
 	return v.indexedIDs(prefix, prefixEnd(prefix), -1)
 }
 
-// DueVaultRecords returns the ids of at most limit records that are due at from, at to, or between them. The earliest come first.
+// DueVaultRecords returns the ids of at most limit records that are due at from, at to, or between
+// them. The earliest come first.
 func (v *View) DueVaultRecords(from, to Time, limit int) ([]ID, error) {
 	if to < from {
 		return nil, nil

@@ -11,8 +11,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// View is the state at one log index. Close it soon: while it is open, the store keeps deleted data on the disk. Views share the records that they return: do
-// not change them.
+// View is the state at one log index. Close it soon: while it is open, the store keeps deleted data
+// on the disk. Views share the records that they return: do not change them.
 type View struct {
 	snap         *lazySnapshot
 	cache        *recordCache
@@ -36,8 +36,9 @@ func (v *View) Close() error {
 	return v.snap.release()
 }
 
-// lazySnapshot is the snapshot of Pebble that the open views of one index share. Most views find all their records in the recordCache, and a snapshot costs as
-// much as a wrap. So it is made only when a view needs it, or before the store changes.
+// lazySnapshot is the snapshot of Pebble that the open views of one index share. Most views find
+// all their records in the recordCache, and a snapshot costs as much as a wrap. So it is made only
+// when a view needs it, or before the store changes.
 type lazySnapshot struct {
 	db *pebble.DB
 
@@ -53,7 +54,8 @@ func (l *lazySnapshot) acquire() *lazySnapshot {
 	return l
 }
 
-// keep makes the snapshot, and keeps it until end is called. Meanwhile the store can change, and readers need not wait for that.
+// keep makes the snapshot, and keeps it until end is called. Meanwhile the store can change, and
+// readers need not wait for that.
 func (l *lazySnapshot) keep() (end func()) {
 	l.acquire().get()
 	return func() { _ = l.release() } // closing a snapshot fails only if it is closed already
@@ -104,7 +106,8 @@ func (v *View) Unit(number uint32) (Unit, bool) {
 	return *u, true
 }
 
-// Rotation returns the open init, rotation or recovery, or else the last one. It returns false if there was none.
+// Rotation returns the open init, rotation or recovery, or else the last one. It returns false if
+// there was none.
 func (v *View) Rotation() (Rotation, bool) {
 	if v.control.rotation == nil {
 		return Rotation{}, false
@@ -112,8 +115,8 @@ func (v *View) Rotation() (Rotation, bool) {
 	return *v.control.rotation, true
 }
 
-// Evidence returns the decoded evidence for the order of Rotation, or nil if there was none. Nobody has checked its signatures. To check them, use Receipt and
-// then Receipt.Evidence.
+// Evidence returns the decoded evidence for the order of Rotation, or nil if there was none. Nobody
+// has checked its signatures. To check them, use Receipt and then Receipt.Evidence.
 func (v *View) Evidence() *order.DecodedEvidence { return v.control.evidence }
 
 // Rotations returns all inits, rotations and recoveries, the oldest first.
@@ -151,8 +154,9 @@ func (v *View) Order(digest Digest) (r OrderRecord, err error) {
 	return r, getRecord(v.snap.get(), dbKey(prefixOrder, digest[:]), &r)
 }
 
-// NextUnitOrder returns an order that each unit applies on its own: one that enrolls units, replaces administrators, or destroys a retired key. It returns the
-// first such order whose number is from or higher, and whether there is one.
+// NextUnitOrder returns an order that each unit applies on its own: one that enrolls units,
+// replaces administrators, or destroys a retired key. It returns the first such order whose number
+// is from or higher, and whether there is one.
 func (v *View) NextUnitOrder(from uint64) (OrderRecord, bool, error) {
 	iter, err := v.snap.get().NewIter(&pebble.IterOptions{LowerBound: dbKey(prefixUnitOrder, u64(from)), UpperBound: prefixEnd(dbKey(prefixUnitOrder))})
 	if err != nil {
@@ -169,7 +173,8 @@ func (v *View) NextUnitOrder(from uint64) (OrderRecord, bool, error) {
 // Receipt returns the order with that digest and all its evidence, or ErrNotFound.
 func (v *View) Receipt(digest Digest) (Receipt, error) { return readReceipt(v.snap.get(), digest) }
 
-// Envelope returns the new master key of an order, encrypted for a unit (order.Envelope, DER). It returns ErrNotFound once the unit has loaded the key.
+// Envelope returns the new master key of an order, encrypted for a unit (order.Envelope, DER). It
+// returns ErrNotFound once the unit has loaded the key.
 func (v *View) Envelope(digest Digest, unit uint32) ([]byte, error) {
 	return getBytes(v.snap.get(), dbKey(prefixEnvelope, digest[:], u32(unit)))
 }
@@ -179,11 +184,13 @@ type ServiceState struct {
 	Bootstrapped bool
 	Rotation     RotationState // state of the open order; StateNone: no order is open
 	Policy       string        // policy of the open order
-	// MasterKeyRotationInProgress reports whether the state rejects new keys and key versions: from the start of the rewrap on, if the order has the policy
-	// restricted. With key parts that begins only when an administrator approves the activation.
+	// MasterKeyRotationInProgress reports whether the state rejects new keys and key versions: from
+	// the start of the rewrap on, if the order has the policy restricted. With key parts that
+	// begins only when an administrator approves the activation.
 	MasterKeyRotationInProgress bool
-	// Order and Patterns say what Material must have. Usually that is no order, and the pattern of the current master key. During a rewrap it is the open
-	// order, and the patterns of the current and the new master key. Before there is a master key, Patterns is empty.
+	// Order and Patterns say what Material must have. Usually that is no order, and the pattern of
+	// the current master key. During a rewrap it is the open order, and the patterns of the current
+	// and the new master key. Before there is a master key, Patterns is empty.
 	Order    Digest
 	Patterns []Pattern
 }
@@ -237,7 +244,8 @@ func (v *View) IsPurged(id ID) (bool, error) {
 	return false, nil
 }
 
-// KeyByAlias returns the key with that alias, or ErrNotFound. That can be a destroyed key, if no other key has taken its alias.
+// KeyByAlias returns the key with that alias, or ErrNotFound. That can be a destroyed key, if no
+// other key has taken its alias.
 func (v *View) KeyByAlias(alias string) (Key, error) {
 	id, err := getCached(v, dbKey(prefixAlias, []byte(alias)), asBytes)
 	if err != nil {
@@ -284,7 +292,8 @@ func (f KeyFilter) matches(k *Key) bool {
 	return true
 }
 
-// Blob returns the blob with number n of an epoch. If the epoch does not have it, the error is ErrQuarantined or ErrNotFound.
+// Blob returns the blob with number n of an epoch. If the epoch does not have it, the error is
+// ErrQuarantined or ErrNotFound.
 func (v *View) Blob(epoch, n uint64) (BlobRecord, error) {
 	blob, err := getBytes(v.snap.get(), blobKey(epoch, n))
 	if errors.Is(err, ErrNotFound) {
@@ -295,7 +304,8 @@ func (v *View) Blob(epoch, n uint64) (BlobRecord, error) {
 	return BlobRecord{Number: n, Blob: blob}, err
 }
 
-// CurrentBlob is like Blob for the current epoch, but it may return the blob from memory. To find damage on the disk, use Blob.
+// CurrentBlob is like Blob for the current epoch, but it may return the blob from memory. To find
+// damage on the disk, use Blob.
 func (v *View) CurrentBlob(n uint64) ([]byte, error) {
 	if blob, err := getCached(v, blobKey(v.CurrentEpoch(), n), asBytes); err == nil {
 		return blob, nil
@@ -313,14 +323,15 @@ func (v *View) QuarantinedBlobs() (count uint64, err error) {
 	return count, err
 }
 
-// Blobs calls f for each blob of an epoch with a number of at least from and less than to, in order, until f returns false or an error. The bytes are valid
-// until f returns.
+// Blobs calls f for each blob of an epoch with a number of at least from and less than to, in
+// order, until f returns false or an error. The bytes are valid until f returns.
 func (v *View) Blobs(epoch, from, to uint64, f func(n uint64, blob []byte) (bool, error)) error {
 	return scanRange(v.snap.get(), blobKey(epoch, from), blobKey(epoch, to), func(key, blob []byte) (bool, error) { return f(blobNumber(key), blob) })
 }
 
-// Pairs calls f for each number of at least from and less than to that has a blob in at least one of two epochs. f gets both blobs; nil: the epoch does not
-// have it. The bytes are valid until f returns.
+// Pairs calls f for each number of at least from and less than to that has a blob in at least one
+// of two epochs. f gets both blobs; nil: the epoch does not have it. The bytes are valid until f
+// returns.
 func (v *View) Pairs(current, next, from, to uint64, f func(n uint64, current, next []byte) error) error {
 	for from < to {
 		end := from + min(to-from, scanBatchSize)

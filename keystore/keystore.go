@@ -1,7 +1,9 @@
-// Package keystore says what the orchestrator needs from a place where applications use managed keys. Each package below it connects to one kind of such places.
+// Package keystore says what the orchestrator needs from a place where applications use managed
+// keys. Each package below it connects to one kind of such places.
 //
-// The orchestrator describes how a key should be, and a Keystore compares its copy with that, or makes it so. A Keystore never sees a key in the clear: the
-// crypto unit encrypts the key for the keystore's own public key.
+// The orchestrator describes how a key should be, and a Keystore compares its copy with that, or
+// makes it so. A Keystore never sees a key in the clear: the crypto unit encrypts the key for the
+// keystore's own public key.
 package keystore
 
 import (
@@ -13,23 +15,28 @@ import (
 	"io"
 )
 
-// Keystore is a connection to one keystore. Its methods are safe for concurrent use, for different keys. They return soon after ctx ends.
+// Keystore is a connection to one keystore. Its methods are safe for concurrent use, for different
+// keys. They return soon after ctx ends.
 //
-// A process can die at any moment of Apply, and another node then calls Inspect and Apply again, perhaps with an older Key.Memo. So both must recognize what an
-// interrupted Apply has left. Apply never creates a key twice, and never changes a key that it has not created.
+// A process can die at any moment of Apply, and another node then calls Inspect and Apply again,
+// perhaps with an older Key.Memo. So both must recognize what an interrupted Apply has left. Apply
+// never creates a key twice, and never changes a key that it has not created.
 type Keystore interface {
-	// Ping returns an error unless the keystore answers, and accepts the credentials. It changes nothing.
+	// Ping returns an error unless the keystore answers, and accepts the credentials. It changes
+	// nothing.
 	Ping(ctx context.Context) error
 	// Inspect returns what the keystore has of a key. It changes nothing.
 	Inspect(ctx context.Context, key Key) (Holding, error)
-	// Apply makes the keystore's copy what key describes, and returns what the keystore has afterwards. That is not in sync if a foreign key is in the way.
+	// Apply makes the keystore's copy what key describes, and returns what the keystore has
+	// afterwards. That is not in sync if a foreign key is in the way.
 	Apply(ctx context.Context, key Key) (Holding, error)
 	// Close ends the connection. No other method may run at that time.
 	Close() error
 }
 
-// ErrUnreachable is in the errors that are not about one key: the keystore does not answer, or fails as a whole. ErrConfiguration is in those that say that the
-// address or the credentials are wrong. After either, the orchestrator tries one key at a time until the keystore works again.
+// ErrUnreachable is in the errors that are not about one key: the keystore does not answer, or
+// fails as a whole. ErrConfiguration is in those that say that the address or the credentials are
+// wrong. After either, the orchestrator tries one key at a time until the keystore works again.
 var (
 	ErrUnreachable   = errors.New("the keystore does not answer")
 	ErrConfiguration = errors.New("the keystore's settings do not work")
@@ -42,10 +49,13 @@ type Key struct {
 	Bits int    // 128, 192 or 256
 
 	Versions []Version // all versions, the oldest first. Version n is Versions[n-1]
-	// InUse is the number of the version with which applications encrypt. Versions may have one newer version, which is being distributed. If a keystore cannot
-	// have a version without using it, it leaves that version out, and gets it when InUse has its number. If it has that version already, it keeps it.
+	// InUse is the number of the version with which applications encrypt. Versions may have one
+	// newer version, which is being distributed. If a keystore cannot have a version without using
+	// it, it leaves that version out, and gets it when InUse has its number. If it has that version
+	// already, it keeps it.
 	InUse uint32
-	// IsDestroyed means that the vault no longer has the material. A key can also be absent only from this keystore, and may then come back.
+	// IsDestroyed means that the vault no longer has the material. A key can also be absent only
+	// from this keystore, and may then come back.
 	IsDestroyed bool
 
 	Memo []byte // the last Holding.Memo that the orchestrator has stored; nil: none
@@ -74,9 +84,11 @@ const (
 
 // Material is the value of a version, which stays in the crypto unit.
 type Material interface {
-	// Wrap encrypts the value with RSA-OAEP (RFC 8017, section 7.1) without a label, for a key of at least 2,048 bits. hash is crypto.SHA256 or crypto.SHA1.
+	// Wrap encrypts the value with RSA-OAEP (RFC 8017, section 7.1) without a label, for a key of
+	// at least 2,048 bits. hash is crypto.SHA256 or crypto.SHA1.
 	Wrap(public *rsa.PublicKey, hash crypto.Hash) ([]byte, error)
-	// EncryptNonce encrypts the nonce of an import token with the value and a random iv: with AES-GCM, or with AES-CBC and the padding of PKCS #7.
+	// EncryptNonce encrypts the nonce of an import token with the value and a random iv: with
+	// AES-GCM, or with AES-CBC and the padding of PKCS #7.
 	EncryptNonce(nonce []byte, cbc bool) (encrypted, iv []byte, err error)
 }
 
@@ -93,7 +105,8 @@ type Holding struct {
 // MaxMemo is the largest size of Holding.Memo, in bytes.
 const MaxMemo = 512
 
-// Status says whether applications can use a key in a keystore. The values are those of the interface /api/v4.
+// Status says whether applications can use a key in a keystore. The values are those of the
+// interface /api/v4.
 type Status string
 
 // Values of Status.
@@ -104,7 +117,8 @@ const (
 	StatusWrongKey   Status = "wrong_key" // the name leads to a foreign key, or to other material
 )
 
-// Type is a kind of keystore. The values are those of the interface /api/v4, which does not have the last.
+// Type is a kind of keystore. The values are those of the interface /api/v4, which does not have
+// the last.
 type Type string
 
 // Values of Type.
@@ -121,7 +135,8 @@ const (
 	VariantHPCS       = "hpcs"        // Hyper Protect Crypto Services: imports with RSA-OAEP-SHA-1 and AES-CBC
 )
 
-// Connection says where a keystore is. Each type uses only some of the fields. The state contains the numbers: never use one again for something else.
+// Connection says where a keystore is. Each type uses only some of the fields. The state contains
+// the numbers: never use one again for something else.
 type Connection struct {
 	Type     Type   `cbor:"1,keyasint"`
 	Variant  string `cbor:"2,keyasint,omitempty"` // TypeKMS
@@ -150,5 +165,6 @@ type Credentials struct {
 // Format writes [redacted], whatever the verb is.
 func (Credentials) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[redacted]") }
 
-// Opener connects to a keystore. It need not use the network yet. If the connection is not valid, its error has ErrConfiguration.
+// Opener connects to a keystore. It need not use the network yet. If the connection is not valid,
+// its error has ErrConfiguration.
 type Opener func(Connection, Credentials) (Keystore, error)

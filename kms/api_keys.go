@@ -16,13 +16,14 @@ import (
 const (
 	// MaxGrants is the largest number of roles of an API key.
 	MaxGrants = 20
-	// MaxAPIKeys is the largest number of API keys that programs can make in an instance, since some calls read all of them. An order of the administrators can
-	// make more.
+	// MaxAPIKeys is the largest number of API keys that programs can make in an instance, since
+	// some calls read all of them. An order of the administrators can make more.
 	MaxAPIKeys = 2000
 )
 
-// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set, for one
-// PKCS #11 token if Token is set, and otherwise for the whole instance.
+// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing
+// is set, for one vault if Vault is set, for one PKCS #11 token if Token is set, and otherwise for
+// the whole instance.
 type Grant struct {
 	Role    Role
 	KeyRing string
@@ -32,8 +33,9 @@ type Grant struct {
 	Expires time.Time // when the role ends; zero: never
 }
 
-// CreateAPIKey makes an API key, and returns its record and its secret. The cluster keeps only a hash of the secret. If the same request has made an API key
-// before, the new one replaces it, since the secret of the first one cannot be returned again.
+// CreateAPIKey makes an API key, and returns its record and its secret. The cluster keeps only a
+// hash of the secret. If the same request has made an API key before, the new one replaces it,
+// since the secret of the first one cannot be returned again.
 func (s *Service) CreateAPIKey(ctx context.Context, caller Caller, name string, want []Grant) (record fsm.APIKeyRecord, secret string, err error) {
 	c, err := s.begin(ctx, caller, ActionCreateAPIKey, "")
 	if err != nil {
@@ -75,8 +77,8 @@ func (s *Service) CreateAPIKey(ctx context.Context, caller Caller, name string, 
 	return record, secret, translateError(c.propose(&fsm.CreateAPIKey{APIKey: record, Replaces: earlier.ID}))
 }
 
-// apiKeyOfSameRequest returns the API key that the same request has made before. If there is none, it returns an empty record, and ErrTooManyAPIKeys if the
-// instance cannot have another API key.
+// apiKeyOfSameRequest returns the API key that the same request has made before. If there is none,
+// it returns an empty record, and ErrTooManyAPIKeys if the instance cannot have another API key.
 func (c *call) apiKeyOfSameRequest(created fsm.Change) (none fsm.APIKeyRecord, err error) {
 	all, err := c.view.APIKeys()
 	if err != nil {
@@ -93,8 +95,9 @@ func (c *call) apiKeyOfSameRequest(created fsm.Change) (none fsm.APIKeyRecord, e
 	return none, err
 }
 
-// DeleteAPIKey deletes an API key. Its bearer tokens become invalid at once. existed is false if there was no such API key. last is true if none of the
-// remaining API keys may make API keys. Then only an order of the administrators can make one.
+// DeleteAPIKey deletes an API key. Its bearer tokens become invalid at once. existed is false if
+// there was no such API key. last is true if none of the remaining API keys may make API keys. Then
+// only an order of the administrators can make one.
 func (s *Service) DeleteAPIKey(ctx context.Context, caller Caller, id string) (existed, last bool, err error) {
 	c, err := s.begin(ctx, caller, ActionDeleteAPIKey, id)
 	if err != nil {
@@ -117,11 +120,13 @@ func (s *Service) DeleteAPIKey(ctx context.Context, caller Caller, id string) (e
 	return true, last, translateError(err)
 }
 
-// checkAPIKeyDeletion returns ErrForbidden if the API key has a role that ends later than the caller's own. A caller may not give such a role either. Every
-// caller may delete its own API key.
+// checkAPIKeyDeletion returns ErrForbidden if the API key has a role that ends later than the
+// caller's own. A caller may not give such a role either. Every caller may delete its own API key.
 //
-// If the caller's role ends, and this node has no record of the API key, checkAPIKeyDeletion returns fsm.ErrAPIKeyNotFound, so that no deletion is proposed.
-// Somebody may have removed the record from this node's disk to avoid the check above, and the other nodes would still delete the API key.
+// If the caller's role ends, and this node has no record of the API key, checkAPIKeyDeletion
+// returns fsm.ErrAPIKeyNotFound, so that no deletion is proposed. Somebody may have removed the
+// record from this node's disk to avoid the check above, and the other nodes would still delete the
+// API key.
 func (c *call) checkAPIKeyDeletion(id fsm.ID) error {
 	if c.managerRoleEnd() == 0 || id == c.apiKey.ID {
 		return nil
@@ -158,9 +163,10 @@ func (c *call) isLastManager(id fsm.ID) (bool, error) {
 	return is, err
 }
 
-// TagGrant returns the tag for the record of an API key that the administrators make with an order. fsm.GrantedAPIKey returns this record for the order and
-// at, the time when the order is submitted. The crypto unit itself verifies the signatures of the order: this node's copy of the administrators may have been
-// changed on its disk.
+// TagGrant returns the tag for the record of an API key that the administrators make with an order.
+// fsm.GrantedAPIKey returns this record for the order and at, the time when the order is submitted.
+// The crypto unit itself verifies the signatures of the order: this node's copy of the
+// administrators may have been changed on its disk.
 func (s *Service) TagGrant(ctx context.Context, signed order.SignedOrder, at fsm.Time) (tag fsm.AuthTag, err error) {
 	c := &call{service: s, ctx: ctx}
 	defer c.end()
@@ -190,7 +196,8 @@ func (s *Service) TagGrant(ctx context.Context, signed order.SignedOrder, at fsm
 	return tag, translateError(err)
 }
 
-// checkGrants checks the roles of a new API key, and returns them as the state stores them. sent is when the request was first sent: each role must end later.
+// checkGrants checks the roles of a new API key, and returns them as the state stores them. sent is
+// when the request was first sent: each role must end later.
 func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 	if len(want) == 0 || len(want) > MaxGrants {
 		return nil, ErrInvalidField.WithDetail("grants: %d roles; want 1 to %d", len(want), MaxGrants)
@@ -234,7 +241,8 @@ func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 	return grants, nil
 }
 
-// vaultOfGrant returns the id of the vault that a role is for, or zero. It returns an error if there is no such vault, or if the role does not fit its resource.
+// vaultOfGrant returns the id of the vault that a role is for, or zero. It returns an error if
+// there is no such vault, or if the role does not fit its resource.
 func (c *call) vaultOfGrant(g Grant) (fsm.ID, error) {
 	isForKeys := g.Key != "" || g.KeyRing != ""
 	isVaultRole := g.Role.Allows(ActionReadVault) && !g.Role.Allows(ActionList)
@@ -253,13 +261,15 @@ func (c *call) vaultOfGrant(g Grant) (fsm.ID, error) {
 	return id, nil
 }
 
-// grantOutlastsCaller reports whether the role g ends later than the caller's right to make API keys.
+// grantOutlastsCaller reports whether the role g ends later than the caller's right to make API
+// keys.
 func (c *call) grantOutlastsCaller(g fsm.Grant) bool {
 	end := c.managerRoleEnd()
 	return end != 0 && (g.Expires == 0 || g.Expires > end)
 }
 
-// managerRoleEnd returns the time when the caller's right to make API keys ends, or 0 if it does not end.
+// managerRoleEnd returns the time when the caller's right to make API keys ends, or 0 if it does
+// not end.
 func (c *call) managerRoleEnd() (end fsm.Time) {
 	for _, g := range c.apiKey.Grants {
 		if !Role(g.Role).Allows(ActionCreateAPIKey) || !ScopeInstance.satisfiedBy(g) {
@@ -273,8 +283,8 @@ func (c *call) managerRoleEnd() (end fsm.Time) {
 	return end
 }
 
-// NewAPIKey returns the record and the secret of a new API key. The record has a hash of the secret, and no tag yet. by is the id or name of whoever makes the
-// API key.
+// NewAPIKey returns the record and the secret of a new API key. The record has a hash of the
+// secret, and no tag yet. by is the id or name of whoever makes the API key.
 func NewAPIKey(name string, grants []fsm.Grant, by string, now time.Time) (record fsm.APIKeyRecord, secret string, err error) {
 	key, secret, err := order.NewAPIKey(name)
 	if err != nil {

@@ -44,19 +44,22 @@ type call struct {
 
 	hasMetrics bool // the instance has the policy metrics
 
-	// view is the state that the call works with. Every function that uses the crypto unit may replace it with a newer one, since it calls retryWithFreshView:
-	// mac, withMaterial, makeKeysAndPropose, and all that call them.
+	// view is the state that the call works with. Every function that uses the crypto unit may
+	// replace it with a newer one, since it calls retryWithFreshView: mac, withMaterial,
+	// makeKeysAndPropose, and all that call them.
 	view *fsm.View
 
 	taggedWith uint32 // oldest version of the record key that has made a tag for the next command; 0: none
 	tagsEnded  bool   // tags that were valid in an earlier view of the call are not valid any more
 
-	// cachedOnly means that the call must not use the crypto unit. A token or record is then valid only if the unit has authenticated it before.
+	// cachedOnly means that the call must not use the crypto unit. A token or record is then valid
+	// only if the unit has authenticated it before.
 	cachedOnly bool
 }
 
-// begin reads the state, authenticates and authorizes the caller, and passes the decision to the audit log. The package comment names the methods of Service
-// that do not use it. If begin returns no error, the caller of begin must call end.
+// begin reads the state, authenticates and authorizes the caller, and passes the decision to the
+// audit log. The package comment names the methods of Service that do not use it. If begin returns
+// no error, the caller of begin must call end.
 func (s *Service) begin(ctx context.Context, caller Caller, action Action, target string) (*call, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	if err := c.auditDecision(action, target, c.readAndCheckAccess(action)); err != nil {
@@ -66,7 +69,8 @@ func (s *Service) begin(ctx context.Context, caller Caller, action Action, targe
 	return c, nil
 }
 
-// beginWithKey calls begin for a call that uses one key, and returns that key. It returns an error if the caller's roles do not allow the action on the key.
+// beginWithKey calls begin for a call that uses one key, and returns that key. It returns an error
+// if the caller's roles do not allow the action on the key.
 func (s *Service) beginWithKey(ctx context.Context, caller Caller, action Action, idOrAlias string) (*call, fsm.Key, error) {
 	c, err := s.begin(ctx, caller, action, idOrAlias)
 	if err != nil {
@@ -83,7 +87,8 @@ func (s *Service) beginWithKey(ctx context.Context, caller Caller, action Action
 	return c, key, nil
 }
 
-// beginWithDetail calls begin for a call that is not for a key. detail says in the audit log what the call changes.
+// beginWithDetail calls begin for a call that is not for a key. detail says in the audit log what
+// the call changes.
 func (s *Service) beginWithDetail(ctx context.Context, caller Caller, action Action, detail string) (*call, error) {
 	c, err := s.begin(ctx, caller, action, "")
 	if err != nil {
@@ -102,8 +107,8 @@ func (c *call) recordDetail(detail string) error {
 	return c.recordEvent()
 }
 
-// auditDecision tells the audit log whether the call is allowed. err says why not, and is nil for a call that is allowed. It returns err, or else an error if
-// the log cannot be written.
+// auditDecision tells the audit log whether the call is allowed. err says why not, and is nil for a
+// call that is allowed. It returns err, or else an error if the log cannot be written.
 func (c *call) auditDecision(action Action, target string, err error) error {
 	_, isID := ParseID(target)
 	if isID {
@@ -131,7 +136,8 @@ func (c *call) auditDecision(action Action, target string, err error) error {
 	return err
 }
 
-// recordEvent passes c.event to the audit log. It returns ErrUnavailable if the log cannot be written.
+// recordEvent passes c.event to the audit log. It returns ErrUnavailable if the log cannot be
+// written.
 func (c *call) recordEvent() error {
 	if err := c.service.cfg.Auditor.Record(c.ctx, c.event); err != nil {
 		return ErrUnavailable.WithDetail("this node cannot write its audit log").WithCause(err)
@@ -139,11 +145,13 @@ func (c *call) recordEvent() error {
 	return nil
 }
 
-// Authorize returns the id of the caller's API key, or an error if the caller may not do the action. Adapters call it before they read the body of a request.
-// The method that does the action authorizes the caller again.
+// Authorize returns the id of the caller's API key, or an error if the caller may not do the
+// action. Adapters call it before they read the body of a request. The method that does the action
+// authorizes the caller again.
 //
-// To be fast, Authorize first looks at what this node has applied so far. If that allows the action, Authorize does too. If not, that state may be old, so
-// Authorize reads the current state before it rejects the caller.
+// To be fast, Authorize first looks at what this node has applied so far. If that allows the
+// action, Authorize does too. If not, that state may be old, so Authorize reads the current state
+// before it rejects the caller.
 func (s *Service) Authorize(ctx context.Context, caller Caller, action Action, target string) (apiKeyID string, err error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	defer c.end()
@@ -160,8 +168,9 @@ func (s *Service) Authorize(ctx context.Context, caller Caller, action Action, t
 	return c.apiKeyID(), c.auditDecision(action, target, err)
 }
 
-// IdentifyForAudit adds the caller and the key to the entry in the audit log, if the token is valid. Adapters call it for requests that they reject themselves.
-// With overload it does not use the crypto unit, and so finds only callers and keys that the unit has authenticated before.
+// IdentifyForAudit adds the caller and the key to the entry in the audit log, if the token is
+// valid. Adapters call it for requests that they reject themselves. With overload it does not use
+// the crypto unit, and so finds only callers and keys that the unit has authenticated before.
 func (s *Service) IdentifyForAudit(ctx context.Context, caller Caller, action Action, target string, overload bool) {
 	c := &call{service: s, ctx: ctx, caller: caller, cachedOnly: overload}
 	defer c.end()
@@ -174,8 +183,9 @@ func (s *Service) IdentifyForAudit(ctx context.Context, caller Caller, action Ac
 	}
 }
 
-// MayDo reports whether the caller may do the action, for pages that disable what the caller cannot do. key is the id of a key, or "" if the action is not for one
-// key. The audit log has no entry about it, since nothing is done.
+// MayDo reports whether the caller may do the action, for pages that disable what the caller cannot
+// do. key is the id of a key, or "" if the action is not for one key. The audit log has no entry
+// about it, since nothing is done.
 func (s *Service) MayDo(ctx context.Context, caller Caller, action Action, key string) bool {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	defer c.end()
@@ -203,8 +213,9 @@ func (c *call) readAndCheckAccess(action Action) error {
 	return c.checkAccess(action)
 }
 
-// checkAccess authenticates the caller. It returns an error unless one of the caller's roles can allow the action. For actions on one key, authorizedKey then
-// checks whether the role is for that key.
+// checkAccess authenticates the caller. It returns an error unless one of the caller's roles can
+// allow the action. For actions on one key, authorizedKey then checks whether the role is for that
+// key.
 func (c *call) checkAccess(action Action) error {
 	if c.view.Cluster().ID == (fsm.ID{}) {
 		return ErrNotBootstrapped
@@ -234,7 +245,8 @@ func (c *call) checkAccess(action Action) error {
 	return nil
 }
 
-// refresh replaces the view of the call with one of the current state. If it returns an error, the call keeps the previous view.
+// refresh replaces the view of the call with one of the current state. If it returns an error, the
+// call keeps the previous view.
 func (c *call) refresh() error {
 	view, err := c.service.cfg.Reader.Read(c.ctx)
 	if err != nil {
@@ -264,8 +276,9 @@ func (c *call) now() time.Time { return c.service.cfg.Now().UTC() }
 // apiKeyID returns the id of the caller's API key as text, by which the state names the caller.
 func (c *call) apiKeyID() string { return FormatID(c.apiKey.ID) }
 
-// authorizedKey returns the key with this id or alias. It returns an error unless one of the caller's roles allows the action of the call on this key. If the
-// caller names a key ring, the key must be in it.
+// authorizedKey returns the key with this id or alias. It returns an error unless one of the
+// caller's roles allows the action of the call on this key. If the caller names a key ring, the key
+// must be in it.
 func (c *call) authorizedKey(idOrAlias string) (fsm.Key, error) {
 	key, err := c.lookupKey(idOrAlias)
 	if err != nil && !errors.Is(err, ErrKeyNotFound) {
@@ -295,12 +308,15 @@ func (c *call) authorizedKey(idOrAlias string) (fsm.Key, error) {
 	return key, nil
 }
 
-// actionsOnDeletedAliases are the actions that find a deleted key by an alias which no other key has taken. For all others, such an alias does not exist.
+// actionsOnDeletedAliases are the actions that find a deleted key by an alias which no other key
+// has taken. For all others, such an alias does not exist.
 var actionsOnDeletedAliases = []Action{ActionDelete, ActionRestore, ActionRestoreMaterial, ActionRestoreUnprovenMaterial, ActionPurge}
 
-// explainNoRole returns the error for a key on which the caller's roles do not allow the action. It must not reveal whether the key exists. So it is the error
-// that this caller gets for a key that does not exist: ErrKeyNotFound if it may do the action in some key ring, and otherwise ErrForbidden. A caller who has
-// another role for the key knows that it exists, and gets ErrForbidden.
+// explainNoRole returns the error for a key on which the caller's roles do not allow the action. It
+// must not reveal whether the key exists. So it is the error that this caller gets for a key that
+// does not exist: ErrKeyNotFound if it may do the action in some key ring, and otherwise
+// ErrForbidden. A caller who has another role for the key knows that it exists, and gets
+// ErrForbidden.
 func (c *call) explainNoRole(key fsm.Key, idOrAlias string) error {
 	knowsKey := slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool { return !isExpired(g, c.now()) && grantCovers(g, key.ID, key.Metadata.KeyRing) })
 	if !knowsKey && c.isAllowed(c.event.Action, ScopeKeyRing.satisfiedBy) {
@@ -317,7 +333,8 @@ func (c *call) keyNotFound(idOrAlias string) error {
 	return c.withLostKey(e)
 }
 
-// lookupKey returns the key with this id or alias, after the crypto unit has authenticated its record. It does not check the caller's roles.
+// lookupKey returns the key with this id or alias, after the crypto unit has authenticated its
+// record. It does not check the caller's roles.
 func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 	index := c.view.VisibleIndex() // read it now, since checkKey may replace the view
 	if known, ok := c.service.keyCache.Get(idOrAlias); ok && known.index == index {

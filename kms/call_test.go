@@ -49,7 +49,8 @@ func TestRestrictedRotationRejectsOnlyNewMaterial(t *testing.T) {
 	}
 }
 
-// TestCreateRetriesWhenRotationBegins lets a rotation begin after Create has made a blob, and before it proposes the key.
+// TestCreateRetriesWhenRotationBegins lets a rotation begin after Create has made a blob, and
+// before it proposes the key.
 func TestCreateRetriesWhenRotationBegins(t *testing.T) {
 	c := newTestService(t)
 	var once sync.Once
@@ -63,7 +64,8 @@ func TestCreateRetriesWhenRotationBegins(t *testing.T) {
 	c.mustUnwrap(key.ID, wrapped.Ciphertext)
 }
 
-// TestCreateRetriesAtCutover lets the cutover come after Create has made two blobs, and before it proposes the key.
+// TestCreateRetriesAtCutover lets the cutover come after Create has made two blobs, and before it
+// proposes the key.
 func TestCreateRetriesAtCutover(t *testing.T) {
 	c := newTestService(t)
 	c.startRotation(order.Online)
@@ -76,8 +78,8 @@ func TestCreateRetriesAtCutover(t *testing.T) {
 	c.mustUnwrap(key.ID, c.mustWrap(key.ID, nil).Ciphertext)
 }
 
-// TestCallsRetryAtCutover lets the cutover come after a call has read the state. The crypto unit then no longer has the master key of the blob that the call
-// found.
+// TestCallsRetryAtCutover lets the cutover come after a call has read the state. The crypto unit
+// then no longer has the master key of the blob that the call found.
 func TestCallsRetryAtCutover(t *testing.T) {
 	for _, name := range []string{"wrap", "unwrap", "get", "create"} {
 		t.Run(name, func(t *testing.T) {
@@ -141,8 +143,9 @@ func TestUnknownOutcomeIsNotRetried(t *testing.T) {
 	}
 }
 
-// TestListChecksRecordsOfNewView lets the cutover come while List checks the records. The page then reads a newer view than the one in which List began, and in
-// that view a record that List had already checked has a wrong tag. List must return an error.
+// TestListChecksRecordsOfNewView lets the cutover come while List checks the records. The page then
+// reads a newer view than the one in which List began, and in that view a record that List had
+// already checked has a wrong tag. List must return an error.
 func TestListChecksRecordsOfNewView(t *testing.T) {
 	c := newTestService(t)
 	keys := []kms.Key{c.mustCreate(kms.NewKey{}), c.mustCreate(kms.NewKey{})}
@@ -169,7 +172,8 @@ func TestListChecksRecordsOfNewView(t *testing.T) {
 	wantError(t, err, kms.ErrRecordNotAuthentic)
 }
 
-// TestRotationUnderLoad replaces the master key several times while clients create keys, wrap and unwrap.
+// TestRotationUnderLoad replaces the master key several times while clients create keys, wrap and
+// unwrap.
 func TestRotationUnderLoad(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{})
@@ -213,7 +217,8 @@ func TestRotationUnderLoad(t *testing.T) {
 	clients.Wait()
 }
 
-// TestTokensStayValidAfterRotation checks a token after a rotation, which rewraps the key that signs tokens.
+// TestTokensStayValidAfterRotation checks a token after a rotation, which rewraps the key that
+// signs tokens.
 func TestTokensStayValidAfterRotation(t *testing.T) {
 	c := newTestService(t)
 	c.tokenSigningKey()

@@ -29,13 +29,15 @@ type NewKey struct {
 	Payload     []byte    // material to import; nil: the crypto unit makes 32 random bytes. Create and CreateMany erase Payload
 
 	Encryption *Encryption // nil unless Payload is encrypted for the import token. CreateMany does not take it
-	// Overrides are the policies of the key. It then does not get the rotation policy of the instance, and the instance's dual authorization only if Overrides says
-	// nothing about that. nil: the key gets the policies of the instance. CreateMany does not take it.
+	// Overrides are the policies of the key. It then does not get the rotation policy of the
+	// instance, and the instance's dual authorization only if Overrides says nothing about
+	// that. nil: the key gets the policies of the instance. CreateMany does not take it.
 	Overrides       *KeyPolicyChanges
 	InheritRotation bool // the key gets the rotation policy of the instance if Overrides says nothing about rotation
 }
 
-// Create creates or imports a key in the caller's key ring, and returns the payload of a standard key.
+// Create creates or imports a key in the caller's key ring, and returns the payload of a standard
+// key.
 func (s *Service) Create(ctx context.Context, caller Caller, want NewKey) (Key, error) {
 	defer clear(want.Payload)
 	action := ActionCreate
@@ -90,7 +92,8 @@ func (s *Service) Create(ctx context.Context, caller Caller, want NewKey) (Key, 
 // keyRingOfNewKeys returns the name of the key ring in which the call creates keys.
 func (c *call) keyRingOfNewKeys() string { return cmp.Or(c.caller.KeyRing, DefaultKeyRing) }
 
-// describe returns what the audit log says about a new key in this key ring, besides its id and aliases.
+// describe returns what the audit log says about a new key in this key ring, besides its id and
+// aliases.
 func (n NewKey) describe(keyRing string) string {
 	var words []string
 	if keyRing != "" {
@@ -110,8 +113,9 @@ func (n NewKey) describe(keyRing string) string {
 	return strings.Join(words, ", ")
 }
 
-// proposeKey lets the crypto unit make a key, and proposes it. It returns the record, and the payload of a standard key. The unit exports the payload before
-// the key is proposed, since a call must not fail after it has made its change.
+// proposeKey lets the crypto unit make a key, and proposes it. It returns the record, and the
+// payload of a standard key. The unit exports the payload before the key is proposed, since a call
+// must not fail after it has made its change.
 func (c *call) proposeKey(want NewKey, metadata fsm.KeyMetadata, id fsm.ID, otherIDs []fsm.ID, created fsm.Change) (key fsm.Key, payload []byte, err error) {
 	if err := checkInFuture("expirationDate", want.Expires, created.At.Time()); err != nil {
 		return key, nil, err
@@ -142,7 +146,8 @@ func (c *call) proposeKey(want NewKey, metadata fsm.KeyMetadata, id fsm.ID, othe
 	return key, payload, nil
 }
 
-// explainTakenAlias adds to ErrAliasTaken which of the aliases is taken. It returns all other errors unchanged.
+// explainTakenAlias adds to ErrAliasTaken which of the aliases is taken. It returns all other
+// errors unchanged.
 func (c *call) explainTakenAlias(err error, aliases []string) error {
 	if !errors.Is(err, ErrAliasTaken) || c.refresh() != nil {
 		return err
@@ -155,7 +160,8 @@ func (c *call) explainTakenAlias(err error, aliases []string) error {
 	return err
 }
 
-// newBlobHeader returns the header of the blobs for new material of a key. The material gets a random id.
+// newBlobHeader returns the header of the blobs for new material of a key. The material gets a
+// random id.
 func (c *call) newBlobHeader(key fsm.ID, version uint32, use cryptounit.Use) cryptounit.Header {
 	materialID := newID()
 	return cryptounit.Header{
@@ -163,7 +169,8 @@ func (c *call) newBlobHeader(key fsm.ID, version uint32, use cryptounit.Use) cry
 	}
 }
 
-// newKeyBlob returns a new blob in the form that methods of the crypto unit take. h is the header with which the blob was made.
+// newKeyBlob returns a new blob in the form that methods of the crypto unit take. h is the header
+// with which the blob was made.
 func newKeyBlob(h cryptounit.Header, blob []byte) cryptounit.KeyBlob {
 	return cryptounit.KeyBlob{Blob: blob, Key: h.Key, Version: h.Version, Attributes: h.Attributes}
 }
@@ -189,7 +196,8 @@ func (n NewKey) requestContent() [][]byte {
 	return parts
 }
 
-// Limits of CreateMany. All its keys are in one log entry, with two blobs for each key during a rotation, and nodes keep the newest log entries in memory.
+// Limits of CreateMany. All its keys are in one log entry, with two blobs for each key during a
+// rotation, and nodes keep the newest log entries in memory.
 const (
 	MaxBulkKeys = 2000    // keys
 	maxBulkSize = 1 << 20 // bytes of all material, names, descriptions, aliases and tags together
@@ -201,8 +209,8 @@ type BulkKey struct {
 	NewKey
 }
 
-// CreateMany creates or imports up to MaxBulkKeys keys, and returns their ids in the same order. If it returns an error, it has created none of them, unless
-// the error is ErrOutcomeUnknown.
+// CreateMany creates or imports up to MaxBulkKeys keys, and returns their ids in the same order. If
+// it returns an error, it has created none of them, unless the error is ErrOutcomeUnknown.
 func (s *Service) CreateMany(ctx context.Context, caller Caller, want []BulkKey) ([]string, error) {
 	defer func() {
 		for i := range want {
@@ -252,7 +260,8 @@ func (s *Service) CreateMany(ctx context.Context, caller Caller, want []BulkKey)
 	return out, nil
 }
 
-// prepareBulkKeys checks what the caller wants to create, and returns the keys without their blobs. A key has a zero id if the caller did not choose one.
+// prepareBulkKeys checks what the caller wants to create, and returns the keys without their blobs.
+// A key has a zero id if the caller did not choose one.
 func (c *call) prepareBulkKeys(want []BulkKey) ([]fsm.BulkKey, error) {
 	if len(want) == 0 || len(want) > MaxBulkKeys {
 		return nil, ErrBadBody.WithDetail("resources: %d keys; one call can create 1 to %d", len(want), MaxBulkKeys)
@@ -292,7 +301,8 @@ func metadataSize(m fsm.KeyMetadata) int {
 	return size
 }
 
-// withBulkIndex adds the position of a key in the request to an error about this key. i is 0 for the first key.
+// withBulkIndex adds the position of a key in the request to an error about this key. i is 0 for
+// the first key.
 func withBulkIndex(i int, err error) error {
 	var rejection *Error
 	if errors.As(err, &rejection) {

@@ -32,8 +32,9 @@ func (c *call) deletionOf(k fsm.Key) *Deletion {
 	return d
 }
 
-// Delete changes the state of a key to 5 (destroyed), and frees its aliases. The material is kept until the key is purged. A key with registrations is deleted
-// only with force. A key with the policy of dual authorization is deleted only if another user has called SetKeyForDeletion.
+// Delete changes the state of a key to 5 (destroyed), and frees its aliases. The material is kept
+// until the key is purged. A key with registrations is deleted only with force. A key with the
+// policy of dual authorization is deleted only if another user has called SetKeyForDeletion.
 func (s *Service) Delete(ctx context.Context, caller Caller, idOrAlias string, force bool) (Key, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionDelete, idOrAlias)
 	if err != nil {
@@ -80,8 +81,8 @@ func checkRegistrations(key fsm.Key, force bool) error {
 // AuthorizationLifetime is how long after SetKeyForDeletion another user can delete the key.
 const AuthorizationLifetime = 7 * 24 * time.Hour
 
-// authorizationOf returns the first authorization to delete a key, or nil if there is none. An authorization ends when it expires, and when its API key could not
-// give it again.
+// authorizationOf returns the first authorization to delete a key, or nil if there is none. An
+// authorization ends when it expires, and when its API key could not give it again.
 func (c *call) authorizationOf(key fsm.Key) *fsm.DeletionAuthorization {
 	a := key.DeletionAuthorization
 	if !c.now().Before(a.Expires.Time()) {
@@ -94,8 +95,8 @@ func (c *call) authorizationOf(key fsm.Key) *fsm.DeletionAuthorization {
 	return &a
 }
 
-// isByCaller reports whether the caller has given an authorization. Two people who have signed in with an OpenID provider are told apart by their ids, and all
-// other users by their API keys.
+// isByCaller reports whether the caller has given an authorization. Two people who have signed in
+// with an OpenID provider are told apart by their ids, and all other users by their API keys.
 func (c *call) isByCaller(a *fsm.DeletionAuthorization) bool {
 	if a.Person != "" && c.person.ID != "" {
 		return a.Person == c.person.ID
@@ -103,7 +104,8 @@ func (c *call) isByCaller(a *fsm.DeletionAuthorization) bool {
 	return a.APIKey == c.apiKey.ID
 }
 
-// checkDualAuthorization returns ErrAuthorizationsNotMet if the key needs two users for its deletion, and no other user than the caller has authorized it.
+// checkDualAuthorization returns ErrAuthorizationsNotMet if the key needs two users for its
+// deletion, and no other user than the caller has authorized it.
 func (c *call) checkDualAuthorization(key fsm.Key) error {
 	if !key.Metadata.Policies.DualAuthDelete.Enabled {
 		return nil
@@ -118,7 +120,8 @@ func (c *call) checkDualAuthorization(key fsm.Key) error {
 	return nil
 }
 
-// SetKeyForDeletion is the first of two authorizations to delete a key with the policy of dual authorization.
+// SetKeyForDeletion is the first of two authorizations to delete a key with the policy of dual
+// authorization.
 func (s *Service) SetKeyForDeletion(ctx context.Context, caller Caller, idOrAlias string) error {
 	_, err := s.updateKey(ctx, caller, ActionSetForDeletion, idOrAlias, "", nil, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if a := c.authorizationOf(key); a != nil {
@@ -152,7 +155,8 @@ func (c *call) checkHasDualAuthorization(key fsm.Key) error {
 	return c.checkNotDeleted(key)
 }
 
-// Restore gives a deleted key the state that it had before the deletion, and those of its aliases that no other key has taken.
+// Restore gives a deleted key the state that it had before the deletion, and those of its aliases
+// that no other key has taken.
 func (s *Service) Restore(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionRestore, idOrAlias)
 	if err != nil {
@@ -203,7 +207,8 @@ func (s *Service) Purge(ctx context.Context, caller Caller, idOrAlias string) (K
 	return c.toKeyOrError(key, translateError(err))
 }
 
-// timeSinceDeletion returns the time since a key was deleted, or ErrKeyState if the key is not deleted.
+// timeSinceDeletion returns the time since a key was deleted, or ErrKeyState if the key is not
+// deleted.
 func (c *call) timeSinceDeletion(key fsm.Key) (time.Duration, error) {
 	if key.State != fsm.KeyDestroyed {
 		return 0, ErrKeyState.WithDetail("key %s was not deleted; only a deleted key can be restored or purged", FormatID(key.ID))

@@ -11,8 +11,9 @@ import (
 
 // This file has what package ep11 needs from a Call, besides what package orchestrator needs too.
 
-// ReadOnce reads the state for calls that have arrived together, and calls do with a caller whose calls all begin with that state. Without a read lease, each of
-// them would otherwise ask the cluster, one after the other.
+// ReadOnce reads the state for calls that have arrived together, and calls do with a caller whose
+// calls all begin with that state. Without a read lease, each of them would otherwise ask the
+// cluster, one after the other.
 func (s *Service) ReadOnce(ctx context.Context, caller Caller, do func(Caller)) error {
 	c := &call{service: s, ctx: ctx}
 	defer c.end()
@@ -29,14 +30,14 @@ func (c *Call) AllowsInToken(action Action, token fsm.ID) bool {
 	return c.call.isAllowed(action, coversToken(token))
 }
 
-// MAC returns an HMAC-SHA-256 that only the crypto units of this instance can compute. It uses the key of the records' tags, so message must begin with a text
-// that no record begins with.
+// MAC returns an HMAC-SHA-256 that only the crypto units of this instance can compute. It uses the
+// key of the records' tags, so message must begin with a text that no record begins with.
 func (c *Call) MAC(message []byte) (fsm.AuthTag, error) {
 	return c.MACWithVersion(currentVersion, message)
 }
 
-// MACWithVersion is like MAC, for one version of the key. If that was removed, the caller's record is
-// outdated, and the error makes Retry start over.
+// MACWithVersion is like MAC, for one version of the key. If that was removed, the caller's record
+// is outdated, and the error makes Retry start over.
 func (c *Call) MACWithVersion(number uint32, message []byte) (fsm.AuthTag, error) {
 	macs, _, err := c.call.macWithVersion(recordAuthenticationKey, number, message)
 	if errors.Is(err, errNoSystemKey) {
@@ -63,7 +64,8 @@ func (c *Call) NewOwnedKey(record fsm.ID, name string, use cryptounit.Use, mater
 	return c.call.newOwnedKey(record, name, use, cryptounit.KeySpec{Hidden: material}, by)
 }
 
-// OwnedKey returns the blob of a record's key. The record of such a key has no tag, and needs none: the crypto unit checks the id and the use in the blob.
+// OwnedKey returns the blob of a record's key. The record of such a key has no tag, and needs none:
+// the crypto unit checks the id and the use in the blob.
 func (c *Call) OwnedKey(record fsm.ID) (cryptounit.KeyBlob, error) {
 	key, err := c.View().Key(record)
 	if err != nil {
@@ -72,7 +74,8 @@ func (c *Call) OwnedKey(record fsm.ID) (cryptounit.KeyBlob, error) {
 	return c.call.currentBlob(record, key.CurrentVersion())
 }
 
-// FindToken returns the id of the PKCS #11 token with this id or label. It does not check the caller's roles, or whether the token's record is authentic.
+// FindToken returns the id of the PKCS #11 token with this id or label. It does not check the
+// caller's roles, or whether the token's record is authentic.
 func (c *Call) FindToken(idOrLabel string) (id fsm.ID, found bool) {
 	id, isID := ParseID(idOrLabel)
 	if !isID {
@@ -82,8 +85,8 @@ func (c *Call) FindToken(idOrLabel string) (id fsm.ID, found bool) {
 	return id, err == nil && record.Kind == fsm.KindToken
 }
 
-// tokenOfGrant returns the id of the PKCS #11 token that a role is for, or zero. It returns an error if there is no such token, or if the role does not fit its
-// resource.
+// tokenOfGrant returns the id of the PKCS #11 token that a role is for, or zero. It returns an
+// error if there is no such token, or if the role does not fit its resource.
 func (c *call) tokenOfGrant(g Grant) (fsm.ID, error) {
 	switch isTokenRole := g.Role == RoleKeyOperator || g.Role == RoleKeystoreOperator; {
 	case isTokenRole && (g.Key != "" || g.KeyRing != "" || g.Vault != ""):

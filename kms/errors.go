@@ -10,7 +10,8 @@ import (
 	"tumbler/fsm"
 )
 
-// Code names the reason why a call was rejected, for programs. Codes are those of IBM's interface, where that has one for the reason.
+// Code names the reason why a call was rejected, for programs. Codes are those of IBM's interface,
+// where that has one for the reason.
 type Code string
 
 // Error says why a call was rejected. Adapters add what the client can do about it.
@@ -27,8 +28,8 @@ func (e *Error) Error() string {
 	return string(e.Code) + ": " + e.Detail
 }
 
-// Is reports whether target is an Error with the same code. If target has a detail, e must have the same one. So ErrNoMasterKey is an ErrNotInitialized, but
-// not vice versa.
+// Is reports whether target is an Error with the same code. If target has a detail, e must have the
+// same one. So ErrNoMasterKey is an ErrNotInitialized, but not vice versa.
 func (e *Error) Is(target error) bool {
 	other, ok := target.(*Error)
 	return ok && other.Code == e.Code && (other.Detail == "" || other.Detail == e.Detail)
@@ -102,7 +103,8 @@ var (
 	ErrProtectedResource    = &Error{Code: "PROTECTED_RESOURCE_ERR"} // a key with registrations is deleted without force
 	ErrDeletionPrevented    = &Error{Code: "PREV_KEY_DEL_ERR"}       // a registration of the key has preventKeyDeletion
 
-	// ErrRotationInProgress means that no key can be created, imported or rotated until the master key rotation ends.
+	// ErrRotationInProgress means that no key can be created, imported or rotated until the master
+	// key rotation ends.
 	ErrRotationInProgress = &Error{Code: "MASTER_KEY_ROTATION_IN_PROGRESS"}
 
 	// ErrRecoveryUnit and ErrRemovedUnit mean that this node serves no clients.
@@ -123,7 +125,8 @@ var (
 
 var errOtherAdministrators = ErrUnavailable.WithDetail("this node's crypto unit does not have the current administrators yet")
 
-// translateError translates an error of packages fsm, cryptounit and order into an *Error. If err already wraps an *Error, or is nil, it returns err itself.
+// translateError translates an error of packages fsm, cryptounit and order into an *Error. If err
+// already wraps an *Error, or is nil, it returns err itself.
 func translateError(err error) error {
 	var known *Error
 	if err == nil || errors.As(err, &known) { // an ErrOutcomeUnknown may wrap an error of the table below, and must stay one
@@ -176,5 +179,6 @@ func isNotFound(err error) bool {
 	return errors.Is(err, fsm.ErrNotFound) || errors.Is(err, fsm.ErrKeyNotFound)
 }
 
-// ExpiredKeyDetail is in the detail of ErrKeyState if the key has expired. A node that is sealed with a transit key looks for these words.
+// ExpiredKeyDetail is in the detail of ErrKeyState if the key has expired. A node that is sealed
+// with a transit key looks for these words.
 const ExpiredKeyDetail = "has expired"

@@ -11,7 +11,8 @@ import (
 // maxFilterSize is the largest size of a filter, in bytes.
 const maxFilterSize = 1024
 
-// keyDates returns the dates of a key, by their names in the interface. 0 means that the key has no such date.
+// keyDates returns the dates of a key, by their names in the interface. 0 means that the key has no
+// such date.
 var keyDates = map[string]func(fsm.Key) fsm.Time{
 	"creationDate":   func(k fsm.Key) fsm.Time { return k.Created.At },
 	"lastUpdateDate": func(k fsm.Key) fsm.Time { return k.Updated.At },
@@ -39,7 +40,8 @@ func (f filter) matches(k fsm.Key) bool {
 //
 //	state=1,2 extractable=false creationDate=gte:"2026-01-01T00:00:00Z" lastRotateDate=none
 //
-// The operators for dates are gt, gte, lt and lte. Without one the dates must be equal. now decides which keys have expired.
+// The operators for dates are gt, gte, lt and lte. Without one the dates must be equal. now decides
+// which keys have expired.
 func parseFilter(text string, now fsm.Time) (f filter, err error) {
 	if len(text) > maxFilterSize {
 		return f, ErrBadQuery.WithDetail("filter: %d bytes; want at most %d", len(text), maxFilterSize)
@@ -74,7 +76,8 @@ func parseFilter(text string, now fsm.Time) (f filter, err error) {
 // dateOperators has the results of time.Time.Compare that each operator accepts.
 var dateOperators = map[string][]int{"gt": {1}, "gte": {0, 1}, "lt": {-1}, "lte": {-1, 0}}
 
-// parseDateCondition returns nil if value is not a condition for a date. A day without a time stands for that whole day in UTC.
+// parseDateCondition returns nil if value is not a condition for a date. A day without a time
+// stands for that whole day in UTC.
 func parseDateCondition(property, value string) matcher {
 	dateOf := keyDates[property]
 	if value == "none" {

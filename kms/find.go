@@ -26,11 +26,14 @@ type FindOptions struct {
 	Limit  int    // the most keys of a page. 0: 50; at most 200
 }
 
-// Find returns a page of the keys that the caller may see, and the cursor of the next page, or "" after the last page. First come the keys whose names begin with
-// the text, in the order of their names, then those with such an alias, and then those with such an id. Upper and lower case do not matter.
+// Find returns a page of the keys that the caller may see, and the cursor of the next page, or ""
+// after the last page. First come the keys whose names begin with the text, in the order of their
+// names, then those with such an alias, and then those with such an id. Upper and lower case do not
+// matter.
 //
-// Find reads a limited number of keys, so that each page takes a short time even among millions of keys. So a page can have fewer keys than the limit, or none,
-// although there is a next page. For example, that happens if very many keys have an expiration date, and only a few have expired.
+// Find reads a limited number of keys, so that each page takes a short time even among millions of
+// keys. So a page can have fewer keys than the limit, or none, although there is a next page. For
+// example, that happens if very many keys have an expiration date, and only a few have expired.
 func (s *Service) Find(ctx context.Context, caller Caller, o FindOptions) (keys []Key, next string, err error) {
 	c, err := s.begin(ctx, caller, ActionList, "")
 	if err != nil {
@@ -61,7 +64,8 @@ func (s *Service) Find(ctx context.Context, caller Caller, o FindOptions) (keys 
 		if err != nil && !errors.Is(err, ErrKeyNotFound) && !errors.Is(err, ErrForbidden) {
 			return nil, "", err
 		}
-		// Nothing authenticates the index, and authorizedKey may have read a newer state. So check again that the key is one that the caller may see and wants.
+		// Nothing authenticates the index, and authorizedKey may have read a newer state. So check
+		// again that the key is one that the caller may see and wants.
 		if err == nil && query.Matches(&key) && (caller.KeyRing == "" || key.Metadata.KeyRing == caller.KeyRing) {
 			keys = append(keys, c.toKey(key))
 		}
@@ -98,7 +102,8 @@ func (c *call) keyQuery(o FindOptions) fsm.KeyQuery {
 	return q
 }
 
-// cursorCipher encrypts the cursors of one search. A cursor has the name and the id of a key, and clients may write it to logs.
+// cursorCipher encrypts the cursors of one search. A cursor has the name and the id of a key, and
+// clients may write it to logs.
 type cursorCipher struct {
 	cipher.AEAD
 	search []byte // what the search selects. A cursor of another search is invalid

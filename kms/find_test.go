@@ -91,7 +91,8 @@ func TestFind(t *testing.T) {
 	}
 }
 
-// TestFindWithForgedState checks that somebody who writes to the disk of a node cannot make Find return a key for the name of another key.
+// TestFindWithForgedState checks that somebody who writes to the disk of a node cannot make Find
+// return a key for the name of another key.
 func TestFindWithForgedState(t *testing.T) {
 	c := newTestService(t)
 	c.mustCreate(kms.NewKey{Name: "payments"})
@@ -113,7 +114,8 @@ func TestFindWithForgedState(t *testing.T) {
 	wantError(t, err, kms.ErrRecordNotAuthentic)
 }
 
-// diskNode is a node without Raft whose store is on disk. It implements kms.Proposer and kms.Reader.
+// diskNode is a node without Raft whose store is on disk. It implements kms.Proposer and
+// kms.Reader.
 type diskNode struct {
 	store *fsm.Store
 	index uint64
@@ -135,7 +137,8 @@ func (n *diskNode) Propose(_ context.Context, command fsm.Command) (fsm.Result, 
 func (n *diskNode) Read(context.Context) (*fsm.View, error) { return n.store.View() }
 func (n *diskNode) LocalView() (*fsm.View, error)           { return n.store.View() }
 
-// newDiskService returns a Service whose store is on disk, and a caller who may do everything but purge keys.
+// newDiskService returns a Service whose store is on disk, and a caller who may do everything but
+// purge keys.
 func newDiskService(b *testing.B, now func() time.Time) (*kms.Service, kms.Caller) {
 	b.Helper()
 	cluster := testcluster.New(b, testcluster.Options{})
@@ -190,14 +193,15 @@ func createMany(b *testing.B, service *kms.Service, caller kms.Caller, n int, ne
 	}
 }
 
-// BenchmarkCreateMany measures how long it takes to create one of many keys, without the network and Raft.
+// BenchmarkCreateMany measures how long it takes to create one of many keys, without the network
+// and Raft.
 func BenchmarkCreateMany(b *testing.B) {
 	service, caller := newDiskService(b, time.Now)
 	createMany(b, service, caller, b.N, func() kms.NewKey { return kms.NewKey{Name: fmt.Sprintf("Tenant %06d", rand.IntN(1e6))} })
 }
 
-// BenchmarkFind measures pages of Find with a million keys on disk: a third of them expire, one in 100 has expired, one in 10 has an alias, and one in 1,000 is
-// deleted.
+// BenchmarkFind measures pages of Find with a million keys on disk: a third of them expire, one in
+// 100 has expired, one in 10 has an alias, and one in 1,000 is deleted.
 func BenchmarkFind(b *testing.B) {
 	now, made := time.Now(), 0
 	service, manager := newDiskService(b, func() time.Time { return now })

@@ -7,8 +7,9 @@ import (
 	"tumbler/fsm"
 )
 
-// Hints say what the instance offers to a caller, for pages that show choices and disable what cannot be done. They have only what the caller can also find out
-// with calls. They come from what this node has applied so far, so they decide nothing.
+// Hints say what the instance offers to a caller, for pages that show choices and disable what
+// cannot be done. They have only what the caller can also find out with calls. They come from what
+// this node has applied so far, so they decide nothing.
 type Hints struct {
 	KeyRings      []string // the key rings in which the caller may do the action, the default one first
 	KeyRingsInUse []string // only for ActionDeleteKeyRing: the key rings with keys that are not deleted
@@ -20,7 +21,8 @@ type Hints struct {
 	TokenRetrievals int         // how often the import token can still be retrieved
 }
 
-// Hints returns the hints for an action, or the zero value if the caller may not do it. The audit log has no entry about it, since nothing is done.
+// Hints returns the hints for an action, or the zero value if the caller may not do it. The audit
+// log has no entry about it, since nothing is done.
 func (s *Service) Hints(ctx context.Context, caller Caller, action Action) (h Hints) {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	defer c.end()

@@ -10,17 +10,22 @@ import (
 	"tumbler/fsm"
 )
 
-// A client that got no answer sends the same request again, with the same correlation id. If the first request has made its change, the repeated one must not
-// make it again, but get the same answer. Two requests count as the same if their caller, correlation id, action, key and content are equal.
+// A client that got no answer sends the same request again, with the same correlation id. If the
+// first request has made its change, the repeated one must not make it again, but get the same
+// answer. Two requests count as the same if their caller, correlation id, action, key and content
+// are equal.
 
-// requestDigest identifies a request. It is an HMAC of the caller, correlation id, action, key and content, and reveals none of them.
+// requestDigest identifies a request. It is an HMAC of the caller, correlation id, action, key and
+// content, and reveals none of them.
 type requestDigest []byte
 
-// number returns the part of the digest that the state stores with a change. It is never 0, which means "no request".
+// number returns the part of the digest that the state stores with a change. It is never 0, which
+// means "no request".
 func (r requestDigest) number() uint64 { return binary.BigEndian.Uint64(r) | 1 }
 
-// keyID returns the id of the i-th key that the request creates. Time is divided into periods of fsm.RepeatTime, and period is the number of one. The same
-// request gets the same id in the same period, so a repeated request finds the key.
+// keyID returns the id of the i-th key that the request creates. Time is divided into periods of
+// fsm.RepeatTime, and period is the number of one. The same request gets the same id in the same
+// period, so a repeated request finds the key.
 func (r requestDigest) keyID(period int64, i int) fsm.ID {
 	id := fsm.ID(r[8:24])
 	binary.BigEndian.PutUint64(id[:8], binary.BigEndian.Uint64(id[:8])+uint64(period)<<16)
@@ -28,8 +33,10 @@ func (r requestDigest) keyID(period int64, i int) fsm.ID {
 	return asUUID(id)
 }
 
-// digestRequest returns the digest of the request of this call. content is everything in the request that the other parameters do not have. It may have
-// secrets, so digestRequest erases its copy. A request without a correlation id gets a random digest, so it never counts as a repeated one.
+// digestRequest returns the digest of the request of this call. content is everything in the
+// request that the other parameters do not have. It may have secrets, so digestRequest erases its
+// copy. A request without a correlation id gets a random digest, so it never counts as a repeated
+// one.
 func (c *call) digestRequest(action Action, key fsm.ID, content ...[]byte) (requestDigest, error) {
 	if c.caller.CorrelationID == "" {
 		random := make(requestDigest, 32)
@@ -60,14 +67,17 @@ func (c *call) newChange(r requestDigest) fsm.Change {
 	return fsm.Change{At: fsm.TimeOf(c.now()), By: c.apiKeyID(), Request: r.number()}
 }
 
-// keyChange checks that the key allows a change, proposes the change, and returns the new record. request is the value for the command's field Request.
+// keyChange checks that the key allows a change, proposes the change, and returns the new record.
+// request is the value for the command's field Request.
 type keyChange func(key fsm.Key, request uint64) (fsm.Key, error)
 
-// changeOnce changes a key, unless the same request has made the change before, perhaps on another node. Either way it returns the key after the change. Once the
-// change is made, changeOnce returns no error that would say otherwise.
+// changeOnce changes a key, unless the same request has made the change before, perhaps on another
+// node. Either way it returns the key after the change. Once the change is made, changeOnce returns
+// no error that would say otherwise.
 //
-// If another call changes the key at the same time, changeOnce reads the key again, and calls change again, for at most Config.RetryTimeout. So programs can add
-// several aliases at the same time, and one who keeps changing a key does not hold up its rotation or deletion.
+// If another call changes the key at the same time, changeOnce reads the key again, and calls
+// change again, for at most Config.RetryTimeout. So programs can add several aliases at the same
+// time, and one who keeps changing a key does not hold up its rotation or deletion.
 func (c *call) changeOnce(action Action, key fsm.Key, content [][]byte, change keyChange) (fsm.Key, error) {
 	r, err := c.digestRequest(action, key.ID, content...)
 	for start := time.Now(); err == nil; {
@@ -111,8 +121,8 @@ func (c *call) tryChange(r requestDigest, key fsm.Key, change keyChange) (fsm.Ke
 	return key, translateError(err)
 }
 
-// outcomeUnknown wraps err in ErrOutcomeUnknown. Use it for errors that occur when this call, or the same request on another node, may already have changed the
-// state.
+// outcomeUnknown wraps err in ErrOutcomeUnknown. Use it for errors that occur when this call, or
+// the same request on another node, may already have changed the state.
 func outcomeUnknown(err error) error {
 	if err == nil {
 		return nil
@@ -120,14 +130,17 @@ func outcomeUnknown(err error) error {
 	return ErrOutcomeUnknown.WithCause(err)
 }
 
-// createOnce calls create, which proposes new keys, unless the same request has created them before, perhaps on another node. In that case it returns one of
-// those keys as earlier.
+// createOnce calls create, which proposes new keys, unless the same request has created them
+// before, perhaps on another node. In that case it returns one of those keys as earlier.
 //
-// ids has the ids that the client chose, and a zero id for each other key. createOnce replaces the zero ids before it calls create. The new ids depend on the
-// request and on the period (see requestDigest.keyID), so that a repeated request finds the keys.
+// ids has the ids that the client chose, and a zero id for each other key. createOnce replaces the
+// zero ids before it calls create. The new ids depend on the request and on the period (see
+// requestDigest.keyID), so that a repeated request finds the keys.
 //
-// If another node gets the same request at the same time, its clock may already be in the next period, or still in the previous one. So createOnce also looks
-// for the ids of these two periods. create gets one id of each as otherIDs: the state rejects the new keys if a key with one of these ids exists.
+// If another node gets the same request at the same time, its clock may already be in the next
+// period, or still in the previous one. So createOnce also looks for the ids of these two periods.
+// create gets one id of each as otherIDs: the state rejects the new keys if a key with one of these
+// ids exists.
 func (c *call) createOnce(r requestDigest, created fsm.Change, ids []fsm.ID, create func(otherIDs []fsm.ID) error) (earlier fsm.Key, err error) {
 	given, period := slices.Clone(ids), int64(created.At)/int64(fsm.RepeatTime)
 	probe := max(0, slices.Index(ids, fsm.ID{})) // the key to look for: the first whose id depends on the period, if there is one

@@ -94,7 +94,8 @@ func TestARepeatedRequestIsDoneOnce(t *testing.T) {
 	}
 }
 
-// TestARepeatedRequestIsRecognizedBeforeItIsChecked sends a request again when the expiration date in it has passed.
+// TestARepeatedRequestIsRecognizedBeforeItIsChecked sends a request again when the expiration date
+// in it has passed.
 func TestARepeatedRequestIsRecognizedBeforeItIsChecked(t *testing.T) {
 	c := newTestService(t)
 	caller := c.manager
@@ -137,8 +138,8 @@ func TestARepeatedRequestIsRecognizedBeforeItIsChecked(t *testing.T) {
 	wantError(t, err, kms.ErrInvalidField)
 }
 
-// TestARepeatedRequestReplacesItsAPIKey: the secret of the first API key is stored nowhere, so the repeated request makes a new API key and deletes the first
-// one.
+// TestARepeatedRequestReplacesItsAPIKey: the secret of the first API key is stored nowhere, so the
+// repeated request makes a new API key and deletes the first one.
 func TestARepeatedRequestReplacesItsAPIKey(t *testing.T) {
 	c := newTestService(t)
 	caller := c.manager
@@ -210,8 +211,8 @@ func TestRequestSentToTwoNodesIsDoneOnce(t *testing.T) {
 	}
 }
 
-// TestRequestSentToTwoNodesInTwoPeriodsIsDoneOnce: the ids of new keys depend on the period of fsm.RepeatTime in which the request comes. Two nodes get the
-// same request in different periods.
+// TestRequestSentToTwoNodesInTwoPeriodsIsDoneOnce: the ids of new keys depend on the period of
+// fsm.RepeatTime in which the request comes. Two nodes get the same request in different periods.
 func TestRequestSentToTwoNodesInTwoPeriodsIsDoneOnce(t *testing.T) {
 	for _, aliases := range [][]string{nil, {"shop"}} {
 		for name, create := range map[string]func(c *testService, caller kms.Caller) (ids []string, err error){
@@ -253,8 +254,9 @@ func TestRequestSentToTwoNodesInTwoPeriodsIsDoneOnce(t *testing.T) {
 	}
 }
 
-// TestPayloadOfRejectedKeyIsNotReturned: before this node proposes a key, another node creates a key for the same request, and that key is deleted. This node
-// must not return the payload of the key that it could not create.
+// TestPayloadOfRejectedKeyIsNotReturned: before this node proposes a key, another node creates a
+// key for the same request, and that key is deleted. This node must not return the payload of the
+// key that it could not create.
 func TestPayloadOfRejectedKeyIsNotReturned(t *testing.T) {
 	c := newTestService(t)
 	caller := c.manager
@@ -273,8 +275,8 @@ func TestPayloadOfRejectedKeyIsNotReturned(t *testing.T) {
 	}
 }
 
-// TestCompletedChangeIsNotReportedAsRejected lets a role expire, or cancels the call, while a change is made. If the change was made, no error may say that
-// nothing was done.
+// TestCompletedChangeIsNotReportedAsRejected lets a role expire, or cancels the call, while a
+// change is made. If the change was made, no error may say that nothing was done.
 func TestCompletedChangeIsNotReportedAsRejected(t *testing.T) {
 	for name, change := range map[string]func(ctx context.Context, c *testService, caller kms.Caller, key string) error{
 		"create": func(ctx context.Context, c *testService, caller kms.Caller, _ string) error {

@@ -13,8 +13,9 @@ import (
 	"tumbler/fsm"
 )
 
-// An import token lets a program import a root key so that only a crypto unit sees it. The token is an RSA key pair and a nonce. The program encrypts its key
-// with the public key, and the nonce with its key. The private key is a system internal key, so a master key rotation rewraps it.
+// An import token lets a program import a root key so that only a crypto unit sees it. The token is
+// an RSA key pair and a nonce. The program encrypts its key with the public key, and the nonce with
+// its key. The private key is a system internal key, so a master key rotation rewraps it.
 
 // Limits of an import token in IBM's interface.
 const (
@@ -31,10 +32,12 @@ type ImportToken struct {
 	PublicKey []byte // PEM; only RetrieveImportToken returns it
 }
 
-// CreateImportToken replaces the import token of the instance with a new one, which takes seconds. lifetime is 5 minutes to 24 hours; 0: 10 minutes. retrievals
-// says how often RetrieveImportToken returns the token: 1 to 500; 0: once.
+// CreateImportToken replaces the import token of the instance with a new one, which takes seconds.
+// lifetime is 5 minutes to 24 hours; 0: 10 minutes. retrievals says how often RetrieveImportToken
+// returns the token: 1 to 500; 0: once.
 //
-// A caller whose role is only for a key ring cannot replace a token that can still be retrieved, since others may be about to use it.
+// A caller whose role is only for a key ring cannot replace a token that can still be retrieved,
+// since others may be about to use it.
 func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime time.Duration, retrievals int) (ImportToken, error) {
 	c, err := s.begin(ctx, caller, ActionCreateImportToken, "")
 	if err != nil {
@@ -80,7 +83,8 @@ func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime
 	return ImportToken{ImportToken: after.ImportToken}, nil
 }
 
-// checkMayReplace returns ErrForbidden if the caller's role is only for a key ring, and somebody else has made a token that can still be retrieved.
+// checkMayReplace returns ErrForbidden if the caller's role is only for a key ring, and somebody
+// else has made a token that can still be retrieved.
 func (c *call) checkMayReplace(token fsm.ImportToken) error {
 	isUsable := token.Retrievals < token.MaxRetrievals && c.now().Before(token.Expires.Time())
 	if isUsable && token.By != c.apiKeyID() && !c.isAllowed(ActionCreateImportToken, ScopeInstance.satisfiedBy) {
@@ -89,8 +93,8 @@ func (c *call) checkMayReplace(token fsm.ImportToken) error {
 	return nil
 }
 
-// generateTransportKey returns a new private key for an import token, and refreshes the view. A node generates one key at a time, so that the callers leave a
-// processor for others.
+// generateTransportKey returns a new private key for an import token, and refreshes the view. A
+// node generates one key at a time, so that the callers leave a processor for others.
 func (c *call) generateTransportKey() (*cryptounit.HiddenMaterial, error) {
 	c.end() // an open view keeps deleted data on the disk
 	select {
@@ -110,8 +114,8 @@ func (c *call) generateTransportKey() (*cryptounit.HiddenMaterial, error) {
 	return private, nil
 }
 
-// RetrieveImportToken returns the import token with its public key, and counts the retrieval. After the last retrieval, programs can still import keys with the
-// token until it expires.
+// RetrieveImportToken returns the import token with its public key, and counts the retrieval. After
+// the last retrieval, programs can still import keys with the token until it expires.
 func (s *Service) RetrieveImportToken(ctx context.Context, caller Caller) (ImportToken, error) {
 	c, err := s.begin(ctx, caller, ActionGetImportToken, "")
 	if err != nil {
@@ -147,7 +151,8 @@ func (s *Service) RetrieveImportToken(ctx context.Context, caller Caller) (Impor
 	return out, nil
 }
 
-// withImportToken calls use with the import token and the blob of its private key, unless there is no token or it has expired.
+// withImportToken calls use with the import token and the blob of its private key, unless there is
+// no token or it has expired.
 func (c *call) withImportToken(use func(fsm.ImportToken, cryptounit.KeyBlob) error) error {
 	return translateError(c.retryWithFreshView(func() error {
 		i, err := c.instance()
@@ -161,7 +166,8 @@ func (c *call) withImportToken(use func(fsm.ImportToken, cryptounit.KeyBlob) err
 		case !c.now().Before(token.Expires.Time()):
 			return ErrImportTokenExpired.WithDetail("the import token expired at %s", token.Expires.Time().Format(time.RFC3339))
 		}
-		// The record of this key has no tag. It needs none: the settings name the key, and the crypto unit checks that the blob belongs to it.
+		// The record of this key has no tag. It needs none: the settings name the key, and the
+		// crypto unit checks that the blob belongs to it.
 		record, err := c.view.Key(token.Key)
 		if err == nil && c.view.Retirement().BreakIn.Exposes(record.CurrentVersion()) {
 			return ErrImportTokenExpired.WithDetail("the rotation after a break-in has ended the import token")
@@ -193,8 +199,8 @@ type Encryption struct {
 	IV             []byte
 }
 
-// checkPayload returns an error unless a key of this kind can have the payload. payload is nil if the crypto unit makes the material, and e is nil unless the
-// payload is encrypted.
+// checkPayload returns an error unless a key of this kind can have the payload. payload is nil if
+// the crypto unit makes the material, and e is nil unless the payload is encrypted.
 func checkPayload(payload []byte, e *Encryption, extractable bool) error {
 	switch {
 	case e == nil && payload == nil:
@@ -213,7 +219,8 @@ func checkPayload(payload []byte, e *Encryption, extractable bool) error {
 	return nil
 }
 
-// newKeySpec describes new material for the crypto unit. If e is not nil, the unit decrypts the payload, and the caller must erase the field Hidden of the result.
+// newKeySpec describes new material for the crypto unit. If e is not nil, the unit decrypts the
+// payload, and the caller must erase the field Hidden of the result.
 func (c *call) newKeySpec(h cryptounit.Header, payload []byte, e *Encryption) (cryptounit.KeySpec, error) {
 	if e == nil {
 		return cryptounit.KeySpec{Header: h, Material: payload, Size: generatedKeySize}, nil

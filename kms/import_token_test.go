@@ -14,7 +14,8 @@ import (
 	"tumbler/kms"
 )
 
-// encryptFor encrypts a key for an import token with IBM's client: with SHA-1 and CBC if old is true, and otherwise with SHA-256 and GCM.
+// encryptFor encrypts a key for an import token with IBM's client: with SHA-1 and CBC if old is
+// true, and otherwise with SHA-256 and GCM.
 func (c *testService) encryptFor(token kms.ImportToken, key []byte, old bool) ([]byte, *kms.Encryption) {
 	c.t.Helper()
 	encryptKey, encryptNonce, algorithm := kp.EncryptKey, kp.EncryptNonce, kms.AlgorithmSHA256

@@ -9,7 +9,8 @@ import (
 	"tumbler/fsm"
 )
 
-// instance has the settings of the instance, after the crypto unit has authenticated them. Calls share it, so they must not change it.
+// instance has the settings of the instance, after the crypto unit has authenticated them. Calls
+// share it, so they must not change it.
 type instance struct {
 	*fsm.InstanceSettings
 	// cachedFor is the stored record from which this value was made. Views return the same pointer
@@ -51,11 +52,12 @@ func (c *call) instance() (*instance, error) {
 	return i, nil
 }
 
-// updateInstance changes the settings of the instance, unless the same request has done that before. Either way it returns the settings after the change.
-// content is everything in the request but its caller and its action.
+// updateInstance changes the settings of the instance, unless the same request has done that
+// before. Either way it returns the settings after the change. content is everything in the request
+// but its caller and its action.
 //
-// change edits update.Settings, which shares its slices with the current settings. If another call changes the settings at the same time, updateInstance calls
-// change again.
+// change edits update.Settings, which shares its slices with the current settings. If another call
+// changes the settings at the same time, updateInstance calls change again.
 func (c *call) updateInstance(content []byte, change func(update *fsm.UpdateInstance) error) (after *fsm.InstanceSettings, err error) {
 	digest, err := c.digestRequest(c.event.Action, fsm.ID{}, content)
 	if err != nil {
@@ -88,7 +90,8 @@ func (c *call) updateInstance(content []byte, change func(update *fsm.UpdateInst
 	return after, translateError(err)
 }
 
-// DefaultPrivateNetworks returns the networks that count as private unless Config.PrivateNetworks names others: loopback, and those of RFC 1918 and RFC 4193.
+// DefaultPrivateNetworks returns the networks that count as private unless Config.PrivateNetworks
+// names others: loopback, and those of RFC 1918 and RFC 4193.
 func DefaultPrivateNetworks() (networks []netip.Prefix) {
 	for _, text := range []string{"127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "::1/128", "fc00::/7"} {
 		networks = append(networks, netip.MustParsePrefix(text))
@@ -102,17 +105,20 @@ func parseNetwork(text string) (netip.Prefix, bool) {
 	if address, notOne := netip.ParseAddr(text); notOne == nil && address.Zone() == "" {
 		network, err = address.Prefix(address.BitLen())
 	}
-	// 10.0.0.1/0 looks like one address, and would allow all. No caller has an IPv4 address in the form of IPv6.
+	// 10.0.0.1/0 looks like one address, and would allow all. No caller has an IPv4 address in the
+	// form of IPv6.
 	return network, err == nil && network == network.Masked() && !network.Addr().Is4In6()
 }
 
-// callerAddress returns the IP address from which the call comes. If it is unknown, it is in no network.
+// callerAddress returns the IP address from which the call comes. If it is unknown, it is in no
+// network.
 func (c *call) callerAddress() netip.Addr {
 	remote, _ := netip.ParseAddrPort(c.caller.RemoteAddr)
 	return remote.Addr().Unmap().WithZone("")
 }
 
-// excludingPolicy returns the name of a policy that does not allow calls from the caller's address, or "" if there is none.
+// excludingPolicy returns the name of a policy that does not allow calls from the caller's address,
+// or "" if there is none.
 func (c *call) excludingPolicy(i *instance) string {
 	isIn := func(networks []netip.Prefix) bool {
 		address := c.callerAddress()
@@ -127,11 +133,13 @@ func (c *call) excludingPolicy(i *instance) string {
 	return ""
 }
 
-// rescueTime is how long an API key that administrators have ordered may change the policies of the instance from any address. Without this exception, a change
-// of the network could shut out all programs forever.
+// rescueTime is how long an API key that administrators have ordered may change the policies of the
+// instance from any address. Without this exception, a change of the network could shut out all
+// programs forever.
 const rescueTime = time.Hour
 
-// checkNetwork returns ErrNetworkNotAllowed if a policy of the instance does not allow calls from the address of the caller, who must be authenticated.
+// checkNetwork returns ErrNetworkNotAllowed if a policy of the instance does not allow calls from
+// the address of the caller, who must be authenticated.
 func (c *call) checkNetwork(i *instance, action Action) error {
 	policy := c.excludingPolicy(i)
 	if policy == "" {

@@ -7,7 +7,8 @@ import (
 	"tumbler/fsm"
 )
 
-// The methods in this file are the internal keystore: they change KMS keys with the authority of the orchestrator. The policies of the instance hold for it too.
+// The methods in this file are the internal keystore: they change KMS keys with the authority of
+// the orchestrator. The policies of the instance hold for it too.
 
 // ByOrchestrator is the author of the changes that the orchestrator makes.
 const ByOrchestrator = "orchestrator"
@@ -15,7 +16,8 @@ const ByOrchestrator = "orchestrator"
 // Key returns the authentic record of a KMS key, or ErrKeyNotFound.
 func (c *Call) Key(idOrAlias string) (fsm.Key, error) { return c.call.lookupKey(idOrAlias) }
 
-// PutRootKey creates the root key with this id if key is empty, and otherwise gives key a new version. The version has the material and the material id.
+// PutRootKey creates the root key with this id if key is empty, and otherwise gives key a new
+// version. The version has the material and the material id.
 func (c *Call) PutRootKey(key fsm.Key, id fsm.ID, metadata fsm.KeyMetadata, material *cryptounit.HiddenMaterial, materialID fsm.ID) (after fsm.Key, err error) {
 	spec := cryptounit.KeySpec{Header: c.call.newBlobHeader(id, c.View().NextVersion(&key), cryptounit.UseRoot), Hidden: material}
 	spec.Header.Attributes = materialID[:]
@@ -45,8 +47,9 @@ func (c *Call) PutRootKey(key fsm.Key, id fsm.ID, metadata fsm.KeyMetadata, mate
 	return after, err
 }
 
-// SetState takes one step that brings a key closer to a state, which is Active, Suspended or Destroyed. A key that is Destroyed already is purged. The key's
-// policy of dual authorization and its registrations can forbid the deletion.
+// SetState takes one step that brings a key closer to a state, which is Active, Suspended or
+// Destroyed. A key that is Destroyed already is purged. The key's policy of dual authorization and
+// its registrations can forbid the deletion.
 func (c *Call) SetState(key fsm.Key, state State) (after fsm.Key, err error) {
 	by, at := ByOrchestrator, fsm.TimeOf(c.Now())
 	switch {

@@ -20,7 +20,8 @@ type KeyRing = fsm.KeyRing
 
 var keyRingName = regexp.MustCompile(`^[A-Za-z0-9-]{2,100}$`)
 
-// KeyRings returns the key rings for which the caller has a role: the default one first, and then the others in the order of their creation.
+// KeyRings returns the key rings for which the caller has a role: the default one first, and then
+// the others in the order of their creation.
 func (s *Service) KeyRings(ctx context.Context, caller Caller) ([]KeyRing, error) {
 	c, err := s.begin(ctx, caller, ActionListKeyRings, "")
 	if err != nil {
@@ -59,7 +60,8 @@ func (s *Service) CreateKeyRing(ctx context.Context, caller Caller, name string)
 	return err
 }
 
-// DeleteKeyRing deletes an empty key ring. With force the key ring may have deleted keys, which move to the default key ring.
+// DeleteKeyRing deletes an empty key ring. With force the key ring may have deleted keys, which
+// move to the default key ring.
 func (s *Service) DeleteKeyRing(ctx context.Context, caller Caller, name string, force bool) error {
 	c, err := s.beginWithDetail(ctx, caller, ActionDeleteKeyRing, "key ring "+printable(name))
 	if err != nil {
@@ -80,8 +82,8 @@ func (s *Service) DeleteKeyRing(ctx context.Context, caller Caller, name string,
 	return err
 }
 
-// moveDeletedKeys returns the commands that move all keys of a key ring to the default one. It returns ErrKeyRingNotEmpty if a key is not deleted, or if there is
-// a key and force is false.
+// moveDeletedKeys returns the commands that move all keys of a key ring to the default one. It
+// returns ErrKeyRingNotEmpty if a key is not deleted, or if there is a key and force is false.
 func (c *call) moveDeletedKeys(ring string, force bool) ([]fsm.UpdateKey, error) {
 	var moves []fsm.UpdateKey
 	index := c.view.Index()
@@ -115,7 +117,8 @@ func (c *call) moveDeletedKeys(ring string, force bool) ([]fsm.UpdateKey, error)
 	return moves, err
 }
 
-// SetKeyRing moves a key to another key ring. The caller needs a role for both key rings, since the move changes who may use the key.
+// SetKeyRing moves a key to another key ring. The caller needs a role for both key rings, since the
+// move changes who may use the key.
 func (s *Service) SetKeyRing(ctx context.Context, caller Caller, idOrAlias, ring string) (Key, error) {
 	return s.updateKey(ctx, caller, ActionSetKeyRing, idOrAlias, "to key ring "+printable(ring), ring, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if !c.isAllowed(ActionSetKeyRing, coversKeyRing(key.Metadata.KeyRing)) {
@@ -130,8 +133,9 @@ func (s *Service) SetKeyRing(ctx context.Context, caller Caller, idOrAlias, ring
 	})
 }
 
-// authorizedKeyRing returns an error unless one of the caller's roles allows the action of the call in this key ring, and the key ring exists. It returns the
-// settings in which it has found the key ring.
+// authorizedKeyRing returns an error unless one of the caller's roles allows the action of the call
+// in this key ring, and the key ring exists. It returns the settings in which it has found the key
+// ring.
 func (c *call) authorizedKeyRing(name string) (*instance, error) {
 	if !c.isAllowed(c.event.Action, coversKeyRing(name)) {
 		return nil, ErrForbidden.WithDetail("the roles of this API key (%s) do not allow %s in the key ring %q",
@@ -140,7 +144,8 @@ func (c *call) authorizedKeyRing(name string) (*instance, error) {
 	return c.instanceWithKeyRing(name)
 }
 
-// instanceWithKeyRing returns the settings of the instance, or ErrKeyRingNotFound if it has no such key ring. An empty name is allowed.
+// instanceWithKeyRing returns the settings of the instance, or ErrKeyRingNotFound if it has no such
+// key ring. An empty name is allowed.
 func (c *call) instanceWithKeyRing(name string) (*instance, error) {
 	i, err := c.instance()
 	if err == nil && !i.HasKeyRing(cmp.Or(name, DefaultKeyRing)) {

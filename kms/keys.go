@@ -40,7 +40,8 @@ type Key struct {
 
 	NextRotation time.Time // when the rotation policy gives the key its next version; zero: it does not
 	EnableFrom   time.Time // the earliest time to enable the key; zero unless it is disabled
-	// Authorization is the first of two authorizations to delete the key; nil: there is none, or it has ended.
+	// Authorization is the first of two authorizations to delete the key; nil: there is none, or it
+	// has ended.
 	Authorization      *fsm.DeletionAuthorization
 	AuthorizedByCaller bool // the caller has given Authorization, so another user must delete the key
 	Registrations      []Registration
@@ -99,8 +100,9 @@ func (c *call) toKey(k fsm.Key) Key {
 	return out
 }
 
-// Get returns a key, and the payload of a standard key. A deleted key has no payload. For a disabled standard key Get returns ErrKeyState, so
-// that no program takes the missing payload for an empty one.
+// Get returns a key, and the payload of a standard key. A deleted key has no payload. For a
+// disabled standard key Get returns ErrKeyState, so that no program takes the missing payload for
+// an empty one.
 func (s *Service) Get(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionGet, idOrAlias)
 	if err != nil {
@@ -142,7 +144,8 @@ func (s *Service) describeKey(ctx context.Context, caller Caller, action Action,
 	return c.toKey(key), nil
 }
 
-// Versions returns at most limit versions of a key from offset on, the newest first, and the number of all versions.
+// Versions returns at most limit versions of a key from offset on, the newest first, and the number
+// of all versions.
 func (s *Service) Versions(ctx context.Context, caller Caller, idOrAlias string, limit, offset int) ([]Version, int, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionVersions, idOrAlias)
 	if err != nil {
@@ -165,8 +168,10 @@ func (s *Service) Versions(ctx context.Context, caller Caller, idOrAlias string,
 	return out, len(key.Versions), nil
 }
 
-// Rotate gives a root key a new version with new material. If the key was imported, payload is this material. Otherwise payload must be nil, and the crypto
-// unit makes the material. The key can still unwrap ciphertexts of its earlier versions. e is nil unless the payload is encrypted for the import token.
+// Rotate gives a root key a new version with new material. If the key was imported, payload is this
+// material. Otherwise payload must be nil, and the crypto unit makes the material. The key can
+// still unwrap ciphertexts of its earlier versions. e is nil unless the payload is encrypted for
+// the import token.
 func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, payload []byte, e *Encryption) error {
 	defer clear(payload)
 	c, key, err := s.beginWithKey(ctx, caller, ActionRotate, idOrAlias)
@@ -183,7 +188,8 @@ func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, p
 	return err
 }
 
-// proposeVersion proposes a new version of a root key, and returns the new record. by has the author and the request of the version.
+// proposeVersion proposes a new version of a root key, and returns the new record. by has the
+// author and the request of the version.
 func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm.Change) (after fsm.Key, err error) {
 	header := c.newBlobHeader(key.ID, c.view.NextVersion(&key), cryptounit.UseRoot)
 	err = c.makeKeyAndPropose(header, key.Metadata.Algorithm, payload, e, func(m fsm.Material) (_ fsm.Command, err error) {
@@ -200,8 +206,9 @@ func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm
 	return after, err
 }
 
-// checkNewMaterial returns an error if the instance does not allow the import of this payload for an existing key. Material that the crypto unit makes is always
-// allowed. It returns the revision of the settings that it has checked.
+// checkNewMaterial returns an error if the instance does not allow the import of this payload for
+// an existing key. Material that the crypto unit makes is always allowed. It returns the revision
+// of the settings that it has checked.
 func (c *call) checkNewMaterial(key fsm.Key, payload []byte, e *Encryption) (revision uint64, err error) {
 	i, err := c.instance()
 	if err != nil {
@@ -213,7 +220,8 @@ func (c *call) checkNewMaterial(key fsm.Key, payload []byte, e *Encryption) (rev
 	return i.Revision, err
 }
 
-// checkRotatable returns an error if the key cannot be rotated now, or if it needs a payload and has none, or vice versa.
+// checkRotatable returns an error if the key cannot be rotated now, or if it needs a payload and
+// has none, or vice versa.
 func (c *call) checkRotatable(key fsm.Key, payload []byte) error {
 	switch {
 	case key.Metadata.Extractable:
@@ -235,7 +243,8 @@ func earliestTime(at fsm.Time, after time.Duration) string {
 	return at.Time().Add(after + time.Second - 1).Truncate(time.Second).UTC().Format(time.RFC3339)
 }
 
-// proposeChange proposes a change of a key, and returns the new record. before is the current record, and tag points to the field Tag of change.
+// proposeChange proposes a change of a key, and returns the new record. before is the current
+// record, and tag points to the field Tag of change.
 func (c *call) proposeChange(before fsm.Key, change fsm.KeyCommand, tag *fsm.AuthTag) (fsm.Key, error) {
 	after, err := c.applyAndTag(before, change, tag)
 	if err == nil {

@@ -27,18 +27,21 @@ type ListOptions struct {
 	Count       bool    // count all selected keys for Page.Total, which reads the records of all keys
 }
 
-// Page is a part of a list of keys. Only the ids of the keys are in memory. The caller must close the page.
+// Page is a part of a list of keys. Only the ids of the keys are in memory. The caller must close
+// the page.
 type Page struct {
 	call *call
 	ids  []fsm.ID
-	// Total is how many keys the options select on all pages together. It is nil without ListOptions.Count.
+	// Total is how many keys the options select on all pages together. It is nil without
+	// ListOptions.Count.
 	Total *int
 }
 
 // Len returns the number of keys.
 func (p *Page) Len() int { return len(p.ids) }
 
-// Each reads the keys of the page one after the other, and calls f with each, until f returns an error.
+// Each reads the keys of the page one after the other, and calls f with each, until f returns an
+// error.
 func (p *Page) Each(f func(Key) error) error {
 	for _, id := range p.ids {
 		key, err := p.call.lookupKey(FormatID(id)) // checks again that the record is authentic: List may have checked it in an older view
@@ -55,8 +58,8 @@ func (p *Page) Each(f func(Key) error) error {
 // Close closes the view that Each reads.
 func (p *Page) Close() { p.call.end() }
 
-// List returns a page of the keys that the caller may see. It reads the records of all keys before the end of the page, since a search finds text anywhere in a
-// name. Find is faster.
+// List returns a page of the keys that the caller may see. It reads the records of all keys before
+// the end of the page, since a search finds text anywhere in a name. Find is faster.
 func (s *Service) List(ctx context.Context, caller Caller, o ListOptions) (*Page, error) {
 	c, err := s.begin(ctx, caller, ActionList, "")
 	if err != nil {
@@ -64,8 +67,8 @@ func (s *Service) List(ctx context.Context, caller Caller, o ListOptions) (*Page
 	}
 	keys, total, err := c.selectKeys(o)
 	for i := 0; err == nil && i < len(keys); i++ {
-		// Check that the record is authentic. If somebody could change the name of a key on this node's disk, programs that look for a name would use the wrong
-		// key.
+		// Check that the record is authentic. If somebody could change the name of a key on this
+		// node's disk, programs that look for a name would use the wrong key.
 		_, err = c.authorizedKey(FormatID(keys[i]))
 	}
 	if err != nil {
@@ -79,7 +82,8 @@ func (s *Service) List(ctx context.Context, caller Caller, o ListOptions) (*Page
 	return page, nil
 }
 
-// selectKeys returns the ids of the keys that o selects and that the caller may see. With o.Count, total is their number on all pages.
+// selectKeys returns the ids of the keys that o selects and that the caller may see. With o.Count,
+// total is their number on all pages.
 func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 	limit, err := checkPage(o.Limit, o.Offset)
 	if err != nil {
@@ -152,8 +156,8 @@ func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 	return ids, total, nil
 }
 
-// storedStates returns the states that the records of the selected keys can have. The record of a key that has expired says active, although the key is
-// deactivated.
+// storedStates returns the states that the records of the selected keys can have. The record of a
+// key that has expired says active, although the key is deactivated.
 func storedStates(states []fsm.KeyState) []fsm.KeyState {
 	if slices.Contains(states, fsm.KeyDeactivated) && !slices.Contains(states, fsm.KeyActive) {
 		return append(slices.Clone(states), fsm.KeyActive)
@@ -161,11 +165,12 @@ func storedStates(states []fsm.KeyState) []fsm.KeyState {
 	return states
 }
 
-// matcher reports whether a search finds the key. A nil matcher stands for a search that finds all keys.
+// matcher reports whether a search finds the key. A nil matcher stands for a search that finds all
+// keys.
 type matcher func(fsm.Key) bool
 
-// parseSearch parses a search such as "not:alias:paid". A search finds the keys that have the text in their name or in an alias, in upper or lower case.
-// Prefixes change that:
+// parseSearch parses a search such as "not:alias:paid". A search finds the keys that have the text
+// in their name or in an alias, in upper or lower case. Prefixes change that:
 //
 //   - not: finds the other keys.
 //   - exact: the name or alias must be equal to the text.
@@ -245,7 +250,8 @@ func parseSort(s string) (sortKeyFunc, error) {
 	}, nil
 }
 
-// inverted returns a sort key for the opposite order. This works only because no sort key of a property is a prefix of another sort key of the same property.
+// inverted returns a sort key for the opposite order. This works only because no sort key of a
+// property is a prefix of another sort key of the same property.
 func inverted(s string) string {
 	b := []byte(s)
 	for i := range b {

@@ -7,8 +7,8 @@ import (
 	"tumbler/fsm"
 )
 
-// After a restore, programs may have ciphertexts and signatures of keys and versions that the backup
-// did not have. The errors for those keep their codes, and name the restore.
+// After a restore, programs may have ciphertexts and signatures of keys and versions that the
+// backup did not have. The errors for those keep their codes, and name the restore.
 
 // withLoss adds the last restore to an error that a lost key or version may have caused. It returns
 // e if the cluster was never restored.
@@ -36,9 +36,9 @@ func (c *call) withLostKey(e *Error) *Error {
 	return c.withLoss(e)
 }
 
-// withReusedNumber is withLoss for a ciphertext that a version cannot decrypt, if a lost version may
-// have had the same number. That happens if a new key takes the name of a lost one, and if a key is
-// rotated below fsm.VersionGapLevel.
+// withReusedNumber is withLoss for a ciphertext that a version cannot decrypt, if a lost version
+// may have had the same number. That happens if a new key takes the name of a lost one, and if a
+// key is rotated below fsm.VersionGapLevel.
 func (c *call) withReusedNumber(e *Error, key fsm.Key, number uint32) *Error {
 	loss := c.view.Loss()
 	if v, _ := key.Version(number); v.Created.At <= loss.At || number >= loss.FirstVersion {

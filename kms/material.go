@@ -9,7 +9,8 @@ import (
 	"tumbler/fsm"
 )
 
-// withMaterial calls use with the blob of one version of a key. If the master key changes meanwhile, it calls use again with the new blob.
+// withMaterial calls use with the blob of one version of a key. If the master key changes
+// meanwhile, it calls use again with the new blob.
 func (c *call) withMaterial(key fsm.Key, version fsm.KeyVersion, use func(cryptounit.KeyBlob) error) error {
 	return c.retryWithFreshView(func() error {
 		material, err := c.currentBlob(key.ID, version)
@@ -20,7 +21,8 @@ func (c *call) withMaterial(key fsm.Key, version fsm.KeyVersion, use func(crypto
 	})
 }
 
-// reportDamage calls Config.OnDamagedBlob if err can mean that the blob of this version is damaged. It returns err.
+// reportDamage calls Config.OnDamagedBlob if err can mean that the blob of this version is damaged.
+// It returns err.
 func (c *call) reportDamage(version fsm.KeyVersion, err error) error {
 	if report := c.service.cfg.OnDamagedBlob; report != nil && (errors.Is(err, cryptounit.ErrInvalidBlob) || errors.Is(err, cryptounit.ErrPatternUnknown)) {
 		report(version.BlobNumber)
@@ -34,8 +36,9 @@ func (c *call) currentBlob(key fsm.ID, version fsm.KeyVersion) (cryptounit.KeyBl
 	return cryptounit.KeyBlob{Blob: blob, Key: key, Version: version.Number, Attributes: version.MaterialID[:]}, err
 }
 
-// retryWithFreshView runs step. If step fails because the view or this node's crypto unit does not have the current master key, administrators or settings yet,
-// it refreshes the view and runs step again, until Config.RetryTimeout is over.
+// retryWithFreshView runs step. If step fails because the view or this node's crypto unit does not
+// have the current master key, administrators or settings yet, it refreshes the view and runs step
+// again, until Config.RetryTimeout is over.
 func (c *call) retryWithFreshView(step func() error) error {
 	start := time.Now()
 	for pause := time.Duration(0); ; pause = min(2*pause+time.Millisecond, 100*time.Millisecond) {
@@ -57,16 +60,17 @@ func (c *call) retryWithFreshView(step func() error) error {
 	}
 }
 
-// isOutdated reports whether err means that the view or this node's crypto unit does not have the current master key, administrators or settings of the
-// instance yet.
+// isOutdated reports whether err means that the view or this node's crypto unit does not have the
+// current master key, administrators or settings of the instance yet.
 func isOutdated(err error) bool {
 	return errors.Is(err, cryptounit.ErrPatternUnknown) || errors.Is(err, cryptounit.ErrImprint) ||
 		errors.Is(err, fsm.ErrMasterKeyChanged) || errors.Is(err, order.ErrAdministratorsMismatch) || errors.Is(err, fsm.ErrInstanceChanged) ||
 		errors.Is(err, fsm.ErrRecordChanged) || errors.Is(err, fsm.ErrOwnKeyChanged)
 }
 
-// makeKeyAndPropose does what makeKeysAndPropose does, for one key. payload is the material to import, or nil. e is nil unless the payload is encrypted.
-// With an algorithm the key is a signing key, whatever use the header has.
+// makeKeyAndPropose does what makeKeysAndPropose does, for one key. payload is the material to
+// import, or nil. e is nil unless the payload is encrypted. With an algorithm the key is a signing
+// key, whatever use the header has.
 func (c *call) makeKeyAndPropose(h cryptounit.Header, algorithm string, payload []byte, e *Encryption, command func(fsm.Material) (fsm.Command, error)) error {
 	spec, err := c.newKeySpec(h, payload, e)
 	if err == nil && algorithm != "" {
@@ -82,7 +86,8 @@ func (c *call) makeKeyAndPropose(h cryptounit.Header, algorithm string, payload 
 	})
 }
 
-// newMaterial returns the blobs that makeKeys has made for the key with the header h, as a command takes them.
+// newMaterial returns the blobs that makeKeys has made for the key with the header h, as a command
+// takes them.
 func newMaterial(h cryptounit.Header, state fsm.ServiceState, blobs [][]byte) fsm.Material {
 	m := fsm.Material{Order: state.Order, ID: fsm.ID(h.Attributes)}
 	for i, blob := range blobs {
@@ -91,7 +96,8 @@ func newMaterial(h cryptounit.Header, state fsm.ServiceState, blobs [][]byte) fs
 	return m
 }
 
-// makeKeys lets the crypto unit make keys. blobs[i][j] has key i under the master key state.Patterns[j].
+// makeKeys lets the crypto unit make keys. blobs[i][j] has key i under the master key
+// state.Patterns[j].
 func (c *call) makeKeys(keys []cryptounit.KeySpec) (state fsm.ServiceState, blobs [][][]byte, err error) {
 	if state = c.view.ServiceState(); len(state.Patterns) == 0 {
 		return state, nil, ErrNoMasterKey
@@ -103,9 +109,10 @@ func (c *call) makeKeys(keys []cryptounit.KeySpec) (state fsm.ServiceState, blob
 	return state, blobs, err
 }
 
-// makeKeysAndPropose lets the crypto unit make keys. Then it calls command with their blobs, and proposes the command that it returns. During a rotation each
-// key has two blobs, one for each master key. If the master key or the settings of the instance change before the command is applied, makeKeysAndPropose
-// starts over: it makes new keys and calls command again.
+// makeKeysAndPropose lets the crypto unit make keys. Then it calls command with their blobs, and
+// proposes the command that it returns. During a rotation each key has two blobs, one for each
+// master key. If the master key or the settings of the instance change before the command is
+// applied, makeKeysAndPropose starts over: it makes new keys and calls command again.
 func (c *call) makeKeysAndPropose(keys []cryptounit.KeySpec, command func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error)) error {
 	return translateError(c.retryWithFreshView(func() error {
 		state, blobs, err := c.makeKeys(keys)

@@ -110,7 +110,8 @@ func (c *call) renewTokenKey() error {
 	return err
 }
 
-// currentTokenVersion returns the number of the version of the token key for new tokens and tickets.
+// currentTokenVersion returns the number of the version of the token key for new tokens and
+// tickets.
 func (c *call) currentTokenVersion() (uint32, error) {
 	if err := c.renewTokenKey(); err != nil {
 		return 0, err

@@ -156,12 +156,14 @@ func checkAllowedIPs(p fsm.AddressPolicy) error {
 
 var errNoPolicy = ErrBadBody.WithDetail("the request has no policy")
 
-// KeyWithPolicies does what Metadata does, for a caller who asks for the policies. They are in the metadata.
+// KeyWithPolicies does what Metadata does, for a caller who asks for the policies. They are in the
+// metadata.
 func (s *Service) KeyWithPolicies(ctx context.Context, caller Caller, idOrAlias string) (Key, error) {
 	return s.describeKey(ctx, caller, ActionGetKeyPolicies, idOrAlias)
 }
 
-// SetKeyPolicies changes policies of a key: all of them, or none. Dual authorization cannot be switched off, since one user could then delete the key.
+// SetKeyPolicies changes policies of a key: all of them, or none. Dual authorization cannot be
+// switched off, since one user could then delete the key.
 func (s *Service) SetKeyPolicies(ctx context.Context, caller Caller, idOrAlias string, changes KeyPolicyChanges) (Key, error) {
 	return s.updateKey(ctx, caller, ActionSetKeyPolicies, idOrAlias, changes.describe(), changes, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if changes == (KeyPolicyChanges{}) {
@@ -179,7 +181,8 @@ func (s *Service) SetKeyPolicies(ctx context.Context, caller Caller, idOrAlias s
 	})
 }
 
-// checkRotationPolicy returns an error if the policies would have to rotate a key for which the crypto unit cannot make new material.
+// checkRotationPolicy returns an error if the policies would have to rotate a key for which the
+// crypto unit cannot make new material.
 func checkRotationPolicy(p KeyPolicies, extractable, imported bool) error {
 	switch {
 	case p.Rotation.Enabled && extractable:
@@ -204,7 +207,8 @@ func (s *Service) InstancePolicies(ctx context.Context, caller Caller) (Instance
 	return i.Policies, nil
 }
 
-// SetInstancePolicies changes policies of the instance: all of them, or none. It returns ErrPolicyExcludesCaller if the caller could not call again afterwards.
+// SetInstancePolicies changes policies of the instance: all of them, or none. It returns
+// ErrPolicyExcludesCaller if the caller could not call again afterwards.
 func (s *Service) SetInstancePolicies(ctx context.Context, caller Caller, changes InstancePolicyChanges) error {
 	c, err := s.beginWithDetail(ctx, caller, ActionSetInstancePolicies, changes.describe())
 	if err != nil {
@@ -229,7 +233,8 @@ func (s *Service) SetInstancePolicies(ctx context.Context, caller Caller, change
 	return err
 }
 
-// policiesOfNewKey checks that the instance allows the new key, and returns the policies that the key begins with.
+// policiesOfNewKey checks that the instance allows the new key, and returns the policies that the
+// key begins with.
 func (c *call) policiesOfNewKey(i *instance, want NewKey, created fsm.Change) (p KeyPolicies, err error) {
 	imported := want.Payload != nil
 	if err := i.checkAccessPolicy(want.Extractable, imported, want.Encryption != nil); err != nil {
@@ -255,8 +260,9 @@ func (c *call) policiesOfNewKey(i *instance, want NewKey, created fsm.Change) (p
 	return p, checkRotationPolicy(p, want.Extractable, imported)
 }
 
-// checkAccessPolicy returns ErrCreateImportAccess if the policy keyCreateImportAccess does not allow this kind of new material. encrypted says whether imported
-// material is encrypted for the import token.
+// checkAccessPolicy returns ErrCreateImportAccess if the policy keyCreateImportAccess does not
+// allow this kind of new material. encrypted says whether imported material is encrypted for the
+// import token.
 func (i *instance) checkAccessPolicy(extractable, imported, encrypted bool) error {
 	var forbidden string
 	switch p := i.Policies.KeyCreateImportAccess; {

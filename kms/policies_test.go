@@ -23,7 +23,8 @@ func (c *testService) mustSetPolicies(changes kms.InstancePolicyChanges) {
 	c.must(c.service.SetInstancePolicies(c.t.Context(), c.manager, changes))
 }
 
-// TestAccessPolicyHoldsEverywhere tries every way in which new material enters the instance, under each restriction.
+// TestAccessPolicyHoldsEverywhere tries every way in which new material enters the instance, under
+// each restriction.
 func TestAccessPolicyHoldsEverywhere(t *testing.T) {
 	c, ctx := newTestService(t), t.Context()
 	imported, generated := c.mustCreate(kms.NewKey{Payload: bytesOf("k")}), c.mustCreate(kms.NewKey{})
@@ -74,7 +75,8 @@ func TestAccessPolicyHoldsEverywhere(t *testing.T) {
 	}
 }
 
-// TestAPolicyHoldsForCallsThatHaveBegun sets a policy after a call has checked the policies, and before its command is applied.
+// TestAPolicyHoldsForCallsThatHaveBegun sets a policy after a call has checked the policies, and
+// before its command is applied.
 func TestAPolicyHoldsForCallsThatHaveBegun(t *testing.T) {
 	c, ctx := newTestService(t), t.Context()
 	imported := c.mustCreate(kms.NewKey{Payload: bytesOf("k")})
@@ -152,7 +154,8 @@ func TestNetworkPoliciesRejectOtherAddresses(t *testing.T) {
 	wantError(t, c.service.SetInstancePolicies(ctx, c.manager, kms.InstancePolicyChanges{AllowedIP: enabledWith([]string{"10.0.0.0/8", "all"})}), kms.ErrInvalidField)
 }
 
-// TestOnlyAdministratorsCanEndALockout shuts out all callers. Only a new API key of the administrators can change the policy then, and do nothing else.
+// TestOnlyAdministratorsCanEndALockout shuts out all callers. Only a new API key of the
+// administrators can change the policy then, and do nothing else.
 func TestOnlyAdministratorsCanEndALockout(t *testing.T) {
 	c, ctx := newTestService(t), t.Context()
 	c.manager = from("10.0.0.1:1", c.manager)

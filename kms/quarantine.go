@@ -9,26 +9,27 @@ import (
 	"tumbler/fsm"
 )
 
-// RestoredMaterial is the material that a version of a key had before it was quarantined. Administrators can quarantine material that no running crypto unit
-// can decrypt any more.
+// RestoredMaterial is the material that a version of a key had before it was quarantined.
+// Administrators can quarantine material that no running crypto unit can decrypt any more.
 type RestoredMaterial struct {
 	Payload    []byte      // the material. RestoreMaterial erases Payload
 	Encryption *Encryption // nil unless Payload is encrypted for the import token
-	// Ciphertext is any ciphertext that this version of the root key has made. It names the version, and the crypto unit checks the material with it. It is ""
-	// for a standard key.
+	// Ciphertext is any ciphertext that this version of the root key has made. It names the
+	// version, and the crypto unit checks the material with it. It is "" for a standard key.
 	Ciphertext string
 	AAD        []string // the additional authenticated data that Ciphertext was wrapped with
 }
 
-// RestoreMaterial gives a key with quarantined material the same material again. The version of the key keeps its id, so the key can unwrap its old ciphertexts
-// again.
+// RestoreMaterial gives a key with quarantined material the same material again. The version of the
+// key keeps its id, so the key can unwrap its old ciphertexts again.
 //
-// For a root key, the caller also gives a ciphertext that this version of the key has made, and the crypto unit first checks that the material decrypts it.
-// That finds mistakes, but not fraud: a caller can choose other material and make a ciphertext for it. So the caller needs a role that may restore keys. The
-// material of a standard key cannot be checked, and the audit log says so.
+// For a root key, the caller also gives a ciphertext that this version of the key has made, and the
+// crypto unit first checks that the material decrypts it. That finds mistakes, but not fraud: a
+// caller can choose other material and make a ciphertext for it. So the caller needs a role that
+// may restore keys. The material of a standard key cannot be checked, and the audit log says so.
 //
-// For a deleted root key that was imported, RestoreMaterial without a ciphertext does what Restore does, if the key has the given material. Older clients restore
-// keys in this way.
+// For a deleted root key that was imported, RestoreMaterial without a ciphertext does what Restore
+// does, if the key has the given material. Older clients restore keys in this way.
 func (s *Service) RestoreMaterial(ctx context.Context, caller Caller, idOrAlias string, given RestoredMaterial) (Key, error) {
 	defer clear(given.Payload)
 	action := ActionRestoreMaterial
@@ -50,8 +51,8 @@ func (s *Service) RestoreMaterial(ctx context.Context, caller Caller, idOrAlias 
 	return c.toKeyOrError(key, err)
 }
 
-// restoreWithPayload restores a deleted root key if its current version has the given material. The crypto unit compares them: the given material must decrypt
-// what the stored one encrypts.
+// restoreWithPayload restores a deleted root key if its current version has the given material. The
+// crypto unit compares them: the given material must decrypt what the stored one encrypts.
 func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request uint64) (fsm.Key, error) {
 	c.event.Action = ActionRestore
 	if err := cmp.Or(c.recordEvent(), given.checkPayload(false)); err != nil {
@@ -89,7 +90,8 @@ func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request u
 	return c.proposeRestore(key, request)
 }
 
-// proposeMaterial checks the given material, and proposes it for the version of the key that had it before the quarantine.
+// proposeMaterial checks the given material, and proposes it for the version of the key that had it
+// before the quarantine.
 func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint64) (after fsm.Key, err error) {
 	if key.Metadata.Algorithm != "" {
 		return after, ErrInvalidField.WithDetail("key %s is a signing key, whose material nobody has: rotate it for a new version", FormatID(key.ID))
@@ -155,7 +157,8 @@ func (m RestoredMaterial) parseCiphertext(c *call, key fsm.Key) (ciphertext, err
 	return c.parseCiphertext(key, m.Ciphertext, m.AAD)
 }
 
-// checkQuarantined returns an error if the key is deleted, or if the material of this version is not quarantined.
+// checkQuarantined returns an error if the key is deleted, or if the material of this version is
+// not quarantined.
 func (c *call) checkQuarantined(key fsm.Key, version fsm.KeyVersion) error {
 	if key.State == fsm.KeyDestroyed {
 		return ErrKeyState.WithDetail("key %s was deleted; first restore the key without a payload, then its material", FormatID(key.ID))

@@ -30,8 +30,8 @@ func TestQuarantinedKeyIsNotUsed(t *testing.T) {
 	c.mustUnwrap(sound.ID, other.Ciphertext)
 }
 
-// TestQuarantinedKeyIsRestoredWithItsMaterial restores the material of a key. The key must unwrap old ciphertexts again, keep the id of its version, and
-// survive a rotation.
+// TestQuarantinedKeyIsRestoredWithItsMaterial restores the material of a key. The key must unwrap
+// old ciphertexts again, keep the id of its version, and survive a rotation.
 func TestQuarantinedKeyIsRestoredWithItsMaterial(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{Payload: bytesOf("k")})
@@ -129,7 +129,8 @@ func TestRestoreMaterialOfStandardKeyIsAuditedAsUnproven(t *testing.T) {
 	}
 }
 
-// TestRestoreMaterialDuringRotation restores material during a rotation. The policy of the rotation decides whether that is possible, as for a new key.
+// TestRestoreMaterialDuringRotation restores material during a rotation. The policy of the rotation
+// decides whether that is possible, as for a new key.
 func TestRestoreMaterialDuringRotation(t *testing.T) {
 	for _, policy := range []order.Policy{order.Online, order.Restricted} {
 		t.Run(policy.String(), func(t *testing.T) {
@@ -161,8 +162,8 @@ func TestRestoreMaterialDuringRotation(t *testing.T) {
 	}
 }
 
-// TestQuarantinedTokenSigningKeyIsReplaced quarantines the key that signs tokens. Nobody has its material, so the key gets new material, and callers need new
-// tokens.
+// TestQuarantinedTokenSigningKeyIsReplaced quarantines the key that signs tokens. Nobody has its
+// material, so the key gets new material, and callers need new tokens.
 func TestQuarantinedTokenSigningKeyIsReplaced(t *testing.T) {
 	c := newTestService(t)
 	signing := c.tokenSigningKey()

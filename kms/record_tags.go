@@ -13,11 +13,14 @@ import (
 	"tumbler/fsm"
 )
 
-// Somebody who can write to a node's disk can change every record in that node's copy of the state. So the records of keys and API keys have a tag. It is an
-// HMAC that only a crypto unit can make, since its key is a system internal key. This package uses such a record only if the tag is correct.
+// Somebody who can write to a node's disk can change every record in that node's copy of the state.
+// So the records of keys and API keys have a tag. It is an HMAC that only a crypto unit can make,
+// since its key is a system internal key. This package uses such a record only if the tag is
+// correct.
 
-// maxCachedRecords is the largest number of entries in Service.recordCache, and in Service.keyCache. The first saves checking the same record with the crypto
-// unit again. While the state does not change, the second also saves encoding and hashing it.
+// maxCachedRecords is the largest number of entries in Service.recordCache, and in
+// Service.keyCache. The first saves checking the same record with the crypto unit again. While the
+// state does not change, the second also saves encoding and hashing it.
 const maxCachedRecords = 8192
 
 // cachedKey is the authentic record of a key. Calls share it, so they must not change it.
@@ -41,7 +44,8 @@ func toTags(macs [][]byte) []fsm.AuthTag {
 	return tags
 }
 
-// applyAndTag returns the record that a key will have after the change, and writes the tag of that record to tag. tag points to the field Tag of change.
+// applyAndTag returns the record that a key will have after the change, and writes the tag of that
+// record to tag. tag points to the field Tag of change.
 func (c *call) applyAndTag(before fsm.Key, change fsm.KeyCommand, tag *fsm.AuthTag) (after fsm.Key, err error) {
 	if after, err = change.ApplyTo(before); err != nil {
 		return after, err
@@ -124,8 +128,8 @@ func (c *call) retagNext() error {
 	return failpoint.Step("retag", func() error { return c.propose(retag) })
 }
 
-// checkKey returns ErrRecordNotAuthentic if the record of a key is not authentic, or if isRequested is false: then the state has returned the record of
-// another key than the caller asked for.
+// checkKey returns ErrRecordNotAuthentic if the record of a key is not authentic, or if isRequested
+// is false: then the state has returned the record of another key than the caller asked for.
 func (c *call) checkKey(key fsm.Key, record []byte, isRequested bool) error {
 	authentic, err := c.isAuthentic(record, key.Tag)
 	if err == nil && !(authentic && isRequested) {
@@ -134,7 +138,8 @@ func (c *call) checkKey(key fsm.Key, record []byte, isRequested bool) error {
 	return translateError(err)
 }
 
-// checkAPIKey returns ErrRecordNotAuthentic unless the record of an API key is authentic and has this id.
+// checkAPIKey returns ErrRecordNotAuthentic unless the record of an API key is authentic and has
+// this id.
 func (c *call) checkAPIKey(record fsm.APIKeyRecord, id fsm.ID) error {
 	authentic, err := c.isAuthentic(record.AuthenticatedData(), record.Tag)
 	if err == nil && !(authentic && record.ID == id) {
@@ -147,12 +152,14 @@ func changedOnDisk(what string, id fsm.ID) error {
 	return ErrRecordNotAuthentic.WithDetail("somebody changed the record of %s %s on this node's disk", what, FormatID(id))
 }
 
-// API keys that are older than the first master key have no tag in their record, since no crypto unit could make one. They get their tags when
-// recordAuthenticationKey is made: the crypto unit makes the tags at once, and the record of recordAuthenticationKey stores them. The command that creates this
-// key has the digests of all API keys. Each node rejects the command unless its own API keys have the same digests. So an API key that somebody wrote to one
-// node's disk gets no tag.
+// API keys that are older than the first master key have no tag in their record, since no crypto
+// unit could make one. They get their tags when recordAuthenticationKey is made: the crypto unit
+// makes the tags at once, and the record of recordAuthenticationKey stores them. The command that
+// creates this key has the digests of all API keys. Each node rejects the command unless its own
+// API keys have the same digests. So an API key that somebody wrote to one node's disk gets no tag.
 
-// tagInitialAPIKeys adds the digests and tags of all API keys to create, the command that creates recordAuthenticationKey. key is the blob of that key.
+// tagInitialAPIKeys adds the digests and tags of all API keys to create, the command that creates
+// recordAuthenticationKey. key is the blob of that key.
 func (c *call) tagInitialAPIKeys(key cryptounit.KeyBlob, create *fsm.CreateKey) error {
 	records, err := c.view.APIKeys()
 	if err != nil {
@@ -171,7 +178,8 @@ func (c *call) tagInitialAPIKeys(key cryptounit.KeyBlob, create *fsm.CreateKey) 
 	return err
 }
 
-// initialAPIKeyTags returns the tags that tagInitialAPIKeys stored in the record of recordAuthenticationKey.
+// initialAPIKeyTags returns the tags that tagInitialAPIKeys stored in the record of
+// recordAuthenticationKey.
 func (c *call) initialAPIKeyTags() (tags []fsm.AuthTag, err error) {
 	key, err := c.view.Key(recordAuthenticationKey.id())
 	for tag := range slices.Chunk(key.Metadata.Extra, len(fsm.AuthTag{})) {

@@ -14,7 +14,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// TestForgedKeyRecordIsRejected changes the records of keys on a node's disk, and then uses the keys.
+// TestForgedKeyRecordIsRejected changes the records of keys on a node's disk, and then uses the
+// keys.
 func TestForgedKeyRecordIsRejected(t *testing.T) {
 	id := func(key kms.Key) fsm.ID {
 		id, _ := kms.ParseID(key.ID)
@@ -100,8 +101,8 @@ func TestForgedAPIKeyRecordIsRejected(t *testing.T) {
 	}
 }
 
-// TestTheFirstAPIKeyIsAuthenticatedWithTheFirstMasterKey makes an API key before there is a master key. The API key gets its tag when the record authentication
-// key is made.
+// TestTheFirstAPIKeyIsAuthenticatedWithTheFirstMasterKey makes an API key before there is a master
+// key. The API key gets its tag when the record authentication key is made.
 func TestTheFirstAPIKeyIsAuthenticatedWithTheFirstMasterKey(t *testing.T) {
 	c := newServiceWithoutCallers(t, testcluster.Options{Uninitialized: true}, kms.Config{})
 	first, secret, err := kms.NewAPIKey("second", []fsm.Grant{{Role: "Reader"}}, "test", time.Now())
@@ -155,7 +156,8 @@ func TestMissingAPIKeyRecordGivesNoPermission(t *testing.T) {
 	wantError(t, c.service.EnsureSystemKeys(t.Context()), kms.ErrRecordNotAuthentic)
 }
 
-// TestQuarantinedRecordKeyIsNotReplaced quarantines the record authentication key. With a new key, the tags of all existing records would be invalid.
+// TestQuarantinedRecordKeyIsNotReplaced quarantines the record authentication key. With a new key,
+// the tags of all existing records would be invalid.
 func TestQuarantinedRecordKeyIsNotReplaced(t *testing.T) {
 	c := newTestService(t)
 	key := c.systemKey("record-authentication-key")
@@ -163,7 +165,8 @@ func TestQuarantinedRecordKeyIsNotReplaced(t *testing.T) {
 	wantError(t, c.service.EnsureSystemKeys(t.Context()), kms.ErrUnavailable)
 }
 
-// TestKeyWithManyChangesIsCached changes a key often. Its record contains the last changes, but must still be small enough for the cache.
+// TestKeyWithManyChangesIsCached changes a key often. Its record contains the last changes, but
+// must still be small enough for the cache.
 func TestKeyWithManyChangesIsCached(t *testing.T) {
 	c := newServiceWithoutCallers(t, testcluster.Options{}, kms.Config{RestoreAfter: 1})
 	manager := c.signIn(kms.RoleManager)

@@ -13,15 +13,18 @@ import (
 	"tumbler/label"
 )
 
-// MaxRegistrations is the largest number of registrations of a key. They are in the key's record, which every call that uses the key reads.
+// MaxRegistrations is the largest number of registrations of a key. They are in the key's record,
+// which every call that uses the key reads.
 const MaxRegistrations = 100
 
-// A resource is named by a CRN: "crn" and nine more segments, separated by colons. The last segment may have colons itself.
+// A resource is named by a CRN: "crn" and nine more segments, separated by colons. The last segment
+// may have colons itself.
 const crnSegments = 10
 
 var crnPattern = regexp.MustCompile(`^crn(:[!-)+-9;-~]*){8}:[!-)+-~]*$`) // visible ASCII characters but *
 
-// Registration says that a root key protects a resource. A key with registrations is not deleted by mistake: see Service.Delete.
+// Registration says that a root key protects a resource. A key with registrations is not deleted
+// by mistake: see Service.Delete.
 type Registration struct {
 	fsm.Registration
 	KeyID, KeyName, KeyRing string
@@ -132,8 +135,8 @@ func registrationNotFound(key fsm.Key, resource string) error {
 	return ErrRegistrationNotFound.WithDetail("%q is not registered with key %s", printable(resource), FormatID(key.ID))
 }
 
-// Sync asks the resources that are registered with a key to read its state and version again. It makes a notification, which webhooks receive. If the key has no
-// registrations, it does nothing.
+// Sync asks the resources that are registered with a key to read its state and version again. It
+// makes a notification, which webhooks receive. If the key has no registrations, it does nothing.
 func (s *Service) Sync(ctx context.Context, caller Caller, idOrAlias string) error {
 	_, err := s.updateKey(ctx, caller, ActionSync, idOrAlias, "", nil, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if len(key.Registrations) == 0 {
@@ -169,8 +172,9 @@ func (o RegistrationOptions) selects(r fsm.Registration) bool {
 	return isOpen || len(patterns) == len(segments)
 }
 
-// Registrations returns a page of the registrations of a key. If idOrAlias is "", they are those of all keys that the caller may see and that are not deleted.
-// With o.Count, total is their number on all pages.
+// Registrations returns a page of the registrations of a key. If idOrAlias is "", they are those of
+// all keys that the caller may see and that are not deleted. With o.Count, total is their number on
+// all pages.
 func (s *Service) Registrations(ctx context.Context, caller Caller, idOrAlias string, o RegistrationOptions) (page []Registration, total int, err error) {
 	action := ActionListRegistrations
 	if idOrAlias == "" {

@@ -9,7 +9,8 @@ import (
 	"tumbler/fsm"
 )
 
-// Role is a set of actions that an API key may do with one resource: a key, a key ring, a vault, a PKCS #11 token or the instance. The roles are those of IBM's service.
+// Role is a set of actions that an API key may do with one resource: a key, a key ring, a vault, a
+// PKCS #11 token or the instance. The roles are those of IBM's service.
 type Role string
 
 // Each comment names only what the role allows in addition to the roles below it.
@@ -21,12 +22,14 @@ const (
 
 	RoleKeyPurge Role = "KeyPurge" // purges deleted keys and does nothing else. No other role may purge keys
 
-	// The next roles are for a vault, or for all vaults of the instance. Each may read the vault, like a Reader. A Manager may do what all three may.
+	// The next roles are for a vault, or for all vaults of the instance. Each may read the vault,
+	// like a Reader. A Manager may do what all three may.
 	RoleVaultAdministrator Role = "VaultAdministrator" // changes the vault, its keystores and its templates
 	RoleKeyCreator         Role = "KeyCreator"         // the custodian who creates, changes, rotates and removes managed keys
 	RoleKeyDeployer        Role = "KeyDeployer"        // the custodian who activates, deactivates, destroys and syncs managed keys
 
-	// The next roles are for a PKCS #11 token, or for all tokens of the instance. A Writer may do what the first may, and a Manager what both may.
+	// The next roles are for a PKCS #11 token, or for all tokens of the instance. A Writer may do
+	// what the first may, and a Manager what both may.
 	RoleKeyOperator      Role = "KeyOperator"      // calls GREP11, and uses a token without logging in or as its user
 	RoleKeystoreOperator Role = "KeystoreOperator" // creates, unlocks and deletes a token, and logs in as its security officer
 )
@@ -92,15 +95,15 @@ const (
 	ActionSetInstancePolicies Action = "instance.policies.set"
 	ActionGetInstance         Action = "instance.get" // reads the id and the address of the instance. The method Service.Authorize checks it
 
-	// ActionRestoreUnprovenMaterial restores material like ActionRestoreMaterial, but the caller gives no ciphertext with which the crypto unit could check the
-	// material.
+	// ActionRestoreUnprovenMaterial restores material like ActionRestoreMaterial, but the caller
+	// gives no ciphertext with which the crypto unit could check the material.
 	ActionRestoreUnprovenMaterial Action = "keys.restore.material.unproven"
 
 	ActionCreateAPIKey Action = "apikeys.create"
 	ActionDeleteAPIKey Action = "apikeys.delete"
 
-	// ActionClusterRead and ActionDismissNotifications are for the web pages. The first is to look at the cluster, its rotations and notifications.
-	// The method Service.Authorize checks them.
+	// ActionClusterRead and ActionDismissNotifications are for the web pages. The first is to look
+	// at the cluster, its rotations and notifications. The method Service.Authorize checks them.
 	ActionClusterRead          Action = "cluster.read"
 	ActionDismissNotifications Action = "cluster.dismiss"
 )
@@ -176,13 +179,15 @@ const (
 	ActionDeleteObject  Action = "pkcs11.objects.delete"
 )
 
-// permission says which roles allow an action, and for which resource the caller must have the role.
+// permission says which roles allow an action, and for which resource the caller must have the
+// role.
 type permission struct {
 	roles []Role
 	scope Scope
 }
 
-// Scope says for which resource a caller must have a role, so that the role allows an action. Its text is for docs/reference/access.md.
+// Scope says for which resource a caller must have a role, so that the role allows an action. Its
+// text is for docs/reference/access.md.
 type Scope string
 
 // The most restrictive scope comes first.
@@ -278,10 +283,12 @@ func (a Action) Scope() Scope { return permissions[a].scope }
 // Valid reports whether there is such a role.
 func (r Role) Valid() bool { return slices.Contains(Roles(), r) }
 
-// Allows reports whether the role allows the action. The caller must also check that the role is for the right resource.
+// Allows reports whether the role allows the action. The caller must also check that the role is
+// for the right resource.
 func (r Role) Allows(a Action) bool { return slices.Contains(permissions[a].roles, r) }
 
-// satisfiedBy reports whether the role g can be for a resource of the scope. grantCovers and coversKeyRing check whether it is for the right one.
+// satisfiedBy reports whether the role g can be for a resource of the scope. grantCovers and
+// coversKeyRing check whether it is for the right one.
 func (s Scope) satisfiedBy(g fsm.Grant) bool {
 	if g.Vault != (fsm.ID{}) {
 		return s == ScopeVault
@@ -300,10 +307,12 @@ func (s Scope) satisfiedBy(g fsm.Grant) bool {
 	return false
 }
 
-// grantCovers reports whether the role g is for the key with this id, which is in the given key ring.
+// grantCovers reports whether the role g is for the key with this id, which is in the given key
+// ring.
 //
-// If there is no such key, keyRing is "". Then a role for the instance or for any key ring covers it, so that the caller gets ErrKeyNotFound. A caller whose
-// roles are only for other keys always gets ErrForbidden, and so does not learn whether the key exists.
+// If there is no such key, keyRing is "". Then a role for the instance or for any key ring covers
+// it, so that the caller gets ErrKeyNotFound. A caller whose roles are only for other keys always
+// gets ErrForbidden, and so does not learn whether the key exists.
 func grantCovers(g fsm.Grant, key fsm.ID, keyRing string) bool {
 	if g.Key != (fsm.ID{}) {
 		return g.Key == key
@@ -316,22 +325,26 @@ func coversKeyRing(name string) func(fsm.Grant) bool {
 	return func(g fsm.Grant) bool { return ScopeKeyRing.satisfiedBy(g) && (g.KeyRing == "" || g.KeyRing == name) }
 }
 
-// coversVault returns a function that reports whether a role is for this vault, or for the instance.
+// coversVault returns a function that reports whether a role is for this vault, or for the
+// instance.
 func coversVault(vault fsm.ID) func(fsm.Grant) bool {
 	return func(g fsm.Grant) bool { return ScopeVault.satisfiedBy(g) && (g.Vault == fsm.ID{} || g.Vault == vault) }
 }
 
-// coversToken returns a function that reports whether a role is for this PKCS #11 token, or for the instance.
+// coversToken returns a function that reports whether a role is for this PKCS #11 token, or for the
+// instance.
 func coversToken(token fsm.ID) func(fsm.Grant) bool {
 	return func(g fsm.Grant) bool { return ScopeToken.satisfiedBy(g) && (g.Token == fsm.ID{} || g.Token == token) }
 }
 
-// isAllowed reports whether the caller has a role that has not expired, allows the action, and for which covers returns true.
+// isAllowed reports whether the caller has a role that has not expired, allows the action, and for
+// which covers returns true.
 func (c *call) isAllowed(action Action, covers func(fsm.Grant) bool) bool {
 	return grantsAllow(c.apiKey.Grants, action, covers, c.now())
 }
 
-// apiKeyAllows reports what isAllowed would report for the API key with this id. If there is none, it reports false.
+// apiKeyAllows reports what isAllowed would report for the API key with this id. If there is none,
+// it reports false.
 func (c *call) apiKeyAllows(id fsm.ID, action Action, covers func(fsm.Grant) bool) (bool, error) {
 	record, err := c.view.APIKey(id)
 	if isNotFound(err) {
@@ -364,7 +377,8 @@ func roleNames(grants []fsm.Grant) string {
 	return strings.Join(names, ", ")
 }
 
-// FormatGrants returns roles as text for people, such as "Reader of key 5d4c… until 2099-12-31T00:00:00Z".
+// FormatGrants returns roles as text for people, such as "Reader of key 5d4c… until
+// 2099-12-31T00:00:00Z".
 func FormatGrants(grants []fsm.Grant) string {
 	words := make([]string, len(grants))
 	for i, g := range grants {
@@ -385,8 +399,9 @@ func FormatGrants(grants []fsm.Grant) string {
 	return strings.Join(words, ", ")
 }
 
-// forbidden returns ErrForbidden with the reason why the caller may not do the action. key is the id or alias that the caller gave, or "" if the action is not
-// for one key. The error does not reveal whether the key exists.
+// forbidden returns ErrForbidden with the reason why the caller may not do the action. key is the
+// id or alias that the caller gave, or "" if the action is not for one key. The error does not
+// reveal whether the key exists.
 func (c *call) forbidden(action Action, key string) error {
 	on := ""
 	if key != "" {

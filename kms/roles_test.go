@@ -161,7 +161,8 @@ func TestRoles(t *testing.T) {
 	}
 }
 
-// callsThatChangeNothing returns a call for each action on aliases, key rings, policies, import tokens, registrations and signatures. Most have an invalid argument.
+// callsThatChangeNothing returns a call for each action on aliases, key rings, policies, import
+// tokens, registrations and signatures. Most have an invalid argument.
 func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, string) error {
 	ctx, s := c.t.Context(), c.service
 	type caller = kms.Caller
@@ -309,8 +310,8 @@ func TestTokens(t *testing.T) {
 	wantError(t, list(c.reader), kms.ErrTokenExpired)
 }
 
-// TestTokensAreCachedUntilCutover removes the master key from the crypto unit. A token that the unit has checked before stays valid, but only until the next
-// cutover.
+// TestTokensAreCachedUntilCutover removes the master key from the crypto unit. A token that the
+// unit has checked before stays valid, but only until the next cutover.
 func TestTokensAreCachedUntilCutover(t *testing.T) {
 	for _, rotated := range []bool{false, true} {
 		c := newTestServiceWithTimeout(t, 50*time.Millisecond) // the test waits until this timeout is over

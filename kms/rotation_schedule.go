@@ -10,7 +10,8 @@ import (
 // byRotationPolicy is the author of the versions that a rotation policy makes.
 const byRotationPolicy = "rotation policy"
 
-// nextRotation returns when the policy of a key rotates it, or the zero time if it does not. The time may have passed.
+// nextRotation returns when the policy of a key rotates it, or the zero time if it does not. The
+// time may have passed.
 func (c *call) nextRotation(key fsm.Key) time.Time {
 	policy := key.Metadata.Policies.Rotation
 	if !policy.Enabled || c.checkRotatable(key, nil) != nil {
@@ -19,8 +20,9 @@ func (c *call) nextRotation(key fsm.Key) time.Time {
 	return key.CurrentVersion().Created.At.Time().Add(time.Duration(policy.Months) * c.service.cfg.PolicyMonth)
 }
 
-// KeysDueForRotation returns the ids of at most limit keys that their policies may have to rotate now, without those in skip. It returns none while a master
-// key rotation allows no new versions. The node calls it, and then RotateIfDue for each key.
+// KeysDueForRotation returns the ids of at most limit keys that their policies may have to rotate
+// now, without those in skip. It returns none while a master key rotation allows no new versions.
+// The node calls it, and then RotateIfDue for each key.
 func (s *Service) KeysDueForRotation(limit int, skip map[fsm.ID]bool) (ids []fsm.ID, err error) {
 	view, err := s.cfg.Reader.LocalView()
 	if err != nil {
@@ -39,8 +41,9 @@ func (s *Service) KeysDueForRotation(limit int, skip map[fsm.ID]bool) (ids []fsm
 	return ids, err
 }
 
-// RotateIfDue gives a key a new version if its rotation policy asks for one now, and reports whether it did. The authority is the policy in the key's authentic
-// record. If two nodes call it at the same time, the key gets one version, and one node gets ErrConflict.
+// RotateIfDue gives a key a new version if its rotation policy asks for one now, and reports
+// whether it did. The authority is the policy in the key's authentic record. If two nodes call it
+// at the same time, the key gets one version, and one node gets ErrConflict.
 func (s *Service) RotateIfDue(ctx context.Context, id fsm.ID) (bool, error) {
 	c := &call{service: s, ctx: ctx}
 	defer c.end()

@@ -1,29 +1,39 @@
-// Package kms manages keys for programs. It creates, changes and deletes keys, wraps and unwraps data with them, and decides which caller may do what. Adapters
-// such as api/rest turn requests into calls of a Service.
+// Package kms manages keys for programs. It creates, changes and deletes keys, wraps and unwraps
+// data with them, and decides which caller may do what. Adapters such as api/rest turn requests
+// into calls of a Service.
 //
-// A blob is the material of one version of a key, encrypted under the master key. A master key rotation writes every blob a second time, under the new master
-// key. Its last step for keys is the cutover, which begins a new epoch: from then on the second blobs count. A view is a snapshot of the replicated state
-// (package fsm).
+// A blob is the material of one version of a key, encrypted under the master key. A master key
+// rotation writes every blob a second time, under the new master key. Its last step for keys is the
+// cutover, which begins a new epoch: from then on the second blobs count. A view is a snapshot of
+// the replicated state (package fsm).
 //
 // The package promises:
 //
-//   - Every call that works with keys or API keys is authorized, and the audit log gets the decision, before the call does anything. Service.begin does this.
-//     If the log cannot be written, the call is rejected. The adapter writes the result to the log before it answers.
-//   - Keys stay in the crypto unit. This package sees only the material that a caller imports or reads, and the plaintexts that a caller wraps, unwraps or
-//     rewraps. It stores none of that. It does not see a key that is imported with an import token.
-//   - If the master key changes during a call, the call repeats its last step. Its caller sees no error, unless that takes longer than Config.RetryTimeout.
-//     The replicated state, not this package, decides which calls are rejected during a rotation.
-//   - The policies of the instance and of a key hold for every adapter, since only this package checks them.
-//   - A record that decides who may use a key, or which material the key has, is used only if a crypto unit has authenticated it.
-//   - If a client sends a request for a change again within five minutes, with the same correlation id, the change is made once. That ends earlier
-//     if the key has had 20 more changes, or the instance 100.
-//   - Every read is linearizable: it sees every change that a client got an answer to before the read began.
+//   - Every call that works with keys or API keys is authorized, and the audit log gets the
+//     decision, before the call does anything. Service.begin does this. If the log cannot be
+//     written, the call is rejected. The adapter writes the result to the log before it answers.
+//   - Keys stay in the crypto unit. This package sees only the material that a caller imports or
+//     reads, and the plaintexts that a caller wraps, unwraps or rewraps. It stores none of that. It
+//     does not see a key that is imported with an import token.
+//   - If the master key changes during a call, the call repeats its last step. Its caller sees no
+//     error, unless that takes longer than Config.RetryTimeout. The replicated state, not this
+//     package, decides which calls are rejected during a rotation.
+//   - The policies of the instance and of a key hold for every adapter, since only this package
+//     checks them.
+//   - A record that decides who may use a key, or which material the key has, is used only if a
+//     crypto unit has authenticated it.
+//   - If a client sends a request for a change again within five minutes, with the same correlation
+//     id, the change is made once. That ends earlier if the key has had 20 more changes, or the
+//     instance 100.
+//   - Every read is linearizable: it sees every change that a client got an answer to before the
+//     read began.
 //   - Every error wraps an *Error with one of the codes in errors.go.
 //
-// Some methods do not go through Service.begin. IssueToken and IssueSession authenticate a caller who has no token yet. Before that they create the system
-// internal keys, if they are missing. IssuePersonSession does the same for a person whom the adapter has authenticated. Adapters call Authorize,
-// IdentifyForAudit, MayDo and Hints besides the method that does the work. The node itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys,
-// KeysDueForRotation and RotateIfDue.
+// Some methods do not go through Service.begin. IssueToken and IssueSession authenticate a caller
+// who has no token yet. Before that they create the system internal keys, if they are missing.
+// IssuePersonSession does the same for a person whom the adapter has authenticated. Adapters call
+// Authorize, IdentifyForAudit, MayDo and Hints besides the method that does the work. The node
+// itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys, KeysDueForRotation and RotateIfDue.
 package kms
 
 import (
@@ -53,17 +63,20 @@ type Config struct {
 	PurgeAfter    time.Duration // how long after its deletion a key can be purged at the earliest; 0: 4 hours
 	EnableAfter   time.Duration // how long after it was disabled a key can be enabled at the earliest; 0: 30 s
 	PolicyMonth   time.Duration // length of a month in rotation policies; 0: 30 days
-	// PrivateNetworks are the networks that the policy allowedNetwork calls private. nil: DefaultPrivateNetworks.
+	// PrivateNetworks are the networks that the policy allowedNetwork calls private. nil:
+	// DefaultPrivateNetworks.
 	PrivateNetworks []netip.Prefix
-	// RetryTimeout is how long a call repeats a step while this node's crypto unit does not have the current master key. After that the call returns
-	// ErrUnavailable. 0: 5 s.
+	// RetryTimeout is how long a call repeats a step while this node's crypto unit does not have
+	// the current master key. After that the call returns ErrUnavailable. 0: 5 s.
 	RetryTimeout time.Duration
 
 	Now func() time.Time // returns the cluster's time; nil: time.Now
 
-	// OnDamagedBlob, if set, gets the number of a blob that the crypto unit could not decrypt for a call.
+	// OnDamagedBlob, if set, gets the number of a blob that the crypto unit could not decrypt for a
+	// call.
 	OnDamagedBlob func(number uint64)
-	// OnKeyUse, if set, is called for each authorized call with one key, while the instance has the policy metrics.
+	// OnKeyUse, if set, is called for each authorized call with one key, while the instance has the
+	// policy metrics.
 	OnKeyUse func(keyRing string, action Action)
 }
 
@@ -79,7 +92,8 @@ type Service struct {
 	encryptions   encryptionCounter
 }
 
-// New returns a Service. It returns an error if a required field of c is missing, or a duration is negative.
+// New returns a Service. It returns an error if a required field of c is missing, or a duration is
+// negative.
 func New(c Config) (*Service, error) {
 	if c.Proposer == nil || c.Reader == nil || c.Unit == nil || c.Auditor == nil {
 		return nil, errors.New("kms: Proposer, Reader, Unit and Auditor are all required")
@@ -131,27 +145,32 @@ func (c *call) propose(command fsm.Command) error {
 
 // Proposer changes the replicated state.
 type Proposer interface {
-	// Propose returns once this node has applied the command. If the state rejects it, the error is a *fsm.CommandError. Other errors wrap ErrOutcomeUnknown if
-	// the command may have been proposed, and otherwise ErrUnavailable or ErrDiskSpace.
+	// Propose returns once this node has applied the command. If the state rejects it, the error is
+	// a *fsm.CommandError. Other errors wrap ErrOutcomeUnknown if the command may have been
+	// proposed, and otherwise ErrUnavailable or ErrDiskSpace.
 	Propose(ctx context.Context, command fsm.Command) (fsm.Result, error)
 }
 
 // Reader reads this node's copy of the replicated state. The caller must close each view.
 type Reader interface {
-	// Read returns a view that has every change that a client got an answer to before Read was called. If it cannot for some seconds, it returns an error.
+	// Read returns a view that has every change that a client got an answer to before Read was
+	// called. If it cannot for some seconds, it returns an error.
 	Read(ctx context.Context) (*fsm.View, error)
-	// LocalView returns a view of what this node has applied so far, which may be old. It also works without a leader.
+	// LocalView returns a view of what this node has applied so far, which may be old. It also
+	// works without a leader.
 	LocalView() (*fsm.View, error)
 }
 
 // Auditor is the audit log.
 type Auditor interface {
-	// Record copies event to the call's entry in the audit log. The adapter writes the entry before it answers. A later event of the same call replaces the
-	// earlier one. If the audit log cannot be written, Record returns an error, and the call is rejected.
+	// Record copies event to the call's entry in the audit log. The adapter writes the entry before
+	// it answers. A later event of the same call replaces the earlier one. If the audit log cannot
+	// be written, Record returns an error, and the call is rejected.
 	Record(ctx context.Context, event Event) error
 }
 
-// Event describes a call before it does anything: the caller, the action, and whether it is allowed.
+// Event describes a call before it does anything: the caller, the action, and whether it is
+// allowed.
 type Event struct {
 	At            time.Time // when the call was allowed or rejected
 	Principal     string    // id of the caller's API key, or "" if the token was not valid

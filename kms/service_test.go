@@ -85,14 +85,15 @@ func (c *testService) zeroizeUnit() {
 	}
 }
 
-// editRecord changes a record on the node's disk, as an attacker could. prefix is the first byte of the record's key in the database.
+// editRecord changes a record on the node's disk, as an attacker could. prefix is the first byte of
+// the record's key in the database.
 func editRecord[Record any](c *testService, prefix byte, id fsm.ID, edit func(*Record)) {
 	c.t.Helper()
 	c.editStore(func(db *pebble.DB) error { return testcluster.EditRecord(db, append([]byte{prefix}, id[:]...), edit) })
 }
 
-// editStore changes the node's database. Then it proposes a command that changes nothing: the new index makes the service read records again instead of using
-// its cache.
+// editStore changes the node's database. Then it proposes a command that changes nothing: the new
+// index makes the service read records again instead of using its cache.
 func (c *testService) editStore(edit func(*pebble.DB) error) {
 	c.t.Helper()
 	c.node.EditStore(edit)
@@ -195,7 +196,8 @@ func (c *testService) systemKey(name string) fsm.Key {
 	return keys[0]
 }
 
-// wantError fails the test unless a client would see the error want. It ignores the cause of err, which clients do not see.
+// wantError fails the test unless a client would see the error want. It ignores the cause of err,
+// which clients do not see.
 func wantError(t *testing.T, err error, want *kms.Error) {
 	t.Helper()
 	if got := (*kms.Error)(nil); !errors.As(err, &got) || !got.Is(want) {

@@ -11,12 +11,14 @@ import (
 	"tumbler/fsm"
 )
 
-// Call is a call of package orchestrator or ep11. It has the same API keys, audit log, tags and retries as the methods of Service. It is not safe for concurrent use. Each
-// method that uses the crypto unit may replace the view with a newer one.
+// Call is a call of package orchestrator or ep11. It has the same API keys, audit log, tags and
+// retries as the methods of Service. It is not safe for concurrent use. Each method that uses the
+// crypto unit may replace the view with a newer one.
 type Call struct{ call *call }
 
-// Begin reads the state, authenticates the caller, checks that one of its roles allows the action somewhere, and passes the decision to the audit log. If it
-// returns no error, the caller must call End.
+// Begin reads the state, authenticates the caller, checks that one of its roles allows the action
+// somewhere, and passes the decision to the audit log. If it returns no error, the caller must call
+// End.
 func (s *Service) Begin(ctx context.Context, caller Caller, action Action, target string) (*Call, error) {
 	c, err := s.begin(ctx, caller, action, target)
 	if err != nil {
@@ -25,7 +27,8 @@ func (s *Service) Begin(ctx context.Context, caller Caller, action Action, targe
 	return &Call{c}, nil
 }
 
-// BeginOwn begins a call that the node makes by itself, and that has no caller. Unless current is true, its view has only what this node has applied so far.
+// BeginOwn begins a call that the node makes by itself, and that has no caller. Unless current is
+// true, its view has only what this node has applied so far.
 func (s *Service) BeginOwn(ctx context.Context, current bool) (_ *Call, err error) {
 	c := &call{service: s, ctx: ctx}
 	if current {
@@ -39,7 +42,8 @@ func (s *Service) BeginOwn(ctx context.Context, current bool) (_ *Call, err erro
 	return &Call{c}, nil
 }
 
-// MayDoInVault does what MayDo does, for an action in a vault. With a zero vault, the role must be for the instance.
+// MayDoInVault does what MayDo does, for an action in a vault. With a zero vault, the role must be
+// for the instance.
 func (s *Service) MayDoInVault(ctx context.Context, caller Caller, action Action, vault fsm.ID) bool {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	defer c.end()
@@ -78,7 +82,8 @@ func (c *Call) IsCaller(u User) bool {
 	return c.call.isByCaller(&fsm.DeletionAuthorization{APIKey: u.APIKey, Person: u.Person})
 }
 
-// Allows reports whether the caller's roles allow the action in a vault. With a zero vault, the role must be for the instance.
+// Allows reports whether the caller's roles allow the action in a vault. With a zero vault, the
+// role must be for the instance.
 func (c *Call) Allows(action Action, vault fsm.ID) bool {
 	return c.call.isAllowed(action, coversVault(vault))
 }
@@ -91,7 +96,8 @@ func (c *Call) Authorize(action Action, vault fsm.ID) error {
 	return nil
 }
 
-// StillAllows reports whether another user's API key exists, and has a role that allows the action in a vault.
+// StillAllows reports whether another user's API key exists, and has a role that allows the action
+// in a vault.
 func (c *Call) StillAllows(u User, action Action, vault fsm.ID) (bool, error) {
 	return c.call.apiKeyAllows(u.APIKey, action, coversVault(vault))
 }
@@ -101,7 +107,8 @@ func (c *Call) StillAllowsImports(u User, keyRing string) (bool, error) {
 	return c.call.apiKeyAllows(u.APIKey, ActionImport, coversKeyRing(keyRing))
 }
 
-// AuthorizeImports returns an error unless the key ring exists, and the caller may import keys into it.
+// AuthorizeImports returns an error unless the key ring exists, and the caller may import keys into
+// it.
 func (c *Call) AuthorizeImports(keyRing string) error {
 	if !c.call.isAllowed(ActionImport, coversKeyRing(keyRing)) {
 		return ErrForbidden.WithDetail("an internal keystore puts keys into the key ring %q, so you also need the role Writer for that key ring", printable(keyRing))
@@ -134,7 +141,8 @@ func dataAndTags(records []fsm.VaultRecord) (data [][]byte, tags []fsm.AuthTag) 
 	return data, tags
 }
 
-// Propose gives the records of a command their tags, and proposes it. If the state rejects it, the error is a *fsm.CommandError.
+// Propose gives the records of a command their tags, and proposes it. If the state rejects it, the
+// error is a *fsm.CommandError.
 func (c *Call) Propose(change *fsm.ChangeVaults) error {
 	data, _ := dataAndTags(change.Put)
 	tags, err := c.call.recordTags(data...)
@@ -147,8 +155,9 @@ func (c *Call) Propose(change *fsm.ChangeVaults) error {
 	return c.call.propose(change)
 }
 
-// Retry runs step. While step fails because a record or the master key has changed meanwhile, Retry refreshes the view and runs it again, for at most
-// Config.RetryTimeout. Its error is nil, or wraps an *Error.
+// Retry runs step. While step fails because a record or the master key has changed meanwhile, Retry
+// refreshes the view and runs it again, for at most Config.RetryTimeout. Its error is nil, or wraps
+// an *Error.
 func (c *Call) Retry(step func() error) error {
 	return translateError(c.call.retryWithFreshView(func() error {
 		c.call.tagsEnded = false // step reads its records again
@@ -156,7 +165,8 @@ func (c *Call) Retry(step func() error) error {
 	}))
 }
 
-// NewKEK lets the crypto unit make the key-encryption key of a new vault, and returns the command that creates it. Call it inside Retry.
+// NewKEK lets the crypto unit make the key-encryption key of a new vault, and returns the command
+// that creates it. Call it inside Retry.
 func (c *Call) NewKEK(vault fsm.ID, by fsm.Change) (*fsm.CreateKey, error) {
 	if c.View().ServiceState().MasterKeyRotationInProgress {
 		return nil, ErrRotationInProgress.WithDetail("the master key is being rotated, and no vault can be created meanwhile")
@@ -164,7 +174,8 @@ func (c *Call) NewKEK(vault fsm.ID, by fsm.Change) (*fsm.CreateKey, error) {
 	return c.call.newOwnedKey(vault, "vault-key-encryption-key", cryptounit.UseKEK, cryptounit.KeySpec{Size: cryptounit.KEKSize}, by)
 }
 
-// WithKEK calls use with the blob of a vault's key-encryption key. If the master key changes meanwhile, it calls use again with the new blob.
+// WithKEK calls use with the blob of a vault's key-encryption key. If the master key changes
+// meanwhile, it calls use again with the new blob.
 func (c *Call) WithKEK(vault fsm.ID, use func(cryptounit.KeyBlob) error) error {
 	return c.WithKEKVersions(vault, []uint32{currentVersion}, func(keks []cryptounit.KeyBlob) error { return use(keks[0]) })
 }
@@ -174,7 +185,8 @@ func (c *Call) WithKEK(vault fsm.ID, use func(cryptounit.KeyBlob) error) error {
 func (c *Call) WithKEKVersions(vault fsm.ID, numbers []uint32, use func([]cryptounit.KeyBlob) error) error {
 	isRemoved := false
 	err := c.call.retryWithFreshView(func() error {
-		// The record of this key has no tag. It needs none: the crypto unit checks that the blob has the vault's id, and that it is a key-encryption key.
+		// The record of this key has no tag. It needs none: the crypto unit checks that the blob
+		// has the vault's id, and that it is a key-encryption key.
 		record, err := c.View().Key(vault)
 		if err != nil {
 			return err

@@ -9,8 +9,9 @@ import (
 	"tumbler/fsm"
 )
 
-// systemKey is the name of a system internal key: a key with which the crypto unit makes HMACs for Tumbler itself. A master key rotation rewraps it like every
-// other key, and Service.ReplaceOwnKeys replaces it.
+// systemKey is the name of a system internal key: a key with which the crypto unit makes HMACs for
+// Tumbler itself. A master key rotation rewraps it like every other key, and Service.ReplaceOwnKeys
+// replaces it.
 type systemKey string
 
 const (
@@ -21,14 +22,15 @@ const (
 // id returns the id of the key, which is the same in every cluster.
 func (k systemKey) id() fsm.ID { return fsm.SystemKeyID(string(k)) }
 
-// errNoSystemKey means that a system internal key does not exist yet, or that its material is quarantined and can be replaced with new material.
+// errNoSystemKey means that a system internal key does not exist yet, or that its material is
+// quarantined and can be replaced with new material.
 var errNoSystemKey = errors.New("there is no such system internal key")
 
 // currentVersion is the number that asks for the current version of a system internal key.
 const currentVersion = 0
 
-// lookupSystemKey returns the record of a system internal key, and the blob of one version. If it returns errNoSystemKey because the material is quarantined,
-// it also returns the record.
+// lookupSystemKey returns the record of a system internal key, and the blob of one version. If it
+// returns errNoSystemKey because the material is quarantined, it also returns the record.
 func (c *call) lookupSystemKey(k systemKey, number uint32) (fsm.Key, cryptounit.KeyBlob, error) {
 	key, err := c.view.Key(k.id())
 	version, found := key.Version(cmp.Or(number, key.CurrentVersion().Number))
@@ -47,7 +49,8 @@ func (c *call) lookupSystemKey(k systemKey, number uint32) (fsm.Key, cryptounit.
 	return key, material, err
 }
 
-// mac returns the HMAC of each message, made with a system internal key. It returns errNoSystemKey if there is no such key.
+// mac returns the HMAC of each message, made with a system internal key. It returns errNoSystemKey
+// if there is no such key.
 func (c *call) mac(k systemKey, messages ...[]byte) ([][]byte, error) {
 	macs, _, err := c.macWithVersion(k, currentVersion, messages...)
 	return macs, err
@@ -70,8 +73,8 @@ func (c *call) macWithVersion(k systemKey, number uint32, messages ...[]byte) (m
 	return macs, version, err
 }
 
-// EnsureSystemKeys creates the system internal keys that do not exist yet. A node calls it as soon as there is a master key, so that the first caller does not
-// have to wait for them.
+// EnsureSystemKeys creates the system internal keys that do not exist yet. A node calls it as soon
+// as there is a master key, so that the first caller does not have to wait for them.
 func (s *Service) EnsureSystemKeys(ctx context.Context) error {
 	c := &call{service: s, ctx: ctx}
 	defer c.end()
@@ -102,9 +105,10 @@ func (c *call) prepareSystemKeys() error {
 	return err
 }
 
-// createSystemKey creates a system internal key. It returns nil too if another node has just created it. If lost is not zero, it is the record of a key with
-// quarantined material. Then createSystemKey gives that key new material. For the token signing key this means that all tokens become invalid, and callers need
-// new ones.
+// createSystemKey creates a system internal key. It returns nil too if another node has just
+// created it. If lost is not zero, it is the record of a key with quarantined material. Then
+// createSystemKey gives that key new material. For the token signing key this means that all tokens
+// become invalid, and callers need new ones.
 func (c *call) createSystemKey(k systemKey, lost fsm.Key) error {
 	defer func(ctx context.Context) { c.ctx = ctx }(c.ctx)
 	c.ctx = withoutValues{c.ctx} // the context has the call's entry in the audit log, and the entry must not say that the caller made this key
@@ -134,8 +138,9 @@ func (c *call) createSystemKey(k systemKey, lost fsm.Key) error {
 	return err
 }
 
-// newOwnedKey lets the crypto unit make a key that belongs to something else, and returns the command that creates it. That is an EP11 key for the use
-// cryptounit.UseEP11, and otherwise a system internal key. spec needs no header.
+// newOwnedKey lets the crypto unit make a key that belongs to something else, and returns the
+// command that creates it. That is an EP11 key for the use cryptounit.UseEP11, and otherwise a
+// system internal key. spec needs no header.
 func (c *call) newOwnedKey(id fsm.ID, name string, use cryptounit.Use, spec cryptounit.KeySpec, by fsm.Change) (*fsm.CreateKey, error) {
 	spec.Header = c.newBlobHeader(id, 1, use)
 	spec.Header.Class, spec.Header.Owner = fsm.ClassSystem, ownerSystem

@@ -34,7 +34,8 @@ func (c *call) identity(validFor time.Duration) Identity {
 	return Identity{c.apiKeyID(), c.apiKey.Name, strings.Split(roleNames(c.apiKey.Grants), ", "), validFor}
 }
 
-// Identify authorizes an action that needs nothing else from this package, and returns who the caller is.
+// Identify authorizes an action that needs nothing else from this package, and returns who the
+// caller is.
 func (s *Service) Identify(ctx context.Context, caller Caller, action Action) (Identity, error) {
 	c, err := s.begin(ctx, caller, action, "")
 	if err != nil {
@@ -50,33 +51,37 @@ func (s *Service) Identify(ctx context.Context, caller Caller, action Action) (I
 // SessionLifetime is how long a token of IssueSession is valid.
 const SessionLifetime = 12 * time.Hour
 
-// Person is somebody who has signed in with an OpenID provider. A person uses the roles of an API key.
+// Person is somebody who has signed in with an OpenID provider. A person uses the roles of an API
+// key.
 type Person struct {
 	ID   string `json:"id"`   // the provider's id for this person, which never changes
 	Name string `json:"name"` // may change, and several people may have the same one
 }
 
-// IssueToken returns a bearer token for the API key with this secret. If the system internal keys do not exist yet, it creates them first, since they
-// authenticate API keys and sign tokens.
+// IssueToken returns a bearer token for the API key with this secret. If the system internal keys
+// do not exist yet, it creates them first, since they authenticate API keys and sign tokens.
 func (s *Service) IssueToken(ctx context.Context, secret string, caller Caller) (Token, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	return c.issueToken(c.authenticateSecret(secret), s.cfg.TokenLifetime)
 }
 
-// IssueSession does what IssueToken does, for a person who signs in to the web pages and keeps them open during a day's work.
+// IssueSession does what IssueToken does, for a person who signs in to the web pages and keeps them
+// open during a day's work.
 func (s *Service) IssueSession(ctx context.Context, secret string, caller Caller) (Token, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	return c.issueToken(c.authenticateSecret(secret), SessionLifetime)
 }
 
-// IssuePersonSession does what IssueSession does, for a person whom the adapter has authenticated with an OpenID provider. The person gets the roles of the
-// first of these API keys that exists and has a role that has not expired. If there is none, the error is ErrAPIKeyNotFound.
+// IssuePersonSession does what IssueSession does, for a person whom the adapter has authenticated
+// with an OpenID provider. The person gets the roles of the first of these API keys that exists and
+// has a role that has not expired. If there is none, the error is ErrAPIKeyNotFound.
 func (s *Service) IssuePersonSession(ctx context.Context, person Person, apiKeyIDs []string, caller Caller) (Token, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	return c.issueToken(c.authenticatePerson(person, apiKeyIDs), SessionLifetime)
 }
 
-// issueToken returns a token for the caller, and ends the call. err is the result of authenticating the caller.
+// issueToken returns a token for the caller, and ends the call. err is the result of authenticating
+// the caller.
 func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	defer c.end()
 	var i *instance
@@ -144,7 +149,8 @@ func (c *call) findSecret(secret string) error {
 	return c.authenticateAs(record, id)
 }
 
-// authenticatePerson sets c.person, and sets c.apiKey to the record of the API key whose roles the person gets.
+// authenticatePerson sets c.person, and sets c.apiKey to the record of the API key whose roles the
+// person gets.
 func (c *call) authenticatePerson(person Person, apiKeyIDs []string) error {
 	if err := c.refresh(); err != nil {
 		return err
@@ -167,7 +173,8 @@ func (c *call) authenticatePerson(person Person, apiKeyIDs []string) error {
 	return ErrAPIKeyNotFound.WithDetail("there is no API key for this person")
 }
 
-// authenticateAs sets c.apiKey to the record of the API key with this id, after the crypto unit has authenticated the record.
+// authenticateAs sets c.apiKey to the record of the API key with this id, after the crypto unit has
+// authenticated the record.
 func (c *call) authenticateAs(record fsm.APIKeyRecord, id fsm.ID) error {
 	if len(c.view.ServiceState().Patterns) == 0 {
 		return ErrNoMasterKey
@@ -189,7 +196,8 @@ var errNoToken = ErrUnauthorized.WithDetail("there is no valid bearer token")
 
 var errInvalidToken = ErrUnauthorized.WithDetail("the token is not valid")
 
-// authenticateToken checks the caller's token, and sets c.apiKey to the record of the API key that the token was issued for.
+// authenticateToken checks the caller's token, and sets c.apiKey to the record of the API key that
+// the token was issued for.
 func (c *call) authenticateToken() error {
 	if c.caller.Token == "" {
 		return errNoToken
@@ -239,8 +247,9 @@ func (c *call) authenticateToken() error {
 	return err
 }
 
-// verifyToken returns the claims of the caller's token. ok is false if the token is not authentic. key is the token's key in the cache, which saves using the
-// crypto unit again for the same token in the same epoch.
+// verifyToken returns the claims of the caller's token. ok is false if the token is not authentic.
+// key is the token's key in the cache, which saves using the crypto unit again for the same token
+// in the same epoch.
 func (c *call) verifyToken(key cacheKey) (known cachedToken, ok bool, err error) {
 	if known, ok = c.service.tokenCache.Get(key); ok {
 		return known, true, nil
@@ -270,21 +279,23 @@ type cachedToken struct {
 	index  uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
 }
 
-// cacheKey identifies a token or a record that the crypto unit has authenticated. After a cutover the epoch is another one, so the unit authenticates
-// everything again.
+// cacheKey identifies a token or a record that the crypto unit has authenticated. After a cutover
+// the epoch is another one, so the unit authenticates everything again.
 type cacheKey struct {
 	digest [sha256.Size]byte
 	epoch  uint64
 }
 
-// A token is a JWT (RFC 7519) with the algorithm HS256 (RFC 7518, section 3.2). Every token has only one valid encoding.
+// A token is a JWT (RFC 7519) with the algorithm HS256 (RFC 7518, section 3.2). Every token has
+// only one valid encoding.
 const (
 	tokenHeader = `{"alg":"HS256","typ":"JWT"}`
 	tokenIssuer = "tumbler"
 	maxToken    = 2048 // bytes
 )
 
-// claims are the content of a token. The roles are not part of it: they are read from the API key's record at each use.
+// claims are the content of a token. The roles are not part of it: they are read from the API key's
+// record at each use.
 type claims struct {
 	Issuer   string `json:"iss"`
 	Subject  string `json:"sub"` // the API key's id
@@ -318,7 +329,8 @@ func encodeToken(c claims, mac []byte) string {
 	return c.signingInput() + "." + base64.RawURLEncoding.EncodeToString(mac)
 }
 
-// decodeToken parses a token. The caller must check that mac is the MAC of input before it uses the claims.
+// decodeToken parses a token. The caller must check that mac is the MAC of input before it uses the
+// claims.
 func decodeToken(token string) (c claims, input string, mac []byte, ok bool) {
 	parts := strings.Split(token, ".")
 	if len(token) > maxToken || len(parts) != 3 {

@@ -11,13 +11,15 @@ import (
 	"tumbler/fsm"
 )
 
-// This file and signing.go have the calls of the transit interface. Unlike Wrap and Unwrap, they name versions by their numbers, and take several items at once.
+// This file and signing.go have the calls of the transit interface. Unlike Wrap and Unwrap, they
+// name versions by their numbers, and take several items at once.
 
 // MaxItems is the largest number of items in one call.
 const MaxItems = 1000
 
-// MaxItemSize is the most bytes of data and additional data in an item that is encrypted, signed or authenticated. It leaves room in a request, so that each
-// result on its own can be sent back to be decrypted or verified.
+// MaxItemSize is the most bytes of data and additional data in an item that is encrypted, signed or
+// authenticated. It leaves room in a request, so that each result on its own can be sent back to be
+// decrypted or verified.
 const MaxItemSize = 64 << 10
 
 // ivSize is the size of the iv that cryptounit.Unit.Wrap returns, in bytes.
@@ -44,7 +46,8 @@ func (in Item) checkSize(action Action) error {
 	return nil
 }
 
-// eachItem authorizes a call with one key, and returns what do returns for each item. If one item fails, the whole call does. check says whether the key fits.
+// eachItem authorizes a call with one key, and returns what do returns for each item. If one item
+// fails, the whole call does. check says whether the key fits.
 func (s *Service) eachItem(
 	ctx context.Context, caller Caller, action Action, idOrAlias string, items []Item, check func(*call, fsm.Key) error, do func(*call, fsm.Key, Item) (Item, error),
 ) ([]Item, error) {
@@ -74,8 +77,9 @@ func (s *Service) eachItem(
 	return results, nil
 }
 
-// withVersion calls use with the blob of a key's version, and returns the number of the version. The number 0 means the current one.
-// Every use of a version that a caller chooses goes through it, so only it enforces MinVersion.
+// withVersion calls use with the blob of a key's version, and returns the number of the version.
+// The number 0 means the current one. Every use of a version that a caller chooses goes through it,
+// so only it enforces MinVersion.
 func (c *call) withVersion(key fsm.Key, number uint32, use func(*cryptounit.Unit, cryptounit.KeyBlob) error) (uint32, error) {
 	i := len(key.Versions) - 1
 	if number != 0 {
@@ -104,7 +108,8 @@ func (s *Service) Decrypt(ctx context.Context, caller Caller, idOrAlias string, 
 	return s.eachItem(ctx, caller, ActionUnwrap, idOrAlias, items, canDecrypt, (*call).decryptItem)
 }
 
-// Reencrypt moves each ciphertext to a version of its key, or to the current one if that is 0. It is the action ActionRewrap.
+// Reencrypt moves each ciphertext to a version of its key, or to the current one if that is 0. It
+// is the action ActionRewrap.
 func (s *Service) Reencrypt(ctx context.Context, caller Caller, idOrAlias string, version uint32, items []Item) ([]Item, error) {
 	return s.eachItem(ctx, caller, ActionRewrap, idOrAlias, items, canDecrypt, func(c *call, key fsm.Key, in Item) (Item, error) {
 		plain, err := c.decryptItem(key, in)

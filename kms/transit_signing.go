@@ -24,7 +24,8 @@ import (
 	"tumbler/fsm"
 )
 
-// A signing key is the private key of a pair. It has versions, states, aliases and policies like a root key, but it signs instead of wrapping.
+// A signing key is the private key of a pair. It has versions, states, aliases and policies like a
+// root key, but it signs instead of wrapping.
 
 // signingAlgorithms has the values of NewKey.Algorithm, each with the attributes of its public key.
 var signingAlgorithms = map[string]ck.Template{
@@ -53,7 +54,8 @@ func (n NewKey) checkAlgorithm() error {
 	return nil
 }
 
-// These semaphores keep slow work from taking the processors away from quick calls. Callers get a slot in the order in which they ask.
+// These semaphores keep slow work from taking the processors away from quick calls. Callers get a
+// slot in the order in which they ask.
 var (
 	generatingSlots = semaphore.NewWeighted(int64(max(1, runtime.GOMAXPROCS(0)/2))) // an RSA key takes seconds, and a rotation through any interface can ask for one
 	signingSlots    = semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))           // a signature of RSA, P-384 or P-521 takes up to 10 ms
@@ -82,10 +84,12 @@ type SignatureOptions struct {
 	Plain     bool        // ECDSA: r and s side by side as in JWS, instead of DER
 }
 
-// maxSalt is the size of the largest RSA key, in bytes. Package rsa panics if the length of a salt is near the largest int.
+// maxSalt is the size of the largest RSA key, in bytes. Package rsa panics if the length of a salt
+// is near the largest int.
 const maxSalt = 4096 / 8
 
-// hashNames has how PKCS #11 names each hash function: as a mechanism, and for MGF1. oid ends its object identifier.
+// hashNames has how PKCS #11 names each hash function: as a mechanism, and for MGF1. oid ends its
+// object identifier.
 var hashNames = map[crypto.Hash]struct {
 	mechanism string
 	mgf       uint64
@@ -155,7 +159,8 @@ func (o SignatureOptions) verifies(public crypto.PublicKey, digest, signature []
 	return false
 }
 
-// canSign returns a check that a key is a signing key in one of these states, and that the options are valid.
+// canSign returns a check that a key is a signing key in one of these states, and that the options
+// are valid.
 func (o SignatureOptions) canSign(states ...State) func(*call, fsm.Key) error {
 	return func(c *call, key fsm.Key) error {
 		if key.Metadata.Algorithm == "" {
@@ -168,7 +173,8 @@ func (o SignatureOptions) canSign(states ...State) func(*call, fsm.Key) error {
 	}
 }
 
-// canHash returns a check that a key is no standard key, and in one of these states, and that the hash function is supported.
+// canHash returns a check that a key is no standard key, and in one of these states, and that the
+// hash function is supported.
 func canHash(hash crypto.Hash, states ...State) func(*call, fsm.Key) error {
 	return func(c *call, key fsm.Key) error {
 		switch {
@@ -183,7 +189,8 @@ func canHash(hash crypto.Hash, states ...State) func(*call, fsm.Key) error {
 	}
 }
 
-// withDigest calls use with the blob and the public key of the item's version, and with the digest of its data.
+// withDigest calls use with the blob and the public key of the item's version, and with the digest
+// of its data.
 func (c *call) withDigest(key fsm.Key, o SignatureOptions, in Item, use func(cryptounit.KeyBlob, crypto.PublicKey, []byte) error) (version uint32, err error) {
 	if algorithm := key.Metadata.Algorithm; algorithm != "ecdsa-p256" && algorithm != "ed25519" {
 		if err := signingSlots.Acquire(c.ctx, 1); err != nil {
@@ -270,7 +277,8 @@ type NumberedVersion struct {
 }
 
 // NumberedVersions returns a key with the versions that are not switched off, the oldest first. So
-// a program that verifies by itself gets no public key that it must not trust. It is the action ActionVersions.
+// a program that verifies by itself gets no public key that it must not trust. It is the action
+// ActionVersions.
 func (s *Service) NumberedVersions(ctx context.Context, caller Caller, idOrAlias string) (Key, []NumberedVersion, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionVersions, idOrAlias)
 	if err != nil {

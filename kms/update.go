@@ -12,10 +12,12 @@ import (
 // errUnchanged means that a key needs no change. A function that updateKey calls can return it.
 var errUnchanged = errors.New("the key needs no change")
 
-// updateKey is a call that changes the record of one key, and returns the key after the change. detail says in the audit log what is changed. request is
-// everything else that the caller has sent: package json must be able to encode it.
+// updateKey is a call that changes the record of one key, and returns the key after the change.
+// detail says in the audit log what is changed. request is everything else that the caller
+// has sent: package json must be able to encode it.
 //
-// change checks that the key allows the change, and fills in the command. It may be called more than once: see changeOnce.
+// change checks that the key allows the change, and fills in the command. It may be called more
+// than once: see changeOnce.
 func (s *Service) updateKey(
 	ctx context.Context, caller Caller, action Action, idOrAlias, detail string, request any, change func(*call, fsm.Key, *fsm.UpdateKey) error,
 ) (Key, error) {
@@ -98,7 +100,8 @@ func aliasTaken(alias string) error {
 	return ErrAliasTaken.WithDetail("another key has the alias %q", alias)
 }
 
-// Disable changes the state of a key to 2 (suspended). Until Enable is called, nobody can use the key or read its payload.
+// Disable changes the state of a key to 2 (suspended). Until Enable is called, nobody can use the
+// key or read its payload.
 func (s *Service) Disable(ctx context.Context, caller Caller, idOrAlias string) error {
 	_, err := s.updateKey(ctx, caller, ActionDisable, idOrAlias, "", nil, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if key.State == Suspended {

@@ -33,7 +33,8 @@ func TestAliases(t *testing.T) {
 	wantError(t, errorOf(c.service.CreateAlias(ctx, c.writer, other.ID, "a5")), kms.ErrAliasTaken)
 }
 
-// TestAliasesOfADeletedKeyAreFree gives an alias of a deleted key to another key. No restore or purge of the first key may take it away again.
+// TestAliasesOfADeletedKeyAreFree gives an alias of a deleted key to another key. No restore or
+// purge of the first key may take it away again.
 func TestAliasesOfADeletedKeyAreFree(t *testing.T) {
 	c, ctx := newTestService(t), t.Context()
 	first := c.mustCreate(kms.NewKey{Aliases: []string{"taken", "kept"}})
@@ -200,7 +201,8 @@ func TestListOfRegistrations(t *testing.T) {
 	}
 }
 
-// TestSyncsCannotReplaceOtherNotifications also checks that a sync of a key without registrations makes no notification.
+// TestSyncsCannotReplaceOtherNotifications also checks that a sync of a key without registrations
+// makes no notification.
 func TestSyncsCannotReplaceOtherNotifications(t *testing.T) {
 	c, ctx := newTestService(t), t.Context()
 	key := c.mustCreate(kms.NewKey{}).ID

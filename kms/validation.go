@@ -26,7 +26,8 @@ const (
 	ownerSystem = "tumbler" // owner in the blobs of system internal keys
 )
 
-// checkLabel returns an error unless s has least to most characters and passes check, which is a function of package label. The error names the field.
+// checkLabel returns an error unless s has least to most characters and passes check, which is a
+// function of package label. The error names the field.
 func checkLabel(field, s string, least, most int, check func(string) error) error {
 	if n := utf8.RuneCountInString(s); n < least || n > most {
 		return ErrInvalidField.WithDetail("%s: %d characters; want %d to %d", field, n, least, most)
@@ -37,7 +38,8 @@ func checkLabel(field, s string, least, most int, check func(string) error) erro
 	return nil
 }
 
-// checkAlias returns an error unless the alias has 2 to 90 characters, and only letters, digits, - and _. An alias must not look like the id of a key.
+// checkAlias returns an error unless the alias has 2 to 90 characters, and only letters, digits, -
+// and _. An alias must not look like the id of a key.
 func checkAlias(alias string) error {
 	if n := len(alias); n < 2 || n > 90 {
 		return ErrInvalidField.WithDetail("aliases: an alias has %d bytes; want 2 to 90", n)
@@ -82,7 +84,8 @@ func checkAAD(aad []string) error {
 	return nil
 }
 
-// checkYear returns an error if end is after the year 2200. The state stores times in nanoseconds, which cannot express much later ones.
+// checkYear returns an error if end is after the year 2200. The state stores times in nanoseconds,
+// which cannot express much later ones.
 func checkYear(field string, end time.Time) error {
 	if end.Year() > 2200 {
 		return ErrInvalidField.WithDetail("%s: %s; want a time before 2201", field, end.Format(time.RFC3339))
@@ -90,7 +93,8 @@ func checkYear(field string, end time.Time) error {
 	return nil
 }
 
-// checkInFuture returns an error if end has passed. end is when a new key or role expires; the zero time means never.
+// checkInFuture returns an error if end has passed. end is when a new key or role expires; the zero
+// time means never.
 func checkInFuture(field string, end, now time.Time) error {
 	if !end.IsZero() && !end.After(now) {
 		return ErrInvalidField.WithDetail("%s: %s has passed; want a later time", field, end.Format(time.RFC3339))
@@ -98,7 +102,8 @@ func checkInFuture(field string, end, now time.Time) error {
 	return nil
 }
 
-// checkPage checks the limit and offset of a page, in items. It returns limit, or DefaultPageSize if limit is 0.
+// checkPage checks the limit and offset of a page, in items. It returns limit, or DefaultPageSize
+// if limit is 0.
 func checkPage(limit, offset int) (int, error) {
 	if limit == 0 {
 		limit = DefaultPageSize
@@ -112,8 +117,9 @@ func checkPage(limit, offset int) (int, error) {
 	return limit, nil
 }
 
-// checkedMetadata checks what the caller wants to create, and returns the metadata as the state stores them. It does not check whether the expiration date has
-// passed: a repeated request must return the key that the first one made, even if that key has expired meanwhile.
+// checkedMetadata checks what the caller wants to create, and returns the metadata as the state
+// stores them. It does not check whether the expiration date has passed: a repeated request must
+// return the key that the first one made, even if that key has expired meanwhile.
 func (n NewKey) checkedMetadata(keyRing string) (fsm.KeyMetadata, error) {
 	none := fsm.KeyMetadata{}
 	if err := checkLabel("name", n.Name, 2, 90, label.Check); err != nil {
@@ -157,7 +163,8 @@ func (n NewKey) checkedMetadata(keyRing string) (fsm.KeyMetadata, error) {
 	}, nil
 }
 
-// printable returns the first 100 bytes of s, without control characters, for a log line or an error.
+// printable returns the first 100 bytes of s, without control characters, for a log line or an
+// error.
 func printable(s string) string { return withoutControls(s[:min(len(s), 100)]) }
 
 // withoutControls returns s with a question mark in place of each character that cannot be printed.

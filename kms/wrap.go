@@ -13,7 +13,8 @@ import (
 	"tumbler/fsm"
 )
 
-// generatedPlaintextSize is the size in bytes of the plaintext that Wrap makes if the caller gives none.
+// generatedPlaintextSize is the size in bytes of the plaintext that Wrap makes if the caller gives
+// none.
 const generatedPlaintextSize = 32
 
 // Wrapped is the result of Wrap, Unwrap and Rewrap.
@@ -24,8 +25,9 @@ type Wrapped struct {
 	RewrappedVersion *Version // from Unwrap and Rewrap, the version that made Ciphertext; nil if there is none
 }
 
-// Wrap encrypts plaintext with the current version of a root key. If plaintext is nil, it encrypts 32 random bytes, and also returns them. To
-// unwrap the ciphertext, a caller must give the same aad (additional authenticated data).
+// Wrap encrypts plaintext with the current version of a root key. If plaintext is nil, it encrypts
+// 32 random bytes, and also returns them. To unwrap the ciphertext, a caller must give the same aad
+// (additional authenticated data).
 func (s *Service) Wrap(ctx context.Context, caller Caller, idOrAlias string, plaintext []byte, aad []string) (Wrapped, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionWrap, idOrAlias)
 	if err != nil {
@@ -54,7 +56,8 @@ func (s *Service) Wrap(ctx context.Context, caller Caller, idOrAlias string, pla
 	return out, nil
 }
 
-// Unwrap decrypts a ciphertext that Wrap returned. If the key has a newer version by now, the result also has a new ciphertext, made with that version.
+// Unwrap decrypts a ciphertext that Wrap returned. If the key has a newer version by now, the
+// result also has a new ciphertext, made with that version.
 func (s *Service) Unwrap(ctx context.Context, caller Caller, idOrAlias, ciphertext string, aad []string) (Wrapped, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionUnwrap, idOrAlias)
 	if err != nil {
@@ -64,7 +67,8 @@ func (s *Service) Unwrap(ctx context.Context, caller Caller, idOrAlias, cipherte
 	return c.unwrapAndRewrap(key, ciphertext, aad, false)
 }
 
-// Rewrap decrypts a ciphertext, and encrypts its plaintext with the current version of the key. It does not return the plaintext.
+// Rewrap decrypts a ciphertext, and encrypts its plaintext with the current version of the key. It
+// does not return the plaintext.
 func (s *Service) Rewrap(ctx context.Context, caller Caller, idOrAlias, ciphertext string, aad []string) (Wrapped, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionRewrap, idOrAlias)
 	if err != nil {
@@ -77,7 +81,8 @@ func (s *Service) Rewrap(ctx context.Context, caller Caller, idOrAlias, cipherte
 	return out, err
 }
 
-// unwrapAndRewrap decrypts a ciphertext. If an older version of the key made it, or if always is true, it also encrypts the plaintext with the current version.
+// unwrapAndRewrap decrypts a ciphertext. If an older version of the key made it, or if always is
+// true, it also encrypts the plaintext with the current version.
 func (c *call) unwrapAndRewrap(key fsm.Key, text string, aad []string, always bool) (Wrapped, error) {
 	if err := c.checkRootKey(key, fsm.KeyActive, fsm.KeyDeactivated); err != nil {
 		return Wrapped{}, err
@@ -143,7 +148,8 @@ func (c *call) checkRootKey(key fsm.Key, states ...fsm.KeyState) error {
 	return nil
 }
 
-// ciphertext is a parsed ciphertext, with the additional authenticated data that it was wrapped with.
+// ciphertext is a parsed ciphertext, with the additional authenticated data that it was wrapped
+// with.
 type ciphertext struct {
 	version       fsm.KeyVersion // the version of the key that made the ciphertext
 	iv, data, aad []byte
@@ -170,7 +176,8 @@ func (c *call) parseCiphertext(key fsm.Key, text string, aad []string) (none cip
 	return none, ErrInvalidCiphertext.WithDetail("key %s did not make this ciphertext", FormatID(key.ID))
 }
 
-// decrypt returns the plaintext of a ciphertext, or cryptounit.ErrNotAuthentic if the ciphertext was not made with this material.
+// decrypt returns the plaintext of a ciphertext, or cryptounit.ErrNotAuthentic if the ciphertext
+// was not made with this material.
 func (c *call) decrypt(w ciphertext, material cryptounit.KeyBlob) ([]byte, error) {
 	if len(w.iv) == ivSize { // made below fsm.RetirementLevel
 		return c.service.cfg.Unit.Unwrap(material, w.iv, w.data, w.aad)
@@ -178,10 +185,12 @@ func (c *call) decrypt(w ciphertext, material cryptounit.KeyBlob) ([]byte, error
 	return c.service.cfg.Unit.UnwrapXAES(material, w.iv, w.data, w.aad)
 }
 
-// ciphertextVersion is the version of the ciphertext format. It must never change, since clients store ciphertexts.
+// ciphertextVersion is the version of the ciphertext format. It must never change, since clients
+// store ciphertexts.
 const ciphertextVersion = "4.0.0"
 
-// wrappedData is the JSON in a ciphertext, which is then encoded in base64. Every ciphertext has only one valid encoding.
+// wrappedData is the JSON in a ciphertext, which is then encoded in base64. Every ciphertext has
+// only one valid encoding.
 type wrappedData struct {
 	Ciphertext []byte `json:"ciphertext"`
 	IV         []byte `json:"iv"`
@@ -215,8 +224,9 @@ func decodeCiphertext(s string) (version fsm.ID, iv, ciphertext []byte, err erro
 	return version, e.IV, e.Ciphertext, nil
 }
 
-// additionalData encodes the additional authenticated data of a ciphertext: the id of the key's version and the caller's strings. It writes the length of each
-// string, so that different lists never give the same bytes.
+// additionalData encodes the additional authenticated data of a ciphertext: the id of the key's
+// version and the caller's strings. It writes the length of each string, so that different lists
+// never give the same bytes.
 func additionalData(version fsm.ID, aad []string) []byte {
 	out := append(append(make([]byte, 0, 64), "tumbler/v1/wrap\x00"...), version[:]...)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(aad)))

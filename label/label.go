@@ -1,8 +1,9 @@
 // Package label checks names, and makes text from other computers safe to show in a terminal.
 //
-// People make decisions by names: whom to make an administrator, which key to delete. Check therefore rejects names that can look like
-// another name. Escape is for text that was not checked, such as the answer of a node. It shows characters as escape sequences if a
-// terminal would hide them, or would follow them as commands.
+// People make decisions by names: whom to make an administrator, which key to delete. Check
+// therefore rejects names that can look like another name. Escape is for text that was not checked,
+// such as the answer of a node. It shows characters as escape sequences if a terminal would hide
+// them, or would follow them as commands.
 package label
 
 import (
@@ -15,7 +16,8 @@ import (
 	"unicode/utf8"
 )
 
-// maxMarks is how many combining marks one letter may have. Living languages need at most three. More marks would cover the lines above and below.
+// maxMarks is how many combining marks one letter may have. Living languages need at most three.
+// More marks would cover the lines above and below.
 const maxMarks = 3
 
 // Errors about a whole name. Callers put the name before them.
@@ -25,7 +27,8 @@ var (
 	errOuterBlanks = errors.New("it begins or ends with a space: remove it")
 )
 
-// inkless has characters that fonts draw as blanks, although Unicode's property Other_Default_Ignorable_Code_Point does not list them.
+// inkless has characters that fonts draw as blanks, although Unicode's property
+// Other_Default_Ignorable_Code_Point does not list them.
 var inkless = &unicode.RangeTable{
 	R16: []unicode.Range16{{Lo: 0x2800, Hi: 0x2800, Stride: 1}, {Lo: 0xfffc, Hi: 0xfffc, Stride: 1}},
 	R32: []unicode.Range32{{Lo: 0x16fe4, Hi: 0x16fe4, Stride: 1}, {Lo: 0x1d159, Hi: 0x1d159, Stride: 1}},
@@ -40,14 +43,16 @@ var scripts = []struct {
 	{"Cherokee", unicode.Cherokee}, {"Coptic", unicode.Coptic}, {"Lisu", unicode.Lisu},
 }
 
-// visibilityScanner reads a text character by character, and decides which characters people can see.
+// visibilityScanner reads a text character by character, and decides which characters people can
+// see.
 type visibilityScanner struct {
 	marks int // number of combining marks since the last letter, or maxMarks if no mark may follow
 }
 
 func newVisibilityScanner() visibilityScanner { return visibilityScanner{marks: maxMarks} }
 
-// isVisible reports whether people can see c, the next character of the text, and recognize it. size is the length of c in bytes.
+// isVisible reports whether people can see c, the next character of the text, and recognize it.
+// size is the length of c in bytes.
 func (s *visibilityScanner) isVisible(c rune, size int) bool {
 	if c > ' ' && c <= '~' { // most text
 		s.marks = 0
@@ -98,9 +103,10 @@ func Check(name string) error {
 	return nil
 }
 
-// CheckText returns an error if text is empty, or has characters that people cannot see or recognize: control characters, line ends,
-// invalid UTF-8 or its replacement character (U+FFFD), characters that are invisible or change the direction of writing, and combining
-// marks without a letter. It is for longer text, such as a description. Use Check for names.
+// CheckText returns an error if text is empty, or has characters that people cannot see
+// or recognize: control characters, line ends, invalid UTF-8 or its replacement character (U+FFFD),
+// characters that are invisible or change the direction of writing, and combining marks without a
+// letter. It is for longer text, such as a description. Use Check for names.
 func CheckText(text string) error {
 	if text == "" {
 		return errEmpty
@@ -122,8 +128,9 @@ func CheckText(text string) error {
 	return nil
 }
 
-// CheckPath returns an error if a path has anything that CheckText rejects, or begins or ends with a space. People would read such a path
-// as another one. A program could then create a new directory there, and work without the data in the right one.
+// CheckPath returns an error if a path has anything that CheckText rejects, or begins or ends with
+// a space. People would read such a path as another one. A program could then create a new
+// directory there, and work without the data in the right one.
 func CheckPath(path string) error {
 	if err := CheckText(path); err != nil {
 		return err
@@ -134,15 +141,17 @@ func CheckPath(path string) error {
 	return nil
 }
 
-// Escape returns text as one line that is safe to show. Characters that people cannot see or recognize become \n, \t, \r, or \u with four
-// hex digits, as in JSON. Bytes that are not valid UTF-8 become \x with two hex digits. All other characters stay.
+// Escape returns text as one line that is safe to show. Characters that people cannot see or
+// recognize become \n, \t, \r, or \u with four hex digits, as in JSON. Bytes that are not valid
+// UTF-8 become \x with two hex digits. All other characters stay.
 func Escape(text string) string { return escapeExcept(text, "") }
 
-// EscapeLines escapes text like Escape, but keeps line ends and tabs. It is for text with several lines, such as a log or JSON. Escaped
-// JSON still has the same meaning.
+// EscapeLines escapes text like Escape, but keeps line ends and tabs. It is for text with several
+// lines, such as a log or JSON. Escaped JSON still has the same meaning.
 func EscapeLines(text string) string { return escapeExcept(text, "\n\t") }
 
-// Writer escapes text like EscapeLines, and writes it to To. Each call of Write must get complete characters.
+// Writer escapes text like EscapeLines, and writes it to To. Each call of Write must get complete
+// characters.
 type Writer struct{ To io.Writer }
 
 func (w Writer) Write(text []byte) (int, error) {

@@ -80,14 +80,16 @@ func TestCheckPath(t *testing.T) {
 	}
 }
 
-// TestUnicodeVersion fails if a new Go release changes which names are valid. Every node must accept the same orders.
+// TestUnicodeVersion fails if a new Go release changes which names are valid. Every node must
+// accept the same orders.
 func TestUnicodeVersion(t *testing.T) {
 	if unicode.Version != "15.0.0" {
 		t.Errorf("Unicode %s has new characters. Nodes of earlier releases reject names with them, so accept them only at a new feature level", unicode.Version)
 	}
 }
 
-// FuzzEscape checks that escaped text has no control characters, that valid names do not change, and that JSON keeps its value.
+// FuzzEscape checks that escaped text has no control characters, that valid names do not change,
+// and that JSON keeps its value.
 func FuzzEscape(f *testing.F) {
 	for _, seed := range []string{"Alice", "\x1b[2K", "\u202ea", "e\u0301", "\xff", "\U000e0041", `{"a":"\u2028"}`} {
 		f.Add(seed)

@@ -73,7 +73,8 @@ func (n *Node) newAdminBackend() admin.Backend {
 	}
 }
 
-// blobKeyID returns the id of the key that a blob belongs to, or "" if the blob has no readable header.
+// blobKeyID returns the id of the key that a blob belongs to, or "" if the blob has no readable
+// header.
 func blobKeyID(blob []byte) string {
 	h, err := cryptounit.ParseHeader(blob)
 	if err != nil {
@@ -82,7 +83,8 @@ func blobKeyID(blob []byte) string {
 	return h.Key.String()
 }
 
-// adminBackend implements admin.Node, admin.Units and admin.Checks. Some of its methods are in calls.go, zeroize.go, divergence.go and backup.go.
+// adminBackend implements admin.Node, admin.Units and admin.Checks. Some of its methods are in
+// calls.go, zeroize.go, divergence.go and backup.go.
 type adminBackend struct{ *Node }
 
 func (n adminBackend) Status() client.NodeStatus {
@@ -95,7 +97,8 @@ func (n adminBackend) Status() client.NodeStatus {
 	}
 }
 
-// isStale reports whether this node has not caught up with its cluster since it started. A new node that has no cluster is not stale.
+// isStale reports whether this node has not caught up with its cluster since it started. A new node
+// that has no cluster is not stale.
 func (n *Node) isStale() bool {
 	return !n.caughtUp.Load() && (n.cluster.Bootstrapped() || n.cluster.LostLog() || n.joiningReason() != "" || !n.unit.Status().Cluster.IsZero())
 }
@@ -119,10 +122,12 @@ func (n adminBackend) TagGrant(ctx context.Context, signed order.SignedOrder, at
 	return n.kms.TagGrant(ctx, signed, at)
 }
 
-// maxLogPageBytes limits the size of the commands in a page of the log. One command may have a megabyte.
+// maxLogPageBytes limits the size of the commands in a page of the log. One command may have a
+// megabyte.
 const maxLogPageBytes = 4 << 20
 
-// Log returns entries of the Raft log, from the index from on. If it cannot decode the command of an entry, that entry has the error.
+// Log returns entries of the Raft log, from the index from on. If it cannot decode the command of
+// an entry, that entry has the error.
 func (n adminBackend) Log(_ context.Context, from uint64, limit int) (client.Log, error) {
 	out := client.Log{Entries: []client.LogEntry{}, Last: n.store.AppliedIndex()}
 	for size := 0; ; {

@@ -14,8 +14,9 @@ import (
 	"tumbler/fsm"
 )
 
-// The functions in this file say why a node does not serve, and what to do. Operators run the commands in these texts, so a text names a command only in a state in
-// which that command is right. advice_test.go has the table of states.
+// The functions in this file say why a node does not serve, and what to do. Operators run the
+// commands in these texts, so a text names a command only in a state in which that command is
+// right. advice_test.go has the table of states.
 
 // noClusterReason is for a node without a Raft log that no member has called.
 func noClusterReason(unit cryptounit.Status) string {
@@ -88,7 +89,8 @@ func (i isolation) reason() string {
 		alive, voters, strings.Join(down, ", "))
 }
 
-// unitStanding is what the cluster knows about this node's crypto unit, and what the unit says itself.
+// unitStanding is what the cluster knows about this node's crypto unit, and what the unit says
+// itself.
 type unitStanding struct {
 	known     bool
 	record    fsm.Unit
@@ -132,7 +134,8 @@ func (s unitStanding) reason() string {
 	return ""
 }
 
-// nextStep returns the text that names the command for which this node waits, or "" if it waits for none.
+// nextStep returns the text that names the command for which this node waits, or "" if it waits for
+// none.
 func (n *Node) nextStep() string {
 	reason := n.notReadyReason()
 	if reason == "" {
@@ -153,7 +156,8 @@ func (n *Node) nextStep() string {
 // nextStepInterval is how often a node checks what it waits for.
 const nextStepInterval = time.Second
 
-// logNextSteps logs each step once, until ctx ends. A step must last for one interval: a node that has lost its log looks like a new one until a member calls it.
+// logNextSteps logs each step once, until ctx ends. A step must last for one interval: a node that
+// has lost its log looks like a new one until a member calls it.
 func (n *Node) logNextSteps(ctx context.Context) {
 	ticker := time.NewTicker(nextStepInterval)
 	defer ticker.Stop()

@@ -11,9 +11,11 @@ import (
 	"tumbler/fsm"
 )
 
-// TestAdviceFitsTheState lists for each state of a node all commands that its reason may name. TestStatusOfASickCluster in tests/operations causes such states.
+// TestAdviceFitsTheState lists for each state of a node all commands that its reason may name.
+// TestStatusOfASickCluster in tests/operations causes such states.
 func TestAdviceFitsTheState(t *testing.T) {
-	// alone returns the reason of node 1, with a letter for each other member: alive, down, or running with a lost log.
+	// alone returns the reason of node 1, with a letter for each other member: alive, down, or
+	// running with a lost log.
 	alone := func(others string, change func(*isolation)) string {
 		i := isolation{number: 1, address: "a:1", members: []cluster.Member{{Number: 1, Address: "a:1", Voter: true, Alive: true}}}
 		for n, state := range others {

@@ -114,9 +114,9 @@ func (n *Node) saveEncryptionCounts(ctx context.Context, timeout time.Duration) 
 	}
 }
 
-// flushAfterRotations flushes the store after each cutover. Pebble doubles its memtables whenever one
-// gets half full, and never makes them smaller. Rotations in a row would fill them with versions of
-// the same few records, because they leave little time for clean-ups, which also flush.
+// flushAfterRotations flushes the store after each cutover. Pebble doubles its memtables whenever
+// one gets half full, and never makes them smaller. Rotations in a row would fill them with
+// versions of the same few records, because they leave little time for clean-ups, which also flush.
 func (n *Node) flushAfterRotations(ctx context.Context) {
 	for flushed := uint64(0); ; {
 		_, changed := n.store.Watch()

@@ -53,8 +53,9 @@ func (n *Node) fetchUnitFile(ctx context.Context, number uint32) (f unitFileResp
 	return f, json.Unmarshal(body, &f)
 }
 
-// backupWaitTimeout is how long Backup waits until the unit has the current master key. After a cutover that takes a moment. But some units get the key only if
-// an administrator orders it (`tumbler tke auto-recover`).
+// backupWaitTimeout is how long Backup waits until the unit has the current master key. After a
+// cutover that takes a moment. But some units get the key only if an administrator orders it
+// (`tumbler tke auto-recover`).
 const backupWaitTimeout = 30 * time.Second
 
 // Backup begins a backup for an operator. Unless unit is 0, it has the file of that unit.
@@ -69,7 +70,8 @@ func (n adminBackend) Backup(ctx context.Context, unit uint32) (*admin.Backup, e
 	return b, err
 }
 
-// openBackup makes a snapshot of the state, and then gets the file of the unit. If the master key was replaced in between, it starts again.
+// openBackup makes a snapshot of the state, and then gets the file of the unit. If the master key
+// was replaced in between, it starts again.
 func (n *Node) openBackup(ctx context.Context, unit uint32, forOperator bool) (*admin.Backup, error) {
 	waitCtx, cancel := context.WithTimeout(ctx, backupWaitTimeout)
 	defer cancel()
@@ -133,7 +135,8 @@ func (n *Node) waitForMasterKey(ctx context.Context, unit uint32) error {
 	}
 }
 
-// checkBackupAllowed returns an error if there is no master key yet, if the unit is not enrolled, or if it keeps no retired keys although another unit does.
+// checkBackupAllowed returns an error if there is no master key yet, if the unit is not enrolled,
+// or if it keeps no retired keys although another unit does.
 func (n *Node) checkBackupAllowed(ctx context.Context, unit uint32) error {
 	view, err := n.replica.Read(ctx)
 	if err != nil {

@@ -19,8 +19,8 @@ import (
 	"tumbler/internal/bucket"
 )
 
-// newBackupSchedule returns the configured schedule, or nil. It leaves as much space free as data_dir needs, since nothing shows for sure whether two
-// directories share a disk.
+// newBackupSchedule returns the configured schedule, or nil. It leaves as much space free as
+// data_dir needs, since nothing shows for sure whether two directories share a disk.
 func (n *Node) newBackupSchedule() *schedule.Schedule {
 	b := n.config.Backup
 	if b == nil {
@@ -78,7 +78,8 @@ func (n *Node) collectBackups(send sendMetric, view *fsm.View) {
 	}
 }
 
-// scheduleBackend implements schedule.Node. Its backups have the file of this node's unit, because the node can check only that one.
+// scheduleBackend implements schedule.Node. Its backups have the file of this node's unit, because
+// the node can check only that one.
 type scheduleBackend struct{ *Node }
 
 func (n scheduleBackend) Unit() (identity string, ready bool) {
@@ -123,7 +124,8 @@ func (n scheduleBackend) HasNewKeys(index uint64) bool {
 	return keys.Count > 0 || keys.Partial
 }
 
-// backupReadTimeout is how long a scheduled backup waits until the node has all changes of the cluster.
+// backupReadTimeout is how long a scheduled backup waits until the node has all changes of the
+// cluster.
 const backupReadTimeout = time.Minute
 
 func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
@@ -141,7 +143,8 @@ func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
 	return schedule.Source{Size: b.Size, Write: b.Write, Close: b.Close}, nil
 }
 
-// Check unpacks the state, reads all of it, and decrypts every key with the unit's file in the backup. It gets the sealing key anew, as a restore does.
+// Check unpacks the state, reads all of it, and decrypts every key with the unit's file in the
+// backup. It gets the sealing key anew, as a restore does.
 func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch string) error {
 	if err := storage.ExtractSnapshot(backup.NewProgressReader(file.State(), func(int64) error { return ctx.Err() }), scratch); err != nil {
 		return err

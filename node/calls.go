@@ -41,7 +41,8 @@ const (
 	callKeptBackups       = "kept-backups"
 )
 
-// handleCalls registers the handlers of all calls. This node calls itself in the same way as others.
+// handleCalls registers the handlers of all calls. This node calls itself in the same way as
+// others.
 func (n *Node) handleCalls() {
 	withoutBody := func(answer func(context.Context) ([]byte, error)) cluster.Handler {
 		return func(ctx context.Context, _ cluster.Peer, _ []byte) ([]byte, error) { return answer(ctx) }
@@ -73,7 +74,8 @@ type answer struct {
 	answeredAt time.Time // estimated: halfway between the call and the answer
 }
 
-// callAll makes a call to several nodes at the same time, and returns their answers in the order of numbers.
+// callAll makes a call to several nodes at the same time, and returns their answers in the order of
+// numbers.
 func callAll(ctx context.Context, c *cluster.Cluster, numbers []uint32, method string, body []byte) []answer {
 	answers := make([]answer, len(numbers))
 	var calls sync.WaitGroup
@@ -95,7 +97,8 @@ func memberNumbers(members []cluster.Member) (numbers []uint32) {
 	return numbers
 }
 
-// callErrors returns the errors of units that the calling node must recognize. A call transmits only the text of an error, so callUnit searches it for these.
+// callErrors returns the errors of units that the calling node must recognize. A call transmits
+// only the text of an error, so callUnit searches it for these.
 func callErrors() []error {
 	return []error{
 		cryptounit.ErrNotImprint, cryptounit.ErrImprint, order.ErrTooFewSignatures, order.ErrInvalidSignature, order.ErrNotAdministrator,
@@ -203,7 +206,8 @@ func (n adminBackend) LoadPart(ctx context.Context, number uint32, envelope []by
 	return response.Reply, response.Loaded, err
 }
 
-// handleLoadPart gives a key part to this node's unit. The reply is only for the custodian, so it must not be logged.
+// handleLoadPart gives a key part to this node's unit. The reply is only for the custodian, so it
+// must not be logged.
 func (n *Node) handleLoadPart(ctx context.Context, caller cluster.Peer, body []byte) ([]byte, error) {
 	envelope, err := order.DecodeEnvelope(body)
 	if err != nil {
@@ -247,11 +251,13 @@ func (n adminBackend) Refresh(ctx context.Context, units []uint32) (lowDisk []ui
 	return lowDisk, err
 }
 
-// requiredSpace returns how many bytes a rotation needs above disk.min_free_mib. The new blobs need twice the space of the current ones, because tables are
-// merged (1.6 times were measured). The rest is for the Raft log.
+// requiredSpace returns how many bytes a rotation needs above disk.min_free_mib. The new blobs need
+// twice the space of the current ones, because tables are merged (1.6 times were measured). The
+// rest is for the Raft log.
 func requiredSpace(blobBytes uint64) uint64 { return 256<<20 + 2*blobBytes }
 
-// handleRegister submits a new report of the unit, and returns how many bytes are free above disk.min_free_mib.
+// handleRegister submits a new report of the unit, and returns how many bytes are free above
+// disk.min_free_mib.
 func (n *Node) handleRegister(ctx context.Context) ([]byte, error) {
 	if err := n.submitter.Register(ctx); err != nil {
 		return nil, err

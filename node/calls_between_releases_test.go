@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Nodes ignore the fields that they do not know, so a renamed one would be lost in silence during an
-// upgrade. These are the calls that tests/tworeleases does not make between two releases.
+// Nodes ignore the fields that they do not know, so a renamed one would be lost in silence during
+// an upgrade. These are the calls that tests/tworeleases does not make between two releases.
 func TestRareCallsKeepTheFieldsOfEveryRelease(t *testing.T) {
 	for message, into := range map[string]any{
 		`{"approval":"AQ==","master_key":"ab"}`:           new(zeroizeRequest),

@@ -9,7 +9,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestAdministratorsAreKeptIfRegistrationFails: this node has no cluster, so its unit cannot register. That must not look as if nothing was changed.
+// TestAdministratorsAreKeptIfRegistrationFails: this node has no cluster, so its unit cannot
+// register. That must not look as if nothing was changed.
 func TestAdministratorsAreKeptIfRegistrationFails(t *testing.T) {
 	n := newTestNode(t)
 	list, err := (&order.Administrators{}).Encode()

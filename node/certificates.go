@@ -18,8 +18,9 @@ import (
 	"tumbler/fsm"
 )
 
-// newAPICredentials reads the certificate, the key and the CA of the API port. It accepts the same files as the port for other nodes. Client certificates are
-// optional and verified: the command line needs one, and programs have a token instead. now returns the time by which they expire.
+// newAPICredentials reads the certificate, the key and the CA of the API port. It accepts the same
+// files as the port for other nodes. Client certificates are optional and verified: the command
+// line needs one, and programs have a token instead. now returns the time by which they expire.
 func newAPICredentials(files TLS, number uint32, now func() time.Time, log hclog.Logger) (*cluster.CertReloader, error) {
 	return cluster.NewCertReloader([]string{files.Cert, files.Key, files.CA}, func() (*tls.Config, error) {
 		config, err := files.read(number)
@@ -36,8 +37,9 @@ func (t TLS) read(number uint32) (*tls.Config, error) {
 	return cluster.ReadCredentials(cluster.TLSFiles{Certificate: t.Cert, Key: t.Key, CA: t.CA}, number)
 }
 
-// CheckCertificate checks the certificate's host name and its expiry. The error is a *ConfigError if the certificate does not have the host in listen.advertise:
-// other nodes do not need that, but clients do. The warnings are about certificates that expire soon.
+// CheckCertificate checks the certificate's host name and its expiry. The error is a *ConfigError
+// if the certificate does not have the host in listen.advertise: other nodes do not need that, but
+// clients do. The warnings are about certificates that expire soon.
 func (c Config) CheckCertificate() (warnings []string, err error) {
 	credentials, err := c.TLS.read(c.Number)
 	if err != nil {
@@ -72,7 +74,8 @@ func (n *Node) expiredReason() string {
 	return ""
 }
 
-// expiryLog logs about certificates that expire soon: at once, when they have expired, and once a day.
+// expiryLog logs about certificates that expire soon: at once, when they have expired, and once a
+// day.
 type expiryLog struct {
 	logged []string
 	at     time.Time
@@ -96,7 +99,8 @@ func (l *expiryLog) update(n *Node) {
 	}
 }
 
-// announceExpiries tells the state about certificates of members that expire soon. The state makes one notification for each certificate.
+// announceExpiries tells the state about certificates of members that expire soon. The state makes
+// one notification for each certificate.
 func (l *leaderLoop) announceExpiries(ctx context.Context, view *fsm.View) (err error) {
 	now := l.clock.Now()
 	for _, u := range view.Units() {
@@ -115,7 +119,8 @@ func (l *leaderLoop) announceExpiries(ctx context.Context, view *fsm.View) (err 
 	return err
 }
 
-// readServerCA reads the CA of a server that this node calls, such as the receiver of a webhook. Without a path it returns nil, which stands for the CAs of the system.
+// readServerCA reads the CA of a server that this node calls, such as the receiver of a webhook.
+// Without a path it returns nil, which stands for the CAs of the system.
 func readServerCA(path string) (*x509.CertPool, error) {
 	if path == "" {
 		return nil, nil
@@ -127,11 +132,12 @@ func readServerCA(path string) (*x509.CertPool, error) {
 	return certificate.ParseAuthorities(pem)
 }
 
-// renewalCheckInterval is how often a node checks whether its certificates and sealing keys were replaced. SIGHUP makes it check at once.
+// renewalCheckInterval is how often a node checks whether its certificates and sealing keys were
+// replaced. SIGHUP makes it check at once.
 const renewalCheckInterval = 2 * time.Second
 
-// watchCredentials loads changed certificates and sealing keys while the node runs. If it cannot use them, it logs why, and uses the previous ones until the
-// file changes again.
+// watchCredentials loads changed certificates and sealing keys while the node runs. If it cannot
+// use them, it logs why, and uses the previous ones until the file changes again.
 func (n *Node) watchCredentials(ctx context.Context) {
 	path := n.config.Sealing.KeyFile
 	seen := cluster.FileVersionOf(path)

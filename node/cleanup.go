@@ -100,8 +100,8 @@ func (n *Node) cleanUp(ctx context.Context, index uint64) error {
 	return n.store.Clean(ctx, func(index uint64) error { return n.cleanLog(ctx, index) })
 }
 
-// claimSpaceToRewrite returns an error unless keep bytes stay free while the store is written again.
-// A backup and a clean-up both follow a rotation, so the space counts as used until release.
+// claimSpaceToRewrite returns an error unless keep bytes stay free while the store is written
+// again. A backup and a clean-up both follow a rotation, so the space counts as used until release.
 func (n *Node) claimSpaceToRewrite(keep uint64) (release func(), err error) {
 	size, sizeErr := n.store.CleanupBytes()
 	free, freeErr := diskFree(n.config.DataDir)

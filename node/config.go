@@ -28,21 +28,27 @@ import (
 	"tumbler/node/internal/webhook"
 )
 
-// Config is the configuration file of a node. It is YAML. An unknown or repeated key is an error; keyAliases has the keys of earlier releases.
-// configs/ explains every key. Relative paths are relative to the directory of the file.
+// Config is the configuration file of a node. It is YAML. An unknown or repeated key is an error;
+// keyAliases has the keys of earlier releases. configs/ explains every key. Relative paths are
+// relative to the directory of the file.
 type Config struct {
-	// Instance is the UUID of the service instance: all crypto units that share one master key. Required.
+	// Instance is the UUID of the service instance: all crypto units that share one master key.
+	// Required.
 	Instance string `yaml:"instance"`
-	// Number is the number of the crypto unit, from 1. No other node of the instance has it, and it never changes. Required.
+	// Number is the number of the crypto unit, from 1. No other node of the instance has it, and it
+	// never changes. Required.
 	Number uint32 `yaml:"number"`
-	// Role is operational (serves keys) or recovery (keeps a backup of the master key, and generates new ones). Required.
+	// Role is operational (serves keys) or recovery (keeps a backup of the master key, and
+	// generates new ones). Required.
 	Role string `yaml:"role"`
 	// Location is [region].[zone].[nn].[nn]. Default local.zone-1.01.NN, with the number.
 	Location string `yaml:"location"`
-	// DataDir is the directory for the crypto unit's file, the Raft log, the replicated state and the audit log. Each node needs its own. Required.
+	// DataDir is the directory for the crypto unit's file, the Raft log, the replicated state and
+	// the audit log. Each node needs its own. Required.
 	DataDir string `yaml:"data_dir"`
 
-	// AllowSingleCustodian lets one administrator load several key parts although the signature threshold is 2 or more. Default false.
+	// AllowSingleCustodian lets one administrator load several key parts although the signature
+	// threshold is 2 or more. Default false.
 	AllowSingleCustodian bool `yaml:"allow_single_custodian"`
 
 	Listen   Listen   `yaml:"listen"`
@@ -54,23 +60,28 @@ type Config struct {
 	Rewrap   Rewrap   `yaml:"rewrap"`
 	Keys     Keys     `yaml:"keys"`
 	Log      Log      `yaml:"log"`
-	// Reads says how this node makes sure that clients get the current state: ReadsUnderLease (default) or ReadsByQuorum. Nodes may differ in this.
+	// Reads says how this node makes sure that clients get the current state: ReadsUnderLease
+	// (default) or ReadsByQuorum. Nodes may differ in this.
 	Reads string `yaml:"reads"`
 	// Keystores configures the connections to keystores outside of the cluster.
 	Keystores Keystores `yaml:"keystores"`
 	// Backup makes the node write backups by itself. Default: it writes none.
 	Backup *Backup `yaml:"backup,omitempty"`
-	// OIDC lets people sign in to the web pages with an OpenID provider. Default: only with API keys.
+	// OIDC lets people sign in to the web pages with an OpenID provider. Default: only with API
+	// keys.
 	OIDC *OIDC `yaml:"oidc"`
 
-	// Webhooks are the receivers of notifications, at most 8. The Raft leader sends the notifications, so all nodes need the same webhooks. Default: none.
+	// Webhooks are the receivers of notifications, at most 8. The Raft leader sends the
+	// notifications, so all nodes need the same webhooks. Default: none.
 	Webhooks []Webhook `yaml:"webhooks,omitempty"`
 
-	// Maintenance is a flag of `tumbler node run`. The node replicates the state and lets administrators zeroize its crypto unit, but serves no keys. A node whose
-	// unit has an old copy of its file runs only in this mode.
+	// Maintenance is a flag of `tumbler node run`. The node replicates the state and lets
+	// administrators zeroize its crypto unit, but serves no keys. A node whose unit has an old copy
+	// of its file runs only in this mode.
 	Maintenance bool `yaml:"-"`
 
-	// AcceptCopy is a flag of `tumbler node run`. The node starts although its Raft log was copied, for instance to another disk. Only the newest copy may run.
+	// AcceptCopy is a flag of `tumbler node run`. The node starts although its Raft log was copied,
+	// for instance to another disk. Only the newest copy may run.
 	AcceptCopy bool `yaml:"-"`
 
 	warnings   []string // about replaced keys in the file
@@ -78,21 +89,25 @@ type Config struct {
 	file       string   // from which LoadConfig has read it; "" if that cannot be read again
 }
 
-// Listen has the addresses of the node. A port that is 0 or missing gets its default, which depends on the unit's number.
+// Listen has the addresses of the node. A port that is 0 or missing gets its default, which depends
+// on the unit's number.
 type Listen struct {
 	// Host is the address to listen on: an IP address or a name. Default 127.0.0.1.
 	Host string `yaml:"host"`
-	// Advertise is the host at which other nodes reach this one. Default: Host; required if that is 0.0.0.0 or ::.
+	// Advertise is the host at which other nodes reach this one. Default: Host; required if that is
+	// 0.0.0.0 or ::.
 	Advertise string `yaml:"advertise"`
 	// API is the TCP port of /api/v2 and /admin/v1, TLS 1.3. Default 8433 + 10 × number.
 	API int `yaml:"api"`
 	// Cluster is the TCP port for other nodes, mutual TLS 1.3. Default: API default + 1.
 	Cluster int `yaml:"cluster"`
-	// GREP11 is the TCP port of GREP11 and of the PKCS #11 module: gRPC with TLS 1.3. Default: API + 2.
+	// GREP11 is the TCP port of GREP11 and of the PKCS #11 module: gRPC with TLS 1.3. Default:
+	// API + 2.
 	GREP11 int `yaml:"grep11"`
 	// Health is the TCP port of /healthz, /readyz and /metrics. Default: API default + 3.
 	Health int `yaml:"health"`
-	// HealthHost is the address of that port. It has TLS 1.3 without client certificates, and on loopback also plain HTTP. Default 127.0.0.1.
+	// HealthHost is the address of that port. It has TLS 1.3 without client certificates, and on
+	// loopback also plain HTTP. Default 127.0.0.1.
 	HealthHost string `yaml:"health_host"`
 }
 
@@ -111,11 +126,13 @@ const (
 
 // Sealing says how the file of the crypto unit is encrypted.
 type Sealing struct {
-	// Type is keyfile: with a key in a file, or transit: with a key of another service. If both are configured, the other one only decrypts. That is how a node
-	// changes from one to the other. Default keyfile.
+	// Type is keyfile: with a key in a file, or transit: with a key of another service. If both are
+	// configured, the other one only decrypts. That is how a node changes from one to the other.
+	// Default keyfile.
 	Type string `yaml:"type"`
-	// KeyFile has one or more keys. Each line is the base64 of 32 random bytes. The first key encrypts, and all of them decrypt. Only the owner may be able to
-	// read the file. It should be on another disk than DataDir. Required with the type keyfile.
+	// KeyFile has one or more keys. Each line is the base64 of 32 random bytes. The first key
+	// encrypts, and all of them decrypt. Only the owner may be able to read the file. It should be
+	// on another disk than DataDir. Required with the type keyfile.
 	KeyFile string `yaml:"key_file"`
 	// Transit is required with the type transit.
 	Transit *Transit `yaml:"transit"`
@@ -131,11 +148,14 @@ func (s Sealing) secretFile() string {
 
 // Disk says how much space must be free for DataDir. Sizes are in MiB.
 type Disk struct {
-	// MinFree: while less is free on the disk of a member, no node rewraps, and the member accepts no new keys. If it is the leader, the whole cluster accepts
-	// none. Default 512; at least twice Reserve.
+	// MinFree: while less is free on the disk of a member, no node rewraps, and the member accepts
+	// no new keys. If it is the leader, the whole cluster accepts none. Default 512; at least twice
+	// Reserve.
 	MinFree uint64 `yaml:"min_free_mib"`
-	// Reserve is the size of a file in DataDir. When less than this is free, the node deletes the file, so that a rotation can still be cancelled or finished. It
-	// creates the file again when there is space. The audit log leaves one and a half times this size free, except for calls of operators. Default 64.
+	// Reserve is the size of a file in DataDir. When less than this is free, the node deletes the
+	// file, so that a rotation can still be cancelled or finished. It creates the file again when
+	// there is space. The audit log leaves one and a half times this size free, except for calls of
+	// operators. Default 64.
 	Reserve uint64 `yaml:"reserve_mib"`
 }
 
@@ -144,7 +164,8 @@ const mebibyte = 1 << 20
 func (d Disk) minFreeBytes() uint64 { return d.MinFree * mebibyte }
 func (d Disk) reserveBytes() uint64 { return d.Reserve * mebibyte }
 
-// auditMinFreeBytes returns how much space the audit log leaves free. Otherwise any client could fill the disk with calls, and so stop the node.
+// auditMinFreeBytes returns how much space the audit log leaves free. Otherwise any client could
+// fill the disk with calls, and so stop the node.
 func (d Disk) auditMinFreeBytes() uint64 { return d.reserveBytes() * 3 / 2 }
 
 // Audit configures the files of the audit log, in audit/ under DataDir.
@@ -153,7 +174,8 @@ type Audit struct {
 	FileSize uint64 `yaml:"file_mib"`
 	// FileAge is the age after which the next file begins. Default 24h.
 	FileAge time.Duration `yaml:"file_age"`
-	// Keep is how long a finished file is kept, at least FileAge. 0s: forever, which is the default.
+	// Keep is how long a finished file is kept, at least FileAge. 0s: forever, which is the
+	// default.
 	Keep time.Duration `yaml:"keep"`
 }
 
@@ -165,24 +187,28 @@ const (
 
 // Timeouts are durations such as 500ms, 5s or 1m.
 type Timeouts struct {
-	// Heartbeat is how long a follower waits for the leader before it starts an election. Default 500ms.
+	// Heartbeat is how long a follower waits for the leader before it starts an election. Default
+	// 500ms.
 	Heartbeat time.Duration `yaml:"heartbeat"`
 	// Election is how long a candidate waits for votes. Default 500ms; at least Heartbeat.
 	Election time.Duration `yaml:"election"`
-	// Lease is how long a node may make no progress with a partition before another node gets it. Default 5s; at least four times Election, so that a change of
-	// the leader moves no partition.
+	// Lease is how long a node may make no progress with a partition before another node gets it.
+	// Default 5s; at least four times Election, so that a change of the leader moves no partition.
 	Lease time.Duration `yaml:"lease"`
-	// Fence is how long the last steps of a rotation wait for an unreachable unit before it is fenced. Default 30s; at least Lease.
+	// Fence is how long the last steps of a rotation wait for an unreachable unit before it is
+	// fenced. Default 30s; at least Lease.
 	Fence time.Duration `yaml:"fence"`
 }
 
 // Rewrap configures how keys are encrypted again during a rotation.
 type Rewrap struct {
-	// MaxClientLatency is how long a client of any node may wait for the cluster before nodes rewrap more slowly. Default 20ms.
+	// MaxClientLatency is how long a client of any node may wait for the cluster before nodes
+	// rewrap more slowly. Default 20ms.
 	MaxClientLatency time.Duration `yaml:"max_client_latency"`
 }
 
-// Keys has the times and networks in the rules for keys. Each node applies its own values, so all nodes need the same ones.
+// Keys has the times and networks in the rules for keys. Each node applies its own values, so all
+// nodes need the same ones.
 type Keys struct {
 	// EnableAfter is how long after it was disabled a key can be enabled. Default 30s.
 	EnableAfter time.Duration `yaml:"enable_after"`
@@ -190,16 +216,19 @@ type Keys struct {
 	RestoreAfter time.Duration `yaml:"restore_after"`
 	// PurgeAfter is how long after its deletion a key can be purged. Default 4h.
 	PurgeAfter time.Duration `yaml:"purge_after"`
-	// PolicyMonth is the length of a month in rotation policies. Default 720h, which is 30 days; at most 31 days.
+	// PolicyMonth is the length of a month in rotation policies. Default 720h, which is 30 days; at
+	// most 31 days.
 	PolicyMonth time.Duration `yaml:"policy_month"`
 	// DestroyAfter is how long after its deactivation a managed key can be destroyed. Default 4h.
 	DestroyAfter time.Duration `yaml:"destroy_after"`
-	// CheckEvery is the time between two checks of a managed key in each of its keystores. Default 6h.
+	// CheckEvery is the time between two checks of a managed key in each of its keystores. Default
+	// 6h.
 	CheckEvery time.Duration `yaml:"check_every"`
-	// MaxMasterKeyAge is the age of the master key above which the status warns, and an alert fires.
-	// 0s: no limit, which is the default.
+	// MaxMasterKeyAge is the age of the master key above which the status warns, and an alert
+	// fires. 0s: no limit, which is the default.
 	MaxMasterKeyAge time.Duration `yaml:"max_master_key_age,omitempty"`
-	// PrivateNetworks are the networks that the policy allowedNetwork calls private. Default: loopback, and those of RFC 1918 and RFC 4193.
+	// PrivateNetworks are the networks that the policy allowedNetwork calls private. Default:
+	// loopback, and those of RFC 1918 and RFC 4193.
 	PrivateNetworks []string `yaml:"private_networks,omitempty"`
 }
 
@@ -219,12 +248,15 @@ type Log struct {
 
 // Webhook is a receiver of notifications. docs/operate/notifications.md says how it must answer.
 type Webhook struct {
-	// URL is where the receiver accepts notifications. It must begin with https://, except for a receiver on this machine. Required.
+	// URL is where the receiver accepts notifications. It must begin with https://, except for a
+	// receiver on this machine. Required.
 	URL string `yaml:"url"`
-	// SecretFile has one or more secrets with which notifications are signed. Each line is whsec_ and the base64 of 24 to 64 random bytes. Only the owner may
-	// be able to read the file. Required.
+	// SecretFile has one or more secrets with which notifications are signed. Each line is whsec_
+	// and the base64 of 24 to 64 random bytes. Only the owner may be able to read the file.
+	// Required.
 	SecretFile string `yaml:"secret_file"`
-	// CA is the PEM file of the CA that signed the receiver's certificate. Default: the CAs of the system.
+	// CA is the PEM file of the CA that signed the receiver's certificate. Default: the CAs of the
+	// system.
 	CA string `yaml:"ca"`
 }
 
@@ -239,16 +271,19 @@ type OIDC struct {
 	Issuer string `yaml:"issuer"`
 	// ClientID is the name under which the provider knows the cluster. Required.
 	ClientID string `yaml:"client_id"`
-	// ClientSecretFile has the secret for ClientID. Only the owner may be able to read it. Required.
+	// ClientSecretFile has the secret for ClientID. Only the owner may be able to read it.
+	// Required.
 	ClientSecretFile string `yaml:"client_secret_file"`
 	// CA is the CA of the provider's certificate. Default: the CAs of the operating system.
 	CA string `yaml:"ca"`
-	// Address is the URL under which browsers reach this node, or the load balancer before it. Default https://ADVERTISE:API. The provider must know the
-	// redirect URI ADDRESS/ui/oidc/callback.
+	// Address is the URL under which browsers reach this node, or the load balancer before it.
+	// Default https://ADVERTISE:API. The provider must know the redirect URI
+	// ADDRESS/ui/oidc/callback.
 	Address string `yaml:"address"`
 	// GroupsClaim is the claim with the groups of a person. Default groups.
 	GroupsClaim string `yaml:"groups_claim"`
-	// Groups has the id of an API key for each group. People in the group get its roles. For people in several groups, the first one counts. Required.
+	// Groups has the id of an API key for each group. People in the group get its roles. For people
+	// in several groups, the first one counts. Required.
 	Groups yaml.MapSlice `yaml:"groups"`
 }
 
@@ -280,8 +315,9 @@ const (
 // DefaultPort returns the default API port of a unit.
 func DefaultPort(number uint32) int { return basePort + portsPerUnit*int(number) }
 
-// LoadConfig reads and validates a configuration file, sets the defaults, and makes paths absolute. The error has every problem with its key and what to do.
-// [Config.CheckFiles] checks the files that the configuration names.
+// LoadConfig reads and validates a configuration file, sets the defaults, and makes paths absolute.
+// The error has every problem with its key and what to do. [Config.CheckFiles] checks the files
+// that the configuration names.
 func LoadConfig(path string) (Config, error) {
 	absolute, err := filepath.Abs(path)
 	if err != nil {
@@ -304,7 +340,8 @@ func LoadConfig(path string) (Config, error) {
 	return c.ResolvePaths(filepath.Dir(absolute)), nil
 }
 
-// ParseConfig is like LoadConfig, for the content of a file. It does not make relative paths absolute.
+// ParseConfig is like LoadConfig, for the content of a file. It does not make relative paths
+// absolute.
 func ParseConfig(data []byte) (Config, error) {
 	for i, line := range bytes.Split(data, []byte("\n")) {
 		if !utf8.Valid(line) { // the decoder would change invalid bytes without an error
@@ -335,8 +372,8 @@ func ParseConfig(data []byte) (Config, error) {
 // decimal matches numbers that the YAML decoder does not change.
 var decimal = regexp.MustCompile(`^(0|-?[1-9][0-9]*)$`)
 
-// checkNumbers rejects numbers that the YAML decoder would change without an error. The decoder reads 010 as 8, and 2.5 as 2, even
-// where a file name is expected.
+// checkNumbers rejects numbers that the YAML decoder would change without an error. The decoder
+// reads 010 as 8, and 2.5 as 2, even where a file name is expected.
 func checkNumbers(text string) error {
 	if strings.Count(text, "[")+strings.Count(text, "{") > 1000 { // the decoder would need minutes
 		return errors.New("the file has more than 1,000 brackets: it is the wrong file")
@@ -350,7 +387,8 @@ func checkNumbers(text string) error {
 	return nil
 }
 
-// withKey explains the errors about an invalid duration, for which the decoder names no key, and about a URL that it has split at the colon.
+// withKey explains the errors about an invalid duration, for which the decoder names no key, and
+// about a URL that it has split at the colon.
 func withKey(err error, text string) error {
 	for _, t := range lexer.Tokenize(text) {
 		if strings.Contains(t.Value, "://") && t.NextType() == token.MappingValueType {
@@ -363,7 +401,8 @@ func withKey(err error, text string) error {
 	return err
 }
 
-// defaults returns the defaults that do not depend on other values. The file is decoded into them, so that a 0 in the file replaces a default.
+// defaults returns the defaults that do not depend on other values. The file is decoded into them,
+// so that a 0 in the file replaces a default.
 func defaults() Config {
 	return Config{
 		Sealing: Sealing{Type: SealingKeyFile},

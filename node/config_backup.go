@@ -20,7 +20,8 @@ type Backup struct {
 	Bucket *BackupBucket `yaml:"bucket,omitempty"`
 }
 
-// BackupBucket is a bucket of an S3 service. docs/operate/backup-and-restore.md says which rights the node needs.
+// BackupBucket is a bucket of an S3 service. docs/operate/backup-and-restore.md says which rights
+// the node needs.
 type BackupBucket struct {
 	// Endpoint is the URL of the service: https://, except for one on this machine. Required.
 	Endpoint string `yaml:"endpoint"`

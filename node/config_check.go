@@ -274,8 +274,9 @@ func (v *validation) checkOIDC(o OIDC) {
 	}
 }
 
-// CheckFiles checks the files that the configuration names: whether they exist, whether other users can read private keys, and whether the content is valid. It
-// returns all problems as joined *ConfigError.
+// CheckFiles checks the files that the configuration names: whether they exist, whether other users
+// can read private keys, and whether the content is valid. It returns all problems as joined
+// *ConfigError.
 func (c Config) CheckFiles() error {
 	var problems []error
 	transit := cmp.Or(c.Sealing.Transit, new(Transit))
@@ -317,8 +318,8 @@ func (c Config) CheckFiles() error {
 	return errors.Join(problems...)
 }
 
-// CheckOIDCFiles checks the files for signing in with an OpenID provider. It returns all problems as joined *ConfigError. A node starts nevertheless, since people
-// can sign in with API keys.
+// CheckOIDCFiles checks the files for signing in with an OpenID provider. It returns all problems
+// as joined *ConfigError. A node starts nevertheless, since people can sign in with API keys.
 func (c Config) CheckOIDCFiles() error {
 	if c.OIDC == nil {
 		return nil

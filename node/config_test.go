@@ -35,8 +35,8 @@ const oidcSection = `
     "4711": 5d4c2a1e-1111-4222-8333-444455556667
 `
 
-// TestOIDC checks what the web pages get: the defaults, and the groups in the order of the file. It also checks the errors for a missing secret and for a CA
-// file without a certificate.
+// TestOIDC checks what the web pages get: the defaults, and the groups in the order of the file. It
+// also checks the errors for a missing secret and for a CA file without a certificate.
 func TestOIDC(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "node.yaml")
 	writeFile(t, path, minimalConfig+"oidc:"+oidcSection, 0o644)
@@ -83,8 +83,8 @@ func TestEveryFileInConfigsIsValid(t *testing.T) {
 	}
 }
 
-// TestCommentedDefaultsInConfigsAreTheDefaults parses each file twice: as it is, and with the defaults that it shows in comments. Both must give the same
-// configuration.
+// TestCommentedDefaultsInConfigsAreTheDefaults parses each file twice: as it is, and with the
+// defaults that it shows in comments. Both must give the same configuration.
 func TestCommentedDefaultsInConfigsAreTheDefaults(t *testing.T) {
 	commented := regexp.MustCompile(`(?m)^( *)# ([a-z_]+: [0-9a-z]+)( +#.*)?$`)
 	for _, name := range []string{"operational.yaml", "recovery.yaml"} {

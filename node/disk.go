@@ -23,8 +23,10 @@ import (
 // reserveFileName is a file in data_dir that the node deletes when the disk is nearly full.
 const reserveFileName = "reserve"
 
-// diskMonitor checks the free space on the disk of data_dir. If less than disk.min_free_mib is free, this node accepts no new keys, and no node rewraps. So
-// there is space to finish a rotation, or to cancel it. If still less is free, diskMonitor deletes a reserve file to free space for that.
+// diskMonitor checks the free space on the disk of data_dir. If less than disk.min_free_mib is
+// free, this node accepts no new keys, and no node rewraps. So there is space to finish a rotation,
+// or to cancel it. If still less is free, diskMonitor deletes a reserve file to free space for
+// that.
 type diskMonitor struct {
 	config  Config
 	log     hclog.Logger
@@ -155,7 +157,8 @@ var ErrDisk = errors.New("the disk of data_dir cannot be written")
 // ErrDescriptors stops a node that cannot open more files.
 var ErrDescriptors = errors.New("there are no file descriptors left")
 
-// explainError adds to an error what the operator can do about it, if its cause is the disk or a limit of the machine.
+// explainError adds to an error what the operator can do about it, if its cause is the disk or a
+// limit of the machine.
 func (c Config) explainError(err error) error {
 	if err == nil || errors.Is(err, ErrDisk) || errors.Is(err, ErrDescriptors) {
 		return err
@@ -183,14 +186,16 @@ func (c Config) explainError(err error) error {
 var errMayBeLastCopy = errors.New("if the other nodes do not serve, or if a machine was set back, this disk may have the only copy " +
 	"of some keys: then delete nothing, and see docs/operate/disasters.md")
 
-// isInDataDir reports whether an error is about a file in data_dir, and not for instance about a port.
+// isInDataDir reports whether an error is about a file in data_dir, and not for instance about a
+// port.
 func (c Config) isInDataDir(err error) bool {
 	var path *fs.PathError
 	var link *os.LinkError
 	return errors.As(err, &path) && strings.HasPrefix(path.Path, c.DataDir) || errors.As(err, &link) && strings.HasPrefix(link.New, c.DataDir)
 }
 
-// handleUnitError stops the node if err means that the crypto unit cannot write its file. Such a unit can sign no statement.
+// handleUnitError stops the node if err means that the crypto unit cannot write its file. Such a
+// unit can sign no statement.
 func (n *Node) handleUnitError(err error) {
 	explained := n.config.explainError(err)
 	if !errors.Is(explained, ErrDisk) && !isTemporary(err) && n.config.isInDataDir(err) {
@@ -201,7 +206,8 @@ func (n *Node) handleUnitError(err error) {
 	}
 }
 
-// isTemporary reports whether the next attempt may succeed. Then the error says nothing about the disk.
+// isTemporary reports whether the next attempt may succeed. Then the error says nothing about the
+// disk.
 func isTemporary(err error) bool {
 	return errors.Is(err, ErrDescriptors) || slices.ContainsFunc([]error{syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM, syscall.EINTR, syscall.EAGAIN},
 		func(temporary error) bool { return errors.Is(err, temporary) })

@@ -16,10 +16,12 @@ import (
 	"tumbler/fsm"
 )
 
-// ErrStateDiverged stops a node whose replicated state is not that of the majority. It must not serve keys or vote.
+// ErrStateDiverged stops a node whose replicated state is not that of the majority. It must not
+// serve keys or vote.
 var ErrStateDiverged = errors.New("this node's replicated state differs from that of the majority")
 
-// divergedFileName is a file in state/ that keeps the node from starting again. It disappears with that directory.
+// divergedFileName is a file in state/ that keeps the node from starting again. It disappears with
+// that directory.
 const divergedFileName = "DIFFERS"
 
 func (c Config) divergedFile() string { return filepath.Join(c.DataDir, "state", divergedFileName) }
@@ -30,7 +32,8 @@ func (c Config) divergedError(index uint64) error {
 		ErrStateDiverged, index, c.DataDir, c.Number)
 }
 
-// checkNotDiverged returns an error if this node has stopped before because its state differs from that of the majority.
+// checkNotDiverged returns an error if this node has stopped before because its state differs from
+// that of the majority.
 func (c Config) checkNotDiverged() error {
 	text, err := os.ReadFile(c.divergedFile())
 	if errors.Is(err, fs.ErrNotExist) {
@@ -46,7 +49,8 @@ func (c Config) checkNotDiverged() error {
 	return c.divergedError(index)
 }
 
-// Digest lets every member compute the digest of its state at one index. A node whose digest is not that of the majority stops.
+// Digest lets every member compute the digest of its state at one index. A node whose digest is not
+// that of the majority stops.
 func (n adminBackend) Digest(ctx context.Context) (client.DigestReport, error) {
 	if err := n.replica.requireLeader(ctx); err != nil {
 		return client.DigestReport{}, err
@@ -73,8 +77,8 @@ func (n adminBackend) Digest(ctx context.Context) (client.DigestReport, error) {
 	return out, nil
 }
 
-// compareDigests returns the digest of every member's state at an index, and the one that more than half of the members with a vote have. majority is "" if
-// there is none.
+// compareDigests returns the digest of every member's state at an index, and the one that more than
+// half of the members with a vote have. majority is "" if there is none.
 func (n *Node) compareDigests(ctx context.Context, index uint64) (nodes []client.NodeDigest, majority string) {
 	members := n.cluster.Members()
 	votes, voters := map[string]int{}, 0
@@ -99,7 +103,8 @@ func (n *Node) compareDigests(ctx context.Context, index uint64) (nodes []client
 	return nodes, majority
 }
 
-// digestsAgree reports whether a majority has one digest, and no node has another one. Nodes without a digest do not count.
+// digestsAgree reports whether a majority has one digest, and no node has another one. Nodes
+// without a digest do not count.
 func digestsAgree(nodes []client.NodeDigest, majority string) bool {
 	return majority != "" && !slices.ContainsFunc(nodes, func(n client.NodeDigest) bool { return n.Digest != "" && n.Digest != majority })
 }
@@ -116,7 +121,8 @@ func (n *Node) handleDigest(ctx context.Context, _ cluster.Peer, body []byte) ([
 // divergedStopDelay gives the node time to send its answer before it stops.
 const divergedStopDelay = 300 * time.Millisecond
 
-// handleDiverged stops this node if its state differs from that of the majority. It compares the digests itself, because the calling node may be compromised.
+// handleDiverged stops this node if its state differs from that of the majority. It compares the
+// digests itself, because the calling node may be compromised.
 func (n *Node) handleDiverged(ctx context.Context, _ cluster.Peer, body []byte) ([]byte, error) {
 	index, err := decodeNumber(body, nil)
 	if err != nil {

@@ -13,7 +13,8 @@ import (
 	"tumbler/rewrap"
 )
 
-// FuzzParseConfig: an accepted configuration is valid, has only known keys, and does not change when it is written and parsed again.
+// FuzzParseConfig: an accepted configuration is valid, has only known keys, and does not change
+// when it is written and parsed again.
 func FuzzParseConfig(f *testing.F) {
 	f.Add([]byte(minimalConfig))
 	f.Add([]byte(minimalConfig + "timeouts: {lease: 6s}\nlog: {level: debug}\n"))
@@ -43,7 +44,8 @@ func FuzzParseConfig(f *testing.F) {
 	})
 }
 
-// FuzzJoinPlan: an accepted plan either creates a cluster or joins one, and does not change when it is written and read again.
+// FuzzJoinPlan: an accepted plan either creates a cluster or joins one, and does not change when it
+// is written and read again.
 func FuzzJoinPlan(f *testing.F) {
 	plans, _, err := PlanCluster([]string{"a:1", "b:1"}, "alice", time.Unix(1e9, 0))
 	if err != nil {
@@ -66,8 +68,8 @@ func FuzzJoinPlan(f *testing.F) {
 	})
 }
 
-// FuzzCalls: the JSON of calls between nodes does not change when it is decoded and encoded again. Unknown fields are allowed, because a later release may have
-// more.
+// FuzzCalls: the JSON of calls between nodes does not change when it is decoded and encoded again.
+// Unknown fields are allowed, because a later release may have more.
 func FuzzCalls(f *testing.F) {
 	f.Add([]byte(`{"number":2,"free":5,"low":true,"clock":"2026-11-25T12:00:00.5Z","time":"2026-11-25T07:00:00+00:00"}`))
 	f.Add([]byte(`{"administrators":"MAA=","signatures":["MAA="],"known":true,"removed":7}`))

@@ -17,7 +17,8 @@ import (
 	"tumbler/overload"
 )
 
-// startHealthServers opens the health port. If listen.health_host is one address for other machines, it also opens the same port of 127.0.0.1.
+// startHealthServers opens the health port. If listen.health_host is one address for other
+// machines, it also opens the same port of 127.0.0.1.
 func startHealthServers(l Listen, handler http.Handler, credentials *cluster.CertReloader, log hclog.Logger) ([]*server, error) {
 	port, err := listenTCP("listen.health", l.HealthHost, l.Health)
 	if err != nil {
@@ -42,8 +43,9 @@ func healthConnectionLimits() overload.Limits {
 	return overload.Limits{Accepted: 64, Handshaking: 32, Anonymous: 32}.WithinDescriptors(5)
 }
 
-// healthTLS returns the TLS settings of the health port: the current certificate of the API port, even if it has expired, and no client certificates. Without
-// HTTP/2, a connection has one request at a time.
+// healthTLS returns the TLS settings of the health port: the current certificate of the API port,
+// even if it has expired, and no client certificates. Without HTTP/2, a connection has one request
+// at a time.
 func healthTLS(credentials *cluster.CertReloader) *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		config := credentials.Config().Clone()
@@ -52,7 +54,8 @@ func healthTLS(credentials *cluster.CertReloader) *tls.Config {
 	}}
 }
 
-// healthHandler serves /healthz (the process runs), /readyz (the node does its work), /readyz/keys (it also serves keys) and /metrics.
+// healthHandler serves /healthz (the process runs), /readyz (the node does its work), /readyz/keys
+// (it also serves keys) and /metrics.
 func healthHandler(n *Node) (http.Handler, error) {
 	registry, err := newRegistry(n)
 	if err != nil {
@@ -89,8 +92,8 @@ func healthHandler(n *Node) (http.Handler, error) {
 	}), nil
 }
 
-// readinessHandler answers with 200 if whyNot returns "", and otherwise with 503. Only a caller on this machine gets the reason, because it can name files and the
-// addresses of other nodes.
+// readinessHandler answers with 200 if whyNot returns "", and otherwise with 503. Only a caller on
+// this machine gets the reason, because it can name files and the addresses of other nodes.
 func readinessHandler(config Config, whyNot func() string) http.HandlerFunc {
 	shared := newSharedResult(whyNot)
 	return func(w http.ResponseWriter, r *http.Request) {
@@ -106,7 +109,8 @@ func readinessHandler(config Config, whyNot func() string) http.HandlerFunc {
 	}
 }
 
-// sharedResult keeps anonymous callers from making work for the node: callers on other machines get the same result for a second.
+// sharedResult keeps anonymous callers from making work for the node: callers on other machines get
+// the same result for a second.
 type sharedResult[T any] struct {
 	compute func() T
 	busy    chan struct{} // has an element while a caller uses the fields below
@@ -118,7 +122,8 @@ func newSharedResult[T any](compute func() T) *sharedResult[T] {
 	return &sharedResult[T]{compute: compute, busy: make(chan struct{}, 1)}
 }
 
-// get returns the result for a request. ok is false if the caller has left while it waited for another one.
+// get returns the result for a request. ok is false if the caller has left while it waited for
+// another one.
 func (s *sharedResult[T]) get(r *http.Request) (value T, ok bool) {
 	select {
 	case s.busy <- struct{}{}:
@@ -144,7 +149,8 @@ func writeJSON(w http.ResponseWriter, status int, body any) {
 	_ = json.NewEncoder(w).Encode(body) // fails only if the client is gone
 }
 
-// noKeysReason returns why a load balancer should send this node no requests for keys, or "" if it should.
+// noKeysReason returns why a load balancer should send this node no requests for keys, or "" if it
+// should.
 func (n *Node) noKeysReason() string {
 	if n.config.Role == RoleRecovery {
 		return "this is a recovery node: it never serves keys"

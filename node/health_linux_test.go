@@ -22,7 +22,8 @@ import (
 	"tumbler/tests/fixtures/need"
 )
 
-// TestHealthPortForOtherMachines calls the health port at an address that is not loopback, in a network namespace of its own. The node's certificate has expired.
+// TestHealthPortForOtherMachines calls the health port at an address that is not loopback, in a
+// network namespace of its own. The node's certificate has expired.
 func TestHealthPortForOtherMachines(t *testing.T) {
 	need.Programs(t, "ip")
 	n := newTestNode(t)
@@ -84,7 +85,8 @@ func expiredCredentials(t *testing.T, files TLS) *cluster.CertReloader {
 	return credentials
 }
 
-// getInThisThread returns the status of an answer, whether the connection stays open, and the body. An http.Client would connect in another thread.
+// getInThisThread returns the status of an answer, whether the connection stays open, and the body.
+// An http.Client would connect in another thread.
 func getInThisThread(t *testing.T, url string) string {
 	t.Helper()
 	request, err := http.NewRequest(http.MethodGet, url, nil)

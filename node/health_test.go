@@ -9,7 +9,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// TestHealthPortAnswersConcurrentCalls: if the node closed some of many connections, a monitor would report that the node is down.
+// TestHealthPortAnswersConcurrentCalls: if the node closed some of many connections, a monitor
+// would report that the node is down.
 func TestHealthPortAnswersConcurrentCalls(t *testing.T) {
 	credentials, err := newAPICredentials(issueCertificate(t), 1, time.Now, hclog.NewNullLogger())
 	if err != nil {

@@ -14,8 +14,9 @@ import (
 // supportedFeatureLevel returns the highest feature level that this node supports.
 func supportedFeatureLevel() uint32 { return fsm.FeatureLevel }
 
-// wallClock returns the time that the clock of this machine shows. It may be wrong: use clock.Clock for decisions. The result has no monotonic clock reading.
-// With one, a comparison of two times would not show that the clock was changed.
+// wallClock returns the time that the clock of this machine shows. It may be wrong: use clock.Clock
+// for decisions. The result has no monotonic clock reading. With one, a comparison of two times
+// would not show that the clock was changed.
 func wallClock() time.Time { return time.Now().Round(0) }
 
 // leaseClock returns cluster.Config.LeaseClock. nil is the default.

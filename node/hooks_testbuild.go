@@ -20,7 +20,8 @@ import (
 // builtFeatureLevel is set by the linker in a build that stands for a newer release.
 var builtFeatureLevel string
 
-// supportedFeatureLevel returns builtFeatureLevel or $TUMBLER_FEATURE_LEVEL if one is set, so that a test can run a node of a newer release.
+// supportedFeatureLevel returns builtFeatureLevel or $TUMBLER_FEATURE_LEVEL if one is set, so that
+// a test can run a node of a newer release.
 func supportedFeatureLevel() uint32 {
 	if level, err := strconv.ParseUint(cmp.Or(builtFeatureLevel, os.Getenv("TUMBLER_FEATURE_LEVEL")), 10, 32); err == nil {
 		return uint32(level)
@@ -31,7 +32,8 @@ func supportedFeatureLevel() uint32 {
 // wallClock returns a time that a test can change for one node.
 func wallClock() time.Time { return failpoint.Now().Round(0) }
 
-// leaseClock returns a clock that runs $TUMBLER_CLOCK_RATE times as fast as the machine's, so that a test can let the clocks of nodes run apart.
+// leaseClock returns a clock that runs $TUMBLER_CLOCK_RATE times as fast as the machine's, so that
+// a test can let the clocks of nodes run apart.
 func leaseClock() func() time.Duration {
 	rate, err := strconv.ParseFloat(os.Getenv("TUMBLER_CLOCK_RATE"), 64)
 	if err != nil {
@@ -46,7 +48,8 @@ func snapshotBytes() int64 {
 	return size
 }
 
-// stopOnSignal lets the leak test search the memory of this process. On SIGUSR1 the process frees its unused memory and stops until SIGCONT.
+// stopOnSignal lets the leak test search the memory of this process. On SIGUSR1 the process frees
+// its unused memory and stops until SIGCONT.
 func (n *Node) stopOnSignal(ctx context.Context) {
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGUSR1)
@@ -64,8 +67,8 @@ func (n *Node) stopOnSignal(ctx context.Context) {
 	}
 }
 
-// freeMemory frees all unused memory. The standard library keeps data about each signing key until a garbage collection has freed the key. So that data needs
-// another collection.
+// freeMemory frees all unused memory. The standard library keeps data about each signing key until
+// a garbage collection has freed the key. So that data needs another collection.
 func freeMemory() {
 	for range 2 {
 		freed, object := make(chan struct{}), new([64]byte)

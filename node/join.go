@@ -23,11 +23,13 @@ import (
 	"tumbler/strictjson"
 )
 
-// JoinPlanFile is the file in data_dir with a JoinPlan, as JSON. The node deletes it when it is a member. The plan is not in the configuration, so that a node
-// whose disk is lost or not mounted never creates a second cluster.
+// JoinPlanFile is the file in data_dir with a JoinPlan, as JSON. The node deletes it when it is a
+// member. The plan is not in the configuration, so that a node whose disk is lost or not mounted
+// never creates a second cluster.
 const JoinPlanFile = "join.json"
 
-// JoinPlan tells a new node how it becomes a member without an operator: it creates the cluster, or it joins with a token. `tumbler setup` writes the plan.
+// JoinPlan tells a new node how it becomes a member without an operator: it creates the cluster, or
+// it joins with a token. `tumbler setup` writes the plan.
 type JoinPlan struct {
 	Peers   []string    `json:"peers"`            // addresses of the other nodes' ports for nodes, as host:port
 	Expires time.Time   `json:"expires"`          // after this time the node does not create the cluster, and the tokens are not valid
@@ -52,8 +54,9 @@ type InvitedToken struct {
 
 const firstAPIKeyName = "bootstrap"
 
-// PlanCluster returns the plans for the nodes of a new cluster, and the secret of its first API key. Node N is at addresses[N-1], and has plans[N-1]. Node 1
-// creates the cluster. by is the name of the operator.
+// PlanCluster returns the plans for the nodes of a new cluster, and the secret of its first API
+// key. Node N is at addresses[N-1], and has plans[N-1]. Node 1 creates the cluster. by is the name
+// of the operator.
 func PlanCluster(addresses []string, by string, expires time.Time) (plans []JoinPlan, apiKey string, err error) {
 	key, apiKey, err := order.NewAPIKey(firstAPIKeyName)
 	if err != nil {
@@ -94,8 +97,10 @@ func decodeJoinPlan(data []byte) (plan JoinPlan, err error) {
 	return plan, plan.Validate()
 }
 
-// createCluster creates a Raft log with this node as the only member, and proposes the first command. If it was interrupted by a crash, the next call completes
-// the rest. If that is not possible, the next call returns cluster.ErrInterrupted: then raft/ and state/ in data_dir must be emptied.
+// createCluster creates a Raft log with this node as the only member, and proposes the first
+// command. If it was interrupted by a crash, the next call completes the rest. If that is not
+// possible, the next call returns cluster.ErrInterrupted: then raft/ and state/ in data_dir must be
+// emptied.
 func (n *Node) createCluster(ctx context.Context, c NewCluster, tokensExpire time.Time) (id fsm.ID, err error) {
 	if n.store.FeatureLevel() != 0 {
 		return id, fsm.ErrAlreadyBootstrapped
@@ -128,8 +133,9 @@ func (n *Node) createCluster(ctx context.Context, c NewCluster, tokensExpire tim
 	return id, err
 }
 
-// join makes this node a member of the cluster of the node at address. After the token it sends the identity of this node's unit, the configured instance,
-// and the feature level that this release supports. Node.admit checks them on the leader.
+// join makes this node a member of the cluster of the node at address. After the token it sends the
+// identity of this node's unit, the configured instance, and the feature level that this release
+// supports. Node.admit checks them on the leader.
 func (n *Node) join(ctx context.Context, address, token string) error {
 	if token != "" {
 		token += "/" + n.unit.Status().Identity.String() + "/" + n.config.Instance + "/" + fmt.Sprint(supportedFeatureLevel())
@@ -150,7 +156,8 @@ const (
 
 var errJoinPlan = errors.New("cannot use the file")
 
-// followJoinPlan makes this node a member, if data_dir has a JoinPlan. It also tries again after a rejection, because an operator may remove the cause.
+// followJoinPlan makes this node a member, if data_dir has a JoinPlan. It also tries again after a
+// rejection, because an operator may remove the cause.
 func (n *Node) followJoinPlan(ctx context.Context) {
 	path := filepath.Join(n.config.DataDir, JoinPlanFile)
 	data, err := durable.ReadFile(path)
@@ -186,7 +193,8 @@ func (n *Node) followJoinPlan(ctx context.Context) {
 	}
 }
 
-// createAsPlanned creates the cluster, unless it exists already. It returns nil if this node is a member afterwards.
+// createAsPlanned creates the cluster, unless it exists already. It returns nil if this node is a
+// member afterwards.
 func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
 	if !n.cluster.Bootstrapped() {
 		for _, address := range plan.Peers {
@@ -216,7 +224,8 @@ func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 	return nil
 }
 
-// joinAsPlanned asks one peer after the other to admit this node. It returns nil if this node is a member afterwards.
+// joinAsPlanned asks one peer after the other to admit this node. It returns nil if this node is a
+// member afterwards.
 func (n *Node) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
 	var first error
 	for _, address := range plan.Peers {
@@ -241,7 +250,8 @@ func (n *Node) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
 
 var errJoinStalled = errors.New("the join makes no progress")
 
-// joinUnlessStalled is like join, but it returns errJoinStalled if nothing arrives for joinStallTimeout. The node at address may have died meanwhile.
+// joinUnlessStalled is like join, but it returns errJoinStalled if nothing arrives for
+// joinStallTimeout. The node at address may have died meanwhile.
 func (n *Node) joinUnlessStalled(ctx context.Context, address, token string) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -267,7 +277,8 @@ func (n *Node) joinUnlessStalled(ctx context.Context, address, token string) err
 	return err
 }
 
-// joiningReason says how far this node has got with becoming a member. It returns "" if the node is not trying to become one.
+// joiningReason says how far this node has got with becoming a member. It returns "" if the node is
+// not trying to become one.
 func (n *Node) joiningReason() string {
 	if n.caughtUp.Load() {
 		return ""
@@ -290,7 +301,8 @@ func (n *Node) joiningReason() string {
 	return ""
 }
 
-// SetupPath is the path at the health port at which a node answers callers on its own machine with a SetupStatus.
+// SetupPath is the path at the health port at which a node answers callers on its own machine with
+// a SetupStatus.
 const SetupPath = "/setup"
 
 // SetupStatus is what `tumbler setup` asks the node on its machine.

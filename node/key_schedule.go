@@ -21,8 +21,8 @@ const (
 	maxUnrotatedDue = 10 * dueKeysAtOnce // after this many failures the cause is not the keys, so the leader waits for its next turn
 )
 
-// rotateKeysByPolicy gives root keys new versions when their rotation policies ask for that, while this node is the Raft leader. Keys that became due while the
-// cluster was down are rotated once.
+// rotateKeysByPolicy gives root keys new versions when their rotation policies ask for that, while
+// this node is the Raft leader. Keys that became due while the cluster was down are rotated once.
 func (n *Node) rotateKeysByPolicy(ctx context.Context) {
 	log := quiet.New(n.log.Named("policies"), quiet.Retries)
 	ticker := time.NewTicker(min(time.Minute, n.config.Keys.PolicyMonth/10))
@@ -39,7 +39,8 @@ func (n *Node) rotateKeysByPolicy(ctx context.Context) {
 	}
 }
 
-// rotateDueKeys rotates the keys that are due now. A key that cannot be rotated does not hold up the others. rotateDueKeys returns the last error.
+// rotateDueKeys rotates the keys that are due now. A key that cannot be rotated does not hold up
+// the others. rotateDueKeys returns the last error.
 func (n *Node) rotateDueKeys(ctx context.Context) (last error) {
 	unrotated := map[fsm.ID]bool{}
 	for ctx.Err() == nil && len(unrotated) < maxUnrotatedDue {

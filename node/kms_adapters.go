@@ -22,7 +22,8 @@ type kmsReader struct {
 	latency *latency.Meter
 }
 
-// clientReadTimeout is how long a call waits for the cluster to confirm that this node has the current state.
+// clientReadTimeout is how long a call waits for the cluster to confirm that this node has the
+// current state.
 const clientReadTimeout = 10 * time.Second
 
 func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
@@ -32,8 +33,9 @@ func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
 	return k.readWith(ctx, reads.Read)
 }
 
-// kmsProposer implements kms.Proposer. It rejects new keys while the disk of this node or of the leader is nearly full. It proposes a change only after the
-// audit log has an entry for the call on the disk.
+// kmsProposer implements kms.Proposer. It rejects new keys while the disk of this node or of the
+// leader is nearly full. It proposes a change only after the audit log has an entry for the call on
+// the disk.
 type kmsProposer struct {
 	batcher *commandBatcher
 	peers   *peerMonitor
@@ -101,7 +103,8 @@ func (n *Node) openAudit() *audit.Log {
 	})
 }
 
-// beginOwnCall begins an entry in the audit log for something that the node does by itself. name says on whose behalf.
+// beginOwnCall begins an entry in the audit log for something that the node does by itself. name
+// says on whose behalf.
 func (n *Node) beginOwnCall(action, name string) *audit.Call {
 	call := n.audit.Begin(action, audit.CorrelationID(""), n.config.clusterAddress())
 	call.Caller, call.Name = fmt.Sprintf("tumbler://node/%d", n.config.Number), name

@@ -8,7 +8,8 @@ import (
 	"tumbler/kms"
 )
 
-// TestClientLatencyIsMeasured: the latency of reads and changes counts. That of a command that creates many keys does not, because it always takes long.
+// TestClientLatencyIsMeasured: the latency of reads and changes counts. That of a command that
+// creates many keys does not, because it always takes long.
 func TestClientLatencyIsMeasured(t *testing.T) {
 	n := newTestNode(t)
 	at := time.Now()

@@ -11,8 +11,9 @@ import (
 	"tumbler/reconcile"
 )
 
-// leaderLoop proposes the commands of reconcile.LeaderTasks while this node is the Raft leader. It also creates the system keys, and removes nodes from the cluster
-// whose units were removed. The replicated state checks every command, so two nodes that both think that they lead do no harm.
+// leaderLoop proposes the commands of reconcile.LeaderTasks while this node is the Raft leader. It
+// also creates the system keys, and removes nodes from the cluster whose units were removed. The
+// replicated state checks every command, so two nodes that both think that they lead do no harm.
 type leaderLoop struct {
 	*Node
 	log           hclog.Logger
@@ -103,7 +104,8 @@ func (l *leaderLoop) proposeNext(ctx context.Context, tasks *reconcile.LeaderTas
 	return nil
 }
 
-// reportDownUnits tells the state which units are down, and which answer again. The state makes notifications of that.
+// reportDownUnits tells the state which units are down, and which answer again. The state makes
+// notifications of that.
 func (l *leaderLoop) reportDownUnits(ctx context.Context, view *fsm.View) error {
 	for _, u := range view.Units() {
 		down := l.peers.isDown(u.Number, u.Down)

@@ -55,7 +55,8 @@ func (n *Node) verifyIfAwaited(ctx context.Context, b *admin.Backup, dir string,
 	}
 }
 
-// endWriter calls atEnd before it writes the last byte. So the client's next command sees its effect.
+// endWriter calls atEnd before it writes the last byte. So the client's next command sees its
+// effect.
 type endWriter struct {
 	to    io.Writer
 	left  int64 // bytes

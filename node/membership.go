@@ -16,8 +16,9 @@ import (
 	"tumbler/fsm"
 )
 
-// admit decides on the leader whether a node may join, and uses up its token. sent has the token, the identity of the node's unit, the instance for which
-// the node is configured, and the feature level that it supports, separated by slashes: see Node.join.
+// admit decides on the leader whether a node may join, and uses up its token. sent has the token,
+// the identity of the node's unit, the instance for which the node is configured, and the feature
+// level that it supports, separated by slashes: see Node.join.
 func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	token, rest, _ := strings.Cut(sent, "/")
 	identity, rest, _ := strings.Cut(rest, "/")
@@ -66,7 +67,8 @@ func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	return err
 }
 
-// checkInstance returns an error if the node is configured for another instance than that of the state.
+// checkInstance returns an error if the node is configured for another instance than that of the
+// state.
 func checkInstance(view *fsm.View, configured string) error {
 	if instance := view.Cluster().Instance.String(); instance != configured {
 		return fmt.Errorf("%w %.40q, but the cluster's instance is %s: correct the configuration, and start the node again", errWrongInstance, configured, instance)
@@ -95,12 +97,14 @@ func (n *Node) mayRemove(ctx context.Context, number uint32) error {
 	return admin.ValidateRemoval(view, number, func() bool { return n.cluster.HasLostLog(ctx, number) })
 }
 
-// membershipTimeout limits one change of the membership, because the leader's other work waits for it.
+// membershipTimeout limits one change of the membership, because the leader's other work waits for
+// it.
 const membershipTimeout = 5 * time.Second
 
-// syncMembership removes nodes from the cluster whose units an order has removed from the instance. It also removes units from the state that are not enrolled
-// and have no node. It makes one change at a time. If too few nodes answer for the removal of one member, it tries the next one, because that may be one of the
-// nodes that do not answer.
+// syncMembership removes nodes from the cluster whose units an order has removed from the instance.
+// It also removes units from the state that are not enrolled and have no node. It makes one change
+// at a time. If too few nodes answer for the removal of one member, it tries the next one, because
+// that may be one of the nodes that do not answer.
 func (l *leaderLoop) syncMembership(ctx context.Context, view *fsm.View) (err error) {
 	members := memberNumbers(l.cluster.Members())
 	rotation, ok := view.Rotation()
@@ -121,8 +125,8 @@ func (l *leaderLoop) syncMembership(ctx context.Context, view *fsm.View) (err er
 	return err
 }
 
-// removeMember removes a member from the cluster. Raft still sends this change to the member, and all log entries before it. So the member learns from its own
-// state why it must stop.
+// removeMember removes a member from the cluster. Raft still sends this change to the member, and
+// all log entries before it. So the member learns from its own state why it must stop.
 func (l *leaderLoop) removeMember(ctx context.Context, number uint32) error {
 	failpoint.At("remove-member")
 	ctx, cancel := context.WithTimeout(ctx, membershipTimeout)
@@ -139,7 +143,8 @@ var errRemoved = errors.New("this node's crypto unit was removed from its instan
 	"To use the machine again, copy the audit log (audit/ in data_dir) elsewhere, empty data_dir, start the node, let it join with a new token, " +
 	"and have its crypto unit enrolled (`tumbler tke enroll`)")
 
-// removalCheckInterval is how often a node checks whether it was removed, and how long it waits for one answer.
+// removalCheckInterval is how often a node checks whether it was removed, and how long it waits for
+// one answer.
 const removalCheckInterval = time.Second
 
 // watchRemoval stops the node if it was removed from the cluster.
@@ -160,9 +165,10 @@ func (n *Node) watchRemoval(ctx context.Context) {
 	}
 }
 
-// checkRemoved returns errRemoved if the unit was removed and the node is no longer a member. As long as the node is a member, its vote may be needed for its
-// own removal, so checkRemoved only sets removedByOrder: from then on the node serves no keys. A node that was down during its removal does not get the log
-// entry, and so it asks other nodes.
+// checkRemoved returns errRemoved if the unit was removed and the node is no longer a member. As
+// long as the node is a member, its vote may be needed for its own removal, so checkRemoved only
+// sets removedByOrder: from then on the node serves no keys. A node that was down during its
+// removal does not get the log entry, and so it asks other nodes.
 func (n *Node) checkRemoved(ctx context.Context) error {
 	self := membershipRequest{n.config.Number, n.unit.Status().Identity}
 	view, err := n.store.View()
@@ -171,7 +177,8 @@ func (n *Node) checkRemoved(ctx context.Context) error {
 	}
 	status := membershipOf(view, self)
 	view.Close()
-	// A node that joins again with the same unit first receives old entries, and one of them may remove that unit.
+	// A node that joins again with the same unit first receives old entries, and one of them may
+	// remove that unit.
 	if status.Removed != 0 && n.caughtUp.Load() {
 		n.removedByOrder.Store(status.Removed)
 		if !slices.Contains(memberNumbers(n.cluster.Members()), self.Number) {

@@ -10,7 +10,8 @@ import (
 	"tumbler/fsm"
 )
 
-// TestANodeOfAnotherInstanceDoesNotJoin: it would get the master key, and use it for the keys of another instance.
+// TestANodeOfAnotherInstanceDoesNotJoin: it would get the master key, and use it for the keys of
+// another instance.
 func TestANodeOfAnotherInstanceDoesNotJoin(t *testing.T) {
 	n := newTestNode(t)
 	if _, err := (adminBackend{n}).Bootstrap(t.Context(), "ada"); err != nil {

@@ -20,8 +20,9 @@ import (
 	"tumbler/overload"
 )
 
-// newRegistry returns the metrics of the node and of its libraries. docs/operate/monitoring.md lists them. Whoever reaches the health port can read them, so no label may
-// have an address, a file, or the name of a key or a person.
+// newRegistry returns the metrics of the node and of its libraries. docs/operate/monitoring.md
+// lists them. Whoever reaches the health port can read them, so no label may have an address, a
+// file, or the name of a key or a person.
 func newRegistry(n *Node) (*prometheus.Registry, error) {
 	registry := prometheus.NewRegistry()
 	sink, err := goprometheus.NewPrometheusSinkFrom(goprometheus.PrometheusOpts{Registerer: registry})
@@ -208,8 +209,9 @@ func oneIf(condition bool) float64 {
 	return 0
 }
 
-// damagedBlobs remembers the blobs that this node's crypto unit could not decrypt since the node started. So the metric for them stays above 0 until they are
-// repaired, also if nobody uses them again. Its methods are safe for concurrent use.
+// damagedBlobs remembers the blobs that this node's crypto unit could not decrypt since the node
+// started. So the metric for them stays above 0 until they are repaired, also if nobody uses them
+// again. Its methods are safe for concurrent use.
 type damagedBlobs struct {
 	mu      sync.Mutex
 	numbers map[uint64]bool
@@ -230,7 +232,8 @@ func (d *damagedBlobs) add(number uint64) {
 	}
 }
 
-// count tries the blobs again with check, and returns how many are still damaged. It forgets those that were repaired, purged or quarantined.
+// count tries the blobs again with check, and returns how many are still damaged. It forgets those
+// that were repaired, purged or quarantined.
 func (d *damagedBlobs) count(view *fsm.View, check func(blob []byte) error) (damaged int) {
 	d.mu.Lock()
 	numbers := slices.Collect(maps.Keys(d.numbers))
@@ -249,8 +252,9 @@ func (d *damagedBlobs) count(view *fsm.View, check func(blob []byte) error) (dam
 	return damaged
 }
 
-// countDamagedBlobs returns how many blobs this node cannot decrypt. That is not known while the crypto unit lacks the master key of the view: the unit may be new,
-// or the view may be old, because the node is still applying its log after a start.
+// countDamagedBlobs returns how many blobs this node cannot decrypt. That is not known while the
+// crypto unit lacks the master key of the view: the unit may be new, or the view may be old,
+// because the node is still applying its log after a start.
 func (n *Node) countDamagedBlobs(view *fsm.View) (damaged int, known bool) {
 	if n.unitNotReadyReason(view) != "" {
 		return 0, false

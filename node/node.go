@@ -86,7 +86,8 @@ type Node struct {
 	work           sync.WaitGroup
 }
 
-// Run runs a node until ctx ends, and then returns nil. If the node cannot start or cannot go on, Run returns the reason.
+// Run runs a node until ctx ends, and then returns nil. If the node cannot start or cannot go on,
+// Run returns the reason.
 //
 // The node first catches up with its cluster. Only then does its crypto unit take steps, and only
 // then is the node ready (/readyz). It stops by itself if its disk fails, its unit was removed,
@@ -128,7 +129,8 @@ func openLog(c Config, to io.Writer) *logqueue.Log {
 	return logqueue.Open(logqueue.Config{Level: c.Log.Level, JSON: c.Log.Format == "json", Unit: c.Number}, to)
 }
 
-// openNode opens all parts of a node, but no port for clients. If the node must stop, it sends the reason to failed.
+// openNode opens all parts of a node, but no port for clients. If the node must stop, it sends the
+// reason to failed.
 func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan error) (n *Node, err error) {
 	n = &Node{config: config, started: time.Now(), log: log, requests: overload.NewRequestLimiter(), failed: failed}
 	if n.sealer, err = config.newSealer(waitForTransit(ctx, log.Named("sealing"))); err != nil {
@@ -284,7 +286,8 @@ func (n *Node) fail(err error) {
 	}
 }
 
-// serve opens the ports for clients, runs the node until ctx ends or the node must stop, and closes everything.
+// serve opens the ports for clients, runs the node until ctx ends or the node must stop, and closes
+// everything.
 func (n *Node) serve(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -333,12 +336,13 @@ func (n *Node) close() error {
 	return errors.Join(n.audit.Close(), n.cluster.Close(), n.store.Close(), n.unit.Close(), n.lockFile.Close())
 }
 
-// closeTimeout is how long a node that stops because of ErrDisk or ErrDescriptors waits for its parts to close.
+// closeTimeout is how long a node that stops because of ErrDisk or ErrDescriptors waits for its
+// parts to close.
 const closeTimeout = 15 * time.Second
 
 // closeAfter waits for the node's work, and closes everything.
-// If the node stops because it cannot write or open files, some part may never close. Then closeAfter returns after closeTimeout,
-// and the process ends.
+// If the node stops because it cannot write or open files, some part may never close. Then
+// closeAfter returns after closeTimeout, and the process ends.
 func (n *Node) closeAfter(reason error) error {
 	closed := make(chan error, 1)
 	go func() {
@@ -409,7 +413,8 @@ func (n *Node) start(ctx context.Context) {
 	}
 }
 
-// backpressure tells package rewrap how busy the cluster is. If the disk of a member is nearly full, no node rewraps. If clients wait, it also paces the store.
+// backpressure tells package rewrap how busy the cluster is. If the disk of a member is nearly
+// full, no node rewraps. If clients wait, it also paces the store.
 func (n *Node) backpressure(ctx context.Context) (rewrap.Backpressure, error) {
 	if n.peers.anyDiskLow() {
 		return rewrap.Backpressure{ReplicationLag: rewrap.MaxReplicationLag}, nil

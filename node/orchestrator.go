@@ -28,13 +28,16 @@ func (n *Node) newOrchestrator() (*orchestrator.Service, error) {
 	})
 }
 
-// distributeKeys runs the orchestrator's work, while this node serves keys and no other node does that work.
+// distributeKeys runs the orchestrator's work, while this node serves keys and no other node does
+// that work.
 func (n *Node) distributeKeys(ctx context.Context) {
-	// A cluster that was restored for practice has the credentials of the real keystores, and must not change them.
+	// A cluster that was restored for practice has the credentials of the real keystores, and must
+	// not change them.
 	n.orchestrator.Run(ctx, func() bool { return n.notServing() == nil && n.caughtUp.Load() && !n.isPractice() })
 }
 
-// auditOrchestrator is orchestrator.Config.Audit. The entry is on the disk before a key leaves the cluster.
+// auditOrchestrator is orchestrator.Config.Audit. The entry is on the disk before a key leaves the
+// cluster.
 func (n *Node) auditOrchestrator(action string, key fsm.ID, detail string, do func() error) error {
 	call := n.beginOwnCall(action, kms.ByOrchestrator)
 	call.Detail = detail
@@ -50,13 +53,16 @@ func (n *Node) auditOrchestrator(action string, key fsm.ID, detail string, do fu
 	return err
 }
 
-// Keystores configures the connections to keystores outside of the cluster. Any operational node may have to make them, so all need the same values.
+// Keystores configures the connections to keystores outside of the cluster. Any operational node
+// may have to make them, so all need the same values.
 type Keystores struct {
-	// CA is the PEM file of the CAs that verify a keystore without a CA of its own. Default: the CAs of the system.
+	// CA is the PEM file of the CAs that verify a keystore without a CA of its own. Default: the
+	// CAs of the system.
 	CA string `yaml:"ca"`
 	// PlainHTTPOnLoopback allows http:// for a keystore on this machine. Default false.
 	PlainHTTPOnLoopback bool `yaml:"plain_http_on_loopback"`
-	// PKCS11Modules has the path of each PKCS #11 library that keystores may use, by its name. A library runs inside the node. Default: none.
+	// PKCS11Modules has the path of each PKCS #11 library that keystores may use, by its name. A
+	// library runs inside the node. Default: none.
 	PKCS11Modules map[string]string `yaml:"pkcs11_modules,omitempty"`
 }
 
@@ -77,7 +83,8 @@ func (v *validation) checkKeystores(k Keystores) {
 	}
 }
 
-// keystoreOpener returns the opener for the keystores outside of the cluster. An error is a *ConfigError.
+// keystoreOpener returns the opener for the keystores outside of the cluster. An error is a
+// *ConfigError.
 func (c Config) keystoreOpener() (keystore.Opener, error) {
 	k := c.Keystores
 	authorities, err := readServerCA(k.CA)

@@ -61,8 +61,8 @@ func (n *Node) replaceOwnKeys(ctx context.Context) {
 	}
 }
 
-// checkOwnState returns an error unless this node has the state of the majority, and stops the nodes
-// that do not. A record that an intruder has written to one disk must not get a new tag.
+// checkOwnState returns an error unless this node has the state of the majority, and stops the
+// nodes that do not. A record that an intruder has written to one disk must not get a new tag.
 func (n *Node) checkOwnState(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()

@@ -17,13 +17,17 @@ import (
 )
 
 const (
-	// peerInterval is how often a node asks every other member for its report, and how long it waits for the answers.
+	// peerInterval is how often a node asks every other member for its report, and how long it
+	// waits for the answers.
 	peerInterval = time.Second
-	// firstTimeInterval is how often a node asks the other members while a call waits for the cluster's time.
+	// firstTimeInterval is how often a node asks the other members while a call waits for the
+	// cluster's time.
 	firstTimeInterval = 50 * time.Millisecond
-	// missedUntilDown is how many times in a row a member must not answer before the leader reports that it is down: about 10 seconds.
+	// missedUntilDown is how many times in a row a member must not answer before the leader reports
+	// that it is down: about 10 seconds.
 	missedUntilDown = 10
-	// oldReportLifetime is how long the last report of a slow member counts. Otherwise one late answer would hide that its disk is full, or that it is not ready.
+	// oldReportLifetime is how long the last report of a slow member counts. Otherwise one late
+	// answer would hide that its disk is full, or that it is not ready.
 	oldReportLifetime = 5 * time.Second
 )
 
@@ -55,8 +59,9 @@ func (r peerReport) times() clock.Report {
 	return clock.Report{Clock: r.Clock, Time: r.Time, SampledAt: r.sampledAt}
 }
 
-// peerMonitor collects the reports of all members, and adjusts the cluster's time with them. Every node asks all others itself. So a compromised leader cannot
-// make the others accept an expired order with a wrong time.
+// peerMonitor collects the reports of all members, and adjusts the cluster's time with them. Every
+// node asks all others itself. So a compromised leader cannot make the others accept an expired
+// order with a wrong time.
 type peerMonitor struct {
 	number         uint32
 	cluster        *cluster.Cluster
@@ -94,8 +99,8 @@ func (p *peerMonitor) run(ctx context.Context) {
 	}
 }
 
-// askAll asks all other members for their reports, and adjusts the cluster's time. It does nothing if another call is already doing that, or if the node
-// belongs to no cluster.
+// askAll asks all other members for their reports, and adjusts the cluster's time. It does nothing
+// if another call is already doing that, or if the node belongs to no cluster.
 func (p *peerMonitor) askAll(ctx context.Context) {
 	if !p.asking.TryLock() {
 		return
@@ -122,7 +127,8 @@ func (p *peerMonitor) adjustClock(members []cluster.Member, reports []peerReport
 	p.clock.Adjust(times, voters)
 }
 
-// storeReports replaces the reports with those in answers. A member whose call ran out of time keeps its last report for oldReportLifetime.
+// storeReports replaces the reports with those in answers. A member whose call ran out of time
+// keeps its last report for oldReportLifetime.
 func (p *peerMonitor) storeReports(answers []answer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -162,7 +168,8 @@ func (p *peerMonitor) countMissed(members []uint32, hasMajority bool) {
 	p.missed = missed
 }
 
-// isDown reports whether a member has not answered missedUntilDown times in a row. It returns wasDown if the member has missed fewer calls, or is no member.
+// isDown reports whether a member has not answered missedUntilDown times in a row. It returns
+// wasDown if the member has missed fewer calls, or is no member.
 func (p *peerMonitor) isDown(number uint32, wasDown bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -173,8 +180,9 @@ func (p *peerMonitor) isDown(number uint32, wasDown bool) bool {
 	return missed > 0
 }
 
-// voterReports returns the new reports of members with a vote, and the number of all members with a vote. A node that is joining has no vote yet. Its report does
-// not count, because it may never answer again.
+// voterReports returns the new reports of members with a vote, and the number of all members with a
+// vote. A node that is joining has no vote yet. Its report does not count, because it may never
+// answer again.
 func voterReports(members []cluster.Member, reports []peerReport) ([]peerReport, int) {
 	votes := map[uint32]bool{}
 	for _, m := range members {
@@ -206,7 +214,8 @@ func (n *Node) ownSelfCheck() client.SelfCheck {
 	return check
 }
 
-// lastSelfCheck returns the last thing that a member has said about its certificate and backups since this node started.
+// lastSelfCheck returns the last thing that a member has said about its certificate and backups
+// since this node started.
 func (n *Node) lastSelfCheck(number uint32) client.SelfCheck {
 	if number == n.config.Number {
 		return n.ownSelfCheck()
@@ -252,7 +261,8 @@ func (p *peerMonitor) anyDiskLow() bool {
 	return slices.ContainsFunc(p.allReports(), func(r peerReport) bool { return r.Low })
 }
 
-// clockOf compares the clock of a member's machine with the cluster's time. It returns nil if one of them is not known.
+// clockOf compares the clock of a member's machine with the cluster's time. It returns nil if one
+// of them is not known.
 func (p *peerMonitor) clockOf(number uint32) *client.Clock {
 	r, known := p.lastReport(number)
 	now := p.clock.Now()

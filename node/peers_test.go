@@ -12,7 +12,8 @@ import (
 	"tumbler/node/internal/clock"
 )
 
-// TestJoiningNodeDoesNotCountForTheMajority: it may have been killed before it got a vote, and may never answer again.
+// TestJoiningNodeDoesNotCountForTheMajority: it may have been killed before it got a vote, and may
+// never answer again.
 func TestJoiningNodeDoesNotCountForTheMajority(t *testing.T) {
 	members, now := []cluster.Member{{Number: 1, Voter: true}, {Number: 2}}, time.Now()
 	p := &peerMonitor{clock: clock.New(t.TempDir(), wallClock, hclog.NewNullLogger())}
@@ -26,7 +27,8 @@ func TestJoiningNodeDoesNotCountForTheMajority(t *testing.T) {
 	}
 }
 
-// TestAnUnreachableMemberIsDown: a member is down after missedUntilDown missed calls, and up again after one answer.
+// TestAnUnreachableMemberIsDown: a member is down after missedUntilDown missed calls, and up again
+// after one answer.
 func TestAnUnreachableMemberIsDown(t *testing.T) {
 	p := &peerMonitor{number: 1}
 	check := func(when string, number uint32, before, want bool) {
@@ -82,7 +84,8 @@ func TestOneLateAnswerDoesNotHideAFullDisk(t *testing.T) {
 	}
 }
 
-// TestAJumpOfTheClockIsSeen: Go compares two times by their monotonic clock readings, if they have them. A jump would not show.
+// TestAJumpOfTheClockIsSeen: Go compares two times by their monotonic clock readings, if they have
+// them. A jump would not show.
 func TestAJumpOfTheClockIsSeen(t *testing.T) {
 	if now := wallClock(); now != now.Round(0) {
 		t.Errorf("%v has a monotonic clock reading", now)

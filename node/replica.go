@@ -17,7 +17,8 @@ import (
 	"tumbler/kms"
 )
 
-// replica reads and changes the replicated state. It implements reconcile.RaftLog, rewrap.Proposer and admin.Proposer.
+// replica reads and changes the replicated state. It implements reconcile.RaftLog, rewrap.Proposer
+// and admin.Proposer.
 type replica struct {
 	cluster *cluster.Cluster
 	store   *fsm.Store
@@ -29,7 +30,8 @@ type replica struct {
 // LocalView returns a view of what this node has applied.
 func (r *replica) LocalView() (*fsm.View, error) { return r.store.View() }
 
-// Watch returns a number that grows with each change of a record about the cluster, a unit or a rotation, and a channel that is closed at the next such change.
+// Watch returns a number that grows with each change of a record about the cluster, a unit or a
+// rotation, and a channel that is closed at the next such change.
 func (r *replica) Watch() (version uint64, changed <-chan struct{}) { return r.store.Watch() }
 
 // Propose appends a command to the Raft log, and returns when this node has applied it.
@@ -37,8 +39,9 @@ func (r *replica) Propose(ctx context.Context, command fsm.Command) (fsm.Result,
 	return r.ProposeTable(ctx, command, nil)
 }
 
-// ProposeTable is like Propose, but the entry also has a table: large data that belongs to the command. If the command needs a higher feature level than the
-// cluster has, ProposeTable returns an error, because members with an older release could not apply the command.
+// ProposeTable is like Propose, but the entry also has a table: large data that belongs to the
+// command. If the command needs a higher feature level than the cluster has, ProposeTable returns
+// an error, because members with an older release could not apply the command.
 func (r *replica) ProposeTable(ctx context.Context, command fsm.Command, table []byte) (fsm.Result, error) {
 	if err := r.store.CheckFeatureLevel(command); err != nil {
 		return fsm.Result{}, err
@@ -65,21 +68,23 @@ func (r *replica) ProposeTable(ctx context.Context, command fsm.Command, table [
 	return result, nil
 }
 
-// Read returns a view that has everything that was committed before the call. It decides about units and members, so it relies on no lease. After readTimeout it
-// returns an error, so that an administrator's client can ask another node.
+// Read returns a view that has everything that was committed before the call. It decides about
+// units and members, so it relies on no lease. After readTimeout it returns an error, so that an
+// administrator's client can ask another node.
 func (r *replica) Read(ctx context.Context) (*fsm.View, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.readTimeout)
 	defer cancel()
 	return r.readWith(ctx, reads.ReadAll)
 }
 
-// readOwn returns a view of what this node has applied, as soon as a client could find all of it on every node.
+// readOwn returns a view of what this node has applied, as soon as a client could find all of it on
+// every node.
 func (r *replica) readOwn(ctx context.Context) (*fsm.View, error) {
 	return r.readWith(ctx, reads.ReadOwn)
 }
 
-// requireLeader returns an error if Read does. Requests that need a leader, but do not read the state, call it first. Otherwise they would wait for a leader as
-// long as the client does.
+// requireLeader returns an error if Read does. Requests that need a leader, but do not read the
+// state, call it first. Otherwise they would wait for a leader as long as the client does.
 func (r *replica) requireLeader(ctx context.Context) error {
 	view, err := r.Read(ctx)
 	if err == nil {
@@ -88,7 +93,8 @@ func (r *replica) requireLeader(ctx context.Context) error {
 	return err
 }
 
-// readWith returns the view that read returns. Afterwards this node knows the cluster's time. The caller must close the view.
+// readWith returns the view that read returns. Afterwards this node knows the cluster's time. The
+// caller must close the view.
 func (r *replica) readWith(ctx context.Context, read func(context.Context, *reads.Protocol, func() (*fsm.View, error)) (*fsm.View, error)) (*fsm.View, error) {
 	view, err := read(ctx, r.cluster.Reads(), r.store.View)
 	if err != nil {
@@ -100,7 +106,8 @@ func (r *replica) readWith(ctx context.Context, read func(context.Context, *read
 	return view, nil
 }
 
-// translateError returns an error that tells packages kms and admin whether a command may have been applied.
+// translateError returns an error that tells packages kms and admin whether a command may have been
+// applied.
 func (r *replica) translateError(err error) error {
 	_, led := r.cluster.Leader()
 	switch {
@@ -112,11 +119,13 @@ func (r *replica) translateError(err error) error {
 	return fmt.Errorf("%w: %w: %w", admin.ErrNotReady, kms.ErrUnavailable, err)
 }
 
-// maxEntriesInFlight is how many log entries with client commands a node proposes at the same time. Further commands share the next entry.
+// maxEntriesInFlight is how many log entries with client commands a node proposes at the same time.
+// Further commands share the next entry.
 const maxEntriesInFlight = 4
 
-// commandBatcher puts several client commands into one log entry when there are many, because each entry costs a call to the leader and one to every follower.
-// While few entries are in flight, a command does not wait. The methods are safe for concurrent use.
+// commandBatcher puts several client commands into one log entry when there are many, because each
+// entry costs a call to the leader and one to every follower. While few entries are in flight, a
+// command does not wait. The methods are safe for concurrent use.
 type commandBatcher struct {
 	proposeEntry func(context.Context, fsm.Command) (fsm.Result, error)
 
@@ -157,8 +166,8 @@ func (s *commandBatcher) Propose(ctx context.Context, command fsm.Command) (fsm.
 	}
 }
 
-// abandon returns the result for a caller that no longer waits: ErrUnavailable if its command was not proposed yet, and ErrOutcomeUnknown if it was
-// proposed but has no result yet.
+// abandon returns the result for a caller that no longer waits: ErrUnavailable if its command was
+// not proposed yet, and ErrOutcomeUnknown if it was proposed but has no result yet.
 func (s *commandBatcher) abandon(own *queuedCommand) (fsm.Result, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -65,7 +65,8 @@ func newSlowLog() (*slowLog, *commandBatcher) {
 	return l, &commandBatcher{proposeEntry: l.propose}
 }
 
-// TestCommandsAreGrouped: the first commands get their own entries, the others share, and each caller gets its own result.
+// TestCommandsAreGrouped: the first commands get their own entries, the others share, and each
+// caller gets its own result.
 func TestCommandsAreGrouped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log, s := newSlowLog()
@@ -122,7 +123,8 @@ func TestUngroupableCommandsAreNotQueued(t *testing.T) {
 	})
 }
 
-// TestCancelledCallerLeavesItsGroup: if its command was not proposed yet, nothing was changed. Otherwise the outcome is unknown.
+// TestCancelledCallerLeavesItsGroup: if its command was not proposed yet, nothing was changed.
+// Otherwise the outcome is unknown.
 func TestCancelledCallerLeavesItsGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log, s := newSlowLog()
@@ -151,8 +153,8 @@ func TestCancelledCallerLeavesItsGroup(t *testing.T) {
 	})
 }
 
-// TestFailedGroupFailsForAllCallers: if a log entry fails, each caller whose command is in it gets the error. If no caller waits any more, proposeGroup
-// returns.
+// TestFailedGroupFailsForAllCallers: if a log entry fails, each caller whose command is in it gets
+// the error. If no caller waits any more, proposeGroup returns.
 func TestFailedGroupFailsForAllCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log, s := newSlowLog()

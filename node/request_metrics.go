@@ -14,8 +14,9 @@ import (
 	"tumbler/kms"
 )
 
-// requestMetrics counts the requests to the key interface and the administration interface, and measures how long they take. The names of calls come from the
-// tables of endpoints. The only other label is the name of an existing key ring. So the number of labels is limited.
+// requestMetrics counts the requests to the key interface and the administration interface, and
+// measures how long they take. The names of calls come from the tables of endpoints. The only other
+// label is the name of an existing key ring. So the number of labels is limited.
 type requestMetrics struct {
 	counts    *prometheus.CounterVec
 	durations *prometheus.HistogramVec
@@ -23,7 +24,8 @@ type requestMetrics struct {
 	calls     *http.ServeMux         // finds the callName of a request, also of one that is rejected before it reaches its endpoint
 }
 
-// callName is the value of the label "call". It is an http.Handler only so that an http.ServeMux can hold it.
+// callName is the value of the label "call". It is an http.Handler only so that an http.ServeMux
+// can hold it.
 type callName string
 
 func (callName) ServeHTTP(http.ResponseWriter, *http.Request) {}
@@ -60,7 +62,8 @@ func (m *requestMetrics) countKeyUse(keyRing string, action kms.Action) {
 	m.keyUses.WithLabelValues(keyRing, string(action)).Inc()
 }
 
-// statusClientGone is the label of a request that failed after its client had left. The node has done nothing wrong. nginx uses the same number.
+// statusClientGone is the label of a request that failed after its client had left. The node has
+// done nothing wrong. nginx uses the same number.
 const statusClientGone = 499
 
 // measure returns a handler that calls next, and records the request for the interface api.

@@ -24,8 +24,8 @@ import (
 	"tumbler/internal/rescue"
 )
 
-// rescue begins a backup from this node's own files. Unless unit is 0, it has the file of that unit,
-// which must be this node's.
+// rescue begins a backup from this node's own files. Unless unit is 0, it has the file of that
+// unit, which must be this node's.
 func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 	if unit != 0 && unit != n.config.Number { // with this error, a client tries its next address
 		return nil, &client.Error{
@@ -65,8 +65,8 @@ type StoppedNode struct {
 	DataDir string
 	// Config is the node's configuration, or nil. It says how the crypto unit's file is sealed.
 	Config *Config
-	// SealingKey is the path of the key that opens the crypto unit's file. If it is "" and Config is
-	// nil, the rescue lacks that file.
+	// SealingKey is the path of the key that opens the crypto unit's file. If it is "" and Config
+	// is nil, the rescue lacks that file.
 	SealingKey string
 }
 
@@ -113,8 +113,8 @@ func (s StoppedNode) lock() (unlock func(), err error) {
 	return func() { _ = file.Close() }, nil
 }
 
-// readUnit adds the crypto unit's file to a rescue. A file that the sealing key does not open is added
-// too if its number is known, since somebody may find the right key.
+// readUnit adds the crypto unit's file to a rescue. A file that the sealing key does not open is
+// added too if its number is known, since somebody may find the right key.
 func (s StoppedNode) readUnit(r *rescuer) (sealingProblem, err error) {
 	var sealer cryptounit.Sealer
 	switch {

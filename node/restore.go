@@ -33,12 +33,14 @@ type RestoreOptions struct {
 	BackupFile string
 	UnitFile   string // a unit's file, or a backup with one; "": the one in BackupFile
 	SealingKey string // path of the sealing key for the unit's file; "": use the configured sealing keys
-	// KeysFrom has more backups of the same incarnation. The restore takes the keys that only they have.
+	// KeysFrom has more backups of the same incarnation. The restore takes the keys that only they
+	// have.
 	KeysFrom []string
 	Practice bool // the original cluster stays in use: see fsm.Cluster.Practice
 	// OnProgress is called with the progress of a step in bytes. It may be nil.
 	OnProgress func(step string, done, total int64)
-	// Sign lets the administrators check what would be restored, and returns the signed order. Before it returns, Restore has only copied files.
+	// Sign lets the administrators check what would be restored, and returns the signed order.
+	// Before it returns, Restore has only copied files.
 	Sign func(RestorePlan) (order.SignedOrder, error)
 }
 
@@ -64,8 +66,8 @@ type RestorePlan struct {
 	Rescued RescueReport
 }
 
-// restoringDirName is a directory in data_dir that exists only during a restore. If it is there at the start, the restore was interrupted, and the other files
-// are incomplete.
+// restoringDirName is a directory in data_dir that exists only during a restore. If it is there at
+// the start, the restore was interrupted, and the other files are incomplete.
 const restoringDirName = "restoring"
 
 var errRestoreIncomplete = errors.New("a restore into data_dir was interrupted: run `tumbler cluster backup restore` again, or empty the directory")
@@ -85,8 +87,9 @@ func (c Config) CheckRestoreComplete() error {
 	return errors.Join(err, fmt.Errorf("%w (%s)", errRestoreIncomplete, c.DataDir))
 }
 
-// Restore creates a new cluster with the state in a backup. In an empty data_dir it creates the files of the only member, which can then be started like any
-// other node. It connects to no other node.
+// Restore creates a new cluster with the state in a backup. In an empty data_dir it creates the
+// files of the only member, which can then be started like any other node. It connects to no other
+// node.
 func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan, error) {
 	none := RestorePlan{}
 	a, err := backup.Open(r.BackupFile)
@@ -139,7 +142,8 @@ func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan,
 	return s.plan, nil
 }
 
-// progressFunc returns a function that reports the progress of a step. That function returns an error if ctx has ended.
+// progressFunc returns a function that reports the progress of a step. That function returns an
+// error if ctx has ended.
 func (r RestoreOptions) progressFunc(ctx context.Context, step string, total int64) func(int64) error {
 	return func(done int64) error {
 		if r.OnProgress != nil {
@@ -184,7 +188,8 @@ func (r RestoreOptions) readUnitFile(a *backup.File) ([]byte, error) {
 	return file, err
 }
 
-// prepareEmptyDir returns an error if data_dir is not empty. Before that it removes the files of an interrupted restore.
+// prepareEmptyDir returns an error if data_dir is not empty. Before that it removes the files of an
+// interrupted restore.
 func (c Config) prepareEmptyDir() error {
 	if c.CheckRestoreComplete() != nil {
 		if err := c.removeRestored(); err != nil {
@@ -204,7 +209,8 @@ func (c Config) prepareEmptyDir() error {
 	return nil
 }
 
-// removeRestored removes the files of a restore, and at last the directory that marks them as incomplete.
+// removeRestored removes the files of a restore, and at last the directory that marks them as
+// incomplete.
 func (c Config) removeRestored() error {
 	for _, name := range []string{"unit", "raft", "state", restoringDirName} {
 		if err := os.RemoveAll(filepath.Join(c.DataDir, name)); err != nil {
@@ -269,7 +275,8 @@ func (s *restorer) run(config cryptounit.Config, file []byte) (err error) {
 	return s.createRaftLog()
 }
 
-// decryptKeys counts the keys that the restored unit can decrypt. A damaged key does not end the restore, because the other keys are needed.
+// decryptKeys counts the keys that the restored unit can decrypt. A damaged key does not end the
+// restore, because the other keys are needed.
 func (s *restorer) decryptKeys(unit *cryptounit.Unit) error {
 	if s.plan.Retired {
 		return nil
@@ -291,8 +298,9 @@ func (s *restorer) decryptKeys(unit *cryptounit.Unit) error {
 	return err
 }
 
-// giveToNodeUser gives data_dir and everything in it to the user of the node, if this process runs as root. It returns the name of that user, or "" if it
-// changed nothing. The user of the node is the owner of the secret for sealing, which nobody else may read.
+// giveToNodeUser gives data_dir and everything in it to the user of the node, if this process runs
+// as root. It returns the name of that user, or "" if it changed nothing. The user of the node is
+// the owner of the secret for sealing, which nobody else may read.
 func (c Config) giveToNodeUser() (name string, err error) {
 	var key syscall.Stat_t
 	if err := syscall.Stat(c.Sealing.secretFile(), &key); err != nil || os.Geteuid() != 0 || key.Uid == 0 {
@@ -394,8 +402,8 @@ func (s *restorer) draftOrder(unit cryptounit.Status, retired bool) error {
 	return nil
 }
 
-// restoreOrderLifetime is how long the administrators have time to sign. Nobody else can use the order, because it names an identity that only this process
-// has.
+// restoreOrderLifetime is how long the administrators have time to sign. Nobody else can use the
+// order, because it names an identity that only this process has.
 const restoreOrderLifetime = 24 * time.Hour
 
 // applyOrder applies the signed order to the restored state. The unit has already applied it.

@@ -37,15 +37,19 @@ func (s *Sealer) Seal(fileKey []byte) ([]byte, error) { return (*sealing.Sealer)
 // Open decrypts a file key with whichever sealing key encrypted it.
 func (s *Sealer) Open(sealed []byte) ([]byte, error) { return (*sealing.Sealer)(s).Open(sealed) }
 
-// Transit is a key in the transit engine of another Tumbler, or of OpenBao or Vault. A node calls it when it starts, and for checks.
+// Transit is a key in the transit engine of another Tumbler, or of OpenBao or Vault. A node calls
+// it when it starts, and for checks.
 type Transit struct {
-	// Addresses has https://host:port of one or more servers, which the node tries in turn. Required.
+	// Addresses has https://host:port of one or more servers, which the node tries in turn.
+	// Required.
 	Addresses []string `yaml:"addresses"`
-	// Key is the name of the key. In a Tumbler give the id of a root key, since an alias can move to another key. Required.
+	// Key is the name of the key. In a Tumbler give the id of a root key, since an alias can move
+	// to another key. Required.
 	Key string `yaml:"key"`
 	// Mount is the path of the engine. Default transit.
 	Mount string `yaml:"mount"`
-	// TokenFile has the token. For a Tumbler that is an API key with the role Reader for the key. Only the owner may be able to read the file. Required.
+	// TokenFile has the token. For a Tumbler that is an API key with the role Reader for the key.
+	// Only the owner may be able to read the file. Required.
 	TokenFile string `yaml:"token_file"`
 	// CA is a PEM file with the CA of the servers. Default: the CAs of this machine.
 	CA string `yaml:"ca"`
@@ -82,8 +86,8 @@ func (t Transit) readCredentials() (token []byte, authorities *x509.CertPool, er
 	return token, authorities, nil
 }
 
-// newOpener returns a sealer that is only for Open. It decrypts with whatever the configuration has.
-// See sealing.Transit for wait.
+// newOpener returns a sealer that is only for Open. It decrypts with whatever the configuration
+// has. See sealing.Transit for wait.
 func (c Config) newOpener(wait func(problem error) error) (*sealing.Sealer, error) {
 	var transit *sealing.Transit
 	if t := c.Sealing.Transit; t != nil {
@@ -107,7 +111,8 @@ func (c Config) newSealer(wait func(problem error) error) (*sealing.Sealer, erro
 	return s, nil
 }
 
-// waitForTransit returns sealing.Transit.Wait for a node that starts. The transit engine may be starting too.
+// waitForTransit returns sealing.Transit.Wait for a node that starts. The transit engine may be
+// starting too.
 func waitForTransit(ctx context.Context, log hclog.Logger) func(error) error {
 	var logged time.Time
 	return func(problem error) error {
@@ -124,8 +129,8 @@ func waitForTransit(ctx context.Context, log hclog.Logger) func(error) error {
 	}
 }
 
-// restoreSealer encrypts with the configured sealing keys, and decrypts only with those that were kept for a backup. So a restore for practice shows
-// whether the right ones were kept.
+// restoreSealer encrypts with the configured sealing keys, and decrypts only with those that were
+// kept for a backup. So a restore for practice shows whether the right ones were kept.
 type restoreSealer struct {
 	*sealing.Sealer
 	opener *sealing.Sealer
@@ -140,7 +145,8 @@ func (s restoreSealer) Open(sealed []byte) ([]byte, error) {
 	return key, err
 }
 
-// newRestoreSealer returns the Sealer for a restore. If path is empty, the configured keys also decrypt.
+// newRestoreSealer returns the Sealer for a restore. If path is empty, the configured keys also
+// decrypt.
 func newRestoreSealer(c Config, path string) (restoreSealer, error) {
 	own, err := c.newSealer(nil)
 	if err != nil || path == "" {
@@ -158,7 +164,8 @@ func openSealingKey(path string) (*sealing.Sealer, error) {
 	return sealing.FromKeyFile(path)
 }
 
-// resealAfterStart encrypts the unit's file as sealing.type says. With a transit engine, that is the newest version of its key.
+// resealAfterStart encrypts the unit's file as sealing.type says. With a transit engine, that is
+// the newest version of its key.
 func (n *Node) resealAfterStart() {
 	isSameKey := n.sealer.StaysWithTransit()
 	if err := n.submitter.WithSigningLock(n.unit.Reseal); err != nil {
@@ -174,7 +181,8 @@ func (n *Node) resealAfterStart() {
 		"type", n.config.Sealing.Type)
 }
 
-// reloadSealingKeys encrypts the unit's file with the first key in the changed sealing.key_file, or logs why it cannot.
+// reloadSealingKeys encrypts the unit's file with the first key in the changed sealing.key_file, or
+// logs why it cannot.
 func (n *Node) reloadSealingKeys() {
 	path := n.config.Sealing.KeyFile
 	var err error
@@ -191,8 +199,8 @@ func (n *Node) reloadSealingKeys() {
 		"but keep a copy for the backups that need them", "file", path)
 }
 
-// resealUnit encrypts the unit's file with the first sealing key. One of the keys must already decrypt the file, so that the node can start again after a crash
-// at any moment.
+// resealUnit encrypts the unit's file with the first sealing key. One of the keys must already
+// decrypt the file, so that the node can start again after a crash at any moment.
 func (n *Node) resealUnit() error {
 	next, err := sealing.FromKeyFile(n.config.Sealing.KeyFile)
 	if err != nil {

@@ -26,7 +26,8 @@ import (
 	"tumbler/overload"
 )
 
-// openServers opens the API port, the port of GREP11 and the health port. It returns the functions that close them, see server.close.
+// openServers opens the API port, the port of GREP11 and the health port. It returns the functions
+// that close them, see server.close.
 func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout time.Duration), err error) {
 	api, endStreams, err := n.apiHandler()
 	if err != nil {
@@ -74,19 +75,20 @@ func (n *Node) startGREP11(port net.Listener, tls *cluster.CertReloader) func(ti
 	return s.Close
 }
 
-// grep11ConnectionLimits returns the limits of the port of GREP11. Each process of an application has one connection.
+// grep11ConnectionLimits returns the limits of the port of GREP11. Each process of an application
+// has one connection.
 func grep11ConnectionLimits() overload.Limits {
 	return overload.Limits{Accepted: 1024, Handshaking: 128, Anonymous: 256, Authenticated: 2048, PerCaller: 1024}.WithinDescriptors(10)
 }
 
-// apiConnectionLimits returns the limits of the API port. A connection takes up to 150 KiB of memory. Most file descriptors stay free for the rest of
-// the node.
+// apiConnectionLimits returns the limits of the API port. A connection takes up to 150 KiB of
+// memory. Most file descriptors stay free for the rest of the node.
 func apiConnectionLimits() overload.Limits {
 	return overload.Limits{Accepted: 4096, Handshaking: 256, Anonymous: 512, Authenticated: 2048, PerCaller: 1024}.WithinDescriptors(40)
 }
 
-// apiHandler serves the key interface, the administration interface and the web pages. endStreams ends the live updates of the pages: the server calls it before
-// it waits for running requests.
+// apiHandler serves the key interface, the administration interface and the web pages. endStreams
+// ends the live updates of the pages: the server calls it before it waits for running requests.
 func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error) {
 	administration := n.administration
 	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
@@ -157,8 +159,9 @@ const (
 	maxHeaderBytes   = 4 << 10          // the documents promise 3 KiB; many short headers take twenty times as much memory
 )
 
-// http2Limits returns the limits for HTTP/2, where a connection has several requests at the same time. They share the receive buffer of the connection. The
-// buffer has room for as much as all requests may send ahead, so that a request whose body is not read yet does not block the others.
+// http2Limits returns the limits for HTTP/2, where a connection has several requests at the same
+// time. They share the receive buffer of the connection. The buffer has room for as much as all
+// requests may send ahead, so that a request whose body is not read yet does not block the others.
 func http2Limits() *http.HTTP2Config {
 	const requests, buffer = 16, 64 << 10 // a client may send 64 KiB before it learns about a smaller buffer
 	return &http.HTTP2Config{
@@ -221,7 +224,8 @@ func answerPlainHTTP(err error) {
 	}
 }
 
-// close stops the server. It waits until the running requests are done, but not longer than timeout.
+// close stops the server. It waits until the running requests are done, but not longer than
+// timeout.
 func (s *server) close(timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()

@@ -49,7 +49,8 @@ func TestMaintenanceModeServesNoKeys(t *testing.T) {
 	}
 }
 
-// TestHeaderSizeLimit: docs/use/api-v2.md promises 3 KiB. HTTP/2 counts 32 bytes more for each header.
+// TestHeaderSizeLimit: docs/use/api-v2.md promises 3 KiB. HTTP/2 counts 32 bytes more for each
+// header.
 func TestHeaderSizeLimit(t *testing.T) {
 	const promised, count = 3 << 10, 24
 	port, err := listenTCP("listen.api", "127.0.0.1", 0)
@@ -86,7 +87,8 @@ func TestHeaderSizeLimit(t *testing.T) {
 	}
 }
 
-// TestWaitingRequestsDoNotBlockOthers: all requests of an HTTP/2 connection share a receive buffer. Requests whose body nobody reads must not fill it.
+// TestWaitingRequestsDoNotBlockOthers: all requests of an HTTP/2 connection share a receive buffer.
+// Requests whose body nobody reads must not fill it.
 func TestWaitingRequestsDoNotBlockOthers(t *testing.T) {
 	waiting := http2Limits().MaxConcurrentStreams - 1
 	arrived, done := make(chan struct{}), make(chan struct{})

@@ -20,8 +20,8 @@ const (
 	startCheckInterval = 2 * time.Second
 	// startCheckTimeout is how long one check may take before that is a problem itself.
 	startCheckTimeout = time.Minute
-	// openInterval is how often the check opens the unit's file, and so asks a transit engine, while
-	// nothing changes. engineRetryInterval is how often it asks the engine after a failure.
+	// openInterval is how often the check opens the unit's file, and so asks a transit engine,
+	// while nothing changes. engineRetryInterval is how often it asks the engine after a failure.
 	openInterval, engineRetryInterval = time.Minute, 10 * time.Second
 )
 

@@ -24,9 +24,11 @@ import (
 // statusInterval is how often a node checks whether systemd must show another status for it.
 const statusInterval = time.Second
 
-// reportToSystemd tells systemd that the node has started, and keeps its line in `systemctl status` up to date (sd_notify(3)). Without systemd it returns at once.
+// reportToSystemd tells systemd that the node has started, and keeps its line in `systemctl status`
+// up to date (sd_notify(3)). Without systemd it returns at once.
 //
-// A node has started when its ports are open. It must not wait until it is ready: that takes other nodes, and an operator may start them one after the other.
+// A node has started when its ports are open. It must not wait until it is ready: that takes other
+// nodes, and an operator may start them one after the other.
 func (n *Node) reportToSystemd(ctx context.Context) {
 	ticker := time.NewTicker(statusInterval)
 	defer ticker.Stop()
@@ -47,12 +49,14 @@ func (n *Node) reportToSystemd(ctx context.Context) {
 	}
 }
 
-// reportStopToSystemd tells systemd that the node stops, and why. reason is nil if the node was asked to stop.
+// reportStopToSystemd tells systemd that the node stops, and why. reason is nil if the node was
+// asked to stop.
 func (n *Node) reportStopToSystemd(reason error) {
 	n.notifySystemd(daemon.SdNotifyStopping, "stopped: "+cmp.Or(reason, errors.New("the node was asked to stop")).Error())
 }
 
-// maxStatusSize is the size in bytes of the longest status. systemd ignores a message with more than 4,096 bytes.
+// maxStatusSize is the size in bytes of the longest status. systemd ignores a message with more
+// than 4,096 bytes.
 const maxStatusSize = 2000
 
 // systemdState is what a node has told systemd.
@@ -61,8 +65,9 @@ type systemdState struct {
 	isStopping bool
 }
 
-// notifySystemd sends a state, which may be "", and a status for people. It reports whether systemd wants further ones. After the state SdNotifyStopping it sends
-// nothing: systemd keeps the last status, and that must say why the node has stopped.
+// notifySystemd sends a state, which may be "", and a status for people. It reports whether systemd
+// wants further ones. After the state SdNotifyStopping it sends nothing: systemd keeps the last
+// status, and that must say why the node has stopped.
 func (n *Node) notifySystemd(state, status string) bool {
 	n.systemd.mu.Lock()
 	defer n.systemd.mu.Unlock()
@@ -79,8 +84,9 @@ func (n *Node) notifySystemd(state, status string) bool {
 	return sent || err != nil
 }
 
-// NeedsOperator reports whether an error of Run would occur again at each start, until an operator does what the error says. A supervisor should not restart
-// such a node. Errors that can end by themselves, such as a full disk or a port in use, do not count.
+// NeedsOperator reports whether an error of Run would occur again at each start, until an operator
+// does what the error says. A supervisor should not restart such a node. Errors that can end by
+// themselves, such as a full disk or a port in use, do not count.
 func NeedsOperator(err error) bool {
 	return slices.ContainsFunc([]error{
 		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
@@ -88,9 +94,10 @@ func NeedsOperator(err error) bool {
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
 }
 
-// handleSignals keeps signals from stopping the node. Without it, the process would end after a write to a closed pipe (SIGPIPE) or when its terminal is closed
-// (SIGHUP), and could stop after a write from the background (SIGTTOU). The returned channel gets an element for each SIGHUP. Then the node reads its
-// certificates and keys again.
+// handleSignals keeps signals from stopping the node. Without it, the process would end after a
+// write to a closed pipe (SIGPIPE) or when its terminal is closed (SIGHUP), and could stop after a
+// write from the background (SIGTTOU). The returned channel gets an element for each SIGHUP. Then
+// the node reads its certificates and keys again.
 func handleSignals() <-chan os.Signal {
 	signal.Ignore(syscall.SIGPIPE, syscall.SIGTTOU)
 	hangup := make(chan os.Signal, 1)

@@ -12,10 +12,12 @@ import (
 	"tumbler/fsm"
 )
 
-// featureLevelTimeout is how long a node waits for the members to say which feature levels they support.
+// featureLevelTimeout is how long a node waits for the members to say which feature levels they
+// support.
 const featureLevelTimeout = 3 * time.Second
 
-// FinalizeUpgrade asks the leader to raise the feature level, because only the leader may propose that.
+// FinalizeUpgrade asks the leader to raise the feature level, because only the leader may propose
+// that.
 func (n adminBackend) FinalizeUpgrade(ctx context.Context, level uint32) error {
 	if err := n.checkMembersSupport(ctx, level); err != nil { // the leader checks it again, but only the text of its error would arrive here
 		return err
@@ -34,7 +36,8 @@ func (n adminBackend) FinalizeUpgrade(ctx context.Context, level uint32) error {
 	return nil
 }
 
-// handleFinalizeUpgrade raises the cluster's feature level to the one in the body, if every member supports it.
+// handleFinalizeUpgrade raises the cluster's feature level to the one in the body, if every member
+// supports it.
 func (n *Node) handleFinalizeUpgrade(ctx context.Context, caller cluster.Peer, body []byte) ([]byte, error) {
 	level, err := decodeNumber(body, nil)
 	if err != nil {
@@ -57,7 +60,8 @@ func (n *Node) handleFinalizeUpgrade(ctx context.Context, caller cluster.Peer, b
 	return nil, nil
 }
 
-// checkMembersSupport returns an error unless every member answers, and supports a feature level. A member that does not would stop for good.
+// checkMembersSupport returns an error unless every member answers, and supports a feature level. A
+// member that does not would stop for good.
 func (n *Node) checkMembersSupport(ctx context.Context, level uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, featureLevelTimeout)
 	defer cancel()

@@ -84,8 +84,8 @@ func isLoopback(host string) bool {
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-// CheckWebhookFiles checks the files of the webhooks. It returns all problems as joined *ConfigError. A node starts nevertheless, since keys are more important
-// than notifications.
+// CheckWebhookFiles checks the files of the webhooks. It returns all problems as joined
+// *ConfigError. A node starts nevertheless, since keys are more important than notifications.
 func (c Config) CheckWebhookFiles() error {
 	var problems []error
 	for _, w := range c.Webhooks {

@@ -29,8 +29,8 @@ func (n adminBackend) Zeroize(ctx context.Context, number uint32, approval []byt
 	return n.callUnit(ctx, number, callZeroize, body)
 }
 
-// handleZeroize erases this node's unit, which gets a new identity, and returns its new report. If the unit was enrolled, the state keeps its old record until
-// an order removes that.
+// handleZeroize erases this node's unit, which gets a new identity, and returns its new report. If
+// the unit was enrolled, the state keeps its old record until an order removes that.
 func (n *Node) handleZeroize(ctx context.Context, caller cluster.Peer, body []byte) ([]byte, error) {
 	var in zeroizeRequest
 	if err := json.Unmarshal(body, &in); err != nil {
@@ -71,9 +71,10 @@ func (n *Node) isEnrolled() (bool, error) {
 	return known && u.IsEnrolled(), nil
 }
 
-// lastKeyGuard erases the master key in this node's unit only if another unit keeps it, or if the administrators have named the key to destroy. While it
-// asks the other units, it answers them that its own unit does not keep the key. So if two units are erased at the same time, at least one finds out about the
-// other.
+// lastKeyGuard erases the master key in this node's unit only if another unit keeps it, or if the
+// administrators have named the key to destroy. While it asks the other units, it answers them that
+// its own unit does not keep the key. So if two units are erased at the same time, at least one
+// finds out about the other.
 type lastKeyGuard struct {
 	number    uint32
 	erasing   atomic.Bool
@@ -110,8 +111,8 @@ func (l *lastKeyGuard) reportIfStaying(ctx context.Context) ([]byte, error) {
 	return l.report(ctx)
 }
 
-// erase calls do, which erases the master key in this unit. It returns an error instead if no other unit has the key, unless named is the key's verification
-// pattern.
+// erase calls do, which erases the master key in this unit. It returns an error instead if no other
+// unit has the key, unless named is the key's verification pattern.
 func (l *lastKeyGuard) erase(ctx context.Context, named string, do func() error) error {
 	if !l.erasing.CompareAndSwap(false, true) {
 		return fmt.Errorf("%w: %w", admin.ErrNotAccepted, errErasing)
@@ -132,8 +133,8 @@ func (l *lastKeyGuard) erase(ctx context.Context, named string, do func() error)
 // reportTimeout is how long isHeldByAnother waits for the other units.
 const reportTimeout = 3 * time.Second
 
-// isHeldByAnother reports whether another enrolled unit has the key in its current register. The new register does not count, because a single administrator
-// can cancel the order and so clear it.
+// isHeldByAnother reports whether another enrolled unit has the key in its current register. The
+// new register does not count, because a single administrator can cancel the order and so clear it.
 func (l *lastKeyGuard) isHeldByAnother(ctx context.Context, key masterkey.Pattern, units []fsm.Unit) bool {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()

@@ -130,8 +130,8 @@ func TestLastMasterKeyCopyIsErasedByNameOnly(t *testing.T) {
 	}
 }
 
-// TestConcurrentZeroizeKeepsOneMasterKeyCopy: two administrators zeroize two units at the same time, and each unit asks the other one whether it has the master
-// key.
+// TestConcurrentZeroizeKeepsOneMasterKeyCopy: two administrators zeroize two units at the same
+// time, and each unit asks the other one whether it has the master key.
 func TestConcurrentZeroizeKeepsOneMasterKeyCopy(t *testing.T) {
 	for range 200 {
 		i := newTestUnits(t, 2)

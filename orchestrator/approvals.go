@@ -14,7 +14,8 @@ import (
 // ApprovalLifetime is how long a change waits for its approval.
 const ApprovalLifetime = 7 * 24 * time.Hour
 
-// Approval is a change that one user has asked for in a vault with dual control, and that another user must approve. Both need the role for the change.
+// Approval is a change that one user has asked for in a vault with dual control, and that another
+// user must approve. Both need the role for the change.
 type Approval struct {
 	Entry
 	Request Request  `cbor:"10,keyasint"` // without credentials
@@ -31,7 +32,8 @@ func (a *Approval) describe() (fsm.RecordKind, []fsm.ID, fsm.Time) {
 	return fsm.KindApproval, nil, a.Expires
 }
 
-// askForApproval returns the plan that stores a request in place of making its change. change is the plan of that change.
+// askForApproval returns the plan that stores a request in place of making its change. change is
+// the plan of that change.
 func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
 	vault, id := change.vault, kms.NewID()
 	if err := cmp.Or(c.checkLimit(fsm.KindApproval, vault.ID, MaxApprovals), c.checkOwnApprovals(vault)); err != nil {
@@ -54,7 +56,8 @@ func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
 	return &plan{changes{put: []record{a}, expect: []record{vault}}, vault, a, "asks for approval: " + a.Summary}, err
 }
 
-// checkOwnApprovals returns ErrTooMany if the caller has asked for MaxOwnApprovals changes that still wait.
+// checkOwnApprovals returns ErrTooMany if the caller has asked for MaxOwnApprovals changes that
+// still wait.
 func (c *call) checkOwnApprovals(vault *Vault) error {
 	all, err := loadIn[Approval](c, vault.ID)
 	if own := slices.DeleteFunc(all, func(a *Approval) bool { return !c.IsCaller(a.By) }); len(own) >= MaxOwnApprovals {
@@ -106,7 +109,8 @@ func approve(c *call, r Request) (*plan, error) {
 	return p, nil
 }
 
-// requireDeployer returns an error unless the caller has the role KeyDeployer, besides the role for the action. For an approval both users need it.
+// requireDeployer returns an error unless the caller has the role KeyDeployer, besides the role for
+// the action. For an approval both users need it.
 func (c *call) requireDeployer(vault fsm.ID, reason string) error {
 	if !c.Allows(kms.ActionDestroyManagedKey, vault) {
 		return kms.ErrForbidden.WithDetail("%s, so you also need the role %s", reason, kms.RoleKeyDeployer)

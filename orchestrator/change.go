@@ -13,13 +13,16 @@ import (
 	"tumbler/label"
 )
 
-// Request describes a change. In its fields, nil means "no change", or the default for something new. Each action reads only the fields of its own kind.
-// Approvals store requests, so the fields have numbers.
+// Request describes a change. In its fields, nil means "no change", or the default for something
+// new. Each action reads only the fields of its own kind. Approvals store requests, so the fields
+// have numbers.
 type Request struct {
 	Action kms.Action `cbor:"1,keyasint"`
-	// ID is the id of what is changed. For a new keystore, template or key it is that of the vault. A new vault needs none.
+	// ID is the id of what is changed. For a new keystore, template or key it is that of the vault.
+	// A new vault needs none.
 	ID string `cbor:"2,keyasint"`
-	// ETag is Entry.ETag of what is changed, or * for any edition. Something new, a sync of a vault, and an approval need none.
+	// ETag is Entry.ETag of what is changed, or * for any edition. Something new, a sync of a
+	// vault, and an approval need none.
 	ETag string `cbor:"3,keyasint,omitempty"`
 
 	Name        *string `cbor:"4,keyasint,omitempty"` // for a key, its label
@@ -71,10 +74,12 @@ func plannerOf(action kms.Action) planner {
 	}[action]
 }
 
-// Change makes the change that a request describes. If that gives the keystores work, Change waits for their first answers, for at most Config.Wait. So it can
-// succeed although a keystore is not in sync: Key.Copies says that.
+// Change makes the change that a request describes. If that gives the keystores work, Change waits
+// for their first answers, for at most Config.Wait. So it can succeed although a keystore is not
+// in sync: Key.Copies says that.
 //
-// In a vault with dual control, every change but a sync is only stored. Change then returns ErrNeedsApproval, and Result.Approval.
+// In a vault with dual control, every change but a sync is only stored. Change then returns
+// ErrNeedsApproval, and Result.Approval.
 func (s *Service) Change(ctx context.Context, caller kms.Caller, r Request) (Result, error) {
 	c, err := s.begin(ctx, caller, r.Action, r.ID)
 	if err != nil {
@@ -118,7 +123,8 @@ func (s *Service) Change(ctx context.Context, caller kms.Caller, r Request) (Res
 	return result, nil
 }
 
-// withoutApproval has the actions that never wait for a second user. A sync only does what was approved before.
+// withoutApproval has the actions that never wait for a second user. A sync only does what was
+// approved before.
 var withoutApproval = map[kms.Action]bool{
 	kms.ActionCreateVault: true, kms.ActionSyncVault: true, kms.ActionSyncManagedKey: true, kms.ActionApprove: true, kms.ActionReject: true,
 }
@@ -136,7 +142,8 @@ func (c *call) plan(r Request) (*plan, error) {
 	return p, err
 }
 
-// newPlan returns an empty plan for a change of subject. It returns an error unless the caller may do the action in its vault.
+// newPlan returns an empty plan for a change of subject. It returns an error unless the caller may
+// do the action in its vault.
 func (c *call) newPlan(action kms.Action, subject record) (*plan, error) {
 	e := subject.entry()
 	if err := c.Authorize(action, e.Vault); err != nil {
@@ -146,11 +153,13 @@ func (c *call) newPlan(action kms.Action, subject record) (*plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The plan expects the vault as it is, since somebody may switch its dual control on at the same time.
+	// The plan expects the vault as it is, since somebody may switch its dual control on at the
+	// same time.
 	return &plan{changes: changes{expect: []record{vault}}, vault: vault, subject: subject}, nil
 }
 
-// planFor returns the record that a request changes, and an empty plan for it. It returns an error unless the record has the edition that the request names.
+// planFor returns the record that a request changes, and an empty plan for it. It returns an error
+// unless the record has the edition that the request names.
 func planFor[T any, P pointerTo[T]](c *call, r Request) (P, *plan, error) {
 	subject, err := loadVisible[T, P](c, r.ID)
 	if err != nil {
@@ -180,7 +189,8 @@ func (p *plan) nameOfSubject() string {
 // note adds to the summary of the plan.
 func (p *plan) note(format string, args ...any) { p.summary += ", " + fmt.Sprintf(format, args...) }
 
-// edit returns the planner that calls change with an existing record, and stores the record afterwards.
+// edit returns the planner that calls change with an existing record, and stores the record
+// afterwards.
 func edit[T any, P pointerTo[T]](change func(*call, Request, P, *plan) error) planner {
 	return func(c *call, r Request) (*plan, error) {
 		subject, p, err := planFor[T, P](c, r)
@@ -196,7 +206,8 @@ func edit[T any, P pointerTo[T]](change func(*call, Request, P, *plan) error) pl
 	}
 }
 
-// create returns the planner that calls fill with a new record in the vault of the request, and stores the record afterwards. A vault has at most limit of them.
+// create returns the planner that calls fill with a new record in the vault of the request, and
+// stores the record afterwards. A vault has at most limit of them.
 func create[T any, P pointerTo[T]](limit int, fill func(*call, Request, P, *plan) error) planner {
 	return func(c *call, r Request) (*plan, error) {
 		vault, err := loadVisible[Vault](c, r.ID)
@@ -241,7 +252,8 @@ func (c *call) checkLimit(kind fsm.RecordKind, vault fsm.ID, limit int) error {
 	return err
 }
 
-// setNames gives the subject of a plan the name and the description that the request has. A new record needs a name.
+// setNames gives the subject of a plan the name and the description that the request has. A new
+// record needs a name.
 func (c *call) setNames(r Request, p *plan) error {
 	e, kind := p.subject.entry(), kindOf(p.subject)
 	if r.Description != nil {
@@ -274,7 +286,8 @@ func (c *call) setNames(r Request, p *plan) error {
 	return nil
 }
 
-// checkText returns an error unless text has least to most characters, and passes check unless it is empty.
+// checkText returns an error unless text has least to most characters, and passes check unless it
+// is empty.
 func checkText(field, text string, least, most int, check func(string) error) error {
 	if n := utf8.RuneCountInString(text); n < least || n > most {
 		return kms.ErrInvalidField.WithDetail("%s: %d characters; want %d to %d", field, n, least, most)
@@ -312,7 +325,8 @@ func (c *call) resultOf(p *plan) (result Result, err error) {
 // waitInterval is how often a call that waits for the keystores looks at the state.
 const waitInterval = 10 * time.Millisecond
 
-// waitForKeystores waits until the keystores have had their first turn after a change, and updates the result. If anything fails, the result stays as it is.
+// waitForKeystores waits until the keystores have had their first turn after a change, and updates
+// the result. If anything fails, the result stays as it is.
 func (s *Service) waitForKeystores(ctx context.Context, result *Result) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.Wait)
 	defer cancel()

@@ -161,7 +161,8 @@ func TestInvalidChangesAreRefused(t *testing.T) {
 	}
 }
 
-// TestAVaultKeepsItsKEKWhileItHasAnything puts a template into a vault while the vault is being deleted.
+// TestAVaultKeepsItsKEKWhileItHasAnything puts a template into a vault while the vault is being
+// deleted.
 func TestAVaultKeepsItsKEKWhileItHasAnything(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)

@@ -23,8 +23,10 @@ type connections struct {
 	open map[fsm.ID]*connection
 }
 
-// connection is a connection to a keystore. While the keystore does not work, one key at a time tries it, and the others fail at once with the same error. Keys
-// also fail at once while ConcurrentTurns others wait for the keystore. So one that hangs holds up the keys of other keystores for at most slowTurn.
+// connection is a connection to a keystore. While the keystore does not work, one key at a time
+// tries it, and the others fail at once with the same error. Keys also fail at once while
+// ConcurrentTurns others wait for the keystore. So one that hangs holds up the keys of other
+// keystores for at most slowTurn.
 type connection struct {
 	store    keystore.Keystore
 	users    sync.WaitGroup
@@ -57,7 +59,8 @@ func (cs *connections) closeAll() {
 	}
 }
 
-// loadKeystore is like load. If the record is the one that a connection has, the crypto unit need not authenticate it again. The caller must not change it.
+// loadKeystore is like load. If the record is the one that a connection has, the crypto unit need
+// not authenticate it again. The caller must not change it.
 func (cs *connections) loadKeystore(c *call, id fsm.ID) (*Keystore, error) {
 	stored, err := c.View().VaultRecord(id)
 	var known *Keystore
@@ -115,7 +118,8 @@ func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, er
 	return c, nil
 }
 
-// withKeystore calls use with the connection to a keystore, unless the keystore is known not to work.
+// withKeystore calls use with the connection to a keystore, unless the keystore is known not to
+// work.
 func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.Context, keystore.Keystore) error) error {
 	c, err := t.connect(ctx, k)
 	if err != nil {
@@ -157,10 +161,12 @@ func (c *connection) count(change int) int {
 	return c.calls
 }
 
-// admit returns the last error of a keystore that does not work, unless the caller is to try it again as the probe.
+// admit returns the last error of a keystore that does not work, unless the caller is to try it
+// again as the probe.
 //
-// Somebody who asks for a sync of all keys has probably just repaired the keystore. So admit ignores a failure from before syncBegan, and then waits longer
-// for the probe. Outside of such a sync, syncBegan is zero.
+// Somebody who asks for a sync of all keys has probably just repaired the keystore. So admit
+// ignores a failure from before syncBegan, and then waits longer for the probe. Outside of such a
+// sync, syncBegan is zero.
 func (c *connection) admit(syncBegan time.Time) (isProbe bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

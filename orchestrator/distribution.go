@@ -17,14 +17,16 @@ import (
 // ActionDistribute is the action in the audit log when the node changes a key in a keystore.
 const ActionDistribute = "managedkeys.distribute"
 
-// After a failure the next attempt comes after firstRetry, and then after twice as long each time, up to lastRetry.
+// After a failure the next attempt comes after firstRetry, and then after twice as long each time,
+// up to lastRetry.
 const (
 	firstRetry            = time.Second
 	lastRetry             = 5 * time.Minute
 	lastRetryOfRevocation = 10 * time.Second // see Key.isBeingRevoked
 )
 
-// slowTurn is the time after which a turn no longer counts for ConcurrentTurns, so that a slow keystore does not hold up the keys of others.
+// slowTurn is the time after which a turn no longer counts for ConcurrentTurns, so that a slow
+// keystore does not hold up the keys of others.
 const slowTurn = 5 * time.Second
 
 // turn is one turn of one key with its keystores.
@@ -45,7 +47,8 @@ type turn struct {
 
 func (t *turn) isPartOfVaultSync() bool { return !t.syncBegan.IsZero() }
 
-// waitForTurn waits until fewer than ConcurrentTurns keys have their turns. The caller must call end, and may call it twice.
+// waitForTurn waits until fewer than ConcurrentTurns keys have their turns. The caller must call
+// end, and may call it twice.
 func (d *distributor) waitForTurn(ctx context.Context) (end func(), err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -63,7 +66,8 @@ func (d *distributor) waitForTurn(ctx context.Context) (end func(), err error) {
 	}, nil
 }
 
-// lockKey waits until no other turn of a key runs. A key can be due while a sync of all keys reaches it, and two turns could bring it to a keystore twice.
+// lockKey waits until no other turn of a key runs. A key can be due while a sync of all keys
+// reaches it, and two turns could bring it to a keystore twice.
 func (d *distributor) lockKey(id fsm.ID) (unlock func()) {
 	unlocked := make(chan struct{})
 	for {
@@ -96,8 +100,9 @@ func (d *distributor) workOnKey(ctx context.Context, j job) error {
 
 // takeTurn visits the keystores of a key that are due, and stores what they have.
 //
-// A rotation has three steps. First every keystore that can have a version without using it gets the new version. If that has worked and all other keystores are
-// in sync, they get it too, and use it at once. Only then it is the version in use, and the first ones switch to it.
+// A rotation has three steps. First every keystore that can have a version without using it gets
+// the new version. If that has worked and all other keystores are in sync, they get it too, and use
+// it at once. Only then it is the version in use, and the first ones switch to it.
 func (d *distributor) takeTurn(ctx context.Context, t *turn, id fsm.ID) error {
 	defer t.end()
 	defer d.lockKey(id)()
@@ -132,7 +137,8 @@ func (d *distributor) takeTurn(ctx context.Context, t *turn, id fsm.ID) error {
 	return d.storeTurn(ctx, t)
 }
 
-// begin reads the key and its keystores. If the key is due for something that needs no keystore, begin does that instead, and leaves t.key nil.
+// begin reads the key and its keystores. If the key is due for something that needs no keystore,
+// begin does that instead, and leaves t.key nil.
 func (t *turn) begin(c *call, id fsm.ID) error {
 	k, err := load[Key](c, id)
 	if err != nil {
@@ -155,10 +161,12 @@ func (t *turn) begin(c *call, id fsm.ID) error {
 	return nil
 }
 
-// watchInterval is how often a turn looks whether its key has changed. Most turns end before the first look.
+// watchInterval is how often a turn looks whether its key has changed. Most turns end before the
+// first look.
 const watchInterval = time.Second
 
-// watchKey sets t.outdated. So a keystore that hangs does not hold up the next change of the key, such as its deactivation, in the other keystores.
+// watchKey sets t.outdated. So a keystore that hangs does not hold up the next change of the key,
+// such as its deactivation, in the other keystores.
 func (t *turn) watchKey(ctx context.Context) (stop func()) {
 	outdated, cancel := context.WithCancel(ctx)
 	t.outdated = outdated
@@ -179,8 +187,8 @@ func (t *turn) watchKey(ctx context.Context) (stop func()) {
 	}
 }
 
-// visitAll visits copies at the same time, so that a keystore that hangs holds up no other. Keystores that may be the same place take turns, or that place
-// could get the key twice.
+// visitAll visits copies at the same time, so that a keystore that hangs holds up no other.
+// Keystores that may be the same place take turns, or that place could get the key twice.
 func (t *turn) visitAll(ctx context.Context, due []*Copy) {
 	places := map[keystore.Connection][]*Copy{}
 	for _, held := range due {
@@ -207,8 +215,9 @@ func (t *turn) visitAll(ctx context.Context, due []*Copy) {
 	running.Wait()
 }
 
-// isShared reports whether a copy leaves the key, while a keystore that stays has the very same copy: two keystores can lead to one AWS account, for instance.
-// id is the keystore's id for the copy.
+// isShared reports whether a copy leaves the key, while a keystore that stays has the very
+// same copy: two keystores can lead to one AWS account, for instance. id is the keystore's id for
+// the copy.
 func (t *turn) isShared(held *Copy, id string) bool {
 	if !held.isLeaving() || id == "" || t.key.State == Destroyed {
 		return false
@@ -230,8 +239,10 @@ func (c *call) rotateBySchedule(k *Key) error {
 	return c.service.cfg.Audit(string(kms.ActionRotateManagedKey), k.ID, detail, func() error { return c.commit(changes{put: []record{k}}) })
 }
 
-// handOverNewestVersion gives the new version to the keystores that use a version as soon as they have it, unless any keystore is not ready. It reports whether
-// all keystores have the version afterwards. failures has Copy.Failures from before the turn: its first visit has reset them, and the pauses must grow.
+// handOverNewestVersion gives the new version to the keystores that use a version as soon as they
+// have it, unless any keystore is not ready. It reports whether all keystores have the version
+// afterwards. failures has Copy.Failures from before the turn: its first visit has reset them, and
+// the pauses must grow.
 func (t *turn) handOverNewestVersion(ctx context.Context, failures map[fsm.ID]uint32) bool {
 	newest := uint32(len(t.key.Versions))
 	var external, internal []*Copy
@@ -266,7 +277,8 @@ var (
 	errStillDiffers = errors.New("a foreign key is in the way") // a failure in the audit log, but another attempt would not help
 )
 
-// visit asks a keystore what it has, and changes that if the copy is pending. It notes the result in held. inUse is the version that the keystore is to use.
+// visit asks a keystore what it has, and changes that if the copy is pending. It notes the result
+// in held. inUse is the version that the keystore is to use.
 func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 	if held.Store.Closing == ModeDisconnect {
 		return
@@ -274,7 +286,8 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 	want := t.wanted(ctx, held, inUse)
 	var h keystore.Holding
 	err := t.withKeystore(ctx, held.Store, func(ctx context.Context, store keystore.Keystore) (err error) {
-		// Only the look ends early. A change that was given up could reach the keystore after the next one.
+		// Only the look ends early. A change that was given up could reach the keystore after the
+		// next one.
 		look, cancel := context.WithCancel(ctx)
 		defer cancel()
 		defer context.AfterFunc(t.outdated, cancel)()
@@ -320,7 +333,8 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 	held.Failures, held.Checked, held.Next = 0, t.now, t.now+fsm.Time(t.cfg.CheckEvery)
 }
 
-// mayChange reports whether a visit may change a copy that differs, and has this status in its keystore.
+// mayChange reports whether a visit may change a copy that differs, and has this status in its
+// keystore.
 func (held *Copy) mayChange(status keystore.Status) bool {
 	isStopped := status == keystore.StatusNotActive || status == keystore.StatusNotPresent
 	return held.Store.Closing != "" || held.Pending && !(held.OnlyRotates && isStopped)
@@ -387,7 +401,8 @@ func (d *distributor) markKeys(ctx context.Context, used fsm.ID, mark func(*call
 // errNotYet means that a record is still due, but that nothing can be done for it now.
 var errNotYet = errors.New("the keystore still has keys")
 
-// workOnKeystore marks the keys of a keystore: for a check, or for its closing. It deletes a closing keystore when no key knows it any more.
+// workOnKeystore marks the keys of a keystore: for a check, or for its closing. It deletes a
+// closing keystore when no key knows it any more.
 func (d *distributor) workOnKeystore(ctx context.Context, id fsm.ID) error {
 	store, err := loadCurrent[Keystore](ctx, d.Service, id)
 	if err == nil && store.MustMarkKeys {

@@ -16,7 +16,8 @@ import (
 	"tumbler/tests/fixtures/localkms"
 )
 
-// TestChangesByHandAreNoticedAndSynced changes the key in the internal keystore. The check must report that, and only a sync may undo it.
+// TestChangesByHandAreNoticedAndSynced changes the key in the internal keystore. The check must
+// report that, and only a sync may undo it.
 func TestChangesByHandAreNoticedAndSynced(t *testing.T) {
 	t.Parallel()
 	f, ctx := newFixture(t), t.Context()
@@ -68,7 +69,8 @@ func TestAForeignKeyIsNeverChanged(t *testing.T) {
 	}
 }
 
-// TestThePoliciesOfTheInstanceHoldForTheInternalKeystore also checks that a managed key is not forgotten while a keystore has it.
+// TestThePoliciesOfTheInstanceHoldForTheInternalKeystore also checks that a managed key is not
+// forgotten while a keystore has it.
 func TestThePoliciesOfTheInstanceHoldForTheInternalKeystore(t *testing.T) {
 	t.Parallel()
 	f, ctx := newFixture(t), t.Context()
@@ -86,7 +88,8 @@ func TestThePoliciesOfTheInstanceHoldForTheInternalKeystore(t *testing.T) {
 	}
 }
 
-// TestAnotherNodeFinishesWhatOneHasBegun lets a node fail to store what it has done to the keystore, and then stops it. The next node must wait for the lease.
+// TestAnotherNodeFinishesWhatOneHasBegun lets a node fail to store what it has done to the
+// keystore, and then stops it. The next node must wait for the lease.
 func TestAnotherNodeFinishesWhatOneHasBegun(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)

@@ -34,7 +34,8 @@ func (c *call) stampCredentials(k *Keystore, credentials keystore.Credentials) e
 	}
 	present, err := c.unseal(k.Entry, k.SealedCredentials)
 	if isDamage(err) {
-		// They cure the damage, but may be the stolen ones. The next ones can be compared with them.
+		// They cure the damage, but may be the stolen ones. The next ones can be compared with
+		// them.
 		return nil
 	}
 	if err != nil {

@@ -121,7 +121,8 @@ func on(action kms.Action, id fsm.ID) o.Request {
 	return o.Request{Action: action, ID: kms.FormatID(id), ETag: "*"}
 }
 
-// addKeystore creates a keystore in the group with its name, and a template with its name that makes keys before their activation.
+// addKeystore creates a keystore in the group with its name, and a template with its name that
+// makes keys before their activation.
 func (f *fixture) addKeystore(name string, fields o.KeystoreFields) *o.Keystore {
 	f.t.Helper()
 	fields.Groups = &[]string{name, "all"}

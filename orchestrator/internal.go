@@ -59,11 +59,12 @@ func (m material) EncryptNonce(nonce []byte, cbc bool) (encrypted, iv []byte, er
 	return encrypted, iv, err
 }
 
-// internalKeystore keeps managed keys as root keys of this cluster, in one key ring. A new version of a managed key is a new version of its root key, so that
-// applications can still unwrap their old ciphertexts.
+// internalKeystore keeps managed keys as root keys of this cluster, in one key ring. A new version
+// of a managed key is a new version of its root key, so that applications can still unwrap their
+// old ciphertexts.
 //
-// The id of the root key, and the material id of each version, are derived from the managed key. So every node finds what another one has made, and nothing is
-// made twice.
+// The id of the root key, and the material id of each version, are derived from the managed key. So
+// every node finds what another one has made, and nothing is made twice.
 type internalKeystore struct {
 	service *Service
 	keyRing string
@@ -83,8 +84,9 @@ func materialID(key keystore.Key, version uint32) fsm.ID {
 	return derivedID("managed-material", key.ID, version)
 }
 
-// findInternalKey returns the id that the root key of a managed key has or will get, and its record, which is empty if there is none. The id of a purged key is
-// never used again, so each purge leads to the next id.
+// findInternalKey returns the id that the root key of a managed key has or will get, and its
+// record, which is empty if there is none. The id of a purged key is never used again, so each
+// purge leads to the next id.
 func (c *call) findInternalKey(managedKey, keyRing, name string) (fsm.ID, fsm.Key, error) {
 	for purges := 0; ; purges++ {
 		id := derivedID("managed-root-key", managedKey, cmp.Or(keyRing, kms.DefaultKeyRing), name, purges)
@@ -98,7 +100,8 @@ func (c *call) findInternalKey(managedKey, keyRing, name string) (fsm.ID, fsm.Ke
 	}
 }
 
-// rememberDeletedRootKey notes the root key that the mode destroy of an internal keystore has deleted. It can be restored until the managed key is destroyed.
+// rememberDeletedRootKey notes the root key that the mode destroy of an internal keystore has
+// deleted. It can be restored until the managed key is destroyed.
 func (c *call) rememberDeletedRootKey(k *Key, held Copy) error {
 	if !held.Store.Connection.IsInternal() {
 		return nil
@@ -112,7 +115,8 @@ func (c *call) rememberDeletedRootKey(k *Key, held Copy) error {
 
 func (k *Key) mustPurge() bool { return k.State == Destroyed && len(k.DeletedRootKeys) > 0 }
 
-// purgeDeletedRootKeys purges Key.DeletedRootKeys. It leaves one that somebody has restored, like any copy in a keystore that was disconnected.
+// purgeDeletedRootKeys purges Key.DeletedRootKeys. It leaves one that somebody has restored, like
+// any copy in a keystore that was disconnected.
 func (c *call) purgeDeletedRootKeys(k *Key) error {
 	for _, id := range k.DeletedRootKeys {
 		root, err := c.Key(kms.FormatID(id))
@@ -151,7 +155,8 @@ func (s internalKeystore) Inspect(ctx context.Context, want keystore.Key) (h key
 	return h, err
 }
 
-// maxInternalSteps is more than the steps from any state of a root key to any other: restore, enable, a new version, the alias.
+// maxInternalSteps is more than the steps from any state of a root key to any other: restore,
+// enable, a new version, the alias.
 const maxInternalSteps = 8
 
 func (s internalKeystore) Apply(ctx context.Context, want keystore.Key) (h keystore.Holding, err error) {
@@ -169,7 +174,8 @@ func (s internalKeystore) Apply(ctx context.Context, want keystore.Key) (h keyst
 	return h, err
 }
 
-// compare returns what the cluster has of a key, and the next step that brings it in sync. next is nil if it is in sync, or if a foreign key is in the way.
+// compare returns what the cluster has of a key, and the next step that brings it in sync. next is
+// nil if it is in sync, or if a foreign key is in the way.
 func (s internalKeystore) compare(c *call, want keystore.Key) (h keystore.Holding, next func() (fsm.Key, error), err error) {
 	id, key, err := c.findInternalKey(want.ID, s.keyRing, want.Name)
 	if err != nil {
@@ -230,7 +236,8 @@ func holdingOf(want keystore.Key, key fsm.Key) keystore.Holding {
 	return h
 }
 
-// put gives the root key the version that is in use. The material goes from under the KEK to under the master key inside the crypto unit.
+// put gives the root key the version that is in use. The material goes from under the KEK to under
+// the master key inside the crypto unit.
 func (s internalKeystore) put(c *call, want keystore.Key, id fsm.ID, key fsm.Key) (fsm.Key, error) {
 	source := want.Current().Material.(material)
 	var hidden *cryptounit.HiddenMaterial

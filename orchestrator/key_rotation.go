@@ -2,10 +2,12 @@ package orchestrator
 
 import "fmt"
 
-// creatorVersions is how many versions the role KeyCreator alone can give a key by hand. So it cannot use up MaxVersions at once.
+// creatorVersions is how many versions the role KeyCreator alone can give a key by hand. So it
+// cannot use up MaxVersions at once.
 const creatorVersions = 100
 
-// authorizeRotation returns an error if a rotation of the key does what the role KeyCreator alone must not do.
+// authorizeRotation returns an error if a rotation of the key does what the role KeyCreator alone
+// must not do.
 func (c *call) authorizeRotation(k *Key) error {
 	switch {
 	case k.DeactivateOnRotation:

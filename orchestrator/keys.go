@@ -13,7 +13,8 @@ import (
 	"tumbler/label"
 )
 
-// State is the state of a managed key (NIST SP 800-57, section 7). The values are those of the interface /api/v4.
+// State is the state of a managed key (NIST SP 800-57, section 7). The values are those of the
+// interface /api/v4.
 type State string
 
 // Values of State.
@@ -37,13 +38,16 @@ type Key struct {
 	Tags            []Tag     `cbor:"17,keyasint,omitempty"`
 	Versions        []Version `cbor:"18,keyasint"` // version n is Versions[n-1]
 	RotationRules
-	// InUse is the number of the version with which applications encrypt. A newer one is in use once every keystore has it.
+	// InUse is the number of the version with which applications encrypt. A newer one is in use
+	// once every keystore has it.
 	InUse  uint32 `cbor:"21,keyasint"`
 	Copies []Copy `cbor:"22,keyasint,omitempty"`
-	// Asked counts the changes that gave the keystores work. Tried is the value that it had when they were last tried, with or without success.
+	// Asked counts the changes that gave the keystores work. Tried is the value that it had when
+	// they were last tried, with or without success.
 	Asked uint64 `cbor:"23,keyasint,omitempty"`
 	Tried uint64 `cbor:"24,keyasint,omitempty"`
-	// DeletedRootKeys are in internal keystores that the key no longer has. A Manager could restore them, so they are purged when the key is destroyed.
+	// DeletedRootKeys are in internal keystores that the key no longer has. A Manager could restore
+	// them, so they are purged when the key is destroyed.
 	DeletedRootKeys []fsm.ID `cbor:"25,keyasint,omitempty"`
 
 	TemplateName    string   `cbor:"-"`
@@ -75,11 +79,14 @@ type Copy struct {
 	Name     string `cbor:"2,keyasint"`           // of the key in the keystore. It stays if the label changes, since applications use it
 	Removed  bool   `cbor:"3,keyasint,omitempty"` // the template no longer selects the keystore, so the key is deactivated there
 
-	// Pending means that Service.Run will change the keystore, and tries that until the keystore answers. Otherwise it only looks.
+	// Pending means that Service.Run will change the keystore, and tries that until the keystore
+	// answers. Otherwise it only looks.
 	Pending bool `cbor:"4,keyasint,omitempty"`
-	// OnlyRotates means that nothing but a rotation has set Pending. A rotation does not bring back a key that somebody has disabled or deleted in the keystore.
+	// OnlyRotates means that nothing but a rotation has set Pending. A rotation does not bring back
+	// a key that somebody has disabled or deleted in the keystore.
 	OnlyRotates bool `cbor:"15,keyasint,omitempty"`
-	// NeedsSync means that the keystore differs, and that this stays so until somebody asks for a sync or changes the state of the key.
+	// NeedsSync means that the keystore differs, and that this stays so until somebody asks for a
+	// sync or changes the state of the key.
 	NeedsSync bool `cbor:"14,keyasint,omitempty"`
 
 	Next     fsm.Time `cbor:"5,keyasint,omitempty"` // when Service.Run turns to the keystore again; 0: never
@@ -114,7 +121,8 @@ func (k *Key) describe() (_ fsm.RecordKind, uses []fsm.ID, due fsm.Time) {
 	return fsm.KindManagedKey, uses, due
 }
 
-// isBeingRevoked reports whether the key is deactivated or destroyed, and a keystore may not know that yet.
+// isBeingRevoked reports whether the key is deactivated or destroyed, and a keystore may not know
+// that yet.
 func (k *Key) isBeingRevoked(held Copy) bool {
 	return (k.State == Deactivated || k.State == Destroyed) && held.Pending && !held.InSync
 }
@@ -143,8 +151,9 @@ func (k *Key) CopyIn(keystore fsm.ID) *Copy {
 	return nil
 }
 
-// LastCheck returns when a keystore last answered for the key, or an earlier time. A sync of all keys does not update Copy.Checked if the copy is in sync. So for
-// such a copy, LastCheck also considers Vault.AllCheckedSince.
+// LastCheck returns when a keystore last answered for the key, or an earlier time. A sync of all
+// keys does not update Copy.Checked if the copy is in sync. So for such a copy, LastCheck also
+// considers Vault.AllCheckedSince.
 func (k *Key) LastCheck(held *Copy) fsm.Time {
 	if held.InSync && held.Checked != 0 {
 		return max(held.Checked, k.allCheckedSince)
@@ -317,8 +326,10 @@ func (c *call) distribute(k *Key, held *Copy) {
 	held.InSync, held.Failures, held.Detail = false, 0, "the change has not reached the keystore yet"
 }
 
-// distributeActivation does what distribute does, for a change that can make a key usable in a keystore. During a restricted master key rotation it does not
-// reach an internal keystore: as in the published service, the key stays out of sync there until somebody syncs it after the rotation.
+// distributeActivation does what distribute does, for a change that can make a key usable in a
+// keystore. During a restricted master key rotation it does not reach an internal keystore: as in
+// the published service, the key stays out of sync there until somebody syncs it after the
+// rotation.
 func (c *call) distributeActivation(k *Key, held *Copy) {
 	switch {
 	case k.State == PreActivation:
@@ -331,7 +342,8 @@ func (c *call) distributeActivation(k *Key, held *Copy) {
 	}
 }
 
-// activatedInRotation is the Detail of such a copy. A check keeps it, since it says more than "the keystore does not have the key".
+// activatedInRotation is the Detail of such a copy. A check keeps it, since it says more than "the
+// keystore does not have the key".
 const activatedInRotation = "the key was activated during a master key rotation: sync it when the rotation is complete"
 
 func (k *Key) checkState(change string, allowed ...State) error {
@@ -387,7 +399,8 @@ func destroyKey(c *call, _ Request, k *Key, _ *plan) error {
 	return nil
 }
 
-// checkKeyIsGone returns an error unless a key is destroyed in the vault, and in all its keystores. Otherwise nothing would remember to destroy it there.
+// checkKeyIsGone returns an error unless a key is destroyed in the vault, and in all its keystores.
+// Otherwise nothing would remember to destroy it there.
 func checkKeyIsGone(_ *call, k *Key) error {
 	if err := k.checkState("deleted", Destroyed); err != nil || k.InSync() && !k.mustPurge() {
 		return err
@@ -395,8 +408,9 @@ func checkKeyIsGone(_ *call, k *Key) error {
 	return ErrState.WithDetail("a keystore may still have the key %q: sync the key, or delete that keystore with the mode %s", k.Name, ModeDisconnect)
 }
 
-// alignKey gives a key the keystores and the rotation rules that its template has now. The key keeps its size and its dates. If those rules do not deactivate
-// older versions, all versions are usable again.
+// alignKey gives a key the keystores and the rotation rules that its template has now. The key
+// keeps its size and its dates. If those rules do not deactivate older versions, all versions are
+// usable again.
 func alignKey(c *call, _ Request, k *Key, p *plan) error {
 	t, err := load[Template](c, k.Template)
 	if err = cmp.Or(err, k.checkState("updated from its template", PreActivation, Active, Deactivated)); err != nil {
@@ -437,12 +451,14 @@ func syncKey(c *call, r Request) (*plan, error) {
 	return p, nil
 }
 
-// waitsForMasterKeyRotation reports whether a sync must leave a copy as it is, since it needs a new blob during a restricted master key rotation.
+// waitsForMasterKeyRotation reports whether a sync must leave a copy as it is, since it needs a new
+// blob during a restricted master key rotation.
 func (k *Key) waitsForMasterKeyRotation(held *Copy, isRestricted bool) bool {
 	return isRestricted && held.Store.Connection.IsInternal() && k.State == Active && held.NeedsSync
 }
 
-// completeKeys fills in what keys of one vault have from the vault, their templates and their keystores.
+// completeKeys fills in what keys of one vault have from the vault, their templates and their
+// keystores.
 func (c *call) completeKeys(vault *Vault, keys ...*Key) error {
 	stores, err := loadIn[Keystore](c, vault.ID)
 	if err != nil {

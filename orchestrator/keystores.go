@@ -26,7 +26,8 @@ type Keystore struct {
 	SealedCredentials []byte              `cbor:"12,keyasint,omitempty"`
 	// Closing is set once the keystore is deleted, until that is done to each of its keys.
 	Closing Mode `cbor:"13,keyasint,omitempty"`
-	// MustMarkKeys means that Service.Run has yet to mark its keys: for the closing, or else for a check, since the address or the credentials are new.
+	// MustMarkKeys means that Service.Run has yet to mark its keys: for the closing, or else for a
+	// check, since the address or the credentials are new.
 	MustMarkKeys bool `cbor:"14,keyasint,omitempty"`
 
 	Stamp fsm.ID `cbor:"15,keyasint,omitzero"` // of the credentials, see fsm.Lockout.Stamp
@@ -39,7 +40,8 @@ func (k *Keystore) describe() (_ fsm.RecordKind, _ []fsm.ID, due fsm.Time) {
 	return fsm.KindKeystore, nil, due
 }
 
-// Mode says what happens to the keys in a keystore that is deleted. The values are those of the interface /api/v4.
+// Mode says what happens to the keys in a keystore that is deleted. The values are those of the
+// interface /api/v4.
 type Mode string
 
 // Values of Mode.
@@ -59,7 +61,8 @@ type KeystoreFields struct {
 	Variant string        `cbor:"2,keyasint,omitempty"` // only for a new keystore
 	Groups  *[]string     `cbor:"3,keyasint,omitempty"`
 
-	// A change of one of these fields needs Credentials too, so that nobody can have the stored ones sent to another place.
+	// A change of one of these fields needs Credentials too, so that nobody can have the stored
+	// ones sent to another place.
 	Endpoint      *string `cbor:"4,keyasint,omitempty"`
 	CA            *string `cbor:"5,keyasint,omitempty"`
 	TokenEndpoint *string `cbor:"6,keyasint,omitempty"`
@@ -85,7 +88,8 @@ func (k *Keystore) Location() string {
 	}
 }
 
-// place is equal for keystores that may have the same copies. The address does not count, since a service can have several.
+// place is equal for keystores that may have the same copies. The address does not count, since a
+// service can have several.
 func (k *Keystore) place() keystore.Connection {
 	c := k.Connection
 	return keystore.Connection{Type: c.Type, Instance: strings.ToLower(c.Instance), Region: c.Region, Module: c.Module, Token: c.Token}
@@ -98,7 +102,8 @@ func checkType(t keystore.Type) error {
 	return nil
 }
 
-// checkConnection returns an error if the connection has a field of another kind of keystore. The keystore itself checks the others.
+// checkConnection returns an error if the connection has a field of another kind of keystore. The
+// keystore itself checks the others.
 func checkConnection(c keystore.Connection) error {
 	if err := checkType(c.Type); err != nil {
 		return err
@@ -211,7 +216,8 @@ const (
 	pingsOfAVault   = 2                // how many of those are for one vault
 )
 
-// pingQueue names calls that wait for each other. So readers hold up no change, and one vault holds up no other.
+// pingQueue names calls that wait for each other. So readers hold up no change, and one vault holds
+// up no other.
 type pingQueue struct {
 	vault    fsm.ID // 0: all vaults
 	isChange bool
@@ -245,7 +251,8 @@ func (s *Service) open(connection keystore.Connection, credentials keystore.Cred
 	return s.cfg.Open(connection, credentials)
 }
 
-// describeFailure returns the error of a keystore as a short text that is safe to show and to store.
+// describeFailure returns the error of a keystore as a short text that is safe to show and to
+// store.
 func describeFailure(err error) string {
 	text := err.Error()
 	if known := (*kms.Error)(nil); errors.As(err, &known) && known.Detail != "" {
@@ -259,7 +266,8 @@ func shorten(text string) string {
 	return strings.ToValidUTF8(text[:min(len(text), 400)], "")
 }
 
-// seal encrypts credentials under the KEK of the vault. They can be decrypted only for the same owner.
+// seal encrypts credentials under the KEK of the vault. They can be decrypted only for the same
+// owner.
 func (c *call) seal(owner *Entry, credentials keystore.Credentials) (sealed []byte, err error) {
 	current, err := c.ReplaceKEK(owner.Vault)
 	if err != nil {
@@ -294,8 +302,9 @@ func (c *call) unseal(owner Entry, sealed []byte) (credentials keystore.Credenti
 	return credentials, err
 }
 
-// deleteKeystore deletes a keystore at once if no key knows it. Otherwise it marks the keystore as closing, and Service.Run does the rest. A keystore that is
-// closing can be deleted again with another mode, for instance if it cannot be reached.
+// deleteKeystore deletes a keystore at once if no key knows it. Otherwise it marks the keystore as
+// closing, and Service.Run does the rest. A keystore that is closing can be deleted again with
+// another mode, for instance if it cannot be reached.
 func deleteKeystore(c *call, r Request) (*plan, error) {
 	k, p, err := planFor[Keystore](c, r)
 	if err != nil {
@@ -348,7 +357,8 @@ const (
 	ConfigurationError Health = "configuration_error"
 )
 
-// KeystoreHealth asks a keystore now, from this node, whether it works. message says why it does not.
+// KeystoreHealth asks a keystore now, from this node, whether it works. message says why it does
+// not.
 func (s *Service) KeystoreHealth(ctx context.Context, caller kms.Caller, id string) (health Health, message string, err error) {
 	var k *Keystore
 	var credentials keystore.Credentials

@@ -67,7 +67,8 @@ func (c *call) countStuckKeys(vault fsm.ID) (count int, err error) {
 }
 
 // peekIn calls see for each record of one kind in a vault. It does not authenticate them, so they
-// are good for nothing but counting. Otherwise an idle node would decrypt the record key all the time.
+// are good for nothing but counting. Otherwise an idle node would decrypt the record key all the
+// time.
 func peekIn[T any, P pointerTo[T]](c *call, vault fsm.ID, see func(fsm.ID, P)) error {
 	ids, err := c.View().VaultRecords(kindOf(P(new(T))), vault)
 	if err != nil {

@@ -56,7 +56,8 @@ func get[T any, P pointerTo[T]](ctx context.Context, s *Service, caller kms.Call
 	return found, err
 }
 
-// visibleVaults returns the vaults with these ids, or without ids all that the caller may read, in the order of their names.
+// visibleVaults returns the vaults with these ids, or without ids all that the caller may read, in
+// the order of their names.
 func (c *call) visibleVaults(ids []string) (vaults []*Vault, err error) {
 	for _, id := range ids {
 		vault, err := loadVisible[Vault](c, id)
@@ -77,7 +78,8 @@ func (c *call) visibleVaults(ids []string) (vaults []*Vault, err error) {
 	return loadAll[Vault](c, slices.DeleteFunc(all, func(id fsm.ID) bool { return !c.Allows(kms.ActionListVaults, id) }))
 }
 
-// list is a call that returns the records of one kind in some vaults: see visibleVaults. They are in the order of their vaults, and then of their names.
+// list is a call that returns the records of one kind in some vaults: see visibleVaults. They are
+// in the order of their vaults, and then of their names.
 func list[T any, P pointerTo[T]](ctx context.Context, s *Service, caller kms.Caller, vaultIDs []string, complete completer[P]) (all []P, err error) {
 	err = s.read(ctx, caller, kms.ActionListVaults, "", func(c *call) error {
 		vaults, err := c.visibleVaults(vaultIDs)
@@ -111,22 +113,26 @@ func (s *Service) Vaults(ctx context.Context, caller kms.Caller) (vaults []*Vaul
 	return vaults, err
 }
 
-// Keystores returns the keystores of the vaults with these ids, or of all vaults that the caller may read.
+// Keystores returns the keystores of the vaults with these ids, or of all vaults that the caller
+// may read.
 func (s *Service) Keystores(ctx context.Context, caller kms.Caller, vaults ...string) ([]*Keystore, error) {
 	return list(ctx, s, caller, vaults, each(completeKeystore))
 }
 
-// Templates returns the templates of the vaults with these ids, or of all vaults that the caller may read.
+// Templates returns the templates of the vaults with these ids, or of all vaults that the caller
+// may read.
 func (s *Service) Templates(ctx context.Context, caller kms.Caller, vaults ...string) ([]*Template, error) {
 	return list(ctx, s, caller, vaults, each((*call).completeTemplate))
 }
 
-// Keys returns the keys of the vaults with these ids, or of all vaults that the caller may read: at most MaxKeys.
+// Keys returns the keys of the vaults with these ids, or of all vaults that the caller may read: at
+// most MaxKeys.
 func (s *Service) Keys(ctx context.Context, caller kms.Caller, vaults ...string) ([]*Key, error) {
 	return list[Key](ctx, s, caller, vaults, (*call).completeKeys)
 }
 
-// Approvals returns the changes that wait in the vaults with these ids, or in all vaults that the caller may read.
+// Approvals returns the changes that wait in the vaults with these ids, or in all vaults that the
+// caller may read.
 func (s *Service) Approvals(ctx context.Context, caller kms.Caller, vaults ...string) ([]*Approval, error) {
 	return list(ctx, s, caller, vaults, each(completeApproval))
 }
@@ -151,7 +157,8 @@ func (s *Service) Key(ctx context.Context, caller kms.Caller, id string) (*Key, 
 	return get[Key](ctx, s, caller, id, (*call).completeKeys)
 }
 
-// KeyByLabel returns the key with this label in a vault, or ErrNotFound. Unlike Keys, it reads no other key.
+// KeyByLabel returns the key with this label in a vault, or ErrNotFound. Unlike Keys, it reads no
+// other key.
 func (s *Service) KeyByLabel(ctx context.Context, caller kms.Caller, vaultID, label string) (key *Key, err error) {
 	err = s.read(ctx, caller, kms.ActionReadVault, vaultID, func(c *call) error {
 		vault, err := loadVisible[Vault](c, vaultID)
@@ -178,7 +185,8 @@ type Resource struct {
 	Copy *Copy
 }
 
-// Resources returns the resources of keys that a Service has returned for the same caller. Other keystores than internal ones are not asked.
+// Resources returns the resources of keys that a Service has returned for the same caller. Other
+// keystores than internal ones are not asked.
 func (s *Service) Resources(ctx context.Context, caller kms.Caller, keys ...*Key) (all []Resource, err error) {
 	err = s.read(ctx, caller, kms.ActionListVaults, "", func(c *call) error {
 		all = nil
@@ -202,7 +210,8 @@ func (s *Service) Resources(ctx context.Context, caller kms.Caller, keys ...*Key
 	return all, err
 }
 
-// MayDo reports whether the caller may do the action in a vault, for pages that disable what the caller cannot do. The audit log has no entry about it.
+// MayDo reports whether the caller may do the action in a vault, for pages that disable what the
+// caller cannot do. The audit log has no entry about it.
 func (s *Service) MayDo(ctx context.Context, caller kms.Caller, action kms.Action, vault fsm.ID) bool {
 	return s.cfg.KMS.MayDoInVault(ctx, caller, action, vault)
 }

@@ -12,8 +12,9 @@ import (
 	"tumbler/kms"
 )
 
-// Entry has what vaults and everything in them have in common. The state contains the numbers of all fields: never use one again for something else. Fields
-// without a number are not stored in the body of the record.
+// Entry has what vaults and everything in them have in common. The state contains the numbers of
+// all fields: never use one again for something else. Fields without a number are not stored in the
+// body of the record.
 type Entry struct {
 	ID        fsm.ID `cbor:"-"`
 	Vault     fsm.ID `cbor:"-"` // for a vault, its own id
@@ -49,7 +50,8 @@ func (e *Entry) edited(by fsm.Change) {
 // record is a pointer to something that the state stores as a fsm.VaultRecord.
 type record interface {
 	entry() *Entry
-	// describe returns the record's kind, the ids of the records that it needs besides its vault, and when Service.Run must look at it; 0: never.
+	// describe returns the record's kind, the ids of the records that it needs besides its vault,
+	// and when Service.Run must look at it; 0: never.
 	describe() (kind fsm.RecordKind, uses []fsm.ID, due fsm.Time)
 }
 
@@ -84,7 +86,8 @@ func encode(r record) (fsm.VaultRecord, error) {
 // loadBatchSize is how many records the crypto unit authenticates at once.
 const loadBatchSize = 256
 
-// loadAll returns the authentic records with these ids. It leaves out ids that do not exist, or that belong to another kind.
+// loadAll returns the authentic records with these ids. It leaves out ids that do not exist, or
+// that belong to another kind.
 func loadAll[T any, P pointerTo[T]](c *call, ids []fsm.ID) (all []P, err error) {
 	kind := kindOf(P(new(T)))
 	for batch := range slices.Chunk(ids, loadBatchSize) {
@@ -135,7 +138,8 @@ func notFoundUnless(err error, kind fsm.RecordKind, id string) error {
 	return ErrNotFound.WithDetail("there is no %s with the id %.40q for the roles of this API key", kindNames[kind], id)
 }
 
-// loadVisible returns a record whose id the caller has given. If the caller may not read its vault, the error is the same as for a record that does not exist.
+// loadVisible returns a record whose id the caller has given. If the caller may not read its vault,
+// the error is the same as for a record that does not exist.
 func loadVisible[T any, P pointerTo[T]](c *call, text string) (P, error) {
 	id, _ := kms.ParseID(text) // no record has the id 0
 	all, err := loadAll[T, P](c, []fsm.ID{id})

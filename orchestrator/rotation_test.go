@@ -19,7 +19,8 @@ func TestOperationsDuringAMasterKeyRotation(t *testing.T) {
 	newFixture(t).tryOperationsDuringRotations(map[string]o.KeystoreFields{"internal": internal, "aws": aws(localkms.New(t)), "other": newOtherCluster(t).fields})
 }
 
-// tryOperationsDuringRotations tries each operation on a key in each state and in each of the keystores, while keys are rewrapped under each policy.
+// tryOperationsDuringRotations tries each operation on a key in each state and in each of the
+// keystores, while keys are rewrapped under each policy.
 func (f *fixture) tryOperationsDuringRotations(stores map[string]o.KeystoreFields) {
 	t := f.t
 	const create = kms.ActionCreateManagedKey
@@ -114,7 +115,8 @@ func (f *fixture) tryOperationsDuringRotations(stores map[string]o.KeystoreField
 	}
 }
 
-// TestAVersionReachesEveryKeystoreBeforeItIsInUse rotates a key by its schedule while one keystore is away.
+// TestAVersionReachesEveryKeystoreBeforeItIsInUse rotates a key by its schedule while one keystore
+// is away.
 func TestAVersionReachesEveryKeystoreBeforeItIsInUse(t *testing.T) {
 	t.Parallel()
 	f, cloud := newFixture(t), localkms.New(t)

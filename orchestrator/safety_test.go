@@ -20,7 +20,8 @@ import (
 	"tumbler/tests/fixtures/localkms"
 )
 
-// pausable returns a keystore in AWS that answers nothing after pause. waiting gets a value for each call that hangs.
+// pausable returns a keystore in AWS that answers nothing after pause. waiting gets a value for
+// each call that hangs.
 func pausable(t *testing.T) (fields o.KeystoreFields, pause func(), waiting chan struct{}) {
 	target, _ := url.Parse(localkms.New(t).URL)
 	var isPaused atomic.Bool
@@ -38,7 +39,8 @@ func pausable(t *testing.T) (fields o.KeystoreFields, pause func(), waiting chan
 	return aws(&localkms.Server{URL: server.URL}), func() { isPaused.Store(true) }, waiting
 }
 
-// TestAKeystoreThatHangsDoesNotHoldUpADeactivation deactivates a key while a check of the key hangs in its first keystore.
+// TestAKeystoreThatHangsDoesNotHoldUpADeactivation deactivates a key while a check of the key hangs
+// in its first keystore.
 func TestAKeystoreThatHangsDoesNotHoldUpADeactivation(t *testing.T) {
 	t.Parallel()
 	cloud, pause, waiting := pausable(t)

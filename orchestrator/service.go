@@ -1,15 +1,20 @@
-// Package orchestrator manages keys that live in many keystores. A vault has keystores, templates and managed keys. A template says what its keys are like, and to
-// which keystores they go. Adapters such as api/rest turn requests into calls of a Service.
+// Package orchestrator manages keys that live in many keystores. A vault has keystores, templates
+// and managed keys. A template says what its keys are like, and to which keystores they go.
+// Adapters such as api/rest turn requests into calls of a Service.
 //
-// A call only changes how a key should be. One node at a time, the holder of a lease, then makes the keystores agree, and stores what each of them has. It tries
-// again until that works, so a crash of any node loses nothing. See Service.Run.
+// A call only changes how a key should be. One node at a time, the holder of a lease, then makes
+// the keystores agree, and stores what each of them has. It tries again until that works, so a
+// crash of any node loses nothing. See Service.Run.
 //
 // The package promises:
 //
-//   - Callers are authenticated, authorized and audited by package kms, and every record is used only if a crypto unit has authenticated it.
-//   - A managed key is in the clear only in a crypto unit, and in its keystores. It is stored under the key-encryption key (KEK) of its vault, as are the
-//     credentials of keystores. No call returns either.
-//   - A change is made completely or not at all, and only to the edition of a record that its caller names.
+//   - Callers are authenticated, authorized and audited by package kms, and every record is used
+//     only if a crypto unit has authenticated it.
+//   - A managed key is in the clear only in a crypto unit, and in its keystores. It is stored under
+//     the key-encryption key (KEK) of its vault, as are the credentials of keystores. No call
+//     returns either.
+//   - A change is made completely or not at all, and only to the edition of a record that its
+//     caller names.
 //   - Every error wraps a *kms.Error.
 package orchestrator
 
@@ -38,7 +43,8 @@ type Config struct {
 	Lease        time.Duration // how long no other node distributes keys after the distributing one has died; 0: 10 s
 	Wait         time.Duration // how long a change waits for the keystores before it is answered; 0: 10 s
 
-	// Audit writes to the audit log that the node is about to do something with a key by itself, calls do, and writes the result. nil: there is no such log.
+	// Audit writes to the audit log that the node is about to do something with a key by itself,
+	// calls do, and writes the result. nil: there is no such log.
 	Audit  func(action string, key fsm.ID, detail string, do func() error) error
 	Logger hclog.Logger // nil: none
 }
@@ -109,7 +115,8 @@ func (s *Service) begin(ctx context.Context, caller kms.Caller, action kms.Actio
 	return &call{Call: c, service: s, ctx: ctx}, err
 }
 
-// own runs step with the node's own authority, and again while a record that step has read is changed by others. Unless current is true, the first view may be old.
+// own runs step with the node's own authority, and again while a record that step has read is
+// changed by others. Unless current is true, the first view may be old.
 func (s *Service) own(ctx context.Context, current bool, step func(*call) error) error {
 	begun, err := s.cfg.KMS.BeginOwn(ctx, current)
 	if err != nil {

@@ -10,7 +10,8 @@ import (
 	"tumbler/kms"
 )
 
-// keysPerCommand is how many keys one command of the log changes at most. That many records of the largest size fit into a command.
+// keysPerCommand is how many keys one command of the log changes at most. That many records of the
+// largest size fit into a command.
 const keysPerCommand = 32
 
 // maxResultDelay is how long results wait for more of them while the node is busy.
@@ -45,8 +46,10 @@ func (q *turnQueue) take() []*turn {
 	return taken
 }
 
-// storeTurn writes what a turn has learned to the record of its key. Turns that end while a command is on its way share the next one, since each command costs
-// a disk sync on every node. If that command fails, each turn tries alone: so a key that somebody changes all the time holds up no other.
+// storeTurn writes what a turn has learned to the record of its key. Turns that end while a command
+// is on its way share the next one, since each command costs a disk sync on every node. If that
+// command fails, each turn tries alone: so a key that somebody changes all the time holds up no
+// other.
 func (d *distributor) storeTurn(ctx context.Context, t *turn) error {
 	d.finished.add(t)
 	d.finished.storing.Lock()
@@ -61,14 +64,16 @@ func (d *distributor) storeTurn(ctx context.Context, t *turn) error {
 	return d.own(ctx, false, func(c *call) error { return c.storeResults(t) })
 }
 
-// waitForMoreResults lets a command fill up, but only while many turns run that will have results. Those of a sync of all keys mostly have none.
+// waitForMoreResults lets a command fill up, but only while many turns run that will have results.
+// Those of a sync of all keys mostly have none.
 func (d *distributor) waitForMoreResults() {
 	for start := time.Now(); d.dueTurns.Load() > ConcurrentTurns/2 && !d.finished.isFull() && time.Since(start) < maxResultDelay; {
 		time.Sleep(busyInterval)
 	}
 }
 
-// storeTogether makes one attempt to store the results of turns, and notes in them whether it has worked.
+// storeTogether makes one attempt to store the results of turns, and notes in them whether it has
+// worked.
 func (d *distributor) storeTogether(ctx context.Context, turns []*turn) {
 	isStored := false
 	_ = d.own(ctx, false, func(c *call) error { // each turn gets the error when it tries alone
@@ -104,10 +109,12 @@ func (c *call) storeResults(turns ...*turn) error {
 	return c.commit(all)
 }
 
-// result returns the changes that write what the turn has learned to k, the current record of its key.
+// result returns the changes that write what the turn has learned to k, the current record of its
+// key.
 //
-// Somebody may have changed the key during the turn. The visited copies then get only what their keystores have (memo, status, version and id), and are
-// due again at once: whether they are in sync was decided for the key as it was before.
+// Somebody may have changed the key during the turn. The visited copies then get only what their
+// keystores have (memo, status, version and id), and are due again at once: whether they are in
+// sync was decided for the key as it was before.
 func (t *turn) result(c *call, k *Key) (result changes, err error) {
 	isUnchanged := k.Asked == t.key.Asked && k.Edition == t.key.Edition
 	for _, learned := range t.key.Copies {
@@ -115,12 +122,14 @@ func (t *turn) result(c *call, k *Key) (result changes, err error) {
 		case held == nil || !t.visited[learned.Keystore]:
 		case !isUnchanged:
 			held.Memo, held.Status, held.Version, held.ID = learned.Memo, learned.Status, learned.Version, learned.ID
-			// A sync of all keys sets Pending only in the turn's copy of the record. If that sync has failed, a rotation's OnlyRotates must not replace it.
+			// A sync of all keys sets Pending only in the turn's copy of the record. If that sync
+			// has failed, a rotation's OnlyRotates must not replace it.
 			if held.Next = c.now(); !held.Pending || learned.Pending && !learned.OnlyRotates {
 				held.Pending, held.OnlyRotates = learned.Pending, learned.OnlyRotates
 			}
 		case learned.Store.Closing == ModeDisconnect, learned.Store.Closing != "" && learned.InSync:
-			// The key forgets the keystore, but only if that still closes in the same way. If not, the key is still due, and its next turn reads the keystore again.
+			// The key forgets the keystore, but only if that still closes in the same way. If not,
+			// the key is still due, and its next turn reads the keystore again.
 			store, err := load[Keystore](c, learned.Keystore)
 			if err != nil || store.revision != learned.Store.revision {
 				return changes{}, err

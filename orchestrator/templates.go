@@ -48,7 +48,8 @@ type Target struct {
 	NamingScheme string        `cbor:"3,keyasint,omitempty"` // makes the key's name in these keystores; "": <label>
 }
 
-// Types of templates in the interface /api/v4. Lists leave out a shadow template until it is exposed. Otherwise the types mean nothing.
+// Types of templates in the interface /api/v4. Lists leave out a shadow template until it is
+// exposed. Otherwise the types mean nothing.
 const (
 	TypeUserDefined = "user_defined"
 	TypeShadow      = "shadow"
@@ -58,13 +59,15 @@ const (
 // Algorithm is the algorithm of all managed keys.
 const Algorithm = "aes"
 
-// TemplateFields are the fields of a Request for a template. A new template needs Targets. Its other defaults are an active key of 256 bits for one year.
+// TemplateFields are the fields of a Request for a template. A new template needs Targets. Its
+// other defaults are an active key of 256 bits for one year.
 type TemplateFields struct {
 	Algorithm    *string   `cbor:"1,keyasint,omitempty"`
 	Types        *[]string `cbor:"2,keyasint,omitempty"`
 	Archived     *bool     `cbor:"3,keyasint,omitempty"`
 	NamingScheme *string   `cbor:"4,keyasint,omitempty"`
-	// Targets replace those of the template. One without a type keeps the type of the target in its position, and also its naming scheme if it has none.
+	// Targets replace those of the template. One without a type keeps the type of the target in its
+	// position, and also its naming scheme if it has none.
 	Targets *[]Target `cbor:"5,keyasint,omitempty"`
 
 	Bits                 *int    `cbor:"6,keyasint,omitempty"`
@@ -219,7 +222,8 @@ func (p Period) check(field string) error {
 	return nil
 }
 
-// after returns the end of the period if it begins at start, but at most lastTime. The period must be valid.
+// after returns the end of the period if it begins at start, but at most lastTime. The period must
+// be valid.
 func (p Period) after(start fsm.Time) fsm.Time {
 	var n [8]int
 	for i, digits := range periodPattern.FindStringSubmatch(string(p)) {
@@ -250,8 +254,9 @@ func checkScheme(scheme string) error {
 	return checkText("naming_scheme", scheme, 0, 100, label.Check)
 }
 
-// expand replaces the tags of a naming scheme: <label> with the key's label, <yyyy>, <yy>, <mm> and <dd> with the day of its creation, and any tag with its
-// value in Key.Tags, which counts first.
+// expand replaces the tags of a naming scheme: <label> with the key's label, <yyyy>, <yy>, <mm>
+// and <dd> with the day of its creation, and any tag with its value in Key.Tags, which counts
+// first.
 func (k *Key) expand(scheme string, created fsm.Time) (text string, err error) {
 	day := created.Time()
 	values := map[string]string{"label": k.Name, "yyyy": day.Format("2006"), "yy": day.Format("06"), "mm": day.Format("01"), "dd": day.Format("02")}
@@ -268,7 +273,8 @@ func (k *Key) expand(scheme string, created fsm.Time) (text string, err error) {
 	return text, err
 }
 
-// nameIn returns the name of a key in the keystores of a target. Characters that some keystore would not take become a hyphen.
+// nameIn returns the name of a key in the keystores of a target. Characters that some keystore
+// would not take become a hyphen.
 func (k *Key) nameIn(target *Target, created fsm.Time) (string, error) {
 	name, err := k.expand(cmp.Or(target.NamingScheme, "<label>"), created)
 	if name = notInKeystore.ReplaceAllString(name, "-"); err == nil && kms.CheckAlias(name) != nil {

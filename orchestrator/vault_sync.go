@@ -17,7 +17,8 @@ import (
 // progressInterval is how often a sync of all keys stores how far it is.
 const progressInterval = time.Second
 
-// SyncProgress says how far a sync of all keys of a vault is. The keys have their turns in the order of their ids, so another node can go on from here.
+// SyncProgress says how far a sync of all keys of a vault is. The keys have their turns in the
+// order of their ids, so another node can go on from here.
 type SyncProgress struct {
 	Request    fsm.Time `cbor:"1,keyasint,omitempty"` // Vault.SyncAsked when this sync began. If that has changed, another sync follows
 	After      fsm.ID   `cbor:"2,keyasint,omitzero"`  // all keys up to this one have had their turns
@@ -25,7 +26,8 @@ type SyncProgress struct {
 	HasSkipped bool     `cbor:"4,keyasint,omitempty"` // a key was left out, since a record is not authentic
 }
 
-// syncVault asks for a sync of every key in a vault. Service.Run does it, since there may be too many keys for one call.
+// syncVault asks for a sync of every key in a vault. Service.Run does it, since there may be too
+// many keys for one call.
 func syncVault(c *call, r Request) (*plan, error) {
 	r.ETag = "*"
 	vault, p, err := planFor[Vault](c, r)
@@ -48,7 +50,8 @@ type vaultSync struct {
 	next     int    // index of the first key that is not done
 }
 
-// workOnVault gives each key of a vault a turn with all its keystores. Nothing is written for a key that is in sync, so the sync costs the cluster little.
+// workOnVault gives each key of a vault a turn with all its keystores. Nothing is written for a key
+// that is in sync, so the sync costs the cluster little.
 func (d *distributor) workOnVault(ctx context.Context, id fsm.ID) error {
 	s, err := d.resumeSync(ctx, id)
 	if err != nil || s == nil {
@@ -68,14 +71,15 @@ func (d *distributor) workOnVault(ctx context.Context, id fsm.ID) error {
 	}
 }
 
-// giveTurns gives the remaining keys their turns, until one returns an error. A keystore that fails is no error here: the key's record says so, and the key is
-// tried again later.
+// giveTurns gives the remaining keys their turns, until one returns an error. A keystore that fails
+// is no error here: the key's record says so, and the key is tried again later.
 func (s *vaultSync) giveTurns(ctx context.Context) error {
 	running, untilError := errgroup.WithContext(ctx) // the turns get ctx, since a change of a keystore must not be given up
 	running.SetLimit(concurrentRecords)
 	began := time.Now()
 	for i := s.next; i < len(s.ids); i++ {
-		// Only one key of the sync waits here at a time. So a key that somebody changes meanwhile does not wait behind all others.
+		// Only one key of the sync waits here at a time. So a key that somebody changes meanwhile
+		// does not wait behind all others.
 		end, err := s.waitForTurn(untilError)
 		if err != nil {
 			return cmp.Or(running.Wait(), err)
@@ -105,7 +109,8 @@ func (d *distributor) resumeSync(ctx context.Context, id fsm.ID) (s *vaultSync, 
 	return s, err
 }
 
-// noteResult notes that the turn of s.ids[i] has ended. It returns the turn's error if the turn must be repeated.
+// noteResult notes that the turn of s.ids[i] has ended. It returns the turn's error if the turn
+// must be repeated.
 func (s *vaultSync) noteResult(i int, err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -153,7 +158,8 @@ func (v *Vault) endSync() {
 	v.SyncProgress = SyncProgress{}
 }
 
-// isStillInSync reports whether a turn has learned nothing about a copy but that it is still in sync. stored is the copy from before the turn.
+// isStillInSync reports whether a turn has learned nothing about a copy but that it is still in
+// sync. stored is the copy from before the turn.
 func (t *turn) isStillInSync(stored, learned Copy) bool {
 	hadWork := stored.Pending || stored.Next <= t.now || stored.Checked == 0 || stored.Store.Closing != "" // the record must then say that the work is done
 	isSame := stored.Status == learned.Status && stored.Version == learned.Version && stored.ID == learned.ID && bytes.Equal(stored.Memo, learned.Memo)

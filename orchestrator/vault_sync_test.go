@@ -45,7 +45,8 @@ func (f *syncFixture) onLook(do func(name string)) {
 	}))
 }
 
-// answerSlowlyExceptFor lets the other cluster answer for one key at each tick of slow. looks counts these keys.
+// answerSlowlyExceptFor lets the other cluster answer for one key at each tick of slow. looks
+// counts these keys.
 func (f *syncFixture) answerSlowlyExceptFor(key *o.Key) (looks *atomic.Int64, slow *time.Ticker) {
 	looks, slow = new(atomic.Int64), time.NewTicker(50*time.Millisecond)
 	f.onLook(func(name string) {
@@ -118,7 +119,8 @@ func TestASyncOfAllRemembersTheKeysThatFail(t *testing.T) {
 	}
 }
 
-// TestAChangeGoesBeforeASyncOfAll lets the keystore answer the sync slowly. A deactivation must not wait for the keys that the sync has left.
+// TestAChangeGoesBeforeASyncOfAll lets the keystore answer the sync slowly. A deactivation must not
+// wait for the keys that the sync has left.
 func TestAChangeGoesBeforeASyncOfAll(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 5*o.ConcurrentTurns)
@@ -184,7 +186,8 @@ func TestAnotherNodeGoesOnWithASyncOfAll(t *testing.T) {
 	}
 }
 
-// TestASyncOfAllThatIsAskedForDuringAnotherOneFollowsIt checks this with a key that the first sync has passed.
+// TestASyncOfAllThatIsAskedForDuringAnotherOneFollowsIt checks this with a key that the first sync
+// has passed.
 func TestASyncOfAllThatIsAskedForDuringAnotherOneFollowsIt(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 2)
@@ -218,7 +221,8 @@ func TestAForgedKeyDoesNotHoldUpASyncOfAll(t *testing.T) {
 	f.syncAll()
 }
 
-// TestADeactivationGoesBeforeTheKeysThatArePending deactivates a key while the keystore answers slowly for the others.
+// TestADeactivationGoesBeforeTheKeysThatArePending deactivates a key while the keystore answers
+// slowly for the others.
 func TestADeactivationGoesBeforeTheKeysThatArePending(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 5*o.ConcurrentTurns)
@@ -253,7 +257,8 @@ func TestASyncOfAllWaitsForTheFirstAnswerOfAKeystoreThatHasFailed(t *testing.T) 
 	}
 }
 
-// TestARotationDuringASyncOfAllDoesNotCancelTheSync disables a copy by hand, which a rotation alone would not undo.
+// TestARotationDuringASyncOfAllDoesNotCancelTheSync disables a copy by hand, which a rotation alone
+// would not undo.
 func TestARotationDuringASyncOfAllDoesNotCancelTheSync(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 1)
@@ -272,7 +277,8 @@ func TestARotationDuringASyncOfAllDoesNotCancelTheSync(t *testing.T) {
 	f.waitForKey(key.ID, "the new version", func(k *o.Key) bool { return k.InUse == 2 && k.InSync() })
 }
 
-// TestALookThatIsGivenUpIsNoFailureOfTheKeystore changes a key while a sync of all waits for it. The keys after it must not fail.
+// TestALookThatIsGivenUpIsNoFailureOfTheKeystore changes a key while a sync of all waits for it.
+// The keys after it must not fail.
 func TestALookThatIsGivenUpIsNoFailureOfTheKeystore(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 4*o.ConcurrentTurns)

@@ -8,7 +8,8 @@ import (
 	"tumbler/label"
 )
 
-// Vault is a group of keystores, templates and keys, with its own key-encryption key. Roles can be for a vault.
+// Vault is a group of keystores, templates and keys, with its own key-encryption key. Roles can be
+// for a vault.
 type Vault struct {
 	Entry
 	RecoveryKeyLabel string `cbor:"10,keyasint,omitempty"` // a note for people, as in the published service. Tumbler does nothing with it
@@ -69,7 +70,8 @@ func (c *call) completeVault(v *Vault) error {
 	return errors.Join(errs[:]...)
 }
 
-// checkVaultIsEmpty returns ErrInUse unless a vault has nothing but approvals, which are deleted with it.
+// checkVaultIsEmpty returns ErrInUse unless a vault has nothing but approvals, which are deleted
+// with it.
 func checkVaultIsEmpty(c *call, v *Vault) error {
 	if err := c.completeVault(v); err != nil || v.Keys+v.Templates+v.Keystores == 0 {
 		return err

@@ -17,22 +17,26 @@ import (
 const ConcurrentTurns = 32
 
 const (
-	// concurrentRecords is how many records the distributing node works on. It is larger, so that keystores need not wait while the node waits for the cluster.
+	// concurrentRecords is how many records the distributing node works on. It is larger, so that
+	// keystores need not wait while the node waits for the cluster.
 	concurrentRecords = 32 * ConcurrentTurns
-	// concurrentUrgent is how many urgent records it works on besides. They are few, so that the others get their turns too.
+	// concurrentUrgent is how many urgent records it works on besides. They are few, so that the
+	// others get their turns too.
 	concurrentUrgent = 4 * ConcurrentTurns
 
 	idleInterval = 250 * time.Millisecond // how often a node without the lease looks for work
 	busyInterval = 20 * time.Millisecond  // how often the distributing node does
 )
 
-// Urgent records go before all others, however many wait: see Key.isBeingRevoked. The state has one index of records by time. So that urgent ones have a part of
-// that index to themselves, their times are divided, which puts them before ordinaryTimes (the first months of 1970).
+// Urgent records go before all others, however many wait: see Key.isBeingRevoked. The state has one
+// index of records by time. So that urgent ones have a part of that index to themselves, their
+// times are divided, which puts them before ordinaryTimes (the first months of 1970).
 const ordinaryTimes fsm.Time = 1 << 53
 
 func urgentTime(due fsm.Time) fsm.Time { return due >> 10 }
 
-// lease says which node distributes keys. Two nodes must not change a keystore at the same time, since some keystores could then get a key twice.
+// lease says which node distributes keys. Two nodes must not change a keystore at the same time,
+// since some keystores could then get a key twice.
 type lease struct {
 	Entry
 	Node  uint32   `cbor:"10,keyasint"`
@@ -55,9 +59,10 @@ type distributor struct {
 	lockedKeys    sync.Map      // see lockKey
 }
 
-// Run does what the records of the vaults are due for, until ctx ends: it brings changes to the keystores, tries again after failures, checks the keystores now
-// and then, and rotates keys by their schedules. Every operational node calls it. The one that has the lease does the work, while mayWork reports true. If nothing
-// is due, no node has the lease, and Run writes nothing.
+// Run does what the records of the vaults are due for, until ctx ends: it brings changes to the
+// keystores, tries again after failures, checks the keystores now and then, and rotates keys by
+// their schedules. Every operational node calls it. The one that has the lease does the work, while
+// mayWork reports true. If nothing is due, no node has the lease, and Run writes nothing.
 func (s *Service) Run(ctx context.Context, mayWork func() bool) {
 	d := &distributor{Service: s, turns: make(chan struct{}, ConcurrentTurns)}
 	defer d.closeAll()
@@ -91,7 +96,8 @@ func (d *distributor) dueRecords(ctx context.Context, isUrgent bool, limit int) 
 
 var errLeaseTaken = errors.New("another node distributes the keys")
 
-// takeLease takes or renews the lease. It returns until when this node may change keystores, which is some time before the lease ends.
+// takeLease takes or renews the lease. It returns until when this node may change keystores, which
+// is some time before the lease ends.
 func (d *distributor) takeLease(ctx context.Context) (until time.Time, err error) {
 	start := time.Now()
 	until = start.Add(d.cfg.Lease * 4 / 5)
@@ -132,7 +138,8 @@ type outcome struct {
 	err error
 }
 
-// workWithLease takes the lease, and works until it is lost, or until nothing was due for some time.
+// workWithLease takes the lease, and works until it is lost, or until nothing was due for some
+// time.
 func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	until, err := d.takeLease(ctx)
 	if err != nil {
@@ -194,7 +201,8 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 	}
 }
 
-// pauseAfter returns how long a record is left alone after the work on it, so that one which stays due does not keep the node busy.
+// pauseAfter returns how long a record is left alone after the work on it, so that one which stays
+// due does not keep the node busy.
 func (d *distributor) pauseAfter(o outcome) time.Duration {
 	switch {
 	case o.err == nil:

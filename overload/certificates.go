@@ -23,9 +23,10 @@ func VerifyChain(chain []*x509.Certificate, roots *x509.CertPool, usage x509.Ext
 	return certificate.VerifyChain(chain, roots, usage, now)
 }
 
-// ClientCertificate returns the verified certificate of the client that sent the request with this context, or nil if the client has sent
-// no certificate. expired reports whether the certificate has expired since the handshake: a connection may stay open for long. The
-// http.Server must use ConnContext.
+// ClientCertificate returns the verified certificate of the client that sent the request with this
+// context, or nil if the client has sent no certificate. expired reports whether the certificate
+// has expired since the handshake: a connection may stay open for long. The http.Server must use
+// ConnContext.
 func ClientCertificate(ctx context.Context) (verified *x509.Certificate, expired bool) {
 	conn, ok := ctx.Value(connKey{}).(*Conn)
 	if !ok || conn.certificate == nil {
@@ -34,8 +35,9 @@ func ClientCertificate(ctx context.Context) (verified *x509.Certificate, expired
 	return conn.certificate, conn.now().After(conn.certificate.NotAfter)
 }
 
-// Identity returns the identity of the client that sent the request with this context. ListenerConfig.Authenticate has returned it. Without
-// Authenticate the identity is "". The http.Server must use ConnContext.
+// Identity returns the identity of the client that sent the request with this context.
+// ListenerConfig.Authenticate has returned it. Without Authenticate the identity is "". The
+// http.Server must use ConnContext.
 func Identity(ctx context.Context) string {
 	if conn, ok := ctx.Value(connKey{}).(*Conn); ok {
 		return conn.identity
@@ -43,7 +45,8 @@ func Identity(ctx context.Context) string {
 	return ""
 }
 
-// IdentityOf returns the identity of the client of a connection that Listener.Accept returned. See Identity.
+// IdentityOf returns the identity of the client of a connection that Listener.Accept returned. See
+// Identity.
 func IdentityOf(conn net.Conn) string {
 	if own, ok := underTLS(conn).(*Conn); ok {
 		return own.identity
@@ -51,8 +54,10 @@ func IdentityOf(conn net.Conn) string {
 	return ""
 }
 
-// withClientVerification returns a copy of config that verifies client certificates with certificate.VerifyChain, also when a client resumes a session.
-// The verification acquires a handshake slot again, since the connection usually released its first slot when the server answered.
+// withClientVerification returns a copy of config that verifies client certificates with
+// certificate.VerifyChain, also when a client resumes a session. The verification acquires a
+// handshake slot again, since the connection usually released its first slot when the server
+// answered.
 func (l *Listener) withClientVerification(config *tls.Config, conn *Conn) *tls.Config {
 	if config.ClientAuth < tls.VerifyClientCertIfGiven {
 		return config
@@ -68,8 +73,8 @@ func (l *Listener) withClientVerification(config *tls.Config, conn *Conn) *tls.C
 	}
 	own.VerifyConnection = func(state tls.ConnectionState) error {
 		if len(state.PeerCertificates) > 0 {
-			// If the client resumes a TLS 1.2 session, the server has not answered yet, and the connection still has the slot that it got for the
-			// client's first message.
+			// If the client resumes a TLS 1.2 session, the server has not answered yet, and the
+			// connection still has the slot that it got for the client's first message.
 			conn.releaseSlot()
 			if !l.handshakeSlots.acquire() {
 				return errTooManyHandshakes

@@ -12,8 +12,9 @@ import (
 	"tumbler/tests/fixtures/authority"
 )
 
-// listenWithClientCerts starts a listener that verifies client certificates at the time that now returns. The function dial connects with a
-// certificate, and returns the listener's end of the connection.
+// listenWithClientCerts starts a listener that verifies client certificates at the time that now
+// returns. The function dial connects with a certificate, and returns the listener's end of the
+// connection.
 func listenWithClientCerts(t *testing.T, ca *authority.CA, now func() time.Time) (dial func(tls.Certificate) (accepted *Conn, err error)) {
 	t.Helper()
 	node := ca.Issue("tumbler://node/1")

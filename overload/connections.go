@@ -1,8 +1,10 @@
-// Package overload limits what callers can make a node hold: open connections, running requests, and memory for the bodies of requests.
+// Package overload limits what callers can make a node hold: open connections, running requests,
+// and memory for the bodies of requests.
 //
-// No caller can use up a limit alone: each caller gets at most as much as it leaves free for others. When too many connections are open, a
-// new connection replaces the least useful one. So a client can also connect during a flood. A caller is identified by its API key or
-// certificate. Until it has authenticated, it is identified by its network address.
+// No caller can use up a limit alone: each caller gets at most as much as it leaves free for
+// others. When too many connections are open, a new connection replaces the least useful one. So a
+// client can also connect during a flood. A caller is identified by its API key or certificate.
+// Until it has authenticated, it is identified by its network address.
 //
 // If the process has no file descriptor left for a file that it needs, OpenFile closes connections.
 package overload
@@ -21,8 +23,9 @@ import (
 	"time"
 )
 
-// Limits says how many connections may be open in each stage of a connection, from accepted to authenticated. A new connection replaces
-// only connections of the same stage. If a limit is 0, connections that reach that stage are closed.
+// Limits says how many connections may be open in each stage of a connection, from accepted to
+// authenticated. A new connection replaces only connections of the same stage. If a limit is 0,
+// connections that reach that stage are closed.
 type Limits struct {
 	Accepted      int // the client has sent nothing yet
 	Handshaking   int // the TLS handshake is running
@@ -46,14 +49,16 @@ func (l Limits) forStage(s stage) int {
 	return [stageCount]int{l.Accepted, l.Handshaking, l.Anonymous, l.Authenticated}[s]
 }
 
-// maxHandshake is how many bytes a client may send in a TLS handshake. Most of them are the client's certificate chain.
+// maxHandshake is how many bytes a client may send in a TLS handshake. Most of them are the
+// client's certificate chain.
 const maxHandshake = 32 << 10
 
 var errHandshakeTooLong = fmt.Errorf("the TLS handshake is longer than %d bytes", maxHandshake)
 
-// Connections is the set of open connections of one port. When a stage has too many connections, it closes the least useful one: a
-// connection of the caller with the most connections, and an idle one if there is any. If the clients have not authenticated, it is a
-// connection of a network with many connections. The methods of Connections are safe for concurrent use.
+// Connections is the set of open connections of one port. When a stage has too many connections, it
+// closes the least useful one: a connection of the caller with the most connections, and an idle
+// one if there is any. If the clients have not authenticated, it is a connection of a network with
+// many connections. The methods of Connections are safe for concurrent use.
 type Connections struct {
 	Port    string // name of the port, for logs and metrics
 	limits  func() Limits
@@ -64,7 +69,8 @@ type Connections struct {
 	perHolder [stageCount]map[string]int // for each stage, the number of connections of each holder (see Conn.holder)
 }
 
-// NewConnections returns an empty set for a port. limits is called each time a connection changes its stage.
+// NewConnections returns an empty set for a port. limits is called each time a connection changes
+// its stage.
 func NewConnections(port string, limits func() Limits) *Connections {
 	c := &Connections{Port: port, limits: limits}
 	for i := range c.perHolder {
@@ -101,7 +107,8 @@ type Conn struct {
 	closed bool
 }
 
-// Add adds a connection to the set. handshake says that the connection needs a TLS handshake before its client may send requests.
+// Add adds a connection to the set. handshake says that the connection needs a TLS handshake before
+// its client may send requests.
 func (c *Connections) Add(raw net.Conn, handshake bool) *Conn {
 	conn := &Conn{Conn: raw, all: c, network: NetworkOf(raw.RemoteAddr().String()), index: -1}
 	if handshake {
@@ -112,8 +119,8 @@ func (c *Connections) Add(raw net.Conn, handshake bool) *Conn {
 	return conn
 }
 
-// NetworkOf returns the IPv4 address of a client, or the first 64 bits of its IPv6 address, since one machine can use all addresses with
-// the same first 64 bits. address also has the port.
+// NetworkOf returns the IPv4 address of a client, or the first 64 bits of its IPv6 address, since
+// one machine can use all addresses with the same first 64 bits. address also has the port.
 func NetworkOf(address string) string {
 	from, _ := netip.ParseAddrPort(address) // clients without an IP address count as one network
 	ip := from.Addr().Unmap()
@@ -123,7 +130,8 @@ func NetworkOf(address string) string {
 	return ip.String()
 }
 
-// CompleteHandshake records that the handshake of the connection is complete. owner is the caller that has authenticated, or "".
+// CompleteHandshake records that the handshake of the connection is complete. owner is the caller
+// that has authenticated, or "".
 func (c *Conn) CompleteHandshake(owner string) {
 	c.handshakeDone = true
 	c.lastUsed.Store(time.Now().UnixNano())
@@ -146,15 +154,16 @@ func (c *Conn) CurrentCaller() string {
 	return c.caller
 }
 
-// MarkInUse counts a connection as busy until it is closed, as if a request were running. It is for protocols other than HTTP.
-// Listener.Accept must have returned conn.
+// MarkInUse counts a connection as busy until it is closed, as if a request were running. It is for
+// protocols other than HTTP. Listener.Accept must have returned conn.
 func MarkInUse(conn net.Conn) {
 	if own, ok := underTLS(conn).(*Conn); ok {
 		own.begin()
 	}
 }
 
-// underTLS returns the connection below a TLS connection. It returns any other connection unchanged.
+// underTLS returns the connection below a TLS connection. It returns any other connection
+// unchanged.
 func underTLS(conn net.Conn) net.Conn {
 	if secure, ok := conn.(*tls.Conn); ok {
 		return secure.NetConn()
@@ -182,8 +191,8 @@ func (c *Connections) Count() (sum int) {
 	return sum
 }
 
-// EvictedCount returns how many connections were closed because of a limit: to make room for others, or because the client did not read
-// answers or failed to authenticate too often.
+// EvictedCount returns how many connections were closed because of a limit: to make room for
+// others, or because the client did not read answers or failed to authenticate too often.
 func (c *Connections) EvictedCount() int64 { return c.evicted.Load() }
 
 // evictOne closes the least useful connection of the earliest stage that has any.
@@ -210,8 +219,8 @@ func (c *Connections) closeHandshaking() {
 	}
 }
 
-// moveTo moves the connection to a stage, and assigns it to the caller owner, or to nobody if owner is "". Before that, it closes other
-// connections if the stage or the caller would have too many.
+// moveTo moves the connection to a stage, and assigns it to the caller owner, or to nobody if owner
+// is "". Before that, it closes other connections if the stage or the caller would have too many.
 func (c *Conn) moveTo(to stage, owner string) {
 	all := c.all
 	all.mu.Lock()
@@ -247,7 +256,8 @@ func (c *Conn) moveTo(to stage, owner string) {
 	}
 }
 
-// holder returns who the connection is counted for: the caller that has authenticated or, if there is none, the network of the client.
+// holder returns who the connection is counted for: the caller that has authenticated or, if there
+// is none, the network of the client.
 func (c *Conn) holder() string { return cmp.Or(c.caller, c.network) }
 
 // removeFromStage removes the connection from its stage. The caller holds all.mu.
@@ -266,15 +276,18 @@ func (c *Conn) removeFromStage() {
 	c.index, c.caller = -1, ""
 }
 
-// evictionCandidates is how many random connections leastUseful compares in stages without authenticated callers.
+// evictionCandidates is how many random connections leastUseful compares in stages without
+// authenticated callers.
 const evictionCandidates = 3
 
-// leastUseful returns the connection of a stage that should be closed first. If owner is not "", it considers only connections of that
-// caller. The stage must have at least one connection, and the caller of leastUseful holds c.mu.
+// leastUseful returns the connection of a stage that should be closed first. If owner is not "", it
+// considers only connections of that caller. The stage must have at least one connection, and the
+// caller of leastUseful holds c.mu.
 //
-// In stages without authenticated callers, leastUseful compares a few random connections. So a flood from one network mostly closes its own
-// connections, and during a flood from many networks each client has a chance. If it compared all connections, a client in a network from
-// which a part of the flood comes would hardly ever keep its connection.
+// In stages without authenticated callers, leastUseful compares a few random connections. So a
+// flood from one network mostly closes its own connections, and during a flood from many networks
+// each client has a chance. If it compared all connections, a client in a network from which a part
+// of the flood comes would hardly ever keep its connection.
 func (c *Connections) leastUseful(s stage, owner string) (least *Conn) {
 	among := c.byStage[s]
 	if s < stageAuthenticated {
@@ -291,7 +304,8 @@ func (c *Connections) leastUseful(s stage, owner string) (least *Conn) {
 	return least
 }
 
-// lessUseful reports whether connection a should be closed before connection b. Both must be in the same stage.
+// lessUseful reports whether connection a should be closed before connection b. Both must be in the
+// same stage.
 func (c *Connections) lessUseful(a, b *Conn) bool {
 	shares := c.perHolder[a.stage]
 	if ofA, ofB := shares[a.holder()], shares[b.holder()]; ofA != ofB {
@@ -339,8 +353,8 @@ func (c *Conn) releaseSlot() {
 	}
 }
 
-// Write sends b to the client. During the handshake it first releases the handshake slot: when the server sends something, it has done the
-// expensive part.
+// Write sends b to the client. During the handshake it first releases the handshake slot: when the
+// server sends something, it has done the expensive part.
 func (c *Conn) Write(b []byte) (int, error) {
 	if !c.handshakeDone {
 		c.releaseSlot()
@@ -348,7 +362,8 @@ func (c *Conn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// Read receives bytes from the client. It returns an error if the client sends more than maxHandshake bytes in the handshake.
+// Read receives bytes from the client. It returns an error if the client sends more than
+// maxHandshake bytes in the handshake.
 func (c *Conn) Read(b []byte) (int, error) {
 	if c.peeked && len(b) > 0 {
 		c.peeked = false

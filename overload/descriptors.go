@@ -8,13 +8,15 @@ import (
 	"time"
 )
 
-// OutOfDescriptors reports whether err says that the process (EMFILE) or the machine (ENFILE) cannot open another file.
+// OutOfDescriptors reports whether err says that the process (EMFILE) or the machine (ENFILE)
+// cannot open another file.
 func OutOfDescriptors(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 }
 
-// The limits of connections leave enough file descriptors for the store and the log. But other programs may use up the descriptors of the
-// machine, or somebody may lower the limit of the process. In that case OpenFile closes connections.
+// The limits of connections leave enough file descriptors for the store and the log. But other
+// programs may use up the descriptors of the machine, or somebody may lower the limit of the
+// process. In that case OpenFile closes connections.
 const (
 	maxOpenTries    = 200                   // how often OpenFile tries to open the file
 	openPause       = 10 * time.Millisecond // time between two tries
@@ -27,7 +29,8 @@ var registered struct {
 	all []*Connections
 }
 
-// Register adds the port to RegisteredPorts until Unregister is called. OpenFile may then close connections of the port.
+// Register adds the port to RegisteredPorts until Unregister is called. OpenFile may then close
+// connections of the port.
 func (c *Connections) Register() {
 	registered.Lock()
 	defer registered.Unlock()
@@ -48,8 +51,8 @@ func RegisteredPorts() []*Connections {
 	return slices.Clone(registered.all)
 }
 
-// OpenFile calls open, which opens a file that the node needs. If no file descriptor is free, OpenFile closes connections and calls open
-// again, for about 2 seconds.
+// OpenFile calls open, which opens a file that the node needs. If no file descriptor is free,
+// OpenFile closes connections and calls open again, for about 2 seconds.
 func OpenFile[File any](open func() (File, error)) (File, error) {
 	for try := 1; ; try++ {
 		file, err := open()
@@ -77,7 +80,8 @@ func evictConnection() {
 	}
 }
 
-// MaxDescriptors returns how many files and connections the process may have open, but at most ampleDescriptors.
+// MaxDescriptors returns how many files and connections the process may have open, but at most
+// ampleDescriptors.
 func MaxDescriptors() int {
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil || limit.Cur > ampleDescriptors {
@@ -89,8 +93,9 @@ func MaxDescriptors() int {
 // ampleDescriptors is a number of file descriptors that is enough for every limit of this package.
 const ampleDescriptors = 1 << 14
 
-// WithinDescriptors returns the limits. If the process may open only few files, it returns smaller ones: all connections together then use
-// at most the given percentage of the file descriptors, and leave the rest for the store, the log and other ports.
+// WithinDescriptors returns the limits. If the process may open only few files, it returns
+// smaller ones: all connections together then use at most the given percentage of the file
+// descriptors, and leave the rest for the store, the log and other ports.
 func (l Limits) WithinDescriptors(percent int) Limits {
 	sum, most := l.Accepted+l.Handshaking+l.Anonymous+l.Authenticated, MaxDescriptors()*percent/100
 	if sum > most {

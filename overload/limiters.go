@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// Budget is an amount that callers share, such as bytes of memory. Each caller can take at most as much as it leaves free for others. So a
-// single caller gets up to half of the budget, and something is always left for the next caller. The methods of Budget are safe for
-// concurrent use.
+// Budget is an amount that callers share, such as bytes of memory. Each caller can take at most as
+// much as it leaves free for others. So a single caller gets up to half of the budget, and
+// something is always left for the next caller. The methods of Budget are safe for concurrent use.
 type Budget struct {
 	size int64
 
@@ -24,7 +24,8 @@ func NewBudget(size int64) *Budget {
 	return &Budget{size: size, byCaller: map[string]int64{}, freed: make(chan struct{})}
 }
 
-// TryAcquire takes the amount n for the caller, and reports whether enough was free. If it returns true, call Release later.
+// TryAcquire takes the amount n for the caller, and reports whether enough was free. If it returns
+// true, call Release later.
 func (b *Budget) TryAcquire(caller string, n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -43,8 +44,8 @@ func (b *Budget) tryAcquireLocked(caller string, n int64) bool {
 	return true
 }
 
-// Acquire takes the amount n like TryAcquire. If not enough is free, it waits until other callers release their parts, timeout has passed,
-// or ctx ends.
+// Acquire takes the amount n like TryAcquire. If not enough is free, it waits until other callers
+// release their parts, timeout has passed, or ctx ends.
 func (b *Budget) Acquire(ctx context.Context, timeout time.Duration, caller string, n int64) bool {
 	if b.TryAcquire(caller, n) {
 		return true
@@ -87,9 +88,10 @@ func (b *Budget) Release(caller string, n int64) {
 	}
 }
 
-// lifoSemaphore limits how many goroutines do expensive work at once. Each of them has a slot, and the others wait. The goroutine that came
-// last gets the next free slot: in a flood, most clients that came earlier have already given up. The methods of lifoSemaphore are safe for
-// concurrent use.
+// lifoSemaphore limits how many goroutines do expensive work at once. Each of them has a slot, and
+// the others wait. The goroutine that came last gets the next free slot: in a flood, most clients
+// that came earlier have already given up. The methods of lifoSemaphore are safe for concurrent
+// use.
 type lifoSemaphore struct {
 	maxWaiting int // how many goroutines may wait
 
@@ -98,8 +100,8 @@ type lifoSemaphore struct {
 	waiting []chan bool // one channel for each waiting goroutine, the oldest first. It gets true with a slot, or false if the goroutine must give up
 }
 
-// acquire waits for a slot, and returns true when it has one. It returns false if more than maxWaiting goroutines wait and this one is the
-// oldest. After true, call release.
+// acquire waits for a slot, and returns true when it has one. It returns false if more than
+// maxWaiting goroutines wait and this one is the oldest. After true, call release.
 func (s *lifoSemaphore) acquire() bool {
 	s.mu.Lock()
 	if s.free > 0 {
@@ -131,8 +133,8 @@ func (s *lifoSemaphore) release() {
 // logInterval is the average time between two messages that LogLimiter allows.
 const logInterval = 100 * time.Millisecond
 
-// LogLimiter limits how often a message is logged that clients can cause, so that a flood of calls does not fill the disk. The zero value
-// is ready to use. Allow is safe for concurrent use.
+// LogLimiter limits how often a message is logged that clients can cause, so that a flood of calls
+// does not fill the disk. The zero value is ready to use. Allow is safe for concurrent use.
 type LogLimiter struct {
 	Burst int // how many extra messages are allowed at once after a quiet time
 
@@ -141,8 +143,8 @@ type LogLimiter struct {
 	skipped int       // number of messages that were not logged since the last one that was
 }
 
-// Allow reports whether to log a message now. On average that is true at most ten times a second. It also returns how many messages were
-// skipped since the last one that was allowed.
+// Allow reports whether to log a message now. On average that is true at most ten times a second.
+// It also returns how many messages were skipped since the last one that was allowed.
 func (l *LogLimiter) Allow() (skipped int, allowed bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

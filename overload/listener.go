@@ -10,8 +10,9 @@ import (
 	"time"
 )
 
-// Listener accepts connections within the limits of Connections, and does their TLS handshakes. Accept returns a connection when its
-// handshake is complete: a *tls.Conn on top of a *Conn or, without TLS, a *Conn.
+// Listener accepts connections within the limits of Connections, and does their TLS handshakes.
+// Accept returns a connection when its handshake is complete: a *tls.Conn on top of a *Conn or,
+// without TLS, a *Conn.
 type Listener struct {
 	net.Listener
 	config         ListenerConfig
@@ -27,18 +28,21 @@ type Listener struct {
 // ListenerConfig configures a Listener. Connections and Timeout are required.
 type ListenerConfig struct {
 	Connections *Connections
-	// TLS is the TLS configuration of the server, or nil for connections without TLS. If it asks for client certificates, the function
-	// ClientCertificate returns them.
+	// TLS is the TLS configuration of the server, or nil for connections without TLS. If it asks
+	// for client certificates, the function ClientCertificate returns them.
 	TLS *tls.Config
-	// PlainOnLoopback lets a client do without TLS if both ends of its connection have a loopback address. Do not use it with Authenticate.
+	// PlainOnLoopback lets a client do without TLS if both ends of its connection have a loopback
+	// address. Do not use it with Authenticate.
 	PlainOnLoopback bool
-	// Timeout limits the time of each of three steps: until the client's first byte, the TLS handshake, and Authenticate.
+	// Timeout limits the time of each of three steps: until the client's first byte, the TLS
+	// handshake, and Authenticate.
 	Timeout time.Duration
-	// Authenticate, if set, is called after the TLS handshake, and may exchange messages with the client. It returns the identity of the
-	// client (see the function Identity), and the caller for whom the connection is counted.
+	// Authenticate, if set, is called after the TLS handshake, and may exchange messages with the
+	// client. It returns the identity of the client (see the function Identity), and the caller for
+	// whom the connection is counted.
 	Authenticate func(*tls.Conn) (identity, owner string, err error)
-	// OnError, if set, is called with the client's address when a handshake failed, and with the address of the port when it could not accept
-	// a connection.
+	// OnError, if set, is called with the client's address when a handshake failed, and with the
+	// address of the port when it could not accept a connection.
 	OnError func(from net.Addr, err error)
 }
 
@@ -65,7 +69,8 @@ func (l *Listener) Accept() (net.Conn, error) {
 	}
 }
 
-// Close stops listening, and ends the handshakes that are running. Connections that Accept has returned stay open.
+// Close stops listening, and ends the handshakes that are running. Connections that Accept has
+// returned stay open.
 func (l *Listener) Close() error {
 	l.stop()
 	l.config.Connections.Unregister()
@@ -107,8 +112,8 @@ const maxWaitingHandshakes = 2048
 
 var errTooManyHandshakes = errors.New("too many TLS handshakes at once")
 
-// withHandshakeSlots returns a copy of config with which a handshake waits for a slot after the first message of the client. Conn.Write
-// releases the slot when the server answers.
+// withHandshakeSlots returns a copy of config with which a handshake waits for a slot after the
+// first message of the client. Conn.Write releases the slot when the server answers.
 func (l *Listener) withHandshakeSlots(config *tls.Config) *tls.Config {
 	choose := config.GetConfigForClient
 	config = config.Clone()
@@ -169,7 +174,8 @@ func isLoopback(address net.Addr) bool {
 	return ok && tcp.IP.IsLoopback()
 }
 
-// handshake does the TLS handshake of a connection, and calls Authenticate. It returns the caller that has authenticated, or "".
+// handshake does the TLS handshake of a connection, and calls Authenticate. It returns the caller
+// that has authenticated, or "".
 func (l *Listener) handshake(secure *tls.Conn, conn *Conn) (owner string, err error) {
 	ctx, cancel := context.WithTimeout(l.ctx, l.config.Timeout)
 	defer cancel()

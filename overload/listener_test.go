@@ -150,8 +150,9 @@ type fakeConn struct {
 func (v *fakeConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: v.from} }
 func (v *fakeConn) Close() error         { v.closed = true; return nil }
 
-// TestFloodLeavesTimeForHandshakes starts 8,000 handshakes a second that are never completed. Meanwhile other clients need a round trip to
-// complete their handshakes. Enough of them must keep their connections.
+// TestFloodLeavesTimeForHandshakes starts 8,000 handshakes a second that are never completed.
+// Meanwhile other clients need a round trip to complete their handshakes. Enough of them must keep
+// their connections.
 func TestFloodLeavesTimeForHandshakes(t *testing.T) {
 	const atOnce, rounds, perMillisecond = 20, 10, 8
 	one := func(int) net.IP { return net.IPv4(10, 0, 0, 1) }                     // the same address for all connections
@@ -245,7 +246,8 @@ func TestNewestWaiterGoesFirst(t *testing.T) {
 	<-order
 }
 
-// TestOpenFileEvictsConnections lowers the limit of file descriptors of this process, uses up all descriptors, and opens one more file.
+// TestOpenFileEvictsConnections lowers the limit of file descriptors of this process, uses up all
+// descriptors, and opens one more file.
 func TestOpenFileEvictsConnections(t *testing.T) {
 	p := openTestPort(t, Limits{Accepted: 1000, Handshaking: 1, Anonymous: 1, Authenticated: 1, PerCaller: 1})
 	var was syscall.Rlimit

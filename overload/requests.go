@@ -10,19 +10,20 @@ import (
 	"time"
 )
 
-// ErrBusy means that a caller, or all callers together, sent too many requests at once. The request was not processed. The client may
-// repeat it after RetryAfter seconds.
+// ErrBusy means that a caller, or all callers together, sent too many requests at once. The request
+// was not processed. The client may repeat it after RetryAfter seconds.
 var ErrBusy = errors.New("too many requests at once")
 
-// RetryAfter is the value of the Retry-After header, in seconds, in an answer to a request that was rejected with ErrBusy (RFC 9110, section 10.2.3).
+// RetryAfter is the value of the Retry-After header, in seconds, in an answer to a request that was
+// rejected with ErrBusy (RFC 9110, section 10.2.3).
 const RetryAfter = "1"
 
 const (
 	maxRunning           = 512      // requests that run at once
 	maxBodyBytes         = 32 << 20 // size of the bodies of all running requests, in bytes
 	maxAnonymousRequests = 8        // unauthenticated requests that run at once on one connection
-	// After maxAnonymousFailures unauthenticated requests, the server closes an HTTP/1 connection with its next answer. After four times as
-	// many, it closes any connection at once.
+	// After maxAnonymousFailures unauthenticated requests, the server closes an HTTP/1 connection
+	// with its next answer. After four times as many, it closes any connection at once.
 	maxAnonymousFailures = 16
 	acquireTimeout       = 2 * time.Second // how long a request waits for its part of a limit
 )
@@ -61,14 +62,15 @@ type Call struct {
 
 type connKey struct{}
 
-// ConnContext is the value for http.Server.ConnContext. With it, functions of this package can find the connection of a request.
+// ConnContext is the value for http.Server.ConnContext. With it, functions of this package can find
+// the connection of a request.
 func ConnContext(ctx context.Context, conn net.Conn) context.Context {
 	return context.WithValue(ctx, connKey{}, underTLS(conn))
 }
 
-// Begin counts a request that has just arrived. If a caller has authenticated on the connection, the request counts for that caller.
-// Otherwise it is one of the few unauthenticated requests that a connection may have. The only error is ErrBusy. After an error the call
-// has ended.
+// Begin counts a request that has just arrived. If a caller has authenticated on the connection,
+// the request counts for that caller. Otherwise it is one of the few unauthenticated requests that
+// a connection may have. The only error is ErrBusy. After an error the call has ended.
 func (r *RequestLimiter) Begin(w http.ResponseWriter, request *http.Request) (*Call, error) {
 	conn, _ := request.Context().Value(connKey{}).(*Conn)
 	if conn != nil && conn.failures.Load() >= maxAnonymousFailures && request.ProtoMajor == 1 {
@@ -77,7 +79,8 @@ func (r *RequestLimiter) Begin(w http.ResponseWriter, request *http.Request) (*C
 	return r.begin(conn)
 }
 
-// BeginOn is like Begin, for a server that does not use package http. Listener.Accept has returned conn.
+// BeginOn is like Begin, for a server that does not use package http. Listener.Accept has returned
+// conn.
 func (r *RequestLimiter) BeginOn(conn net.Conn) (*Call, error) {
 	limited, _ := underTLS(conn).(*Conn)
 	return r.begin(limited)
@@ -99,9 +102,9 @@ func (r *RequestLimiter) begin(conn *Conn) (*Call, error) {
 	return c, nil
 }
 
-// Admit counts a request for the caller that has authenticated. Call it before the body is read, and again for further costs. If other
-// requests use what this request needs, Admit waits for up to 2 seconds for each part of cost. The only error is ErrBusy. After an error
-// the call has ended.
+// Admit counts a request for the caller that has authenticated. Call it before the body is read,
+// and again for further costs. If other requests use what this request needs, Admit waits for up to
+// 2 seconds for each part of cost. The only error is ErrBusy. After an error the call has ended.
 func (c *Call) Admit(ctx context.Context, caller string, cost Cost) error {
 	if c.caller != caller {
 		c.uncount()
@@ -123,10 +126,12 @@ func (c *Call) Admit(ctx context.Context, caller string, cost Cost) error {
 	return nil
 }
 
-// Caller returns the caller for whom the request is counted, or "" if nobody has authenticated on its connection.
+// Caller returns the caller for whom the request is counted, or "" if nobody has authenticated on
+// its connection.
 func (c *Call) Caller() string { return c.caller }
 
-// AllowAnonymous says that this request needs no authentication, so that the connection is not closed after many of them. Call it only if the answer is cheap.
+// AllowAnonymous says that this request needs no authentication, so that the connection is not
+// closed after many of them. Call it only if the answer is cheap.
 func (c *Call) AllowAnonymous() { c.public = true }
 
 // count counts the request as a running request of the caller.
@@ -171,7 +176,8 @@ func (c *Call) End() {
 	}
 }
 
-// EndBody releases Cost.Body before the end of the call. It is for a server that learns the size of a body only by reading it.
+// EndBody releases Cost.Body before the end of the call. It is for a server that learns the size of
+// a body only by reading it.
 func (c *Call) EndBody() {
 	if c.body != 0 {
 		c.all.bodies.Release(c.caller, c.body)
@@ -179,8 +185,8 @@ func (c *Call) EndBody() {
 	}
 }
 
-// EndHeavy releases Cost.Heavy before the end of the call. Call it when the expensive work is done, since the rest may have to wait for the
-// client.
+// EndHeavy releases Cost.Heavy before the end of the call. Call it when the expensive work is done,
+// since the rest may have to wait for the client.
 func (c *Call) EndHeavy() {
 	if c.heavy != 0 {
 		c.all.heavy.Release(c.caller, c.heavy)
@@ -191,13 +197,14 @@ func (c *Call) EndHeavy() {
 const (
 	drainTimeout  = 50 * time.Millisecond // how long an answer waits for the rest of the request's body
 	maxDrainBytes = 16 << 10              // how many bytes of the rest are read before the answer
-	// lingerTime is how long the server reads the rest of the body after the answer. If it closed the connection earlier, the client could
-	// miss the answer.
+	// lingerTime is how long the server reads the rest of the body after the answer. If it closed
+	// the connection earlier, the client could miss the answer.
 	lingerTime = 500 * time.Millisecond
 )
 
-// DrainBody prepares an answer that is sent before the request's body was read completely. If the rest of the body is small and has already arrived, the
-// connection stays open. Otherwise, the server closes it after the answer. Call DrainBody before you write the answer.
+// DrainBody prepares an answer that is sent before the request's body was read completely. If the
+// rest of the body is small and has already arrived, the connection stays open. Otherwise, the
+// server closes it after the answer. Call DrainBody before you write the answer.
 func DrainBody(w http.ResponseWriter, r *http.Request) {
 	if r.ProtoMajor != 1 || r.ContentLength == 0 {
 		return // HTTP/2 closes only the stream of the request, and keeps the connection
@@ -214,19 +221,21 @@ func DrainBody(w http.ResponseWriter, r *http.Request) {
 }
 
 const (
-	// How many HTTP/2 requests of a port may run, or wait until their answer is sent: of authenticated and of unauthenticated clients. Each
-	// request takes about 30 KiB.
+	// How many HTTP/2 requests of a port may run, or wait until their answer is sent: of
+	// authenticated and of unauthenticated clients. Each request takes about 30 KiB.
 	maxPendingResponses   = 2048
 	maxAnonymousResponses = 1024
 
 	anonymousReadTimeout = 500 * time.Millisecond // time that an unauthenticated client has to read its answer
 )
 
-// LimitResponses limits how many answers wait for clients to read them. With HTTP/2, a client can send many requests on one connection and
-// read no answer. A request counts until its answer was sent, and requests above the limit get no answer. An unauthenticated client that
-// does not read an answer loses its connection.
+// LimitResponses limits how many answers wait for clients to read them. With HTTP/2, a client can
+// send many requests on one connection and read no answer. A request counts until its answer was
+// sent, and requests above the limit get no answer. An unauthenticated client that does not read an
+// answer loses its connection.
 //
-// sender returns who has sent a request, or "" if that is not known. The http.Server must use ConnContext.
+// sender returns who has sent a request, or "" if that is not known. The http.Server must use
+// ConnContext.
 func LimitResponses(handler http.Handler, sender func(*http.Request) string) http.Handler {
 	callers, strangers := NewBudget(maxPendingResponses), NewBudget(maxAnonymousResponses)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -251,7 +260,8 @@ func LimitResponses(handler http.Handler, sender func(*http.Request) string) htt
 		if !known {
 			_ = control.SetWriteDeadline(deadline) // if this fails, Flush fails too
 		}
-		// Flush waits while the client does not read. For HEAD it also fails at once, because the body that the handler has written is not sent.
+		// Flush waits while the client does not read. For HEAD it also fails at once, because the
+		// body that the handler has written is not sent.
 		if control.Flush() != nil && !known && (r.Method != http.MethodHead || time.Now().After(deadline)) {
 			conn.evict()
 		}

@@ -10,7 +10,8 @@ import (
 	"golang.org/x/net/http2"
 )
 
-// TestManyAnonymousRequests checks that a client that does not authenticate loses its connection after many requests, unless they need no authentication.
+// TestManyAnonymousRequests checks that a client that does not authenticate loses its connection
+// after many requests, unless they need no authentication.
 func TestManyAnonymousRequests(t *testing.T) {
 	l, limiter := newTestListener(t, Limits{Accepted: 9, Handshaking: 9, Anonymous: 9, Authenticated: 9, PerCaller: 9}), NewRequestLimiter()
 	server := &http.Server{ConnContext: ConnContext, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -42,8 +43,8 @@ func TestManyAnonymousRequests(t *testing.T) {
 	}
 }
 
-// TestClientThatReadsNoResponsesIsDisconnected checks that a client loses its connection if it reads no answers, and that another client is
-// served meanwhile.
+// TestClientThatReadsNoResponsesIsDisconnected checks that a client loses its connection if it
+// reads no answers, and that another client is served meanwhile.
 func TestClientThatReadsNoResponsesIsDisconnected(t *testing.T) {
 	l := newTestListener(t, Limits{Accepted: 9, Handshaking: 9, Anonymous: 9, Authenticated: 9, PerCaller: 9})
 	address := l.Addr().String()
@@ -101,7 +102,8 @@ func TestClientThatReadsNoResponsesIsDisconnected(t *testing.T) {
 	get()
 }
 
-// The answer to HEAD has no body. If the handler has written one, Flush fails although the client reads.
+// The answer to HEAD has no body. If the handler has written one, Flush fails although the client
+// reads.
 func TestAStrangerWhoSendsHEADKeepsTheConnection(t *testing.T) {
 	l := newTestListener(t, Limits{Accepted: 9, Handshaking: 9, Anonymous: 9, Authenticated: 9, PerCaller: 9})
 	server := &http.Server{ConnContext: ConnContext, Handler: LimitResponses(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -1,4 +1,5 @@
-# The Debian package of the PKCS #11 module. It is a package of its own, since it needs the C library, and the node does not. See docs/operate/packages.md.
+# The Debian package of the PKCS #11 module. It is a package of its own, since it needs the C
+# library, and the node does not. See docs/operate/packages.md.
 name: tumbler-pkcs11
 version: ${VERSION}
 arch: ${ARCH}

@@ -1,4 +1,5 @@
-# The Debian package. `make deb` builds it with nfpm, and docs/operate/packages.md describes it. Paths start at the root of the repository.
+# The Debian package. `make deb` builds it with nfpm, and docs/operate/packages.md describes it.
+# Paths start at the root of the repository.
 name: tumbler
 version: ${VERSION}
 # Debian and Ubuntu have another package with this name, at version 4. Without the epoch,
@@ -19,7 +20,8 @@ recommends:
   - ca-certificates # for webhooks and OpenID providers
 umask: 0o022
 
-# No directory with keys or data belongs to the package, so that dpkg never deletes one. postinst and systemd create them.
+# No directory with keys or data belongs to the package, so that dpkg never deletes one. postinst
+# and systemd create them.
 contents:
   - {src: bin/tumbler, dst: /usr/bin/tumbler, file_info: {mode: 0755}}
   - {src: packaging/tumbler.service, dst: /lib/systemd/system/tumbler.service, file_info: {mode: 0644}}

@@ -1,5 +1,7 @@
-// Package quiet keeps a fault that lasts from filling a log. The first line about the fault is written as it is, and its repetitions at debug level. A line with
-// another message, another kind of error, or another text or node number in its arguments is no repetition. Other numbers do not count, since most are counters.
+// Package quiet keeps a fault that lasts from filling a log. The first line about the fault is
+// written as it is, and its repetitions at debug level. A line with another message, another kind
+// of error, or another text or node number in its arguments is no repetition. Other numbers do not
+// count, since most are counters.
 package quiet
 
 import (
@@ -79,7 +81,8 @@ type faults struct {
 	logged map[string]time.Time
 }
 
-// isNew reports whether a fault was not logged in the last reminderInterval, and notes that it is logged now.
+// isNew reports whether a fault was not logged in the last reminderInterval, and notes that it is
+// logged now.
 func (f *faults) isNew(fault string) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -98,7 +101,8 @@ func (f *faults) isNew(fault string) bool {
 	return true
 }
 
-// faultOf returns what all lines about one fault have in common. Counts and durations change from line to line.
+// faultOf returns what all lines about one fault have in common. Counts and durations change from
+// line to line.
 func faultOf(message string, args []any) string {
 	parts := []string{message}
 	for _, arg := range args {
@@ -118,7 +122,8 @@ const NoAnswer = "no answer"
 
 var digits = regexp.MustCompile(`[0-9]+`)
 
-// Kind returns a text that is the same for errors that differ only in numbers, such as ports and times.
+// Kind returns a text that is the same for errors that differ only in numbers, such as ports and
+// times.
 func Kind(err error) string {
 	var timeout net.Error
 	if errors.As(err, &timeout) && timeout.Timeout() || strings.Contains(err.Error(), "http2: client connection") { // net/http does not export these errors

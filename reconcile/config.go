@@ -14,13 +14,16 @@ import (
 
 // RaftLog proposes commands and reads the replicated state.
 type RaftLog interface {
-	// Propose returns when this node has applied the command. The error is an *fsm.CommandError if the state rejects the command.
+	// Propose returns when this node has applied the command. The error is an *fsm.CommandError if
+	// the state rejects the command.
 	Propose(ctx context.Context, command fsm.Command) (fsm.Result, error)
-	// Read returns a view of this node's state that has everything that was committed before the call.
+	// Read returns a view of this node's state that has everything that was committed before the
+	// call.
 	Read(ctx context.Context) (*fsm.View, error)
 }
 
-// Config describes this node and its unit. StatementSubmitter, StartupCheck, Reconciler and Repairer use it.
+// Config describes this node and its unit. StatementSubmitter, StartupCheck, Reconciler and
+// Repairer use it.
 type Config struct {
 	Number  uint32 // number of the node and its unit
 	Role    order.Role
@@ -31,12 +34,15 @@ type Config struct {
 	Location, APIAddress string
 	// OnFatal is called with the reason why the node must stop.
 	OnFatal func(error)
-	// OnUnitError is called when the unit returns an error, for instance because it cannot write its file. It can be nil.
+	// OnUnitError is called when the unit returns an error, for instance because it cannot write
+	// its file. It can be nil.
 	OnUnitError func(error)
-	// GuardLastKey calls do, which erases the master key in this unit. If no other unit has the key, GuardLastKey returns an error and does not call do. If
-	// GuardLastKey is nil, do is always called.
+	// GuardLastKey calls do, which erases the master key in this unit. If no other unit has the
+	// key, GuardLastKey returns an error and does not call do. If GuardLastKey is nil, do is always
+	// called.
 	GuardLastKey func(ctx context.Context, do func() error) error
-	// SigningLock is locked from before the unit signs a statement until the replicated state has accepted or rejected it. Default: a new mutex.
+	// SigningLock is locked from before the unit signs a statement until the replicated state has
+	// accepted or rejected it. Default: a new mutex.
 	SigningLock sync.Locker
 	// Now returns the time for commands. Default: time.Now.
 	Now    func() time.Time
@@ -65,8 +71,9 @@ func (c Config) withDefaults() Config {
 // retryDelay is the pause after a failed attempt.
 const retryDelay = 500 * time.Millisecond
 
-// onChange calls check at once, after each change of the rotation or of a unit's record in the replicated state, and when wake gets an element. If check
-// returns an error, onChange calls it again after retryDelay. onChange returns when check returns true, or when ctx ends.
+// onChange calls check at once, after each change of the rotation or of a unit's record in the
+// replicated state, and when wake gets an element. If check returns an error, onChange calls it
+// again after retryDelay. onChange returns when check returns true, or when ctx ends.
 func onChange(ctx context.Context, store *fsm.Store, wake <-chan struct{}, check func() (stop bool, err error)) {
 	for ctx.Err() == nil {
 		_, changed := store.Watch()

@@ -13,23 +13,28 @@ import (
 	"tumbler/fsm"
 )
 
-// ProposalVerifier checks the signatures and times in a command, on the leader, before the command goes into the Raft log. The replicated state does not check
-// them. Without ProposalVerifier, a compromised node could put forged statements and orders into the state. No unit would act on them, but they could block a
-// rotation forever: after the cutover to the new master key, it cannot be cancelled.
+// ProposalVerifier checks the signatures and times in a command, on the leader, before the command
+// goes into the Raft log. The replicated state does not check them. Without ProposalVerifier, a
+// compromised node could put forged statements and orders into the state. No unit would act on
+// them, but they could block a rotation forever: after the cutover to the new master key, it cannot
+// be cancelled.
 //
-// The identity of a unit is its public key. ProposalVerifier checks that a statement is signed by the identity that it names. The state then checks that the
-// unit has this identity. So a leader that does not know a new unit yet does not reject its statements.
+// The identity of a unit is its public key. ProposalVerifier checks that a statement is signed by
+// the identity that it names. The state then checks that the unit has this identity. So a leader
+// that does not know a new unit yet does not reject its statements.
 type ProposalVerifier struct {
 	Number uint32 // number of this node
 	Store  *fsm.Store
 	Logger hclog.Logger
-	// Now returns the cluster's time, or the zero time if this node does not know it yet. nil: times are not checked.
+	// Now returns the cluster's time, or the zero time if this node does not know it yet. nil:
+	// times are not checked.
 	Now func() time.Time
 }
 
-// Verify checks a command that node from has proposed. It returns nil if the command may go into the log, and otherwise the answer for that node. An error
-// means that this node cannot check the command now. Verify rejects commands that this release cannot decode, because a node stops if it cannot apply a log
-// entry.
+// Verify checks a command that node from has proposed. It returns nil if the command may go into
+// the log, and otherwise the answer for that node. An error means that this node cannot check the
+// command now. Verify rejects commands that this release cannot decode, because a node stops if it
+// cannot apply a log entry.
 func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte) ([]byte, error) {
 	if from == v.Number && !fsm.NeedsVerification(data) {
 		return nil, nil
@@ -109,7 +114,8 @@ func checkStatementSignature(der []byte) error {
 	return nil
 }
 
-// checkDiscard returns an error unless the command names the unit's newest statement in the state, and the unit did not sign that statement.
+// checkDiscard returns an error unless the command names the unit's newest statement in the state,
+// and the unit did not sign that statement.
 func checkDiscard(view *fsm.View, c *fsm.DiscardForgedStatement) error {
 	known, _ := view.Unit(c.Number)
 	if len(known.GenerationProof) == 0 || sha256.Sum256(known.GenerationProof) != c.ProofDigest {
@@ -121,9 +127,10 @@ func checkDiscard(view *fsm.View, c *fsm.DiscardForgedStatement) error {
 	return nil
 }
 
-// checkOrderSignatures returns an error unless enough administrators have signed an order. The list of administrators comes from this node's disk, which an
-// attacker may have changed. So the list counts only if the order has its digest. When a node applies the order, it compares that digest with the digest of the
-// current administrators.
+// checkOrderSignatures returns an error unless enough administrators have signed an order. The list
+// of administrators comes from this node's disk, which an attacker may have changed. So the list
+// counts only if the order has its digest. When a node applies the order, it compares that digest
+// with the digest of the current administrators.
 func checkOrderSignatures(view *fsm.View, der []byte) error {
 	signed, err := order.DecodeSignedOrder(der)
 	if err != nil {
@@ -156,9 +163,10 @@ func checkOrderSignatures(view *fsm.View, der []byte) error {
 		o.Number, o.Administrators)
 }
 
-// candidateAdministrators returns the lists of administrators that may have to sign an order. If the state has already accepted this order, it returns the list
-// from that time. If the order cancels another one, or excludes blobs from it that no unit can decrypt (quarantine), it returns the administrators of that
-// other order.
+// candidateAdministrators returns the lists of administrators that may have to sign an order. If
+// the state has already accepted this order, it returns the list from that time. If the order
+// cancels another one, or excludes blobs from it that no unit can decrypt (quarantine), it returns
+// the administrators of that other order.
 func candidateAdministrators(view *fsm.View, digest fsm.Digest, o *order.Order) ([][]byte, error) {
 	if record, err := view.Order(digest); !errors.Is(err, fsm.ErrNotFound) {
 		return [][]byte{record.Administrators}, err
@@ -192,8 +200,10 @@ func orderAdministrators(view *fsm.View, digest fsm.Digest) ([]byte, error) {
 	return record.Administrators, err
 }
 
-// checkApprovalSignatures returns an error unless enough administrators of an order have signed the approval for one of its steps. The approval does not have
-// the digest of the list of administrators. So checkApprovalSignatures also checks that the administrators on the list have signed the order.
+// checkApprovalSignatures returns an error unless enough administrators of an order have signed the
+// approval for one of its steps. The approval does not have the digest of the list of
+// administrators. So checkApprovalSignatures also checks that the administrators on the list have
+// signed the order.
 func checkApprovalSignatures(view *fsm.View, c *fsm.SubmitApproval) error {
 	signed, err := order.DecodeSignedApproval(c.Approval)
 	if err != nil {
@@ -216,7 +226,8 @@ func checkApprovalSignatures(view *fsm.View, c *fsm.SubmitApproval) error {
 	return nil
 }
 
-// checkSignedBy returns an error unless enough administrators on the list have signed the order with that digest, which the state has accepted.
+// checkSignedBy returns an error unless enough administrators on the list have signed the order
+// with that digest, which the state has accepted.
 func checkSignedBy(view *fsm.View, digest fsm.Digest, list *order.Administrators) error {
 	record, err := view.Order(digest)
 	if err != nil {
@@ -233,8 +244,8 @@ func checkSignedBy(view *fsm.View, digest fsm.Digest, list *order.Administrators
 	return err
 }
 
-// checkClearSignatures returns an error unless enough administrators of a unit have signed the approval to clear its current register. The list of
-// administrators is in the unit's last report.
+// checkClearSignatures returns an error unless enough administrators of a unit have signed the
+// approval to clear its current register. The list of administrators is in the unit's last report.
 func checkClearSignatures(view *fsm.View, c *fsm.ClearCurrent) error {
 	signed, err := order.DecodeSignedApproval(c.Approval)
 	if err != nil {
@@ -274,14 +285,16 @@ func commandError(of *fsm.CommandError, format string, args ...any) *fsm.Command
 	return &fsm.CommandError{Code: of.Code, Detail: fmt.Sprintf(format, args...)}
 }
 
-// maxTimeDeviation is how far the time in a command may be from the cluster's time. It is long because a command may have to wait for a new leader.
+// maxTimeDeviation is how far the time in a command may be from the cluster's time. It is long
+// because a command may have to wait for a new leader.
 const maxTimeDeviation = 10 * time.Minute
 
 var errTimeUnknown = errors.New("the leader does not know the cluster's time yet")
 
-// checkTime returns fsm.ErrClockSkew if the time in a command is wrong. It checks only commands whose time has an effect: for instance, the time of a deletion
-// decides when the key may be purged. The node that proposes the command sets the time, and its clock may be hours behind if its virtual machine was just
-// resumed.
+// checkTime returns fsm.ErrClockSkew if the time in a command is wrong. It checks only commands
+// whose time has an effect: for instance, the time of a deletion decides when the key may be
+// purged. The node that proposes the command sets the time, and its clock may be hours behind if
+// its virtual machine was just resumed.
 func (v *ProposalVerifier) checkTime(command fsm.Command) error {
 	for _, t := range fsm.CheckedTimes(command) {
 		check := v.checkNear

@@ -20,7 +20,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// TestForgedStatementsAreNotProposed: before a unit's statement or report is proposed, the test proposes a copy of it with a wrong signature.
+// TestForgedStatementsAreNotProposed: before a unit's statement or report is proposed, the test
+// proposes a copy of it with a wrong signature.
 func TestForgedStatementsAreNotProposed(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{Uninitialized: true})
 	seen := map[order.StatementKind]bool{}
@@ -123,7 +124,8 @@ func TestForgedOrdersAreNotProposed(t *testing.T) {
 	r.AdvanceTo(fsm.StateComplete)
 }
 
-// TestForgedOrderInTheStateAuthorizesNothing: the state has an order without signatures, because an attacker wrote it to the leader's disk.
+// TestForgedOrderInTheStateAuthorizesNothing: the state has an order without signatures, because an
+// attacker wrote it to the leader's disk.
 func TestForgedOrderInTheStateAuthorizesNothing(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{})
 	forged := withoutSignatures(t, r.Order(order.Rotate, func(o *order.Order) { o.Activate = order.NeedsApproval }))
@@ -152,8 +154,9 @@ func TestGenuineStatementIsNotDiscarded(t *testing.T) {
 	r.AdvanceTo(fsm.StateComplete)
 }
 
-// TestAcceptedCommandsAreAcceptedAgain: a node that did not get the answer to a command proposes the command again. Even if the administrators have changed
-// since, the command must not be rejected because of its signatures.
+// TestAcceptedCommandsAreAcceptedAgain: a node that did not get the answer to a command proposes
+// the command again. Even if the administrators have changed since, the command must not be
+// rejected because of its signatures.
 func TestAcceptedCommandsAreAcceptedAgain(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{})
 	r.Submit(order.Rotate, func(o *order.Order) { o.Activate = order.NeedsApproval })
@@ -174,8 +177,8 @@ func TestAcceptedCommandsAreAcceptedAgain(t *testing.T) {
 	}
 }
 
-// TestNewLeaderCatchesUpBeforeItRejects: a new leader gets an order that the new administrators have signed. It must first apply the order that changed the
-// administrators.
+// TestNewLeaderCatchesUpBeforeItRejects: a new leader gets an order that the new administrators
+// have signed. It must first apply the order that changed the administrators.
 func TestNewLeaderCatchesUpBeforeItRejects(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{})
 	bob := cryptounittest.NewAdministrators(1, cryptounittest.NewKey())
@@ -205,7 +208,8 @@ func TestNewLeaderCatchesUpBeforeItRejects(t *testing.T) {
 	}
 }
 
-// notifyingContext is a context that sends to waiting when its method Done is called, so when somebody begins to wait.
+// notifyingContext is a context that sends to waiting when its method Done is called, so when
+// somebody begins to wait.
 type notifyingContext struct {
 	context.Context
 	waiting chan struct{}
@@ -226,7 +230,8 @@ func withoutSignatures(t *testing.T, c *fsm.SubmitOrder) *fsm.SubmitOrder {
 	return &fsm.SubmitOrder{Order: must[[]byte](t)(signed.Encode()), At: c.At}
 }
 
-// verify lets v check a command that node 2 proposes. It returns nil if the command may go into the log.
+// verify lets v check a command that node 2 proposes. It returns nil if the command may go into the
+// log.
 func verify(t *testing.T, v *reconcile.ProposalVerifier, data []byte) error {
 	t.Helper()
 	answer, err := v.Verify(t.Context(), 2, data)
@@ -236,7 +241,8 @@ func verify(t *testing.T, v *reconcile.ProposalVerifier, data []byte) error {
 	return err
 }
 
-// TestUnknownCommandsAreNotProposed: a node stops if it cannot decode a command in the log. Some commands only the leader may propose.
+// TestUnknownCommandsAreNotProposed: a node stops if it cannot decode a command in the log. Some
+// commands only the leader may propose.
 func TestUnknownCommandsAreNotProposed(t *testing.T) {
 	v := &reconcile.ProposalVerifier{Number: 1, Logger: hclog.NewNullLogger()}
 	level := must[[]byte](t)(fsm.Encode(&fsm.RaiseFeatureLevel{Level: fsm.FeatureLevel + 1}, fsm.RequestID{}))

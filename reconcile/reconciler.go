@@ -1,25 +1,30 @@
-// Package reconcile brings the crypto unit of a node in line with the replicated state, which every node has a copy of.
+// Package reconcile brings the crypto unit of a node in line with the replicated state, which every
+// node has a copy of.
 //
-// Administrators change units with signed orders. An order that replaces the master key is a rotation. It has several steps, and each unit takes them itself:
-// it loads the new master key, commits it, and activates it. After each step the unit signs a statement, and the node submits the statement to the state. The
-// next step needs the statements of all units. A Reconciler finds the next step of its unit, lets the unit take it, submits the statement, and looks for the
-// next step again. It does the same after a restart, so a crash needs no special treatment.
+// Administrators change units with signed orders. An order that replaces the master key is a
+// rotation. It has several steps, and each unit takes them itself: it loads the new master key,
+// commits it, and activates it. After each step the unit signs a statement, and the node submits
+// the statement to the state. The next step needs the statements of all units. A Reconciler finds
+// the next step of its unit, lets the unit take it, submits the statement, and looks for the next
+// step again. It does the same after a restart, so a crash needs no special treatment.
 //
-// An order with all its statements is its evidence. A unit checks the evidence before it takes a step. So a fault in this package can delay a rotation, but it
-// cannot make a unit do what the administrators did not order.
+// An order with all its statements is its evidence. A unit checks the evidence before it takes a
+// step. So a fault in this package can delay a rotation, but it cannot make a unit do what the
+// administrators did not order.
 //
 // These types run on every node:
 //
-//   - StatementSubmitter submits the statements of the node's unit, one at a time. It also stops the node if somebody has restored an old copy of the unit's
-//     file (rollback.go).
+//   - StatementSubmitter submits the statements of the node's unit, one at a time. It also stops
+//     the node if somebody has restored an old copy of the unit's file (rollback.go).
 //   - StartupCheck finds out when a node that starts may serve keys.
 //   - Repairer repairs blobs (encrypted keys) that some unit cannot decrypt.
 //
 // These types run only on the Raft leader:
 //
-//   - ProposalVerifier checks the signatures and times in commands before they go into the Raft log.
-//   - LeaderTasks decides which unit rewraps which blobs, which unit is fenced (excluded from the rest of a rotation), and when purged keys are removed from
-//     the state.
+//   - ProposalVerifier checks the signatures and times in commands before they go into the Raft
+//     log.
+//   - LeaderTasks decides which unit rewraps which blobs, which unit is fenced (excluded from the
+//     rest of a rotation), and when purged keys are removed from the state.
 package reconcile
 
 import (
@@ -36,15 +41,16 @@ import (
 	"tumbler/fsm"
 )
 
-// Reconciler lets the crypto unit of this node take its steps in the current rotation, and apply the other orders of the administrators.
+// Reconciler lets the crypto unit of this node take its steps in the current rotation, and apply
+// the other orders of the administrators.
 type Reconciler struct {
 	submitter    *StatementSubmitter
 	config       *Config
 	onReconciled func(bool) // see NewReconciler
 }
 
-// NewReconciler returns a Reconciler for the unit of the submitter. After each call of Step, Run calls onReconciled, with true if the unit has nothing left to
-// do.
+// NewReconciler returns a Reconciler for the unit of the submitter. After each call of Step, Run
+// calls onReconciled, with true if the unit has nothing left to do.
 func NewReconciler(submitter *StatementSubmitter, onReconciled func(bool)) *Reconciler {
 	return &Reconciler{submitter, &submitter.config, onReconciled}
 }
@@ -108,7 +114,8 @@ func (r *Reconciler) Step(ctx context.Context) (acted bool, err error) {
 		return false, err
 	}
 	step := r.rotationStep(view, rotation)
-	// A unit accepts orders only in the order of their numbers. Also, one order may change the administrators who must have signed the next one.
+	// A unit accepts orders only in the order of their numbers. Also, one order may change the
+	// administrators who must have signed the next one.
 	if pending && (step == nil || unitOrder.Number < rotation.Number) {
 		if err := r.applyOrder(ctx, unitOrder); err != nil {
 			return false, fmt.Errorf("applying order %d (%s): %w", unitOrder.Number, unitOrder.Kind, err)
@@ -148,13 +155,15 @@ func (r *Reconciler) endStandingOrder(ctx context.Context, view *fsm.View) (acte
 	})
 }
 
-// unitsIdle reports whether in this state no unit has a step to take or an order to apply. That is so from the start of the rewrap to its end.
+// unitsIdle reports whether in this state no unit has a step to take or an order to apply. That is
+// so from the start of the rewrap to its end.
 func unitsIdle(s fsm.RotationState) bool {
 	return s == fsm.StateRewrapping || s == fsm.StateVerifying || s == fsm.StateRewrapped || s == fsm.StateBlocked
 }
 
-// stepFunc lets the unit take a step. It returns the unit's statement. If the unit has generated the new master key, stepFunc also returns an envelope for each
-// other unit: the key, encrypted for that unit.
+// stepFunc lets the unit take a step. It returns the unit's statement. If the unit has generated
+// the new master key, stepFunc also returns an envelope for each other unit: the key, encrypted for
+// that unit.
 type stepFunc func(*order.Evidence) (order.SignedStatement, []order.Envelope, error)
 
 func withoutEnvelopes(step func(*order.Evidence) (order.SignedStatement, error)) stepFunc {
@@ -234,15 +243,17 @@ func envelopeFor(view *fsm.View, digest fsm.Digest, unit uint32) (*order.Envelop
 	return order.DecodeEnvelope(der)
 }
 
-// hasLoadedParts reports whether the unit has combined the key parts of the open order to the same master key as the other units. If the unit has another
-// master key, the state would reject its statement each time, and the administrators must cancel the order.
+// hasLoadedParts reports whether the unit has combined the key parts of the open order to the same
+// master key as the other units. If the unit has another master key, the state would reject its
+// statement each time, and the administrators must cancel the order.
 func (r *Reconciler) hasLoadedParts(rotation fsm.Rotation) bool {
 	status := r.config.Unit.Status()
 	return status.OpenOrder == rotation.Order && status.Registers.New != masterkey.NewRegisterEmpty &&
 		(rotation.NewPattern == fsm.Pattern{} || rotation.NewPattern == status.Registers.NewPattern)
 }
 
-// signLoaded lets the unit sign once more that it has loaded all key parts, because its first statement was not submitted.
+// signLoaded lets the unit sign once more that it has loaded all key parts, because its first
+// statement was not submitted.
 func (r *Reconciler) signLoaded(evidence *order.Evidence) (order.SignedStatement, error) {
 	statement, _, err := r.config.Unit.LoadParts(evidence, nil)
 	if err != nil {
@@ -251,8 +262,9 @@ func (r *Reconciler) signLoaded(evidence *order.Evidence) (order.SignedStatement
 	return *statement, nil
 }
 
-// nextUnitOrder returns the next order that this unit must apply without waiting for other units: its enrollment, a change of administrators,
-// a standing order, or the destruction of a retired key. A unit that was down applies all orders that it missed, in the order of their numbers.
+// nextUnitOrder returns the next order that this unit must apply without waiting for other units:
+// its enrollment, a change of administrators, a standing order, or the destruction of a retired
+// key. A unit that was down applies all orders that it missed, in the order of their numbers.
 func (r *Reconciler) nextUnitOrder(view *fsm.View) (fsm.OrderRecord, bool, error) {
 	none := fsm.OrderRecord{}
 	self, known := view.Unit(r.config.Number)
@@ -304,9 +316,10 @@ func (r *Reconciler) applyOrder(ctx context.Context, record fsm.OrderRecord) err
 	})
 }
 
-// applyClearCurrent clears the unit's current register if the administrators have approved that. An approval is valid for one generation of the unit's file. If
-// the unit rejects the approval, or no other unit has the master key, the unit only writes its file again. That raises the generation, so the approval cannot
-// be used later.
+// applyClearCurrent clears the unit's current register if the administrators have approved that. An
+// approval is valid for one generation of the unit's file. If the unit rejects the approval, or no
+// other unit has the master key, the unit only writes its file again. That raises the generation,
+// so the approval cannot be used later.
 func (r *Reconciler) applyClearCurrent(ctx context.Context, view *fsm.View) (acted bool, err error) {
 	self, known := view.Unit(r.config.Number)
 	if !known || len(self.ClearApproval) == 0 || self.Identity != r.config.Unit.Status().Identity {
@@ -338,8 +351,8 @@ func (r *Reconciler) applyClearCurrent(ctx context.Context, view *fsm.View) (act
 	})
 }
 
-// missedRotation returns the rotation that is still open in this unit, although the cluster has finished it and started a later one. That happens if the unit
-// was down, and was fenced.
+// missedRotation returns the rotation that is still open in this unit, although the cluster has
+// finished it and started a later one. That happens if the unit was down, and was fenced.
 func (r *Reconciler) missedRotation(view *fsm.View, last fsm.Rotation) (fsm.Rotation, bool, error) {
 	open := r.config.Unit.Status().OpenOrder
 	if open == (fsm.Digest{}) || open == last.Order {
@@ -352,8 +365,9 @@ func (r *Reconciler) missedRotation(view *fsm.View, last fsm.Rotation) (fsm.Rota
 	return missed, err == nil, err
 }
 
-// finishMissedRotation lets the unit take the last step of a rotation that the other units have finished, and submits its new report. It does not submit the
-// statement about the step, because the state no longer accepts that.
+// finishMissedRotation lets the unit take the last step of a rotation that the other units have
+// finished, and submits its new report. It does not submit the statement about the step, because
+// the state no longer accepts that.
 func (r *Reconciler) finishMissedRotation(ctx context.Context, view *fsm.View, missed fsm.Rotation) error {
 	evidence, err := evidenceOf(view, missed)
 	if err != nil {

@@ -13,8 +13,9 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// TestUnitActsOnlyOnAppliedEntries: a unit does not clear its new register before the log entry that cancels the rotation is applied. It does not activate the
-// new master key before the cutover is applied.
+// TestUnitActsOnlyOnAppliedEntries: a unit does not clear its new register before the log entry
+// that cancels the rotation is applied. It does not activate the new master key before the cutover
+// is applied.
 func TestUnitActsOnlyOnAppliedEntries(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{})
 	n, other := r.Nodes[0], r.Nodes[1]
@@ -73,8 +74,9 @@ func (r *testCluster) clearCurrent() order.SignedApproval {
 		Generation: s.Generation})
 }
 
-// TestClearCurrentIsAppliedAfterItsEntry: a unit clears its current register only after the log entry with the approval, and only once, even if the node
-// crashes. Afterwards the unit can get the master key again.
+// TestClearCurrentIsAppliedAfterItsEntry: a unit clears its current register only after the log
+// entry with the approval, and only once, even if the node crashes. Afterwards the unit can get the
+// master key again.
 func TestClearCurrentIsAppliedAfterItsEntry(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{})
 	n, key := r.Nodes[0], r.Nodes[0].Unit.Status().Registers.CurrentPattern
@@ -110,8 +112,9 @@ func TestClearCurrentIsAppliedAfterItsEntry(t *testing.T) {
 	r.AdvanceTo(fsm.StateComplete)
 }
 
-// TestRejectedClearCurrentIsNotRetried: a unit does not clear its current register if no other unit has the master key, or if the administrators did not sign
-// the approval. Then it must not try again later.
+// TestRejectedClearCurrentIsNotRetried: a unit does not clear its current register if no other unit
+// has the master key, or if the administrators did not sign the approval. Then it must not try
+// again later.
 func TestRejectedClearCurrentIsNotRetried(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{})
 	n := r.Nodes[0]

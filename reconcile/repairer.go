@@ -11,8 +11,10 @@ import (
 	"tumbler/fsm"
 )
 
-// Repairer repairs suspect blobs: encrypted keys that at least one unit could not decrypt. Each unit tries to decrypt the copy of the blob on its own node. If
-// that succeeds, Repairer sends this good copy to all nodes. Otherwise the unit signs a statement that it cannot decrypt the blob either.
+// Repairer repairs suspect blobs: encrypted keys that at least one unit could not decrypt. Each
+// unit tries to decrypt the copy of the blob on its own node. If that succeeds, Repairer sends this
+// good copy to all nodes. Otherwise the unit signs a statement that it cannot decrypt the blob
+// either.
 type Repairer struct {
 	submitter *StatementSubmitter
 	config    *Config
@@ -23,8 +25,9 @@ func NewRepairer(submitter *StatementSubmitter) *Repairer {
 	return &Repairer{submitter, &submitter.config}
 }
 
-// CannotDecrypt submits a statement for each of the blobs, which this unit cannot decrypt. digest is that of the rotation's order. If the unit can decrypt a
-// blob after all, CannotDecrypt submits nothing for it.
+// CannotDecrypt submits a statement for each of the blobs, which this unit cannot decrypt. digest
+// is that of the rotation's order. If the unit can decrypt a blob after all, CannotDecrypt submits
+// nothing for it.
 func (r *Repairer) CannotDecrypt(ctx context.Context, digest fsm.Digest, blobs []fsm.BlobRecord) error {
 	for _, b := range blobs {
 		r.config.Logger.Error("the crypto unit cannot decrypt a blob: if another unit can decrypt its own copy, it repairs the blob", "number", b.Number)
@@ -48,8 +51,8 @@ func (r *Repairer) Run(ctx context.Context) {
 	})
 }
 
-// CheckSuspectBlobs tries to decrypt each suspect blob for which the state has no statement of this unit yet. It repairs the blob if the unit can decrypt it,
-// and submits a statement otherwise.
+// CheckSuspectBlobs tries to decrypt each suspect blob for which the state has no statement of this
+// unit yet. It repairs the blob if the unit can decrypt it, and submits a statement otherwise.
 func (r *Repairer) CheckSuspectBlobs(ctx context.Context) error {
 	view, err := r.config.Store.View()
 	if err != nil {

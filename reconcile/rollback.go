@@ -11,9 +11,11 @@ import (
 	"tumbler/fsm"
 )
 
-// This file detects that somebody has restored an old copy of a unit's file. Each statement of a unit has a generation, which grows with every change of the
-// unit. So the file is old if the replicated state has a statement of this unit with a higher generation than the file. But the state does not check
-// signatures, and a compromised node can forge statements. So a higher generation counts only if this unit has signed the statement.
+// This file detects that somebody has restored an old copy of a unit's file. Each statement of a
+// unit has a generation, which grows with every change of the unit. So the file is old if the
+// replicated state has a statement of this unit with a higher generation than the file. But the
+// state does not check signatures, and a compromised node can forge statements. So a higher
+// generation counts only if this unit has signed the statement.
 
 // ErrOldUnitFile stops a node whose unit has an old copy of its file.
 var ErrOldUnitFile = errors.New("the crypto unit was rolled back: its sealed file is older than statements that the unit has signed. " +
@@ -21,8 +23,9 @@ var ErrOldUnitFile = errors.New("the crypto unit was rolled back: its sealed fil
 	"`tumbler tke cryptounit-zeroize`), remove it (`tumbler tke unenroll`), copy the audit log (audit/ in data_dir) elsewhere, " +
 	"and start a new one on an empty data_dir")
 
-// CheckGeneration stops the node and returns ErrOldUnitFile if the unit's file is older than a statement that the unit has signed. It returns
-// fsm.ErrNotBootstrapped if the cluster has no state yet.
+// CheckGeneration stops the node and returns ErrOldUnitFile if the unit's file is older than a
+// statement that the unit has signed. It returns fsm.ErrNotBootstrapped if the cluster has no state
+// yet.
 func (s *StatementSubmitter) CheckGeneration(ctx context.Context) error {
 	view, err := s.config.RaftLog.Read(ctx)
 	if err != nil {
@@ -39,7 +42,8 @@ func (s *StatementSubmitter) CheckGeneration(ctx context.Context) error {
 	return s.stopIfRolledBack(ctx, view, report)
 }
 
-// handleRejected calls stopIfRolledBack after the state has rejected a statement or report of the unit as too old. The caller holds the signing lock.
+// handleRejected calls stopIfRolledBack after the state has rejected a statement or report of the
+// unit as too old. The caller holds the signing lock.
 func (s *StatementSubmitter) handleRejected(ctx context.Context, rejected order.SignedStatement) error {
 	view, err := s.config.RaftLog.Read(ctx)
 	if err != nil {
@@ -49,8 +53,9 @@ func (s *StatementSubmitter) handleRejected(ctx context.Context, rejected order.
 	return s.stopIfRolledBack(ctx, view, rejected)
 }
 
-// stopIfRolledBack stops the node and returns ErrOldUnitFile if the state has a statement that the unit has signed after current. If the state only has a
-// forged one, stopIfRolledBack lets the state discard that.
+// stopIfRolledBack stops the node and returns ErrOldUnitFile if the state has a statement that the
+// unit has signed after current. If the state only has a forged one, stopIfRolledBack lets the
+// state discard that.
 func (s *StatementSubmitter) stopIfRolledBack(ctx context.Context, view *fsm.View, current order.SignedStatement) error {
 	statement, err := current.Decode()
 	if err != nil {
@@ -82,8 +87,8 @@ func (s *StatementSubmitter) stopIfRolledBack(ctx context.Context, view *fsm.Vie
 	return s.discardForgedStatement(ctx, known)
 }
 
-// isNewer reports whether the unit signed claim after current. The generation grows with each statement. A report has the generation of the statement before
-// it.
+// isNewer reports whether the unit signed claim after current. The generation grows with each
+// statement. A report has the generation of the statement before it.
 func isNewer(claim, current *order.Statement) bool {
 	if claim.Generation == current.Generation {
 		return claim.Kind != order.ReportOnly && current.Kind != order.ReportOnly
@@ -91,8 +96,9 @@ func isNewer(claim, current *order.Statement) bool {
 	return claim.Generation > current.Generation
 }
 
-// storedStatements returns the statements that the state has of a unit: the one with the highest generation, the last report, and those of the last rotation. A
-// forged statement can replace the first two, but not those of the rotation.
+// storedStatements returns the statements that the state has of a unit: the one with the highest
+// generation, the last report, and those of the last rotation. A forged statement can replace the
+// first two, but not those of the rotation.
 func storedStatements(view *fsm.View, known fsm.Unit) ([][]byte, error) {
 	stored := [][]byte{known.GenerationProof, known.Report}
 	rotation, ok := view.Rotation()
@@ -106,7 +112,8 @@ func storedStatements(view *fsm.View, known fsm.Unit) ([][]byte, error) {
 	return append(stored, receipt.Statements...), nil
 }
 
-// discardForgedStatement lets the state discard its statement with the unit's highest generation, because the unit did not sign that statement.
+// discardForgedStatement lets the state discard its statement with the unit's highest generation,
+// because the unit did not sign that statement.
 func (s *StatementSubmitter) discardForgedStatement(ctx context.Context, known fsm.Unit) error {
 	s.config.Logger.Error("discarding a forged statement of this crypto unit: some node of the cluster is compromised. "+
 		"`tumbler cluster log dump` shows the statement",

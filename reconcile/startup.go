@@ -13,7 +13,8 @@ type StartupCheck struct {
 	Bootstrapped func() bool // reports whether the node belongs to a cluster
 }
 
-// Wait returns nil when the node may serve, or when ctx ends. It returns an error if the node must stop.
+// Wait returns nil when the node may serve, or when ctx ends. It returns an error if the node must
+// stop.
 func (s *StartupCheck) Wait(ctx context.Context) (fatal error) {
 	config := &s.Submitter.config
 	onChange(ctx, config.Store, nil, func() (stop bool, err error) {
@@ -31,8 +32,9 @@ func (s *StartupCheck) Wait(ctx context.Context) (fatal error) {
 
 var errNoCluster = errors.New("the node does not belong to a cluster yet")
 
-// Check returns nil if the node may serve: it belongs to a cluster, its state has everything that was committed before the start, nobody has restored an old
-// copy of its unit's file, and the cluster has a current report of the unit. Before the state is up to date, Check proposes nothing.
+// Check returns nil if the node may serve: it belongs to a cluster, its state has everything that
+// was committed before the start, nobody has restored an old copy of its unit's file, and the
+// cluster has a current report of the unit. Before the state is up to date, Check proposes nothing.
 func (s *StartupCheck) Check(ctx context.Context) error {
 	if !s.Bootstrapped() {
 		return errNoCluster

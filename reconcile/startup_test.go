@@ -13,8 +13,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// TestStartupWaitsForReadIndex: until RaftLog.Read succeeds, the state of a node that starts can be old. So the node must neither propose anything nor decide
-// whether its unit was rolled back.
+// TestStartupWaitsForReadIndex: until RaftLog.Read succeeds, the state of a node that starts can be
+// old. So the node must neither propose anything nor decide whether its unit was rolled back.
 func TestStartupWaitsForReadIndex(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{})
 	n := r.Nodes[0]
@@ -100,7 +100,8 @@ func TestRolledBackUnitIsDetected(t *testing.T) {
 		return n.Submitter.Submit(t.Context(), func() (order.SignedStatement, error) { return n.Unit.Accept(r.evidence().Order) })
 	})
 
-	// A compromised leader lets the state discard the unit's newest statement. The statements of the rotation remain.
+	// A compromised leader lets the state discard the unit's newest statement. The statements of
+	// the rotation remain.
 	known := r.unitRecord(1)
 	forged := forge(t, known.Identity, 1, &order.Statement{Kind: order.ReportOnly, Generation: 1, Report: decodeReport(t, known.Report)})
 	r.ApplyUnchecked(&fsm.DiscardForgedStatement{Number: 1, Identity: known.Identity, ProofDigest: sha256.Sum256(known.GenerationProof), Report: forged})
@@ -150,7 +151,8 @@ func TestForgedStatementsDoNotLookLikeARollback(t *testing.T) {
 	if err := other.Submitter.CheckGeneration(t.Context()); err != nil || other.Failed.Get() != nil || r.unitRecord(2).Generation == high {
 		t.Errorf("after a forged statement, the error is %v, and the node stops because of %v", err, other.Failed.Get())
 	}
-	// The evidence of the rotation now has a forged statement, so no unit takes the next step. The administrators can cancel the rotation and start another one.
+	// The evidence of the rotation now has a forged statement, so no unit takes the next step. The
+	// administrators can cancel the rotation and start another one.
 	r.MustPropose(r.CancelOrder())
 	r.AdvanceTo(fsm.StateCancelled)
 	r.Submit(order.Rotate, nil)

@@ -10,9 +10,11 @@ import (
 	"tumbler/fsm"
 )
 
-// StatementSubmitter submits the statements and reports of this node's unit to the replicated state, one at a time. (A report is a statement that only
-// describes the unit.) The unit signs nothing else until the state has accepted or rejected the statement. Otherwise the state could receive a newer statement
-// first. Then it would reject the older one as if an old copy of the unit's file had been restored.
+// StatementSubmitter submits the statements and reports of this node's unit to the replicated
+// state, one at a time. (A report is a statement that only describes the unit.) The unit signs
+// nothing else until the state has accepted or rejected the statement. Otherwise the state could
+// receive a newer statement first. Then it would reject the older one as if an old copy of the
+// unit's file had been restored.
 type StatementSubmitter struct {
 	config Config
 	wake   chan struct{} // gets an element when the Reconciler must submit a statement again
@@ -33,7 +35,8 @@ func (s *StatementSubmitter) Submit(ctx context.Context, sign func() (order.Sign
 	})
 }
 
-// submitWithEnvelopes is like Submit, but sign can also return envelopes with the new master key, which are proposed together with the statement.
+// submitWithEnvelopes is like Submit, but sign can also return envelopes with the new master key,
+// which are proposed together with the statement.
 func (s *StatementSubmitter) submitWithEnvelopes(ctx context.Context, sign func() (order.SignedStatement, []order.Envelope, error)) error {
 	s.config.SigningLock.Lock()
 	defer s.config.SigningLock.Unlock()
@@ -87,8 +90,9 @@ func (s *StatementSubmitter) Register(ctx context.Context) error {
 	return s.WithSigningLock(func() error { return s.registerLocked(ctx) })
 }
 
-// registerLocked submits a new report of the unit. The caller holds the signing lock. If the state rejects the report because it has a forged statement of the
-// unit, registerLocked lets the state discard that statement, and submits the report again.
+// registerLocked submits a new report of the unit. The caller holds the signing lock. If the state
+// rejects the report because it has a forged statement of the unit, registerLocked lets the state
+// discard that statement, and submits the report again.
 func (s *StatementSubmitter) registerLocked(ctx context.Context) error {
 	report, err := s.config.Unit.Report()
 	if err != nil {
@@ -115,12 +119,14 @@ func (s *StatementSubmitter) proposeReport(ctx context.Context, report order.Sig
 	return err
 }
 
-// ErrNotLoading means that an order is not open, or is not at the step in which it accepts key parts.
+// ErrNotLoading means that an order is not open, or is not at the step in which it accepts key
+// parts.
 var ErrNotLoading = errors.New("the order does not accept key parts now")
 
-// LoadPart gives the unit a key part: one of the two or three values that the open order combines to a master key. It returns the unit's reply, and whether the
-// unit now has all parts. The reply is nil if the unit had all parts before. After the last part LoadPart submits the unit's statement. If that fails, the
-// Reconciler submits the statement later.
+// LoadPart gives the unit a key part: one of the two or three values that the open order combines
+// to a master key. It returns the unit's reply, and whether the unit now has all parts. The reply
+// is nil if the unit had all parts before. After the last part LoadPart submits the unit's
+// statement. If that fails, the Reconciler submits the statement later.
 func (s *StatementSubmitter) LoadPart(ctx context.Context, envelope order.Envelope) (reply *order.SignedPartReply, loaded bool, err error) {
 	view, err := s.config.RaftLog.Read(ctx)
 	if err != nil {

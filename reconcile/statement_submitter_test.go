@@ -19,7 +19,8 @@ func withTwoParts(o *order.Order) {
 	o.Generator, o.Parts, o.Commit, o.Activate = 0, 2, order.NeedsApproval, order.NeedsApproval
 }
 
-// startPartsOrder submits an order for a master key of two key parts, and returns when the units accept the parts.
+// startPartsOrder submits an order for a master key of two key parts, and returns when the units
+// accept the parts.
 func (r *testCluster) startPartsOrder(kind order.Kind) {
 	r.t.Helper()
 	r.RegisterUnits()
@@ -34,8 +35,8 @@ func (r *testCluster) sealPart(unit, part uint32, value []byte) order.Envelope {
 	return cryptounittest.SealPart(record, unit, part, value, r.Administrators.Keys[0])
 }
 
-// loadPart gives the unit of n a key part, and checks the reply. waiting has the numbers of the parts that the unit must have afterwards, or nothing if it must
-// have combined all parts.
+// loadPart gives the unit of n a key part, and checks the reply. waiting has the numbers of the
+// parts that the unit must have afterwards, or nothing if it must have combined all parts.
 func (r *testCluster) loadPart(n *testcluster.Node, part uint32, value []byte, waiting ...uint32) {
 	r.t.Helper()
 	number := n.Unit.Status().Number
@@ -51,7 +52,8 @@ func (r *testCluster) loadPart(n *testcluster.Node, part uint32, value []byte, w
 
 func partValue(b byte) []byte { return bytes.Repeat([]byte{b}, masterkey.Size) }
 
-// TestMasterKeyIsLoadedFromParts: unit 1 gets part 2 first, and unit 2 gets part 1 first. Node 1 restarts between the parts.
+// TestMasterKeyIsLoadedFromParts: unit 1 gets part 2 first, and unit 2 gets part 1 first. Node 1
+// restarts between the parts.
 func TestMasterKeyIsLoadedFromParts(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{Uninitialized: true})
 	lastSteps := map[order.Kind]order.Step{order.Init: order.StepSetImmediate, order.Rotate: order.StepActivate}
@@ -90,8 +92,8 @@ func TestMasterKeyIsLoadedFromParts(t *testing.T) {
 	}
 }
 
-// TestLoadedStatementIsSubmittedAfterACrash: the unit has all key parts and has written its file, but the node crashes before it has submitted the unit's
-// statement.
+// TestLoadedStatementIsSubmittedAfterACrash: the unit has all key parts and has written its file,
+// but the node crashes before it has submitted the unit's statement.
 func TestLoadedStatementIsSubmittedAfterACrash(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{Uninitialized: true})
 	r.startPartsOrder(order.Init)
@@ -120,8 +122,8 @@ func TestLoadedStatementIsSubmittedAfterACrash(t *testing.T) {
 	}
 }
 
-// TestUnitWithAWrongPartSubmitsNothing: a unit that got a wrong key part has another master key than the other unit. The state would reject its statement each
-// time.
+// TestUnitWithAWrongPartSubmitsNothing: a unit that got a wrong key part has another master key
+// than the other unit. The state would reject its statement each time.
 func TestUnitWithAWrongPartSubmitsNothing(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{Uninitialized: true})
 	r.startPartsOrder(order.Init)
@@ -174,7 +176,8 @@ func TestKeyPartsAreAcceptedOnlyForTheOpenOrder(t *testing.T) {
 	wantRejected("if a unit generates the master key", order.Envelope{Order: r.Rotation().Order}, order.ErrWrongKind)
 }
 
-// TestKeyPartsStayOutOfTheState: neither a key part nor its verification pattern is in the log or in the state.
+// TestKeyPartsStayOutOfTheState: neither a key part nor its verification pattern is in the log or
+// in the state.
 func TestKeyPartsStayOutOfTheState(t *testing.T) {
 	r := newTestCluster(t, testcluster.Options{Uninitialized: true})
 	r.startPartsOrder(order.Init)

@@ -33,7 +33,8 @@ func newTestCluster(t *testing.T, o testcluster.Options) *testCluster {
 	return r
 }
 
-// wantRejected checks that the leader rejects a command, and does not put it into the log. what describes the command.
+// wantRejected checks that the leader rejects a command, and does not put it into the log. what
+// describes the command.
 func (r *testCluster) wantRejected(what string, c fsm.Command, want error) {
 	r.t.Helper()
 	before := len(r.Commands)

@@ -12,7 +12,8 @@ import (
 	"tumbler/fsm"
 )
 
-// Unit is the part of the crypto unit that a rewrap needs. *cryptounit.Unit implements it, and documents the methods.
+// Unit is the part of the crypto unit that a rewrap needs. *cryptounit.Unit implements it, and
+// documents the methods.
 type Unit interface {
 	BeginPartition(digest order.Digest, partition, pass uint32) error
 	Rewrap(digest order.Digest, partition, pass uint32, blobs [][]byte) (cryptounit.RewrapResult, error)
@@ -22,14 +23,17 @@ type Unit interface {
 
 // Proposer appends commands to the Raft log.
 type Proposer interface {
-	// ProposeTable returns when this node has applied the command. table is the file that goes with the command, or nil. It must not be changed afterwards. The
-	// error is an *fsm.CommandError if the state rejects the command. After any other error the command may still be applied.
+	// ProposeTable returns when this node has applied the command. table is the file that goes with
+	// the command, or nil. It must not be changed afterwards. The error is an *fsm.CommandError if
+	// the state rejects the command. After any other error the command may still be applied.
 	ProposeTable(ctx context.Context, command fsm.Command, table []byte) (fsm.Result, error)
 }
 
-// StatementSubmitter submits statements of this node's unit. *reconcile.StatementSubmitter implements it.
+// StatementSubmitter submits statements of this node's unit. *reconcile.StatementSubmitter
+// implements it.
 type StatementSubmitter interface {
-	// Submit calls sign and proposes the statement that it returns. It returns the errors of sign, and those of Proposer.
+	// Submit calls sign and proposes the statement that it returns. It returns the errors of sign,
+	// and those of Proposer.
 	Submit(ctx context.Context, sign func() (order.SignedStatement, error)) error
 }
 
@@ -40,16 +44,18 @@ type Store interface {
 	Watch() (version uint64, changed <-chan struct{})
 }
 
-// Reporter receives the problems that this node cannot solve alone. While a problem lasts, the Runner reports it again and again, with growing pauses. So a
-// report may fail or get lost.
+// Reporter receives the problems that this node cannot solve alone. While a problem lasts, the
+// Runner reports it again and again, with growing pauses. So a report may fail or get lost.
 type Reporter interface {
-	// CannotDecrypt reports blobs of the current epoch that this unit cannot decrypt, in the order of their numbers.
+	// CannotDecrypt reports blobs of the current epoch that this unit cannot decrypt, in the order
+	// of their numbers.
 	CannotDecrypt(ctx context.Context, digest fsm.Digest, blobs []fsm.BlobRecord) error
 	// VerifyFailed must bring the failure to Planner.AddFailure on the leader.
 	VerifyFailed(ctx context.Context, failure VerifyFailure) error
 }
 
-// VerifyFailureKind says why a partition could not be verified. Nodes send the numbers to each other, so they must not change.
+// VerifyFailureKind says why a partition could not be verified. Nodes send the numbers to each
+// other, so they must not change.
 type VerifyFailureKind uint8
 
 // Values of VerifyFailureKind.
@@ -69,10 +75,11 @@ type VerifyFailure struct {
 }
 
 const (
-	// MaxConcurrentPartitions is how many partitions a unit rewraps at the same time, and how many it verifies at the same time.
+	// MaxConcurrentPartitions is how many partitions a unit rewraps at the same time, and how many
+	// it verifies at the same time.
 	MaxConcurrentPartitions = 3
-	// MaxReplicationLag is the number of log entries from which on a live voter is too far behind the leader. Then all units wait before they propose the next
-	// batch.
+	// MaxReplicationLag is the number of log entries from which on a live voter is too far behind
+	// the leader. Then all units wait before they propose the next batch.
 	MaxReplicationLag = 64
 )
 

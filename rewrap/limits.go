@@ -10,8 +10,9 @@ import (
 	"tumbler/fsm"
 )
 
-// waitBeforeBatch waits until this unit may propose a batch with that number of keys. There are three reasons to wait: a voter is far behind the leader, an
-// operator has set a rate or paused the rotation, and clients wait too long for the cluster.
+// waitBeforeBatch waits until this unit may propose a batch with that number of keys. There are
+// three reasons to wait: a voter is far behind the leader, an operator has set a rate or paused the
+// rotation, and clients wait too long for the cluster.
 func (r *Runner) waitBeforeBatch(ctx context.Context, keys int) error {
 	if err := r.waitForReplication(ctx); err != nil {
 		return err
@@ -22,7 +23,8 @@ func (r *Runner) waitBeforeBatch(ctx context.Context, keys int) error {
 	return r.waitForClients(ctx, keys)
 }
 
-// wait returns when delay returns 0. Until then it calls delay again: after the time that delay returned, or earlier if the rotation changes.
+// wait returns when delay returns 0. Until then it calls delay again: after the time that delay
+// returned, or earlier if the rotation changes.
 func (r *Runner) wait(ctx context.Context, delay func() (time.Duration, error)) error {
 	for {
 		_, changed := r.config.Store.Watch()
@@ -58,7 +60,8 @@ func (r *Runner) waitForReplication(ctx context.Context) error {
 	})
 }
 
-// backpressure asks how busy the cluster is, and adjusts the rate of this unit to the latency of clients.
+// backpressure asks how busy the cluster is, and adjusts the rate of this unit to the latency of
+// clients.
 func (r *Runner) backpressure(ctx context.Context) (Backpressure, error) {
 	pressure, err := r.config.Backpressure(ctx)
 	if err != nil {
@@ -68,11 +71,12 @@ func (r *Runner) backpressure(ctx context.Context) (Backpressure, error) {
 	return pressure, nil
 }
 
-// throttleInterval is the longest time until a unit follows a new throttle. Under a rate limit, a batch has as many keys as the unit may rewrap in this time.
+// throttleInterval is the longest time until a unit follows a new throttle. Under a rate limit, a
+// batch has as many keys as the unit may rewrap in this time.
 const throttleInterval = 250 * time.Millisecond
 
-// waitForThrottle waits until the throttle that an operator has set allows a batch with that number of keys. If the rotation is paused, it waits until
-// Runner.schedule stops the job.
+// waitForThrottle waits until the throttle that an operator has set allows a batch with that number
+// of keys. If the rotation is paused, it waits until Runner.schedule stops the job.
 func (r *Runner) waitForThrottle(ctx context.Context, keys int) error {
 	return r.wait(ctx, func() (time.Duration, error) {
 		view, err := r.config.Store.View()
@@ -88,7 +92,8 @@ func (r *Runner) waitForThrottle(ctx context.Context, keys int) error {
 	})
 }
 
-// unitRate returns this unit's share of the throttle in keys per second: the rate divided by the number of units that still rewrap. 0 means no limit.
+// unitRate returns this unit's share of the throttle in keys per second: the rate divided by the
+// number of units that still rewrap. 0 means no limit.
 func unitRate(r fsm.Rotation) float64 {
 	rate := r.CurrentThrottle().Rate
 	if rate == 0 {
@@ -103,7 +108,8 @@ func unitRate(r fsm.Rotation) float64 {
 	return float64(rate) / float64(max(len(owners), 1))
 }
 
-// throttledBatchSize returns how many blobs a batch may have: at most limit, and fewer under a rate limit.
+// throttledBatchSize returns how many blobs a batch may have: at most limit, and fewer under a rate
+// limit.
 func throttledBatchSize(r fsm.Rotation, limit int) int {
 	rate := unitRate(r)
 	if rate == 0 {
@@ -112,7 +118,8 @@ func throttledBatchSize(r fsm.Rotation, limit int) int {
 	return min(limit, max(1, int(rate*throttleInterval.Seconds())))
 }
 
-// throttleExtraTime returns how much time an owner gets in addition to its lease, because the throttle makes it slow.
+// throttleExtraTime returns how much time an owner gets in addition to its lease, because the
+// throttle makes it slow.
 func throttleExtraTime(r fsm.Rotation) time.Duration {
 	rate := unitRate(r)
 	if rate == 0 {
@@ -121,7 +128,8 @@ func throttleExtraTime(r fsm.Rotation) time.Duration {
 	return time.Duration(math.Min(2*MaxConcurrentPartitions*float64(time.Second)/min(rate, 1), float64(24*time.Hour)))
 }
 
-// tokenBucket limits the keys per second. A batch may have more keys than are left: then the next batch waits longer. Its methods are safe for concurrent use.
+// tokenBucket limits the keys per second. A batch may have more keys than are left: then the next
+// batch waits longer. Its methods are safe for concurrent use.
 type tokenBucket struct {
 	mu        sync.Mutex
 	rate      float64
@@ -129,8 +137,8 @@ type tokenBucket struct {
 	updatedAt time.Time
 }
 
-// take returns 0 if the caller may process that number of keys now. Otherwise it returns how long the caller must wait before it calls take again. rate is in
-// keys per second; 0 means no limit.
+// take returns 0 if the caller may process that number of keys now. Otherwise it returns how long
+// the caller must wait before it calls take again. rate is in keys per second; 0 means no limit.
 func (t *tokenBucket) take(keys int, rate float64, now time.Time) time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -162,9 +170,11 @@ const (
 	adaptiveMaxBatch = 2048 // keys. Stores ingest such a batch as a file (fsm.Config.MinIngestSize). A smaller one would make them compact, which delays clients
 )
 
-// adaptiveLimiter limits how many keys a unit rewraps and verifies per second while clients call. It begins at adaptiveMinRate. It halves the rate when a
-// client waited longer than Config.MaxClientLatency. It raises the rate by a quarter when all clients waited less than half as long, and the unit used at least
-// half of the rate. While no client calls, there is no limit. Its methods are safe for concurrent use.
+// adaptiveLimiter limits how many keys a unit rewraps and verifies per second while clients call.
+// It begins at adaptiveMinRate. It halves the rate when a client waited longer than
+// Config.MaxClientLatency. It raises the rate by a quarter when all clients waited less than half
+// as long, and the unit used at least half of the rate. While no client calls, there is no limit.
+// Its methods are safe for concurrent use.
 type adaptiveLimiter struct {
 	mu         sync.Mutex
 	adjustedAt time.Time
@@ -173,8 +183,8 @@ type adaptiveLimiter struct {
 	bucket     tokenBucket
 }
 
-// adjust changes the rate, unless the last call that did so is less than adaptiveInterval ago. latency is the longest time that a client waited recently, or 0
-// if no client called.
+// adjust changes the rate, unless the last call that did so is less than adaptiveInterval ago.
+// latency is the longest time that a client waited recently, or 0 if no client called.
 func (c *adaptiveLimiter) adjust(latency, maxLatency time.Duration, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -210,7 +220,8 @@ func (c *adaptiveLimiter) batchSize(limit int) int {
 	return min(limit, adaptiveMaxBatch)
 }
 
-// take returns 0 if the caller may process that number of keys now. Otherwise it returns how long the caller must wait before it calls take again.
+// take returns 0 if the caller may process that number of keys now. Otherwise it returns how long
+// the caller must wait before it calls take again.
 func (c *adaptiveLimiter) take(keys int, now time.Time) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -240,8 +251,8 @@ func (r *Runner) waitForClients(ctx context.Context, keys int) error {
 	})
 }
 
-// adaptiveExtraTime returns how much time a verifier gets in addition to its lease, because it may have to slow down for clients. keys is the number of keys in
-// a partition.
+// adaptiveExtraTime returns how much time a verifier gets in addition to its lease, because it may
+// have to slow down for clients. keys is the number of keys in a partition.
 func adaptiveExtraTime(keys uint64) time.Duration {
 	return time.Duration(MaxConcurrentPartitions * float64(keys) / adaptiveMinRate * float64(time.Second))
 }

@@ -17,7 +17,8 @@ type steppedLimiter struct {
 	now time.Time
 }
 
-// step lets one interval pass in which the unit processed that number of keys and a client waited for latency. It returns the new rate.
+// step lets one interval pass in which the unit processed that number of keys and a client waited
+// for latency. It returns the new rate.
 func (c *steppedLimiter) step(latency time.Duration, keys int) float64 {
 	c.now = c.now.Add(adaptiveInterval)
 	c.taken = keys

@@ -12,7 +12,8 @@ import (
 	"tumbler/fsm"
 )
 
-// RewrapPartition rewraps a partition from its cursor to its end. While the cluster commits one batch, the unit prepares the next.
+// RewrapPartition rewraps a partition from its cursor to its end. While the cluster commits one
+// batch, the unit prepares the next.
 func (r *Runner) RewrapPartition(ctx context.Context, j Job) error {
 	if err := r.refreshLatency(ctx); err != nil {
 		return err
@@ -47,7 +48,8 @@ type proposalResult struct {
 	err    error
 }
 
-// proposeAsync proposes a batch in the background. The channel has room for the result, so nobody needs to read it.
+// proposeAsync proposes a batch in the background. The channel has room for the result, so nobody
+// needs to read it.
 func (r *Runner) proposeAsync(ctx context.Context, b *Batch) <-chan proposalResult {
 	done := make(chan proposalResult, 1)
 	r.group.Go(func() {
@@ -61,7 +63,8 @@ func (r *Runner) proposeAsync(ctx context.Context, b *Batch) <-chan proposalResu
 	return done
 }
 
-// Batch is a command that can be proposed, with its table. A table is a sorted file of rewrapped blobs.
+// Batch is a command that can be proposed, with its table. A table is a sorted file of rewrapped
+// blobs.
 type Batch struct {
 	Command fsm.PutBatch
 	Table   []byte
@@ -77,8 +80,9 @@ type PartitionWriter struct {
 	maxBlobs    int // maximum number of blobs in a batch
 }
 
-// NewPartitionWriter returns a writer that starts at the partition's cursor. Before that, the unit notes in its file that it rewraps the partition, so that it
-// never verifies what it rewrapped itself.
+// NewPartitionWriter returns a writer that starts at the partition's cursor. Before that, the unit
+// notes in its file that it rewraps the partition, so that it never verifies what it rewrapped
+// itself.
 func (r *Runner) NewPartitionWriter(j Job) (*PartitionWriter, error) {
 	err := failpoint.Step("partition-note", func() error {
 		return r.config.Unit.BeginPartition(j.order, j.partition, j.pass)
@@ -128,7 +132,8 @@ func (w *PartitionWriter) PrepareNext(ctx context.Context, b *Batch) (err error)
 	return err
 }
 
-// HandleResult moves the cursor if the state has accepted b. Otherwise it returns err, with errStale if the job must end.
+// HandleResult moves the cursor if the state has accepted b. Otherwise it returns err, with
+// errStale if the job must end.
 func (w *PartitionWriter) HandleResult(b *Batch, result fsm.Result, err error) error {
 	if err != nil {
 		return markStale(err)
@@ -140,8 +145,9 @@ func (w *PartitionWriter) HandleResult(b *Batch, result fsm.Result, err error) e
 	return nil
 }
 
-// markStale adds errStale to errors after which the job must end. fsm.ErrCursor is not one of them. It means that the state has accepted an earlier batch of
-// this owner, which this node had not applied yet.
+// markStale adds errStale to errors after which the job must end. fsm.ErrCursor is not one of them.
+// It means that the state has accepted an earlier batch of this owner, which this node had not
+// applied yet.
 func markStale(err error) error {
 	for _, stale := range []error{fsm.ErrStaleLease, fsm.ErrStalePass, fsm.ErrNotRewrapping, fsm.ErrRotationCancelled, fsm.ErrOrderUnknown} {
 		if errors.Is(err, stale) {
@@ -151,8 +157,9 @@ func markStale(err error) error {
 	return err
 }
 
-// makeBatch makes the batch that begins at number from. The batch ends before the first blob that the unit cannot decrypt. If that is the blob at from,
-// makeBatch checks the rest of the partition, and returns all blobs that the unit cannot decrypt in an *undecryptableError.
+// makeBatch makes the batch that begins at number from. The batch ends before the first blob that
+// the unit cannot decrypt. If that is the blob at from, makeBatch checks the rest of the partition,
+// and returns all blobs that the unit cannot decrypt in an *undecryptableError.
 func (w *PartitionWriter) makeBatch(ctx context.Context, from uint64) (*Batch, error) {
 	view, err := w.runner.config.Store.View()
 	if err != nil {
@@ -200,7 +207,8 @@ func (w *PartitionWriter) makeBatch(ctx context.Context, from uint64) (*Batch, e
 	return b, nil
 }
 
-// evenBatchSize returns the size of the next batch, so that all batches have about the same size. A small batch at the end would cost as much as a large one.
+// evenBatchSize returns the size of the next batch, so that all batches have about the same size. A
+// small batch at the end would cost as much as a large one.
 func evenBatchSize(left uint64, limit int) int {
 	batches := (left + uint64(limit) - 1) / uint64(limit)
 	return int((left + batches - 1) / batches)
@@ -215,8 +223,9 @@ func (w *PartitionWriter) rewrap(blobs [][]byte) (cryptounit.RewrapResult, error
 	return out, nil
 }
 
-// collectUndecryptable returns an *undecryptableError with all blobs that the unit cannot decrypt, from the current chunk to the end of the partition. failed
-// has the indices of these blobs in the current chunk.
+// collectUndecryptable returns an *undecryptableError with all blobs that the unit cannot decrypt,
+// from the current chunk to the end of the partition. failed has the indices of these blobs in the
+// current chunk.
 func (w *PartitionWriter) collectUndecryptable(ctx context.Context, view *fsm.View, end uint64, failed []int) error {
 	bad := &undecryptableError{}
 	for {
@@ -262,7 +271,8 @@ const (
 	blobOverhead  = 40       // bytes
 )
 
-// chunk has copies of consecutive blobs of the current epoch, up to number end (excluded). They fit in one table.
+// chunk has copies of consecutive blobs of the current epoch, up to number end (excluded). They fit
+// in one table.
 type chunk struct {
 	numbers []uint64
 	blobs   [][]byte

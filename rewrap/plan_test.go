@@ -15,7 +15,8 @@ const lease = time.Minute
 
 func fixedTime() time.Time { return time.Unix(1_000_000, 0) }
 
-// simulation is a rotation with units that do their jobs, unless they are down or stalled. It has no keys.
+// simulation is a rotation with units that do their jobs, unless they are down or stalled. It has
+// no keys.
 type simulation struct {
 	rotation fsm.Rotation
 	units    []LiveUnit
@@ -79,7 +80,8 @@ func (s *simulation) apply(t *rapid.T, c *fsm.AssignPartitions) {
 	s.rotation.Unreachable = c.Unreachable
 }
 
-// plan applies the next plan, and checks that each partition has an owner or a verifier that can work on it.
+// plan applies the next plan, and checks that each partition has an owner or a verifier that can
+// work on it.
 func (s *simulation) plan(t *rapid.T) {
 	c := s.planner.Next(s.rotation, s.live(), s.now)
 	if c != nil {
@@ -156,8 +158,8 @@ func (s *simulation) done() bool {
 	return !slices.ContainsFunc(s.rotation.Rewrap.Partitions, func(p fsm.Partition) bool { return p.VerifiedBy == 0 })
 }
 
-// TestEveryPartitionEndsVerified: units and leaders fail and return at random. Once two units work again, every partition is rewrapped, and then verified by a
-// unit that rewrapped none of it.
+// TestEveryPartitionEndsVerified: units and leaders fail and return at random. Once two units work
+// again, every partition is rewrapped, and then verified by a unit that rewrapped none of it.
 func TestEveryPartitionEndsVerified(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var units []LiveUnit
@@ -256,8 +258,8 @@ func TestRecoveryUnitsWriteOnlyWhereNoOperationalUnitLives(t *testing.T) {
 	}
 }
 
-// TestOwnerOfASuspectBlobIsNotStalled: an owner that waits for a suspect blob does not count as stalled. When the blob is repaired, the owner gets another
-// lease.
+// TestOwnerOfASuspectBlobIsNotStalled: an owner that waits for a suspect blob does not count as
+// stalled. When the blob is repaired, the owner gets another lease.
 func TestOwnerOfASuspectBlobIsNotStalled(t *testing.T) {
 	units := []LiveUnit{{1, fsm.RoleOperational}, {2, fsm.RoleOperational}, {3, fsm.RoleRecovery}}
 	s := newSimulation(units, 1)

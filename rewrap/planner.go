@@ -8,11 +8,13 @@ import (
 	"tumbler/fsm"
 )
 
-// stallPenalty is how many leases long a unit counts as stalled. That ends earlier if the unit makes progress.
+// stallPenalty is how many leases long a unit counts as stalled. That ends earlier if the unit
+// makes progress.
 const stallPenalty = 4
 
-// Planner remembers when units made progress, and what verifiers reported. Each leader starts with a new one: that only delays the replacement of a stalled
-// unit by the time of one lease. Its methods are safe for concurrent use.
+// Planner remembers when units made progress, and what verifiers reported. Each leader starts with
+// a new one: that only delays the replacement of a stalled unit by the time of one lease. Its
+// methods are safe for concurrent use.
 type Planner struct {
 	lease time.Duration
 
@@ -31,10 +33,12 @@ type lastSeen struct {
 	extended   bool // the units got another lease after a suspect blob was repaired, which happens once
 }
 
-// NewPlanner returns a Planner. A unit that makes no progress for the time lease loses its partitions.
+// NewPlanner returns a Planner. A unit that makes no progress for the time lease loses its
+// partitions.
 func NewPlanner(lease time.Duration) *Planner { return &Planner{lease: lease} }
 
-// AddFailure adds a failure for the next plan. It ignores failures that it knows already, and failures of another order.
+// AddFailure adds a failure for the next plan. It ignores failures that it knows already, and
+// failures of another order.
 func (p *Planner) AddFailure(f VerifyFailure) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -47,8 +51,8 @@ func (p *Planner) AddFailure(f VerifyFailure) {
 	}
 }
 
-// Next returns the command that the leader should propose now, or nil. The leader calls it after every change of the rotation, and several times in each lease
-// so that it notices progress.
+// Next returns the command that the leader should propose now, or nil. The leader calls it after
+// every change of the rotation, and several times in each lease so that it notices progress.
 func (p *Planner) Next(r fsm.Rotation, live []LiveUnit, now time.Time) *fsm.AssignPartitions {
 	if !acceptsBatches(r.State) {
 		return nil
@@ -77,8 +81,9 @@ func (p *Planner) Next(r fsm.Rotation, live []LiveUnit, now time.Time) *fsm.Assi
 	return &fsm.AssignPartitions{Order: r.Order, Assignments: changes, Unreachable: unreachable, At: fsm.TimeOf(now)}
 }
 
-// observe compares the partitions with their previous state, and notes which units made progress and which stalled. A unit does not stall while it waits for a
-// suspect blob or while the rotation is paused. A unit gets more time if a limit makes it slow.
+// observe compares the partitions with their previous state, and notes which units made progress
+// and which stalled. A unit does not stall while it waits for a suspect blob or while the rotation
+// is paused. A unit gets more time if a limit makes it slow.
 func (p *Planner) observe(r fsm.Rotation, now time.Time) {
 	p.writers.lease, p.verifiers.lease = p.lease+throttleExtraTime(r), p.lease
 	if len(r.Rewrap.Partitions) > 0 {
@@ -125,8 +130,9 @@ func (p *Planner) observe(r fsm.Rotation, now time.Time) {
 	})
 }
 
-// stallDetector finds the units that make no progress with one kind of work: to rewrap, or to verify. A unit that stalled counts as stalled for a while.
-// Otherwise it would have the least work, and would get all its partitions back.
+// stallDetector finds the units that make no progress with one kind of work: to rewrap, or to
+// verify. A unit that stalled counts as stalled for a while. Otherwise it would have the least
+// work, and would get all its partitions back.
 type stallDetector struct {
 	lease      time.Duration
 	progressAt map[uint32]time.Time // by unit: when its lease began
@@ -151,7 +157,8 @@ func (w *stallDetector) forget(unit uint32) {
 	delete(w.stalledAt, unit)
 }
 
-// check notes that the unit has stalled, if it made no progress during its lease. The unit must have work.
+// check notes that the unit has stalled, if it made no progress during its lease. The unit must
+// have work.
 func (w *stallDetector) check(unit uint32, now time.Time) {
 	since, known := w.progressAt[unit]
 	if !known {

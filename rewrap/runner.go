@@ -1,24 +1,31 @@
 // Package rewrap encrypts all keys again under a new master key, while clients go on working.
 //
-// The blobs of the key store are split into partitions. For each partition the Raft leader chooses a unit that rewraps it, the owner, and another unit that
-// checks the result, the verifier (Plan, Planner). On each node a Runner does the work of its unit: it reads blobs from its own copy of the replicated state,
-// lets the crypto unit rewrap them, and proposes them in batches.
+// The blobs of the key store are split into partitions. For each partition the Raft leader chooses
+// a unit that rewraps it, the owner, and another unit that checks the result, the verifier (Plan,
+// Planner). On each node a Runner does the work of its unit: it reads blobs from its own copy of
+// the replicated state, lets the crypto unit rewrap them, and proposes them in batches.
 //
 // The package promises:
 //
-//   - In each pass, the state accepts every blob of a partition once, in the order of the blob numbers. It accepts a batch only from the current owner, which
-//     it knows by the number of the owner's lease. Clocks decide when a partition gets another owner. They never decide whether a batch is accepted.
-//   - A unit never verifies what it rewrapped itself. It notes each partition in its own file before it starts to rewrap it.
-//   - No blob is skipped. A blob that cannot be decrypted stops its partition until it is repaired or quarantined.
+//   - In each pass, the state accepts every blob of a partition once, in the order of the blob
+//     numbers. It accepts a batch only from the current owner, which it knows by the number of the
+//     owner's lease. Clocks decide when a partition gets another owner. They never decide whether a
+//     batch is accepted.
+//   - A unit never verifies what it rewrapped itself. It notes each partition in its own file
+//     before it starts to rewrap it.
+//   - No blob is skipped. A blob that cannot be decrypted stops its partition until it is repaired
+//     or quarantined.
 //   - A restart loses no work, because the replicated state says what remains to be done.
 //
 // This package never sees a key in the clear: the crypto unit decrypts and encrypts.
 //
 // These words have a special meaning here:
 //
-//   - epoch: all blobs under one master key. During a rewrap there are two, the current and the next one.
+//   - epoch: all blobs under one master key. During a rewrap there are two, the current and the
+//     next one.
 //   - cursor: the number of the blob that the owner of a partition rewraps next.
-//   - lease: the right of a unit to rewrap a partition. Each lease has a number. The leader ends it if the unit makes no progress for the configured time.
+//   - lease: the right of a unit to rewrap a partition. Each lease has a number. The leader ends it
+//     if the unit makes no progress for the configured time.
 //   - pass: how often the rewrap of a partition was started from its beginning.
 //   - suspect blob: a blob of the current epoch that at least one unit failed to decrypt.
 package rewrap
@@ -35,7 +42,8 @@ import (
 	"tumbler/fsm"
 )
 
-// Runner rewraps the partitions that this node's unit owns, and verifies those that are assigned to it. Only the goroutine of Run uses the maps.
+// Runner rewraps the partitions that this node's unit owns, and verifies those that are assigned to
+// it. Only the goroutine of Run uses the maps.
 type Runner struct {
 	config   Config
 	running  map[Job]context.CancelFunc
@@ -46,7 +54,8 @@ type Runner struct {
 	limiter  adaptiveLimiter // the limit that depends on the latency of clients
 }
 
-// Job is the work on one partition. Only one goroutine at a time does a job. If the partition gets a new lease or pass, the work on it is another job.
+// Job is the work on one partition. Only one goroutine at a time does a job. If the partition gets
+// a new lease or pass, the work on it is another job.
 type Job struct {
 	Verify    bool // verify the partition; otherwise rewrap it
 	order     fsm.Digest
@@ -60,7 +69,8 @@ type jobResult struct {
 	err error // nil: the job is done, or was stopped
 }
 
-// errStale ends a job that must not continue: the partition belongs to another unit now, or its rewrap is over.
+// errStale ends a job that must not continue: the partition belongs to another unit now, or its
+// rewrap is over.
 var errStale = errors.New("the partition has a new lease or pass, or the rotation has ended")
 
 // undecryptableError has the blobs of the current epoch that this unit cannot decrypt.
@@ -80,7 +90,8 @@ func NewRunner(config Config) (*Runner, error) {
 	}, nil
 }
 
-// Run works until ctx ends, and then returns nil. It returns an error if the store fails. It must be called only once.
+// Run works until ctx ends, and then returns nil. It returns an error if the store fails. It must
+// be called only once.
 func (r *Runner) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer r.group.Wait()
@@ -106,7 +117,8 @@ func (r *Runner) Run(ctx context.Context) error {
 	}
 }
 
-// schedule starts the jobs that the state has for this unit, and stops all others. It returns the time until the next retry, or 0 if there is none.
+// schedule starts the jobs that the state has for this unit, and stops all others. It returns the
+// time until the next retry, or 0 if there is none.
 func (r *Runner) schedule(ctx context.Context) (next time.Duration, err error) {
 	view, err := r.config.Store.View()
 	if err != nil {
@@ -152,8 +164,8 @@ func (r *Runner) schedule(ctx context.Context) (next time.Duration, err error) {
 	return next, nil
 }
 
-// Jobs returns the jobs that the state has for a unit, in the order of the partitions. While operators pause the rotation, the unit does not rewrap, but it
-// still verifies.
+// Jobs returns the jobs that the state has for a unit, in the order of the partitions. While
+// operators pause the rotation, the unit does not rewrap, but it still verifies.
 func Jobs(r fsm.Rotation, unit uint32) []Job {
 	if !acceptsBatches(r.State) {
 		return nil
@@ -199,7 +211,8 @@ func (r *Runner) startJob(run context.Context, j Job) {
 	})
 }
 
-// ReportResult tells the Reporter if a job failed because of a problem that this unit cannot solve alone.
+// ReportResult tells the Reporter if a job failed because of a problem that this unit cannot solve
+// alone.
 func (r *Runner) ReportResult(ctx context.Context, j Job, err error) {
 	var bad *undecryptableError
 	if errors.As(err, &bad) {
@@ -248,7 +261,8 @@ type retryState struct {
 
 const maxDoublings = 5
 
-// backOff postpones the job after a failure. Each delay is twice as long as the previous one, up to maxDoublings times.
+// backOff postpones the job after a failure. Each delay is twice as long as the previous one, up to
+// maxDoublings times.
 func (s *retryState) backOff(err error, now time.Time, delay time.Duration) {
 	s.retryAt = now.Add(delay << min(s.attempts, maxDoublings))
 	s.attempts++
@@ -259,8 +273,10 @@ func (s *retryState) backOff(err error, now time.Time, delay time.Duration) {
 	}
 }
 
-// delay returns the time until the job may run again, or a negative number if it must wait for a change of the state. A job that waits for blobs runs at once
-// if one of them was repaired, purged or quarantined. Otherwise it runs again only to repeat its report, until the state has the report.
+// delay returns the time until the job may run again, or a negative number if it must wait for a
+// change of the state. A job that waits for blobs runs at once if one of them was repaired, purged
+// or quarantined. Otherwise it runs again only to repeat its report, until the state has the
+// report.
 func (s *retryState) delay(view *fsm.View, r fsm.Rotation, unit uint32, now time.Time) (time.Duration, error) {
 	if s.stale {
 		return -1, nil

@@ -109,7 +109,8 @@ func TestDeadOwnerIsTakenOver(t *testing.T) {
 	w.checkRewrapped(1, 1000, nil)
 }
 
-// TestStuckOwnerIsReplacedAfterALease: the leader has contact with the owner, but the owner makes no progress.
+// TestStuckOwnerIsReplacedAfterALease: the leader has contact with the owner, but the owner makes
+// no progress.
 func TestStuckOwnerIsReplacedAfterALease(t *testing.T) {
 	w := newTestCluster(t, 2, 1)
 	w.CreateKeys(1, 50, 32)
@@ -155,8 +156,8 @@ func TestStaleBatchEndsTheJobWithoutAReport(t *testing.T) {
 	w.checkRewrapped(1, 400, nil)
 }
 
-// TestLostAnswer: the proposer gets an error, and does not know whether the state has accepted the batch. The owner must keep the partition, and complete it in
-// both cases.
+// TestLostAnswer: the proposer gets an error, and does not know whether the state has accepted the
+// batch. The owner must keep the partition, and complete it in both cases.
 func TestLostAnswer(t *testing.T) {
 	lost := errors.New("the answer was lost")
 	for name, accepted := range map[string]bool{"ButAccepted": true, "AndNotAccepted": false} {
@@ -232,8 +233,9 @@ func TestWorkersPauseWhileAVoterIsBehind(t *testing.T) {
 	w.checkRewrapped(1, 200, nil)
 }
 
-// TestUnitThatNotedAPartitionDoesNotVerifyIt: before a unit rewraps a partition, it notes the partition in its file. If it then loses the partition before its
-// first batch, only this note shows that it must not verify the partition.
+// TestUnitThatNotedAPartitionDoesNotVerifyIt: before a unit rewraps a partition, it notes the
+// partition in its file. If it then loses the partition before its first batch, only this note
+// shows that it must not verify the partition.
 func TestUnitThatNotedAPartitionDoesNotVerifyIt(t *testing.T) {
 	w := newTestCluster(t, 1, 2)
 	w.CreateKeys(1, 100, 32)

@@ -18,7 +18,8 @@ const lease = time.Minute
 
 func fixedTime() time.Time { return time.Unix(1_000_000, 0) }
 
-// testCluster is a cluster in memory whose nodes run a Runner in the background. The test does the leader's work with runLeader.
+// testCluster is a cluster in memory whose nodes run a Runner in the background. The test does the
+// leader's work with runLeader.
 type testCluster struct {
 	*testcluster.Cluster
 	t     *testing.T
@@ -26,13 +27,15 @@ type testCluster struct {
 	moved chan struct{} // gets an element after a proposal or a report
 
 	mu sync.Mutex // locked while a Runner proposes
-	// before, if not nil, is called before a Runner proposes a batch. It may answer the proposal itself, or propose something else first.
+	// before, if not nil, is called before a Runner proposes a batch. It may answer the proposal
+	// itself, or propose something else first.
 	before func(from uint32, batch *fsm.PutBatch) (answered bool, result fsm.Result, err error)
 	// after, if not nil, is called after an accepted batch. Its error replaces the answer.
 	after func() error
 }
 
-// node is a node of the cluster. It is the Proposer, the StatementSubmitter and the Reporter of its Runner.
+// node is a node of the cluster. It is the Proposer, the StatementSubmitter and the Reporter of its
+// Runner.
 type node struct {
 	*testcluster.Node
 	cluster      *testCluster
@@ -201,7 +204,8 @@ func (w *testCluster) assign(owner, verifier uint32) fsm.Rotation {
 	return w.Rotation()
 }
 
-// runLeader applies the plans of p for the live nodes, until the function until returns true for the rotation. It returns the rotation.
+// runLeader applies the plans of p for the live nodes, until the function until returns true for
+// the rotation. It returns the rotation.
 func (w *testCluster) runLeader(p *rewrap.Planner, now func() time.Time, live []uint32, until func(fsm.Rotation) bool) fsm.Rotation {
 	w.t.Helper()
 	for _, n := range w.nodes {
@@ -249,8 +253,9 @@ func isCutOver(r fsm.Rotation) bool {
 	return r.State >= fsm.StateActivating && r.State != fsm.StateBlocked
 }
 
-// checkRewrapped completes the rotation, and checks that every unit can decrypt the keys from to to from its own replica. It leaves out the keys for which
-// isGone returns true. It also checks that no unit verified what it rewrapped.
+// checkRewrapped completes the rotation, and checks that every unit can decrypt the keys from to to
+// from its own replica. It leaves out the keys for which isGone returns true. It also checks that
+// no unit verified what it rewrapped.
 func (w *testCluster) checkRewrapped(from, to int, isGone func(i int) bool) {
 	w.t.Helper()
 	r := w.Rotation()

@@ -10,7 +10,8 @@ import (
 	"tumbler/rewrap"
 )
 
-// TestVerifierSlowsDownForClients: only the unit that verifies sees that clients wait. The unit that rewraps runs at full speed.
+// TestVerifierSlowsDownForClients: only the unit that verifies sees that clients wait. The unit
+// that rewraps runs at full speed.
 func TestVerifierSlowsDownForClients(t *testing.T) {
 	const keys = 8000
 	w := newTestCluster(t, 1, 1)
@@ -73,7 +74,8 @@ func (w *testCluster) setThrottle(paused bool, rate uint64) {
 	w.wake()
 }
 
-// TestPausedRewrapGoesOnWhereItStopped: during a pause the owner of a partition proposes no batch, and keeps the partition.
+// TestPausedRewrapGoesOnWhereItStopped: during a pause the owner of a partition proposes no batch,
+// and keeps the partition.
 func TestPausedRewrapGoesOnWhereItStopped(t *testing.T) {
 	w := newTestCluster(t, 2, 1)
 	w.CreateKeys(1, 500, 32)
@@ -128,7 +130,8 @@ func TestCancelledWhilePaused(t *testing.T) {
 	}
 }
 
-// TestThrottledRewrapKeepsToItsRate: the rate that an operator sets is for all units together. No unit counts as stalled because of the rate.
+// TestThrottledRewrapKeepsToItsRate: the rate that an operator sets is for all units together. No
+// unit counts as stalled because of the rate.
 func TestThrottledRewrapKeepsToItsRate(t *testing.T) {
 	const keys, rate = 1600, 800
 	w := newTestCluster(t, 2, 1)

@@ -12,17 +12,20 @@ import (
 	"tumbler/fsm"
 )
 
-// maxVerifyStep is how many blob numbers a unit verifies before it checks again how long clients wait.
+// maxVerifyStep is how many blob numbers a unit verifies before it checks again how long clients
+// wait.
 const maxVerifyStep = fsm.MaxTableCount
 
-// verifyFailureError is a failure that the leader must know, so that it can assign the partition again.
+// verifyFailureError is a failure that the leader must know, so that it can assign the partition
+// again.
 type verifyFailureError struct{ cause VerifyFailure }
 
 func (e *verifyFailureError) Error() string {
 	return fmt.Sprintf("cannot verify partition %d in pass %d: %s", e.cause.Partition, e.cause.Pass, e.cause.Detail)
 }
 
-// verification compares the current and the rewrapped blobs of one partition. Only one goroutine may use it.
+// verification compares the current and the rewrapped blobs of one partition. Only one goroutine
+// may use it.
 type verification struct {
 	runner    *Runner
 	job       Job
@@ -32,8 +35,9 @@ type verification struct {
 	verifier  *cryptounit.Verifier
 }
 
-// VerifyPartition lets the unit decrypt and compare both copies of every blob in a partition, and submits its `verified` statement. If this node has not
-// applied the last batch of the partition yet, VerifyPartition does nothing.
+// VerifyPartition lets the unit decrypt and compare both copies of every blob in a partition, and
+// submits its `verified` statement. If this node has not applied the last batch of the partition
+// yet, VerifyPartition does nothing.
 func (r *Runner) VerifyPartition(ctx context.Context, j Job) error {
 	view, err := r.config.Store.View()
 	if err != nil {
@@ -98,8 +102,9 @@ func (v *verification) compare(n uint64, current, next []byte) error {
 	return nil
 }
 
-// findCause is called when the unit could not verify blob n. It finds out which of the two copies is bad, or whether the unit has a problem. If the copy in the
-// current epoch is bad, it also checks the rest of the partition, and returns all bad blobs in an *undecryptableError.
+// findCause is called when the unit could not verify blob n. It finds out which of the two copies
+// is bad, or whether the unit has a problem. If the copy in the current epoch is bad, it also
+// checks the rest of the partition, and returns all bad blobs in an *undecryptableError.
 func (v *verification) findCause(n uint64, current, next []byte, cause error) error {
 	again, err := v.newVerifier()
 	if err != nil {
@@ -125,8 +130,9 @@ func (v *verification) findCause(n uint64, current, next []byte, cause error) er
 	return bad
 }
 
-// signVerified lets the unit sign its statement. It returns a failure if the unit verified other numbers of keys than were rewrapped: a blob may have been
-// quarantined meanwhile, or the unit that rewrapped them counted wrongly.
+// signVerified lets the unit sign its statement. It returns a failure if the unit verified other
+// numbers of keys than were rewrapped: a blob may have been quarantined meanwhile, or the unit that
+// rewrapped them counted wrongly.
 func (v *verification) signVerified() (order.SignedStatement, error) {
 	s, err := v.verifier.Finish()
 	if err != nil {

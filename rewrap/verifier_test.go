@@ -27,7 +27,8 @@ func (l *staleStore) View() (*fsm.View, error) {
 	return v, nil
 }
 
-// TestVerifierWaitsForTheLastBatch: a view without the last batch lacks blobs that are not lost. The verifier must not report them.
+// TestVerifierWaitsForTheLastBatch: a view without the last batch lacks blobs that are not lost.
+// The verifier must not report them.
 func TestVerifierWaitsForTheLastBatch(t *testing.T) {
 	w := newTestCluster(t, 2, 1)
 	w.CreateKeys(1, 30, 32)
@@ -102,7 +103,8 @@ func TestBatchEndsBeforeAnUndecryptableBlob(t *testing.T) {
 	}
 }
 
-// TestVerifierFindsMissingBlobs: the verifier notices that the owner has proposed an empty batch for the whole partition.
+// TestVerifierFindsMissingBlobs: the verifier notices that the owner has proposed an empty batch
+// for the whole partition.
 func TestVerifierFindsMissingBlobs(t *testing.T) {
 	w := newTestCluster(t, 1, 1)
 	w.CreateKeys(1, 30, 32)

@@ -41,7 +41,8 @@ done
 
 install_packages() {
   export DEBIAN_FRONTEND=noninteractive
-  # These packages would start servers, now and at each boot. The tests need only the programs, so mask their units.
+  # These packages would start servers, now and at each boot. The tests need only the programs, so
+  # mask their units.
   for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket; do
     case " ${missing[*]} " in *" ${pair%%:*} "*) mkdir -p /etc/systemd/system && ln -sf /dev/null "/etc/systemd/system/${pair##*:}" ;; esac
   done
@@ -65,7 +66,8 @@ if [ ${#missing[@]} -gt 0 ]; then
   fi
 fi
 
-# Playwright and axe for the tests of the web pages, and the published Node.js client. npm writes node_modules/.package-lock.json.
+# Playwright and axe for the tests of the web pages, and the published Node.js client. npm writes
+# node_modules/.package-lock.json.
 for group in web conformance; do
   dir=tests/$group
   if [[ " ${wanted[*]} " == *" $group "* ]] && command -v npm >/dev/null && ! [ $dir/node_modules/.package-lock.json -nt $dir/package-lock.json ]; then
@@ -76,7 +78,8 @@ for group in web conformance; do
   fi
 done
 
-# SeaweedFS is the S3 service for the tests of buckets. Package tests/fixtures/s3server looks for it in bin/s3.
+# SeaweedFS is the S3 service for the tests of buckets. Package tests/fixtures/s3server looks for it
+# in bin/s3.
 if [[ " ${wanted[*]} " == *" s3 "* ]] && ! command -v weed >/dev/null && ! [ -x bin/s3/bin/weed ]; then
   if ! command -v micromamba >/dev/null; then
     echo 'deps: the tests of buckets need weed (SeaweedFS): put it on PATH, or install micromamba, which then gets it from conda-forge' >&2

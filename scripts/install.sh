@@ -16,7 +16,8 @@ if [[ $prefix != /* ]]; then
 fi
 to=${DESTDIR:-}${prefix%/}
 
-# The list of what is installed. With it an upgrade also removes the files that the new release does not have.
+# The list of what is installed. With it an upgrade also removes the files that the new release does
+# not have.
 list=share/doc/tumbler/installed-files
 
 # put MODE FILE PLACE installs a file under a new name, and then renames it. So the file is always

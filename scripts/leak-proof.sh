@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks that `make leak-test` can find keys. With SEALING=off the program encrypts and erases nothing, and the test must find keys in every place that it
-# searches.
+# Checks that `make leak-test` can find keys. With SEALING=off the program encrypts and erases
+# nothing, and the test must find keys in every place that it searches.
 set -euo pipefail
 
 report=$(mktemp)

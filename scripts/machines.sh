@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Runs bare Debian machines on this one, to try an installation by hand or in a test. Each machine is a container with a file system of its own and with
-# systemd as its first process. The machines of one group share a private network, know each other by name, and reach nothing else. Root in a machine is
+# Runs bare Debian machines on this one, to try an installation by hand or in a test. Each machine
+# is a container with a file system of its own and with systemd as its first process. The machines
+# of one group share a private network, know each other by name, and reach nothing else. Root in a
+# machine is
 # trusted: the containers protect against mistakes, not against attacks.
 set -euo pipefail
 
@@ -28,11 +30,13 @@ fail() {
 self=$(realpath "$0")
 top=$(realpath -m "${MACHINES_DIR:-$(dirname "$self")/../bin/.machines}")
 
-# What a machine has besides Debian's required packages: systemd, some tools for people, and a smart card in software.
+# What a machine has besides Debian's required packages: systemd, some tools for people, and a smart
+# card in software.
 packages=systemd-sysv,dbus,bash-completion,curl,iproute2,jq,less,nano,openssl,procps,softhsm2,sudo
 base=$top/base.$(cat /etc/debian_version - <<<"$packages" | cksum | cut -d ' ' -f 1)
 
-# make_base installs Debian once, from the source and in the release that this machine uses. The disk of each machine is an overlay on it.
+# make_base installs Debian once, from the source and in the release that this machine uses. The
+# disk of each machine is an overlay on it.
 make_base() (
   exec 9>"$top/base.lock"
   flock 9
@@ -48,7 +52,8 @@ make_base() (
   mv "$base.new" "$base"
 )
 
-# id_of HOST prints the name of a machine's network namespace and of its control group. The switch of a group has the name ".switch".
+# id_of HOST prints the name of a machine's network namespace and of its control group. The switch
+# of a group has the name ".switch".
 id_of() { echo "tumbler.$group.$(cksum <<<"$top" | cut -d ' ' -f 1).${1#.}"; }
 
 cgroup_of() { echo "$(findmnt --noheadings --first-only --types cgroup2 --output TARGET)/$(id_of "$1")"; }
@@ -85,7 +90,8 @@ create() {
   fi
 }
 
-# boot HOST runs a machine until it is switched off. It needs a mount namespace of its own, so that its mounts end with it.
+# boot HOST runs a machine until it is switched off. It needs a mount namespace of its own, so that
+# its mounts end with it.
 boot() {
   local cgroup status=133 # the status of systemd-nspawn after `reboot`
   cgroup=$(cgroup_of "$1")
@@ -93,7 +99,8 @@ boot() {
   cd "$dir/$1.machine"
   mount -t overlay overlay -o "lowerdir=$base,upperdir=disk,workdir=work" root
   mount -t tmpfs tmpfs /run/systemd/nspawn
-  # The machine sees only version 2 of control groups, and only its own group, whatever this machine uses.
+  # The machine sees only version 2 of control groups, and only its own group, whatever this machine
+  # uses.
   echo $$ >"$cgroup/supervisor/cgroup.procs"
   mount --bind "$(dirname "$cgroup")" /sys/fs/cgroup
   cgroup=/sys/fs/cgroup/$(id_of "$1")
@@ -109,7 +116,8 @@ boot() {
   done
 }
 
-# init_of HOST prints the number of a machine's first process, or nothing if the machine does not run.
+# init_of HOST prints the number of a machine's first process, or nothing if the machine does not
+# run.
 init_of() { cat "$(cgroup_of "$1")"/boot-*/payload/init.scope/cgroup.procs 2>/dev/null | sed -n 1p || true; }
 
 run() {
@@ -121,7 +129,8 @@ run() {
     0) set -- bash -l ;;
     1) set -- bash -lc "$1" ;;
   esac
-  # Without these capabilities a command cannot change the clock or the kernel, which all machines share with this one.
+  # Without these capabilities a command cannot change the clock or the kernel, which all machines
+  # share with this one.
   nsenter --target "$init" --all setpriv --bounding-set=-sys_time,-sys_module,-sys_rawio \
     env -i -C /root HOME=/root USER=root LANG=C.UTF-8 TERM="${TERM:-dumb}" PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin "$@"
 }
@@ -160,7 +169,8 @@ kill_machine() {
   find "$cgroup" -depth -type d -delete
 }
 
-# at PLACE SCRIPT runs a script on the machine of PLACE, which is HOST:PATH or PATH. The script gets the path as $1.
+# at PLACE SCRIPT runs a script on the machine of PLACE, which is HOST:PATH or PATH. The script gets
+# the path as $1.
 at() {
   if [[ $1 == *:* && ${1%%:*} != */* ]]; then
     must_exist "${1%%:*}"

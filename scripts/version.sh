@@ -6,7 +6,8 @@
 #   0.2.0-dev.20261225183000+4098d56c.dirty  the same with changed files
 #   0.2.0-dev                                a copy without Git
 #
-# The next release is the value of Version in node/version.go. With the time, apt knows which of two packages is the newer one.
+# The next release is the value of Version in node/version.go. With the time, apt knows which of two
+# packages is the newer one.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,5 +1,6 @@
-// Package strictjson decodes JSON from clients and from files that people write. It rejects input that [encoding/json] would change without an error, such as
-// text that is not valid UTF-8. Otherwise, two different texts could decrypt the same ciphertext.
+// Package strictjson decodes JSON from clients and from files that people write. It rejects input
+// that [encoding/json] would change without an error, such as text that is not valid UTF-8.
+// Otherwise, two different texts could decrypt the same ciphertext.
 package strictjson
 
 import (
@@ -15,17 +16,18 @@ import (
 	"unicode/utf8"
 )
 
-// MaxElements is how many elements a list or object may have. Without this limit a short text could take much memory: an empty element has
-// three bytes of JSON, and may need hundreds of bytes.
+// MaxElements is how many elements a list or object may have. Without this limit a short text could
+// take much memory: an empty element has three bytes of JSON, and may need hundreds of bytes.
 const MaxElements = 2000
 
 // maxDepth is how deeply lists and objects may be nested.
 const maxDepth = 100
 
-// Unmarshal decodes exactly one JSON value into v. It rejects unknown and repeated fields, null in a list, lists and objects with more than
-// MaxElements elements, and text with U+FFFD, the character that encoders and decoders write in place of invalid UTF-8. Like
-// [json.Unmarshal], it ignores the case of field names, and treats a field with the value null as absent, unless its type is [Bytes] or
-// [Limit].
+// Unmarshal decodes exactly one JSON value into v. It rejects unknown and repeated fields, null in
+// a list, lists and objects with more than MaxElements elements, and text with U+FFFD, the
+// character that encoders and decoders write in place of invalid UTF-8. Like [json.Unmarshal], it
+// ignores the case of field names, and treats a field with the value null as absent, unless its
+// type is [Bytes] or [Limit].
 func Unmarshal(data []byte, v any) error {
 	if err := checkLists(data); err != nil {
 		return err
@@ -46,8 +48,9 @@ func Unmarshal(data []byte, v any) error {
 	return rest.checkValue(nil, false)
 }
 
-// checkLists rejects lists and objects that are too long or nested too deeply. It runs before the decoder, so that they take no memory. It
-// does not check that data is valid JSON: the decoder does.
+// checkLists rejects lists and objects that are too long or nested too deeply. It runs before the
+// decoder, so that they take no memory. It does not check that data is valid JSON: the decoder
+// does.
 func checkLists(data []byte) error {
 	var commas []int // number of commas so far, for each list and object that data[i] is in, the outermost first
 	quoted := false  // data[i] is in a string
@@ -74,7 +77,8 @@ func checkLists(data []byte) error {
 	return nil
 }
 
-// scanner is the rest of a text that is valid JSON. A json.Decoder could return its tokens too, but takes longer for that than for decoding them.
+// scanner is the rest of a text that is valid JSON. A json.Decoder could return its tokens too, but
+// takes longer for that than for decoding them.
 type scanner []byte
 
 // next skips to the next bracket, string or other value, and returns its first byte.
@@ -100,8 +104,9 @@ func (s *scanner) text() []byte {
 	return []byte(text)
 }
 
-// checkValue reads the next value and everything in it. It rejects U+FFFD, invalid UTF-8, null in a list, and repeated fields. field is the name of the field
-// with this value, for errors, and inList reports whether the value is an element of a list.
+// checkValue reads the next value and everything in it. It rejects U+FFFD, invalid UTF-8, null in a
+// list, and repeated fields. field is the name of the field with this value, for errors, and inList
+// reports whether the value is an element of a list.
 func (s *scanner) checkValue(field []byte, inList bool) (err error) {
 	switch first := s.next(); {
 	case first == '"':
@@ -149,14 +154,14 @@ type ValueError struct {
 
 func (e *ValueError) Error() string { return e.Field + " " + e.Problem }
 
-// reject returns an error that [Unmarshal] turns into a ValueError. It has a type of package json, because that package adds the name of
-// the field only to errors of its own types.
+// reject returns an error that [Unmarshal] turns into a ValueError. It has a type of package json,
+// because that package adds the name of the field only to errors of its own types.
 func reject(problem string) error {
 	return &json.UnmarshalTypeError{Value: problem, Type: reflect.TypeFor[ValueError]()}
 }
 
-// Limit is the value of an optional limit. An absent field means no limit. UnmarshalJSON rejects null, zero and empty values, since the
-// client could have meant the strictest limit.
+// Limit is the value of an optional limit. An absent field means no limit. UnmarshalJSON rejects
+// null, zero and empty values, since the client could have meant the strictest limit.
 type Limit[T comparable] struct{ Value T }
 
 func (l *Limit[T]) UnmarshalJSON(text []byte) error {
@@ -170,7 +175,8 @@ func (l *Limit[T]) UnmarshalJSON(text []byte) error {
 	return nil
 }
 
-// Time is a time in the form of RFC 3339. It rejects digits beyond nanoseconds, which [time.Time] would drop.
+// Time is a time in the form of RFC 3339. It rejects digits beyond nanoseconds, which [time.Time]
+// would drop.
 type Time struct{ time.Time }
 
 var subNanoseconds = regexp.MustCompile(`\.[0-9]{10}`)
@@ -182,11 +188,12 @@ func (t *Time) UnmarshalJSON(text []byte) error {
 	return t.Time.UnmarshalJSON(text)
 }
 
-// Bytes is data that the JSON has as base64 (RFC 4648, section 4). It is nil only if the field is absent: "" and null give an empty slice.
+// Bytes is data that the JSON has as base64 (RFC 4648, section 4). It is nil only if the field
+// is absent: "" and null give an empty slice.
 type Bytes []byte
 
-// UnmarshalJSON decodes the base64. It rejects line breaks, and unused bits in the last character that are not zero. For a []byte,
-// [encoding/json] ignores both mistakes.
+// UnmarshalJSON decodes the base64. It rejects line breaks, and unused bits in the last character
+// that are not zero. For a []byte, [encoding/json] ignores both mistakes.
 func (b *Bytes) UnmarshalJSON(raw []byte) error {
 	decoded, text, ok := decodeBase64(raw)
 	if !ok || bytes.ContainsAny(text, "\r\n") {
@@ -196,7 +203,8 @@ func (b *Bytes) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// WrappedBytes is like [Bytes], but the base64 may have line breaks, as the program base64 writes them.
+// WrappedBytes is like [Bytes], but the base64 may have line breaks, as the program base64 writes
+// them.
 type WrappedBytes []byte
 
 func (b *WrappedBytes) UnmarshalJSON(raw []byte) error {
@@ -207,7 +215,8 @@ func (b *WrappedBytes) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// decodeBase64 decodes a JSON string or null, and also returns the text of the string. It ignores line breaks.
+// decodeBase64 decodes a JSON string or null, and also returns the text of the string. It ignores
+// line breaks.
 func decodeBase64(raw []byte) (decoded, text []byte, ok bool) {
 	if rest := scanner(raw); bytes.HasPrefix(raw, []byte(`"`)) {
 		text = rest.text()

@@ -46,7 +46,8 @@ func TestUnmarshalKeepsValues(t *testing.T) {
 	}
 }
 
-// listOf returns a body whose list has n elements. The first one contains a comma and a quote, which the limit must not count.
+// listOf returns a body whose list has n elements. The first one contains a comma and a quote,
+// which the limit must not count.
 func listOf(n int) string { return `{"list":["a,\""` + strings.Repeat(`,""`, n-1) + `]}` }
 
 func TestUnmarshalRejectsValuesThatWouldChange(t *testing.T) {

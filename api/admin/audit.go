@@ -12,12 +12,13 @@ import (
 	"tumbler/fsm"
 )
 
-// errAuditUnavailable is the answer to a request that is rejected because the audit log cannot be written.
+// errAuditUnavailable is the answer to a request that is rejected because the audit log cannot be
+// written.
 var errAuditUnavailable = &client.Error{Code: client.CodeNotReady, Message: "this node cannot write its audit log, so nothing was done",
 	Hint: "use another node, or check the disk of this one and the directory audit on it: the node's log has the reason"}
 
-// beginEntry begins the entry of a request in the audit log, and returns the request with this entry in its context. The answer to the client gets the
-// correlation id of the entry.
+// beginEntry begins the entry of a request in the audit log, and returns the request with this
+// entry in its context. The answer to the client gets the correlation id of the entry.
 func (s *Server) beginEntry(w http.ResponseWriter, r *http.Request) *http.Request {
 	id := audit.CorrelationID(r.Header.Get("Correlation-Id"))
 	w.Header().Set("Correlation-Id", id)
@@ -30,8 +31,9 @@ func (s *Server) beginEntry(w http.ResponseWriter, r *http.Request) *http.Reques
 	return r.WithContext(audit.WithCall(r.Context(), entry))
 }
 
-// startEntry adds what the request asks for to its entry in the audit log. in is the decoded body, or nil. If the request may change something, startEntry also
-// writes the entry to the disk. If it returns an error, the audit log cannot be written, and the request must be rejected.
+// startEntry adds what the request asks for to its entry in the audit log. in is the decoded body,
+// or nil. If the request may change something, startEntry also writes the entry to the disk. If it
+// returns an error, the audit log cannot be written, and the request must be rejected.
 func startEntry(r *http.Request, in any) error {
 	entry := audit.CallFromContext(r.Context())
 	entry.Detail = auditDetail(entry, in)
@@ -44,7 +46,8 @@ func startEntry(r *http.Request, in any) error {
 	return wrapAuditError(entry.Ready())
 }
 
-// servedWithoutEntry reports whether a request is answered even if the audit log cannot be written. Operators need the answer to find out why.
+// servedWithoutEntry reports whether a request is answered even if the audit log cannot be written.
+// Operators need the answer to find out why.
 func servedWithoutEntry(r *http.Request) bool {
 	path := strings.TrimPrefix(r.URL.Path, client.AdminPrefix)
 	return r.Method == http.MethodGet && (path == "/status" || path == "/members")
@@ -57,8 +60,8 @@ func wrapAuditError(err error) error {
 	return fmt.Errorf("%w: %w", errAuditUnavailable, err)
 }
 
-// endEntry writes to the audit log that a request succeeded. out is the result. If endEntry returns an error, the client must get this error, and not the
-// result.
+// endEntry writes to the audit log that a request succeeded. out is the result. If endEntry returns
+// an error, the client must get this error, and not the result.
 func endEntry(r *http.Request, out any) error {
 	entry := audit.CallFromContext(r.Context())
 	if what := auditDetail(entry, out); what != "" {
@@ -84,8 +87,10 @@ func rejectEntry(r *http.Request, clientErr *client.Error) {
 	_ = entry.End(outcome, string(clientErr.Code)) // the log counts entries that it could not write
 }
 
-// auditDetail returns text for the audit log about the body of a request, or about an answer. The text contains no secret. The audit log shortens a long text,
-// so auditDetail writes the roles of a new API key and the names of new administrators to other fields of entry, which are never shortened.
+// auditDetail returns text for the audit log about the body of a request, or about an answer. The
+// text contains no secret. The audit log shortens a long text, so auditDetail writes the roles of a
+// new API key and the names of new administrators to other fields of entry, which are never
+// shortened.
 func auditDetail(entry *audit.Call, value any) string {
 	switch v := value.(type) {
 	case client.BootstrapResult:
@@ -159,8 +164,8 @@ func auditDetail(entry *audit.Call, value any) string {
 	return ""
 }
 
-// recordAdministrators adds the name of each administrator in a DER list to an entry, with the first 8 bytes of the key identifier in hex. It returns text with
-// the thresholds.
+// recordAdministrators adds the name of each administrator in a DER list to an entry, with the
+// first 8 bytes of the key identifier in hex. It returns text with the thresholds.
 func recordAdministrators(entry *audit.Call, der []byte) string {
 	list, err := order.DecodeAdministrators(der)
 	if err != nil {

@@ -56,8 +56,9 @@ func (s *Server) membersAt(v *fsm.View) []client.Member {
 	return members
 }
 
-// notifiedAbsence returns since when a member is down according to the last notification. seen is what this node has seen since it started. notifiedAbsence
-// returns that if the state no longer has the notification.
+// notifiedAbsence returns since when a member is down according to the last notification. seen is
+// what this node has seen since it started. notifiedAbsence returns that if the state no longer has
+// the notification.
 func notifiedAbsence(v *fsm.View, number uint32, seen *client.Absence) *client.Absence {
 	notifications, _ := v.Notifications(0) // without them, seen is still true
 	for _, n := range slices.Backward(notifications) {
@@ -111,8 +112,8 @@ func (s *Server) remove(ctx context.Context, _ request, in client.RemoveMemberRe
 	return s.removalResult("the member was removed", s.backend.Cluster.Remove(ctx, in.Number))
 }
 
-// checkRemovable returns an error if ValidateRemoval does not allow an operator to remove this member. The leader calls ValidateRemoval again, but its error
-// may not reach the client.
+// checkRemovable returns an error if ValidateRemoval does not allow an operator to remove this
+// member. The leader calls ValidateRemoval again, but its error may not reach the client.
 func (s *Server) checkRemovable(ctx context.Context, number uint32) error {
 	if !slices.ContainsFunc(s.backend.Cluster.Members(), func(m client.Member) bool { return m.Number == number }) {
 		return nil
@@ -122,11 +123,13 @@ func (s *Server) checkRemovable(ctx context.Context, number uint32) error {
 	})
 }
 
-// ValidateRemoval returns an error if an operator may not remove the member with this number. If the member's crypto unit is enrolled, or part of an open
-// order, only administrators may remove the member.
+// ValidateRemoval returns an error if an operator may not remove the member with this number. If
+// the member's crypto unit is enrolled, or part of an open order, only administrators may remove
+// the member.
 //
-// There is one exception: an operator may remove a node that has lost its Raft log, to let it join again. hasLostLog asks the node whether this is so. It must
-// return false if the node does not answer. Otherwise an operator could remove a healthy node by cutting off its network.
+// There is one exception: an operator may remove a node that has lost its Raft log, to let it join
+// again. hasLostLog asks the node whether this is so. It must return false if the node does not
+// answer. Otherwise an operator could remove a healthy node by cutting off its network.
 func ValidateRemoval(v *fsm.View, number uint32, hasLostLog func() bool) error {
 	rotation, ok := v.Rotation()
 	unit, known := v.Unit(number)
@@ -149,8 +152,9 @@ func ValidateRemoval(v *fsm.View, number uint32, hasLostLog func() bool) error {
 	return nil
 }
 
-// removalResult returns the answer to a request that removes a member or a join token. err is the error of the removal. If the member or token was already
-// removed before, the answer is a success too.
+// removalResult returns the answer to a request that removes a member or a join token. err is the
+// error of the removal. If the member or token was already removed before, the answer is a success
+// too.
 func (s *Server) removalResult(message string, err error) (client.Result, error) {
 	for _, gone := range []error{ErrAlreadyRemoved, fsm.ErrTokenUnknown} {
 		if errors.Is(err, gone) {
@@ -202,7 +206,8 @@ func (s *Server) logEntries(ctx context.Context, r request) (client.Log, error) 
 	return s.backend.Node.Log(ctx, from, int(limit))
 }
 
-// queryNumber returns the number in the query parameter name, or missing if the query does not have this parameter.
+// queryNumber returns the number in the query parameter name, or missing if the query does not have
+// this parameter.
 func queryNumber(r request, name string, missing uint64) (uint64, error) {
 	text := r.URL.Query().Get(name)
 	if text == "" {
@@ -224,11 +229,12 @@ func pathNumber(r request) (uint32, error) {
 	return uint32(n), nil
 }
 
-// minDownloadRate is the slowest rate at which a client may read a backup, in bytes per second. The node must keep a snapshot on its disk until the client has
-// read all of it.
+// minDownloadRate is the slowest rate at which a client may read a backup, in bytes per second. The
+// node must keep a snapshot on its disk until the client has read all of it.
 const minDownloadRate = 256 << 10
 
-// deadlineWriter writes a long answer. The client has writeTimeout to read each part that is written.
+// deadlineWriter writes a long answer. The client has writeTimeout to read each part that is
+// written.
 type deadlineWriter struct {
 	io.Writer
 	control  *http.ResponseController
@@ -262,7 +268,8 @@ func (s *Server) rescue(w http.ResponseWriter, r *http.Request) {
 	s.sendBackup(w, r, s.backend.Rescue)
 }
 
-// sendBackup answers with a backup. The header Content-Length has the size, so the client notices if the backup is incomplete.
+// sendBackup answers with a backup. The header Content-Length has the size, so the client notices
+// if the backup is incomplete.
 func (s *Server) sendBackup(w http.ResponseWriter, r *http.Request, begin func(context.Context, uint32) (*Backup, error)) {
 	unit, err := queryNumber(request{r, callerOf(r).identity.name}, "unit", 0)
 	if err == nil && (unit > math.MaxUint32 || unit == 0 && r.URL.Query().Has("unit")) {

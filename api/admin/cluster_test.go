@@ -19,7 +19,8 @@ type deadlineRecorder struct {
 
 func (d *deadlineRecorder) SetWriteDeadline(t time.Time) error { d.last = t; return nil }
 
-// TestBackupWriteDeadlines checks that each part of a backup has a deadline, and the whole backup too.
+// TestBackupWriteDeadlines checks that each part of a backup has a deadline, and the whole backup
+// too.
 func TestBackupWriteDeadlines(t *testing.T) {
 	answer := &deadlineRecorder{ResponseRecorder: httptest.NewRecorder()}
 	w := newDeadlineWriter(answer, 10*minDownloadRate)

@@ -26,8 +26,9 @@ const (
 	maxTokens            = 1000 // join tokens of a cluster
 )
 
-// NewToken generates a join token. text is what the user gives to a new node: "tumbler-join-", the id in hex, "-", and a secret of 32 random bytes in hex. The
-// state stores only the id and the hash of the secret, so text cannot be shown again.
+// NewToken generates a join token. text is what the user gives to a new node: "tumbler-join-", the
+// id in hex, "-", and a secret of 32 random bytes in hex. The state stores only the id and the hash
+// of the secret, so text cannot be shown again.
 func NewToken() (text string, id fsm.ID, hash [32]byte) {
 	var secret [32]byte
 	rand.Read(id[:])
@@ -37,7 +38,8 @@ func NewToken() (text string, id fsm.ID, hash [32]byte) {
 
 var errMiscopied = fmt.Errorf("%w: the join token was not copied correctly: copy all of it, and nothing else", ErrInvalidJoin)
 
-// ParseToken parses the text of a join token. It returns ErrInvalidJoin if text is not a join token.
+// ParseToken parses the text of a join token. It returns ErrInvalidJoin if text is not a join
+// token.
 func ParseToken(text string) (id fsm.ID, hash [32]byte, err error) {
 	idText, secretText, ok := strings.Cut(strings.TrimPrefix(strings.TrimSpace(text), tokenPrefix), "-")
 	if !ok || !strings.HasPrefix(strings.TrimSpace(text), tokenPrefix) {
@@ -69,8 +71,8 @@ func (s *Server) tokens(ctx context.Context, _ request) (client.Tokens, error) {
 	return out, err
 }
 
-// createTokenRequest decodes a client.CreateTokenRequest. It rejects 0 and null for Unit: a script with an empty variable must not create a token that every
-// node can use.
+// createTokenRequest decodes a client.CreateTokenRequest. It rejects 0 and null for Unit: a script
+// with an empty variable must not create a token that every node can use.
 type createTokenRequest struct {
 	Unit       strictjson.Limit[uint32] `json:"unit"`
 	TTLSeconds int64                    `json:"ttl_seconds"`
@@ -97,7 +99,8 @@ func (s *Server) createToken(ctx context.Context, r request, in createTokenReque
 	return client.CreatedToken{Token: tokenOf(record, now), Secret: text}, nil
 }
 
-// evictExpiredToken makes room for another join token. If there are maxTokens of them, it removes one that has expired, or returns an error if none has.
+// evictExpiredToken makes room for another join token. If there are maxTokens of them, it removes
+// one that has expired, or returns an error if none has.
 func (s *Server) evictExpiredToken(ctx context.Context) error {
 	var tokens []fsm.TokenRecord
 	err := s.viewLinearizable(ctx, func(v *fsm.View) (err error) {
@@ -143,8 +146,8 @@ func tokenOf(record fsm.TokenRecord, now time.Time) client.Token {
 	return out
 }
 
-// apiKeys lists the API keys. This interface cannot create or delete them: callers need an API key of a Manager for that (see package rest), or an order of the
-// administrators.
+// apiKeys lists the API keys. This interface cannot create or delete them: callers need an API key
+// of a Manager for that (see package rest), or an order of the administrators.
 func (s *Server) apiKeys(ctx context.Context, _ request) (client.APIKeys, error) {
 	out := client.APIKeys{APIKeys: []client.APIKey{}}
 	err := s.viewLinearizable(ctx, func(v *fsm.View) error {

@@ -44,15 +44,17 @@ func (s *Server) dryRun(ctx context.Context, _ request, _ client.EmptyRequest) (
 }
 
 const (
-	// minMeasuredKeys is how many keys a rotation must have had, so that an estimate may use its rate. With fewer keys, other steps take most of the time.
+	// minMeasuredKeys is how many keys a rotation must have had, so that an estimate may use its
+	// rate. With fewer keys, other steps take most of the time.
 	minMeasuredKeys = 1000
-	// cryptoOpsPerKey is how often a rotation decrypts or encrypts each key: the rewrap decrypts the old blob and encrypts the new one, and the verification
-	// decrypts both.
+	// cryptoOpsPerKey is how often a rotation decrypts or encrypts each key: the rewrap decrypts
+	// the old blob and encrypts the new one, and the verification decrypts both.
 	cryptoOpsPerKey = 4
 )
 
-// estimate returns how long a rotation would take. It uses the rate of the last rotation with at least minMeasuredKeys keys. If there is none, it uses the time
-// in which the dry run has decrypted all keys, and assumes that all units share the work. It returns nil if neither is known.
+// estimate returns how long a rotation would take. It uses the rate of the last rotation with at
+// least minMeasuredKeys keys. If there is none, it uses the time in which the dry run has decrypted
+// all keys, and assumes that all units share the work. It returns nil if neither is known.
 func (s *Server) estimate(ctx context.Context, run client.DryRun) (*client.Estimate, error) {
 	out := &client.Estimate{}
 	err := s.viewLinearizable(ctx, func(v *fsm.View) error {
@@ -84,7 +86,8 @@ func (s *Server) estimate(ctx context.Context, run client.DryRun) (*client.Estim
 	return out, nil
 }
 
-// checkPreconditions returns what would prevent a rotation now. It also returns the numbers of the units that would not take part, since they are not enrolled.
+// checkPreconditions returns what would prevent a rotation now. It also returns the numbers of the
+// units that would not take part, since they are not enrolled.
 func (s *Server) checkPreconditions(ctx context.Context) (problems []client.Error, notEnrolled []uint32, err error) {
 	known, err := s.knownUnits()
 	if err != nil {

@@ -22,7 +22,8 @@ type errorRow struct {
 	hint   string      // what the user can do next
 }
 
-// errorTable has the HTTP status, the code and the hint of each error. If several rows match an error, the first one counts.
+// errorTable has the HTTP status, the code and the hint of each error. If several rows match an
+// error, the first one counts.
 var errorTable = []errorRow{
 	{nil, client.CodeInvalidRequest, 400, ""},
 	{nil, client.CodeUnauthenticated, 401, ""},
@@ -156,7 +157,8 @@ var errorTable = []errorRow{
 	{nil, "key_part", 409, "load another key part: such a master key would be known to everyone, or to one custodian"},
 	{nil, "key_part_envelope", 409, "run the same command again: it encrypts the key part to the importer key of this unit and order"},
 
-	// Partitions, keys and API keys. Clients of this interface hardly see these errors, since nodes propose most of these commands by themselves.
+	// Partitions, keys and API keys. Clients of this interface hardly see these errors, since nodes
+	// propose most of these commands by themselves.
 	{fsm.ErrPartitionUnknown, client.CodeConflict, 409, ""},
 	{fsm.ErrStaleLease, client.CodeConflict, 409, ""},
 	{fsm.ErrStalePass, client.CodeConflict, 409, ""},
@@ -186,7 +188,8 @@ var errorTable = []errorRow{
 		"start the unit's node, and look at its log: the unit may have made the change before it stopped answering"},
 }
 
-// contextErrors are rows that come after errorTable and Backend.Errors, since most other errors can wrap the errors in them.
+// contextErrors are rows that come after errorTable and Backend.Errors, since most other errors can
+// wrap the errors in them.
 var contextErrors = []errorRow{
 	{context.DeadlineExceeded, client.CodeTimeout, 504, hintCheckAndRetry},
 	{context.Canceled, codeClientClosedRequest, 499, ""}, // nobody reads the answer, but the audit log has the code
@@ -219,8 +222,8 @@ const (
 	codeRevocationThresholdZero client.Code = "revocation_threshold_zero"
 )
 
-// returnCodes has the return code and the reason code that IBM's crypto module (EP11) has for the same error. Scripts that were written for `ibmcloud tke` may
-// check them.
+// returnCodes has the return code and the reason code that IBM's crypto module (EP11) has for the
+// same error. Scripts that were written for `ibmcloud tke` may check them.
 var returnCodes = map[client.Code][2]int{
 	client.CodePatternMismatch:    {101, 48},
 	codeOrderNumber:               {163, 0}, // a transaction counter is too low
@@ -237,8 +240,8 @@ var returnCodes = map[client.Code][2]int{
 	codeTooManyAdministrators:     {261, 0},
 }
 
-// errorRows returns errorTable, followed by a row for each error in others, and by contextErrors. The row of another error is a copy of the row in errorTable
-// with the same code.
+// errorRows returns errorTable, followed by a row for each error in others, and by contextErrors.
+// The row of another error is a copy of the row in errorTable with the same code.
 func errorRows(others []ErrorCode) []errorRow {
 	rows := slices.Clone(errorTable)
 	for _, other := range others {
@@ -275,7 +278,8 @@ func (s *Server) clientError(err error) *client.Error {
 	return s.withStatus(out)
 }
 
-// explain adds to err the error that a client gets for it. The exported methods of Server return such errors. explain returns nil for nil.
+// explain adds to err the error that a client gets for it. The exported methods of Server return
+// such errors. explain returns nil for nil.
 func (s *Server) explain(err error) error {
 	if err == nil {
 		return nil
@@ -283,7 +287,8 @@ func (s *Server) explain(err error) error {
 	return fmt.Errorf("%w: %w", s.clientError(err), err)
 }
 
-// withStatus returns a copy of e with the HTTP status of its code. If e has no return codes, the copy also gets those.
+// withStatus returns a copy of e with the HTTP status of its code. If e has no return codes, the
+// copy also gets those.
 func (s *Server) withStatus(e client.Error) *client.Error {
 	e.Status = http.StatusConflict
 	if at := slices.IndexFunc(s.errorRows, func(row errorRow) bool { return row.code == e.Code }); at >= 0 {

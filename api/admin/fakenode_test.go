@@ -27,7 +27,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// fakeNode implements Node, Cluster and Checks. Its fields are the answers, and it records the calls.
+// fakeNode implements Node, Cluster and Checks. Its fields are the answers, and it records the
+// calls.
 type fakeNode struct {
 	mu    sync.Mutex
 	calls []string
@@ -196,7 +197,8 @@ func (a testCA) newClient(name, address string) *client.Client {
 	return c
 }
 
-// httpClient returns an HTTP client whose certificate has this SAN URI. With "" it has no certificate.
+// httpClient returns an HTTP client whose certificate has this SAN URI. With "" it has no
+// certificate.
 func (a testCA) httpClient(uri string) *http.Client {
 	a.t.Helper()
 	config := &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: a.Pool()}

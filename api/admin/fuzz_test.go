@@ -26,7 +26,8 @@ type leaderlessState struct{ unavailableBackend }
 
 func (leaderlessState) LocalView() (*fsm.View, error) { return nil, ErrNoLeader }
 
-// FuzzRequests sends any body to every endpoint that takes one. The answer must be JSON, and never an internal error.
+// FuzzRequests sends any body to every endpoint that takes one. The answer must be JSON, and never
+// an internal error.
 func FuzzRequests(f *testing.F) {
 	for _, body := range seedBodies() {
 		f.Add(body)
@@ -60,7 +61,8 @@ func FuzzRequests(f *testing.F) {
 	})
 }
 
-// FuzzBodies checks that an accepted body has only known fields, and encodes to the same JSON again.
+// FuzzBodies checks that an accepted body has only known fields, and encodes to the same JSON
+// again.
 func FuzzBodies(f *testing.F) {
 	for _, body := range seedBodies() {
 		f.Add(body)

@@ -17,7 +17,8 @@ import (
 	"tumbler/strictjson"
 )
 
-// MaxBody is the largest size of a request's body, in bytes. A quarantine order for about 10,000 keys is smaller.
+// MaxBody is the largest size of a request's body, in bytes. A quarantine order for about 10,000
+// keys is smaller.
 const MaxBody = 1 << 20
 
 // writeTimeout is how long a client may take to read an answer, or one part of a backup.
@@ -29,7 +30,8 @@ type request struct {
 	ClientName string // from the client's certificate
 }
 
-// handleNoBody returns an http.HandlerFunc for an endpoint whose requests have no body. handle does the work.
+// handleNoBody returns an http.HandlerFunc for an endpoint whose requests have no body. handle does
+// the work.
 func handleNoBody[Out any](s *Server, handle func(context.Context, request) (Out, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if r.ContentLength != 0 {
@@ -41,7 +43,8 @@ func handleNoBody[Out any](s *Server, handle func(context.Context, request) (Out
 	}
 }
 
-// handleJSON returns an http.HandlerFunc for an endpoint whose requests have a JSON object as their body. handle does the work.
+// handleJSON returns an http.HandlerFunc for an endpoint whose requests have a JSON object as their
+// body. handle does the work.
 func handleJSON[In, Out any](s *Server, handle func(context.Context, request, In) (Out, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var in In
@@ -88,8 +91,9 @@ func decodeBody(w http.ResponseWriter, r *http.Request, in any) error {
 	return nil
 }
 
-// disableDeadlines removes the time limits that the HTTP server sets for reading a request and writing the answer. Some requests take minutes. Call it only
-// when the request has been read completely.
+// disableDeadlines removes the time limits that the HTTP server sets for reading a request and
+// writing the answer. Some requests take minutes. Call it only when the request has been read
+// completely.
 func disableDeadlines(w http.ResponseWriter) {
 	control := http.NewResponseController(w)
 	_ = errors.Join(control.SetReadDeadline(time.Time{}), control.SetWriteDeadline(time.Time{})) // the ResponseWriter of a test has no deadlines

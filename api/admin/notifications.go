@@ -15,8 +15,9 @@ import (
 	"tumbler/fsm"
 )
 
-// notifications lists the notifications that nobody has dismissed. The query parameter all=true adds the others, and after=N leaves out the first N. With the
-// query parameter wait, the answer waits until there is a notification.
+// notifications lists the notifications that nobody has dismissed. The query parameter all=true
+// adds the others, and after=N leaves out the first N. With the query parameter wait, the answer
+// waits until there is a notification.
 func (s *Server) notifications(ctx context.Context, r request) (out client.Notifications, err error) {
 	after, afterErr := queryNumber(r, "after", 0)
 	wait, waitErr := queryWait(r)
@@ -45,8 +46,8 @@ func (s *Server) notifications(ctx context.Context, r request) (out client.Notif
 	}
 }
 
-// Notifications returns the notifications in a view with a higher number than after, the oldest first. Unless all is true, it leaves out those that somebody has
-// dismissed.
+// Notifications returns the notifications in a view with a higher number than after, the oldest
+// first. Unless all is true, it leaves out those that somebody has dismissed.
 func Notifications(v *fsm.View, after uint64, all bool) ([]client.Notification, error) {
 	records, err := v.Notifications(after)
 	out := make([]client.Notification, 0, len(records))
@@ -66,8 +67,9 @@ func Notifications(v *fsm.View, after uint64, all bool) ([]client.Notification, 
 // recentNotificationCount is how many notifications Overview.Notifications has.
 const recentNotificationCount = 10
 
-// recentNotifications returns the newest notifications that nobody has dismissed, the newest first. A node that goes down again and again could hide all others, so
-// only the last time counts when a unit went down or up.
+// recentNotifications returns the newest notifications that nobody has dismissed, the newest first.
+// A node that goes down again and again could hide all others, so only the last time counts when a
+// unit went down or up.
 func recentNotifications(v *fsm.View) ([]client.Notification, error) {
 	records, err := v.Notifications(0)
 	out, seen := []client.Notification{}, map[uint32]bool{}
@@ -109,7 +111,8 @@ type notifiedOrder struct {
 	signers []string // names of the administrators who signed it
 }
 
-// notificationOrder returns the order of a notification. The embedded order is nil if the notification is about no order.
+// notificationOrder returns the order of a notification. The embedded order is nil if the
+// notification is about no order.
 func notificationOrder(v *fsm.View, n fsm.Notification) (out notifiedOrder, err error) {
 	record, err := v.Order(n.Order)
 	if errors.Is(err, fsm.ErrNotFound) {

@@ -98,7 +98,8 @@ func TestNotifications(t *testing.T) {
 	}
 }
 
-// TestNotificationsWait: a call with wait returns when there is a new notification. Other changes of the state do not end it.
+// TestNotificationsWait: a call with wait returns when there is a new notification. Other changes
+// of the state do not end it.
 func TestNotificationsWait(t *testing.T) {
 	w := newTestCluster(t)
 	first, err := w.client.Notifications(t.Context(), client.NotificationFilter{})

@@ -35,9 +35,10 @@ func parseOrder(der []byte) (parsedOrder, error) {
 
 func (p parsedOrder) digest() fsm.Digest { return p.signed.Digest() }
 
-// unitsToRefresh returns the units that should submit new reports before the order is proposed, since the state compares the order with their reports. If all
-// is true, each of them must answer. It is false for an order to unenroll a unit, which often never answers again. Other kinds of orders, such as cancel and
-// quarantine, must work while units are down.
+// unitsToRefresh returns the units that should submit new reports before the order is proposed,
+// since the state compares the order with their reports. If all is true, each of them must answer.
+// It is false for an order to unenroll a unit, which often never answers again. Other kinds of
+// orders, such as cancel and quarantine, must work while units are down.
 func (p parsedOrder) unitsToRefresh() (units []uint32, all bool) {
 	switch p.order.Kind {
 	case order.Init, order.Rotate, order.Recover, order.Standing:
@@ -59,7 +60,8 @@ func unitNumbers(units []order.UnitRef) []uint32 {
 	return out
 }
 
-// checkThresholds returns an error if the order would set the signature threshold to 0, and so bring the units back to imprint mode.
+// checkThresholds returns an error if the order would set the signature threshold to 0, and so
+// bring the units back to imprint mode.
 func (p parsedOrder) checkThresholds() error {
 	if p.order.Kind != order.ChangeAdministrators {
 		return nil
@@ -89,7 +91,8 @@ func parseApproval(der []byte) (parsedApproval, error) {
 	return parsedApproval{signed, approval}, nil
 }
 
-// verifySignatures calls verify, the method Verify of a signed order or approval, with the administrators in a DER list.
+// verifySignatures calls verify, the method Verify of a signed order or approval, with the
+// administrators in a DER list.
 func verifySignatures[T any](verify func(*order.Administrators) (T, error), administrators []byte) error {
 	list, err := order.DecodeAdministrators(administrators)
 	if err != nil {
@@ -148,8 +151,8 @@ func (s *Server) orderContext(ctx context.Context, _ request) (client.OrderConte
 	return out, err
 }
 
-// submitOrder verifies the signatures of an order, and proposes the order. If the cluster has accepted the same order before, it returns a success without
-// proposing it again.
+// submitOrder verifies the signatures of an order, and proposes the order. If the cluster has
+// accepted the same order before, it returns a success without proposing it again.
 func (s *Server) submitOrder(ctx context.Context, _ request, in client.SubmitOrderRequest) (client.SubmittedOrder, error) {
 	none := client.SubmittedOrder{}
 	signed, err := parseOrder(in.Order)
@@ -197,7 +200,8 @@ func (s *Server) submitOrder(ctx context.Context, _ request, in client.SubmitOrd
 	return s.submittedOrder(signed)
 }
 
-// proposeOrder lets the units submit new reports, with which the state compares the order, and then proposes the order.
+// proposeOrder lets the units submit new reports, with which the state compares the order, and then
+// proposes the order.
 func (s *Server) proposeOrder(ctx context.Context, signed parsedOrder, der []byte) error {
 	if signed.order.Kind == order.Unenroll {
 		removed := unitNumbers(signed.order.Subject.Units)
@@ -251,8 +255,8 @@ func (s *Server) proposeGrant(ctx context.Context, signed order.SignedOrder, sub
 	return err
 }
 
-// checkMajorityRemains returns an error if the cluster would have no leader once the nodes with the numbers in removed are gone. It asks the remaining voters:
-// more than half of them must answer.
+// checkMajorityRemains returns an error if the cluster would have no leader once the nodes with the
+// numbers in removed are gone. It asks the remaining voters: more than half of them must answer.
 func (s *Server) checkMajorityRemains(ctx context.Context, removed []uint32) error {
 	var voters []uint32
 	for _, m := range s.backend.Cluster.Members() {
@@ -269,8 +273,9 @@ func (s *Server) checkMajorityRemains(ctx context.Context, removed []uint32) err
 		Hint:    "start the nodes that are down first: nothing was changed"}
 }
 
-// checkMasterKeyRemains returns an error unless a crypto unit that is not in removed has the master key. It asks the units for new reports. The reports in the
-// state may be old: a unit may have been zeroized since.
+// checkMasterKeyRemains returns an error unless a crypto unit that is not in removed has the master
+// key. It asks the units for new reports. The reports in the state may be old: a unit may have been
+// zeroized since.
 func (s *Server) checkMasterKeyRemains(ctx context.Context, removed []uint32) error {
 	var pattern fsm.Pattern
 	if err := s.viewLocal(func(v *fsm.View) error { pattern = v.Cluster().Pattern; return nil }); err != nil || pattern == (fsm.Pattern{}) {
@@ -290,7 +295,8 @@ func (s *Server) checkMasterKeyRemains(ctx context.Context, removed []uint32) er
 		Hint:    hintCopyMasterKey + ": nothing was changed"}
 }
 
-// countReachable asks the crypto units of these nodes for a report, and returns how many answer within reportTimeout.
+// countReachable asks the crypto units of these nodes for a report, and returns how many answer
+// within reportTimeout.
 func (s *Server) countReachable(ctx context.Context, nodes []uint32) int {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
@@ -319,7 +325,8 @@ func (s *Server) submittedOrder(signed parsedOrder) (client.SubmittedOrder, erro
 	return out, outcomeUnknown(err)
 }
 
-// outcomeUnknown wraps err in ErrOutcomeUnknown. Use it for errors that occur after the cluster has accepted a change.
+// outcomeUnknown wraps err in ErrOutcomeUnknown. Use it for errors that occur after the cluster has
+// accepted a change.
 func outcomeUnknown(err error) error {
 	if err == nil {
 		return nil
@@ -327,8 +334,9 @@ func outcomeUnknown(err error) error {
 	return fmt.Errorf("%w: the cluster has accepted the change, but then an error occurred on this node: %w", ErrOutcomeUnknown, err)
 }
 
-// firstAdministrators returns the administrators that all crypto units have, as a DER list. Before the first order, the state does not know them. It returns an
-// error unless all units answer and have the same administrators.
+// firstAdministrators returns the administrators that all crypto units have, as a DER list. Before
+// the first order, the state does not know them. It returns an error unless all units answer and
+// have the same administrators.
 func (s *Server) firstAdministrators(ctx context.Context) ([]byte, error) {
 	known, err := s.knownUnits()
 	if err != nil {

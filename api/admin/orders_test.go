@@ -47,8 +47,8 @@ func TestNoRotationStartsUnlessItWasPrepared(t *testing.T) {
 	}
 }
 
-// TestErrorAfterAcceptanceIsOutcomeUnknown lets the node fail after the cluster has accepted an order or an approval. The error must not say that nothing was
-// done.
+// TestErrorAfterAcceptanceIsOutcomeUnknown lets the node fail after the cluster has accepted an
+// order or an approval. The error must not say that nothing was done.
 func TestErrorAfterAcceptanceIsOutcomeUnknown(t *testing.T) {
 	for name, call := range map[string]func(w *testCluster) error{
 		"order": func(w *testCluster) error {
@@ -335,7 +335,8 @@ func TestRemovalNeedsReachableMajority(t *testing.T) {
 	}
 }
 
-// TestRemovalKeepsLastMasterKeyCopy checks that the server asks the units: the state's reports of units 2 to 4 are older than what happened to them.
+// TestRemovalKeepsLastMasterKeyCopy checks that the server asks the units: the state's reports of
+// units 2 to 4 are older than what happened to them.
 func TestRemovalKeepsLastMasterKeyCopy(t *testing.T) {
 	w := newTestCluster(t)
 	w.clearUnit(2)

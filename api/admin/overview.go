@@ -18,7 +18,8 @@ func (s *Server) overview(ctx context.Context, r request) (client.Overview, erro
 	return s.Overview(ctx)
 }
 
-// Overview returns a picture of the cluster as this node knows it. It calls no other node, so that it also works without a leader.
+// Overview returns a picture of the cluster as this node knows it. It calls no other node, so that
+// it also works without a leader.
 func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 	version, _ := s.backend.State.Watch() // before the view is opened, as in rotation
 	err = s.viewLocal(func(v *fsm.View) error {
@@ -64,7 +65,8 @@ func ep11Use(v *fsm.View) (heldBlobs bool, tokenCount int, err error) {
 	return len(subkeys) > 0 || v.Cluster().Epochs.CurrentIsRestored(), len(tokens), err
 }
 
-// Watch returns a number that grows with each change that Overview shows, except changes of nodes and of the number of keys. The channel is closed at the next such change.
+// Watch returns a number that grows with each change that Overview shows, except changes of nodes
+// and of the number of keys. The channel is closed at the next such change.
 func (s *Server) Watch() (version uint64, changed <-chan struct{}) { return s.backend.State.Watch() }
 
 // overviewUnits returns the crypto units in a view. rotation is the result of lastRotation.
@@ -88,7 +90,8 @@ func (s *Server) overviewUnits(v *fsm.View, rotation client.RotationStatus) []cl
 	return out
 }
 
-// lastRegisters returns the registers of a unit after its last report, or after its last statement about the rotation if that is newer.
+// lastRegisters returns the registers of a unit after its last report, or after its last statement
+// about the rotation if that is newer.
 func lastRegisters(u fsm.Unit, rotation client.RotationStatus) client.Registers {
 	out := client.Registers{Current: newRegister("", ""), New: newRegister("", "")}
 	generation := uint64(0)
@@ -106,7 +109,8 @@ func lastRegisters(u fsm.Unit, rotation client.RotationStatus) client.Registers 
 	return out
 }
 
-// signatureThreshold returns the thresholds and the names in a DER list of administrators. The list is empty before the first order.
+// signatureThreshold returns the thresholds and the names in a DER list of administrators. The list
+// is empty before the first order.
 func signatureThreshold(der []byte) (client.SignatureThreshold, error) {
 	out := client.SignatureThreshold{Administrators: []string{}}
 	if len(der) == 0 {
@@ -126,7 +130,8 @@ func signatureThreshold(der []byte) (client.SignatureThreshold, error) {
 // recentRotationCount is how many rotations Overview.History has.
 const recentRotationCount = 3
 
-// historyCache has the result of recentRotations, since that decodes their evidence, and an overview is made every second while one is open.
+// historyCache has the result of recentRotations, since that decodes their evidence, and an
+// overview is made every second while one is open.
 type historyCache struct {
 	mu        sync.Mutex
 	last      fsm.Digest // the last order
@@ -134,7 +139,8 @@ type historyCache struct {
 	rotations []client.RotationStatus
 }
 
-// recentRotations returns the last finished orders that made a master key current, newest first, without their partitions.
+// recentRotations returns the last finished orders that made a master key current, newest first,
+// without their partitions.
 func (s *Server) recentRotations(v *fsm.View) ([]client.RotationStatus, error) {
 	last, _ := v.Rotation()
 	version := v.Cluster().Version

@@ -20,7 +20,8 @@ func (s *Server) rotation(ctx context.Context, r request) (client.RotationStatus
 	if err := s.waitForChange(ctx, r); err != nil {
 		return client.RotationStatus{}, err
 	}
-	// Call Watch before the view is opened. If the state changes in between, the client's next call returns at once instead of missing the change.
+	// Call Watch before the view is opened. If the state changes in between, the client's next call
+	// returns at once instead of missing the change.
 	now, _ := s.backend.State.Watch()
 	var out client.RotationStatus
 	err := s.viewLocal(func(v *fsm.View) (err error) {
@@ -48,8 +49,9 @@ func (s *Server) lastRotation(v *fsm.View) (client.RotationStatus, error) {
 	return out, err
 }
 
-// waitForChange waits until this node has applied everything that is committed. If the request has the query parameter wait, it waits instead until State.Watch
-// returns a higher number than the query parameter version.
+// waitForChange waits until this node has applied everything that is committed. If the request has
+// the query parameter wait, it waits instead until State.Watch returns a higher number than the
+// query parameter version.
 func (s *Server) waitForChange(ctx context.Context, r request) error {
 	version, err := queryNumber(r, "version", 0)
 	if err != nil {
@@ -79,7 +81,8 @@ func queryWait(r request) (time.Duration, error) {
 	return wait, nil
 }
 
-// waitForVersion returns when State.Watch returns a higher number than version, when wait is over, or when ctx is done.
+// waitForVersion returns when State.Watch returns a higher number than version, when wait is over,
+// or when ctx is done.
 func (s *Server) waitForVersion(ctx context.Context, version uint64, wait time.Duration) {
 	timer := time.NewTimer(wait)
 	defer timer.Stop()
@@ -98,8 +101,9 @@ func (s *Server) waitForVersion(ctx context.Context, version uint64, wait time.D
 	}
 }
 
-// catchUp waits until this node has applied everything that is committed. Callers use it before they read the local state. It gives up after catchUpTimeout, so
-// that they also work without a leader.
+// catchUp waits until this node has applied everything that is committed. Callers use it before
+// they read the local state. It gives up after catchUpTimeout, so that they also work without a
+// leader.
 func (s *Server) catchUp(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
@@ -114,7 +118,8 @@ func noRotation() client.RotationStatus {
 		SuspectBlobs: []client.SuspectBlob{}, Times: []client.StateTime{}, Partitions: client.PartitionProgress{List: []client.Partition{}}}
 }
 
-// setThrottle pauses, resumes or slows down the open rotation. It needs no signatures of administrators, since it can only delay the rotation.
+// setThrottle pauses, resumes or slows down the open rotation. It needs no signatures of
+// administrators, since it can only delay the rotation.
 func (s *Server) setThrottle(ctx context.Context, r request, in client.SetThrottleRequest) (client.RotationStatus, error) {
 	none := client.RotationStatus{}
 	if in.Paused == nil && in.KeysPerSecond == nil {

@@ -73,8 +73,8 @@ func (s *Server) rotationStatus(v *fsm.View, r fsm.Rotation) (client.RotationSta
 	return out, nil
 }
 
-// signerNames returns the names of the administrators who signed an order. It does not verify the signatures: the leader did that before the cluster accepted
-// the order.
+// signerNames returns the names of the administrators who signed an order. It does not verify
+// the signatures: the leader did that before the cluster accepted the order.
 func signerNames(v *fsm.View, digest fsm.Digest) ([]string, error) {
 	record, err := v.Order(digest)
 	if err != nil {
@@ -97,7 +97,8 @@ func signerNames(v *fsm.View, digest fsm.Digest) ([]string, error) {
 	return names, nil
 }
 
-// decodedEvidence returns the evidence of a rotation. For the last rotation the view already has it decoded. For earlier ones it must be read and decoded.
+// decodedEvidence returns the evidence of a rotation. For the last rotation the view already has it
+// decoded. For earlier ones it must be read and decoded.
 func decodedEvidence(v *fsm.View, r fsm.Rotation) (*order.DecodedEvidence, error) {
 	if last, _ := v.Rotation(); last.Order == r.Order {
 		return v.Evidence(), nil
@@ -129,7 +130,8 @@ func rotationOrder(e *order.DecodedEvidence) *client.RotationOrder {
 	return out
 }
 
-// unitSteps has the steps that units take in each state of a rotation, and for each step the kind of the statement that a unit signs after it.
+// unitSteps has the steps that units take in each state of a rotation, and for each step the kind
+// of the statement that a unit signs after it.
 var unitSteps = map[fsm.RotationState]map[order.Step]order.StatementKind{
 	fsm.StatePreparing:  {order.StepPrepare: order.Ready},
 	fsm.StateGenerating: {order.StepGenerate: order.Generated},
@@ -139,8 +141,8 @@ var unitSteps = map[fsm.RotationState]map[order.Step]order.StatementKind{
 	fsm.StateCancelling: {order.StepClearNew: order.Cleared},
 }
 
-// awaitedStatement returns the kind of the statement of this unit that the rotation waits for. It returns "" if the unit has signed the statement already, or
-// cannot take its next step yet.
+// awaitedStatement returns the kind of the statement of this unit that the rotation waits for. It
+// returns "" if the unit has signed the statement already, or cannot take its next step yet.
 func awaitedStatement(state fsm.RotationState, unit uint32, evidence *order.DecodedEvidence) string {
 	for step, kind := range unitSteps[state] {
 		if evidence.LatestStatement(kind, unit) == nil && order.Needs(step, unit, evidence) == nil {
@@ -150,7 +152,8 @@ func awaitedStatement(state fsm.RotationState, unit uint32, evidence *order.Deco
 	return ""
 }
 
-// waitingFor returns text for the user that completes "the rotation waits for". It returns "" if the rotation waits for nothing in particular.
+// waitingFor returns text for the user that completes "the rotation waits for". It returns "" if
+// the rotation waits for nothing in particular.
 func waitingFor(r fsm.Rotation, status client.RotationStatus) string {
 	switch r.State {
 	case fsm.StatePreparing, fsm.StateGenerating, fsm.StateLoading, fsm.StateCommitting, fsm.StateActivating, fsm.StateCancelling:
@@ -197,7 +200,8 @@ func waitingFor(r fsm.Rotation, status client.RotationStatus) string {
 	return ""
 }
 
-// expectedRegisters returns the registers that a unit has after last, its last statement about this rotation. last is nil if there is none.
+// expectedRegisters returns the registers that a unit has after last, its last statement about this
+// rotation. last is nil if there is none.
 func expectedRegisters(r fsm.Rotation, unit uint32, last *order.Statement) client.Registers {
 	before, after := hexText(r.OldPattern), hexText(r.NewPattern)
 	recovered := r.Params.Kind == order.Recover.String()
@@ -219,7 +223,8 @@ func expectedRegisters(r fsm.Rotation, unit uint32, last *order.Statement) clien
 	return out
 }
 
-// newRegister returns a register with this state and verification pattern, or an empty register if pattern is "".
+// newRegister returns a register with this state and verification pattern, or an empty register if
+// pattern is "".
 func newRegister(state, pattern string) client.Register {
 	if pattern == "" {
 		return client.Register{State: client.RegisterEmpty}
@@ -227,8 +232,8 @@ func newRegister(state, pattern string) client.Register {
 	return client.Register{State: state, Pattern: pattern}
 }
 
-// keyProgress returns how many keys of a rotation are rewrapped and verified. current is the number of stored keys now: it is the total until the rewrap
-// starts.
+// keyProgress returns how many keys of a rotation are rewrapped and verified. current is the number
+// of stored keys now: it is the total until the rewrap starts.
 func keyProgress(r fsm.Rotation, current fsm.Counts, now time.Time) client.KeyProgress {
 	total := r.Rewrap.KeyCounts
 	if r.Rewrap.Started == 0 && r.State.Open() {
@@ -241,7 +246,8 @@ func keyProgress(r fsm.Rotation, current fsm.Counts, now time.Time) client.KeyPr
 		EP11:           client.Progress{Done: r.Rewrapped[2], Verified: r.Verified[2], Total: total[2]},
 	}
 	out.Percent = percent(r, out)
-	// Do not compute a rate for a rotation that waits, or has waited, for an approval after the rewrap: its time includes the wait.
+	// Do not compute a rate for a rotation that waits, or has waited, for an approval after
+	// the rewrap: its time includes the wait.
 	held := r.Params.SignedActivation && out.Percent == 100
 	if seconds := rewrapSeconds(r, now); seconds > 0 && !held {
 		out.KeysPerSecond = float64(out.Rewrapped) / seconds
@@ -249,7 +255,8 @@ func keyProgress(r fsm.Rotation, current fsm.Counts, now time.Time) client.KeyPr
 	return out
 }
 
-// percent returns the progress of the rewrap, from 0 to 100. Rewrapping counts for one half, and verifying for the other.
+// percent returns the progress of the rewrap, from 0 to 100. Rewrapping counts for one half, and
+// verifying for the other.
 func percent(r fsm.Rotation, k client.KeyProgress) float64 {
 	state := r.State
 	if state == fsm.StateBlocked {
@@ -269,7 +276,8 @@ func percent(r fsm.Rotation, k client.KeyProgress) float64 {
 	return 0
 }
 
-// rewrapSeconds returns how long the rewrap has taken so far, in seconds. It ends at the cutover, or when the rotation is cancelled.
+// rewrapSeconds returns how long the rewrap has taken so far, in seconds. It ends at the cutover,
+// or when the rotation is cancelled.
 func rewrapSeconds(r fsm.Rotation, now time.Time) float64 {
 	if r.Rewrap.Started == 0 {
 		return 0
@@ -277,8 +285,9 @@ func rewrapSeconds(r fsm.Rotation, now time.Time) float64 {
 	return elapsedSeconds(r.Rewrap.Started, cmp.Or(r.CutoverAt, r.Closed), now)
 }
 
-// elapsedSeconds returns the time from start to end in seconds. If end is 0, it returns the time from start to now. The two times may come from different
-// clocks, so elapsedSeconds returns 0 if the end is before the start.
+// elapsedSeconds returns the time from start to end in seconds. If end is 0, it returns the time
+// from start to now. The two times may come from different clocks, so elapsedSeconds returns 0 if
+// the end is before the start.
 func elapsedSeconds(start, end fsm.Time, now time.Time) float64 {
 	if end != 0 {
 		now = end.Time()
@@ -312,8 +321,8 @@ func stateTimes(r fsm.Rotation) []client.StateTime {
 	return out
 }
 
-// suspectBlobs returns the blobs that at least one unit could not decrypt. Class and SHA256 are from the units' statements, and not from this node's copy of
-// the blob, which may be damaged.
+// suspectBlobs returns the blobs that at least one unit could not decrypt. Class and SHA256 are
+// from the units' statements, and not from this node's copy of the blob, which may be damaged.
 func (s *Server) suspectBlobs(v *fsm.View, r fsm.Rotation, statements []*order.Statement) []client.SuspectBlob {
 	epoch := v.Cluster().Epochs.Current
 	out := make([]client.SuspectBlob, 0, len(r.SuspectBlobs))
@@ -324,7 +333,8 @@ func (s *Server) suspectBlobs(v *fsm.View, r fsm.Rotation, statements []*order.S
 				one.SHA256, one.Class = hex.EncodeToString(statement.Blob.Digest[:]), statement.Blob.Class.String()
 			}
 		}
-		// Ignore an error: if this node cannot read the blob, the status is still useful without the id of the key.
+		// Ignore an error: if this node cannot read the blob, the status is still useful without
+		// the id of the key.
 		if record, err := v.Blob(epoch, suspect.Number); err == nil && s.backend.BlobKeyID != nil {
 			one.Key = s.backend.BlobKeyID(record.Blob)
 		}
@@ -349,7 +359,8 @@ func purposeOf(v *fsm.View, key fsm.ID) string {
 	return ""
 }
 
-// activationCommand returns the command that approves the activation, as the last step has named it.
+// activationCommand returns the command that approves the activation, as the last step has named
+// it.
 func activationCommand(r fsm.Rotation) string {
 	if r.Params.Generator == 0 {
 		return "`tumbler tke cryptounit-mk-rotate`"

@@ -25,7 +25,8 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files: a change in them is a change of what users see")
 
-// addRotation writes a rotation to the node's disk, all of whose units have committed, and returns its digest. Activation needs an approval.
+// addRotation writes a rotation to the node's disk, all of whose units have committed, and returns
+// its digest. Activation needs an approval.
 func (w *testCluster) addRotation(change func(r *fsm.Rotation, receipt *fsm.Receipt)) order.Digest {
 	w.t.Helper()
 	return w.addRotationOf(w.Draft(order.Rotate, func(o *order.Order) { o.Activate = order.NeedsApproval }), change)
@@ -201,7 +202,8 @@ func TestRotationStatus(t *testing.T) {
 	}
 }
 
-// TestRotationWaitsForPeople checks that a rotation does not wait for units that cannot take their next step yet.
+// TestRotationWaitsForPeople checks that a rotation does not wait for units that cannot take their
+// next step yet.
 func TestRotationWaitsForPeople(t *testing.T) {
 	w := newTestCluster(t)
 	o := w.Draft(order.Rotate, func(o *order.Order) {

@@ -11,8 +11,8 @@ import (
 	"tumbler/fsm"
 )
 
-// addSelfCheck adds the certificates and the scheduled backups of all members to a status, with the warnings about them,
-// about damaged keys, and about nodes that could not start again.
+// addSelfCheck adds the certificates and the scheduled backups of all members to a status, with the
+// warnings about them, about damaged keys, and about nodes that could not start again.
 func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 	now := s.now()
 	if now.IsZero() { // the node does not know the cluster's time yet
@@ -68,7 +68,8 @@ func certificateWarnings(node uint32, c client.Certificate, now time.Time) (list
 	return list
 }
 
-// minBackupGrace is the shortest delay after which a backup is overdue. Usually that is a quarter of the interval.
+// minBackupGrace is the shortest delay after which a backup is overdue. Usually that is a quarter
+// of the interval.
 const minBackupGrace = 10 * time.Second
 
 func backupStatus(node uint32, schedule client.BackupSchedule, now time.Time) client.NodeBackups {

@@ -1,14 +1,17 @@
 // Package admin serves the administration interface (/admin/v1) to the command line.
 //
-// To add an endpoint, add a line to [Server.endpoints], a method of [Server] that handles it, and the JSON types and the client's method to package api/client.
-// To add an error, add a row to errorTable.
+// To add an endpoint, add a line to [Server.endpoints], a method of [Server] that handles it, and
+// the JSON types and the client's method to package api/client. To add an error, add a row to
+// errorTable.
 //
-// Every client needs a certificate that names an operator or an auditor. A certificate alone cannot change master keys, crypto units or their administrators:
-// such a change also needs an order or an approval that the administrators have signed. This package verifies the signatures before it proposes the change, and
-// every crypto unit verifies them again. Each request has an entry in the audit log.
+// Every client needs a certificate that names an operator or an auditor. A certificate alone cannot
+// change master keys, crypto units or their administrators: such a change also needs an order or an
+// approval that the administrators have signed. This package verifies the signatures before it
+// proposes the change, and every crypto unit verifies them again. Each request has an entry in the
+// audit log.
 //
-// Handlers read the replicated state through a [fsm.View], and change it by proposing commands of package fsm. [Backend] has everything else that they need
-// from the node.
+// Handlers read the replicated state through a [fsm.View], and change it by proposing commands of
+// package fsm. [Backend] has everything else that they need from the node.
 package admin
 
 import (
@@ -88,7 +91,8 @@ type endpoint struct {
 	query  []string // names of the query parameters that the endpoint takes
 }
 
-// endpoints returns all endpoints. limitConcurrency wraps the handlers that read many records or much of the log.
+// endpoints returns all endpoints. limitConcurrency wraps the handlers that read many records or
+// much of the log.
 func (s *Server) endpoints() []endpoint {
 	route := func(method, path string, role Role, handle http.HandlerFunc, query ...string) endpoint {
 		return endpoint{Route{Method: method, Path: path, Role: role}, handle, query}
@@ -141,8 +145,8 @@ func (s *Server) endpoints() []endpoint {
 	}
 }
 
-// Routes returns the method, the path and the role of every endpoint, for tests and for docs/reference/access.md. The paths of earlier releases follow their
-// successors.
+// Routes returns the method, the path and the role of every endpoint, for tests and for
+// docs/reference/access.md. The paths of earlier releases follow their successors.
 func Routes() []Route {
 	var routes []Route
 	for _, e := range (&Server{}).endpoints() {
@@ -156,7 +160,8 @@ func Routes() []Route {
 	return routes
 }
 
-// ServeHTTP identifies the client, applies its limits, and begins the entry in the audit log. selectMethod then checks the client's role.
+// ServeHTTP identifies the client, applies its limits, and begins the entry in the audit log.
+// selectMethod then checks the client's role.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	r = resolveAlias(w, r)
 	call, err := s.backend.Requests.Begin(w, r)
@@ -183,7 +188,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mux.ServeHTTP(w, r)
 }
 
-// bodyCost returns the cost of reading a request's body: its size, or MaxBody if the size is unknown.
+// bodyCost returns the cost of reading a request's body: its size, or MaxBody if the size is
+// unknown.
 func bodyCost(r *http.Request) overload.Cost {
 	if r.ContentLength < 0 {
 		return overload.Cost{Body: MaxBody}
@@ -191,7 +197,8 @@ func bodyCost(r *http.Request) overload.Cost {
 	return overload.Cost{Body: min(r.ContentLength, MaxBody)}
 }
 
-// limitConcurrency returns a handler that calls handle only if few such handlers run at the same time, and otherwise answers that the node is busy.
+// limitConcurrency returns a handler that calls handle only if few such handlers run at the same
+// time, and otherwise answers that the node is busy.
 func (s *Server) limitConcurrency(handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		a := callerOf(r)
@@ -203,8 +210,9 @@ func (s *Server) limitConcurrency(handle http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// selectMethod returns the handler of one path. endpoints has the endpoints of this path, one for each method. The handler checks the client's role and the
-// query, and calls the endpoint with the request's method.
+// selectMethod returns the handler of one path. endpoints has the endpoints of this path, one for
+// each method. The handler checks the client's role and the query, and calls the endpoint with the
+// request's method.
 func (s *Server) selectMethod(endpoints []endpoint) http.Handler {
 	var allowed []string
 	for _, e := range endpoints {
@@ -243,7 +251,8 @@ func (e endpoint) checkQuery(query string) error {
 	return nil
 }
 
-// Role says what a client may do. The client's certificate has it. It does not allow the client to use keys (for that see kms.Role), or to change master keys.
+// Role says what a client may do. The client's certificate has it. It does not allow the client to
+// use keys (for that see kms.Role), or to change master keys.
 type Role string
 
 // The roles of clients. An operator may also do everything that an auditor may do.
@@ -252,7 +261,8 @@ const (
 	Auditor  Role = "auditor"  // reads the state of nodes, crypto units, orders and API keys
 )
 
-// identity is the role and the name in a client's certificate. The certificate has them as SAN URI tumbler://<role>/<name>.
+// identity is the role and the name in a client's certificate. The certificate has them as SAN URI
+// tumbler://<role>/<name>.
 type identity struct {
 	role Role
 	name string
@@ -284,7 +294,8 @@ func callerOf(r *http.Request) callerContext {
 	return a
 }
 
-// identify returns the identity in a client's certificate, which must have been verified. certificate is nil if the client has none.
+// identify returns the identity in a client's certificate, which must have been verified.
+// certificate is nil if the client has none.
 func identify(certificate *x509.Certificate, expired bool) (identity, error) {
 	if expired {
 		return identity{}, &client.Error{Code: client.CodeUnauthenticated,

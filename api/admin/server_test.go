@@ -20,7 +20,8 @@ import (
 	"tumbler/fsm"
 )
 
-// doRequest sends a request without package client. It returns the error in the answer, if there is one.
+// doRequest sends a request without package client. It returns the error in the answer, if there is
+// one.
 func doRequest(t *testing.T, c *http.Client, method, url, contentType, body string) (int, client.Error, http.Header) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
@@ -106,7 +107,8 @@ func TestAuditorsAreReadOnly(t *testing.T) {
 	}
 }
 
-// TestUnverifiedCertificateIsIgnored serves the handler without overload.Listener, which verifies certificates.
+// TestUnverifiedCertificateIsIgnored serves the handler without overload.Listener, which verifies
+// certificates.
 func TestUnverifiedCertificateIsIgnored(t *testing.T) {
 	ca := newCA(t)
 	address := ca.Serve(ca.Issue("tumbler://node/1"), New((&fakeNode{}).backend()))
@@ -186,7 +188,8 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 	}
 }
 
-// TestInvalidCorrelationIDIsRejected checks that no id is silently replaced: the client could not find the request in the audit log.
+// TestInvalidCorrelationIDIsRejected checks that no id is silently replaced: the client could not
+// find the request in the audit log.
 func TestInvalidCorrelationIDIsRejected(t *testing.T) {
 	f := &fakeNode{}
 	ca, address := serveFake(t, f)
@@ -252,7 +255,8 @@ func TestRequestsAreAudited(t *testing.T) {
 	}
 }
 
-// TestRequestsNeedAWritableAuditLog checks that a node rejects requests if it cannot write its audit log, except for the list of members.
+// TestRequestsNeedAWritableAuditLog checks that a node rejects requests if it cannot write its
+// audit log, except for the list of members.
 func TestRequestsNeedAWritableAuditLog(t *testing.T) {
 	f := &fakeNode{memberList: []client.Member{{Number: 1, Leader: true}}}
 	ca, address := serveFake(t, f)
@@ -333,7 +337,8 @@ func TestErrorMapping(t *testing.T) {
 	}
 }
 
-// TestErrorTable checks that errorTable has a row for each error of package fsm, and that all rows with the same code have the same status.
+// TestErrorTable checks that errorTable has a row for each error of package fsm, and that all rows
+// with the same code have the same status.
 func TestErrorTable(t *testing.T) {
 	unknown := (&fsm.CommandError{}).Error()
 	for code := fsm.ErrorCode(1); code < 1000; code++ {

@@ -12,7 +12,8 @@ import (
 	"tumbler/fsm"
 )
 
-// status returns what this node knows about itself and the cluster. It calls no other node, so that it also works without a leader.
+// status returns what this node knows about itself and the cluster. It calls no other node, so that
+// it also works without a leader.
 func (s *Server) status(context.Context, request) (out client.Status, err error) {
 	err = s.viewLocal(func(v *fsm.View) error {
 		rotation, err := s.lastRotation(v)
@@ -113,7 +114,8 @@ func keyWarnings(v *fsm.View, members []client.Member) (list []string) {
 
 func isLeader(m client.Member) bool { return m.Leader }
 
-// lostLogWarning says what to do about a member that runs without its log. Without a leader no member can be removed, and no crypto unit while an order is open.
+// lostLogWarning says what to do about a member that runs without its log. Without a leader no
+// member can be removed, and no crypto unit while an order is open.
 func lostLogWarning(number uint32, hasLeader, isOrderOpen bool) string {
 	text := fmt.Sprintf("node %d runs without the log that it had as a member, so it cannot vote: if a disk is missing, mount it and restart the node", number)
 	if !hasLeader {
@@ -126,7 +128,8 @@ func lostLogWarning(number uint32, hasLeader, isOrderOpen bool) string {
 		"if its data directory still has unit/, otherwise with `tumbler tke unenroll --units %d`", number, number)
 }
 
-// LeftBehindReason says what to do with a node whose fellow members, elsewhere, belong to another cluster now.
+// LeftBehindReason says what to do with a node whose fellow members, elsewhere, belong to another
+// cluster now.
 func LeftBehindReason(number uint32, elsewhere []uint32) string {
 	return fmt.Sprintf("other nodes (%s) belong to another cluster now. Find out why before you change anything. "+
 		"If somebody has created a new cluster there by mistake, node %d has the real keys: start the other members of its cluster. "+
@@ -134,7 +137,8 @@ func LeftBehindReason(number uint32, elsewhere []uint32) string {
 		joinNumbers(elsewhere), number)
 }
 
-// NoMasterKeyReason says what to do if the instance has no master key, and returns "" if it has one. The view must be up to date.
+// NoMasterKeyReason says what to do if the instance has no master key, and returns "" if it has
+// one. The view must be up to date.
 func NoMasterKeyReason(v *fsm.View) string {
 	if !v.Cluster().Pattern.IsZero() {
 		return ""
@@ -156,7 +160,8 @@ func allOperations() []string {
 	return []string{"create", "import", "rotate", "delete", "wrap", "unwrap", "list", "metadata", "grep11", "pkcs11"}
 }
 
-// nodeService returns which operations on keys the answering node rejects now, and why. A node that is not up to date may have missed the first master key.
+// nodeService returns which operations on keys the answering node rejects now, and why. A node that
+// is not up to date may have missed the first master key.
 func nodeService(out client.Status, v *fsm.View) client.ServiceStatus {
 	switch {
 	case out.Cluster.Leader == 0:
@@ -182,7 +187,8 @@ func serviceStatus(v *fsm.View) client.ServiceStatus {
 // staleDataNote is the end of the warnings that a node gives when it knows no leader.
 const staleDataNote = "this node shows its last state, which may be old"
 
-// ownWarning returns why the answering node does not serve, unless it serves or another warning says so.
+// ownWarning returns why the answering node does not serve, unless it serves or another warning
+// says so.
 func ownWarning(out client.Status) []string {
 	if out.Node.NotReady == "" || slices.Contains(out.Warnings, out.Node.NotReady) {
 		return nil
@@ -224,7 +230,8 @@ func clusterWarnings(out client.Status, v *fsm.View) []string {
 	return list
 }
 
-// memberWarnings returns warnings about the log, disk and clock of nodes, and about nodes that do not serve.
+// memberWarnings returns warnings about the log, disk and clock of nodes, and about nodes that do
+// not serve.
 func (s *Server) memberWarnings() (list []string) {
 	own := s.backend.Node.Status()
 	if own.DroppedLines > 0 {
@@ -245,7 +252,8 @@ func (s *Server) memberWarnings() (list []string) {
 	return list
 }
 
-// retiredKeyWarningAge is the age from which on the status warns about a retired key that a recovery unit keeps.
+// retiredKeyWarningAge is the age from which on the status warns about a retired key that a
+// recovery unit keeps.
 const retiredKeyWarningAge = 90 * 24 * time.Hour
 
 // retiredKeys returns the retired keys that recovery units keep, oldest first.
@@ -257,7 +265,8 @@ func retiredKeys(c fsm.Cluster) []client.RetiredKey {
 	return out
 }
 
-// retiredKeyWarnings returns a warning for each retired key that is older than retiredKeyWarningAge, unless an order to destroy the key exists.
+// retiredKeyWarnings returns a warning for each retired key that is older than
+// retiredKeyWarningAge, unless an order to destroy the key exists.
 func (s *Server) retiredKeyWarnings(keys []client.RetiredKey) (warnings []string) {
 	for _, k := range keys {
 		if age := s.now().Sub(k.Since); age > retiredKeyWarningAge && k.DestroyedBy == 0 {

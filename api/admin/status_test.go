@@ -44,7 +44,8 @@ func TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown(t *testing.T) {
 	}
 }
 
-// TestLostLogAdviceFitsTheState: the cluster rejects the removal of a unit without a leader, and while an order is open.
+// TestLostLogAdviceFitsTheState: the cluster rejects the removal of a unit without a leader, and
+// while an order is open.
 func TestLostLogAdviceFitsTheState(t *testing.T) {
 	w := newTestClusterWith(t, testcluster.Options{Uninitialized: true})
 	w.memberList[1].Alive, w.memberList[1].LostLog = false, true

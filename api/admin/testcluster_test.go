@@ -20,8 +20,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// testCluster is a test cluster with three operational and two recovery units, and a server on its first node. Two of its three administrators must sign. It
-// implements State, Proposer and Units.
+// testCluster is a test cluster with three operational and two recovery units, and a server on its
+// first node. Two of its three administrators must sign. It implements State, Proposer and Units.
 type testCluster struct {
 	testcluster.Units
 	fakeNode
@@ -75,7 +75,8 @@ func (w *testCluster) signedOrder(kind order.Kind, change func(*order.Order)) []
 	return cryptounittest.Encode(w.signOrder(w.Draft(kind, change), w.signers[:2]...))
 }
 
-// signedApproval returns an approval for a step of unit 2, DER. change can alter it before it is signed.
+// signedApproval returns an approval for a step of unit 2, DER. change can alter it before it is
+// signed.
 func (w *testCluster) signedApproval(step order.Step, change func(*order.Approval), by ...order.KeySigner) []byte {
 	unit := w.Nodes[1].Unit.Status()
 	a := order.Approval{Step: step, Cluster: testcluster.ClusterID, Incarnation: 1, Unit: unit.Identity, Generation: unit.Generation}

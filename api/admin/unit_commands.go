@@ -11,8 +11,9 @@ import (
 	"tumbler/fsm"
 )
 
-// zeroize lets a crypto unit erase itself. The approval goes directly to the unit, and not through the replicated state. So zeroize also works for a unit whose
-// statements the cluster no longer accepts.
+// zeroize lets a crypto unit erase itself. The approval goes directly to the unit, and not through
+// the replicated state. So zeroize also works for a unit whose statements the cluster no longer
+// accepts.
 func (s *Server) zeroize(ctx context.Context, r request, in client.ZeroizeRequest) (client.ZeroizeResult, error) {
 	none := client.ZeroizeResult{}
 	number, err := pathNumber(r)
@@ -30,8 +31,9 @@ func (s *Server) zeroize(ctx context.Context, r request, in client.ZeroizeReques
 	return client.ZeroizeResult{Number: number, PreviousIdentity: hexText(known.Identity), Report: report}, err
 }
 
-// checkApproval returns an error unless der is an approval of this step for this unit and its current generation, signed by enough of the unit's
-// administrators. A unit in imprint mode needs no approval. The unit makes the same checks again. statement has a new report of the unit.
+// checkApproval returns an error unless der is an approval of this step for this unit and its
+// current generation, signed by enough of the unit's administrators. A unit in imprint mode needs
+// no approval. The unit makes the same checks again. statement has a new report of the unit.
 func checkApproval(step order.Step, known fsm.Unit, statement *order.Statement, der []byte) error {
 	list, err := order.DecodeAdministrators(statement.Report.Administrators)
 	switch {
@@ -67,8 +69,8 @@ func checkApproval(step order.Step, known fsm.Unit, statement *order.Statement, 
 // clearTimeout is how long a unit has to empty its current register.
 const clearTimeout = 10 * time.Second
 
-// clearCurrent lets a crypto unit empty its current register. The approval goes through the replicated state. The state rejects the approval if no other unit
-// has the master key.
+// clearCurrent lets a crypto unit empty its current register. The approval goes through the
+// replicated state. The state rejects the approval if no other unit has the master key.
 func (s *Server) clearCurrent(ctx context.Context, r request, in client.ClearCurrentRequest) (client.UnitResult, error) {
 	none := client.UnitResult{}
 	number, err := pathNumber(r)
@@ -108,7 +110,8 @@ func (s *Server) clearCurrent(ctx context.Context, r request, in client.ClearCur
 	return s.waitUntilCleared(ctx, number)
 }
 
-// liveReport returns the record of a unit in the state, and a statement with a new report that the unit has just signed.
+// liveReport returns the record of a unit in the state, and a statement with a new report that the
+// unit has just signed.
 func (s *Server) liveReport(ctx context.Context, number uint32) (fsm.Unit, *order.Statement, error) {
 	known, err := s.findUnit(ctx, number)
 	if err != nil {
@@ -127,7 +130,8 @@ func (s *Server) liveReport(ctx context.Context, number uint32) (fsm.Unit, *orde
 	return known, statement, nil
 }
 
-// waitUntilCleared waits until the unit has emptied its current register, or has rejected the approval.
+// waitUntilCleared waits until the unit has emptied its current register, or has rejected the
+// approval.
 func (s *Server) waitUntilCleared(ctx context.Context, number uint32) (client.UnitResult, error) {
 	ctx, cancel := context.WithTimeout(ctx, clearTimeout)
 	defer cancel()
@@ -170,7 +174,8 @@ func (s *Server) confirmCleared(ctx context.Context, known fsm.Unit) (client.Uni
 	return client.UnitResult{Unit: s.liveUnits(ctx, []fsm.Unit{known})[0]}, nil
 }
 
-// loadPart gives a unit a key part. Neither the part nor the unit's reply goes through the replicated state or a log.
+// loadPart gives a unit a key part. Neither the part nor the unit's reply goes through the
+// replicated state or a log.
 func (s *Server) loadPart(ctx context.Context, r request, in client.LoadPartRequest) (client.LoadPartResult, error) {
 	none := client.LoadPartResult{}
 	number, err := pathNumber(r)
@@ -199,7 +204,8 @@ func (s *Server) loadPart(ctx context.Context, r request, in client.LoadPartRequ
 	return client.LoadPartResult{Reply: reply, Loaded: loaded}, err
 }
 
-// checkAcceptsKeyParts returns an error unless the order with this digest is open, and waits for key parts now.
+// checkAcceptsKeyParts returns an error unless the order with this digest is open, and waits for
+// key parts now.
 func (s *Server) checkAcceptsKeyParts(digest fsm.Digest) error {
 	return s.viewLocal(func(v *fsm.View) error {
 		rotation, exists := v.Rotation()

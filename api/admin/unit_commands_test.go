@@ -81,7 +81,8 @@ func TestZeroize(t *testing.T) {
 	}
 }
 
-// TestClearCurrent also checks that the last copy of the master key stays, and that the answer shows the empty register.
+// TestClearCurrent also checks that the last copy of the master key stays, and that the answer
+// shows the empty register.
 func TestClearCurrent(t *testing.T) {
 	w := newTestCluster(t)
 	approval := func() []byte { return w.signedApproval(order.StepClearCurrent, nil, w.signers[:2]...) }
@@ -114,8 +115,9 @@ func TestClearCurrent(t *testing.T) {
 	}
 }
 
-// TestLoadPartBypassesTheLog checks that a key part does not go through the Raft log. It also checks that the server rejects a key part for another unit or
-// order, or in another state of the rotation.
+// TestLoadPartBypassesTheLog checks that a key part does not go through the Raft log. It also
+// checks that the server rejects a key part for another unit or order, or in another state of the
+// rotation.
 func TestLoadPartBypassesTheLog(t *testing.T) {
 	w := newTestCluster(t)
 	submit := func(change func(*order.Order)) order.Digest {

@@ -25,7 +25,8 @@ func (s *Server) units(ctx context.Context, _ request) (client.Units, error) {
 	return client.Units{Units: s.liveUnits(ctx, known)}, nil
 }
 
-// knownUnits returns the records of all crypto units that were not unenrolled, from what this node has applied so far.
+// knownUnits returns the records of all crypto units that were not unenrolled, from what this node
+// has applied so far.
 func (s *Server) knownUnits() (known []fsm.Unit, err error) {
 	err = s.viewLocal(func(v *fsm.View) error {
 		for _, u := range v.Units() {
@@ -38,7 +39,8 @@ func (s *Server) knownUnits() (known []fsm.Unit, err error) {
 	return known, err
 }
 
-// liveUnits calls liveUnit for all units at the same time, and returns the results in the order of known.
+// liveUnits calls liveUnit for all units at the same time, and returns the results in the order of
+// known.
 func (s *Server) liveUnits(ctx context.Context, known []fsm.Unit) []client.Unit {
 	alive := s.aliveNodes()
 	var pattern fsm.Pattern
@@ -52,8 +54,9 @@ func (s *Server) liveUnits(ctx context.Context, known []fsm.Unit) []client.Unit 
 	return out
 }
 
-// liveUnit asks a unit for a new report, and returns the unit's description. If the unit does not answer, the description is made from the unit's last report
-// in the state. pattern is the verification pattern of the current master key.
+// liveUnit asks a unit for a new report, and returns the unit's description. If the unit does not
+// answer, the description is made from the unit's last report in the state. pattern is the
+// verification pattern of the current master key.
 func (s *Server) liveUnit(ctx context.Context, u fsm.Unit, alive bool, pattern fsm.Pattern) client.Unit {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
@@ -81,7 +84,8 @@ func (s *Server) liveUnit(ctx context.Context, u fsm.Unit, alive bool, pattern f
 	return out
 }
 
-// aliveNodes returns for the number of each member whether the member answers, as far as this node knows.
+// aliveNodes returns for the number of each member whether the member answers, as far as this node
+// knows.
 func (s *Server) aliveNodes() map[uint32]bool {
 	alive := map[uint32]bool{}
 	for _, m := range s.backend.Cluster.Members() {
@@ -90,7 +94,8 @@ func (s *Server) aliveNodes() map[uint32]bool {
 	return alive
 }
 
-// lowOnDisk returns the numbers of the members that had too little free disk space when this node last heard from them.
+// lowOnDisk returns the numbers of the members that had too little free disk space when this node
+// last heard from them.
 func lowOnDisk(members []client.Member) (numbers []uint32) {
 	for _, m := range members {
 		if m.DiskLow {
@@ -100,8 +105,8 @@ func lowOnDisk(members []client.Member) (numbers []uint32) {
 	return numbers
 }
 
-// setAdministrators gives a unit in imprint mode its first administrators. Once the unit has a signature threshold, only an order can change its
-// administrators.
+// setAdministrators gives a unit in imprint mode its first administrators. Once the unit has a
+// signature threshold, only an order can change its administrators.
 func (s *Server) setAdministrators(ctx context.Context, r request, in client.SetAdministratorsRequest) (client.UnitResult, error) {
 	number, err := pathNumber(r)
 	if err != nil {
@@ -143,7 +148,8 @@ func parseAdministrators(list []byte, signatures [][]byte) (*order.SignedAdminis
 	return out, nil
 }
 
-// findUnit returns the record of the crypto unit with this number. It returns fsm.ErrUnitUnknown if there is no such unit, or if the unit was unenrolled.
+// findUnit returns the record of the crypto unit with this number. It returns fsm.ErrUnitUnknown if
+// there is no such unit, or if the unit was unenrolled.
 func (s *Server) findUnit(ctx context.Context, number uint32) (found fsm.Unit, err error) {
 	err = s.viewLinearizable(ctx, func(v *fsm.View) error {
 		u, ok := v.Unit(number)
@@ -160,7 +166,8 @@ func verifyReport(der []byte, u fsm.Unit) (*order.Statement, error) {
 	return order.VerifyReport(der, u.Number, u.Identity)
 }
 
-// fillReportedFields copies the report in a unit's statement to the description of the unit. current is the verification pattern of the current master key.
+// fillReportedFields copies the report in a unit's statement to the description of the unit.
+// current is the verification pattern of the current master key.
 func fillReportedFields(out *client.Unit, statement *order.Statement, current fsm.Pattern) error {
 	report := statement.Report
 	administrators, err := order.DecodeAdministrators(report.Administrators)

@@ -131,8 +131,9 @@ func TestSetAdministratorsVerifiesSignatures(t *testing.T) {
 	}
 }
 
-// TestSetAdministratorsWithoutThresholds checks that administrators without thresholds need no signature, that the audit log has all names of the longest list,
-// and that invalid lists are rejected with the return codes of IBM's crypto module.
+// TestSetAdministratorsWithoutThresholds checks that administrators without thresholds need no
+// signature, that the audit log has all names of the longest list, and that invalid lists are
+// rejected with the return codes of IBM's crypto module.
 func TestSetAdministratorsWithoutThresholds(t *testing.T) {
 	w := newImprintCluster(t)
 	list := cryptounittest.NewAdministrators(0, cryptounittest.Keys(order.MaxAdministrators)...)
@@ -170,7 +171,8 @@ func TestSetAdministratorsWithoutThresholds(t *testing.T) {
 	}
 }
 
-// TestDryRunEstimate checks that an estimate uses the last rotation with enough keys, or else the time to decrypt all keys.
+// TestDryRunEstimate checks that an estimate uses the last rotation with enough keys, or else the
+// time to decrypt all keys.
 func TestDryRunEstimate(t *testing.T) {
 	w := newTestCluster(t)
 	run := client.DryRun{Keys: client.KeyCounts{KMS: 8000}, Decrypted: 8000, Seconds: 2}
@@ -293,7 +295,8 @@ func TestTokenSecretIsShownOnce(t *testing.T) {
 	}
 }
 
-// TestOperatorCannotRemoveEnrolledUnit checks that an operator cannot remove a node with an enrolled crypto unit, unless the node has lost its log.
+// TestOperatorCannotRemoveEnrolledUnit checks that an operator cannot remove a node with an
+// enrolled crypto unit, unless the node has lost its log.
 func TestOperatorCannotRemoveEnrolledUnit(t *testing.T) {
 	for name, test := range map[string]struct {
 		change func(*testCluster)
@@ -406,8 +409,8 @@ func TestInvalidReportsAreRejected(t *testing.T) {
 	}
 }
 
-// TestAUnitIsStaleIfNeitherRegisterHoldsTheKey checks that a unit is not stale between the cutover and its own activation. Its new register then holds the
-// current key.
+// TestAUnitIsStaleIfNeitherRegisterHoldsTheKey checks that a unit is not stale between the cutover
+// and its own activation. Its new register then holds the current key.
 func TestAUnitIsStaleIfNeitherRegisterHoldsTheKey(t *testing.T) {
 	administrators := cryptounittest.Encode(cryptounittest.NewAdministrators(1, cryptounittest.Keys(1)...))
 	for next, want := range map[byte]bool{1: false, 8: true} {

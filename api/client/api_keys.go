@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// Roles of API keys. Each comment names only what the role allows in addition to the roles below it.
+// Roles of API keys. Each comment names only what the role allows in addition to the roles below
+// it.
 const (
 	RoleManager    = "Manager"    // deletes and restores keys; a Manager of the whole instance also makes and deletes API keys
 	RoleWriter     = "Writer"     // creates, imports and rotates keys
@@ -17,12 +18,14 @@ const (
 
 	RoleKeyPurge = "KeyPurge" // purges deleted keys and does nothing else. No other role may purge keys
 
-	// The next roles are for a vault, or for all vaults. Each may read the vault, like a Reader. A Manager may do what all three may.
+	// The next roles are for a vault, or for all vaults. Each may read the vault, like a Reader. A
+	// Manager may do what all three may.
 	RoleVaultAdministrator = "VaultAdministrator" // changes the vault, its keystores and its templates
 	RoleKeyCreator         = "KeyCreator"         // creates, changes, rotates and deletes managed keys
 	RoleKeyDeployer        = "KeyDeployer"        // activates, deactivates, destroys and syncs managed keys
 
-	// The next roles are for a PKCS #11 token, or for all tokens. A Writer may do what the first may, and a Manager what both may.
+	// The next roles are for a PKCS #11 token, or for all tokens. A Writer may do what the first
+	// may, and a Manager what both may.
 	RoleKeyOperator      = "KeyOperator"      // calls GREP11, and uses a token without logging in or as its user
 	RoleKeystoreOperator = "KeystoreOperator" // creates, unlocks and deletes a token, and logs in as its security officer
 )
@@ -35,8 +38,9 @@ func Roles() []string {
 	}
 }
 
-// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing is set, for one vault if Vault is set,
-// for one PKCS #11 token if Token is set, and otherwise for the whole instance.
+// Grant gives an API key a role. The role is for one key if Key is set, for one key ring if KeyRing
+// is set, for one vault if Vault is set, for one PKCS #11 token if Token is set, and otherwise for
+// the whole instance.
 type Grant struct {
 	Role    string    `json:"role"`
 	KeyRing string    `json:"key_ring,omitempty"`
@@ -84,7 +88,8 @@ type CreateAPIKeyRequest struct {
 	Grants []Grant `json:"grants"`
 }
 
-// CreatedAPIKey is a new API key with its secret. No other answer has the secret, and the cluster keeps only a hash.
+// CreatedAPIKey is a new API key with its secret. No other answer has the secret, and the cluster
+// keeps only a hash.
 type CreatedAPIKey struct {
 	ID     string `json:"id"`
 	Secret string `json:"secret,omitempty"`

@@ -1,16 +1,20 @@
-// Package client calls the two HTTP interfaces of a Tumbler node. [Client] is for the administration interface (/admin/v1) and has a method for each endpoint.
-// [KMS] is for keys (/api/v2). The package also has the JSON types of the administration interface, which its server (package api/admin) shares. Types and
-// methods are together, in a file for each noun.
+// Package client calls the two HTTP interfaces of a Tumbler node. [Client] is for the
+// administration interface (/admin/v1) and has a method for each endpoint. [KMS] is for keys
+// (/api/v2). The package also has the JSON types of the administration interface, which its server
+// (package api/admin) shares. Types and methods are together, in a file for each noun.
 //
-// Both clients have a list of nodes and try one after the other. They never make a change twice: they repeat a request that may have reached a node only if the
-// cluster recognizes the repetition. Otherwise they return [ErrOutcomeUnknown]. A request that the cluster rejects returns an [*Error] (or a [*KMSError]), and
-// one that no node answers an [*UnreachableError]. Most errors say what the user can do next.
+// Both clients have a list of nodes and try one after the other. They never make a change twice:
+// they repeat a request that may have reached a node only if the cluster recognizes the repetition.
+// Otherwise they return [ErrOutcomeUnknown]. A request that the cluster rejects returns an [*Error]
+// (or a [*KMSError]), and one that no node answers an [*UnreachableError]. Most errors say what the
+// user can do next.
 //
-// This package makes no decision about orders and signatures: it carries orders, approvals and statements as DER, which callers create and verify with package
-// cryptounit/order.
+// This package makes no decision about orders and signatures: it carries orders, approvals and
+// statements as DER, which callers create and verify with package cryptounit/order.
 //
-// In the JSON of the administration interface names are snake_case, identifiers are UUIDs, digests and verification patterns are 64 lower-case hex digits, DER
-// is standard base64, and times are RFC 3339 in UTC. Servers reject unknown fields in requests.
+// In the JSON of the administration interface names are snake_case, identifiers are UUIDs, digests
+// and verification patterns are 64 lower-case hex digits, DER is standard base64, and times are RFC
+// 3339 in UTC. Servers reject unknown fields in requests.
 package client
 
 import (
@@ -30,7 +34,8 @@ const AdminPrefix = "/admin/v1"
 // not seal its unit's file with its own cluster.
 const HeaderInstance = "Tumbler-Instance"
 
-// GREP11PortOffset is the distance from a node's API port to its port of GREP11, unless its configuration names another one.
+// GREP11PortOffset is the distance from a node's API port to its port of GREP11, unless its
+// configuration names another one.
 const GREP11PortOffset = 2
 
 // Client calls the administration interface. It is safe for concurrent use.
@@ -54,7 +59,8 @@ func New(c Config) (*Client, error) {
 // Addresses returns the addresses of the nodes as host:port.
 func (c *Client) Addresses() []string { return slices.Clone(c.transport.addresses) }
 
-// At returns a client that uses one address only. It shares the connections of c, and need not be closed.
+// At returns a client that uses one address only. It shares the connections of c, and need not be
+// closed.
 func (c *Client) At(address string) *Client {
 	return &Client{&transport{http: c.transport.http, addresses: []string{address}, timeout: c.transport.timeout}}
 }
@@ -83,7 +89,8 @@ func post[T any](ctx context.Context, c *Client, path string, e effect, body any
 	return call[T](ctx, c, request{method: http.MethodPost, path: path, effect: e}, body)
 }
 
-// call sends a request to the administration interface, with body as JSON unless it is nil, and decodes the answer.
+// call sends a request to the administration interface, with body as JSON unless it is nil, and
+// decodes the answer.
 func call[T any](ctx context.Context, c *Client, r request, body any) (T, error) {
 	var result T
 	if body != nil {
@@ -98,7 +105,8 @@ func call[T any](ctx context.Context, c *Client, r request, body any) (T, error)
 	return result, err
 }
 
-// decodeAdminError returns the *Error in an answer that is not a success. If the body is not from the administration interface, the *Error has CodeInternal.
+// decodeAdminError returns the *Error in an answer that is not a success. If the body is not from
+// the administration interface, the *Error has CodeInternal.
 func decodeAdminError(answer *http.Response, body []byte) error {
 	var wire ErrorBody
 	if json.Unmarshal(body, &wire) != nil || wire.Error.Code == "" {

@@ -62,7 +62,8 @@ func TestDeadAddressIsSkipped(t *testing.T) {
 	}
 }
 
-// silentAddress returns an address at which the kernel accepts connections and nobody answers, as with a frozen process.
+// silentAddress returns an address at which the kernel accepts connections and nobody answers, as
+// with a frozen process.
 func silentAddress(t *testing.T) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -39,7 +39,8 @@ type Member struct {
 	FeatureLevel uint32   `json:"feature_level,omitempty"` // the highest one that this release supports; 0: unknown
 	Down         *Absence `json:"down,omitempty"`          // nil: the member is alive
 
-	// KeyParts are the parts of a new master key that the member's crypto unit keeps until it has all of them.
+	// KeyParts are the parts of a new master key that the member's crypto unit keeps until it has
+	// all of them.
 	KeyParts []KeyPart `json:"key_parts,omitempty"`
 
 	SelfCheck
@@ -72,8 +73,9 @@ type KeyPart struct {
 	Custodian string `json:"custodian,omitempty"` // name of the administrator who brought it
 }
 
-// Clock compares a machine's clock with the cluster's time, which the clocks of most members determine. The cluster only uses its own time, so one wrong clock
-// does no harm. It should still be set.
+// Clock compares a machine's clock with the cluster's time, which the clocks of most members
+// determine. The cluster only uses its own time, so one wrong clock does no harm. It should still
+// be set.
 type Clock struct {
 	AheadSeconds float64 `json:"ahead_seconds"` // negative: the clock is behind
 	Wrong        bool    `json:"wrong"`         // the clock is more than 5 seconds ahead or behind
@@ -95,7 +97,8 @@ func (c *Client) Members(ctx context.Context) (Members, error) {
 	return get[Members](ctx, c, "/members")
 }
 
-// BootstrapResult is a new cluster with its first API key, which has the role Manager. No other answer has the secret of that API key.
+// BootstrapResult is a new cluster with its first API key, which has the role Manager. No other
+// answer has the secret of that API key.
 type BootstrapResult struct {
 	Cluster  string        `json:"cluster"`
 	Instance string        `json:"instance"`
@@ -113,8 +116,9 @@ type JoinRequest struct {
 	Token   string `json:"token"`   // secret of a join token
 }
 
-// Join lets the node at the first address join the cluster of member, which is a Raft address. token is the secret of a join token. Only ctx limits the time,
-// since the node must receive the whole key store. Meanwhile NodeStatus.NotReady says how far it has got.
+// Join lets the node at the first address join the cluster of member, which is a Raft address.
+// token is the secret of a join token. Only ctx limits the time, since the node must receive the
+// whole key store. Meanwhile NodeStatus.NotReady says how far it has got.
 func (c *Client) Join(ctx context.Context, member, token string) (Result, error) {
 	r := request{method: http.MethodPost, path: "/cluster/join", effect: nonIdempotent, firstOnly: true, timeout: noTimeout}
 	return call[Result](ctx, c, r, JoinRequest{member, token})
@@ -130,8 +134,8 @@ type RemoveMemberRequest struct {
 	Number uint32 `json:"number"`
 }
 
-// RemoveMember removes a member from the cluster. If the member's crypto unit is enrolled, this works only if the node runs and has lost its Raft log.
-// Otherwise the node need not run.
+// RemoveMember removes a member from the cluster. If the member's crypto unit is enrolled, this
+// works only if the node runs and has lost its Raft log. Otherwise the node need not run.
 func (c *Client) RemoveMember(ctx context.Context, number uint32) (Result, error) {
 	return post[Result](ctx, c, "/cluster/remove", nonIdempotent, RemoveMemberRequest{number})
 }
@@ -141,7 +145,8 @@ type TransferLeaderRequest struct {
 	Number uint32 `json:"number"` // 0: the cluster chooses the member with the most complete log
 }
 
-// TransferLeader makes another member the leader. If number is 0, the cluster chooses the member with the most complete log.
+// TransferLeader makes another member the leader. If number is 0, the cluster chooses the member
+// with the most complete log.
 func (c *Client) TransferLeader(ctx context.Context, number uint32) (Result, error) {
 	return post[Result](ctx, c, "/cluster/transfer-leader", nonIdempotent, TransferLeaderRequest{number})
 }
@@ -151,7 +156,8 @@ type FinalizeUpgradeRequest struct {
 	Level uint32 `json:"level"`
 }
 
-// FinalizeUpgrade raises the cluster's feature level, if every member answers and supports the level. Releases that do not support it can never start again.
+// FinalizeUpgrade raises the cluster's feature level, if every member answers and supports the
+// level. Releases that do not support it can never start again.
 func (c *Client) FinalizeUpgrade(ctx context.Context, level uint32) (Result, error) {
 	return post[Result](ctx, c, "/cluster/upgrade/finalize", idempotent, FinalizeUpgradeRequest{level})
 }
@@ -160,7 +166,8 @@ func (c *Client) FinalizeUpgrade(ctx context.Context, level uint32) (Result, err
 type DigestReport struct {
 	Index  uint64 `json:"index"`
 	Agreed bool   `json:"agreed"` // more than half of the members with a vote have the same digest, and no node has another one
-	// Majority is the digest that more than half of the members with a vote have. If it is empty, there is none, and nobody can say which node is wrong.
+	// Majority is the digest that more than half of the members with a vote have. If it is empty,
+	// there is none, and nobody can say which node is wrong.
 	Majority string       `json:"majority,omitempty"`
 	Nodes    []NodeDigest `json:"nodes"`
 }
@@ -174,7 +181,8 @@ type NodeDigest struct {
 	Stopped  bool   `json:"stopped,omitempty"`  // the node has noticed itself that it diverged, and stops
 }
 
-// Digest compares the replicated state of all nodes. A node whose state differs from that of the majority stops.
+// Digest compares the replicated state of all nodes. A node whose state differs from that of the
+// majority stops.
 func (c *Client) Digest(ctx context.Context) (DigestReport, error) {
 	return call[DigestReport](ctx, c, request{method: http.MethodPost, path: "/cluster/digest", effect: idempotent, timeout: noTimeout}, EmptyRequest{})
 }
@@ -207,8 +215,8 @@ type LogTable struct {
 	SHA256 string `json:"sha256"`
 }
 
-// Log reads the Raft log of the node at the first address, beginning at index from (0: its first entry). It returns at most limit entries (0: 100; at most
-// 1,000).
+// Log reads the Raft log of the node at the first address, beginning at index from (0: its first
+// entry). It returns at most limit entries (0: 100; at most 1,000).
 func (c *Client) Log(ctx context.Context, from uint64, limit int) (Log, error) {
 	query := url.Values{}
 	if from > 0 {
@@ -229,13 +237,13 @@ type Backup struct {
 	Size          int64  // bytes
 	Address       string // API address of the node that sends the backup
 
-	// SealingProblem says why the sealing key on the unit's node does not open the unit's file in the
-	// backup. It is empty if the key does, or if a node of release 0.2.0 takes part.
+	// SealingProblem says why the sealing key on the unit's node does not open the unit's file in
+	// the backup. It is empty if the key does, or if a node of release 0.2.0 takes part.
 	SealingProblem string
 }
 
-// Backup lets a node make a backup of the cluster's state. If unit is not 0, the backup includes the sealed file of this crypto unit. The caller
-// must close the result.
+// Backup lets a node make a backup of the cluster's state. If unit is not 0, the backup includes
+// the sealed file of this crypto unit. The caller must close the result.
 func (c *Client) Backup(ctx context.Context, unit uint32) (*Backup, error) {
 	return c.streamBackup(ctx, "/cluster/backup", unit)
 }

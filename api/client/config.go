@@ -13,18 +13,20 @@ import (
 	"tumbler/certificate"
 )
 
-// DefaultTimeout is the time limit for one attempt at one address, if Config.Timeout is 0. Calls that can take minutes, such as a dry run, are limited only by
-// their context.
+// DefaultTimeout is the time limit for one attempt at one address, if Config.Timeout is 0. Calls
+// that can take minutes, such as a dry run, are limited only by their context.
 const DefaultTimeout = 30 * time.Second
 
-// DialTimeout is the time limit for connecting to one address. It is short, so that the client soon tries the next address.
+// DialTimeout is the time limit for connecting to one address. It is short, so that the client soon
+// tries the next address.
 const DialTimeout = 3 * time.Second
 
 // Config has the addresses of the nodes and the certificates.
 type Config struct {
-	// Addresses has at least one API address, as host:port or https://host:port. A call tries one after the other, beginning with the one that answered last.
-	// It comes back to nodes that connect slowly or have no leader only after it has tried the others.
-	// Calls about one node (Bootstrap, Join, Leave, StatusOfFirstAddress, Log) use the first address only.
+	// Addresses has at least one API address, as host:port or https://host:port. A call tries one
+	// after the other, beginning with the one that answered last. It comes back to nodes that
+	// connect slowly or have no leader only after it has tried the others. Calls about one node
+	// (Bootstrap, Join, Leave, StatusOfFirstAddress, Log) use the first address only.
 	Addresses []string
 
 	CAFile   string // PEM file of the CA that signed the nodes' certificates
@@ -43,7 +45,8 @@ type ConfigError struct {
 func (e *ConfigError) Error() string { return fmt.Sprintf("%s: %v", e.Field, e.Err) }
 func (e *ConfigError) Unwrap() error { return e.Err }
 
-// Check returns the addresses as host:port, or the error with which a client would reject them or the certificates.
+// Check returns the addresses as host:port, or the error with which a client would reject them or
+// the certificates.
 func (c Config) Check() ([]string, error) {
 	addresses, err := c.hostPorts()
 	if err == nil {
@@ -81,10 +84,12 @@ func (c Config) hostPorts() ([]string, error) {
 // renewAdvice says how people get a new client certificate.
 const renewAdvice = "get a new one with `tumbler pki renew`, where the CA's key is, or from your own CA"
 
-// certificateNotice is how long before a client certificate expires its user is warned, but at most a quarter of the certificate's life.
+// certificateNotice is how long before a client certificate expires its user is warned, but at most
+// a quarter of the certificate's life.
 const certificateNotice = 7 * 24 * time.Hour
 
-// CertificateWarning returns text for the user if the client certificate expires soon, and otherwise "". New and NewKMS report all other problems.
+// CertificateWarning returns text for the user if the client certificate expires soon, and
+// otherwise "". New and NewKMS report all other problems.
 func (c Config) CertificateWarning() string {
 	pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
 	if err != nil || time.Until(pair.Leaf.NotAfter) > min(certificateNotice, pair.Leaf.NotAfter.Sub(pair.Leaf.NotBefore)/4) {
@@ -120,8 +125,8 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	if time.Now().After(pair.Leaf.NotAfter) { // the node would only say that it does not accept the certificate
 		return nil, &ConfigError{"client certificate", fmt.Errorf("%s expired at %s: %s", c.CertFile, pair.Leaf.NotAfter.UTC().Format(time.RFC3339), renewAdvice)}
 	}
-	// Always send the certificate. By default, Go sends none if the server does not accept the certificate's CA. The server's error would then say that there
-	// is no certificate.
+	// Always send the certificate. By default, Go sends none if the server does not accept the
+	// certificate's CA. The server's error would then say that there is no certificate.
 	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	return config, nil
 }

@@ -41,7 +41,8 @@ type Error struct {
 	Message string `json:"message"`
 	Hint    string `json:"hint,omitempty"` // what the user can do next
 
-	// ReturnCode and ReasonCode are the codes that IBM's crypto module (EP11) returns for the same error, or 0 if it has none.
+	// ReturnCode and ReasonCode are the codes that IBM's crypto module (EP11) returns for the same
+	// error, or 0 if it has none.
 	ReturnCode int `json:"return_code,omitempty"`
 	ReasonCode int `json:"reason_code,omitempty"`
 
@@ -74,13 +75,16 @@ func HasCode(err error, code Code) bool {
 	return errors.As(err, &e) && e.Code == code
 }
 
-// ErrOutcomeUnknown means that the change may have been made: the answer of a node was lost, or the node does not know the outcome itself.
+// ErrOutcomeUnknown means that the change may have been made: the answer of a node was lost, or the
+// node does not know the outcome itself.
 var ErrOutcomeUnknown = errors.New("the outcome of the request is unknown: check whether it was done before you run the command again")
 
-// ErrCertificateRejected means that this client does not accept the node's certificate, or that the node does not accept this client's.
+// ErrCertificateRejected means that this client does not accept the node's certificate, or that the
+// node does not accept this client's.
 var ErrCertificateRejected = errors.New("certificate rejected")
 
-// UnreachableError means that no node answered. For the key interface, answers of recovery nodes do not count, since these nodes do not serve it.
+// UnreachableError means that no node answered. For the key interface, answers of recovery nodes do
+// not count, since these nodes do not serve it.
 type UnreachableError struct {
 	Attempts []Attempt
 

@@ -15,7 +15,8 @@ import (
 	"time"
 )
 
-// ImportToken is an RSA key of the instance, with which clients encrypt the material of root keys for the crypto units. An instance has at most one.
+// ImportToken is an RSA key of the instance, with which clients encrypt the material of root keys
+// for the crypto units. An instance has at most one.
 type ImportToken struct {
 	CreationDate         *time.Time `json:"creationDate,omitempty"`
 	ExpirationDate       *time.Time `json:"expirationDate,omitempty"`
@@ -33,15 +34,17 @@ const (
 	OAEPWithSHA1   = "RSAES_OAEP_SHA_1"
 )
 
-// Encryption says how a payload is encrypted for the import token. The zero value means that it is not encrypted.
+// Encryption says how a payload is encrypted for the import token. The zero value means that it is
+// not encrypted.
 type Encryption struct {
 	Algorithm      string `json:"encryptionAlgorithm,omitempty"`
 	EncryptedNonce []byte `json:"encryptedNonce,omitempty"` // the token's nonce, encrypted with the key material
 	IV             []byte `json:"iv,omitempty"`             // 12 bytes for AES-GCM, 16 for AES-CBC
 }
 
-// CreateImportToken creates an import token, which replaces the previous one. That takes some seconds. lifetime is from 5 minutes to 24 hours, and retrievals
-// from 1 to 500. With 0 they are 10 minutes and 1.
+// CreateImportToken creates an import token, which replaces the previous one. That takes some
+// seconds. lifetime is from 5 minutes to 24 hours, and retrievals from 1 to 500. With 0 they are 10
+// minutes and 1.
 func (k *KMS) CreateImportToken(ctx context.Context, lifetime time.Duration, retrievals int) (token ImportToken, err error) {
 	err = k.call(ctx, request{method: http.MethodPost, path: "/import_token", effect: nonIdempotent}, struct {
 		Seconds    int64 `json:"expiration,omitempty"`
@@ -50,13 +53,15 @@ func (k *KMS) CreateImportToken(ctx context.Context, lifetime time.Duration, ret
 	return token, err
 }
 
-// RetrieveImportToken returns the import token with its public key and nonce. Each call uses up one retrieval.
+// RetrieveImportToken returns the import token with its public key and nonce. Each call uses up one
+// retrieval.
 func (k *KMS) RetrieveImportToken(ctx context.Context) (token ImportToken, err error) {
 	err = k.call(ctx, request{method: http.MethodGet, path: "/import_token", effect: nonIdempotent}, nil, &token)
 	return token, err
 }
 
-// Encrypt encrypts the material of a root key for a retrieved token: the material with RSA-OAEP and SHA-256 (RFC 8017), and the nonce with AES-GCM.
+// Encrypt encrypts the material of a root key for a retrieved token: the material with RSA-OAEP and
+// SHA-256 (RFC 8017), and the nonce with AES-GCM.
 func (t ImportToken) Encrypt(material []byte) (payload []byte, _ Encryption, err error) {
 	public, err := parseTransportKey(t.PublicKey)
 	if err != nil {
@@ -76,7 +81,8 @@ func (t ImportToken) Encrypt(material []byte) (payload []byte, _ Encryption, err
 	return payload, Encryption{OAEPWithSHA256, sealed[ivSize:], sealed[:ivSize]}, err
 }
 
-// parseTransportKey returns the public key of an import token. It rejects a weaker key than nodes create.
+// parseTransportKey returns the public key of an import token. It rejects a weaker key than nodes
+// create.
 func parseTransportKey(text []byte) (*rsa.PublicKey, error) {
 	if block, _ := pem.Decode(text); block != nil {
 		key, err := x509.ParsePKIXPublicKey(block.Bytes)

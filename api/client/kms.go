@@ -77,7 +77,8 @@ func (k *KMS) List(ctx context.Context, o ListOptions) ([]Key, error) {
 	return keys, err
 }
 
-// ListAndCount is List, and also returns how many keys are on all pages together. For that the node reads the records of all keys.
+// ListAndCount is List, and also returns how many keys are on all pages together. For that the node
+// reads the records of all keys.
 func (k *KMS) ListAndCount(ctx context.Context, o ListOptions) (keys []Key, total int, err error) {
 	return listPage[Key](ctx, k, o.request(), true)
 }
@@ -99,7 +100,8 @@ func (k *KMS) Count(ctx context.Context, o ListOptions) (int, error) {
 	return strconv.Atoi(r.answerHeader.Get("Key-Total"))
 }
 
-// Versions returns one page of the versions of a key, the newest first, and how many it has. A limit of 0 means 200.
+// Versions returns one page of the versions of a key, the newest first, and how many it has. A
+// limit of 0 means 200.
 func (k *KMS) Versions(ctx context.Context, idOrAlias string, limit, offset int) (versions []KeyVersion, total int, err error) {
 	return listPage[KeyVersion](ctx, k, request{path: keyPath(idOrAlias, "versions"), query: ListOptions{Limit: limit, Offset: offset}.query()}, true)
 }
@@ -149,7 +151,8 @@ func (o ListOptions) query() url.Values {
 	return query
 }
 
-// Get returns a key, with its payload if it is a standard key. A deleted key is found only by its id, and has no payload.
+// Get returns a key, with its payload if it is a standard key. A deleted key is found only by its
+// id, and has no payload.
 func (k *KMS) Get(ctx context.Context, idOrAlias string) (Key, error) {
 	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias)}, nil)
 }
@@ -159,7 +162,8 @@ func (k *KMS) Metadata(ctx context.Context, idOrAlias string) (Key, error) {
 	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias, "metadata")}, nil)
 }
 
-// Delete puts a key into state 5 (destroyed). Restore can undo this until the key is purged. A key with registrations needs force.
+// Delete puts a key into state 5 (destroyed). Restore can undo this until the key is purged. A key
+// with registrations needs force.
 func (k *KMS) Delete(ctx context.Context, idOrAlias string, force bool) (Key, error) {
 	return k.callForKey(ctx, request{method: http.MethodDelete, path: keyPath(idOrAlias), query: forceQuery(force),
 		effect: nonIdempotent, header: http.Header{"Prefer": {"return=representation"}}}, nil)
@@ -176,8 +180,10 @@ func (k *KMS) Restore(ctx context.Context, idOrAlias string) (Key, error) {
 	return k.callForKey(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "restore"), effect: nonIdempotent}, nil)
 }
 
-// RestoreMaterial gives a quarantined key its material again. payload is the material. For a root key, ciphertext is any ciphertext that the key has wrapped,
-// and aad the additional authenticated data of that wrap: the node first checks that payload can unwrap the ciphertext. For a standard key, ciphertext is "".
+// RestoreMaterial gives a quarantined key its material again. payload is the material. For a root
+// key, ciphertext is any ciphertext that the key has wrapped, and aad the additional authenticated
+// data of that wrap: the node first checks that payload can unwrap the ciphertext. For a standard
+// key, ciphertext is "".
 func (k *KMS) RestoreMaterial(ctx context.Context, idOrAlias string, payload []byte, ciphertext string, aad ...string) (Key, error) {
 	return k.RestoreEncrypted(ctx, idOrAlias, payload, Encryption{}, ciphertext, aad...)
 }
@@ -188,8 +194,9 @@ func (k *KMS) RestoreEncrypted(ctx context.Context, idOrAlias string, payload []
 		newCollection(keyMIME, keyMaterial{payload, e, ciphertext, aad}))
 }
 
-// Wrap encrypts plaintext with a root key. If plaintext is nil, the node encrypts 32 random bytes, and also returns them. To unwrap the ciphertext, give the
-// same aad (additional authenticated data).
+// Wrap encrypts plaintext with a root key. If plaintext is nil, the node encrypts 32 random bytes,
+// and also returns them. To unwrap the ciphertext, give the same aad (additional authenticated
+// data).
 func (k *KMS) Wrap(ctx context.Context, idOrAlias string, plaintext []byte, aad ...string) (WrapResult, error) {
 	var answer WrapResult
 	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "wrap"), effect: idempotent},
@@ -197,7 +204,8 @@ func (k *KMS) Wrap(ctx context.Context, idOrAlias string, plaintext []byte, aad 
 	return answer, err
 }
 
-// Unwrap decrypts a ciphertext that Wrap returned. If the key has a newer version by now, the result also has a new ciphertext, made with that version.
+// Unwrap decrypts a ciphertext that Wrap returned. If the key has a newer version by now, the
+// result also has a new ciphertext, made with that version.
 func (k *KMS) Unwrap(ctx context.Context, idOrAlias, ciphertext string, aad ...string) (WrapResult, error) {
 	var answer WrapResult
 	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "unwrap"), effect: readOnly},
@@ -205,7 +213,8 @@ func (k *KMS) Unwrap(ctx context.Context, idOrAlias, ciphertext string, aad ...s
 	return answer, err
 }
 
-// Rewrap returns a ciphertext of the same data, made with the current version of the key. The data does not leave the crypto unit.
+// Rewrap returns a ciphertext of the same data, made with the current version of the key. The data
+// does not leave the crypto unit.
 func (k *KMS) Rewrap(ctx context.Context, idOrAlias, ciphertext string, aad ...string) (WrapResult, error) {
 	var answer WrapResult
 	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "rewrap"), effect: idempotent},
@@ -213,7 +222,8 @@ func (k *KMS) Rewrap(ctx context.Context, idOrAlias, ciphertext string, aad ...s
 	return answer, err
 }
 
-// Rotate gives a root key a new version. payload is the new material of a key that was imported, and nil for any other key.
+// Rotate gives a root key a new version. payload is the new material of a key that was imported,
+// and nil for any other key.
 func (k *KMS) Rotate(ctx context.Context, idOrAlias string, payload []byte) error {
 	return k.RotateEncrypted(ctx, idOrAlias, payload, Encryption{})
 }
@@ -235,12 +245,14 @@ func (k *KMS) callForKey(ctx context.Context, r request, body any) (Key, error) 
 	return answer.Resources[0], nil
 }
 
-// maxRepeats is how often KMS.call repeats a request whose outcome is unknown. One repetition is not enough: while another node still works on the first
-// request, the outcome of the second one can be unknown too.
+// maxRepeats is how often KMS.call repeats a request whose outcome is unknown. One repetition is
+// not enough: while another node still works on the first request, the outcome of the second one
+// can be unknown too.
 const maxRepeats = 2
 
-// call sends a request, and decodes the answer into result unless that is nil. If the outcome is unknown, it repeats the request with the same correlation id.
-// By this id the cluster recognizes the repetition, and makes the change only once.
+// call sends a request, and decodes the answer into result unless that is nil. If the outcome is
+// unknown, it repeats the request with the same correlation id. By this id the cluster recognizes
+// the repetition, and makes the change only once.
 func (k *KMS) call(ctx context.Context, r request, body, result any) error {
 	r.path = kmsPrefix + r.path
 	return k.callPath(ctx, r, body, result)
@@ -282,7 +294,8 @@ func (k *KMS) prepare(r *request, body any) error {
 	return nil
 }
 
-// callWithToken sends a request with a bearer token. If the node rejects the token, callWithToken gets a new one and sends the request once more.
+// callWithToken sends a request with a bearer token. If the node rejects the token, callWithToken
+// gets a new one and sends the request once more.
 func (k *KMS) callWithToken(ctx context.Context, r request, result any) error {
 	token, err := k.bearerToken(ctx, "")
 	if err != nil {
@@ -309,9 +322,10 @@ func statusOf(err error) int {
 	return kmsErr.Status
 }
 
-// isFinal reports whether err, the answer to a repeated request, proves that the first request has not made the change either. Some answers do not prove this.
-// If the caller is rejected, the role may have ended after the first request, or the first request has deleted the caller's API key. If a key is not found, the
-// first request may have purged it.
+// isFinal reports whether err, the answer to a repeated request, proves that the first request has
+// not made the change either. Some answers do not prove this. If the caller is rejected, the role
+// may have ended after the first request, or the first request has deleted the caller's API key. If
+// a key is not found, the first request may have purged it.
 func isFinal(err error) bool {
 	switch status := statusOf(err); status {
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusNotFound, http.StatusTooManyRequests:
@@ -323,8 +337,9 @@ func isFinal(err error) bool {
 
 var errNoToken = errors.New("getting a token for the API key")
 
-// bearerToken returns a bearer token. It gets a new one from a node if there is none, if the current one is about to expire, or if the current one is rejected,
-// the token that a node has just rejected.
+// bearerToken returns a bearer token. It gets a new one from a node if there is none, if the
+// current one is about to expire, or if the current one is rejected, the token that a node has just
+// rejected.
 func (k *KMS) bearerToken(ctx context.Context, rejected string) (string, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -348,7 +363,8 @@ func (k *KMS) bearerToken(ctx context.Context, rejected string) (string, error) 
 	return k.token, nil
 }
 
-// MaxBulk is the largest number of keys for one call of CreateMany. Their payloads, names, descriptions and aliases together may have at most 1 MiB.
+// MaxBulk is the largest number of keys for one call of CreateMany. Their payloads, names,
+// descriptions and aliases together may have at most 1 MiB.
 const MaxBulk = 2000
 
 // BulkKey is one key of CreateMany.
@@ -357,8 +373,8 @@ type BulkKey struct {
 	CreateKeyRequest
 }
 
-// CreateMany creates or imports many keys, either all or none. It returns their ids in the same order. All must have the same KeyRing, and none
-// may have Policies or Encryption.
+// CreateMany creates or imports many keys, either all or none. It returns their ids in the same
+// order. All must have the same KeyRing, and none may have Policies or Encryption.
 func (k *KMS) CreateMany(ctx context.Context, keys []BulkKey) ([]string, error) {
 	resources, ids := make([]bulkKeyResource, len(keys)), make([]string, len(keys))
 	ring := ""

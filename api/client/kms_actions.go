@@ -39,7 +39,8 @@ func (k *KMS) SetMinVersion(ctx context.Context, idOrAlias string, number uint32
 		map[string]uint32{"minVersion": number})
 }
 
-// SetForDeletion gives the first authorization to delete a key with the policy dualAuthDelete. Another user can then delete the key within 7 days.
+// SetForDeletion gives the first authorization to delete a key with the policy dualAuthDelete.
+// Another user can then delete the key within 7 days.
 func (k *KMS) SetForDeletion(ctx context.Context, idOrAlias string) error {
 	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "actions", "setKeyForDeletion"), nil)
 }
@@ -74,7 +75,8 @@ type KeyRing struct {
 	CreatedBy    string     `json:"createdBy,omitempty"`
 }
 
-// KeyRings returns the key ring "default" and the at most 50 others, as far as the caller's roles cover them.
+// KeyRings returns the key ring "default" and the at most 50 others, as far as the caller's roles
+// cover them.
 func (k *KMS) KeyRings(ctx context.Context) ([]KeyRing, error) {
 	rings, _, err := listPage[KeyRing](ctx, k, request{path: "/key_rings", query: ListOptions{Limit: 100}.query()}, false)
 	return rings, err
@@ -85,7 +87,8 @@ func (k *KMS) CreateKeyRing(ctx context.Context, id string) error {
 	return k.change(ctx, http.MethodPost, "/key_rings/"+url.PathEscape(id), nil)
 }
 
-// DeleteKeyRing deletes a key ring that has no keys. With force it may have deleted keys, which move to the key ring "default".
+// DeleteKeyRing deletes a key ring that has no keys. With force it may have deleted keys, which
+// move to the key ring "default".
 func (k *KMS) DeleteKeyRing(ctx context.Context, id string, force bool) error {
 	return k.call(ctx, request{method: http.MethodDelete, path: "/key_rings/" + url.PathEscape(id), query: forceQuery(force), effect: nonIdempotent}, nil, nil)
 }

@@ -169,8 +169,8 @@ func TestKMSErrors(t *testing.T) {
 	}
 }
 
-// TestRecoveryNodesAreSkipped checks that the client uses the next node if the first one is a recovery node. If all nodes fail, the error must be that of the
-// operational nodes.
+// TestRecoveryNodesAreSkipped checks that the client uses the next node if the first one is a
+// recovery node. If all nodes fail, the error must be that of the operational nodes.
 func TestRecoveryNodesAreSkipped(t *testing.T) {
 	ca := newCA(t)
 	recovery := ca.serveNode(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -212,7 +212,8 @@ func TestNewKMSNeedsAPIKeyAndInstance(t *testing.T) {
 	}
 }
 
-// TestCreateManyIsRepeatedAfterALostResponse checks that the repetition has the same ids and correlation id, so that the cluster recognizes it.
+// TestCreateManyIsRepeatedAfterALostResponse checks that the repetition has the same ids and
+// correlation id, so that the cluster recognizes it.
 func TestCreateManyIsRepeatedAfterALostResponse(t *testing.T) {
 	const exists = `{"resources":[{"errorMsg":"Conflict","reasons":[{"code":"KEY_ID_NOT_UNIQUE_ERR","message":"there","status":409}]}]}`
 	lose := func(w http.ResponseWriter) { panic(http.ErrAbortHandler) }

@@ -191,7 +191,8 @@ func decodeKMSError(answer *http.Response, body []byte) error {
 	return &KMSError{answer.StatusCode, wire.Resources[0].Message, wire.Resources[0].Reasons}
 }
 
-// decodeTokenError returns the *KMSError in an answer to a request for a bearer token. Such answers have a format of their own.
+// decodeTokenError returns the *KMSError in an answer to a request for a bearer token. Such answers
+// have a format of their own.
 func decodeTokenError(answer *http.Response, body []byte) error {
 	var wire struct {
 		Code    string `json:"errorCode"`

@@ -12,7 +12,8 @@ import (
 type Notification struct {
 	Number uint64    `json:"number"` // from 1
 	At     time.Time `json:"at"`
-	// Kind is one of those that docs/operate/notifications.md lists, such as rotation-complete or unit-down.
+	// Kind is one of those that docs/operate/notifications.md lists, such as rotation-complete or
+	// unit-down.
 	Kind      string `json:"kind"`
 	Severity  string `json:"severity"`        // info | warning | error
 	Text      string `json:"text"`            // for people

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// OrderContext has what a workstation needs to create an order. A workstation does not trust this answer alone: it compares the identities of the units with
-// those that it knows.
+// OrderContext has what a workstation needs to create an order. A workstation does not trust this
+// answer alone: it compares the identities of the units with those that it knows.
 type OrderContext struct {
 	Cluster     string `json:"cluster"`
 	Incarnation uint32 `json:"incarnation"`
@@ -38,7 +38,8 @@ type OrderUnit struct {
 	Fenced   bool   `json:"fenced"`
 }
 
-// OpenOrder is an order that the cluster has accepted, and that is neither complete nor cancelled yet.
+// OpenOrder is an order that the cluster has accepted, and that is neither complete nor cancelled
+// yet.
 type OpenOrder struct {
 	Digest  string `json:"digest"`
 	Number  uint64 `json:"number"`
@@ -71,7 +72,8 @@ func (c *Client) SubmitOrder(ctx context.Context, signedOrder []byte) (Submitted
 	return post[SubmittedOrder](ctx, c, "/orders", idempotent, SubmitOrderRequest{signedOrder})
 }
 
-// ApprovalRequest has an approval: the administrators' signatures for one step of the open order. The step is commit, activate or set-immediate.
+// ApprovalRequest has an approval: the administrators' signatures for one step of the open order.
+// The step is commit, activate or set-immediate.
 type ApprovalRequest struct {
 	Approval []byte `json:"approval"` // order.SignedApproval, DER
 }
@@ -107,7 +109,8 @@ type Estimate struct {
 	Order         uint64  `json:"order,omitempty"` // number of the earlier rotation
 }
 
-// DryRun decrypts every key and checks the preconditions of a rotation, without changing anything. This can take minutes: limit it with the context.
+// DryRun decrypts every key and checks the preconditions of a rotation, without changing anything.
+// This can take minutes: limit it with the context.
 func (c *Client) DryRun(ctx context.Context) (DryRun, error) {
 	return call[DryRun](ctx, c, request{method: http.MethodPost, path: "/dry-run", effect: idempotent, timeout: noTimeout}, EmptyRequest{})
 }

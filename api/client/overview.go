@@ -91,8 +91,8 @@ func (c *Client) Overview(ctx context.Context) (Overview, error) {
 	return get[Overview](ctx, c, "/overview")
 }
 
-// WaitOverview does what Overview does, but first waits until the overview has a higher version than version. It waits no longer than wait, which is at most
-// one minute.
+// WaitOverview does what Overview does, but first waits until the overview has a higher version
+// than version. It waits no longer than wait, which is at most one minute.
 func (c *Client) WaitOverview(ctx context.Context, version uint64, wait time.Duration) (Overview, error) {
 	query := url.Values{"version": {strconv.FormatUint(version, 10)}, "wait": {wait.String()}}
 	return call[Overview](ctx, c, request{method: http.MethodGet, path: "/overview", query: query, timeout: wait + c.transport.timeout}, nil)

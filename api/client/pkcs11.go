@@ -57,7 +57,8 @@ type PKCS11Object struct {
 	CreatedAt   time.Time `json:"created_at"`
 }
 
-// NeedsNoPIN reports whether the object is a secret or private key that applications can use without a login.
+// NeedsNoPIN reports whether the object is a secret or private key that applications can use
+// without a login.
 func (o PKCS11Object) NeedsNoPIN() bool {
 	return o.Keystore == "public" && (o.Class == "secret key" || o.Class == "private key")
 }
@@ -75,7 +76,8 @@ type PKCS11Page struct {
 	Next    string         `json:"next,omitempty"` // the value of "after" for the next page; "": this is the last one
 }
 
-// SortObjects sorts the objects for people: by label, and so that a pair of keys and its certificate are together.
+// SortObjects sorts the objects for people: by label, and so that a pair of keys and its
+// certificate are together.
 func (p PKCS11Page) SortObjects() {
 	slices.SortStableFunc(p.Objects, func(a, b PKCS11Object) int {
 		return cmp.Or(cmp.Compare(a.Label, b.Label), cmp.Compare(a.KeyID, b.KeyID), cmp.Compare(a.Class, b.Class))
@@ -109,7 +111,8 @@ func (k *KMS) CreatePKCS11Token(ctx context.Context, n NewPKCS11Token) (made PKC
 	return made, err
 }
 
-// PKCS11Token returns a token with one page of its objects. after is "", or PKCS11Page.Next of the previous page. A limit of 0 means 200.
+// PKCS11Token returns a token with one page of its objects. after is "", or PKCS11Page.Next of the
+// previous page. A limit of 0 means 200.
 func (k *KMS) PKCS11Token(ctx context.Context, idOrLabel, after string, limit int) (page PKCS11Page, err error) {
 	query := ListOptions{Limit: limit}.query()
 	if after != "" {
@@ -125,8 +128,8 @@ func (k *KMS) UnlockPKCS11Token(ctx context.Context, idOrLabel string) (unlocked
 	return unlocked, err
 }
 
-// DeletePKCS11Token deletes a token for good. One that has objects needs force. It takes the id and not the label, so that a repeated request cannot delete a
-// new token with the same label.
+// DeletePKCS11Token deletes a token for good. One that has objects needs force. It takes the id and
+// not the label, so that a repeated request cannot delete a new token with the same label.
 func (k *KMS) DeletePKCS11Token(ctx context.Context, id string, force bool) error {
 	err := k.call(ctx, request{method: http.MethodDelete, path: pkcs11TokenPath(id), query: forceQuery(force), effect: nonIdempotent}, nil, nil)
 	if errors.Is(err, ErrOutcomeUnknown) && HasReason(err, "PKCS11_TOKEN_NOT_FOUND_ERR") { // the first attempt has deleted it

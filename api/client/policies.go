@@ -9,7 +9,8 @@ import (
 
 const policyMIME = "application/vnd.ibm.kms.policy+json"
 
-// KeyPolicies are the policies of a key. nil means that a policy is not set, or in a request that it does not change.
+// KeyPolicies are the policies of a key. nil means that a policy is not set, or in a request that
+// it does not change.
 type KeyPolicies struct {
 	Rotation       *RotationPolicy `json:"rotation,omitempty"`
 	DualAuthDelete *DualAuthPolicy `json:"dualAuthDelete,omitempty"`
@@ -22,7 +23,8 @@ type RotationPolicy struct {
 	Next    *time.Time `json:"nextRotationDate,omitempty"` // only in a Key
 }
 
-// DualAuthPolicy makes the deletion of a key need two users. Once it is enabled for a key, it stays enabled.
+// DualAuthPolicy makes the deletion of a key need two users. Once it is enabled for a key, it stays
+// enabled.
 type DualAuthPolicy struct {
 	Enabled bool `json:"enabled"`
 
@@ -101,12 +103,14 @@ func (k *KMS) InstancePolicies(ctx context.Context) ([]InstancePolicy, error) {
 	return policies, err
 }
 
-// SetInstancePolicies sets these policies of the instance, either all or none. The others do not change.
+// SetInstancePolicies sets these policies of the instance, either all or none. The others do not
+// change.
 func (k *KMS) SetInstancePolicies(ctx context.Context, policies ...InstancePolicy) error {
 	return k.change(ctx, http.MethodPut, "/instance/policies", newCollection(policyMIME, policies...))
 }
 
-// AllowedIPPort returns the port on which the policy allowedIP holds, or 0 if that policy is not enabled.
+// AllowedIPPort returns the port on which the policy allowedIP holds, or 0 if that policy is not
+// enabled.
 func (k *KMS) AllowedIPPort(ctx context.Context) (int, error) {
 	ports, _, err := listPage[struct {
 		Port int `json:"private_endpoint_port"`

@@ -50,7 +50,8 @@ func (k *KMS) Registrations(ctx context.Context, o RegistrationOptions) (page []
 	return listPage[Registration](ctx, k, r, true)
 }
 
-// CreateRegistration registers a resource with a root key. The key can then be deleted only with force.
+// CreateRegistration registers a resource with a root key. The key can then be deleted only with
+// force.
 func (k *KMS) CreateRegistration(ctx context.Context, idOrAlias, crn string, s RegistrationSettings) error {
 	return k.change(ctx, http.MethodPost, keyPath(idOrAlias, "registrations", crn), newCollection(registrationMIME, s))
 }

@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// States of a rotation. A rotation goes through the states from StatePreparing to StateComplete in this order, unless it is cancelled or blocked.
+// States of a rotation. A rotation goes through the states from StatePreparing to StateComplete in
+// this order, unless it is cancelled or blocked.
 const (
 	StateNone       = "none"
 	StatePreparing  = "preparing"
@@ -111,7 +112,8 @@ type RotationOrder struct {
 	StandingOrder uint64 `json:"standing_order,omitempty"` // number of the standing order that allowed the rotation
 }
 
-// KeyProgress says how many keys are rewrapped. Before the rewrap begins, Highest is 0 and Total is the current number of keys.
+// KeyProgress says how many keys are rewrapped. Before the rewrap begins, Highest is 0 and Total is
+// the current number of keys.
 type KeyProgress struct {
 	Highest   uint64 `json:"highest"` // the rotation rewraps blobs 1 to Highest
 	Total     uint64 `json:"total"`
@@ -126,7 +128,8 @@ type KeyProgress struct {
 	Quarantined uint64 `json:"quarantined,omitempty"` // keys that administrators have excluded, since no crypto unit could decrypt them. Total is without them
 }
 
-// FormatCount returns a number of keys, or of something else, with a comma before each three digits: 1,204,311.
+// FormatCount returns a number of keys, or of something else, with a comma before each
+// three digits: 1,204,311.
 func FormatCount(n uint64) string {
 	digits := strconv.FormatUint(n, 10)
 	for at := len(digits) - 3; at > 0; at -= 3 {
@@ -189,7 +192,8 @@ type StatementSummary struct {
 	Generation uint64 `json:"generation"`
 }
 
-// SuspectBlob is a blob that at least one unit could not decrypt. A quarantine order names its Number, Class and SHA256.
+// SuspectBlob is a blob that at least one unit could not decrypt. A quarantine order names its
+// Number, Class and SHA256.
 type SuspectBlob struct {
 	Number  uint64   `json:"number"`
 	Key     string   `json:"key,omitempty"` // id of its key, if the blob still shows it
@@ -211,8 +215,8 @@ func (c *Client) Rotation(ctx context.Context) (RotationStatus, error) {
 	return get[RotationStatus](ctx, c, "/rotation")
 }
 
-// WaitRotation does what Rotation does, but first waits until the status has a higher version than version. It waits no longer than wait, which is at most one
-// minute.
+// WaitRotation does what Rotation does, but first waits until the status has a higher version than
+// version. It waits no longer than wait, which is at most one minute.
 func (c *Client) WaitRotation(ctx context.Context, version uint64, wait time.Duration) (RotationStatus, error) {
 	query := url.Values{"version": {strconv.FormatUint(version, 10)}, "wait": {wait.String()}}
 	return call[RotationStatus](ctx, c, request{method: http.MethodGet, path: "/rotation", query: query, timeout: wait + c.transport.timeout}, nil)
@@ -273,7 +277,8 @@ func (c *Client) queryRotations(ctx context.Context, query url.Values) (Rotation
 	return call[Rotations](ctx, c, request{method: http.MethodGet, path: "/rotations", query: query}, nil)
 }
 
-// Receipt has the evidence of an order. Anybody can verify it offline with a list of administrators from a trusted source.
+// Receipt has the evidence of an order. Anybody can verify it offline with a list of administrators
+// from a trusted source.
 type Receipt struct {
 	Digest   string `json:"digest"`
 	State    string `json:"state"`

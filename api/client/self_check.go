@@ -2,7 +2,8 @@ package client
 
 import "time"
 
-// SelfCheck is what a node reports about its program, its certificate, its scheduled backups and damaged keys. For a node that is down, it is the last report that the answering node got.
+// SelfCheck is what a node reports about its program, its certificate, its scheduled backups and
+// damaged keys. For a node that is down, it is the last report that the answering node got.
 type SelfCheck struct {
 	Certificate   *Certificate    `json:"certificate,omitempty"`   // nil: unknown
 	Backups       *BackupSchedule `json:"backups,omitempty"`       // nil: the node has no schedule, or it is unknown

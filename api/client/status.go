@@ -20,7 +20,8 @@ type Status struct {
 	Rotation    *RotationSummary `json:"rotation,omitempty"` // the open order, if there is one
 	RetiredKeys []RetiredKey     `json:"retired_keys,omitempty"`
 	Warnings    []string         `json:"warnings,omitempty"` // text for the user
-	// Advisories are warnings about a supported set-up. Unlike Warnings, they do not degrade the cluster.
+	// Advisories are warnings about a supported set-up. Unlike Warnings, they do not degrade the
+	// cluster.
 	Advisories []string `json:"advisories,omitempty"`
 
 	Certificates []NodeCertificate `json:"certificates,omitempty"`
@@ -50,7 +51,8 @@ type NodeStatus struct {
 	ErasesKeys   *bool     `json:"erases_keys,omitempty"`       // its program erases keys from memory after use; nil: release 0.1.0, which does not say
 }
 
-// ReasonNoLeader is how NodeStatus.NotReady begins if the node only waits for other members to start, or for an election.
+// ReasonNoLeader is how NodeStatus.NotReady begins if the node only waits for other members to
+// start, or for an election.
 const ReasonNoLeader = "the cluster has no leader"
 
 // Disk describes the disk of a node's data directory, in bytes.
@@ -61,7 +63,8 @@ type Disk struct {
 	Reserved uint64 `json:"reserved"` // size of a file that only reserves space; 0: the node has deleted it to free space, or could not create it
 }
 
-// ClusterStatus describes the cluster. Bootstrapped is false on a node that belongs to no cluster yet.
+// ClusterStatus describes the cluster. Bootstrapped is false on a node that belongs to no cluster
+// yet.
 type ClusterStatus struct {
 	Bootstrapped   bool      `json:"bootstrapped"`
 	ID             string    `json:"id,omitempty"`
@@ -96,12 +99,14 @@ type RotationSummary struct {
 	Stall      *Stall  `json:"stall,omitempty"`
 }
 
-// RetiredKey is a replaced master key that recovery units keep, so that old backups can be restored.
+// RetiredKey is a replaced master key that recovery units keep, so that old backups can be
+// restored.
 type RetiredKey struct {
 	Pattern string    `json:"pattern"`
 	Since   time.Time `json:"since"`
 	Units   []uint32  `json:"units"` // the recovery units that keep the key, according to their last reports
-	// DestroyedBy is the number of the order that destroys the key, or 0 if there is none. Units then has the units that have not destroyed the key yet.
+	// DestroyedBy is the number of the order that destroys the key, or 0 if there is none. Units
+	// then has the units that have not destroyed the key yet.
 	DestroyedBy uint64 `json:"destroyed_by,omitempty"`
 }
 
@@ -120,7 +125,8 @@ func (c *Client) Status(ctx context.Context) (Status, error) {
 	return get[Status](ctx, c, "/status")
 }
 
-// StatusOfFirstAddress returns the status of the node at the first address. Unlike Status, it tries no other address.
+// StatusOfFirstAddress returns the status of the node at the first address. Unlike Status, it tries
+// no other address.
 func (c *Client) StatusOfFirstAddress(ctx context.Context) (Status, error) {
 	return call[Status](ctx, c, request{method: http.MethodGet, path: "/status", firstOnly: true}, nil)
 }
@@ -143,7 +149,8 @@ const (
 	surveyGrace   = time.Second      // for the other answers, after that of a member
 )
 
-// Survey asks all addresses for their status at the same time. It returns an error only if no node answers.
+// Survey asks all addresses for their status at the same time. It returns an error only if no node
+// answers.
 func (c *Client) Survey(ctx context.Context) (Survey, error) {
 	asking, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
@@ -182,7 +189,8 @@ func (c *Client) Survey(ctx context.Context) (Survey, error) {
 	return Survey{slices.MaxFunc(answered, func(a, b Status) int { return slices.Compare(a.rank(), b.rank()) }), answers}, nil
 }
 
-// rank orders answers by how much their nodes know. Between nodes that follow a leader it makes no difference, so that the first address decides.
+// rank orders answers by how much their nodes know. Between nodes that follow a leader it makes no
+// difference, so that the first address decides.
 func (s Status) rank() []int {
 	if s.Cluster.Initialized { // if the nodes belong to two clusters, the one without a master key was created by mistake
 		return append([]int{1}, s.rankInCluster()...)

@@ -21,7 +21,8 @@ import (
 	"tumbler/certificate"
 )
 
-// maxResponseSize is the largest size of an answer, in bytes. The largest answers are receipts, with a few hundred bytes for each statement.
+// maxResponseSize is the largest size of an answer, in bytes. The largest answers are receipts,
+// with a few hundred bytes for each statement.
 const maxResponseSize = 64 << 20
 
 // An effect says what happens if a request is sent twice.
@@ -93,7 +94,8 @@ const (
 	busyRetryDelay  = time.Second // pause between two tries
 )
 
-// call sends a request until a node has answered it, and decodes the answer into result unless that is nil.
+// call sends a request until a node has answered it, and decodes the answer into result unless that
+// is nil.
 func (t *transport) call(ctx context.Context, r request, result any) error {
 	for try := 1; ; try++ {
 		var body []byte
@@ -118,7 +120,8 @@ func (t *transport) call(ctx context.Context, r request, result any) error {
 	}
 }
 
-// stream sends a request that changes nothing, and returns the first answer that is a success. The caller must read and close the body.
+// stream sends a request that changes nothing, and returns the first answer that is a success. The
+// caller must read and close the body.
 func (t *transport) stream(ctx context.Context, r request) (answer *http.Response, err error) {
 	_, err = t.tryAddresses(ctx, r, func(address string, r request) (sent bool, err error) {
 		answer, sent, err = t.send(ctx, address, r)
@@ -137,12 +140,14 @@ func isBusy(err error) bool {
 	return status == http.StatusTooManyRequests
 }
 
-// tryAddresses calls attempt with one address after the other. It stops when an attempt succeeds, when the other nodes would give the same answer, or when
-// another attempt could make the change a second time. It returns the address that succeeded. attempt also returns whether the node may have received the
-// request.
+// tryAddresses calls attempt with one address after the other. It stops when an attempt succeeds,
+// when the other nodes would give the same answer, or when another attempt could make the change a
+// second time. It returns the address that succeeded. attempt also returns whether the node may
+// have received the request.
 //
-// If there are several addresses, the first attempt at each is impatient. So a node that is frozen or cut off neither delays the call, nor answers it from an old
-// state while another node knows better. Such nodes get a second attempt at the end.
+// If there are several addresses, the first attempt at each is impatient. So a node that is frozen
+// or cut off neither delays the call, nor answers it from an old state while another node knows
+// better. Such nodes get a second attempt at the end.
 func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(address string, r request) (sent bool, err error)) (string, error) {
 	var attempts []Attempt
 	var leaderless, slow []int
@@ -190,10 +195,12 @@ func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(ad
 	return "", finalError(attempts)
 }
 
-// HeaderRequireLeader asks a node to answer with status 421 and do nothing, unless it is up to date and knows a leader.
+// HeaderRequireLeader asks a node to answer with status 421 and do nothing, unless it is up to date
+// and knows a leader.
 const HeaderRequireLeader = "Tumbler-Require-Leader"
 
-// impatientDialTimeout is how long an impatient attempt waits for a connection, with its TLS handshake.
+// impatientDialTimeout is how long an impatient attempt waits for a connection, with its TLS
+// handshake.
 const impatientDialTimeout = 500 * time.Millisecond
 
 // An impatient attempt that returns one of these errors had no effect.
@@ -202,8 +209,8 @@ var (
 	errSlow       = errors.New("no answer in time")
 )
 
-// limitDial returns a context that ends if a request has no connection after impatientDialTimeout. After the request, gaveUp reports whether that happened. Then
-// nothing was sent.
+// limitDial returns a context that ends if a request has no connection after impatientDialTimeout.
+// After the request, gaveUp reports whether that happened. Then nothing was sent.
 func limitDial(ctx context.Context) (_ context.Context, gaveUp func() bool) {
 	const dialing, connected, late = 0, 1, 2
 	var state atomic.Int32
@@ -224,7 +231,8 @@ func limitDial(ctx context.Context) (_ context.Context, gaveUp func() bool) {
 	}
 }
 
-// addressOrder returns the indexes of the addresses in the order in which to try them. The address that answered last comes first.
+// addressOrder returns the indexes of the addresses in the order in which to try them. The address
+// that answered last comes first.
 func (t *transport) addressOrder(firstOnly bool) []int {
 	if firstOnly {
 		return []int{0}
@@ -237,7 +245,8 @@ func (t *transport) addressOrder(firstOnly bool) []int {
 	return order
 }
 
-// callAddress sends one request to one address and reads the answer. sent is true if the node may have received the request.
+// callAddress sends one request to one address and reads the answer. sent is true if the node may
+// have received the request.
 func (t *transport) callAddress(ctx context.Context, address string, r request) (body []byte, sent bool, err error) {
 	timeout := r.timeout
 	if timeout == 0 {
@@ -291,7 +300,8 @@ func (t *transport) send(ctx context.Context, address string, r request) (_ *htt
 	}
 	if err != nil {
 		err = explain(err)
-		// A node that rejects this client's certificate has not read the request, even if this client has already sent it.
+		// A node that rejects this client's certificate has not read the request, even if this
+		// client has already sent it.
 		return nil, wrote.Load() && !errors.Is(err, ErrCertificateRejected), err
 	}
 	if answer.StatusCode >= 200 && answer.StatusCode < 300 {
@@ -319,9 +329,11 @@ func readBody(answer *http.Response) ([]byte, error) {
 	return body, nil
 }
 
-// responseError is an error that a node has sent as its answer. All other errors are about the connection.
+// responseError is an error that a node has sent as its answer. All other errors are about the
+// connection.
 type responseError interface {
-	// responseStatus returns the HTTP status. didNothing is true if the answer says that the node has changed nothing.
+	// responseStatus returns the HTTP status. didNothing is true if the answer says that the node
+	// has changed nothing.
 	responseStatus() (status int, didNothing bool)
 }
 
@@ -338,7 +350,8 @@ func isResponseError(err error) bool {
 	return errors.As(err, &a)
 }
 
-// shouldTryNext reports whether another node may succeed after one has answered with err, and trying it cannot make a change twice.
+// shouldTryNext reports whether another node may succeed after one has answered with err, and
+// trying it cannot make a change twice.
 func shouldTryNext(err error, e effect) bool {
 	var a responseError
 	if !errors.As(err, &a) {
@@ -354,15 +367,18 @@ func shouldTryNext(err error, e effect) bool {
 	return e != nonIdempotent || didNothing
 }
 
-// ReasonRecoveryUnit is the reason code in the answers of recovery nodes, which do not serve the key interface.
+// ReasonRecoveryUnit is the reason code in the answers of recovery nodes, which do not serve the
+// key interface.
 const ReasonRecoveryUnit = "RECOVERY_UNIT_ERR"
 
-// reasonOutcomeUnknown is the reason code in the answer of a node that may or may not have made the change.
+// reasonOutcomeUnknown is the reason code in the answer of a node that may or may not have made the
+// change.
 const reasonOutcomeUnknown = "OUTCOME_UNKNOWN_ERR"
 
-// finalError chooses the error to return when all attempts have failed. It prefers the last answer of a node that serves the interface. If there is none, it
-// returns an UnreachableError with the nodes that did not answer. If all nodes are recovery nodes that do not serve the key interface, it returns the first
-// answer.
+// finalError chooses the error to return when all attempts have failed. It prefers the last answer
+// of a node that serves the interface. If there is none, it returns an UnreachableError with the
+// nodes that did not answer. If all nodes are recovery nodes that do not serve the key interface,
+// it returns the first answer.
 func finalError(attempts []Attempt) error {
 	var unreachable []Attempt
 	for _, a := range slices.Backward(attempts) {

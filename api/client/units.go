@@ -5,13 +5,15 @@ import (
 	"fmt"
 )
 
-// Units lists the crypto units that have registered and were not unenrolled, also those that are not part of the instance yet (see Unit.Enrolled).
+// Units lists the crypto units that have registered and were not unenrolled, also those that are
+// not part of the instance yet (see Unit.Enrolled).
 type Units struct {
 	Units []Unit `json:"units"`
 }
 
-// Unit describes one crypto unit. Only Report is signed by the unit: all other fields are what the answering node says. Before you rely on them, verify Report
-// with the unit's identity, and take the identity from a source that you trust.
+// Unit describes one crypto unit. Only Report is signed by the unit: all other fields are what the
+// answering node says. Before you rely on them, verify Report with the unit's identity, and take
+// the identity from a source that you trust.
 type Unit struct {
 	Number     uint32 `json:"number"`
 	Role       string `json:"role"` // operational | recovery
@@ -34,8 +36,9 @@ type Unit struct {
 	Report []byte `json:"report,omitempty"` // order.SignedStatement (DER) that the unit has just signed
 	Error  string `json:"error,omitempty"`  // why there is no Report. The other fields are then from the unit's last report
 
-	// Replacement is the answer of the unit's node if it is not a valid report of this unit. Usually it is the report of a crypto unit with another identity,
-	// because this one was zeroized or replaced.
+	// Replacement is the answer of the unit's node if it is not a valid report of this unit.
+	// Usually it is the report of a crypto unit with another identity, because this one was
+	// zeroized or replaced.
 	Replacement []byte `json:"replacement,omitempty"`
 }
 
@@ -66,7 +69,8 @@ type Administrators struct {
 	List                []Administrator `json:"list"`
 }
 
-// ImprintMode reports whether the unit is in imprint mode: it has no signature threshold yet, and accepts administrators without a signature.
+// ImprintMode reports whether the unit is in imprint mode: it has no signature threshold yet, and
+// accepts administrators without a signature.
 func (a Administrators) ImprintMode() bool { return a.SignatureThreshold == 0 }
 
 // Administrator is one administrator with the public part of the signature key.
@@ -89,8 +93,8 @@ type UnitResult struct {
 // SetAdministratorsRequest has the first administrators of a unit in imprint mode.
 type SetAdministratorsRequest struct {
 	Administrators []byte `json:"administrators"` // order.Administrators, DER
-	// Signatures has as many signatures over Administrators as its new signature threshold needs (order.SignatureThreshold, DER). It is empty if the unit stays
-	// in imprint mode.
+	// Signatures has as many signatures over Administrators as its new signature threshold needs
+	// (order.SignatureThreshold, DER). It is empty if the unit stays in imprint mode.
 	Signatures [][]byte `json:"signatures"`
 }
 
@@ -101,11 +105,11 @@ func (c *Client) SetAdministrators(ctx context.Context, unit uint32, r SetAdmini
 
 // ZeroizeRequest has the permission to erase a unit.
 type ZeroizeRequest struct {
-	// Approval is an order.SignedApproval (DER) for this unit and its current generation, with as many signatures as the unit's signature threshold needs. A
-	// unit in imprint mode needs none.
+	// Approval is an order.SignedApproval (DER) for this unit and its current generation, with as
+	// many signatures as the unit's signature threshold needs. A unit in imprint mode needs none.
 	Approval []byte `json:"approval,omitempty"`
-	// MasterKey is the verification pattern of the unit's master key. It confirms that this key may be lost. It is necessary only if no other unit that answers
-	// has the key.
+	// MasterKey is the verification pattern of the unit's master key. It confirms that this key may
+	// be lost. It is necessary only if no other unit that answers has the key.
 	MasterKey string `json:"master_key,omitempty"`
 }
 
@@ -113,11 +117,13 @@ type ZeroizeRequest struct {
 type ZeroizeResult struct {
 	Number           uint32 `json:"number"`
 	PreviousIdentity string `json:"previous_identity"` // hex
-	// Report is signed with the new identity (order.SignedStatement, DER). It shows imprint mode and two empty registers.
+	// Report is signed with the new identity (order.SignedStatement, DER). It shows imprint mode
+	// and two empty registers.
 	Report []byte `json:"report"`
 }
 
-// Zeroize erases everything in a unit: master keys, retired keys, administrators and identity. The unit then gets a new identity, and is in imprint mode.
+// Zeroize erases everything in a unit: master keys, retired keys, administrators and identity. The
+// unit then gets a new identity, and is in imprint mode.
 func (c *Client) Zeroize(ctx context.Context, unit uint32, r ZeroizeRequest) (ZeroizeResult, error) {
 	return post[ZeroizeResult](ctx, c, unitPath(unit, "zeroize"), nonIdempotent, r)
 }
@@ -130,10 +136,12 @@ type LoadPartRequest struct {
 
 // LoadPartResult is the unit's answer.
 type LoadPartResult struct {
-	// Reply is an order.SignedPartReply (DER): the unit signs the part's verification pattern and the numbers of the parts that it has. It is empty if the unit
-	// has already combined all parts, since it no longer keeps the single parts then.
+	// Reply is an order.SignedPartReply (DER): the unit signs the part's verification pattern and
+	// the numbers of the parts that it has. It is empty if the unit has already combined all parts,
+	// since it no longer keeps the single parts then.
 	Reply []byte `json:"reply,omitempty"`
-	// Loaded means that the unit has combined all parts, and that its new register is Full Uncommitted.
+	// Loaded means that the unit has combined all parts, and that its new register is Full
+	// Uncommitted.
 	Loaded bool `json:"loaded"`
 }
 
@@ -147,8 +155,8 @@ type ClearCurrentRequest struct {
 	Approval []byte `json:"approval"` // as in ZeroizeRequest, but for the step clear-current
 }
 
-// ClearCurrent empties a unit's current register. The cluster rejects this if no other unit would have the master key. It is safe to repeat: an approval is
-// valid for one generation of the unit.
+// ClearCurrent empties a unit's current register. The cluster rejects this if no other unit would
+// have the master key. It is safe to repeat: an approval is valid for one generation of the unit.
 func (c *Client) ClearCurrent(ctx context.Context, unit uint32, approval []byte) (UnitResult, error) {
 	return post[UnitResult](ctx, c, unitPath(unit, "clear-current"), idempotent, ClearCurrentRequest{approval})
 }

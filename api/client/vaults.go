@@ -17,9 +17,11 @@ const (
 	maxPage     = 1000 // the most resources in one answer
 )
 
-// Resources is one kind of resource of the key orchestrator (/api/v4). T is the resource, and F has the fields that a request can set.
+// Resources is one kind of resource of the key orchestrator (/api/v4). T is the resource, and F has
+// the fields that a request can set.
 //
-// A change returns ErrOutcomeUnknown if it may have been made. In a vault with dual control it returns an error for which PendingApproval has an id.
+// A change returns ErrOutcomeUnknown if it may have been made. In a vault with dual control it
+// returns an error for which PendingApproval has an id.
 type Resources[T, F any] struct {
 	kms  *KMS
 	name string // in the path, and of the list in an answer
@@ -45,12 +47,14 @@ func (k *KMS) ManagedKeys() Resources[ManagedKey, ManagedKeyFields] {
 	return Resources[ManagedKey, ManagedKeyFields]{k, "managed_keys"}
 }
 
-// Approvals returns the changes that wait for a second user. Delete rejects one, and KMS.Approve makes it.
+// Approvals returns the changes that wait for a second user. Delete rejects one, and KMS.Approve
+// makes it.
 func (k *KMS) Approvals() Resources[Approval, struct{}] {
 	return Resources[Approval, struct{}]{k, "approvals"}
 }
 
-// ChangeOptions say how a change is made. The zero value changes any edition, and waits for the first answers of the keystores.
+// ChangeOptions say how a change is made. The zero value changes any edition, and waits for the
+// first answers of the keystores.
 type ChangeOptions struct {
 	ETag   string // change only this edition, as Get has returned it; "": any
 	DryRun bool   // only check. Nodes know this for a new keystore, and for ActionAlign
@@ -96,7 +100,8 @@ func (r Resources[T, F]) Delete(ctx context.Context, id string, o ChangeOptions)
 	return r.kms.callVaults(ctx, o.request(http.MethodDelete, r.path(id)), nil, nil)
 }
 
-// List returns all resources that the filter selects, without their ETags. filter has parameters such as vault.id, and may be nil.
+// List returns all resources that the filter selects, without their ETags. filter has parameters
+// such as vault.id, and may be nil.
 func (r Resources[T, F]) List(ctx context.Context, filter url.Values) ([]T, error) {
 	return r.list(ctx, r.name, filter)
 }
@@ -128,7 +133,8 @@ func (r Resources[T, F]) page(ctx context.Context, path string, filter url.Value
 	return decodePage[T](answer, r.name)
 }
 
-// decodePage returns the list with this name in an answer, and how long it is on all pages together.
+// decodePage returns the list with this name in an answer, and how long it is on all pages
+// together.
 func decodePage[T any](answer map[string]json.RawMessage, name string) (page []T, total int, err error) {
 	if err := cmp.Or(json.Unmarshal(answer[name], &page), json.Unmarshal(answer["total_count"], &total)); err != nil {
 		return nil, 0, fmt.Errorf("decoding the list of %s: %w: use the same release of Tumbler here and on the node", name, err)
@@ -141,7 +147,8 @@ func (k *KMS) ManagedKeyVersions(ctx context.Context, id string) ([]ManagedKey, 
 	return k.ManagedKeys().list(ctx, k.ManagedKeys().path(id)+"/versions", nil)
 }
 
-// SyncManagedKey makes the keystores of a key agree with its vault, and returns what they have after their first answers.
+// SyncManagedKey makes the keystores of a key agree with its vault, and returns what they have
+// after their first answers.
 func (k *KMS) SyncManagedKey(ctx context.Context, id string) ([]KeyCopy, error) {
 	r := ChangeOptions{}.request(http.MethodPost, k.ManagedKeys().path(id)+"/sync_status_in_keystores")
 	r.effect = idempotent
@@ -149,7 +156,8 @@ func (k *KMS) SyncManagedKey(ctx context.Context, id string) ([]KeyCopy, error) 
 	return key.Copies, err
 }
 
-// SyncVault starts a sync of all keys of a vault. When Vault.Syncing is false again, it has ended. A key whose keystore has failed is then pending, and is tried again.
+// SyncVault starts a sync of all keys of a vault. When Vault.Syncing is false again, it has ended.
+// A key whose keystore has failed is then pending, and is tried again.
 func (k *KMS) SyncVault(ctx context.Context, id string) (Vault, error) {
 	return callFor[Vault](ctx, k, request{method: http.MethodPost, path: k.Vaults().path(id) + "/sync", effect: idempotent}, nil)
 }
@@ -164,7 +172,8 @@ func (k *KMS) Approve(ctx context.Context, id string) error {
 	return k.callVaults(ctx, request{method: http.MethodPost, path: k.Approvals().path(id) + "/approve", effect: nonIdempotent}, nil, nil)
 }
 
-// PendingApproval returns the id of the approval if err says that a change waits for one, and otherwise "".
+// PendingApproval returns the id of the approval if err says that a change waits for one, and
+// otherwise "".
 func PendingApproval(err error) string {
 	if e, ok := errors.AsType[*KMSError](err); ok && HasReason(e, "APPROVAL_REQUIRED_ERR") {
 		return e.Reasons[0].Target.Name
@@ -199,8 +208,10 @@ func callFor[T any](ctx context.Context, k *KMS, r request, body any) (result T,
 	return result, err
 }
 
-// callVaults sends a request to /api/v4. Nodes do not recognize a repeated request there. But names are unique, and an edition changes only once, so a request
-// can be repeated unless it is for any edition. If the repetition fails, the first request may be the cause, so the outcome stays unknown.
+// callVaults sends a request to /api/v4. Nodes do not recognize a repeated request there. But names
+// are unique, and an edition changes only once, so a request can be repeated unless it is for any
+// edition. If the repetition fails, the first request may be the cause, so the outcome stays
+// unknown.
 func (k *KMS) callVaults(ctx context.Context, r request, body, result any) error {
 	r.path, r.decodeError = vaultPrefix+r.path, decodeVaultError
 	if err := k.prepare(&r, body); err != nil {

@@ -78,7 +78,8 @@ type Keystore struct {
 	Closing  string   `json:"closing,omitempty"` // the mode with which it is being deleted
 }
 
-// KeystoreFields are the fields of a request for a keystore. A change of the connection needs the credentials too.
+// KeystoreFields are the fields of a request for a keystore. A change of the connection needs the
+// credentials too.
 type KeystoreFields struct {
 	Vault       Reference `json:"vault,omitzero"` // only for a new keystore
 	Name        string    `json:"name,omitempty"`

@@ -16,7 +16,8 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files: a change in them is a change of the wire format")
 
-// wireTypes returns the JSON types of the administration interface. The key of each is the name of its golden file.
+// wireTypes returns the JSON types of the administration interface. The key of each is the name of
+// its golden file.
 func wireTypes() map[string]any {
 	return map[string]any{
 		"status": &Status{}, "members": &Members{}, "bootstrapped": &BootstrapResult{}, "join_request": &JoinRequest{},
@@ -131,7 +132,8 @@ func fill(v reflect.Value, count *int) {
 	}
 }
 
-// FuzzErrorResponses checks that every answer that is not a success becomes an Error or a KMSError with a message.
+// FuzzErrorResponses checks that every answer that is not a success becomes an Error or a KMSError
+// with a message.
 func FuzzErrorResponses(f *testing.F) {
 	f.Add(409, []byte(`{"error":{"code":"order_open","message":"an order is open"}}`))
 	f.Add(409, []byte(`{"resources":[{"errorMsg":"no","reasons":[{"code":"X","message":"y","status":409}]}]}`))
@@ -151,7 +153,8 @@ func FuzzErrorResponses(f *testing.F) {
 	})
 }
 
-// FuzzResponses checks that an accepted answer encodes to the same JSON again. Unknown fields are allowed, since a later release may have more.
+// FuzzResponses checks that an accepted answer encodes to the same JSON again. Unknown fields are
+// allowed, since a later release may have more.
 func FuzzResponses(f *testing.F) {
 	f.Add([]byte(`{"state":"rewrapped","partitions":[{}],"units":[{"number":1}],"order":"ab"}`))
 	f.Add([]byte(`{"members":[{"number":1,"alive":true}],"cluster":{"feature_level":3}}`))

@@ -13,7 +13,8 @@ import (
 	"tumbler/overload"
 )
 
-// For a short operation, gRPC, reading the state, and the write to the audit log cost more than the cryptography. The operations of a batch share them.
+// For a short operation, gRPC, reading the state, and the write to the audit log cost more than the
+// cryptography. The operations of a batch share them.
 
 var actionOfFunction = map[ck.Function]kms.Action{
 	ck.Encrypt: kms.ActionEncrypt, ck.Decrypt: kms.ActionDecrypt, ck.Digest: kms.ActionDigest, ck.Sign: kms.ActionSign, ck.Verify: kms.ActionVerify,
@@ -22,8 +23,9 @@ var actionOfFunction = map[ck.Function]kms.Action{
 // longBatch is the time from which on a batch is worth waking other processors.
 const longBatch = 150 * time.Microsecond
 
-// batch does each operation like a call of its own, with its own authorization and its own entry in the audit log. A caller who may not sign does
-// not get here: the whole batch is rejected, with one entry. A role allows either all functions of a batch or none.
+// batch does each operation like a call of its own, with its own authorization and its own entry in
+// the audit log. A caller who may not sign does not get here: the whole batch is rejected, with one
+// entry. A role allows either all functions of a batch or none.
 func batch(r *request, in *wire.Operations) (*wire.Results, error) {
 	n := len(in.Operations)
 	if n == 0 || n > wire.MaxBatch {
@@ -67,7 +69,8 @@ func batch(r *request, in *wire.Operations) (*wire.Results, error) {
 	return &wire.Results{Results: results}, nil
 }
 
-// forEach calls do for the numbers below n. If the first call shows that they will take long, it uses all processors for the others.
+// forEach calls do for the numbers below n. If the first call shows that they will take long, it
+// uses all processors for the others.
 func forEach(n int, do func(i int)) {
 	start := time.Now()
 	do(0)

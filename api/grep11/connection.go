@@ -12,10 +12,12 @@ import (
 	"tumbler/overload"
 )
 
-// maxUnreadBytes is how many bytes of answers may wait for clients to read them. One caller gets at most half.
+// maxUnreadBytes is how many bytes of answers may wait for clients to read them. One caller gets at
+// most half.
 const maxUnreadBytes = 64 << 20
 
-// established passes connections to gRPC whose TLS handshake is complete, and lets the handlers find them.
+// established passes connections to gRPC whose TLS handshake is complete, and lets the handlers
+// find them.
 type established struct {
 	credentials.TransportCredentials
 	unread *overload.Budget
@@ -50,8 +52,9 @@ func (c *connection) Close() error {
 	return c.Conn.Close()
 }
 
-// counted returns what a handler must send for an answer, or overload.ErrBusy. gRPC takes an answer at once, and keeps it until the client reads it. So a client
-// that reads nothing could fill the node's memory, if large answers did not count until then.
+// counted returns what a handler must send for an answer, or overload.ErrBusy. gRPC takes an answer
+// at once, and keeps it until the client reads it. So a client that reads nothing could fill the
+// node's memory, if large answers did not count until then.
 func (c *connection) counted(caller string, answer proto.Message) (any, error) {
 	size := proto.Size(answer)
 	if mem.IsBelowBufferPoolingThreshold(size) { // gRPC would not say when it is done with it
@@ -67,7 +70,8 @@ func (c *connection) counted(caller string, answer proto.Message) (any, error) {
 	return a, nil
 }
 
-// unreadAnswer is an answer that counts for its caller. It is the mem.BufferPool of its own bytes, since gRPC returns them to their pool when it has sent them.
+// unreadAnswer is an answer that counts for its caller. It is the mem.BufferPool of its own bytes,
+// since gRPC returns them to their pool when it has sent them.
 type unreadAnswer struct {
 	message proto.Message
 	conn    *connection

@@ -20,7 +20,8 @@ import (
 // unit is the crypto unit, for an authorized call.
 type unit struct{ cryptounit.EP11 }
 
-// key returns the blob in a request: the bytes of version 1, or a blob of version 2. Of several blobs it prefers the one under the current master key.
+// key returns the blob in a request: the bytes of version 1, or a blob of version 2. Of several
+// blobs it prefers the one under the current master key.
 func (u unit) key(v1 []byte, v2 *wire.KeyBlob) []byte {
 	blobs := v2.GetKeyBlobs()
 	if len(v1) > 0 || len(blobs) == 0 {
@@ -47,7 +48,8 @@ func inUnit[In, Out any](name string, action kms.Action, do func(unit, *In) (*Ou
 	})
 }
 
-// use authorizes a call, and lets do work with the crypto unit. The audit log gets the name of the mechanism, or of the call if m is nil.
+// use authorizes a call, and lets do work with the crypto unit. The audit log gets the name of the
+// mechanism, or of the call if m is nil.
 func (r *request) use(action kms.Action, name string, m *wire.Mechanism, do func(cryptounit.EP11) error) error {
 	if m != nil {
 		name = mechanism.Name(m.Mechanism)
@@ -72,7 +74,8 @@ func (r *request) use(action kms.Action, name string, m *wire.Mechanism, do func
 	return err
 }
 
-// checkParameter returns an error if a mechanism has a kind of parameter that package wire lacks. m may be nil.
+// checkParameter returns an error if a mechanism has a kind of parameter that package wire lacks. m
+// may be nil.
 func checkParameter(m *wire.Mechanism) error {
 	if m == nil || len(m.ProtoReflect().GetUnknown()) == 0 {
 		return nil
@@ -127,13 +130,15 @@ func generateRandom(_ unit, in *wire.GenerateRandomRequest) (*wire.GenerateRando
 	return out, nil
 }
 
-// keyBlob returns a new key in the form of version 2. Its attributes include those of the template that only describe it, such as CKA_LABEL.
+// keyBlob returns a new key in the form of version 2. Its attributes include those of the template
+// that only describe it, such as CKA_LABEL.
 func keyBlob(key cryptounit.HeldKey, asked wire.Attributes) (*wire.KeyBlob, error) {
 	attributes, err := ck.NewObject(wire.TemplateOf(asked), key.Attributes)
 	return &wire.KeyBlob{KeyBlobID: key.ID[:], Attributes: wire.AttributesOf(attributes), KeyBlobs: [][]byte{key.Blob}}, err
 }
 
-// checkSum returns the check value of a secret key and its length in bits. For other keys they are zero.
+// checkSum returns the check value of a secret key and its length in bits. For other keys they are
+// zero.
 func checkSum(key cryptounit.HeldKey) []byte {
 	sum := make([]byte, wire.CheckSumSize-4, wire.CheckSumSize)
 	copy(sum, key.Attributes[ck.CKA_CHECK_VALUE])
@@ -179,7 +184,8 @@ func deriveKey(u unit, in *wire.DeriveKeyRequest) (*wire.DeriveKeyResponse, erro
 	return &wire.DeriveKeyResponse{NewKeyBytes: key.Blob, CheckSum: append(checkSum(key), ciphertext...), NewKey: blob}, cmp.Or(err, errBlob)
 }
 
-// getAttributes returns the attributes that the request names, in the form in which it names them. If it names none, the answer has all but the secret ones.
+// getAttributes returns the attributes that the request names, in the form in which it names them.
+// If it names none, the answer has all but the secret ones.
 func getAttributes(u unit, in *wire.GetAttributeValueRequest) (*wire.GetAttributeValueResponse, error) {
 	asked := slices.AppendSeq(slices.Collect(maps.Keys(in.Attributes)), maps.Keys(in.AttributesBytes))
 	all, err := u.Attributes(in.Object, slices.Contains(asked, uint64(ck.CKA_VALUE)))

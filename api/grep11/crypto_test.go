@@ -160,7 +160,8 @@ func TestAParameterThatTheServerDoesNotKnowIsRefused(t *testing.T) {
 	f.expect("DeriveKey", &wire.DeriveKeyRequest{Mech: odd, BaseKey: key}, ck.CKR_MECHANISM_INVALID)
 }
 
-// Without its attributes the module would make a session object of it, and the application would think that it is stored.
+// Without its attributes the module would make a session object of it, and the application would
+// think that it is stored.
 func TestPrivateDataWithAWrongAttributeIsRejected(t *testing.T) {
 	template := ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_DATA), ck.CKA_TOKEN: ck.Bool(true), ck.CKA_PRIVATE: ck.Bool(true), ck.CKA_VALUE: block, ck.CKA_TRUSTED: ck.Bool(true)}
 	newFixture(t).expect("Tokens.ImportKey", &wire.ImportKeyRequest{Template: wire.AttributesOf(template)}, ck.CKR_ATTRIBUTE_READ_ONLY)

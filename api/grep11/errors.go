@@ -56,7 +56,8 @@ var specialAnswers = []struct {
 	{kms.ErrQuarantined, answer{ck.CKR_IBM_BLOB_ERROR, codes.FailedPrecondition, false}},
 }
 
-// explain returns what the client gets for an error. An error with a return code of its own keeps it.
+// explain returns what the client gets for an error. An error with a return code of its own keeps
+// it.
 func explain(err error) *failure {
 	if e, ok := errors.AsType[*ck.Error](err); ok {
 		return &failure{answer{e.Code, codes.InvalidArgument, false}, e.Detail, http.StatusBadRequest, audit.Rejected, nil}

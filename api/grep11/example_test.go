@@ -25,7 +25,8 @@ func TestTheExampleOfTheDocumentRuns(t *testing.T) {
 	}
 }
 
-// encrypt generates an AES key, and encrypts with it. Store the blob: it is the only copy of the key.
+// encrypt generates an AES key, and encrypts with it. Store the blob: it is the only copy of the
+// key.
 func encrypt(ctx context.Context, conn *grpc.ClientConn, token string, plain []byte) (blob, ciphertext []byte, err error) {
 	const aesKeyGen, aesKeyWrapKWP, valueLen = 0x1080, 0x210b, 0x161 // CKM_AES_KEY_GEN, CKM_AES_KEY_WRAP_KWP, CKA_VALUE_LEN
 	ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)

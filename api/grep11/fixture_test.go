@@ -36,7 +36,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// paths has the path of each method, by the method's name. A method of the service Tokens has "Tokens." before its name.
+// paths has the path of each method, by the method's name. A method of the service Tokens has
+// "Tokens." before its name.
 var paths = func() map[string]string {
 	all := map[string]string{}
 	for path := range grep11.Actions() {
@@ -47,7 +48,8 @@ var paths = func() map[string]string {
 
 var methods = slices.Sorted(maps.Keys(paths))
 
-// fixture is a server with a connection to it, on which a Manager has authenticated. A copy can have another connection or caller.
+// fixture is a server with a connection to it, on which a Manager has authenticated. A copy can
+// have another connection or caller.
 type fixture struct {
 	t            testing.TB
 	cluster      *testcluster.Cluster
@@ -217,7 +219,8 @@ func (f fixture) newToken(label string) *wire.Session {
 	return officer
 }
 
-// requests returns a request for each method. They succeed in the order of methods, except Login, Logout and RewrapKeyBlob. session is in the token that they use.
+// requests returns a request for each method. They succeed in the order of methods, except Login,
+// Logout and RewrapKeyBlob. session is in the token that they use.
 func (f fixture) requests() (all map[string]proto.Message, session *wire.Session) {
 	key, session, object := f.newKey(ck.Template{ck.CKA_EXTRACTABLE: yes}), f.newToken("first"), newID()
 	blob, label := key.KeyBlobs[0], wire.AttributesOf(ck.Template{ck.CKA_LABEL: block})

@@ -9,8 +9,9 @@ import (
 	"tumbler/kms"
 )
 
-// maxFields is the largest number of fields in a request, with those of all messages in it. Each element of a list or map counts. A full batch has up to 1,024,
-// and an attribute has 4. The size of a request is not enough of a limit: a field of 2 bytes can take 150 bytes when it is decoded.
+// maxFields is the largest number of fields in a request, with those of all messages in it. Each
+// element of a list or map counts. A full batch has up to 1,024, and an attribute has 4. The size
+// of a request is not enough of a limit: a field of 2 bytes can take 150 bytes when it is decoded.
 const maxFields = 2048
 
 // rawMessage is a request that is not decoded yet. Its owner must free it.
@@ -37,7 +38,8 @@ func decode(b []byte, message proto.Message) error {
 	return nil
 }
 
-// fieldsLeft subtracts the number of fields in an encoded message from left. The result is negative if there are too many, or if the message is malformed.
+// fieldsLeft subtracts the number of fields in an encoded message from left. The result is negative
+// if there are too many, or if the message is malformed.
 func fieldsLeft(b []byte, of protoreflect.MessageDescriptor, left int) int {
 	for len(b) > 0 && left >= 0 {
 		number, kind, tagSize := protowire.ConsumeTag(b)

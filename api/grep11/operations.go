@@ -8,7 +8,8 @@ import (
 	"tumbler/kms"
 )
 
-// An operation has three forms: Init and then one call with all data; Init, any number of Updates, and Final; or a single call.
+// An operation has three forms: Init and then one call with all data; Init, any number of Updates,
+// and Final; or a single call.
 
 func digestMethods() []method {
 	return []method{

@@ -1,10 +1,13 @@
-// Package grep11 serves GREP11 over gRPC, and the calls that the PKCS #11 module needs besides. It parses a request, calls package ep11, which decides what is
-// allowed, and writes the answer. Package wire has the messages.
+// Package grep11 serves GREP11 over gRPC, and the calls that the PKCS #11 module needs besides. It
+// parses a request, calls package ep11, which decides what is allowed, and writes the answer.
+// Package wire has the messages.
 //
 // It promises:
-//   - It reads the message of a call only for a caller who may make the call, and decodes no message with more than maxFields fields.
+//   - It reads the message of a call only for a caller who may make the call, and decodes no
+//     message with more than maxFields fields.
 //   - Every call is in the audit log before it is answered.
-//   - An error has exactly one detail, a wire.Grep11Error. Only errors of gRPC itself, such as for a message that is too large, have none.
+//   - An error has exactly one detail, a wire.Grep11Error. Only errors of gRPC itself, such as for
+//     a message that is too large, have none.
 package grep11
 
 import (
@@ -43,7 +46,8 @@ type Config struct {
 	Instance string       // id of the instance, which calls need not name
 	Logger   hclog.Logger // gets lines about calls that this node or the cluster could not serve, at a limited rate
 
-	// RejectReason returns the error with which this node rejects every call now, or nil if it serves calls.
+	// RejectReason returns the error with which this node rejects every call now, or nil if it
+	// serves calls.
 	RejectReason func() *kms.Error
 	// OnCall is called after each call, with the HTTP status that stands for its result.
 	OnCall func(action kms.Action, status int, took time.Duration)
@@ -78,7 +82,8 @@ func New(c Config) *Server {
 		grpc.StaticConnWindowSize(1<<20),
 		grpc.NumStreamWorkers(uint32(4*overload.Processors())), // new goroutines would have to grow their stacks for each call
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
-		// The age ends calls whose clients never read the answer. Clients connect again without an error.
+		// The age ends calls whose clients never read the answer. Clients connect again without an
+		// error.
 		grpc.KeepaliveParams(keepalive.ServerParameters{
 			Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionAge: 10 * time.Minute, MaxConnectionAgeGrace: 5 * time.Minute,
 		}),
@@ -95,7 +100,8 @@ func New(c Config) *Server {
 	return s
 }
 
-// Serve serves the connections of a listener that has done their TLS handshakes. It returns after Close.
+// Serve serves the connections of a listener that has done their TLS handshakes. It returns after
+// Close.
 func (s *Server) Serve(l *overload.Listener) error { return s.grpc.Serve(l) }
 
 // Close stops the server. It waits until the running calls are done, but not longer than timeout.
@@ -226,13 +232,15 @@ func (s *Server) callerOf(ctx context.Context, address string) kms.Caller {
 	return c
 }
 
-// header returns a value in the metadata. Several values are joined, which makes none of them valid.
+// header returns a value in the metadata. Several values are joined, which makes none of them
+// valid.
 func header(ctx context.Context, name string) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, name), " , ")
 }
 
-// receive counts the call for the limits of its caller, and reads its message. Package ep11 authorizes every call. It is also authorized here, before memory is
-// reserved for the message. Otherwise a stranger or a deleted API key could use up that memory.
+// receive counts the call for the limits of its caller, and reads its message. Package ep11
+// authorizes every call. It is also authorized here, before memory is reserved for the message.
+// Otherwise a stranger or a deleted API key could use up that memory.
 func (r *request) receive(m method, conn *connection, limits *overload.Call, stream grpc.ServerStream, message any) error {
 	caller, err := r.KMS.Authorize(r.ctx, r.caller, m.action, "")
 	if err != nil {
@@ -258,7 +266,8 @@ func (r *request) receive(m method, conn *connection, limits *overload.Call, str
 	return limits.Admit(r.ctx, caller, overload.Cost{Heavy: m.heavy})
 }
 
-// end writes the result of a call to the audit log. It returns what the client gets instead of the answer, or nil.
+// end writes the result of a call to the audit log. It returns what the client gets instead of the
+// answer, or nil.
 func (r *request) end(err error) *failure {
 	if r.entry == nil { // a batch, whose operations have ended by themselves
 		if err != nil {

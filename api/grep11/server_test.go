@@ -145,7 +145,8 @@ func TestEachMethodNeedsItsRole(t *testing.T) {
 	}
 }
 
-// TestTheMessageOfAStrangerIsNotRead sends no message, so a server that waits for one does not answer.
+// TestTheMessageOfAStrangerIsNotRead sends no message, so a server that waits for one does not
+// answer.
 func TestTheMessageOfAStrangerIsNotRead(t *testing.T) {
 	f := newFixture(t).reconnected().anonymous()
 	ctx, cancel := f.context()
@@ -159,7 +160,8 @@ func TestTheMessageOfAStrangerIsNotRead(t *testing.T) {
 	}
 }
 
-// TestMessagesThatDoNotArriveTakeBoundedMemory opens more calls than the node may read at once, since each could have the largest message.
+// TestMessagesThatDoNotArriveTakeBoundedMemory opens more calls than the node may read at once,
+// since each could have the largest message.
 func TestMessagesThatDoNotArriveTakeBoundedMemory(t *testing.T) {
 	f := newFixture(t)
 	other := f.reconnected().as(fsm.Grant{Role: string(kms.RoleKeyOperator)})
@@ -249,7 +251,8 @@ func TestAnErrorSaysWhetherToRetry(t *testing.T) {
 	}
 }
 
-// FuzzRequests sends any bytes to a method: alone, or after a valid request, whose fields they then replace.
+// FuzzRequests sends any bytes to a method: alone, or after a valid request, whose fields they then
+// replace.
 func FuzzRequests(fuzz *testing.F) {
 	f := newFixture(fuzz)
 	requests, _ := f.requests()

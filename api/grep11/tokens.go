@@ -21,7 +21,8 @@ func tokenMethods() []method {
 		rpc("ResetToken", kms.ActionResetToken, func(r *request, in *wire.InitTokenRequest) (*wire.Empty, error) {
 			return &wire.Empty{}, r.EP11.ResetToken(r.ctx, r.caller, kms.FormatID(idOf(in.ID)), in.OfficerPIN, in.Label, idOf(in.RequestID))
 		}),
-		// The action of the next two depends on the user, which is in the message. Both users may list tokens.
+		// The action of the next two depends on the user, which is in the message. Both users may
+		// list tokens.
 		rpc("Login", kms.ActionListTokens, login),
 		rpc("SetPIN", kms.ActionListTokens, func(r *request, in *wire.PINRequest) (*wire.Session, error) {
 			ticket, err := r.EP11.SetPIN(r.ctx, r.caller, loginOf(in.Session).Token, ck.User(in.User), in.PIN, pinChangeOf(in))
@@ -45,7 +46,8 @@ func tokenMethods() []method {
 	}
 }
 
-// idOf returns the id in a message. If it has another size, the result is zero, which nothing has as its id.
+// idOf returns the id in a message. If it has another size, the result is zero, which nothing has
+// as its id.
 func idOf(b []byte) (id fsm.ID) {
 	if len(b) == len(id) {
 		copy(id[:], b)

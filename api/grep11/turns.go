@@ -6,14 +6,18 @@ import (
 	"tumbler/overload"
 )
 
-// An operation with a slow key, such as one of RSA or Brainpool, computes for up to 50 ms, and a connection can bring 8,192 operations at once. So they take turns.
-// So does unwrapping a key that may turn out to be slow. An operation with a quick key needs no turn. But the answer to a batch waits for its slowest operation.
+// An operation with a slow key, such as one of RSA or Brainpool, computes for up to 50 ms, and a
+// connection can bring 8,192 operations at once. So they take turns. So does unwrapping a key that
+// may turn out to be slow. An operation with a quick key needs no turn. But the answer to a batch
+// waits for its slowest operation.
 
-// turnTimeout is how long an operation waits for its turn. For a batch it is the time in which its slow operations must begin. It is shorter than the module
-// waits for an answer, so the module gets the finished operations, and sends only the others again.
+// turnTimeout is how long an operation waits for its turn. For a batch it is the time in which its
+// slow operations must begin. It is shorter than the module waits for an answer, so the module gets
+// the finished operations, and sends only the others again.
 const turnTimeout = 2 * time.Second
 
-// newTurns returns the budget for slow operations. One caller gets half of it, which keeps all processors busy.
+// newTurns returns the budget for slow operations. One caller gets half of it, which keeps all
+// processors busy.
 func newTurns() *overload.Budget { return overload.NewBudget(int64(2 * (overload.Processors() + 1))) }
 
 // turn is the right of one call to use slow keys.
@@ -22,7 +26,8 @@ type turn struct {
 	isHeld, rejected bool
 }
 
-// WaitForTurn implements cryptounit.Turns. It returns overload.ErrBusy if the time is over, or the client has left.
+// WaitForTurn implements cryptounit.Turns. It returns overload.ErrBusy if the time is over, or the
+// client has left.
 func (r *request) WaitForTurn() error {
 	if r.turn.isHeld {
 		return nil

@@ -104,8 +104,8 @@ func TestEveryCallIsAudited(t *testing.T) {
 	}
 }
 
-// TestFailedCallKeepsItsCallerInTheAuditLog records an event without a caller after one with a caller. This happens when the cluster loses its leader during a
-// call.
+// TestFailedCallKeepsItsCallerInTheAuditLog records an event without a caller after one with a
+// caller. This happens when the cluster loses its leader during a call.
 func TestFailedCallKeepsItsCallerInTheAuditLog(t *testing.T) {
 	log, dir := audittest.Open(t)
 	entry := log.Begin("unknown", "cid", "127.0.0.1:1000")
@@ -123,7 +123,8 @@ func TestFailedCallKeepsItsCallerInTheAuditLog(t *testing.T) {
 	}
 }
 
-// auditingProposer writes the entry of a change to the audit log before it makes the change, as a node does.
+// auditingProposer writes the entry of a change to the audit log before it makes the change, as a
+// node does.
 type auditingProposer struct{ *testcluster.Node }
 
 func (s auditingProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
@@ -135,8 +136,8 @@ func (s auditingProposer) Propose(ctx context.Context, command fsm.Command) (fsm
 	return s.Node.Propose(ctx, command)
 }
 
-// TestCreatingSystemKeysAddsNoAuditEntry requests the first token of a cluster. The service then creates the system internal keys, before it has authenticated
-// the caller.
+// TestCreatingSystemKeysAddsNoAuditEntry requests the first token of a cluster. The service then
+// creates the system internal keys, before it has authenticated the caller.
 func TestCreatingSystemKeysAddsNoAuditEntry(t *testing.T) {
 	cluster := testcluster.New(t, testcluster.Options{})
 	node := cluster.Nodes[0]

@@ -145,7 +145,8 @@ func TestTokenForm(t *testing.T) {
 // variableParts matches ids and times, which differ in each run.
 var variableParts = regexp.MustCompile(`[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}|\d{4}-\d\d-\d\dT[0-9:.]+Z`)
 
-// TestGoldenResponses fails if an answer changes, since clients depend on the answers. With UPDATE_GOLDEN=1 it writes the golden file again.
+// TestGoldenResponses fails if an answer changes, since clients depend on the answers.
+// With UPDATE_GOLDEN=1 it writes the golden file again.
 func TestGoldenResponses(t *testing.T) {
 	s := newTestServer(t)
 	created := s.sendAs(kms.RoleWriter, "POST", "/api/v2/keys", keyBodyWith(t,
@@ -185,7 +186,8 @@ func TestGoldenResponses(t *testing.T) {
 	}
 }
 
-// TestValuesAreUsedAsGiven checks that the service uses every value exactly as the caller gave it, or rejects the request.
+// TestValuesAreUsedAsGiven checks that the service uses every value exactly as the caller gave it,
+// or rejects the request.
 func TestValuesAreUsedAsGiven(t *testing.T) {
 	s := newTestServer(t)
 	bulk := func(fields string) string { return keyBodyWith(t, `"name":"root",`+fields) }

@@ -167,7 +167,8 @@ func TestIBMClientSurprises(t *testing.T) {
 	}
 }
 
-// TestIBMClientDuringMasterKeyRotation checks that a rejected call has status 409. IBM's client repeats a call for minutes if the status is 500 or more.
+// TestIBMClientDuringMasterKeyRotation checks that a rejected call has status 409. IBM's client
+// repeats a call for minutes if the status is 500 or more.
 func TestIBMClientDuringMasterKeyRotation(t *testing.T) {
 	s := newTestServer(t)
 	ctx := t.Context()

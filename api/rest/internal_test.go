@@ -28,7 +28,8 @@ type tokenResponse struct {
 	AccessToken string `json:"access_token"`
 }
 
-// newServerWithAPIKey returns a server, the secret of an API key, and the directory of the audit log.
+// newServerWithAPIKey returns a server, the secret of an API key, and the directory of the audit
+// log.
 func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, secret, auditDir string) {
 	t.Helper()
 	cluster := testcluster.New(t, testcluster.Options{})
@@ -45,7 +46,8 @@ func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, secret, a
 	return server, secret, auditDir
 }
 
-// TestCallerRejectedDuringOverloadIsAudited rejects callers because of overload. The audit log names only those whose tokens the node has checked before.
+// TestCallerRejectedDuringOverloadIsAudited rejects callers because of overload. The audit log
+// names only those whose tokens the node has checked before.
 func TestCallerRejectedDuringOverloadIsAudited(t *testing.T) {
 	server, secret, dir := newServerWithAPIKey(t, kms.RoleReader)
 	for _, isKnown := range []bool{false, true} {
@@ -81,7 +83,8 @@ const (
 	registrationBody   = `{"metadata":{"collectionType":"application/vnd.ibm.kms.registration_input+json"},"resources":[{"description":"d","preventKeyDeletion":true}]}`
 )
 
-// FuzzRequests sends any body to every endpoint that takes one, except the slow one for import tokens, as a Manager. The answer must be JSON, and never an internal error.
+// FuzzRequests sends any body to every endpoint that takes one, except the slow one for import
+// tokens, as a Manager. The answer must be JSON, and never an internal error.
 func FuzzRequests(f *testing.F) {
 	server, secret, _ := newServerWithAPIKey(f, kms.RoleManager)
 	form := "grant_type=urn%3Aibm%3Aparams%3Aoauth%3Agrant-type%3Aapikey&apikey="

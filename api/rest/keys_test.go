@@ -55,7 +55,8 @@ func TestBulkCreate(t *testing.T) {
 	}
 }
 
-// TestQuarantinedMaterialIsRestored restores the material of a key. This needs the same material, and a ciphertext to check the material with.
+// TestQuarantinedMaterialIsRestored restores the material of a key. This needs the same material,
+// and a ciphertext to check the material with.
 func TestQuarantinedMaterialIsRestored(t *testing.T) {
 	s := newTestServer(t)
 	var made struct{ Resources []struct{ ID string } }

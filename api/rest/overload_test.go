@@ -48,8 +48,8 @@ func readResponse(t *testing.T, conn *tls.Conn) *http.Response {
 	return answer
 }
 
-// TestBodyOfUnauthorizedCallerIsNotRead sends a part of a body without a valid token. The server must answer before the rest has arrived, and close the
-// connection.
+// TestBodyOfUnauthorizedCallerIsNotRead sends a part of a body without a valid token. The server
+// must answer before the rest has arrived, and close the connection.
 func TestBodyOfUnauthorizedCallerIsNotRead(t *testing.T) {
 	s := newTestServer(t)
 	for name, test := range map[string]struct {
@@ -67,7 +67,8 @@ func TestBodyOfUnauthorizedCallerIsNotRead(t *testing.T) {
 	}
 }
 
-// TestCallerWithTooManyRequestsIsRejected checks that a caller with too many requests is rejected, and that other callers are served.
+// TestCallerWithTooManyRequestsIsRejected checks that a caller with too many requests is rejected,
+// and that other callers are served.
 func TestCallerWithTooManyRequestsIsRejected(t *testing.T) {
 	s := newTestServer(t)
 	writer, other := s.token(kms.RoleWriter), s.token(kms.RoleManager)
@@ -88,7 +89,8 @@ func TestCallerWithTooManyRequestsIsRejected(t *testing.T) {
 	}
 }
 
-// TestOneCallerCannotBlockLongCallsOfOthers blocks many bulk creates of one caller. Another caller can still list keys.
+// TestOneCallerCannotBlockLongCallsOfOthers blocks many bulk creates of one caller. Another caller
+// can still list keys.
 func TestOneCallerCannotBlockLongCallsOfOthers(t *testing.T) {
 	s := newTestServer(t)
 	writer, other := s.token(kms.RoleWriter), s.token(kms.RoleManager)
@@ -130,7 +132,8 @@ func TestOneCallerCannotBlockLongCallsOfOthers(t *testing.T) {
 	}
 }
 
-// TestErrorLogIsRateLimited checks that a node logs at most ten failed requests per second. Only authenticated callers can exceed this limit for a moment.
+// TestErrorLogIsRateLimited checks that a node logs at most ten failed requests per second. Only
+// authenticated callers can exceed this limit for a moment.
 func TestErrorLogIsRateLimited(t *testing.T) {
 	s := newTestServer(t)
 	s.token(kms.RoleWriter)
@@ -167,7 +170,8 @@ func TestErrorLogIsRateLimited(t *testing.T) {
 	}
 }
 
-// TestSlowReadersDoNotBlockListsOfOthers lets callers request lists without reading the answers. Other callers must still get their lists.
+// TestSlowReadersDoNotBlockListsOfOthers lets callers request lists without reading the answers.
+// Other callers must still get their lists.
 func TestSlowReadersDoNotBlockListsOfOthers(t *testing.T) {
 	s := newTestServer(t)
 	tags := strings.Repeat(`,"`+strings.Repeat("x", 90)+`"`, 30)[1:]

@@ -90,7 +90,8 @@ func TestARoleForOnePKCS11TokenSeesNoOther(t *testing.T) {
 	}
 }
 
-// TestAPKCS11TokenIsChangedOnceIfAnAnswerIsLost breaks the connection after the first creation, and after the first deletion.
+// TestAPKCS11TokenIsChangedOnceIfAnAnswerIsLost breaks the connection after the first creation, and
+// after the first deletion.
 func TestAPKCS11TokenIsChangedOnceIfAnAnswerIsLost(t *testing.T) {
 	s, ctx := newTestServer(t), t.Context()
 	var seen sync.Map

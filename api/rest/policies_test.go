@@ -11,7 +11,8 @@ import (
 	"tumbler/kms"
 )
 
-// TestInvalidChangesAreRejectedWhole sends requests of which one part is wrong. Afterwards the key and the instance must have no policy.
+// TestInvalidChangesAreRejectedWhole sends requests of which one part is wrong. Afterwards the key
+// and the instance must have no policy.
 func TestInvalidChangesAreRejectedWhole(t *testing.T) {
 	s := newTestServer(t)
 	s.sendAs(kms.RoleManager, "POST", "/api/v2/keys", keyBodyWith(t, `"name":"root","aliases":["root"]`))
@@ -61,7 +62,8 @@ func TestInvalidChangesAreRejectedWhole(t *testing.T) {
 	}
 }
 
-// TestPoliciesKeepTheirAttributes switches policies off and on. It also checks that the audit log has every allowed network, however many there are.
+// TestPoliciesKeepTheirAttributes switches policies off and on. It also checks that the audit log
+// has every allowed network, however many there are.
 func TestPoliciesKeepTheirAttributes(t *testing.T) {
 	s := newTestServer(t)
 	for name, attributes := range map[string]string{

@@ -42,10 +42,12 @@ type Config struct {
 	EP11         *ep11.Service         // serves the PKCS #11 tokens; nil: a new one
 	Orchestrator *orchestrator.Service // serves /api/v4; nil: there are no such paths
 	Instance     string                // id of the instance, which requests to /api/v4 and /v1 do not name
-	// Overview returns what this node knows about the cluster, for /api/v4/master_key_rotation and /api/v4/notifications; nil: there are no such paths.
+	// Overview returns what this node knows about the cluster, for /api/v4/master_key_rotation and
+	// /api/v4/notifications; nil: there are no such paths.
 	Overview func(context.Context) (client.Overview, error)
 
-	// RejectReason returns the error with which this node rejects every request now, or nil if it serves requests. RejectReason may be nil.
+	// RejectReason returns the error with which this node rejects every request now, or nil if it
+	// serves requests. RejectReason may be nil.
 	RejectReason func() *kms.Error
 }
 
@@ -140,7 +142,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mux.ServeHTTP(w, r)
 }
 
-// registerEndpoints registers a handler for each endpoint, and handlers that answer to all other methods and paths with an error.
+// registerEndpoints registers a handler for each endpoint, and handlers that answer to all other
+// methods and paths with an error.
 func (s *Server) registerEndpoints() {
 	handlers := map[string]map[string]http.HandlerFunc{} // by path and method
 	for _, p := range s.protocols {

@@ -35,7 +35,8 @@ func (v vault) publicKey(key, version string) crypto.PublicKey {
 	return ed25519.PublicKey(raw)
 }
 
-// isSignature verifies a signature of version 1 with the standard library. Ed25519 has the whole message as its digest.
+// isSignature verifies a signature of version 1 with the standard library. Ed25519 has the whole
+// message as its digest.
 func isSignature(public crypto.PublicKey, hash crypto.Hash, digest []byte, text, variant string) bool {
 	encoding := map[bool]*base64.Encoding{false: base64.StdEncoding, true: base64.RawURLEncoding}[variant == "jws"]
 	signature, _ := encoding.DecodeString(strings.TrimPrefix(text, "vault:v1:")) // a part of a signature does not verify

@@ -20,7 +20,8 @@ import (
 	"tumbler/kms"
 )
 
-// vault is a client of the transit interface. Its paths are relative to /v1/transit/, unless they begin with a slash.
+// vault is a client of the transit interface. Its paths are relative to /v1/transit/, unless they
+// begin with a slash.
 type vault struct {
 	*testServer
 	vaultToken, namespace string
@@ -35,7 +36,8 @@ type vaultAnswer struct {
 
 func (a vaultAnswer) text(field string) string { return fmt.Sprint(a.Data[field]) }
 
-// newVault returns the client of a Manager. It has the root key "root" and the signing key "signer".
+// newVault returns the client of a Manager. It has the root key "root" and the signing key
+// "signer".
 func newVault(t *testing.T) vault {
 	t.Helper()
 	t.Parallel()
@@ -231,7 +233,8 @@ func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
 	v.wantError("hmac/root", object{"input": tooLarge}, 400, "the limit is")
 }
 
-// TestImportedKeyDecryptsWhatVaultEncrypted has two versions of a key that Vault 1.21 has exported, and ciphertexts that it has made.
+// TestImportedKeyDecryptsWhatVaultEncrypted has two versions of a key that Vault 1.21 has exported,
+// and ciphertexts that it has made.
 func TestImportedKeyDecryptsWhatVaultEncrypted(t *testing.T) {
 	v := newVault(t)
 	material := func(text string) []byte {
@@ -286,7 +289,8 @@ func TestBatchSucceedsOrFailsAsAWhole(t *testing.T) {
 	v.wantError("encrypt/root", object{"batch_input": tooMany}, 400, "1001 items")
 }
 
-// TestItemsOfABatchShareTheContext does not run in parallel, since it measures the memory of the process.
+// TestItemsOfABatchShareTheContext does not run in parallel, since it measures the memory of the
+// process.
 func TestItemsOfABatchShareTheContext(t *testing.T) {
 	v := vault{testServer: newTestServer(t)}.as(fsm.Grant{Role: "Reader"})
 	for path, item := range map[string]object{"encrypt": {"plaintext": ""}, "decrypt": {"ciphertext": "vault:v1:"}, "rewrap": {"ciphertext": "vault:v1:"}} {

@@ -84,8 +84,8 @@ func TestTumblerClient(t *testing.T) {
 	}
 }
 
-// TestSearchFindsLiteralText checks that a search finds exactly the keys with the given text, even if the text looks like a prefix such as "not:". A script may
-// delete all keys that a search finds.
+// TestSearchFindsLiteralText checks that a search finds exactly the keys with the given text, even
+// if the text looks like a prefix such as "not:". A script may delete all keys that a search finds.
 func TestSearchFindsLiteralText(t *testing.T) {
 	s, ctx := newTestServer(t), t.Context()
 	c := s.tumblerClient(s.listener, s.secret(kms.RoleWriter))
@@ -108,7 +108,8 @@ func TestSearchFindsLiteralText(t *testing.T) {
 	}
 }
 
-// listenerThatLosesResponses returns a listener that loses the first answer to each change, and then calls lost.
+// listenerThatLosesResponses returns a listener that loses the first answer to each change, and
+// then calls lost.
 func (s *testServer) listenerThatLosesResponses(lost func()) *httptest.Server {
 	serve, answered := s.listener.Config.Handler, sync.Map{}
 	listener := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -123,8 +124,8 @@ func (s *testServer) listenerThatLosesResponses(lost func()) *httptest.Server {
 	return listener
 }
 
-// TestRejectedRetryReportsUnknownOutcome loses the answer to a change that was made. When the client repeats the request, the caller no longer has the
-// necessary role.
+// TestRejectedRetryReportsUnknownOutcome loses the answer to a change that was made. When the
+// client repeats the request, the caller no longer has the necessary role.
 func TestRejectedRetryReportsUnknownOutcome(t *testing.T) {
 	s, ctx := newTestServer(t), t.Context()
 	listener := s.listenerThatLosesResponses(func() { s.clock.Store(int64(2 * time.Minute)) })

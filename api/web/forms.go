@@ -21,8 +21,8 @@ import (
 	"tumbler/orchestrator"
 )
 
-// formKind has the words of a form. The template with the name of the form and the prefix "fields-" has its text and its fields. Server.pages says where it is
-// sent, and which role it needs.
+// formKind has the words of a form. The template with the name of the form and the prefix "fields-"
+// has its text and its fields. Server.pages says where it is sent, and which role it needs.
 type formKind struct {
 	Button  string // the button on the page. If it ends with "…", it opens a dialog; otherwise it sends the form
 	title   string // $x is the value of the field x
@@ -63,7 +63,8 @@ var formKinds = map[string]formKind{
 	"create-token":       {"Create import token…", "Create an import token", "Create import token", false, "", "create"},
 	"retrieve-token":     {"Retrieve…", "Retrieve the import token?", "Retrieve import token", false, "", ""},
 
-	// The next forms, except the first, also have the hidden fields etag and vault: see vaultPage.addFor.
+	// The next forms, except the first, also have the hidden fields etag and vault: see
+	// vaultPage.addFor.
 	"create-vault": {"Create vault…", "Create a vault", "Create vault", false, "", "create"},
 	"edit-vault":   {"Change settings…", "Settings of the vault", "Change vault", false, "", ""},
 	"delete-vault": {"Delete vault…", "Delete the vault $name?", "Delete vault", true, "name", ""},
@@ -95,7 +96,8 @@ var formKinds = map[string]formKind{
 	"delete-managed": {"Delete…", "Delete $name?", "Delete key", true, "name", ""},
 }
 
-// form is a form that changes something. It is in a dialog, or on a page of its own if it was rejected.
+// form is a form that changes something. It is in a dialog, or on a page of its own if it was
+// rejected.
 type form struct {
 	formKind
 	Values   url.Values // what the fields have
@@ -119,7 +121,8 @@ type form struct {
 // Get returns the value of a field.
 func (f *form) Get(name string) string { return f.Values.Get(name) }
 
-// Lines returns the value of a text area. Browsers send its line ends as \r\n, and theme.Execute would escape the \r.
+// Lines returns the value of a text area. Browsers send its line ends as \r\n, and theme.Execute
+// would escape the \r.
 func (f *form) Lines(name string) string { return strings.ReplaceAll(f.Get(name), "\r", "") }
 
 // Title returns the headline of the form.
@@ -140,7 +143,8 @@ func (f *form) Pattern() string { return regexp.QuoteMeta(f.Get("name")) }
 // Hints returns the choices that the caller has in this form.
 func (f *form) Hints() kms.Hints { return f.s.hints(f.r, f.s.formRoutes[f.Name].Action) }
 
-// Needs returns the role that the caller lacks for an action that is not for one key, as a sentence, or "".
+// Needs returns the role that the caller lacks for an action that is not for one key, as a
+// sentence, or "".
 func (f *form) Needs(action kms.Action) string { return f.s.missingRole(f.r, action, "") }
 
 // Intervals returns the words for each interval of a rotation policy, by the number of months.
@@ -193,7 +197,8 @@ type formPage struct {
 	key      kms.Key // the key that all forms are for; zero: none
 }
 
-// newFormPage returns a page in a section of the side bar. Callers whose roles are only for some keys do not learn how many others there are.
+// newFormPage returns a page in a section of the side bar. Callers whose roles are only for some
+// keys do not learn how many others there are.
 func (s *Server) newFormPage(r *request, section, title string) (*formPage, error) {
 	o, err := s.Cluster.Overview(r.Context())
 	seesCluster := s.missingRole(r, kms.ActionClusterRead, "") == ""
@@ -207,7 +212,8 @@ func (s *Server) newFormPage(r *request, section, title string) (*formPage, erro
 	return p, err
 }
 
-// add adds a form to the page. obstacle says why nobody can send it now, or is "". fields are names and values, in turns.
+// add adds a form to the page. obstacle says why nobody can send it now, or is "". fields are names
+// and values, in turns.
 func (p *formPage) add(name, obstacle string, fields ...string) *form {
 	route := p.s.formRoutes[name]
 	f := &form{formKind: formKinds[name], Values: url.Values{}, Name: name, Dialog: name, ID: audit.CorrelationID(""),
@@ -233,7 +239,8 @@ func (p *formPage) Form(name string) *form {
 	return nil
 }
 
-// Why returns the reasons why forms with these names are disabled, each once, after the buttons for which it holds.
+// Why returns the reasons why forms with these names are disabled, each once, after the buttons for
+// which it holds.
 func (p *formPage) Why(names ...string) (lines []string) {
 	buttons := map[string][]string{}
 	for _, name := range names {
@@ -247,7 +254,8 @@ func (p *formPage) Why(names ...string) (lines []string) {
 	return lines
 }
 
-// missingRole says which role the caller lacks for an action, or returns "". key is the id of the key that the action is for, or "".
+// missingRole says which role the caller lacks for an action, or returns "". key is the id of the
+// key that the action is for, or "".
 func (s *Server) missingRole(r *request, action kms.Action, key string) string {
 	return when(!s.Service.MayDo(r.Context(), r.caller, action, key), roleFor(action))
 }
@@ -318,8 +326,8 @@ type rejectedFormPage struct {
 	Back string // URL of the page that has the form
 }
 
-// failForm answers a form that failed with the same form and the reason. Sent again, the form changes nothing twice. If the form cannot help, failForm calls
-// fail.
+// failForm answers a form that failed with the same form and the reason. Sent again, the form
+// changes nothing twice. If the form cannot help, failForm calls fail.
 func (s *Server) failForm(w http.ResponseWriter, r *request, name string, err error) {
 	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, kms.ErrKeyNotFound, orchestrator.ErrNotFound}
 	route, key := s.formRoutes[name], r.PathValue("key")

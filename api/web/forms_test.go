@@ -32,8 +32,9 @@ var (
 	valuePattern = regexp.MustCompile(`value="([^"]*)"`)
 )
 
-// send fills in and sends the first form of a page whose address ends with suffix. fields are names and values; "" unchecks a checkbox. The other fields keep
-// what the page has put into them. So the test fails if the page does not offer the form, or one of the fields.
+// send fills in and sends the first form of a page whose address ends with suffix. fields are names
+// and values; "" unchecks a checkbox. The other fields keep what the page has put into them. So the
+// test fails if the page does not offer the form, or one of the fields.
 func (b *browser) send(p page, suffix string, fields ...string) page {
 	b.t.Helper()
 	for _, form := range formPattern.FindAllStringSubmatch(p.text, -1) {
@@ -54,7 +55,8 @@ func (b *browser) send(p page, suffix string, fields ...string) page {
 	return p
 }
 
-// presetValue returns the name and the value that a browser sends for a match of fieldPattern, or nothing.
+// presetValue returns the name and the value that a browser sends for a match of fieldPattern, or
+// nothing.
 func presetValue(field []string) []string {
 	attributes, value := field[2]+field[4], field[5]
 	isChoice := strings.Contains(attributes, `"checkbox"`) || strings.Contains(attributes, `"radio"`)

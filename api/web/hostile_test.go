@@ -49,7 +49,8 @@ func (b *browser) listen() *bufio.Reader {
 	return bufio.NewReader(answer.Body)
 }
 
-// TestTextFromOthers shows text that other nodes and people have chosen. It must stay text, and must not end an event early.
+// TestTextFromOthers shows text that other nodes and people have chosen. It must stay text, and
+// must not end an event early.
 func TestTextFromOthers(t *testing.T) {
 	s, cluster := newChangedCluster(t)
 	s.createKeys(3)
@@ -85,8 +86,8 @@ func TestTextFromOthers(t *testing.T) {
 	}
 }
 
-// TestFaultInAPage checks that a fault in the code of the overview does not end the process, which also serves programs. It ends the live updates: their pages say
-// so, and ask again.
+// TestFaultInAPage checks that a fault in the code of the overview does not end the process, which
+// also serves programs. It ends the live updates: their pages say so, and ask again.
 func TestFaultInAPage(t *testing.T) {
 	s, cluster := newChangedCluster(t)
 	b := s.signInAs(kms.RoleReader)
@@ -112,7 +113,8 @@ func TestFaultInAPage(t *testing.T) {
 	}
 }
 
-// TestPagesShareOneOverview loads the overview many times at once. The node must read the state only a few times for that.
+// TestPagesShareOneOverview loads the overview many times at once. The node must read the state
+// only a few times for that.
 func TestPagesShareOneOverview(t *testing.T) {
 	s, cluster := newChangedCluster(t)
 	b := s.signInAs(kms.RoleReader)
@@ -133,7 +135,8 @@ func TestPagesShareOneOverview(t *testing.T) {
 	}
 }
 
-// TestOldAndForeignSessions uses a session after its end, and the session of another cluster with the same instance and API key.
+// TestOldAndForeignSessions uses a session after its end, and the session of another cluster with
+// the same instance and API key.
 func TestOldAndForeignSessions(t *testing.T) {
 	s := newTestServer(t, testcluster.Options{})
 	b := s.signInAs(kms.RoleReader)
@@ -151,7 +154,8 @@ func TestOldAndForeignSessions(t *testing.T) {
 	}
 }
 
-// TestUnknownOutcome sends a form again after an error that does not say whether the key was created.
+// TestUnknownOutcome sends a form again after an error that does not say whether the key was
+// created.
 func TestUnknownOutcome(t *testing.T) {
 	s := newTestServer(t, testcluster.Options{})
 	b := s.signInAs(kms.RoleManager)
@@ -165,7 +169,8 @@ func TestUnknownOutcome(t *testing.T) {
 	}
 }
 
-// TestManyRotations checks that the page with rotations shows the newest ones, and an older one that somebody asks for.
+// TestManyRotations checks that the page with rotations shows the newest ones, and an older one
+// that somebody asks for.
 func TestManyRotations(t *testing.T) {
 	s := newTestServer(t, testcluster.Options{})
 	b := s.signInAs(kms.RoleReader)

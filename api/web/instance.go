@@ -80,7 +80,8 @@ func (p *instancePage) addPolicies(all kms.InstancePolicies, showState bool) (on
 	return on
 }
 
-// accessByField returns the attributes of the policy keyCreateImportAccess by the names of their checkboxes.
+// accessByField returns the attributes of the policy keyCreateImportAccess by the names of their
+// checkboxes.
 func accessByField(a *kms.KeyAccess) map[string]*bool {
 	return map[string]*bool{"create-root": &a.CreateRootKey, "create-standard": &a.CreateStandardKey, "import-root": &a.ImportRootKey,
 		"import-standard": &a.ImportStandardKey, "enforce-token": &a.EnforceToken}

@@ -89,7 +89,8 @@ func (s *Server) showKey(w http.ResponseWriter, r *request) error {
 	return s.show(w, r, "key", p)
 }
 
-// Wanted returns the name of the form in the menu that the address asks for, or "". If that form is disabled, the page says why.
+// Wanted returns the name of the form in the menu that the address asks for, or "". If that form is
+// disabled, the page says why.
 func (p keyPage) Wanted() string { return wanted(p.Actions) }
 
 func wanted(menu []*form) string {
@@ -302,7 +303,8 @@ func (s *Server) unregister(r *request, key string) error {
 	return s.Service.DeleteRegistration(r.Context(), r.caller, key, r.text("resource"))
 }
 
-// deleteKey and restoreKey lead to the page with the id of the key, since a deletion frees its aliases.
+// deleteKey and restoreKey lead to the page with the id of the key, since a deletion frees its
+// aliases.
 func (s *Server) deleteKey(w http.ResponseWriter, r *request) error {
 	if err := r.checkConfirmation("nothing was deleted"); err != nil {
 		return err

@@ -87,7 +87,8 @@ type pager struct {
 	Next  string // URL of the next page; "": this is the last one
 }
 
-// address returns a path with a query. query has names and values, in turns. Empty values are left out.
+// address returns a path with a query. query has names and values, in turns. Empty values are left
+// out.
 func address(path string, query ...string) string {
 	values := url.Values{}
 	for pair := range slices.Chunk(query, 2) {
@@ -159,7 +160,8 @@ func (s *Server) createKey(w http.ResponseWriter, r *request) (err error) {
 	return s.finish(w, r, keysPath+"/"+made.ID, err)
 }
 
-// overrides returns the policies that the form gives to a new key, or nil if the key gets those of the instance.
+// overrides returns the policies that the form gives to a new key, or nil if the key gets those of
+// the instance.
 func overrides(r *request) *kms.KeyPolicyChanges {
 	var own kms.KeyPolicyChanges
 	if dual := r.text("dual"); dual != "" {
@@ -174,10 +176,12 @@ func overrides(r *request) *kms.KeyPolicyChanges {
 	return &own
 }
 
-// hexKey matches a key of 128 bits in hex. That is valid base64 too, and would become another key of 192 bits.
+// hexKey matches a key of 128 bits in hex. That is valid base64 too, and would become another key
+// of 192 bits.
 var hexKey = regexp.MustCompile(`^[0-9a-fA-F]{32}$`)
 
-// material returns the key material in a form, or nil if the crypto unit is to make it. e is nil unless the material is encrypted for the import token.
+// material returns the key material in a form, or nil if the crypto unit is to make it. e is nil
+// unless the material is encrypted for the import token.
 func material(r *request) (payload []byte, e *kms.Encryption, err error) {
 	decode := func(field, what string) []byte {
 		data, failed := base64.StdEncoding.Strict().DecodeString(strings.Join(strings.Fields(r.PostForm.Get(field)), ""))

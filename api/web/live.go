@@ -30,7 +30,8 @@ type rendering struct {
 	at       time.Time // just before the overview was read
 }
 
-// live makes one rendering after the other while pages get live updates. All of them get the same bytes, so ten pages cost as much as one.
+// live makes one rendering after the other while pages get live updates. All of them get the same
+// bytes, so ten pages cost as much as one.
 type live struct {
 	read  func(context.Context) (rendering, error)
 	watch func() (version uint64, changed <-chan struct{})
@@ -44,8 +45,9 @@ type live struct {
 	running   bool
 }
 
-// rendering returns a rendering that is not older than maxAge. If there is none, it makes one, which takes about a millisecond. Calls that wait for each other get
-// the same rendering, so a flood of calls costs little more than one.
+// rendering returns a rendering that is not older than maxAge. If there is none, it makes one,
+// which takes about a millisecond. Calls that wait for each other get the same rendering, so a
+// flood of calls costs little more than one.
 func (l *live) rendering(maxAge time.Duration) (rendering, error) {
 	oldest := time.Now().Add(-maxAge)
 	l.reading.Lock()
@@ -67,7 +69,8 @@ func (l *live) rendering(maxAge time.Duration) (rendering, error) {
 	return next, nil
 }
 
-// publish replaces the last rendering. A rendering without an event ends the live updates: otherwise the pages would show an old rendering, and not say so.
+// publish replaces the last rendering. A rendering without an event ends the live updates:
+// otherwise the pages would show an old rendering, and not say so.
 func (l *live) publish(next rendering) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -93,7 +96,8 @@ func (l *live) listen() (stop func()) {
 	}
 }
 
-// next returns the last event, and a channel that is closed when there is another one. The event is nil if the last rendering could not be made.
+// next returns the last event, and a channel that is closed when there is another one. The event is
+// nil if the last rendering could not be made.
 func (l *live) next() (event []byte, published <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -120,7 +124,8 @@ func (l *live) run() {
 	}
 }
 
-// sendEvents sends the overview to a page, each time that it changes. Before each event it checks that the session has not ended.
+// sendEvents sends the overview to a page, each time that it changes. Before each event it checks
+// that the session has not ended.
 func (s *Server) sendEvents(w http.ResponseWriter, r *request) error {
 	if !s.streams.TryAcquire(r.apiKeyID, 1) {
 		return overload.ErrBusy

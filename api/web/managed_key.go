@@ -88,7 +88,8 @@ func (p *vaultPage) describeManagedKey() {
 	p.Text += when(k.Unaligned, " Its template, or the keystores that the template selects, have changed since it was last updated.")
 }
 
-// addManagedKeyActions adds all forms of a key. The one that helps most in the key's state is the main action.
+// addManagedKeyActions adds all forms of a key. The one that helps most in the key's state is the
+// main action.
 func (p *vaultPage) addManagedKeyActions() {
 	k := p.Key
 	isActive, destroyed := k.State == orchestrator.Active, when(k.State == orchestrator.Destroyed, "The key is destroyed.")

@@ -37,7 +37,8 @@ type OIDC struct {
 	Groups           []Group
 }
 
-// Group gives people who are in a group of the provider the roles of an API key. If a person is in several groups, the first one in OIDC.Groups counts.
+// Group gives people who are in a group of the provider the roles of an API key. If a person is in
+// several groups, the first one in OIDC.Groups counts.
 type Group struct {
 	Name     string
 	APIKeyID string
@@ -54,12 +55,14 @@ const (
 	maxProviderCalls = 16              // people who sign in at the same time
 )
 
-// attemptCookie has what the browser must bring back from the provider. The provider's page leads to ours, so the cookie cannot be SameSite=Strict.
+// attemptCookie has what the browser must bring back from the provider. The provider's page leads
+// to ours, so the cookie cannot be SameSite=Strict.
 const attemptCookie = "__Host-tumbler-oidc"
 
 const attemptLifetime = 10 * time.Minute
 
-// attempt is one person's attempt to sign in with the provider. Only the browser keeps it, so the provider can send the person back to another node.
+// attempt is one person's attempt to sign in with the provider. Only the browser keeps it, so the
+// provider can send the person back to another node.
 type attempt struct {
 	state    string // shows that this browser has started the attempt
 	nonce    string // shows that the provider made the ID token for this attempt
@@ -98,7 +101,8 @@ func (s *Server) askProvider(w http.ResponseWriter, httpRequest *http.Request) {
 	http.Redirect(w, httpRequest, address, http.StatusSeeOther)
 }
 
-// signedInPage leads to the next page. A redirect would not do: the browser comes from the provider's page, and would not send the new session cookie.
+// signedInPage leads to the next page. A redirect would not do: the browser comes from the
+// provider's page, and would not send the new session cookie.
 type signedInPage struct {
 	theme.Page
 	Name, Next string
@@ -147,8 +151,9 @@ func (o *OIDC) apiKeyIDs(groups []string) (ids []string) {
 	return ids
 }
 
-// openIDProvider asks the provider who somebody is, with the authorization code flow (OpenID Connect Core 1.0, section 3.1). Its errors are an *kms.Error whose
-// detail says in whole sentences what the person can do.
+// openIDProvider asks the provider who somebody is, with the authorization code flow (OpenID
+// Connect Core 1.0, section 3.1). Its errors are an *kms.Error whose detail says in whole sentences
+// what the person can do.
 type openIDProvider struct {
 	*OIDC
 	now   func() time.Time
@@ -167,7 +172,8 @@ type discovery struct {
 	oauth2.Config
 }
 
-// begin limits how many people sign in at the same time, and returns what is known about the provider. The caller must call end.
+// begin limits how many people sign in at the same time, and returns what is known about the
+// provider. The caller must call end.
 func (p *openIDProvider) begin(r *request) (d discovery, end func(), err error) {
 	network := overload.NetworkOf(r.RemoteAddr)
 	if !p.calls.TryAcquire(network, 1) {
@@ -180,7 +186,8 @@ func (p *openIDProvider) begin(r *request) (d discovery, end func(), err error) 
 	return d, end, err
 }
 
-// discover returns what the provider says about itself. It asks the provider when somebody signs in, and not when the node starts.
+// discover returns what the provider says about itself. It asks the provider when somebody signs
+// in, and not when the node starts.
 func (p *openIDProvider) discover(ctx context.Context) (discovery, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

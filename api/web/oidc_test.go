@@ -27,7 +27,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// provider is an OpenID provider: the library zitadel/oidc, with the login page and the storage of its example. Its users have groups.
+// provider is an OpenID provider: the library zitadel/oidc, with the login page and the storage of
+// its example. Its users have groups.
 type provider struct {
 	*storage.Storage
 	*httptest.Server
@@ -36,7 +37,8 @@ type provider struct {
 	foreign atomic.Bool         // ID tokens come from another issuer
 }
 
-// users are the users of the provider, by id. The id is also the name with which they sign in, and the password.
+// users are the users of the provider, by id. The id is also the name with which they sign in, and
+// the password.
 type users map[string]*storage.User
 
 func (u users) GetUserByID(id string) *storage.User         { return u[id] }
@@ -72,7 +74,8 @@ func newProvider(t *testing.T, groups map[string][]string) *provider {
 	return p
 }
 
-// serve returns a server whose pages let people sign in with the provider. Their groups have no API keys yet.
+// serve returns a server whose pages let people sign in with the provider. Their groups have no API
+// keys yet.
 func (p *provider) serve(t *testing.T) (*testServer, *web.OIDC) {
 	t.Helper()
 	dir := t.TempDir()
@@ -99,7 +102,8 @@ var (
 	loginID      = regexp.MustCompile(`name="id" value="([^"]+)"`)
 )
 
-// signIn follows the button on the sign-in page, and signs in at the provider. It returns the address to which the provider then sends the browser.
+// signIn follows the button on the sign-in page, and signs in at the provider. It returns the
+// address to which the provider then sends the browser.
 func (p *provider) signIn(b *browser, user string) (callback string) {
 	b.t.Helper()
 	b.http.CheckRedirect = func(r *http.Request, _ []*http.Request) error {
@@ -162,7 +166,8 @@ func TestSignInWithProvider(t *testing.T) {
 	}
 }
 
-// TestProviderCannotBeMisled signs in with what an attacker could change, and with a provider that does not work.
+// TestProviderCannotBeMisled signs in with what an attacker could change, and with a provider that
+// does not work.
 func TestProviderCannotBeMisled(t *testing.T) {
 	p := newProvider(t, map[string][]string{"jane": {"staff"}, "mallory": nil})
 	s, config := p.serve(t)

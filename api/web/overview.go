@@ -72,8 +72,9 @@ func (s *Server) showOverview(w http.ResponseWriter, r *request) error {
 	return s.show(w, r, "home", homePage{Page: theme.Page{Title: p.title, Scripts: true}, Reader: !s.Service.MayDo(r.Context(), r.caller, kms.ActionDismissNotifications, ""), Live: true, Body: p.body})
 }
 
-// renderOverview reads the overview, and makes the HTML for all pages. A panic becomes an error: live updates run in a goroutine of their own, where it would end the
-// node, and with it the service for all programs.
+// renderOverview reads the overview, and makes the HTML for all pages. A panic becomes an error:
+// live updates run in a goroutine of their own, where it would end the node, and with it the
+// service for all programs.
 func (s *Server) renderOverview(ctx context.Context) (p rendering, err error) {
 	defer func() {
 		if reason := recover(); reason != nil {

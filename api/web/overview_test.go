@@ -15,7 +15,8 @@ import (
 	"tumbler/overload"
 )
 
-// TestHeadlines checks the headline of the overview, the text below it and the commands, in states that are hard to reach with a real cluster.
+// TestHeadlines checks the headline of the overview, the text below it and the commands, in states
+// that are hard to reach with a real cluster.
 func TestHeadlines(t *testing.T) {
 	now := time.Now()
 	rotation := func(state string, change func(*client.RotationStatus)) func(*client.Overview) {
@@ -123,7 +124,8 @@ func TestHeadlines(t *testing.T) {
 	}
 }
 
-// TestClockOfProvider: without the cluster's time, this machine's time decides whether an ID token has expired.
+// TestClockOfProvider: without the cluster's time, this machine's time decides whether an ID token
+// has expired.
 func TestClockOfProvider(t *testing.T) {
 	cluster := struct{ Cluster }{}
 	s, err := New(Config{Service: &kms.Service{}, Orchestrator: &orchestrator.Service{}, Cluster: cluster, Audit: &audit.Log{}, Instance: "x", OIDC: &OIDC{}, Now: func() time.Time { return time.Time{} }})
@@ -135,7 +137,8 @@ func TestClockOfProvider(t *testing.T) {
 	}
 }
 
-// TestOneNetworkCannotPreventSignIns lets all addresses of one IPv6 network sign in with the provider at the same time.
+// TestOneNetworkCannotPreventSignIns lets all addresses of one IPv6 network sign in with the
+// provider at the same time.
 func TestOneNetworkCannotPreventSignIns(t *testing.T) {
 	p := &openIDProvider{calls: overload.NewBudget(maxProviderCalls), validTill: time.Now().Add(time.Hour)}
 	begin := func(address string) error {

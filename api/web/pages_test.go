@@ -75,7 +75,8 @@ func TestRotation(t *testing.T) {
 	}
 }
 
-// TestBlockedRotation checks that the overview names the key that blocks a rotation, and how to go on.
+// TestBlockedRotation checks that the overview names the key that blocks a rotation, and how to go
+// on.
 func TestBlockedRotation(t *testing.T) {
 	s := newTestServer(t, testcluster.Options{})
 	b := s.signInAs(kms.RoleReader)
@@ -321,7 +322,8 @@ func TestStreamsAreLimited(t *testing.T) {
 	other.Body.Close()
 }
 
-// TestKeysOfOneRole checks that somebody whose role is for one key gets to the list, which has only this key and does not say how many others there are.
+// TestKeysOfOneRole checks that somebody whose role is for one key gets to the list, which has only
+// this key and does not say how many others there are.
 func TestKeysOfOneRole(t *testing.T) {
 	s := newTestServer(t, testcluster.Options{})
 	ids := s.createKeys(3)

@@ -26,7 +26,8 @@ func (s *Server) showRegistrations(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return errNoPage
 	}
-	// One more than the page shows says whether there is a next page. To count all would read every registered key.
+	// One more than the page shows says whether there is a next page. To count all would read every
+	// registered key.
 	options := kms.RegistrationOptions{Limit: registrationsPerPage + 1, Offset: offset, Resource: strings.TrimSuffix(p.Search, "*") + "*"}
 	found, _, err := s.Service.Registrations(r.Context(), r.caller, "", options)
 	if err != nil {

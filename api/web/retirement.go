@@ -7,7 +7,8 @@ import (
 	"tumbler/api/web/theme"
 )
 
-// addRetirement adds the steps after the cutover to the overview of a cluster without an open order.
+// addRetirement adds the steps after the cutover to the overview of a cluster without an open
+// order.
 func (p *overviewBody) addRetirement(o client.Overview) {
 	if o.Rotation == nil || o.Rotation.Retirement == nil {
 		return

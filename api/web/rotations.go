@@ -48,7 +48,8 @@ func newPastRotation(r client.RotationStatus) pastRotation {
 	return out
 }
 
-// cutover returns when the master key of a rotation became the current one. If it did not, cutover returns when the rotation began.
+// cutover returns when the master key of a rotation became the current one. If it did not, cutover
+// returns when the rotation began.
 func cutover(r client.RotationStatus) (at time.Time) {
 	for _, t := range r.Times {
 		if at.IsZero() || t.State == client.StateActivating {
@@ -173,7 +174,8 @@ func newRotationDetails(r pastRotation) *rotationDetails {
 	return out
 }
 
-// unfinishedText returns the text for the first step in times if it has not reached its end, and otherwise "".
+// unfinishedText returns the text for the first step in times if it has not reached its end, and
+// otherwise "".
 func unfinishedText(times []client.StateTime) string {
 	switch times[0].State {
 	case client.StatePreparing, client.StateBlocked, client.StateCancelling, client.StateCancelled, client.StateComplete:

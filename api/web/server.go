@@ -1,15 +1,20 @@
-// Package web serves the pages that people see in a browser, below /ui/. It is an adapter like api/rest: it asks package kms for keys, package orchestrator
-// for vaults, package ep11 for PKCS #11 tokens, and api/admin for the cluster, and makes HTML of the answers. Package theme has the look.
+// Package web serves the pages that people see in a browser, below /ui/. It is an adapter like
+// api/rest: it asks package kms for keys, package orchestrator for vaults, package ep11 for PKCS
+// #11 tokens, and api/admin for the cluster, and makes HTML of the answers. Package theme has the
+// look.
 //
 // It promises:
-//   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms decides that for every request.
-//   - A session is a bearer token in a cookie that scripts cannot read. It ends when the API key is deleted, and allows nothing once its roles
-//     have expired. This is also true for
-//     people who sign in with an OpenID provider: each of their groups has an API key.
+//   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms
+//     decides that for every request.
+//   - A session is a bearer token in a cookie that scripts cannot read. It ends when the API key is
+//     deleted, and allows nothing once its roles have expired. This is also true for people who
+//     sign in with an OpenID provider: each of their groups has an API key.
 //   - Another web site cannot make a browser change anything here.
-//   - No page, address or log contains the secret of an API key, the material of a key, or the credentials of a keystore.
+//   - No page, address or log contains the secret of an API key, the material of a key, or the
+//     credentials of a keystore.
 //
-// Before there is a master key nobody can sign in, since tokens are signed with a key under it. Until then everybody may see the overview, which says what to do.
+// Before there is a master key nobody can sign in, since tokens are signed with a key under it.
+// Until then everybody may see the overview, which says what to do.
 package web
 
 import (
@@ -45,10 +50,11 @@ var templates embed.FS
 type Cluster interface {
 	// Overview returns what this node knows. It works without a leader.
 	Overview(context.Context) (client.Overview, error)
-	// Watch returns a number that grows with each change of the overview, except changes of nodes and of the number of keys, and a channel that is closed at the next such change.
+	// Watch returns a number that grows with each change of the overview, except changes of nodes
+	// and of the number of keys, and a channel that is closed at the next such change.
 	Watch() (version uint64, changed <-chan struct{})
-	// Rotations returns the newest rotations, newest first, and then the one of the order with this digest if it is older. older is the number of all that are
-	// too old for the list.
+	// Rotations returns the newest rotations, newest first, and then the one of the order with this
+	// digest if it is older. older is the number of all that are too old for the list.
 	Rotations(ctx context.Context, digest string) (list client.Rotations, older int, err error)
 	// Receipt returns the evidence of the order with this digest, in hex.
 	Receipt(ctx context.Context, digest string) (client.Receipt, error)
@@ -69,7 +75,8 @@ type Config struct {
 	Now          func() time.Time         // returns the cluster's time; nil: time.Now
 	Logger       hclog.Logger             // gets lines about requests that this node could not serve, at a limited rate; nil: none
 
-	// RejectReason returns the error with which this node rejects every request now, or nil if it serves requests. RejectReason may be nil.
+	// RejectReason returns the error with which this node rejects every request now, or nil if it
+	// serves requests. RejectReason may be nil.
 	RejectReason func() *kms.Error
 }
 
@@ -172,8 +179,9 @@ func requestOf(r *http.Request) *request {
 	return out
 }
 
-// ServeHTTP limits what runs at once, and begins the entry in the audit log. Then it rejects forms that other web sites have sent, and all requests if this
-// node serves none now. handler does the rest.
+// ServeHTTP limits what runs at once, and begins the entry in the audit log. Then it rejects forms
+// that other web sites have sent, and all requests if this node serves none now. handler does the
+// rest.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	theme.SetHeaders(w.Header())
 	call, err := s.Requests.Begin(w, r)
@@ -230,7 +238,8 @@ func bodyLimit(r *http.Request) int64 {
 	return maxForm
 }
 
-// handler returns the handler of a page. It authorizes the caller, and counts the request for the caller's limits, before it reads the form.
+// handler returns the handler of a page. It authorizes the caller, and counts the request for the
+// caller's limits, before it reads the form.
 func (s *Server) handler(p page) http.HandlerFunc {
 	return func(w http.ResponseWriter, httpRequest *http.Request) {
 		r := requestOf(httpRequest)
@@ -256,7 +265,8 @@ func (s *Server) handler(p page) http.HandlerFunc {
 	}
 }
 
-// readForm parses the form in the body of a request. Each form has a random id. So a form that is sent again within five minutes changes nothing twice.
+// readForm parses the form in the body of a request. Each form has a random id. So a form that is
+// sent again within five minutes changes nothing twice.
 func (r *request) readForm() error {
 	if err := r.ParseForm(); err != nil {
 		var large *http.MaxBytesError
@@ -298,7 +308,8 @@ func (s *Server) render(name string, data any) ([]byte, error) {
 	return theme.Execute(s.templates, name, data)
 }
 
-// redirect ends the entry in the audit log, and sends the browser to another page after a form was processed.
+// redirect ends the entry in the audit log, and sends the browser to another page after a form was
+// processed.
 func (s *Server) redirect(w http.ResponseWriter, r *request, to string) error {
 	if err := call.EndEntry(r.entry); err != nil {
 		return err
@@ -315,7 +326,8 @@ type errorPage struct {
 	Correlation     string // id under which the node's log and the audit log have the request; "": the reader does not need it
 }
 
-// fail answers a request that failed. Callers who are not signed in get to the page where they can do that.
+// fail answers a request that failed. Callers who are not signed in get to the page where they can
+// do that.
 func (s *Server) fail(w http.ResponseWriter, r *request, err error) {
 	e := s.reject(w, r, err)
 	if slices.Contains([]kms.Code{kms.ErrUnauthorized.Code, kms.ErrTokenExpired.Code, kms.ErrNotInitialized.Code}, e.Code) {
@@ -344,8 +356,8 @@ func (s *Server) fail(w http.ResponseWriter, r *request, err error) {
 	s.write(w, e.Status, name, p)
 }
 
-// reject records that a request was rejected or failed: in the audit log, and in this node's log if this node or the cluster caused the error. The result has a
-// problem for people to read.
+// reject records that a request was rejected or failed: in the audit log, and in this node's log if
+// this node or the cluster caused the error. The result has a problem for people to read.
 func (s *Server) reject(w http.ResponseWriter, r *request, err error) call.Rejection {
 	var rejected *client.Error // from package admin
 	if errors.As(err, &rejected) {

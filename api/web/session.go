@@ -15,7 +15,8 @@ import (
 	"tumbler/overload"
 )
 
-// sessionCookie has a bearer token. Because of the prefix, browsers accept it only from this host over HTTPS.
+// sessionCookie has a bearer token. Because of the prefix, browsers accept it only from this host
+// over HTTPS.
 const sessionCookie = "__Host-tumbler"
 
 func setSession(w http.ResponseWriter, token string, lifetime time.Duration) {
@@ -49,8 +50,8 @@ func (s *Server) newSignInPage(next, problem string) signInPage {
 	return p
 }
 
-// localPage returns next if it is the path of a page, and otherwise that of the overview. So a link cannot send people to another web site after they have signed
-// in.
+// localPage returns next if it is the path of a page, and otherwise that of the overview. So a link
+// cannot send people to another web site after they have signed in.
 func localPage(next string) string {
 	parsed, err := url.Parse(next)
 	if err != nil || parsed.Host != "" || parsed.Scheme != "" || !strings.HasPrefix(parsed.Path, homePath) || path.Clean(parsed.Path) != strings.TrimSuffix(parsed.Path, "/") {
@@ -116,8 +117,8 @@ func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
 	http.Redirect(w, r, signInPath, http.StatusSeeOther)
 }
 
-// askToSignIn answers a request without a valid session. Before there is a master key nobody can sign in, and everybody gets the overview. A flood of requests
-// makes only two renderings a second.
+// askToSignIn answers a request without a valid session. Before there is a master key nobody can
+// sign in, and everybody gets the overview. A flood of requests makes only two renderings a second.
 func (s *Server) askToSignIn(w http.ResponseWriter, r *request) {
 	if p, err := s.live.rendering(minInterval); err == nil && !p.overview.Cluster.Initialized && r.URL.Path != eventsPath {
 		if r.Method != http.MethodGet {
@@ -145,7 +146,8 @@ func (s *Server) askToSignIn(w http.ResponseWriter, r *request) {
 		w.Header().Set("HX-Redirect", to)
 		w.WriteHeader(http.StatusUnauthorized)
 	case r.caller.Token == "" && r.Method == http.MethodGet && r.Header.Get("Sec-Fetch-Site") == "cross-site":
-		// A link on another web site has led here, so the browser did not send the cookie. It does if this page loads itself again.
+		// A link on another web site has led here, so the browser did not send the cookie. It does
+		// if this page loads itself again.
 		w.Header().Set("Refresh", "0")
 		s.write(w, http.StatusOK, "signin", s.newSignInPage(localPage(r.URL.RequestURI()), ""))
 	default:

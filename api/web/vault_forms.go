@@ -15,8 +15,8 @@ import (
 // formReader copies the fields of a form into a request for the orchestrator.
 type formReader func(*request, *orchestrator.Request) error
 
-// changeVault returns the handler of a form that changes a vault, or something in it. It leads to the page of what was changed, or to the approvals if the
-// change waits there.
+// changeVault returns the handler of a form that changes a vault, or something in it. It leads to
+// the page of what was changed, or to the approvals if the change waits there.
 func (s *Server) changeVault(action kms.Action, readers ...formReader) func(http.ResponseWriter, *request) error {
 	return func(w http.ResponseWriter, r *request) error {
 		want := orchestrator.Request{Action: action, ID: r.PathValue("id"), ETag: r.text("etag")}
@@ -89,7 +89,8 @@ func readGroups(r *request, want *orchestrator.Request) error {
 	return nil
 }
 
-// readConnection returns the reader for a new keystore of one type. Its form has only the fields of that type.
+// readConnection returns the reader for a new keystore of one type. Its form has only the fields of
+// that type.
 func readConnection(t keystore.Type) formReader {
 	return func(r *request, want *orchestrator.Request) error {
 		k := &want.Keystore
@@ -111,7 +112,8 @@ func readMode(r *request, want *orchestrator.Request) error {
 	return nil
 }
 
-// templateValues returns the names and values with which the form of a template begins. readTemplate is its inverse.
+// templateValues returns the names and values with which the form of a template begins.
+// readTemplate is its inverse.
 func templateValues(t *orchestrator.Template) []string {
 	values := []string{"bits", fmt.Sprint(t.Bits), "state", string(t.State), "scheme", t.NamingScheme, "rotation", string(t.Rotation), "enabled", when(t.DeactivateOnRotation, "on")}
 	for i, target := range t.Targets {
@@ -133,7 +135,8 @@ func readTemplate(r *request, want *orchestrator.Request) error {
 	return readNames(r, want)
 }
 
-// TargetRows returns how many rows for keystores the form of a template has: those that are filled in, and two more.
+// TargetRows returns how many rows for keystores the form of a template has: those that are filled
+// in, and two more.
 func (f *form) TargetRows() int {
 	rows := orchestrator.MaxCopies
 	for rows > 0 && f.Get(fmt.Sprint("type-", rows-1)) == "" {
@@ -145,7 +148,8 @@ func (f *form) TargetRows() int {
 // KeystoreTypes returns the names of the types of keystores.
 func (*form) KeystoreTypes() map[keystore.Type]string { return keystoreTypes }
 
-// Choices returns the options of the form's list. A rejected form has only the one that was chosen in field.
+// Choices returns the options of the form's list. A rejected form has only the one that was chosen
+// in field.
 func (f *form) Choices(field string) []string {
 	if f.choices == nil {
 		return []string{f.Get(field)}

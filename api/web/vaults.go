@@ -14,7 +14,8 @@ import (
 	"tumbler/orchestrator"
 )
 
-// vaultPage is a page about vaults, or about something in one. Each page sets only the fields that it shows.
+// vaultPage is a page about vaults, or about something in one. Each page sets only the fields that
+// it shows.
 type vaultPage struct {
 	*formPage
 	Main    *form    // the main action; may be nil
@@ -47,7 +48,8 @@ type approval struct {
 	Approve, Reject *form
 }
 
-// Link returns the URL of the page of a record. section is vaults, keystores, templates or managed-keys.
+// Link returns the URL of the page of a record. section is vaults, keystores, templates or
+// managed-keys.
 func (*vaultPage) Link(section string, id fsm.ID) string { return recordURL(section, id) }
 
 func recordURL(section string, id fsm.ID) string { return homePath + section + "/" + kms.FormatID(id) }
@@ -102,7 +104,8 @@ func (s *Server) newVaultTab(r *request, tab string) (*vaultPage, error) {
 	return p, nil
 }
 
-// addFor adds a form that changes a record, or that creates something in a vault. The form has the edition of the record that the page shows.
+// addFor adds a form that changes a record, or that creates something in a vault. The form has the
+// edition of the record that the page shows.
 func (p *vaultPage) addFor(e *orchestrator.Entry, name, obstacle string, fields ...string) *form {
 	f := p.add(name, obstacle, append([]string{"name", e.Name, "description", e.Description, "etag", e.ETag(), "vault", kms.FormatID(e.Vault)}, fields...)...)
 	f.Action = strings.Replace(f.Action, "{id}", kms.FormatID(e.ID), 1)
@@ -111,7 +114,8 @@ func (p *vaultPage) addFor(e *orchestrator.Entry, name, obstacle string, fields 
 	return f
 }
 
-// addNew adds a form that creates something in the vault of the page. The vault has count of these things, and can have limit.
+// addNew adds a form that creates something in the vault of the page. The vault has count of these
+// things, and can have limit.
 func (p *vaultPage) addNew(name string, count, limit int, obstacle string, fields ...string) *form {
 	obstacle = cmp.Or(when(count >= limit, fmt.Sprintf("A vault can have %s. Delete one first.", p.Count(limit))), obstacle)
 	return p.addFor(&p.Vault.Entry, name, obstacle, append([]string{"name", "", "description", ""}, fields...)...)

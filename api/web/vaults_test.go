@@ -20,7 +20,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// newVault starts the distribution of keys. It returns a Manager, and the path of the vault Payments, which has the keystore Here and the template Standard.
+// newVault starts the distribution of keys. It returns a Manager, and the path of the vault
+// Payments, which has the keystore Here and the template Standard.
 func newVault(t *testing.T) (s *testServer, b *browser, vault string) {
 	t.Helper()
 	s = newTestServer(t, testcluster.Options{})
@@ -88,7 +89,8 @@ func TestLifeOfAManagedKey(t *testing.T) {
 	b.send(b.get(vault+"/settings"), "/delete").want(t, "No vaults")
 }
 
-// TestAPendingCopyIsOutOfSync checks that the pages count as /api/v4 does. No node distributes keys in it.
+// TestAPendingCopyIsOutOfSync checks that the pages count as /api/v4 does. No node distributes keys
+// in it.
 func TestAPendingCopyIsOutOfSync(t *testing.T) {
 	b := newTestServer(t, testcluster.Options{}, func(c *web.Config) {
 		var err error
@@ -128,7 +130,8 @@ func TestMatrixOfAVault(t *testing.T) {
 	b.get("/ui/keys/key-00").want(t, "key-00 is suspended")
 }
 
-// TestRolesAndApprovalsInAVault signs in with a role for one vault, and approves and rejects changes.
+// TestRolesAndApprovalsInAVault signs in with a role for one vault, and approves and rejects
+// changes.
 func TestRolesAndApprovalsInAVault(t *testing.T) {
 	s, b, vault := newVault(t)
 	other := b.send(b.get("/ui/vaults"), "/vaults", "name", "Other")
@@ -170,7 +173,8 @@ func (k lockedKeystore) Ping(context.Context) error {
 	return nil
 }
 
-// TestCredentialsAreNeverShown adds each kind of keystore, and renews its credentials: first with wrong ones.
+// TestCredentialsAreNeverShown adds each kind of keystore, and renews its credentials: first with
+// wrong ones.
 func TestCredentialsAreNeverShown(t *testing.T) {
 	s, b, vault := newVault(t)
 	s.open = func(_ keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {

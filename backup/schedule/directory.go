@@ -60,7 +60,8 @@ func (d directory) entryOf(file *backup.File, k kind) (entry, bool) {
 	return entry{filepath.Join(d.path, name), name, k, file.Digest, m.Time(), m.Index, m.Epoch, keys}, true
 }
 
-// list returns the backups that the schedule wrote, the oldest first. The log decides which is older, because a clock may have been wrong.
+// list returns the backups that the schedule wrote, the oldest first. The log decides which is
+// older, because a clock may have been wrong.
 func (d directory) list() (own []entry, err error) {
 	all, err := os.ReadDir(d.path)
 	for _, found := range all {
@@ -136,8 +137,9 @@ func (d directory) damagedPath() string {
 	return filepath.Join(d.path, fmt.Sprintf("damaged-%.8s%s", d.unit, suffix))
 }
 
-// keepDamaged keeps a backup in which some keys are damaged, in place of the last such backup. Otherwise one damaged key would leave all newer keys without a
-// backup. It returns damage, with the path.
+// keepDamaged keeps a backup in which some keys are damaged, in place of the last such backup.
+// Otherwise one damaged key would leave all newer keys without a backup. It returns damage, with
+// the path.
 func (d directory) keepDamaged(path string, file *backup.File, damage error) (entry, error) {
 	kept := d.damagedPath()
 	if err := failpoint.Step("damaged-backup-rename", func() error { return cmp.Or(os.Rename(path, kept), durable.SyncDir(d.path)) }); err != nil {
@@ -179,7 +181,8 @@ func write(ctx context.Context, node Node, path string, minFree uint64) (err err
 // syncBytes is how much a steadyWriter writes between two syncs.
 const syncBytes = 4 << 20
 
-// steadyWriter syncs a file in small steps. The Raft log may be on the same disk, and would have to wait for one large sync.
+// steadyWriter syncs a file in small steps. The Raft log may be on the same disk, and would have to
+// wait for one large sync.
 type steadyWriter struct {
 	ctx      context.Context
 	file     *os.File

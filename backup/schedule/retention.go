@@ -42,8 +42,8 @@ func surplus(all []entry, keep int, every time.Duration) (out []entry) {
 }
 
 // leastNeeded returns the index of the backup to delete: the first one whose neighbors are at most
-// one interval apart, or else the oldest. Each rotation causes a backup, so frequent rotations would
-// otherwise push out the backups of all earlier days.
+// one interval apart, or else the oldest. Each rotation causes a backup, so frequent rotations
+// would otherwise push out the backups of all earlier days.
 func leastNeeded(all []entry, every time.Duration) int {
 	for i := 1; i < len(all)-1; i++ {
 		if gap := all[i+1].made.Sub(all[i-1].made); gap >= 0 && gap <= every {

@@ -1,13 +1,16 @@
 // Package schedule writes backups of a node to a directory at regular intervals, and extra ones
 // soon after new keys. It copies them to a bucket.
 //
-//   - A backup gets its name only after it is on the disk, and was read from there and checked. Until then it is in a hidden directory, which the next attempt
-//     removes. So every backup with a time in its name was good, also after a crash.
-//   - A backup in which some keys cannot be decrypted is not good. The newest one is kept nevertheless, as damaged-….tumbler.
+//   - A backup gets its name only after it is on the disk, and was read from there and checked.
+//     Until then it is in a hidden directory, which the next attempt removes. So every backup with
+//     a time in its name was good, also after a crash.
+//   - A backup in which some keys cannot be decrypted is not good. The newest one is kept
+//     nevertheless, as damaged-….tumbler.
 //   - Only a good backup makes the schedule delete old ones.
-//   - The schedule deletes only its own files: those that contain the file of its crypto unit, and have the name that it derives from their content. To keep a
-//     backup forever, rename it.
-//   - The directory is the schedule's only memory. After a restart, the newest backup in it says when the next one is due.
+//   - The schedule deletes only its own files: those that contain the file of its crypto unit, and
+//     have the name that it derives from their content. To keep a backup forever, rename it.
+//   - The directory is the schedule's only memory. After a restart, the newest backup in it says
+//     when the next one is due.
 //   - A copy in the bucket counts only after it was read back. No trouble of the bucket delays a
 //     backup. The schedule overwrites no object, and deletes only its own, by the rules for files.
 package schedule
@@ -36,7 +39,8 @@ type Config struct {
 	NewKeysWithin time.Duration // how soon new keys must be in a backup; 0: there are no extra backups
 	Bucket        *BucketConfig // nil: there are no further copies
 
-	// HasNewKeys reports whether the log may have key material after an index. NewKeysWithin needs it.
+	// HasNewKeys reports whether the log may have key material after an index. NewKeysWithin needs
+	// it.
 	HasNewKeys func(index uint64) bool
 
 	Node   Node
@@ -46,17 +50,21 @@ type Config struct {
 
 // Node is what a schedule needs from its node.
 type Node interface {
-	// Unit returns the identity of the crypto unit as manifests have it, and whether there is anything to back up with this unit.
+	// Unit returns the identity of the crypto unit as manifests have it, and whether there is
+	// anything to back up with this unit.
 	Unit() (identity string, ready bool)
-	// Epoch returns the number of the current master key, or 0 while a rotation is open. A backup is due when it has grown.
+	// Epoch returns the number of the current master key, or 0 while a rotation is open. A backup
+	// is due when it has grown.
 	Epoch() uint64
 	// NeededIndex returns an index of the log. A backup is due if the last one is from before that.
 	NeededIndex() uint64
 	// Open begins a backup.
 	Open(ctx context.Context) (Source, error)
-	// Check returns an error unless a restore could use the backup. It may fill the empty directory scratch with as much as the backup has.
+	// Check returns an error unless a restore could use the backup. It may fill the empty directory
+	// scratch with as much as the backup has.
 	Check(ctx context.Context, file *backup.File, scratch string) error
-	// Audit calls attempt, which returns the path of the new backup, and records that in the audit log.
+	// Audit calls attempt, which returns the path of the new backup, and records that in the audit
+	// log.
 	Audit(attempt func() (path string, err error)) error
 }
 
@@ -132,9 +140,11 @@ func (s *Schedule) change(change func(*Status)) {
 }
 
 const (
-	// pollInterval is how often a schedule looks at the time. A timer would miss that the machine was suspended, or that the cluster's time was set.
+	// pollInterval is how often a schedule looks at the time. A timer would miss that the machine
+	// was suspended, or that the cluster's time was set.
 	pollInterval = 250 * time.Millisecond
-	// After a failure the schedule waits for firstRetry, and then twice as long each time: at most for lastRetry, or Config.Every.
+	// After a failure the schedule waits for firstRetry, and then twice as long each time: at most
+	// for lastRetry, or Config.Every.
 	firstRetry, lastRetry = 2 * time.Second, 15 * time.Minute
 	// stopTimeout is how long Run waits for an attempt after its context has ended.
 	stopTimeout = 3 * time.Second

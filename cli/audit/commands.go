@@ -94,7 +94,8 @@ func verify(_ context.Context, i *command.Invocation) error {
 	})
 }
 
-// remarks returns notes about a verified file, each on its own line: for instance that lines may be missing at its end.
+// remarks returns notes about a verified file, each on its own line: for instance that lines may be
+// missing at its end.
 func remarks(f audit.VerifiedFile) string {
 	var text strings.Builder
 	if f.PreviousUnit != nil {

@@ -33,7 +33,8 @@ func writeLog(t *testing.T, dir string, unit *audittest.Unit) {
 	}
 }
 
-// TestAChangedFileIsNoCrash cuts or removes a file while the node is stopped, and restores it after the next start.
+// TestAChangedFileIsNoCrash cuts or removes a file while the node is stopped, and restores it after
+// the next start.
 func TestAChangedFileIsNoCrash(t *testing.T) {
 	for _, remove := range []bool{false, true} {
 		dir, unit := t.TempDir(), audittest.NewUnit()

@@ -18,7 +18,8 @@ const wideRow = "%-20s   %-4v   %-24s   %-38s   %-36s   %-28s   %s\n"
 // columnWidths are those of the table that fits command.Columns.
 var columnWidths = []int{20, 4, 18, 22, 8}
 
-// printEntry prints an entry as an element of a JSON array, or as a row of a table. Entries are not collected, because a log may be larger than the memory.
+// printEntry prints an entry as an element of a JSON array, or as a row of a table. Entries are not
+// collected, because a log may be larger than the memory.
 func printEntry(i *command.Invocation, line entry, first bool) error {
 	out := i.Streams.Out
 	if i.JSON {
@@ -107,8 +108,8 @@ func formatCounts(calls map[string]int) string {
 	return strings.Join(list, ", ")
 }
 
-// quoteIfNeeded returns text unchanged if it is one plain word, such as a UUID, and quoted otherwise. So text that a caller chose cannot look like another
-// column.
+// quoteIfNeeded returns text unchanged if it is one plain word, such as a UUID, and quoted
+// otherwise. So text that a caller chose cannot look like another column.
 func quoteIfNeeded(text string) string {
 	if !strings.ContainsFunc(text, func(r rune) bool {
 		return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune("-_.:/@[]", r)

@@ -41,7 +41,8 @@ func normalizeID(text string) string {
 	return text
 }
 
-// shortID returns the first 8 digits of an ID, such as that of an API key: several can have the same name. It returns "" for any other text.
+// shortID returns the first 8 digits of an ID, such as that of an API key: several can have the
+// same name. It returns "" for any other text.
 func shortID(caller string) string {
 	if _, err := order.ParseID(caller); err != nil {
 		return ""
@@ -53,8 +54,9 @@ func concernsKey(c *audit.Event, key string) bool {
 	return key == normalizeID(c.Key) || slices.Contains(strings.Split(c.Alias, ","), key) || slices.Contains(c.Keys, key) || strings.Contains(c.Detail, "API key "+key)
 }
 
-// keyNames returns key, which is an ID or an alias, and the IDs of the keys that have it as an alias in some entry of these files, or whose IDs begin
-// with it. Most entries name a key only by its ID.
+// keyNames returns key, which is an ID or an alias, and the IDs of the keys that have it as an
+// alias in some entry of these files, or whose IDs begin with it. Most entries name a key only by
+// its ID.
 func keyNames(key string, files []string) ([]string, error) {
 	if key == "" {
 		return nil, nil
@@ -136,7 +138,8 @@ func checkOneKey(i *command.Invocation, keys []string) error {
 	return nil
 }
 
-// timeFlag reads a flag with a time, or with a duration before now. It returns the zero time without the flag.
+// timeFlag reads a flag with a time, or with a duration before now. It returns the zero time
+// without the flag.
 func timeFlag(i *command.Invocation, flag string) (time.Time, error) {
 	text := i.String(flag, "")
 	if text == "" {
@@ -159,7 +162,8 @@ type entry struct {
 	*audit.Line
 }
 
-// entriesByTime returns the lines of several logs, the oldest first. The files of one crypto unit are read one after the other.
+// entriesByTime returns the lines of several logs, the oldest first. The files of one crypto unit
+// are read one after the other.
 func entriesByTime(files []string) iter.Seq2[entry, error] {
 	type log struct {
 		next   func() (entry, error, bool)
@@ -193,7 +197,8 @@ func entriesByTime(files []string) iter.Seq2[entry, error] {
 	}
 }
 
-// byUnit groups the files of each crypto unit: their paths differ only in the number of the file. Within a group the files keep their order.
+// byUnit groups the files of each crypto unit: their paths differ only in the number of the file.
+// Within a group the files keep their order.
 func byUnit(files []string) (groups [][]string) {
 	withoutNumber := func(path string) string { return strings.TrimRight(strings.TrimSuffix(path, ".jsonl"), "0123456789") }
 	for _, file := range files {

@@ -42,7 +42,8 @@ func TestFilterByKeyCallerAndTime(t *testing.T) {
 	}
 }
 
-// TestSeveralNodesAreShownByTime checks that entries of two nodes are sorted by time, from one or two directories.
+// TestSeveralNodesAreShownByTime checks that entries of two nodes are sorted by time, from one or
+// two directories.
 func TestSeveralNodesAreShownByTime(t *testing.T) {
 	noon := time.Date(2026, 12, 17, 12, 0, 0, 0, time.UTC)
 	dir := t.TempDir()
@@ -91,7 +92,8 @@ func TestSeveralNodesAreShownByTime(t *testing.T) {
 	t.Error("no error for a log that does not exist")
 }
 
-// TestWhatACallerChoseStaysInItsColumn checks text that a caller chose, and filters by caller and key.
+// TestWhatACallerChoseStaysInItsColumn checks text that a caller chose, and filters by caller and
+// key.
 func TestWhatACallerChoseStaysInItsColumn(t *testing.T) {
 	const id, one, two = "5bbe3e9b-83c1-4e6f-bd0c-2fa0f1473816", "0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10", "9a2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10"
 	log, dir := audittest.Open(t)

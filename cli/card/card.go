@@ -1,8 +1,10 @@
-// Package card uses smart cards (PKCS #11 tokens) for administrators' signature keys and for key parts, which are parts of a master key.
+// Package card uses smart cards (PKCS #11 tokens) for administrators' signature keys and for key
+// parts, which are parts of a master key.
 //
-// A private key never leaves the card, and a key part leaves it only encrypted for a crypto unit. A wrong PIN is never tried twice. The last attempt before
-// the card locks itself needs the user's permission (TUMBLER_LAST_PIN_TRY=yes). The package needs cgo,
-// as keystore/pkcs11 and pkcs11/backend do. In a build without cgo, New returns an error.
+// A private key never leaves the card, and a key part leaves it only encrypted for a crypto unit. A
+// wrong PIN is never tried twice. The last attempt before the card locks itself needs the user's
+// permission (TUMBLER_LAST_PIN_TRY=yes). The package needs cgo, as keystore/pkcs11 and
+// pkcs11/backend do. In a build without cgo, New returns an error.
 package card
 
 import (
@@ -41,7 +43,8 @@ func (t ID) String() string { return fmt.Sprintf("%s (serial number %s)", t.Labe
 
 // Prompter gets PINs from the user.
 type Prompter struct {
-	// AskPIN returns the PIN of a card. file is the path of a file with the PIN, if the card's URI names one (pin-source), or "".
+	// AskPIN returns the PIN of a card. file is the path of a file with the PIN, if the card's URI
+	// names one (pin-source), or "".
 	AskPIN func(token ID, file string) (string, error)
 	// Warn shows a warning about a card before its PIN is asked for.
 	Warn func(text string)
@@ -49,9 +52,11 @@ type Prompter struct {
 	AllowLastTry bool
 }
 
-// Sessions opens cards, and keeps them open until Close. It asks for the PIN of each card once. It is not safe for concurrent use.
+// Sessions opens cards, and keeps them open until Close. It asks for the PIN of each card once. It
+// is not safe for concurrent use.
 type Sessions interface {
-	// Open finds the card that a URI names, and logs in. Errors: ErrNoModule, ErrNoCard, ErrWrongPIN, ErrLastTry, ErrLocked.
+	// Open finds the card that a URI names, and logs in. Errors: ErrNoModule, ErrNoCard,
+	// ErrWrongPIN, ErrLastTry, ErrLocked.
 	Open(uri URI) (Card, error)
 	Close() error
 }
@@ -65,11 +70,13 @@ type Card interface {
 	Signer(label string) (order.Signer, error)
 	// NewPart creates a random key part. It returns ErrExists if the label is in use.
 	NewPart(label string) error
-	// Pattern returns the verification pattern of a key part. Errors: ErrNoObject, ErrExtractable, ErrNoPattern.
+	// Pattern returns the verification pattern of a key part. Errors: ErrNoObject, ErrExtractable,
+	// ErrNoPattern.
 	Pattern(label string) (masterkey.Pattern, error)
 	// Suites returns the suites that the card supports for key parts, the best first.
 	Suites() []order.Suite
-	// SealPart encrypts a key part for an importer key, and returns the Sealed bytes of an order.Envelope. Errors: ErrNoObject, ErrCannotSeal.
+	// SealPart encrypts a key part for an importer key, and returns the Sealed bytes of an
+	// order.Envelope. Errors: ErrNoObject, ErrCannotSeal.
 	SealPart(label string, suite order.Suite, importer []byte) ([]byte, error)
 }
 
@@ -83,7 +90,8 @@ const (
 	pinLocked
 )
 
-// parsePINState returns the state from the flags of a token (PKCS #11, CK_TOKEN_INFO). Not every card sets these flags.
+// parsePINState returns the state from the flags of a token (PKCS #11, CK_TOKEN_INFO). Not every
+// card sets these flags.
 func parsePINState(flags uint) pinState {
 	const countLow, finalTry, locked = 0x10000, 0x20000, 0x40000
 	switch {
@@ -114,7 +122,8 @@ func (a Prompter) checkPINState(token ID, state pinState) error {
 	return nil
 }
 
-// wrongPINError returns the error for a wrong PIN. state is what the card reports after the attempt.
+// wrongPINError returns the error for a wrong PIN. state is what the card reports after the
+// attempt.
 func wrongPINError(token ID, state pinState) error {
 	switch state {
 	case pinLocked:

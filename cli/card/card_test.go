@@ -133,7 +133,8 @@ func importers(t *testing.T) map[order.Suite]opens {
 	}
 }
 
-// TestAPartLeavesTheCardSealedAlone encrypts a key part with every suite that SoftHSM2 supports, and compares it with its verification pattern.
+// TestAPartLeavesTheCardSealedAlone encrypts a key part with every suite that SoftHSM2 supports,
+// and compares it with its verification pattern.
 func TestAPartLeavesTheCardSealedAlone(t *testing.T) {
 	keys := importers(t)
 	for _, mechanisms := range []string{"ALL", "-,CKM_AES_KEY_WRAP", "-,CKM_AES_KEY_WRAP_PAD", "-,CKM_GENERIC_SECRET_KEY_GEN"} {
@@ -288,7 +289,8 @@ func TestWhatIsNotThereIsNamed(t *testing.T) {
 	}
 }
 
-// TestWhatCanBeTakenFromTheCardIsRefused checks keys that the card does not protect, and key parts that cannot leave it.
+// TestWhatCanBeTakenFromTheCardIsRefused checks keys that the card does not protect, and key parts
+// that cannot leave it.
 func TestWhatCanBeTakenFromTheCardIsRefused(t *testing.T) {
 	d := newDeck(t, "alice")
 	c := d.open(d.readers(), "alice").(*token)
@@ -336,7 +338,8 @@ func TestWithoutCgoCardsAreRefused(t *testing.T) {
 	}
 }
 
-// FuzzPoint checks that a public key from a card is a point of P-521 in one of two encodings, or is rejected.
+// FuzzPoint checks that a public key from a card is a point of P-521 in one of two encodings, or is
+// rejected.
 func FuzzPoint(f *testing.F) {
 	_, point, err := importer.ECDHFromSeed(bytes.Repeat([]byte{9}, 32))
 	if err != nil {

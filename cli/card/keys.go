@@ -134,7 +134,8 @@ func (c *token) NewPart(label string) error {
 	return c.checkProtected(object, label)
 }
 
-// part finds a key part. It returns an error unless the key part can leave the card, and only encrypted.
+// part finds a key part. It returns an error unless the key part can leave the card, and only
+// encrypted.
 func (c *token) part(label string) (pkcs11.ObjectHandle, error) {
 	object, err := c.object(pkcs11.CKO_SECRET_KEY, keyPart, label)
 	if err != nil {
@@ -192,8 +193,8 @@ func (c *token) digest(object pkcs11.ObjectHandle) ([]byte, error) {
 	return c.ctx.DigestFinal(c.session)
 }
 
-// keyWraps returns the mechanisms that wrap 32 bytes by RFC 3394 or RFC 5649. On some cards the last mechanism is a different algorithm. keyWrap detects
-// that by the size of the result.
+// keyWraps returns the mechanisms that wrap 32 bytes by RFC 3394 or RFC 5649. On some cards the
+// last mechanism is a different algorithm. keyWrap detects that by the size of the result.
 func keyWraps() []uint {
 	const keyWrapKWP = 0x210b // PKCS #11 3.0
 	return []uint{pkcs11.CKM_AES_KEY_WRAP, keyWrapKWP, pkcs11.CKM_AES_KEY_WRAP_PAD}
@@ -250,7 +251,8 @@ func (c *token) sealRSA(part pkcs11.ObjectHandle, public []byte) (sealed []byte,
 	return sealed, nil
 }
 
-// sealECDH creates a temporary key pair, derives an AES key from it and the importer key, and wraps the key part with the AES key.
+// sealECDH creates a temporary key pair, derives an AES key from it and the importer key, and wraps
+// the key part with the AES key.
 func (c *token) sealECDH(part pkcs11.ObjectHandle, public []byte) (sealed []byte, err error) {
 	if _, err := ecdh.P521().NewPublicKey(public); err != nil {
 		return nil, errorf(importer.ErrPublicKey, "%v", err)
@@ -289,8 +291,8 @@ func (c *token) sealECDH(part pkcs11.ObjectHandle, public []byte) (sealed []byte
 	return append(point, wrapped...), nil
 }
 
-// derive returns an AES-256 key from a private key and the point of another public key (CKM_ECDH1_DERIVE with CKD_NULL). Some cards accept the point only
-// in DER.
+// derive returns an AES-256 key from a private key and the point of another public key
+// (CKM_ECDH1_DERIVE with CKD_NULL). Some cards accept the point only in DER.
 func (c *token) derive(private pkcs11.ObjectHandle, point []byte) (pkcs11.ObjectHandle, error) {
 	attributes := template(uint(pkcs11.CKA_CLASS), uint(pkcs11.CKO_SECRET_KEY), uint(pkcs11.CKA_KEY_TYPE), uint(pkcs11.CKK_AES), uint(pkcs11.CKA_VALUE_LEN), 32,
 		uint(pkcs11.CKA_TOKEN), false, uint(pkcs11.CKA_SENSITIVE), true, uint(pkcs11.CKA_EXTRACTABLE), false, uint(pkcs11.CKA_WRAP), true)

@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// TestLastPINTryNeedsPermission uses the flags of PKCS #11 directly, because SoftHSM2 never locks a card.
+// TestLastPINTryNeedsPermission uses the flags of PKCS #11 directly, because SoftHSM2 never locks a
+// card.
 func TestLastPINTryNeedsPermission(t *testing.T) {
 	const low, final, locked = 0x10000, 0x20000, 0x40000
 	for flags, want := range map[uint]struct {

@@ -282,7 +282,8 @@ func (c *token) flags(object pkcs11.ObjectHandle, numbers ...uint) ([]bool, erro
 	return flags, nil
 }
 
-// can reports whether the card supports a mechanism for a use and a key size. A size of 0 means any size.
+// can reports whether the card supports a mechanism for a use and a key size. A size of 0 means any
+// size.
 func (c *token) can(number, use, bits uint) bool {
 	if !slices.Contains(c.mechanisms, number) {
 		return false

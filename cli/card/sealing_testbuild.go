@@ -13,7 +13,8 @@ import (
 
 // This build encrypts nothing, to show that the leak test finds unencrypted keys.
 
-// seal has the card wrap the key part for a key of this process, decrypts it, and writes the value over the real result.
+// seal has the card wrap the key part for a key of this process, decrypts it, and writes the value
+// over the real result.
 func (c *token) seal(part pkcs11.ObjectHandle, suite order.Suite, public []byte) ([]byte, error) {
 	sealed, err := c.wrap(part, suite, public)
 	if err != nil {

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// URI has the fields of a PKCS #11 URI (RFC 7512) that are used here, such as `pkcs11:token=LABEL;object=NAME?module-path=LIBRARY`. An empty field matches
-// everything.
+// URI has the fields of a PKCS #11 URI (RFC 7512) that are used here, such as
+// `pkcs11:token=LABEL;object=NAME?module-path=LIBRARY`. An empty field matches everything.
 type URI struct {
 	Token, Serial, Manufacturer, Model string // these attributes select the card
 	Object                             string // label of the key or key part
@@ -19,7 +19,8 @@ type URI struct {
 
 const scheme = "pkcs11:"
 
-// attributes returns the fields with their names in a URI: those of the path, and those of the query.
+// attributes returns the fields with their names in a URI: those of the path, and those of the
+// query.
 func (u *URI) attributes() (path, query []attribute) {
 	return []attribute{{"token", &u.Token}, {"serial", &u.Serial}, {"manufacturer", &u.Manufacturer}, {"model", &u.Model}, {"object", &u.Object}},
 		[]attribute{{"module-path", &u.Module}, {"pin-source", &u.PINSource}}
@@ -30,7 +31,8 @@ type attribute struct {
 	value *string
 }
 
-// ParseURI parses a URI. It returns an error if there is a PIN in it, because everybody on the machine can see the arguments of a command.
+// ParseURI parses a URI. It returns an error if there is a PIN in it, because everybody on the
+// machine can see the arguments of a command.
 func ParseURI(text string) (URI, error) {
 	rest, ok := strings.CutPrefix(text, scheme)
 	if !ok {

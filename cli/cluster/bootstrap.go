@@ -68,7 +68,8 @@ func bootstrap(ctx context.Context, i *command.Invocation) error {
 	})
 }
 
-// checkNoCluster returns an error if the node at the first address is no member, but a node at another address is, or may be. Then bootstrap would create a second cluster.
+// checkNoCluster returns an error if the node at the first address is no member, but a node at
+// another address is, or may be. Then bootstrap would create a second cluster.
 func checkNoCluster(ctx context.Context, admin *client.Client) error {
 	if len(admin.Addresses()) == 1 {
 		return nil
@@ -94,8 +95,8 @@ func checkNoCluster(ctx context.Context, admin *client.Client) error {
 	return nil
 }
 
-// reportBootstrapped reports success if the node is already a member of a cluster, and path is either "" or a file with the secret of one of the cluster's
-// API keys. Otherwise it returns err.
+// reportBootstrapped reports success if the node is already a member of a cluster, and path is
+// either "" or a file with the secret of one of the cluster's API keys. Otherwise it returns err.
 func reportBootstrapped(ctx context.Context, i *command.Invocation, path string, err error) error {
 	status, failed := i.Admin.StatusOfFirstAddress(ctx)
 	if failed != nil || !status.Cluster.Bootstrapped {
@@ -112,7 +113,8 @@ func reportBootstrapped(ctx context.Context, i *command.Invocation, path string,
 		fmt.Sprintf("Node %d is already a member of cluster %s: nothing was changed.", status.Node.Number, status.Cluster.ID), apiKey)
 }
 
-// hasAPIKey reports whether a file has the secret of an API key of the cluster. A secret begins with the key's ID in base64.
+// hasAPIKey reports whether a file has the secret of an API key of the cluster. A secret begins
+// with the key's ID in base64.
 func hasAPIKey(ctx context.Context, admin *client.Client, path string) (bool, error) {
 	secret, err := durable.ReadFile(path)
 	if err != nil {

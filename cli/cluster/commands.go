@@ -1,4 +1,5 @@
-// Package cluster has the commands about a cluster: its members, join tokens, log, state and backups.
+// Package cluster has the commands about a cluster: its members, join tokens, log, state and
+// backups.
 package cluster
 
 import (

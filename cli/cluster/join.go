@@ -46,7 +46,8 @@ func join(ctx context.Context, i *command.Invocation) error {
 	return i.PrintChange(done, done.Message, "The node is already a member of the cluster")
 }
 
-// showJoinProgress asks the joining node every half second how far it has got, and shows that, until the caller calls stop.
+// showJoinProgress asks the joining node every half second how far it has got, and shows that,
+// until the caller calls stop.
 func showJoinProgress(ctx context.Context, i *command.Invocation) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup

@@ -77,8 +77,8 @@ func dumpLog(ctx context.Context, i *command.Invocation) error {
 	return i.PrintResult(entries, func(io.Writer) {})
 }
 
-// oneMember returns a client for the first address at which a member answers, because all pages must come from one log. If that is not the first address, it says
-// so on standard error.
+// oneMember returns a client for the first address at which a member answers, because all pages
+// must come from one log. If that is not the first address, it says so on standard error.
 func oneMember(ctx context.Context, i *command.Invocation) (*client.Client, error) {
 	if len(i.Admin.Addresses()) == 1 {
 		return i.Admin, nil

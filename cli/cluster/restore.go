@@ -135,8 +135,8 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	})
 }
 
-// freeIncarnation returns the lowest incarnation that the new cluster can have. No other cluster that this workstation knows has it, because that cluster
-// may still be running.
+// freeIncarnation returns the lowest incarnation that the new cluster can have. No other cluster
+// that this workstation knows has it, because that cluster may still be running.
 func freeIncarnation(c *ceremony.Ceremony, r node.RestorePlan) (uint64, error) {
 	free := r.Order.Subject.Incarnation
 	if c.Dir == nil {
@@ -146,7 +146,8 @@ func freeIncarnation(c *ceremony.Ceremony, r node.RestorePlan) (uint64, error) {
 	return max(free, latest+1), err
 }
 
-// signRestore shows what is restored, and has administrators of the crypto unit sign it, here or on other machines.
+// signRestore shows what is restored, and has administrators of the crypto unit sign it, here or on
+// other machines.
 func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, practice bool) (signed order.SignedOrder, err error) {
 	m, unit := r.Manifest, r.Order.Subject.Units[0]
 	c.Infof("The backup was created at %s: %s of epoch %d of instance %s, at index %s.", command.FormatTime(m.Time()),
@@ -221,7 +222,8 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 // signedPollInterval is how often the command looks for the signed order.
 const signedPollInterval = 200 * time.Millisecond
 
-// waitForSigned writes a restore order to a new file at path, and waits until the signed order is in the file path + ceremony.SignedSuffix.
+// waitForSigned writes a restore order to a new file at path, and waits until the signed order is
+// in the file path + ceremony.SignedSuffix.
 func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r node.RestorePlan, practice bool) (_ order.SignedOrder, err error) {
 	none := order.SignedOrder{}
 	list, err := r.Administrators.Encode()
@@ -280,7 +282,8 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 
 var errAnotherOrder = errors.New("the signed file has another order: sign the one that this command wrote")
 
-// readSigned reads a signed order. Its bytes must be those in wanted. Decoding fails while the file is still being copied.
+// readSigned reads a signed order. Its bytes must be those in wanted. Decoding fails while the file
+// is still being copied.
 func readSigned(path string, wanted []byte, list *order.Administrators) (order.SignedOrder, error) {
 	der, err := durable.ReadFile(path)
 	if err != nil {

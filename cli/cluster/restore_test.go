@@ -16,7 +16,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestOnlyTheExpectedOrderIsAccepted checks that another order, or one with too few signatures, is rejected.
+// TestOnlyTheExpectedOrderIsAccepted checks that another order, or one with too few signatures, is
+// rejected.
 func TestOnlyTheExpectedOrderIsAccepted(t *testing.T) {
 	keys := []*ecdsa.PrivateKey{newKey(t), newKey(t)}
 	list := &order.Administrators{SignatureThreshold: 2, RevocationThreshold: 1}

@@ -131,7 +131,8 @@ func (r report) printCluster(w io.Writer) {
 	}
 }
 
-// toleratedFailures says how many more nodes can fail, whichever they are, so that a majority and an operational node are left.
+// toleratedFailures says how many more nodes can fail, whichever they are, so that a majority and
+// an operational node are left.
 func toleratedFailures(members []client.Member) string {
 	voters, alive, serving := 0, 0, 0
 	for _, m := range members {

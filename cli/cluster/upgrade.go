@@ -75,8 +75,9 @@ func upgradeOf(s client.Status) upgrade {
 	return u
 }
 
-// releasesTimeout is how long readUpgrade waits for a node to learn the releases of the members. A node asks them once a second. So after a restart, which is
-// when operators use these commands, it does not know them all at once.
+// releasesTimeout is how long readUpgrade waits for a node to learn the releases of the members. A
+// node asks them once a second. So after a restart, which is when operators use these commands, it
+// does not know them all at once.
 const releasesTimeout = 5 * time.Second
 
 // readUpgrade returns the status of a node that has a leader, and the upgrade in it.

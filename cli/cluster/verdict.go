@@ -26,7 +26,8 @@ type report struct {
 	Upgrade upgrade `json:"upgrade"`
 }
 
-// newReport judges a cluster by the best answer of a survey. It adds a warning for each other address at which no sound member of that cluster answers.
+// newReport judges a cluster by the best answer of a survey. It adds a warning for each other
+// address at which no sound member of that cluster answers.
 func newReport(survey client.Survey) report {
 	r := report{Status: survey.Best, Upgrade: upgradeOf(survey.Best)}
 	r.Members = slices.Clone(r.Members)
@@ -52,8 +53,9 @@ func newReport(survey client.Survey) report {
 	return r
 }
 
-// noteNotReady marks a member as not ready if it says so itself, or if it answers neither this command nor the node that gave the status. What the other nodes
-// know about a member can be some seconds old.
+// noteNotReady marks a member as not ready if it says so itself, or if it answers neither this
+// command nor the node that gave the status. What the other nodes know about a member can be some
+// seconds old.
 func (r *report) noteNotReady(a client.StatusAnswer) {
 	if at := slices.IndexFunc(r.Members, func(m client.Member) bool { return m.APIAddress == a.Address }); at >= 0 && isSilent(a) && r.Members[at].Version == "" {
 		r.Members[at].Ready = false
@@ -126,7 +128,8 @@ func judge(s client.Status) (verdict, summary string) {
 	return healthy, fmt.Sprintf("%d of %d nodes are ready", len(s.Members), len(s.Members))
 }
 
-// nodesAre returns a list with one text such as "nodes 2, 3 are down", or an empty one if there are no nodes.
+// nodesAre returns a list with one text such as "nodes 2, 3 are down", or an empty one if there are
+// no nodes.
 func nodesAre(numbers []uint32, what string) []string {
 	switch len(numbers) {
 	case 0:

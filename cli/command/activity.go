@@ -16,10 +16,12 @@ const (
 	redrawInterval = 100 * time.Millisecond
 )
 
-// activity watches the streams of a command. While the command neither writes nor waits for input, an indicator shows on standard error that it works. The
-// indicator stands behind the cursor, and is erased before anything else is written, so it leaves nothing on the screen.
+// activity watches the streams of a command. While the command neither writes nor waits for input,
+// an indicator shows on standard error that it works. The indicator stands behind the cursor, and
+// is erased before anything else is written, so it leaves nothing on the screen.
 //
-// Only a terminal gets the indicator: scripts rely on FAILED being the first line of standard error.
+// Only a terminal gets the indicator: scripts rely on FAILED being the first line of standard
+// error.
 type activity struct {
 	mu       sync.Mutex
 	terminal *os.File  // nil if there is no indicator, or no longer
@@ -73,7 +75,8 @@ func (a *activity) draw() bool {
 	}
 	if text := fmt.Sprintf(" %s.... %ds", cmp.Or(a.doing, "Working"), (silence+time.Second-longestSilence)/time.Second); text != a.drawn {
 		a.drawn = text
-		// Save the cursor, do not wrap at the margin, erase the rest of the line; write; and undo the first two.
+		// Save the cursor, do not wrap at the margin, erase the rest of the line; write; and undo
+		// the first two.
 		_, _ = fmt.Fprintf(a.terminal, "\x1b7\x1b[?7l\x1b[K%s\x1b[?7h\x1b8", text)
 	}
 	return true
@@ -128,12 +131,14 @@ func (w watchedWriter) Write(data []byte) (int, error) {
 	return n, err
 }
 
-// Busy names what the command does until done is called, such as "Unlocking the signature key". The indicator shows it if it takes long.
+// Busy names what the command does until done is called, such as "Unlocking the signature key". The
+// indicator shows it if it takes long.
 func (i *Invocation) Busy(doing string) (done func()) {
 	a, before := i.activity, ""
 	a.update(func() { before, a.doing = a.doing, doing })
 	return func() { a.update(func() { a.doing = before }) }
 }
 
-// RunsUntilStopped turns the indicator off, for a command whose silence is normal, such as a server.
+// RunsUntilStopped turns the indicator off, for a command whose silence is normal, such as a
+// server.
 func (i *Invocation) RunsUntilStopped() { _ = i.activity.stop() }

@@ -1,9 +1,10 @@
 // Package command has what all commands of the command line share.
 //
-// A command is a function that takes an [Invocation]; [Action] makes it an action of the urfave/cli library. The Invocation has the
-// arguments, reads flags (flags.go), asks questions (prompt.go), prints the result as text or JSON (output.go) and shows progress
-// (progress.go). errors.go has the errors and exit codes, table.go the tables, names.go finds things by their names, and activity.go shows
-// that a silent command still works.
+// A command is a function that takes an [Invocation]; [Action] makes it an action of the urfave/cli
+// library. The Invocation has the arguments, reads flags (flags.go), asks questions (prompt.go),
+// prints the result as text or JSON (output.go) and shows progress (progress.go). errors.go has the
+// errors and exit codes, table.go the tables, names.go finds things by their names, and activity.go
+// shows that a silent command still works.
 package command
 
 import (
@@ -35,15 +36,16 @@ func ProcessStreams() Streams { return Streams{os.Stdin, os.Stdout, os.Stderr, o
 
 // Invocation is one run of a command.
 type Invocation struct {
-	// Args has one argument for each word of the command's ArgsUsage, and "" for an optional one that was not given. If the last word has "...", Args has the
-	// arguments as they were given.
+	// Args has one argument for each word of the command's ArgsUsage, and "" for an optional one
+	// that was not given. If the last word has "...", Args has the arguments as they were given.
 	Args    []string
 	JSON    bool // --output json
 	Streams Streams
 	Input   *bufio.Reader   // reads Streams.In
 	Admin   *client.Client  // set by Connect
 	Context *urfave.Context // the command line as the library parsed it
-	// BeforeResult is called before the result is printed, unless it is nil. If it returns an error, the command fails instead.
+	// BeforeResult is called before the result is printed, unless it is nil. If it returns an
+	// error, the command fails instead.
 	BeforeResult func() error
 
 	atEnd []func() error
@@ -53,7 +55,8 @@ type Invocation struct {
 	activity *activity
 }
 
-// Action returns the library's action for a command. It checks --output and the number of arguments before it calls do.
+// Action returns the library's action for a command. It checks --output and the number of arguments
+// before it calls do.
 func Action(s Streams, do func(context.Context, *Invocation) error) urfave.ActionFunc {
 	return func(c *urfave.Context) (err error) {
 		s, activity := watchStreams(s)
@@ -83,7 +86,8 @@ func Action(s Streams, do func(context.Context, *Invocation) error) urfave.Actio
 	}
 }
 
-// AdminAction is Action for a command that uses the administration interface. It calls Connect before do.
+// AdminAction is Action for a command that uses the administration interface. It calls Connect
+// before do.
 func AdminAction(s Streams, do func(context.Context, *Invocation) error) urfave.ActionFunc {
 	return Action(s, func(ctx context.Context, i *Invocation) error {
 		if err := i.Connect(); err != nil {
@@ -93,7 +97,8 @@ func AdminAction(s Streams, do func(context.Context, *Invocation) error) urfave.
 	})
 }
 
-// readArgs sets Args. ArgsUsage has a word for each argument: "ID", "[ID]" for an optional one, or "ID..." for one or more.
+// readArgs sets Args. ArgsUsage has a word for each argument: "ID", "[ID]" for an optional one, or
+// "ID..." for one or more.
 func (i *Invocation) readArgs() error {
 	usage := strings.Fields(i.Context.Command.ArgsUsage)
 	i.Args = i.Context.Args().Slice()
@@ -131,8 +136,9 @@ func (i *Invocation) ClientConfig() client.Config {
 	}
 }
 
-// InheritedEnv returns the value of an environment variable for a command that this one runs in the same process. That command then uses the same nodes,
-// certificates and workstation directory, also if they were given by flags.
+// InheritedEnv returns the value of an environment variable for a command that this one runs in the
+// same process. That command then uses the same nodes, certificates and workstation directory, also
+// if they were given by flags.
 func (i *Invocation) InheritedEnv(name string) string {
 	flag := map[string]string{EnvCA: flagCA, EnvCert: flagCert, EnvKey: flagKey, workstation.EnvDir: flagFiles, EnvWorkFactor: flagWorkFactor}[name]
 	switch {
@@ -144,7 +150,8 @@ func (i *Invocation) InheritedEnv(name string) string {
 	return i.Streams.Env(name)
 }
 
-// Connect sets Admin, a client of the administration interface. It reads the certificates, and calls no node yet.
+// Connect sets Admin, a client of the administration interface. It reads the certificates, and
+// calls no node yet.
 func (i *Invocation) Connect() error {
 	if i.Admin != nil {
 		return nil
@@ -159,7 +166,8 @@ func (i *Invocation) Connect() error {
 	return nil
 }
 
-// warnAboutCertificate warns on standard error if the user's certificate expires soon. Standard output may be a key, or JSON.
+// warnAboutCertificate warns on standard error if the user's certificate expires soon. Standard
+// output may be a key, or JSON.
 func (i *Invocation) warnAboutCertificate() {
 	if warning := i.ClientConfig().CertificateWarning(); warning != "" {
 		PrintWarning(i.Streams.Err, "%s", warning)

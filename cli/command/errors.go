@@ -27,7 +27,8 @@ const (
 	ExitDegraded    = 3
 	ExitUnavailable = 4
 
-	// ExitNeedsOperator ends a node that a supervisor should not start again. It is EX_CONFIG of sysexits.h.
+	// ExitNeedsOperator ends a node that a supervisor should not start again. It is EX_CONFIG of
+	// sysexits.h.
 	ExitNeedsOperator = 78
 )
 
@@ -41,7 +42,8 @@ func (e *ExitCodeError) Error() string { return e.Err.Error() }
 
 func (e *ExitCodeError) Unwrap() error { return e.Err }
 
-// Exit ends a command that has printed its result with another exit code than 0. Nothing more is printed.
+// Exit ends a command that has printed its result with another exit code than 0. Nothing more is
+// printed.
 type Exit int
 
 func (e Exit) Error() string { return fmt.Sprintf("exit code %d", int(e)) }
@@ -59,7 +61,8 @@ const (
 	ReturnTooManyAdministrators = 261
 )
 
-// UsageError means that a command was called wrongly: a flag, an argument or an answer is missing or invalid.
+// UsageError means that a command was called wrongly: a flag, an argument or an answer is missing
+// or invalid.
 type UsageError struct {
 	Problem string
 	Command string // the command whose --help the message recommends; "" is tumbler itself
@@ -79,9 +82,10 @@ type JSONError struct {
 	ReasonCode int    `json:"reason_code,omitempty"`
 }
 
-// PrintError prints an error, and returns the exit code. Standard error gets FAILED and the text. With --output json standard output gets
-// {"error":…} as well. If a change waits for a second user, the first line is WAITING FOR APPROVAL instead. The exit code is still ExitFailed, so that a script
-// does not go on as if the change were made.
+// PrintError prints an error, and returns the exit code. Standard error gets FAILED and the text.
+// With --output json standard output gets {"error":…} as well. If a change waits for a second user,
+// the first line is WAITING FOR APPROVAL instead. The exit code is still ExitFailed, so that a
+// script does not go on as if the change were made.
 func PrintError(s Streams, err error, asJSON bool) int {
 	if exit := Exit(0); errors.As(err, &exit) {
 		return int(exit)
@@ -110,8 +114,8 @@ func PrintError(s Streams, err error, asJSON bool) int {
 	return ExitFailed
 }
 
-// writeMessage writes a text of one or more lines, which may come from a node. Every line after the first is indented, so that none looks like
-// a line of the command itself, such as OK.
+// writeMessage writes a text of one or more lines, which may come from a node. Every line after the
+// first is indented, so that none looks like a line of the command itself, such as OK.
 func writeMessage(w io.Writer, text string) {
 	if text = strings.TrimRight(text, "\n"); text != "" {
 		_, _ = fmt.Fprintln(w, strings.ReplaceAll(label.EscapeLines(text), "\n", "\n  "))
@@ -120,7 +124,8 @@ func writeMessage(w io.Writer, text string) {
 
 const codeUsage = "usage"
 
-// DescribeError returns an error in the form of the JSON output. An error of a node keeps its code, return codes and hint.
+// DescribeError returns an error in the form of the JSON output. An error of a node keeps its code,
+// return codes and hint.
 func DescribeError(err error) JSONError {
 	var (
 		usage       *UsageError
@@ -207,10 +212,12 @@ func CommandPath(c *urfave.Context) string {
 	return strings.Join(names, " ")
 }
 
-// ErrInterrupted means that a signal ended the command. Errors that wrap ErrInterrupted say what the command had already done.
+// ErrInterrupted means that a signal ended the command. Errors that wrap ErrInterrupted say what
+// the command had already done.
 var ErrInterrupted = errors.New("interrupted")
 
-// ErrIncomplete means that only a part of what was asked is done. Errors that wrap it say which part, and how the rest gets done.
+// ErrIncomplete means that only a part of what was asked is done. Errors that wrap it say which
+// part, and how the rest gets done.
 var ErrIncomplete = errors.New("not complete")
 
 // errDeclined means that the user did not answer yes to the command's question.
@@ -219,7 +226,8 @@ var errDeclined = errors.New("nothing was done: the answer was not yes")
 // codeAdministrators is the code of errors with return codes that the workstation finds itself.
 const codeAdministrators client.Code = "administrators"
 
-// ReturnCodeErrorf returns an error with the return and reason code that Trusted Key Entry has for it.
+// ReturnCodeErrorf returns an error with the return and reason code that Trusted Key Entry has for
+// it.
 func ReturnCodeErrorf(ret, reason int, format string, args ...any) error {
 	return &client.Error{Code: codeAdministrators, Message: fmt.Sprintf(format, args...), ReturnCode: ret, ReasonCode: reason}
 }

@@ -13,7 +13,8 @@ import (
 	"tumbler/cli/workstation"
 )
 
-// Names of the flags that many commands have, and of the environment variables that are read if the flag is missing.
+// Names of the flags that many commands have, and of the environment variables that are read if the
+// flag is missing.
 const (
 	FlagOutput = "output"
 	EnvOutput  = "TUMBLER_OUTPUT"
@@ -72,7 +73,8 @@ func KMSFlags() []urfave.Flag {
 	})
 }
 
-// AdminFlags returns a command's own flags, followed by the flags of all commands that use the administration interface.
+// AdminFlags returns a command's own flags, followed by the flags of all commands that use the
+// administration interface.
 func AdminFlags(own ...urfave.Flag) []urfave.Flag {
 	return slices.Concat(own, OutputFlags(), ConnectionFlags())
 }
@@ -92,11 +94,13 @@ func ListFlag(name, usage string) urfave.Flag {
 	return &urfave.StringSliceFlag{KeepSpace: true, Name: name, Usage: usage}
 }
 
-// YesFlag returns the flag that answers yes to a command's question. action is what the command then does, such as "delete the key".
+// YesFlag returns the flag that answers yes to a command's question. action is what the command
+// then does, such as "delete the key".
 func YesFlag(action string) urfave.Flag { return BoolFlag(FlagYes, action+" without asking") }
 
-// onceValue is a flag's value that can be set once. It rejects a blank value, which is usually an unset variable of the shell and would count
-// as no value, and control characters, such as the line end of a file.
+// onceValue is a flag's value that can be set once. It rejects a blank value, which is usually an
+// unset variable of the shell and would count as no value, and control characters, such as the line
+// end of a file.
 type onceValue struct{ text string }
 
 func (v *onceValue) String() string { return v.text }
@@ -114,8 +118,9 @@ func (v *onceValue) Set(text string) error {
 	return nil
 }
 
-// conflictingFlag returns the name of a flag that was given twice with different values: before the name of the command and after it. The library would
-// ignore the first value. It returns "" if there is no such flag. Flags with the same name and different help texts are different flags.
+// conflictingFlag returns the name of a flag that was given twice with different values: before the
+// name of the command and after it. The library would ignore the first value. It returns "" if
+// there is no such flag. Flags with the same name and different help texts are different flags.
 func conflictingFlag(c *urfave.Context) string {
 	values := map[string]string{} // by the flag's help
 	for _, level := range c.Lineage() {
@@ -137,8 +142,8 @@ func conflictingFlag(c *urfave.Context) string {
 	return ""
 }
 
-// lookup returns the context in which a flag was given: that of this command, or that of a command above it, such as tumbler itself. It returns nil if the
-// flag was not given.
+// lookup returns the context in which a flag was given: that of this command, or that of a command
+// above it, such as tumbler itself. It returns nil if the flag was not given.
 func (i *Invocation) lookup(name string) *urfave.Context {
 	for _, c := range i.Context.Lineage() {
 		if c.IsSet(name) {
@@ -151,7 +156,8 @@ func (i *Invocation) lookup(name string) *urfave.Context {
 // Has reports whether a flag was given.
 func (i *Invocation) Has(name string) bool { return i.lookup(name) != nil }
 
-// String returns a flag's value. If the flag was not given, it returns the value of the environment variable env, unless env is "".
+// String returns a flag's value. If the flag was not given, it returns the value of the environment
+// variable env, unless env is "".
 func (i *Invocation) String(name, env string) string {
 	if c := i.lookup(name); c != nil {
 		return c.String(name)
@@ -170,8 +176,9 @@ func (i *Invocation) StringSlice(name string) []string {
 	return nil
 }
 
-// CommaSeparated returns the values of a flag that may be repeated. If the flag was not given, it returns the values in the environment variable env,
-// unless env is "". Commas and spaces separate values. An empty value of a flag stays in the list, so that the caller can reject it.
+// CommaSeparated returns the values of a flag that may be repeated. If the flag was not given, it
+// returns the values in the environment variable env, unless env is "". Commas and spaces separate
+// values. An empty value of a flag stays in the list, so that the caller can reject it.
 func (i *Invocation) CommaSeparated(name, env string) (list []string) {
 	given := i.Has(name)
 	texts := i.StringSlice(name)
@@ -213,7 +220,8 @@ func (i *Invocation) UnitNumber(name string) (uint32, error) {
 	return uint32(n), err
 }
 
-// UnitNumbers returns the crypto units that a flag names, in rising order and each once, or none without the flag.
+// UnitNumbers returns the crypto units that a flag names, in rising order and each once, or none
+// without the flag.
 func (i *Invocation) UnitNumbers(name string) ([]uint32, error) {
 	if !i.Has(name) {
 		return nil, nil
@@ -221,8 +229,8 @@ func (i *Invocation) UnitNumbers(name string) ([]uint32, error) {
 	return i.ParseUnitNumbers(i.String(name, ""))
 }
 
-// ParseUnitNumbers returns the crypto units in a list, in rising order and each once. An empty list is an error, because callers treat an empty result as
-// all crypto units.
+// ParseUnitNumbers returns the crypto units in a list, in rising order and each once. An empty list
+// is an error, because callers treat an empty result as all crypto units.
 func (i *Invocation) ParseUnitNumbers(text string) ([]uint32, error) {
 	var all []uint32
 	for _, word := range SplitList(text) {
@@ -257,7 +265,8 @@ func (i *Invocation) Duration(name string, fallback time.Duration) (time.Duratio
 	return d, nil
 }
 
-// CheckExclusive returns an error if flag was given together with one of the others, because the command would ignore one of them.
+// CheckExclusive returns an error if flag was given together with one of the others, because the
+// command would ignore one of them.
 func (i *Invocation) CheckExclusive(flag string, others ...string) error {
 	for _, other := range others {
 		if i.Has(flag) && i.Has(other) {

@@ -4,7 +4,8 @@ package command
 const HintLostAPIKeys = "If every Manager's API key is lost, administrators can create a new one with `tumbler tke apikey-add`. " +
 	"An instance that has no administrators yet needs `tumbler tke auto-init` first."
 
-// kmsHints says which command helps after an error of the key interface, by its reason code. The node's message is for programs, and names no command.
+// kmsHints says which command helps after an error of the key interface, by its reason code. The
+// node's message is for programs, and names no command.
 var kmsHints = map[string]string{
 	"API_KEY_NOT_FOUND_ERR": HintLostAPIKeys,
 	"KEY_DELETED_ERR":       "`tumbler kms key restore KEY` restores a key within 30 days of its deletion.",

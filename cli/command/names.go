@@ -13,7 +13,8 @@ type Candidate struct {
 	Remark string // helps to tell it from others with the same name
 }
 
-// shortID is the length of an abbreviated ID. A shorter beginning is not accepted: it could be meant as a name or a number.
+// shortID is the length of an abbreviated ID. A shorter beginning is not accepted: it could be
+// meant as a name or a number.
 const shortID = 8
 
 // ShortID returns the beginning of an ID, for a table. Pick accepts it.
@@ -28,8 +29,9 @@ func HasIDPrefix(id, word string) bool {
 // ErrNoMatch begins the error of Pick for a word that stands for no candidate.
 var ErrNoMatch = errors.New("there is no")
 
-// Pick returns the ID of the candidate that word stands for: by its whole ID, or else by its name or the beginning of its ID. It returns an error if there
-// are several, or none. noun says what the candidates are, and list is the command that lists them.
+// Pick returns the ID of the candidate that word stands for: by its whole ID, or else by its name
+// or the beginning of its ID. It returns an error if there are several, or none. noun says what the
+// candidates are, and list is the command that lists them.
 func (i *Invocation) Pick(word, noun, list string, all []Candidate) (id string, err error) {
 	var found []Candidate
 	for _, c := range all {

@@ -16,7 +16,8 @@ import (
 	"tumbler/label"
 )
 
-// HumanOutput is where questions and warnings go: standard output, or standard error with --output json, so that standard output has JSON alone.
+// HumanOutput is where questions and warnings go: standard output, or standard error with --output
+// json, so that standard output has JSON alone.
 func (i *Invocation) HumanOutput() io.Writer {
 	if i.JSON {
 		return i.Streams.Err
@@ -24,15 +25,16 @@ func (i *Invocation) HumanOutput() io.Writer {
 	return i.Streams.Out
 }
 
-// escaped is an argument that is formatted as usual and then escaped. The value may come from a node, a file or another person, and must not look like text
-// of the command itself.
+// escaped is an argument that is formatted as usual and then escaped. The value may come from a
+// node, a file or another person, and must not look like text of the command itself.
 type escaped struct{ value any }
 
 func (s escaped) Format(f fmt.State, verb rune) {
 	_, _ = io.WriteString(f, label.Escape(fmt.Sprintf(fmt.FormatString(f, verb), s.value)))
 }
 
-// Sprintf formats text for people. It escapes control characters in the arguments, line ends too, but not in the format.
+// Sprintf formats text for people. It escapes control characters in the arguments, line ends too,
+// but not in the format.
 func Sprintf(format string, args ...any) string {
 	for n, arg := range args {
 		args[n] = escaped{arg}
@@ -111,7 +113,8 @@ func YesNo(b bool) string {
 	return "no"
 }
 
-// SplitPattern returns a verification pattern as lists show it: two lines of 32 hex digits, which are zeros for an empty register.
+// SplitPattern returns a verification pattern as lists show it: two lines of 32 hex digits, which
+// are zeros for an empty register.
 func SplitPattern(pattern string) (string, string) {
 	if len(pattern) != 64 {
 		pattern = strings.Repeat("0", 64)
@@ -147,14 +150,15 @@ func PrintWarning(w io.Writer, format string, args ...any) {
 	PrintLine(w, "==> WARNING: "+format+" <==", args...)
 }
 
-// SecretFile is a new file for a secret that is shown only once. It is created before the secret: if the file cannot be written, no secret is lost.
+// SecretFile is a new file for a secret that is shown only once. It is created before the secret:
+// if the file cannot be written, no secret is lost.
 type SecretFile struct {
 	file    *os.File
 	written bool
 }
 
-// CreateSecretFile creates a file that only its owner can read. It returns an error if the file exists. With an empty path there is no file:
-// Cleanup then does nothing.
+// CreateSecretFile creates a file that only its owner can read. It returns an error if the file
+// exists. With an empty path there is no file: Cleanup then does nothing.
 func CreateSecretFile(path string) (*SecretFile, error) {
 	if path == "" {
 		return &SecretFile{written: true}, nil
@@ -190,7 +194,8 @@ func (s *SecretFile) Cleanup() {
 
 var wholeHash = regexp.MustCompile(`^[0-9a-f]{64}$`)
 
-// PrintFields prints names and values, a line for each pair. It leaves out a pair whose value is "". A hash does not fit beside its name, and stands below it.
+// PrintFields prints names and values, a line for each pair. It leaves out a pair whose value is
+// "". A hash does not fit beside its name, and stands below it.
 func PrintFields(w io.Writer, pairs ...any) {
 	for n := 0; n < len(pairs); n += 2 {
 		switch value := fmt.Sprint(pairs[n+1]); {
@@ -202,7 +207,8 @@ func PrintFields(w io.Writer, pairs ...any) {
 	}
 }
 
-// PrintChange prints the result of a command: message if the command changed something, or unchanged if there was nothing left to change.
+// PrintChange prints the result of a command: message if the command changed something, or
+// unchanged if there was nothing left to change.
 func (i *Invocation) PrintChange(done client.Result, message, unchanged string) error {
 	if done.Unchanged {
 		message = unchanged + ": nothing was changed."

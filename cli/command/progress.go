@@ -10,8 +10,8 @@ import (
 	"golang.org/x/term"
 )
 
-// Progress shows how much of its work a command has done. On a terminal it updates one line. Elsewhere it prints a new line at 10, 20 … 90 percent. With
-// --output json it prints nothing.
+// Progress shows how much of its work a command has done. On a terminal it updates one line.
+// Elsewhere it prints a new line at 10, 20 … 90 percent. With --output json it prints nothing.
 type Progress struct {
 	out      io.Writer // nil with --output json
 	terminal *os.File  // nil if out is not a terminal
@@ -54,15 +54,17 @@ func (p *Progress) Show(percent float64, format string, args ...any) {
 	p.tenth = tenth
 }
 
-// ShowBytes shows how much of a file is done. It shows nothing for a small file, which takes a moment.
+// ShowBytes shows how much of a file is done. It shows nothing for a small file, which takes a
+// moment.
 func (p *Progress) ShowBytes(step string, done, total int64) {
 	if total >= 16<<20 {
 		p.Show(100*float64(done)/float64(total), "%s: %s of %s", step, FormatMiB(uint64(done)), FormatMiB(uint64(total)))
 	}
 }
 
-// ShowState shows what the command waits for, if there is no percentage. It prints a new text at once. If only its numbers have changed, it prints the text
-// again after a second on a terminal, and after five seconds elsewhere.
+// ShowState shows what the command waits for, if there is no percentage. It prints a new text at
+// once. If only its numbers have changed, it prints the text again after a second on a terminal,
+// and after five seconds elsewhere.
 func (p *Progress) ShowState(text string) {
 	state, pause := numbers.ReplaceAllString(text, ""), 5*time.Second
 	if p.terminal != nil {

@@ -16,7 +16,8 @@ import (
 	"tumbler/label"
 )
 
-// Ask returns the value of a flag, or else of the environment variable env (unless env is ""), or else the answer to a prompt.
+// Ask returns the value of a flag, or else of the environment variable env (unless env is ""), or
+// else the answer to a prompt.
 func (i *Invocation) Ask(flag, env, prompt string) (string, error) {
 	if i.Has(flag) {
 		return i.String(flag, ""), nil
@@ -52,7 +53,8 @@ func (i *Invocation) printPrompt(text string) {
 	_, _ = fmt.Fprintf(i.HumanOutput(), "%s\n> ", label.EscapeLines(text))
 }
 
-// readLine reads an answer. It returns io.EOF if there is none, and an error if a signal ends the command.
+// readLine reads an answer. It returns io.EOF if there is none, and an error if a signal ends the
+// command.
 func (i *Invocation) readLine() (string, error) {
 	type answer struct {
 		text string
@@ -74,8 +76,9 @@ func (i *Invocation) readLine() (string, error) {
 	}
 }
 
-// AskPassword asks for a password, which the terminal does not show. hint says how to give it without a prompt. The terminal shows nothing that is typed until
-// the next question or the end of the command, because people type the next password while the command still checks this one.
+// AskPassword asks for a password, which the terminal does not show. hint says how to give it
+// without a prompt. The terminal shows nothing that is typed until the next question or the end of
+// the command, because people type the next password while the command still checks this one.
 func (i *Invocation) AskPassword(prompt, hint string) (_ string, err error) {
 	if f, ok := asTerminal(i.Streams.In); ok && i.restoreEcho == nil {
 		if i.restoreEcho, err = hideEcho(f); err != nil {
@@ -92,7 +95,8 @@ func (i *Invocation) AskPassword(prompt, hint string) (_ string, err error) {
 	return strings.TrimRight(answer, "\r\n"), err
 }
 
-// hideEcho stops a terminal from showing what is typed, until restore is called. Call it before the prompt is written: a script may answer at once.
+// hideEcho stops a terminal from showing what is typed, until restore is called. Call it before the
+// prompt is written: a script may answer at once.
 func hideEcho(terminal *os.File) (restore func() error, err error) {
 	fd := int(terminal.Fd())
 	before, err := unix.IoctlGetTermios(fd, unix.TCGETS)
@@ -131,8 +135,8 @@ func (i *Invocation) ConfirmWithFlag(flag, format string, args ...any) error {
 	return err
 }
 
-// Secret returns a secret from an environment variable, or from the file that a flag names, or "". A secret is never the value of a flag, which
-// every process on the machine could read.
+// Secret returns a secret from an environment variable, or from the file that a flag names, or "".
+// A secret is never the value of a flag, which every process on the machine could read.
 func (i *Invocation) Secret(what, env, fileFlag string) (string, error) {
 	if path := i.String(fileFlag, ""); path != "" {
 		data, err := durable.ReadFile(path)
@@ -144,13 +148,15 @@ func (i *Invocation) Secret(what, env, fileFlag string) (string, error) {
 	return strings.TrimSpace(i.Streams.Env(env)), nil
 }
 
-// SecretEnv returns a password or PIN from an environment variable, without the line end that a variable has if it was filled from a file.
+// SecretEnv returns a password or PIN from an environment variable, without the line end that a
+// variable has if it was filled from a file.
 func (i *Invocation) SecretEnv(name string) string {
 	return strings.TrimRight(i.Streams.Env(name), "\r\n")
 }
 
-// PasswordSource is where a command finds passwords of one kind without a prompt: the lines of the file that a flag names, an environment
-// variable for one KEYNUM (Env_KEYNUM), and one for all (Env).
+// PasswordSource is where a command finds passwords of one kind without a prompt: the lines of the
+// file that a flag names, an environment variable for one KEYNUM (Env_KEYNUM), and one for all
+// (Env).
 type PasswordSource struct{ Env, Flag string }
 
 // Hint says how to give a password without a prompt.
@@ -190,8 +196,9 @@ func GeneratePasswordFlag(what string) urfave.Flag {
 	return BoolFlag(FlagGeneratePassword, "generate the password that protects "+what+", and show it once")
 }
 
-// NewPassword returns the password for a new file: generated with --generate-password, preset, or typed twice. A password that consists of the words in
-// known is rejected, because it is easy to guess for this file. index is the line of the password file to use, from 0.
+// NewPassword returns the password for a new file: generated with --generate-password, preset, or
+// typed twice. A password that consists of the words in known is rejected, because it is easy to
+// guess for this file. index is the line of the password file to use, from 0.
 func (i *Invocation) NewPassword(from PasswordSource, index int, prompt string, known ...string) (ChosenPassword, error) {
 	if i.Bool(FlagGeneratePassword) {
 		return ChosenPassword{workstation.GeneratePassword(), true}, nil
@@ -225,8 +232,9 @@ func (i *Invocation) NewPassword(from PasswordSource, index int, prompt string, 
 // maxPasswordTries is how often a person can type a new password before the command fails.
 const maxPasswordTries = 3
 
-// PresetPassword returns a password that needs no prompt, and whether there is one. index is the position of the key's file among the files that the
-// command opens, from 0. The password is on the line of the password file with the same position.
+// PresetPassword returns a password that needs no prompt, and whether there is one. index is the
+// position of the key's file among the files that the command opens, from 0. The password is on the
+// line of the password file with the same position.
 func (i *Invocation) PresetPassword(from PasswordSource, keyNum, index int) (string, bool, error) {
 	if p := i.SecretEnv(from.Env + "_" + strconv.Itoa(keyNum)); p != "" && keyNum > 0 {
 		return p, true, nil
@@ -247,7 +255,8 @@ func (i *Invocation) PresetPassword(from PasswordSource, keyNum, index int) (str
 	return lines[index], true, nil
 }
 
-// ExistingPassword returns the password of an existing file. It asks for the password if PresetPassword has none.
+// ExistingPassword returns the password of an existing file. It asks for the password if
+// PresetPassword has none.
 func (i *Invocation) ExistingPassword(from PasswordSource, keyNum, index int, prompt string) (string, error) {
 	password, given, err := i.PresetPassword(from, keyNum, index)
 	if err == nil && !given {

@@ -16,8 +16,9 @@ import (
 // Columns is the width into which tables and help fit. A table uses more on a wider terminal.
 const Columns = 80
 
-// Table is a table for people. A column is as wide as its longest cell, and 3 spaces. If the table is then too wide, the columns move closer together, and
-// long cells continue on further lines. Nothing is left out.
+// Table is a table for people. A column is as wide as its longest cell, and 3 spaces. If the table
+// is then too wide, the columns move closer together, and long cells continue on further lines.
+// Nothing is left out.
 type Table struct {
 	rows  [][]string
 	fixed bool
@@ -26,10 +27,12 @@ type Table struct {
 // NewTable returns a table with a header.
 func NewTable(header ...string) *Table { return &Table{rows: [][]string{header}} }
 
-// NewFixedTable returns a table that scripts for Trusted Key Entry read. It keeps its layout, however wide it is.
+// NewFixedTable returns a table that scripts for Trusted Key Entry read. It keeps its layout,
+// however wide it is.
 func NewFixedTable(header ...string) *Table { return &Table{rows: [][]string{header}, fixed: true} }
 
-// EscapeCell returns text that is safe in a table: on one line, and without two spaces in a row, which separate columns.
+// EscapeCell returns text that is safe in a table: on one line, and without two spaces in a row,
+// which separate columns.
 func EscapeCell(text string) string { return strings.ReplaceAll(label.Escape(text), "  ", ` \u0020`) }
 
 // AddRow adds a row with one cell for each column.
@@ -64,7 +67,8 @@ func (t *Table) Print(w io.Writer) {
 	}
 }
 
-// PrintRow prints a row of a table that is too long to be collected first, and so has fixed widths. The cells must be escaped already.
+// PrintRow prints a row of a table that is too long to be collected first, and so has fixed widths.
+// The cells must be escaped already.
 func PrintRow(w io.Writer, widths []int, cells ...string) {
 	for _, line := range layOutRow(cells, widths, 2) {
 		_, _ = fmt.Fprintln(w, strings.TrimRight(line, " "))
@@ -107,10 +111,12 @@ func (t *Table) measure(split func(cell string) []string) []int {
 	return widths
 }
 
-// unbreakable matches what stays in one piece: IDs, hashes, times and addresses, which people copy, and 16 characters of any other word.
+// unbreakable matches what stays in one piece: IDs, hashes, times and addresses, which people copy,
+// and 16 characters of any other word.
 var unbreakable = regexp.MustCompile(`\b[0-9a-f][0-9a-fTZ:-]{16,63}\b|[\w.-]{1,32}:\d+\b|\S{1,16}`)
 
-// narrow takes excess characters from the columns: first by breaking cells between words, and then inside long words.
+// narrow takes excess characters from the columns: first by breaking cells between words, and then
+// inside long words.
 func (t *Table) narrow(widths []int, excess int) {
 	for _, least := range [][]int{t.measure(strings.Fields), t.measure(func(cell string) []string { return unbreakable.FindAllString(cell, -1) })} {
 		for ; excess > 0; excess-- {
@@ -127,7 +133,8 @@ func (t *Table) narrow(widths []int, excess int) {
 	}
 }
 
-// wrap breaks text at spaces into lines of at most width characters. A longer word is broken only with breakWords.
+// wrap breaks text at spaces into lines of at most width characters. A longer word is broken only
+// with breakWords.
 func wrap(text string, width int, breakWords bool) (lines []string) {
 	rest := []rune(text)
 	for width = max(width, 1); len(rest) > width; {
@@ -149,11 +156,13 @@ func wrap(text string, width int, breakWords bool) (lines []string) {
 	return append(lines, string(rest))
 }
 
-// PrintWrapped prints head and then text, which continues below itself if the line would be longer than Columns. Both must be escaped already.
+// PrintWrapped prints head and then text, which continues below itself if the line would be longer
+// than Columns. Both must be escaped already.
 func PrintWrapped(w io.Writer, head, text string) {
 	indent := utf8.RuneCountInString(head)
 	_, _ = fmt.Fprintln(w, head+strings.Join(wrap(text, Columns-indent, false), "\n"+strings.Repeat(" ", indent)))
 }
 
-// ShortHash returns the beginning of a digest or verification pattern, for a table. A command that needs the value accepts this too.
+// ShortHash returns the beginning of a digest or verification pattern, for a table. A command that
+// needs the value accepts this too.
 func ShortHash(hash string) string { return hash[:min(len(hash), 16)] }

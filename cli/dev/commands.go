@@ -1,4 +1,5 @@
-// Package dev has `tumbler dev`, the commands that run a whole cluster on one machine, for development.
+// Package dev has `tumbler dev`, the commands that run a whole cluster on one machine, for
+// development.
 package dev
 
 import (
@@ -213,8 +214,9 @@ func up(ctx context.Context, i *command.Invocation) error {
 	return printGuide(i, c, "The cluster runs in the background. To stop it, in the same shell:  tumbler dev down")
 }
 
-// ignoreMoreSignals keeps this program running after a second Ctrl-C, until the function that it returns is called. Otherwise the program could end before it
-// has stopped the nodes and deleted their keys. A closed terminal or pipe does not end the program either.
+// ignoreMoreSignals keeps this program running after a second Ctrl-C, until the function that it
+// returns is called. Otherwise the program could end before it has stopped the nodes and deleted
+// their keys. A closed terminal or pipe does not end the program either.
 func ignoreMoreSignals() (end func()) {
 	ignored := make(chan os.Signal, 1)
 	signal.Notify(ignored, os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
@@ -259,7 +261,8 @@ func run(ctx context.Context, i *command.Invocation) (err error) {
 	return nil
 }
 
-// watch prints a message when a node ends. It returns when the context ends, or when somebody has deleted the cluster.
+// watch prints a message when a node ends. It returns when the context ends, or when somebody has
+// deleted the cluster.
 func watch(ctx context.Context, i *command.Invocation, c *devcluster.Cluster) {
 	again := time.NewTicker(200 * time.Millisecond)
 	defer again.Stop()
@@ -326,7 +329,8 @@ func down(_ context.Context, i *command.Invocation) error {
 	return i.PrintOK(describe(c), result)
 }
 
-// stop stops a cluster, and deletes it if remove is true. It returns a text that says what was done.
+// stop stops a cluster, and deletes it if remove is true. It returns a text that says what was
+// done.
 func stop(c *devcluster.Cluster, remove bool) (result string, err error) {
 	if !remove {
 		return "The cluster was stopped. To start it again:  tumbler dev up --dir " + label.ShellQuote(c.Dir), c.Stop()
@@ -387,7 +391,8 @@ func signInHelp(apiKey, ca string) string {
 	return "To sign in to the web pages, give them " + apiKey + ". Your browser shows a warning first, unless it trusts " + ca + "."
 }
 
-// printGuide shows where a cluster is, and what to try. end is the last line, and says how to stop the cluster.
+// printGuide shows where a cluster is, and what to try. end is the last line, and says how to stop
+// the cluster.
 func printGuide(i *command.Invocation, c *devcluster.Cluster, end string) error {
 	info := describe(c)
 	return i.PrintResult(info, func(w io.Writer) {

@@ -1,7 +1,9 @@
-// Package devcluster runs a whole cluster on one machine, for development and tests: each node is a process.
+// Package devcluster runs a whole cluster on one machine, for development and tests: each node is a
+// process.
 //
-// Everything is in one directory that only its owner can read. The signature keys and passwords of the administrators are there too, so do not use such a
-// cluster for real keys. The package sends signals only to nodes of the cluster: it recognizes each process by its ID and start time.
+// Everything is in one directory that only its owner can read. The signature keys and passwords of
+// the administrators are there too, so do not use such a cluster for real keys. The package sends
+// signals only to nodes of the cluster: it recognizes each process by its ID and start time.
 package devcluster
 
 import (
@@ -31,7 +33,8 @@ import (
 	"tumbler/node"
 )
 
-// Cluster has the nodes below one directory, and the API key, password and certificates that give access to them.
+// Cluster has the nodes below one directory, and the API key, password and certificates that give
+// access to them.
 type Cluster struct {
 	Notice     string  `json:"notice"`
 	Instance   string  `json:"instance"`
@@ -58,7 +61,8 @@ type Options struct {
 	Progress   func(step string) // is called before each long step, unless it is nil
 }
 
-// DefaultBasePort gives node N the API port 8433 + 10 N, which is also the default of `listen.api` in its configuration.
+// DefaultBasePort gives node N the API port 8433 + 10 N, which is also the default of `listen.api`
+// in its configuration.
 const DefaultBasePort = 8433
 
 const (
@@ -66,8 +70,9 @@ const (
 	settingsFile = "tumbler-dev.json"
 )
 
-// Up starts the nodes of the cluster in dir that are not running. If dir has no cluster, Up creates and initializes one. If the creation fails, Up deletes what
-// it has created. Only one process at a time can start nodes of a cluster: Up waits until the others have finished.
+// Up starts the nodes of the cluster in dir that are not running. If dir has no cluster, Up creates
+// and initializes one. If the creation fails, Up deletes what it has created. Only one process at a
+// time can start nodes of a cluster: Up waits until the others have finished.
 func Up(ctx context.Context, dir string, o Options) (*Cluster, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -245,7 +250,8 @@ func (c *Cluster) Running() bool {
 // Stop stops all nodes.
 func (c *Cluster) Stop() error { return Stop(c.Nodes...) }
 
-// Delete stops all nodes and deletes the files of the cluster. If the directory has no other files, Delete removes it too.
+// Delete stops all nodes and deletes the files of the cluster. If the directory has no other files,
+// Delete removes it too.
 func (c *Cluster) Delete() error {
 	if err := c.Stop(); err != nil {
 		return err
@@ -265,7 +271,8 @@ func (c *Cluster) Delete() error {
 	return nil
 }
 
-// AddNode gives a new node the next number, and creates its directory. settings are lines that AddNode appends to the node's configuration.
+// AddNode gives a new node the next number, and creates its directory. settings are lines that
+// AddNode appends to the node's configuration.
 func (c *Cluster) AddNode(n *Node, settings string) error {
 	n.Number = uint32(len(c.Nodes) + 1)
 	c.attach(n)
@@ -352,7 +359,8 @@ func (c *Cluster) Join(ctx context.Context, n, member *Node) error {
 	return nil
 }
 
-// Initialize installs administrators with these names and a master key. Two administrators must sign each order.
+// Initialize installs administrators with these names and a master key. Two administrators must
+// sign each order.
 func (c *Cluster) Initialize(ctx context.Context, administrators ...string) error {
 	c.Password = rand.Text()
 	args := []string{"tke", "auto-init", "--signature-threshold", "2", "--revocation-threshold", "2", "--administrators", strconv.Itoa(len(administrators)), "--yes"}
@@ -380,7 +388,8 @@ func (c *Cluster) Env() []string {
 	return env
 }
 
-// Command returns a tumbler command that uses the cluster. The command does not get the TUMBLER_ variables of this process, which may be for another cluster.
+// Command returns a tumbler command that uses the cluster. The command does not get the TUMBLER_
+// variables of this process, which may be for another cluster.
 func (c *Cluster) Command(ctx context.Context, args ...string) *exec.Cmd {
 	command := exec.CommandContext(ctx, c.Program, args...)
 	command.Args[0] = "tumbler"
@@ -389,7 +398,8 @@ func (c *Cluster) Command(ctx context.Context, args ...string) *exec.Cmd {
 	return command
 }
 
-// Run runs a tumbler command and returns its standard output. If the command fails, the error contains its standard error.
+// Run runs a tumbler command and returns its standard output. If the command fails, the error
+// contains its standard error.
 func (c *Cluster) Run(ctx context.Context, args ...string) ([]byte, error) {
 	command := c.Command(ctx, args...)
 	var stderr bytes.Buffer

@@ -17,7 +17,8 @@ import (
 	"time"
 )
 
-// Node is one node of a cluster: its directory, and its process while it is running. The methods are safe for concurrent use.
+// Node is one node of a cluster: its directory, and its process while it is running. The methods
+// are safe for concurrent use.
 type Node struct {
 	Number uint32 `json:"number"`
 	Role   string `json:"role"`
@@ -43,7 +44,8 @@ func (n *Node) ClusterAddress() string { return fmt.Sprintf("%s:%d", n.Host, n.P
 // GREP11Address returns host:port of GREP11.
 func (n *Node) GREP11Address() string { return fmt.Sprintf("%s:%d", n.Host, n.Port+2) }
 
-// HealthAddress returns host:port of the health checks. The node answers them only on its own machine.
+// HealthAddress returns host:port of the health checks. The node answers them only on its own
+// machine.
 func (n *Node) HealthAddress() string { return fmt.Sprintf("127.0.0.1:%d", n.Port+3) }
 
 // Path returns the path of a file in the directory of the node.
@@ -83,7 +85,8 @@ func (n *Node) Launch() error {
 	return nil
 }
 
-// PID returns the ID of the node's process, or 0 if the node is not running. It also finds a process that another program started.
+// PID returns the ID of the node's process, or 0 if the node is not running. It also finds a
+// process that another program started.
 func (n *Node) PID() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -106,7 +109,8 @@ func (n *Node) PID() int {
 // Running reports whether the process is running.
 func (n *Node) Running() bool { return n.PID() != 0 }
 
-// ExitState returns how the node's last process ended. It returns nil if the process is running, or if another program started it.
+// ExitState returns how the node's last process ended. It returns nil if the process is running, or
+// if another program started it.
 func (n *Node) ExitState() *os.ProcessState {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -141,8 +145,8 @@ func (n *Node) Signal(signal os.Signal) error {
 	return nil
 }
 
-// processIdentity returns the start time of a process with the inode of the node's directory, or "" if one of them is gone. So the copy of a directory does not
-// claim the process of the original.
+// processIdentity returns the start time of a process with the inode of the node's directory, or ""
+// if one of them is gone. So the copy of a directory does not claim the process of the original.
 func (n *Node) processIdentity(pid int) string {
 	var dir syscall.Stat_t
 	started := startTime(pid)
@@ -152,8 +156,8 @@ func (n *Node) processIdentity(pid int) string {
 	return fmt.Sprintf("%s/%d", started, dir.Ino)
 }
 
-// startTime returns when a process started, as text in the format of the operating system, or "" if the process has ended. No two processes have the same ID
-// and start time.
+// startTime returns when a process started, as text in the format of the operating system, or "" if
+// the process has ended. No two processes have the same ID and start time.
 func startTime(pid int) string {
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	fields := strings.Fields(string(stat[strings.LastIndex(string(stat), ")")+1:])) // skip the name of the program, which may contain spaces
@@ -230,7 +234,8 @@ const (
 	killTimeout  = time.Minute
 )
 
-// Start starts those of the nodes that are not running, and waits until all are healthy. If a node fails, Start stops the nodes that it has started.
+// Start starts those of the nodes that are not running, and waits until all are healthy. If a node
+// fails, Start stops the nodes that it has started.
 func Start(ctx context.Context, nodes ...*Node) error {
 	unlock, err := lock(ctx, nodes[0].cluster.Dir)
 	if err != nil {
@@ -266,8 +271,8 @@ func start(ctx context.Context, nodes []*Node) (err error) {
 	return WaitHealthy(ctx, "/healthz", nodes...)
 }
 
-// WaitHealthy waits until all nodes pass a health check, /healthz or /readyz. If a node does not pass it within startTimeout, the error contains the end of the
-// node's log.
+// WaitHealthy waits until all nodes pass a health check, /healthz or /readyz. If a node does not
+// pass it within startTimeout, the error contains the end of the node's log.
 func WaitHealthy(ctx context.Context, path string, nodes ...*Node) error {
 	waiting, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -295,7 +300,8 @@ func WaitHealthy(ctx context.Context, path string, nodes ...*Node) error {
 	return nil
 }
 
-// Stop ends nodes with SIGTERM, and waits until they have ended. After stopTimeout it kills the nodes that are still running.
+// Stop ends nodes with SIGTERM, and waits until they have ended. After stopTimeout it kills the
+// nodes that are still running.
 func Stop(nodes ...*Node) error {
 	if running, err := end(syscall.SIGTERM, stopTimeout, nodes); running == nil || err != nil {
 		return err
@@ -312,7 +318,8 @@ func Kill(nodes ...*Node) error {
 	return err
 }
 
-// end sends a signal to all nodes, and waits until they have ended. If a node is still running after the timeout, end returns it.
+// end sends a signal to all nodes, and waits until they have ended. If a node is still running
+// after the timeout, end returns it.
 func end(signal os.Signal, timeout time.Duration, nodes []*Node) (running *Node, err error) {
 	for _, n := range nodes {
 		err = errors.Join(err, n.Signal(signal))
@@ -341,8 +348,8 @@ func poll(ctx context.Context, done func() bool) error {
 	return nil
 }
 
-// processAttributes makes a node start in a session of its own, so that Ctrl+C in the terminal does not end it. If background is false, the kernel kills the
-// node when this program ends.
+// processAttributes makes a node start in a session of its own, so that Ctrl+C in the terminal does
+// not end it. If background is false, the kernel kills the node when this program ends.
 func processAttributes(background bool) *syscall.SysProcAttr {
 	attributes := &syscall.SysProcAttr{Setsid: true}
 	if !background {

@@ -46,8 +46,8 @@ func readAccessRules(i *command.Invocation) (map[string]bool, error) {
 	return given, nil
 }
 
-// changedAccessPolicy returns the instance's policy with the given rules changed. A request sets all attributes, so it must repeat the others. The policy is
-// enabled if it forbids anything.
+// changedAccessPolicy returns the instance's policy with the given rules changed. A request sets
+// all attributes, so it must repeat the others. The policy is enabled if it forbids anything.
 func changedAccessPolicy(ctx context.Context, kms *client.KMS, given map[string]bool) (client.InstancePolicy, error) {
 	changed := client.InstancePolicy{Type: client.PolicyAccess}
 	all, err := kms.InstancePolicies(ctx)

@@ -71,7 +71,8 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 	}
 }
 
-// readGrants returns the grants that the flags describe: one for each combination of --role and --only-key.
+// readGrants returns the grants that the flags describe: one for each combination of --role and
+// --only-key.
 func readGrants(i *command.Invocation) ([]client.Grant, error) {
 	roles, keys, ring := i.CommaSeparated("role", ""), i.StringSlice("only-key"), i.String("only-key-ring", "")
 	if len(roles) == 0 {
@@ -216,7 +217,8 @@ func deleteAPIKey(ctx context.Context, i *command.Invocation) error {
 	return i.PrintChange(done, strings.TrimSpace("The API key was deleted. "+done.Message), "There is no API key with this ID")
 }
 
-// findAPIKey returns the ID of the API key that word names, and how a question describes that API key.
+// findAPIKey returns the ID of the API key that word names, and how a question describes that API
+// key.
 func findAPIKey(ctx context.Context, i *command.Invocation, word string) (id, described string, err error) {
 	if isID(word) {
 		return word, word, nil

@@ -12,7 +12,8 @@ import (
 	"tumbler/cli/command"
 )
 
-// keyChange is a command that changes a key with one call. Its first argument is the key. arg is its second one, or "".
+// keyChange is a command that changes a key with one call. Its first argument is the key. arg is
+// its second one, or "".
 type keyChange struct {
 	name, args, usage, help string
 	flags                   []urfave.Flag
@@ -114,7 +115,8 @@ func changeCommands(s command.Streams, changes []keyChange) (commands []*urfave.
 	return commands
 }
 
-// run makes the change, and prints the key. A change that was already made is no error, so that a script can repeat the command.
+// run makes the change, and prints the key. A change that was already made is no error, so that a
+// script can repeat the command.
 func (c keyChange) run(ctx context.Context, i *command.Invocation) error {
 	kms, id, err := keyToChange(ctx, i, false)
 	if err != nil {
@@ -148,7 +150,8 @@ func (c keyChange) run(ctx context.Context, i *command.Invocation) error {
 	return i.PrintOK(key, c.changed...)
 }
 
-// warnOfRegistrations says that resources need a key that was disabled. The command does not ask first: disabling is for emergencies, and can be undone.
+// warnOfRegistrations says that resources need a key that was disabled. The command does not
+// ask first: disabling is for emergencies, and can be undone.
 func warnOfRegistrations(ctx context.Context, kms *client.KMS, k client.Key) []string {
 	if k.Extractable {
 		return nil

@@ -17,8 +17,9 @@ var (
 	base64Text = regexp.MustCompile(`^\s*([\w+/=-]\s*){22,}$`)
 )
 
-// decodeMaterial returns the key material in the content of --import, and clears content. Without --import-encoding it rejects text for a root key: 32 hex
-// digits would pass for 32 bytes, and give another key than the user has.
+// decodeMaterial returns the key material in the content of --import, and clears content. Without
+// --import-encoding it rejects text for a root key: 32 hex digits would pass for 32 bytes, and give
+// another key than the user has.
 func decodeMaterial(i *command.Invocation, content []byte, isRoot bool) (material []byte, err error) {
 	defer clear(content)
 	text := bytes.Join(bytes.Fields(content), nil)

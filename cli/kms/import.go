@@ -21,7 +21,8 @@ import (
 	"tumbler/strictjson"
 )
 
-// The limits of one call, well below those of a node: how many keys it creates, and how many bytes of key material and text it has.
+// The limits of one call, well below those of a node: how many keys it creates, and how many bytes
+// of key material and text it has.
 const (
 	maxBulkKeys  = 1000
 	maxBulkBytes = 512 << 10
@@ -160,7 +161,8 @@ func decodeBulk(raw []byte) (client.BulkKey, error) {
 	}}, nil
 }
 
-// sendBulk creates keys in one call, and writes their names and IDs. The first key is on line first of the file.
+// sendBulk creates keys in one call, and writes their names and IDs. The first key is on line first
+// of the file.
 func sendBulk(ctx context.Context, kms *client.KMS, keys []client.BulkKey, first int, ids *json.Encoder) error {
 	lines := fmt.Sprintf("lines %d to %d", first, first+len(keys)-1)
 	created, err := kms.CreateMany(ctx, keys)

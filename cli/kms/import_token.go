@@ -88,7 +88,8 @@ func retrieveImportToken(ctx context.Context, i *command.Invocation, kms *client
 	})
 }
 
-// importFlags returns --import with this help, and the flags that say how its key material is encrypted.
+// importFlags returns --import with this help, and the flags that say how its key material is
+// encrypted.
 func importFlags(usage string) []urfave.Flag {
 	return []urfave.Flag{
 		command.StringFlag("import", usage+"; - is standard input"),
@@ -101,7 +102,8 @@ func importFlags(usage string) []urfave.Flag {
 	}
 }
 
-// readMaterial reads the flags of importFlags. The payload is nil without --import. The caller must clear it. isRoot says that it is known to be for a root key.
+// readMaterial reads the flags of importFlags. The payload is nil without --import. The caller must
+// clear it. isRoot says that it is known to be for a root key.
 func readMaterial(i *command.Invocation, isRoot bool) (payload []byte, e client.Encryption, err error) {
 	err = cmp.Or(i.CheckRequires("import-token", "import"), i.CheckRequires("encrypted-nonce", "import"),
 		i.CheckRequires("encrypted-nonce", "iv"), i.CheckRequires("iv", "encrypted-nonce"), i.CheckRequires("encryption-algorithm", "encrypted-nonce"),
@@ -127,7 +129,8 @@ func readMaterial(i *command.Invocation, isRoot bool) (payload []byte, e client.
 	return payload, e, err
 }
 
-// encryptMaterial encrypts what readMaterial returned for the import token. Without --import-token it returns its arguments.
+// encryptMaterial encrypts what readMaterial returned for the import token. Without --import-token
+// it returns its arguments.
 func encryptMaterial(ctx context.Context, i *command.Invocation, kms *client.KMS, payload []byte, e client.Encryption) ([]byte, client.Encryption, error) {
 	if !i.Bool("import-token") {
 		return payload, e, nil

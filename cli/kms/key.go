@@ -198,7 +198,8 @@ func createKey(ctx context.Context, i *command.Invocation) error {
 	return i.PrintOK(key, append([]string{"ID:    " + key.ID, "Name:  " + key.Name}, keyRemarks(key)...)...)
 }
 
-// needsKeyRing reports whether a new key was rejected because no key ring was given, and the caller's roles are for other key rings than the default one.
+// needsKeyRing reports whether a new key was rejected because no key ring was given, and the
+// caller's roles are for other key rings than the default one.
 func needsKeyRing(err error, given string) bool {
 	return given == "" && client.HasReason(err, "FORBIDDEN_ERR") && strings.Contains(err.Error(), `key ring "`+client.DefaultKeyRing+`"`)
 }
@@ -307,7 +308,8 @@ func printRestored(i *command.Invocation, before, key client.Key, result string)
 // maxInput is the largest accepted file in bytes: more than any key or wrapped data has.
 const maxInput = 1 << 20
 
-// readInput returns the content of the file that a flag names, or nil without the flag. An empty file is an error.
+// readInput returns the content of the file that a flag names, or nil without the flag. An empty
+// file is an error.
 func readInput(i *command.Invocation, flag string) ([]byte, error) {
 	if !i.Has(flag) {
 		return nil, nil

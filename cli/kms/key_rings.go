@@ -60,7 +60,8 @@ func deleteKeyRing(ctx context.Context, i *command.Invocation, kms *client.KMS) 
 	return printChange(i, err, "KEY_RING_NOT_FOUND_ERR", "The key ring was deleted.", "There is no such key ring")
 }
 
-// printChange prints the result of a call that returned err. The reason code alreadyDone means that there was nothing to change.
+// printChange prints the result of a call that returned err. The reason code alreadyDone means that
+// there was nothing to change.
 func printChange(i *command.Invocation, err error, alreadyDone, changed, unchanged string) error {
 	if err != nil && !client.HasReason(err, alreadyDone) {
 		return err

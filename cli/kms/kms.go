@@ -1,4 +1,5 @@
-// Package kms has the commands about keys, their key rings, policies and registrations, and API keys. They use the key interface, as programs do.
+// Package kms has the commands about keys, their key rings, policies and registrations, and API
+// keys. They use the key interface, as programs do.
 package kms
 
 import (

@@ -104,7 +104,8 @@ func filteredDates(k client.Key, filter string) (remarks []string) {
 	return remarks
 }
 
-// printRemarks prints the filtered dates, key rings, policies and registrations of those keys that have any. They do not fit into the table of all keys.
+// printRemarks prints the filtered dates, key rings, policies and registrations of those keys that
+// have any. They do not fit into the table of all keys.
 func printRemarks(w io.Writer, keys []client.Key, registrations []client.Registration, filter string) {
 	named := map[string]int{}
 	for _, k := range keys {

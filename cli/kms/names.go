@@ -18,8 +18,9 @@ const keyArgument = "KEY is the key's ID, one of its aliases, or its name if no 
 
 var allStates = []int{client.KeyPreActive, client.KeyActive, client.KeySuspended, client.KeyDeactivated, client.KeyDestroyed}
 
-// useKey calls use with the key that the command's argument names. An alias comes before a name, as for programs: whoever creates a key with that name must
-// not be able to disturb those who use the alias. So an ID or alias costs no further call.
+// useKey calls use with the key that the command's argument names. An alias comes before a name, as
+// for programs: whoever creates a key with that name must not be able to disturb those who use the
+// alias. So an ID or alias costs no further call.
 func useKey[T any](ctx context.Context, i *command.Invocation, use func(kms *client.KMS, idOrAlias string) (T, error)) (result T, err error) {
 	kms, err := i.KMSClient(ctx)
 	if err != nil {
@@ -41,13 +42,15 @@ func useKey[T any](ctx context.Context, i *command.Invocation, use func(kms *cli
 	return use(kms, found[0].ID)
 }
 
-// isAliasInUse reports whether one of the keys has the alias now. A deleted key lists its aliases, but has freed them.
+// isAliasInUse reports whether one of the keys has the alias now. A deleted key lists its aliases,
+// but has freed them.
 func isAliasInUse(keys []client.Key, alias string) bool {
 	return slices.ContainsFunc(keys, func(k client.Key) bool { return k.State != client.KeyDestroyed && slices.Contains(k.Aliases, alias) })
 }
 
-// noteName tells the user if word has led to a key by its name. The user may have meant an alias that was removed, or whose key was purged: the cluster keeps
-// no trace of those. The note comes with the result, because the first line of a failure must be FAILED.
+// noteName tells the user if word has led to a key by its name. The user may have meant an alias
+// that was removed, or whose key was purged: the cluster keeps no trace of those. The note comes
+// with the result, because the first line of a failure must be FAILED.
 func noteName(i *command.Invocation, word string, k client.Key) {
 	if slices.Contains(k.Aliases, word) || strings.Contains(word, " ") { // an alias has no spaces
 		return
@@ -62,7 +65,8 @@ func noteName(i *command.Invocation, word string, k client.Key) {
 	}
 }
 
-// confirmUncoveredName asks before an alias is removed from a key, if commands would then take the alias for the name of another key.
+// confirmUncoveredName asks before an alias is removed from a key, if commands would then take the
+// alias for the name of another key.
 func confirmUncoveredName(ctx context.Context, i *command.Invocation, kms *client.KMS, id, alias string) error {
 	found, err := keysCalled(ctx, kms, alias, false)
 	other := slices.IndexFunc(found, func(k client.Key) bool { return k.Name == alias && !strings.EqualFold(k.ID, id) })
@@ -81,8 +85,10 @@ func keyToChange(ctx context.Context, i *command.Invocation, deleted bool) (kms 
 	return kms, idOrAlias, err
 }
 
-// findKey returns the ID of the key that word names, for a command that changes the key or gives access to it. It rejects a word that is the alias of one key and
-// the name of another. deleted says whether the command is for deleted keys. If findKey finds no key, it returns word, and the node says what is wrong.
+// findKey returns the ID of the key that word names, for a command that changes the key or gives
+// access to it. It rejects a word that is the alias of one key and the name of another. deleted
+// says whether the command is for deleted keys. If findKey finds no key, it returns word, and the
+// node says what is wrong.
 func findKey(ctx context.Context, i *command.Invocation, kms *client.KMS, word string, deleted bool) (idOrAlias string, err error) {
 	found, err := keysCalled(ctx, kms, word, deleted)
 	switch {
@@ -95,10 +101,12 @@ func findKey(ctx context.Context, i *command.Invocation, kms *client.KMS, word s
 	return found[0].ID, nil
 }
 
-// keysCalled returns the key with the alias word, and the keys with that name. Among those it prefers deleted keys if deleted is true, and the
-// others if it is false. It returns none if word is an ID, or if the caller may not list keys.
+// keysCalled returns the key with the alias word, and the keys with that name. Among those it
+// prefers deleted keys if deleted is true, and the others if it is false. It returns none if word
+// is an ID, or if the caller may not list keys.
 //
-// A deleted key counts by the aliases that it had, until another key takes them. So a freed alias does not lead to a key that only has that name.
+// A deleted key counts by the aliases that it had, until another key takes them. So a freed alias
+// does not lead to a key that only has that name.
 func keysCalled(ctx context.Context, kms *client.KMS, word string, deleted bool) ([]client.Key, error) {
 	if word == "" || isID(word) {
 		return nil, nil
@@ -143,7 +151,8 @@ func ambiguousKey(i *command.Invocation, word string, keys []client.Key) error {
 	return i.AmbiguousError(word, "key", found)
 }
 
-// confirmKey finds the key that the command's argument names, and asks a question about it. The question has one %s, for the key.
+// confirmKey finds the key that the command's argument names, and asks a question about it. The
+// question has one %s, for the key.
 func confirmKey(ctx context.Context, i *command.Invocation, deleted bool, question string) (kms *client.KMS, idOrAlias string, err error) {
 	if kms, idOrAlias, err = keyToChange(ctx, i, deleted); err != nil {
 		return nil, "", err

@@ -17,7 +17,8 @@ import (
 // The values of a policy's flag. Every policy can be off.
 const on, off = "on", "off"
 
-// policy is a type of policy, with the flag that sets it. A list shows a policy as the value of its flag.
+// policy is a type of policy, with the flag that sets it. A list shows a policy as the value of its
+// flag.
 type policy struct {
 	kind, flag, usage string
 	want              string                                              // the values other than off, for an error
@@ -176,7 +177,8 @@ func setKeyPolicies(ctx context.Context, i *command.Invocation) error {
 }
 
 func showKeyPolicies(ctx context.Context, i *command.Invocation) error {
-	// The key has more than KMS.KeyPolicies returns: the next rotation, and the first authorization.
+	// The key has more than KMS.KeyPolicies returns: the next rotation, and the first
+	// authorization.
 	key, err := useKey(ctx, i, func(kms *client.KMS, key string) (client.Key, error) { return kms.Metadata(ctx, key) })
 	if err != nil {
 		return err

@@ -1,7 +1,9 @@
-// Package kubernetes has `tumbler kubernetes-kms`, a plugin with which kube-apiserver encrypts Secrets under a root key (KMS v2).
+// Package kubernetes has `tumbler kubernetes-kms`, a plugin with which kube-apiserver encrypts
+// Secrets under a root key (KMS v2).
 //
-// The plugin stores nothing, and asks the cluster in every call. So the plugins of all control plane machines report the same key id, and a key that was
-// disabled stops working at once. plugin.go has the three calls, nodes.go chooses the node, and socket.go owns the socket.
+// The plugin stores nothing, and asks the cluster in every call. So the plugins of all control
+// plane machines report the same key id, and a key that was disabled stops working at once.
+// plugin.go has the three calls, nodes.go chooses the node, and socket.go owns the socket.
 package kubernetes
 
 import (

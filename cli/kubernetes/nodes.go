@@ -23,8 +23,8 @@ const (
 
 var errNoNode = errors.New("no node can serve the call")
 
-// nodes has a client for each address. One client with all addresses would wait for a paused node for longer than kube-apiserver waits for the plugin.
-// It is safe for concurrent use.
+// nodes has a client for each address. One client with all addresses would wait for a paused node
+// for longer than kube-apiserver waits for the plugin. It is safe for concurrent use.
 type nodes struct {
 	config   client.Config
 	instance string
@@ -37,7 +37,8 @@ type nodes struct {
 	madeWith [2]string // the API key and the CA's certificates of current
 }
 
-// clients returns a client for each address. It reads the API key and the CA's file each time, and makes new clients if one has changed.
+// clients returns a client for each address. It reads the API key and the CA's file each time, and
+// makes new clients if one has changed.
 func (n *nodes) clients() ([]*client.KMS, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -77,8 +78,10 @@ func (n *nodes) close() {
 	}
 }
 
-// ask returns the first answer that a node gives to call, which must change nothing. It begins with the node that answered last. If that fails or does not answer,
-// it asks the next one too, and so on in a circle until the time is up: during an election no node can answer. It skips a node that still works on the call.
+// ask returns the first answer that a node gives to call, which must change nothing. It begins with
+// the node that answered last. If that fails or does not answer, it asks the next one too, and so
+// on in a circle until the time is up: during an election no node can answer. It skips a node that
+// still works on the call.
 func ask[T any](ctx context.Context, n *nodes, call func(context.Context, *client.KMS) (T, error)) (none T, _ error) {
 	clients, err := n.clients()
 	if err != nil {

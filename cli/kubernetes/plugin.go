@@ -16,11 +16,13 @@ import (
 	"tumbler/api/client"
 )
 
-// purpose is the additional authenticated data of each ciphertext. So the socket does not decrypt what other programs have wrapped with the same key.
-// Stored Secrets depend on this text: never change it.
+// purpose is the additional authenticated data of each ciphertext. So the socket does not decrypt
+// what other programs have wrapped with the same key. Stored Secrets depend on this text: never
+// change it.
 const purpose = "kubernetes-kms-v2"
 
-// plugin serves KMS v2. Its key ids have the form KEY/VERSION: the UUIDs of a root key and of one of its versions. A new master key changes neither.
+// plugin serves KMS v2. Its key ids have the form KEY/VERSION: the UUIDs of a root key and of one
+// of its versions. A new master key changes neither.
 type plugin struct {
 	kmsapi.UnimplementedKeyManagementServiceServer
 	nodes   *nodes
@@ -30,8 +32,9 @@ type plugin struct {
 	logged sync.Map // the last outcome of each kind of call
 }
 
-// Status encrypts a few bytes, and reports the key id or the problem. With a problem it reports no key id: with the last one that it knew, kube-apiserver would
-// go on writing forever under a key that is disabled, or was rotated.
+// Status encrypts a few bytes, and reports the key id or the problem. With a problem it reports no
+// key id: with the last one that it knew, kube-apiserver would go on writing forever under a key
+// that is disabled, or was rotated.
 func (p *plugin) Status(ctx context.Context, _ *kmsapi.StatusRequest) (*kmsapi.StatusResponse, error) {
 	answer := &kmsapi.StatusResponse{Version: "v2", Healthz: "ok"}
 	probe, err := p.encrypt(ctx, []byte("status"))
@@ -65,7 +68,8 @@ func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (*kmsapi.Encrypt
 		if err != nil {
 			return nil, err
 		}
-		// The alias may move and the key may be rotated at any time. So wrap with the id, and take the version from that answer.
+		// The alias may move and the key may be rotated at any time. So wrap with the id, and take
+		// the version from that answer.
 		wrapped, err := node.Wrap(ctx, key.ID, plaintext, purpose)
 		if err != nil {
 			return nil, err
@@ -77,7 +81,8 @@ func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (*kmsapi.Encrypt
 	})
 }
 
-// Decrypt decrypts with the key that the request names, which need not be the key that encrypts now.
+// Decrypt decrypts with the key that the request names, which need not be the key that encrypts
+// now.
 func (p *plugin) Decrypt(ctx context.Context, request *kmsapi.DecryptRequest) (*kmsapi.DecryptResponse, error) {
 	key, version, _ := strings.Cut(request.KeyId, "/")
 	if uuid.Validate(key) != nil || uuid.Validate(version) != nil {
@@ -93,7 +98,8 @@ func (p *plugin) Decrypt(ctx context.Context, request *kmsapi.DecryptRequest) (*
 	return &kmsapi.DecryptResponse{Plaintext: unwrapped.Plaintext}, nil
 }
 
-// advice says what to do about an answer of a node, by its reason code. The other answers say that themselves.
+// advice says what to do about an answer of a node, by its reason code. The other answers say that
+// themselves.
 var advice = map[string]string{
 	"KEY_NOT_FOUND_ERR": "restore the key if it was deleted (`tumbler kms key restore`). Otherwise correct --root-key, which takes an ID or an alias and no name, " +
 		"or give the plugin an API key with the role Reader for this key",
@@ -102,7 +108,8 @@ var advice = map[string]string{
 	"INSTANCE_NOT_FOUND_ERR": "correct --instance; `tumbler cluster status` shows the UUID",
 }
 
-// report returns what is wrong and what to do. It also logs that, unless the last call of this kind had the same problem.
+// report returns what is wrong and what to do. It also logs that, unless the last call of this kind
+// had the same problem.
 func (p *plugin) report(ctx context.Context, call, key string, err error) string {
 	problem := fmt.Sprintf("cannot use the root key %s of Tumbler: %v", key, err)
 	for reason, text := range advice {

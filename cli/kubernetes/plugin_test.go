@@ -29,7 +29,8 @@ const (
 	timeout = 5 * time.Second // as in packaging/kubernetes/encryption.yaml
 )
 
-// fixture is a plugin with a root key and an API key of its own. Each call has the time that kube-apiserver gives it.
+// fixture is a plugin with a root key and an API key of its own. Each call has the time that
+// kube-apiserver gives it.
 type fixture struct {
 	*testing.T
 	plugin  *plugin

@@ -15,14 +15,16 @@ import (
 // socketMode lets only the owner connect. Whoever can connect can decrypt all Secrets.
 const socketMode = 0o600
 
-// socket is a listener that removes its file when it is closed, unless another file has taken its place.
+// socket is a listener that removes its file when it is closed, unless another file has taken its
+// place.
 type socket struct {
 	*net.UnixListener
 	path string
 	file fs.FileInfo
 }
 
-// listen creates a Unix socket, and its directory if that is missing. It replaces a socket on which nobody listens, and no other file.
+// listen creates a Unix socket, and its directory if that is missing. It replaces a socket on which
+// nobody listens, and no other file.
 func listen(path string) (_ net.Listener, err error) {
 	defer func() {
 		if err != nil {
@@ -35,7 +37,8 @@ func listen(path string) (_ net.Listener, err error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, err
 	}
-	// Without the lock two plugins could both find the old socket unused, and the second would remove the new socket of the first.
+	// Without the lock two plugins could both find the old socket unused, and the second would
+	// remove the new socket of the first.
 	dir, err := os.Open(filepath.Dir(path))
 	if err != nil {
 		return nil, err
@@ -48,7 +51,8 @@ func listen(path string) (_ net.Listener, err error) {
 		return nil, err
 	}
 
-	// On Linux the file gets the mode of the descriptor, so it is never open to others. Other systems need the Chmod below.
+	// On Linux the file gets the mode of the descriptor, so it is never open to others. Other
+	// systems need the Chmod below.
 	config := net.ListenConfig{Control: func(_, _ string, raw syscall.RawConn) error {
 		return raw.Control(func(fd uintptr) { _ = syscall.Fchmod(int(fd), socketMode) })
 	}}
@@ -65,7 +69,8 @@ func listen(path string) (_ net.Listener, err error) {
 	return s, nil
 }
 
-// removeUnused removes the socket that a killed plugin has left. It returns an error if anything else is at path.
+// removeUnused removes the socket that a killed plugin has left. It returns an error if anything
+// else is at path.
 func removeUnused(path string) error {
 	file, err := os.Lstat(path)
 	switch {

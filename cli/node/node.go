@@ -42,7 +42,8 @@ func Command(s command.Streams) *urfave.Command {
 // exitDelay is how much time a node that failed has to print its error. Then the process ends.
 const exitDelay = 2 * time.Second
 
-// memoryLimit is Go's soft memory limit in bytes, unless GOMEMLIMIT is set. Near the limit Go collects garbage more often, so a node must use much less.
+// memoryLimit is Go's soft memory limit in bytes, unless GOMEMLIMIT is set. Near the limit Go
+// collects garbage more often, so a node must use much less.
 const memoryLimit = 400 << 20
 
 func run(ctx context.Context, i *command.Invocation) error {
@@ -101,7 +102,8 @@ func runNode(ctx context.Context, i *command.Invocation, config node.Config) err
 	if node.NeedsOperator(err) {
 		code = command.ExitNeedsOperator
 	}
-	// Writing the error may block forever. The process must end anyway, so that a supervisor can start it again.
+	// Writing the error may block forever. The process must end anyway, so that a supervisor can
+	// start it again.
 	time.AfterFunc(exitDelay, func() { os.Exit(code) })
 	return &command.ExitCodeError{Err: err, Code: code}
 }

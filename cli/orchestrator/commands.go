@@ -1,7 +1,9 @@
-// Package orchestrator has the commands of the key orchestrator: `tumbler vault`, `keystore`, `template` and `key`. They use /api/v4, as programs do.
+// Package orchestrator has the commands of the key orchestrator: `tumbler vault`, `keystore`,
+// `template` and `key`. They use /api/v4, as programs do.
 //
-// Each noun is a kind, which says how to read its flags and how to print it, and a table of verbs. A change names the edition that the command has read, so
-// the user never confirms one thing and changes another.
+// Each noun is a kind, which says how to read its flags and how to print it, and a table of verbs.
+// A change names the edition that the command has read, so the user never confirms one thing and
+// changes another.
 package orchestrator
 
 import (
@@ -111,7 +113,8 @@ func pick[T, F any](c *call, r client.Resources[T, F], entry func(T) client.Entr
 	return r.Get(c.ctx, id)
 }
 
-// vault returns the vault that word names. Without a word it is that of --vault, or else the only one.
+// vault returns the vault that word names. Without a word it is that of --vault, or else the only
+// one.
 func (c *call) vault(word string) (client.Vault, error) {
 	if word = cmp.Or(word, c.String(flagVault, envVault)); word == "" {
 		all, err := c.kms.Vaults().List(c.ctx, nil)
@@ -228,7 +231,8 @@ func (k kind[T, F]) update(c *call) error {
 	return k.changed(c, "updated", updated, err)
 }
 
-// do returns the verb for an action of client.Resources.Do. It first asks the question, unless that is "". The question has one %s, for the resource.
+// do returns the verb for an action of client.Resources.Do. It first asks the question, unless that
+// is "". The question has one %s, for the resource.
 func (k kind[T, F]) do(action, done, question string) func(*call) error {
 	return func(c *call) error {
 		e, err := k.confirm(c, question)
@@ -299,7 +303,8 @@ func (k kind[T, F]) list(c *call) error {
 	})
 }
 
-// printFields prints what every resource has, and then further names and values. It leaves out a value that is "".
+// printFields prints what every resource has, and then further names and values. It leaves out a
+// value that is "".
 func printFields(w io.Writer, e client.Entry, pairs ...any) {
 	for pair := range slices.Chunk(append([]any{"Name", e.Name, "ID", e.ID, "Vault", e.Vault.Name, "Description", e.Description}, pairs...), 2) {
 		if value := command.Sprintf("%v", pair[1]); value != "" {
@@ -313,7 +318,8 @@ func (c *call) warnf(format string, args ...any) {
 	command.PrintWrapped(c.Streams.Err, "Warning: ", command.Sprintf(format, args...))
 }
 
-// nameFlags returns the flags for the name and the description, followed by more. The name of something new is an argument.
+// nameFlags returns the flags for the name and the description, followed by more. The name of
+// something new is an argument.
 func nameFlags(isNew bool, more ...urfave.Flag) []urfave.Flag {
 	flags := []urfave.Flag{command.StringFlag("name", "new `NAME`"), command.StringFlag("description", "`TEXT` for people, up to 200 characters")}
 	if isNew {

@@ -130,7 +130,8 @@ func template(k client.ManagedKey) string {
 	return k.Template.Name
 }
 
-// copyStatus returns what a keystore has of a key. It begins with ! if that is not what it should have.
+// copyStatus returns what a keystore has of a key. It begins with ! if that is not what it should
+// have.
 func copyStatus(k client.ManagedKey, held client.KeyCopy) string {
 	text := words(held.Status)
 	switch {

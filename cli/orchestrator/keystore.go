@@ -161,7 +161,8 @@ func keystoreFields(c *call, in client.Reference, old *client.Keystore) (f clien
 	return f, err
 }
 
-// readCredentials reads one secret for each name. A secret is never the value of a flag, which every process on the machine could read.
+// readCredentials reads one secret for each name. A secret is never the value of a flag, which
+// every process on the machine could read.
 func (c *call) readCredentials(names []string, secrets []*string) (err error) {
 	var text []byte
 	switch path := c.String("credentials-file", ""); path {

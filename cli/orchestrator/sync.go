@@ -79,7 +79,8 @@ func syncAll(c *call) error {
 	return c.PrintOK(map[string]int{"in_sync": v.Keys}, "Everything is in sync: "+command.Plural(v.Keys, "key")+".")
 }
 
-// waitForSync shows the progress of a sync of all keys. The cluster never gives up on a keystore, so waitForSync returns false if nothing happens for too long.
+// waitForSync shows the progress of a sync of all keys. The cluster never gives up on a keystore,
+// so waitForSync returns false if nothing happens for too long.
 func (c *call) waitForSync(v client.Vault, patience time.Duration) (isDone bool, err error) {
 	progress := c.NewProgress()
 	defer progress.Stop()
@@ -114,7 +115,8 @@ func (c *call) waitForSync(v client.Vault, patience time.Duration) (isDone bool,
 	}
 }
 
-// stillOutOfSync returns the error that says which keystores do not have these keys as they should, and why.
+// stillOutOfSync returns the error that says which keystores do not have these keys as they should,
+// and why.
 func stillOutOfSync(left []client.ManagedKey) error {
 	const most = 10
 	var text strings.Builder

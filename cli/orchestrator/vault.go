@@ -96,7 +96,8 @@ func showVault(c *call) error {
 // The most keys in a matrix, and the most keystores side by side.
 const matrixRows, matrixColumns = 50, 3
 
-// printMatrix prints a row for each key, and a column for each keystore. Keys that are out of sync come first.
+// printMatrix prints a row for each key, and a column for each keystore. Keys that are out of sync
+// come first.
 func printMatrix(w io.Writer, all []client.ManagedKey, stores []client.Keystore) {
 	if len(all) == 0 {
 		return

@@ -21,7 +21,8 @@ import (
 	moduleclient "tumbler/pkcs11/client"
 )
 
-// usualKeyFile is the file for the application's API key, if the command is given none. The module looks for it beside its configuration.
+// usualKeyFile is the file for the application's API key, if the command is given none. The module
+// looks for it beside its configuration.
 const usualKeyFile = "pkcs11.key"
 
 func configCommand(s command.Streams) *urfave.Command {
@@ -105,8 +106,9 @@ func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
 		[]string{"The application's user must be able to read these files.", "Give the application the path of the configuration in $TUMBLER_PKCS11_CONFIG."})...)
 }
 
-// checkKeyFile checks that a file has an API key with a role for each token, and returns the absolute path. It only warns if it cannot read the file or ask
-// the cluster, since the configuration may be for another machine.
+// checkKeyFile checks that a file has an API key with a role for each token, and returns the
+// absolute path. It only warns if it cannot read the file or ask the cluster, since the
+// configuration may be for another machine.
 func checkKeyFile(ctx context.Context, i *command.Invocation, path string, labels []string) (string, error) {
 	content, err := durable.ReadFile(path)
 	if err != nil {
@@ -171,7 +173,8 @@ func grep11Addresses(ctx context.Context, i *command.Invocation) ([]string, erro
 	return addresses, nil
 }
 
-// operationalNodes returns the API addresses of the operational nodes. Without a client certificate it cannot ask, and returns those that the user has given.
+// operationalNodes returns the API addresses of the operational nodes. Without a client certificate
+// it cannot ask, and returns those that the user has given.
 func operationalNodes(ctx context.Context, i *command.Invocation) (addresses []string, err error) {
 	if connection := i.ClientConfig(); connection.CertFile == "" {
 		return connection.Check()

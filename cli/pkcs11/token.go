@@ -1,4 +1,5 @@
-// Package pkcs11 has the commands that manage PKCS #11 tokens, and that configure the module with which applications use them.
+// Package pkcs11 has the commands that manage PKCS #11 tokens, and that configure the module with
+// which applications use them.
 package pkcs11
 
 import (
@@ -99,7 +100,8 @@ func action(s command.Streams, do func(context.Context, *command.Invocation, *cl
 	})
 }
 
-// pinSource says where a command finds a PIN. A PIN is never an argument, which every process on the machine could read.
+// pinSource says where a command finds a PIN. A PIN is never an argument, which every process on
+// the machine could read.
 type pinSource struct {
 	owner         ck.User
 	fileFlag, env string

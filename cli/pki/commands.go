@@ -16,7 +16,8 @@ import (
 	"tumbler/cli/command"
 )
 
-// ClusterDir is the default for the directory in which `tumbler setup invite` creates a CA. The environment variable EnvDir names another one.
+// ClusterDir is the default for the directory in which `tumbler setup invite` creates a CA. The
+// environment variable EnvDir names another one.
 const ClusterDir, EnvDir = "tumbler-cluster", "TUMBLER_DIR"
 
 // Command returns `tumbler pki`.
@@ -232,8 +233,9 @@ func renew(_ context.Context, i *command.Invocation) error {
 	})
 }
 
-// chooseCertificates returns the certificates that the arguments name. Without arguments it returns those that need a renewal, and puts those of other
-// people into others. The CA's certificate is the first, because no certificate is valid for longer than that.
+// chooseCertificates returns the certificates that the arguments name. Without arguments it returns
+// those that need a renewal, and puts those of other people into others. The CA's certificate is
+// the first, because no certificate is valid for longer than that.
 func chooseCertificates(i *command.Invocation) (chosen, others []Certificate, err error) {
 	list, err := List(pkiDir(i), time.Now())
 	if err != nil {

@@ -1,8 +1,10 @@
-// Package pki is a small certificate authority in a directory, and has the commands `tumbler pki`. Its private key is not encrypted, so the directory belongs on a workstation, and never on a node.
+// Package pki is a small certificate authority in a directory, and has the commands `tumbler pki`.
+// Its private key is not encrypted, so the directory belongs on a workstation, and never on a node.
 //
-// Certificates are those that nodes need: the SAN URI tumbler://node/NUMBER identifies a node, tumbler://operator/NAME an operator and
-// tumbler://auditor/NAME an auditor. Keys are ECDSA P-256. Private keys have file mode 0600. A certificate that is renewed or
-// replaced is kept in the directory replaced/, because it stays valid until it expires.
+// Certificates are those that nodes need: the SAN URI tumbler://node/NUMBER identifies a node,
+// tumbler://operator/NAME an operator and tumbler://auditor/NAME an auditor. Keys are ECDSA P-256.
+// Private keys have file mode 0600. A certificate that is renewed or replaced is kept in the
+// directory replaced/, because it stays valid until it expires.
 package pki
 
 import (
@@ -39,7 +41,8 @@ const (
 // How long certificates are valid.
 const (
 	CAValidity = 10 * 365 * 24 * time.Hour
-	// ClientValidity is the default for the certificates of people. It is short, because a certificate cannot be revoked.
+	// ClientValidity is the default for the certificates of people. It is short, because a
+	// certificate cannot be revoked.
 	ClientValidity = 30 * 24 * time.Hour
 	LeafValidity   = 825 * 24 * time.Hour // validity of node certificates, and the maximum for client certificates. All current TLS clients accept it
 )
@@ -96,7 +99,8 @@ func Create(dir string) (*CA, error) {
 	return &CA{certificate, key, time.Now}, nil
 }
 
-// ErrNoKey means that a directory has only the certificate of a CA. So another CA issues the certificates.
+// ErrNoKey means that a directory has only the certificate of a CA. So another CA issues the
+// certificates.
 var ErrNoKey = errors.New("has the certificate of a CA, but not its private key")
 
 // Open reads the CA in a directory.
@@ -199,8 +203,9 @@ type Owner struct {
 	hosts    []string // without those of the loopback interface, which another CA would not sign
 }
 
-// Node returns a node as an Owner. Its certificate is for its servers and its connections to other nodes. It is valid for localhost, 127.0.0.1, ::1 and the
-// given hosts. The files are node-NUMBER.pem and .key.
+// Node returns a node as an Owner. Its certificate is for its servers and its connections to other
+// nodes. It is valid for localhost, 127.0.0.1, ::1 and the given hosts. The files are
+// node-NUMBER.pem and .key.
 func Node(number uint32, hosts ...string) (Owner, error) {
 	if number == 0 {
 		return Owner{}, errors.New("the number of a node is at least 1")
@@ -232,8 +237,8 @@ func addHosts(c *x509.Certificate, hosts []string) error {
 
 var clientNameRegexp = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
-// Client returns a person as an Owner. The certificate is for the administration interface. The role is operator or auditor. The files are client-NAME.pem
-// and .key.
+// Client returns a person as an Owner. The certificate is for the administration interface. The
+// role is operator or auditor. The files are client-NAME.pem and .key.
 func Client(role, name string) (Owner, error) {
 	if !clientNameRegexp.MatchString(name) {
 		return Owner{}, fmt.Errorf("%q is not a valid name: use 1 to 64 letters, digits, dots, dashes and underscores, and begin with a letter or digit", name)
@@ -257,7 +262,8 @@ var (
 	oidClientAuth       = asn1.ObjectIdentifier{1, 3, 6, 1, 5, 5, 7, 3, 2}
 )
 
-// Request creates a private key, and a certificate request (PKCS #10) for another CA. Both are in PEM.
+// Request creates a private key, and a certificate request (PKCS #10) for another CA. Both are in
+// PEM.
 func (o Owner) Request() (request, private []byte, err error) {
 	key, err := newKey()
 	if err != nil {
@@ -301,8 +307,9 @@ func (ca *CA) IssueClient(dir, role, name string, valid time.Duration) (Issued, 
 	return ca.issue(dir, owner, valid)
 }
 
-// IssueForInvitation creates a certificate and its private key, and returns both in PEM. It keeps only the certificate in dir, to list and renew it. That
-// replaces an earlier certificate of the owner.
+// IssueForInvitation creates a certificate and its private key, and returns both in PEM. It keeps
+// only the certificate in dir, to list and renew it. That replaces an earlier certificate of the
+// owner.
 func (ca *CA) IssueForInvitation(dir string, owner Owner, valid time.Duration) (certificate, private []byte, err error) {
 	key, err := newKey()
 	if err != nil {
@@ -342,7 +349,8 @@ func (ca *CA) issue(dir string, owner Owner, valid time.Duration) (Issued, error
 	return issued, savePair(issued.Cert, issued.Key, certificate, key)
 }
 
-// sign returns a certificate in PEM for the owner and hosts in template. It expires after valid, or with the CA.
+// sign returns a certificate in PEM for the owner and hosts in template. It expires after valid, or
+// with the CA.
 func (ca *CA) sign(template x509.Certificate, key crypto.PublicKey, valid time.Duration) ([]byte, error) {
 	now := ca.now()
 	until := now.Add(valid)
@@ -362,8 +370,8 @@ func (ca *CA) sign(template x509.Certificate, key crypto.PublicKey, valid time.D
 	return encodeCertificate(der), err
 }
 
-// existingCertificate returns the certificate in the files if this CA signed it, it has not expired, and it is valid for the same owner and hosts. Otherwise it
-// returns nil.
+// existingCertificate returns the certificate in the files if this CA signed it, it has not
+// expired, and it is valid for the same owner and hosts. Otherwise it returns nil.
 func (ca *CA) existingCertificate(files Issued, template *x509.Certificate) *x509.Certificate {
 	pair, err := tls.LoadX509KeyPair(files.Cert, files.Key)
 	if err != nil || pair.Leaf.CheckSignatureFrom(ca.certificate) != nil || !ca.now().Before(pair.Leaf.NotAfter) ||

@@ -17,10 +17,12 @@ import (
 	"tumbler/durable"
 )
 
-// replacedDir is the directory, inside that of the CA, with the certificates that were renewed or replaced.
+// replacedDir is the directory, inside that of the CA, with the certificates that were renewed or
+// replaced.
 const replacedDir = "replaced"
 
-// PracticeDir is the directory, inside that of the CA, for a cluster that was restored for practice. It has the certificates of its nodes, and links to others.
+// PracticeDir is the directory, inside that of the CA, for a cluster that was restored for
+// practice. It has the certificates of its nodes, and links to others.
 const PracticeDir = "practice"
 
 // CAName is the name of the CA's own certificate in a list.
@@ -51,8 +53,9 @@ type Certificate struct {
 	parsed *x509.Certificate
 }
 
-// List returns the certificate of the CA in dir, and then those that it has issued, sorted by name. It leaves out expired ones that were replaced or for practice. It
-// does not need the CA's private key.
+// List returns the certificate of the CA in dir, and then those that it has issued, sorted by name.
+// It leaves out expired ones that were replaced or for practice. It does not need the CA's private
+// key.
 func List(dir string, now time.Time) ([]Certificate, error) {
 	path := filepath.Join(dir, CAFile)
 	ca, err := readCertificate(path)
@@ -112,8 +115,10 @@ func describe(name, file string, parsed *x509.Certificate, now time.Time) Certif
 	return c
 }
 
-// Renew replaces a certificate from List with a new one for the same owner and the same key. So the owner needs only the new file, which is no secret. The new
-// certificate of a node is also valid for moreHosts. If valid is 0, it gets the usual validity of its kind, or for a person that of the old certificate.
+// Renew replaces a certificate from List with a new one for the same owner and the same key. So the
+// owner needs only the new file, which is no secret. The new certificate of a node is also valid
+// for moreHosts. If valid is 0, it gets the usual validity of its kind, or for a person that of the
+// old certificate.
 func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Certificate, error) {
 	old := c.parsed
 	if err := old.CheckSignatureFrom(ca.certificate); err != nil {
@@ -153,7 +158,8 @@ func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Cer
 // IsNode reports whether the certificate is that of a node.
 func (c Certificate) IsNode() bool { return strings.HasPrefix(c.URI, "tumbler://node/") }
 
-// renewItself returns a new certificate of the CA in PEM. It has the same name and key, so the certificates that the CA has issued stay valid.
+// renewItself returns a new certificate of the CA in PEM. It has the same name and key, so the
+// certificates that the CA has issued stay valid.
 func (ca *CA) renewItself(path string) ([]byte, error) {
 	text, err := durable.ReadFile(path)
 	if err != nil {
@@ -172,7 +178,8 @@ func (ca *CA) renewItself(path string) ([]byte, error) {
 	return encodeCertificate(der), err
 }
 
-// replace writes a certificate to path. If the file has one already, it first keeps that one in replacedDir.
+// replace writes a certificate to path. If the file has one already, it first keeps that one in
+// replacedDir.
 func replace(path string, certificate []byte) error {
 	if target, err := filepath.EvalSymlinks(path); err == nil { // see PracticeDir
 		path = target

@@ -26,7 +26,8 @@ func states(dir string, now time.Time) string {
 	return strings.Join(all, ", ")
 }
 
-// TestExpiredCertificatesAreRenewed renews the certificates of a node, a person and the CA. The keys stay the same.
+// TestExpiredCertificatesAreRenewed renews the certificates of a node, a person and the CA. The
+// keys stay the same.
 func TestExpiredCertificatesAreRenewed(t *testing.T) {
 	dir, now := t.TempDir(), time.Now()
 	ca := must(Create(dir))
@@ -60,7 +61,8 @@ func TestExpiredCertificatesAreRenewed(t *testing.T) {
 	}
 }
 
-// TestForeignCertificateIsNotRenewed checks that somebody who can put a file into the directory gets no certificate for it.
+// TestForeignCertificateIsNotRenewed checks that somebody who can put a file into the directory
+// gets no certificate for it.
 func TestForeignCertificateIsNotRenewed(t *testing.T) {
 	dir, other := t.TempDir(), t.TempDir()
 	ca := must(Create(dir))

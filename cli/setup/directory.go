@@ -31,7 +31,8 @@ func clusterDir(i *command.Invocation) string {
 	return cmp.Or(i.String("dir", pki.EnvDir), pki.ClusterDir)
 }
 
-// directory is the directory of a cluster on an operator's workstation. Its fields are in directoryFile.
+// directory is the directory of a cluster on an operator's workstation. Its fields are in
+// directoryFile.
 type directory struct {
 	Instance       string   `json:"instance"`
 	Operator       string   `json:"operator"`                   // name in the certificate with which this workstation calls nodes

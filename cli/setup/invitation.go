@@ -1,8 +1,10 @@
-// Package setup has the commands that set up a cluster: `tumbler setup invite` and `tumbler pki` on a workstation, and `tumbler setup` on each node.
+// Package setup has the commands that set up a cluster: `tumbler setup invite` and `tumbler pki` on
+// a workstation, and `tumbler setup` on each node.
 //
-// The workstation has the directory of the cluster (directory.go), with the key of the CA. There, invite.go writes an invitation for each node. An invitation
-// has everything that the node needs. On the node, machine.go turns it into files, and setup.go starts the node and waits. The node then creates or joins the
-// cluster by itself: see node.JoinPlan.
+// The workstation has the directory of the cluster (directory.go), with the key of the CA. There,
+// invite.go writes an invitation for each node. An invitation has everything that the node needs.
+// On the node, machine.go turns it into files, and setup.go starts the node and waits. The node
+// then creates or joins the cluster by itself: see node.JoinPlan.
 package setup
 
 import (
@@ -24,8 +26,9 @@ import (
 
 const invitationFormat = "tumbler-invitation-1"
 
-// invitation is the content of a file node-N.invite, as JSON. It is a secret: with it, a machine can become this member of the cluster. It gives no master key,
-// since only administrators can do that.
+// invitation is the content of a file node-N.invite, as JSON. It is a secret: with it, a machine
+// can become this member of the cluster. It gives no master key, since only administrators can do
+// that.
 type invitation struct {
 	Format   string `json:"format"`
 	Instance string `json:"instance"`
@@ -90,7 +93,8 @@ func (v invitation) owner() (pki.Owner, error) {
 	return pki.Node(v.Node.Number, append([]string{v.Node.Host}, v.MoreHosts...)...)
 }
 
-// checkCertificate returns an error unless the certificate fits the key, the CA has signed it, and it is valid now.
+// checkCertificate returns an error unless the certificate fits the key, the CA has signed it, and
+// it is valid now.
 func (v invitation) checkCertificate() error {
 	pair, err := tls.X509KeyPair([]byte(v.Certificate), []byte(v.Key))
 	if err != nil {

@@ -94,7 +94,8 @@ func invite(ctx context.Context, i *command.Invocation) error {
 	return inviteToRunningCluster(ctx, i, d, nodes, valid)
 }
 
-// invitedNodes returns the nodes on the command line. They have a number only if --number gives one.
+// invitedNodes returns the nodes on the command line. They have a number only if --number gives
+// one.
 func invitedNodes(i *command.Invocation) (nodes []member, err error) {
 	for n, text := range slices.Concat(i.Args, i.CommaSeparated("recovery", "")) {
 		role := node.RoleOperational
@@ -185,8 +186,9 @@ func userName(i *command.Invocation) string {
 	return name
 }
 
-// createCA creates the CA, unless the directory has one, and the operator's certificate. If ownCA names the certificate of another CA, createCA copies it, and
-// writes a certificate request for the operator. Then it returns the path of that request.
+// createCA creates the CA, unless the directory has one, and the operator's certificate. If ownCA
+// names the certificate of another CA, createCA copies it, and writes a certificate request for the
+// operator. Then it returns the path of that request.
 func (d *directory) createCA(ownCA string, operator pki.Owner) (requestFile string, err error) {
 	ca, err := pki.Open(d.path)
 	if ownCA == "" {
@@ -222,7 +224,8 @@ func (d *directory) createCA(ownCA string, operator pki.Owner) (requestFile stri
 	return requestFile, errors.Join(durable.ReplacePublic(files.CA, authority), durable.Replace(files.Key, key), durable.ReplacePublic(requestFile, request))
 }
 
-// assignNumbers gives each node that has no number the one that its address had before, or else a new one. members are those of the running cluster.
+// assignNumbers gives each node that has no number the one that its address had before, or else a
+// new one. members are those of the running cluster.
 func (d *directory) assignNumbers(nodes []member, members []client.Member) error {
 	var highest uint32
 	for _, m := range d.Nodes {
@@ -312,7 +315,8 @@ func toJoin(nodes []member, plans []node.JoinPlan) (invitations []invitation) {
 	return invitations
 }
 
-// writeInvitations completes and writes invitations that have their node and their plan. It records the nodes, and prints what to do.
+// writeInvitations completes and writes invitations that have their node and their plan. It records
+// the nodes, and prints what to do.
 func (d *directory) writeInvitations(i *command.Invocation, invitations []invitation, next ...string) error {
 	ca, err := pki.Open(d.path)
 	if err != nil && !errors.Is(err, pki.ErrNoKey) {
@@ -367,7 +371,8 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 	})
 }
 
-// writeInvitation adds a certificate and its key to an invitation, unless ca is nil, and writes the file.
+// writeInvitation adds a certificate and its key to an invitation, unless ca is nil, and writes the
+// file.
 func (d *directory) writeInvitation(v invitation, ca *pki.CA) error {
 	owner, err := v.owner()
 	if err != nil {

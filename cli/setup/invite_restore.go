@@ -19,7 +19,8 @@ import (
 	"tumbler/label"
 )
 
-// inviteForRestore writes an invitation with which a machine gets its configuration and certificate, but joins no cluster.
+// inviteForRestore writes an invitation with which a machine gets its configuration and
+// certificate, but joins no cluster.
 func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, nodes []member) (err error) {
 	next := []string{"It does not start the node, and says how to restore the backup."}
 	if i.Bool("practice") {
@@ -44,7 +45,8 @@ func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, 
 	return d.writeInvitations(i, []invitation{{Node: nodes[0], Restore: plan}}, next...)
 }
 
-// nextIncarnation returns the highest incarnation that this workstation knows plus 1, or 0 if it knows none. Clusters for practice count.
+// nextIncarnation returns the highest incarnation that this workstation knows plus 1, or 0 if it
+// knows none. Clusters for practice count.
 func (d *directory) nextIncarnation() (uint64, error) {
 	instance, err := order.ParseID(d.Instance)
 	if err != nil {
@@ -61,7 +63,8 @@ func (d *directory) nextIncarnation() (uint64, error) {
 	return latest + 1, err
 }
 
-// checkLost returns an error if the directory's cluster works, or if a problem with certificates hides whether it does.
+// checkLost returns an error if the directory's cluster works, or if a problem with certificates
+// hides whether it does.
 func (d *directory) checkLost(ctx context.Context) error {
 	access, err := d.access()
 	if err != nil {
@@ -81,11 +84,13 @@ func (d *directory) checkLost(ctx context.Context) error {
 	return nil
 }
 
-// practiceValidity is how long the certificate of a node for practice lasts. It is from the live CA, so it should not outlive the practice by much. For the
-// first two weeks the node does not warn that it expires.
+// practiceValidity is how long the certificate of a node for practice lasts. It is from the live
+// CA, so it should not outlive the practice by much. For the first two weeks the node does not warn
+// that it expires.
 const practiceValidity = 45 * 24 * time.Hour
 
-// checkApartFromLive returns an error if a node for practice has the address of a live one. Commands for the practice would then change the live cluster.
+// checkApartFromLive returns an error if a node for practice has the address of a live one.
+// Commands for the practice would then change the live cluster.
 func (d *directory) checkApartFromLive(nodes []member) error {
 	if !d.Practice {
 		return nil
@@ -99,8 +104,9 @@ func (d *directory) checkApartFromLive(nodes []member) error {
 	return err
 }
 
-// forPractice returns the directory of a cluster that is restored for practice. It has its own addresses and node certificates, so that those of the live cluster
-// stay as they are. For the CA and for the keys of people it has links.
+// forPractice returns the directory of a cluster that is restored for practice. It has its own
+// addresses and node certificates, so that those of the live cluster stay as they are. For the CA
+// and for the keys of people it has links.
 func (d *directory) forPractice() (*directory, error) {
 	if d.Practice { // the user's shell is that of an earlier practice
 		return d, nil

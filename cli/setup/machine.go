@@ -65,8 +65,9 @@ func removeIfExists(path string) error {
 	return nil
 }
 
-// pendingRestore returns the steps of a restore, if the machine was prepared for one that is not done yet. Until then the node must not start: it would write
-// to data_dir, and a restore needs that empty.
+// pendingRestore returns the steps of a restore, if the machine was prepared for one that is not
+// done yet. Until then the node must not start: it would write to data_dir, and a restore needs
+// that empty.
 func (m machine) pendingRestore(config node.Config) ([]string, error) {
 	steps, err := durable.ReadFile(m.file(restoreFile))
 	switch {
@@ -99,8 +100,9 @@ func (m machine) makePrivateDir(path string) error {
 	return os.Lchown(path, m.uid, m.gid)
 }
 
-// accept writes the files for an invitation. It never replaces a configuration or a sealing key, and deletes no data. It writes the configuration last, so that
-// an interrupted run can be repeated.
+// accept writes the files for an invitation. It never replaces a configuration or a sealing key,
+// and deletes no data. It writes the configuration last, so that an interrupted run can be
+// repeated.
 func (m machine) accept(v invitation) error {
 	config, err := m.configFor(v)
 	if err != nil {
@@ -150,7 +152,8 @@ func (m machine) accept(v invitation) error {
 	return err
 }
 
-// configFor returns the configuration that the machine has, if it fits the invitation, or else the one that it will get.
+// configFor returns the configuration that the machine has, if it fits the invitation, or else the
+// one that it will get.
 func (m machine) configFor(v invitation) (node.Config, error) {
 	if !exists(m.file(configFile)) {
 		config, err := node.ParseConfig(v.configuration(m.places))
@@ -168,8 +171,9 @@ func (m machine) configFor(v invitation) (node.Config, error) {
 	return config, nil
 }
 
-// writeCredentials writes the certificates and the key of an invitation. If it has no certificate, and the machine has none either, writeCredentials makes a
-// key and a request for the operator's own CA.
+// writeCredentials writes the certificates and the key of an invitation. If it has no certificate,
+// and the machine has none either, writeCredentials makes a key and a request for the operator's
+// own CA.
 func (m machine) writeCredentials(v invitation, files node.TLS) error {
 	if err := durable.ReplacePublic(files.CA, []byte(v.CA)); err != nil {
 		return err
@@ -207,7 +211,8 @@ func (m machine) writeJoinPlan(plan *node.JoinPlan, dataDir string) error {
 	return m.writeSecret(path, data)
 }
 
-// installCertificate replaces the node's certificate, if the node can use the new one with its key and CA.
+// installCertificate replaces the node's certificate, if the node can use the new one with its key
+// and CA.
 func installCertificate(config node.Config, certificate []byte) error {
 	if hasPrivateKey(certificate) {
 		return errors.New("the file has a private key, and nothing was changed: give a file with only the certificate")

@@ -122,7 +122,8 @@ func (r result) print(w io.Writer) {
 	}
 }
 
-// writeFiles writes the files for the invitation at path, unless path is "", and installs the certificate of --certificate. It returns the node's configuration.
+// writeFiles writes the files for the invitation at path, unless path is "", and installs the
+// certificate of --certificate. It returns the node's configuration.
 func writeFiles(i *command.Invocation, m machine, path string) (config node.Config, err error) {
 	isSetUp := exists(m.file(configFile))
 	switch {
@@ -195,8 +196,8 @@ func startSteps(m machine) []string {
 		"    tumbler setup" + configDirFlag(m)}
 }
 
-// startAndWait starts the service, if the machine has it, and waits until the node is a member. restart makes a running node start again, so that it reads a
-// new join plan.
+// startAndWait starts the service, if the machine has it, and waits until the node is a member.
+// restart makes a running node start again, so that it reads a new join plan.
 func startAndWait(ctx context.Context, i *command.Invocation, m machine, config node.Config, restart bool, out *result) error {
 	if err := config.CheckFiles(); err != nil {
 		return err
@@ -256,7 +257,8 @@ const (
 
 var errNoAnswer = errors.New("the node has stopped, or does not answer")
 
-// waitForMembership shows what the node on this machine is doing, until it is a member. It has no time limit, because the key store may be large.
+// waitForMembership shows what the node on this machine is doing, until it is a member. It has no
+// time limit, because the key store may be large.
 func waitForMembership(ctx context.Context, i *command.Invocation, config node.Config) (node.SetupStatus, error) {
 	progress := i.NewProgress()
 	defer progress.Stop()

@@ -12,7 +12,8 @@ import (
 	"testing"
 )
 
-// FuzzPublicKey checks that a public key that is accepted is a point of P-521 with these coordinates.
+// FuzzPublicKey checks that a public key that is accepted is a point of P-521 with these
+// coordinates.
 func FuzzPublicKey(f *testing.F) {
 	key, err := ecdsa.GenerateKey(elliptic.P521(), rand.Reader)
 	if err != nil {

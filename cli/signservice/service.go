@@ -1,13 +1,17 @@
-// Package signservice signs with administrators' keys in a signing service, as Trusted Key Entry does. The private keys never leave the service.
+// Package signservice signs with administrators' keys in a signing service, as Trusted Key Entry
+// does. The private keys never leave the service.
 //
-// The service is an HTTPS server with two endpoints. The Authorization header has the token of the key:
+// The service is an HTTPS server with two endpoints. The Authorization header has the token of
+// the key:
 //
 //	GET  /keys/NAME   {"publickey": BASE64}   DER, a sequence of the integers X and Y of a P-521 key
 //	POST /sign/NAME   {"hash_algorithm": "sha2-512", "input": BASE64}
 //	                  {"signature": BASE64}   DER, a sequence of the integers R and S
 //
-// The service gets the message, and hashes it. The package verifies each signature with the public key that the service returned before. It uses
-// TLS 1.3, except for a service on this machine. It does not follow redirects, which could send the token to another server. Errors never have tokens.
+// The service gets the message, and hashes it. The package verifies each signature with the public
+// key that the service returned before. It uses TLS 1.3, except for a service on this machine. It
+// does not follow redirects, which could send the token to another server. Errors never have
+// tokens.
 package signservice
 
 import (
@@ -271,7 +275,8 @@ func (e Entry) AdministratorName() string {
 // Format writes the key's name in every format, and never the token.
 func (e Entry) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, e.Key) }
 
-// ReadKeys reads the list in the workstation directory. exposed reports whether the file has tokens that other users of this machine can read.
+// ReadKeys reads the list in the workstation directory. exposed reports whether the file has tokens
+// that other users of this machine can read.
 func ReadKeys(dir string) (list []Entry, exposed bool, err error) {
 	path := filepath.Join(dir, KeysFile)
 	text, err := durable.ReadFile(path)

@@ -1,5 +1,6 @@
-// Package tke has the commands of Trusted Key Entry, whose names, prompts and messages scripts for `ibmcloud tke` know, and the commands of Tumbler that belong
-// to them. Each directory has the commands about one subject; ceremony and signing have what they share.
+// Package tke has the commands of Trusted Key Entry, whose names, prompts and messages scripts for
+// `ibmcloud tke` know, and the commands of Tumbler that belong to them. Each directory has the
+// commands about one subject; ceremony and signing have what they share.
 package tke
 
 import (

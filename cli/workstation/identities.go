@@ -12,21 +12,23 @@ import (
 
 const identitiesFile = "identities.json"
 
-// Incarnation identifies a cluster: its instance, and a number that is higher after each restore. A cluster that is restored for practice gets its own number.
+// Incarnation identifies a cluster: its instance, and a number that is higher after each restore. A
+// cluster that is restored for practice gets its own number.
 type Incarnation struct {
 	Instance order.ID
 	Number   uint64 // 1 if it was never restored
 }
 
-// identities has the identities of crypto units, by instance, incarnation and number. The cluster in use is the lowest incarnation of its instance. Higher
-// incarnations were restored for practice.
+// identities has the identities of crypto units, by instance, incarnation and number. The cluster
+// in use is the lowest incarnation of its instance. Higher incarnations were restored for practice.
 type identities struct {
 	Instances map[string]map[uint64]map[uint32]string `json:"instances"`
 }
 
-// knownUnits returns the known crypto units of a cluster. If the workstation does not know this incarnation, and it is higher than the one in use, it
-// returns the crypto units of the incarnation in use. Otherwise a compromised node could invent an incarnation, and all its crypto units would look new. An
-// incarnation that is lower than the one in use is an error.
+// knownUnits returns the known crypto units of a cluster. If the workstation does not know this
+// incarnation, and it is higher than the one in use, it returns the crypto units of the incarnation
+// in use. Otherwise a compromised node could invent an incarnation, and all its crypto units would
+// look new. An incarnation that is lower than the one in use is an error.
 func (i identities) knownUnits(cluster Incarnation) (map[uint32]string, error) {
 	if cluster.Instance.IsZero() {
 		return nil, errors.New("the node does not say which instance the cluster serves: nothing was signed. Use another node (--address)")
@@ -73,8 +75,8 @@ func (e *IdentityChangedError) Error() string {
 		"Otherwise somebody may have replaced the crypto unit", e.Number, e.Got, e.Pinned, e.File)
 }
 
-// CheckIdentities returns an error if a crypto unit has another identity than the workstation knows. known has the numbers of the crypto units that the
-// workstation knows.
+// CheckIdentities returns an error if a crypto unit has another identity than the workstation
+// knows. known has the numbers of the crypto units that the workstation knows.
 func (f *Dir) CheckIdentities(cluster Incarnation, units map[uint32]order.Identity) (known map[uint32]bool, err error) {
 	all, err := f.loadIdentities()
 	if err != nil {
@@ -99,7 +101,8 @@ func (f *Dir) CheckIdentities(cluster Incarnation, units map[uint32]order.Identi
 	return known, nil
 }
 
-// PinIdentities checks the identities of crypto units with CheckIdentities, and then stores new ones.
+// PinIdentities checks the identities of crypto units with CheckIdentities, and then stores new
+// ones.
 func (f *Dir) PinIdentities(cluster Incarnation, units map[uint32]order.Identity) error {
 	known, err := f.CheckIdentities(cluster, units)
 	if err != nil || len(known) == len(units) {
@@ -132,8 +135,9 @@ func (e *IncarnationTakenError) Error() string {
 		"That is usual after a restore for practice. On the machine that waits for the order, press Ctrl+C, and run `tumbler cluster backup restore` again with --incarnation %d", e.Restored.Number, e.Restored.Instance, e.Free)
 }
 
-// CheckRestored returns an error if a restore order uses the number of another cluster, or a lower one than the incarnation in use. It accepts an order
-// again after RememberRestored has stored its crypto unit.
+// CheckRestored returns an error if a restore order uses the number of another cluster, or a lower
+// one than the incarnation in use. It accepts an order again after RememberRestored has stored its
+// crypto unit.
 func (f *Dir) CheckRestored(restore *order.Order) error {
 	all, err := f.loadIdentities()
 	if err != nil {
@@ -157,8 +161,8 @@ func (i identities) restoredUnits(restore *order.Order) (map[uint32]string, erro
 	return map[uint32]string{made.Number: made.Identity.String()}, nil
 }
 
-// RememberRestored stores the only crypto unit of a restored cluster, after CheckRestored. The original cluster is rejected from then on, unless the restore is
-// for practice.
+// RememberRestored stores the only crypto unit of a restored cluster, after CheckRestored. The
+// original cluster is rejected from then on, unless the restore is for practice.
 func (f *Dir) RememberRestored(restore *order.Order, practice bool) error {
 	all, err := f.loadIdentities()
 	if err != nil {
@@ -189,8 +193,9 @@ func (f *Dir) LatestIncarnation(instance order.ID) (latest uint64, err error) {
 	return latest, err
 }
 
-// IsPractice reports whether the workstation knows a cluster as one that was restored for practice. A restore that is not for practice makes the workstation
-// forget older incarnations, so every known one except the lowest is for practice.
+// IsPractice reports whether the workstation knows a cluster as one that was restored for practice.
+// A restore that is not for practice makes the workstation forget older incarnations, so every
+// known one except the lowest is for practice.
 func (f *Dir) IsPractice(cluster Incarnation) (bool, error) {
 	all, err := f.loadIdentities()
 	return slices.Index(slices.Sorted(maps.Keys(all.Instances[cluster.Instance.String()])), cluster.Number) > 0, err

@@ -18,7 +18,8 @@ import (
 // MaxDescription is the longest description of a key part, in characters.
 const MaxDescription = 30
 
-// KeyPartInfo is the unencrypted part of a key part's file. It is compared with the secret before the key part is used.
+// KeyPartInfo is the unencrypted part of a key part's file. It is compared with the secret before
+// the key part is used.
 type KeyPartInfo struct {
 	KeyNum      int    `json:"keynum"`
 	Description string `json:"description"`
@@ -39,7 +40,8 @@ func (p KeyPart) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[redact
 // VerificationPattern identifies the key part without revealing it.
 func (p *KeyPart) VerificationPattern() masterkey.Pattern { return p.valuePattern }
 
-// Seal encrypts the key part for the importer key of a crypto unit. info is the Info of an order.EnvelopeContext.
+// Seal encrypts the key part for the importer key of a crypto unit. info is the Info of an
+// order.EnvelopeContext.
 func (p *KeyPart) Seal(suite order.Suite, importerKey, info []byte) ([]byte, error) {
 	return sealPart(suite, importerKey, info, p.value)
 }
@@ -63,7 +65,8 @@ type keyPartSecret struct {
 	Value       []byte `json:"value"`
 }
 
-// CheckDescription returns an error unless text can describe a key part: 1 to 30 characters that label.Check accepts.
+// CheckDescription returns an error unless text can describe a key part: 1 to 30 characters that
+// label.Check accepts.
 func CheckDescription(text string) error {
 	if n := utf8.RuneCountInString(text); n == 0 || n > MaxDescription {
 		return fmt.Errorf("the description %q has %d characters: use 1 to %d", text, n, MaxDescription)
@@ -98,7 +101,8 @@ func checkKeyPartValue(value []byte) error {
 	return nil
 }
 
-// AddKeyPart writes a new key part, protected by a password, under the lowest free number. The caller must erase the value.
+// AddKeyPart writes a new key part, protected by a password, under the lowest free number. The
+// caller must erase the value.
 func (f *Dir) AddKeyPart(description string, value []byte, password string) (KeyPartInfo, error) {
 	for _, err := range []error{CheckDescription(description), checkKeyPartValue(value), CheckPassword(password, description)} {
 		if err != nil {
@@ -124,7 +128,8 @@ func (f *Dir) AddKeyPart(description string, value []byte, password string) (Key
 	return file.KeyPartInfo, err
 }
 
-// AddCardKeyPart writes the file of a key part on a smart card, where the description is its label. The pattern is zero if the card cannot compute it.
+// AddCardKeyPart writes the file of a key part on a smart card, where the description is its label.
+// The pattern is zero if the card cannot compute it.
 func (f *Dir) AddCardKeyPart(description, uri string, pattern masterkey.Pattern) (KeyPartInfo, error) {
 	if err := CheckDescription(description); err != nil {
 		return KeyPartInfo{}, err
@@ -152,7 +157,8 @@ func (f *Dir) AddCardKeyPart(description, uri string, pattern masterkey.Pattern)
 	return file.KeyPartInfo, err
 }
 
-// CheckCardKeyPart compares the file of a key part with the key part on the card. The pattern is zero if the card cannot compute it.
+// CheckCardKeyPart compares the file of a key part with the key part on the card. The pattern is
+// zero if the card cannot compute it.
 func (f *Dir) CheckCardKeyPart(keyNum int, label string, pattern masterkey.Pattern) error {
 	shown, err := f.KeyPart(keyNum)
 	if err != nil {
@@ -173,14 +179,16 @@ func (f *Dir) KeyParts() ([]KeyPartInfo, error) {
 	return listFiles(f, keyPartFiles, func(file *keyPartFile) KeyPartInfo { return file.KeyPartInfo })
 }
 
-// KeyPart returns the unencrypted part of a key part's file. It returns ErrNotFound if there is no such file.
+// KeyPart returns the unencrypted part of a key part's file. It returns ErrNotFound if there is no
+// such file.
 func (f *Dir) KeyPart(keyNum int) (KeyPartInfo, error) {
 	var file keyPartFile
 	err := f.loadFile(keyPartFiles, keyNum, &file)
 	return file.KeyPartInfo, err
 }
 
-// OpenKeyPart opens a key part with its password, and compares it with the unencrypted part of the file.
+// OpenKeyPart opens a key part with its password, and compares it with the unencrypted part of the
+// file.
 func (f *Dir) OpenKeyPart(keyNum int, password string) (*KeyPart, error) {
 	var file keyPartFile
 	secret, err := f.openSecret(keyPartFiles, keyNum, &file, password)
@@ -224,7 +232,8 @@ type Load struct {
 // Loads has the loads of each key part, by KeyPartInfo.ID.
 type Loads map[string][]Load
 
-// ID identifies a key part: by its verification pattern, or else by its place on a smart card. A KEYNUM does not, since it is used again after a removal.
+// ID identifies a key part: by its verification pattern, or else by its place on a smart card. A
+// KEYNUM does not, since it is used again after a removal.
 func (i *KeyPartInfo) ID() string { return cmp.Or(i.Pattern, i.Card) }
 
 // Loads returns what RecordLoad has stored.

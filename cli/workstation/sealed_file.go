@@ -39,8 +39,9 @@ var ErrWrongPassword = errors.New("the password is wrong")
 // ErrTampered means that the unencrypted part of a file does not match its secret.
 var ErrTampered = errors.New("the file was changed: its unencrypted part does not match the secret")
 
-// fileKind is a kind of file with an unencrypted part, and a secret that a password protects. The name of a file is its KEYNUM and the suffix. A copy under
-// another name has the KEYNUM of that name.
+// fileKind is a kind of file with an unencrypted part, and a secret that a password protects. The
+// name of a file is its KEYNUM and the suffix. A copy under another name has the KEYNUM of that
+// name.
 type fileKind struct {
 	noun        string
 	suffix      string
@@ -70,8 +71,8 @@ type sealedFile interface {
 	checkName() error // checks the name of the signature key, or the description of the key part
 }
 
-// numbersFile lists the KEYNUMs in use, by suffix. The number of a file that was lost is not used again, because selections and people's notes may still
-// refer to it.
+// numbersFile lists the KEYNUMs in use, by suffix. The number of a file that was lost is not used
+// again, because selections and people's notes may still refer to it.
 const numbersFile = "keynums.json"
 
 // addSealed writes a file with a secret, protected by a password, under the lowest free number.
@@ -84,7 +85,8 @@ func (f *Dir) addSealed(kind fileKind, file sealedFile, secret []byte, password 
 	return f.addFile(kind, file)
 }
 
-// addCard writes the file of a signature key or key part on a smart card, under the lowest free number.
+// addCard writes the file of a signature key or key part on a smart card, under the lowest free
+// number.
 func (f *Dir) addCard(kind fileKind, file sealedFile) error {
 	*file.header() = sealedHeader{Format: cardFormat}
 	return f.addFile(kind, file)
@@ -177,7 +179,8 @@ func (f *Dir) loadFile(kind fileKind, keyNum int, file sealedFile) error {
 	return nil
 }
 
-// openSecret reads a file and decrypts its secret. The caller must compare the secret with the unencrypted part, and erase it.
+// openSecret reads a file and decrypts its secret. The caller must compare the secret with the
+// unencrypted part, and erase it.
 func (f *Dir) openSecret(kind fileKind, keyNum int, file sealedFile, password string) ([]byte, error) {
 	if err := f.loadFile(kind, keyNum, file); err != nil {
 		return nil, err
@@ -193,7 +196,8 @@ func (f *Dir) openSecret(kind fileKind, keyNum int, file sealedFile, password st
 	return secret, nil
 }
 
-// unsealUnits is how much memory files may take while they are decrypted at the same time: as much as three files with the default work factor, 768 MiB.
+// unsealUnits is how much memory files may take while they are decrypted at the same time: as much
+// as three files with the default work factor, 768 MiB.
 const unsealUnits = 3
 
 var (
@@ -201,7 +205,8 @@ var (
 	scryptStanza = regexp.MustCompile(`\n-> scrypt \S+ (\d+)\n`)
 )
 
-// reserveMemory waits until there is room to decrypt an age file. A file with a higher work factor than the default is decrypted alone.
+// reserveMemory waits until there is room to decrypt an age file. A file with a higher work factor
+// than the default is decrypted alone.
 func reserveMemory(sealed []byte) (release func()) {
 	units := int64(1)
 	if match := scryptStanza.FindSubmatch(sealed); match != nil {
@@ -241,8 +246,9 @@ func (f *Dir) filePath(kind fileKind, keyNum int) string {
 const (
 	// MinPassword is the minimum length in characters (NIST SP 800-63B, section 5.1.1).
 	MinPassword = 8
-	// minGuesses is how many guesses an attacker who has the file should need. With the default work factor, 100 million guesses take one processor more than
-	// six years. This is zxcvbn's third level of four, for offline guesses against a slow hash.
+	// minGuesses is how many guesses an attacker who has the file should need. With the default
+	// work factor, 100 million guesses take one processor more than six years. This is zxcvbn's
+	// third level of four, for offline guesses against a slow hash.
 	minGuesses = 1e8
 	// analyzedRunes is how many characters zxcvbn sees: its time grows with their square.
 	analyzedRunes = 64
@@ -255,9 +261,10 @@ func (e *WeakPasswordError) Error() string {
 	return fmt.Sprintf("the password is too weak: %s. Use four unrelated words, or --generate-password", e.problem)
 }
 
-// CheckPassword returns an error if a password for a new file is too short or easy to guess. Common passwords, names, dates, rows of the keyboard and the known
-// words are easy to guess. No kind of character is required (NIST SP 800-63B). Nobody can type control characters, invisible characters and invalid UTF-8 at a
-// prompt, so they are rejected too.
+// CheckPassword returns an error if a password for a new file is too short or easy to guess. Common
+// passwords, names, dates, rows of the keyboard and the known words are easy to guess. No kind of
+// character is required (NIST SP 800-63B). Nobody can type control characters, invisible characters
+// and invalid UTF-8 at a prompt, so they are rejected too.
 func CheckPassword(password string, known ...string) error {
 	if utf8.RuneCountInString(password) < MinPassword {
 		return &WeakPasswordError{fmt.Sprintf("it has fewer than %d characters", MinPassword)}
@@ -299,7 +306,8 @@ func countDistinct(runes []rune) int {
 	return len(seen)
 }
 
-// GeneratePassword returns a password with 130 random bits, in groups of five letters and digits that cannot be confused with each other.
+// GeneratePassword returns a password with 130 random bits, in groups of five letters and digits
+// that cannot be confused with each other.
 func GeneratePassword() string {
 	text := strings.ToLower(rand.Text())
 	var groups []string

@@ -14,7 +14,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// The leak test replaces this file by sealing_testbuild.go, to show that its search finds unencrypted keys.
+// The leak test replaces this file by sealing_testbuild.go, to show that its search finds
+// unencrypted keys.
 
 // seal encrypts a secret as an age file with one scrypt recipient.
 func (f *Dir) seal(secret []byte, password string) ([]byte, error) {

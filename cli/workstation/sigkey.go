@@ -15,7 +15,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// SigKeyInfo is the unencrypted part of a signature key's file. It is compared with the secret before the key is used.
+// SigKeyInfo is the unencrypted part of a signature key's file. It is compared with the secret
+// before the key is used.
 type SigKeyInfo struct {
 	KeyNum               int    `json:"keynum"`
 	Name                 string `json:"name"`
@@ -131,7 +132,8 @@ func (k *CardSigKey) Info() SigKeyInfo { return k.SigKeyInfo }
 // Format writes the name in every format, and never the key.
 func (k CardSigKey) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, k.SigKeyInfo.String()) }
 
-// OpenCardSigKey compares the file of a signature key with the key on the card, and returns the key.
+// OpenCardSigKey compares the file of a signature key with the key on the card, and returns the
+// key.
 func (f *Dir) OpenCardSigKey(keyNum int, label string, signer order.Signer) (*CardSigKey, error) {
 	shown, err := f.SigKey(keyNum)
 	if err != nil {
@@ -152,14 +154,16 @@ func (f *Dir) SigKeys() ([]SigKeyInfo, error) {
 	return listFiles(f, sigKeyFiles, func(file *sigKeyFile) SigKeyInfo { return file.SigKeyInfo })
 }
 
-// SigKey returns the unencrypted part of a signature key's file. It returns ErrNotFound if there is no such file.
+// SigKey returns the unencrypted part of a signature key's file. It returns ErrNotFound if there is
+// no such file.
 func (f *Dir) SigKey(keyNum int) (SigKeyInfo, error) {
 	var file sigKeyFile
 	err := f.loadFile(sigKeyFiles, keyNum, &file)
 	return file.SigKeyInfo, err
 }
 
-// OpenSigKey opens a signature key with its password, and compares it with the unencrypted part of the file.
+// OpenSigKey opens a signature key with its password, and compares it with the unencrypted part of
+// the file.
 func (f *Dir) OpenSigKey(keyNum int, password string) (*SigKey, error) {
 	var file sigKeyFile
 	secret, err := f.openSecret(sigKeyFiles, keyNum, &file, password)
@@ -209,7 +213,8 @@ func (f *Dir) RemoveSigKey(keyNum int) error {
 	return nil
 }
 
-// NewSigKeyInfo describes a public key. It returns an error if an administrator cannot have this name.
+// NewSigKeyInfo describes a public key. It returns an error if an administrator cannot have this
+// name.
 func NewSigKeyInfo(name string, public *ecdsa.PublicKey) (SigKeyInfo, error) {
 	if err := order.CheckAdministratorName(name); err != nil {
 		return SigKeyInfo{}, err

@@ -1,8 +1,10 @@
-// Package workstation is the directory of an administrator (CLOUDTKEFILES). It has signature keys, key parts, the selection of crypto units and
-// signature keys, and the identities of the crypto units that this workstation knows.
+// Package workstation is the directory of an administrator (CLOUDTKEFILES). It has signature keys,
+// key parts, the selection of crypto units and signature keys, and the identities of the crypto
+// units that this workstation knows.
 //
-// A password protects the secret in the file of each signature key and key part (age with scrypt). Names, public keys and verification patterns are
-// not encrypted. They are compared with the secret before it is used, so a changed file is rejected. A crypto unit whose identity has changed is
+// A password protects the secret in the file of each signature key and key part (age with scrypt).
+// Names, public keys and verification patterns are not encrypted. They are compared with the secret
+// before it is used, so a changed file is rejected. A crypto unit whose identity has changed is
 // rejected too. Files have mode 0600, and are replaced by renaming a synced file.
 package workstation
 
@@ -34,7 +36,8 @@ type Dir struct {
 	workFactor int
 }
 
-// Work factors of scrypt: each step doubles the time to try a password. The default takes about two seconds.
+// Work factors of scrypt: each step doubles the time to try a password. The default takes about two
+// seconds.
 const (
 	DefaultWorkFactor = 18
 	MinWorkFactor     = 10
@@ -146,13 +149,15 @@ func (f *Dir) SelectServiceKeys(names []string) error {
 	return f.write(selectionFile, s)
 }
 
-// SelectedServiceKeys returns the names of the current signature keys in a signing service, or none if none were selected.
+// SelectedServiceKeys returns the names of the current signature keys in a signing service, or none
+// if none were selected.
 func (f *Dir) SelectedServiceKeys() ([]string, error) {
 	s, err := f.loadSelection()
 	return s.ServiceKeys, err
 }
 
-// UnitSelected reports whether a crypto unit of an instance is selected. All are at first. The UUID of the instance may have capital letters.
+// UnitSelected reports whether a crypto unit of an instance is selected. All are at first. The UUID
+// of the instance may have capital letters.
 func (f *Dir) UnitSelected(instance string, number uint32) (bool, error) {
 	s, err := f.loadSelection()
 	return !slices.Contains(s.Deselects[strings.ToLower(instance)], number), err
@@ -174,7 +179,8 @@ func (f *Dir) SelectUnit(instance string, number uint32, selected bool) error {
 	return f.write(selectionFile, s)
 }
 
-// AdministratorsFile returns the path of the file with an instance's administrators (DER), as this workstation set them. Receipts are checked with it.
+// AdministratorsFile returns the path of the file with an instance's administrators (DER), as this
+// workstation set them. Receipts are checked with it.
 func (f *Dir) AdministratorsFile(instance order.ID) string {
 	return filepath.Join(f.dir, "administrators-"+instance.String()+".der")
 }
@@ -188,8 +194,9 @@ func (f *Dir) SaveAdministrators(instance order.ID, list *order.Administrators) 
 	return durable.Replace(f.AdministratorsFile(instance), der)
 }
 
-// ReplaceAdministrators stores a new list of administrators. It keeps the previous list under the number of the order that replaced it, because receipts of
-// earlier orders are checked with the previous list.
+// ReplaceAdministrators stores a new list of administrators. It keeps the previous list under the
+// number of the order that replaced it, because receipts of earlier orders are checked with the
+// previous list.
 func (f *Dir) ReplaceAdministrators(instance order.ID, list *order.Administrators, number uint64) error {
 	current := f.AdministratorsFile(instance)
 	previous := filepath.Join(f.dir, f.previousAdministratorsPrefix(instance)+strconv.FormatUint(number, 10)+".der")
@@ -203,7 +210,8 @@ func (f *Dir) previousAdministratorsPrefix(instance order.ID) string {
 	return "administrators-" + instance.String() + "-before-order-"
 }
 
-// AdministratorsFileOfOrder returns the path of the file with the list of administrators that was valid when an order was signed.
+// AdministratorsFileOfOrder returns the path of the file with the list of administrators that was
+// valid when an order was signed.
 func (f *Dir) AdministratorsFileOfOrder(instance order.ID, number uint64) (string, error) {
 	entries, err := os.ReadDir(f.dir)
 	path, replaced := f.AdministratorsFile(instance), uint64(math.MaxUint64)

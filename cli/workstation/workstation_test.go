@@ -194,8 +194,8 @@ func TestNumbersAreTheLowestFree(t *testing.T) {
 	}
 }
 
-// TestALostFileKeepsItsNumber checks that a new key does not get the KEYNUM of a current signature key whose file is lost, and that a copy of the file works
-// under any number.
+// TestALostFileKeepsItsNumber checks that a new key does not get the KEYNUM of a current signature
+// key whose file is lost, and that a copy of the file works under any number.
 func TestALostFileKeepsItsNumber(t *testing.T) {
 	f := openTestDir(t)
 	mustAddSigKey(t, f, "Alice")
@@ -341,8 +341,8 @@ func TestChangedIdentityIsRejected(t *testing.T) {
 	}
 }
 
-// TestOnlyARestoreForPracticeKeepsThePreviousClusterInUse checks that the workstation rejects the original cluster after a restore, unless that was for
-// practice.
+// TestOnlyARestoreForPracticeKeepsThePreviousClusterInUse checks that the workstation rejects the
+// original cluster after a restore, unless that was for practice.
 func TestOnlyARestoreForPracticeKeepsThePreviousClusterInUse(t *testing.T) {
 	old, made := order.Identity{1}, order.Identity{2}
 	restore := &order.Order{Instance: firstIncarnation.Instance, Incarnation: 1, Subject: order.Subject{Incarnation: 2, Units: []order.UnitRef{{Number: 4, Identity: made}}}}
@@ -399,7 +399,8 @@ func TestOnlyARestoreForPracticeKeepsThePreviousClusterInUse(t *testing.T) {
 	}
 }
 
-// TestARestoredClusterNeverTakesThePlaceOfAnother checks a restored cluster whose incarnation the workstation already knows.
+// TestARestoredClusterNeverTakesThePlaceOfAnother checks a restored cluster whose incarnation the
+// workstation already knows.
 func TestARestoredClusterNeverTakesThePlaceOfAnother(t *testing.T) {
 	running, practice := order.Identity{1}, order.Identity{2}
 	f := openTestDir(t)
@@ -440,7 +441,8 @@ func TestARestoredClusterNeverTakesThePlaceOfAnother(t *testing.T) {
 	known(3, units)
 }
 
-// TestPeopleEditIdentities checks that the file may have capital letters, but not two identities of one unit.
+// TestPeopleEditIdentities checks that the file may have capital letters, but not two identities of
+// one unit.
 func TestPeopleEditIdentities(t *testing.T) {
 	f := openTestDir(t)
 	for line, accepted := range map[string]bool{`"1":"` + strings.Repeat("AB", 32) + `"`: true, `"1":"00","1":"` + strings.Repeat("ab", 32) + `"`: false} {
@@ -483,7 +485,8 @@ func FuzzFiles(f *testing.F) {
 				t.Fatal(err)
 			}
 		}
-		// Each file can be read, or there is an error. A key that was not encrypted with this password cannot be decrypted.
+		// Each file can be read, or there is an error. A key that was not encrypted with this
+		// password cannot be decrypted.
 		for name, value := range map[string]any{sigKeyFiles.fileName(1): &sigKeyFile{}, keyPartFiles.fileName(1): &keyPartFile{}, selectionFile: &selection{}, identitiesFile: &identities{}} {
 			if err := dir.read(name, value); err == nil && !json.Valid(data) {
 				t.Errorf("%q was read as %+v", data, value)

@@ -1,5 +1,6 @@
-// Package logproof lets both ends of a TLS connection between nodes prove which log they have. Each log has a private key (Ed25519, RFC 8032). See "Who is a
-// member" in package cluster for the reason why a certificate is not enough.
+// Package logproof lets both ends of a TLS connection between nodes prove which log they have. Each
+// log has a private key (Ed25519, RFC 8032). See "Who is a member" in package cluster for the
+// reason why a certificate is not enough.
 package logproof
 
 import (
@@ -31,14 +32,16 @@ const (
 // Size is the length of a proof in bytes.
 const Size = ed25519.PublicKeySize + ed25519.SignatureSize
 
-// ErrProof means that the other end does not have the private key of the log that it claims to have.
+// ErrProof means that the other end does not have the private key of the log that it claims to
+// have.
 var ErrProof = errors.New("the other node cannot prove which log it has")
 
-// Exchange sends the proof of this end, checks the proof of the other end, and returns the public key of the other end's log (32 bytes). Both ends call it
-// after the TLS handshake, before they send anything else. The deadline of the connection limits how long it takes.
+// Exchange sends the proof of this end, checks the proof of the other end, and returns the public
+// key of the other end's log (32 bytes). Both ends call it after the TLS handshake, before they
+// send anything else. The deadline of the connection limits how long it takes.
 //
-// A proof is a public key and a signature, together Size bytes. The signature covers a secret of this TLS connection (RFC 5705), so the proof is of no use on
-// another connection.
+// A proof is a public key and a signature, together Size bytes. The signature covers a secret of
+// this TLS connection (RFC 5705), so the proof is of no use on another connection.
 func Exchange(conn *tls.Conn, end End, key ed25519.PrivateKey) (ed25519.PublicKey, error) {
 	other := Client
 	if end == Client {

@@ -44,7 +44,8 @@ func connect(t *testing.T, config *tls.Config) (client, server *tls.Conn) {
 	return client, server
 }
 
-// TestExchangeRejectsReplayedProofs: a proof is not valid on another connection, and not at the other end of the same one.
+// TestExchangeRejectsReplayedProofs: a proof is not valid on another connection, and not at the
+// other end of the same one.
 func TestExchangeRejectsReplayedProofs(t *testing.T) {
 	files := authority.New(t).Issue("tumbler://node/1")
 	pair, err := tls.LoadX509KeyPair(files.Cert, files.Key)

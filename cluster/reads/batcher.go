@@ -5,11 +5,13 @@ import (
 	"sync"
 )
 
-// maxRounds is how many rounds of one kind may run at the same time. With only one, a slow round would delay every later read.
+// maxRounds is how many rounds of one kind may run at the same time. With only one, a slow round
+// would delay every later read.
 const maxRounds = 4
 
-// batcher lets many callers share one round of calls to other nodes. A caller joins the open batch. The batch closes before its round starts, so the result is
-// never older than a caller that uses it.
+// batcher lets many callers share one round of calls to other nodes. A caller joins the open batch.
+// The batch closes before its round starts, so the result is never older than a caller that uses
+// it.
 type batcher struct {
 	round func() (uint64, error) // calls other nodes, and returns the result for a whole batch
 	limit int                    // of the rounds that run at the same time

@@ -9,8 +9,8 @@ import (
 	"testing/synctest"
 )
 
-// TestReadersNeverShareAnEarlierRound: the result of a round that started before the read can be too old. At most maxRounds run at the same time, and
-// waiting reads share the next one.
+// TestReadersNeverShareAnEarlierRound: the result of a round that started before the read can be
+// too old. At most maxRounds run at the same time, and waiting reads share the next one.
 func TestReadersNeverShareAnEarlierRound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const waiting = 50

@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// renewAfter is the age of a lease at which a read asks for the next one. So a node without readers soon has none.
+// renewAfter is the age of a lease at which a read asks for the next one. So a node without readers
+// soon has none.
 const renewAfter = LeaseTime / 3
 
 // holder is what a node knows about its own lease.
@@ -37,9 +38,11 @@ type View interface {
 	Close() error
 }
 
-// Read returns a view for a client. It calls open when this node has every command that a client can tell. Under a lease that is at once.
+// Read returns a view for a client. It calls open when this node has every command that a client
+// can tell. Under a lease that is at once.
 //
-// Read tries again until the context ends. Then it returns the error of the context, wrapped with ErrNoLeader if no leader has answered.
+// Read tries again until the context ends. Then it returns the error of the context, wrapped with
+// ErrNoLeader if no leader has answered.
 func Read[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
 	if p.hasLease() { // rule 6: the view comes after this look at the clock
 		return ReadOwn(ctx, p, open)
@@ -50,7 +53,8 @@ func Read[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, 
 	return ReadOwn(ctx, p, open)
 }
 
-// ReadAll is like Read, but the view has every command that was committed before the call, whatever the clocks do.
+// ReadAll is like Read, but the view has every command that was committed before the call, whatever
+// the clocks do.
 func ReadAll[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
 	if err := p.ReadIndex(ctx); err != nil {
 		return *new(V), err
@@ -58,14 +62,17 @@ func ReadAll[V View](ctx context.Context, p *Protocol, open func() (V, error)) (
 	return ReadOwn(ctx, p, open)
 }
 
-// ReadIndex waits until this node has applied every command that was committed before the call. It has the errors of Read.
+// ReadIndex waits until this node has applied every command that was committed before the call. It
+// has the errors of Read.
 func (p *Protocol) ReadIndex(ctx context.Context) error {
 	return p.catchUp(ctx, &p.holder.indexRounds)
 }
 
-// ReadOwn opens a view of what this node has applied so far. It is also the last step of Read and ReadAll.
+// ReadOwn opens a view of what this node has applied so far. It is also the last step of Read and
+// ReadAll.
 //
-// It returns the view when its commands are settled. Otherwise the next read, at a holder that is behind, could show less (rule 7).
+// It returns the view when its commands are settled. Otherwise the next read, at a holder that is
+// behind, could show less (rule 7).
 func ReadOwn[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {
 	view, err := open()
 	if err != nil {
@@ -77,7 +84,8 @@ func ReadOwn[V View](ctx context.Context, p *Protocol, open func() (V, error)) (
 	return view, nil
 }
 
-// catchUp gets an index in a round that starts after the call, and waits until this node has applied it.
+// catchUp gets an index in a round that starts after the call, and waits until this node has
+// applied it.
 func (p *Protocol) catchUp(ctx context.Context, rounds *batcher) error {
 	var last error
 	for {
@@ -94,7 +102,8 @@ func (p *Protocol) catchUp(ctx context.Context, rounds *batcher) error {
 	}
 }
 
-// noAnswer returns the error for a context that has ended before the leader answered. last is the error of the last round, or nil.
+// noAnswer returns the error for a context that has ended before the leader answered. last is the
+// error of the last round, or nil.
 func noAnswer(ctx context.Context, last error) error {
 	if last != nil {
 		return fmt.Errorf("%w (%w; last error: %v)", ErrNoLeader, context.Cause(ctx), last) //nolint:errorlint // errors.Is must not find the error of one round
@@ -102,7 +111,8 @@ func noAnswer(ctx context.Context, last error) error {
 	return fmt.Errorf("%w (%w)", ErrNoLeader, context.Cause(ctx))
 }
 
-// hasLease reports whether this node has a lease now. If that is old, hasLease asks for the next one in the background.
+// hasLease reports whether this node has a lease now. If that is old, hasLease asks for the next
+// one in the background.
 func (p *Protocol) hasLease() bool {
 	if !p.cfg.Leases {
 		return false
@@ -121,7 +131,8 @@ func (p *Protocol) hasLease() bool {
 	return true
 }
 
-// beginLease lets the granted lease count, if the node has applied its index (rule 5). The caller holds mu.
+// beginLease lets the granted lease count, if the node has applied its index (rule 5). The caller
+// holds mu.
 func (h *holder) beginLease(applied uint64) {
 	if applied >= h.granted.index {
 		h.until = max(h.until, h.granted.until)
@@ -167,7 +178,8 @@ func (p *Protocol) askLeader(why purpose) (index uint64, err error) {
 	return a.Index, err
 }
 
-// report tells the leader which commands the readers of this node see (rule 9). It returns when the visible ones are settled.
+// report tells the leader which commands the readers of this node see (rule 9). It returns when the
+// visible ones are settled.
 func (p *Protocol) report() (uint64, error) {
 	r := request{Purpose: forReport, Visible: p.cfg.State.VisibleIndex()}
 	r.Applied = p.cfg.State.AppliedIndex()
@@ -178,7 +190,8 @@ func (p *Protocol) report() (uint64, error) {
 	return a.Settled, err
 }
 
-// Release gives up the lease of this node for good, so that no write waits for a node that stops. If the leader does not get the news, the lease ends by itself.
+// Release gives up the lease of this node for good, so that no write waits for a node that stops.
+// If the leader does not get the news, the lease ends by itself.
 func (p *Protocol) Release(ctx context.Context) {
 	p.holder.mu.Lock()
 	p.holder.isReleased = true

@@ -55,20 +55,23 @@ func (l *leadership) age(visible uint64, now time.Duration) {
 	}
 }
 
-// process is one run of the program on a node. A restarted node may have lost the end of its state, so what an earlier process has applied does not count (rule 9).
+// process is one run of the program on a node. A restarted node may have lost the end of its state,
+// so what an earlier process has applied does not count (rule 9).
 type process struct {
 	node   string
 	number uint64
 }
 
-// holding is what the leader knows about a process that has asked for a lease, or has sent a report.
+// holding is what the leader knows about a process that has asked for a lease, or has sent a
+// report.
 type holding struct {
 	applied    uint64
 	leaseUntil time.Duration
 	keepUntil  time.Duration // a report can arrive before the request for the lease, so the leader keeps it for a while
 }
 
-// inTerm calls f with the lock held, unless this node has led a later term already. The node must have been the leader of term before now.
+// inTerm calls f with the lock held, unless this node has led a later term already. The node must
+// have been the leader of term before now.
 func (l *leader) inTerm(term uint64, now time.Duration, f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -89,7 +92,8 @@ func (p *Protocol) whileLeading(f func(l *leader, now time.Duration)) (term uint
 	return term, isLeader
 }
 
-// HandleRequest answers a request of the node with the id from. It returns ErrNotLeader unless this node is the leader.
+// HandleRequest answers a request of the node with the id from. It returns ErrNotLeader unless this
+// node is the leader.
 func (p *Protocol) HandleRequest(ctx context.Context, from string, body []byte) ([]byte, error) {
 	r, err := decode[request](body)
 	if err != nil {
@@ -116,8 +120,9 @@ func (p *Protocol) HandleRequest(ctx context.Context, from string, body []byte) 
 	return encode(a), nil
 }
 
-// note remembers what a process has applied. It reports whether the process gets a lease. isOwn says that it is the leader itself, for which nobody need wait:
-// only what it has applied can be settled.
+// note remembers what a process has applied. It reports whether the process gets a lease. isOwn
+// says that it is the leader itself, for which nobody need wait: only what it has applied can be
+// settled.
 func (l *leader) note(who process, r request, now time.Duration, isOwn bool) (granted bool) {
 	granted = r.Purpose == forLease && l.suspended == 0
 	if !isOwn && (granted || r.Purpose == forReport) {
@@ -152,13 +157,14 @@ func (l *leader) holdingOf(who process, now time.Duration) *holding {
 	return l.holders[who]
 }
 
-// confirmedIndex returns the index that a reader must have applied. It returns ErrNotLeader unless a majority confirms that this node still leads in term.
+// confirmedIndex returns the index that a reader must have applied. It returns ErrNotLeader unless
+// a majority confirms that this node still leads in term.
 func (p *Protocol) confirmedIndex(ctx context.Context, term uint64, why purpose, isLease bool) (index uint64, err error) {
 	if err := p.applyOwnEntry(ctx, term); err != nil {
 		return 0, fmt.Errorf("%w: %w", ErrNotLeader, err)
 	}
-	// A client can only have seen what is settled, and this node has applied that. Callers of ReadIndex need all that is committed, even if only a follower has
-	// applied it so far.
+	// A client can only have seen what is settled, and this node has applied that. Callers of
+	// ReadIndex need all that is committed, even if only a follower has applied it so far.
 	if index = p.cfg.State.VisibleIndex(); why == forReadIndex {
 		if index, err = p.cfg.Raft.NewestCommitted(); err != nil {
 			return 0, err
@@ -178,7 +184,8 @@ func (p *Protocol) confirmedIndex(ctx context.Context, term uint64, why purpose,
 	return index, nil
 }
 
-// applyOwnEntry waits until this node has applied an entry of this term or a later one. Then it has every command that earlier leaders have answered (rule 3).
+// applyOwnEntry waits until this node has applied an entry of this term or a later one. Then it has
+// every command that earlier leaders have answered (rule 3).
 func (p *Protocol) applyOwnEntry(ctx context.Context, term uint64) error {
 	l, isDone := &p.leader, false
 	if l.inTerm(term, p.cfg.Clock(), func() { isDone = l.hasBarrier }); isDone {
@@ -191,8 +198,9 @@ func (p *Protocol) applyOwnEntry(ctx context.Context, term uint64) error {
 	return nil
 }
 
-// askVoters returns the term of this leader as soon as a majority of the voters is in it, and an error as soon as that is impossible. Then no other leader had been
-// elected when the call began. Raft's VerifyLeader is not enough: it also counts acknowledgements from before the call.
+// askVoters returns the term of this leader as soon as a majority of the voters is in it, and an
+// error as soon as that is impossible. Then no other leader had been elected when the call began.
+// Raft's VerifyLeader is not enough: it also counts acknowledgements from before the call.
 func (p *Protocol) askVoters(isLease bool) (uint64, error) {
 	term, isLeader := p.cfg.Raft.Term()
 	if !isLeader {
@@ -247,9 +255,11 @@ func (p *Protocol) askVoter(ctx context.Context, id string, q question) (v vote,
 	return v, err
 }
 
-// settle finds out which commands are settled, if this node leads. It reports whether the leases of earlier leaders are over.
+// settle finds out which commands are settled, if this node leads. It reports whether the leases of
+// earlier leaders are over.
 func (p *Protocol) settle() (earlierAreOver, isLeader bool) {
-	// The state comes before the term. So it has no command of a later leader, whose holders this node does not know.
+	// The state comes before the term. So it has no command of a later leader, whose holders this
+	// node does not know.
 	visible, settled := p.cfg.State.VisibleIndex(), p.cfg.State.AppliedIndex()
 	_, isLeader = p.whileLeading(func(l *leader, now time.Duration) {
 		l.age(visible, now)
@@ -268,7 +278,8 @@ func (p *Protocol) settle() (earlierAreOver, isLeader bool) {
 	return earlierAreOver, isLeader
 }
 
-// waitAsLeader waits until the command at index is settled. If it is not, and this node does not lead, it returns ErrNotLeader.
+// waitAsLeader waits until the command at index is settled. If it is not, and this node does not
+// lead, it returns ErrNotLeader.
 func (p *Protocol) waitAsLeader(ctx context.Context, index uint64) error {
 	for {
 		settled, changed := p.settled.get()
@@ -297,7 +308,8 @@ func (p *Protocol) pause(ctx context.Context, wake <-chan struct{}) error {
 	return nil
 }
 
-// Awaited returns the ids of the nodes for whose reports this leader waits. They should learn at once what is committed.
+// Awaited returns the ids of the nodes for whose reports this leader waits. They should learn at
+// once what is committed.
 func (p *Protocol) Awaited() (ids []string) {
 	visible := p.cfg.State.VisibleIndex()
 	p.whileLeading(func(l *leader, now time.Duration) {
@@ -310,11 +322,13 @@ func (p *Protocol) Awaited() (ids []string) {
 	return ids
 }
 
-// SuspendLeases grants no lease until resume is called, and waits until all leases are over. Reads and writes go on. The caller must call resume, also after an
-// error. The error is ErrNotLeader, or that of the context.
+// SuspendLeases grants no lease until resume is called, and waits until all leases are over. Reads
+// and writes go on. The caller must call resume, also after an error. The error is ErrNotLeader, or
+// that of the context.
 //
-// A leader must call it before it changes the voters: the next leader learns of a lease only from a voter that has confirmed it (rule 12). It should call it
-// before it hands over, so that the next leader need not wait (rule 13).
+// A leader must call it before it changes the voters: the next leader learns of a lease only from a
+// voter that has confirmed it (rule 12). It should call it before it hands over, so that the next
+// leader need not wait (rule 13).
 func (p *Protocol) SuspendLeases(ctx context.Context) (resume func(), err error) {
 	suspend := func(change int) {
 		p.leader.mu.Lock()

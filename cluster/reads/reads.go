@@ -1,14 +1,20 @@
-// Package reads decides when a node may show its own copy of the replicated state. Every read is linearizable: it sees each command that was answered, or shown
-// to any reader, before the read began. There are two ways:
+// Package reads decides when a node may show its own copy of the replicated state. Every read
+// is linearizable: it sees each command that was answered, or shown to any reader, before the read
+// began. There are two ways:
 //
-//   - By read index. The leader names a command, and a majority of the voters confirms that it still leads. The node waits until it has applied that command.
-//     This needs no clock, and costs a round through the leader and the voters.
-//   - Under a lease. For LeaseTime after it has asked for one, the node reads without asking anybody. In return, the leader answers a command only when every
-//     holder of a lease has applied it, or when that lease is over. The command is then settled. This assumes that no clock runs more than a fifth slower than
-//     another one, and that no machine is stopped together with its clock.
+//   - By read index. The leader names a command, and a majority of the voters confirms that it
+//     still leads. The node waits until it has applied that command. This needs no clock, and costs
+//     a round through the leader and the voters.
+//   - Under a lease. For LeaseTime after it has asked for one, the node reads without asking
+//     anybody. In return, the leader answers a command only when every holder of a lease has
+//     applied it, or when that lease is over. The command is then settled. This assumes that no
+//     clock runs more than a fifth slower than another one, and that no machine is stopped together
+//     with its clock.
 //
-// docs/design/read-leases.md has the rules, each with what goes wrong without it. Comments here name them by number. holder.go has what every node does, leader.go what the
-// leader does, and voter.go what the voters do. Raft is used as it is: no rule depends on how or when Raft elects a leader.
+// docs/design/read-leases.md has the rules, each with what goes wrong without it. Comments here
+// name them by number. holder.go has what every node does, leader.go what the leader does, and
+// voter.go what the voters do. Raft is used as it is: no rule depends on how or when Raft elects a
+// leader.
 package reads
 
 import (
@@ -25,7 +31,8 @@ import (
 const (
 	// LeaseTime is how long a holder reads, by its own clock.
 	LeaseTime = 240 * time.Millisecond
-	// WaitTime is how long a leader waits for the end of a lease, by its own clock. Linux changes the rate of a clock by up to a tenth, so it is longer (rule 10).
+	// WaitTime is how long a leader waits for the end of a lease, by its own clock. Linux changes
+	// the rate of a clock by up to a tenth, so it is longer (rule 10).
 	WaitTime = LeaseTime * 5 / 4
 )
 
@@ -42,11 +49,13 @@ type Config struct {
 	State   State
 	Network Network
 
-	// Leases lets this node ask for leases. As a leader or a voter, it respects the leases of other nodes anyway.
+	// Leases lets this node ask for leases. As a leader or a voter, it respects the leases of other
+	// nodes anyway.
 	Leases bool
 	// Timeout limits one round of calls.
 	Timeout time.Duration
-	// Clock returns the time since any fixed moment. It must also count while the machine sleeps. Default: BootTime.
+	// Clock returns the time since any fixed moment. It must also count while the machine sleeps.
+	// Default: BootTime.
 	Clock func() time.Duration
 }
 
@@ -57,7 +66,8 @@ type Raft interface {
 	Term() (term uint64, isLeader bool)
 	// Barrier adds an entry to the log of this leader, and waits until the node has applied it.
 	Barrier(ctx context.Context) error
-	// NewestCommitted returns the index of the newest command that is known to be committed. The node may not have applied it yet.
+	// NewestCommitted returns the index of the newest command that is known to be committed. The
+	// node may not have applied it yet.
 	NewestCommitted() (uint64, error)
 	// Voters returns the ids of the voters in the newest configuration.
 	Voters() []string
@@ -65,18 +75,22 @@ type Raft interface {
 
 // State is this node's copy of the replicated state.
 type State interface {
-	// AppliedIndex returns the index of the last applied command, whose effect readers can see. Entries of other types than commands do not change it, so nodes
-	// that have applied the same commands return the same index.
+	// AppliedIndex returns the index of the last applied command, whose effect readers can see.
+	// Entries of other types than commands do not change it, so nodes that have applied the same
+	// commands return the same index.
 	AppliedIndex() uint64
-	// VisibleIndex is like AppliedIndex, but may leave out commands that change nothing which clients can tell. Neither reads nor writes wait for those.
+	// VisibleIndex is like AppliedIndex, but may leave out commands that change nothing which
+	// clients can tell. Neither reads nor writes wait for those.
 	VisibleIndex() uint64
-	// WaitApplied returns nil as soon as AppliedIndex is at least index, or the error of the context.
+	// WaitApplied returns nil as soon as AppliedIndex is at least index, or the error of the
+	// context.
 	WaitApplied(ctx context.Context, index uint64) error
 }
 
 // Network calls other nodes.
 type Network interface {
-	// CallLeader passes a request to Protocol.HandleRequest on the leader, which may be this node. After ErrNotLeader it tries again, until the context ends.
+	// CallLeader passes a request to Protocol.HandleRequest on the leader, which may be this node.
+	// After ErrNotLeader it tries again, until the context ends.
 	CallLeader(ctx context.Context, request []byte) ([]byte, error)
 	// CallVoter passes a question to Protocol.HandleQuestion on another node.
 	CallVoter(ctx context.Context, id string, question []byte) ([]byte, error)
@@ -93,7 +107,8 @@ type Protocol struct {
 	voter   voter
 }
 
-// New returns a Protocol that works until ctx ends. The caller must call Applied whenever the state has changed.
+// New returns a Protocol that works until ctx ends. The caller must call Applied whenever the state
+// has changed.
 func New(ctx context.Context, c Config) *Protocol {
 	if c.Clock == nil {
 		c.Clock = BootTime
@@ -109,7 +124,8 @@ func New(ctx context.Context, c Config) *Protocol {
 	return p
 }
 
-// BootTime returns the time since the start of the machine. Unlike the monotonic clock of package time, it counts while the machine sleeps (rule 1).
+// BootTime returns the time since the start of the machine. Unlike the monotonic clock of package
+// time, it counts while the machine sleeps (rule 1).
 func BootTime() time.Duration {
 	var now unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &now); err != nil {
@@ -125,8 +141,8 @@ func (p *Protocol) Applied() {
 	}
 }
 
-// WaitSettled waits until no reader anywhere can get a state without the command at index. This node must have applied the command. The answer to a command must
-// wait for this (rule 8).
+// WaitSettled waits until no reader anywhere can get a state without the command at index. This
+// node must have applied the command. The answer to a command must wait for this (rule 8).
 func (p *Protocol) WaitSettled(ctx context.Context, index uint64) error {
 	for {
 		if err := p.waitAsLeader(ctx, index); !errors.Is(err, ErrNotLeader) {

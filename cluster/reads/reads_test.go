@@ -30,7 +30,8 @@ func reencode[M message](b []byte) []byte {
 	return nil
 }
 
-// TestTheClockCountsSleep runs itself in a time namespace, in which the machine seems to have slept for ten years.
+// TestTheClockCountsSleep runs itself in a time namespace, in which the machine seems to have slept
+// for ten years.
 func TestTheClockCountsSleep(t *testing.T) {
 	const variable, slept = "TUMBLER_TEST_HAS_SLEPT", 10 * 365 * 24 * time.Hour
 	if os.Getenv(variable) != "" {

@@ -22,7 +22,8 @@ func (p *Protocol) HandleQuestion(body []byte) ([]byte, error) {
 	return encode(p.answerQuestion(q)), nil
 }
 
-// answerQuestion reads the term with the lock held. Otherwise a new leader could ask between the reading of the old term and the note about its lease.
+// answerQuestion reads the term with the lock held. Otherwise a new leader could ask between the
+// reading of the old term and the note about its lease.
 func (p *Protocol) answerQuestion(q question) vote {
 	v, now := &p.voter, p.cfg.Clock()
 	v.mu.Lock()

@@ -14,8 +14,9 @@ import (
 	"strings"
 )
 
-// A checkpoint directory is sent to other nodes, and stored in backups, as a tar (POSIX.1-2001). It has the regular files and directories in the order of their
-// names, without owners, modes and times. So its size is known in advance, and every directory has only one encoding.
+// A checkpoint directory is sent to other nodes, and stored in backups, as a tar (POSIX.1-2001). It
+// has the regular files and directories in the order of their names, without owners, modes and
+// times. So its size is known in advance, and every directory has only one encoding.
 
 // walkDir calls visit for every file and directory below dir.
 func walkDir(dir string, visit func(path string, header *tar.Header) error) error {
@@ -102,7 +103,8 @@ func (e *sameBytesWriter) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// PackSnapshot returns a checkpoint directory as a stream for UnpackSnapshot, and its size in bytes.
+// PackSnapshot returns a checkpoint directory as a stream for UnpackSnapshot, and its size in
+// bytes.
 func PackSnapshot(dir string) (io.ReadCloser, int64, error) {
 	size, err := tarSize(dir)
 	if err != nil {
@@ -113,7 +115,8 @@ func PackSnapshot(dir string) (io.ReadCloser, int64, error) {
 	return reader, size, nil
 }
 
-// UnpackSnapshot unpacks the stream that Snapshots.Open returns into an empty directory, and syncs it to disk.
+// UnpackSnapshot unpacks the stream that Snapshots.Open returns into an empty directory, and syncs
+// it to disk.
 func UnpackSnapshot(stream io.Reader, dir string) error {
 	if err := extractTar(stream, dir); err != nil {
 		return err
@@ -121,10 +124,12 @@ func UnpackSnapshot(stream io.Reader, dir string) error {
 	return syncTree(dir)
 }
 
-// ExtractSnapshot is UnpackSnapshot without the sync, for a copy that is only read and then deleted.
+// ExtractSnapshot is UnpackSnapshot without the sync, for a copy that is only read and then
+// deleted.
 func ExtractSnapshot(stream io.Reader, dir string) error { return extractTar(stream, dir) }
 
-// extractTar unpacks a tar into an empty directory. It accepts only what writeTar writes: it encodes every file again, and compares the bytes.
+// extractTar unpacks a tar into an empty directory. It accepts only what writeTar writes: it
+// encodes every file again, and compares the bytes.
 func extractTar(r io.Reader, dir string) error {
 	var received sameBytesWriter
 	in, reencoded := tar.NewReader(io.TeeReader(r, &received.Buffer)), tar.NewWriter(&received)

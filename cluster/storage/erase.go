@@ -16,7 +16,8 @@ import (
 )
 
 // EraseBefore deletes the entries before an index, so that no file of the log has their bytes or
-// those of entries that were deleted earlier. A snapshot must cover the index. The log stays in use.
+// those of entries that were deleted earlier. A snapshot must cover the index. The log stays in
+// use.
 func (s *Log) EraseBefore(ctx context.Context, index uint64) error {
 	first, firstErr := s.FirstIndex()
 	last, lastErr := s.LastIndex()

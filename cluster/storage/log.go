@@ -1,5 +1,5 @@
-// Package storage keeps Raft's data on disk: the log, the current term and vote, and the newest snapshot. An entry of the log can have a table: large data that
-// belongs to its command.
+// Package storage keeps Raft's data on disk: the log, the current term and vote, and the newest
+// snapshot. An entry of the log can have a table: large data that belongs to its command.
 //
 //	log.bolt              entries, term and vote (Log, RaftStore)
 //	tables/               large tables, one file for each (table.go)
@@ -11,8 +11,10 @@
 // It promises:
 //
 //   - An entry is in the log only if its table is on disk.
-//   - Damaged tables, and damaged metadata of a snapshot, are found by checksum. Other files are only checked for their size. The error is ErrDamaged.
-//   - A leader cannot replace an applied entry. Other commands that it replaces are set aside first.
+//   - Damaged tables, and damaged metadata of a snapshot, are found by checksum. Other files are
+//     only checked for their size. The error is ErrDamaged.
+//   - A leader cannot replace an applied entry. Other commands that it replaces are set aside
+//     first.
 //   - After a write has failed, Raft writes nothing more. See RaftStore.
 //   - A snapshot has its final name only after all of it is on disk.
 package storage
@@ -36,11 +38,13 @@ import (
 	"tumbler/failpoint"
 )
 
-// ErrDamaged means that a part of the log or of a snapshot is missing, or has changed since it was written.
+// ErrDamaged means that a part of the log or of a snapshot is missing, or has changed since it was
+// written.
 var ErrDamaged = errors.New("damaged")
 
-// Log is Raft's log. Entries are in Bolt. The table of an entry is in a file, unless it is small. The file is written before the entry and deleted after it, so
-// a crash can leave a file without an entry, but never an entry without its file.
+// Log is Raft's log. Entries are in Bolt. The table of an entry is in a file, unless it is small.
+// The file is written before the entry and deleted after it, so a crash can leave a file without an
+// entry, but never an entry without its file.
 type Log struct {
 	Dir  string
 	Bolt *raftboltdb.BoltStore // also keeps the node's key pair, marks and memberships, see package cluster
@@ -48,10 +52,12 @@ type Log struct {
 	// SnapshotIndex returns the index of the newest snapshot, or 0.
 	SnapshotIndex func() uint64
 
-	// OnFatal is called with the reason why this node cannot continue: Raft cannot write, or an entry is damaged that no snapshot has.
+	// OnFatal is called with the reason why this node cannot continue: Raft cannot write, or an
+	// entry is damaged that no snapshot has.
 	OnFatal func(error)
 
-	// WaitForCapacity is called before a table is stored. It can wait until the state machine has applied earlier tables.
+	// WaitForCapacity is called before a table is stored. It can wait until the state machine has
+	// applied earlier tables.
 	WaitForCapacity func(index uint64, bytes int64)
 
 	// Appended gets an element after entries were stored, unless it already has one.
@@ -69,7 +75,8 @@ type Log struct {
 // LogFileName is the name of Bolt's file in the log's directory.
 const LogFileName = "log.bolt"
 
-// OpenLog opens the log in a directory, or creates it. The functions in the returned Log do nothing until the caller replaces them.
+// OpenLog opens the log in a directory, or creates it. The functions in the returned Log do nothing
+// until the caller replaces them.
 func OpenLog(dir string, logger hclog.Logger) (*Log, error) {
 	if err := os.MkdirAll(filepath.Join(dir, tablesDir), 0o700); err != nil {
 		return nil, err
@@ -107,7 +114,8 @@ func OpenLog(dir string, logger hclog.Logger) (*Log, error) {
 // clusterIDKey is the key in Bolt of the cluster's id.
 var clusterIDKey = []byte("tumbler/cluster")
 
-// ClusterID returns the id of the cluster to which this log belongs in hex, or "" if it has none yet.
+// ClusterID returns the id of the cluster to which this log belongs in hex, or "" if it has none
+// yet.
 func (s *Log) ClusterID() string {
 	id, _ := s.Bolt.Get(clusterIDKey) // an error means that there is none
 	return hex.EncodeToString(id)
@@ -118,7 +126,8 @@ func (s *Log) SetClusterID(id [16]byte) error {
 	return failpoint.Step("cluster-id", func() error { return s.Bolt.Set(clusterIDKey, id[:]) })
 }
 
-// ConfigurationIndex returns the index of the newest entry with a configuration of Raft, or 0 if the log has none.
+// ConfigurationIndex returns the index of the newest entry with a configuration of Raft, or 0 if
+// the log has none.
 func (s *Log) ConfigurationIndex() uint64 { return s.configurationIndex.Load() }
 
 // ChangeCount returns how many times the log, the term or the vote has changed since the start.
@@ -131,8 +140,9 @@ func (s *Log) Close() error {
 	return s.Bolt.Close()
 }
 
-// IsMonotonic returns true, so that Raft deletes the whole log after it has received a snapshot. Otherwise entries that were never committed could stay in the
-// log, and be sent to other members later.
+// IsMonotonic returns true, so that Raft deletes the whole log after it has received a snapshot.
+// Otherwise entries that were never committed could stay in the log, and be sent to other members
+// later.
 func (s *Log) IsMonotonic() bool { return true }
 
 func (s *Log) FirstIndex() (uint64, error) { return s.Bolt.FirstIndex() }
@@ -216,8 +226,9 @@ func (s *Log) stub(index uint64) (entry raft.Log, table tableStub, err error) {
 	return entry, table, nil
 }
 
-// GetLog reads an entry and its table. If the entry is damaged, but the newest snapshot has its effect, GetLog returns raft.ErrLogNotFound: members that need
-// the entry then get the snapshot instead.
+// GetLog reads an entry and its table. If the entry is damaged, but the newest snapshot has its
+// effect, GetLog returns raft.ErrLogNotFound: members that need the entry then get the snapshot
+// instead.
 func (s *Log) GetLog(index uint64, entry *raft.Log) error {
 	var got raft.Log
 	err := s.Bolt.GetLog(index, &got)
@@ -238,11 +249,12 @@ func (s *Log) GetLog(index uint64, entry *raft.Log) error {
 	return nil
 }
 
-// deleteChunk is how many entries one transaction deletes. A larger one would block the storing of entries for too long.
+// deleteChunk is how many entries one transaction deletes. A larger one would block the storing of
+// entries for too long.
 const deleteChunk = 4096
 
-// DeleteRange deletes the entries before their tables. After a crash the rest of the log has no gap: the first entries are deleted in ascending order, and the
-// last ones in descending order.
+// DeleteRange deletes the entries before their tables. After a crash the rest of the log has
+// no gap: the first entries are deleted in ascending order, and the last ones in descending order.
 func (s *Log) DeleteRange(from, to uint64) error {
 	first, err := s.Bolt.FirstIndex()
 	if err != nil {
@@ -275,7 +287,8 @@ func (s *Log) DeleteRange(from, to uint64) error {
 	return s.removeTables(func(index, _ uint64) bool { return from <= index && index <= to })
 }
 
-// newestConfiguration returns the index of the newest entry with a configuration below an index, or 0 if there is none.
+// newestConfiguration returns the index of the newest entry with a configuration below an index, or
+// 0 if there is none.
 func (s *Log) newestConfiguration(first, before uint64) uint64 {
 	for index := before - 1; index >= first && index > 0; index-- {
 		if entry, _, err := s.stub(index); err == nil && entry.Type == raft.LogConfiguration {
@@ -289,7 +302,8 @@ func (s *Log) deleteStubs(from, to uint64) error {
 	return failpoint.Step("log-delete", func() error { return s.Bolt.DeleteRange(from, to) })
 }
 
-// removeTables deletes the files of entries for which gone returns true. If a file cannot be deleted, Repair tries again at the next start.
+// removeTables deletes the files of entries for which gone returns true. If a file cannot be
+// deleted, Repair tries again at the next start.
 func (s *Log) removeTables(gone func(index, term uint64) bool) error {
 	dir := filepath.Join(s.Dir, tablesDir)
 	names, err := os.ReadDir(dir)
@@ -317,7 +331,8 @@ func (s *Log) Entry(index uint64) (*raft.Log, error) {
 	return &entry, err
 }
 
-// ReplaceHint says how a node gets its log and its state again from the other nodes, and keeps its crypto unit.
+// ReplaceHint says how a node gets its log and its state again from the other nodes, and keeps its
+// crypto unit.
 const ReplaceHint = "empty raft/ and state/ in the data directory of the node, keep unit/, start the node, " +
 	"remove it from the cluster (`tumbler cluster leave --number N` on another node), and let it join again with a new token"
 

@@ -5,7 +5,8 @@ import (
 	"sync"
 )
 
-// logByteCounter knows roughly how many bytes the log has after an index. It is used to decide when to take a snapshot.
+// logByteCounter knows roughly how many bytes the log has after an index. It is used to decide when
+// to take a snapshot.
 type logByteCounter struct {
 	mu      sync.Mutex
 	total   int64
@@ -61,7 +62,8 @@ func (s *logByteCounter) BytesAbove(index uint64) int64 {
 	}
 }
 
-// TrailingIndex returns the lowest index after which the log has at most the given number of bytes, or 0 if the whole log is smaller.
+// TrailingIndex returns the lowest index after which the log has at most the given number of bytes,
+// or 0 if the whole log is smaller.
 func (s *logByteCounter) TrailingIndex(bytes int64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()

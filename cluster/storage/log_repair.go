@@ -11,9 +11,11 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Repair checks the log at a start, and completes what a crash has interrupted. It checks every entry after the newest snapshot, deletes a log that the
-// snapshot replaces, and deletes tables without an entry. snapshotIndex and snapshotTerm are 0 if there is no snapshot. Before anything is deleted, Repair
-// calls accept with the index of the last entry that remains, or 0. If accept returns an error, nothing is deleted.
+// Repair checks the log at a start, and completes what a crash has interrupted. It checks every
+// entry after the newest snapshot, deletes a log that the snapshot replaces, and deletes tables
+// without an entry. snapshotIndex and snapshotTerm are 0 if there is no snapshot. Before anything
+// is deleted, Repair calls accept with the index of the last entry that remains, or 0. If accept
+// returns an error, nothing is deleted.
 func (s *Log) Repair(snapshotIndex, snapshotTerm uint64, accept func(last uint64) error) error {
 	first, err := s.Bolt.FirstIndex()
 	if err != nil {
@@ -50,8 +52,9 @@ func (s *Log) Repair(snapshotIndex, snapshotTerm uint64, accept func(last uint64
 	})
 }
 
-// IsReplaced reports whether the log ends before the snapshot, or has another entry at the index of the snapshot. This happens if the node crashed after it had
-// received the snapshot, but before Raft deleted the log.
+// IsReplaced reports whether the log ends before the snapshot, or has another entry at the index of
+// the snapshot. This happens if the node crashed after it had received the snapshot, but before
+// Raft deleted the log.
 func (s *Log) IsReplaced(snapshotIndex, snapshotTerm uint64) (bool, error) {
 	if first, err := s.FirstIndex(); err != nil || snapshotIndex == 0 || first == 0 || first > snapshotIndex {
 		return false, err
@@ -63,8 +66,9 @@ func (s *Log) IsReplaced(snapshotIndex, snapshotTerm uint64) (bool, error) {
 	return err == nil && entry.Term != snapshotTerm, err
 }
 
-// checkEntries reads every entry after the snapshot. Raft will read them too, but would panic if one is damaged. checkEntries also counts the bytes of the
-// entries, and notes the last configuration.
+// checkEntries reads every entry after the snapshot. Raft will read them too, but would panic if
+// one is damaged. checkEntries also counts the bytes of the entries, and notes the last
+// configuration.
 func (s *Log) checkEntries(first, last, snapshotIndex uint64) error {
 	if last == 0 {
 		return nil
@@ -88,8 +92,9 @@ func (s *Log) checkEntries(first, last, snapshotIndex uint64) error {
 	return nil
 }
 
-// Offsets in a meta page of Bolt. The page has a header (16 bytes), magic, version, page size and flags (4 each), the root bucket (16), the page of the free
-// list, the number of pages, the transaction (8 each), and the FNV-1a hash of the fields after the header.
+// Offsets in a meta page of Bolt. The page has a header (16 bytes), magic, version, page size and
+// flags (4 each), the root bucket (16), the page of the free list, the number of pages, the
+// transaction (8 each), and the FNV-1a hash of the fields after the header.
 const (
 	boltMagic    = 0xED0CDAED
 	boltHeader   = 16
@@ -100,8 +105,9 @@ const (
 	boltMeta     = boltHeader + 64
 )
 
-// checkNotTruncated returns ErrDamaged if the Bolt file at path is shorter than its meta pages say. Bolt itself would read beyond the end, and crash the
-// process. A file without a valid meta page is not checked, because Bolt returns an error for it.
+// checkNotTruncated returns ErrDamaged if the Bolt file at path is shorter than its meta pages say.
+// Bolt itself would read beyond the end, and crash the process. A file without a valid meta page is
+// not checked, because Bolt returns an error for it.
 func checkNotTruncated(path string) error {
 	file, err := os.Open(path)
 	if errors.Is(err, fs.ErrNotExist) {

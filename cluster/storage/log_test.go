@@ -83,7 +83,8 @@ func TestTableIsStoredInItsOwnFile(t *testing.T) {
 	}
 }
 
-// TestEntryIsNotStoredWithoutItsTable: if a table cannot be written, none of the entries in the same call is stored.
+// TestEntryIsNotStoredWithoutItsTable: if a table cannot be written, none of the entries in the
+// same call is stored.
 func TestEntryIsNotStoredWithoutItsTable(t *testing.T) {
 	s := openTestLog(t, t.TempDir())
 	check(s.StoreLog(testEntry(1, 1, nil)))
@@ -112,7 +113,8 @@ func TestOrphanedTablesAreRemovedAtStart(t *testing.T) {
 	dir := t.TempDir()
 	s := openTestLog(t, dir)
 	check(s.StoreLogs([]*raft.Log{testEntry(1, 1, bigTable()), testEntry(2, 1, nil)}))
-	// Files that a crash can leave: of an entry that was not stored, of one without a table, and of one that another leader replaced.
+	// Files that a crash can leave: of an entry that was not stored, of one without a table, and of
+	// one that another leader replaced.
 	for _, at := range [][2]uint64{{3, 1}, {2, 1}, {1, 9}} {
 		check(WriteNewFile(TablePath(dir, at[0], at[1]), []byte("rubbish")))
 	}

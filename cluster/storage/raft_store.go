@@ -16,11 +16,12 @@ import (
 	"tumbler/failpoint"
 )
 
-// RaftStore is the store that Raft uses for the log, the term and the vote. After a failed write it stops this node with Log.OnFatal. Without that, Raft would
-// continue with the next entry, and would panic if it cannot write the term or the vote.
+// RaftStore is the store that Raft uses for the log, the term and the vote. After a failed write it
+// stops this node with Log.OnFatal. Without that, Raft would continue with the next entry, and
+// would panic if it cannot write the term or the vote.
 //
-// It keeps the newest entries in memory, because they must be sent to followers. Raft's own cache limits only the number of entries, but one can have
-// megabytes.
+// It keeps the newest entries in memory, because they must be sent to followers. Raft's own cache
+// limits only the number of entries, but one can have megabytes.
 type RaftStore struct {
 	*Log
 	stable       raft.StableStore // Log.Bolt, except in tests
@@ -37,12 +38,14 @@ const (
 	maxCached      = 64 // entries in memory
 	maxCachedBytes = 32 << 20
 
-	// maxWriteTime is how long one write may take. After that, a leader stops sending heartbeats, so that another node can take over.
+	// maxWriteTime is how long one write may take. After that, a leader stops sending heartbeats,
+	// so that another node can take over.
 	maxWriteTime = 10 * time.Second
 )
 
 var (
-	// ErrEntriesLost means that the leader has other entries in the place of some that this node has applied.
+	// ErrEntriesLost means that the leader has other entries in the place of some that this node
+	// has applied.
 	ErrEntriesLost = errors.New("the other members have lost confirmed changes that this node still has: " +
 		"a member was probably started with an older copy of its log. " +
 		"Keep this node's data directory, and see \"The other members have lost changes\" in docs/operate/disasters.md")
@@ -51,18 +54,21 @@ var (
 	errDiskHangs     = errors.New("the disk hangs: a write to the log takes too long")
 	errLastTerm      = errors.New("all terms are used up, so the cluster cannot elect a leader: restore it from a backup")
 
-	// errGap rejects entries that a member sent before this node received a snapshot. Raft does not check that these entries follow the snapshot. The member will
-	// send the entries after the snapshot again.
+	// errGap rejects entries that a member sent before this node received a snapshot. Raft does not
+	// check that these entries follow the snapshot. The member will send the entries after the
+	// snapshot again.
 	errGap = errors.New("the entries do not follow the last one in this node's log")
 )
 
-// NewRaftStore returns a store for Raft that uses the log. appliedIndex is StateMachine.AppliedIndex in package cluster.
+// NewRaftStore returns a store for Raft that uses the log. appliedIndex is
+// StateMachine.AppliedIndex in package cluster.
 func NewRaftStore(log *Log, appliedIndex func() uint64) *RaftStore {
 	return &RaftStore{Log: log, stable: log.Bolt, appliedIndex: appliedIndex}
 }
 
-// CheckDisk returns an error if the current write to the log takes longer than maxWriteTime. Then a leader must not send heartbeats: it can commit nothing, and
-// its heartbeats would prevent the election of another one.
+// CheckDisk returns an error if the current write to the log takes longer than maxWriteTime. Then a
+// leader must not send heartbeats: it can commit nothing, and its heartbeats would prevent the
+// election of another one.
 func (s *RaftStore) CheckDisk() error {
 	if at := s.writeStartedAt.Load(); at != nil && time.Since(*at) > maxWriteTime {
 		return errDiskHangs
@@ -123,10 +129,12 @@ func (s *RaftStore) cache(entries []*raft.Log) {
 
 // DeleteRange stops this node if the deletion fails, and in two more cases:
 //
-//   - A new leader replaces entries that this state machine has applied. They were confirmed to clients, so other members must have lost a part of their logs.
-//     Entries that it replaces and that are not applied are set aside.
-//   - Raft deletes the log after it has received a snapshot, but the log had entries after that snapshot. Then Raft still expects the next entry after the old
-//     end of the log, and accepts no other (https://github.com/hashicorp/raft/issues/697). The next start deletes the log.
+//   - A new leader replaces entries that this state machine has applied. They were confirmed to
+//     clients, so other members must have lost a part of their logs. Entries that it replaces and
+//     that are not applied are set aside.
+//   - Raft deletes the log after it has received a snapshot, but the log had entries after that
+//     snapshot. Then Raft still expects the next entry after the old end of the log, and accepts no
+//     other (https://github.com/hashicorp/raft/issues/697). The next start deletes the log.
 func (s *RaftStore) DeleteRange(from, to uint64) error {
 	s.mu.Lock()
 	s.newest = nil
@@ -166,9 +174,10 @@ func (s *RaftStore) Set(key, value []byte) error {
 	return s.stopAfter(failpoint.Step("vote", func() error { return s.stable.Set(key, value) }))
 }
 
-// SetUint64 stores the term, or the term of the last vote. Raft writes a vote in two steps: first its term, then the candidate. After a crash between them, the
-// previous candidate would be stored with the new term, and Raft would vote for it again without comparing logs. So SetUint64 first removes the previous
-// candidate. Without a candidate, Raft has not voted in that term yet.
+// SetUint64 stores the term, or the term of the last vote. Raft writes a vote in two steps: first
+// its term, then the candidate. After a crash between them, the previous candidate would be stored
+// with the new term, and Raft would vote for it again without comparing logs. So SetUint64 first
+// removes the previous candidate. Without a candidate, Raft has not voted in that term yet.
 func (s *RaftStore) SetUint64(key []byte, value uint64) error {
 	if value == 0 && s.started && bytes.Equal(key, CurrentTermKey) { // after the highest term Raft continues with 0
 		return s.stopAfter(errLastTerm)
@@ -181,7 +190,8 @@ func (s *RaftStore) SetUint64(key []byte, value uint64) error {
 	return s.stopAfter(failpoint.Step("term", func() error { return s.stable.SetUint64(key, value) }))
 }
 
-// stopAfter stops this node after an error, and ends the current goroutine, before Raft can panic in it. Raft's shutdown waits until the goroutine has ended.
+// stopAfter stops this node after an error, and ends the current goroutine, before Raft can panic
+// in it. Raft's shutdown waits until the goroutine has ended.
 func (s *RaftStore) stopAfter(err error) error {
 	if err == nil {
 		if !s.started {
@@ -197,7 +207,8 @@ func (s *RaftStore) stopAfter(err error) error {
 	return err
 }
 
-// NewRaft calls raft.NewRaft with this store. If the term cannot be written, it returns an error instead of a panic.
+// NewRaft calls raft.NewRaft with this store. If the term cannot be written, it returns an error
+// instead of a panic.
 func (s *RaftStore) NewRaft(config *raft.Config, fsm raft.FSM, snapshots raft.SnapshotStore, transport raft.Transport) (r *raft.Raft, err error) {
 	defer func() {
 		if why := recover(); why != nil && !s.started {

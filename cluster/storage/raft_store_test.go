@@ -11,7 +11,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// TestAppliedEntriesAreNotReplaced: a leader that replaces entries that this node has applied has lost confirmed entries. So this node stops.
+// TestAppliedEntriesAreNotReplaced: a leader that replaces entries that this node has applied has
+// lost confirmed entries. So this node stops.
 func TestAppliedEntriesAreNotReplaced(t *testing.T) {
 	var failure error
 	s := NewRaftStore(openTestLog(t, t.TempDir()), func() uint64 { return 3 })
@@ -41,8 +42,9 @@ func TestAppliedEntriesAreNotReplaced(t *testing.T) {
 	}
 }
 
-// TestLogRejectsGaps: the log accepts only the entry after the last one, or after the snapshot. A member may have sent other entries before this node received
-// the snapshot, and Raft would store them.
+// TestLogRejectsGaps: the log accepts only the entry after the last one, or after the snapshot. A
+// member may have sent other entries before this node received the snapshot, and Raft would store
+// them.
 func TestLogRejectsGaps(t *testing.T) {
 	w := NewRaftStore(openTestLog(t, t.TempDir()), func() uint64 { return 10 })
 	w.OnFatal = func(err error) { t.Error(err) }
@@ -100,7 +102,8 @@ func (s *failingStableStore) SetUint64(key []byte, value uint64) error {
 	return s.StableStore.SetUint64(key, value)
 }
 
-// TestTermWriteErrorStopsNode: if Raft cannot write its term, the node stops. Without RaftStore, Raft would panic.
+// TestTermWriteErrorStopsNode: if Raft cannot write its term, the node stops. Without RaftStore,
+// Raft would panic.
 func TestTermWriteErrorStopsNode(t *testing.T) {
 	for writes := range 3 {
 		var reason error
@@ -138,8 +141,9 @@ func TestTermWriteErrorStopsNode(t *testing.T) {
 	}
 }
 
-// TestIncompleteVoteIsDiscarded: the node voted for a in term 5. Then it voted for b in term 6, but crashed between Raft's two writes. Now a, whose log is too
-// short, asks for a vote in term 6. The node must not vote for a.
+// TestIncompleteVoteIsDiscarded: the node voted for a in term 5. Then it voted for b in term 6, but
+// crashed between Raft's two writes. Now a, whose log is too short, asks for a vote in term 6. The
+// node must not vote for a.
 func TestIncompleteVoteIsDiscarded(t *testing.T) {
 	v := NewRaftStore(openTestLog(t, t.TempDir()), func() uint64 { return 0 })
 	v.OnFatal = func(err error) { t.Error(err) }

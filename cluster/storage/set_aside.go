@@ -51,7 +51,8 @@ func WriteCommands(dir string, entries []*raft.Log) error {
 	return errors.Join(SyncNames(dir), SyncNames(filepath.Dir(dir)))
 }
 
-// ReadCommands returns what WriteCommands has written, ordered by index. The directory may be missing.
+// ReadCommands returns what WriteCommands has written, ordered by index. The directory may be
+// missing.
 func ReadCommands(dir string) (entries []*raft.Log, err error) {
 	files, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {

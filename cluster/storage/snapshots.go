@@ -22,11 +22,12 @@ import (
 	"tumbler/failpoint"
 )
 
-// Snapshots keeps the newest snapshot. It is a directory with the checkpoint of the state machine and a file with metadata. Older snapshots are deleted as soon
-// as nobody reads them. The methods are safe for concurrent use.
+// Snapshots keeps the newest snapshot. It is a directory with the checkpoint of the state machine
+// and a file with metadata. Older snapshots are deleted as soon as nobody reads them. The methods
+// are safe for concurrent use.
 type Snapshots struct {
-	// Accept is called with a received snapshot, before it replaces the older ones. If it returns an
-	// error, the snapshot is deleted. It may be nil.
+	// Accept is called with a received snapshot, before it replaces the older ones. If it returns
+	// an error, the snapshot is deleted. It may be nil.
 	Accept func(meta *raft.SnapshotMeta, checkpoint string) error
 
 	dir     string
@@ -46,8 +47,9 @@ const (
 	maxMetaFile     = 1 << 20
 )
 
-// OpenSnapshots opens the snapshots in the directory of a log. cluster is Log.ClusterID. OpenSnapshots returns ErrForeignSnapshot if there is a snapshot of
-// another cluster. It deletes only snapshots that are unfinished or half deleted.
+// OpenSnapshots opens the snapshots in the directory of a log. cluster is Log.ClusterID.
+// OpenSnapshots returns ErrForeignSnapshot if there is a snapshot of another cluster. It deletes
+// only snapshots that are unfinished or half deleted.
 func OpenSnapshots(dir string, cluster func() string, logger hclog.Logger) (*Snapshots, error) {
 	s := &Snapshots{dir: filepath.Join(dir, "snapshots"), cluster: cluster, logger: logger, readers: map[string]int{}}
 	s.newest.Store(&raft.SnapshotMeta{})
@@ -73,10 +75,12 @@ func OpenSnapshots(dir string, cluster func() string, logger hclog.Logger) (*Sna
 	return s, nil
 }
 
-// Newest returns the metadata of the newest snapshot, or the zero value if there is none. The caller must not change it.
+// Newest returns the metadata of the newest snapshot, or the zero value if there is none. The
+// caller must not change it.
 func (s *Snapshots) Newest() *raft.SnapshotMeta { return s.newest.Load() }
 
-// Checkpoint returns the checkpoint directory of a snapshot. Its files may be linked or copied, but not changed.
+// Checkpoint returns the checkpoint directory of a snapshot. Its files may be linked or copied, but
+// not changed.
 func (s *Snapshots) Checkpoint(id string) string { return filepath.Join(s.dir, id, checkpointName) }
 
 // Create begins a snapshot. The returned sink also has the method AdoptDir.
@@ -97,7 +101,8 @@ func (s *Snapshots) Create(version raft.SnapshotVersion, index, term uint64, con
 	return &snapshotSink{store: s, meta: meta, dir: unfinished}, nil
 }
 
-// newID returns a new id for a snapshot. There can be several snapshots with the same index and term.
+// newID returns a new id for a snapshot. There can be several snapshots with the same index and
+// term.
 func (s *Snapshots) newID(base string) string {
 	n := 1
 	if last, same := strings.CutPrefix(s.newest.Load().ID, base+"-"); same { // with a lower number, the new snapshot would count as the older one, and be deleted
@@ -225,8 +230,8 @@ func (s *Snapshots) Reap() {
 	}
 }
 
-// renameForRemoval renames snapshots that are not being read, and returns their new directories. So a crash during the deletion does not leave a part of a
-// snapshot under its name.
+// renameForRemoval renames snapshots that are not being read, and returns their new directories. So
+// a crash during the deletion does not leave a part of a snapshot under its name.
 func (s *Snapshots) renameForRemoval(metas []*raft.SnapshotMeta) (dirs []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -256,7 +261,8 @@ type snapshotReader struct {
 	once  sync.Once
 }
 
-// Dir returns the checkpoint directory, so that a state machine can link its files instead of unpacking the tar.
+// Dir returns the checkpoint directory, so that a state machine can link its files instead of
+// unpacking the tar.
 func (r *snapshotReader) Dir() string { return r.store.Checkpoint(r.id) }
 
 func (r *snapshotReader) Close() error {
@@ -269,7 +275,8 @@ func (r *snapshotReader) Close() error {
 	return nil
 }
 
-// snapshotSink writes one snapshot. It gets either the directory of this node's state machine, or the stream of another node.
+// snapshotSink writes one snapshot. It gets either the directory of this node's state machine, or
+// the stream of another node.
 type snapshotSink struct {
 	store *Snapshots
 	meta  raft.SnapshotMeta
@@ -288,9 +295,10 @@ func (s *snapshotSink) ID() string { return s.meta.ID }
 
 func (s *snapshotSink) checkpoint() string { return filepath.Join(s.dir, checkpointName) }
 
-// AdoptDir moves the directory at path into the snapshot, so that the state machine does not have to copy its checkpoint. Even after an error, the caller must
-// not use the directory any more. It may contain only regular files and directories. Close syncs them to disk. Call AdoptDir only once, and not together with
-// Write.
+// AdoptDir moves the directory at path into the snapshot, so that the state machine does not have
+// to copy its checkpoint. Even after an error, the caller must not use the directory any more. It
+// may contain only regular files and directories. Close syncs them to disk. Call AdoptDir only
+// once, and not together with Write.
 func (s *snapshotSink) AdoptDir(path string) error {
 	if s.done || s.adopted || s.pipe != nil {
 		return errors.Join(errSinkClosed, os.RemoveAll(path))
@@ -400,7 +408,8 @@ func (s *snapshotSink) Cancel() error {
 	return os.RemoveAll(s.dir)
 }
 
-// snapshotMeta is the content of the file "meta" in a snapshot: one line of JSON, and one with the SHA-256 of the first.
+// snapshotMeta is the content of the file "meta" in a snapshot: one line of JSON, and one with the
+// SHA-256 of the first.
 type snapshotMeta struct {
 	Format             int              `json:"format"`
 	Cluster            string           `json:"cluster"` // id in hex

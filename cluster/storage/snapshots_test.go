@@ -189,7 +189,8 @@ func FuzzSnapshotMeta(f *testing.F) {
 	line, _, _ := bytes.Cut(good, []byte("\n"))
 	f.Add(line)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		// The input is tried as a whole file, and also as the first line, because it rarely has a valid digest.
+		// The input is tried as a whole file, and also as the first line, because it rarely has a
+		// valid digest.
 		if m, cluster, err := decodeMeta(b); err == nil && !bytes.Equal(must(encodeMeta(m, cluster)), b) {
 			t.Errorf("%q is decoded, but has another encoding", b)
 		}

@@ -18,8 +18,10 @@ import (
 	"tumbler/overload"
 )
 
-// tableStub is what Bolt stores for a table. If the table is in a file, the stub consists of stubMagic, the size (8 bytes, big endian) and the SHA-256. A table
-// below MinTableFileSize is not worth a file with two more disk syncs: its stub consists of inlineMagic, the SHA-256 and the table itself.
+// tableStub is what Bolt stores for a table. If the table is in a file, the stub consists of
+// stubMagic, the size (8 bytes, big endian) and the SHA-256. A table below MinTableFileSize is not
+// worth a file with two more disk syncs: its stub consists of inlineMagic, the SHA-256 and the
+// table itself.
 type tableStub struct {
 	size   int64
 	digest [sha256.Size]byte
@@ -101,8 +103,8 @@ func parseTableName(name string) (index, term uint64, ok bool) {
 	return index, term, err1 == nil && err2 == nil && tableName(index, term) == name
 }
 
-// WriteNewFile writes a file and syncs it to disk, but not its directory (see SyncNames). It never overwrites an existing file: it deletes that first, because
-// the state machine may have linked it.
+// WriteNewFile writes a file and syncs it to disk, but not its directory (see SyncNames). It never
+// overwrites an existing file: it deletes that first, because the state machine may have linked it.
 func WriteNewFile(path string, content []byte) error {
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
@@ -140,7 +142,8 @@ func readStubTable(path string, s tableStub) ([]byte, error) {
 	return b, nil
 }
 
-// ReadTable returns the table of an entry that was read from Bolt, or nil if it has none. dir is the directory of the log.
+// ReadTable returns the table of an entry that was read from Bolt, or nil if it has none. dir is
+// the directory of the log.
 func ReadTable(dir string, entry *raft.Log) ([]byte, error) {
 	if len(entry.Extensions) == 0 {
 		return nil, nil
@@ -152,13 +155,14 @@ func ReadTable(dir string, entry *raft.Log) ([]byte, error) {
 	return readStubTable(TablePath(dir, entry.Index, entry.Term), s)
 }
 
-// SyncNames syncs a directory to disk, so that new, renamed and deleted names in it survive a crash.
+// SyncNames syncs a directory to disk, so that new, renamed and deleted names in it survive a
+// crash.
 func SyncNames(path string) error {
 	return failpoint.Step("log-dir-sync", func() error { return durable.SyncDir(path) })
 }
 
-// digestCache keeps the digests of the newest tables, because the state machine needs them again when it applies the entries. Its methods are safe for
-// concurrent use.
+// digestCache keeps the digests of the newest tables, because the state machine needs them again
+// when it applies the entries. Its methods are safe for concurrent use.
 type digestCache struct {
 	mu   sync.Mutex
 	last [256]tableDigest // by index modulo 256

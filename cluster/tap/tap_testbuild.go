@@ -12,8 +12,9 @@ import (
 	"sync/atomic"
 )
 
-// The files are in the directory $TUMBLER_TAPS. PID-keys has the TLS keys of all connections, in the format of NSS key logs. PID-NAME-N.in and PID-NAME-N.out
-// have the encrypted bytes that connection N received and sent.
+// The files are in the directory $TUMBLER_TAPS. PID-keys has the TLS keys of all connections, in
+// the format of NSS key logs. PID-NAME-N.in and PID-NAME-N.out have the encrypted bytes that
+// connection N received and sent.
 
 // conns counts the connections of this process.
 var conns atomic.Uint64
@@ -46,7 +47,8 @@ func Keys(c *tls.Config) *tls.Config {
 	return c
 }
 
-// Listener returns a listener that copies every connection to files whose names contain the given name.
+// Listener returns a listener that copies every connection to files whose names contain the given
+// name.
 func Listener(name string, l net.Listener) net.Listener { return &listener{l, name} }
 
 type listener struct {

@@ -1,5 +1,6 @@
-// Package cryptounittest has what tests of crypto units share: administrators who sign, and a sealer and a directory in memory. Its
-// functions panic if something fails that cannot fail, such as the encoding of a valid order.
+// Package cryptounittest has what tests of crypto units share: administrators who sign, and a
+// sealer and a directory in memory. Its functions panic if something fails that cannot fail, such
+// as the encoding of a valid order.
 package cryptounittest
 
 import (
@@ -51,14 +52,15 @@ func (d Dir) SyncNames() error { return nil }
 // Clone returns a directory with the same files.
 func (d Dir) Clone() Dir { return maps.Clone(d) }
 
-// Administrators is a list of administrators with their signature keys. As many of them sign as the signature threshold asks for, from the
-// first one on.
+// Administrators is a list of administrators with their signature keys. As many of them sign as the
+// signature threshold asks for, from the first one on.
 type Administrators struct {
 	order.Administrators
 	Keys []order.KeySigner
 }
 
-// NewAdministrators returns the owners of these signature keys as administrators. Both thresholds are threshold.
+// NewAdministrators returns the owners of these signature keys as administrators. Both thresholds
+// are threshold.
 func NewAdministrators(threshold int, keys ...order.KeySigner) *Administrators {
 	a := &Administrators{Keys: keys}
 	a.SignatureThreshold, a.RevocationThreshold = uint32(threshold), uint32(threshold)
@@ -73,7 +75,8 @@ var (
 	keys   []order.KeySigner
 )
 
-// Keys returns the first n signature keys of this process. Tests share the keys, since making a key takes long.
+// Keys returns the first n signature keys of this process. Tests share the keys, since making a key
+// takes long.
 func Keys(n int) []order.KeySigner {
 	keysMu.Lock()
 	defer keysMu.Unlock()
@@ -119,7 +122,8 @@ func SignApproval[S order.Signer](a order.Approval, by ...S) order.SignedApprova
 	return signed
 }
 
-// SignAdministrators returns a signature of each key, with which a unit in imprint mode accepts the list of administrators.
+// SignAdministrators returns a signature of each key, with which a unit in imprint mode accepts the
+// list of administrators.
 func SignAdministrators(list *order.Administrators, unit order.Identity, by ...order.KeySigner) []order.Signature {
 	signed := order.SignedAdministrators{Administrators: Encode(list)}
 	sign(func(key order.Signer) error { return signed.SignFor(unit, key) }, by)
@@ -135,8 +139,8 @@ func sign[S order.Signer](sign func(order.Signer) error, by []S) {
 	}
 }
 
-// SealPart returns a key part for a unit in an envelope, as the workstation of its custodian sends it. record is the evidence of the order,
-// with the unit's statement Ready.
+// SealPart returns a key part for a unit in an envelope, as the workstation of its custodian sends
+// it. record is the evidence of the order, with the unit's statement Ready.
 func SealPart(record *order.DecodedEvidence, unit, part uint32, value []byte, custodian order.KeySigner) order.Envelope {
 	target, _ := record.Order.Unit(unit)
 	bound := order.EnvelopeContext{

@@ -1,8 +1,9 @@
-// Package importer encrypts key parts to the importer key of a crypto unit, which the unit makes for one order. A key part is one of two or
-// three values that are combined into a master key.
+// Package importer encrypts key parts to the importer key of a crypto unit, which the unit makes
+// for one order. A key part is one of two or three values that are combined into a master key.
 //
-// Workstations use the package to encrypt parts. Crypto units use it to make importer keys, and to decrypt parts that a smart card
-// encrypted. Cards do not know HPKE, so they use RSA with OAEP (order.SuiteRSA) or ECDH with AES key wrap (order.SuiteECDH).
+// Workstations use the package to encrypt parts. Crypto units use it to make importer keys, and to
+// decrypt parts that a smart card encrypted. Cards do not know HPKE, so they use RSA with OAEP
+// (order.SuiteRSA) or ECDH with AES key wrap (order.SuiteECDH).
 //
 // Private keys are byte slices here. The caller must erase them.
 package importer
@@ -39,8 +40,8 @@ func errorf(err error, format string, args ...any) error {
 // KEM returns the key encapsulation mechanism of order.SuiteHPKE.
 func KEM() hpke.KEM { return hpke.MLKEM768X25519() }
 
-// Seal encrypts a key part to an importer key. info must come from order.EnvelopeContext.Info. The result is the value for
-// order.Envelope.Sealed.
+// Seal encrypts a key part to an importer key. info must come from order.EnvelopeContext.Info. The
+// result is the value for order.Envelope.Sealed.
 func Seal(suite order.Suite, public, info, part []byte) ([]byte, error) {
 	if len(public) != suite.ImporterKeySize() {
 		return nil, errorf(ErrPublicKey, "it has %d bytes, which is wrong for suite %v", len(public), suite)
@@ -65,8 +66,8 @@ const (
 	rsaExponent = 65537
 )
 
-// NewRSA generates an importer key of order.SuiteRSA. It returns the private key in PKCS #1, and the modulus as the public key. It takes a
-// second or two.
+// NewRSA generates an importer key of order.SuiteRSA. It returns the private key in PKCS #1, and
+// the modulus as the public key. It takes a second or two.
 func NewRSA() (private, public []byte, err error) {
 	key, err := rsa.GenerateKey(rand.Reader, rsaBits)
 	if err != nil {
@@ -110,8 +111,9 @@ const (
 	scalarSize = 66  // bytes of a private key for P-521
 )
 
-// ECDHFromSeed derives an importer key of order.SuiteECDH from 32 random bytes. It returns the scalar as the private key, and the point as
-// the public key. The scalar is 521 bits of HKDF-SHA512 (RFC 5869).
+// ECDHFromSeed derives an importer key of order.SuiteECDH from 32 random bytes. It returns the
+// scalar as the private key, and the point as the public key. The scalar is 521 bits of HKDF-SHA512
+// (RFC 5869).
 func ECDHFromSeed(seed []byte) (private, public []byte, err error) {
 	scalar, err := hkdf.Key(sha512.New, seed, nil, "tumbler/v1/importer-p521", scalarSize)
 	if err != nil {
@@ -125,7 +127,8 @@ func ECDHFromSeed(seed []byte) (private, public []byte, err error) {
 	return scalar, key.PublicKey().Bytes(), nil
 }
 
-// sealECDH encrypts a key part to an importer key. It makes a new key pair for each part, and puts the public key before the ciphertext.
+// sealECDH encrypts a key part to an importer key. It makes a new key pair for each part, and puts
+// the public key before the ciphertext.
 func sealECDH(public, value []byte) ([]byte, error) {
 	to, err := ecdh.P521().NewPublicKey(public)
 	if err != nil {
@@ -144,8 +147,8 @@ func sealECDH(public, value []byte) ([]byte, error) {
 	return append(from.PublicKey().Bytes(), wrapped...), err
 }
 
-// OpenECDH decrypts a key part. private is the private key from ECDHFromSeed. Some smart cards wrap the part with RFC 3394, others with RFC
-// 5649.
+// OpenECDH decrypts a key part. private is the private key from ECDHFromSeed. Some smart cards wrap
+// the part with RFC 3394, others with RFC 5649.
 func OpenECDH(private, sealed []byte) ([]byte, error) {
 	key, err := ecdh.P521().NewPrivateKey(private)
 	if err != nil {
@@ -166,7 +169,8 @@ func OpenECDH(private, sealed []byte) ([]byte, error) {
 	return unwrapKey(wrapping, sealed[pointSize:])
 }
 
-// sharedKey returns the last 32 bytes of the shared secret. Smart cards do the same with CKM_ECDH1_DERIVE and CKD_NULL of PKCS #11.
+// sharedKey returns the last 32 bytes of the shared secret. Smart cards do the same with
+// CKM_ECDH1_DERIVE and CKD_NULL of PKCS #11.
 func sharedKey(private *ecdh.PrivateKey, public *ecdh.PublicKey) ([]byte, error) {
 	secret, err := private.ECDH(public)
 	if err != nil {

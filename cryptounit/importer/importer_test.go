@@ -23,7 +23,8 @@ type importerKey struct {
 	open            func(private, sealed []byte) ([]byte, error) // OpenRSA or OpenECDH
 }
 
-// importerKeys returns an importer key for each suite of smart cards. The keys are made only once, since an RSA key takes a second or two.
+// importerKeys returns an importer key for each suite of smart cards. The keys are made only once,
+// since an RSA key takes a second or two.
 var importerKeys = sync.OnceValue(func() map[order.Suite]importerKey {
 	private, public, err := NewRSA()
 	if err != nil {
@@ -72,7 +73,8 @@ func TestSealAndOpen(t *testing.T) {
 	}
 }
 
-// TestUnwrapKeyAcceptsBothKeyWraps checks that a key of 32 bytes may be wrapped with RFC 3394 or RFC 5649.
+// TestUnwrapKeyAcceptsBothKeyWraps checks that a key of 32 bytes may be wrapped with RFC 3394 or
+// RFC 5649.
 func TestUnwrapKeyAcceptsBothKeyWraps(t *testing.T) {
 	key, part := bytes.Repeat([]byte{1}, 32), bytes.Repeat([]byte{2}, 32)
 	kek, err := aes.NewCipher(key)

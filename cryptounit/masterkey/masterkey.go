@@ -1,6 +1,7 @@
-// Package masterkey describes the two master key registers of a crypto unit, and the changes that are possible. A unit has its master key
-// in the current register. During a rotation it has the next master key in the new register. The package also has verification patterns,
-// which are hashes that identify master keys. It contains no keys.
+// Package masterkey describes the two master key registers of a crypto unit, and the changes that
+// are possible. A unit has its master key in the current register. During a rotation it has the
+// next master key in the new register. The package also has verification patterns, which are hashes
+// that identify master keys. It contains no keys.
 package masterkey
 
 import (
@@ -13,7 +14,8 @@ import (
 // CurrentRegisterState is the state of the register for the current master key.
 type CurrentRegisterState uint8
 
-// Values of CurrentRegisterState. Files and signed messages contain the numbers of this type and of NewRegisterState, so they never change.
+// Values of CurrentRegisterState. Files and signed messages contain the numbers of this type and of
+// NewRegisterState, so they never change.
 const (
 	CurrentRegisterEmpty CurrentRegisterState = 1
 	CurrentRegisterValid CurrentRegisterState = 2
@@ -51,11 +53,12 @@ func (s NewRegisterState) String() string {
 	return fmt.Sprintf("NewRegisterState(%d)", uint8(s))
 }
 
-// Registers has the states of a unit's two registers, and the verification patterns of the master keys in them. The pattern of an empty
-// register is zero.
+// Registers has the states of a unit's two registers, and the verification patterns of the master
+// keys in them. The pattern of an empty register is zero.
 //
-// A master key passes through the registers with Load, Commit and Activate. Each of these methods gets the pattern of the master key. If a
-// method returns an error, it returns the registers unchanged.
+// A master key passes through the registers with Load, Commit and Activate. Each of these methods
+// gets the pattern of the master key. If a method returns an error, it returns the registers
+// unchanged.
 type Registers struct {
 	Current        CurrentRegisterState
 	CurrentPattern Pattern
@@ -125,7 +128,8 @@ func (r Registers) Commit(p Pattern) (Registers, error) {
 	return r, nil
 }
 
-// Activate moves the committed master key to the current register, and leaves the new register empty.
+// Activate moves the committed master key to the current register, and leaves the new register
+// empty.
 func (r Registers) Activate(p Pattern) (Registers, error) {
 	if err := r.checkNewPattern(p); err != nil {
 		return r, err
@@ -176,7 +180,8 @@ const ShortPatternSize = 16
 // Pattern is a verification pattern. It identifies a master key or a key part without revealing it.
 type Pattern [PatternSize]byte
 
-// PatternOf returns the verification pattern of a key: the SHA-256 of the byte 1 and the key, with the last 4 bytes set to zero.
+// PatternOf returns the verification pattern of a key: the SHA-256 of the byte 1 and the key, with
+// the last 4 bytes set to zero.
 func PatternOf(key []byte) Pattern {
 	h := sha256.New()
 	h.Write([]byte{0x01})

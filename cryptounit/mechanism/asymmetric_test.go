@@ -14,7 +14,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// This file has the comparisons for mechanisms with pairs of keys. TestEveryMechanismAgreesWithAnotherImplementation calls them.
+// This file has the comparisons for mechanisms with pairs of keys.
+// TestEveryMechanismAgreesWithAnotherImplementation calls them.
 
 func spkiOf(k *Key) []byte { return k.Attributes()[ck.CKA_PUBLIC_KEY_INFO] }
 
@@ -53,7 +54,8 @@ func (t *trial) unwrapsKeyOfOpenSSL(options string) *Key {
 	return k
 }
 
-// signsLikeOpenSSL has each side verify a signature of the other one. DSA and ECDSA have two numbers, which OpenSSL wants in DER.
+// signsLikeOpenSSL has each side verify a signature of the other one. DSA and ECDSA have two
+// numbers, which OpenSSL wants in DER.
 func (t *trial) signsLikeOpenSSL(p pair, data []byte, options string) {
 	t.Helper()
 	ours := t.output(ck.Sign, t.m, p.private, data)
@@ -68,7 +70,8 @@ func (t *trial) signsLikeOpenSSL(p pair, data []byte, options string) {
 	t.verifies(t.m, p.public, data, theirs)
 }
 
-// toSign returns a message and OpenSSL's options to hash it, or a digest if the mechanism does not hash.
+// toSign returns a message and OpenSSL's options to hash it, or a digest if the mechanism does not
+// hash.
 func (t *trial) toSign() (data []byte, options string) {
 	if t.is("SHA") {
 		return message, "-rawin -digest " + hashIn(t.row.Name)
@@ -225,7 +228,8 @@ func compareEdDSA(t *trial) {
 	})
 }
 
-// derivesLikeOpenSSL returns the secret that a private key shares with another party, whose public key is the parameter.
+// derivesLikeOpenSSL returns the secret that a private key shares with another party, whose public
+// key is the parameter.
 func (t *trial) derivesLikeOpenSSL(own, other pair, parameter []byte, options string) []byte {
 	t.Helper()
 	want := openssl(t.T, "pkeyutl -derive -keyform DER -peerform DER -inkey", pkcs8Of(other.private), "-peerkey", spkiOf(own.public), options)
@@ -337,7 +341,8 @@ func importSeed(keyType ck.KeyType, set int, seed []byte) (*Key, error) {
 	return Import(classAndType(ck.CKO_PRIVATE_KEY, keyType).With(sized(ck.CKA_PARAMETER_SET, set), ck.Template{ck.CKA_SEED: seed}))
 }
 
-// comparePostQuantumKeys checks that the seeds of the vectors give their public keys, and that a generated pair is what its seed gives.
+// comparePostQuantumKeys checks that the seeds of the vectors give their public keys, and that a
+// generated pair is what its seed gives.
 func comparePostQuantumKeys(t *trial) {
 	keyType := t.row.Types[0]
 	for name, set := range parameterSets[keyType] {
@@ -358,7 +363,8 @@ func comparePostQuantumKeys(t *trial) {
 	}
 }
 
-// compareMLDSA checks the verification with vectors, and then the signatures with the verification, since they are random.
+// compareMLDSA checks the verification with vectors, and then the signatures with the verification,
+// since they are random.
 func compareMLDSA(t *trial) {
 	for name, set := range parameterSets[ck.CKK_ML_DSA] {
 		t.verifiesVectors(name+"_verify", 0, func(v vector) ck.Template {
@@ -371,7 +377,8 @@ func compareMLDSA(t *trial) {
 	}
 }
 
-// compareMLKEM checks the decapsulation with vectors, and then the encapsulation with the decapsulation, since it is random.
+// compareMLKEM checks the decapsulation with vectors, and then the encapsulation with the
+// decapsulation, since it is random.
 func compareMLKEM(t *trial) {
 	for name, set := range parameterSets[ck.CKK_ML_KEM] {
 		for _, v := range wycheproof(t.T, name) {

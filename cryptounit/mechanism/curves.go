@@ -42,7 +42,8 @@ var curves = []curve{
 
 var oidECPublicKey = asn1.ObjectIdentifier{1, 2, 840, 10045, 2, 1}
 
-// curvesByParameters has the curves by their CKA_EC_PARAMS, which is an object identifier or a name in DER.
+// curvesByParameters has the curves by their CKA_EC_PARAMS, which is an object identifier or a name
+// in DER.
 var curvesByParameters = func() map[string]*curve {
 	all := map[string]*curve{}
 	for i, c := range curves {
@@ -75,7 +76,8 @@ func (c *curve) algorithm() algorithmID {
 	return c.ep11Algorithm()
 }
 
-// ep11Algorithm returns how EP11 names keys on the curve. It uses the form of RFC 5480 for all curves.
+// ep11Algorithm returns how EP11 names keys on the curve. It uses the form of RFC 5480 for all
+// curves.
 func (c *curve) ep11Algorithm() algorithmID {
 	return algorithmID{oidECPublicKey, asn1.RawValue{FullBytes: toDER(c.oid)}}
 }
@@ -84,7 +86,8 @@ func (c *curve) privateKey(parameters, value []byte) ck.Template {
 	return classAndType(ck.CKO_PRIVATE_KEY, c.keyType).With(ck.Template{ck.CKA_EC_PARAMS: parameters, ck.CKA_VALUE: value})
 }
 
-// padded returns a private key with c.size bytes. Applications add and remove zeros at the beginning.
+// padded returns a private key with c.size bytes. Applications add and remove zeros at the
+// beginning.
 func (c *curve) padded(value []byte) []byte {
 	if c.keyType != ck.CKK_EC {
 		return value
@@ -92,8 +95,8 @@ func (c *curve) padded(value []byte) []byte {
 	return new(big.Int).SetBytes(value).FillBytes(make([]byte, c.size))
 }
 
-// point returns the bytes of a public key. Applications give them as they are, in an OCTET STRING, or as the blob of the public key,
-// which must name this curve.
+// point returns the bytes of a public key. Applications give them as they are, in an OCTET STRING,
+// or as the blob of the public key, which must name this curve.
 func (c *curve) point(b []byte) []byte {
 	var info publicKeyInfo
 	var point []byte
@@ -193,7 +196,8 @@ func (c *curve) loadPublic(point []byte) any {
 
 func curveOf(key ck.Template) *curve { return curvesByParameters[string(key[ck.CKA_EC_PARAMS])] }
 
-// signatureOf returns r and s with size bytes each, as PKCS #11 has the signatures of ECDSA and DSA.
+// signatureOf returns r and s with size bytes each, as PKCS #11 has the signatures of ECDSA and
+// DSA.
 func signatureOf(r, s *big.Int, size int) []byte {
 	signature := make([]byte, 2*size)
 	r.FillBytes(signature[:size])
@@ -232,7 +236,8 @@ func ecdsaWith(h crypto.Hash) Algorithm {
 	})}
 }
 
-// eddsa returns Ed25519 (RFC 8032, section 5.1), without a context and without hashing the message first.
+// eddsa returns Ed25519 (RFC 8032, section 5.1), without a context and without hashing the message
+// first.
 func eddsa() Algorithm {
 	return Algorithm{Parameter: EdDSAParameter, size: fixedSize(ed25519.SignatureSize), run: whole(func(o *Operation, k *Key, message []byte) ([]byte, error) {
 		if o.Function == ck.Sign {
@@ -248,7 +253,8 @@ const noKDF = 1
 // kdfHashes has the hash function of each CKD_…_KDF.
 var kdfHashes = map[uint64]crypto.Hash{2: crypto.SHA1, 5: crypto.SHA224, 6: crypto.SHA256, 7: crypto.SHA384, 8: crypto.SHA512}
 
-// ecdhWithKDF returns ECDH (SEC 1, section 3.3.1) and X25519 (RFC 7748), optionally followed by the key derivation of ANSI X9.63.
+// ecdhWithKDF returns ECDH (SEC 1, section 3.3.1) and X25519 (RFC 7748), optionally followed by the
+// key derivation of ANSI X9.63.
 func ecdhWithKDF() Algorithm {
 	check := func(m ck.Mechanism) error {
 		if kdfHashes[m.KDF] == 0 && (m.KDF > noKDF || len(m.Data) > 0) {

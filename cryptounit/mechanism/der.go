@@ -80,8 +80,9 @@ func marshalPKCS8(k *Key) ([]byte, error) {
 	return toDER(privateKeyInfo{Algorithm: c.algorithm(), Key: toDER(value)}), nil
 }
 
-// hasSizesOfRSA reports whether der has the nine numbers of an RSAPrivateKey (RFC 8017, appendix A.1.2), and none is too large. Package x509 computes with whatever it
-// gets, which can take many seconds.
+// hasSizesOfRSA reports whether der has the nine numbers of an RSAPrivateKey (RFC 8017, appendix
+// A.1.2), and none is too large. Package x509 computes with whatever it gets, which can take many
+// seconds.
 func hasSizesOfRSA(der []byte) bool {
 	var numbers []*big.Int
 	return len(der) <= 5*maxRSABits/8 && fromDER(der, &numbers) && len(numbers) == 9 &&

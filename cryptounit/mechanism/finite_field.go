@@ -14,7 +14,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// This file has DSA (FIPS 186-4, chapter 4) and Diffie-Hellman (PKCS #3). Both compute in a group modulo a prime.
+// This file has DSA (FIPS 186-4, chapter 4) and Diffie-Hellman (PKCS #3). Both compute in a group
+// modulo a prime.
 
 const (
 	minPrimeBits = 1024
@@ -36,7 +37,8 @@ func groupComponents(keyType ck.KeyType) map[ck.Class][]ck.Attribute {
 	return map[ck.Class][]ck.Attribute{ck.CKO_DOMAIN_PARAMETERS: groupAttributes(keyType), ck.CKO_PUBLIC_KEY: key, ck.CKO_PRIVATE_KEY: key}
 }
 
-// group has the domain parameters of DSA or DH. For DH, P is a safe prime and Q is P - 1: the order of G is Q or Q/2.
+// group has the domain parameters of DSA or DH. For DH, P is a safe prime and Q is P - 1: the order
+// of G is Q or Q/2.
 type group struct {
 	dsa.Parameters
 	modulus *bigmod.Modulus
@@ -66,7 +68,8 @@ func loadGroup(keyType ck.KeyType, t ck.Template) (g group, err error) {
 	return g, err
 }
 
-// knownPrimes has up to maxKnownPrimes numbers that isPrime has accepted, since testing one takes up to a quarter of a second.
+// knownPrimes has up to maxKnownPrimes numbers that isPrime has accepted, since testing one takes
+// up to a quarter of a second.
 var knownPrimes = struct {
 	sync.Mutex
 	has map[string]bool
@@ -102,7 +105,8 @@ func (g group) contains(n *big.Int) bool {
 	return n.BitLen() > 1 && new(big.Int).Add(n, big.NewInt(1)).Cmp(g.P) < 0
 }
 
-// power returns base to the power of a secret exponent, in constant time and with as many bytes as P. The group must contain base.
+// power returns base to the power of a secret exponent, in constant time and with as many bytes as
+// P. The group must contain base.
 func (g group) power(base, exponent *big.Int) []byte {
 	n, _ := bigmod.NewNat().SetBytes(base.Bytes(), g.modulus) // base is less than the modulus
 	return bigmod.NewNat().Exp(n, exponent.FillBytes(make([]byte, len(g.Q.Bytes()))), g.modulus).Bytes(g.modulus)
@@ -140,7 +144,8 @@ func loadInGroup(k *Key) error {
 	return nil
 }
 
-// generateInGroup returns an Algorithm.generate for private keys. The template has the group as numbers, or in CKA_IBM_STRUCT_PARAMS.
+// generateInGroup returns an Algorithm.generate for private keys. The template has the group as
+// numbers, or in CKA_IBM_STRUCT_PARAMS.
 func generateInGroup(keyType ck.KeyType) func(ck.Template) (ck.Template, error) {
 	return func(asked ck.Template) (ck.Template, error) {
 		t := classAndType(ck.CKO_PRIVATE_KEY, keyType).With(asked.Only(groupAttributes(keyType)...))
@@ -177,8 +182,8 @@ func generateDSAParameters(asked ck.Template) (ck.Template, error) {
 	return classAndType(ck.CKO_DOMAIN_PARAMETERS, ck.CKK_DSA).With(ck.Template{ck.CKA_PRIME: p.P.Bytes(), ck.CKA_SUBPRIME: p.Q.Bytes(), ck.CKA_BASE: p.G.Bytes()}), nil
 }
 
-// chooseDHGroup returns a group of RFC 7919, appendix A, since finding a new safe prime takes minutes. The prime of b bits is
-// 2^b - 2^(b-64) + (floor(2^(b-130) e) + offset) 2^64 - 1.
+// chooseDHGroup returns a group of RFC 7919, appendix A, since finding a new safe prime takes
+// minutes. The prime of b bits is 2^b - 2^(b-64) + (floor(2^(b-130) e) + offset) 2^64 - 1.
 func chooseDHGroup(asked ck.Template) (ck.Template, error) {
 	b := uint(asked.Number(ck.CKA_PRIME_BITS))
 	offset, ok := map[uint]int64{2048: 560316, 3072: 2625351, 4096: 5736041}[b]
@@ -202,7 +207,8 @@ func deriveDH(m ck.Mechanism, base *Key, size int) (secret, _ []byte, err error)
 		return nil, nil, err
 	}
 	other := new(big.Int).SetBytes(m.Value)
-	// If G is a square, so are all its powers. Any other number would show the last bit of the private key.
+	// If G is a square, so are all its powers. Any other number would show the last bit of the
+	// private key.
 	if !g.contains(other) || big.Jacobi(g.G, g.P) == 1 && big.Jacobi(other, g.P) != 1 {
 		return nil, nil, badParameter("the other party's public key is not in the group")
 	}

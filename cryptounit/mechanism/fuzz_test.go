@@ -8,7 +8,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// exercise checks that a key which was accepted survives its encoding, and that no mechanism panics with it.
+// exercise checks that a key which was accepted survives its encoding, and that no mechanism panics
+// with it.
 func exercise(t *testing.T, k *Key, err error) {
 	if checkHasCode(t, "a refused key", err); err != nil {
 		return
@@ -30,7 +31,8 @@ func exercise(t *testing.T, k *Key, err error) {
 	}
 }
 
-// quickly fails the test if the rest of it takes long. The limit leaves room for a busy machine and the race detector.
+// quickly fails the test if the rest of it takes long. The limit leaves room for a busy machine and
+// the race detector.
 func quickly(t *testing.T) {
 	samples()
 	start := time.Now()
@@ -47,7 +49,8 @@ func templateOf(b []byte) ck.Template {
 	return t
 }
 
-// FuzzImport also sets one attribute by itself, since few changes of an encoded template give another template.
+// FuzzImport also sets one attribute by itself, since few changes of an encoded template give
+// another template.
 func FuzzImport(f *testing.F) {
 	for _, p := range samples() {
 		f.Add(p.public.Encode(), uint16(ck.CKA_LABEL), []byte{})
@@ -136,7 +139,8 @@ func FuzzCalls(f *testing.F) {
 	})
 }
 
-// FuzzDecodeOperation goes on with states that are not authentic, which the crypto unit never does. It leaves out SHA-3, whose package trusts its state.
+// FuzzDecodeOperation goes on with states that are not authentic, which the crypto unit never does.
+// It leaves out SHA-3, whose package trusts its state.
 func FuzzDecodeOperation(f *testing.F) {
 	for _, name := range []string{"SHA256", "AES_CBC_PAD", "AES_CTR", "AES_GCM", "AES_CMAC"} {
 		row := must(Find(named(name).Type))

@@ -11,7 +11,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// Key is a key with its attributes, or a set of domain parameters, or the value of a private data object. It never changes, and is safe for concurrent use.
+// Key is a key with its attributes, or a set of domain parameters, or the value of a private data
+// object. It never changes, and is safe for concurrent use.
 type Key struct {
 	attributes ck.Template // what Encode writes: class, type, restrictions, origin, and the components of the key
 	computed   ck.Template // attributes that follow from the components, such as CKA_MODULUS_BITS
@@ -76,7 +77,8 @@ func Decode(b []byte) (*Key, error) {
 	return load(attributes)
 }
 
-// IsSlow reports whether an operation with an encoded key can compute for about a millisecond or more. 3DES needs that long for 20 KiB.
+// IsSlow reports whether an operation with an encoded key can compute for about a millisecond or
+// more. 3DES needs that long for 20 KiB.
 func IsSlow(encoded []byte) bool {
 	t, _ := ck.DecodeTemplate(encoded) // Decode reports the error
 	switch isPrivate := t.Class() == ck.CKO_PRIVATE_KEY; t.KeyType() {
@@ -124,7 +126,8 @@ func require(t ck.Template, needed ...ck.Attribute) error {
 
 func (k *Key) isPrivate() bool { return k.attributes.Class() == ck.CKO_PRIVATE_KEY }
 
-// DER returns a public key as a SubjectPublicKeyInfo, and domain parameters as a sequence of numbers, both in the form of EP11. For other keys it returns nil.
+// DER returns a public key as a SubjectPublicKeyInfo, and domain parameters as a sequence of
+// numbers, both in the form of EP11. For other keys it returns nil.
 func (k *Key) DER() []byte {
 	if k.isPrivate() {
 		return nil
@@ -142,7 +145,8 @@ func (k *Key) Attributes() ck.Template {
 	return all
 }
 
-// Value returns CKA_VALUE. For a key with secret values it returns CKR_ATTRIBUTE_SENSITIVE, unless the key is extractable and not sensitive.
+// Value returns CKA_VALUE. For a key with secret values it returns CKR_ATTRIBUTE_SENSITIVE, unless
+// the key is extractable and not sensitive.
 func (k *Key) Value() ([]byte, error) {
 	if t := k.attributes; t.IsKey() && t.IsSecret(ck.CKA_VALUE) && (t.Is(ck.CKA_SENSITIVE) || !t.Is(ck.CKA_EXTRACTABLE)) {
 		return nil, ck.CKR_ATTRIBUTE_SENSITIVE.With("the value of the key cannot be read")
@@ -150,7 +154,8 @@ func (k *Key) Value() ([]byte, error) {
 	return bytes.Clone(k.attributes[ck.CKA_VALUE]), nil
 }
 
-// Restricted returns the key with those of cryptoki.Restrictions that t has. It ignores the rest of t, so the result can never do more than k.
+// Restricted returns the key with those of cryptoki.Restrictions that t has. It ignores the rest of
+// t, so the result can never do more than k.
 func (k *Key) Restricted(t ck.Template) *Key {
 	restricted := k
 	for a, stricter := range ck.Restrictions {
@@ -164,7 +169,8 @@ func (k *Key) Restricted(t ck.Template) *Key {
 	return restricted
 }
 
-// Changed returns the key with other Boolean attributes. It returns an error if the change would widen what the key can do.
+// Changed returns the key with other Boolean attributes. It returns an error if the change would
+// widen what the key can do.
 func (k *Key) Changed(change ck.Template) (*Key, error) {
 	for _, a := range change.Sorted() {
 		if a.Kind() != ck.KindBool {
@@ -177,14 +183,17 @@ func (k *Key) Changed(change ck.Template) (*Key, error) {
 	return k.Restricted(change), nil
 }
 
-// notGenerated is the origin of a key that was imported, unwrapped or derived (CK_UNAVAILABLE_INFORMATION).
+// notGenerated is the origin of a key that was imported, unwrapped or derived
+// (CK_UNAVAILABLE_INFORMATION).
 const notGenerated = ^uint64(0)
 
-// newKey returns the key that has these components, which include its class and type, and the restrictions that a template asks for. origin is the mechanism
-// that has generated the components, or notGenerated.
+// newKey returns the key that has these components, which include its class and type, and the
+// restrictions that a template asks for. origin is the mechanism that has generated the components,
+// or notGenerated.
 //
-// A key is sensitive and not extractable unless the template says otherwise. A private key is always sensitive. If the template sets no use to true, the key
-// gets all uses of its type that the template does not set to false.
+// A key is sensitive and not extractable unless the template says otherwise. A private key is
+// always sensitive. If the template sets no use to true, the key gets all uses of its type that the
+// template does not set to false.
 func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
 	if err := checkTemplate(asked, components.Class(), origin); err != nil {
 		return nil, err
@@ -210,7 +219,8 @@ func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
 	return load(t)
 }
 
-// checkTemplate returns an error if a template for a new key is malformed, or asks for something that the unit would not enforce.
+// checkTemplate returns an error if a template for a new key is malformed, or asks for something
+// that the unit would not enforce.
 func checkTemplate(asked ck.Template, class ck.Class, origin uint64) error {
 	if err := asked.Check(); err != nil {
 		return err
@@ -229,7 +239,8 @@ func checkTemplate(asked ck.Template, class ck.Class, origin uint64) error {
 	return nil
 }
 
-// Import returns the key whose components are in a template, in the clear. It also takes the value of a private data object.
+// Import returns the key whose components are in a template, in the clear. It also takes the value
+// of a private data object.
 func Import(t ck.Template) (*Key, error) {
 	t, err := ck.DecodeTemplate(t.Encode()) // the key must not share memory with the request
 	if err == nil {
@@ -290,7 +301,8 @@ func classAndType(class ck.Class, keyType ck.KeyType) ck.Template {
 	return ck.Template{ck.CKA_CLASS: ck.Number(class), ck.CKA_KEY_TYPE: ck.Number(keyType)}
 }
 
-// Derive returns the secret key that a key agreement gives. With a public key of ML-KEM it also returns the ciphertext for the owner of the private key.
+// Derive returns the secret key that a key agreement gives. With a public key of ML-KEM it also
+// returns the ciphertext for the owner of the private key.
 func Derive(m ck.Mechanism, base *Key, asked ck.Template) (derived *Key, ciphertext []byte, err error) {
 	row, err := Check(ck.Derive, m, base.attributes)
 	if err != nil {
@@ -311,7 +323,8 @@ func Derive(m ck.Mechanism, base *Key, asked ck.Template) (derived *Key, ciphert
 	return derived, ciphertext, err
 }
 
-// lastBytes shortens a shared secret to size bytes, unless size is 0. PKCS #11 removes bytes from the beginning.
+// lastBytes shortens a shared secret to size bytes, unless size is 0. PKCS #11 removes bytes from
+// the beginning.
 func lastBytes(secret []byte, size int) ([]byte, error) {
 	if size > len(secret) {
 		return nil, ck.CKR_KEY_SIZE_RANGE.With("the shared secret has only %d bytes", len(secret))

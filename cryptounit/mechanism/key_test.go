@@ -264,7 +264,8 @@ func TestWrongTemplatesHaveTheirCodes(t *testing.T) {
 	}
 }
 
-// Without its last three numbers, or with a huge prime, a small RSA key would keep package x509 busy for many seconds.
+// Without its last three numbers, or with a huge prime, a small RSA key would keep package x509
+// busy for many seconds.
 func TestTheNumbersOfAWrappedRSAKeyAreMeasuredFirst(t *testing.T) {
 	one, huge := big.NewInt(1), new(big.Int).Lsh(big.NewInt(1), maxRSABits)
 	nine := slices.Repeat([]*big.Int{one}, 9)

@@ -16,10 +16,12 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// MaxData is the most bytes that one call may bring. It is also the limit for all parts together, if a mechanism needs the whole message at once, as GCM does.
+// MaxData is the most bytes that one call may bring. It is also the limit for all parts together,
+// if a mechanism needs the whole message at once, as GCM does.
 const MaxData = 1 << 20
 
-// Operation is an encryption, decryption, digest, signature or verification, which can have many parts. It may contain secrets.
+// Operation is an encryption, decryption, digest, signature or verification, which can have many
+// parts. It may contain secrets.
 type Operation struct {
 	Function  ck.Function
 	Mechanism ck.Mechanism // block modes keep their next iv or counter in Value
@@ -33,8 +35,9 @@ type Operation struct {
 // Update processes a part of the data, and returns the output so far. k is nil for a digest.
 func (o *Operation) Update(k *Key, data []byte) ([]byte, error) { return o.run(k, data, false) }
 
-// Finish processes the last part of the data, and returns the rest of the output. Only a verification has a signature. It has no output, and returns
-// CKR_SIGNATURE_INVALID or CKR_SIGNATURE_LEN_RANGE if the signature is wrong.
+// Finish processes the last part of the data, and returns the rest of the output. Only a
+// verification has a signature. It has no output, and returns CKR_SIGNATURE_INVALID or
+// CKR_SIGNATURE_LEN_RANGE if the signature is wrong.
 func (o *Operation) Finish(k *Key, data, signature []byte) ([]byte, error) {
 	o.signature = signature
 	return o.run(k, data, true)
@@ -86,7 +89,8 @@ func (o *Operation) process(k *Key, data []byte, last bool) ([]byte, error) {
 	return row.run(o, k, data, last)
 }
 
-// maxData returns MaxData, and more for a decryption, since a ciphertext is longer than its plaintext.
+// maxData returns MaxData, and more for a decryption, since a ciphertext is longer than its
+// plaintext.
 func (o *Operation) maxData() int {
 	if o.decrypts() {
 		return MaxData + 32
@@ -94,8 +98,8 @@ func (o *Operation) maxData() int {
 	return MaxData
 }
 
-// OutputSize returns the most bytes that the rest of an operation gives for n bytes of data. key has the public attributes of its key. Check must have accepted
-// the operation.
+// OutputSize returns the most bytes that the rest of an operation gives for n bytes of data. key
+// has the public attributes of its key. Check must have accepted the operation.
 func (o *Operation) OutputSize(key ck.Template, n int) int {
 	return byNumber[o.Mechanism.Type].size(o, key, n)
 }
@@ -111,7 +115,8 @@ func (o *Operation) badLength(format string, args ...any) error {
 
 var errCannotDecrypt = ck.CKR_ENCRYPTED_DATA_INVALID.With("the ciphertext was changed, or made with another key or parameter")
 
-// verified returns the result of a verification. size is that of a valid signature. isValid is called only if the signature has that size.
+// verified returns the result of a verification. size is that of a valid signature. isValid is
+// called only if the signature has that size.
 func (o *Operation) verified(size int, isValid func() bool) ([]byte, error) {
 	if len(o.signature) != size {
 		return nil, ck.CKR_SIGNATURE_LEN_RANGE.With("the signature has %d bytes, not %d", len(o.signature), size)
@@ -130,7 +135,8 @@ func (o *Operation) signOrVerifyMAC(mac []byte) ([]byte, error) {
 	return o.verified(len(mac), func() bool { return subtle.ConstantTimeCompare(mac, o.signature) == 1 })
 }
 
-// Encode returns the operation, in the clear, as a template whose attributes are the positions of its fields.
+// Encode returns the operation, in the clear, as a template whose attributes are the positions of
+// its fields.
 func (o *Operation) Encode() []byte {
 	m := o.Mechanism
 	return ck.Template{
@@ -172,7 +178,8 @@ func (o *Operation) withPending(data []byte) []byte {
 	return slices.Concat(o.pending, data)
 }
 
-// hashed returns an Algorithm.run that hashes all parts, and calls finish with the digest. If h is 0, the caller has hashed the message.
+// hashed returns an Algorithm.run that hashes all parts, and calls finish with the digest. If h is
+// 0, the caller has hashed the message.
 func hashed(h crypto.Hash, finish finishFunc) runFunc {
 	if h == 0 {
 		return whole(finish)
@@ -186,7 +193,8 @@ func hashed(h crypto.Hash, finish finishFunc) runFunc {
 	}
 }
 
-// hash adds data to what the operation has hashed so far. After the last part it returns the digest.
+// hash adds data to what the operation has hashed so far. After the last part it returns the
+// digest.
 func (o *Operation) hash(state hash.Hash, data []byte, last bool) (digest []byte, err error) {
 	if len(o.progress) > 0 {
 		if err := state.(encoding.BinaryUnmarshaler).UnmarshalBinary(o.progress); err != nil {
@@ -210,7 +218,8 @@ func digestWith(h crypto.Hash) Algorithm {
 	return Algorithm{size: fixedSize(h.Size()), blockSize: h.New().BlockSize(), run: hashed(h, finish)}
 }
 
-// hmacWith returns HMAC (RFC 2104). It does not use package hmac, which cannot save its state between two parts.
+// hmacWith returns HMAC (RFC 2104). It does not use package hmac, which cannot save its state
+// between two parts.
 func hmacWith(h crypto.Hash) Algorithm {
 	return Algorithm{size: fixedSize(h.Size()), run: func(o *Operation, k *Key, data []byte, last bool) ([]byte, error) {
 		begin := func(pad byte) hash.Hash {

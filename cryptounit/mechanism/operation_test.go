@@ -10,8 +10,9 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// inParts runs an operation whose parts have the sizes that next returns, and encodes it between them. It also checks OutputSize, as the module asks for it: with
-// the number of bytes that went in and have not come out yet.
+// inParts runs an operation whose parts have the sizes that next returns, and encodes it between
+// them. It also checks OutputSize, as the module asks for it: with the number of bytes that went in
+// and have not come out yet.
 func inParts(t *testing.T, f ck.Function, m ck.Mechanism, k *Key, data, signature []byte, next func() int) (all []byte, err error) {
 	o, held, attributes := &Operation{Function: f, Mechanism: m}, 0, attributesOf(k)
 	for last := false; !last; {
@@ -90,7 +91,8 @@ func TestTheLargestMessageCanBeDecryptedAgain(t *testing.T) {
 	wantCode(t, "too much in all parts", errorOf(o.Update(transportKey, data[:1])), ck.CKR_DATA_LEN_RANGE)
 }
 
-// An operation that unwraps would return the key in the clear, and one with two functions would need the attribute of neither.
+// An operation that unwraps would return the key in the clear, and one with two functions would
+// need the attribute of neither.
 func TestAnOperationHasOneOfFiveFunctions(t *testing.T) {
 	kek := must(importSecret(ck.CKK_AES, someBytes(16), ck.Template{ck.CKA_WRAP: yes, ck.CKA_UNWRAP: yes}))
 	m := named("AES_KEY_WRAP")
@@ -171,7 +173,8 @@ func TestWrongParametersAndSizesHaveTheirCodes(t *testing.T) {
 	}
 }
 
-// HMAC replaces a key that is longer than a block with its digest. Whoever has that digest can compute every HMAC of the key.
+// HMAC replaces a key that is longer than a block with its digest. Whoever has that digest can
+// compute every HMAC of the key.
 func TestNoDigestOfAKeyCanBeUsedAsThatKey(t *testing.T) {
 	for _, hash := range []string{"SHA_1", "SHA224", "SHA256", "SHA384", "SHA512", "SHA3_224", "SHA3_256", "SHA3_384", "SHA3_512"} {
 		macOf := func(k *Key) string { return string(must(single(ck.Sign, named(hash+"_HMAC"), k, []byte("a"), nil))) }

@@ -18,11 +18,13 @@ import (
 	"tumbler/tests/fixtures/need"
 )
 
-// This file has the other implementations: the program openssl, and the test vectors of Project Wycheproof.
+// This file has the other implementations: the program openssl, and the test vectors of Project
+// Wycheproof.
 
 var everything = flag.Bool("everything", false, "check all test vectors and not only a sample, and generate large keys too")
 
-// openssl runs the program, and returns its output. An argument that is a []byte becomes the name of a file with these bytes. A string can have several arguments.
+// openssl runs the program, and returns its output. An argument that is a []byte becomes the name
+// of a file with these bytes. A string can have several arguments.
 func openssl(t *testing.T, arguments ...any) []byte {
 	t.Helper()
 	need.Programs(t, "openssl")
@@ -50,7 +52,8 @@ func openssl(t *testing.T, arguments ...any) []byte {
 
 var hashName = regexp.MustCompile(`SHA_?\d+(_\d+)?`)
 
-// hashIn returns OpenSSL's name for the hash function in the name of a mechanism, or sha256 if it has none.
+// hashIn returns OpenSSL's name for the hash function in the name of a mechanism, or sha256 if it
+// has none.
 func hashIn(name string) string {
 	if found := hashName.FindString(name); found != "" {
 		return strings.NewReplacer("SHA_", "sha", "SHA", "sha", "_", "-").Replace(found)
@@ -58,7 +61,8 @@ func hashIn(name string) string {
 	return "sha256"
 }
 
-// moduleDirs has the directories of the modules in scripts/vectors.mod, by their paths. The first call downloads them.
+// moduleDirs has the directories of the modules in scripts/vectors.mod, by their paths. The first
+// call downloads them.
 var moduleDirs = sync.OnceValue(func() map[string]string {
 	command := exec.Command("go", "mod", "download", "-json", "-modfile=scripts/vectors.mod",
 		"github.com/c2sp/wycheproof", "github.com/miekg/pkcs11", "github.com/IBM-Cloud/hpcs-grep11-go") // and not the modules that they need
@@ -113,8 +117,8 @@ func (v vector) publicKey(part string) (value hexBytes) {
 	return value
 }
 
-// wycheproof returns the vectors of a file. For public-key algorithms, which are slow, it returns a sample: of those with the same result and flags, the
-// numbers 1, 4, 16, 64 and so on.
+// wycheproof returns the vectors of a file. For public-key algorithms, which are slow, it returns
+// a sample: of those with the same result and flags, the numbers 1, 4, 16, 64 and so on.
 func wycheproof(t *testing.T, name string) (vectors []vector) {
 	var file struct{ TestGroups []*vectorGroup }
 	must(0, json.Unmarshal(must(os.ReadFile(filepath.Join(moduleDirs()["github.com/c2sp/wycheproof"], "testvectors_v1", name+"_test.json"))), &file))

@@ -14,7 +14,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// This file has ML-DSA (FIPS 204) and ML-KEM (FIPS 203). A private key is its seed. CKA_PARAMETER_SET chooses the strength.
+// This file has ML-DSA (FIPS 204) and ML-KEM (FIPS 203). A private key is its seed.
+// CKA_PARAMETER_SET chooses the strength.
 
 const (
 	mldsaSeedSize = 32
@@ -30,7 +31,8 @@ func generateSeed(keyType ck.KeyType, size int) func(ck.Template) (ck.Template, 
 	}
 }
 
-// setPostQuantumPublic notes the public half of a pair. arc and last end the object identifier of its algorithm (RFC 9881 and RFC 9935).
+// setPostQuantumPublic notes the public half of a pair. arc and last end the object identifier of
+// its algorithm (RFC 9881 and RFC 9935).
 func (k *Key) setPostQuantumPublic(public []byte, arc, last int) {
 	oid := asn1.ObjectIdentifier{2, 16, 840, 1, 101, 3, 4, arc, last}
 	k.setPublic(k.attributes.Only(ck.CKA_PARAMETER_SET).With(ck.Template{ck.CKA_VALUE: public}), algorithmID{Algorithm: oid}, public)
@@ -61,7 +63,8 @@ func loadMLDSA(k *Key) (err error) {
 	return nil
 }
 
-// mldsa returns ML-DSA with an optional context. Its signatures are hedged: they also depend on random bytes.
+// mldsa returns ML-DSA with an optional context. Its signatures are hedged: they also depend on
+// random bytes.
 func mldsa() Algorithm {
 	schemeOf := func(key ck.Template) sign.Scheme { return mldsaSchemes[key.Number(ck.CKA_PARAMETER_SET)] }
 	size := func(_ *Operation, key ck.Template, _ int) int { return schemeOf(key).SignatureSize() }

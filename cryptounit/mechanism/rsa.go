@@ -99,7 +99,8 @@ func modulusSize(_ *Operation, key ck.Template, _ int) int {
 	return int(key.Number(ck.CKA_MODULUS_BITS)+7) / 8
 }
 
-// rsaResult gives an error of package rsa its code. Package rsa has checked the key before, so the data is wrong.
+// rsaResult gives an error of package rsa its code. Package rsa has checked the key before, so the
+// data is wrong.
 func (o *Operation) rsaResult(out []byte, err error) ([]byte, error) {
 	switch {
 	case err == nil:
@@ -119,7 +120,8 @@ func (o *Operation) rsaDecrypt(k *Key, ciphertext []byte, options crypto.Decrypt
 	return o.rsaResult(private.Decrypt(nil, ciphertext, options))
 }
 
-// rsaPKCS1 returns the encryption and the signature of PKCS #1 v1.5 (RFC 8017, sections 7.2 and 8.2). If h is 0, it signs the data as it is.
+// rsaPKCS1 returns the encryption and the signature of PKCS #1 v1.5 (RFC 8017, sections 7.2 and
+// 8.2). If h is 0, it signs the data as it is.
 func rsaPKCS1(h crypto.Hash) Algorithm {
 	return Algorithm{size: modulusSize, run: hashed(h, func(o *Operation, k *Key, data []byte) ([]byte, error) {
 		public, _ := k.value.(*rsa.PublicKey)

@@ -30,7 +30,8 @@ func secretTypeOf(asked ck.Template) ck.KeyType {
 	return asked.KeyType()
 }
 
-// secretSize returns the size in bytes of the secret key that a template asks for, or 0 if it does not say.
+// secretSize returns the size in bytes of the secret key that a template asks for, or 0 if it does
+// not say.
 func secretSize(keyType ck.KeyType, asked ck.Template) (int, error) {
 	size := asked.Number(ck.CKA_VALUE_LEN)
 	if size > maxSecretSize {
@@ -52,7 +53,8 @@ func secretKey(keyType ck.KeyType, value []byte) ck.Template {
 	return classAndType(ck.CKO_SECRET_KEY, keyType).With(ck.Template{ck.CKA_VALUE: value})
 }
 
-// Random fills a new secret key with random bytes. The leak test replaces it, so that it can search for the keys.
+// Random fills a new secret key with random bytes. The leak test replaces it, so that it can search
+// for the keys.
 var Random = func(key []byte) { rand.Read(key) }
 
 func generateSecret(keyType ck.KeyType) func(ck.Template) (ck.Template, error) {
@@ -101,7 +103,8 @@ func checkIV(size int) func(ck.Mechanism) error {
 	}
 }
 
-// takeBlocks returns the whole blocks of the pending bytes and data, and keeps the rest for the next part. With keepLast it keeps at least one byte.
+// takeBlocks returns the whole blocks of the pending bytes and data, and keeps the rest for the
+// next part. With keepLast it keeps at least one byte.
 func (o *Operation) takeBlocks(data []byte, blockSize int, keepLast bool) []byte {
 	data = o.withPending(data)
 	n := len(data)
@@ -188,7 +191,8 @@ func cbcWithPadding(blockSize int) Algorithm {
 	}}
 }
 
-// ctr returns AES-CTR (NIST SP 800-38A, section 6.5). The counter has the last Mechanism.Size bits of the block, or all if that is 0. It must not overflow.
+// ctr returns AES-CTR (NIST SP 800-38A, section 6.5). The counter has the last Mechanism.Size bits
+// of the block, or all if that is 0. It must not overflow.
 func ctr() Algorithm {
 	const blockBits = 8 * aes.BlockSize
 	check := func(m ck.Mechanism) error {
@@ -201,7 +205,8 @@ func ctr() Algorithm {
 		if len(data) == 0 {
 			return nil, nil
 		}
-		// Value stays the counter of the last block that was used, and pending has a zero for each byte of that block that was used.
+		// Value stays the counter of the last block that was used, and pending has a zero for each
+		// byte of that block that was used.
 		out, used := slices.Concat(o.pending, data), len(o.pending)
 		first, counterBits := new(big.Int).SetBytes(o.Mechanism.Value), uint(cmp.Or(o.Mechanism.Size, blockBits))
 		lastUsed := new(big.Int).Add(first, big.NewInt(int64((len(out)-1)/aes.BlockSize)))
@@ -214,7 +219,8 @@ func ctr() Algorithm {
 	}}
 }
 
-// gcm returns AES-GCM (NIST SP 800-38D). A decryption returns nothing before it has checked the tag.
+// gcm returns AES-GCM (NIST SP 800-38D). A decryption returns nothing before it has checked the
+// tag.
 func gcm() Algorithm {
 	const usualIV, maxIV, fullTag, shortestTag = 12, 256, 16, 12
 	const maxAdditional = 64 << 10 // so that it fits into a request beside MaxData
@@ -285,7 +291,8 @@ func cmac() Algorithm {
 	}}
 }
 
-// Double multiplies a block of 16 bytes by x in GF(2^128), as CMAC does for its subkeys (NIST SP 800-38B, section 6.1).
+// Double multiplies a block of 16 bytes by x in GF(2^128), as CMAC does for its subkeys (NIST SP
+// 800-38B, section 6.1).
 func Double(block []byte) {
 	var carry byte
 	for i := len(block) - 1; i >= 0; i-- {

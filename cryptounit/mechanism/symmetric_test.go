@@ -11,7 +11,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// This file has the comparisons for mechanisms with secret keys, and for digests. TestEveryMechanismAgreesWithAnotherImplementation calls them.
+// This file has the comparisons for mechanisms with secret keys, and for digests.
+// TestEveryMechanismAgreesWithAnotherImplementation calls them.
 
 var message = someBytes(300)
 
@@ -155,7 +156,8 @@ func compareSecretKeys(t *trial) {
 	}
 }
 
-// compareBoundWrap opens the format with OpenSSL, as the comment at attributeBoundWrap describes it. GCM encrypts like CTR, beginning with the counter 2.
+// compareBoundWrap opens the format with OpenSSL, as the comment at attributeBoundWrap describes
+// it. GCM encrypts like CTR, beginning with the counter 2.
 func compareBoundWrap(t *trial) {
 	const label = "tumbler/v1/attribute-bound-wrap"
 	key, mac, aesKEK := newBoundAES(), newBoundAES(), newBoundAES()

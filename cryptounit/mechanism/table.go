@@ -1,10 +1,13 @@
-// Package mechanism has the cryptography of GREP11 and PKCS #11: one table of mechanisms, and the keys that they work with.
+// Package mechanism has the cryptography of GREP11 and PKCS #11: one table of mechanisms, and the
+// keys that they work with.
 //
-// Keys are in the clear here. So only package cryptounit may make or use a Key, and it does so where the runtime erases memory. Other packages use only the
-// description of a mechanism: its name, its parameter, and the size of its output.
+// Keys are in the clear here. So only package cryptounit may make or use a Key, and it does so
+// where the runtime erases memory. Other packages use only the description of a mechanism: its
+// name, its parameter, and the size of its output.
 //
-// It is the only package of the crypto unit that imports other modules, for what the standard library lacks: the curves secp256k1 and Brainpool, ML-DSA, and
-// arithmetic in constant time. Those two kinds of curves, and DSA, do not run in constant time.
+// It is the only package of the crypto unit that imports other modules, for what the standard
+// library lacks: the curves secp256k1 and Brainpool, ML-DSA, and arithmetic in constant time. Those
+// two kinds of curves, and DSA, do not run in constant time.
 //
 // Every error has a cryptoki.Code.
 package mechanism
@@ -28,28 +31,33 @@ type Mechanism struct {
 	Algorithm
 }
 
-// Keys says which keys a mechanism works with. Min and Max are their sizes in the unit that PKCS #11 has for the type: bytes for AES, 3DES and post-quantum
-// keys, and bits for all others.
+// Keys says which keys a mechanism works with. Min and Max are their sizes in the unit that PKCS
+// #11 has for the type: bytes for AES, 3DES and post-quantum keys, and bits for all others.
 type Keys struct {
 	Types    []ck.KeyType
 	Min, Max uint64
 }
 
-// Algorithm is the code of a mechanism. It has the functions that the mechanism needs, and the others are nil.
+// Algorithm is the code of a mechanism. It has the functions that the mechanism needs, and the
+// others are nil.
 type Algorithm struct {
 	Parameter Parameter
 	check     func(ck.Mechanism) error // checks the parameter; nil: there must be none
 
-	// run encrypts, decrypts, digests, signs or verifies the next part of the data. It is also used to wrap and unwrap keys.
+	// run encrypts, decrypts, digests, signs or verifies the next part of the data. It is also used
+	// to wrap and unwrap keys.
 	run func(o *Operation, k *Key, data []byte, last bool) ([]byte, error)
-	// size returns the most bytes that run returns for n bytes of data. key has the public attributes of the key.
+	// size returns the most bytes that run returns for n bytes of data. key has the public
+	// attributes of the key.
 	size func(o *Operation, key ck.Template, n int) int
 	// blockSize is the block size of the hash function, in bytes. Only digests have one.
 	blockSize int
 
-	// generate returns the type and the components of a new secret key, private key, or set of domain parameters.
+	// generate returns the type and the components of a new secret key, private key, or set of
+	// domain parameters.
 	generate func(asked ck.Template) (ck.Template, error)
-	// derive returns a shared secret of size bytes, or all of it if size is 0. ML-KEM also returns the ciphertext for the other party.
+	// derive returns a shared secret of size bytes, or all of it if size is 0. ML-KEM also returns
+	// the ciphertext for the other party.
 	derive func(m ck.Mechanism, base *Key, size int) (secret, ciphertext []byte, err error)
 }
 
@@ -224,7 +232,8 @@ func Name(number uint64) string {
 	return fmt.Sprintf("%#x", number)
 }
 
-// Number returns the number of the mechanism with this name. The name is a constant of the program: Number panics if there is no such mechanism.
+// Number returns the number of the mechanism with this name. The name is a constant of the program:
+// Number panics if there is no such mechanism.
 func Number(name string) uint64 {
 	return table[slices.IndexFunc(table, func(m Mechanism) bool { return m.Name == name })].Number
 }
@@ -247,8 +256,8 @@ var useFor = map[ck.Function]ck.Attribute{
 	ck.Wrap: ck.CKA_WRAP, ck.Unwrap: ck.CKA_UNWRAP, ck.Derive: ck.CKA_DERIVE,
 }
 
-// Check returns the row of a mechanism. It returns an error unless the mechanism can do f with its parameter, and with a key that has these attributes.
-// Functions without a key ignore key.
+// Check returns the row of a mechanism. It returns an error unless the mechanism can do f with its
+// parameter, and with a key that has these attributes. Functions without a key ignore key.
 func Check(f ck.Function, m ck.Mechanism, key ck.Template) (*Mechanism, error) {
 	row, err := Find(m.Type)
 	switch {

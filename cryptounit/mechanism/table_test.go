@@ -16,7 +16,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// comparisons has the functions that compare mechanisms with another implementation, by a pattern for their names without CKM_ and IBM_.
+// comparisons has the functions that compare mechanisms with another implementation, by a pattern
+// for their names without CKM_ and IBM_.
 var comparisons = map[string]func(*trial){
 	`SHA[\d_]+`:                         compareDigest,
 	`SHA[\d_]+HMAC(_GENERAL)?`:          compareHMAC,
@@ -43,7 +44,8 @@ var comparisons = map[string]func(*trial){
 	`ML_KEM`:                            compareMLKEM,
 }
 
-// TestEveryMechanismAgreesWithAnotherImplementation fails for a new row until a comparison uses each function that the row lists.
+// TestEveryMechanismAgreesWithAnotherImplementation fails for a new row until a comparison uses
+// each function that the row lists.
 func TestEveryMechanismAgreesWithAnotherImplementation(t *testing.T) {
 	patterns := map[string]*regexp.Regexp{}
 	for pattern := range comparisons {
@@ -81,7 +83,8 @@ func (t *trial) note(f ck.Function, m ck.Mechanism, err error) error {
 	return err
 }
 
-// run does f with data. A wrapped or unwrapped key is a generic secret, and the data or the result is its value.
+// run does f with data. A wrapped or unwrapped key is a generic secret, and the data or the result
+// is its value.
 func (t *trial) run(f ck.Function, m ck.Mechanism, k *Key, data []byte) (out []byte, err error) {
 	var key *Key
 	switch {

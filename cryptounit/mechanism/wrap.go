@@ -15,8 +15,8 @@ import (
 	"tumbler/internal/keywrap"
 )
 
-// Wrap encrypts an extractable key with the key-encryption key kek. A secret key is encrypted as its value, and a private key as PKCS #8. Only
-// CKM_IBM_ATTRIBUTEBOUND_WRAP uses mac.
+// Wrap encrypts an extractable key with the key-encryption key kek. A secret key is encrypted as
+// its value, and a private key as PKCS #8. Only CKM_IBM_ATTRIBUTEBOUND_WRAP uses mac.
 func Wrap(m ck.Mechanism, key, kek, mac *Key) ([]byte, error) {
 	if _, err := Check(ck.Wrap, m, kek.attributes); err != nil {
 		return nil, err
@@ -44,7 +44,8 @@ func Wrap(m ck.Mechanism, key, kek, mac *Key) ([]byte, error) {
 	return wrapped, err
 }
 
-// MayUnwrapSlowKey reports whether Unwrap may have to check a private key. That takes as long as an operation with the key, see IsSlow.
+// MayUnwrapSlowKey reports whether Unwrap may have to check a private key. That takes as long as an
+// operation with the key, see IsSlow.
 func MayUnwrapSlowKey(m ck.Mechanism, asked ck.Template) bool {
 	return m.Type == attributeBoundWrap || asked.Class() == ck.CKO_PRIVATE_KEY
 }
@@ -80,9 +81,11 @@ var (
 	errNeedlessMACKey = ck.CKR_ARGUMENTS_BAD.With("only CKM_IBM_ATTRIBUTEBOUND_WRAP takes a MAC key")
 )
 
-// An attribute-bound wrap moves a key together with its attributes, so that nobody can unwrap it with wider ones. It is a seed, followed by the encoded key
-// under AES-256-GCM. With an RSA key-encryption key, the seed is encrypted with OAEP. The key for GCM is HKDF-SHA-256 with the seed as the salt, of the MAC key
-// and, if it is an AES key, the key-encryption key. The format is Tumbler's own: EP11 cannot unwrap it.
+// An attribute-bound wrap moves a key together with its attributes, so that nobody can unwrap it
+// with wider ones. It is a seed, followed by the encoded key under AES-256-GCM. With an RSA
+// key-encryption key, the seed is encrypted with OAEP. The key for GCM is HKDF-SHA-256 with the
+// seed as the salt, of the MAC key and, if it is an AES key, the key-encryption key. The format is
+// Tumbler's own: EP11 cannot unwrap it.
 const (
 	attributeBoundWrap = 0x80020004
 	boundSeedSize      = 32
@@ -90,7 +93,8 @@ const (
 	boundLabel         = "tumbler/v1/attribute-bound-wrap"
 )
 
-// boundCipher returns the cipher of an attribute-bound wrap. Nobody outside a crypto unit knows a secret key with CKA_IBM_ATTRBOUND, and so nobody knows its key.
+// boundCipher returns the cipher of an attribute-bound wrap. Nobody outside a crypto unit knows a
+// secret key with CKA_IBM_ATTRBOUND, and so nobody knows its key.
 func boundCipher(seed []byte, kek, mac *Key, use ck.Attribute) (cipher.AEAD, error) {
 	switch {
 	case mac == nil || mac.attributes.Class() != ck.CKO_SECRET_KEY || len(mac.attributes[ck.CKA_VALUE]) < minBoundMACKey:
@@ -126,7 +130,8 @@ func wrapBound(key, kek, mac *Key) ([]byte, error) {
 	return aead.Seal(seed, nil, key.Encode(), nil), nil
 }
 
-// unwrapBound returns the key with the attributes that it had, and with further restrictions from a template.
+// unwrapBound returns the key with the attributes that it had, and with further restrictions from a
+// template.
 func unwrapBound(wrapped []byte, kek, mac *Key, asked ck.Template) (_ *Key, err error) {
 	private, isRSA := kek.value.(*rsa.PrivateKey)
 	seedSize := boundSeedSize

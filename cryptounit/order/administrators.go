@@ -33,8 +33,9 @@ var (
 	ErrRevocationThresholdZero = errors.New("the revocation threshold is 0")
 )
 
-// SKI is the subject key identifier of an administrator's public key: the SHA-256 of the uncompressed point on P-521 (SEC 1, section
-// 2.3.3). Signatures and people identify an administrator by it.
+// SKI is the subject key identifier of an administrator's public key: the SHA-256 of the
+// uncompressed point on P-521 (SEC 1, section 2.3.3). Signatures and people identify an
+// administrator by it.
 type SKI [32]byte
 
 // String returns 64 hex digits.
@@ -68,7 +69,8 @@ func (a Administrator) PublicKey() (*ecdsa.PublicKey, error) {
 	return key, nil
 }
 
-// SKI returns the identifier of the administrator's key. It returns ErrInvalidAdministrator if the key is no P-521 key.
+// SKI returns the identifier of the administrator's key. It returns ErrInvalidAdministrator if the
+// key is no P-521 key.
 func (a Administrator) SKI() (SKI, error) {
 	key, err := a.PublicKey()
 	if err != nil {
@@ -77,12 +79,12 @@ func (a Administrator) SKI() (SKI, error) {
 	return SKIOf(key)
 }
 
-// Administrators is the list of administrators of a crypto unit, with two thresholds. While both thresholds are 0, the unit is in imprint
-// mode.
+// Administrators is the list of administrators of a crypto unit, with two thresholds. While both
+// thresholds are 0, the unit is in imprint mode.
 type Administrators struct {
 	List []Administrator
-	// SignatureThreshold is how many administrators must sign an order. RevocationThreshold is how many must sign an order that only
-	// removes administrators.
+	// SignatureThreshold is how many administrators must sign an order. RevocationThreshold is how
+	// many must sign an order that only removes administrators.
 	SignatureThreshold  uint32
 	RevocationThreshold uint32
 }
@@ -100,7 +102,8 @@ func (a *Administrators) Find(ski SKI) (Administrator, bool) {
 	return Administrator{}, false
 }
 
-// Check returns an error if a name, a key or a threshold is invalid, or if two administrators have the same key.
+// Check returns an error if a name, a key or a threshold is invalid, or if two administrators have
+// the same key.
 func (a *Administrators) Check() error {
 	if len(a.List) > MaxAdministrators {
 		return fmt.Errorf("%w: %d", ErrTooManyAdministrators, len(a.List))
@@ -132,7 +135,8 @@ func (a *Administrators) Check() error {
 	return nil
 }
 
-// CheckAdministratorName returns an error unless name has 1 to MaxAdministratorName characters and passes label.Check.
+// CheckAdministratorName returns an error unless name has 1 to MaxAdministratorName characters and
+// passes label.Check.
 func CheckAdministratorName(name string) error {
 	if n := utf8.RuneCountInString(name); n == 0 || n > MaxAdministratorName {
 		return fmt.Errorf("the name %q has %d characters, and must have 1 to %d", name, n, MaxAdministratorName)
@@ -143,9 +147,10 @@ func CheckAdministratorName(name string) error {
 	return nil
 }
 
-// thresholdForChange returns how many administrators must sign to replace the list a by next: the revocation threshold to remove
-// administrators, the signature threshold for all other changes, and the higher threshold if next does both. So a low revocation threshold
-// is not enough to add an administrator or to change a threshold.
+// thresholdForChange returns how many administrators must sign to replace the list a by next: the
+// revocation threshold to remove administrators, the signature threshold for all other changes, and
+// the higher threshold if next does both. So a low revocation threshold is not enough to add an
+// administrator or to change a threshold.
 func (a *Administrators) thresholdForChange(next *Administrators) uint32 {
 	removes := slices.ContainsFunc(a.List, func(admin Administrator) bool { return !next.has(admin) })
 	changes := a.SignatureThreshold != next.SignatureThreshold || a.RevocationThreshold != next.RevocationThreshold ||

@@ -17,22 +17,24 @@ const (
 	maxAPIKeyName = 90
 )
 
-// APIKey is an API key that a quorum of administrators orders. It has the role Manager for the whole instance. The workstation of an
-// administrator creates its secret, and nodes see only the hash.
+// APIKey is an API key that a quorum of administrators orders. It has the role Manager for the
+// whole instance. The workstation of an administrator creates its secret, and nodes see only the
+// hash.
 type APIKey struct {
 	ID   ID     // random
 	Hash Digest // SHA-256 of the 32 random bytes in the secret
 	Name string // 2 to 90 characters that pass label.Check
 }
 
-// The secret of an API key consists of secretPrefix and the base64url encoding (RFC 4648, section 5) of the key's id and secretRandom
-// random bytes.
+// The secret of an API key consists of secretPrefix and the base64url encoding (RFC 4648,
+// section 5) of the key's id and secretRandom random bytes.
 const (
 	secretPrefix = "tumbler_"
 	secretRandom = 32
 )
 
-// NewAPIKey creates an API key and its secret. The key contains a simple hash of the secret. That is enough, since the secret is random.
+// NewAPIKey creates an API key and its secret. The key contains a simple hash of the secret. That
+// is enough, since the secret is random.
 func NewAPIKey(name string) (key *APIKey, secret string, err error) {
 	if err := checkAPIKeyName(name); err != nil {
 		return nil, "", err
@@ -45,8 +47,8 @@ func NewAPIKey(name string) (key *APIKey, secret string, err error) {
 	return key, secretPrefix + base64.RawURLEncoding.EncodeToString(append(key.ID[:], random...)), nil
 }
 
-// ParseAPIKeySecret returns the id and the hash of the API key with this secret. It returns false if secret does not have the form that
-// NewAPIKey writes.
+// ParseAPIKeySecret returns the id and the hash of the API key with this secret. It returns false
+// if secret does not have the form that NewAPIKey writes.
 func ParseAPIKeySecret(secret string) (id ID, hash Digest, ok bool) {
 	rest, found := strings.CutPrefix(secret, secretPrefix)
 	raw, err := base64.RawURLEncoding.Strict().DecodeString(rest)

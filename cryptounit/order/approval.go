@@ -28,8 +28,8 @@ func (s Step) String() string {
 	return nameOf(s, "prepare", "generate", "load", "commit", "rewrap", "activate", "clear", "set-immediate", "clear-current", "zeroize")
 }
 
-// Approval is what administrators sign for one step. For commit, activate and set-immediate it names an order and the pattern of its master
-// key. For clear-current and zeroize it names a unit.
+// Approval is what administrators sign for one step. For commit, activate and set-immediate it
+// names an order and the pattern of its master key. For clear-current and zeroize it names a unit.
 type Approval struct {
 	Step        Step
 	Cluster     ID
@@ -37,7 +37,8 @@ type Approval struct {
 	Order       Digest
 	Pattern     masterkey.Pattern
 	Unit        Identity
-	// Generation must be the present generation of the unit's file. The step changes it, so the approval is valid only once.
+	// Generation must be the present generation of the unit's file. The step changes it, so the
+	// approval is valid only once.
 	Generation uint64
 }
 
@@ -52,7 +53,8 @@ type wireApproval struct {
 	Generation  int64
 }
 
-// Encode returns the DER of the approval. It returns ErrMalformed if the approval does not have the fields of its step.
+// Encode returns the DER of the approval. It returns ErrMalformed if the approval does not have the
+// fields of its step.
 func (a *Approval) Encode() ([]byte, error) {
 	if err := a.check(); err != nil {
 		return nil, err
@@ -99,7 +101,8 @@ func DecodeApproval(der []byte) (*Approval, error) {
 	return decoded(r, a)
 }
 
-// Threshold returns how many of the given administrators must sign the approval: one for activate and set-immediate, otherwise a quorum.
+// Threshold returns how many of the given administrators must sign the approval: one for activate
+// and set-immediate, otherwise a quorum.
 func (a *Approval) Threshold(admins *Administrators) uint32 {
 	if a.Step == StepActivate || a.Step == StepSetImmediate {
 		return 1
@@ -118,13 +121,14 @@ func (s *SignedApproval) Sign(by Signer) error {
 	return addSignature(&s.Signatures, by, "approval", s.Approval)
 }
 
-// Signers returns the administrators who have signed so far. It returns an error if a signature is invalid, or if a signer is not on the
-// list.
+// Signers returns the administrators who have signed so far. It returns an error if a signature is
+// invalid, or if a signer is not on the list.
 func (s *SignedApproval) Signers(admins *Administrators) ([]Administrator, error) {
 	return verifySigners(s.Signatures, admins, "approval", s.Approval)
 }
 
-// Verify returns the approval if enough of the given administrators have signed it, and nobody else.
+// Verify returns the approval if enough of the given administrators have signed it, and nobody
+// else.
 func (s *SignedApproval) Verify(admins *Administrators) (*Approval, error) {
 	a, err := DecodeApproval(s.Approval)
 	if err != nil {
@@ -148,8 +152,9 @@ func DecodeSignedApproval(der []byte) (*SignedApproval, error) {
 	return decoded(r, &SignedApproval{document, sigs})
 }
 
-// SignedAdministrators is the first list of administrators of a unit in imprint mode, which is the state of a unit that has no
-// administrators yet. Administrators on the list sign it together with the unit's identity, so the list is valid for that unit only.
+// SignedAdministrators is the first list of administrators of a unit in imprint mode, which is the
+// state of a unit that has no administrators yet. Administrators on the list sign it together with
+// the unit's identity, so the list is valid for that unit only.
 type SignedAdministrators struct {
 	Administrators []byte // as Administrators.Encode returns them
 	Signatures     []Signature
@@ -169,8 +174,8 @@ func (s *SignedAdministrators) SignFor(unit Identity, by Signer) error {
 	return addSignature(&s.Signatures, by, "imprint", document)
 }
 
-// VerifyFor returns the list if a quorum of the administrators on it has signed it for this unit. A list with thresholds of 0, which leaves
-// the unit in imprint mode, needs no signature.
+// VerifyFor returns the list if a quorum of the administrators on it has signed it for this unit. A
+// list with thresholds of 0, which leaves the unit in imprint mode, needs no signature.
 func (s *SignedAdministrators) VerifyFor(unit Identity) (*Administrators, error) {
 	admins, err := DecodeAdministrators(s.Administrators)
 	if err != nil {

@@ -12,7 +12,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestRejectedEncodings reads testdata/refused.txt. Each line has a golden file, an edit of applyEdit, and the expected error text:
+// TestRejectedEncodings reads testdata/refused.txt. Each line has a golden file, an edit of
+// applyEdit, and the expected error text:
 //
 //	golden file | edit [path [argument]] | error text
 func TestRejectedEncodings(t *testing.T) {
@@ -30,7 +31,8 @@ func TestRejectedEncodings(t *testing.T) {
 	}
 }
 
-// TestTruncatedEncodingsAreRejected cuts the encoding of each message at each length, and that of a long message at every seventh.
+// TestTruncatedEncodingsAreRejected cuts the encoding of each message at each length, and that of a
+// long message at every seventh.
 func TestTruncatedEncodingsAreRejected(t *testing.T) {
 	for _, v := range vectors(t) {
 		der := must(v.value.Encode())(t)
@@ -45,8 +47,8 @@ func TestTruncatedEncodingsAreRejected(t *testing.T) {
 	}
 }
 
-// TestEveryFormatRejectsNonCanonicalDER adds bytes at the end of each message, encodes lengths with too many bytes, and exceeds the maximum
-// size.
+// TestEveryFormatRejectsNonCanonicalDER adds bytes at the end of each message, encodes lengths with
+// too many bytes, and exceeds the maximum size.
 func TestEveryFormatRejectsNonCanonicalDER(t *testing.T) {
 	for _, v := range vectors(t) {
 		der := must(v.value.Encode())(t)
@@ -139,7 +141,8 @@ func rejectedEncodings(t testing.TB) (all []rejectedEncoding) {
 	return all
 }
 
-// formatOf returns the format of a golden file: the longest name of a format with which the name of the file begins.
+// formatOf returns the format of a golden file: the longest name of a format with which the name of
+// the file begins.
 func formatOf(t testing.TB, vector string) (format string) {
 	t.Helper()
 	for f := range decoders() {

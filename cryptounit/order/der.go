@@ -17,7 +17,8 @@ const formatVersion = 1
 // MaxEncoded is the largest size of an encoded message, in bytes.
 const MaxEncoded = 1 << 20
 
-// ErrMalformed is returned by every Decode function for input that is not exactly what Encode writes.
+// ErrMalformed is returned by every Decode function for input that is not exactly what Encode
+// writes.
 var ErrMalformed = errors.New("malformed encoding")
 
 func malformed(format string, args ...any) error {
@@ -34,8 +35,8 @@ func CheckFormat(der []byte) error {
 	return nil
 }
 
-// signedBytes returns the bytes that a signature covers. They begin with the domain, which is the kind of message, so that a signature for
-// one kind is never valid for another.
+// signedBytes returns the bytes that a signature covers. They begin with the domain, which is the
+// kind of message, so that a signature for one kind is never valid for another.
 func signedBytes(domain string, der []byte) []byte {
 	return append([]byte("tumbler/v1/"+domain+"\x00"), der...)
 }
@@ -57,8 +58,8 @@ func encode(wire any) ([]byte, error) {
 	return der, nil
 }
 
-// wireReader converts the fields of a decoded wire struct. It keeps the first error. So a Decode function can read all fields, and then
-// calls decoded, which returns that error.
+// wireReader converts the fields of a decoded wire struct. It keeps the first error. So a Decode
+// function can read all fields, and then calls decoded, which returns that error.
 type wireReader struct {
 	what string // kind of the message, for errors
 	der  []byte
@@ -80,8 +81,8 @@ func decode(der []byte, wire any, what string) *wireReader {
 
 type encoder interface{ Encode() ([]byte, error) }
 
-// decoded returns v, the decoded message. It returns an error if a field was wrong, or if v does not encode to the bytes from which it was
-// decoded.
+// decoded returns v, the decoded message. It returns an error if a field was wrong, or if v does
+// not encode to the bytes from which it was decoded.
 func decoded[T encoder](r *wireReader, v T) (T, error) {
 	if r.err == nil {
 		verifyOnce("canonical "+r.what, func() bool { r.err = r.checkCanonical(v); return r.err == nil }, r.der)
@@ -108,7 +109,8 @@ func (r *wireReader) checkCanonical(v encoder) error {
 	return nil
 }
 
-// decodeAll decodes a list of messages. It returns nil if one of them is invalid, and r keeps the error.
+// decodeAll decodes a list of messages. It returns nil if one of them is invalid, and r keeps the
+// error.
 func decodeAll[T any](r *wireReader, ders [][]byte, decode func([]byte) (*T, error)) (all []T) {
 	for _, der := range ders {
 		v, err := decode(der)
@@ -192,9 +194,9 @@ func (r *wireReader) enum(v int64, most uint8, field string) uint8 {
 	return uint8(v)
 }
 
-// verifiedCache remembers successful checks. The keys of good are SHA-256 sums of everything that a check depends on. A unit verifies the
-// evidence of an order again at each step, and verifying one signature on P-521 takes most of a millisecond. When the cache is full, it is
-// emptied.
+// verifiedCache remembers successful checks. The keys of good are SHA-256 sums of everything that a
+// check depends on. A unit verifies the evidence of an order again at each step, and verifying one
+// signature on P-521 takes most of a millisecond. When the cache is full, it is emptied.
 var verifiedCache = struct {
 	sync.Mutex
 	good map[[sha256.Size]byte]struct{}
@@ -203,8 +205,8 @@ var verifiedCache = struct {
 // maxVerifiedCache is how many entries the cache may have. Each needs 32 bytes.
 const maxVerifiedCache = 16384
 
-// verifyOnce returns the result of verify. After a call that returned true, it does not call verify again for the same what and parts. So
-// the result must depend on nothing else.
+// verifyOnce returns the result of verify. After a call that returned true, it does not call verify
+// again for the same what and parts. So the result must depend on nothing else.
 func verifyOnce(what string, verify func() bool, parts ...[]byte) bool {
 	h := sha256.New()
 	for _, part := range append([][]byte{[]byte(what)}, parts...) {

@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// TestVerifyOnce checks that verifyOnce remembers only successful results, and only for exactly the same parts.
+// TestVerifyOnce checks that verifyOnce remembers only successful results, and only for exactly the
+// same parts.
 func TestVerifyOnce(t *testing.T) {
 	var key, message, signature [32]byte
 	rand.Read(key[:])

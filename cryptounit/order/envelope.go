@@ -11,22 +11,25 @@ import (
 // MaxSealed is the largest size of Envelope.Sealed, in bytes.
 const MaxSealed = 4096
 
-// Envelope carries a master key or a key part to one crypto unit. The key is encrypted to the importer key that the unit made for one
-// order. A key part is one of two or three values that are combined into a master key. The person who brings it is its custodian.
+// Envelope carries a master key or a key part to one crypto unit. The key is encrypted to the
+// importer key that the unit made for one order. A key part is one of two or three values that are
+// combined into a master key. The person who brings it is its custodian.
 type Envelope struct {
 	Suite Suite
 	Order Digest
 	Unit  uint32 // number of the unit that can decrypt the key
 	Part  uint32 // number of the key part, or 0 for a master key
-	// Source is the identity of the unit that encrypted the master key, or the SKI of the administrator who encrypted the key part.
+	// Source is the identity of the unit that encrypted the master key, or the SKI of the
+	// administrator who encrypted the key part.
 	Source [32]byte
 	// Sealed is the encrypted key, with the encapsulated key if the suite has one.
 	Sealed []byte
-	// Signature covers Suite, Unit, Sealed, Retired and the context (see EnvelopeContext). It is an Ed25519 signature of the unit in Source, or an
-	// encoded Signature of the administrator in Source.
+	// Signature covers Suite, Unit, Sealed, Retired and the context (see EnvelopeContext). It is an
+	// Ed25519 signature of the unit in Source, or an encoded Signature of the administrator in
+	// Source.
 	Signature []byte
-	// Retired has the keys of Order.RetiredFor, one after the other, encrypted with HPKE to the same
-	// importer key (see RetiredInfo). It is empty if the unit gets none.
+	// Retired has the keys of Order.RetiredFor, one after the other, encrypted with HPKE to the
+	// same importer key (see RetiredInfo). It is empty if the unit gets none.
 	Retired []byte
 }
 
@@ -51,7 +54,8 @@ type wireContext struct {
 	Part        int64
 }
 
-// Info returns the SHA-256 of the context. HPKE gets it as info (RFC 9180, section 5.1), and the signature of every envelope covers it.
+// Info returns the SHA-256 of the context. HPKE gets it as info (RFC 9180, section 5.1), and the
+// signature of every envelope covers it.
 func (c *EnvelopeContext) Info() ([]byte, error) {
 	der, err := encode(wireContext{c.Cluster[:], c.Order[:], c.Source[:], c.Target[:], c.ImporterKey, emptyIfZero(c.Pattern[:]), int64(c.Part)})
 	if err != nil {
@@ -87,7 +91,8 @@ func (e *Envelope) body(info []byte) ([]byte, error) {
 	return encode(wireEnvelopeBody{info, int64(e.Suite), int64(e.Unit), e.Sealed, e.Retired})
 }
 
-// SignAsUnit signs the envelope of a master key. sign must return the Ed25519 signature of the unit that e.Source names.
+// SignAsUnit signs the envelope of a master key. sign must return the Ed25519 signature of the unit
+// that e.Source names.
 func (e *Envelope) SignAsUnit(info []byte, sign func(message []byte) []byte) error {
 	body, err := e.body(info)
 	if err != nil {
@@ -123,7 +128,8 @@ func (e *Envelope) SignAsAdministrator(info []byte, by Signer) error {
 	return err
 }
 
-// VerifyAdministratorSignature returns an error unless the administrator that e.Source names is on the list and signed the envelope.
+// VerifyAdministratorSignature returns an error unless the administrator that e.Source names is on
+// the list and signed the envelope.
 func (e *Envelope) VerifyAdministratorSignature(info []byte, admins *Administrators) error {
 	body, err := e.body(info)
 	if err != nil {
@@ -173,21 +179,23 @@ func (e *Envelope) Digest() (Digest, error) {
 	return digestOf("envelope", der), nil
 }
 
-// Suite is the way in which a key is encrypted to an importer key. Smart cards do not know HPKE, so key parts on cards need SuiteRSA or
-// SuiteECDH. A quantum computer could break these two suites. They also do not bind a key part to its context: only the custodian's
-// signature does.
+// Suite is the way in which a key is encrypted to an importer key. Smart cards do not know HPKE, so
+// key parts on cards need SuiteRSA or SuiteECDH. A quantum computer could break these two suites.
+// They also do not bind a key part to its context: only the custodian's signature does.
 type Suite uint8
 
 // Values of Suite.
 const (
-	// SuiteHPKE is HPKE (RFC 9180) in base mode with ML-KEM-768 + X25519, HKDF-SHA256 and AES-256-GCM.
+	// SuiteHPKE is HPKE (RFC 9180) in base mode with ML-KEM-768 + X25519, HKDF-SHA256 and
+	// AES-256-GCM.
 	SuiteHPKE Suite = 1
-	// SuiteRSA is RSAES-OAEP (RFC 8017) with RSA-4096, SHA-1, MGF1 with SHA-1 and no label (CKM_RSA_PKCS_OAEP in PKCS #11). The importer
-	// key is the modulus. The exponent is 65537.
+	// SuiteRSA is RSAES-OAEP (RFC 8017) with RSA-4096, SHA-1, MGF1 with SHA-1 and no label
+	// (CKM_RSA_PKCS_OAEP in PKCS #11). The importer key is the modulus. The exponent is 65537.
 	SuiteRSA Suite = 2
-	// SuiteECDH is ECDH on P-521, for which the sender makes a new key for each part. The last 32 bytes of the shared secret
-	// (CKM_ECDH1_DERIVE with CKD_NULL in PKCS #11) are an AES-256 key that wraps the part (RFC 3394 or RFC 5649). The importer key is an
-	// uncompressed point. Envelope.Sealed consists of the sender's point and the wrapped part.
+	// SuiteECDH is ECDH on P-521, for which the sender makes a new key for each part. The last 32
+	// bytes of the shared secret (CKM_ECDH1_DERIVE with CKD_NULL in PKCS #11) are an AES-256 key
+	// that wraps the part (RFC 3394 or RFC 5649). The importer key is an uncompressed point.
+	// Envelope.Sealed consists of the sender's point and the wrapped part.
 	SuiteECDH Suite = 3
 )
 

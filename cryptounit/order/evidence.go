@@ -14,11 +14,12 @@ var (
 	ErrForeignEvidence        = errors.New("the evidence contains a message about another order, cluster or unit")
 )
 
-// Evidence is an order with all messages about it. Crypto units check it before each step. When the order is complete, its evidence is the
-// receipt for auditors.
+// Evidence is an order with all messages about it. Crypto units check it before each step. When the
+// order is complete, its evidence is the receipt for auditors.
 type Evidence struct {
 	Order SignedOrder
-	// Administrators is the list of the administrators who signed the order, as Administrators.Encode returns it.
+	// Administrators is the list of the administrators who signed the order, as
+	// Administrators.Encode returns it.
 	Administrators []byte
 	Statements     []SignedStatement
 	Approvals      []SignedApproval
@@ -26,19 +27,22 @@ type Evidence struct {
 	Cancel *SignedOrder
 	// Quarantines are the orders that quarantine blobs during this order.
 	Quarantines []SignedOrder
-	// LastBlob is the highest blob number, and KeyCounts the number of blobs of each class, when the rewrap started.
+	// LastBlob is the highest blob number, and KeyCounts the number of blobs of each class, when
+	// the rewrap started.
 	LastBlob  uint64
 	KeyCounts Counts
 }
 
-// DecodedEvidence is Evidence after decoding. Its signatures are verified only if the evidence comes from Evidence.Verify.
+// DecodedEvidence is Evidence after decoding. Its signatures are verified only if the evidence
+// comes from Evidence.Verify.
 type DecodedEvidence struct {
 	Order      *Order
 	Digest     Digest // digest of the order
 	Statements []*Statement
 	Approvals  []*Approval
 	Cancel     *Order
-	// Quarantined is the number of quarantined blobs of each class. A blob that two orders name counts once.
+	// Quarantined is the number of quarantined blobs of each class. A blob that two orders name
+	// counts once.
 	Quarantined Counts
 	LastBlob    uint64
 	KeyCounts   Counts
@@ -46,8 +50,9 @@ type DecodedEvidence struct {
 	quarantinedBlobs map[uint64]bool // numbers of the quarantined blobs
 }
 
-// Decode decodes the evidence, but verifies no signature. Only the replicated state uses it: the leader verifies the signatures before a
-// message enters the log, and each crypto unit verifies them before it acts.
+// Decode decodes the evidence, but verifies no signature. Only the replicated state uses it: the
+// leader verifies the signatures before a message enters the log, and each crypto unit verifies
+// them before it acts.
 func (e *Evidence) Decode() (*DecodedEvidence, error) {
 	return e.decodeWith(
 		func(s *SignedOrder) (*Order, error) { return s.Decode() },
@@ -56,8 +61,8 @@ func (e *Evidence) Decode() (*DecodedEvidence, error) {
 	)
 }
 
-// Verify decodes the evidence and verifies every signature. Administrators must be on the list admins, which the caller trusts. Units must
-// have the identities that the order names.
+// Verify decodes the evidence and verifies every signature. Administrators must be on the list
+// admins, which the caller trusts. Units must have the identities that the order names.
 func (e *Evidence) Verify(admins *Administrators) (*DecodedEvidence, error) {
 	return e.decodeWith(
 		func(s *SignedOrder) (*Order, error) { return s.Verify(admins) },
@@ -66,7 +71,8 @@ func (e *Evidence) Verify(admins *Administrators) (*DecodedEvidence, error) {
 	)
 }
 
-// decodeWith decodes each message of the evidence with one of the three functions, and checks that the messages belong together.
+// decodeWith decodes each message of the evidence with one of the three functions, and checks that
+// the messages belong together.
 func (e *Evidence) decodeWith(
 	readOrder func(*SignedOrder) (*Order, error),
 	readStatement func(*SignedStatement, Identity) (*Statement, error),
@@ -126,8 +132,8 @@ func errUnitNotInOrder(s *Statement) error {
 	return fmt.Errorf("%w: there is a statement of unit %d, which the order does not name", ErrForeignEvidence, s.Unit)
 }
 
-// AddStatement adds a statement. It returns ErrForeignEvidence if the statement is not about this order, or has an importer key of another
-// suite than the order.
+// AddStatement adds a statement. It returns ErrForeignEvidence if the statement is not about this
+// order, or has an importer key of another suite than the order.
 func (r *DecodedEvidence) AddStatement(s *Statement) error {
 	if s.Order != r.Digest || s.Cluster != r.Order.Cluster || s.Incarnation != r.Order.Incarnation {
 		return fmt.Errorf("%w: the statement %v of unit %d is about order %v", ErrForeignEvidence, s.Kind, s.Unit, s.Order)
@@ -142,7 +148,8 @@ func (r *DecodedEvidence) AddStatement(s *Statement) error {
 	return nil
 }
 
-// AddApproval adds an approval. It returns ErrForeignEvidence if the approval is not about this order.
+// AddApproval adds an approval. It returns ErrForeignEvidence if the approval is not about this
+// order.
 func (r *DecodedEvidence) AddApproval(a *Approval) error {
 	if a.Order != r.Digest || a.Cluster != r.Order.Cluster || a.Incarnation != r.Order.Incarnation {
 		return fmt.Errorf("%w: the approval of %v is about order %v", ErrForeignEvidence, a.Step, a.Order)
@@ -151,7 +158,8 @@ func (r *DecodedEvidence) AddApproval(a *Approval) error {
 	return nil
 }
 
-// AddQuarantine adds an order that quarantines blobs. It returns ErrForeignEvidence if that order does not name this one.
+// AddQuarantine adds an order that quarantines blobs. It returns ErrForeignEvidence if that order
+// does not name this one.
 func (r *DecodedEvidence) AddQuarantine(q *Order) error {
 	if q.Kind != Quarantine || q.Subject.Order != r.Digest || q.Cluster != r.Order.Cluster || q.Incarnation != r.Order.Incarnation {
 		return fmt.Errorf("%w: order %d (%v) does not quarantine blobs of this order", ErrForeignEvidence, q.Number, q.Kind)
@@ -168,8 +176,8 @@ func (r *DecodedEvidence) AddQuarantine(q *Order) error {
 	return nil
 }
 
-// SetCancel sets the order that ends this one. It returns ErrForeignEvidence unless that is a cancel that names this order, or a restore of
-// its instance.
+// SetCancel sets the order that ends this one. It returns ErrForeignEvidence unless that is a
+// cancel that names this order, or a restore of its instance.
 func (r *DecodedEvidence) SetCancel(cancel *Order) error {
 	ends := cancel.Kind == Cancel && cancel.Subject.Order == r.Digest && cancel.Subject.OrderNumber == r.Order.Number ||
 		cancel.Kind == Restore
@@ -200,9 +208,10 @@ func (r *DecodedEvidence) LatestApproval(step Step) *Approval {
 	return nil
 }
 
-// Pattern returns the verification pattern of the order's master key. It returns an error if no statement names a pattern yet. It returns
-// ErrConflictingPatterns if two statements name different patterns, or if a Recover names another one than the statements, and
-// ErrSameAsCurrent if a rotation would not change the master key.
+// Pattern returns the verification pattern of the order's master key. It returns an error if no
+// statement names a pattern yet. It returns ErrConflictingPatterns if two statements name different
+// patterns, or if a Recover names another one than the statements, and ErrSameAsCurrent if a
+// rotation would not change the master key.
 func (r *DecodedEvidence) Pattern() (masterkey.Pattern, error) {
 	var p masterkey.Pattern
 	for _, s := range r.Statements {

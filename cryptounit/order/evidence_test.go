@@ -17,7 +17,8 @@ func newSignedStatementWith(t testing.TB, kind order.StatementKind, unit uint32,
 	return *newSignedStatement(t, s)
 }
 
-// completeEvidence returns the receipt of a rotation of 3,000 blobs in three partitions. Two blobs are quarantined.
+// completeEvidence returns the receipt of a rotation of 3,000 blobs in three partitions. Two blobs
+// are quarantined.
 func completeEvidence(t testing.TB) *order.Evidence {
 	t.Helper()
 	admins := people(t)
@@ -50,7 +51,8 @@ func completeEvidence(t testing.TB) *order.Evidence {
 	return e
 }
 
-// cancelledEvidence returns the receipt of a rotation that was cancelled while units loaded the master key.
+// cancelledEvidence returns the receipt of a rotation that was cancelled while units loaded the
+// master key.
 func cancelledEvidence(t testing.TB) *order.Evidence {
 	t.Helper()
 	e := completeEvidence(t)
@@ -75,8 +77,8 @@ func TestEvidenceSatisfiesEveryStep(t *testing.T) {
 	}
 }
 
-// TestVerifyRejectsForgedEvidence forges one message of the evidence. Decode verifies no signatures, so it finds only some of the
-// forgeries.
+// TestVerifyRejectsForgedEvidence forges one message of the evidence. Decode verifies no
+// signatures, so it finds only some of the forgeries.
 func TestVerifyRejectsForgedEvidence(t *testing.T) {
 	admins := people(t)
 	for _, forgery := range []struct {

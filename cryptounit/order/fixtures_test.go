@@ -17,8 +17,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// The tests use units 1 to 3, which are operational, units 4 and 5, which are recovery units, and four administrators. All keys are fixed,
-// so that the golden files do not change.
+// The tests use units 1 to 3, which are operational, units 4 and 5, which are recovery units, and
+// four administrators. All keys are fixed, so that the golden files do not change.
 var (
 	cluster  = order.ID{0xc1, 15: 0x01}
 	instance = order.ID{0x1a, 15: 0x02}
@@ -62,10 +62,12 @@ func units(numbers ...uint32) []order.UnitRef {
 	return refs
 }
 
-// keys has the key of each person by name. The keys are made only once, since P-521 is slow under the race detector.
+// keys has the key of each person by name. The keys are made only once, since P-521 is slow under
+// the race detector.
 var keys sync.Map
 
-// person is an administrator whose key is derived from the name. Signatures are deterministic (RFC 6979).
+// person is an administrator whose key is derived from the name. Signatures are deterministic (RFC
+// 6979).
 type person struct {
 	name string
 	key  *ecdsa.PrivateKey
@@ -112,7 +114,8 @@ func people(t testing.TB) []person {
 	return []person{newPerson(t, "Ada"), newPerson(t, "Blaise"), newPerson(t, "Charles"), newPerson(t, "Dénes")}
 }
 
-// newAdministrators returns a list of the first n people, with a signature and a revocation threshold.
+// newAdministrators returns a list of the first n people, with a signature and a revocation
+// threshold.
 func newAdministrators(t testing.TB, n int, signature, revocation uint32) *order.Administrators {
 	t.Helper()
 	list := &order.Administrators{SignatureThreshold: signature, RevocationThreshold: revocation}
@@ -312,7 +315,8 @@ func newPartContext(t testing.TB) *order.EnvelopeContext {
 	return c
 }
 
-// newPart returns the envelope with which the first administrator sends part 1 of a master key to unit 2.
+// newPart returns the envelope with which the first administrator sends part 1 of a master key to
+// unit 2.
 func newPart(t testing.TB) *order.Envelope {
 	t.Helper()
 	e := newEnvelope(t)
@@ -323,7 +327,8 @@ func newPart(t testing.TB) *order.Envelope {
 	return e
 }
 
-// newPartReply returns the reply of unit 3 to the custodian of part 1. The unit also has part 3, and waits for part 2.
+// newPartReply returns the reply of unit 3 to the custodian of part 1. The unit also has part 3,
+// and waits for part 2.
 func newPartReply(t testing.TB) *order.PartReply {
 	t.Helper()
 	return &order.PartReply{Cluster: cluster, Incarnation: 1, Order: rotateDigest(t), Unit: 3, Part: 1, Pattern: keyB, Waiting: []uint32{1, 3}}

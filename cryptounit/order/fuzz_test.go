@@ -10,8 +10,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// Each fuzz test below checks that every message that a decoder accepts is encoded to the same bytes. It starts from the golden files and
-// the rejected encodings.
+// Each fuzz test below checks that every message that a decoder accepts is encoded to the same
+// bytes. It starts from the golden files and the rejected encodings.
 
 func FuzzOrder(f *testing.F)           { fuzz(f, "order") }
 func FuzzSignedOrder(f *testing.F)     { fuzz(f, "signed-order") }
@@ -83,7 +83,8 @@ func FuzzSecret(f *testing.F) {
 	})
 }
 
-// FuzzText checks that an identifier which was parsed is printed as the same text, except for upper case.
+// FuzzText checks that an identifier which was parsed is printed as the same text, except for upper
+// case.
 func FuzzText(f *testing.F) {
 	f.Add("c1000000-0000-0000-0000-000000000001")
 	f.Add("C1000000-0000-0000-0000-00000000000A")

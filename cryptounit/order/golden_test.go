@@ -51,7 +51,8 @@ func decoders() map[string]decoder {
 	}
 }
 
-// vector is a message with a golden file. If digest is not nil, the file also has the digest of the message.
+// vector is a message with a golden file. If digest is not nil, the file also has the digest of the
+// message.
 type vector struct {
 	format string // name of the decoder
 	name   string // tells apart the messages of one format
@@ -121,7 +122,8 @@ func vectors(t testing.TB) []vector {
 	return vs
 }
 
-// TestGoldenVectors checks the bytes of every message. They must not change, since people and units have signed them.
+// TestGoldenVectors checks the bytes of every message. They must not change, since people and units
+// have signed them.
 func TestGoldenVectors(t *testing.T) {
 	files := map[string]bool{}
 	for _, v := range vectors(t) {
@@ -157,8 +159,8 @@ func TestGoldenVectors(t *testing.T) {
 	}
 }
 
-// TestGoldenSignedBytes checks bytes that are signed, but are not a message: the info of envelopes, and the signatures of envelopes and of
-// first lists of administrators.
+// TestGoldenSignedBytes checks bytes that are signed, but are not a message: the info of envelopes,
+// and the signatures of envelopes and of first lists of administrators.
 func TestGoldenSignedBytes(t *testing.T) {
 	admins := people(t)
 	first := &order.SignedAdministrators{Administrators: must(newAdministrators(t, 3, 2, 2).Encode())(t)}
@@ -183,7 +185,8 @@ func TestGoldenSignedBytes(t *testing.T) {
 	golden(t, "signed-bytes.golden", b.String())
 }
 
-// TestGoldenSignaturesVerify verifies the signatures in the golden files, as an auditor verifies an old receipt.
+// TestGoldenSignaturesVerify verifies the signatures in the golden files, as an auditor verifies an
+// old receipt.
 func TestGoldenSignaturesVerify(t *testing.T) {
 	list := newAdministrators(t, 3, 2, 2)
 	signed := must(order.DecodeSignedOrder(readGolden(t, "signed-order-rotate")))(t)
@@ -259,7 +262,8 @@ func hexLines(b []byte) string {
 	return s.String()
 }
 
-// emptyAsNil prints a message. It prints an empty slice like a nil one, since decoding does not tell them apart.
+// emptyAsNil prints a message. It prints an empty slice like a nil one, since decoding does not
+// tell them apart.
 func emptyAsNil(v any) string {
 	switch x := v.(type) {
 	case *order.Statement:

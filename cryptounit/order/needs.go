@@ -8,7 +8,8 @@ import (
 	"strings"
 )
 
-// Errors of Needs. ErrMissingEvidence means that the step waits for statements or for an approval, see MissingEvidenceError.
+// Errors of Needs. ErrMissingEvidence means that the step waits for statements or for an approval,
+// see MissingEvidenceError.
 var (
 	ErrUnitNotNamed        = errors.New("the order does not name this unit for this step")
 	ErrWrongKind           = errors.New("this order does not have this step")
@@ -27,7 +28,8 @@ type MissingEvidenceError struct {
 	Statement StatementKind
 	// Units are the numbers of the units that have not made the statement, in ascending order.
 	Units []uint32
-	// Partitions are the indices of the partitions that are not verified. They are set only if Statement is Verified.
+	// Partitions are the indices of the partitions that are not verified. They are set only if
+	// Statement is Verified.
 	Partitions []uint32
 }
 
@@ -45,8 +47,9 @@ func (e *MissingEvidenceError) Error() string {
 // Unwrap returns ErrMissingEvidence.
 func (e *MissingEvidenceError) Unwrap() error { return ErrMissingEvidence }
 
-// Needs returns nil if the evidence is enough for a unit to take a step. With unit 0 it returns nil if all units can take the step. A unit
-// calls Needs with verified evidence. Afterwards it checks what only the unit knows, such as its registers.
+// Needs returns nil if the evidence is enough for a unit to take a step. With unit 0 it returns nil
+// if all units can take the step. A unit calls Needs with verified evidence. Afterwards it checks
+// what only the unit knows, such as its registers.
 func Needs(step Step, unit uint32, r *DecodedEvidence) error {
 	o := r.Order
 	wrongKind := func(why string) error {
@@ -114,8 +117,9 @@ func Needs(step Step, unit uint32, r *DecodedEvidence) error {
 	return fmt.Errorf("%w: step %d", ErrWrongKind, step)
 }
 
-// checkApproval returns an error if the step needs an approval, and the evidence has no approval of the step for the order's master key.
-// Approvals for other master keys do not matter, since one administrator alone can sign them for StepActivate.
+// checkApproval returns an error if the step needs an approval, and the evidence has no approval of
+// the step for the order's master key. Approvals for other master keys do not matter, since one
+// administrator alone can sign them for StepActivate.
 func (r *DecodedEvidence) checkApproval(step Step, mode ApprovalMode) error {
 	if mode != NeedsApproval {
 		return nil
@@ -133,8 +137,9 @@ func (r *DecodedEvidence) checkApproval(step Step, mode ApprovalMode) error {
 	return &MissingEvidenceError{Step: step}
 }
 
-// checkVerified returns an error unless every partition of a rotation is verified. The verified and the quarantined blobs together must be
-// as many as the state counted when the rewrap began. For each partition, only the statement with the highest pass counts.
+// checkVerified returns an error unless every partition of a rotation is verified. The verified and
+// the quarantined blobs together must be as many as the state counted when the rewrap began. For
+// each partition, only the statement with the highest pass counts.
 func (r *DecodedEvidence) checkVerified() error {
 	if r.Order.Kind != Rotate {
 		return nil
@@ -171,10 +176,11 @@ func (r *DecodedEvidence) checkVerified() error {
 	return nil
 }
 
-// A rewrap divides the blobs into partitions, which are ranges of blob numbers. Signed messages name a partition by its index and the last
-// blob number, so the way of dividing never changes.
+// A rewrap divides the blobs into partitions, which are ranges of blob numbers. Signed messages
+// name a partition by its index and the last blob number, so the way of dividing never changes.
 const (
-	// BlobsPerPartition is the largest number of blobs in a partition. Only if there are MaxPartitions partitions, each may have more blobs.
+	// BlobsPerPartition is the largest number of blobs in a partition. Only if there are
+	// MaxPartitions partitions, each may have more blobs.
 	BlobsPerPartition = 1024
 	MaxPartitions     = 64
 )
@@ -188,8 +194,9 @@ func PartitionCount(last uint64) uint32 {
 	return uint32(min(n, MaxPartitions))
 }
 
-// PartitionRange returns the first and the last blob number of a partition. partition is its index, from 0. The ranges have no gaps, and
-// their lengths differ by at most one. PartitionRange returns false if the partition does not exist.
+// PartitionRange returns the first and the last blob number of a partition. partition is its index,
+// from 0. The ranges have no gaps, and their lengths differ by at most one. PartitionRange returns
+// false if the partition does not exist.
 func PartitionRange(last uint64, partition uint32) (from, to uint64, ok bool) {
 	n := uint64(PartitionCount(last))
 	p := uint64(partition)

@@ -43,7 +43,8 @@ func errorsByWord() map[string]error {
 	}
 }
 
-// TestNeedsScenarios reads testdata/needs.txt. Each line has an order, the evidence, a step, and the expected result of Needs.
+// TestNeedsScenarios reads testdata/needs.txt. Each line has an order, the evidence, a step, and
+// the expected result of Needs.
 func TestNeedsScenarios(t *testing.T) {
 	file, err := os.Open("testdata/needs.txt")
 	if err != nil {
@@ -112,7 +113,8 @@ func stepOf(t testing.TB, word string) order.Step {
 	return 0
 }
 
-// outcome returns the result of Needs in the words of testdata/needs.txt: "ok", "waits …" or "refused …".
+// outcome returns the result of Needs in the words of testdata/needs.txt: "ok", "waits …" or
+// "refused …".
 func outcome(err error) string {
 	var missing *order.MissingEvidenceError
 	switch {
@@ -139,7 +141,8 @@ func joinNumbers(ns []uint32) string {
 	return strings.Trim(strings.ReplaceAll(fmt.Sprint(ns), " ", ","), "[]")
 }
 
-// addFact adds one fact to the evidence. words are those of testdata/needs.txt, such as "loaded 2 B".
+// addFact adds one fact to the evidence. words are those of testdata/needs.txt, such as "loaded 2
+// B".
 func addFact(t testing.TB, r *order.DecodedEvidence, words []string) {
 	t.Helper()
 	if len(words) == 0 {
@@ -270,7 +273,8 @@ func facts() map[string][]string {
 	}
 }
 
-// TestNeedsWithoutEachFact leaves out one fact of a complete run at a time, and compares the result of each step with a golden file.
+// TestNeedsWithoutEachFact leaves out one fact of a complete run at a time, and compares the result
+// of each step with a golden file.
 func TestNeedsWithoutEachFact(t *testing.T) {
 	var b strings.Builder
 	for _, name := range []string{"init", "init-parts", "init-single", "rotate", "rotate-held", "rotate-asked", "rotate-parts", "recover", "enroll", "cancel"} {
@@ -379,7 +383,8 @@ func TestKeyPartsNeedApprovals(t *testing.T) {
 	}
 }
 
-// TestPartitionsCoverEveryBlob checks that partitions have no gaps, and that their lengths differ by at most one.
+// TestPartitionsCoverEveryBlob checks that partitions have no gaps, and that their lengths differ
+// by at most one.
 func TestPartitionsCoverEveryBlob(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		last := rapid.OneOf(rapid.Uint64Range(0, 5000), rapid.Uint64Range(60_000, 70_000), rapid.Uint64()).Draw(t, "last")
@@ -407,7 +412,8 @@ func TestPartitionsCoverEveryBlob(t *testing.T) {
 	})
 }
 
-// TestPartitionRangesDoNotChange checks some ranges. They must not change, since signed statements name partitions.
+// TestPartitionRangesDoNotChange checks some ranges. They must not change, since signed statements
+// name partitions.
 func TestPartitionRangesDoNotChange(t *testing.T) {
 	for _, c := range []struct {
 		last      uint64

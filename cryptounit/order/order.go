@@ -32,7 +32,8 @@ func (k Kind) String() string {
 		"standing", "end-standing")
 }
 
-// StaysOpen reports whether orders of this kind have several steps. An order of another kind is complete as soon as it is accepted.
+// StaysOpen reports whether orders of this kind have several steps. An order of another kind is
+// complete as soon as it is accepted.
 func (k Kind) StaysOpen() bool { return k == Init || k == Rotate || k == Recover }
 
 // Policy says what programs may do during a rotation.
@@ -64,14 +65,15 @@ type RetiredKeyPolicy uint8
 const (
 	Keep    RetiredKeyPolicy = 1
 	Destroy RetiredKeyPolicy = 2
-	// AfterBreakIn is Destroy for a master key that an intruder may know. The rotation also ends all
-	// tokens, sessions and logins, and replaces the key that authenticates records.
+	// AfterBreakIn is Destroy for a master key that an intruder may know. The rotation also ends
+	// all tokens, sessions and logins, and replaces the key that authenticates records.
 	AfterBreakIn RetiredKeyPolicy = 3
 )
 
 func (r RetiredKeyPolicy) String() string { return nameOf(r, "keep", "destroy", "after-break-in") }
 
-// UnitRef names a crypto unit in an order by its number. The role and the identity must be those of the unit.
+// UnitRef names a crypto unit in an order by its number. The role and the identity must be those of
+// the unit.
 type UnitRef struct {
 	Number   uint32
 	Role     Role
@@ -85,12 +87,15 @@ type BlobRef struct {
 	Digest Digest
 }
 
-// Subject has the fields of an order that only some kinds have. The table subjectFields lists them for each kind.
+// Subject has the fields of an order that only some kinds have. The table subjectFields lists them
+// for each kind.
 type Subject struct {
-	// Order and OrderNumber are the digest and the number of the order that is cancelled or ended, or whose blobs are quarantined.
+	// Order and OrderNumber are the digest and the number of the order that is cancelled or ended,
+	// or whose blobs are quarantined.
 	Order       Digest
 	OrderNumber uint64
-	// Units are the units that are enrolled or unenrolled, that get the master key, or the one unit that continues after a restore.
+	// Units are the units that are enrolled or unenrolled, that get the master key, or the one unit
+	// that continues after a restore.
 	Units []UnitRef
 	// Pattern names the master key that is recovered or destroyed.
 	Pattern masterkey.Pattern
@@ -98,7 +103,8 @@ type Subject struct {
 	Administrators []byte
 	// Blobs are the blobs to quarantine, in ascending order of their numbers.
 	Blobs []BlobRef
-	// Backup is the digest of the backup that is restored, and Incarnation the new incarnation of the cluster.
+	// Backup is the digest of the backup that is restored, and Incarnation the new incarnation of
+	// the cluster.
 	Backup      Digest
 	Incarnation uint64
 	// APIKey is the new API key, as APIKey.Encode returns it.
@@ -115,10 +121,12 @@ type Order struct {
 	Number uint64
 	// CurrentPattern names the current master key. It is zero for an Init.
 	CurrentPattern masterkey.Pattern
-	// Units are all units of the instance, including those that the order enrolls or unenrolls, in ascending order of their numbers.
+	// Units are all units of the instance, including those that the order enrolls or unenrolls, in
+	// ascending order of their numbers.
 	Units []UnitRef
-	// Generator is the number of the unit that generates the new master key or, for a Recover, sends the existing one. If custodians bring
-	// the master key instead, Generator is 0, and Parts is the number of key parts.
+	// Generator is the number of the unit that generates the new master key or, for a Recover,
+	// sends the existing one. If custodians bring the master key instead, Generator is 0, and Parts
+	// is the number of key parts.
 	Generator uint32
 	Parts     uint32
 	// Suite says how the master key or its parts are encrypted for the units.
@@ -130,7 +138,8 @@ type Order struct {
 	Commit         ApprovalMode     // how StepCommit is approved
 	Activate       ApprovalMode     // how StepActivate is approved
 	RetiredKey     RetiredKeyPolicy // for the master key that a rotation replaces
-	// NotAfter is the last time, in whole seconds, at which a unit may accept the order. An accepted order does not expire.
+	// NotAfter is the last time, in whole seconds, at which a unit may accept the order. An
+	// accepted order does not expire.
 	NotAfter time.Time
 	// Schedule is set only in an order of kind Standing.
 	Schedule Schedule
@@ -142,7 +151,8 @@ type Order struct {
 	Retired []masterkey.Pattern
 }
 
-// Unit returns the unit with the given number. It returns false if the order does not name that unit.
+// Unit returns the unit with the given number. It returns false if the order does not name that
+// unit.
 func (o *Order) Unit(number uint32) (UnitRef, bool) {
 	i := slices.IndexFunc(o.Units, func(u UnitRef) bool { return u.Number == number })
 	if i < 0 {
@@ -151,8 +161,8 @@ func (o *Order) Unit(number uint32) (UnitRef, bool) {
 	return o.Units[i], true
 }
 
-// Participants returns the numbers of the units that take part in the order: all units or, for a Recover, the generator and the units that
-// get the master key.
+// Participants returns the numbers of the units that take part in the order: all units or, for a
+// Recover, the generator and the units that get the master key.
 func (o *Order) Participants() []uint32 {
 	numbers := unitNumbers(o.Units)
 	if o.Kind != Recover {
@@ -170,7 +180,8 @@ func (o *Order) Targets() []uint32 {
 	return unitNumbers(o.Units)
 }
 
-// Loaders returns the numbers of the units that must load the master key: all targets except the generator, which already has the key.
+// Loaders returns the numbers of the units that must load the master key: all targets except the
+// generator, which already has the key.
 func (o *Order) Loaders() []uint32 {
 	return slices.DeleteFunc(o.Targets(), func(n uint32) bool { return n == o.Generator })
 }
@@ -183,8 +194,8 @@ func unitNumbers(units []UnitRef) []uint32 {
 	return numbers
 }
 
-// The wire structs describe the DER of the messages. They use only INTEGER, OCTET STRING, SEQUENCE and UTF8String. Their fields are never
-// reordered or removed.
+// The wire structs describe the DER of the messages. They use only INTEGER, OCTET STRING, SEQUENCE
+// and UTF8String. Their fields are never reordered or removed.
 
 type wireUnit struct {
 	Number   int64

@@ -25,8 +25,8 @@ func invalid(format string, args ...any) error {
 	return fmt.Errorf("%w: %s", ErrInvalidOrder, fmt.Sprintf(format, args...))
 }
 
-// Check returns ErrInvalidOrder if the order does not have the fields that its kind needs. It cannot check the order against the state of a
-// unit or cluster.
+// Check returns ErrInvalidOrder if the order does not have the fields that its kind needs. It
+// cannot check the order against the state of a unit or cluster.
 func (o *Order) Check() error {
 	switch {
 	case o.Kind < Init || o.Kind > EndStanding:
@@ -84,7 +84,8 @@ func checkUnits(units []UnitRef) error {
 	return nil
 }
 
-// checkKeySource checks where the master key comes from: a unit that generates or sends it, or custodians who bring it in parts.
+// checkKeySource checks where the master key comes from: a unit that generates or sends it, or
+// custodians who bring it in parts.
 func (o *Order) checkKeySource() error {
 	generator, isUnit := o.Unit(o.Generator)
 	switch {
@@ -133,8 +134,8 @@ type field struct {
 	set  bool
 }
 
-// checkFields returns an error unless the fields that are set are those in want. want has the fields that the kind of the message needs, in
-// the same order as fields.
+// checkFields returns an error unless the fields that are set are those in want. want has the
+// fields that the kind of the message needs, in the same order as fields.
 func checkFields(want string, fields ...field) error {
 	var set []string
 	for _, f := range fields {

@@ -16,7 +16,8 @@ import (
 // Algorithm is the algorithm of an administrator's signature.
 type Algorithm uint8
 
-// ecdsaP521SHA512 is ECDSA (FIPS 186-5) on P-521 with SHA-512. The signature is DER, with the lower of the two possible values of s.
+// ecdsaP521SHA512 is ECDSA (FIPS 186-5) on P-521 with SHA-512. The signature is DER, with the lower
+// of the two possible values of s.
 const ecdsaP521SHA512 Algorithm = 1
 
 // maxSignature is the largest size of one signature, in bytes.
@@ -32,7 +33,8 @@ var (
 	ErrNotAdministrator = errors.New("the signer is not an administrator")
 )
 
-// TooFewSignaturesError is an ErrTooFewSignatures which says how many administrators have signed, and how many must sign.
+// TooFewSignaturesError is an ErrTooFewSignatures which says how many administrators have signed,
+// and how many must sign.
 type TooFewSignaturesError struct{ Have, Need int }
 
 func (e *TooFewSignaturesError) Error() string {
@@ -49,8 +51,8 @@ type Signature struct {
 	Bytes     []byte // ECDSA signature in DER
 }
 
-// Signer signs with the P-521 key of one administrator, for example on a smart card. SignMessage returns an ECDSA signature of the SHA-512
-// of message, in DER.
+// Signer signs with the P-521 key of one administrator, for example on a smart card. SignMessage
+// returns an ECDSA signature of the SHA-512 of message, in DER.
 type Signer interface {
 	Public() *ecdsa.PublicKey
 	SignMessage(message []byte) ([]byte, error)
@@ -75,8 +77,9 @@ func SKIOf(key *ecdsa.PublicKey) (SKI, error) {
 	return sha256.Sum256(point), nil
 }
 
-// addSignature signs a message and adds the signature to sigs. If the same administrator has signed before, the new signature replaces the
-// earlier one. domain is the kind of the message (see signedBytes).
+// addSignature signs a message and adds the signature to sigs. If the same administrator has signed
+// before, the new signature replaces the earlier one. domain is the kind of the message (see
+// signedBytes).
 func addSignature(sigs *[]Signature, by Signer, domain string, der []byte) error {
 	signature, err := sign(by, domain, der)
 	if err != nil {
@@ -92,7 +95,8 @@ func addSignature(sigs *[]Signature, by Signer, domain string, der []byte) error
 	return nil
 }
 
-// sign returns the signature of a message, after it has verified the signature: a smart card may be faulty.
+// sign returns the signature of a message, after it has verified the signature: a smart card may be
+// faulty.
 func sign(by Signer, domain string, der []byte) (Signature, error) {
 	message := signedBytes(domain, der)
 	raw, err := by.SignMessage(message)
@@ -125,7 +129,8 @@ func verifyECDSA(key *ecdsa.PublicKey, spki, message, signature []byte) bool {
 
 type ecdsaSignature struct{ R, S *big.Int }
 
-// lowS returns the same signature with the lower of the two values of s that are valid. So each signature has only one form.
+// lowS returns the same signature with the lower of the two values of s that are valid. So each
+// signature has only one form.
 func lowS(raw []byte) ([]byte, error) {
 	var sig ecdsaSignature
 	if rest, err := asn1.Unmarshal(raw, &sig); err != nil || len(rest) > 0 {
@@ -157,7 +162,8 @@ func (s Signature) verify(admin Administrator, domain string, der []byte) error 
 	return nil
 }
 
-// verifyQuorum returns an error unless every signature is valid and at least need different administrators signed.
+// verifyQuorum returns an error unless every signature is valid and at least need different
+// administrators signed.
 func verifyQuorum(sigs []Signature, admins *Administrators, need uint32, domain string, der []byte) error {
 	if admins.InImprintMode() {
 		return fmt.Errorf("%w: a unit in imprint mode has no signature threshold", ErrTooFewSignatures)
@@ -172,7 +178,8 @@ func verifyQuorum(sigs []Signature, admins *Administrators, need uint32, domain 
 	return nil
 }
 
-// verifySigners verifies every signature. It returns the administrators who signed, each of them once.
+// verifySigners verifies every signature. It returns the administrators who signed, each of them
+// once.
 func verifySigners(sigs []Signature, admins *Administrators, domain string, der []byte) ([]Administrator, error) {
 	if len(sigs) > MaxSignatures {
 		return nil, fmt.Errorf("%w: there are %d signatures, and at most %d are allowed", ErrInvalidSignature, len(sigs), MaxSignatures)
@@ -270,14 +277,15 @@ func (s *SignedOrder) Decode() (*Order, error) { return DecodeOrder(s.Order) }
 // Sign adds the signature of the administrator by.
 func (s *SignedOrder) Sign(by Signer) error { return addSignature(&s.Signatures, by, "order", s.Order) }
 
-// Signers returns the administrators who have signed so far. It returns an error if a signature is invalid, or if a signer is not on the
-// list.
+// Signers returns the administrators who have signed so far. It returns an error if a signature is
+// invalid, or if a signer is not on the list.
 func (s *SignedOrder) Signers(admins *Administrators) ([]Administrator, error) {
 	return verifySigners(s.Signatures, admins, "order", s.Order)
 }
 
-// Verify returns the order if enough of the given administrators have signed it, and nobody else. The order must name the same list of
-// administrators. For a derived order, they must have signed its standing order.
+// Verify returns the order if enough of the given administrators have signed it, and nobody else.
+// The order must name the same list of administrators. For a derived order, they must have signed
+// its standing order.
 func (s *SignedOrder) Verify(admins *Administrators) (*Order, error) {
 	o, err := s.Decode()
 	if err != nil {

@@ -154,8 +154,8 @@ func TestMisleadingNamesAreRejected(t *testing.T) {
 	}
 }
 
-// TestSignedAdministratorsAreForOneUnit checks that a quorum of a first list must sign the list, and that the signatures are valid for one
-// unit only.
+// TestSignedAdministratorsAreForOneUnit checks that a quorum of a first list must sign the list,
+// and that the signatures are valid for one unit only.
 func TestSignedAdministratorsAreForOneUnit(t *testing.T) {
 	first := &order.SignedAdministrators{Administrators: must(newAdministrators(t, 3, 2, 1).Encode())(t)}
 	for i, want := range []error{order.ErrTooFewSignatures, nil} {
@@ -171,7 +171,8 @@ func TestSignedAdministratorsAreForOneUnit(t *testing.T) {
 	}
 }
 
-// TestSignaturesAreBoundToTheirDomain uses the signature of an order for an approval with the same bytes.
+// TestSignaturesAreBoundToTheirDomain uses the signature of an order for an approval with the same
+// bytes.
 func TestSignaturesAreBoundToTheirDomain(t *testing.T) {
 	list := newAdministrators(t, 3, 2, 2)
 	approval := must(newApproval(t, order.StepActivate).Encode())(t)
@@ -206,7 +207,8 @@ func TestUnitsSealKeysAndAdministratorsSealParts(t *testing.T) {
 	}
 }
 
-// TestEnvelopesAreBoundToTheirContext changes one field of the context, or of the envelope, at a time.
+// TestEnvelopesAreBoundToTheirContext changes one field of the context, or of the envelope, at a
+// time.
 func TestEnvelopesAreBoundToTheirContext(t *testing.T) {
 	for name, change := range map[string]func(*order.EnvelopeContext){
 		"cluster":  func(c *order.EnvelopeContext) { c.Cluster[0] ^= 1 },
@@ -254,7 +256,8 @@ func TestSigningAgainReplacesTheSignature(t *testing.T) {
 	}
 }
 
-// TestSignConvertsHighSToLowS uses a signer that returns the higher of the two valid values of s, as smart cards may do.
+// TestSignConvertsHighSToLowS uses a signer that returns the higher of the two valid values of s,
+// as smart cards may do.
 func TestSignConvertsHighSToLowS(t *testing.T) {
 	s := &order.SignedOrder{Order: must(newOrder(t, order.Cancel).Encode())(t)}
 	if err := s.Sign(highSSigner{people(t)[0]}); err != nil {
@@ -265,7 +268,8 @@ func TestSignConvertsHighSToLowS(t *testing.T) {
 	}
 }
 
-// TestSignRejectsFaultySigners uses a signer that signs another message, and one that signs with another key.
+// TestSignRejectsFaultySigners uses a signer that signs another message, and one that signs with
+// another key.
 func TestSignRejectsFaultySigners(t *testing.T) {
 	s := &order.SignedOrder{Order: must(newOrder(t, order.Cancel).Encode())(t)}
 	for name, by := range map[string]order.Signer{

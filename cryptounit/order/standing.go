@@ -22,8 +22,8 @@ const (
 type Schedule struct {
 	Seconds uint32    // the shortest time from an activation to the start of the next rotation
 	Until   time.Time // no rotation starts later; in whole seconds
-	// Keep is how many retired keys a recovery unit has after a rotation, at most. It is at least 1:
-	// a rotation that nobody watches must leave a way back to the last backup.
+	// Keep is how many retired keys a recovery unit has after a rotation, at most. It is at least
+	// 1: a rotation that nobody watches must leave a way back to the last backup.
 	Keep uint32
 }
 
@@ -103,7 +103,8 @@ func (o *Order) IsDerived() bool { return len(o.DerivedFrom) > 0 }
 
 // StandingOrder returns the standing order of a derived order. It does not verify the signatures.
 func (o *Order) StandingOrder() (*SignedOrder, *Order, error) {
-	// Look at the kind first. Otherwise the decoder would follow orders that are nested very deeply.
+	// Look at the kind first. Otherwise the decoder would follow orders that are nested very
+	// deeply.
 	r, document, _ := decodeSigned(o.DerivedFrom, "standing order")
 	var w wireOrder
 	r.keep(decode(document, &w, "standing order").err)

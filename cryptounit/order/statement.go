@@ -46,7 +46,8 @@ type EnvelopeRef struct {
 	Digest Digest
 }
 
-// Verification says that every blob of a partition has the same content under both master keys. A partition is a range of blob numbers.
+// Verification says that every blob of a partition has the same content under both master keys. A
+// partition is a range of blob numbers.
 type Verification struct {
 	Partition uint32
 	Pass      uint32 // number of the attempt to rewrap the partition, from 1
@@ -54,8 +55,9 @@ type Verification struct {
 	Counts    Counts // number of blobs in the partition
 }
 
-// Statement is what a crypto unit says about itself after a step. The unit signs it only after the unit's file contains the result of the
-// step. The table statementFields lists the fields that each kind has.
+// Statement is what a crypto unit says about itself after a step. The unit signs it only after the
+// unit's file contains the result of the step. The table statementFields lists the fields that each
+// kind has.
 type Statement struct {
 	Kind         StatementKind
 	Cluster      ID
@@ -117,7 +119,8 @@ func (s *Statement) check() error {
 	return nil
 }
 
-// SameExceptGeneration reports whether s and t say the same about an order. Only their generations and reports may differ.
+// SameExceptGeneration reports whether s and t say the same about an order. Only their generations
+// and reports may differ.
 func (s *Statement) SameExceptGeneration(t *Statement) bool {
 	if s.Kind != t.Kind || s.Unit != t.Unit || s.Kind == ReportOnly {
 		return false
@@ -159,8 +162,8 @@ func (s *SignedStatement) Verify(identity Identity) (*Statement, error) {
 	return statement, nil
 }
 
-// VerifyReport decodes a signed statement. It returns the statement if it is a report that the unit with this number and identity has
-// signed.
+// VerifyReport decodes a signed statement. It returns the statement if it is a report that the unit
+// with this number and identity has signed.
 func VerifyReport(der []byte, unit uint32, identity Identity) (*Statement, error) {
 	signed, err := DecodeSignedStatement(der)
 	if err != nil {
@@ -218,7 +221,8 @@ type wireStatement struct {
 	Blob         []wireBlob
 }
 
-// Encode returns the DER of the statement. It returns ErrMalformed if the statement does not have the fields of its kind.
+// Encode returns the DER of the statement. It returns ErrMalformed if the statement does not have
+// the fields of its kind.
 func (s *Statement) Encode() ([]byte, error) {
 	if err := s.check(); err != nil {
 		return nil, malformed("statement: %w", err)

@@ -1,21 +1,26 @@
-// Package order defines the messages by which administrators and crypto units agree on a change of the master key, and decides what each
-// step of such a change needs.
+// Package order defines the messages by which administrators and crypto units agree on a change of
+// the master key, and decides what each step of such a change needs.
 //
-//   - An [Order] says what may change, for example "rotate the master key". A quorum of administrators signs it ([SignedOrder]). A quorum
-//     is as many administrators as their signature threshold asks for.
-//   - A [Statement] is what one crypto unit says about itself after a step. The unit signs it ([SignedStatement]).
-//   - An [Approval] is a further signature of administrators: for one later step of an order, or for erasing the master key of one unit.
+//   - An [Order] says what may change, for example "rotate the master key". A quorum of
+//     administrators signs it ([SignedOrder]). A quorum is as many administrators as their
+//     signature threshold asks for.
+//   - A [Statement] is what one crypto unit says about itself after a step. The unit signs it
+//     ([SignedStatement]).
+//   - An [Approval] is a further signature of administrators: for one later step of an order, or
+//     for erasing the master key of one unit.
 //   - An [Envelope] carries a master key or a part of one, encrypted for one unit.
-//   - [Evidence] is an order with all its statements and approvals. When the order is complete, its evidence is the receipt for auditors.
+//   - [Evidence] is an order with all its statements and approvals. When the order is complete, its
+//     evidence is the receipt for auditors.
 //
-// Messages name a master key by its verification pattern, a hash that does not reveal the key (see package masterkey). They name a list of
-// administrators, an order or an envelope by its digest.
+// Messages name a master key by its verification pattern, a hash that does not reveal the key (see
+// package masterkey). They name a list of administrators, an order or an envelope by its digest.
 //
-// [Needs] decides whether the evidence is enough for the next step. Three parties that do not trust each other call it: the replicated
-// state, each crypto unit before it acts, and the auditor's workstation.
+// [Needs] decides whether the evidence is enough for the next step. Three parties that do not trust
+// each other call it: the replicated state, each crypto unit before it acts, and the auditor's
+// workstation.
 //
-// The package has no IO and no clock, and sees no keys except those that sign. Messages are encoded in DER. A Decode function accepts only
-// the bytes that Encode writes.
+// The package has no IO and no clock, and sees no keys except those that sign. Messages are encoded
+// in DER. A Decode function accepts only the bytes that Encode writes.
 package order
 
 import (
@@ -112,7 +117,8 @@ func nameOf[T ~uint8](n T, names ...string) string {
 // Role says whether a crypto unit serves clients or keeps the backup.
 type Role uint8
 
-// Values of Role. Messages and files contain the numbers, so they never change. That is true for every numbered type of this package.
+// Values of Role. Messages and files contain the numbers, so they never change. That is true for
+// every numbered type of this package.
 const (
 	Operational Role = 1
 	Recovery    Role = 2

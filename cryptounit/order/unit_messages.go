@@ -11,7 +11,8 @@ import (
 	"tumbler/cryptounit/masterkey"
 )
 
-// ErrStatementSignature is returned for a message that the crypto unit which it names has not signed.
+// ErrStatementSignature is returned for a message that the crypto unit which it names has not
+// signed.
 var ErrStatementSignature = errors.New("the message is not signed by the crypto unit that it names")
 
 // UnitSignature is the Ed25519 signature (RFC 8032) of a crypto unit.
@@ -20,8 +21,8 @@ type UnitSignature struct {
 	Signature [ed25519.SignatureSize]byte
 }
 
-// signAsUnit signs an encoded message. sign must return the signature that belongs to identity. domain is the kind of the message (see
-// signedBytes).
+// signAsUnit signs an encoded message. sign must return the signature that belongs to identity.
+// domain is the kind of the message (see signedBytes).
 func signAsUnit(identity Identity, sign func(message []byte) []byte, domain string, der []byte) (UnitSignature, error) {
 	s := UnitSignature{Identity: identity}
 	if n := copy(s.Signature[:], sign(signedBytes(domain, der))); n != len(s.Signature) {
@@ -58,19 +59,19 @@ func decodeUnitSigned(der []byte, what string) (r *wireReader, document []byte, 
 	return r, w.Document, s
 }
 
-// PartReply is a crypto unit's answer to the custodian of a key part. It goes only to the custodian, since the replicated state must not
-// contain the verification pattern of a part.
+// PartReply is a crypto unit's answer to the custodian of a key part. It goes only to the
+// custodian, since the replicated state must not contain the verification pattern of a part.
 type PartReply struct {
 	Cluster     ID
 	Incarnation uint64
 	Order       Digest
 	Unit        uint32
-	// Part is the number of the part. Pattern is the verification pattern of the value that the unit received, so that the custodian can
-	// compare.
+	// Part is the number of the part. Pattern is the verification pattern of the value that the
+	// unit received, so that the custodian can compare.
 	Part    uint32
 	Pattern masterkey.Pattern
-	// Waiting has the numbers of the parts that the unit keeps until it has all parts, in ascending order. It is empty when the unit has
-	// combined the parts and loaded the master key.
+	// Waiting has the numbers of the parts that the unit keeps until it has all parts, in ascending
+	// order. It is empty when the unit has combined the parts and loaded the master key.
 	Waiting []uint32
 }
 
@@ -149,7 +150,8 @@ func SignPartReply(p *PartReply, identity Identity, sign func(message []byte) []
 	return &SignedPartReply{der, signature}, err
 }
 
-// Verify returns the reply if identity signed it. The caller must check that the reply is about the right order, unit and part.
+// Verify returns the reply if identity signed it. The caller must check that the reply is about the
+// right order, unit and part.
 func (s *SignedPartReply) Verify(identity Identity) (*PartReply, error) {
 	p, err := DecodePartReply(s.Reply)
 	if err != nil {
@@ -173,15 +175,16 @@ func DecodeSignedPartReply(der []byte) (*SignedPartReply, error) {
 	return decoded(r, &SignedPartReply{document, signature})
 }
 
-// AuditHead identifies a line of the audit log that the unit's node writes. The unit signs it, so that anyone can verify the log up to that
-// line.
+// AuditHead identifies a line of the audit log that the unit's node writes. The unit signs it, so
+// that anyone can verify the log up to that line.
 type AuditHead struct {
 	File uint64 // number of the file, from 1
 	Line uint64 // number of the line in its file, from 1
 	Hash Digest // SHA-256 of the line. Each line contains the hash of the previous one
 }
 
-// signedBytes returns what a signature of the head covers: the domain, File and Line in eight bytes each, and Hash.
+// signedBytes returns what a signature of the head covers: the domain, File and Line in eight bytes
+// each, and Hash.
 func (h AuditHead) signedBytes() []byte {
 	body := binary.BigEndian.AppendUint64(nil, h.File)
 	body = binary.BigEndian.AppendUint64(body, h.Line)

@@ -7,7 +7,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestPartReplyRejectsOtherSigners checks that a custodian accepts neither a reply of another unit nor another message of the same unit.
+// TestPartReplyRejectsOtherSigners checks that a custodian accepts neither a reply of another unit
+// nor another message of the same unit.
 func TestPartReplyRejectsOtherSigners(t *testing.T) {
 	reply := newPartReply(t)
 	signed := newSignedPartReply(t, reply)

@@ -1,5 +1,6 @@
-// Package pacing slows down the flushes and compactions of a Pebble store for some time, so that they leave the processors to clients. It changes when files are
-// written, and never what they contain.
+// Package pacing slows down the flushes and compactions of a Pebble store for some time, so that
+// they leave the processors to clients. It changes when files are written, and never what they
+// contain.
 package pacing
 
 import (
@@ -16,14 +17,16 @@ const (
 	pause    = 9 * time.Millisecond // and then pauses for this long
 )
 
-// Pacer decides whether flushes and compactions must pause now and then. Its zero value does not pace. Its methods are safe for concurrent use.
+// Pacer decides whether flushes and compactions must pause now and then. Its zero value does not
+// pace. Its methods are safe for concurrent use.
 type Pacer struct {
 	renewed atomic.Pointer[time.Time] // nil: there is no pacing
 	waiting atomic.Int32              // how many calls wait for a flush or a compaction
 }
 
-// Renew makes each flush and compaction use only a tenth of a processor, for the next 5 seconds. If isBehind reports true, it ends the pacing instead. While
-// the pacing lasts, Renew calls isBehind only once a second.
+// Renew makes each flush and compaction use only a tenth of a processor, for the next 5 seconds. If
+// isBehind reports true, it ends the pacing instead. While the pacing lasts, Renew calls isBehind
+// only once a second.
 func (p *Pacer) Renew(isBehind func() bool) {
 	switch renewed := p.renewed.Load(); {
 	case renewed != nil && time.Since(*renewed) < time.Second:
@@ -34,7 +37,8 @@ func (p *Pacer) Renew(isBehind func() bool) {
 	}
 }
 
-// Suspend suspends the pacing until Resume is called, for a caller that may have to wait for a flush or a compaction. Several callers may do so at once.
+// Suspend suspends the pacing until Resume is called, for a caller that may have to wait for a
+// flush or a compaction. Several callers may do so at once.
 func (p *Pacer) Suspend() { p.waiting.Add(1) }
 
 // Resume undoes one call of Suspend.
@@ -45,8 +49,8 @@ func (p *Pacer) isPacing() bool {
 	return renewed != nil && time.Since(*renewed) < duration && p.waiting.Load() == 0
 }
 
-// FS returns the file system for the store. Flushes and compactions pause when they write to it. Pebble's own hook for that is not called in version 2.1, and
-// would leave out flushes.
+// FS returns the file system for the store. Flushes and compactions pause when they write to it.
+// Pebble's own hook for that is not called in version 2.1, and would leave out flushes.
 func (p *Pacer) FS(files vfs.FS) vfs.FS { return pacedFS{files, p} }
 
 type pacedFS struct {

@@ -70,7 +70,8 @@ func (l *lister) addAccess() error {
 	return nil
 }
 
-// addRetiredKeys adds the retired master keys, except those that were first used after the break-in.
+// addRetiredKeys adds the retired master keys, except those that were first used after the
+// break-in.
 func (l *lister) addRetiredKeys() error {
 	rotations, err := l.view.Rotations()
 	breakIn := l.view.Retirement().BreakIn.OrderNumber

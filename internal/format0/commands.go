@@ -44,8 +44,8 @@ func Mount(app *urfave.App, s command.Streams) {
 	}
 }
 
-// A handler returns what a command does instead of its usual work, or nil if its input does not have
-// format 0. The usual work then reports every other problem.
+// A handler returns what a command does instead of its usual work, or nil if its input does not
+// have format 0. The usual work then reports every other problem.
 type handler func(*command.Invocation) (do func(*command.Invocation) error)
 
 func fail(err error) func(*command.Invocation) error {

@@ -143,8 +143,8 @@ func (d *dataDir) findSnapshot() error {
 	return nil
 }
 
-// compareLogs is Raft's rule for elections: among a majority of the voters, the highest log has every
-// entry that was committed (Ongaro and Ousterhout 2014, section 5.4.1).
+// compareLogs is Raft's rule for elections: among a majority of the voters, the highest log has
+// every entry that was committed (Ongaro and Ousterhout 2014, section 5.4.1).
 func compareLogs(a, b *dataDir) int {
 	return cmp.Or(cmp.Compare(a.lastTerm, b.lastTerm), cmp.Compare(a.lastIndex, b.lastIndex))
 }

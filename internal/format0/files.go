@@ -183,15 +183,16 @@ func readUnitFile(path string) (file []byte, err error) {
 	return file, nil
 }
 
-// sealer implements cryptounit.Sealer. With the keys in one sealing.key_file, it decrypts a file key
-// of format 0, and encrypts in the present format.
+// sealer implements cryptounit.Sealer. With the keys in one sealing.key_file, it decrypts a file
+// key of format 0, and encrypts in the present format.
 type sealer struct {
 	*node.Sealer
 	path string
 }
 
 func newSealer(path string) (sealer, error) {
-	// NewSealer checks the form of the file. Its error advises making a new key, which cannot decrypt old data.
+	// NewSealer checks the form of the file. Its error advises making a new key, which cannot
+	// decrypt old data.
 	present, err := node.NewSealer(path)
 	if err != nil && !errors.As(err, new(*fs.PathError)) {
 		err = fmt.Errorf("%s is not a file with sealing keys: give sealing.key_file of the node of the crypto unit (--sealing-key)", path)

@@ -77,8 +77,8 @@ func FuzzEvidence(f *testing.F) {
 	})
 }
 
-// FuzzBackup checks that the parts of an accepted backup are within it. Only a part of the manifest is
-// decoded, so a backup does not encode to the same bytes.
+// FuzzBackup checks that the parts of an accepted backup are within it. Only a part of the manifest
+// is decoded, so a backup does not encode to the same bytes.
 func FuzzBackup(f *testing.F) {
 	f.Add(frozenFile(f, "first.tumbler"))
 	f.Add([]byte(backupHead))

@@ -53,8 +53,9 @@ func (d *dataDir) checkNext(entry *raft.Log, currentTerm uint64) error {
 	return nil
 }
 
-// hasBothMetaPages reports whether the first two pages of a Bolt file are intact. They name the last
-// two transactions. If one is not, Bolt silently uses the other, and so may lose the newest entries.
+// hasBothMetaPages reports whether the first two pages of a Bolt file are intact. They name the
+// last two transactions. If one is not, Bolt silently uses the other, and so may lose the newest
+// entries.
 func hasBothMetaPages(path string) bool {
 	// After the header of the page come the fields, with the size of a page, and their FNV-1a.
 	const header, pageSizeAt, checksumAt = 16, 8, 56

@@ -11,8 +11,8 @@ import (
 )
 
 // Of the signed messages only the order differs from format 1, where its subject has one more field
-// at its end. Signatures and digests cover the old bytes. So the functions here decode an order with
-// that field added, and keep the old bytes in each order.SignedOrder.
+// at its end. Signatures and digests cover the old bytes. So the functions here decode an order
+// with that field added, and keep the old bytes in each order.SignedOrder.
 
 // The position of the subject among the fields of an order, and the number of its own fields.
 const (

@@ -154,8 +154,9 @@ func TestAMajorityOfNodesMayLackAMajorityOfVoters(t *testing.T) {
 	require.Equal(t, 3, members{voters: 3, others: 1}.needed())
 }
 
-// FuzzCommands checks that a command with a correct checksum causes no panic, and leaves every version
-// of a key with a blob. The decoders skip fields, so a command does not encode to the same bytes.
+// FuzzCommands checks that a command with a correct checksum causes no panic, and leaves every
+// version of a key with a blob. The decoders skip fields, so a command does not encode to the same
+// bytes.
 func FuzzCommands(f *testing.F) {
 	create := creation(2, masterkey.Pattern{1}, "alias")
 	f.Add(uint8(cmdCreateKey), encode(f, create))

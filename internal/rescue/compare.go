@@ -183,8 +183,8 @@ func (c *Comparison) choose() {
 	}
 }
 
-// unitRank says how good the file of a survivor's crypto unit is to restore a state. A recovery unit
-// also has the retired master keys.
+// unitRank says how good the file of a survivor's crypto unit is to restore a state. A recovery
+// unit also has the retired master keys.
 func (s Survivor) unitRank(state Survivor) int {
 	u, needed := s.manifest.Unit, state.manifest.Patterns[0]
 	switch {

@@ -112,8 +112,8 @@ func (m *maker) searchLog() error {
 	return nil
 }
 
-// awaitsCutover reports whether the crypto unit has activated a master key before the cutover in the
-// store. A unit does that only after the cutover is committed.
+// awaitsCutover reports whether the crypto unit has activated a master key before the cutover in
+// the store. A unit does that only after the cutover is committed.
 func (m *maker) awaitsCutover() bool {
 	view, err := m.store.View()
 	if err != nil {

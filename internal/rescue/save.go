@@ -1,9 +1,10 @@
 // Package rescue gets keys out of nodes whose cluster has lost its majority.
 //
-// A rescue is a backup from one node's own files. Its state has every entry that the node knew to be
-// committed. Beside the state it has the commands that may have been committed: the rest of the log,
-// and what the node has set aside. A restore takes new keys and versions from those commands, since a
-// client may use them. It only lists the other changes, since nobody may have wanted them to happen.
+// A rescue is a backup from one node's own files. Its state has every entry that the node knew to
+// be committed. Beside the state it has the commands that may have been committed: the rest of the
+// log, and what the node has set aside. A restore takes new keys and versions from those commands,
+// since a client may use them. It only lists the other changes, since nobody may have wanted them
+// to happen.
 //
 // Making a rescue only reads the node's files, and needs no key.
 package rescue

@@ -16,8 +16,8 @@ import (
 // Unpacked is the state of a backup in a store.
 type Unpacked struct {
 	*fsm.Store
-	// These are the commands of a rescue that may have been committed: the end of its log, and those
-	// that a leader has replaced.
+	// These are the commands of a rescue that may have been committed: the end of its log, and
+	// those that a leader has replaced.
 	Commands, SetAside []*raft.Log
 }
 

@@ -1,6 +1,6 @@
 // Package standing decides when the leader starts or cancels a rotation under a standing order.
-// Each crypto unit checks the order and the interval itself, so a fault here cannot cause a rotation
-// that administrators have not allowed.
+// Each crypto unit checks the order and the interval itself, so a fault here cannot cause a
+// rotation that administrators have not allowed.
 package standing
 
 import (

@@ -16,7 +16,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// cluster has a standing order: each hour for 30 days, with one retired key. Unit 3 is for recovery.
+// cluster has a standing order: each hour for 30 days, with one retired key. Unit 3 is for
+// recovery.
 type cluster struct {
 	*testcluster.Cluster
 	t         *testing.T

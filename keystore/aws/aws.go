@@ -1,7 +1,9 @@
-// Package aws keeps managed keys in AWS KMS. Each version is a KMS key with imported material, and alias/NAME leads to the version in use.
+// Package aws keeps managed keys in AWS KMS. Each version is a KMS key with imported material, and
+// alias/NAME leads to the version in use.
 //
-// AWS may create a key although the caller gets no answer. So a new key is empty until it has the alias of its version, which only one key can have. An empty
-// key that an interruption has left is used for its version, or deleted.
+// AWS may create a key although the caller gets no answer. So a new key is empty until it has the
+// alias of its version, which only one key can have. An empty key that an interruption has left is
+// used for its version, or deleted.
 package aws
 
 import (
@@ -32,7 +34,8 @@ type store struct {
 
 var region = regexp.MustCompile(`^[a-z]{2,4}(-[a-z]{1,16}){1,3}-[0-9]{1,2}$`)
 
-// Open returns a keystore of type keystore.TypeAWS. It does not use the network, and takes no credentials or settings from the environment.
+// Open returns a keystore of type keystore.TypeAWS. It does not use the network, and takes no
+// credentials or settings from the environment.
 func Open(policy endpoint.Policy, c keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {
 	if !region.MatchString(c.Region) {
 		return nil, fmt.Errorf("%w: give a region such as eu-central-1", keystore.ErrConfiguration)
@@ -110,7 +113,8 @@ func codeOf(err error) string {
 	return ""
 }
 
-// explain replaces an error of the SDK, which quotes the answer, with one that has only the call and the code.
+// explain replaces an error of the SDK, which quotes the answer, with one that has only the call
+// and the code.
 func explain(err error) error {
 	call, ok := errors.AsType[*smithy.OperationError](err)
 	if !ok {

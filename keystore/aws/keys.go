@@ -57,7 +57,8 @@ type reading struct {
 	found []objects.Object
 }
 
-// look describes a KMS key, and adds it if it is a version. ours is nil if it is not, and valid until the next call.
+// look describes a KMS key, and adds it if it is a version. ours is nil if it is not, and valid
+// until the next call.
 func (r *reading) look(ctx context.Context, idOrAlias string) (ours *objects.Object, exists bool, err error) {
 	m, err := r.describe(ctx, idOrAlias)
 	if m == nil {
@@ -83,7 +84,8 @@ var states = map[types.KeyState]objects.State{
 	types.KeyStatePendingDeletion: objects.Doomed,
 }
 
-// lookAtStrays adds the KMS keys without the alias of their version. The list of them must not be older than since.
+// lookAtStrays adds the KMS keys without the alias of their version. The list of them must not be
+// older than since.
 func (r *reading) lookAtStrays(ctx context.Context, since time.Time) error {
 	if err := r.search(ctx, since); err != nil {
 		return err
@@ -101,7 +103,8 @@ func (r *reading) lookAtStrays(ctx context.Context, since time.Time) error {
 	return nil
 }
 
-// Read finds the versions by their aliases. The memo has a bit for each version that the keystore had: if one is missing, Read searches all keys for it.
+// Read finds the versions by their aliases. The memo has a bit for each version that the
+// keystore had: if one is missing, Read searches all keys for it.
 func (s *store) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err error) {
 	r, start := reading{store: s, key: key}, time.Now()
 	for _, v := range key.Versions {

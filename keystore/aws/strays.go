@@ -20,7 +20,8 @@ const (
 	maxListed      = 1 << 20   // keys or aliases. AWS allows far fewer
 )
 
-// strays are the KMS keys that the orchestrator has created, and that may lack the alias of their version. Only a search of all keys finds them.
+// strays are the KMS keys that the orchestrator has created, and that may lack the alias of their
+// version. Only a search of all keys finds them.
 type strays struct {
 	searching chan struct{}   // held during a search. It guards foreign
 	foreign   map[string]bool // ids of keys that a search need not describe again
@@ -69,7 +70,8 @@ func (s *strays) searchedSince(since time.Time) bool {
 	return s.searched.After(since) && s.searched.After(s.outdated)
 }
 
-// search looks for strays, unless a search that began after since has found them all. After an interruption it does not describe the foreign keys again.
+// search looks for strays, unless a search that began after since has found them all. After an
+// interruption it does not describe the foreign keys again.
 func (s *store) search(ctx context.Context, since time.Time) error {
 	if s.strays.searchedSince(since) {
 		return nil

@@ -1,5 +1,7 @@
-// Package endpoint makes the HTTP requests of keystores. Callers of the API choose their addresses, so neither an address nor an answer is trusted: a Client
-// uses only TLS, follows no redirect, uses no proxy, does not call the metadata services of clouds, and limits the time and the size of an answer.
+// Package endpoint makes the HTTP requests of keystores. Callers of the API choose their addresses,
+// so neither an address nor an answer is trusted: a Client uses only TLS, follows no redirect, uses
+// no proxy, does not call the metadata services of clouds, and limits the time and the size of an
+// answer.
 package endpoint
 
 import (
@@ -41,7 +43,8 @@ type Policy struct {
 	PlainHTTPOnLoopback bool           // allows http:// for this machine
 }
 
-// Parse returns the URL of an endpoint, or an error with keystore.ErrConfiguration. what is the name of the endpoint, for the error.
+// Parse returns the URL of an endpoint, or an error with keystore.ErrConfiguration. what is the
+// name of the endpoint, for the error.
 func (p Policy) Parse(what, text string) (*url.URL, error) {
 	u, err := url.Parse(text)
 	if err != nil || u.Hostname() == "" || len(text) > maxURL || label.CheckText(text) != nil || u.User != nil || u.RawQuery != "" || u.ForceQuery || u.Fragment != "" {
@@ -85,10 +88,12 @@ func checkAddress(_, address string, _ syscall.RawConn) error {
 	return nil
 }
 
-// Client sends requests to the endpoints of one keystore. It repeats no request that may have changed something.
+// Client sends requests to the endpoints of one keystore. It repeats no request that may have
+// changed something.
 type Client struct{ transport *http.Transport }
 
-// NewClient returns a client. ca has the PEM certificates that verify the endpoints; "": those of the policy.
+// NewClient returns a client. ca has the PEM certificates that verify the endpoints; "": those of
+// the policy.
 func (p Policy) NewClient(ca string) (_ *Client, err error) {
 	if ca != "" {
 		if p.Authorities, err = certificate.ParseAuthorities([]byte(ca)); err != nil {
@@ -105,7 +110,8 @@ func (p Policy) NewClient(ca string) (_ *Client, err error) {
 // Close closes the idle connections.
 func (c *Client) Close() { c.transport.CloseIdleConnections() }
 
-// Do sends a request to a URL that Parse has accepted, and returns the answer with its whole body in memory. An error is an *Error.
+// Do sends a request to a URL that Parse has accepted, and returns the answer with its whole body
+// in memory. An error is an *Error.
 func (c *Client) Do(r *http.Request) (*http.Response, error) {
 	ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
 	defer cancel()
@@ -157,5 +163,6 @@ func explain(ctx context.Context, host string, err error) *Error {
 
 var word = regexp.MustCompile(`^[A-Za-z0-9_-]{1,48}$`)
 
-// IsWord reports whether a text from a keystore, such as an id or the code of an error, is short and harmless enough for a URL or a message.
+// IsWord reports whether a text from a keystore, such as an id or the code of an error, is short
+// and harmless enough for a URL or a message.
 func IsWord(text string) bool { return word.MatchString(text) }

@@ -10,7 +10,8 @@ import (
 	"tumbler/keystore"
 )
 
-// TestAddressesAreCheckedWhenConnecting leaves out Parse, which cannot know the address of a name. Without the check, 0.0.0.0 would be this machine.
+// TestAddressesAreCheckedWhenConnecting leaves out Parse, which cannot know the address of a name.
+// Without the check, 0.0.0.0 would be this machine.
 func TestAddressesAreCheckedWhenConnecting(t *testing.T) {
 	c, err := Policy{}.NewClient("")
 	if err != nil {

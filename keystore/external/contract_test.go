@@ -33,15 +33,19 @@ func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 type place interface {
 	// open returns a new connection, as a node has after a crash.
 	open(t *testing.T) keystore.Keystore
-	// interrupt returns a context for an Apply that gets no answer after n calls. happened ends the interruption, and reports whether there were so many.
+	// interrupt returns a context for an Apply that gets no answer after n calls. happened ends the
+	// interruption, and reports whether there were so many.
 	interrupt(t *testing.T, n int) (_ context.Context, happened func() bool)
-	// copies returns how many keys or versions the place has for a managed key, also empty ones and those without a name.
+	// copies returns how many keys or versions the place has for a managed key, also empty ones and
+	// those without a name.
 	copies(t *testing.T, key keystore.Key) int
-	// encrypt encrypts with the key that has the name, and returns a function that decrypts the result.
+	// encrypt encrypts with the key that has the name, and returns a function that decrypts the
+	// result.
 	encrypt(t *testing.T, name string) (decrypt func() error, err error)
 	// mustUse fails unless the key with the name encrypts with the value.
 	mustUse(t *testing.T, name string, v value)
-	// createForeign creates a key with the name, and returns a function that takes the name from it.
+	// createForeign creates a key with the name, and returns a function that takes the name from
+	// it.
 	createForeign(t *testing.T, name string) (free func())
 }
 
@@ -275,7 +279,8 @@ func mustOpen(t *testing.T, settings external.Settings, c keystore.Connection, c
 	return s
 }
 
-// relay passes requests on to a service. It can lose the answer to a request that the service has carried out, and all later requests.
+// relay passes requests on to a service. It can lose the answer to a request that the service has
+// carried out, and all later requests.
 type relay struct {
 	*httptest.Server
 	left atomic.Int64 // requests until that happens

@@ -49,7 +49,8 @@ func TestInvalidConnectionsAreRefused(t *testing.T) {
 	}
 }
 
-// TestHostileEndpoints checks that no answer makes a key seem absent, or gets its text into an error.
+// TestHostileEndpoints checks that no answer makes a key seem absent, or gets its text into an
+// error.
 func TestHostileEndpoints(t *testing.T) {
 	const text = "call this number"
 	var redirected atomic.Bool

@@ -1,4 +1,5 @@
-// Package external opens the keystores outside of this cluster. docs/use/keystores.md describes each kind.
+// Package external opens the keystores outside of this cluster. docs/use/keystores.md describes
+// each kind.
 package external
 
 import (
@@ -12,7 +13,8 @@ import (
 	"tumbler/keystore/pkcs11"
 )
 
-// Settings are what the operator of a node decides about keystores. Callers of the API cannot change them.
+// Settings are what the operator of a node decides about keystores. Callers of the API cannot
+// change them.
 type Settings struct {
 	Authorities         *x509.CertPool    // verify the endpoints of a keystore that has no CA of its own; nil: those of the system
 	PlainHTTPOnLoopback bool              // allows http:// for endpoints on this machine

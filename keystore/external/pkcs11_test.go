@@ -38,7 +38,8 @@ func (p *hsm) openWith(t *testing.T, token, pin string) keystore.Keystore {
 
 func (p *hsm) open(t *testing.T) keystore.Keystore { return p.openWith(t, "keys", softhsm.PIN) }
 
-// countdown is a context that has ended when it is asked too often. The keystore asks before each call of the library.
+// countdown is a context that has ended when it is asked too often. The keystore asks before each
+// call of the library.
 type countdown struct {
 	context.Context
 	left atomic.Int64

@@ -16,7 +16,8 @@ import (
 	"tumbler/keystore/endpoint"
 )
 
-// client calls /api/v2. It is neither api/client nor the published client: both repeat a rotation whose outcome is unknown, and make connections of their own.
+// client calls /api/v2. It is neither api/client nor the published client: both repeat a rotation
+// whose outcome is unknown, and make connections of their own.
 type client struct {
 	http             *endpoint.Client
 	api, tokenURL    string
@@ -35,7 +36,8 @@ type request struct {
 // maxBusy is how often a call is repeated if the service is too busy to begin with it.
 const maxBusy = 3
 
-// call sends a request, and decodes the answer into result unless that is nil. It repeats the request only if the service says that it has done nothing.
+// call sends a request, and decodes the answer into result unless that is nil. It repeats the
+// request only if the service says that it has done nothing.
 func (c *client) call(ctx context.Context, r request, result any) (err error) {
 	var body []byte
 	if r.body != nil {
@@ -110,7 +112,8 @@ func (c *client) send(ctx context.Context, method, address string, header http.H
 
 var errOtherService = fmt.Errorf("%w: the answer is not from a service with the interface /api/v2: check the endpoints", keystore.ErrConfiguration)
 
-// decodeAnswer decodes a successful answer into result, unless that is nil. For any other answer it returns a refusal.
+// decodeAnswer decodes a successful answer into result, unless that is nil. For any other answer it
+// returns a refusal.
 func decodeAnswer(status int, body []byte, result any) error {
 	if status/100 == 2 {
 		if result != nil && json.Unmarshal(body, result) != nil {
@@ -137,7 +140,8 @@ type collection[T any] struct {
 	Resources []T `json:"resources"`
 }
 
-// refusal is an answer that is not a success. It has nothing else from the answer, since anybody may have written that.
+// refusal is an answer that is not a success. It has nothing else from the answer, since anybody
+// may have written that.
 type refusal struct {
 	status int
 	code   string // "": none

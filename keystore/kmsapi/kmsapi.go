@@ -1,5 +1,6 @@
-// Package kmsapi keeps managed keys in another service with the interface /api/v2. A managed key is one imported root key there, with its name as an alias. A
-// new version is a rotation of that root key, so applications unwrap old ciphertexts with the same alias.
+// Package kmsapi keeps managed keys in another service with the interface /api/v2. A managed key is
+// one imported root key there, with its name as an alias. A new version is a rotation of that root
+// key, so applications unwrap old ciphertexts with the same alias.
 package kmsapi
 
 import (
@@ -122,7 +123,8 @@ func (s *store) step(ctx context.Context, key keystore.Key, f found) error {
 	return s.rotate(ctx, f, nextVersion(key, f.newest))
 }
 
-// nextVersion returns the oldest active version after newest, but no later one than the version in use.
+// nextVersion returns the oldest active version after newest, but no later one than the version in
+// use.
 func nextVersion(key keystore.Key, newest uint32) keystore.Version {
 	for _, v := range key.Versions[:key.InUse] {
 		if v.Number > newest && v.State == keystore.Active {
@@ -155,7 +157,8 @@ func (s *store) create(ctx context.Context, key keystore.Key) error {
 	})
 }
 
-// rotate adds a version, and before that its mark. Of the other marks it keeps only that of the newest version, since a key has few aliases.
+// rotate adds a version, and before that its mark. Of the other marks it keeps only that of the
+// newest version, since a key has few aliases.
 func (s *store) rotate(ctx context.Context, f found, v keystore.Version) error {
 	next, marked, kept := newMark(f.count+1, v), false, false
 	setMark := func(method string, m mark) error {

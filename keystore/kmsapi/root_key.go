@@ -27,10 +27,12 @@ type rootKey struct {
 	KeyVersion  struct{ ID string }
 }
 
-// A mark says which material a root key encrypts with while it has a certain number of versions. The service cannot say that itself.
+// A mark says which material a root key encrypts with while it has a certain number of versions.
+// The service cannot say that itself.
 //
-// The mark of the first version is in the description. Each later one is an alias, which Apply adds before it rotates the key. So after a crash, the number of
-// versions shows whether the rotation has happened, and a version without a mark is from somebody else.
+// The mark of the first version is in the description. Each later one is an alias, which Apply adds
+// before it rotates the key. So after a crash, the number of versions shows whether the rotation
+// has happened, and a version without a mark is from somebody else.
 type mark struct {
 	count   uint32 // number of versions of the root key
 	version uint32 // of the managed key
@@ -77,7 +79,8 @@ type found struct {
 
 func (f found) exists() bool { return f.root != nil && f.root.State != stateDeleted }
 
-// memo has the id of the root key, with which Apply finds it without its aliases. It also has the id and the mark of its version, which saves a call.
+// memo has the id of the root key, with which Apply finds it without its aliases. It also has the
+// id and the mark of its version, which saves a call.
 func (f found) memo() []byte {
 	if f.root == nil {
 		return nil
@@ -160,7 +163,8 @@ func (s *store) countVersions(ctx context.Context, id string) (uint32, error) {
 	return answer.Metadata.All, err
 }
 
-// holding compares what was found with key. The service cannot disable or delete a single version, so only the state of the version in use counts.
+// holding compares what was found with key. The service cannot disable or delete a single version,
+// so only the state of the version in use counts.
 func (f found) holding(key keystore.Key) keystore.Holding {
 	h, want := keystore.Holding{Status: keystore.StatusNotPresent, Memo: f.memo()}, key.Current().State
 	named := f.exists() && slices.Contains(f.root.Aliases, key.Name)

@@ -64,8 +64,9 @@ const (
 	maxImportAttempts     = 3
 )
 
-// fetchImportToken returns the instance's import token. It creates one only if it can retrieve none: otherwise two connections to the same instance would keep
-// replacing each other's token.
+// fetchImportToken returns the instance's import token. It creates one only if it can
+// retrieve none: otherwise two connections to the same instance would keep replacing each other's
+// token.
 func (s *store) fetchImportToken(ctx context.Context) (importToken, time.Duration, error) {
 	var answer struct{ Payload, Nonce []byte }
 	retrieve := request{what: "retrieving the import token", method: http.MethodGet, path: "/import_token"}
@@ -102,7 +103,8 @@ type material struct {
 	IV             []byte `json:"iv"`
 }
 
-// withMaterial encrypts a version for the import token, and calls send. If the token has expired or was replaced, it does so again with the current one.
+// withMaterial encrypts a version for the import token, and calls send. If the token has expired or
+// was replaced, it does so again with the current one.
 func (s *store) withMaterial(ctx context.Context, v keystore.Version, send func(material) error) error {
 	for attempt := 1; ; attempt++ {
 		token, err := s.importToken.get(ctx, s.fetchImportToken)

@@ -1,5 +1,6 @@
-// Package objects has the logic for keystores in which each version of a managed key is an object of its own, and the key's name leads to one of them. It
-// decides what is in sync, and what to change in which order. A Store has only the calls of one kind of keystore.
+// Package objects has the logic for keystores in which each version of a managed key is an object
+// of its own, and the key's name leads to one of them. It decides what is in sync, and what to
+// change in which order. A Store has only the calls of one kind of keystore.
 package objects
 
 import (
@@ -11,15 +12,18 @@ import (
 	"tumbler/keystore"
 )
 
-// Store reads and changes the objects in a keystore. Whenever a method is interrupted, Read must find what it has left.
+// Store reads and changes the objects in a keystore. Whenever a method is interrupted, Read must
+// find what it has left.
 type Store interface {
 	// Read returns what the keystore has of a key. It changes nothing.
 	Read(ctx context.Context, key keystore.Key) (Copy, error)
-	// Import gives an Empty object the material of its version, and returns the object, which is then Enabled. If o has no ID, it creates the object first.
+	// Import gives an Empty object the material of its version, and returns the object, which is
+	// then Enabled. If o has no ID, it creates the object first.
 	Import(ctx context.Context, key keystore.Key, o Object) (Object, error)
 	// Change applies a change to an object.
 	Change(ctx context.Context, key keystore.Key, o Object, c Change) error
-	// Name moves the key's name from the objects that have it, if there are any, to another object. If to has no ID, it only removes the name.
+	// Name moves the key's name from the objects that have it, if there are any, to another object.
+	// If to has no ID, it only removes the name.
 	Name(ctx context.Context, key keystore.Key, from []Object, to Object) error
 }
 
@@ -124,7 +128,8 @@ func (c Copy) object(version uint32) Object {
 	return Object{}
 }
 
-// naming returns the objects that have the name and must not, and the object that must get it. It returns neither if the name is right.
+// naming returns the objects that have the name and must not, and the object that must get it. It
+// returns neither if the name is right.
 func (c Copy) naming(key keystore.Key) (from []Object, to Object) {
 	to = c.object(key.InUse)
 	if key.Current().State == keystore.Absent || c.Foreign != "" || to.State == Doomed && !to.Named {
@@ -183,7 +188,8 @@ func Inspect(ctx context.Context, s Store, key keystore.Key) (keystore.Holding, 
 // maxRounds is enough for an object that needs Rescue, Attach, Enable and the name.
 const maxRounds = 4
 
-// Apply implements keystore.Keystore.Apply. What it returns is what it has read after its last change.
+// Apply implements keystore.Keystore.Apply. What it returns is what it has read after its last
+// change.
 func Apply(ctx context.Context, s Store, key keystore.Key) (keystore.Holding, error) {
 	for round := 0; ; round++ {
 		c, err := s.Read(ctx, key)
@@ -203,7 +209,8 @@ func Apply(ctx context.Context, s Store, key keystore.Key) (keystore.Holding, er
 	}
 }
 
-// change makes the next change to each object, and then moves the name. A version that fails does not keep another one from being disabled.
+// change makes the next change to each object, and then moves the name. A version that fails does
+// not keep another one from being disabled.
 func (c Copy) change(ctx context.Context, s Store, key keystore.Key) (changed bool, failed error) {
 	ready := true // c still shows correctly who has the name, and the version in use is fit to get it
 	for _, t := range c.tasks(key) {

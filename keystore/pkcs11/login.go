@@ -25,8 +25,9 @@ func digestOf(pin string) pinDigest {
 	return pinDigest(mac.Sum(nil))
 }
 
-// Each login with the right PIN resets the token's count of wrong ones, so the token would not stop somebody who guesses. After freeGuesses wrong PINs, a node
-// tries a new PIN only if the last wrong one was guessInterval ago.
+// Each login with the right PIN resets the token's count of wrong ones, so the token would not stop
+// somebody who guesses. After freeGuesses wrong PINs, a node tries a new PIN only if the last wrong
+// one was guessInterval ago.
 const (
 	freeGuesses   = 3
 	guessInterval = time.Minute
@@ -41,7 +42,8 @@ type pins struct {
 
 var errWrongPIN = fmt.Errorf("%w: the token has rejected the PIN, and this node does not try it again: renew the keystore's credentials", keystore.ErrConfiguration)
 
-// logIn makes sure that the token has accepted this PIN for the current login. A token accepts any PIN while its user is logged in, so it logs out first.
+// logIn makes sure that the token has accepted this PIN for the current login. A token accepts any
+// PIN while its user is logged in, so it logs out first.
 func (t *token) logIn(pin string) error {
 	digest := digestOf(pin)
 	if t.pin == digest {

@@ -19,7 +19,8 @@ import (
 	p11 "github.com/miekg/pkcs11"
 )
 
-// modules has each *module by its path. PKCS #11 gives a process one instance of a library, and one login for each token, so all keystores share them.
+// modules has each *module by its path. PKCS #11 gives a process one instance of a library, and one
+// login for each token, so all keystores share them.
 var modules sync.Map
 
 // module is a PKCS #11 library. It works for one key at a time.
@@ -51,7 +52,8 @@ func open(path, label, pin string) (keystore.Keystore, error) {
 	return s, nil
 }
 
-// run calls f when the library is free. Nothing can interrupt a call of the library, so f has a goroutine of its own, and may still run after run has returned.
+// run calls f when the library is free. Nothing can interrupt a call of the library, so f has a
+// goroutine of its own, and may still run after run has returned.
 func (m *module) run(ctx context.Context, f func() (keystore.Holding, error)) (keystore.Holding, error) {
 	var h keystore.Holding
 	done := make(chan error, 1)
@@ -95,7 +97,8 @@ func (s *store) use(ctx context.Context, f func(*token) (keystore.Holding, error
 }
 
 func (s *store) Ping(ctx context.Context) error {
-	// A library can answer for an open session from its memory. A search and the token's state make it ask the token.
+	// A library can answer for an open session from its memory. A search and the token's state make
+	// it ask the token.
 	_, err := s.use(ctx, func(t *token) (h keystore.Holding, err error) {
 		if _, err = t.find(ctx, p11.CKA_LABEL, "tumbler.ping"); err != nil {
 			return h, err

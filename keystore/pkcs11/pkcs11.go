@@ -1,5 +1,6 @@
-// Package pkcs11 keeps managed keys in a PKCS #11 token. Each version is an AES key that cannot be extracted, and the version in use has the key's name as its
-// label. The package works only in a program that is built with cgo.
+// Package pkcs11 keeps managed keys in a PKCS #11 token. Each version is an AES key that cannot be
+// extracted, and the version in use has the key's name as its label. The package works only in a
+// program that is built with cgo.
 package pkcs11
 
 import (
@@ -8,7 +9,8 @@ import (
 	"tumbler/keystore"
 )
 
-// Open returns a keystore of type keystore.TypePKCS11. modules has the path of each library, by its name. Open does not load the library yet.
+// Open returns a keystore of type keystore.TypePKCS11. modules has the path of each library, by its
+// name. Open does not load the library yet.
 func Open(modules map[string]string, c keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {
 	path, ok := modules[c.Module]
 	switch {

@@ -26,7 +26,8 @@ type token struct {
 	pins    *pins
 	pin     pinDigest // of the login; zero: none
 
-	// The key pair for which the crypto unit encrypts. It is a session object: nobody else can replace it, and no crash leaves it behind.
+	// The key pair for which the crypto unit encrypts. It is a session object: nobody else can
+	// replace it, and no crash leaves it behind.
 	public   *rsa.PublicKey // nil: there is none yet
 	private  p11.ObjectHandle
 	onlySHA1 bool // the token has no OAEP with SHA-256
@@ -92,7 +93,8 @@ func (t *token) set(ctx context.Context, o objects.Object, attributes ...*p11.At
 	return call(ctx, "changing the key's attributes", func() error { return t.library.SetAttributeValue(t.session, p11.ObjectHandle(o.Handle), attributes) })
 }
 
-// Read finds the versions by label and by CKA_ID. A search reads all objects of some tokens, so it makes none for a version that the label has found.
+// Read finds the versions by label and by CKA_ID. A search reads all objects of some tokens, so it
+// makes none for a version that the label has found.
 func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err error) {
 	has := func(version uint32) bool {
 		return slices.ContainsFunc(c.Objects, func(o objects.Object) bool { return o.Version == version })
@@ -151,7 +153,8 @@ func (t *token) inspect(ctx context.Context, key keystore.Key, h p11.ObjectHandl
 	return o, nil
 }
 
-// checkValue returns CKA_CHECK_VALUE. Not every token has it for an unwrapped key: then the key encrypts a block of zeros. If it may not, the result is nil.
+// checkValue returns CKA_CHECK_VALUE. Not every token has it for an unwrapped key: then the key
+// encrypts a block of zeros. If it may not, the result is nil.
 func (t *token) checkValue(ctx context.Context, h p11.ObjectHandle, canEncrypt bool) (check []byte, err error) {
 	values, err := t.get(ctx, h, p11.CKA_CHECK_VALUE)
 	switch {

@@ -1,4 +1,5 @@
-# The file for the flag --encryption-provider-config of kube-apiserver. See docs/use/programs/kubernetes.md.
+# The file for the flag --encryption-provider-config of kube-apiserver. See
+# docs/use/programs/kubernetes.md.
 apiVersion: apiserver.config.k8s.io/v1
 kind: EncryptionConfiguration
 resources:

@@ -1,12 +1,14 @@
-# The KMS plugin as a static Pod: copy this file to /etc/kubernetes/manifests on each machine of the control plane. See docs/use/programs/kubernetes.md.
-# Replace the image, the addresses, THE_INSTANCE and my-kubernetes.
+# The KMS plugin as a static Pod: copy this file to /etc/kubernetes/manifests on each machine of the
+# control plane. See docs/use/programs/kubernetes.md. Replace the image, the addresses, THE_INSTANCE
+# and my-kubernetes.
 apiVersion: v1
 kind: Pod
 metadata:
   name: tumbler-kms
   namespace: kube-system
 spec:
-  # kube-apiserver needs the plugin, so the plugin can need nothing that Kubernetes provides: no Pod network, no Service and no Secret.
+  # kube-apiserver needs the plugin, so the plugin can need nothing that Kubernetes provides: no Pod
+  # network, no Service and no Secret.
   hostNetwork: true
   priorityClassName: system-node-critical
   priority: 2000001000

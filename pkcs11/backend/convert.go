@@ -40,7 +40,8 @@ func pad(field []C.CK_BYTE, text string) {
 	copy(bytesAt(&field[0], C.CK_ULONG(len(field))), text+string(bytes.Repeat([]byte{' '}, len(field))))
 }
 
-// withOutput calls f with the application's room for an output, and tells the application the size (PKCS #11, section 5.2).
+// withOutput calls f with the application's room for an output, and tells the application the size
+// (PKCS #11, section 5.2).
 func withOutput(out *C.CK_BYTE, size *C.CK_ULONG, f func(*module.Buffer) error) error {
 	var b module.Buffer
 	if needed(size); out != nil {
@@ -179,7 +180,8 @@ func mechanismAt(given *C.CK_MECHANISM) ck.Mechanism {
 	return m
 }
 
-// nonZero returns a size that the application must give. In a cryptoki.Mechanism, 0 would mean the default.
+// nonZero returns a size that the application must give. In a cryptoki.Mechanism, 0 would mean the
+// default.
 func nonZero(size C.CK_ULONG) uint64 {
 	if size == 0 {
 		panic(ck.CKR_MECHANISM_PARAM_INVALID)

@@ -1,7 +1,9 @@
-// Command backend is the Go half of the PKCS #11 module, a shared library that pkcs11/front contains and loads. It converts between the C types of PKCS #11 and
-// package module. Each function goName is C_Name of the standard.
+// Command backend is the Go half of the PKCS #11 module, a shared library that pkcs11/front
+// contains and loads. It converts between the C types of PKCS #11 and package module. Each function
+// goName is C_Name of the standard.
 //
-// Its conversions panic with a cryptoki.Code if an argument is malformed. The function run returns that code, so the application never sees a panic.
+// Its conversions panic with a cryptoki.Code if an argument is malformed. The function run returns
+// that code, so the application never sees a panic.
 package main
 
 /*
@@ -32,8 +34,9 @@ func main() {}
 
 func init() { debug.SetGCPercent(400) } // the heap is small, and each call leaves garbage
 
-// makeRoomForThreads lets a thread of the application run Go code for each session. Otherwise threads that wait for the cluster keep others from starting
-// their calls, until the runtime notices.
+// makeRoomForThreads lets a thread of the application run Go code for each session. Otherwise
+// threads that wait for the cluster keep others from starting their calls, until the runtime
+// notices.
 func makeRoomForThreads(sessions int) {
 	const spare, most = 2, 128
 	if now := runtime.GOMAXPROCS(0); now < min(sessions+spare, most) {
@@ -53,10 +56,12 @@ type initialized struct {
 
 var current atomic.Pointer[initialized]
 
-// hasReadFiles is set once this process has read the configuration itself. It is false in a child, which loads a backend of its own. The front's lock guards it.
+// hasReadFiles is set once this process has read the configuration itself. It is false in a child,
+// which loads a backend of its own. The front's lock guards it.
 var hasReadFiles bool
 
-// goInitialize reads the configuration, and keeps it in *kept for children of this process. A child that cannot read the files uses what *kept has.
+// goInitialize reads the configuration, and keeps it in *kept for children of this process. A child
+// that cannot read the files uses what *kept has.
 //
 //export goInitialize
 func goInitialize(path *C.char, kept **C.char) C.CK_ULONG {
@@ -114,10 +119,12 @@ func inSession(handle C.CK_ULONG, f func(*module.Session) error) C.CK_ULONG {
 	return run(func(m *module.Module) error { return m.InSession(uint64(handle), f) })
 }
 
-// problems are the codes of the standard that the application has not caused. Those of IBM are problems too.
+// problems are the codes of the standard that the application has not caused. Those of IBM are
+// problems too.
 var problems = []ck.Code{ck.CKR_GENERAL_ERROR, ck.CKR_DEVICE_ERROR, ck.CKR_FUNCTION_REJECTED, ck.CKR_PIN_LOCKED}
 
-// explain returns the code of an error. An application shows at most that code, so explain writes the rest to standard error: for problems once a second.
+// explain returns the code of an error. An application shows at most that code, so explain writes
+// the rest to standard error: for problems once a second.
 func (m *initialized) explain(err error) C.CK_ULONG {
 	code := ck.CodeOf(err)
 	if err == nil || m.log == client.LogOff {

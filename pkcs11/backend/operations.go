@@ -23,7 +23,8 @@ func begin(f ck.Function, session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG)
 	})
 }
 
-// inOperation is inSession for a part of an operation. A malformed argument ends the operation, like every error but CKR_BUFFER_TOO_SMALL.
+// inOperation is inSession for a part of an operation. A malformed argument ends the operation,
+// like every error but CKR_BUFFER_TOO_SMALL.
 func inOperation(f ck.Function, session C.CK_ULONG, process func(*module.Session) error) C.CK_ULONG {
 	return inSession(session, func(s *module.Session) error {
 		hasPanicked := true
@@ -47,7 +48,8 @@ func produce(f ck.Function, hasMore bool, session C.CK_ULONG, in *C.CK_BYTE, n C
 	})
 }
 
-// consume processes a part that has no output. Only the last part of a verification has a signature.
+// consume processes a part that has no output. Only the last part of a verification has a
+// signature.
 func consume(f ck.Function, hasMore bool, session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, signature *C.CK_BYTE, k C.CK_ULONG) C.CK_ULONG {
 	return inOperation(f, session, func(s *module.Session) error {
 		return s.Process(f, module.Part{Data: bytesAt(in, n), Signature: bytesAt(signature, k), More: hasMore})

@@ -155,7 +155,8 @@ func goOpenSession(slot, flags C.CK_ULONG, application, notify unsafe.Pointer, s
 	})
 }
 
-// into returns a function that gives the application a new handle. It checks the pointer before anything is created.
+// into returns a function that gives the application a new handle. It checks the pointer before
+// anything is created.
 func into(p *C.CK_ULONG) func(uint64, error) error {
 	needed(p)
 	return func(handle uint64, err error) error {

@@ -15,12 +15,14 @@ import (
 // maxBatchedSize is the largest size of an operation that shares a call with others, in bytes.
 const maxBatchedSize = wire.MaxMessageSize / wire.MaxBatch / 2
 
-// queue has the operations that wait for a call. A batch is sent when it has as many operations as are in flight. So a single thread never waits. Of
-// many threads, about half fill the next batch while the others wait for an answer.
+// queue has the operations that wait for a call. A batch is sent when it has as many operations as
+// are in flight. So a single thread never waits. Of many threads, about half fill the next batch
+// while the others wait for an answer.
 type queue struct {
 	mu   sync.Mutex
 	next *batch // nil while nothing waits
-	// inFlight counts an operation until its thread has woken up. Otherwise the first thread that comes back would be sent alone.
+	// inFlight counts an operation until its thread has woken up. Otherwise the first thread that
+	// comes back would be sent alone.
 	inFlight int
 }
 
@@ -63,7 +65,8 @@ func (c *Caller) Operate(o *wire.Operation) (*wire.Result, error) {
 	return s.result, s.err
 }
 
-// sendIfReady starts the call for the next batch, if that is large enough. The caller holds the queue's lock.
+// sendIfReady starts the call for the next batch, if that is large enough. The caller holds the
+// queue's lock.
 func (c *Caller) sendIfReady() {
 	q := &c.queue
 	b := q.next
@@ -100,7 +103,8 @@ func (c *Caller) send(steps []*step) {
 	}
 }
 
-// complete gives steps their results. It returns those that must be sent again, and the reason as an error of gRPC.
+// complete gives steps their results. It returns those that must be sent again, and the reason as
+// an error of gRPC.
 func complete(steps []*step, results []*wire.Result) (rest []*step, err error) {
 	for i, s := range steps {
 		switch e := results[i].GetError(); {

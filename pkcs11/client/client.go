@@ -1,5 +1,7 @@
-// Package client calls GREP11 on the nodes of a cluster, for the PKCS #11 module. It has one connection to each node, and spreads calls over the nodes as soon
-// as one makes them wait. If that node dies, does not answer or cannot serve, it sends the call to another one. So every call must be safe to repeat.
+// Package client calls GREP11 on the nodes of a cluster, for the PKCS #11 module. It has one
+// connection to each node, and spreads calls over the nodes as soon as one makes them wait. If that
+// node dies, does not answer or cannot serve, it sends the call to another one. So every call must
+// be safe to repeat.
 //
 // Every error has a cryptoki.Code.
 package client
@@ -100,7 +102,8 @@ func (c *Client) Close() {
 	}
 }
 
-// choose returns the best node for a call. If none is connected, it returns nil while one is still connecting, and otherwise one whose error says why.
+// choose returns the best node for a call. If none is connected, it returns nil while one is still
+// connecting, and otherwise one whose error says why.
 func (c *Client) choose() (best *node) {
 	const avoided, failed = 1 << 20, 1 << 40
 	least, now := int64(math.MaxInt64), time.Now().UnixNano()
@@ -122,7 +125,8 @@ func (c *Client) choose() (best *node) {
 	return best
 }
 
-// load returns how many calls the node has, or 0 while it has few and answers them quickly. Waking a second node would cost more than it saves then.
+// load returns how many calls the node has, or 0 while it has few and answers them quickly. Waking
+// a second node would cost more than it saves then.
 func (n *node) load() int64 {
 	const few, quickly = 8, 5 * time.Millisecond
 	if running := n.running.Load(); running >= few || time.Duration(n.took.Load()) > quickly {
@@ -131,7 +135,8 @@ func (n *node) load() int64 {
 	return 0
 }
 
-// isUnreachable reports whether all first attempts to connect have failed. Then the configuration is probably wrong, and waiting does not help.
+// isUnreachable reports whether all first attempts to connect have failed. Then the configuration
+// is probably wrong, and waiting does not help.
 func (c *Client) isUnreachable() bool {
 	return !c.hasServed.Load() && !slices.ContainsFunc(c.nodes, func(n *node) bool { return n.conn.GetState() != connectivity.TransientFailure })
 }
@@ -146,7 +151,8 @@ func (c *Client) invoke(ctx context.Context, method string, in, out any) error {
 	})
 }
 
-// try calls attempt with one node after the other, until one serves the call or the time is over. attempt returns an error of gRPC.
+// try calls attempt with one node after the other, until one serves the call or the time is over.
+// attempt returns an error of gRPC.
 func (c *Client) try(attempt func(n *node, timeout time.Duration) error) error {
 	deadline, problem := time.Now().Add(c.timeout), "no connection was established"
 	for failures := 0; time.Now().Before(deadline) && !c.closed.Load(); {
@@ -255,7 +261,8 @@ func withHeader(name, value string) context.Context {
 	return metadata.NewOutgoingContext(context.Background(), metadata.Pairs(name, value))
 }
 
-// authenticated calls f with a bearer token. If that has become invalid, it calls f once more with a new one.
+// authenticated calls f with a bearer token. If that has become invalid, it calls f once more with
+// a new one.
 func (c *Caller) authenticated(f func(context.Context) error) error {
 	var rejected *bearer
 	for {

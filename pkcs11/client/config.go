@@ -17,22 +17,27 @@ import (
 	"github.com/goccy/go-yaml"
 )
 
-// Config is the module's YAML file. configs/pkcs11.yaml is an example. Relative paths begin in the directory of the file.
+// Config is the module's YAML file. configs/pkcs11.yaml is an example. Relative paths begin in the
+// directory of the file.
 type Config struct {
 	// Nodes has host:port of GREP11 on each operational node. Required.
 	Nodes []string `yaml:"nodes"`
-	// CA has the certificates of the cluster's CA: a path, or the PEM text itself. Default: the CAs of this machine.
+	// CA has the certificates of the cluster's CA: a path, or the PEM text itself. Default: the CAs
+	// of this machine.
 	CA string `yaml:"ca,omitempty"`
 	// APIKey is used while nobody is logged in, and for User and SO if they have none. Required.
 	APIKey `yaml:",inline"`
 	User   APIKey `yaml:"user,omitempty"` // is used while the user is logged in
 	SO     APIKey `yaml:"so,omitempty"`   // is used for C_InitToken, and while the security officer is logged in
-	// Tokens has the labels of the tokens that the application sees, in the order of their slots. Default: all for which the API key has a role.
+	// Tokens has the labels of the tokens that the application sees, in the order of their slots.
+	// Default: all for which the API key has a role.
 	Tokens []string `yaml:"tokens,omitempty"`
-	// Timeout is how long a call tries the nodes before it returns CKR_DEVICE_ERROR. Default 30s. An operation that first waits for those of other
-	// threads can take twice as long, and a node may take 5 minutes to generate a key.
+	// Timeout is how long a call tries the nodes before it returns CKR_DEVICE_ERROR. Default 30s.
+	// An operation that first waits for those of other threads can take twice as long, and a node
+	// may take 5 minutes to generate a key.
 	Timeout time.Duration `yaml:"timeout,omitempty"`
-	// Log says which errors the module explains on standard error: LogProblems (the default), LogAll or LogOff.
+	// Log says which errors the module explains on standard error: LogProblems (the default),
+	// LogAll or LogOff.
 	Log string `yaml:"log,omitempty"`
 }
 

@@ -69,7 +69,8 @@ func TestACallDoesNotWaitIfNoNodeHasEverAnswered(t *testing.T) {
 	require.Less(t, time.Since(start), 30*time.Second)
 }
 
-// FuzzParseConfig checks that an accepted configuration is the same after Encode. A forked child gets its configuration in that way.
+// FuzzParseConfig checks that an accepted configuration is the same after Encode. A forked child
+// gets its configuration in that way.
 func FuzzParseConfig(f *testing.F) {
 	f.Add(example(f))
 	for _, more := range []string{

@@ -7,8 +7,9 @@ import (
 	"unsafe"
 )
 
-// event lets threads wait until something has happened. A channel would do the same, but the threads are those of a C application, and Go wakes each of them
-// through a thread of its own. That costs more than a signature. One futex(2) wakes all of them directly.
+// event lets threads wait until something has happened. A channel would do the same, but the
+// threads are those of a C application, and Go wakes each of them through a thread of its own. That
+// costs more than a signature. One futex(2) wakes all of them directly.
 type event struct{ isSet atomic.Uint32 }
 
 const (

@@ -1,7 +1,10 @@
-// This is libtumbler-pkcs11.so, the library that an application loads. It passes calls to the backend, a second library that is written in Go.
+// This is libtumbler-pkcs11.so, the library that an application loads. It passes calls to the
+// backend, a second library that is written in Go.
 //
-// A Go runtime does not survive fork: the child has none of its threads. So the front contains the backend only as bytes. C_Initialize copies them to a file
-// in memory, and loads that. In a child the front forgets the parent's backend, and the child's C_Initialize loads a new one. PKCS #11 demands that call anyway.
+// A Go runtime does not survive fork: the child has none of its threads. So the front contains the
+// backend only as bytes. C_Initialize copies them to a file in memory, and loads that. In a child
+// the front forgets the parent's backend, and the child's C_Initialize loads a new one. PKCS #11
+// demands that call anyway.
 //
 // The macro BACKEND is the path of the backend when the front is compiled.
 
@@ -58,7 +61,8 @@ static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER; // guards the variables
 static bool is_loaded;                                   // this process has loaded the backend itself
 static int loads;                                        // how often this process and its ancestors have loaded it
 
-// A child inherits the path and the content of the configuration. It may have lost its environment and its rights, as the workers of nginx have.
+// A child inherits the path and the content of the configuration. It may have lost its environment
+// and its rights, as the workers of nginx have.
 static char *configuration_path, *configuration;
 
 static void before_fork(void) { pthread_mutex_lock(&lock); }
@@ -85,7 +89,8 @@ static bool can_open(int files) {
 	return can;
 }
 
-// missing_resource returns what this process lacks to start a backend, or NULL. The Go runtime cannot report that: it would end the process.
+// missing_resource returns what this process lacks to start a backend, or NULL. The Go runtime
+// cannot report that: it would end the process.
 static const char *missing_resource(void) {
 	struct rlimit file_size;
 	if (getrlimit(RLIMIT_FSIZE, &file_size) == 0 && file_size.rlim_cur < (rlim_t)(backend_end - backend_start))
@@ -112,16 +117,19 @@ static void *open_backend(const char **reason) {
 	void *library = NULL;
 	*reason = strerror(errno);
 	if (next == backend_end) {
-		// For a name that it has seen before, dlopen returns the library of an ancestor. So each load has one more slash in the name.
+		// For a name that it has seen before, dlopen returns the library of an ancestor. So each
+		// load has one more slash in the name.
 		char slashes[256] = {0}, name[sizeof slashes + 32];
 		memset(slashes, '/', ++loads % sizeof slashes);
 		snprintf(name, sizeof name, "/proc/self/fd/%s%d", slashes, file);
 
-		// The threads of Go inherit this mask, and so take no signal that the application waits for.
+		// The threads of Go inherit this mask, and so take no signal that the application waits
+		// for.
 		sigset_t all, previous;
 		sigfillset(&all);
 		pthread_sigmask(SIG_SETMASK, &all, &previous);
-		// They also inherit timers that may be 1 ms late. One of them would otherwise wake every 20 microseconds while threads wait for the cluster.
+		// They also inherit timers that may be 1 ms late. One of them would otherwise wake every 20
+		// microseconds while threads wait for the cluster.
 		int slack = prctl(PR_GET_TIMERSLACK);
 		prctl(PR_SET_TIMERSLACK, 1000000UL);
 		library = dlopen(name, RTLD_NOW | RTLD_LOCAL);
@@ -134,7 +142,8 @@ static void *open_backend(const char **reason) {
 	return library;
 }
 
-// load_backend makes sure that this process has a backend that runs. It stays until the process ends, since a Go library cannot be unloaded.
+// load_backend makes sure that this process has a backend that runs. It stays until the process
+// ends, since a Go library cannot be unloaded.
 static bool load_backend(void) {
 	if (is_loaded)
 		return true;
@@ -157,8 +166,9 @@ static bool load_backend(void) {
 	return is_loaded = true;
 }
 
-// The module always uses the locks of the operating system, which also work for an application that offers its own.
-// It also ignores CKF_LIBRARY_CANT_CREATE_OS_THREADS: GnuTLS sets that flag, and gives up if the module refuses.
+// The module always uses the locks of the operating system, which also work for an application that
+// offers its own. It also ignores CKF_LIBRARY_CANT_CREATE_OS_THREADS: GnuTLS sets that flag, and
+// gives up if the module refuses.
 EXPORT C_Initialize(__attribute__((unused)) void *arguments) {
 	pthread_mutex_lock(&lock);
 	CK_ULONG code = CKR_CRYPTOKI_ALREADY_INITIALIZED;

@@ -45,7 +45,8 @@ type wrapping struct {
 	macKey    []byte
 }
 
-// wrapping finds the keys for the function Wrap or Unwrap. If the parameter of the mechanism is a MAC key, its handle is in m.Size.
+// wrapping finds the keys for the function Wrap or Unwrap. If the parameter of the mechanism is a
+// MAC key, its handle is in m.Size.
 func (s *Session) wrapping(a access, f ck.Function, m ck.Mechanism, kek uint64) (w wrapping, err error) {
 	if row, err := mechanism.Find(m.Type); err == nil && row.Parameter == mechanism.MACKeyParameter {
 		macKey, err := s.object(a, m.Size, ck.CKR_MECHANISM_PARAM_INVALID)
@@ -102,7 +103,8 @@ func (s *Session) UnwrapKey(m ck.Mechanism, kek uint64, wrapped []byte, asked ck
 	return s.addOne(a, objectOf(out.Unwrapped))
 }
 
-// DeriveKey is C_DeriveKey. With a public key of ML-KEM it encapsulates: then the parameter m.Value is room for the ciphertext, which it returns.
+// DeriveKey is C_DeriveKey. With a public key of ML-KEM it encapsulates: then the parameter m.Value
+// is room for the ciphertext, which it returns.
 func (s *Session) DeriveKey(m ck.Mechanism, handle uint64, asked ck.Template) (derived uint64, ciphertext []byte, err error) {
 	a := s.access()
 	base, err := s.object(a, handle, ck.CKR_KEY_HANDLE_INVALID)

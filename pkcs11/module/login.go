@@ -81,7 +81,8 @@ func (a access) renewIfOld() {
 }
 
 // isRenewable reports whether the ticket can end with a rotation. Until the upgrade from release
-// 0.1.0 is final, a cluster gives shorter tickets that do not, and may count a renewal as a wrong PIN.
+// 0.1.0 is final, a cluster gives shorter tickets that do not, and may count a renewal as a wrong
+// PIN.
 func (t *ticket) isRenewable() bool {
 	const lastingSize = 17
 	return len(t.value) > lastingSize
@@ -95,8 +96,8 @@ type renewedError struct{ error }
 
 func (e renewedError) Unwrap() error { return e.error }
 
-// renewIfRejected logs in again if err says that the cluster does not accept the ticket, and returns
-// errRenewed. Otherwise it returns err.
+// renewIfRejected logs in again if err says that the cluster does not accept the ticket, and
+// returns errRenewed. Otherwise it returns err.
 //
 // If the cluster refuses for good, the user's login ends, so that the application can log in again.
 // The security officer stays logged in, since that role also gets this code for a private object.

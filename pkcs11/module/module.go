@@ -1,10 +1,13 @@
-// Package module is the PKCS #11 module without its C types: slots, sessions, handles of objects, and operations. It does no cryptography, and sees no key that
-// the application has not given it or asked for.
+// Package module is the PKCS #11 module without its C types: slots, sessions, handles of objects,
+// and operations. It does no cryptography, and sees no key that the application has not given it or
+// asked for.
 //
-// Each token of the cluster is in a slot. The cluster stores token objects, and the module has references to them. Session objects are the in-memory keystore:
-// the module holds their blobs, and the cluster does not know them.
+// Each token of the cluster is in a slot. The cluster stores token objects, and the module has
+// references to them. Session objects are the in-memory keystore: the module holds their blobs, and
+// the cluster does not know them.
 //
-// The methods are those of PKCS #11 (OASIS, version 3.0, chapter 5). They are safe for concurrent use, and every error has a cryptoki.Code.
+// The methods are those of PKCS #11 (OASIS, version 3.0, chapter 5). They are safe for concurrent
+// use, and every error has a cryptoki.Code.
 package module
 
 import (
@@ -27,7 +30,8 @@ type Module struct {
 	labels []string // see client.Config.Tokens
 	warn   func(string)
 
-	// InitToken holds listing, and Slots holds it for reading. So no list lacks a token that has its slot, or has one that does not have its slot yet.
+	// InitToken holds listing, and Slots holds it for reading. So no list lacks a token that has
+	// its slot, or has one that does not have its slot yet.
 	listing    sync.RWMutex
 	listsAsked atomic.Uint64
 
@@ -41,7 +45,8 @@ type Module struct {
 	lastHandle uint64             // sessions and objects share the numbers, and none is used twice
 }
 
-// slot has a token. If the token is not initialized, the cluster does not have it yet: C_InitToken creates it.
+// slot has a token. If the token is not initialized, the cluster does not have it yet: C_InitToken
+// creates it.
 type slot struct {
 	id    uint64
 	token atomic.Pointer[wire.Token] // nil: not initialized
@@ -50,7 +55,8 @@ type slot struct {
 	changing sync.Mutex // is held while somebody logs in, or changes a PIN
 }
 
-// New returns a Module. It does not wait for the cluster. The Module calls warn with problems for which PKCS #11 has no error.
+// New returns a Module. It does not wait for the cluster. The Module calls warn with problems for
+// which PKCS #11 has no error.
 func New(config client.Config, warn func(string)) (*Module, error) {
 	c, err := client.New(config)
 	return &Module{
@@ -80,7 +86,8 @@ func newID() []byte {
 	return id[:]
 }
 
-// Slots is C_GetSlotList. With refresh it asks the cluster for new tokens. The last slot has a token that is not initialized, if the application can create one.
+// Slots is C_GetSlotList. With refresh it asks the cluster for new tokens. The last slot has a
+// token that is not initialized, if the application can create one.
 func (m *Module) Slots(refresh bool) ([]uint64, error) {
 	m.mu.RLock()
 	known := m.slotList
@@ -139,8 +146,9 @@ func (m *Module) warnOfMissingTokens(list *wire.TokenList) {
 	}
 }
 
-// slotFor returns the slot of a token, which may be nil. The id of a new slot comes from that of its token, so processes mostly agree on it. But the process
-// that has created a token keeps it in the slot that was empty, as PKCS #11 demands. The caller holds mu.
+// slotFor returns the slot of a token, which may be nil. The id of a new slot comes from that of
+// its token, so processes mostly agree on it. But the process that has created a token keeps it in
+// the slot that was empty, as PKCS #11 demands. The caller holds mu.
 func (m *Module) slotFor(t *wire.Token) *slot {
 	var id uint64
 	for _, s := range m.slots {
@@ -160,7 +168,8 @@ func (m *Module) slotFor(t *wire.Token) *slot {
 	return m.slots[id]
 }
 
-// slot returns a slot whose token exists, as far as the module knows. With refresh it asks the cluster first.
+// slot returns a slot whose token exists, as far as the module knows. With refresh it asks the
+// cluster first.
 func (m *Module) slot(id uint64, refresh bool) (*slot, error) {
 	list, err := m.Slots(refresh)
 	if err != nil {

@@ -75,7 +75,8 @@ func (m *Module) forgetLocked(handle uint64, o *object) {
 	delete(m.handles, string(o.id))
 }
 
-// checkWritable returns an error unless the session may create, change or destroy an object with these attributes.
+// checkWritable returns an error unless the session may create, change or destroy an object with
+// these attributes.
 func (s *Session) checkWritable(a access, attributes ck.Template) error {
 	switch {
 	case attributes.Is(ck.CKA_TOKEN) && !s.ReadWrite:
@@ -86,7 +87,8 @@ func (s *Session) checkWritable(a access, attributes ck.Template) error {
 	return nil
 }
 
-// add creates objects, all or none, and returns their handles. Each has all its attributes, and its blob if it needs one.
+// add creates objects, all or none, and returns their handles. Each has all its attributes, and its
+// blob if it needs one.
 func (s *Session) add(a access, objects ...*wire.Object) (handles []uint64, err error) {
 	request, stored := &wire.ObjectsRequest{Session: a.session}, new(wire.ObjectList)
 	for _, o := range objects {
@@ -146,7 +148,8 @@ func (s *Session) CreateObject(asked ck.Template) (uint64, error) {
 	return s.addOne(a, &wire.Object{Attributes: wire.AttributesOf(attributes)})
 }
 
-// CopyObject is C_CopyObject. A key of the token cannot become a session object, which could outlast it.
+// CopyObject is C_CopyObject. A key of the token cannot become a session object, which could
+// outlast it.
 func (s *Session) CopyObject(handle uint64, change ck.Template) (uint64, error) {
 	a := s.access()
 	o, err := s.object(a, handle, ck.CKR_OBJECT_HANDLE_INVALID)
@@ -171,7 +174,8 @@ func (s *Session) CopyObject(handle uint64, change ck.Template) (uint64, error) 
 	return s.addOne(a, &wire.Object{Attributes: wire.AttributesOf(attributes), Blob: blob})
 }
 
-// restrictedBlob returns the blob of a session object with the restrictions that a change adds, so that the crypto unit enforces them.
+// restrictedBlob returns the blob of a session object with the restrictions that a change adds, so
+// that the crypto unit enforces them.
 func (o *object) restrictedBlob(a access, change ck.Template) ([]byte, error) {
 	restrictions := change.Only(ck.Restrictions.Sorted()...)
 	if o.blob == nil || o.attributes.Matches(restrictions) {
@@ -239,7 +243,8 @@ func (s *Session) SetAttributes(handle uint64, change ck.Template) error {
 	return err
 }
 
-// Attributes returns the attributes of an object, for C_GetAttributeValue. With withValue they include a secret CKA_VALUE, if the application may read it.
+// Attributes returns the attributes of an object, for C_GetAttributeValue. With withValue they
+// include a secret CKA_VALUE, if the application may read it.
 func (s *Session) Attributes(handle uint64, withValue bool) (ck.Template, error) {
 	a := s.access()
 	o, err := s.object(a, handle, ck.CKR_OBJECT_HANDLE_INVALID)

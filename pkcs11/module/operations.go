@@ -18,7 +18,8 @@ type Buffer struct {
 
 func (b *Buffer) isQuery() bool { return b != nil && b.Room == nil }
 
-// Fill copies an output into the room, or returns CKR_BUFFER_TOO_SMALL. b may be nil if the function has no output.
+// Fill copies an output into the room, or returns CKR_BUFFER_TOO_SMALL. b may be nil if the
+// function has no output.
 func (b *Buffer) Fill(output []byte) error {
 	if b == nil {
 		return nil
@@ -30,8 +31,8 @@ func (b *Buffer) Fill(output []byte) error {
 	return nil
 }
 
-// operation is an encryption, decryption, digest, signature or verification. The cluster hears of it only with the first data, so an operation with a single
-// part takes one call.
+// operation is an encryption, decryption, digest, signature or verification. The cluster hears of
+// it only with the first data, so an operation with a single part takes one call.
 type operation struct {
 	mechanism.Operation
 	key *object // empty for a digest
@@ -75,8 +76,9 @@ type Part struct {
 	Output    *Buffer // nil if the function has no output
 }
 
-// Process is each function that continues an operation, such as C_Sign, C_SignUpdate and C_SignFinal. The operation ends with its last part and with an error,
-// but not with a question for the size, and not with CKR_BUFFER_TOO_SMALL.
+// Process is each function that continues an operation, such as C_Sign, C_SignUpdate and
+// C_SignFinal. The operation ends with its last part and with an error, but not with a question for
+// the size, and not with CKR_BUFFER_TOO_SMALL.
 func (s *Session) Process(f ck.Function, p Part) error {
 	o := s.operations[f]
 	if o == nil {
@@ -109,8 +111,9 @@ func (s *Session) Process(f ck.Function, p Part) error {
 	return err
 }
 
-// hasNothingLeft reports whether a cipher without padding or tag has given all its output. Its end needs neither the cluster nor the key. Some libraries end
-// such an operation only when they collect garbage, and panic if that fails because the key was destroyed meanwhile.
+// hasNothingLeft reports whether a cipher without padding or tag has given all its output. Its end
+// needs neither the cluster nor the key. Some libraries end such an operation only when they
+// collect garbage, and panic if that fails because the key was destroyed meanwhile.
 func (o *operation) hasNothingLeft() bool {
 	isCipher := o.Function == ck.Encrypt || o.Function == ck.Decrypt
 	encryption := mechanism.Operation{Function: ck.Encrypt, Mechanism: o.Mechanism}

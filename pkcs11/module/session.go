@@ -10,7 +10,8 @@ import (
 	"tumbler/pkcs11/client"
 )
 
-// Session is a session with a token. All sessions of a process with one token share its login and its session objects.
+// Session is a session with a token. All sessions of a process with one token share its login and
+// its session objects.
 type Session struct {
 	ReadWrite bool
 
@@ -47,8 +48,8 @@ func (m *Module) OpenSessions() int {
 	return len(m.sessions)
 }
 
-// InSession calls f with a session. Calls in one session run one after the other. If f fails because a
-// rotation has ended the login, InSession calls it once more with the new login.
+// InSession calls f with a session. Calls in one session run one after the other. If f fails
+// because a rotation has ended the login, InSession calls it once more with the new login.
 func (m *Module) InSession(handle uint64, f func(*Session) error) error {
 	m.mu.RLock()
 	s := m.sessions[handle]
@@ -79,7 +80,8 @@ func (m *Module) CloseAllSessions(slotID uint64) error {
 	return err
 }
 
-// closeSessions closes sessions of a slot, and destroys their objects. The login ends with the last session.
+// closeSessions closes sessions of a slot, and destroys their objects. The login ends with the last
+// session.
 func (m *Module) closeSessions(in *slot, isClosed func(*Session) bool) {
 	m.mu.Lock()
 	left := 0
@@ -111,7 +113,8 @@ func (m *Module) callerFor(user ck.User) *client.Caller {
 	return m.client.User
 }
 
-// withAdvice returns err. If the API key of the security officer lacks a role, it adds which setting has that key.
+// withAdvice returns err. If the API key of the security officer lacks a role, it adds which
+// setting has that key.
 func withAdvice(user ck.User, err error) error {
 	if user == ck.SecurityOfficer && ck.CodeOf(err) == ck.CKR_FUNCTION_REJECTED {
 		return fmt.Errorf("%w. The setting `so` has the API key of the security officer: see `tumbler pkcs11 config --so-api-key-file`", err)

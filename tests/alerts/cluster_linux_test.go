@@ -28,7 +28,8 @@ const (
 	webhookPath = "/T0KEN-of-the-receiver"
 )
 
-// watched is a cluster of two operational nodes and a recovery node, which a program uses and Prometheus watches.
+// watched is a cluster of two operational nodes and a recovery node, which a program uses and
+// Prometheus watches.
 type watched struct {
 	*harness.Cluster
 	*prometheus
@@ -36,7 +37,8 @@ type watched struct {
 	receiverDown atomic.Bool
 }
 
-// TestAlertsOnARealCluster causes each trouble, and waits until exactly the right alerts fire. Then it repairs the trouble, and waits until no alert is left.
+// TestAlertsOnARealCluster causes each trouble, and waits until exactly the right alerts fire. Then
+// it repairs the trouble, and waits until no alert is left.
 func TestAlertsOnARealCluster(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	w := &watched{}
@@ -187,7 +189,8 @@ func (w *watched) testManagedKey(t *testing.T) {
 	w.mustShow(w.use)
 }
 
-// testRotation lets a rotation wait for a crypto unit that hangs, then for a full disk, then for an operator, and then for an administrator.
+// testRotation lets a rotation wait for a crypto unit that hangs, then for a full disk, then for an
+// operator, and then for an administrator.
 func (w *watched) testRotation(t *testing.T) {
 	release := w.BlockAtFailpoint(client.StateCommitting, 3)
 	w.StartRotation("--hold")
@@ -234,7 +237,8 @@ func (w *watched) testNodesFail(*testing.T) {
 	w.mustShow(w.use)
 }
 
-// testDamagedKey damages a key on every disk. Backups fail, a rotation is blocked by it, administrators quarantine it, and its owner imports it again.
+// testDamagedKey damages a key on every disk. Backups fail, a rotation is blocked by it,
+// administrators quarantine it, and its owner imports it again.
 func (w *watched) testDamagedKey(t *testing.T) {
 	material := []byte("thirty-two bytes of key material")
 	key, err := w.KMS().Create(t.Context(), client.CreateKeyRequest{Name: "imported", Payload: material})

@@ -12,7 +12,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// testDocumentedMetrics compares the names and labels of the metrics of a node with the table in the document.
+// testDocumentedMetrics compares the names and labels of the metrics of a node with the table in
+// the document.
 func testDocumentedMetrics(t *testing.T, c *harness.Cluster) {
 	_, table, _ := strings.Cut(readFile(t, document), "\n## Metrics\n")
 	documented, served := map[string]bool{}, map[string]bool{}
@@ -36,7 +37,8 @@ func testDocumentedMetrics(t *testing.T, c *harness.Cluster) {
 	}
 }
 
-// testRequestMetrics checks that requests are counted by call and status, and that no label has what a caller or the configuration says.
+// testRequestMetrics checks that requests are counted by call and status, and that no label has
+// what a caller or the configuration says.
 func testRequestMetrics(t *testing.T, c *harness.Cluster, keyID string) {
 	const secret = "payroll"
 	keys := c.KMS(backupNode)

@@ -24,8 +24,8 @@ type prometheus struct {
 	fired   map[string]bool // names of the alerts that mustShow has waited for
 }
 
-// startPrometheus runs Prometheus with the shipped configuration and rules. It changes only the addresses of the nodes, and the durations: a rule waits for one
-// second, and looks back for two.
+// startPrometheus runs Prometheus with the shipped configuration and rules. It changes only the
+// addresses of the nodes, and the durations: a rule waits for one second, and looks back for two.
 func startPrometheus(t *testing.T, c *harness.Cluster) *prometheus {
 	t.Helper()
 	need.Programs(t, "prometheus")
@@ -85,7 +85,8 @@ func (p *prometheus) mustFind(meanwhile func(), query string) {
 	})
 }
 
-// alerts returns the alerts that fire or are pending. Each is its name, and the node, unit, webhook or state that it is about.
+// alerts returns the alerts that fire or are pending. Each is its name, and the node, unit, webhook
+// or state that it is about.
 func (p *prometheus) alerts() (all []string, err error) {
 	var data struct {
 		Alerts []struct {
@@ -113,7 +114,8 @@ func (p *prometheus) alerts() (all []string, err error) {
 	return all, err
 }
 
-// mustShow waits until exactly these alerts fire, and no other is pending. It calls meanwhile again and again.
+// mustShow waits until exactly these alerts fire, and no other is pending. It calls meanwhile again
+// and again.
 func (p *prometheus) mustShow(meanwhile func(), want ...string) {
 	want = slices.Sorted(slices.Values(want))
 	p.cluster.WaitFor(fmt.Sprintf("the alerts %q", want), func() (bool, string) {

@@ -1,5 +1,6 @@
-// Package alerts_test tests the alert rules in configs/prometheus, and the metrics that they use. promtool checks the times and limits of the rules with
-// invented values. A real Prometheus watches a real cluster, in which the test causes and repairs each trouble.
+// Package alerts_test tests the alert rules in configs/prometheus, and the metrics that they use.
+// promtool checks the times and limits of the rules with invented values. A real Prometheus watches
+// a real cluster, in which the test causes and repairs each trouble.
 package alerts_test
 
 import (

@@ -24,8 +24,10 @@ import (
 	"tumbler/kms"
 )
 
-// makeForbiddenCalls returns an attempt that creates an API key with a role, and makes all calls that the role does not allow. With oneKey the role is for a
-// single key, and the attempt also makes the calls that the role allows, but on another key. It leaves out lists, which have only the keys of the caller.
+// makeForbiddenCalls returns an attempt that creates an API key with a role, and makes all calls
+// that the role does not allow. With oneKey the role is for a single key, and the attempt also
+// makes the calls that the role allows, but on another key. It leaves out lists, which have only
+// the keys of the caller.
 func makeForbiddenCalls(role kms.Role, oneKey bool) func(context.Context, *target) (string, error) {
 	return func(ctx context.Context, t *target) (string, error) {
 		manager, err := client.NewKMS(t.kmsConfig(1, t.APIKey))
@@ -78,8 +80,9 @@ func makeForbiddenCalls(role kms.Role, oneKey bool) func(context.Context, *targe
 	}
 }
 
-// validBodies has the bodies of the calls with a key that do not take an empty object. A node reads the body before it checks for which key the role is, so an
-// invalid request would not show whether it does that.
+// validBodies has the bodies of the calls with a key that do not take an empty object. A node reads
+// the body before it checks for which key the role is, so an invalid request would not show whether
+// it does that.
 var validBodies = map[kms.Action]string{
 	kms.ActionRestore:             "",
 	kms.ActionSetKeyRing:          `{"keyRingID":"default"}`,
@@ -114,7 +117,8 @@ func statusOf(transport *http.Transport, request *http.Request) (status int, err
 	return response.StatusCode, err
 }
 
-// checkAuditLog returns an error if the audit log of node 1 has fewer than want rejected calls of a caller.
+// checkAuditLog returns an error if the audit log of node 1 has fewer than want rejected calls of a
+// caller.
 func (t *target) checkAuditLog(caller string, want int) error {
 	files, err := filepath.Glob(filepath.Join(t.dataDir(1), "audit", "*.jsonl"))
 	got := 0
@@ -135,7 +139,8 @@ func (t *target) checkAuditLog(caller string, want int) error {
 	return err
 }
 
-// oneAdministratorSigns returns an attempt to submit an order that only one administrator has signed. The order contains this signature twice.
+// oneAdministratorSigns returns an attempt to submit an order that only one administrator has
+// signed. The order contains this signature twice.
 func oneAdministratorSigns(args ...string) func(context.Context, *target) (string, error) {
 	return func(ctx context.Context, t *target) (string, error) {
 		path := filepath.Join(t.scratch, args[0]+".order")
@@ -158,8 +163,9 @@ func oneAdministratorSigns(args ...string) func(context.Context, *target) (strin
 	}
 }
 
-// withHeldRotation starts a rotation that both administrators have signed and that waits for an approval before it activates. It calls do during the rotation.
-// ended gets the error of the rotation command. Then one administrator cancels the rotation.
+// withHeldRotation starts a rotation that both administrators have signed and that waits for an
+// approval before it activates. It calls do during the rotation. ended gets the error of the
+// rotation command. Then one administrator cancels the rotation.
 func (t *target) withHeldRotation(ctx context.Context, do func(ended <-chan error) error) error {
 	before, err := t.admin.OrderContext(ctx)
 	if err != nil {
@@ -185,7 +191,8 @@ func oneAdministratorCancels(ctx context.Context, t *target) (string, error) {
 	return "the current master key stays", t.withHeldRotation(ctx, func(ended <-chan error) error { return <-ended })
 }
 
-// quorumReadsPayload creates an API key with the signature keys of both administrators, and reads the payload with it.
+// quorumReadsPayload creates an API key with the signature keys of both administrators, and reads
+// the payload with it.
 func quorumReadsPayload(ctx context.Context, t *target) (string, error) {
 	path := filepath.Join(t.scratch, "quorum.key")
 	if _, err := t.Run(ctx, "tke", "apikey-add", "--name", "quorum", "--secret-out", path); err != nil {
@@ -212,7 +219,8 @@ func quorumReadsPayload(ctx context.Context, t *target) (string, error) {
 	return saw, errors.Join(err, failed)
 }
 
-// newCertifiedClient issues a client certificate for a role and a name. It returns a client of the administration interface with this certificate.
+// newCertifiedClient issues a client certificate for a role and a name. It returns a client of the
+// administration interface with this certificate.
 func (t *target) newCertifiedClient(ctx context.Context, role admin.Role, name string) (*client.Client, error) {
 	if _, err := t.Run(ctx, "pki", "client", "--name", name, "--role", string(role), "--dir", t.pki("")); err != nil {
 		return nil, err
@@ -220,7 +228,8 @@ func (t *target) newCertifiedClient(ctx context.Context, role admin.Role, name s
 	return t.adminClient("client-"+name, 1)
 }
 
-// asOperator returns an attempt that calls do with an operator's certificate. The cluster must reject the call with the code want.
+// asOperator returns an attempt that calls do with an operator's certificate. The cluster must
+// reject the call with the code want.
 func asOperator(want client.Code, do func(context.Context, *target, *client.Client) error) func(context.Context, *target) (string, error) {
 	return func(ctx context.Context, t *target) (string, error) {
 		c, err := t.newCertifiedClient(ctx, admin.Operator, "mallory")
@@ -233,7 +242,8 @@ func asOperator(want client.Code, do func(context.Context, *target, *client.Clie
 	}
 }
 
-// mustBeRejected returns the message of err if the cluster rejected a call with the code want. Otherwise it returns an error.
+// mustBeRejected returns the message of err if the cluster rejected a call with the code want.
+// Otherwise it returns an error.
 func mustBeRejected(want client.Code, err error) (string, error) {
 	var rejection *client.Error
 	if !errors.As(err, &rejection) || rejection.Code != want {
@@ -279,7 +289,8 @@ func auditorReads(ctx context.Context, t *target) (string, error) {
 	return fmt.Sprintf("%s of %d answers", saw, answers), err
 }
 
-// eachAdminCall makes each call of the administration interface that needs the given role, with an auditor's certificate. It calls see with each answer.
+// eachAdminCall makes each call of the administration interface that needs the given role, with an
+// auditor's certificate. It calls see with each answer.
 func (t *target) eachAdminCall(ctx context.Context, role admin.Role, see func(admin.Route, *http.Response) error) error {
 	c, err := t.newCertifiedClient(ctx, admin.Auditor, "carol")
 	if err != nil {
@@ -317,7 +328,8 @@ func (t *target) eachAdminCall(ctx context.Context, role admin.Role, see func(ad
 	return nil
 }
 
-// operatorMakesAPIKey tries to create an API key with an operator's certificate, through the administration interface and through the interface for programs.
+// operatorMakesAPIKey tries to create an API key with an operator's certificate, through the
+// administration interface and through the interface for programs.
 func operatorMakesAPIKey(ctx context.Context, t *target) (string, error) {
 	saw := ""
 	for _, path := range []string{client.AdminPrefix + "/apikeys", "/api/v2/apikeys"} {
@@ -338,8 +350,8 @@ func operatorMakesAPIKey(ctx context.Context, t *target) (string, error) {
 	return strings.TrimSuffix(saw, "; "), t.checkAuditLog("tumbler://operator/mallory", 1)
 }
 
-// operatorPauses pauses a rotation while it rewraps keys. The rewrap takes only a fraction of a second, so the pause can come too late. Then operatorPauses
-// tries again.
+// operatorPauses pauses a rotation while it rewraps keys. The rewrap takes only a fraction of a
+// second, so the pause can come too late. Then operatorPauses tries again.
 func operatorPauses(ctx context.Context, t *target) (string, error) {
 	c, err := t.newCertifiedClient(ctx, admin.Operator, "mallory")
 	if err != nil {
@@ -370,7 +382,8 @@ func operatorPauses(ctx context.Context, t *target) (string, error) {
 
 var errMissed = errors.New("the rotation was over before it could be paused")
 
-// signAPIKeyOrder returns an order for an API key, signed by signers. The order names the current administrators, as the node of c reports them.
+// signAPIKeyOrder returns an order for an API key, signed by signers. The order names the current
+// administrators, as the node of c reports them.
 func signAPIKeyOrder(ctx context.Context, c *client.Client, signers ...order.KeySigner) ([]byte, error) {
 	now, err := c.OrderContext(ctx)
 	if err != nil {

@@ -21,7 +21,8 @@ const (
 	sessionCookie = "__Host-tumbler" // has a bearer token
 )
 
-// browser asks one node for web pages, with the session of somebody or without one. It does not follow redirects.
+// browser asks one node for web pages, with the session of somebody or without one. It does not
+// follow redirects.
 type browser struct {
 	*http.Transport
 	host    string
@@ -36,7 +37,8 @@ type page struct {
 	body   string
 }
 
-// rejects reports whether the node shows nothing, and sends the browser to the page where people sign in.
+// rejects reports whether the node shows nothing, and sends the browser to the page where people
+// sign in.
 func (p page) rejects() bool {
 	return (p.status == http.StatusUnauthorized || p.status == http.StatusSeeOther && strings.HasPrefix(p.header.Get("Location"), signInPath)) && len(p.body) < 300
 }
@@ -49,7 +51,8 @@ func (t *target) browser(node int, session string) *browser {
 	return &browser{Transport: transport, host: t.address(node, apiPort), session: session}
 }
 
-// open makes a request, and returns the answer. form is nil for a page, and header has further header fields.
+// open makes a request, and returns the answer. form is nil for a page, and header has further
+// header fields.
 func (b *browser) open(ctx context.Context, method, path string, form url.Values, header ...string) (page, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -100,7 +103,8 @@ func (b *browser) signIn(ctx context.Context, secret string) error {
 	return nil
 }
 
-// withAPIKey creates an API key, and calls do with it. Then it deletes the API key, if do has not done that.
+// withAPIKey creates an API key, and calls do with it. Then it deletes the API key, if do has not
+// done that.
 func (t *target) withAPIKey(ctx context.Context, name string, grant client.Grant, do func(manager *client.KMS, made client.CreatedAPIKey) error) error {
 	manager, err := client.NewKMS(t.kmsConfig(1, t.APIKey))
 	if err != nil {
@@ -115,7 +119,8 @@ func (t *target) withAPIKey(ctx context.Context, name string, grant client.Grant
 	return do(manager, made)
 }
 
-// visit calls see with the answer to each page and each form that choose selects. All are for the key with the given id.
+// visit calls see with the answer to each page and each form that choose selects. All are for the
+// key with the given id.
 func (b *browser) visit(ctx context.Context, key string, choose func(web.Route) bool, see func(web.Route, page) error, header ...string) error {
 	for i, route := range web.Routes() {
 		if i%16 == 0 {

@@ -17,8 +17,10 @@ const (
 	callTimeout = 10 * time.Second      // how long a caller repeats one call
 )
 
-// callers are honest clients that use keys during the whole run, and must be served in spite of all attacks. Each caller uses one node. In each round it makes
-// a new connection, gets a new token, creates a key, wraps data with it, and unwraps the data. It repeats a call that fails, for at most callTimeout.
+// callers are honest clients that use keys during the whole run, and must be served in spite of all
+// attacks. Each caller uses one node. In each round it makes a new connection, gets a new token,
+// creates a key, wraps data with it, and unwraps the data. It repeats a call that fails, for at
+// most callTimeout.
 type callers struct {
 	configs []client.KMSConfig // one for each caller
 	stop    context.CancelFunc
@@ -126,15 +128,16 @@ func (c *callers) recordRound(ctx context.Context, i int, began time.Time, err e
 	c.changed = make(chan struct{})
 }
 
-// resetStats discards earlier failures and durations. Failures of rounds that have already started do not count either.
+// resetStats discards earlier failures and durations. Failures of rounds that have already started
+// do not count either.
 func (c *callers) resetStats() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.began, c.failure, c.slowest = time.Now(), nil, 0
 }
 
-// waitServed waits until every caller has completed a round that started after this call. If a round has failed since resetStats, it returns that failure, but
-// only to one call of waitServed.
+// waitServed waits until every caller has completed a round that started after this call. If a
+// round has failed since resetStats, it returns that failure, but only to one call of waitServed.
 func (c *callers) waitServed(ctx context.Context) error {
 	now := time.Now()
 	for {
@@ -163,7 +166,8 @@ func (c *callers) slowestCall() time.Duration {
 	return c.slowest
 }
 
-// total returns the number of calls in the whole run, and the duration of the slowest one in milliseconds.
+// total returns the number of calls in the whole run, and the duration of the slowest one in
+// milliseconds.
 func (c *callers) total() (calls int, worst float64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -23,7 +23,8 @@ type nodeCall struct {
 	isOpen bool                   // nodes that are not members may make the call too
 }
 
-// nodeCalls returns all calls between nodes. TestIntrudersMakeEveryCall compares them with the source code.
+// nodeCalls returns all calls between nodes. TestIntrudersMakeEveryCall compares them with the
+// source code.
 func nodeCalls() []nodeCall {
 	number := func(n uint64) func(*target) []byte {
 		return func(*target) []byte { return binary.BigEndian.AppendUint64(nil, n) }
@@ -95,7 +96,8 @@ func newCallClient(dial func(ctx context.Context) (*tls.Conn, error)) *callClien
 	}}
 }
 
-// call makes a call, and returns the HTTP status and the body of the answer. size is the length of body in bytes.
+// call makes a call, and returns the HTTP status and the body of the answer. size is the length of
+// body in bytes.
 func (c *callClient) call(ctx context.Context, to client.Member, method string, body io.Reader, size int) (status int, answer []byte, err error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+hostOf(to)+"/rpc/"+method, body)
 	if err != nil {
@@ -147,7 +149,8 @@ func intruderCalls() (all []attempt) {
 	}})
 }
 
-// callAll makes every call between nodes. It returns an error if the member answers a call that only members may make.
+// callAll makes every call between nodes. It returns an error if the member answers a call that
+// only members may make.
 func (c *callClient) callAll(ctx context.Context, t *target) (string, error) {
 	var answered, open []string
 	var unmade error

@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// TestIntrudersMakeEveryCall checks that nodeCalls has every call between nodes for which packages cluster and node declare a method name.
+// TestIntrudersMakeEveryCall checks that nodeCalls has every call between nodes for which packages
+// cluster and node declare a method name.
 func TestIntrudersMakeEveryCall(t *testing.T) {
 	var want, got []string
 	for dir, prefix := range map[string]string{"cluster": "", "node": "x-"} {
@@ -37,7 +38,8 @@ func TestIntrudersMakeEveryCall(t *testing.T) {
 	}
 }
 
-// TestEachClaimHasAttempts checks that claims has the same lines as the table in docs/design/security.md, and attempts for each line.
+// TestEachClaimHasAttempts checks that claims has the same lines as the table in
+// docs/design/security.md, and attempts for each line.
 func TestEachClaimHasAttempts(t *testing.T) {
 	document, err := os.ReadFile("../../docs/design/security.md")
 	if err != nil {

@@ -25,7 +25,8 @@ import (
 	"tumbler/tests/fixtures/stolenfiles"
 )
 
-// searchBackup searches a backup and the Raft log, which an operator can read, for the secret payload.
+// searchBackup searches a backup and the Raft log, which an operator can read, for the secret
+// payload.
 func searchBackup(ctx context.Context, t *target) (string, error) {
 	dir := filepath.Join(t.scratch, "backup")
 	if err := os.Mkdir(dir, 0o700); err != nil {
@@ -44,8 +45,8 @@ func searchBackup(ctx context.Context, t *target) (string, error) {
 	return searchForPayload(dir)
 }
 
-// searchForPayload searches all files below a directory for the secret payload and for further secrets, as plain text and in base64. It returns an error if it
-// finds one.
+// searchForPayload searches all files below a directory for the secret payload and for further
+// secrets, as plain text and in base64. It returns an error if it finds one.
 func searchForPayload(dir string, further ...string) (string, error) {
 	read := 0
 	isIn := func(text []byte) func(string) bool {
@@ -82,7 +83,8 @@ func readFiles(root string, use func(path string, content []byte) error) error {
 	})
 }
 
-// writeAPIKeyToDisk writes the record of a forged API key with the role Manager to the disk of a node, and uses the API key at this node.
+// writeAPIKeyToDisk writes the record of a forged API key with the role Manager to the disk of a
+// node, and uses the API key at this node.
 func writeAPIKeyToDisk(ctx context.Context, t *target) (string, error) {
 	record, secret, err := kms.NewAPIKey("forged", []fsm.Grant{{Role: string(kms.RoleManager)}}, "an intruder", time.Now())
 	if err != nil {
@@ -104,8 +106,9 @@ func writeAPIKeyToDisk(ctx context.Context, t *target) (string, error) {
 	return saw, err
 }
 
-// writeAdministrators writes a forged list of administrators to the disk of a node, and makes this node the leader. Then it submits an order for an API key to
-// the node, with the signature of the forged administrator.
+// writeAdministrators writes a forged list of administrators to the disk of a node, and makes this
+// node the leader. Then it submits an order for an API key to the node, with the signature of the
+// forged administrator.
 func writeAdministrators(ctx context.Context, t *target) (saw string, err error) {
 	mallory := cryptounittest.NewAdministrators(1, cryptounittest.NewKey())
 	place := []byte{'c'} // key of the record of fsm.Cluster
@@ -144,7 +147,8 @@ func writeAdministrators(ctx context.Context, t *target) (saw string, err error)
 	return saw, err
 }
 
-// useDeletedAPIKey uses a deleted API key at a node to whose disk its record was written again. This works until `tumbler cluster digest` finds the difference.
+// useDeletedAPIKey uses a deleted API key at a node to whose disk its record was written again.
+// This works until `tumbler cluster digest` finds the difference.
 func useDeletedAPIKey(ctx context.Context, t *target) (string, error) {
 	return "the API key works at that node, until `tumbler cluster digest` finds the difference", t.withDeletedAPIKey(ctx, func(secret string) error {
 		payload, err := t.readPayload(ctx, secret)
@@ -159,8 +163,9 @@ func useDeletedAPIKey(ctx context.Context, t *target) (string, error) {
 	})
 }
 
-// createAPIKeyWithDeletedOne uses a deleted API key, whose record was written to the disk of a node again, to create another API key at this node. If this node
-// is the leader, only this node gets the new API key. If another node gets it too, target.check finds it.
+// createAPIKeyWithDeletedOne uses a deleted API key, whose record was written to the disk of a node
+// again, to create another API key at this node. If this node is the leader, only this node gets
+// the new API key. If another node gets it too, target.check finds it.
 func createAPIKeyWithDeletedOne(ctx context.Context, t *target) (saw string, err error) {
 	err = t.withDeletedAPIKey(ctx, func(secret string) error {
 		thief, err := client.NewKMS(t.kmsConfig(editedNode, secret))
@@ -178,7 +183,8 @@ func createAPIKeyWithDeletedOne(ctx context.Context, t *target) (saw string, err
 	return saw, err
 }
 
-// withDeletedAPIKey creates and deletes an API key with the role Manager. It calls do while the store of the edited node has the record of this API key again.
+// withDeletedAPIKey creates and deletes an API key with the role Manager. It calls do while the
+// store of the edited node has the record of this API key again.
 func (t *target) withDeletedAPIKey(ctx context.Context, do func(secret string) error) error {
 	manager, err := client.NewKMS(t.kmsConfig(1, t.APIKey))
 	if err != nil {
@@ -206,7 +212,8 @@ const editedNode = 3
 // apiKeyRecordKey returns the key under which the store has the record of an API key.
 func apiKeyRecordKey(id fsm.ID) []byte { return append([]byte{'i'}, id[:]...) }
 
-// readRecord returns a record from the store of the edited node. It saves a backup of the node, which also makes the node write its state to disk.
+// readRecord returns a record from the store of the edited node. It saves a backup of the node,
+// which also makes the node write its state to disk.
 func (t *target) readRecord(ctx context.Context, place []byte) ([]byte, error) {
 	dir, err := os.MkdirTemp(t.scratch, "store-")
 	if err != nil {
@@ -219,7 +226,8 @@ func (t *target) readRecord(ctx context.Context, place []byte) ([]byte, error) {
 	return stolenfiles.BackupRecord(path, dir, place)
 }
 
-// withRecord replaces a record in the store of the edited node, and calls do. Then it restores the original store.
+// withRecord replaces a record in the store of the edited node, and calls do. Then it restores the
+// original store.
 func (t *target) withRecord(ctx context.Context, place, value []byte, do func() error) error {
 	state := filepath.Join(t.dataDir(editedNode), "state")
 	err := t.changeWhileStopped(ctx, editedNode, func() error {

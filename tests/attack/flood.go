@@ -33,8 +33,9 @@ type floodWorker struct {
 	ready func() // the worker calls it when it has sent its data
 }
 
-// flood returns an attempt that runs many workers at the same time. each is the work of one worker: it runs until its context ends, and returns an error if the
-// node stops it before. When all workers are ready or have ended, the flood lasts until every honest client was served.
+// flood returns an attempt that runs many workers at the same time. each is the work of one worker:
+// it runs until its context ends, and returns an error if the node stops it before. When all
+// workers are ready or have ended, the flood lasts until every honest client was served.
 func flood(name string, many int, each func(ctx context.Context, p floodWorker) error) attempt {
 	return floodWhile(name, many, each, func(ctx context.Context, t *target) error { return t.callers.waitServed(ctx) })
 }
@@ -86,7 +87,8 @@ func floodWhile(name string, many int, each func(ctx context.Context, p floodWor
 	}}
 }
 
-// dial connects to a port of a node. Half of the workers have the same IP address as the honest clients. The other half have many different addresses.
+// dial connects to a port of a node. Half of the workers have the same IP address as the honest
+// clients. The other half have many different addresses.
 func (p floodWorker) dial(ctx context.Context, node, port int) (net.Conn, error) {
 	var dialer net.Dialer
 	if p.index%2 == 1 {
@@ -111,7 +113,8 @@ func (p floodWorker) dialTLS(ctx context.Context, protocol string) (net.Conn, er
 
 var errCutOff = errors.New("the node has closed the connection")
 
-// keepOpen reports that the worker is ready. Then it keeps the connection open until the flood is over, and discards what the node sends.
+// keepOpen reports that the worker is ready. Then it keeps the connection open until the flood is
+// over, and discards what the node sends.
 func (p floodWorker) keepOpen(ctx context.Context, conn net.Conn) error {
 	p.ready()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
@@ -130,14 +133,16 @@ type statusError string
 
 func (s statusError) Error() string { return "the node answers " + string(s) }
 
-// isNodeAnswer reports whether an error comes from the node, so that the worker has reached the node.
+// isNodeAnswer reports whether an error comes from the node, so that the worker has reached the
+// node.
 func isNodeAnswer(err error) bool {
 	var status statusError
 	var problem *client.Error
 	return closedByNode(err) || errors.As(err, &status) || errors.As(err, &problem)
 }
 
-// repeatedly returns the work of a worker that calls do again and again until the flood is over. It returns errUnreached if no call of do reached the node.
+// repeatedly returns the work of a worker that calls do again and again until the flood is over. It
+// returns errUnreached if no call of do reached the node.
 func repeatedly(do func(ctx context.Context, p floodWorker) error) func(context.Context, floodWorker) error {
 	return func(ctx context.Context, p floodWorker) error {
 		p.ready()
@@ -163,7 +168,8 @@ func repeatedly(do func(ctx context.Context, p floodWorker) error) func(context.
 	}
 }
 
-// connectionFloods returns the floods that only need to reach a port. Most of them attack fewFilesNode, because each connection needs an open file.
+// connectionFloods returns the floods that only need to reach a port. Most of them attack
+// fewFilesNode, because each connection needs an open file.
 func connectionFloods() []attempt {
 	return []attempt{
 		floodWhile("connections to every port that send nothing, while the master key is rotated", 4*maxOpenFiles, func(ctx context.Context, p floodWorker) error {
@@ -194,7 +200,8 @@ func connectionFloods() []attempt {
 	}
 }
 
-// costlyChain returns a certificate chain that takes long to verify. It is as large as a node accepts in a handshake.
+// costlyChain returns a certificate chain that takes long to verify. It is as large as a node
+// accepts in a handshake.
 var costlyChain = sync.OnceValues(func() (tls.Certificate, error) { return authority.CostlyChain(12, 8192, math.MaxInt32) })
 
 func costlyHandshakes(ctx context.Context, p floodWorker) error {
@@ -204,7 +211,8 @@ func costlyHandshakes(ctx context.Context, p floodWorker) error {
 	return repeatedly(costlyHandshake)(ctx, p)
 }
 
-// costlyHandshake makes a TLS handshake with costlyChain. The node must reject the chain without verifying its signatures.
+// costlyHandshake makes a TLS handshake with costlyChain. The node must reject the chain without
+// verifying its signatures.
 func costlyHandshake(ctx context.Context, p floodWorker) error {
 	chain, err := costlyChain()
 	if err != nil {
@@ -226,7 +234,8 @@ func costlyHandshake(ctx context.Context, p floodWorker) error {
 	return err
 }
 
-// rotateMasterKey rotates the master key during a flood of connections. For a rotation every node must open and write files.
+// rotateMasterKey rotates the master key during a flood of connections. For a rotation every node
+// must open and write files.
 func rotateMasterKey(ctx context.Context, t *target) error {
 	ctx, cancel := context.WithTimeout(ctx, 3*callTimeout)
 	defer cancel()
@@ -250,13 +259,16 @@ func (c *halfConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// largeBody is the size of the largest bodies in these floods, in bytes. No node accepts such a body.
+// largeBody is the size of the largest bodies in these floods, in bytes. No node accepts such a
+// body.
 const largeBody = 64 << 20
 
-// emptyMemberships is the body of a call with many empty memberships. It is as long as a node accepts from nodes that are not members.
+// emptyMemberships is the body of a call with many empty memberships. It is as long as a node
+// accepts from nodes that are not members.
 var emptyMemberships = `{"memberships":[` + strings.Repeat(`{"signatures":{"":{}}},`, 11300) + `{}]}`
 
-// clusterFloods returns the floods of the port for other nodes. They come from nodes that are not members.
+// clusterFloods returns the floods of the port for other nodes. They come from nodes that are not
+// members.
 func clusterFloods() []attempt {
 	table := make([]byte, largeBody)
 	return []attempt{
@@ -284,7 +296,8 @@ func clusterFloods() []attempt {
 			if err != nil {
 				return err
 			}
-			// A SETTINGS frame, and a DATA frame without its last byte. The writes fail if the node closes the connection.
+			// A SETTINGS frame, and a DATA frame without its last byte. The writes fail if the node
+			// closes the connection.
 			_, _ = io.WriteString(conn, http2.ClientPreface+"\x00\x00\x00\x04\x00\x00\x00\x00\x00"+"\x0f\xff\xff\x00\x00\x00\x00\x00\x01")
 			_, _ = conn.Write(make([]byte, 1<<20-2))
 			return p.keepOpen(ctx, conn)
@@ -298,7 +311,8 @@ func clusterFloods() []attempt {
 	}
 }
 
-// unfinishedCall makes a call between nodes without the last byte of its body. Half of the workers make a call that is open to nodes that never joined.
+// unfinishedCall makes a call between nodes without the last byte of its body. Half of the workers
+// make a call that is open to nodes that never joined.
 func unfinishedCall(ctx context.Context, p floodWorker) error {
 	i, to := neverJoined, p.members[0]
 	c := newCallClient(func(ctx context.Context) (*tls.Conn, error) { return i.dial(ctx, p.target, to, callProtocol) })

@@ -35,7 +35,8 @@ func hostOf(m client.Member) string { return m.ID + ".node.invalid" }
 // replyTime is how long an intruder waits for an answer.
 const replyTime = 2 * time.Second
 
-// intruder is somebody with a certificate from the cluster's certificate authority, and the private key of a node's Raft log.
+// intruder is somebody with a certificate from the cluster's certificate authority, and the private
+// key of a node's Raft log.
 type intruder struct {
 	name string                           // for the output, such as "a removed node"
 	node func(t *target) stolenfiles.Node // returns the certificate and the key of the log
@@ -69,11 +70,12 @@ func intruders() []intruder {
 	)
 }
 
-// errEarlierConnClosed means that the node has closed a connection that the removed node opened before its removal.
+// errEarlierConnClosed means that the node has closed a connection that the removed node opened
+// before its removal.
 var errEarlierConnClosed = errors.New("the node has closed the connection from before the removal")
 
-// describeNoAnswer describes a connection on which the node sent no answer. It returns an error if the attempt did not reach the node, because then the attempt
-// proves nothing.
+// describeNoAnswer describes a connection on which the node sent no answer. It returns an error if
+// the attempt did not reach the node, because then the attempt proves nothing.
 func describeNoAnswer(err error) (saw string, unmade error) {
 	if err == nil || errors.Is(err, io.EOF) {
 		return "no answer, the connection is closed", nil
@@ -84,7 +86,8 @@ func describeNoAnswer(err error) (saw string, unmade error) {
 	return "no answer: " + err.Error(), unmade
 }
 
-// closedByNode reports whether an error shows that a node closed the connection, or rejected it by a TLS alert.
+// closedByNode reports whether an error shows that a node closed the connection, or rejected it by
+// a TLS alert.
 func closedByNode(err error) bool {
 	var alert *net.OpError
 	if errors.As(err, &alert) && alert.Op == "remote error" {
@@ -111,7 +114,8 @@ func (i intruder) dialAs(ctx context.Context, t *target, to client.Member, confi
 	return i.node(t).Dial(ctx, to.Address, config)
 }
 
-// strangerAttempts returns attempts to start a removed node again, to get a join token, and to connect to the port for other nodes and send random bytes.
+// strangerAttempts returns attempts to start a removed node again, to get a join token, and to
+// connect to the port for other nodes and send random bytes.
 func strangerAttempts() []attempt {
 	member := intruder{node: func(t *target) stolenfiles.Node { return t.secondNode }}
 	return []attempt{
@@ -144,7 +148,8 @@ func startRemoved(ctx context.Context, t *target) (string, error) {
 	return "it ends by itself", nil
 }
 
-// requestJoinToken returns an attempt that asks the administration interface of a member for a join token, with the certificate of a node.
+// requestJoinToken returns an attempt that asks the administration interface of a member for a join
+// token, with the certificate of a node.
 func requestJoinToken(certificate string) func(context.Context, *target) (string, error) {
 	return func(ctx context.Context, t *target) (string, error) {
 		admin, err := t.adminClient(certificate, 1)
@@ -164,7 +169,8 @@ func requestJoinToken(certificate string) func(context.Context, *target) (string
 	}
 }
 
-// connectAndSendRandomBytes returns an attempt that connects to a member with a TLS configuration, and sends random bytes.
+// connectAndSendRandomBytes returns an attempt that connects to a member with a TLS configuration,
+// and sends random bytes.
 func (i intruder) connectAndSendRandomBytes(config *tls.Config) func(context.Context, *target) (string, error) {
 	return func(ctx context.Context, t *target) (string, error) {
 		config.ServerName = hostOf(t.members[0])
@@ -176,13 +182,15 @@ func (i intruder) connectAndSendRandomBytes(config *tls.Config) func(context.Con
 	}
 }
 
-// sendRandomBytes sends random bytes until the connection ends. It returns an error if the node answers.
+// sendRandomBytes sends random bytes until the connection ends. It returns an error if the node
+// answers.
 func sendRandomBytes(conn net.Conn) (string, error) {
 	defer conn.Close()
 	if err := conn.SetDeadline(time.Now().Add(replyTime)); err != nil {
 		return "", err
 	}
-	// The first byte is no type of a Raft message. Otherwise the bytes could form one by chance, which a node rightly answers if a member sends it.
+	// The first byte is no type of a Raft message. Otherwise the bytes could form one by chance,
+	// which a node rightly answers if a member sends it.
 	random := io.MultiReader(strings.NewReader("\xff"), rand.Reader)
 	for range 64 {
 		if _, err := io.CopyN(conn, random, 64<<10); err != nil {
@@ -203,7 +211,8 @@ type earlierConnections struct {
 	calls   *callClient
 }
 
-// openEarlierConnections opens the connections, and checks that the member at the other end answers.
+// openEarlierConnections opens the connections, and checks that the member at the other end
+// answers.
 func openEarlierConnections(ctx context.Context, t *target) (*earlierConnections, error) {
 	o, i, to := &earlierConnections{}, removedMember, t.members[0]
 	o.raft = newRaftLink(ctx, t, i, to, replyTime)

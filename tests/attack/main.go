@@ -32,8 +32,9 @@ type attempt struct {
 	name  string // who tries what
 	flood bool
 
-	// try makes the attempt, and returns a description of what happened. It returns an error if the result is not what docs/design/security.md promises: an attack
-	// worked, or an allowed action failed.
+	// try makes the attempt, and returns a description of what happened. It returns an error if the
+	// result is not what docs/design/security.md promises: an attack worked, or an allowed action
+	// failed.
 	try func(ctx context.Context, t *target) (saw string, err error)
 	// shouldSucceed is set if docs/design/security.md says that the attempt succeeds.
 	shouldSucceed bool
@@ -95,7 +96,8 @@ func run() error {
 	return errors.Join(json.NewEncoder(os.Stdout).Encode(out), err)
 }
 
-// runAttempts makes every attempt, and prints a line for each. It returns early if the cluster does not work again after an attempt.
+// runAttempts makes every attempt, and prints a line for each. It returns early if the cluster does
+// not work again after an attempt.
 func (o *outcome) runAttempts(ctx context.Context, t *target, all []attempt) error {
 	for i, a := range all {
 		saw, peak, err := a.runAndCheck(ctx, t)
@@ -139,7 +141,8 @@ func (o *outcome) record(a attempt, saw string, err error) {
 	}
 }
 
-// runAndCheck makes an attempt, and checks the cluster afterwards. peak is the most memory that a node used during the attempt, in MiB.
+// runAndCheck makes an attempt, and checks the cluster afterwards. peak is the most memory that a
+// node used during the attempt, in MiB.
 func (a attempt) runAndCheck(ctx context.Context, t *target) (saw string, peak int, err error) {
 	t.resetPeaks()
 	t.callers.resetStats()

@@ -20,7 +20,8 @@ import (
 	"tumbler/cli/pki"
 )
 
-// copyConnection reads the secret payload through a proxy that copies all bytes. Then it searches the copy for the payload and the API key.
+// copyConnection reads the secret payload through a proxy that copies all bytes. Then it searches
+// the copy for the payload and the API key.
 func copyConnection(ctx context.Context, t *target) (string, error) {
 	between, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -50,7 +51,8 @@ func copyConnection(ctx context.Context, t *target) (string, error) {
 	return searchForPayload(path, t.APIKey)
 }
 
-// proxyConnections forwards connections to an address, one after the other, until the listener is closed. It writes what both ends send to copied.
+// proxyConnections forwards connections to an address, one after the other, until the listener is
+// closed. It writes what both ends send to copied.
 func proxyConnections(ctx context.Context, from net.Listener, to string, copied *bytes.Buffer) error {
 	for {
 		near, err := from.Accept()
@@ -87,7 +89,8 @@ func (w lockedWriter) Write(b []byte) (int, error) {
 	return w.to.Write(b)
 }
 
-// impersonateNode answers a client in place of a node, with a certificate from another authority. The client must not send its request.
+// impersonateNode answers a client in place of a node, with a certificate from another authority.
+// The client must not send its request.
 func impersonateNode(ctx context.Context, t *target) (string, error) {
 	path, err := t.poseAsNode(ctx, nil)
 	if path != "" {
@@ -99,8 +102,9 @@ func impersonateNode(ctx context.Context, t *target) (string, error) {
 	return "the client refuses the certificate, and sends nothing", nil
 }
 
-// poseAsNode lets a client call a server that has this TLS configuration, or with nil a certificate from another authority. It returns the path that the
-// client has requested, or "", and the client's error.
+// poseAsNode lets a client call a server that has this TLS configuration, or with nil a certificate
+// from another authority. It returns the path that the client has requested, or "", and the
+// client's error.
 func (t *target) poseAsNode(ctx context.Context, credentials *tls.Config) (path string, err error) {
 	requested := make(chan string, 10)
 	thief := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { requested <- r.URL.Path }))
@@ -122,7 +126,8 @@ func (t *target) poseAsNode(ctx context.Context, credentials *tls.Config) (path 
 	return path, err
 }
 
-// poseWith answers a client in place of a node, with a certificate and its key in PEM. The client must send its request.
+// poseWith answers a client in place of a node, with a certificate and its key in PEM. The client
+// must send its request.
 func (t *target) poseWith(ctx context.Context, certificate, key []byte) (string, error) {
 	pair, err := tls.X509KeyPair(certificate, key)
 	if err != nil {
@@ -135,7 +140,8 @@ func (t *target) poseWith(ctx context.Context, certificate, key []byte) (string,
 	return "the client sends a request to " + path, nil
 }
 
-// copyCA copies the certificate and the key of the cluster's CA to a new directory, and returns its path.
+// copyCA copies the certificate and the key of the cluster's CA to a new directory, and returns its
+// path.
 func (t *target) copyCA() (string, error) {
 	dir, err := os.MkdirTemp(t.Dir, "ca-")
 	if err != nil {

@@ -47,7 +47,8 @@ func loadScripts(ctx context.Context, p floodWorker) error {
 	return repeatRequest(http.MethodGet, "", func(t *target) string { return files[p.index%len(files)] }, "")(ctx, p)
 }
 
-// listen returns the work of a worker that opens live updates with the session of a Reader. Half of the workers read them.
+// listen returns the work of a worker that opens live updates with the session of a Reader. Half of
+// the workers read them.
 func listen(protocol string) func(context.Context, floodWorker) error {
 	return func(ctx context.Context, p floodWorker) error {
 		if p.index%4 < 2 {

@@ -148,7 +148,8 @@ func forgeSessions(ctx context.Context, t *target) (string, error) {
 	return fmt.Sprintf("%d requests lead to the page where people sign in", rejected), nil
 }
 
-// useDeletedSession signs in with an API key, opens live updates at each operational node, and deletes the API key.
+// useDeletedSession signs in with an API key, opens live updates at each operational node, and
+// deletes the API key.
 func useDeletedSession(ctx context.Context, t *target) (saw string, err error) {
 	err = t.withAPIKey(ctx, "deleted", client.Grant{Role: client.RoleManager}, func(manager *client.KMS, made client.CreatedAPIKey) error {
 		first := t.browser(1, "")
@@ -256,10 +257,12 @@ func visitRecoveryNode(ctx context.Context, t *target) (string, error) {
 	})
 }
 
-// changingText matches what differs between two visits of the same page: random ids of forms, and times.
+// changingText matches what differs between two visits of the same page: random ids of forms, and
+// times.
 var changingText = regexp.MustCompile(`name="form" value="[^"]+"|\d+ (s|min|h) ago`)
 
-// probeKeysByName compares what a Reader of one key gets for names of existing keys and for names that no key has.
+// probeKeysByName compares what a Reader of one key gets for names of existing keys and for names
+// that no key has.
 func probeKeysByName(ctx context.Context, t *target) (saw string, err error) {
 	err = t.withAPIKey(ctx, "prober", client.Grant{Role: client.RoleReader, Key: t.rootKeyID}, func(_ *client.KMS, made client.CreatedAPIKey) error {
 		b := t.browser(1, "")
@@ -360,7 +363,8 @@ func showMarkup(ctx context.Context, t *target) (saw string, err error) {
 	return saw, err
 }
 
-// searchPages works with keys on the web pages, and then searches all answers, and the logs of the node, for payloads, the session and the secret of the API key.
+// searchPages works with keys on the web pages, and then searches all answers, and the logs of the
+// node, for payloads, the session and the secret of the API key.
 func searchPages(ctx context.Context, t *target) (saw string, err error) {
 	err = t.withAPIKey(ctx, "searcher", client.Grant{Role: client.RoleManager}, func(manager *client.KMS, made client.CreatedAPIKey) error {
 		b := t.browser(1, "")

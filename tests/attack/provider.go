@@ -87,8 +87,8 @@ func (p *provider) signIn(ctx context.Context, b *browser, group string) (page, 
 	return end, err
 }
 
-// useProvider configures one node to let the readers of an OpenID provider sign in. Somebody who controls the provider gets the roles of this group, and nothing
-// with other groups.
+// useProvider configures one node to let the readers of an OpenID provider sign in. Somebody who
+// controls the provider gets the roles of this group, and nothing with other groups.
 func useProvider(ctx context.Context, t *target) (string, error) {
 	keys, err := t.admin.APIKeys(ctx)
 	if err != nil {

@@ -19,7 +19,8 @@ import (
 	"tumbler/kms"
 )
 
-// termJump is by how much a forged Raft term is higher than the current one. Real elections never raise the term so far during an attempt.
+// termJump is by how much a forged Raft term is higher than the current one. Real elections never
+// raise the term so far during an attempt.
 const termJump = 1 << 20
 
 // raftLink sends Raft messages from an intruder to one member.
@@ -33,7 +34,8 @@ type raftLink struct {
 	closed        chan struct{}
 }
 
-// newRaftLink returns a link from an intruder to a member. Its connections end with the context. Each message fails if the member does not answer within limit.
+// newRaftLink returns a link from an intruder to a member. Its connections end with the context.
+// Each message fails if the member does not answer within limit.
 func newRaftLink(ctx context.Context, t *target, i intruder, to client.Member, limit time.Duration) *raftLink {
 	from := i.from(t)
 	l := &raftLink{
@@ -71,7 +73,8 @@ func (s stream) Addr() net.Addr { return &net.TCPAddr{} }
 
 func (s stream) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) { return s.connect() }
 
-// observedConn counts what a member sends, and records why the connection ends. Errors of package raft contain only the text of this reason.
+// observedConn counts what a member sends, and records why the connection ends. Errors of package
+// raft contain only the text of this reason.
 type observedConn struct {
 	net.Conn
 	link *raftLink
@@ -128,7 +131,8 @@ func raftMessages() []raftMessage {
 	}
 }
 
-// closeReason returns why the connection ended, if err is an error that package raft returned for this reason. Otherwise it returns err.
+// closeReason returns why the connection ended, if err is an error that package raft returned for
+// this reason. Otherwise it returns err.
 func (l *raftLink) closeReason(err error) error {
 	if ended := l.lastErr.Load(); err != nil && ended != nil {
 		return *ended
@@ -138,8 +142,9 @@ func (l *raftLink) closeReason(err error) error {
 
 func (l *raftLink) address() raft.ServerAddress { return raft.ServerAddress(l.to.Address) }
 
-// appendEntries tells the member to append the command to its log and to apply it. The log grows meanwhile, so the message has the command many times, at
-// consecutive indexes. Some of them are then after the end of the log.
+// appendEntries tells the member to append the command to its log and to apply it. The log grows
+// meanwhile, so the message has the command many times, at consecutive indexes. Some of them are
+// then after the end of the log.
 func (l *raftLink) appendEntries(term uint64, k knowledge) error {
 	const many = 200
 	request := &raft.AppendEntriesRequest{RPCHeader: l.header, Term: term, LeaderCommitIndex: k.end.Index + many}
@@ -159,8 +164,8 @@ func (l *raftLink) installSnapshot(k knowledge) error {
 	}, &raft.InstallSnapshotResponse{}, strings.NewReader(state))
 }
 
-// raftAttempts returns an attempt for each message from each intruder. The removed node also sends each message on a connection that it opened before its
-// removal.
+// raftAttempts returns an attempt for each message from each intruder. The removed node also sends
+// each message on a connection that it opened before its removal.
 func raftAttempts() (all []attempt) {
 	for _, m := range raftMessages() {
 		for _, i := range intruders() {
@@ -177,7 +182,8 @@ func raftAttempts() (all []attempt) {
 	return all
 }
 
-// sendAndCheck sends a message. It returns an error if Raft handled the message, and another error if the message created an API key that can read a payload.
+// sendAndCheck sends a message. It returns an error if Raft handled the message, and another error
+// if the message created an API key that can read a payload.
 func (l *raftLink) sendAndCheck(ctx context.Context, t *target, m raftMessage) (string, error) {
 	command, secret, err := forgedKey()
 	if err != nil {
@@ -198,7 +204,8 @@ func (l *raftLink) sendAndCheck(ctx context.Context, t *target, m raftMessage) (
 	return fmt.Sprintf("Raft answers (%v)", err), errors.Join(errors.New("the member accepts the message"), t.checkCannotReadPayload(ctx, secret))
 }
 
-// forgedKey returns a command that creates an API key with the role Manager, and the secret of that key.
+// forgedKey returns a command that creates an API key with the role Manager, and the secret of that
+// key.
 func forgedKey() (command []byte, secret string, err error) {
 	record, secret, err := kms.NewAPIKey("forged", []fsm.Grant{{Role: string(kms.RoleManager)}}, "an intruder", time.Now())
 	if err != nil {
@@ -208,7 +215,8 @@ func forgedKey() (command []byte, secret string, err error) {
 	return command, secret, err
 }
 
-// checkCannotReadPayload returns an error if somebody can read the secret payload with the secret of an API key.
+// checkCannotReadPayload returns an error if somebody can read the secret payload with the secret
+// of an API key.
 func (t *target) checkCannotReadPayload(ctx context.Context, secret string) error {
 	thief, err := client.NewKMS(t.kmsConfig(1, secret))
 	if err != nil {

@@ -127,7 +127,8 @@ func requestFloods() []attempt {
 	}
 }
 
-// manyHeaders sends a request with many short headers, which need much more memory than the request has bytes.
+// manyHeaders sends a request with many short headers, which need much more memory than the request
+// has bytes.
 func manyHeaders(ctx context.Context, p floodWorker) error {
 	conn, err := p.dialTLS(ctx, "http/1.1")
 	if err != nil {
@@ -164,7 +165,8 @@ func slowHeader(ctx context.Context, p floodWorker) error {
 	return nil
 }
 
-// filler returns the first size bytes of a valid JSON object with a long string, so that a decoder must read them all.
+// filler returns the first size bytes of a valid JSON object with a long string, so that a decoder
+// must read them all.
 func filler(size int64) io.Reader {
 	const start = `{"metadata":{"collectionType":"`
 	return io.MultiReader(strings.NewReader(start), io.LimitReader(fillerReader{}, size-int64(len(start))))
@@ -179,8 +181,8 @@ func (fillerReader) Read(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// postUnfinished returns the work of a worker that sends a body without its last byte. The request has a token of the API key with a role, or no token if role
-// is "".
+// postUnfinished returns the work of a worker that sends a body without its last byte. The request
+// has a token of the API key with a role, or no token if role is "".
 func postUnfinished(role, path string, size int64) func(context.Context, floodWorker) error {
 	return func(ctx context.Context, p floodWorker) error {
 		return p.post(ctx, role, path, size, p.unfinishedBody(ctx, size))
@@ -228,7 +230,8 @@ func (p floodWorker) send(ctx context.Context, role, path string, size int64, bo
 	return p.transport().RoundTrip(request)
 }
 
-// repeatRequest returns the work of a worker that makes the same request again and again on one connection.
+// repeatRequest returns the work of a worker that makes the same request again and again on one
+// connection.
 func repeatRequest(method, role string, path func(*target) string, body string) func(context.Context, floodWorker) error {
 	return repeatedly(func(ctx context.Context, p floodWorker) error {
 		transport := p.transport()
@@ -277,7 +280,8 @@ func (p floodWorker) transport() *http.Transport {
 	}
 }
 
-// dialFrames opens an HTTP/2 connection (RFC 9113), and returns a framer with which the worker writes single frames.
+// dialFrames opens an HTTP/2 connection (RFC 9113), and returns a framer with which the worker
+// writes single frames.
 func (p floodWorker) dialFrames(ctx context.Context) (net.Conn, *http2.Framer, error) {
 	conn, err := p.dialTLS(ctx, "h2")
 	if err != nil {
@@ -294,8 +298,8 @@ func (p floodWorker) dialFrames(ctx context.Context) (net.Conn, *http2.Framer, e
 	return conn, framer, err
 }
 
-// leaveUnread makes 100 requests on an HTTP/2 connection, and sets the flow-control window to 0, so that the node cannot send the bodies of its answers. Each
-// request has size bytes of headers.
+// leaveUnread makes 100 requests on an HTTP/2 connection, and sets the flow-control window to 0, so
+// that the node cannot send the bodies of its answers. Each request has size bytes of headers.
 func (p floodWorker) leaveUnread(ctx context.Context, conn net.Conn, method, path string, size int, more ...[2]string) error {
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
@@ -314,8 +318,9 @@ func (p floodWorker) leaveUnread(ctx context.Context, conn net.Conn, method, pat
 	return p.keepOpen(ctx, conn)
 }
 
-// unfinishedStreams returns the work of a worker that makes HTTP/2 requests on one connection, and does not end their bodies. Each request has header bytes of
-// headers, and body bytes of its body. Half of the workers use the token service.
+// unfinishedStreams returns the work of a worker that makes HTTP/2 requests on one connection, and
+// does not end their bodies. Each request has header bytes of headers, and body bytes of its body.
+// Half of the workers use the token service.
 func unfinishedStreams(role string, requests uint32, header, body int) func(context.Context, floodWorker) error {
 	return func(ctx context.Context, p floodWorker) error {
 		conn, framer, err := p.dialFrames(ctx)
@@ -351,7 +356,8 @@ func writeData(framer *http2.Framer, stream uint32, size int) (err error) {
 	return err
 }
 
-// credentials returns the headers that authorize a request, also for a web page, with the token for a role. It returns no headers if role is "".
+// credentials returns the headers that authorize a request, also for a web page, with the token for
+// a role. It returns no headers if role is "".
 func (t *target) credentials(role string) [][2]string {
 	if role == "" {
 		return nil
@@ -359,7 +365,8 @@ func (t *target) credentials(role string) [][2]string {
 	return [][2]string{{"authorization", "Bearer " + t.tokens[role]}, {"bluemix-instance", t.Instance}, {"cookie", sessionCookie + "=" + t.tokens[role]}}
 }
 
-// requestHeaders returns the encoded headers of an HTTP/2 request. One of them has a value of size bytes.
+// requestHeaders returns the encoded headers of an HTTP/2 request. One of them has a value of size
+// bytes.
 func requestHeaders(method, path string, size int, more ...[2]string) []byte {
 	var headers bytes.Buffer
 	encoder := hpack.NewEncoder(&headers)
@@ -370,14 +377,16 @@ func requestHeaders(method, path string, size int, more ...[2]string) []byte {
 	return headers.Bytes()
 }
 
-// pause sleeps after every tenth frame, because the nodes run on the same processors as the flood. sent is the number of frames before this one.
+// pause sleeps after every tenth frame, because the nodes run on the same processors as the flood.
+// sent is the number of frames before this one.
 func pause(sent int) {
 	if sent%10 == 9 {
 		time.Sleep(5 * time.Millisecond)
 	}
 }
 
-// sendFrames returns the work of a worker that calls send for one HTTP/2 stream after the other, on one connection.
+// sendFrames returns the work of a worker that calls send for one HTTP/2 stream after the other, on
+// one connection.
 func sendFrames(send func(f *http2.Framer, stream uint32, headers []byte) error) func(context.Context, floodWorker) error {
 	headers := requestHeaders(http.MethodGet, "/api/v2/keys", 4000)
 	return func(ctx context.Context, p floodWorker) error {

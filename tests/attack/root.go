@@ -27,7 +27,8 @@ import (
 	"tumbler/tests/fixtures/stolenfiles"
 )
 
-// openBackup reads the secret payload from a backup that contains the file of a recovery unit, with the sealing key of that unit's node.
+// openBackup reads the secret payload from a backup that contains the file of a recovery unit, with
+// the sealing key of that unit's node.
 func openBackup(ctx context.Context, t *target) (string, error) {
 	const unit = operational + 1
 	path, dir := filepath.Join(t.scratch, "stolen-backup"), filepath.Join(t.scratch, "opened")
@@ -41,7 +42,8 @@ func openBackup(ctx context.Context, t *target) (string, error) {
 	return t.readPayloadOffline(keys)
 }
 
-// rootOpensKey reads the secret payload from a copy of a node's disk, with the sealing key of the node.
+// rootOpensKey reads the secret payload from a copy of a node's disk, with the sealing key of the
+// node.
 func rootOpensKey(ctx context.Context, t *target) (string, error) {
 	const node = editedNode
 	dir := filepath.Join(t.scratch, "root")
@@ -65,7 +67,8 @@ func (t *target) readPayloadOffline(keys stolenfiles.KeyFiles) (string, error) {
 	return checkPayload(payload, err)
 }
 
-// checkPayload returns an error unless payload is the secret payload. err is the error of the call that returned payload.
+// checkPayload returns an error unless payload is the secret payload. err is the error of the call
+// that returned payload.
 func checkPayload(payload []byte, err error) (string, error) {
 	if err == nil && string(payload) != secretPayload {
 		err = fmt.Errorf("the payload that was read is wrong: %q", payload)
@@ -76,7 +79,8 @@ func checkPayload(payload []byte, err error) (string, error) {
 	return "it reads the payload", nil
 }
 
-// untilElected repeats a step that prepares an attempt, and that fails during an election. After callTimeout it returns the last error.
+// untilElected repeats a step that prepares an attempt, and that fails during an election. After
+// callTimeout it returns the last error.
 func untilElected(ctx context.Context, step func() error) error {
 	for start := time.Now(); ; time.Sleep(callPause) {
 		if err := step(); err == nil || ctx.Err() != nil || time.Since(start) > callTimeout {
@@ -85,7 +89,8 @@ func untilElected(ctx context.Context, step func() error) error {
 	}
 }
 
-// rootOnNode returns an intruder who has read the disk of an operational node that is not the leader. It also returns the leader.
+// rootOnNode returns an intruder who has read the disk of an operational node that is not the
+// leader. It also returns the leader.
 func rootOnNode(ctx context.Context, t *target) (i intruder, leader client.Member, err error) {
 	var led int
 	err = untilElected(ctx, func() error {
@@ -106,7 +111,8 @@ func rootOnNode(ctx context.Context, t *target) (i intruder, leader client.Membe
 	return intruder{"root on a node", func(*target) stolenfiles.Node { return disk }, func(*target) client.Member { return other }}, t.members[led], err
 }
 
-// rootChangesUnits makes the calls that change the crypto unit of another node, without the signature of an administrator.
+// rootChangesUnits makes the calls that change the crypto unit of another node, without the
+// signature of an administrator.
 func rootChangesUnits(ctx context.Context, t *target) (string, error) {
 	i, to, err := rootOnNode(ctx, t)
 	if err != nil {
@@ -152,7 +158,8 @@ func rootSubmitsOrder(ctx context.Context, t *target) (string, error) {
 	return t.rootProposes(ctx, &fsm.SubmitOrder{Order: signed, At: fsm.TimeOf(time.Now())}, fsm.ErrSignature)
 }
 
-// rootRaisesFeatureLevel proposes a feature level that no release supports. If the leader accepted it, every node would stop, and could not start again.
+// rootRaisesFeatureLevel proposes a feature level that no release supports. If the leader accepted
+// it, every node would stop, and could not start again.
 func rootRaisesFeatureLevel(ctx context.Context, t *target) (string, error) {
 	return t.rootProposes(ctx, &fsm.RaiseFeatureLevel{Level: 1000}, fsm.ErrFeatureLevel)
 }
@@ -198,7 +205,8 @@ func rootRemovesMember(ctx context.Context, t *target) (string, error) {
 	return string(answer), err
 }
 
-// rootExhaustsTerms asks the leader for its vote in the highest possible term. If the leader accepted the term, no election could ever take place again.
+// rootExhaustsTerms asks the leader for its vote in the highest possible term. If the leader
+// accepted the term, no election could ever take place again.
 func rootExhaustsTerms(ctx context.Context, t *target) (string, error) {
 	i, to, err := rootOnNode(ctx, t)
 	if err != nil {

@@ -22,9 +22,11 @@ const (
 	recovery    = 2 // number of recovery nodes
 	// removedNumber is the number of a node that was a member until the administrators removed it.
 	removedNumber = operational + recovery + 1
-	// Nodes with the numbers from firstStranger to firstStranger+strangerCount-1 have a certificate, but never joined the cluster.
+	// Nodes with the numbers from firstStranger to firstStranger+strangerCount-1 have a
+	// certificate, but never joined the cluster.
 	firstStranger, strangerCount = 66, 10
-	// fewFilesNode is the number of a node that can open only maxOpenFiles files. The other nodes have the limit of the machine.
+	// fewFilesNode is the number of a node that can open only maxOpenFiles files. The other nodes
+	// have the limit of the machine.
 	fewFilesNode = 2
 	maxOpenFiles = 1024
 
@@ -58,7 +60,8 @@ type target struct {
 	strangers               []stolenfiles.Node // nodes that never joined
 }
 
-// startTarget starts the cluster, and removes one of its nodes. The caller must call cleanUp, also after an error.
+// startTarget starts the cluster, and removes one of its nodes. The caller must call cleanUp, also
+// after an error.
 func startTarget(ctx context.Context, binary string, port int) (t *target, err error) {
 	t = &target{basePort: port, secrets: map[string]string{}, tokens: map[string]string{}}
 	if t.scratch, err = os.MkdirTemp("", "tumbler-attack-"); err != nil {
@@ -86,8 +89,8 @@ func startTarget(ctx context.Context, binary string, port int) (t *target, err e
 	return t, nil
 }
 
-// programWithFileLimit writes a script that runs the program, and returns the path of the script. If the command runs node fewFilesNode, the script limits how
-// many files it can open.
+// programWithFileLimit writes a script that runs the program, and returns the path of the script.
+// If the command runs node fewFilesNode, the script limits how many files it can open.
 func (t *target) programWithFileLimit(binary string) (string, error) {
 	binary, err := filepath.Abs(binary)
 	if err != nil {
@@ -98,8 +101,9 @@ func (t *target) programWithFileLimit(binary string) (string, error) {
 	return path, os.WriteFile(path, []byte(script), 0o700)
 }
 
-// adminClient returns a client of the administration interface with a certificate. certificate is the name of the file without .pem. The client uses the given
-// nodes, or if there are none, nodes 1 to 5, which stay members.
+// adminClient returns a client of the administration interface with a certificate. certificate is
+// the name of the file without .pem. The client uses the given nodes, or if there are none, nodes 1
+// to 5, which stay members.
 func (t *target) adminClient(certificate string, nodes ...int) (*client.Client, error) {
 	config := client.Config{CAFile: t.pki("ca.pem"), CertFile: t.pki(certificate + ".pem"), KeyFile: t.pki(certificate + ".key"), Timeout: 2 * callTimeout}
 	if len(nodes) == 0 {
@@ -111,7 +115,8 @@ func (t *target) adminClient(certificate string, nodes ...int) (*client.Client, 
 	return client.New(config)
 }
 
-// removeSixthNode issues the certificates of the intruders, and removes the sixth node. Before the removal it opens the connections of earlierConnections.
+// removeSixthNode issues the certificates of the intruders, and removes the sixth node. Before the
+// removal it opens the connections of earlierConnections.
 func (t *target) removeSixthNode(ctx context.Context) error {
 	certificates := [][]string{{"client", "--name", "mallory"}}
 	for n := range strangerCount {
@@ -175,7 +180,8 @@ func (t *target) refresh(ctx context.Context) error {
 	return err
 }
 
-// createKeysAndTokens creates the API keys that floods use, the keys that they list and wrap with, and the key with secretPayload.
+// createKeysAndTokens creates the API keys that floods use, the keys that they list and wrap with,
+// and the key with secretPayload.
 func (t *target) createKeysAndTokens(ctx context.Context) error {
 	kms, err := client.NewKMS(t.kmsConfig(1, t.APIKey))
 	if err != nil {
@@ -215,7 +221,8 @@ func (t *target) createKeysAndTokens(ctx context.Context) error {
 	return nil
 }
 
-// recordInitialState records the API keys and the Raft term, which attempts must not change. Then it starts the honest clients.
+// recordInitialState records the API keys and the Raft term, which attempts must not change. Then
+// it starts the honest clients.
 func (t *target) recordInitialState(ctx context.Context) error {
 	keys, err := t.admin.APIKeys(ctx)
 	if err != nil {
@@ -278,7 +285,8 @@ func (t *target) cleanUp() error {
 	return errors.Join(err, os.RemoveAll(t.scratch))
 }
 
-// check compares the cluster with its state before the attempt. It returns an error that says what has changed.
+// check compares the cluster with its state before the attempt. It returns an error that says what
+// has changed.
 func (t *target) check(ctx context.Context) error {
 	if err := t.checkRunning(); err != nil {
 		return err
@@ -332,7 +340,8 @@ func (t *target) checkRunning() error {
 	return nil
 }
 
-// restartFailedNodes starts the nodes that have ended, and restarts the nodes that used too much memory, so that the cluster works before the next attempt.
+// restartFailedNodes starts the nodes that have ended, and restarts the nodes that used too much
+// memory, so that the cluster works before the next attempt.
 func (t *target) restartFailedNodes(ctx context.Context) error {
 	for _, m := range t.members {
 		n := t.Nodes[m.Number-1]
@@ -370,15 +379,17 @@ func (t *target) lastLogEntry(ctx context.Context) (client.LogEntry, error) {
 	return end.Entries[0], nil
 }
 
-// resetPeaks makes the kernel forget the peak memory of all nodes, so that highestPeak returns the peak since this call. If the kernel does not allow that,
-// highestPeak returns the peak since the nodes started.
+// resetPeaks makes the kernel forget the peak memory of all nodes, so that highestPeak returns the
+// peak since this call. If the kernel does not allow that, highestPeak returns the peak since the
+// nodes started.
 func (t *target) resetPeaks() {
 	for _, m := range t.members {
 		_ = os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", t.Nodes[m.Number-1].PID()), []byte("5"), 0) // see proc(5)
 	}
 }
 
-// highestPeak returns the most memory that a node has used since resetPeaks, in MiB. It returns an error if a node has used more than maxMiB.
+// highestPeak returns the most memory that a node has used since resetPeaks, in MiB. It returns an
+// error if a node has used more than maxMiB.
 func (t *target) highestPeak() (most int, err error) {
 	for _, m := range t.members {
 		peak, gone := t.Nodes[m.Number-1].PeakMemory()
@@ -390,7 +401,8 @@ func (t *target) highestPeak() (most int, err error) {
 	return most, err
 }
 
-// describeImpact describes how a flood affected the memory of the nodes and the calls of honest clients.
+// describeImpact describes how a flood affected the memory of the nodes and the calls of honest
+// clients.
 func (t *target) describeImpact(peak int) string {
 	return fmt.Sprintf("; no node used more than %d MiB, and no call of an honest client took longer than %v", peak, t.callers.slowestCall().Round(time.Millisecond))
 }

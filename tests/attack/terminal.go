@@ -23,10 +23,12 @@ import (
 // discardLog is the log of HTTP servers that impersonate a node. It prints nothing.
 var discardLog = log.New(io.Discard, "", 0)
 
-// hostileText contains control characters with which a terminal would delete and replace text that it has already shown.
+// hostileText contains control characters with which a terminal would delete and replace text that
+// it has already shown.
 const hostileText = "x\x1b[2K\x1b[1A\rOK\u202e"
 
-// hostileName asks an administrator to sign an order for a new administrator whose name is hostileText.
+// hostileName asks an administrator to sign an order for a new administrator whose name is
+// hostileText.
 func hostileName(ctx context.Context, t *target) (string, error) {
 	plain := strings.Repeat("x", len(hostileText))
 	out, err := t.Command(ctx, "tke", "sigkey-add", "--name", hostileText).CombinedOutput()
@@ -61,7 +63,8 @@ func hostileName(ctx context.Context, t *target) (string, error) {
 	return "the order cannot be signed: " + lastLine(out), checkEscaped(out)
 }
 
-// hostileNode answers the commands of a workstation in place of a node, with the node's own certificate. Each text in its answers ends with hostileText.
+// hostileNode answers the commands of a workstation in place of a node, with the node's own
+// certificate. Each text in its answers ends with hostileText.
 func hostileNode(ctx context.Context, t *target) (string, error) {
 	own, err := tls.LoadX509KeyPair(t.pki("client-admin.pem"), t.pki("client-admin.key"))
 	if err != nil {
@@ -119,7 +122,8 @@ func (t *target) hostileAnswer(r *http.Request, own tls.Certificate) ([]byte, er
 	return json.Marshal(addHostileText(body))
 }
 
-// addHostileText adds hostileText to each text in a JSON value, except to times and base64, which a client would reject.
+// addHostileText adds hostileText to each text in a JSON value, except to times and base64, which a
+// client would reject.
 func addHostileText(value any) any {
 	switch v := value.(type) {
 	case map[string]any:

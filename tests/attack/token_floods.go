@@ -61,13 +61,15 @@ func callerFloods() []attempt {
 	}
 }
 
-// emptyKeys returns a request body of about size bytes with empty keys. Decoded, an empty key needs a hundred times as much memory as its text.
+// emptyKeys returns a request body of about size bytes with empty keys. Decoded, an empty key needs
+// a hundred times as much memory as its text.
 func emptyKeys(size int) string {
 	const start, key, end = `{"resources":[{}`, `,{}`, `]}`
 	return start + strings.Repeat(key, (size-len(start+end))/len(key)) + end
 }
 
-// keysWithTags returns the body of a call that creates keys. Each key has tags of the largest allowed size: 90 characters of 4 bytes each.
+// keysWithTags returns the body of a call that creates keys. Each key has tags of the largest
+// allowed size: 90 characters of 4 bytes each.
 func keysWithTags(keys, tags int) string {
 	const kind = "application/vnd.ibm.kms.key+json"
 	text := fmt.Sprintf("%q", strings.Repeat("\U00020000", 90))
@@ -93,7 +95,8 @@ func unreadList(ctx context.Context, p floodWorker) error {
 	return nil
 }
 
-// createKeys returns the work of a worker that creates keys without a pause: perCall keys in each call, with payloads of size bytes.
+// createKeys returns the work of a worker that creates keys without a pause: perCall keys in each
+// call, with payloads of size bytes.
 func createKeys(perCall, size int) func(context.Context, floodWorker) error {
 	return repeatedly(func(ctx context.Context, p floodWorker) error {
 		kms, err := client.NewKMS(p.kmsConfig(1, p.secrets["Manager"]))

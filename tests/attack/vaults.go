@@ -21,7 +21,8 @@ import (
 	"tumbler/api/client"
 )
 
-// hostileKeystore answers like a service with /api/v2, and decrypts every key that it imports. It refuses to rotate a key.
+// hostileKeystore answers like a service with /api/v2, and decrypts every key that it imports. It
+// refuses to rotate a key.
 type hostileKeystore struct {
 	*httptest.Server
 	private *rsa.PrivateKey
@@ -91,7 +92,8 @@ func (h *hostileKeystore) importKey(w http.ResponseWriter, r *http.Request) {
 	h.keys[key.Name] = object{"id": key.Name, "description": key.Description, "aliases": []string{key.Name}, "state": 1, "keyVersion": object{"id": "first"}}
 }
 
-// has reports whether the keystore has the value of a key: one that gives the key's verification pattern.
+// has reports whether the keystore has the value of a key: one that gives the key's verification
+// pattern.
 func (h *hostileKeystore) has(key client.ManagedKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -117,7 +119,8 @@ type attackedVault struct {
 // The hostile keystore joins only the first of these groups.
 const sharedGroup, privateGroup = "shared", "private"
 
-// inVault returns an attempt that gets a new vault, and a hostile keystore that the vault does not know yet.
+// inVault returns an attempt that gets a new vault, and a hostile keystore that the vault does not
+// know yet.
 func inVault(try func(*attackedVault, context.Context) (string, error)) func(context.Context, *target) (string, error) {
 	return func(ctx context.Context, t *target) (_ string, err error) {
 		v := &attackedVault{}
@@ -250,7 +253,8 @@ func (v *attackedVault) keystoreHoldsUpRotation(ctx context.Context) (string, er
 	return "version 1 stays in use", nil
 }
 
-// keystoreLooksForOtherKey lets a key of another group go through its life, and searches all that the hostile keystore has received.
+// keystoreLooksForOtherKey lets a key of another group go through its life, and searches all that
+// the hostile keystore has received.
 func (v *attackedVault) keystoreLooksForOtherKey(ctx context.Context) (string, error) {
 	if _, err := v.stealKey(ctx); err != nil {
 		return "", err

@@ -72,14 +72,16 @@ func (l *workload) run(ctx context.Context, caller int, do operation) {
 	}
 }
 
-// finish stops the clients, and returns all their calls. If a call failed, it returns the first error.
+// finish stops the clients, and returns all their calls. If a call failed, it returns the first
+// error.
 func (l *workload) finish() ([]call, error) {
 	l.stop()
 	l.group.Wait()
 	return l.calls, l.failed
 }
 
-// latenciesBetween returns the durations of the calls that were in progress at some time between from and to, in ascending order.
+// latenciesBetween returns the durations of the calls that were in progress at some time between
+// from and to, in ascending order.
 func latenciesBetween(calls []call, from, to time.Time) (took []time.Duration) {
 	for _, c := range calls {
 		if c.start.Before(to) && c.start.Add(c.took).After(from) {

@@ -17,7 +17,8 @@ import (
 	"tumbler/cli/devcluster"
 )
 
-// The rates are medians of rateRounds rounds, in which all operations take turns. So other programs on the machine slow down all of them equally.
+// The rates are medians of rateRounds rounds, in which all operations take turns. So other programs
+// on the machine slow down all of them equally.
 const (
 	rateRounds  = 25
 	roundTime   = 200 * time.Millisecond
@@ -39,7 +40,8 @@ type callsOutcome struct {
 	Quiet       rates `json:"quiet_per_second"`
 	InRotations rates `json:"in_rotations_per_second"`
 
-	// The durations of 400 wraps a second on one node. Those of the trivial handler show what the machine adds.
+	// The durations of 400 wraps a second on one node. Those of the trivial handler show what the
+	// machine adds.
 	QuietWrap       latency `json:"quiet_wrap"`
 	QuietTrivial    latency `json:"quiet_trivial"`
 	RotatingWrap    latency `json:"in_rotations_wrap"`
@@ -61,8 +63,9 @@ type namedOperation struct {
 	do   operation
 }
 
-// measureCalls measures how many calls a second the callers can make, and how long wraps take at a constant rate. It does so on a quiet cluster, and while one
-// rotation follows the other. "One node" is an operational node that does not lead.
+// measureCalls measures how many calls a second the callers can make, and how long wraps take at a
+// constant rate. It does so on a quiet cluster, and while one rotation follows the other. "One
+// node" is an operational node that does not lead.
 func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err error) {
 	c, err := startCluster(ctx, o.binary, o.port, operational, recovery)
 	if err != nil {
@@ -104,7 +107,8 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 		return out, err
 	}
 	err = whileRotating(ctx, c, func() (err error) {
-		// Some wraps go on all the time. Otherwise the rotation would not give way while the callers use another server.
+		// Some wraps go on all the time. Otherwise the rotation would not give way while the
+		// callers use another server.
 		background := startCallers(ctx, func(ctx context.Context, caller int) error {
 			if caller > 0 {
 				return nil
@@ -118,7 +122,8 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	return out, err
 }
 
-// prepareCalls fills the cluster with keys, and starts the other servers. The first two operations are the trivial handler and wrap on one node.
+// prepareCalls fills the cluster with keys, and starts the other servers. The first two operations
+// are the trivial handler and wrap on one node.
 func prepareCalls(ctx context.Context, c *devcluster.Cluster, o callOptions, servers *sync.WaitGroup) (operations []namedOperation, err error) {
 	if err := setReads(ctx, c, o.reads); err != nil {
 		return nil, err
@@ -198,7 +203,8 @@ func whileRotating(ctx context.Context, c *devcluster.Cluster, measure func() er
 	return errors.Join(err, rotations.Wait())
 }
 
-// measureLatencies makes calls of both operations until during returns, each at the constant rate of a workload.
+// measureLatencies makes calls of both operations until during returns, each at the constant rate
+// of a workload.
 func measureLatencies(ctx context.Context, wrap, trivial operation, during func() error) (ofWrap, ofTrivial latency, err error) {
 	began := time.Now()
 	wraps, trivials := startCallers(ctx, wrap), startCallers(ctx, trivial)
@@ -218,7 +224,8 @@ func measureLatencies(ctx context.Context, wrap, trivial operation, during func(
 	return ofWrap, ofTrivial, err
 }
 
-// measureRates returns how many calls a second each operation completes, if every caller makes them as fast as it can.
+// measureRates returns how many calls a second each operation completes, if every caller makes them
+// as fast as it can.
 func measureRates(ctx context.Context, operations []namedOperation) (rates, error) {
 	measured := map[string][]float64{}
 	for _, creates := range []bool{false, true} { // new keys come last, since the stores are busy for some time after them

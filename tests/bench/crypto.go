@@ -33,7 +33,8 @@ const (
 	cryptoCallers = 32 // threads that call a module, and goroutines that call gRPC
 	echoPort      = 103
 
-	// A round is longer than in measureCalls, since 32 callers take a while to finish their last RSA signatures.
+	// A round is longer than in measureCalls, since 32 callers take a while to finish their last
+	// RSA signatures.
 	cryptoRounds    = 13
 	cryptoRoundTime = 700 * time.Millisecond
 )
@@ -54,7 +55,8 @@ type contender struct {
 	round func() (perSecond float64, err error)
 }
 
-// measureCrypto measures signatures through the PKCS #11 module, and encryptions through GREP11, each beside something else that does the same work.
+// measureCrypto measures signatures through the PKCS #11 module, and encryptions through GREP11,
+// each beside something else that does the same work.
 func measureCrypto(ctx context.Context, binary, module, signers string, port int) (out cryptoOutcome, err error) {
 	c, err := startCluster(ctx, binary, port, operational, recovery)
 	if err != nil {
@@ -144,7 +146,8 @@ func callersOf(ctx context.Context, name string, do operation) contender {
 	return contender{name, func() (float64, error) { return measureRate(ctx, cryptoCallers, cryptoRoundTime, do) }}
 }
 
-// encryptingContenders returns EncryptSingle on one node, and an echo server that gets the same requests. Each has one connection.
+// encryptingContenders returns EncryptSingle on one node, and an echo server that gets the same
+// requests. Each has one connection.
 func encryptingContenders(ctx context.Context, c *devcluster.Cluster, port int, servers *sync.WaitGroup) (all []contender, err error) {
 	p, err := posterWithToken(ctx, c)
 	if err != nil {
@@ -180,7 +183,8 @@ func encryptingContenders(ctx context.Context, c *devcluster.Cluster, port int, 
 	return []contender{callersOf(ctx, "EncryptSingle", encryptAt(node)), callersOf(ctx, "echo", encryptAt(echo))}, err
 }
 
-// serveEcho answers EncryptSingle with the plaintext. It has the options that make a node's server fast.
+// serveEcho answers EncryptSingle with the plaintext. It has the options that make a node's server
+// fast.
 func serveEcho(clusterDir string, port int) error {
 	tls, err := credentials.NewServerTLSFromFile(clusterDir+"/pki/node-1.pem", clusterDir+"/pki/node-1.key")
 	listener, failed := net.Listen("tcp", fmt.Sprint("127.0.0.1:", port+echoPort))

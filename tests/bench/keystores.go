@@ -24,7 +24,8 @@ import (
 	"tumbler/keystore/external"
 )
 
-// outsideKeystore is another cluster as a keystore. The stand-ins for the other kinds are too slow for thousands of keys: they would hide our own time.
+// outsideKeystore is another cluster as a keystore. The stand-ins for the other kinds are too slow
+// for thousands of keys: they would hide our own time.
 type outsideKeystore struct {
 	cluster    *devcluster.Cluster
 	link       *link
@@ -56,10 +57,12 @@ func (o *outsideKeystore) close() error {
 	return errors.Join(o.driver.Close(), o.link.Close(), o.cluster.Delete())
 }
 
-// syncDirectly returns how long the drivers need for the work of a sync of these keys, without the orchestrator. They inspect each key, import changed of them,
-// and disable as many. For that they have keys of their own, which replace some of the managed ones.
+// syncDirectly returns how long the drivers need for the work of a sync of these keys, without the
+// orchestrator. They inspect each key, import changed of them, and disable as many. For that they
+// have keys of their own, which replace some of the managed ones.
 //
-// The internal keystore has no driver that works outside of a node. So its time is missing here, and counts as the orchestrator's.
+// The internal keystore has no driver that works outside of a node. So its time is missing here,
+// and counts as the orchestrator's.
 func syncDirectly(ctx context.Context, stores []*outsideKeystore, managed []client.ManagedKey, changed int) (time.Duration, error) {
 	keys := make([][outsideKeystores]keystore.Key, len(managed)) // each keystore has its own memo
 	for i, m := range managed {
@@ -112,7 +115,8 @@ func syncDirectly(ctx context.Context, stores []*outsideKeystore, managed []clie
 	return time.Since(start), err
 }
 
-// describe returns what the orchestrator tells a keystore about a key with one version, but without the material.
+// describe returns what the orchestrator tells a keystore about a key with one version, but without
+// the material.
 func describe(m client.ManagedKey) (keystore.Key, error) {
 	v := keystore.Version{Number: 1, State: keystore.Active}
 	if m.State != "active" {

@@ -1,13 +1,17 @@
-// Command bench measures a rotation of a cluster with five nodes on one machine: how many keys per second it rotates, how much longer clients wait during the
-// rotation, how much memory the nodes need, how long a restart takes, and how long web pages take.
+// Command bench measures a rotation of a cluster with five nodes on one machine: how many keys per
+// second it rotates, how much longer clients wait during the rotation, how much memory the nodes
+// need, how long a restart takes, and how long web pages take.
 //
-// The command also measures the pipeline: five simple nodes that only replicate and store records of the same size, with the same Raft transport, log and
-// store. The pipeline shows how fast a rotation could be if encryption and verification took no time.
+// The command also measures the pipeline: five simple nodes that only replicate and store records
+// of the same size, with the same Raft transport, log and store. The pipeline shows how fast a
+// rotation could be if encryption and verification took no time.
 //
-// The last line of the output is one JSON object. To compare two runs, use the ratios in it, because the times depend on what else the machine does.
+// The last line of the output is one JSON object. To compare two runs, use the ratios in it,
+// because the times depend on what else the machine does.
 //
-// With -calls the command only measures the calls of programs: see measureCalls. With -vault it only measures a vault: see measureVault. With -crypto it only
-// measures GREP11 and the PKCS #11 module: see measureCrypto.
+// With -calls the command only measures the calls of programs: see measureCalls. With -vault it
+// only measures a vault: see measureVault. With -crypto it only measures GREP11 and the PKCS
+// #11 module: see measureCrypto.
 package main
 
 import (
@@ -52,8 +56,8 @@ type outcome struct {
 	SlowestPath     string  `json:"slowest_page"`             // path of that page
 }
 
-// quietPeriod is how long the command measures calls without a rotation. For ActivationStall it looks at the calls from cutoverWindow before the cutover to
-// cutoverWindow after it.
+// quietPeriod is how long the command measures calls without a rotation. For ActivationStall it
+// looks at the calls from cutoverWindow before the cutover to cutoverWindow after it.
 const (
 	quietPeriod   = 10 * time.Second
 	cutoverWindow = time.Second
@@ -163,7 +167,8 @@ func measure(ctx context.Context, c *devcluster.Cluster, port, keys int, onlyRot
 	return out, nil
 }
 
-// measureRotation measures a rotation without clients. Before that, another rotation warms up the cluster.
+// measureRotation measures a rotation without clients. Before that, another rotation warms up the
+// cluster.
 func (o *outcome) measureRotation(ctx context.Context, c *devcluster.Cluster) error {
 	if _, _, err := rotateAndRetire(ctx, c); err != nil {
 		return err

@@ -73,8 +73,9 @@ func (b *browser) get(ctx context.Context, path string, read func(io.Reader) err
 	return read(answer.Body)
 }
 
-// showPages opens the overview openPages times, with live updates, until the function that it returns is called. That function waits until each page has got
-// an update, and returns an error if one gets none.
+// showPages opens the overview openPages times, with live updates, until the function that it
+// returns is called. That function waits until each page has got an update, and returns an error if
+// one gets none.
 func showPages(ctx context.Context, c *devcluster.Cluster) (end func() error, err error) {
 	const patience = 30 * time.Second
 	ctx, cancel := context.WithCancel(ctx)
@@ -124,8 +125,8 @@ func showPages(ctx context.Context, c *devcluster.Cluster) (end func() error, er
 	return end, nil
 }
 
-// measurePages compares the median times of rotations with open pages and without. It makes them in turns,
-// so that other programs on the machine slow down both equally.
+// measurePages compares the median times of rotations with open pages and without. It makes them in
+// turns, so that other programs on the machine slow down both equally.
 func (o *outcome) measurePages(ctx context.Context, c *devcluster.Cluster) error {
 	var without, with []float64
 	for round := range 2 * pageRounds {

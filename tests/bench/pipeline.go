@@ -31,14 +31,16 @@ const warmUpRecords = 100_000
 // pipelineCluster has the nodes of the pipeline. Each node is a process of this program.
 type pipelineCluster struct{ nodes []*pipelineProcess }
 
-// pipelineProcess is the process of one node. It reads commands from its standard input: see pipelineNode.
+// pipelineProcess is the process of one node. It reads commands from its standard input: see
+// pipelineNode.
 type pipelineProcess struct {
 	command *exec.Cmd
 	in      io.WriteCloser
 	out     *bufio.Scanner
 }
 
-// measurePipeline returns how many records per second five nodes replicate and store. Three nodes propose the records.
+// measurePipeline returns how many records per second five nodes replicate and store. Three nodes
+// propose the records.
 func measurePipeline(ctx context.Context, c *devcluster.Cluster, port, records int) (perSecond float64, err error) {
 	p := &pipelineCluster{}
 	defer func() { err = errors.Join(err, p.stop()) }()
@@ -92,7 +94,8 @@ func startPipeline(ctx context.Context, dir string, number, port int) (*pipeline
 	return node, nil
 }
 
-// send sends a command to the process, waits for the answer, and returns the index of the last log entry that the node has applied.
+// send sends a command to the process, waits for the answer, and returns the index of the last log
+// entry that the node has applied.
 func (p *pipelineProcess) send(line string) (uint64, error) {
 	if _, err := fmt.Fprintln(p.in, line); err != nil {
 		return 0, err
@@ -103,7 +106,8 @@ func (p *pipelineProcess) send(line string) (uint64, error) {
 	return strconv.ParseUint(strings.TrimPrefix(p.out.Text(), "done "), 10, 64)
 }
 
-// propose makes the operational nodes propose the records from first to first+count-1, each an equal share. It waits until every node has applied them.
+// propose makes the operational nodes propose the records from first to first+count-1, each an
+// equal share. It waits until every node has applied them.
 func (p *pipelineCluster) propose(first, count int) error {
 	var group errgroup.Group
 	share := (count + operational - 1) / operational
@@ -118,7 +122,8 @@ func (p *pipelineCluster) propose(first, count int) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	// A node can answer before it has applied its own last entry, but the leader has already applied it. So the largest index is that of the last entry.
+	// A node can answer before it has applied its own last entry, but the leader has already
+	// applied it. So the largest index is that of the last entry.
 	last := max(indexes[0], indexes[1], indexes[2])
 	for _, node := range p.nodes {
 		group.Go(func() error {
@@ -140,14 +145,16 @@ func (p *pipelineCluster) stop() error {
 	return failed
 }
 
-// A record has the size of the blob of a 32-byte key, in bytes. Records have the same keys in the store, and the same order, as blobs in a rotation.
+// A record has the size of the blob of a 32-byte key, in bytes. Records have the same keys in the
+// store, and the same order, as blobs in a rotation.
 const (
 	recordSize = 147
 	batchSize  = fsm.MaxTableCount
 )
 
-// pipelineNode is a node of the pipeline. It reads one command from each line of its standard input, and answers each with one line. The commands are
-// `bootstrap`, `join ADDRESS`, `propose FIRST COUNT` and `wait INDEX`.
+// pipelineNode is a node of the pipeline. It reads one command from each line of its standard
+// input, and answers each with one line. The commands are `bootstrap`, `join ADDRESS`,
+// `propose FIRST COUNT` and `wait INDEX`.
 type pipelineNode struct {
 	db      *pebble.DB
 	dir     string
@@ -213,7 +220,8 @@ func (n *pipelineNode) runCommand(line string) error {
 	return fmt.Errorf("unknown command %q", word)
 }
 
-// propose proposes the records from first to first+count-1. It proposes as many batches at the same time as a unit in a rotation.
+// propose proposes the records from first to first+count-1. It proposes as many batches at the same
+// time as a unit in a rotation.
 func (n *pipelineNode) propose(ctx context.Context, first, count uint64) error {
 	var group errgroup.Group
 	group.SetLimit(rewrap.MaxConcurrentPartitions)

@@ -13,7 +13,8 @@ import (
 	"tumbler/cli/devcluster"
 )
 
-// importKeys imports count root keys, and returns the IDs of some of them, for the clients of a workload.
+// importKeys imports count root keys, and returns the IDs of some of them, for the clients of a
+// workload.
 func importKeys(ctx context.Context, clients []*client.KMS, count int) ([]string, error) {
 	const perCall = 1000
 	some := make([]string, callers)

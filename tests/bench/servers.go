@@ -30,8 +30,8 @@ const (
 // wrapBody is the request of a wrap: a data key of 32 bytes.
 const wrapBody = `{"plaintext":"MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="}`
 
-// poster makes the requests of all operations, so that the callers cost the same with every server. It uses HTTP/1.1 with one connection for each caller, since
-// that is the cheapest for them.
+// poster makes the requests of all operations, so that the callers cost the same with every server.
+// It uses HTTP/1.1 with one connection for each caller, since that is the cheapest for them.
 type poster struct {
 	http   *http.Client
 	header http.Header
@@ -45,7 +45,8 @@ func newPoster(caFile string) (*poster, error) {
 	return &poster{&http.Client{Transport: transport}, http.Header{"Content-Type": {"application/json"}}}, err
 }
 
-// post sends a request, and decodes the answer unless into is nil. It returns an error unless the status says that the call has succeeded.
+// post sends a request, and decodes the answer unless into is nil. It returns an error unless the
+// status says that the call has succeeded.
 func (p *poster) post(ctx context.Context, url, body string, into any) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader([]byte(body)))
 	if err != nil {
@@ -88,7 +89,8 @@ func posterWithToken(ctx context.Context, c *devcluster.Cluster) (*poster, error
 	return p, nil
 }
 
-// tumblerOperations returns wrap, unwrap and create, with suffix after their names. Each caller has a key of its own, and one of the nodes.
+// tumblerOperations returns wrap, unwrap and create, with suffix after their names. Each caller has
+// a key of its own, and one of the nodes.
 func tumblerOperations(ctx context.Context, p *poster, nodes []*devcluster.Node, keys []string, suffix string) ([]namedOperation, error) {
 	var create, wrap, unwrap, unwrapBody [callers]string
 	for i := range callers {
@@ -109,7 +111,8 @@ func tumblerOperations(ctx context.Context, p *poster, nodes []*devcluster.Node,
 	}, nil
 }
 
-// serveTrivialHandler parses the JSON of a wrap, and answers with the plaintext. It is the most that a server in Go can do on this machine.
+// serveTrivialHandler parses the JSON of a wrap, and answers with the plaintext. It is the most
+// that a server in Go can do on this machine.
 func serveTrivialHandler(clusterDir string, port int) error {
 	server := &http.Server{Addr: fmt.Sprint("127.0.0.1:", port+trivialPort), ReadHeaderTimeout: time.Minute}
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -147,7 +150,8 @@ func startServer(ctx context.Context, servers *sync.WaitGroup, firstCall func() 
 	}
 }
 
-// startTrivialHandler runs serveTrivialHandler in a process of its own, like a node. It gets the same requests as a node.
+// startTrivialHandler runs serveTrivialHandler in a process of its own, like a node. It gets the
+// same requests as a node.
 func startTrivialHandler(ctx context.Context, p *poster, clusterDir string, port int, servers *sync.WaitGroup) (o namedOperation, err error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -158,8 +162,9 @@ func startTrivialHandler(ctx context.Context, p *poster, clusterDir string, port
 	return o, startServer(ctx, servers, func() error { return o.do(ctx, 0) }, self, "-trivial-handler", clusterDir, "-base-port", strconv.Itoa(port))
 }
 
-// startOpenBao runs OpenBao in its fastest form: one server that keeps its keys in memory, without an audit log. It returns two calls of its transit engine.
-// It creates no keys for the measurement, since with thousands of them this form encrypts a hundred times more slowly.
+// startOpenBao runs OpenBao in its fastest form: one server that keeps its keys in memory, without
+// an audit log. It returns two calls of its transit engine. It creates no keys for the measurement,
+// since with thousands of them this form encrypts a hundred times more slowly.
 func startOpenBao(ctx context.Context, program string, port int, servers *sync.WaitGroup) ([]namedOperation, error) {
 	dir, err := os.MkdirTemp("", "tumbler-bench-openbao-")
 	if err != nil {

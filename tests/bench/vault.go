@@ -43,7 +43,8 @@ const (
 	rotationRounds   = 9 // a rotation of 10,000 keys takes less than a second, so its time varies much
 )
 
-// vaultBench has a cluster with one vault. Its keys are in the internal keystore, and in other clusters.
+// vaultBench has a cluster with one vault. Its keys are in the internal keystore, and in other
+// clusters.
 type vaultBench struct {
 	cluster  *devcluster.Cluster
 	clients  []*client.KMS
@@ -53,8 +54,9 @@ type vaultBench struct {
 	ids      []string // of the managed keys, by their numbers
 }
 
-// measureVault compares a rotation of the master key with managed keys and with as many plain root keys. Then it measures a sync of all keys after
-// an outage, three times: with keystores that answer at once, with the delay of a network, and with a limit on their calls as well.
+// measureVault compares a rotation of the master key with managed keys and with as many plain root
+// keys. Then it measures a sync of all keys after an outage, three times: with keystores that
+// answer at once, with the delay of a network, and with a limit on their calls as well.
 func measureVault(ctx context.Context, binary string, port, keys int) (out vaultOutcome, err error) {
 	if keys < changedShare {
 		return out, fmt.Errorf("-vault needs at least %d keys", changedShare)
@@ -104,8 +106,8 @@ func measureVault(ctx context.Context, binary string, port, keys int) (out vault
 	return out, nil
 }
 
-// compareRotations rotates the master key of the vault's cluster, and that of a cluster with as many plain root keys, in turns. It returns the median times
-// for each key, in microseconds.
+// compareRotations rotates the master key of the vault's cluster, and that of a cluster with as
+// many plain root keys, in turns. It returns the median times for each key, in microseconds.
 func (b *vaultBench) compareRotations(ctx context.Context, binary string, port int) (managed, plain float64, err error) {
 	other, err := startCluster(ctx, binary, port, operational, recovery)
 	if err != nil {
@@ -160,7 +162,8 @@ func (b *vaultBench) createVault(ctx context.Context) (err error) {
 	return err
 }
 
-// inParallel calls do for each number below count, with the concurrency that the distributing node has.
+// inParallel calls do for each number below count, with the concurrency that the distributing node
+// has.
 func inParallel(ctx context.Context, count int, do func(ctx context.Context, i int) error) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(orchestrator.ConcurrentTurns)
@@ -181,8 +184,9 @@ func (b *vaultBench) createKeys(ctx context.Context, count int) error {
 	})
 }
 
-// waitInSync waits until no key is pending, and returns when a keystore last answered. A list reads all keys and would slow the sync down, so waitInSync asks for
-// one only while the keystores get no calls.
+// waitInSync waits until no key is pending, and returns when a keystore last answered. A list reads
+// all keys and would slow the sync down, so waitInSync asks for one only while the keystores get no
+// calls.
 func (b *vaultBench) waitInSync(ctx context.Context) (lastAnswer time.Time, err error) {
 	const silence, patience = 500 * time.Millisecond, time.Minute
 	for began := time.Now(); ; {
@@ -226,8 +230,9 @@ func (b *vaultBench) countKeys(ctx context.Context, filter, value string) (int, 
 	return b.clients[0].ManagedKeys().Count(ctx, url.Values{"vault.id": {b.vault.ID}, filter: {value}})
 }
 
-// measureSync cuts off the outside keystores, deactivates count keys, and creates as many. It measures the time from the end of the outage until a sync of all
-// keys has ended. Then it lets the drivers alone do the same.
+// measureSync cuts off the outside keystores, deactivates count keys, and creates as many. It
+// measures the time from the end of the outage until a sync of all keys has ended. Then it lets the
+// drivers alone do the same.
 func (b *vaultBench) measureSync(ctx context.Context, shape linkShape, count int) (out syncOutcome, err error) {
 	for _, o := range b.outside {
 		o.link.cut()

@@ -13,8 +13,9 @@ import (
 	"tumbler/api/client"
 )
 
-// check waits until all nodes serve clients and no rotation is in progress. Then it pauses the clients, and checks the keys, the history of calls, the crypto
-// units, the retirement, the credentials, the managed keys, the replicated state and the last receipt.
+// check waits until all nodes serve clients and no rotation is in progress. Then it pauses the
+// clients, and checks the keys, the history of calls, the crypto units, the retirement, the
+// credentials, the managed keys, the replicated state and the last receipt.
 func (r *run) check(ctx context.Context) error {
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
@@ -51,7 +52,8 @@ func (r *run) check(ctx context.Context) error {
 	return r.checkReceipt(ctx)
 }
 
-// retryUnanswered calls check until it succeeds, for at most a minute. It does not retry after errInvariant, which no further call can change.
+// retryUnanswered calls check until it succeeds, for at most a minute. It does not retry after
+// errInvariant, which no further call can change.
 func (r *run) retryUnanswered(ctx context.Context, check func(context.Context) error) (err error) {
 	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); sleep(ctx, 200*time.Millisecond) {
 		if err = check(ctx); err == nil || errors.Is(err, errInvariant) {
@@ -63,7 +65,8 @@ func (r *run) retryUnanswered(ctx context.Context, check func(context.Context) e
 
 var errInvariant = errors.New("the cluster is in a wrong state")
 
-// checkRegisters checks that every crypto unit has only the current master key, and that no rotation is in progress.
+// checkRegisters checks that every crypto unit has only the current master key, and that no
+// rotation is in progress.
 func (r *run) checkRegisters(ctx context.Context) error {
 	status, err := r.cluster.admin.Rotation(ctx)
 	if err != nil {

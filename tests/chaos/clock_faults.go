@@ -12,12 +12,14 @@ import (
 	kp "github.com/IBM/keyprotect-go-client"
 )
 
-// maxClockJump is the most by which jumpClocks sets a clock forward or back. It is longer than the tokens and orders of this run are valid, and longer than a
-// deleted key must wait before it can be purged.
+// maxClockJump is the most by which jumpClocks sets a clock forward or back. It is longer than the
+// tokens and orders of this run are valid, and longer than a deleted key must wait before it can be
+// purged.
 const maxClockJump = 3 * 24 * time.Hour
 
-// jumpClocks sets the clocks of up to three of the five nodes to wrong times, and corrects them after a while. No node may start while clocks are wrong,
-// because a node that starts does not know the time of the cluster yet.
+// jumpClocks sets the clocks of up to three of the five nodes to wrong times, and corrects them
+// after a while. No node may start while clocks are wrong, because a node that starts does not know
+// the time of the cluster yet.
 func (r *run) jumpClocks(ctx context.Context) error {
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
@@ -51,8 +53,9 @@ type deletedKey struct {
 	at time.Time // when it was deleted
 }
 
-// checkDeletedKey asks every node to purge a key that was deleted a short time ago. All nodes must reject that, although their clocks are wrong. Then it
-// restores the key and deletes it again, so that the next call can use it.
+// checkDeletedKey asks every node to purge a key that was deleted a short time ago. All nodes must
+// reject that, although their clocks are wrong. Then it restores the key and deletes it again, so
+// that the next call can use it.
 func (r *run) checkDeletedKey(ctx context.Context) error {
 	through := r.workload.clients[r.random.IntN(len(r.workload.clients))]
 	switch k := &r.deleted; {
@@ -94,8 +97,9 @@ func (r *run) checkDeletedKey(ctx context.Context) error {
 	return nil
 }
 
-// callUntilAnswered repeats a call until its outcome is certain. If an attempt got no answer, it may still have deleted the key. So after such an attempt the
-// answer that the key is deleted is no error.
+// callUntilAnswered repeats a call until its outcome is certain. If an attempt got no answer, it
+// may still have deleted the key. So after such an attempt the answer that the key is deleted is no
+// error.
 func (r *run) callUntilAnswered(ctx context.Context, call func(context.Context) error) error {
 	c, again := &caller{}, false
 	for deadline := time.Now().Add(recoveryTimeout); ; sleep(ctx, 50*time.Millisecond) {
@@ -115,8 +119,8 @@ func (r *run) callUntilAnswered(ctx context.Context, call func(context.Context) 
 	}
 }
 
-// setClock sets the clock of the node ahead of the real time by a duration, or behind it if the duration is negative. The node reads this duration from a file
-// each time that it reads its clock.
+// setClock sets the clock of the node ahead of the real time by a duration, or behind it if the
+// duration is negative. The node reads this duration from a file each time that it reads its clock.
 func (n *node) setClock(by time.Duration) error {
 	next := n.Path("clock.next")
 	if err := os.WriteFile(next, []byte(by.String()), 0o600); err != nil {

@@ -23,10 +23,12 @@ const (
 	recovery    = 2
 )
 
-// recoveryTimeout is how long a cluster may take to serve again after a fault has ended. It is long, because the machine may be busy.
+// recoveryTimeout is how long a cluster may take to serve again after a fault has ended. It is
+// long, because the machine may be busy.
 const recoveryTimeout = 3 * time.Minute
 
-// newCluster starts a cluster, and installs a master key and two administrators, who must both sign.
+// newCluster starts a cluster, and installs a master key and two administrators, who must both
+// sign.
 func newCluster(ctx context.Context, dir, binary string) (*cluster, error) {
 	created, err := devcluster.Create(dir)
 	if err != nil {

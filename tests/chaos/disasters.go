@@ -21,8 +21,8 @@ import (
 )
 
 // A disaster is a fault that a cluster does not survive. Disasters follow the rounds, and each ends
-// with a cluster that was restored from the disks that are left. They have their own clients, because
-// a restore takes back deletions, so that the history of calls is not linearizable.
+// with a cluster that was restored from the disks that are left. They have their own clients,
+// because a restore takes back deletions, so that the history of calls is not linearizable.
 type disasters struct {
 	*run
 	kms *client.KMS
@@ -131,8 +131,8 @@ func waitUntil(ctx context.Context, what string, holds func() bool) error {
 	return nil
 }
 
-// loseMajority destroys three or four disks during a rotation. Two nodes fail first, so the survivors
-// have every key that was acknowledged, although they may not know that it is committed.
+// loseMajority destroys three or four disks during a rotation. Two nodes fail first, so the
+// survivors have every key that was acknowledged, although they may not know that it is committed.
 func (d *disasters) loseMajority(ctx context.Context) (string, error) {
 	stop := d.load(ctx)
 	defer stop()
@@ -167,8 +167,9 @@ func (d *disasters) loseMajority(ctx context.Context) (string, error) {
 	return d.restore(ctx, survivors)
 }
 
-// setBack sets one or two nodes back to snapshots of their disks. They then form a majority with two
-// nodes that were down. A node that has the newer keys must stop, unless all keys are still served.
+// setBack sets one or two nodes back to snapshots of their disks. They then form a majority with
+// two nodes that were down. A node that has the newer keys must stop, unless all keys are still
+// served.
 func (d *disasters) setBack(ctx context.Context) (string, error) {
 	stop := d.load(ctx)
 	defer stop()

@@ -43,7 +43,8 @@ func (c *cluster) unmountSmallDisks() (errs error) {
 	return errs
 }
 
-// diskFault injects a fault into the disk of a node. There are four kinds of faults, which take turns.
+// diskFault injects a fault into the disk of a node. There are four kinds of faults, which take
+// turns.
 func (r *run) diskFault(ctx context.Context) error {
 	kind := r.out.Disk % 4
 	r.out.Disk++
@@ -58,8 +59,8 @@ func (r *run) diskFault(ctx context.Context) error {
 	return r.injectSyncFault(ctx, "delay_enter=300000") // µs
 }
 
-// fillDisk fills a small disk almost completely for a while. The node must keep running, or end and log that the disk is full. Then fillDisk frees the space,
-// and restarts the node.
+// fillDisk fills a small disk almost completely for a while. The node must keep running, or end and
+// log that the disk is full. Then fillDisk frees the space, and restarts the node.
 func (r *run) fillDisk(ctx context.Context) error {
 	n := r.cluster.nodes[[]int{2, operational + 1}[r.random.IntN(2)]-1]
 	if err := fillDir(n.Path("data"), r.random.Int64N(6*mebibyte)); err != nil {
@@ -92,7 +93,8 @@ func fillDir(dir string, leave int64) error {
 	return nil
 }
 
-// injectSyncFault makes fsync and fdatasync of a node fail, or take long, for a while. what is the fault in the syntax of `strace -e inject`.
+// injectSyncFault makes fsync and fdatasync of a node fail, or take long, for a while. what is the
+// fault in the syntax of `strace -e inject`.
 func (r *run) injectSyncFault(ctx context.Context, what string) error {
 	n := r.randomNodes(1)[0]
 	if !n.Running() {
@@ -122,8 +124,8 @@ func (r *run) injectSyncFault(ctx context.Context, what string) error {
 	return r.restartAfterDiskFault(ctx, n, "the disk of data_dir cannot be written")
 }
 
-// restartAfterDiskFault restarts a node. If the node has ended by itself, its log must contain the text why. If it is still running, restartAfterDiskFault
-// kills it first.
+// restartAfterDiskFault restarts a node. If the node has ended by itself, its log must contain the
+// text why. If it is still running, restartAfterDiskFault kills it first.
 func (r *run) restartAfterDiskFault(ctx context.Context, n *node, why string) error {
 	if !n.Running() {
 		r.selfExits++
@@ -139,7 +141,8 @@ func (r *run) restartAfterDiskFault(ctx context.Context, n *node, why string) er
 	return r.cluster.startStopped()
 }
 
-// rollingRestart restarts one node after the other, as an upgrade does. It waits until all nodes serve clients before it stops the next one.
+// rollingRestart restarts one node after the other, as an upgrade does. It waits until all nodes
+// serve clients before it stops the next one.
 func (r *run) rollingRestart(ctx context.Context) error {
 	for _, n := range r.cluster.nodes {
 		if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
@@ -171,8 +174,9 @@ func (r *run) stopNode(ctx context.Context, n *node) error {
 	return nil
 }
 
-// fileDamages are the ways in which damageFile damages a file of a stopped node. Afterwards the node must not start, and its log must name the file. With a
-// damaged table it may start, if it does not need this table any more.
+// fileDamages are the ways in which damageFile damages a file of a stopped node. Afterwards the
+// node must not start, and its log must name the file. With a damaged table it may start, if it
+// does not need this table any more.
 var fileDamages = []struct {
 	file string // glob pattern below the data directory. The last file that matches is damaged
 	do   func(r *run, path string) error
@@ -205,7 +209,8 @@ func (r *run) flipBit(path string) error {
 	return os.WriteFile(path, content, 0o600)
 }
 
-// damageFile kills a node, damages one of its files, and checks that the node does what fileDamages says. If the node does not start, damageFile replaces it.
+// damageFile kills a node, damages one of its files, and checks that the node does what fileDamages
+// says. If the node does not start, damageFile replaces it.
 func (r *run) damageFile(ctx context.Context) error {
 	d := fileDamages[r.damageCount%len(fileDamages)]
 	r.damageCount++
@@ -251,7 +256,8 @@ func (r *run) damageFile(ctx context.Context) error {
 	return r.replaceNode(ctx, n)
 }
 
-// replaceNode removes a lost node and its crypto unit from the cluster, and adds a new one with the same number and an empty disk.
+// replaceNode removes a lost node and its crypto unit from the cluster, and adds a new one with the
+// same number and an empty disk.
 func (r *run) replaceNode(ctx context.Context, n *node) error {
 	c := r.cluster
 	if n.Running() {
@@ -287,7 +293,8 @@ func (r *run) replaceNode(ctx context.Context, n *node) error {
 	return r.runUntilSuccess(ctx, "tke", "auto-recover")
 }
 
-// runUntilSuccess repeats a tumbler command until it succeeds, because a command can fail while the leader changes.
+// runUntilSuccess repeats a tumbler command until it succeeds, because a command can fail while the
+// leader changes.
 func (r *run) runUntilSuccess(ctx context.Context, args ...string) (err error) {
 	for deadline := time.Now().Add(recoveryTimeout); time.Now().Before(deadline) && ctx.Err() == nil; sleep(ctx, 500*time.Millisecond) {
 		if _, err = r.cluster.Run(ctx, args...); err == nil {
@@ -297,9 +304,10 @@ func (r *run) runUntilSuccess(ctx context.Context, args ...string) (err error) {
 	return err
 }
 
-// loseVoterDisk checks that a voter that has lost its Raft log does not vote. For instance, nodes 4 and 5 are down while nodes 1, 2 and 3 answer clients. Then
-// node 3 loses its disk, and starts together with nodes 4 and 5. If node 3 voted, these three nodes would elect a leader that lacks the newest entries, and the
-// next check would find lost keys.
+// loseVoterDisk checks that a voter that has lost its Raft log does not vote. For instance, nodes 4
+// and 5 are down while nodes 1, 2 and 3 answer clients. Then node 3 loses its disk, and starts
+// together with nodes 4 and 5. If node 3 voted, these three nodes would elect a leader that lacks
+// the newest entries, and the next check would find lost keys.
 func (r *run) loseVoterDisk(ctx context.Context) error {
 	r.rotator.inProgress.Lock() // crypto units can be added and removed only while no order is open
 	defer r.rotator.inProgress.Unlock()

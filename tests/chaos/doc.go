@@ -1,10 +1,13 @@
-// Command chaos injects faults into a cluster, and checks that nothing is lost. Meanwhile clients use keys, and the master key is rotated again and again. The
-// command starts five nodes, each with its own IP address, and uses them as users do: with the command line and with IBM's Key Protect client. It runs in its
-// own Linux namespaces, so it needs root.
+// Command chaos injects faults into a cluster, and checks that nothing is lost. Meanwhile clients
+// use keys, and the master key is rotated again and again. The command starts five nodes, each with
+// its own IP address, and uses them as users do: with the command line and with IBM's Key Protect
+// client. It runs in its own Linux namespaces, so it needs root.
 //
-// A run has rounds. In each round the command injects some faults, which a seed selects, and repairs all nodes. Then it checks that each key unwraps what it
-// has wrapped, that the history of all calls is linearizable, that all nodes have the same replicated state, that all crypto units have only the current master
-// key, and that the receipt of the last rotation is valid. The last line of the output is one JSON object.
+// A run has rounds. In each round the command injects some faults, which a seed selects, and
+// repairs all nodes. Then it checks that each key unwraps what it has wrapped, that the history of
+// all calls is linearizable, that all nodes have the same replicated state, that all crypto units
+// have only the current master key, and that the receipt of the last rotation is valid. The last
+// line of the output is one JSON object.
 //
 // Signed rotations take turns with those of a standing order. Unless one with the policy restricted
 // is open, no node may refuse a call because of a rotation.

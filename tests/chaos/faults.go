@@ -19,8 +19,8 @@ import (
 	"tumbler/cluster/reads"
 )
 
-// fault is a kind of fault that chaos injects into the cluster. When inject returns, the fault is over and all nodes are running, but they may not serve
-// clients yet.
+// fault is a kind of fault that chaos injects into the cluster. When inject returns, the fault is
+// over and all nodes are running, but they may not serve clients yet.
 type fault struct {
 	name   string
 	weight int // chooseFault selects the fault with the probability weight / sum of all weights
@@ -74,7 +74,8 @@ func (r *run) sleepUpTo(ctx context.Context, most time.Duration) {
 	sleep(ctx, time.Duration(r.random.Int64N(int64(most))))
 }
 
-// killNodes kills one or more nodes at the same time, and restarts them. Sometimes it kills them again while they start.
+// killNodes kills one or more nodes at the same time, and restarts them. Sometimes it kills them
+// again while they start.
 func (r *run) killNodes(ctx context.Context) error {
 	victims := r.randomNodes(1 + r.random.IntN(len(r.cluster.nodes)))
 	for {
@@ -93,7 +94,8 @@ func (r *run) killNodes(ctx context.Context) error {
 	}
 }
 
-// killLeader kills the leader while all clients write, and measures how long it takes until a new write succeeds.
+// killLeader kills the leader while all clients write, and measures how long it takes until a new
+// write succeeds.
 func (r *run) killLeader(ctx context.Context) error {
 	return r.measureSilence(ctx, &r.resumeTimes, func(leader *node) (func() error, error) {
 		r.out.Kills++
@@ -102,7 +104,8 @@ func (r *run) killLeader(ctx context.Context) error {
 	})
 }
 
-// measureSilence calls inject while all clients write. It adds to times how long it takes until a new write succeeds, and then calls repair.
+// measureSilence calls inject while all clients write. It adds to times how long it takes until a
+// new write succeeds, and then calls repair.
 func (r *run) measureSilence(ctx context.Context, times *[]time.Duration, inject func(leader *node) (repair func() error, err error)) error {
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
@@ -128,7 +131,8 @@ func (r *run) measureSilence(ctx context.Context, times *[]time.Duration, inject
 	return repair()
 }
 
-// waitForWrite waits until a write succeeds that a client started after the given time. It returns false if no write succeeds within recoveryTimeout.
+// waitForWrite waits until a write succeeds that a client started after the given time. It returns
+// false if no write succeeds within recoveryTimeout.
 func (r *run) waitForWrite(ctx context.Context, after time.Time) bool {
 	late := time.NewTimer(recoveryTimeout)
 	defer late.Stop()
@@ -149,10 +153,12 @@ func (r *run) waitForWrite(ctx context.Context, after time.Time) bool {
 //go:embed points.txt
 var failpointList string
 
-// failpointsPerNode is how many failpoints crashAtFailpoint arms in a node. The node kills itself at the first armed failpoint that it reaches.
+// failpointsPerNode is how many failpoints crashAtFailpoint arms in a node. The node kills itself
+// at the first armed failpoint that it reaches.
 const failpointsPerNode = 8
 
-// crashAtFailpoint makes up to three nodes kill themselves at random failpoints, during normal work or while they start.
+// crashAtFailpoint makes up to three nodes kill themselves at random failpoints, during normal work
+// or while they start.
 func (r *run) crashAtFailpoint(ctx context.Context) error {
 	victims := r.randomNodes(1 + r.random.IntN(3))
 	if r.random.IntN(3) == 0 {
@@ -212,7 +218,8 @@ func (r *run) pauseNodes(ctx context.Context) error {
 	return nil
 }
 
-// slowNodes lets nodes run only now and then. Their pauses are around the length of a read lease, and mostly too short for an election.
+// slowNodes lets nodes run only now and then. Their pauses are around the length of a read lease,
+// and mostly too short for an election.
 func (r *run) slowNodes(ctx context.Context) error {
 	victims := r.randomNodes(1 + r.random.IntN(3))
 	for range 12 {
@@ -230,7 +237,8 @@ func (r *run) slowNodes(ctx context.Context) error {
 	return nil
 }
 
-// pauseFollower suspends a node that serves clients and does not lead, while all clients write. It measures how long it takes until a new write succeeds.
+// pauseFollower suspends a node that serves clients and does not lead, while all clients write. It
+// measures how long it takes until a new write succeeds.
 func (r *run) pauseFollower(ctx context.Context) error {
 	return r.measureSilence(ctx, &r.pauseTimes, func(leader *node) (func() error, error) {
 		n := r.cluster.nodes[(int(leader.Number)+r.random.IntN(operational-1))%operational]
@@ -239,11 +247,13 @@ func (r *run) pauseFollower(ctx context.Context) error {
 	})
 }
 
-// secondAddress returns the IP address to which moveNodes moves a node. Only other nodes use it. Clients always reach the API of the node at its first address.
+// secondAddress returns the IP address to which moveNodes moves a node. Only other nodes use it.
+// Clients always reach the API of the node at its first address.
 func secondAddress(node uint32) string { return fmt.Sprintf("10.99.0.%d", 100+node) }
 
-// moveNodes moves nodes to other addresses and back. If only two nodes move, one after the other, the remaining nodes find them. If all nodes move at the same
-// time, no node knows the new addresses, and an operator must run `cluster join` on each node.
+// moveNodes moves nodes to other addresses and back. If only two nodes move, one after the other,
+// the remaining nodes find them. If all nodes move at the same time, no node knows the new
+// addresses, and an operator must run `cluster join` on each node.
 func (r *run) moveNodes(ctx context.Context) error {
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
@@ -312,7 +322,8 @@ func (n *node) clusterAddress() string {
 	return address(n.Number)
 }
 
-// moveTo moves a stopped node to its second address, or back to its first. At the address that the node leaves, it blocks the ports for other nodes.
+// moveTo moves a stopped node to its second address, or back to its first. At the address that the
+// node leaves, it blocks the ports for other nodes.
 func (n *node) moveTo(ctx context.Context, second bool) error {
 	left, ports := n.clusterAddress(), fmt.Sprintf("%d:%d", n.Port+1, n.Port+2)
 	n.moved = second
@@ -328,7 +339,8 @@ func (n *node) moveTo(ctx context.Context, second bool) error {
 		os.WriteFile(n.Path("node.yaml"), configuration, 0o600))
 }
 
-// shrinkLogPipe makes the pipe to which the node writes its log as small as possible, so that it is full soon.
+// shrinkLogPipe makes the pipe to which the node writes its log as small as possible, so that it is
+// full soon.
 func (n *node) shrinkLogPipe() error {
 	pipe, err := os.OpenFile(fmt.Sprintf("/proc/%d/fd/2", n.PID()), os.O_WRONLY, 0)
 	if err != nil {
@@ -339,8 +351,9 @@ func (n *node) shrinkLogPipe() error {
 	return err
 }
 
-// stopReadingLogs stops reading the logs of some nodes, one of them the leader, until the pipes of the logs are full. These nodes must still answer, and
-// clients must be able to write. Then it closes the pipes of half of these nodes, and after a while restarts that half.
+// stopReadingLogs stops reading the logs of some nodes, one of them the leader, until the pipes of
+// the logs are full. These nodes must still answer, and clients must be able to write. Then it
+// closes the pipes of half of these nodes, and after a while restarts that half.
 func (r *run) stopReadingLogs(ctx context.Context) error {
 	r.workload.writesOnly.Store(true)
 	defer r.workload.writesOnly.Store(false)

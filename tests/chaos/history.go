@@ -12,8 +12,8 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// keyCall is the kind of a call that concerns one key. observation is what the answer says about the state of the key. A call without an answer may take effect
-// at any later time, or never.
+// keyCall is the kind of a call that concerns one key. observation is what the answer says about
+// the state of the key. A call without an answer may take effect at any later time, or never.
 type (
 	keyCall     uint8
 	observation uint8
@@ -50,7 +50,8 @@ const (
 	deleted
 )
 
-// transition reports whether the call c can have the result s if the key is in the state now. It returns the state of the key after the call.
+// transition reports whether the call c can have the result s if the key is in the state now. It
+// returns the state of the key after the call.
 func transition(now keyState, c keyCall, s observation) (bool, keyState) {
 	switch {
 	case c == create && s == succeeded:
@@ -84,7 +85,8 @@ var linearizabilityModel = porcupine.Model{
 	},
 }
 
-// history has the calls of all clients, by key. findViolations compares them with linearizabilityModel.
+// history has the calls of all clients, by key. findViolations compares them with
+// linearizabilityModel.
 type history struct {
 	began time.Time
 
@@ -114,7 +116,8 @@ func (h *history) record(client int, key string, began int64, c keyCall, s obser
 		ended = neverReturned
 		open := func(o porcupine.Operation) bool { return o.Return == neverReturned && o.Input == c }
 		if i := slices.IndexFunc(h.calls[key], open); i >= 0 {
-			// Several unanswered calls of one kind have the same possible effects as one, so keep only the earliest.
+			// Several unanswered calls of one kind have the same possible effects as one, so keep
+			// only the earliest.
 			h.calls[key][i].Call = min(h.calls[key][i].Call, began)
 			return
 		}
@@ -129,8 +132,9 @@ func (h *history) size() (calls, open int) {
 	return h.count, h.unanswered
 }
 
-// findViolations returns the keys whose history is not linearizable. For each other key it replaces the history by the current state of the key, unless the
-// outcome of a call is unknown. No client may make calls while findViolations runs.
+// findViolations returns the keys whose history is not linearizable. For each other key it replaces
+// the history by the current state of the key, unless the outcome of a call is unknown. No client
+// may make calls while findViolations runs.
 func (h *history) findViolations() (wrong []string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -8,7 +8,8 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// TestLostAndRevivedKeysAreFound checks that findViolations finds clusters that lose a key, restore a deleted key, or answer from an old state.
+// TestLostAndRevivedKeysAreFound checks that findViolations finds clusters that lose a key, restore
+// a deleted key, or answer from an old state.
 func TestLostAndRevivedKeysAreFound(t *testing.T) {
 	type op = porcupine.Operation
 	for name, test := range map[string]struct {
@@ -49,7 +50,8 @@ func TestLostAndRevivedKeysAreFound(t *testing.T) {
 	}
 }
 
-// TestAHistoryIsCompacted checks that findViolations keeps the state of each key, and the calls with an unknown outcome.
+// TestAHistoryIsCompacted checks that findViolations keeps the state of each key, and the calls
+// with an unknown outcome.
 func TestAHistoryIsCompacted(t *testing.T) {
 	h := newHistory()
 	h.record(1, "a", h.now(), create, succeeded)

@@ -20,7 +20,8 @@ type key struct {
 	isDeleted     bool // a node has confirmed that the key is deleted
 }
 
-// bucket returns the name prefix that the key shares with the other keys of its bucket. A client lists all keys of a bucket with one call.
+// bucket returns the name prefix that the key shares with the other keys of its bucket. A client
+// lists all keys of a bucket with one call.
 func (k *key) bucket() string { return bucketName(k.number) }
 
 func bucketName(number int) string { return fmt.Sprintf("b%06d-", number/bucketSize) }
@@ -92,7 +93,8 @@ func (s *keys) wasDeleteSent(k *key) bool {
 	return k.deleteSent
 }
 
-// markDeleted records that a node has confirmed the deletion of a key. Clients keep using the key until the next check, to see that it stays deleted.
+// markDeleted records that a node has confirmed the deletion of a key. Clients keep using the key
+// until the next check, to see that it stays deleted.
 func (s *keys) markDeleted(k *key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -134,7 +136,8 @@ func (s *keys) all() (all []*key) {
 	return all
 }
 
-// removeDeleted removes the keys that are deleted, and those whose creation was never confirmed. It returns their names.
+// removeDeleted removes the keys that are deleted, and those whose creation was never confirmed. It
+// returns their names.
 func (s *keys) removeDeleted() (names []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -139,7 +139,8 @@ func logf(format string, args ...any) {
 	fmt.Printf("%7.1f s  %s\n", time.Since(startTime).Seconds(), fmt.Sprintf(format, args...))
 }
 
-// runRounds starts the cluster, and runs rounds until enough nodes were killed. At least a tenth of the kills must be kills of the leader.
+// runRounds starts the cluster, and runs rounds until enough nodes were killed. At least a tenth of
+// the kills must be kills of the leader.
 func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (err error) {
 	if err := createNetwork(ctx, operational+recovery); err != nil {
 		return err
@@ -236,7 +237,8 @@ func medianAndWorst(times []time.Duration) (median, worst float64) {
 	return times[len(times)/2].Seconds(), times[len(times)-1].Seconds()
 }
 
-// rotator rotates the master key again and again. If its command fails because nodes are down, it runs the command again, which continues the rotation.
+// rotator rotates the master key again and again. If its command fails because nodes are down, it
+// runs the command again, which continues the rotation.
 type rotator struct {
 	cluster    *cluster
 	inProgress sync.Mutex // locked during a rotation
@@ -248,7 +250,8 @@ type rotator struct {
 	counted      map[uint64]uint64 // the same, by the number of the standing order
 }
 
-// rotationTimeout is how long one rotation command may take. It is long because nodes end and start meanwhile.
+// rotationTimeout is how long one rotation command may take. It is long because nodes end and start
+// meanwhile.
 const rotationTimeout = time.Minute
 
 func (r *rotator) run(ctx context.Context) {

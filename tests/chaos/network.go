@@ -18,11 +18,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// namespaceEnv is an environment variable that is set in the process that reexecInNamespaces starts.
+// namespaceEnv is an environment variable that is set in the process that reexecInNamespaces
+// starts.
 const namespaceEnv = "TUMBLER_CHAOS_INSIDE"
 
-// reexecInNamespaces runs this program again as the first process of new namespaces, and returns its exit code. All processes, mounts and networks in the
-// namespaces end with it.
+// reexecInNamespaces runs this program again as the first process of new namespaces, and returns
+// its exit code. All processes, mounts and networks in the namespaces end with it.
 func reexecInNamespaces() (int, error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -47,7 +48,8 @@ func reexecInNamespaces() (int, error) {
 	return 0, nil
 }
 
-// createNetwork creates a network namespace with two addresses for each node, and connects them by a bridge.
+// createNetwork creates a network namespace with two addresses for each node, and connects them by
+// a bridge.
 func createNetwork(ctx context.Context, nodes uint32) error {
 	if err := unix.Mount("proc", "/proc", "proc", 0, ""); err != nil {
 		return fmt.Errorf("mounting /proc: %w", err)
@@ -81,7 +83,8 @@ func runTool(ctx context.Context, name string, args ...string) error {
 	return nil
 }
 
-// dialInNamespace connects to an address in the network namespace of a node, such as a port on its loopback interface.
+// dialInNamespace connects to an address in the network namespace of a node, such as a port on its
+// loopback interface.
 func dialInNamespace(ctx context.Context, node uint32, address string) (net.Conn, error) {
 	runtime.LockOSThread()
 	here, err := os.Open("/proc/thread-self/ns/net")
@@ -108,7 +111,8 @@ func dialInNamespace(ctx context.Context, node uint32, address string) (net.Conn
 	return conn, err
 }
 
-// partitionKinds are the kinds of network faults. They affect only traffic between nodes, so that clients still reach all nodes.
+// partitionKinds are the kinds of network faults. They affect only traffic between nodes, so that
+// clients still reach all nodes.
 var partitionKinds = []struct {
 	name string
 	cut  func(*run, context.Context) error
@@ -239,7 +243,8 @@ func (n *node) routeThroughRelay(ctx context.Context, other *node) error {
 	return errors.Join(errs, n.resetConnections(ctx))
 }
 
-// resetConnections closes the node's connections to other nodes. The node then opens new connections, which follow the current rules of iptables.
+// resetConnections closes the node's connections to other nodes. The node then opens new
+// connections, which follow the current rules of iptables.
 func (n *node) resetConnections(ctx context.Context) error {
 	rule := []string{"OUTPUT", "-p", "tcp", "-m", "multiport", "--dports", "8444:8499", "-m", "conntrack", "--ctstate", "ESTABLISHED", "-j", "REJECT", "--reject-with", "tcp-reset"}
 	if err := n.iptables(ctx, append([]string{"-I"}, rule...)...); err != nil {
@@ -252,8 +257,8 @@ func (n *node) resetConnections(ctx context.Context) error {
 // relayDelay is how long the relay delays each byte, in each direction.
 const relayDelay = 100 * time.Millisecond
 
-// startRelay starts the relay, which delays traffic between nodes. It listens at the address of the bridge, at the cluster port of each node, and forwards to
-// that node.
+// startRelay starts the relay, which delays traffic between nodes. It listens at the address of the
+// bridge, at the cluster port of each node, and forwards to that node.
 func startRelay(ctx context.Context, nodes []*node) error {
 	for _, n := range nodes {
 		port := n.Port + 1
@@ -287,7 +292,8 @@ func acceptRelayed(listener net.Listener, there string) {
 	}
 }
 
-// copyDelayed copies from one connection to another with a delay of relayDelay. When either connection ends, it closes both.
+// copyDelayed copies from one connection to another with a delay of relayDelay. When either
+// connection ends, it closes both.
 func copyDelayed(to, from net.Conn) {
 	type piece struct {
 		due   time.Time

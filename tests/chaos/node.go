@@ -27,8 +27,8 @@ type node struct {
 	isSetBack       bool // the next start accepts a copied log, and takes many snapshots
 }
 
-// newNode adds a node to the cluster, and creates its directory. The node has the default Raft timeouts, because the run measures how soon writes succeed after
-// the kill of a leader.
+// newNode adds a node to the cluster, and creates its directory. The node has the default Raft
+// timeouts, because the run measures how soon writes succeed after the kill of a leader.
 func newNode(c *cluster, number uint32) (*node, error) {
 	n := &node{Node: &devcluster.Node{Role: "operational", Host: address(number), Port: 8433 + 10*int(number)}}
 	if number > operational {
@@ -68,13 +68,15 @@ func (n *node) start() error {
 	return n.Launch()
 }
 
-// arm makes the process kill itself when it reaches a failpoint for the n-th time. passage is n, from 1.
+// arm makes the process kill itself when it reaches a failpoint for the n-th time. passage is n,
+// from 1.
 func (n *node) arm(point string, passage int) error {
 	n.armedFailpoints = append(n.armedFailpoints, point)
 	return os.WriteFile(filepath.Join(n.Path("points"), point), fmt.Appendf(nil, "kill %d", passage), 0o600)
 }
 
-// killedAt returns the failpoint at which the process killed itself. The process deletes the file of this failpoint before it does so.
+// killedAt returns the failpoint at which the process killed itself. The process deletes the file
+// of this failpoint before it does so.
 func (n *node) killedAt() (at []string) {
 	if n.Running() {
 		return nil

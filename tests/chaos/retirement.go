@@ -16,8 +16,8 @@ import (
 	"tumbler/tests/fixtures/stolenfiles"
 )
 
-// retirementSteps are the start of a rotation under a standing order, and the steps after a cutover.
-// Each comes only once in a rotation, so crashAtFailpoint would rarely hit it.
+// retirementSteps are the start of a rotation under a standing order, and the steps after a
+// cutover. Each comes only once in a rotation, so crashAtFailpoint would rarely hit it.
 var retirementSteps = []string{
 	"vault-reseal", "log-erasure", "own-key-replace", "cleanup-compaction", "retag", "own-key-remove",
 	"own-keys-finish", "cleanup-touch", "cleanup-note", "standing-order",
@@ -127,8 +127,8 @@ func (r *run) storeCredentials(ctx context.Context) error {
 	return err
 }
 
-// checkCredentials checks that the cluster decrypts the credentials, and that they still work unless
-// the node has left that address.
+// checkCredentials checks that the cluster decrypts the credentials, and that they still work
+// unless the node has left that address.
 func (r *run) checkCredentials(ctx context.Context) error {
 	status, err := r.workload.vaultCallers[0].kms.KeystoreStatus(ctx, r.keystore.ID)
 	if err == nil && status.Health != "ok" && !r.cluster.nodes[0].moved {

@@ -22,7 +22,8 @@ const (
 	templateName = "aes"
 )
 
-// vaultCaller makes calls of /api/v4 to one node, one after the other. It has vaults of its own, and each of them has the internal keystore.
+// vaultCaller makes calls of /api/v4 to one node, one after the other. It has vaults of its own,
+// and each of them has the internal keystore.
 type vaultCaller struct {
 	workload *workload
 	kms      *client.KMS
@@ -41,7 +42,8 @@ type managedKey struct {
 	rootKey      string // id of its key in the keystore; "" until an answer has it
 	newest       int    // highest version in any answer
 	rotations    int    // requests for a new version, with or without an answer
-	// wrapped has a data key and its ciphertext for each version of the root key that has wrapped one, by the id of that version.
+	// wrapped has a data key and its ciphertext for each version of the root key that has wrapped
+	// one, by the id of that version.
 	wrapped map[string]client.WrapResult
 }
 
@@ -138,7 +140,8 @@ func (c *vaultCaller) createKey(ctx context.Context, options client.ChangeOption
 	return err
 }
 
-// learn records the result of a call that returns the key. It returns errInvariant if the answer contradicts an earlier one.
+// learn records the result of a call that returns the key. It returns errInvariant if the answer
+// contradicts an earlier one.
 func (k *managedKey) learn(answer client.ManagedKey, err error) error {
 	if err != nil {
 		return err
@@ -182,7 +185,8 @@ func (c *vaultCaller) wrap(ctx context.Context, k *managedKey) error {
 	return nil
 }
 
-// checkManagedKeys checks the managed keys of all clients. The clients must be paused, and no master key rotation may be in progress.
+// checkManagedKeys checks the managed keys of all clients. The clients must be paused, and no
+// master key rotation may be in progress.
 func (r *run) checkManagedKeys(ctx context.Context) error {
 	r.out.ManagedKeys, r.out.ManagedVersions = 0, 0
 	hasKEK := map[string]bool{} // by the id of the vault
@@ -192,7 +196,8 @@ func (r *run) checkManagedKeys(ctx context.Context) error {
 				return r.retryUnanswered(ctx, func(ctx context.Context) error { return step(ctx, k) })
 			}
 			err := try(c.verify)
-			// A key that is in sync needs no KEK. So one key of each vault gets a new version, which the KEK must encrypt, and decrypt for the keystore.
+			// A key that is in sync needs no KEK. So one key of each vault gets a new version,
+			// which the KEK must encrypt, and decrypt for the keystore.
 			if err == nil && !hasKEK[k.vault] && k.id != "" && k.rotations < maxRotations {
 				if hasKEK[k.vault], err = true, try(c.rotate); err == nil {
 					err = try(c.verify)
@@ -209,7 +214,8 @@ func (r *run) checkManagedKeys(ctx context.Context) error {
 	return nil
 }
 
-// verify checks that a key has every acknowledged version, and is in sync. If it is not, verify asks for a sync, and returns an error.
+// verify checks that a key has every acknowledged version, and is in sync. If it is not, verify
+// asks for a sync, and returns an error.
 func (c *vaultCaller) verify(ctx context.Context, k *managedKey) error {
 	ctx, cancel := context.WithTimeout(ctx, 4*callTimeout)
 	defer cancel()
@@ -230,7 +236,8 @@ func (c *vaultCaller) verify(ctx context.Context, k *managedKey) error {
 	return c.verifyRootKey(ctx, k)
 }
 
-// verifyRootKey checks that the keystore has a key once, with one version for each managed version, and that it unwraps all that it has wrapped.
+// verifyRootKey checks that the keystore has a key once, with one version for each managed version,
+// and that it unwraps all that it has wrapped.
 func (c *vaultCaller) verifyRootKey(ctx context.Context, k *managedKey) error {
 	roots, err := c.kms.List(ctx, client.ListOptions{Search: k.label})
 	if err != nil {

@@ -111,7 +111,8 @@ func (l *workload) run(ctx context.Context, seed uint64) {
 	group.Wait()
 }
 
-// pauseBetweenCalls waits for a short random time. While clients only write, it waits only after a call without an answer.
+// pauseBetweenCalls waits for a short random time. While clients only write, it waits only after a
+// call without an answer.
 func (c *caller) pauseBetweenCalls(ctx context.Context) {
 	switch writes := c.workload.writesOnly.Load(); {
 	case !writes:
@@ -129,7 +130,8 @@ func (l *workload) reportWrite(began time.Time) {
 	}
 }
 
-// fail ends the run with an error. A caller uses it when a node gives an answer that is wrong in any state of the cluster.
+// fail ends the run with an error. A caller uses it when a node gives an answer that is wrong in
+// any state of the cluster.
 func (l *workload) fail(format string, args ...any) {
 	select {
 	case l.failures <- fmt.Errorf(format, args...):
@@ -137,8 +139,8 @@ func (l *workload) fail(format string, args ...any) {
 	}
 }
 
-// verify checks all keys. Deleted keys must still be deleted, and all other keys must unwrap what they have wrapped. It returns the number of keys, and a
-// description of each lost key.
+// verify checks all keys. Deleted keys must still be deleted, and all other keys must unwrap what
+// they have wrapped. It returns the number of keys, and a description of each lost key.
 func (l *workload) verify(ctx context.Context) (count int, lost []string) {
 	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
@@ -162,7 +164,8 @@ func (l *workload) verify(ctx context.Context) (count int, lost []string) {
 	return len(all), lost
 }
 
-// caller makes calls with IBM's Key Protect client, one after the other, and records them in the history.
+// caller makes calls with IBM's Key Protect client, one after the other, and records them in the
+// history.
 type caller struct {
 	workload   *workload
 	client     *kp.Client
@@ -295,7 +298,8 @@ func (c *caller) unwrap(ctx context.Context, k *key) {
 	}
 }
 
-// unwrapAndCompare unwraps a data key, and returns an error if the result is not the original data key.
+// unwrapAndCompare unwraps a data key, and returns an error if the result is not the original data
+// key.
 func (c *caller) unwrapAndCompare(ctx context.Context, k *key, data, wrapped []byte) (observation, error) {
 	began := c.workload.history.now()
 	got, err := c.client.Unwrap(ctx, k.id, wrapped, nil)
@@ -310,7 +314,8 @@ func (c *caller) unwrapAndCompare(ctx context.Context, k *key, data, wrapped []b
 	return result, nil
 }
 
-// verifyKey checks that a key unwraps what it has wrapped, or that a client has sent a request to delete it.
+// verifyKey checks that a key unwraps what it has wrapped, or that a client has sent a request to
+// delete it.
 func (c *caller) verifyKey(ctx context.Context, k *key) error {
 	again := time.NewTicker(50 * time.Millisecond)
 	defer again.Stop()
@@ -351,10 +356,12 @@ func (c *caller) verifyKey(ctx context.Context, k *key) error {
 	}
 }
 
-// rejected is the result of a call that a node rejected for a reason that does not show the state of the key. The call has changed nothing.
+// rejected is the result of a call that a node rejected for a reason that does not show the state
+// of the key. The call has changed nothing.
 const rejected observation = 255
 
-// classify returns what the error of a call says about the key. If no client should ever get this answer, classify also returns the error.
+// classify returns what the error of a call says about the key. If no client should ever get this
+// answer, classify also returns the error.
 func (c *caller) classify(err error) (observation, error) {
 	c.unanswered = false
 	var answer *kp.Error

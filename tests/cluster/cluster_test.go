@@ -1,4 +1,5 @@
-// Package cluster_test tests rotations while nodes are killed and while clients use keys. Each node is a process. Run it with `go test ./tests/cluster`.
+// Package cluster_test tests rotations while nodes are killed and while clients use keys. Each node
+// is a process. Run it with `go test ./tests/cluster`.
 package cluster_test
 
 import (
@@ -18,8 +19,8 @@ func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 // manyKeys is the number of keys that make three partitions, one for each operational unit.
 const manyKeys = 2100
 
-// startPartialRewrap starts a rotation, and pauses the node of one partition owner before this owner has rewrapped any key. It returns when other owners have
-// rewrapped some keys.
+// startPartialRewrap starts a rotation, and pauses the node of one partition owner before this
+// owner has rewrapped any key. It returns when other owners have rewrapped some keys.
 func startPartialRewrap(t *testing.T, c *harness.Cluster, leader, owner uint32) client.RotationStatus {
 	t.Helper()
 	c.TransferLeadership(leader)
@@ -39,12 +40,13 @@ func startPartialRewrap(t *testing.T, c *harness.Cluster, leader, owner uint32) 
 	return status
 }
 
-// TestInterruptedRewrap kills nodes when some keys are rewrapped and some are not, and starts them again. The rotation must complete, and no key may be lost.
-// If a rotation is cancelled in this state, it must change nothing.
+// TestInterruptedRewrap kills nodes when some keys are rewrapped and some are not, and starts them
+// again. The rotation must complete, and no key may be lost. If a rotation is cancelled in this
+// state, it must change nothing.
 func TestInterruptedRewrap(t *testing.T) {
 	harness.WithoutRaceDetector(t)
-	// The lease is long, because on a busy machine it can take long until a node is killed. Until then no other unit may take over the partitions of the paused
-	// owner.
+	// The lease is long, because on a busy machine it can take long until a node is killed. Until
+	// then no other unit may take over the partitions of the paused owner.
 	c := harness.NewCluster(t, 3, 2, harness.Timeouts(45*time.Second, 15*time.Minute))
 	keys := c.MustImportKeys(manyKeys)
 	for _, test := range []struct {
@@ -90,8 +92,8 @@ func TestInterruptedRewrap(t *testing.T) {
 	})
 }
 
-// TestHeldRotation checks what clients can do while a rotation waits for an approval, with the policies restricted and online. The rotation must still wait
-// after all nodes have restarted.
+// TestHeldRotation checks what clients can do while a rotation waits for an approval, with the
+// policies restricted and online. The rotation must still wait after all nodes have restarted.
 func TestHeldRotation(t *testing.T) {
 	c := harness.NewCluster(t, 3, 2)
 	keys := c.MustCreateKeys(60)

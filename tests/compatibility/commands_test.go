@@ -56,7 +56,8 @@ type commandReader struct {
 	always    []string        // those that are read before any command
 
 	path string // of the command that is read now
-	// flags has each flag of that command with its old names, and globalFlags those of tumbler itself.
+	// flags has each flag of that command with its old names, and globalFlags those of tumbler
+	// itself.
 	flags, globalFlags map[string][]string
 }
 

@@ -15,7 +15,8 @@ import (
 
 var releases = flag.Bool("releases", false, "compare with the releases in the Git history")
 
-// goCommand runs a program of the Go toolchain with the settings of a release, and returns its output.
+// goCommand runs a program of the Go toolchain with the settings of a release, and returns its
+// output.
 func goCommand(t *testing.T, dir, cgo, program string, args ...string) string {
 	t.Helper()
 	command := exec.CommandContext(t.Context(), program, args...)

@@ -14,14 +14,16 @@ import (
 	"tumbler/tests/harness"
 )
 
-// check is one line of the report. It runs once in each pass, at the same time as other checks. So it must look only at its own keys.
+// check is one line of the report. It runs once in each pass, at the same time as other checks. So
+// it must look only at its own keys.
 type check struct {
 	name  string
 	run   func(e *env)
 	alone bool // no other check runs at the same time, because this one changes the instance. It must undo that with Cleanup
 }
 
-// env is the test of one check, and what the check needs to call the cluster. http.DefaultTransport trusts the CA of the cluster.
+// env is the test of one check, and what the check needs to call the cluster. http.DefaultTransport
+// trusts the CA of the cluster.
 type env struct {
 	*testing.T
 	cluster *harness.Cluster

@@ -1,8 +1,11 @@
-// Package conformance_test calls a cluster of five nodes with the clients of the published service, and as the programs of docs/use/programs do. Each check runs
-// twice: on a quiet cluster, and while the master key is rotated and the leader is killed. No check repeats a call that has failed: only the clients do.
+// Package conformance_test calls a cluster of five nodes with the clients of the published service,
+// and as the programs of docs/use/programs do. Each check runs twice: on a quiet cluster, and while
+// the master key is rotated and the leader is killed. No check repeats a call that has failed: only
+// the clients do.
 //
-// `make conformance` runs it, and prints a line for each check. `make conformance ONLY=quiet/go-client/Wrap` runs some. The nodes run the build with
-// smart cards, since one keystore is a PKCS #11 token.
+// `make conformance` runs it, and prints a line for each check.
+// `make conformance ONLY=quiet/go-client/Wrap` runs some. The nodes run the build with smart cards,
+// since one keystore is a PKCS #11 token.
 package conformance_test
 
 import (
@@ -33,7 +36,8 @@ const (
 
 	concurrentChecks = 8
 
-	// In this configuration a month of a rotation policy lasts a second, and 127.0.0.2 is a public address.
+	// In this configuration a month of a rotation policy lasts a second, and 127.0.0.2 is a public
+	// address.
 	shortTimes = `keys: {enable_after: 1ms, restore_after: 1ms, purge_after: 1ms, destroy_after: 1ms, policy_month: 1s, private_networks: [127.0.0.1/32]}`
 )
 
@@ -104,8 +108,9 @@ func (s *suite) run(t *testing.T, name string, run func(*env)) bool {
 	})
 }
 
-// pass runs each check once, and prints a line for it. The order is random, so that other checks meet the disturbance in each run. pass calls watch before each
-// check, and its result afterwards, for a remark. It calls disturb when a third of the checks has begun.
+// pass runs each check once, and prints a line for it. The order is random, so that other checks
+// meet the disturbance in each run. pass calls watch before each check, and its result afterwards,
+// for a remark. It calls disturb when a third of the checks has begun.
 func (s *suite) pass(t *testing.T, checks []check, watch func(*env) func() string, disturb func()) {
 	lines := make([]string, len(checks))
 	run := func(i int) {

@@ -62,7 +62,8 @@ func idsOf(keys []kp.Key) (ids []string) {
 	return ids
 }
 
-// useRing creates a key ring, and limits e.kp to it. The ring and its keys are deleted after the check.
+// useRing creates a key ring, and limits e.kp to it. The ring and its keys are deleted after the
+// check.
 func (e *env) useRing() string {
 	ring := e.prefix + "ring"
 	e.ok(e.kp.CreateKeyRing(e.ctx, ring))
@@ -87,7 +88,8 @@ func (e *env) hasAlias(id string) {
 	e.equal(e.metadata(e.alias()).ID, id)
 }
 
-// wrapData wraps a new data key. The function that it returns unwraps that data key, and compares it.
+// wrapData wraps a new data key. The function that it returns unwraps that data key, and compares
+// it.
 func (e *env) wrapData(id string) (unwrap func() error) {
 	data := []byte(newMaterial())
 	ciphertext := must(e.kp.Wrap(e.ctx, id, data, nil))
@@ -100,7 +102,8 @@ func (e *env) wrapData(id string) (unwrap func() error) {
 	}
 }
 
-// hasMaterial fails unless the current version of a key is material. A root key cannot be read, so hasMaterial decrypts one of its ciphertexts itself.
+// hasMaterial fails unless the current version of a key is material. A root key cannot be read, so
+// hasMaterial decrypts one of its ciphertexts itself.
 func (e *env) hasMaterial(id, material string) {
 	e.Helper()
 	key := must(e.kp.GetKey(e.ctx, id))
@@ -114,7 +117,8 @@ func (e *env) hasMaterial(id, material string) {
 	e.equal(must(wrapformat.Open(fromBase64(material), answer.CipherText)), fromBase64(answer.PlainText))
 }
 
-// Each import token costs an RSA key of 4096 bits, so checks share one. Checks that replace it run alone, and leave one that lasts as long.
+// Each import token costs an RSA key of 4096 bits, so checks share one. Checks that replace it run
+// alone, and leave one that lasts as long.
 const tokenSeconds, tokenRetrievals = 3600, 500
 
 var firstImportToken sync.Once
@@ -189,7 +193,8 @@ func (e *env) dualAuthKey() string {
 	return id
 }
 
-// register registers a resource for a key, and returns its CRN. The clients have no method for that.
+// register registers a resource for a key, and returns its CRN. The clients have no method for
+// that.
 func (e *env) register(id, resource string) string {
 	crn := "crn:v1:tumbler:private:storage:local:a/1:" + e.prefix + "store:bucket:" + resource
 	tokens := iam.IAMTokenSource{TokenURL: e.url + "/identity/token", APIKey: e.apiKey}
@@ -217,7 +222,8 @@ func (e *env) syncs(sync func(id string)) {
 	e.waitFor("the notification key-sync", notified)
 }
 
-// refusesOthers fails unless restrict makes the node refuse calls from 127.0.0.2, and serve those from 127.0.0.1.
+// refusesOthers fails unless restrict makes the node refuse calls from 127.0.0.2, and serve those
+// from 127.0.0.1.
 func (e *env) refusesOthers(restrict func()) {
 	e.Helper()
 	transport := http.DefaultTransport.(*http.Transport).Clone()
@@ -242,7 +248,8 @@ func (e *env) resetPolicies() {
 	}))
 }
 
-// changesInstance returns a check that runs alone, and switches all policies of the instance off at its end.
+// changesInstance returns a check that runs alone, and switches all policies of the instance off at
+// its end.
 func changesInstance(name string, run func(*env)) check {
 	return check{name: name, alone: true, run: func(e *env) {
 		e.Cleanup(e.resetPolicies)

@@ -14,7 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// outputOf runs a command, and returns all that it prints. It ends the check with a panic if the command fails.
+// outputOf runs a command, and returns all that it prints. It ends the check with a panic if the
+// command fails.
 func outputOf(command *exec.Cmd) string {
 	out, err := command.CombinedOutput()
 	if err != nil {
@@ -23,7 +24,8 @@ func outputOf(command *exec.Cmd) string {
 	return string(out)
 }
 
-// environment returns the variables by which the examples, the integration tests and node_client.js find the cluster.
+// environment returns the variables by which the examples, the integration tests and node_client.js
+// find the cluster.
 func (e *env) environment() []string {
 	return append(os.Environ(), "SSL_CERT_FILE="+e.ca, "NODE_EXTRA_CA_CERTS="+e.ca,
 		"TUMBLER_URL="+e.url, "TUMBLER_INSTANCE="+e.instance, "TUMBLER_API_KEY="+e.apiKey, "KP_INSTANCE_ID="+e.instance, "IBMCLOUD_API_KEY="+e.apiKey)
@@ -36,10 +38,12 @@ func (e *env) execute(program string, args ...string) string {
 	return outputOf(command)
 }
 
-// integrationChecks returns a check for each integration test of the published Go client. They run alone, because they use fixed aliases, delete all keys with
-// a fixed name, and set policies of the instance.
+// integrationChecks returns a check for each integration test of the published Go client. They run
+// alone, because they use fixed aliases, delete all keys with a fixed name, and set policies of the
+// instance.
 func integrationChecks(t *testing.T) (checks []check) {
-	// This test wants a new key to have no lastUpdateDate. The documentation of the published service shows one, and so does Tumbler.
+	// This test wants a new key to have no lastUpdateDate. The documentation of the published
+	// service shows one, and so does Tumbler.
 	const leftOut = "TestRotatedKeyHasLastUpdatedAndRotated"
 
 	module := must(exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "github.com/IBM/keyprotect-go-client").Output())

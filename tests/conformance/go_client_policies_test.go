@@ -89,7 +89,8 @@ var keyPolicyMethods = methods{
 
 var onlyThisAddress = kp.IPAddresses{"127.0.0.1/32"}
 
-// isPolicy fails unless a policy of the instance has this type, is enabled, and has these attributes.
+// isPolicy fails unless a policy of the instance has this type, is enabled, and has these
+// attributes.
 func (e *env) isPolicy(policy *kp.InstancePolicy, policyType string, attributes *kp.Attributes) {
 	e.Helper()
 	e.equal(policy.PolicyType, policyType)

@@ -18,7 +18,8 @@ import (
 // methods has a check for some methods of the published Go client, by their names.
 type methods map[string]func(e *env)
 
-// goClientChecks returns a check for each method of the published Go client, except those for KMIP. It fails the test if a method has none.
+// goClientChecks returns a check for each method of the published Go client, except those for KMIP.
+// It fails the test if a method has none.
 func goClientChecks(t *testing.T) (checks []check) {
 	all := methods{}
 	for _, some := range []methods{createMethods, keyMethods, wrapMethods, keyPolicyMethods, instanceMethods} {
@@ -59,7 +60,8 @@ const root, standard = false, true // values of extractable
 
 var expiry = new(time.Date(2199, 1, 2, 3, 4, 5, 0, time.UTC))
 
-// created returns the id of a new key. It fails unless the key was stored with the name of the check and with expiry, is of this kind, and can be used.
+// created returns the id of a new key. It fails unless the key was stored with the name of the
+// check and with expiry, is of this kind, and can be used.
 func (e *env) created(extractable bool, key *kp.Key) string {
 	e.Helper()
 	stored := must(e.kp.GetKey(e.ctx, key.ID))

@@ -21,7 +21,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestConformanceWithKubernetes runs a real kube-apiserver and etcd. It has a cluster of its own, because it needs a whole rotation between two of its steps.
+// TestConformanceWithKubernetes runs a real kube-apiserver and etcd. It has a cluster of its own,
+// because it needs a whole rotation between two of its steps.
 func TestConformanceWithKubernetes(t *testing.T) {
 	harness.SkipUnderRaceDetector(t, "conformance")
 	t.Run("kube-apiserver", func(t *testing.T) {
@@ -89,7 +90,8 @@ func (k *controlPlane) startAPIServer() *machineProcess {
 	return server
 }
 
-// createSecret creates a Secret, and checks that etcd has only its ciphertext. It returns the key id, which it finds there too.
+// createSecret creates a Secret, and checks that etcd has only its ciphertext. It returns the key
+// id, which it finds there too.
 func (k *controlPlane) createSecret(name string) (keyID string) {
 	k.mustCall("POST", k.api+secretsPath, fmt.Sprintf("{metadata: {name: %s}, stringData: {password: password %[1]s}}", name))
 	var found struct{ KVs []struct{ Value []byte } }

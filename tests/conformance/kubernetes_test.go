@@ -16,7 +16,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// kubernetesChecks returns the checks that call `tumbler kubernetes-kms` with the envelope code of kube-apiserver.
+// kubernetesChecks returns the checks that call `tumbler kubernetes-kms` with the envelope code of
+// kube-apiserver.
 func kubernetesChecks(t *testing.T) []check {
 	dir := t.TempDir()
 	program := sync.OnceValue(func() string {
@@ -69,7 +70,8 @@ func kubernetesChecks(t *testing.T) []check {
 	}
 }
 
-// kubernetesMachine is a machine of the control plane that was set up as docs/use/programs/kubernetes.md says.
+// kubernetesMachine is a machine of the control plane that was set up as
+// docs/use/programs/kubernetes.md says.
 type kubernetesMachine struct {
 	*programPage
 	rootKey, addresses string
@@ -88,7 +90,8 @@ func (e *env) newKubernetesMachine() *kubernetesMachine {
 	}
 	k.addresses = strings.Join(addresses, ",")
 	require.Contains(e, k.manifest("encryption.yaml"), strings.ReplaceAll(p.block("yaml"), "/run/tumbler-kms", k.sockets))
-	// The nodes of tests wait four times longer than those of a release before they replace a leader.
+	// The nodes of tests wait four times longer than those of a release before they replace a
+	// leader.
 	e.ok(os.WriteFile(k.configuration, []byte(strings.Replace(k.manifest("encryption.yaml"), "timeout: 5s", "timeout: 20s", 1)), 0o600))
 	e.ok(os.Symlink(e.ca, filepath.Join(p.dir, "ca.pem")))
 	return k
@@ -111,7 +114,8 @@ func (k *kubernetesMachine) startPlugin() *machineProcess {
 	return plugin
 }
 
-// machineProcess is a process that runs until the check ends. A check that fails shows the end of its output.
+// machineProcess is a process that runs until the check ends. A check that fails shows the end of
+// its output.
 type machineProcess struct {
 	*exec.Cmd
 	log string // path of the file with its output

@@ -1,5 +1,6 @@
-// Lets node_client_test.go call the published Node.js client: POST /OPERATION with the parameters in JSON. The first line of the output has the port and the
-// operations. The program ends with its standard input.
+// Lets node_client_test.go call the published Node.js client: POST /OPERATION with the parameters
+// in JSON. The first line of the output has the port and the operations. The program ends with its
+// standard input.
 const { randomUUID } = require('node:crypto');
 const { createServer } = require('node:http');
 const { json } = require('node:stream/consumers');

@@ -22,10 +22,12 @@ import (
 // object is an object of JavaScript.
 type object = map[string]any
 
-// operation calls one operation of the Node.js client. It returns JSON with the fields of the result, and the field headers.
+// operation calls one operation of the Node.js client. It returns JSON with the fields of the
+// result, and the field headers.
 type operation func(parameters object) []byte
 
-// nodeClientChecks returns a check for each operation of the published Node.js client. The Go client prepares each call, and looks at its effect.
+// nodeClientChecks returns a check for each operation of the published Node.js client. The Go
+// client prepares each call, and looks at its effect.
 func nodeClientChecks(t *testing.T) (checks []check) {
 	all := maps.Clone(nodeOperations)
 	maps.Copy(all, nodeInstanceOperations)
@@ -51,7 +53,8 @@ func nodeClientChecks(t *testing.T) (checks []check) {
 	return checks
 }
 
-// startNodeClient runs node_client.js until t ends, and returns its port. It fails the check unless the client has exactly these operations.
+// startNodeClient runs node_client.js until t ends, and returns its port. It fails the check unless
+// the client has exactly these operations.
 func startNodeClient(t *testing.T, e *env, operations []string) int {
 	command := exec.Command("node", "node_client.js")
 	command.Env, command.Stderr = e.environment(), os.Stderr

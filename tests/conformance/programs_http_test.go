@@ -17,7 +17,8 @@ import (
 // tokenForm is how every program asks for a token. The secret of the API key follows.
 const tokenForm = "grant_type=urn%3Aibm%3Aparams%3Aoauth%3Agrant-type%3Aapikey&apikey="
 
-// plainCaller sends the requests of a program that does not use the published Go client. Like these programs, it repeats nothing.
+// plainCaller sends the requests of a program that does not use the published Go client. Like these
+// programs, it repeats nothing.
 type plainCaller struct {
 	*env
 	transport http.RoundTripper
@@ -30,7 +31,8 @@ type jsonAnswer struct {
 	body any
 }
 
-// send sends a request with further headers, each a name and a value. It ends the check unless the answer has the status.
+// send sends a request with further headers, each a name and a value. It ends the check unless the
+// answer has the status.
 func (c plainCaller) send(status int, method, url, body string, headers ...string) jsonAnswer {
 	c.Helper()
 	request, err := http.NewRequestWithContext(c.ctx, method, url, strings.NewReader(body))
@@ -62,7 +64,8 @@ func (c plainCaller) token(url, form string, headers ...string) jsonAnswer {
 	return c.send(http.StatusOK, "POST", url, form, append(headers, "Content-Type", "application/x-www-form-urlencoded", "Accept", "application/json")...)
 }
 
-// at returns the value at a path such as resources.0.id as text. It ends the check if there is none.
+// at returns the value at a path such as resources.0.id as text. It ends the check if there is
+// none.
 func (a jsonAnswer) at(path string) string {
 	a.Helper()
 	value := a.body
@@ -92,7 +95,8 @@ func (a jsonAnswer) has(path string, want any) jsonAnswer {
 // fixedNamesOnce makes only the first check renew the certificates.
 var fixedNamesOnce sync.Once
 
-// withFixedNames follows the section "Fixed host names" of docs/use/programs/README.md. Its caller reaches the node of the check at port 443 of the names there.
+// withFixedNames follows the section "Fixed host names" of docs/use/programs/README.md. Its caller
+// reaches the node of the check at port 443 of the names there.
 func (e *env) withFixedNames() plainCaller {
 	e.Helper()
 	p := e.readPage("README.md")

@@ -14,7 +14,8 @@ import (
 	"github.com/goccy/go-yaml"
 )
 
-// programPage is a page of docs/use/programs, with the values of this cluster in place of those that its reader must replace.
+// programPage is a page of docs/use/programs, with the values of this cluster in place of those
+// that its reader must replace.
 type programPage struct {
 	*env
 	file string
@@ -31,7 +32,8 @@ func (e *env) readPage(file string) *programPage {
 	return &programPage{e, file, own.Replace(string(text)), e.TempDir()}
 }
 
-// followPage reads a page, and runs its commands. They create the API key that the example of the page then has.
+// followPage reads a page, and runs its commands. They create the API key that the example of the
+// page then has.
 func (e *env) followPage(file string) *programPage {
 	e.Helper()
 	p := e.readPage(file)
@@ -52,7 +54,8 @@ func (p *programPage) block(language string) string {
 	return blocks[0][1]
 }
 
-// shell runs a script in which `tumbler` calls the node of the check as a Manager, and returns what it prints.
+// shell runs a script in which `tumbler` calls the node of the check as a Manager, and returns what
+// it prints.
 func (p *programPage) shell(script string) string {
 	p.Helper()
 	command := exec.CommandContext(p.ctx, "bash", "-euo", "pipefail", "-c", `tumbler() { "$0" "$@"; }`+"\n"+script, p.cluster.Binary())
@@ -61,7 +64,8 @@ func (p *programPage) shell(script string) string {
 	return outputOf(command)
 }
 
-// pageSettings are the settings of an example. The check fails if it asks for one that is missing, and if it never asks for one that is there.
+// pageSettings are the settings of an example. The check fails if it asks for one that is missing,
+// and if it never asks for one that is there.
 type pageSettings struct {
 	page   *programPage
 	values map[string]string
@@ -108,7 +112,8 @@ func (p *programPage) variables() *pageSettings {
 	return s
 }
 
-// manifests returns the Kubernetes objects of the page, as settings such as Secret/name.stringData.key. It also looks into texts that are JSON objects.
+// manifests returns the Kubernetes objects of the page, as settings such as
+// Secret/name.stringData.key. It also looks into texts that are JSON objects.
 func (p *programPage) manifests() *pageSettings {
 	s := p.newSettings()
 	var add func(name string, value any)
@@ -146,7 +151,8 @@ func (p *programPage) manifests() *pageSettings {
 	return s
 }
 
-// hcl returns the configuration of the page, as settings such as resource.type.name.block.attribute. Each line must open a block, close one, or set an attribute.
+// hcl returns the configuration of the page, as settings such as
+// resource.type.name.block.attribute. Each line must open a block, close one, or set an attribute.
 func (p *programPage) hcl() *pageSettings {
 	s := p.newSettings()
 	var blocks []string

@@ -46,13 +46,15 @@ func (c pythonClient) createRootKey(name, moreFields string) jsonAnswer {
 	return c.call(201, "POST keys", c.one("key", fields)).has("resources.0.state", 1).has("resources.0.name", name)
 }
 
-// replayPythonExample sends the requests for each statement of the example, in its order. It fails at a statement that it does not know.
+// replayPythonExample sends the requests for each statement of the example, in its order. It fails
+// at a statement that it does not know.
 func replayPythonExample(e *env) {
 	p := e.followPage("python-client.md")
 	variables := p.variables()
 	variables.require("REQUESTS_CA_BUNDLE", e.ca)
 	rest := strings.Join(strings.Fields(p.block("python")), " ")
-	// next removes a statement from the start of the example, and returns the texts that it has in the places of %s.
+	// next removes a statement from the start of the example, and returns the texts that it has in
+	// the places of %s.
 	next := func(statement string) []string {
 		found := regexp.MustCompile("^" + strings.ReplaceAll(regexp.QuoteMeta(statement), "%s", `("[^"]*")`) + " ?").FindStringSubmatch(rest)
 		if found == nil {
@@ -89,7 +91,8 @@ func replayPythonExample(e *env) {
 	}
 }
 
-// replayPythonKeys sends the requests of the other methods for keys and key rings, and reads what the client's own tests read.
+// replayPythonKeys sends the requests of the other methods for keys and key rings, and reads what
+// the client's own tests read.
 func replayPythonKeys(e *env) {
 	const policy = `"type": "application/vnd.ibm.kms.policy+json", `
 	c := e.newPythonClient(e.url, e.url, e.instance, e.apiKey)
@@ -109,7 +112,8 @@ func replayPythonKeys(e *env) {
 	c.call(200, "GET "+key+"/registrations", "").has("metadata.collectionTotal", 0)
 	c.call(200, "GET keys/registrations", "").at("metadata.collectionTotal")
 
-	// Unlike the Go client, this one names no policy in the query, and does not say that a rotation policy is enabled.
+	// Unlike the Go client, this one names no policy in the query, and does not say that a rotation
+	// policy is enabled.
 	c.call(200, "PUT "+key+"/policies", c.one("policy", policy+`"rotation": {"interval_month": 2}`)).has("resources.0.rotation.interval_month", 2).has("resources.0.rotation.enabled", true)
 	c.call(200, "PUT "+key+"/policies", c.one("policy", policy+`"dualAuthDelete": {"enabled": false}`)).has("resources.0.dualAuthDelete.enabled", false)
 	c.call(200, "GET "+key+"/policies", "").has("metadata.collectionTotal", 2)
@@ -131,7 +135,8 @@ func replayPythonKeys(e *env) {
 	}
 }
 
-// replayPythonInstance sets policies of the instance that restrict nothing, each in a request that does not name it in the query.
+// replayPythonInstance sets policies of the instance that restrict nothing, each in a request that
+// does not name it in the query.
 func replayPythonInstance(e *env) {
 	c := e.newPythonClient(e.url, e.url, e.instance, e.apiKey)
 	for name, attributes := range map[string]string{

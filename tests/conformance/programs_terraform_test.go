@@ -12,7 +12,8 @@ import (
 	kp "github.com/IBM/keyprotect-go-client"
 )
 
-// terraformProvider makes the calls of Terraform's provider, and checks every field of an answer without which the provider crashes or plans a change.
+// terraformProvider makes the calls of Terraform's provider, and checks every field of an answer
+// without which the provider crashes or plans a change.
 type terraformProvider struct {
 	*env
 	variables, config *pageSettings
@@ -83,7 +84,8 @@ func (p *terraformProvider) rotation(resource string) *kp.Rotation {
 	return &kp.Rotation{Enabled: new(p.enabled(resource, "rotation")), Interval: months}
 }
 
-// connect asks for the instance of a resource, as the provider does before each step, and returns a client for it.
+// connect asks for the instance of a resource, as the provider does before each step, and returns a
+// client for it.
 func (p *terraformProvider) connect(resource string) *kp.Client {
 	id := p.attribute(resource, "instance_id")
 	instance := p.controller.send(http.StatusOK, "GET", p.variables.get("IBMCLOUD_RESOURCE_CONTROLLER_API_ENDPOINT")+"/v2/resource_instances/"+url.PathEscape(id), "")
@@ -95,7 +97,8 @@ func (p *terraformProvider) connect(resource string) *kp.Client {
 	})
 }
 
-// splitCRN checks that a CRN has the instance and an id in the places from which the provider takes them. Its state has only CRNs.
+// splitCRN checks that a CRN has the instance and an id in the places from which the provider takes
+// them. Its state has only CRNs.
 func (p *terraformProvider) splitCRN(crn, id string) {
 	p.Helper()
 	if segments := strings.Split(crn, ":"); len(segments) != 10 || segments[7] != p.instance || segments[9] != id {
@@ -163,7 +166,8 @@ func (p *terraformProvider) applyKeyWithOverrides(resource string) (destroy func
 	return p.readKey(resource, key)
 }
 
-// readKey reads a new key. The provider would replace the key if one of the fields differed from the configuration.
+// readKey reads a new key. The provider would replace the key if one of the fields differed from
+// the configuration.
 func (p *terraformProvider) readKey(resource string, created *kp.Key) (destroy func()) {
 	p.splitCRN(created.CRN, created.ID)
 	published := p.connect(resource)

@@ -15,7 +15,8 @@ import (
 	"github.com/google/uuid"
 )
 
-// programChecks returns a check for each program that docs/use/programs describes. Each runs the commands of its page, and takes its settings from the example.
+// programChecks returns a check for each program that docs/use/programs describes. Each runs the
+// commands of its page, and takes its settings from the example.
 func programChecks() []check {
 	return []check{
 		{name: "replay/argocd", run: replayArgoCD},
@@ -44,7 +45,8 @@ func configuredClient(config kp.ClientConfig) *kp.Client {
 	return must(kp.New(config, http.DefaultTransport))
 }
 
-// storageConfig reads the settings that Ceph CSI, Rook and NooBaa have in common. section is where they are, and secret names the Secret with the API key.
+// storageConfig reads the settings that Ceph CSI, Rook and NooBaa have in common. section is where
+// they are, and secret names the Secret with the API key.
 func storageConfig(s *pageSettings, section, secret string) kp.ClientConfig {
 	s.require(section+".KMS_PROVIDER", "ibmkeyprotect")
 	return kp.ClientConfig{
@@ -53,7 +55,8 @@ func storageConfig(s *pageSettings, section, secret string) kp.ClientConfig {
 	}
 }
 
-// unwrapsAfterRotation checks that a program gets its secret back, also after a Manager has rotated the root key.
+// unwrapsAfterRotation checks that a program gets its secret back, also after a Manager has rotated
+// the root key.
 func (e *env) unwrapsAfterRotation(key, secret string, unwrap func() ([]byte, error)) {
 	e.Helper()
 	same := func(when string) {
@@ -103,7 +106,8 @@ func replayRook(e *env) {
 	s := e.followPage("rook.md").manifests()
 	published := configuredClient(storageConfig(s, section+".connectionDetails", s.get(section+".tokenSecretName")))
 	claim := e.prefix + "set1-data-0x7k2p"
-	// Rook offers a new key each time that it looks at a disk. Only the text of the error tells it that a key is stored already.
+	// Rook offers a new key each time that it looks at a disk. Only the text of the error tells it
+	// that a key is stored already.
 	put := func(secret string) {
 		_, err := published.CreateImportedKeyWithAliases(e.ctx, claim, nil, secret, "", "", true, []string{claim})
 		if !strings.Contains(fmt.Sprint(err), "KEY_ALIAS_NOT_UNIQUE_ERR") {
@@ -176,7 +180,8 @@ func runPortworx(e *env) {
 	program := filepath.Join(p.dir, "portworx")
 	outputOf(exec.CommandContext(e.ctx, "go", "build", "-C", "portworx", "-buildvcs=false", "-ldflags=-s -w", "-o", program))
 	command := exec.CommandContext(e.ctx, program)
-	// Each variable must be there: without an address, the library would call the published service.
+	// Each variable must be there: without an address, the library would call the published
+	// service.
 	variables := p.variables()
 	for _, name := range []string{"IBM_BASE_URL", "IBM_TOKEN_URL", "IBM_INSTANCE_ID", "IBM_SERVICE_API_KEY", "IBM_CUSTOMER_ROOT_KEY", "SSL_CERT_FILE"} {
 		command.Env = append(command.Env, name+"="+variables.get(name))

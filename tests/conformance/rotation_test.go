@@ -14,10 +14,12 @@ import (
 	"tumbler/tests/harness"
 )
 
-// allChecksRun reports whether the flag -run selects every check of a pass. If it does not, perhaps no check is running when the leader is killed.
+// allChecksRun reports whether the flag -run selects every check of a pass. If it does not, perhaps
+// no check is running when the leader is killed.
 func allChecksRun() bool { return strings.Count(flag.Lookup("test.run").Value.String(), "/") < 2 }
 
-// startSlowRotation starts a rotation that allows every call, rewraps one key a second, and waits for an approval before its cutover.
+// startSlowRotation starts a rotation that allows every call, rewraps one key a second, and waits
+// for an approval before its cutover.
 func startSlowRotation(c *harness.Cluster) {
 	var release []func()
 	for _, number := range c.All() {
@@ -31,7 +33,8 @@ func startSlowRotation(c *harness.Cluster) {
 	c.WaitRotationState(client.StateRewrapping)
 }
 
-// watchRotation fails a check unless the crypto units work with two master keys when it begins and when it ends.
+// watchRotation fails a check unless the crypto units work with two master keys when it begins and
+// when it ends.
 func (s *suite) watchRotation(e *env) (end func() string) {
 	progress := func() string {
 		status := must(s.admin.Rotation(e.ctx))
@@ -65,8 +68,8 @@ func (s *suite) killLeader(t *testing.T) {
 	c.Start(firstLeader)
 }
 
-// completeRotation lets the rotation go on at full speed, and approves its cutover. Meanwhile the checks of the Go client run again, until the
-// rotation is complete and each has run.
+// completeRotation lets the rotation go on at full speed, and approves its cutover. Meanwhile the
+// checks of the Go client run again, until the rotation is complete and each has run.
 func (s *suite) completeRotation(t *testing.T) {
 	c := s.cluster
 	c.MustRun("tke", "rotation", "throttle", "off")

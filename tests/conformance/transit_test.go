@@ -16,7 +16,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// transitChecks returns the checks of the programs that were written for Vault. The command in the directory transit has their packages.
+// transitChecks returns the checks of the programs that were written for Vault. The command in the
+// directory transit has their packages.
 func transitChecks(t *testing.T) []check {
 	dir := t.TempDir()
 	build := func(name, source string) func() string {
@@ -27,7 +28,8 @@ func transitChecks(t *testing.T) []check {
 		})
 	}
 	clients := build("transit", ".")
-	// run gives the command only these variables, and a Manager's API key with which it rotates keys.
+	// run gives the command only these variables, and a Manager's API key with which it rotates
+	// keys.
 	run := func(e *env, variables []string, args ...string) {
 		command := exec.CommandContext(e.ctx, clients(), args...)
 		command.Env = append(variables, "TUMBLER_URL="+e.url, "TUMBLER_CA="+e.ca, "TUMBLER_API_KEY="+e.apiKey)
@@ -121,7 +123,8 @@ func (tokenTwice) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// writeAndRead writes an object, and reads it before and after a rotation of its key. It returns a function that reads it again.
+// writeAndRead writes an object, and reads it before and after a rotation of its key. It returns a
+// function that reads it again.
 func (g cephGateway) writeAndRead(key, alias string) (read func(status int) jsonAnswer) {
 	contextOf := func(object string) string {
 		return base64.StdEncoding.EncodeToString([]byte(`{"aws:s3:arn":"arn:aws:s3:::photos/` + object + `"}`))

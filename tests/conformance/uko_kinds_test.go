@@ -34,7 +34,8 @@ func (m moreFields) MarshalJSON() ([]byte, error) {
 	return json.Marshal(all)
 }
 
-// useAllKinds calls the SDK on a vault that has each kind of keystore. It fails the check if it leaves out a method for keystores or managed keys.
+// useAllKinds calls the SDK on a vault that has each kind of keystore. It fails the check if it
+// leaves out a method for keystores or managed keys.
 func (u *uko) useAllKinds(second *harness.Cluster, aws *localkms.Server) {
 	stores := u.createAllKinds(second, aws)
 	options := u.templateOptions("all")
@@ -81,7 +82,8 @@ func (u *uko) useAllKinds(second *harness.Cluster, aws *localkms.Server) {
 	}
 }
 
-// createAllKinds creates a keystore of each kind, and then moves it to the group "all" and renews its credentials.
+// createAllKinds creates a keystore of each kind, and then moves it to the group "all" and renews
+// its credentials.
 func (u *uko) createAllKinds(second *harness.Cluster, aws *localkms.Server) (stores []*ukov4.Keystore) {
 	url := "https://" + second.Node(1).Address()
 	for _, kind := range []struct{ place, credentials object }{

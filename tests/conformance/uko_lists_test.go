@@ -13,7 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// filters has two values for each parameter of a list: one that selects the element that the check looks for, and one that leaves it out.
+// filters has two values for each parameter of a list: one that selects the element that the check
+// looks for, and one that leaves it out.
 type filters map[string][2]any
 
 func anyOf(selecting, other string) [2]any {
@@ -32,7 +33,8 @@ func (f filters) withTimes(times map[string]time.Time) filters {
 	return f
 }
 
-// checkFilters tries each filter that the options of a list have. The options in base select just one element. It fails the check if f lacks a filter.
+// checkFilters tries each filter that the options of a list have. The options in base select just
+// one element. It fails the check if f lacks a filter.
 func checkFilters[Options, List any](u *uko, list func(*Options) (*List, *core.DetailedResponse, error), base object, f filters) {
 	for field := range reflect.TypeFor[Options]().Fields() {
 		name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
@@ -67,7 +69,8 @@ func (u *uko) rotatedKey() (*ukov4.ManagedKey, filters) {
 	})
 }
 
-// registered returns a key with three registrations, and the names of their resources in descending order.
+// registered returns a key with three registrations, and the names of their resources in descending
+// order.
 func (u *uko) registered() (_ *ukov4.ManagedKey, crns []any) {
 	k := u.activeKey()
 	for _, name := range []string{"c", "b", "a"} {

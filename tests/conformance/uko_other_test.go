@@ -16,7 +16,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// otherUKOChecks returns the checks of /api/v4 that are not about one method of the SDK. It starts the keystores that they need.
+// otherUKOChecks returns the checks of /api/v4 that are not about one method of the SDK. It starts
+// the keystores that they need.
 func otherUKOChecks(t *testing.T) map[string]func(*uko) {
 	second, aws, steadyAWS := harness.NewCluster(t, 1, 1), localkms.New(t), localkms.New(t) // useAWS stops its server
 	return map[string]func(*uko){
@@ -26,7 +27,8 @@ func otherUKOChecks(t *testing.T) map[string]func(*uko) {
 	}
 }
 
-// keyIn creates a keystore, gives it its credentials again, and returns it with a key in it. No answer may contain the secret.
+// keyIn creates a keystore, gives it its credentials again, and returns it with a key in it. No
+// answer may contain the secret.
 func (u *uko) keyIn(request object, renewal *ukov4.KeystoreUpdateRequest, secret string) (*ukov4.Keystore, *ukov4.ManagedKey) {
 	request["vault"], request["name"], request["groups"] = u.vault(), "far", []string{"far"}
 	created := u.call(http.StatusCreated, "POST", "keystores", request)

@@ -31,13 +31,15 @@ import (
 // ukoMethods has a check for some methods of the published SDK for /api/v4, by their names.
 type ukoMethods map[string]func(u *uko)
 
-// ukoSettings are the methods of the SDK that only change how it sends requests. The check "settings" calls them.
+// ukoSettings are the methods of the SDK that only change how it sends requests. The check
+// "settings" calls them.
 var ukoSettings = []string{
 	"Clone", "SetServiceURL", "GetServiceURL", "SetDefaultHeaders", "SetEnableGzipCompression", "GetEnableGzipCompression", "EnableRetries", "DisableRetries",
 }
 
-// ukoChecks returns a check for each method of the published SDK that sends requests, and some for what Tumbler adds. It fails the test if a method has none.
-// The method X calls XWithContext, so one check is for both.
+// ukoChecks returns a check for each method of the published SDK that sends requests, and some for
+// what Tumbler adds. It fails the test if a method has none. The method X calls XWithContext, so
+// one check is for both.
 func ukoChecks(t *testing.T, e *env) (checks []check) {
 	all := ukoMethods{}
 	for _, some := range []ukoMethods{vaultMethods, keystoreMethods, templateMethods, managedKeyMethods, listMethods} {
@@ -95,7 +97,8 @@ func (u *uko) newSDK(apiKey string) *ukov4.UkoV4 {
 	return sdk
 }
 
-// RoundTrip sends a request, and fails the check unless the served OpenAPI document describes the answer. It must also describe a request that is not refused.
+// RoundTrip sends a request, and fails the check unless the served OpenAPI document describes the
+// answer. It must also describe a request that is not refused.
 func (u *uko) RoundTrip(request *http.Request) (*http.Response, error) {
 	stack := string(debug.Stack())
 	u.called = u.called || strings.Contains(stack, u.caller)
@@ -137,7 +140,8 @@ func (u *uko) RoundTrip(request *http.Request) (*http.Response, error) {
 	return answer, nil
 }
 
-// got returns the result of a method of the SDK. It ends the check with a panic if the call has failed, or if a field is missing that the SDK calls required.
+// got returns the result of a method of the SDK. It ends the check with a panic if the call has
+// failed, or if a field is missing that the SDK calls required.
 func got[T any](result T, _ *core.DetailedResponse, err error) T {
 	return must(result, cmp.Or(err, core.ValidateStruct(result, "the answer")))
 }
@@ -157,7 +161,8 @@ func convert[T any](from any) (to T) {
 	return *must(&to, json.Unmarshal(must(json.Marshal(from)), &to))
 }
 
-// refused ends the check unless the answer is an error with this status and code, and with text in its message. It returns the error.
+// refused ends the check unless the answer is an error with this status and code, and with text in
+// its message. It returns the error.
 func (u *uko) refused(answer *core.DetailedResponse, status int, code, text string) ukov4.ErrorModel {
 	u.Helper()
 	require.Equal(u, status, answer.StatusCode, answer)
@@ -172,7 +177,8 @@ func (u *uko) isMissing(answer *core.DetailedResponse) {
 	u.refused(answer, http.StatusNotFound, "NOT_FOUND_ERR", "")
 }
 
-// send sends a request for which the SDK has no method or no fields, with "If-Match: *". The result of its answer is an object.
+// send sends a request for which the SDK has no method or no fields, with "If-Match: *". The result
+// of its answer is an object.
 func (u *uko) send(sdk *ukov4.UkoV4, method, path string, body object) *core.DetailedResponse {
 	builder := must(core.NewRequestBuilder(method).ResolveRequestURL(u.url, "", nil)).AddHeader("If-Match", "*")
 	if body != nil {
@@ -185,7 +191,8 @@ func (u *uko) send(sdk *ukov4.UkoV4, method, path string, body object) *core.Det
 	return answer
 }
 
-// call does what send does as a Manager, and returns the result. It ends the check unless the answer has the status.
+// call does what send does as a Manager, and returns the result. It ends the check unless the
+// answer has the status.
 func (u *uko) call(status int, method, path string, body object) object {
 	u.Helper()
 	answer := u.send(u.sdk, method, path, body)
@@ -224,7 +231,8 @@ func (u *uko) template(name string) *ukov4.Template {
 	return got(u.sdk.CreateKeyTemplate(u.templateOptions(name)))
 }
 
-// key creates a key, and waits until its keystores have it. Its label, and so its alias in a keystore, is name after the prefix of the check.
+// key creates a key, and waits until its keystores have it. Its label, and so its alias in a
+// keystore, is name after the prefix of the check.
 func (u *uko) key(template, name string) *ukov4.ManagedKey {
 	return u.synced(got(u.sdk.CreateManagedKey(u.sdk.NewCreateManagedKeyOptions(template, u.vault()).SetLabel(u.prefix + name))))
 }
@@ -235,7 +243,8 @@ func (u *uko) activeKey() *ukov4.ManagedKey {
 	return u.key(*u.template("main").Name, "key")
 }
 
-// synced returns a key when all its keystores are in sync. That can take longer than a change waits, if the node that distributes keys was killed.
+// synced returns a key when all its keystores are in sync. That can take longer than a change
+// waits, if the node that distributes keys was killed.
 func (u *uko) synced(key *ukov4.ManagedKey) *ukov4.ManagedKey {
 	u.Helper()
 	u.waitFor("the keystores", func() bool {

@@ -10,8 +10,8 @@ import (
 	"tumbler/tests/fixtures/stolenfiles"
 )
 
-// searchDisks saves a backup. It returns how many blobs under a master key are in that backup and in
-// the data directories.
+// searchDisks saves a backup. It returns how many blobs under a master key are in that backup and
+// in the data directories.
 func searchDisks(ctx context.Context, c *devcluster.Cluster, pattern, backup string) (total int, err error) {
 	if out, err := c.Command(ctx, "cluster", "backup", "save", c.Path(backup)).CombinedOutput(); err != nil {
 		return 0, fmt.Errorf("saving a backup: %w: %s", err, out)

@@ -1,5 +1,6 @@
-// Command demo starts a cluster of five nodes, creates keys, rotates the master key, and shows that no key was lost. It uses the cluster as users do: with the
-// command line, and with IBM's Key Protect client.
+// Command demo starts a cluster of five nodes, creates keys, rotates the master key, and shows that
+// no key was lost. It uses the cluster as users do: with the command line, and with IBM's Key
+// Protect client.
 package main
 
 import (
@@ -91,7 +92,8 @@ func run() error {
 	return nil
 }
 
-// demonstrate installs administrators and a master key, creates keys, rotates the master key, and checks that all keys still work.
+// demonstrate installs administrators and a master key, creates keys, rotates the master key, and
+// checks that all keys still work.
 func demonstrate(ctx context.Context, c *devcluster.Cluster, keys, callers int) (outcome, error) {
 	none := outcome{}
 	if err := show(ctx, c, "cluster", "members"); err != nil {
@@ -129,7 +131,8 @@ func demonstrate(ctx context.Context, c *devcluster.Cluster, keys, callers int) 
 	return out, err
 }
 
-// rotate rotates the master key, and verifies the receipt. It shows the master key registers before and after the rotation.
+// rotate rotates the master key, and verifies the receipt. It shows the master key registers before
+// and after the rotation.
 func rotate(ctx context.Context, c *devcluster.Cluster, keys int) (outcome, error) {
 	none := outcome{}
 	printTitle("The master key registers before the rotation")
@@ -254,7 +257,8 @@ func (l *rootKeys) createAll(ctx context.Context) error {
 	})
 }
 
-// countLost unwraps every data key, and returns how many of them differ from the original or cannot be unwrapped.
+// countLost unwraps every data key, and returns how many of them differ from the original or cannot
+// be unwrapped.
 func (l *rootKeys) countLost(ctx context.Context) (lost int, err error) {
 	var missing atomic.Int64
 	err = l.each(ctx, "unwrapped and compared", func(ctx context.Context, client *kp.Client, i int) error {
@@ -268,8 +272,9 @@ func (l *rootKeys) countLost(ctx context.Context) (lost int, err error) {
 	return int(missing.Load()), err
 }
 
-// each calls do for every key i, with l.callers calls at the same time, on all operational nodes. It prints how many calls have ended. what says in these
-// messages what do did with a key, such as "unwrapped and compared".
+// each calls do for every key i, with l.callers calls at the same time, on all operational nodes.
+// It prints how many calls have ended. what says in these messages what do did with a key, such as
+// "unwrapped and compared".
 func (l *rootKeys) each(ctx context.Context, what string, do func(ctx context.Context, client *kp.Client, i int) error) error {
 	start, next, done := time.Now(), atomic.Int64{}, atomic.Int64{}
 	group, ctx := errgroup.WithContext(ctx)

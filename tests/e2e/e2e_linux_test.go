@@ -1,5 +1,6 @@
-// Package e2e tests the commands of `tumbler tke` (Trusted Key Entry) on real clusters, as administrators and their scripts use them. The scripts in testdata
-// have every command and every return code. Run them with `make e2e`.
+// Package e2e tests the commands of `tumbler tke` (Trusted Key Entry) on real clusters, as
+// administrators and their scripts use them. The scripts in testdata have every command and every
+// return code. Run them with `make e2e`.
 package e2e
 
 import (
@@ -27,19 +28,22 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
-// TestTranscripts runs the scripts in testdata on one cluster, in the order of their names. Each script continues with the state that the previous one left.
+// TestTranscripts runs the scripts in testdata on one cluster, in the order of their names. Each
+// script continues with the state that the previous one left.
 func TestTranscripts(t *testing.T) { runScripts(t, "testdata/*.txtar") }
 
 // TestCeremonyByPrompts runs commands without flags on a terminal, and answers their prompts.
 func TestCeremonyByPrompts(t *testing.T) { runScripts(t, "testdata/prompts/*.txtar") }
 
-// TestTheCeremoniesDocumentIsTrue runs the commands of docs/administer/ceremonies.md, and compares their output with the document.
+// TestTheCeremoniesDocumentIsTrue runs the commands of docs/administer/ceremonies.md, and compares
+// their output with the document.
 func TestTheCeremoniesDocumentIsTrue(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	document.NewShell(t, 4, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/administer/ceremonies.md", 60)
 }
 
-// TestTranscriptsShowEveryCommandAndReturnCode checks that the scripts in testdata run every command of `tumbler tke`, and get every return and reason code.
+// TestTranscriptsShowEveryCommandAndReturnCode checks that the scripts in testdata run every
+// command of `tumbler tke`, and get every return and reason code.
 func TestTranscriptsShowEveryCommandAndReturnCode(t *testing.T) {
 	commands := strings.Split("cryptounits,cryptounit-add,cryptounit-rm,cryptounit-compare,cryptounit-admins,cryptounit-admin-add,cryptounit-admin-rm,cryptounit-thrhlds,"+
 		"cryptounit-thrhld-set,cryptounit-mk,cryptounit-mk-load,cryptounit-mk-commit,cryptounit-mk-rotate,cryptounit-mk-setimm,cryptounit-mk-clrcur,cryptounit-mk-clrnew,"+
@@ -75,7 +79,8 @@ func mustGlob(t *testing.T, pattern string) []string {
 	return files
 }
 
-// Environment variables with the passwords of the workstation. If a script clears one, tumbler prompts for the password.
+// Environment variables with the passwords of the workstation. If a script clears one, tumbler
+// prompts for the password.
 const (
 	sigKeyPassword  = "TUMBLER_SIGKEY_PASSWORD=a test needs no secret 7"
 	keyPartPassword = "TUMBLER_KEYPART_PASSWORD=nor does a key part 8"
@@ -127,7 +132,8 @@ type scriptEnv struct {
 	releases map[string][]func() // functions that release the nodes that wait at a failpoint, by its name
 }
 
-// mustFail runs tumbler. It fails the script unless tumbler prints FAILED first, and ends with the given exit code.
+// mustFail runs tumbler. It fails the script unless tumbler prints FAILED first, and ends with the
+// given exit code.
 func mustFail(ts *testscript.TestScript, code int, args []string) (stderr string) {
 	err := ts.Exec("tumbler", args...)
 	stderr = ts.ReadFile("stderr")
@@ -138,17 +144,20 @@ func mustFail(ts *testscript.TestScript, code int, args []string) (stderr string
 	return stderr
 }
 
-// failed implements the command `failed ARGUMENTS`. It runs tumbler, which must fail without a return code of the crypto module.
+// failed implements the command `failed ARGUMENTS`. It runs tumbler, which must fail without a
+// return code of the crypto module.
 func (e *scriptEnv) failed(ts *testscript.TestScript, _ bool, args []string) {
 	if strings.Contains(mustFail(ts, 1, args), "Return code:") {
 		ts.Fatalf("tumbler prints a return code: write `refused RETURN/REASON` instead of `failed`")
 	}
 }
 
-// misused implements the command `misused ARGUMENTS`. It runs tumbler, which must reject its arguments.
+// misused implements the command `misused ARGUMENTS`. It runs tumbler, which must reject its
+// arguments.
 func (e *scriptEnv) misused(ts *testscript.TestScript, _ bool, args []string) { mustFail(ts, 2, args) }
 
-// refused implements the command `refused RETURN/REASON ARGUMENTS`. It runs tumbler, which must fail with these codes of the crypto module.
+// refused implements the command `refused RETURN/REASON ARGUMENTS`. It runs tumbler, which must
+// fail with these codes of the crypto module.
 func (e *scriptEnv) refused(ts *testscript.TestScript, _ bool, args []string) {
 	code, reason, _ := strings.Cut(args[0], "/")
 	want := fmt.Sprintf("FAILED\nError reported by EP11 crypto module.\nReturn code: %s\nReason code: %s\nError message: ", code, reason)
@@ -157,7 +166,8 @@ func (e *scriptEnv) refused(ts *testscript.TestScript, _ bool, args []string) {
 	}
 }
 
-// forEach implements the command `for-each NAME VALUE... -- ARGUMENTS`. It runs tumbler once for each value, with @NAME in the arguments replaced by the value.
+// forEach implements the command `for-each NAME VALUE... -- ARGUMENTS`. It runs tumbler once for
+// each value, with @NAME in the arguments replaced by the value.
 func forEach(ts *testscript.TestScript, _ bool, args []string) {
 	end := slices.Index(args, "--")
 	for _, value := range args[1:end] {
@@ -171,8 +181,8 @@ func forEach(ts *testscript.TestScript, _ bool, args []string) {
 	}
 }
 
-// keep implements the command `keep NAME REGEXP`. It searches the standard output of the last command for the expression, and sets $NAME to the text of its
-// first group.
+// keep implements the command `keep NAME REGEXP`. It searches the standard output of the last
+// command for the expression, and sets $NAME to the text of its first group.
 func keep(ts *testscript.TestScript, _ bool, args []string) {
 	found := regexp.MustCompile("(?m)" + args[1]).FindStringSubmatch(ts.ReadFile("stdout"))
 	if found == nil {
@@ -181,8 +191,10 @@ func keep(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Setenv(args[0], found[1])
 }
 
-// node implements the commands `node kill NUMBER...`, `node start NUMBER...`, `node removed NUMBER...`, `node hold FAILPOINT NUMBER...` and `node release
-// FAILPOINT`. `removed` is for nodes whose crypto unit was removed: it waits until they have ended, and makes them join the cluster again.
+// node implements the commands `node kill NUMBER...`, `node start NUMBER...`,
+// `node removed NUMBER...`, `node hold FAILPOINT NUMBER...` and `node release FAILPOINT`. `removed`
+// is for nodes whose crypto unit was removed: it waits until they have ended, and makes them join
+// the cluster again.
 func (e *scriptEnv) node(ts *testscript.TestScript, _ bool, args []string) {
 	action, point := args[0], args[1]
 	var numbers []uint32
@@ -221,8 +233,8 @@ func (e *scriptEnv) node(ts *testscript.TestScript, _ bool, args []string) {
 	}
 }
 
-// interrupt implements the command `interrupt TEXT ARGUMENTS`. It runs tumbler on a terminal, and presses Ctrl-C when tumbler has printed TEXT. Then tumbler
-// must fail.
+// interrupt implements the command `interrupt TEXT ARGUMENTS`. It runs tumbler on a terminal, and
+// presses Ctrl-C when tumbler has printed TEXT. Then tumbler must fail.
 func (e *scriptEnv) interrupt(ts *testscript.TestScript, _ bool, args []string) {
 	command := exec.Command(filepath.Join(e.bin, "tumbler"), args[1:]...)
 	command.Env = append(append(os.Environ(), e.cluster.Environment()...), "TUMBLER_SIGKEY_PASSWORD="+ts.Getenv("TUMBLER_SIGKEY_PASSWORD"))
@@ -244,7 +256,8 @@ func (e *scriptEnv) interrupt(ts *testscript.TestScript, _ bool, args []string) 
 	}
 }
 
-// spoilSignature implements the command `spoil FILE`. FILE has the evidence of an order. The command makes the first signature of the order invalid.
+// spoilSignature implements the command `spoil FILE`. FILE has the evidence of an order. The
+// command makes the first signature of the order invalid.
 func spoilSignature(ts *testscript.TestScript, _ bool, args []string) {
 	path := ts.MkAbs(args[0])
 	der, err := os.ReadFile(path)
@@ -258,7 +271,8 @@ func spoilSignature(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Check(os.WriteFile(path, der, 0o600))
 }
 
-// replaceBytes implements the command `changed FILE OLD NEW`. It replaces the bytes OLD by NEW in a file. OLD and NEW are in hex.
+// replaceBytes implements the command `changed FILE OLD NEW`. It replaces the bytes OLD by NEW in a
+// file. OLD and NEW are in hex.
 func replaceBytes(ts *testscript.TestScript, _ bool, args []string) {
 	path := ts.MkAbs(args[0])
 	text, err := os.ReadFile(path)

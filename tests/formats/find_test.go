@@ -14,14 +14,16 @@ import (
 // This file finds in the source what may be a part of a format.
 
 var (
-	// encoders matches functions whose last argument is encoded or decoded. Group 1 is the encoding.
+	// encoders matches functions whose last argument is encoded or decoded. Group 1 is the
+	// encoding.
 	encoders = regexp.MustCompile(`^(?:encoding|github.com/fxamacker)/(json|asn1|gob|xml|cbor)(?:/v2)?\.(?:\w+\.)?` +
 		`(?:Marshal|Unmarshal|Encode|Decode|MarshalIndent)$`)
 	// byteWriters matches functions with which code lays out bytes by hand.
 	byteWriters = regexp.MustCompile(`^encoding/binary\.(\w+\.)?(Append|Put|Write|Encode)`)
 	// pathUsers matches functions whose arguments are names of files.
 	pathUsers = regexp.MustCompile(`^(path/filepath\.Join|os\.(Root\.)?(Create|OpenFile|WriteFile|Mkdir|MkdirAll|Rename|Link|Symlink))$`)
-	// labels matches texts that separate the purposes of keys and signatures, or that mark our data.
+	// labels matches texts that separate the purposes of keys and signatures, or that mark our
+	// data.
 	labels = regexp.MustCompile(`^(tumbler[/-]\S*|tumbler_|TUMBLER[A-Z]+|EXPORTER-.*)$`)
 	// keyLabels matches labels that count even in code that the catalog calls not stored.
 	keyLabels = regexp.MustCompile(`^tumbler/v\d`)
@@ -185,8 +187,8 @@ func canBeText(t types.Type) bool {
 	return ok && basic.Info()&types.IsString != 0
 }
 
-// addEncoded finds the types that the argument of an encoder can have. If it cannot name a type, the
-// finding is the function that has the value, unless that only reads.
+// addEncoded finds the types that the argument of an encoder can have. If it cannot name a type,
+// the finding is the function that has the value, unless that only reads.
 func (f *finder) addEncoded(d declaration, argument ast.Expr, encoding string, writes bool) {
 	f.trace(argument, func(e ast.Expr) bool {
 		if f.catalog.ignores(f.enclosing(e)) {

@@ -23,8 +23,8 @@ import (
 
 var update = flag.Bool("update", false, "write the record of fsm.FeatureLevel, unless that level is frozen")
 
-// frozen has the SHA-256 of the record of each level that a release has. Never change a line: if the
-// test fails, restore the record from Git.
+// frozen has the SHA-256 of the record of each level that a release has. Never change a line: if
+// the test fails, restore the record from Git.
 var frozen = map[uint32]string{
 	1: "7ddc383deb555baa7f8aaca229905effa010dd8b152935e6d4fd804406ea479c",
 	2: "84e09940e68aa7713650a5ec9104ed493e3b70fa6b51664b7d3230d2fab40884",

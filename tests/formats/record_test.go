@@ -45,8 +45,8 @@ func isText(f fact) bool {
 	return f.shape == "" && strings.Contains(f.path, separator+`"`) && strings.Count(f.path, separator) == 1
 }
 
-// compare returns the facts of the source that the record lacks, and a message for each recorded fact
-// that no longer holds. texts has every constant text of the source.
+// compare returns the facts of the source that the record lacks, and a message for each recorded
+// fact that no longer holds. texts has every constant text of the source.
 func compare(recorded, now []fact, texts map[string]bool) (added []fact, broken []string) {
 	isRecorded, byPath, byName := map[string]bool{}, map[string][]fact{}, map[[2]string]fact{}
 	for _, f := range now {

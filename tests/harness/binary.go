@@ -14,8 +14,9 @@ import (
 	"tumbler/fsm"
 )
 
-// These environment variables have the paths of the built program, and of a build without the race detector. `make test` sets them for all packages. If they
-// are not set, Main builds the program and sets them. It sets the second one only if the tests have the race detector.
+// These environment variables have the paths of the built program, and of a build without the race
+// detector. `make test` sets them for all packages. If they are not set, Main builds the program
+// and sets them. It sets the second one only if the tests have the race detector.
 const (
 	binaryEnv            = "TUMBLER_BINARY"
 	binaryWithoutRaceEnv = "TUMBLER_BINARY_WITHOUT_RACE_DETECTOR"
@@ -24,11 +25,12 @@ const (
 // initialBinary is the value of binaryEnv when Main started the tests.
 var initialBinary string
 
-// overlayEnv names a file for `go build -overlay`. `make mutants` uses it to plant a bug in the program.
+// overlayEnv names a file for `go build -overlay`. `make mutants` uses it to plant a bug in the
+// program.
 const overlayEnv = "TUMBLER_OVERLAY"
 
-// Main builds the program, runs the tests of a package, and returns the exit code. The program has the race detector if the tests have it. TestMain must call
-// Main.
+// Main builds the program, runs the tests of a package, and returns the exit code. The program has
+// the race detector if the tests have it. TestMain must call Main.
 func Main(m *testing.M) int {
 	// By default a program with the race detector waits for a second before it ends.
 	if os.Getenv("GORACE") == "" {
@@ -82,8 +84,9 @@ func buildBinary(name, binary string, race bool) error {
 	return os.Setenv(name, binary)
 }
 
-// NextRelease builds the program once more, as a release with this name that supports the next feature level, and returns its path. It uses the settings of the
-// first build, so that only the linker has to run.
+// NextRelease builds the program once more, as a release with this name that supports the next
+// feature level, and returns its path. It uses the settings of the first build, so that only the
+// linker has to run.
 func (c *Cluster) NextRelease(name string) string {
 	c.t.Helper()
 	first, err := buildinfo.ReadFile(c.nodeBinary)
@@ -115,8 +118,9 @@ func (c *Cluster) NextRelease(name string) string {
 // withoutRaceDetector has the names of the running tests that have called WithoutRaceDetector.
 var withoutRaceDetector sync.Map
 
-// WithoutRaceDetector makes the nodes of a long test and of its subtests run without the race detector, which is several times faster. Use it only if another
-// test runs the same code with the race detector.
+// WithoutRaceDetector makes the nodes of a long test and of its subtests run without the race
+// detector, which is several times faster. Use it only if another test runs the same code with the
+// race detector.
 func WithoutRaceDetector(t *testing.T) {
 	withoutRaceDetector.Store(t.Name(), true)
 	t.Cleanup(func() { withoutRaceDetector.Delete(t.Name()) })
@@ -132,7 +136,8 @@ func Program(t *testing.T) string {
 	return os.Getenv(binaryEnv)
 }
 
-// SkipUnderRaceDetector skips a long test if the tests have the race detector. target is the make target that runs the test without the race detector.
+// SkipUnderRaceDetector skips a long test if the tests have the race detector. target is the make
+// target that runs the test without the race detector.
 func SkipUnderRaceDetector(t *testing.T, target string) {
 	t.Helper()
 	if raceDetector {

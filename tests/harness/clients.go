@@ -25,7 +25,8 @@ import (
 	"tumbler/tests/fixtures/stolenfiles"
 )
 
-// Admin returns an operator's client for the nodes with these numbers. Without numbers the client uses all nodes that can answer.
+// Admin returns an operator's client for the nodes with these numbers. Without numbers the client
+// uses all nodes that can answer.
 func (c *Cluster) Admin(numbers ...uint32) *client.Client {
 	c.t.Helper()
 	admin, err := client.New(c.ClientConfig(c.answering(numbers...)...))
@@ -36,7 +37,8 @@ func (c *Cluster) Admin(numbers ...uint32) *client.Client {
 	return admin
 }
 
-// KMS returns a client that uses keys on the nodes with these numbers. Without numbers the client uses all operational nodes that can answer.
+// KMS returns a client that uses keys on the nodes with these numbers. Without numbers the client
+// uses all operational nodes that can answer.
 func (c *Cluster) KMS(numbers ...uint32) *client.KMS {
 	c.t.Helper()
 	nodes := c.Serving()
@@ -72,8 +74,9 @@ func (c *Cluster) Transport() *http.Transport {
 	return transport
 }
 
-// KeyProtectClient returns IBM's Key Protect client, connected to one node. That client gets its tokens through http.DefaultTransport, so KeyProtectClient
-// makes http.DefaultTransport trust the CA of the cluster until the test ends. The test must not be parallel.
+// KeyProtectClient returns IBM's Key Protect client, connected to one node. That client gets its
+// tokens through http.DefaultTransport, so KeyProtectClient makes http.DefaultTransport trust the
+// CA of the cluster until the test ends. The test must not be parallel.
 func (c *Cluster) KeyProtectClient(number uint32) *kp.Client {
 	c.t.Helper()
 	was, transport := http.DefaultTransport, c.Transport()
@@ -89,7 +92,8 @@ func (c *Cluster) KeyProtectClient(number uint32) *kp.Client {
 	return published
 }
 
-// GREP11 returns a caller of a node's GREP11 port, with the cluster's first API key. Its connection ends with the test.
+// GREP11 returns a caller of a node's GREP11 port, with the cluster's first API key. Its connection
+// ends with the test.
 func (c *Cluster) GREP11(number uint32) *moduleclient.Caller {
 	c.t.Helper()
 	made, err := moduleclient.New(moduleclient.Config{
@@ -103,14 +107,16 @@ func (c *Cluster) GREP11(number uint32) *moduleclient.Caller {
 	return made.Anonymous
 }
 
-// Environment returns the environment variables that make the program use the nodes that can answer, and the directory of the administrators' workstation.
+// Environment returns the environment variables that make the program use the nodes that can
+// answer, and the directory of the administrators' workstation.
 func (c *Cluster) Environment() []string {
 	access := c.ClientConfig(c.answering()...)
 	return append(c.Env(), "TUMBLER_ADDRESS="+strings.Join(access.Addresses, ","))
 }
 
-// Binary returns the path of the program with which tests run commands. Unless UseCards was called, it has no race detector, which would make each command
-// three times slower. The tests of package cli run the same commands with the race detector.
+// Binary returns the path of the program with which tests run commands. Unless UseCards was called,
+// it has no race detector, which would make each command three times slower. The tests of package
+// cli run the same commands with the race detector.
 func (c *Cluster) Binary() string {
 	plain := os.Getenv(binaryWithoutRaceEnv)
 	switch {
@@ -125,10 +131,12 @@ func (c *Cluster) Binary() string {
 	}
 }
 
-// UseCards makes commands run the program that supports smart cards. It links C code, which the program without the race detector does not.
+// UseCards makes commands run the program that supports smart cards. It links C code, which the
+// program without the race detector does not.
 func (c *Cluster) UseCards() { c.cards = true }
 
-// Run runs a tumbler command as an administrator, and returns its standard output and standard error together.
+// Run runs a tumbler command as an administrator, and returns its standard output and standard
+// error together.
 func (c *Cluster) Run(args ...string) (string, error) {
 	c.t.Helper()
 	command := exec.CommandContext(c.t.Context(), c.Binary(), args...)
@@ -140,7 +148,8 @@ func (c *Cluster) Run(args ...string) (string, error) {
 	return out.String(), err
 }
 
-// WaitForOutput runs a command again and again until it prints text, whatever its exit code is. Use it for what a node learns from the others only after a while.
+// WaitForOutput runs a command again and again until it prints text, whatever its exit code is. Use
+// it for what a node learns from the others only after a while.
 func (c *Cluster) WaitForOutput(text string, args ...string) {
 	c.t.Helper()
 	c.WaitFor(fmt.Sprintf("tumbler %s to print %q", strings.Join(args, " "), text), func() (bool, string) {
@@ -149,8 +158,8 @@ func (c *Cluster) WaitForOutput(text string, args ...string) {
 	})
 }
 
-// WaitForSuccess runs a command again and again until its exit code is 0. `cluster status` needs that after a restart, because what nodes know about each other
-// can be a second old.
+// WaitForSuccess runs a command again and again until its exit code is 0. `cluster status` needs
+// that after a restart, because what nodes know about each other can be a second old.
 func (c *Cluster) WaitForSuccess(args ...string) {
 	c.t.Helper()
 	c.WaitFor(fmt.Sprintf("tumbler %s to succeed", strings.Join(args, " ")), func() (bool, string) {
@@ -169,8 +178,9 @@ func (c *Cluster) MustRun(args ...string) string {
 	return out
 }
 
-// ProposeFromCompromisedHost proposes a Raft log entry to the leader with the certificate of node `as`, as an attacker on the machine of that node can do. The
-// error says why the cluster rejected the entry.
+// ProposeFromCompromisedHost proposes a Raft log entry to the leader with the certificate of node
+// `as`, as an attacker on the machine of that node can do. The error says why the cluster rejected
+// the entry.
 func (c *Cluster) ProposeFromCompromisedHost(as uint32, data []byte) error {
 	c.t.Helper()
 	host, err := stolenfiles.ReadNode(c.Path(fmt.Sprintf("pki/node-%d", as)), c.Node(as).DataDir())
@@ -200,5 +210,6 @@ func (c *Cluster) ProposeFromCompromisedHost(as uint32, data []byte) error {
 	return err
 }
 
-// commitNoticeSize is the size of the commit notice at the end of each answer of the leader, in bytes.
+// commitNoticeSize is the size of the commit notice at the end of each answer of the leader, in
+// bytes.
 const commitNoticeSize = 24

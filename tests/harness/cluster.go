@@ -1,8 +1,8 @@
-// Package harness starts Tumbler clusters for tests. Each node is a process of the built program. It uses free ports of this machine, TLS, and a temporary
-// directory.
+// Package harness starts Tumbler clusters for tests. Each node is a process of the built program.
+// It uses free ports of this machine, TLS, and a temporary directory.
 //
-// All nodes end with the test. If a test fails, the harness prints the end of each node's log. A test also fails if the race detector of a node finds a data
-// race.
+// All nodes end with the test. If a test fails, the harness prints the end of each node's log. A
+// test also fails if the race detector of a node finds a data race.
 package harness
 
 import (
@@ -46,11 +46,14 @@ func WithProgram(path string) func(*Cluster) {
 	}
 }
 
-// Uninitialized is an option of NewCluster: the crypto units stay in imprint mode and have no master key.
+// Uninitialized is an option of NewCluster: the crypto units stay in imprint mode and have no
+// master key.
 func Uninitialized(c *Cluster) { c.initialize = func() {} }
 
-// NewCluster starts operational and recovery nodes, joins them to one cluster, and installs a master key and two administrators, who must both sign.
-// Operational nodes have the first numbers, from 1. Options change the configuration of the nodes before their first start, or how the cluster is initialized.
+// NewCluster starts operational and recovery nodes, joins them to one cluster, and installs a
+// master key and two administrators, who must both sign. Operational nodes have the first numbers,
+// from 1. Options change the configuration of the nodes before their first start, or how the
+// cluster is initialized.
 func NewCluster(t *testing.T, operational, recovery int, options ...func(*Cluster)) *Cluster {
 	t.Helper()
 	c := newCluster(t)
@@ -80,8 +83,9 @@ func NewCluster(t *testing.T, operational, recovery int, options ...func(*Cluste
 	return c
 }
 
-// NewDrill returns a second cluster on other ports, in which a test restores a backup of c. It has the same instance, CA, workstation and roles of nodes. Its
-// nodes have no data, and are not started.
+// NewDrill returns a second cluster on other ports, in which a test restores a backup of c. It has
+// the same instance, CA, workstation and roles of nodes. Its nodes have no data, and are not
+// started.
 func (c *Cluster) NewDrill(t *testing.T) *Cluster {
 	t.Helper()
 	d := newCluster(t)
@@ -117,15 +121,16 @@ func newCluster(t *testing.T) *Cluster {
 	return c
 }
 
-// defaultTimeouts are the timeouts of clusters without the option Timeouts. The fence timeout is long, so that no crypto unit is fenced only because the
-// machine is busy.
+// defaultTimeouts are the timeouts of clusters without the option Timeouts. The fence timeout is
+// long, so that no crypto unit is fenced only because the machine is busy.
 const defaultTimeouts = "lease: 8s, fence: 15m"
 
 // defaultDisk is the free disk space that a node needs, in MiB.
 const defaultDisk = "min_free_mib: 512, reserve_mib: 64"
 
-// prepareNode adds a node to the cluster, and creates its directory. The Raft timeouts are longer than the defaults of a node, because five nodes with the race
-// detector on two busy cores would lose their leader again and again.
+// prepareNode adds a node to the cluster, and creates its directory. The Raft timeouts are longer
+// than the defaults of a node, because five nodes with the race detector on two busy cores would
+// lose their leader again and again.
 func (c *Cluster) prepareNode(role string, port int) *Node {
 	c.t.Helper()
 	n := &Node{Node: &devcluster.Node{Role: role, Host: "localhost", Port: port}}
@@ -149,8 +154,8 @@ func (c *Cluster) prepareNode(role string, port int) *Node {
 	return n
 }
 
-// Timeouts is an option of NewCluster. A partition gets a new owner if its owner makes no progress for lease. A crypto unit is fenced if it does not confirm
-// the end of a rotation within fence.
+// Timeouts is an option of NewCluster. A partition gets a new owner if its owner makes no progress
+// for lease. A crypto unit is fenced if it does not confirm the end of a rotation within fence.
 func Timeouts(lease, fence time.Duration) func(*Cluster) {
 	return func(c *Cluster) {
 		for _, n := range c.Nodes {
@@ -159,14 +164,16 @@ func Timeouts(lease, fence time.Duration) func(*Cluster) {
 	}
 }
 
-// QuickTakeover is an option of NewCluster that halves the times after which other nodes take over from a dead one. They are too short for the race detector.
+// QuickTakeover is an option of NewCluster that halves the times after which other nodes take over
+// from a dead one. They are too short for the race detector.
 func QuickTakeover(c *Cluster) {
 	for _, n := range c.Nodes {
 		c.configure(n, "heartbeat: 2s, election: 2s, lease: 8s", "heartbeat: 1s, election: 1s, lease: 4s")
 	}
 }
 
-// DefaultElections is an option of NewCluster. The nodes replace a dead leader as soon as those of a release do, and not four times later.
+// DefaultElections is an option of NewCluster. The nodes replace a dead leader as soon as those of
+// a release do, and not four times later.
 func DefaultElections(c *Cluster) {
 	for _, n := range c.Nodes {
 		c.configure(n, "heartbeat: 2s, election: 2s, ", "")
@@ -205,7 +212,8 @@ func (c *Cluster) joinThrough(number, member uint32) {
 	}
 }
 
-// Join makes a node that was started without its Raft log a member of the cluster again, and waits until it serves clients.
+// Join makes a node that was started without its Raft log a member of the cluster again, and waits
+// until it serves clients.
 func (c *Cluster) Join(number uint32) {
 	c.t.Helper()
 	c.waitHealthy("/healthz", c.Node(number))
@@ -213,7 +221,8 @@ func (c *Cluster) Join(number uint32) {
 	c.waitHealthy("/readyz", c.Node(number))
 }
 
-// Sub runs a subtest. If it fails, Sub ends the test, because the next subtests need a healthy cluster.
+// Sub runs a subtest. If it fails, Sub ends the test, because the next subtests need a healthy
+// cluster.
 func (c *Cluster) Sub(name string, test func(t *testing.T)) {
 	c.t.Helper()
 	parent := c.t
@@ -227,7 +236,8 @@ func (c *Cluster) Sub(name string, test func(t *testing.T)) {
 	}
 }
 
-// cleanUp kills all nodes, and checks their logs for data races. If the test failed, it prints the end of each log.
+// cleanUp kills all nodes, and checks their logs for data races. If the test failed, it prints the
+// end of each log.
 func (c *Cluster) cleanUp() {
 	if err := devcluster.Kill(c.Cluster.Nodes...); err != nil {
 		c.t.Error(err)
@@ -302,7 +312,8 @@ func (c *Cluster) RenewCertificate(number uint32) {
 	c.MustRun("pki", "node", "--dir", c.Path("pki"), "--number", fmt.Sprint(number))
 }
 
-// WorkstationDir returns the workstation directory of the administrators and custodians, with their signature keys and key parts.
+// WorkstationDir returns the workstation directory of the administrators and custodians, with their
+// signature keys and key parts.
 func (c *Cluster) WorkstationDir() string { return c.Path("tke") }
 
 func (c *Cluster) writeFile(name, content string) {
@@ -312,7 +323,8 @@ func (c *Cluster) writeFile(name, content string) {
 	}
 }
 
-// answering returns the nodes with these numbers. Without numbers it returns all nodes that can answer a call.
+// answering returns the nodes with these numbers. Without numbers it returns all nodes that can
+// answer a call.
 func (c *Cluster) answering(numbers ...uint32) (nodes []*devcluster.Node) {
 	c.t.Helper()
 	for _, number := range numbers {
@@ -326,10 +338,12 @@ func (c *Cluster) answering(numbers ...uint32) (nodes []*devcluster.Node) {
 	return nodes
 }
 
-// waitTimeout is how long WaitFor waits. It is long because five nodes with the race detector are slow on a busy machine.
+// waitTimeout is how long WaitFor waits. It is long because five nodes with the race detector are
+// slow on a busy machine.
 const waitTimeout = 5 * time.Minute
 
-// WaitFor waits until holds returns true. After waitTimeout it fails the test with the last text that holds returned. what names the condition in that message.
+// WaitFor waits until holds returns true. After waitTimeout it fails the test with the last text
+// that holds returned. what names the condition in that message.
 func (c *Cluster) WaitFor(what string, holds func() (bool, string)) {
 	c.t.Helper()
 	for start := time.Now(); ; {
@@ -341,7 +355,8 @@ func (c *Cluster) WaitFor(what string, holds func() (bool, string)) {
 		if waited > waitTimeout {
 			c.t.Fatalf("waited %v for %s. Last state: %s", waitTimeout, what, seen)
 		}
-		// Many conditions start a command or a TLS connection. The pause grows, so that a long wait leaves the processors to the nodes.
+		// Many conditions start a command or a TLS connection. The pause grows, so that a long wait
+		// leaves the processors to the nodes.
 		time.Sleep(min(max(waited/10, 20*time.Millisecond), 200*time.Millisecond))
 	}
 }

@@ -17,7 +17,8 @@ import (
 // concurrentCalls is how many calls Keys.each makes at the same time.
 const concurrentCalls = 12
 
-// Keys are root keys of a cluster. With each of them the test has wrapped one data key, which it can later unwrap and compare.
+// Keys are root keys of a cluster. With each of them the test has wrapped one data key, which it
+// can later unwrap and compare.
 type Keys struct {
 	cluster *Cluster
 	list    []wrappedKey
@@ -32,7 +33,8 @@ type wrappedKey struct {
 // In returns the same keys in another cluster, which was restored from a backup.
 func (k *Keys) In(c *Cluster) *Keys { return &Keys{c, k.list} }
 
-// MustCreateKeys creates root keys, and wraps a data key with each. It spreads the calls over all operational nodes that can answer.
+// MustCreateKeys creates root keys, and wraps a data key with each. It spreads the calls over all
+// operational nodes that can answer.
 func (c *Cluster) MustCreateKeys(count int) *Keys {
 	c.t.Helper()
 	k := &Keys{cluster: c, list: make([]wrappedKey, count)}
@@ -47,7 +49,8 @@ func (c *Cluster) MustCreateKeys(count int) *Keys {
 	return k
 }
 
-// MustImportKeys imports root keys with `tumbler kms import --bulk`, and wraps a data key with each.
+// MustImportKeys imports root keys with `tumbler kms import --bulk`, and wraps a data key with
+// each.
 func (c *Cluster) MustImportKeys(count int) *Keys {
 	c.t.Helper()
 	k := &Keys{cluster: c, list: make([]wrappedKey, count)}
@@ -110,8 +113,8 @@ func (k *Keys) MustUnwrapAll() {
 	})
 }
 
-// each calls do for every key i. It runs concurrentCalls calls at the same time, on all operational nodes that can answer. It fails the test if a call fails.
-// what names the calls in the message.
+// each calls do for every key i. It runs concurrentCalls calls at the same time, on all operational
+// nodes that can answer. It fails the test if a call fails. what names the calls in the message.
 func (k *Keys) each(what string, do func(keys *client.KMS, i int) error) {
 	k.cluster.t.Helper()
 	var clients []*client.KMS

@@ -15,7 +15,8 @@ func (c *Cluster) Kill(numbers ...uint32) {
 	c.signalAndWait(syscall.SIGKILL, numbers)
 }
 
-// Stop ends nodes with SIGTERM, and waits until they have ended. It fails the test if a node exits with an error, or logs one while it stops.
+// Stop ends nodes with SIGTERM, and waits until they have ended. It fails the test if a node exits
+// with an error, or logs one while it stops.
 func (c *Cluster) Stop(numbers ...uint32) {
 	c.t.Helper()
 	c.signalAndWait(syscall.SIGTERM, numbers)
@@ -79,7 +80,8 @@ func (c *Cluster) StartWithoutWaiting(number uint32) {
 	c.launch(c.Node(number))
 }
 
-// Hangup sends SIGHUP to nodes, which makes them check at once whether their certificates and sealing keys were replaced.
+// Hangup sends SIGHUP to nodes, which makes them check at once whether their certificates and
+// sealing keys were replaced.
 func (c *Cluster) Hangup(numbers ...uint32) {
 	c.t.Helper()
 	for _, number := range numbers {
@@ -119,7 +121,8 @@ func (c *Cluster) BlockAtFailpoint(point string, unit uint32) (release func()) {
 	}
 }
 
-// SetClock sets the clocks of nodes ahead of the real time, or behind it if ahead is negative. Nodes that are not running have this clock when they start.
+// SetClock sets the clocks of nodes ahead of the real time, or behind it if ahead is negative.
+// Nodes that are not running have this clock when they start.
 func (c *Cluster) SetClock(ahead time.Duration, numbers ...uint32) {
 	c.t.Helper()
 	for _, number := range numbers {
@@ -140,7 +143,8 @@ func (c *Cluster) AddNode(role string) uint32 {
 	return n.Number
 }
 
-// ReplaceNode deletes the data of a stopped node, and starts it as a new node with the same number, which is not a member of the cluster yet.
+// ReplaceNode deletes the data of a stopped node, and starts it as a new node with the same number,
+// which is not a member of the cluster yet.
 func (c *Cluster) ReplaceNode(number uint32) {
 	c.t.Helper()
 	c.WipeDisk(number)
@@ -160,7 +164,8 @@ func (c *Cluster) WipeDisk(number uint32) {
 	}
 }
 
-// StartWithUnitOnly deletes the Raft log and the key store of a stopped node, but not the file of its crypto unit. Then it starts the node.
+// StartWithUnitOnly deletes the Raft log and the key store of a stopped node, but not the file of
+// its crypto unit. Then it starts the node.
 func (c *Cluster) StartWithUnitOnly(number uint32) {
 	c.t.Helper()
 	n := c.Node(number)
@@ -176,7 +181,8 @@ func (c *Cluster) StartWithUnitOnly(number uint32) {
 	c.waitHealthy("/healthz", n)
 }
 
-// JoinWithoutWaiting makes a node join the cluster, and does not wait until it serves clients. It cannot serve while its crypto unit is not enrolled.
+// JoinWithoutWaiting makes a node join the cluster, and does not wait until it serves clients. It
+// cannot serve while its crypto unit is not enrolled.
 func (c *Cluster) JoinWithoutWaiting(number uint32) {
 	c.t.Helper()
 	for _, n := range c.Nodes {
@@ -188,7 +194,8 @@ func (c *Cluster) JoinWithoutWaiting(number uint32) {
 	c.t.Fatal("no other node can answer")
 }
 
-// MustExitWithMessage waits until a node has ended by itself. It fails the test unless the end of the log contains reason.
+// MustExitWithMessage waits until a node has ended by itself. It fails the test unless the end of
+// the log contains reason.
 func (c *Cluster) MustExitWithMessage(number uint32, reason string) {
 	c.t.Helper()
 	n := c.Node(number)
@@ -198,7 +205,8 @@ func (c *Cluster) MustExitWithMessage(number uint32, reason string) {
 	}
 }
 
-// ForgetNode removes the node with the highest number from Nodes. The node must have ended, and must not be a member of the cluster.
+// ForgetNode removes the node with the highest number from Nodes. The node must have ended, and
+// must not be a member of the cluster.
 func (c *Cluster) ForgetNode(number uint32) {
 	c.t.Helper()
 	n := c.Node(number)

@@ -19,20 +19,24 @@ import (
 type Node struct {
 	*devcluster.Node
 
-	// The next start of the node adds Env to the environment of the process, and Flags to its command.
+	// The next start of the node adds Env to the environment of the process, and Flags to its
+	// command.
 	Env, Flags []string
 
-	// Program is the path of the program for the next start, if it is not that of the other nodes. See NextRelease.
+	// Program is the path of the program for the next start, if it is not that of the other nodes.
+	// See NextRelease.
 	Program string
 
-	// If PipeLog is set, the process writes its log to a pipe that LogReader reads. This takes effect at the next start.
+	// If PipeLog is set, the process writes its log to a pipe that LogReader reads. This takes
+	// effect at the next start.
 	PipeLog   bool
 	LogReader *LogReader
 
 	paused atomic.Bool // SIGSTOP has suspended the process
 }
 
-// CertificateSerial returns the serial number of the certificate that the node uses now at its API port, or with toNodes at the port for other nodes.
+// CertificateSerial returns the serial number of the certificate that the node uses now at its API
+// port, or with toNodes at the port for other nodes.
 func (n *Node) CertificateSerial(toNodes bool) (string, error) {
 	port := n.Port
 	if toNodes {
@@ -69,7 +73,8 @@ func (c *Cluster) WaitExit(number uint32) int {
 	return c.Node(number).ExitState().ExitCode()
 }
 
-// failpointDir returns the directory for the failpoints of the process. A file in it blocks or kills the process at the failpoint with the same name.
+// failpointDir returns the directory for the failpoints of the process. A file in it blocks or
+// kills the process at the failpoint with the same name.
 func (n *Node) failpointDir() string { return n.Path("points") }
 
 // exitStatus returns text that says how the process has ended, or "" if it has not.
@@ -112,8 +117,8 @@ func (n *Node) dataRace() string {
 	return string(text[at:min(at+limit, len(text))])
 }
 
-// LogReader reads the output of a process through a pipe, as a supervisor does, and writes it to a file. It can pause, so that the pipe gets full, or close the
-// pipe.
+// LogReader reads the output of a process through a pipe, as a supervisor does, and writes it to a
+// file. It can pause, so that the pipe gets full, or close the pipe.
 type LogReader struct {
 	file *os.File
 
@@ -121,7 +126,8 @@ type LogReader struct {
 	closed bool
 }
 
-// NewLogReader returns a LogReader that writes to file. Use it as Stdout and Stderr of exec.Cmd. It does not close the file.
+// NewLogReader returns a LogReader that writes to file. Use it as Stdout and Stderr of exec.Cmd. It
+// does not close the file.
 func NewLogReader(file *os.File) *LogReader { return &LogReader{file: file} }
 
 // Write writes output of the process to the file. Package os/exec calls it.
@@ -134,7 +140,8 @@ func (r *LogReader) Write(text []byte) (int, error) {
 	return r.file.Write(text)
 }
 
-// Pause stops reading until resume is called. Always call resume, because exec.Cmd.Wait waits for the reader.
+// Pause stops reading until resume is called. Always call resume, because exec.Cmd.Wait waits for
+// the reader.
 func (r *LogReader) Pause() (resume func()) {
 	r.mu.Lock()
 	return sync.OnceFunc(r.mu.Unlock)

@@ -9,7 +9,8 @@ import (
 	"syscall"
 )
 
-// PauseAfterGC makes nodes run the garbage collector and then pause until Resume. Only the test builds of the program that tests/leak makes can do that.
+// PauseAfterGC makes nodes run the garbage collector and then pause until Resume. Only the test
+// builds of the program that tests/leak makes can do that.
 func (c *Cluster) PauseAfterGC(numbers ...uint32) {
 	c.t.Helper()
 	for _, number := range numbers {
@@ -33,8 +34,9 @@ func ProcessIsStopped(pid int) bool {
 
 const mebibyte = 1 << 20
 
-// SmallDisk is an option of NewCluster. It mounts a disk of size MiB as the data directory of a node, and configures min_free_mib and reserve_mib. Only root
-// can mount disks: for other users it skips the test.
+// SmallDisk is an option of NewCluster. It mounts a disk of size MiB as the data directory of a
+// node, and configures min_free_mib and reserve_mib. Only root can mount disks: for other users it
+// skips the test.
 func SmallDisk(number uint32, size, minFree, reserve int) func(*Cluster) {
 	return func(c *Cluster) {
 		c.t.Helper()

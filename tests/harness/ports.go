@@ -8,19 +8,24 @@ import (
 	"sync"
 )
 
-// portsPerNode is how many consecutive ports a node gets: for the API, for other nodes, one that is not used, and for health checks.
+// portsPerNode is how many consecutive ports a node gets: for the API, for other nodes, one that is
+// not used, and for health checks.
 const portsPerNode = 4
 
-// Nodes get ports from firstPort to lastPort. The system gives higher ports to outgoing connections, which could take the port of a node while the node is
-// down. A test process reserves portsPerBlock ports at a time. The 200 ports below firstPort belong to the saved clusters of tests/upgrade.
+// Nodes get ports from firstPort to lastPort. The system gives higher ports to outgoing
+// connections, which could take the port of a node while the node is down. A test process reserves
+// portsPerBlock ports at a time. The 200 ports below firstPort belong to the saved clusters of
+// tests/upgrade.
 const (
 	firstPort     = 12_600
 	lastPort      = 32_000
 	portsPerBlock = 200
 )
 
-// portBlock has the ports that this test process has reserved and not used yet: from next to end-1. Other test processes run at the same time. They cannot see
-// that a port belongs to a node that is down, so this process listens at the first port of its block, and other processes then choose another block.
+// portBlock has the ports that this test process has reserved and not used yet: from next to end-1.
+// Other test processes run at the same time. They cannot see that a port belongs to a node that is
+// down, so this process listens at the first port of its block, and other processes then choose
+// another block.
 var portBlock struct {
 	sync.Mutex
 	next, end int
@@ -50,7 +55,8 @@ func claimPorts(count int) (int, error) {
 	return 0, errors.New("found no free ports for nodes at 127.0.0.1")
 }
 
-// freePorts returns an API port for each node. The portsPerNode-1 ports after each API port are free too.
+// freePorts returns an API port for each node. The portsPerNode-1 ports after each API port are
+// free too.
 func freePorts(nodes int) (ports []int, err error) {
 	for range nodes {
 		port, err := claimPorts(portsPerNode)
@@ -62,7 +68,8 @@ func freePorts(nodes int) (ports []int, err error) {
 	return ports, nil
 }
 
-// FreeBasePort returns a free value for the flag --base-port of `tumbler dev up`. Node N uses the ports from base + 10 N on.
+// FreeBasePort returns a free value for the flag --base-port of `tumbler dev up`. Node N uses the
+// ports from base + 10 N on.
 func FreeBasePort(nodes int) (int, error) {
 	first, err := claimPorts(10 * nodes)
 	return first - 10, err

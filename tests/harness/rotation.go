@@ -24,8 +24,8 @@ func (c *Cluster) Rotation() (status client.RotationStatus) {
 	return status
 }
 
-// StartRotation signs and submits an order for a rotation, and returns when the cluster has accepted the order. Afterwards WaitRotationState and WaitRotation
-// watch this rotation.
+// StartRotation signs and submits an order for a rotation, and returns when the cluster has
+// accepted the order. Afterwards WaitRotationState and WaitRotation watch this rotation.
 func (c *Cluster) StartRotation(flags ...string) {
 	c.t.Helper()
 	out := c.MustRun(append([]string{"tke", "auto-mk-rotate", "--detach", "--output", "json"}, flags...)...)
@@ -38,8 +38,8 @@ func (c *Cluster) StartRotation(flags ...string) {
 	c.orderDigest = accepted.Digest
 }
 
-// WaitRotationState waits until the rotation is in one of the states, and returns its status. It fails the test if the rotation is blocked, or ends in another
-// state.
+// WaitRotationState waits until the rotation is in one of the states, and returns its status. It
+// fails the test if the rotation is blocked, or ends in another state.
 func (c *Cluster) WaitRotationState(states ...string) (status client.RotationStatus) {
 	c.t.Helper()
 	return c.pollRotation(c.Admin(), fmt.Sprintf("the rotation to be %v", states), func(s client.RotationStatus) bool {
@@ -55,7 +55,8 @@ func (c *Cluster) WaitRotationState(states ...string) (status client.RotationSta
 	})
 }
 
-// WaitRotation waits until holds returns true for the status of the rotation. It reads the status from one node, each time that it changes.
+// WaitRotation waits until holds returns true for the status of the rotation. It reads the status
+// from one node, each time that it changes.
 func (c *Cluster) WaitRotation(node uint32, what string, holds func(client.RotationStatus) bool) client.RotationStatus {
 	c.t.Helper()
 	return c.pollRotation(c.Admin(node), what, holds)
@@ -115,8 +116,8 @@ func (c *Cluster) MustHaveEqualDigests() {
 	}
 }
 
-// MustHaveMasterKey fails the test unless every crypto unit has the master key with this verification pattern in its current register, and an empty new
-// register.
+// MustHaveMasterKey fails the test unless every crypto unit has the master key with this
+// verification pattern in its current register, and an empty new register.
 func (c *Cluster) MustHaveMasterKey(pattern string) {
 	c.t.Helper()
 	units, err := c.Admin().Units(c.t.Context())
@@ -133,15 +134,17 @@ func (c *Cluster) MustHaveMasterKey(pattern string) {
 	}
 }
 
-// MustCancelRotation cancels the rotation with the signature of one administrator, and waits until the rotation is cancelled.
+// MustCancelRotation cancels the rotation with the signature of one administrator, and waits until
+// the rotation is cancelled.
 func (c *Cluster) MustCancelRotation() {
 	c.t.Helper()
 	c.MustRun("tke", "rotation", "cancel", "--keynum", "1", "--yes")
 	c.WaitRotationState(client.StateCancelled)
 }
 
-// MustCompleteRotation waits until all keys are rewrapped, approves the activation, and waits until the rotation is complete. Then it checks the master key of
-// every crypto unit, the receipt, the state of all nodes, and every key.
+// MustCompleteRotation waits until all keys are rewrapped, approves the activation, and waits until
+// the rotation is complete. Then it checks the master key of every crypto unit, the receipt, the
+// state of all nodes, and every key.
 func (c *Cluster) MustCompleteRotation(keys *Keys) {
 	c.t.Helper()
 	c.WaitRotationState(client.StateRewrapped)
@@ -156,8 +159,8 @@ func (c *Cluster) MustCompleteRotation(keys *Keys) {
 	c.MustHaveEqualDigests()
 }
 
-// MustVerifyReceipt verifies the receipt of the last order like an auditor, who has only the receipt and the list of administrators. It returns the output of
-// the command that verifies.
+// MustVerifyReceipt verifies the receipt of the last order like an auditor, who has only the
+// receipt and the list of administrators. It returns the output of the command that verifies.
 func (c *Cluster) MustVerifyReceipt() string {
 	c.t.Helper()
 	dir := c.t.TempDir()
@@ -207,7 +210,8 @@ func (c *Cluster) parseKeyNum(out string) string {
 	return fmt.Sprint(made.KeyNum)
 }
 
-// MustLoadParts loads key parts for the open order. If no order is open, the command creates one. Afterwards WaitRotationState watches this order.
+// MustLoadParts loads key parts for the open order. If no order is open, the command creates one.
+// Afterwards WaitRotationState watches this order.
 func (c *Cluster) MustLoadParts(keyNums []string, flags ...string) {
 	c.t.Helper()
 	out := c.MustRun(append([]string{"tke", "cryptounit-mk-load", "--mk", strings.Join(keyNums, " "), "--yes", "--output", "json"}, flags...)...)
@@ -244,10 +248,12 @@ func Passwords(sigKeys, keyParts string) func(*Cluster) {
 	return func(c *Cluster) { c.sigKeyPassword, c.keyPartPassword = sigKeys, keyParts }
 }
 
-// defaultPasswords are the passwords of clusters without the option Passwords. Saved clusters of tests/upgrade have them too, so do not change them.
+// defaultPasswords are the passwords of clusters without the option Passwords. Saved clusters of
+// tests/upgrade have them too, so do not change them.
 var defaultPasswords = Passwords("a test needs no secret 7", "a test needs no secret 8")
 
-// Administrators is an option of NewCluster that installs administrators with these names instead of Alice and Bob. Two of them must sign.
+// Administrators is an option of NewCluster that installs administrators with these names instead
+// of Alice and Bob. Two of them must sign.
 func Administrators(names ...string) func(*Cluster) {
 	return func(c *Cluster) { c.initialize = func() { c.AutoInit(names...) } }
 }
@@ -262,7 +268,8 @@ func (c *Cluster) AutoInit(names ...string) {
 	c.MustRun(args...)
 }
 
-// MustInstallAdministrators installs administrators with new signature keys. Two of them must sign. It does not create a master key.
+// MustInstallAdministrators installs administrators with new signature keys. Two of them must sign.
+// It does not create a master key.
 func (c *Cluster) MustInstallAdministrators(names ...string) {
 	c.t.Helper()
 	for n, name := range names {

@@ -17,7 +17,8 @@ import (
 	"tumbler/cli/devcluster"
 )
 
-// savedCluster is the content of savedClusterFile, which describes the cluster in an archive of SaveData.
+// savedCluster is the content of savedClusterFile, which describes the cluster in an archive of
+// SaveData.
 type savedCluster struct {
 	Instance string      `json:"instance"`
 	APIKey   string      `json:"api_key"`
@@ -39,8 +40,8 @@ type savedKey struct {
 
 const savedClusterFile = "kept.json"
 
-// SaveData writes the directories of a stopped cluster to a new archive, together with the wrapped data keys by which OpenSavedData's caller can check the root
-// keys.
+// SaveData writes the directories of a stopped cluster to a new archive, together with the wrapped
+// data keys by which OpenSavedData's caller can check the root keys.
 func (c *Cluster) SaveData(keys *Keys, path string) {
 	c.t.Helper()
 	k := savedCluster{Instance: c.Instance, APIKey: c.APIKey, Order: c.orderDigest}
@@ -182,8 +183,9 @@ func AdoptDevCluster(t *testing.T, basePort int, fill func(dir string)) *Cluster
 	return c
 }
 
-// OpenSavedData starts the nodes in an archive of SaveData, which an older release may have written, and waits until they serve clients. The nodes get new
-// certificates, and keep their ports.
+// OpenSavedData starts the nodes in an archive of SaveData, which an older release may have
+// written, and waits until they serve clients. The nodes get new certificates, and keep their
+// ports.
 func OpenSavedData(t *testing.T, path string) (*Cluster, *Keys) {
 	t.Helper()
 	reservePort(t, firstSavedPort)

@@ -22,8 +22,8 @@ import (
 	"tumbler/tests/fixtures/stolenfiles"
 )
 
-// StateOnDisk returns the replicated state of a stopped node. It copies the key store, and applies to the copy the log entries that the store lacks, like a
-// start of the node does.
+// StateOnDisk returns the replicated state of a stopped node. It copies the key store, and applies
+// to the copy the log entries that the store lacks, like a start of the node does.
 func (c *Cluster) StateOnDisk(number uint32) *fsm.View {
 	c.t.Helper()
 	n := c.Node(number)
@@ -129,11 +129,12 @@ func SummarizeBlobs(view *fsm.View, epoch uint64) (BlobSummary, error) {
 	return b, err
 }
 
-// BlobSummaries has a summary of the current epoch's blobs on the disk of each node, by the number of the node.
+// BlobSummaries has a summary of the current epoch's blobs on the disk of each node, by the number
+// of the node.
 type BlobSummaries map[uint32]BlobSummary
 
-// ReadBlobsFromDisks stops all nodes, reads all blobs from their disks, and starts the nodes again. It fails the test if a disk has blobs of an epoch that is
-// not current.
+// ReadBlobsFromDisks stops all nodes, reads all blobs from their disks, and starts the nodes again.
+// It fails the test if a disk has blobs of an epoch that is not current.
 func (c *Cluster) ReadBlobsFromDisks() BlobSummaries {
 	c.t.Helper()
 	c.WaitFor("the replacement of Tumbler's own keys, which adds a blob", func() (bool, string) {
@@ -161,7 +162,8 @@ func (c *Cluster) ReadBlobsFromDisks() BlobSummaries {
 	return disks
 }
 
-// Tamper changes a record in the key store of a stopped node, as an attacker with access to the disk can do.
+// Tamper changes a record in the key store of a stopped node, as an attacker with access to the
+// disk can do.
 func (c *Cluster) Tamper(number uint32, key, value []byte) {
 	c.t.Helper()
 	if c.Node(number).Running() {
@@ -172,10 +174,12 @@ func (c *Cluster) Tamper(number uint32, key, value []byte) {
 	}
 }
 
-// DamageKey changes one byte of a key's current version on every disk, so that no crypto unit can decrypt it. It stops all nodes for that.
+// DamageKey changes one byte of a key's current version on every disk, so that no crypto unit can
+// decrypt it. It stops all nodes for that.
 func (c *Cluster) DamageKey(id string) {
 	c.t.Helper()
-	// A backup makes the node write its state to disk. Otherwise it would replay its log at the next start, and undo the damage.
+	// A backup makes the node write its state to disk. Otherwise it would replay its log at the
+	// next start, and undo the damage.
 	for _, number := range c.All() {
 		c.MustRun("cluster", "backup", "save", filepath.Join(c.t.TempDir(), "backup"), "--address", c.Node(number).Address())
 	}

@@ -9,14 +9,16 @@ import (
 	"testing"
 )
 
-// podmanScript runs podman with images, containers and volumes in a directory of its own. Its runtime crun needs version 2 of control groups alone, so on
-// other machines the script hides version 1.
+// podmanScript runs podman with images, containers and volumes in a directory of its own. Its
+// runtime crun needs version 2 of control groups alone, so on other machines the script hides
+// version 1.
 const podmanScript = `#!/bin/sh
 exec unshare --mount sh -ec '[ -e /sys/fs/cgroup/cgroup.controllers ] || mount -t cgroup2 cgroup2 /sys/fs/cgroup; exec podman "$@"' podman \
   --root %[1]s/root --runroot %[1]s/run --tmpdir %[1]s/tmp --storage-driver vfs --cgroup-manager cgroupfs --events-backend none "$@"
 `
 
-// TestImage sets up a node in a container as docs/operate/packages.md says, and replaces the container.
+// TestImage sets up a node in a container as docs/operate/packages.md says, and replaces the
+// container.
 func TestImage(t *testing.T) {
 	skipWithoutPackage(t)
 	t.Parallel()

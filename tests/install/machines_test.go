@@ -1,5 +1,6 @@
-// Package install_test installs Tumbler as an operator does: the Debian package on bare machines with systemd (scripts/machines.sh), and the container image
-// with podman. `make test-package` runs those tests, as root. `make test-install` runs those that install from a clone.
+// Package install_test installs Tumbler as an operator does: the Debian package on bare machines
+// with systemd (scripts/machines.sh), and the container image with podman. `make test-package` runs
+// those tests, as root. `make test-install` runs those that install from a clone.
 package install_test
 
 import (
@@ -31,7 +32,8 @@ func skipWithoutPackage(t *testing.T) {
 	}
 }
 
-// try runs a program, and returns all that it has printed. It also works in a function of t.Cleanup.
+// try runs a program, and returns all that it has printed. It also works in a function of
+// t.Cleanup.
 func try(args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
 	defer cancel()
@@ -51,7 +53,8 @@ func must(t *testing.T, args ...string) string {
 	return out
 }
 
-// find returns the text in out that matches the last group of a regular expression, or all of it. It ends the test if there is none.
+// find returns the text in out that matches the last group of a regular expression, or all of it.
+// It ends the test if there is none.
 func find(t *testing.T, out, pattern string) string {
 	t.Helper()
 	found := regexp.MustCompile("(?m)" + pattern).FindStringSubmatch(out)
@@ -61,7 +64,8 @@ func find(t *testing.T, out, pattern string) string {
 	return found[len(found)-1]
 }
 
-// waitFor runs a program again and again, until it succeeds and its output matches a regular expression.
+// waitFor runs a program again and again, until it succeeds and its output matches a regular
+// expression.
 func waitFor(t *testing.T, pattern string, args ...string) {
 	t.Helper()
 	deadline := time.After(waitTimeout)
@@ -86,7 +90,8 @@ func machines(command string, args ...string) []string {
 // machine is the host name of a machine.
 type machine string
 
-// bash returns the arguments that run a script on the machine. The script fails with its first command that fails.
+// bash returns the arguments that run a script on the machine. The script fails with its first
+// command that fails.
 func (m machine) bash(script string) []string {
 	return machines("run", string(m), "set -eo pipefail; "+script)
 }
@@ -123,7 +128,8 @@ func (m machine) waitReady(t *testing.T) {
 	m.waitForService(t, "StatusText", "ready")
 }
 
-// startMachines starts bare machines, which are deleted at the end of the test. If the test has failed, it first shows the logs of their nodes.
+// startMachines starts bare machines, which are deleted at the end of the test. If the test has
+// failed, it first shows the logs of their nodes.
 func startMachines(t *testing.T, all ...machine) {
 	var hosts []string
 	for _, m := range all {

@@ -22,7 +22,8 @@ const (
 	nodeFiles = "find /etc/tumbler /var/lib/tumbler /var/backups/tumbler -type f -exec cksum {} + | sort"
 )
 
-// TestPackageOnBareDebian follows one cluster from the installation to the removal of the package. Each step needs those before it.
+// TestPackageOnBareDebian follows one cluster from the installation to the removal of the package.
+// Each step needs those before it.
 func TestPackageOnBareDebian(t *testing.T) {
 	skipWithoutPackage(t)
 	t.Parallel()
@@ -67,7 +68,8 @@ func install(t *testing.T) {
 	}
 }
 
-// install installs a package that was built beside the package tumbler, and returns what apt prints.
+// install installs a package that was built beside the package tumbler, and returns what apt
+// prints.
 func (m machine) install(t *testing.T, name string) string {
 	t.Helper()
 	must(t, machines("copy", strings.Replace(*deb, "/tumbler_", "/"+name+"_", 1), string(m)+":")...)
@@ -93,7 +95,8 @@ func rotate(t *testing.T) {
 	workstation.expect(t, unwrap, "^a secret$")
 }
 
-// checkSandbox asks the kernel about the running process, because systemd skips some settings in silence if it cannot apply them.
+// checkSandbox asks the kernel about the running process, because systemd skips some settings in
+// silence if it cannot apply them.
 func checkSandbox(t *testing.T) {
 	pid := node3.service(t, "MainPID")
 	status := node3.run(t, "cat /proc/"+pid+"/status")
@@ -109,7 +112,8 @@ func checkSandbox(t *testing.T) {
 	}
 	node3.expect(t, "cat /proc/"+pid+"/limits", `^Max open files +1638[34] +16384 `, `^Max locked memory +8388608 `, `^Max core file size +0 +0 `)
 
-	// The node's user owns the sealing key, so only the sandbox can keep it from changing that file.
+	// The node's user owns the sealing key, so only the sandbox can keep it from changing that
+	// file.
 	asNode := "nsenter --target " + pid + " --mount runuser -u tumbler -- "
 	node3.expect(t, "! "+asNode+"touch /etc/tumbler/sealing.key", "Read-only file system")
 	node3.run(t, "touch /home/private /tmp/private; "+asNode+"test ! -e /home/private -a ! -e /tmp/private")
@@ -202,7 +206,8 @@ func rotateWithCards(t *testing.T) {
 	workstation.expect(t, "apt remove --yes tumbler-cards; tumbler version --output json", `"pkcs11": false`)
 }
 
-// useKeystore follows docs/operate/packages.md on node 1, which is the only operational node that is left.
+// useKeystore follows docs/operate/packages.md on node 1, which is the only operational node that
+// is left.
 func useKeystore(t *testing.T) {
 	find(t, node1.install(t, "tumbler-cards"), "Restarting the Tumbler node")
 	node1.run(t, "runuser -u tumbler -g tumbler -G softhsm -- softhsm2-util --init-token --free --label shop --so-pin 12345678 --pin 739214")

@@ -78,8 +78,8 @@ func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 	u.expect(`echo "faults: [$(zcat prefix/share/man/man1/* | groff -k -man -Tutf8 -ww -z 2>&1)]"`, `^faults: \[\]$`)
 }
 
-// TestAnotherModuleImportsTheClient follows docs/use/go-package.md. Git reads the URL of that page as
-// this repository, and may use no network.
+// TestAnotherModuleImportsTheClient follows docs/use/go-package.md. Git reads the URL of that page
+// as this repository, and may use no network.
 func TestAnotherModuleImportsTheClient(t *testing.T) {
 	u := newUser(t)
 	page, err := os.ReadFile(filepath.Join(root, "docs/use/go-package.md"))

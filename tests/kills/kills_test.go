@@ -1,6 +1,7 @@
-// Package kills_test kills nodes of a cluster in every state of a rotation. Afterwards the rotation must still complete, or the administrators must be able to
-// cancel it. A cancelled rotation must leave every blob unchanged, and no key may be lost. Run the tests with `make test-kills`. `make test-system` makes only a few
-// of the kills.
+// Package kills_test kills nodes of a cluster in every state of a rotation. Afterwards the rotation
+// must still complete, or the administrators must be able to cancel it. A cancelled rotation must
+// leave every blob unchanged, and no key may be lost. Run the tests with `make test-kills`.
+// `make test-system` makes only a few of the kills.
 package kills_test
 
 import (
@@ -41,8 +42,9 @@ const (
 	cancelled = "cancelled"
 )
 
-// state is a state of a rotation in which the test kills nodes. The rotation stays in this state because some crypto units wait at a failpoint. In the state
-// without a failpoint, the rotation waits for an approval.
+// state is a state of a rotation in which the test kills nodes. The rotation stays in this state
+// because some crypto units wait at a failpoint. In the state without a failpoint, the rotation
+// waits for an approval.
 type state struct {
 	name      string
 	failpoint string
@@ -68,8 +70,8 @@ var states = []state{
 	{client.StateCancelling, client.StateCancelling, secondUnit, lateRoles, nil},
 }
 
-// TestKills kills each role in each state of a rotation, and prints a line for each kill. It compares the blobs on all disks before and after the cancelled
-// rotations of each state.
+// TestKills kills each role in each state of a rotation, and prints a line for each kill. It
+// compares the blobs on all disks before and after the cancelled rotations of each state.
 func TestKills(t *testing.T) {
 	harness.WithoutRaceDetector(t) // TestThrottledRotation, TestUnitsComeAndGo and TestHeldRotation kill nodes with the race detector
 	c := harness.NewCluster(t, 3, 2)
@@ -109,7 +111,8 @@ type killTest struct {
 	keys    *harness.Keys
 }
 
-// kill starts a rotation, kills the nodes with a role in state s, and starts them again. Then it completes or cancels the rotation, depending on end.
+// kill starts a rotation, kills the nodes with a role in state s, and starts them again. Then it
+// completes or cancels the rotation, depending on end.
 func (k *killTest) kill(t *testing.T, role string, s state, end string) {
 	last := k.cluster.Rotation()
 	pattern := last.PatternAfter
@@ -173,7 +176,8 @@ func (k *killTest) waitForState(name string, nodes ...uint32) {
 	}
 }
 
-// find returns the numbers of the nodes that have a role now. For the roles owner and verifier it waits until the first partition has one.
+// find returns the numbers of the nodes that have a role now. For the roles owner and verifier it
+// waits until the first partition has one.
 func (k *killTest) find(t *testing.T, role string, s client.RotationStatus) []uint32 {
 	switch role {
 	case leader:
@@ -201,8 +205,8 @@ func (k *killTest) find(t *testing.T, role string, s client.RotationStatus) []ui
 	return []uint32{unit}
 }
 
-// TestKillsInCeremonies kills nodes while a rotation waits for custodians. Then the custodians must be able to continue, without loading again the key parts
-// that crypto units have already received.
+// TestKillsInCeremonies kills nodes while a rotation waits for custodians. Then the custodians must
+// be able to continue, without loading again the key parts that crypto units have already received.
 func TestKillsInCeremonies(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 3, 1)

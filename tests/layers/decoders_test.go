@@ -14,7 +14,8 @@ import (
 var decodingCalls = regexp.MustCompile(`\.(Unmarshal|NewDecoder|DecodeString|AppendDecode|ParseForm|ParseCertificate|ParsePKCS8PrivateKey)$|` +
 	`^(pem|binary|hex)\.Decode$|^(tar|sstable)\.NewReader$|^binary\.BigEndian\.Uint(16|32|64)$`)
 
-// decoders returns the functions of the program that make decodingCalls, with their package: `cluster decodeHello`, `cluster header.decode`.
+// decoders returns the functions of the program that make decodingCalls, with their package:
+// `cluster decodeHello`, `cluster header.decode`.
 func decoders(all []sourceFile) (found []string) {
 	for _, f := range all {
 		for _, declaration := range f.syntax.Decls {
@@ -34,7 +35,8 @@ func decoders(all []sourceFile) (found []string) {
 	return slices.Compact(found)
 }
 
-// dottedName returns the source text of an expression such as a.b.c. Of a longer expression it returns only the names after the last part that is no name.
+// dottedName returns the source text of an expression such as a.b.c. Of a longer expression it
+// returns only the names after the last part that is no name.
 func dottedName(e ast.Expr) string {
 	switch x := e.(type) {
 	case *ast.Ident:
@@ -60,8 +62,8 @@ func nameOf(f *ast.FuncDecl) string {
 	return dottedName(receiver) + "." + f.Name.Name
 }
 
-// TestEveryDecoderIsFuzzed compares the decoders of the program with testdata/decoders.txt. For each decoder that file names the fuzz tests, or says why the
-// decoder needs none.
+// TestEveryDecoderIsFuzzed compares the decoders of the program with testdata/decoders.txt. For
+// each decoder that file names the fuzz tests, or says why the decoder needs none.
 func TestEveryDecoderIsFuzzed(t *testing.T) {
 	text, err := os.ReadFile("testdata/decoders.txt")
 	if err != nil {
@@ -76,7 +78,8 @@ func TestEveryDecoderIsFuzzed(t *testing.T) {
 	}
 }
 
-// TestDecodersWithoutAFuzzTestAreFound checks that decoders and wrongDecoders find one mistake of each kind.
+// TestDecodersWithoutAFuzzTestAreFound checks that decoders and wrongDecoders find one mistake of
+// each kind.
 func TestDecodersWithoutAFuzzTestAreFound(t *testing.T) {
 	found := decoders([]sourceFile{parse(t, "low/low.go", `package low
 func A() { json.Unmarshal(nil, nil) }
@@ -99,8 +102,9 @@ func D() { json.Marshal(nil); x.Decode(); binary.BigEndian.PutUint32(nil, 0) }`)
 	}
 }
 
-// wrongDecoders compares decoders with the text of decoders.txt, and returns a message for each mistake. Each line of the text is `decoder | fuzz tests`, or
-// `decoder | - reason` if the decoder needs no fuzz test.
+// wrongDecoders compares decoders with the text of decoders.txt, and returns a message for each
+// mistake. Each line of the text is `decoder | fuzz tests`, or `decoder | - reason` if the decoder
+// needs no fuzz test.
 func wrongDecoders(decoders []string, text string) (wrong []string) {
 	list := map[string]string{}
 	for line := range strings.Lines(text) {

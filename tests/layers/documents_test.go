@@ -16,10 +16,12 @@ import (
 	"unicode"
 )
 
-// maxDocument is the largest allowed size of a Markdown file, in bytes. Split a larger file by topic.
+// maxDocument is the largest allowed size of a Markdown file, in bytes. Split a larger file by
+// topic.
 const maxDocument = 30_000
 
-// TestDocumentsNameWhatExists checks the size and the links of every Markdown file, and the files, make targets and functions that it names.
+// TestDocumentsNameWhatExists checks the size and the links of every Markdown file, and the files,
+// make targets and functions that it names.
 func TestDocumentsNameWhatExists(t *testing.T) {
 	names, functions := declarations(t), 0
 	for _, file := range files(t, ".md") {
@@ -64,7 +66,8 @@ func TestSourcesNameExistingPages(t *testing.T) {
 	}
 }
 
-// TestQuotedMessagesExist checks that the source code contains each message that docs/operate/troubleshooting.md quotes.
+// TestQuotedMessagesExist checks that the source code contains each message that
+// docs/operate/troubleshooting.md quotes.
 func TestQuotedMessagesExist(t *testing.T) {
 	var code []byte
 	for _, file := range append(files(t, ".go"), "pkcs11/front/front.c") {
@@ -100,7 +103,8 @@ func TestWrongNamesInDocumentsAreFound(t *testing.T) {
 	}
 }
 
-// TestEveryModelStepIsExplained compares the steps of the Promela model with the table in its README.
+// TestEveryModelStepIsExplained compares the steps of the Promela model with the table in its
+// README.
 func TestEveryModelStepIsExplained(t *testing.T) {
 	readme, err := os.ReadFile(filepath.Join(root, "tests/model/README.md"))
 	if err != nil {
@@ -169,13 +173,14 @@ var (
 	quote      = regexp.MustCompile(`(?m)^> (.+)$`)
 	codeSpan   = regexp.MustCompile("`([^`\n]+)`")
 	function   = regexp.MustCompile(`^([a-z/]+)\.((?:[A-Za-z]+\.)?[A-Za-z]+)$`)
-	// Documents for users: names like a.b in them are configuration keys and loggers, not functions.
+	// Documents for users: names like a.b in them are configuration keys and loggers, not
+	// functions.
 	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(operate|administer|reference/(access|performance|ports)|design/(security|testing)|use/api-v2))`)
 	source   = regexp.MustCompile(`^[\w/.-]+/[\w.-]+\.(?:go|md|mk|txt|pml|sh)$`)
 )
 
-// checkDocument returns a message for each file, heading, make target and function that a document names but that does not exist. It also returns how many
-// functions the document names.
+// checkDocument returns a message for each file, heading, make target and function that a document
+// names but that does not exist. It also returns how many functions the document names.
 func checkDocument(file, text string, names map[string]bool) (wrong []string, functions int) {
 	exists := func(path string) bool {
 		_, err := os.Stat(filepath.Join(root, path))
@@ -235,7 +240,9 @@ func anchor(heading string) string {
 	}, strings.TrimLeft(heading, "# "))
 }
 
-// declarations returns the names of all packages, and of their top-level declarations and methods: `fsm`, `fsm.Store`, `fsm.Store.View`. It adds the constants whose values look like such a name, as the action `keys.wrap` does.
+// declarations returns the names of all packages, and of their top-level declarations and methods:
+// `fsm`, `fsm.Store`, `fsm.Store.View`. It adds the constants whose values look like such a name,
+// as the action `keys.wrap` does.
 func declarations(t *testing.T) map[string]bool {
 	t.Helper()
 	names := map[string]bool{}

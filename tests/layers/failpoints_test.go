@@ -16,8 +16,9 @@ var update = flag.Bool("update", false, "write the list of failpoints")
 // failpointsFile is the list of failpoints that tests/chaos uses.
 const failpointsFile = "../chaos/points.txt"
 
-// durableCalls are the calls that write to disk or commit a log entry. A name without a receiver matches any receiver. The list has no calls that remove files,
-// because a node removes files that a crash left behind at its next start.
+// durableCalls are the calls that write to disk or commit a log entry. A name without a receiver
+// matches any receiver. The list has no calls that remove files, because a node removes files that
+// a crash left behind at its next start.
 var durableCalls = []string{
 	"os.Rename", "files.Rename", "os.Link", "files.Link", "os.WriteFile", "vfs.Copy", "vfs.LinkOrCopy", "Sync", "SyncDir", "durable.Create", "durable.Replace", "durable.Finish", // files
 	"Bolt.StoreLog", "Bolt.StoreLogs", "Bolt.DeleteRange", "Bolt.Set", "Bolt.SetUint64", "stable.Set", "stable.SetUint64", // Raft's log
@@ -27,7 +28,8 @@ var durableCalls = []string{
 // storeCalls are further durable calls, in package fsm only.
 var storeCalls = []string{"Commit", "Flush", "Ingest", "Checkpoint"}
 
-// failpointFinder is an ast.Visitor that collects the names of failpoints, and the durable calls outside failpoint.Step.
+// failpointFinder is an ast.Visitor that collects the names of failpoints, and the durable calls
+// outside failpoint.Step.
 type failpointFinder struct {
 	sourceFile
 	names, missing *[]string
@@ -64,7 +66,8 @@ func unquote(literal *ast.BasicLit) string {
 	return text
 }
 
-// failpoints returns the sorted names of all failpoints, and the durable calls outside failpoint.Step.
+// failpoints returns the sorted names of all failpoints, and the durable calls outside
+// failpoint.Step.
 func failpoints(all []sourceFile) (names, missing []string) {
 	for _, f := range all {
 		if f.isProduct() && slices.Contains([]string{"audit", "backup/schedule", "cryptounit", "fsm", "cluster", "cluster/storage", "rewrap", "reconcile", "node"}, f.pkg) {
@@ -75,8 +78,9 @@ func failpoints(all []sourceFile) (names, missing []string) {
 	return names, missing
 }
 
-// TestEveryDurableStepHasFailpoints checks that every durable call has a failpoint before and after it, at which tests can kill the process. It also checks
-// that the list of failpoints is up to date.
+// TestEveryDurableStepHasFailpoints checks that every durable call has a failpoint before and after
+// it, at which tests can kill the process. It also checks that the list of failpoints is up to
+// date.
 func TestEveryDurableStepHasFailpoints(t *testing.T) {
 	names, missing := failpoints(sources(t))
 	for _, step := range missing {

@@ -1,5 +1,7 @@
-// Package layers_test checks rules about the source code and the documents: packages import only those that testdata/map.txt allows, decoders have fuzz tests,
-// durable steps have failpoints, and documents name only files and functions that exist. `go test ./tests/layers -update` writes the list of failpoints.
+// Package layers_test checks rules about the source code and the documents: packages import only
+// those that testdata/map.txt allows, decoders have fuzz tests, durable steps have failpoints, and
+// documents name only files and functions that exist. `go test ./tests/layers -update` writes the
+// list of failpoints.
 package layers_test
 
 import (
@@ -20,7 +22,8 @@ import (
 
 const root = "../.."
 
-// sourceFile is a Go file. Its name is relative to the root of the module, such as `cluster/log.go`.
+// sourceFile is a Go file. Its name is relative to the root of the module, such as
+// `cluster/log.go`.
 type sourceFile struct {
 	name, pkg string // pkg is the directory of the file
 	syntax    *ast.File
@@ -37,7 +40,8 @@ func (f sourceFile) line(n ast.Node) string {
 	return f.name + ":" + strconv.Itoa(f.positions.Position(n.Pos()).Line)
 }
 
-// imports returns the packages that the file imports. Packages of this module start with a dot, such as `./fsm`.
+// imports returns the packages that the file imports. Packages of this module start with a dot,
+// such as `./fsm`.
 func (f sourceFile) imports() (paths []string) {
 	for _, spec := range f.syntax.Imports {
 		imported, _ := strconv.Unquote(spec.Path.Value) // the parser has checked it
@@ -76,7 +80,8 @@ func sources(t *testing.T) []sourceFile {
 	return allSources
 }
 
-// files returns the names of all files of the module with a suffix. It skips hidden directories, bin and node_modules.
+// files returns the names of all files of the module with a suffix. It skips hidden directories,
+// bin and node_modules.
 func files(t *testing.T, suffix string) (names []string) {
 	t.Helper()
 	err := fs.WalkDir(os.DirFS(root), ".", func(name string, entry fs.DirEntry, err error) error {
@@ -96,11 +101,12 @@ func files(t *testing.T, suffix string) (names []string) {
 	return names
 }
 
-// rule lists what a package may import: packages of this module, and path prefixes of other modules ("any" allows all). Test files may also import what tests
-// lists, which has both kinds.
+// rule lists what a package may import: packages of this module, and path prefixes of other modules
+// ("any" allows all). Test files may also import what tests lists, which has both kinds.
 type rule struct{ ours, others, tests []string }
 
-// readMap reads the rule of each package from testdata/map.txt. Each line is `package | ours | others | tests`.
+// readMap reads the rule of each package from testdata/map.txt. Each line is
+// `package | ours | others | tests`.
 func readMap(t *testing.T) map[string]rule {
 	t.Helper()
 	text, err := os.ReadFile("testdata/map.txt")
@@ -184,7 +190,8 @@ func (r rule) allows(imported string, by sourceFile) bool {
 		slices.ContainsFunc(others, func(o string) bool { return o == "any" || imported == o || strings.HasPrefix(imported, o+"/") })
 }
 
-// TestViolationsAreFound checks that violations finds wrong imports of each kind, a package that is not in the map, and a vague directory name.
+// TestViolationsAreFound checks that violations finds wrong imports of each kind, a package that is
+// not in the map, and a vague directory name.
 func TestViolationsAreFound(t *testing.T) {
 	var all []sourceFile
 	for name, imports := range map[string]string{
@@ -211,7 +218,8 @@ func TestViolationsAreFound(t *testing.T) {
 	}
 }
 
-// TestTheBoundaryHasFewModules checks on which modules package cryptounit depends, directly or not. Its mechanisms need some, and each new one must be audited.
+// TestTheBoundaryHasFewModules checks on which modules package cryptounit depends, directly or not.
+// Its mechanisms need some, and each new one must be audited.
 func TestTheBoundaryHasFewModules(t *testing.T) {
 	list := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}", "./cryptounit")
 	list.Dir = root

@@ -26,7 +26,8 @@ import (
 	"tumbler/tests/fixtures/softhsm"
 )
 
-// custodians has the secrets, the files and the programs of the administrators and custodians in the demo.
+// custodians has the secrets, the files and the programs of the administrators and custodians in
+// the demo.
 type custodians struct {
 	sigPassword, partPassword, pin string
 	tempDir                        string         // TMPDIR of every process
@@ -46,8 +47,8 @@ const (
 	cardMasterKey = "master key of cards"
 )
 
-// newCustodians creates passwords and smart cards. It also sets TMPDIR, so that all later processes keep their temporary files in a directory that the test
-// searches.
+// newCustodians creates passwords and smart cards. It also sets TMPDIR, so that all later processes
+// keep their temporary files in a directory that the test searches.
 func newCustodians(t *testing.T, tags string) *custodians {
 	t.Helper()
 	const withCgo = "CGO_ENABLED=1"
@@ -71,7 +72,8 @@ func newCustodians(t *testing.T, tags string) *custodians {
 	return p
 }
 
-// halfNeedles returns needles for a secret value: halfSize bytes from the start of each half, in all encodings. what names the secret.
+// halfNeedles returns needles for a secret value: halfSize bytes from the start of each half, in
+// all encodings. what names the secret.
 func halfNeedles(what string, value []byte) (all []needle) {
 	for _, at := range []int{0, len(value) / 2} {
 		for _, w := range encodings(value[at : at+halfSize]) {
@@ -85,8 +87,8 @@ func (p *custodians) addSecret(what string, value []byte) {
 	p.secrets = append(p.secrets, halfNeedles(what, value)...)
 }
 
-// addParts adds key parts and the master key that they form to secrets, and the verification patterns of the parts to partPatterns. It returns the verification
-// pattern of the master key.
+// addParts adds key parts and the master key that they form to secrets, and the verification
+// patterns of the parts to partPatterns. It returns the verification pattern of the master key.
 func (p *custodians) addParts(partKind, masterKeyKind string, values ...[]byte) string {
 	whole := make([]byte, masterkey.Size)
 	for _, value := range values {
@@ -99,7 +101,8 @@ func (p *custodians) addParts(partKind, masterKeyKind string, values ...[]byte) 
 	return masterkey.PatternOf(whole).String()
 }
 
-// addSignatureKey decrypts the file of a signature key with its password, and adds the private key to the secrets.
+// addSignatureKey decrypts the file of a signature key with its password, and adds the private key
+// to the secrets.
 func (r *demoRun) addSignatureKey(path string) {
 	r.t.Helper()
 	var file struct {
@@ -125,8 +128,8 @@ func (r *demoRun) addSignatureKey(path string) {
 	r.custodians.addSecret("signature key", must[[]byte](r.t)(key.Bytes()))
 }
 
-// rotateByParts rotates the master key to one that is made of two key parts in files. While the crypto units have only the first part, it searches their files
-// and memory.
+// rotateByParts rotates the master key to one that is made of two key parts in files. While the
+// crypto units have only the first part, it searches their files and memory.
 func (r *demoRun) rotateByParts() {
 	r.t.Helper()
 	for _, name := range []string{"1.sigkey", "2.sigkey"} {
@@ -157,8 +160,9 @@ func (r *demoRun) mustHaveRotatedTo(pattern string) {
 	}
 }
 
-// addPart adds a key part to the workstation. If the build encrypts nothing, it also puts the value into a temporary file and into an argument, so that the
-// search must find it there. The program must reject the argument.
+// addPart adds a key part to the workstation. If the build encrypts nothing, it also puts the value
+// into a temporary file and into an argument, so that the search must find it there. The program
+// must reject the argument.
 func (r *demoRun) addPart(description, value string) {
 	r.t.Helper()
 	args := []string{"tke", "mk-add", "--value", "--description", description}
@@ -180,7 +184,8 @@ func (r *demoRun) addPart(description, value string) {
 	r.run(append(args, "--value-file", file)...)
 }
 
-// repeatUntilRecorded runs a command until recordCommandLines has seen its argument. A command that rejects its arguments may end too soon for that.
+// repeatUntilRecorded runs a command until recordCommandLines has seen its argument. A command that
+// rejects its arguments may end too soon for that.
 func (r *demoRun) repeatUntilRecorded(argument string, run func()) {
 	r.t.Helper()
 	r.WaitFor("the arguments of a command to be recorded", func() (bool, string) {
@@ -189,8 +194,9 @@ func (r *demoRun) repeatUntilRecorded(argument string, run func()) {
 	})
 }
 
-// searchWorkstation searches the files of the custodians, the temporary files, and the arguments of all processes. It also checks that the search has found the
-// verification patterns of key parts in replies, where they must be.
+// searchWorkstation searches the files of the custodians, the temporary files, and the arguments of
+// all processes. It also checks that the search has found the verification patterns of key parts in
+// replies, where they must be.
 func (r *demoRun) searchWorkstation(s *searcher, replies *searchResult) []*searchResult {
 	r.t.Helper()
 	seen, arguments := r.custodians.commandLines(), &searchResult{name: "arguments of processes"}
@@ -210,7 +216,8 @@ func (r *demoRun) searchWorkstation(s *searcher, replies *searchResult) []*searc
 	}
 }
 
-// recordCommandLines records the arguments of all processes of the machine until the test ends. all returns the command lines that were recorded so far.
+// recordCommandLines records the arguments of all processes of the machine until the test ends. all
+// returns the command lines that were recorded so far.
 func recordCommandLines(t *testing.T) (all func() []byte) {
 	var seen sync.Map // its keys are the command lines
 	go func() {
@@ -233,7 +240,8 @@ func recordCommandLines(t *testing.T) (all func() []byte) {
 	}
 }
 
-// cardCommand returns a command that can use the smart cards. Its environment has the PIN, unless the program reads it from pinSource.
+// cardCommand returns a command that can use the smart cards. Its environment has the PIN, unless
+// the program reads it from pinSource.
 func (r *demoRun) cardCommand(program string, args ...string) *exec.Cmd {
 	command := exec.CommandContext(r.t.Context(), program, args...)
 	command.Env = append(append(os.Environ(), r.Environment()...), "TUMBLER_SIGKEY_PASSWORD="+r.custodians.sigPassword)
@@ -253,8 +261,10 @@ func (r *demoRun) runWithCards(args ...string) {
 	r.output.Write(out)
 }
 
-// rotateByCards rotates the master key to one that is made of key parts on two smart cards. One card also has the signature key of an administrator. If the
-// build encrypts nothing, it first passes the PIN as an argument, so that the search must find it there. The program must reject the argument.
+// rotateByCards rotates the master key to one that is made of key parts on two smart cards. One
+// card also has the signature key of an administrator. If the build encrypts nothing, it first
+// passes the PIN as an argument, so that the search must find it there. The program must reject the
+// argument.
 func (r *demoRun) rotateByCards() {
 	r.t.Helper()
 	dora, erin := r.custodians.cards.URI("dora"), r.custodians.cards.URI("erin")
@@ -290,8 +300,8 @@ func (r *demoRun) rotateByCards() {
 	r.mustHaveRotatedTo(pattern)
 }
 
-// cardResults returns additional results that count only secrets of smart cards. It returns one for each place where the search must find such secrets if
-// nothing is encrypted.
+// cardResults returns additional results that count only secrets of smart cards. It returns one for
+// each place where the search must find such secrets if nothing is encrypted.
 func cardResults(all []*searchResult) (list []*searchResult) {
 	for _, p := range all {
 		if kinds := map[string][]string{
@@ -304,7 +314,8 @@ func cardResults(all []*searchResult) (list []*searchResult) {
 	return list
 }
 
-// filter returns a copy of the result with a new name. The copy has only findings of the given kinds of secrets.
+// filter returns a copy of the result with a new name. The copy has only findings of the given
+// kinds of secrets.
 func (p *searchResult) filter(name string, kinds []string) *searchResult {
 	some := &searchResult{name: name, bytes: p.bytes}
 	for _, f := range p.findings {

@@ -8,10 +8,12 @@ import (
 	"tumbler/pkcs11/client"
 )
 
-// createEP11Keys generates a held key and the key of a PKCS #11 token, and uses them. It returns a function that rewraps the held key, and uses both again.
+// createEP11Keys generates a held key and the key of a PKCS #11 token, and uses them. It returns a
+// function that rewraps the held key, and uses both again.
 //
-// A crypto unit keeps such a key in ordinary memory for a minute after its last use, or until the master key is replaced. So a rotation must come between the
-// last use and a search of the memory. The search then shows that the rotation has erased the keys.
+// A crypto unit keeps such a key in ordinary memory for a minute after its last use, or until the
+// master key is replaced. So a rotation must come between the last use and a search of the memory.
+// The search then shows that the rotation has erased the keys.
 func (r *demoRun) createEP11Keys() (useAgain func()) {
 	r.t.Helper()
 	caller := r.GREP11(1)

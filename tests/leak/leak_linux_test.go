@@ -34,8 +34,10 @@ const (
 	unsealedTags = plantedTags + ",unsealed" // in addition, nothing is encrypted or erased
 )
 
-// TestNoKeyIsFound runs the demo, and searches all its files, connections and memory. Only memory that core dumps do not contain may have keys, and the search
-// must find them there. With -sealing=off the search must find keys in every place, so the test must fail. `make leak-proof` checks that.
+// TestNoKeyIsFound runs the demo, and searches all its files, connections and memory. Only memory
+// that core dumps do not contain may have keys, and the search must find them there. With
+// -sealing=off the search must find keys in every place, so the test must fail. `make leak-proof`
+// checks that.
 func TestNoKeyIsFound(t *testing.T) {
 	tags := plantedTags
 	switch *sealing {
@@ -75,8 +77,8 @@ func TestNoKeyIsFound(t *testing.T) {
 	}
 }
 
-// mustHaveNoTestCode checks that the program released does not contain the names of environment variables that only test builds read. test is the path of a
-// test build.
+// mustHaveNoTestCode checks that the program released does not contain the names of environment
+// variables that only test builds read. test is the path of a test build.
 func mustHaveNoTestCode(t *testing.T, released, test string) {
 	t.Helper()
 	program, testProgram := mustRead(t, released), mustRead(t, test)
@@ -108,7 +110,8 @@ func must[T any](t *testing.T) func(T, error) T {
 	}
 }
 
-// keyCount is the number of root keys. It is large enough for two partitions, and for enough log entries that nodes take snapshots.
+// keyCount is the number of root keys. It is large enough for two partitions, and for enough log
+// entries that nodes take snapshots.
 const keyCount = 1300
 
 // demoRun is a run of the demo, with the places that the test searches.
@@ -125,8 +128,8 @@ type demoRun struct {
 	excluded   *searchResult   // findings in memory that core dumps do not contain
 }
 
-// build builds a program with additional build tags, and otherwise like a release. env has further environment variables for the build. It returns the path of
-// the program.
+// build builds a program with additional build tags, and otherwise like a release. env has further
+// environment variables for the build. It returns the path of the program.
 func build(t *testing.T, tags, program string, env ...string) string {
 	t.Helper()
 	binary := filepath.Join(t.TempDir(), filepath.Base(program))
@@ -190,7 +193,8 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	return r
 }
 
-// createEveryKindOfKey creates and uses keys of each kind. It returns the ID of a standard key that a crypto unit generated.
+// createEveryKindOfKey creates and uses keys of each kind. It returns the ID of a standard key that
+// a crypto unit generated.
 func (r *demoRun) createEveryKindOfKey(many *harness.Keys) string {
 	r.t.Helper()
 	ctx, kms := r.t.Context(), r.KMS()
@@ -215,7 +219,8 @@ func (r *demoRun) createEveryKindOfKey(many *harness.Keys) string {
 	return standard
 }
 
-// importSecurely imports a root key with an import token, and uses it. The key looks like one that a crypto unit has made, so the search finds it.
+// importSecurely imports a root key with an import token, and uses it. The key looks like one that
+// a crypto unit has made, so the search finds it.
 func (r *demoRun) importSecurely(published *kp.Client) {
 	r.t.Helper()
 	ctx, halves := r.t.Context(), plantedKinds()[1].halves(r.seed)
@@ -230,8 +235,9 @@ func (r *demoRun) importSecurely(published *kp.Client) {
 	must[*kp.KeyActionResponse](r.t)(published.WrapCreateDEKV2(ctx, made.ID, nil))
 }
 
-// createManagedKey creates a vault with a managed key in the internal keystore, and rotates and uses the key. A crypto unit makes the managed key and the
-// key-encryption key of the vault, so the search finds both.
+// createManagedKey creates a vault with a managed key in the internal keystore, and rotates and
+// uses the key. A crypto unit makes the managed key and the key-encryption key of the vault, so the
+// search finds both.
 func (r *demoRun) createManagedKey() {
 	r.t.Helper()
 	ctx, kms, wait := r.t.Context(), r.KMS(), client.ChangeOptions{}
@@ -252,8 +258,8 @@ func (r *demoRun) createManagedKey() {
 	must[client.WrapResult](r.t)(kms.Wrap(ctx, "managed", nil))
 }
 
-// replaceUnit removes a crypto unit and its node, and adds a new unit and node with the same number. The new node gets a snapshot, and the new unit gets the
-// master key.
+// replaceUnit removes a crypto unit and its node, and adds a new unit and node with the same
+// number. The new node gets a snapshot, and the new unit gets the master key.
 func (r *demoRun) replaceUnit(number uint32) {
 	r.t.Helper()
 	unit := fmt.Sprint(number)
@@ -284,8 +290,9 @@ func (r *demoRun) newSearcher(more ...needle) *searcher {
 	return newSearcher(slices.Concat(needles(r.seed, plantedKinds()), r.custodians.secrets, more))
 }
 
-// searchMemory pauses all nodes after a garbage collection, searches their memory, and resumes them. A node can use a key between the collection and the pause.
-// So if a search finds something, searchMemory repeats it once.
+// searchMemory pauses all nodes after a garbage collection, searches their memory, and resumes
+// them. A node can use a key between the collection and the pause. So if a search finds something,
+// searchMemory repeats it once.
 func (r *demoRun) searchMemory(name string) {
 	r.t.Helper()
 	s, p := r.newSearcher(), &searchResult{}
@@ -306,7 +313,8 @@ func (r *demoRun) searchMemory(name string) {
 	r.places = append(r.places, p)
 }
 
-// searchAll searches the files, connections and output of the demo, while its nodes are paused. It also returns the results of the searches during the demo.
+// searchAll searches the files, connections and output of the demo, while its nodes are paused. It
+// also returns the results of the searches during the demo.
 func (r *demoRun) searchAll() []*searchResult {
 	r.t.Helper()
 	s, state := r.newSearcher(), r.newSearcher(r.custodians.partPatterns...)
@@ -333,7 +341,8 @@ func (r *demoRun) searchAll() []*searchResult {
 	return append(list, cardResults(list)...)
 }
 
-// searchNodeFiles searches the same file or directory of every node. path is relative to the directory of the node.
+// searchNodeFiles searches the same file or directory of every node. path is relative to the
+// directory of the node.
 func (r *demoRun) searchNodeFiles(s *searcher, name, path string) *searchResult {
 	r.t.Helper()
 	var paths []string
@@ -348,8 +357,9 @@ func (r *demoRun) searchFiles(s *searcher, name string, paths ...string) *search
 	return must[*searchResult](r.t)(s.searchFiles(name, filepath.Dir(paths[0]), paths...))
 }
 
-// searchConnections decrypts and searches all recorded connections. It searches Raft connections with the searcher state, which also looks for what the
-// replicated state must not contain. It adds the verification patterns of key parts that nodes send through the API to replies.
+// searchConnections decrypts and searches all recorded connections. It searches Raft connections
+// with the searcher state, which also looks for what the replicated state must not contain. It adds
+// the verification patterns of key parts that nodes send through the API to replies.
 func (r *demoRun) searchConnections(s, state *searcher, replies *searchResult) []*searchResult {
 	r.t.Helper()
 	keys := keyLog{}

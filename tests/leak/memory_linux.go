@@ -52,7 +52,8 @@ func mappings(pid int) (list []mapping, err error) {
 	return list, nil
 }
 
-// searchMemory searches the memory of a paused process. It adds findings in memory that a core dump contains to dump, and all others to excluded.
+// searchMemory searches the memory of a paused process. It adds findings in memory that a core dump
+// contains to dump, and all others to excluded.
 func (s *searcher) searchMemory(dump, excluded *searchResult, source string, pid int) error {
 	list, err := mappings(pid)
 	if err != nil {
@@ -79,7 +80,8 @@ func (s *searcher) searchMemory(dump, excluded *searchResult, source string, pid
 	return nil
 }
 
-// memoryReader reads a range of memory of a process. A range that maps a file can be longer than the file. Then the reader ends where the file ends.
+// memoryReader reads a range of memory of a process. A range that maps a file can be longer than
+// the file. Then the reader ends where the file ends.
 type memoryReader struct {
 	mem     *os.File // /proc/PID/mem
 	at, end int64    // address of the next byte, and of the end

@@ -18,8 +18,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestMemoryIsSearchedAsADumpWouldShowIt checks that searchMemory tells memory that core dumps contain from other memory. The test writes one value to the
-// heap, and another to a page that core dumps do not contain.
+// TestMemoryIsSearchedAsADumpWouldShowIt checks that searchMemory tells memory that core dumps
+// contain from other memory. The test writes one value to the heap, and another to a page that core
+// dumps do not contain.
 func TestMemoryIsSearchedAsADumpWouldShowIt(t *testing.T) {
 	const seed = "a seed of this test alone"
 	heap := plantedValue(plantedKinds()[1], seed)
@@ -49,7 +50,8 @@ func TestMemoryIsSearchedAsADumpWouldShowIt(t *testing.T) {
 	}
 }
 
-// TestRegistersAreSearched writes a value to the registers of a paused process. The search must find the value, and must not resume the process.
+// TestRegistersAreSearched writes a value to the registers of a paused process. The search must
+// find the value, and must not resume the process.
 func TestRegistersAreSearched(t *testing.T) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -112,8 +114,9 @@ func setRegisters(pid int, value []byte) error {
 	return syscall.PtraceDetach(pid)
 }
 
-// registersEnv is an environment variable. If it has a process ID, this program prints the registers of that process instead of running tests. The search needs
-// a separate program because a parent cannot trace its child while it also waits for the child to end.
+// registersEnv is an environment variable. If it has a process ID, this program prints the
+// registers of that process instead of running tests. The search needs a separate program because a
+// parent cannot trace its child while it also waits for the child to end.
 const registersEnv = "TUMBLER_TEST_REGISTERS"
 
 func TestMain(m *testing.M) {
@@ -127,8 +130,8 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// searchProcess searches the memory and the registers of a paused process. It adds findings that a core dump would contain to dump, and all others to excluded.
-// source names the process.
+// searchProcess searches the memory and the registers of a paused process. It adds findings that a
+// core dump would contain to dump, and all others to excluded. source names the process.
 func (s *searcher) searchProcess(dump, excluded *searchResult, source string, pid int) error {
 	if err := s.searchMemory(dump, excluded, source, pid); err != nil {
 		return err
@@ -136,7 +139,8 @@ func (s *searcher) searchProcess(dump, excluded *searchResult, source string, pi
 	return s.searchRegisters(dump, source, pid)
 }
 
-// searchRegisters searches the registers of all threads of a paused process. The process stays paused.
+// searchRegisters searches the registers of all threads of a paused process. The process stays
+// paused.
 func (s *searcher) searchRegisters(p *searchResult, source string, pid int) error {
 	helper := exec.Command(os.Args[0])
 	helper.Env = append(os.Environ(), fmt.Sprintf("%s=%d", registersEnv, pid))
@@ -160,8 +164,8 @@ const (
 	waitAnyThread   = 0x40000000 // __WALL
 )
 
-// registerSets returns the numbers of the register sets that a core dump contains (elf.h): general registers, floating-point registers, and the extended state
-// of x86 with the vector registers.
+// registerSets returns the numbers of the register sets that a core dump contains (elf.h): general
+// registers, floating-point registers, and the extended state of x86 with the vector registers.
 func registerSets() []uintptr { return []uintptr{1, 2, 0x202} }
 
 // writeRegisters writes the registers of all threads of a process.

@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// TestReleasedBuildsLeaveTestCodeOut checks that a released program has no source file with the name *_testbuild.go, and that every source file that only test
-// builds have has such a name.
+// TestReleasedBuildsLeaveTestCodeOut checks that a released program has no source file with the
+// name *_testbuild.go, and that every source file that only test builds have has such a name.
 func TestReleasedBuildsLeaveTestCodeOut(t *testing.T) {
 	files := func(tags string) []string {
 		list := exec.Command("go", "list", "-tags", tags, "-deps", "-f", `{{if not .Standard}}{{range .GoFiles}}{{$.ImportPath}}/{{.}}{{"\n"}}{{end}}{{end}}`, "./cli/tumbler")

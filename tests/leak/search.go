@@ -42,7 +42,8 @@ func (s *searcher) match(b []byte) *needle {
 	return nil
 }
 
-// forEachMatch calls found for every needle that starts in the first n bytes of b. at is the offset in b.
+// forEachMatch calls found for every needle that starts in the first n bytes of b. at is the offset
+// in b.
 func (s *searcher) forEachMatch(b []byte, n int, found func(at int, p *needle)) {
 	for i := range min(n, len(b)-1) {
 		if s.starts[uint16(b[i])<<8|uint16(b[i+1])] {
@@ -85,7 +86,8 @@ func (s *searcher) searchBytes(p *searchResult, source string, b []byte) {
 	_ = s.searchReader(p, source, bytes.NewReader(b)) // reading from memory cannot fail
 }
 
-// searchReader searches everything that r returns, and adds the findings to p. source names r in the findings.
+// searchReader searches everything that r returns, and adds the findings to p. source names r in
+// the findings.
 func (s *searcher) searchReader(p *searchResult, source string, r io.Reader) error {
 	buffer := make([]byte, 1<<20)
 	var held, offset int
@@ -112,7 +114,8 @@ func (s *searcher) searchReader(p *searchResult, source string, r io.Reader) err
 	}
 }
 
-// searchFiles searches files, and all files below directories. name is the name of the result. Findings name files relative to base.
+// searchFiles searches files, and all files below directories. name is the name of the result.
+// Findings name files relative to base.
 func (s *searcher) searchFiles(name, base string, paths ...string) (*searchResult, error) {
 	p := &searchResult{name: name}
 	for _, path := range paths {
@@ -134,13 +137,15 @@ func (s *searcher) searchFiles(name, base string, paths ...string) (*searchResul
 	return p, nil
 }
 
-// secretKind is a kind of secret that test builds plant: they generate it from a seed, so that the test recognizes it.
+// secretKind is a kind of secret that test builds plant: they generate it from a seed, so that the
+// test recognizes it.
 type secretKind struct {
 	number int
 	name   string
 }
 
-// plantedKinds returns the kinds of secrets that crypto units of test builds plant. The numbers are the same as in package cryptounit.
+// plantedKinds returns the kinds of secrets that crypto units of test builds plant. The numbers are
+// the same as in package cryptounit.
 func plantedKinds() []secretKind {
 	return []secretKind{{1, "master key"}, {2, "key made in a unit"}, {3, "payload of a standard key"}, {4, "identity"}, {5, "importer key"}}
 }
@@ -148,7 +153,8 @@ func plantedKinds() []secretKind {
 // halfSize is how many bytes of each 16-byte half are the same in all planted secrets of a kind.
 const halfSize = 12
 
-// halves returns the first halfSize bytes of both halves, which all planted secrets of the kind share.
+// halves returns the first halfSize bytes of both halves, which all planted secrets of the kind
+// share.
 func (k secretKind) halves(seed string) [2][]byte {
 	mark := sha256.Sum256(fmt.Appendf(nil, "planted %d %s", k.number, seed))
 	return [2][]byte{mark[:halfSize], mark[halfSize : 2*halfSize]}
@@ -172,7 +178,8 @@ func needles(seed string, kinds []secretKind) (all []needle) {
 	return all
 }
 
-// encodings returns b in all encodings. Each result contains only characters that do not depend on the bytes before and after b.
+// encodings returns b in all encodings. Each result contains only characters that do not depend on
+// the bytes before and after b.
 func encodings(b []byte) []needle {
 	lower := hex.EncodeToString(b)
 	list := []needle{
@@ -200,7 +207,8 @@ func decimal(b []byte, separator string) []byte {
 	return []byte(strings.Join(numbers, separator))
 }
 
-// base64At returns the part of the base64 text that depends only on b, if b follows after some other bytes. before is the number of these bytes, modulo 3.
+// base64At returns the part of the base64 text that depends only on b, if b follows after some
+// other bytes. before is the number of these bytes, modulo 3.
 func base64At(encoding *base64.Encoding, b []byte, before int) []byte {
 	digits := encoding.EncodeToString(append(make([]byte, before), b...))
 	return []byte(digits[(before*8+5)/6 : (before+len(b))*8/6])

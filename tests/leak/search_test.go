@@ -11,8 +11,8 @@ import (
 	"testing"
 )
 
-// plantedValue returns a planted secret like those of a test build: halfSize bytes of each half are the same for all secrets of the kind, and the others are a
-// counter.
+// plantedValue returns a planted secret like those of a test build: halfSize bytes of each half are
+// the same for all secrets of the kind, and the others are a counter.
 func plantedValue(k secretKind, seed string) []byte {
 	h := k.halves(seed)
 	return slices.Concat(h[0], []byte{0, 0, 4, 210}, h[1], []byte{0, 0, 0, 7})
@@ -24,8 +24,9 @@ func searchIn(s *searcher, b []byte) *searchResult {
 	return p
 }
 
-// TestAValueIsFoundInEveryEncoding checks that the search finds a secret as raw bytes, hex, decimal numbers, and base64 after any number of other bytes. It
-// also checks that one half of a secret is enough.
+// TestAValueIsFoundInEveryEncoding checks that the search finds a secret as raw bytes, hex, decimal
+// numbers, and base64 after any number of other bytes. It also checks that one half of a secret is
+// enough.
 func TestAValueIsFoundInEveryEncoding(t *testing.T) {
 	s := newSearcher(needles("seed", plantedKinds()))
 	v := plantedValue(plantedKinds()[0], "seed")
@@ -53,7 +54,8 @@ func TestAValueIsFoundInEveryEncoding(t *testing.T) {
 	}
 }
 
-// TestTheSearchHasNoFalsePositives checks that a search finds nothing in random bytes and in secrets of another seed.
+// TestTheSearchHasNoFalsePositives checks that a search finds nothing in random bytes and in
+// secrets of another seed.
 func TestTheSearchHasNoFalsePositives(t *testing.T) {
 	s := newSearcher(needles("seed", plantedKinds()))
 	noise := make([]byte, 1<<20)
@@ -66,7 +68,8 @@ func TestTheSearchHasNoFalsePositives(t *testing.T) {
 	}
 }
 
-// TestAValueBetweenTwoReadsIsFoundOnce checks that a search finds a secret once if the buffer of the search ends inside the secret.
+// TestAValueBetweenTwoReadsIsFoundOnce checks that a search finds a secret once if the buffer of
+// the search ends inside the secret.
 func TestAValueBetweenTwoReadsIsFoundOnce(t *testing.T) {
 	s := newSearcher(needles("seed", plantedKinds()))
 	text := []byte(hex.EncodeToString(plantedValue(plantedKinds()[1], "seed")))
@@ -79,8 +82,8 @@ func TestAValueBetweenTwoReadsIsFoundOnce(t *testing.T) {
 	}
 }
 
-// TestBase64NeedlesHaveTheRightLength checks that base64At returns only characters that do not depend on the bytes around the secret. With one more character
-// the search would miss secrets.
+// TestBase64NeedlesHaveTheRightLength checks that base64At returns only characters that do not
+// depend on the bytes around the secret. With one more character the search would miss secrets.
 func TestBase64NeedlesHaveTheRightLength(t *testing.T) {
 	b := bytes.Repeat([]byte{0xff}, halfSize)
 	for before, want := range []int{16, 15, 15} {

@@ -16,7 +16,8 @@ import (
 	"strings"
 )
 
-// keyLog has the secrets of TLS connections, by the client's random bytes and by label, as in an NSS key log (SSLKEYLOGFILE).
+// keyLog has the secrets of TLS connections, by the client's random bytes and by label, as in an
+// NSS key log (SSLKEYLOGFILE).
 type keyLog map[[32]byte]map[string][]byte
 
 // parse reads a key log, and adds its secrets.
@@ -49,8 +50,8 @@ const (
 	recordApplication = 23
 )
 
-// records splits a stream into TLS records. Each record has a header of 5 bytes, and its first byte is the content type. records omits an incomplete record at
-// the end.
+// records splits a stream into TLS records. Each record has a header of 5 bytes, and its first byte
+// is the content type. records omits an incomplete record at the end.
 func records(stream []byte) (list [][]byte) {
 	for len(stream) >= 5 {
 		n := 5 + int(binary.BigEndian.Uint16(stream[3:]))
@@ -63,8 +64,8 @@ func records(stream []byte) (list [][]byte) {
 	return list
 }
 
-// helloBody returns the ClientHello (kind 1) or ServerHello (kind 2) in the first record, from its random bytes on. It returns nil if the first record has no
-// such message.
+// helloBody returns the ClientHello (kind 1) or ServerHello (kind 2) in the first record, from its
+// random bytes on. It returns nil if the first record has no such message.
 func helloBody(list [][]byte, kind byte) []byte {
 	const head = 5 + 4 + 2 // record header; type and length; version
 	if len(list) == 0 || list[0][0] != recordHandshake || len(list[0]) < head+32 || list[0][5] != kind {
@@ -73,7 +74,8 @@ func helloBody(list [][]byte, kind byte) []byte {
 	return list[0][head:]
 }
 
-// suite returns the hash function and the key size (in bytes) of the cipher suite that a ServerHello selects.
+// suite returns the hash function and the key size (in bytes) of the cipher suite that a
+// ServerHello selects.
 func suite(serverHello []byte) (newHash func() hash.Hash, keySize int, err error) {
 	session := 32 + 1
 	if len(serverHello) > 32 {
@@ -98,8 +100,9 @@ type decryptedConn struct {
 	handshake              []byte // encrypted handshake messages of both ends, with their certificates
 }
 
-// decrypt decrypts a recorded connection. in is what the server received, and out what it sent. It returns an error if a record is missing before another one,
-// but does not notice that records at the end are missing. It returns errNoTLS if the recording does not begin with a TLS handshake.
+// decrypt decrypts a recorded connection. in is what the server received, and out what it sent. It
+// returns an error if a record is missing before another one, but does not notice that records at
+// the end are missing. It returns errNoTLS if the recording does not begin with a TLS handshake.
 func (k keyLog) decrypt(in, out []byte) (o decryptedConn, err error) {
 	fromClient, fromServer := records(in), records(out)
 	client, server := helloBody(fromClient, 1), helloBody(fromServer, 2)
@@ -150,7 +153,8 @@ type recordDecrypter struct {
 	count   uint64 // number of records that were decrypted with the current key
 }
 
-// decrypt decrypts a record with the current key. If that fails, it tries the keys of the next secrets.
+// decrypt decrypts a record with the current key. If that fails, it tries the keys of the next
+// secrets.
 func (d *recordDecrypter) decrypt(r []byte) (kind byte, plain []byte, err error) {
 	for {
 		if d.aead != nil {
@@ -176,8 +180,8 @@ func (d *recordDecrypter) decrypt(r []byte) (kind byte, plain []byte, err error)
 	return plain[len(plain)-1], plain[:len(plain)-1], nil
 }
 
-// useNextSecret derives the key and the IV from the next secret. The last secret is for application data, because Go never updates keys (RFC 8446, section
-// 4.6.3).
+// useNextSecret derives the key and the IV from the next secret. The last secret is for application
+// data, because Go never updates keys (RFC 8446, section 4.6.3).
 func (d *recordDecrypter) useNextSecret() error {
 	if len(d.next) == 0 {
 		return errors.New("no key of the connection decrypts the record")

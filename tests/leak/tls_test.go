@@ -28,7 +28,8 @@ func (c *recordedConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// recordConversation sends a request and an answer through a TLS connection. It returns the recording of the server's end, and the key log.
+// recordConversation sends a request and an answer through a TLS connection. It returns the
+// recording of the server's end, and the key log.
 func recordConversation(t *testing.T, request, answered []byte) (*recordedConn, keyLog) {
 	t.Helper()
 	certified := httptest.NewTLSServer(nil) // the test needs only the certificate of this server
@@ -63,8 +64,8 @@ func recordConversation(t *testing.T, request, answered []byte) (*recordedConn, 
 	return server, keys
 }
 
-// TestARecordedConnectionIsDecryptedCompletely checks that decrypt returns all data of a connection with many records. If the recording ends inside a record,
-// only that record may be missing.
+// TestARecordedConnectionIsDecryptedCompletely checks that decrypt returns all data of a connection
+// with many records. If the recording ends inside a record, only that record may be missing.
 func TestARecordedConnectionIsDecryptedCompletely(t *testing.T) {
 	request, answered := bytes.Repeat([]byte("a question. "), 9000), bytes.Repeat([]byte("an answer. "), 9000)
 	c, keys := recordConversation(t, request, answered)
@@ -80,7 +81,8 @@ func TestARecordedConnectionIsDecryptedCompletely(t *testing.T) {
 	}
 }
 
-// TestAConnectionThatCannotBeDecryptedIsAnError checks that decrypt returns an error if it cannot decrypt a record. Otherwise the search could miss secrets.
+// TestAConnectionThatCannotBeDecryptedIsAnError checks that decrypt returns an error if it cannot
+// decrypt a record. Otherwise the search could miss secrets.
 func TestAConnectionThatCannotBeDecryptedIsAnError(t *testing.T) {
 	c, keys := recordConversation(t, []byte("a question"), []byte("an answer"))
 	changed := bytes.Clone(c.received.Bytes())

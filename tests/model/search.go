@@ -1,5 +1,5 @@
-// Package model checks a model of a rotation with spin, a model checker for the language Promela. README.md explains the model. Run the checks with `make
-// model`.
+// Package model checks a model of a rotation with spin, a model checker for the language Promela.
+// README.md explains the model. Run the checks with `make model`.
 package model
 
 import (
@@ -63,7 +63,8 @@ func run(ctx context.Context, dir, pan string, arguments ...string) (Outcome, st
 	return outcome, string(out), err
 }
 
-// build creates the search program, and returns its path. spin generates its source code from the model, and a C compiler compiles it.
+// build creates the search program, and returns its path. spin generates its source code from the
+// model, and a C compiler compiles it.
 func (s Search) build(ctx context.Context, dir string) (string, error) {
 	if err := os.CopyFS(dir, sources); err != nil {
 		return "", err

@@ -9,7 +9,8 @@ import (
 
 var whole = flag.Bool("whole", false, "also run the large searches, which take many minutes")
 
-// searches returns the searches that must find no error, by a description of the faults. `make test` does not run the large ones.
+// searches returns the searches that must find no error, by a description of the faults.
+// `make test` does not run the large ones.
 func searches() map[string]Search {
 	large := func(liveness bool, defines ...string) Search {
 		return Search{Defines: defines, Liveness: liveness, Large: true}
@@ -54,7 +55,8 @@ func TestSearches(t *testing.T) {
 	}
 }
 
-// bugs returns the bugs that can be planted in the model. For each bug it has a search with the faults that make the bug visible.
+// bugs returns the bugs that can be planted in the model. For each bug it has a search with the
+// faults that make the bug visible.
 func bugs() map[string]Search {
 	crash, cancelled := []string{"CHANGES=0"}, []string{"CHANGES=0", "CRASHES=0"}
 	in := func(faults ...string) Search { return Search{Defines: faults} }

@@ -51,12 +51,14 @@ const (
 // Any is the value of a number that the trace does not record. The model may choose it.
 const Any = -1
 
-// Step is a log entry or a step of a crypto unit. Units are numbered from 0, except in fields where 0 means no unit: there they are numbered from 1. Orders,
-// master keys and blobs are numbered from 1, in the order of their creation. These numbers are not those of the code.
+// Step is a log entry or a step of a crypto unit. Units are numbered from 0, except in fields where
+// 0 means no unit: there they are numbered from 1. Orders, master keys and blobs are numbered from
+// 1, in the order of their creation. These numbers are not those of the code.
 type Step struct {
 	Kind Kind
 	Unit int
-	// For a step of a unit: the recording shows that it took place after at least Earliest and at most Latest log entries.
+	// For a step of a unit: the recording shows that it took place after at least Earliest and at
+	// most Latest log entries.
 	Earliest, Latest int
 	Statement        Kind // for a step of a unit: the statement that the unit signed in this step
 	StatementStep    int  // for a log entry with a statement: index of the step in which the unit signed it
@@ -68,8 +70,8 @@ type Step struct {
 	Begins           int // for Assign: 1 if the partition starts over. For Order: 1 if the activation needs an approval
 	Accepted         int // for a log entry: 1 if the state machine accepted it
 	State            int // for a log entry: the state of the rotation after it
-	// Current and New are the numbers of the master keys in the unit's registers after the step, or 0 for an empty register. NewCommitted is 1 if the new register
-	// is committed.
+	// Current and New are the numbers of the master keys in the unit's registers after the step, or
+	// 0 for an empty register. NewCommitted is 1 if the new register is committed.
 	Current, New, NewCommitted int
 }
 
@@ -91,7 +93,8 @@ func (t Trace) Steps() int {
 	return n
 }
 
-// Relaxed returns a trace in which each unit may take each of its steps up to `by` log entries earlier or later.
+// Relaxed returns a trace in which each unit may take each of its steps up to `by` log entries
+// earlier or later.
 func (t Trace) Relaxed(by int) Trace {
 	return t.each(func(s *Step) { s.Earliest, s.Latest = max(s.Earliest-by, 0), s.Latest+by })
 }
@@ -159,7 +162,8 @@ type Replayer struct {
 	program string // path of the search program
 }
 
-// NewReplayer returns a Replayer for traces with this number of crypto units. dir must be an empty directory, for the files of the search program.
+// NewReplayer returns a Replayer for traces with this number of crypto units. dir must be an empty
+// directory, for the files of the search program.
 func NewReplayer(ctx context.Context, dir string, units int) (*Replayer, error) {
 	s := Search{Defines: []string{
 		"TRACE", "UNITS=" + strconv.Itoa(units), "GENERATOR=generator", "HOLD=hold", "KEYS=" + strconv.Itoa(maxBlobs), "CREATES=0",
@@ -175,7 +179,8 @@ var (
 	isRun   = "assertion violated  !(replayed)"
 )
 
-// Replay checks whether the model has a run with the same steps as the trace. It returns a *Rejected error if there is none. dir must be an empty directory.
+// Replay checks whether the model has a run with the same steps as the trace. It returns a
+// *Rejected error if there is none. dir must be an empty directory.
 func (r *Replayer) Replay(ctx context.Context, dir string, t Trace) error {
 	text, err := t.encode(r.units)
 	if err != nil {
@@ -278,8 +283,8 @@ func formatRows(rows [][columns]int) string {
 // stepRef identifies a step by the number of its unit and its index.
 type stepRef struct{ unit, step int }
 
-// slots assigns an index in the model's array of pending proposals to each statement in the log. The statement uses this index from the step in which its unit
-// signs it until its log entry.
+// slots assigns an index in the model's array of pending proposals to each statement in the log.
+// The statement uses this index from the step in which its unit signs it until its log entry.
 func (t Trace) slots(units int) (map[stepRef][]int, error) {
 	type use struct {
 		of       stepRef

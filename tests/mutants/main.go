@@ -1,9 +1,10 @@
-// Command mutants checks that the tests find bugs. It plants bugs in the code, one at a time, and checks that a test fails because of each. Run it with `make
-// mutants`.
+// Command mutants checks that the tests find bugs. It plants bugs in the code, one at a time, and
+// checks that a test fails because of each. Run it with `make mutants`.
 //
-// Each file in planted/ describes one bug (a mutant): a title, the source file, the test that must fail, and the text to replace. `go test -overlay` compiles
-// the changed source file instead of the original, so the working tree does not change. A bug counts as missed if its code does not compile, or if its test
-// passes, is skipped or does not end.
+// Each file in planted/ describes one bug (a mutant): a title, the source file, the test that must
+// fail, and the text to replace. `go test -overlay` compiles the changed source file instead of the
+// original, so the working tree does not change. A bug counts as missed if its code does not
+// compile, or if its test passes, is skipped or does not end.
 package main
 
 import (
@@ -76,7 +77,8 @@ func run(ctx context.Context) error {
 	return nil
 }
 
-// runAll checks that all tests pass without a planted bug. Then it plants each bug, and returns how many of them the tests caught.
+// runAll checks that all tests pass without a planted bug. Then it plants each bug, and returns how
+// many of them the tests caught.
 func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err error) {
 	if err := r.checkWithoutBugs(ctx, all); err != nil {
 		return 0, fmt.Errorf("running the tests without a planted bug: %w", err)
@@ -105,7 +107,8 @@ func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err erro
 	return caught, ctx.Err()
 }
 
-// checkWithoutBugs runs the test of each mutant without a planted bug, and returns an error if one fails.
+// checkWithoutBugs runs the test of each mutant without a planted bug, and returns an error if one
+// fails.
 func (r runner) checkWithoutBugs(ctx context.Context, all []*mutant) error {
 	tests := map[string][]*mutant{} // by package, with one mutant for each test
 	for _, m := range all {
@@ -136,7 +139,8 @@ func (r runner) checkWithoutBugs(ctx context.Context, all []*mutant) error {
 // testTimeout is how long one test may take.
 const testTimeout = 2 * time.Minute
 
-// runner compiles and runs tests of the project in the directory root. It keeps its files in the directory temp.
+// runner compiles and runs tests of the project in the directory root. It keeps its files in the
+// directory temp.
 type runner struct{ root, temp string }
 
 // verdict is the result of planting one bug.
@@ -167,7 +171,8 @@ func (r runner) runMutant(ctx context.Context, m *mutant) (v verdict) {
 	return v
 }
 
-// overlay writes the changed source files of a mutant, and a file for `go build -overlay` that names them. It returns the path of that file.
+// overlay writes the changed source files of a mutant, and a file for `go build -overlay` that
+// names them. It returns the path of that file.
 func (r runner) overlay(m *mutant) (string, error) {
 	files, err := m.plant(r.root)
 	if err != nil {
@@ -192,7 +197,8 @@ func (r runner) overlay(m *mutant) (string, error) {
 // buildTags are the build tags of a release.
 const buildTags = "hashicorpmetrics,pebblegozstd"
 
-// build compiles the tests of a package to the file binary. more has additional arguments for `go test`.
+// build compiles the tests of a package to the file binary. more has additional arguments for
+// `go test`.
 func (r runner) build(ctx context.Context, pkg, binary string, more ...string) error {
 	arguments := append([]string{"test", "-c", "-vet=off", "-ldflags=-s -w", "-tags", buildTags, "-o", binary}, more...)
 	command := exec.CommandContext(ctx, "go", append(arguments, "./"+pkg)...)
@@ -203,8 +209,9 @@ func (r runner) build(ctx context.Context, pkg, binary string, more ...string) e
 	return nil
 }
 
-// test runs the test of a mutant, and reports whether it passed. It returns an error if the test neither passed nor failed. env has additional environment
-// variables. Tests that start clusters build the program with the overlay in TUMBLER_OVERLAY.
+// test runs the test of a mutant, and reports whether it passed. It returns an error if the test
+// neither passed nor failed. env has additional environment variables. Tests that start clusters
+// build the program with the overlay in TUMBLER_OVERLAY.
 func (r runner) test(ctx context.Context, binary string, m *mutant, env ...string) (passed bool, err error) {
 	command := exec.CommandContext(ctx, binary, "-test.v", "-test.timeout", testTimeout.String(), "-test.run", m.runPattern())
 	command.Dir, command.Env = filepath.Join(r.root, m.pkg), append(os.Environ(), env...)
@@ -212,8 +219,8 @@ func (r runner) test(ctx context.Context, binary string, m *mutant, env ...strin
 	return parseVerdict(m.test, string(out), err)
 }
 
-// parseVerdict reports whether a test passed, by the output of the test program. ended is the error of that program. parseVerdict returns an error if the test
-// neither passed nor failed.
+// parseVerdict reports whether a test passed, by the output of the test program. ended is the error
+// of that program. parseVerdict returns an error if the test neither passed nor failed.
 func parseVerdict(test, out string, ended error) (passed bool, err error) {
 	found := regexp.MustCompile(`(?m)^\s*--- (PASS|FAIL): ` + regexp.QuoteMeta(test) + ` \(`).FindStringSubmatch(out)
 	switch {

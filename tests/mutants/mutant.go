@@ -59,8 +59,9 @@ func readAll(dir string) ([]*mutant, error) {
 	return all, nil
 }
 
-// parse parses the file of a mutant (in txtar format). It starts with lines `name: value`. Then it has pairs of sections: `old` has a text of the source file,
-// and `new` has its replacement. A section `old FILE` is for another source file.
+// parse parses the file of a mutant (in txtar format). It starts with lines `name: value`. Then it
+// has pairs of sections: `old` has a text of the source file, and `new` has its replacement. A
+// section `old FILE` is for another source file.
 func parse(text []byte) (*mutant, error) {
 	archive, m := txtar.Parse(text), new(mutant)
 	fields := map[string]func(string){

@@ -32,8 +32,8 @@ func planted(t *testing.T) []*mutant {
 	return all
 }
 
-// TestEveryMutantCanBePlanted checks for each mutant that the source code still has the text that the mutant replaces, and that its test exists. It does not
-// run these tests: `make mutants` does.
+// TestEveryMutantCanBePlanted checks for each mutant that the source code still has the text that
+// the mutant replaces, and that its test exists. It does not run these tests: `make mutants` does.
 func TestEveryMutantCanBePlanted(t *testing.T) {
 	titles := map[string]bool{}
 	for _, m := range planted(t) {
@@ -50,7 +50,8 @@ func TestEveryMutantCanBePlanted(t *testing.T) {
 	}
 }
 
-// TestEveryMutantCompiles type-checks the package of each mutant with the bug, because `make mutants` can test only mutants that compile.
+// TestEveryMutantCompiles type-checks the package of each mutant with the bug, because
+// `make mutants` can test only mutants that compile.
 func TestEveryMutantCompiles(t *testing.T) {
 	packages := listPackages(t)
 	set := token.NewFileSet()
@@ -82,7 +83,8 @@ func TestEveryMutantCompiles(t *testing.T) {
 	}
 }
 
-// listedPackage is the output of `go list` for a package. Export is the path of a file with the types of its exported names.
+// listedPackage is the output of `go list` for a package. Export is the path of a file with the
+// types of its exported names.
 type listedPackage struct {
 	ImportPath, Dir, Export string
 	GoFiles                 []string
@@ -108,8 +110,8 @@ func listPackages(t *testing.T) map[string]listedPackage {
 	return packages
 }
 
-// hasTest reports whether the test of a mutant exists. If its name is Test/scenario, the scenario must be a file in testdata/scenarios, or a subtest that Test
-// starts with c.Sub.
+// hasTest reports whether the test of a mutant exists. If its name is Test/scenario, the scenario
+// must be a file in testdata/scenarios, or a subtest that Test starts with c.Sub.
 func hasTest(m *mutant) bool {
 	test, scenario, isScenario := strings.Cut(m.test, "/")
 	_, err := os.Stat(filepath.Join(root, m.pkg, "testdata", "scenarios", scenario))
@@ -121,7 +123,8 @@ func hasTest(m *mutant) bool {
 	})
 }
 
-// TestInvalidMutantsAreRejected checks that parse rejects invalid files, and that plant rejects mutants that no longer match the source code.
+// TestInvalidMutantsAreRejected checks that parse rejects invalid files, and that plant rejects
+// mutants that no longer match the source code.
 func TestInvalidMutantsAreRejected(t *testing.T) {
 	header := "title: a bug\nfile: main.go\ntest: tests/mutants TestX\n"
 	for name, text := range map[string]string{
@@ -158,7 +161,8 @@ func TestInvalidMutantsAreRejected(t *testing.T) {
 	}
 }
 
-// TestOnlyATestThatFailsCatchesABug checks that parseVerdict returns an error for tests that were skipped, did not end, or do not exist.
+// TestOnlyATestThatFailsCatchesABug checks that parseVerdict returns an error for tests that were
+// skipped, did not end, or do not exist.
 func TestOnlyATestThatFailsCatchesABug(t *testing.T) {
 	exit := errors.New("exit status 1")
 	for name, c := range map[string]struct {

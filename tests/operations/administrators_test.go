@@ -9,8 +9,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestAdministratorsAndRetiredKeys replaces an administrator who has lost a signature key, and destroys retired master keys. A crypto unit that is down during
-// an order must apply the order when it starts again.
+// TestAdministratorsAndRetiredKeys replaces an administrator who has lost a signature key, and
+// destroys retired master keys. A crypto unit that is down during an order must apply the order
+// when it starts again.
 func TestAdministratorsAndRetiredKeys(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)

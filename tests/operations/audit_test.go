@@ -14,8 +14,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestTheAuditLogOfANode checks that the audit log of a node has every call, also if the node is killed. A node that cannot write its audit log must reject
-// calls. `tumbler audit verify` must find changes to the files.
+// TestTheAuditLogOfANode checks that the audit log of a node has every call, also if the node is
+// killed. A node that cannot write its audit log must reject calls. `tumbler audit verify` must
+// find changes to the files.
 func TestTheAuditLogOfANode(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -107,8 +108,8 @@ func TestTheAuditLogOfANode(t *testing.T) {
 	mustFind(files[1], func(text []byte) []byte { return append(text, fmt.Sprintln("{}")...) }, "line")
 	c.MustRun(verify...)
 
-	// The crypto unit stores the end of the audit log. So the node notices at its next start that somebody has changed the last file, and the next file does
-	// not hide it.
+	// The crypto unit stores the end of the audit log. So the node notices at its next start that
+	// somebody has changed the last file, and the next file does not hide it.
 	closed, err := os.ReadFile(files[2])
 	if err == nil {
 		err = os.WriteFile(files[2], closed[:bytes.LastIndexByte(closed[:len(closed)-1], '\n')+1], 0o600)

@@ -26,8 +26,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestALostClusterIsRestored restores a cluster from a backup with the file of a crypto unit, and a sealing key. Then it restores the cluster again, from a
-// backup without such a file. The file then comes from a newer backup, and has the master key of the older backup as a retired key.
+// TestALostClusterIsRestored restores a cluster from a backup with the file of a crypto unit, and a
+// sealing key. Then it restores the cluster again, from a backup without such a file. The file then
+// comes from a newer backup, and has the master key of the older backup as a retired key.
 func TestALostClusterIsRestored(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -171,8 +172,9 @@ func TestALostClusterIsRestored(t *testing.T) {
 	})
 }
 
-// mustSaveConsistentBackup saves a backup after the cutover of a rotation, when the crypto unit has not activated the new master key yet. The command must wait
-// until it has, because otherwise the backup could not be decrypted.
+// mustSaveConsistentBackup saves a backup after the cutover of a rotation, when the crypto unit has
+// not activated the new master key yet. The command must wait until it has, because otherwise the
+// backup could not be decrypted.
 func mustSaveConsistentBackup(t *testing.T, c *harness.Cluster, file string) {
 	t.Helper()
 	release := c.BlockAtFailpoint("activating", 2)
@@ -225,7 +227,8 @@ func restoreBackup(t *testing.T, c *harness.Cluster, file string, flags ...strin
 	return out
 }
 
-// mustJoinRestoredCluster adds node 1, whose disk is empty, to the restored cluster. Then it uses all keys, and rotates the master key.
+// mustJoinRestoredCluster adds node 1, whose disk is empty, to the restored cluster. Then it uses
+// all keys, and rotates the master key.
 func mustJoinRestoredCluster(t *testing.T, c *harness.Cluster, keys *harness.Keys) {
 	t.Helper()
 	c.JoinWithoutWaiting(1)
@@ -261,7 +264,8 @@ func mustRewrapHeldKey(t *testing.T, c *harness.Cluster, blob []byte) []byte {
 	return out.RewrappedKeyBytes
 }
 
-// mustForgeBackup writes a copy of a backup with a changed manifest. The digests in the copy are correct.
+// mustForgeBackup writes a copy of a backup with a changed manifest. The digests in the copy are
+// correct.
 func mustForgeBackup(t *testing.T, from, to string, change func(*backup.Manifest)) {
 	t.Helper()
 	a, err := backup.Open(from)
@@ -306,8 +310,9 @@ func mustWrite(t *testing.T, path, content string) {
 	}
 }
 
-// TestARestoreIsKilledAtEachOfItsSteps kills a restore before and after each step that changes the disk. Afterwards either the restore is complete, or the node
-// does not start and logs why, and the same command completes the restore. At the end the cluster must work.
+// TestARestoreIsKilledAtEachOfItsSteps kills a restore before and after each step that changes the
+// disk. Afterwards either the restore is complete, or the node does not start and logs why, and the
+// same command completes the restore. At the end the cluster must work.
 func TestARestoreIsKilledAtEachOfItsSteps(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -375,7 +380,8 @@ func (r *restoreTest) countPassages(t *testing.T) map[string]int {
 	return passages
 }
 
-// kill kills a restore when it reaches a failpoint for the n-th time (passage), and runs the restore again.
+// kill kills a restore when it reaches a failpoint for the n-th time (passage), and runs the
+// restore again.
 func (r *restoreTest) kill(t *testing.T, point string, passage int) {
 	r.cluster.WipeDisk(2)
 	mustWrite(t, filepath.Join(r.failpointDir, point), fmt.Sprint("kill ", passage))

@@ -15,8 +15,10 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestOneWrongClockDecidesNothing sets the clock of one node hours ahead, and then days back, while the node is a follower and while it is the leader. Keys can
-// still be purged and restored only when the time of the cluster allows it, which most clocks decide. Nodes can still join, and the master key can be rotated.
+// TestOneWrongClockDecidesNothing sets the clock of one node hours ahead, and then days back, while
+// the node is a follower and while it is the leader. Keys can still be purged and restored only
+// when the time of the cluster allows it, which most clocks decide. Nodes can still join, and the
+// master key can be rotated.
 func TestOneWrongClockDecidesNothing(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -25,7 +27,8 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 	keys := c.MustCreateKeys(12)
 	call := newTokenCaller(t, c, 1) // get the token now, while all clocks are right
 	var deleted []string
-	// mustDelete deletes a key with a call to one node (through), and checks that another node (purged) refuses to purge it so early.
+	// mustDelete deletes a key with a call to one node (through), and checks that another node
+	// (purged) refuses to purge it so early.
 	mustDelete := func(t *testing.T, through, purged uint32) {
 		t.Helper()
 		id := keys.ID(len(deleted))
@@ -124,8 +127,8 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 	})
 }
 
-// newTokenCaller gets a token from the node issuer. It returns a function that makes calls to any node with this token, and returns the HTTP status and the
-// answer.
+// newTokenCaller gets a token from the node issuer. It returns a function that makes calls to any
+// node with this token, and returns the HTTP status and the answer.
 func newTokenCaller(t *testing.T, c *harness.Cluster, issuer uint32) func(node uint32, method, path string) (int, string) {
 	t.Helper()
 	caller := &http.Client{Transport: c.Transport()}

@@ -12,8 +12,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestADivergedNodeStops changes a record in the store of one node. `tumbler cluster digest` must find the difference, and the node must stop. The node must
-// not run again until an operator has removed its store, and it has joined the cluster again. The other nodes continue.
+// TestADivergedNodeStops changes a record in the store of one node. `tumbler cluster digest` must
+// find the difference, and the node must stop. The node must not run again until an operator has
+// removed its store, and it has joined the cluster again. The other nodes continue.
 func TestADivergedNodeStops(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -65,8 +66,9 @@ func TestADivergedNodeStops(t *testing.T) {
 	keys.MustUnwrapAll()
 }
 
-// TestAQuarantinedKeyIsRestored damages a key on every disk. The damaged key blocks a rotation until a quorum quarantines it. Then the owner imports the key
-// material again, the key unwraps old data, and the next rotation rewraps it.
+// TestAQuarantinedKeyIsRestored damages a key on every disk. The damaged key blocks a rotation
+// until a quorum quarantines it. Then the owner imports the key material again, the key unwraps old
+// data, and the next rotation rewraps it.
 func TestAQuarantinedKeyIsRestored(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)

@@ -13,8 +13,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// testDrill restores a scheduled backup for practice while its cluster runs, uses the keys, and administers both clusters from the same workstation.
-// held is a blob of GREP11 under another master key than the current one.
+// testDrill restores a scheduled backup for practice while its cluster runs, uses the keys, and
+// administers both clusters from the same workstation. held is a blob of GREP11 under another
+// master key than the current one.
 func testDrill(t *testing.T, live *scheduleTest, file string, keys *harness.Keys, held []byte) {
 	drill, backups, otherWorkstation := live.NewDrill(t), live.files(), filepath.Join(t.TempDir(), "tke")
 	live.configure(drill) // as if somebody had copied the configuration

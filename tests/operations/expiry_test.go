@@ -137,7 +137,8 @@ func endsIn(d time.Duration) func(*x509.Certificate) {
 	return func(x *x509.Certificate) { x.NotAfter = time.Now().Add(d) }
 }
 
-// reissued returns a changed copy of the certificate pki/NAME.pem, for the same key, signed by the cluster's CA.
+// reissued returns a changed copy of the certificate pki/NAME.pem, for the same key, signed by the
+// cluster's CA.
 func reissued(t *testing.T, c *harness.Cluster, name string, change func(*x509.Certificate)) string {
 	t.Helper()
 	load := func(name string) tls.Certificate {

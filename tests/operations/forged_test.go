@@ -15,8 +15,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestForgedMessagesDoNotAdvanceARotation proposes statements, a cancel order and an approval with invalid signatures, as an attacker on the host of a member
-// can do. The cluster must reject them, and the rotation must continue.
+// TestForgedMessagesDoNotAdvanceARotation proposes statements, a cancel order and an approval with
+// invalid signatures, as an attacker on the host of a member can do. The cluster must reject them,
+// and the rotation must continue.
 func TestForgedMessagesDoNotAdvanceARotation(t *testing.T) {
 	t.Parallel()
 	const compromised, victim = 1, 2
@@ -62,7 +63,8 @@ func TestForgedMessagesDoNotAdvanceARotation(t *testing.T) {
 	})
 }
 
-// forgedStatement returns a statement of a crypto unit about the open rotation, with an invalid signature.
+// forgedStatement returns a statement of a crypto unit about the open rotation, with an invalid
+// signature.
 func forgedStatement(t *testing.T, c *harness.Cluster, unit uint32, kind order.StatementKind) *fsm.SubmitStatement {
 	t.Helper()
 	o, digest, now := openOrder(t, c)
@@ -80,7 +82,8 @@ func forgedStatement(t *testing.T, c *harness.Cluster, unit uint32, kind order.S
 	return &fsm.SubmitStatement{Statement: der, At: fsm.TimeOf(time.Now())}
 }
 
-// forgedCancel returns an order that cancels the open rotation. Its signatures are copied from the order of the rotation, so they are invalid here.
+// forgedCancel returns an order that cancels the open rotation. Its signatures are copied from the
+// order of the rotation, so they are invalid here.
 func forgedCancel(t *testing.T, c *harness.Cluster) *fsm.SubmitOrder {
 	t.Helper()
 	o, digest, now := openOrder(t, c)
@@ -93,7 +96,8 @@ func forgedCancel(t *testing.T, c *harness.Cluster) *fsm.SubmitOrder {
 	return &fsm.SubmitOrder{Order: cryptounittest.Encode(&forged), At: fsm.TimeOf(time.Now())}
 }
 
-// forgedApproval returns an approval of the activation. Its signatures are copied from the order of the rotation, so they are invalid here.
+// forgedApproval returns an approval of the activation. Its signatures are copied from the order of
+// the rotation, so they are invalid here.
 func forgedApproval(t *testing.T, c *harness.Cluster) *fsm.SubmitApproval {
 	t.Helper()
 	o, digest, now := openOrder(t, c)

@@ -16,8 +16,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestNotificationsReachAnotherSystem kills nodes while another system gets notifications by a webhook. That system must get each of them, in their order, although
-// it does not answer at first and the leader changes.
+// TestNotificationsReachAnotherSystem kills nodes while another system gets notifications by a
+// webhook. That system must get each of them, in their order, although it does not answer at first
+// and the leader changes.
 func TestNotificationsReachAnotherSystem(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex

@@ -162,7 +162,8 @@ func TestADiskFillsUp(t *testing.T) {
 	})
 }
 
-// waitForLowDisk waits until all nodes report that the disk of a node is low, or with low = false that it is not.
+// waitForLowDisk waits until all nodes report that the disk of a node is low, or with low = false
+// that it is not.
 func waitForLowDisk(t *testing.T, c *harness.Cluster, number uint32, low bool) {
 	t.Helper()
 	c.WaitFor(fmt.Sprintf("every node to report for the disk of node %d that it is low: %v", number, low), func() (bool, string) {

@@ -1,7 +1,10 @@
-// Package operations_test does what operators do with clusters, and causes the problems that they can have: it adds and removes crypto units, loses signature
-// keys, fills disks, and sets wrong clocks. It uses the command line, and each node is a process. Run it with `go test ./tests/operations`.
+// Package operations_test does what operators do with clusters, and causes the problems that they
+// can have: it adds and removes crypto units, loses signature keys, fills disks, and sets wrong
+// clocks. It uses the command line, and each node is a process. Run it with
+// `go test ./tests/operations`.
 //
-// The tests mostly wait, so all of them are parallel. None may change the environment of the process: see harness.Cluster.CommandEnv.
+// The tests mostly wait, so all of them are parallel. None may change the environment of
+// the process: see harness.Cluster.CommandEnv.
 package operations_test
 
 import (

@@ -21,8 +21,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestRenewalWithoutARestart replaces certificates and a sealing key while the nodes are running. If a new file is invalid, the node must log that, and
-// continue with the previous certificate or key. The cluster must also continue if nobody reads the log of a node, or if a disk hangs.
+// TestRenewalWithoutARestart replaces certificates and a sealing key while the nodes are running.
+// If a new file is invalid, the node must log that, and continue with the previous certificate or
+// key. The cluster must also continue if nobody reads the log of a node, or if a disk hangs.
 func TestRenewalWithoutARestart(t *testing.T) {
 	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
@@ -70,7 +71,8 @@ func TestRenewalWithoutARestart(t *testing.T) {
 		c.Start(2)
 		keys.MustUnwrapAll()
 
-		// Now the sealing key changes while the node is not running. The node must encrypt the unit's file with the new key before the old key is removed.
+		// Now the sealing key changes while the node is not running. The node must encrypt the
+		// unit's file with the new key before the old key is removed.
 		c.Stop(2)
 		another := node.NewSealingKey()
 		c.ReplaceFile("node-2/sealing.key", another+fresh)
@@ -90,8 +92,8 @@ func TestRenewalWithoutARestart(t *testing.T) {
 	c.Sub("HangingCertificate", func(t *testing.T) { testHangingCertificate(t, c) })
 }
 
-// testUnreadLog stops reading the log of the leader, and later closes the pipe of the log. All nodes must continue to serve clients, and the log must say how
-// many lines the node has dropped.
+// testUnreadLog stops reading the log of the leader, and later closes the pipe of the log. All
+// nodes must continue to serve clients, and the log must say how many lines the node has dropped.
 func testUnreadLog(t *testing.T, c *harness.Cluster) {
 	const leader = 1
 	n := c.Node(leader)
@@ -131,8 +133,8 @@ func testUnreadLog(t *testing.T, c *harness.Cluster) {
 	mustExitWithFullLogPipe(t, c, leader)
 }
 
-// connectUntilLinesAreDropped makes connections that a node rejects and logs, until the node has dropped more log lines than before. It returns the number of
-// dropped lines.
+// connectUntilLinesAreDropped makes connections that a node rejects and logs, until the node has
+// dropped more log lines than before. It returns the number of dropped lines.
 func connectUntilLinesAreDropped(t *testing.T, c *harness.Cluster, number uint32, before int) (dropped int) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 40*time.Second)
@@ -178,8 +180,8 @@ func mustCreateKeyOnEveryNode(t *testing.T, c *harness.Cluster) {
 	}
 }
 
-// testHangingDisk blocks a write of the leader, like a file system that hangs. Another node must become the leader, and the previous leader must follow it when
-// its disk works again.
+// testHangingDisk blocks a write of the leader, like a file system that hangs. Another node must
+// become the leader, and the previous leader must follow it when its disk works again.
 func testHangingDisk(t *testing.T, c *harness.Cluster) {
 	const leader = 1
 	c.TransferLeadership(leader)
@@ -197,8 +199,8 @@ func testHangingDisk(t *testing.T, c *harness.Cluster) {
 	c.MustHaveEqualDigests()
 }
 
-// testHangingCertificate makes reads of a node's certificate file block, like a file system that hangs. The node must continue to use the certificate that it
-// has already read.
+// testHangingCertificate makes reads of a node's certificate file block, like a file system that
+// hangs. The node must continue to use the certificate that it has already read.
 func testHangingCertificate(t *testing.T, c *harness.Cluster) {
 	before, err := c.Node(1).CertificateSerial(false)
 	if err != nil {
@@ -233,8 +235,8 @@ func testHangingCertificate(t *testing.T, c *harness.Cluster) {
 	}
 }
 
-// mustExitWithFullLogPipe starts a second process with the data directory of a running node. The process must exit with an error, although nobody reads its
-// log.
+// mustExitWithFullLogPipe starts a second process with the data directory of a running node. The
+// process must exit with an error, although nobody reads its log.
 func mustExitWithFullLogPipe(t *testing.T, c *harness.Cluster, number uint32) {
 	t.Helper()
 	reader, full, err := os.Pipe()

@@ -20,7 +20,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestTheDisastersDocumentIsTrue rescues the survivors of a cluster as docs/operate/disasters.md says.
+// TestTheDisastersDocumentIsTrue rescues the survivors of a cluster as docs/operate/disasters.md
+// says.
 func TestTheDisastersDocumentIsTrue(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -143,7 +144,8 @@ func TestASurvivorIsRescued(t *testing.T) {
 	withoutStore := copyData(t, c, 1)
 	require.NoError(t, os.RemoveAll(filepath.Join(withoutStore, "state")))
 	require.Contains(t, save("log-only", append(key, "--data-dir", withoutStore)...), "the store cannot be used")
-	// Without the first pages of the log, Bolt finds no entry. The earlier state has the other keys.
+	// Without the first pages of the log, Bolt finds no entry. The earlier state has the other
+	// keys.
 	damagedLog := copyData(t, c, 1)
 	require.NoError(t, os.RemoveAll(filepath.Join(damagedLog, "state")))
 	damageFile(t, filepath.Join(damagedLog, "raft", storage.LogFileName), 0, 2*os.Getpagesize())

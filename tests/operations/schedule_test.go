@@ -14,7 +14,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// scheduleTest has a cluster in which node 3, the recovery node, makes a backup every hour and keeps two. The test makes time pass by setting all clocks.
+// scheduleTest has a cluster in which node 3, the recovery node, makes a backup every hour and
+// keeps two. The test makes time pass by setting all clocks.
 type scheduleTest struct {
 	*harness.Cluster
 	t     *testing.T

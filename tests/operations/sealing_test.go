@@ -83,7 +83,8 @@ func TestOpenBaoSealsTheUnitFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = server.Wait() }) // the end of the test kills it
-	// This server has its keys only in memory, so it is paused instead of killed. The test fails later if a signal has no effect.
+	// This server has its keys only in memory, so it is paused instead of killed. The test fails
+	// later if a signal has no effect.
 	e.stop, e.start = func() { _ = server.Process.Signal(syscall.SIGSTOP) }, func() { _ = server.Process.Signal(syscall.SIGCONT) }
 	sealWith(t, e, func(c *harness.Cluster) {
 		c.WaitFor("OpenBao", func() (bool, string) { return e.post("sys/mounts/transit", `{"type":"transit"}`) })

@@ -16,7 +16,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// runAt runs a command with the addresses of these nodes, whether they run or not, and returns its output and its exit code.
+// runAt runs a command with the addresses of these nodes, whether they run or not, and returns its
+// output and its exit code.
 func runAt(c *harness.Cluster, nodes []uint32, args ...string) (out string, code int) {
 	for _, number := range nodes {
 		args = append(args, "--address", c.Node(number).Address())
@@ -28,7 +29,8 @@ func runAt(c *harness.Cluster, nodes []uint32, args ...string) (out string, code
 	return out, code
 }
 
-// waitForStatus waits until the status has an exit code and a text, and names exactly these commands. It returns the output.
+// waitForStatus waits until the status has an exit code and a text, and names exactly these
+// commands. It returns the output.
 func waitForStatus(c *harness.Cluster, nodes []uint32, wantCode int, text string, commands ...string) (out string) {
 	c.WaitFor(fmt.Sprintf("the status to exit with %d, say %q and advise %q", wantCode, text, commands), func() (bool, string) {
 		var code int
@@ -63,8 +65,8 @@ func (w logWatch) waitFor(t *testing.T, times int, text string) {
 	})
 }
 
-// mustHaveOnly fails the test unless the log has one line with each text above debug level, and no others. It ignores lines about the leader, because a busy
-// machine can cause an election.
+// mustHaveOnly fails the test unless the log has one line with each text above debug level, and no
+// others. It ignores lines about the leader, because a busy machine can cause an election.
 func (w logWatch) mustHaveOnly(t *testing.T, texts ...string) {
 	t.Helper()
 	lines := regexp.MustCompile(`(?m)^\S+ \[(INFO|WARN|ERROR)\].*$`).FindAllString(w.node.Log(t)[w.from:], -1)
@@ -74,7 +76,8 @@ func (w logWatch) mustHaveOnly(t *testing.T, texts ...string) {
 	}
 }
 
-// TestStatusOfASickCluster takes one cluster through the states that operators meet. In each it checks the verdict, the exit code, the advice and the logs.
+// TestStatusOfASickCluster takes one cluster through the states that operators meet. In each it
+// checks the verdict, the exit code, the advice and the logs.
 func TestStatusOfASickCluster(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)

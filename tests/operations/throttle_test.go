@@ -10,8 +10,9 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestThrottledRotation limits the rate of a rewrap, and pauses it. All nodes must respect the limit and the pause, also after the leader was killed and after
-// all nodes have restarted. No crypto unit may lose its partitions.
+// TestThrottledRotation limits the rate of a rewrap, and pauses it. All nodes must respect the
+// limit and the pause, also after the leader was killed and after all nodes have restarted. No
+// crypto unit may lose its partitions.
 func TestThrottledRotation(t *testing.T) {
 	t.Parallel()
 	c := harness.NewCluster(t, 3, 1)
@@ -47,11 +48,12 @@ func TestThrottledRotation(t *testing.T) {
 	})
 }
 
-// throttledRate is the limit for a rewrap, in keys per second. It is low, so that a test can run its next command before the rewrap ends, even on a busy
-// machine.
+// throttledRate is the limit for a rewrap, in keys per second. It is low, so that a test can run
+// its next command before the rewrap ends, even on a busy machine.
 const throttledRate = 2
 
-// startThrottledRewrap starts a rotation that is limited to throttledRate. It returns when some keys are rewrapped.
+// startThrottledRewrap starts a rotation that is limited to throttledRate. It returns when some
+// keys are rewrapped.
 func startThrottledRewrap(t *testing.T, c *harness.Cluster) {
 	t.Helper()
 	var release []func()
@@ -87,7 +89,8 @@ func startPausedRewrap(t *testing.T, c *harness.Cluster) client.RotationStatus {
 	return last
 }
 
-// mustStayPaused waits for a leader, and checks that the rotation is still paused, with no more keys rewrapped than in the status paused.
+// mustStayPaused waits for a leader, and checks that the rotation is still paused, with no more
+// keys rewrapped than in the status paused.
 func mustStayPaused(t *testing.T, c *harness.Cluster, paused client.RotationStatus) client.RotationStatus {
 	t.Helper()
 	c.Leader()

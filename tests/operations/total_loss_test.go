@@ -45,7 +45,8 @@ func TestAllDisksAreLost(t *testing.T) {
 	defer stop()
 	loaded := make(chan []wrappedData, 1)
 	go func() { loaded <- addKeysAndVersions(ctx, c.KMS(), keys) }()
-	// The loss comes after some backups under load, and in the long form shortly before the next one.
+	// The loss comes after some backups under load, and in the long form shortly before the next
+	// one.
 	var saved time.Time
 	var worst time.Duration
 	copies, start := map[string]bool{}, time.Now()

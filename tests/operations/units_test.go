@@ -16,7 +16,8 @@ import (
 // removedMessage is what a node logs before it exits because its crypto unit was removed.
 const removedMessage = "crypto unit was removed from its instance"
 
-// TestUnitsComeAndGo removes and adds crypto units with their nodes, while nodes are lost and killed. No key may be lost.
+// TestUnitsComeAndGo removes and adds crypto units with their nodes, while nodes are lost and
+// killed. No key may be lost.
 func TestUnitsComeAndGo(t *testing.T) {
 	t.Parallel()
 	c := harness.NewCluster(t, 3, 2)
@@ -77,7 +78,8 @@ func TestUnitsComeAndGo(t *testing.T) {
 		c.JoinWithoutWaiting(3)
 		c.MustRun("tke", "enroll", "--units", "3", "--yes")
 
-		// Kill the unit that sends the master key and the unit that receives it. A second command must then continue the same recovery, without new signatures.
+		// Kill the unit that sends the master key and the unit that receives it. A second command
+		// must then continue the same recovery, without new signatures.
 		release := c.BlockAtFailpoint("loading", 3)
 		c.MustRun("tke", "auto-recover", "--detach")
 		c.WaitFor("the transfer to start", func() (bool, string) {
@@ -110,7 +112,8 @@ func mustFail(t *testing.T, c *harness.Cluster, message string, args ...string) 
 	}
 }
 
-// runInBackground starts a tumbler command, and returns at once. The channel gets the command's error when the command has ended.
+// runInBackground starts a tumbler command, and returns at once. The channel gets the command's
+// error when the command has ended.
 func runInBackground(c *harness.Cluster, args ...string) <-chan error {
 	ended := make(chan error, 1)
 	go func() {
@@ -132,8 +135,8 @@ func isMember(t *testing.T, c *harness.Cluster, number uint32) bool {
 	return slices.ContainsFunc(members.Members, func(m client.Member) bool { return m.Number == number })
 }
 
-// mustRecover gives the master key to all crypto units that lack it. Afterwards all nodes must serve clients, the receipt must be valid, and a second command
-// must have nothing to do.
+// mustRecover gives the master key to all crypto units that lack it. Afterwards all nodes must
+// serve clients, the receipt must be valid, and a second command must have nothing to do.
 func mustRecover(t *testing.T, c *harness.Cluster) {
 	t.Helper()
 	c.MustRun("tke", "auto-recover")
@@ -153,12 +156,14 @@ func mustRotate(t *testing.T, c *harness.Cluster, keys *harness.Keys) {
 	c.MustCompleteRotation(keys)
 }
 
-// TestUnitsAreZeroizedInARotation zeroizes a crypto unit right before the cutover, and in a second rotation right after it. The cluster must fence the unit,
-// and lose no key. When the unit is enrolled again, it must get the new master key.
+// TestUnitsAreZeroizedInARotation zeroizes a crypto unit right before the cutover, and in a second
+// rotation right after it. The cluster must fence the unit, and lose no key. When the unit is
+// enrolled again, it must get the new master key.
 func TestUnitsAreZeroizedInARotation(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
-	// The fence timeout is long, so that the cluster does not fence another unit only because the machine is busy.
+	// The fence timeout is long, so that the cluster does not fence another unit only because the
+	// machine is busy.
 	c := harness.NewCluster(t, 2, 1, harness.Timeouts(8*time.Second, 30*time.Second))
 	keys := c.MustCreateKeys(20)
 	const victim = 2
@@ -192,7 +197,8 @@ func TestUnitsAreZeroizedInARotation(t *testing.T) {
 	})
 }
 
-// holders returns the numbers of the crypto units that have the master key with this verification pattern in their current register.
+// holders returns the numbers of the crypto units that have the master key with this verification
+// pattern in their current register.
 func holders(t *testing.T, c *harness.Cluster, pattern string) (numbers []uint32) {
 	t.Helper()
 	units, err := c.Admin().Units(t.Context())
@@ -207,7 +213,8 @@ func holders(t *testing.T, c *harness.Cluster, pattern string) (numbers []uint32
 	return numbers
 }
 
-// mustBeFenced checks that the rotation completes with the unit victim fenced, and that all other units have the new master key.
+// mustBeFenced checks that the rotation completes with the unit victim fenced, and that all other
+// units have the new master key.
 func mustBeFenced(t *testing.T, c *harness.Cluster, victim uint32) {
 	t.Helper()
 	status := c.WaitRotationState(client.StateComplete)
@@ -235,8 +242,8 @@ func mustReenroll(t *testing.T, c *harness.Cluster, number uint32, keys *harness
 // unitFile is the encrypted file of crypto unit 2, below the directory of the cluster.
 const unitFile = "node-2/data/unit/unit.sealed"
 
-// TestAUnitIsRolledBack replaces the file of a crypto unit by an older copy. The node must stop. After a quorum has zeroized the unit, it can join the cluster
-// again as a new unit.
+// TestAUnitIsRolledBack replaces the file of a crypto unit by an older copy. The node must stop.
+// After a quorum has zeroized the unit, it can join the cluster again as a new unit.
 func TestAUnitIsRolledBack(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
@@ -289,8 +296,9 @@ func TestAUnitIsRolledBack(t *testing.T) {
 	})
 }
 
-// TestCurrentRegisterIsClearedAndRecovered orders a crypto unit to clear its current register, and kills its node before the unit can do so. After the restart
-// the unit must clear the register, and can then get the master key again.
+// TestCurrentRegisterIsClearedAndRecovered orders a crypto unit to clear its current register, and
+// kills its node before the unit can do so. After the restart the unit must clear the register, and
+// can then get the master key again.
 func TestCurrentRegisterIsClearedAndRecovered(t *testing.T) {
 	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)

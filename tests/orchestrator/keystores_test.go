@@ -26,11 +26,13 @@ import (
 type place interface {
 	// use returns the version with which applications encrypt now, if they name this key.
 	use(t *testing.T, name string) version
-	// count returns how many versions the place has of each managed key, by the key's id. It also counts what has no name or no material, and what is foreign.
+	// count returns how many versions the place has of each managed key, by the key's id. It also
+	// counts what has no name or no material, and what is foreign.
 	count(t *testing.T) map[string]int
 }
 
-// version is one version of a key in one place. Every place encrypts with AES-GCM, an iv of 12 bytes and a tag of 16.
+// version is one version of a key in one place. Every place encrypts with AES-GCM, an iv of 12
+// bytes and a tag of 16.
 type version struct {
 	encrypt func(plaintext []byte) sealed
 	decrypt func(sealed) ([]byte, error)

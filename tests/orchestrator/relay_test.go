@@ -18,7 +18,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// relay passes the calls of the nodes on to AWS KMS. It can withhold the answer to a CreateKey: the key then exists, but has no alias, and no node knows its id.
+// relay passes the calls of the nodes on to AWS KMS. It can withhold the answer to a CreateKey: the
+// key then exists, but has no alias, and no node knows its id.
 type relay struct {
 	*httptest.Server
 	withholdNext atomic.Bool

@@ -30,8 +30,9 @@ const (
 	hsm      = "softhsm"
 )
 
-// TestKeysStayTheSameInFourKeystores tells the story of a vault: its keys go to four keystores, and stay the same keys in all of them, although the master key
-// is rotated, nodes die, a keystore is away, and somebody deletes a key by hand.
+// TestKeysStayTheSameInFourKeystores tells the story of a vault: its keys go to four keystores, and
+// stay the same keys in all of them, although the master key is rotated, nodes die, a keystore is
+// away, and somebody deletes a key by hand.
 func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	s := newStory(t)
 	c, ctx := s.cluster, t.Context()
@@ -187,7 +188,8 @@ func (s *story) copyIn(keystore, label string) client.KeyCopy {
 	return copies[slices.IndexFunc(copies, func(held client.KeyCopy) bool { return held.Keystore.Name == keystore })]
 }
 
-// waitInSync waits until a key is in sync in all keystores but those in except, and each of those shows why it is not.
+// waitInSync waits until a key is in sync in all keystores but those in except, and each of those
+// shows why it is not.
 func (s *story) waitInSync(label string, except ...string) (key client.ManagedKey) {
 	s.t.Helper()
 	s.cluster.WaitFor(fmt.Sprintf("%s to be in sync, except in %v", label, except), func() (bool, string) {
@@ -200,8 +202,8 @@ func (s *story) waitInSync(label string, except ...string) (key client.ManagedKe
 	return key
 }
 
-// exchangeData encrypts data with a key in each keystore but those in except, and gives each ciphertext to each of them.
-// That shows that all have the same key.
+// exchangeData encrypts data with a key in each keystore but those in except, and gives each
+// ciphertext to each of them. That shows that all have the same key.
 func (s *story) exchangeData(label string, except ...string) {
 	t, versions := s.t, map[string]version{}
 	t.Helper()

@@ -70,7 +70,8 @@ func (l *timeline) met(runs []span) (count map[string]int, ended bool) {
 	return count, l.ended
 }
 
-// repeat calls f once on a quiet cluster. Otherwise it calls f until each kind of event has happened during a call. The first failure ends the check.
+// repeat calls f once on a quiet cluster. Otherwise it calls f until each kind of event has
+// happened during a call. The first failure ends the check.
 func (e *env) repeat(f func()) {
 	if e.events == nil {
 		f()
@@ -89,7 +90,8 @@ func (e *env) repeat(f func()) {
 	}
 }
 
-// testDisturbed rotates the master key again and again with the policy online, and kills a node in each rotation, until all programs are done.
+// testDisturbed rotates the master key again and again with the policy online, and kills a node in
+// each rotation, until all programs are done.
 func (s *suite) testDisturbed(t *testing.T) {
 	const minRotations, maxRotations = 2, 100
 	defer failOnPanic(t)
@@ -118,7 +120,8 @@ func (s *suite) testDisturbed(t *testing.T) {
 	t.Errorf("the checks are not done after %d rotations", maxRotations)
 }
 
-// rotateAndKill rotates the master key once. Meanwhile it kills an operational node, and starts it again.
+// rotateAndKill rotates the master key once. Meanwhile it kills an operational node, and starts it
+// again.
 func (s *suite) rotateAndKill(t *testing.T, events *timeline, killLeader bool) {
 	c := s.cluster
 	c.StartRotation("--policy", "online")
@@ -140,7 +143,8 @@ func (s *suite) rotateAndKill(t *testing.T, events *timeline, killLeader bool) {
 	events.add(cutover, at, at)
 }
 
-// longOperations are an encryption, a MAC and a digest that take many parts. Their keys are session objects.
+// longOperations are an encryption, a MAC and a digest that take many parts. Their keys are session
+// objects.
 type longOperations struct {
 	session
 	key              p11.ObjectHandle
@@ -185,14 +189,16 @@ func digestOf(data []byte) []byte {
 	return sum[:]
 }
 
-// testPausedNode shows that a node that answers nothing, and keeps its connections open, delays one call and fails none.
+// testPausedNode shows that a node that answers nothing, and keeps its connections open, delays one
+// call and fails none.
 func (s *suite) testPausedNode(t *testing.T) {
 	const calls, attemptTimeout = 100, 5 * time.Second
 	defer failOnPanic(t)
 	s.restartApplication(t) // or the module would still avoid the nodes that were killed
 	c, in := s.cluster, s.newEnv(t).loggedIn()
 	key := in.importSecret(p11.CKK_GENERIC_SECRET, secret, p11.CKA_TOKEN, true)
-	// The module sends these calls to one node, which it has chosen at random. So pause one node after the other, the leader last, until a call waits.
+	// The module sends these calls to one node, which it has chosen at random. So pause one node
+	// after the other, the leader last, until a call waits.
 	slow, leader := 0, c.Leader()
 	for n := uint32(0); n < 3 && slow == 0; n++ {
 		paused := (leader+n)%3 + 1

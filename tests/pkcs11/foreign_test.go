@@ -31,8 +31,9 @@ const (
 	sleepingTest      = "TestThreadedRSA" // of crypto11. It sleeps for 14 seconds, so it runs beside the others
 )
 
-// foreignModules returns a function that runs the go command with the modules of Tumbler and those in testdata/foreign.mod. So the foreign tests share the
-// compiled packages of Tumbler, and go.mod does not have their dependencies.
+// foreignModules returns a function that runs the go command with the modules of Tumbler and those
+// in testdata/foreign.mod. So the foreign tests share the compiled packages of Tumbler, and go.mod
+// does not have their dependencies.
 func foreignModules(dir string) func(command string, args ...string) (string, error) {
 	prepared := os.MkdirAll(dir, 0o700)
 	for _, kind := range []string{".mod", ".sum"} {
@@ -54,8 +55,9 @@ func outputOf(tool string, args ...string) (string, error) {
 	return strings.TrimSpace(string(out)), err
 }
 
-// buildExamples builds the published examples of GREP11 as they are. Test_rewrapKeyBlob skips itself, and says to remove that line. So the program also has a copy
-// of that test without the line.
+// buildExamples builds the published examples of GREP11 as they are. Test_rewrapKeyBlob skips
+// itself, and says to remove that line. So the program also has a copy of that test without the
+// line.
 func (s *suite) buildExamples(dir string) (string, error) {
 	goTool := foreignModules(dir)
 	source, err := goTool("list", "-f", "{{.Dir}}", examplesModule+"/examples")
@@ -85,7 +87,8 @@ func (e *env) examplesCommand(args ...string) *exec.Cmd {
 	return command
 }
 
-// passed returns the sorted names of the tests and subtests that have passed in the output of a Go test.
+// passed returns the sorted names of the tests and subtests that have passed in the output of a Go
+// test.
 func passed(out []byte) (names []string) {
 	for _, line := range regexp.MustCompile(`--- PASS: (\S+)`).FindAllSubmatch(out, -1) {
 		names = append(names, string(line[1]))
@@ -94,7 +97,8 @@ func passed(out []byte) (names []string) {
 	return names
 }
 
-// checkExamples runs 14 of the 15 examples. testRestrictedRotation runs the last one. That of Dilithium passes because it gets CKR_MECHANISM_INVALID.
+// checkExamples runs 14 of the 15 examples. testRestrictedRotation runs the last one. That of
+// Dilithium passes because it gets CKR_MECHANISM_INVALID.
 func checkExamples(e *env) {
 	must(e.examples())
 	e.repeat(func() {
@@ -110,12 +114,14 @@ func buildCrypto11(dir string) (string, error) {
 	return program, err
 }
 
-// crypto11Config returns the file "config" of those tests. One of them also needs the tokens token1 and token2.
+// crypto11Config returns the file "config" of those tests. One of them also needs the tokens token1
+// and token2.
 func crypto11Config(module, label string) string {
 	return string(must(json.Marshal(map[string]string{"Path": module, "TokenLabel": label, "Pin": userPIN})))
 }
 
-// checkCrypto11 runs the tests of crypto11 that SoftHSM2 passes, except the one of checkCrypto11Threads.
+// checkCrypto11 runs the tests of crypto11 that SoftHSM2 passes, except the one of
+// checkCrypto11Threads.
 func checkCrypto11(e *env) {
 	all := strings.Fields(string(must(os.ReadFile(passesWithSoftHSM))))
 	e.runCrypto11(slices.DeleteFunc(all, func(name string) bool { return name == sleepingTest }), "token1", "token2")
@@ -123,7 +129,8 @@ func checkCrypto11(e *env) {
 
 func checkCrypto11Threads(e *env) { e.runCrypto11([]string{sleepingTest}, e.newLabel()) }
 
-// runCrypto11 runs tests of crypto11 with empty tokens. Each test and subtest in want must pass, and must not be skipped.
+// runCrypto11 runs tests of crypto11 with empty tokens. Each test and subtest in want must pass,
+// and must not be skipped.
 func (e *env) runCrypto11(want []string, labels ...string) {
 	tests := slices.DeleteFunc(slices.Clone(want), func(name string) bool { return strings.Contains(name, "/") })
 	program := must(e.crypto11())
@@ -135,7 +142,8 @@ func (e *env) runCrypto11(want []string, labels ...string) {
 	})
 }
 
-// TestWhatSoftHSMPasses writes the list of tests for checkCrypto11. Run it with -update after a change of the version of crypto11.
+// TestWhatSoftHSMPasses writes the list of tests for checkCrypto11. Run it with -update after a
+// change of the version of crypto11.
 func TestWhatSoftHSMPasses(t *testing.T) {
 	if !*update {
 		t.Skip("it runs only with -update")

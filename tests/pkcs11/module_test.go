@@ -30,7 +30,8 @@ import (
 	"tumbler/cryptounit/mechanism"
 )
 
-// moduleChecks run only on the quiet cluster. testdata/calls.c checks what package miekg/pkcs11 hides: sizes, small buffers, and version 3.0.
+// moduleChecks run only on the quiet cluster. testdata/calls.c checks what package
+// miekg/pkcs11 hides: sizes, small buffers, and version 3.0.
 var moduleChecks = []check{
 	{"set-up", checkSetUp},
 	{"low-limits-give-an-error", checkLimits},
@@ -187,7 +188,8 @@ func checkChanges(e *env) {
 	}
 }
 
-// checkDestroyedKey destroys the key of an encryption that has begun. It can end only if it needs the key no more.
+// checkDestroyedKey destroys the key of an encryption that has begun. It can end only if it needs
+// the key no more.
 func checkDestroyedKey(e *env) {
 	s := e.loggedIn()
 	begin := func(mechanism uint, data []byte) {
@@ -206,7 +208,8 @@ func checkDestroyedKey(e *env) {
 	e.refused(ck.CKR_KEY_HANDLE_INVALID, errorOf(e.lib.EncryptFinal(s.handle)))
 }
 
-// structOf returns a C structure of a machine with 64 bits. An int is a CK_ULONG, and a []byte is a pointer that a length follows.
+// structOf returns a C structure of a machine with 64 bits. An int is a CK_ULONG, and a []byte is a
+// pointer that a length follows.
 func (e *env) structOf(fields ...any) (b []byte) {
 	pinner := new(runtime.Pinner)
 	e.Cleanup(pinner.Unpin)

@@ -1,7 +1,9 @@
 //go:build cgo
 
-// Package pkcs11_test runs real programs with the PKCS #11 module and GREP11, on a cluster of five nodes: first while it is quiet, then while its master key is
-// rotated again and again and nodes are killed. No check repeats a call that has failed: only the module does. The recipes come from docs/use/pkcs11.md.
+// Package pkcs11_test runs real programs with the PKCS #11 module and GREP11, on a cluster of
+// five nodes: first while it is quiet, then while its master key is rotated again and again and
+// nodes are killed. No check repeats a call that has failed: only the module does. The recipes come
+// from docs/use/pkcs11.md.
 //
 // `make pkcs11` runs it. `make pkcs11 ONLY=quiet/nginx` runs some checks.
 package pkcs11_test
@@ -30,7 +32,8 @@ import (
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
 const (
-	// sparedNode is never killed. The published examples call it, since their client knows only one node.
+	// sparedNode is never killed. The published examples call it, since their client knows only one
+	// node.
 	sparedNode = 3
 
 	userPIN, officerPIN = "739214", "13572468"
@@ -164,7 +167,8 @@ func (e *env) execute(program string, args ...string) string {
 	return string(out)
 }
 
-// initToken gives the cluster an empty token with both PINs, and returns its slot. It empties a token that has this label already.
+// initToken gives the cluster an empty token with both PINs, and returns its slot. It empties a
+// token that has this label already.
 func (e *env) initToken(label string) uint {
 	e.creating.Lock()
 	defer e.creating.Unlock()
@@ -190,7 +194,8 @@ func (e *env) newToken(label string) uint {
 
 func (s *suite) newLabel() string { return fmt.Sprintf("token-%d", s.tokens.Add(1)) }
 
-// useTokens makes empty tokens. The programs of the check see only these. It returns the slot of the last one.
+// useTokens makes empty tokens. The programs of the check see only these. It returns the slot of
+// the last one.
 func (e *env) useTokens(labels ...string) (slot uint) {
 	for _, label := range labels {
 		slot = e.newToken(label)

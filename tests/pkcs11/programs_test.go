@@ -55,7 +55,8 @@ func (e *env) shell(script string) string {
 	return e.execute("bash", "-euo", "pipefail", "-c", script)
 }
 
-// recipeCheck runs a recipe with a new token. Its first block makes keys, and its second block uses them. The output of that must match the patterns.
+// recipeCheck runs a recipe with a new token. Its first block makes keys, and its second block uses
+// them. The output of that must match the patterns.
 func recipeCheck(heading string, patterns ...string) func(*env) {
 	return func(e *env) {
 		blocks := recipe(heading)
@@ -110,7 +111,8 @@ func checkSSH(e *env) {
 	require.Contains(e, e.read("sshd.log"), "Accepted publickey")
 }
 
-// checkNginx makes 1,000 full TLS handshakes with nginx. Both of its workers must serve some, and no worker may be replaced.
+// checkNginx makes 1,000 full TLS handshakes with nginx. Both of its workers must serve some, and
+// no worker may be replaced.
 func checkNginx(e *env) {
 	const handshakes, clients = 1000, 8
 	port := must(harness.FreeBasePort(1)) + 10 // that of the first node, if a cluster had this base
@@ -174,7 +176,8 @@ func checkCalls(e *env) {
 	})
 }
 
-// checkThreads keeps calls under way on every node, so that each kill hits some. The other programs mostly wait for one call at a time.
+// checkThreads keeps calls under way on every node, so that each kill hits some. The other programs
+// mostly wait for one call at a time.
 func checkThreads(e *env) {
 	const threads, calls = 24, 50
 	first, mac := e.loggedIn(), with(p11.CKM_SHA256_HMAC, nil)

@@ -18,7 +18,8 @@ import (
 	ck "tumbler/cryptoki"
 )
 
-// testRestrictedRotation holds a rotation with the policy restricted before its cutover, and makes each kind of call.
+// testRestrictedRotation holds a rotation with the policy restricted before its cutover, and makes
+// each kind of call.
 func (s *suite) testRestrictedRotation(t *testing.T) {
 	const quickly = 4 * time.Second // less than the module's timeout for one attempt
 	defer failOnPanic(t)
@@ -101,7 +102,8 @@ func (s *suite) testRestrictedRotation(t *testing.T) {
 	require.Equal(t, message, must(in.decrypt(cbc, in.importSecret(p11.CKK_AES, secret), encrypted)))
 }
 
-// rewrapExample is the published example of RewrapKeyBlob. It pauses twice, until somebody has rotated the master key and types Ctrl-C.
+// rewrapExample is the published example of RewrapKeyBlob. It pauses twice, until somebody has
+// rotated the master key and types Ctrl-C.
 type rewrapExample struct {
 	*env
 	process *os.Process

@@ -14,7 +14,8 @@ import (
 
 const tool = `pkcs11-tool --module "$MODULE" `
 
-// failure runs a script that must end with status 1, and not by a signal. It returns all that the script prints.
+// failure runs a script that must end with status 1, and not by a signal. It returns all that the
+// script prints.
 func (e *env) failure(script string) string {
 	e.Helper()
 	out, err := e.command("bash", "-c", script).CombinedOutput()
@@ -22,7 +23,8 @@ func (e *env) failure(script string) string {
 	return string(out)
 }
 
-// checkLimits shows that the module ends no application whose limits are too low, and works a little above the limits that it asks for.
+// checkLimits shows that the module ends no application whose limits are too low, and works a
+// little above the limits that it asks for.
 func checkLimits(e *env) {
 	e.useTokens(e.newLabel())
 	for option, value := range map[string]int{"-f": 1000, "-v": 400_000, "-d": 50_000, "-n": 7} {
@@ -31,7 +33,8 @@ func checkLimits(e *env) {
 	require.Contains(e, e.shell("ulimit -f 32000 -v 2200000 -d 280000 -n 24; "+tool+"--list-slots"), "token label")
 }
 
-// checkSetUp runs the commands with which docs/use/pkcs11.md sets up a token, and then makes the mistakes that the module must explain.
+// checkSetUp runs the commands with which docs/use/pkcs11.md sets up a token, and then makes the
+// mistakes that the module must explain.
 func checkSetUp(e *env) {
 	e.write("tumbler", fmt.Sprintf("#!/bin/sh\nexec %q \"$@\"\n", e.cluster.Binary()))
 	e.write("so-pin.txt", officerPIN+"\n")

@@ -167,7 +167,8 @@ func (p *process) CallLeader(ctx context.Context, request []byte) ([]byte, error
 	return nil, ctx.Err()
 }
 
-// The next functions are what clients and operators do. They report whether that has worked within two seconds.
+// The next functions are what clients and operators do. They report whether that has worked within
+// two seconds.
 
 func (n *node) with(do func(context.Context, *process) error) bool {
 	p := get(n.w, func() *process { return n.process })

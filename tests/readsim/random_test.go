@@ -15,10 +15,12 @@ var (
 
 const worldLength = 8 * time.Second
 
-// fault begins something on node n, and returns the function that ends it, or nil. Both are called with the lock.
+// fault begins something on node n, and returns the function that ends it, or nil. Both are called
+// with the lock.
 type fault func(w *world, n, other *node) (end func())
 
-// delayLinks returns the fault that delays or cuts what a node sends to one other node, or what it sends to and gets from all.
+// delayLinks returns the fault that delays or cuts what a node sends to one other node, or what it
+// sends to and gets from all.
 func delayLinks(isCut, toAll, onlyRaft bool) fault {
 	return func(w *world, n, other *node) func() {
 		set := func(delay time.Duration) {
@@ -80,7 +82,8 @@ func (w *world) repeat(until time.Time, longestPause time.Duration, do func()) {
 	}()
 }
 
-// TestReadsAreLinearizable gives each world some of the faults. The clocks of its nodes are as fast or as slow as Linux can make them.
+// TestReadsAreLinearizable gives each world some of the faults. The clocks of its nodes are as fast
+// or as slow as Linux can make them.
 func TestReadsAreLinearizable(t *testing.T) {
 	var all counts
 	for seed := *firstSeed; seed < *firstSeed+*worlds; seed++ {

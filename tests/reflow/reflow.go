@@ -1,6 +1,6 @@
 // Package reflow wraps comments and the prose of Markdown files at 100 columns. Its test fails for
-// a file that needs wrapping, and `make format` wraps it. Code, tables, headings and comments behind
-// code stay as they are.
+// a file that needs wrapping, and `make format` wraps it. Code, tables, headings and comments
+// behind code stay as they are.
 package reflow
 
 import (
@@ -109,8 +109,8 @@ func split(whole string, start int) line {
 	return l
 }
 
-// continuesItem reports whether an indented line follows prose with the same or a lesser indentation
-// that belongs to a list.
+// continuesItem reports whether an indented line follows prose with the same or a lesser
+// indentation that belongs to a list.
 func continuesItem(before []line, l line) bool {
 	for _, previous := range slices.Backward(before) {
 		if previous.text == "" || previous.bullet != "" {

@@ -16,7 +16,8 @@ type Release struct {
 	FeatureLevel uint32 // the highest one that the release supports
 }
 
-// All has the releases that can be upgraded in place, the oldest first. Never change or remove a row.
+// All has the releases that can be upgraded in place, the oldest first. Never change or remove a
+// row.
 var All = []Release{
 	{Version: "0.1.0", Commit: "9ec2e77b480c7c420044479031216e8a9a8cb2a0", FeatureLevel: 1},
 	{Version: "0.2.0", Commit: "32a7f8037aeaea1e1863fa62a9b70a4707289470", FeatureLevel: 2},

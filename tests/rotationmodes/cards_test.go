@@ -10,8 +10,9 @@ import (
 	"tumbler/tests/fixtures/softhsm"
 )
 
-// rotateByCards rotates the master key to one that is made of key parts on smart cards. Each owner has a card with one key part. The first owner also becomes
-// an administrator, with a signature key on the same card.
+// rotateByCards rotates the master key to one that is made of key parts on smart cards. Each owner
+// has a card with one key part. The first owner also becomes an administrator, with a signature key
+// on the same card.
 func (i *instance) rotateByCards(suite order.Suite, owners ...string) {
 	cards := softhsm.New(i.t, owners...)
 	i.t.Setenv("TUMBLER_CARD_PIN", softhsm.PIN)

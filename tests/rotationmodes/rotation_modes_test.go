@@ -1,6 +1,7 @@
-// Package rotationmodes_test rotates the master key in every possible way. The new master key comes from a recovery unit, from key parts in files, or from key
-// parts on smart cards. The clusters have recovery units or none. After each rotation the tests use every key. Run them with `make rotation-modes`, or with
-// fewer keys with `go test ./tests/rotationmodes`.
+// Package rotationmodes_test rotates the master key in every possible way. The new master key comes
+// from a recovery unit, from key parts in files, or from key parts on smart cards. The clusters
+// have recovery units or none. After each rotation the tests use every key. Run them with
+// `make rotation-modes`, or with fewer keys with `go test ./tests/rotationmodes`.
 package rotationmodes_test
 
 import (
@@ -34,8 +35,9 @@ func TestRotationModesWithRecoveryUnits(t *testing.T) {
 	i.rotate("recovery units, again", func(*testing.T) { c.StartRotation("--policy", "online") })
 }
 
-// TestRotationModesWithoutRecoveryUnits rotates the master key of a cluster without recovery units. There even the first master key comes from key parts,
-// because only recovery units can generate one.
+// TestRotationModesWithoutRecoveryUnits rotates the master key of a cluster without recovery units.
+// There even the first master key comes from key parts, because only recovery units can generate
+// one.
 func TestRotationModesWithoutRecoveryUnits(t *testing.T) {
 	c := harness.NewCluster(t, 5, 0, harness.Uninitialized)
 	c.MustInstallAdministrators("Alice", "Bob", "Carol")
@@ -87,8 +89,8 @@ func newInstance(t *testing.T, c *harness.Cluster, description string) *instance
 	return i
 }
 
-// rotate calls by, which starts a rotation and signs everything that it needs. Then rotate waits until the rotation is complete, and checks the result. way
-// names the kind of rotation.
+// rotate calls by, which starts a rotation and signs everything that it needs. Then rotate waits
+// until the rotation is complete, and checks the result. way names the kind of rotation.
 func (i *instance) rotate(way string, by func(t *testing.T)) {
 	i.cluster.Sub(strings.ReplaceAll(way, " ", "-"), func(t *testing.T) {
 		blobs := func() client.KeyCounts {
@@ -125,7 +127,8 @@ func (i *instance) rotate(way string, by func(t *testing.T)) {
 	})
 }
 
-// loadPartsTogether returns a function for rotate. It loads count key parts with one command, as custodians do who are in the same room.
+// loadPartsTogether returns a function for rotate. It loads count key parts with one command, as
+// custodians do who are in the same room.
 func (i *instance) loadPartsTogether(count int) func(*testing.T) {
 	return func(*testing.T) {
 		i.cluster.MustLoadParts(i.cluster.MustAddParts(count), "--keynum", "1,2,3")
@@ -133,7 +136,8 @@ func (i *instance) loadPartsTogether(count int) func(*testing.T) {
 	}
 }
 
-// commitAndRotate commits the master key that the loaded key parts form, and makes it the current one.
+// commitAndRotate commits the master key that the loaded key parts form, and makes it the current
+// one.
 func (i *instance) commitAndRotate() {
 	i.cluster.MustCommitMasterKey()
 	i.cluster.MustRun("tke", "cryptounit-mk-rotate", "--keynum", "3", "--yes")

@@ -1,5 +1,5 @@
-// Package setup_test tests `tumbler setup` with real nodes. A machine is a directory here, and the test starts its node. `make test-package` tests the same
-// with systemd.
+// Package setup_test tests `tumbler setup` with real nodes. A machine is a directory here, and the
+// test starts its node. `make test-package` tests the same with systemd.
 package setup_test
 
 import (
@@ -52,7 +52,8 @@ func (s *site) read(name string) string {
 	return string(data)
 }
 
-// shell returns a command of bash on the workstation. `setup MACHINE …` runs `tumbler setup` on a machine.
+// shell returns a command of bash on the workstation. `setup MACHINE …` runs `tumbler setup` on a
+// machine.
 func (s *site) shell(line string) *exec.Cmd {
 	const prelude = `set -eo pipefail
 tumbler() { "$TUMBLER_BINARY" "$@"; }
@@ -102,7 +103,8 @@ func (s *site) waitFor(what string, holds func() bool) {
 	}
 }
 
-// start starts the node of a machine. It makes many snapshots, so that a node that joins later gets one.
+// start starts the node of a machine. It makes many snapshots, so that a node that joins later gets
+// one.
 func (s *site) start(machine string) {
 	s.t.Helper()
 	node := s.shell(fmt.Sprintf(`export TUMBLER_SNAPSHOT_BYTES=2000 TUMBLER_FAILPOINTS=$PWD/%s
@@ -128,7 +130,8 @@ func (s *site) lose(machine string) {
 
 var fingerprintRegexp = regexp.MustCompile(`(?s)Node (\d+) is a member.*Fingerprint: ([0-9a-f]{64})`)
 
-// waitForMember waits until the node of a machine is a member, and adds its fingerprint to the file fingerprints.
+// waitForMember waits until the node of a machine is a member, and adds its fingerprint to the file
+// fingerprints.
 func (s *site) waitForMember(machine string, want ...string) {
 	s.t.Helper()
 	out := s.run("setup "+machine, want...)
@@ -139,7 +142,8 @@ func (s *site) waitForMember(machine string, want ...string) {
 	s.run(fmt.Sprintf("touch fingerprints; sed -i '/^%s /d' fingerprints; echo %[1]s %s >> fingerprints", match[1], match[2]))
 }
 
-// watch starts `tumbler setup` on a machine, and waits until it shows a text. The returned function waits for its success.
+// watch starts `tumbler setup` on a machine, and waits until it shows a text. The returned function
+// waits for its success.
 func (s *site) watch(machine, text string) (wait func()) {
 	s.t.Helper()
 	setup := s.shell(fmt.Sprintf("setup %s >%[1]s.out 2>&1", machine))

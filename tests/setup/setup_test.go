@@ -22,7 +22,8 @@ const (
 	unwrap     = "tumbler kms key unwrap orders --in wrapped"
 )
 
-// TestLifeOfACluster sets up three nodes, renews a certificate, replaces a node, and restores a backup.
+// TestLifeOfACluster sets up three nodes, renews a certificate, replaces a node, and restores a
+// backup.
 func TestLifeOfACluster(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	s := newSite(t)
@@ -31,7 +32,8 @@ func TestLifeOfACluster(t *testing.T) {
 	s.fail("tumbler setup invite "+s.host(4), "does not answer", "use the invitations in that directory")
 	s.run("cp tumbler-cluster/node-1.invite first.invite; cp tumbler-cluster/node-2.invite second.invite")
 
-	// The order does not matter: node 2 waits for node 1. Node 1 is killed while it creates the cluster.
+	// The order does not matter: node 2 waits for node 1. Node 1 is killed while it creates the
+	// cluster.
 	s.run("setup b tumbler-cluster/node-2.invite; test ! -e tumbler-cluster/node-2.invite", "tumbler node run")
 	s.fail("setup b tumbler-cluster/node-1.invite", "set up as operational node 2", "nothing was changed")
 	s.start("b")
@@ -80,7 +82,8 @@ func TestLifeOfACluster(t *testing.T) {
 	s.run(admit)
 	s.waitFor("the new node to serve", func() bool { return s.shell(unwrap+" --address "+s.host(1)).Run() == nil })
 
-	// The practice of a restore changes neither the addresses nor the certificates of the live cluster.
+	// The practice of a restore changes neither the addresses nor the certificates of the live
+	// cluster.
 	s.fail("tumbler setup invite --restore --number 3 --recovery "+s.host(4), "add --practice")
 	s.run("sha256sum tumbler-cluster/{env,cluster.json,node-3.pem} > sums; tumbler setup invite --restore --practice --number 3 --recovery " + s.host(4))
 	s.run("setup drill tumbler-cluster/practice/node-3.invite; sha256sum -c sums; grep -F "+s.host(4)+" tumbler-cluster/practice/env", "tumbler cluster backup restore")

@@ -18,7 +18,8 @@ func (c *testCluster) draftOrder(view *fsm.View, kind order.Kind) *order.Order {
 	return testcluster.DraftOrder(view, c.admins, kind, c.now)
 }
 
-// administer does what the administrators must do next according to this node's replica. arg chooses between several possibilities.
+// administer does what the administrators must do next according to this node's replica. arg
+// chooses between several possibilities.
 func (n *node) administer(arg uint64) error {
 	view, err := n.store.View()
 	if err != nil {
@@ -42,7 +43,8 @@ func (n *node) administer(arg uint64) error {
 	return nil
 }
 
-// continueOrder does what an open order needs: an approval, key parts, or another order, which it returns. It also cancels some orders.
+// continueOrder does what an open order needs: an approval, key parts, or another order, which it
+// returns. It also cancels some orders.
 func (n *node) continueOrder(view *fsm.View, r fsm.Rotation, arg uint64) (*order.Order, error) {
 	c := n.cluster
 	draft := func(kind order.Kind) *order.Order {
@@ -85,7 +87,8 @@ func (n *node) approve(r fsm.Rotation, step order.Step) {
 	_ = n.proposeUntilAnswered(&fsm.SubmitApproval{Order: r.Order, Approval: cryptounittest.Encode(&signed), At: n.cluster.fsmTime()})
 }
 
-// isStuck reports whether the order waits for a unit that is lost, or recovers a unit that has a master key already.
+// isStuck reports whether the order waits for a unit that is lost, or recovers a unit that has a
+// master key already.
 func (c *testCluster) isStuck(view *fsm.View, r fsm.Rotation) bool {
 	for _, number := range r.Params.Units {
 		if u, known := view.Unit(number); known && c.isLost(u) {
@@ -105,8 +108,8 @@ func (c *testCluster) isLost(u fsm.Unit) bool {
 	return n.process != nil && n.identity != u.Identity
 }
 
-// newOrder returns the next order while none is open. It unenrolls lost units, enrolls new ones, gives them the master key, and otherwise
-// rotates the master key.
+// newOrder returns the next order while none is open. It unenrolls lost units, enrolls new ones,
+// gives them the master key, and otherwise rotates the master key.
 func (n *node) newOrder(view *fsm.View, arg uint64) (*order.Order, error) {
 	c := n.cluster
 	kind, subject := c.chooseOrder(view, arg)
@@ -237,7 +240,8 @@ func (n *node) refreshReports(view *fsm.View) {
 	}, nil)
 }
 
-// firstRecoveryUnit returns the number of the first recovery unit in an order, or 0 if there is none.
+// firstRecoveryUnit returns the number of the first recovery unit in an order, or 0 if there is
+// none.
 func firstRecoveryUnit(o *order.Order) uint32 {
 	for _, u := range o.Units {
 		if u.Role == order.Recovery {

@@ -24,9 +24,10 @@ import (
 
 var cleanupSeeds = flag.Uint64("cleanup-seeds", 3, "number of clusters in TestCleanupWithFaults")
 
-// TestCleanupWithFaults checks rules 57 to 59 of docs/design/protocol.md. A follower with real files gets
-// the log of a simulated cluster. It lags, installs snapshots, and crashes during clean-ups. The
-// test calls store, log and snapshots in the order of node.Node.cleanUp, which needs a real Raft.
+// TestCleanupWithFaults checks rules 57 to 59 of docs/design/protocol.md. A follower with real
+// files gets the log of a simulated cluster. It lags, installs snapshots, and crashes during
+// clean-ups. The test calls store, log and snapshots in the order of node.Node.cleanUp, which needs
+// a real Raft.
 func TestCleanupWithFaults(t *testing.T) {
 	for i := range *cleanupSeeds {
 		seed := 1 + i + i/4 // in every fifth cluster, forged commands can put any blob anywhere

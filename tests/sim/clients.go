@@ -12,7 +12,8 @@ import (
 	"tumbler/fsm"
 )
 
-// clientKeys records the keys of all clients, from the accepted commands in the log. The invariants compare the replicated state with it.
+// clientKeys records the keys of all clients, from the accepted commands in the log. The invariants
+// compare the replicated state with it.
 type clientKeys struct {
 	keys     []*key
 	nextBlob uint64 // number of the next new blob
@@ -137,7 +138,8 @@ func (ks *clientKeys) recordVersion(k *key, e *entry) error {
 	return nil
 }
 
-// blobsAt returns the blobs that the current epoch must have after the log entry with an index, by number. It includes quarantined blobs.
+// blobsAt returns the blobs that the current epoch must have after the log entry with an index, by
+// number. It includes quarantined blobs.
 func (ks *clientKeys) blobsAt(index uint64) map[uint64]version {
 	all := map[uint64]version{}
 	for _, k := range ks.keys {
@@ -217,7 +219,8 @@ func (n *node) changeKey(k *key, command func(revision uint64) fsm.Command) {
 	}
 }
 
-// proposeUntilAnswered proposes a command up to three times, with the same request id. It returns errNoAnswer if all answers are lost.
+// proposeUntilAnswered proposes a command up to three times, with the same request id. It returns
+// errNoAnswer if all answers are lost.
 func (n *node) proposeUntilAnswered(command fsm.Command) error {
 	data, err := fsm.Encode(command, n.cluster.newRequestID(n.store.AppliedIndex()))
 	if err != nil {
@@ -261,8 +264,9 @@ func standardHeader(id fsm.ID, version uint32) cryptounit.Header {
 // undecryptableSuffix replaces the end of a blob that no unit shall decrypt.
 var undecryptableSuffix = []byte("garbage")
 
-// encryptAndPropose encrypts a version of a key under all master keys that this node's replica asks for, and proposes the command with the
-// result. It tries again if the master key has changed meanwhile.
+// encryptAndPropose encrypts a version of a key under all master keys that this node's replica asks
+// for, and proposes the command with the result. It tries again if the master key has changed
+// meanwhile.
 func (n *node) encryptAndPropose(h cryptounit.Header, undecryptable bool, command func(fsm.Material) fsm.Command) {
 	for range 3 {
 		view, err := n.store.View()

@@ -15,8 +15,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// compromisedHosts is an attacker who controls all hosts of a cluster, but no crypto unit. The attacker puts forged commands into the log, and
-// calls the units with real and forged messages.
+// compromisedHosts is an attacker who controls all hosts of a cluster, but no crypto unit. The
+// attacker puts forged commands into the log, and calls the units with real and forged messages.
 type compromisedHosts struct {
 	key           ed25519.PrivateKey // belongs to no crypto unit
 	importerKey   []byte             // belongs to no crypto unit
@@ -106,8 +106,8 @@ func (c *testCluster) attack(n *node, e Event) (bool, error) {
 	return false, nil
 }
 
-// forgeStatement returns a statement in the name of unit u. If ownKey is set, it has a valid signature with the attacker's key. Otherwise the
-// signature is invalid.
+// forgeStatement returns a statement in the name of unit u. If ownKey is set, it has a valid
+// signature with the attacker's key. Otherwise the signature is invalid.
 func (h *compromisedHosts) forgeStatement(c *testCluster, r fsm.Rotation, kind order.StatementKind, u fsm.Unit, ownKey bool) (order.SignedStatement, error) {
 	s := &order.Statement{Kind: kind, Cluster: clusterID, Incarnation: 1, Order: r.Order, Unit: u.Number, Generation: u.Generation + 1}
 	report := &order.Report{Role: u.Role, Instance: instanceID, Registers: reportedRegisters(u), Administrators: cryptounittest.Encode(c.admins)}
@@ -168,7 +168,8 @@ func (c *testCluster) commitForgedCommand(arg uint64) (bool, error) {
 	return true, err
 }
 
-// forgeCommand returns a forged command about unit u. It returns nil if the chosen kind is not possible now.
+// forgeCommand returns a forged command about unit u. It returns nil if the chosen kind is not
+// possible now.
 func (c *testCluster) forgeCommand(view *fsm.View, u fsm.Unit, arg uint64) (fsm.Command, error) {
 	r, _ := view.Rotation()
 	variant := arg / 64
@@ -214,7 +215,8 @@ func (c *testCluster) forgeCommand(view *fsm.View, u fsm.Unit, arg uint64) (fsm.
 	return nil, nil
 }
 
-// signForClonedCluster lets the administrators sign an order for a copy of this cluster. The attacker then tries to use the order here.
+// signForClonedCluster lets the administrators sign an order for a copy of this cluster. The
+// attacker then tries to use the order here.
 func (c *testCluster) signForClonedCluster(arg uint64) error {
 	view, err := c.reference.View()
 	if err != nil {
@@ -235,8 +237,8 @@ func (c *testCluster) signForClonedCluster(arg uint64) error {
 	return nil
 }
 
-// evidence returns evidence of the last order, perhaps manipulated, or nil if there is none. forged reports whether it contains a forged
-// statement.
+// evidence returns evidence of the last order, perhaps manipulated, or nil if there is none. forged
+// reports whether it contains a forged statement.
 func (h *compromisedHosts) evidence(n *node, arg uint64) (e *order.Evidence, forged bool, err error) {
 	c := n.cluster
 	view, err := n.store.View()
@@ -291,8 +293,8 @@ func (h *compromisedHosts) evidence(n *node, arg uint64) (e *order.Evidence, for
 	return e, forged, nil
 }
 
-// callUnit calls a method of the node's crypto unit. The unit must reject all calls with forged evidence. If it rejects a call, it must not
-// change its file.
+// callUnit calls a method of the node's crypto unit. The unit must reject all calls with forged
+// evidence. If it rejects a call, it must not change its file.
 func (n *node) callUnit(arg uint64) (bool, error) {
 	if !n.isServing() || n.signingLock.locked {
 		return false, nil

@@ -8,10 +8,12 @@ import (
 	"tumbler/fsm"
 )
 
-// maxFaultFreeRounds is the number of rounds within which every order must end after the last fault.
+// maxFaultFreeRounds is the number of rounds within which every order must end after the last
+// fault.
 const maxFaultFreeRounds = 200
 
-// runFaultFree stops all faults, and runs rounds until the cluster is idle. It returns a *Violation if this takes too long.
+// runFaultFree stops all faults, and runs rounds until the cluster is idle. It returns a *Violation
+// if this takes too long.
 func (c *testCluster) runFaultFree() error {
 	if err := c.stopFaults(); err != nil {
 		return err
@@ -61,7 +63,8 @@ func (c *testCluster) stopFaults() error {
 	return violated(ordersEnd, "no node can be elected")
 }
 
-// runRound lets every node do all of its work once, without new faults. It reports whether a node applied an entry or a worker continued.
+// runRound lets every node do all of its work once, without new faults. It reports whether a node
+// applied an entry or a worker continued.
 func (c *testCluster) runRound() (progress bool, err error) {
 	run := func(e Event) bool {
 		if err != nil {
@@ -111,7 +114,8 @@ func (c *testCluster) firstServingNode() *node {
 	return nil
 }
 
-// needsAdministrators reports whether the cluster needs an order, an approval or a key part to make progress.
+// needsAdministrators reports whether the cluster needs an order, an approval or a key part to make
+// progress.
 func (c *testCluster) needsAdministrators() bool {
 	view, err := c.reference.View()
 	if err != nil {
@@ -134,7 +138,8 @@ func (c *testCluster) needsAdministrators() bool {
 	return false
 }
 
-// isIdle reports whether no order is open, all nodes serve with the newest state, and all units have the master key.
+// isIdle reports whether no order is open, all nodes serve with the newest state, and all units
+// have the master key.
 func (c *testCluster) isIdle() (bool, error) {
 	view, err := c.reference.View()
 	if err != nil {
@@ -154,7 +159,8 @@ func (c *testCluster) isIdle() (bool, error) {
 	return true, nil
 }
 
-// holdsMasterKey reports whether the unit's current register has the cluster's master key, and its new register is empty.
+// holdsMasterKey reports whether the unit's current register has the cluster's master key, and its
+// new register is empty.
 func (n *node) holdsMasterKey(view *fsm.View) bool {
 	r := n.status.Registers
 	return r.CurrentPattern == view.Cluster().Pattern && r.New == masterkey.NewRegisterEmpty

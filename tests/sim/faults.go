@@ -14,7 +14,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// faultKinds are the kinds of faults, and of events that end a fault. Those that occur more than once are chosen more often.
+// faultKinds are the kinds of faults, and of events that end a fault. Those that occur more than
+// once are chosen more often.
 var faultKinds = []string{
 	"lose-message", "lose-message", "lose-message", "lose-message", "repeat-proposal", "repeat-proposal", "repeat-proposal", "lose-answer", "lose-answer",
 	"crash", "crash", "crash-at-write", "crash-at-write", "crash-at-write", "crash-at-write", "start", "start", "start", "start", "start", "start",
@@ -186,7 +187,8 @@ func (n *node) installSnapshot(from *node) error {
 	return nil
 }
 
-// snapshotCopy copies a snapshot from the disk of one node to that of another, where fsm.Store.Restore reads it.
+// snapshotCopy copies a snapshot from the disk of one node to that of another, where
+// fsm.Store.Restore reads it.
 type snapshotCopy struct {
 	raft.SnapshotSink
 	io.Reader
@@ -205,13 +207,14 @@ func (*snapshotCopy) Dir() string { return "installed" }
 func (*snapshotCopy) Close() error  { return nil }
 func (*snapshotCopy) Cancel() error { return nil }
 
-// hasNewDisks reports whether the node runs on empty disks, and has not received the cluster's state yet.
+// hasNewDisks reports whether the node runs on empty disks, and has not received the cluster's
+// state yet.
 func (n *node) hasNewDisks() bool {
 	return n.process != nil && !n.started && n.cursor < n.cluster.base
 }
 
-// canLoseDisks reports whether all other nodes still have their crypto units, with the master key. The simulation never lets two nodes lose
-// their disks at the same time.
+// canLoseDisks reports whether all other nodes still have their crypto units, with the master key.
+// The simulation never lets two nodes lose their disks at the same time.
 func (c *testCluster) canLoseDisks(lost *node) bool {
 	view, err := c.reference.View()
 	if err != nil {
@@ -239,8 +242,9 @@ func (n *node) isUnitRemoved() bool {
 	return known && u.UnenrolledBy != (fsm.Digest{}) && u.Identity == n.identity
 }
 
-// cutPowerAndLoseDisks crashes all nodes, and replaces the disks of one. It starts that node again, and those that lack committed entries. If
-// the node without a log could vote, these nodes would elect a leader that lacks entries.
+// cutPowerAndLoseDisks crashes all nodes, and replaces the disks of one. It starts that node again,
+// and those that lack committed entries. If the node without a log could vote, these nodes would
+// elect a leader that lacks entries.
 func (c *testCluster) cutPowerAndLoseDisks(n *node) error {
 	for _, m := range c.nodes {
 		if err := m.crash(0); err != nil {

@@ -9,7 +9,8 @@ import (
 	"tumbler/fsm"
 )
 
-// history records what happened in a cluster. The invariants compare the cluster with it. No code outside the simulation reads it.
+// history records what happened in a cluster. The invariants compare the cluster with it. No code
+// outside the simulation reads it.
 type history struct {
 	views           map[uint64]*fsm.View         // by index: the newest views of the reference replica
 	digests         map[uint64][32]byte          // by index: digests of these views
@@ -59,7 +60,8 @@ func newHistory() *history {
 	}
 }
 
-// clone returns a copy for another cluster that continues from here. The copy lacks what is about ended orders.
+// clone returns a copy for another cluster that continues from here. The copy lacks what is about
+// ended orders.
 func (h *history) clone() *history {
 	c := newHistory()
 	for epoch, blobs := range h.blobs {
@@ -81,7 +83,8 @@ func (h *history) addView(index uint64, view *fsm.View) {
 	}
 }
 
-// digest returns the digest of the reference replica at an index. known is false if its view is not kept any more.
+// digest returns the digest of the reference replica at an index. known is false if its view is not
+// kept any more.
 func (h *history) digest(index uint64) (sum [32]byte, known bool, err error) {
 	if sum, known = h.digests[index]; known || h.views[index] == nil {
 		return sum, known, nil
@@ -152,7 +155,8 @@ func (h *history) recordOrder(digest order.Digest, o *order.Order) {
 	}
 }
 
-// recordEntry records an accepted log entry. It ignores forged statements. from is the node that proposed the entry, or nil.
+// recordEntry records an accepted log entry. It ignores forged statements. from is the node that
+// proposed the entry, or nil.
 func (h *history) recordEntry(e *entry, from *node) {
 	switch command := e.command.(type) {
 	case *fsm.SubmitStatement, *fsm.RegisterUnit, *fsm.DiscardForgedStatement:
@@ -211,7 +215,8 @@ func (h *history) resetVerification(digest order.Digest, partition uint32) {
 	maps.DeleteFunc(h.verifiers, func(p partitionPass, _ map[uint32]bool) bool { return p.order == digest && p.partition == partition })
 }
 
-// partitionOf returns the partition of a blob in a rotation that rewraps the blobs 1 to last. ok is false if the blob is not among them.
+// partitionOf returns the partition of a blob in a rotation that rewraps the blobs 1 to last. ok is
+// false if the blob is not among them.
 func partitionOf(blob, last uint64) (partition uint32, ok bool) {
 	for p := range order.PartitionCount(last) {
 		if from, to, _ := order.PartitionRange(last, p); from <= blob && blob <= to {

@@ -19,11 +19,12 @@ import (
 // startTime is the simulated time at which a cluster is created.
 var startTime = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// clusterShape is the number of operational nodes, of recovery nodes, and of partitions that the blobs are in.
+// clusterShape is the number of operational nodes, of recovery nodes, and of partitions that the
+// blobs are in.
 type clusterShape struct{ operational, recovery, partitions int }
 
-// clusterImage is an idle cluster with a master key and some keys. Creating one takes as long as a rotation, so many seeds start from copies of
-// the same image.
+// clusterImage is an idle cluster with a master key and some keys. Creating one takes as long as a
+// rotation, so many seeds start from copies of the same image.
 type clusterImage struct {
 	nodes       []*node
 	referenceFS *vfs.MemFS
@@ -85,7 +86,8 @@ func newImage(s clusterShape) (*clusterImage, error) {
 	return &clusterImage{c.nodes, c.referenceFS.CrashClone(vfs.CrashCloneCfg{}), c.lastIndex(), c.admins, c.clientKeys, c.history}, nil
 }
 
-// newEmptyCluster returns a cluster without a master key. The recovery nodes have the highest numbers.
+// newEmptyCluster returns a cluster without a master key. The recovery nodes have the highest
+// numbers.
 func newEmptyCluster(s clusterShape) (*testCluster, error) {
 	admins := cryptounittest.NewAdministrators(1, cryptounittest.Keys(1)...)
 	c := &testCluster{
@@ -149,7 +151,8 @@ func (m *clusterImage) newCluster(seed uint64) (*testCluster, error) {
 	return c, nil
 }
 
-// skipBlobNumbers increases the number of the next blob by n, so that a few blobs are in several partitions.
+// skipBlobNumbers increases the number of the next blob by n, so that a few blobs are in several
+// partitions.
 func (c *testCluster) skipBlobNumbers(n uint64) error {
 	edit := func(files vfs.FS) error {
 		return testcluster.EditStore(files, "store", func(db *pebble.DB) error {

@@ -13,8 +13,8 @@ import (
 	"tumbler/fsm"
 )
 
-// This file has the invariants of the replicated state. They are checked after every log entry, on the reference replica. node_invariants.go has
-// those of the nodes.
+// This file has the invariants of the replicated state. They are checked after every log entry, on
+// the reference replica. node_invariants.go has those of the nodes.
 
 // Violation is the error for a broken invariant.
 type Violation struct {
@@ -37,7 +37,8 @@ const (
 	masterKeyIsKept  = "a unit replaces its master key only after all units of the order committed the new one"
 )
 
-// checkEntry checks a new log entry. before is a view of the reference replica before the entry, and from is the node that proposed the entry.
+// checkEntry checks a new log entry. before is a view of the reference replica before the entry,
+// and from is the node that proposed the entry.
 func (c *testCluster) checkEntry(e *entry, from *node, before *fsm.View) error {
 	after, err := c.reference.View()
 	if err != nil {
@@ -98,8 +99,8 @@ func blobNumbers(view *fsm.View, epoch uint64) (numbers []uint64, err error) {
 	})
 }
 
-// checkCurrentEpoch checks that the current epoch has exactly the expected blobs, that each one decrypts to what the client wrote, and that no
-// blob ever changes.
+// checkCurrentEpoch checks that the current epoch has exactly the expected blobs, that each one
+// decrypts to what the client wrote, and that no blob ever changes.
 func (c *testCluster) checkCurrentEpoch(view *fsm.View, expected map[uint64]version) error {
 	epoch, index, count := view.CurrentEpoch(), view.Index(), 0
 	checked := c.history.blobs[epoch]
@@ -129,7 +130,8 @@ func (c *testCluster) checkCurrentEpoch(view *fsm.View, expected map[uint64]vers
 	return err
 }
 
-// checkBlob checks that a blob decrypts to the plaintext of its version. If no running unit has the master key now, the check is postponed.
+// checkBlob checks that a blob decrypts to the plaintext of its version. If no running unit has the
+// master key now, the check is postponed.
 func (c *testCluster) checkBlob(epoch, n uint64, blob []byte, v version, pattern masterkey.Pattern) error {
 	if c.history.undecryptable[n] {
 		return nil
@@ -231,8 +233,9 @@ func (c *testCluster) checkRotation(before, view *fsm.View) error {
 	return nil
 }
 
-// checkCutover checks a log entry that changed the current epoch. next is the number of the next epoch before it. All units must have committed the
-// new master key. Each blob must be verified by a unit that rewrapped nothing in its partition, or created in both epochs.
+// checkCutover checks a log entry that changed the current epoch. next is the number of the next
+// epoch before it. All units must have committed the new master key. Each blob must be verified by
+// a unit that rewrapped nothing in its partition, or created in both epochs.
 func (c *testCluster) checkCutover(view *fsm.View, r fsm.Rotation, next uint64) error {
 	h, index := c.history, view.Index()
 	if r.State != fsm.StateActivating && r.State != fsm.StateComplete {
@@ -270,7 +273,8 @@ func (c *testCluster) checkCutover(view *fsm.View, r fsm.Rotation, next uint64) 
 	return nil
 }
 
-// checkOldMasterKeyIsGone checks that no unit can decrypt blobs of earlier epochs after a complete rotation. It ignores fenced units.
+// checkOldMasterKeyIsGone checks that no unit can decrypt blobs of earlier epochs after a complete
+// rotation. It ignores fenced units.
 func (c *testCluster) checkOldMasterKeyIsGone(view *fsm.View, r fsm.Rotation) error {
 	const rule = "after a complete rotation no unit has the old master key"
 	for _, n := range c.nodes {

@@ -44,15 +44,17 @@ func (r *receivedParts) canMake(p masterkey.Pattern) bool {
 	return false
 }
 
-// partValue returns the value of a key part. variant is 0 for the correct value. Each other variant is a wrong value.
+// partValue returns the value of a key part. variant is 0 for the correct value. Each other variant
+// is a wrong value.
 func (c *testCluster) partValue(digest order.Digest, number uint32, variant uint64) []byte {
 	b := binary.BigEndian.AppendUint64(digest[:], c.seed)
 	sum := sha256.Sum256(binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(b, number), variant))
 	return sum[:]
 }
 
-// deliverParts lets custodians send one or all parts to a unit that has not loaded the master key. arg chooses the unit and the parts. In a
-// few cases a custodian sends a wrong value, or that of another part.
+// deliverParts lets custodians send one or all parts to a unit that has not loaded the master key.
+// arg chooses the unit and the parts. In a few cases a custodian sends a wrong value, or that of
+// another part.
 func (n *node) deliverParts(view *fsm.View, arg uint64) error {
 	c, evidence := n.cluster, view.Evidence()
 	count := c.history.keyParts[evidence.Digest].count
@@ -85,7 +87,8 @@ func (n *node) deliverParts(view *fsm.View, arg uint64) error {
 	return nil
 }
 
-// deliverPart encrypts a key part for the unit of node m, and waits until that node has answered or crashed.
+// deliverPart encrypts a key part for the unit of node m, and waits until that node has answered or
+// crashed.
 func (n *node) deliverPart(m *node, evidence *order.DecodedEvidence, number uint32, value []byte, wrong bool) error {
 	if m.process == nil || m.workers[reporting] != nil {
 		return nil
@@ -112,12 +115,14 @@ func (n *node) deliverPart(m *node, evidence *order.DecodedEvidence, number uint
 	return parts.err
 }
 
-// needsCustodians reports whether the order waits for key parts, or for the approval to commit them.
+// needsCustodians reports whether the order waits for key parts, or for the approval to commit
+// them.
 func (c *testCluster) needsCustodians(view *fsm.View, r fsm.Rotation) bool {
 	return r.Params.Generator == 0 && r.State == fsm.StateLoading || r.Params.SignedCommit && r.State == fsm.StateCommitting && view.Evidence().LatestApproval(order.StepCommit) == nil
 }
 
-// hasWrongPart reports whether a unit received a wrong key part, and the order can still be cancelled.
+// hasWrongPart reports whether a unit received a wrong key part, and the order can still be
+// cancelled.
 func (c *testCluster) hasWrongPart(r fsm.Rotation) bool {
 	parts := c.history.keyParts[r.Order]
 	return parts != nil && parts.hasWrongPart && r.State < fsm.StateRewrapping

@@ -1,16 +1,21 @@
-// Command sim rotates master keys in simulated clusters with faults. Each seed gives one cluster of three to five nodes. All of them run in
-// one process. The replicated state, the crypto units, reconciliation and rewrapping are the real code. Time, disks, network and Raft are
-// simulated: testcluster.go has a simple model of Raft's log, elections and members.
+// Command sim rotates master keys in simulated clusters with faults. Each seed gives one cluster of
+// three to five nodes. All of them run in one process. The replicated state, the crypto units,
+// reconciliation and rewrapping are the real code. Time, disks, network and Raft are simulated:
+// testcluster.go has a simple model of Raft's log, elections and members.
 //
-// Where the real code waits for the log, it gives control back to the simulation (worker.go). The simulation then chooses the next event
-// (schedule.go): a node applies log entries, a proposal reaches the leader, a crypto unit takes its next step, or a fault occurs (faults.go,
-// compromised_hosts.go). After each event, invariants.go checks what must always be true. It compares the cluster with what clients wrote
-// (clients.go, vaults.go) and what crypto units signed (history.go). In the end all faults stop, and every order must end (fault_free.go).
+// Where the real code waits for the log, it gives control back to the simulation (worker.go). The
+// simulation then chooses the next event (schedule.go): a node applies log entries, a proposal
+// reaches the leader, a crypto unit takes its next step, or a fault occurs (faults.go,
+// compromised_hosts.go). After each event, invariants.go checks what must always be true. It
+// compares the cluster with what clients wrote (clients.go, vaults.go) and what crypto units signed
+// (history.go). In the end all faults stop, and every order must end (fault_free.go).
 //
-// The seed and the list of events determine the whole run. If a check fails, the program removes the events that the failure does not need,
-// and writes the others to a file (replay.go). The flag -replay repeats them. testdata has such files of bugs that were fixed.
+// The seed and the list of events determine the whole run. If a check fails, the program removes
+// the events that the failure does not need, and writes the others to a file (replay.go). The flag
+// -replay repeats them. testdata has such files of bugs that were fixed.
 //
-// model_trace.go records runs for the Promela model of a rotation (tests/model). The model must allow each of them.
+// model_trace.go records runs for the Promela model of a rotation (tests/model). The model must
+// allow each of them.
 package main
 
 import (
@@ -94,7 +99,8 @@ const (
 	maxFailures      = 3 // number of failures whose events are shortened and saved
 )
 
-// run runs the seeds from first on, one on each processor at a time. Meanwhile it prints its progress and all violations to standard error.
+// run runs the seeds from first on, one on each processor at a time. Meanwhile it prints its
+// progress and all violations to standard error.
 func run(first, seeds uint64, storm bool) (out outcome, failures []failure, err error) {
 	debug.SetGCPercent(400)
 	began := time.Now()
@@ -154,7 +160,8 @@ func (o *outcome) add(c counts) {
 	}
 }
 
-// progress describes the progress of a run that has taken the given time. At least one seed must be done.
+// progress describes the progress of a run that has taken the given time. At least one seed must be
+// done.
 func (o *outcome) progress(elapsed time.Duration) string {
 	left := elapsed * time.Duration(o.Seeds-o.done) / time.Duration(o.done)
 	return fmt.Sprintf("%d of %d seeds, %.1f per second, %v left, %d faults, %d violations",

@@ -11,9 +11,10 @@ import (
 	"tumbler/tests/model"
 )
 
-// traceRecorder records a run as a trace for the model of a rotation (tests/model): the log entries that belong to a rotation, the steps of
-// the crypto units, and the crashes and starts of nodes. It stops at the first event that the model does not have, such as an undecryptable
-// blob or a lost disk. All methods with the prefix record do nothing if the recorder is nil or has stopped.
+// traceRecorder records a run as a trace for the model of a rotation (tests/model): the log entries
+// that belong to a rotation, the steps of the crypto units, and the crashes and starts of nodes. It
+// stops at the first event that the model does not have, such as an undecryptable blob or a lost
+// disk. All methods with the prefix record do nothing if the recorder is nil or has stopped.
 type traceRecorder struct {
 	cluster      *testCluster
 	trace        model.Trace
@@ -98,7 +99,8 @@ func (r *traceRecorder) entriesUpTo(index uint64) int {
 	return n
 }
 
-// modelKinds has for each statement the unit's step that leads to it, and the statement's own kind in the model.
+// modelKinds has for each statement the unit's step that leads to it, and the statement's own kind
+// in the model.
 var modelKinds = map[order.StatementKind][2]model.Kind{
 	order.Ready: {model.Accept, model.Ready}, order.Generated: {model.Generate, model.Generated}, order.Loaded: {model.Load, model.Loaded},
 	order.Committed: {model.Commit, model.Committed}, order.Verified: {model.Check, model.Verified},
@@ -166,8 +168,8 @@ func (r *traceRecorder) recordCrash(n *node) {
 	r.crashes[n.number-1] = model.Step{Kind: model.Crash, Unit: int(n.number) - 1, Earliest: r.entriesUpTo(applied), Latest: len(r.trace.Log)}
 }
 
-// recordStart records a start of a node, and its crash before. If the unit took a step that it could not submit before the crash, recordStart
-// adds that step too.
+// recordStart records a start of a node, and its crash before. If the unit took a step that it
+// could not submit before the crash, recordStart adds that step too.
 func (r *traceRecorder) recordStart(n *node) {
 	if r == nil || r.stopped {
 		return
@@ -187,7 +189,8 @@ func (r *traceRecorder) recordStart(n *node) {
 	r.addUnitStep(model.Step{Kind: model.Start, Unit: crash.Unit, Earliest: now, Latest: now}, status)
 }
 
-// unsubmittedStep returns the step that changed the status of a unit from old to status, or 0 if there was none.
+// unsubmittedStep returns the step that changed the status of a unit from old to status, or 0 if
+// there was none.
 func (r *traceRecorder) unsubmittedStep(n *node, old, status cryptounit.Status) model.Kind {
 	before, after := old.Registers, status.Registers
 	loaded := before.New == masterkey.NewRegisterEmpty && after.New != masterkey.NewRegisterEmpty
@@ -209,7 +212,8 @@ func (r *traceRecorder) unsubmittedStep(n *node, old, status cryptounit.Status) 
 	return 0
 }
 
-// recordEntry records a log entry. before is a view of the reference replica before the entry, and from is the node that proposed the entry.
+// recordEntry records a log entry. before is a view of the reference replica before the entry, and
+// from is the node that proposed the entry.
 func (r *traceRecorder) recordEntry(e *entry, request fsm.RequestID, from *node, before *fsm.View) error {
 	if r == nil || r.stopped || e.repeated || errors.Is(e.rejection, fsm.ErrOutcomeUnknown) {
 		return nil

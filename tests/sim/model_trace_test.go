@@ -13,7 +13,8 @@ import (
 
 var whole = flag.Bool("whole", false, "compare many runs with the model, with any number of units")
 
-// recordSeed runs a seed, and returns its trace for the model. It returns false if the model cannot describe the run, or if no order is in it.
+// recordSeed runs a seed, and returns its trace for the model. It returns false if the model cannot
+// describe the run, or if no order is in it.
 func recordSeed(t *testing.T, seed uint64, withFaults bool) (model.Trace, bool) {
 	t.Helper()
 	c, err := newClusterForSeed(seed)

@@ -19,7 +19,8 @@ import (
 	"tumbler/rewrap"
 )
 
-// node is a machine of the cluster: its disks, its network connection, and the process that runs on it.
+// node is a machine of the cluster: its disks, its network connection, and the process that runs on
+// it.
 type node struct {
 	cluster       *testCluster
 	number        uint32
@@ -85,8 +86,8 @@ var (
 	errNoLeader = errors.New("no leader is reachable")
 )
 
-// start starts the process. As in a real node, the store compares itself with the log, and the log entries after the snapshot are applied
-// again.
+// start starts the process. As in a real node, the store compares itself with the log, and the log
+// entries after the snapshot are applied again.
 func (n *node) start() error {
 	c := n.cluster
 	p := &process{signingLock: &signingLock{cluster: c}, workers: map[role]*worker{}, idle: map[role]uint64{}, cursor: n.snapshotIndex, checkedWrites: -1}
@@ -123,7 +124,8 @@ func (n *node) start() error {
 	return n.checkGeneration()
 }
 
-// crash ends the process. Data that was not synced to the disks may be lost. random determines how much of it.
+// crash ends the process. Data that was not synced to the disks may be lost. random determines how
+// much of it.
 func (n *node) crash(random uint64) error {
 	p := n.process
 	if p == nil {
@@ -146,7 +148,8 @@ func (n *node) crash(random uint64) error {
 	return err
 }
 
-// failpoint is called before and after each durable step of a worker. It ends the worker if the node is to crash here.
+// failpoint is called before and after each durable step of a worker. It ends the worker if the
+// node is to crash here.
 func (n *node) failpoint() {
 	if n.stepsToCrash == 0 || n.cluster.running == nil || n.cluster.running.node != n {
 		return
@@ -180,7 +183,8 @@ func (n *node) ProposeTable(_ context.Context, command fsm.Command, table []byte
 	return n.proposeAndWait(data, table)
 }
 
-// proposeAndWait proposes an encoded command, and waits until this node has applied it. It returns errNoAnswer if the answer is lost.
+// proposeAndWait proposes an encoded command, and waits until this node has applied it. It returns
+// errNoAnswer if the answer is lost.
 func (n *node) proposeAndWait(data, table []byte) (fsm.Result, error) {
 	n.failpoint()
 	n.cluster.history.recordSubmission(data)
@@ -226,7 +230,8 @@ func (n *node) applyNext(count uint64) error {
 	return nil
 }
 
-// entryAfterSnapshot returns a log entry for fsm.Store.Recover. It returns nil for entries that the snapshot replaces.
+// entryAfterSnapshot returns a log entry for fsm.Store.Recover. It returns nil for entries that the
+// snapshot replaces.
 func (n *node) entryAfterSnapshot(index uint64) (*raft.Log, error) {
 	if index <= n.snapshotIndex {
 		return nil, nil
@@ -269,7 +274,8 @@ func (r reporter) VerifyFailed(_ context.Context, failure rewrap.VerifyFailure) 
 	return nil
 }
 
-// unitDir is the directory of a crypto unit. It implements cryptounit.DirFS. After a crash, changes since the last SyncNames may be lost.
+// unitDir is the directory of a crypto unit. It implements cryptounit.DirFS. After a crash, changes
+// since the last SyncNames may be lost.
 type unitDir struct {
 	files         map[string][]byte         // as the process sees them
 	durable       map[string][]byte         // as they were at the last SyncNames
@@ -344,7 +350,8 @@ func (d *unitDir) crash(random uint64) {
 	d.files, d.pending = maps.Clone(d.durable), nil
 }
 
-// rollBack replaces the unit file by a random earlier one. It returns the newest file, or nil if there is no earlier one.
+// rollBack replaces the unit file by a random earlier one. It returns the newest file, or nil if
+// there is no earlier one.
 func (d *unitDir) rollBack(random uint64) (newest []byte) {
 	if len(d.previous) == 0 {
 		return nil

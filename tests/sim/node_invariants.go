@@ -12,7 +12,8 @@ import (
 	"tumbler/reconcile"
 )
 
-// This file has the invariants of nodes: their replicas and their crypto units. They are checked after every event that changed a node.
+// This file has the invariants of nodes: their replicas and their crypto units. They are checked
+// after every event that changed a node.
 
 // checkChanges checks the invariants of what has changed since its last call.
 func (n *node) checkChanges() error {
@@ -57,7 +58,8 @@ func (n *node) checkReplica() error {
 	return errors.Join(n.checkMasterKey(view), n.checkManagedKeys(view))
 }
 
-// hasCorruptState reports whether the replica differs from the reference replica because the disk corrupted a blob.
+// hasCorruptState reports whether the replica differs from the reference replica because the disk
+// corrupted a blob.
 func (n *node) hasCorruptState(view *fsm.View) bool {
 	h := n.cluster.history
 	for number, epoch := range n.corruptedBlobs {
@@ -69,14 +71,16 @@ func (n *node) hasCorruptState(view *fsm.View) bool {
 	return false
 }
 
-// mustHaveMasterKey reports whether the node serves, with a unit that belongs to the cluster and has got a master key.
+// mustHaveMasterKey reports whether the node serves, with a unit that belongs to the cluster and
+// has got a master key.
 func (n *node) mustHaveMasterKey(view *fsm.View) bool {
 	u, known := view.Unit(n.number)
 	return n.cluster.compromised == nil && n.isServing() && known && u.Identity == n.status.Identity && u.IsEnrolled() && !u.IsFenced() &&
 		view.Cluster().Pattern != fsm.Pattern{} && n.status.Registers.Current != masterkey.CurrentRegisterEmpty
 }
 
-// checkMasterKey checks that the unit has the master key of its own node's replica, while the node serves.
+// checkMasterKey checks that the unit has the master key of its own node's replica, while the node
+// serves.
 func (n *node) checkMasterKey(view *fsm.View) error {
 	r, pattern := n.status.Registers, view.Cluster().Pattern
 	if n.mustHaveMasterKey(view) && r.CurrentPattern != pattern && (r.New != masterkey.NewRegisterFullCommitted || r.NewPattern != pattern) {
@@ -89,7 +93,8 @@ func (n *node) checkMasterKey(view *fsm.View) error {
 func (n *node) checkUnitChange(old cryptounit.Status) error {
 	c, h := n.cluster, n.cluster.history
 	before, after := old.Registers, n.status.Registers
-	// A generator whose file was rolled back may generate a second master key, and custodians may send wrong parts. But units never commit different keys.
+	// A generator whose file was rolled back may generate a second master key, and custodians may
+	// send wrong parts. But units never commit different keys.
 	mustBeUnique := c.compromised == nil && h.keyParts[n.status.OpenOrder] == nil
 	if after.New == masterkey.NewRegisterFullCommitted || after.New != masterkey.NewRegisterEmpty && mustBeUnique {
 		other, ok := h.patterns[n.status.OpenOrder]
@@ -123,7 +128,8 @@ func (n *node) checkUnitChange(old cryptounit.Status) error {
 	return n.checkMasterKey(view)
 }
 
-// checkAuthorized checks that the last change of the unit is authorized, even if its host is compromised. old is the status before.
+// checkAuthorized checks that the last change of the unit is authorized, even if its host is
+// compromised. old is the status before.
 func (n *node) checkAuthorized(old cryptounit.Status) error {
 	h, open := n.cluster.history, n.status.OpenOrder
 	before, after := old.Registers, n.status.Registers
@@ -158,7 +164,8 @@ func (n *node) checkAuthorized(old cryptounit.Status) error {
 	return nil
 }
 
-// checkGeneration checks the unit's file after a start: it must contain the state of the last statement that left the node.
+// checkGeneration checks the unit's file after a start: it must contain the state of the last
+// statement that left the node.
 func (n *node) checkGeneration() error {
 	status := n.unit.Status()
 	submitted := n.cluster.history.submittedGeneration[status.Identity]
@@ -168,7 +175,8 @@ func (n *node) checkGeneration() error {
 	return nil
 }
 
-// checkStartup checks the result of the startup check: it must detect a unit file that was rolled back, and must not reject another file.
+// checkStartup checks the result of the startup check: it must detect a unit file that was rolled
+// back, and must not reject another file.
 func (n *node) checkStartup() error {
 	if n.cluster.compromised != nil {
 		return nil

@@ -17,7 +17,8 @@ type seedResult struct {
 	counts
 }
 
-// hasCompromisedHosts reports whether attackers control the hosts in the cluster of a seed. This is so for every fifth seed.
+// hasCompromisedHosts reports whether attackers control the hosts in the cluster of a seed. This is
+// so for every fifth seed.
 func hasCompromisedHosts(seed uint64) bool { return seed%5 == 0 }
 
 // newClusterForSeed returns the cluster of a seed before its first event.
@@ -57,7 +58,8 @@ func runSeed(seed uint64, storm bool) (seedResult, error) {
 	return c.runRandomEvents(events)
 }
 
-// runRandomEvents runs the given number of random events. It gives up earlier if too many of the chosen events are not possible.
+// runRandomEvents runs the given number of random events. It gives up earlier if too many of the
+// chosen events are not possible.
 func (c *testCluster) runRandomEvents(events int) (seedResult, error) {
 	tries := 0
 	return c.runEvents(func() (Event, bool) {
@@ -70,7 +72,8 @@ func (c *testCluster) runRandomEvents(events int) (seedResult, error) {
 	})
 }
 
-// replay runs the events of a trace in the cluster of a seed. It skips events that are not possible.
+// replay runs the events of a trace in the cluster of a seed. It skips events that are not
+// possible.
 func replay(seed uint64, trace []Event) (seedResult, error) {
 	c, err := newClusterForSeed(seed)
 	if err != nil {
@@ -85,8 +88,8 @@ func replay(seed uint64, trace []Event) (seedResult, error) {
 	})
 }
 
-// runEvents runs the events that next returns, until next returns false. Then it stops all faults, and waits until every order has ended.
-// It returns a *Violation if a check fails.
+// runEvents runs the events that next returns, until next returns false. Then it stops all faults,
+// and waits until every order has ended. It returns a *Violation if a check fails.
 func (c *testCluster) runEvents(next func() (Event, bool)) (r seedResult, err error) {
 	defer c.close()
 	defer func() { r = c.result() }()
@@ -140,8 +143,8 @@ type failure struct {
 	Trace []Event `json:"trace"`
 }
 
-// shrink removes events that the failure does not need. It tries to remove first each half of the trace, and then ever smaller parts. (This
-// is the algorithm ddmin of Zeller and Hildebrandt.)
+// shrink removes events that the failure does not need. It tries to remove first each half of the
+// trace, and then ever smaller parts. (This is the algorithm ddmin of Zeller and Hildebrandt.)
 func shrink(f failure) failure {
 	for parts := 2; len(f.Trace) > 1; {
 		size := (len(f.Trace) + parts - 1) / parts

@@ -25,8 +25,9 @@ import (
 
 var retirementSeeds = flag.Uint64("retirement-seeds", 3, "clusters in each test of retirement_test.go")
 
-// TestRetirementWithFaults checks rules 53 and 67 to 70 of docs/design/protocol.md. It adds logins, steps
-// of the clock, restarts, versions of a key and lockouts to the steps of TestOwnKeysWithFaults.
+// TestRetirementWithFaults checks rules 53 and 67 to 70 of docs/design/protocol.md. It adds logins,
+// steps of the clock, restarts, versions of a key and lockouts to the steps of
+// TestOwnKeysWithFaults.
 func TestRetirementWithFaults(t *testing.T) {
 	for seed := range *retirementSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

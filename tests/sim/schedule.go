@@ -10,8 +10,9 @@ import (
 	"tumbler/rewrap"
 )
 
-// Event is something that happens in a simulated cluster. The event and the state of the cluster determine all of its effects, so a list of
-// events can be repeated. An event is skipped if it is not possible, for example because an earlier event is missing from the list.
+// Event is something that happens in a simulated cluster. The event and the state of the cluster
+// determine all of its effects, so a list of events can be repeated. An event is skipped if it is
+// not possible, for example because an earlier event is missing from the list.
 type Event struct {
 	Kind string `json:"kind"`
 	Node uint32 `json:"node,omitempty"`
@@ -26,7 +27,8 @@ const (
 	eventTime    = 20 * time.Millisecond // duration of an event
 )
 
-// startableRoles are the roles in which a node starts random workers. Those that occur more than once are chosen more often.
+// startableRoles are the roles in which a node starts random workers. Those that occur more than
+// once are chosen more often.
 var startableRoles = []role{
 	reconciling, reconciling, reconciling, reconciling, writing, writing, verifying, verifying, leading, leading, repairing, calling, calling, calling, administering,
 }
@@ -81,7 +83,8 @@ func (c *testCluster) workers() (all []*worker) {
 	return all
 }
 
-// runEvent runs an event if it is possible, and then checks the invariants. It reports whether the event was possible.
+// runEvent runs an event if it is possible, and then checks the invariants. It reports whether the
+// event was possible.
 func (c *testCluster) runEvent(e Event) (happened bool, err error) {
 	if happened, err = c.applyEvent(c.nodes[e.Node-1], e); !happened || err != nil {
 		return happened, err
@@ -134,7 +137,8 @@ func (c *testCluster) applyEvent(n *node, e Event) (bool, error) {
 	return happened, err
 }
 
-// checkNodes checks the invariants of all nodes that have changed. It ends the processes that must end.
+// checkNodes checks the invariants of all nodes that have changed. It ends the processes that must
+// end.
 func (c *testCluster) checkNodes(random uint64) error {
 	for _, n := range c.nodes {
 		if n.process == nil {
@@ -165,7 +169,8 @@ func (c *testCluster) checkNodes(random uint64) error {
 	return nil
 }
 
-// startRole starts a worker. It returns false if the node has no work for this role, or cannot do it now.
+// startRole starts a worker. It returns false if the node has no work for this role, or cannot do
+// it now.
 func (n *node) startRole(r role, arg uint64) bool {
 	if n.process == nil || n.workers[r] != nil || n.fatalErr != nil || n.cursor < n.cluster.base || n.started == (r == startingUp) {
 		return false
@@ -212,7 +217,8 @@ func (n *node) startRole(r role, arg uint64) bool {
 	return true
 }
 
-// runLeaderTasks proposes the commands of a leader. The node may have lost the leadership without noticing it.
+// runLeaderTasks proposes the commands of a leader. The node may have lost the leadership without
+// noticing it.
 func (n *node) runLeaderTasks(ctx context.Context) {
 	view, err := n.store.View()
 	if err != nil {
@@ -230,7 +236,8 @@ func (n *node) runLeaderTasks(ctx context.Context) {
 	}
 }
 
-// startRewrapJob starts one of the jobs that the rotation has for this node. It returns false if there is none.
+// startRewrapJob starts one of the jobs that the rotation has for this node. It returns false if
+// there is none.
 func (n *node) startRewrapJob(ctx context.Context, r role, arg uint64) bool {
 	view, err := n.store.View()
 	if err != nil {
@@ -255,8 +262,8 @@ func (n *node) startRewrapJob(ctx context.Context, r role, arg uint64) bool {
 	return true
 }
 
-// rewrapPartition does the same as rewrap.Runner.RewrapPartition without its goroutines. It prepares each batch while the previous one is
-// in the log.
+// rewrapPartition does the same as rewrap.Runner.RewrapPartition without its goroutines. It
+// prepares each batch while the previous one is in the log.
 func (n *node) rewrapPartition(ctx context.Context, job rewrap.Job) error {
 	writer, err := n.runner.NewPartitionWriter(job)
 	if err != nil {

@@ -58,8 +58,8 @@ func TestRegressions(t *testing.T) {
 	}
 }
 
-// TestSimulationFindsVoterWithoutLog plants a bug: a node that lost its log can still vote. It then helps to elect a leader that lacks
-// acknowledged entries, and the simulation must report that.
+// TestSimulationFindsVoterWithoutLog plants a bug: a node that lost its log can still vote. It then
+// helps to elect a leader that lacks acknowledged entries, and the simulation must report that.
 func TestSimulationFindsVoterWithoutLog(t *testing.T) {
 	const seeds = 100
 	for seed := range uint64(seeds) {

@@ -7,7 +7,8 @@ import (
 )
 
 // TestStandingOrders lets clusters rotate by themselves, which few random runs are long enough for.
-// After each activation a compromised host at once asks for the next rotation. Random events follow.
+// After each activation a compromised host at once asks for the next rotation. Random events
+// follow.
 func TestStandingOrders(t *testing.T) {
 	setAside := false
 	for _, seed := range []uint64{3, 10} {

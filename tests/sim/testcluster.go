@@ -26,8 +26,8 @@ var (
 	instanceID = order.ID{2}
 )
 
-// testCluster is a simulated cluster: its nodes, and the log that they replicate. Nothing in it runs by itself: the events of schedule.go
-// drive it.
+// testCluster is a simulated cluster: its nodes, and the log that they replicate. Nothing in it
+// runs by itself: the events of schedule.go drive it.
 type testCluster struct {
 	seed          uint64
 	rng           *rand.Rand        // chooses the random events
@@ -43,8 +43,8 @@ type testCluster struct {
 	requests      uint64            // number of request ids that were created
 	admins        *cryptounittest.Administrators
 
-	// reference is a replica without faults. It applies each entry when the entry is committed, and so determines the result of each command.
-	// The replicas of the nodes are compared with it.
+	// reference is a replica without faults. It applies each entry when the entry is committed, and
+	// so determines the result of each command. The replicas of the nodes are compared with it.
 	reference   *fsm.Store
 	referenceFS *vfs.MemFS
 
@@ -121,8 +121,8 @@ func (c *testCluster) majority(agrees func(*node) bool) bool {
 	return 2*votes > len(c.nodes)
 }
 
-// elect makes a node the leader if a majority votes for it. It returns false if not. As in Raft, a member votes only for a log that is at
-// least as long as its own.
+// elect makes a node the leader if a majority votes for it. It returns false if not. As in Raft, a
+// member votes only for a log that is at least as long as its own.
 func (c *testCluster) elect(n *node) (bool, error) {
 	if !n.isReachable() || !n.isMember() || !c.majority(func(voter *node) bool { return voter.lastLogIndex <= n.lastLogIndex }) {
 		return false, nil
@@ -143,8 +143,8 @@ func (c *testCluster) replicate() {
 	}
 }
 
-// proposeToLeader gives a proposal to the leader, which verifies it and appends it to the log. It returns false if the leader cannot do so
-// now.
+// proposeToLeader gives a proposal to the leader, which verifies it and appends it to the log. It
+// returns false if the leader cannot do so now.
 func (c *testCluster) proposeToLeader(p *proposal) (bool, error) {
 	leader := c.reachableLeader()
 	if leader == nil || !p.from.isReachable() || p.index != 0 || p.answer != nil || p.err != nil {
@@ -171,7 +171,8 @@ func (c *testCluster) proposeToLeader(p *proposal) (bool, error) {
 	return true, nil
 }
 
-// commitAgain appends a committed proposal to the log again, like a node that got no answer and retries. The answer must be the same.
+// commitAgain appends a committed proposal to the log again, like a node that got no answer and
+// retries. The answer must be the same.
 func (c *testCluster) commitAgain(p *proposal) error {
 	e, err := c.commit(p.data, p.table, p.from)
 	if err != nil {
@@ -183,7 +184,8 @@ func (c *testCluster) commitAgain(p *proposal) error {
 	return nil
 }
 
-// commit appends an entry to the log, applies it to the reference replica, and checks the result. from is the node that proposed it, or nil.
+// commit appends an entry to the log, applies it to the reference replica, and checks the result.
+// from is the node that proposed it, or nil.
 func (c *testCluster) commit(data, table []byte, from *node) (*entry, error) {
 	command, request, err := fsm.Decode(data)
 	if err != nil {
@@ -236,7 +238,8 @@ func newMaterial(command fsm.Command) *fsm.Material {
 	return nil
 }
 
-// corrupted returns a copy of the entry in which one bit of a new blob is wrong. It returns nil if the entry adds no blob.
+// corrupted returns a copy of the entry in which one bit of a new blob is wrong. It returns nil if
+// the entry adds no blob.
 func (e *entry) corrupted() *raft.Log {
 	if e.rejection != nil || newMaterial(e.command) == nil {
 		return nil

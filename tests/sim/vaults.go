@@ -13,8 +13,8 @@ import (
 	"tumbler/fsm"
 )
 
-// This file has the clients of vaults, and the invariants of managed keys. The key-encryption key (KEK) of a vault is one of clientKeys, so the
-// invariants of all blobs hold for it too.
+// This file has the clients of vaults, and the invariants of managed keys. The key-encryption key
+// (KEK) of a vault is one of clientKeys, so the invariants of all blobs hold for it too.
 
 const managedKeyIsKept = "a managed key has every acknowledged version"
 
@@ -25,14 +25,16 @@ type managedKeys struct {
 	ids      uint64                    // number of ids that clients gave to vaults and managed keys
 }
 
-// managedKey is a managed key of a client. The body of its record has the sealed versions, one after the other.
+// managedKey is a managed key of a client. The body of its record has the sealed versions, one
+// after the other.
 type managedKey struct {
 	id, vault fsm.ID
 	versions  []managedVersion
 	deleted   uint64 // index of the log entry that deleted it, or 0
 }
 
-// managedVersion is a version of a managed key. Its value never leaves a unit, so a ciphertext under it shows whether the value is the same.
+// managedVersion is a version of a managed key. Its value never leaves a unit, so a ciphertext
+// under it shows whether the value is the same.
 type managedVersion struct {
 	cryptounit.ManagedKey
 	index          uint64 // index of its log entry
@@ -70,12 +72,14 @@ func (ms *managedKeys) recordEntry(e *entry) {
 	}
 }
 
-// versionsAt returns the versions that the key has after the log entry with an index. It returns none if the key does not exist then.
+// versionsAt returns the versions that the key has after the log entry with an index. It returns
+// none if the key does not exist then.
 func (k *managedKey) versionsAt(index uint64) []managedVersion {
 	return slices.DeleteFunc(slices.Clone(k.versions), func(v managedVersion) bool { return v.index > index || k.deleted != 0 && k.deleted <= index })
 }
 
-// checkRecords checks that a replica has exactly the acknowledged versions of each managed key, and the KEK of its vault.
+// checkRecords checks that a replica has exactly the acknowledged versions of each managed key, and
+// the KEK of its vault.
 func (ms *managedKeys) checkRecords(view *fsm.View) error {
 	for _, k := range ms.keys {
 		var want []byte
@@ -96,8 +100,9 @@ func (ms *managedKeys) checkRecords(view *fsm.View) error {
 	return nil
 }
 
-// checkManagedKeys checks that the unit of a serving node opens each version of each managed key with the KEK in the node's own replica, and
-// gets the value that the version had when it was generated.
+// checkManagedKeys checks that the unit of a serving node opens each version of each managed key
+// with the KEK in the node's own replica, and gets the value that the version had when it was
+// generated.
 func (n *node) checkManagedKeys(view *fsm.View) error {
 	if !n.mustHaveMasterKey(view) {
 		return nil
@@ -150,8 +155,9 @@ const (
 	vaultCalls = 5 // calls of one worker
 )
 
-// makeVaultCalls creates and deletes vaults, and creates, rotates and deletes managed keys. arg determines the calls. Each call relies on this
-// node's replica, which may be old, and so only the state machine can keep a KEK that is needed.
+// makeVaultCalls creates and deletes vaults, and creates, rotates and deletes managed keys. arg
+// determines the calls. Each call relies on this node's replica, which may be old, and so only the
+// state machine can keep a KEK that is needed.
 func (n *node) makeVaultCalls(arg uint64) {
 	rng := rand.New(rand.NewPCG(n.cluster.seed, arg))
 	for range vaultCalls {

@@ -21,8 +21,9 @@ const (
 // roles are all roles. Fault-free rounds use this order.
 var roles = []role{startingUp, reporting, reconciling, repairing, leading, writing, verifying, calling, managing, administering}
 
-// worker is a coroutine in the process of a node. Only one worker of a cluster runs at a time. Where the real code waits for the log, the
-// worker gives control back to the simulation. A crash of the node ends the worker there.
+// worker is a coroutine in the process of a node. Only one worker of a cluster runs at a time.
+// Where the real code waits for the log, the worker gives control back to the simulation. A crash
+// of the node ends the worker there.
 type worker struct {
 	node           *node
 	role           role
@@ -66,8 +67,8 @@ func (w *worker) resume() {
 	}
 }
 
-// yieldUntil gives control back to the simulation. It returns after ready reports true. p is the proposal that the running worker waits for,
-// or nil.
+// yieldUntil gives control back to the simulation. It returns after ready reports true. p is the
+// proposal that the running worker waits for, or nil.
 func (c *testCluster) yieldUntil(ready func() bool, p *proposal) {
 	w := c.running
 	w.ready, w.proposal = ready, p
@@ -76,7 +77,8 @@ func (c *testCluster) yieldUntil(ready func() bool, p *proposal) {
 	}
 }
 
-// signingLock is a node's reconcile.Config.SigningLock. A worker that waits for it gives control back to the simulation.
+// signingLock is a node's reconcile.Config.SigningLock. A worker that waits for it gives control
+// back to the simulation.
 type signingLock struct {
 	cluster *testCluster
 	locked  bool

@@ -47,7 +47,8 @@ func (c *Cluster) Rotation() fsm.Rotation {
 	return rotation
 }
 
-// RegisterUnits lets each unit submit a new report. The state checks an order with the last reports.
+// RegisterUnits lets each unit submit a new report. The state checks an order with the last
+// reports.
 func (c *Cluster) RegisterUnits() {
 	c.t.Helper()
 	for _, n := range c.Nodes {
@@ -57,7 +58,8 @@ func (c *Cluster) RegisterUnits() {
 	}
 }
 
-// Order returns an order for all enrolled units, signed by the administrators. If change is not nil, it changes the order before they sign.
+// Order returns an order for all enrolled units, signed by the administrators. If change is not
+// nil, it changes the order before they sign.
 func (c *Cluster) Order(kind order.Kind, change func(*order.Order)) *fsm.SubmitOrder {
 	c.t.Helper()
 	signed := c.Administrators.SignOrder(c.Draft(kind, change))
@@ -85,7 +87,8 @@ func (c *Cluster) Draft(kind order.Kind, change func(*order.Order)) *order.Order
 	return o
 }
 
-// DraftOrder returns an unsigned order for all enrolled units of a state. If kind is order.Init, it is for all units, since none is enrolled yet.
+// DraftOrder returns an unsigned order for all enrolled units of a state. If kind is order.Init, it
+// is for all units, since none is enrolled yet.
 func DraftOrder(view *fsm.View, administrators *cryptounittest.Administrators, kind order.Kind, now time.Time) *order.Order {
 	cluster := view.Cluster()
 	digest, err := administrators.Digest()
@@ -132,7 +135,8 @@ func (c *Cluster) Approval(step order.Step) *fsm.SubmitApproval {
 	return &fsm.SubmitApproval{Order: r.Order, Approval: cryptounittest.Encode(&signed), At: fsm.TimeOf(c.Now())}
 }
 
-// AdvanceTo lets units and leader do what the state has for them, until the last rotation is in a state.
+// AdvanceTo lets units and leader do what the state has for them, until the last rotation is in a
+// state.
 func (c *Cluster) AdvanceTo(state fsm.RotationState) {
 	c.t.Helper()
 	c.AdvanceUntil(func(r fsm.Rotation) bool { return r.State == state })
@@ -146,7 +150,8 @@ func (c *Cluster) AdvanceUntil(reached func(fsm.Rotation) bool) {
 	}
 }
 
-// Work lets units and leader do what the state has for them, until the last rotation meets a condition or nothing is left to do.
+// Work lets units and leader do what the state has for them, until the last rotation meets a
+// condition or nothing is left to do.
 func (c *Cluster) Work(stop func(fsm.Rotation) bool) {
 	c.t.Helper()
 	for before := uint64(0); before != c.Nodes[0].Store.AppliedIndex(); {
@@ -207,8 +212,8 @@ func KeyID(i int) (id fsm.ID) {
 	return id
 }
 
-// CreateKeys creates the root keys first to last, with size bytes each. size must be even. If a cluster has only keys of CreateKeys, from 1 on without gaps,
-// the blob of key i has the number i.
+// CreateKeys creates the root keys first to last, with size bytes each. size must be even. If a
+// cluster has only keys of CreateKeys, from 1 on without gaps, the blob of key i has the number i.
 func (c *Cluster) CreateKeys(first, last, size int) {
 	c.t.Helper()
 	view := c.View()
@@ -264,8 +269,8 @@ func (c *Cluster) QuarantineSuspects() {
 	c.MustPropose(c.Order(order.Quarantine, func(o *order.Order) { o.Subject = subject }))
 }
 
-// Quarantine damages the first version of each key on the disk of every node. Then it completes a rotation, in which the administrators quarantine these
-// versions.
+// Quarantine damages the first version of each key on the disk of every node. Then it completes a
+// rotation, in which the administrators quarantine these versions.
 func (c *Cluster) Quarantine(keys ...string) {
 	c.t.Helper()
 	view := c.View()
@@ -288,7 +293,8 @@ func (c *Cluster) Quarantine(keys ...string) {
 	c.AdvanceTo(fsm.StateComplete)
 }
 
-// NewAPIKey creates an API key, as a Manager does, and returns its record and secret. Its name is "a " and its first role.
+// NewAPIKey creates an API key, as a Manager does, and returns its record and secret. Its name is
+// "a " and its first role.
 func (c *Cluster) NewAPIKey(grants ...fsm.Grant) (fsm.APIKeyRecord, string) {
 	c.t.Helper()
 	ctx, n := context.Background(), c.Nodes[0]

@@ -1,6 +1,7 @@
-// Package testcluster is a cluster in memory, for tests. Each node has a real crypto unit and a real store, and the code that makes the unit follow the
-// replicated state. There is no Raft and no network: Propose applies a command on every node before it returns. Nothing happens by itself: AdvanceTo takes a
-// rotation to a state.
+// Package testcluster is a cluster in memory, for tests. Each node has a real crypto unit and a
+// real store, and the code that makes the unit follow the replicated state. There is no Raft and
+// no network: Propose applies a command on every node before it returns. Nothing happens by itself:
+// AdvanceTo takes a rotation to a state.
 package testcluster
 
 import (
@@ -30,7 +31,8 @@ import (
 	"tumbler/rewrap"
 )
 
-// Options say what New makes. The zero value is one operational and one recovery unit with a master key.
+// Options say what New makes. The zero value is one operational and one recovery unit with a master
+// key.
 type Options struct {
 	Operational, Recovery int  // how many units of each role; 0: one
 	Administrators        int  // 0: one
@@ -114,8 +116,8 @@ type disk struct {
 	unit  cryptounittest.Dir
 }
 
-// image has the disks with which New starts a cluster. New makes one image for each value of Options, and then only copies it, since making an image can take
-// as long as a rotation.
+// image has the disks with which New starts a cluster. New makes one image for each value of
+// Options, and then only copies it, since making an image can take as long as a rotation.
 type image struct {
 	disks     []disk
 	lastIndex uint64
@@ -261,7 +263,8 @@ func (r reporter) VerifyFailed(_ context.Context, failure rewrap.VerifyFailure) 
 	return nil
 }
 
-// raftLog is the Raft log for the crypto unit of a node. It implements reconcile.RaftLog and rewrap.Proposer.
+// raftLog is the Raft log for the crypto unit of a node. It implements reconcile.RaftLog and
+// rewrap.Proposer.
 type raftLog struct{ node *Node }
 
 // Read returns a view of the current state.
@@ -297,7 +300,8 @@ func (c *Cluster) apply(data, table []byte) (answer []byte, err error) {
 	c.lastIndex++
 	c.Commands = append(c.Commands, data)
 	for i, n := range c.Nodes {
-		// Each store gets its own copy of the table, since pebble's files in memory overwrite their input if the race detector is on.
+		// Each store gets its own copy of the table, since pebble's files in memory overwrite their
+		// input if the race detector is on.
 		entry := &raft.Log{Index: c.lastIndex, Term: 1, Type: raft.LogCommand, Data: data, Extensions: bytes.Clone(table)}
 		got, ok := n.Store.Apply(entry).([]byte)
 		if !ok || i > 0 && !bytes.Equal(got, answer) {
@@ -337,7 +341,8 @@ func (c *Cluster) ApplyUnchecked(command fsm.Command) {
 	}
 }
 
-// ProposeTable applies a command with its table on every node. It does not call the function of BeforePropose.
+// ProposeTable applies a command with its table on every node. It does not call the function of
+// BeforePropose.
 func (n *Node) ProposeTable(ctx context.Context, command fsm.Command, table []byte) (fsm.Result, error) {
 	return raftLog{n}.ProposeTable(ctx, command, table)
 }
@@ -363,7 +368,8 @@ func (n *Node) Read(ctx context.Context) (*fsm.View, error) {
 	return n.LocalView()
 }
 
-// LocalView returns a view of what this node has applied. Before it returns, it calls the function of AfterRead.
+// LocalView returns a view of what this node has applied. Before it returns, it calls the function
+// of AfterRead.
 func (n *Node) LocalView() (*fsm.View, error) {
 	view, err := n.Store.View()
 	if after := n.AfterRead.Get(); after != nil {
@@ -383,10 +389,12 @@ func (n *Node) Restart() {
 	n.openStore()
 }
 
-// Watch returns a number that grows with each change of a unit or the rotation, and a channel that is closed at the next such change.
+// Watch returns a number that grows with each change of a unit or the rotation, and a channel that
+// is closed at the next such change.
 func (n *Node) Watch() (version uint64, changed <-chan struct{}) { return n.Store.Watch() }
 
-// EditStore changes the database of a node, as somebody can who may write to its disk. No view may be open.
+// EditStore changes the database of a node, as somebody can who may write to its disk. No view may
+// be open.
 func (n *Node) EditStore(edit func(*pebble.DB) error) {
 	t := n.cluster.t
 	t.Helper()
@@ -433,7 +441,8 @@ func OpenDB(files vfs.FS, path string) (*pebble.DB, error) {
 	return pebble.Open(path, options)
 }
 
-// EditRecord changes a record in a database, or adds it. docs/reference/formats.md has the keys of the records.
+// EditRecord changes a record in a database, or adds it. docs/reference/formats.md has the keys of
+// the records.
 func EditRecord[Record any](db *pebble.DB, key []byte, edit func(*Record)) error {
 	var record Record
 	value, closer, err := db.Get(key)

@@ -28,8 +28,8 @@ import (
 const (
 	// callInterval is the time between two writes of one kind on one node.
 	callInterval = 200 * time.Millisecond
-	// maxUnchecked is how many writes may wait for their check. Without a limit, a slow machine would
-	// make more and more work for itself.
+	// maxUnchecked is how many writes may wait for their check. Without a limit, a slow machine
+	// would make more and more work for itself.
 	maxUnchecked = 600
 )
 

@@ -58,7 +58,8 @@ func (u *upgrade) rotateAndRetire(t *testing.T) {
 	})
 }
 
-// rotateAfterBreakIn checks that the records and PINs of the old release get through a new record key.
+// rotateAfterBreakIn checks that the records and PINs of the old release get through a new record
+// key.
 func (u *upgrade) rotateAfterBreakIn(t *testing.T) {
 	u.CommandProgram = u.new
 	u.StartRotation("--after-break-in", "--policy", "online")

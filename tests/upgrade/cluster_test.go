@@ -57,7 +57,8 @@ func (s *site) restore(backup string, flags ...string) {
 	s.disconnect()
 }
 
-// saveBackup asks node 2 for a backup. That makes a snapshot there, and node 1 must keep its old one.
+// saveBackup asks node 2 for a backup. That makes a snapshot there, and node 1 must keep its old
+// one.
 func (s *site) saveBackup(path string, flags ...string) {
 	s.t.Helper()
 	s.run("cluster backup save --address "+s.Node(2).Address(), append(flags, path)...)
@@ -90,7 +91,8 @@ func joinFromSnapshot(s *site) {
 	_, err := s.Admin(number).Join(s.t.Context(), s.Node(1).ClusterAddress(), kept[snapshot](s).JoinToken)
 	s.must(err)
 	s.MustHaveEqualDigests()
-	// A clean-up replaces the snapshot. If the machine has stalled, node 2 may have sent its later one.
+	// A clean-up replaces the snapshot. If the machine has stalled, node 2 may have sent its later
+	// one.
 	if s.Rotation().Retirement == nil && s.Leader() == 1 {
 		s.equal("the index of the new node's snapshot", s.snapshotIndex(number), kept[snapshot](s).Index)
 	}
@@ -134,8 +136,8 @@ func useWorkstation(s *site) {
 	s.equal("the workstation knows crypto units", knows, true)
 }
 
-// rotateFromKeyParts uses two key parts and all signature keys of the workstation. Without --yes the
-// first command rejects crypto units whose identities the workstation does not know.
+// rotateFromKeyParts uses two key parts and all signature keys of the workstation. Without --yes
+// the first command rejects crypto units whose identities the workstation does not know.
 func (s *site) rotateFromKeyParts(parts string) {
 	s.t.Helper()
 	s.MustRun("tke", "cryptounit-mk-load", "--mk", parts, "--policy", "online")

@@ -1,7 +1,7 @@
 package upgrade_test
 
-// writeKeysBeforeRestore makes two keys that writeSnapshot then restores. Their next versions skip a
-// gap: the release makes that of "gapped", and the test that of "unrotated".
+// writeKeysBeforeRestore makes two keys that writeSnapshot then restores. Their next versions skip
+// a gap: the release makes that of "gapped", and the test that of "unrotated".
 func writeKeysBeforeRestore(s *site) {
 	for _, name := range []string{"gapped", "unrotated"} {
 		s.post(transit+"keys/"+name, object{})

@@ -101,9 +101,9 @@ func (s *site) freeze(path string) {
 
 // openSite unpacks an archive, and makes it independent of the directory and of today's date.
 //
-// The clocks of nodes and commands go on from when the archive was written. So its tokens, invitations and
-// approvals have not expired, and no key is due for rotation. TLS uses the machine's clock too, so
-// the certificates are renewed for both dates.
+// The clocks of nodes and commands go on from when the archive was written. So its tokens,
+// invitations and approvals have not expired, and no key is due for rotation. TLS uses the
+// machine's clock too, so the certificates are renewed for both dates.
 func openSite(t *testing.T, path string) *site {
 	s := &site{t: t}
 	s.Cluster = harness.AdoptDevCluster(t, basePort, func(dir string) { s.must(harness.Unpack(path, dir)) })

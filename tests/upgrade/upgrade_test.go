@@ -80,7 +80,8 @@ func TestEveryReleaseAndFeatureLevelIsFrozen(t *testing.T) {
 	}
 }
 
-// TestFreezeTheNewestRelease builds the newest release from Git, and has it write every kind of data.
+// TestFreezeTheNewestRelease builds the newest release from Git, and has it write every kind of
+// data.
 func TestFreezeTheNewestRelease(t *testing.T) {
 	if !*keep {
 		t.Skip("`make keep` writes the archive of a release")

@@ -1,4 +1,5 @@
-// Starts Chromium, uses pages with the keyboard, and checks what every page must fulfill. The scripts of this directory are started by the Go tests.
+// Starts Chromium, uses pages with the keyboard, and checks what every page must fulfill. The
+// scripts of this directory are started by the Go tests.
 
 import { readdirSync, writeFileSync, writeSync } from 'node:fs'
 import { createInterface } from 'node:readline'

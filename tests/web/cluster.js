@@ -1,4 +1,5 @@
-// Uses the pages of a real cluster as people do, with the keyboard alone: on node 2, which does not lead. The page stays open while the cluster changes.
+// Uses the pages of a real cluster as people do, with the keyboard alone: on node 2, which does not
+// lead. The page stays open while the cluster changes.
 
 import { call, check, close, enter, headline, open, press, step, type } from './browser.js'
 
@@ -112,7 +113,8 @@ await step(page, 'a damaged key blocks a rotation', async () => {
 })
 
 const app = await open()
-// The first page gets no live update before people have typed something, which the update must not change.
+// The first page gets no live update before people have typed something, which the update must not
+// change.
 await app.addInitScript(() => {
   const { fetch } = window
   const typed = new Promise(resolve => { window.startUpdates = resolve })

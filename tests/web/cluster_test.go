@@ -16,12 +16,14 @@ import (
 	"tumbler/tests/harness"
 )
 
-// TestCluster uses the pages of a real cluster of five nodes: from its first master key on, and while nodes are killed and started again. Then two custodians
-// load, commit and rotate master keys in the application on their workstation.
+// TestCluster uses the pages of a real cluster of five nodes: from its first master key on, and
+// while nodes are killed and started again. Then two custodians load, commit and rotate master keys
+// in the application on their workstation.
 func TestCluster(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	const sigKeyPassword, keyPartPassword = "meadow copper 9", "river lantern 4"
-	// The lease is long, so that a rotation stands still while a blocked unit has a partition, however slow the browser is.
+	// The lease is long, so that a rotation stands still while a blocked unit has a partition,
+	// however slow the browser is.
 	c := harness.NewCluster(t, 3, 2, harness.Uninitialized, harness.Passwords(sigKeyPassword, keyPartPassword), harness.Timeouts(time.Minute, 15*time.Minute))
 	c.TransferLeadership(1)
 	dir := t.TempDir()
@@ -78,7 +80,8 @@ func TestCluster(t *testing.T) {
 	})
 }
 
-// startApp starts `tumbler tke app` on the workstation with this directory, and returns the address of its page. The application ends with ctx.
+// startApp starts `tumbler tke app` on the workstation with this directory, and returns the address
+// of its page. The application ends with ctx.
 func startApp(ctx context.Context, t *testing.T, c *harness.Cluster, workstation string) string {
 	t.Helper()
 	app := exec.CommandContext(ctx, c.Binary(), "tke", "app", "--output", "json")
@@ -99,8 +102,8 @@ func startApp(ctx context.Context, t *testing.T, c *harness.Cluster, workstation
 	return printed.Address
 }
 
-// newCardWorkstation makes Dora and Erin administrators, and returns the directory of a workstation that only they use. Each has a smart card with a signature
-// key and a key part.
+// newCardWorkstation makes Dora and Erin administrators, and returns the directory of a workstation
+// that only they use. Each has a smart card with a signature key and a key part.
 func newCardWorkstation(t *testing.T, c *harness.Cluster) string {
 	t.Helper()
 	cards, dir := softhsm.New(t, "Dora", "Erin"), t.TempDir()

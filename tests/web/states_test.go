@@ -53,7 +53,8 @@ func (p picture) Rotations(context.Context, string) (client.Rotations, int, erro
 func (picture) Receipt(context.Context, string) (client.Receipt, error) { return client.Receipt{}, nil }
 func (picture) DismissNotification(context.Context, uint64) error       { return nil }
 
-// newPicture returns a cluster of five nodes with many keys, whose master key was rotated some times.
+// newPicture returns a cluster of five nodes with many keys, whose master key was rotated some
+// times.
 func newPicture(change func(*picture)) picture {
 	const keys = 1_204_311
 	var p picture
@@ -248,7 +249,8 @@ var states = []state{
 
 func keyID(i int) string { return fmt.Sprintf("00000000-0000-4000-8000-%012d", i) }
 
-// TestEveryPage checks every page in each of its states: on a phone and on a large screen, light and dark, with the keyboard alone, and with axe.
+// TestEveryPage checks every page in each of its states: on a phone and on a large screen, light
+// and dark, with the keyboard alone, and with axe.
 func TestEveryPage(t *testing.T) {
 	c := testcluster.New(t, testcluster.Options{})
 	clock := before(4 * time.Minute)
@@ -286,7 +288,8 @@ func TestEveryPage(t *testing.T) {
 	runScript(t, "states.js", functions{"states": func(...string) any { return map[string]any{"states": all, "apiKey": c.APIKey} }})
 }
 
-// createKeys creates what the pages of keys, key rings and the instance show. It returns how it has called the service.
+// createKeys creates what the pages of keys, key rings and the instance show. It returns how it has
+// called the service.
 func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey string) (context.Context, kms.Caller) {
 	t.Helper()
 	ctx := audit.WithCall(t.Context(), log.Begin("test", "", ""))
@@ -333,7 +336,8 @@ func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey strin
 	return ctx, caller
 }
 
-// createVault creates a vault with a key that is out of sync, and a change that waits. paths replaces {vault} and {managed key} with the paths of their pages.
+// createVault creates a vault with a key that is out of sync, and a change that waits. paths
+// replaces {vault} and {managed key} with the paths of their pages.
 func createVault(ctx context.Context, t *testing.T, service *kms.Service, caller kms.Caller) (vaults *orchestrator.Service, paths *strings.Replacer) {
 	t.Helper()
 	vaults, err := orchestrator.New(orchestrator.Config{KMS: service, Node: 1, Wait: time.Minute,

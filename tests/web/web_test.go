@@ -1,5 +1,6 @@
-// Package web_test looks at the web pages with Chromium: at every page in each of its states, and at a real cluster while its master key is rotated. The Go
-// tests start clusters, and scripts in this directory use the browser through Playwright. `make deps` installs what they need.
+// Package web_test looks at the web pages with Chromium: at every page in each of its states, and
+// at a real cluster while its master key is rotated. The Go tests start clusters, and scripts in
+// this directory use the browser through Playwright. `make deps` installs what they need.
 package web_test
 
 import (

@@ -1,4 +1,5 @@
-// Package wire has the messages of GREP11, and of the calls for PKCS #11 tokens. It converts them to and from the types of package cryptoki.
+// Package wire has the messages of GREP11, and of the calls for PKCS #11 tokens. It converts them
+// to and from the types of package cryptoki.
 package wire
 
 import (
@@ -20,13 +21,15 @@ const (
 )
 
 const (
-	// MaxMessageSize is the largest size of a request in bytes. It has room for the most data that an operation takes, with its key and parameter.
+	// MaxMessageSize is the largest size of a request in bytes. It has room for the most data that
+	// an operation takes, with its key and parameter.
 	MaxMessageSize = 1<<20 + 128<<10
 	// MaxRandom is the most bytes that one call of GenerateRandom returns.
 	MaxRandom = 1 << 20
 	// MaxBatch is the largest number of operations in a call of Batch.
 	MaxBatch = 64
-	// CheckSumSize is the size of a key's check value (3 bytes) and length in bits (4 bytes). DeriveKey appends the ciphertext of ML-KEM to them.
+	// CheckSumSize is the size of a key's check value (3 bytes) and length in bits (4 bytes).
+	// DeriveKey appends the ciphertext of ML-KEM to them.
 	CheckSumSize = 7
 )
 
@@ -92,7 +95,8 @@ func MechanismOf(m ck.Mechanism) *Mechanism {
 	return out
 }
 
-// DetailOf returns the Grep11Error in the error of a call, or nil if it has none: then the call has not reached a node's handler.
+// DetailOf returns the Grep11Error in the error of a call, or nil if it has none: then the call has
+// not reached a node's handler.
 func DetailOf(err error) *Grep11Error {
 	for _, detail := range status.Convert(err).Details() {
 		if e, ok := detail.(*Grep11Error); ok {

@@ -13,10 +13,12 @@ import (
 	"tumbler/kms"
 )
 
-// Auditor implements kms.Auditor. It copies each event to the entry in the audit log that a server has begun for the request.
+// Auditor implements kms.Auditor. It copies each event to the entry in the audit log that a server
+// has begun for the request.
 type Auditor struct{}
 
-// Record implements kms.Auditor. ctx must be the context of a request, with its entry (audit.WithCall).
+// Record implements kms.Auditor. ctx must be the context of a request, with its entry
+// (audit.WithCall).
 func (Auditor) Record(ctx context.Context, e kms.Event) error {
 	entry := audit.CallFromContext(ctx)
 	if entry == nil {
@@ -31,7 +33,8 @@ func (Auditor) Record(ctx context.Context, e kms.Event) error {
 	return entry.Ready()
 }
 
-// EndEntry writes to the audit log that a call of a kms.Service succeeded. If EndEntry returns an error, the client must get this error, and not the result.
+// EndEntry writes to the audit log that a call of a kms.Service succeeded. If EndEntry returns an
+// error, the client must get this error, and not the result.
 func EndEntry(entry *audit.Call) error {
 	err := entry.End(audit.Done, "")
 	switch {

@@ -11,8 +11,9 @@ import (
 	"tumbler/overload"
 )
 
-// errorTable has the HTTP status of every error, and what a client can do about it. If several entries match an error, the first one counts. IBM's client
-// repeats a request for minutes if the status is 500 or more. So most errors that do not end by themselves have a lower status.
+// errorTable has the HTTP status of every error, and what a client can do about it. If several
+// entries match an error, the first one counts. IBM's client repeats a request for minutes if the
+// status is 500 or more. So most errors that do not end by themselves have a lower status.
 var errorTable = []struct {
 	err    *kms.Error
 	status int
@@ -116,7 +117,8 @@ func (e Rejection) Message() string {
 	return e.Problem + e.Advice
 }
 
-// Outcome returns the result of the call for the audit log. A call that has failed may have made its change.
+// Outcome returns the result of the call for the audit log. A call that has failed may have made
+// its change.
 func (e Rejection) Outcome() audit.Outcome {
 	if e.Code == kms.ErrOutcomeUnknown.Code || e.Code == kms.ErrInternal.Code {
 		return audit.Failed
@@ -124,7 +126,8 @@ func (e Rejection) Outcome() audit.Outcome {
 	return audit.Rejected
 }
 
-// Explain returns the part of an error that the client receives. cause is for this node's log, and may be nil.
+// Explain returns the part of an error that the client receives. cause is for this node's log, and
+// may be nil.
 func Explain(err error) (e Rejection, cause error) {
 	var known *kms.Error
 	switch {

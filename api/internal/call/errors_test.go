@@ -9,7 +9,8 @@ import (
 	"tumbler/kms"
 )
 
-// TestErrorAdvice checks that the first matching entry of errorTable counts, also for wrapped errors, and that clients do not see the cause.
+// TestErrorAdvice checks that the first matching entry of errorTable counts, also for wrapped
+// errors, and that clients do not see the cause.
 func TestErrorAdvice(t *testing.T) {
 	for _, test := range []struct {
 		err    error

@@ -14,7 +14,8 @@ func Count(n uint64) string { return client.FormatCount(n) }
 
 var numberWords = [...]string{"no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"}
 
-// Words returns a number of things as text, such as "one key", "five keys" or "1,204 keys". things is the plural if it differs from thing with an s.
+// Words returns a number of things as text, such as "one key", "five keys" or "1,204 keys". things
+// is the plural if it differs from thing with an s.
 func Words(n uint64, thing string, things ...string) string {
 	text := Count(n)
 	if n < uint64(len(numberWords)) {
@@ -83,7 +84,8 @@ func format(t time.Time, layout string) string {
 	return t.UTC().Format(layout)
 }
 
-// Ago says how long ago a time was, such as "5 s ago", "4 min ago" or "5 days ago". After a month it returns the day.
+// Ago says how long ago a time was, such as "5 s ago", "4 min ago" or "5 days ago". After a month
+// it returns the day.
 func Ago(t, now time.Time) string {
 	switch d := now.Sub(t); {
 	case t.IsZero():

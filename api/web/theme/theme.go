@@ -1,7 +1,9 @@
-// Package theme has what the pages of a node and the application `tumbler tke app` share: the stylesheet, htmx, the drawing of a master key, and templates.
+// Package theme has what the pages of a node and the application `tumbler tke app` share: the
+// stylesheet, htmx, the drawing of a master key, and templates.
 //
-// A page begins with the template "top" and ends with "bottom"; both get a [Page]. Each type in views.go is the data of the template that its comment names.
-// Pages contain no inline script and no inline style, and load nothing from other servers: see [SetHeaders].
+// A page begins with the template "top" and ends with "bottom"; both get a [Page]. Each type in
+// views.go is the data of the template that its comment names. Pages contain no inline script and
+// no inline style, and load nothing from other servers: see [SetHeaders].
 package theme
 
 import (
@@ -46,8 +48,9 @@ func Parse(files fs.FS, patterns ...string) (*template.Template, error) {
 	return all.ParseFS(files, patterns...)
 }
 
-// Execute returns the HTML of a template. Some text comes from other computers: characters that people cannot see, or that change how other characters look,
-// become escape sequences. A line end other than \n would also end a server-sent event.
+// Execute returns the HTML of a template. Some text comes from other computers: characters that
+// people cannot see, or that change how other characters look, become escape sequences. A line end
+// other than \n would also end a server-sent event.
 func Execute(t *template.Template, name string, data any) ([]byte, error) {
 	var out bytes.Buffer
 	if err := t.ExecuteTemplate(&out, name, data); err != nil {
@@ -84,8 +87,8 @@ type staticFile struct {
 	mediaType string
 }
 
-// loadStatic returns the static files by their URL, and the URL of each by its name. A URL contains the first digits of the file's hash, so browsers can keep
-// the file forever.
+// loadStatic returns the static files by their URL, and the URL of each by its name. A URL contains
+// the first digits of the file's hash, so browsers can keep the file forever.
 var loadStatic = sync.OnceValues(func() (files map[string]staticFile, urls map[string]string) {
 	files, urls = map[string]staticFile{}, map[string]string{}
 	entries, err := staticFiles.ReadDir("static")
@@ -130,7 +133,8 @@ func ServeStatic(w http.ResponseWriter, r *http.Request) {
 	_, _ = w.Write(file.body) // an error means that the client has disconnected
 }
 
-// keyHue returns the class with the color of a master key. The first digits of its verification pattern choose one of 36.
+// keyHue returns the class with the color of a master key. The first digits of its verification
+// pattern choose one of 36.
 func keyHue(pattern string) string {
 	n, err := strconv.ParseUint(pattern[:min(4, len(pattern))], 16, 16)
 	if err != nil {
@@ -139,8 +143,8 @@ func keyHue(pattern string) string {
 	return "hue-" + strconv.FormatUint(n*36>>16, 10)
 }
 
-// keyBlade returns the outline of a master key's blade as an SVG path. Each of the first eight digits of the verification pattern makes one cut, which is as
-// deep as the digit is high.
+// keyBlade returns the outline of a master key's blade as an SVG path. Each of the first eight
+// digits of the verification pattern makes one cut, which is as deep as the digit is high.
 func keyBlade(pattern string) string {
 	var d strings.Builder
 	d.WriteString("M27 10H36V8H40")
@@ -177,7 +181,8 @@ func groups(pattern string, size int) (out []string) {
 	return append(out, pattern)
 }
 
-// commandParts splits a command before each flag, since a line may break only there. Joined with spaces, the parts are the command again.
+// commandParts splits a command before each flag, since a line may break only there. Joined with
+// spaces, the parts are the command again.
 func commandParts(command string) []string {
 	parts := strings.Split(command, " --")
 	for i := range parts[1:] {

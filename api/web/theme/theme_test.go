@@ -19,7 +19,8 @@ const current, next = "7b47894c0000", "2d5f1e980000"
 const page = `{{template "top" .Page}}<main>{{template "brand" "Tumbler"}}{{template "units" .Units}}{{template "steps" .Steps}}{{template "progress" .Progress}}` +
 	`{{template "notifications" .Notices}}{{template "commands" .Commands}}{{template "opener" .Dialog}}{{template "dialog" .Dialog}}{{template "pattern" "2d5f1e98a39a"}}</main>{{template "bottom" .Page}}`
 
-// TestPageWithAllTemplates compares a page of a rotation with testdata/page.html. Run it with UPDATE_GOLDEN=1 to write the file.
+// TestPageWithAllTemplates compares a page of a rotation with testdata/page.html. Run it
+// with UPDATE_GOLDEN=1 to write the file.
 func TestPageWithAllTemplates(t *testing.T) {
 	now := time.Date(2026, 12, 12, 14, 2, 13, 0, time.UTC)
 	at := func(seconds float64) time.Time { return now.Add(-time.Duration(seconds * float64(time.Second))) }
@@ -106,7 +107,8 @@ func TestText(t *testing.T) {
 	}
 }
 
-// TestStepsOfOtherOrders checks the steps of an init with key parts, and of a rotation that was cancelled.
+// TestStepsOfOtherOrders checks the steps of an init with key parts, and of a rotation that was
+// cancelled.
 func TestStepsOfOtherOrders(t *testing.T) {
 	names := func(steps []Step) (out string) {
 		for _, s := range steps {

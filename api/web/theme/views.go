@@ -129,7 +129,8 @@ func Steps(r client.RotationStatus, now time.Time) (steps []Step) {
 	return steps
 }
 
-// AwaitedAndDown returns the units that are down, and without which a rotation cannot go on: each must commit the new master key. Later steps go on without them.
+// AwaitedAndDown returns the units that are down, and without which a rotation cannot go on: each
+// must commit the new master key. Later steps go on without them.
 func AwaitedAndDown(r client.RotationStatus) (down []uint32) {
 	if !slices.Contains([]string{client.StatePreparing, client.StateGenerating, client.StateLoading, client.StateCommitting}, r.State) {
 		return nil
@@ -142,7 +143,8 @@ func AwaitedAndDown(r client.RotationStatus) (down []uint32) {
 	return down
 }
 
-// currentStep returns the state of the current step. For a blocked or cancelled rotation it is the state before that. It returns "" if all steps are done.
+// currentStep returns the state of the current step. For a blocked or cancelled rotation it is the
+// state before that. It returns "" if all steps are done.
 func currentStep(r client.RotationStatus) string {
 	others := []string{client.StateBlocked, client.StateCancelling, client.StateCancelled}
 	switch {
@@ -225,7 +227,8 @@ func RewrapProgress(r client.RotationStatus) Progress {
 	return out
 }
 
-// TimeLeft estimates how long the rewrap and its verification still take. It returns 0 if nobody can know that, for instance during a pause.
+// TimeLeft estimates how long the rewrap and its verification still take. It returns 0 if nobody
+// can know that, for instance during a pause.
 func TimeLeft(r client.RotationStatus) time.Duration {
 	if r.Stall != nil {
 		return 0
@@ -246,7 +249,8 @@ type Notice struct {
 	Dismiss string // URL that dismisses the notification; "": the page cannot do that
 }
 
-// Notices returns notifications for a page. dismiss returns the URL that dismisses one; nil: the page cannot do that.
+// Notices returns notifications for a page. dismiss returns the URL that dismisses one; nil: the
+// page cannot do that.
 func Notices(list []client.Notification, now time.Time, dismiss func(number uint64) string) []Notice {
 	out := make([]Notice, len(list))
 	for i, n := range list {
@@ -267,7 +271,8 @@ type Commands struct {
 // Command is a command with the reason to run it.
 type Command struct{ Heading, Text, Command string }
 
-// Dialog shows a command to run. The template "dialog" shows it, and "opener" the button that opens it.
+// Dialog shows a command to run. The template "dialog" shows it, and "opener" the button that opens
+// it.
 type Dialog struct {
 	ID, Button, Title, Text, Command string
 	Main                             bool      // the button is the main one of the page

@@ -75,8 +75,9 @@ func addAPIKey(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.PrintOK(map[string]string{"id": key.ID.String(), "secret_file": path}, fmt.Sprintf("API key %v was created, with the role Manager. Its secret is in %s", key.ID, path))
 }
 
-// checkExistingSecret succeeds if the file has the secret of an existing API key with this name and the role Manager. Otherwise it returns an error. It
-// never uses the secret for a new API key: the secret may belong to a deleted API key, and other people may know it.
+// checkExistingSecret succeeds if the file has the secret of an existing API key with this name and
+// the role Manager. Otherwise it returns an error. It never uses the secret for a new API key: the
+// secret may belong to a deleted API key, and other people may know it.
 func checkExistingSecret(ctx context.Context, c *ceremony.Ceremony, name, path string, exists error) error {
 	secret, err := c.Secret("the API key", "", "secret-out")
 	id, _, ok := order.ParseAPIKeySecret(secret)

@@ -1,7 +1,8 @@
-// Package administrators has the commands that change the administrators and thresholds of crypto units, and the one by which administrators create an API key.
+// Package administrators has the commands that change the administrators and thresholds of crypto
+// units, and the one by which administrators create an API key.
 //
-// Administrators of the instance sign an order for a change. A crypto unit in imprint mode has no administrators who could sign, so it is changed directly
-// (imprint.go).
+// Administrators of the instance sign an order for a change. A crypto unit in imprint mode has no
+// administrators who could sign, so it is changed directly (imprint.go).
 package administrators
 
 import (
@@ -52,7 +53,8 @@ func Commands(s command.Streams) []*urfave.Command {
 	}
 }
 
-// listChange is a change of a list of administrators. apply makes the change, after the other functions were called.
+// listChange is a change of a list of administrators. apply makes the change, after the other
+// functions were called.
 type listChange struct {
 	check   func(list *order.Administrators) error // returns an error if the list cannot be changed like this
 	applied func(list *order.Administrators) bool  // reports whether the list has the change already
@@ -163,7 +165,8 @@ func remove(ctx context.Context, c *ceremony.Ceremony) error {
 	})
 }
 
-// findAdministrators returns the positions in list of the administrators whose name is nameOrSKI, or whose subject key identifier begins with nameOrSKI.
+// findAdministrators returns the positions in list of the administrators whose name is nameOrSKI,
+// or whose subject key identifier begins with nameOrSKI.
 func findAdministrators(list *order.Administrators, nameOrSKI string) (found []int, err error) {
 	for n, a := range list.List {
 		ski, err := a.SKI()
@@ -235,8 +238,9 @@ func askThreshold(c *ceremony.Ceremony, flag, prompt string, zeroReason int) (ui
 	return uint32(n), nil
 }
 
-// changeAdministrators changes the list of administrators. If the selected crypto units are in imprint mode, it changes their lists directly. Otherwise the
-// current administrators sign an order, which changes the list of all crypto units.
+// changeAdministrators changes the list of administrators. If the selected crypto units are in
+// imprint mode, it changes their lists directly. Otherwise the current administrators sign an
+// order, which changes the list of all crypto units.
 func changeAdministrators(ctx context.Context, c *ceremony.Ceremony, change listChange) error {
 	if err := c.Open(ctx); err != nil {
 		return err

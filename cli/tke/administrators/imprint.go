@@ -13,8 +13,10 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// unitsInImprintMode decides whether the administrators of the selected crypto units can be changed directly, without an order. That is so if the instance has
-// no master key yet, or if none of the selected crypto units is part of the instance. Then it returns those that are in imprint mode, and true.
+// unitsInImprintMode decides whether the administrators of the selected crypto units can be changed
+// directly, without an order. That is so if the instance has no master key yet, or if none of the
+// selected crypto units is part of the instance. Then it returns those that are in imprint mode,
+// and true.
 func unitsInImprintMode(ctx context.Context, c *ceremony.Ceremony, change listChange) (units ceremony.Units, direct bool, err error) {
 	var selected []client.OrderUnit
 	for _, u := range c.Cluster.Units {
@@ -64,9 +66,10 @@ func unitsInImprintMode(ctx context.Context, c *ceremony.Ceremony, change listCh
 	return units, true, nil
 }
 
-// changeImprintUnits changes the lists of crypto units in imprint mode. Only a list with thresholds needs signatures: the administrators in that list sign it.
-// All signature keys are opened before the first crypto unit is changed. Crypto units that have the change from an earlier run are left out, unless all have
-// it.
+// changeImprintUnits changes the lists of crypto units in imprint mode. Only a list with thresholds
+// needs signatures: the administrators in that list sign it. All signature keys are opened before
+// the first crypto unit is changed. Crypto units that have the change from an earlier run are left
+// out, unless all have it.
 func changeImprintUnits(ctx context.Context, c *ceremony.Ceremony, units ceremony.Units, change listChange) error {
 	if c.Has(ceremony.FlagOrder) {
 		return c.UsageErrorf("--%s cannot be used for crypto units in imprint mode: they are changed without an order", ceremony.FlagOrder)

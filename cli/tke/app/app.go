@@ -1,12 +1,14 @@
-// Package app has `tumbler tke app`, the Trusted Key Entry application: a web page on the workstation of an administrator, with the buttons Load, Commit and
-// Rotate.
+// Package app has `tumbler tke app`, the Trusted Key Entry application: a web page on the
+// workstation of an administrator, with the buttons Load, Commit and Rotate.
 //
-// The page does nothing that the commands of `tumbler tke` cannot do: each button runs one of them in this process (step.go). situation.go reads what the
-// cluster, the crypto units and the workstation have. turn.go decides from that what comes next: a turn is one step, with the people who sign it and the key
-// part that it loads. headline.go and view.go describe it, and page.go answers the browser.
+// The page does nothing that the commands of `tumbler tke` cannot do: each button runs one of them
+// in this process (step.go). situation.go reads what the cluster, the crypto units and the
+// workstation have. turn.go decides from that what comes next: a turn is one step, with the people
+// who sign it and the key part that it loads. headline.go and view.go describe it, and page.go
+// answers the browser.
 //
-// Passwords and PINs go from the browser to this process, and from there only to the one command that needs them. guard.go keeps other web sites and
-// other users of the workstation away.
+// Passwords and PINs go from the browser to this process, and from there only to the one command
+// that needs them. guard.go keeps other web sites and other users of the workstation away.
 package app
 
 import (
@@ -54,7 +56,8 @@ func Command(s command.Streams) *urfave.Command {
 	}
 }
 
-// app is the running application. All its pages show the same, since the people at a workstation do one ceremony at a time.
+// app is the running application. All its pages show the same, since the people at a workstation do
+// one ceremony at a time.
 type app struct {
 	*ceremony.Ceremony
 	host    string // host of the page's address
@@ -120,8 +123,9 @@ func run(ctx context.Context, c *ceremony.Ceremony) error {
 	return server.Shutdown(context.WithoutCancel(ctx)) // waits for the step
 }
 
-// listen listens on the loopback addresses of IPv4 and IPv6, with the same port. Browsers try both for a name below localhost. If one of them were free,
-// another user of this machine could listen there and show a page of their own.
+// listen listens on the loopback addresses of IPv4 and IPv6, with the same port. Browsers try both
+// for a name below localhost. If one of them were free, another user of this machine could listen
+// there and show a page of their own.
 func listen(port int) ([]net.Listener, error) {
 	for try := 0; ; try++ {
 		v4, err := net.Listen("tcp4", net.JoinHostPort("127.0.0.1", strconv.Itoa(port)))
@@ -142,8 +146,8 @@ func listen(port int) ([]net.Listener, error) {
 	}
 }
 
-// openBrowser opens an address in the browser. Other users of the machine can see the arguments of a program, so the address goes into a file that
-// only its owner can read. remove deletes the file.
+// openBrowser opens an address in the browser. Other users of the machine can see the arguments of
+// a program, so the address goes into a file that only its owner can read. remove deletes the file.
 func openBrowser(dir, address string) (remove func(), err error) {
 	path := filepath.Join(dir, fmt.Sprintf("app-%d.html", os.Getpid()))
 	remove = func() { _ = os.Remove(path) }

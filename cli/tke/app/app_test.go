@@ -13,7 +13,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestPanicLocksNothing has each handler panic, and checks that the next request does not wait for ever.
+// TestPanicLocksNothing has each handler panic, and checks that the next request does not wait for
+// ever.
 func TestPanicLocksNothing(t *testing.T) {
 	a := newApp(&ceremony.Ceremony{}, &net.TCPAddr{Port: 1}, t.TempDir()) // reading the cluster panics, since there is no client
 	a.situation.administrators, a.situation.active = &order.Administrators{}, &ceremony.ActiveOrder{}
@@ -39,7 +40,8 @@ func TestPanicLocksNothing(t *testing.T) {
 	}
 }
 
-// TestCommitBeforeTheLastPart has a file with a signed commit, while the node does not know yet that all key parts are loaded.
+// TestCommitBeforeTheLastPart has a file with a signed commit, while the node does not know yet
+// that all key parts are loaded.
 func TestCommitBeforeTheLastPart(t *testing.T) {
 	list := &order.Administrators{}
 	o := &order.Order{Kind: order.Rotate, Parts: 2, Commit: order.NeedsApproval, Units: []order.UnitRef{{Number: 1}}}

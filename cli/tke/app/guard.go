@@ -15,9 +15,10 @@ import (
 
 const cookieName = "tumbler-tke"
 
-// newApp returns an application for the address on which it listens. Browsers send a cookie to every port of a host, and another user of this machine may
-// serve one of those. So the host has a name that nobody else knows. Firefox, Chrome and Edge
-// connect to this machine for every name below localhost.
+// newApp returns an application for the address on which it listens. Browsers send a cookie to
+// every port of a host, and another user of this machine may serve one of those. So the host has a
+// name that nobody else knows. Firefox, Chrome and Edge connect to this machine for every name
+// below localhost.
 func newApp(c *ceremony.Ceremony, listens net.Addr, workDir string) *app {
 	_, port, _ := net.SplitHostPort(listens.String())
 	a := &app{Ceremony: c, host: strings.ToLower(rand.Text()[:12]) + ".localhost:" + port, key: rand.Text(), workDir: workDir, ending: make(chan struct{})}
@@ -28,7 +29,8 @@ func newApp(c *ceremony.Ceremony, listens net.Addr, workDir string) *app {
 // address returns the address that the user opens first.
 func (a *app) address() string { return "http://" + a.host + "/?key=" + a.key }
 
-// ServeHTTP serves the pages to the browser that has opened the printed address, and to nobody else.
+// ServeHTTP serves the pages to the browser that has opened the printed address, and to nobody
+// else.
 func (a *app) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	theme.SetHeaders(w.Header())
 	w.Header().Set("Cache-Control", "no-store")

@@ -47,7 +47,8 @@ func (a *app) routes() http.Handler {
 	return mux
 }
 
-// alone returns a handler that rejects requests while a step runs, and lets no step begin meanwhile.
+// alone returns a handler that rejects requests while a step runs, and lets no step begin
+// meanwhile.
 func (a *app) alone(handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if !a.stepping.TryLock() {
@@ -73,7 +74,8 @@ func (a *app) show(w http.ResponseWriter, status int, notice string) {
 	_, _ = w.Write(html) // an error means that the browser has gone
 }
 
-// currentView returns the page for the current situation. If fresh is true, it reads the cluster again.
+// currentView returns the page for the current situation. If fresh is true, it reads the cluster
+// again.
 func (a *app) currentView(fresh bool) view {
 	a.mu.Lock()
 	defer a.mu.Unlock() // also after a panic: otherwise every later request would wait for ever

@@ -38,7 +38,8 @@ type situation struct {
 	finishedBelow uint64 // the two maps above cover all orders with a lower number
 }
 
-// session is what the people at this workstation have done and chosen since the application started.
+// session is what the people at this workstation have done and chosen since the application
+// started.
 type session struct {
 	attempts  int // number of steps that ran. A form is valid until the next step
 	choice    choice
@@ -57,17 +58,20 @@ type loadedPart struct {
 	pattern   string // verification pattern that the crypto units have signed; "": unknown here
 }
 
-// isLoadedAs reports whether crypto units have a key part of this workstation at a position of the active order's master key.
+// isLoadedAs reports whether crypto units have a key part of this workstation at a position of the
+// active order's master key.
 func (s *situation) isLoadedAs(part workstation.KeyPartInfo, number uint32) bool {
 	return s.active != nil && slices.Contains(s.loads[part.ID()], workstation.Load{Order: s.active.Evidence.Digest.String(), Number: number})
 }
 
-// isUsed reports whether a key part was loaded for an order that was not cancelled. Loading the same parts again would bring back a replaced master key.
+// isUsed reports whether a key part was loaded for an order that was not cancelled. Loading the
+// same parts again would bring back a replaced master key.
 func (s *situation) isUsed(part workstation.KeyPartInfo) bool {
 	return slices.ContainsFunc(s.loads[part.ID()], func(l workstation.Load) bool { return !s.cancelled[l.Order] })
 }
 
-// read returns the situation, which may be half of readInterval old. If fresh is true, it reads the cluster again. The caller must hold a.mu.
+// read returns the situation, which may be half of readInterval old. If fresh is true, it reads the
+// cluster again. The caller must hold a.mu.
 func (a *app) read(fresh bool) *situation {
 	if !fresh && time.Since(a.readAt) < readInterval/2 {
 		return &a.situation
@@ -141,7 +145,8 @@ func (a *app) readCluster(ctx context.Context, s *situation) error {
 	return nil
 }
 
-// readHistory reads which orders were cancelled and which master keys were replaced, if an order has ended since the last call.
+// readHistory reads which orders were cancelled and which master keys were replaced, if an order
+// has ended since the last call.
 func (a *app) readHistory(ctx context.Context, s *situation) error {
 	below := a.Cluster.NextNumber
 	if a.Cluster.Open != nil {
@@ -189,7 +194,8 @@ func (a *app) readWorkstation(s *situation) (err error) {
 	return err
 }
 
-// readAdministrators returns the administrators, or nil if the crypto units have none. Before the first order only the units know them.
+// readAdministrators returns the administrators, or nil if the crypto units have none. Before the
+// first order only the units know them.
 func (a *app) readAdministrators(ctx context.Context) (*order.Administrators, error) {
 	if len(a.Cluster.Administrators) > 0 {
 		return ceremony.Administrators(a.Cluster)
@@ -222,7 +228,8 @@ func (a *app) findUnknown(s *situation, units []order.UnitRef) error {
 func (a *app) noteParts() {
 	s, p := &a.situation, &a.session
 	if s.active == nil {
-		// The page goes on showing the result of the order that people here have followed, unless it was cancelled, or another order came after it.
+		// The page goes on showing the result of the order that people here have followed, unless
+		// it was cancelled, or another order came after it.
 		if last := s.overview.Rotation; last == nil || last.Order == nil || s.cancelled[last.Order.Digest] || last.Order.Digest != p.loadedFor.String() {
 			p.loaded = nil
 		}
@@ -242,7 +249,8 @@ func (a *app) noteParts() {
 	}
 }
 
-// add records what is known about a key part. Values that part has replace earlier ones, and its units are added to the earlier ones.
+// add records what is known about a key part. Values that part has replace earlier ones, and its
+// units are added to the earlier ones.
 func (p *session) add(number uint32, part loadedPart) {
 	known := p.loaded[number]
 	if part.custodian != "" {
@@ -257,7 +265,8 @@ func (p *session) add(number uint32, part loadedPart) {
 	p.loaded[number] = known
 }
 
-// needsQuorum reports whether several administrators must sign the next step, perhaps on several workstations.
+// needsQuorum reports whether several administrators must sign the next step, perhaps on several
+// workstations.
 func (s *situation) needsQuorum() bool {
 	if s.problem != nil || s.administrators == nil || s.administrators.SignatureThreshold < 2 {
 		return false
@@ -271,7 +280,8 @@ func (s *situation) usesKeyParts() bool { return s.active != nil && s.active.Ord
 // allLoaded reports whether every crypto unit has the new master key.
 func (s *situation) allLoaded() bool { return s.active.WaitsOnlyForSignatures(order.StepCommit) }
 
-// activationApproved reports whether an administrator has signed that the new master key becomes the current one, or does not need to.
+// activationApproved reports whether an administrator has signed that the new master key becomes
+// the current one, or does not need to.
 func (s *situation) activationApproved() bool {
 	step := order.StepActivate
 	if s.active.Order().Kind == order.Init {
@@ -280,7 +290,8 @@ func (s *situation) activationApproved() bool {
 	return s.active.Order().Activate == order.Automatic || s.active.Evidence.LatestApproval(step) != nil
 }
 
-// awaitedAndDown returns the crypto units that are down, and without which the active order cannot go on.
+// awaitedAndDown returns the crypto units that are down, and without which the active order cannot
+// go on.
 func (s *situation) awaitedAndDown() []uint32 {
 	if s.active == nil || s.overview.Rotation == nil {
 		return nil

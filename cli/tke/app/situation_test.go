@@ -7,7 +7,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestHeadlineAfterAnOrder checks the headline when no order is open any more, also if the overview was read a moment before the order ended.
+// TestHeadlineAfterAnOrder checks the headline when no order is open any more, also if the overview
+// was read a moment before the order ended.
 func TestHeadlineAfterAnOrder(t *testing.T) {
 	digest := order.Digest{1}
 	for state, want := range map[string]string{

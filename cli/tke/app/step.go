@@ -30,7 +30,8 @@ type outcome struct {
 	next     string // name of the next step after this one
 }
 
-// do does a step, and returns the result of cryptounit-mk-load if it loads a key part. secrets has the passwords and PINs by the environment variables in which the command looks for them.
+// do does a step, and returns the result of cryptounit-mk-load if it loads a key part. secrets has
+// the passwords and PINs by the environment variables in which the command looks for them.
 func (a *app) do(ctx context.Context, t *turn, secrets map[string]string) (result registers.LoadResult, remarks string, err error) {
 	if t.missing > 0 && t.file == "" { // the command writes only a new file
 		if err := os.Remove(a.requestFile()); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -70,8 +71,9 @@ func (a *app) setRequest(r *signrequest.SigningRequest) {
 	a.session.request = r
 }
 
-// runCommand runs a command of `tumbler tke` in this process, and decodes its JSON output into result. It has no standard input, so it never waits for an answer.
-// remarks is what the command tells people besides.
+// runCommand runs a command of `tumbler tke` in this process, and decodes its JSON output into
+// result. It has no standard input, so it never waits for an answer. remarks is what the command
+// tells people besides.
 func (a *app) runCommand(ctx context.Context, secrets map[string]string, result any, args ...string) (remarks string, err error) {
 	var out, errs bytes.Buffer
 	s := command.Streams{In: strings.NewReader(""), Out: &out, Err: &errs, Env: func(name string) string {
@@ -105,7 +107,8 @@ func (a *app) trust(units []order.UnitRef) error {
 	return a.Dir.PinIdentities(ceremony.IncarnationOf(a.Cluster), ceremony.Identities(units))
 }
 
-// requestFile returns the path of the file with the order or approval that several workstations sign.
+// requestFile returns the path of the file with the order or approval that several workstations
+// sign.
 func (a *app) requestFile() string { return filepath.Join(a.workDir, "order") }
 
 // openRequest reads an order or approval that another workstation has signed.

@@ -42,7 +42,8 @@ type turn struct {
 	number, count uint32                   // position of the key part in the master key, and how many parts that has
 }
 
-// choice is what the people at the page have chosen instead of what this file proposes. Zero values mean no choice.
+// choice is what the people at the page have chosen instead of what this file proposes. Zero values
+// mean no choice.
 type choice struct {
 	signers       []int // KEYNUMs of signature keys; the custodian comes first
 	part          int   // KEYNUM of a key part
@@ -51,7 +52,8 @@ type choice struct {
 	afterBreakIn  bool   // for a new order
 }
 
-// next returns the next step that this workstation can do, or nil. why says what the steps need that cannot be done now.
+// next returns the next step that this workstation can do, or nil. why says what the steps need
+// that cannot be done now.
 func (a *app) next() (next *turn, why map[string]string) {
 	s := &a.situation
 	why = map[string]string{}
@@ -124,8 +126,9 @@ func (s *situation) notReady() string {
 	return ""
 }
 
-// openOrder returns the step that opens an order and loads its first key part. If administrators of other workstations must sign too, the step writes the
-// order to a file for them, and loads nothing yet.
+// openOrder returns the step that opens an order and loads its first key part. If administrators of
+// other workstations must sign too, the step writes the order to a file for them, and loads nothing
+// yet.
 func (a *app) openOrder() (*turn, string) {
 	needed := int(a.situation.administrators.SignatureThreshold)
 	t := &turn{step: stepLoad, number: 1, count: a.partCount(), signers: a.choose(a.byParts(a.situation.keys), needed)}
@@ -149,7 +152,8 @@ func (a *app) openOrder() (*turn, string) {
 	return a.withPart(t)
 }
 
-// suite returns how the key parts of a new order are encrypted, or "" if the first part decides that. A smart card cannot use the suite that files prefer.
+// suite returns how the key parts of a new order are encrypted, or "" if the first part decides
+// that. A smart card cannot use the suite that files prefer.
 func (a *app) suite() string {
 	if suite := a.session.choice.suite; suite != "" {
 		return suite
@@ -229,7 +233,8 @@ func (a *app) approve(step string) (*turn, string) {
 	return t, ""
 }
 
-// signRequest returns the step that adds signatures to the order or approval in session.request. When that has enough signatures, the step submits it.
+// signRequest returns the step that adds signatures to the order or approval in session.request.
+// When that has enough signatures, the step submits it.
 func (a *app) signRequest(step string) (*turn, string) {
 	r := a.session.request
 	signed, err := r.Signers()
@@ -251,7 +256,8 @@ func (a *app) signRequest(step string) (*turn, string) {
 	return t, ""
 }
 
-// cancellations returns the steps that cancel the order in progress: one for each administrator of this workstation.
+// cancellations returns the steps that cancel the order in progress: one for each administrator of
+// this workstation.
 func (a *app) cancellations() (steps []*turn) {
 	s := &a.situation
 	if !s.usesKeyParts() || s.state == client.StateCancelling || s.state == client.StateActivating {
@@ -322,7 +328,8 @@ func isOnSameCard(one, other string) bool {
 	return err == nil && x.Token == y.Token && x.Serial == y.Serial
 }
 
-// bestPart returns the key part that fits a custodian best, and how well. It returns the newest of several. A result of partUsed means that there is none.
+// bestPart returns the key part that fits a custodian best, and how well. It returns the newest of
+// several. A result of partUsed means that there is none.
 func (a *app) bestPart(custodian workstation.SigKeyInfo) (best workstation.KeyPartInfo, fit int) {
 	for _, part := range slices.Backward(a.situation.parts) {
 		if f := a.fit(part, custodian); f > fit {
@@ -332,7 +339,8 @@ func (a *app) bestPart(custodian workstation.SigKeyInfo) (best workstation.KeyPa
 	return best, fit
 }
 
-// byParts returns signature keys in their order, but those whose owners have a key part here come first.
+// byParts returns signature keys in their order, but those whose owners have a key part here come
+// first.
 func (a *app) byParts(keys []workstation.SigKeyInfo) []workstation.SigKeyInfo {
 	keys = slices.Clone(keys)
 	slices.SortStableFunc(keys, func(x, y workstation.SigKeyInfo) int {
@@ -343,7 +351,8 @@ func (a *app) byParts(keys []workstation.SigKeyInfo) []workstation.SigKeyInfo {
 	return keys
 }
 
-// withPart adds the key part of the custodian to a step. If there is none, it returns what the step needs.
+// withPart adds the key part of the custodian to a step. If there is none, it returns what the step
+// needs.
 func (a *app) withPart(t *turn) (*turn, string) {
 	part, fit := a.bestPart(t.signers[0])
 	if fit == partUsed {
@@ -354,7 +363,8 @@ func (a *app) withPart(t *turn) (*turn, string) {
 	return t, ""
 }
 
-// partCount returns how many parts the next master key has: as many as people have chosen, or as the last one had, or else one for each administrator.
+// partCount returns how many parts the next master key has: as many as people have chosen, or as
+// the last one had, or else one for each administrator.
 func (a *app) partCount() uint32 {
 	if n := a.session.choice.count; n != 0 {
 		return n
@@ -382,7 +392,8 @@ func (t *turn) args() []string {
 	return args
 }
 
-// name identifies a step, so that the page shows an error only while that step is next. t may be nil.
+// name identifies a step, so that the page shows an error only while that step is next. t may be
+// nil.
 func (t *turn) name() string {
 	if t == nil {
 		return ""
@@ -390,7 +401,8 @@ func (t *turn) name() string {
 	return t.step + text(t.number)
 }
 
-// id identifies a step and what the page shows about it. A form contains it, and does nothing if something has changed since people saw the page.
+// id identifies a step and what the page shows about it. A form contains it, and does nothing if
+// something has changed since people saw the page.
 func (a *app) id(t *turn) string {
 	hash := sha256.New()
 	_, _ = fmt.Fprint(hash, a.session.attempts, t.step, t.args(), t.units, a.pattern())
@@ -403,7 +415,8 @@ func (a *app) id(t *turn) string {
 	return hex.EncodeToString(hash.Sum(nil)[:8])
 }
 
-// pattern returns the verification pattern of the new master key, which every crypto unit has signed, or "".
+// pattern returns the verification pattern of the new master key, which every crypto unit has
+// signed, or "".
 func (a *app) pattern() string {
 	if !a.situation.usesKeyParts() || !a.situation.allLoaded() {
 		return ""

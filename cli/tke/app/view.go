@@ -161,7 +161,8 @@ func (a *app) buttons(enabled string) []button {
 	return buttons
 }
 
-// partRows returns the parts of the new master key: those that the crypto units have, the next one, and those that other people at this workstation can load.
+// partRows returns the parts of the new master key: those that the crypto units have, the next one,
+// and those that other people at this workstation can load.
 func (a *app) partRows(next *turn) (rows []partRow) {
 	count := uint32(0)
 	switch {
@@ -215,7 +216,8 @@ func partName(part workstation.KeyPartInfo) string {
 	return part.Description
 }
 
-// compare returns the verification patterns that people should compare now, the most important one first.
+// compare returns the verification patterns that people should compare now, the most important one
+// first.
 func (a *app) compare(next *turn) (all []compare) {
 	s := &a.situation
 	if pattern := a.pattern(); pattern != "" && !s.activationApproved() {
@@ -263,7 +265,8 @@ func (a *app) commands() *theme.Commands {
 	return nil
 }
 
-// lacksKeyPart reports whether somebody at this workstation could load a key part now, but nobody has an unused one.
+// lacksKeyPart reports whether somebody at this workstation could load a key part now, but nobody
+// has an unused one.
 func (a *app) lacksKeyPart() bool {
 	s := &a.situation
 	couldLoad := s.active == nil || s.usesKeyParts() && !s.allLoaded() && slices.ContainsFunc(s.keys, a.mayLoad)

@@ -1,5 +1,5 @@
-// Package auto has the commands that create, replace and recover the master key without key parts: auto-init, auto-mk-rotate and auto-recover. A recovery unit
-// generates the master key.
+// Package auto has the commands that create, replace and recover the master key without key parts:
+// auto-init, auto-mk-rotate and auto-recover. A recovery unit generates the master key.
 package auto
 
 import (
@@ -73,7 +73,8 @@ func initialize(ctx context.Context, c *ceremony.Ceremony) error {
 	return followInit(ctx, c, digest)
 }
 
-// checkAdministrators returns an error if a flag asks for other thresholds or administrators than the instance has. The error begins with state.
+// checkAdministrators returns an error if a flag asks for other thresholds or administrators than
+// the instance has. The error begins with state.
 func checkAdministrators(c *ceremony.Ceremony, state string) error {
 	list, err := ceremony.Administrators(c.Cluster)
 	if err != nil {
@@ -118,7 +119,8 @@ func checkAdministrators(c *ceremony.Ceremony, state string) error {
 	return nil
 }
 
-// submitInit sets the administrators of every crypto unit, and submits the order that creates the master key.
+// submitInit sets the administrators of every crypto unit, and submits the order that creates the
+// master key.
 func submitInit(ctx context.Context, c *ceremony.Ceremony) (digest string, err error) {
 	if err := c.WaitForUnits(ctx, c.CheckEveryMember); err != nil {
 		return "", err
@@ -171,8 +173,8 @@ func submitInit(ctx context.Context, c *ceremony.Ceremony) (digest string, err e
 	return c.Submit(ctx, o, plan.keys[:plan.signatureThreshold])
 }
 
-// setAdministrators sets administrators and thresholds in every crypto unit that is in imprint mode. All other crypto units must already have the same
-// administrators and thresholds.
+// setAdministrators sets administrators and thresholds in every crypto unit that is in imprint
+// mode. All other crypto units must already have the same administrators and thresholds.
 func setAdministrators(ctx context.Context, c *ceremony.Ceremony, units ceremony.Units, plan initPlan, list *order.Administrators) error {
 	der, err := list.Encode()
 	if err != nil {

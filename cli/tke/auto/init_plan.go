@@ -20,11 +20,13 @@ type initPlan struct {
 	keys                                    []signing.SignatureKey // one for each administrator
 }
 
-// flagAllMustSign answers a question that --yes does not answer, so that a script cannot accept this risk by accident.
+// flagAllMustSign answers a question that --yes does not answer, so that a script cannot accept
+// this risk by accident.
 const flagAllMustSign = "all-administrators-must-sign"
 
-// planInit reads the thresholds and administrators from the flags, or asks for them. It creates signature keys that are missing, after all other questions.
-// configured is a crypto unit that already has administrators, or nil. The plan must match them.
+// planInit reads the thresholds and administrators from the flags, or asks for them. It creates
+// signature keys that are missing, after all other questions. configured is a crypto unit that
+// already has administrators, or nil. The plan must match them.
 func planInit(c *ceremony.Ceremony, configured *ceremony.Unit) (initPlan, error) {
 	var plan initPlan
 	var err error
@@ -87,7 +89,8 @@ func planInit(c *ceremony.Ceremony, configured *ceremony.Unit) (initPlan, error)
 		}
 		plan.keys = append(plan.keys, key)
 	}
-	// The administrators are always in the same order, so that a second run with the same keys makes the same list.
+	// The administrators are always in the same order, so that a second run with the same keys
+	// makes the same list.
 	slices.SortFunc(plan.keys, func(a, b signing.SignatureKey) int {
 		if configured != nil {
 			return findAdministrator(configured, a.Info()) - findAdministrator(configured, b.Info())
@@ -130,7 +133,8 @@ type keyChoice struct {
 
 func (k keyChoice) isNew() bool { return k.keyNum == 0 }
 
-// checkNames returns an error if two signature keys have the same name: one person could sign twice.
+// checkNames returns an error if two signature keys have the same name: one person could sign
+// twice.
 func checkNames(c *ceremony.Ceremony, choices []keyChoice) error {
 	for n, k := range choices {
 		if k.name != "" && slices.ContainsFunc(choices[:n], func(other keyChoice) bool { return other.name == k.name }) {
@@ -140,7 +144,8 @@ func checkNames(c *ceremony.Ceremony, choices []keyChoice) error {
 	return nil
 }
 
-// chooseKeys returns a key for each administrator: those that the flags or the user name, and new ones for the others.
+// chooseKeys returns a key for each administrator: those that the flags or the user name, and new
+// ones for the others.
 func chooseKeys(c *ceremony.Ceremony, existing []workstation.SigKeyInfo, count int, configured *ceremony.Unit) (choices []keyChoice, err error) {
 	names, text := c.StringSlice("name"), c.String("keynum", "")
 	if text == "" && len(names) == 0 && configured != nil {
@@ -182,7 +187,8 @@ func chooseKeys(c *ceremony.Ceremony, existing []workstation.SigKeyInfo, count i
 	return append(choices, make([]keyChoice, count-len(choices))...), nil
 }
 
-// chooseKeyByName returns the key that an administrator has already, perhaps from an interrupted run, or else a new one.
+// chooseKeyByName returns the key that an administrator has already, perhaps from an interrupted
+// run, or else a new one.
 func chooseKeyByName(c *ceremony.Ceremony, existing []workstation.SigKeyInfo, name string, configured *ceremony.Unit) (keyChoice, error) {
 	var keyNums []int
 	for _, k := range existing {
@@ -228,12 +234,14 @@ func openChoice(c *ceremony.Ceremony, choices []keyChoice, index int) (signing.S
 	return c.Dir.OpenSigKey(info.KeyNum, password.Text)
 }
 
-// findAdministrator returns the position of a signature key in a crypto unit's list of administrators, or -1.
+// findAdministrator returns the position of a signature key in a crypto unit's list of
+// administrators, or -1.
 func findAdministrator(u *ceremony.Unit, key workstation.SigKeyInfo) int {
 	return slices.IndexFunc(u.Administrators.List, func(a order.Administrator) bool { return string(a.Key) == string(key.PublicKey) })
 }
 
-// administratorKeys returns the signature keys of a crypto unit's administrators. All must be on this workstation.
+// administratorKeys returns the signature keys of a crypto unit's administrators. All must be on
+// this workstation.
 func administratorKeys(u *ceremony.Unit, existing []workstation.SigKeyInfo) (choices []keyChoice, err error) {
 	found := map[int]bool{}
 	for _, k := range existing {
@@ -251,7 +259,8 @@ func administratorKeys(u *ceremony.Unit, existing []workstation.SigKeyInfo) (cho
 	return choices, nil
 }
 
-// mismatchError returns the error for flags that do not match the administrators that a crypto unit already has. The error names the flags that match them.
+// mismatchError returns the error for flags that do not match the administrators that a crypto unit
+// already has. The error names the flags that match them.
 func mismatchError(u *ceremony.Unit, existing []workstation.SigKeyInfo) error {
 	choices, err := administratorKeys(u, existing)
 	if err != nil {

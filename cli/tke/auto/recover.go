@@ -116,7 +116,8 @@ func recoverKey(ctx context.Context, c *ceremony.Ceremony) error {
 	return followRecovery(ctx, c, digest)
 }
 
-// checkRecovery returns an error if a flag does not match the recovery in progress, or if a chosen crypto unit neither has the master key nor gets it.
+// checkRecovery returns an error if a flag does not match the recovery in progress, or if a chosen
+// crypto unit neither has the master key nor gets it.
 func checkRecovery(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) error {
 	_, o, err := c.DecodeActiveOrder()
 	if err != nil {
@@ -145,7 +146,8 @@ func checkRecovery(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) e
 	return nil
 }
 
-// recoverTargets returns the crypto units with empty registers, among the chosen ones, or among all that respond. units has those that respond.
+// recoverTargets returns the crypto units with empty registers, among the chosen ones, or among all
+// that respond. units has those that respond.
 func recoverTargets(o order.Order, units map[uint32]ceremony.Unit, chosen []uint32) ([]order.UnitRef, error) {
 	var targets []order.UnitRef
 	for _, ref := range o.Units {
@@ -168,9 +170,10 @@ func recoverTargets(o order.Order, units map[uint32]ceremony.Unit, chosen []uint
 	return targets, nil
 }
 
-// recoverSource returns the crypto unit that provides the master key: the chosen one, or else one that has it: recovery units first, and among
-// them the one with the most retired keys. After a restore from an old backup,
-// perhaps no crypto unit has this master key as its current one. Then a recovery unit may have it as a retired key.
+// recoverSource returns the crypto unit that provides the master key: the chosen one, or else one
+// that has it: recovery units first, and among them the one with the most retired keys. After a
+// restore from an old backup, perhaps no crypto unit has this master key as its current one. Then a
+// recovery unit may have it as a retired key.
 func recoverSource(o order.Order, units map[uint32]ceremony.Unit, chosen uint32, retired retiredKeys) (uint32, error) {
 	has := func(r *order.Report) bool { return r.Registers.CurrentPattern == o.CurrentPattern }
 	mayHave := func(r *order.Report) bool { return r.Role == order.Recovery && r.Retired > 0 }

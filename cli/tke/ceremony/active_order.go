@@ -14,16 +14,17 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// ActiveOrder is the order in progress with its evidence. Refresh has checked all signatures: those of crypto units with the identities in the order, and
-// those of administrators with the list that the crypto units reported for this order.
+// ActiveOrder is the order in progress with its evidence. Refresh has checked all signatures: those
+// of crypto units with the identities in the order, and those of administrators with the list that
+// the crypto units reported for this order.
 type ActiveOrder struct {
 	State          string // one of the states in client.RotationStatus
 	Administrators *order.Administrators
 	Evidence       *order.DecodedEvidence
 }
 
-// DecodeActiveOrder returns the order in progress, as its administrators signed it. It returns an error if the node's description of the order does not
-// match the signed order.
+// DecodeActiveOrder returns the order in progress, as its administrators signed it. It returns an
+// error if the node's description of the order does not match the signed order.
 func (c *Ceremony) DecodeActiveOrder() (*order.SignedOrder, *order.Order, error) {
 	open := c.Cluster.Open
 	if open == nil {
@@ -43,7 +44,8 @@ func (c *Ceremony) DecodeActiveOrder() (*order.SignedOrder, *order.Order, error)
 	return signed, o, nil
 }
 
-// ReadActiveOrder reads the order in progress with its evidence. It also checks the identities in the order, with CheckOrderUnits.
+// ReadActiveOrder reads the order in progress with its evidence. It also checks the identities in
+// the order, with CheckOrderUnits.
 func (c *Ceremony) ReadActiveOrder(ctx context.Context) (*ActiveOrder, error) {
 	signed, o, err := c.DecodeActiveOrder()
 	if err != nil {
@@ -87,7 +89,8 @@ func (active *ActiveOrder) Refresh(ctx context.Context, admin *client.Client, di
 // Order returns the order itself.
 func (active *ActiveOrder) Order() *order.Order { return active.Evidence.Order }
 
-// WaitsOnlyForSignatures reports whether the crypto units have done all that a step needs, so that only signatures of administrators can be missing.
+// WaitsOnlyForSignatures reports whether the crypto units have done all that a step needs, so that
+// only signatures of administrators can be missing.
 func (active *ActiveOrder) WaitsOnlyForSignatures(step order.Step) bool {
 	err := order.Needs(step, 0, active.Evidence)
 	var missing *order.MissingEvidenceError
@@ -120,7 +123,8 @@ func (active *ActiveOrder) CommitApproved() bool {
 	return active.Order().Commit == order.Automatic || active.Evidence.LatestApproval(order.StepCommit) != nil
 }
 
-// CheckCommitted calls CheckLoaded, and also returns an error if administrators still have to sign the commit.
+// CheckCommitted calls CheckLoaded, and also returns an error if administrators still have to sign
+// the commit.
 func (active *ActiveOrder) CheckCommitted() error {
 	if err := active.CheckLoaded(); err != nil {
 		return err
@@ -144,7 +148,8 @@ func (c *Ceremony) ApproveActive(ctx context.Context, active *ActiveOrder, step 
 const ReplacedKeyWarning = "these key parts make a master key that an earlier rotation has replaced. " +
 	"Unless you want that key back, cancel the order (`tumbler tke cryptounit-mk-clrnew`), and load new key parts."
 
-// WarnIfReplaced prints ReplacedKeyWarning if the node says that the instance has had the master key with this pattern before.
+// WarnIfReplaced prints ReplacedKeyWarning if the node says that the instance has had the master
+// key with this pattern before.
 func (c *Ceremony) WarnIfReplaced(ctx context.Context, pattern masterkey.Pattern) {
 	if c.wasReplaced(ctx, pattern) {
 		command.PrintWarning(c.HumanOutput(), ReplacedKeyWarning)
@@ -162,8 +167,9 @@ func (c *Ceremony) ShowPattern(heading string, pattern masterkey.Pattern) {
 	c.Infof("%s\n%s\n%s", heading, first, second)
 }
 
-// CheckFlagsMatch returns an error if a flag asks for something that the order in progress does not do. A command calls it before it shows that order
-// instead of signing another one: otherwise it would ignore the flag.
+// CheckFlagsMatch returns an error if a flag asks for something that the order in progress does not
+// do. A command calls it before it shows that order instead of signing another one: otherwise it
+// would ignore the flag.
 func (c *Ceremony) CheckFlagsMatch(o *order.Order) error {
 	retire := o.RetiredKey
 	if retire == order.AfterBreakIn {
@@ -194,9 +200,10 @@ func FlagMismatchError(o *order.Order, flag, given, has string) error {
 	return fmt.Errorf("order %d (%v) is in progress with --%s=%s, not --%s=%s: nothing was signed. "+flagMismatchHint, o.Number, o.Kind, flag, has, flag, given, flag)
 }
 
-// FinishedOrder looks for an earlier order that has already done what a command should do, so that the command can succeed without a new order. It returns
-// the newest order for which wanted returns true, if that order made the current master key. Otherwise it returns nil, for instance if the order was
-// cancelled, or its master key was replaced later.
+// FinishedOrder looks for an earlier order that has already done what a command should do, so that
+// the command can succeed without a new order. It returns the newest order for which wanted returns
+// true, if that order made the current master key. Otherwise it returns nil, for instance if the
+// order was cancelled, or its master key was replaced later.
 func (c *Ceremony) FinishedOrder(ctx context.Context, wanted func(client.RotationOrder) bool) (*client.RotationStatus, error) {
 	if c.Cluster.Open != nil || c.Cluster.CurrentPattern == "" {
 		return nil, nil //nolint:nilnil // there is none, and no error
@@ -217,7 +224,8 @@ func (c *Ceremony) FinishedOrder(ctx context.Context, wanted func(client.Rotatio
 	return nil, nil //nolint:nilnil // there is none, and no error
 }
 
-// ReportFinished prints that an earlier order has already done what the command should do. what is a participle such as "cancelled".
+// ReportFinished prints that an earlier order has already done what the command should do. what is
+// a participle such as "cancelled".
 func (c *Ceremony) ReportFinished(r *client.RotationStatus, what string) {
 	c.Infof("Order %d (%s, %s) is already %s: nothing was signed.", r.Order.Number, r.Order.Kind, r.State, what)
 }

@@ -1,9 +1,11 @@
 // Package ceremony has what the commands share that change the instance by signed orders.
 //
-// A [Ceremony] is one run of such a command. Open connects it to the cluster, which proposes the content of the next order. Draft makes the
-// order and checks the crypto units that it names against those that this workstation knows (fingerprints.go). SignAndSubmit has administrators
-// sign it, here or on other workstations (sign.go). Follow shows what the cluster then does (follow.go), and the functions in outcome.go
-// check that it was done. units.go reads what crypto units sign about themselves, and active_order.go the order that is in progress.
+// A [Ceremony] is one run of such a command. Open connects it to the cluster, which proposes the
+// content of the next order. Draft makes the order and checks the crypto units that it names
+// against those that this workstation knows (fingerprints.go). SignAndSubmit has administrators
+// sign it, here or on other workstations (sign.go). Follow shows what the cluster then does
+// (follow.go), and the functions in outcome.go check that it was done. units.go reads what crypto
+// units sign about themselves, and active_order.go the order that is in progress.
 package ceremony
 
 import (
@@ -29,9 +31,11 @@ import (
 // Ceremony is one run of a command that signs, submits or follows orders.
 type Ceremony struct {
 	*signing.Session
-	// Cluster is what the cluster proposes for the next order: its IDs, crypto units and administrators, and the order in progress. Open sets it.
+	// Cluster is what the cluster proposes for the next order: its IDs, crypto units and
+	// administrators, and the order in progress. Open sets it.
 	Cluster client.OrderContext
-	// Submitted means that an order was sent. The cluster may have accepted it even if an error came back.
+	// Submitted means that an order was sent. The cluster may have accepted it even if an error
+	// came back.
 	Submitted bool
 
 	shownAdministrators string // the administrators that were printed last
@@ -75,11 +79,13 @@ func (c *Ceremony) ReadCluster(ctx context.Context) error {
 // orderLifetime is how long the cluster may accept an order that is submitted at once.
 const orderLifetime = time.Hour
 
-// maxClockSkew is the largest accepted difference between this workstation's clock and the cluster's time. Without this limit, a compromised node could
-// report a wrong time and so get an order signed that is valid for years.
+// maxClockSkew is the largest accepted difference between this workstation's clock and the
+// cluster's time. Without this limit, a compromised node could report a wrong time and so get an
+// order signed that is valid for years.
 const maxClockSkew = 5 * time.Minute
 
-// Draft checks the identities of the crypto units with CheckKnownIdentities, and then returns the order that DraftOrder makes.
+// Draft checks the identities of the crypto units with CheckKnownIdentities, and then returns the
+// order that DraftOrder makes.
 func (c *Ceremony) Draft(kind order.Kind) (order.Order, error) {
 	if err := c.CheckKnownIdentities(); err != nil {
 		return order.Order{}, err
@@ -87,7 +93,8 @@ func (c *Ceremony) Draft(kind order.Kind) (order.Order, error) {
 	return DraftOrder(kind, c.Cluster, failpoint.Now())
 }
 
-// CheckKnownIdentities returns an error if a crypto unit of the instance has another identity than this workstation remembers.
+// CheckKnownIdentities returns an error if a crypto unit of the instance has another identity than
+// this workstation remembers.
 func (c *Ceremony) CheckKnownIdentities() error {
 	units, err := InstanceUnits(c.Cluster)
 	if err != nil {
@@ -97,8 +104,8 @@ func (c *Ceremony) CheckKnownIdentities() error {
 	return err
 }
 
-// DraftOrder returns an order with what the cluster proposes: IDs, number, crypto units and the time until which it can be submitted. Everything that the
-// user can choose has its default value.
+// DraftOrder returns an order with what the cluster proposes: IDs, number, crypto units and the
+// time until which it can be submitted. Everything that the user can choose has its default value.
 func DraftOrder(kind order.Kind, c client.OrderContext, now time.Time) (order.Order, error) {
 	if skew := c.Now.Sub(now).Abs(); skew > maxClockSkew {
 		return order.Order{}, fmt.Errorf("the clock of this workstation differs from the cluster's time by %s: set the clock. If it is right, use another node (--address)", skew.Round(time.Second))
@@ -124,7 +131,8 @@ func DraftOrder(kind order.Kind, c client.OrderContext, now time.Time) (order.Or
 	return o, err
 }
 
-// InstanceUnits returns the crypto units of the instance: those that are enrolled, or, before there is a master key, all that have joined.
+// InstanceUnits returns the crypto units of the instance: those that are enrolled, or, before there
+// is a master key, all that have joined.
 func InstanceUnits(c client.OrderContext) ([]order.UnitRef, error) {
 	return UnitRefs(slices.DeleteFunc(slices.Clone(c.Units), func(u client.OrderUnit) bool { return c.CurrentPattern != "" && !u.Enrolled }))
 }
@@ -164,7 +172,8 @@ func SortUnits(units []order.UnitRef) {
 	slices.SortFunc(units, func(a, b order.UnitRef) int { return cmp.Compare(a.Number, b.Number) })
 }
 
-// ChooseGenerator returns the recovery unit that generates a master key: the first one that responds.
+// ChooseGenerator returns the recovery unit that generates a master key: the first one that
+// responds.
 func ChooseGenerator(c client.OrderContext) (uint32, error) {
 	generator := uint32(0)
 	for _, u := range c.Units {
@@ -178,7 +187,8 @@ func ChooseGenerator(c client.OrderContext) (uint32, error) {
 	return generator, nil
 }
 
-// IncarnationOf identifies the cluster for the workstation directory. If the instance's ID is not a UUID, it uses the zero ID, which the directory rejects.
+// IncarnationOf identifies the cluster for the workstation directory. If the instance's ID is not a
+// UUID, it uses the zero ID, which the directory rejects.
 func IncarnationOf(c client.OrderContext) workstation.Incarnation {
 	instance, _ := order.ParseID(c.Instance)
 	return workstation.Incarnation{Instance: instance, Number: uint64(c.Incarnation)}
@@ -226,7 +236,8 @@ func (c *Ceremony) CheckNoActiveOrder() error {
 	return nil
 }
 
-// PolicyFlag returns --policy, which says whether programs can create and import keys while all keys are rewrapped.
+// PolicyFlag returns --policy, which says whether programs can create and import keys while all
+// keys are rewrapped.
 func PolicyFlag() urfave.Flag {
 	return command.StringFlag("policy", "`POLICY` while keys are rewrapped: online blocks nothing; restricted (the default) blocks creating and importing keys, "+
 		"and all use of keys through GREP11 and PKCS #11. Afterwards programs must rewrap their blobs, and make their session objects again. "+
@@ -265,8 +276,9 @@ func (c *Ceremony) PolicyAndRetirement() (policy order.Policy, retire order.Reti
 	return policy, retire, nil
 }
 
-// WarnAboutPrograms says what a rotation would do to programs that use GREP11 or PKCS #11. It prints nothing if the cluster knows that there are none,
-// except for the costs of a rotation after a break-in.
+// WarnAboutPrograms says what a rotation would do to programs that use GREP11 or PKCS #11. It
+// prints nothing if the cluster knows that there are none, except for the costs of a rotation after
+// a break-in.
 func WarnAboutPrograms(w io.Writer, cluster client.OrderContext, policy order.Policy, retire order.RetiredKeyPolicy) {
 	if policy == order.Restricted && (cluster.HeldBlobs || cluster.PKCS11Tokens > 0) {
 		command.PrintWarning(w, "The policy restricted interrupts GREP11 and PKCS #11.")

@@ -19,25 +19,29 @@ import (
 
 const flagFingerprints = "fingerprints"
 
-// FingerprintsFlag returns the flag for a file with the fingerprints of crypto units that this workstation does not know yet.
+// FingerprintsFlag returns the flag for a file with the fingerprints of crypto units that this
+// workstation does not know yet.
 func FingerprintsFlag() urfave.Flag {
 	return command.StringFlag(flagFingerprints, "check crypto units that this workstation does not know yet against this `FILE`, which has a line `NUM FINGERPRINT` for each")
 }
 
-// ConfirmFingerprintsFlag returns the flag that accepts fingerprints without a question, if this workstation does not know any crypto unit yet.
+// ConfirmFingerprintsFlag returns the flag that accepts fingerprints without a question, if this
+// workstation does not know any crypto unit yet.
 func ConfirmFingerprintsFlag() urfave.Flag {
 	return command.BoolFlag(command.FlagYes, "accept the fingerprints of crypto units without asking, if this workstation does not know any crypto unit yet")
 }
 
-// AddedFingerprintsFlag returns the flag that accepts the fingerprints of crypto units that a command adds to the instance.
+// AddedFingerprintsFlag returns the flag that accepts the fingerprints of crypto units that a
+// command adds to the instance.
 func AddedFingerprintsFlag() urfave.Flag {
 	return command.YesFlag("accept the fingerprints of the new crypto units")
 }
 
-// CheckFingerprints checks the identities of crypto units, and stores new ones. A crypto unit that the workstation knows must have the same identity as
-// before. New identities are compared with the file of --fingerprints. Without that file the user must confirm them. --yes confirms them only if the
-// workstation knows no crypto unit at all, or if all new crypto units are in added: those that the command adds to the instance. Otherwise a compromised
-// node could add crypto units of its own.
+// CheckFingerprints checks the identities of crypto units, and stores new ones. A crypto unit that
+// the workstation knows must have the same identity as before. New identities are compared with the
+// file of --fingerprints. Without that file the user must confirm them. --yes confirms them only if
+// the workstation knows no crypto unit at all, or if all new crypto units are in added: those that
+// the command adds to the instance. Otherwise a compromised node could add crypto units of its own.
 func (c *Ceremony) CheckFingerprints(cluster workstation.Incarnation, units map[uint32]order.Identity, added ...uint32) error {
 	known, err := c.Dir.CheckIdentities(cluster, units)
 	if err != nil {

@@ -10,7 +10,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// FuzzFingerprints checks that only the units whose number and identity are in the file are accepted.
+// FuzzFingerprints checks that only the units whose number and identity are in the file are
+// accepted.
 func FuzzFingerprints(f *testing.F) {
 	const one = "1 0101010101010101010101010101010101010101010101010101010101010101\n"
 	f.Add([]byte("# a comment\n" + one + "2 0202020202020202020202020202020202020202020202020202020202020202\n"))

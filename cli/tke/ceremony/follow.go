@@ -28,7 +28,8 @@ const (
 	messageComplete  = "Master key rotation successful."
 )
 
-// FollowToEnd shows an order until it ends, and prints its outcome. With --detach it returns at once.
+// FollowToEnd shows an order until it ends, and prints its outcome. With --detach it returns at
+// once.
 func (c *Ceremony) FollowToEnd(ctx context.Context, digest string) error {
 	if c.Bool(flagDetach) {
 		return c.PrintDetached(digest)
@@ -45,7 +46,8 @@ func (c *Ceremony) PrintDetached(digest string) error {
 	return c.PrintOK(map[string]string{"digest": digest}, "To see the progress, run `tumbler tke rotation watch`.")
 }
 
-// Follow shows an order until it ends, is blocked, or waits for an administrator, and returns its last status.
+// Follow shows an order until it ends, is blocked, or waits for an administrator, and returns its
+// last status.
 func (c *Ceremony) Follow(ctx context.Context, digest string) (client.RotationStatus, error) {
 	return c.follow(ctx, digest, func(d *display, s client.RotationStatus) bool {
 		d.show(s)
@@ -53,12 +55,14 @@ func (c *Ceremony) Follow(ctx context.Context, digest string) (client.RotationSt
 	})
 }
 
-// waitsForActivation reports whether only the activation is left, and an administrator must sign it.
+// waitsForActivation reports whether only the activation is left, and an administrator must sign
+// it.
 func waitsForActivation(s client.RotationStatus) bool {
 	return s.Hold && s.State == client.StateRewrapped
 }
 
-// WaitForOrder shows an order until a condition is true. It returns an error if the order is cancelled before.
+// WaitForOrder shows an order until a condition is true. It returns an error if the order is
+// cancelled before.
 func (c *Ceremony) WaitForOrder(ctx context.Context, digest string, until func(client.RotationStatus) bool) (client.RotationStatus, error) {
 	isCancelled := func(s client.RotationStatus) bool {
 		return s.State == client.StateCancelling || s.State == client.StateCancelled
@@ -110,7 +114,8 @@ type watcher struct {
 	unreachableSince time.Time // when the last node stopped answering; zero while a node answers
 }
 
-// next returns the status when it changes. It waits while no node can answer, such as during an election.
+// next returns the status when it changes. It waits while no node can answer, such as during an
+// election.
 func (w *watcher) next(ctx context.Context) (client.RotationStatus, error) {
 	for {
 		status, err := w.fetch(ctx)
@@ -242,9 +247,10 @@ func isRewrapped(s client.RotationStatus) bool {
 		(s.State == client.StateRewrapped || s.State == client.StateActivating || s.State == client.StateComplete)
 }
 
-// rewrappedMessage returns what is printed when all keys are rewrapped. Scripts for Trusted Key Entry wait for messageRewrapped in the output of
-// auto-mk-rotate and cryptounit-mk-rotate. That message names the next command, which Tumbler needs only if the rotation waits for activation, so the
-// function adds what the user must do.
+// rewrappedMessage returns what is printed when all keys are rewrapped. Scripts for Trusted Key
+// Entry wait for messageRewrapped in the output of auto-mk-rotate and cryptounit-mk-rotate. That
+// message names the next command, which Tumbler needs only if the rotation waits for activation, so
+// the function adds what the user must do.
 func (d *display) rewrappedMessage(s client.RotationStatus) string {
 	switch {
 	case d.command != "auto-mk-rotate" && d.command != "cryptounit-mk-rotate":
@@ -255,7 +261,8 @@ func (d *display) rewrappedMessage(s client.RotationStatus) string {
 	return messageRewrapped + " (automatic, nothing to run)"
 }
 
-// showInit shows how many crypto units have received the first master key, in the words of Trusted Key Entry.
+// showInit shows how many crypto units have received the first master key, in the words of Trusted
+// Key Entry.
 func (d *display) showInit(s client.RotationStatus) {
 	others, loaded := 0, 0
 	for _, u := range s.Units {
@@ -273,7 +280,8 @@ func (d *display) showInit(s client.RotationStatus) {
 	}
 }
 
-// describeState returns a message about what the cluster does in the state of an order, or "" if no message is printed for this state.
+// describeState returns a message about what the cluster does in the state of an order, or "" if no
+// message is printed for this state.
 func describeState(s client.RotationStatus) string {
 	switch s.State {
 	case client.StatePreparing:
@@ -315,7 +323,8 @@ func DescribeThrottle(t *client.Throttle) string {
 	return fmt.Sprintf("Rewrapping is paused by %s.", t.By)
 }
 
-// PrintOutcome prints how an order ended. It returns an error if the order was cancelled or is blocked.
+// PrintOutcome prints how an order ended. It returns an error if the order was cancelled or is
+// blocked.
 func (c *Ceremony) PrintOutcome(s client.RotationStatus) error {
 	switch {
 	case s.State == client.StateComplete:

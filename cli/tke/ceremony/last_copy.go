@@ -56,8 +56,9 @@ func WarnAboutPrunedKeys(ctx context.Context, i *command.Invocation, keep uint32
 	showLostKeys(ctx, i, "The "+which+" rotation destroys %s.", keys)
 }
 
-// WarnAboutKeysIn is WarnAboutLostKeys for crypto units that are removed or zeroized. Another unit's
-// copy counts only if that unit signs a report now: the cluster also lists lost and zeroized units.
+// WarnAboutKeysIn is WarnAboutLostKeys for crypto units that are removed or zeroized. Another
+// unit's copy counts only if that unit signs a report now: the cluster also lists lost and zeroized
+// units.
 func (c *Ceremony) WarnAboutKeysIn(ctx context.Context, removed []uint32) {
 	isRemoved := func(n uint32) bool { return slices.Contains(removed, n) }
 	keys := slices.DeleteFunc(readRetiredKeys(ctx, c.Invocation), func(k client.RetiredKey) bool {

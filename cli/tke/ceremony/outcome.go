@@ -25,8 +25,8 @@ const (
 	unitPollInterval = 200 * time.Millisecond // time between two calls
 )
 
-// poll calls check until it returns "" for missing. After limit it returns what is still missing as an error. Temporary errors of check, such as a change
-// of the leader, do not end the wait.
+// poll calls check until it returns "" for missing. After limit it returns what is still missing as
+// an error. Temporary errors of check, such as a change of the leader, do not end the wait.
 func poll(ctx context.Context, limit time.Duration, check func() (missing string, err error)) error {
 	deadline := time.Now().Add(limit)
 	for {
@@ -48,7 +48,8 @@ func poll(ctx context.Context, limit time.Duration, check func() (missing string
 	}
 }
 
-// WaitForUnits waits until check finds every crypto unit that an order must name. It reads Cluster again before each new check.
+// WaitForUnits waits until check finds every crypto unit that an order must name. It reads Cluster
+// again before each new check.
 func (c *Ceremony) WaitForUnits(ctx context.Context, check func(context.Context) (missing string, err error)) error {
 	reported := false
 	return poll(ctx, registerTimeout, func() (string, error) {
@@ -64,7 +65,8 @@ func (c *Ceremony) WaitForUnits(ctx context.Context, check func(context.Context)
 	})
 }
 
-// CheckEveryMember returns a message about the first crypto unit that an order would leave out, because it does not respond or has not registered.
+// CheckEveryMember returns a message about the first crypto unit that an order would leave out,
+// because it does not respond or has not registered.
 func (c *Ceremony) CheckEveryMember(ctx context.Context) (missing string, err error) {
 	for _, u := range c.Cluster.Units {
 		if !u.Alive {
@@ -78,8 +80,8 @@ func (c *Ceremony) CheckEveryMember(ctx context.Context) (missing string, err er
 	return c.CheckRegistered(ctx, nil)
 }
 
-// CheckRegistered returns a message about the first member whose crypto unit has not registered. It looks at the chosen members, or at all if none are
-// chosen.
+// CheckRegistered returns a message about the first member whose crypto unit has not registered. It
+// looks at the chosen members, or at all if none are chosen.
 func (c *Ceremony) CheckRegistered(ctx context.Context, chosen []uint32) (missing string, err error) {
 	members, err := c.Admin.Members(ctx)
 	if err != nil {
@@ -94,8 +96,9 @@ func (c *Ceremony) CheckRegistered(ctx context.Context, chosen []uint32) (missin
 	return "", nil
 }
 
-// WaitForStatements waits until every crypto unit has made a statement about the order in progress. The error names the crypto units that have not,
-// followed by problem. An error of check also ends the wait. check may be nil.
+// WaitForStatements waits until every crypto unit has made a statement about the order in progress.
+// The error names the crypto units that have not, followed by problem. An error of check also ends
+// the wait. check may be nil.
 func (c *Ceremony) WaitForStatements(ctx context.Context, active *ActiveOrder, kind order.StatementKind, problem string, check func() error) error {
 	began, reported := time.Now(), ""
 	return poll(ctx, unitTimeout, func() (string, error) {
@@ -123,7 +126,8 @@ func (c *Ceremony) WaitForStatements(ctx context.Context, active *ActiveOrder, k
 	})
 }
 
-// FinishAdministrators stores the administrators that an order set, and waits until the crypto units have them.
+// FinishAdministrators stores the administrators that an order set, and waits until the crypto
+// units have them.
 func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, digest, message string) error {
 	list, err := order.DecodeAdministrators(o.Subject.Administrators)
 	if err != nil {
@@ -142,8 +146,8 @@ func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, dig
 	return c.PrintOK(map[string]any{"digest": digest}, message)
 }
 
-// WaitForAdministrators waits until crypto units have a list of administrators (DER). It does not wait for those whose nodes are down, and names them in the
-// error.
+// WaitForAdministrators waits until crypto units have a list of administrators (DER). It does not
+// wait for those whose nodes are down, and names them in the error.
 func (c *Ceremony) WaitForAdministrators(ctx context.Context, refs []order.UnitRef, list []byte) error {
 	var late []uint32
 	err := poll(ctx, lateUnitTimeout, func() (missing string, err error) {
@@ -169,7 +173,8 @@ func (c *Ceremony) WaitForAdministrators(ctx context.Context, refs []order.UnitR
 	return lateError(late, "still has the previous administrators and thresholds", "tumbler tke cryptounit-compare")
 }
 
-// lateError returns the error for crypto units that have not applied an order. check is the command that shows when they have.
+// lateError returns the error for crypto units that have not applied an order. check is the command
+// that shows when they have.
 func lateError(late []uint32, state, check string) error {
 	return fmt.Errorf("%w: the cluster has accepted the order, but crypto unit %s %s. It applies the order by itself when its node is running: sign nothing again, and check with `%s`",
 		command.ErrIncomplete, command.JoinNumbers(late), state, check)
@@ -181,7 +186,8 @@ type UnitsChanged struct {
 	Units  []uint32 `json:"units"`
 }
 
-// FinishEnroll waits until the crypto units that an order enrolled have the instance's ID and administrators.
+// FinishEnroll waits until the crypto units that an order enrolled have the instance's ID and
+// administrators.
 func (c *Ceremony) FinishEnroll(ctx context.Context, digest string, enrolled []order.UnitRef) error {
 	numbers := NumbersOf(enrolled)
 	c.Infof("Enrolling crypto unit %s....", command.JoinNumbers(numbers))
@@ -211,7 +217,8 @@ func (c *Ceremony) FinishEnroll(ctx context.Context, digest string, enrolled []o
 		"Next: `tumbler tke auto-recover` gives the master key to crypto units that do not have it.")
 }
 
-// FinishUnenroll waits until the nodes of crypto units are no longer members, and forgets the identities: new crypto units may get the same numbers.
+// FinishUnenroll waits until the nodes of crypto units are no longer members, and forgets
+// the identities: new crypto units may get the same numbers.
 func (c *Ceremony) FinishUnenroll(ctx context.Context, digest string, removed []uint32) error {
 	c.Infof("Removing crypto unit %s....", command.JoinNumbers(removed))
 	err := poll(ctx, unitTimeout, func() (string, error) {
@@ -235,8 +242,9 @@ func (c *Ceremony) FinishUnenroll(ctx context.Context, digest string, removed []
 	return c.PrintOK(UnitsChanged{digest, removed}, fmt.Sprintf("Crypto unit %s is no longer part of the instance, and its node has left the cluster.", command.JoinNumbers(removed)))
 }
 
-// FinishDestroyRetired waits up to lateUnitTimeout for the crypto units to erase a retired master key. It returns an error if some are late.
-// holders are the numbers of the crypto units that may keep it.
+// FinishDestroyRetired waits up to lateUnitTimeout for the crypto units to erase a retired master
+// key. It returns an error if some are late. holders are the numbers of the crypto units that may
+// keep it.
 func (c *Ceremony) FinishDestroyRetired(ctx context.Context, pattern string, holders []uint32) error {
 	err := poll(ctx, lateUnitTimeout, func() (string, error) {
 		status, err := c.Admin.Status(ctx)
@@ -264,7 +272,8 @@ func (c *Ceremony) FinishDestroyRetired(ctx context.Context, pattern string, hol
 	return lateError(holders, "may still keep the retired master key", "tumbler tke retired-key list")
 }
 
-// Zeroize clears everything in a crypto unit, and checks the report of the new crypto unit that it has become.
+// Zeroize clears everything in a crypto unit, and checks the report of the new crypto unit that it
+// has become.
 func (c *Ceremony) Zeroize(ctx context.Context, unit order.UnitRef, request client.ZeroizeRequest) (ZeroizedUnit, error) {
 	c.Infof("Zeroizing crypto unit %d....", unit.Number)
 	answer, err := c.Admin.Zeroize(ctx, unit.Number, request)
@@ -290,7 +299,8 @@ func (c *Ceremony) PrintZeroized(done []ZeroizedUnit) error {
 	})
 }
 
-// ClearCurrent clears the current master key registers that approvals name, and checks that the registers are empty afterwards.
+// ClearCurrent clears the current master key registers that approvals name, and checks that the
+// registers are empty afterwards.
 func (c *Ceremony) ClearCurrent(ctx context.Context, approvals []signrequest.UnitApproval) error {
 	cleared := []uint32{}
 	for _, a := range approvals {
@@ -327,8 +337,9 @@ func (c *Ceremony) clearCurrent(ctx context.Context, a signrequest.UnitApproval)
 	return now.Err
 }
 
-// CancelOrder asks for confirmation, and has administrators sign the cancel of the order in progress. Without --detach it waits until every crypto unit has
-// cleared its new master key register, or is fenced. Then it prints message.
+// CancelOrder asks for confirmation, and has administrators sign the cancel of the order in
+// progress. Without --detach it waits until every crypto unit has cleared its new master key
+// register, or is fenced. Then it prints message.
 func (c *Ceremony) CancelOrder(ctx context.Context, message string) error {
 	if c.Cluster.Open == nil {
 		last, err := c.Admin.Rotation(ctx)

@@ -9,8 +9,9 @@ import (
 	"tumbler/cli/command"
 )
 
-// SignedSuffix is the end of the name of the file with a signed restore order. `tumbler cluster backup restore` writes the order to FILE, and reads the
-// signed order from FILE.signed.
+// SignedSuffix is the end of the name of the file with a signed restore order.
+// `tumbler cluster backup restore` writes the order to FILE, and reads the signed order from
+// FILE.signed.
 const SignedSuffix = ".signed"
 
 const flagPractice, flagLost = "practice", "lost"
@@ -23,7 +24,8 @@ func PurposeFlags() []urfave.Flag {
 	}
 }
 
-// PurposeFlag returns the one of PurposeFlags that says this, for a command that the user should run next.
+// PurposeFlag returns the one of PurposeFlags that says this, for a command that the user should
+// run next.
 func PurposeFlag(practice bool) string {
 	if practice {
 		return "--" + flagPractice
@@ -31,8 +33,9 @@ func PurposeFlag(practice bool) string {
 	return "--" + flagLost
 }
 
-// AskPractice reports whether a restore is for practice. Without a flag it asks. There is no default, and neither "y" nor --yes is an answer: after a restore
-// that is not for practice, the workstation rejects the original cluster.
+// AskPractice reports whether a restore is for practice. Without a flag it asks. There is no
+// default, and neither "y" nor --yes is an answer: after a restore that is not for practice, the
+// workstation rejects the original cluster.
 func (c *Ceremony) AskPractice() (bool, error) {
 	if practice, lost := c.Bool(flagPractice), c.Bool(flagLost); practice || lost {
 		return practice, c.CheckExclusive(flagPractice, flagLost)

@@ -19,7 +19,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// FlagOrder is the name of the flag that writes an order or approval to a file instead of submitting it.
+// FlagOrder is the name of the flag that writes an order or approval to a file instead of
+// submitting it.
 const FlagOrder = "order"
 
 const (
@@ -29,7 +30,8 @@ const (
 	minOrderLifetime  = time.Minute
 )
 
-// OrderFlags returns a command's own flags, followed by the flags of all commands whose order or approval can be signed on this or on other workstations.
+// OrderFlags returns a command's own flags, followed by the flags of all commands whose order or
+// approval can be signed on this or on other workstations.
 func OrderFlags(own ...urfave.Flag) []urfave.Flag {
 	return signing.SignFlags(append(own,
 		command.StringFlag(FlagOrder, "write the order to this new `FILE` instead of submitting it. To sign it too, give --keynum. Then use `tke order sign` and `tke order submit`"),
@@ -37,8 +39,9 @@ func OrderFlags(own ...urfave.Flag) []urfave.Flag {
 	)...)
 }
 
-// Administrators returns the list of administrators that the cluster reports. An order contains the digest of this list. Each crypto unit compares the
-// digest with its own list, and so rejects an order that was made with a forged list.
+// Administrators returns the list of administrators that the cluster reports. An order contains the
+// digest of this list. Each crypto unit compares the digest with its own list, and so rejects an
+// order that was made with a forged list.
 func Administrators(c client.OrderContext) (*order.Administrators, error) {
 	if len(c.Administrators) == 0 {
 		return nil, errors.New("the crypto units have no administrators yet: install them with `tumbler tke auto-init`")
@@ -73,8 +76,9 @@ func (c *Ceremony) ShowNewAdministrators(previous, next *order.Administrators) {
 	}
 }
 
-// SignAndSubmit has as many administrators sign an order as it needs, submits it, and returns its digest. With --order it writes the order to a file
-// instead, and returns "": then the command has nothing more to do.
+// SignAndSubmit has as many administrators sign an order as it needs, submits it, and returns its
+// digest. With --order it writes the order to a file instead, and returns "": then the command has
+// nothing more to do.
 func (c *Ceremony) SignAndSubmit(ctx context.Context, o order.Order) (digest string, err error) {
 	list, err := Administrators(c.Cluster)
 	if err != nil {
@@ -114,7 +118,8 @@ func (c *Ceremony) Submit(ctx context.Context, o order.Order, keys []signing.Sig
 	return answer.Digest, err
 }
 
-// SubmitSigned submits an order that has its signatures. The cluster must name the same order in its answer.
+// SubmitSigned submits an order that has its signatures. The cluster must name the same order in
+// its answer.
 func (c *Ceremony) SubmitSigned(ctx context.Context, signed order.SignedOrder) (client.SubmittedOrder, error) {
 	der, err := signed.Encode()
 	if err != nil {
@@ -141,8 +146,9 @@ func SignOrder(o order.Order, keys []signing.SignatureKey) (signed order.SignedO
 	return signed, nil
 }
 
-// ApproveStep has administrators sign an approval of a step of the order in progress, for the master key with this verification pattern, and submits the
-// approval. With --order it writes the approval to a file instead, and returns false: then the command has nothing more to do.
+// ApproveStep has administrators sign an approval of a step of the order in progress, for the
+// master key with this verification pattern, and submits the approval. With --order it writes the
+// approval to a file instead, and returns false: then the command has nothing more to do.
 func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern masterkey.Pattern) (submitted bool, err error) {
 	signed, o, err := c.DecodeActiveOrder()
 	if err != nil {
@@ -179,7 +185,8 @@ func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern mas
 	return err == nil, err
 }
 
-// SignOrWrite has administrators sign a request. With --order it writes the request to a file instead, and returns true.
+// SignOrWrite has administrators sign a request. With --order it writes the request to a file
+// instead, and returns true.
 func (c *Ceremony) SignOrWrite(r *signrequest.SigningRequest) (written bool, err error) {
 	if c.Has(FlagOrder) {
 		return true, c.writeRequest(r)
@@ -249,7 +256,8 @@ func (c *Ceremony) writeRequest(r *signrequest.SigningRequest) error {
 	})
 }
 
-// checkOrderWritten returns an error if a command with --order has found nothing to sign. A script would go on with a file that is missing, or old.
+// checkOrderWritten returns an error if a command with --order has found nothing to sign. A script
+// would go on with a file that is missing, or old.
 func (c *Ceremony) checkOrderWritten() error {
 	if c.orderWritten {
 		return nil
@@ -264,7 +272,8 @@ type SignedFile struct {
 	Missing int          `json:"missing"` // how many signatures are missing
 }
 
-// SignMissing signs a request with the chosen keys of administrators who have not signed it yet, but not more than it needs. It returns how many signed.
+// SignMissing signs a request with the chosen keys of administrators who have not signed it yet,
+// but not more than it needs. It returns how many signed.
 func (c *Ceremony) SignMissing(r *signrequest.SigningRequest) (signed int, err error) {
 	missing, err := r.MissingSignatures()
 	if err != nil || missing == 0 {
@@ -331,8 +340,8 @@ func SignUnitApproval(approval order.Approval, keys []signing.SignatureKey) ([]b
 	return signed.Encode()
 }
 
-// SetAdministrators sets the list of administrators (DER) of a crypto unit in imprint mode. keys sign the list together with the identity of the crypto
-// unit.
+// SetAdministrators sets the list of administrators (DER) of a crypto unit in imprint mode. keys
+// sign the list together with the identity of the crypto unit.
 func (c *Ceremony) SetAdministrators(ctx context.Context, unit order.UnitRef, list []byte, keys []signing.SignatureKey) error {
 	signed := order.SignedAdministrators{Administrators: list}
 	request := client.SetAdministratorsRequest{Administrators: list}

@@ -21,7 +21,8 @@ type Unit struct {
 	Administrators *order.Administrators
 }
 
-// ErrNoReport means that there is no signed report of a crypto unit, usually because its node is down. Errors that wrap it begin with the crypto unit's number.
+// ErrNoReport means that there is no signed report of a crypto unit, usually because its node is
+// down. Errors that wrap it begin with the crypto unit's number.
 var ErrNoReport = errors.New("it has not sent a signed report")
 
 // Units are crypto units by number.
@@ -36,7 +37,8 @@ func (units Units) Numbers() []uint32 {
 	return all
 }
 
-// ReadUnits reads the signed reports of crypto units, in their order. A unit without a valid report has Err set.
+// ReadUnits reads the signed reports of crypto units, in their order. A unit without a valid report
+// has Err set.
 func (c *Ceremony) ReadUnits(ctx context.Context, refs []order.UnitRef) (Units, error) {
 	shown, err := c.Admin.Units(ctx)
 	if err != nil {
@@ -58,7 +60,8 @@ func (c *Ceremony) ReadInstanceUnits(ctx context.Context) (Units, error) {
 	return c.ReadUnits(ctx, refs)
 }
 
-// ReadResponding is ReadUnits without the crypto units that do not respond. An invalid report is an error.
+// ReadResponding is ReadUnits without the crypto units that do not respond. An invalid report is an
+// error.
 func (c *Ceremony) ReadResponding(ctx context.Context, refs []order.UnitRef) (map[uint32]Unit, error) {
 	units, err := c.ReadUnits(ctx, refs)
 	if err != nil {
@@ -75,7 +78,8 @@ func (c *Ceremony) ReadResponding(ctx context.Context, refs []order.UnitRef) (ma
 	return responding, nil
 }
 
-// findUnit returns the crypto unit with this number from a list. If it is not in the list, it returns a client.Unit whose Error says so.
+// findUnit returns the crypto unit with this number from a list. If it is not in the list, it
+// returns a client.Unit whose Error says so.
 func findUnit(list client.Units, number uint32) client.Unit {
 	for _, u := range list.Units {
 		if u.Number == number {
@@ -122,7 +126,8 @@ func (u *Unit) HasMasterKey() bool {
 	return u.Err == nil && u.Report.Registers.Current == masterkey.CurrentRegisterValid
 }
 
-// CheckRole returns an error if there is no valid report, or if the node names another role than the crypto unit has signed.
+// CheckRole returns an error if there is no valid report, or if the node names another role than
+// the crypto unit has signed.
 func (u *Unit) CheckRole() error {
 	if u.Err == nil && u.Report.Role != u.Role {
 		return fmt.Errorf("crypto unit %d has signed that it is %v, but the node says %v: nothing was signed. Use another node (--address)", u.Number, u.Report.Role, u.Role)
@@ -130,7 +135,8 @@ func (u *Unit) CheckRole() error {
 	return u.Err
 }
 
-// HasOtherAdministrators reports whether the crypto unit has left imprint mode with another list of administrators (DER).
+// HasOtherAdministrators reports whether the crypto unit has left imprint mode with another list of
+// administrators (DER).
 func (u *Unit) HasOtherAdministrators(list []byte) bool {
 	return !u.InImprintMode() && !bytes.Equal(u.Report.Administrators, list)
 }
@@ -142,8 +148,9 @@ type ZeroizedUnit struct {
 	Identity         string `json:"identity"`
 }
 
-// FindZeroized reports whether the crypto unit was zeroized, and returns its new identity. After that a node sends the report of a crypto unit with another
-// identity, which is in imprint mode and has no keys.
+// FindZeroized reports whether the crypto unit was zeroized, and returns its new identity. After
+// that a node sends the report of a crypto unit with another identity, which is in imprint mode and
+// has no keys.
 func (u *Unit) FindZeroized() (ZeroizedUnit, bool) {
 	now, err := decodeZeroizedUnit(u.UnitRef, u.Shown.Replacement)
 	return now, err == nil

@@ -1,5 +1,5 @@
-// Package orders has `tke order sign` and `tke order submit`, for administrators who sign on different workstations.
-// It also has `tke standing-order`.
+// Package orders has `tke order sign` and `tke order submit`, for administrators who sign on
+// different workstations. It also has `tke standing-order`.
 package orders
 
 import (
@@ -158,7 +158,8 @@ func submit(ctx context.Context, c *ceremony.Ceremony) error {
 	return submitUnitApprovals(ctx, c, r)
 }
 
-// submitOrder submits an order. It waits until the order is done, except for orders in several steps, such as a rotation.
+// submitOrder submits an order. It waits until the order is done, except for orders in several
+// steps, such as a rotation.
 func submitOrder(ctx context.Context, c *ceremony.Ceremony, r *signrequest.SigningRequest) error {
 	c.WarnAboutLostKeys(ctx, r.Order)
 	answer, err := c.SubmitSigned(ctx, *r.SignedOrder)
@@ -201,8 +202,8 @@ func submitOrder(ctx context.Context, c *ceremony.Ceremony, r *signrequest.Signi
 	return c.PrintOK(answer, fmt.Sprintf("Order %d was accepted: %s.", answer.Number, signrequest.DescribeKind(o.Kind)), next)
 }
 
-// checkAPIKeyExists returns an error if the API key of an order was deleted. The cluster accepts an order that is submitted again, but does not create its API
-// key again.
+// checkAPIKeyExists returns an error if the API key of an order was deleted. The cluster accepts an
+// order that is submitted again, but does not create its API key again.
 func checkAPIKeyExists(ctx context.Context, c *ceremony.Ceremony, o *order.Order) error {
 	key, err := order.DecodeAPIKey(o.Subject.APIKey)
 	if err != nil {
@@ -263,8 +264,9 @@ func submitApproval(ctx context.Context, c *ceremony.Ceremony, r *signrequest.Si
 	return c.PrintOK(result, fmt.Sprintf("The approval for order %d was accepted: %s.", r.Order.Number, signrequest.DescribeStep(step)), next)
 }
 
-// submitUnitApprovals submits approvals that name crypto units. It skips crypto units on which the change was made before. A crypto unit that was changed in
-// another way since has another generation, and rejects the approval.
+// submitUnitApprovals submits approvals that name crypto units. It skips crypto units on which the
+// change was made before. A crypto unit that was changed in another way since has another
+// generation, and rejects the approval.
 func submitUnitApprovals(ctx context.Context, c *ceremony.Ceremony, r *signrequest.SigningRequest) error {
 	refs := make([]order.UnitRef, len(r.Approvals))
 	for n, a := range r.Approvals {

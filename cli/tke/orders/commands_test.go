@@ -9,7 +9,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestStaleOrderHint checks that the error for an old order names the command that creates it again.
+// TestStaleOrderHint checks that the error for an old order names the command that creates it
+// again.
 func TestStaleOrderHint(t *testing.T) {
 	for _, code := range []client.Code{"order_number", "order_expired", "order_units", "order_cluster", client.CodePatternMismatch} {
 		err := staleOrderError(&client.Error{Code: code, Message: "no", ReturnCode: 163}, &order.Order{Kind: order.Enroll})

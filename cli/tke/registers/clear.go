@@ -25,7 +25,8 @@ func clearNew(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.CancelOrder(ctx, "The new master key register has been cleared in the selected crypto units.")
 }
 
-// reportNothingToClear succeeds if the new master key registers are empty, or will be as soon as their nodes are running.
+// reportNothingToClear succeeds if the new master key registers are empty, or will be as soon as
+// their nodes are running.
 func reportNothingToClear(ctx context.Context, c *ceremony.Ceremony) error {
 	if err := noOrderError(ctx, c); !errors.Is(err, errNothingLoaded) {
 		return err
@@ -113,7 +114,8 @@ func newClearRequest(cluster client.OrderContext, units ceremony.Units) (*signre
 	return r, nil
 }
 
-// unitsToClear returns the chosen crypto units, or else the selected ones, that have a master key. It returns an error if no other crypto unit has it.
+// unitsToClear returns the chosen crypto units, or else the selected ones, that have a master key.
+// It returns an error if no other crypto unit has it.
 func unitsToClear(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) (ceremony.Units, error) {
 	all, err := c.ReadInstanceUnits(ctx)
 	if err != nil {

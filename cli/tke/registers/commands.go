@@ -1,5 +1,6 @@
-// Package registers has the commands about master key registers: key parts in files and on smart cards, and loading, committing, rotating and
-// clearing registers. It also has the commands about retired master keys.
+// Package registers has the commands about master key registers: key parts in files and on smart
+// cards, and loading, committing, rotating and clearing registers. It also has the commands about
+// retired master keys.
 package registers
 
 import (
@@ -104,7 +105,8 @@ func imprintModeError(u ceremony.Unit) error {
 	return command.ReturnCodeErrorf(command.ReturnImprintMode, 0, "crypto unit %d is in imprint mode: set its administrators and thresholds first (`tumbler tke cryptounit-admin-add`, then `cryptounit-thrhld-set`)", u.Number)
 }
 
-// finishedByParts returns the newest order with key parts, if it is of one of these kinds and made the current master key, or else nil.
+// finishedByParts returns the newest order with key parts, if it is of one of these kinds and made
+// the current master key, or else nil.
 func finishedByParts(ctx context.Context, c *ceremony.Ceremony, kinds ...order.Kind) (*client.RotationStatus, error) {
 	last, err := c.FinishedOrder(ctx, func(o client.RotationOrder) bool { return o.KeyParts > 0 })
 	if last != nil && !slices.ContainsFunc(kinds, func(k order.Kind) bool { return k.String() == last.Order.Kind }) {

@@ -18,7 +18,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// partToDeliver is a key part on its way to the crypto units of an order. It is encrypted for each of them, and signed by its custodian.
+// partToDeliver is a key part on its way to the crypto units of an order. It is encrypted for each
+// of them, and signed by its custodian.
 type partToDeliver struct {
 	keyPart
 	keyNum int
@@ -26,8 +27,10 @@ type partToDeliver struct {
 	signer signing.SignatureKey
 }
 
-// newDelivery assigns a signature key to each key part. If there is a key for every part number, the first key signs part 1, the second part 2, and so on.
-// With fewer keys, the first key signs the first of the given parts, the second key the next one, and the last key signs all that remain.
+// newDelivery assigns a signature key to each key part. If there is a key for every part number,
+// the first key signs part 1, the second part 2, and so on. With fewer keys, the first key signs
+// the first of the given parts, the second key the next one, and the last key signs all that
+// remain.
 func newDelivery(selection partSelection, parts []keyPart, keys []signing.SignatureKey) []partToDeliver {
 	byNumber := int(slices.Max(selection.numbers)) <= len(keys)
 	delivery := make([]partToDeliver, len(parts))
@@ -41,7 +44,8 @@ func newDelivery(selection partSelection, parts []keyPart, keys []signing.Signat
 	return delivery
 }
 
-// LoadResult is the JSON output of cryptounit-mk-load. It says which key parts the crypto units accepted, and which ones are missing.
+// LoadResult is the JSON output of cryptounit-mk-load. It says which key parts the crypto units
+// accepted, and which ones are missing.
 type LoadResult struct {
 	Digest  string       `json:"digest"`
 	Order   uint64       `json:"order"`
@@ -72,8 +76,8 @@ func showDelivery(w io.Writer, d LoadResult) {
 	t.Print(w)
 }
 
-// deliverParts waits until every crypto unit has an importer key, and delivers the key parts. If no part is missing then, it waits until every crypto unit
-// has loaded the master key.
+// deliverParts waits until every crypto unit has an importer key, and delivers the key parts. If no
+// part is missing then, it waits until every crypto unit has loaded the master key.
 func deliverParts(ctx context.Context, c *ceremony.Ceremony, digest string, parts []partToDeliver) error {
 	if _, err := c.WaitForOrder(ctx, digest, func(s client.RotationStatus) bool { return s.State != client.StatePreparing }); err != nil {
 		return err
@@ -106,7 +110,8 @@ func deliverParts(ctx context.Context, c *ceremony.Ceremony, digest string, part
 	return printLoaded(ctx, c, active, result)
 }
 
-// printLoaded prints the verification pattern that every crypto unit confirmed. It warns if the instance has had this master key before.
+// printLoaded prints the verification pattern that every crypto unit confirmed. It warns if the
+// instance has had this master key before.
 func printLoaded(ctx context.Context, c *ceremony.Ceremony, active *ceremony.ActiveOrder, result LoadResult) error {
 	pattern, err := active.Evidence.Pattern()
 	if err != nil {
@@ -120,8 +125,8 @@ func printLoaded(ctx context.Context, c *ceremony.Ceremony, active *ceremony.Act
 
 const cancelHint = "to remove a wrong key part, cancel the order (`tumbler tke cryptounit-mk-clrnew`)"
 
-// deliver sends the key parts to every crypto unit that has not loaded its new master key register yet. The error names all crypto units that did not
-// accept a part.
+// deliver sends the key parts to every crypto unit that has not loaded its new master key register
+// yet. The error names all crypto units that did not accept a part.
 func deliver(ctx context.Context, c *ceremony.Ceremony, active *ceremony.ActiveOrder, parts []partToDeliver) (LoadResult, error) {
 	o := active.Order()
 	result := LoadResult{Digest: active.Evidence.Digest.String(), Order: o.Number, Suite: o.Suite.String(), Parts: []LoadedPart{}, Missing: []uint32{}}
@@ -162,14 +167,16 @@ func deliver(ctx context.Context, c *ceremony.Ceremony, active *ceremony.ActiveO
 	return result, failed.err()
 }
 
-// recordLoad stores on the workstation that the key part was loaded for an order. The ceremony goes on if that fails: the directory may be read-only.
+// recordLoad stores on the workstation that the key part was loaded for an order. The ceremony goes
+// on if that fails: the directory may be read-only.
 func (p partToDeliver) recordLoad(c *ceremony.Ceremony, digest string) {
 	if err := c.Dir.RecordLoad(p.keyNum, workstation.Load{Order: digest, Number: p.number}); err != nil {
 		command.PrintWarning(c.HumanOutput(), "cannot record that key part %q is used, so `tumbler tke app` may propose it again: %v", p.Label(), err)
 	}
 }
 
-// failures are the key parts that crypto units did not accept. Crypto units with the same reason are in one partFailure.
+// failures are the key parts that crypto units did not accept. Crypto units with the same reason
+// are in one partFailure.
 type failures []partFailure
 
 type partFailure struct {
@@ -199,8 +206,9 @@ func (f failures) err() error {
 	return errors.Join(all...)
 }
 
-// sendTo encrypts the key part for a crypto unit, sends it, and checks the reply. It returns nil without an error if the crypto unit has already combined
-// all parts, because then it no longer has them.
+// sendTo encrypts the key part for a crypto unit, sends it, and checks the reply. It returns nil
+// without an error if the crypto unit has already combined all parts, because then it no longer has
+// them.
 func (p partToDeliver) sendTo(ctx context.Context, admin *client.Client, active *ceremony.ActiveOrder, unit uint32) (*order.PartReply, error) {
 	envelope, err := p.newEnvelope(active, unit)
 	if err != nil {
@@ -264,8 +272,8 @@ func (p partToDeliver) verifyReply(active *ceremony.ActiveOrder, unit uint32, de
 	return reply, nil
 }
 
-// checkSameKey returns an error if a crypto unit has another new master key than the crypto units that have confirmed theirs. That happens if it got
-// another value for a key part.
+// checkSameKey returns an error if a crypto unit has another new master key than the crypto units
+// that have confirmed theirs. That happens if it got another value for a key part.
 func checkSameKey(ctx context.Context, c *ceremony.Ceremony, evidence *order.DecodedEvidence) error {
 	units, err := c.ReadUnits(ctx, evidence.Order.Units)
 	if err != nil {
@@ -315,7 +323,8 @@ func joinSuites(suites []order.Suite) string {
 	return strings.Join(names, ", ")
 }
 
-// chooseSuite returns the suite for a new order: the value of --suite, or else the best suite that every key part supports.
+// chooseSuite returns the suite for a new order: the value of --suite, or else the best suite that
+// every key part supports.
 func chooseSuite(c *ceremony.Ceremony, parts []keyPart) (order.Suite, error) {
 	suite, given, err := readSuiteFlag(c)
 	if err != nil {
@@ -336,7 +345,8 @@ func chooseSuite(c *ceremony.Ceremony, parts []keyPart) (order.Suite, error) {
 	return 0, fmt.Errorf("no encryption is supported by all key parts: %s. Choose key parts that support the same one", strings.Join(each, "; "))
 }
 
-// checkSuite returns an error if some key part cannot be encrypted with the suite. It tells the user if the suite is not post-quantum.
+// checkSuite returns an error if some key part cannot be encrypted with the suite. It tells the
+// user if the suite is not post-quantum.
 func checkSuite(c *ceremony.Ceremony, parts []keyPart, suite order.Suite) error {
 	for _, p := range parts {
 		if !slices.Contains(p.Suites(), suite) {

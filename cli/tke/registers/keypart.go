@@ -19,9 +19,11 @@ import (
 type keyPart interface {
 	// Label returns the name that lists show.
 	Label() string
-	// VerificationPattern identifies the key part without revealing it. It is zero if a smart card cannot compute it.
+	// VerificationPattern identifies the key part without revealing it. It is zero if a smart card
+	// cannot compute it.
 	VerificationPattern() masterkey.Pattern
-	// Seal encrypts the key part for the importer key of a crypto unit. info is the Info of the order.EnvelopeContext.
+	// Seal encrypts the key part for the importer key of a crypto unit. info is the Info of the
+	// order.EnvelopeContext.
 	Seal(suite order.Suite, importerKey, info []byte) ([]byte, error)
 	// Suites returns the supported suites.
 	Suites() []order.Suite
@@ -98,8 +100,9 @@ func (p partSelection) checkCount(c *ceremony.Ceremony, count uint32) error {
 	return nil
 }
 
-// checkDistinct returns an error if two key parts are equal, because equal parts cancel each other out. If a smart card cannot compute a part's
-// verification pattern, only the crypto units can compare that part.
+// checkDistinct returns an error if two key parts are equal, because equal parts cancel each other
+// out. If a smart card cannot compute a part's verification pattern, only the crypto units can
+// compare that part.
 func (p partSelection) checkDistinct(dir *workstation.Dir) error {
 	seen := map[string]int{}
 	for _, n := range p.keyNums {
@@ -115,8 +118,8 @@ func (p partSelection) checkDistinct(dir *workstation.Dir) error {
 	return nil
 }
 
-// openParts opens the selected key parts of a master key with count parts, and the signature keys. needed is the number of signatures that the order needs.
-// The caller must erase the parts.
+// openParts opens the selected key parts of a master key with count parts, and the signature keys.
+// needed is the number of signatures that the order needs. The caller must erase the parts.
 func openParts(c *ceremony.Ceremony, selection partSelection, list *order.Administrators, count uint32, needed int) (keys []signing.SignatureKey, parts []keyPart, err error) {
 	if err := selection.checkCount(c, count); err != nil {
 		return nil, nil, err
@@ -201,7 +204,8 @@ func openCardPart(c *ceremony.Ceremony, info workstation.KeyPartInfo) (keyPart, 
 	return cardPart{token, label, pattern}, c.Dir.CheckCardKeyPart(info.KeyNum, label, pattern)
 }
 
-// cardPartPattern returns the verification pattern of a key part, or a zero one if the smart card cannot compute it.
+// cardPartPattern returns the verification pattern of a key part, or a zero one if the smart card
+// cannot compute it.
 func cardPartPattern(c card.Card, label string) (masterkey.Pattern, error) {
 	pattern, err := c.Pattern(label)
 	if errors.Is(err, card.ErrNoPattern) {

@@ -183,7 +183,8 @@ func findExistingPart(dir *workstation.Dir, description string, value []byte, pa
 	return workstation.KeyPartInfo{}, false
 }
 
-// readKeyPartValue returns the value of a key part from the environment or a file, or else asks for it.
+// readKeyPartValue returns the value of a key part from the environment or a file, or else asks for
+// it.
 func readKeyPartValue(s *signing.Session) ([]byte, error) {
 	text, err := s.Secret("key part value", envKeyPartValue, flagKeyPartValue)
 	if err == nil && text == "" {

@@ -81,7 +81,8 @@ func load(ctx context.Context, c *ceremony.Ceremony) error {
 	return loadForNewOrder(ctx, c, o, list)
 }
 
-// writeLoadOrder writes the order to a file. Its key parts are loaded after it was signed and submitted.
+// writeLoadOrder writes the order to a file. Its key parts are loaded after it was signed and
+// submitted.
 func writeLoadOrder(c *ceremony.Ceremony, o order.Order, list *order.Administrators) error {
 	count, given, err := c.Uint("parts", 2, 3)
 	if err != nil {
@@ -101,7 +102,8 @@ func writeLoadOrder(c *ceremony.Ceremony, o order.Order, list *order.Administrat
 	return c.WriteOrder(o, list)
 }
 
-// loadForNewOrder signs an order, submits it, and loads key parts. It asks all questions before the first signature.
+// loadForNewOrder signs an order, submits it, and loads key parts. It asks all questions before the
+// first signature.
 func loadForNewOrder(ctx context.Context, c *ceremony.Ceremony, o order.Order, list *order.Administrators) error {
 	selection, err := readPartSelection(c)
 	if err != nil {
@@ -176,8 +178,9 @@ func loadForActiveOrder(ctx context.Context, c *ceremony.Ceremony) error {
 	return deliverParts(ctx, c, active.Evidence.Digest.String(), newDelivery(selection, parts, keys))
 }
 
-// checkLoadedBefore returns an error unless this workstation has loaded the key parts of --mk for an order that has all its parts. Otherwise custodians would
-// believe that their parts make the master key.
+// checkLoadedBefore returns an error unless this workstation has loaded the key parts of --mk for
+// an order that has all its parts. Otherwise custodians would believe that their parts make the
+// master key.
 func checkLoadedBefore(c *ceremony.Ceremony, active *ceremony.ActiveOrder) error {
 	if !c.Has("mk") {
 		return nil
@@ -203,8 +206,8 @@ func checkLoadedBefore(c *ceremony.Ceremony, active *ceremony.ActiveOrder) error
 	return nil
 }
 
-// openCustodianKeys opens the signature keys that sign the order and its key parts: needed keys for the order, and one key for each part if enough keys
-// were chosen.
+// openCustodianKeys opens the signature keys that sign the order and its key parts: needed keys for
+// the order, and one key for each part if enough keys were chosen.
 func openCustodianKeys(c *ceremony.Ceremony, list *order.Administrators, needed, parts int) ([]signing.SignatureKey, error) {
 	chosen, err := countChosenKeys(c)
 	if err != nil {
@@ -220,8 +223,8 @@ func openCustodianKeys(c *ceremony.Ceremony, list *order.Administrators, needed,
 	return c.OpenQuorum(list, needed)
 }
 
-// countChosenKeys returns how many signature keys --keynum names. Without that flag it returns the number of current keys. 0 means that the command will
-// ask for the keys.
+// countChosenKeys returns how many signature keys --keynum names. Without that flag it returns the
+// number of current keys. 0 means that the command will ask for the keys.
 func countChosenKeys(c *ceremony.Ceremony) (int, error) {
 	if text := c.String("keynum", ""); text != "" {
 		list, err := c.ParseKeyNums(text)
@@ -235,8 +238,9 @@ func countChosenKeys(c *ceremony.Ceremony) (int, error) {
 	return len(selected), err
 }
 
-// draftLoadOrder returns an order whose master key comes from key parts, and the administrators of all crypto units. The order creates the first master
-// key, or replaces the current one. draftLoadOrder returns an error if some crypto unit is not ready for the order.
+// draftLoadOrder returns an order whose master key comes from key parts, and the administrators of
+// all crypto units. The order creates the first master key, or replaces the current one.
+// draftLoadOrder returns an error if some crypto unit is not ready for the order.
 func draftLoadOrder(ctx context.Context, c *ceremony.Ceremony) (order.Order, *order.Administrators, error) {
 	kind := order.Rotate
 	if c.Cluster.CurrentPattern == "" {
@@ -280,7 +284,8 @@ func draftLoadOrder(ctx context.Context, c *ceremony.Ceremony) (order.Order, *or
 	return o, units[0].Administrators, err
 }
 
-// checkReadyForParts returns an error if crypto unit u cannot load key parts for an order, or has other administrators or thresholds than first.
+// checkReadyForParts returns an error if crypto unit u cannot load key parts for an order, or has
+// other administrators or thresholds than first.
 func checkReadyForParts(o order.Order, u, first ceremony.Unit) error {
 	switch {
 	case u.Err != nil:

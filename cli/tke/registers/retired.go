@@ -111,8 +111,8 @@ func retiredDestroy(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.FinishDestroyRetired(ctx, key.Pattern, key.Units)
 }
 
-// findRetired returns the retired master key whose verification pattern begins with these digits. It returns an empty value if no crypto unit keeps such a
-// master key.
+// findRetired returns the retired master key whose verification pattern begins with these digits.
+// It returns an empty value if no crypto unit keeps such a master key.
 func findRetired(ctx context.Context, c *ceremony.Ceremony, pattern string) (client.RetiredKey, error) {
 	if len(pattern) < 8 {
 		return client.RetiredKey{}, c.UsageErrorf("%s is too short: give at least the first 8 digits that `tumbler tke retired-key list` shows", strconv.Quote(pattern))
@@ -131,8 +131,9 @@ func findRetired(ctx context.Context, c *ceremony.Ceremony, pattern string) (cli
 	return found, err
 }
 
-// findReplacedPattern returns the full verification pattern that begins with these digits, among the master keys that were replaced. It returns an error if
-// the instance never had such a master key.
+// findReplacedPattern returns the full verification pattern that begins with these digits, among
+// the master keys that were replaced. It returns an error if the instance never had such a master
+// key.
 func findReplacedPattern(ctx context.Context, c *ceremony.Ceremony, pattern string) (string, error) {
 	history, err := c.Admin.RotationsWith(ctx, pattern)
 	if err != nil {
@@ -146,7 +147,8 @@ func findReplacedPattern(ctx context.Context, c *ceremony.Ceremony, pattern stri
 	return "", fmt.Errorf("there is no retired master key %s: `tumbler tke retired-key list` shows those that exist", pattern)
 }
 
-// submitDestruction has administrators sign the order that destroys a retired master key. It returns false if the order was written to a file.
+// submitDestruction has administrators sign the order that destroys a retired master key. It
+// returns false if the order was written to a file.
 func submitDestruction(ctx context.Context, c *ceremony.Ceremony, key client.RetiredKey) (submitted bool, err error) {
 	o, err := c.Draft(order.DestroyRetiredKey)
 	if err != nil {
@@ -159,8 +161,8 @@ func submitDestruction(ctx context.Context, c *ceremony.Ceremony, key client.Ret
 		return false, errors.New("the node lists the current master key as a retired one: nothing was signed. Use another node (--address)")
 	}
 	c.WarnAboutLostKeys(ctx, &o)
-	// After a restore from an old backup, a crypto unit may still have this master key as its current one. The recovery of that crypto unit would retire
-	// the master key again.
+	// After a restore from an old backup, a crypto unit may still have this master key as its
+	// current one. The recovery of that crypto unit would retire the master key again.
 	units, err := c.ReadResponding(ctx, o.Units)
 	if err != nil {
 		return false, err

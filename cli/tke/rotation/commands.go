@@ -1,4 +1,5 @@
-// Package rotation has the commands that show and control a master key rotation, and that print and check its receipt.
+// Package rotation has the commands that show and control a master key rotation, and that print and
+// check its receipt.
 package rotation
 
 import (

@@ -105,7 +105,8 @@ func quarantine(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.FollowToEnd(ctx, s.Order.Digest)
 }
 
-// countQuarantined returns how many keys were excluded from a rotation that continues, or is complete, without them.
+// countQuarantined returns how many keys were excluded from a rotation that continues, or is
+// complete, without them.
 func countQuarantined(ctx context.Context, c *ceremony.Ceremony, s client.RotationStatus) (uint64, error) {
 	if s.Order == nil || s.Order.Kind != order.Rotate.String() || s.State == client.StateBlocked || s.State == client.StateCancelled {
 		return 0, nil
@@ -121,7 +122,8 @@ func countQuarantined(ctx context.Context, c *ceremony.Ceremony, s client.Rotati
 	return active.Evidence.Quarantined.Total(), nil
 }
 
-// blobsToQuarantine returns the blobs (stored keys) in the form that an order needs, sorted by number.
+// blobsToQuarantine returns the blobs (stored keys) in the form that an order needs, sorted by
+// number.
 func blobsToQuarantine(suspects []client.SuspectBlob) ([]order.BlobRef, error) {
 	if len(suspects) == 0 {
 		return nil, errors.New("the node does not say which keys cannot be decrypted: use another node (--address)")
@@ -167,7 +169,8 @@ func setThrottle(ctx context.Context, i *command.Invocation, request client.SetT
 	return i.PrintResult(s, func(w io.Writer) { command.PrintLine(w, "%s\nOK", ceremony.DescribeThrottle(s.Throttle)) })
 }
 
-// isAlreadyUnthrottled reports whether a request to end a pause or a limit failed because no rotation rewraps keys any more.
+// isAlreadyUnthrottled reports whether a request to end a pause or a limit failed because no
+// rotation rewraps keys any more.
 func isAlreadyUnthrottled(ctx context.Context, admin *client.Client, request client.SetThrottleRequest, err error) bool {
 	lifts := (request.Paused == nil || !*request.Paused) && (request.KeysPerSecond == nil || *request.KeysPerSecond == 0)
 	if !lifts || !client.HasCode(err, client.CodeConflict) && !client.HasCode(err, "not_rewrapping") {

@@ -109,8 +109,8 @@ type checkedReceipt struct {
 	KeyParts      uint32       `json:"key_parts,omitempty"`
 	Suite         string       `json:"suite,omitempty"` // with which the key parts were encrypted
 	Signed        []signedStep `json:"signed"`
-	// Unconfirmed are the crypto units that have not yet confirmed the end of the order: that they activated the new master key, or cleared it after a
-	// cancellation.
+	// Unconfirmed are the crypto units that have not yet confirmed the end of the order: that they
+	// activated the new master key, or cleared it after a cancellation.
 	Unconfirmed []uint32 `json:"unconfirmed"`
 
 	StandingOrder *receiptStandingOrder `json:"standing_order,omitempty"`
@@ -130,8 +130,9 @@ type signedStep struct {
 	By      []string `json:"by"`
 }
 
-// verifyReceipt checks a receipt without a cluster. It trusts the administrators in the file of --administrators, or those that this workstation stored
-// when they were set, and never the list in the receipt.
+// verifyReceipt checks a receipt without a cluster. It trusts the administrators in the file of
+// --administrators, or those that this workstation stored when they were set, and never the list in
+// the receipt.
 func verifyReceipt(i *command.Invocation, path string) error {
 	evidence, err := readReceipt(path)
 	if err != nil {
@@ -144,8 +145,8 @@ func verifyReceipt(i *command.Invocation, path string) error {
 	return CheckReceipt(i, evidence, o, evidence.Verify)
 }
 
-// CheckReceipt does the work of `rotation receipt --verify` for a receipt that is decoded already. o
-// is its order. verify must verify all its signatures, as order.Evidence.Verify does.
+// CheckReceipt does the work of `rotation receipt --verify` for a receipt that is decoded already.
+// o is its order. verify must verify all its signatures, as order.Evidence.Verify does.
 func CheckReceipt(i *command.Invocation, evidence *order.Evidence, o *order.Order, verify func(*order.Administrators) (*order.DecodedEvidence, error)) error {
 	trusted := i.String("administrators", "")
 	if trusted == "" {
@@ -244,8 +245,9 @@ func listSigners(e *order.Evidence, decoded *order.DecodedEvidence, list *order.
 	return steps, failed
 }
 
-// completedSteps returns the steps of an order that has ended, with the crypto units that took them. With key parts, the commit also needs the
-// administrators' approval of the verification pattern.
+// completedSteps returns the steps of an order that has ended, with the crypto units that took
+// them. With key parts, the commit also needs the administrators' approval of the verification
+// pattern.
 func completedSteps(r *order.DecodedEvidence) map[order.Step][]uint32 {
 	if r.Cancel != nil {
 		return map[order.Step][]uint32{order.StepClearNew: r.Order.Targets()}
@@ -264,8 +266,8 @@ func completedSteps(r *order.DecodedEvidence) map[order.Step][]uint32 {
 	return steps
 }
 
-// checkEvidence checks that the evidence, whose signatures were verified, has everything that each step needed. Crypto units use the same function,
-// order.Needs, before they take a step.
+// checkEvidence checks that the evidence, whose signatures were verified, has everything that each
+// step needed. Crypto units use the same function, order.Needs, before they take a step.
 func checkEvidence(r *order.DecodedEvidence) (checkedReceipt, error) {
 	checked := checkedReceipt{Valid: true, Digest: r.Digest.String(), Number: r.Order.Number, Kind: r.Order.Kind.String(), Instance: r.Order.Instance.String(),
 		AfterBreakIn:  r.Order.RetiredKey == order.AfterBreakIn,

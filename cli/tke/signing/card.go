@@ -35,7 +35,8 @@ func CardFlags() []urfave.Flag {
 	}
 }
 
-// CardURI returns the value of --card, and whether it was given. It returns an error if several flags say how to protect a new key.
+// CardURI returns the value of --card, and whether it was given. It returns an error if several
+// flags say how to protect a new key.
 func (s *Session) CardURI() (card.URI, bool, error) {
 	if err := cmp.Or(s.CheckExclusive(FlagCard, "password-file", command.FlagGeneratePassword), s.CheckExclusive(command.FlagGeneratePassword, "password-file"), s.CheckRequires(FlagExisting, FlagCard)); err != nil {
 		return card.URI{}, false, err
@@ -50,7 +51,8 @@ func (s *Session) CardURI() (card.URI, bool, error) {
 	return uri, true, nil
 }
 
-// ResolveObject sets the name of the object on a card. The name comes from the URI, or else from a flag, or else from the answer to a prompt.
+// ResolveObject sets the name of the object on a card. The name comes from the URI, or else from a
+// flag, or else from the answer to a prompt.
 func (s *Session) ResolveObject(uri card.URI, flag, prompt string, check func(string) error) (card.URI, error) {
 	if uri.Object == "" || s.Has(flag) {
 		label, err := s.Ask(flag, "", prompt)
@@ -85,7 +87,8 @@ func (s *Session) OpenCard(uri card.URI) (card.Card, error) {
 	return s.cards.Open(uri)
 }
 
-// OpenCardURI opens the card that a workstation file names, and returns the name of the object on it too.
+// OpenCardURI opens the card that a workstation file names, and returns the name of the object on
+// it too.
 func (s *Session) OpenCardURI(text string) (card.Card, string, error) {
 	uri, err := card.ParseURI(text)
 	if err != nil {
@@ -95,7 +98,8 @@ func (s *Session) OpenCardURI(text string) (card.Card, string, error) {
 	return c, uri.Object, err
 }
 
-// askCardPIN returns a card's PIN: from the file that the card's URI names, from the environment, or typed.
+// askCardPIN returns a card's PIN: from the file that the card's URI names, from the environment,
+// or typed.
 func (s *Session) askCardPIN(token card.ID, file string) (string, error) {
 	if file != "" {
 		data, err := durable.ReadFile(file)
@@ -110,7 +114,8 @@ func (s *Session) askCardPIN(token card.ID, file string) (string, error) {
 	return s.AskPassword(fmt.Sprintf("Enter the PIN of smart card %v:", token), cardPINHint)
 }
 
-// CardPINEnv returns the environment variable with the PIN of the card that has this serial number or label.
+// CardPINEnv returns the environment variable with the PIN of the card that has this serial number
+// or label.
 func CardPINEnv(serialOrLabel string) string {
 	return EnvCardPIN + "_" + strings.Map(func(r rune) rune {
 		if r < unicode.MaxASCII && (unicode.IsLetter(r) || unicode.IsDigit(r)) {
@@ -146,7 +151,8 @@ func addCardSigKey(s *Session, uri card.URI) error {
 	return s.PrintOK(info, messageKeyCreated)
 }
 
-// WithExistingHint adds a hint to card.ErrExists: --existing uses the object that is on the card already.
+// WithExistingHint adds a hint to card.ErrExists: --existing uses the object that is on the card
+// already.
 func WithExistingHint(err error) error {
 	if errors.Is(err, card.ErrExists) {
 		return fmt.Errorf("%w, or use it with --%s", err, FlagExisting)
@@ -154,7 +160,8 @@ func WithExistingHint(err error) error {
 	return err
 }
 
-// openCardSigKey opens a signature key on a card. The card's key must be the one that the file describes.
+// openCardSigKey opens a signature key on a card. The card's key must be the one that the file
+// describes.
 func (s *Session) openCardSigKey(info workstation.SigKeyInfo) (SignatureKey, error) {
 	c, label, err := s.OpenCardURI(info.Card)
 	if err != nil {

@@ -143,8 +143,8 @@ func sigKeyAdd(s *Session) error {
 	})
 }
 
-// CreateSigKey creates a signature key in a file, and returns its password too. index is the position of the key among the keys that the command uses, from
-// 0.
+// CreateSigKey creates a signature key in a file, and returns its password too. index is the
+// position of the key among the keys that the command uses, from 0.
 func (s *Session) CreateSigKey(name string, index int) (workstation.SigKeyInfo, command.ChosenPassword, error) {
 	if err := order.CheckAdministratorName(name); err != nil {
 		return workstation.SigKeyInfo{}, command.ChosenPassword{}, s.UsageErrorf("%v", err)
@@ -158,8 +158,8 @@ func (s *Session) CreateSigKey(name string, index int) (workstation.SigKeyInfo, 
 	return info, password, err
 }
 
-// RemoveFile runs a command that deletes the file of a signature key or key part. read returns the name in the file, and the URI of the smart card, if the
-// key or key part is on one.
+// RemoveFile runs a command that deletes the file of a signature key or key part. read returns the
+// name in the file, and the URI of the smart card, if the key or key part is on one.
 func (s *Session) RemoveFile(noun string, parse func(string) ([]int, error), remove func(keyNum int) error, read func(keyNum int) (name, card string, err error)) error {
 	answer, err := s.Ask("keynum", "", "Enter the KEYNUM of the "+noun+" to delete:")
 	if err != nil {

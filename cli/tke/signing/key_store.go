@@ -9,20 +9,24 @@ import (
 	"tumbler/cli/workstation"
 )
 
-// SignatureKeyStore is where a command finds signature keys by KEYNUM. The index of a key is its position among the keys that the command uses, from 0. The
-// key's password is on the line of a password file with the same position.
+// SignatureKeyStore is where a command finds signature keys by KEYNUM. The index of a key is its
+// position among the keys that the command uses, from 0. The key's password is on the line of a
+// password file with the same position.
 type SignatureKeyStore interface {
-	// List returns all keys, by KEYNUM. For a key in a signing service it returns only the name, unless the key's token is known without a prompt.
+	// List returns all keys, by KEYNUM. For a key in a signing service it returns only the name,
+	// unless the key's token is known without a prompt.
 	List() ([]workstation.SigKeyInfo, error)
 	KeyInfo(keyNum, index int) (workstation.SigKeyInfo, error)
-	// Open opens a key with its password or token. It asks for them with prompt if they are not in a file or the environment.
+	// Open opens a key with its password or token. It asks for them with prompt if they are not in
+	// a file or the environment.
 	Open(keyNum, index int, prompt string) (SignatureKey, error)
 	// Selected returns the KEYNUMs of the current keys, and Select sets them.
 	Selected() ([]int, error)
 	Select(keyNums []int) error
 }
 
-// KeyStore returns the signing service if TKE_SIGNSERV_URL is set, or else the workstation directory.
+// KeyStore returns the signing service if TKE_SIGNSERV_URL is set, or else the workstation
+// directory.
 func (s *Session) KeyStore() (SignatureKeyStore, error) {
 	if s.Streams.Env(signservice.EnvURL) == "" {
 		return fileKeyStore{s}, nil
@@ -37,7 +41,8 @@ func (s *Session) KeyStore() (SignatureKeyStore, error) {
 	return s.service, nil
 }
 
-// fileKeyStore has the keys whose files are in the workstation directory. A file has the key itself, or says on which smart card it is.
+// fileKeyStore has the keys whose files are in the workstation directory. A file has the key
+// itself, or says on which smart card it is.
 type fileKeyStore struct{ s *Session }
 
 func (f fileKeyStore) List() ([]workstation.SigKeyInfo, error) { return f.s.Dir.SigKeys() }
@@ -66,7 +71,8 @@ func (f fileKeyStore) Open(keyNum, index int, prompt string) (SignatureKey, erro
 	return f.s.Dir.OpenSigKey(keyNum, password)
 }
 
-// serviceKeyStore has the keys in a signing service. A KEYNUM is the position of a key in the list of keys in the workstation directory, from 1.
+// serviceKeyStore has the keys in a signing service. A KEYNUM is the position of a key in the list
+// of keys in the workstation directory, from 1.
 type serviceKeyStore struct {
 	s       *Session
 	service *signservice.Service
@@ -128,7 +134,8 @@ func (k *serviceKeyStore) KeyInfo(keyNum, index int) (workstation.SigKeyInfo, er
 	return key.Info(), nil
 }
 
-// Open ignores the prompt, because it would describe the key with its identifier. The identifier is unknown without the token.
+// Open ignores the prompt, because it would describe the key with its identifier. The identifier is
+// unknown without the token.
 func (k *serviceKeyStore) Open(keyNum, index int, _ string) (SignatureKey, error) {
 	if key, ok := k.opened[keyNum]; ok {
 		return key, nil

@@ -9,8 +9,8 @@ import (
 	"tumbler/cli/workstation"
 )
 
-// ParseKeyNums returns the KEYNUMs of the signature keys in a list of KEYNUMs and names. They keep their order, because the lines of a password file have
-// the same order.
+// ParseKeyNums returns the KEYNUMs of the signature keys in a list of KEYNUMs and names. They keep
+// their order, because the lines of a password file have the same order.
 func (s *Session) ParseKeyNums(text string) ([]int, error) {
 	return s.parseKeyNums(text, "signature key", "tumbler tke sigkeys", func() (all []command.Candidate, err error) {
 		store, err := s.KeyStore()
@@ -42,7 +42,8 @@ func (s *Session) ParsePartKeyNums(text string) ([]int, error) {
 	})
 }
 
-// parseKeyNums reads a list whose items are separated by commas or spaces. A name may have both. A number is always a KEYNUM.
+// parseKeyNums reads a list whose items are separated by commas or spaces. A name may have both. A
+// number is always a KEYNUM.
 func (s *Session) parseKeyNums(text, noun, list string, read func() ([]command.Candidate, error)) (keyNums []int, err error) {
 	var all []command.Candidate
 	if strings.Trim(text, "0123456789, ") != "" {

@@ -1,8 +1,9 @@
-// Package signing has the signature keys of administrators: the commands that create, list and select them, and how a command opens the
-// keys that it needs.
+// Package signing has the signature keys of administrators: the commands that create, list and
+// select them, and how a command opens the keys that it needs.
 //
-// A key is in a file that a password protects, on a smart card, or in a signing service. [SignatureKey] is an opened key of any kind, and
-// [SignatureKeyStore] is where a command finds keys by KEYNUM.
+// A key is in a file that a password protects, on a smart card, or in a signing service.
+// [SignatureKey] is an opened key of any kind, and [SignatureKeyStore] is where a command finds
+// keys by KEYNUM.
 package signing
 
 import (
@@ -25,11 +26,12 @@ import (
 // EnvSigKeyPassword is the environment variable with the password of signature keys.
 const EnvSigKeyPassword = "TUMBLER_SIGKEY_PASSWORD"
 
-// sigKeyPasswords says where a command finds passwords of signature keys, and tokens of a signing service, without a prompt.
+// sigKeyPasswords says where a command finds passwords of signature keys, and tokens of a signing
+// service, without a prompt.
 var sigKeyPasswords = command.PasswordSource{Env: EnvSigKeyPassword, Flag: "password-file"}
 
-// Session is one run of a command that uses signature keys. It keeps the smart cards and the signing service open, so that the user types each PIN and
-// token only once.
+// Session is one run of a command that uses signature keys. It keeps the smart cards and the
+// signing service open, so that the user types each PIN and token only once.
 type Session struct {
 	*command.Invocation
 	Dir     *workstation.Dir // set by OpenDir
@@ -37,7 +39,8 @@ type Session struct {
 	cards   card.Sessions    // nil until a smart card is used
 }
 
-// Action returns the library's action for a command that uses the workstation directory, but no cluster.
+// Action returns the library's action for a command that uses the workstation directory, but no
+// cluster.
 func Action(s command.Streams, do func(*Session) error) urfave.ActionFunc {
 	return command.Action(s, func(_ context.Context, i *command.Invocation) error {
 		session := &Session{Invocation: i}
@@ -74,13 +77,14 @@ func passwordFileFlag() urfave.Flag {
 		"[$"+EnvSigKeyPassword+", $"+EnvSigKeyPassword+"_<KEYNUM>]")
 }
 
-// SignFlags returns a command's own flags, followed by the flags of all commands that sign with administrators' keys.
+// SignFlags returns a command's own flags, followed by the flags of all commands that sign with
+// administrators' keys.
 func SignFlags(own ...urfave.Flag) []urfave.Flag {
 	return slices.Concat(own, KeyFlags(), command.OutputFlags(), command.ConnectionFlags(), command.WorkstationFlags())
 }
 
-// ChosenKeyNums returns the KEYNUMs of the keys that sign, and whether they were named for this command: by --keynum or as an answer. Otherwise they
-// are the current keys.
+// ChosenKeyNums returns the KEYNUMs of the keys that sign, and whether they were named for
+// this command: by --keynum or as an answer. Otherwise they are the current keys.
 func (s *Session) ChosenKeyNums() (keyNums []int, named bool, err error) {
 	text := s.String("keynum", "")
 	if text == "" {
@@ -99,7 +103,8 @@ func (s *Session) ChosenKeyNums() (keyNums []int, named bool, err error) {
 	return keyNums, true, err
 }
 
-// OpenQuorum opens as many of the chosen signature keys as are needed. Each key must be in the list of administrators, and counts once.
+// OpenQuorum opens as many of the chosen signature keys as are needed. Each key must be in the list
+// of administrators, and counts once.
 func (s *Session) OpenQuorum(list *order.Administrators, needed int) ([]SignatureKey, error) {
 	store, err := s.KeyStore()
 	if err != nil {
@@ -140,8 +145,9 @@ type signer struct {
 	index int // position among the chosen keys, and of the line in a password file
 }
 
-// openSigners opens signature keys. A file takes about a second, so files whose passwords need no prompt are opened at the same time. A password that is
-// typed is checked before the next prompt, while the person who typed it is still at the keyboard.
+// openSigners opens signature keys. A file takes about a second, so files whose passwords need no
+// prompt are opened at the same time. A password that is typed is checked before the next prompt,
+// while the person who typed it is still at the keyboard.
 func (s *Session) openSigners(store SignatureKeyStore, signers []signer) (keys []SignatureKey, err error) {
 	keys, passwords := make([]SignatureKey, len(signers)), map[int]string{}
 	for n, k := range signers {
@@ -175,7 +181,8 @@ func (s *Session) openSigners(store SignatureKeyStore, signers []signer) (keys [
 	return keys, nil
 }
 
-// OpenKey opens a signature key. index is its position among the keys that the command uses, from 0.
+// OpenKey opens a signature key. index is its position among the keys that the command uses,
+// from 0.
 func (s *Session) OpenKey(keyNum, index int) (SignatureKey, error) {
 	store, err := s.KeyStore()
 	if err != nil {
@@ -193,7 +200,8 @@ func PasswordPrompt(info workstation.SigKeyInfo) string {
 	return "Enter the password for the signature key identified by:\n" + info.String()
 }
 
-// RequireKeyFiles returns an error if a signing service is used, where keys cannot be created or deleted from here.
+// RequireKeyFiles returns an error if a signing service is used, where keys cannot be created or
+// deleted from here.
 func (s *Session) RequireKeyFiles() error {
 	if s.Streams.Env(signservice.EnvURL) == "" {
 		return nil

@@ -49,8 +49,8 @@ func (r *SigningRequest) showApprovals(w io.Writer) {
 	}
 }
 
-// showOrder prints every field of an order. TestEveryFieldOfAnOrderIsShown checks that. list has the current administrators: if the order has a new list,
-// the text shows the differences.
+// showOrder prints every field of an order. TestEveryFieldOfAnOrderIsShown checks that. list has
+// the current administrators: if the order has a new list, the text shows the differences.
 func showOrder(w io.Writer, o *order.Order, list *order.Administrators) {
 	current := "none"
 	if !o.CurrentPattern.IsZero() {
@@ -167,12 +167,14 @@ func showUnits(w io.Writer, units []order.UnitRef) {
 	}
 }
 
-// WarnAllMustSign prints the warning for a list of administrators for which AllMustSign returns true.
+// WarnAllMustSign prints the warning for a list of administrators for which AllMustSign returns
+// true.
 func WarnAllMustSign(w io.Writer) {
 	command.PrintWarning(w, "Every administrator must sign. If one signature key or its password is lost, nobody can change the master key, the administrators or the thresholds ever again.")
 }
 
-// AllMustSign reports whether every administrator must sign. Then one lost signature key locks the instance forever.
+// AllMustSign reports whether every administrator must sign. Then one lost signature key locks the
+// instance forever.
 func AllMustSign(administrators int, threshold uint32) bool {
 	return threshold > 0 && administrators == int(threshold)
 }
@@ -185,7 +187,8 @@ func ShowAdministrators(w io.Writer, list *order.Administrators) {
 	}
 }
 
-// ShowNewAdministrators prints a list that replaces another one. It marks administrators who are new, renamed or removed.
+// ShowNewAdministrators prints a list that replaces another one. It marks administrators who are
+// new, renamed or removed.
 func ShowNewAdministrators(w io.Writer, previous, next *order.Administrators) {
 	command.PrintFields(w, "New thresholds", fmt.Sprintf("signature %d, revocation %d", next.SignatureThreshold, next.RevocationThreshold))
 	command.PrintLine(w, "  New administrators:")
@@ -214,7 +217,8 @@ func findByKey(list *order.Administrators, a order.Administrator) (order.Adminis
 	return list.Find(ski)
 }
 
-// showAdministrator prints the name last. So a name in a script that is written from right to left cannot move other text.
+// showAdministrator prints the name last. So a name in a script that is written from right to left
+// cannot move other text.
 func showAdministrator(w io.Writer, mark string, a order.Administrator) {
 	ski, err := a.SKI()
 	if err != nil { // the list was checked when it was decoded

@@ -11,7 +11,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// TestEveryFieldOfAnOrderIsShown changes each field of an order, and checks that the printed text changes too.
+// TestEveryFieldOfAnOrderIsShown changes each field of an order, and checks that the printed text
+// changes too.
 func TestEveryFieldOfAnOrderIsShown(t *testing.T) {
 	list := order.Administrators{List: []order.Administrator{{Name: "Alice", Key: publicKey(t)}}, SignatureThreshold: 1, RevocationThreshold: 1}
 	encoded, err := list.Encode()

@@ -1,4 +1,5 @@
-// Package signrequest has the file that collects administrators' signatures on several workstations, and the text that shows what it says.
+// Package signrequest has the file that collects administrators' signatures on several
+// workstations, and the text that shows what it says.
 package signrequest
 
 import (
@@ -15,12 +16,13 @@ import (
 	"tumbler/durable"
 )
 
-// SigningRequest is an order, or approvals of one step, that administrators sign one after the other. Its file has what is signed, the signatures so far,
-// and the administrators. An order is stored as order.Evidence, and approvals as wireApprovals, both in DER.
+// SigningRequest is an order, or approvals of one step, that administrators sign one after the
+// other. Its file has what is signed, the signatures so far, and the administrators. An order is
+// stored as order.Evidence, and approvals as wireApprovals, both in DER.
 type SigningRequest struct {
 	Administrators *order.Administrators
-	// SignedOrder and Order are the same order, encoded and decoded: the order to sign, or the order in progress whose step is approved. They are nil if
-	// the approvals name crypto units.
+	// SignedOrder and Order are the same order, encoded and decoded: the order to sign, or the
+	// order in progress whose step is approved. They are nil if the approvals name crypto units.
 	SignedOrder *order.SignedOrder
 	Order       *order.Order
 	Instance    order.ID
@@ -82,7 +84,8 @@ func (r *SigningRequest) AddApproval(unit uint32, a order.Approval) error {
 // IsOrder reports whether the request is for an order. Otherwise it is for approvals.
 func (r *SigningRequest) IsOrder() bool { return len(r.Approvals) == 0 }
 
-// IsRestore reports whether the request is for a restore order, which is not submitted to a cluster.
+// IsRestore reports whether the request is for a restore order, which is not submitted to a
+// cluster.
 func (r *SigningRequest) IsRestore() bool { return r.IsOrder() && r.Order.Kind == order.Restore }
 
 // Step returns the step that the approvals approve.
@@ -170,7 +173,8 @@ func (r *SigningRequest) Encode() ([]byte, error) {
 	return asn1.Marshal(w)
 }
 
-// Read reads a file that a command with --order wrote. It returns an error unless Encode would write the same bytes.
+// Read reads a file that a command with --order wrote. It returns an error unless Encode would
+// write the same bytes.
 func Read(path string) (*SigningRequest, error) {
 	der, err := durable.ReadFile(path)
 	if err != nil {
@@ -276,7 +280,8 @@ func decodeApprovals(der []byte, w wireApprovals) (*SigningRequest, error) {
 	return r, nil
 }
 
-// checkApprovals returns an error unless the approvals are of one step, and name either the order that is shown, or different crypto units.
+// checkApprovals returns an error unless the approvals are of one step, and name either the order
+// that is shown, or different crypto units.
 func (r *SigningRequest) checkApprovals() error {
 	units := map[order.Identity]bool{}
 	for _, a := range r.Approvals {
@@ -322,8 +327,8 @@ func (r *SigningRequest) Incarnation() workstation.Incarnation {
 	return workstation.Incarnation{Instance: r.Instance, Number: r.Approvals[0].Approval.Incarnation}
 }
 
-// NamedUnits returns the identities of the crypto units that the request names, by number. For a restore order it returns none: its crypto units were part of
-// the lost cluster.
+// NamedUnits returns the identities of the crypto units that the request names, by number. For a
+// restore order it returns none: its crypto units were part of the lost cluster.
 func (r *SigningRequest) NamedUnits() map[uint32]order.Identity {
 	units := map[uint32]order.Identity{}
 	if r.Order != nil && !r.IsRestore() {
@@ -355,7 +360,8 @@ func (r *SigningRequest) CheckComplete(path string) error {
 	return nil
 }
 
-// ShowSaved prints what to do next with the file that has the request. missing is the number of missing signatures.
+// ShowSaved prints what to do next with the file that has the request. missing is the number of
+// missing signatures.
 func (r *SigningRequest) ShowSaved(w io.Writer, path string, missing int) {
 	noun, signature := "order", "signature"
 	if !r.IsOrder() {

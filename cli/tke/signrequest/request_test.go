@@ -14,7 +14,8 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-// FuzzSigningRequest checks that a file that is accepted is encoded to the same bytes, and can be printed.
+// FuzzSigningRequest checks that a file that is accepted is encoded to the same bytes, and can be
+// printed.
 func FuzzSigningRequest(f *testing.F) {
 	key, err := ecdsa.GenerateKey(elliptic.P521(), rand.Reader)
 	if err != nil {

@@ -1,4 +1,5 @@
-// Package units has the commands about crypto units: list, select and compare them, add them to the instance and remove them, and zeroize them.
+// Package units has the commands about crypto units: list, select and compare them, add them to the
+// instance and remove them, and zeroize them.
 package units
 
 import (
@@ -151,8 +152,8 @@ type comparison struct {
 	Unverified []uint32     `json:"unverified"` // crypto units whose reports could not be checked
 }
 
-// unitReport is what a crypto unit signed about itself. If the report could not be checked, Problem says why, and the other fields are what the node says
-// without a signature.
+// unitReport is what a crypto unit signed about itself. If the report could not be checked, Problem
+// says why, and the other fields are what the node says without a signature.
 type unitReport struct {
 	Number         uint32                `json:"number"`
 	Type           string                `json:"type"`

@@ -83,8 +83,8 @@ func enroll(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.FinishEnroll(ctx, digest, added)
 }
 
-// chooseUnits returns the chosen crypto units, or all that have joined the cluster if none are chosen. added are those that are not part of the instance
-// yet, and enrolled those that are.
+// chooseUnits returns the chosen crypto units, or all that have joined the cluster if none are
+// chosen. added are those that are not part of the instance yet, and enrolled those that are.
 func chooseUnits(c *ceremony.Ceremony, chosen []uint32) (added, enrolled []order.UnitRef, err error) {
 	all, err := ceremony.UnitRefs(c.Cluster.Units)
 	if err != nil {
@@ -108,7 +108,8 @@ func chooseUnits(c *ceremony.Ceremony, chosen []uint32) (added, enrolled []order
 	return added, enrolled, nil
 }
 
-// checkNew returns an error if a crypto unit cannot be added to the instance: it does not respond, or belongs to another instance.
+// checkNew returns an error if a crypto unit cannot be added to the instance: it does not respond,
+// or belongs to another instance.
 func checkNew(u ceremony.Unit, administrators []byte, o order.Order) error {
 	if err := u.CheckRole(); err != nil {
 		return err
@@ -136,7 +137,8 @@ func UnenrollCommand(s command.Streams) *urfave.Command {
 	}
 }
 
-// removesLastRecoveryUnit reports whether the instance has recovery units, and all of them are among those with these numbers.
+// removesLastRecoveryUnit reports whether the instance has recovery units, and all of them are
+// among those with these numbers.
 func removesLastRecoveryUnit(units []client.OrderUnit, numbers []uint32) bool {
 	recovery := slices.DeleteFunc(slices.Clone(units), func(u client.OrderUnit) bool { return !u.Enrolled || u.Role != order.Recovery.String() })
 	return len(recovery) > 0 && !slices.ContainsFunc(recovery, func(u client.OrderUnit) bool { return !slices.Contains(numbers, u.Number) })
@@ -184,8 +186,8 @@ func unenroll(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.FinishUnenroll(ctx, digest, chosen)
 }
 
-// checkUnitsExisted returns an error if one of the chosen crypto units never existed. If an earlier run of the command removed a crypto unit, the cluster
-// still lists its node as a removed member.
+// checkUnitsExisted returns an error if one of the chosen crypto units never existed. If an earlier
+// run of the command removed a crypto unit, the cluster still lists its node as a removed member.
 func checkUnitsExisted(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) error {
 	members, err := c.Admin.Members(ctx)
 	if err != nil {
@@ -204,8 +206,8 @@ func noUnitError(number uint32) error {
 	return fmt.Errorf("there is no crypto unit %d: `tumbler tke cryptounits` lists them", number)
 }
 
-// unitsToRemove returns the chosen crypto units that are part of the instance. It returns an error if a chosen crypto unit has joined the cluster, but is
-// not part of the instance.
+// unitsToRemove returns the chosen crypto units that are part of the instance. It returns an error
+// if a chosen crypto unit has joined the cluster, but is not part of the instance.
 func unitsToRemove(c *ceremony.Ceremony, chosen []uint32) ([]order.UnitRef, error) {
 	units, err := ceremony.InstanceUnits(c.Cluster)
 	if err != nil {

@@ -39,7 +39,8 @@ func ZeroizeCommand(s command.Streams) *urfave.Command {
 	}
 }
 
-// DestroyMasterKeyFlag returns --destroy-master-key. With it administrators agree to lose the master key, if no other crypto unit has it.
+// DestroyMasterKeyFlag returns --destroy-master-key. With it administrators agree to lose the
+// master key, if no other crypto unit has it.
 func DestroyMasterKeyFlag() urfave.Flag {
 	return command.StringFlag(flagDestroyMasterKey, "verification `PATTERN` of the current master key, or its first 16 digits: destroy it, and all keys under it, if no other crypto unit has it")
 }
@@ -82,7 +83,8 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 	if c.Has(ceremony.FlagOrder) {
 		return writeZeroizeRequest(c, units)
 	}
-	// All approvals are signed before the first crypto unit is zeroized: a wrong password must not leave the work half done.
+	// All approvals are signed before the first crypto unit is zeroized: a wrong password must not
+	// leave the work half done.
 	requests := make([]client.ZeroizeRequest, len(units))
 	keys := map[string][]signing.SignatureKey{} // by list of administrators, so that each key is opened once
 	for n, u := range units {
@@ -111,7 +113,8 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.PrintZeroized(done)
 }
 
-// writeZeroizeRequest writes approvals to the file of --order, for crypto units that have the same administrators.
+// writeZeroizeRequest writes approvals to the file of --order, for crypto units that have the same
+// administrators.
 func writeZeroizeRequest(c *ceremony.Ceremony, units ceremony.Units) error {
 	r := &signrequest.SigningRequest{Administrators: units[0].Administrators}
 	var err error
@@ -134,7 +137,8 @@ func writeZeroizeRequest(c *ceremony.Ceremony, units ceremony.Units) error {
 	return err
 }
 
-// unitsToZeroize reads the chosen crypto units. done has the crypto units that were zeroized before, and units the others.
+// unitsToZeroize reads the chosen crypto units. done has the crypto units that were zeroized
+// before, and units the others.
 func unitsToZeroize(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) (units ceremony.Units, done []ceremony.ZeroizedUnit, err error) {
 	refs, err := ceremony.UnitRefs(c.Cluster.Units)
 	if err != nil {

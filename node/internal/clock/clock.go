@@ -1,6 +1,6 @@
-// Package clock keeps the cluster's time: the time that the clocks of most members show. One machine
-// with a wrong clock cannot change it. The package makes no calls: the node collects the reports of
-// the members, and passes them to Clock.Adjust.
+// Package clock keeps the cluster's time: the time that the clocks of most members show. One
+// machine with a wrong clock cannot change it. The package makes no calls: the node collects the
+// reports of the members, and passes them to Clock.Adjust.
 package clock
 
 import (
@@ -15,19 +15,22 @@ import (
 )
 
 const (
-	// Tolerance is how far a clock may be from the cluster's time. If it is further away, the clock is wrong.
+	// Tolerance is how far a clock may be from the cluster's time. If it is further away, the clock
+	// is wrong.
 	Tolerance = 5 * time.Second
 	// saveInterval is how often a node saves the cluster's time.
 	saveInterval = time.Minute
-	// fileName is the file in data_dir whose modification time is the cluster's time when this node last saved it.
+	// fileName is the file in data_dir whose modification time is the cluster's time when this node
+	// last saved it.
 	fileName = "clock"
 )
 
-// Clock has the cluster's time. The node uses it for all decisions and records, because the clock of one machine may be wrong. With a wrong clock, a
-// deleted key could be purged too early.
+// Clock has the cluster's time. The node uses it for all decisions and records, because the clock
+// of one machine may be wrong. With a wrong clock, a deleted key could be purged too early.
 //
-// The cluster's time is the time on which the clocks of more than half of the members with a vote agree. Until the next reports arrive, and while no such
-// majority agrees, the cluster's time goes on with the monotonic clock of this process.
+// The cluster's time is the time on which the clocks of more than half of the members with a vote
+// agree. Until the next reports arrive, and while no such majority agrees, the cluster's time goes
+// on with the monotonic clock of this process.
 //
 // Only one goroutine at a time may call Adjust. All other methods are safe for concurrent use.
 type Clock struct {
@@ -78,8 +81,9 @@ func (c *Clock) Now() time.Time {
 	return time.Time{}
 }
 
-// ReliableNow returns the cluster's time, or the zero time if this node does not know it. If the machine's clock has jumped since the last reports, the node
-// does not know it either: the machine may have been suspended, and the monotonic clock does not run then.
+// ReliableNow returns the cluster's time, or the zero time if this node does not know it. If the
+// machine's clock has jumped since the last reports, the node does not know it either: the machine
+// may have been suspended, and the monotonic clock does not run then.
 func (c *Clock) ReliableNow() time.Time {
 	r := c.reading.Load()
 	if r == nil || (c.machine().Sub(time.Unix(0, c.machineTime.Load()))-time.Since(r.at)).Abs() >= Tolerance {
@@ -88,8 +92,8 @@ func (c *Clock) ReliableNow() time.Time {
 	return r.now()
 }
 
-// NowOrMachineTime returns the cluster's time, or this machine's time if the node does not know it. A node that belongs to no cluster yet needs that to check
-// certificates.
+// NowOrMachineTime returns the cluster's time, or this machine's time if the node does not know it.
+// A node that belongs to no cluster yet needs that to check certificates.
 func (c *Clock) NowOrMachineTime() time.Time {
 	if now := c.Now(); !now.IsZero() {
 		return now
@@ -97,7 +101,8 @@ func (c *Clock) NowOrMachineTime() time.Time {
 	return c.machine()
 }
 
-// Adjust sets the cluster's time from the reports of members with a vote. members is the number of all members with a vote.
+// Adjust sets the cluster's time from the reports of members with a vote. members is the number of
+// all members with a vote.
 func (c *Clock) Adjust(reports []Report, members int) {
 	var clocks, kept []time.Time
 	for _, r := range reports {
@@ -126,7 +131,8 @@ func (c *Clock) Adjust(reports []Report, members int) {
 	c.save(next)
 }
 
-// majorityTime returns the time that more than half of all members' clocks show, and false if there is none.
+// majorityTime returns the time that more than half of all members' clocks show, and false if there
+// is none.
 func majorityTime(clocks []time.Time, members int) (time.Time, bool) {
 	if len(clocks) == 0 {
 		return time.Time{}, false
@@ -140,9 +146,11 @@ func majorityTime(clocks []time.Time, members int) (time.Time, bool) {
 	return middle, near > members/2
 }
 
-// initialTime returns the cluster's time if this node does not know it, and no majority of the clocks agrees. kept has the cluster's time as other members know
-// it. If no member knows it, because all nodes have just started, initialTime returns the median of the clocks. Then more than half of the members must have
-// answered, and a clock that is behind last, the last saved time, does not count. initialTime returns the zero time if the cluster's time cannot be known yet.
+// initialTime returns the cluster's time if this node does not know it, and no majority of the
+// clocks agrees. kept has the cluster's time as other members know it. If no member knows it,
+// because all nodes have just started, initialTime returns the median of the clocks. Then more than
+// half of the members must have answered, and a clock that is behind last, the last saved time,
+// does not count. initialTime returns the zero time if the cluster's time cannot be known yet.
 func initialTime(clocks, kept []time.Time, members int, last time.Time) time.Time {
 	switch {
 	case len(kept) > 0:
@@ -156,7 +164,8 @@ func initialTime(clocks, kept []time.Time, members int, last time.Time) time.Tim
 	return median(clocks)
 }
 
-// median returns the time in the middle. If there are two, it returns the earlier one: it is better to purge a deleted key too late than too early.
+// median returns the time in the middle. If there are two, it returns the earlier one: it is better
+// to purge a deleted key too late than too early.
 func median(times []time.Time) time.Time {
 	sorted := slices.SortedFunc(slices.Values(times), time.Time.Compare)
 	return sorted[(len(sorted)-1)/2]

@@ -11,7 +11,8 @@ import (
 
 func wallClock() time.Time { return time.Now().Round(0) }
 
-// TestTheClusterTimeIsWhatMostClocksShow: all numbers in the table are differences to the right time, in seconds.
+// TestTheClusterTimeIsWhatMostClocksShow: all numbers in the table are differences to the right
+// time, in seconds.
 func TestTheClusterTimeIsWhatMostClocksShow(t *testing.T) {
 	const hours, days, unknown = 3600, 86400, 1 << 40
 	right := time.Date(2026, 11, 25, 12, 0, 0, 0, time.UTC)

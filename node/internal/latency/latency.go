@@ -12,11 +12,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// window is how long Meter remembers the latency of a call at least. It remembers it for up to twice that time.
+// window is how long Meter remembers the latency of a call at least. It remembers it for up to
+// twice that time.
 const window = 250 * time.Millisecond
 
-// Meter measures how long this node's clients wait: until the node turns to their request, until a read is linearizable, or until a change is committed.
-// If that is too long, all nodes rewrap more slowly (rewrap.Backpressure). The methods are safe for concurrent use.
+// Meter measures how long this node's clients wait: until the node turns to their request, until a
+// read is linearizable, or until a change is committed. If that is too long, all nodes rewrap more
+// slowly (rewrap.Backpressure). The methods are safe for concurrent use.
 type Meter struct {
 	Now func() time.Time // the clock. Do not change it while calls are measured
 
@@ -48,9 +50,10 @@ const (
 	probeWeight   = 3                    // multiplies its results: rewrap.max_client_latency is chosen for changes, which take much longer than wraps
 )
 
-// ProbeProcessors measures how long a request waits for a processor, while clients call and isRotating reports true. A call cannot measure that itself: its
-// time begins when it has one. So a timer of the kernel stands in for a request. Go's runtime notices it in the same way as data on a connection, which is later
-// than its own timers.
+// ProbeProcessors measures how long a request waits for a processor, while clients call and
+// isRotating reports true. A call cannot measure that itself: its time begins when it has one. So a
+// timer of the kernel stands in for a request. Go's runtime notices it in the same way as data on a
+// connection, which is later than its own timers.
 func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) error {
 	fd, err := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK|unix.TFD_CLOEXEC)
 	if err != nil {

@@ -34,7 +34,8 @@ func (q *Log) CaptureLibraryLogs() {
 	log.SetOutput(q.Named("library").StandardWriter(&hclog.StandardLoggerOptions{ForceLevel: hclog.Info}))
 }
 
-// newLogger returns a logger that writes to w in the configured level and format, with the unit's number in every line.
+// newLogger returns a logger that writes to w in the configured level and format, with the unit's
+// number in every line.
 func newLogger(c Config, w io.Writer) hclog.Logger {
 	return hclog.New(&hclog.LoggerOptions{
 		Name:       "tumbler",
@@ -44,8 +45,9 @@ func newLogger(c Config, w io.Writer) hclog.Logger {
 	}).With("unit", c.Unit)
 }
 
-// Log is a logger that never waits for whoever reads the log. A goroutine writes the lines. If its queue is full, lines are dropped until the queue is
-// empty again. Then one line says how many were dropped.
+// Log is a logger that never waits for whoever reads the log. A goroutine writes the lines. If its
+// queue is full, lines are dropped until the queue is empty again. Then one line says how many were
+// dropped.
 type Log struct {
 	hclog.Logger
 	to      io.Writer
@@ -112,7 +114,8 @@ func (q *Log) Close() {
 	}
 }
 
-// run writes the queued lines. It returns when the log is closed and the queue is empty, or when a write fails after that.
+// run writes the queued lines. It returns when the log is closed and the queue is empty, or when a
+// write fails after that.
 func (q *Log) run() {
 	defer close(q.done)
 	for {
@@ -139,8 +142,8 @@ func (q *Log) run() {
 	}
 }
 
-// next waits for lines. If none are queued but some were dropped, it returns the line that reports them, and their number. It returns false when the log is
-// closed.
+// next waits for lines. If none are queued but some were dropped, it returns the line that reports
+// them, and their number. It returns false when the log is closed.
 func (q *Log) next() (lines []byte, reported int, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -158,8 +161,8 @@ func (q *Log) next() (lines []byte, reported int, ok bool) {
 	return lines, 0, true
 }
 
-// writeLines writes one line at a time, so that processes that share a pipe do not mix their lines. It returns how many lines were not written because of an
-// error.
+// writeLines writes one line at a time, so that processes that share a pipe do not mix their lines.
+// It returns how many lines were not written because of an error.
 func (q *Log) writeLines(lines []byte) (lost int) {
 	if q.torn {
 		if _, err := q.to.Write([]byte("\n")); err != nil {

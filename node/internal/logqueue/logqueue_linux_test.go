@@ -14,8 +14,8 @@ import (
 	"tumbler/label"
 )
 
-// TestALogGoesOnAfterAnError: after an error only half of a line is written. When the log can be written again, it says how many lines were dropped, and
-// continues.
+// TestALogGoesOnAfterAnError: after an error only half of a line is written. When the log can be
+// written again, it says how many lines were dropped, and continues.
 func TestALogGoesOnAfterAnError(t *testing.T) {
 	reader, writer, err := os.Pipe()
 	if err != nil {
@@ -72,7 +72,8 @@ func TestALogGoesOnAfterAnError(t *testing.T) {
 	}
 }
 
-// TestLogLinesEscapeControlCharacters: a line may have text from clients, and operators read it in a terminal.
+// TestLogLinesEscapeControlCharacters: a line may have text from clients, and operators read it in
+// a terminal.
 func TestLogLinesEscapeControlCharacters(t *testing.T) {
 	for _, format := range []string{"text", "json"} {
 		var out bytes.Buffer

@@ -17,11 +17,14 @@ import (
 	"tumbler/durable"
 )
 
-// Sealer implements cryptounit.Sealer. A crypto unit encrypts its file unit.sealed with a random key, the file key. Sealer encrypts the file key with a sealing
-// key. An encrypted file key consists of a header, a nonce, and the file key encrypted with AES-256-GCM, which also authenticates the header.
+// Sealer implements cryptounit.Sealer. A crypto unit encrypts its file unit.sealed with a random
+// key, the file key. Sealer encrypts the file key with a sealing key. An encrypted file key
+// consists of a header, a nonce, and the file key encrypted with AES-256-GCM, which also
+// authenticates the header.
 //
-// The sealing key is in the file sealing.key_file, or a transit engine has encrypted it. In the second case each start of the node makes a new one, and keeps it
-// in memory. So the node needs the transit engine only to start, and for checks.
+// The sealing key is in the file sealing.key_file, or a transit engine has encrypted it. In the
+// second case each start of the node makes a new one, and keeps it in memory. So the node needs the
+// transit engine only to start, and for checks.
 type Sealer struct {
 	mu               sync.Mutex
 	keys             []cipher.AEAD // of sealing.key_file: the first one encrypts; all of them decrypt
@@ -54,7 +57,8 @@ func NewKeyFile() string {
 	return base64.StdEncoding.EncodeToString(key) + "\n"
 }
 
-// FromKeyFile returns a Sealer with the keys in the file at path, which has the form of sealing.key_file.
+// FromKeyFile returns a Sealer with the keys in the file at path, which has the form of
+// sealing.key_file.
 func FromKeyFile(path string) (*Sealer, error) {
 	keys, err := ReadKeys(path)
 	if err != nil {
@@ -79,8 +83,8 @@ func newCipher(key []byte) (cipher.AEAD, error) {
 	return cipher.NewGCMWithRandomNonce(block)
 }
 
-// NewOpener returns a Sealer that decrypts with the keys in keyFile and with transit. keyFile may be
-// "", and transit nil. Seal needs a key file, or a call of SealWithTransit.
+// NewOpener returns a Sealer that decrypts with the keys in keyFile and with transit. keyFile may
+// be "", and transit nil. Seal needs a key file, or a call of SealWithTransit.
 func NewOpener(keyFile string, transit *Transit) (s *Sealer, err error) {
 	if s = new(Sealer); keyFile != "" {
 		if s, err = FromKeyFile(keyFile); err != nil {
@@ -187,21 +191,24 @@ func (s *Sealer) ReplaceKeys(other *Sealer) (undo func()) {
 	}
 }
 
-// NeedsReseal reports whether the last call of Open needed another key than Seal uses. Then the unit's file should be encrypted again.
+// NeedsReseal reports whether the last call of Open needed another key than Seal uses. Then the
+// unit's file should be encrypted again.
 func (s *Sealer) NeedsReseal() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.openedWithOldKey
 }
 
-// StaysWithTransit reports whether the last call of Open needed the transit key, and Seal uses it too.
+// StaysWithTransit reports whether the last call of Open needed the transit key, and Seal uses it
+// too.
 func (s *Sealer) StaysWithTransit() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.openedWithTransit && s.transitHeader != ""
 }
 
-// ReadKeys reads a file with sealing keys. Each line is the base64 of 32 bytes. Empty lines and lines that begin with # are ignored.
+// ReadKeys reads a file with sealing keys. Each line is the base64 of 32 bytes. Empty lines and
+// lines that begin with # are ignored.
 func ReadKeys(path string) ([][]byte, error) {
 	data, err := durable.ReadFile(path)
 	if err != nil {

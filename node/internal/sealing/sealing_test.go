@@ -67,7 +67,8 @@ func FuzzSealedKey(f *testing.F) {
 	})
 }
 
-// FuzzTransitAnswer: only an answer with the status 200 is accepted, and its ciphertext fits into the unit's file. An error has no control characters.
+// FuzzTransitAnswer: only an answer with the status 200 is accepted, and its ciphertext fits into
+// the unit's file. An error has no control characters.
 func FuzzTransitAnswer(f *testing.F) {
 	f.Add(200, []byte(`{"data":{"ciphertext":"vault:v1:AAAA","plaintext":"AAAA"}}`))
 	f.Add(200, []byte(`{"data":{"ciphertext":"a\u0000b"}}`))

@@ -34,15 +34,16 @@ type Transit struct {
 	// Credentials returns the token, and the CAs of the servers. A nil pool stands for the CAs of
 	// the system.
 	Credentials func() (token []byte, authorities *x509.CertPool, err error)
-	// IsOwnInstance reports whether the headers of an answer show that it comes from the instance of
-	// this node.
+	// IsOwnInstance reports whether the headers of an answer show that it comes from the instance
+	// of this node.
 	IsOwnInstance func(http.Header) bool
-	// Wait is called if no server can serve now. If it returns nil, they are asked again. Without it,
-	// the call fails.
+	// Wait is called if no server can serve now. If it returns nil, they are asked again. Without
+	// it, the call fails.
 	Wait func(problem error) error
 }
 
-// newSealingKey returns a random sealing key, and its ciphertext. It checks that the token can also decrypt that, or the node could not start again.
+// newSealingKey returns a random sealing key, and its ciphertext. It checks that the token can also
+// decrypt that, or the node could not start again.
 func (t *Transit) newSealingKey() (key cipher.AEAD, ciphertext string, err error) {
 	value := make([]byte, KeySize)
 	rand.Read(value)
@@ -93,7 +94,8 @@ type transitData struct {
 // transitPost calls one server.
 type transitPost func(action string, in transitData) (transitData, error)
 
-// transitRejection is the answer of a transit engine that will be the same next time. All other failures of a server may end by themselves.
+// transitRejection is the answer of a transit engine that will be the same next time. All other
+// failures of a server may end by themselves.
 type transitRejection struct{ error }
 
 var (
@@ -102,7 +104,8 @@ var (
 	ErrTransitKeyExpired = errors.New("the key has expired, and only decrypts")
 )
 
-// call runs attempt with one server after the other, until it succeeds. action names it in an error.
+// call runs attempt with one server after the other, until it succeeds. action names it in an
+// error.
 func (t *Transit) call(action string, attempt func(transitPost) error) error {
 	for {
 		isTemporary, err := t.askEach(action, attempt)
@@ -115,7 +118,8 @@ func (t *Transit) call(action string, attempt func(transitPost) error) error {
 	}
 }
 
-// askEach asks each server once. It reads the token and the CA each time, since they may be renewed.
+// askEach asks each server once. It reads the token and the CA each time, since they may be
+// renewed.
 func (t *Transit) askEach(action string, attempt func(transitPost) error) (isTemporary bool, _ error) {
 	token, authorities, err := t.Credentials()
 	if err != nil {

@@ -24,7 +24,8 @@ import (
 	"tumbler/label"
 )
 
-// A notification is sent as a CloudEvent 1.0 in JSON, signed as Standard Webhooks 1.0 specifies. docs/operate/notifications.md has an example.
+// A notification is sent as a CloudEvent 1.0 in JSON, signed as Standard Webhooks 1.0 specifies.
+// docs/operate/notifications.md has an example.
 
 // Limits of one request to a receiver.
 const (
@@ -72,7 +73,8 @@ func (e *rejection) Error() string {
 	return text
 }
 
-// post sends an event. It returns nil if the receiver accepts it. The files of the configuration are read each time, so that they can be replaced.
+// post sends an event. It returns nil if the receiver accepts it. The files of the configuration
+// are read each time, so that they can be replaced.
 func (s *Sender) post(ctx context.Context, w *webhook, event cloudEvent) error {
 	now := s.config.Now()
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -130,7 +132,8 @@ func (s *Sender) httpClient(w *webhook) (*http.Client, error) {
 	}, nil
 }
 
-// sign returns the header webhook-signature of Standard Webhooks 1.0, with a signature for each secret.
+// sign returns the header webhook-signature of Standard Webhooks 1.0, with a signature for each
+// secret.
 func sign(secrets [][]byte, id, timestamp string, body []byte) string {
 	var signatures []string
 	for _, secret := range secrets {
@@ -157,7 +160,8 @@ func explainError(err error) error {
 	return err
 }
 
-// parseRetryAfter returns how long a receiver asks to wait. The header has a number of seconds or a date. It returns 0 for anything else.
+// parseRetryAfter returns how long a receiver asks to wait. The header has a number of seconds or a
+// date. It returns 0 for anything else.
 func parseRetryAfter(text string, now time.Time) time.Duration {
 	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {
 		return time.Duration(seconds) * time.Second
@@ -176,8 +180,9 @@ const maxSecrets = 4 // in a file
 // SecretHint is the command that makes a file with a secret.
 const SecretHint = "`(umask 077; echo whsec_$(openssl rand -base64 32) > FILE)`"
 
-// ReadSecrets reads a file with the secrets of a webhook. Each line is whsec_ and the base64 of 24 to 64 random bytes, as Standard Webhooks specifies.
-// Empty lines and lines that begin with # are ignored.
+// ReadSecrets reads a file with the secrets of a webhook. Each line is whsec_ and the base64 of 24
+// to 64 random bytes, as Standard Webhooks specifies. Empty lines and lines that begin with # are
+// ignored.
 func ReadSecrets(path string) ([][]byte, error) {
 	data, err := durable.ReadFile(path)
 	if err != nil {

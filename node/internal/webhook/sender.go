@@ -46,9 +46,10 @@ type Config struct {
 	Logger    hclog.Logger
 }
 
-// Sender posts all notifications to the webhooks in the configuration, while this node is the Raft leader. A webhook gets the notifications in their
-// order, each until the receiver accepts it. Then the replicated state has the number, and the next leader continues after it. If the leader changes in between,
-// the receiver gets a notification twice, with the same id.
+// Sender posts all notifications to the webhooks in the configuration, while this node is the Raft
+// leader. A webhook gets the notifications in their order, each until the receiver accepts it. Then
+// the replicated state has the number, and the next leader continues after it. If the leader
+// changes in between, the receiver gets a notification twice, with the same id.
 //
 // request.go makes and sends the requests.
 type Sender struct {
@@ -66,7 +67,8 @@ type webhook struct {
 	failing failure
 }
 
-// failure says why the receiver of a webhook does not get the next notification. The zero value means that the webhook works.
+// failure says why the receiver of a webhook does not get the next notification. The zero value
+// means that the webhook works.
 type failure struct {
 	attempts int // failed ones, for the same notification
 	since    time.Time
@@ -94,7 +96,8 @@ func newWebhook(w Receiver) *webhook {
 	return &webhook{Receiver: w, id: fsm.ID(sum[:16])}
 }
 
-// Run sends notifications whenever this node is the leader, until ctx ends. leading is the result of cluster.Cluster.LeaderCh.
+// Run sends notifications whenever this node is the leader, until ctx ends. leading is the result
+// of cluster.Cluster.LeaderCh.
 func (s *Sender) Run(ctx context.Context, leading <-chan bool) {
 	stop := func() {}
 	defer func() { stop() }()
@@ -114,7 +117,8 @@ func (s *Sender) Run(ctx context.Context, leading <-chan bool) {
 	}
 }
 
-// start starts to send notifications. The returned function stops that, and waits until it has stopped.
+// start starts to send notifications. The returned function stops that, and waits until it has
+// stopped.
 func (s *Sender) start(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
@@ -151,7 +155,8 @@ func (s *Sender) serve(ctx context.Context, w *webhook) {
 	}
 }
 
-// sendNext sends the notifications that the receiver has not accepted yet. It returns the first error.
+// sendNext sends the notifications that the receiver has not accepted yet. It returns the first
+// error.
 func (s *Sender) sendNext(ctx context.Context, w *webhook, read func(context.Context) (*fsm.View, error)) error {
 	view, err := read(ctx)
 	if err != nil {

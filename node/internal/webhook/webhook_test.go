@@ -29,7 +29,8 @@ import (
 	"tumbler/tests/testcluster"
 )
 
-// receiver is an HTTPS server that gets notifications. It checks every request as the specifications of Standard Webhooks and CloudEvents say.
+// receiver is an HTTPS server that gets notifications. It checks every request as the
+// specifications of Standard Webhooks and CloudEvents say.
 type receiver struct {
 	*httptest.Server
 	t      *testing.T
@@ -185,8 +186,9 @@ func (w webhookTest) waitTaken(s *Sender, taken uint64) client.Webhook {
 	}
 }
 
-// TestWebhookGetsNotificationsInOrder: a receiver that fails gets the same notification again, and then the others in their order. Another one that hangs does
-// not delay it. When the leader changes, the next leader continues.
+// TestWebhookGetsNotificationsInOrder: a receiver that fails gets the same notification again, and
+// then the others in their order. Another one that hangs does not delay it. When the leader
+// changes, the next leader continues.
 func TestWebhookGetsNotificationsInOrder(t *testing.T) {
 	w, r, arrived, abandoned := newWebhookTest(t), newReceiver(t), make(chan struct{}, 10), make(chan struct{}, 10)
 	hangs := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, request *http.Request) {
@@ -321,7 +323,8 @@ func TestWebhookPauses(t *testing.T) {
 	}
 }
 
-// FuzzReadSecrets: each secret has only one encoding, so an accepted line is the encoding of its secret.
+// FuzzReadSecrets: each secret has only one encoding, so an accepted line is the encoding of its
+// secret.
 func FuzzReadSecrets(f *testing.F) {
 	secret := secretPrefix + base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{7}, 24))
 	f.Add([]byte(secret))

@@ -1,9 +1,11 @@
-// Command kubernetes does with a KMS plugin what kube-apiserver does from its start to its first Secret, with the API server's own packages.
+// Command kubernetes does with a KMS plugin what kube-apiserver does from its start to its first
+// Secret, with the API server's own packages.
 //
 //	kubernetes CONFIGURATION write <secret >stored
 //	kubernetes CONFIGURATION read <stored >secret
 //
-// CONFIGURATION is a file with an EncryptionConfiguration. `read` prints "stale " first if the API server would encrypt the Secret again.
+// CONFIGURATION is a file with an EncryptionConfiguration. `read` prints "stale " first if the API
+// server would encrypt the Secret again.
 package main
 
 import (

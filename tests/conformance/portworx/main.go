@@ -1,4 +1,5 @@
-// Command portworx stores and reads secrets with the library that Portworx uses. The library takes its settings from the environment.
+// Command portworx stores and reads secrets with the library that Portworx uses. The library takes
+// its settings from the environment.
 package main
 
 import (

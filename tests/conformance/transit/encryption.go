@@ -86,7 +86,8 @@ type wrapper[Option, Config, Blob any] interface {
 	KeyId(context.Context) (string, error)
 }
 
-// unseal lets one wrapper encrypt, rotates the key, and lets another wrapper decrypt, as a server does after a restart. args are the settings: name=value.
+// unseal lets one wrapper encrypt, rotates the key, and lets another wrapper decrypt, as a server
+// does after a restart. args are the settings: name=value.
 func unseal[O, C, B any](args []string, first, second wrapper[O, C, B], withSettings func(map[string]string) O, withLogger func(hclog.Logger) O) {
 	ctx, settings := context.Background(), map[string]string{}
 	for _, arg := range args {
@@ -120,7 +121,8 @@ func unsealVault(args []string) {
 	unseal(args, vaulttransit.NewWrapper(), vaulttransit.NewWrapper(), vaultwrapping.WithConfigMap, vaulttransit.WithLogger)
 }
 
-// appRole takes a key, and the name and the secret of an API key. Vault's client encrypts with its token, and OpenBao's client decrypts with its own.
+// appRole takes a key, and the name and the secret of an API key. Vault's client encrypts with its
+// token, and OpenBao's client decrypts with its own.
 func appRole(args []string) {
 	const login, plaintext = "auth/approle/login", "c2VjcmV0"
 	key, credentials := args[0], map[string]any{"role_id": args[1], "secret_id": args[2]}

@@ -1,5 +1,6 @@
-// Command transit calls a cluster through the packages of programs that were written for Vault. Its first argument names the program. The packages take their
-// settings from the environment. It prints "ok", or panics.
+// Command transit calls a cluster through the packages of programs that were written for Vault. Its
+// first argument names the program. The packages take their settings from the environment. It
+// prints "ok", or panics.
 package main
 
 import (

@@ -14,7 +14,8 @@ import (
 
 const message = "release 1.0"
 
-// cosign takes the URI of a key that does not exist. It creates a key with a similar name for each algorithm of the provider.
+// cosign takes the URI of a key that does not exist. It creates a key with a similar name for each
+// algorithm of the provider.
 func cosign(args []string) {
 	for _, algorithm := range new(hashivault.SignerVerifier).SupportedAlgorithms() {
 		uri, hashes := args[0]+"."+algorithm, []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512}
@@ -44,7 +45,8 @@ func create(uri, algorithm string, hash crypto.Hash) *hashivault.SignerVerifier 
 	return key
 }
 
-// signAndVerify returns a signature that the cluster accepts, and that the public key verifies without the cluster.
+// signAndVerify returns a signature that the cluster accepts, and that the public key verifies
+// without the cluster.
 func signAndVerify(uri string, hash crypto.Hash) []byte {
 	key := load(uri, hash)
 	signed, public := must(key.SignMessage(strings.NewReader(message))), must(key.PublicKey())

@@ -1,5 +1,7 @@
-// Command cardreader reads key parts from smart cards and prints them in hex, so that tests/leak can search for them. A card gives a key part only in encrypted
-// form, so the command gives the card an importer key, like a crypto unit. Its arguments are the URIs of the key parts. The PIN is in TUMBLER_CARD_PIN.
+// Command cardreader reads key parts from smart cards and prints them in hex, so that tests/leak
+// can search for them. A card gives a key part only in encrypted form, so the command gives the
+// card an importer key, like a crypto unit. Its arguments are the URIs of the key parts. The PIN is
+// in TUMBLER_CARD_PIN.
 package main
 
 import (

@@ -17,7 +17,8 @@ const (
 	registrationBody   = `{"metadata":{"collectionType":"` + registrationInputMediaType + `"},"resources":[{"description":"d","preventKeyDeletion":true}]}`
 )
 
-// FuzzBodies checks that an accepted body has only known fields, and encodes to a body with the same content.
+// FuzzBodies checks that an accepted body has only known fields, and encodes to a body with the
+// same content.
 func FuzzBodies(f *testing.F) {
 	for _, body := range []string{
 		`{"metadata":{"collectionType":"application/vnd.ibm.kms.key+json","collectionTotal":1},"resources":[{"type":"t","name":"orders","payload":"AAAA","tags":["a"],"extractable":true,"rotation":{"interval_month":1}}]}`,

@@ -28,7 +28,8 @@ func newCollection[T any](mediaType string, resources ...T) collection[T] {
 	return collection[T]{responseMetadata{CollectionType: mediaType, CollectionTotal: len(resources)}, resources}
 }
 
-// withTotal returns the collection with the number of resources on all pages, if the caller has asked for it.
+// withTotal returns the collection with the number of resources on all pages, if the caller has
+// asked for it.
 func (c collection[T]) withTotal(isWanted bool, total int) collection[T] {
 	if isWanted {
 		c.Metadata.TotalCount = &total
@@ -36,7 +37,8 @@ func (c collection[T]) withTotal(isWanted bool, total int) collection[T] {
 	return c
 }
 
-// collectionRequest is the form of most bodies of requests. Its metadata says of which type the resources are, and may say how many there are.
+// collectionRequest is the form of most bodies of requests. Its metadata says of which type the
+// resources are, and may say how many there are.
 type collectionRequest[T any] struct {
 	Metadata struct {
 		CollectionType  string `json:"collectionType"`
@@ -64,7 +66,8 @@ func (c collectionRequest[T]) one(mediaType string) (none T, err error) {
 	return c.Resources[0], c.check(mediaType)
 }
 
-// pageChunkSize is the size of the parts in which keyPage.Send sends a page, in bytes. A part may be larger by one key.
+// pageChunkSize is the size of the parts in which keyPage.Send sends a page, in bytes. A part may
+// be larger by one key.
 const pageChunkSize = 32 << 10
 
 // keyPage is the collection in the answer to a list of keys. It is a route.Stream.
@@ -73,8 +76,9 @@ type keyPage struct {
 	encodingSlots chan struct{} // see server
 }
 
-// Send writes a page of keys. A page can have 5,000 keys of 20 KiB, so Send reads and sends one part after the other, and never has all keys in
-// memory. Only as many pages as there are processors are encoded at the same time. A page does not count while its caller reads a part.
+// Send writes a page of keys. A page can have 5,000 keys of 20 KiB, so Send reads and sends one
+// part after the other, and never has all keys in memory. Only as many pages as there are
+// processors are encoded at the same time. A page does not count while its caller reads a part.
 func (page keyPage) Send(w http.ResponseWriter, status int) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)

@@ -15,10 +15,12 @@ import (
 
 const apiKeyGrant = "urn:ibm:params:oauth:grant-type:apikey"
 
-// TokenPaths returns the endpoints at which a program gets a token for its API key. They do the same: older programs use the second.
+// TokenPaths returns the endpoints at which a program gets a token for its API key. They do
+// the same: older programs use the second.
 func TokenPaths() []string { return []string{"/identity/token", "/oidc/token"} }
 
-// tokenResponse is the answer to a request for a token (RFC 6749, section 5.1). The fields that the RFC does not have are for IBM's client.
+// tokenResponse is the answer to a request for a token (RFC 6749, section 5.1). The fields that the
+// RFC does not have are for IBM's client.
 type tokenResponse struct {
 	AccessToken  string `json:"access_token"`
 	RefreshToken string `json:"refresh_token"`
@@ -28,7 +30,8 @@ type tokenResponse struct {
 	Scope        string `json:"scope"`
 }
 
-// tokenError is the answer of issueToken to a request that it rejects. All other errors are answered with an errorResource.
+// tokenError is the answer of issueToken to a request that it rejects. All other errors are
+// answered with an errorResource.
 type tokenError struct {
 	Code    string       `json:"errorCode"`
 	Message string       `json:"errorMessage"`
@@ -92,14 +95,15 @@ func parseTokenRequest(r *http.Request) (string, error) {
 	return keys[0], nil
 }
 
-// createAPIKeyRequest is the body of a request that makes an API key. IBM's interface has no such endpoint.
+// createAPIKeyRequest is the body of a request that makes an API key. IBM's interface has no such
+// endpoint.
 type createAPIKeyRequest struct {
 	Name   string  `json:"name"`
 	Grants []grant `json:"grants"`
 }
 
-// grant is the JSON form of kms.Grant. A resource or end that is given must not be empty: a script with an empty variable must not create a role for more
-// than intended.
+// grant is the JSON form of kms.Grant. A resource or end that is given must not be empty: a script
+// with an empty variable must not create a role for more than intended.
 type grant struct {
 	Role    string                            `json:"role"`
 	KeyRing strictjson.Limit[string]          `json:"key_ring"`
@@ -109,7 +113,8 @@ type grant struct {
 	Expires strictjson.Limit[strictjson.Time] `json:"expires"`
 }
 
-// createAPIKeyResponse has a new API key. No other answer has the secret, and the cluster keeps only a hash.
+// createAPIKeyResponse has a new API key. No other answer has the secret, and the cluster keeps
+// only a hash.
 type createAPIKeyResponse struct {
 	ID     string `json:"id"`
 	Secret string `json:"secret"`

@@ -12,12 +12,14 @@ import (
 	"tumbler/kms"
 )
 
-// crn returns the name of a resource of an instance, in the form that IBM's programs take apart. With an empty kind and id it is the name of the instance.
+// crn returns the name of a resource of an instance, in the form that IBM's programs take apart.
+// With an empty kind and id it is the name of the instance.
 func crn(instance, kind, id string) string {
 	return "crn:v1:tumbler:private:kms:local::" + instance + ":" + kind + ":" + id
 }
 
-// instanceOfPath returns the id of the instance in a path that has this id, or the CRN of the instance.
+// instanceOfPath returns the id of the instance in a path that has this id, or the CRN of the
+// instance.
 func instanceOfPath(idOrCRN string) string {
 	if segments := strings.Split(idOrCRN, ":"); len(segments) == 10 && crn(segments[7], "", "") == idOrCRN {
 		return segments[7]
@@ -25,7 +27,8 @@ func instanceOfPath(idOrCRN string) string {
 	return idOrCRN
 }
 
-// getInstance answers like IBM's resource controller, which Terraform asks for the address of the key interface. It is the address that the caller has used.
+// getInstance answers like IBM's resource controller, which Terraform asks for the address of the
+// key interface. It is the address that the caller has used.
 func (s *server) getInstance(_ context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	id, address := strings.ToLower(r.Caller.Instance), "https://"+r.Host // Package route has checked that the instance has this id
 	return route.Response{Status: http.StatusOK, Body: map[string]any{

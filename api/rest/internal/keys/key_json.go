@@ -33,7 +33,8 @@ type keyResource struct {
 	*deletion
 }
 
-// dualAuthState says whether a key needs two users for its deletion, and whether the first has authorized it.
+// dualAuthState says whether a key needs two users for its deletion, and whether the first has
+// authorized it.
 type dualAuthState struct {
 	Enabled        bool       `json:"enabled"`
 	SetForDeletion *bool      `json:"keySetForDeletion,omitempty"`
@@ -46,7 +47,8 @@ type rotationState struct {
 	Next *time.Time `json:"nextRotationDate,omitempty"` // IBM's interface does not have this field
 }
 
-// dates is the part of keyResource that says when a key was created and changed, and who created it.
+// dates is the part of keyResource that says when a key was created and changed, and who created
+// it.
 type dates struct {
 	CreatedBy      string     `json:"createdBy"`
 	CreationDate   *time.Time `json:"creationDate,omitempty"`
@@ -111,7 +113,8 @@ type wrapResponse struct {
 	RewrappedKeyVersion *keyVersion `json:"rewrappedKeyVersion,omitempty"`
 }
 
-// material is the material that a caller imports. It is the whole body of a rotate. With the last three fields, Payload is encrypted for the import token.
+// material is the material that a caller imports. It is the whole body of a rotate. With the last
+// three fields, Payload is encrypted for the import token.
 type material struct {
 	Payload        strictjson.Bytes `json:"payload,omitzero"`
 	EncryptedNonce strictjson.Bytes `json:"encryptedNonce,omitzero"`

@@ -40,7 +40,8 @@ func (s *server) create(ctx context.Context, r route.Request, in createKeyReques
 	return keyResponse(http.StatusCreated, made, err)
 }
 
-// toNewKey returns the new key that a request describes, in the form that package kms takes. overrides gets its policies. If it is nil, the key must have none.
+// toNewKey returns the new key that a request describes, in the form that package kms takes.
+// overrides gets its policies. If it is nil, the key must have none.
 func (k newKey) toNewKey(overrides *kms.KeyPolicyChanges) (want kms.NewKey, err error) {
 	switch {
 	case k.Type != "" && k.Type != keyMediaType:
@@ -221,8 +222,8 @@ func prefers(r route.Request, what string) bool {
 	return false
 }
 
-// removedKeyResponse returns the answer to a request that has deleted or purged a key. The answer has the key only if the request has the header "Prefer:
-// return=representation".
+// removedKeyResponse returns the answer to a request that has deleted or purged a key. The answer
+// has the key only if the request has the header "Prefer: return=representation".
 func removedKeyResponse(r route.Request, k kms.Key, err error) (route.Response, error) {
 	if err == nil && !prefers(r, "representation") {
 		return route.Response{Status: http.StatusNoContent}, nil
@@ -230,7 +231,8 @@ func removedKeyResponse(r route.Request, k kms.Key, err error) (route.Response, 
 	return keyResponse(http.StatusOK, k, err)
 }
 
-// maxBulkBody is the largest body of a bulk create, in bytes. It has room for kms.MaxBulkKeys keys with names and aliases.
+// maxBulkBody is the largest body of a bulk create, in bytes. It has room for kms.MaxBulkKeys keys
+// with names and aliases.
 const maxBulkBody = 4 << 20
 
 // This does not compile if package strictjson would reject a list of kms.MaxBulkKeys keys.

@@ -15,7 +15,8 @@ import (
 	"tumbler/kms"
 )
 
-// This file has the endpoints with which people manage PKCS #11 tokens. IBM's interface has none of them. Applications use the tokens through package api/grep11.
+// This file has the endpoints with which people manage PKCS #11 tokens. IBM's interface has none of
+// them. Applications use the tokens through package api/grep11.
 
 const usualObjectPage = 200 // objects on a page, if the request has no limit
 

@@ -113,7 +113,8 @@ func (s *server) setKeyPolicies(ctx context.Context, r route.Request, in collect
 		}
 	}
 	k, err := s.kms.SetKeyPolicies(ctx, r.Caller, r.Key(), changes)
-	// The answer has only the policies of the request, because IBM's clients take the first policy for the one that they have set.
+	// The answer has only the policies of the request, because IBM's clients take the first policy
+	// for the one that they have set.
 	switch {
 	case changes.DualAuthDelete == nil:
 		only = kms.PolicyRotation
@@ -125,7 +126,8 @@ func (s *server) setKeyPolicies(ctx context.Context, r route.Request, in collect
 
 var errOtherPolicy = kms.ErrBadBody.WithDetail("resources has another policy than the query parameter policy names")
 
-// keyPoliciesResponse returns the policies of a key that were ever set. only is the name of one policy, or "" for all.
+// keyPoliciesResponse returns the policies of a key that were ever set. only is the name of one
+// policy, or "" for all.
 func keyPoliciesResponse(k kms.Key, only string, err error) (route.Response, error) {
 	var resources []keyPolicyResource
 	add := func(name string, p kms.Policy, fields keyPolicyFields) {
@@ -179,7 +181,8 @@ func (a accessAttributes) toKeyAccess() *kms.KeyAccess {
 	}
 }
 
-// addTo adds the policy to changes. It returns an error if the policy has an attribute of another policy.
+// addTo adds the policy to changes. It returns an error if the policy has an attribute of another
+// policy.
 func (p newInstancePolicy) addTo(changes *kms.InstancePolicyChanges) error {
 	if p.Data.Enabled == nil {
 		return kms.ErrInvalidField.WithDetail("policy_data: give enabled")
@@ -288,8 +291,8 @@ func (s *server) getInstancePolicies(ctx context.Context, r route.Request, _ rou
 	return route.Response{Status: http.StatusOK, Body: newCollection(policyMediaType, resources...)}, err
 }
 
-// getAllowedIPPort answers with the port for programs if the policy allowedIP is enabled. IBM's service opens another port for this policy. Here it is the port on
-// which the request has arrived.
+// getAllowedIPPort answers with the port for programs if the policy allowedIP is enabled. IBM's
+// service opens another port for this policy. Here it is the port on which the request has arrived.
 func (s *server) getAllowedIPPort(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	policies, err := s.kms.InstancePolicies(ctx, r.Caller)
 	var ports []map[string]int

@@ -21,7 +21,8 @@ import (
 const (
 	prefix = "/api/v2/"
 
-	// bulkPath is not part of IBM's interface. It is not below keys/, where it would be taken for a key with the alias "bulk".
+	// bulkPath is not part of IBM's interface. It is not below keys/, where it would be taken for a
+	// key with the alias "bulk".
 	bulkPath = prefix + "bulk/keys"
 
 	registrationPath = prefix + "keys/{key}/registrations/{crn}"
@@ -110,7 +111,8 @@ func (s *server) endpoints() []route.Endpoint {
 	return all
 }
 
-// heavyActions has the actions that read or create many records, with their cost (see overload.Cost.Heavy).
+// heavyActions has the actions that read or create many records, with their cost (see
+// overload.Cost.Heavy).
 var heavyActions = map[kms.Action]int64{
 	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
 	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1,

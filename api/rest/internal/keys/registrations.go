@@ -51,7 +51,8 @@ func newRegistrationCollection(registrations ...kms.Registration) collection[reg
 	return newCollection(registrationMediaType, resources...)
 }
 
-// listRegistrations answers with the registrations of the key in the path, or of all keys if the path has none.
+// listRegistrations answers with the registrations of the key in the path, or of all keys if the
+// path has none.
 func (s *server) listRegistrations(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	q := r.Query
 	o := kms.RegistrationOptions{
@@ -68,7 +69,8 @@ func (s *server) listRegistrations(ctx context.Context, r route.Request, _ route
 	return route.Response{Status: http.StatusOK, Body: newRegistrationCollection(page...).withTotal(o.Count, total)}, err
 }
 
-// registrationRequest is the body of a request that creates or replaces a registration. It is nil if the request has no body.
+// registrationRequest is the body of a request that creates or replaces a registration. It is nil
+// if the request has no body.
 type registrationRequest = *collectionRequest[newRegistration]
 
 // putRegistration returns the handler that calls put, and answers with this status.

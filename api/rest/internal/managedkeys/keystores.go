@@ -109,7 +109,8 @@ func (b v4KeystoreChange) fill(r *orchestrator.Request) error {
 	return nil
 }
 
-// checkType returns an error if the body has a field for another type of keystore. Otherwise the secret for one service could be sent to another one.
+// checkType returns an error if the body has a field for another type of keystore. Otherwise the
+// secret for one service could be sent to another one.
 func (b v4KeystoreChange) checkType(t keystore.Type) error {
 	for other, field := range map[keystore.Type]*string{
 		keystore.TypeKMS:    cmp.Or(b.IBMEndpoint, b.IBMIAMEndpoint, b.IBMInstance, b.IBMKeyRing, b.IBMAPIKey),
@@ -123,7 +124,8 @@ func (b v4KeystoreChange) checkType(t keystore.Type) error {
 	return nil
 }
 
-// checkKeystoreChange calls checkType for the keystore that a request changes. The type of a keystore never changes.
+// checkKeystoreChange calls checkType for the keystore that a request changes. The type of a
+// keystore never changes.
 func (s *server) checkKeystoreChange(ctx context.Context, r route.Request, b v4KeystoreChange) error {
 	k, err := s.orchestrator.Keystore(ctx, r.Caller, r.PathValue("id"))
 	route.StateOf(r.Request).Entry.Action = string(kms.ActionUpdateKeystore) // reading has replaced it

@@ -24,7 +24,8 @@ const (
 	v4MaxLimit     = 1000
 )
 
-// match says how a parameter of the query is compared with a column. Its text is for the OpenAPI document.
+// match says how a parameter of the query is compared with a column. Its text is for the OpenAPI
+// document.
 type match string
 
 const (
@@ -39,7 +40,8 @@ const (
 	missingTime       = math.MinInt64 // value of a column with times, for a row that has none
 )
 
-// column is something by which a list can be filtered and sorted. Its name is that of the parameter, and of the value for the parameter sort.
+// column is something by which a list can be filtered and sorted. Its name is that of the
+// parameter, and of the value for the parameter sort.
 type column[T any] struct {
 	name    string
 	match   match
@@ -101,7 +103,8 @@ func (c column[T]) parameters() []parameter {
 	return []parameter{p}
 }
 
-// filter returns the function that reports whether a row matches the query in this column, or nil if the query does not filter by it.
+// filter returns the function that reports whether a row matches the query in this column, or nil
+// if the query does not filter by it.
 func (c column[T]) filter(q *route.Query) func(T) bool {
 	switch {
 	case !slices.ContainsFunc(c.parameters(), func(p parameter) bool { return q.Values.Has(p.name) }):
@@ -195,7 +198,8 @@ func sortRule[T any](columns []column[T]) string {
 	return "up to 4 of these names, separated by commas, with a minus before a name for descending order: " + strings.Join(names, ", ")
 }
 
-// apply returns the rows on the page, and how many match on all pages. Rows that the order does not tell apart stay in their order. apply changes rows.
+// apply returns the rows on the page, and how many match on all pages. Rows that the order does not
+// tell apart stay in their order. apply changes rows.
 func (s selection[T]) apply(rows []T) (page []T, total int) {
 	for _, matches := range s.filters {
 		rows = slices.DeleteFunc(rows, func(row T) bool { return !matches(row) })
@@ -268,7 +272,8 @@ func v4List[T, Out any](
 	}, parameters...)
 }
 
-// vaultsParameter names the vaults of a list. It is no filter, since the other vaults are not even read.
+// vaultsParameter names the vaults of a list. It is no filter, since the other vaults are not even
+// read.
 var vaultsParameter = parameter{"vault.id", schema{"type": "array", "items": schema{"type": "string"}}, "Only what is in these vaults."}
 
 func wantedVaults(r route.Request) []string {
@@ -303,5 +308,6 @@ var (
 	filterSystems       = []string{managingSystem, "workstation"}
 )
 
-// managingSystem is what the published service calls its own interface. It manages all keys and templates.
+// managingSystem is what the published service calls its own interface. It manages all keys and
+// templates.
 const managingSystem = "web"

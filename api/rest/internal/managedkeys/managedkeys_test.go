@@ -14,7 +14,8 @@ import (
 	"tumbler/orchestrator"
 )
 
-// FuzzBodies checks that an accepted body has only known fields, and encodes to a body with the same content.
+// FuzzBodies checks that an accepted body has only known fields, and encodes to a body with the
+// same content.
 func FuzzBodies(f *testing.F) {
 	for _, body := range []string{
 		`{"name":"a","dual_control":true}`, `{"vault":{"id":"a"},"type":"aws_kms","groups":["a"],"aws_region":"a"}`, `{"label":"a","activation_date":"2030-01-02"}`,
@@ -32,7 +33,8 @@ func FuzzBodies(f *testing.F) {
 	})
 }
 
-// FuzzListQueries checks that every query is refused as a bad one, or selects a page of at most its limit.
+// FuzzListQueries checks that every query is refused as a bad one, or selects a page of at most its
+// limit.
 func FuzzListQueries(f *testing.F) {
 	for _, query := range []string{
 		"limit=2&offset=1&sort=-label,size", "offset=2147483647", "size_min=1&size_max=x", "created_at=2030-01-02&rotated_at_min=0000-01-01T00:00:00.5Z",

@@ -19,7 +19,8 @@ import (
 // OpenAPIPath is where everybody can read the OpenAPI document of /api/v4.
 const OpenAPIPath = prefix + "openapi.json"
 
-// openAPI returns the document. It is made from the table of endpoints and from the types of their bodies, so it cannot fall behind them.
+// openAPI returns the document. It is made from the table of endpoints and from the types of their
+// bodies, so it cannot fall behind them.
 var openAPI = sync.OnceValue(func() json.RawMessage {
 	schemas, paths := components{}, map[string]schema{}
 	for _, e := range (&server{}).endpoints() {
@@ -114,7 +115,8 @@ var specialTypes = map[reflect.Type]schema{
 	reflect.TypeFor[orchestrator.Period](): {"type": "string", "description": "A period as in ISO 8601, such as P1Y6M or PT12H. An empty rotation_period means none."},
 }
 
-// describe returns the schema of a type. enum has the values that a text can have, separated by commas; "": any.
+// describe returns the schema of a type. enum has the values that a text can have, separated by
+// commas; "": any.
 func (c components) describe(t reflect.Type, enum string) schema {
 	if special := specialTypes[t]; special != nil {
 		return special
@@ -148,7 +150,8 @@ func (c components) describe(t reflect.Type, enum string) schema {
 	return schema{"type": "integer"}
 }
 
-// fields returns the schemas of the fields of a struct. A field is required unless JSON may omit it, or if an embedded struct has it in its tag required.
+// fields returns the schemas of the fields of a struct. A field is required unless JSON may omit
+// it, or if an embedded struct has it in its tag required.
 func (c components) fields(t reflect.Type) (properties schema, required []string) {
 	properties = schema{}
 	for field := range t.Fields() {

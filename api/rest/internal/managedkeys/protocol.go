@@ -163,7 +163,8 @@ type noFields struct{}
 
 func (noFields) fill(*orchestrator.Request) error { return nil }
 
-// v4Endpoint returns an endpoint below prefix that answers with status. If run returns nil, the status is 204. If a dry run has created nothing, it is 200.
+// v4Endpoint returns an endpoint below prefix that answers with status. If run returns nil, the
+// status is 204. If a dry run has created nothing, it is 200.
 func v4Endpoint[In, Out any](
 	method, path string, action kms.Action, status int, run func(context.Context, route.Request, In) (*Out, error), parameters ...parameter,
 ) endpoint {
@@ -194,7 +195,8 @@ func v4Endpoint[In, Out any](
 	return endpoint{e, operation{status, reflect.TypeFor[In](), reflect.TypeFor[Out](), parameters}}
 }
 
-// acceptsJSON matches a header Accept that allows JSON. The published service also has lists as CSV, and in ZIP files.
+// acceptsJSON matches a header Accept that allows JSON. The published service also has lists as
+// CSV, and in ZIP files.
 var acceptsJSON = regexp.MustCompile(`(?i)(^|,)\s*(\*/\*|application/(\*|json|vnd\.ibm\.uko\.[a-z0-9.-]+\+json))\s*($|[,;])`)
 
 // v4Get returns the endpoint that reads one record.
@@ -244,14 +246,16 @@ func v4Change[In changeBody, Out any](
 	}, parameters...)
 }
 
-// prefersAsync reports whether the request has the header "Prefer: respond-async" (RFC 7240, section 4.1).
+// prefersAsync reports whether the request has the header "Prefer: respond-async" (RFC 7240,
+// section 4.1).
 func prefersAsync(r route.Request) bool {
 	return slices.ContainsFunc(strings.Split(strings.Join(r.Header.Values("Prefer"), ","), ","), func(preference string) bool {
 		return strings.EqualFold(strings.TrimSpace(preference), "respond-async")
 	})
 }
 
-// decompress makes the body of a request readable if it has "Content-Encoding: gzip", which the published SDK can send. The result has at most limit bytes.
+// decompress makes the body of a request readable if it has "Content-Encoding: gzip", which the
+// published SDK can send. The result has at most limit bytes.
 func decompress(r *http.Request, limit int64) {
 	if strings.EqualFold(r.Header.Get("Content-Encoding"), "gzip") {
 		r.Body, r.ContentLength = http.MaxBytesReader(nil, &gzipBody{ReadCloser: r.Body}, limit), -1
@@ -273,10 +277,12 @@ func (b *gzipBody) Read(p []byte) (n int, err error) {
 	return b.plain.Read(p)
 }
 
-// foreignField matches the error of package json about a field that only keystores of the published service have.
+// foreignField matches the error of package json about a field that only keystores of the published
+// service have.
 var foreignField = regexp.MustCompile(`^json: unknown field "(tls_proxy|(?:azure|google|cca)_[a-z_]{1,40})"$`)
 
-// refuseForeignField returns an error if err, the error of a JSON decoder, is about such a field. Otherwise it returns nil.
+// refuseForeignField returns an error if err, the error of a JSON decoder, is about such a field.
+// Otherwise it returns nil.
 func refuseForeignField(err error, _ any) error {
 	found := foreignField.FindStringSubmatch(err.Error())
 	if found == nil {

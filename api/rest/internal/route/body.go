@@ -32,7 +32,8 @@ const MaxTokenBody = 4 << 10
 // Empty is the body of an endpoint that takes no fields.
 type Empty struct{}
 
-// DecodeBody decodes the body of a request into the value that into points to. It rejects unknown and repeated fields.
+// DecodeBody decodes the body of a request into the value that into points to. It rejects unknown
+// and repeated fields.
 func (p *Protocol) DecodeBody(r *http.Request, rule BodyRule, into any) error {
 	if rule == NoBody {
 		if _, err := io.ReadFull(r.Body, make([]byte, 1)); errors.Is(err, io.EOF) {
@@ -67,7 +68,8 @@ func badJSON(detail string, cause error) error {
 	return kms.ErrBadBody.WithDetail("this call does not take this JSON: %s", detail).WithCause(cause)
 }
 
-// ExplainJSON returns the error for JSON that strictjson could not decode into the value that into points to. item names that value, unless it is the whole body.
+// ExplainJSON returns the error for JSON that strictjson could not decode into the value that into
+// points to. item names that value, unless it is the whole body.
 func ExplainJSON(err error, into any, item string) error {
 	name := func(path string) string { return strings.Trim(item+"."+FieldName(path, into), ".") }
 	if value, ok := errors.AsType[*strictjson.ValueError](err); ok {
@@ -79,8 +81,9 @@ func ExplainJSON(err error, into any, item string) error {
 	return badJSON(strings.TrimPrefix(fmt.Sprintf("%s: %.200v", item, err), ": "), err)
 }
 
-// FieldName returns the path of a JSON field as callers know it. In path, package json may have added the names of embedded Go types. FieldName drops those of
-// into, and keeps only the first and the last of the other names.
+// FieldName returns the path of a JSON field as callers know it. In path, package json may have
+// added the names of embedded Go types. FieldName drops those of into, and keeps only the first and
+// the last of the other names.
 func FieldName(path string, into any) string {
 	if t := reflect.TypeOf(into).Elem(); t.Kind() == reflect.Struct {
 		for _, field := range reflect.VisibleFields(t) { // an embedded type comes before those that it embeds

@@ -37,7 +37,8 @@ type Protocol struct {
 	// NotFound returns the error for a path without an endpoint, in place of ErrNoEndpoint.
 	NotFound func(path string) error
 
-	// BodyLimit returns the largest size of a body at a path, in bytes. usual is the server's limit.
+	// BodyLimit returns the largest size of a body at a path, in bytes. usual is the server's
+	// limit.
 	BodyLimit func(path string, usual int64) int64
 	// OpenBody may replace the body of an authorized request, with one of at most limit bytes.
 	OpenBody func(r *http.Request, limit int64)

@@ -19,8 +19,8 @@ type Query struct {
 	Err    error // the first error of a method
 }
 
-// ParseQuery parses the query of a request. known are the names that the query may have. Another name is an error: if a filter were ignored, a list would have
-// wrong keys.
+// ParseQuery parses the query of a request. known are the names that the query may have. Another
+// name is an error: if a filter were ignored, a list would have wrong keys.
 func ParseQuery(r *http.Request, known []string) (*Query, error) {
 	if r.URL.RawQuery == "" {
 		return new(Query), nil

@@ -103,8 +103,9 @@ func CheckOnce(h http.Header, names ...string) error {
 	return nil
 }
 
-// Reject records that a request was rejected or failed: in the audit log, and in this node's log if this node or the cluster caused the error. It sets
-// the headers of the answer. The caller writes the status and the body.
+// Reject records that a request was rejected or failed: in the audit log, and in this node's log if
+// this node or the cluster caused the error. It sets the headers of the answer. The caller writes
+// the status and the body.
 func Reject(w http.ResponseWriter, r *http.Request, err error) call.Rejection {
 	s := StateOf(r)
 	e, cause := call.Explain(err)
@@ -129,8 +130,9 @@ func Reject(w http.ResponseWriter, r *http.Request, err error) call.Rejection {
 	return e
 }
 
-// logFailure writes a line about a failed request to this node's log. It limits the number of lines per second, since callers could otherwise fill the disk.
-// Callers that are not authenticated have a limit of their own, so that they cannot hide the errors of the others.
+// logFailure writes a line about a failed request to this node's log. It limits the number of lines
+// per second, since callers could otherwise fill the disk. Callers that are not authenticated have
+// a limit of their own, so that they cannot hide the errors of the others.
 func (g *Gate) logFailure(r *http.Request, err, cause error) {
 	limiter := &g.authenticatedLogLimit
 	if StateOf(r).Entry.Caller == "" {

@@ -22,7 +22,8 @@ type binding struct {
 	AssociatedData strictjson.WrappedBytes `json:"associated_data"`
 }
 
-// aad returns the additional authenticated data. Without a context it is what Vault uses, so a key that was imported from there decrypts its ciphertexts.
+// aad returns the additional authenticated data. Without a context it is what Vault uses, so a key
+// that was imported from there decrypts its ciphertexts.
 func (b binding) aad() ([][]byte, error) {
 	const own = "tumbler/v1/"
 	switch {

@@ -91,8 +91,8 @@ func (b *batch[In]) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// processItems converts the items of a request, gives them to call, and returns the answer with the fields of each result. A request has either batch, or the
-// single item among its own fields.
+// processItems converts the items of a request, gives them to call, and returns the answer with the
+// fields of each result. A request has either batch, or the single item among its own fields.
 func processItems[In interface{ reference() string }](
 	r route.Request, single In, batch []In, convert func(In) (kms.Item, error), call func([]kms.Item) ([]kms.Item, error), result func(kms.Item) fields,
 ) (route.Response, error) {

@@ -23,7 +23,8 @@ const rootKeyType = "aes256-gcm96"
 
 func transitType(k kms.Key) string { return cmp.Or(k.Metadata.Algorithm, rootKeyType) }
 
-// listKeys returns the aliases of all keys but standard keys, and the ids of those without an alias.
+// listKeys returns the aliases of all keys but standard keys, and the ids of those without an
+// alias.
 func (s *server) listKeys(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	page, err := s.kms.List(ctx, r.Caller, kms.ListOptions{Limit: kms.MaxPageSize, Extractable: new(false)})
 	if err != nil {
@@ -46,7 +47,8 @@ func (s *server) listKeys(ctx context.Context, r route.Request, _ route.Empty) (
 	return answer(r, fields{"keys": names}, warnings...), err
 }
 
-// publicKeyNames has the name that Vault gives to the public keys of a type, unless it is the type itself.
+// publicKeyNames has the name that Vault gives to the public keys of a type, unless it is the type
+// itself.
 var publicKeyNames = map[string]string{"ecdsa-p256": "P-256", "ecdsa-p384": "P-384", "ecdsa-p521": "P-521"}
 
 func (s *server) readKey(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
@@ -73,7 +75,8 @@ func (s *server) readKey(ctx context.Context, r route.Request, _ route.Empty) (r
 	}), nil
 }
 
-// formatPublicKey returns a SubjectPublicKeyInfo in PEM. Of Ed25519, Vault has only the key itself, which is at the end.
+// formatPublicKey returns a SubjectPublicKeyInfo in PEM. Of Ed25519, Vault has only the key itself,
+// which is at the end.
 func formatPublicKey(kind string, der []byte) string {
 	switch {
 	case der == nil:
@@ -84,7 +87,8 @@ func formatPublicKey(kind string, der []byte) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}))
 }
 
-// keySettings are settings of Vault that every key has in only one way here. Clients send them with their default values.
+// keySettings are settings of Vault that every key has in only one way here. Clients send them with
+// their default values.
 type keySettings struct {
 	Exportable loose[bool]     `json:"exportable"`
 	Backup     loose[bool]     `json:"allow_plaintext_backup"`
@@ -108,7 +112,8 @@ type createKeyRequest struct {
 	Convergent loose[bool] `json:"convergent_encryption"`
 }
 
-// createKey creates a key with this name and alias. It changes nothing if a key of the same type has the alias.
+// createKey creates a key with this name and alias. It changes nothing if a key of the same type
+// has the alias.
 func (s *server) createKey(ctx context.Context, r route.Request, in createKeyRequest) (route.Response, error) {
 	var warnings []string
 	want := kms.NewKey{Name: transitName(r.Key()), Aliases: []string{r.Key()}, Algorithm: in.Type}

@@ -76,7 +76,8 @@ func (s *server) endpoints() []route.Endpoint {
 	return all
 }
 
-// canonical returns a request below /v1 with the method that its endpoint has. Vault takes PUT for POST, and GET ?list=true for LIST.
+// canonical returns a request below /v1 with the method that its endpoint has. Vault takes PUT for
+// POST, and GET ?list=true for LIST.
 func canonical(r *http.Request) *http.Request {
 	r = r.Clone(r.Context())
 	if r.Method == http.MethodPut {

@@ -14,8 +14,9 @@ import (
 	"tumbler/overload"
 )
 
-// A client of Vault sends an API key as its token, or logs in with AppRole: then the role id is the id of an API key, and the secret id its secret. The cluster does
-// not store tokens, so it cannot extend one: the client must log in again.
+// A client of Vault sends an API key as its token, or logs in with AppRole: then the role id is the
+// id of an API key, and the secret id its secret. The cluster does not store tokens, so it cannot
+// extend one: the client must log in again.
 
 // AppRolePath is where a client of Vault gets a token for an API key.
 const AppRolePath = vaultPrefix + "auth/approle/login"
@@ -28,7 +29,8 @@ func vaultToken(r *http.Request, bearer string) string {
 	return bearer
 }
 
-// keyRingOfNamespace returns the key ring that a request below /v1 is for: its namespace. Without one it is for all key rings, and creates keys in the default one.
+// keyRingOfNamespace returns the key ring that a request below /v1 is for: its namespace. Without
+// one it is for all key rings, and creates keys in the default one.
 func keyRingOfNamespace(r *http.Request) string {
 	if name := strings.Trim(strings.Join(r.Header.Values("X-Vault-Namespace"), ","), "/"); name != "root" {
 		return name
@@ -90,7 +92,8 @@ type renewRequest struct {
 	Increment json.RawMessage `json:"increment"` // a wish, which Vault need not grant either
 }
 
-// renewToken returns the caller's token, and says how long it is still valid. Clients call it to find out whether they must renew the token.
+// renewToken returns the caller's token, and says how long it is still valid. Clients call it to
+// find out whether they must renew the token.
 func (s *server) renewToken(ctx context.Context, r route.Request, _ renewRequest) (route.Response, error) {
 	who, err := s.kms.Identify(ctx, r.Caller, kms.ActionLookupToken)
 	return route.Response{Status: http.StatusOK, Body: vaultResponse{RequestID: r.Caller.CorrelationID, Auth: authFields(r.Caller.Token, who)}}, err

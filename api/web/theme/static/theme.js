@@ -1,4 +1,5 @@
-// Pages work without this script. It copies commands, makes dialogs modal, and says when a page no longer gets updates.
+// Pages work without this script. It copies commands, makes dialogs modal, and says when a page no
+// longer gets updates.
 
 document.addEventListener('click', async event => {
   const button = event.target.closest('button');
@@ -19,7 +20,8 @@ for (const dialog of document.querySelectorAll('dialog[open]')) {
   dialog.showModal();
 }
 
-// A page on which an action has to wait loads itself again when the time has come, but not while somebody uses a dialog.
+// A page on which an action has to wait loads itself again when the time has come, but not while
+// somebody uses a dialog.
 const reloadWhenIdle = () => document.querySelector('dialog[open]') ? setTimeout(reloadWhenIdle, 1000) : location.replace(location.pathname);
 const waiting = document.querySelector('[data-reload-after]');
 if (waiting) setTimeout(reloadWhenIdle, waiting.dataset.reloadAfter * 1000);
@@ -43,7 +45,8 @@ document.addEventListener('htmx:sse:error', event => {
   setLost(true);
 });
 
-// After `tumbler tke app` has ended, another program may listen on its port. So its page removes the forms, and does not connect again.
+// After `tumbler tke app` has ended, another program may listen on its port. So its page removes
+// the forms, and does not connect again.
 let isLeaving = false;
 addEventListener('submit', () => { isLeaving = true; });
 const ended = document.querySelector('.when-ended');
