@@ -11,8 +11,8 @@ import (
 	"tumbler/fsm"
 )
 
-// This file and signing.go have the calls of the transit interface. Unlike Wrap and Unwrap, they
-// name versions by their numbers, and take several items at once.
+// This file and transit_signing.go have the calls of the transit interface. Unlike Wrap and Unwrap,
+// they name versions by their numbers, and take several items at once.
 
 // MaxItems is the largest number of items in one call.
 const MaxItems = 1000

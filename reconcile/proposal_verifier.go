@@ -43,7 +43,8 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 	if err != nil {
 		return fsm.EncodeCommandError(commandError(fsm.ErrInvalid, "%v", err))
 	}
-	// The leader's own commands that only it may propose are accepted above.
+	// A command that only the leader may propose needs no verification. So if the leader has
+	// proposed it, Verify has returned already.
 	if rejected := fsm.CheckFollowerMayPropose(command, from); rejected != nil {
 		return fsm.EncodeCommandError(rejected)
 	}

@@ -27,7 +27,8 @@ const (
 // same: older programs use the second.
 func TokenPaths() []string { return keys.TokenPaths() }
 
-// described returns the protocols without services: they tell their paths, and cannot serve them.
+// described returns the protocols without their services. Use them only to list endpoints and to
+// rewrite requests: their handlers cannot run.
 var described = sync.OnceValue(func() route.Protocols { return mount(Config{}) })
 
 // Route is an endpoint that needs a role.

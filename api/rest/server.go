@@ -1,9 +1,9 @@
 // Package rest mounts the HTTP protocols for programs on one handler: /api/v2 for keys, /api/v4 for
 // vaults and managed keys, and /v1 for the clients of Vault's transit engine. It limits each
 // request, begins its entry in the audit log, and passes it to its protocol, which has a package
-// below internal/. A request that is malformed, unknown or too large changes nothing, and of an
-// unexpected error the client gets only a correlation id, under which this node's log has the
-// details.
+// below internal/. A request that is malformed, unknown or too large changes nothing, and after an
+// unexpected error the client gets only a correlation id, which finds the details in the node's
+// log.
 package rest
 
 import (

@@ -178,7 +178,8 @@ func (s *Sealer) openWithTransit(sealed []byte) (fileKey []byte, err error) {
 	return fileKey, nil
 }
 
-// ReplaceKeys uses the key file of another Sealer from now on. undo returns to the previous keys.
+// ReplaceKeys replaces the keys from the key file with those of other, which has read the same file
+// again. undo puts the previous keys back.
 func (s *Sealer) ReplaceKeys(other *Sealer) (undo func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
