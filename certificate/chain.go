@@ -30,7 +30,7 @@ func ParseAuthorities(data []byte) (*x509.CertPool, error) {
 	for block, rest := pem.Decode(data); block != nil; block, rest = pem.Decode(rest) {
 		certificate, err := x509.ParseCertificate(block.Bytes)
 		if err != nil || block.Type != "CERTIFICATE" {
-			return nil, errors.Join(fmt.Errorf("PEM block %d has the type %.40q, and is not a valid certificate", read+1, block.Type), err)
+			return nil, fmt.Errorf("PEM block %d has the type %.40q, and is not a valid certificate", read+1, block.Type)
 		}
 		authorities.AddCert(certificate)
 		read++

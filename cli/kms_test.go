@@ -343,6 +343,7 @@ func TestFailedBulkImportNamesTheLineToResumeAt(t *testing.T) {
 	if code != command.ExitFailed || !strings.Contains(errs, "lines 1001 to 2000") || !strings.Contains(errs, "--from 1001") {
 		t.Errorf("exit code %d: %s", code, errs)
 	}
+	f.mustFail("lines 1003 to 2002", "", "kms", "import", "--bulk", writeBulkFile(t, append([]string{"", ""}, lines...)...), "--from", "1003")
 	lines[1500] = `{"name":"mended"}`
 	if code, _, errs := f.run(t.Context(), "", "kms", "import", "--bulk", writeBulkFile(t, lines...), "--from", "1001"); code != command.ExitDone {
 		t.Errorf("exit code %d: %s", code, errs)
@@ -386,6 +387,11 @@ func TestABulkFileIsCheckedBeforeAnythingIsSent(t *testing.T) {
 		"not base64":        {[]string{`{"name":"one","payload":"*"}`}, "line 1"},
 		"an empty payload":  {[]string{`{"name":"one","payload":""}`}, "payload is empty"},
 		"a payload of null": {[]string{`{"name":"one","payload":null}`}, "payload is empty"},
+		"a blank in a name": {[]string{`{"name":"one"}`, ``, `{"name":"two "}`}, "line 3"},
+		"a short root key":  {[]string{`{"name":"one","payload":"AAAA"}`}, "want 16, 24 or 32"},
+		"a wrong ID":        {[]string{`{"name":"one","id":"7"}`}, "not the UUID"},
+		"an alias twice":    {[]string{`{"name":"one","aliases":["a1"]}`, `{"name":"two","aliases":["a1"]}`}, "on line 1 has the alias"},
+		"a text for a list": {[]string{`{"name":"one","aliases":"a1"}`}, `field "aliases" must be a list`},
 		"two on a line":     {[]string{`{"name":"one"}{"name":"two"}`}, "more than one"},
 		"an endless line":   {[]string{`{"name":"one"}`, `{"name":"` + strings.Repeat("x", 100<<10) + `"}`}, "line 2"},
 	} {

@@ -19,6 +19,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cluster/logproof"
 	"tumbler/cluster/tap"
+	"tumbler/internal/textfile"
 )
 
 const (
@@ -65,13 +66,18 @@ func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 		if f.path == "" {
 			return nil, &ConfigError{Key: f.key, Err: errors.New("no file"), Hint: certHint}
 		}
-		b, err := os.ReadFile(f.path)
+		b, err := textfile.ReadBytes(f.path)
 		if err != nil {
 			return nil, &ConfigError{Key: f.key, Value: f.path, Err: err, Hint: certFileHint}
 		}
-		pem[i] = b
+		if pem[i], err = textfile.PEM(b); err != nil {
+			return nil, &ConfigError{Key: f.key, Value: f.path, Err: err, Hint: "write the path of the converted file here"}
+		}
 	}
-	pair, err := tls.X509KeyPair(pem[0], pem[1])
+	if _, err := textfile.PrivateKey(pem[1]); err != nil {
+		return nil, &ConfigError{Key: "tls.key", Value: tlsFiles.Key, Err: err, Hint: "write the path of the file with the private key of tls.cert here"}
+	}
+	pair, err := textfile.KeyPair(pem[0], pem[1])
 	if err != nil {
 		return nil, &ConfigError{Key: "tls.cert", Value: tlsFiles.Certificate, Err: err,
 			Hint: "tls.cert and tls.key must be PEM files that belong together: check that both are those of this node"}

@@ -44,7 +44,7 @@ tls:
   ca: /etc/tumbler/tls/ca.pem
   # The certificate of this node, with the SAN URI tumbler://node/<number>.
   cert: /etc/tumbler/tls/node-4.pem
-  # Its private key. Only the user of the node may be able to read this file.
+  # Its private key. Only its owner and group may be able to read this file.
   key: /etc/tumbler/tls/node-4.key
 
 sealing:

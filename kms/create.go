@@ -209,6 +209,26 @@ type BulkKey struct {
 	NewKey
 }
 
+// Problem says why CreateMany would reject the key whatever the state is, or returns "". A client
+// can check all its keys with it before the first of several calls.
+func (k BulkKey) Problem() string {
+	_, badMetadata := k.checkedMetadata("")
+	_, badID := k.checkedID()
+	if e, ok := errors.AsType[*Error](cmp.Or(badMetadata, badID)); ok {
+		return e.Detail
+	}
+	return ""
+}
+
+// checkedID returns the id that the caller chose, or zero.
+func (k BulkKey) checkedID() (fsm.ID, error) {
+	id, ok := ParseID(k.ID)
+	if k.ID != "" && (!ok || id == (fsm.ID{})) {
+		return id, ErrInvalidField.WithDetail("id: %q is not the UUID of a key", printable(k.ID))
+	}
+	return id, nil
+}
+
 // CreateMany creates or imports up to MaxBulkKeys keys, and returns their ids in the same order. If
 // it returns an error, it has created none of them, unless the error is ErrOutcomeUnknown.
 func (s *Service) CreateMany(ctx context.Context, caller Caller, want []BulkKey) ([]string, error) {
@@ -277,12 +297,8 @@ func (c *call) prepareBulkKeys(want []BulkKey) ([]fsm.BulkKey, error) {
 			return nil, withBulkIndex(i, err)
 		}
 		keys[i] = fsm.BulkKey{MaterialID: newID(), Metadata: metadata, Imported: w.Payload != nil}
-		if w.ID != "" {
-			id, ok := ParseID(w.ID)
-			if !ok || id == (fsm.ID{}) {
-				return nil, withBulkIndex(i, ErrInvalidField.WithDetail("id: %q is not the UUID of a key", printable(w.ID)))
-			}
-			keys[i].Key = id
+		if keys[i].Key, err = w.checkedID(); err != nil {
+			return nil, withBulkIndex(i, err)
 		}
 		size += max(len(w.Payload), generatedKeySize) + metadataSize(metadata)
 	}

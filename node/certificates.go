@@ -14,8 +14,8 @@ import (
 	"tumbler/api/client"
 	"tumbler/certificate"
 	"tumbler/cluster"
-	"tumbler/durable"
 	"tumbler/fsm"
+	"tumbler/internal/textfile"
 )
 
 // newAPICredentials reads the certificate, the key and the CA of the API port. It accepts the same
@@ -125,7 +125,7 @@ func readServerCA(path string) (*x509.CertPool, error) {
 	if path == "" {
 		return nil, nil
 	}
-	pem, err := durable.ReadFile(path)
+	pem, err := textfile.ReadPEM(path)
 	if err != nil {
 		return nil, err
 	}

@@ -24,7 +24,8 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/api/web"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
+	"tumbler/internal/yamlerror"
 	"tumbler/node/internal/webhook"
 )
 
@@ -115,7 +116,7 @@ type Listen struct {
 type TLS struct {
 	CA   string `yaml:"ca"`   // the CA that signs the certificates of nodes and administrators. Required.
 	Cert string `yaml:"cert"` // this node's certificate, with the SAN URI tumbler://node/<number>. Required.
-	Key  string `yaml:"key"`  // its private key. Only the owner may be able to read it. Required.
+	Key  string `yaml:"key"`  // its private key. Only its owner and group may be able to read it. Required.
 }
 
 // Values of Sealing.Type.
@@ -131,8 +132,8 @@ type Sealing struct {
 	// Default keyfile.
 	Type string `yaml:"type"`
 	// KeyFile has one or more keys. Each line is the base64 of 32 random bytes. The first key
-	// encrypts, and all of them decrypt. Only the owner may be able to read the file. It should be
-	// on another disk than DataDir. Required with the type keyfile.
+	// encrypts, and all of them decrypt. Only its owner and group may be able to read the file. It
+	// should be on another disk than DataDir. Required with the type keyfile.
 	KeyFile string `yaml:"key_file"`
 	// Transit is required with the type transit.
 	Transit *Transit `yaml:"transit"`
@@ -252,8 +253,8 @@ type Webhook struct {
 	// receiver on this machine. Required.
 	URL string `yaml:"url"`
 	// SecretFile has one or more secrets with which notifications are signed. Each line is whsec_
-	// and the base64 of 24 to 64 random bytes. Only the owner may be able to read the file.
-	// Required.
+	// and the base64 of 24 to 64 random bytes. Only its owner and group may be able to read the
+	// file. Required.
 	SecretFile string `yaml:"secret_file"`
 	// CA is the PEM file of the CA that signed the receiver's certificate. Default: the CAs of the
 	// system.
@@ -271,8 +272,8 @@ type OIDC struct {
 	Issuer string `yaml:"issuer"`
 	// ClientID is the name under which the provider knows the cluster. Required.
 	ClientID string `yaml:"client_id"`
-	// ClientSecretFile has the secret for ClientID. Only the owner may be able to read it.
-	// Required.
+	// ClientSecretFile has the secret for ClientID. Only its owner and group may be able to read
+	// it. Required.
 	ClientSecretFile string `yaml:"client_secret_file"`
 	// CA is the CA of the provider's certificate. Default: the CAs of the operating system.
 	CA string `yaml:"ca"`
@@ -323,7 +324,7 @@ func LoadConfig(path string) (Config, error) {
 	if err != nil {
 		return Config{}, err
 	}
-	data, err := durable.ReadFile(absolute)
+	data, err := textfile.ReadBytes(absolute)
 	if errors.Is(err, fs.ErrNotExist) {
 		return Config{}, fmt.Errorf("configuration %s does not exist: copy one of configs/ and adapt it", path)
 	}
@@ -343,6 +344,10 @@ func LoadConfig(path string) (Config, error) {
 // ParseConfig is like LoadConfig, for the content of a file. It does not make relative paths
 // absolute.
 func ParseConfig(data []byte) (Config, error) {
+	data, err := textfile.Decode(data)
+	if err != nil {
+		return Config{}, err
+	}
 	for i, line := range bytes.Split(data, []byte("\n")) {
 		if !utf8.Valid(line) { // the decoder would change invalid bytes without an error
 			return Config{}, fmt.Errorf("line %d is not valid UTF-8: save the file in that encoding", i+1)
@@ -360,7 +365,7 @@ func ParseConfig(data []byte) (Config, error) {
 		if _, ok := errors.AsType[*ConfigError](err); ok {
 			return Config{}, err
 		}
-		return Config{}, fmt.Errorf("%s\nconfigs/ lists every key with its meaning", yaml.FormatError(withKey(err, string(data)), false, true))
+		return Config{}, fmt.Errorf("%s\nconfigs/ lists every key with its meaning", yaml.FormatError(withKey(yamlerror.Plain(err), string(data)), false, true))
 	}
 	if err := decoder.Decode(new(Config)); !errors.Is(err, io.EOF) {
 		return Config{}, errors.New("the file has more than one YAML document: use one file for each node")

@@ -27,8 +27,8 @@ type BackupBucket struct {
 	Endpoint string `yaml:"endpoint"`
 	// CA is the PEM file of the CA of the service. Default: the CAs of the system.
 	CA string `yaml:"ca"`
-	// CredentialsFile has an access key, in the format of ~/.aws/credentials. Only the owner may be
-	// able to read it. Required.
+	// CredentialsFile has an access key, in the format of ~/.aws/credentials. Only its owner and
+	// group may be able to read it. Required.
 	CredentialsFile string `yaml:"credentials_file"`
 	// Region is the region of the bucket. Default us-east-1.
 	Region string `yaml:"region"`

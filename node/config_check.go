@@ -19,6 +19,7 @@ import (
 	"github.com/google/uuid"
 
 	"tumbler/cluster"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node/internal/sealing"
 )
@@ -343,8 +344,9 @@ func checkFile(path string, private bool, fix string) string {
 		return fmt.Sprintf("%v: give this process the right to read it", err)
 	case info.IsDir():
 		return fmt.Sprintf("%s is a directory: name the file in it", path)
-	case private && info.Mode().Perm()&0o077 != 0:
-		return fmt.Sprintf("other users can read %s (mode %04o): run chmod 600 on it", path, info.Mode().Perm())
+	}
+	if err := textfile.CheckPrivate(path, info.Mode()); err != nil && private {
+		return err.Error()
 	}
 	return ""
 }

@@ -182,6 +182,8 @@ func TestABadValueIsNamedWithWhatToDo(t *testing.T) {
 		{"unknown key inside", "{ca: ca.pem,", "{ca: ca.pem, sni: x,", "", `unknown field "sni"`},
 		{"key twice", "role: recovery", "role: recovery\nrole: operational", "", "already defined"},
 		{"not a number", "number: 2", "number: two", "", "number: two"},
+		{"a size with a unit", "role: recovery", "role: recovery\ndisk: {min_free_mib: 2GiB}", "", "the value of min_free_mib must be a whole number"},
+		{"no for false", "role: recovery", "role: recovery\nallow_single_custodian: no", "", "the value of allow_single_custodian must be true or false"},
 		{"number in octal", "number: 2", "number: 010", "", "010 is not a whole decimal number"},
 		{"number with a fraction", "number: 2", "number: 2.5", "", "2.5 is not a whole decimal number"},
 		{"name that is a number", "data_dir: data", "data_dir: 1_0", "", "put it in quotes"},
@@ -275,6 +277,7 @@ func TestCheckFilesNamesEachProblem(t *testing.T) {
 	}{
 		{"node.pem", "", 0, "tls.cert", "does not exist"},
 		{"node.key", "x", 0o644, "tls.key", "chmod 600"},
+		{"node.key", "x", 0o640, "tls.key", "has no private key"},
 		{"node.pem", "x", 0o600, "tls.cert", "PEM"},
 		{"node.pem", read(other.Cert), 0o600, "tls.cert", "does not match"},
 		{"ca.pem", read(own.CA) + read(own.CA)[:300], 0o600, "tls.ca", "1 of 2 PEM blocks cannot be read"},

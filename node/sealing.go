@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/rest"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/node/internal/sealing"
 )
 
@@ -49,7 +49,7 @@ type Transit struct {
 	// Mount is the path of the engine. Default transit.
 	Mount string `yaml:"mount"`
 	// TokenFile has the token. For a Tumbler that is an API key with the role Reader for the key.
-	// Only the owner may be able to read the file. Required.
+	// Only its owner and group may be able to read the file. Required.
 	TokenFile string `yaml:"token_file"`
 	// CA is a PEM file with the CA of the servers. Default: the CAs of this machine.
 	CA string `yaml:"ca"`
@@ -77,13 +77,14 @@ func (v *validation) checkTransit(t *Transit) {
 
 // readCredentials reads the token and the CA. An error is a *ConfigError.
 func (t Transit) readCredentials() (token []byte, authorities *x509.CertPool, err error) {
-	if token, err = durable.ReadFile(t.TokenFile); err != nil {
+	secret, err := textfile.ReadSecret(t.TokenFile)
+	if err != nil {
 		return nil, nil, &ConfigError{"sealing.transit.token_file", err.Error()}
 	}
 	if authorities, err = readServerCA(t.CA); err != nil {
 		return nil, nil, &ConfigError{"sealing.transit.ca", err.Error()}
 	}
-	return token, authorities, nil
+	return []byte(secret), authorities, nil
 }
 
 // newOpener returns a sealer that is only for Open. It decrypts with whatever the configuration

@@ -5,6 +5,7 @@ package strictjson
 
 import (
 	"bytes"
+	"encoding"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -38,6 +39,9 @@ func Unmarshal(data []byte, v any) error {
 		var bad *json.UnmarshalTypeError
 		if errors.As(err, &bad) && bad.Type == reflect.TypeFor[ValueError]() {
 			return &ValueError{bad.Field, bad.Value}
+		}
+		if bad != nil {
+			return typeError{bad}
 		}
 		return err
 	}
@@ -154,6 +158,29 @@ type ValueError struct {
 
 func (e *ValueError) Error() string { return e.Field + " " + e.Problem }
 
+// typeError words the error of package json for a value of the wrong type without the types of Go.
+type typeError struct{ cause *json.UnmarshalTypeError }
+
+func (e typeError) Unwrap() error { return e.cause }
+
+func (e typeError) Error() string {
+	wanted := "an object"
+	switch t, zero := e.cause.Type, reflect.Zero(e.cause.Type); {
+	case zero.CanInt(), zero.CanUint():
+		wanted = "a whole number in its range, without quotes"
+	case t.Kind() == reflect.Bool:
+		wanted = "true or false, without quotes"
+	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte](), reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()):
+		wanted = "a text in quotes"
+	case t.Kind() == reflect.Slice, t.Kind() == reflect.Array:
+		wanted = "a list in [ and ]"
+	}
+	if e.cause.Field == "" {
+		return "the JSON must be " + wanted
+	}
+	return fmt.Sprintf("field %.40q must be %s", e.cause.Field[strings.LastIndexByte(e.cause.Field, '.')+1:], wanted)
+}
+
 // reject returns an error that [Unmarshal] turns into a ValueError. It has a type of package json,
 // because that package adds the name of the field only to errors of its own types.
 func reject(problem string) error {
@@ -185,7 +212,10 @@ func (t *Time) UnmarshalJSON(text []byte) error {
 	if subNanoseconds.Match(text) {
 		return reject("has more than 9 digits after the seconds")
 	}
-	return t.Time.UnmarshalJSON(text)
+	if t.Time.UnmarshalJSON(text) != nil {
+		return reject("is not a time with its zone, such as 2030-01-31T12:00:00Z")
+	}
+	return nil
 }
 
 // Bytes is data that the JSON has as base64 (RFC 4648, section 4). It is nil only if the field

@@ -4,13 +4,14 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/url"
-	"os"
 	"strings"
 	"time"
 
 	"tumbler/certificate"
+	"tumbler/internal/textfile"
 )
 
 // DefaultTimeout is the time limit for one attempt at one address, if Config.Timeout is 0. Calls
@@ -91,7 +92,7 @@ const certificateNotice = 7 * 24 * time.Hour
 // CertificateWarning returns text for the user if the client certificate expires soon, and
 // otherwise "". New and NewKMS report all other problems.
 func (c Config) CertificateWarning() string {
-	pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
+	pair, err := textfile.ReadKeyPair(c.CertFile, c.KeyFile)
 	if err != nil || time.Until(pair.Leaf.NotAfter) > min(certificateNotice, pair.Leaf.NotAfter.Sub(pair.Leaf.NotBefore)/4) {
 		return ""
 	}
@@ -103,9 +104,12 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	if c.CAFile == "" {
 		return nil, &ConfigError{"CA file", errors.New("not given: name the PEM file of the CA that signed the nodes' certificates")}
 	}
-	pem, err := os.ReadFile(c.CAFile)
+	pem, err := textfile.ReadPEM(c.CAFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		err = fmt.Errorf("%w: make a CA with `tumbler pki init`, or name another file", err)
+	}
 	if err != nil {
-		return nil, &ConfigError{"CA file", fmt.Errorf("%w: make a CA with `tumbler pki init`, or name another file", err)}
+		return nil, &ConfigError{"CA file", err}
 	}
 	roots, err := certificate.ParseAuthorities(pem)
 	if err != nil {
@@ -118,9 +122,12 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	if c.CertFile == "" || c.KeyFile == "" {
 		return nil, &ConfigError{"client certificate", errors.New("the certificate and its key go together: name both files")}
 	}
-	pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
+	pair, err := textfile.ReadKeyPair(c.CertFile, c.KeyFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		err = fmt.Errorf("%s with %s: %w: make one with `tumbler pki client`, or let your own CA sign the request (.csr) beside it", c.CertFile, c.KeyFile, err)
+	}
 	if err != nil {
-		return nil, &ConfigError{"client certificate", fmt.Errorf("%s with %s: %w: make one with `tumbler pki client`, or let your own CA sign the request (.csr) beside it", c.CertFile, c.KeyFile, err)}
+		return nil, &ConfigError{"client certificate", err}
 	}
 	if time.Now().After(pair.Leaf.NotAfter) { // the node would only say that it does not accept the certificate
 		return nil, &ConfigError{"client certificate", fmt.Errorf("%s expired at %s: %s", c.CertFile, pair.Leaf.NotAfter.UTC().Format(time.RFC3339), renewAdvice)}

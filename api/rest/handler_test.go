@@ -269,6 +269,7 @@ func TestErrorsSayWhatIsWrong(t *testing.T) {
 			"INVALID_FIELD_ERR resources[1].payload is not base64 with padding, in one line"},
 		{"POST", keys, keyBodyWith(t, `"name":"root","expirationDate":"2199-01-01T00:00:00.0000000001Z"`),
 			"INVALID_FIELD_ERR resources.expirationDate has more than 9 digits after the seconds"},
+		{"POST", apiKeys, role(`"expires":"2199-01-01"`), "INVALID_FIELD_ERR grants.expires is not a time with its zone, such as 2030-01-31T12:00:00Z"},
 		{"POST", apiKeys, role(`"expires":"2199-01-01T00:00:00.0000000001Z"`), "INVALID_FIELD_ERR grants.expires has more than 9 digits after the seconds"},
 		{"GET", keys + "?offset=3000000000", "", "BAD_QUERY_PARAM_ERR offset must be a whole number from 0 to 2147483647"},
 		{"GET", keys + "?limit=0", "", "BAD_QUERY_PARAM_ERR limit must be a whole number from 1 to 5000"},

@@ -2,7 +2,6 @@ package web
 
 import (
 	"cmp"
-	"encoding/base64"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -12,6 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/api/web/theme"
+	"tumbler/internal/textfile"
 	"tumbler/kms"
 )
 
@@ -184,9 +184,9 @@ var hexKey = regexp.MustCompile(`^[0-9a-fA-F]{32}$`)
 // unless the material is encrypted for the import token.
 func material(r *request) (payload []byte, e *kms.Encryption, err error) {
 	decode := func(field, what string) []byte {
-		data, failed := base64.StdEncoding.Strict().DecodeString(strings.Join(strings.Fields(r.PostForm.Get(field)), ""))
+		data, failed := textfile.Base64([]byte(r.PostForm.Get(field)))
 		if failed != nil {
-			err = cmp.Or(err, error(kms.ErrInvalidField.WithDetail("%s is not in base64", what)))
+			err = cmp.Or(err, error(kms.ErrInvalidField.WithDetail("%s is not in base64: %v", what, failed)))
 		}
 		return data
 	}

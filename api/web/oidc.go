@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -21,6 +20,7 @@ import (
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/certificate"
+	"tumbler/internal/textfile"
 	"tumbler/kms"
 	"tumbler/overload"
 )
@@ -207,7 +207,7 @@ func (o *OIDC) readDiscovery(ctx context.Context) (d discovery, err error) {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = &tls.Config{MinVersion: tls.VersionTLS12}
 	if o.CAFile != "" {
-		pem, err := os.ReadFile(o.CAFile)
+		pem, err := textfile.ReadPEM(o.CAFile)
 		if err != nil {
 			return d, err
 		}
@@ -299,11 +299,11 @@ func (p *openIDProvider) identify(r *request, a attempt) (person kms.Person, gro
 
 // exchange gives the provider the code, and returns what the provider says about the person.
 func (p *openIDProvider) exchange(ctx context.Context, d discovery, code string, a attempt) (claims map[string]any, err error) {
-	secret, err := os.ReadFile(p.ClientSecretFile)
+	secret, err := textfile.ReadSecret(p.ClientSecretFile)
 	if err != nil {
 		return nil, err
 	}
-	d.ClientSecret = strings.TrimSpace(string(secret))
+	d.ClientSecret = secret
 	token, err := d.Exchange(ctx, code, oauth2.VerifierOption(a.verifier))
 	if err != nil {
 		return nil, err

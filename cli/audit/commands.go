@@ -13,6 +13,7 @@ import (
 	"tumbler/audit"
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/textfile"
 )
 
 // Command returns `tumbler audit`.
@@ -66,7 +67,7 @@ func verify(_ context.Context, i *command.Invocation) error {
 	}
 	units := make([]order.Identity, len(fingerprints))
 	for n, text := range fingerprints {
-		if err := units[n].UnmarshalText([]byte(text)); err != nil {
+		if err := units[n].UnmarshalText(textfile.HexDigits(text)); err != nil {
 			return i.UsageErrorf("--fingerprint %q is not 64 hex digits", text)
 		}
 	}

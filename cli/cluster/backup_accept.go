@@ -11,6 +11,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/textfile"
 )
 
 func acceptCommand(s command.Streams) *urfave.Command {
@@ -50,7 +51,7 @@ func accept(_ context.Context, c *ceremony.Ceremony) (err error) {
 		return err
 	}
 	restore.Instance, err = order.ParseID(c.String("instance", ""))
-	if err != nil || unit.Number == 0 || restore.Subject.Incarnation == 0 || unit.Identity.UnmarshalText([]byte(c.Args[0])) != nil {
+	if err != nil || unit.Number == 0 || restore.Subject.Incarnation == 0 || unit.Identity.UnmarshalText(textfile.HexDigits(c.Args[0])) != nil {
 		return c.UsageErrorf("give --instance, --incarnation, --unit and the fingerprint as `tumbler cluster backup restore` printed them")
 	}
 	restore.Subject.Units = []order.UnitRef{unit}

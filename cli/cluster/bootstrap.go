@@ -14,7 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 func bootstrapCommand(s command.Streams) *urfave.Command {
@@ -116,7 +116,7 @@ func reportBootstrapped(ctx context.Context, i *command.Invocation, path string,
 // hasAPIKey reports whether a file has the secret of an API key of the cluster. A secret begins
 // with the key's ID in base64.
 func hasAPIKey(ctx context.Context, admin *client.Client, path string) (bool, error) {
-	secret, err := durable.ReadFile(path)
+	secret, err := textfile.ReadSecret(path)
 	if err != nil {
 		return false, err
 	}
@@ -124,7 +124,7 @@ func hasAPIKey(ctx context.Context, admin *client.Client, path string) (bool, er
 	for _, k := range keys.APIKeys {
 		id, invalid := uuid.Parse(k.ID)
 		const whole = 15 // compare only 15 of the 16 bytes of an ID: the last byte shares a base64 digit with the bytes after the ID
-		if invalid == nil && strings.Contains(string(secret), "_"+base64.RawURLEncoding.EncodeToString(id[:whole])) {
+		if invalid == nil && strings.Contains(secret, "_"+base64.RawURLEncoding.EncodeToString(id[:whole])) {
 			return true, nil
 		}
 	}

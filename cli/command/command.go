@@ -53,6 +53,8 @@ type Invocation struct {
 	restoreEcho func() error // not nil while the terminal does not show what is typed
 
 	activity *activity
+
+	passwordFiles map[string][]string // the lines of each file, see passwordLines
 }
 
 // Action returns the library's action for a command. It checks --output and the number of arguments

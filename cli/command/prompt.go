@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -12,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"tumbler/cli/workstation"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 )
 
@@ -139,19 +140,19 @@ func (i *Invocation) ConfirmWithFlag(flag, format string, args ...any) error {
 // A secret is never the value of a flag, which every process on the machine could read.
 func (i *Invocation) Secret(what, env, fileFlag string) (string, error) {
 	if path := i.String(fileFlag, ""); path != "" {
-		data, err := durable.ReadFile(path)
+		secret, err := textfile.ReadSecret(path)
 		if err != nil {
 			return "", fmt.Errorf("%s: %w", what, err)
 		}
-		return strings.TrimSpace(string(data)), nil
+		return secret, nil
 	}
-	return strings.TrimSpace(i.Streams.Env(env)), nil
+	return textfile.Trim(i.Streams.Env(env)), nil
 }
 
-// SecretEnv returns a password or PIN from an environment variable, without the line end that a
-// variable has if it was filled from a file.
+// SecretEnv returns a password or PIN from an environment variable, without the line end and the
+// byte order mark that a variable has if it was filled from a file.
 func (i *Invocation) SecretEnv(name string) string {
-	return strings.TrimRight(i.Streams.Env(name), "\r\n")
+	return strings.TrimRight(strings.TrimPrefix(i.Streams.Env(name), textfile.Mark), "\r\n")
 }
 
 // PasswordSource is where a command finds passwords of one kind without a prompt: the lines of the
@@ -244,15 +245,38 @@ func (i *Invocation) PresetPassword(from PasswordSource, keyNum, index int) (str
 		p := i.SecretEnv(from.Env)
 		return p, p != "", nil
 	}
-	data, err := durable.ReadFile(path)
+	lines, err := i.passwordLines(path, index)
 	if err != nil {
 		return "", false, fmt.Errorf("--%s: %w", from.Flag, err)
 	}
-	lines := strings.Split(strings.TrimRight(strings.ReplaceAll(string(data), "\r\n", "\n"), "\r\n"), "\n")
 	if index >= len(lines) {
 		return "", false, i.UsageErrorf("--%s %s has only %s: it needs one line for each key, in the order in which the keys are named", from.Flag, path, Plural(len(lines), "password"))
 	}
 	return lines[index], true, nil
+}
+
+// passwordLines returns the lines of a password file, of which the caller needs that at index. It
+// reads each file once, since the file may be a pipe. An empty line can hold the place of a key
+// that needs no password. If a password is needed from such a line, empty lines mean nothing in
+// this file, and passwordLines leaves them out from then on.
+func (i *Invocation) passwordLines(path string, index int) ([]string, error) {
+	lines, known := i.passwordFiles[path]
+	if !known {
+		text, err := textfile.Read(path)
+		if err != nil {
+			return nil, err
+		}
+		lines = strings.Split(string(text), "\n")
+	}
+	isEmpty := func(line string) bool { return textfile.Trim(line) == "" }
+	if index >= len(lines) || isEmpty(lines[index]) {
+		lines = slices.DeleteFunc(lines, isEmpty)
+	}
+	if i.passwordFiles == nil {
+		i.passwordFiles = map[string][]string{}
+	}
+	i.passwordFiles[path] = lines
+	return lines, nil
 }
 
 // ExistingPassword returns the password of an existing file. It asks for the password if

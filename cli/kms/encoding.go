@@ -2,11 +2,11 @@ package kms
 
 import (
 	"bytes"
-	"encoding/base64"
-	"encoding/hex"
+	"errors"
 	"regexp"
 
 	"tumbler/cli/command"
+	"tumbler/internal/textfile"
 )
 
 const flagEncoding = "import-encoding"
@@ -22,28 +22,51 @@ var (
 // another key than the user has.
 func decodeMaterial(i *command.Invocation, content []byte, isRoot bool) (material []byte, err error) {
 	defer clear(content)
-	text := bytes.Join(bytes.Fields(content), nil)
-	defer clear(text)
 	encoding := i.String(flagEncoding, "")
-	switch {
-	case encoding == "hex":
-		material, err = hex.AppendDecode(nil, text)
-	case encoding == "base64":
-		material, err = base64.StdEncoding.AppendDecode(nil, text)
-	case encoding != "" && encoding != "raw":
-		return nil, i.UsageErrorf("--%s %s is not raw, hex or base64", flagEncoding, encoding)
-	case encoding == "" && isRoot && base64Text.Match(content):
-		guess := "base64"
-		if hexText.Match(content) {
-			guess = "hex"
+	switch encoding {
+	case "hex":
+		material, err = decodeText(content, textfile.Hex)
+	case "base64":
+		material, err = decodeText(content, textfile.Base64)
+	case "", "raw":
+		if guess := guessEncoding(content); guess != "" && encoding == "" && isRoot {
+			return nil, i.UsageErrorf("the key material looks like %s text. To decode it, give --%s %[1]s. If these characters are the key itself, give --%[2]s raw", guess, flagEncoding)
 		}
-		return nil, i.UsageErrorf("the key material looks like %s text. To decode it, give --%s %[1]s. If these characters are the key itself, give --%[2]s raw", guess, flagEncoding)
-	default:
 		return bytes.Clone(content), nil
+	default:
+		return nil, i.UsageErrorf("--%s %s is not raw, hex or base64", flagEncoding, encoding)
 	}
-	if err != nil || len(material) == 0 { // err would quote key material
-		clear(material)
-		return nil, i.UsageErrorf("the key material is not in %s", encoding)
+	if err != nil {
+		return nil, i.UsageErrorf("the key material is not in %s: %v", encoding, err)
 	}
 	return material, nil
+}
+
+// guessEncoding returns hex or base64 if content is a text that can encode a root key, or else "".
+func guessEncoding(content []byte) string {
+	text, _ := textfile.Decode(content) // nil if it is no text
+	defer clear(text)
+	value, _ := textfile.Hex(text)
+	defer clear(value)
+	switch {
+	case len(value) >= 16, hexText.Match(text):
+		return "hex"
+	case base64Text.Match(text):
+		return "base64"
+	}
+	return ""
+}
+
+// decodeText returns the bytes that the content of a text file encodes. There is at least one.
+func decodeText(content []byte, parse func([]byte) ([]byte, error)) ([]byte, error) {
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return nil, err
+	}
+	defer clear(text)
+	value, err := parse(text)
+	if err == nil && len(value) == 0 {
+		err = errors.New("it is empty")
+	}
+	return value, err
 }

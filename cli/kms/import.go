@@ -1,7 +1,6 @@
 package kms
 
 import (
-	"bufio"
 	"context"
 	"encoding/base64"
 	"encoding/json"
@@ -18,6 +17,8 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/textfile"
+	service "tumbler/kms"
 	"tumbler/strictjson"
 )
 
@@ -34,8 +35,8 @@ func importCommand(s command.Streams) *urfave.Command {
 		Usage: "Create or import many keys at once",
 		Description: "The file has one key on each line, as JSON. name is required. Optional are payload (the key material in base64), aliases, description, extractable\n" +
 			"(true for a standard key) and id (a UUID of your choice). Without a payload a crypto unit creates the key material.\n" +
-			"The command checks the whole file first. It then sends groups of up to 1,000 keys. If one key of a group cannot be created, none of that\n" +
-			"group is. The keys of the groups before it exist then, and the error says how to continue with --from.\n\n" +
+			"The command checks the whole file first. It then sends groups of up to 1,000 keys. If one key of a group cannot be created, for instance\n" +
+			"because a key of the cluster has its alias, none of that group is. The keys of the groups before it exist then, and the error says how to continue with --from.\n\n" +
 			"Example:\n   echo '{\"name\":\"orders\",\"aliases\":[\"orders\"],\"payload\":\"…\"}' > keys.jsonl\n" +
 			"   tumbler kms import --bulk keys.jsonl --ids made.jsonl",
 		Flags: slices.Concat([]urfave.Flag{command.StringFlag("bulk", "`FILE` with the keys; - is standard input"),
@@ -48,12 +49,26 @@ func importCommand(s command.Streams) *urfave.Command {
 
 // bulkLine is a line of the file with the keys.
 type bulkLine struct {
-	ID          *string          `json:"id,omitempty"`
-	Name        string           `json:"name"`
-	Description string           `json:"description,omitempty"`
-	Aliases     []string         `json:"aliases,omitempty"`
-	Extractable bool             `json:"extractable,omitempty"`
-	Payload     strictjson.Bytes `json:"payload,omitempty"`
+	ID          *string     `json:"id,omitempty"`
+	Name        string      `json:"name"`
+	Description string      `json:"description,omitempty"`
+	Aliases     []string    `json:"aliases,omitempty"`
+	Extractable bool        `json:"extractable,omitempty"`
+	Payload     bulkPayload `json:"payload,omitempty"`
+}
+
+// bulkPayload is key material in base64. It is nil only if the field is absent.
+type bulkPayload []byte
+
+func (p *bulkPayload) UnmarshalJSON(raw []byte) (err error) {
+	var text string
+	if json.Unmarshal(raw, &text) != nil {
+		return errors.New("payload must be base64 in quotes")
+	}
+	if *p, err = textfile.Base64([]byte(text)); err != nil {
+		return fmt.Errorf("payload is not base64: %w", err)
+	}
+	return nil
 }
 
 func importKeys(ctx context.Context, i *command.Invocation) error {
@@ -65,8 +80,7 @@ func importKeys(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	first := int(max(from, 1))
-	keys, err := readBulk(i, path, first)
+	keys, lines, err := readBulk(i, path, int(max(from, 1)))
 	if err != nil {
 		return err
 	}
@@ -91,7 +105,7 @@ func importKeys(ctx context.Context, i *command.Invocation) error {
 	out := json.NewEncoder(ids)
 	for done := 0; done < len(keys); {
 		batch := keys[done : done+bulkSize(keys[done:])]
-		if err := sendBulk(ctx, kms, batch, first+done, out); err != nil {
+		if err := sendBulk(ctx, kms, batch, lines[done], lines[done+len(batch)-1], out); err != nil {
 			return err
 		}
 		done += len(batch)
@@ -101,39 +115,56 @@ func importKeys(ctx context.Context, i *command.Invocation) error {
 	return i.PrintOK(map[string]int{"keys": len(keys)}, command.Plural(len(keys), "key")+" imported.")
 }
 
-// readBulk reads and checks the whole file, and returns the keys from a line on.
-func readBulk(i *command.Invocation, path string, from int) ([]client.BulkKey, error) {
+// readBulk reads and checks the whole file. It returns the keys from a line on, and the number of
+// each key's line.
+func readBulk(i *command.Invocation, path string, from int) (keys []client.BulkKey, lines []int, err error) {
 	var in io.Reader = i.Input
 	if path != "-" {
 		file, err := os.Open(path)
 		if err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		defer func() { _ = file.Close() }()
 		in = file
 	}
-	var keys []client.BulkKey
-	lines := bufio.NewScanner(in)
-	lines.Buffer(nil, 64<<10)
-	number := 0
-	for lines.Scan() {
-		number++
-		key, err := decodeBulk(lines.Bytes())
-		if err != nil {
-			return nil, fmt.Errorf("line %d of %s: %w. Nothing was sent", number, path, err)
+	taken := map[string]int{}
+	err = textfile.EachLine(in, path, func(number int, line []byte) error {
+		key, err := decodeBulk(line)
+		if err != nil || number < from {
+			return err
 		}
-		if number >= from {
-			key.KeyRing = i.String("key-ring", "")
-			keys = append(keys, key)
-		}
-	}
-	if err := lines.Err(); err != nil {
-		return nil, fmt.Errorf("line %d of %s: %w. Nothing was sent", number+1, path, err)
+		key.KeyRing = i.String("key-ring", "")
+		keys, lines = append(keys, key), append(lines, number)
+		return checkBulk(key, number, taken)
+	})
+	if err != nil {
+		return nil, nil, fmt.Errorf("%w. Nothing was sent", err)
 	}
 	if len(keys) == 0 {
-		return nil, fmt.Errorf("%s has no keys from line %d on", path, from)
+		return nil, nil, fmt.Errorf("%s has no keys from line %d on", path, from)
 	}
-	return keys, nil
+	return keys, lines, nil
+}
+
+// checkBulk returns an error if a node would reject a key, whichever keys the cluster has. taken
+// has the line of each alias and ID so far, and gets those of this key.
+func checkBulk(key client.BulkKey, line int, taken map[string]int) error {
+	if problem := (service.BulkKey{ID: key.ID, NewKey: service.NewKey{
+		Name: key.Name, Description: key.Description, Aliases: key.Aliases, Extractable: key.Extractable, Payload: key.Payload,
+	}}).Problem(); problem != "" {
+		return errors.New(problem)
+	}
+	names := slices.Clone(key.Aliases)
+	if id, ok := service.ParseID(key.ID); ok { // no alias looks like an ID
+		names = append(names, service.FormatID(id))
+	}
+	for _, name := range names {
+		if other, ok := taken[name]; ok {
+			return fmt.Errorf("the key on line %d has the alias or ID %s too", other, name)
+		}
+		taken[name] = line
+	}
+	return nil
 }
 
 func decodeBulk(raw []byte) (client.BulkKey, error) {
@@ -161,10 +192,10 @@ func decodeBulk(raw []byte) (client.BulkKey, error) {
 	}}, nil
 }
 
-// sendBulk creates keys in one call, and writes their names and IDs. The first key is on line first
-// of the file.
-func sendBulk(ctx context.Context, kms *client.KMS, keys []client.BulkKey, first int, ids *json.Encoder) error {
-	lines := fmt.Sprintf("lines %d to %d", first, first+len(keys)-1)
+// sendBulk creates keys in one call, and writes their names and IDs. The keys are on the lines
+// first to last of the file.
+func sendBulk(ctx context.Context, kms *client.KMS, keys []client.BulkKey, first, last int, ids *json.Encoder) error {
+	lines := fmt.Sprintf("lines %d to %d", first, last)
 	created, err := kms.CreateMany(ctx, keys)
 	if errors.Is(err, client.ErrOutcomeUnknown) {
 		return fmt.Errorf("%s: %w. Either all keys of these lines were created, or none: if there are none, continue with --from %d", lines, err, first)

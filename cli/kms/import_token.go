@@ -12,6 +12,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/textfile"
 )
 
 func importTokenCommands(s command.Streams) *urfave.Command {
@@ -112,8 +113,8 @@ func readMaterial(i *command.Invocation, isRoot bool) (payload []byte, e client.
 		return nil, e, err
 	}
 	if i.Has("encrypted-nonce") {
-		nonce, badNonce := base64.StdEncoding.DecodeString(i.String("encrypted-nonce", ""))
-		iv, badIV := base64.StdEncoding.DecodeString(i.String("iv", ""))
+		nonce, badNonce := textfile.Base64([]byte(i.String("encrypted-nonce", "")))
+		iv, badIV := textfile.Base64([]byte(i.String("iv", "")))
 		if badNonce != nil || badIV != nil {
 			return nil, e, i.UsageErrorf("--encrypted-nonce and --iv must be base64")
 		}

@@ -3,8 +3,6 @@ package kms
 import (
 	"context"
 	"fmt"
-	"io"
-	"os"
 	"slices"
 	"strings"
 
@@ -258,7 +256,12 @@ func restoreKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	ciphertext := strings.TrimSpace(string(wrapped))
+	var ciphertext string
+	if wrapped != nil {
+		if ciphertext, err = parseCiphertext(i, wrapped); err != nil {
+			return err
+		}
+	}
 	kms, name, err := keyToChange(ctx, i, material == nil)
 	if err != nil {
 		return err
@@ -323,19 +326,9 @@ func readInput(i *command.Invocation, flag string) ([]byte, error) {
 
 // readFile returns the content of a file, or of standard input if the path is "-".
 func readFile(i *command.Invocation, path string) ([]byte, error) {
-	var r io.Reader = i.Input
-	name := "standard input"
-	if path != "-" {
-		file, err := os.Open(path)
-		if err != nil {
-			return nil, err
-		}
-		defer func() { _ = file.Close() }()
-		r, name = file, path
-	}
-	data, err := io.ReadAll(io.LimitReader(r, maxInput+1))
+	data, err := i.ReadBytes(path)
 	if err == nil && len(data) > maxInput {
-		err = fmt.Errorf("%s has more than %s bytes", name, command.FormatCount(maxInput))
+		return nil, fmt.Errorf("%s has more than %s bytes", command.InputName(path), command.FormatCount(maxInput))
 	}
 	return data, err
 }

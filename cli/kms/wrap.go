@@ -4,10 +4,10 @@ import (
 	"context"
 	"encoding/base64"
 	"io"
-	"strings"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/textfile"
 )
 
 func wrap(ctx context.Context, i *command.Invocation) error {
@@ -54,11 +54,17 @@ func readCiphertext(i *command.Invocation) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	text := strings.TrimSpace(string(ciphertext))
-	if _, err := base64.StdEncoding.DecodeString(text); err != nil || text == "" {
-		return "", i.UsageErrorf("the input is not the base64 text that wrap returned")
+	return parseCiphertext(i, ciphertext)
+}
+
+// parseCiphertext returns the ciphertext in the content of a file, spelled as wrap returned it.
+// Nodes accept no other spelling.
+func parseCiphertext(i *command.Invocation, content []byte) (string, error) {
+	ciphertext, err := decodeText(content, textfile.Base64)
+	if err != nil {
+		return "", i.UsageErrorf("the input is not the base64 text that wrap returned: %v", err)
 	}
-	return text, nil
+	return base64.StdEncoding.EncodeToString(ciphertext), nil
 }
 
 func unwrap(ctx context.Context, i *command.Invocation) error {

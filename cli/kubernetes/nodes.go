@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/internal/textfile"
 )
 
 const (
@@ -46,7 +46,7 @@ func (n *nodes) clients() ([]*client.KMS, error) {
 	if err != nil {
 		return nil, err
 	}
-	ca, _ := os.ReadFile(n.config.CAFile) // Check explains an error
+	ca, _ := textfile.ReadPEM(n.config.CAFile) // Check explains an error
 	settings := [2]string{apiKey, string(ca)}
 	if n.current != nil && settings == n.madeWith {
 		return n.current, nil

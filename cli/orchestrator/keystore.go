@@ -14,7 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 const keystoreHelp = "A keystore holds copies of the keys of a vault. It is this cluster (internal), another service with the same key interface (kms), AWS KMS (aws), " +
@@ -92,7 +92,7 @@ func keystoreFlags(isNew bool, own ...urfave.Flag) []urfave.Flag {
 
 func keystoreVerbs() []verb {
 	const credentials = "The command asks for the credentials, unless a file has them: for kms an API key with the role Manager, for aws the access key ID and the " +
-		"secret access key on two lines, for pkcs11 the PIN. The keystore must accept them. They are never shown again."
+		"secret access key (on two lines, as the CSV file of the console, or as ~/.aws/credentials), for pkcs11 the PIN. The keystore must accept them. They are never shown again."
 	return []verb{
 		{"create NAME", "Connect a vault to a keystore", credentials,
 			examples("here --type internal", "frankfurt --type aws --region eu-central-1 --credentials-file aws.txt", "hsm --type pkcs11 --module softhsm --token shop --dry-run",
@@ -146,7 +146,7 @@ func keystoreFields(c *call, in client.Reference, old *client.Keystore) (f clien
 	}
 	*endpoint = c.String("endpoint", "")
 	if path := c.String("endpoint-ca", ""); path != "" {
-		pem, err := durable.ReadFile(path)
+		pem, err := textfile.ReadPEM(path)
 		if f.CA = string(pem); err != nil {
 			return f, fmt.Errorf("--endpoint-ca: %w", err)
 		}
@@ -156,40 +156,66 @@ func keystoreFields(c *call, in client.Reference, old *client.Keystore) (f clien
 		return f, c.UsageErrorf("a keystore of type %s has no credentials", name)
 	}
 	if needsCredentials || givesCredentials {
-		err = c.readCredentials(t.credentials, secrets)
+		err = c.readCredentials(t, secrets)
 	}
 	return f, err
 }
 
-// readCredentials reads one secret for each name. A secret is never the value of a flag, which
-// every process on the machine could read.
-func (c *call) readCredentials(names []string, secrets []*string) (err error) {
-	var text []byte
-	switch path := c.String("credentials-file", ""); path {
-	case "":
-		for n := 0; n < len(names) && err == nil; n++ {
-			if *secrets[n], err = c.AskPassword("Enter the "+names[n]+" for the keystore:", "give --credentials-file FILE"); err == nil && *secrets[n] == "" {
-				err = c.UsageErrorf("the %s is empty", names[n])
+// readCredentials reads one secret for each of t.credentials. A secret is never the value of a
+// flag, which every process on the machine could read.
+func (c *call) readCredentials(t keystoreType, secrets []*string) (err error) {
+	path := c.String("credentials-file", "")
+	if path == "" || t.credentials == nil {
+		for n, name := range t.credentials {
+			if *secrets[n], err = c.AskPassword("Enter the "+name+" for the keystore:", "give --credentials-file FILE"); err != nil {
+				return err
+			}
+			if t.wire != client.KeystorePKCS11 { // only a PIN can have blanks
+				*secrets[n] = textfile.Trim(*secrets[n])
+			}
+			if *secrets[n] == "" {
+				return c.UsageErrorf("the %s is empty", name)
 			}
 		}
-		return err
-	case "-":
-		text, err = io.ReadAll(io.LimitReader(c.Input, 1<<16))
-	default:
-		text, err = durable.ReadFile(path)
+		return nil
 	}
+	text, err := c.ReadText(path)
 	if err != nil {
 		return fmt.Errorf("--credentials-file: %w", err)
 	}
-	lines := strings.FieldsFunc(string(text), func(r rune) bool { return r == '\n' || r == '\r' })
-	if len(lines) != len(names) {
-		return c.UsageErrorf("--credentials-file has %s, and needs %d: the %s", command.Plural(len(lines), "line"), len(names), strings.Join(names, ", and the "))
+	switch lines := textfile.Lines(text); {
+	case t.wire == client.KeystoreAWS:
+		*secrets[0], *secrets[1], err = c.accessKey(text)
+	case t.wire == client.KeystorePKCS11:
+		*secrets[0], err = c.ExistingPIN(path, text)
+	case len(lines) != 1:
+		err = c.UsageErrorf("--credentials-file has %s, and needs 1: the %s", command.Plural(len(lines), "line"), t.credentials[0])
+	default:
+		*secrets[0] = textfile.Trim(lines[0])
 	}
-	for n, line := range lines {
-		*secrets[n] = line
-	}
-	return nil
+	return err
 }
+
+// accessKey returns the access key of AWS in the text of --credentials-file. It chooses among
+// several profiles as the tools of AWS do.
+func (c *call) accessKey(text []byte) (id, secret string, err error) {
+	profile := c.Streams.Env(envAWSProfile)
+	key, err := textfile.ParseAccessKey(text, cmp.Or(profile, "default"))
+	switch {
+	case errors.Is(err, textfile.ErrSeveralAccessKeys):
+		return "", "", c.UsageErrorf("--credentials-file %v: leave only one, or set %s to the name of a profile in the file", err, envAWSProfile)
+	case err != nil:
+		return "", "", c.UsageErrorf("--credentials-file %v", err)
+	case key.SessionToken != "":
+		return "", "", c.UsageErrorf("--credentials-file has temporary credentials with a session token, which would expire: give the access key of an IAM user")
+	case key.Profile != "":
+		c.Infof("The access key is that of the profile %s.", key.Profile)
+	}
+	return key.ID, key.Secret, nil
+}
+
+// envAWSProfile is the variable that names a profile of ~/.aws/credentials.
+const envAWSProfile = "AWS_PROFILE"
 
 func keystoreStatus(c *call) error {
 	k, err := keystores.find(c)

@@ -17,7 +17,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 	moduleclient "tumbler/pkcs11/client"
 )
 
@@ -63,7 +63,7 @@ func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
 	if config.Nodes, err = grep11Addresses(ctx, i); err != nil {
 		return err
 	}
-	authorities, err := durable.ReadFile(connection.CAFile)
+	authorities, err := textfile.ReadPEM(connection.CAFile)
 	if err != nil {
 		return err
 	}
@@ -110,16 +110,15 @@ func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
 // absolute path. It only warns if it cannot read the file or ask the cluster, since the
 // configuration may be for another machine.
 func checkKeyFile(ctx context.Context, i *command.Invocation, path string, labels []string) (string, error) {
-	content, err := durable.ReadFile(path)
+	secret, err := textfile.ReadSecret(path)
 	if err != nil {
 		command.PrintWarning(i.Streams.Err, "the module will need its API key: %v", err)
 		return filepath.Abs(path)
 	}
-	secret := strings.TrimSpace(string(content))
 	if _, _, ok := order.ParseAPIKeySecret(secret); !ok {
 		return "", fmt.Errorf("%s has no API key: `tumbler kms apikey create --secret-out FILE` writes one", path)
 	}
-	if secret == strings.TrimSpace(i.Streams.Env(command.EnvAPIKey)) {
+	if secret == textfile.Trim(i.Streams.Env(command.EnvAPIKey)) {
 		command.PrintWarning(i.Streams.Err, "%s has your own API key: the application gets all your roles", path)
 	}
 	covered, err := tokensOf(ctx, i, secret)

@@ -11,10 +11,12 @@ import (
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
+	"golang.org/x/text/unicode/norm"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	ck "tumbler/cryptoki"
+	"tumbler/label"
 )
 
 // Command returns `tumbler pkcs11`.
@@ -120,6 +122,9 @@ func (p pinSource) flag() urfave.Flag {
 func (p pinSource) read(i *command.Invocation) (string, error) {
 	name := fmt.Sprint("the PIN of the ", p.owner)
 	pin, err := i.Secret(name, p.env, p.fileFlag)
+	if problem := checkTypeable(pin); err == nil && pin != "" && problem != nil {
+		return "", i.UsageErrorf("%s differs from what people would type: %v", name, problem)
+	}
 	if err == nil && pin == "" && !i.Has(p.fileFlag) {
 		hint, again := fmt.Sprintf("give --%s FILE, or set %s", p.fileFlag, p.env), ""
 		if pin, err = i.AskPassword("Choose "+name+":", hint); err == nil {
@@ -133,6 +138,18 @@ func (p pinSource) read(i *command.Invocation) (string, error) {
 		err = i.UsageErrorf("%s must be text of %d to %d bytes", name, ck.MinPINSize, ck.MaxPINSize)
 	}
 	return pin, err
+}
+
+// checkTypeable returns an error if a PIN has other bytes than a keyboard gives for the same text.
+// Applications send the bytes of a PIN as they are, so nothing could match the two later.
+func checkTypeable(pin string) error {
+	if err := label.CheckText(pin); err != nil {
+		return err
+	}
+	if !norm.NFC.IsNormalString(pin) {
+		return errors.New("it has a letter and its accent as two characters: save it in Unicode's composed form (NFC)")
+	}
+	return nil
 }
 
 func createToken(ctx context.Context, i *command.Invocation, kms *client.KMS) (err error) {

@@ -12,7 +12,6 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
-	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/asn1"
@@ -30,6 +29,7 @@ import (
 	"time"
 
 	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 // Names of the CA's files in its directory.
@@ -112,14 +112,15 @@ func Open(dir string) (*CA, error) {
 	if err != nil {
 		return nil, err
 	}
-	der, err := readPEM(filepath.Join(dir, CAKeyFile), "PRIVATE KEY")
+	text, err := textfile.ReadPEM(filepath.Join(dir, CAKeyFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%s %w: run this where the key is, or ask your own CA", dir, ErrNoKey)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("reading the private key of the CA in %s: %w", dir, err)
 	}
-	parsed, err := x509.ParsePKCS8PrivateKey(der)
+	defer clear(text)
+	parsed, err := textfile.PrivateKey(text)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", filepath.Join(dir, CAKeyFile), err)
 	}
@@ -134,28 +135,35 @@ func serialNumber() (*big.Int, error) {
 	return rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
 }
 
-func readPEM(path, kind string) ([]byte, error) {
-	data, err := durable.ReadFile(path)
+// readChain returns the certificates in a file. There is at least one.
+func readChain(path string) ([]*x509.Certificate, error) {
+	text, err := textfile.ReadPEM(path)
 	if err != nil {
 		return nil, err
 	}
-	block, _ := pem.Decode(data)
-	if block == nil || block.Type != kind {
-		return nil, fmt.Errorf("%s has no PEM block %q", path, kind)
-	}
-	return block.Bytes, nil
-}
-
-func readCertificate(path string) (*x509.Certificate, error) {
-	der, err := readPEM(path, "CERTIFICATE")
-	if err != nil {
-		return nil, err
-	}
-	certificate, err := x509.ParseCertificate(der)
+	chain, err := textfile.Certificates(text)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
-	return certificate, nil
+	return chain, nil
+}
+
+// readCertificate returns the first certificate in a file.
+func readCertificate(path string) (*x509.Certificate, error) {
+	chain, err := readChain(path)
+	if err != nil {
+		return nil, err
+	}
+	return chain[0], nil
+}
+
+// readLeaf returns the certificate of a node or client from a file that may have CAs before it.
+func readLeaf(path string) (*x509.Certificate, error) {
+	chain, err := readChain(path)
+	if err != nil {
+		return nil, err
+	}
+	return chain[max(0, slices.IndexFunc(chain, func(c *x509.Certificate) bool { return len(c.URIs) > 0 && !c.IsCA }))], nil
 }
 
 func encodeCertificate(der []byte) []byte {
@@ -373,7 +381,7 @@ func (ca *CA) sign(template x509.Certificate, key crypto.PublicKey, valid time.D
 // existingCertificate returns the certificate in the files if this CA signed it, it has not
 // expired, and it is valid for the same owner and hosts. Otherwise it returns nil.
 func (ca *CA) existingCertificate(files Issued, template *x509.Certificate) *x509.Certificate {
-	pair, err := tls.LoadX509KeyPair(files.Cert, files.Key)
+	pair, err := textfile.ReadKeyPair(files.Cert, files.Key)
 	if err != nil || pair.Leaf.CheckSignatureFrom(ca.certificate) != nil || !ca.now().Before(pair.Leaf.NotAfter) ||
 		len(pair.Leaf.URIs) != 1 || pair.Leaf.URIs[0].String() != files.URI {
 		return nil

@@ -15,6 +15,7 @@ import (
 
 	"tumbler/certificate"
 	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 // replacedDir is the directory, inside that of the CA, with the certificates that were renewed or
@@ -77,7 +78,7 @@ func List(dir string, now time.Time) ([]Certificate, error) {
 				continue
 			}
 			file := filepath.Join(dir, sub, e.Name())
-			parsed, err := readCertificate(file)
+			parsed, err := readLeaf(file)
 			if err != nil {
 				return nil, err
 			}
@@ -145,7 +146,7 @@ func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Cer
 	if err := replace(c.File, renewed); err != nil {
 		return c, err
 	}
-	parsed, err := readCertificate(c.File)
+	parsed, err := readLeaf(c.File)
 	if err != nil {
 		return c, err
 	}
@@ -161,7 +162,7 @@ func (c Certificate) IsNode() bool { return strings.HasPrefix(c.URI, "tumbler://
 // renewItself returns a new certificate of the CA in PEM. It has the same name and key, so the
 // certificates that the CA has issued stay valid.
 func (ca *CA) renewItself(path string) ([]byte, error) {
-	text, err := durable.ReadFile(path)
+	text, err := textfile.ReadPEM(path)
 	if err != nil {
 		return nil, err
 	}
@@ -184,7 +185,7 @@ func replace(path string, certificate []byte) error {
 	if target, err := filepath.EvalSymlinks(path); err == nil { // see PracticeDir
 		path = target
 	}
-	old, err := readCertificate(path)
+	old, err := readLeaf(path)
 	if err == nil {
 		dir := filepath.Join(filepath.Dir(path), replacedDir)
 		if err = os.MkdirAll(dir, 0o755); err == nil {

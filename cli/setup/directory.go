@@ -15,6 +15,7 @@ import (
 	"tumbler/cli/pki"
 	"tumbler/cli/workstation"
 	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/strictjson"
 )
@@ -47,7 +48,7 @@ type directory struct {
 // openDirectory reads the directory of a cluster. If it has none, the error wraps fs.ErrNotExist.
 func openDirectory(path string) (*directory, error) {
 	d := &directory{path: path}
-	data, err := durable.ReadFile(d.file(directoryFile))
+	data, err := textfile.Read(d.file(directoryFile))
 	if err != nil {
 		return d, err
 	}

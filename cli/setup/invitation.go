@@ -8,7 +8,6 @@
 package setup
 
 import (
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -20,6 +19,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/certificate"
 	"tumbler/cli/pki"
+	"tumbler/internal/textfile"
 	"tumbler/node"
 	"tumbler/strictjson"
 )
@@ -96,7 +96,7 @@ func (v invitation) owner() (pki.Owner, error) {
 // checkCertificate returns an error unless the certificate fits the key, the CA has signed it, and
 // it is valid now.
 func (v invitation) checkCertificate() error {
-	pair, err := tls.X509KeyPair([]byte(v.Certificate), []byte(v.Key))
+	pair, err := textfile.KeyPair([]byte(v.Certificate), []byte(v.Key))
 	if err != nil {
 		return err
 	}

@@ -21,6 +21,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/pki"
 	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node"
 )
@@ -205,7 +206,7 @@ func (d *directory) createCA(ownCA string, operator pki.Owner) (requestFile stri
 	if err == nil {
 		return "", fmt.Errorf("%s has a CA already: leave out --own-ca, or name another directory with --dir", d.path)
 	}
-	authority, err := durable.ReadFile(ownCA)
+	authority, err := textfile.ReadPEM(ownCA)
 	if err == nil {
 		_, err = certificate.ParseAuthorities(authority)
 	}
@@ -322,7 +323,7 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 	if err != nil && !errors.Is(err, pki.ErrNoKey) {
 		return err
 	}
-	authority, err := durable.ReadFile(d.file(pki.CAFile))
+	authority, err := textfile.ReadPEM(d.file(pki.CAFile))
 	if err != nil {
 		return err
 	}

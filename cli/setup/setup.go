@@ -3,7 +3,6 @@ package setup
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -22,7 +21,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node"
 )
@@ -132,7 +131,7 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 	case path != "" && path != "-" && !exists(path) && isSetUp:
 		return config, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
 	case path != "":
-		data, err := readInput(i, path)
+		data, err := i.ReadText(path)
 		if err != nil {
 			return config, err
 		}
@@ -147,24 +146,19 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 	if config, err = node.LoadConfig(m.file(configFile)); err != nil || !i.Has("certificate") {
 		return config, err
 	}
-	certificate, err := readInput(i, i.String("certificate", ""))
+	certificate, err := i.ReadBytes(i.String("certificate", ""))
+	if err == nil {
+		certificate, err = textfile.PEM(certificate)
+	}
 	if err == nil {
 		err = installCertificate(config, certificate)
 	}
 	if err == nil {
-		if pair, err := tls.LoadX509KeyPair(config.TLS.Cert, config.TLS.Key); err == nil {
+		if pair, err := textfile.ReadKeyPair(config.TLS.Cert, config.TLS.Key); err == nil {
 			i.Infof("The certificate was installed. It is valid until %s, and needs no restart.", pair.Leaf.NotAfter.UTC().Format(time.DateOnly))
 		}
 	}
 	return config, err
-}
-
-// readInput reads a file, or standard input if path is "-".
-func readInput(i *command.Invocation, path string) ([]byte, error) {
-	if path == "-" {
-		return io.ReadAll(io.LimitReader(i.Input, 1<<20))
-	}
-	return durable.ReadFile(path)
 }
 
 func configDirFlag(m machine) string {

@@ -40,7 +40,7 @@ import (
 
 	"tumbler/certificate"
 	"tumbler/cryptounit/order"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/strictjson"
 )
 
@@ -81,7 +81,7 @@ func New(address, caFile string) (*Service, error) {
 	}
 	config := &tls.Config{MinVersion: tls.VersionTLS13}
 	if caFile != "" {
-		pem, err := durable.ReadFile(caFile)
+		pem, err := textfile.ReadPEM(caFile)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", EnvCA, err)
 		}
@@ -279,7 +279,7 @@ func (e Entry) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, e.Key) }
 // that other users of this machine can read.
 func ReadKeys(dir string) (list []Entry, exposed bool, err error) {
 	path := filepath.Join(dir, KeysFile)
-	text, err := durable.ReadFile(path)
+	text, err := textfile.Read(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, false, fmt.Errorf("%s is set, but there is no file %s: create one such as [{\"key\":\"alice\"},{\"key\":\"bob\"}]", EnvURL, path)
 	}
@@ -294,7 +294,7 @@ func ReadKeys(dir string) (list []Entry, exposed bool, err error) {
 		return nil, false, err
 	}
 	for _, e := range list {
-		exposed = exposed || e.Token != "" && info.Mode().Perm()&0o077 != 0
+		exposed = exposed || e.Token != "" && textfile.CheckPrivate(path, info.Mode()) != nil
 	}
 	return list, exposed, nil
 }

@@ -3,7 +3,6 @@ package workstation
 import (
 	"cmp"
 	"crypto/rand"
-	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -12,6 +11,7 @@ import (
 
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 )
 
@@ -86,8 +86,11 @@ func RandomKeyPart() []byte {
 
 // ParseKeyPart returns the value of a key part from 64 hex digits. The caller must erase it.
 func ParseKeyPart(text string) ([]byte, error) {
-	value, err := hex.DecodeString(text)
-	if err != nil || len(value) != masterkey.Size {
+	value, err := textfile.Hex([]byte(text))
+	if err != nil {
+		return nil, fmt.Errorf("the value of a key part must have %d hex digits: %w", 2*masterkey.Size, err)
+	}
+	if len(value) != masterkey.Size {
 		clear(value)
 		return nil, fmt.Errorf("the value of a key part must have %d hex digits", 2*masterkey.Size)
 	}

@@ -15,9 +15,10 @@ import (
 	"unicode/utf8"
 
 	"github.com/trustelem/zxcvbn"
-
 	"golang.org/x/sync/semaphore"
+	"golang.org/x/text/unicode/norm"
 
+	"tumbler/internal/textfile"
 	"tumbler/label"
 )
 
@@ -77,7 +78,7 @@ const numbersFile = "keynums.json"
 
 // addSealed writes a file with a secret, protected by a password, under the lowest free number.
 func (f *Dir) addSealed(kind fileKind, file sealedFile, secret []byte, password string) error {
-	ciphertext, err := f.seal(secret, password)
+	ciphertext, err := f.seal(secret, normalPassword(password))
 	if err != nil {
 		return err
 	}
@@ -189,11 +190,36 @@ func (f *Dir) openSecret(kind fileKind, keyNum int, file sealedFile, password st
 		return nil, fmt.Errorf("%s %s: %w (%s)", kind.noun, f.filePath(kind, keyNum), ErrOnCard, file.cardURI())
 	}
 	defer reserveMemory(file.header().Sealed)()
-	secret, err := unseal(file.header().Sealed, password)
+	secret, err := unsealWithSpellings(file.header().Sealed, password)
 	if err != nil {
 		return nil, fmt.Errorf("%s file %s: %w", kind.noun, f.filePath(kind, keyNum), err)
 	}
 	return secret, nil
+}
+
+// normalPassword returns the form of a password that protects new files: without blanks around it,
+// and with composed accents (NIST SP 800-63B, section 5.1.1.2). Passwords that look the same then
+// are the same, whether they come from a file or from a keyboard.
+func normalPassword(password string) string { return norm.NFC.String(textfile.Trim(password)) }
+
+// unsealWithSpellings decrypts a secret. Earlier releases protected files with the bytes of the
+// password as they got them, so it also tries those, and the password with separate accents or
+// after the byte order mark of a file.
+func unsealWithSpellings(sealed []byte, password string) (secret []byte, err error) {
+	normal := normalPassword(password)
+	spellings := []string{normal, password, norm.NFD.String(normal), textfile.Mark + password}
+	for n, spelling := range spellings {
+		if slices.Contains(spellings[:n], spelling) { // each try takes a second
+			continue
+		}
+		if secret, err = unseal(sealed, spelling); !errors.Is(err, ErrWrongPassword) {
+			return secret, err
+		}
+	}
+	if !utf8.ValidString(password) {
+		err = fmt.Errorf("%w, and is not valid UTF-8: save or type it in that encoding", err)
+	}
+	return nil, err
 }
 
 // unsealUnits is how much memory files may take while they are decrypted at the same time: as much
@@ -266,13 +292,13 @@ func (e *WeakPasswordError) Error() string {
 // character is required (NIST SP 800-63B). Nobody can type control characters, invisible characters
 // and invalid UTF-8 at a prompt, so they are rejected too.
 func CheckPassword(password string, known ...string) error {
-	if utf8.RuneCountInString(password) < MinPassword {
+	runes := []rune(normalPassword(password))
+	if len(runes) < MinPassword {
 		return &WeakPasswordError{fmt.Sprintf("it has fewer than %d characters", MinPassword)}
 	}
 	if err := label.CheckText(password); err != nil {
 		return fmt.Errorf("nobody could type this password: %w", err)
 	}
-	runes := []rune(password)
 	if estimateGuesses(uniqueWords(string(runes[:min(len(runes), analyzedRunes)])), known) < minGuesses {
 		return &WeakPasswordError{"a program would soon guess it"}
 	}

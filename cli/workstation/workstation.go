@@ -23,6 +23,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/strictjson"
 )
@@ -66,7 +67,7 @@ func (f *Dir) Path() string { return f.dir }
 // read decodes a JSON file strictly. If there is no file, value does not change.
 func (f *Dir) read(name string, value any) error {
 	path := filepath.Join(f.dir, name)
-	data, err := durable.ReadFile(path)
+	data, err := textfile.Read(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

@@ -100,10 +100,26 @@ func TestAnOpenedKeyPrintsAsItsName(t *testing.T) {
 	}
 }
 
+// TestPasswordsOfEarlierReleasesStillOpen seals with the bytes of a file, as those releases did.
+func TestPasswordsOfEarlierReleasesStillOpen(t *testing.T) {
+	f := openTestDir(t)
+	for stored, given := range map[string]string{
+		password + " ": password + " ", "\ufeff" + password: password, "\ufeff" + password + " ": password + " ", "cafe\u0301 au lait": "caf\u00e9 au lait",
+	} {
+		sealed, err := f.seal([]byte("secret"), stored)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := unsealWithSpellings(sealed, given); err != nil {
+			t.Errorf("%q does not open what %q protects: %v", given, stored, err)
+		}
+	}
+}
+
 func TestWrongPasswordIsReported(t *testing.T) {
 	f := openTestDir(t)
 	info := mustAddSigKey(t, f, "Alice")
-	for _, wrong := range []string{"", "wrong horse", password + " "} {
+	for _, wrong := range []string{"", "wrong horse", password + "."} {
 		if _, err := f.OpenSigKey(info.KeyNum, wrong); !errors.Is(err, ErrWrongPassword) {
 			t.Errorf("opening with the wrong password %q: %v", wrong, err)
 		}

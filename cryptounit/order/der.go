@@ -72,7 +72,7 @@ func decode(der []byte, wire any, what string) *wireReader {
 	if len(der) > MaxEncoded {
 		r.err = malformed("%s: it has %d bytes, and at most %d are allowed", what, len(der), MaxEncoded)
 	} else if rest, err := asn1.Unmarshal(der, wire); err != nil {
-		r.err = malformed("%s: %w", what, err)
+		r.err = malformed("%s: it is cut off or damaged, or is something else", what) // err describes ASN.1 and the types of Go
 	} else if len(rest) > 0 {
 		r.err = malformed("%s: there are %d bytes after its end", what, len(rest))
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 
 	"tumbler/certificate"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/keystore/endpoint"
 )
 
@@ -26,7 +26,7 @@ type Config struct {
 	Region          string // "": DefaultRegion
 	Name            string
 	CAFile          string // "": the CAs of the system
-	CredentialsFile string // in the format of ~/.aws/credentials, with one profile
+	CredentialsFile string // with one access key, see textfile.ParseAccessKey
 }
 
 const scheme = "s3://"
@@ -84,7 +84,7 @@ func readAuthorities(path string) (*x509.CertPool, error) {
 	if path == "" {
 		return nil, nil
 	}
-	pem, err := durable.ReadFile(path)
+	pem, err := textfile.ReadPEM(path)
 	if err != nil {
 		return nil, fmt.Errorf("reading the CA of the bucket: %w", err)
 	}
@@ -97,26 +97,21 @@ func readAuthorities(path string) (*x509.CertPool, error) {
 
 // readCredentials reads an access key. Its errors show nothing of the file's content.
 func readCredentials(path string) (c aws.Credentials, err error) {
-	text, err := durable.ReadFile(path)
+	text, err := textfile.Read(path)
 	if err != nil {
 		return c, fmt.Errorf("reading the credentials of the bucket: %w", err)
 	}
-	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o077 != 0 {
-		return c, fmt.Errorf("other users can read the credentials in %s (mode %04o): run chmod 600 on it", path, info.Mode().Perm())
-	}
-	fields := map[string]*string{
-		"aws_access_key_id": &c.AccessKeyID, "aws_secret_access_key": &c.SecretAccessKey, "aws_session_token": &c.SessionToken,
-	}
-	for line := range strings.Lines(string(text)) {
-		name, value, _ := strings.Cut(line, "=")
-		if field := fields[strings.TrimSpace(name)]; field != nil && *field != "" {
-			return aws.Credentials{}, fmt.Errorf("%s has several access keys: leave only that of the bucket", path)
-		} else if field != nil {
-			*field = strings.TrimSpace(value)
+	if info, err := os.Stat(path); err == nil {
+		if err := textfile.CheckPrivate(path, info.Mode()); err != nil {
+			return c, fmt.Errorf("the credentials of the bucket: %w", err)
 		}
 	}
-	if !c.HasKeys() {
-		return aws.Credentials{}, fmt.Errorf("%s needs the lines `aws_access_key_id = ID` and `aws_secret_access_key = SECRET`", path)
+	key, err := textfile.ParseAccessKey(text, "")
+	if errors.Is(err, textfile.ErrSeveralAccessKeys) {
+		err = fmt.Errorf("%w: leave only that of the bucket", err)
 	}
-	return c, nil
+	if err != nil {
+		return c, fmt.Errorf("%s %w", path, err)
+	}
+	return aws.Credentials{AccessKeyID: key.ID, SecretAccessKey: key.Secret, SessionToken: key.SessionToken}, nil
 }

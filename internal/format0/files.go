@@ -5,7 +5,6 @@ import (
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/sha256"
-	"encoding/base64"
 	"encoding/binary"
 	"encoding/json"
 	"errors"
@@ -20,6 +19,7 @@ import (
 	"tumbler/backup"
 	"tumbler/cluster/storage"
 	"tumbler/durable"
+	"tumbler/internal/textfile"
 	"tumbler/node"
 )
 
@@ -205,13 +205,13 @@ func (s sealer) Open(sealed []byte) ([]byte, error) {
 		return nil, errNotFormat0
 	}
 	ciphertext, _ := protowire.ConsumeBytes(sealed[1:])
-	lines, err := durable.ReadFile(s.path)
+	lines, err := textfile.Read(s.path)
 	if err != nil {
 		return nil, err
 	}
 	defer clear(lines)
 	for line := range bytes.Lines(lines) {
-		key, _ := base64.StdEncoding.AppendDecode(nil, bytes.TrimSpace(line))
+		key, _ := textfile.Base64(line)
 		block, err := aes.NewCipher(key)
 		if clear(key); err != nil { // an empty line, or a comment
 			continue

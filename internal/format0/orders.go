@@ -8,6 +8,7 @@ import (
 	"fmt"
 
 	"tumbler/cryptounit/order"
+	"tumbler/internal/textfile"
 )
 
 // Of the signed messages only the order differs from format 1, where its subject has one more field
@@ -114,7 +115,8 @@ type wireEvidence struct {
 // decodeEvidence decodes a receipt, as DER or PEM, or an order that waits for signatures. It
 // verifies no signature.
 func decodeEvidence(data []byte) (*order.Evidence, *order.Order, error) {
-	if block, _ := pem.Decode(data); block != nil && block.Type == "TUMBLER RECEIPT" {
+	text, _ := textfile.PEM(data) // nil for DER
+	if block, _ := pem.Decode(text); block != nil && block.Type == "TUMBLER RECEIPT" {
 		data = block.Bytes
 	}
 	w, err := unmarshalDER[wireEvidence](data)

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
@@ -15,6 +14,9 @@ import (
 	"time"
 
 	"github.com/goccy/go-yaml"
+
+	"tumbler/internal/textfile"
+	"tumbler/internal/yamlerror"
 )
 
 // Config is the module's YAML file. configs/pkcs11.yaml is an example. Relative paths begin in the
@@ -56,26 +58,26 @@ type APIKey struct {
 
 // ReadConfig reads a configuration and the files that it names. The result names no file.
 func ReadConfig(path string) (Config, error) {
-	text, err := os.ReadFile(path)
+	text, err := textfile.ReadBytes(path)
 	if err != nil {
 		return Config{}, err
 	}
 	c, err := ParseConfig(text)
-	read := func(name string) string {
+	read := func(name string, readFile func(string) ([]byte, error)) string {
 		if !filepath.IsAbs(name) {
 			name = filepath.Join(filepath.Dir(path), name)
 		}
-		content, failed := os.ReadFile(name)
+		content, failed := readFile(name)
 		err = cmp.Or(err, failed)
-		return strings.TrimSpace(string(content))
+		return textfile.Trim(string(content))
 	}
 	for _, key := range c.apiKeys() {
 		if key.File != "" {
-			*key = APIKey{Secret: read(key.File)}
+			*key = APIKey{Secret: read(key.File, textfile.Read)}
 		}
 	}
 	if c.CA != "" && !strings.Contains(c.CA, "-----BEGIN") {
-		c.CA = read(c.CA)
+		c.CA = read(c.CA, textfile.ReadPEM)
 	}
 	if err != nil {
 		return c, fmt.Errorf("%s: %w", path, err)
@@ -87,6 +89,9 @@ func (c *Config) apiKeys() []*APIKey { return []*APIKey{&c.APIKey, &c.User, &c.S
 
 // ParseConfig decodes and checks a configuration, and sets its defaults.
 func ParseConfig(text []byte) (c Config, err error) {
+	if text, err = textfile.Decode(text); err != nil {
+		return Config{}, err
+	}
 	if c, err = decodeConfig(text); err != nil {
 		return Config{}, err
 	}
@@ -118,7 +123,7 @@ func decodeConfig(text []byte) (c Config, err error) {
 		}
 	}()
 	if err := yaml.NewDecoder(bytes.NewReader(text), yaml.Strict()).Decode(&c); err != nil {
-		return Config{}, errors.New(yaml.FormatError(err, false, false)) // without the lines around it, which may have an API key
+		return Config{}, errors.New(yaml.FormatError(yamlerror.Plain(err), false, false)) // without the lines around it, which may have an API key
 	}
 	return c, nil
 }
@@ -141,7 +146,7 @@ func (c Config) authorities() (*x509.CertPool, error) {
 		return nil, nil
 	}
 	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM([]byte(c.CA)) {
+	if text, err := textfile.PEM([]byte(c.CA)); err != nil || !pool.AppendCertsFromPEM(text) {
 		return nil, errors.New("ca has no certificate in PEM")
 	}
 	return pool, nil

@@ -14,7 +14,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 const flagFingerprints = "fingerprints"
@@ -92,7 +92,7 @@ func (c *Ceremony) showFingerprints(units map[uint32]order.Identity) {
 
 // readFingerprints reads a file with lines "NUM FINGERPRINT".
 func readFingerprints(path string) (map[uint32]order.Identity, error) {
-	data, err := durable.ReadFile(path)
+	data, err := textfile.Read(path)
 	if err != nil {
 		return nil, fmt.Errorf("--%s: %w", flagFingerprints, err)
 	}
@@ -105,7 +105,7 @@ func readFingerprints(path string) (map[uint32]order.Identity, error) {
 		}
 		var identity order.Identity
 		n, err := strconv.ParseUint(fields[0], 10, 32)
-		if err != nil || len(fields) != 2 || identity.UnmarshalText([]byte(fields[1])) != nil {
+		if err != nil || len(fields) != 2 || identity.UnmarshalText(textfile.HexDigits(fields[1])) != nil {
 			return nil, fmt.Errorf("%s: line %d is not a CRYPTO UNIT NUM and a fingerprint of 64 hex digits", path, number)
 		}
 		if other, twice := listed[uint32(n)]; twice && other != identity {

@@ -3,6 +3,7 @@ package rotation
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -13,19 +14,18 @@ import (
 	"slices"
 	"strings"
 
+	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 // receiptBlock is the type of the PEM block in which a receipt is printed.
 const receiptBlock = "TUMBLER RECEIPT"
-
-// maxReceipt is the largest accepted file in bytes. PEM needs at most twice the size of the DER.
-const maxReceipt = 2 * order.MaxEncoded
 
 func receipt(ctx context.Context, i *command.Invocation) error {
 	digest := i.Args[0]
@@ -182,18 +182,33 @@ func CheckReceipt(i *command.Invocation, evidence *order.Evidence, o *order.Orde
 	return i.PrintResult(checked, func(w io.Writer) { showReceipt(w, checked, trusted) })
 }
 
+// receiptDER returns the receipt in a file that has what `rotation receipt` wrote with --out, or
+// printed as text or as JSON.
+func receiptDER(data []byte) ([]byte, error) {
+	if textfile.IsDER(data) {
+		return data, nil
+	}
+	text, err := textfile.PEM(data)
+	if err != nil {
+		return nil, err
+	}
+	if block, _ := pem.Decode(text); block != nil && block.Type == receiptBlock {
+		return block.Bytes, nil
+	}
+	var printed client.Receipt
+	if json.Unmarshal(text, &printed) == nil && len(printed.Evidence) > 0 {
+		return printed.Evidence, nil
+	}
+	return data, nil // the decoder rejects it
+}
+
 func readReceipt(path string) (*order.Evidence, error) {
-	file, err := os.Open(path)
+	data, err := textfile.ReadBytes(path)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = file.Close() }()
-	data, err := io.ReadAll(io.LimitReader(file, maxReceipt))
-	if err != nil {
-		return nil, err
-	}
-	if block, _ := pem.Decode(data); block != nil && block.Type == receiptBlock {
-		data = block.Bytes
+	if data, err = receiptDER(data); err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if err := order.CheckFormat(data); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)

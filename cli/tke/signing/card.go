@@ -15,7 +15,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 const (
@@ -102,11 +102,11 @@ func (s *Session) OpenCardURI(text string) (card.Card, string, error) {
 // or typed.
 func (s *Session) askCardPIN(token card.ID, file string) (string, error) {
 	if file != "" {
-		data, err := durable.ReadFile(file)
+		data, err := textfile.Read(file)
 		if err != nil {
 			return "", fmt.Errorf("reading the PIN of %v: %w", token, err)
 		}
-		return strings.TrimRight(string(data), "\r\n"), nil
+		return s.ExistingPIN(file, data)
 	}
 	if pin := cmp.Or(s.SecretEnv(CardPINEnv(token.Serial)), s.SecretEnv(CardPINEnv(token.Label)), s.SecretEnv(EnvCardPIN)); pin != "" {
 		return pin, nil

@@ -7,6 +7,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/signservice"
 	"tumbler/cli/workstation"
+	"tumbler/internal/textfile"
 )
 
 // SignatureKeyStore is where a command finds signature keys by KEYNUM. The index of a key is its
@@ -160,7 +161,8 @@ func (k *serviceKeyStore) presetToken(keyNum, index int) (string, bool, error) {
 	if err != nil || entry.Token != "" {
 		return entry.Token, true, err
 	}
-	return k.s.PresetPassword(sigKeyPasswords, keyNum, index)
+	token, given, err := k.s.PresetPassword(sigKeyPasswords, keyNum, index)
+	return textfile.Trim(token), given, err
 }
 
 func (k *serviceKeyStore) fetchKey(keyNum int, token string) (serviceKey, error) {

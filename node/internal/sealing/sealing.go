@@ -14,7 +14,7 @@ import (
 	"strings"
 	"sync"
 
-	"tumbler/durable"
+	"tumbler/internal/textfile"
 )
 
 // Sealer implements cryptounit.Sealer. A crypto unit encrypts its file unit.sealed with a random
@@ -211,19 +211,20 @@ func (s *Sealer) StaysWithTransit() bool {
 // ReadKeys reads a file with sealing keys. Each line is the base64 of 32 bytes. Empty lines and
 // lines that begin with # are ignored.
 func ReadKeys(path string) ([][]byte, error) {
-	data, err := durable.ReadFile(path)
+	data, err := textfile.Read(path)
 	if err != nil {
 		return nil, err
 	}
 	var keys [][]byte
 	for number, line := range bytes.Split(data, []byte("\n")) {
-		text := strings.TrimSpace(string(line))
+		text := textfile.Trim(string(line))
 		if text == "" || strings.HasPrefix(text, "#") {
 			continue
 		}
-		key, err := base64.StdEncoding.Strict().DecodeString(text)
-		if err != nil || len(key) != KeySize || strings.Contains(text, "\r") { // even the strict decoder ignores \r
-			return nil, fmt.Errorf("%s: line %d is not the base64 of %d bytes: make a key with `openssl rand -base64 32`", path, number+1, KeySize)
+		key, err := textfile.Base64([]byte(text))
+		if err != nil || len(key) != KeySize {
+			return nil, fmt.Errorf("%s: line %d is not the base64 of %d bytes: correct it from your copy of the key. "+
+				"Only if nothing was sealed with it yet, make a key with `openssl rand -base64 32`", path, number+1, KeySize)
 		}
 		keys = append(keys, key)
 	}

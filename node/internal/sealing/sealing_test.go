@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"tumbler/internal/textfile"
 )
 
 // FuzzReadKeys: each key has only one encoding, so an accepted line is the encoding of its key.
@@ -24,11 +26,12 @@ func FuzzReadKeys(f *testing.F) {
 		if err != nil {
 			return
 		}
-		for line := range strings.Lines(string(data)) {
-			if line = strings.TrimSpace(line); line == "" || strings.HasPrefix(line, "#") {
+		text, _ := textfile.Decode(data)
+		for line := range strings.Lines(string(text)) {
+			if line = textfile.Trim(line); line == "" || strings.HasPrefix(line, "#") {
 				continue
 			}
-			if len(keys) == 0 || base64.StdEncoding.EncodeToString(keys[0]) != line {
+			if want, _ := textfile.Base64([]byte(line)); len(keys) == 0 || !bytes.Equal(keys[0], want) {
 				t.Fatalf("the line %q is not the encoding of the next key in %x", line, keys)
 			}
 			keys = keys[1:]

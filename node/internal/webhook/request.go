@@ -19,8 +19,8 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/durable"
 	"tumbler/fsm"
+	"tumbler/internal/textfile"
 	"tumbler/label"
 )
 
@@ -184,19 +184,19 @@ const SecretHint = "`(umask 077; echo whsec_$(openssl rand -base64 32) > FILE)`"
 // to 64 random bytes, as Standard Webhooks specifies. Empty lines and lines that begin with # are
 // ignored.
 func ReadSecrets(path string) ([][]byte, error) {
-	data, err := durable.ReadFile(path)
+	data, err := textfile.Read(path)
 	if err != nil {
 		return nil, err
 	}
 	var secrets [][]byte
 	for number, line := range strings.Split(string(data), "\n") {
-		text := strings.TrimSpace(line)
+		text := textfile.Trim(line)
 		if text == "" || strings.HasPrefix(text, "#") {
 			continue
 		}
 		encoded, ok := strings.CutPrefix(text, secretPrefix)
-		secret, err := base64.StdEncoding.Strict().DecodeString(encoded)
-		if !ok || err != nil || len(secret) < 24 || len(secret) > 64 || strings.Contains(text, "\r") { // even the strict decoder ignores \r
+		secret, err := textfile.Base64([]byte(encoded))
+		if !ok || err != nil || len(secret) < 24 || len(secret) > 64 {
 			return nil, fmt.Errorf("%s: line %d is not %s and the base64 of 24 to 64 bytes: %s makes a secret",
 				path, number+1, secretPrefix, SecretHint)
 		}

@@ -26,6 +26,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/certificate"
 	"tumbler/fsm"
+	"tumbler/internal/textfile"
 	"tumbler/tests/testcluster"
 )
 
@@ -339,11 +340,12 @@ func FuzzReadSecrets(f *testing.F) {
 		if err != nil {
 			return
 		}
-		for line := range strings.Lines(string(data)) {
-			if line = strings.TrimSpace(line); line == "" || strings.HasPrefix(line, "#") {
+		text, _ := textfile.Decode(data)
+		for line := range strings.Lines(string(text)) {
+			if line = textfile.Trim(line); line == "" || strings.HasPrefix(line, "#") {
 				continue
 			}
-			if len(secrets) == 0 || secretPrefix+base64.StdEncoding.EncodeToString(secrets[0]) != line {
+			if want, _ := textfile.Base64([]byte(line[len(secretPrefix):])); len(secrets) == 0 || !bytes.Equal(secrets[0], want) {
 				t.Fatalf("the line %q is not the encoding of the next secret in %x", line, secrets)
 			}
 			secrets = secrets[1:]
