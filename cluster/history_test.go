@@ -74,6 +74,9 @@ func TestAnotherHistoryErasesNothing(t *testing.T) {
 				return commands, nil
 			}
 			n := f.restart(ahead)
+			if !c.forgetsCommit {
+				require.Equal(t, 1, n.fsm.Count("acknowledged"), "a start applies what was committed")
+			}
 			f.waitFor("node 1 to stop or follow", func() bool { return n.Err() != nil || n.fsm.Count("in a later term") > 0 })
 			kept := must(storage.ReadCommands(filepath.Join(n.config.Dir, storage.SetAsideDir)))
 			if n.Err() != nil || !c.forgetsCommit {
