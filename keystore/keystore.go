@@ -13,6 +13,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"time"
 )
 
 // Keystore is a connection to one keystore. Its methods are safe for concurrent use, for different
@@ -42,6 +43,16 @@ var (
 	ErrConfiguration = errors.New("the keystore's settings do not work")
 )
 
+// WaitError says that a keystore works, but needs time: it does not show a change yet, or a quota
+// is used up. That is no failure. The orchestrator calls Inspect and Apply again after Pause.
+type WaitError struct {
+	Reason  string // one sentence, for people
+	Pause   time.Duration
+	IsQuota bool // the keystore has not taken a call
+}
+
+func (e *WaitError) Error() string { return e.Reason }
+
 // Key describes how a keystore should have a managed AES key.
 type Key struct {
 	ID   string // UUID of the managed key. A keystore marks its copy with it
@@ -57,6 +68,13 @@ type Key struct {
 	// IsDestroyed means that the vault no longer has the material. A key can also be absent only
 	// from this keystore, and may then come back.
 	IsDestroyed bool
+
+	// IsChanged means that the keystore has not been in sync since the key was changed. If the key
+	// is not active, a keystore whose answers can be outdated then revokes it whatever they say.
+	IsChanged bool
+	// OthersUntil is the last time at which an earlier connection, of this node or another one, may
+	// have changed the key in the keystore. It is zero if there was none.
+	OthersUntil time.Time
 
 	Memo []byte // the last Holding.Memo that the orchestrator has stored; nil: none
 }

@@ -330,6 +330,10 @@ const waitInterval = 10 * time.Millisecond
 func (s *Service) waitForKeystores(ctx context.Context, result *Result) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.Wait)
 	defer cancel()
+	var asked, revision uint64 // of the key, as the change has stored it
+	if k := result.Key; k != nil && k.Tried < k.Asked {
+		asked, revision = k.Asked, k.revision+1
+	}
 	isDone := func(c *call) (bool, error) {
 		if k := result.Keystore; k != nil && k.Closing != "" {
 			_, err := load[Keystore](c, k.ID)
@@ -338,11 +342,11 @@ func (s *Service) waitForKeystores(ctx context.Context, result *Result) {
 			}
 			return result.Keystore == nil, nil
 		}
-		if result.Key == nil || result.Key.Tried >= result.Key.Asked {
+		if asked == 0 {
 			return true, nil
 		}
 		key, err := load[Key](c, result.Key.ID)
-		if err != nil || key.Tried < result.Key.Asked {
+		if err != nil || key.revision == revision {
 			return false, err
 		}
 		vault, err := load[Vault](c, key.Vault)
@@ -350,9 +354,9 @@ func (s *Service) waitForKeystores(ctx context.Context, result *Result) {
 			err = c.completeKeys(vault, key)
 		}
 		if err == nil {
-			result.Key = key
+			result.Key, revision = key, key.revision // also if one keystore still needs time
 		}
-		return true, err
+		return key.Tried >= asked, err
 	}
 	for done, pause := false, waitInterval; ; pause = min(pause+waitInterval/2, 10*waitInterval) {
 		err := s.own(ctx, true, func(c *call) (err error) {

@@ -21,6 +21,11 @@ const (
 type connections struct {
 	mu   sync.Mutex
 	open map[fsm.ID]*connection
+
+	// These are the last times at which a keystore may have got a change that its connection does
+	// not know: see keystore.Key.OthersUntil.
+	earlierLease    time.Time                         // from another process
+	changedByClosed map[keystore.Connection]time.Time // from a closed connection, by Keystore.place
 }
 
 // connection is a connection to a keystore. While the keystore does not work, one key at a time
@@ -32,23 +37,62 @@ type connection struct {
 	users    sync.WaitGroup
 	record   *Keystore // guarded by connections.mu. A newer edition may have new credentials
 	lastUsed time.Time // guarded by connections.mu
+	changed  time.Time // when it last changed a key. Guarded by connections.mu
 
-	mu       sync.Mutex
-	calls    int   // how many keys wait for the keystore
-	failure  error // nil: the keystore works
-	failedAt time.Time
-	probe    chan struct{} // while a key tries the keystore again: closed when it has its result
-	probedAt time.Time     // when that key began
+	mu          sync.Mutex
+	calls       int   // how many keys wait for the keystore
+	failure     error // nil: the keystore works
+	failedAt    time.Time
+	probe       chan struct{} // while a key tries the keystore again: closed when it has its result
+	probedAt    time.Time     // when that key began
+	throttledAt time.Time     // when a key last had to wait for a quota
 }
 
 // closeLocked closes a connection when its last user is done.
 func (cs *connections) closeLocked(id fsm.ID) {
 	c := cs.open[id]
 	delete(cs.open, id)
+	cs.rememberLocked(c)
 	go func() {
 		c.users.Wait()
 		_ = c.store.Close() // nothing depends on it
 	}()
+}
+
+// rememberLocked keeps the time of the last change of a closed connection.
+func (cs *connections) rememberLocked(c *connection) {
+	if cs.changedByClosed == nil {
+		cs.changedByClosed = map[keystore.Connection]time.Time{}
+	}
+	if place := c.record.place(); c.changed.After(cs.changedByClosed[place]) {
+		cs.changedByClosed[place] = c.changed
+	}
+}
+
+// noteChange notes that a connection has just changed a key. It may be closed by now.
+func (cs *connections) noteChange(c *connection) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if c.changed = time.Now(); cs.open[c.record.ID] != c {
+		cs.rememberLocked(c)
+	}
+}
+
+// noteEarlierLease notes until when another process may have changed the keystores.
+func (cs *connections) noteEarlierLease(until time.Time) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	cs.earlierLease = until
+}
+
+// othersUntil returns keystore.Key.OthersUntil for a keystore.
+func (cs *connections) othersUntil(k *Keystore) time.Time {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if closed := cs.changedByClosed[k.place()]; closed.After(cs.earlierLease) {
+		return closed
+	}
+	return cs.earlierLease
 }
 
 func (cs *connections) closeAll() {
@@ -120,7 +164,7 @@ func (d *distributor) connect(ctx context.Context, k *Keystore) (*connection, er
 
 // withKeystore calls use with the connection to a keystore, unless the keystore is known not to
 // work.
-func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.Context, keystore.Keystore) error) error {
+func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.Context, *connection) error) error {
 	c, err := t.connect(ctx, k)
 	if err != nil {
 		return err
@@ -128,7 +172,7 @@ func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.C
 	defer c.users.Done()
 	defer c.count(-1)
 	if c.count(+1) > ConcurrentTurns {
-		return errors.New("the keystore is too slow: other keys are still waiting for its answers")
+		return c.tooBusy()
 	}
 	isProbe, err := c.admit(t.syncBegan)
 	if err != nil {
@@ -136,9 +180,12 @@ func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.C
 	}
 	ctx, cancel := context.WithTimeout(ctx, visitTimeout)
 	defer cancel()
-	err = use(ctx, c.store)
+	err = use(ctx, c)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if wait, ok := errors.AsType[*keystore.WaitError](err); ok && wait.IsQuota {
+		c.throttledAt = time.Now()
+	}
 	switch {
 	case errors.Is(err, errOutdated): // this says nothing about the keystore
 	case errors.Is(err, keystore.ErrUnreachable), errors.Is(err, keystore.ErrConfiguration), ctx.Err() == context.DeadlineExceeded:
@@ -151,6 +198,17 @@ func (t *turn) withKeystore(ctx context.Context, k *Keystore, use func(context.C
 		c.probe = nil
 	}
 	return err
+}
+
+// tooBusy returns the error for a key that finds too many others waiting for the keystore. That is
+// no failure if they wait for a quota.
+func (c *connection) tooBusy() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if time.Since(c.throttledAt) < 2*slowTurn {
+		return &keystore.WaitError{Reason: "the key waits for its turn, since the keystore limits the calls", Pause: slowTurn, IsQuota: true}
+	}
+	return errors.New("the keystore is too slow: other keys are still waiting for its answers")
 }
 
 // count changes the number of keys that wait for the keystore, and returns it.

@@ -5,8 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"tumbler/fsm"
@@ -37,10 +39,12 @@ type turn struct {
 
 	key          *Key // as it was read at the beginning. Its copies get what is learned
 	now          fsm.Time
+	began        time.Time // now, by this node's clock
 	isRestricted bool
 	visited      map[fsm.ID]bool // the keystores that have had their turn
 	outdated     context.Context // ends if the turn takes long, and somebody has changed the key meanwhile
 	hasArrived   bool            // every keystore has the newest version of a key that is being rotated
+	isWaiting    atomic.Bool     // a keystore needs a moment, for which the caller of the change waits too
 
 	wasTaken, isStored bool // from the turnQueue, and by a command with other turns. Guarded by turnQueue.storing
 }
@@ -144,7 +148,7 @@ func (t *turn) begin(c *call, id fsm.ID) error {
 	if err != nil {
 		return err
 	}
-	t.now, t.isRestricted = c.now(), c.isRestricted()
+	t.now, t.began, t.isRestricted = c.now(), time.Now(), c.isRestricted()
 	switch due := k.NextRotation(); {
 	case t.isPartOfVaultSync(): // the key stays due for the other work
 	case due != 0 && due <= t.now:
@@ -285,7 +289,10 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 	}
 	want := t.wanted(ctx, held, inUse)
 	var h keystore.Holding
-	err := t.withKeystore(ctx, held.Store, func(ctx context.Context, store keystore.Keystore) (err error) {
+	var wait *keystore.WaitError
+	err := t.withKeystore(ctx, held.Store, func(ctx context.Context, c *connection) (err error) {
+		store := c.store
+		want.OthersUntil = t.othersUntil(held.Store)
 		// Only the look ends early. A change that was given up could reach the keystore after the
 		// next one.
 		look, cancel := context.WithCancel(ctx)
@@ -300,18 +307,26 @@ func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 		if err != nil || h.InSync || !held.mayChange(h.Status) {
 			return err
 		}
-		held.Status = h.Status // in case that the change fails
+		held.Status, held.InSync = h.Status, false // in case that the change fails
 		if h.Memo != nil {
 			want.Memo = h.Memo
 		}
 		detail := fmt.Sprintf("%q, version %d, %s, to keystore %q (%s): %s", t.key.Name, inUse, t.key.State, held.Store.Name, held.Store.Location(), shorten(h.Detail))
+		defer t.noteChange(c)
 		return t.cfg.Audit(ActionDistribute, t.key.ID, detail, func() (err error) {
 			if h, err = store.Apply(ctx, want); err == nil && !h.InSync {
 				return errStillDiffers
 			}
+			if errors.As(err, &wait) && !wait.IsQuota { // the keystore has taken the change
+				return nil
+			}
 			return err
 		})
 	})
+	if errors.As(err, &wait) || err == nil && wait != nil {
+		t.recordWait(held, wait)
+		return
+	}
 	if errors.Is(err, errStillDiffers) {
 		err = nil
 	}
@@ -344,18 +359,40 @@ func (held *Copy) mayChange(status keystore.Status) bool {
 func (held *Copy) isLeaving() bool { return held.Removed || held.Store.Closing != "" }
 
 func (t *turn) recordFailure(held *Copy, err error) {
-	longest := lastRetry
-	if held.InSync = false; t.key.isBeingRevoked(*held) {
-		longest = lastRetryOfRevocation
-	}
-	held.Next = t.now + fsm.Time(min(firstRetry<<min(held.Failures, 16), longest))
+	held.InSync = false
+	held.Next = t.now + fsm.Time(min(firstRetry<<min(held.Failures, 16), t.longestPause(held)))
 	held.Failures, held.Detail = held.Failures+1, describeFailure(err)
+}
+
+func (t *turn) longestPause(held *Copy) time.Duration {
+	if t.key.isBeingRevoked(*held) {
+		return lastRetryOfRevocation
+	}
+	return lastRetry
+}
+
+// recordWait notes that a keystore needs time. The copy stays pending if it was, and the pauses
+// after failures do not grow.
+func (t *turn) recordWait(held *Copy, wait *keystore.WaitError) {
+	pause := max(wait.Pause, busyInterval)
+	if longest := t.longestPause(held); pause > longest { // at random, so that such keys do not all return at once
+		pause = longest/10 + rand.N(longest*9/10)
+	}
+	held.InSync = held.InSync && held.Store.Closing == "" // or the key would forget the keystore
+	if held.Next = t.now + fsm.Time(time.Since(t.began)+pause); held.Pending && !held.InSync {
+		held.Detail = shorten(wait.Reason)
+	}
+	if pause < t.cfg.Wait {
+		t.isWaiting.Store(true)
+	}
+	t.keepLease(pause)
 }
 
 // wanted returns how a keystore should have the key.
 func (t *turn) wanted(ctx context.Context, held *Copy, inUse uint32) keystore.Key {
 	k := t.key
 	want := keystore.Key{ID: kms.FormatID(k.ID), Name: held.Name, Bits: k.Bits, InUse: inUse, Memo: held.Memo, IsDestroyed: k.State == Destroyed}
+	want.IsChanged = held.Pending && !held.InSync && !held.OnlyRotates || held.Store.Closing != ""
 	for i, v := range k.Versions {
 		version := keystore.Version{Number: uint32(i + 1), Check: v.Check}
 		switch {

@@ -32,7 +32,7 @@ type fixture struct {
 	vault   string
 	stop    func() // stops Service.Run
 	labels  int
-	modules map[string]string
+	stores  external.Settings
 }
 
 type discardAuditor struct{}
@@ -47,7 +47,14 @@ func newFixture(t *testing.T) *fixture {
 // newFixtureWith returns a fixture whose nodes know these PKCS #11 modules.
 func newFixtureWith(t *testing.T, modules map[string]string) *fixture {
 	t.Helper()
-	f := &fixture{t: t, modules: modules, cluster: testcluster.New(t, testcluster.Options{})}
+	return newFixtureFor(t, external.Settings{PKCS11Modules: modules, AWSLag: time.Nanosecond})
+}
+
+// newFixtureFor returns a fixture whose nodes have these settings for keystores.
+func newFixtureFor(t *testing.T, stores external.Settings) *fixture {
+	t.Helper()
+	stores.PlainHTTPOnLoopback = true
+	f := &fixture{t: t, stores: stores, cluster: testcluster.New(t, testcluster.Options{})}
 	f.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(f.ahead.Load())) }
 	f.kms, f.service = f.servicesOf(0)
 	f.stop = f.run(f.service)
@@ -63,7 +70,7 @@ func (f *fixture) servicesOf(index int) (*kms.Service, *o.Service) {
 		Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}, Now: f.cluster.Now, TokenLifetime: 1000 * 24 * time.Hour, RetryTimeout: time.Minute,
 	})
 	f.check(err)
-	open := external.Opener(external.Settings{PlainHTTPOnLoopback: true, PKCS11Modules: f.modules})
+	open := external.Opener(f.stores)
 	service, err := o.New(o.Config{KMS: keys, Node: uint32(index + 1), Open: open, Wait: time.Minute, Lease: time.Minute})
 	f.check(err)
 	return keys, service

@@ -71,6 +71,7 @@ type Version struct {
 //	in sync                true    false    false      0         the next check
 //	a sync is asked for    either  true     false      0 or 1    now
 //	a change is on its way false   true     false      0         now
+//	the keystore is slow   false   true     false      any       when it should be ready; see keystore.WaitError
 //	a change has failed    false   true     false      > 0       the next attempt
 //	a check has failed     false   false    either     > 0       the next attempt; also a rotation that waits for a master key rotation
 //	the keystore differs   false   false    true       0         the next check

@@ -151,7 +151,7 @@ func (t *turn) result(c *call, k *Key) (result changes, err error) {
 			}
 		}
 	}
-	if isUnchanged && k.Asked == t.key.Asked && !k.mustPurge() { // otherwise there is more work, and a call waits for that too
+	if isUnchanged && k.Asked == t.key.Asked && !k.mustPurge() && !t.isWaiting.Load() { // otherwise there is more work, and a call waits for that too
 		k.Tried = k.Asked
 	}
 	result.put = []record{k}

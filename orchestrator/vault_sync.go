@@ -163,5 +163,5 @@ func (v *Vault) endSync() {
 func (t *turn) isStillInSync(stored, learned Copy) bool {
 	hadWork := stored.Pending || stored.Next <= t.now || stored.Checked == 0 || stored.Store.Closing != "" // the record must then say that the work is done
 	isSame := stored.Status == learned.Status && stored.Version == learned.Version && stored.ID == learned.ID && bytes.Equal(stored.Memo, learned.Memo)
-	return stored.InSync && learned.InSync && !hadWork && isSame
+	return stored.InSync && learned.InSync && !learned.Pending && !hadWork && isSame
 }

@@ -52,11 +52,12 @@ type distributor struct {
 	*Service
 	connections
 	finished      turnQueue
-	leaseRevision uint64        // the revision of the lease that this node has written last
-	turns         chan struct{} // has a value for each key that has its turn
-	dueTurns      atomic.Int64  // how many turns run that are not part of a sync of all keys
-	admission     sync.Mutex    // keys that are due, but not urgent, wait here, so that only one of them at a time competes for a turn
-	lockedKeys    sync.Map      // see lockKey
+	leaseRevision uint64                    // the revision of the lease that this node has written last
+	turns         chan struct{}             // has a value for each key that has its turn
+	dueTurns      atomic.Int64              // how many turns run that are not part of a sync of all keys
+	admission     sync.Mutex                // keys that are due, but not urgent, wait here, so that only one of them at a time competes for a turn
+	lockedKeys    sync.Map                  // see lockKey
+	leaseNeeded   atomic.Pointer[time.Time] // see keepLease
 }
 
 // Run does what the records of the vaults are due for, until ctx ends: it brings changes to the
@@ -117,6 +118,7 @@ func (d *distributor) takeLease(ctx context.Context) (until time.Time, err error
 		}
 		if l.revision != d.leaseRevision {
 			d.closeAll() // another node may have left something half done in the keystores, which only a new connection looks for
+			d.noteEarlierLease(time.Now().Add(min(0, time.Duration(l.Until-c.now()))))
 		}
 		l.Node, l.Until = d.cfg.Node, c.now()+fsm.Time(d.cfg.Lease)
 		if err = c.commit(changes{put: []record{l}}); err == nil {
@@ -124,6 +126,16 @@ func (d *distributor) takeLease(ctx context.Context) (until time.Time, err error
 		}
 		return err
 	})
+}
+
+// keepLease makes the node keep its lease during a pause for which a keystore has asked. Only its
+// connection knows what it waits for, so the next node would have to wait again.
+func (d *distributor) keepLease(pause time.Duration) {
+	for until := time.Now().Add(pause); ; {
+		if old := d.leaseNeeded.Load(); old != nil && old.After(until) || d.leaseNeeded.CompareAndSwap(old, &until) {
+			return
+		}
+	}
 }
 
 // job is the work on a record. A key that waits for its turn and becomes urgent gets a second job.
@@ -174,7 +186,8 @@ func (d *distributor) workWithLease(ctx context.Context, mayWork func() bool) {
 		maps.DeleteFunc(postponed, func(_ fsm.ID, until time.Time) bool { return time.Now().After(until) })
 		start(true, concurrentUrgent)
 		start(false, concurrentRecords)
-		if len(postponed)+len(busy[true])+len(busy[false]) > 0 {
+		needed := d.leaseNeeded.Load()
+		if len(postponed)+len(busy[true])+len(busy[false]) > 0 || needed != nil && time.Now().Before(*needed) {
 			lastWork = time.Now()
 		}
 		if time.Since(renewed) > d.cfg.Lease/4 {

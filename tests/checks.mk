@@ -36,6 +36,12 @@ story: deps-c deps-cards deps-network cards
 	$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards \
 		go test $(TAGS) -vet=off -count 1 -timeout 20m -v ./tests/orchestrator
 
+## create, rotate and deactivate 200 managed keys in an imitation of AWS KMS that
+## lags by up to ten seconds, and has the published quotas
+aws-keys:
+	CGO_ENABLED=0 go test $(TAGS) -count 1 -timeout 30m -v ./orchestrator \
+		-run ManyKeysInAWS -aws-keys 200 -aws-lag 10s
+
 ## call a cluster with the published clients and as real programs do, also during a
 ## rotation in which a node is killed (ONLY=quiet/go-client for some)
 conformance: deps-c deps-cards deps-conformance

@@ -3,9 +3,6 @@ package aws
 import (
 	"cmp"
 	"context"
-	"crypto"
-	"crypto/rsa"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"math/big"
@@ -53,16 +50,18 @@ func (s *store) describe(ctx context.Context, idOrAlias string) (*types.KeyMetad
 // reading collects the KMS keys of a managed key.
 type reading struct {
 	*store
-	key   keystore.Key
-	found []objects.Object
+	key     keystore.Key
+	journal *journal
+	start   time.Time
+	found   []objects.Object
 }
 
 // look describes a KMS key, and adds it if it is a version. ours is nil if it is not, and valid
-// until the next call.
+// until the next call. A key that may not be described exists, and gives an error.
 func (r *reading) look(ctx context.Context, idOrAlias string) (ours *objects.Object, exists bool, err error) {
 	m, err := r.describe(ctx, idOrAlias)
 	if m == nil {
-		return nil, false, explain(err)
+		return nil, codeOf(err) == denied, explain(err)
 	}
 	if i := slices.IndexFunc(r.found, func(o objects.Object) bool { return o.ID == *m.KeyId }); i >= 0 {
 		return &r.found[i], true, nil
@@ -84,12 +83,8 @@ var states = map[types.KeyState]objects.State{
 	types.KeyStatePendingDeletion: objects.Doomed,
 }
 
-// lookAtStrays adds the KMS keys without the alias of their version. The list of them must not be
-// older than since.
-func (r *reading) lookAtStrays(ctx context.Context, since time.Time) error {
-	if err := r.search(ctx, since); err != nil {
-		return err
-	}
+// lookAtStrays adds the KMS keys without the alias of their version, as far as they are known.
+func (r *reading) lookAtStrays(ctx context.Context) error {
 	for _, v := range r.key.Versions {
 		for _, id := range r.strays.with(description(r.key, v.Number)) {
 			if slices.ContainsFunc(r.found, func(o objects.Object) bool { return o.ID == id }) {
@@ -103,10 +98,30 @@ func (r *reading) lookAtStrays(ctx context.Context, since time.Time) error {
 	return nil
 }
 
-// Read finds the versions by their aliases. The memo has a bit for each version that the
-// keystore had: if one is missing, Read searches all keys for it.
+// searchStrays adds the KMS keys that only a search of all keys finds. The memo has a bit for each
+// version that the keystore had: if one is missing, the search must be a new one.
+func (r *reading) searchStrays(ctx context.Context) error {
+	j := r.journal
+	for {
+		since := latest(r.start.Add(-searchInterval), r.key.OthersUntil.Add(j.lag), j.searchAfter)
+		if err := r.search(ctx, since); err != nil {
+			return err
+		}
+		if err := r.lookAtStrays(ctx); err != nil {
+			return err
+		}
+		had := new(big.Int).SetBytes(r.key.Memo)
+		if !j.searchAfter.IsZero() || had.AndNot(had, r.versions()).Sign() == 0 {
+			j.searchAfter = time.Time{}
+			return nil
+		}
+		j.searchAfter = r.start // it stays, since a search can take several calls of Read
+	}
+}
+
+// Read finds the versions by their aliases, and compares them with the key's journal.
 func (s *store) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err error) {
-	r, start := reading{store: s, key: key}, time.Now()
+	r := reading{store: s, key: key, journal: s.journals.of(key), start: time.Now()}
 	for _, v := range key.Versions {
 		if o, _, err := r.look(ctx, versionAlias(key, v.Number)); err != nil {
 			return c, err
@@ -115,20 +130,22 @@ func (s *store) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 			s.strays.remove(description(key, v.Number), o.ID)
 		}
 	}
-	if o, exists, err := r.look(ctx, "alias/"+key.Name); err != nil {
+	if o, exists, err := r.look(ctx, "alias/"+key.Name); err != nil && (!exists || !errors.Is(err, errDenied)) {
 		return c, err
 	} else if o != nil {
 		o.Named = true
 	} else if exists {
 		c.Foreign = "another key in the keystore has the alias " + key.Name + ": remove the alias there"
 	}
-	if err := r.lookAtStrays(ctx, start.Add(-searchInterval)); err != nil {
-		return c, err
+	if c.Wait = r.journal.waitForUnknown(key, r.start); c.Wait == nil {
+		err = r.searchStrays(ctx)
+		c.Wait, _ = errors.AsType[*keystore.WaitError](err)
 	}
-	if had := new(big.Int).SetBytes(key.Memo); had.AndNot(had, r.versions()).Sign() != 0 {
-		if err := r.lookAtStrays(ctx, start); err != nil {
-			return c, err
-		}
+	if c.Wait != nil { // a revocation goes on with the keys that are known
+		err = r.lookAtStrays(ctx)
+	}
+	if err != nil {
+		return c, err
 	}
 	slices.SortFunc(r.found, func(a, b objects.Object) int {
 		return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(rank(a), rank(b)), cmp.Compare(a.ID, b.ID))
@@ -138,7 +155,8 @@ func (s *store) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 		r.found[i].Loose = o.Loose && (i == 0 || r.found[i-1].Version != o.Version)
 	}
 	c.Objects, c.Memo = r.found, r.versions().Bytes()
-	return c, nil
+	err = r.journal.check(key, &c, r.start)
+	return c, err
 }
 
 // rank is lowest for the key that should have the alias of its version.
@@ -163,106 +181,4 @@ func (r *reading) versions() *big.Int {
 		}
 	}
 	return bits
-}
-
-func (s *store) Import(ctx context.Context, key keystore.Key, o objects.Object) (_ objects.Object, err error) {
-	if key.Bits != 256 {
-		return o, fmt.Errorf("AWS KMS takes only AES keys of 256 bits, and this one has %d", key.Bits)
-	}
-	if o.ID == "" {
-		if o.ID, err = s.create(ctx, description(key, o.Version)); err != nil {
-			return o, err
-		}
-		o.Loose = true
-	}
-	if o.Loose {
-		if err := s.attach(ctx, key, o); err != nil {
-			return o, err
-		}
-	}
-	parameters, err := s.kms.GetParametersForImport(ctx, &kms.GetParametersForImportInput{
-		KeyId: &o.ID, WrappingAlgorithm: types.AlgorithmSpecRsaesOaepSha256, WrappingKeySpec: types.WrappingKeySpecRsa2048,
-	})
-	if err != nil {
-		return o, explain(err)
-	}
-	parsed, _ := x509.ParsePKIXPublicKey(parameters.PublicKey)
-	public, ok := parsed.(*rsa.PublicKey)
-	if !ok || parameters.ImportToken == nil {
-		return o, errOtherService
-	}
-	wrapped, err := key.Versions[o.Version-1].Material.Wrap(public, crypto.SHA256)
-	if err != nil {
-		return o, fmt.Errorf("encrypting it for AWS: %w", err)
-	}
-	_, err = s.kms.ImportKeyMaterial(ctx, &kms.ImportKeyMaterialInput{
-		KeyId: &o.ID, ImportToken: parameters.ImportToken, EncryptedKeyMaterial: wrapped, ExpirationModel: types.ExpirationModelTypeKeyMaterialDoesNotExpire,
-	})
-	o.State, o.Loose = objects.Enabled, false
-	return o, explain(err)
-}
-
-// create creates an empty key. It is a stray until Read has seen its alias.
-func (s *store) create(ctx context.Context, description string) (id string, err error) {
-	answer, err := s.kms.CreateKey(ctx, &kms.CreateKeyInput{Origin: types.OriginTypeExternal, Description: &description},
-		func(o *kms.Options) { o.Retryer = sdk.NopRetryer{} })
-	if err == nil && answer.KeyMetadata != nil && endpoint.IsWord(sdk.ToString(answer.KeyMetadata.KeyId)) {
-		s.strays.add(description, *answer.KeyMetadata.KeyId)
-		return *answer.KeyMetadata.KeyId, nil
-	}
-	if !slices.Contains([]string{throttled, denied, "LimitExceededException"}, codeOf(err)) {
-		s.strays.outdate()
-	}
-	return "", cmp.Or(explain(err), errOtherService)
-}
-
-// attach gives a key the alias of its version, unless another key of the same version has it.
-func (s *store) attach(ctx context.Context, key keystore.Key, o objects.Object) error {
-	alias := versionAlias(key, o.Version)
-	_, err := s.kms.CreateAlias(ctx, &kms.CreateAliasInput{AliasName: &alias, TargetKeyId: &o.ID})
-	if codeOf(err) != exists {
-		return explain(err)
-	}
-	holder, err := s.describe(ctx, alias)
-	switch {
-	case err != nil || holder != nil && *holder.KeyId == o.ID:
-	case holder == nil || sdk.ToString(holder.Description) == description(key, o.Version):
-		err = errors.New("another node creates it in AWS at the same time")
-	default: // somebody has moved the alias
-		_, err = s.kms.UpdateAlias(ctx, &kms.UpdateAliasInput{AliasName: &alias, TargetKeyId: &o.ID})
-	}
-	return explain(err)
-}
-
-func (s *store) Change(ctx context.Context, key keystore.Key, o objects.Object, c objects.Change) (err error) {
-	switch c {
-	case objects.Enable:
-		_, err = s.kms.EnableKey(ctx, &kms.EnableKeyInput{KeyId: &o.ID})
-	case objects.Disable:
-		_, err = s.kms.DisableKey(ctx, &kms.DisableKeyInput{KeyId: &o.ID})
-	case objects.Rescue:
-		_, err = s.kms.CancelKeyDeletion(ctx, &kms.CancelKeyDeletionInput{KeyId: &o.ID})
-	case objects.Attach:
-		err = s.attach(ctx, key, o)
-	case objects.Delete: // the material first, so that nobody gets it back by cancelling the deletion
-		if o.State != objects.Empty {
-			_, err = s.kms.DeleteImportedKeyMaterial(ctx, &kms.DeleteImportedKeyMaterialInput{KeyId: &o.ID})
-		}
-		if err == nil {
-			_, err = s.kms.ScheduleKeyDeletion(ctx, &kms.ScheduleKeyDeletionInput{KeyId: &o.ID, PendingWindowInDays: new(int32(deletionDays))})
-		}
-	}
-	return explain(err)
-}
-
-func (s *store) Name(ctx context.Context, key keystore.Key, from []objects.Object, to objects.Object) (err error) {
-	switch alias := "alias/" + key.Name; {
-	case to.ID == "":
-		_, err = s.kms.DeleteAlias(ctx, &kms.DeleteAliasInput{AliasName: &alias})
-	case len(from) == 0:
-		_, err = s.kms.CreateAlias(ctx, &kms.CreateAliasInput{AliasName: &alias, TargetKeyId: &to.ID})
-	default:
-		_, err = s.kms.UpdateAlias(ctx, &kms.UpdateAliasInput{AliasName: &alias, TargetKeyId: &to.ID})
-	}
-	return explain(err)
 }

@@ -1,6 +1,7 @@
 package aws
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -18,18 +19,22 @@ import (
 const (
 	searchInterval = time.Hour // another node may have left a stray since the last search
 	maxListed      = 1 << 20   // keys or aliases. AWS allows far fewer
+
+	concurrentLooks = 16              // how many keys a search describes at the same time
+	searchStep      = 2 * time.Second // how long one Read describes keys, or waits for another one that does
 )
 
 // strays are the KMS keys that the orchestrator has created, and that may lack the alias of their
 // version. Only a search of all keys finds them.
 type strays struct {
-	searching chan struct{}   // held during a search. It guards foreign
-	foreign   map[string]bool // ids of keys that a search need not describe again
+	searching chan struct{}   // held during a search. It guards the next three fields
+	foreign   map[string]bool // ids of keys that a search need not describe again, also since it may not
+	left      []string        // ids that the current search has yet to describe
+	began     time.Time       // when the current search began
 
 	mu       sync.Mutex
 	ids      map[string][]string // by description
 	searched time.Time           // when the last complete search began
-	outdated time.Time           // when AWS may last have created a key without an answer
 }
 
 func newStrays() *strays {
@@ -58,20 +63,16 @@ func (s *strays) remove(description, id string) {
 	}
 }
 
-func (s *strays) outdate() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.outdated = time.Now()
-}
-
 func (s *strays) searchedSince(since time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.searched.After(since) && s.searched.After(s.outdated)
+	return !s.searched.Before(since)
 }
 
-// search looks for strays, unless a search that began after since has found them all. After an
-// interruption it does not describe the foreign keys again.
+var errSearching = &keystore.WaitError{Reason: "the node still looks through the keys of the AWS account", Pause: time.Second}
+
+// search looks for strays, unless a search that began after since has found them all. If that takes
+// long, it returns errSearching, and the next call goes on.
 func (s *store) search(ctx context.Context, since time.Time) error {
 	if s.strays.searchedSince(since) {
 		return nil
@@ -79,35 +80,62 @@ func (s *store) search(ctx context.Context, since time.Time) error {
 	select {
 	case s.strays.searching <- struct{}{}:
 		defer func() { <-s.strays.searching }()
+	case <-time.After(searchStep):
+		return errSearching
 	case <-ctx.Done():
 		return fmt.Errorf("%w: waiting for the list of all keys: %w", keystore.ErrUnreachable, ctx.Err())
 	}
-	if s.strays.searchedSince(since) {
-		return nil
-	}
-	start := time.Now()
-	ids, err := s.keysWithoutVersionAlias(ctx)
-	if err != nil {
-		return explainForAll(err)
-	}
-	for _, id := range ids {
-		if s.strays.foreign[id] {
-			continue
+	for !s.strays.searchedSince(since) {
+		if len(s.strays.left) == 0 {
+			s.strays.began = time.Now()
+			ids, err := s.keysWithoutVersionAlias(ctx)
+			if err != nil {
+				return explainForAll(err)
+			}
+			s.strays.left = slices.DeleteFunc(ids, func(id string) bool { return s.strays.foreign[id] })
 		}
-		m, err := s.describe(ctx, id)
-		switch {
-		case err != nil && codeOf(err) != denied:
-			return explain(err)
-		case m != nil && strings.HasPrefix(sdk.ToString(m.Description), descriptionPrefix) && len(*m.Description) < 200:
-			s.strays.add(*m.Description, *m.KeyId)
-		case m != nil && len(s.strays.foreign) < maxListed:
+		for start := time.Now(); len(s.strays.left) > 0; {
+			if time.Since(start) > searchStep {
+				return errSearching
+			}
+			some := s.strays.left[:min(len(s.strays.left), concurrentLooks)]
+			if err := s.sortOut(ctx, some); err != nil {
+				return err
+			}
+			s.strays.left = s.strays.left[len(some):]
+		}
+		s.strays.mu.Lock()
+		s.strays.searched = s.strays.began
+		s.strays.mu.Unlock()
+	}
+	return nil
+}
+
+// sortOut describes keys at the same time, and notes each as a stray or as foreign.
+func (s *store) sortOut(ctx context.Context, ids []string) error {
+	isForeign, errs := make([]bool, len(ids)), make([]error, len(ids))
+	var running sync.WaitGroup
+	for i, id := range ids {
+		running.Go(func() {
+			switch m, err := s.describe(ctx, id); {
+			case codeOf(err) == denied:
+				isForeign[i] = true
+			case m == nil:
+				errs[i] = explain(err)
+			case strings.HasPrefix(sdk.ToString(m.Description), descriptionPrefix) && len(*m.Description) < 200:
+				s.strays.add(*m.Description, *m.KeyId)
+			default:
+				isForeign[i] = true
+			}
+		})
+	}
+	running.Wait()
+	for i, id := range ids {
+		if isForeign[i] && len(s.strays.foreign) < maxListed {
 			s.strays.foreign[id] = true
 		}
 	}
-	s.strays.mu.Lock()
-	defer s.strays.mu.Unlock()
-	s.strays.searched = start
-	return nil
+	return cmp.Or(errs...)
 }
 
 func (s *store) keysWithoutVersionAlias(ctx context.Context) (ids []string, err error) {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"tumbler/keystore"
 	"tumbler/keystore/external"
@@ -26,7 +27,7 @@ type account struct {
 }
 
 func (p *account) open(t *testing.T) keystore.Keystore {
-	return mustOpen(t, external.Settings{PlainHTTPOnLoopback: true}, keystore.Connection{Type: keystore.TypeAWS, Region: localkms.Region, Endpoint: p.URL},
+	return mustOpen(t, external.Settings{PlainHTTPOnLoopback: true, AWSLag: time.Nanosecond}, keystore.Connection{Type: keystore.TypeAWS, Region: localkms.Region, Endpoint: p.URL},
 		keystore.Credentials{ID: "orchestrator", Secret: "secret"})
 }
 
@@ -114,6 +115,17 @@ func TestAWS(t *testing.T) {
 		_, err := p.open(t).Apply(t.Context(), k.Key)
 		require.ErrorContains(t, err, "256 bits")
 		require.Zero(t, p.copies(t, k.Key))
+	})
+
+	t.Run("a key is destroyed after somebody has scheduled its deletion", func(t *testing.T) {
+		s, k := p.open(t), newKey()
+		id := k.mustApply(t, s, keystore.StatusActive).ID
+		must(p.kms.ScheduleKeyDeletion(t.Context(), &kms.ScheduleKeyDeletionInput{KeyId: &id}))
+		k.set(keystore.Absent).IsChanged = true
+		k.mustDiffer(t, s, keystore.StatusNotPresent)
+		k.mustApply(t, s, keystore.StatusNotPresent)
+		must(p.kms.CancelKeyDeletion(t.Context(), &kms.CancelKeyDeletionInput{KeyId: &id}))
+		require.Equal(t, types.KeyStatePendingImport, must(p.kms.DescribeKey(t.Context(), &kms.DescribeKeyInput{KeyId: &id})).KeyMetadata.KeyState)
 	})
 
 	testContract(t, p, []byHand{

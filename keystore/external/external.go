@@ -5,6 +5,7 @@ package external
 import (
 	"crypto/x509"
 	"fmt"
+	"time"
 
 	"tumbler/keystore"
 	"tumbler/keystore/aws"
@@ -19,6 +20,7 @@ type Settings struct {
 	Authorities         *x509.CertPool    // verify the endpoints of a keystore that has no CA of its own; nil: those of the system
 	PlainHTTPOnLoopback bool              // allows http:// for endpoints on this machine
 	PKCS11Modules       map[string]string // the path of each library, by its name
+	AWSLag              time.Duration     // see aws.Options.Lag
 }
 
 // Opener returns the opener for every kind of keystore but the internal one.
@@ -29,7 +31,7 @@ func Opener(s Settings) keystore.Opener {
 		case keystore.TypeKMS:
 			return kmsapi.Open(policy, c, credentials)
 		case keystore.TypeAWS:
-			return aws.Open(policy, c, credentials)
+			return aws.Options{Lag: s.AWSLag}.Open(policy, c, credentials)
 		case keystore.TypePKCS11:
 			return pkcs11.Open(s.PKCS11Modules, c, credentials)
 		}

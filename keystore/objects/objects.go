@@ -32,6 +32,9 @@ type Copy struct {
 	Objects []Object // only those that the orchestrator has created. The first of each version gets the name
 	Foreign string   // if a foreign object is in the way: one sentence that says so, and what to do
 	Memo    []byte   // Read gets it as Key.Memo
+	// Wait is set if the other fields may be outdated. Then nothing is in sync, and the only change
+	// is that Unsure objects are disabled.
+	Wait *keystore.WaitError
 }
 
 // Object is one version of a managed key in a keystore.
@@ -43,6 +46,7 @@ type Object struct {
 	Named   bool // the key's name leads to it
 	Loose   bool // it lacks what Read finds it by, and was found in another way
 	Spare   bool // the version has another object, and no ciphertext needs this one
+	Unsure  bool // State is no proof: only a change shows that the object is revoked, or only another Read that it is usable
 }
 
 // State is the state of an object.
@@ -81,6 +85,8 @@ type task struct {
 // need returns the next change that an object needs to get into a state, and why.
 func need(o Object, want keystore.State) (Change, string) {
 	switch {
+	case o.State == Doomed && o.Unsure && !o.Spare && want == keystore.Absent:
+		return Delete, "may still have its material in the keystore"
 	case o.State == Doomed && (o.Spare || want == keystore.Absent):
 	case o.Spare:
 		return Delete, "has a second object in the keystore"
@@ -90,6 +96,8 @@ func need(o Object, want keystore.State) (Change, string) {
 		return Rescue, "is scheduled for deletion in the keystore"
 	case want == keystore.Inactive && (o.State == Enabled || o.State == Altered):
 		return Disable, "is still enabled in the keystore"
+	case want == keystore.Inactive && o.Unsure:
+		return Disable, "may still be enabled in the keystore"
 	case want == keystore.Active && o.State == Empty:
 		return fill, "has no material in the keystore"
 	case o.Loose:
@@ -107,6 +115,9 @@ func wanted(key keystore.Key, version uint32) keystore.State {
 
 // tasks returns what the objects need, without the name.
 func (c Copy) tasks(key keystore.Key) (all []task) {
+	if c.Wait != nil {
+		return c.urgentTasks(key)
+	}
 	for _, o := range c.Objects {
 		if change, why := need(o, wanted(key, o.Version)); change != none {
 			all = append(all, task{o, change, why})
@@ -115,6 +126,16 @@ func (c Copy) tasks(key keystore.Key) (all []task) {
 	for _, v := range key.Versions {
 		if wanted(key, v.Number) == keystore.Active && c.object(v.Number).ID == "" {
 			all = append(all, task{Object{Version: v.Number}, fill, "is not in the keystore"})
+		}
+	}
+	return all
+}
+
+// urgentTasks returns what cannot wait until the keystore's answers are current.
+func (c Copy) urgentTasks(key keystore.Key) (all []task) {
+	for _, o := range c.Objects {
+		if change, why := need(o, wanted(key, o.Version)); change == Disable && o.Unsure {
+			all = append(all, task{o, change, why})
 		}
 	}
 	return all
@@ -182,11 +203,15 @@ func Inspect(ctx context.Context, s Store, key keystore.Key) (keystore.Holding, 
 	if err != nil {
 		return keystore.Holding{}, err
 	}
+	if c.Wait != nil && len(c.urgentTasks(key)) == 0 {
+		return keystore.Holding{}, c.Wait
+	}
 	return c.holding(key), nil
 }
 
-// maxRounds is enough for an object that needs Rescue, Attach, Enable and the name.
-const maxRounds = 4
+// maxRounds is enough for an object that needs Rescue, Attach, Enable and the name, and for
+// disabling the object that had the name.
+const maxRounds = 5
 
 // Apply implements keystore.Keystore.Apply. What it returns is what it has read after its last
 // change.
@@ -203,6 +228,9 @@ func Apply(ctx context.Context, s Store, key keystore.Key) (keystore.Holding, er
 				return keystore.Holding{}, err
 			}
 		}
+		if c.Wait != nil {
+			return keystore.Holding{}, c.Wait
+		}
 		if !changed {
 			return c.holding(key), nil
 		}
@@ -210,12 +238,16 @@ func Apply(ctx context.Context, s Store, key keystore.Key) (keystore.Holding, er
 }
 
 // change makes the next change to each object, and then moves the name. A version that fails does
-// not keep another one from being disabled.
+// not keep another one from being disabled. But while the key is active, the name never leads to a
+// disabled object: an old version is disabled only after a Read has shown that it has lost the
+// name.
 func (c Copy) change(ctx context.Context, s Store, key keystore.Key) (changed bool, failed error) {
-	ready := true // c still shows correctly who has the name, and the version in use is fit to get it
+	ready := c.Wait == nil // c still shows correctly who has the name, and the version in use is fit to get it
 	for _, t := range c.tasks(key) {
 		var err error
 		switch {
+		case t.change == Disable && t.object.Named && key.Current().State == keystore.Active:
+			continue
 		case t.change != fill:
 			err = s.Change(ctx, key, t.object, t.change)
 		case c.Foreign != "":
@@ -225,6 +257,7 @@ func (c Copy) change(ctx context.Context, s Store, key keystore.Key) (changed bo
 			if o, err = s.Import(ctx, key, t.object); err == nil && t.object.ID == "" {
 				c.Objects = append(c.Objects, o)
 			}
+			ready = ready && !(o.Unsure && o.Version == key.InUse)
 		}
 		changed = true
 		if t.change == Delete && t.object.Named || t.object.Version == key.InUse && (t.change != fill || err != nil) {

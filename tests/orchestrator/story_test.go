@@ -32,7 +32,7 @@ const (
 
 // TestKeysStayTheSameInFourKeystores tells the story of a vault: its keys go to four keystores, and
 // stay the same keys in all of them, although the master key is rotated, nodes die, a keystore is
-// away, and somebody deletes a key by hand.
+// away, and somebody deletes a key by hand. AWS lags, has quotas, and denies foreign keys.
 func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	s := newStory(t)
 	c, ctx := s.cluster, t.Context()
@@ -79,13 +79,13 @@ func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	s.other.Start(1)
 
 	s.chapter("Somebody deletes a key in AWS. The periodic check notices that, and changes nothing.")
-	_, err = s.aws.ScheduleKeyDeletion(ctx, &kms.ScheduleKeyDeletionInput{KeyId: new(s.copyIn(aws, "invoices").ID)})
+	_, err = s.aws.Client().ScheduleKeyDeletion(ctx, &kms.ScheduleKeyDeletionInput{KeyId: new(s.copyIn(aws, "invoices").ID)})
 	require.NoError(t, err)
 	c.WaitFor("the check to notice the deletion", func() (bool, string) {
 		held := s.copyIn(aws, "invoices")
 		return held.Status == "not_present" && held.Flag == "out_of_sync" && !held.Pending, fmt.Sprintf("%+v", held)
 	})
-	_, err = s.aws.Encrypt(ctx, &kms.EncryptInput{KeyId: new("alias/invoices"), Plaintext: []byte("data")})
+	_, err = s.aws.Server.Client().Encrypt(ctx, &kms.EncryptInput{KeyId: new("alias/invoices"), Plaintext: []byte("data")})
 	require.ErrorContains(t, err, "pending deletion")
 	_, err = c.KMS().Wrap(ctx, "payroll", nil)
 	require.True(t, client.HasReason(err, "KEY_NOT_FOUND_ERR"), "the internal keystore has a key before its sync: %v", err)
@@ -109,6 +109,7 @@ func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	}
 
 	s.chapter("Nothing was made twice.")
+	require.NoError(t, s.aws.Outage("orders"))
 	for name, p := range s.places {
 		require.Equal(t, versions, p.count(t), "versions of each key in the keystore %s", name)
 	}
@@ -119,7 +120,7 @@ type story struct {
 	t              *testing.T
 	began          time.Time
 	cluster, other *harness.Cluster
-	aws            *kms.Client
+	aws            *localkms.Cloud
 	relay          *relay
 	vault          client.Reference
 	places         map[string]place  // by the name of the keystore
@@ -129,12 +130,12 @@ type story struct {
 
 func newStory(t *testing.T) *story {
 	s := &story{t: t, began: time.Now(), ids: map[string]string{}}
-	cards, amazon := softhsm.New(t, "keys"), localkms.New(t)
-	s.aws, s.relay = amazon.Client(), newRelay(t, amazon.URL)
+	cards, amazon := softhsm.New(t, "keys"), localkms.NewCloud(t, localkms.Habits{Lag: 2 * time.Second, HasQuotas: true, DeniedKeys: 100})
+	s.aws, s.relay = amazon, newRelay(t, amazon.URL)
 	s.other = harness.NewCluster(t, 1, 1, harness.QuickTakeover)
 	s.cluster = harness.NewCluster(t, 3, 2, harness.QuickTakeover,
 		harness.Configuration(fmt.Sprintf("keys: {check_every: 1s}\nkeystores: {plain_http_on_loopback: true, pkcs11_modules: {soft: %q}}", cards.Module)))
-	s.places = map[string]place{internal: rootKeys{s.cluster}, second: rootKeys{s.other}, aws: account{s.aws}, hsm: openToken(t, cards.Module)}
+	s.places = map[string]place{internal: rootKeys{s.cluster}, second: rootKeys{s.other}, aws: account{amazon.Server.Client()}, hsm: openToken(t, cards.Module)}
 
 	keys := s.cluster.KMS()
 	vault, err := keys.Vaults().Create(t.Context(), client.VaultFields{Name: "production"}, client.ChangeOptions{})
