@@ -37,16 +37,15 @@ func logFileNumber(path string) (number uint64) {
 	return number
 }
 
-// listFiles returns the paths of the log files in a directory, sorted by crypto unit and number. If
-// unit is not nil, it returns only the files of that unit.
-func listFiles(dir string, unit *order.Identity) ([]string, error) {
+// listFiles returns the paths of the log files of a crypto unit in a directory, sorted by number.
+func listFiles(dir string, unit order.Identity) ([]string, error) {
 	entries, err := os.ReadDir(dir) // sorted by name
 	if err != nil {
 		return nil, err
 	}
 	var files []string
 	for _, e := range entries {
-		if number := logFileNumber(e.Name()); number != 0 && (unit == nil || e.Name() == logFileName(*unit, number)) {
+		if number := logFileNumber(e.Name()); number != 0 && e.Name() == logFileName(unit, number) {
 			files = append(files, filepath.Join(dir, e.Name()))
 		}
 	}
@@ -88,7 +87,7 @@ func readEnd(path string, known order.AuditHead) (end PreviousFile, head order.D
 	defer f.Close()
 	end = PreviousFile{Number: known.File, Known: known.Line, Open: true}
 	found := known.Line == 0
-	end.Torn, err = readLines(f, func(text []byte) error {
+	end.Torn, err = readFileLines(f, func(text []byte) error {
 		end.Lines++
 		head, end.Open = sha256.Sum256(text), !bytes.Contains(text, []byte(`,"end":true,`))
 		found = found || end.Lines == known.Line && head == known.Hash
@@ -137,7 +136,7 @@ func (c Config) previousFile(unit order.Identity, old *logFile, closed bool) (*P
 // describes the log only up to that line. newestFile removes files after it that have no complete
 // line.
 func newestFile(dir string, unit order.Identity, known order.AuditHead) (*PreviousFile, order.Digest, error) {
-	files, err := listFiles(dir, &unit)
+	files, err := listFiles(dir, unit)
 	if err != nil {
 		return nil, order.Digest{}, err
 	}
@@ -338,7 +337,7 @@ func (f *logFile) checkInPlace() error {
 // since it comes from the clock of this machine. If the last line does not have the cluster's time,
 // the file is removed together with the next one.
 func (c Config) removeOldFiles(current *logFile, now time.Time) {
-	files, err := listFiles(c.Dir, &current.unit)
+	files, err := listFiles(c.Dir, current.unit)
 	if err != nil {
 		return // if the disk fails, the next write reports it
 	}

@@ -22,7 +22,7 @@ func TestAFileEndsBySizeAndByAge(t *testing.T) {
 		l.tick(time.Now())
 	}
 	l.tick(time.Now().Add(2 * time.Hour))
-	if files, err := listFiles(dir, nil); err != nil || len(files) != 5 {
+	if files, err := Files(dir); err != nil || len(files) != 5 {
 		t.Fatalf("want 5 files: %v (%v)", files, err)
 	}
 	files := mustVerifyDir(t, dir)

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"syscall"
 	"time"
@@ -72,7 +71,7 @@ func Verify(paths []string, units []order.Identity, open bool) ([]VerifiedFile, 
 		v := verifier{codec: newCodec(), units: units, VerifiedFile: VerifiedFile{Path: path}}
 		if err := v.verifyFile(); err != nil {
 			problems = append(problems, err)
-			invalid[logFileName(v.Unit, v.Number)], invalid[filepath.Base(path)] = true, true
+			invalid[logFileName(v.Unit, v.Number)], invalid[plainName(path)] = true, true
 			continue
 		}
 		files = append(files, v.VerifiedFile)
@@ -188,7 +187,7 @@ func (v *verifier) verifyFile() error {
 	if v.InUse, err = isLocked(f); err != nil {
 		return err
 	}
-	v.torn, err = readLines(f, v.verifyLine)
+	v.torn, err = readFileLines(f, v.verifyLine)
 	if errors.Is(err, errLineTooLong) {
 		return v.problem(v.Lines+1, "%v", err)
 	}
@@ -236,7 +235,7 @@ func (v *verifier) verifyLine(text []byte) error {
 			return v.problem(at, "its signature is missing")
 		}
 		v.Unit = line.Signed.Unit
-		if name := logFileName(v.Unit, v.Number); logFileNumber(v.Path) != 0 && filepath.Base(v.Path) != name {
+		if name := logFileName(v.Unit, v.Number); logFileNumber(plainName(v.Path)) != 0 && plainName(v.Path) != name {
 			return v.problem(at, "this is the file %s with the name of another file", name)
 		}
 	case line.PreviousHash != v.lastHash:
@@ -279,7 +278,7 @@ func Read(path string, f func(*Line) error) error {
 	}
 	defer file.Close()
 	codec, number := newCodec(), uint64(0)
-	torn, err := readLines(file, func(text []byte) error {
+	torn, err := readFileLines(file, func(text []byte) error {
 		number++
 		line, err := codec.decode(text)
 		if err != nil {
@@ -297,7 +296,7 @@ func Read(path string, f func(*Line) error) error {
 }
 
 // Files returns paths in the same order. It replaces each directory by the log files in the
-// directory.
+// directory, also those that are compressed.
 func Files(paths ...string) ([]string, error) {
 	var files []string
 	for _, path := range paths {
@@ -309,7 +308,7 @@ func Files(paths ...string) ([]string, error) {
 			files = append(files, path)
 			continue
 		}
-		found, err := listFiles(path, nil)
+		found, err := listWithCompressed(path)
 		if err != nil {
 			return nil, err
 		}

@@ -66,12 +66,13 @@ func run(ctx context.Context, args []string, s command.Streams) int {
 	if envErr != nil {
 		return command.PrintError(s, envErr, asJSON)
 	}
-	args = append(args[:1:1], moveFlagsFirst(app.Commands, app.Flags, args[1:])...)
+	typed := args[1:]
+	args = append(args[:1:1], moveFlagsFirst(app.Commands, app.Flags, typed)...)
 	err := app.RunContext(ctx, args)
 	if err == nil {
 		return command.ExitDone
 	}
-	return command.PrintError(s, err, asJSON)
+	return command.PrintError(s, suggestOtherGroup(app, typed, err), asJSON)
 }
 
 func newApp(s command.Streams) *urfave.App {

@@ -374,7 +374,7 @@ func TestEveryCommandHasHelpAndWorkingExamples(t *testing.T) {
 				example, _, _ = strings.Cut(example, " > ")
 				args := words.FindAllString(example, -1)
 				for n := range args {
-					args[n] = strings.Trim(args[n], "'")
+					args[n] = strings.Replace(strings.Trim(args[n], "'"), "~/", "home/", 1) // as a shell does
 				}
 				code, _, errs := f.run(t.Context(), strings.Repeat("y\n", 9), append(strings.Fields(name)[1:], args...)...)
 				if code == command.ExitUsage || c.ArgsUsage == "ID" && uuid.Validate(args[0]) != nil {

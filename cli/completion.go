@@ -135,7 +135,7 @@ func printCompletions(w io.Writer, app *urfave.App, words []string) {
 				}
 			}
 		}
-	case strings.HasPrefix(current, "-") || len(c.Subcommands) == 0 && c.ArgsUsage == "":
+	case strings.HasPrefix(current, "-") || len(c.Subcommands) == 0 && (c.ArgsUsage == "" || c.ArgsUsage == "[NAME]"):
 		for _, f := range append(c.VisibleFlags(), urfave.HelpFlag) {
 			_, usage := describeFlag(f)
 			offer("--"+f.Names()[0], usage)

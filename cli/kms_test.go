@@ -259,6 +259,10 @@ func TestAPIKeys(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("the node got the grants %+v", got)
 	}
+	f.mustRun("", "kms", "apikey", "create", "backup", "--role", "keypurge", "--until", "2100-01-01T02:00+0200")
+	if len(got) != 1 || got[0].Role != client.RoleKeyPurge || !got[0].Expires.Equal(until) {
+		t.Errorf("for other spellings the node got the grants %+v", got)
+	}
 	for want, args := range map[string][]string{
 		"is not one of Manager": {"Owner"},
 		"names no key":          {"Reader", "--only-key", ""},

@@ -200,6 +200,7 @@ log:
 #   client_secret_file: /etc/tumbler/oidc.secret
 #   ca: /etc/tumbler/login-ca.pem                # the CA of the provider's certificate. Default: those of the system
 #   address: https://tumbler.example.com         # the URL for browsers. Default: https://, and advertise and api of listen
-#   groups_claim: groups                         # the default. The claim with the groups of a person
+#   scopes: [profile, email]                     # besides openid. Default: these, and groups if the provider lists it
+#   groups_claim: groups                         # the default. The claim with the groups of a person, or a path such as realm_access.roles
 #   groups:                                      # people in a group get the roles of an API key. The first group counts
 #     key-managers: 5d4c2a1e-1111-4222-8333-444455556666

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/spelling"
 )
 
 // maxFilterSize is the largest size of a filter, in bytes.
@@ -94,11 +95,11 @@ func parseDateCondition(property, value string) matcher {
 	if property == "expirationDate" {
 		precision = time.Nanosecond
 	}
-	given, err := time.Parse(time.RFC3339, value)
-	if err != nil {
-		if given, err = time.Parse(time.DateOnly, value); err != nil {
-			return nil
-		}
+	given, end, ok := spelling.Time(value)
+	if !ok {
+		return nil
+	}
+	if end.After(given) {
 		precision = 24 * time.Hour
 	}
 	return func(k fsm.Key) bool {

@@ -242,6 +242,8 @@ func TestListFiltersPagesAndSorts(t *testing.T) {
 		{kms.ListOptions{Search: "not:name:alpha", Sort: "name"}, "beta gamma"},
 		{kms.ListOptions{Search: "alias:exact:alias-beta"}, "beta"},
 		{kms.ListOptions{Search: "escape:not:alpha"}, ""},
+		{kms.ListOptions{Search: "name"}, ""},
+		{kms.ListOptions{Search: "name:not"}, ""},
 		{kms.ListOptions{Sort: "-creationDate", Limit: 2, Offset: 1}, "gamma alpha"},
 		{kms.ListOptions{Sort: "extractable,name"}, "alpha alphabet beta gamma"},
 	} {

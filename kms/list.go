@@ -187,7 +187,10 @@ func parseSearch(s string) (matcher, error) {
 	var not, exact, onlyAlias, onlyName bool
 	text := s
 	for again := true; again; {
-		prefix, rest, _ := strings.Cut(text, ":")
+		prefix, rest, hasPrefix := strings.Cut(text, ":")
+		if !hasPrefix { // a word such as "name" is text
+			break
+		}
 		switch prefix {
 		case "not":
 			not = true

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"maps"
 	"net"
 	"net/netip"
 	"os"
@@ -85,7 +84,7 @@ type Config struct {
 	// for instance to another disk. Only the newest copy may run.
 	AcceptCopy bool `yaml:"-"`
 
-	warnings   []string // about replaced keys in the file
+	warnings   []string // about replaced keys and doubtful paths in the file
 	gossipPort int      // listen.gossip of format 0
 	file       string   // from which LoadConfig has read it; "" if that cannot be read again
 }
@@ -281,7 +280,11 @@ type OIDC struct {
 	// Default https://ADVERTISE:API. The provider must know the redirect URI
 	// ADDRESS/ui/oidc/callback.
 	Address string `yaml:"address"`
-	// GroupsClaim is the claim with the groups of a person. Default groups.
+	// Scopes are the scopes that the node asks for besides openid, at most 32. Default: profile,
+	// email, and groups if the provider lists it.
+	Scopes []string `yaml:"scopes,omitempty"`
+	// GroupsClaim is the claim with the groups of a person, or the path to it, such as
+	// realm_access.roles. Default groups.
 	GroupsClaim string `yaml:"groups_claim"`
 	// Groups has the id of an API key for each group. People in the group get its roles. For people
 	// in several groups, the first one counts. Required.
@@ -294,7 +297,7 @@ func (o *OIDC) pages() *web.OIDC {
 		return nil
 	}
 	out := &web.OIDC{Name: o.Name, Issuer: o.Issuer, ClientID: o.ClientID, ClientSecretFile: o.ClientSecretFile, CAFile: o.CA,
-		Address: strings.TrimSuffix(o.Address, "/"), GroupsClaim: o.GroupsClaim}
+		Address: strings.TrimSuffix(o.Address, "/"), GroupsClaim: o.GroupsClaim, Scopes: o.Scopes}
 	for _, g := range o.Groups {
 		out.Groups = append(out.Groups, web.Group{Name: fmt.Sprint(g.Key), APIKeyID: fmt.Sprint(g.Value)})
 	}
@@ -332,6 +335,9 @@ func LoadConfig(path string) (Config, error) {
 		return Config{}, fmt.Errorf("configuration: %w", err)
 	}
 	c, err := ParseConfig(data)
+	if err == nil {
+		err = c.checkLocalPaths(filepath.Dir(absolute))
+	}
 	if err != nil {
 		return Config{}, fmt.Errorf("configuration %s: %w", path, err)
 	}
@@ -400,7 +406,7 @@ func withKey(err error, text string) error {
 			return fmt.Errorf("line %d: put the URL in quotes: between { and } its colon would end a key", t.Position.Line)
 		}
 		if _, wrong := time.ParseDuration(t.Value); wrong != nil && wrong.Error() == err.Error() && t.Prev != nil && t.Prev.Prev != nil {
-			return fmt.Errorf("line %d: %s: %w: write a duration such as 1h30m or 500ms", t.Position.Line, t.Prev.Prev.Value, err)
+			return fmt.Errorf("line %d: %s: %w: write a duration such as 30d, 1h30m or 500ms", t.Position.Line, t.Prev.Prev.Value, err)
 		}
 	}
 	return err
@@ -455,37 +461,4 @@ func setDefault[T comparable](field *T, value T) {
 // clusterAddress returns the address at which other nodes reach this one.
 func (c Config) clusterAddress() string {
 	return net.JoinHostPort(c.Listen.Advertise, strconv.Itoa(c.Listen.Cluster))
-}
-
-// ResolvePaths returns the configuration with absolute paths. Relative ones are relative to dir.
-func (c Config) ResolvePaths(dir string) Config {
-	paths := []*string{&c.DataDir, &c.TLS.CA, &c.TLS.Cert, &c.TLS.Key, &c.Sealing.KeyFile, &c.Keystores.CA}
-	c.Webhooks = slices.Clone(c.Webhooks)
-	for i := range c.Webhooks {
-		paths = append(paths, &c.Webhooks[i].SecretFile, &c.Webhooks[i].CA)
-	}
-	if c.Backup != nil {
-		paths = append(paths, &c.Backup.To)
-		if b := c.Backup.Bucket; b != nil {
-			paths = append(paths, &b.CA, &b.CredentialsFile)
-		}
-	}
-	if t := c.Sealing.Transit; t != nil {
-		paths = append(paths, &t.TokenFile, &t.CA)
-	}
-	if c.OIDC != nil {
-		paths = append(paths, &c.OIDC.ClientSecretFile, &c.OIDC.CA)
-	}
-	for _, path := range paths {
-		if *path != "" && !filepath.IsAbs(*path) {
-			*path = filepath.Join(dir, *path)
-		}
-	}
-	c.Keystores.PKCS11Modules = maps.Clone(c.Keystores.PKCS11Modules)
-	for name, path := range c.Keystores.PKCS11Modules {
-		if !filepath.IsAbs(path) {
-			c.Keystores.PKCS11Modules[name] = filepath.Join(dir, path)
-		}
-	}
-	return c
 }

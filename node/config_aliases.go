@@ -38,7 +38,7 @@ var keyAliases = []keyAlias{
 }
 
 // Warnings returns a line for each key in the file that a release has replaced, with what to write
-// instead.
+// instead, and for each path that may not mean what its author thinks.
 func (c Config) Warnings() []string { return slices.Clone(c.warnings) }
 
 // decode decodes the next YAML document into c, which has the defaults. Old keys leave the document
@@ -48,6 +48,7 @@ func (c *Config) decode(decoder *yaml.Decoder) error {
 	if err := decoder.Decode(&document); err != nil || document == nil {
 		return err
 	}
+	respellDurations(document, reflect.TypeFor[Config]())
 	values := map[string]ast.Node{}
 	for _, a := range keyAliases {
 		if parent, n := findKey(document, a.name); parent != nil {

@@ -31,6 +31,7 @@ const (
 	maxHostLength = 253 // length of a DNS name
 	maxWebhooks   = 8
 	maxURLLength  = 2048
+	maxScopes     = 32
 )
 
 // ConfigError is a problem in a configuration.
@@ -243,6 +244,9 @@ func (v *validation) checkTimeouts(t Timeouts) {
 	}
 }
 
+// scopePattern matches a scope (RFC 6749, section 3.3).
+var scopePattern = regexp.MustCompile(`^[!#-\[\]-~]{1,200}$`)
+
 func (v *validation) checkOIDC(o OIDC) {
 	for _, f := range []struct{ key, value, what string }{
 		{"oidc.name", o.Name, "the provider's name, for the button \"Sign in with NAME\""},
@@ -261,6 +265,14 @@ func (v *validation) checkOIDC(o OIDC) {
 	}
 	if u, err := url.Parse(o.Address); err != nil || u.Scheme != "https" || u.Host == "" || strings.Trim(u.Path, "/") != "" || u.RawQuery != "" || u.Fragment != "" {
 		v.addProblem("oidc.address", "%q is not an https URL without a path, such as https://tumbler.example.com:8443", o.Address)
+	}
+	if len(o.Scopes) > maxScopes {
+		v.addProblem("oidc.scopes", "has %d scopes, and at most %d are allowed", len(o.Scopes), maxScopes)
+	}
+	for _, scope := range o.Scopes {
+		if !scopePattern.MatchString(scope) {
+			v.addProblem("oidc.scopes", "%q is not one scope of 1 to 200 characters: write a list such as [profile, email]", scope)
+		}
 	}
 	if len(o.Groups) == 0 {
 		v.addProblem("oidc.groups", "is missing: give the id of an API key for each group that may sign in (`tumbler kms apikey list`)")

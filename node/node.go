@@ -76,6 +76,7 @@ type Node struct {
 	keysSetAside   atomic.Int64 // keys and versions that this node has set aside, and the cluster lacks
 	cleanup        cleanupState
 	systemd        systemdState
+	sealingToken   sealingToken
 
 	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once
@@ -102,7 +103,7 @@ func Run(ctx context.Context, config Config) error {
 	defer log.Close()
 	log.CaptureLibraryLogs()
 	for _, warning := range config.warnings {
-		log.Warn("the configuration has a key of an earlier release", "advice", warning)
+		log.Warn("correct the configuration", "advice", warning)
 	}
 	failed, opened := make(chan error, 1), make(chan result, 1)
 	go func() {
@@ -115,7 +116,9 @@ func Run(ctx context.Context, config Config) error {
 			return nil
 		}
 		if r.err != nil {
-			return config.explainError(r.err)
+			err := config.explainError(r.err)
+			(&Node{log: log}).notifySystemd("", "cannot start: "+firstLine(err))
+			return err
 		}
 		r.node.hangup = hangup
 		return r.node.serve(ctx)
@@ -133,7 +136,7 @@ func openLog(c Config, to io.Writer) *logqueue.Log {
 // reason to failed.
 func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan error) (n *Node, err error) {
 	n = &Node{config: config, started: time.Now(), log: log, requests: overload.NewRequestLimiter(), failed: failed}
-	if n.sealer, err = config.newSealer(waitForTransit(ctx, log.Named("sealing"))); err != nil {
+	if n.sealer, err = config.newSealer(n.waitForTransit(ctx, log.Named("sealing"))); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(config.DataDir, 0o700); err != nil {
@@ -164,6 +167,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	}); err != nil {
 		return nil, err
 	}
+	n.notifySystemd("", "starting: opening the log and the store")
 	if err = n.openState(); err != nil {
 		return nil, errors.Join(err, n.unit.Close())
 	}
@@ -305,6 +309,9 @@ func (n *Node) serve(ctx context.Context) error {
 	}
 	n.work.Go(func() { n.reportToSystemd(ctx) })
 	n.work.Go(func() { n.watchStart(ctx) })
+	if n.config.Sealing.Type == SealingTransit { // not in n.work: an engine or a file system that hangs must not delay the stop
+		go n.sealingToken.keepAlive(ctx, n.config, n.log.Named("sealing"))
+	}
 	select {
 	case <-ctx.Done():
 		err = nil

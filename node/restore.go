@@ -188,6 +188,9 @@ func (r RestoreOptions) readUnitFile(a *backup.File) ([]byte, error) {
 	return file, err
 }
 
+// lostAndFound is the directory that a new ext4 volume has. It belongs to root.
+const lostAndFound = "lost+found"
+
 // prepareEmptyDir returns an error if data_dir is not empty. Before that it removes the files of an
 // interrupted restore.
 func (c Config) prepareEmptyDir() error {
@@ -201,7 +204,7 @@ func (c Config) prepareEmptyDir() error {
 		return fmt.Errorf("data_dir: %w", err)
 	}
 	for _, e := range entries {
-		if e.Name() != lockFileName {
+		if e.Name() != lockFileName && e.Name() != lostAndFound {
 			return fmt.Errorf("data_dir %s is not empty (it has %s): a restore creates a new node. Use an empty directory, "+
 				"or start the node if an earlier restore has created it", c.DataDir, e.Name())
 		}
@@ -315,7 +318,10 @@ func (c Config) giveToNodeUser() (name string, err error) {
 		return "", err
 	}
 	defer func() { _ = root.Close() }()
-	err = fs.WalkDir(root.FS(), ".", func(path string, _ fs.DirEntry, err error) error {
+	err = fs.WalkDir(root.FS(), ".", func(path string, entry fs.DirEntry, err error) error {
+		if path == lostAndFound && entry.IsDir() {
+			return fs.SkipDir
+		}
 		if err != nil {
 			return err
 		}

@@ -90,14 +90,19 @@ func (t Transit) readCredentials() (token []byte, authorities *x509.CertPool, er
 // newOpener returns a sealer that is only for Open. It decrypts with whatever the configuration
 // has. See sealing.Transit for wait.
 func (c Config) newOpener(wait func(problem error) error) (*sealing.Sealer, error) {
-	var transit *sealing.Transit
-	if t := c.Sealing.Transit; t != nil {
-		transit = &sealing.Transit{
-			Addresses: t.Addresses, Key: t.Key, Mount: t.Mount, Credentials: t.readCredentials, Wait: wait,
-			IsOwnInstance: func(h http.Header) bool { return strings.EqualFold(h.Get(rest.HeaderInstance), c.Instance) },
-		}
+	return sealing.NewOpener(c.Sealing.KeyFile, c.transitEngine(wait))
+}
+
+// transitEngine returns the client for sealing.transit, or nil if the configuration has none.
+func (c Config) transitEngine(wait func(problem error) error) *sealing.Transit {
+	t := c.Sealing.Transit
+	if t == nil {
+		return nil
 	}
-	return sealing.NewOpener(c.Sealing.KeyFile, transit)
+	return &sealing.Transit{
+		Addresses: t.Addresses, Key: t.Key, Mount: t.Mount, Credentials: t.readCredentials, Wait: wait,
+		IsOwnInstance: func(h http.Header) bool { return strings.EqualFold(h.Get(rest.HeaderInstance), c.Instance) },
+	}
 }
 
 // newSealer is like newOpener, but the sealer also encrypts, as sealing.type says.
@@ -114,9 +119,10 @@ func (c Config) newSealer(wait func(problem error) error) (*sealing.Sealer, erro
 
 // waitForTransit returns sealing.Transit.Wait for a node that starts. The transit engine may be
 // starting too.
-func waitForTransit(ctx context.Context, log hclog.Logger) func(error) error {
+func (n *Node) waitForTransit(ctx context.Context, log hclog.Logger) func(error) error {
 	var logged time.Time
 	return func(problem error) error {
+		n.notifySystemd("", "waiting for the transit engine: "+problem.Error())
 		if time.Since(logged) > time.Minute {
 			logged = time.Now()
 			log.Warn("waiting for the transit engine, without which the crypto unit's file cannot be decrypted", "error", problem)

@@ -156,7 +156,6 @@ const (
 	requestTimeout   = 30 * time.Second // to receive a whole request
 	responseTimeout  = time.Minute      // from the headers of a request to the end of its response
 	idleTimeout      = 2 * time.Minute  // between two requests
-	maxHeaderBytes   = 4 << 10          // the documents promise 3 KiB; many short headers take twenty times as much memory
 )
 
 // http2Limits returns the limits for HTTP/2, where a connection has several requests at the same
@@ -186,8 +185,9 @@ type server struct {
 func startServer(name string, l net.Listener, limits func() overload.Limits, handler http.Handler, access overload.ListenerConfig, log hclog.Logger) *server {
 	s := &server{
 		http: &http.Server{
-			Handler:           overload.LimitResponses(handler, overload.Caller),
-			ConnContext:       overload.ConnContext,
+			Handler:           limitHeaders(overload.LimitResponses(handler, overload.Caller)),
+			ConnContext:       connContext,
+			ConnState:         trackHeaders,
 			ReadHeaderTimeout: headerTimeout,
 			ReadTimeout:       requestTimeout,
 			WriteTimeout:      responseTimeout,
@@ -207,7 +207,7 @@ func startServer(name string, l net.Listener, limits func() overload.Limits, han
 		},
 	})
 	go func() {
-		err := s.http.Serve(limited)
+		err := s.http.Serve(lineCountingListener{limited})
 		if errors.Is(err, http.ErrServerClosed) {
 			err = nil
 		}

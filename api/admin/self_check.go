@@ -28,6 +28,10 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			warnings = append(warnings, certificateWarnings(m.Number, *m.Certificate, now)...)
 		}
 		warnings = append(warnings, startWarnings(m)...)
+		if !m.SealingTokenEnds.IsZero() {
+			warnings = append(warnings, fmt.Sprintf("the token of node %d for its transit engine ends at %s, and then the node cannot start: "+
+				"put a new one into its sealing.transit.token_file (docs/operate/sealing.md)", m.Number, m.SealingTokenEnds.Format(time.RFC3339)))
+		}
 		if m.KeysSetAside > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
 				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in docs/operate/disasters.md", m.Number, m.KeysSetAside))

@@ -14,6 +14,9 @@ type SelfCheck struct {
 	// StartProblem says why the node could not start again. It is empty if the node could, or if
 	// its release does not check that.
 	StartProblem string `json:"start_problem,omitempty"`
+	// SealingTokenEnds is when the node's token for its transit engine ends. It is zero unless
+	// somebody should replace the token now.
+	SealingTokenEnds time.Time `json:"sealing_token_ends,omitzero"`
 	// OutOfSync is the number of managed keys that stay out of sync. Nodes that serve keys count.
 	OutOfSync int `json:"managed_keys_out_of_sync,omitempty"`
 	// KeysSetAside is the number of keys and versions that the cluster lacks, in log entries that

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"tumbler/certificate"
+	"tumbler/internal/proxy"
 )
 
 // maxResponseSize is the largest size of an answer, in bytes. The largest answers are receipts,
@@ -74,13 +75,13 @@ func newTransport(c Config) (*transport, error) {
 		timeout = DefaultTimeout
 	}
 	return &transport{addresses: addresses, timeout: timeout, http: &http.Client{
-		Transport: &http.Transport{
+		Transport: proxy.NewTransport(&http.Transport{
 			TLSClientConfig:     config,
 			DialContext:         (&net.Dialer{Timeout: DialTimeout}).DialContext,
 			TLSHandshakeTimeout: DialTimeout,
 			MaxIdleConnsPerHost: 64,
 			IdleConnTimeout:     time.Minute,
-		},
+		}, DialTimeout),
 		// Do not follow redirects: nodes send none, so a redirect would lead to another server.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}, nil

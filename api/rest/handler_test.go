@@ -86,6 +86,15 @@ func TestBadRequests(t *testing.T) {
 	}
 }
 
+func TestAnAddressMayEndInASlash(t *testing.T) {
+	s := newTestServer(t)
+	for path, want := range map[string]int{"//api/v2/keys": 200, "//v1/auth/token/lookup-self": 200, "///api/v2/keys": 404, "//api/v2//keys": 404} {
+		if got := s.sendAs(kms.RoleReader, "GET", path, ""); got.status != want {
+			t.Errorf("%s has the status %d: %s", path, got.status, got.body)
+		}
+	}
+}
+
 func TestHeaders(t *testing.T) {
 	s := newTestServer(t)
 	token := "Bearer " + s.token(kms.RoleReader)

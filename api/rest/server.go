@@ -113,7 +113,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cache-Control", "no-store")
 	limits, err := s.requests.Begin(w, r)
 	defer limits.End()
-	r = s.protocols.Canonical(r)
+	r = s.protocols.Canonical(withoutDoubleSlash(r))
 	p := s.protocols.Of(r)
 	state := &route.State{
 		Gate: s.gate, Protocol: p, Limits: limits, MaxBody: p.MaxBody(r, s.maxBody),
@@ -140,6 +140,17 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	r.Body = http.MaxBytesReader(w, r.Body, state.MaxBody)
 	s.mux.ServeHTTP(w, r)
+}
+
+// withoutDoubleSlash returns a request for //v1/keys as one for /v1/keys. Clients send such paths
+// if their address of the server ends in a slash.
+func withoutDoubleSlash(r *http.Request) *http.Request {
+	if !strings.HasPrefix(r.URL.EscapedPath(), "//") {
+		return r
+	}
+	r = r.Clone(r.Context())
+	r.URL.Path, r.URL.RawPath = r.URL.Path[1:], strings.TrimPrefix(r.URL.RawPath, "/")
+	return r
 }
 
 // registerEndpoints registers a handler for each endpoint, and handlers that answer to all other

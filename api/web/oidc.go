@@ -25,7 +25,8 @@ import (
 	"tumbler/overload"
 )
 
-// OIDC configures signing in with an OpenID provider. All fields except CAFile are required.
+// OIDC configures signing in with an OpenID provider. All fields except CAFile and Scopes are
+// required.
 type OIDC struct {
 	Name             string // name of the provider, for people
 	Issuer           string // URL of the provider
@@ -33,8 +34,9 @@ type OIDC struct {
 	ClientSecretFile string
 	CAFile           string // PEM file with the CA of the provider's certificate; "": the CAs of the operating system
 	Address          string // URL under which browsers reach the pages, without a path
-	GroupsClaim      string // claim with the groups of a person
+	GroupsClaim      string // claim with the groups of a person, or the path to it, such as realm_access.roles
 	Groups           []Group
+	Scopes           []string // what to ask for besides openid; nil: profile, email, and groups if the provider lists it
 }
 
 // Group gives people who are in a group of the provider the roles of an API key. If a person is in
@@ -216,7 +218,12 @@ func (o *OIDC) readDiscovery(ctx context.Context) (d discovery, err error) {
 		}
 	}
 	client := &http.Client{Transport: shortAnswers{transport}, Timeout: providerTimeout}
-	provider, err := oidc.NewProvider(oidc.ClientContext(ctx, client), o.Issuer)
+	ctx = oidc.ClientContext(ctx, client)
+	provider, err := oidc.NewProvider(ctx, o.Issuer)
+	// The document has the same URL with and without a slash at the end of the issuer.
+	if other, ok := errors.AsType[*oidc.IssuerMismatchError](err); ok && strings.TrimSuffix(other.Discovered, "/") == strings.TrimSuffix(o.Issuer, "/") {
+		provider, err = oidc.NewProvider(ctx, other.Discovered)
+	}
 	if err != nil {
 		return d, err
 	}
@@ -228,16 +235,63 @@ func (o *OIDC) readDiscovery(ctx context.Context) (d discovery, err error) {
 		return d, err
 	}
 	d = discovery{provider, client, oauth2.Config{ClientID: o.ClientID, Endpoint: provider.Endpoint(), RedirectURL: o.Address + callbackPath,
-		Scopes: []string{oidc.ScopeOpenID, oidc.ScopeProfile, oidc.ScopeEmail}}}
-	if slices.Contains(supported.Scopes, "groups") { // Dex names the groups only then, and other providers reject scopes that they do not know
-		d.Scopes = append(d.Scopes, "groups")
-	}
+		Scopes: o.scopes(supported.Scopes)}}
 	// Without an AuthStyle, oauth2 would send a code again if the provider rejects it.
 	d.Endpoint.AuthStyle = oauth2.AuthStyleInHeader
 	if slices.Contains(supported.AuthMethods, "client_secret_post") && !slices.Contains(supported.AuthMethods, "client_secret_basic") {
 		d.Endpoint.AuthStyle = oauth2.AuthStyleInParams
 	}
 	return d, nil
+}
+
+// scopes returns the scopes to ask for. supported has those that the provider lists.
+func (o *OIDC) scopes(supported []string) []string {
+	scopes := o.Scopes
+	if scopes == nil {
+		scopes = []string{oidc.ScopeProfile, oidc.ScopeEmail}
+		if slices.Contains(supported, "groups") { // Dex names the groups only then, and other providers reject scopes that they do not know
+			scopes = append(scopes, "groups")
+		}
+	}
+	if slices.Contains(scopes, oidc.ScopeOpenID) {
+		return scopes
+	}
+	return append([]string{oidc.ScopeOpenID}, scopes...)
+}
+
+// findClaim returns the claim with this name, or else the one at a path such as realm_access.roles.
+// Names can have dots too, since many are URLs. It returns nil if there is no such claim.
+func findClaim(claims map[string]any, path string) any {
+	if value := claims[path]; value != nil {
+		return value
+	}
+	for n, c := range path {
+		if inner, isObject := claims[path[:n]].(map[string]any); isObject && c == '.' {
+			if value := findClaim(inner, path[n+1:]); value != nil {
+				return value
+			}
+		}
+	}
+	return nil
+}
+
+// groupsIn returns the groups that the claims name. If a person has too many groups, Entra only
+// says where they can be read (OpenID Connect Core 1.0, section 5.6.2). That is an error.
+func (o *OIDC) groupsIn(claims map[string]any) (groups []string, _ error) {
+	switch list := findClaim(claims, o.GroupsClaim).(type) {
+	case string:
+		groups = []string{list}
+	case []any:
+		for _, group := range list {
+			groups = append(groups, fmt.Sprint(group))
+		}
+	case nil:
+		if elsewhere, _ := claims["_claim_names"].(map[string]any); elsewhere[o.GroupsClaim] != nil {
+			return nil, kms.ErrForbidden.WithDetail("%s has left out your groups, probably because you have too many. "+
+				"An operator can make it send only the groups that are assigned to this application.", o.Name)
+		}
+	}
+	return groups, nil
 }
 
 // shortAnswers limits the size of answers, since packages oidc and oauth2 read them into memory.
@@ -268,7 +322,11 @@ func (p *openIDProvider) identify(r *request, a attempt) (person kms.Person, gro
 		return person, nil, kms.ErrForbidden.WithDetail("This browser has not started to sign in, or it took longer than ten minutes. Sign in again.")
 	}
 	if code := query.Get("error"); code != "" {
-		return person, nil, kms.ErrForbidden.WithDetail("%s did not let you in: %.300s.", p.Name, strings.TrimSuffix(cmp.Or(query.Get("error_description"), code), "."))
+		reason, advice := strings.TrimSuffix(cmp.Or(query.Get("error_description"), code), "."), ""
+		if code == "invalid_scope" {
+			advice = " An operator can set oidc.scopes in the configuration of the nodes."
+		}
+		return person, nil, kms.ErrForbidden.WithDetail("%s did not let you in: %.300s.%s", p.Name, reason, advice)
 	}
 	d, end, err := p.begin(r)
 	defer end()
@@ -286,15 +344,8 @@ func (p *openIDProvider) identify(r *request, a attempt) (person kms.Person, gro
 			person.Name = text
 		}
 	}
-	switch list := claims[p.GroupsClaim].(type) {
-	case string:
-		groups = []string{list}
-	case []any:
-		for _, group := range list {
-			groups = append(groups, fmt.Sprint(group))
-		}
-	}
-	return person, groups, nil
+	groups, err = p.groupsIn(claims)
+	return person, groups, err
 }
 
 // exchange gives the provider the code, and returns what the provider says about the person.
@@ -319,11 +370,12 @@ func (p *openIDProvider) exchange(ctx context.Context, d discovery, code string,
 	if err := id.Claims(&claims); err != nil {
 		return nil, err
 	}
-	if claims["name"] != nil && claims[p.GroupsClaim] != nil || d.provider.UserInfoEndpoint() == "" {
+	hasGroups := findClaim(claims, p.GroupsClaim) != nil
+	if claims["name"] != nil && hasGroups || d.provider.UserInfoEndpoint() == "" {
 		return claims, nil
 	}
 	info, err := d.provider.UserInfo(ctx, oauth2.StaticTokenSource(token)) // some providers put only the id into the token
-	if err != nil && claims[p.GroupsClaim] != nil {
+	if err != nil && hasGroups {
 		return claims, nil // only the name is missing
 	}
 	if err != nil {

@@ -51,7 +51,7 @@ func Command(s command.Streams) *urfave.Command {
 					command.StringFlag("key", "only calls on the key with this `ID` or alias; the first 8 digits of an ID are enough. The log does not have the names of keys"),
 					command.StringFlag("caller", "only calls by the API key or operator with this `NAME` or ID"),
 					command.StringFlag("since", "only entries from this `TIME` on, such as 2026-12-17T21:00:00Z or 2026-12-17 (UTC), or a duration before now, such as 24h"),
-					command.StringFlag("until", "only entries before this `TIME`"),
+					command.StringFlag("until", "only entries before this `TIME`. A day without a time includes that day"),
 					command.BoolFlag("wide", "print each entry on one long line, with the whole ID of the key and the caller's address"),
 				}, command.OutputFlags()),
 				Action: command.Action(s, show),

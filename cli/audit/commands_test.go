@@ -2,6 +2,7 @@ package audit
 
 import (
 	"bytes"
+	"errors"
 	"os"
 	"strings"
 	"testing"
@@ -59,6 +60,21 @@ func TestAChangedFileIsNoCrash(t *testing.T) {
 		out := run(t, "verify", "--fingerprint", unit.Identity().String(), dir)
 		if !strings.Contains(out, "File 1 was missing or changed when its node began") || strings.Contains(out, "was not closed") {
 			t.Errorf("removed %t:\n%s", remove, out)
+		}
+	}
+}
+
+func TestADayIsTheWholeDay(t *testing.T) {
+	dir, noon := t.TempDir(), time.Date(2026, 12, 17, 12, 0, 0, 0, time.UTC)
+	log := audit.Open(audit.Config{Dir: dir, Unit: audittest.NewUnit(), Node: 1, MaxFileSize: 1 << 20, MaxFileAge: time.Hour, Now: func() time.Time { return noon }})
+	call := log.Begin("keys.get", "", "")
+	call.Caller = "an id"
+	if err := errors.Join(call.End(audit.Done, ""), log.Close()); err != nil {
+		t.Fatal(err)
+	}
+	for until, want := range map[string]bool{"2026-12-17": true, "2026-12-16": false, "2026-12-17T13:00+0200": false, "2026-12-17T15:00+0200": true} {
+		if out := run(t, "show", "--since", "2026-12-16", "--until", until, dir); strings.Contains(out, "keys.get") != want {
+			t.Errorf("--until %s shows\n%s", until, out)
 		}
 	}
 }

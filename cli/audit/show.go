@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"tumbler/audit"
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/spelling"
 )
 
 const timeLayout = "2006-01-02T15:04:05Z"
@@ -84,11 +86,14 @@ func keyNames(key string, files []string) ([]string, error) {
 func show(_ context.Context, i *command.Invocation) error {
 	f := filter{caller: i.String("caller", "")}
 	var err error
-	if f.since, err = timeFlag(i, "since"); err != nil {
+	if f.since, _, err = timeFlag(i, "since"); err != nil {
 		return err
 	}
-	if f.until, err = timeFlag(i, "until"); err != nil {
+	if _, f.until, err = timeFlag(i, "until"); err != nil {
 		return err
+	}
+	if !f.until.IsZero() && !f.since.Before(f.until) {
+		return i.UsageErrorf("--since %s is not before --until %s", command.FormatTime(f.since), command.FormatTime(f.until))
 	}
 	paths := i.Args
 	if len(paths) == 0 {
@@ -138,22 +143,19 @@ func checkOneKey(i *command.Invocation, keys []string) error {
 	return nil
 }
 
-// timeFlag reads a flag with a time, or with a duration before now. It returns the zero time
-// without the flag.
-func timeFlag(i *command.Invocation, flag string) (time.Time, error) {
+// timeFlag reads a flag with a time, a day, or a duration before now. end differs from start only
+// for a day. Without the flag both are zero.
+func timeFlag(i *command.Invocation, flag string) (start, end time.Time, _ error) {
 	text := i.String(flag, "")
-	if text == "" {
-		return time.Time{}, nil
+	if span, ok := spelling.Duration(text); ok && span > 0 {
+		start = time.Now().Add(-span)
+		return start, start, nil
 	}
-	if span, err := time.ParseDuration(text); err == nil && span > 0 {
-		return time.Now().Add(-span), nil
+	start, end, ok := spelling.Time(text)
+	if !ok && text != "" {
+		return start, end, i.UsageErrorf("--%s %q is not a time such as 2026-12-17T21:00:00Z or 2026-12-17, nor a duration such as 24h", flag, text)
 	}
-	for _, form := range []string{time.RFC3339, "2006-01-02T15:04", time.DateOnly} {
-		if t, err := time.Parse(form, text); err == nil {
-			return t, nil
-		}
-	}
-	return time.Time{}, i.UsageErrorf("--%s %q is not a time such as 2026-12-17T21:00:00Z or 2026-12-17, nor a duration such as 24h", flag, text)
+	return start, end, nil
 }
 
 // entry is a line of a node's log.
@@ -197,10 +199,13 @@ func entriesByTime(files []string) iter.Seq2[entry, error] {
 	}
 }
 
+// fileNumber matches the end of the path of a log file, which may be compressed.
+var fileNumber = regexp.MustCompile(`[0-9]*(\.jsonl[^/]*)?$`)
+
 // byUnit groups the files of each crypto unit: their paths differ only in the number of the file.
 // Within a group the files keep their order.
 func byUnit(files []string) (groups [][]string) {
-	withoutNumber := func(path string) string { return strings.TrimRight(strings.TrimSuffix(path, ".jsonl"), "0123456789") }
+	withoutNumber := func(path string) string { return fileNumber.ReplaceAllString(path, "") }
 	for _, file := range files {
 		i := slices.IndexFunc(groups, func(g []string) bool { return withoutNumber(g[0]) == withoutNumber(file) })
 		if i < 0 {

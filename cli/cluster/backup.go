@@ -98,6 +98,9 @@ type savedBackup struct {
 
 func save(ctx context.Context, i *command.Invocation) error {
 	path := i.Args[0]
+	if path == "-" { // the command checks the whole backup before it gives the file its name
+		return i.NoStandardOutputError("FILE")
+	}
 	unit, err := i.UnitNumber("unit")
 	if err != nil {
 		return err

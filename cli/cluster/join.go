@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"strings"
 	"sync"
 	"time"
 
@@ -24,7 +25,7 @@ func joinCommand(s command.Streams) *urfave.Command {
 }
 
 func join(ctx context.Context, i *command.Invocation) error {
-	member := i.String("member", "")
+	member := strings.TrimSuffix(i.String("member", ""), "/")
 	if member == "" {
 		return i.UsageErrorf("--member is missing")
 	}

@@ -84,6 +84,9 @@ func Action(s Streams, do func(context.Context, *Invocation) error) urfave.Actio
 		if err := i.readArgs(); err != nil {
 			return err
 		}
+		if err := i.checkPaths(); err != nil {
+			return err
+		}
 		return do(c.Context, i)
 	}
 }

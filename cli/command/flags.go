@@ -11,6 +11,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/workstation"
+	"tumbler/internal/spelling"
 )
 
 // Names of the flags that many commands have, and of the environment variables that are read if the
@@ -258,11 +259,23 @@ func (i *Invocation) Duration(name string, fallback time.Duration) (time.Duratio
 	if c == nil {
 		return fallback, nil
 	}
-	d, err := time.ParseDuration(c.String(name))
-	if err != nil || d <= 0 {
-		return 0, i.UsageErrorf("--%s %s is not a duration such as 90s, 10m or 1h", name, c.String(name))
+	d, ok := spelling.Duration(c.String(name))
+	if !ok || d <= 0 {
+		return 0, i.UsageErrorf("--%s %s is not a duration such as 90s, 10m, 1h or 30d", name, c.String(name))
 	}
 	return d, nil
+}
+
+// NewName returns the name for what a command creates: its argument [NAME], or else --name.
+func (i *Invocation) NewName() (string, error) {
+	switch flag := i.String("name", ""); {
+	case flag != "" && i.Args[0] != "": // the argument is not shown: it may be a secret
+		return "", i.UsageErrorf("the command takes no argument together with --name. Put a name with spaces in quotes")
+	case flag == "" && i.Args[0] == "":
+		return "", i.UsageErrorf("--name is missing")
+	default:
+		return flag + i.Args[0], nil
+	}
 }
 
 // CheckExclusive returns an error if flag was given together with one of the others, because the

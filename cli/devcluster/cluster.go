@@ -182,7 +182,8 @@ func Create(dir string) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	if files, err := os.ReadDir(dir); err == nil && len(files) > 0 {
+	files, _ := os.ReadDir(dir) // a missing directory is empty
+	if slices.ContainsFunc(files, func(f os.DirEntry) bool { return f.Name() != "lost+found" }) {
 		return nil, fmt.Errorf("%s is not empty, and has no development cluster: name another directory with --dir", dir)
 	}
 	c := &Cluster{Notice: notice, Instance: uuid.NewString(), Dir: dir}

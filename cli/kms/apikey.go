@@ -15,6 +15,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/spelling"
 )
 
 func apiKeyCommands(s command.Streams) *urfave.Command {
@@ -23,8 +24,9 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 		Usage: "Manage the API keys of programs",
 		Subcommands: []*urfave.Command{
 			{
-				Name:  "create",
-				Usage: "Create an API key, whose secret is shown only now",
+				Name:      "create",
+				Usage:     "Create an API key, whose secret is shown only now",
+				ArgsUsage: "[NAME]",
 				Description: "Reader lists keys, wraps and unwraps. ReaderPlus also reads standard keys. Writer also creates and rotates keys, and manages aliases and registrations.\n" +
 					"Manager also disables, deletes and restores keys, sets policies,\n" +
 					"and creates API keys. Only KeyPurge purges deleted keys, and it does nothing else.\n" +
@@ -45,8 +47,8 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 					command.StringFlag("only-key-ring", "limit the roles to the keys of this key `RING`"),
 					command.StringFlag("only-vault", "limit the roles to the `VAULT` with this name or ID"),
 					command.StringFlag("only-token", "limit KeyOperator and KeystoreOperator to the PKCS #11 token with this `LABEL` or ID"),
-					command.StringFlag("until", "when the roles end: `TIME` such as 2099-12-31T18:00:00Z, or 2099-12-31 for the end of that day in UTC"),
-					command.StringFlag("name", "`NAME`, 2 to 90 characters"),
+					command.StringFlag("until", "when the roles end: `TIME` such as 2099-12-31T18:00:00Z, 2099-12-31 for the end of that day in UTC, or 30d from now"),
+					command.StringFlag("name", "`NAME`, 2 to 90 characters, instead of the argument"),
 					command.StringFlag("secret-out", "write the secret to a new `FILE` (mode 0600) instead of showing it"),
 				}, command.KMSFlags()),
 				Action: command.Action(s, createAPIKey),
@@ -56,7 +58,7 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 				Usage:       "List API keys and their roles",
 				Description: "This needs a client certificate, and no API key.\n\nExample:\n   tumbler kms apikey list",
 				Flags:       command.AdminFlags(),
-				Action:      command.AdminAction(s, listAPIKeys),
+				Action:      command.Action(s, listAPIKeys),
 			},
 			{
 				Name:      "delete",
@@ -87,13 +89,11 @@ func readGrants(i *command.Invocation) ([]client.Grant, error) {
 	}
 	var until time.Time
 	if text := i.String("until", ""); text != "" {
-		var err error
-		if until, err = time.Parse(time.RFC3339, text); err != nil {
-			until, err = time.Parse(time.DateOnly, text)
-			until = until.AddDate(0, 0, 1) // the whole day
-		}
-		if err != nil {
-			return nil, i.UsageErrorf("--until %s is not a time such as 2099-12-31 or 2099-12-31T18:00:00Z", text)
+		var ok bool
+		if span, isSpan := spelling.Duration(text); isSpan {
+			until = time.Now().Add(span).UTC().Truncate(time.Second)
+		} else if _, until, ok = spelling.Time(text); !ok {
+			return nil, i.UsageErrorf("--until %s is not a time such as 2099-12-31 or 2099-12-31T18:00:00Z, nor a duration such as 30d", text)
 		}
 		if !until.After(time.Now()) {
 			return nil, i.UsageErrorf("--until %s is in the past", text)
@@ -107,9 +107,11 @@ func readGrants(i *command.Invocation) ([]client.Grant, error) {
 	}
 	var grants []client.Grant
 	for _, role := range roles {
-		if !slices.Contains(client.Roles(), role) {
+		n := slices.IndexFunc(client.Roles(), func(known string) bool { return strings.EqualFold(known, role) })
+		if n < 0 {
 			return nil, i.UsageErrorf("--role %q is not one of %s", role, strings.Join(client.Roles(), ", "))
 		}
+		role = client.Roles()[n]
 		for _, key := range keys {
 			grants = append(grants, client.Grant{
 				Role: role, KeyRing: ring, Key: key, Vault: i.String("only-vault", ""), Token: i.String("only-token", ""), Expires: until,
@@ -120,11 +122,11 @@ func readGrants(i *command.Invocation) ([]client.Grant, error) {
 }
 
 func createAPIKey(ctx context.Context, i *command.Invocation) error {
-	request := client.CreateAPIKeyRequest{Name: i.String("name", "")}
-	if request.Name == "" {
-		return i.UsageErrorf("--name is missing")
+	name, err := i.NewName()
+	if err != nil {
+		return err
 	}
-	var err error
+	request := client.CreateAPIKeyRequest{Name: name}
 	if request.Grants, err = readGrants(i); err != nil {
 		return err
 	}
@@ -258,6 +260,13 @@ func isLastManager(ctx context.Context, i *command.Invocation, id string) (bool,
 func hasEnded(g client.Grant) bool { return !g.Expires.IsZero() && !g.Expires.After(time.Now()) }
 
 func listAPIKeys(ctx context.Context, i *command.Invocation) error {
+	if err := i.Connect(); err != nil {
+		if missing, ok := errors.AsType[*client.ConfigError](err); ok && missing.Field == "client certificate" && i.ClientConfig().CertFile == "" {
+			err = fmt.Errorf("%w. No API key can list API keys, not even that of a Manager: an auditor's certificate is enough "+
+				"(`tumbler pki client --name NAME --role auditor`)", err)
+		}
+		return err
+	}
 	keys, err := i.Admin.APIKeys(ctx)
 	if err != nil {
 		return err

@@ -20,15 +20,16 @@ func keyCommands(s command.Streams) *urfave.Command {
 		Usage: "Manage and use keys",
 		Subcommands: []*urfave.Command{
 			{
-				Name:  "create",
-				Usage: "Create or import a key",
+				Name:      "create",
+				Usage:     "Create or import a key",
+				ArgsUsage: "[NAME]",
 				Description: "A root key never leaves the crypto units: it wraps and unwraps data. A standard key can be read by programs.\n\n" +
 					"The key inherits the policies of the instance. A Manager can override them with --rotation and --dual-auth-delete. With either flag, " +
 					"the key has a rotation policy only if --rotation gives it one.\n\n" +
 					"Examples:\n   tumbler kms key create --name orders --alias orders\n   tumbler kms key create --name invoices --key-ring shop --rotation 3\n" +
 					"   tumbler kms key create --name legacy --import material.bin --import-token",
 				Flags: flags(slices.Concat([]urfave.Flag{
-					command.StringFlag("name", "`NAME`, 2 to 90 characters"),
+					command.StringFlag("name", "`NAME`, 2 to 90 characters, instead of the argument"),
 					command.StringFlag("description", "`TEXT`, 2 to 240 characters"),
 					command.ListFlag("alias", "`ALIAS` of the key; repeat the flag for more, up to 5"),
 					command.BoolFlag("standard", "create a standard key instead of a root key"),
@@ -158,13 +159,13 @@ func keyCommands(s command.Streams) *urfave.Command {
 }
 
 func createKey(ctx context.Context, i *command.Invocation) error {
-	request := client.CreateKeyRequest{Name: i.String("name", ""), Description: i.String("description", ""), Aliases: i.StringSlice("alias"),
+	request := client.CreateKeyRequest{Description: i.String("description", ""), Aliases: i.StringSlice("alias"),
 		Extractable: i.Bool("standard"), KeyRing: i.String("key-ring", "")}
-	if request.Name == "" {
-		return i.UsageErrorf("--name is missing")
+	var err error
+	if request.Name, err = i.NewName(); err != nil {
+		return err
 	}
-	err := i.CheckExclusive("standard", "import-token", "encrypted-nonce")
-	if err != nil {
+	if err := i.CheckExclusive("standard", "import-token", "encrypted-nonce"); err != nil {
 		return err
 	}
 	if request.Policies, err = readKeyPolicies(i); err != nil {

@@ -10,6 +10,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/spelling"
 )
 
 // rotatedKeys is the result of `tumbler kms key rotate --all`.
@@ -21,8 +22,11 @@ type rotatedKeys struct {
 func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	var result rotatedKeys
 	if i.Has("older-than") {
-		if result.OlderThan, err = time.Parse(time.RFC3339, i.String("older-than", "")); err != nil {
-			return i.UsageErrorf("--older-than must be a time such as 2026-01-31T12:00:00Z")
+		text, ok := i.String("older-than", ""), false
+		if age, isAge := spelling.Duration(text); isAge && age > 0 {
+			result.OlderThan = time.Now().Add(-age).UTC().Truncate(time.Second)
+		} else if result.OlderThan, _, ok = spelling.Time(text); !ok {
+			return i.UsageErrorf("--older-than must be a time such as 2026-01-31T12:00:00Z, or an age such as 90d")
 		}
 	}
 	kms, err := i.KMSClient(ctx)

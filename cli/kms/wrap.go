@@ -72,7 +72,7 @@ func unwrap(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	path := i.String("out", "")
+	path := i.OutputFile("out")
 	file, err := command.CreateSecretFile(path)
 	if err != nil {
 		return err

@@ -9,6 +9,7 @@ package kubernetes
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"slices"
 	"strings"
@@ -28,7 +29,12 @@ const (
 	flagInstance   = "instance"
 )
 
-const firstStatusTimeout = 5 * time.Second
+const (
+	firstStatusTimeout = 5 * time.Second
+	// socketCheckInterval is how often the plugin checks that its socket still exists. Programs
+	// that clean /run or /tmp remove sockets, and kube-apiserver could then not connect again.
+	socketCheckInterval = time.Second
+)
 
 // Command returns `tumbler kubernetes-kms`.
 func Command(s command.Streams) *urfave.Command {
@@ -79,20 +85,48 @@ func run(ctx context.Context, i *command.Invocation) error {
 	server := grpc.NewServer()
 	kmsapi.RegisterKeyManagementServiceServer(server, p)
 	log.Info("listening for kube-apiserver", "socket", path)
-	served := make(chan error, 1)
-	go func() { served <- server.Serve(listener) }()
+	ended := make(chan error, 1)
+	go func() { ended <- serveUntil(ctx, server, listener, log) }()
 	first, cancel := context.WithTimeout(ctx, firstStatusTimeout)
 	_, _ = p.Status(first, nil) // so the log shows a wrong setting before kube-apiserver depends on the plugin
 	cancel()
-	select {
-	case err = <-served:
-		return err
-	case <-ctx.Done():
-		server.GracefulStop()
-		// Serve closes the listener, which removes the socket.
-		if err = <-served; !errors.Is(err, grpc.ErrServerStopped) {
+	return <-ended
+}
+
+// serveUntil serves the socket until ctx ends. It creates the socket again if its file is removed.
+func serveUntil(ctx context.Context, server *grpc.Server, listener *socket, log *slog.Logger) (err error) {
+	path, served := listener.path, serve(server, listener)
+	ticker := time.NewTicker(socketCheckInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case err = <-served:
 			return err
+		case <-ticker.C:
+			if listener.isInPlace() {
+				continue
+			}
+			_ = listener.Close() // its connections stay open
+			if listener, err = listen(path); err != nil {
+				server.Stop()
+				return fmt.Errorf("the socket was removed or replaced: %w", err)
+			}
+			log.Warn("the socket was removed, and the plugin has created it again", "socket", path)
+			served = serve(server, listener)
+		case <-ctx.Done():
+			server.GracefulStop()
+			// Serve closes the listener, which removes the socket.
+			if err = <-served; !errors.Is(err, grpc.ErrServerStopped) {
+				return err
+			}
+			return nil
 		}
-		return nil
 	}
+}
+
+// serve serves a listener until it is closed. The channel then gets the result.
+func serve(server *grpc.Server, listener *socket) <-chan error {
+	served := make(chan error, 1)
+	go func() { served <- server.Serve(listener) }()
+	return served
 }

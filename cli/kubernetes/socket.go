@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 )
 
@@ -19,13 +20,14 @@ const socketMode = 0o600
 // place.
 type socket struct {
 	*net.UnixListener
-	path string
-	file fs.FileInfo
+	path    string
+	file    fs.FileInfo
+	closing sync.Once
 }
 
 // listen creates a Unix socket, and its directory if that is missing. It replaces a socket on which
 // nobody listens, and no other file.
-func listen(path string) (_ net.Listener, err error) {
+func listen(path string) (_ *socket, err error) {
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("creating the socket %s: %w", path, err)
@@ -91,10 +93,20 @@ func removeUnused(path string) error {
 	return errors.Join(errors.New("another process listens on it: stop that process, or choose another path"), connection.Close())
 }
 
+// isInPlace reports whether the path still leads to this socket.
+func (s *socket) isInPlace() bool {
+	now, err := os.Lstat(s.path)
+	return err == nil && os.SameFile(now, s.file)
+}
+
 // Close removes the file first: as long as this process listens, no other plugin replaces it.
+// Only the first call counts, since a later socket may get the same inode.
 func (s *socket) Close() (err error) {
-	if now, statErr := os.Lstat(s.path); statErr == nil && os.SameFile(now, s.file) {
-		err = os.Remove(s.path)
-	}
-	return errors.Join(err, s.UnixListener.Close())
+	s.closing.Do(func() {
+		if s.isInPlace() {
+			err = os.Remove(s.path)
+		}
+		err = errors.Join(err, s.UnixListener.Close())
+	})
+	return err
 }

@@ -1,12 +1,16 @@
 package kubernetes
 
 import (
+	"context"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 )
 
 func TestTheSocketIsPrivateAndIsNotStolen(t *testing.T) {
@@ -20,7 +24,7 @@ func TestTheSocketIsPrivateAndIsNotStolen(t *testing.T) {
 	_, err = listen(path)
 	require.ErrorContains(t, err, "another process listens")
 
-	require.NoError(t, first.(*socket).UnixListener.Close()) // as if the plugin was killed
+	require.NoError(t, first.UnixListener.Close()) // as if the plugin was killed
 	require.FileExists(t, path)
 	second, err := listen(path)
 	require.NoError(t, err)
@@ -34,6 +38,24 @@ func TestTheSocketIsPrivateAndIsNotStolen(t *testing.T) {
 	connection.Close()
 
 	require.NoError(t, third.Close())
+	require.NoFileExists(t, path)
+}
+
+func TestARemovedSocketComesBack(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "s")
+	listener, err := listen(path)
+	require.NoError(t, err)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	ended := make(chan error, 1)
+	go func() { ended <- serveUntil(ctx, grpc.NewServer(), listener, slog.New(slog.DiscardHandler)) }()
+	require.NoError(t, os.Remove(path))
+	require.Eventually(t, func() bool {
+		connection, err := net.Dial("unix", path)
+		return err == nil && connection.Close() == nil
+	}, time.Minute, 10*time.Millisecond)
+	stop()
+	require.NoError(t, <-ended)
 	require.NoFileExists(t, path)
 }
 

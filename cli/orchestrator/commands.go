@@ -122,7 +122,7 @@ func (c *call) vault(word string) (client.Vault, error) {
 		case err != nil:
 			return client.Vault{}, err
 		case len(all) == 0:
-			return client.Vault{}, errors.New("there is no vault that you may read: `tumbler vault create NAME` creates one")
+			return client.Vault{}, errors.New("there is no vault that you may read: `tumbler vault create NAME` creates one" + c.kmsKeysHint())
 		case len(all) > 1:
 			return client.Vault{}, &command.UsageError{Problem: fmt.Sprintf("there are %d vaults, so name one", len(all)),
 				Command: command.CommandPath(c.Context), Advice: "`tumbler vault list` lists them."}
@@ -130,6 +130,16 @@ func (c *call) vault(word string) (client.Vault, error) {
 		word = all[0].ID
 	}
 	return pick(c, c.kms.Vaults(), vaultEntry, word, "vault", "tumbler vault list", nil)
+}
+
+// kmsKeysHint returns a further line for a command of `tumbler key` that finds nothing, and "" for
+// other commands. The user may mean the command of `tumbler kms key` with the same name.
+func (c *call) kmsKeysHint() string {
+	verb, isAboutKeys := strings.CutPrefix(command.CommandPath(c.Context), "tumbler key ")
+	if !isAboutKeys || !slices.Contains([]string{"create", "list", "show", "rotate", "delete"}, verb) {
+		return ""
+	}
+	return "\nFor root keys and standard keys, run `tumbler kms key " + verb + "`."
 }
 
 // inVault returns the filter for the resources in a vault. more has further names and values.
@@ -281,7 +291,7 @@ func (k kind[T, F]) list(c *call) error {
 		}
 		filter = inVault(v.ID)
 	}
-	none := "There is none yet: see `tumbler " + k.noun + " create --help`."
+	none := "There is none yet: see `tumbler " + k.noun + " create --help`." + c.kmsKeysHint()
 	if c.Bool("out-of-sync") {
 		filter.Set(filterSync, outOfSync)
 		none = "Every key was in sync at its last check."
@@ -292,7 +302,9 @@ func (k kind[T, F]) list(c *call) error {
 	}
 	return c.PrintResult(map[string]any{k.noun + "s": all}, func(w io.Writer) {
 		if len(all) == 0 {
-			command.PrintLine(w, "%s", none)
+			for line := range strings.SplitSeq(none, "\n") {
+				command.PrintLine(w, "%s", line)
+			}
 			return
 		}
 		t := command.NewTable(append([]string{"ID", "NAME"}, k.header...)...)

@@ -11,6 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/spelling"
 )
 
 const templateHelp = "Every managed key follows a template. The template selects keystores by their type and group. TEMPLATE is its name or its ID."
@@ -70,7 +71,8 @@ func templateFields(c *call, in client.Reference, old *client.Template) (f clien
 	f.Vault, f.NamingScheme = in, c.String("naming-scheme", "")
 	f.Name, f.Description = c.names(old == nil)
 	k := &f.Key
-	k.Activation, k.Expiration, k.Rotation = c.String("activation", ""), c.String("expiration", ""), c.rotation()
+	k.Activation, k.Expiration = spelling.Period(c.String("activation", "")), spelling.Period(c.String("expiration", ""))
+	k.Rotation = c.rotation()
 	var errs [4]error
 	k.Size, errs[0] = c.oneOf("size", "128", "192", "256")
 	k.State, errs[1] = c.oneOf("state", "active", preActive)
@@ -129,7 +131,7 @@ func (c *call) rotation() *string {
 	case never:
 		return new("")
 	default:
-		return &period
+		return new(spelling.Period(period))
 	}
 }
 

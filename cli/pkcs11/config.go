@@ -85,7 +85,7 @@ func writeConfig(ctx context.Context, i *command.Invocation) (err error) {
 	if err != nil {
 		return err
 	}
-	result := configResult{File: i.String("out", ""), Nodes: config.Nodes, APIKeyFile: config.File, YAML: string(text)}
+	result := configResult{File: i.OutputFile("out"), Nodes: config.Nodes, APIKeyFile: config.File, YAML: string(text)}
 	if result.File == "" {
 		return i.PrintResult(result, func(w io.Writer) {
 			_, _ = w.Write(text) // command.Action reports output that is lost

@@ -129,7 +129,7 @@ func issueClient(_ context.Context, i *command.Invocation) error {
 	if name == "" {
 		return i.UsageErrorf("--name is missing")
 	}
-	role := cmp.Or(i.String("role", ""), "operator")
+	role := strings.ToLower(cmp.Or(i.String("role", ""), "operator"))
 	if role != "operator" && role != "auditor" {
 		return i.UsageErrorf("--role %s is not operator or auditor", role)
 	}

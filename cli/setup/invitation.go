@@ -65,6 +65,7 @@ const defaultPort = 8443
 
 // parseMember reads HOST or HOST:PORT. The result has no number.
 func parseMember(text, role string) (member, error) {
+	text = strings.TrimSuffix(text, "/")
 	m := member{Role: role, Host: text, Port: defaultPort}
 	if host, port, err := net.SplitHostPort(text); err == nil {
 		m.Host = host

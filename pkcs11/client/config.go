@@ -96,8 +96,9 @@ func ParseConfig(text []byte) (c Config, err error) {
 		return Config{}, err
 	}
 	c.Timeout, c.Log = cmp.Or(c.Timeout, 30*time.Second), cmp.Or(c.Log, LogProblems)
-	for _, node := range c.Nodes {
-		if _, _, err := net.SplitHostPort(node); err != nil {
+	for n, node := range c.Nodes {
+		c.Nodes[n] = strings.TrimRight(node, "/")
+		if _, _, err := net.SplitHostPort(c.Nodes[n]); err != nil {
 			return c, fmt.Errorf("nodes: %q is not host:port", node)
 		}
 	}

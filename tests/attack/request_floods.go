@@ -136,7 +136,7 @@ func manyHeaders(ctx context.Context, p floodWorker) error {
 	}
 	var request strings.Builder
 	fmt.Fprintf(&request, "POST %s HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-www-form-urlencoded\r\nContent-Length: 2\r\n", tokenPath)
-	for n := range 1300 { // as many headers as the node accepts
+	for n := range 1300 { // as many headers as fit into 8 KiB
 		fmt.Fprintf(&request, "%x:\n", n)
 	}
 	_, _ = io.WriteString(conn, request.String()+"\r\na") // fails if the node does not read it

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strconv"
 	"strings"
 	"time"
 
@@ -17,6 +16,7 @@ import (
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
+	"tumbler/internal/spelling"
 )
 
 // StandingCommand returns `tke standing-order`.
@@ -66,23 +66,13 @@ func StandingCommand(s command.Streams) *urfave.Command {
 	}
 }
 
-// parseSpan reads a duration such as 12h or 90d.
-func parseSpan(text string) (time.Duration, error) {
-	if number, ok := strings.CutSuffix(text, "d"); ok {
-		days, err := strconv.ParseUint(number, 10, 16)
-		return time.Duration(days) * 24 * time.Hour, err
+// parseEnd reads a time, a day that stands for its beginning, or a duration from now.
+func parseEnd(text string, now time.Time) (_ time.Time, ok bool) {
+	if span, ok := spelling.Duration(text); ok {
+		return now.Add(span), true
 	}
-	return time.ParseDuration(text)
-}
-
-func parseEnd(text string, now time.Time) (time.Time, error) {
-	if span, err := parseSpan(text); err == nil {
-		return now.Add(span), nil
-	}
-	if date, err := time.Parse(time.DateOnly, text); err == nil {
-		return date, nil
-	}
-	return time.Parse(time.RFC3339, text)
+	end, _, ok := spelling.Time(text)
+	return end, ok
 }
 
 // readSchedule reads --every, --until and --keep.
@@ -94,14 +84,14 @@ func readSchedule(i *command.Invocation, now time.Time) (none order.Schedule, er
 	if i.Bool("for-tests") {
 		least = time.Second
 	}
-	every, err := parseSpan(i.String("every", ""))
-	if err != nil || every < least || every > order.MaxInterval || every%time.Second != 0 {
+	every, ok := spelling.Duration(i.String("every", ""))
+	if !ok || every < least || every > order.MaxInterval || every%time.Second != 0 {
 		return none, i.UsageErrorf("--every %s is not a duration from 1h to 731d, in whole seconds", i.String("every", ""))
 	}
 	end := i.String("until", "")
-	until, err := parseEnd(end, now)
+	until, ok := parseEnd(end, now)
 	switch {
-	case err != nil:
+	case !ok:
 		return none, i.UsageErrorf("--until %s is not a date such as 2030-01-01, or a duration such as 365d", end)
 	case until.Sub(now) <= every:
 		return none, i.UsageErrorf("--until %s leaves no time for a rotation: it must be more than one interval away", end)

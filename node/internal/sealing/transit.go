@@ -17,6 +17,7 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/internal/proxy"
 	"tumbler/kms"
 	"tumbler/label"
 )
@@ -125,11 +126,7 @@ func (t *Transit) askEach(action string, attempt func(transitPost) error) (isTem
 	if err != nil {
 		return false, err
 	}
-	client := &http.Client{
-		Transport:     &http.Transport{TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities}, DisableKeepAlives: true},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the token is only for the configured servers
-		Timeout:       transitTimeout,
-	}
+	client := newClient(authorities)
 	var problems []string
 	advice := ""
 	for _, address := range t.Addresses {
@@ -143,7 +140,7 @@ func (t *Transit) askEach(action string, attempt func(transitPost) error) (isTem
 			return false, fmt.Errorf("sealing.transit: cannot %s with the key %q: %w: change to another key (docs/operate/sealing.md)", action, t.Key, err)
 		case errors.Is(err, errOwnInstance):
 		case errors.As(err, new(transitRejection)):
-			advice = ". Check the token, and that the key is not disabled. sealing.transit.key must be the key's id or one of its aliases. " +
+			advice = ". Check the token, which may have expired, and that the key is not disabled. sealing.transit.key must be the key's id or one of its aliases. " +
 				"An alias may have moved to another key: then set it to the id of the old one. " +
 				"If a key of a Tumbler was deleted, `tumbler kms key restore ID` brings it back there (docs/operate/sealing.md)"
 		case errors.As(err, new(*tls.CertificateVerificationError)):
@@ -156,32 +153,47 @@ func (t *Transit) askEach(action string, attempt func(transitPost) error) (isTem
 	return isTemporary, fmt.Errorf("sealing.transit: cannot %s with the key %q: %s%s", action, t.Key, strings.Join(problems, "; "), advice)
 }
 
+func newClient(authorities *x509.CertPool) *http.Client {
+	direct := &http.Transport{TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities}, DisableKeepAlives: true}
+	return &http.Client{
+		Transport:     proxy.NewTransport(direct, transitTimeout/2),
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the token is only for the configured servers
+		Timeout:       transitTimeout,
+	}
+}
+
 func (t *Transit) post(client *http.Client, address, action, token string, in transitData) (none transitData, _ error) {
 	body, _ := json.Marshal(in) // bytes and texts always encode
 	defer clear(body)
-	target, err := url.JoinPath(address, "v1", cmp.Or(t.Mount, "transit"), action, url.PathEscape(t.Key))
-	if err != nil {
-		return none, err
-	}
-	request, err := http.NewRequest(http.MethodPost, target, bytes.NewReader(body))
-	if err != nil {
-		return none, err
-	}
-	request.Header.Set("X-Vault-Token", token)
-	response, err := client.Do(request)
-	if err != nil {
-		return none, errors.Unwrap(err) // without the URL
-	}
-	defer response.Body.Close()
-	if t.IsOwnInstance(response.Header) {
-		return none, errOwnInstance
-	}
-	text, err := io.ReadAll(io.LimitReader(response.Body, maxTransitAnswer))
+	status, text, err := t.send(client, http.MethodPost, token, body, address, "v1", cmp.Or(t.Mount, "transit"), action, url.PathEscape(t.Key))
 	defer clear(text)
 	if err != nil {
 		return none, err
 	}
-	return decodeTransitAnswer(response.StatusCode, text)
+	return decodeTransitAnswer(status, text)
+}
+
+// send calls one server, and returns the status and the body of its answer.
+func (t *Transit) send(client *http.Client, method, token string, body []byte, address string, path ...string) (status int, text []byte, _ error) {
+	target, err := url.JoinPath(address, path...)
+	if err != nil {
+		return 0, nil, err
+	}
+	request, err := http.NewRequest(method, target, bytes.NewReader(body))
+	if err != nil {
+		return 0, nil, err
+	}
+	request.Header.Set("X-Vault-Token", token)
+	response, err := client.Do(request)
+	if err != nil {
+		return 0, nil, errors.Unwrap(err) // without the URL
+	}
+	defer response.Body.Close()
+	if t.IsOwnInstance(response.Header) {
+		return 0, nil, errOwnInstance
+	}
+	text, err = io.ReadAll(io.LimitReader(response.Body, maxTransitAnswer))
+	return response.StatusCode, text, err
 }
 
 func decodeTransitAnswer(status int, text []byte) (none transitData, _ error) {

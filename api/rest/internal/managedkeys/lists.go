@@ -14,6 +14,7 @@ import (
 
 	"tumbler/api/rest/internal/route"
 	"tumbler/fsm"
+	"tumbler/internal/spelling"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 )
@@ -141,14 +142,12 @@ func span(q *route.Query, name string, m match) (first, last int64) {
 		n := int64(q.Integer(name, 0, math.MaxInt32))
 		return n, n
 	}
-	layout, length := time.RFC3339, time.Second
-	if len(text) == len(time.DateOnly) {
-		layout, length = time.DateOnly, 24*time.Hour
-	} else if strings.Contains(text, ".") {
+	at, end, ok := spelling.Time(text)
+	length := max(end.Sub(at), time.Second)
+	if strings.Contains(text, ".") {
 		length = time.Millisecond
 	}
-	at, err := time.Parse(layout, text)
-	if err != nil {
+	if !ok {
 		q.SetError(name, "a day such as 2030-12-31, or a time such as 2030-12-31T23:59:59Z")
 	}
 	return at.UnixMilli(), at.Add(length).UnixMilli() - 1

@@ -47,8 +47,8 @@ func (b binding) or(whole binding) binding {
 }
 
 type plainItem struct {
-	Plaintext  strictjson.WrappedBytes `json:"plaintext"`
-	KeyVersion loose[uint32]           `json:"key_version"`
+	Plaintext  requiredBytes `json:"plaintext"`
+	KeyVersion loose[uint32] `json:"key_version"`
 	binding
 	referenced
 }

@@ -31,6 +31,17 @@ func (l *loose[T]) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
+// requiredBytes is base64 that a request must have. null leaves it nil, like a missing field: it
+// usually comes from a variable that is not set, and must not be encrypted or signed as "".
+type requiredBytes []byte
+
+func (b *requiredBytes) UnmarshalJSON(raw []byte) error {
+	if string(raw) == "null" {
+		return nil
+	}
+	return (*strictjson.WrappedBytes)(b).UnmarshalJSON(raw)
+}
+
 // formatVersioned returns a ciphertext, signature or HMAC with the version of its key.
 func formatVersioned(item kms.Item, encoding *base64.Encoding) string {
 	return "vault:v" + strconv.FormatUint(uint64(item.Version), 10) + ":" + encoding.EncodeToString(item.Data)

@@ -13,13 +13,12 @@ import (
 
 	"tumbler/api/rest/internal/route"
 	"tumbler/kms"
-	"tumbler/strictjson"
 )
 
 type signedItem struct {
-	Input     strictjson.WrappedBytes `json:"input"`
-	Signature string                  `json:"signature"` // only to verify
-	HMAC      string                  `json:"hmac"`      // only to verify
+	Input     requiredBytes `json:"input"`
+	Signature string        `json:"signature"` // only to verify
+	HMAC      string        `json:"hmac"`      // only to verify
 	referenced
 }
 

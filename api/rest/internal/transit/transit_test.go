@@ -81,3 +81,24 @@ func FuzzBatch(f *testing.F) {
 		}
 	})
 }
+
+// TestNullIsNoInput checks that null counts as a missing plaintext or input. For a context in a
+// batch it still means "no context": ciphertexts were made that way.
+func TestNullIsNoInput(t *testing.T) {
+	decode := func(body string, into any) {
+		r := httptest.NewRequest("POST", transitPrefix+"encrypt/a", strings.NewReader(body))
+		if err := Protocol(nil, "").DecodeBody(r, route.RequiredBody, into); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var encrypt encryptRequest
+	decode(`{"plaintext":null,"context":"AAAA","batch_input":[{"plaintext":null},{"plaintext":"","context":null}]}`, &encrypt)
+	if items := encrypt.Batch; encrypt.Plaintext != nil || items[0].Plaintext != nil || items[1].Plaintext == nil || len(items[1].or(encrypt.binding).Context) > 0 {
+		t.Errorf("the request is read as %#v", encrypt)
+	}
+	var sign signRequest
+	decode(`{"input":null}`, &sign)
+	if _, err := sign.toSign(sign.signedItem); err == nil {
+		t.Error("null would be signed")
+	}
+}

@@ -1,0 +1,46 @@
+package spelling
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+)
+
+// notLocal has the spellings that a shell or another program would interpret. The operating system
+// takes them as names of directories.
+var notLocal = []struct {
+	pattern *regexp.Regexp
+	problem string
+}{
+	{regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://`), "is a URL: give a path on this machine"},
+	{regexp.MustCompile(`^([\w.-]+@[^/:]+:|[\w.-]+:/)`), "names another machine: give a path on this one"},
+	{regexp.MustCompile(`^~($|[\w.-]*/)`), "begins with ~, which only a shell replaces: give the whole path"},
+	{regexp.MustCompile(`(^|/)\$\{?[A-Za-z_][^/]*`), "has a variable, which only a shell replaces: give the whole path"},
+}
+
+// CheckLocalPath returns an error if path is a URL, names another machine as for scp, begins with
+// ~, or has a variable such as $HOME. The error continues a sentence that begins with the path. A
+// path that begins with ./ is always meant literally.
+//
+// exists reports that the path nevertheless exists under that literal name. It may hold data, so
+// the caller should go on using it. A relative path starts at dir.
+func CheckLocalPath(dir, path string) (exists bool, _ error) {
+	if strings.HasPrefix(path, "./") {
+		return false, nil
+	}
+	for _, n := range notLocal {
+		found := n.pattern.FindStringIndex(path)
+		if found == nil {
+			continue
+		}
+		literal := filepath.Join(dir, path)
+		if filepath.IsAbs(path) { // it cannot begin with ./, so the directory with the odd name decides
+			literal = path[:found[1]]
+		}
+		_, err := os.Lstat(literal)
+		return err == nil, errors.New(n.problem)
+	}
+	return false, nil
+}
