@@ -26,7 +26,8 @@ type Transport struct {
 }
 
 // NewTransport returns a Transport with the settings of direct. It waits for a connection through
-// the proxy, with its TLS handshake, for as long as patience.
+// the proxy, with its TLS handshake, for as long as patience, but at most for half of the time that
+// a request has left.
 func NewTransport(direct *http.Transport, patience time.Duration) *Transport {
 	viaProxy := direct.Clone()
 	viaProxy.Proxy = http.ProxyFromEnvironment
@@ -68,7 +69,11 @@ func (t *Transport) tryProxy(r *http.Request) (_ *http.Response, connected bool,
 	const dialing, hasConnection, late = 0, 1, 2
 	var state atomic.Int32
 	ctx, cancel := context.WithCancelCause(r.Context())
-	timer := time.AfterFunc(t.patience, func() {
+	patience := t.patience
+	if deadline, ok := ctx.Deadline(); ok { // leave time for the direct connection
+		patience = min(patience, time.Until(deadline)/2)
+	}
+	timer := time.AfterFunc(patience, func() {
 		if state.CompareAndSwap(dialing, late) {
 			cancel(errSlow)
 		}
