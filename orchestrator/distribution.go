@@ -234,6 +234,21 @@ func (t *turn) isShared(held *Copy, id string) bool {
 	return false
 }
 
+// mayBecomeShared reports whether a copy leaves an active key, while a keystore that stays and may
+// be the same AWS account still waits. isShared needs the id that this keystore will then know.
+func (t *turn) mayBecomeShared(held *Copy) bool {
+	if !held.isLeaving() || t.key.State != Active || held.Store.Connection.Type != keystore.TypeAWS {
+		return false
+	}
+	for i := range t.key.Copies {
+		other := &t.key.Copies[i]
+		if other.Store.place() == held.Store.place() && !other.isLeaving() && other.Pending && !other.InSync && other.Failures == 0 {
+			return true
+		}
+	}
+	return false
+}
+
 func (c *call) rotateBySchedule(k *Key) error {
 	if err := c.beginRotation(k); err != nil {
 		return err
@@ -285,6 +300,10 @@ var (
 // in held. inUse is the version that the keystore is to use.
 func (t *turn) visit(ctx context.Context, held *Copy, inUse uint32) {
 	if held.Store.Closing == ModeDisconnect {
+		return
+	}
+	if t.mayBecomeShared(held) {
+		t.recordWait(held, &keystore.WaitError{Reason: "another keystore may have the same copy, and waits for AWS", Pause: time.Second})
 		return
 	}
 	want := t.wanted(ctx, held, inUse)
