@@ -196,3 +196,20 @@ func TestAClosingKeystoreIsKeptWhileAWSLags(t *testing.T) {
 		t.Errorf("AWS has %+v", got)
 	}
 }
+
+// TestAKeyStaysEnabledWhileItMovesWithinAnAccount moves a key to a second keystore of the same
+// account. That keystore needs some visits to find the copy, since it first looks at foreign keys.
+func TestAKeyStaysEnabledWhileItMovesWithinAnAccount(t *testing.T) {
+	t.Parallel()
+	f := newInCloud(t, localkms.Habits{DeniedKeys: 400, Delay: 100 * time.Millisecond}, time.Nanosecond)
+	move := on(kms.ActionUpdateTemplate, f.addTemplate("moving", o.Target{Type: keystore.TypeAWS, Group: "aws"}).ID)
+	key := f.keyIn("moving", o.Active)
+	second := f.addKeystore("second", aws(&localkms.Server{URL: f.cloud.URL}))
+	move.Template.Targets = &[]o.Target{{Type: keystore.TypeAWS, Group: "second"}}
+	f.must(move)
+	f.begin(kms.ActionAlignManagedKey, key)
+	f.waitForKey(key.ID, "the move", func(k *o.Key) bool { return k.CopyIn(second.ID) != nil && k.InSync() })
+	if disabled := f.cloud.Count("DisableKey"); disabled != 0 {
+		t.Errorf("the key was disabled %d times", disabled)
+	}
+}

@@ -89,3 +89,18 @@ func TestARequestArrivesOnceWhateverTheProxyDoes(t *testing.T) {
 		})
 	}
 }
+
+func TestASilentProxyLeavesTimeForTheDirectConnection(t *testing.T) {
+	server := httptest.NewTLSServer(http.NotFoundHandler())
+	defer server.Close()
+	proxy := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+	defer proxy.Close()
+	defer proxy.CloseClientConnections()
+	transport := NewTransport(server.Client().Transport.(*http.Transport), time.Hour)
+	transport.viaProxy.Proxy = http.ProxyURL(&url.URL{Scheme: "http", Host: proxy.Listener.Addr().String()})
+	answer, err := (&http.Client{Transport: transport, Timeout: 10 * time.Second}).Get(server.URL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	answer.Body.Close()
+}
