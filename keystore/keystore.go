@@ -35,6 +35,12 @@ type Keystore interface {
 	Close() error
 }
 
+// Prober is a Keystore that can find out whether it is able to keep managed keys.
+type Prober interface {
+	// Probe returns an error that names what the keystore lacks. It leaves nothing behind.
+	Probe(ctx context.Context) error
+}
+
 // ErrUnreachable is in the errors that are not about one key: the keystore does not answer, or
 // fails as a whole. ErrConfiguration is in those that say that the address or the credentials are
 // wrong. After either, the orchestrator tries one key at a time until the keystore works again.

@@ -173,7 +173,7 @@ func updateKeystore(c *call, r Request, k *Keystore, p *plan) error {
 			p.note("access key id %.128q", f.Credentials.ID)
 		}
 		k.MustMarkKeys = !isNew
-		return c.setCredentials(k, *f.Credentials)
+		return c.setCredentials(k, *f.Credentials, isMoved)
 	case isMoved:
 		return kms.ErrInvalidField.WithDetail("a new keystore, and a new address of one, need credentials in the same request")
 	}
@@ -192,13 +192,14 @@ func checkGroups(groups []string) error {
 	return nil
 }
 
-// setCredentials gives a keystore credentials, after it has accepted them.
-func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials) (err error) {
+// setCredentials gives a keystore credentials, after it has accepted them. A keystore at a new
+// address is also probed.
+func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials, isMoved bool) (err error) {
 	if len(credentials.ID) > 1024 || len(credentials.Secret) > 4096 || credentials.Secret == "" {
 		return kms.ErrInvalidField.WithDetail("the secret of the credentials is missing, or they are too long")
 	}
 	if !c.pinged {
-		if err := c.service.ping(c.ctx, pingQueue{k.Vault, true}, k.Connection, credentials); err != nil {
+		if err := c.service.ping(c.ctx, pingQueue{k.Vault, true}, k.Connection, credentials, isMoved); err != nil {
 			return ErrConnection.WithDetail("%s", describeFailure(err))
 		}
 	}
@@ -223,7 +224,7 @@ type pingQueue struct {
 	isChange bool
 }
 
-func (s *Service) ping(ctx context.Context, queue pingQueue, connection keystore.Connection, credentials keystore.Credentials) error {
+func (s *Service) ping(ctx context.Context, queue pingQueue, connection keystore.Connection, credentials keystore.Credentials, mustProbe bool) error {
 	for _, size := range []int{pingsOfAVault, concurrentPings} {
 		stored, _ := s.pings.LoadOrStore(queue, make(chan struct{}, size))
 		slots := stored.(chan struct{})
@@ -241,7 +242,14 @@ func (s *Service) ping(ctx context.Context, queue pingQueue, connection keystore
 	}
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
-	return errors.Join(store.Ping(ctx), store.Close())
+	err = store.Ping(ctx)
+	if prober, ok := store.(keystore.Prober); ok && mustProbe && err == nil {
+		if err = prober.Probe(ctx); err != nil && ctx.Err() != nil { // a slow device can work all the same
+			_ = store.Close() // it is still busy
+			return nil
+		}
+	}
+	return errors.Join(err, store.Close())
 }
 
 func (s *Service) open(connection keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {
@@ -371,7 +379,7 @@ func (s *Service) KeystoreHealth(ctx context.Context, caller kms.Caller, id stri
 	if err != nil {
 		return "", "", err
 	}
-	switch failure := s.ping(ctx, pingQueue{k.Vault, false}, k.Connection, credentials); {
+	switch failure := s.ping(ctx, pingQueue{k.Vault, false}, k.Connection, credentials, false); {
 	case failure == nil:
 		return Healthy, "", nil
 	case errors.Is(failure, keystore.ErrConfiguration):

@@ -231,6 +231,19 @@ func TestACardSaysWhatItCannot(t *testing.T) {
 	}
 }
 
+func TestACardNamesWhatANewObjectLacks(t *testing.T) {
+	for _, lacking := range []string{"CKM_ECDSA", "CKM_EC_KEY_PAIR_GEN", "CKM_GENERIC_SECRET_KEY_GEN,CKM_AES_KEY_GEN"} {
+		d := newDeck(t, "alice")
+		d.AllowMechanisms("-," + lacking)
+		r := d.readers()
+		c := d.open(r, "alice")
+		_, err := c.NewKey("key")
+		if err = errors.Join(err, c.NewPart("part"), r.Close()); err == nil || !strings.Contains(err.Error(), strings.Split(lacking, ",")[0]) {
+			t.Errorf("a card without %s gives the error %v", lacking, err)
+		}
+	}
+}
+
 func TestAWrongPINIsTriedOnce(t *testing.T) {
 	d := newDeck(t, "alice")
 	r := d.readers()

@@ -10,6 +10,7 @@ import (
 	"crypto/sha512"
 	"encoding/asn1"
 	"errors"
+	"fmt"
 	"math/big"
 	"slices"
 
@@ -31,16 +32,31 @@ func (c *token) NewKey(label string) (*ecdsa.PublicKey, error) {
 			return nil, err
 		}
 	}
+	if !slices.Contains(c.mechanisms, pkcs11.CKM_ECDSA) { // it might create a key that it cannot use
+		return nil, c.lacks(signatureKey, "sign with ECDSA (CKM_ECDSA)")
+	}
+	const generating = "generate a key on the curve P-521 (CKM_EC_KEY_PAIR_GEN)"
+	if !slices.Contains(c.mechanisms, pkcs11.CKM_EC_KEY_PAIR_GEN) {
+		return nil, c.lacks(signatureKey, generating)
+	}
 	id := make([]byte, 16)
 	_, _ = rand.Read(id) // it never fails
 	public, _, err := c.ctx.GenerateKeyPair(c.session, mechanism(pkcs11.CKM_EC_KEY_PAIR_GEN, nil),
 		template(uint(pkcs11.CKA_TOKEN), true, uint(pkcs11.CKA_VERIFY), true, uint(pkcs11.CKA_EC_PARAMS), p521, uint(pkcs11.CKA_LABEL), label, uint(pkcs11.CKA_ID), id),
 		template(uint(pkcs11.CKA_TOKEN), true, uint(pkcs11.CKA_PRIVATE), true, uint(pkcs11.CKA_SENSITIVE), true, uint(pkcs11.CKA_EXTRACTABLE), false,
 			uint(pkcs11.CKA_SIGN), true, uint(pkcs11.CKA_LABEL), label, uint(pkcs11.CKA_ID), id))
+	if err != nil && (!c.can(pkcs11.CKM_EC_KEY_PAIR_GEN, pkcs11.CKF_GENERATE_KEY_PAIR, 521) || is(err, pkcs11.CKR_CURVE_NOT_SUPPORTED, pkcs11.CKR_DOMAIN_PARAMS_INVALID)) {
+		return nil, fmt.Errorf("%w (%w)", c.lacks(signatureKey, generating), err)
+	}
 	if err != nil {
 		return nil, c.failed("creating a P-521 key", err)
 	}
 	return c.publicKey(public, label)
+}
+
+// lacks returns the error for a card that cannot do what a kind of object needs.
+func (c *token) lacks(noun, ability string) error {
+	return fmt.Errorf("%v cannot %s, which a %s needs: use another kind of card, or a file", c.name, ability, noun)
 }
 
 func (c *token) publicKey(object pkcs11.ObjectHandle, label string) (*ecdsa.PublicKey, error) {
@@ -120,6 +136,9 @@ func (c *token) NewPart(label string) error {
 	how, kind := uint(pkcs11.CKM_GENERIC_SECRET_KEY_GEN), uint(pkcs11.CKK_GENERIC_SECRET)
 	if !c.can(how, pkcs11.CKF_GENERATE, 0) {
 		how, kind = pkcs11.CKM_AES_KEY_GEN, pkcs11.CKK_AES
+	}
+	if !slices.Contains(c.mechanisms, how) {
+		return c.lacks(keyPart, "generate a secret key (CKM_GENERIC_SECRET_KEY_GEN or CKM_AES_KEY_GEN)")
 	}
 	attributes := template(uint(pkcs11.CKA_CLASS), uint(pkcs11.CKO_SECRET_KEY), uint(pkcs11.CKA_KEY_TYPE), kind, uint(pkcs11.CKA_VALUE_LEN), masterkey.Size,
 		uint(pkcs11.CKA_LABEL), label, uint(pkcs11.CKA_TOKEN), true, uint(pkcs11.CKA_PRIVATE), true,

@@ -153,6 +153,11 @@ func TestPKCS11(t *testing.T) {
 		}, keystore.StatusActive, 0},
 	})
 
+	t.Run("a probe leaves no key", func(t *testing.T) {
+		require.NoError(t, s.(keystore.Prober).Probe(t.Context()))
+		require.Empty(t, p.find(t, pkcs11.CKA_ID, "tumbler.probe/1"))
+	})
+
 	t.Run("other material has the label and the id", func(t *testing.T) {
 		k := newKey()
 		p.generate(k.Name, k.ID+"/1")

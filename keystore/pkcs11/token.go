@@ -31,6 +31,8 @@ type token struct {
 	public   *rsa.PublicKey // nil: there is none yet
 	private  p11.ObjectHandle
 	onlySHA1 bool // the token has no OAEP with SHA-256
+
+	isProbe bool // keys are session objects, and the key pair has probeBits
 }
 
 const (
@@ -181,7 +183,7 @@ func (t *token) Import(ctx context.Context, key keystore.Key, o objects.Object) 
 	}
 	o.ID, o.State = objectID(key, o.Version), objects.Enabled
 	template := append(uses(true),
-		attribute(p11.CKA_CLASS, p11.CKO_SECRET_KEY), attribute(p11.CKA_KEY_TYPE, p11.CKK_AES), attribute(p11.CKA_TOKEN, true), attribute(p11.CKA_PRIVATE, true),
+		attribute(p11.CKA_CLASS, p11.CKO_SECRET_KEY), attribute(p11.CKA_KEY_TYPE, p11.CKK_AES), attribute(p11.CKA_TOKEN, !t.isProbe), attribute(p11.CKA_PRIVATE, true),
 		attribute(p11.CKA_SENSITIVE, true), attribute(p11.CKA_EXTRACTABLE, false), attribute(p11.CKA_ID, o.ID), attribute(p11.CKA_LABEL, versionLabel(key, o.Version)))
 	unwrap := func(hash crypto.Hash, mechanism, mask uint) error {
 		return call(ctx, "unwrapping the key", func() error {
@@ -210,10 +212,14 @@ func (t *token) createUnwrappingKey(ctx context.Context) error {
 		return nil
 	}
 	const exponent = 65537
+	bits := unwrappingBits
+	if t.isProbe {
+		bits = probeBits
+	}
 	return call(ctx, "generating a key for unwrapping", func() error {
 		public, private, err := t.library.GenerateKeyPair(t.session, []*p11.Mechanism{p11.NewMechanism(p11.CKM_RSA_PKCS_KEY_PAIR_GEN, nil)},
 			[]*p11.Attribute{
-				attribute(p11.CKA_TOKEN, false), attribute(p11.CKA_WRAP, true), attribute(p11.CKA_MODULUS_BITS, unwrappingBits),
+				attribute(p11.CKA_TOKEN, false), attribute(p11.CKA_WRAP, true), attribute(p11.CKA_MODULUS_BITS, bits),
 				attribute(p11.CKA_PUBLIC_EXPONENT, big.NewInt(exponent).Bytes()),
 			}, []*p11.Attribute{
 				attribute(p11.CKA_TOKEN, false), attribute(p11.CKA_PRIVATE, true), attribute(p11.CKA_SENSITIVE, true), attribute(p11.CKA_EXTRACTABLE, false),
