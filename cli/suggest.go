@@ -14,7 +14,7 @@ import (
 const maxSuggestions = 4
 
 // suggestOtherGroup improves the error about a command that exists in another group, such as
-// `tumbler status`. It returns every other error unchanged.
+// "status" without its group. It returns every other error unchanged.
 func suggestOtherGroup(app *urfave.App, args []string, err error) error {
 	if _, isUsage := errors.AsType[*command.UsageError](err); !isUsage {
 		return err
@@ -59,7 +59,7 @@ func commandsNamed(app *urfave.App, before, name string, after []string) []strin
 				better = append(better, path+" "+after[0])
 			case group.Name == before:
 				better = append(better, path)
-			case group.Name == "cluster": // `tumbler status` hardly means that of a keystore
+			case group.Name == "cluster": // a mere "status" hardly means that of a keystore
 				all = append([]string{path}, all...)
 			default:
 				all = append(all, path)
