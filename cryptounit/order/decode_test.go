@@ -24,11 +24,25 @@ func TestRejectedEncodings(t *testing.T) {
 			if err == nil {
 				t.Fatalf("the changed message is decoded as %+v", v)
 			}
-			if !errors.Is(err, order.ErrMalformed) || !strings.Contains(err.Error(), line.message) {
-				t.Errorf("got error %q, want %q", err, line.message)
+			if !errors.Is(err, order.ErrMalformed) || !strings.Contains(withCauses(err), line.message) {
+				t.Errorf("got error %q, want %q", withCauses(err), line.message)
 			}
 		})
 	}
+}
+
+// withCauses returns the text of an error, and of all errors that it wraps.
+func withCauses(err error) string {
+	text := err.Error()
+	if cause := errors.Unwrap(err); cause != nil {
+		text += "\n" + withCauses(cause)
+	}
+	if joined, ok := err.(interface{ Unwrap() []error }); ok {
+		for _, cause := range joined.Unwrap() {
+			text += "\n" + withCauses(cause)
+		}
+	}
+	return text
 }
 
 // TestTruncatedEncodingsAreRejected cuts the encoding of each message at each length, and that of a

@@ -25,6 +25,14 @@ func malformed(format string, args ...any) error {
 	return fmt.Errorf("%w: %w", ErrMalformed, fmt.Errorf(format, args...))
 }
 
+// decoderError wraps an error of package asn1, whose text names tags and Go types. People get a
+// plain message, and programs still find the cause with errors.As.
+type decoderError struct{ cause error }
+
+func (decoderError) Error() string { return "it is cut off or damaged, or is something else" }
+
+func (e decoderError) Unwrap() error { return e.cause }
+
 // CheckFormat returns an error if a message has a newer format than this release reads. The Decode
 // functions return ErrMalformed for such a message too, so call it first for a file from a user.
 func CheckFormat(der []byte) error {
@@ -72,7 +80,7 @@ func decode(der []byte, wire any, what string) *wireReader {
 	if len(der) > MaxEncoded {
 		r.err = malformed("%s: it has %d bytes, and at most %d are allowed", what, len(der), MaxEncoded)
 	} else if rest, err := asn1.Unmarshal(der, wire); err != nil {
-		r.err = malformed("%s: it is cut off or damaged, or is something else", what) // err describes ASN.1 and the types of Go
+		r.err = malformed("%s: %w", what, decoderError{err})
 	} else if len(rest) > 0 {
 		r.err = malformed("%s: there are %d bytes after its end", what, len(rest))
 	}
