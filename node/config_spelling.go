@@ -78,7 +78,7 @@ func (c *Config) checkLocalPaths(dir string) error {
 			continue
 		}
 		problem := &ConfigError{p.key, fmt.Sprintf("%q %v", *p.path, err)}
-		if p.key == "backup.to" && strings.Contains(*p.path, ":") {
+		if p.key == "backup.to" && strings.ContainsAny(*p.path, `:\`) {
 			problem.Problem += ". For a copy on another machine, mount its directory or use backup.bucket"
 		}
 		switch {

@@ -15,14 +15,16 @@ var notLocal = []struct {
 	problem string
 }{
 	{regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://`), "is a URL: give a path on this machine"},
+	// A backslash after a slash is allowed: systemd writes \x2d in the names of directories.
+	{regexp.MustCompile(`^([A-Za-z]:(/|$)|[^/]*\\)`), "is a Windows path: give a path on this machine, with / between its parts"},
 	{regexp.MustCompile(`^([\w.-]+@[^/:]+:|[\w.-]+:/)`), "names another machine: give a path on this one"},
 	{regexp.MustCompile(`^~($|[\w.-]*/)`), "begins with ~, which only a shell replaces: give the whole path"},
-	{regexp.MustCompile(`(^|/)\$\{?[A-Za-z_][^/]*`), "has a variable, which only a shell replaces: give the whole path"},
+	{regexp.MustCompile(`(^|/)(\$\{?[A-Za-z_]|%[A-Za-z_]\w{2,}%)[^/]*`), "has a variable, which only a shell replaces: give the whole path"},
 }
 
-// CheckLocalPath returns an error if path is a URL, names another machine as for scp, begins with
-// ~, or has a variable such as $HOME. The error continues a sentence that begins with the path. A
-// path that begins with ./ is always meant literally.
+// CheckLocalPath returns an error if path is a URL or a Windows path, names another machine as for
+// scp, begins with ~, or has a variable such as $HOME. The error continues a sentence that begins
+// with the path. A path that begins with ./ is always meant literally.
 //
 // exists reports that the path nevertheless exists under that literal name. It may hold data, so
 // the caller should go on using it. A relative path starts at dir.

@@ -61,12 +61,15 @@ func TestCheckLocalPath(t *testing.T) {
 	for path, want := range map[string]string{
 		"sftp://offsite/keys": "URL", "keeper@nas:keys": "another machine", "nas:/srv": "another machine", "~": "~", "~/state": "~",
 		"~alice/state": "~", "$HOME/state": "variable", "${HOME}": "variable", filepath.Join(dir, "$USER", "state"): "variable",
+		`\\nas\backups`: "Windows", `D:\backups`: "Windows", "D:/backups": "Windows", "D:": "Windows",
+		`.\b.bak`: "Windows", `%USERPROFILE%\b.bak`: "Windows", "%TEMP%/b.bak": "variable",
 	} {
 		if exists, err := CheckLocalPath(dir, path); exists || err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %t, %v", path, exists, err)
 		}
 	}
-	for _, path := range []string{"", "data", "./~/state", "./$HOME", "a/~/b", "~old.pem", "2026-12-17T21:00.tumbler", "me@example.com.pem", "/mnt/c$/a"} {
+	for _, path := range []string{"", "data", "./~/state", "./$HOME", "a/~/b", "~old.pem", "2026-12-17T21:00.tumbler", "me@example.com.pem", "/mnt/c$/a",
+		`/run/credentials/a\x2db.service/key`, `./a\b`, "%C3%A4.pem"} {
 		if _, err := CheckLocalPath(dir, path); err != nil {
 			t.Errorf("%s %v", path, err)
 		}
