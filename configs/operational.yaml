@@ -8,7 +8,8 @@ instance: 0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10
 # The number of this node and its crypto unit, from 1. Every node has its own. It never changes.
 number: 1
 
-# operational: the node serves programs. recovery: it keeps a backup of the master key, generates new ones, and serves no programs.
+# operational: the node serves programs.
+# recovery: it keeps a backup of the master key, generates new ones, and serves no programs.
 role: operational
 
 # [region].[zone].[nn].[nn], shown by `tumbler tke cryptounits`. Default: local.zone-1.01.<number>
@@ -103,13 +104,15 @@ audit:
 #   # above. Default: no extra backups.
 #   new_keys_within: 1m
 #   # An S3 bucket that gets a further copy. The names and metadata of all keys leave the machine
-#   # with it. Default: none. bucket:
+#   # with it. Default: none.
+#   # bucket:
 #   #   # The URL of the service, and the PEM file of its CA. Default for ca: the CAs of the system.
 #   #   endpoint: https://s3.example.com
 #   #   ca: /etc/tumbler/bucket-ca.pem
 #   #   # A file with the lines "aws_access_key_id = ID" and "aws_secret_access_key = SECRET". Only
-#   #   the user of the node may read it. credentials_file: /etc/tumbler/bucket.credentials # The
-#   #   bucket, which must exist, and its region. Default for region: us-east-1.
+#   #   # the user of the node may read it.
+#   #   credentials_file: /etc/tumbler/bucket.credentials
+#   #   # The bucket, which must exist, and its region. Default for region: us-east-1.
 #   #   name: backups
 #   #   region: eu-central-1
 #   #   # The folder in the bucket. Each instance needs its own. Default: none.

@@ -9,7 +9,8 @@ instance: 0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10
 # The number of this node and its crypto unit, from 1. Every node has its own. It never changes.
 number: 4
 
-# operational: the node serves programs. recovery: it keeps a backup of the master key, generates new ones, and serves no programs.
+# operational: the node serves programs.
+# recovery: it keeps a backup of the master key, generates new ones, and serves no programs.
 role: recovery
 
 # [region].[zone].[nn].[nn], shown by `tumbler tke cryptounits`. Default: local.zone-1.01.<number>

@@ -2,8 +2,7 @@
 # Runs bare Debian machines on this one, to try an installation by hand or in a test. Each machine
 # is a container with a file system of its own and with systemd as its first process. The machines
 # of one group share a private network, know each other by name, and reach nothing else. Root in a
-# machine is
-# trusted: the containers protect against mistakes, not against attacks.
+# machine is trusted: the containers protect against mistakes, not against attacks.
 set -euo pipefail
 
 usage() {

@@ -30,8 +30,9 @@ var (
 	word = regexp.MustCompile("(?:`[^`]{1,70}`|\\S)+")
 	// At the start of a line, these words would begin a list, a heading, a quote or a table.
 	markup = regexp.MustCompile(`^(?:[-*+>|=]+|#+|\d+[.)]|<.*)$`)
-	// A setting that is commented out.
-	setting = regexp.MustCompile(`^(?:[a-z_.-]+:(?: |$)|\w+=|shellcheck )`)
+	// A setting that is commented out, perhaps inside of a section that is commented out too.
+	setting = regexp.MustCompile(
+		`^(?:[#-] +)*(?:[a-z_.-][a-z0-9_.-]*:(?: |$)|(?:export )?\w+=|\[[A-Z][a-z]+\]$|shellcheck )`)
 )
 
 // Go wraps the comments of a Go file, unless it is generated.
@@ -73,9 +74,11 @@ func comments(source, mark string, isProse func(number int, text string) bool) s
 		if text, ok := strings.CutPrefix(strings.TrimLeft(whole, " \t"), mark+" "); ok && isProse(number, strings.TrimLeft(text, " ")) {
 			l = split(whole, len(whole)-len(text))
 			isCode := strings.HasPrefix(text, " ") && l.bullet == "" && !continuesItem(lines, l)
-			if strings.HasPrefix(l.text, mark+" ") { // a comment in code that is commented out
-				l = split(whole, len(l.margin+l.bullet+mark))
-			} else if isCode || strings.HasPrefix(text, "# ") {
+			isCode = isCode || strings.HasPrefix(text, "# ")
+			for strings.HasPrefix(l.text, mark+" ") { // a comment in code that is commented out
+				l, isCode = split(whole, len(l.margin+l.bullet+mark)), false
+			}
+			if isCode {
 				l.text = ""
 			}
 		}

@@ -86,6 +86,12 @@ func TestWrapping(t *testing.T) {
 		{"string.go", "package p\n\nconst s = `\n// … and some more\n`\n", ""},
 		{"directive.go", "package p\n\n//go:generate … and some more\n", ""},
 		{"nested.yaml", "#   # … and more", "#   # … and\n#   # more"},
+		{"nested setting.yaml", "#   # … and more\n#   # key:", "#   # … and\n#   # more\n#   # key:"},
+		{"twice nested.yaml", "#   #   # … more\n#   #   a: b", "#   #   # …\n#   #   # more\n#   #   a: b"},
+		{"digits.yaml", "# … and some more\n# grep11: 1", "# … and\n# some more\n# grep11: 1"},
+		{"item.yaml", "#   - url: … and more", ""},
+		{"section.service", "# … and some more\n# [Unit]", "# … and\n# some more\n# [Unit]"},
+		{"export.sh", "# … and some more\n# export A=b", "# … and\n# some more\n# export A=b"},
 		{"setting.yaml", "# … and some more\n# key: value", "# … and\n# some more\n# key: value"},
 	} {
 		expand := strings.NewReplacer("…", strings.Repeat("word ", 17)+"words").Replace
