@@ -62,7 +62,7 @@ func printEnd(i *command.Invocation, shown, total int) {
 	case shown == 0:
 		i.Infof("No entries.")
 		if i.Has("key") {
-			i.Infof("Try the key's ID: the log has no names, and an alias only where a call used it.")
+			i.Infof("The log has no names of keys, and an alias only where a call used it.\n" + hintKeyID)
 		}
 	case !i.Bool("wide"):
 		i.Infof("For whole IDs and the callers' addresses, give --wide.")

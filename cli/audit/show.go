@@ -109,7 +109,7 @@ func show(_ context.Context, i *command.Invocation) error {
 	if err := checkOneKey(i, f.keys); err != nil {
 		return err
 	}
-	shown, total := 0, 0
+	shown, total, reachedKey := 0, 0, false
 	for line, err := range entriesByTime(files) {
 		if err != nil {
 			return err
@@ -122,10 +122,23 @@ func show(_ context.Context, i *command.Invocation) error {
 				return err
 			}
 			shown++
+			reachedKey = reachedKey || !isFailedLookup(line.Call)
 		}
 	}
 	printEnd(i, shown, total)
+	if i.Has("key") && shown > 0 && !reachedKey {
+		command.PrintLine(i.Streams.Err, "Note: %q matches only failed lookups. A command first tries a name as\n"+
+			"an alias, and then repeats the call with the key's ID.\n"+hintKeyID, i.String("key", ""))
+	}
 	return nil
+}
+
+const hintKeyID = "Give --key the ID that `tumbler kms key list --all --search NAME` shows."
+
+// isFailedLookup reports whether a call did not succeed, and its entry has the caller's text in
+// place of the ID of a key.
+func isFailedLookup(c *audit.Event) bool {
+	return c != nil && c.Outcome != audit.Done && c.Key != "" && shortID(c.Key) == ""
 }
 
 // checkOneKey returns an error if --key is the beginning of the IDs of several keys.

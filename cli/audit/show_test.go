@@ -146,3 +146,20 @@ func TestWhatACallerChoseStaysInItsColumn(t *testing.T) {
 		t.Errorf("without --wide:\n%s", out)
 	}
 }
+
+func TestANameThatMatchesOnlyFailedLookupsGetsANote(t *testing.T) {
+	const id = "5bbe3e9b-83c1-4e6f-bd0c-2fa0f1473816"
+	log, dir := audittest.Open(t)
+	for key, alias := range map[string]string{"orders": "", "shop": "", id: "shop"} {
+		call := log.Begin("keys.wrap", "", "")
+		call.Caller, call.Key, call.Alias = "an id", key, alias
+		if err := call.End(audit.Rejected, ""); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for key, want := range map[string]bool{"orders": true, "shop": false, id: false, id[:8]: false} {
+		if out := run(t, "show", "--key", key, dir); strings.Contains(out, "failed lookups") != want {
+			t.Errorf("--key %s:\n%s", key, out)
+		}
+	}
+}
