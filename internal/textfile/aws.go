@@ -31,6 +31,12 @@ func (k *AccessKey) field(name string) *string {
 // assignment matches a name and its value in ~/.aws/credentials, in a script, or in indented JSON.
 var assignment = regexp.MustCompile(`^(?:export +|(?i:set +|\$env:))?"?(\w+)"?\s*[=:]\s*(?:"([^"]*)",?|'([^']*)'|(.*))$`)
 
+// A Kubernetes Secret whose values are in base64 has both of these lines, in YAML or in JSON.
+var (
+	secretKind = regexp.MustCompile(`(?m)^\s*"?kind"?: *["']?Secret\b`)
+	secretData = regexp.MustCompile(`(?m)^[\s-]*"?data"?:`)
+)
+
 // ErrSeveralAccessKeys means that a file does not say which of its access keys counts.
 var ErrSeveralAccessKeys = errors.New("has several access keys")
 
@@ -39,6 +45,10 @@ var ErrSeveralAccessKeys = errors.New("has several access keys")
 // two lines. Of several access keys it takes that of the profile, unless profile is "". An error is
 // a sentence without its subject, which is the name of the file.
 func ParseAccessKey(text []byte, profile string) (AccessKey, error) {
+	const forms = "needs the lines `aws_access_key_id = ID` and `aws_secret_access_key = SECRET`, or must be the CSV file of the AWS console"
+	if secretKind.Match(text) && secretData.Match(text) {
+		return AccessKey{}, errors.New("is a Kubernetes Secret: decode its values with `base64 -d`. The file " + forms)
+	}
 	lines := Lines(text)
 	for n := range lines {
 		lines[n] = Trim(lines[n])
@@ -55,7 +65,6 @@ func ParseAccessKey(text []byte, profile string) (AccessKey, error) {
 			return AccessKey{}, ErrSeveralAccessKeys
 		}
 	}
-	const forms = "needs the lines `aws_access_key_id = ID` and `aws_secret_access_key = SECRET`, or must be the CSV file of the AWS console"
 	switch {
 	case len(keys) == 0 && len(lines) == 1:
 		return AccessKey{}, errors.New("has 1 line, and needs 2: the access key ID, and the secret access key. Or it " + forms)

@@ -6,12 +6,24 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 )
 
+// boundary matches a line such as -----BEGIN CERTIFICATE-----, which `certutil -encode` writes for
+// any data. All its characters are digits of the URL alphabet, or blanks.
+var boundary = regexp.MustCompile(`-----(BEGIN|END) [A-Z0-9 ]+-----`)
+
 // Base64 decodes base64 in the standard or the URL alphabet (RFC 4648, sections 4 and 5), with or
-// without padding. It ignores white space, so the text may be folded or indented.
+// without padding. It ignores white space, so the text may be folded or indented. It may stand
+// between a BEGIN and an END line.
 func Base64(text []byte) ([]byte, error) {
+	if at := boundary.FindAllIndex(text, 3); at != nil {
+		if len(at) != 2 || len(bytes.TrimFunc(text, isBlank)) != at[1][1]-at[0][0] {
+			return nil, errors.New("it needs one BEGIN line and one END line, and nothing around them")
+		}
+		text = text[at[0][1]:at[1][0]]
+	}
 	digits := make([]byte, 0, len(text))
 	defer func() { clear(digits) }()
 	for n, c := range bytes.Runes(text) {

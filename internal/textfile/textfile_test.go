@@ -78,6 +78,33 @@ func TestTheProfileChoosesTheAccessKey(t *testing.T) {
 	}
 }
 
+func TestAKubernetesSecretIsNotTakenUndecoded(t *testing.T) {
+	const values = "\n  AWS_ACCESS_KEY_ID: YQ==\n  AWS_SECRET_ACCESS_KEY: Yg==\n"
+	for text, rejected := range map[string]bool{
+		"kind: Secret\ndata:" + values:             true,
+		`"data": {` + values + `"kind": "Secret",`: true,
+		"kind: Secret\nstringData:" + values:       false,
+		"data:" + values:                           false,
+	} {
+		if _, err := ParseAccessKey([]byte(text), ""); (err != nil) != rejected {
+			t.Errorf("%q: %v", text, err)
+		}
+	}
+}
+
+func TestBase64BetweenBeginAndEnd(t *testing.T) {
+	const begin, end = "-----BEGIN CERTIFICATE-----\r\n", "\r\n-----END CERTIFICATE-----\r\n"
+	const block = begin + "YWJj" + end
+	if got, err := Base64([]byte(block)); string(got) != "abc" {
+		t.Errorf("got %q, %v", got, err)
+	}
+	for _, text := range []string{block + block, begin + "YWJj", "YWJj" + end} {
+		if got, err := Base64([]byte(text)); err == nil || !strings.Contains(err.Error(), "BEGIN") {
+			t.Errorf("%q gives %q, %v", text, got, err)
+		}
+	}
+}
+
 func TestOnlyTheGroupMayReadASecretToo(t *testing.T) {
 	for mode, allowed := range map[fs.FileMode]bool{0o400: true, 0o600: true, 0o440: true, 0o640: true, 0o660: false, 0o604: false, 0o602: false} {
 		if err := CheckPrivate("file", mode); (err == nil) != allowed {
