@@ -267,7 +267,8 @@ func (w Webhook) name() string { return webhook.Receiver(w).Name() }
 type OIDC struct {
 	// Name is the name of the provider, for the button "Sign in with NAME". Required.
 	Name string `yaml:"name"`
-	// Issuer is the URL of the provider, exactly as the provider writes it. Required.
+	// Issuer is the URL of the provider, exactly as the provider writes it, or the URL of its
+	// discovery document. Required.
 	Issuer string `yaml:"issuer"`
 	// ClientID is the name under which the provider knows the cluster. Required.
 	ClientID string `yaml:"client_id"`
@@ -296,7 +297,8 @@ func (o *OIDC) pages() *web.OIDC {
 	if o == nil {
 		return nil
 	}
-	out := &web.OIDC{Name: o.Name, Issuer: o.Issuer, ClientID: o.ClientID, ClientSecretFile: o.ClientSecretFile, CAFile: o.CA,
+	issuer := strings.TrimSuffix(o.Issuer, "/.well-known/openid-configuration")
+	out := &web.OIDC{Name: o.Name, Issuer: issuer, ClientID: o.ClientID, ClientSecretFile: o.ClientSecretFile, CAFile: o.CA,
 		Address: strings.TrimSuffix(o.Address, "/"), GroupsClaim: o.GroupsClaim, Scopes: o.Scopes}
 	for _, g := range o.Groups {
 		out.Groups = append(out.Groups, web.Group{Name: fmt.Sprint(g.Key), APIKeyID: fmt.Sprint(g.Value)})

@@ -275,14 +275,14 @@ func (v *validation) checkOIDC(o OIDC) {
 		}
 	}
 	if len(o.Groups) == 0 {
-		v.addProblem("oidc.groups", "is missing: give the id of an API key for each group that may sign in (`tumbler kms apikey list`)")
+		v.addProblem("oidc.groups", "is missing: give the id of an API key for each group that may sign in (`tumbler kms apikey list --output json`)")
 	}
 	for _, g := range o.Groups {
 		if _, isText := g.Key.(string); !isText {
 			v.addProblem("oidc.groups", "put the name %v in quotes", g.Key)
 		}
 		if id, err := uuid.Parse(fmt.Sprint(g.Value)); err != nil || id.String() != g.Value {
-			v.addProblem("oidc.groups", "%v: %v is not the id of an API key: `tumbler kms apikey list` shows the ids", g.Key, g.Value)
+			v.addProblem("oidc.groups", "%v: %v is not the id of an API key: `tumbler kms apikey list --output json` shows the whole ids", g.Key, g.Value)
 		}
 	}
 }

@@ -110,6 +110,24 @@ func TestCommentedDefaultsInConfigsAreTheDefaults(t *testing.T) {
 	}
 }
 
+func TestCommentedExamplesInConfigsParse(t *testing.T) {
+	// A setting has no value, one word or a list. More words are prose.
+	setting := regexp.MustCompile(`(?m)^[ #]*(- )?[a-z0-9_-]+:( \S+| \[.*\])?( +#.*)?$`)
+	marks := regexp.MustCompile(`^[ #]*`)
+	for _, name := range []string{"development.yaml", "operational.yaml", "recovery.yaml"} {
+		data, err := os.ReadFile(filepath.Join("../configs", name))
+		if err != nil {
+			t.Fatal(err)
+		}
+		text := setting.ReplaceAllStringFunc(string(data), func(line string) string {
+			return marks.ReplaceAllStringFunc(line, strings.NewReplacer("# ", "").Replace)
+		})
+		if _, err := ParseConfig([]byte(text)); err != nil {
+			t.Errorf("%s with all its examples: %v", name, err)
+		}
+	}
+}
+
 func TestDefaultsFollowTheNumber(t *testing.T) {
 	c, err := ParseConfig([]byte(minimalConfig))
 	if err != nil {
@@ -206,7 +224,7 @@ func TestABadValueIsNamedWithWhatToDo(t *testing.T) {
 		{"webhook twice", "role: recovery", "role: recovery\nwebhooks: [{url: 'https://a/?1', secret_file: s}, {url: 'https://a/?2', secret_file: s}]", "webhooks.url", "twice"},
 		{"nine webhooks", "role: recovery", "role: recovery\nwebhooks: [{}, {}, {}, {}, {}, {}, {}, {}, {}]", "webhooks", "at most 8"},
 		{"no group may sign in", "role: recovery", "role: recovery\noidc: " + oidcSection[:strings.Index(oidcSection, "  groups:")], "oidc.groups", "is missing"},
-		{"group without an API key", "role: recovery", "role: recovery\noidc: " + strings.Replace(oidcSection, "5d4c", "5D4C", 1), "oidc.groups", "is not the id of an API key"},
+		{"group without an API key", "role: recovery", "role: recovery\noidc: " + strings.Replace(oidcSection, "5d4c", "5D4C", 1), "oidc.groups", "apikey list --output json` shows the whole ids"},
 		{"group that is a number", "role: recovery", "role: recovery\noidc: " + strings.Replace(oidcSection, `"4711"`, "4711", 1), "oidc.groups", "put the name 4711 in quotes"},
 		{"issuer without TLS", "role: recovery", "role: recovery\noidc: " + strings.Replace(oidcSection, "https:", "http:", 1), "oidc.issuer", "such as https://"},
 		{"address with a path", "role: recovery", "role: recovery\noidc: " + oidcSection + "  address: https://example.com/ui", "oidc.address", "without a path"},
@@ -310,5 +328,16 @@ func TestAMissingConfigurationSaysWhatToDo(t *testing.T) {
 	_, err := LoadConfig(filepath.Join(t.TempDir(), "none.yaml"))
 	if err == nil || !strings.Contains(err.Error(), "copy one of configs/") {
 		t.Error(err)
+	}
+}
+
+func TestTheIssuerMayBeTheURLOfItsDocument(t *testing.T) {
+	section := strings.Replace(oidcSection, ".com", ".com/.well-known/openid-configuration", 1)
+	c, err := ParseConfig([]byte(minimalConfig + "oidc:" + section))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := c.OIDC.pages().Issuer; got != "https://login.example.com" {
+		t.Errorf("the pages get the issuer %s", got)
 	}
 }
