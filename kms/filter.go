@@ -56,7 +56,7 @@ func parseFilter(text string, now fsm.Time) (f filter, err error) {
 			if states, ok := ParseStates(value); ok {
 				condition = func(k fsm.Key) bool { return slices.Contains(states, k.StateAt(now)) }
 			}
-			want = "states from 0, 1, 2, 3 and 5, separated by commas"
+			want = "states from 0 (pre-active), 1 (active), 2 (suspended), 3 (deactivated) and 5 (destroyed), separated by commas"
 		case property == "extractable":
 			if value == "true" || value == "false" {
 				condition = func(k fsm.Key) bool { return k.Metadata.Extractable == (value == "true") }

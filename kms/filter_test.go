@@ -44,4 +44,8 @@ func TestFilter(t *testing.T) {
 	for _, filter := range []string{"name=a", "state=", "state=4", "extractable=1", "creationDate=", "creationDate=ne:2026-01-01", `creationDate="2026-01-01`, "state"} {
 		wantError(t, errorOf(c.list(c.reader, kms.ListOptions{Filter: filter})), kms.ErrBadQuery)
 	}
+	err := errorOf(c.list(c.reader, kms.ListOptions{Filter: "state=active"}))
+	if err == nil || !strings.Contains(err.Error(), "1 (active)") {
+		t.Errorf("the error does not explain the numbers: %v", err)
+	}
 }

@@ -74,7 +74,7 @@ func listOptions(q *route.Query) (kms.ListOptions, error) {
 func parseStates(q *route.Query, name string) []kms.State {
 	states, ok := kms.ParseStates(q.Values.Get(name))
 	if !ok && q.Values.Has(name) {
-		q.SetError(name, "a list of the states 0, 1, 2, 3 and 5, separated by commas")
+		q.SetError(name, "a list of the states 0 (pre-active), 1 (active), 2 (suspended), 3 (deactivated) and 5 (destroyed), separated by commas")
 	}
 	return states
 }
