@@ -8,6 +8,7 @@ const HintLostAPIKeys = "If every Manager's API key is lost, administrators can 
 // node's message is for programs, and names no command.
 var kmsHints = map[string]string{
 	"API_KEY_NOT_FOUND_ERR": HintLostAPIKeys,
+	"KEY_NOT_FOUND_ERR":     "Give a name, an alias or the whole ID, not only its first digits.\n`tumbler kms key list --all` shows names and whole IDs.",
 	"KEY_DELETED_ERR":       "`tumbler kms key restore KEY` restores a key within 30 days of its deletion.",
 	"KEY_ACTION_INVALID_STATE_ERR": "`tumbler kms key show KEY` shows the key's state and policies.\n" +
 		"A suspended key needs `tumbler kms key enable KEY`, and a destroyed one\n`tumbler kms key restore KEY`. For the copy of a managed key, use\n`tumbler key activate KEY`.",

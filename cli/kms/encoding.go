@@ -28,6 +28,12 @@ func decodeMaterial(i *command.Invocation, content []byte, isRoot bool) (materia
 		material, err = decodeText(content, textfile.Hex)
 	case "base64":
 		material, err = decodeText(content, textfile.Base64)
+		if guessEncoding(content) == "hex" { // hex digits are valid base64 too
+			beforeResult(i, func() {
+				command.PrintWarning(i.Streams.Err, "the key material looks like hex, but was read as base64. "+
+					"If it is hex, the cluster got other bytes than yours: import it again with --%s hex.", flagEncoding)
+			})
+		}
 	case "", "raw":
 		if guess := guessEncoding(content); guess != "" && encoding == "" && isRoot {
 			return nil, i.UsageErrorf("the key material looks like %s text. To decode it, give --%s %[1]s. If these characters are the key itself, give --%[2]s raw", guess, flagEncoding)

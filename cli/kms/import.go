@@ -128,7 +128,7 @@ func readBulk(i *command.Invocation, path string, from int) (keys []client.BulkK
 		in = file
 	}
 	taken := map[string]int{}
-	err = textfile.EachLine(in, path, func(number int, line []byte) error {
+	err = textfile.EachLine(in, command.InputName(path), func(number int, line []byte) error {
 		key, err := decodeBulk(line)
 		if err != nil || number < from {
 			return err
@@ -170,6 +170,9 @@ func checkBulk(key client.BulkKey, line int, taken map[string]int) error {
 func decodeBulk(raw []byte) (client.BulkKey, error) {
 	var l bulkLine
 	if err := strictjson.Unmarshal(raw, &l); err != nil {
+		if !json.Valid(raw) || raw[0] != '{' {
+			err = fmt.Errorf("%w. The file needs one object on each line: `jq -c '.[]'` converts an array", err)
+		}
 		return client.BulkKey{}, fmt.Errorf("not a key in JSON: %w", err)
 	}
 	if l.Payload != nil && len(l.Payload) == 0 {

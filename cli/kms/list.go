@@ -82,6 +82,9 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 			command.PrintLine(w, "Some registrations are not counted: see `tumbler kms registration list KEY`.")
 		}
 		printRest(w, "key", offset, len(keys), total)
+		if len(keys)+total+deleted == 0 && options.Search != "" {
+			command.PrintLine(w, "--search takes a part of a name or alias: no wildcards such as *, and no ID.")
+		}
 		if deleted > 0 {
 			command.PrintLine(w, "To include %s, give --all.", command.Plural(deleted, "deleted key"))
 		}

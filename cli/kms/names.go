@@ -49,15 +49,22 @@ func isAliasInUse(keys []client.Key, alias string) bool {
 }
 
 // noteName tells the user if word has led to a key by its name. The user may have meant an alias
-// that was removed, or whose key was purged: the cluster keeps no trace of those. The note comes
-// with the result, because the first line of a failure must be FAILED.
+// that was removed, or whose key was purged: the cluster keeps no trace of those.
 func noteName(i *command.Invocation, word string, k client.Key) {
 	if slices.Contains(k.Aliases, word) || strings.Contains(word, " ") { // an alias has no spaces
 		return
 	}
+	beforeResult(i, func() {
+		command.PrintLine(i.Streams.Err, "Note: found no alias %q, and took the key with that name:\n  %s", word, k.ID)
+	})
+}
+
+// beforeResult calls note when the command has a result, and not earlier: the first line of a
+// failure must be FAILED.
+func beforeResult(i *command.Invocation, note func()) {
 	earlier := i.BeforeResult
 	i.BeforeResult = func() error {
-		command.PrintLine(i.Streams.Err, "Note: found no alias %q, and took the key with that name:\n  %s", word, k.ID)
+		note()
 		if earlier == nil {
 			return nil
 		}

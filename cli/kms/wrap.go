@@ -1,8 +1,11 @@
 package kms
 
 import (
+	"bytes"
 	"context"
 	"encoding/base64"
+	"encoding/json"
+	"errors"
 	"io"
 
 	"tumbler/api/client"
@@ -14,7 +17,7 @@ func wrap(ctx context.Context, i *command.Invocation) error {
 	random, path := i.Bool("random"), i.String("plaintext-out", "")
 	switch {
 	case i.Has("in") == random:
-		return i.UsageErrorf("give the data with --in FILE, or use --random")
+		return i.UsageErrorf("give the data with --in FILE, or with --in - from a pipe, or use --random")
 	case path != "" && !random:
 		return i.UsageErrorf("--plaintext-out can only be used with --random")
 	case random && path == "" && !i.JSON:
@@ -60,11 +63,23 @@ func readCiphertext(i *command.Invocation) (string, error) {
 // parseCiphertext returns the ciphertext in the content of a file, spelled as wrap returned it.
 // Nodes accept no other spelling.
 func parseCiphertext(i *command.Invocation, content []byte) (string, error) {
-	ciphertext, err := decodeText(content, textfile.Base64)
+	ciphertext, err := decodeText(content, decodeCiphertext)
 	if err != nil {
 		return "", i.UsageErrorf("the input is not the base64 text that wrap returned: %v", err)
 	}
 	return base64.StdEncoding.EncodeToString(ciphertext), nil
+}
+
+// decodeCiphertext decodes what wrap or rewrap has printed, as text or as JSON.
+func decodeCiphertext(text []byte) ([]byte, error) {
+	if !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
+		return textfile.Base64(text)
+	}
+	var printed struct{ Ciphertext string }
+	if json.Unmarshal(text, &printed) != nil || printed.Ciphertext == "" {
+		return nil, errors.New(`as JSON, it must be one object with the field "ciphertext"`)
+	}
+	return textfile.Base64([]byte(printed.Ciphertext))
 }
 
 func unwrap(ctx context.Context, i *command.Invocation) error {
