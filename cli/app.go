@@ -142,7 +142,7 @@ func setCommandDefaults(commands []*urfave.Command) {
 }
 
 func usageError(c *urfave.Context, err error, _ bool) error {
-	return &command.UsageError{Problem: err.Error(), Command: command.CommandPath(c)}
+	return &command.UsageError{Problem: err.Error(), Command: command.CommandPath(c), Advice: suggestFlag(c, err)}
 }
 
 // groupAction is the action of a command that only has subcommands. It lists them, or returns an
@@ -160,23 +160,6 @@ func groupAction(c *urfave.Context) error {
 		problem += " (" + near + ")"
 	}
 	return &command.UsageError{Problem: problem, Command: command.CommandPath(c)}
-}
-
-// suggestCommand returns a text that suggests the command whose name is most similar to a
-// misspelled one, among those that begin with the same letter. It returns "" if there is none.
-func suggestCommand(name string, commands []*urfave.Command) string {
-	if name == "" {
-		return ""
-	}
-	alike := slices.DeleteFunc(slices.Clone(commands), func(c *urfave.Command) bool { return c.Hidden || c.Name[:1] != name[:1] })
-	if len(alike) == 0 {
-		return ""
-	}
-	suggestion := urfave.SuggestCommand(alike, name)
-	if !slices.ContainsFunc(alike, func(c *urfave.Command) bool { return strings.Contains(suggestion, strconv.Quote(c.Name)) }) {
-		return "" // the library also suggests its own help command
-	}
-	return suggestion
 }
 
 // moveFlagsFirst moves a command's flags before its arguments, because the library accepts them

@@ -1,7 +1,9 @@
 package cli
 
 import (
+	"cmp"
 	"errors"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -13,10 +15,59 @@ import (
 // maxSuggestions is how many commands an error suggests.
 const maxSuggestions = 4
 
+// synonyms maps the verbs of other tools to ours. None of these commands changes anything.
+var synonyms = map[string]string{"describe": "show", "get": "show", "info": "show", "inspect": "show", "ls": "list"}
+
+// guesses has the commands that do what a word says, but have another name.
+var guesses = map[string][]string{
+	"find":   {"tumbler kms key list --search TEXT"},
+	"search": {"tumbler kms key list --search TEXT"},
+	"import": {"tumbler kms key create NAME --import FILE"},
+	"logs":   {"journalctl -u tumbler", "tumbler audit show DIRECTORY", "tumbler cluster log dump"},
+	"rotate": {"tumbler tke auto-mk-rotate"},
+	"verify": {"tumbler tke rotation receipt --verify FILE"},
+}
+
+// suggestFlag returns advice for the library's error about an unknown flag, or "".
+func suggestFlag(c *urfave.Context, err error) string {
+	switch strings.TrimPrefix(err.Error(), "flag provided but not defined: -") {
+	case "o", "format", "json":
+		return "For JSON, give --output json."
+	case "out":
+		if c.Command.HasName("wrap") || c.Command.HasName("rewrap") {
+			return "The command prints the ciphertext. To save it, add > FILE."
+		}
+	}
+	return ""
+}
+
+// suggestCommand returns a text that suggests the command of which name is a misspelling, or "". A
+// more distant command could do something that the user does not want.
+func suggestCommand(name string, commands []*urfave.Command) string {
+	for _, c := range commands {
+		if !c.Hidden && isTypo(strings.ToLower(name), c.Name) {
+			return "Did you mean " + strconv.Quote(c.Name) + "?"
+		}
+	}
+	return ""
+}
+
+// isTypo reports whether two words differ at most by one letter, or by two swapped neighbors.
+func isTypo(a, b string) bool {
+	for a != "" && b != "" && a[0] == b[0] {
+		a, b = a[1:], b[1:]
+	}
+	for a != "" && b != "" && a[len(a)-1] == b[len(b)-1] {
+		a, b = a[:len(a)-1], b[:len(b)-1]
+	}
+	return len(a) <= 1 && len(b) <= 1 || len(a) == 2 && b == a[1:]+a[:1]
+}
+
 // suggestOtherGroup improves the error about a command that exists in another group, such as
-// "status" without its group. It returns every other error unchanged.
+// "status" without its group, or under another name. It returns every other error unchanged.
 func suggestOtherGroup(app *urfave.App, args []string, err error) error {
-	if _, isUsage := errors.AsType[*command.UsageError](err); !isUsage {
+	_, isUsage := errors.AsType[*command.UsageError](err)
+	if !isUsage && !strings.HasPrefix(err.Error(), "No help topic") { // the library's error for --help
 		return err
 	}
 	group, path := rootCommand(app), []string{app.Name}
@@ -32,7 +83,14 @@ func suggestOtherGroup(app *urfave.App, args []string, err error) error {
 			group, path = next, append(path, word)
 			continue
 		}
-		found := commandsNamed(app, path[len(path)-1], word, args[n+1:])
+		found := commandsNamed(app, path[len(path)-1], cmp.Or(synonyms[word], word), args[n+1:])
+		found = append(found, guesses[word]...)
+		inGroup := slices.DeleteFunc(slices.Clone(found), func(c string) bool {
+			return !strings.HasPrefix(c, strings.Join(path, " ")+" ")
+		})
+		if len(path) > 1 && len(inGroup) > 0 {
+			found = inGroup
+		}
 		if len(found) == 0 {
 			break
 		}

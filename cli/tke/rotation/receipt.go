@@ -35,6 +35,10 @@ func receipt(ctx context.Context, i *command.Invocation) error {
 		}
 		return verifyReceipt(i, path)
 	}
+	// A number or a digest names an order, even if a file has that name.
+	if _, err := os.Stat(digest); err == nil && strings.Trim(digest, "0123456789abcdefABCDEF.") != "" {
+		return i.UsageErrorf("%s is a file, not an order. To check the receipt in it, give --verify %[1]s", digest)
+	}
 	if err := i.CheckRequires("administrators", "verify"); err != nil {
 		return err
 	}
