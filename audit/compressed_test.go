@@ -11,7 +11,7 @@ import (
 	"tumbler/cryptounit/order"
 )
 
-func TestCompressedFilesAreReadOrNamed(t *testing.T) {
+func TestCompressedAndConvertedFilesAreReadOrNamed(t *testing.T) {
 	plain, unit := writeTwoFiles(t), newTestUnit(1).Identity()
 	var packed bytes.Buffer
 	w := gzip.NewWriter(&packed)
@@ -28,6 +28,9 @@ func TestCompressedFilesAreReadOrNamed(t *testing.T) {
 		{map[string][]byte{".gz": packed.Bytes()[:packed.Len()-4]}, "damaged or incomplete"},
 		{map[string][]byte{".bz2": packed.Bytes()}, "damaged or incomplete"},
 		{map[string][]byte{".zst": packed.Bytes()}, "decompress it first"},
+		{map[string][]byte{"": bytes.ReplaceAll(plain[0], []byte("\n"), []byte("\r\n"))}, "CRLF"},
+		{map[string][]byte{"": append([]byte("\ufeff"), plain[0]...)}, "byte order mark"},
+		{map[string][]byte{"": []byte("\xff\xfe{\x00}\x00\n\x00")}, "UTF-16"},
 	} {
 		dir := t.TempDir()
 		write := func(name string, content []byte) {

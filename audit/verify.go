@@ -220,7 +220,7 @@ func (v *verifier) verifyLine(text []byte) error {
 	line, err := v.codec.decode(text)
 	switch {
 	case err != nil:
-		return v.problem(at, "it was changed, or is not a line of an audit log: %v", err)
+		return v.problem(at, "it was changed, or is not a line of an audit log: %v", explainConversion(text, err))
 	case v.Closed:
 		return v.problem(at, "the line was added after the end of the file")
 	case line.Number > at:
@@ -250,6 +250,23 @@ func (v *verifier) verifyLine(text []byte) error {
 	}
 	v.Lines, v.To, v.Closed, v.lastHash = at, line.Time, line.End, sha256.Sum256(text)
 	return nil
+}
+
+// explainConversion returns why a line cannot be decoded: err, unless an editor or a transfer has
+// converted the text. Readers do not undo that, since the signatures cover the bytes.
+func explainConversion(text []byte, err error) error {
+	var change string
+	switch {
+	case bytes.HasPrefix(text, []byte("\xff\xfe")), bytes.HasPrefix(text, []byte("\xfe\xff")):
+		change = "is in UTF-16"
+	case bytes.HasPrefix(text, []byte("\ufeff")):
+		change = "begins with a byte order mark"
+	case bytes.HasSuffix(text, []byte("\r")):
+		change = "ends with CRLF"
+	default:
+		return err
+	}
+	return fmt.Errorf("the line %s, which no node writes. Copy the file again, as binary data", change)
 }
 
 func (v *verifier) verifySignature(line *Line) error {
@@ -282,7 +299,7 @@ func Read(path string, f func(*Line) error) error {
 		number++
 		line, err := codec.decode(text)
 		if err != nil {
-			return &Problem{path, number, fmt.Sprintf("it is not a line of an audit log: %v", err)}
+			return &Problem{path, number, fmt.Sprintf("it is not a line of an audit log: %v", explainConversion(text, err))}
 		}
 		return f(line)
 	})

@@ -27,7 +27,7 @@ func (i *Invocation) Ask(flag, env, prompt string) (string, error) {
 		return strings.TrimSpace(i.Streams.Env(env)), nil
 	}
 	i.prompt(prompt)
-	answer, err := i.readLine()
+	answer, err := asTyped(i.readLine())
 	if errors.Is(err, io.EOF) {
 		return "", i.UsageErrorf("no answer to %s: give --%s", strconv.Quote(prompt), flag)
 	}
@@ -77,10 +77,24 @@ func (i *Invocation) readLine() (string, error) {
 	}
 }
 
+// asTyped returns an answer without the byte order mark of a file that is standard input. It
+// rejects UTF-16, whose bytes would be taken for another answer.
+func asTyped(answer string, err error) (string, error) {
+	if strings.Contains(answer, "\x00") {
+		return "", errors.New("the answer on standard input is in UTF-16, or is no text: give it in UTF-8")
+	}
+	return strings.TrimPrefix(answer, textfile.Mark), err
+}
+
 // AskPassword asks for a password, which the terminal does not show. hint says how to give it
 // without a prompt. The terminal shows nothing that is typed until the next question or the end of
 // the command, because people type the next password while the command still checks this one.
-func (i *Invocation) AskPassword(prompt, hint string) (_ string, err error) {
+func (i *Invocation) AskPassword(prompt, hint string) (string, error) {
+	return asTyped(i.askHidden(prompt, hint))
+}
+
+// askHidden is like AskPassword, but removes only the end of the line from the answer.
+func (i *Invocation) askHidden(prompt, hint string) (_ string, err error) {
 	if f, ok := asTerminal(i.Streams.In); ok && i.restoreEcho == nil {
 		if i.restoreEcho, err = hideEcho(f); err != nil {
 			return "", err
@@ -126,7 +140,7 @@ func (i *Invocation) ConfirmWithFlag(flag, format string, args ...any) error {
 	}
 	question := Sprintf(format, args...)
 	i.prompt(question + "\nAnswer [y/N]:")
-	answer, err := i.readLine()
+	answer, err := asTyped(i.readLine())
 	if errors.Is(err, io.EOF) {
 		return i.UsageErrorf("no answer to %s: give --%s", strconv.Quote(strings.ReplaceAll(question, "\n", " ")), flag)
 	}
@@ -284,7 +298,8 @@ func (i *Invocation) passwordLines(path string, index int) ([]string, error) {
 func (i *Invocation) ExistingPassword(from PasswordSource, keyNum, index int, prompt string) (string, error) {
 	password, given, err := i.PresetPassword(from, keyNum, index)
 	if err == nil && !given {
-		password, err = i.AskPassword(prompt, from.Hint())
+		// An earlier release may have protected the file with exactly these bytes.
+		password, err = i.askHidden(prompt, from.Hint())
 	}
 	return password, err
 }

@@ -16,7 +16,7 @@ var rawReads = regexp.MustCompile(`^(os|durable|fs)\.ReadFile$|^os\.(Open|OpenRo
 
 // readsRaw reports whether a name in a file is one of rawReads, or the standard input of a command.
 func readsRaw(f sourceFile, name string) bool {
-	return rawReads.MatchString(name) || strings.HasPrefix(f.name, "cli/") && strings.HasSuffix(name, ".Input")
+	return rawReads.MatchString(name) || strings.HasPrefix(f.name, "cli/") && (strings.HasSuffix(name, ".Input") || strings.HasSuffix(name, "Streams.In"))
 }
 
 // rawReaders returns the functions of the program that use rawReads, with their package.
@@ -28,6 +28,9 @@ func rawReaders(all []sourceFile) (found []string) {
 				name = nameOf(function)
 			}
 			ast.Inspect(declaration, func(n ast.Node) bool {
+				if call, ok := n.(*ast.CallExpr); ok && dottedName(call.Fun) == "asTerminal" { // it reads nothing
+					return false
+				}
 				if use, ok := n.(*ast.SelectorExpr); ok && f.isProduct() && readsRaw(f, dottedName(use)) {
 					found = append(found, f.pkg+" "+name)
 				}
@@ -76,9 +79,10 @@ func TestOtherWaysToReadAreFound(t *testing.T) {
 var read = durable.ReadFile
 func A() { os.ReadFile("") }
 func B() { io.ReadAll(i.Input) }
-func C() { textfile.Read(""); os.Create("") }`)})
+func D() { io.ReadAll(i.Streams.In) }
+func C() { asTerminal(i.Streams.In); textfile.Read(""); os.Create("") }`)})
 	got := strings.Join(wrongReaders(found, "cli A | binary\ncli B |\ncli C | binary\n"), "\n")
-	if !regexp.MustCompile(`^cli C: remove.*\ncli \(variables\): read.*\ncli B: read.*$`).MatchString(got) {
+	if !regexp.MustCompile(`^cli C: remove.*\ncli \(variables\): read.*\ncli B: read.*\ncli D: read.*$`).MatchString(got) {
 		t.Error(got)
 	}
 }
