@@ -77,5 +77,7 @@ func TestFirstGuessesLeadToTheCommand(t *testing.T) {
 		f.mustExit(command.ExitUsage, want, "", strings.Fields(args)...)
 	}
 	delete(f.env, command.EnvCert)
-	f.mustFail("not even that of a Manager", "", "kms", "apikey", "list")
+	for _, args := range []string{"list", "list --instance " + testInstance + " --api-key-file manager.key", "delete backup"} {
+		f.mustFail("Where the CA's key is, run `tumbler pki client --name NAME --role auditor`", "", strings.Fields("kms apikey "+args)...)
+	}
 }

@@ -56,8 +56,8 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 			{
 				Name:        "list",
 				Usage:       "List API keys and their roles",
-				Description: "This needs a client certificate, and no API key.\n\nExample:\n   tumbler kms apikey list",
-				Flags:       command.AdminFlags(),
+				Description: "This needs a client certificate, such as that of an auditor. It does not use an API key or --instance.\n\nExample:\n   tumbler kms apikey list",
+				Flags:       command.KMSFlags(), // people give all kms commands the same flags
 				Action:      command.Action(s, listAPIKeys),
 			},
 			{
@@ -225,10 +225,7 @@ func findAPIKey(ctx context.Context, i *command.Invocation, word string) (id, de
 	if isID(word) {
 		return word, word, nil
 	}
-	var keys client.APIKeys
-	if err = i.Connect(); err == nil {
-		keys, err = i.Admin.APIKeys(ctx)
-	}
+	keys, err := readAPIKeys(ctx, i)
 	if err != nil {
 		return "", "", fmt.Errorf("%q is not a whole ID, and the API keys could not be listed to find it: %w", word, err)
 	}
@@ -244,10 +241,7 @@ func findAPIKey(ctx context.Context, i *command.Invocation, word string) (id, de
 
 // isLastManager reports whether an API key is the only one that can create others.
 func isLastManager(ctx context.Context, i *command.Invocation, id string) (bool, error) {
-	if err := i.Connect(); err != nil {
-		return false, err
-	}
-	keys, err := i.Admin.APIKeys(ctx)
+	keys, err := readAPIKeys(ctx, i)
 	managers := slices.DeleteFunc(keys.APIKeys, func(k client.APIKey) bool {
 		return !slices.ContainsFunc(k.Grants, func(g client.Grant) bool {
 			return g.Role == client.RoleManager && g.Key == "" && g.KeyRing == "" && g.Vault == "" && !hasEnded(g)
@@ -259,15 +253,22 @@ func isLastManager(ctx context.Context, i *command.Invocation, id string) (bool,
 // hasEnded reports whether a role has ended, by this machine's clock.
 func hasEnded(g client.Grant) bool { return !g.Expires.IsZero() && !g.Expires.After(time.Now()) }
 
-func listAPIKeys(ctx context.Context, i *command.Invocation) error {
-	if err := i.Connect(); err != nil {
-		if missing, ok := errors.AsType[*client.ConfigError](err); ok && missing.Field == "client certificate" && i.ClientConfig().CertFile == "" {
-			err = fmt.Errorf("%w. No API key can list API keys, not even that of a Manager: an auditor's certificate is enough "+
-				"(`tumbler pki client --name NAME --role auditor`)", err)
-		}
-		return err
+// readAPIKeys returns all API keys. That needs a client certificate, and the error says how to get
+// one.
+func readAPIKeys(ctx context.Context, i *command.Invocation) (client.APIKeys, error) {
+	if i.ClientConfig().CertFile == "" {
+		return client.APIKeys{}, &client.ConfigError{Field: "client certificate", Err: errors.New(
+			"not given. No API key can list API keys, not even that of a Manager. An auditor's certificate is enough. " +
+				"Where the CA's key is, run `tumbler pki client --name NAME --role auditor`")}
 	}
-	keys, err := i.Admin.APIKeys(ctx)
+	if err := i.Connect(); err != nil {
+		return client.APIKeys{}, err
+	}
+	return i.Admin.APIKeys(ctx)
+}
+
+func listAPIKeys(ctx context.Context, i *command.Invocation) error {
+	keys, err := readAPIKeys(ctx, i)
 	if err != nil {
 		return err
 	}
