@@ -91,7 +91,16 @@ type fileReader struct {
 // TestEveryReaderTakesEveryVariant gives each reader of files the same content as editors, shells
 // and other tools save it. TestFilesOfPeopleHaveOneReader in tests/layers finds new readers.
 func TestEveryReaderTakesEveryVariant(t *testing.T) {
-	for _, r := range slices.Concat(readersOfClients(t), readersOfAdministrators(t), readersOfNodes(t)) {
+	for name, readers := range map[string]func(*testing.T) []fileReader{
+		"clients": readersOfClients, "administrators": readersOfAdministrators, "nodes": readersOfNodes, "cards": readersForCards,
+		"services": readersForServices, "signing": readersForASigningService, "directories": readersOfDirectories, "API keys": readersThatCheckAPIKeys,
+	} {
+		t.Run(name, func(t *testing.T) { feedVariants(t, readers(t)) })
+	}
+}
+
+func feedVariants(t *testing.T, readers []fileReader) {
+	for _, r := range readers {
 		variants := slices.Concat(textVariants, r.forms)
 		if !r.keepsBlanks {
 			variants = append(variants, blankVariants...)
@@ -99,6 +108,7 @@ func TestEveryReaderTakesEveryVariant(t *testing.T) {
 		for _, v := range variants {
 			if got := r.read(writeTemporary(t, v.of(r.clean))); !strings.Contains(got, r.want) {
 				t.Errorf("%s, %s: the result lacks %q:\n%s", r.name, v.name, r.want, got)
+				break // the other variants would mostly repeat this
 			}
 		}
 	}
@@ -228,6 +238,9 @@ func readersOfNodes(t *testing.T) []fileReader {
 	inPlaceOf := func(clean string) func(string) string {
 		return func(path string) string { return check(writeTemporary(t, strings.Replace(config, clean, path, 1))) }
 	}
+	checkWith := func(lines string) func(string) string {
+		return func(path string) string { return check(writeTemporary(t, config+lines+path)) }
+	}
 	module := func(path string) string { return fmt.Sprint(moduleclient.ReadConfig(path)) }
 	moduleWith := func(lines string) func(string) string {
 		return func(path string) string { return module(writeTemporary(t, "nodes: [\"a:1\"]\n"+lines+path)) }
@@ -252,9 +265,12 @@ func readersOfNodes(t *testing.T) []fileReader {
 		{name: "tls.key", clean: content(files.Key), read: inPlaceOf(files.Key), want: succeeds, forms: der},
 		{name: "sealing.key_file", clean: key, read: inPlaceOf(sealingKey), want: succeeds, forms: oneLine},
 		{name: "webhooks.secret_file", clean: "whsec_" + key, read: inPlaceOf(webhookSecret), want: succeeds, forms: oneLine},
+		{name: "webhooks.ca", clean: content(files.CA), read: checkWith("    ca: "), want: succeeds, forms: der},
+		{name: "keystores.ca", clean: content(files.CA), read: checkWith("keystores:\n  ca: "), want: succeeds, forms: der},
 		{name: "the access key of a bucket", clean: "AKIAEXAMPLE\nthe/secret+1\n", read: listBucket, want: "Credential=AKIAEXAMPLE/", forms: accessKeyForms},
 		{name: "pkcs11.yaml", clean: "nodes:\n  - a:1\napi_key: the-secret\n", read: module, want: "{[a:1]  {the-secret }"},
 		{name: "api_key_file of the module", clean: "the-secret\n", read: moduleWith("api_key_file: "), want: "{the-secret }"},
+		{name: "so.api_key_file of the module", clean: "the-secret\n", read: moduleWith("api_key: a\nso:\n  api_key_file: "), want: "{the-secret }"},
 		{name: "ca of the module", clean: content(files.CA), read: moduleWith("api_key: a\nca: "), want: strings.TrimSpace(content(files.CA)), forms: der},
 	}
 }

@@ -10,3 +10,8 @@ func TestCardErrorWithoutCgo(t *testing.T) {
 	f := newFakeCluster(t, 1, 1)
 	f.mustFail("make cards", "", "tke", "sigkey-add", "--name", "Alice", "--card", "pkcs11:token=alice?module-path=/usr/lib/x.so")
 }
+
+func readersForCards(t *testing.T) []fileReader {
+	t.Skip("smart cards need cgo")
+	return nil
+}

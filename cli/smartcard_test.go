@@ -4,6 +4,7 @@ package cli
 
 import (
 	"bytes"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -79,6 +80,17 @@ func TestSignatureKeysOnSmartCards(t *testing.T) {
 			t.Errorf("%v: exit code %d: %s", wrong, code, errs)
 		}
 	}
+}
+
+// readersForCards has the rows of TestEveryReaderTakesEveryVariant that need a card.
+func readersForCards(t *testing.T) []fileReader {
+	f, cards := newFakeNode(t), softhsm.New(t, "alice")
+	keys := 0
+	add := func(path string) string {
+		keys++
+		return f.reading(fmt.Sprintf("tke sigkey-add --name key%d --card %s&pin-source=file:FILE", keys, cards.URI("alice")))(path)
+	}
+	return []fileReader{{name: "pin-source", clean: softhsm.PIN + "\n", read: add, want: succeeds, keepsBlanks: true}}
 }
 
 // mustAddCards creates a signature key and a key part on each card, and makes the owners the
