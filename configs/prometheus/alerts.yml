@@ -173,6 +173,17 @@ groups:
             Do not stop it. `tumbler cluster status` and its log say what it needs.
             See "A node could not start again" in docs/operate/troubleshooting.md.
 
+      # The node decides what "soon" is, since the token of an agent always ends within hours.
+      - alert: TumblerSealingTokenDue
+        expr: tumbler_sealing_token_due == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The token of {{ $labels.instance }} for its transit engine ends soon"
+          description: >-
+            After that the node cannot start. Put a new token into sealing.transit.token_file
+            (docs/operate/sealing.md). The node needs no restart.
+
       # 501 is the answer to a feature that Tumbler does not have.
       - alert: TumblerRequestsFail
         expr: |

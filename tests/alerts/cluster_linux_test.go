@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/json"
 	"encoding/pem"
 	"flag"
 	"fmt"
@@ -116,15 +117,21 @@ func (w *watched) testSingleNodes(t *testing.T) {
 	const day = 24 * time.Hour
 	audit := filepath.Join(w.Node(1).DataDir(), "audit")
 	config := w.ReadFile("node-2/node.yaml")
-	restartWith := func(more string) { w.Kill(2); w.ReplaceFile("node-2/node.yaml", config+more); w.Start(2) }
+	transit := w.serveTransitEngine(t)
+	restartWith := func(sealing, more string) {
+		w.Kill(2)
+		w.ReplaceFile("node-2/node.yaml", replace(t, config, `sealing: \{`, "sealing: {type: "+sealing+", transit: "+transit+", ")+more)
+		w.Start(2)
+	}
 	renameSealingKeys := func(from, to string) {
 		for _, n := range []*harness.Node{w.Node(1), w.Node(3)} { // node 2 is restarted meanwhile
 			must(t, os.Rename(n.Path(from), n.Path(to)))
 		}
 	}
 	troubles := []trouble{
-		{"OldMasterKey", func() { restartWith("keys: {max_master_key_age: 1s}\n"); w.WaitReady() }, func() { restartWith("") },
-			[]string{"TumblerMasterKeyTooOld"}},
+		{"OldMasterKeyAndToken", // these share a restart
+			func() { restartWith("transit", "keys: {max_master_key_age: 1s}\n"); w.WaitReady() }, func() { restartWith("keyfile", "") },
+			[]string{"TumblerMasterKeyTooOld", "TumblerSealingTokenDue 2"}},
 		{"AuditLog", func() { must(t, os.Rename(audit, audit+".away")); w.tryToCreateKey(t) }, func() { must(t, os.Rename(audit+".away", audit)) },
 			[]string{"TumblerAuditLogUnwritable 1", "TumblerNodeNotReady 1", "TumblerRequestsFail 1"}},
 		{"Clock", func() { w.SetClock(-time.Minute, 3) }, func() { w.SetClock(0, 3) },
@@ -157,6 +164,20 @@ func (w *watched) testSingleNodes(t *testing.T) {
 		}
 		w.mustShow(w.use)
 	}
+}
+
+// serveTransitEngine starts an imitation of a transit engine, whose token ends in an hour, and
+// whose ciphertext is the plaintext. It returns the value for sealing.transit.
+func (w *watched) serveTransitEngine(t *testing.T) string {
+	engine := httptest.NewTLSServer(http.HandlerFunc(func(answer http.ResponseWriter, r *http.Request) {
+		var in struct{ Plaintext, Ciphertext string }
+		_ = json.NewDecoder(r.Body).Decode(&in) // lookup-self has no body
+		fmt.Fprintf(answer, `{"data":{"ttl":3600,"ciphertext":%q,"plaintext":%q}}`, in.Plaintext, in.Ciphertext)
+	}))
+	t.Cleanup(engine.Close)
+	w.ReplaceFile("engine.pem", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: engine.Certificate().Raw})))
+	must(t, os.WriteFile(w.Path("engine.token"), []byte("token"), 0o600))
+	return fmt.Sprintf("{addresses: [%q], key: unseal, token_file: ../engine.token, ca: ../engine.pem}", engine.URL)
 }
 
 // testManagedKey creates a managed key whose alias another key has in its keystore.

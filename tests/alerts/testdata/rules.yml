@@ -302,6 +302,19 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: '{instance="a"}', value: 1}]
 
+  - name: the sealing token of node a is due, and an agent replaces that of node b in time
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_sealing_token_due{job="t", instance="a"}', values: 1x5}
+      - {series: 'tumbler_sealing_token_due{job="t", instance="b"}', values: 1 1 0 0 0 0}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="TumblerSealingTokenDue", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="TumblerSealingTokenDue", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
   - name: with a backup each hour, node a misses one, and node b does not
     interval: 1m
     input_series:
