@@ -99,19 +99,24 @@ func (u *Unit) withMaterial(blob []byte, f func(material []byte) error) (err err
 	return err
 }
 
-// decryptBlob returns the key in a blob. The caller must erase the key.
-func (c *content) decryptBlob(blob []byte, memory *blobMemory) ([]byte, error) {
-	n, err := headerLength(blob)
-	if err != nil {
-		return nil, err
-	}
+// masterKeyOf returns the master key that a blob names. The blob must have a complete header.
+func (c *content) masterKeyOf(blob []byte) (*secret, error) {
 	if c.Instance.IsZero() {
 		return nil, errorf(ErrPatternUnknown, "the unit does not belong to an instance yet")
 	}
 	if order.ID(blob[4:patternOffset]) != c.Instance {
 		return nil, errorf(ErrInvalidBlob, "it belongs to another instance")
 	}
-	register, err := c.keyForPattern(blobPattern(blob))
+	return c.keyForPattern(blobPattern(blob))
+}
+
+// decryptBlob returns the key in a blob. The caller must erase the key.
+func (c *content) decryptBlob(blob []byte, memory *blobMemory) ([]byte, error) {
+	n, err := headerLength(blob)
+	if err != nil {
+		return nil, err
+	}
+	register, err := c.masterKeyOf(blob)
 	if err != nil {
 		return nil, err
 	}

@@ -70,7 +70,8 @@ const (
 type subkeys struct {
 	mu        sync.Mutex
 	byPurpose map[purpose]*secret
-	opened    keyCache // the EP11 keys that were decrypted with this master key
+	opened    keyCache       // the EP11 keys that were decrypted with this master key
+	wrapping  recentWrapKeys // of the root keys under this master key
 }
 
 // subkey returns the subkey of a master key for a purpose.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/hex"
 	"errors"
+	"runtime"
 	"testing"
 
 	"tumbler/cryptounit/order"
@@ -48,4 +49,45 @@ func TestWrapXAES(t *testing.T) {
 	}
 	_, _, err := u.WrapXAES(keyBlobFromHeader(c.generateBlob(1, c.keyHeader(1, UseStandard, order.KMS))), nil, nil)
 	want(err, ErrWrongUse)
+}
+
+// A wrap key that is still in memory serves only the blob from which it was derived.
+func TestRecentWrapKeyServesOnlyItsBlob(t *testing.T) {
+	c := newInitializedInstance(t, 1, 1)
+	u, h := c.unit(1), c.keyHeader(1, UseRoot, order.KMS)
+	blob, twin := c.generateBlob(1, h), c.generateBlob(1, h)
+	recent, err := u.content.wrapKeyOf(h, blob)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer runtime.KeepAlive(recent)
+	if again, _ := u.content.wrapKeyOf(h, blob); again != recent {
+		t.Error("the key was derived again")
+	}
+	nonce, ciphertext, err := u.WrapXAES(keyBlobFromHeader(blob), []byte("secret"), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range blob {
+		damaged := keyBlobFromHeader(bytes.Clone(blob))
+		damaged.Blob[i] ^= 1
+		if _, err := u.UnwrapXAES(damaged, nonce, ciphertext, nil); err == nil {
+			t.Errorf("the blob works although its byte %d is changed", i)
+		}
+	}
+	if _, err := u.UnwrapXAES(keyBlobFromHeader(twin), nonce, ciphertext, nil); !errors.Is(err, ErrNotAuthentic) {
+		t.Errorf("another key with the same header gives the error %v", err)
+	}
+}
+
+func TestWrapKeyEndsWithTheNextCollection(t *testing.T) {
+	c := newInitializedInstance(t, 1, 1)
+	u, h := c.unit(1), c.keyHeader(1, UseRoot, order.KMS)
+	if _, _, err := u.WrapXAES(keyBlobFromHeader(c.generateBlob(1, h)), nil, nil); err != nil {
+		t.Fatal(err)
+	}
+	runtime.GC()
+	if recent := &u.content.currentKey.subkeys.wrapping; len(recent.keys) != 1 || recent.get(h) != nil {
+		t.Errorf("the unit has %d entries, and should have one whose key is gone", len(recent.keys))
+	}
 }
