@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -60,6 +61,7 @@ func (s *Store) CleanupBytes() (uint64, error) {
 func (s *Store) Clean(ctx context.Context, cleanLog func(index uint64) error) error {
 	s.mu.RLock()
 	db, subdir, open, index, err := s.db, s.subdir, s.views, s.published.control.cleanup.Index, s.stopped
+	epochs := s.published.control.cluster.Epochs
 	if err == nil {
 		open.Add(1)
 	}
@@ -71,8 +73,9 @@ func (s *Store) Clean(ctx context.Context, cleanLog func(index uint64) error) er
 	if err := s.waitForViews(ctx, db); err != nil {
 		return err
 	}
-	if err := dropDeleted(ctx, db); err != nil {
-		return err
+	// The next rotation may have made its cutover already. Its old epoch is not deleted yet.
+	if err := dropDeleted(ctx, db, cmp.Or(epochs.Old, epochs.Current), epochs.Last); err != nil {
+		return fmt.Errorf("compacting the store: %w", err)
 	}
 	if err := cleanLog(index); err != nil {
 		return err
@@ -146,30 +149,80 @@ func touch(db *pebble.DB, lower, upper []byte) (pebble.SeqNum, error) {
 	return number, errors.Join(err, b.Close())
 }
 
-// rewrite replaces all tables that have keys in a range. A compaction alone would only move some
-// tables, and skip those of the lowest level, although they may have kept deleted values for a
-// view.
-func rewrite(ctx context.Context, db *pebble.DB, lower, upper []byte) error {
-	if _, err := touch(db, lower, upper); err != nil {
-		return err
+// markForRewrite makes the next compaction of each range replace all tables that have keys in it. A
+// compaction alone would only move some tables, and skip those of the lowest level, although they
+// may have kept deleted values for a view.
+func markForRewrite(db *pebble.DB, ranges []pebble.KeyRange) error {
+	for _, r := range ranges {
+		if _, err := touch(db, r.Start, r.End); err != nil {
+			return err
+		}
 	}
-	return failpoint.Step("cleanup-compaction", func() error { return db.Compact(ctx, lower, upper, false) })
+	return nil
 }
 
-// dropDeleted replaces all tables whose files may have deleted or replaced secrets.
-func dropDeleted(ctx context.Context, db *pebble.DB) error {
+func compact(ctx context.Context, db *pebble.DB, ranges []pebble.KeyRange) error {
+	for _, r := range ranges {
+		err := failpoint.Step("cleanup-compaction", func() error { return db.Compact(ctx, r.Start, r.End, false) })
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// dropDeleted replaces all tables whose files may have deleted or replaced secrets. It removes the
+// epochs before first, which no view may show. It leaves those after last alone: a rewrap that
+// starts meanwhile would otherwise interrupt the compaction with each of its tables.
+func dropDeleted(ctx context.Context, db *pebble.DB, first, last uint64) error {
+	ranges := []pebble.KeyRange{{Start: epochPrefix(first), End: epochPrefix(last + 1)}}
 	for _, prefix := range secretPrefixes {
-		if err := rewrite(ctx, db, dbKey(prefix), dbKey(prefix+1)); err != nil {
-			return fmt.Errorf("compacting the store: %w", err)
+		if prefix != prefixBlob {
+			ranges = append(ranges, pebble.KeyRange{Start: dbKey(prefix), End: dbKey(prefix + 1)})
 		}
 	}
+	if err := markForRewrite(db, ranges); err != nil { // first, so that one flush serves all steps
+		return err
+	}
+	if err := dropEpochsBefore(ctx, db, first); err != nil {
+		return err
+	}
+	if err := compact(ctx, db, ranges); err != nil {
+		return err
+	}
+	return rewriteVirtualTables(ctx, db)
+}
+
+// dropEpochsBefore takes earlier epochs out of the store without reading them. A compaction would
+// read each blob, and could not give way to clients meanwhile: it pauses only when it writes.
+func dropEpochsBefore(ctx context.Context, db *pebble.DB, epoch uint64) error {
+	return failpoint.Step("cleanup-excise", func() error {
+		// The excision is durable at once, so the command that deleted the epochs must be too.
+		if err := db.Flush(); err != nil {
+			return err
+		}
+		return db.Excise(ctx, pebble.KeyRange{Start: dbKey(prefixBlob), End: epochPrefix(epoch)})
+	})
+}
+
+// rewriteVirtualTables replaces the tables that are only a part of their file. Its other parts may
+// have anything.
+func rewriteVirtualTables(ctx context.Context, db *pebble.DB) error {
 	levels, err := db.SSTables()
+	if err != nil {
+		return err
+	}
+	var ranges []pebble.KeyRange
 	for _, table := range slices.Concat(levels...) {
-		if table.Virtual && err == nil { // it is a part of a file, whose other parts may have anything
-			err = rewrite(ctx, db, table.Smallest.UserKey, append(slices.Clone(table.Largest.UserKey), 0))
+		if table.Virtual {
+			end := append(slices.Clone(table.Largest.UserKey), 0)
+			ranges = append(ranges, pebble.KeyRange{Start: table.Smallest.UserKey, End: end})
 		}
 	}
-	return err
+	if err := markForRewrite(db, ranges); err != nil {
+		return err
+	}
+	return compact(ctx, db, ranges)
 }
 
 // waitForRemovals waits until the files are gone that the store no longer uses: replaced tables,
@@ -232,11 +285,8 @@ func (s *Store) CleanCopy(ctx context.Context, checkpoint string) (dir string, e
 	if err := getRecord(db, keyCluster, &cluster); err != nil {
 		return "", err
 	}
-	if err := db.DeleteRange(dbKey(prefixBlob), epochPrefix(cluster.Epochs.Current), pebble.NoSync); err != nil {
-		return "", err
-	}
-	if err := dropDeleted(ctx, db); err != nil {
-		return "", errors.Join(err, context.Cause(ctx))
+	if err := dropDeleted(ctx, db, cluster.Epochs.Current, cluster.Epochs.Last); err != nil {
+		return "", fmt.Errorf("compacting the store: %w", errors.Join(err, context.Cause(ctx)))
 	}
 	return clean, failpoint.Step("backup-checkpoint", func() error { return db.Checkpoint(clean) })
 }

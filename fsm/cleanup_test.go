@@ -11,6 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/hashicorp/go-hclog"
+	"github.com/stretchr/testify/require"
+
 	"tumbler/cryptounit/order"
 )
 
@@ -56,7 +60,7 @@ func TestRotationLeavesNoOldBlob(t *testing.T) {
 	w := newInitializedCluster(t, 3)
 	w.store.config.MinIngestSize = 1
 	old, late := w.blob(1), &CreateKey{Key: ID{9}, Class: ClassKMS, Material: w.material(ID{9})}
-	w.compactAll() // the rewrap splits this one table
+	w.compactAll()
 	w.mustPropose(w.order(order.Rotate, nil))
 	w.advanceTo(StateRewrapping)
 	w.rewrap(1, 2)
@@ -99,6 +103,76 @@ func TestRotationLeavesNoOldBlob(t *testing.T) {
 	if w.mustPropose(&StartCleanup{Repeats: true}); w.store.control.cleanup.Finished != 0 {
 		t.Error("the retirement counts as done while its clean-up is repeated")
 	}
+}
+
+// A slow node cleans up after one rotation while the next one runs.
+func TestCleanupKeepsTheEpochsOfAnOpenRotation(t *testing.T) {
+	w := newInitializedCluster(t, 3)
+	w.store.config.MinIngestSize = 1
+	var retired [][]byte
+	for range 2 {
+		current := w.blob(1)
+		w.registerAll()
+		w.mustPropose(w.order(order.Rotate, nil))
+		w.advanceTo(StateRewrapping)
+		w.mustCleanUp(retired...)
+		w.rewrap(1, 2)
+		w.mustCleanUp()
+		old := blobKey(w.store.control.cluster.Epochs.Old, 1)
+		if kept, err := getBytes(w.store.db, old); !bytes.Equal(kept, current) {
+			t.Errorf("the old epoch is gone before all units have activated: %v", err)
+		}
+		w.advanceTo(StateComplete)
+		retired = append(retired, current)
+	}
+	w.mustCleanUp(retired...)
+}
+
+// openPebble opens a database that compacts only on request. split replaces endOfTable, unless it
+// is nil.
+func openPebble(t *testing.T, dir string, split pebble.SpanPolicyFunc) *pebble.DB {
+	o := PebbleOptions(nil)
+	o.Logger = pebbleLogger{&Store{config: Config{Logger: hclog.NewNullLogger()}}}
+	o.DisableAutomaticCompactions = true
+	if split != nil {
+		o.Experimental.SpanPolicyFunc = split
+	}
+	return must(pebble.Open(dir, o))
+}
+
+// putOldEpoch stores a blob of epoch 1 between other records, in the lowest level, and closes db.
+func putOldEpoch(t *testing.T, db *pebble.DB) (blob, other []byte) {
+	blob, other = []byte(rand.Text()), []byte(rand.Text())
+	require.NoError(t, db.Set(blobKey(1, 1), blob, pebble.NoSync))
+	for _, prefix := range []byte{prefixAlias, prefixKey, prefixStatement, prefixSchedule} {
+		require.NoError(t, db.Set(dbKey(prefix, u64(1)), other, pebble.NoSync))
+	}
+	require.NoError(t, db.Compact(t.Context(), []byte{0}, []byte{0xff}, false))
+	require.NoError(t, db.Close())
+	return blob, other
+}
+
+// Otherwise each clean-up would take longer than the last: the store keeps every receipt.
+func TestCleanupRewritesOnlySecrets(t *testing.T) {
+	dir := t.TempDir()
+	blob, other := putOldEpoch(t, openPebble(t, dir, nil))
+	before := filesWith(dir, other)
+	db := openPebble(t, dir, nil)
+	require.NoError(t, errors.Join(dropDeleted(t.Context(), db, 2, 2), db.Close()))
+	require.Empty(t, filesWith(dir, blob))
+	require.Equal(t, before, filesWith(dir, other))
+}
+
+// The tables of release 0.3.0 mix all kinds of records.
+func TestCleanupRewritesAMixedTable(t *testing.T) {
+	dir := t.TempDir()
+	db := openPebble(t, dir, func([]byte) (none pebble.SpanPolicy, end []byte, err error) { return })
+	blob, other := putOldEpoch(t, db)
+	require.Equal(t, filesWith(dir, blob), filesWith(dir, other))
+	db = openPebble(t, dir, nil)
+	require.NoError(t, errors.Join(dropDeleted(t.Context(), db, 2, 2), db.Close()))
+	require.Empty(t, filesWith(dir, blob))
+	require.Len(t, filesWith(dir, other), 4)
 }
 
 func TestDestroyedObjectLeavesNoBlob(t *testing.T) {

@@ -1,10 +1,12 @@
 package fsm
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -61,11 +63,29 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 	// sides of a table. Pebble would soon write a table in a higher level again, to merge it with
 	// others.
 	o.Experimental.IngestSplit = func() bool { return true }
+	o.Experimental.SpanPolicyFunc = endOfTable
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		o.Levels[i].Compression = func() *sstable.CompressionProfile { return block.NoCompression }
 	}
 	return o
+}
+
+// separatePrefixes are the kinds of records that share no table with other kinds, in ascending
+// order. So a clean-up rewrites only secrets, and a flush of the few records that a rotation changes
+// does not span those of all keys. Each further kind costs a flush more files to sync.
+var separatePrefixes = slices.Sorted(slices.Values(append([]byte{prefixIndex, prefixKey}, secretPrefixes...)))
+
+// endOfTable returns the key before which a table that begins with first must end, or nil.
+func endOfTable(first []byte) (policy pebble.SpanPolicy, end []byte, err error) {
+	for _, prefix := range separatePrefixes {
+		for _, end := range [][]byte{{prefix}, {prefix + 1}} {
+			if bytes.Compare(first, end) < 0 {
+				return policy, end, nil
+			}
+		}
+	}
+	return policy, nil, nil
 }
 
 // maxPacedSublevels is the depth of Pebble's level 0 from which nothing is paced, since each

@@ -20,7 +20,7 @@ import (
 // cutover. Each comes only once in a rotation, so crashAtFailpoint would rarely hit it.
 var retirementSteps = []string{
 	"vault-reseal", "log-erasure", "own-key-replace", "cleanup-compaction", "retag", "own-key-remove",
-	"own-keys-finish", "cleanup-touch", "cleanup-note", "standing-order",
+	"own-keys-finish", "cleanup-touch", "cleanup-note", "cleanup-excise", "standing-order",
 }
 
 // longRun is the number of kills from which a run must kill a node before and after each such step.
