@@ -1,5 +1,7 @@
 # Alert rules for Prometheus. Each cluster is one job, whose name begins with "tumbler".
-# critical: programs cannot use keys, or the cluster loses its majority with one more failure; call somebody. warning: look at it on the same day.
+# critical: programs cannot use keys, or the cluster loses its majority with one more failure; call
+# somebody.
+# warning: look at it on the same day.
 #
 # Rules about the whole cluster use only nodes that know a leader. A node that is cut off has an old
 # state, and thinks that all others are gone.
