@@ -3,35 +3,78 @@ package audit
 import (
 	"compress/bzip2"
 	"compress/gzip"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
+	"math"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 )
 
-// compressedName matches the name of a log file that somebody has compressed after its end. The
-// first part is the name that the node gave it.
-var compressedName = regexp.MustCompile(`^(.*\.jsonl)\.(?:.*\.)?(gz|bz2|xz|zst|lz4|lz|lzma|lzo|br|zip|7z|Z)$`)
+var (
+	// compressedName matches the name of a log file that somebody has compressed after its end.
+	compressedName = regexp.MustCompile(`\.jsonl[^/]*\.(gz|bz2|xz|zst|lz4|lz|lzma|lzo|br|zip|7z|Z)$`)
+	// anyLogName matches the name of a log file with any ending, such as logrotate adds. The first
+	// part is the name that the node gave it.
+	anyLogName = regexp.MustCompile(`^(audit-.*?\.jsonl).*$`)
+)
 
-// plainName returns the name of a file without its directory, and without the ending of a
-// compressed file.
+// plainName returns the name of a file without its directory, and without an added ending.
 func plainName(path string) string {
-	return compressedName.ReplaceAllString(filepath.Base(path), "$1")
+	return anyLogName.ReplaceAllString(filepath.Base(path), "$1")
 }
 
-// listWithCompressed is like listFiles, but also returns compressed files. Of a file that is there
-// in several forms it returns one, and prefers the one that is not compressed.
+// listWithCompressed is like listFiles, but also returns compressed and renamed files. It leaves
+// out a file only if that is a copy of one that it returns.
 func listWithCompressed(dir string) (files []string, _ error) {
 	entries, err := os.ReadDir(dir) // sorted by name, so a file comes before its compressed copies
-	listed := map[string]bool{}
+	forms := map[string][]string{}
 	for _, e := range entries {
-		if name := plainName(e.Name()); logFileNumber(name) != 0 && !listed[name] {
-			listed[name], files = true, append(files, filepath.Join(dir, e.Name()))
+		name, path := plainName(e.Name()), filepath.Join(dir, e.Name())
+		hasAll := func(other string) bool { return isCopy(path, other) }
+		addsNothing := func(other string) bool { return isCopy(other, path) }
+		if anyLogName.MatchString(name) && !slices.ContainsFunc(forms[name], hasAll) {
+			forms[name] = append(slices.DeleteFunc(forms[name], addsNothing), path)
 		}
 	}
+	for _, name := range slices.Sorted(maps.Keys(forms)) {
+		files = append(files, forms[name]...)
+	}
 	return files, err
+}
+
+// isCopy reports whether the file original begins with all lines of the file path. A compressed
+// file beside its original may be unreadable, since the compression may still be running.
+func isCopy(path, original string) bool {
+	sum, lines, err := hashLines(path, math.MaxInt)
+	want, found, _ := hashLines(original, lines) // whoever reads the original gets its error
+	isBeside := compressedName.MatchString(path) && path == original+filepath.Ext(path)
+	return sum == want && (err == nil || isBeside && found > 0)
+}
+
+// hashLines returns a hash of the first lines of a file, at most limit, and the number of all its
+// lines. Data without any complete line is an error.
+func hashLines(path string, limit int) (sum string, lines int, _ error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return "", 0, err
+	}
+	defer file.Close()
+	hash := sha256.New()
+	torn, err := readFileLines(file, func(text []byte) error {
+		if lines++; lines <= limit {
+			fmt.Fprintf(hash, "%s\n", text)
+		}
+		return nil
+	})
+	if err == nil && torn > 0 && lines == 0 {
+		err = io.ErrUnexpectedEOF
+	}
+	return string(hash.Sum(nil)), lines, err
 }
 
 // readFileLines is readLines for a file that may be compressed.
