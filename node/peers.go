@@ -207,6 +207,7 @@ func (n *Node) ownSelfCheck() client.SelfCheck {
 	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport(), ErasesKeys: new(ErasesKeys())}
 	check.Cleanup, check.KeysSetAside = n.cleanupReport(), int(n.keysSetAside.Load())
 	check.SealingTokenEnds = n.sealingToken.dueEnd(time.Now())
+	check.SealingTokenProblem = n.sealingToken.known().Problem
 	check.StartProblem, check.OutOfSync = n.startCheck.problem(), int(n.stuckKeys.Load())
 	if view, err := n.store.View(); err == nil {
 		defer view.Close()

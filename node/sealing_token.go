@@ -60,6 +60,9 @@ func (s *sealingToken) renewIfDue(c Config, now time.Time, log hclog.Logger) {
 	}
 	if s.failing = err != nil; err == nil || life.Lease > 0 { // otherwise the last answer still holds
 		s.life.Store(&life)
+	} else if last := s.known(); life.Problem != "" && last.Problem == "" {
+		last.Problem = life.Problem
+		s.life.Store(&last)
 	}
 	if lease := s.known().Lease; lease > 0 {
 		pause = min(pause, lease/3)

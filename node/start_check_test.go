@@ -120,7 +120,7 @@ func TestTheStartCheckSparesTheTransitEngine(t *testing.T) {
 		calls.Add(1)
 		var in struct{ Plaintext, Ciphertext string }
 		if json.NewDecoder(r.Body).Decode(&in) != nil || r.Header.Get("X-Vault-Token") != accepted.Load() {
-			http.Error(w, `{"errors":["permission denied"]}`, http.StatusForbidden)
+			http.Error(w, `{"errors":["2 errors occurred:\n\t* permission denied\n\t* invalid token\n\n"]}`, http.StatusForbidden)
 			return
 		}
 		fmt.Fprintf(w, `{"data":{"ciphertext":%q,"plaintext":%q}}`, in.Plaintext, in.Ciphertext)
@@ -142,7 +142,7 @@ func TestTheStartCheckSparesTheTransitEngine(t *testing.T) {
 
 	accepted.Store("renewed")
 	require.Empty(t, pass(engineRetryInterval), "one failure may be a restart of the engine")
-	require.Contains(t, pass(engineRetryInterval), "permission denied")
+	require.Contains(t, pass(engineRetryInterval), "Forbidden: permission denied; invalid token. The token has ended")
 	require.EqualValues(t, 8, calls.Load())
 	require.NotEmpty(t, pass(startCheckInterval))
 	f.write("token", "renewed")

@@ -106,8 +106,12 @@ func TestTheSealingTokenIsRenewedAndItsEndIsAnnounced(t *testing.T) {
 		case "POST /v1/auth/token/renew-self old":
 			renewals.Add(1)
 			fmt.Fprintf(w, `{"auth":{"lease_duration":%d}}`, granted.Load())
-		default:
+		case "GET /v1/auth/token/lookup-self a new one":
 			fmt.Fprint(w, `{"data":{"ttl":0}}`)
+		case "GET /v1/auth/token/lookup-self limited":
+			fmt.Fprint(w, `{"data":{"ttl":0,"num_uses":9}}`)
+		default:
+			http.Error(w, `{"errors":["permission denied"]}`, http.StatusForbidden)
 		}
 	}))
 	transit := &Transit{Addresses: []string{engine.URL}, TokenFile: filepath.Join(t.TempDir(), "token"), CA: filepath.Join(t.TempDir(), "ca.pem")}
@@ -128,6 +132,15 @@ func TestTheSealingTokenIsRenewedAndItsEndIsAnnounced(t *testing.T) {
 	require.WithinDuration(t, now.Add(10*time.Minute), pass(time.Minute), time.Second)
 	writeFile(t, transit.TokenFile, "a new one", 0o600)
 	require.Zero(t, pass(startCheckInterval))
+
+	for text, problem := range map[string]string{
+		"a new one": "^$", "limited": "use limit", "without a policy": "policy `default`",
+		"tumbler_" + strings.Repeat("B", 64): "^$",
+	} {
+		writeFile(t, transit.TokenFile, text, 0o600)
+		pass(startCheckInterval)
+		require.Regexp(t, problem, token.known().Problem, text)
+	}
 }
 
 func TestSystemdLearnsWhyANodeWaits(t *testing.T) {

@@ -28,10 +28,7 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			warnings = append(warnings, certificateWarnings(m.Number, *m.Certificate, now)...)
 		}
 		warnings = append(warnings, startWarnings(m)...)
-		if !m.SealingTokenEnds.IsZero() {
-			warnings = append(warnings, fmt.Sprintf("the token of node %d for its transit engine ends at %s, and then the node cannot start: "+
-				"put a new one into its sealing.transit.token_file (docs/operate/sealing.md)", m.Number, m.SealingTokenEnds.Format(time.RFC3339)))
-		}
+		warnings = append(warnings, sealingTokenWarnings(m, now)...)
 		if m.KeysSetAside > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
 				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in docs/operate/disasters.md", m.Number, m.KeysSetAside))
@@ -49,6 +46,24 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			out.Warnings = append(out.Warnings, w)
 		}
 	}
+}
+
+// sealingTokenWarnings returns a warning if somebody should replace the token of a member for its
+// transit engine.
+func sealingTokenWarnings(m client.Member, now time.Time) []string {
+	var problem string
+	switch end := m.SealingTokenEnds; {
+	case end.After(now):
+		problem = "ends at " + end.Format(time.RFC3339) + ", and then the node cannot start"
+	case !end.IsZero():
+		problem = "ended at " + end.Format(time.RFC3339) + ", so the node cannot start"
+	case m.SealingTokenProblem != "" && !strings.HasPrefix(m.StartProblem, "sealing.transit"):
+		problem = "may end without notice, because " + m.SealingTokenProblem
+	default:
+		return nil
+	}
+	return []string{fmt.Sprintf("the token of node %d for its transit engine %s: "+
+		"put a new one into its sealing.transit.token_file (docs/operate/sealing.md)", m.Number, problem)}
 }
 
 // startWarnings returns a warning if a member that runs could not start again.

@@ -88,6 +88,12 @@ func TestTheStatusWarnsOfKeysInDanger(t *testing.T) {
 	far := testTime.AddDate(1, 0, 0)
 	report.Certificate = &client.Certificate{Expires: far, CAExpires: far, Rejected: "it is gone"}
 	expect("if the node has rejected the same file", "cannot use its changed certificate files")
+	*report = client.SelfCheck{SealingTokenProblem: "it has a use limit"}
+	expect("with a limited token", "may end without notice, because it has a use limit")
+	report.SealingTokenEnds = far
+	expect("before the end of a token", "ends at")
+	report.SealingTokenEnds = testTime.AddDate(-1, 0, 0)
+	expect("after the end of a token", "ended at")
 	*report = client.SelfCheck{OutOfSync: 3}
 	expect("with managed keys", "stay out of sync with their keystores (3)")
 	*report = client.SelfCheck{}

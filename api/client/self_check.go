@@ -17,6 +17,8 @@ type SelfCheck struct {
 	// SealingTokenEnds is when the node's token for its transit engine ends. It is zero unless
 	// somebody should replace the token now.
 	SealingTokenEnds time.Time `json:"sealing_token_ends,omitzero"`
+	// SealingTokenProblem says why that token may end without notice, or is empty.
+	SealingTokenProblem string `json:"sealing_token_problem,omitempty"`
 	// OutOfSync is the number of managed keys that stay out of sync. Nodes that serve keys count.
 	OutOfSync int `json:"managed_keys_out_of_sync,omitempty"`
 	// KeysSetAside is the number of keys and versions that the cluster lacks, in log entries that

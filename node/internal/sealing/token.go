@@ -8,6 +8,8 @@ import (
 	"net/http"
 	"strings"
 	"time"
+
+	"tumbler/cryptounit/order"
 )
 
 // TokenLife says how long the token of a transit engine is valid.
@@ -18,6 +20,21 @@ type TokenLife struct {
 	End time.Time
 	// Created is when the token was made. It is zero if the engine does not say.
 	Created time.Time
+	// Problem says why the token may end without notice, or is "".
+	Problem string
+}
+
+// Values of TokenLife.Problem.
+const (
+	problemNoLookup = "the engine does not let it look itself up, so the node cannot renew it " +
+		"(it needs the policy `default`)"
+	problemUseLimit = "it has a use limit (num_uses), and the node uses it every minute"
+)
+
+// isAPIKey reports whether a token is the API key of a Tumbler.
+func isAPIKey(token []byte) bool {
+	_, _, ok := order.ParseAPIKeySecret(strings.TrimSpace(string(token)))
+	return ok
 }
 
 // tokenAnswer has the fields of the answers to lookup-self and renew-self. Times are in seconds.
@@ -28,6 +45,7 @@ type tokenAnswer struct {
 		Period      uint32 `json:"period"`
 		MaxTTL      uint32 `json:"explicit_max_ttl"`
 		Created     int64  `json:"creation_time"`
+		Uses        int64  `json:"num_uses"` // that are left. 0: no limit
 		Renewable   bool   `json:"renewable"`
 	} `json:"data"`
 	Auth struct {
@@ -59,6 +77,9 @@ func (t *Transit) RenewToken(now time.Time) (TokenLife, error) {
 		if err == nil {
 			return life, nil
 		}
+		if isAPIKey(token) { // it needs no renewal
+			life.Problem = ""
+		}
 		known, problems = cmp.Or(known, life), append(problems, fmt.Sprintf("%s: %v", address, err))
 	}
 	return known, errors.New(strings.Join(problems, "; "))
@@ -69,10 +90,15 @@ func (t *Transit) RenewToken(now time.Time) (TokenLife, error) {
 func renewToken(now time.Time, call func(method, action string) (tokenAnswer, error)) (life TokenLife, _ error) {
 	found, err := call(http.MethodGet, "lookup-self")
 	token := found.Data
+	if errors.As(err, new(transitRejection)) {
+		life.Problem = problemNoLookup
+	} else if token.Uses != 0 {
+		life.Problem = problemUseLimit
+	}
 	if err != nil || token.TTL == 0 {
 		return life, err
 	}
-	life = TokenLife{Lease: seconds(token.TTL), End: now.Add(seconds(token.TTL))}
+	life.Lease, life.End = seconds(token.TTL), now.Add(seconds(token.TTL))
 	if token.Created > 0 {
 		life.Created = time.Unix(token.Created, 0)
 	}

@@ -13,6 +13,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -139,6 +140,10 @@ func (t *Transit) askEach(action string, attempt func(transitPost) error) (isTem
 		case errors.Is(err, ErrTransitKeyExpired): // on all servers, so do not wait for one that is down
 			return false, fmt.Errorf("sealing.transit: cannot %s with the key %q: %w: change to another key (docs/operate/sealing.md)", action, t.Key, err)
 		case errors.Is(err, errOwnInstance):
+		case errors.As(err, new(transitRejection)) && strings.Contains(err.Error(), "invalid token"):
+			advice = ". The token has ended, or is wrong: put a new one into sealing.transit.token_file"
+		case errors.As(err, new(transitRejection)) && !isAPIKey(token):
+			advice = ". Check the token, which may have expired, its policy, and sealing.transit.key and mount"
 		case errors.As(err, new(transitRejection)):
 			advice = ". Check the token, which may have expired, and that the key is not disabled. sealing.transit.key must be the key's id or one of its aliases. " +
 				"An alias may have moved to another key: then set it to the id of the old one. " +
@@ -196,6 +201,9 @@ func (t *Transit) send(client *http.Client, method, token string, body []byte, a
 	return response.StatusCode, text, err
 }
 
+// errorCount matches how Vault and OpenBao begin a list of errors in one text.
+var errorCount = regexp.MustCompile(`\d+ errors? occurred:\n\t\* `)
+
 func decodeTransitAnswer(status int, text []byte) (none transitData, _ error) {
 	var answer struct {
 		Data   transitData `json:"data"`
@@ -207,7 +215,8 @@ func decodeTransitAnswer(status int, text []byte) (none transitData, _ error) {
 		}
 		return answer.Data, nil
 	}
-	message := strings.Join(answer.Errors, "; ")
+	message := errorCount.ReplaceAllString(strings.Join(answer.Errors, "; "), "")
+	message = strings.TrimSpace(strings.ReplaceAll(message, "\n\t* ", "; "))
 	err := fmt.Errorf("%d %s: %.300s", status, http.StatusText(status), label.Escape(cmp.Or(message, "no answer of a transit engine")))
 	switch {
 	case message == "" || !slices.Contains([]int{http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound, http.StatusMethodNotAllowed}, status):
