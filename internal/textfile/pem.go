@@ -9,6 +9,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -27,14 +28,33 @@ var (
 		"write a copy without one with `(umask 077; openssl pkey -in FILE -out NEW_FILE)`")
 	errOtherDER = errors.New("the file is binary (DER), but neither a certificate nor a private key without a passphrase: convert it to PEM " +
 		"with `openssl pkcs12` (.p12, .pfx), `openssl pkcs7 -print_certs` (.p7b) or `openssl pkey` (an encrypted key)")
+	errJavaKeystore = errors.New("the file is a Java keystore: convert it with `keytool -importkeystore " +
+		"-srckeystore FILE -destkeystore NEW.p12 -deststoretype PKCS12`, and that to PEM with `openssl pkcs12`")
+	errExplicitCurve = errors.New("the key has the parameters of its curve, and TLS needs the curve's name: " +
+		"convert the private key with `(umask 077; openssl ec -in FILE -param_enc named_curve -out NEW_FILE)`. " +
+		"A certificate that has the parameters must be issued again for NEW_FILE")
 )
+
+// primeField is an object identifier in the explicit parameters of a curve (RFC 3279, 2.3.5).
+var primeField = []byte("\x06\x07\x2a\x86\x48\xce\x3d\x01\x01")
+
+// converters has the command that takes the certificates out of each type of PEM block. A TRUSTED
+// CERTIFICATE is not simply read, since it can also say that the certificate must not be trusted.
+var converters = map[string]string{
+	"TRUSTED CERTIFICATE": "openssl x509",
+	"PKCS7":               "openssl pkcs7 -print_certs",
+}
 
 // ReadPEM returns the certificates or the key in a file, as PEM does.
 func ReadPEM(path string) ([]byte, error) { return read(path, PEM) }
 
 // PEM returns data in the form that encoding/pem reads. data is a text for Decode, whose blocks may
-// be indented or have empty lines. Or it is certificates or a private key in DER.
+// be indented, have empty lines, or be on one line. Or it is certificates or a private key in DER.
+// Either may be encoded in base64, as in a Kubernetes Secret.
 func PEM(data []byte) ([]byte, error) {
+	if bytes.HasPrefix(data, []byte("\xfe\xed\xfe\xed")) || bytes.HasPrefix(data, []byte("\xce\xce\xce\xce")) {
+		return nil, errJavaKeystore
+	}
 	if certificates, err := x509.ParseCertificates(data); err == nil {
 		var text []byte
 		for _, c := range certificates {
@@ -48,6 +68,9 @@ func PEM(data []byte) ([]byte, error) {
 				return pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: data}), nil
 			}
 		}
+		if bytes.Contains(data, primeField) {
+			return nil, errExplicitCurve
+		}
 		return nil, errOtherDER
 	}
 	decoded, err := Decode(data)
@@ -55,9 +78,40 @@ func PEM(data []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer clear(decoded)
-	text, inBlock := make([]byte, 0, len(decoded)+1), false
+	if !bytes.Contains(decoded, []byte("-----")) {
+		inner, _ := Base64(decoded) // nil for other text
+		defer clear(inner)
+		if text, _ := PEM(inner); bytes.Contains(text, []byte("-----BEGIN ")) {
+			return text, nil
+		}
+	}
+	for kind, command := range converters {
+		if bytes.Contains(decoded, []byte("-----BEGIN "+kind+"-")) && !usableBlock.Match(decoded) {
+			return nil, fmt.Errorf("the file has a PEM block of the type %q: convert it with `%s -in FILE -out NEW_FILE`", kind, command)
+		}
+	}
+	return tidyBlocks(decoded), nil
+}
+
+var (
+	usableBlock  = regexp.MustCompile(`-----BEGIN (CERTIFICATE|[A-Z ]*PRIVATE KEY)-`)
+	oneLineBlock = regexp.MustCompile(`^(-----BEGIN [^-]+-----)(.*?)(-----END [^-]+-----)(?:\s|\\n)*`)
+)
+
+// tidyBlocks returns a copy of a decoded text, with the lines that encoding/pem expects.
+func tidyBlocks(decoded []byte) []byte {
+	text, inBlock := make([]byte, 0, 2*len(decoded)), false // growing would leave a copy of a key
 	for line := range bytes.Lines(decoded) {
 		line = bytes.TrimFunc(line, isBlank)
+		for m := oneLineBlock.FindSubmatch(line); m != nil; m = oneLineBlock.FindSubmatch(line) {
+			for _, part := range m[1:] {
+				for piece := range bytes.SplitSeq(part, []byte(`\n`)) {
+					text = append(text, piece...)
+				}
+				text = append(text, '\n')
+			}
+			line = line[len(m[0]):]
+		}
 		// cat joins two lines if the first file has no line end.
 		if end, begin, ok := bytes.Cut(line, []byte("-----BEGIN ")); ok && bytes.HasPrefix(end, []byte("-----END ")) {
 			text = append(append(text, bytes.TrimFunc(end, isBlank)...), '\n')
@@ -70,7 +124,7 @@ func PEM(data []byte) ([]byte, error) {
 			text = append(append(text, line...), '\n')
 		}
 	}
-	return text, nil
+	return text
 }
 
 // IsDER reports whether data is exactly one sequence in DER, and so no text.
@@ -111,6 +165,9 @@ func Certificates(data []byte) (chain []*x509.Certificate, err error) {
 		}
 		c, err := x509.ParseCertificate(block.Bytes)
 		if err != nil && len(chain) == 0 {
+			if bytes.Contains(block.Bytes, primeField) {
+				return nil, errExplicitCurve
+			}
 			return nil, fmt.Errorf("PEM block %d is not a valid certificate: copy the file again", n+1)
 		}
 		if err != nil { // crypto/tls sends the later certificates of a chain without parsing them
@@ -143,6 +200,9 @@ func PrivateKey(data []byte) (crypto.Signer, error) {
 					return signer, nil
 				}
 			}
+		}
+		if bytes.Contains(block.Bytes, primeField) {
+			return nil, errExplicitCurve
 		}
 		return nil, fmt.Errorf("the PEM block of the type %.40q is damaged, or no key for TLS: that needs RSA, Ed25519, or ECDSA on a curve of NIST", block.Type)
 	}
