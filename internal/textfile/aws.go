@@ -1,11 +1,15 @@
 package textfile
 
 import (
+	"bytes"
 	"encoding/csv"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
+	"unicode"
 )
 
 // AccessKey is an access key of AWS, or of another service with its interface.
@@ -29,7 +33,11 @@ func (k *AccessKey) field(name string) *string {
 }
 
 // assignment matches a name and its value in ~/.aws/credentials, in a script, or in indented JSON.
-var assignment = regexp.MustCompile(`^(?:export +|(?i:set +|\$env:))?"?(\w+)"?\s*[=:]\s*(?:"([^"]*)",?|'([^']*)'|(.*))$`)
+// A comment may follow.
+var assignment = regexp.MustCompile(`^(?:export +|(?i:set +|\$env:))?"?(\w+)"?\s*[=:]\s*(?:"([^"]*)"[,;]?|'([^']*)';?|(.*?))(?:\s+[#;].*)?$`)
+
+// iamText matches what `aws iam create-access-key --output text` prints.
+var iamText = regexp.MustCompile(`^ACCESSKEY\s+(\S+)\s+\d{4}-\S+\s+(\S+)\s+Active\b`)
 
 // A Kubernetes Secret whose values are in base64 has both of these lines, in YAML or in JSON.
 var (
@@ -46,12 +54,16 @@ var ErrSeveralAccessKeys = errors.New("has several access keys")
 // a sentence without its subject, which is the name of the file.
 func ParseAccessKey(text []byte, profile string) (AccessKey, error) {
 	const forms = "needs the lines `aws_access_key_id = ID` and `aws_secret_access_key = SECRET`, or must be the CSV file of the AWS console"
+	if indented := new(bytes.Buffer); json.Indent(indented, text, "", "") == nil {
+		text = indented.Bytes()
+		defer clear(text)
+	}
 	if secretKind.Match(text) && secretData.Match(text) {
 		return AccessKey{}, errors.New("is a Kubernetes Secret: decode its values with `base64 -d`. The file " + forms)
 	}
 	lines := Lines(text)
 	for n := range lines {
-		lines[n] = Trim(lines[n])
+		lines[n] = Trim(strings.ReplaceAll(lines[n], "\u00a0", " "))
 	}
 	keys := accessKeysInCSV(lines)
 	if len(keys) == 0 {
@@ -71,7 +83,20 @@ func ParseAccessKey(text []byte, profile string) (AccessKey, error) {
 	case len(keys) == 0 || keys[0].ID == "" || keys[0].Secret == "":
 		return AccessKey{}, errors.New("has no access key ID with its secret. It " + forms)
 	}
-	return keys[0], nil
+	return keys[0], keys[0].check(profile)
+}
+
+// check returns an error if k cannot be the access key that the user means. The only profile of a
+// file counts as its default. Other services than AWS allow blanks in a secret.
+func (k *AccessKey) check(profile string) error {
+	isInvisible := func(c rune) bool { return !unicode.IsPrint(c) || c == unicode.ReplacementChar }
+	switch {
+	case k.Profile != "" && !slices.Contains([]string{"", "default", k.Profile}, profile):
+		return fmt.Errorf("has no access key of the profile %q: correct AWS_PROFILE, or unset it", profile)
+	case strings.Contains(k.ID, " "), strings.ContainsFunc(k.ID+k.Secret+k.SessionToken, isInvisible):
+		return errors.New("has a blank or an invisible character inside the access key: copy the ID and the secret again")
+	}
+	return nil
 }
 
 // accessKeysInCSV returns an access key for each row below a header that names the ID. A
@@ -122,7 +147,9 @@ func assignedAccessKeys(lines []string) (keys []AccessKey) {
 			if *k.field(m[1]) != "" {
 				begin(k.Profile)
 			}
-			*k.field(m[1]) = m[2] + m[3] + m[4]
+			*k.field(m[1]) = Trim(m[2] + m[3] + m[4])
+		} else if m := iamText.FindStringSubmatch(line); m != nil {
+			keys = append(keys, AccessKey{ID: m[1], Secret: m[2]})
 		}
 	}
 	begin("")

@@ -52,9 +52,16 @@ func Base64(text []byte) ([]byte, error) {
 	return value, nil
 }
 
+// dumpStart matches the first offset in the output of od, hexdump or xxd, and the group of digits
+// after it. Their lengths differ, unlike those of the groups of a value that begins with zeros.
+var dumpStart = regexp.MustCompile(`^\s*(0{6,8}:?)[ \t]+([[:xdigit:]]+)`)
+
 // Hex decodes hex digits in either case. It ignores white space. The bytes may have colons, commas
 // or hyphens between them, and 0x before them.
 func Hex(text []byte) ([]byte, error) {
+	if m := dumpStart.FindSubmatch(text); m != nil && len(m[1]) != len(m[2]) {
+		return nil, errors.New("its lines begin with offsets: write only the bytes, with `od -An -v -tx1` or `xxd -p`")
+	}
 	digits := make([]byte, 0, len(text))
 	defer func() { clear(digits) }()
 	characters := bytes.Runes(text)
