@@ -18,6 +18,8 @@ var (
 	pathArgument = regexp.MustCompile(`FILE|DIRECTORY|SOURCE|INVITATION`)
 )
 
+var standardOutput = regexp.MustCompile(`^/(dev/stdout|(dev|proc/self)/fd/1)$`)
+
 // checkPaths returns an error if a flag, a variable or an argument has a path that would be taken
 // for something else than the user means.
 func (i *Invocation) checkPaths() error {
@@ -38,6 +40,9 @@ func (i *Invocation) checkPaths() error {
 		if slices.Contains(paths, "-") && outputValue.MatchString(usage) && !strings.Contains(usage, "standard output") {
 			return i.NoStandardOutputError(source)
 		}
+		if strings.Contains(usage, "standard output") && slices.ContainsFunc(paths, standardOutput.MatchString) {
+			return i.UsageErrorf("%s needs a new file: for standard output, give %[1]s -", source)
+		}
 		if err := i.checkLocalPaths(source, paths); err != nil {
 			return err
 		}
@@ -51,14 +56,14 @@ func (i *Invocation) checkPaths() error {
 	return nil
 }
 
-// checkLocalPaths applies spelling.CheckLocalPath, except to the URLs that this command reads.
+// checkLocalPaths applies spelling.CheckLocalPath, except to - and the URLs that the command reads.
 func (i *Invocation) checkLocalPaths(source string, paths []string) error {
 	readsBuckets := slices.ContainsFunc(i.Context.Command.Flags, func(f urfave.Flag) bool { return f.Names()[0] == "bucket-endpoint" })
 	for _, path := range paths {
 		if source == "--socket" {
 			path = strings.TrimPrefix(path, "unix://")
 		}
-		if readsBuckets && strings.HasPrefix(path, "s3://") && source != "--order" {
+		if path == "-" || readsBuckets && strings.HasPrefix(path, "s3://") && source != "--order" {
 			continue
 		}
 		if exists, err := spelling.CheckLocalPath("", path); err != nil && !exists {

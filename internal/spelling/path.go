@@ -18,9 +18,15 @@ var notLocal = []struct {
 	// A backslash after a slash is allowed: systemd writes \x2d in the names of directories.
 	{regexp.MustCompile(`^([A-Za-z]:(/|$)|[^/]*\\)`), "is a Windows path: give a path on this machine, with / between its parts"},
 	{regexp.MustCompile(`^([\w.-]+@[^/:]+:|[\w.-]+:/)`), "names another machine: give a path on this one"},
+	// A colon between digits belongs to a time.
+	{regexp.MustCompile(`^([\w.-]*[A-Za-z]:|[\w.-]+:(\D|$))`), "names another machine: give a path on this one, or begin it with ./"},
+	{regexp.MustCompile(`^-$`), "means standard input or output: give a path"},
 	{regexp.MustCompile(`^~($|[\w.-]*/)`), "begins with ~, which only a shell replaces: give the whole path"},
 	{regexp.MustCompile(`(^|/)(\$\{?[A-Za-z_]|%[A-Za-z_]\w{2,}%)[^/]*`), "has a variable, which only a shell replaces: give the whole path"},
 }
+
+// share matches //host/share. $DIR/a/b looks the same if DIR is /, but then /a exists.
+var share = regexp.MustCompile(`^/(/[^/]+)/[^/]`)
 
 // CheckLocalPath returns an error if path is a URL or a Windows path, names another machine as for
 // scp, begins with ~, or has a variable such as $HOME. The error continues a sentence that begins
@@ -31,6 +37,11 @@ var notLocal = []struct {
 func CheckLocalPath(dir, path string) (exists bool, _ error) {
 	if strings.HasPrefix(path, "./") {
 		return false, nil
+	}
+	if m := share.FindStringSubmatch(path); m != nil {
+		if _, err := os.Lstat(m[1]); err != nil {
+			return false, errors.New("names another machine: give a path on this one, with one / at its beginning")
+		}
 	}
 	for _, n := range notLocal {
 		found := n.pattern.FindStringIndex(path)

@@ -11,13 +11,13 @@ import (
 func TestDuration(t *testing.T) {
 	for text, want := range map[string]time.Duration{
 		"500ms": 500 * time.Millisecond, "1h30m": 90 * time.Minute, "30d": 30 * day, "0d": 0, "2w": 14 * day,
-		"2w1d12h": 15*day + 12*time.Hour, "106751d": 106751 * day,
+		"2w1d12h": 15*day + 12*time.Hour, "106751d": 106751 * day, "1y1d": 366 * day,
 	} {
 		if got, ok := Duration(text); !ok || got != want {
 			t.Errorf("%s is read as %v (%t)", text, got, ok)
 		}
 	}
-	for _, text := range []string{"", "d", "30", "1d30", "1d-1h", "-1d", "1.5d", "1h1d", "1y", "106752d", "106751d24h", "99999w"} {
+	for _, text := range []string{"", "d", "30", "1d30", "1d-1h", "-1d", "1.5d", "1h1d", "1M", "293y", "106752d", "106751d24h", "99999w"} {
 		if got, ok := Duration(text); ok {
 			t.Errorf("%q is read as %v", text, got)
 		}
@@ -63,13 +63,16 @@ func TestCheckLocalPath(t *testing.T) {
 		"~alice/state": "~", "$HOME/state": "variable", "${HOME}": "variable", filepath.Join(dir, "$USER", "state"): "variable",
 		`\\nas\backups`: "Windows", `D:\backups`: "Windows", "D:/backups": "Windows", "D:": "Windows",
 		`.\b.bak`: "Windows", `%USERPROFILE%\b.bak`: "Windows", "%TEMP%/b.bak": "variable",
+		"nas:backups": "another machine", "s3:b": "another machine", "nas:2026": "another machine",
+		"10.0.0.1:": "another machine", "//no-such-nas/b": "another machine", "-": "standard",
 	} {
 		if exists, err := CheckLocalPath(dir, path); exists || err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %t, %v", path, exists, err)
 		}
 	}
 	for _, path := range []string{"", "data", "./~/state", "./$HOME", "a/~/b", "~old.pem", "2026-12-17T21:00.tumbler", "me@example.com.pem", "/mnt/c$/a",
-		`/run/credentials/a\x2db.service/key`, `./a\b`, "%C3%A4.pem"} {
+		`/run/credentials/a\x2db.service/key`, `./a\b`, "%C3%A4.pem",
+		"backup-2026-12-29T03:00:00Z.bak", "03:00", "//x", "//x/", "/" + dir + "/x", "a/nas:b"} {
 		if _, err := CheckLocalPath(dir, path); err != nil {
 			t.Errorf("%s %v", path, err)
 		}

@@ -12,22 +12,23 @@ import (
 
 const day = 24 * time.Hour
 
-var weeksAndDays = regexp.MustCompile(`^(?:(\d{1,5})w)?(?:(\d{1,6})d)?(\d.*)?$`)
+var longUnits = regexp.MustCompile(`^(?:(\d{1,3})y)?(?:(\d{1,5})w)?(?:(\d{1,6})d)?(\d.*)?$`)
 
-// Duration reads a duration such as 500ms, 1h30m, 30d or 2w1d12h. A day has 24 hours. There is no
-// unit for months or years, since their lengths vary. The longest duration is 292 years.
+// Duration reads a duration such as 500ms, 1h30m, 30d, 2w1d12h or 1y. A day has 24 hours, and a
+// year 365 days. There is no unit for months. The longest duration is 292 years.
 func Duration(text string) (_ time.Duration, ok bool) {
 	if d, err := time.ParseDuration(text); err == nil {
 		return d, true
 	}
-	parts := weeksAndDays.FindStringSubmatch(text)
-	if parts == nil || parts[1]+parts[2] == "" {
+	parts := longUnits.FindStringSubmatch(text)
+	if parts == nil || parts[1]+parts[2]+parts[3] == "" {
 		return 0, false
 	}
-	weeks, _ := strconv.ParseInt(parts[1], 10, 64) // a missing part is 0
-	days, _ := strconv.ParseInt(parts[2], 10, 64)
-	days += 7 * weeks
-	rest, err := time.ParseDuration("0s" + parts[3])
+	years, _ := strconv.ParseInt(parts[1], 10, 64) // a missing part is 0
+	weeks, _ := strconv.ParseInt(parts[2], 10, 64)
+	days, _ := strconv.ParseInt(parts[3], 10, 64)
+	days += 365*years + 7*weeks
+	rest, err := time.ParseDuration("0s" + parts[4])
 	if err != nil || days > int64((math.MaxInt64-rest)/day) {
 		return 0, false
 	}
