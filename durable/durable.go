@@ -56,7 +56,7 @@ func Create(path string, content []byte) error { return write(path, content, nil
 func write(path string, content []byte, prepare func(*os.File) error, install func(from, to string) error) error {
 	file, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".unfinished-*") // mode 0600
 	if err != nil {
-		return err
+		return &fs.PathError{Op: "create", Path: path, Err: errors.Unwrap(err)} // without the temporary name
 	}
 	if prepare != nil {
 		err = prepare(file)

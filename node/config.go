@@ -408,7 +408,7 @@ func withKey(err error, text string) error {
 			return fmt.Errorf("line %d: put the URL in quotes: between { and } its colon would end a key", t.Position.Line)
 		}
 		if _, wrong := time.ParseDuration(t.Value); wrong != nil && wrong.Error() == err.Error() && t.Prev != nil && t.Prev.Prev != nil {
-			return fmt.Errorf("line %d: %s: %w: write a duration such as 30d, 1h30m or 500ms", t.Position.Line, t.Prev.Prev.Value, err)
+			return fmt.Errorf("line %d: %s: invalid duration %q: write a duration such as 30d, 1h30m or 500ms", t.Position.Line, t.Prev.Prev.Value, t.Value)
 		}
 	}
 	return err

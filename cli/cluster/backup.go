@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -101,6 +102,9 @@ func save(ctx context.Context, i *command.Invocation) error {
 	if path == "-" { // the command checks the whole backup before it gives the file its name
 		return i.NoStandardOutputError("FILE")
 	}
+	if strings.HasSuffix(path, "/") {
+		return i.UsageErrorf("%s names a directory: give the name of a new file", path)
+	}
 	unit, err := i.UnitNumber("unit")
 	if err != nil {
 		return err
@@ -116,7 +120,7 @@ func save(ctx context.Context, i *command.Invocation) error {
 	}
 	file, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".unfinished-*") // mode 0600
 	if err != nil {
-		return err
+		return fmt.Errorf("cannot create %s: %w", path, errors.Unwrap(err)) // without the temporary name
 	}
 	defer func() { _ = os.Remove(file.Name()) }() // if an error came before the file was renamed
 	saved, err := receiveBackup(i, source, file, unit)

@@ -173,6 +173,9 @@ func decodeBulk(raw []byte) (client.BulkKey, error) {
 		if !json.Valid(raw) || raw[0] != '{' {
 			err = fmt.Errorf("%w. The file needs one object on each line: `jq -c '.[]'` converts an array", err)
 		}
+		if field, ok := strings.CutPrefix(err.Error(), "json: unknown field "); ok {
+			return client.BulkKey{}, fmt.Errorf("unknown field %s: a key can have id, name, description, aliases, extractable and payload", field)
+		}
 		return client.BulkKey{}, fmt.Errorf("not a key in JSON: %w", err)
 	}
 	if l.Payload != nil && len(l.Payload) == 0 {
