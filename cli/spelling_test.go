@@ -81,3 +81,24 @@ func TestFirstGuessesLeadToTheCommand(t *testing.T) {
 		f.mustFail("Where the CA's key is, run `tumbler pki client --name NAME --role auditor`", "", strings.Fields("kms apikey "+args)...)
 	}
 }
+
+func TestMessagesNameWhatTheUserWrote(t *testing.T) {
+	t.Chdir(t.TempDir())
+	require.NoError(t, os.WriteFile("keys", []byte(`{"name":"one","title":"x"}`), 0o600))
+	require.NoError(t, os.WriteFile("every", []byte("backup:\n  every: 1M\n"), 0o600))
+	for _, c := range [][2]string{
+		{"cluster backup save new/", "new/ names a directory"},
+		{"cluster backup save new/today", "cannot create new/today: "},
+		{"cluster backup save nas:backups", "another machine"},
+		{"pki init --dir -", "cannot be - "},
+		{"kms key unwrap orders --out /dev/stdout", "give --out -"},
+		{"kms import --bulk keys", `keys: unknown field "title": a key can have`},
+		{"node run --config every", `every: invalid duration "1M"`},
+	} {
+		t.Run(c[0], func(t *testing.T) {
+			f := newFakeNode(t)
+			_, out, errs := f.run(t.Context(), "", strings.Fields(c[0])...)
+			require.Contains(t, out+errs, c[1])
+		})
+	}
+}

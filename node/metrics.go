@@ -125,8 +125,8 @@ func (n *Node) collectProcess(send sendMetric) {
 		oneIf(selfCheck.StartProblem == ""))
 	send(gauge, "sealing_token_expiry_timestamp_seconds", "When the token for the transit engine ends although the node renews it, "+
 		"in seconds since 1970; 0 if no end is known.", float64(max(0, n.sealingToken.known().End.Unix())))
-	send(gauge, "sealing_token_due", "1 if the token for the transit engine ends soon, and somebody should replace it.",
-		oneIf(!selfCheck.SealingTokenEnds.IsZero()))
+	send(gauge, "sealing_token_due", "1 if the token for the transit engine may end soon, and somebody should replace it.",
+		oneIf(!selfCheck.SealingTokenEnds.IsZero() || selfCheck.SealingTokenProblem != ""))
 	const expiryHelp = "When the certificate that the node uses expires (node), or the CA that signed it (ca), in seconds since 1970."
 	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(selfCheck.Certificate.Expires.Unix()), "certificate", "node")
 	send(gauge, "certificate_expiry_timestamp_seconds", expiryHelp, float64(selfCheck.Certificate.CAExpires.Unix()), "certificate", "ca")
