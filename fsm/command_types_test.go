@@ -63,6 +63,42 @@ func hasMaterial(t reflect.Type) bool {
 	return false
 }
 
+// addBlobs puts a blob under the master key p into each Material that v can contain.
+func addBlobs(v reflect.Value, p Pattern) {
+	switch t := v.Type(); {
+	case t == reflect.TypeFor[Material]():
+		v.Set(reflect.ValueOf(Material{Blobs: []PatternBlob{{Pattern: p}}}))
+	case !hasMaterial(t):
+	case t.Kind() == reflect.Pointer:
+		v.Set(reflect.New(t.Elem()))
+		addBlobs(v.Elem(), p)
+	case t.Kind() == reflect.Slice:
+		v.Set(reflect.MakeSlice(t, 1, 1))
+		addBlobs(v.Index(0), p)
+	default:
+		for i := range t.NumField() {
+			addBlobs(v.Field(i), p)
+		}
+	}
+}
+
+func TestEveryCommandWithAnOldBlobRepeatsTheCleanup(t *testing.T) {
+	for _, row := range commandTypes {
+		if row.command == nil || !hasMaterial(reflect.TypeOf(row.command)) {
+			continue
+		}
+		v := reflect.New(reflect.TypeOf(row.command)).Elem()
+		addBlobs(v, Pattern{1})
+		c := v.Interface().(Command)
+		if bulk, ok := c.(*CreateKeys); ok { // it names the master keys once for all blobs
+			bulk.Patterns = []Pattern{{1}}
+		}
+		if isLateWrite(c, &Cluster{Pattern: Pattern{1}}) || !isLateWrite(c, &Cluster{Pattern: Pattern{2}}) {
+			t.Errorf("%T does not tell an old blob from a current one", c)
+		}
+	}
+}
+
 // undescribed is a command that has key material, and no method but apply.
 type undescribed struct{ Keys []*CreateKey }
 

@@ -142,8 +142,9 @@ func (c *UpdateInstance) changedKeys() (ids []ID) {
 	return ids
 }
 
-// hasOldBlobs ignores the key of an import token: a late one does not restart a clean-up.
-func (c *UpdateInstance) hasOldBlobs(*Cluster) bool { return false }
+func (c *UpdateInstance) hasOldBlobs(now *Cluster) bool {
+	return c.TokenKey != nil && c.TokenKey.hasOldBlobs(now)
+}
 
 // foundKeys returns nothing: a rescue leaves out the key of an import token.
 func (c *UpdateInstance) foundKeys() []FoundKey { return nil }
