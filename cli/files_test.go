@@ -94,6 +94,7 @@ func TestEveryReaderTakesEveryVariant(t *testing.T) {
 	for name, readers := range map[string]func(*testing.T) []fileReader{
 		"clients": readersOfClients, "administrators": readersOfAdministrators, "nodes": readersOfNodes, "cards": readersForCards,
 		"services": readersForServices, "signing": readersForASigningService, "directories": readersOfDirectories, "API keys": readersThatCheckAPIKeys,
+		"format 0": readersOfFormat0,
 	} {
 		t.Run(name, func(t *testing.T) { feedVariants(t, readers(t)) })
 	}
