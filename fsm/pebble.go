@@ -55,6 +55,9 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 		MaxOpenFiles:                1000,
 		MaxManifestFileSize:         maxManifestSize,
 	}
+	// The second compaction is for a clean-up. Otherwise each of its steps would wait for a
+	// compaction of other records, while the log and the memtable grow.
+	o.CompactionConcurrencyRange = func() (lower, upper int) { return 1, 2 }
 	// If a table overlaps the memtable, wait for its flush. Pebble would otherwise queue the table,
 	// and double the size of all later memtables, however empty they are. Only the write of a
 	// clean-up overlaps the tables of a rewrap, and the clean-up flushes that write at once anyway.

@@ -210,8 +210,9 @@ var verifiedCache = struct {
 	good map[[sha256.Size]byte]struct{}
 }{good: map[[sha256.Size]byte]struct{}{}}
 
-// maxVerifiedCache is how many entries the cache may have. Each needs 32 bytes.
-const maxVerifiedCache = 16384
+// maxVerifiedCache is how many entries the cache may have. The evidence of an order needs a few
+// hundred at most.
+const maxVerifiedCache = 2048
 
 // verifyOnce returns the result of verify. After a call that returned true, it does not call verify
 // again for the same what and parts. So the result must depend on nothing else.
