@@ -198,8 +198,14 @@ func dropDeleted(ctx context.Context, db *pebble.DB, first, last uint64) error {
 func dropEpochsBefore(ctx context.Context, db *pebble.DB, epoch uint64) error {
 	return failpoint.Step("cleanup-excise", func() error {
 		// The excision is durable at once, so the command that deleted the epochs must be too.
-		if err := db.Flush(); err != nil {
+		flushed, err := db.AsyncFlush()
+		if err != nil {
 			return err
+		}
+		select {
+		case <-flushed:
+		case <-ctx.Done(): // on a full disk Pebble tries again for ever
+			return ctx.Err()
 		}
 		return db.Excise(ctx, pebble.KeyRange{Start: dbKey(prefixBlob), End: epochPrefix(epoch)})
 	})

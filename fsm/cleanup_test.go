@@ -8,10 +8,12 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/hashicorp/go-hclog"
 	"github.com/stretchr/testify/require"
 
@@ -173,6 +175,26 @@ func TestCleanupRewritesAMixedTable(t *testing.T) {
 	require.NoError(t, errors.Join(dropDeleted(t.Context(), db, 2, 2), db.Close()))
 	require.Empty(t, filesWith(dir, blob))
 	require.Len(t, filesWith(dir, other), 4)
+}
+
+// fullDisk has no space for new tables.
+type fullDisk struct{ vfs.FS }
+
+func (f fullDisk) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	if filepath.Ext(name) == ".sst" {
+		return nil, syscall.ENOSPC
+	}
+	return f.FS.Create(name, category)
+}
+
+func TestCleanCopyEndsOnAFullDisk(t *testing.T) {
+	w := newInitializedCluster(t, 1)
+	snapshot := must(w.store.Snapshot()).(*checkpoint)
+	defer snapshot.Release()
+	full := &Store{config: w.store.config}
+	full.config.FS = fullDisk{full.config.FS}
+	_, err := full.CleanCopy(t.Context(), snapshot.path)
+	require.ErrorIs(t, err, syscall.ENOSPC)
 }
 
 func TestDestroyedObjectLeavesNoBlob(t *testing.T) {

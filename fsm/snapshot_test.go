@@ -469,7 +469,7 @@ func TestVerifyCheckpointFindsDamage(t *testing.T) {
 	}
 	table := must(filepath.Glob(filepath.Join(damaged, "*.sst")))[0]
 	content := must(os.ReadFile(table))
-	content[100] ^= 1
+	content[10] ^= 1 // in the first block of records, however small the table is
 	if err := os.WriteFile(table, content, 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -153,7 +153,7 @@ func TestASurvivorIsRescued(t *testing.T) {
 	save("earlier", append(key, "--data-dir", earlier)...)
 	damagedStore := copyData(t, c, 1)
 	tables, _ := filepath.Glob(filepath.Join(damagedStore, "state", "*", "*.sst"))
-	damageFile(t, tables[len(tables)-1], 50, 1)
+	damageFile(t, tables[len(tables)-1], 10, 1) // in its first block of records
 	require.Contains(t, save("damaged-store", append(key, "--data-dir", damagedStore)...), "the store cannot be used")
 	log, err := storage.ReadLog(filepath.Join(data, "raft"))
 	require.NoError(t, err)
