@@ -15,12 +15,16 @@ import (
 	"slices"
 )
 
+// compression matches the endings of compressed files.
+const compression = `\.(gz|bz2|xz|zst|lz4|lz|lzma|lzo|br|zip|7z|Z)`
+
 var (
 	// compressedName matches the name of a log file that somebody has compressed after its end.
-	compressedName = regexp.MustCompile(`\.jsonl[^/]*\.(gz|bz2|xz|zst|lz4|lz|lzma|lzo|br|zip|7z|Z)$`)
-	// anyLogName matches the name of a log file with any ending, such as logrotate adds. The first
-	// part is the name that the node gave it.
-	anyLogName = regexp.MustCompile(`^(audit-.*?\.jsonl).*$`)
+	compressedName = regexp.MustCompile(`\.jsonl[^/]*` + compression + `$`)
+	// anyLogName matches the name of a log file with the number or date that logrotate adds, or
+	// compressed, but not that of its checksum or signature. The first part is the name that the
+	// node gave it.
+	anyLogName = regexp.MustCompile(`^(.*?\.jsonl)([._-]\d[\d._-]*|.*` + compression + `)?$`)
 )
 
 // plainName returns the name of a file without its directory, and without an added ending.
@@ -37,7 +41,7 @@ func listWithCompressed(dir string) (files []string, _ error) {
 		name, path := plainName(e.Name()), filepath.Join(dir, e.Name())
 		hasAll := func(other string) bool { return isCopy(path, other) }
 		addsNothing := func(other string) bool { return isCopy(other, path) }
-		if anyLogName.MatchString(name) && !slices.ContainsFunc(forms[name], hasAll) {
+		if logFileNumber(name) != 0 && !slices.ContainsFunc(forms[name], hasAll) {
 			forms[name] = append(slices.DeleteFunc(forms[name], addsNothing), path)
 		}
 	}

@@ -21,6 +21,7 @@ func TestNoLineOfARenamedFileIsSkipped(t *testing.T) {
 		"dateext":      {"-20261229.gz": packed.Bytes()},
 		"create":       {"": nil, ".1": nil, ".2.gz": packed.Bytes()},
 		"copy":         {"": whole, ".1": whole, ".2": whole[:cut]},
+		"signed":       {"": whole, ".sha256": []byte("a1\n"), ".gz.asc": []byte("b2\n")},
 		"copytruncate": {"": whole[cut:], ".1": whole[:cut]},
 	} {
 		dir := t.TempDir()

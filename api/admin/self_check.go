@@ -29,6 +29,11 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 		}
 		warnings = append(warnings, startWarnings(m)...)
 		warnings = append(warnings, sealingTokenWarnings(m, now)...)
+		// The cluster stays healthy, since another program may renew or replace such a token.
+		if m.SealingTokenProblem != "" && !strings.HasPrefix(m.StartProblem, "sealing.transit") {
+			out.Advisories = append(out.Advisories, fmt.Sprintf("the token of node %d for its transit engine may end "+
+				"without notice, because %s: see docs/operate/sealing.md", m.Number, m.SealingTokenProblem))
+		}
 		if m.KeysSetAside > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
 				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in docs/operate/disasters.md", m.Number, m.KeysSetAside))
@@ -57,8 +62,6 @@ func sealingTokenWarnings(m client.Member, now time.Time) []string {
 		problem = "ends at " + end.Format(time.RFC3339) + ", and then the node cannot start"
 	case !end.IsZero():
 		problem = "ended at " + end.Format(time.RFC3339) + ", so the node cannot start"
-	case m.SealingTokenProblem != "" && !strings.HasPrefix(m.StartProblem, "sealing.transit"):
-		problem = "may end without notice, because " + m.SealingTokenProblem
 	default:
 		return nil
 	}

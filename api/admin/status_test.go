@@ -89,8 +89,11 @@ func TestTheStatusWarnsOfKeysInDanger(t *testing.T) {
 	report.Certificate = &client.Certificate{Expires: far, CAExpires: far, Rejected: "it is gone"}
 	expect("if the node has rejected the same file", "cannot use its changed certificate files")
 	*report = client.SelfCheck{SealingTokenProblem: "it has a use limit"}
-	expect("with a limited token", "may end without notice, because it has a use limit")
-	report.SealingTokenEnds = far
+	status, err := w.client.Status(t.Context())
+	if err != nil || len(status.Warnings) > 0 || !strings.Contains(strings.Join(status.Advisories, ""), "use limit") {
+		t.Errorf("a limited token gives the warnings %q and the advisories %q (%v)", status.Warnings, status.Advisories, err)
+	}
+	*report = client.SelfCheck{SealingTokenEnds: far}
 	expect("before the end of a token", "ends at")
 	report.SealingTokenEnds = testTime.AddDate(-1, 0, 0)
 	expect("after the end of a token", "ended at")

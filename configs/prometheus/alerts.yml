@@ -181,7 +181,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The token of {{ $labels.instance }} for its transit engine ends soon"
+          summary: "The token of {{ $labels.instance }} for its transit engine may end soon"
           description: >-
             After that the node cannot start. Put a new token into sealing.transit.token_file
             (docs/operate/sealing.md). The node needs no restart.

@@ -18,8 +18,8 @@ var notLocal = []struct {
 	// A backslash after a slash is allowed: systemd writes \x2d in the names of directories.
 	{regexp.MustCompile(`^([A-Za-z]:(/|$)|[^/]*\\)`), "is a Windows path: give a path on this machine, with / between its parts"},
 	{regexp.MustCompile(`^([\w.-]+@[^/:]+:|[\w.-]+:/)`), "names another machine: give a path on this one"},
-	// A colon between digits belongs to a time.
-	{regexp.MustCompile(`^([\w.-]*[A-Za-z]:|[\w.-]+:(\D|$))`), "names another machine: give a path on this one, or begin it with ./"},
+	// With a digit or a dot after the colon it is the name of a file, such as prod:2026-12-29.bak.
+	{regexp.MustCompile(`^[\w.-]+:[A-Za-z_-]*(/|$)`), "names another machine: give a path on this one, or begin it with ./"},
 	{regexp.MustCompile(`^-$`), "means standard input or output: give a path"},
 	{regexp.MustCompile(`^~($|[\w.-]*/)`), "begins with ~, which only a shell replaces: give the whole path"},
 	{regexp.MustCompile(`(^|/)(\$\{?[A-Za-z_]|%[A-Za-z_]\w{2,}%)[^/]*`), "has a variable, which only a shell replaces: give the whole path"},

@@ -63,7 +63,7 @@ func TestCheckLocalPath(t *testing.T) {
 		"~alice/state": "~", "$HOME/state": "variable", "${HOME}": "variable", filepath.Join(dir, "$USER", "state"): "variable",
 		`\\nas\backups`: "Windows", `D:\backups`: "Windows", "D:/backups": "Windows", "D:": "Windows",
 		`.\b.bak`: "Windows", `%USERPROFILE%\b.bak`: "Windows", "%TEMP%/b.bak": "variable",
-		"nas:backups": "another machine", "s3:b": "another machine", "nas:2026": "another machine",
+		"nas:backups": "another machine", "s3:b": "another machine", "nas:keys/2026": "another machine",
 		"10.0.0.1:": "another machine", "//no-such-nas/b": "another machine", "-": "standard",
 	} {
 		if exists, err := CheckLocalPath(dir, path); exists || err == nil || !strings.Contains(err.Error(), want) {
@@ -72,7 +72,8 @@ func TestCheckLocalPath(t *testing.T) {
 	}
 	for _, path := range []string{"", "data", "./~/state", "./$HOME", "a/~/b", "~old.pem", "2026-12-17T21:00.tumbler", "me@example.com.pem", "/mnt/c$/a",
 		`/run/credentials/a\x2db.service/key`, `./a\b`, "%C3%A4.pem",
-		"backup-2026-12-29T03:00:00Z.bak", "03:00", "//x", "//x/", "/" + dir + "/x", "a/nas:b"} {
+		"backup-2026-12-29T03:00:00Z.bak", "03:00", "//x", "//x/", "/" + dir + "/x", "a/nas:b",
+		"prod:2026-12-29", "orders:key.bin", "node:1"} {
 		if _, err := CheckLocalPath(dir, path); err != nil {
 			t.Errorf("%s %v", path, err)
 		}

@@ -5,7 +5,6 @@ import (
 	"encoding/csv"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -33,8 +32,8 @@ func (k *AccessKey) field(name string) *string {
 }
 
 // assignment matches a name and its value in ~/.aws/credentials, in a script, or in indented JSON.
-// A comment may follow.
-var assignment = regexp.MustCompile(`^(?:export +|(?i:set +|\$env:))?"?(\w+)"?\s*[=:]\s*(?:"([^"]*)"[,;]?|'([^']*)';?|(.*?))(?:\s+[#;].*)?$`)
+// A comment may follow. Its mark needs a blank on both sides, since a secret can contain the mark.
+var assignment = regexp.MustCompile(`^(?:export +|(?i:set +|\$env:))?"?(\w+)"?\s*[=:]\s*(?:"([^"]*)"[,;]?|'([^']*)';?|(.*?))(?:\s+[#;]\s.*)?$`)
 
 // iamText matches what `aws iam create-access-key --output text` prints.
 var iamText = regexp.MustCompile(`^ACCESSKEY\s+(\S+)\s+\d{4}-\S+\s+(\S+)\s+Active\b`)
@@ -83,17 +82,13 @@ func ParseAccessKey(text []byte, profile string) (AccessKey, error) {
 	case len(keys) == 0 || keys[0].ID == "" || keys[0].Secret == "":
 		return AccessKey{}, errors.New("has no access key ID with its secret. It " + forms)
 	}
-	return keys[0], keys[0].check(profile)
+	return keys[0], keys[0].check()
 }
 
-// check returns an error if k cannot be the access key that the user means. The only profile of a
-// file counts as its default. Other services than AWS allow blanks in a secret.
-func (k *AccessKey) check(profile string) error {
+// check returns an error if k was copied wrongly. Other services than AWS allow blanks in a secret.
+func (k *AccessKey) check() error {
 	isInvisible := func(c rune) bool { return !unicode.IsPrint(c) || c == unicode.ReplacementChar }
-	switch {
-	case k.Profile != "" && !slices.Contains([]string{"", "default", k.Profile}, profile):
-		return fmt.Errorf("has no access key of the profile %q: correct AWS_PROFILE, or unset it", profile)
-	case strings.Contains(k.ID, " "), strings.ContainsFunc(k.ID+k.Secret+k.SessionToken, isInvisible):
+	if strings.Contains(k.ID, " ") || strings.ContainsFunc(k.ID+k.Secret+k.SessionToken, isInvisible) {
 		return errors.New("has a blank or an invisible character inside the access key: copy the ID and the secret again")
 	}
 	return nil

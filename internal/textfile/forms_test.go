@@ -55,7 +55,7 @@ func TestNoWrongAccessKeyIsSent(t *testing.T) {
 		{`{"AccessKey":{"UserName":"u","AccessKeyId":"a","SecretAccessKey":"b#/+"}}`, ""},
 		{"ACCESSKEY\ta\t2026-12-29T03:00:00+00:00\tb#/+\tActive\tu\n", ""},
 		{"[prod]\naws_access_key_id = a" + secret, ""},
-		{"[default]\naws_access_key_id = a" + secret, `profile "prod"`},
+		{"[default]\naws_access_key_id = a" + secret, ""}, // the only key: the command names its profile
 		{"aws_access_key_id = a (new)" + secret, "blank"},
 		{"Access key ID,Secret access key\na\x01,b\n", "invisible"},
 		{"a\nb\u200bc\n", "invisible"},

@@ -80,7 +80,10 @@ func (t *Transit) RenewToken(now time.Time) (TokenLife, error) {
 		if isAPIKey(token) { // it needs no renewal
 			life.Problem = ""
 		}
-		known, problems = cmp.Or(known, life), append(problems, fmt.Sprintf("%s: %v", address, err))
+		if known.Lease == 0 { // an end tells more than the rejection by another server
+			known = cmp.Or(life, known)
+		}
+		problems = append(problems, fmt.Sprintf("%s: %v", address, err))
 	}
 	return known, errors.New(strings.Join(problems, "; "))
 }
