@@ -125,7 +125,8 @@ const maxRecentWrapKeys = 4096
 
 // recentWrapKeys finds the wrapKeys that the garbage collector has not erased yet. Their AES key
 // schedules are in memory until then in any case, and deriving one again takes a sixth of a call.
-// The pointers are weak, so they keep no key in memory. It is safe for concurrent use.
+// The pointers are weak, so a key ends with the first collection after its last use. It is safe for
+// concurrent use.
 type recentWrapKeys struct {
 	mu   sync.Mutex
 	keys map[keyVersion]weak.Pointer[wrapKey]
