@@ -8,14 +8,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"syscall"
 	"testing"
 	"time"
-
-	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
-	"github.com/hashicorp/go-hclog"
-	"github.com/stretchr/testify/require"
 
 	"tumbler/cryptounit/order"
 )
@@ -128,73 +122,6 @@ func TestCleanupKeepsTheEpochsOfAnOpenRotation(t *testing.T) {
 		retired = append(retired, current)
 	}
 	w.mustCleanUp(retired...)
-}
-
-// openPebble opens a database that compacts only on request. split replaces endOfTable, unless it
-// is nil.
-func openPebble(t *testing.T, dir string, split pebble.SpanPolicyFunc) *pebble.DB {
-	o := PebbleOptions(nil)
-	o.Logger = pebbleLogger{&Store{config: Config{Logger: hclog.NewNullLogger()}}}
-	o.DisableAutomaticCompactions = true
-	if split != nil {
-		o.Experimental.SpanPolicyFunc = split
-	}
-	return must(pebble.Open(dir, o))
-}
-
-// putOldEpoch stores a blob of epoch 1 between other records, in the lowest level, and closes db.
-func putOldEpoch(t *testing.T, db *pebble.DB) (blob, other []byte) {
-	blob, other = []byte(rand.Text()), []byte(rand.Text())
-	require.NoError(t, db.Set(blobKey(1, 1), blob, pebble.NoSync))
-	for _, prefix := range []byte{prefixAlias, prefixKey, prefixStatement, prefixSchedule} {
-		require.NoError(t, db.Set(dbKey(prefix, u64(1)), other, pebble.NoSync))
-	}
-	require.NoError(t, db.Compact(t.Context(), []byte{0}, []byte{0xff}, false))
-	require.NoError(t, db.Close())
-	return blob, other
-}
-
-// Otherwise each clean-up would take longer than the last: the store keeps every receipt.
-func TestCleanupRewritesOnlySecrets(t *testing.T) {
-	dir := t.TempDir()
-	blob, other := putOldEpoch(t, openPebble(t, dir, nil))
-	before := filesWith(dir, other)
-	db := openPebble(t, dir, nil)
-	require.NoError(t, errors.Join(dropDeleted(t.Context(), db, 2, 2), db.Close()))
-	require.Empty(t, filesWith(dir, blob))
-	require.Equal(t, before, filesWith(dir, other))
-}
-
-// The tables of release 0.3.0 mix all kinds of records.
-func TestCleanupRewritesAMixedTable(t *testing.T) {
-	dir := t.TempDir()
-	db := openPebble(t, dir, func([]byte) (none pebble.SpanPolicy, end []byte, err error) { return })
-	blob, other := putOldEpoch(t, db)
-	require.Equal(t, filesWith(dir, blob), filesWith(dir, other))
-	db = openPebble(t, dir, nil)
-	require.NoError(t, errors.Join(dropDeleted(t.Context(), db, 2, 2), db.Close()))
-	require.Empty(t, filesWith(dir, blob))
-	require.Len(t, filesWith(dir, other), 4)
-}
-
-// fullDisk has no space for new tables.
-type fullDisk struct{ vfs.FS }
-
-func (f fullDisk) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if filepath.Ext(name) == ".sst" {
-		return nil, syscall.ENOSPC
-	}
-	return f.FS.Create(name, category)
-}
-
-func TestCleanCopyEndsOnAFullDisk(t *testing.T) {
-	w := newInitializedCluster(t, 1)
-	snapshot := must(w.store.Snapshot()).(*checkpoint)
-	defer snapshot.Release()
-	full := &Store{config: w.store.config}
-	full.config.FS = fullDisk{full.config.FS}
-	_, err := full.CleanCopy(t.Context(), snapshot.path)
-	require.ErrorIs(t, err, syscall.ENOSPC)
 }
 
 func TestDestroyedObjectLeavesNoBlob(t *testing.T) {

@@ -68,16 +68,21 @@ func (s *Log) zeroFreePages(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	buffer := make([]byte, eraseChunk)
 	for from := int64(0); from < info.Size(); from += eraseChunk {
 		tx, err := lockFreePages(ctx, db)
 		if err != nil {
 			return err
 		}
-		err = zeroChunk(tx, file, from, min(from+eraseChunk, info.Size()))
+		wrote, err := zeroChunk(tx, file, from, buffer[:min(eraseChunk, info.Size()-from)])
 		if err := errors.Join(err, tx.Rollback()); err != nil {
 			return fmt.Errorf("erasing deleted entries: %w", err)
 		}
-		// One sync at the end would delay the next entry for too long.
+		// One sync at the end would delay the next entry for too long. The last one is also for
+		// what an interrupted attempt has written.
+		if !wrote && from+eraseChunk < info.Size() {
+			continue
+		}
 		if err := failpoint.Step("log-erasure", file.Sync); err != nil {
 			return err
 		}
@@ -113,27 +118,29 @@ func lockFreePages(ctx context.Context, db *bbolt.DB) (*bbolt.Tx, error) {
 	return nil, ctx.Err()
 }
 
-// zeroChunk overwrites the free pages between two offsets. It also overwrites those behind Bolt's
-// last page, which an interrupted commit may have written.
-func zeroChunk(tx *bbolt.Tx, file *os.File, from, to int64) error {
+// zeroChunk reads the file at an offset into chunk, and overwrites the free pages there. It also
+// overwrites those behind Bolt's last page, which an interrupted commit may have written.
+func zeroChunk(tx *bbolt.Tx, file *os.File, from int64, chunk []byte) (wrote bool, _ error) {
+	if _, err := file.ReadAt(chunk, from); err != nil {
+		return false, err
+	}
 	size := int64(tx.DB().Info().PageSize)
-	content, zeros := make([]byte, size), make([]byte, size)
-	for at := from; at+size <= to; at += size {
-		page, err := tx.Page(int(at / size))
-		if err != nil {
-			return err
-		}
-		if page != nil && page.Type != "free" {
+	zeros := make([]byte, size)
+	for at := from; at+size <= from+int64(len(chunk)); at += size {
+		// This comes first, because each page that Bolt looks at stays in the node's memory.
+		if bytes.Equal(chunk[at-from:][:size], zeros) {
 			continue
 		}
-		if _, err = file.ReadAt(content, at); err == nil && !bytes.Equal(content, zeros) {
+		page, err := tx.Page(int(at / size))
+		if err == nil && (page == nil || page.Type == "free") {
+			wrote = true
 			_, err = file.WriteAt(zeros, at)
 		}
 		if err != nil {
-			return err
+			return wrote, err
 		}
 	}
-	return nil
+	return wrote, nil
 }
 
 // WaitReaped waits until the snapshots before the newest one are gone from the disk. A backup or
