@@ -49,7 +49,7 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 		FormatMajorVersion:          pebble.FormatColumnarBlocks,
 		MemTableSize:                16 << 20,
 		MemTableStopWritesThreshold: 4,
-		L0CompactionThreshold:       4,
+		L0CompactionThreshold:       2 * compactedSublevels,
 		L0StopWritesThreshold:       1000,
 		LBaseMaxBytes:               64 << 20,
 		MaxOpenFiles:                1000,
@@ -90,6 +90,11 @@ func endOfTable(first []byte) (policy pebble.SpanPolicy, end []byte, err error) 
 	}
 	return policy, nil, nil
 }
+
+// compactedSublevels is the depth of Pebble's level 0 at which a compaction starts. It is more than
+// the flushes of one clean-up: keys have random ids, so that compaction rewrites the records of
+// many keys even if only a few are new.
+const compactedSublevels = 6
 
 // maxPacedSublevels is the depth of Pebble's level 0 from which nothing is paced, since each
 // sublevel makes reads slower.
