@@ -65,6 +65,19 @@ func TestCleanupRewritesAMixedTable(t *testing.T) {
 	require.Len(t, filesWith(dir, other), 4)
 }
 
+func TestCleanupRewritesATableThatHasKeptAValueForAView(t *testing.T) {
+	dir, replaced := t.TempDir(), []byte(rand.Text())
+	db := openPebble(dir, nil)
+	require.NoError(t, db.Set(blobKey(1, 1), replaced, pebble.NoSync))
+	view := db.NewSnapshot()
+	require.NoError(t, db.Set(blobKey(1, 1), []byte("repaired"), pebble.NoSync))
+	require.NoError(t, db.Compact(t.Context(), []byte{0}, []byte{0xff}, false))
+	view.Close()
+	require.NotEmpty(t, filesWith(dir, replaced))
+	require.NoError(t, errors.Join(dropDeleted(t.Context(), db, 1, 1), db.Close()))
+	require.Empty(t, filesWith(dir, replaced))
+}
+
 // fullDisk has no space for new tables.
 type fullDisk struct{ vfs.FS }
 
@@ -102,7 +115,7 @@ func TestCleanupAfterRandomWrites(t *testing.T) {
 			return present[string(key)]
 		}
 		steps := rapid.SampledFrom([]string{"set", "ingest", "delete", "delete epoch", "view", "flush", "compact"})
-		for range 40 {
+		for range rapid.IntRange(1, 60).Draw(r, "steps") {
 			epoch, n := rapid.Uint64Range(1, 3).Draw(r, "epoch"), rapid.Uint64Range(1, 6).Draw(r, "blob")
 			switch key := blobKey(epoch, n); steps.Draw(r, "step") {
 			case "set":
