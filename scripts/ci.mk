@@ -2,22 +2,33 @@
 # The Makefile includes this file.
 
 # $(call timed,NAME) before a command prints the seconds that the command took.
-timed = TIMEFORMAT="ci: $(1) took %0R seconds"; time
+timed = TIMEFORMAT="ci: $(1) took %0R seconds, and %P%% of a processor"; time
 # Without the --jobs in MAKEFLAGS, make runs the prerequisites of a target one after the other.
 IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
-CI_STEPS := test test-system test-releases test-install test-package demo story conformance \
-	pkcs11 leak-test leak-proof attack
+# $(call steps,TARGETS) makes one target after the other. With `|| exit`, bash also prints the time
+# of a step that has failed.
+steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; done
 
-# With `|| exit`, bash also prints the time of a step that has failed.
+# The short steps must end within 45 minutes on two cores, with empty caches.
+SHORT_STEPS := test test-system demo
+LONG_STEPS := test-releases conformance pkcs11 story leak-test attack test-install test-package \
+	leak-proof
+
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
-	@$(call timed,deps) $(MAKE) deps || exit
+	@$(IN_ORDER) ci-short ci-long
+
+ci-short: ## run the part of `make ci` that `.ci/run` runs on a fresh machine
+	@$(call steps,deps)
 	@$(MAKE) --jobs 2 ci-tests ci-lint
+
+ci-long: ## run the rest of `make ci`
+	@$(call steps,$(LONG_STEPS))
+	@$(call timed,chaos) $(IN_ORDER) chaos KILLS=10 || exit
+	@$(call timed,mutants) $(RELEASE) go run $(TAGS) ./tests/mutants -short || exit
 	@$(call timed,bench) $(MAKE) bench KEYS=20000 || exit
 
 ci-tests:
-	@for step in $(CI_STEPS); do $(call timed,$$step) $(IN_ORDER) $$step || exit; done
-	@$(call timed,chaos) $(IN_ORDER) chaos KILLS=10 || exit
-	@$(call timed,mutants) $(RELEASE) go run $(TAGS) ./tests/mutants -short || exit
+	@$(call steps,$(SHORT_STEPS))
 
 # The linters use the time in which clusters wait.
 ci-lint:
