@@ -23,6 +23,8 @@ type EP11 struct {
 	Source EP11Source
 	Under  [masterkey.ShortPatternSize]byte // the pattern of the master key for new held blobs
 
+	Policy mechanism.Policy // of the instance
+
 	Generated *Generated // may be nil
 	Turns     Turns      // may be nil
 }
