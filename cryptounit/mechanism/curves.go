@@ -2,6 +2,7 @@ package mechanism
 
 import (
 	"bytes"
+	"cmp"
 	"crypto"
 	"crypto/ecdh"
 	"crypto/ecdsa"
@@ -11,6 +12,7 @@ import (
 	"encoding/asn1"
 	"encoding/binary"
 	"math/big"
+	"strings"
 
 	"github.com/ProtonMail/go-crypto/brainpool"
 	"github.com/decred/dcrd/dcrec/secp256k1/v4"
@@ -40,6 +42,12 @@ var curves = []curve{
 	{"curve25519", asn1.ObjectIdentifier{1, 3, 101, 110}, ck.CKK_EC_MONTGOMERY, 32, nil},
 }
 
+// isNIST reports whether the curve is one of those that the standard library has for ECDSA.
+func (c *curve) isNIST() bool { return strings.HasPrefix(c.name, "P-") }
+
+// curveNotSupported is CKR_CURVE_NOT_SUPPORTED.
+const curveNotSupported ck.Code = 0x140
+
 var oidECPublicKey = asn1.ObjectIdentifier{1, 2, 840, 10045, 2, 1}
 
 // curvesByParameters has the curves by their CKA_EC_PARAMS, which is an object identifier or a name
@@ -56,7 +64,7 @@ func findCurve(parameters []byte) (*curve, error) {
 	if c := curvesByParameters[string(parameters)]; c != nil {
 		return c, nil
 	}
-	return nil, ck.CKR_MECHANISM_INVALID.With("CKA_EC_PARAMS names no supported curve: P-224, P-256, P-384, P-521, secp256k1, brainpoolP256r1, " +
+	return nil, curveNotSupported.With("CKA_EC_PARAMS names no supported curve: P-224, P-256, P-384, P-521, secp256k1, brainpoolP256r1, " +
 		"brainpoolP384r1, brainpoolP512r1, edwards25519 or curve25519")
 }
 
@@ -118,10 +126,18 @@ func generateOnCurve(asked ck.Template) (ck.Template, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := refuseCurve(c); err != nil {
+		return nil, err
+	}
 	value := make([]byte, c.size)
-	rand.Read(value)
 	if c.keyType == ck.CKK_EC {
-		randomBelow(c.group().Params().N).FillBytes(value)
+		key, err := ecdsa.GenerateKey(c.group(), rand.Reader)
+		if err != nil {
+			return nil, ck.CKR_FUNCTION_FAILED.With("%v", err)
+		}
+		key.D.FillBytes(value)
+	} else {
+		rand.Read(value)
 	}
 	return c.privateKey(asked[ck.CKA_EC_PARAMS], value), nil
 }
@@ -141,6 +157,9 @@ func loadOnCurve(k *Key) error {
 	}
 	if c.keyType != k.attributes.KeyType() {
 		return ck.CKR_TEMPLATE_INCONSISTENT.With("a key on the curve %s has the type %v", c.name, c.keyType)
+	}
+	if err := refuseCurve(c); err != nil && c.keyType == ck.CKK_EC_MONTGOMERY { // keys on other curves still show their attributes
+		return err
 	}
 	point := c.point(k.attributes[ck.CKA_EC_POINT])
 	if k.isPrivate() {
@@ -173,7 +192,10 @@ func (c *curve) loadPrivate(value []byte) (key any, point []byte) {
 		private := ed25519.NewKeyFromSeed(value)
 		return private, private.Public().(ed25519.PublicKey)
 	}
-	private, _ := ecdh.X25519().NewPrivateKey(value) // only the size can be wrong
+	private, err := ecdh.X25519().NewPrivateKey(value)
+	if err != nil {
+		return nil, nil
+	}
 	return private, private.PublicKey().Bytes()
 }
 
@@ -190,7 +212,10 @@ func (c *curve) loadPublic(point []byte) any {
 	case c.keyType == ck.CKK_EC_EDWARDS:
 		return ed25519.PublicKey(bytes.Clone(point))
 	}
-	public, _ := ecdh.X25519().NewPublicKey(point) // only the size can be wrong
+	public, err := ecdh.X25519().NewPublicKey(point)
+	if err != nil {
+		return nil
+	}
 	return public
 }
 
@@ -217,6 +242,9 @@ func ecdsaWith(h crypto.Hash) Algorithm {
 	size := func(_ *Operation, key ck.Template, _ int) int { return 2 * curveOf(key).size }
 	return Algorithm{size: size, run: hashed(h, func(o *Operation, k *Key, digest []byte) ([]byte, error) {
 		c := curveOf(k.attributes)
+		if err := refuseCurve(c); err != nil {
+			return nil, err
+		}
 		if len(digest) == 0 {
 			return nil, o.badLength("the digest is empty")
 		}
@@ -263,6 +291,9 @@ func ecdhWithKDF() Algorithm {
 		return nil
 	}
 	return Algorithm{Parameter: ECDHParameter, check: check, derive: func(m ck.Mechanism, base *Key, size int) (key, _ []byte, err error) {
+		if err := cmp.Or(refuseCurve(curveOf(base.attributes)), refuseSHA1(ck.CKR_MECHANISM_PARAM_INVALID, kdfHashes[m.KDF])); err != nil {
+			return nil, nil, err
+		}
 		secret, h := sharedSecret(base, m.Value), kdfHashes[m.KDF]
 		switch {
 		case secret == nil:
@@ -288,7 +319,16 @@ func ecdhWithKDF() Algorithm {
 func sharedSecret(base *Key, other []byte) []byte {
 	c := curveOf(base.attributes)
 	switch public := c.loadPublic(c.point(other)).(type) {
-	case *ecdsa.PublicKey: // package ecdh lacks most of the curves
+	case *ecdsa.PublicKey:
+		if peer, err := public.ECDH(); err == nil {
+			private, err := base.value.(*ecdsa.PrivateKey).ECDH()
+			if err != nil {
+				return nil
+			}
+			secret, _ := private.ECDH(peer) // nil after an error
+			return secret
+		}
+		// Package ecdh has only P-256, P-384 and P-521.
 		x, _ := public.ScalarMult(public.X, public.Y, c.padded(base.attributes[ck.CKA_VALUE]))
 		return x.FillBytes(make([]byte, c.size))
 	case *ecdh.PublicKey:

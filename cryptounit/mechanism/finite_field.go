@@ -168,6 +168,9 @@ func generateInGroup(keyType ck.KeyType) func(ck.Template) (ck.Template, error) 
 }
 
 func generateDSAParameters(asked ck.Template) (ck.Template, error) {
+	if err := refuseDSA(); err != nil {
+		return nil, err
+	}
 	sizes, ok := map[uint64]dsa.ParameterSizes{1024: dsa.L1024N160, 2048: dsa.L2048N256, 3072: dsa.L3072N256}[asked.Number(ck.CKA_PRIME_BITS)]
 	if !ok {
 		return nil, ck.CKR_KEY_SIZE_RANGE.With("CKA_PRIME_BITS must be 1024, 2048 or 3072")
@@ -221,6 +224,9 @@ func dsaWith(h crypto.Hash) Algorithm {
 	orderSize := func(key ck.Template) int { return number(key, ck.CKA_SUBPRIME).BitLen() / 8 }
 	size := func(_ *Operation, key ck.Template, _ int) int { return 2 * orderSize(key) }
 	return Algorithm{size: size, run: hashed(h, func(o *Operation, k *Key, digest []byte) ([]byte, error) {
+		if err := refuseDSA(); err != nil {
+			return nil, err
+		}
 		if len(digest) == 0 {
 			return nil, o.badLength("the digest is empty")
 		}

@@ -2,7 +2,9 @@ package mechanism
 
 import (
 	"bytes"
+	"cmp"
 	"crypto"
+	"crypto/hmac"
 	"crypto/subtle"
 	"encoding"
 	"hash"
@@ -185,6 +187,9 @@ func hashed(h crypto.Hash, finish finishFunc) runFunc {
 		return whole(finish)
 	}
 	return func(o *Operation, k *Key, data []byte, last bool) ([]byte, error) {
+		if err := refuseSHA1(ck.CKR_MECHANISM_INVALID, h); err != nil {
+			return nil, err
+		}
 		digest, err := o.hash(h.New(), data, last)
 		if err != nil || !last {
 			return nil, err
@@ -218,34 +223,53 @@ func digestWith(h crypto.Hash) Algorithm {
 	return Algorithm{size: fixedSize(h.Size()), blockSize: h.New().BlockSize(), run: hashed(h, finish)}
 }
 
-// hmacWith returns HMAC (RFC 2104). It does not use package hmac, which cannot save its state
-// between two parts.
+// hmacWith returns HMAC (RFC 2104).
 func hmacWith(h crypto.Hash) Algorithm {
 	return Algorithm{size: fixedSize(h.Size()), run: func(o *Operation, k *Key, data []byte, last bool) ([]byte, error) {
-		begin := func(pad byte) hash.Hash {
-			state, key := h.New(), k.attributes[ck.CKA_VALUE]
-			if len(key) > state.BlockSize() {
-				state.Write(key)
-				key = state.Sum(nil)
-				state.Reset()
-			}
-			block := bytes.Repeat([]byte{pad}, state.BlockSize())
-			subtle.XORBytes(block, block, key)
-			state.Write(block)
-			return state
+		key := k.attributes[ck.CKA_VALUE]
+		err := cmp.Or(refuseSHA1(ck.CKR_MECHANISM_INVALID, h),
+			refuseInStrictMode(len(key) < 14, ck.CKR_KEY_SIZE_RANGE, "HMAC with a key of less than 14 bytes"))
+		if err != nil {
+			return nil, err
 		}
-		inner, err := o.hash(begin(0x36), data, last)
+		mac, err := o.hmac(h, key, data, last)
 		if err != nil || !last {
 			return nil, err
 		}
-		outer := begin(0x5c)
-		outer.Write(inner)
-		mac := outer.Sum(nil)
 		if o.Mechanism.Size != 0 {
 			mac = mac[:o.Mechanism.Size]
 		}
 		return o.signOrVerifyMAC(mac)
 	}}
+}
+
+// hmac adds data to an HMAC, and returns the HMAC after the last part. Package hmac cannot save its
+// state, so it serves only a message of one part. For others the state is that of the inner hash.
+func (o *Operation) hmac(h crypto.Hash, key, data []byte, last bool) ([]byte, error) {
+	if last && len(o.progress) == 0 {
+		state := hmac.New(h.New, key)
+		state.Write(data)
+		return state.Sum(nil), nil
+	}
+	begin := func(pad byte) hash.Hash {
+		state := h.New()
+		if len(key) > state.BlockSize() {
+			state.Write(key)
+			key = state.Sum(nil)
+			state.Reset()
+		}
+		block := bytes.Repeat([]byte{pad}, state.BlockSize())
+		subtle.XORBytes(block, block, key)
+		state.Write(block)
+		return state
+	}
+	inner, err := o.hash(begin(0x36), data, last)
+	if err != nil || !last {
+		return nil, err
+	}
+	outer := begin(0x5c)
+	outer.Write(inner)
+	return outer.Sum(nil), nil
 }
 
 // shortHMACWith returns an HMAC whose parameter says how many of its bytes count.

@@ -1,6 +1,8 @@
 package mechanism
 
 import (
+	"bytes"
+	"cmp"
 	"crypto"
 	"crypto/rand"
 	"crypto/rsa"
@@ -40,7 +42,9 @@ func generateRSA(asked ck.Template) (ck.Template, error) {
 	if asked.Has(ck.CKA_PUBLIC_EXPONENT) {
 		exponent = number(asked, ck.CKA_PUBLIC_EXPONENT)
 	}
-	if err := checkRSA(bits, exponent); err != nil {
+	err := cmp.Or(checkRSA(bits, exponent), refuseRSASize(int(bits)),
+		refuseInStrictMode(exponent.Int64() != usualExponent, ck.CKR_ATTRIBUTE_VALUE_INVALID, "a new RSA key with another exponent than 65537"))
+	if err != nil {
 		return nil, err
 	}
 	if !exponent.ProbablyPrime(0) { // with many small factors, the loop below would discard most keys
@@ -123,7 +127,16 @@ func (o *Operation) rsaDecrypt(k *Key, ciphertext []byte, options crypto.Decrypt
 // rsaPKCS1 returns the encryption and the signature of PKCS #1 v1.5 (RFC 8017, sections 7.2 and
 // 8.2). If h is 0, it signs the data as it is.
 func rsaPKCS1(h crypto.Hash) Algorithm {
-	return Algorithm{size: modulusSize, run: hashed(h, func(o *Operation, k *Key, data []byte) ([]byte, error) {
+	return Algorithm{size: modulusSize, run: hashed(h, withApprovedRSA(func(o *Operation, k *Key, data []byte) ([]byte, error) {
+		h, isSignature := h, o.Function&signs != 0
+		if h == 0 && isSignature {
+			h, data = splitDigestInfo(data)
+		}
+		err := cmp.Or(refuseInStrictMode(!isSignature, ck.CKR_MECHANISM_INVALID, "encryption with PKCS #1 v1.5: use OAEP"),
+			refuseInStrictMode(h == 0, ck.CKR_MECHANISM_INVALID, "CKM_RSA_PKCS for other data than a DigestInfo of SHA-2"))
+		if err != nil {
+			return nil, err
+		}
 		public, _ := k.value.(*rsa.PublicKey)
 		switch {
 		case o.Function == ck.Sign:
@@ -134,7 +147,28 @@ func rsaPKCS1(h crypto.Hash) Algorithm {
 			return o.rsaDecrypt(k, data, nil)
 		}
 		return o.rsaResult(rsa.EncryptPKCS1v15(rand.Reader, public, data))
-	})}
+	}))}
+}
+
+// digestInfoPrefixes has the bytes of a DigestInfo before the digest (RFC 8017, section 9.2).
+var digestInfoPrefixes = func() map[crypto.Hash][]byte {
+	all := map[crypto.Hash][]byte{}
+	for i, h := range []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512, crypto.SHA224} {
+		der := toDER([]any{algorithmID{asn1.ObjectIdentifier{2, 16, 840, 1, 101, 3, 4, 2, 1 + i}, asn1.NullRawValue}, make([]byte, h.Size())})
+		all[h] = der[:len(der)-h.Size()]
+	}
+	return all
+}()
+
+// splitDigestInfo returns the hash function and the digest in a DigestInfo of SHA-2, and otherwise
+// 0 and data. The signature is the same, but FIPS 140-3 approves it only with a known function.
+func splitDigestInfo(data []byte) (crypto.Hash, []byte) {
+	for h, prefix := range digestInfoPrefixes {
+		if digest, ok := bytes.CutPrefix(data, prefix); ok && len(digest) == h.Size() {
+			return h, digest
+		}
+	}
+	return 0, data
 }
 
 // The hash functions that parameters can name, by their CKM_… and by their CKG_MGF1_….
@@ -152,13 +186,16 @@ func checkHashAndMask(m ck.Mechanism) error {
 
 // rsaOAEP returns RSAES-OAEP (RFC 8017, section 7.1).
 func rsaOAEP() Algorithm {
-	return Algorithm{Parameter: OAEPParameter, check: checkHashAndMask, size: modulusSize, run: whole(func(o *Operation, k *Key, data []byte) ([]byte, error) {
+	return Algorithm{Parameter: OAEPParameter, check: checkHashAndMask, size: modulusSize, run: whole(withApprovedRSA(func(o *Operation, k *Key, data []byte) ([]byte, error) {
 		options := &rsa.OAEPOptions{Hash: hashes[o.Mechanism.Hash], MGFHash: masks[o.Mechanism.MGF], Label: o.Mechanism.Data}
+		if err := refuseSHA1(ck.CKR_MECHANISM_PARAM_INVALID, options.Hash, options.MGFHash); err != nil {
+			return nil, err
+		}
 		if o.decrypts() {
 			return o.rsaDecrypt(k, data, options)
 		}
 		return o.rsaResult(rsa.EncryptOAEPWithOptions(rand.Reader, k.value.(*rsa.PublicKey), data, options))
-	})}
+	}))}
 }
 
 // rsaPSS returns RSASSA-PSS (RFC 8017, section 8.1). If h is 0, the data is a digest.
@@ -174,12 +211,17 @@ func rsaPSS(h crypto.Hash) Algorithm {
 		}
 		return nil
 	}
-	return Algorithm{Parameter: PSSParameter, check: check, size: modulusSize, run: hashed(h, func(o *Operation, k *Key, digest []byte) ([]byte, error) {
+	return Algorithm{Parameter: PSSParameter, check: check, size: modulusSize, run: hashed(h, withApprovedRSA(func(o *Operation, k *Key, digest []byte) ([]byte, error) {
 		h, options := hashes[o.Mechanism.Hash], &rsa.PSSOptions{SaltLength: int(o.Mechanism.Size)}
+		err := cmp.Or(refuseSHA1(ck.CKR_MECHANISM_PARAM_INVALID, h),
+			refuseInStrictMode(options.SaltLength > h.Size(), ck.CKR_MECHANISM_PARAM_INVALID, "a salt that is longer than the digest"))
+		if err != nil {
+			return nil, err
+		}
 		if o.Function == ck.Sign {
 			return o.rsaResult(rsa.SignPSS(rand.Reader, k.value.(*rsa.PrivateKey), h, digest, options))
 		}
 		public := k.value.(*rsa.PublicKey)
 		return o.verified(public.Size(), func() bool { return rsa.VerifyPSS(public, h, digest, o.signature, options) == nil })
-	})}
+	}))}
 }

@@ -6,6 +6,7 @@ import (
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/des"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/sha1"
 	"crypto/subtle"
@@ -69,9 +70,13 @@ func generateSecret(keyType ck.KeyType) func(ck.Template) (ck.Template, error) {
 	}
 }
 
-// loadSecret sets k.value to a cipher.Block, unless the key is a generic secret.
+// loadSecret sets k.value to a cipher.Block, unless the key is a generic secret. PKCS #11 defines
+// the check value of a generic secret with SHA-1, so in strict mode such a key has none.
 func loadSecret(k *Key) (err error) {
 	keyType, value := k.attributes.KeyType(), k.attributes[ck.CKA_VALUE]
+	if err := refuseInStrictMode(keyType == ck.CKK_DES3, ck.CKR_MECHANISM_INVALID, "3DES: use AES"); err != nil {
+		return err
+	}
 	var block cipher.Block
 	if newCipher := blockCiphers[keyType]; newCipher != nil {
 		block, err = newCipher(value)
@@ -79,12 +84,17 @@ func loadSecret(k *Key) (err error) {
 	if err != nil || len(value) == 0 || len(value) > maxSecretSize {
 		return ck.CKR_KEY_SIZE_RANGE.With("a key of the type %v cannot have %d bytes", keyType, len(value))
 	}
-	check := sha1.Sum(value) // PKCS #11 defines the check values
-	if block != nil {
-		clear(check[:])
+	k.value, k.computed = block, ck.Template{ck.CKA_VALUE_LEN: ck.Number(len(value))}
+	var check [sha1.Size]byte
+	switch {
+	case block != nil:
 		block.Encrypt(check[:], check[:])
+	case fips140.Enforced():
+		return nil
+	default:
+		check = sha1.Sum(value)
 	}
-	k.value, k.computed = block, ck.Template{ck.CKA_VALUE_LEN: ck.Number(len(value)), ck.CKA_CHECK_VALUE: bytes.Clone(check[:checkValueSize])}
+	k.computed[ck.CKA_CHECK_VALUE] = bytes.Clone(check[:checkValueSize])
 	return nil
 }
 
@@ -183,12 +193,24 @@ func cbcWithPadding(blockSize int) Algorithm {
 		if len(out) == 0 {
 			return nil, o.badLength("the ciphertext is empty")
 		}
-		padding := int(out[len(out)-1])
-		if padding == 0 || padding > blockSize || bytes.Count(out[len(out)-padding:], []byte{byte(padding)}) != padding {
+		padding := paddingSize(out[len(out)-blockSize:])
+		if padding == 0 {
 			return nil, errCannotDecrypt
 		}
 		return out[:len(out)-padding], nil
 	}}
+}
+
+// paddingSize returns the bytes of padding in the last block, or 0 if the padding is wrong. Its
+// time does not depend on the content of the block.
+func paddingSize(block []byte) int {
+	size := block[len(block)-1]
+	isValid := subtle.ConstantTimeLessOrEq(int(size), len(block))
+	for i, b := range block {
+		isPadding := subtle.ConstantTimeLessOrEq(len(block)-i, int(size))
+		isValid &= subtle.ConstantTimeByteEq(b, size) | (isPadding ^ 1)
+	}
+	return subtle.ConstantTimeSelect(isValid, int(size), 0)
 }
 
 // ctr returns AES-CTR (NIST SP 800-38A, section 6.5). The counter has the last Mechanism.Size bits
@@ -244,10 +266,21 @@ func gcm() Algorithm {
 	}
 	return Algorithm{Parameter: GCMParameter, check: check, size: size, run: whole(func(o *Operation, k *Key, data []byte) (out []byte, err error) {
 		m := o.Mechanism
+		err = cmp.Or(
+			refuseInStrictMode(!o.decrypts(), ck.CKR_MECHANISM_INVALID, "encryption with AES-GCM and the caller's iv: use wrap or transit"),
+			refuseInStrictMode(len(m.Value) != usualIV || tagSize(m) != fullTag, ck.CKR_MECHANISM_PARAM_INVALID,
+				"AES-GCM without an iv of 12 bytes and a tag of 128 bits"))
+		if err != nil {
+			return nil, err
+		}
 		var aead cipher.AEAD
-		if len(m.Value) == usualIV {
+		switch {
+		case fips140.Enforced(): // the only GCM of this mode expects the iv before the ciphertext
+			aead, err = cipher.NewGCMWithRandomNonce(k.block())
+			m.Value, data = nil, slices.Concat(m.Value, data)
+		case len(m.Value) == usualIV:
 			aead, err = cipher.NewGCMWithTagSize(k.block(), tagSize(m))
-		} else {
+		default:
 			aead, err = cipher.NewGCMWithNonceSize(k.block(), len(m.Value))
 		}
 		if err != nil {

@@ -196,3 +196,22 @@ func TestTheCounterOfCTRNeverOverflows(t *testing.T) {
 		wantCode(t, "one more byte", errorOf(o.Update(transportKey, message[:1])), ck.CKR_DATA_LEN_RANGE)
 	}
 }
+
+func TestEveryByteOfThePaddingCounts(t *testing.T) {
+	for _, blockSize := range []int{8, 16} {
+		for size := range 256 {
+			for changed := -1; changed < blockSize-1; changed++ {
+				block, want := bytes.Repeat([]byte{byte(size)}, blockSize), size
+				if changed >= 0 {
+					block[changed] ^= 0x80
+				}
+				if size > blockSize || changed >= blockSize-size {
+					want = 0
+				}
+				if got := paddingSize(block); got != want {
+					t.Fatalf("%x has a padding of %d bytes, want %d", block, got, want)
+				}
+			}
+		}
+	}
+}
