@@ -25,6 +25,11 @@ type objectBody struct {
 	Created    fsm.Change  `cbor:"1,keyasint"`
 	Attributes ck.Template `cbor:"2,keyasint"`
 	Stamp      fsm.ID      `cbor:"3,keyasint,omitzero"` // see fsm.Lockout.Stamp
+
+	// The rest of the answer of Service.CreateKeys, for a request that is sent again. Neither is
+	// secret. From fsm.MechanismLevel.
+	Ciphertext []byte      `cbor:"4,keyasint,omitempty"`
+	PublicKey  ck.Template `cbor:"5,keyasint,omitempty"`
 }
 
 type object = record[objectBody]
@@ -62,14 +67,20 @@ func (c *call) session(t *token, ticket []byte) (s session, err error) {
 	return s, err
 }
 
-// inSession is like Service.do, for a call that works with objects. Every change needs a login,
-// since applications trust the certificates that they find.
+// sessionForAction is like session, but every change needs a login, since applications trust the
+// certificates that they find.
+func (c *call) sessionForAction(t *token, ticket []byte) (session, error) {
+	s, err := c.session(t, ticket)
+	if err == nil && c.action != kms.ActionFindObjects && !s.isUser && !s.isOfficer {
+		err = ck.CKR_USER_NOT_LOGGED_IN.With("log in to change the objects of the token %q", t.Name)
+	}
+	return s, err
+}
+
+// inSession is like Service.do, for a call that works with objects.
 func (s *Service) inSession(ctx context.Context, caller kms.Caller, action kms.Action, login Login, step func(session) error) error {
 	return s.inToken(ctx, caller, action, login.Token, func(c *call, t *token) error {
-		s, err := c.session(t, login.Ticket)
-		if err == nil && action != kms.ActionFindObjects && !s.isUser && !s.isOfficer {
-			err = ck.CKR_USER_NOT_LOGGED_IN.With("log in to change the objects of the token %q", t.Name)
-		}
+		s, err := c.sessionForAction(t, login.Ticket)
 		if err != nil {
 			return err
 		}
@@ -191,9 +202,12 @@ type NewObject struct {
 	Attributes ck.Template
 	Blob       []byte // a held blob, if the object is a key or private data
 	CopyOf     fsm.ID // if it is not zero, the object is a copy of this one. Then Attributes has only what changes, and Blob is empty
+
+	made *cryptounit.HeldKey // in place of Blob: a key that has not left the node
 }
 
-// CreateObjects stores one object, or the two keys of a pair together.
+// CreateObjects stores one object, or the two keys of a pair together. Under a strict policy it
+// refuses the held blob of a secret or private key: see CreateKeys.
 func (s *Service) CreateObjects(ctx context.Context, caller kms.Caller, login Login, wanted []NewObject) (created []Object, err error) {
 	err = s.inSession(ctx, caller, kms.ActionCreateObject, login, func(s session) error {
 		if len(wanted) == 0 || len(wanted) > maxNewObjects {
@@ -204,7 +218,7 @@ func (s *Service) CreateObjects(ctx context.Context, caller kms.Caller, login Lo
 		for _, n := range wanted {
 			o, err := s.visible(n.ID) // an earlier attempt may have created it
 			if errors.Is(err, errNoObject) {
-				o, err = s.newObject(n, login.Ticket, change)
+				o, err = s.newObject(n, objectBody{}, login.Ticket, change)
 			}
 			if err != nil {
 				return err
@@ -226,9 +240,12 @@ func (s *Service) CreateObjects(ctx context.Context, caller kms.Caller, login Lo
 	return created, err
 }
 
-// newObject adds a new object and its key to a change.
-func (s session) newObject(n NewObject, ticket []byte, change *fsm.ChangeVaults) (*object, error) {
+// newObject adds a new object and its key to a change. It completes body.
+func (s session) newObject(n NewObject, body objectBody, ticket []byte, change *fsm.ChangeVaults) (*object, error) {
 	if err := s.checkNewID(n.ID); err != nil {
+		return nil, err
+	}
+	if err := s.checkRoom(len(change.Put) + 1); err != nil {
 		return nil, err
 	}
 	if ck.IsReference(n.Blob) {
@@ -257,7 +274,8 @@ func (s session) newObject(n NewObject, ticket []byte, change *fsm.ChangeVaults)
 	if err != nil {
 		return nil, err
 	}
-	o := &object{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindObject, Vault: s.token.ID, Name: n.ID.String()}, body: objectBody{Created: s.stamp(), Stamp: stamp}}
+	body.Created, body.Stamp = s.stamp(), stamp
+	o := &object{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindObject, Vault: s.token.ID, Name: n.ID.String()}, body: body}
 	if o.body.Attributes, err = ck.NewObject(n.Attributes.With(ck.Template{ck.CKA_TOKEN: ck.Bool(true)}), bound); err != nil {
 		return nil, err
 	}
@@ -271,10 +289,10 @@ func (s session) newObject(n NewObject, ticket []byte, change *fsm.ChangeVaults)
 // addKey adds the key of a new object to a change, and returns the attributes in its blob. It
 // returns nil for an object without a blob.
 func (s session) addKey(n NewObject, change *fsm.ChangeVaults) (ck.Template, error) {
-	if len(n.Blob) == 0 {
+	if len(n.Blob) == 0 && n.made == nil {
 		return nil, nil
 	}
-	material, bound, err := s.unit().MaterialToStore(n.Blob, n.Attributes)
+	material, bound, err := s.material(n)
 	if err != nil {
 		return nil, err
 	}
@@ -317,63 +335,4 @@ func (s *Service) DestroyObject(ctx context.Context, caller kms.Caller, login Lo
 		}
 		return s.commit(&fsm.ChangeVaults{Delete: o.asRead()})
 	})
-}
-
-// referenceKey is a reference with the API key that has used it.
-type referenceKey struct {
-	reference string
-	apiKey    fsm.ID
-}
-
-// storedKey is what a reference meant in one state. Calls share it, so they must not change it.
-type storedKey struct {
-	index      uint64 // fsm.View.VisibleIndex of that state
-	token      fsm.ID
-	loginEnd   time.Time // see call.loginEnd
-	blob       cryptounit.KeyBlob
-	attributes ck.Template // those that are cryptoki.Restrictions
-}
-
-var errNoKey = ck.CKR_KEY_HANDLE_INVALID.With("the key was destroyed, or only the token's user sees it")
-
-// Stored implements cryptounit.EP11Source.
-func (c *call) Stored(reference []byte) (cryptounit.KeyBlob, ck.Template, error) {
-	key, index := referenceKey{string(reference), c.User().APIKey}, c.View().VisibleIndex()
-	known, ok := c.service.references.Get(key)
-	hasEnded := !known.loginEnd.IsZero() && !c.Now().Before(known.loginEnd)
-	if !ok || hasEnded || known.index != index || !c.AllowsInToken(c.action, known.token) { // a role can expire while the state stays the same
-		var err error
-		if known, err = c.resolve(reference); errors.Is(err, fsm.ErrNotFound) || errors.Is(err, ErrTokenNotFound) {
-			err = errNoKey
-		}
-		if err != nil {
-			return cryptounit.KeyBlob{}, nil, err
-		}
-		known.index = index
-		c.service.references.Add(key, known)
-	}
-	return known.blob, known.attributes, nil
-}
-
-// resolve finds the key of a reference, and checks that the caller may use it.
-func (c *call) resolve(reference []byte) (key storedKey, err error) {
-	id, ticket, _ := ck.ParseReference(reference)
-	o, err := read[objectBody](c, fsm.KindObject, id)
-	if err != nil {
-		return key, err
-	}
-	t, err := c.token(kms.FormatID(o.Vault))
-	if err != nil {
-		return key, err
-	}
-	s, err := c.session(t, ticket)
-	if err != nil {
-		return key, err
-	}
-	if !s.sees(o.body.Attributes) || !o.body.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
-		return key, errNoKey
-	}
-	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: o.body.Attributes.Only(ck.Restrictions.Sorted()...)}
-	key.blob, err = c.OwnedKey(id)
-	return key, err
 }

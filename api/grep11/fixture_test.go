@@ -296,6 +296,7 @@ func (f fixture) requests() (all map[string]proto.Message, session *wire.Session
 		"Tokens.SetPIN":        &wire.PINRequest{Session: session, User: uint64(ck.NormalUser), PIN: pin, NewPIN: pin, RequestID: newID()},
 		"Tokens.InitPIN":       &wire.PINRequest{Session: session, NewPIN: pin, RequestID: newID()},
 		"Tokens.FindObjects":   &wire.FindObjectsRequest{Session: session},
+		"Tokens.CreateKeys":    keysRequest(session, ck.Generate, named("CKM_AES_KEY_GEN"), wanted(ck.Template{ck.CKA_VALUE_LEN: ck.Number(16), ck.CKA_PRIVATE: no})),
 		"Tokens.CreateObjects": stored(shortLived),
 		"Tokens.DestroyObject": &wire.ObjectRequest{Session: session, Object: &wire.Object{ID: shortLived}},
 		"Tokens.UpdateObject":  &wire.ObjectRequest{Session: session, Object: &wire.Object{ID: object, Attributes: label}},

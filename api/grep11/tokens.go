@@ -35,6 +35,7 @@ func tokenMethods() []method {
 			page, err := r.EP11.FindObjects(r.ctx, r.caller, loginOf(in.Session), wire.TemplateOf(in.Template), idOf(in.After))
 			return &wire.ObjectList{Objects: objectsOf(page.Objects...), More: page.More}, err
 		})),
+		heavy(rpc("CreateKeys", kms.ActionCreateObject, createKeys)),
 		heavy(rpc("CreateObjects", kms.ActionCreateObject, createObjects)), // it decodes keys, which may be slow ones
 		rpc("UpdateObject", kms.ActionUpdateObject, func(r *request, in *wire.ObjectRequest) (*wire.Object, error) {
 			o, err := r.EP11.UpdateObject(r.ctx, r.caller, loginOf(in.Session), idOf(in.Object.GetID()), wire.TemplateOf(in.Object.GetAttributes()))

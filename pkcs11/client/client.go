@@ -3,12 +3,14 @@
 // node dies, does not answer or cannot serve, it sends the call to another one. So every call must
 // be safe to repeat.
 //
-// Every error has a cryptoki.Code.
+// Every error has a cryptoki.Code. If the node does not know a call, the error also wraps
+// errors.ErrUnsupported.
 package client
 
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -144,7 +146,8 @@ func (c *Client) isUnreachable() bool {
 // invoke sends a call to the cluster. ctx has the metadata.
 func (c *Client) invoke(ctx context.Context, method string, in, out any) error {
 	return c.try(func(n *node, timeout time.Duration) error {
-		if method == Crypto+"GenerateKey" || method == Crypto+"GenerateKeyPair" {
+		keys, _ := in.(*wire.KeysRequest)
+		if method == Crypto+"GenerateKey" || method == Crypto+"GenerateKeyPair" || ck.Function(keys.GetFunction())&(ck.Generate|ck.GenerateKeyPair) != 0 {
 			timeout = generationTimeout
 		}
 		return n.invoke(ctx, method, in, out, timeout)
@@ -204,7 +207,11 @@ func errorOf(err error) error {
 	if detail := wire.DetailOf(err); detail != nil {
 		return detail.Err()
 	}
-	return ck.CKR_DEVICE_ERROR.With("%v. Do the nodes in the configuration have the port of GREP11?", err)
+	failure := ck.CKR_DEVICE_ERROR.With("%v. Do the nodes in the configuration have the port of GREP11?", err)
+	if status.Code(err) == codes.Unimplemented {
+		return fmt.Errorf("%w (%w)", failure, errors.ErrUnsupported)
+	}
+	return failure
 }
 
 // The beginnings of the methods' names.

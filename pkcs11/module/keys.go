@@ -1,8 +1,6 @@
 package module
 
 import (
-	"cmp"
-
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
@@ -11,31 +9,13 @@ import (
 
 // GenerateKey is C_GenerateKey.
 func (s *Session) GenerateKey(m ck.Mechanism, asked ck.Template) (uint64, error) {
-	a := s.access()
-	var out wire.GenerateKeyResponse
-	err := s.checkWritable(a, asked)
-	if err == nil {
-		err = a.call(client.Crypto+"GenerateKey", &wire.GenerateKeyRequest{Mech: wire.MechanismOf(m), Template: wire.AttributesOf(asked)}, &out)
-	}
-	if err != nil {
-		return 0, err
-	}
-	return s.addOne(a, objectOf(out.Key))
+	return s.newKey(s.access(), &wire.KeysRequest{Function: uint64(ck.Generate), Mech: wire.MechanismOf(m)}, asked)
 }
 
 // GenerateKeyPair is C_GenerateKeyPair. It returns the handles of the public and the private key.
 func (s *Session) GenerateKeyPair(m ck.Mechanism, public, private ck.Template) ([]uint64, error) {
-	a := s.access()
-	var out wire.GenerateKeyPairResponse
-	err := cmp.Or(s.checkWritable(a, public), s.checkWritable(a, private))
-	if err == nil {
-		request := &wire.GenerateKeyPairRequest{Mech: wire.MechanismOf(m), PubKeyTemplate: wire.AttributesOf(public), PrivKeyTemplate: wire.AttributesOf(private)}
-		err = a.call(client.Crypto+"GenerateKeyPair", request, &out)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return s.add(a, objectOf(out.PubKey), objectOf(out.PrivKey))
+	handles, _, err := s.newKeys(s.access(), &wire.KeysRequest{Function: uint64(ck.GenerateKeyPair), Mech: wire.MechanismOf(m)}, public, private)
+	return handles, err
 }
 
 // wrapping is how a key is wrapped or unwrapped.
@@ -90,17 +70,10 @@ func (s *Session) WrapKey(m ck.Mechanism, kek, handle uint64, into *Buffer) erro
 func (s *Session) UnwrapKey(m ck.Mechanism, kek uint64, wrapped []byte, asked ck.Template) (uint64, error) {
 	a := s.access()
 	w, err := s.wrapping(a, ck.Unwrap, m, kek)
-	if err = cmp.Or(err, s.checkWritable(a, asked)); err != nil {
+	if err != nil {
 		return 0, err
 	}
-	var out wire.UnwrapKeyResponse
-	request := &wire.UnwrapKeyRequest{
-		Mech: wire.MechanismOf(w.mechanism), Wrapped: wrapped, KeKBytes: w.kek.key(a), MacKeyBytes: w.macKey, Template: wire.AttributesOf(asked),
-	}
-	if err := a.call(client.Crypto+"UnwrapKey", request, &out); err != nil {
-		return 0, err
-	}
-	return s.addOne(a, objectOf(out.Unwrapped))
+	return s.newKey(a, &wire.KeysRequest{Function: uint64(ck.Unwrap), Mech: wire.MechanismOf(w.mechanism), Wrapped: wrapped, Key: w.kek.key(a), MacKey: w.macKey}, asked)
 }
 
 // DeriveKey is C_DeriveKey. With a public key of ML-KEM it encapsulates: then the parameter m.Value
@@ -108,7 +81,7 @@ func (s *Session) UnwrapKey(m ck.Mechanism, kek uint64, wrapped []byte, asked ck
 func (s *Session) DeriveKey(m ck.Mechanism, handle uint64, asked ck.Template) (derived uint64, ciphertext []byte, err error) {
 	a := s.access()
 	base, err := s.object(a, handle, ck.CKR_KEY_HANDLE_INVALID)
-	if err = cmp.Or(err, s.checkWritable(a, asked)); err != nil {
+	if err != nil {
 		return 0, nil, err
 	}
 	if t := base.attributes; t.KeyType() == ck.CKK_ML_KEM && t.Class() == ck.CKO_PUBLIC_KEY {
@@ -117,11 +90,9 @@ func (s *Session) DeriveKey(m ck.Mechanism, handle uint64, asked ck.Template) (d
 		}
 		m.Value = nil
 	}
-	var out wire.DeriveKeyResponse
-	request := &wire.DeriveKeyRequest{Mech: wire.MechanismOf(m), BaseKeyBytes: base.key(a), Template: wire.AttributesOf(asked)}
-	if err := a.call(client.Crypto+"DeriveKey", request, &out); err != nil {
+	handles, ciphertext, err := s.newKeys(a, &wire.KeysRequest{Function: uint64(ck.Derive), Mech: wire.MechanismOf(m), Key: base.key(a)}, asked)
+	if err != nil {
 		return 0, nil, err
 	}
-	derived, err = s.addOne(a, objectOf(out.NewKey))
-	return derived, out.CheckSum[wire.CheckSumSize:], err
+	return handles[0], ciphertext, nil
 }

@@ -59,6 +59,10 @@ func (s *Session) rememberStored(o *wire.Object) uint64 {
 	return s.module.remember(&object{slot: s.slot, attributes: wire.TemplateOf(o.Attributes), id: o.ID})
 }
 
+func (s *Session) rememberHeld(o *wire.Object) uint64 {
+	return s.module.remember(&object{slot: s.slot, attributes: wire.TemplateOf(o.Attributes), owner: s, blob: o.Blob})
+}
+
 // forget makes the handles of objects invalid.
 func (m *Module) forget(isGone func(*object) bool) {
 	m.mu.Lock()
@@ -97,7 +101,9 @@ func (s *Session) add(a access, objects ...*wire.Object) (handles []uint64, err 
 			return nil, err
 		}
 		if attributes.Is(ck.CKA_TOKEN) {
-			o.ID, request.Objects = newID(), append(request.Objects, o)
+			if request.Objects = append(request.Objects, o); o.ID == nil {
+				o.ID = newID()
+			}
 		}
 	}
 	if len(request.Objects) > 0 {
@@ -109,7 +115,7 @@ func (s *Session) add(a access, objects ...*wire.Object) (handles []uint64, err 
 		if i := slices.Index(request.Objects, o); i >= 0 {
 			handles = append(handles, s.rememberStored(stored.Objects[i]))
 		} else {
-			handles = append(handles, s.module.remember(&object{slot: s.slot, attributes: wire.TemplateOf(o.Attributes), owner: s, blob: o.Blob}))
+			handles = append(handles, s.rememberHeld(o))
 		}
 	}
 	return handles, nil
@@ -123,11 +129,6 @@ func (s *Session) addOne(a access, o *wire.Object) (uint64, error) {
 	return handles[0], nil
 }
 
-// objectOf returns a key that GREP11 has made as a new object.
-func objectOf(key *wire.KeyBlob) *wire.Object {
-	return &wire.Object{Attributes: key.Attributes, Blob: key.KeyBlobs[0]}
-}
-
 // CreateObject is C_CreateObject.
 func (s *Session) CreateObject(asked ck.Template) (uint64, error) {
 	a := s.access()
@@ -135,11 +136,7 @@ func (s *Session) CreateObject(asked ck.Template) (uint64, error) {
 		return 0, err
 	}
 	if asked.NeedsBlob() {
-		var key wire.KeyBlob
-		if err := a.call(client.Tokens+"ImportKey", &wire.ImportKeyRequest{Template: wire.AttributesOf(asked)}, &key); err != nil {
-			return 0, err
-		}
-		return s.addOne(a, objectOf(&key))
+		return s.newKey(a, new(wire.KeysRequest), asked)
 	}
 	attributes, err := ck.NewObject(asked, nil)
 	if err != nil {

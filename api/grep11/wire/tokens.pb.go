@@ -1017,6 +1017,151 @@ func (x *ObjectRequest) GetObject() *Object {
 	return nil
 }
 
+type KeysRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Session       *Session               `protobuf:"bytes,1,opt,name=Session,proto3" json:"Session,omitempty"`
+	Function      uint64                 `protobuf:"varint,2,opt,name=Function,proto3" json:"Function,omitempty"` // CKF_GENERATE, CKF_GENERATE_KEY_PAIR, CKF_UNWRAP or CKF_DERIVE; 0: the template has the key in the clear
+	Mech          *Mechanism             `protobuf:"bytes,3,opt,name=Mech,proto3" json:"Mech,omitempty"`
+	Objects       []*Object              `protobuf:"bytes,4,rep,name=Objects,proto3" json:"Objects,omitempty"` // the id and the template of the key, or of the public and the private key. A public key without an id is not stored
+	Key           []byte                 `protobuf:"bytes,5,opt,name=Key,proto3" json:"Key,omitempty"`         // the key that unwraps, or from which the new one is derived
+	MacKey        []byte                 `protobuf:"bytes,6,opt,name=MacKey,proto3" json:"MacKey,omitempty"`
+	Wrapped       []byte                 `protobuf:"bytes,7,opt,name=Wrapped,proto3" json:"Wrapped,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeysRequest) Reset() {
+	*x = KeysRequest{}
+	mi := &file_tokens_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeysRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeysRequest) ProtoMessage() {}
+
+func (x *KeysRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tokens_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeysRequest.ProtoReflect.Descriptor instead.
+func (*KeysRequest) Descriptor() ([]byte, []int) {
+	return file_tokens_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *KeysRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeysRequest) GetFunction() uint64 {
+	if x != nil {
+		return x.Function
+	}
+	return 0
+}
+
+func (x *KeysRequest) GetMech() *Mechanism {
+	if x != nil {
+		return x.Mech
+	}
+	return nil
+}
+
+func (x *KeysRequest) GetObjects() []*Object {
+	if x != nil {
+		return x.Objects
+	}
+	return nil
+}
+
+func (x *KeysRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *KeysRequest) GetMacKey() []byte {
+	if x != nil {
+		return x.MacKey
+	}
+	return nil
+}
+
+func (x *KeysRequest) GetWrapped() []byte {
+	if x != nil {
+		return x.Wrapped
+	}
+	return nil
+}
+
+// A public key that is not stored has a Blob, unless the request was sent before. Ciphertext is that of ML-KEM.
+type CreatedKeys struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Objects       []*Object              `protobuf:"bytes,1,rep,name=Objects,proto3" json:"Objects,omitempty"`
+	Ciphertext    []byte                 `protobuf:"bytes,2,opt,name=Ciphertext,proto3" json:"Ciphertext,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreatedKeys) Reset() {
+	*x = CreatedKeys{}
+	mi := &file_tokens_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreatedKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreatedKeys) ProtoMessage() {}
+
+func (x *CreatedKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_tokens_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreatedKeys.ProtoReflect.Descriptor instead.
+func (*CreatedKeys) Descriptor() ([]byte, []int) {
+	return file_tokens_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *CreatedKeys) GetObjects() []*Object {
+	if x != nil {
+		return x.Objects
+	}
+	return nil
+}
+
+func (x *CreatedKeys) GetCiphertext() []byte {
+	if x != nil {
+		return x.Ciphertext
+	}
+	return nil
+}
+
 var File_tokens_proto protoreflect.FileDescriptor
 
 const file_tokens_proto_rawDesc = "" +
@@ -1105,7 +1250,20 @@ const file_tokens_proto_rawDesc = "" +
 	"\aObjects\x18\x02 \x03(\v2\x0f.tumbler.ObjectR\aObjects\"d\n" +
 	"\rObjectRequest\x12*\n" +
 	"\aSession\x18\x01 \x01(\v2\x10.tumbler.SessionR\aSession\x12'\n" +
-	"\x06Object\x18\x02 \x01(\v2\x0f.tumbler.ObjectR\x06Object2\xcf\x05\n" +
+	"\x06Object\x18\x02 \x01(\v2\x0f.tumbler.ObjectR\x06Object\"\xeb\x01\n" +
+	"\vKeysRequest\x12*\n" +
+	"\aSession\x18\x01 \x01(\v2\x10.tumbler.SessionR\aSession\x12\x1a\n" +
+	"\bFunction\x18\x02 \x01(\x04R\bFunction\x12%\n" +
+	"\x04Mech\x18\x03 \x01(\v2\x11.grep11.MechanismR\x04Mech\x12)\n" +
+	"\aObjects\x18\x04 \x03(\v2\x0f.tumbler.ObjectR\aObjects\x12\x10\n" +
+	"\x03Key\x18\x05 \x01(\fR\x03Key\x12\x16\n" +
+	"\x06MacKey\x18\x06 \x01(\fR\x06MacKey\x12\x18\n" +
+	"\aWrapped\x18\a \x01(\fR\aWrapped\"X\n" +
+	"\vCreatedKeys\x12)\n" +
+	"\aObjects\x18\x01 \x03(\v2\x0f.tumbler.ObjectR\aObjects\x12\x1e\n" +
+	"\n" +
+	"Ciphertext\x18\x02 \x01(\fR\n" +
+	"Ciphertext2\x89\x06\n" +
 	"\x06Tokens\x124\n" +
 	"\fAuthenticate\x12\x0e.tumbler.Empty\x1a\x14.tumbler.BearerToken\x12.\n" +
 	"\x05Batch\x12\x13.tumbler.Operations\x1a\x10.tumbler.Results\x127\n" +
@@ -1118,7 +1276,9 @@ const file_tokens_proto_rawDesc = "" +
 	"\x05Login\x12\x13.tumbler.PINRequest\x1a\x10.tumbler.Session\x12/\n" +
 	"\x06SetPIN\x12\x13.tumbler.PINRequest\x1a\x10.tumbler.Session\x12.\n" +
 	"\aInitPIN\x12\x13.tumbler.PINRequest\x1a\x0e.tumbler.Empty\x12?\n" +
-	"\vFindObjects\x12\x1b.tumbler.FindObjectsRequest\x1a\x13.tumbler.ObjectList\x12=\n" +
+	"\vFindObjects\x12\x1b.tumbler.FindObjectsRequest\x1a\x13.tumbler.ObjectList\x128\n" +
+	"\n" +
+	"CreateKeys\x12\x14.tumbler.KeysRequest\x1a\x14.tumbler.CreatedKeys\x12=\n" +
 	"\rCreateObjects\x12\x17.tumbler.ObjectsRequest\x1a\x13.tumbler.ObjectList\x127\n" +
 	"\fUpdateObject\x12\x16.tumbler.ObjectRequest\x1a\x0f.tumbler.Object\x127\n" +
 	"\rDestroyObject\x12\x16.tumbler.ObjectRequest\x1a\x0e.tumbler.EmptyB\x19Z\x17tumbler/api/grep11/wireb\x06proto3"
@@ -1135,7 +1295,7 @@ func file_tokens_proto_rawDescGZIP() []byte {
 	return file_tokens_proto_rawDescData
 }
 
-var file_tokens_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_tokens_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_tokens_proto_goTypes = []any{
 	(*Empty)(nil),              // 0: tumbler.Empty
 	(*BearerToken)(nil),        // 1: tumbler.BearerToken
@@ -1154,64 +1314,72 @@ var file_tokens_proto_goTypes = []any{
 	(*FindObjectsRequest)(nil), // 14: tumbler.FindObjectsRequest
 	(*ObjectsRequest)(nil),     // 15: tumbler.ObjectsRequest
 	(*ObjectRequest)(nil),      // 16: tumbler.ObjectRequest
-	nil,                        // 17: tumbler.ImportKeyRequest.TemplateEntry
-	nil,                        // 18: tumbler.Object.AttributesEntry
-	nil,                        // 19: tumbler.FindObjectsRequest.TemplateEntry
-	(*Mechanism)(nil),          // 20: grep11.Mechanism
-	(*Grep11Error)(nil),        // 21: grep11.Grep11Error
-	(*AttributeValue)(nil),     // 22: grep11.AttributeValue
-	(*KeyBlob)(nil),            // 23: grep11.KeyBlob
+	(*KeysRequest)(nil),        // 17: tumbler.KeysRequest
+	(*CreatedKeys)(nil),        // 18: tumbler.CreatedKeys
+	nil,                        // 19: tumbler.ImportKeyRequest.TemplateEntry
+	nil,                        // 20: tumbler.Object.AttributesEntry
+	nil,                        // 21: tumbler.FindObjectsRequest.TemplateEntry
+	(*Mechanism)(nil),          // 22: grep11.Mechanism
+	(*Grep11Error)(nil),        // 23: grep11.Grep11Error
+	(*AttributeValue)(nil),     // 24: grep11.AttributeValue
+	(*KeyBlob)(nil),            // 25: grep11.KeyBlob
 }
 var file_tokens_proto_depIdxs = []int32{
-	20, // 0: tumbler.Operation.Mech:type_name -> grep11.Mechanism
+	22, // 0: tumbler.Operation.Mech:type_name -> grep11.Mechanism
 	2,  // 1: tumbler.Operations.Operations:type_name -> tumbler.Operation
-	21, // 2: tumbler.Result.Error:type_name -> grep11.Grep11Error
+	23, // 2: tumbler.Result.Error:type_name -> grep11.Grep11Error
 	4,  // 3: tumbler.Results.Results:type_name -> tumbler.Result
-	17, // 4: tumbler.ImportKeyRequest.Template:type_name -> tumbler.ImportKeyRequest.TemplateEntry
+	19, // 4: tumbler.ImportKeyRequest.Template:type_name -> tumbler.ImportKeyRequest.TemplateEntry
 	7,  // 5: tumbler.TokenList.Tokens:type_name -> tumbler.Token
 	10, // 6: tumbler.PINRequest.Session:type_name -> tumbler.Session
-	18, // 7: tumbler.Object.Attributes:type_name -> tumbler.Object.AttributesEntry
+	20, // 7: tumbler.Object.Attributes:type_name -> tumbler.Object.AttributesEntry
 	12, // 8: tumbler.ObjectList.Objects:type_name -> tumbler.Object
 	10, // 9: tumbler.FindObjectsRequest.Session:type_name -> tumbler.Session
-	19, // 10: tumbler.FindObjectsRequest.Template:type_name -> tumbler.FindObjectsRequest.TemplateEntry
+	21, // 10: tumbler.FindObjectsRequest.Template:type_name -> tumbler.FindObjectsRequest.TemplateEntry
 	10, // 11: tumbler.ObjectsRequest.Session:type_name -> tumbler.Session
 	12, // 12: tumbler.ObjectsRequest.Objects:type_name -> tumbler.Object
 	10, // 13: tumbler.ObjectRequest.Session:type_name -> tumbler.Session
 	12, // 14: tumbler.ObjectRequest.Object:type_name -> tumbler.Object
-	22, // 15: tumbler.ImportKeyRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
-	22, // 16: tumbler.Object.AttributesEntry.value:type_name -> grep11.AttributeValue
-	22, // 17: tumbler.FindObjectsRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
-	0,  // 18: tumbler.Tokens.Authenticate:input_type -> tumbler.Empty
-	3,  // 19: tumbler.Tokens.Batch:input_type -> tumbler.Operations
-	6,  // 20: tumbler.Tokens.ImportKey:input_type -> tumbler.ImportKeyRequest
-	0,  // 21: tumbler.Tokens.ListTokens:input_type -> tumbler.Empty
-	9,  // 22: tumbler.Tokens.CreateToken:input_type -> tumbler.InitTokenRequest
-	9,  // 23: tumbler.Tokens.ResetToken:input_type -> tumbler.InitTokenRequest
-	11, // 24: tumbler.Tokens.Login:input_type -> tumbler.PINRequest
-	11, // 25: tumbler.Tokens.SetPIN:input_type -> tumbler.PINRequest
-	11, // 26: tumbler.Tokens.InitPIN:input_type -> tumbler.PINRequest
-	14, // 27: tumbler.Tokens.FindObjects:input_type -> tumbler.FindObjectsRequest
-	15, // 28: tumbler.Tokens.CreateObjects:input_type -> tumbler.ObjectsRequest
-	16, // 29: tumbler.Tokens.UpdateObject:input_type -> tumbler.ObjectRequest
-	16, // 30: tumbler.Tokens.DestroyObject:input_type -> tumbler.ObjectRequest
-	1,  // 31: tumbler.Tokens.Authenticate:output_type -> tumbler.BearerToken
-	5,  // 32: tumbler.Tokens.Batch:output_type -> tumbler.Results
-	23, // 33: tumbler.Tokens.ImportKey:output_type -> grep11.KeyBlob
-	8,  // 34: tumbler.Tokens.ListTokens:output_type -> tumbler.TokenList
-	0,  // 35: tumbler.Tokens.CreateToken:output_type -> tumbler.Empty
-	0,  // 36: tumbler.Tokens.ResetToken:output_type -> tumbler.Empty
-	10, // 37: tumbler.Tokens.Login:output_type -> tumbler.Session
-	10, // 38: tumbler.Tokens.SetPIN:output_type -> tumbler.Session
-	0,  // 39: tumbler.Tokens.InitPIN:output_type -> tumbler.Empty
-	13, // 40: tumbler.Tokens.FindObjects:output_type -> tumbler.ObjectList
-	13, // 41: tumbler.Tokens.CreateObjects:output_type -> tumbler.ObjectList
-	12, // 42: tumbler.Tokens.UpdateObject:output_type -> tumbler.Object
-	0,  // 43: tumbler.Tokens.DestroyObject:output_type -> tumbler.Empty
-	31, // [31:44] is the sub-list for method output_type
-	18, // [18:31] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	10, // 15: tumbler.KeysRequest.Session:type_name -> tumbler.Session
+	22, // 16: tumbler.KeysRequest.Mech:type_name -> grep11.Mechanism
+	12, // 17: tumbler.KeysRequest.Objects:type_name -> tumbler.Object
+	12, // 18: tumbler.CreatedKeys.Objects:type_name -> tumbler.Object
+	24, // 19: tumbler.ImportKeyRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
+	24, // 20: tumbler.Object.AttributesEntry.value:type_name -> grep11.AttributeValue
+	24, // 21: tumbler.FindObjectsRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
+	0,  // 22: tumbler.Tokens.Authenticate:input_type -> tumbler.Empty
+	3,  // 23: tumbler.Tokens.Batch:input_type -> tumbler.Operations
+	6,  // 24: tumbler.Tokens.ImportKey:input_type -> tumbler.ImportKeyRequest
+	0,  // 25: tumbler.Tokens.ListTokens:input_type -> tumbler.Empty
+	9,  // 26: tumbler.Tokens.CreateToken:input_type -> tumbler.InitTokenRequest
+	9,  // 27: tumbler.Tokens.ResetToken:input_type -> tumbler.InitTokenRequest
+	11, // 28: tumbler.Tokens.Login:input_type -> tumbler.PINRequest
+	11, // 29: tumbler.Tokens.SetPIN:input_type -> tumbler.PINRequest
+	11, // 30: tumbler.Tokens.InitPIN:input_type -> tumbler.PINRequest
+	14, // 31: tumbler.Tokens.FindObjects:input_type -> tumbler.FindObjectsRequest
+	17, // 32: tumbler.Tokens.CreateKeys:input_type -> tumbler.KeysRequest
+	15, // 33: tumbler.Tokens.CreateObjects:input_type -> tumbler.ObjectsRequest
+	16, // 34: tumbler.Tokens.UpdateObject:input_type -> tumbler.ObjectRequest
+	16, // 35: tumbler.Tokens.DestroyObject:input_type -> tumbler.ObjectRequest
+	1,  // 36: tumbler.Tokens.Authenticate:output_type -> tumbler.BearerToken
+	5,  // 37: tumbler.Tokens.Batch:output_type -> tumbler.Results
+	25, // 38: tumbler.Tokens.ImportKey:output_type -> grep11.KeyBlob
+	8,  // 39: tumbler.Tokens.ListTokens:output_type -> tumbler.TokenList
+	0,  // 40: tumbler.Tokens.CreateToken:output_type -> tumbler.Empty
+	0,  // 41: tumbler.Tokens.ResetToken:output_type -> tumbler.Empty
+	10, // 42: tumbler.Tokens.Login:output_type -> tumbler.Session
+	10, // 43: tumbler.Tokens.SetPIN:output_type -> tumbler.Session
+	0,  // 44: tumbler.Tokens.InitPIN:output_type -> tumbler.Empty
+	13, // 45: tumbler.Tokens.FindObjects:output_type -> tumbler.ObjectList
+	18, // 46: tumbler.Tokens.CreateKeys:output_type -> tumbler.CreatedKeys
+	13, // 47: tumbler.Tokens.CreateObjects:output_type -> tumbler.ObjectList
+	12, // 48: tumbler.Tokens.UpdateObject:output_type -> tumbler.Object
+	0,  // 49: tumbler.Tokens.DestroyObject:output_type -> tumbler.Empty
+	36, // [36:50] is the sub-list for method output_type
+	22, // [22:36] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_tokens_proto_init() }
@@ -1226,7 +1394,7 @@ func file_tokens_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tokens_proto_rawDesc), len(file_tokens_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,0 +1,70 @@
+package ep11
+
+import (
+	"errors"
+	"time"
+
+	ck "tumbler/cryptoki"
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/kms"
+)
+
+// referenceKey is a reference with the API key that has used it.
+type referenceKey struct {
+	reference string
+	apiKey    fsm.ID
+}
+
+// storedKey is what a reference meant in one state. Calls share it, so they must not change it.
+type storedKey struct {
+	index      uint64 // fsm.View.VisibleIndex of that state
+	token      fsm.ID
+	loginEnd   time.Time // see call.loginEnd
+	blob       cryptounit.KeyBlob
+	attributes ck.Template // those that are cryptoki.Restrictions
+}
+
+var errNoKey = ck.CKR_KEY_HANDLE_INVALID.With("the key was destroyed, or only the token's user sees it")
+
+// Stored implements cryptounit.EP11Source.
+func (c *call) Stored(reference []byte) (cryptounit.KeyBlob, ck.Template, error) {
+	key, index := referenceKey{string(reference), c.User().APIKey}, c.View().VisibleIndex()
+	known, ok := c.service.references.Get(key)
+	hasEnded := !known.loginEnd.IsZero() && !c.Now().Before(known.loginEnd)
+	if !ok || hasEnded || known.index != index || !c.AllowsInToken(c.action, known.token) { // a role can expire while the state stays the same
+		var err error
+		if known, err = c.resolve(reference); errors.Is(err, fsm.ErrNotFound) || errors.Is(err, ErrTokenNotFound) {
+			err = errNoKey
+		}
+		if err != nil {
+			return cryptounit.KeyBlob{}, nil, err
+		}
+		known.index = index
+		c.service.references.Add(key, known)
+	}
+	return known.blob, known.attributes, nil
+}
+
+// resolve finds the key of a reference, and checks that the caller may use it.
+func (c *call) resolve(reference []byte) (key storedKey, err error) {
+	id, ticket, _ := ck.ParseReference(reference)
+	o, err := read[objectBody](c, fsm.KindObject, id)
+	if err != nil {
+		return key, err
+	}
+	t, err := c.token(kms.FormatID(o.Vault))
+	if err != nil {
+		return key, err
+	}
+	s, err := c.session(t, ticket)
+	if err != nil {
+		return key, err
+	}
+	if !s.sees(o.body.Attributes) || !o.body.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
+		return key, errNoKey
+	}
+	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: o.body.Attributes.Only(ck.Restrictions.Sorted()...)}
+	key.blob, err = c.OwnedKey(id)
+	return key, err
+}
