@@ -20,6 +20,7 @@ func _() {
 	_ = x[CKR_ATTRIBUTE_TYPE_INVALID-18]
 	_ = x[CKR_ATTRIBUTE_VALUE_INVALID-19]
 	_ = x[CKR_ACTION_PROHIBITED-27]
+	_ = x[CKR_DATA_INVALID-32]
 	_ = x[CKR_DATA_LEN_RANGE-33]
 	_ = x[CKR_DEVICE_ERROR-48]
 	_ = x[CKR_DEVICE_MEMORY-49]
@@ -53,13 +54,16 @@ func _() {
 	_ = x[CKR_TEMPLATE_INCONSISTENT-209]
 	_ = x[CKR_TOKEN_NOT_PRESENT-224]
 	_ = x[CKR_TOKEN_NOT_RECOGNIZED-225]
+	_ = x[CKR_UNWRAPPING_KEY_HANDLE_INVALID-240]
 	_ = x[CKR_USER_ALREADY_LOGGED_IN-256]
 	_ = x[CKR_USER_NOT_LOGGED_IN-257]
 	_ = x[CKR_USER_PIN_NOT_INITIALIZED-258]
 	_ = x[CKR_USER_TYPE_INVALID-259]
 	_ = x[CKR_USER_ANOTHER_ALREADY_LOGGED_IN-260]
 	_ = x[CKR_WRAPPED_KEY_INVALID-272]
+	_ = x[CKR_WRAPPING_KEY_HANDLE_INVALID-275]
 	_ = x[CKR_DOMAIN_PARAMS_INVALID-304]
+	_ = x[CKR_CURVE_NOT_SUPPORTED-320]
 	_ = x[CKR_BUFFER_TOO_SMALL-336]
 	_ = x[CKR_SAVED_STATE_INVALID-352]
 	_ = x[CKR_CRYPTOKI_NOT_INITIALIZED-400]
@@ -74,7 +78,7 @@ func _() {
 	_ = x[CKR_IBM_GREP11_CONFLICT-2147745796]
 }
 
-const _Code_name = "CKR_OKCKR_SLOT_ID_INVALIDCKR_GENERAL_ERRORCKR_FUNCTION_FAILEDCKR_ARGUMENTS_BADCKR_NEED_TO_CREATE_THREADSCKR_CANT_LOCKCKR_ATTRIBUTE_READ_ONLYCKR_ATTRIBUTE_SENSITIVECKR_ATTRIBUTE_TYPE_INVALIDCKR_ATTRIBUTE_VALUE_INVALIDCKR_ACTION_PROHIBITEDCKR_DATA_LEN_RANGECKR_DEVICE_ERRORCKR_DEVICE_MEMORYCKR_ENCRYPTED_DATA_INVALIDCKR_ENCRYPTED_DATA_LEN_RANGECKR_FUNCTION_NOT_SUPPORTEDCKR_KEY_HANDLE_INVALIDCKR_KEY_SIZE_RANGECKR_KEY_TYPE_INCONSISTENTCKR_KEY_INDIGESTIBLECKR_KEY_FUNCTION_NOT_PERMITTEDCKR_KEY_NOT_WRAPPABLECKR_KEY_UNEXTRACTABLECKR_MECHANISM_INVALIDCKR_MECHANISM_PARAM_INVALIDCKR_OBJECT_HANDLE_INVALIDCKR_OPERATION_ACTIVECKR_OPERATION_NOT_INITIALIZEDCKR_PIN_INCORRECTCKR_PIN_LEN_RANGECKR_PIN_LOCKEDCKR_SESSION_HANDLE_INVALIDCKR_SESSION_PARALLEL_NOT_SUPPORTEDCKR_SESSION_READ_ONLYCKR_SESSION_EXISTSCKR_SESSION_READ_ONLY_EXISTSCKR_SESSION_READ_WRITE_SO_EXISTSCKR_SIGNATURE_INVALIDCKR_SIGNATURE_LEN_RANGECKR_TEMPLATE_INCOMPLETECKR_TEMPLATE_INCONSISTENTCKR_TOKEN_NOT_PRESENTCKR_TOKEN_NOT_RECOGNIZEDCKR_USER_ALREADY_LOGGED_INCKR_USER_NOT_LOGGED_INCKR_USER_PIN_NOT_INITIALIZEDCKR_USER_TYPE_INVALIDCKR_USER_ANOTHER_ALREADY_LOGGED_INCKR_WRAPPED_KEY_INVALIDCKR_DOMAIN_PARAMS_INVALIDCKR_BUFFER_TOO_SMALLCKR_SAVED_STATE_INVALIDCKR_CRYPTOKI_NOT_INITIALIZEDCKR_CRYPTOKI_ALREADY_INITIALIZEDCKR_FUNCTION_REJECTEDCKR_IBM_WKID_MISMATCHCKR_IBM_BLOB_ERRORCKR_IBM_WK_NOT_INITIALIZEDCKR_IBM_READONLYCKR_IBM_GREP11_NOT_AUTHENTICATEDCKR_IBM_GREP11_CANNOT_UNMARSHALCKR_IBM_GREP11_CONFLICT"
+const _Code_name = "CKR_OKCKR_SLOT_ID_INVALIDCKR_GENERAL_ERRORCKR_FUNCTION_FAILEDCKR_ARGUMENTS_BADCKR_NEED_TO_CREATE_THREADSCKR_CANT_LOCKCKR_ATTRIBUTE_READ_ONLYCKR_ATTRIBUTE_SENSITIVECKR_ATTRIBUTE_TYPE_INVALIDCKR_ATTRIBUTE_VALUE_INVALIDCKR_ACTION_PROHIBITEDCKR_DATA_INVALIDCKR_DATA_LEN_RANGECKR_DEVICE_ERRORCKR_DEVICE_MEMORYCKR_ENCRYPTED_DATA_INVALIDCKR_ENCRYPTED_DATA_LEN_RANGECKR_FUNCTION_NOT_SUPPORTEDCKR_KEY_HANDLE_INVALIDCKR_KEY_SIZE_RANGECKR_KEY_TYPE_INCONSISTENTCKR_KEY_INDIGESTIBLECKR_KEY_FUNCTION_NOT_PERMITTEDCKR_KEY_NOT_WRAPPABLECKR_KEY_UNEXTRACTABLECKR_MECHANISM_INVALIDCKR_MECHANISM_PARAM_INVALIDCKR_OBJECT_HANDLE_INVALIDCKR_OPERATION_ACTIVECKR_OPERATION_NOT_INITIALIZEDCKR_PIN_INCORRECTCKR_PIN_LEN_RANGECKR_PIN_LOCKEDCKR_SESSION_HANDLE_INVALIDCKR_SESSION_PARALLEL_NOT_SUPPORTEDCKR_SESSION_READ_ONLYCKR_SESSION_EXISTSCKR_SESSION_READ_ONLY_EXISTSCKR_SESSION_READ_WRITE_SO_EXISTSCKR_SIGNATURE_INVALIDCKR_SIGNATURE_LEN_RANGECKR_TEMPLATE_INCOMPLETECKR_TEMPLATE_INCONSISTENTCKR_TOKEN_NOT_PRESENTCKR_TOKEN_NOT_RECOGNIZEDCKR_UNWRAPPING_KEY_HANDLE_INVALIDCKR_USER_ALREADY_LOGGED_INCKR_USER_NOT_LOGGED_INCKR_USER_PIN_NOT_INITIALIZEDCKR_USER_TYPE_INVALIDCKR_USER_ANOTHER_ALREADY_LOGGED_INCKR_WRAPPED_KEY_INVALIDCKR_WRAPPING_KEY_HANDLE_INVALIDCKR_DOMAIN_PARAMS_INVALIDCKR_CURVE_NOT_SUPPORTEDCKR_BUFFER_TOO_SMALLCKR_SAVED_STATE_INVALIDCKR_CRYPTOKI_NOT_INITIALIZEDCKR_CRYPTOKI_ALREADY_INITIALIZEDCKR_FUNCTION_REJECTEDCKR_IBM_WKID_MISMATCHCKR_IBM_BLOB_ERRORCKR_IBM_WK_NOT_INITIALIZEDCKR_IBM_READONLYCKR_IBM_GREP11_NOT_AUTHENTICATEDCKR_IBM_GREP11_CANNOT_UNMARSHALCKR_IBM_GREP11_CONFLICT"
 
 var _Code_map = map[Code]string{
 	0:          _Code_name[0:6],
@@ -89,58 +93,62 @@ var _Code_map = map[Code]string{
 	18:         _Code_name[163:189],
 	19:         _Code_name[189:216],
 	27:         _Code_name[216:237],
-	33:         _Code_name[237:255],
-	48:         _Code_name[255:271],
-	49:         _Code_name[271:288],
-	64:         _Code_name[288:314],
-	65:         _Code_name[314:342],
-	84:         _Code_name[342:368],
-	96:         _Code_name[368:390],
-	98:         _Code_name[390:408],
-	99:         _Code_name[408:433],
-	103:        _Code_name[433:453],
-	104:        _Code_name[453:483],
-	105:        _Code_name[483:504],
-	106:        _Code_name[504:525],
-	112:        _Code_name[525:546],
-	113:        _Code_name[546:573],
-	130:        _Code_name[573:598],
-	144:        _Code_name[598:618],
-	145:        _Code_name[618:647],
-	160:        _Code_name[647:664],
-	162:        _Code_name[664:681],
-	164:        _Code_name[681:695],
-	179:        _Code_name[695:721],
-	180:        _Code_name[721:755],
-	181:        _Code_name[755:776],
-	182:        _Code_name[776:794],
-	183:        _Code_name[794:822],
-	184:        _Code_name[822:854],
-	192:        _Code_name[854:875],
-	193:        _Code_name[875:898],
-	208:        _Code_name[898:921],
-	209:        _Code_name[921:946],
-	224:        _Code_name[946:967],
-	225:        _Code_name[967:991],
-	256:        _Code_name[991:1017],
-	257:        _Code_name[1017:1039],
-	258:        _Code_name[1039:1067],
-	259:        _Code_name[1067:1088],
-	260:        _Code_name[1088:1122],
-	272:        _Code_name[1122:1145],
-	304:        _Code_name[1145:1170],
-	336:        _Code_name[1170:1190],
-	352:        _Code_name[1190:1213],
-	400:        _Code_name[1213:1241],
-	401:        _Code_name[1241:1273],
-	512:        _Code_name[1273:1294],
-	2147549185: _Code_name[1294:1315],
-	2147549188: _Code_name[1315:1333],
-	2147549193: _Code_name[1333:1359],
-	2147549196: _Code_name[1359:1375],
-	2147745793: _Code_name[1375:1407],
-	2147745794: _Code_name[1407:1438],
-	2147745796: _Code_name[1438:1461],
+	32:         _Code_name[237:253],
+	33:         _Code_name[253:271],
+	48:         _Code_name[271:287],
+	49:         _Code_name[287:304],
+	64:         _Code_name[304:330],
+	65:         _Code_name[330:358],
+	84:         _Code_name[358:384],
+	96:         _Code_name[384:406],
+	98:         _Code_name[406:424],
+	99:         _Code_name[424:449],
+	103:        _Code_name[449:469],
+	104:        _Code_name[469:499],
+	105:        _Code_name[499:520],
+	106:        _Code_name[520:541],
+	112:        _Code_name[541:562],
+	113:        _Code_name[562:589],
+	130:        _Code_name[589:614],
+	144:        _Code_name[614:634],
+	145:        _Code_name[634:663],
+	160:        _Code_name[663:680],
+	162:        _Code_name[680:697],
+	164:        _Code_name[697:711],
+	179:        _Code_name[711:737],
+	180:        _Code_name[737:771],
+	181:        _Code_name[771:792],
+	182:        _Code_name[792:810],
+	183:        _Code_name[810:838],
+	184:        _Code_name[838:870],
+	192:        _Code_name[870:891],
+	193:        _Code_name[891:914],
+	208:        _Code_name[914:937],
+	209:        _Code_name[937:962],
+	224:        _Code_name[962:983],
+	225:        _Code_name[983:1007],
+	240:        _Code_name[1007:1040],
+	256:        _Code_name[1040:1066],
+	257:        _Code_name[1066:1088],
+	258:        _Code_name[1088:1116],
+	259:        _Code_name[1116:1137],
+	260:        _Code_name[1137:1171],
+	272:        _Code_name[1171:1194],
+	275:        _Code_name[1194:1225],
+	304:        _Code_name[1225:1250],
+	320:        _Code_name[1250:1273],
+	336:        _Code_name[1273:1293],
+	352:        _Code_name[1293:1316],
+	400:        _Code_name[1316:1344],
+	401:        _Code_name[1344:1376],
+	512:        _Code_name[1376:1397],
+	2147549185: _Code_name[1397:1418],
+	2147549188: _Code_name[1418:1436],
+	2147549193: _Code_name[1436:1462],
+	2147549196: _Code_name[1462:1478],
+	2147745793: _Code_name[1478:1510],
+	2147745794: _Code_name[1510:1541],
+	2147745796: _Code_name[1541:1564],
 }
 
 func (i Code) String() string {
@@ -157,6 +165,7 @@ func _() {
 	_ = x[CKA_TOKEN-1]
 	_ = x[CKA_PRIVATE-2]
 	_ = x[CKA_LABEL-3]
+	_ = x[CKA_UNIQUE_ID-4]
 	_ = x[CKA_APPLICATION-16]
 	_ = x[CKA_VALUE-17]
 	_ = x[CKA_OBJECT_ID-18]
@@ -217,6 +226,8 @@ func _() {
 	_ = x[CKA_WRAP_WITH_TRUSTED-528]
 	_ = x[CKA_PARAMETER_SET-1565]
 	_ = x[CKA_SEED-1591]
+	_ = x[CKA_WRAP_TEMPLATE-1073742353]
+	_ = x[CKA_UNWRAP_TEMPLATE-1073742354]
 	_ = x[CKA_ALLOWED_MECHANISMS-1073743360]
 	_ = x[CKA_VENDOR_DEFINED-2147483648]
 	_ = x[CKA_IBM_ATTRBOUND-2147549188]
@@ -224,78 +235,81 @@ func _() {
 	_ = x[CKA_IBM_STRUCT_PARAMS-2147549193]
 }
 
-const _Attribute_name = "CKA_CLASSCKA_TOKENCKA_PRIVATECKA_LABELCKA_APPLICATIONCKA_VALUECKA_OBJECT_IDCKA_CERTIFICATE_TYPECKA_ISSUERCKA_SERIAL_NUMBERCKA_TRUSTEDCKA_CERTIFICATE_CATEGORYCKA_JAVA_MIDP_SECURITY_DOMAINCKA_URLCKA_HASH_OF_SUBJECT_PUBLIC_KEYCKA_HASH_OF_ISSUER_PUBLIC_KEYCKA_NAME_HASH_ALGORITHMCKA_CHECK_VALUECKA_KEY_TYPECKA_SUBJECTCKA_IDCKA_SENSITIVECKA_ENCRYPTCKA_DECRYPTCKA_WRAPCKA_UNWRAPCKA_SIGNCKA_SIGN_RECOVERCKA_VERIFYCKA_VERIFY_RECOVERCKA_DERIVECKA_START_DATECKA_END_DATECKA_MODULUSCKA_MODULUS_BITSCKA_PUBLIC_EXPONENTCKA_PRIVATE_EXPONENTCKA_PRIME_1CKA_PRIME_2CKA_EXPONENT_1CKA_EXPONENT_2CKA_COEFFICIENTCKA_PUBLIC_KEY_INFOCKA_PRIMECKA_SUBPRIMECKA_BASECKA_PRIME_BITSCKA_SUBPRIME_BITSCKA_VALUE_BITSCKA_VALUE_LENCKA_EXTRACTABLECKA_LOCALCKA_NEVER_EXTRACTABLECKA_ALWAYS_SENSITIVECKA_KEY_GEN_MECHANISMCKA_MODIFIABLECKA_COPYABLECKA_DESTROYABLECKA_EC_PARAMSCKA_EC_POINTCKA_ALWAYS_AUTHENTICATECKA_WRAP_WITH_TRUSTEDCKA_PARAMETER_SETCKA_SEEDCKA_ALLOWED_MECHANISMSCKA_VENDOR_DEFINEDCKA_IBM_ATTRBOUNDCKA_IBM_USE_AS_DATACKA_IBM_STRUCT_PARAMS"
+const _Attribute_name = "CKA_CLASSCKA_TOKENCKA_PRIVATECKA_LABELCKA_UNIQUE_IDCKA_APPLICATIONCKA_VALUECKA_OBJECT_IDCKA_CERTIFICATE_TYPECKA_ISSUERCKA_SERIAL_NUMBERCKA_TRUSTEDCKA_CERTIFICATE_CATEGORYCKA_JAVA_MIDP_SECURITY_DOMAINCKA_URLCKA_HASH_OF_SUBJECT_PUBLIC_KEYCKA_HASH_OF_ISSUER_PUBLIC_KEYCKA_NAME_HASH_ALGORITHMCKA_CHECK_VALUECKA_KEY_TYPECKA_SUBJECTCKA_IDCKA_SENSITIVECKA_ENCRYPTCKA_DECRYPTCKA_WRAPCKA_UNWRAPCKA_SIGNCKA_SIGN_RECOVERCKA_VERIFYCKA_VERIFY_RECOVERCKA_DERIVECKA_START_DATECKA_END_DATECKA_MODULUSCKA_MODULUS_BITSCKA_PUBLIC_EXPONENTCKA_PRIVATE_EXPONENTCKA_PRIME_1CKA_PRIME_2CKA_EXPONENT_1CKA_EXPONENT_2CKA_COEFFICIENTCKA_PUBLIC_KEY_INFOCKA_PRIMECKA_SUBPRIMECKA_BASECKA_PRIME_BITSCKA_SUBPRIME_BITSCKA_VALUE_BITSCKA_VALUE_LENCKA_EXTRACTABLECKA_LOCALCKA_NEVER_EXTRACTABLECKA_ALWAYS_SENSITIVECKA_KEY_GEN_MECHANISMCKA_MODIFIABLECKA_COPYABLECKA_DESTROYABLECKA_EC_PARAMSCKA_EC_POINTCKA_ALWAYS_AUTHENTICATECKA_WRAP_WITH_TRUSTEDCKA_PARAMETER_SETCKA_SEEDCKA_WRAP_TEMPLATECKA_UNWRAP_TEMPLATECKA_ALLOWED_MECHANISMSCKA_VENDOR_DEFINEDCKA_IBM_ATTRBOUNDCKA_IBM_USE_AS_DATACKA_IBM_STRUCT_PARAMS"
 
 var _Attribute_map = map[Attribute]string{
 	0:          _Attribute_name[0:9],
 	1:          _Attribute_name[9:18],
 	2:          _Attribute_name[18:29],
 	3:          _Attribute_name[29:38],
-	16:         _Attribute_name[38:53],
-	17:         _Attribute_name[53:62],
-	18:         _Attribute_name[62:75],
-	128:        _Attribute_name[75:95],
-	129:        _Attribute_name[95:105],
-	130:        _Attribute_name[105:122],
-	134:        _Attribute_name[122:133],
-	135:        _Attribute_name[133:157],
-	136:        _Attribute_name[157:186],
-	137:        _Attribute_name[186:193],
-	138:        _Attribute_name[193:223],
-	139:        _Attribute_name[223:252],
-	140:        _Attribute_name[252:275],
-	144:        _Attribute_name[275:290],
-	256:        _Attribute_name[290:302],
-	257:        _Attribute_name[302:313],
-	258:        _Attribute_name[313:319],
-	259:        _Attribute_name[319:332],
-	260:        _Attribute_name[332:343],
-	261:        _Attribute_name[343:354],
-	262:        _Attribute_name[354:362],
-	263:        _Attribute_name[362:372],
-	264:        _Attribute_name[372:380],
-	265:        _Attribute_name[380:396],
-	266:        _Attribute_name[396:406],
-	267:        _Attribute_name[406:424],
-	268:        _Attribute_name[424:434],
-	272:        _Attribute_name[434:448],
-	273:        _Attribute_name[448:460],
-	288:        _Attribute_name[460:471],
-	289:        _Attribute_name[471:487],
-	290:        _Attribute_name[487:506],
-	291:        _Attribute_name[506:526],
-	292:        _Attribute_name[526:537],
-	293:        _Attribute_name[537:548],
-	294:        _Attribute_name[548:562],
-	295:        _Attribute_name[562:576],
-	296:        _Attribute_name[576:591],
-	297:        _Attribute_name[591:610],
-	304:        _Attribute_name[610:619],
-	305:        _Attribute_name[619:631],
-	306:        _Attribute_name[631:639],
-	307:        _Attribute_name[639:653],
-	308:        _Attribute_name[653:670],
-	352:        _Attribute_name[670:684],
-	353:        _Attribute_name[684:697],
-	354:        _Attribute_name[697:712],
-	355:        _Attribute_name[712:721],
-	356:        _Attribute_name[721:742],
-	357:        _Attribute_name[742:762],
-	358:        _Attribute_name[762:783],
-	368:        _Attribute_name[783:797],
-	369:        _Attribute_name[797:809],
-	370:        _Attribute_name[809:824],
-	384:        _Attribute_name[824:837],
-	385:        _Attribute_name[837:849],
-	514:        _Attribute_name[849:872],
-	528:        _Attribute_name[872:893],
-	1565:       _Attribute_name[893:910],
-	1591:       _Attribute_name[910:918],
-	1073743360: _Attribute_name[918:940],
-	2147483648: _Attribute_name[940:958],
-	2147549188: _Attribute_name[958:975],
-	2147549192: _Attribute_name[975:994],
-	2147549193: _Attribute_name[994:1015],
+	4:          _Attribute_name[38:51],
+	16:         _Attribute_name[51:66],
+	17:         _Attribute_name[66:75],
+	18:         _Attribute_name[75:88],
+	128:        _Attribute_name[88:108],
+	129:        _Attribute_name[108:118],
+	130:        _Attribute_name[118:135],
+	134:        _Attribute_name[135:146],
+	135:        _Attribute_name[146:170],
+	136:        _Attribute_name[170:199],
+	137:        _Attribute_name[199:206],
+	138:        _Attribute_name[206:236],
+	139:        _Attribute_name[236:265],
+	140:        _Attribute_name[265:288],
+	144:        _Attribute_name[288:303],
+	256:        _Attribute_name[303:315],
+	257:        _Attribute_name[315:326],
+	258:        _Attribute_name[326:332],
+	259:        _Attribute_name[332:345],
+	260:        _Attribute_name[345:356],
+	261:        _Attribute_name[356:367],
+	262:        _Attribute_name[367:375],
+	263:        _Attribute_name[375:385],
+	264:        _Attribute_name[385:393],
+	265:        _Attribute_name[393:409],
+	266:        _Attribute_name[409:419],
+	267:        _Attribute_name[419:437],
+	268:        _Attribute_name[437:447],
+	272:        _Attribute_name[447:461],
+	273:        _Attribute_name[461:473],
+	288:        _Attribute_name[473:484],
+	289:        _Attribute_name[484:500],
+	290:        _Attribute_name[500:519],
+	291:        _Attribute_name[519:539],
+	292:        _Attribute_name[539:550],
+	293:        _Attribute_name[550:561],
+	294:        _Attribute_name[561:575],
+	295:        _Attribute_name[575:589],
+	296:        _Attribute_name[589:604],
+	297:        _Attribute_name[604:623],
+	304:        _Attribute_name[623:632],
+	305:        _Attribute_name[632:644],
+	306:        _Attribute_name[644:652],
+	307:        _Attribute_name[652:666],
+	308:        _Attribute_name[666:683],
+	352:        _Attribute_name[683:697],
+	353:        _Attribute_name[697:710],
+	354:        _Attribute_name[710:725],
+	355:        _Attribute_name[725:734],
+	356:        _Attribute_name[734:755],
+	357:        _Attribute_name[755:775],
+	358:        _Attribute_name[775:796],
+	368:        _Attribute_name[796:810],
+	369:        _Attribute_name[810:822],
+	370:        _Attribute_name[822:837],
+	384:        _Attribute_name[837:850],
+	385:        _Attribute_name[850:862],
+	514:        _Attribute_name[862:885],
+	528:        _Attribute_name[885:906],
+	1565:       _Attribute_name[906:923],
+	1591:       _Attribute_name[923:931],
+	1073742353: _Attribute_name[931:948],
+	1073742354: _Attribute_name[948:967],
+	1073743360: _Attribute_name[967:989],
+	2147483648: _Attribute_name[989:1007],
+	2147549188: _Attribute_name[1007:1024],
+	2147549192: _Attribute_name[1024:1043],
+	2147549193: _Attribute_name[1043:1064],
 }
 
 func (i Attribute) String() string {
@@ -346,6 +360,11 @@ func _() {
 	_ = x[CKK_GENERIC_SECRET-16]
 	_ = x[CKK_DES3-21]
 	_ = x[CKK_AES-31]
+	_ = x[CKK_SHA_1_HMAC-40]
+	_ = x[CKK_SHA256_HMAC-43]
+	_ = x[CKK_SHA384_HMAC-44]
+	_ = x[CKK_SHA512_HMAC-45]
+	_ = x[CKK_SHA224_HMAC-46]
 	_ = x[CKK_EC_EDWARDS-64]
 	_ = x[CKK_EC_MONTGOMERY-65]
 	_ = x[CKK_ML_KEM-73]
@@ -357,14 +376,17 @@ const (
 	_KeyType_name_1 = "CKK_GENERIC_SECRET"
 	_KeyType_name_2 = "CKK_DES3"
 	_KeyType_name_3 = "CKK_AES"
-	_KeyType_name_4 = "CKK_EC_EDWARDSCKK_EC_MONTGOMERY"
-	_KeyType_name_5 = "CKK_ML_KEMCKK_ML_DSA"
+	_KeyType_name_4 = "CKK_SHA_1_HMAC"
+	_KeyType_name_5 = "CKK_SHA256_HMACCKK_SHA384_HMACCKK_SHA512_HMACCKK_SHA224_HMAC"
+	_KeyType_name_6 = "CKK_EC_EDWARDSCKK_EC_MONTGOMERY"
+	_KeyType_name_7 = "CKK_ML_KEMCKK_ML_DSA"
 )
 
 var (
 	_KeyType_index_0 = [...]uint8{0, 7, 14, 20, 26}
-	_KeyType_index_4 = [...]uint8{0, 14, 31}
-	_KeyType_index_5 = [...]uint8{0, 10, 20}
+	_KeyType_index_5 = [...]uint8{0, 15, 30, 45, 60}
+	_KeyType_index_6 = [...]uint8{0, 14, 31}
+	_KeyType_index_7 = [...]uint8{0, 10, 20}
 )
 
 func (i KeyType) String() string {
@@ -377,12 +399,17 @@ func (i KeyType) String() string {
 		return _KeyType_name_2
 	case i == 31:
 		return _KeyType_name_3
+	case i == 40:
+		return _KeyType_name_4
+	case 43 <= i && i <= 46:
+		i -= 43
+		return _KeyType_name_5[_KeyType_index_5[i]:_KeyType_index_5[i+1]]
 	case 64 <= i && i <= 65:
 		i -= 64
-		return _KeyType_name_4[_KeyType_index_4[i]:_KeyType_index_4[i+1]]
+		return _KeyType_name_6[_KeyType_index_6[i]:_KeyType_index_6[i+1]]
 	case 73 <= i && i <= 74:
 		i -= 73
-		return _KeyType_name_5[_KeyType_index_5[i]:_KeyType_index_5[i+1]]
+		return _KeyType_name_7[_KeyType_index_7[i]:_KeyType_index_7[i+1]]
 	default:
 		return "KeyType(" + strconv.FormatInt(int64(i), 10) + ")"
 	}

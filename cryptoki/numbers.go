@@ -17,6 +17,7 @@ const (
 	CKR_ATTRIBUTE_TYPE_INVALID         Code = 0x12
 	CKR_ATTRIBUTE_VALUE_INVALID        Code = 0x13
 	CKR_ACTION_PROHIBITED              Code = 0x1b
+	CKR_DATA_INVALID                   Code = 0x20
 	CKR_DATA_LEN_RANGE                 Code = 0x21
 	CKR_DEVICE_ERROR                   Code = 0x30
 	CKR_DEVICE_MEMORY                  Code = 0x31
@@ -50,13 +51,16 @@ const (
 	CKR_TEMPLATE_INCONSISTENT          Code = 0xd1
 	CKR_TOKEN_NOT_PRESENT              Code = 0xe0
 	CKR_TOKEN_NOT_RECOGNIZED           Code = 0xe1
+	CKR_UNWRAPPING_KEY_HANDLE_INVALID  Code = 0xf0
 	CKR_USER_ALREADY_LOGGED_IN         Code = 0x100
 	CKR_USER_NOT_LOGGED_IN             Code = 0x101
 	CKR_USER_PIN_NOT_INITIALIZED       Code = 0x102
 	CKR_USER_TYPE_INVALID              Code = 0x103
 	CKR_USER_ANOTHER_ALREADY_LOGGED_IN Code = 0x104
 	CKR_WRAPPED_KEY_INVALID            Code = 0x110
+	CKR_WRAPPING_KEY_HANDLE_INVALID    Code = 0x113
 	CKR_DOMAIN_PARAMS_INVALID          Code = 0x130
+	CKR_CURVE_NOT_SUPPORTED            Code = 0x140
 	CKR_BUFFER_TOO_SMALL               Code = 0x150
 	CKR_SAVED_STATE_INVALID            Code = 0x160
 	CKR_CRYPTOKI_NOT_INITIALIZED       Code = 0x190
@@ -81,6 +85,7 @@ const (
 	CKA_TOKEN                      Attribute = 0x001
 	CKA_PRIVATE                    Attribute = 0x002
 	CKA_LABEL                      Attribute = 0x003
+	CKA_UNIQUE_ID                  Attribute = 0x004
 	CKA_APPLICATION                Attribute = 0x010
 	CKA_VALUE                      Attribute = 0x011
 	CKA_OBJECT_ID                  Attribute = 0x012
@@ -141,6 +146,8 @@ const (
 	CKA_WRAP_WITH_TRUSTED          Attribute = 0x210
 	CKA_PARAMETER_SET              Attribute = 0x61d
 	CKA_SEED                       Attribute = 0x637
+	CKA_WRAP_TEMPLATE              Attribute = 0x40000211
+	CKA_UNWRAP_TEMPLATE            Attribute = 0x40000212
 	CKA_ALLOWED_MECHANISMS         Attribute = 0x40000600
 
 	CKA_VENDOR_DEFINED    Attribute = 0x80000000
@@ -174,6 +181,11 @@ const (
 	CKK_GENERIC_SECRET KeyType = 0x10
 	CKK_DES3           KeyType = 0x15
 	CKK_AES            KeyType = 0x1f
+	CKK_SHA_1_HMAC     KeyType = 0x28
+	CKK_SHA256_HMAC    KeyType = 0x2b
+	CKK_SHA384_HMAC    KeyType = 0x2c
+	CKK_SHA512_HMAC    KeyType = 0x2d
+	CKK_SHA224_HMAC    KeyType = 0x2e
 	CKK_EC_EDWARDS     KeyType = 0x40
 	CKK_EC_MONTGOMERY  KeyType = 0x41
 	CKK_ML_KEM         KeyType = 0x49

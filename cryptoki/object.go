@@ -14,7 +14,9 @@ var Uses = []Attribute{CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP,
 // Restrictions has the attributes that limit an object, each with its stricter value. A change of
 // an object can give them only that value.
 var Restrictions = func() Template {
-	t := Template{CKA_SENSITIVE: Bool(true), CKA_EXTRACTABLE: Bool(false), CKA_MODIFIABLE: Bool(false), CKA_COPYABLE: Bool(false), CKA_DESTROYABLE: Bool(false)}
+	t := Template{
+		CKA_SENSITIVE: Bool(true), CKA_EXTRACTABLE: Bool(false), CKA_MODIFIABLE: Bool(false), CKA_COPYABLE: Bool(false), CKA_DESTROYABLE: Bool(false),
+	}
 	for _, use := range Uses {
 		t[use] = Bool(false)
 	}
@@ -63,13 +65,19 @@ func NewObject(asked, bound Template) (Template, error) {
 	case !all.Has(CKA_CLASS):
 		return nil, CKR_TEMPLATE_INCOMPLETE.With("CKA_CLASS is missing")
 	case all.Is(CKA_TRUSTED):
-		return nil, CKR_ATTRIBUTE_READ_ONLY.With("CKA_TRUSTED cannot be set")
+		return nil, CKR_ATTRIBUTE_READ_ONLY.With("only the security officer sets CKA_TRUSTED, on objects of the token")
+	case all.Has(CKA_UNIQUE_ID):
+		return nil, CKR_ATTRIBUTE_READ_ONLY.With("CKA_UNIQUE_ID cannot be set")
 	case all.NeedsBlob() != (bound != nil):
 		return nil, CKR_TEMPLATE_INCONSISTENT.With("keys and private data need a blob, and other objects have none")
 	case all.IsKey():
 		t = t.With(Template{CKA_ID: nil, CKA_SUBJECT: nil, CKA_START_DATE: nil, CKA_END_DATE: nil, CKA_PRIVATE: Bool(all.IsSecret(CKA_VALUE))})
-		for _, a := range []Attribute{CKA_TRUSTED, CKA_WRAP_WITH_TRUSTED, CKA_ALWAYS_AUTHENTICATE, CKA_SIGN_RECOVER, CKA_VERIFY_RECOVER} {
-			all[a] = no
+		t[CKA_SIGN_RECOVER], t[CKA_VERIFY_RECOVER] = no, no // no mechanism has these functions
+		for _, a := range []Attribute{CKA_TRUSTED, CKA_WRAP_WITH_TRUSTED, CKA_ALWAYS_AUTHENTICATE} {
+			all[a] = Bool(bound.Is(a))
+		}
+		if value, ok := asked[CKA_CHECK_VALUE]; ok && len(value) == 0 { // PKCS #11, section 4.10
+			all[CKA_CHECK_VALUE] = nil
 		}
 		for a := range asked { // the unit alone says what the key is
 			if !bound.Has(a) && !t.Has(a) && !a.isDescription() && a.Kind() != KindBool {
@@ -95,6 +103,39 @@ func NewObject(asked, bound Template) (Template, error) {
 		}
 	}
 	return t, nil
+}
+
+// WithDefaults returns the attributes of an object, and those that PKCS #11 gives its class but
+// that are stored only if an application sets them.
+func (t Template) WithDefaults() Template { return unstoredDefaults[t.Class()].With(t) }
+
+var unstoredDefaults = map[Class]Template{
+	CKO_CERTIFICATE: {
+		CKA_URL: nil, CKA_HASH_OF_SUBJECT_PUBLIC_KEY: nil, CKA_HASH_OF_ISSUER_PUBLIC_KEY: nil, CKA_PUBLIC_KEY_INFO: nil,
+		CKA_JAVA_MIDP_SECURITY_DOMAIN: Number(0), CKA_NAME_HASH_ALGORITHM: Number(0x220), // CKM_SHA_1
+	},
+	CKO_PUBLIC_KEY:  {CKA_WRAP_TEMPLATE: nil},
+	CKO_PRIVATE_KEY: {CKA_UNWRAP_TEMPLATE: nil},
+	CKO_SECRET_KEY:  {CKA_WRAP_TEMPLATE: nil, CKA_UNWRAP_TEMPLATE: nil},
+}
+
+// CheckDescriptions returns an error if t describes an object of this class in a way that PKCS #11
+// does not allow. NewObject and Changed accept that, since programs may rely on it.
+func (t Template) CheckDescriptions(class Class) error {
+	const dateSize = 8
+	for _, a := range t.Only(descriptions...).Sorted() {
+		switch value := t[a]; {
+		case a == CKA_SUBJECT && class == CKO_CERTIFICATE && len(value) == 0:
+			return CKR_TEMPLATE_INCOMPLETE.With("a certificate needs CKA_SUBJECT")
+		case len(value) == 0:
+		case a == CKA_SUBJECT && class == CKO_DATA, (a == CKA_ISSUER || a == CKA_SERIAL_NUMBER) && class != CKO_CERTIFICATE,
+			(a == CKA_APPLICATION || a == CKA_OBJECT_ID) && class != CKO_DATA:
+			return CKR_ATTRIBUTE_TYPE_INVALID.With("an object of the class %v has no %v", class, a)
+		case (a == CKA_START_DATE || a == CKA_END_DATE) && len(value) != dateSize:
+			return CKR_ATTRIBUTE_VALUE_INVALID.With("%v must be empty, or have the form YYYYMMDD", a)
+		}
+	}
+	return nil
 }
 
 // Changed returns the attributes of an object after a change. A change can replace the description

@@ -20,7 +20,8 @@ const (
 	KindBytes
 	KindBool
 	KindNumber
-	KindNumbers // a list of numbers
+	KindNumbers  // a list of numbers
+	KindTemplate // a template, as Template.Encode writes it
 )
 
 // Kind returns how the value of the attribute is encoded.
@@ -38,12 +39,13 @@ var kinds = func() map[Attribute]Kind {
 			CKA_CLASS, CKA_CERTIFICATE_TYPE, CKA_CERTIFICATE_CATEGORY, CKA_JAVA_MIDP_SECURITY_DOMAIN, CKA_NAME_HASH_ALGORITHM, CKA_KEY_TYPE, CKA_MODULUS_BITS,
 			CKA_PRIME_BITS, CKA_SUBPRIME_BITS, CKA_VALUE_BITS, CKA_VALUE_LEN, CKA_KEY_GEN_MECHANISM, CKA_PARAMETER_SET,
 		},
-		KindNumbers: {CKA_ALLOWED_MECHANISMS},
+		KindNumbers:  {CKA_ALLOWED_MECHANISMS},
+		KindTemplate: {CKA_WRAP_TEMPLATE, CKA_UNWRAP_TEMPLATE},
 		KindBytes: {
 			CKA_LABEL, CKA_APPLICATION, CKA_VALUE, CKA_OBJECT_ID, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_URL, CKA_HASH_OF_SUBJECT_PUBLIC_KEY,
 			CKA_HASH_OF_ISSUER_PUBLIC_KEY, CKA_CHECK_VALUE, CKA_SUBJECT, CKA_ID, CKA_START_DATE, CKA_END_DATE, CKA_MODULUS, CKA_PUBLIC_EXPONENT,
 			CKA_PRIVATE_EXPONENT, CKA_PRIME_1, CKA_PRIME_2, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_COEFFICIENT, CKA_PUBLIC_KEY_INFO, CKA_PRIME, CKA_SUBPRIME,
-			CKA_BASE, CKA_EC_PARAMS, CKA_EC_POINT, CKA_SEED, CKA_IBM_STRUCT_PARAMS,
+			CKA_BASE, CKA_EC_PARAMS, CKA_EC_POINT, CKA_SEED, CKA_IBM_STRUCT_PARAMS, CKA_UNIQUE_ID,
 		},
 	} {
 		for _, a := range attributes {
@@ -97,6 +99,13 @@ func (t Template) Class() Class { return Class(t.Number(CKA_CLASS)) }
 // KeyType returns CKA_KEY_TYPE.
 func (t Template) KeyType() KeyType { return KeyType(t.Number(CKA_KEY_TYPE)) }
 
+// Inner returns an attribute that is a template. It is empty if the attribute is missing or
+// malformed.
+func (t Template) Inner(a Attribute) Template {
+	inner, _ := DecodeTemplate(t[a]) // Check reports the error
+	return inner
+}
+
 // With returns a copy of t that also has the attributes of the others. Later values replace earlier
 // ones.
 func (t Template) With(others ...Template) Template {
@@ -135,7 +144,13 @@ func (t Template) Sorted() []Attribute { return slices.Sorted(maps.Keys(t)) }
 // Check returns an error if a value does not fit its attribute, or if the template has an attribute
 // of the standard that Tumbler does not know. It allows unknown attributes of vendors, which some
 // applications always send.
-func (t Template) Check() error {
+func (t Template) Check() error { return t.check(MaxNesting) }
+
+// MaxNesting is how deep templates can lie within a template. With 2, a key can say how the keys
+// that it unwraps must unwrap others.
+const MaxNesting = 2
+
+func (t Template) check(nesting int) error {
 	for _, a := range t.Sorted() {
 		switch kind, value := a.Kind(), t[a]; {
 		case kind == KindUnknown && a < CKA_VENDOR_DEFINED:
@@ -144,9 +159,32 @@ func (t Template) Check() error {
 			return CKR_ATTRIBUTE_VALUE_INVALID.With("%v is not a Boolean", a)
 		case kind == KindNumber && len(value) != NumberSize, kind == KindNumbers && len(value)%NumberSize != 0:
 			return CKR_ATTRIBUTE_VALUE_INVALID.With("%v is not a number", a)
+		case kind == KindTemplate && len(value) > 0:
+			if err := checkInner(a, value, nesting); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
+}
+
+// checkInner checks the value of an attribute that is a template.
+func checkInner(a Attribute, value []byte, nesting int) error {
+	inner, err := DecodeTemplate(value)
+	if err != nil || nesting == 0 {
+		return CKR_ATTRIBUTE_VALUE_INVALID.With("%v is no template, or templates are nested more than %d deep", a, MaxNesting)
+	}
+	for _, part := range inner.Sorted() {
+		switch {
+		case slices.Contains(secrets, part): // everybody can read a template
+			return CKR_ATTRIBUTE_VALUE_INVALID.With("%v cannot have %v", a, part)
+		case a == CKA_UNWRAP_TEMPLATE && part == CKA_TRUSTED && inner.Is(part):
+			return CKR_ATTRIBUTE_VALUE_INVALID.With("%v cannot make keys trusted: only the security officer can", a)
+		case a == CKA_WRAP_TEMPLATE && part.isDescription():
+			return CKR_ATTRIBUTE_VALUE_INVALID.With("%v cannot have %v, since a user can change that", a, part)
+		}
+	}
+	return inner.check(nesting - 1)
 }
 
 // encodedHeaderSize is the size of an attribute's number (8 bytes) and the length of its value (4

@@ -32,7 +32,7 @@ func TestAnErrorKeepsItsCodeWhenItIsWrapped(t *testing.T) {
 func TestCheckRefusesValuesThatDoNotFitTheirAttributes(t *testing.T) {
 	for want, templates := range map[Code][]Template{
 		CKR_OK:                      {nil, {CKA_SIGN: no, CKA_CLASS: Number(4), CKA_LABEL: nil, CKA_ALLOWED_MECHANISMS: make([]byte, 16)}, {CKA_VENDOR_DEFINED + 7: {9}}},
-		CKR_ATTRIBUTE_TYPE_INVALID:  {{0x40000211: nil}},
+		CKR_ATTRIBUTE_TYPE_INVALID:  {{0x40000213: nil}},
 		CKR_ATTRIBUTE_VALUE_INVALID: {{CKA_SIGN: nil}, {CKA_SIGN: {2}}, {CKA_IBM_ATTRBOUND: {0, 1}}, {CKA_CLASS: {0, 0, 0, 4}}, {CKA_ALLOWED_MECHANISMS: make([]byte, 9)}},
 	} {
 		for _, template := range templates {

@@ -108,7 +108,7 @@ func FuzzGenerate(f *testing.F) {
 	for i := range generators {
 		f.Add(uint8(i), asked.Encode(), toDER([]any{number(dsa.attributes, ck.CKA_PRIME), number(dsa.attributes, ck.CKA_BASE)}))
 	}
-	f.Add(uint8(5), asked.Encode(), must(Import(dsa.attributes.With(classAndType(ck.CKO_DOMAIN_PARAMETERS, ck.CKK_DSA)))).DER())
+	f.Add(uint8(5), asked.Encode(), must(Import(dsa.attributes.Only(groupAttributes(ck.CKK_DSA)...).With(classAndType(ck.CKO_DOMAIN_PARAMETERS, ck.CKK_DSA)))).DER())
 	f.Fuzz(func(t *testing.T, i uint8, asked, group []byte) {
 		quickly(t)
 		p, err := newPair(generators[int(i)%len(generators)], templateOf(asked).With(ck.Template{ck.CKA_IBM_STRUCT_PARAMS: group}))

@@ -143,7 +143,11 @@ func sampleFor(row Mechanism) pair {
 	if len(row.Types) == 0 {
 		return pair{}
 	}
-	return samples()[row.Types[0]]
+	p := samples()[row.Types[0]]
+	if row.Number == rsaWithoutPadding {
+		p.private = withAttributes(p.private, allowing("RSA_X_509"))
+	}
+	return p
 }
 
 // hashParameters has CKM_… and CKG_MGF1_… by the names that OpenSSL has for the hash functions.

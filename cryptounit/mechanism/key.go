@@ -56,6 +56,11 @@ var (
 
 var keyTypes = map[ck.KeyType]keyType{
 	ck.CKK_GENERIC_SECRET: {append(signingUses, ck.CKA_IBM_USE_AS_DATA), secretComponents, loadSecret},
+	ck.CKK_SHA_1_HMAC:     {signingUses, secretComponents, loadSecret},
+	ck.CKK_SHA224_HMAC:    {signingUses, secretComponents, loadSecret},
+	ck.CKK_SHA256_HMAC:    {signingUses, secretComponents, loadSecret},
+	ck.CKK_SHA384_HMAC:    {signingUses, secretComponents, loadSecret},
+	ck.CKK_SHA512_HMAC:    {signingUses, secretComponents, loadSecret},
 	ck.CKK_AES:            {cipherUses, secretComponents, loadSecret},
 	ck.CKK_DES3:           {[]ck.Attribute{ck.CKA_ENCRYPT, ck.CKA_DECRYPT, ck.CKA_IBM_USE_AS_DATA}, secretComponents, loadSecret},
 	ck.CKK_RSA:            {cipherUses, rsaComponents, loadRSA},
@@ -90,7 +95,8 @@ func IsSlow(encoded []byte) bool {
 		return isPrivate
 	case ck.CKK_DSA, ck.CKK_DH, ck.CKK_DES3:
 		return true
-	case ck.CKK_GENERIC_SECRET, ck.CKK_AES, ck.CKK_EC_EDWARDS, ck.CKK_EC_MONTGOMERY, ck.CKK_ML_KEM:
+	case ck.CKK_GENERIC_SECRET, ck.CKK_AES, ck.CKK_EC_EDWARDS, ck.CKK_EC_MONTGOMERY, ck.CKK_ML_KEM,
+		ck.CKK_SHA_1_HMAC, ck.CKK_SHA224_HMAC, ck.CKK_SHA256_HMAC, ck.CKK_SHA384_HMAC, ck.CKK_SHA512_HMAC:
 	}
 	return false
 }
@@ -154,6 +160,20 @@ func (k *Key) Value() ([]byte, error) {
 	return bytes.Clone(k.attributes[ck.CKA_VALUE]), nil
 }
 
+// Secrets returns the secret values of a key or of private data, if Value allows to read them.
+func (k *Key) Secrets() (ck.Template, error) {
+	if _, err := k.Value(); err != nil {
+		return nil, err
+	}
+	secrets := ck.Template{}
+	for a, value := range k.attributes.With(k.crtValues()) {
+		if k.attributes.IsSecret(a) {
+			secrets[a] = bytes.Clone(value)
+		}
+	}
+	return secrets, nil
+}
+
 // Restricted returns the key with those of cryptoki.Restrictions that t has. It ignores the rest of
 // t, so the result can never do more than k.
 func (k *Key) Restricted(t ck.Template) *Key {
@@ -183,62 +203,6 @@ func (k *Key) Changed(change ck.Template) (*Key, error) {
 	return k.Restricted(change), nil
 }
 
-// notGenerated is the origin of a key that was imported, unwrapped or derived
-// (CK_UNAVAILABLE_INFORMATION).
-const notGenerated = ^uint64(0)
-
-// newKey returns the key that has these components, which include its class and type, and the
-// restrictions that a template asks for. origin is the mechanism that has generated the components,
-// or notGenerated.
-//
-// A key is sensitive and not extractable unless the template says otherwise. A private key is
-// always sensitive. If the template sets no use to true, the key gets all uses of its type that the
-// template does not set to false.
-func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
-	if err := checkTemplate(asked, components.Class(), origin); err != nil {
-		return nil, err
-	}
-	kind, isGenerated, isBound := keyTypes[components.KeyType()], origin != notGenerated, asked.Is(ck.CKA_IBM_ATTRBOUND)
-	t := components.Only(append([]ck.Attribute{ck.CKA_CLASS, ck.CKA_KEY_TYPE}, kind.components[components.Class()]...)...).With(ck.Template{
-		ck.CKA_LOCAL: ck.Bool(isGenerated), ck.CKA_KEY_GEN_MECHANISM: ck.Number(origin), ck.CKA_MODIFIABLE: ck.Bool(!asked.IsFalse(ck.CKA_MODIFIABLE)),
-		ck.CKA_IBM_ATTRBOUND: ck.Bool(isBound), ck.CKA_ALLOWED_MECHANISMS: asked[ck.CKA_ALLOWED_MECHANISMS],
-	})
-	namesUses := slices.ContainsFunc(ck.Uses, asked.Is)
-	for _, use := range ck.Uses {
-		byDefault := !namesUses && !asked.Has(use) && slices.Contains(kind.uses, use)
-		t[use] = ck.Bool(slices.Contains(usesOfClass[t.Class()], use) && (asked.Is(use) || byDefault))
-	}
-	if isBound {
-		t[ck.CKA_IBM_USE_AS_DATA] = ck.Bool(false) // with DigestKey a caller could compute the key of an attribute-bound wrap
-	}
-	if t.IsSecret(ck.CKA_VALUE) {
-		isSensitive, isExtractable := !asked.IsFalse(ck.CKA_SENSITIVE) || t.Class() == ck.CKO_PRIVATE_KEY || isBound, asked.Is(ck.CKA_EXTRACTABLE)
-		t[ck.CKA_SENSITIVE], t[ck.CKA_ALWAYS_SENSITIVE] = ck.Bool(isSensitive), ck.Bool(isSensitive && isGenerated)
-		t[ck.CKA_EXTRACTABLE], t[ck.CKA_NEVER_EXTRACTABLE] = ck.Bool(isExtractable), ck.Bool(!isExtractable && isGenerated)
-	}
-	return load(t)
-}
-
-// checkTemplate returns an error if a template for a new key is malformed, or asks for something
-// that the unit would not enforce.
-func checkTemplate(asked ck.Template, class ck.Class, origin uint64) error {
-	if err := asked.Check(); err != nil {
-		return err
-	}
-	for _, a := range []ck.Attribute{ck.CKA_TRUSTED, ck.CKA_WRAP_WITH_TRUSTED, ck.CKA_ALWAYS_AUTHENTICATE} {
-		if asked.Is(a) {
-			return ck.CKR_ATTRIBUTE_VALUE_INVALID.With("%v is not supported, and must be false", a)
-		}
-	}
-	switch {
-	case asked.Has(ck.CKA_CLASS) && asked.Class() != class:
-		return ck.CKR_TEMPLATE_INCONSISTENT.With("CKA_CLASS must be %v", class)
-	case asked.Is(ck.CKA_IBM_ATTRBOUND) && origin == notGenerated && class != ck.CKO_PUBLIC_KEY:
-		return ck.CKR_TEMPLATE_INCONSISTENT.With("only a generated key can have CKA_IBM_ATTRBOUND, since somebody may know any other")
-	}
-	return nil
-}
-
 // Import returns the key whose components are in a template, in the clear. It also takes the value
 // of a private data object.
 func Import(t ck.Template) (*Key, error) {
@@ -255,7 +219,14 @@ func Import(t ck.Template) (*Key, error) {
 	if err != nil {
 		return nil, err
 	}
-	return newKey(t, t, notGenerated)
+	components, asked := withPrimes(t), t.With()
+	for _, a := range keyTypes[t.KeyType()].components[t.Class()] {
+		delete(asked, a)
+	}
+	if t.KeyType() == ck.CKK_RSA || t.Has(ck.CKA_SEED) { // their other secret values follow from the components
+		maps.DeleteFunc(asked, func(a ck.Attribute, _ []byte) bool { return t.IsSecret(a) })
+	}
+	return newKey(asked, components, notGenerated)
 }
 
 // Generate returns a new secret key, or new domain parameters.
@@ -291,6 +262,9 @@ func generate(f ck.Function, m ck.Mechanism, asked ck.Template) (ck.Template, er
 		return nil, ck.CKR_TEMPLATE_INCONSISTENT.With("%s does not generate keys of the type %v", row.Name, asked.KeyType())
 	}
 	components, err := row.generate(asked)
+	if err == nil && components.KeyType() == ck.CKK_GENERIC_SECRET { // also the types for one HMAC
+		components[ck.CKA_KEY_TYPE] = ck.Number(secretTypeOf(asked))
+	}
 	if err == nil && !slices.Contains(row.Types, components.KeyType()) {
 		err = ck.CKR_TEMPLATE_INCONSISTENT.With("%s does not generate keys on this curve", row.Name)
 	}

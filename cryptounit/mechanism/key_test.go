@@ -74,9 +74,9 @@ func TestANewKeyHasSafeDefaultsAndOnlyTheUsesThatItsTemplateNames(t *testing.T) 
 		return must(Generate(named("AES_KEY_GEN"), asked.With(sized(ck.CKA_VALUE_LEN, 16))))
 	}
 	ec := func(asked ck.Template) pair { return must(newPair("EC_KEY_PAIR_GEN", asked.With(onCurve("P-256")))) }
-	signs, lies := ck.Template{ck.CKA_SIGN: yes, ck.CKA_VERIFY: yes}, ck.Template{ck.CKA_LOCAL: yes, ck.CKA_ALWAYS_SENSITIVE: yes, ck.CKA_NEVER_EXTRACTABLE: yes}
+	signs := ck.Template{ck.CKA_SIGN: yes, ck.CKA_VERIFY: yes}
 	safe := list{ck.CKA_SENSITIVE, ck.CKA_ALWAYS_SENSITIVE, ck.CKA_NEVER_EXTRACTABLE, ck.CKA_LOCAL}
-	derived, _, _ := Derive(usual(*must(Find(Number("CKM_ECDH1_DERIVE")))), samples()[ck.CKK_EC].private, lies.With(ck.Template{ck.CKA_SIGN: yes}))
+	derived, _, _ := Derive(usual(*must(Find(Number("CKM_ECDH1_DERIVE")))), samples()[ck.CKK_EC].private, ck.Template{ck.CKA_SIGN: yes})
 	for name, c := range map[string]struct {
 		key  *Key
 		want list // the attributes that are true, besides CKA_MODIFIABLE
@@ -84,12 +84,12 @@ func TestANewKeyHasSafeDefaultsAndOnlyTheUsesThatItsTemplateNames(t *testing.T) 
 		"no use named":  {aes(nil), append(list{ck.CKA_ENCRYPT, ck.CKA_DECRYPT, ck.CKA_WRAP, ck.CKA_UNWRAP, ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_IBM_USE_AS_DATA}, safe...)},
 		"one use named": {aes(ck.Template{ck.CKA_WRAP: yes}), append(list{ck.CKA_WRAP}, safe...)},
 		"one use false": {ec(ck.Template{ck.CKA_DERIVE: no}).private, append(list{ck.CKA_SIGN}, safe...)},
-		"readable":      {aes(readable.With(signs, lies)), list{ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_EXTRACTABLE, ck.CKA_LOCAL}},
-		"private half":  {ec(signs.With(ck.Template{ck.CKA_SENSITIVE: no})).private, append(list{ck.CKA_SIGN}, safe...)},
+		"readable":      {aes(readable.With(signs)), list{ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_EXTRACTABLE, ck.CKA_LOCAL}},
+		"private half":  {ec(signs).private, append(list{ck.CKA_SIGN}, safe...)},
 		"public half":   {ec(signs).public, list{ck.CKA_VERIFY, ck.CKA_LOCAL}},
-		"bound":         {aes(ck.Template{ck.CKA_SIGN: yes, ck.CKA_IBM_ATTRBOUND: yes, ck.CKA_SENSITIVE: no}), append(list{ck.CKA_SIGN, ck.CKA_IBM_ATTRBOUND}, safe...)},
-		"imported":      {must(Import(secretKey(ck.CKK_AES, someBytes(16)).With(signs, lies))), list{ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_SENSITIVE}},
-		"unwrapped":     {must(unwrapPlain(someBytes(16), signs.With(lies))), list{ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_SENSITIVE}},
+		"bound":         {aes(ck.Template{ck.CKA_SIGN: yes, ck.CKA_IBM_ATTRBOUND: yes}), append(list{ck.CKA_SIGN, ck.CKA_IBM_ATTRBOUND}, safe...)},
+		"imported":      {must(Import(secretKey(ck.CKK_AES, someBytes(16)).With(signs))), list{ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_SENSITIVE}},
+		"unwrapped":     {must(unwrapPlain(someBytes(16), signs)), list{ck.CKA_SIGN, ck.CKA_VERIFY, ck.CKA_SENSITIVE}},
 		"derived":       {derived, list{ck.CKA_SIGN, ck.CKA_SENSITIVE}},
 	} {
 		all := must(Decode(c.key.Encode())).Attributes()
@@ -103,19 +103,19 @@ func TestANewKeyHasSafeDefaultsAndOnlyTheUsesThatItsTemplateNames(t *testing.T) 
 
 func TestSecretValuesLeaveOnlyIfTheAttributesAllowIt(t *testing.T) {
 	for _, p := range samples() {
-		k, isPair := p.private, p.public != p.private
+		k := p.private
 		shown := slices.Concat(k.Attributes().Encode(), k.DER(), p.public.Attributes().Encode(), fmt.Appendf(nil, "%v %+v %#v %s", k, *k, k, k))
 		for _, a := range []ck.Attribute{ck.CKA_VALUE, ck.CKA_SEED, ck.CKA_PRIVATE_EXPONENT, ck.CKA_PRIME_1, ck.CKA_PRIME_2} {
 			if k.attributes.Has(a) && bytes.Contains(shown, k.attributes[a]) || fmt.Sprintf("%v %x", k, *k) != "[redacted] [redacted]" {
 				t.Errorf("%s shows %v", describe(k), a)
 			}
 		}
-		if _, err := k.Value(); (err != nil) != isPair {
+		if secrets, err := k.Secrets(); err != nil || !k.Attributes().With(secrets).Matches(k.attributes) {
 			t.Errorf("the value of a readable %s: %v", describe(k), err)
 		}
 		sensitive, kept := k.Restricted(ck.Template{ck.CKA_SENSITIVE: yes}), k.Restricted(ck.Template{ck.CKA_EXTRACTABLE: no})
-		wantCode(t, "the value of a sensitive "+describe(k), errorOf(sensitive.Value()), ck.CKR_ATTRIBUTE_SENSITIVE)
-		wantCode(t, "the value of an unextractable "+describe(k), errorOf(kept.Value()), ck.CKR_ATTRIBUTE_SENSITIVE)
+		wantCode(t, "the value of a sensitive "+describe(k), errorOf(sensitive.Secrets()), ck.CKR_ATTRIBUTE_SENSITIVE)
+		wantCode(t, "the value of an unextractable "+describe(k), errorOf(kept.Secrets()), ck.CKR_ATTRIBUTE_SENSITIVE)
 		wantCode(t, "to wrap an unextractable "+describe(k), errorOf(wrapPlain(kept)), ck.CKR_KEY_UNEXTRACTABLE)
 		if slices.Contains([]ck.KeyType{ck.CKK_DSA, ck.CKK_DH, ck.CKK_ML_DSA, ck.CKK_ML_KEM}, k.attributes.KeyType()) {
 			wantCode(t, "to wrap a "+describe(k), errorOf(wrapPlain(k)), ck.CKR_KEY_NOT_WRAPPABLE)
@@ -169,7 +169,7 @@ func TestAnAttributeBoundKeyMovesOnlyWithItsAttributes(t *testing.T) {
 		wantCode(t, "missing bytes", errorOf(Unwrap(m, wrapped[:i], kek, mac, nil)), ck.CKR_WRAPPED_KEY_INVALID)
 	}
 	shortMAC := must(Generate(named("GENERIC_SECRET_KEY_GEN"), bound.With(sized(ck.CKA_VALUE_LEN, 15))))
-	publicMAC := must(importPublic(ck.CKK_ML_DSA, samples()[ck.CKK_ML_DSA].public.attributes.With(bound)))
+	publicMAC := must(importPublic(ck.CKK_ML_DSA, samples()[ck.CKK_ML_DSA].public.public.With(bound)))
 	for name, c := range map[string]struct {
 		err  error
 		want ck.Code
@@ -237,7 +237,7 @@ func TestWrongTemplatesHaveTheirCodes(t *testing.T) {
 		ck.CKR_ATTRIBUTE_VALUE_INVALID: {
 			"CKA_TRUSTED":             generate("AES_KEY_GEN", aes16, with{ck.CKA_TRUSTED: yes}),
 			"CKA_WRAP_WITH_TRUSTED":   generate("AES_KEY_GEN", aes16, with{ck.CKA_WRAP_WITH_TRUSTED: yes}),
-			"CKA_ALWAYS_AUTHENTICATE": importLike(ec.private, with{ck.CKA_ALWAYS_AUTHENTICATE: yes}),
+			"CKA_ALWAYS_AUTHENTICATE": importLike(ec.public, with{ck.CKA_ALWAYS_AUTHENTICATE: yes}),
 			"a class of four bytes":   importLike(transportKey, with{ck.CKA_CLASS: {0, 0, 0, 4}}),
 			"the exponent 1":          importLike(rsa.public, with{ck.CKA_PUBLIC_EXPONENT: {1}}),
 			"a composite exponent":    generate("RSA_PKCS_KEY_PAIR_GEN", sized(ck.CKA_MODULUS_BITS, 1024), with{ck.CKA_PUBLIC_EXPONENT: {3 * 5 * 7}}),
@@ -248,7 +248,7 @@ func TestWrongTemplatesHaveTheirCodes(t *testing.T) {
 			"a point off the curve":   importLike(ec.public, with{ck.CKA_EC_POINT: append([]byte{4}, someBytes(64)...)}),
 			"the public key 1":        importLike(dsa.public, with{ck.CKA_VALUE: {1}}),
 		},
-		ck.CKR_ATTRIBUTE_TYPE_INVALID: {"CKA_UNWRAP_TEMPLATE": generate("AES_KEY_GEN", aes16, with{0x40000212: nil})},
+		ck.CKR_ATTRIBUTE_TYPE_INVALID: {"CKA_DERIVE_TEMPLATE": generate("AES_KEY_GEN", aes16, with{0x40000213: nil})},
 		ck.CKR_DOMAIN_PARAMS_INVALID: {
 			"a base of another order": importLike(dsa.public, with{ck.CKA_BASE: {2}}),
 			"no DER":                  generate("DSA_KEY_PAIR_GEN", with{ck.CKA_IBM_STRUCT_PARAMS: {1}}),

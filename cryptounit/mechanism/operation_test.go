@@ -39,6 +39,9 @@ func TestPartsGiveTheResultOfASinglePart(t *testing.T) {
 	for _, row := range All() {
 		m, keys, random := usual(row), sampleFor(row), rand.New(rand.NewPCG(row.Number, 0))
 		sizes, splits := []int{32, 150}, []func() int{func() int { return 16 }, func() int { return random.IntN(40) }}
+		if row.Number == rsaWithoutPadding { // its plaintext is as long as the modulus
+			sizes = []int{modulusSize(nil, keys.public.Attributes(), 0)}
+		}
 		if keys.public == keys.private { // cheap
 			sizes = []int{0, 1, 8, 15, 16, 17, 32, 47, 160}
 			splits = append(splits, splits[1], splits[1], func() int { return 1 }, func() int { return 8 }, func() int { return 17 })
@@ -111,7 +114,7 @@ func TestDigestKeyHashesOnlyKeysThatAllowIt(t *testing.T) {
 	wantCode(t, "a private key", o.DigestKey(must(newPair("EC_KEY_PAIR_GEN", onCurve("P-256").With(ck.Template{ck.CKA_IBM_USE_AS_DATA: yes}))).private),
 		ck.CKR_KEY_INDIGESTIBLE)
 	wantCode(t, "without the use", o.DigestKey(transportKey.Restricted(ck.Template{ck.CKA_IBM_USE_AS_DATA: no})), ck.CKR_KEY_INDIGESTIBLE)
-	wantCode(t, "an attribute-bound key", o.DigestKey(newBoundAES(ck.Template{ck.CKA_IBM_USE_AS_DATA: yes})), ck.CKR_KEY_INDIGESTIBLE)
+	wantCode(t, "an attribute-bound key", o.DigestKey(newBoundAES()), ck.CKR_KEY_INDIGESTIBLE)
 	wantCode(t, "a key for another mechanism", o.DigestKey(must(importSecret(ck.CKK_AES, someBytes(16), allowing("AES_GCM")))), ck.CKR_MECHANISM_INVALID)
 	wantCode(t, "an encryption", (&Operation{Function: ck.Encrypt, Mechanism: named("AES_ECB")}).DigestKey(transportKey), ck.CKR_OPERATION_NOT_INITIALIZED)
 	want := must(single(ck.Digest, m, nil, fmt.Appendf(nil, "a%sb", valueOf(transportKey)), nil))

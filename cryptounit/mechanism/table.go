@@ -104,11 +104,20 @@ var (
 	boundKeys    = Keys{[]ck.KeyType{ck.CKK_AES, ck.CKK_RSA}, 128, maxRSABits}
 )
 
+// secretsOr returns generic secrets, and further types of the same sizes.
+func secretsOr(types ...ck.KeyType) Keys {
+	return Keys{slices.Concat(genericKeys.Types, types), genericKeys.Min, genericKeys.Max}
+}
+
+// hmacTypes has the types of secret keys that serve only the HMAC with one hash function.
+var hmacTypes = []ck.KeyType{ck.CKK_SHA_1_HMAC, ck.CKK_SHA224_HMAC, ck.CKK_SHA256_HMAC, ck.CKK_SHA384_HMAC, ck.CKK_SHA512_HMAC}
+
 // table has all mechanisms. To add one, add a row. Clients of GREP11 expect CKM_RSA_PKCS first.
 var table = []Mechanism{
 	{0x0001, "CKM_RSA_PKCS", encrypts | signs | wraps, rsaKeys, rsaPKCS1(0)},
 	{0x0000, "CKM_RSA_PKCS_KEY_PAIR_GEN", ck.GenerateKeyPair, rsaKeys, Algorithm{generate: generateRSA}},
 	{0x0009, "CKM_RSA_PKCS_OAEP", encrypts | wraps, rsaKeys, rsaOAEP()},
+	{rsaWithoutPadding, "CKM_RSA_X_509", encrypts, rsaKeys, rawRSA()},
 	{0x0006, "CKM_SHA1_RSA_PKCS", signs, rsaKeys, rsaPKCS1(crypto.SHA1)},
 	{0x0046, "CKM_SHA224_RSA_PKCS", signs, rsaKeys, rsaPKCS1(crypto.SHA224)},
 	{0x0040, "CKM_SHA256_RSA_PKCS", signs, rsaKeys, rsaPKCS1(crypto.SHA256)},
@@ -162,17 +171,17 @@ var table = []Mechanism{
 	{0x0133, "CKM_DES3_CBC", encrypts, desKeys, cbc(des.BlockSize)},
 	{0x0136, "CKM_DES3_CBC_PAD", encrypts, desKeys, cbcWithPadding(des.BlockSize)},
 
-	{0x0350, "CKM_GENERIC_SECRET_KEY_GEN", ck.Generate, genericKeys, Algorithm{generate: generateSecret(ck.CKK_GENERIC_SECRET)}},
-	{0x0221, "CKM_SHA_1_HMAC", signs, genericKeys, hmacWith(crypto.SHA1)},
-	{0x0256, "CKM_SHA224_HMAC", signs, genericKeys, hmacWith(crypto.SHA224)},
-	{0x0251, "CKM_SHA256_HMAC", signs, genericKeys, hmacWith(crypto.SHA256)},
-	{0x0261, "CKM_SHA384_HMAC", signs, genericKeys, hmacWith(crypto.SHA384)},
-	{0x0271, "CKM_SHA512_HMAC", signs, genericKeys, hmacWith(crypto.SHA512)},
+	{0x0350, "CKM_GENERIC_SECRET_KEY_GEN", ck.Generate, secretsOr(hmacTypes...), Algorithm{generate: generateSecret(ck.CKK_GENERIC_SECRET)}},
+	{0x0221, "CKM_SHA_1_HMAC", signs, secretsOr(ck.CKK_SHA_1_HMAC), hmacWith(crypto.SHA1)},
+	{0x0256, "CKM_SHA224_HMAC", signs, secretsOr(ck.CKK_SHA224_HMAC), hmacWith(crypto.SHA224)},
+	{0x0251, "CKM_SHA256_HMAC", signs, secretsOr(ck.CKK_SHA256_HMAC), hmacWith(crypto.SHA256)},
+	{0x0261, "CKM_SHA384_HMAC", signs, secretsOr(ck.CKK_SHA384_HMAC), hmacWith(crypto.SHA384)},
+	{0x0271, "CKM_SHA512_HMAC", signs, secretsOr(ck.CKK_SHA512_HMAC), hmacWith(crypto.SHA512)},
 	{0x02b6, "CKM_SHA3_224_HMAC", signs, genericKeys, hmacWith(crypto.SHA3_224)},
 	{0x02b1, "CKM_SHA3_256_HMAC", signs, genericKeys, hmacWith(crypto.SHA3_256)},
 	{0x02c1, "CKM_SHA3_384_HMAC", signs, genericKeys, hmacWith(crypto.SHA3_384)},
 	{0x02d1, "CKM_SHA3_512_HMAC", signs, genericKeys, hmacWith(crypto.SHA3_512)},
-	{0x0252, "CKM_SHA256_HMAC_GENERAL", signs, genericKeys, shortHMACWith(crypto.SHA256)},
+	{0x0252, "CKM_SHA256_HMAC_GENERAL", signs, secretsOr(ck.CKK_SHA256_HMAC), shortHMACWith(crypto.SHA256)},
 
 	{0x0220, "CKM_SHA_1", ck.Digest, noKeys, digestWith(crypto.SHA1)},
 	{0x0255, "CKM_SHA224", ck.Digest, noKeys, digestWith(crypto.SHA224)},
@@ -280,7 +289,7 @@ func Check(f ck.Function, m ck.Mechanism, key ck.Template) (*Mechanism, error) {
 		return nil, ck.CKR_KEY_TYPE_INCONSISTENT.With("%s needs a key of the type %v", row.Name, row.Types)
 	case !key.Is(use):
 		return nil, notPermitted(use)
-	case !allowsMechanism(key, m.Type):
+	case !allowsMechanism(key, m.Type), m.Type == rsaWithoutPadding && f == ck.Decrypt && len(key[ck.CKA_ALLOWED_MECHANISMS]) == 0:
 		return nil, errNotAllowed
 	}
 	return row, nil

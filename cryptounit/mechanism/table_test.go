@@ -30,6 +30,7 @@ var comparisons = map[string]func(*trial){
 	`RSA_PKCS_KEY_PAIR_GEN`:             compareRSAKeys,
 	`(SHA\d+_)?RSA_PKCS(_PSS)?`:         compareRSASignature,
 	`RSA_PKCS(_OAEP)?`:                  compareRSAEncryption,
+	`RSA_X_509`:                         compareRawRSA,
 	`EC(_\w+)?_KEY_PAIR_GEN`:            compareCurveKeys,
 	`ECDSA(_SHA\d+)?`:                   compareECDSA,
 	`EDDSA|ED25519_SHA512`:              compareEdDSA,
@@ -171,7 +172,7 @@ func TestNumbersAreThoseOfOtherLists(t *testing.T) {
 		{ // from pkcs11t.h of PKCS #11 3.2, since the modules have only version 2.40
 			"CKM_EC_EDWARDS_KEY_PAIR_GEN": 0x1055, "CKM_EC_MONTGOMERY_KEY_PAIR_GEN": 0x1056, "CKM_EDDSA": 0x1057, "CKM_AES_KEY_WRAP_KWP": 0x210b,
 			"CKM_ML_KEM_KEY_PAIR_GEN": 0x0f, "CKM_ML_KEM": 0x17, "CKM_ML_DSA_KEY_PAIR_GEN": 0x1c, "CKM_ML_DSA": 0x1d,
-			"CKK_EC_EDWARDS": 0x40, "CKK_EC_MONTGOMERY": 0x41, "CKK_ML_KEM": 0x49, "CKK_ML_DSA": 0x4a, "CKA_PARAMETER_SET": 0x61d, "CKA_SEED": 0x637,
+			"CKK_EC_EDWARDS": 0x40, "CKK_EC_MONTGOMERY": 0x41, "CKK_ML_KEM": 0x49, "CKK_ML_DSA": 0x4a, "CKA_PARAMETER_SET": 0x61d, "CKA_SEED": 0x637, "CKA_UNIQUE_ID": 4,
 		},
 	}
 	ours := constantsIn("../../cryptoki/numbers.go")
@@ -215,7 +216,7 @@ func TestNumbersAreThoseOfOtherLists(t *testing.T) {
 	if got := must(Find(Number("CKM_ECDSA"))).Flags(); got != want {
 		t.Errorf("CKM_ECDSA has the flags %#x, not %#x", got, want)
 	}
-	for _, name := range []string{"CKM_IBM_DILITHIUM", "CKM_MD5", "CKM_DES_CBC", "CKM_RSA_X_509"} {
+	for _, name := range []string{"CKM_IBM_DILITHIUM", "CKM_MD5", "CKM_DES_CBC", "CKM_RSA_9796"} {
 		wantCode(t, name, errorOf(Find(lists[1][name])), ck.CKR_MECHANISM_INVALID)
 	}
 }
