@@ -23,7 +23,8 @@ type EP11 struct {
 	Source EP11Source
 	Under  [masterkey.ShortPatternSize]byte // the pattern of the master key for new held blobs
 
-	Policy mechanism.Policy // of the instance
+	Policy   mechanism.Policy // of the instance
+	Recorder UseRecorder      // may be nil
 
 	Generated *Generated // may be nil
 	Turns     Turns      // may be nil
@@ -184,9 +185,9 @@ func (e EP11) hold(key *mechanism.Key, id order.ID) (HeldKey, error) {
 	return HeldKey{blob, id, key.Attributes()}, err
 }
 
-// holdNew returns the held blob of the key that makeKey returns.
-func (e EP11) holdNew(makeKey func() (*mechanism.Key, error)) (HeldKey, error) {
-	key, err := secretly(makeKey)
+// holdNew returns the held blob of the key that newKey returns.
+func (e EP11) holdNew(planned mechanism.Use, asked ck.Template, makeKey func() (*mechanism.Key, error)) (HeldKey, error) {
+	key, err := e.newKey(planned, asked, makeKey)
 	if err != nil {
 		return HeldKey{}, err
 	}
@@ -198,7 +199,7 @@ func (e EP11) holdNew(makeKey func() (*mechanism.Key, error)) (HeldKey, error) {
 // Generate returns a new secret key, or new domain parameters.
 func (e EP11) Generate(m ck.Mechanism, asked ck.Template) (HeldKey, error) {
 	g := cmp.Or(e.Generated, new(Generated))
-	return e.holdNew(func() (*mechanism.Key, error) {
+	return e.holdNew(mechanism.UseToGenerate(ck.Generate, m, asked), asked, func() (*mechanism.Key, error) {
 		if !g.HasKey() {
 			key, err := mechanism.Generate(m, asked)
 			if err != nil {
@@ -213,7 +214,8 @@ func (e EP11) Generate(m ck.Mechanism, asked ck.Template) (HeldKey, error) {
 // GeneratePair returns a new pair of keys. It can take seconds.
 func (e EP11) GeneratePair(m ck.Mechanism, askedPublic, askedPrivate ck.Template) (public, private HeldKey, err error) {
 	g := cmp.Or(e.Generated, new(Generated))
-	private, err = e.holdNew(func() (*mechanism.Key, error) {
+	planned := mechanism.UseToGenerate(ck.GenerateKeyPair, m, askedPrivate.With(askedPublic))
+	private, err = e.holdNew(planned, askedPrivate, func() (*mechanism.Key, error) {
 		if !g.HasKey() {
 			publicKey, privateKey, err := mechanism.GeneratePair(m, askedPublic, askedPrivate)
 			if err != nil {
@@ -224,19 +226,22 @@ func (e EP11) GeneratePair(m ck.Mechanism, askedPublic, askedPrivate ck.Template
 		return g.key, nil
 	})
 	if err == nil {
-		public, err = e.holdNew(func() (*mechanism.Key, error) { return g.public, nil })
+		public, err = e.holdNew(planned, askedPublic, func() (*mechanism.Key, error) { return g.public, nil })
 	}
 	return public, private, err
 }
 
 // Import returns the blob of a key or of private data, which the template has in the clear.
 func (e EP11) Import(t ck.Template) (HeldKey, error) {
-	return e.holdNew(func() (*mechanism.Key, error) { return mechanism.Import(t) })
+	return e.holdNew(mechanism.UseToImport(t), t, func() (*mechanism.Key, error) { return mechanism.Import(t) })
 }
 
 // Wrap does what mechanism.Wrap does. mac may be empty.
 func (e EP11) Wrap(m ck.Mechanism, key, kek, mac []byte) ([]byte, error) {
 	keys, macKey, err := e.keys(mac, key, kek)
+	if err == nil {
+		err = e.admit(mechanism.UseOf(ck.Wrap, m, keys[1]), keys[0].Use(), macKey.Use())
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -246,22 +251,29 @@ func (e EP11) Wrap(m ck.Mechanism, key, kek, mac []byte) ([]byte, error) {
 // Unwrap does what mechanism.Unwrap does. mac may be empty.
 func (e EP11) Unwrap(m ck.Mechanism, wrapped, kek, mac []byte, asked ck.Template) (HeldKey, error) {
 	keys, macKey, err := e.keys(mac, kek)
+	if err == nil {
+		err = e.admit(mechanism.UseOf(ck.Unwrap, m, keys[0]), macKey.Use())
+	}
 	if err == nil && e.Turns != nil && mechanism.MayUnwrapSlowKey(m, asked) {
 		err = e.Turns.WaitForTurn()
 	}
 	if err != nil {
 		return HeldKey{}, err
 	}
-	return e.holdNew(func() (*mechanism.Key, error) { return mechanism.Unwrap(m, wrapped, keys[0], macKey, asked) })
+	unwrap := func() (*mechanism.Key, error) { return mechanism.Unwrap(m, wrapped, keys[0], macKey, asked) }
+	return e.holdNew(mechanism.Use{}, mechanism.AskedOfUnwrap(m, keys[0], asked), unwrap)
 }
 
 // Derive does what mechanism.Derive does.
 func (e EP11) Derive(m ck.Mechanism, base []byte, asked ck.Template) (derived HeldKey, ciphertext []byte, err error) {
 	key, err := e.key(base)
+	if err == nil {
+		err = e.admit(mechanism.UseOf(ck.Derive, m, key.Key))
+	}
 	if err != nil {
 		return derived, nil, err
 	}
-	derived, err = e.holdNew(func() (made *mechanism.Key, err error) {
+	derived, err = e.holdNew(mechanism.Use{}, asked, func() (made *mechanism.Key, err error) {
 		made, ciphertext, err = mechanism.Derive(m, key.Key, asked)
 		return made, err
 	})
@@ -309,6 +321,9 @@ func (e EP11) MaterialToStore(blob []byte, restrictions ck.Template) (*HiddenMat
 	if err != nil {
 		return nil, nil, err
 	}
+	if !ck.IsReference(blob) {
+		e.record(mechanism.UseToStore(opened.Key))
+	}
 	key := opened.Restricted(restrictions)
 	m, _ := secretly(func() (*HiddenMaterial, error) { return hide(UseEP11, key.Encode()), nil })
 	if m.size > MaxMaterial {
@@ -334,12 +349,7 @@ func (e EP11) keyOf(f ck.Function, blob []byte) (*mechanism.Key, error) {
 // Single does a whole operation: f is Encrypt, Decrypt, Digest, Sign or Verify. See
 // mechanism.Operation.Finish.
 func (e EP11) Single(f ck.Function, m ck.Mechanism, blob, data, signature []byte) ([]byte, error) {
-	key, err := e.keyOf(f, blob)
-	if err != nil {
-		return nil, err
-	}
-	o := &mechanism.Operation{Function: f, Mechanism: m}
-	return secretly(func() ([]byte, error) { return o.Finish(key, data, signature) })
+	return e.finish(&mechanism.Operation{Function: f, Mechanism: m}, blob, data, signature)
 }
 
 // Reencrypt decrypts data with one key, and encrypts it with another one. The plaintext does not
@@ -377,11 +387,7 @@ func (e EP11) Finish(f ck.Function, state, data, signature []byte) ([]byte, erro
 	if err != nil {
 		return nil, err
 	}
-	key, err := e.keyOf(f, blob)
-	if err != nil {
-		return nil, err
-	}
-	return secretly(func() ([]byte, error) { return o.Finish(key, data, signature) })
+	return e.finish(o, blob, data, signature)
 }
 
 // DigestKey adds the value of a key to a digest, and returns the next state. A digest can include
@@ -399,6 +405,9 @@ func (e EP11) DigestKey(state, blob []byte) ([]byte, error) {
 	}
 	key, err := e.key(blob)
 	if err == nil {
+		err = e.admit(mechanism.UseOf(ck.Digest, o.Mechanism, key.Key))
+	}
+	if err == nil {
 		inSecret(func() { err = o.DigestKey(key.Key) })
 	}
 	if err != nil {
@@ -409,6 +418,9 @@ func (e EP11) DigestKey(state, blob []byte) ([]byte, error) {
 
 func (e EP11) step(o *mechanism.Operation, blob, data []byte) (state, out []byte, err error) {
 	key, err := e.keyOf(o.Function, blob)
+	if err == nil {
+		err = e.admit(mechanism.UseOf(o.Function, o.Mechanism, key))
+	}
 	if err == nil {
 		out, err = secretly(func() ([]byte, error) { return o.Update(key, data) })
 	}

@@ -62,6 +62,9 @@ type Service struct {
 	kms         *kms.Service
 	references  *lru.Cache[referenceKey, storedKey]
 	storedEpoch atomic.Uint64 // the last epoch whose EP11 subkey this node has seen in the state
+
+	recent   *recentCalls
+	askNodes func(context.Context, kms.MechanismChoice) []NodeCalls // may be nil
 }
 
 // maxCachedReferences is the largest number of entries in Service.references.
@@ -70,7 +73,7 @@ const maxCachedReferences = 4096
 // New returns a Service.
 func New(keys *kms.Service) *Service {
 	references, _ := lru.New[referenceKey, storedKey](maxCachedReferences) // it fails only for a size below 1
-	return &Service{kms: keys, references: references}
+	return &Service{kms: keys, references: references, recent: newRecentCalls()}
 }
 
 // call is one call of a method of Service.
@@ -84,7 +87,7 @@ type call struct {
 }
 
 // actionsInEveryRotation are those that a rotation with the policy restricted does not reject.
-var actionsInEveryRotation = []kms.Action{kms.ActionRewrapBlob, kms.ActionListTokens, kms.ActionListObjects}
+var actionsInEveryRotation = []kms.Action{kms.ActionRewrapBlob, kms.ActionListTokens, kms.ActionListObjects, kms.ActionCheckMechanisms}
 
 // do authorizes a call, and runs step. It runs step again if the master key or a record changes
 // meanwhile.
@@ -116,7 +119,7 @@ func (s *Service) Use(ctx context.Context, caller kms.Caller, action kms.Action,
 // unit returns the crypto unit, which seals under sealingPattern. There is a master key, since the
 // caller's bearer token was authenticated with it.
 func (c *call) unit() cryptounit.EP11 {
-	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.sealingPattern()}
+	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.sealingPattern(), Policy: c.Mechanisms(), Recorder: c}
 }
 
 // use calls f, and adds the keys that it has used to the audit log: the first as the entry's key,

@@ -110,6 +110,9 @@ func neededLevel(c Command) uint32 {
 			return RetirementLevel
 		}
 	}
+	if update, ok := c.(*UpdateInstance); ok && update.Settings.Policies.Mechanisms.isSet() {
+		return MechanismLevel
+	}
 	return typeOf(c).level
 }
 

@@ -84,10 +84,23 @@ type KeyPolicies struct {
 // InstancePolicies are the policies of the instance. New keys get its KeyPolicies.
 type InstancePolicies struct {
 	KeyPolicies
-	AllowedNetwork        NetworkPolicy `cbor:"3,keyasint,omitzero"`
-	AllowedIP             AddressPolicy `cbor:"4,keyasint,omitzero"`
-	KeyCreateImportAccess AccessPolicy  `cbor:"5,keyasint,omitzero"`
-	Metrics               Policy        `cbor:"6,keyasint,omitzero"`
+	AllowedNetwork        NetworkPolicy   `cbor:"3,keyasint,omitzero"`
+	AllowedIP             AddressPolicy   `cbor:"4,keyasint,omitzero"`
+	KeyCreateImportAccess AccessPolicy    `cbor:"5,keyasint,omitzero"`
+	Metrics               Policy          `cbor:"6,keyasint,omitzero"`
+	Mechanisms            MechanismPolicy `cbor:"7,keyasint,omitzero"` // needs MechanismLevel
+}
+
+// MechanismPolicy says which mechanisms GREP11 and PKCS #11 allow. The zero value allows all.
+type MechanismPolicy struct {
+	Profile string   `cbor:"1,keyasint"`
+	Add     []string `cbor:"2,keyasint,omitempty"` // names of mechanisms and curves
+	Remove  []string `cbor:"3,keyasint,omitempty"`
+	Updated Change   `cbor:"4,keyasint"`
+}
+
+func (p MechanismPolicy) isSet() bool {
+	return p.Profile != "" || p.Add != nil || p.Remove != nil || p.Updated != Change{}
 }
 
 // HasKeyRing reports whether the instance has a key ring with this name.

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/cryptounit/mechanism"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
@@ -42,7 +43,8 @@ type call struct {
 	expires time.Time        // when the caller's token ends; zero if it is the secret of an API key
 	event   Event            // the last event that the audit log got
 
-	hasMetrics bool // the instance has the policy metrics
+	hasMetrics bool             // the instance has the policy metrics
+	mechanisms mechanism.Policy // of the instance
 
 	// view is the state that the call works with. Every function that uses the crypto unit may
 	// replace it with a newer one, since it calls retryWithFreshView: mac, withMaterial,
@@ -242,6 +244,7 @@ func (c *call) checkAccess(action Action) error {
 		return keyRingNotFound(ring)
 	}
 	c.hasMetrics = i.Policies.Metrics.Enabled
+	c.mechanisms = i.mechanisms
 	return nil
 }
 

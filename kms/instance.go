@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"tumbler/cryptounit/mechanism"
 	"tumbler/fsm"
 )
 
@@ -16,11 +17,14 @@ type instance struct {
 	// cachedFor is the stored record from which this value was made. Views return the same pointer
 	// until the settings change, so comparing pointers shows whether a cached instance is current.
 	cachedFor  *fsm.InstanceSettings
-	allowedIPs []netip.Prefix // Policies.AllowedIP.Networks
+	allowedIPs []netip.Prefix   // Policies.AllowedIP.Networks
+	mechanisms mechanism.Policy // Policies.Mechanisms
 }
 
 func newInstance(settings *fsm.InstanceSettings) *instance {
 	i := &instance{InstanceSettings: settings}
+	m := MechanismsOf(settings.Policies)
+	i.mechanisms, _ = mechanism.NewPolicy(m.Profile, m.Add, m.Remove) // a later release may know more names
 	for _, text := range settings.Policies.AllowedIP.Networks {
 		if network, ok := parseNetwork(text); ok {
 			i.allowedIPs = append(i.allowedIPs, network)

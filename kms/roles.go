@@ -93,6 +93,7 @@ const (
 	ActionGetImportToken      Action = "importtoken.get"
 	ActionGetInstancePolicies Action = "instance.policies.get"
 	ActionSetInstancePolicies Action = "instance.policies.set"
+	ActionCheckMechanisms     Action = "instance.mechanisms.check"
 	ActionGetInstance         Action = "instance.get" // reads the id and the address of the instance. The method Service.Authorize checks it
 
 	// ActionRestoreUnprovenMaterial restores material like ActionRestoreMaterial, but the caller
@@ -262,6 +263,8 @@ var permissions = func() map[Action]permission {
 		ActionListKeyRings: {readers, ScopeAny}, ActionCreateKeyRing: {writers, ScopeInstance}, ActionDeleteKeyRing: {managers, ScopeInstance},
 		ActionCreateImportToken: {writers, ScopeKeyRing}, ActionGetImportToken: {writers, ScopeKeyRing},
 		ActionGetInstancePolicies: {managers, ScopeInstance}, ActionSetInstancePolicies: {managers, ScopeInstance}, ActionGetInstance: {readers, ScopeAny},
+		ActionCheckMechanisms: {managers, ScopeInstance},
+
 		ActionCreateAPIKey: {managers, ScopeInstance}, ActionDeleteAPIKey: {managers, ScopeInstance},
 		ActionClusterRead: {readers, ScopeInstance}, ActionDismissNotifications: {writers, ScopeInstance},
 	}

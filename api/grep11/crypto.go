@@ -105,16 +105,18 @@ func cryptoMethods() []method {
 	})
 }
 
-func listMechanisms(unit, *wire.GetMechanismListRequest) (*wire.GetMechanismListResponse, error) {
+func listMechanisms(u unit, _ *wire.GetMechanismListRequest) (*wire.GetMechanismListResponse, error) {
 	out := new(wire.GetMechanismListResponse)
 	for _, m := range mechanism.All() {
-		out.Mechs = append(out.Mechs, m.Number)
+		if _, err := u.Policy.Find(m.Number); err == nil {
+			out.Mechs = append(out.Mechs, m.Number)
+		}
 	}
 	return out, nil
 }
 
-func describeMechanism(_ unit, in *wire.GetMechanismInfoRequest) (*wire.GetMechanismInfoResponse, error) {
-	m, err := mechanism.Find(in.Mech)
+func describeMechanism(u unit, in *wire.GetMechanismInfoRequest) (*wire.GetMechanismInfoResponse, error) {
+	m, err := u.Policy.Find(in.Mech)
 	if err != nil {
 		return nil, err
 	}

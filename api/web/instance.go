@@ -19,6 +19,8 @@ type instancePage struct {
 	ID       string
 	Policies []policyRow
 	Token    string // state of the import token
+
+	Mechanisms string // the policy of mechanisms; "": the caller may not know
 }
 
 type policyRow struct {
@@ -42,6 +44,7 @@ func (s *Server) showInstance(w http.ResponseWriter, r *request) (err error) {
 	p.Headline, p.Text = "The instance", "Only its Managers see the policies here. Whoever may create keys sees those for new keys in that form."
 	if on := p.addPolicies(policies, seesPolicies); seesPolicies {
 		p.Headline = "The instance has " + theme.Words(on, "policy", "policies") + " switched on"
+		p.Mechanisms = kms.MechanismsOf(policies).String()
 		p.Text = "Policies hold for all programs and for these pages, whatever their roles."
 	}
 	p.addImportToken()

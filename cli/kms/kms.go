@@ -16,7 +16,7 @@ import (
 func Command(s command.Streams) *urfave.Command {
 	groups := []*urfave.Command{
 		apiKeyCommands(s), keyCommands(s), aliasCommands(s), keyRingCommands(s), keyPolicyCommands(s), instancePolicyCommands(s),
-		registrationCommands(s), importCommand(s), importTokenCommands(s),
+		mechanismCommands(s), registrationCommands(s), importCommand(s), importTokenCommands(s),
 	}
 	for _, group := range groups {
 		for _, c := range group.Subcommands {

@@ -93,6 +93,9 @@ func (s *server) endpoints() []route.Endpoint {
 		route.NewEndpoint("GET", p+"import_token", kms.ActionGetImportToken, route.NoBody, s.getImportToken),
 		route.NewEndpoint("GET", p+"instance/policies", kms.ActionGetInstancePolicies, route.NoBody, s.getInstancePolicies, "policy"),
 		route.NewEndpoint("PUT", p+"instance/policies", kms.ActionSetInstancePolicies, route.RequiredBody, s.setInstancePolicies, "policy"),
+		route.NewEndpoint("GET", p+"instance/mechanisms", kms.ActionGetInstancePolicies, route.NoBody, s.getMechanisms),
+		route.NewEndpoint("PUT", p+"instance/mechanisms", kms.ActionSetInstancePolicies, route.RequiredBody, s.setMechanisms),
+		route.NewEndpoint("GET", p+"instance/mechanisms/check", kms.ActionCheckMechanisms, route.NoBody, s.checkMechanisms, "profile", "add", "remove"),
 		route.NewEndpoint("GET", p+"instance/allowed_ip_port", kms.ActionGetInstancePolicies, route.NoBody, s.getAllowedIPPort),
 		route.NewEndpoint("GET", "/v2/resource_instances/{instance}", kms.ActionGetInstance, route.NoBody, s.getInstance),
 
@@ -116,7 +119,7 @@ func (s *server) endpoints() []route.Endpoint {
 var heavyActions = map[kms.Action]int64{
 	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
 	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1,
-	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1,
+	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1, kms.ActionCheckMechanisms: 1,
 }
 
 func bodyLimit(path string, usual int64) int64 {

@@ -1,0 +1,47 @@
+package mechanism
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	ck "tumbler/cryptoki"
+)
+
+func TestProfilesRefuseTheseMechanisms(t *testing.T) {
+	const modern = "SHA1_RSA_PKCS SHA1_RSA_PKCS_PSS ECDSA_SHA1 DSA_PARAMETER_GEN DSA_KEY_PAIR_GEN DSA DSA_SHA1 " +
+		"DSA_SHA256 DES3_KEY_GEN DES3_ECB DES3_CBC DES3_CBC_PAD"
+	const fips = modern + " RSA_X_509 EC_MONTGOMERY_KEY_PAIR_GEN IBM_EC_X25519 ML_DSA_KEY_PAIR_GEN ML_DSA " +
+		"DH_PKCS_PARAMETER_GEN DH_PKCS_KEY_PAIR_GEN DH_PKCS_DERIVE AES_ECB AES_CMAC IBM_CMAC AES_KEY_WRAP " +
+		"AES_KEY_WRAP_PAD AES_KEY_WRAP_KWP SHA_1_HMAC SHA_1"
+	for _, row := range table {
+		wider := row
+		for profile, refused := range []string{Modern: modern, FIPS: fips} {
+			m, err := Policy{Profile: Profile(profile)}.Find(row.Number)
+			if (err != nil) != slices.Contains(strings.Fields(refused), strings.TrimPrefix(row.Name, "CKM_")) {
+				t.Errorf("%s under %s: %v", row.Name, profileNames[profile], err)
+			}
+			isWhole := m.Functions == row.Functions && m.Min == row.Min && m.Max == row.Max
+			if m.Functions&^wider.Functions != 0 || m.Min > m.Max || Profile(profile) == Compatible && !isWhole {
+				t.Errorf("%s under %s: functions %#x, sizes %v", row.Name, profileNames[profile], uint64(m.Functions), m.Keys)
+			}
+			wider = m
+		}
+	}
+}
+
+func TestAPolicyOfALaterReleaseStaysStrict(t *testing.T) {
+	p, err := NewPolicy("later", []string{"CKM_LATER"}, []string{"CKM_SHA224"})
+	if _, refusal := p.Find(Number("CKM_SHA224")); err == nil || p.Profile != FIPS || refusal == nil {
+		t.Errorf("got %v, %v, %v", p, err, refusal)
+	}
+}
+
+func TestStrictProfilesRefuseShortSecretsOfEveryType(t *testing.T) {
+	for _, keyType := range byNumber[Number("CKM_GENERIC_SECRET_KEY_GEN")].Types {
+		key := classAndType(ck.CKO_SECRET_KEY, keyType).With(ck.Template{ck.CKA_VALUE: make([]byte, 13)})
+		if (Policy{Profile: Modern}).Check(UseToImport(key)) == nil {
+			t.Errorf("%v can have 13 bytes", keyType)
+		}
+	}
+}
