@@ -90,7 +90,7 @@ func TestAStoppedKeyIsKept(t *testing.T) {
 		return f.use(singleCall(ck.Encrypt, named("CKM_DES3_ECB"), cryptounit.HeldKey{Blob: blob}, block))
 	}
 	f.choose("modern")
-	f.rotateUntil(fsm.RotationCompleted, func(o *order.Order) { o.Policy = order.Online })
+	f.rotateUntil(fsm.StateComplete, func(o *order.Order) { o.Policy = order.Online })
 	f = f.restarted()
 	f.expect("a stopped key", encrypt(f.reference(kept)), ck.CKR_MECHANISM_INVALID)
 	f.expectObjects("stopped keys", 2)

@@ -10,8 +10,9 @@ import (
 	"tumbler/fsm"
 )
 
-// maxMechanismChanges is the most names that a policy adds and removes together.
-const maxMechanismChanges = 128
+// maxMechanismText is the most bytes of MechanismChoice.String. The audit log would leave out the
+// middle of a longer policy.
+const maxMechanismText = 500
 
 // MechanismChoice is a policy of mechanisms, as a Manager gives it. It holds for GREP11 and PKCS
 // #11.
@@ -28,8 +29,9 @@ func MechanismsOf(all InstancePolicies) MechanismChoice {
 
 // Policy returns the choice as the crypto unit needs it, or ErrInvalidField.
 func (m MechanismChoice) Policy() (mechanism.Policy, error) {
-	if n := len(m.Add) + len(m.Remove); n > maxMechanismChanges {
-		return mechanism.Policy{}, ErrInvalidField.WithDetail("add and remove: %d names; want at most %d", n, maxMechanismChanges)
+	if n := len(m.String()); n > maxMechanismText {
+		return mechanism.Policy{}, ErrInvalidField.WithDetail("the policy has %d characters, and at most %d are allowed: "+
+			"begin with a profile that needs fewer changes", n, maxMechanismText)
 	}
 	p, err := mechanism.NewPolicy(m.Profile, m.Add, m.Remove)
 	if err != nil {
