@@ -43,3 +43,11 @@ func TestATokenLimitsItsObjects(t *testing.T) {
 	f.check(f.generate(id), f.useKey(id), second(f.UpdateObject(f.ctx, f.caller, f.login, id, ck.Template{ck.CKA_LABEL: block})))
 	f.check(f.DestroyObject(f.ctx, f.caller, f.login, id), f.generate(kms.NewID()))
 }
+
+func TestAStrictPolicyStoresNoHeldKey(t *testing.T) {
+	f := newFixture(t)
+	earlier := f.store(f.heldKey(), nil)
+	f.check(f.kms.SetMechanisms(f.ctx, f.caller, kms.MechanismChoice{Profile: "modern"}))
+	f.expect("a held key", second(f.create(ep11.NewObject{Blob: f.heldKey()})), ck.CKR_FUNCTION_REJECTED)
+	f.check(f.generate(kms.NewID()), second(f.create(ep11.NewObject{CopyOf: earlier})))
+}

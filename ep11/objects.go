@@ -179,6 +179,18 @@ func (s *Service) FindObjects(ctx context.Context, caller kms.Caller, login Logi
 	return p, err
 }
 
+// ReadObject returns an object that the caller sees, or CKR_OBJECT_HANDLE_INVALID.
+func (s *Service) ReadObject(ctx context.Context, caller kms.Caller, login Login, id fsm.ID) (found Object, err error) {
+	err = s.inSession(ctx, caller, kms.ActionFindObjects, login, func(s session) error {
+		o, err := s.visible(id)
+		if err == nil {
+			found = objectOf(o)
+		}
+		return err
+	})
+	return found, err
+}
+
 // ListObjects describes up to limit objects of a token for people, also private ones. It needs no
 // PIN, and so returns only what tells objects apart.
 func (s *Service) ListObjects(ctx context.Context, caller kms.Caller, idOrLabel string, after fsm.ID, limit int) (of Token, p Page, err error) {

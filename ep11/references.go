@@ -21,6 +21,7 @@ type storedKey struct {
 	index      uint64 // fsm.View.VisibleIndex of that state
 	token      fsm.ID
 	loginEnd   time.Time // see call.loginEnd
+	needsPIN   bool      // CKA_ALWAYS_AUTHENTICATE
 	blob       cryptounit.KeyBlob
 	attributes ck.Template // those that are cryptoki.Restrictions
 }
@@ -29,6 +30,12 @@ var errNoKey = ck.CKR_KEY_HANDLE_INVALID.With("the key was destroyed, or only th
 
 // Stored implements cryptounit.EP11Source.
 func (c *call) Stored(reference []byte) (cryptounit.KeyBlob, ck.Template, error) {
+	return c.stored(reference, fsm.ID{})
+}
+
+// stored is Stored for a call that has checked the user's PIN of the token withPIN, which may be
+// zero.
+func (c *call) stored(reference []byte, withPIN fsm.ID) (cryptounit.KeyBlob, ck.Template, error) {
 	key, index := referenceKey{string(reference), c.User().APIKey}, c.View().VisibleIndex()
 	known, ok := c.service.references.Get(key)
 	hasEnded := !known.loginEnd.IsZero() && !c.Now().Before(known.loginEnd)
@@ -42,6 +49,10 @@ func (c *call) Stored(reference []byte) (cryptounit.KeyBlob, ck.Template, error)
 		}
 		known.index = index
 		c.service.references.Add(key, known)
+	}
+	isUse := c.action != kms.ActionCreateObject && c.action != kms.ActionReadBlob // a copy keeps the attribute
+	if known.needsPIN && isUse && known.token != withPIN {
+		return cryptounit.KeyBlob{}, nil, errNeedsPIN
 	}
 	return known.blob, known.attributes, nil
 }
@@ -65,6 +76,7 @@ func (c *call) resolve(reference []byte) (key storedKey, err error) {
 		return key, errNoKey
 	}
 	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: o.body.Attributes.Only(ck.Restrictions.Sorted()...)}
+	key.needsPIN = o.body.Attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE)
 	key.blob, err = c.OwnedKey(id)
 	return key, err
 }

@@ -50,13 +50,15 @@ conformance: deps-c deps-cards deps-conformance
 	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/conformance \
 		$(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
+PKCS11_TEST = $(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points \
+	go test -C tests/pkcs11 $(TAGS) -vet=off -count 1 -timeout 20m -v -run 'PKCS11/$(ONLY)'
 ## run real programs with the PKCS #11 module and GREP11, also during rotations in
-## which nodes are killed (ONLY=quiet/nginx for some)
-pkcs11: deps-c deps-cards deps-pkcs11 module
+## which nodes are killed (ONLY=quiet/nginx, modern, old or old/quiet for some)
+pkcs11: deps-c deps-cards deps-pkcs11 deps-releases module
 	@$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints \
 		-o bin/tumbler-cards-points ./cli/tumbler
-	@$(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/pkcs11 \
-		$(TAGS) -vet=off -count 1 -timeout 20m -v -run 'PKCS11/$(ONLY)'
+	@$(if $(filter old old/%,$(ONLY)),,$(PKCS11_TEST))
+	@$(PKCS11_TEST) -old-module
 
 test-openbao: ## seal a cluster's unit files with a real OpenBao (OPENBAO=PATH of the program bao)
 	CGO_ENABLED=0 go test $(TAGS) -count 1 -v -run '^TestOpenBaoSealsTheUnitFiles$$' \

@@ -9,6 +9,8 @@ import (
 	"tumbler/audit"
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
+	"tumbler/cryptounit/mechanism"
+	"tumbler/ep11"
 	"tumbler/kms"
 	"tumbler/overload"
 )
@@ -92,18 +94,40 @@ func forEach(n int, do func(i int)) {
 
 // operate does one step of an operation.
 func (r *request) operate(o *wire.Operation, result *wire.Result) error {
+	return r.use(actionOfFunction[ck.Function(o.Function)], "", o.Mech, func(u cryptounit.EP11) error { return step(u, o, result) })
+}
+
+func step(u cryptounit.EP11, o *wire.Operation, result *wire.Result) (err error) {
 	f := ck.Function(o.Function)
-	return r.use(actionOfFunction[f], "", o.Mech, func(u cryptounit.EP11) (err error) {
-		switch isFirst := len(o.State) == 0; {
-		case isFirst && o.More:
-			result.State, result.Output, err = u.Begin(f, o.Mech.Cryptoki(), o.Key, o.Data)
-		case isFirst:
-			result.Output, err = u.Single(f, o.Mech.Cryptoki(), o.Key, o.Data, o.Signature)
-		case o.More:
-			result.State, result.Output, err = u.Update(f, o.State, o.Data)
-		default:
-			result.Output, err = u.Finish(f, o.State, o.Data, o.Signature)
-		}
-		return err
+	switch isFirst := len(o.State) == 0; {
+	case isFirst && o.More:
+		result.State, result.Output, err = u.Begin(f, o.Mech.Cryptoki(), o.Key, o.Data)
+	case isFirst:
+		result.Output, err = u.Single(f, o.Mech.Cryptoki(), o.Key, o.Data, o.Signature)
+	case o.More:
+		result.State, result.Output, err = u.Update(f, o.State, o.Data)
+	default:
+		result.Output, err = u.Finish(f, o.State, o.Data, o.Signature)
+	}
+	return err
+}
+
+func operateWithPIN(r *request, in *wire.OperationWithPIN) (*wire.Result, error) {
+	o, f, result := in.Operation, ck.Function(in.Operation.GetFunction()), new(wire.Result)
+	if f != ck.Sign && f != ck.Decrypt {
+		return nil, ck.CKR_ARGUMENTS_BAD.With("only a signature or a decryption takes a PIN")
+	}
+	if err := checkParameter(o.Mech); err != nil {
+		return nil, err
+	}
+	user := ep11.Authentication{Login: loginOf(in.Session), PIN: in.PIN, Request: idOf(in.RequestID)}
+	err := r.EP11.UseWithPIN(r.ctx, r.caller, actionOfFunction[f], user, mechanism.Name(o.Mech.GetMechanism()), func(u cryptounit.EP11) error {
+		u.Turns = r
+		defer r.endTurn()
+		return step(u, o, result)
 	})
+	if r.turn.rejected { // package kms does not know this error
+		err = overload.ErrBusy
+	}
+	return result, err
 }

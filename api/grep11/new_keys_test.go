@@ -83,3 +83,27 @@ func TestCreateKeysReturnsNoBlobAndCanBeSentAgain(t *testing.T) {
 		t.Errorf("the token has %d objects", n)
 	}
 }
+
+func TestTheClusterAsksForThePINAtEachUse(t *testing.T) {
+	f := newFixture(t)
+	user, key, copied := f.newUser("first"), wanted(ck.Template{ck.CKA_ALWAYS_AUTHENTICATE: yes}), wanted(nil)
+	copied.CopyOf = key.ID
+	f.expect("Tokens.CreateKeys", keysRequest(user, ck.GenerateKeyPair, named("CKM_EC_KEY_PAIR_GEN"), wanted(p256), key), ck.CKR_OK)
+	f.expect("Tokens.CreateObjects", &wire.ObjectsRequest{Session: user, Objects: []*wire.Object{copied}}, ck.CKR_OK)
+	ofOtherToken := f.newUser("second")
+	for _, id := range [][]byte{key.ID, copied.ID} {
+		sign := &wire.Operation{Function: uint64(ck.Sign), Mech: named("CKM_ECDSA_SHA256"), Key: ck.Reference(fsm.ID(id), user.Ticket), More: true}
+		state := answer[wire.Result](f, "Tokens.OperateWithPIN", &wire.OperationWithPIN{Session: user, PIN: pin, Operation: sign}).State
+		f.expect("SignFinal", &wire.SignFinalRequest{State: state}, ck.CKR_USER_NOT_LOGGED_IN)
+		f.expect("Tokens.Batch", &wire.Operations{Operations: []*wire.Operation{sign}}, ck.CKR_USER_NOT_LOGGED_IN)
+		f.expect("Tokens.OperateWithPIN", &wire.OperationWithPIN{Session: ofOtherToken, PIN: pin, Operation: sign}, ck.CKR_USER_NOT_LOGGED_IN)
+		f.expect("Tokens.OperateWithPIN", &wire.OperationWithPIN{Session: user, PIN: block, Operation: sign}, ck.CKR_PIN_INCORRECT)
+		derive := keysRequest(user, ck.Derive, named("CKM_ECDH1_DERIVE"), wanted(nil))
+		derive.Key = sign.Key
+		f.expect("Tokens.CreateKeys", derive, ck.CKR_USER_NOT_LOGGED_IN)
+		f.expect("Tokens.UpdateObject", &wire.ObjectRequest{Session: user, Object: &wire.Object{ID: id, Attributes: wire.AttributesOf(ck.Template{ck.CKA_ALWAYS_AUTHENTICATE: no})}}, ck.CKR_ATTRIBUTE_READ_ONLY)
+	}
+	if left := answer[wire.TokenList](f, "Tokens.ListTokens", &wire.Empty{}).Tokens[0].UserAttemptsLeft; left != ck.MaxPINAttempts-1 {
+		t.Errorf("%d attempts are left after a wrong PIN", left)
+	}
+}

@@ -103,7 +103,7 @@ func TestEachMethodNeedsItsRole(t *testing.T) {
 	requests, session := f.requests()
 	token, soon := fsm.ID(session.Token), fsm.TimeOf(time.Now().Add(10*time.Minute))
 	const create, list = "Tokens.CreateToken", "Tokens.ListTokens"
-	objects := []string{list, "Tokens.FindObjects", "Tokens.CreateObjects", "Tokens.UpdateObject", "Tokens.DestroyObject"}
+	objects := []string{list, "Tokens.FindObjects", "Tokens.ReadObject", "Tokens.CreateObjects", "Tokens.UpdateObject", "Tokens.DestroyObject"}
 	officer := append([]string{"Tokens.ResetToken", "Tokens.InitPIN", "Tokens.Login as the officer", "Tokens.SetPIN as the officer"}, objects...)
 	user := slices.DeleteFunc(slices.Clone(methods), func(method string) bool { return method == create || slices.Contains(officer[:2], method) })
 	for _, method := range officer[2:4] {

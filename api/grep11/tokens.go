@@ -12,6 +12,7 @@ func tokenMethods() []method {
 	return []method{
 		{name: "Authenticate", action: kms.ActionIssueToken, handle: authenticate},
 		rpc("Batch", kms.ActionSign, batch),
+		rpc("OperateWithPIN", kms.ActionSign, operateWithPIN),
 		heavy(inUnit("ImportKey", kms.ActionImportBlob, importKey)), // it may have to test primes
 		rpc("ListTokens", kms.ActionListTokens, listTokens),
 		rpc("CreateToken", kms.ActionCreateToken, func(r *request, in *wire.InitTokenRequest) (*wire.Empty, error) {
@@ -35,6 +36,10 @@ func tokenMethods() []method {
 			page, err := r.EP11.FindObjects(r.ctx, r.caller, loginOf(in.Session), wire.TemplateOf(in.Template), idOf(in.After))
 			return &wire.ObjectList{Objects: objectsOf(page.Objects...), More: page.More}, err
 		})),
+		rpc("ReadObject", kms.ActionFindObjects, func(r *request, in *wire.ObjectRequest) (*wire.Object, error) {
+			o, err := r.EP11.ReadObject(r.ctx, r.caller, loginOf(in.Session), idOf(in.Object.GetID()))
+			return objectsOf(o)[0], err
+		}),
 		heavy(rpc("CreateKeys", kms.ActionCreateObject, createKeys)),
 		heavy(rpc("CreateObjects", kms.ActionCreateObject, createObjects)), // it decodes keys, which may be slow ones
 		rpc("UpdateObject", kms.ActionUpdateObject, func(r *request, in *wire.ObjectRequest) (*wire.Object, error) {

@@ -31,6 +31,9 @@ func goDestroyObject(session, object C.CK_ULONG) C.CK_ULONG {
 //export goGetObjectSize
 func goGetObjectSize(session, object C.CK_ULONG, size *C.CK_ULONG) C.CK_ULONG {
 	return inSession(session, func(s *module.Session) error {
+		if err := s.Refresh(uint64(object), ck.CKA_LABEL); err != nil {
+			return err
+		}
 		attributes, err := s.Attributes(uint64(object), false)
 		return into(size)(uint64(len(attributes.Encode())), err)
 	})
@@ -40,6 +43,13 @@ func goGetObjectSize(session, object C.CK_ULONG, size *C.CK_ULONG) C.CK_ULONG {
 func goGetAttributeValue(session, object C.CK_ULONG, t *C.CK_ATTRIBUTE, n C.CK_ULONG) C.CK_ULONG {
 	return inSession(session, func(s *module.Session) error {
 		asked := array(t, n)
+		var names []ck.Attribute
+		for _, a := range asked {
+			names = append(names, ck.Attribute(a.number))
+		}
+		if err := s.Refresh(uint64(object), names...); err != nil {
+			return err
+		}
 		attributes, err := s.Attributes(uint64(object), slices.ContainsFunc(asked, func(a C.CK_ATTRIBUTE) bool { return ck.Attribute(a.number) == ck.CKA_VALUE }))
 		if err != nil {
 			return err

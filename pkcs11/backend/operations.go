@@ -10,8 +10,14 @@ import (
 
 // This file has the functions that encrypt, decrypt, digest, sign and verify.
 
-// Whether more parts follow.
-const last, more = false, true
+// position says which part of its operation a call brings.
+type position int
+
+const (
+	whole position = iota
+	more
+	last
+)
 
 // begin begins an operation. Without a mechanism it cancels the operation, as PKCS #11 3.0 has it.
 func begin(f ck.Function, session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG) C.CK_ULONG {
@@ -40,19 +46,19 @@ func inOperation(f ck.Function, session C.CK_ULONG, process func(*module.Session
 }
 
 // produce processes a part that has an output.
-func produce(f ck.Function, hasMore bool, session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, out *C.CK_BYTE, size *C.CK_ULONG) C.CK_ULONG {
+func produce(f ck.Function, at position, session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, out *C.CK_BYTE, size *C.CK_ULONG) C.CK_ULONG {
 	return inOperation(f, session, func(s *module.Session) error {
 		return withOutput(out, size, func(b *module.Buffer) error {
-			return s.Process(f, module.Part{Data: bytesAt(in, n), More: hasMore, Output: b})
+			return s.Process(f, module.Part{Data: bytesAt(in, n), More: at == more, Whole: at == whole, Output: b})
 		})
 	})
 }
 
 // consume processes a part that has no output. Only the last part of a verification has a
 // signature.
-func consume(f ck.Function, hasMore bool, session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, signature *C.CK_BYTE, k C.CK_ULONG) C.CK_ULONG {
+func consume(f ck.Function, at position, session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, signature *C.CK_BYTE, k C.CK_ULONG) C.CK_ULONG {
 	return inOperation(f, session, func(s *module.Session) error {
-		return s.Process(f, module.Part{Data: bytesAt(in, n), Signature: bytesAt(signature, k), More: hasMore})
+		return s.Process(f, module.Part{Data: bytesAt(in, n), Signature: bytesAt(signature, k), More: at == more, Whole: at == whole})
 	})
 }
 
@@ -63,7 +69,7 @@ func goEncryptInit(session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG) C.CK_U
 
 //export goEncrypt
 func goEncrypt(session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, out *C.CK_BYTE, size *C.CK_ULONG) C.CK_ULONG {
-	return produce(ck.Encrypt, last, session, in, n, out, size)
+	return produce(ck.Encrypt, whole, session, in, n, out, size)
 }
 
 //export goEncryptUpdate
@@ -83,7 +89,7 @@ func goDecryptInit(session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG) C.CK_U
 
 //export goDecrypt
 func goDecrypt(session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, out *C.CK_BYTE, size *C.CK_ULONG) C.CK_ULONG {
-	return produce(ck.Decrypt, last, session, in, n, out, size)
+	return produce(ck.Decrypt, whole, session, in, n, out, size)
 }
 
 //export goDecryptUpdate
@@ -103,7 +109,7 @@ func goDigestInit(session C.CK_ULONG, m *C.CK_MECHANISM) C.CK_ULONG {
 
 //export goDigest
 func goDigest(session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, out *C.CK_BYTE, size *C.CK_ULONG) C.CK_ULONG {
-	return produce(ck.Digest, last, session, in, n, out, size)
+	return produce(ck.Digest, whole, session, in, n, out, size)
 }
 
 //export goDigestUpdate
@@ -128,7 +134,7 @@ func goSignInit(session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG) C.CK_ULON
 
 //export goSign
 func goSign(session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, out *C.CK_BYTE, size *C.CK_ULONG) C.CK_ULONG {
-	return produce(ck.Sign, last, session, in, n, out, size)
+	return produce(ck.Sign, whole, session, in, n, out, size)
 }
 
 //export goSignUpdate
@@ -148,7 +154,7 @@ func goVerifyInit(session C.CK_ULONG, m *C.CK_MECHANISM, key C.CK_ULONG) C.CK_UL
 
 //export goVerify
 func goVerify(session C.CK_ULONG, in *C.CK_BYTE, n C.CK_ULONG, signature *C.CK_BYTE, k C.CK_ULONG) C.CK_ULONG {
-	return consume(ck.Verify, last, session, in, n, signature, k)
+	return consume(ck.Verify, whole, session, in, n, signature, k)
 }
 
 //export goVerifyUpdate

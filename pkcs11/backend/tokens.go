@@ -10,7 +10,6 @@ import (
 	"unsafe"
 
 	ck "tumbler/cryptoki"
-	"tumbler/cryptounit/mechanism"
 	"tumbler/pkcs11/module"
 )
 
@@ -103,23 +102,21 @@ func goGetMechanismList(slot C.CK_ULONG, mechanisms, n *C.CK_ULONG) C.CK_ULONG {
 		if err := m.CheckSlot(uint64(slot)); err != nil {
 			return err
 		}
-		var numbers []uint64
-		for _, row := range mechanism.All() {
-			numbers = append(numbers, row.Number)
-		}
-		return fillList(numbers, mechanisms, n)
+		return fillList(m.Mechanisms(mechanisms == nil), mechanisms, n) // see goGetSlotList
 	})
 }
 
 //export goGetMechanismInfo
 func goGetMechanismInfo(slot, number C.CK_ULONG, info *C.CK_MECHANISM_INFO) C.CK_ULONG {
 	return run(func(m *module.Module) error {
-		row, err := mechanism.Find(uint64(number))
-		if err != nil {
+		if err := m.CheckSlot(uint64(slot)); err != nil {
 			return err
 		}
-		*needed(info) = C.CK_MECHANISM_INFO{C.CK_ULONG(row.Min), C.CK_ULONG(row.Max), C.CK_ULONG(row.Flags())}
-		return m.CheckSlot(uint64(slot))
+		found, err := m.MechanismInfo(uint64(number))
+		if err == nil {
+			*needed(info) = C.CK_MECHANISM_INFO{C.CK_ULONG(found.MinKeySize), C.CK_ULONG(found.MaxKeySize), C.CK_ULONG(found.Flags)}
+		}
+		return err
 	})
 }
 

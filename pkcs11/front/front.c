@@ -166,10 +166,18 @@ static bool load_backend(void) {
 	return is_loaded = true;
 }
 
+typedef struct {
+	void *mutex_functions[4];
+	CK_ULONG flags;
+	void *reserved;
+} CK_C_INITIALIZE_ARGS;
+
 // The module always uses the locks of the operating system, which also work for an application that
 // offers its own. It also ignores CKF_LIBRARY_CANT_CREATE_OS_THREADS: GnuTLS sets that flag, and
 // gives up if the module refuses.
-EXPORT C_Initialize(__attribute__((unused)) void *arguments) {
+EXPORT C_Initialize(const CK_C_INITIALIZE_ARGS *arguments) {
+	if (arguments && arguments->reserved)
+		return CKR_ARGUMENTS_BAD;
 	pthread_mutex_lock(&lock);
 	CK_ULONG code = CKR_CRYPTOKI_ALREADY_INITIALIZED;
 	if (!is_initialized) {
@@ -200,10 +208,15 @@ EXPORT C_Finalize(void *reserved) {
 	EXPORT C_##name parameters { return is_initialized ? go.name arguments : CKR_CRYPTOKI_NOT_INITIALIZED; }
 #define FRONT(name)
 #define NONE(name) \
-	EXPORT C_##name(void) { return CKR_FUNCTION_NOT_SUPPORTED; }
+	EXPORT C_##name(void) { return is_initialized ? CKR_FUNCTION_NOT_SUPPORTED : CKR_CRYPTOKI_NOT_INITIALIZED; }
 #include "functions.h"
 
-EXPORT C_SeedRandom(void) { return CKR_RANDOM_SEED_NOT_SUPPORTED; }
+EXPORT C_SeedRandom(CK_ULONG s) {
+	CK_SESSION_INFO info;
+	CK_ULONG code = C_GetSessionInfo(s, &info);
+	return code == CKR_OK ? CKR_RANDOM_SEED_NOT_SUPPORTED : code;
+}
+
 EXPORT C_GetFunctionStatus(void) { return CKR_FUNCTION_NOT_PARALLEL; }
 EXPORT C_CancelFunction(void) { return CKR_FUNCTION_NOT_PARALLEL; }
 

@@ -35,7 +35,11 @@ func (s *Session) wrapping(a access, f ck.Function, m ck.Mechanism, kek uint64) 
 		}
 		w.macKey, m.Size = macKey.key(a), 0
 	}
-	if w.kek, err = s.object(a, kek, ck.CKR_KEY_HANDLE_INVALID); err != nil {
+	invalid := ck.CKR_WRAPPING_KEY_HANDLE_INVALID
+	if f == ck.Unwrap {
+		invalid = ck.CKR_UNWRAPPING_KEY_HANDLE_INVALID
+	}
+	if w.kek, err = s.object(a, kek, invalid); err != nil {
 		return w, err
 	}
 	w.mechanism = m
@@ -61,7 +65,7 @@ func (s *Session) WrapKey(m ck.Mechanism, kek, handle uint64, into *Buffer) erro
 	var out wire.WrapKeyResponse
 	request := &wire.WrapKeyRequest{Mech: wire.MechanismOf(w.mechanism), KeyBytes: key.key(a), KeKBytes: w.kek.key(a), MacKeyBytes: w.macKey}
 	if err := a.call(client.Crypto+"WrapKey", request, &out); err != nil {
-		return err
+		return w.kek.importIfStale(a, err)
 	}
 	return into.Fill(out.Wrapped)
 }
@@ -92,7 +96,7 @@ func (s *Session) DeriveKey(m ck.Mechanism, handle uint64, asked ck.Template) (d
 	}
 	handles, ciphertext, err := s.newKeys(a, &wire.KeysRequest{Function: uint64(ck.Derive), Mech: wire.MechanismOf(m), Key: base.key(a)}, asked)
 	if err != nil {
-		return 0, nil, err
+		return 0, nil, base.importIfStale(a, err)
 	}
 	return handles[0], ciphertext, nil
 }

@@ -2,6 +2,7 @@ package module
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -46,6 +47,13 @@ func (l *login) erase() {
 	}
 }
 
+// copyOfPIN returns nil if the login has ended. The caller erases the copy.
+func (l *login) copyOfPIN() []byte {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return bytes.Clone(l.pin)
+}
+
 // renew logs in again, unless another thread has done so since the call began. If the PIN has
 // changed, the cluster sees that from the old ticket, and counts no wrong attempt.
 func (a access) renew() error {
@@ -55,9 +63,7 @@ func (a access) renew() error {
 	if l.ticket.Load() != a.ticket {
 		return nil
 	}
-	l.mu.Lock()
-	pin := bytes.Clone(l.pin)
-	l.mu.Unlock()
+	pin := l.copyOfPIN()
 	if pin == nil {
 		return ck.CKR_USER_NOT_LOGGED_IN
 	}
@@ -89,10 +95,15 @@ func (t *ticket) isRenewable() bool {
 }
 
 // errRenewed means that a call has failed because of its ticket, and that there is a new one.
-// Module.InSession then repeats the call.
 var errRenewed = renewedError{ck.CKR_USER_NOT_LOGGED_IN.With("a rotation of the master key has ended the login during the operation")}
 
+// renewedError is an error whose cause the module has removed. Module.InSession repeats the call.
 type renewedError struct{ error }
+
+func isRenewed(err error) bool {
+	_, ok := errors.AsType[renewedError](err)
+	return ok
+}
 
 func (e renewedError) Unwrap() error { return e.error }
 
@@ -119,4 +130,42 @@ func (a access) renewIfRejected(err error) error {
 		a.login.erase()
 	}
 	return err
+}
+
+// contextSpecific is CKU_CONTEXT_SPECIFIC: the user, who gives the PIN again for one operation.
+const contextSpecific ck.User = 2
+
+// loginForOperation checks the PIN for the signature or decryption that has begun.
+func (s *Session) loginForOperation(pin []byte) error {
+	a, o := s.access(), s.operations[ck.Sign]
+	if decryption := s.operations[ck.Decrypt]; decryption != nil && (o == nil || !o.lacksPIN(a)) {
+		o = decryption
+	}
+	switch {
+	case o == nil:
+		return ck.CKR_OPERATION_NOT_INITIALIZED
+	case !a.login.is(ck.NormalUser):
+		return ck.CKR_USER_NOT_LOGGED_IN
+	}
+	request := &wire.PINRequest{Session: &wire.Session{Token: a.session.Token}, User: uint64(ck.NormalUser), PIN: pin, RequestID: newID(), Renewable: true}
+	err := a.Call(client.Tokens+"Login", request, new(wire.Session))
+	if err == nil {
+		o.confirmedIn = a.login
+	}
+	return err
+}
+
+// lacksPIN reports whether the operation cannot go on before loginForOperation.
+func (o *operation) lacksPIN(a access) bool {
+	return o.key.attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE) && (a.login == nil || o.confirmedIn != a.login)
+}
+
+// operateWithPIN is like client.Caller.Operate, for a key with CKA_ALWAYS_AUTHENTICATE.
+func (a access) operateWithPIN(step *wire.Operation) (*wire.Result, error) {
+	pin, out := a.login.copyOfPIN(), new(wire.Result)
+	if pin == nil {
+		return nil, ck.CKR_USER_NOT_LOGGED_IN
+	}
+	defer clear(pin)
+	return out, a.Call(client.Tokens+"OperateWithPIN", &wire.OperationWithPIN{Session: a.session, PIN: pin, RequestID: newID(), Operation: step}, out)
 }

@@ -30,6 +30,8 @@ type Module struct {
 	labels []string // see client.Config.Tokens
 	warn   func(string)
 
+	mechanisms mechanisms
+
 	// InitToken holds listing, and Slots holds it for reading. So no list lacks a token that has
 	// its slot, or has one that does not have its slot yet.
 	listing    sync.RWMutex

@@ -97,7 +97,7 @@ func (a access) newHeldKeys(r *wire.KeysRequest) (keys []*wire.KeyBlob, cipherte
 // importPublicKey returns a new blob for the public key with these attributes.
 func (a access) importPublicKey(attributes ck.Template) ([]byte, error) {
 	asked := attributes.Only(ck.Uses...).With(attributes.Only(
-		ck.CKA_CLASS, ck.CKA_KEY_TYPE, ck.CKA_MODIFIABLE, ck.CKA_ALLOWED_MECHANISMS, ck.CKA_IBM_ATTRBOUND, wrapTemplate,
+		ck.CKA_CLASS, ck.CKA_KEY_TYPE, ck.CKA_MODIFIABLE, ck.CKA_ALLOWED_MECHANISMS, ck.CKA_IBM_ATTRBOUND, ck.CKA_WRAP_TEMPLATE,
 		ck.CKA_MODULUS, ck.CKA_PUBLIC_EXPONENT, ck.CKA_EC_PARAMS, ck.CKA_EC_POINT, ck.CKA_PRIME, ck.CKA_SUBPRIME, ck.CKA_BASE, ck.CKA_PARAMETER_SET, ck.CKA_VALUE,
 	))
 	var key wire.KeyBlob
@@ -106,5 +106,3 @@ func (a access) importPublicKey(attributes ck.Template) ([]byte, error) {
 	}
 	return key.KeyBlobs[0], nil
 }
-
-const wrapTemplate ck.Attribute = 0x40000211 // CKA_WRAP_TEMPLATE

@@ -2,6 +2,10 @@ package module
 
 import (
 	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/google/uuid"
 
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
@@ -13,10 +17,26 @@ type object struct {
 	slot       *slot
 	attributes ck.Template // without secret values. Those of a token object are as the cluster has last sent them
 
-	id []byte // of a token object
+	id   []byte    // for a session object it serves only as CKA_UNIQUE_ID
+	read time.Time // when the cluster was last asked for a token object
 
-	owner *Session // of a session object
-	blob  []byte   // of a session object, if it needs one
+	owner    *Session                // of a session object
+	blob     *atomic.Pointer[[]byte] // of a session object; nil if it has none. See importIfStale
+	original []byte                  // id of the token object whose key a session object uses, see Session.CopyObject
+}
+
+func blobOf(b []byte) *atomic.Pointer[[]byte] {
+	if b == nil {
+		return nil
+	}
+	blob := new(atomic.Pointer[[]byte])
+	blob.Store(&b)
+	return blob
+}
+
+// uniqueID returns CKA_UNIQUE_ID. It is not among the object's attributes, since no copy gets it.
+func (o *object) uniqueID() ck.Template {
+	return ck.Template{ck.CKA_UNIQUE_ID: []byte(uuid.UUID(o.id).String())}
 }
 
 func (o *object) isVisibleTo(a access) bool {
@@ -25,10 +45,15 @@ func (o *object) isVisibleTo(a access) bool {
 
 // key returns what GREP11 takes for the object: a reference, or the blob.
 func (o *object) key(a access) []byte {
-	if o.owner != nil {
-		return o.blob
+	switch {
+	case o.owner == nil:
+		return ck.Reference([16]byte(o.id), a.session.Ticket)
+	case o.original != nil:
+		return ck.Reference([16]byte(o.original), a.session.Ticket)
+	case o.blob != nil:
+		return *o.blob.Load()
 	}
-	return ck.Reference([16]byte(o.id), a.session.Ticket)
+	return nil
 }
 
 // object returns the object that a handle means, or the error invalid.
@@ -56,11 +81,11 @@ func (m *Module) remember(o *object) uint64 {
 }
 
 func (s *Session) rememberStored(o *wire.Object) uint64 {
-	return s.module.remember(&object{slot: s.slot, attributes: wire.TemplateOf(o.Attributes), id: o.ID})
+	return s.module.remember(&object{slot: s.slot, attributes: wire.TemplateOf(o.Attributes), id: o.ID, read: time.Now()})
 }
 
 func (s *Session) rememberHeld(o *wire.Object) uint64 {
-	return s.module.remember(&object{slot: s.slot, attributes: wire.TemplateOf(o.Attributes), owner: s, blob: o.Blob})
+	return s.module.remember(&object{slot: s.slot, attributes: wire.TemplateOf(o.Attributes), id: newID(), owner: s, blob: blobOf(o.Blob)})
 }
 
 // forget makes the handles of objects invalid.
@@ -145,9 +170,12 @@ func (s *Session) CreateObject(asked ck.Template) (uint64, error) {
 	return s.addOne(a, &wire.Object{Attributes: wire.AttributesOf(attributes)})
 }
 
-// CopyObject is C_CopyObject. A key of the token cannot become a session object, which could
-// outlast it.
+// CopyObject is C_CopyObject. A session object that is a copy of a token's key gets no blob, which
+// would outlast the key. It refers to that key, and works as long as the key does.
 func (s *Session) CopyObject(handle uint64, change ck.Template) (uint64, error) {
+	if err := s.Refresh(handle, ck.CKA_COPYABLE); err != nil {
+		return 0, err
+	}
 	a := s.access()
 	o, err := s.object(a, handle, ck.CKR_OBJECT_HANDLE_INVALID)
 	if err != nil {
@@ -161,26 +189,44 @@ func (s *Session) CopyObject(handle uint64, change ck.Template) (uint64, error) 
 		return s.CreateObject(attributes)
 	case o.owner == nil && attributes.Is(ck.CKA_TOKEN):
 		return s.addOne(a, &wire.Object{Attributes: wire.AttributesOf(change.With(attributes.Only(ck.CKA_TOKEN, ck.CKA_PRIVATE))), CopyOf: o.id})
-	case o.owner == nil:
-		return 0, ck.CKR_ACTION_PROHIBITED.With("a key of the token cannot be copied to a session object")
+	case o.original != nil && attributes.Is(ck.CKA_TOKEN):
+		return s.addOne(a, &wire.Object{Attributes: wire.AttributesOf(attributes), CopyOf: o.original})
 	}
-	blob, err := o.restrictedBlob(a, change)
-	if err != nil {
+	copied := &object{slot: s.slot, attributes: attributes, id: newID(), owner: s, original: o.original}
+	if o.owner == nil {
+		copied.original = o.id
+	}
+	if err := s.checkWritable(a, attributes); err != nil {
 		return 0, err
 	}
-	return s.addOne(a, &wire.Object{Attributes: wire.AttributesOf(attributes), Blob: blob})
+	if copied.blob, err = o.restrictedBlob(a, change); err != nil {
+		return 0, err
+	}
+	if !attributes.Is(ck.CKA_TOKEN) {
+		return s.module.remember(copied), nil
+	}
+	handle, err = s.addOne(a, &wire.Object{Attributes: wire.AttributesOf(attributes), Blob: copied.key(a)})
+	return handle, o.importIfStale(a, err)
 }
 
 // restrictedBlob returns the blob of a session object with the restrictions that a change adds, so
 // that the crypto unit enforces them.
-func (o *object) restrictedBlob(a access, change ck.Template) ([]byte, error) {
+func (o *object) restrictedBlob(a access, change ck.Template) (*atomic.Pointer[[]byte], error) {
 	restrictions := change.Only(ck.Restrictions.Sorted()...)
-	if o.blob == nil || o.attributes.Matches(restrictions) {
+	if o.blob == nil { // the module itself enforces these
+		delete(restrictions, ck.CKA_MODIFIABLE)
+		delete(restrictions, ck.CKA_COPYABLE)
+		delete(restrictions, ck.CKA_DESTROYABLE)
+	}
+	if !o.attributes.NeedsBlob() || o.attributes.Matches(restrictions) {
 		return o.blob, nil
 	}
+	if o.blob == nil {
+		return nil, ck.CKR_TEMPLATE_INCONSISTENT.With("a session copy of a token's key can do what that key can: to restrict a copy, set CKA_TOKEN true")
+	}
 	var out wire.SetAttributeValueResponse
-	err := a.call(client.Crypto+"SetAttributeValue", &wire.SetAttributeValueRequest{Object: o.blob, Attributes: wire.AttributesOf(restrictions)}, &out)
-	return out.Object, err
+	err := a.call(client.Crypto+"SetAttributeValue", &wire.SetAttributeValueRequest{Object: o.key(a), Attributes: wire.AttributesOf(restrictions)}, &out)
+	return blobOf(out.Object), o.importIfStale(a, err)
 }
 
 // writable returns an object that the session may change or destroy.
@@ -249,14 +295,14 @@ func (s *Session) Attributes(handle uint64, withValue bool) (ck.Template, error)
 		return nil, err
 	}
 	if t := o.attributes; !withValue || !t.IsSecret(ck.CKA_VALUE) || t.Is(ck.CKA_SENSITIVE) || t.IsFalse(ck.CKA_EXTRACTABLE) {
-		return t, nil
+		return t.With(o.uniqueID()), nil
 	}
 	var out wire.GetAttributeValueResponse
 	err = a.call(client.Crypto+"GetAttributeValue", &wire.GetAttributeValueRequest{Object: o.key(a), Attributes: wire.AttributesOf(ck.Template{ck.CKA_VALUE: nil})}, &out)
 	if ck.CodeOf(err) == ck.CKR_ATTRIBUTE_SENSITIVE { // another process has restricted the key
 		err = nil
 	}
-	return o.attributes.With(wire.TemplateOf(out.Attributes)), err
+	return o.attributes.With(o.uniqueID(), wire.TemplateOf(out.Attributes)), err
 }
 
 // FindInit is C_FindObjectsInit.
@@ -265,6 +311,8 @@ func (s *Session) FindInit(wanted ck.Template) error {
 		return ck.CKR_OPERATION_ACTIVE
 	}
 	a, found := s.access(), []uint64{}
+	uniqueID, wanted := wanted.Only(ck.CKA_UNIQUE_ID), wanted.With()
+	delete(wanted, ck.CKA_UNIQUE_ID)
 	request := &wire.FindObjectsRequest{Session: a.session, Template: wire.AttributesOf(wanted)}
 	for more := !wanted.IsFalse(ck.CKA_TOKEN); more; {
 		var page wire.ObjectList
@@ -283,6 +331,10 @@ func (s *Session) FindInit(wanted ck.Template) error {
 			found = append(found, handle)
 		}
 	}
+	found = slices.DeleteFunc(found, func(handle uint64) bool {
+		o := s.module.objects[handle]
+		return o == nil || len(uniqueID) > 0 && !o.uniqueID().Matches(uniqueID)
+	})
 	slices.Sort(found)
 	s.found = found
 	return nil

@@ -1,7 +1,6 @@
 package module
 
 import (
-	"errors"
 	"maps"
 
 	"tumbler/api/grep11/wire"
@@ -35,7 +34,8 @@ func (b *Buffer) Fill(output []byte) error {
 // it only with the first data, so an operation with a single part takes one call.
 type operation struct {
 	mechanism.Operation
-	key *object // empty for a digest
+	key         *object // empty for a digest
+	confirmedIn *login  // during which the user has given the PIN for this operation; may be nil
 
 	state   []byte // from the cluster; nil before the first part
 	pending int    // how many bytes more have gone in than have come out
@@ -73,6 +73,7 @@ type Part struct {
 	Data      []byte
 	Signature []byte  // in the last part of a verification
 	More      bool    // this is not the last part
+	Whole     bool    // this must be the only part, as for C_Sign
 	Output    *Buffer // nil if the function has no output
 }
 
@@ -83,6 +84,10 @@ func (s *Session) Process(f ck.Function, p Part) error {
 	o := s.operations[f]
 	if o == nil {
 		return ck.CKR_OPERATION_NOT_INITIALIZED
+	}
+	if p.Whole && o.state != nil {
+		delete(s.operations, f)
+		return ck.CKR_OPERATION_ACTIVE.With("an operation with several parts must end with its final function, such as C_SignFinal")
 	}
 	if p.Output.isQuery() {
 		p.Output.Size = o.OutputSize(o.key.attributes, o.pending+len(p.Data))
@@ -96,7 +101,7 @@ func (s *Session) Process(f ck.Function, p Part) error {
 		s.access().renewIfOld()
 	}
 	state, output, err := o.send(s.access(), p)
-	if errors.Is(err, errRenewed) { // the operation stays for the second attempt
+	if isRenewed(err) { // the operation stays for the second attempt
 		return err
 	}
 	if err == nil {
@@ -123,6 +128,12 @@ func (o *operation) hasNothingLeft() bool {
 // send has the cluster process a part, in several calls if it is large.
 func (o *operation) send(a access, p Part) (state, output []byte, err error) {
 	const smallPart = 16 << 10
+	operate := a.Operate
+	if o.lacksPIN(a) {
+		return nil, nil, ck.CKR_USER_NOT_LOGGED_IN.With("the key has CKA_ALWAYS_AUTHENTICATE: begin the operation, and then call C_Login with CKU_CONTEXT_SPECIFIC")
+	} else if o.key.attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE) {
+		operate = a.operateWithPIN
+	}
 	for state = o.state; ; {
 		n := min(len(p.Data), max(mechanism.MaxData-len(state), smallPart)) // the state of GCM has all earlier parts, and shares the message with this one
 		step := &wire.Operation{Function: uint64(o.Function), Mech: wire.MechanismOf(o.Mechanism), State: state, Data: p.Data[:n], More: p.More || n < len(p.Data)}
@@ -134,9 +145,12 @@ func (o *operation) send(a access, p Part) (state, output []byte, err error) {
 		} else if o.Function != ck.Digest {
 			step.Key = o.key.key(a)
 		}
-		result, err := a.Operate(step)
+		result, err := operate(step)
+		if o.state != nil && ck.CodeOf(err) == ck.CKR_IBM_WKID_MISMATCH { // a new key would not bring the earlier parts back
+			return nil, nil, errStale
+		}
 		if err != nil {
-			return nil, nil, a.renewIfRejected(err)
+			return nil, nil, o.key.importIfStale(a, a.renewIfRejected(err))
 		}
 		if state, output, p.Data = result.State, append(output, result.Output...), p.Data[n:]; len(p.Data) == 0 {
 			return state, output, nil
@@ -155,7 +169,7 @@ func (s *Session) DigestKey(handle uint64) error {
 	if err == nil {
 		err = a.call(client.Crypto+"DigestKey", &wire.DigestKeyRequest{State: o.state, KeyBytes: key.key(a)}, &out)
 	}
-	if errors.Is(err, errRenewed) {
+	if isRenewed(err) {
 		return err
 	}
 	if o.state = out.State; err != nil {

@@ -1,7 +1,6 @@
 package module
 
 import (
-	"errors"
 	"fmt"
 	"sync"
 
@@ -49,7 +48,8 @@ func (m *Module) OpenSessions() int {
 }
 
 // InSession calls f with a session. Calls in one session run one after the other. If f fails
-// because a rotation has ended the login, InSession calls it once more with the new login.
+// because a rotation has ended the login or a public session key, InSession calls it again with the
+// new one.
 func (m *Module) InSession(handle uint64, f func(*Session) error) error {
 	m.mu.RLock()
 	s := m.sessions[handle]
@@ -59,8 +59,10 @@ func (m *Module) InSession(handle uint64, f func(*Session) error) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := f(s); !errors.Is(err, errRenewed) {
-		return err
+	for range 2 { // the login, and the key
+		if err := f(s); !isRenewed(err) {
+			return err
+		}
 	}
 	return f(s)
 }
@@ -147,6 +149,9 @@ func (a access) call(method string, in, out any) error {
 
 // Login is C_Login.
 func (s *Session) Login(user ck.User, pin []byte) error {
+	if user == contextSpecific {
+		return s.loginForOperation(pin)
+	}
 	s.slot.changing.Lock()
 	defer s.slot.changing.Unlock()
 	all, readWrite := s.module.countSessions(s.slot)
@@ -169,14 +174,15 @@ func (s *Session) Login(user ck.User, pin []byte) error {
 	}
 }
 
-// Logout is C_Logout. It destroys the private session objects.
+// Logout is C_Logout. It destroys the private session objects. The handles of private token objects
+// stay invalid, also after the next login.
 func (s *Session) Logout() error {
 	ended := s.slot.login.Swap(nil)
 	if ended == nil {
 		return ck.CKR_USER_NOT_LOGGED_IN
 	}
 	ended.erase()
-	s.module.forget(func(o *object) bool { return o.slot == s.slot && o.owner != nil && o.attributes.Is(ck.CKA_PRIVATE) })
+	s.module.forget(func(o *object) bool { return o.slot == s.slot && o.attributes.Is(ck.CKA_PRIVATE) })
 	return nil
 }
 

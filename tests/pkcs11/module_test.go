@@ -33,7 +33,7 @@ import (
 // moduleChecks run only on the quiet cluster. testdata/calls.c checks what package
 // miekg/pkcs11 hides: sizes, small buffers, and version 3.0.
 var moduleChecks = []check{
-	{"set-up", checkSetUp},
+	{"keytool-copies-its-key", checkKeytoolDefaults},
 	{"low-limits-give-an-error", checkLimits},
 	{"a-token-is-initialized", checkInitToken},
 	{"a-new-token-keeps-its-slot", checkListsWhileCreating},
@@ -159,7 +159,8 @@ func checkLoginStates(e *env) {
 	e.refused(ck.CKR_SESSION_READ_WRITE_SO_EXISTS, errorOf(e.lib.OpenSession(slot, p11.CKF_SERIAL_SESSION)))
 	require.NoError(e, e.lib.Logout(writer.handle))
 	require.NoError(e, e.lib.Login(writer.handle, p11.CKU_USER, userPIN))
-	require.ElementsMatch(e, []p11.ObjectHandle{public, stored}, writer.find(), "private session objects end with the login")
+	require.Len(e, writer.find(p11.CKA_TOKEN, true), 2)
+	require.Empty(e, writer.find(p11.CKA_TOKEN, false), "private session objects end with the login")
 	require.NoError(e, e.lib.CloseSession(writer.handle))
 	require.Equal(e, p11.CKS_RO_PUBLIC_SESSION, state(e.open(slot, 0)), "the login ends with the last session")
 }
@@ -174,7 +175,6 @@ func checkChanges(e *env) {
 		require.Equal(e, iv, must(s.decrypt(ecb, copied, must(s.encrypt(ecb, key, iv)))))
 		e.refused(ck.CKR_ATTRIBUTE_READ_ONLY, s.set(copied, p11.CKA_ENCRYPT, true))
 		e.refused(ck.CKR_ATTRIBUTE_READ_ONLY, errorOf(e.lib.CopyObject(s.handle, copied, attributes(p11.CKA_ENCRYPT, true))))
-		e.refused(ck.CKR_ACTION_PROHIBITED, errorOf(e.lib.CopyObject(s.handle, copied, attributes(p11.CKA_TOKEN, false))))
 
 		require.NoError(e, s.set(key, p11.CKA_LABEL, "changed", p11.CKA_SENSITIVE, true))
 		require.Equal(e, []p11.ObjectHandle{key}, s.find(p11.CKA_LABEL, "changed"))

@@ -5,11 +5,14 @@
 // nodes are killed. No check repeats a call that has failed: only the module does. The recipes come
 // from docs/use/pkcs11.md.
 //
-// `make pkcs11` runs it. `make pkcs11 ONLY=quiet/nginx` runs some checks.
+// `make pkcs11` runs it. `make pkcs11 ONLY=quiet/nginx` runs some checks. The part "modern" runs
+// the recipes under that profile. The part "old" runs all other parts with the module of the first
+// release, in a process of its own.
 package pkcs11_test
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -27,9 +30,12 @@ import (
 	"tumbler/api/client"
 	moduleclient "tumbler/pkcs11/client"
 	"tumbler/tests/harness"
+	"tumbler/tests/release"
 )
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
+
+var oldModule = flag.Bool("old-module", false, "build the module of the first release, and test that")
 
 const (
 	// sparedNode is never killed. The published examples call it, since their client knows only one
@@ -63,17 +69,32 @@ type check struct {
 
 func TestPKCS11(t *testing.T) {
 	harness.SkipUnderRaceDetector(t, "pkcs11")
-	s := newSuite(t)
+	if *oldModule {
+		t.Run("old", func(t *testing.T) { testModule(t, release.All[0].Build(t, "module")) })
+	} else {
+		testModule(t, "../../bin")
+	}
+}
+
+// testModule tests the module in a directory.
+func testModule(t *testing.T, bin string) {
+	s, quiet := newSuite(t, bin), slices.Concat(programChecks, quietRecipeChecks, moduleChecks)
+	if !*oldModule {
+		quiet = slices.Concat(quiet, newModuleChecks, newModuleRecipeChecks)
+	}
 	c := s.cluster
-	c.Sub("quiet", func(t *testing.T) { s.start(t, slices.Concat(programChecks, moduleChecks), nil).Wait() })
+	c.Sub("quiet", func(t *testing.T) { s.start(t, quiet, nil).Wait() })
 	c.Sub("disturbed", s.testDisturbed)
 	c.Sub("paused", s.testPausedNode)
 	c.Sub("restricted", s.testRestrictedRotation)
+	if !*oldModule {
+		c.Sub("modern", s.testModern)
+	}
 	c.MustHaveEqualDigests()
 }
 
-func newSuite(t *testing.T) *suite {
-	s := &suite{module: must(filepath.Abs("../../bin/libtumbler-pkcs11.so")), slots: map[string]uint{}}
+func newSuite(t *testing.T, bin string) *suite {
+	s := &suite{module: must(filepath.Abs(bin + "/libtumbler-pkcs11.so")), slots: map[string]uint{}}
 	require.FileExists(t, s.module, "`make module` builds it")
 	dir := t.TempDir()
 	s.crypto11 = sync.OnceValues(func() (string, error) { return buildCrypto11(filepath.Join(dir, "crypto11")) })

@@ -26,18 +26,48 @@ import (
 )
 
 // programChecks run on the quiet cluster, and on the disturbed one.
-var programChecks = []check{
+var programChecks = append([]check{
 	{"grep11-examples", checkExamples},
 	{"crypto11", checkCrypto11},
 	{"crypto11-threads", checkCrypto11Threads},
-	{"pkcs11-tool", recipeCheck("pkcs11-tool", "Signature is valid", `(?s)Signatures.*RSA-PKCS: OK.*Decryption.*RSA-PKCS: OK.*No errors`)},
+	{"c-program", checkCalls},
+	{"threads", checkThreads},
+}, recipeChecks...)
+
+var recipeChecks = []check{
+	{"pkcs11-tool", recipeCheck("pkcs11-tool", "Signature is valid", `(?s)Signatures.*RSA-PKCS: OK.*Decryption.*: OK.*No errors`)},
 	{"p11tool", recipeCheck("p11tool", `Verifying against public key in the token\.\.\. ok`)},
 	{"openssl", recipeCheck("OpenSSL", "Verified OK", "self-signature verify OK")},
 	{"java", recipeCheck("Java", "verified: true", "decrypted: hello")},
 	{"ssh", checkSSH},
-	{"nginx", checkNginx},
-	{"c-program", checkCalls},
-	{"threads", checkThreads},
+	{"nginx", func(e *env) { checkNginx(e, recipe("OpenSSL")[0]+recipe("nginx")[0]) }},
+}
+
+// quietRecipeChecks do not run on the disturbed cluster.
+var quietRecipeChecks = []check{
+	{"set-up", checkSetUp},
+	{"p11tool-import", func(e *env) {
+		e.useTokens(e.newLabel())
+		e.shell(recipe("p11tool")[2])
+	}},
+}
+
+// newModuleRecipeChecks are like newModuleChecks, for recipes.
+var newModuleRecipeChecks = []check{
+	{"always-auth", recipeCheck("A PIN for each signature", "Signature is valid", "always authenticate")},
+	{"java-oaep", recipeCheck("Java and OAEP", "decrypted: hello")},
+	{"nginx-provider", func(e *env) {
+		if os.Getenv("PKCS11_PROVIDER") == "" {
+			e.Skip("$PKCS11_PROVIDER does not name the library of pkcs11-provider: only checkSessionCopies makes its calls")
+		}
+		checkNginx(e, strings.Join(recipe("nginx with pkcs11-provider"), ""))
+	}},
+}
+
+// checkKeytoolDefaults lets keytool generate a session key, and copy it to the token.
+func checkKeytoolDefaults(e *env) {
+	e.useTokens(e.newLabel())
+	e.shell(strings.Replace(strings.Join(recipe("Java"), ""), "-providerarg keytool.cfg", "-providerarg java.cfg", 1))
 }
 
 // recipe returns the shell blocks below a heading of docs/use/pkcs11.md.
@@ -113,12 +143,12 @@ func checkSSH(e *env) {
 
 // checkNginx makes 1,000 full TLS handshakes with nginx. Both of its workers must serve some, and
 // no worker may be replaced.
-func checkNginx(e *env) {
+func checkNginx(e *env, start string) {
 	const handshakes, clients = 1000, 8
 	port := must(harness.FreeBasePort(1)) + 10 // that of the first node, if a cluster had this base
 	e.useTokens(e.newLabel())
 	e.variables = append(e.variables, fmt.Sprint("PORT=", port), "PATH="+os.Getenv("PATH")+":/usr/sbin")
-	e.shell(recipe("OpenSSL")[0] + recipe("nginx")[0])
+	e.shell(start)
 	defer func() {
 		require.NoError(e, syscall.Kill(must(strconv.Atoi(strings.TrimSpace(e.read("nginx.pid")))), syscall.SIGTERM))
 		if e.Failed() {

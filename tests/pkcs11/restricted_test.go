@@ -5,6 +5,7 @@ package pkcs11_test
 import (
 	"bufio"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -40,6 +41,10 @@ func (s *suite) testRestrictedRotation(t *testing.T) {
 	}
 	emptySlot, officer, nobody := e.newToken(s.newLabel()), e.open(e.newToken(s.newLabel()), p11.CKF_RW_SESSION), e.open(e.newToken(s.newLabel()), 0)
 	require.NoError(t, lib.Login(officer.handle, p11.CKU_SO, officerPIN))
+	verifyInJava := func() {}
+	if !*oldModule { // it does not import a public key again
+		verifyInJava = startVerifier(s.newEnv(t))
+	}
 	rewrap := startRewrapExample(e)
 	rewrap.waitFor("committed state")
 
@@ -84,6 +89,8 @@ func (s *suite) testRestrictedRotation(t *testing.T) {
 		assert.Less(t, time.Since(start), quickly, name)
 	}
 	require.Equal(t, label, must(lib.GetTokenInfo(slot)).Label)
+	require.NotEmpty(t, must(lib.GetMechanismList(slot)))
+	require.EqualValues(t, "stored", must(in.get(stored, p11.CKA_LABEL)))
 	rewrap.resume()
 	rewrap.waitFor("finalized")
 
@@ -94,12 +101,28 @@ func (s *suite) testRestrictedRotation(t *testing.T) {
 	require.Equal(t, message, must(in.decrypt(cbc, stored, encrypted)), "token objects and logins go on")
 	in.refused(ck.CKR_IBM_WKID_MISMATCH, errorOf(in.decrypt(cbc, held, encrypted)))
 	in.refused(ck.CKR_IBM_WKID_MISMATCH, errorOf(lib.SignFinal(resumed.handle)))
+	verifyInJava()
 
 	s.restartApplication(t)
 	slots := must(lib.GetSlotList(true))
 	in = e.login(slots[slices.IndexFunc(slots, func(slot uint) bool { return must(lib.GetTokenInfo(slot)).Label == label })])
 	require.Equal(t, message, must(in.decrypt(cbc, in.find(p11.CKA_LABEL, "stored")[0], encrypted)))
 	require.Equal(t, message, must(in.decrypt(cbc, in.importSecret(p11.CKK_AES, secret), encrypted)))
+}
+
+// startVerifier lets Java verify a signature. The result lets it do so again, with the same key.
+func startVerifier(e *env) (again func()) {
+	e.useTokens(e.newLabel())
+	command := e.command("java", "-XX:TieredStopAtLevel=1", must(filepath.Abs("testdata/Verifier.java")))
+	in, out := must(command.StdinPipe()), bufio.NewReader(must(command.StdoutPipe()))
+	command.Stderr = os.Stderr
+	require.NoError(e, command.Start())
+	e.Cleanup(func() { _ = command.Wait() }) // the end of the test has killed it
+	require.Equal(e, "verified: true\n", must(out.ReadString('\n')))
+	return func() {
+		must(in.Write([]byte("\n")))
+		require.Equal(e, "verified: true\n", must(out.ReadString('\n')))
+	}
 }
 
 // rewrapExample is the published example of RewrapKeyBlob. It pauses twice, until somebody has

@@ -54,4 +54,5 @@ func checkSetUp(e *env) {
 	e.write("typo.yaml", strings.Replace(e.read("pkcs11.yaml"), "- web", "- wbe", 1))
 	require.Regexp(e, `the token "wbe" .* \["web"\]`, e.failure("TUMBLER_PKCS11_CONFIG=typo.yaml "+tool+"--list-slots"))
 	require.Contains(e, e.failure("cp so.key web.key; "+tool+"--list-slots"), "reload or restart", "that API key is deleted")
+	e.shell("tumbler kms apikey delete web --yes; tumbler pkcs11 token delete web --force --yes") // for the next run
 }

@@ -1162,6 +1162,74 @@ func (x *CreatedKeys) GetCiphertext() []byte {
 	return nil
 }
 
+type OperationWithPIN struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Session       *Session               `protobuf:"bytes,1,opt,name=Session,proto3" json:"Session,omitempty"`
+	PIN           []byte                 `protobuf:"bytes,2,opt,name=PIN,proto3" json:"PIN,omitempty"`
+	RequestID     []byte                 `protobuf:"bytes,3,opt,name=RequestID,proto3" json:"RequestID,omitempty"`
+	Operation     *Operation             `protobuf:"bytes,4,opt,name=Operation,proto3" json:"Operation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OperationWithPIN) Reset() {
+	*x = OperationWithPIN{}
+	mi := &file_tokens_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OperationWithPIN) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OperationWithPIN) ProtoMessage() {}
+
+func (x *OperationWithPIN) ProtoReflect() protoreflect.Message {
+	mi := &file_tokens_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OperationWithPIN.ProtoReflect.Descriptor instead.
+func (*OperationWithPIN) Descriptor() ([]byte, []int) {
+	return file_tokens_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *OperationWithPIN) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *OperationWithPIN) GetPIN() []byte {
+	if x != nil {
+		return x.PIN
+	}
+	return nil
+}
+
+func (x *OperationWithPIN) GetRequestID() []byte {
+	if x != nil {
+		return x.RequestID
+	}
+	return nil
+}
+
+func (x *OperationWithPIN) GetOperation() *Operation {
+	if x != nil {
+		return x.Operation
+	}
+	return nil
+}
+
 var File_tokens_proto protoreflect.FileDescriptor
 
 const file_tokens_proto_rawDesc = "" +
@@ -1263,10 +1331,16 @@ const file_tokens_proto_rawDesc = "" +
 	"\aObjects\x18\x01 \x03(\v2\x0f.tumbler.ObjectR\aObjects\x12\x1e\n" +
 	"\n" +
 	"Ciphertext\x18\x02 \x01(\fR\n" +
-	"Ciphertext2\x89\x06\n" +
+	"Ciphertext\"\xa0\x01\n" +
+	"\x10OperationWithPIN\x12*\n" +
+	"\aSession\x18\x01 \x01(\v2\x10.tumbler.SessionR\aSession\x12\x10\n" +
+	"\x03PIN\x18\x02 \x01(\fR\x03PIN\x12\x1c\n" +
+	"\tRequestID\x18\x03 \x01(\fR\tRequestID\x120\n" +
+	"\tOperation\x18\x04 \x01(\v2\x12.tumbler.OperationR\tOperation2\xfe\x06\n" +
 	"\x06Tokens\x124\n" +
 	"\fAuthenticate\x12\x0e.tumbler.Empty\x1a\x14.tumbler.BearerToken\x12.\n" +
-	"\x05Batch\x12\x13.tumbler.Operations\x1a\x10.tumbler.Results\x127\n" +
+	"\x05Batch\x12\x13.tumbler.Operations\x1a\x10.tumbler.Results\x12<\n" +
+	"\x0eOperateWithPIN\x12\x19.tumbler.OperationWithPIN\x1a\x0f.tumbler.Result\x127\n" +
 	"\tImportKey\x12\x19.tumbler.ImportKeyRequest\x1a\x0f.grep11.KeyBlob\x120\n" +
 	"\n" +
 	"ListTokens\x12\x0e.tumbler.Empty\x1a\x12.tumbler.TokenList\x128\n" +
@@ -1276,7 +1350,9 @@ const file_tokens_proto_rawDesc = "" +
 	"\x05Login\x12\x13.tumbler.PINRequest\x1a\x10.tumbler.Session\x12/\n" +
 	"\x06SetPIN\x12\x13.tumbler.PINRequest\x1a\x10.tumbler.Session\x12.\n" +
 	"\aInitPIN\x12\x13.tumbler.PINRequest\x1a\x0e.tumbler.Empty\x12?\n" +
-	"\vFindObjects\x12\x1b.tumbler.FindObjectsRequest\x1a\x13.tumbler.ObjectList\x128\n" +
+	"\vFindObjects\x12\x1b.tumbler.FindObjectsRequest\x1a\x13.tumbler.ObjectList\x125\n" +
+	"\n" +
+	"ReadObject\x12\x16.tumbler.ObjectRequest\x1a\x0f.tumbler.Object\x128\n" +
 	"\n" +
 	"CreateKeys\x12\x14.tumbler.KeysRequest\x1a\x14.tumbler.CreatedKeys\x12=\n" +
 	"\rCreateObjects\x12\x17.tumbler.ObjectsRequest\x1a\x13.tumbler.ObjectList\x127\n" +
@@ -1295,7 +1371,7 @@ func file_tokens_proto_rawDescGZIP() []byte {
 	return file_tokens_proto_rawDescData
 }
 
-var file_tokens_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_tokens_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_tokens_proto_goTypes = []any{
 	(*Empty)(nil),              // 0: tumbler.Empty
 	(*BearerToken)(nil),        // 1: tumbler.BearerToken
@@ -1316,70 +1392,77 @@ var file_tokens_proto_goTypes = []any{
 	(*ObjectRequest)(nil),      // 16: tumbler.ObjectRequest
 	(*KeysRequest)(nil),        // 17: tumbler.KeysRequest
 	(*CreatedKeys)(nil),        // 18: tumbler.CreatedKeys
-	nil,                        // 19: tumbler.ImportKeyRequest.TemplateEntry
-	nil,                        // 20: tumbler.Object.AttributesEntry
-	nil,                        // 21: tumbler.FindObjectsRequest.TemplateEntry
-	(*Mechanism)(nil),          // 22: grep11.Mechanism
-	(*Grep11Error)(nil),        // 23: grep11.Grep11Error
-	(*AttributeValue)(nil),     // 24: grep11.AttributeValue
-	(*KeyBlob)(nil),            // 25: grep11.KeyBlob
+	(*OperationWithPIN)(nil),   // 19: tumbler.OperationWithPIN
+	nil,                        // 20: tumbler.ImportKeyRequest.TemplateEntry
+	nil,                        // 21: tumbler.Object.AttributesEntry
+	nil,                        // 22: tumbler.FindObjectsRequest.TemplateEntry
+	(*Mechanism)(nil),          // 23: grep11.Mechanism
+	(*Grep11Error)(nil),        // 24: grep11.Grep11Error
+	(*AttributeValue)(nil),     // 25: grep11.AttributeValue
+	(*KeyBlob)(nil),            // 26: grep11.KeyBlob
 }
 var file_tokens_proto_depIdxs = []int32{
-	22, // 0: tumbler.Operation.Mech:type_name -> grep11.Mechanism
+	23, // 0: tumbler.Operation.Mech:type_name -> grep11.Mechanism
 	2,  // 1: tumbler.Operations.Operations:type_name -> tumbler.Operation
-	23, // 2: tumbler.Result.Error:type_name -> grep11.Grep11Error
+	24, // 2: tumbler.Result.Error:type_name -> grep11.Grep11Error
 	4,  // 3: tumbler.Results.Results:type_name -> tumbler.Result
-	19, // 4: tumbler.ImportKeyRequest.Template:type_name -> tumbler.ImportKeyRequest.TemplateEntry
+	20, // 4: tumbler.ImportKeyRequest.Template:type_name -> tumbler.ImportKeyRequest.TemplateEntry
 	7,  // 5: tumbler.TokenList.Tokens:type_name -> tumbler.Token
 	10, // 6: tumbler.PINRequest.Session:type_name -> tumbler.Session
-	20, // 7: tumbler.Object.Attributes:type_name -> tumbler.Object.AttributesEntry
+	21, // 7: tumbler.Object.Attributes:type_name -> tumbler.Object.AttributesEntry
 	12, // 8: tumbler.ObjectList.Objects:type_name -> tumbler.Object
 	10, // 9: tumbler.FindObjectsRequest.Session:type_name -> tumbler.Session
-	21, // 10: tumbler.FindObjectsRequest.Template:type_name -> tumbler.FindObjectsRequest.TemplateEntry
+	22, // 10: tumbler.FindObjectsRequest.Template:type_name -> tumbler.FindObjectsRequest.TemplateEntry
 	10, // 11: tumbler.ObjectsRequest.Session:type_name -> tumbler.Session
 	12, // 12: tumbler.ObjectsRequest.Objects:type_name -> tumbler.Object
 	10, // 13: tumbler.ObjectRequest.Session:type_name -> tumbler.Session
 	12, // 14: tumbler.ObjectRequest.Object:type_name -> tumbler.Object
 	10, // 15: tumbler.KeysRequest.Session:type_name -> tumbler.Session
-	22, // 16: tumbler.KeysRequest.Mech:type_name -> grep11.Mechanism
+	23, // 16: tumbler.KeysRequest.Mech:type_name -> grep11.Mechanism
 	12, // 17: tumbler.KeysRequest.Objects:type_name -> tumbler.Object
 	12, // 18: tumbler.CreatedKeys.Objects:type_name -> tumbler.Object
-	24, // 19: tumbler.ImportKeyRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
-	24, // 20: tumbler.Object.AttributesEntry.value:type_name -> grep11.AttributeValue
-	24, // 21: tumbler.FindObjectsRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
-	0,  // 22: tumbler.Tokens.Authenticate:input_type -> tumbler.Empty
-	3,  // 23: tumbler.Tokens.Batch:input_type -> tumbler.Operations
-	6,  // 24: tumbler.Tokens.ImportKey:input_type -> tumbler.ImportKeyRequest
-	0,  // 25: tumbler.Tokens.ListTokens:input_type -> tumbler.Empty
-	9,  // 26: tumbler.Tokens.CreateToken:input_type -> tumbler.InitTokenRequest
-	9,  // 27: tumbler.Tokens.ResetToken:input_type -> tumbler.InitTokenRequest
-	11, // 28: tumbler.Tokens.Login:input_type -> tumbler.PINRequest
-	11, // 29: tumbler.Tokens.SetPIN:input_type -> tumbler.PINRequest
-	11, // 30: tumbler.Tokens.InitPIN:input_type -> tumbler.PINRequest
-	14, // 31: tumbler.Tokens.FindObjects:input_type -> tumbler.FindObjectsRequest
-	17, // 32: tumbler.Tokens.CreateKeys:input_type -> tumbler.KeysRequest
-	15, // 33: tumbler.Tokens.CreateObjects:input_type -> tumbler.ObjectsRequest
-	16, // 34: tumbler.Tokens.UpdateObject:input_type -> tumbler.ObjectRequest
-	16, // 35: tumbler.Tokens.DestroyObject:input_type -> tumbler.ObjectRequest
-	1,  // 36: tumbler.Tokens.Authenticate:output_type -> tumbler.BearerToken
-	5,  // 37: tumbler.Tokens.Batch:output_type -> tumbler.Results
-	25, // 38: tumbler.Tokens.ImportKey:output_type -> grep11.KeyBlob
-	8,  // 39: tumbler.Tokens.ListTokens:output_type -> tumbler.TokenList
-	0,  // 40: tumbler.Tokens.CreateToken:output_type -> tumbler.Empty
-	0,  // 41: tumbler.Tokens.ResetToken:output_type -> tumbler.Empty
-	10, // 42: tumbler.Tokens.Login:output_type -> tumbler.Session
-	10, // 43: tumbler.Tokens.SetPIN:output_type -> tumbler.Session
-	0,  // 44: tumbler.Tokens.InitPIN:output_type -> tumbler.Empty
-	13, // 45: tumbler.Tokens.FindObjects:output_type -> tumbler.ObjectList
-	18, // 46: tumbler.Tokens.CreateKeys:output_type -> tumbler.CreatedKeys
-	13, // 47: tumbler.Tokens.CreateObjects:output_type -> tumbler.ObjectList
-	12, // 48: tumbler.Tokens.UpdateObject:output_type -> tumbler.Object
-	0,  // 49: tumbler.Tokens.DestroyObject:output_type -> tumbler.Empty
-	36, // [36:50] is the sub-list for method output_type
-	22, // [22:36] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	10, // 19: tumbler.OperationWithPIN.Session:type_name -> tumbler.Session
+	2,  // 20: tumbler.OperationWithPIN.Operation:type_name -> tumbler.Operation
+	25, // 21: tumbler.ImportKeyRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
+	25, // 22: tumbler.Object.AttributesEntry.value:type_name -> grep11.AttributeValue
+	25, // 23: tumbler.FindObjectsRequest.TemplateEntry.value:type_name -> grep11.AttributeValue
+	0,  // 24: tumbler.Tokens.Authenticate:input_type -> tumbler.Empty
+	3,  // 25: tumbler.Tokens.Batch:input_type -> tumbler.Operations
+	19, // 26: tumbler.Tokens.OperateWithPIN:input_type -> tumbler.OperationWithPIN
+	6,  // 27: tumbler.Tokens.ImportKey:input_type -> tumbler.ImportKeyRequest
+	0,  // 28: tumbler.Tokens.ListTokens:input_type -> tumbler.Empty
+	9,  // 29: tumbler.Tokens.CreateToken:input_type -> tumbler.InitTokenRequest
+	9,  // 30: tumbler.Tokens.ResetToken:input_type -> tumbler.InitTokenRequest
+	11, // 31: tumbler.Tokens.Login:input_type -> tumbler.PINRequest
+	11, // 32: tumbler.Tokens.SetPIN:input_type -> tumbler.PINRequest
+	11, // 33: tumbler.Tokens.InitPIN:input_type -> tumbler.PINRequest
+	14, // 34: tumbler.Tokens.FindObjects:input_type -> tumbler.FindObjectsRequest
+	16, // 35: tumbler.Tokens.ReadObject:input_type -> tumbler.ObjectRequest
+	17, // 36: tumbler.Tokens.CreateKeys:input_type -> tumbler.KeysRequest
+	15, // 37: tumbler.Tokens.CreateObjects:input_type -> tumbler.ObjectsRequest
+	16, // 38: tumbler.Tokens.UpdateObject:input_type -> tumbler.ObjectRequest
+	16, // 39: tumbler.Tokens.DestroyObject:input_type -> tumbler.ObjectRequest
+	1,  // 40: tumbler.Tokens.Authenticate:output_type -> tumbler.BearerToken
+	5,  // 41: tumbler.Tokens.Batch:output_type -> tumbler.Results
+	4,  // 42: tumbler.Tokens.OperateWithPIN:output_type -> tumbler.Result
+	26, // 43: tumbler.Tokens.ImportKey:output_type -> grep11.KeyBlob
+	8,  // 44: tumbler.Tokens.ListTokens:output_type -> tumbler.TokenList
+	0,  // 45: tumbler.Tokens.CreateToken:output_type -> tumbler.Empty
+	0,  // 46: tumbler.Tokens.ResetToken:output_type -> tumbler.Empty
+	10, // 47: tumbler.Tokens.Login:output_type -> tumbler.Session
+	10, // 48: tumbler.Tokens.SetPIN:output_type -> tumbler.Session
+	0,  // 49: tumbler.Tokens.InitPIN:output_type -> tumbler.Empty
+	13, // 50: tumbler.Tokens.FindObjects:output_type -> tumbler.ObjectList
+	12, // 51: tumbler.Tokens.ReadObject:output_type -> tumbler.Object
+	18, // 52: tumbler.Tokens.CreateKeys:output_type -> tumbler.CreatedKeys
+	13, // 53: tumbler.Tokens.CreateObjects:output_type -> tumbler.ObjectList
+	12, // 54: tumbler.Tokens.UpdateObject:output_type -> tumbler.Object
+	0,  // 55: tumbler.Tokens.DestroyObject:output_type -> tumbler.Empty
+	40, // [40:56] is the sub-list for method output_type
+	24, // [24:40] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_tokens_proto_init() }
@@ -1394,7 +1477,7 @@ func file_tokens_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tokens_proto_rawDesc), len(file_tokens_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

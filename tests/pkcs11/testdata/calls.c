@@ -51,7 +51,6 @@ static void load(void) {
 	GIVES(CKR_BUFFER_TOO_SMALL, p3->C_GetInterfaceList(list, &n));
 	OK(p3->C_GetInterfaceList(list, &n));
 	CHECK(n == 2 && list[0].functions == p3);
-	GIVES(CKR_FUNCTION_NOT_SUPPORTED, p3->messages[19]());
 	GIVES(CKR_FUNCTION_NOT_PARALLEL, p->C_GetFunctionStatus(0));
 	GIVES(CKR_FUNCTION_NOT_PARALLEL, p->C_CancelFunction(0));
 }
@@ -146,9 +145,23 @@ static void live(int generation, CK_SESSION_HANDLE s, CK_BYTE signature[16]) {
 	printf("generation %d is done\n", generation);
 }
 
-int main(void) {
+// check_codes runs instead of the rest if the program has an argument.
+static int check_codes(void) {
+	CK_SLOT_ID slot;
+	GIVES(CKR_ARGUMENTS_BAD, p->C_Initialize(&(CK_C_INITIALIZE_ARGS){.pReserved = data}));
+	GIVES(CKR_CRYPTOKI_NOT_INITIALIZED, p->C_SeedRandom(0, data, 1));
+	GIVES(CKR_CRYPTOKI_NOT_INITIALIZED, p->C_WaitForSlotEvent(CKF_DONT_BLOCK, &slot, NULL));
+	GIVES(CKR_RANDOM_SEED_NOT_SUPPORTED, p->C_SeedRandom(log_in(), data, 1));
+	GIVES(CKR_SESSION_HANDLE_INVALID, p->C_SeedRandom(0, data, 1));
+	return 0;
+}
+
+int main(int count, char **arguments) {
 	load();
+	if (count > 1)
+		return check_codes();
 	CK_SESSION_HANDLE s = log_in();
+	GIVES(CKR_FUNCTION_NOT_SUPPORTED, p3->messages[19]());
 	CK_BBOOL yes = CK_TRUE;
 	CK_ULONG size = 32, n = 16;
 	CK_ATTRIBUTE template[] = {
