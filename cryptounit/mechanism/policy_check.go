@@ -39,7 +39,7 @@ func (p Policy) Effect(u Use) (effect string, stops bool) {
 	}
 	switch {
 	case p.IsStrict() && u.traits&storesHeldKey != 0:
-		return "refuses to store a key that the program holds, as older PKCS #11 modules do", true
+		return "refuses this: upgrade the PKCS #11 module, and copy no session key to a token", true
 	case p.IsStrict() && u.traits&getsUnaskedUses != 0:
 		return "lets the key wrap, unwrap, derive or be digested only if the template asks", false
 	}

@@ -1,6 +1,9 @@
 package mechanism
 
 import (
+	"crypto/fips140"
+	"os"
+	"os/exec"
 	"slices"
 	"strings"
 	"testing"
@@ -27,6 +30,26 @@ func TestProfilesRefuseTheseMechanisms(t *testing.T) {
 			}
 			wider = m
 		}
+	}
+}
+
+func TestStrictModeLimitsEveryPolicy(t *testing.T) {
+	if !fips140.Enforced() {
+		child := exec.Command(os.Args[0], "-test.run=^"+t.Name()+"$")
+		child.Env = append(os.Environ(), "GODEBUG=fips140=only")
+		if out, err := child.CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
+		return
+	}
+	p, _ := NewPolicy("compatible", []string{"CKM_DES3_ECB", "curve25519"}, nil)
+	for _, row := range table {
+		if m, _ := p.Find(row.Number); m.Functions != profileRules[FIPS].mechanisms[row.Number].functions {
+			t.Errorf("%s has the functions %#x", row.Name, uint64(m.Functions))
+		}
+	}
+	if allowed, _ := p.Curves(); strings.Join(allowed, " ") != "P-224 P-256 P-384 P-521 edwards25519" {
+		t.Errorf("curves: %v", allowed)
 	}
 }
 
