@@ -138,6 +138,9 @@ func TestRoles(t *testing.T) {
 				if action.Scope() == kms.ScopeVault || action == kms.ActionCreateVault || action.Scope() == kms.ScopeToken || action == kms.ActionCreateToken {
 					continue // see the tests of packages orchestrator and api/grep11
 				}
+				if action == kms.ActionCheckMechanisms {
+					continue // see the tests of package ep11
+				}
 				call, known := calls[action]
 				if !known {
 					t.Fatalf("the test has no call for %s", action)
