@@ -16,6 +16,7 @@ var Uses = []Attribute{CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP,
 var Restrictions = func() Template {
 	t := Template{
 		CKA_SENSITIVE: Bool(true), CKA_EXTRACTABLE: Bool(false), CKA_MODIFIABLE: Bool(false), CKA_COPYABLE: Bool(false), CKA_DESTROYABLE: Bool(false),
+		CKA_WRAP_WITH_TRUSTED: Bool(true),
 	}
 	for _, use := range Uses {
 		t[use] = Bool(false)
@@ -34,6 +35,9 @@ func (a Attribute) isDescription() bool {
 
 // secrets are the attributes with the secret values of a private or secret key.
 var secrets = []Attribute{CKA_VALUE, CKA_PRIVATE_EXPONENT, CKA_PRIME_1, CKA_PRIME_2, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_COEFFICIENT, CKA_SEED}
+
+// MayBeSecret reports whether the attribute is a secret value of some keys.
+func (a Attribute) MayBeSecret() bool { return slices.Contains(secrets, a) }
 
 // IsSecret reports whether an attribute of this object is stored only in a blob, under the master
 // key.
@@ -64,16 +68,16 @@ func NewObject(asked, bound Template) (Template, error) {
 	switch class := all.Class(); {
 	case !all.Has(CKA_CLASS):
 		return nil, CKR_TEMPLATE_INCOMPLETE.With("CKA_CLASS is missing")
-	case all.Is(CKA_TRUSTED):
-		return nil, CKR_ATTRIBUTE_READ_ONLY.With("only the security officer sets CKA_TRUSTED, on objects of the token")
+	case all.Is(CKA_TRUSTED) && (!all.Is(CKA_TOKEN) || class == CKO_DATA): // the token knows who has logged in
+		return nil, CKR_ATTRIBUTE_READ_ONLY.With("only the security officer sets CKA_TRUSTED, on keys and certificates of the token")
 	case all.Has(CKA_UNIQUE_ID):
 		return nil, CKR_ATTRIBUTE_READ_ONLY.With("CKA_UNIQUE_ID cannot be set")
 	case all.NeedsBlob() != (bound != nil):
 		return nil, CKR_TEMPLATE_INCONSISTENT.With("keys and private data need a blob, and other objects have none")
 	case all.IsKey():
-		t = t.With(Template{CKA_ID: nil, CKA_SUBJECT: nil, CKA_START_DATE: nil, CKA_END_DATE: nil, CKA_PRIVATE: Bool(all.IsSecret(CKA_VALUE))})
+		t = t.With(Template{CKA_ID: nil, CKA_SUBJECT: nil, CKA_START_DATE: nil, CKA_END_DATE: nil, CKA_TRUSTED: no, CKA_PRIVATE: Bool(all.IsSecret(CKA_VALUE))})
 		t[CKA_SIGN_RECOVER], t[CKA_VERIFY_RECOVER] = no, no // no mechanism has these functions
-		for _, a := range []Attribute{CKA_TRUSTED, CKA_WRAP_WITH_TRUSTED, CKA_ALWAYS_AUTHENTICATE} {
+		for _, a := range []Attribute{CKA_WRAP_WITH_TRUSTED, CKA_ALWAYS_AUTHENTICATE} {
 			all[a] = Bool(bound.Is(a))
 		}
 		if value, ok := asked[CKA_CHECK_VALUE]; ok && len(value) == 0 { // PKCS #11, section 4.10
@@ -139,7 +143,7 @@ func (t Template) CheckDescriptions(class Class) error {
 }
 
 // Changed returns the attributes of an object after a change. A change can replace the description
-// of the object, and add Restrictions. It never widens what the object can do.
+// of the object, and add Restrictions. It never widens what the object can do, except by CKA_TRUSTED: the token lets only its security officer change that.
 func (t Template) Changed(change Template) (Template, error) {
 	if t.IsFalse(CKA_MODIFIABLE) {
 		return nil, CKR_ACTION_PROHIBITED.With("the object cannot be changed, since CKA_MODIFIABLE is false")
@@ -169,6 +173,9 @@ func (t Template) narrowed(change Template) (Template, error) {
 		switch value := change[a]; {
 		case t.Has(a) && bytes.Equal(t[a], value), a.isDescription(), Restrictions.Has(a) && bytes.Equal(Restrictions[a], value):
 		case a == CKA_VALUE && t.Class() == CKO_DATA && t.Has(a):
+		case a == CKA_TRUSTED && t.Class() == CKO_SECRET_KEY: // a user may know the key, or have a copy that decrypts
+			return nil, CKR_ATTRIBUTE_READ_ONLY.With("a secret key gets CKA_TRUSTED only when the security officer makes it, and keeps it")
+		case a == CKA_TRUSTED && t.Has(a) && (t.Is(CKA_TOKEN) || !change.Is(a)):
 		case Restrictions.Has(a):
 			return nil, CKR_ATTRIBUTE_READ_ONLY.With("%v can only become stricter", a)
 		default:

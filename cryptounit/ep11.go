@@ -26,6 +26,11 @@ type EP11 struct {
 	Policy   mechanism.Policy // of the instance
 	Recorder UseRecorder      // may be nil
 
+	// Token is the id of the token that will store the new keys; empty: the caller will hold them.
+	Token []byte
+	// IsUpgraded says that all nodes have feature level 4, see mechanism.CheckKnownToAll.
+	IsUpgraded bool
+
 	Generated *Generated // may be nil
 	Turns     Turns      // may be nil
 }
@@ -94,7 +99,7 @@ func (e EP11) keys(optional []byte, needed ...[]byte) (opened []*mechanism.Key, 
 		if err != nil {
 			return nil, nil, err
 		}
-		opened = append(opened, key.Key)
+		opened = append(opened, key.InObject(key.object))
 	}
 	if len(optional) == 0 {
 		return opened, nil, nil
@@ -128,6 +133,7 @@ func (e EP11) storedKey(reference []byte) (openedKey, error) {
 		return openedKey{}, err
 	}
 	key.Key = key.Restricted(attributes)
+	key.object = attributes
 	return key, nil
 }
 
@@ -180,9 +186,13 @@ func (u *Unit) cachedKey(blob []byte, id order.ID, pattern [masterkey.ShortPatte
 
 // hold returns the held blob of a key.
 func (e EP11) hold(key *mechanism.Key, id order.ID) (HeldKey, error) {
+	attributes := key.Attributes()
+	if err := mechanism.CheckKnownToAll(attributes); err != nil && !e.IsUpgraded {
+		return HeldKey{}, err
+	}
 	blob, err := e.sealHeld(heldBlob{der: key.DER(), kind: kindOfKey, id: id}, key.Encode)
 	e.Source.RecordKeyUse(id)
-	return HeldKey{blob, id, key.Attributes()}, err
+	return HeldKey{blob, id, attributes}, err
 }
 
 // holdNew returns the held blob of the key that newKey returns.
@@ -240,7 +250,7 @@ func (e EP11) Import(t ck.Template) (HeldKey, error) {
 func (e EP11) Wrap(m ck.Mechanism, key, kek, mac []byte) ([]byte, error) {
 	keys, macKey, err := e.keys(mac, key, kek)
 	if err == nil {
-		err = e.admit(mechanism.UseOf(ck.Wrap, m, keys[1]), keys[0].Use(), macKey.Use())
+		err = e.admit(mechanism.UseToWrap(m, keys[0], keys[1]), keys[0].Use(), macKey.Use())
 	}
 	if err != nil {
 		return nil, err
@@ -252,9 +262,9 @@ func (e EP11) Wrap(m ck.Mechanism, key, kek, mac []byte) ([]byte, error) {
 func (e EP11) Unwrap(m ck.Mechanism, wrapped, kek, mac []byte, asked ck.Template) (HeldKey, error) {
 	keys, macKey, err := e.keys(mac, kek)
 	if err == nil {
-		err = e.admit(mechanism.UseOf(ck.Unwrap, m, keys[0]), macKey.Use())
+		err = cmp.Or(e.admit(mechanism.UseOf(ck.Unwrap, m, keys[0]), macKey.Use()), keys[0].CheckUnwrapsInto(e.Token))
 	}
-	if err == nil && e.Turns != nil && mechanism.MayUnwrapSlowKey(m, asked) {
+	if err == nil && e.Turns != nil && mechanism.MayUnwrapSlowKey(m, mechanism.AskedOfUnwrap(m, keys[0], asked)) {
 		err = e.Turns.WaitForTurn()
 	}
 	if err != nil {
@@ -280,18 +290,18 @@ func (e EP11) Derive(m ck.Mechanism, base []byte, asked ck.Template) (derived He
 	return derived, ciphertext, err
 }
 
-// Attributes returns the attributes of a key. With withValue they include CKA_VALUE, or the error
+// Attributes returns the attributes of a key. With withValue they include its secret values, or the error
 // is CKR_ATTRIBUTE_SENSITIVE.
 func (e EP11) Attributes(blob []byte, withValue bool) (ck.Template, error) {
 	key, err := e.key(blob)
 	if err != nil {
 		return nil, err
 	}
-	attributes := key.Attributes()
+	var secrets ck.Template
 	if withValue {
-		attributes[ck.CKA_VALUE], err = secretly(key.Value)
+		secrets, err = secretly(key.Secrets)
 	}
-	return attributes, err
+	return key.Attributes().With(secrets), err
 }
 
 // Change returns a held key with stricter Boolean attributes. A key that was rewrapped for the new

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
 	"tumbler/cryptounit/order"
 )
@@ -22,6 +23,7 @@ type openedKey struct {
 	*mechanism.Key
 	id     order.ID
 	isSlow bool
+	object ck.Template // of a stored key, see mechanism.Key.InObject. The cache does not keep it
 }
 
 // keyCache keeps opened keys by their blobs, since opening a key costs more than most operations

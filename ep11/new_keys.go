@@ -109,7 +109,9 @@ func (s session) createKeys(n NewKeys) (created CreatedKeys, _ error) {
 // makeKeys calls n.Make. For a reference, the caller needs n.Action in the token of that key.
 func (s session) makeKeys(n NewKeys) ([]cryptounit.HeldKey, []byte, error) {
 	s.action = n.Action
-	keys, ciphertext, err := n.Make(s.unit())
+	unit := s.unit()
+	unit.Token = s.token.ID[:]
+	keys, ciphertext, err := n.Make(unit)
 	s.action = kms.ActionCreateObject
 	for _, key := range keys { // the log names a new key by its object
 		s.used = slices.DeleteFunc(s.used, func(id fsm.ID) bool { return id == key.ID })
@@ -146,6 +148,11 @@ func (s session) material(n NewObject) (*cryptounit.HiddenMaterial, ck.Template,
 	if err == nil && unit.Policy.IsStrict() && !ck.IsReference(n.Blob) && bound.IsKey() && bound.IsSecret(ck.CKA_VALUE) {
 		material.Erase()
 		return nil, nil, errHeldKey
+	}
+	if err == nil && !ck.IsReference(n.Blob) && (bound.Is(ck.CKA_WRAP_WITH_TRUSTED) || bound.Has(ck.CKA_UNWRAP_TEMPLATE)) {
+		material.Erase() // the holder could choose a token whose security officer they are
+		return nil, nil, ck.CKR_TEMPLATE_INCONSISTENT.With("a key with CKA_WRAP_WITH_TRUSTED or CKA_UNWRAP_TEMPLATE cannot be copied to a token: " +
+			"make it with CKA_TOKEN true, and with the PKCS #11 module of this release")
 	}
 	return material, bound, err
 }

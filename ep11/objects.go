@@ -268,6 +268,7 @@ func (s session) newObject(n NewObject, body objectBody, ticket []byte, change *
 		return nil, err
 	}
 	stamp := lockout.Stamp
+	var copied ck.Template
 	if n.CopyOf != (fsm.ID{}) {
 		original, err := s.visible(n.CopyOf)
 		if err == nil {
@@ -280,7 +281,7 @@ func (s session) newObject(n NewObject, body objectBody, ticket []byte, change *
 			n.Blob = ck.Reference(n.CopyOf, ticket)
 		}
 		change.Expect = append(change.Expect, original.asRead()...)
-		stamp = original.body.Stamp
+		stamp, copied = original.body.Stamp, original.body.Attributes
 	}
 	bound, err := s.addKey(n, change)
 	if err != nil {
@@ -295,7 +296,7 @@ func (s session) newObject(n NewObject, body objectBody, ticket []byte, change *
 		return nil, ck.CKR_USER_NOT_LOGGED_IN.With("only the token's user creates private objects")
 	}
 	change.Put = append(change.Put, o.next())
-	return o, nil
+	return o, s.checkObject(copied, o.body.Attributes)
 }
 
 // addKey adds the key of a new object to a change, and returns the attributes in its blob. It
@@ -325,7 +326,11 @@ func (s *Service) UpdateObject(ctx context.Context, caller kms.Caller, login Log
 			updated = objectOf(o)
 			return nil
 		}
-		if o.body.Attributes, err = o.body.Attributes.Changed(change); err != nil {
+		before := o.body.Attributes
+		if o.body.Attributes, err = before.Changed(change); err == nil {
+			err = s.checkObject(before, o.body.Attributes)
+		}
+		if err != nil {
 			return err
 		}
 		updated = objectOf(o)

@@ -23,7 +23,7 @@ type storedKey struct {
 	loginEnd   time.Time // see call.loginEnd
 	needsPIN   bool      // CKA_ALWAYS_AUTHENTICATE
 	blob       cryptounit.KeyBlob
-	attributes ck.Template // those that are cryptoki.Restrictions
+	attributes ck.Template // see enforcedAttributes
 }
 
 var errNoKey = ck.CKR_KEY_HANDLE_INVALID.With("the key was destroyed, or only the token's user sees it")
@@ -75,7 +75,7 @@ func (c *call) resolve(reference []byte) (key storedKey, err error) {
 	if !s.sees(o.body.Attributes) || !o.body.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
 		return key, errNoKey
 	}
-	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: o.body.Attributes.Only(ck.Restrictions.Sorted()...)}
+	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: enforcedAttributes(&o)}
 	key.needsPIN = o.body.Attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE)
 	key.blob, err = c.OwnedKey(id)
 	return key, err

@@ -119,7 +119,10 @@ func (s *Service) Use(ctx context.Context, caller kms.Caller, action kms.Action,
 // unit returns the crypto unit, which seals under sealingPattern. There is a master key, since the
 // caller's bearer token was authenticated with it.
 func (c *call) unit() cryptounit.EP11 {
-	return cryptounit.EP11{Unit: c.Unit(), Source: c, Under: c.sealingPattern(), Policy: c.Mechanisms(), Recorder: c}
+	return cryptounit.EP11{
+		Unit: c.Unit(), Source: c, Under: c.sealingPattern(), Policy: c.Mechanisms(), Recorder: c,
+		IsUpgraded: c.View().Cluster().FeatureLevel >= fsm.MechanismLevel,
+	}
 }
 
 // use calls f, and adds the keys that it has used to the audit log: the first as the entry's key,

@@ -22,6 +22,7 @@ declare -A groups=(
   [conformance]='curl:curl git:git jq:jq node:nodejs npm:npm openssl:openssl'
   [package]='crun:crun git:git mmdebstrap:mmdebstrap podman:podman ps:procps systemd-nspawn:systemd-container'
   [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
+    /usr/lib/python3/dist-packages/PyKCS11:python3-pykcs11
     p11tool:gnutls-bin pkcs11-tool:opensc ssh:openssh-client /usr/sbin/sshd:openssh-server'
   [releases]='git:git make:make pkcs11-tool:opensc'
   [s3]=' ' # Debian has no SeaweedFS: see below

@@ -190,7 +190,7 @@ func deriveKey(u unit, in *wire.DeriveKeyRequest) (*wire.DeriveKeyResponse, erro
 // If it names none, the answer has all but the secret ones.
 func getAttributes(u unit, in *wire.GetAttributeValueRequest) (*wire.GetAttributeValueResponse, error) {
 	asked := slices.AppendSeq(slices.Collect(maps.Keys(in.Attributes)), maps.Keys(in.AttributesBytes))
-	all, err := u.Attributes(in.Object, slices.Contains(asked, uint64(ck.CKA_VALUE)))
+	all, err := u.Attributes(in.Object, slices.ContainsFunc(asked, func(a uint64) bool { return ck.Attribute(a).MayBeSecret() }))
 	if err != nil || len(asked) == 0 {
 		return &wire.GetAttributeValueResponse{Attributes: wire.AttributesOf(all)}, err
 	}

@@ -61,7 +61,9 @@ func makeKeys(u cryptounit.EP11, in *wire.KeysRequest) (keys []cryptounit.HeldKe
 		return nil, nil, err
 	}
 	keys = make([]cryptounit.HeldKey, len(in.Objects))
-	switch m, asked := in.Mech.Cryptoki(), wire.TemplateOf(in.Objects[0].Attributes); in.Function {
+	asked := wire.TemplateOf(in.Objects[0].Attributes)
+	delete(asked, ck.CKA_TRUSTED) // it belongs to the object, and package ep11 knows who may set it
+	switch m := in.Mech.Cryptoki(); in.Function {
 	case uint64(ck.Generate):
 		keys[0], err = u.Generate(m, asked)
 	case uint64(ck.GenerateKeyPair):

@@ -20,6 +20,8 @@ type Key struct {
 
 	public ck.Template // components of the public key, if the key is one of a pair
 	der    []byte      // see DER
+
+	object ck.Template // see InObject
 }
 
 // Format writes [redacted], whatever the verb is.
@@ -179,14 +181,19 @@ func (k *Key) Secrets() (ck.Template, error) {
 func (k *Key) Restricted(t ck.Template) *Key {
 	restricted := k
 	for a, stricter := range ck.Restrictions {
-		if value, ok := t[a]; ok && bytes.Equal(value, stricter) && k.attributes.Has(a) && !bytes.Equal(k.attributes[a], stricter) {
+		if value, ok := t[a]; ok && bytes.Equal(value, stricter) && k.canHave(a) && !bytes.Equal(k.attributes[a], stricter) {
 			if restricted == k {
-				restricted = &Key{k.attributes.With(), k.computed, k.value, k.public, k.der}
+				restricted = &Key{k.attributes.With(), k.computed, k.value, k.public, k.der, k.object}
 			}
 			restricted.attributes[a] = stricter
 		}
 	}
 	return restricted
+}
+
+// canHave reports whether a restriction applies to the key.
+func (k *Key) canHave(a ck.Attribute) bool {
+	return k.attributes.Has(a) || a == ck.CKA_WRAP_WITH_TRUSTED && k.attributes.Has(ck.CKA_EXTRACTABLE)
 }
 
 // Changed returns the key with other Boolean attributes. It returns an error if the change would
@@ -197,7 +204,8 @@ func (k *Key) Changed(change ck.Template) (*Key, error) {
 			return nil, ck.CKR_ATTRIBUTE_READ_ONLY.With("only Boolean attributes of a blob can be changed, and %v is none", a)
 		}
 	}
-	if _, err := k.attributes.Changed(change); err != nil {
+	unsealed := ck.Template{ck.CKA_WRAP_WITH_TRUSTED: ck.Bool(false)}
+	if _, err := unsealed.With(k.attributes).Changed(change); err != nil {
 		return nil, err
 	}
 	return k.Restricted(change), nil

@@ -162,7 +162,7 @@ func TestAnAttributeBoundKeyMovesOnlyWithItsAttributes(t *testing.T) {
 	wantBytes(t, "with a stricter template", must(Unwrap(m, wrapped, kek, mac, narrow)).Encode(), key.attributes.With(narrow).Encode())
 	wantBytes(t, "with one use", must(Unwrap(m, wrapped, kek, mac, ck.Template{ck.CKA_ENCRYPT: yes})).Encode(), key.attributes.With(ck.Template{ck.CKA_SIGN: no}).Encode())
 	wantCode(t, "with other mechanisms", errorOf(Unwrap(m, wrapped, kek, mac, allowing("AES_CBC"))), ck.CKR_TEMPLATE_INCONSISTENT)
-	wantCode(t, "with what nothing enforces", errorOf(Unwrap(m, wrapped, kek, mac, ck.Template{ck.CKA_WRAP_WITH_TRUSTED: yes})), ck.CKR_ATTRIBUTE_VALUE_INVALID)
+	wantCode(t, "with what nothing enforces", errorOf(Unwrap(m, wrapped, kek, mac, ck.Template{ck.CKA_TRUSTED: yes})), ck.CKR_ATTRIBUTE_VALUE_INVALID)
 	for i := range wrapped {
 		changed := slices.Concat(wrapped[:i], []byte{wrapped[i] ^ 1}, wrapped[i+1:])
 		wantCode(t, "a changed byte", errorOf(Unwrap(m, changed, kek, mac, nil)), ck.CKR_WRAPPED_KEY_INVALID)
@@ -236,7 +236,7 @@ func TestWrongTemplatesHaveTheirCodes(t *testing.T) {
 		},
 		ck.CKR_ATTRIBUTE_VALUE_INVALID: {
 			"CKA_TRUSTED":             generate("AES_KEY_GEN", aes16, with{ck.CKA_TRUSTED: yes}),
-			"CKA_WRAP_WITH_TRUSTED":   generate("AES_KEY_GEN", aes16, with{ck.CKA_WRAP_WITH_TRUSTED: yes}),
+			"CKA_WRAP_WITH_TRUSTED":   importLike(ec.public, with{ck.CKA_WRAP_WITH_TRUSTED: yes}),
 			"CKA_ALWAYS_AUTHENTICATE": importLike(ec.public, with{ck.CKA_ALWAYS_AUTHENTICATE: yes}),
 			"a class of four bytes":   importLike(transportKey, with{ck.CKA_CLASS: {0, 0, 0, 4}}),
 			"the exponent 1":          importLike(rsa.public, with{ck.CKA_PUBLIC_EXPONENT: {1}}),

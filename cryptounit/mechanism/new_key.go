@@ -58,7 +58,9 @@ func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
 
 // optionalRestrictions has the attributes that are sealed with a key only if they restrict it.
 var optionalRestrictions = map[ck.Class][]ck.Attribute{
-	ck.CKO_PRIVATE_KEY: {ck.CKA_ALWAYS_AUTHENTICATE},
+	ck.CKO_PUBLIC_KEY:  {ck.CKA_WRAP_TEMPLATE},
+	ck.CKO_PRIVATE_KEY: {ck.CKA_WRAP_WITH_TRUSTED, ck.CKA_UNWRAP_TEMPLATE, ck.CKA_ALWAYS_AUTHENTICATE},
+	ck.CKO_SECRET_KEY:  {ck.CKA_WRAP_WITH_TRUSTED, ck.CKA_UNWRAP_TEMPLATE, ck.CKA_WRAP_TEMPLATE},
 }
 
 // checkTemplate returns an error if a template for a new key is malformed, or asks for something

@@ -274,7 +274,7 @@ func unaskedUses(k *Key, asked ck.Template) ck.Template {
 // AskedOfUnwrap returns the template that counts for Policy.Narrowed after an unwrap.
 func AskedOfUnwrap(m ck.Mechanism, kek *Key, asked ck.Template) ck.Template {
 	if m.Type != attributeBoundWrap {
-		return asked
+		return asked.With(kek.unwrapTemplate())
 	}
 	all := ck.Template{} // the key brings its uses, and gets none by default
 	for _, use := range ck.Uses {

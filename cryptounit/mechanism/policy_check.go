@@ -111,6 +111,7 @@ const (
 	shortMAC
 	shortGCM
 	generatesOtherExponent
+	boundWrapOfStoredKey
 
 	sha1InOAEP
 	rareDigestInfo
@@ -123,7 +124,7 @@ const (
 )
 
 const (
-	weakTraits       = signsSHA1 | signsRawData | shortMAC | shortGCM | generatesOtherExponent
+	weakTraits       = signsSHA1 | signsRawData | shortMAC | shortGCM | generatesOtherExponent | boundWrapOfStoredKey
 	unapprovedTraits = sha1InOAEP | rareDigestInfo | longSalt | longGCMIV | ecdhOutsideModule
 )
 
@@ -135,6 +136,7 @@ var traitRefusals = map[trait]refusal{
 	shortMAC:               {ck.CKR_MECHANISM_PARAM_INVALID, "a MAC below 16 bytes"},
 	shortGCM:               {ck.CKR_MECHANISM_PARAM_INVALID, "GCM with an iv below 12 bytes or a tag below 128 bits"},
 	generatesOtherExponent: {ck.CKR_ATTRIBUTE_VALUE_INVALID, "generating RSA keys with another public exponent than 65537"},
+	boundWrapOfStoredKey:   {ck.CKR_KEY_NOT_WRAPPABLE, "CKM_IBM_ATTRIBUTEBOUND_WRAP for a key of a token, since an unwrap would give a blob of it"},
 	sha1InOAEP:             {ck.CKR_MECHANISM_PARAM_INVALID, "OAEP with SHA-1"},
 	rareDigestInfo:         {ck.CKR_MECHANISM_INVALID, "CKM_RSA_PKCS with SHA-3, SHA-512/224 or SHA-512/256"},
 	longSalt:               {ck.CKR_MECHANISM_PARAM_INVALID, "PSS with a salt that is longer than the digest"},

@@ -100,6 +100,13 @@ func UseOf(f ck.Function, m ck.Mechanism, k *Key) Use {
 	return u
 }
 
+// UseToWrap is like UseOf, for a call that wraps key with kek.
+func UseToWrap(m ck.Mechanism, key, kek *Key) Use {
+	u := UseOf(ck.Wrap, m, kek)
+	u.mark(boundWrapOfStoredKey, m.Type == attributeBoundWrap && key.object != nil)
+	return u
+}
+
 // LastUse is like UseOf, for the last part of an operation. Only that shows what is signed.
 func (o *Operation) LastUse(k *Key, data []byte) Use {
 	u := UseOf(o.Function, o.Mechanism, k)

@@ -22,9 +22,11 @@ func Wrap(m ck.Mechanism, key, kek, mac *Key) ([]byte, error) {
 		return nil, err
 	}
 	plaintext := key.attributes[ck.CKA_VALUE]
-	switch {
+	switch refused := checkWrapRules(m, key, kek); {
 	case !key.attributes.Is(ck.CKA_EXTRACTABLE):
 		return nil, ck.CKR_KEY_UNEXTRACTABLE.With("the key's attribute CKA_EXTRACTABLE is false")
+	case refused != nil:
+		return nil, refused
 	case (m.Type == attributeBoundWrap) != key.attributes.Is(ck.CKA_IBM_ATTRBOUND):
 		return nil, ck.CKR_KEY_NOT_WRAPPABLE.With("keys with CKA_IBM_ATTRBOUND, and only those, are wrapped with CKM_IBM_ATTRIBUTEBOUND_WRAP")
 	case m.Type == attributeBoundWrap:
@@ -53,6 +55,9 @@ func MayUnwrapSlowKey(m ck.Mechanism, asked ck.Template) bool {
 // Unwrap returns the key that Wrap has encrypted, with the attributes of a template.
 func Unwrap(m ck.Mechanism, wrapped []byte, kek, mac *Key, asked ck.Template) (*Key, error) {
 	_, err := Check(ck.Unwrap, m, kek.attributes)
+	if err == nil {
+		asked, err = withUnwrapTemplate(m, kek, asked)
+	}
 	switch {
 	case err != nil:
 		return nil, err
@@ -73,7 +78,11 @@ func Unwrap(m ck.Mechanism, wrapped []byte, kek, mac *Key, asked ck.Template) (*
 		asked.Has(ck.CKA_VALUE_LEN) && asked.Number(ck.CKA_VALUE_LEN) != uint64(len(plaintext)) {
 		return nil, errCannotUnwrap
 	}
-	return newKey(asked, components, notGenerated)
+	key, err := newKey(asked, components, notGenerated)
+	if err == nil {
+		key.describeAs(kek.unwrapTemplate())
+	}
+	return key, err
 }
 
 var (
@@ -159,8 +168,14 @@ func unwrapBound(wrapped []byte, kek, mac *Key, asked ck.Template) (_ *Key, err 
 	if err != nil {
 		return nil, err
 	}
-	if list := asked[ck.CKA_ALLOWED_MECHANISMS]; len(list) > 0 && !bytes.Equal(list, key.attributes[ck.CKA_ALLOWED_MECHANISMS]) {
-		return nil, ck.CKR_TEMPLATE_INCONSISTENT.With("an attribute-bound key keeps its CKA_ALLOWED_MECHANISMS")
+	for _, a := range []ck.Attribute{ck.CKA_ALLOWED_MECHANISMS, ck.CKA_WRAP_TEMPLATE, ck.CKA_UNWRAP_TEMPLATE, ck.CKA_ALWAYS_AUTHENTICATE} {
+		isAsked := asked.Is(a) || a.Kind() != ck.KindBool && len(asked[a]) > 0
+		if isAsked && !bytes.Equal(asked[a], key.attributes[a]) {
+			return nil, ck.CKR_TEMPLATE_INCONSISTENT.With("an attribute-bound key keeps its %v", a)
+		}
+	}
+	if err := key.checkObeyed(asked.Only(ck.CKA_CHECK_VALUE)); err != nil {
+		return nil, err
 	}
 	restrictions := asked.With()
 	if slices.ContainsFunc(ck.Uses, asked.Is) { // as for a new key, only those uses remain

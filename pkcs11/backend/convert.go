@@ -5,6 +5,7 @@ import "C"
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"unsafe"
 
@@ -75,6 +76,13 @@ func isNumeric(a ck.Attribute) bool { return a.Kind() == ck.KindNumber || a.Kind
 
 // templateAt returns a copy of a template.
 func templateAt(first *C.CK_ATTRIBUTE, n C.CK_ULONG) ck.Template {
+	return nestedTemplateAt(first, n, ck.MaxNesting)
+}
+
+// innerArray returns the array that is the value of an attribute of the kind KindTemplate.
+func innerArray(value *C.CK_BYTE) *C.CK_ATTRIBUTE { return (*C.CK_ATTRIBUTE)(unsafe.Pointer(value)) }
+
+func nestedTemplateAt(first *C.CK_ATTRIBUTE, n C.CK_ULONG, nesting int) ck.Template {
 	t := ck.Template{}
 	for _, attribute := range array(first, n) {
 		a, given := ck.Attribute(attribute.number), bytesAt(attribute.value, attribute.size)
@@ -86,6 +94,11 @@ func templateAt(first *C.CK_ATTRIBUTE, n C.CK_ULONG) ck.Template {
 			for number := range slices.Chunk(given, ulongSize) {
 				value = append(value, ck.Number(uint64(structIn[C.CK_ULONG](number)))...)
 			}
+		case a.Kind() == ck.KindTemplate && len(given) > 0:
+			if nesting == 0 || attribute.size%C.sizeof_CK_ATTRIBUTE != 0 {
+				panic(ck.CKR_ATTRIBUTE_VALUE_INVALID)
+			}
+			value = nestedTemplateAt(innerArray(attribute.value), attribute.size/C.sizeof_CK_ATTRIBUTE, nesting-1).Encode()
 		case a.Kind() == ck.KindBool && len(given) == 1:
 			value = ck.Bool(given[0] != 0)
 		default:
@@ -108,6 +121,9 @@ func fillAttribute(attribute *C.CK_ATTRIBUTE, object ck.Template) error {
 	} else if !object.Has(a) {
 		return ck.CKR_ATTRIBUTE_TYPE_INVALID
 	}
+	if a.Kind() == ck.KindTemplate {
+		return fillTemplate(attribute, room, object.Inner(a))
+	}
 	if isNumeric(a) {
 		var native []byte
 		for encoded := range slices.Chunk(value, ck.NumberSize) {
@@ -123,6 +139,30 @@ func fillAttribute(attribute *C.CK_ATTRIBUTE, object ck.Template) error {
 		copy(bytesAt(attribute.value, attribute.size), value)
 	}
 	return nil
+}
+
+// fillTemplate is fillAttribute for a value that is a template (PKCS #11, section 5.7.5). An
+// application asks for the size of the array, then for the size of each value, and then for the
+// values. If it has named each attribute of the template, it gets them in its own order.
+func fillTemplate(attribute *C.CK_ATTRIBUTE, room C.CK_ULONG, inner ck.Template) (err error) {
+	size := C.CK_ULONG(len(inner)) * C.sizeof_CK_ATTRIBUTE
+	if attribute.value != nil && room < size {
+		return ck.CKR_BUFFER_TOO_SMALL
+	}
+	if attribute.size = size; attribute.value == nil {
+		return nil
+	}
+	parts, unnamed := array(innerArray(attribute.value), C.CK_ULONG(len(inner))), inner.With()
+	for i := range parts {
+		delete(unnamed, ck.Attribute(parts[i].number))
+	}
+	for i, a := range inner.Sorted() {
+		if len(unnamed) > 0 {
+			parts[i].number = C.CK_ULONG(a)
+		}
+		err = cmp.Or(err, fillAttribute(&parts[i], inner))
+	}
+	return err
 }
 
 // structIn returns the C value in b, which must have its size.

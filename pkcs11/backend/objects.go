@@ -50,10 +50,11 @@ func goGetAttributeValue(session, object C.CK_ULONG, t *C.CK_ATTRIBUTE, n C.CK_U
 		if err := s.Refresh(uint64(object), names...); err != nil {
 			return err
 		}
-		attributes, err := s.Attributes(uint64(object), slices.ContainsFunc(asked, func(a C.CK_ATTRIBUTE) bool { return ck.Attribute(a.number) == ck.CKA_VALUE }))
+		attributes, err := s.Attributes(uint64(object), slices.ContainsFunc(names, ck.Attribute.MayBeSecret))
 		if err != nil {
 			return err
 		}
+		attributes = attributes.WithDefaults()
 		for i := range asked { // the application gets all attributes that it can, also if one fails
 			err = cmp.Or(err, fillAttribute(&asked[i], attributes))
 		}

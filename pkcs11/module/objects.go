@@ -287,7 +287,7 @@ func (s *Session) SetAttributes(handle uint64, change ck.Template) error {
 }
 
 // Attributes returns the attributes of an object, for C_GetAttributeValue. With withValue they
-// include a secret CKA_VALUE, if the application may read it.
+// include its secret values, if the application may read them.
 func (s *Session) Attributes(handle uint64, withValue bool) (ck.Template, error) {
 	a := s.access()
 	o, err := s.object(a, handle, ck.CKR_OBJECT_HANDLE_INVALID)
@@ -298,11 +298,22 @@ func (s *Session) Attributes(handle uint64, withValue bool) (ck.Template, error)
 		return t.With(o.uniqueID()), nil
 	}
 	var out wire.GetAttributeValueResponse
-	err = a.call(client.Crypto+"GetAttributeValue", &wire.GetAttributeValueRequest{Object: o.key(a), Attributes: wire.AttributesOf(ck.Template{ck.CKA_VALUE: nil})}, &out)
+	err = a.call(client.Crypto+"GetAttributeValue", &wire.GetAttributeValueRequest{Object: o.key(a), Attributes: wire.AttributesOf(secretsOf(o.attributes))}, &out)
 	if ck.CodeOf(err) == ck.CKR_ATTRIBUTE_SENSITIVE { // another process has restricted the key
 		err = nil
 	}
 	return o.attributes.With(o.uniqueID(), wire.TemplateOf(out.Attributes)), err
+}
+
+// secretsOf names the secret values that an object has.
+func secretsOf(t ck.Template) ck.Template {
+	switch isPrivate := t.Class() == ck.CKO_PRIVATE_KEY; {
+	case isPrivate && t.KeyType() == ck.CKK_RSA:
+		return ck.Template{ck.CKA_PRIVATE_EXPONENT: nil, ck.CKA_PRIME_1: nil, ck.CKA_PRIME_2: nil, ck.CKA_EXPONENT_1: nil, ck.CKA_EXPONENT_2: nil, ck.CKA_COEFFICIENT: nil}
+	case isPrivate && t.Has(ck.CKA_PARAMETER_SET):
+		return ck.Template{ck.CKA_SEED: nil}
+	}
+	return ck.Template{ck.CKA_VALUE: nil}
 }
 
 // FindInit is C_FindObjectsInit.

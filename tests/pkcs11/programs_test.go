@@ -54,6 +54,8 @@ var quietRecipeChecks = []check{
 
 // newModuleRecipeChecks are like newModuleChecks, for recipes.
 var newModuleRecipeChecks = []check{
+	{"moving-a-key", checkMovingAKey},
+	{"trusted-certificate", checkTrustedCertificate},
 	{"always-auth", recipeCheck("A PIN for each signature", "Signature is valid", "always authenticate")},
 	{"java-oaep", recipeCheck("Java and OAEP", "decrypted: hello")},
 	{"nginx-provider", func(e *env) {
@@ -71,8 +73,10 @@ func checkKeytoolDefaults(e *env) {
 }
 
 // recipe returns the shell blocks below a heading of docs/use/pkcs11.md.
-func recipe(heading string) (blocks []string) {
-	_, section, _ := strings.Cut(string(must(os.ReadFile("../../docs/use/pkcs11.md"))), "# "+heading+"\n")
+func recipe(heading string) []string { return recipeIn("pkcs11.md", heading) }
+
+func recipeIn(page, heading string) (blocks []string) {
+	_, section, _ := strings.Cut(string(must(os.ReadFile("../../docs/use/"+page))), "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n##")
 	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(section, -1) {
 		blocks = append(blocks, block[1])

@@ -12,6 +12,7 @@ import (
 // newModuleChecks run only on the quiet cluster, and not with the module of the first release,
 // which breaks these rules or lacks these features.
 var newModuleChecks = []check{
+	{"templates", checkTemplates},
 	{"session-copies-of-token-keys", checkSessionCopies},
 	{"handles-follow-other-processes", checkOtherProcess},
 	{"a-logout-ends-private-handles", checkHandlesAfterLogout},
