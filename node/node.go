@@ -189,6 +189,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	})
 	if err == nil {
 		n.ep11 = ep11.New(n.kms)
+		n.shareRecentCalls()
 		n.orchestrator, err = n.newOrchestrator()
 	}
 	if err != nil {
