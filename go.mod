@@ -24,6 +24,7 @@ require (
 	github.com/getkin/kin-openapi v0.154.0
 	github.com/go-openapi/strfmt v0.26.4
 	github.com/goccy/go-yaml v1.19.2
+	github.com/google/go-tpm v0.9.8
 	github.com/google/uuid v1.6.0
 	github.com/hashicorp/go-hclog v1.6.3
 	github.com/hashicorp/go-metrics v0.5.4

@@ -239,6 +239,9 @@ func readersOfNodes(t *testing.T) []fileReader {
 	inPlaceOf := func(clean string) func(string) string {
 		return func(path string) string { return check(writeTemporary(t, strings.Replace(config, clean, path, 1))) }
 	}
+	spare := filepath.Join(t.TempDir(), "spare")
+	f.reading("node spare-key FILE")(spare)
+	asSpareKey := func(path string) string { return inPlaceOf(sealingKey)(sealingKey + "\n  spare_public_key: " + path) }
 	checkWith := func(lines string) func(string) string {
 		return func(path string) string { return check(writeTemporary(t, config+lines+path)) }
 	}
@@ -265,6 +268,8 @@ func readersOfNodes(t *testing.T) []fileReader {
 		{name: "tls.cert", clean: content(files.Cert), read: inPlaceOf(files.Cert), want: succeeds, forms: []variant{inDER, caFirst}},
 		{name: "tls.key", clean: content(files.Key), read: inPlaceOf(files.Key), want: succeeds, forms: der},
 		{name: "sealing.key_file", clean: key, read: inPlaceOf(sealingKey), want: succeeds, forms: oneLine},
+		{name: "sealing.spare_public_key", clean: content(spare + ".pub"), read: asSpareKey, want: succeeds},
+		{name: "the secret half of a spare key", clean: content(spare + ".key"), read: inPlaceOf(sealingKey), want: succeeds},
 		{name: "webhooks.secret_file", clean: "whsec_" + key, read: inPlaceOf(webhookSecret), want: succeeds, forms: oneLine},
 		{name: "webhooks.ca", clean: content(files.CA), read: checkWith("    ca: "), want: succeeds, forms: der},
 		{name: "keystores.ca", clean: content(files.CA), read: checkWith("keystores:\n  ca: "), want: succeeds, forms: der},

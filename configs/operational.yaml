@@ -48,8 +48,8 @@ tls:
   key: /etc/tumbler/tls/node-1.key
 
 sealing:
-  # What encrypts the file with the master keys: keyfile is a key in a file, and transit a key of
-  # another service.
+  # What encrypts the file with the master keys: keyfile is a key in a file, transit a key of
+  # another service, tpm a TPM 2.0, and pkcs11 a key in a token.
   # type: keyfile
   # The file with that key: 32 random bytes in base64 (openssl rand -base64 32). Only the user of
   # the node may be able to read it. Keep it on another disk than data_dir. To renew the key, insert
@@ -70,6 +70,18 @@ sealing:
   #   token_file: /etc/tumbler/transit.token
   #   # The CA of the servers. Default: the CAs of this machine.
   #   ca: /etc/tumbler/transit-ca.pem
+  # The TPM, or the Unix socket of swtpm. This is the default with the type tpm.
+  # tpm_device: /dev/tpmrm0
+  # An AES key in a PKCS #11 token. It needs the program tumbler-cards. Default: none.
+  # pkcs11:
+  #   module: /usr/lib/softhsm/libsofthsm2.so
+  #   # The labels of the token and of the key.
+  #   token: tumbler-nodes
+  #   key: unseal-node
+  #   # Only the user of the node may be able to read this file.
+  #   pin_file: /etc/tumbler/token.pin
+  # A second way to open the file and the backups, from `tumbler node spare-key`. Default: none.
+  # spare_public_key: /etc/tumbler/spare.pub
 
 disk:
   # The least free space in MiB. If a node has less, no node encrypts keys for a rotation. This

@@ -153,7 +153,7 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 	if err != nil {
 		return err
 	}
-	sealer, err := n.config.newOpener(nil)
+	sealer, err := n.newBackupOpener(n.config)
 	if err != nil {
 		return err
 	}

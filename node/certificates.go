@@ -147,9 +147,13 @@ func (n *Node) watchCredentials(ctx context.Context) {
 	if n.config.Sealing.Transit != nil && n.config.Sealing.Type == SealingKeyFile {
 		n.log.Warn("sealing.key_file seals this node, and sealing.transit only decrypts: to seal with it, set sealing.type to transit")
 	}
+	if s := n.config.Sealing; !s.isHardware() && (s.PKCS11 != nil || s.TPMDevice != "") {
+		n.log.Warn("the TPM or token of this node only decrypts: to seal with it, set sealing.type to tpm or pkcs11")
+	}
 	switch {
 	case !n.sealer.NeedsReseal():
-	case n.config.Sealing.Transit == nil: // the key was replaced while the node was down
+		n.isSealedAsConfigured.Store(true)
+	case n.config.Sealing.hasOnlyFiles(): // the key was replaced while the node was down
 		n.reloadSealingKeys()
 	default:
 		n.resealAfterStart()

@@ -122,13 +122,15 @@ type TLS struct {
 const (
 	SealingKeyFile = "keyfile"
 	SealingTransit = "transit"
+	SealingTPM     = "tpm"
+	SealingPKCS11  = "pkcs11"
 )
 
 // Sealing says how the file of the crypto unit is encrypted.
 type Sealing struct {
-	// Type is keyfile: with a key in a file, or transit: with a key of another service. If both are
-	// configured, the other one only decrypts. That is how a node changes from one to the other.
-	// Default keyfile.
+	// Type is keyfile: with a key in a file, transit: with a key of another service, tpm: with a
+	// TPM 2.0, or pkcs11: with a key in a token. If several are configured, the others only
+	// decrypt. That is how a node changes from one to another. Default keyfile.
 	Type string `yaml:"type"`
 	// KeyFile has one or more keys. Each line is the base64 of 32 random bytes. The first key
 	// encrypts, and all of them decrypt. Only its owner and group may be able to read the file. It
@@ -136,14 +138,25 @@ type Sealing struct {
 	KeyFile string `yaml:"key_file"`
 	// Transit is required with the type transit.
 	Transit *Transit `yaml:"transit"`
+	// TPMDevice is the path of a TPM, or of the Unix socket of swtpm. Default with the type tpm:
+	// DefaultTPMDevice.
+	TPMDevice string `yaml:"tpm_device"`
+	// PKCS11 is required with the type pkcs11.
+	PKCS11 *TokenKey `yaml:"pkcs11"`
+	// SparePublicKey is the file with the public half of a spare key, whose secret half also opens
+	// the unit's file. Default: none.
+	SparePublicKey string `yaml:"spare_public_key"`
 }
 
-// secretFile returns the file with the secret that the type needs.
-func (s Sealing) secretFile() string {
-	if s.Type == SealingTransit {
-		return s.Transit.TokenFile
+// secretFile returns a file that only the user of the node may read.
+func (c Config) secretFile() string {
+	switch {
+	case c.Sealing.isHardware():
+		return c.TLS.Key
+	case c.Sealing.Type == SealingTransit:
+		return c.Sealing.Transit.TokenFile
 	}
-	return s.KeyFile
+	return c.Sealing.KeyFile
 }
 
 // Disk says how much space must be free for DataDir. Sizes are in MiB.

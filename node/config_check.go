@@ -146,7 +146,7 @@ func (v *validation) checkFiles(c Config) {
 		{"tls.key", c.TLS.Key, "the PEM file of its private key"},
 		{"sealing.key_file", c.Sealing.KeyFile, "a file with the base64 of 32 random bytes (`openssl rand -base64 32`)"},
 	} {
-		if f.path == "" && f.key == "sealing.key_file" && c.Sealing.Type == SealingTransit {
+		if f.path == "" && f.key == "sealing.key_file" && (c.Sealing.Type == SealingTransit || c.Sealing.isHardware()) {
 			continue
 		}
 		if f.path == "" {
@@ -155,7 +155,8 @@ func (v *validation) checkFiles(c Config) {
 			v.addProblem(f.key, "%q: %v", f.path, err)
 		}
 	}
-	v.oneOf("sealing.type", c.Sealing.Type, SealingKeyFile, SealingTransit)
+	v.oneOf("sealing.type", c.Sealing.Type, SealingKeyFile, SealingTransit, SealingTPM, SealingPKCS11)
+	v.checkHardware(c.Sealing)
 	if c.Sealing.Transit != nil {
 		v.checkTransit(c.Sealing.Transit)
 	} else if c.Sealing.Type == SealingTransit {
@@ -292,7 +293,7 @@ func (v *validation) checkOIDC(o OIDC) {
 // *ConfigError.
 func (c Config) CheckFiles() error {
 	var problems []error
-	transit := cmp.Or(c.Sealing.Transit, new(Transit))
+	transit, token := cmp.Or(c.Sealing.Transit, new(Transit)), cmp.Or(c.Sealing.PKCS11, new(TokenKey))
 	for _, f := range []struct {
 		key, path string
 		private   bool
@@ -305,6 +306,9 @@ func (c Config) CheckFiles() error {
 			"an existing unit's file needs its old key, which a restore takes from --sealing-key"},
 		{"sealing.transit.token_file", transit.TokenFile, true, "it has a token, or an API key with the role Reader for the key"},
 		{"sealing.transit.ca", transit.CA, false, "it has the CA of the transit engine"},
+		{"sealing.pkcs11.module", token.Module, false, "give the path of the token's PKCS #11 library"},
+		{"sealing.pkcs11.pin_file", token.PINFile, true, "it has the PIN of the token's user"},
+		{"sealing.spare_public_key", c.Sealing.SparePublicKey, false, "copy the file .pub of `tumbler node spare-key`"},
 	} {
 		if problem := checkFile(f.path, f.private, f.fix); problem != "" && f.path != "" { // Validate has found those that are required
 			problems = append(problems, &ConfigError{f.key, problem})
@@ -315,6 +319,9 @@ func (c Config) CheckFiles() error {
 	}
 	if _, err := sealing.ReadKeys(c.Sealing.KeyFile); err != nil && c.Sealing.KeyFile != "" {
 		problems = append(problems, &ConfigError{"sealing.key_file", err.Error()})
+	}
+	if _, err := c.Sealing.readSpare(); err != nil {
+		problems = append(problems, err)
 	}
 	if c.Backup != nil {
 		if path, err := filepath.Rel(c.DataDir, c.Backup.To); err == nil && filepath.IsLocal(path) {

@@ -26,6 +26,7 @@ func (c *Config) paths() []configPath {
 	paths := []configPath{
 		{"data_dir", &c.DataDir}, {"tls.ca", &c.TLS.CA}, {"tls.cert", &c.TLS.Cert}, {"tls.key", &c.TLS.Key},
 		{"sealing.key_file", &c.Sealing.KeyFile}, {"keystores.ca", &c.Keystores.CA},
+		{"sealing.tpm_device", &c.Sealing.TPMDevice}, {"sealing.spare_public_key", &c.Sealing.SparePublicKey},
 	}
 	for i := range c.Webhooks {
 		w := &c.Webhooks[i]
@@ -39,6 +40,9 @@ func (c *Config) paths() []configPath {
 	}
 	if t := c.Sealing.Transit; t != nil {
 		paths = append(paths, configPath{"sealing.transit.token_file", &t.TokenFile}, configPath{"sealing.transit.ca", &t.CA})
+	}
+	if k := c.Sealing.PKCS11; k != nil {
+		paths = append(paths, configPath{"sealing.pkcs11.module", &k.Module}, configPath{"sealing.pkcs11.pin_file", &k.PINFile})
 	}
 	if o := c.OIDC; o != nil {
 		paths = append(paths, configPath{"oidc.client_secret_file", &o.ClientSecretFile}, configPath{"oidc.ca", &o.CA})

@@ -121,7 +121,7 @@ func (s StoppedNode) readUnit(r *rescuer) (sealingProblem, err error) {
 	case s.SealingKey != "":
 		sealer, sealingProblem = openSealingKey(s.SealingKey)
 	case s.Config != nil:
-		sealer, sealingProblem = s.Config.newSealer(nil)
+		sealer, sealingProblem = s.Config.newRescueOpener()
 	default:
 		return nil, nil
 	}

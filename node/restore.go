@@ -303,10 +303,10 @@ func (s *restorer) decryptKeys(unit *cryptounit.Unit) error {
 
 // giveToNodeUser gives data_dir and everything in it to the user of the node, if this process runs
 // as root. It returns the name of that user, or "" if it changed nothing. The user of the node is
-// the owner of the secret for sealing, which nobody else may read.
+// the owner of secretFile, which nobody else may read.
 func (c Config) giveToNodeUser() (name string, err error) {
 	var key syscall.Stat_t
-	if err := syscall.Stat(c.Sealing.secretFile(), &key); err != nil || os.Geteuid() != 0 || key.Uid == 0 {
+	if err := syscall.Stat(c.secretFile(), &key); err != nil || os.Geteuid() != 0 || key.Uid == 0 {
 		return "", err
 	}
 	name = strconv.Itoa(int(key.Uid))

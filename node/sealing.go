@@ -90,7 +90,17 @@ func (t Transit) readCredentials() (token []byte, authorities *x509.CertPool, er
 // newOpener returns a sealer that is only for Open. It decrypts with whatever the configuration
 // has. See sealing.Transit for wait.
 func (c Config) newOpener(wait func(problem error) error) (*sealing.Sealer, error) {
-	return sealing.NewOpener(c.Sealing.KeyFile, c.transitEngine(wait))
+	s, err := sealing.NewOpener(c.Sealing.KeyFile, c.transitEngine(wait))
+	if err != nil {
+		return nil, err
+	}
+	if path := c.Sealing.tpm(); path != "" {
+		s.TPM = sealing.TPM(path)
+	}
+	if c.Sealing.PKCS11 != nil {
+		s.Token = c.tokenKey()
+	}
+	return s, nil
 }
 
 // transitEngine returns the client for sealing.transit, or nil if the configuration has none.
@@ -108,10 +118,23 @@ func (c Config) transitEngine(wait func(problem error) error) *sealing.Transit {
 // newSealer is like newOpener, but the sealer also encrypts, as sealing.type says.
 func (c Config) newSealer(wait func(problem error) error) (*sealing.Sealer, error) {
 	s, err := c.newOpener(wait)
-	if err != nil || c.Sealing.Type != SealingTransit {
-		return s, err
+	if err != nil {
+		return nil, err
 	}
-	if err := s.SealWithTransit(); err != nil {
+	if s.Spare, err = c.Sealing.readSpare(); err != nil {
+		return nil, err
+	}
+	switch c.Sealing.Type {
+	case SealingKeyFile:
+		err = s.CheckKeyFile()
+	case SealingTransit:
+		err = s.SealWithTransit()
+	case SealingTPM:
+		err = s.SealWithTPM()
+	case SealingPKCS11:
+		err = s.SealWithToken()
+	}
+	if err != nil {
 		return nil, err
 	}
 	return s, nil
@@ -146,7 +169,7 @@ type restoreSealer struct {
 // Open decrypts the file key of the unit in the backup.
 func (s restoreSealer) Open(sealed []byte) ([]byte, error) {
 	key, err := s.opener.Open(sealed)
-	if err != nil && sealing.NeedsKeyFile(sealed) { // the flag is of no use for a backup that a transit key has sealed
+	if err != nil && sealing.OpensWithKeyFile(sealed) { // otherwise the flag is of no use
 		return nil, fmt.Errorf("%w (--sealing-key)", err)
 	}
 	return key, err
@@ -174,10 +197,15 @@ func openSealingKey(path string) (*sealing.Sealer, error) {
 // resealAfterStart encrypts the unit's file as sealing.type says. With a transit engine, that is
 // the newest version of its key.
 func (n *Node) resealAfterStart() {
-	isSameKey := n.sealer.StaysWithTransit()
+	isSameKey := n.sealer.KeepsItsWays()
 	if err := n.submitter.WithSigningLock(n.unit.Reseal); err != nil {
 		n.handleUnitError(err)
 		n.log.Error("cannot encrypt the crypto unit's file again: keep the previous sealing key", "error", err)
+		return
+	}
+	n.isSealedAsConfigured.Store(true)
+	if isSameKey && n.config.Sealing.isHardware() {
+		n.log.Info("the crypto unit's file has a new sealing key from its device")
 		return
 	}
 	if isSameKey {
@@ -185,7 +213,7 @@ func (n *Node) resealAfterStart() {
 		return
 	}
 	n.log.Info("the crypto unit's file is encrypted again, and needs only the key of this sealing.type: keep the previous key for the backups that need it",
-		"type", n.config.Sealing.Type)
+		"type", n.config.Sealing.Type, "spare_key", n.sealer.Spare.ID())
 }
 
 // reloadSealingKeys encrypts the unit's file with the first key in the changed sealing.key_file, or
@@ -202,6 +230,7 @@ func (n *Node) reloadSealingKeys() {
 		n.log.Error("cannot use the changed sealing keys, still using the previous ones", "file", path, "error", err)
 		return
 	}
+	n.isSealedAsConfigured.Store(true)
 	n.log.Info("the crypto unit's file is encrypted with the first key of sealing.key_file: you can remove the other keys from it, "+
 		"but keep a copy for the backups that need them", "file", path)
 }
@@ -210,6 +239,9 @@ func (n *Node) reloadSealingKeys() {
 // decrypt the file, so that the node can start again after a crash at any moment.
 func (n *Node) resealUnit() error {
 	next, err := sealing.FromKeyFile(n.config.Sealing.KeyFile)
+	if err == nil {
+		err = next.CheckKeyFile()
+	}
 	if err != nil {
 		return err
 	}

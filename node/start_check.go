@@ -108,7 +108,7 @@ func (s *startCheck) rehearse(now time.Time) (isNew bool, _ error) {
 	s.opened = openResult{inputs: inputs, err: err}
 	if err == nil {
 		s.opened.until = now.Add(openInterval)
-	} else if next.Sealing.Transit != nil {
+	} else if !next.Sealing.hasOnlyFiles() {
 		s.opened.until = now.Add(engineRetryInterval)
 	}
 	return true, err
@@ -152,11 +152,19 @@ func (s Sealing) checkKeyFile() error {
 }
 
 // openInputs returns a text that changes with the settings and files that open the unit's file.
-// With a transit engine it ignores that file itself, which changes often during a rotation.
+// With a transit engine or a device it ignores that file itself, which changes often during a
+// rotation.
 func (c Config) openInputs() string {
 	common := fmt.Sprint(c.Number, c.Role, c.DataDir, c.Sealing.Type, cluster.FileVersionOf(c.Sealing.KeyFile))
+	if k := c.Sealing.PKCS11; k != nil {
+		common += fmt.Sprint(*k, cluster.FileVersionOf(k.PINFile), c.pinGuard().Check())
+	}
+	common += c.Sealing.tpm()
 	if t := c.Sealing.Transit; t != nil {
 		return fmt.Sprint(common, *t, cluster.FileVersionOf(t.TokenFile), cluster.FileVersionOf(t.CA))
+	}
+	if !c.Sealing.hasOnlyFiles() {
+		return common
 	}
 	return fmt.Sprint(common, cluster.FileVersionOf(filepath.Join(c.DataDir, "unit", "unit.sealed")))
 }
@@ -210,7 +218,7 @@ func (s *startCheck) checkUntil(ctx context.Context, timeout time.Duration) bool
 		case <-ctx.Done():
 			return false
 		case <-late:
-			s.reported.Store(new("its files or its transit engine do not respond: check their disks"))
+			s.reported.Store(new("its files, its device or its transit engine do not respond: check their disks"))
 		}
 	}
 }
@@ -239,7 +247,7 @@ func (n *Node) checkSealingKey() error {
 	if next, err := c.reload(); err == nil { // an operator may have moved the key
 		c.Sealing = next.Sealing
 	}
-	opener, err := c.newOpener(nil)
+	opener, err := n.newBackupOpener(c)
 	if err != nil {
 		return errors.Join(c.Sealing.checkKeyFile(), err)
 	}

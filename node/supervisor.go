@@ -18,6 +18,7 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/node/internal/sealing"
 	"tumbler/reconcile"
 )
 
@@ -91,6 +92,7 @@ func NeedsOperator(err error) bool {
 	return slices.ContainsFunc([]error{
 		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
 		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
+		sealing.ErrPINRejected,
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
 }
 

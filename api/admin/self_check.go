@@ -34,6 +34,7 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("the token of node %d for its transit engine may end "+
 				"without notice, because %s: see docs/operate/sealing.md", m.Number, m.SealingTokenProblem))
 		}
+		out.Advisories = append(out.Advisories, sealingAdvisories(m)...)
 		if m.KeysSetAside > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
 				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in docs/operate/disasters.md", m.Number, m.KeysSetAside))
@@ -51,6 +52,20 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 			out.Warnings = append(out.Warnings, w)
 		}
 	}
+}
+
+// sealingAdvisories returns what is left to do for a member that hardware seals.
+func sealingAdvisories(m client.Member) (list []string) {
+	device := map[string]string{"tpm": "TPM", "pkcs11": "token"}[m.Sealing.Type]
+	if device != "" && m.Sealing.SpareKey == "" {
+		list = append(list, fmt.Sprintf("node %d has no second way to unseal, so its disk and its backups are lost with its %s: "+
+			"give it a spare key (docs/operate/sealing.md)", m.Number, device))
+	}
+	if m.Sealing.NeedlessKeyFile {
+		list = append(list, fmt.Sprintf("node %d no longer needs sealing.key_file, which may open its disk or its backups without its %s: "+
+			"move the file off the machine, remove the setting, and restart the node", m.Number, device))
+	}
+	return list
 }
 
 // sealingTokenWarnings returns a warning if somebody should replace the token of a member for its

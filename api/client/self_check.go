@@ -10,6 +10,7 @@ type SelfCheck struct {
 	Undecryptable int             `json:"undecryptable,omitempty"` // keys that the node has tried to decrypt since it started, and still cannot
 	ErasesKeys    *bool           `json:"erases_keys,omitempty"`   // its program erases keys from memory after use; nil: unknown
 	Cleanup       NodeCleanup     `json:"cleanup,omitzero"`
+	Sealing       NodeSealing     `json:"sealing,omitzero"` // zero: unknown
 
 	// StartProblem says why the node could not start again. It is empty if the node could, or if
 	// its release does not check that.
@@ -24,6 +25,14 @@ type SelfCheck struct {
 	// KeysSetAside is the number of keys and versions that the cluster lacks, in log entries that
 	// the node has set aside when a new leader replaced them.
 	KeysSetAside int `json:"keys_set_aside,omitempty"`
+}
+
+// NodeSealing says how the file of a node's crypto unit is sealed.
+type NodeSealing struct {
+	Type     string `json:"type"`                // keyfile, transit, tpm or pkcs11
+	SpareKey string `json:"spare_key,omitempty"` // id of the spare key that also opens the file
+	// NeedlessKeyFile is set if hardware seals the node, and it was started with a key file too.
+	NeedlessKeyFile bool `json:"needless_key_file,omitempty"`
 }
 
 // HeaderSealingProblem is the header of a backup that has Backup.SealingProblem.

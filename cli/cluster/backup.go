@@ -44,7 +44,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 					command.BoolFlag("rescue", "save the node's own files and crypto unit, even if it has a leader"),
 					command.StringFlag("config", "rescue the stopped node that has this configuration `FILE`"),
 					command.StringFlag("data-dir", "rescue the stopped node whose data_dir is `DIR`"),
-					command.StringFlag("sealing-key", "`FILE` with the sealing key of the stopped node. With --data-dir and without it, the rescue has no crypto unit"),
+					command.StringFlag("sealing-key", "`FILE` with the sealing key or the spare key of the stopped node. With --data-dir and without it, the rescue has no crypto unit"),
 				),
 				Action: command.Action(s, save),
 			},
@@ -67,7 +67,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 				Description: "Run this on the machine of the new node, before you start it. The node's data_dir must be empty, and its configuration must have the number and role of the\n" +
 					"crypto unit whose file is restored. That crypto unit's administrators sign the restore.\n" +
 					"With --lost, no node of the original cluster may run again. With --practice that cluster stays in use, and the restored one writes no backups and calls no webhooks.\n" +
-					"If root runs the command, the files get the owner of sealing.key_file. Other nodes join the new cluster with an empty data_dir, as new nodes do.\n" +
+					"If root runs the command, the files get the owner of sealing.key_file, or with a TPM or token of tls.key. Other nodes join the new cluster with an empty data_dir, as new nodes do.\n" +
 					urlHelp + "\n" +
 					"Examples:\n   tumbler cluster backup restore 2026-11-28.tumbler --practice --config node.yaml --sealing-key kept/node-4-sealing.key\n" +
 					"   tumbler cluster backup restore 2026-01-01.tumbler --lost --config node.yaml --unit-file 2026-11-28.tumbler",
@@ -75,7 +75,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 					command.StringFlag("config", "configuration `FILE` of the new node [$TUMBLER_CONFIG]"),
 					command.StringFlag("unit-file", "`FILE` with the crypto unit's encrypted file: unit.sealed, or a newer backup. Use it if the backup has none, or if the master key of an old backup is a retired key now"),
 					command.ListFlag("keys-from", "also take the keys that only the backup in this `FILE` has. `tumbler cluster backup compare` says when"),
-					command.StringFlag("sealing-key", "`FILE` with the key that encrypted the crypto unit's file. Default: sealing.key_file of the configuration"),
+					command.StringFlag("sealing-key", "`FILE` with the key that encrypted the crypto unit's file, or with its spare key. Default: the sealing of the configuration"),
 					command.StringFlag("incarnation", "`NUMBER` of the new incarnation, higher than that of any running cluster of the instance (`tumbler cluster status`). Default: one more than the highest that is known here"),
 					command.StringFlag("order", "write the restore order to this new `FILE`, and wait until it was signed on other machines (`tumbler tke order sign`)"),
 					command.YesFlag("restore"),

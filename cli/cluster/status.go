@@ -124,10 +124,26 @@ func (r report) printCluster(w io.Writer) {
 		}
 	}
 	command.PrintRetirement(w, r.Retirement)
+	showSealing(w, r.Members)
 	showBackups(w, r.Status)
 	if keys := slices.DeleteFunc(slices.Clone(r.RetiredKeys), func(k client.RetiredKey) bool { return len(k.Units) == 0 }); len(keys) > 0 {
 		command.PrintLine(w, "RETIRED MASTER KEYS")
 		command.PrintFields(w, "Kept", fmt.Sprintf("%d: see `tumbler tke retired-key list`", len(keys)), "Oldest retired", command.FormatTime(keys[0].Since))
+	}
+}
+
+// showSealing says how each node is sealed, unless no node has reported that.
+func showSealing(w io.Writer, members []client.Member) {
+	if !slices.ContainsFunc(members, func(m client.Member) bool { return m.Sealing.Type != "" }) {
+		return
+	}
+	command.PrintLine(w, "SEALING")
+	for _, m := range members {
+		text := cmp.Or(m.Sealing.Type, "unknown")
+		if m.Sealing.SpareKey != "" {
+			text += ", and the spare key " + m.Sealing.SpareKey
+		}
+		command.PrintFields(w, fmt.Sprint("Node ", m.Number), text)
 	}
 }
 

@@ -34,6 +34,13 @@ func (i *Invocation) Ask(flag, env, prompt string) (string, error) {
 	return strings.TrimSpace(answer), err
 }
 
+// IsInteractive reports whether a terminal gives the input and shows the output.
+func (i *Invocation) IsInteractive() bool {
+	_, in := asTerminal(i.Streams.In)
+	_, out := asTerminal(i.Streams.Out)
+	return in && out
+}
+
 // prompt writes a question whose answer the terminal shows.
 func (i *Invocation) prompt(text string) {
 	_ = i.showEcho() // if that fails, the answer is read nevertheless

@@ -1,4 +1,4 @@
-// Package node has the command that runs a node.
+// Package node has the commands that run a node, and make its spare key.
 package node
 
 import (
@@ -35,7 +35,7 @@ func Command(s command.Streams) *urfave.Command {
 				command.BoolFlag("accept-copy", "start although data_dir was copied or moved to another disk: only if this is the newest copy, and no other copy will ever run"),
 			}, command.OutputFlags()),
 			Action: command.Action(s, run),
-		}},
+		}, spareKeyCommand(s)},
 	}
 }
 

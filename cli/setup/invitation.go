@@ -131,7 +131,7 @@ func decodeInvitation(data []byte) (v invitation, err error) {
 	if _, err := v.owner(); err != nil {
 		return v, err
 	}
-	if _, err := node.ParseConfig(v.configuration(places{Data: "data", Backups: "backups"})); err != nil {
+	if _, err := node.ParseConfig(v.configuration(places{Data: "data", Backups: "backups"}, sealingChoice{})); err != nil {
 		return v, err
 	}
 	switch {
@@ -144,7 +144,7 @@ func decodeInvitation(data []byte) (v invitation, err error) {
 }
 
 // configuration returns the content of node.yaml.
-func (v invitation) configuration(at places) []byte {
+func (v invitation) configuration(at places, sealing sealingChoice) []byte {
 	listen := "0.0.0.0"
 	if v.Node.isLoopback() {
 		listen = v.Node.Host
@@ -176,13 +176,12 @@ tls:
   key: %s
 
 sealing:
-  # Somebody who has this file and data_dir can read every key. If you can, move it to another disk.
-  key_file: %s
+%s
 
 log:
   format: text
 `, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+client.GREP11PortOffset, v.Node.Port+3, health,
-		pki.CAFile, certFile, keyFile, sealingKeyFile)
+		pki.CAFile, certFile, keyFile, sealing.section())
 	if v.Node.Role == node.RoleRecovery {
 		text = fmt.Appendf(text, `
 # Copy the backups to another machine, or add a bucket: see docs/operate/backup-and-restore.md. To restore one, you

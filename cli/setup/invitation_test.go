@@ -35,7 +35,7 @@ func FuzzInvitation(f *testing.F) {
 		if err != nil {
 			return
 		}
-		config, err := node.ParseConfig(v.configuration(usualPlaces))
+		config, err := node.ParseConfig(v.configuration(usualPlaces, sealingChoice{}))
 		if got := (member{config.Number, config.Role, config.Listen.Advertise, config.Listen.API}); err != nil || got != v.Node {
 			t.Errorf("the configuration is for %v, and the invitation for %v: %v", got, v.Node, err)
 		}

@@ -24,6 +24,7 @@ const (
 	keyFile        = "node.key"
 	requestFile    = "node.csr"
 	sealingKeyFile = "sealing.key"
+	spareFile      = "spare.pub"
 	restoreFile    = "restore.txt" // says how to restore a backup. It exists until that is done
 )
 
@@ -39,7 +40,8 @@ const serviceUser = "tumbler"
 // machine is the machine on which `tumbler setup` runs.
 type machine struct {
 	places
-	uid, gid int // owner of the files that only the node may read; -1: the user of this process
+	sealing  sealingChoice // for a new configuration
+	uid, gid int           // owner of the files that only the node may read; -1: the user of this process
 }
 
 func newMachine(at places) machine {
@@ -135,6 +137,9 @@ func (m machine) accept(v invitation) error {
 		comment := fmt.Appendf(nil, "# Sealing key of node %d at %s, for its backups from %s on\n", v.Node.Number, v.Node.Host, time.Now().UTC().Format(time.RFC3339))
 		err = m.writeSecret(config.Sealing.KeyFile, append(comment, node.NewSealingKey()...))
 	}
+	if err == nil && m.sealing.spare != nil {
+		err = m.writeSecret(config.Sealing.SparePublicKey, m.sealing.spare)
+	}
 	if err == nil {
 		err = m.writeCredentials(v, config.TLS)
 	}
@@ -147,7 +152,7 @@ func (m machine) accept(v invitation) error {
 		err = removeIfExists(m.file(restoreFile))
 	}
 	if err == nil && !exists(m.file(configFile)) {
-		err = durable.ReplacePublic(m.file(configFile), v.configuration(m.places))
+		err = durable.ReplacePublic(m.file(configFile), v.configuration(m.places, m.sealing))
 	}
 	return err
 }
@@ -156,7 +161,7 @@ func (m machine) accept(v invitation) error {
 // one that it will get.
 func (m machine) configFor(v invitation) (node.Config, error) {
 	if !exists(m.file(configFile)) {
-		config, err := node.ParseConfig(v.configuration(m.places))
+		config, err := node.ParseConfig(v.configuration(m.places, m.sealing))
 		return config.ResolvePaths(m.Config), err
 	}
 	config, err := node.LoadConfig(m.file(configFile))

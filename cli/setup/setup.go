@@ -35,10 +35,15 @@ func Command(s command.Streams) *urfave.Command {
 		Description: "First run `tumbler setup invite` on a workstation. It writes an invitation for each node. Then run this command as root on each node. It " +
 			"writes the configuration, the keys and the certificate, starts the service, and waits until the node is a member of the cluster. Then it " +
 			"deletes the invitation. - reads the invitation from standard input.\n\n" +
+			"At a terminal, the command offers to seal the node with the TPM, if the machine has one. Otherwise it makes a key file, unless you give --sealing tpm.\n\n" +
 			"Without an invitation, the command starts the node of this machine, and shows its fingerprint and what is left to do.\n\n" +
-			"Examples:\n   tumbler setup invite node-1 node-2 --recovery node-3\n   sudo tumbler setup node-1.invite\n   sudo tumbler setup --certificate node-1.pem",
+			"Examples:\n   tumbler setup invite node-1 node-2 --recovery node-3\n   sudo tumbler setup node-1.invite\n" +
+			"   sudo tumbler setup node-2.invite --sealing tpm --spare-public-key spare.pub\n   sudo tumbler setup --certificate node-1.pem",
 		Flags: slices.Concat([]urfave.Flag{
 			command.StringFlag("certificate", "install the node's certificate from this `FILE`: a renewed one, or one from your own CA"),
+			command.StringFlag("sealing", "`TYPE` of sealing, which protects the master keys while the node is off: keyfile or tpm"),
+			command.StringFlag("tpm-device", "`PATH` of the TPM, "+node.DefaultTPMDevice+" by default"),
+			command.StringFlag("spare-public-key", "`FILE` .pub of `tumbler node spare-key`: a second way to unseal the node and its backups"),
 			command.BoolFlag("no-start", "only write the files"),
 			command.StringFlag("config-dir", "`DIRECTORY` for the configuration and the keys, "+usualPlaces.Config+" by default. With another one, you start the node yourself"),
 			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default. The systemd unit must be allowed to write there: see docs/operate/packages.md"),
@@ -73,6 +78,9 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 	}
 	m, path := newMachine(at), i.Args[0]
 	config, err := writeFiles(i, m, path)
+	if err == nil && m.uid >= 0 { // root sets up the service
+		err = allowTPM(ctx, config.Sealing)
+	}
 	if err != nil {
 		return err
 	}
@@ -93,6 +101,9 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 		if err := startAndWait(ctx, i, m, config, path != "", &out); err != nil {
 			return err
 		}
+	}
+	if s := config.Sealing; s.Type == node.SealingTPM && s.SparePublicKey == "" {
+		out.Next = append(out.Next, "The node has no spare key, so its backups are lost with its TPM.", "To add one, see docs/operate/sealing.md.")
 	}
 	switch {
 	case path == "":
@@ -130,7 +141,10 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 		return config, i.UsageErrorf("this machine is not set up yet, and INVITATION is missing. `tumbler setup invite HOST…` on a workstation writes one")
 	case path != "" && path != "-" && !exists(path) && isSetUp:
 		return config, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
-	case path != "":
+	case isSetUp && hasSealingFlag(i) && !m.isSealedAsAsked(i):
+		return config, i.UsageErrorf("this machine is set up with another sealing, and nothing was changed: edit %s as docs/operate/sealing.md says", m.file(configFile))
+	}
+	if path != "" {
 		data, err := i.ReadText(path)
 		if err != nil {
 			return config, err
@@ -138,6 +152,11 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 		v, err := decodeInvitation(data)
 		if err != nil {
 			return config, fmt.Errorf("cannot use %s: %w. Copy the file that `tumbler setup invite` has written", path, err)
+		}
+		if !isSetUp {
+			if m.sealing, err = chooseSealing(i, path != "-" && !(node.Config{DataDir: m.Data}).HasUnit()); err != nil {
+				return config, err
+			}
 		}
 		if err := m.accept(v); err != nil {
 			return config, err
@@ -196,7 +215,7 @@ func startAndWait(ctx context.Context, i *command.Invocation, m machine, config 
 	if err := config.CheckFiles(); err != nil {
 		return err
 	}
-	hasService := m.Config == usualPlaces.Config && exists("/run/systemd/system") && systemctl(ctx, "cat") == nil
+	hasService := m.Config == usualPlaces.Config && exists(systemdDir) && systemctl(ctx, "cat") == nil
 	if hasService {
 		verb := "start"
 		if restart {

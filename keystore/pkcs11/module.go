@@ -77,11 +77,16 @@ func (m *module) run(ctx context.Context, f func() (keystore.Holding, error)) (k
 
 // use calls f with the token, after a login with this keystore's PIN.
 func (s *store) use(ctx context.Context, f func(*token) (keystore.Holding, error)) (keystore.Holding, error) {
+	return s.useAfter(ctx, func(t *token) error { return t.logIn(s.pin) }, f)
+}
+
+// useAfter is like use, with another function for the login.
+func (s *store) useAfter(ctx context.Context, logIn func(*token) error, f func(*token) (keystore.Holding, error)) (keystore.Holding, error) {
 	m := s.module
 	return m.run(ctx, func() (h keystore.Holding, err error) {
 		t, err := m.token(s.label)
 		if err == nil {
-			err = t.logIn(s.pin)
+			err = logIn(t)
 		}
 		if err == nil {
 			h, err = f(t)

@@ -1,6 +1,6 @@
 // Package pkcs11 keeps managed keys in a PKCS #11 token. Each version is an AES key that cannot be
-// extracted, and the version in use has the key's name as its label. The package works only in a
-// program that is built with cgo.
+// extracted, and the version in use has the key's name as its label. A key in a token can also seal
+// a node. The package works only in a program that is built with cgo.
 package pkcs11
 
 import (

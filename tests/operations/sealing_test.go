@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/swtpm"
 	"tumbler/tests/harness"
 )
 
@@ -195,6 +196,11 @@ func sealWith(t *testing.T, e engine, options ...func(*harness.Cluster)) {
 		restart("type: transit, "+transit, renewed)
 		c.WaitReady()
 		keys.MustUnwrapAll()
+	})
+	c.Sub("ToATPMAndBack", func(t *testing.T) {
+		tpm := swtpm.New(t)
+		restart(byTPM(tpm)+", "+transit, changed)
+		restart(fmt.Sprintf("type: transit, tpm_device: %q, %s", tpm.Socket, transit), changed)
 	})
 	c.Sub("ABackupIsRestoredWithoutAKeyFile", func(t *testing.T) {
 		c.Kill(1, 2)
