@@ -17,9 +17,11 @@ export GOFLAGS ?= -buildvcs=false
 # compiled packages. Only smart cards, PKCS #11 keystores and the PKCS #11 module need C.
 RELEASE := CGO_ENABLED=0 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 WITH_CARDS := CGO_ENABLED=1 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
+FIPS := $(RELEASE) GOFIPS140=certified
 # The linker writes the version into the program, so a new commit changes no compiled package.
 VERSION := $(shell bash scripts/version.sh)
 SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
+DEMO = ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
 
 ##@ Begin
 help: ## list the targets
@@ -33,7 +35,7 @@ deps-%:
 	@bash scripts/deps.sh $*
 
 demo: build ## start a cluster of five nodes, rotate its master key, and compare KEYS=10000 keys
-	@$(RELEASE) go run $(TAGS) ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
+	@$(RELEASE) go run $(TAGS) $(DEMO)
 
 up: build ## start a cluster on this machine (`bin/tumbler dev --help` shows more)
 	@bin/tumbler dev up
@@ -47,6 +49,9 @@ build: ## build bin/tumbler (VERSION=0.2.0 writes another version into it)
 
 cards: ## build bin/tumbler-cards, which adds smart cards and PKCS #11 keystores (links C)
 	$(WITH_CARDS) go build $(TAGS) $(SET_VERSION) -o bin/tumbler-cards ./cli/tumbler
+
+fips: ## build bin/tumbler-fips, which uses Go's validated module (docs/operate/fips.md)
+	$(FIPS) go build $(TAGS) $(SET_VERSION) -o bin/tumbler-fips ./cli/tumbler
 
 module: ## build the PKCS #11 module bin/libtumbler-pkcs11.so (needs gcc)
 	$(WITH_CARDS) go build -buildmode=c-shared -ldflags='-s -w' \

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"crypto/fips140"
 	"io"
 	"runtime"
 	"runtime/debug"
@@ -21,12 +22,23 @@ type buildInfo struct {
 	Revision   string `json:"revision,omitempty"`
 	Go         string `json:"go"`
 	Platform   string `json:"platform"`
-	ErasesKeys bool   `json:"erases_keys"` // from memory, after each use
-	PKCS11     bool   `json:"pkcs11"`      // it can load the libraries of smart cards and keystores
+	ErasesKeys bool   `json:"erases_keys"`           // from memory, after each use
+	PKCS11     bool   `json:"pkcs11"`                // it can load the libraries of smart cards and keystores
+	FIPSModule string `json:"fips_module,omitempty"` // version of Go's frozen cryptographic module, if it was built with one
+	FIPSMode   string `json:"fips_mode"`             // off, on or strict
 }
 
 func readBuildInfo() buildInfo {
 	b := buildInfo{Version: node.Version, Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH, ErasesKeys: node.ErasesKeys()}
+	switch b.FIPSMode = "off"; {
+	case fips140.Enforced():
+		b.FIPSMode = "strict"
+	case fips140.Enabled():
+		b.FIPSMode = "on"
+	}
+	if version := fips140.Version(); version != "latest" {
+		b.FIPSModule = version
+	}
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
 		return b
@@ -63,6 +75,11 @@ func printVersion(_ context.Context, i *command.Invocation) error {
 		command.PrintLine(w, "tumbler %s (%s, %s%s)", b.Version, b.Go, b.Platform, cards)
 		if b.Revision != "" {
 			command.PrintLine(w, "revision %s", b.Revision)
+		}
+		if b.FIPSModule != "" {
+			command.PrintLine(w, "FIPS mode: %s, with the Go Cryptographic Module %s", b.FIPSMode, b.FIPSModule)
+		} else if b.FIPSMode != "off" {
+			command.PrintLine(w, "FIPS mode: %s, but without the validated module: build with `make fips`", b.FIPSMode)
 		}
 	})
 	if !b.ErasesKeys {

@@ -72,7 +72,7 @@ func (c *keyCache) addLocked(blob []byte, key openedKey) {
 
 // age drops the older generation, and erases all keys that were dropped.
 func (c *keyCache) age() {
-	defer runtime.GC()
+	defer collectTwice()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.older, c.newer, c.timer = c.newer, nil, nil; len(c.older) > 0 {
@@ -86,6 +86,14 @@ func (c *keyCache) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.newer, c.older, c.closed = nil, nil, true; c.timer != nil {
-		go runtime.GC() // the caller holds the unit's lock, so it must not wait
+		go collectTwice() // the caller holds the unit's lock, so it must not wait
 	}
+}
+
+// collectTwice starts a collection now, and another one a second later. Packages ecdsa and ed25519
+// keep their own copy of a key. A cleanup drops that copy after the first collection, so only the
+// second one erases it.
+func collectTwice() {
+	runtime.GC()
+	time.AfterFunc(time.Second, runtime.GC)
 }

@@ -45,6 +45,15 @@ type KeyBlob struct {
 	Attributes []byte
 }
 
+// Size returns the size of the key in bytes, or 0 if the bytes are no blob.
+func (s KeyBlob) Size() int {
+	n, err := headerLength(s.Blob)
+	if err != nil {
+		return 0
+	}
+	return len(s.Blob) - n - xaesOverhead
+}
+
 // withKeyBlob checks the header of a blob and decrypts the key in it. Then it calls f with the key,
 // and erases the key.
 func (u *Unit) withKeyBlob(s KeyBlob, f func(h Header, material []byte) error) error {
@@ -150,19 +159,19 @@ func (u *Unit) Export(key KeyBlob) (payload []byte, err error) {
 // Wrap encrypts data with a root key. It uses AES-GCM (NIST SP 800-38D) with a random iv of 12
 // bytes. The ciphertext includes the tag.
 func (u *Unit) Wrap(key KeyBlob, plaintext, aad []byte) (iv, ciphertext []byte, err error) {
-	iv, ciphertext = make([]byte, gcmIVSize), make([]byte, 0, len(plaintext)+aes.BlockSize) // before inSecret: see blobMemory
-	rand.Read(iv)
+	out := make([]byte, gcmIVSize, gcmIVSize+len(plaintext)+aes.BlockSize) // before inSecret: see blobMemory
+	rand.Read(out)
 	err = u.withKeyBlob(key, func(h Header, material []byte) error {
 		gcm, err := rootCipher(h, material)
 		if err == nil {
-			ciphertext = gcm.Seal(ciphertext, iv, plaintext, aad)
+			out = sealGCM(gcm, out, plaintext, aad)
 		}
 		return err
 	})
 	if err != nil {
 		return nil, nil, err
 	}
-	return iv, ciphertext, nil
+	return out[:gcmIVSize:gcmIVSize], out[gcmIVSize:], nil
 }
 
 // Unwrap decrypts what Wrap returned for the same key and aad. It returns ErrNotAuthentic for
@@ -173,13 +182,8 @@ func (u *Unit) Unwrap(key KeyBlob, iv, ciphertext, aad []byte) (plaintext []byte
 		if err != nil {
 			return err
 		}
-		if len(iv) != gcm.NonceSize() {
-			return errorf(ErrNotAuthentic, "the iv has %d bytes", len(iv))
-		}
-		if plaintext, err = gcm.Open(nil, iv, ciphertext, aad); err != nil { // allocated here, so that the runtime erases it
-			return ErrNotAuthentic
-		}
-		return nil
+		plaintext, err = openGCM(gcm, iv, ciphertext, aad)
+		return err
 	})
 	return plaintext, err
 }
@@ -193,7 +197,7 @@ func rootCipher(h Header, material []byte) (cipher.AEAD, error) {
 	if err != nil {
 		return nil, errorf(ErrWrongUse, "%v", err)
 	}
-	return cipher.NewGCM(block)
+	return newGCM(block)
 }
 
 // MAC returns the HMAC-SHA-256 (RFC 2104) of each message. The use of the key must be UseMAC.

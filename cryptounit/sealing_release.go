@@ -4,6 +4,7 @@ package cryptounit
 
 import (
 	"crypto/cipher"
+	"crypto/fips140"
 	"crypto/hpke"
 	"fmt"
 	"os"
@@ -30,14 +31,21 @@ func openAEAD(aead cipher.AEAD, dst, nonce, ciphertext, additional []byte) ([]by
 	return aead.Open(dst, nonce, ciphertext, additional)
 }
 
-// sealHPKE encrypts a master key to an importer key (RFC 9180, base mode).
-func sealHPKE(key hpke.PublicKey, info, value []byte) ([]byte, error) {
-	return hpke.Seal(key, hpke.HKDFSHA256(), hpke.AES256GCM(), info, value)
+// sealHPKE encrypts a master key to an importer key (RFC 9180, base mode). It is exempt from
+// strict FIPS mode: HPKE derives its iv, and version 1.0.0 of the module has no AES-GCM for that.
+func sealHPKE(key hpke.PublicKey, info, value []byte) (ciphertext []byte, err error) {
+	fips140.WithoutEnforcement(func() {
+		ciphertext, err = hpke.Seal(key, hpke.HKDFSHA256(), hpke.AES256GCM(), info, value)
+	})
+	return ciphertext, err
 }
 
 // openHPKE decrypts what sealHPKE returned.
-func openHPKE(key hpke.PrivateKey, info, ciphertext []byte) ([]byte, error) {
-	return hpke.Open(key, hpke.HKDFSHA256(), hpke.AES256GCM(), info, ciphertext)
+func openHPKE(key hpke.PrivateKey, info, ciphertext []byte) (value []byte, err error) {
+	fips140.WithoutEnforcement(func() {
+		value, err = hpke.Open(key, hpke.HKDFSHA256(), hpke.AES256GCM(), info, ciphertext)
+	})
+	return value, err
 }
 
 // openRSA and openECDH decrypt a key part that a smart card encrypted.

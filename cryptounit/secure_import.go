@@ -5,6 +5,7 @@ import (
 	"crypto"
 	"crypto/aes"
 	"crypto/cipher"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/rsa"
 	_ "crypto/sha1" // for crypto.SHA1: existing programs use RSA-OAEP with it
@@ -95,6 +96,9 @@ func (u *Unit) OpenImport(key KeyBlob, e EncryptedImport) (m *HiddenMaterial, er
 	if e.Hash != crypto.SHA256 && e.Hash != crypto.SHA1 {
 		return nil, ErrNotAuthentic
 	}
+	if err := checkOAEPHash(e.Hash); err != nil {
+		return nil, err
+	}
 	err = u.withTransportKey(key, func(private *rsa.PrivateKey) error {
 		root, err := rsa.DecryptOAEP(e.Hash.New(), nil, private, e.Payload, nil)
 		if err != nil || !e.provesKnowledgeOf(root) {
@@ -107,34 +111,55 @@ func (u *Unit) OpenImport(key KeyBlob, e EncryptedImport) (m *HiddenMaterial, er
 	return m, err
 }
 
-// provesKnowledgeOf reports whether root is an AES key that has encrypted the nonce. It encrypts
-// the nonce again and compares the results, so that no padding is checked.
-func (e EncryptedImport) provesKnowledgeOf(root []byte) bool {
-	want, err := encryptNonce(root, e.Nonce, e.IV)
-	return err == nil && subtle.ConstantTimeCompare(want, e.EncryptedNonce) == 1
+// checkOAEPHash returns an error for SHA-1 in strict FIPS mode.
+func checkOAEPHash(hash crypto.Hash) error {
+	if hash == crypto.SHA1 && fips140.Enforced() {
+		return errorf(ErrWrongUse, "this node runs in strict FIPS mode, which does not allow RSA-OAEP with SHA-1: the other side must use SHA-256")
+	}
+	return nil
 }
 
-// gcmIVSize is the size in bytes of an iv for AES-GCM.
-const gcmIVSize = 12
-
-// encryptNonce returns EncryptedImport.EncryptedNonce.
-func encryptNonce(root, nonce, iv []byte) ([]byte, error) {
+// provesKnowledgeOf reports whether root is an AES key that has encrypted the nonce. With CBC it
+// encrypts the nonce again and compares the results, so that no padding is checked.
+func (e EncryptedImport) provesKnowledgeOf(root []byte) bool {
 	block, err := aes.NewCipher(root)
 	if err != nil {
-		return nil, err
+		return false
 	}
-	switch len(iv) {
-	case gcmIVSize:
-		gcm, err := cipher.NewGCM(block)
-		if err != nil {
-			return nil, err
-		}
-		return gcm.Seal(nil, iv, nonce, nil), nil
-	case aes.BlockSize:
-		padding := aes.BlockSize - len(nonce)%aes.BlockSize
-		out := append(bytes.Clone(nonce), bytes.Repeat([]byte{byte(padding)}, padding)...)
-		cipher.NewCBCEncrypter(block, iv).CryptBlocks(out, out)
-		return out, nil
+	if len(e.IV) == aes.BlockSize {
+		return subtle.ConstantTimeCompare(encryptCBC(block, e.IV, e.Nonce), e.EncryptedNonce) == 1
 	}
-	return nil, errorf(ErrNotAuthentic, "the iv has %d bytes", len(iv))
+	gcm, err := newGCM(block)
+	if err != nil {
+		return false
+	}
+	nonce, err := openGCM(gcm, e.IV, e.EncryptedNonce, nil)
+	return err == nil && subtle.ConstantTimeCompare(nonce, e.Nonce) == 1
+}
+
+// encryptNonce returns EncryptedImport.EncryptedNonce, and its random iv.
+func encryptNonce(root, nonce []byte, cbc bool) (encrypted, iv []byte, err error) {
+	block, err := aes.NewCipher(root)
+	if err != nil {
+		return nil, nil, err
+	}
+	if cbc {
+		iv = make([]byte, aes.BlockSize)
+		rand.Read(iv)
+		return encryptCBC(block, iv, nonce), iv, nil
+	}
+	gcm, err := cipher.NewGCMWithRandomNonce(block)
+	if err != nil {
+		return nil, nil, err
+	}
+	out := gcm.Seal(nil, nil, nonce, nil)
+	return out[gcmIVSize:], out[:gcmIVSize:gcmIVSize], nil
+}
+
+// encryptCBC encrypts with AES-CBC and the padding of PKCS #7.
+func encryptCBC(block cipher.Block, iv, plaintext []byte) []byte {
+	padding := aes.BlockSize - len(plaintext)%aes.BlockSize
+	out := append(bytes.Clone(plaintext), bytes.Repeat([]byte{byte(padding)}, padding)...)
+	cipher.NewCBCEncrypter(block, iv).CryptBlocks(out, out)
+	return out
 }

@@ -126,6 +126,9 @@ func (u *Unit) WrapManagedKey(kek KeyBlob, key ManagedKey, public *rsa.PublicKey
 	if bits := public.Size() * 8; bits < minWrappingBits || bits > 8*minWrappingBits || hash != crypto.SHA256 && hash != crypto.SHA1 {
 		return nil, errorf(ErrWrongUse, "the unit does not wrap with an RSA key of %d bits and %v", bits, hash)
 	}
+	if err := checkOAEPHash(hash); err != nil {
+		return nil, err
+	}
 	err = u.withManagedKey(kek, key, func(value []byte) (err error) {
 		wrapped, err = rsa.EncryptOAEP(hash.New(), rand.Reader, public, value, nil)
 		return err
@@ -136,12 +139,8 @@ func (u *Unit) WrapManagedKey(kek KeyBlob, key ManagedKey, public *rsa.PublicKey
 // EncryptNonce encrypts the nonce of another service's import token with a managed key and a random
 // iv, as EncryptedImport describes it.
 func (u *Unit) EncryptNonce(kek KeyBlob, key ManagedKey, nonce []byte, cbc bool) (encrypted, iv []byte, err error) {
-	if iv = make([]byte, gcmIVSize); cbc {
-		iv = make([]byte, aes.BlockSize)
-	}
-	rand.Read(iv)
 	err = u.withManagedKey(kek, key, func(value []byte) (err error) {
-		encrypted, err = encryptNonce(value, nonce, iv)
+		encrypted, iv, err = encryptNonce(value, nonce, cbc)
 		return err
 	})
 	return encrypted, iv, err

@@ -22,7 +22,8 @@ func (u *Unit) WrapXAES(key KeyBlob, plaintext, aad []byte) (nonce, ciphertext [
 	nonce = out[:xaesNonceSize:xaesNonceSize]
 	rand.Read(nonce)
 	err = u.withWrapCipher(key, nonce, func(gcm cipher.AEAD) error {
-		ciphertext = gcm.Seal(out[xaesNonceSize:], nonce[xaesHalfNonce:], plaintext, aad)
+		// out has room, so the iv that was used is the second half of nonce.
+		ciphertext = sealGCM(gcm, out[xaesHalfNonce:], plaintext, aad)[gcmIVSize:]
 		return nil
 	})
 	if err != nil {
@@ -38,11 +39,8 @@ func (u *Unit) UnwrapXAES(key KeyBlob, nonce, ciphertext, aad []byte) (plaintext
 		return nil, errorf(ErrNotAuthentic, "the nonce has %d bytes", len(nonce))
 	}
 	err = u.withWrapCipher(key, nonce, func(gcm cipher.AEAD) (err error) {
-		// The plaintext is allocated here, so that the runtime erases it.
-		if plaintext, err = gcm.Open(nil, nonce[xaesHalfNonce:], ciphertext, aad); err != nil {
-			return ErrNotAuthentic
-		}
-		return nil
+		plaintext, err = openGCM(gcm, nonce[xaesHalfNonce:], ciphertext, aad)
+		return err
 	})
 	return plaintext, err
 }

@@ -65,7 +65,7 @@ func (x *xaes) derive(half *[xaesHalfNonce]byte, key *[xaesKeySize]byte) (cipher
 	if err != nil {
 		return nil, err
 	}
-	return cipher.NewGCM(block)
+	return newGCM(block)
 }
 
 var errNoncesUsedUp = errors.New("a batch has at most 4,294,967,296 messages")
@@ -73,6 +73,9 @@ var errNoncesUsedUp = errors.New("a batch has at most 4,294,967,296 messages")
 // batchSealer encrypts a batch of messages under one derived key. The nonces of a batch begin with
 // the same 20 random bytes, and end with a counter of 4 bytes. Each batch has new random bytes, so
 // no nonce is used twice, even after a restart. A batchSealer is not safe for concurrent use.
+//
+// In FIPS mode only the first half is the same, and the module chooses the second half at random.
+// The counter then keeps the limit of 2^32 messages for one key (NIST SP 800-38D, section 8.3).
 type batchSealer struct {
 	aead    cipher.AEAD         // with the derived key
 	nonce   [xaesNonceSize]byte // nonce of the last message
@@ -95,10 +98,11 @@ func (s *batchSealer) seal(dst, plaintext, additional []byte) ([]byte, error) {
 	if s.counter > math.MaxUint32 {
 		return nil, errNoncesUsedUp
 	}
+	nonce := s.nonce[:xaesHalfNonce+s.aead.NonceSize()] // see newGCM
 	binary.BigEndian.PutUint32(s.nonce[xaesNonceSize-4:], uint32(s.counter))
 	s.counter++
-	dst = append(dst, s.nonce[:]...)
-	return sealAEAD(s.aead, dst, s.nonce[xaesHalfNonce:], plaintext, additional), nil
+	dst = append(dst, nonce...)
+	return sealAEAD(s.aead, dst, nonce[xaesHalfNonce:], plaintext, additional), nil
 }
 
 // batchOpener decrypts messages. It keeps the last derived key, since messages of one batch are
@@ -126,7 +130,8 @@ func (o *batchOpener) open(dst, sealed, additional []byte) ([]byte, error) {
 		}
 		o.half, o.aead = *half, aead
 	}
-	return openAEAD(o.aead, dst, sealed[xaesHalfNonce:xaesNonceSize], sealed[xaesNonceSize:], additional)
+	end := xaesHalfNonce + o.aead.NonceSize() // see newGCM
+	return openAEAD(o.aead, dst, sealed[xaesHalfNonce:end], sealed[end:], additional)
 }
 
 // sealXAES encrypts one message.

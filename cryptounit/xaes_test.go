@@ -3,6 +3,7 @@ package cryptounit
 import (
 	"bytes"
 	"crypto/sha3"
+	"crypto/subtle"
 	"encoding/hex"
 	"errors"
 	"math"
@@ -98,9 +99,12 @@ func sealWithNonce(t *testing.T, key, nonce, plaintext, aad []byte) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	aead, err := x.derive((*[xaesHalfNonce]byte)(nonce), new([xaesKeySize]byte))
-	if err != nil {
-		t.Fatal(err)
+	derived := make([]byte, 0, xaesKeySize)
+	for i := range byte(2) {
+		block := append([]byte{0, i + 1, 'X', 0}, nonce[:xaesHalfNonce]...)
+		subtle.XORBytes(block, block, x.k1[:])
+		x.block.Encrypt(block, block)
+		derived = append(derived, block...)
 	}
-	return aead.Seal(nil, nonce[xaesHalfNonce:], plaintext, aad)
+	return plainGCM(t, derived).Seal(nil, nonce[xaesHalfNonce:], plaintext, aad)
 }

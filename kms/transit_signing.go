@@ -5,6 +5,7 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
+	"crypto/fips140"
 	"crypto/hmac"
 	"crypto/rsa"
 	"crypto/x509"
@@ -128,6 +129,8 @@ func (o SignatureOptions) mechanism(public crypto.PublicKey, digest []byte) (m c
 		salt, isSpecial := map[int]int{rsa.PSSSaltLengthAuto: key.Size() - len(digest) - 2, rsa.PSSSaltLengthEqualsHash: len(digest)}[o.Salt]
 		if !isSpecial {
 			salt = o.Salt
+		} else if fips140.Enabled() { // FIPS 186-5, section 5.4, allows no longer salt
+			salt = len(digest)
 		}
 		return ck.Mechanism{Type: mechanism.Number("CKM_RSA_PKCS_PSS"), Hash: mechanism.Number(hash.mechanism), MGF: hash.mgf, Size: uint64(salt)}, digest, nil
 	}
@@ -169,7 +172,14 @@ func (o SignatureOptions) canSign(states ...State) func(*call, fsm.Key) error {
 		if o.Salt < rsa.PSSSaltLengthEqualsHash || o.Salt > maxSalt {
 			return ErrInvalidField.WithDetail("salt_length: %d bytes fit no key", o.Salt)
 		}
-		return canHash(o.Hash, states...)(c, key)
+		if err := canHash(o.Hash, states...)(c, key); err != nil {
+			return err
+		}
+		isPSS := !o.PKCS1 && signingAlgorithms[key.Metadata.Algorithm].Has(ck.CKA_MODULUS_BITS)
+		if isPSS && fips140.Enforced() && o.Salt > o.Hash.Size() {
+			return ErrInvalidField.WithDetail("salt_length: this node runs in strict FIPS mode, which allows at most %d bytes: use auto", o.Hash.Size())
+		}
+		return nil
 	}
 }
 
@@ -271,9 +281,10 @@ func (c *call) hmacOfItem(key fsm.Key, hash crypto.Hash, in Item) (out Item, err
 
 // NumberedVersion is a version of a key, as the transit interface shows it.
 type NumberedVersion struct {
-	Number    uint32
-	Created   time.Time
-	PublicKey []byte // SubjectPublicKeyInfo, if it is a signing key
+	Number       uint32
+	Created      time.Time
+	PublicKey    []byte // SubjectPublicKeyInfo, if it is a signing key
+	ImportedSize int    // bytes of the key, if this is the newest version and it was imported
 }
 
 // NumberedVersions returns a key with the versions that are not switched off, the oldest first. So
@@ -291,6 +302,12 @@ func (s *Service) NumberedVersions(ctx context.Context, caller Caller, idOrAlias
 	for i, v := range versions {
 		all[i] = NumberedVersion{Number: v.Number, Created: v.Created.At.Time()}
 		if key.Metadata.Algorithm == "" {
+			if v.Imported && i == len(versions)-1 {
+				_ = c.withMaterial(key, v, func(blob cryptounit.KeyBlob) error { // a key without material is listed too
+					all[i].ImportedSize = blob.Size()
+					return nil
+				})
+			}
 			continue
 		}
 		err := c.withMaterial(key, v, func(blob cryptounit.KeyBlob) (err error) {

@@ -10,9 +10,9 @@ IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
 steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; done
 
 # The short steps must end within 45 minutes on two cores, with empty caches.
-SHORT_STEPS := test test-system demo
+SHORT_STEPS := test test-system demo demo-fips test-fips
 LONG_STEPS := test-releases conformance pkcs11 story leak-test attack test-install test-package \
-	leak-proof
+	leak-proof test-fips-upgrade
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
 	@$(IN_ORDER) ci-short ci-long
@@ -33,6 +33,24 @@ ci-tests:
 # The linters use the time in which clusters wait.
 ci-lint:
 	@$(call timed,lint) nice -n 19 $(IN_ORDER) lint || exit
+
+# Strict mode is for the program that go starts, and for its children, but not for go itself.
+STRICT := -exec 'env GODEBUG=fips140=only'
+
+demo-fips: fips ## run `make demo` with bin/tumbler-fips in strict mode
+	@GODEBUG=fips140=only bin/tumbler-fips version | grep 'strict, with the Go Cryptographic Module'
+	@$(RELEASE) go run $(TAGS) $(STRICT) $(DEMO) -binary bin/tumbler-fips
+
+# These tests reach the cryptography that the demo does not. They share its compiled packages.
+STRICT_TESTS := StrictMode|XAES|ABatchShares|SealAndOpen|ImportedKeyDecrypts|SignInWithProvider
+
+test-fips: ## test the FIPS build in strict mode
+	$(FIPS) $(GO_TEST) $(STRICT) -run 'StrictMode|Fuzz' ./cryptounit/mechanism
+	$(FIPS) $(GO_TEST) $(STRICT) -run '$(STRICT_TESTS)' ./cryptounit ./cryptounit/importer \
+		./api/rest ./api/web ./internal/bucket ./keystore/aws
+
+test-fips-upgrade: ## use the stored data of every release with the FIPS build in strict mode
+	$(FIPS) $(GO_TEST) $(STRICT) ./tests/upgrade
 
 # The two halves of `make test`.
 

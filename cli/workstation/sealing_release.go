@@ -4,6 +4,7 @@ package workstation
 
 import (
 	"bytes"
+	"crypto/fips140"
 	"errors"
 	"fmt"
 	"io"
@@ -17,13 +18,24 @@ import (
 // The leak test replaces this file by sealing_testbuild.go, to show that its search finds
 // unencrypted keys.
 
-// seal encrypts a secret as an age file with one scrypt recipient.
-func (f *Dir) seal(secret []byte, password string) ([]byte, error) {
+// seal encrypts a secret as an age file with one scrypt recipient. FIPS 140-3 approves neither
+// scrypt nor ChaCha20-Poly1305, so seal and unseal are exempt from strict mode.
+func (f *Dir) seal(secret []byte, password string) (sealed []byte, err error) {
+	fips140.WithoutEnforcement(func() { sealed, err = encryptAge(secret, password, f.workFactor) })
+	return sealed, err
+}
+
+func unseal(sealed []byte, password string) (secret []byte, err error) {
+	fips140.WithoutEnforcement(func() { secret, err = decryptAge(sealed, password) })
+	return secret, err
+}
+
+func encryptAge(secret []byte, password string, workFactor int) ([]byte, error) {
 	recipient, err := age.NewScryptRecipient(password)
 	if err != nil {
 		return nil, err
 	}
-	recipient.SetWorkFactor(f.workFactor)
+	recipient.SetWorkFactor(workFactor)
 	var sealed bytes.Buffer
 	w, err := age.Encrypt(&sealed, recipient)
 	if err != nil {
@@ -38,7 +50,7 @@ func (f *Dir) seal(secret []byte, password string) ([]byte, error) {
 	return sealed.Bytes(), nil
 }
 
-func unseal(sealed []byte, password string) ([]byte, error) {
+func decryptAge(sealed []byte, password string) ([]byte, error) {
 	if password == "" {
 		return nil, ErrWrongPassword
 	}

@@ -11,6 +11,7 @@ package importer
 import (
 	"crypto/aes"
 	"crypto/ecdh"
+	"crypto/fips140"
 	"crypto/hkdf"
 	"crypto/hpke"
 	"crypto/rand"
@@ -52,7 +53,11 @@ func Seal(suite order.Suite, public, info, part []byte) ([]byte, error) {
 		if err != nil {
 			return nil, errorf(ErrPublicKey, "%v", err)
 		}
-		return hpke.Seal(key, hpke.HKDFSHA256(), hpke.AES256GCM(), info, part)
+		var sealed []byte
+		fips140.WithoutEnforcement(func() { // version 1.0.0 of the module has no AES-GCM for HPKE
+			sealed, err = hpke.Seal(key, hpke.HKDFSHA256(), hpke.AES256GCM(), info, part)
+		})
+		return sealed, err
 	case order.SuiteRSA:
 		return sealRSA(public, part)
 	case order.SuiteECDH:
@@ -90,7 +95,9 @@ func sealRSA(public, value []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return rsa.EncryptOAEP(sha1.New(), rand.Reader, key, value, nil)
+	var sealed []byte
+	fips140.WithoutEnforcement(func() { sealed, err = rsa.EncryptOAEP(sha1.New(), rand.Reader, key, value, nil) })
+	return sealed, err
 }
 
 // OpenRSA decrypts a key part. private is the private key from NewRSA.
@@ -99,7 +106,9 @@ func OpenRSA(private, sealed []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	value, err := rsa.DecryptOAEP(sha1.New(), nil, key, sealed, nil)
+	// Strict FIPS mode rejects SHA-1, but the only copy of a master key may be on such cards.
+	var value []byte
+	fips140.WithoutEnforcement(func() { value, err = rsa.DecryptOAEP(sha1.New(), nil, key, sealed, nil) })
 	if err != nil {
 		return nil, errorf(ErrSealed, "%v", err)
 	}

@@ -45,9 +45,6 @@ var curves = []curve{
 // isNIST reports whether the curve is one of those that the standard library has for ECDSA.
 func (c *curve) isNIST() bool { return strings.HasPrefix(c.name, "P-") }
 
-// curveNotSupported is CKR_CURVE_NOT_SUPPORTED.
-const curveNotSupported ck.Code = 0x140
-
 var oidECPublicKey = asn1.ObjectIdentifier{1, 2, 840, 10045, 2, 1}
 
 // curvesByParameters has the curves by their CKA_EC_PARAMS, which is an object identifier or a name
@@ -64,7 +61,7 @@ func findCurve(parameters []byte) (*curve, error) {
 	if c := curvesByParameters[string(parameters)]; c != nil {
 		return c, nil
 	}
-	return nil, curveNotSupported.With("CKA_EC_PARAMS names no supported curve: P-224, P-256, P-384, P-521, secp256k1, brainpoolP256r1, " +
+	return nil, ck.CKR_CURVE_NOT_SUPPORTED.With("CKA_EC_PARAMS names no supported curve: P-224, P-256, P-384, P-521, secp256k1, brainpoolP256r1, " +
 		"brainpoolP384r1, brainpoolP512r1, edwards25519 or curve25519")
 }
 

@@ -2,6 +2,8 @@ package mechanism
 
 import (
 	"bytes"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -19,14 +21,17 @@ func exercise(t *testing.T, k *Key, err error) {
 		t.Fatalf("the key is another one after Encode and Decode: %v", err)
 	}
 	checkHasCode(t, "wrapping it", errorOf(wrapPlain(k)))
-	for _, name := range []string{"RSA_PKCS", "ECDSA", "EDDSA", "DSA", "ML_DSA", "AES_CMAC", "DES3_ECB", "SHA256_HMAC", "ECDH1_DERIVE", "DH_PKCS_DERIVE", "ML_KEM"} {
-		row := must(Find(named(name).Type))
+	for i := range table {
+		row := &table[i]
+		if !slices.Contains(row.Types, k.attributes.KeyType()) {
+			continue
+		}
 		for _, f := range functionsOf(row.Functions) {
 			size := 32
 			if _, err := Check(f, usual(*row), k.attributes); err == nil && f&(ck.Verify|ck.Decrypt) != 0 {
 				size = (&Operation{Function: f, Mechanism: usual(*row)}).OutputSize(k.Attributes(), size)
 			}
-			checkHasCode(t, name, use(f, usual(*row), k, bytes.Repeat([]byte{1}, size)))
+			checkHasCode(t, row.Name, use(f, usual(*row), k, bytes.Repeat([]byte{1}, size)))
 		}
 	}
 }
@@ -34,7 +39,7 @@ func exercise(t *testing.T, k *Key, err error) {
 // quickly fails the test if the rest of it takes long. The limit leaves room for a busy machine and
 // the race detector.
 func quickly(t *testing.T) {
-	samples()
+	storedKeys()
 	start := time.Now()
 	t.Cleanup(func() {
 		if took := time.Since(start); took > 20*time.Second {
@@ -56,7 +61,8 @@ func FuzzImport(f *testing.F) {
 		f.Add(p.public.Encode(), uint16(ck.CKA_LABEL), []byte{})
 		f.Add(p.private.Encode(), uint16(ck.CKA_LABEL), []byte{})
 	}
-	ec, rsa := samples()[ck.CKK_EC], samples()[ck.CKK_RSA]
+	ec, rsa := samples()[ck.CKK_EC], storedKeysFor(table[0])[2] // it has 2,048 bits
+	f.Add(rsa.private.Encode(), uint16(ck.CKA_LABEL), []byte{})
 	f.Add(ec.public.Encode(), uint16(ck.CKA_EC_POINT), ec.public.DER())
 	for _, c := range curves {
 		f.Add(ec.private.Encode(), uint16(ck.CKA_EC_PARAMS), toDER(c.oid))
@@ -100,41 +106,73 @@ func FuzzUnwrap(f *testing.F) {
 	})
 }
 
-// FuzzGenerate leaves out the mechanisms that search for primes.
+// FuzzGenerate gives any template to any mechanism that generates keys.
 func FuzzGenerate(f *testing.F) {
-	generators := []string{"AES_KEY_GEN", "DES3_KEY_GEN", "EC_KEY_PAIR_GEN", "ML_DSA_KEY_PAIR_GEN", "ML_KEM_KEY_PAIR_GEN", "DSA_KEY_PAIR_GEN", "DH_PKCS_KEY_PAIR_GEN"}
-	asked := sized(ck.CKA_VALUE_LEN, 24).With(onCurve("P-224"), sized(ck.CKA_PARAMETER_SET, 2))
-	dsa := samples()[ck.CKK_DSA].private
-	for i := range generators {
-		f.Add(uint8(i), asked.Encode(), toDER([]any{number(dsa.attributes, ck.CKA_PRIME), number(dsa.attributes, ck.CKA_BASE)}))
+	var generators []string
+	for _, row := range table {
+		if row.generate != nil {
+			generators = append(generators, strings.TrimPrefix(row.Name, "CKM_"))
+		}
 	}
-	f.Add(uint8(5), asked.Encode(), must(Import(dsa.attributes.Only(groupAttributes(ck.CKK_DSA)...).With(classAndType(ck.CKO_DOMAIN_PARAMETERS, ck.CKK_DSA)))).DER())
-	f.Fuzz(func(t *testing.T, i uint8, asked, group []byte) {
+	seeds := []ck.Template{nil, sized(ck.CKA_VALUE_LEN, 24), onCurve("P-224"), onCurve("secp256k1"), onCurve("edwards25519"), onCurve("curve25519"),
+		sized(ck.CKA_PARAMETER_SET, 2), sized(ck.CKA_MODULUS_BITS, 1025), sized(ck.CKA_PRIME_BITS, 1024), sized(ck.CKA_PRIME_BITS, 2048)}
+	for i, name := range generators {
+		for _, asked := range seeds {
+			f.Add(uint8(i), asked.Encode(), []byte{})
+		}
+		if keyType := must(Find(named(name).Type)).Types[0]; groupOIDs[keyType] != nil {
+			group := samples()[keyType].private.attributes.Only(groupAttributes(keyType)...)
+			f.Add(uint8(i), []byte{}, must(Import(group.With(classAndType(ck.CKO_DOMAIN_PARAMETERS, keyType)))).DER())
+		}
+	}
+	f.Fuzz(func(t *testing.T, i uint8, encoded, group []byte) {
 		quickly(t)
-		p, err := newPair(generators[int(i)%len(generators)], templateOf(asked).With(ck.Template{ck.CKA_IBM_STRUCT_PARAMS: group}))
+		name, asked := generators[int(i)%len(generators)], templateOf(encoded).With()
+		if len(group) > 0 {
+			asked[ck.CKA_IBM_STRUCT_PARAMS] = group
+		}
+		bits := max(asked.Number(ck.CKA_MODULUS_BITS), asked.Number(ck.CKA_PRIME_BITS))
+		if bits <= maxRSABits && (name == "DSA_PARAMETER_GEN" && bits > 1024 || name == "RSA_PKCS_KEY_PAIR_GEN" && bits > 2048) {
+			return // the search for such primes takes seconds
+		}
+		p, err := newPair(name, asked)
 		exercise(t, p.private, err)
+		exercise(t, p.public, err)
 	})
 }
 
-// FuzzCalls gives any function of any mechanism any parameter, data and template.
+// FuzzCalls gives any function of any mechanism any key of its types, and any parameter, data,
+// signature and template.
 func FuzzCalls(f *testing.F) {
 	for i, row := range All() {
-		for _, function := range functionsOf(row.Functions) {
-			m := usual(row)
-			f.Add(uint8(i), uint32(function), m.Value, m.Data, m.Size, m.Hash, m.MGF, m.KDF, someBytes(32), sized(ck.CKA_VALUE_LEN, 16).Encode())
+		for j, keys := range storedKeysFor(row) {
+			for _, function := range functionsOf(row.Functions) {
+				m := parametersFor(row, keys)[0]
+				f.Add(uint8(i), uint8(j), uint32(function), m.Value, m.Data, m.Size, m.Hash, m.MGF, m.KDF, someBytes(32), someBytes(64), sized(ck.CKA_VALUE_LEN, 16).Encode())
+			}
 		}
 	}
-	f.Fuzz(func(t *testing.T, i uint8, function uint32, value, more []byte, size, hash, mgf, kdf uint64, data, asked []byte) {
+	f.Fuzz(func(t *testing.T, i, j uint8, function uint32, value, more []byte, size, hash, mgf, kdf uint64, data, signature, asked []byte) {
 		quickly(t)
 		row, f := table[int(i)%len(table)], ck.Function(function)
-		m, k := ck.Mechanism{Type: row.Number, Value: value, Data: more, Size: size, Hash: hash, MGF: mgf, KDF: kdf}, sampleFor(row).half(f)
-		checkHasCode(t, "in parts", errorOf(inParts(t, f, m, k, data, data, func() int { return 1 + len(data)/3 })))
-		if k != nil {
-			derived, _, err := Derive(m, k, templateOf(asked))
-			exercise(t, derived, err)
-			unwrapped, err := Unwrap(m, data, k, nil, templateOf(asked))
+		m, keys := ck.Mechanism{Type: row.Number, Value: value, Data: more, Size: size, Hash: hash, MGF: mgf, KDF: kdf}, storedKeysFor(row)
+		k, err := reopened(keys[int(j)%len(keys)].half(f))
+		if checkHasCode(t, "Decode", err); err != nil {
+			return
+		}
+		checkHasCode(t, "at once", errorOf(single(f, m, k, data, signature)))
+		checkHasCode(t, "in parts", errorOf(inParts(t, f, m, k, data, signature, func() int { return 1 + len(data)/3 })))
+		checkHasCode(t, "DigestKey", (&Operation{Function: f, Mechanism: m}).DigestKey(transportKey))
+		if k == nil {
+			return
+		}
+		checkHasCode(t, "Changed", errorOf(k.Changed(templateOf(asked))))
+		derived, _, err := Derive(m, k, templateOf(asked))
+		exercise(t, derived, err)
+		for moved, mac := range map[*Key]*Key{transportKey: nil, boundKey(): boundKey()} {
+			unwrapped, err := Unwrap(m, data, k, mac, templateOf(asked))
 			exercise(t, unwrapped, err)
-			checkHasCode(t, "Wrap", use(ck.Wrap, m, k, nil))
+			checkHasCode(t, "Wrap", errorOf(Wrap(m, moved, k, mac)))
 		}
 	})
 }

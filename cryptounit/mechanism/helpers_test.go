@@ -2,6 +2,7 @@ package mechanism
 
 import (
 	"bytes"
+	"crypto/fips140"
 	"crypto/sha3"
 	"errors"
 	"fmt"
@@ -117,7 +118,12 @@ func inGroup(generator string, bits int) ck.Template {
 }
 
 // samples has extractable keys of each type, with all uses of the type.
-var samples = sync.OnceValue(func() map[ck.KeyType]pair {
+var samples = sync.OnceValue(func() (all map[ck.KeyType]pair) {
+	fips140.WithoutEnforcement(func() { all = newSamples() })
+	return all
+})
+
+func newSamples() map[ck.KeyType]pair {
 	all := map[ck.KeyType]pair{}
 	for generator, asked := range map[string]ck.Template{
 		"GENERIC_SECRET_KEY_GEN":     sized(ck.CKA_VALUE_LEN, 32),
@@ -136,7 +142,7 @@ var samples = sync.OnceValue(func() map[ck.KeyType]pair {
 		all[p.private.attributes.KeyType()] = p
 	}
 	return all
-})
+}
 
 // sampleFor returns keys that a mechanism works with. A digest has none.
 func sampleFor(row Mechanism) pair {

@@ -206,7 +206,7 @@ func TestWrongTemplatesHaveTheirCodes(t *testing.T) {
 	rsa, ec, dsa, aes16 := samples()[ck.CKK_RSA], samples()[ck.CKK_EC], samples()[ck.CKK_DSA], sized(ck.CKA_VALUE_LEN, 16)
 	p192, aesType := []byte{6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 1}, with{ck.CKA_KEY_TYPE: ck.Number(ck.CKK_AES)}
 	for want, cases := range map[ck.Code]map[string]error{
-		curveNotSupported: {
+		ck.CKR_CURVE_NOT_SUPPORTED: {
 			"P-192":              generate("EC_KEY_PAIR_GEN", with{ck.CKA_EC_PARAMS: p192}),
 			"importing on P-192": importLike(ec.private, with{ck.CKA_EC_PARAMS: p192}),
 		},

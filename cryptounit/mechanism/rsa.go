@@ -84,6 +84,9 @@ func loadRSA(k *Key) error {
 		return invalidKey("CKA_MODULUS is even")
 	}
 	public := &rsa.PublicKey{N: modulus, E: int(exponent.Int64())}
+	if err := refuseRSAKey(public, t); err != nil {
+		return err
+	}
 	k.value, k.computed[ck.CKA_MODULUS_BITS] = public, ck.Number(modulus.BitLen())
 	k.setPublic(t.Only(ck.CKA_MODULUS, ck.CKA_PUBLIC_EXPONENT), algorithmID{oidRSA, asn1.NullRawValue}, x509.MarshalPKCS1PublicKey(public))
 	if !k.isPrivate() {
@@ -127,7 +130,7 @@ func (o *Operation) rsaDecrypt(k *Key, ciphertext []byte, options crypto.Decrypt
 // rsaPKCS1 returns the encryption and the signature of PKCS #1 v1.5 (RFC 8017, sections 7.2 and
 // 8.2). If h is 0, it signs the data as it is.
 func rsaPKCS1(h crypto.Hash) Algorithm {
-	return Algorithm{size: modulusSize, run: hashed(h, withApprovedRSA(func(o *Operation, k *Key, data []byte) ([]byte, error) {
+	return Algorithm{size: modulusSize, run: hashed(h, func(o *Operation, k *Key, data []byte) ([]byte, error) {
 		h, isSignature := h, o.Function&signs != 0
 		if h == 0 && isSignature {
 			h, data = splitDigestInfo(data)
@@ -147,7 +150,7 @@ func rsaPKCS1(h crypto.Hash) Algorithm {
 			return o.rsaDecrypt(k, data, nil)
 		}
 		return o.rsaResult(rsa.EncryptPKCS1v15(rand.Reader, public, data))
-	}))}
+	})}
 }
 
 // digestInfoPrefixes has the bytes of a DigestInfo before the digest (RFC 8017, section 9.2).
@@ -186,7 +189,7 @@ func checkHashAndMask(m ck.Mechanism) error {
 
 // rsaOAEP returns RSAES-OAEP (RFC 8017, section 7.1).
 func rsaOAEP() Algorithm {
-	return Algorithm{Parameter: OAEPParameter, check: checkHashAndMask, size: modulusSize, run: whole(withApprovedRSA(func(o *Operation, k *Key, data []byte) ([]byte, error) {
+	return Algorithm{Parameter: OAEPParameter, check: checkHashAndMask, size: modulusSize, run: whole(func(o *Operation, k *Key, data []byte) ([]byte, error) {
 		options := &rsa.OAEPOptions{Hash: hashes[o.Mechanism.Hash], MGFHash: masks[o.Mechanism.MGF], Label: o.Mechanism.Data}
 		if err := refuseSHA1(ck.CKR_MECHANISM_PARAM_INVALID, options.Hash, options.MGFHash); err != nil {
 			return nil, err
@@ -195,7 +198,7 @@ func rsaOAEP() Algorithm {
 			return o.rsaDecrypt(k, data, options)
 		}
 		return o.rsaResult(rsa.EncryptOAEPWithOptions(rand.Reader, k.value.(*rsa.PublicKey), data, options))
-	}))}
+	})}
 }
 
 // rsaPSS returns RSASSA-PSS (RFC 8017, section 8.1). If h is 0, the data is a digest.
@@ -211,7 +214,7 @@ func rsaPSS(h crypto.Hash) Algorithm {
 		}
 		return nil
 	}
-	return Algorithm{Parameter: PSSParameter, check: check, size: modulusSize, run: hashed(h, withApprovedRSA(func(o *Operation, k *Key, digest []byte) ([]byte, error) {
+	return Algorithm{Parameter: PSSParameter, check: check, size: modulusSize, run: hashed(h, func(o *Operation, k *Key, digest []byte) ([]byte, error) {
 		h, options := hashes[o.Mechanism.Hash], &rsa.PSSOptions{SaltLength: int(o.Mechanism.Size)}
 		err := cmp.Or(refuseSHA1(ck.CKR_MECHANISM_PARAM_INVALID, h),
 			refuseInStrictMode(options.SaltLength > h.Size(), ck.CKR_MECHANISM_PARAM_INVALID, "a salt that is longer than the digest"))
@@ -223,5 +226,5 @@ func rsaPSS(h crypto.Hash) Algorithm {
 		}
 		public := k.value.(*rsa.PublicKey)
 		return o.verified(public.Size(), func() bool { return rsa.VerifyPSS(public, h, digest, o.signature, options) == nil })
-	}))}
+	})}
 }

@@ -1,6 +1,7 @@
 package mechanism
 
 import (
+	"cmp"
 	"crypto"
 	"crypto/fips140"
 	"crypto/rsa"
@@ -30,7 +31,7 @@ func refuseDSA() error {
 }
 
 func refuseCurve(c *curve) error {
-	return refuseInStrictMode(!c.isNIST() && c.keyType != ck.CKK_EC_EDWARDS, curveNotSupported,
+	return refuseInStrictMode(!c.isNIST() && c.keyType != ck.CKK_EC_EDWARDS, ck.CKR_CURVE_NOT_SUPPORTED,
 		"this curve: use P-256, P-384 or P-521")
 }
 
@@ -39,22 +40,10 @@ func refuseRSASize(bits int) error {
 		"an RSA key of this size: use 2048, 3072 or 4096 bits")
 }
 
-// withApprovedRSA returns finish, with a check of its RSA key before it (FIPS 186-5, section 5.1).
-func withApprovedRSA(finish finishFunc) finishFunc {
-	return func(o *Operation, k *Key, data []byte) ([]byte, error) {
-		public, _ := k.value.(*rsa.PublicKey)
-		isUneven := false
-		if private, ok := k.value.(*rsa.PrivateKey); ok {
-			public, isUneven = &private.PublicKey, private.Primes[0].BitLen() != private.Primes[1].BitLen()
-		}
-		err := refuseRSASize(public.N.BitLen())
-		if err == nil {
-			err = refuseInStrictMode(public.E < usualExponent || isUneven, ck.CKR_KEY_SIZE_RANGE,
-				"an RSA key with an exponent below 65537, or with primes of two sizes: generate a new key")
-		}
-		if err != nil {
-			return nil, err
-		}
-		return finish(o, k, data)
-	}
+// refuseRSAKey checks the numbers of an RSA key (FIPS 186-5, section 5.1) when it is loaded.
+func refuseRSAKey(public *rsa.PublicKey, t ck.Template) error {
+	isUneven := number(t, ck.CKA_PRIME_1).BitLen() != number(t, ck.CKA_PRIME_2).BitLen()
+	return cmp.Or(refuseRSASize(public.N.BitLen()),
+		refuseInStrictMode(public.E < usualExponent || isUneven, ck.CKR_KEY_SIZE_RANGE,
+			"an RSA key with an exponent below 65537, or with primes of two sizes: generate a new key"))
 }

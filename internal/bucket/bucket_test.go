@@ -2,6 +2,7 @@ package bucket
 
 import (
 	"bytes"
+	"crypto/fips140"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -79,4 +80,10 @@ func FuzzAnswers(f *testing.F) {
 			t.Errorf("%q counts as a list", body)
 		}
 	})
+}
+
+func TestStrictModeRefusesAShortSecret(t *testing.T) {
+	if _, err := readCredentials(credentialsFile(t, goodCredentials, 0o600)); (err != nil) != fips140.Enforced() {
+		t.Errorf("the error is %v", err)
+	}
 }

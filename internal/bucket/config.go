@@ -1,6 +1,7 @@
 package bucket
 
 import (
+	"crypto/fips140"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -112,6 +113,9 @@ func readCredentials(path string) (c aws.Credentials, err error) {
 	}
 	if err != nil {
 		return c, fmt.Errorf("%s %w", path, err)
+	}
+	if fips140.Enforced() && len(key.Secret) < 14 { // package hmac panics with a short key
+		return c, fmt.Errorf("%s: in strict FIPS mode the secret of an access key needs at least 14 characters: create another access key", path)
 	}
 	return aws.Credentials{AccessKeyID: key.ID, SecretAccessKey: key.Secret, SessionToken: key.SessionToken}, nil
 }

@@ -13,6 +13,7 @@ package aws
 import (
 	"cmp"
 	"context"
+	"crypto/fips140"
 	"errors"
 	"fmt"
 	"regexp"
@@ -61,6 +62,9 @@ func (o Options) Open(policy endpoint.Policy, c keystore.Connection, credentials
 	}
 	if credentials.ID == "" || credentials.Secret == "" {
 		return nil, fmt.Errorf("%w: give the id and the secret of an access key", keystore.ErrConfiguration)
+	}
+	if fips140.Enforced() && len(credentials.Secret) < 14 { // package hmac panics with a short key
+		return nil, fmt.Errorf("%w: in strict FIPS mode the secret of an access key needs at least 14 characters", keystore.ErrConfiguration)
 	}
 	options := kms.Options{
 		Region: c.Region,

@@ -67,6 +67,7 @@ func buildBinary(name, binary string, race bool) error {
 		return fmt.Errorf("go env GOMOD: %w", err)
 	}
 	args, env := []string{"build", "-buildvcs=false", "-tags", "hashicorpmetrics,pebblegozstd,failpoints", "-o", binary}, os.Environ()
+	env = append(env, "GODEBUG=") // strict FIPS mode is not for the compiler
 	if overlay := os.Getenv(overlayEnv); overlay != "" {
 		args = append(args, "-overlay", overlay)
 	}

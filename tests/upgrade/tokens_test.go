@@ -1,7 +1,9 @@
 package upgrade_test
 
 import (
+	"bytes"
 	"crypto/ecdsa"
+	"crypto/fips140"
 	"crypto/sha256"
 	"crypto/x509"
 	"fmt"
@@ -20,6 +22,7 @@ const (
 	userPIN    = "the user's PIN"
 	officerPIN = "the officer's PIN"
 	iv         = "sixteen bytes iv"
+	secp256k1  = "\x06\x05\x2b\x81\x04\x00\x0a"
 )
 
 // Mechanisms of PKCS #11.
@@ -182,8 +185,8 @@ func (s *site) heldKeys(caller *client.Caller) (all []heldKey) {
 		{genericKeyGen, ck.Template{ck.CKA_VALUE_LEN: ck.Number(32)}, heldKey{Function: ck.Sign, Mechanism: sha256HMAC}},
 		{rsaKeyPairGen, ck.Template{ck.CKA_MODULUS_BITS: ck.Number(2048)}, heldKey{Function: ck.Sign, Mechanism: sha256RSAPKCS}},
 		{ecKeyPairGen, curve("\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07"), heldKey{Function: ck.Sign, Mechanism: ecdsaSHA256}}, // P-256
-		{ecKeyPairGen, curve("\x06\x05\x2b\x81\x04\x00\x0a"), heldKey{Function: ck.Sign, Mechanism: ecdsaSHA256}},             // secp256k1
-		{edwardsKeyPairGen, curve("\x06\x03\x2b\x65\x70"), heldKey{Function: ck.Sign, Mechanism: edDSA}},                      // Ed25519
+		{ecKeyPairGen, curve(secp256k1), heldKey{Function: ck.Sign, Mechanism: ecdsaSHA256}},
+		{edwardsKeyPairGen, curve("\x06\x03\x2b\x65\x70"), heldKey{Function: ck.Sign, Mechanism: edDSA}}, // Ed25519
 		{mlDSAKeyPairGen, ck.Template{ck.CKA_PARAMETER_SET: ck.Number(1)}, heldKey{Function: ck.Sign, Mechanism: mlDSA}},
 	} {
 		mechanism, template := &wire.Mechanism{Mechanism: k.generate}, wire.AttributesOf(k.template)
@@ -214,6 +217,9 @@ func writeHeldBlobs(s *site) { s.keep(s.heldKeys(s.GREP11(1))) }
 func useHeldBlobs(s *site) {
 	caller := s.GREP11(1)
 	for _, k := range kept[[]heldKey](s) {
+		if fips140.Enforced() && (k.Mechanism == des3CBCPad || k.Mechanism == mlDSA || bytes.Contains(k.Public, []byte(secp256k1))) {
+			continue // strict mode refuses these algorithms
+		}
 		rest := k.operation(k.Function, nil, message[firstPart:])
 		rest.State = k.State
 		for _, output := range [][]byte{k.Output, s.operate(caller, k.operation(k.Function, k.Key, message)).Output, s.operate(caller, rest).Output} {
