@@ -44,12 +44,13 @@ demo-fips: fips ## run `make demo` with bin/tumbler-fips in strict mode
 # These tests reach the cryptography that the demo does not. They share its compiled packages.
 STRICT_TESTS := StrictMode|XAES|ABatchShares|SealAndOpen|ImportedKeyDecrypts|SignInWithProvider
 
-test-fips: ## test the FIPS build in strict mode
+test-fips: deps-test ## test the FIPS build in strict mode
 	$(FIPS) $(GO_TEST) $(STRICT) -run 'StrictMode|Fuzz' ./cryptounit/mechanism
 	$(FIPS) $(GO_TEST) $(STRICT) -run '$(STRICT_TESTS)' ./cryptounit ./cryptounit/importer \
 		./api/rest ./api/web ./internal/bucket ./keystore/aws
+	$(FIPS) $(GO_TEST) $(STRICT) ./node/internal/sealing
 
-test-fips-upgrade: ## use the stored data of every release with the FIPS build in strict mode
+test-fips-upgrade: deps-test ## use the stored data of every release with the FIPS build in strict mode
 	$(FIPS) $(GO_TEST) $(STRICT) ./tests/upgrade
 
 # The two halves of `make test`.
