@@ -48,9 +48,11 @@ type noAuditor struct{}
 
 func (noAuditor) Record(context.Context, kms.Event) error { return nil }
 
-func newFixture(t *testing.T) fixture {
+func newFixture(t *testing.T) fixture { return newFixtureAtLevel(t, fsm.FeatureLevel) }
+
+func newFixtureAtLevel(t *testing.T, level uint32) fixture {
 	t.Parallel()
-	f := fixture{t: t, ctx: t.Context(), cluster: testcluster.New(t, testcluster.Options{}), clock: new(atomic.Int64)}
+	f := fixture{t: t, ctx: t.Context(), cluster: testcluster.New(t, testcluster.Options{FeatureLevel: level}), clock: new(atomic.Int64)}
 	f.node = f.cluster.Nodes[0]
 	f.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(f.clock.Load())) }
 	return f.restarted().withSecret(f.cluster.APIKey).inNewToken("first")

@@ -12,12 +12,12 @@ import (
 )
 
 // generate makes an AES key in the token.
-func (f fixture) generate(id fsm.ID) error {
+func (f fixture) generate(id fsm.ID, ciphertext ...byte) error {
 	return second(f.CreateKeys(f.ctx, f.caller, f.login, ep11.NewKeys{
 		Action: kms.ActionGenerate, Objects: []ep11.NewObject{{ID: id}},
 		Make: func(u cryptounit.EP11) ([]cryptounit.HeldKey, []byte, error) {
 			key, err := u.Generate(named("CKM_AES_KEY_GEN"), ck.Template{ck.CKA_VALUE_LEN: ck.Number(32)})
-			return []cryptounit.HeldKey{key}, nil, err
+			return []cryptounit.HeldKey{key}, ciphertext, err
 		},
 	}))
 }
@@ -50,4 +50,11 @@ func TestAStrictPolicyStoresNoHeldKey(t *testing.T) {
 	f.check(f.kms.SetMechanisms(f.ctx, f.caller, kms.MechanismChoice{Profile: "modern"}))
 	f.expect("a held key", second(f.create(ep11.NewObject{Blob: f.heldKey()})), ck.CKR_FUNCTION_REJECTED)
 	f.check(f.generate(kms.NewID()), second(f.create(ep11.NewObject{CopyOf: earlier})))
+}
+
+func TestAnObjectKeepsNoAnswerBeforeTheUpgrade(t *testing.T) {
+	f := newFixtureAtLevel(t, fsm.MechanismLevel-1)
+	f.check(f.generate(kms.NewID()))
+	f.expect("with a ciphertext", f.generate(kms.NewID(), block...), ck.CKR_FUNCTION_NOT_SUPPORTED)
+	f.expectObjects("afterwards", 1)
 }

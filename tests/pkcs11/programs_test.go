@@ -30,12 +30,13 @@ var programChecks = append([]check{
 	{"grep11-examples", checkExamples},
 	{"crypto11", checkCrypto11},
 	{"crypto11-threads", checkCrypto11Threads},
+	{"pkcs11-tool-test", checkSelfTest},
 	{"c-program", checkCalls},
 	{"threads", checkThreads},
 }, recipeChecks...)
 
 var recipeChecks = []check{
-	{"pkcs11-tool", recipeCheck("pkcs11-tool", "Signature is valid", `(?s)Signatures.*RSA-PKCS: OK.*Decryption.*: OK.*No errors`)},
+	{"pkcs11-tool", recipeCheck("pkcs11-tool", "Signature is valid")},
 	{"p11tool", recipeCheck("p11tool", `Verifying against public key in the token\.\.\. ok`)},
 	{"openssl", recipeCheck("OpenSSL", "Verified OK", "self-signature verify OK")},
 	{"java", recipeCheck("Java", "verified: true", "decrypted: hello")},
@@ -64,6 +65,15 @@ var newModuleRecipeChecks = []check{
 		}
 		checkNginx(e, strings.Join(recipe("nginx with pkcs11-provider"), ""))
 	}},
+}
+
+// checkSelfTest runs the tests of pkcs11-tool, which need the profile compatible.
+func checkSelfTest(e *env) {
+	e.useTokens(e.newLabel())
+	e.shell(recipe("pkcs11-tool")[0])
+	e.repeat(func() {
+		require.Regexp(e, `(?s)Signatures.*RSA-PKCS: OK.*Decryption.*RSA-PKCS: OK.*No errors`, e.shell(tool+`--login --pin "$PIN" --test`))
+	})
 }
 
 // checkKeytoolDefaults lets keytool generate a session key, and copy it to the token.
