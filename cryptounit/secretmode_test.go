@@ -6,6 +6,7 @@ import (
 	"go/parser"
 	"go/token"
 	"go/types"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -17,8 +18,10 @@ import (
 func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 	uses := []string{"random", "secretOf", "deriveSubkey", "sealAEAD", "openAEAD", "sealHPKE", "openHPKE", "NewPrivateKey", "NewKeyFromSeed",
 		"NewRSA", "OpenRSA", "ECDHFromSeed", "OpenECDH"}
-	// These methods of package mechanism use a key, like all its functions but Double.
+	// These methods of package mechanism use a key, like all its functions but those in harmless.
 	uses = append(uses, "mechanism", "o.Finish", "o.Update", "o.DigestKey", "o.Encode", "key.Encode")
+	// These read at most the public attributes of a key.
+	harmless := regexp.MustCompile(`^(Double|CheckKnownToAll|AskedOfUnwrap|Use(Of|To\w+))$`)
 	// These functions run their last argument in inSecret.
 	runners := []string{"inSecret", "secretly", "holdNew", "withEP11Subkey"}
 	// These functions make or erase secrets. Their callers are checked instead.
@@ -55,7 +58,7 @@ func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 						p := place{f.Name.Name, files.Position(e.Pos()), secret, called}
 						calls[called] = append(calls[called], p)
 						receiver, _, _ := strings.Cut(types.ExprString(e.Fun), ".")
-						if slices.Contains(uses, called) || slices.Contains(uses, receiver+"."+called) || slices.Contains(uses, receiver) && called != "Double" {
+						if slices.Contains(uses, called) || slices.Contains(uses, receiver+"."+called) || slices.Contains(uses, receiver) && !harmless.MatchString(called) {
 							touched = append(touched, p)
 						}
 					case *ast.SelectorExpr:

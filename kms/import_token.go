@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto"
+	"crypto/fips140"
 	"crypto/rand"
 	"encoding/pem"
 	"errors"
@@ -215,6 +216,8 @@ func checkPayload(payload []byte, e *Encryption, extractable bool) error {
 		return ErrInvalidField.WithDetail("payload, encryptedNonce, iv: an import with an import token needs all three")
 	case e.Algorithm != "" && e.Algorithm != AlgorithmSHA256 && e.Algorithm != AlgorithmSHA1:
 		return ErrInvalidField.WithDetail("encryptionAlgorithm: %q; want %s or %s", printable(e.Algorithm), AlgorithmSHA256, AlgorithmSHA1)
+	case e.Algorithm == AlgorithmSHA1 && fips140.Enforced():
+		return ErrInvalidField.WithDetail("encryptionAlgorithm: this node runs in strict FIPS mode, which does not allow SHA-1: use %s", AlgorithmSHA256)
 	}
 	return nil
 }

@@ -247,6 +247,9 @@ func TestImportedKeyDecryptsWhatVaultEncrypted(t *testing.T) {
 	v.wantField("decrypt/moved", object{"ciphertext": "vault:v1:ezorRohtNl4hCLsHWmukr4r/AaxJgj75fzELXBD82yFH8lB0qpeTD9Ua"}, "plaintext", message)
 	withData := object{"ciphertext": "vault:v2:37owNDxGKau2BTfTjzu9538xE8G2fOdNZdkB6VrtMbPxLqKl3Yu8rRPM", "associated_data": []byte("a row")}
 	v.wantField("decrypt/moved", withData, "plaintext", message)
+	v.wantField("GET keys/moved", nil, "type", "aes256-gcm96")
+	v.create(kms.NewKey{Name: "short", Payload: []byte("0123456789abcdef")})
+	v.wantField("GET keys/short", nil, "type", "aes128-gcm96")
 }
 
 func TestCiphertextIsBoundToContextAndAssociatedData(t *testing.T) {

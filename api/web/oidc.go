@@ -3,6 +3,7 @@ package web
 import (
 	"cmp"
 	"context"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/tls"
 	"errors"
@@ -334,7 +335,10 @@ func (p *openIDProvider) identify(r *request, a attempt) (person kms.Person, gro
 		return person, nil, err
 	}
 	ctx := oidc.ClientContext(r.Context(), d.client)
-	claims, err := p.exchange(ctx, d, query.Get("code"), a)
+	// Package jose computes the SHA-1 of each certificate among the provider's keys. In strict FIPS
+	// mode that would panic, in a goroutine of package oidc.
+	var claims map[string]any
+	fips140.WithoutEnforcement(func() { claims, err = p.exchange(ctx, d, query.Get("code"), a) })
 	if err != nil {
 		return person, nil, p.explain(err)
 	}

@@ -2,7 +2,11 @@ package web_test
 
 import (
 	"context"
+	"crypto/fips140"
+	"crypto/rsa"
+	"encoding/base64"
 	"encoding/pem"
+	"fmt"
 	"html"
 	"log/slog"
 	"maps"
@@ -67,9 +71,17 @@ func newProvider(t *testing.T, groups map[string][]string) *provider {
 			other.ServeHTTP(w, r)
 			return
 		}
+		if r.URL.Path == "/keys" { // many providers publish keys with certificates
+			keys := httptest.NewRecorder()
+			own.ServeHTTP(keys, r)
+			more := fmt.Sprintf(`[{"kty":"RSA","kid":"other","e":"AQAB","n":%q,"x5c":[%q]},`,
+				base64.RawURLEncoding.EncodeToString(p.Certificate().PublicKey.(*rsa.PublicKey).N.Bytes()), base64.StdEncoding.EncodeToString(p.Certificate().Raw))
+			fmt.Fprint(w, strings.Replace(keys.Body.String(), "[", more, 1))
+			return
+		}
 		own.ServeHTTP(w, r)
 	})
-	p.StartTLS()
+	fips140.WithoutEnforcement(p.StartTLS) // only the node is in strict mode
 	t.Cleanup(p.Close)
 	return p
 }

@@ -114,6 +114,8 @@ func (k *Key) checkObeyed(asked ck.Template) error {
 		case len(value) == 0:
 		case actual.IsSecret(a):
 			return ck.CKR_TEMPLATE_INCONSISTENT.With("the key would not get this %v: import a key to choose its value", a)
+		case a == ck.CKA_CHECK_VALUE && !actual.Has(a):
+			return invalidKey("only secret keys have CKA_CHECK_VALUE, and in strict FIPS mode only those of AES: leave it out")
 		case a == ck.CKA_CHECK_VALUE && !bytes.Equal(value, actual[a]):
 			return invalidKey("CKA_CHECK_VALUE does not belong to this key")
 		case slices.Contains(history, a) && actual.Has(a) && !bytes.Equal(value, actual[a]):

@@ -88,8 +88,8 @@ func (r *rules) check(u Use) refusal {
 func (r *rules) checkKey(k keyFacts) refusal {
 	switch least := r.profile.minBits(k.keyType); {
 	case !k.isKey:
-	case k.curve != nil && !r.curves[k.curve]: // the code is that for a curve which is not supported
-		return refusal{ck.CKR_MECHANISM_INVALID, "the curve " + k.curve.name}
+	case k.curve != nil && !r.curves[k.curve]:
+		return refusal{ck.CKR_CURVE_NOT_SUPPORTED, "the curve " + k.curve.name}
 	case !r.types[k.keyType]:
 		return refusal{ck.CKR_KEY_TYPE_INCONSISTENT, fmt.Sprintf("keys of the type %v", k.keyType)}
 	case k.bits != 0 && k.bits < least:

@@ -60,6 +60,9 @@ func (s *server) readKey(ctx context.Context, r route.Request, _ route.Empty) (r
 		return route.Response{}, err
 	}
 	kind, signs, byNumber := transitType(key), key.Metadata.Algorithm != "", fields{}
+	if size := versions[len(versions)-1].ImportedSize; size != 0 {
+		kind = fmt.Sprintf("aes%d-gcm96", 8*size)
+	}
 	for _, v := range versions {
 		var described any = v.Created.Unix()
 		if signs {
