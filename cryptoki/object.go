@@ -143,7 +143,8 @@ func (t Template) CheckDescriptions(class Class) error {
 }
 
 // Changed returns the attributes of an object after a change. A change can replace the description
-// of the object, and add Restrictions. It never widens what the object can do, except by CKA_TRUSTED: the token lets only its security officer change that.
+// of the object, and add Restrictions. It never widens what the object can do, except by
+// CKA_TRUSTED: the token lets only its security officer change that.
 func (t Template) Changed(change Template) (Template, error) {
 	if t.IsFalse(CKA_MODIFIABLE) {
 		return nil, CKR_ACTION_PROHIBITED.With("the object cannot be changed, since CKA_MODIFIABLE is false")
@@ -173,8 +174,8 @@ func (t Template) narrowed(change Template) (Template, error) {
 		switch value := change[a]; {
 		case t.Has(a) && bytes.Equal(t[a], value), a.isDescription(), Restrictions.Has(a) && bytes.Equal(Restrictions[a], value):
 		case a == CKA_VALUE && t.Class() == CKO_DATA && t.Has(a):
-		case a == CKA_TRUSTED && t.Class() == CKO_SECRET_KEY: // a user may know the key, or have a copy that decrypts
-			return nil, CKR_ATTRIBUTE_READ_ONLY.With("a secret key gets CKA_TRUSTED only when the security officer makes it, and keeps it")
+		case a == CKA_TRUSTED && t.IsKey(): // a user may know the key, have a copy that decrypts, or have replaced the object
+			return nil, CKR_ATTRIBUTE_READ_ONLY.With("a key gets CKA_TRUSTED only when the security officer imports or makes it, and keeps it")
 		case a == CKA_TRUSTED && t.Has(a) && (t.Is(CKA_TOKEN) || !change.Is(a)):
 		case Restrictions.Has(a):
 			return nil, CKR_ATTRIBUTE_READ_ONLY.With("%v can only become stricter", a)

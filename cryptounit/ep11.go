@@ -290,8 +290,8 @@ func (e EP11) Derive(m ck.Mechanism, base []byte, asked ck.Template) (derived He
 	return derived, ciphertext, err
 }
 
-// Attributes returns the attributes of a key. With withValue they include its secret values, or the error
-// is CKR_ATTRIBUTE_SENSITIVE.
+// Attributes returns the attributes of a key. With withValue they include its secret values, or the
+// error is CKR_ATTRIBUTE_SENSITIVE.
 func (e EP11) Attributes(blob []byte, withValue bool) (ck.Template, error) {
 	key, err := e.key(blob)
 	if err != nil {

@@ -80,14 +80,23 @@ func (s session) earlierKeys(n NewKeys) (CreatedKeys, error) {
 	return created, s.auditKeys(n)
 }
 
+var errNotInOneCall = ck.CKR_FUNCTION_NOT_SUPPORTED.With("the cluster makes and stores such a key in one call only when its upgrade is final")
+
 func (s session) createKeys(n NewKeys) (created CreatedKeys, _ error) {
+	isUpgraded := s.View().Cluster().FeatureLevel >= fsm.MechanismLevel
+	switch first := n.Objects[0]; {
+	case first.ID == fsm.ID{} && !isUpgraded:
+		return created, errNotInOneCall
+	case len(n.Objects) > 1 && first.Attributes.Is(ck.CKA_TRUSTED):
+		return created, ck.CKR_TEMPLATE_INCONSISTENT.With("a generated pair cannot have CKA_TRUSTED, since users could use its private key: import a public key, or generate an AES key")
+	}
 	keys, ciphertext, err := s.makeKeys(n)
 	if err != nil {
 		return created, err
 	}
 	body, change := objectBody{Ciphertext: ciphertext}, new(fsm.ChangeVaults)
-	if (len(ciphertext) > 0 || n.Objects[0].ID == fsm.ID{}) && s.View().Cluster().FeatureLevel < fsm.MechanismLevel {
-		return created, ck.CKR_FUNCTION_NOT_SUPPORTED.With("the cluster makes and stores such a key in one call only when its upgrade is final")
+	if len(ciphertext) > 0 && !isUpgraded {
+		return created, errNotInOneCall
 	}
 	for i, wanted := range n.Objects {
 		o := new(object)

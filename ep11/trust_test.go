@@ -81,6 +81,10 @@ func TestOnlyTheOfficerTrustsAndOnlyKeysThatRevealNothing(t *testing.T) {
 	ofOfficer, _ := officer.storedAES(trustedKEK)
 	f.expect("to trust a user's secret key", officer.change(ofUser, trusted), ck.CKR_ATTRIBUTE_READ_ONLY)
 	f.expect("to make a trusted key an ordinary one", officer.change(ofOfficer, untrusted), ck.CKR_ATTRIBUTE_READ_ONLY)
+	public, _ := f.heldPair("CKM_EC_KEY_PAIR_GEN", curveTemplate("P-256"))
+	f.expect("to trust a user's public key", officer.change(f.store(public.Blob, nil), trusted), ck.CKR_ATTRIBUTE_READ_ONLY)
+	pair := ep11.NewKeys{Action: kms.ActionGenerate, Objects: []ep11.NewObject{{ID: kms.NewID(), Attributes: trustedKEK}, {ID: kms.NewID()}}}
+	f.expect("a pair", second(f.CreateKeys(f.ctx, f.caller, officer.login, pair)), ck.CKR_TEMPLATE_INCONSISTENT)
 	for _, more := range []ck.Template{
 		{ck.CKA_DECRYPT: yes}, {ck.CKA_ENCRYPT: yes}, {ck.CKA_EXTRACTABLE: yes}, {ck.CKA_SENSITIVE: no}, {ck.CKA_UNWRAP: yes},
 		{ck.CKA_UNWRAP: yes, ck.CKA_UNWRAP_TEMPLATE: ck.Template{ck.CKA_SENSITIVE: yes}.Encode()},
@@ -108,6 +112,8 @@ func TestAKeyLeavesOnlyUnderATrustedKeyOfItsToken(t *testing.T) {
 		}
 		gcm := ck.Mechanism{Type: named("CKM_AES_GCM").Type, Value: block[:12]}
 		f.expect("an iv of the caller's choice", second(f.wrapped(gcm, key, kek)), ck.CKR_MECHANISM_INVALID)
+		withIV := ck.Mechanism{Type: named("CKM_AES_KEY_WRAP").Type, Value: block[:8]}
+		f.expect("key wrap with another iv", second(f.wrapped(withIV, key, kek)), ck.CKR_MECHANISM_PARAM_INVALID)
 	}
 	f.check(f.change(id, ck.Template{ck.CKA_DECRYPT: no}), second(f.wrapped(kwp, later, forSigningKeys)))
 	f.expect("the trusted key under itself", second(f.wrapped(kwp, kek, kek)), ck.CKR_KEY_NOT_WRAPPABLE)
@@ -120,7 +126,7 @@ func TestAKeyLeavesOnlyUnderATrustedKeyOfItsToken(t *testing.T) {
 
 func TestAnUnwrappedKeyGetsTheTemplateOfTheUnwrappingKey(t *testing.T) {
 	f := newFixture(t)
-	forced := movable.With(ck.Template{ck.CKA_KEY_TYPE: ck.Number(ck.CKK_AES), ck.CKA_LABEL: []byte("restored"), ck.CKA_COPYABLE: no})
+	forced := movable.With(ck.Template{ck.CKA_KEY_TYPE: ck.Number(ck.CKK_AES), ck.CKA_LABEL: []byte("restored"), ck.CKA_COPYABLE: no, ck.CKA_CHECK_VALUE: nil})
 	_, kek := f.officer().storedAES(trustedKEK, ck.Template{ck.CKA_UNWRAP: yes, ck.CKA_UNWRAP_TEMPLATE: forced.Encode()})
 	_, key := f.storedAES(movable)
 	wrapped, err := f.wrapped(kwp, key, kek)
@@ -137,10 +143,21 @@ func TestAnUnwrappedKeyGetsTheTemplateOfTheUnwrappingKey(t *testing.T) {
 	for _, wider := range []ck.Attribute{ck.CKA_SENSITIVE, ck.CKA_WRAP_WITH_TRUSTED} {
 		f.expect(wider.String(), second(f.makeStored(unwrapping(kwp), ck.Template{wider: no})), ck.CKR_TEMPLATE_INCONSISTENT)
 	}
-	f.expect("as a held key", second(f.makeHeld(unwrapping(kwp), nil)), ck.CKR_TEMPLATE_INCONSISTENT)
-	f.expect("into another token", second(f.inNewToken("second").makeStored(unwrapping(kwp), nil)), ck.CKR_TEMPLATE_INCONSISTENT)
 	cbc := ck.Mechanism{Type: named("CKM_AES_CBC_PAD").Type, Value: block}
 	f.expect("with a padding oracle", second(f.makeStored(unwrapping(cbc), nil)), ck.CKR_MECHANISM_INVALID)
+
+	other := f.inNewToken("second")
+	unwrapsTo := func(t ck.Template) ck.Template {
+		return ck.Template{ck.CKA_PRIVATE: no, ck.CKA_UNWRAP: yes, ck.CKA_UNWRAP_TEMPLATE: t.Encode()}
+	}
+	for _, guard := range []ck.Template{
+		unwrapsTo(movable), unwrapsTo(ck.Template{ck.CKA_TOKEN: yes}), unwrapsTo(ck.Template{ck.CKA_ALWAYS_AUTHENTICATE: yes}), unwrapsTo(unwrapsTo(movable)),
+		unwrapsTo(ck.Template{ck.CKA_SENSITIVE: yes, ck.CKA_EXTRACTABLE: no}).With(trusted),
+	} {
+		_, kek = f.officer().storedAES(guard)
+		f.expect("as a held key", second(f.makeHeld(unwrapping(kwp), nil)), ck.CKR_TEMPLATE_INCONSISTENT)
+		f.expect("into another token", second(other.makeStored(unwrapping(kwp), nil)), ck.CKR_TEMPLATE_INCONSISTENT)
+	}
 }
 
 func TestUnderModernABoundWrapGivesNoBlobOfAStoredKey(t *testing.T) {

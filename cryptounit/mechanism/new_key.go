@@ -17,8 +17,8 @@ const notGenerated = ^uint64(0)
 // restrictions that a template asks for. origin is the mechanism that has generated the components,
 // or notGenerated.
 //
-// A key is sensitive and not extractable unless the template says otherwise. If the template sets no use to true, the key gets all uses of its type that the
-// template does not set to false.
+// A key is sensitive and not extractable unless the template says otherwise. If the template sets
+// no use to true, the key gets all uses of its type that the template does not set to false.
 func newKey(asked, components ck.Template, origin uint64) (*Key, error) {
 	if err := checkTemplate(asked, components.Class(), origin); err != nil {
 		return nil, err
@@ -120,7 +120,8 @@ func (k *Key) checkObeyed(asked ck.Template) error {
 			return invalidKey("CKA_CHECK_VALUE does not belong to this key")
 		case slices.Contains(history, a) && actual.Has(a) && !bytes.Equal(value, actual[a]):
 			return ck.CKR_ATTRIBUTE_READ_ONLY.With("%v follows from how the key is made, and cannot be set", a)
-		case slices.Contains(properties, a) && !hasProperty(actual, a, value):
+		case a == ck.CKA_KEY_TYPE && asked.KeyType() != actual.KeyType() && (curveOf(actual) == nil || !slices.Contains(allCurveKeys.Types, asked.KeyType())),
+			slices.Contains(properties, a) && !hasProperty(actual, a, value):
 			return ck.CKR_TEMPLATE_INCONSISTENT.With("this %v does not belong to the key, which has the type %v", a, actual.KeyType())
 		}
 	}

@@ -21,7 +21,7 @@ func TestEveryWayToANewKeyObeysItsTemplateOrRefusesIt(t *testing.T) {
 			return k, err
 		},
 		"a private key": func(asked ck.Template) (*Key, error) {
-			_, k, err := GeneratePair(named("EC_KEY_PAIR_GEN"), onCurve("P-256"), asked)
+			_, k, err := GeneratePair(named("EC_KEY_PAIR_GEN"), onCurve("P-256").With(ck.Template{ck.CKA_KEY_TYPE: ck.Number(ck.CKK_EC)}), asked)
 			return k, err
 		},
 	} {
@@ -29,7 +29,7 @@ func TestEveryWayToANewKeyObeysItsTemplateOrRefusesIt(t *testing.T) {
 			readable, {ck.CKA_SENSITIVE: no}, {ck.CKA_SENSITIVE: no, ck.CKA_IBM_ATTRBOUND: yes}, {ck.CKA_SIGN_RECOVER: yes}, {ck.CKA_VALUE: make([]byte, 16)},
 			{ck.CKA_LOCAL: yes}, {ck.CKA_LOCAL: no}, {ck.CKA_ALWAYS_SENSITIVE: yes}, {ck.CKA_NEVER_EXTRACTABLE: yes, ck.CKA_EXTRACTABLE: yes},
 			{ck.CKA_CHECK_VALUE: []byte("abc")}, {ck.CKA_MODULUS: {1}}, {ck.CKA_PRIME_1: {1}}, onCurve("P-384"), sized(ck.CKA_MODULUS_BITS, 2048),
-			{ck.CKA_ALWAYS_AUTHENTICATE: yes}, {ck.CKA_WRAP_WITH_TRUSTED: yes}, {ck.CKA_WRAP_TEMPLATE: aes.Encode()}, {ck.CKA_UNWRAP_TEMPLATE: aes.Encode()},
+			{ck.CKA_KEY_TYPE: ck.Number(ck.CKK_RSA)}, {ck.CKA_ALWAYS_AUTHENTICATE: yes}, {ck.CKA_WRAP_WITH_TRUSTED: yes}, {ck.CKA_WRAP_TEMPLATE: aes.Encode()}, {ck.CKA_UNWRAP_TEMPLATE: aes.Encode()},
 		} {
 			k, err := makeKey(asked)
 			if checkHasCode(t, way, err); err == nil && !must(ck.NewObject(asked, k.Attributes())).With(k.attributes).Matches(asked) {

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	ck "tumbler/cryptoki"
+	"tumbler/internal/keywrap"
 )
 
 // This file has the rules by which keys move without being readable: CKA_TRUSTED,
@@ -34,6 +35,9 @@ var guardedWraps = []uint64{0x0009, 0x2109, 0x210a, 0x210b}
 func checkGuardedWrap(m ck.Mechanism, reason ck.Attribute) error {
 	if !slices.Contains(guardedWraps, m.Type) {
 		return ck.CKR_MECHANISM_INVALID.With("a key with %v works only with CKM_RSA_PKCS_OAEP and AES key wrap", reason)
+	}
+	if iv := keywrap.DefaultIV(); len(m.Value) > 0 && !bytes.Equal(m.Value, iv[:]) { // with the iv of RFC 5649, bytes of the key would count as padding
+		return badParameter("a key with %v works only with the default iv", reason)
 	}
 	return nil
 }
@@ -84,17 +88,18 @@ func (k *Key) unwrapTemplate() ck.Template { return k.Attributes().Inner(ck.CKA_
 // as CKA_LABEL.
 func (k *Key) describeAs(forced ck.Template) {
 	maps.DeleteFunc(forced, func(a ck.Attribute, _ []byte) bool { return k.attributes.Has(a) })
-	k.computed = forced.With(k.computed)
+	k.computed = forced.With(k.computed, forced.Only(ck.CKA_CHECK_VALUE)) // an empty one suppresses it
 }
 
 // CheckUnwrapsInto returns an error unless the keys that k unwraps may get into the token with this
 // id. For a key that the caller will hold, the id is empty.
 func (k *Key) CheckUnwrapsInto(token []byte) error {
 	forced := k.unwrapTemplate()
-	staysInToken := forced.Is(ck.CKA_TOKEN) || forced.Is(ck.CKA_WRAP_WITH_TRUSTED) || len(forced[ck.CKA_UNWRAP_TEMPLATE]) > 0 && k.object != nil
+	guardsMore := k.object.Is(ck.CKA_TRUSTED) || forced.Is(ck.CKA_ALWAYS_AUTHENTICATE) || len(forced[ck.CKA_UNWRAP_TEMPLATE]) > 0
+	staysInToken := forced.Is(ck.CKA_TOKEN) || forced.Is(ck.CKA_WRAP_WITH_TRUSTED) || guardsMore && k.object != nil
 	switch {
 	case staysInToken && !k.isIn(token):
-		return ck.CKR_TEMPLATE_INCONSISTENT.With("by its CKA_UNWRAP_TEMPLATE this key unwraps only objects of its own token: set CKA_TOKEN")
+		return ck.CKR_TEMPLATE_INCONSISTENT.With("by its CKA_UNWRAP_TEMPLATE or CKA_TRUSTED this key unwraps only objects of its own token: set CKA_TOKEN")
 	case forced.IsFalse(ck.CKA_TOKEN) && len(token) > 0:
 		return ck.CKR_TEMPLATE_INCONSISTENT.With("by its CKA_UNWRAP_TEMPLATE this key unwraps only session objects")
 	}

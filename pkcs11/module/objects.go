@@ -271,6 +271,9 @@ func (s *Session) SetAttributes(handle uint64, change ck.Template) error {
 	if changed.attributes, err = o.attributes.Changed(change); err != nil {
 		return err
 	}
+	if change.Is(ck.CKA_TRUSTED) { // the token then refuses if a user has put another certificate under this id
+		change = change.With(o.attributes.Only(ck.CKA_CLASS, ck.CKA_VALUE))
+	}
 	if o.owner == nil {
 		var out wire.Object
 		err = a.call(client.Tokens+"UpdateObject", &wire.ObjectRequest{Session: a.session, Object: &wire.Object{ID: o.id, Attributes: wire.AttributesOf(change)}}, &out)

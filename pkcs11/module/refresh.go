@@ -26,7 +26,8 @@ var fixedAttributes = []ck.Attribute{
 // an object that it has just read if the attributes are fixed, or if a search is active: a program
 // that lists a token reads dozens of attributes of each object, one by one.
 //
-// The object stays as it is if a restricted rotation rejects the call, or the node is too old.
+// The object stays as it is if a restricted rotation rejects the call, no node answers, or the node
+// is too old.
 func (s *Session) Refresh(handle uint64, asked ...ck.Attribute) error {
 	a := s.access()
 	o, err := s.object(a, handle, ck.CKR_OBJECT_HANDLE_INVALID)
@@ -48,7 +49,7 @@ func (s *Session) Refresh(handle uint64, asked ...ck.Attribute) error {
 	case ck.CodeOf(err) == ck.CKR_OBJECT_HANDLE_INVALID:
 		s.module.forgetLocked(handle, o)
 		return err
-	case ck.CodeOf(err) != ck.CKR_IBM_READONLY && !errors.Is(err, errors.ErrUnsupported):
+	case ck.CodeOf(err) != ck.CKR_IBM_READONLY && ck.CodeOf(err) != ck.CKR_DEVICE_ERROR && !errors.Is(err, errors.ErrUnsupported):
 		return err
 	}
 	if s.module.objects[handle] == o { // another thread may have changed or destroyed it

@@ -13,8 +13,8 @@ import (
 	"tumbler/tests/harness"
 )
 
-// withOfficer creates a token in a cluster, and returns a check in the same directory whose programs
-// can log in to it as the user and as the security officer.
+// withOfficer creates a token in a cluster, and returns a check in the same directory whose
+// programs can log in to it as the user and as the security officer.
 func (e *env) withOfficer(c *harness.Cluster) *env {
 	in, label := *e, e.newLabel()
 	e.write("tumbler", fmt.Sprintf("#!/bin/sh\nexec %q \"$@\"\n", c.Binary()))
