@@ -17,6 +17,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/durable"
 	"tumbler/failpoint"
+	"tumbler/node/internal/sealing"
 	"tumbler/overload"
 )
 
@@ -161,6 +162,9 @@ var ErrDescriptors = errors.New("there are no file descriptors left")
 // limit of the machine.
 func (c Config) explainError(err error) error {
 	if err == nil || errors.Is(err, ErrDisk) || errors.Is(err, ErrDescriptors) {
+		return err
+	}
+	if sealing.IsTemporary(err) && !c.isInDataDir(err) { // EIO from a TPM says nothing about the disk
 		return err
 	}
 	switch {

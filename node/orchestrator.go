@@ -91,5 +91,6 @@ func (c Config) keystoreOpener() (keystore.Opener, error) {
 	if err != nil {
 		return nil, &ConfigError{"keystores.ca", err.Error()}
 	}
-	return external.Opener(external.Settings{Authorities: authorities, PlainHTTPOnLoopback: k.PlainHTTPOnLoopback, PKCS11Modules: k.PKCS11Modules}), nil
+	open := external.Opener(external.Settings{Authorities: authorities, PlainHTTPOnLoopback: k.PlainHTTPOnLoopback, PKCS11Modules: k.PKCS11Modules})
+	return c.Sealing.protectToken(open), nil
 }

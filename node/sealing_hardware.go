@@ -8,6 +8,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/internal/textfile"
+	"tumbler/keystore"
 	"tumbler/keystore/pkcs11"
 	"tumbler/label"
 	"tumbler/node/internal/sealing"
@@ -120,24 +121,36 @@ func (c Config) pinGuard() sealing.PINGuard {
 // tokenKey returns the device for sealing.pkcs11.
 func (c Config) tokenKey() pkcs11.SealingKey {
 	k, guard := c.Sealing.PKCS11, c.pinGuard()
-	return pkcs11.SealingKey{Module: k.Module, Token: k.Token, Label: k.Key, OnWrongPIN: guard.Record, PIN: func() (string, error) {
-		if err := guard.Allow(); err != nil {
+	return pkcs11.SealingKey{Module: k.Module, Token: k.Token, Label: k.Key, BeforeLogin: guard.Begin, OnWrongPIN: guard.Record, PIN: func() (string, error) {
+		if err := guard.Check(); err != nil {
 			return "", err
 		}
 		return k.readPIN()
 	}}
 }
 
+// protectToken returns open, but without keystores on the token of sealing.pkcs11: callers of the
+// API could lock it with wrong PINs. Only the label counts, since two libraries can reach one
+// token.
+func (s Sealing) protectToken(open keystore.Opener) keystore.Opener {
+	return func(c keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {
+		if s.PKCS11 != nil && c.Type == keystore.TypePKCS11 && c.Token == s.PKCS11.Token {
+			return nil, fmt.Errorf("%w: the token %q seals this node, and cannot be a keystore too: use a token with another label", keystore.ErrConfiguration, c.Token)
+		}
+		return open(c, credentials)
+	}
+}
+
 // newRescueOpener is like newOpener, but writes nothing to data_dir, which may be read-only. A
-// person runs a rescue, and it tries the PIN once.
+// person runs a rescue, and it tries the PIN once, unless the node has found it wrong.
 func (c Config) newRescueOpener() (*sealing.Sealer, error) {
 	s, err := c.newOpener(nil)
 	if err == nil && c.Sealing.Type == SealingTransit {
 		err = s.SealWithTransit() // reports a problem of the engine, whatever the file has
 	}
-	if k := c.Sealing.PKCS11; err == nil && k != nil {
+	if err == nil && c.Sealing.PKCS11 != nil {
 		key := c.tokenKey()
-		key.PIN = k.readPIN
+		key.BeforeLogin = nil
 		key.OnWrongPIN = func() error {
 			return errors.New("it has rejected the PIN, and more attempts could lock it: correct sealing.pkcs11.pin_file")
 		}
@@ -161,5 +174,7 @@ func (n *Node) sealingReport() client.NodeSealing {
 		return client.NodeSealing{}
 	}
 	s := n.config.Sealing
-	return client.NodeSealing{Type: s.Type, SpareKey: n.sealer.Spare.ID(), NeedlessKeyFile: s.isHardware() && s.KeyFile != ""}
+	return client.NodeSealing{
+		Type: s.Type, SpareKey: n.sealer.Spare.ID(), NeedlessKeyFile: s.isHardware() && s.KeyFile != "", HasSpareSecret: n.sealer.HasSpareSecret(),
+	}
 }

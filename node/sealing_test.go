@@ -19,6 +19,7 @@ import (
 	"tumbler/audit"
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
+	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/node/internal/sealing"
 	"tumbler/tests/testcluster"
@@ -108,4 +109,13 @@ func TestSealingWithATransitEngine(t *testing.T) {
 	require.NoError(t, err)
 	_, err = fresh.Seal([]byte("file key"))
 	require.ErrorIs(t, err, sealing.ErrTransitKeyExpired)
+}
+
+func TestTheSealingTokenIsNoKeystore(t *testing.T) {
+	open, err := Config{Sealing: Sealing{PKCS11: &TokenKey{Token: "nodes"}}}.keystoreOpener()
+	require.NoError(t, err)
+	for token, want := range map[string]string{"nodes": "seals this node", "shop": "has no PKCS #11 module"} {
+		_, err = open(keystore.Connection{Type: keystore.TypePKCS11, Module: "any", Token: token}, keystore.Credentials{Secret: "1234"})
+		require.ErrorContains(t, err, want)
+	}
 }

@@ -23,6 +23,8 @@ const (
 	// openInterval is how often the check opens the unit's file, and so asks a transit engine,
 	// while nothing changes. engineRetryInterval is how often it asks the engine after a failure.
 	openInterval, engineRetryInterval = time.Minute, 10 * time.Second
+	// The same for a TPM or token, which is slow, and may record each login.
+	deviceInterval, deviceRetryInterval = 10 * time.Minute, time.Minute
 )
 
 // startCheck finds out whether a running node could start again. It reads everything anew, as a
@@ -106,10 +108,14 @@ func (s *startCheck) rehearse(now time.Time) (isNew bool, _ error) {
 		err = next.checkUnitFile(sealer, s.unit)
 	}
 	s.opened = openResult{inputs: inputs, err: err}
+	afterSuccess, afterFailure := openInterval, engineRetryInterval
+	if next.Sealing.isHardware() {
+		afterSuccess, afterFailure = deviceInterval, deviceRetryInterval
+	}
 	if err == nil {
-		s.opened.until = now.Add(openInterval)
+		s.opened.until = now.Add(afterSuccess)
 	} else if !next.Sealing.hasOnlyFiles() {
-		s.opened.until = now.Add(engineRetryInterval)
+		s.opened.until = now.Add(afterFailure)
 	}
 	return true, err
 }

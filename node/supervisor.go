@@ -89,7 +89,7 @@ func (n *Node) notifySystemd(state, status string) bool {
 // does what the error says. A supervisor should not restart such a node. Errors that can end by
 // themselves, such as a full disk or a port in use, do not count.
 func NeedsOperator(err error) bool {
-	return slices.ContainsFunc([]error{
+	return !sealing.IsTemporary(err) && slices.ContainsFunc([]error{
 		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
 		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
 		sealing.ErrPINRejected,

@@ -54,12 +54,16 @@ func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
 	}
 }
 
-// sealingAdvisories returns what is left to do for a member that hardware seals.
+// sealingAdvisories returns what is left to do about the sealing of a member.
 func sealingAdvisories(m client.Member) (list []string) {
 	device := map[string]string{"tpm": "TPM", "pkcs11": "token"}[m.Sealing.Type]
 	if device != "" && m.Sealing.SpareKey == "" {
 		list = append(list, fmt.Sprintf("node %d has no second way to unseal, so its disk and its backups are lost with its %s: "+
 			"give it a spare key (docs/operate/sealing.md)", m.Number, device))
+	}
+	if m.Sealing.HasSpareSecret {
+		list = append(list, fmt.Sprintf("node %d has the secret half of a spare key in sealing.key_file, which opens the disks and backups of all nodes with that spare key: "+
+			"remove it from the machine, and restart the node (docs/operate/sealing.md)", m.Number))
 	}
 	if m.Sealing.NeedlessKeyFile {
 		list = append(list, fmt.Sprintf("node %d no longer needs sealing.key_file, which may open its disk or its backups without its %s: "+

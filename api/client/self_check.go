@@ -33,6 +33,8 @@ type NodeSealing struct {
 	SpareKey string `json:"spare_key,omitempty"` // id of the spare key that also opens the file
 	// NeedlessKeyFile is set if hardware seals the node, and it was started with a key file too.
 	NeedlessKeyFile bool `json:"needless_key_file,omitempty"`
+	// HasSpareSecret is set if the node's key file has the secret half of a spare key.
+	HasSpareSecret bool `json:"has_spare_secret,omitempty"`
 }
 
 // HeaderSealingProblem is the header of a backup that has Backup.SealingProblem.

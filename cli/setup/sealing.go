@@ -110,6 +110,7 @@ func offerTPM(i *command.Invocation, device string, s *node.Sealing) error {
 const (
 	systemdDir = "/run/systemd/system" // exists if systemd runs
 	dropInFile = "/etc/systemd/system/tumbler.service.d/tpm.conf"
+	dropInMark = `# Written by "tumbler setup".` // packaging/postrm looks for it too
 )
 
 // tpmDropIn returns the settings with which the service can use a TPM, or "" if device is no
@@ -128,7 +129,7 @@ func dropInFor(device string, mode fs.FileMode, group uint32) (string, error) {
 		return "", fmt.Errorf("only root can use %s, and the node does not run as root: install the package tpm-udev, "+
 			"which gives the device to the group tss, and run the command again", device)
 	}
-	return fmt.Sprintf(`# Written by "tumbler setup". The node can use its TPM, and still no other device.
+	return dropInMark + fmt.Sprintf(` The node can use its TPM, and still no other device.
 [Service]
 BindPaths=-%[1]s
 DeviceAllow=%[1]s rw
@@ -136,19 +137,28 @@ SupplementaryGroups=%[2]d
 `, device, group), nil
 }
 
-// allowTPM lets the service use the TPM that seals the node, from its next start on.
-func allowTPM(ctx context.Context, s node.Sealing) error {
-	if s.Type != node.SealingTPM {
-		return nil
+// updateDropIn writes the file at path if the node has a TPM. Otherwise it removes the file, unless
+// somebody else has written it.
+func updateDropIn(path string, s node.Sealing) (isChanged bool, _ error) {
+	if s.Type != node.SealingTPM && s.TPMDevice == "" {
+		if old, _ := textfile.Read(path); !bytes.HasPrefix(old, []byte(dropInMark)) {
+			return false, nil
+		}
+		return true, os.Remove(path)
 	}
 	text, err := tpmDropIn(cmp.Or(s.TPMDevice, node.DefaultTPMDevice))
 	if err != nil || text == "" {
-		return err
+		return false, err
 	}
-	if err := os.MkdirAll(filepath.Dir(dropInFile), 0o755); err != nil {
-		return err
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return false, err
 	}
-	if err := durable.ReplacePublic(dropInFile, []byte(text)); err != nil || !exists(systemdDir) {
+	return true, durable.ReplacePublic(path, []byte(text))
+}
+
+// allowTPM lets the service use the TPM of the configuration, or none, from its next start on.
+func allowTPM(ctx context.Context, s node.Sealing) error {
+	if isChanged, err := updateDropIn(dropInFile, s); err != nil || !isChanged || !exists(systemdDir) {
 		return err
 	}
 	if out, err := exec.CommandContext(ctx, "systemctl", "daemon-reload").CombinedOutput(); err != nil {

@@ -43,8 +43,8 @@ type pins struct {
 var errWrongPIN = fmt.Errorf("%w: the token has rejected the PIN, and this node does not try it again: renew the keystore's credentials", keystore.ErrConfiguration)
 
 // logIn makes sure that the token has accepted this PIN for the current login. A token accepts any
-// PIN while its user is logged in, so it logs out first.
-func (t *token) logIn(pin string) error {
+// PIN while its user is logged in, so it logs out first. guard runs the call of C_Login.
+func (t *token) logIn(pin string, guard func(logIn func() error) error) error {
 	digest := digestOf(pin)
 	if t.pin == digest {
 		return nil
@@ -65,7 +65,7 @@ func (t *token) logIn(pin string) error {
 	}
 	t.pin, t.public = pinDigest{}, nil // a logout destroys the private session objects
 	if err = t.library.Logout(t.session); err == nil || is(err, p11.CKR_USER_NOT_LOGGED_IN) {
-		err = t.library.Login(t.session, p11.CKU_USER, pin)
+		err = guard(func() error { return t.library.Login(t.session, p11.CKU_USER, pin) })
 	}
 	switch {
 	case err == nil:
@@ -79,3 +79,5 @@ func (t *token) logIn(pin string) error {
 	}
 	return fmt.Errorf("%w: logging in: %w", keystore.ErrUnreachable, err)
 }
+
+func unguarded(logIn func() error) error { return logIn() }

@@ -77,7 +77,7 @@ func (m *module) run(ctx context.Context, f func() (keystore.Holding, error)) (k
 
 // use calls f with the token, after a login with this keystore's PIN.
 func (s *store) use(ctx context.Context, f func(*token) (keystore.Holding, error)) (keystore.Holding, error) {
-	return s.useAfter(ctx, func(t *token) error { return t.logIn(s.pin) }, f)
+	return s.useAfter(ctx, func(t *token) error { return t.logIn(s.pin, unguarded) }, f)
 }
 
 // useAfter is like use, with another function for the login.

@@ -6,16 +6,27 @@ import (
 )
 
 // SealingKey is an AES key in a token, which encrypts the sealing key of a node with CKM_AES_GCM.
-// It shares the library and the login with the keystores of the process.
+// It shares the library with the keystores of the process.
 type SealingKey struct {
 	Module       string // path of the library
 	Token, Label string // labels of the token and of the key
 	// PIN returns the PIN for a login, or an error if no login may be tried.
 	PIN func() (string, error)
+	// BeforeLogin may be nil. It is called before the token gets the PIN, and an error prevents
+	// that. settle is called only if the token has accepted the PIN, or was not there.
+	BeforeLogin func() (settle func(isAccepted bool) error, err error)
 	// OnWrongPIN is called when the token has rejected the PIN. If it returns nil, PIN must fail
 	// until an operator has acted. Otherwise this process never tries that PIN again.
 	OnWrongPIN func() error
 }
+
+// lastingError says that a token which works cannot decrypt a key.
+type lastingError struct{ error }
+
+func (e lastingError) Unwrap() error { return e.error }
+
+// Lasting tells a node that another start would fail too.
+func (lastingError) Lasting() {}
 
 const sealingNonceSize = 12
 
@@ -33,7 +44,7 @@ func (k SealingKey) Wrap(key []byte) ([]byte, error) {
 func (k SealingKey) Unwrap(wrapped []byte) ([]byte, error) {
 	label, sealed, _ := bytes.Cut(wrapped, []byte{0})
 	if len(label) == 0 || len(sealed) <= sealingNonceSize {
-		return nil, errors.New("the sealing key that a token has encrypted is damaged")
+		return nil, lastingError{errors.New("the sealing key that a token has encrypted is damaged")}
 	}
 	k.Label = string(label)
 	return k.decrypt(sealed)

@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"tumbler/keystore"
@@ -20,6 +21,8 @@ import (
 const (
 	sealingTimeout = 20 * time.Second // for one call
 	sealingTagBits = 128
+	// The pause before a node looks for its token again doubles from the first to the last one.
+	firstPause, lastPause = 20 * time.Millisecond, 320 * time.Millisecond
 )
 
 func (k SealingKey) encrypt(plain []byte) ([]byte, error) {
@@ -46,6 +49,10 @@ func (k SealingKey) decrypt(sealed []byte) ([]byte, error) {
 			return nil, err
 		}
 		plain, err := t.library.Decrypt(t.session, sealed[sealingNonceSize:])
+		const aeadDecryptFailed = 0x35 // CKR_AEAD_DECRYPT_FAILED of PKCS #11 3.0
+		if is(err, p11.CKR_ENCRYPTED_DATA_INVALID, p11.CKR_ENCRYPTED_DATA_LEN_RANGE, aeadDecryptFailed) {
+			err = lastingError{err}
+		}
 		if err != nil {
 			return nil, fmt.Errorf("%w: check that this key has sealed the file, and not another one with its label", err)
 		}
@@ -64,13 +71,13 @@ func (k SealingKey) use(what string, f func(*token, p11.ObjectHandle) ([]byte, e
 	ctx, cancel := context.WithTimeout(context.Background(), sealingTimeout)
 	defer cancel()
 	var result []byte
-	_, err = opened.(*store).useAfter(ctx, k.logIn, func(t *token) (none keystore.Holding, _ error) {
+	_, err = k.useWhenPresent(ctx, opened.(*store), func(t *token) (none keystore.Holding, _ error) {
 		keys, err := t.find(ctx, p11.CKA_LABEL, k.Label)
 		if err != nil {
 			return none, err
 		}
 		if len(keys) != 1 {
-			return none, fmt.Errorf("it has %d secret keys with the label %.64q, and needs one: see docs/operate/sealing.md", len(keys), k.Label)
+			return none, lastingError{fmt.Errorf("it has %d secret keys with the label %.64q, and needs one: see docs/operate/sealing.md", len(keys), k.Label)}
 		}
 		return none, call(ctx, fmt.Sprintf("%s with CKM_AES_GCM and the key %.64q", what, k.Label), func() (err error) {
 			result, err = f(t, keys[0])
@@ -88,14 +95,34 @@ func (k SealingKey) use(what string, f func(*token, p11.ObjectHandle) ([]byte, e
 	return result, nil
 }
 
+// useWhenPresent is like store.use, but tries again if it has not come as far as C_Login. SoftHSM2
+// hides a token for a moment while another process logs in.
+func (k SealingKey) useWhenPresent(ctx context.Context, s *store, f func(*token) (keystore.Holding, error)) (keystore.Holding, error) {
+	var hasTried atomic.Bool // see module.run
+	guard := func(logIn func() error) error {
+		hasTried.Store(true)
+		return k.guard(logIn)
+	}
+	for pause := firstPause; ; pause *= 2 {
+		h, err := s.useAfter(ctx, func(t *token) error { return k.logIn(t, guard) }, func(t *token) (keystore.Holding, error) {
+			hasTried.Store(true) // an earlier login may still hold, and f must run only once
+			return f(t)
+		})
+		if hasTried.Load() || !errors.Is(err, keystore.ErrUnreachable) || ctx.Err() != nil || pause > lastPause {
+			return h, err
+		}
+		time.Sleep(pause)
+	}
+}
+
 // logIn runs while the library is held, so no second login comes between a wrong PIN and
 // OnWrongPIN.
-func (k SealingKey) logIn(t *token) error {
+func (k SealingKey) logIn(t *token, guard func(logIn func() error) error) error {
 	pin, err := k.PIN()
 	if err != nil {
 		return err
 	}
-	if err := t.logIn(pin); !errors.Is(err, errWrongPIN) {
+	if err := t.logIn(pin, guard); !errors.Is(err, errWrongPIN) {
 		return err
 	}
 	if err := k.OnWrongPIN(); err != nil {
@@ -104,4 +131,19 @@ func (k SealingKey) logIn(t *token) error {
 	delete(t.pins.accepted, digestOf(pin)) // the operator may give the token this PIN
 	_, err = k.PIN()                       // its error says what to do
 	return cmp.Or(err, errWrongPIN)
+}
+
+// guard calls logIn, which is C_Login, as BeforeLogin describes.
+func (k SealingKey) guard(logIn func() error) error {
+	if k.BeforeLogin == nil {
+		return logIn()
+	}
+	settle, err := k.BeforeLogin()
+	if err != nil {
+		return err
+	}
+	if err = logIn(); err == nil || is(err, p11.CKR_DEVICE_REMOVED, p11.CKR_TOKEN_NOT_PRESENT, p11.CKR_SESSION_HANDLE_INVALID) {
+		return errors.Join(err, settle(err == nil))
+	}
+	return err
 }

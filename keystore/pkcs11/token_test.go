@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"tumbler/keystore"
+
+	p11 "github.com/miekg/pkcs11"
 )
 
 // The tokens of users have objects with these names, so they never change.
@@ -16,5 +18,28 @@ func TestTheNamesOfObjectsAreThoseOfEveryRelease(t *testing.T) {
 	}
 	if got, want := versionLabel(key, 12), "orders.v12"; got != want {
 		t.Errorf("CKA_LABEL is %q, want %q", got, want)
+	}
+}
+
+func TestALoginStaysNotedUnlessItsResultIsClear(t *testing.T) {
+	for answer, want := range map[error]string{
+		nil: "accepted", p11.Error(p11.CKR_DEVICE_REMOVED): "unseen",
+		p11.Error(p11.CKR_FUNCTION_FAILED): "noted", p11.Error(p11.CKR_DEVICE_ERROR): "noted", p11.Error(p11.CKR_VENDOR_DEFINED): "noted",
+	} {
+		var state, during string
+		key := SealingKey{BeforeLogin: func() (func(bool) error, error) {
+			state = "noted"
+			return func(isAccepted bool) error {
+				state = map[bool]string{true: "accepted", false: "unseen"}[isAccepted]
+				return nil
+			}, nil
+		}}
+		err := key.guard(func() error {
+			during = state
+			return answer
+		})
+		if during != "noted" || state != want || (err == nil) != (answer == nil) {
+			t.Errorf("%v: the login is %q and then %q, want %q. Error: %v", answer, during, state, want, err)
+		}
 	}
 }

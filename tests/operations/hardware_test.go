@@ -127,6 +127,9 @@ func TestTPMsSealACluster(t *testing.T) {
 
 	c.Sub("WithAnotherTPMADiskNeedsTheSpareKey", func(t *testing.T) {
 		c.Stop(5)
+		tpms[5].PowerOff()
+		setSealing(c, 5, "key_file: unused.key", fmt.Sprintf("tpm_device: %q", tpms[5].Socket))
+		require.Equal(t, 1, mustNotStart(t, c, 5, "cannot reach the TPM"), "a supervisor must try again")
 		setSealing(c, 5, byTPM(another), spare.setting)
 		require.Equal(t, 78, mustNotStart(t, c, 5, "another TPM has sealed"))
 		rescue := func(flags ...string) []string {

@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 
@@ -16,25 +15,23 @@ import (
 )
 
 func TestATokenSealsACluster(t *testing.T) {
-	// A token for each node, before and after the restore.
+	// A token for each node, before and after the restore. Nodes share one only where they start
+	// one after the other: SoftHSM2 fails some logins that come at the same moment.
 	labels := []string{"1", "2", "3", "4", "5", "6", "7", "8", "9", "10"}
 	cards, dir := softhsm.New(t, labels...), t.TempDir()
-	addKey := func(token, label string) {
-		file := filepath.Join(dir, "key")
-		mustWrite(t, file, (rand.Text() + rand.Text())[:32])
-		out, err := exec.Command("softhsm2-util", "--import", file, "--aes", "--token", token, "--label", label,
-			"--id", fmt.Sprintf("%x", label), "--pin", softhsm.PIN).CombinedOutput()
-		require.NoError(t, err, "%s", out)
-	}
+	addKey := func(token, label string) { cards.ImportAES(token, label, []byte(rand.Text() + rand.Text())[:32]) }
 	for _, token := range labels {
 		addKey(token, "unseal")
-		mustWrite(t, filepath.Join(dir, token), softhsm.PIN+"\n")
 	}
-	addKey("1", "next")
-	byToken := func(token uint32, key string) string {
-		return fmt.Sprintf(`type: pkcs11, pkcs11: {module: %q, token: "%d", key: %s, pin_file: "%s/%[2]d"}`, cards.Module, token, key, dir)
+	addKey("2", "next")
+	byToken := func(number, token uint32, key string) string {
+		pin := filepath.Join(dir, fmt.Sprint(number))
+		mustWrite(t, pin, softhsm.PIN+"\n")
+		return fmt.Sprintf(`type: pkcs11, pkcs11: {module: %q, token: "%d", key: %s, pin_file: %q}`, cards.Module, token, key, pin)
 	}
-	c, keys, spare := startOnHardware(t, func(number uint32) string { return byToken(number, "unseal") })
+	c, keys, spare := startOnHardware(t, func(number uint32) string { return byToken(number, number, "unseal") })
+	c.UseCards()
+	rescue := filepath.Join(dir, "rescue")
 	pin, guard := filepath.Join(dir, "1"), filepath.Join(c.Node(1).DataDir(), "pin-rejected")
 
 	c.Sub("TheCheckNotesAWrongPIN", func(t *testing.T) {
@@ -51,23 +48,37 @@ func TestATokenSealsACluster(t *testing.T) {
 			mustWrite(t, pin, text)
 			require.Equal(t, 78, mustNotStart(t, c, 1, "rejected the PIN"))
 		}
+		mustFail(t, c, "rejected the PIN", "cluster", "backup", "save", "--config", c.Node(1).Path("node.yaml"), rescue+"-1")
 		require.NoError(t, os.Remove(guard))
 	})
-	c.Sub("TheKeyIsReplaced", func(t *testing.T) {
-		setSealing(c, 1, byToken(1, "missing"))
+	c.Sub("AnotherKeyOpensNothing", func(t *testing.T) {
+		tried := filepath.Join(c.Node(1).DataDir(), "pin-tried")
+		mustWrite(t, tried, "") // as after a power cut during a login
+		setSealing(c, 1, byToken(1, 1, "missing"))
 		mustNotStart(t, c, 1, "it has 0 secret keys")
-		setSealing(c, 1, byToken(6, "unseal"))
+		require.NoFileExists(t, tried)
+		setSealing(c, 1, byToken(1, 6, "unseal"))
 		mustNotStart(t, c, 1, "check that this key has sealed the file")
-		restartSealed(t, c, 1, byToken(1, "next"))
+	})
+	c.Sub("WithoutTheTokenToAKeyFileAndToThatOfNode2", func(t *testing.T) {
+		secret, err := os.ReadFile(spare.secret)
+		require.NoError(t, err)
+		mustWrite(t, c.Node(1).Path("both.key"), c.ReadFile("node-1/unused.key")+string(secret))
+		restartSealed(t, c, 1, "key_file: both.key", spare.setting)
+		waitForStatusText(c, 1, "node 1 has the secret half of a spare key")
+		require.False(t, restartSealed(t, c, 1, "key_file: unused.key", byToken(1, 2, "unseal")).HasSpareSecret)
+	})
+	c.Sub("TheKeyIsReplaced", func(t *testing.T) {
+		restartSealed(t, c, 1, byToken(1, 2, "next"))
 		require.Contains(t, c.ReadFile("node-1/data/unit/unit.sealed"), "next\x00")
 	})
 	c.Kill(c.All()...)
-	c.UseCards()
-	rescue, token := filepath.Join(dir, "rescue"), uint32(5)
 	c.MustRun("cluster", "backup", "save", "--config", c.Node(4).Path("node.yaml"), rescue)
+	c.MustRun("cluster", "backup", "save", "--config", c.Node(2).Path("node.yaml"), rescue+"-2") // it shares its token
 	cards.Remove("4")
+	token := uint32(5)
 	restoreOnOtherHardware(t, c, keys, spare, rescue, func() string {
 		token++
-		return byToken(token, "unseal")
+		return byToken(token, token, "unseal")
 	})
 }

@@ -9,13 +9,37 @@ import (
 	"fmt"
 )
 
-// Device is hardware that encrypts sealing keys. A result of Wrap has less than 32 KiB.
+// Device is hardware that encrypts sealing keys. A result of Wrap has less than 32 KiB. An error
+// counts as temporary, unless it has a method Lasting.
 type Device interface {
 	Wrap(key []byte) ([]byte, error)
 	Unwrap(wrapped []byte) ([]byte, error)
 }
 
 var errDamaged = errors.New("the encrypted key of the crypto unit's file is damaged")
+
+// lastingError says that a device which works cannot decrypt a key.
+type lastingError struct{ error }
+
+func (e lastingError) Unwrap() error { return e.error }
+func (lastingError) Lasting()        {}
+
+type temporaryError struct{ error }
+
+func (e temporaryError) Unwrap() error { return e.error }
+
+// IsTemporary reports whether err comes from a device or a transit engine, and may end by itself.
+// Such an error says nothing about the unit's file.
+func IsTemporary(err error) bool { return errors.As(err, new(temporaryError)) }
+
+// deviceError marks an error of a Device for IsTemporary. Devices fail in more ways than a list
+// could name, and a needless restart does less harm than a node that stays down.
+func deviceError(err error) error {
+	if errors.As(err, new(interface{ Lasting() })) || errors.Is(err, ErrPINRejected) {
+		return err
+	}
+	return temporaryError{err}
+}
 
 // appendField appends the length of a field in 2 bytes, and the field.
 func appendField(to, field []byte) []byte {
@@ -44,7 +68,7 @@ func (s *Sealer) sealWithDevice(format byte, device Device) error {
 	rand.Read(key)
 	wrapped, err := device.Wrap(key)
 	if err != nil {
-		return err
+		return deviceError(err)
 	}
 	// With a device that only encrypts, the node would replace its file by one that never opens.
 	back, err := device.Unwrap(wrapped)
@@ -53,7 +77,7 @@ func (s *Sealer) sealWithDevice(format byte, device Device) error {
 		err = errors.New("it returns another key")
 	}
 	if err != nil {
-		return fmt.Errorf("the device does not decrypt what it has encrypted, so nothing was sealed with it: %w", err)
+		return fmt.Errorf("the device does not decrypt what it has encrypted, so nothing was sealed with it: %w", deviceError(err))
 	}
 	s.header = string(appendField([]byte{format}, wrapped))
 	s.wrappedKeys[s.header], err = newCipher(key)
@@ -75,7 +99,7 @@ func (s *Sealer) openWithDevice(sealed []byte) ([]byte, error) {
 	return s.openWithWrappedKey(sealed, rest, func() (cipher.AEAD, error) {
 		key, err := device.Unwrap(wrapped)
 		if err != nil {
-			return nil, err
+			return nil, deviceError(err)
 		}
 		defer clear(key)
 		return newCipher(key)

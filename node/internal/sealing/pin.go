@@ -22,28 +22,43 @@ type PINGuard string
 func (g PINGuard) Check() error {
 	switch _, err := os.Lstat(string(g)); {
 	case err == nil:
-		return fmt.Errorf("%w, and more attempts could lock it: correct sealing.pkcs11.pin_file, and then delete %s", ErrPINRejected, g)
+		return fmt.Errorf("%w, or has left two logins without a clear answer, and more attempts could lock it: "+
+			"check the token and sealing.pkcs11.pin_file, and then delete %s", ErrPINRejected, g)
 	case !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
 	return nil
 }
 
-// Allow is like Check, but also returns an error if Record could not create the file.
-func (g PINGuard) Allow() error {
+// tried returns the path of an empty file that exists from the beginning of a login until the token
+// has accepted or rejected a PIN.
+func (g PINGuard) tried() string { return filepath.Join(filepath.Dir(string(g)), "pin-tried") }
+
+// Begin notes a login before it is tried, since a token may count a wrong PIN and never say so. One
+// login without a clear answer is free: a crash can cause it. The second in a row counts as
+// rejected. Call settle if the token has accepted the PIN, or cannot have seen it.
+func (g PINGuard) Begin() (settle func(isAccepted bool) error, _ error) {
 	if err := g.Check(); err != nil {
-		return err
+		return nil, err
 	}
-	trial := string(g) + ".tmp"
-	defer func() { _ = os.Remove(trial) }() // an empty file that stays does no harm
-	err := os.MkdirAll(filepath.Dir(trial), 0o700)
+	dir, note := filepath.Dir(string(g)), g.tried()
+	if _, err := os.Lstat(note); err == nil {
+		note = string(g)
+	}
+	err := os.MkdirAll(dir, 0o700)
 	if err == nil {
-		err = os.WriteFile(trial, nil, 0o600)
+		err = durable.Replace(note, nil)
 	}
 	if err != nil {
-		return fmt.Errorf("the PIN was not tried, because the node could not note a wrong one in data_dir: %w", err)
+		return nil, fmt.Errorf("the PIN was not tried, because the node could not note a wrong one in data_dir: %w", err)
 	}
-	return nil
+	return func(isAccepted bool) error {
+		err := os.RemoveAll(note) // it is no error if somebody has deleted the file
+		if err == nil && isAccepted {
+			err = os.RemoveAll(g.tried())
+		}
+		return errors.Join(err, durable.SyncDir(dir))
+	}, nil
 }
 
 // Record creates the file.
@@ -51,5 +66,6 @@ func (g PINGuard) Record() error {
 	if err := durable.Replace(string(g), nil); err != nil {
 		return fmt.Errorf("%w, and the node cannot note that: correct sealing.pkcs11.pin_file before the next start: %w", ErrPINRejected, err)
 	}
+	_ = os.Remove(g.tried()) // otherwise the next accepted login removes it
 	return nil
 }

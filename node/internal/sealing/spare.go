@@ -145,3 +145,10 @@ func (s *Sealer) openWithSpare(sealed []byte) (fileKey []byte, id string, err er
 	s.openedWithOldKey, s.keepsItsWays = true, false
 	return fileKey, id, nil
 }
+
+// HasSpareSecret reports whether the key file had the secret half of a spare key when it was read.
+func (s *Sealer) HasSpareSecret() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.spareSecrets) > 0
+}

@@ -86,13 +86,38 @@ func TestADeviceThatCannotDecryptSealsNothing(t *testing.T) {
 
 func TestARejectedPINWaitsForTheOperator(t *testing.T) {
 	guard := PINGuard(filepath.Join(t.TempDir(), "data", "pin-rejected"))
-	require.NoError(t, guard.Allow())
+	begin := func() func(bool) error {
+		t.Helper()
+		settle, err := guard.Begin()
+		require.NoError(t, err)
+		return settle
+	}
+	needsOperator := func() {
+		t.Helper()
+		_, err := guard.Begin()
+		require.ErrorIs(t, err, ErrPINRejected)
+		require.NoError(t, os.Remove(string(guard)))
+	}
+	begin()
 	require.NoError(t, guard.Record())
-	require.ErrorIs(t, guard.Allow(), ErrPINRejected)
-	require.NoError(t, os.Remove(string(guard)))
-	require.NoError(t, guard.Allow())
-	require.NoError(t, os.Mkdir(string(guard)+".tmp", 0o700)) // even root cannot write to it
-	require.ErrorContains(t, guard.Allow(), "the PIN was not tried")
+	needsOperator()
+
+	t.Log("A crash during a login needs no operator.")
+	for range 2 {
+		begin()
+		require.NoError(t, begin()(true))
+	}
+
+	t.Log("Two logins without an answer do. One that the token has not seen changes nothing.")
+	begin()
+	require.NoError(t, begin()(false))
+	begin()
+	needsOperator()
+
+	link := filepath.Join(t.TempDir(), "link")
+	require.NoError(t, os.Symlink("missing", link)) // even root cannot write below it
+	_, err := PINGuard(filepath.Join(link, "pin-rejected")).Begin()
+	require.ErrorContains(t, err, "the PIN was not tried")
 }
 
 // FuzzSealedWithSpare: the stored bytes open in both ways, and the spare key opens no others. Never

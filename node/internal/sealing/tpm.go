@@ -5,15 +5,10 @@ import (
 	"crypto/fips140"
 	"errors"
 	"fmt"
-	"io/fs"
-	"net"
-	"os"
 	"sync"
-	"time"
 
 	"github.com/google/go-tpm/tpm2"
 	"github.com/google/go-tpm/tpm2/transport"
-	"github.com/google/go-tpm/tpm2/transport/linuxtpm"
 )
 
 // TPM is a Device: the path of a TPM 2.0, or of the Unix socket of swtpm. A sealing key becomes a
@@ -21,10 +16,7 @@ import (
 // So nothing is stored in the TPM.
 type TPM string
 
-const (
-	tpmSocketTimeout = 20 * time.Second // for one call. The kernel limits the commands for a device
-	tpmNonceSize     = 16
-)
+const tpmNonceSize = 16
 
 // tpmInUse lets one call run at a time, because a TPM may have room for only three objects.
 var tpmInUse sync.Mutex
@@ -75,15 +67,18 @@ func (t TPM) Unwrap(wrapped []byte) (key []byte, err error) {
 	public, rest, _ := cutField(rest)
 	private, rest, ok := cutField(rest)
 	if !ok || len(rest) > 0 {
-		return nil, errDamaged
+		return nil, lastingError{errDamaged}
 	}
 	err = t.use(func(root rootKey) error {
 		if !bytes.Equal(name, root.Name.Buffer) {
-			return errOtherTPM
+			return lastingError{errOtherTPM}
 		}
 		object, err := tpm2.Load{
 			ParentHandle: root.NamedHandle, InPublic: tpm2.BytesAs2B[tpm2.TPMTPublic](public), InPrivate: tpm2.TPM2BPrivate{Buffer: private},
 		}.Execute(root.tpm)
+		if errors.As(err, new(tpm2.TPMFmt1Error)) { // the TPM refuses a parameter
+			err = lastingError{err}
+		}
 		if err != nil {
 			return fmt.Errorf("loading the sealed key: %w", err)
 		}
@@ -121,24 +116,6 @@ func (t TPM) use(f func(rootKey) error) error {
 		return fmt.Errorf("the TPM %s: %w", t, err)
 	}
 	return nil
-}
-
-func (t TPM) connect() (_ transport.TPMCloser, isSocket bool, _ error) {
-	switch info, err := os.Stat(string(t)); {
-	case err != nil:
-		return nil, false, err
-	case info.Mode()&fs.ModeCharDevice != 0:
-		tpm, err := linuxtpm.Open(string(t))
-		return tpm, false, err
-	case info.Mode()&fs.ModeSocket == 0:
-		return nil, false, fmt.Errorf("%s is neither a character device nor a socket", t)
-	}
-	conn, err := net.DialTimeout("unix", string(t), tpmSocketTimeout)
-	if err != nil {
-		return nil, true, err
-	}
-	_ = conn.SetDeadline(time.Now().Add(tpmSocketTimeout)) // it fails only for a closed connection
-	return transport.FromReadWriteCloser(conn), true, nil
 }
 
 func withRootKey(tpm transport.TPM, f func(rootKey) error) error {

@@ -2,12 +2,15 @@ package sealing
 
 import (
 	"bytes"
+	"encoding/binary"
 	"io"
 	"net"
 	"testing"
 
+	"github.com/creack/pty"
 	"github.com/google/go-tpm/tpm2"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/term"
 
 	"tumbler/tests/fixtures/swtpm"
 )
@@ -33,11 +36,13 @@ func TestOnlyItsOwnTPMOpensAKey(t *testing.T) {
 	wrapped, other := mustWrap(t, TPM(swtpm.New(t).Socket)), TPM(swtpm.New(t).Socket)
 	_, err := other.Unwrap(wrapped)
 	require.ErrorIs(t, err, errOtherTPM)
+	require.False(t, IsTemporary(deviceError(err)))
 
 	name, _, _ := cutField(mustWrap(t, other))
 	_, object, _ := cutField(wrapped)
 	_, err = other.Unwrap(append(appendField(nil, name), object...))
 	require.ErrorIs(t, err, tpm2.TPMRCIntegrity, "the TPM itself must refuse too")
+	require.False(t, IsTemporary(deviceError(err)))
 
 	_, err = TPM(writeTemp(t, "")).Wrap(testKey)
 	require.ErrorContains(t, err, "neither a character device nor a socket")
@@ -108,4 +113,32 @@ func TestTheKeyIsEncryptedOnTheBus(t *testing.T) {
 		require.NotEmpty(t, seen)
 		require.False(t, bytes.Contains(seen, testKey), "the key was on the bus")
 	}
+}
+
+// A raw terminal stands for the device. It answers each command with a warning first.
+func TestABusyTPMWorksThroughACharacterDevice(t *testing.T) {
+	chip, _, err := TPM(swtpm.New(t).Socket).connect()
+	require.NoError(t, err)
+	defer chip.Close()
+	driver, device, err := pty.Open()
+	require.NoError(t, err)
+	defer device.Close()
+	_, err = term.MakeRaw(int(device.Fd()))
+	require.NoError(t, err)
+	go func() {
+		defer driver.Close()
+		warnings, command := []tpm2.TPMRC{tpm2.TPMRCYielded, tpm2.TPMRCTesting, tpm2.TPMRCRetry}, make([]byte, 4096)
+		for i := 0; ; i++ {
+			size, err := driver.Read(command)
+			answer := binary.BigEndian.AppendUint32([]byte{0x80, 1, 0, 0, 0, 10}, uint32(warnings[i%len(warnings)]))
+			if err == nil && i%2 == 1 {
+				answer, err = chip.Send(command[:size])
+			}
+			if err != nil {
+				return
+			}
+			_, _ = driver.Write(answer)
+		}
+	}()
+	mustWrap(t, TPM(device.Name()))
 }

@@ -125,7 +125,7 @@ func (t *Transit) call(action string, attempt func(transitPost) error) error {
 func (t *Transit) askEach(action string, attempt func(transitPost) error) (isTemporary bool, _ error) {
 	token, authorities, err := t.Credentials()
 	if err != nil {
-		return false, err
+		return false, temporaryError{err} // an agent may be replacing the file
 	}
 	client := newClient(authorities)
 	var problems []string
