@@ -207,7 +207,7 @@ log:
   # format: json
 
 # Lets people sign in to the web pages with an OpenID provider, besides API keys.
-# docs/reference/access.md explains it.
+# docs/operate/openid-connect.md explains it.
 # oidc:
 #   name: Example                                # for the button "Sign in with Example"
 #   issuer: https://login.example.com            # exactly as the provider writes it

@@ -26,8 +26,8 @@ type EP11 struct {
 	Policy   mechanism.Policy // of the instance
 	Recorder UseRecorder      // may be nil
 
-	// Token is the id of the token that will store the new keys; empty: the caller will hold them.
-	Token []byte
+	// Token is the id of the token that will store the new keys; zero: the caller will hold them.
+	Token order.ID
 	// IsUpgraded says that all nodes have feature level 4, see mechanism.CheckKnownToAll.
 	IsUpgraded bool
 

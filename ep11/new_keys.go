@@ -119,7 +119,7 @@ func (s session) createKeys(n NewKeys) (created CreatedKeys, _ error) {
 func (s session) makeKeys(n NewKeys) ([]cryptounit.HeldKey, []byte, error) {
 	s.action = n.Action
 	unit := s.unit()
-	unit.Token = s.token.ID[:]
+	unit.Token = s.token.ID
 	keys, ciphertext, err := n.Make(unit)
 	s.action = kms.ActionCreateObject
 	for _, key := range keys { // the log names a new key by its object

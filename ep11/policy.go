@@ -64,7 +64,7 @@ type PolicyReport struct {
 // AskNodesWith gives the service a function that calls OwnCalls on every node. Call it before the
 // service is used. Without it, CheckPolicy knows only the calls of this service.
 func (s *Service) AskNodesWith(ask func(context.Context, kms.MechanismChoice) []NodeCalls) {
-	s.askNodes = ask
+	s.recent.askNodes = ask
 }
 
 // CheckPolicy finds the stored keys and the recent calls that a policy would stop. It changes
@@ -82,8 +82,8 @@ func (s *Service) CheckPolicy(ctx context.Context, caller kms.Caller, choice kms
 	if err != nil {
 		return PolicyReport{}, err
 	}
-	if s.askNodes != nil {
-		r.Nodes = s.askNodes(ctx, choice)
+	if s.recent.askNodes != nil {
+		r.Nodes = s.recent.askNodes(ctx, choice)
 	} else {
 		r.Nodes = make([]NodeCalls, 1)
 		r.Nodes[0], err = s.OwnCalls(choice, now)

@@ -1,6 +1,7 @@
 package ep11
 
 import (
+	"context"
 	"sync"
 	"time"
 
@@ -29,6 +30,8 @@ type seenCalls struct {
 // recentCalls remembers which API key has asked this node for what. Its times are those of the
 // monotonic clock, since a node does not know the cluster's time when it starts.
 type recentCalls struct {
+	askNodes func(context.Context, kms.MechanismChoice) []NodeCalls // for those of all nodes; may be nil
+
 	mu    sync.Mutex
 	kinds *simplelru.LRU[kindOfCall, *seenCalls]
 	since time.Time // no later call is forgotten

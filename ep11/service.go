@@ -63,8 +63,7 @@ type Service struct {
 	references  *lru.Cache[referenceKey, storedKey]
 	storedEpoch atomic.Uint64 // the last epoch whose EP11 subkey this node has seen in the state
 
-	recent   *recentCalls
-	askNodes func(context.Context, kms.MechanismChoice) []NodeCalls // may be nil
+	recent *recentCalls
 }
 
 // maxCachedReferences is the largest number of entries in Service.references.

@@ -276,7 +276,8 @@ type Webhook struct {
 // name returns the URL without its query, which may have a secret.
 func (w Webhook) name() string { return webhook.Receiver(w).Name() }
 
-// OIDC configures signing in with an OpenID provider. docs/reference/access.md has an example.
+// OIDC configures signing in with an OpenID provider. docs/operate/openid-connect.md has an
+// example.
 type OIDC struct {
 	// Name is the name of the provider, for the button "Sign in with NAME". Required.
 	Name string `yaml:"name"`

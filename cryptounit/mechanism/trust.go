@@ -92,15 +92,15 @@ func (k *Key) describeAs(forced ck.Template) {
 }
 
 // CheckUnwrapsInto returns an error unless the keys that k unwraps may get into the token with this
-// id. For a key that the caller will hold, the id is empty.
-func (k *Key) CheckUnwrapsInto(token []byte) error {
+// id. For a key that the caller will hold, the id is zero.
+func (k *Key) CheckUnwrapsInto(token [16]byte) error {
 	forced := k.unwrapTemplate()
 	guardsMore := k.object.Is(ck.CKA_TRUSTED) || forced.Is(ck.CKA_ALWAYS_AUTHENTICATE) || len(forced[ck.CKA_UNWRAP_TEMPLATE]) > 0
 	staysInToken := forced.Is(ck.CKA_TOKEN) || forced.Is(ck.CKA_WRAP_WITH_TRUSTED) || guardsMore && k.object != nil
 	switch {
-	case staysInToken && !k.isIn(token):
+	case staysInToken && !k.isIn(token[:]):
 		return ck.CKR_TEMPLATE_INCONSISTENT.With("by its CKA_UNWRAP_TEMPLATE or CKA_TRUSTED this key unwraps only objects of its own token: set CKA_TOKEN")
-	case forced.IsFalse(ck.CKA_TOKEN) && len(token) > 0:
+	case forced.IsFalse(ck.CKA_TOKEN) && token != [16]byte{}:
 		return ck.CKR_TEMPLATE_INCONSISTENT.With("by its CKA_UNWRAP_TEMPLATE this key unwraps only session objects")
 	}
 	return nil
