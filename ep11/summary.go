@@ -37,12 +37,10 @@ func (o Object) Summary() Summary {
 		s.Type = "EC " + mechanism.CurveName(a[ck.CKA_EC_PARAMS])
 	case keyType == ck.CKK_GENERIC_SECRET:
 		s.Type = fmt.Sprint("generic ", 8*a.Number(ck.CKA_VALUE_LEN))
-	case keyType == ck.CKK_AES:
-		s.Type = fmt.Sprint("AES ", 8*a.Number(ck.CKA_VALUE_LEN))
 	case keyType == ck.CKK_DES3:
 		s.Type = "3DES"
 	default:
-		s.Type = fmt.Sprint(strings.TrimPrefix(keyType.String(), "CKK_"), " ", max(a.Number(ck.CKA_MODULUS_BITS), a.Number(ck.CKA_PRIME_BITS)))
+		s.Type = fmt.Sprint(strings.TrimPrefix(keyType.String(), "CKK_"), " ", max(a.Number(ck.CKA_MODULUS_BITS), a.Number(ck.CKA_PRIME_BITS), 8*a.Number(ck.CKA_VALUE_LEN)))
 	}
 	return s
 }

@@ -95,7 +95,7 @@ func sampleCommands() []sample {
 				Revision: 1, KeyRings: []KeyRing{{Name: "r", Created: change}}, RecentChanges: []Change{change}, Tag: AuthTag{65},
 				ImportToken: ImportToken{Key: id, Nonce: []byte{66}, Created: 67, Expires: 68, MaxRetrievals: 2, Retrievals: 1},
 				Policies: InstancePolicies{
-					policies, NetworkPolicy{policy, true}, AddressPolicy{policy, []string{"n"}}, AccessPolicy{policy, KeyAccess{true, false, true, false, true}}, policy,
+					policies, NetworkPolicy{policy, true}, AddressPolicy{policy, []string{"n"}}, AccessPolicy{policy, KeyAccess{true, false, true, false, true}}, policy, MechanismPolicy{},
 				},
 			},
 			TokenKey: &CreateKey{Key: id, Class: ClassSystem, Material: material, InstanceRevision: 69}, MovedKeys: []UpdateKey{{Key: id}}, By: "b", At: 70,

@@ -12,7 +12,7 @@ steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; do
 # The short steps must end within 45 minutes on two cores, with empty caches.
 SHORT_STEPS := test test-system demo demo-fips test-fips
 LONG_STEPS := test-releases conformance pkcs11 story leak-test attack test-install test-package \
-	leak-proof test-fips-upgrade
+	leak-proof test-fips-long
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
 	@$(IN_ORDER) ci-short ci-long
@@ -46,6 +46,8 @@ STRICT_TESTS := StrictMode|XAES|ABatchShares|SealAndOpen|ImportedKeyDecrypts|Sig
 
 test-fips: deps-test ## test the FIPS build in strict mode
 	$(FIPS) $(GO_TEST) $(STRICT) -run 'StrictMode|Fuzz' ./cryptounit/mechanism
+
+test-fips-long: ## test the rest of the FIPS build in strict mode, with the data of every release
 	$(FIPS) $(GO_TEST) $(STRICT) -run '$(STRICT_TESTS)' ./cryptounit ./cryptounit/importer \
 		./api/rest ./api/web ./internal/bucket ./keystore/aws
 	$(FIPS) $(GO_TEST) $(STRICT) ./node/internal/sealing

@@ -46,15 +46,17 @@ func (p PINStatus) String() string {
 
 // PKCS11Object describes a key, a certificate or data in a token. It has no value of the object.
 type PKCS11Object struct {
-	ID          string    `json:"id"`
-	Label       string    `json:"label"`
-	KeyID       string    `json:"cka_id,omitempty"` // CKA_ID in hex: the keys of a pair and their certificate have the same one
-	Class       string    `json:"class"`            // private key | public key | secret key | certificate | data | domain parameters
-	Type        string    `json:"type,omitempty"`   // of a key, with its size in bits or its curve: RSA 2048, EC P-256…
-	Keystore    string    `json:"keystore"`         // private: only the token's user sees the object | public
-	Uses        []string  `json:"uses"`             // sign, decrypt…
-	Extractable bool      `json:"extractable"`
-	CreatedAt   time.Time `json:"created_at"`
+	ID              string    `json:"id"`
+	Label           string    `json:"label"`
+	KeyID           string    `json:"cka_id,omitempty"` // CKA_ID in hex: the keys of a pair and their certificate have the same one
+	Class           string    `json:"class"`            // private key | public key | secret key | certificate | data | domain parameters
+	Type            string    `json:"type,omitempty"`   // of a key, with its size in bits or its curve: RSA 2048, EC P-256…
+	Keystore        string    `json:"keystore"`         // private: only the token's user sees the object | public
+	Uses            []string  `json:"uses"`             // sign, decrypt…
+	Extractable     bool      `json:"extractable"`
+	WrapWithTrusted bool      `json:"wrap_with_trusted,omitempty"` // only a trusted key wraps it
+	Trusted         bool      `json:"trusted,omitempty"`
+	CreatedAt       time.Time `json:"created_at"`
 }
 
 // NeedsNoPIN reports whether the object is a secret or private key that applications can use

@@ -227,7 +227,8 @@ func showSaved(w io.Writer, s savedBackup) {
 	command.PrintLine(w, "OK\n%s has the state at index %s: %s of epoch %d, encrypted under the master key %s", s.File, command.FormatCount(m.Index),
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Patterns[0])
 	if m.Unit != nil {
-		command.PrintLine(w, "It has the encrypted file of crypto unit %d. To restore it you also need the sealing key of node %d: keep that key in another place.", m.Unit.Number, m.Unit.Number)
+		command.PrintLine(w, "It has the encrypted file of crypto unit %d. To restore it you also need the sealing key of node %d: keep that key in another place. "+
+			"If a TPM, a token or a transit engine seals the node, you need that, or the node's spare key.", m.Unit.Number, m.Unit.Number)
 	} else if m.Rescue != nil {
 		command.PrintLine(w, "It has no crypto unit's file. To restore it you also need unit/unit.sealed of a node with this master key (--unit-file), and its sealing key.")
 	} else {

@@ -211,6 +211,14 @@ func showToken(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 			if o.NeedsNoPIN() {
 				o.Keystore += " (needs no PIN)"
 			}
+			switch {
+			case o.Trusted:
+				o.Class += " (trusted)"
+			case o.Extractable && o.WrapWithTrusted:
+				o.Class += " (extractable by trusted keys)"
+			case o.Extractable:
+				o.Class += " (extractable)"
+			}
 			t.AddRow(dash(o.Label), dash(command.ShortID(o.KeyID)), o.Class, dash(o.Type), o.Keystore, dash(strings.Join(o.Uses, ", ")))
 		}
 		command.PrintLine(w, "")

@@ -151,7 +151,7 @@ func sampleFor(row Mechanism) pair {
 	}
 	p := samples()[row.Types[0]]
 	if row.Number == rsaWithoutPadding {
-		p.private = withAttributes(p.private, allowing("RSA_X_509"))
+		p = pair{withAttributes(p.public, allowing("RSA_X_509")), withAttributes(p.private, allowing("RSA_X_509"))}
 	}
 	return p
 }

@@ -84,6 +84,8 @@ func compareRawRSA(t *trial) {
 	private, allowed := p.private.value.(*rsa.PrivateKey), sampleFor(t.row).private
 	ciphertext := must(rsa.EncryptPKCS1v15(rand.Reader, &private.PublicKey, message))
 	wantCode(t.T, "a key that does not name the mechanism", use(ck.Decrypt, t.m, p.private, ciphertext), ck.CKR_MECHANISM_INVALID)
+	wantCode(t.T, "such a public key", use(ck.Encrypt, t.m, p.public, message), ck.CKR_MECHANISM_INVALID)
+	p = sampleFor(t.row)
 	padded := t.output(ck.Decrypt, t.m, allowed, ciphertext)
 	wantBytes(t.T, "the plaintext", slices.Concat(padded[:2], padded[private.Size()-len(message):]), append([]byte{0, 2}, message...))
 	wantBytes(t.T, "the ciphertext", t.output(ck.Encrypt, t.m, p.public, padded[1:]), ciphertext)

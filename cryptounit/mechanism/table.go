@@ -289,8 +289,10 @@ func Check(f ck.Function, m ck.Mechanism, key ck.Template) (*Mechanism, error) {
 		return nil, ck.CKR_KEY_TYPE_INCONSISTENT.With("%s needs a key of the type %v", row.Name, row.Types)
 	case !key.Is(use):
 		return nil, notPermitted(use)
-	case !allowsMechanism(key, m.Type), m.Type == rsaWithoutPadding && f == ck.Decrypt && len(key[ck.CKA_ALLOWED_MECHANISMS]) == 0:
+	case !allowsMechanism(key, m.Type):
 		return nil, errNotAllowed
+	case m.Type == rsaWithoutPadding && len(key[ck.CKA_ALLOWED_MECHANISMS]) == 0: // also to encrypt: the private key would not decrypt the result
+		return nil, ck.CKR_MECHANISM_INVALID.With("CKM_RSA_X_509 needs a key that was made with it in CKA_ALLOWED_MECHANISMS")
 	}
 	return row, nil
 }

@@ -38,11 +38,14 @@ func checkMovingAKey(e *env) {
 	source, target, blocks := e.withOfficer(e.cluster), e.withOfficer(second), movingRecipe("Between two clusters")
 	target.shell(blocks[0] + blocks[1])
 	source.shell(blocks[2])
+	listed := source.shell(`tumbler pkcs11 token show "$TOKEN"`)
+	require.Regexp(e, `\nca .*extractable by trusted keys`, listed)
+	require.Regexp(e, `\ntransport .*\(trusted\)`, listed)
 	require.Contains(e, target.shell(blocks[3]), "Verified OK")
 
 	const (
-		inbox     = `find("inbox", CKO_PRIVATE_KEY), Path("transport").read_bytes(), `
-		transport = `s.unwrapKey(` + inbox + `hidden, oaep), Path("wrapped").read_bytes(), `
+		receiver  = `find("receiver", CKO_PRIVATE_KEY), Path("transport").read_bytes(), `
+		transport = `s.unwrapKey(` + receiver + `hidden, oaep), Path("wrapped").read_bytes(), `
 	)
 	for _, attempt := range []struct {
 		in         *env
@@ -50,8 +53,8 @@ func checkMovingAKey(e *env) {
 	}{
 		{source, `s.wrapKey(s.generateKey(aes + true(CKA_WRAP, CKA_TOKEN)), find("ca", CKO_PRIVATE_KEY), kwp)`, "CKR_KEY_NOT_WRAPPABLE"},
 		{source, `s.decrypt(find("transport", CKO_SECRET_KEY), Path("wrapped").read_bytes(), kwp)`, "CKR_KEY_FUNCTION_NOT_PERMITTED"},
-		{target, `s.decrypt(` + inbox + `oaep)`, "CKR_KEY_FUNCTION_NOT_PERMITTED"},
-		{target, `s.unwrapKey(` + inbox + `hidden + true(CKA_DECRYPT), oaep)`, "CKR_TEMPLATE_INCONSISTENT"},
+		{target, `s.decrypt(` + receiver + `oaep)`, "CKR_KEY_FUNCTION_NOT_PERMITTED"},
+		{target, `s.unwrapKey(` + receiver + `hidden + true(CKA_DECRYPT), oaep)`, "CKR_TEMPLATE_INCONSISTENT"},
 		{target, `s.decrypt(` + transport + `kwp)`, "CKR_KEY_FUNCTION_NOT_PERMITTED"},
 		{target, `s.unwrapKey(` + transport + `true(CKA_TOKEN, CKA_EXTRACTABLE), kwp)`, "CKR_TEMPLATE_INCONSISTENT"},
 		{target, `s.unwrapKey(` + transport + `false(CKA_TOKEN), kwp)`, "CKR_TEMPLATE_INCONSISTENT"},

@@ -128,6 +128,9 @@ func (s *Sealer) openWithSpare(sealed []byte) (fileKey []byte, id string, err er
 	if secret == nil || s.errExpired != nil {
 		if fileKey, err = s.openFirstWay(first); err != nil {
 			err = fmt.Errorf("%w. The spare key %s also opens the file: see docs/operate/sealing.md", err, id)
+			if secret == nil && len(s.spareSecrets) > 0 {
+				err = fmt.Errorf("you gave another spare key than %s: %w", id, err)
+			}
 		}
 		return fileKey, id, err
 	}

@@ -101,7 +101,7 @@ func (t TPM) use(f func(rootKey) error) error {
 	defer tpmInUse.Unlock()
 	tpm, isSocket, err := t.connect()
 	if err != nil {
-		return fmt.Errorf("cannot reach the TPM: %w. Check sealing.tpm_device, and see \"A TPM\" in docs/operate/sealing.md", err)
+		return fmt.Errorf("cannot reach the TPM: %w. Check sealing.tpm_device, and see \"A TPM\" and \"If the device is lost\" in docs/operate/sealing.md", err)
 	}
 	defer func() { _ = tpm.Close() }()
 	// The sessions of a TPM encrypt with AES-CFB, which is not in Go's validated module.
