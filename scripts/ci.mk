@@ -44,16 +44,13 @@ demo-fips: fips ## run `make demo` with bin/tumbler-fips in strict mode
 # These tests reach the cryptography that the demo does not. They share its compiled packages.
 STRICT_TESTS := StrictMode|XAES|ABatchShares|SealAndOpen|ImportedKeyDecrypts|SignInWithProvider
 
-test-fips: deps-test ## test the FIPS build in strict mode
+test-fips: ## test the mechanisms of the FIPS build in strict mode
 	$(FIPS) $(GO_TEST) $(STRICT) -run 'StrictMode|Fuzz' ./cryptounit/mechanism
 
-test-fips-long: ## test the rest of the FIPS build in strict mode, with the data of every release
+test-fips-long: deps-test ## test the rest of that build, also with the data of every release
 	$(FIPS) $(GO_TEST) $(STRICT) -run '$(STRICT_TESTS)' ./cryptounit ./cryptounit/importer \
 		./api/rest ./api/web ./internal/bucket ./keystore/aws
-	$(FIPS) $(GO_TEST) $(STRICT) ./node/internal/sealing
-
-test-fips-upgrade: deps-test ## use the stored data of every release with the FIPS build in strict mode
-	$(FIPS) $(GO_TEST) $(STRICT) ./tests/upgrade
+	$(FIPS) $(GO_TEST) $(STRICT) ./node/internal/sealing ./tests/upgrade
 
 # The two halves of `make test`.
 
