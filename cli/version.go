@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"crypto/fips140"
 	"io"
 	"runtime"
 	"runtime/debug"
@@ -30,15 +29,8 @@ type buildInfo struct {
 
 func readBuildInfo() buildInfo {
 	b := buildInfo{Version: node.Version, Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH, ErasesKeys: node.ErasesKeys()}
-	switch b.FIPSMode = "off"; {
-	case fips140.Enforced():
-		b.FIPSMode = "strict"
-	case fips140.Enabled():
-		b.FIPSMode = "on"
-	}
-	if version := fips140.Version(); version != "latest" {
-		b.FIPSModule = version
-	}
+	fips := node.FIPS()
+	b.FIPSMode, b.FIPSModule = fips.Mode, fips.Module
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
 		return b
@@ -76,7 +68,7 @@ func printVersion(_ context.Context, i *command.Invocation) error {
 		if b.Revision != "" {
 			command.PrintLine(w, "revision %s", b.Revision)
 		}
-		if b.FIPSModule != "" {
+		if node.FIPS().Validated || b.FIPSModule != "" && b.FIPSMode == "off" {
 			command.PrintLine(w, "FIPS mode: %s, with the Go Cryptographic Module %s", b.FIPSMode, b.FIPSModule)
 		} else if b.FIPSMode != "off" {
 			command.PrintLine(w, "FIPS mode: %s, but without the validated module: build with `make fips`", b.FIPSMode)

@@ -225,7 +225,9 @@ func (e EP11) Generate(m ck.Mechanism, asked ck.Template) (HeldKey, error) {
 func (e EP11) GeneratePair(m ck.Mechanism, askedPublic, askedPrivate ck.Template) (public, private HeldKey, err error) {
 	g := cmp.Or(e.Generated, new(Generated))
 	planned := mechanism.UseToGenerate(ck.GenerateKeyPair, m, askedPrivate.With(askedPublic))
-	private, err = e.holdNew(planned, askedPrivate, func() (*mechanism.Key, error) {
+	silent := e // the two keys count as one call
+	silent.Recorder = nil
+	private, err = silent.holdNew(planned, askedPrivate, func() (*mechanism.Key, error) {
 		if !g.HasKey() {
 			publicKey, privateKey, err := mechanism.GeneratePair(m, askedPublic, askedPrivate)
 			if err != nil {
@@ -236,7 +238,12 @@ func (e EP11) GeneratePair(m ck.Mechanism, askedPublic, askedPrivate ck.Template
 		return g.key, nil
 	})
 	if err == nil {
-		public, err = e.holdNew(planned, askedPublic, func() (*mechanism.Key, error) { return g.public, nil })
+		public, err = silent.holdNew(planned, askedPublic, func() (*mechanism.Key, error) { return g.public, nil })
+	}
+	if g.HasKey() {
+		e.record(planned.WithNewKey(g.public, askedPublic).WithNewKey(g.key, askedPrivate))
+	} else if e.Policy.Check(planned) != nil {
+		e.record(planned)
 	}
 	return public, private, err
 }

@@ -49,16 +49,19 @@ type StoppedKey struct {
 	Object
 	Token  string // label
 	Effect string
+	New    bool // the present policy does not stop it
 }
 
 // PolicyReport says what a policy of mechanisms would stop. Its lists have a limited length.
 type PolicyReport struct {
-	Keys          []StoppedKey
+	Keys          []StoppedKey // the new ones first
 	TotalKeys     int
 	UnreadObjects int             // for which there was no time
-	Calls         []AffectedCalls // of all nodes: first the stopped ones, and of those the latest
+	Calls         []AffectedCalls // of all nodes: the new ones first, then by Stopped, then the latest
 	TotalCalls    int
 	Nodes         []NodeCalls
+
+	NewKeys, NewCalls int // how many of the totals are new
 }
 
 // AskNodesWith gives the service a function that calls OwnCalls on every node. Call it before the
@@ -90,6 +93,11 @@ func (s *Service) CheckPolicy(ctx context.Context, caller kms.Caller, choice kms
 	}
 	calls := mergeCalls(r.Nodes)
 	r.Calls, r.TotalCalls = calls[:min(len(calls), maxReportRows)], len(calls)
+	for _, kind := range calls {
+		if kind.New {
+			r.NewCalls++
+		}
+	}
 	return r, err
 }
 
@@ -129,8 +137,15 @@ func (c *call) addStoppedKeys(r *PolicyReport, t *token, policy mechanism.Policy
 		} else if err != nil {
 			return err
 		}
-		if r.TotalKeys++; len(r.Keys) < maxReportRows {
-			r.Keys = append(r.Keys, StoppedKey{objectOf(o), t.Name, policy.EffectOnKey(o.body.Attributes)})
+		key, at := o.body.Attributes, len(r.Keys)
+		isNew := policy.NewlyStops(key, c.Mechanisms())
+		if isNew {
+			at = r.NewKeys
+			r.NewKeys++
+		}
+		if r.TotalKeys++; at < maxReportRows {
+			r.Keys = slices.Insert(r.Keys, at, StoppedKey{objectOf(o), t.Name, policy.EffectOnKey(key), isNew})
+			r.Keys = r.Keys[:min(len(r.Keys), maxReportRows)]
 		}
 	}
 	return err
@@ -146,11 +161,12 @@ func mergeCalls(nodes []NodeCalls) []AffectedCalls {
 			if calls.Count += others.Count; others.Last.After(calls.Last) {
 				calls.Last = others.Last
 			}
+			calls.New = calls.New || others.New
 			merged[kind] = calls
 		}
 	}
 	rank := map[bool]int{true: 0, false: 1}
 	return slices.SortedFunc(maps.Values(merged), func(a, b AffectedCalls) int {
-		return cmp.Or(rank[a.Stopped]-rank[b.Stopped], b.Last.Compare(a.Last), cmp.Compare(a.Call, b.Call))
+		return cmp.Or(rank[a.New]-rank[b.New], rank[a.Stopped]-rank[b.Stopped], b.Last.Compare(a.Last), cmp.Compare(a.Call, b.Call))
 	})
 }

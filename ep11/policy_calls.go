@@ -77,6 +77,7 @@ type AffectedCalls struct {
 	Stopped bool      `json:"stopped"`
 	Count   uint64    `json:"count"`
 	Last    time.Time `json:"last"`
+	New     bool      `json:"new"` // see mechanism.Policy.NewlyAffects
 }
 
 // NodeCalls is what one node knows about the calls that a policy affects.
@@ -94,6 +95,10 @@ func (s *Service) OwnCalls(choice kms.MechanismChoice, now time.Time) (NodeCalls
 	if err != nil {
 		return NodeCalls{}, err
 	}
+	present, err := s.kms.LocalMechanisms()
+	if err != nil {
+		return NodeCalls{}, err
+	}
 	asked := time.Now()
 	inClusterTime := func(t time.Time) time.Time { return now.Add(t.Sub(asked)).UTC() }
 	all, since := s.recent.all()
@@ -102,6 +107,7 @@ func (s *Service) OwnCalls(choice kms.MechanismChoice, now time.Time) (NodeCalls
 		if effect, stops := policy.Effect(seen.use); effect != "" {
 			own.Calls = append(own.Calls, AffectedCalls{
 				kms.FormatID(seen.apiKey), seen.name, seen.use.String(), effect, stops, seen.count, inClusterTime(seen.last),
+				policy.NewlyAffects(seen.use, present),
 			})
 		}
 	}

@@ -64,6 +64,30 @@ func TestACheckFindsKeysAndTheCallsOfAllNodes(t *testing.T) {
 	if r := f.report("compatible"); r.TotalKeys+r.TotalCalls > 0 {
 		t.Errorf("compatible stops %+v", r)
 	}
+	for _, test := range []struct {
+		present, next string
+		keys, calls   int
+	}{{"compatible", "modern", 2, 5}, {"modern", "modern +CKM_DES3_CBC", 0, 0}, {"modern +CKM_DES3_CBC", "modern", 1, 1}} {
+		f.choose(test.present)
+		r := f.report(test.next)
+		if r.NewKeys != test.keys || r.NewCalls != test.calls || r.Keys[0].New != (test.keys > 0) || r.Calls[0].New != (test.calls > 0) {
+			t.Errorf("%v: %d new keys, and the calls %v", test, r.NewKeys, r.Calls)
+		}
+	}
+}
+
+func TestAKeyPairCountsAsOneCall(t *testing.T) {
+	f := newFixture(t)
+	generate := func(u cryptounit.EP11) error {
+		_, _, err := u.GeneratePair(named(curveGenerator), curveTemplate("P-256"), nil)
+		return err
+	}
+	f.check(f.use(generate))
+	f.choose("modern -P-256")
+	f.expect("a refused pair", f.use(generate), ck.CKR_CURVE_NOT_SUPPORTED)
+	if calls := f.report("modern -P-256").Calls; len(calls) != 1 || calls[0].Count != 2 {
+		t.Errorf("two calls give %v", calls)
+	}
 }
 
 func TestANodeSaysWhenItHasForgottenCalls(t *testing.T) {

@@ -83,3 +83,14 @@ func (s *Service) SetMechanisms(ctx context.Context, caller Caller, m MechanismC
 
 // Mechanisms returns the policy of mechanisms that the instance had when Begin authorized the call.
 func (c *Call) Mechanisms() mechanism.Policy { return c.call.mechanisms }
+
+// LocalMechanisms returns the policy of mechanisms in this node's state, for a report. It may be
+// old, and no crypto unit has authenticated it, so it must not decide what a call may do.
+func (s *Service) LocalMechanisms() (mechanism.Policy, error) {
+	view, err := s.cfg.Reader.LocalView()
+	if err != nil {
+		return mechanism.Policy{}, err
+	}
+	defer view.Close()
+	return newInstance(view.InstanceSettings()).mechanisms, nil
+}

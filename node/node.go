@@ -306,7 +306,7 @@ func (n *Node) serve(ctx context.Context) error {
 		n.work.Go(func() { run(ctx) })
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API,
-		"sealing", n.config.Sealing.Type, "version", Version)
+		"sealing", n.config.Sealing.Type, "version", Version, "fips", FIPS().String())
 	if !ErasesKeys() {
 		n.log.Warn("this program does not erase keys from memory after use: " + ErasureAdvice())
 	}

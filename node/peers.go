@@ -206,7 +206,7 @@ func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 func (n *Node) ownSelfCheck() client.SelfCheck {
 	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport(), ErasesKeys: new(ErasesKeys())}
 	check.Cleanup, check.KeysSetAside = n.cleanupReport(), int(n.keysSetAside.Load())
-	check.Sealing = n.sealingReport()
+	check.Sealing, check.FIPS = n.sealingReport(), FIPS()
 	check.SealingTokenEnds = n.sealingToken.dueEnd(time.Now())
 	check.SealingTokenProblem = n.sealingToken.known().Problem
 	check.StartProblem, check.OutOfSync = n.startCheck.problem(), int(n.stuckKeys.Load())

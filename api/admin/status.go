@@ -71,7 +71,29 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	if out.Cluster.Initialized && RecoveryUnits(v) == 0 {
 		out.Advisories = append(out.Advisories, noRecoveryUnit)
 	}
+	out.Advisories = append(out.Advisories, strictModeAdvisory(out.Members)...)
 	return out
+}
+
+// strictModeAdvisory returns an advisory if only some of the running operational nodes are in
+// strict FIPS mode. No policy of mechanisms hides that, since the mode also limits other calls.
+func strictModeAdvisory(members []client.Member) []string {
+	var strict, others []uint32
+	for _, m := range members {
+		switch {
+		case !m.Alive || m.Role == "recovery":
+		case m.FIPS.Mode == "strict":
+			strict = append(strict, m.Number)
+		case m.SelfCheck != client.SelfCheck{}: // it has reported, perhaps with a release that has no mode
+			others = append(others, m.Number)
+		}
+	}
+	if len(strict) == 0 || len(others) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("some operational nodes are in strict FIPS mode (%s) and others are not (%s), "+
+		"so the same call can fail on one node and work on another: set GODEBUG=fips140=only on all or on none "+
+		"(docs/operate/fips.md)", joinNumbers(strict), joinNumbers(others))}
 }
 
 const noRecoveryUnit = "the cluster has no recovery unit, so no unit keeps retired master keys, " +

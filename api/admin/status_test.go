@@ -110,3 +110,17 @@ func TestTheStatusWarnsOfKeysInDanger(t *testing.T) {
 	w.AdvanceTo(fsm.StateComplete)
 	expect("after a quarantine", "some keys are in quarantine (1)")
 }
+
+func TestTheStatusAdvisesOneFIPSMode(t *testing.T) {
+	w := newTestCluster(t)
+	w.memberList[0].FIPS.Mode = "strict"
+	w.memberList[len(w.memberList)-1].FIPS.Mode = "off" // a recovery node
+	for mode, want := range map[string]bool{"on": true, "strict": false, "": false} {
+		w.memberList[1].FIPS.Mode = mode
+		s, err := w.client.Status(t.Context())
+		got := strings.Contains(strings.Join(s.Advisories, ""), "strict FIPS mode (1) and others are not (2)")
+		if err != nil || len(s.Warnings) > 0 || got != want {
+			t.Errorf("%v: warnings %q, advisories %q, %v", mode, s.Warnings, s.Advisories, err)
+		}
+	}
+}

@@ -40,12 +40,14 @@ type AllowedMechanism struct {
 // MechanismReport says what a policy would stop. It cannot know the blobs that programs hold.
 type MechanismReport struct {
 	Policy        MechanismChoice `json:"policy"`
-	Keys          []StoppedKey    `json:"keys"` // at most 200
+	Keys          []StoppedKey    `json:"keys"` // at most 200, the new ones first
 	TotalKeys     int             `json:"total_keys"`
 	UnreadObjects int             `json:"unread_objects"` // objects of tokens for which there was no time
-	Calls         []AffectedCalls `json:"calls"`          // at most 200, the stopped ones first
+	Calls         []AffectedCalls `json:"calls"`          // at most 200, the new ones first
 	TotalCalls    int             `json:"total_calls"`    // the length of Calls without that limit
 	Nodes         []AskedNode     `json:"nodes"`
+	NewKeys       int             `json:"new_keys"`  // how many of TotalKeys are new
+	NewCalls      int             `json:"new_calls"` // how many of TotalCalls are new
 }
 
 // StoppedKey is a key of a token that can do nothing under a policy.
@@ -53,6 +55,7 @@ type StoppedKey struct {
 	PKCS11Object
 	Token  string `json:"token"` // label
 	Effect string `json:"effect"`
+	New    bool   `json:"new"` // this policy stops the key, and the present one does not
 }
 
 // AffectedCalls are the calls of one kind by one API key that a policy stops or changes.
@@ -62,8 +65,9 @@ type AffectedCalls struct {
 	Call    string    `json:"call"`
 	Effect  string    `json:"effect"`
 	Stopped bool      `json:"stopped"` // false: the call succeeds, and its new key has fewer uses
-	Count   uint64    `json:"count"`   // each part of an operation counts, and each key of a pair
+	Count   uint64    `json:"count"`   // each part of an operation counts
 	Last    time.Time `json:"last"`
+	New     bool      `json:"new"` // this policy does more to the calls than the present one
 }
 
 // AskedNode says which calls of a node a MechanismReport covers.

@@ -25,6 +25,28 @@ type SelfCheck struct {
 	// KeysSetAside is the number of keys and versions that the cluster lacks, in log entries that
 	// the node has set aside when a new leader replaced them.
 	KeysSetAside int `json:"keys_set_aside,omitempty"`
+
+	FIPS FIPS `json:"fips,omitzero"` // zero: unknown
+}
+
+// FIPS says how a process uses the Go Cryptographic Module.
+type FIPS struct {
+	Mode      string `json:"mode"`             // off, on or strict
+	Module    string `json:"module,omitempty"` // version of the frozen module; empty in the ordinary build
+	Validated bool   `json:"validated"`        // that version has a certificate, and the mode is not off
+}
+
+// String returns the mode and the module in words.
+func (f FIPS) String() string {
+	switch {
+	case f.Mode == "":
+		return "unknown"
+	case f.Validated:
+		return f.Mode + ", with the Go Cryptographic Module " + f.Module
+	case f.Mode == "off":
+		return f.Mode
+	}
+	return f.Mode + ", but without the validated module"
 }
 
 // NodeSealing says how the file of a node's crypto unit is sealed.

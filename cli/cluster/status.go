@@ -125,6 +125,7 @@ func (r report) printCluster(w io.Writer) {
 	}
 	command.PrintRetirement(w, r.Retirement)
 	showSealing(w, r.Members)
+	showFIPS(w, r.Members)
 	showBackups(w, r.Status)
 	if keys := slices.DeleteFunc(slices.Clone(r.RetiredKeys), func(k client.RetiredKey) bool { return len(k.Units) == 0 }); len(keys) > 0 {
 		command.PrintLine(w, "RETIRED MASTER KEYS")
@@ -144,6 +145,20 @@ func showSealing(w io.Writer, members []client.Member) {
 			text += ", and the spare key " + m.Sealing.SpareKey
 		}
 		command.PrintFields(w, fmt.Sprint("Node ", m.Number), text)
+	}
+}
+
+// showFIPS prints the mode and the module of each node, unless no node is in a FIPS mode.
+func showFIPS(w io.Writer, members []client.Member) {
+	if !slices.ContainsFunc(members, func(m client.Member) bool { return m.FIPS.Mode != "" && m.FIPS.Mode != "off" }) {
+		return
+	}
+	command.PrintLine(w, "FIPS MODE")
+	for _, m := range members {
+		if !m.Alive { // it may run another program by now
+			m.FIPS = client.FIPS{}
+		}
+		command.PrintFields(w, fmt.Sprint("Node ", m.Number), m.FIPS.String())
 	}
 }
 

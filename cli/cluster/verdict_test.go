@@ -69,3 +69,19 @@ func TestVerdicts(t *testing.T) {
 		}
 	}
 }
+
+func TestTheStatusShowsFIPSModes(t *testing.T) {
+	for fips, want := range map[client.FIPS]string{
+		{}:                              "",
+		{Mode: "off", Module: "v1.0.0"}: "",
+		{Mode: "strict"}:                "strict, but without the validated module",
+		{Mode: "on", Module: "v1.26.0"}: "on, but without the validated module",
+		{Mode: "on", Module: "v1.0.0", Validated: true}: "on, with the Go Cryptographic Module v1.0.0",
+	} {
+		var out strings.Builder
+		report{Status: client.Status{Members: []client.Member{{Alive: true, SelfCheck: client.SelfCheck{FIPS: fips}}}}}.printCluster(&out)
+		if _, got, shown := strings.Cut(out.String(), "FIPS MODE"); shown != (want != "") || !strings.Contains(got, want) {
+			t.Errorf("%#v gives %q", fips, got)
+		}
+	}
+}

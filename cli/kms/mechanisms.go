@@ -51,7 +51,7 @@ func mechanismCommands(s command.Streams) *urfave.Command {
 				Name:  "set",
 				Usage: "Replace the policy of mechanisms",
 				Description: "Give the whole policy: what was added or removed earlier does not stay. The command first " +
-					"checks the policy, and asks if it affects a key or a recent call, or if a node does not answer. " +
+					"checks the policy, and asks if it newly affects a key or a recent call, or if a node does not answer. " +
 					"No key is deleted, so you can go back.\n\n" + profilesHelp +
 					"Examples:\n   tumbler kms mechanisms set --profile modern\n" +
 					"   tumbler kms mechanisms set --profile modern --add CKM_DES3_CBC --remove CKM_AES_ECB",
@@ -98,7 +98,7 @@ func showMechanisms(ctx context.Context, i *command.Invocation, kms *client.KMS)
 }
 
 // reportOnChoice checks the policy in the flags, or else the present one, which it also returns.
-func reportOnChoice(ctx context.Context, i *command.Invocation, kms *client.KMS) (r client.MechanismReport, present client.MechanismChoice, err error) {
+func reportOnChoice(ctx context.Context, i *command.Invocation, kms *client.KMS) (r client.MechanismReport, present client.MechanismPolicy, err error) {
 	policy, err := kms.Mechanisms(ctx)
 	if err != nil {
 		return r, present, err
@@ -110,7 +110,7 @@ func reportOnChoice(ctx context.Context, i *command.Invocation, kms *client.KMS)
 		}
 	}
 	r, err = kms.CheckMechanisms(ctx, choice)
-	return r, policy.MechanismChoice, err
+	return r, policy, err
 }
 
 func checkMechanisms(ctx context.Context, i *command.Invocation) error {
@@ -125,7 +125,7 @@ func checkMechanisms(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	return i.PrintResult(report, func(w io.Writer) { printMechanismReport(w, report, present) })
+	return i.PrintResult(report, func(w io.Writer) { printMechanismReport(w, report, present, "stops") })
 }
 
 func setMechanisms(ctx context.Context, i *command.Invocation) error {
@@ -140,10 +140,10 @@ func setMechanisms(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	printMechanismReport(i.HumanOutput(), report, present)
+	printMechanismReport(i.HumanOutput(), onlyNew(report), present, "newly stops")
 	fmt.Fprintln(i.HumanOutput())
 	isSilent := func(n client.AskedNode) bool { return n.Error != "" }
-	if report.TotalKeys+report.TotalCalls+report.UnreadObjects > 0 || slices.ContainsFunc(report.Nodes, isSilent) {
+	if report.NewKeys+report.NewCalls+report.UnreadObjects > 0 || slices.ContainsFunc(report.Nodes, isSilent) {
 		if err := i.Confirm("Set this policy? It holds at once for all programs."); err != nil {
 			return err
 		}
@@ -154,20 +154,31 @@ func setMechanisms(ctx context.Context, i *command.Invocation) error {
 	return i.PrintOK(report, "The policy of mechanisms is now "+describeChoice(report.Policy)+".")
 }
 
-func printMechanismReport(w io.Writer, r client.MechanismReport, present client.MechanismChoice) {
+// onlyNew returns a report without what the present policy already stops or changes.
+func onlyNew(r client.MechanismReport) client.MechanismReport {
+	r.Keys = slices.DeleteFunc(slices.Clone(r.Keys), func(k client.StoppedKey) bool { return !k.New })
+	r.Calls = slices.DeleteFunc(slices.Clone(r.Calls), func(c client.AffectedCalls) bool { return !c.New })
+	r.TotalKeys, r.TotalCalls = r.NewKeys, r.NewCalls
+	return r
+}
+
+func printMechanismReport(w io.Writer, r client.MechanismReport, present client.MechanismPolicy, verb string) {
 	printRest := func(n int) {
 		if n > 0 {
 			command.PrintLine(w, "  and %d more", n)
 		}
 	}
-	command.PrintFields(w, "Present policy", describeChoice(present), "Checked policy", describeChoice(r.Policy))
-	command.PrintLine(w, "\nKeys in tokens that it stops: %d", r.TotalKeys)
+	command.PrintFields(w, "Present policy", describeChoice(present.MechanismChoice), "Checked policy", describeChoice(r.Policy))
+	if len(r.Policy.Add) > 0 && (r.Policy.Profile == "fips" || present.FIPSOnly) {
+		command.PrintWrapped(w, "NOTE: ", "a node in strict FIPS mode still refuses all that the profile fips refuses, also if you add it.")
+	}
+	command.PrintLine(w, "\nKeys in tokens that it %s: %d", verb, r.TotalKeys)
 	for _, k := range r.Keys {
 		command.PrintLine(w, "  %s %q (%s) in the token %q\n    id %s\n    The policy %s.",
 			k.Class, k.Label, k.Type, k.Token, k.ID, k.Effect)
 	}
 	printRest(r.TotalKeys - len(r.Keys))
-	command.PrintLine(w, "\nKinds of recent calls that it stops or changes: %d", r.TotalCalls)
+	command.PrintLine(w, "\nKinds of recent calls that it %s or changes: %d", verb, r.TotalCalls)
 	for _, c := range r.Calls {
 		command.PrintLine(w, "  %s\n    by API key %q (%s)\n    last at %s, %s in all\n    The policy %s.",
 			c.Call, c.Name, c.APIKey, command.FormatTime(c.Last), command.FormatCount(c.Count), c.Effect)

@@ -27,6 +27,8 @@ var profileNames = []string{"compatible", "modern", "fips"}
 type Policy struct {
 	Profile Profile
 	changed *rules // nil: those of the profile
+
+	ignoresMode bool // see alone
 }
 
 // IsStrict reports whether the policy refuses what only older programs need.
@@ -195,7 +197,7 @@ var withSHA1 = map[string]string{
 
 // eachRules yields the rules of the policy, and those of strict mode if the process is in it.
 func (p Policy) eachRules(yield func(*rules) bool) {
-	if yield(cmp.Or(p.changed, profileRules[p.Profile])) && fips140.Enforced() {
+	if yield(cmp.Or(p.changed, profileRules[p.Profile])) && fips140.Enforced() && !p.ignoresMode {
 		yield(strictModeRules)
 	}
 }

@@ -1,9 +1,11 @@
 package mechanism
 
 import (
+	"cmp"
 	"fmt"
 	"math/bits"
 	"slices"
+	"strings"
 
 	ck "tumbler/cryptoki"
 )
@@ -29,17 +31,45 @@ func (p Policy) Check(u Use) error {
 	return nil
 }
 
+// butStrictMode begins an effect that comes from the mode of the process, and not from the policy.
+const butStrictMode = "allows this, but a node in strict FIPS mode "
+
+// alone returns the policy as it holds on a node that is not in strict mode. It is only for
+// reports, and must not leave this package.
+func (p Policy) alone() Policy {
+	p.ignoresMode = true
+	return p
+}
+
+// NewlyAffects reports whether the policy stops a use that the present one allows, or changes one
+// that it leaves alone. Strict mode does not count, since other nodes may not be in it.
+func (p Policy) NewlyAffects(u Use, present Policy) bool {
+	before, stopped := present.alone().Effect(u)
+	after, stops := p.alone().Effect(u)
+	return stops && !stopped || after != "" && before == ""
+}
+
+// NewlyStops is like NewlyAffects, for a key with these public attributes.
+func (p Policy) NewlyStops(key ck.Template, present Policy) bool {
+	return p.alone().effectOnKey(key) != "" && present.alone().effectOnKey(key) == ""
+}
+
 // Effect says in words what the policy does to a use, or returns "" if it does nothing. If stops is
 // false, the call succeeds with another result than under the profile Compatible.
 func (p Policy) Effect(u Use) (effect string, stops bool) {
+	var byMode refusal
 	for r := range p.eachRules {
-		if no := r.check(u); no.code != ck.CKR_OK {
+		if no := r.check(u); r == strictModeRules {
+			byMode = no
+		} else if no.code != ck.CKR_OK {
 			return "refuses " + no.what, true
 		}
 	}
 	switch {
 	case p.IsStrict() && u.traits&storesHeldKey != 0:
 		return "refuses this: upgrade the PKCS #11 module, and copy no session key to a token", true
+	case byMode.code != ck.CKR_OK:
+		return butStrictMode + "refuses " + byMode.what, true
 	case p.IsStrict() && u.traits&getsUnaskedUses != 0:
 		return "lets the key wrap, unwrap, derive or be digested only if the template asks", false
 	}
@@ -49,6 +79,13 @@ func (p Policy) Effect(u Use) (effect string, stops bool) {
 // EffectOnKey says why the policy lets a key with these public attributes do nothing. It returns ""
 // if the key can do something, or cannot under any policy.
 func (p Policy) EffectOnKey(key ck.Template) (effect string) {
+	if effect = p.effectOnKey(key); effect == "" {
+		return ""
+	}
+	return cmp.Or(p.alone().effectOnKey(key), butStrictMode+strings.TrimPrefix(effect, butStrictMode))
+}
+
+func (p Policy) effectOnKey(key ck.Template) (effect string) {
 	facts := factsOf(key)
 	if effect, stops := p.Effect(Use{key: facts}); stops || !facts.isKey {
 		return effect

@@ -51,6 +51,19 @@ func TestStrictModeLimitsEveryPolicy(t *testing.T) {
 	if allowed, _ := p.Curves(); strings.Join(allowed, " ") != "P-224 P-256 P-384 P-521 edwards25519" {
 		t.Errorf("curves: %v", allowed)
 	}
+	ecb, fips := Number("CKM_AES_ECB"), Policy{Profile: FIPS}
+	use := UseOf(ck.Encrypt, ck.Mechanism{Type: ecb}, nil)
+	key := classAndType(ck.CKO_SECRET_KEY, ck.CKK_AES).With(ck.Template{ck.CKA_ENCRYPT: ck.Bool(true), ck.CKA_ALLOWED_MECHANISMS: ck.Number(ecb)})
+	for policy, want := range map[Policy]int{p: 3, fips: 0} {
+		effects, _ := policy.Effect(use)
+		effects += policy.EffectOnKey(key) + policy.EffectOnKey(classAndType(ck.CKO_SECRET_KEY, ck.CKK_DES3))
+		if strings.Count(effects, "strict FIPS mode") != want {
+			t.Errorf("%s: %s", profileNames[policy.Profile], effects)
+		}
+	}
+	if !fips.NewlyAffects(use, p) || !fips.NewlyStops(key, p) {
+		t.Error("strict mode hides what a policy stops on other nodes")
+	}
 }
 
 func TestAPolicyOfALaterReleaseStaysStrict(t *testing.T) {

@@ -53,10 +53,11 @@ func (s *server) checkMechanisms(ctx context.Context, r route.Request, _ route.E
 	out := client.MechanismReport{
 		Policy: client.MechanismChoice(choice), Keys: []client.StoppedKey{}, Calls: []client.AffectedCalls{},
 		TotalKeys: report.TotalKeys, UnreadObjects: report.UnreadObjects, TotalCalls: report.TotalCalls,
+		NewKeys: report.NewKeys, NewCalls: report.NewCalls,
 	}
 	for _, key := range report.Keys {
 		object := tokenview.Page(ep11.Token{}, ep11.Page{Objects: []ep11.Object{key.Object}}).Objects[0]
-		out.Keys = append(out.Keys, client.StoppedKey{PKCS11Object: object, Token: key.Token, Effect: key.Effect})
+		out.Keys = append(out.Keys, client.StoppedKey{PKCS11Object: object, Token: key.Token, Effect: key.Effect, New: key.New})
 	}
 	for _, calls := range report.Calls {
 		out.Calls = append(out.Calls, client.AffectedCalls(calls))
