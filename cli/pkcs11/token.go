@@ -211,21 +211,32 @@ func showToken(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 			if o.NeedsNoPIN() {
 				o.Keystore += " (needs no PIN)"
 			}
-			switch {
-			case o.Trusted:
-				o.Class += " (trusted)"
-			case o.Extractable && o.WrapWithTrusted:
-				o.Class += " (extractable by trusted keys)"
-			case o.Extractable:
-				o.Class += " (extractable)"
-			}
 			t.AddRow(dash(o.Label), dash(command.ShortID(o.KeyID)), o.Class, dash(o.Type), o.Keystore, dash(strings.Join(o.Uses, ", ")))
 		}
 		command.PrintLine(w, "")
 		t.Print(w)
 		command.PrintLine(w, "")
 		command.PrintLine(w, "An application needs the user's PIN for objects in the private keystore. For those in the public one, its API key is enough.")
+		printWaysOut(w, token.Objects)
 	})
+}
+
+// printWaysOut names the keys that can leave a token, and the objects that it trusts.
+func printWaysOut(w io.Writer, objects []client.PKCS11Object) {
+	list := func(title string, has func(client.PKCS11Object) bool) {
+		var labels []string
+		for _, o := range objects {
+			if has(o) {
+				labels = append(labels, o.Label)
+			}
+		}
+		if len(labels) > 0 {
+			command.PrintLine(w, "%s: %q", title, labels)
+		}
+	}
+	list("Extractable", func(o client.PKCS11Object) bool { return o.Extractable && !o.WrapWithTrusted })
+	list("Extractable only by trusted keys", func(o client.PKCS11Object) bool { return o.Extractable && o.WrapWithTrusted })
+	list("Trusted", func(o client.PKCS11Object) bool { return o.Trusted })
 }
 
 func unlockToken(ctx context.Context, i *command.Invocation, kms *client.KMS) error {

@@ -39,8 +39,8 @@ func checkMovingAKey(e *env) {
 	target.shell(blocks[0] + blocks[1])
 	source.shell(blocks[2])
 	listed := source.shell(`tumbler pkcs11 token show "$TOKEN"`)
-	require.Regexp(e, `\nca .*extractable by trusted keys`, listed)
-	require.Regexp(e, `\ntransport .*\(trusted\)`, listed)
+	require.Contains(e, listed, `Extractable only by trusted keys: ["ca"]`)
+	require.Contains(e, listed, `Trusted: ["transport"]`)
 	require.Contains(e, target.shell(blocks[3]), "Verified OK")
 
 	const (
