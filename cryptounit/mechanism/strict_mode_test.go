@@ -44,7 +44,7 @@ func storedKeysFor(row Mechanism) (all []pair) {
 	for _, p := range storedKeys() {
 		if slices.Contains(row.Types, p.private.attributes.KeyType()) {
 			if row.Number == rsaWithoutPadding {
-				p.private = withAttributes(p.private, allowing("RSA_X_509"))
+				p = pair{withAttributes(p.public, allowing("RSA_X_509")), withAttributes(p.private, allowing("RSA_X_509"))}
 			}
 			all = append(all, p)
 		}
