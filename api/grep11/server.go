@@ -80,7 +80,7 @@ func New(c Config) *Server {
 		grpc.MaxRecvMsgSize(wire.MaxMessageSize),
 		grpc.StaticStreamWindowSize(64<<10), // what a call may send before the server reads it
 		grpc.StaticConnWindowSize(1<<20),
-		grpc.NumStreamWorkers(uint32(4*overload.Processors())), // new goroutines would have to grow their stacks for each call
+		grpc.NumStreamWorkers(uint32(16*overload.Processors())), // new goroutines would have to grow their stacks for each call
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
 		// The age ends calls whose clients never read the answer. Clients connect again without an
 		// error.
