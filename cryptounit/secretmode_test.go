@@ -6,7 +6,6 @@ import (
 	"go/parser"
 	"go/token"
 	"go/types"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -21,7 +20,7 @@ func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 	// These methods of package mechanism use a key, like all its functions but those in harmless.
 	uses = append(uses, "mechanism", "o.Finish", "o.Update", "o.DigestKey", "o.Encode", "key.Encode")
 	// These read at most the public attributes of a key.
-	harmless := regexp.MustCompile(`^(Double|CheckKnownToAll|AskedOfUnwrap|Use(Of|To\w+))$`)
+	harmless := []string{"Double", "CheckKnownToAll", "UseOf", "UseToStore", "UseToWrap", "AskedOfUnwrap"}
 	// These functions run their last argument in inSecret.
 	runners := []string{"inSecret", "secretly", "holdNew", "withEP11Subkey"}
 	// These functions make or erase secrets. Their callers are checked instead.
@@ -58,7 +57,7 @@ func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 						p := place{f.Name.Name, files.Position(e.Pos()), secret, called}
 						calls[called] = append(calls[called], p)
 						receiver, _, _ := strings.Cut(types.ExprString(e.Fun), ".")
-						if slices.Contains(uses, called) || slices.Contains(uses, receiver+"."+called) || slices.Contains(uses, receiver) && !harmless.MatchString(called) {
+						if slices.Contains(uses, called) || slices.Contains(uses, receiver+"."+called) || slices.Contains(uses, receiver) && !slices.Contains(harmless, called) {
 							touched = append(touched, p)
 						}
 					case *ast.SelectorExpr:
