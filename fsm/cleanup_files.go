@@ -103,9 +103,10 @@ func (s *Store) Clean(ctx context.Context, cleanLog func(index uint64) error) er
 	return nil
 }
 
-// poll calls done until it returns true or an error, or until db is no longer in use.
+// poll calls done until it returns true or an error, or until db is no longer in use. The pauses
+// grow, since done may list all files of the store.
 func (s *Store) poll(ctx context.Context, db *pebble.DB, done func() (bool, error)) error {
-	for {
+	for interval := 50 * time.Millisecond; ; interval = min(2*interval, 500*time.Millisecond) {
 		if ok, err := done(); ok || err != nil {
 			return err
 		}
@@ -115,7 +116,7 @@ func (s *Store) poll(ctx context.Context, db *pebble.DB, done func() (bool, erro
 		if replaced {
 			return errStoreReplaced
 		}
-		pause, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+		pause, cancel := context.WithTimeout(ctx, interval)
 		<-pause.Done()
 		cancel()
 		if err := ctx.Err(); err != nil {

@@ -49,9 +49,9 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 		FormatMajorVersion:          pebble.FormatColumnarBlocks,
 		MemTableSize:                16 << 20,
 		MemTableStopWritesThreshold: 4,
-		L0CompactionThreshold:       2 * compactedSublevels,
+		L0CompactionThreshold:       4,
 		L0StopWritesThreshold:       1000,
-		LBaseMaxBytes:               64 << 20,
+		LBaseMaxBytes:               baseLevelSize,
 		MaxOpenFiles:                1000,
 		MaxManifestFileSize:         maxManifestSize,
 	}
@@ -91,10 +91,10 @@ func endOfTable(first []byte) (policy pebble.SpanPolicy, end []byte, err error) 
 	return policy, nil, nil
 }
 
-// compactedSublevels is the depth of Pebble's level 0 at which a compaction starts. It is more than
-// the flushes of one clean-up: keys have random ids, so that compaction rewrites the records of
-// many keys even if only a few are new.
-const compactedSublevels = 6
+// baseLevelSize is the size in bytes of the level into which Pebble compacts flushed tables. Keys
+// have random ids, so such a compaction rewrites the whole level even if only a few keys are new,
+// and each clean-up flushes several times. Pebble's default of 64 MiB would slow clients down then.
+const baseLevelSize = 8 << 20
 
 // maxPacedSublevels is the depth of Pebble's level 0 from which nothing is paced, since each
 // sublevel makes reads slower.
