@@ -27,9 +27,14 @@ type kmsReader struct {
 const clientReadTimeout = 10 * time.Second
 
 func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
+	defer k.latency.Measure()()
+	if !k.peers.clock.ReliableNow().IsZero() { // most reads do not wait, and so need no timer
+		if view, ok := reads.TryRead(k.cluster.Reads(), k.store.View); ok {
+			return view, nil
+		}
+	}
 	ctx, cancel := context.WithTimeout(ctx, clientReadTimeout)
 	defer cancel()
-	defer k.latency.Measure()()
 	return k.readWith(ctx, reads.Read)
 }
 

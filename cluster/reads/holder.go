@@ -53,6 +53,22 @@ func Read[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, 
 	return ReadOwn(ctx, p, open)
 }
 
+// TryRead is like Read, but never waits. It reports false if Read might have to.
+func TryRead[V View](p *Protocol, open func() (V, error)) (none V, ok bool) {
+	if !p.hasLease() { // rule 6
+		return none, false
+	}
+	view, err := open()
+	if err != nil {
+		return none, false
+	}
+	if settled, _ := p.settled.get(); settled < view.VisibleIndex() { // rule 7
+		_ = view.Close() // Read reports a state that cannot be used
+		return none, false
+	}
+	return view, true
+}
+
 // ReadAll is like Read, but the view has every command that was committed before the call, whatever
 // the clocks do.
 func ReadAll[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, error) {

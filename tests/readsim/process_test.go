@@ -180,8 +180,16 @@ func (n *node) with(do func(context.Context, *process) error) bool {
 	return do(ctx, p) == nil
 }
 
-func (n *node) read() bool    { return n.readWith(reads.Read[view], false) }
+func (n *node) read() bool    { return n.readWith(readForClient, false) }
 func (n *node) readAll() bool { return n.readWith(reads.ReadAll[view], true) }
+
+// readForClient takes the same steps as a node.
+func readForClient(ctx context.Context, p *reads.Protocol, open func() (view, error)) (view, error) {
+	if v, ok := reads.TryRead(p, open); ok {
+		return v, nil
+	}
+	return reads.Read(ctx, p, open)
+}
 
 func (n *node) readWith(read func(context.Context, *reads.Protocol, func() (view, error)) (view, error), needsAll bool) bool {
 	w, began := n.w, time.Now()

@@ -129,7 +129,7 @@ func TestAStalledReaderShowsNoOldView(t *testing.T) { // rule 6
 		w.locked(func() { n[1].applyDelay = 20 * ms })
 		w.must(n[0].write())
 		w.must(n[1].readWith(func(ctx context.Context, p *reads.Protocol, open func() (view, error)) (view, error) {
-			return reads.Read(ctx, p, func() (view, error) {
+			return readForClient(ctx, p, func() (view, error) {
 				v, err := open()
 				w.must(n[1].read()) // while the reader gets no processor, another one gets a lease
 				return v, err
