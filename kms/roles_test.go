@@ -297,6 +297,9 @@ func TestTokens(t *testing.T) {
 	wantError(t, list(with("junk")), kms.ErrUnauthorized)
 	parts := strings.Split(c.reader.Token, ".")
 	others := strings.Split(c.manager.Token, ".")
+	if err := list(c.reader); err != nil { // now the cache has the MAC of the forged token
+		t.Fatal(err)
+	}
 	wantError(t, list(with(parts[0]+"."+others[1]+"."+parts[2])), kms.ErrUnauthorized)
 	wantError(t, list(with(c.reader.Token+"A")), kms.ErrUnauthorized)
 	if event := c.auditLog.last(); event.Principal != "" || event.Allowed || event.Code != kms.ErrUnauthorized.Code {

@@ -212,8 +212,13 @@ func (c *call) authenticateToken() error {
 		}
 		return err
 	}
-	key := cacheKey{sha256.Sum256(append(make([]byte, 0, maxToken), c.caller.Token...)), c.view.CurrentEpoch()} // the copy is on the stack
-	known, ok, err := c.verifyToken(key)
+	dot := strings.LastIndexByte(c.caller.Token, '.')
+	if dot < 0 || len(c.caller.Token) > maxToken {
+		return errInvalidToken
+	}
+	// Only the MAC is a secret, and hashing all of the token would take seven times as long.
+	key := cacheKey{sha256.Sum256(append(make([]byte, 0, 64), c.caller.Token[dot:]...)), c.view.CurrentEpoch()}
+	known, ok, err := c.verifyToken(key, c.caller.Token[:dot])
 	if err != nil {
 		return err
 	}
@@ -241,18 +246,18 @@ func (c *call) authenticateToken() error {
 		err = c.checkAPIKey(record, id)
 	}
 	if err == nil {
-		c.apiKey = record
-		c.service.tokenCache.Add(key, cachedToken{known.claims, record, index})
+		c.apiKey, known.apiKey, known.index = record, record, index
+		c.service.tokenCache.Add(key, known)
 	}
 	return err
 }
 
 // verifyToken returns the claims of the caller's token. ok is false if the token is not authentic.
 // key is the token's key in the cache, which saves using the crypto unit again for the same token
-// in the same epoch.
-func (c *call) verifyToken(key cacheKey) (known cachedToken, ok bool, err error) {
-	if known, ok = c.service.tokenCache.Get(key); ok {
-		return known, true, nil
+// in the same epoch. signed is the token without its MAC.
+func (c *call) verifyToken(key cacheKey, signed string) (known cachedToken, ok bool, err error) {
+	if cached, ok := c.service.tokenCache.Get(key); ok && cached.signed == signed {
+		return cached, true, nil
 	}
 	claims, input, mac, ok := decodeToken(c.caller.Token)
 	if !ok {
@@ -262,7 +267,7 @@ func (c *call) verifyToken(key cacheKey) (known cachedToken, ok bool, err error)
 	if err != nil || subtle.ConstantTimeCompare(want, mac) != 1 {
 		return known, false, err
 	}
-	if known.claims = claims; !end.IsZero() { // whoever has the old key can choose any time
+	if known.claims, known.signed = claims, input; !end.IsZero() { // whoever has the old key can choose any time
 		known.Expires = min(known.Expires, end.Unix())
 	}
 	c.service.tokenCache.Add(key, known)
@@ -275,6 +280,7 @@ const maxCachedTokens = 8192
 // cachedToken has the claims of an authentic token, and its API key.
 type cachedToken struct {
 	claims
+	signed string           // the token without its MAC, whose digest is the key in the cache
 	apiKey fsm.APIKeyRecord // the API key's record in the state at index
 	index  uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
 }
