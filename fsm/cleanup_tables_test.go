@@ -105,6 +105,7 @@ func TestCleanupAfterRandomWrites(t *testing.T) {
 		files, o := vfs.NewMem(), PebbleOptions(nil)
 		o.FS, o.Logger = files, pebbleLogger{&Store{config: Config{Logger: hclog.NewNullLogger()}}}
 		o.DisableAutomaticCompactions = rapid.Bool().Draw(r, "only manual compactions")
+		o.LBaseMaxBytes = rapid.SampledFrom([]int64{1, baseLevelSize}).Draw(r, "base level") // 1: all levels are used
 		db := must(pebble.Open("store", o))
 		var written [][]byte
 		var views []*pebble.Snapshot
