@@ -223,6 +223,18 @@ func (c *controlState) awaitsRotate(r *Rotation) bool {
 		c.evidence.LatestApproval(order.StepActivate) == nil
 }
 
+// HasAnyKey reports whether one of the ids has a record. For ids without one it is faster than Key,
+// which does not use the Bloom filters of the lowest level.
+func (v *View) HasAnyKey(ids ...ID) (bool, error) {
+	iter, err := v.snap.get().NewIter(&pebble.IterOptions{UseL6Filters: true})
+	if err != nil {
+		return false, err
+	}
+	// The next seek would clear an error.
+	found := slices.ContainsFunc(ids, func(id ID) bool { return iter.SeekPrefixGE(dbKey(prefixKey, id[:])) || iter.Error() != nil })
+	return found, iter.Close()
+}
+
 // Key returns a key, or ErrNotFound if it does not exist or was purged.
 func (v *View) Key(id ID) (Key, error) {
 	k, err := getCached(v, dbKey(prefixKey, id[:]), asRecord[Key])

@@ -144,13 +144,25 @@ func outcomeUnknown(err error) error {
 func (c *call) createOnce(r requestDigest, created fsm.Change, ids []fsm.ID, create func(otherIDs []fsm.ID) error) (earlier fsm.Key, err error) {
 	given, period := slices.Clone(ids), int64(created.At)/int64(fsm.RepeatTime)
 	probe := max(0, slices.Index(ids, fsm.ID{})) // the key to look for: the first whose id depends on the period, if there is one
-	find := func() (fsm.Key, error) {
-		for _, p := range []int64{period - 1, period + 1, period} { // period comes last, since ids must keep the ids of this period
-			for i := range ids {
-				if given[i] == (fsm.ID{}) {
-					ids[i] = r.keyID(p, i)
-				}
+	setIDs := func(p int64) {
+		for i := range ids {
+			if given[i] == (fsm.ID{}) {
+				ids[i] = r.keyID(p, i)
 			}
+		}
+	}
+	setIDs(period)
+	own := ids[probe]
+	var otherIDs []fsm.ID
+	if given[probe] == (fsm.ID{}) {
+		otherIDs = []fsm.ID{r.keyID(period-1, probe), r.keyID(period+1, probe)}
+	}
+	find := func() (fsm.Key, error) {
+		if found, err := c.view.HasAnyKey(append(slices.Clip(otherIDs), own)...); !found || err != nil {
+			return fsm.Key{}, translateError(err)
+		}
+		for _, p := range []int64{period - 1, period + 1, period} { // period comes last, since ids must keep the ids of this period
+			setIDs(p)
 			key, err := c.lookupKey(FormatID(ids[probe]))
 			if err == nil && key.Created.SameRequest(created) {
 				c.event.Target = FormatID(key.ID)
@@ -164,10 +176,6 @@ func (c *call) createOnce(r requestDigest, created fsm.Change, ids []fsm.ID, cre
 	}
 	if earlier, err = find(); err != nil || earlier.ID != (fsm.ID{}) {
 		return earlier, err
-	}
-	var otherIDs []fsm.ID
-	if given[probe] == (fsm.ID{}) {
-		otherIDs = []fsm.ID{r.keyID(period-1, probe), r.keyID(period+1, probe)}
 	}
 	if err = create(otherIDs); !errors.Is(err, ErrKeyExists) {
 		return earlier, err

@@ -121,7 +121,7 @@ func (r *replica) translateError(err error) error {
 
 // maxEntriesInFlight is how many log entries with client commands a node proposes at the same time.
 // Further commands share the next entry.
-const maxEntriesInFlight = 4
+const maxEntriesInFlight = 2
 
 // commandBatcher puts several client commands into one log entry when there are many, because each
 // entry costs a call to the leader and one to every follower. While few entries are in flight, a
