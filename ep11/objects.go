@@ -202,7 +202,7 @@ func (s *Service) ListObjects(ctx context.Context, caller kms.Caller, idOrLabel 
 	for i, o := range p.Objects {
 		p.Objects[i].Attributes = o.Attributes.Only(slices.Concat(ck.Uses, []ck.Attribute{
 			ck.CKA_CLASS, ck.CKA_KEY_TYPE, ck.CKA_LABEL, ck.CKA_ID, ck.CKA_PRIVATE, ck.CKA_EXTRACTABLE, ck.CKA_VALUE_LEN, ck.CKA_MODULUS_BITS, ck.CKA_PRIME_BITS,
-			ck.CKA_EC_PARAMS, ck.CKA_PARAMETER_SET, ck.CKA_TRUSTED, ck.CKA_WRAP_WITH_TRUSTED,
+			ck.CKA_EC_PARAMS, ck.CKA_PARAMETER_SET, ck.CKA_TRUSTED, ck.CKA_WRAP_WITH_TRUSTED, ck.CKA_SENSITIVE,
 		})...)
 	}
 	return of, p, err

@@ -54,7 +54,7 @@ type PKCS11Object struct {
 	Keystore        string    `json:"keystore"`         // private: only the token's user sees the object | public
 	Uses            []string  `json:"uses"`             // sign, decrypt…
 	Extractable     bool      `json:"extractable"`
-	WrapWithTrusted bool      `json:"wrap_with_trusted,omitempty"` // only a trusted key wraps it
+	WrapWithTrusted bool      `json:"wrap_with_trusted,omitempty"` // only a trusted key wraps it, and nobody can read it
 	Trusted         bool      `json:"trusted,omitempty"`
 	CreatedAt       time.Time `json:"created_at"`
 }

@@ -30,7 +30,7 @@ func Page(t ep11.Token, p ep11.Page) client.PKCS11Page {
 		page.Objects[i] = client.PKCS11Object{
 			ID: kms.FormatID(o.ID), Label: string(a[ck.CKA_LABEL]), KeyID: hex.EncodeToString(a[ck.CKA_ID]), Class: summary.Class, Type: summary.Type,
 			Keystore: keystore, Uses: summary.Uses, Extractable: a.Is(ck.CKA_EXTRACTABLE), CreatedAt: o.Created.UTC(),
-			WrapWithTrusted: a.Is(ck.CKA_WRAP_WITH_TRUSTED), Trusted: a.Is(ck.CKA_TRUSTED),
+			WrapWithTrusted: a.Is(ck.CKA_WRAP_WITH_TRUSTED) && a.Is(ck.CKA_SENSITIVE), Trusted: a.Is(ck.CKA_TRUSTED),
 		}
 		if p.More {
 			page.Next = page.Objects[i].ID
