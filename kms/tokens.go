@@ -216,7 +216,7 @@ func (c *call) authenticateToken() error {
 	if dot < 0 || len(c.caller.Token) > maxToken {
 		return errInvalidToken
 	}
-	// Only the MAC is a secret, and hashing all of the token would take seven times as long.
+	// Only the MAC is a secret, and hashing all of the token would slow down every call.
 	key := cacheKey{sha256.Sum256(append(make([]byte, 0, 64), c.caller.Token[dot:]...)), c.view.CurrentEpoch()}
 	known, ok, err := c.verifyToken(key, c.caller.Token[:dot])
 	if err != nil {
@@ -280,7 +280,7 @@ const maxCachedTokens = 8192
 // cachedToken has the claims of an authentic token, and its API key.
 type cachedToken struct {
 	claims
-	signed string           // the token without its MAC, whose digest is the key in the cache
+	signed string           // the token without its MAC. The key in the cache covers only the MAC
 	apiKey fsm.APIKeyRecord // the API key's record in the state at index
 	index  uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
 }

@@ -53,7 +53,7 @@ func Read[V View](ctx context.Context, p *Protocol, open func() (V, error)) (V, 
 	return ReadOwn(ctx, p, open)
 }
 
-// TryRead is like Read, but never waits. It reports false if Read might have to.
+// TryRead is like Read, but never waits. If it reports false, the caller must use Read.
 func TryRead[V View](p *Protocol, open func() (V, error)) (none V, ok bool) {
 	if !p.hasLease() { // rule 6
 		return none, false
@@ -63,7 +63,7 @@ func TryRead[V View](p *Protocol, open func() (V, error)) (none V, ok bool) {
 		return none, false
 	}
 	if settled, _ := p.settled.get(); settled < view.VisibleIndex() { // rule 7
-		_ = view.Close() // Read reports a state that cannot be used
+		_ = view.Close() // if the state has failed, Read returns that error
 		return none, false
 	}
 	return view, true
