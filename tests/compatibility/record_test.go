@@ -36,6 +36,7 @@ var checksums = map[string]string{
 	"0.1.0": "96497cfeb8d50052af83f3fe1c9a3ba2fab391be1b30d2f632204a71b8f36312",
 	"0.2.0": "8358984d3fb17aab4e3da1a1de7e8c989b7b8afe3ababc24f49b2752ffcb8614",
 	"0.3.0": "1245d7665d0601f9175b61838e896de89d72ac2030d254d103f573c46578d0d4",
+	"0.4.0": "b407f8d53eccc311eac49bd26702cf7d9dd8aab6e8ac7ef91725004567857aa0",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

@@ -29,6 +29,7 @@ var frozen = map[uint32]string{
 	1: "7ddc383deb555baa7f8aaca229905effa010dd8b152935e6d4fd804406ea479c",
 	2: "84e09940e68aa7713650a5ec9104ed493e3b70fa6b51664b7d3230d2fab40884",
 	3: "95ec8a2de7e9622c8bcbfd1f757ddd0d6709c8c104e78e41ba0cbeda89b2e3e8",
+	4: "01f1faf829bea9565876273680187fcbe43942576cf2b75e88ce229e95b8a1af",
 }
 
 // readFrozen returns the facts of all frozen levels, and the highest of these levels.

@@ -22,6 +22,7 @@ var All = []Release{
 	{Version: "0.1.0", Commit: "9ec2e77b480c7c420044479031216e8a9a8cb2a0", FeatureLevel: 1},
 	{Version: "0.2.0", Commit: "32a7f8037aeaea1e1863fa62a9b70a4707289470", FeatureLevel: 2},
 	{Version: "0.3.0", Commit: "cbc88b9d63179714878fb8b411b1b4e65f316e26", FeatureLevel: 3},
+	{Version: "0.4.0", Commit: "10567baac7e8a6a10614874d371d4ce8ed06472d", FeatureLevel: 4},
 }
 
 // Format0 is the release before All. Its data must be converted, and its nodes cannot be members of

@@ -53,6 +53,8 @@ var kinds = []kind{
 	{name: "policies of the instance", since: "0.1.0", write: writeInstancePolicies},
 	{name: "PKCS #11 token", since: "0.1.0", write: writeToken, use: useToken},
 	{name: "locked PIN", since: "0.1.0", write: writeLockedPIN, consume: unlockPIN},
+	{name: "trusted key", since: "0.4.0", write: writeTrustedKey, use: useTrustedKey},
+	{name: "policy of mechanisms", since: "0.4.0", write: writeMechanismPolicy, use: useMechanismPolicy},
 	{name: "held blobs of a replaced master key", since: "0.1.0", write: writeHeldBlobs, use: useHeldBlobs},
 	{name: "invitations", since: "0.1.0", write: writeInvitations, consume: setUpFromInvitations},
 	{name: "unit file sealed by a transit engine", since: "0.1.0", write: writeSealedUnit, consume: openSealedUnit},

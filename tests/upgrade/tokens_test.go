@@ -90,16 +90,19 @@ func (s *site) inSession(label string, f func(*module.Session)) {
 	}))
 }
 
+// findObject returns the handle of the one object with this class and label.
+func (s *site) findObject(session *module.Session, class ck.Class, label string) uint64 {
+	s.must(session.FindInit(ck.Template{ck.CKA_CLASS: ck.Number(class), ck.CKA_LABEL: []byte(label)}))
+	found, err := session.Find(2)
+	s.must(err)
+	s.must(session.FindFinal())
+	s.equal("the number of objects with the label "+label, len(found), 1)
+	return found[0]
+}
+
 func useToken(s *site) {
 	s.inSession("web", func(session *module.Session) {
-		find := func(class ck.Class, label string) uint64 {
-			s.must(session.FindInit(ck.Template{ck.CKA_CLASS: ck.Number(class), ck.CKA_LABEL: []byte(label)}))
-			found, err := session.Find(2)
-			s.must(err)
-			s.must(session.FindFinal())
-			s.equal("the number of objects with the label "+label, len(found), 1)
-			return found[0]
-		}
+		find := func(class ck.Class, label string) uint64 { return s.findObject(session, class, label) }
 		process := func(f ck.Function, m ck.Mechanism, key uint64, input string) []byte {
 			out := module.Buffer{Room: make([]byte, 1024)}
 			s.must(session.Init(f, m, key))
