@@ -17,11 +17,15 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 4
+const FeatureLevel = 5
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
 const MechanismLevel = 4
+
+// AccessLevel is the feature level from which workloads can sign in, and certificates and tokens
+// can be revoked.
+const AccessLevel = 5
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
