@@ -27,6 +27,7 @@ var checksums = map[string]string{
 	"0.1.0-9ec2e77b.tar.gz": "589ff884f55af3a3d36176029a5789edae2b6338fb5fd2b48862c5c231392229",
 	"0.2.0-32a7f803.tar.gz": "82199d421f1ef1cf53daccd470080382dae9ad9cb5c4bd47e850f755c07518e4",
 	"0.3.0-cbc88b9d.tar.gz": "0d6f0784582dcd44dda92942cd59c4775c986328ad508e7b1829ca320924022c",
+	"0.4.0-10567baa.tar.gz": "14c04d22654420a10729faff1f820e74e71a81faec8128e1386274ece311b939",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
