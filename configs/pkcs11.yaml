@@ -7,7 +7,7 @@
 nodes: [node-1.example.com:8445, node-2.example.com:8445, node-3.example.com:8445]
 
 # The certificate of the cluster's CA: a path, or the PEM text itself. Default: the CAs of this
-# machine.
+# machine. The module reads it again for each new connection.
 ca: ca.pem
 
 # The file with an API key that has the role KeyOperator. Required. Instead, api_key can have the

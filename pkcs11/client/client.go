@@ -9,7 +9,6 @@ package client
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"math"
@@ -23,7 +22,6 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -61,14 +59,14 @@ type node struct {
 
 // New returns a Client, and begins to connect. config must name no files.
 func New(config Config) (*Client, error) {
-	roots, err := config.authorities()
+	secure, err := newCredentials(config)
 	if err != nil {
 		return nil, err
 	}
 	c := &Client{timeout: config.Timeout}
 	for _, address := range config.Nodes {
 		conn, err := grpc.NewClient("passthrough:///"+address,
-			grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13})),
+			grpc.WithTransportCredentials(secure),
 			grpc.WithNoProxy(),
 			grpc.WithIdleTimeout(0),
 			grpc.WithStaticStreamWindowSize(1<<20),

@@ -25,7 +25,7 @@ type Config struct {
 	// Nodes has host:port of GREP11 on each operational node. Required.
 	Nodes []string `yaml:"nodes"`
 	// CA has the certificates of the cluster's CA: a path, or the PEM text itself. Default: the CAs
-	// of this machine.
+	// of this machine. The module reads it again for each new connection.
 	CA string `yaml:"ca,omitempty"`
 	// APIKey is used while nobody is logged in, and for User and SO if they have none. Required.
 	APIKey `yaml:",inline"`
@@ -41,6 +41,8 @@ type Config struct {
 	// Log says which errors the module explains on standard error: LogProblems (the default),
 	// LogAll or LogOff.
 	Log string `yaml:"log,omitempty"`
+
+	caOrigin caOrigin
 }
 
 // Values of Config.Log.
@@ -76,6 +78,7 @@ func ReadConfig(path string) (Config, error) {
 			*key = APIKey{Secret: read(key.File, textfile.Read)}
 		}
 	}
+	c.caOrigin = originOf(path, c.CA)
 	if c.CA != "" && !strings.Contains(c.CA, "-----BEGIN") {
 		c.CA = read(c.CA, textfile.ReadPEM)
 	}
@@ -95,6 +98,7 @@ func ParseConfig(text []byte) (c Config, err error) {
 	if c, err = decodeConfig(text); err != nil {
 		return Config{}, err
 	}
+	c.caOrigin = originIn(text)
 	c.Timeout, c.Log = cmp.Or(c.Timeout, 30*time.Second), cmp.Or(c.Log, LogProblems)
 	for n, node := range c.Nodes {
 		c.Nodes[n] = strings.TrimRight(node, "/")
@@ -134,11 +138,13 @@ func (c Config) Encode() ([]byte, error) {
 	if len(c.Tokens) == 0 {
 		c.Tokens = nil // as after decoding
 	}
+	origin := c.caOrigin
+	c.caOrigin = caOrigin{}
 	text, err := yaml.Marshal(c)
 	if decoded, _ := decodeConfig(text); err == nil && !reflect.DeepEqual(c, decoded) { // package yaml does not quote all that it must, such as the label "? a"
-		return yaml.MarshalWithOptions(c, yaml.JSON())
+		text, err = yaml.MarshalWithOptions(c, yaml.JSON())
 	}
-	return text, err
+	return origin.appendTo(text), err
 }
 
 // authorities returns the certificates in CA, or nil for those of this machine.

@@ -35,7 +35,7 @@ func TestTheExampleIsReadWithTheFilesBesideIt(t *testing.T) {
 	defaults, err := client.ParseConfig([]byte(minimal))
 	require.NoError(t, err)
 	require.Len(t, c.Nodes, 3)
-	require.Equal(t, client.Config{
+	require.EqualExportedValues(t, client.Config{
 		Nodes: c.Nodes, CA: "in ca.pem", Tokens: []string{"web"}, Timeout: defaults.Timeout, Log: defaults.Log,
 		APIKey: client.APIKey{Secret: "in web.key"}, User: client.APIKey{Secret: "in user.key"}, SO: client.APIKey{Secret: "in so.key"},
 	}, c)
