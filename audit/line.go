@@ -118,6 +118,10 @@ type Event struct {
 	// of their key identifiers.
 	Administrators []string `json:"administrators,omitempty"`
 
+	// Certificate is the fingerprint of an operator's or auditor's certificate, from feature level
+	// 5 on. A revocation names it.
+	Certificate string `json:"certificate,omitempty"`
+
 	CorrelationID string `json:"correlation"`            // the same in all entries of a call, and in its answer
 	Address       string `json:"address"`                // IP address and port of the caller
 	Microseconds  int64  `json:"microseconds,omitempty"` // from the start of the call to this entry

@@ -3,6 +3,8 @@
 // notifications all use these texts.
 //
 // The package also reads the certificates of CAs strictly, and verifies chains at a bounded cost.
+// Accepted checks the certificate of an open connection again, after a revocation or a change of
+// the CAs.
 package certificate
 
 import (
@@ -134,6 +136,12 @@ func (e End) Describe(now time.Time) string {
 		return fmt.Sprintf("%s expired at %s, so new connections fail: %s", name, formatTime(e.At), advice)
 	}
 	return fmt.Sprintf("%s expires at %s: %s", name, formatTime(e.At), advice)
+}
+
+// DescribeRevoked says that the certificate of a node is revoked, and what to do.
+func DescribeRevoked(node uint32) string {
+	return fmt.Sprintf("the certificate of node %d is revoked, so the other nodes reject it: run `tumbler pki renew node-%[1]d --new-key` "+
+		"where the CA's key is (or ask your own CA), and replace tls.key and tls.cert on the node", node)
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }

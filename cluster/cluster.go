@@ -224,6 +224,7 @@ func (c *Cluster) openNetwork() error {
 	if err != nil {
 		return err
 	}
+	creds.isRevoked = c.cfg.IsRevoked
 	if c.port, err = openPort(c.ctx, c.cfg, creds, c.isMember, c.recordExpectedID, c.logger); err != nil {
 		return err
 	}

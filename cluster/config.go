@@ -88,6 +88,11 @@ type Config struct {
 	// on the next leader.
 	VerifyProposal func(ctx context.Context, from uint32, data []byte) (answer []byte, err error)
 
+	// IsRevoked reports whether the key of a certificate is revoked (see certificate.Fingerprint).
+	// This node makes and accepts no connection with such a certificate. CloseRejected closes those
+	// that are open. Default: no key is revoked.
+	IsRevoked func(key [32]byte) bool
+
 	// ClientLatency returns the longest time that a client of this node waited recently, or 0 if
 	// there are no clients. Backpressure reports it.
 	ClientLatency func() time.Duration
@@ -151,6 +156,9 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.CompareSnapshot == nil {
 		c.CompareSnapshot = func(_ string, _ uint64, commands []*raft.Log) ([]*raft.Log, error) { return commands, nil }
+	}
+	if c.IsRevoked == nil {
+		c.IsRevoked = func([32]byte) bool { return false }
 	}
 	if c.ClientLatency == nil {
 		c.ClientLatency = func() time.Duration { return 0 }

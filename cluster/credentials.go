@@ -34,12 +34,14 @@ const (
 // credentials are the TLS files of this node, and the private key of its log.
 type credentials struct {
 	*CertReloader
-	signer signer
+	signer    signer
+	isRevoked func(key [32]byte) bool // may be nil
+	dialed    *dialedConns
 }
 
 func newCredentials(files TLSFiles, number uint32, signer signer, logger hclog.Logger) (credentials, error) {
 	r, err := NewCertReloader([]string{files.Certificate, files.Key, files.CA}, func() (*tls.Config, error) { return ReadCredentials(files, number) }, logger)
-	return credentials{r, signer}, err
+	return credentials{CertReloader: r, signer: signer, dialed: new(dialedConns)}, err
 }
 
 // exchangeProofs proves to the other end which log this node has, and returns the node at the other
@@ -116,8 +118,8 @@ func ReadCredentials(tlsFiles TLSFiles, node uint32) (*tls.Config, error) {
 
 // clientConfig returns the TLS configuration for a connection to a member, or to any node if id is
 // "". The server name stands for the member (see memberHost), so a node with the same number and
-// another log rejects the connection.
-func (c credentials) clientConfig(protocol string, id raft.ServerID) *tls.Config {
+// another log rejects the connection. The handshake adds conn to the dialed connections.
+func (c credentials) clientConfig(conn *dialedConn, protocol string, id raft.ServerID) *tls.Config {
 	current := c.Config()
 	host := ""
 	number, err := parseMemberID(id)
@@ -141,7 +143,9 @@ func (c credentials) clientConfig(protocol string, id raft.ServerID) *tls.Config
 			if number != 0 && got != number {
 				return fmt.Errorf("%w: node %d answers at the address of node %d: check the addresses of both", ErrWrongPeer, got, number)
 			}
-			return nil
+			accepted := certificate.NewAccepted(state.PeerCertificates, current.ClientCAs, x509.ExtKeyUsageServerAuth)
+			c.dialed.peers.Store(conn, accepted) // first, so that CloseRejected finds it after a revocation that comes now
+			return accepted.CheckRevoked(c.isRevoked)
 		},
 	}
 }
@@ -222,11 +226,13 @@ type CertReloader struct {
 type loadedFiles struct {
 	config   *tls.Config
 	expiry   certificate.Expiry
-	rejected string // why config is not that of the present files; "" if it is
+	key      [32]byte // see certificate.Fingerprint
+	rejected string   // why config is not that of the present files; "" if it is
 }
 
 func newLoadedFiles(config *tls.Config) *loadedFiles {
-	return &loadedFiles{config: config, expiry: certificate.ExpiryOf(config.Certificates[0], config.ClientCAs, time.Now())}
+	pair := config.Certificates[0]
+	return &loadedFiles{config: config, expiry: certificate.ExpiryOf(pair, config.ClientCAs, time.Now()), key: certificate.Fingerprint(pair.Leaf)}
 }
 
 // rereadInterval is how often files that were rejected are read again. They can become valid
@@ -272,6 +278,9 @@ func (r *CertReloader) Status() (expiry certificate.Expiry, rejected string) {
 	current := r.current.Load()
 	return current.expiry, current.rejected
 }
+
+// Fingerprint returns the certificate.Fingerprint of the certificate in use. It reads no file.
+func (r *CertReloader) Fingerprint() [32]byte { return r.current.Load().key }
 
 // ServerConfig returns the configuration for a listener. Each new connection uses the current
 // certificate.

@@ -23,6 +23,7 @@ import (
 // decides whether the connection is for Raft or for calls.
 type port struct {
 	listener     *overload.Listener
+	conns        *overload.Connections // that the listener has accepted
 	creds        credentials
 	logger       hclog.Logger
 	rejectionLog overload.LogLimiter
@@ -55,9 +56,9 @@ func openPort(ctx context.Context, cfg Config, creds credentials, isMember func(
 		listener.Close()
 		return nil, err
 	}
-	p := &port{creds: creds, logger: logger, isMember: isMember, onWrongLog: onWrongLog}
+	p := &port{creds: creds, logger: logger, isMember: isMember, onWrongLog: onWrongLog, conns: overload.NewConnections("cluster", connectionLimits)}
 	p.listener = overload.NewListener(tap.Listener("cluster", listener), overload.ListenerConfig{
-		Connections: overload.NewConnections("cluster", connectionLimits), TLS: creds.ServerConfig(), Timeout: cfg.callTimeout,
+		Connections: p.conns, TLS: creds.ServerConfig(), IsRevoked: creds.isRevoked, Timeout: cfg.callTimeout,
 		Authenticate: p.authenticate,
 		OnError:      func(from net.Addr, err error) { p.logRejected(from, err) },
 	})
@@ -300,9 +301,10 @@ func dialTLS(ctx context.Context, dialer network, creds credentials, address, pr
 	if err != nil {
 		return nil, &dialError{address, err}
 	}
-	conn := tls.Client(raw, creds.clientConfig(protocol, id))
+	dialed := &dialedConn{raw, creds.dialed}
+	conn := tls.Client(dialed, creds.clientConfig(dialed, protocol, id))
 	if err := conn.HandshakeContext(ctx); err != nil {
-		raw.Close()
+		_ = dialed.Close()
 		return nil, &dialError{address, err}
 	}
 	if err := creds.checkServer(ctx, conn, protocol, id); err != nil {

@@ -63,6 +63,7 @@ var commandTypes = [...]commandType{
 	45: {command: &NoteBackup{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 	46: {command: &Retag{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 	47: {command: &FinishReplacement{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
+	48: {command: &RevokeCertificate{}, level: AccessLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, audit: noIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

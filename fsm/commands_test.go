@@ -108,6 +108,7 @@ func sampleCommands() []sample {
 		{"d97e29fcb5f0821e", &RemoveOwnVersions{Key: id, Below: 80}},
 		{"37d21d46803bc73f", &NoteBackup{Index: 180}},
 		{"046481fa544340f3", &Retag{RecordKey: 81, After: RecordRef{82}, Until: RecordRef{83}, Tags: []NewTag{{Digest{84}, AuthTag{85}}}}},
+		{"6f9fedba0f4d2092", &RevokeCertificate{Revocation: []byte{170}, Known: 171, By: "b", At: 172}},
 		{"909991ad4c2891d5", &FinishReplacement{Order: Digest{86}, At: 87}},
 	}
 }

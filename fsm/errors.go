@@ -53,7 +53,7 @@ func (e *CommandError) result(index uint64) Result {
 
 // The reasons why a command is rejected. Logs and the command line show these texts, each followed
 // by its detail. So a text must be true for every use of its error. Only the leader returns
-// ErrClockSkew and ErrSignature, before a command enters the log.
+// ErrClockSkew, ErrSignature and ErrNoMajorityLeft, before a command enters the log.
 var (
 	ErrNotBootstrapped     = newError(1, "the cluster has not been bootstrapped")
 	ErrAlreadyBootstrapped = newError(2, "the cluster has been bootstrapped already")
@@ -149,6 +149,10 @@ var (
 	ErrRecordsDiffer = newError(132, "the nodes have different records: run `tumbler cluster digest`")
 
 	ErrStandingOrder = newError(150, "the state of the standing order does not allow this")
+
+	ErrRevocationsChanged = newError(170, "another certificate was revoked in the meantime")
+	ErrTooManyRevocations = newError(171, "the list of revoked certificates is full")
+	ErrNoMajorityLeft     = newError(172, "no majority of nodes would remain")
 )
 
 // Errors of Store and View. They are not results of commands.

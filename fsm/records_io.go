@@ -55,6 +55,8 @@ const (
 	prefixLockout    byte = 'X' // nothing → Lockout
 
 	prefixLoss byte = 'G' // nothing → Loss
+
+	prefixRevocation byte = 'C' // fingerprint of a key → Revocation
 )
 
 var (
@@ -198,6 +200,7 @@ type controlState struct {
 	cleanup    Cleanup
 	standing   StandingOrder
 	loss       Loss
+	revoked    revokedKeys // a command replaces the map, and does not change it
 }
 
 // clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are
@@ -262,6 +265,9 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 		return nil, err
 	}
 	if c.loss, err = loadLoss(from, &c.cluster); err != nil {
+		return nil, err
+	}
+	if c.revoked, err = loadRevokedKeys(from); err != nil {
 		return nil, err
 	}
 	if c.units, err = getRecords[Unit](from, dbKey(prefixUnit)); err != nil {

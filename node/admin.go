@@ -70,6 +70,9 @@ func (n *Node) newAdminBackend() admin.Backend {
 		Logger:    n.log.Named("admin"),
 
 		MaxMasterKeyAge: n.config.Keys.MaxMasterKeyAge,
+
+		Authorities:        n.authorities,
+		EnforceRevocations: n.enforceRevocations,
 	}
 }
 

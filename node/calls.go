@@ -39,6 +39,7 @@ const (
 	callPeerReport        = "peer-report"
 	callWebhooks          = "webhooks"
 	callKeptBackups       = "kept-backups"
+	callEnforce           = "enforce-revocations"
 )
 
 // handleCalls registers the handlers of all calls. This node calls itself in the same way as
@@ -64,6 +65,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callPeerReport, withoutBody(n.peers.handleReport))
 	n.cluster.Handle(callWebhooks, withoutBody(n.handleWebhooks))
 	n.cluster.Handle(callKeptBackups, withoutBody(n.handleKeptBackups))
+	n.cluster.Handle(callEnforce, n.handleEnforce)
 }
 
 // answer is the answer of one node to callAll.

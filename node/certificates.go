@@ -59,7 +59,8 @@ func (c Config) CheckCertificate() (warnings []string, err error) {
 // certificateReport describes the certificate that this node uses.
 func (n *Node) certificateReport() *client.Certificate {
 	expiry, rejected := n.credentials.Status()
-	return &client.Certificate{Expires: expiry.Node.UTC(), CAExpires: expiry.CA.UTC(), Rejected: rejected}
+	return &client.Certificate{Expires: expiry.Node.UTC(), CAExpires: expiry.CA.UTC(), Rejected: rejected,
+		Fingerprint: fsm.Digest(n.credentials.Fingerprint()).String()}
 }
 
 // expiredReason returns why callers reject this node's certificate, or "" if it has not expired.
@@ -139,6 +140,7 @@ const renewalCheckInterval = 2 * time.Second
 // watchCredentials loads changed certificates and sealing keys while the node runs. If it cannot
 // use them, it logs why, and uses the previous ones until the file changes again.
 func (n *Node) watchCredentials(ctx context.Context) {
+	n.work.Go(func() { n.watchRevocations(ctx) })
 	path := n.config.Sealing.KeyFile
 	seen := cluster.FileVersionOf(path)
 	if n.sealer.Expired() != nil {
@@ -171,7 +173,7 @@ func (n *Node) watchCredentials(ctx context.Context) {
 			n.startCheck.requestCheck()
 		case <-ticker.C:
 		}
-		n.credentials.Config()
+		n.closeRejected() // it loads changed certificates
 		if now := cluster.FileVersionOf(path); now != seen && n.config.Sealing.Type == SealingKeyFile {
 			seen = now
 			n.reloadSealingKeys()

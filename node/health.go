@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"crypto/tls"
 	"encoding/json"
 	"errors"
@@ -172,7 +173,7 @@ const maintenanceReason = "the node is in maintenance mode: it serves no keys, b
 
 // notReadyReason returns why this node does not do its work now, or "" if it does.
 func (n *Node) notReadyReason() string {
-	if reason := n.expiredReason(); reason != "" { // first, because it can cause the other reasons
+	if reason := cmp.Or(n.expiredReason(), n.revokedReason()); reason != "" { // first, because they can cause the other reasons
 		return reason
 	}
 	_, hasLeader := n.cluster.Leader()

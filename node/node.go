@@ -259,7 +259,8 @@ func (n *Node) clusterConfig(dir string, store *fsm.Store) cluster.Config {
 
 		Admit:          n.admit,
 		MayRemove:      n.mayRemove,
-		VerifyProposal: (&reconcile.ProposalVerifier{Number: n.config.Number, Store: store, Logger: n.log.Named("verifier"), Now: n.clock.Now}).Verify,
+		VerifyProposal: n.newProposalVerifier(store).Verify,
+		IsRevoked:      store.IsRevoked,
 		ClientLatency:  n.clientLatency.Longest,
 		Logger:         n.log.Named("cluster"),
 	}

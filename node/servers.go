@@ -20,6 +20,7 @@ import (
 	"tumbler/api/grep11"
 	"tumbler/api/rest"
 	"tumbler/api/web"
+	"tumbler/certificate"
 	"tumbler/cluster"
 	"tumbler/cluster/tap"
 	"tumbler/kms"
@@ -49,7 +50,8 @@ func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout ti
 	if err != nil {
 		return nil, errors.Join(err, apiPort.Close(), grep11Port.Close())
 	}
-	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api, overload.ListenerConfig{TLS: tls.ServerConfig()}, n.log.Named("api"))
+	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api,
+		overload.ListenerConfig{TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked}, n.log.Named("api"))
 	apiServer.http.RegisterOnShutdown(endStreams)
 	closers = append(closers, apiServer.close, n.startGREP11(tap.Listener("api", grep11Port), tls))
 	for _, s := range healthServers {
@@ -68,7 +70,7 @@ func (n *Node) startGREP11(port net.Listener, tls *cluster.CertReloader) func(ti
 		},
 	})
 	limited := overload.NewListener(port, overload.ListenerConfig{
-		Connections: overload.NewConnections("grep11", grep11ConnectionLimits), TLS: tls.ServerConfig(), Timeout: handshakeTimeout,
+		Connections: overload.NewConnections("grep11", grep11ConnectionLimits), TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked, Timeout: handshakeTimeout,
 		OnError: func(from net.Addr, err error) { log.Debug("cannot accept a connection", "from", from, "error", err) },
 	})
 	go func() { _ = s.Serve(limited) }() // the listener fails only when it is closed
@@ -199,9 +201,16 @@ func startServer(name string, l net.Listener, limits func() overload.Limits, han
 		done:    make(chan error, 1),
 		address: l.Addr(),
 	}
+	var revokedLog overload.LogLimiter
 	limited := overload.NewListener(l, overload.ListenerConfig{
 		Connections: overload.NewConnections(name, limits), TLS: access.TLS, PlainOnLoopback: access.PlainOnLoopback, Timeout: handshakeTimeout,
+		IsRevoked: access.IsRevoked,
 		OnError: func(from net.Addr, err error) {
+			if errors.Is(err, certificate.ErrRevoked) {
+				if skipped, allowed := revokedLog.Allow(); allowed {
+					log.Warn("somebody uses a revoked certificate", "from", from, "error", err, "not_logged", skipped)
+				}
+			}
 			log.Debug("cannot accept a connection", "from", from, "error", err)
 			answerPlainHTTP(err)
 		},

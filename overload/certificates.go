@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"net"
+	"slices"
 	"time"
 
 	"tumbler/certificate"
@@ -85,6 +86,11 @@ func (l *Listener) withClientVerification(config *tls.Config, conn *Conn) *tls.C
 				return err
 			}
 			conn.certificate, conn.now = state.PeerCertificates[0], now
+			accepted := certificate.NewAccepted(state.PeerCertificates, config.ClientCAs, x509.ExtKeyUsageClientAuth)
+			conn.accepted.Store(accepted) // first, so that CloseRejected finds it after a revocation that comes now
+			if err := accepted.CheckRevoked(l.config.IsRevoked); err != nil {
+				return err
+			}
 		}
 		if config.VerifyConnection != nil {
 			return config.VerifyConnection(state)
@@ -92,4 +98,31 @@ func (l *Listener) withClientVerification(config *tls.Config, conn *Conn) *tls.C
 		return nil
 	}
 	return own
+}
+
+// CloseRejected closes each connection that has a client certificate for which check returns an
+// error. It returns these errors.
+func (c *Connections) CloseRejected(check func(*certificate.Accepted) error) (reasons []error) {
+	c.mu.Lock()
+	all := slices.Concat(c.byStage[:]...)
+	c.mu.Unlock()
+	for _, conn := range all {
+		accepted, kept := conn.accepted.Load(), conn.keptUntil.Load()
+		if accepted == nil || kept != nil && time.Now().Before(*kept) {
+			continue
+		}
+		if err := check(accepted); err != nil {
+			_ = conn.Close() // whoever uses the connection gets an error
+			reasons = append(reasons, err)
+		}
+	}
+	return reasons
+}
+
+// KeepOpen makes CloseRejected spare the connection of the request with this context, from now on
+// for the given time. The http.Server must use ConnContext.
+func KeepOpen(ctx context.Context, duration time.Duration) {
+	if conn, ok := ctx.Value(connKey{}).(*Conn); ok {
+		conn.keptUntil.Store(new(time.Now().Add(duration)))
+	}
 }

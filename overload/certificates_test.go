@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/certificate"
 	"tumbler/tests/fixtures/authority"
 )
 
@@ -129,5 +130,29 @@ func TestCostlyCertificatesAreNotVerified(t *testing.T) {
 		if _, err := dial(chain); !errors.Is(err, ErrCostlyChain) {
 			t.Errorf("%s: got error %v, want ErrCostlyChain", name, err)
 		}
+	}
+}
+
+func TestConnectionsOfARemovedCAAreClosed(t *testing.T) {
+	ca, next := authority.New(t), authority.New(t)
+	conn, err := listenWithClientCerts(t, ca, nil)(operatorCertificate(t, ca))
+	if err != nil {
+		t.Fatal(err)
+	}
+	closeUnder := func(roots *x509.CertPool) int {
+		conn.all.CloseRejected(func(a *certificate.Accepted) error { return a.Recheck(roots, nil, time.Now()) })
+		return conn.all.Count()
+	}
+	both := next.Pool()
+	both.AddCert(ca.Certificate)
+	if closeUnder(ca.Pool()) != 1 || closeUnder(both) != 1 {
+		t.Error("the connection was closed while its CA is trusted")
+	}
+	request := ConnContext(t.Context(), conn)
+	if KeepOpen(request, time.Hour); closeUnder(next.Pool()) != 1 {
+		t.Error("KeepOpen has not spared the connection")
+	}
+	if KeepOpen(request, 0); closeUnder(next.Pool()) != 0 {
+		t.Error("the connection outlasts its CA")
 	}
 }

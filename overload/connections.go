@@ -21,6 +21,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"tumbler/certificate"
 )
 
 // Limits says how many connections may be open in each stage of a connection, from accepted to
@@ -94,6 +96,9 @@ type Conn struct {
 	certificate *x509.Certificate // verified certificate of the client, or nil if the client has sent none
 	now         func() time.Time  // the clock that verified the certificate
 	identity    string            // identity of the client, from ListenerConfig.Authenticate
+
+	accepted  atomic.Pointer[certificate.Accepted] // the verified chain of certificate, or nil
+	keptUntil atomic.Pointer[time.Time]            // see KeepOpen
 
 	running   atomic.Int32 // number of running requests
 	anonymous atomic.Int32 // number of running requests whose caller has not authenticated yet

@@ -41,6 +41,9 @@ type ListenerConfig struct {
 	// client. It returns the identity of the client (see the function Identity), and the caller for
 	// whom the connection is counted.
 	Authenticate func(*tls.Conn) (identity, owner string, err error)
+	// IsRevoked, if set, reports whether the key of a client's certificate is revoked (see
+	// certificate.Fingerprint). Then the handshake fails.
+	IsRevoked func(key [32]byte) bool
 	// OnError, if set, is called with the client's address when a handshake failed, and with the
 	// address of the port when it could not accept a connection.
 	OnError func(from net.Addr, err error)

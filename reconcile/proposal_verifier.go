@@ -3,6 +3,7 @@ package reconcile
 import (
 	"context"
 	"crypto/sha256"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"time"
@@ -29,6 +30,10 @@ type ProposalVerifier struct {
 	// Now returns the cluster's time, or the zero time if this node does not know it yet. nil:
 	// times are not checked.
 	Now func() time.Time
+	// Authorities returns the CAs of this node. nil: only administrators can revoke certificates.
+	Authorities func() *x509.CertPool
+	// VotersWithout is cluster.Cluster.VotersWithout. nil: nodes have no certificates.
+	VotersWithout func(ctx context.Context, key [32]byte) (remaining, voters int)
 }
 
 // Verify checks a command that node from has proposed. It returns nil if the command may go into
@@ -58,6 +63,9 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 	}
 	if err == nil {
 		err = v.checkTime(command)
+	}
+	if c, ok := command.(*fsm.RevokeCertificate); ok && err == nil {
+		err = v.checkMajorityRemains(ctx, c, request)
 	}
 	if errors.Is(err, fsm.ErrSignature) {
 		v.Logger.Error("rejected a command with an invalid signature: the node that proposed it may be compromised",
@@ -99,6 +107,8 @@ func (v *ProposalVerifier) checkSignatures(command fsm.Command) error {
 		return checkApprovalSignatures(view, c)
 	case *fsm.ClearCurrent:
 		return checkClearSignatures(view, c)
+	case *fsm.RevokeCertificate:
+		return v.checkRevocationSignature(view, c)
 	}
 	return commandError(fsm.ErrInvalid, "this release cannot verify the signatures in %T", command)
 }

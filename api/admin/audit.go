@@ -26,7 +26,7 @@ func (s *Server) beginEntry(w http.ResponseWriter, r *http.Request) *http.Reques
 	if caller := callerOf(r).identity; caller != (identity{}) {
 		entry.Action = r.Method + " " + r.URL.Path
 		entry.Caller, entry.Name, entry.Role = caller.String(), caller.name, string(caller.role)
-		entry.Operator = caller.role == Operator
+		entry.Operator, entry.Certificate = caller.role == Operator, hexText(callerOf(r).key)
 	}
 	return r.WithContext(audit.WithCall(r.Context(), entry))
 }
@@ -158,6 +158,12 @@ func auditDetail(entry *audit.Call, value any) string {
 			return "an approval that cannot be decoded"
 		}
 		return fmt.Sprintf("approval of %v", signed.approval.Step)
+	case client.RevokeRequest:
+		_, r, err := (&fsm.RevokeCertificate{Revocation: v.Revocation}).Decode()
+		if err != nil {
+			return "a revocation that cannot be decoded"
+		}
+		return fmt.Sprintf("certificate %v %q, signed by %v", r.Key, r.Owner, r.Authority)
 	case client.SubmittedOrder:
 		return fmt.Sprintf("order %d, %s", v.Number, v.Kind)
 	}

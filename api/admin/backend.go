@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"crypto/x509"
 	"encoding/hex"
 	"errors"
 	"io"
@@ -158,6 +159,13 @@ type Backend struct {
 	// It may be nil.
 	Rescue func(ctx context.Context, unit uint32) (*Backup, error)
 
+	// Authorities returns the CAs of the node. nil: only administrators can revoke certificates.
+	Authorities func() *x509.CertPool
+
+	// EnforceRevocations returns when the members have applied the log up to an index, and closed
+	// the connections of revoked certificates. It returns those that do not answer. It may be nil.
+	EnforceRevocations func(ctx context.Context, index uint64) (unconfirmed []uint32)
+
 	MaxMasterKeyAge time.Duration // the status warns of an older master key; 0: no limit
 
 	Audit    *audit.Log
@@ -195,6 +203,9 @@ func (s *Server) viewLinearizable(ctx context.Context, f func(*fsm.View) error) 
 		return err
 	}
 	defer func() { _ = v.Close() }()
+	if caller, _ := ctx.Value(callerKey{}).(callerContext); v.IsRevoked(caller.key) { // this node was behind when the request came
+		return errRevoked
+	}
 	return f(v)
 }
 

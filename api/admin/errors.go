@@ -11,6 +11,7 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/revocation"
 	"tumbler/overload"
 )
 
@@ -71,6 +72,12 @@ var errorTable = []errorRow{
 	{fsm.ErrTokenExpired, "token_expired", 409, hintNewToken},
 	{fsm.ErrTokenUsed, "token_used", 409, hintNewToken},
 	{fsm.ErrTokenExists, client.CodeConflict, 409, ""},
+
+	// Revocations.
+	{revocation.ErrNoAuthority, client.CodeForbidden, 403, ""},
+	{fsm.ErrRevocationsChanged, client.CodeConflict, 409, "run the same command again"},
+	{fsm.ErrTooManyRevocations, client.CodeConflict, 409, "if nobody can revoke more, replace the CA"},
+	{fsm.ErrNoMajorityLeft, codeNoMajority, 409, "nothing was changed. Start the nodes that are down, or first give the node a new key: `tumbler pki renew NAME --new-key`"},
 
 	// Orders.
 	{fsm.ErrOrderMalformed, client.CodeInvalidOrder, 400, ""},

@@ -13,20 +13,23 @@ import (
 
 // addSelfCheck adds the certificates and the scheduled backups of all members to a status, with the
 // warnings about them, about damaged keys, and about nodes that could not start again.
-func (s *Server) addSelfCheck(out *client.Status, c fsm.Cluster) {
+func (s *Server) addSelfCheck(out *client.Status, v *fsm.View) {
 	now := s.now()
 	if now.IsZero() { // the node does not know the cluster's time yet
 		now = time.Now()
 	}
 	var warnings []string
-	if c.Practice {
+	if v.Cluster().Practice {
 		warnings = append(warnings, "this cluster was restored for practice: it writes no scheduled backups and calls no webhooks. It has real keys, so wipe its nodes when you are done")
 	}
-	for _, m := range s.backend.Cluster.Members() {
-		if m.Certificate != nil {
-			out.Certificates = append(out.Certificates, client.NodeCertificate{Node: m.Number, Certificate: *m.Certificate})
-			warnings = append(warnings, certificateWarnings(m.Number, *m.Certificate, now)...)
+	out.Certificates = s.nodeCertificates(v)
+	for _, c := range out.Certificates {
+		warnings = append(warnings, certificateWarnings(c.Node, c.Certificate, now)...)
+		if c.Revoked {
+			warnings = append(warnings, certificate.DescribeRevoked(c.Node))
 		}
+	}
+	for _, m := range s.backend.Cluster.Members() {
 		warnings = append(warnings, startWarnings(m)...)
 		warnings = append(warnings, sealingTokenWarnings(m, now)...)
 		// The cluster stays healthy, since another program may renew or replace such a token.

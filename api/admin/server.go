@@ -31,6 +31,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/audit"
+	"tumbler/fsm"
 	"tumbler/overload"
 )
 
@@ -119,6 +120,10 @@ func (s *Server) endpoints() []endpoint {
 		route("POST", "/cluster/tokens", Operator, s.limitConcurrency(handleJSON(s, s.createToken))),
 		route("DELETE", "/cluster/tokens/{id}", Operator, handleNoBody(s, s.revokeToken)),
 
+		route("GET", "/certificates", Auditor, s.limitConcurrency(handleNoBody(s, s.certificates))),
+		// An auditor may submit only the revocation of the own certificate.
+		route("POST", "/certificates/revocations", Auditor, handleJSON(s, s.revoke)),
+
 		route("GET", "/units", Auditor, handleNoBody(s, s.units)),
 		route("POST", "/units/{number}/administrators", Operator, handleJSON(s, s.setAdministrators)),
 		route("POST", "/units/{number}/zeroize", Operator, handleJSON(s, s.zeroize)),
@@ -166,15 +171,20 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	r = resolveAlias(w, r)
 	call, err := s.backend.Requests.Begin(w, r)
 	defer call.End()
-	caller, identifyErr := identify(s.clientCertificate(r.Context()))
+	leaf, expired := s.clientCertificate(r.Context())
+	who, identifyErr := identify(leaf, expired)
+	caller := callerContext{identity: who, call: call, started: time.Now()}
+	if identifyErr == nil {
+		identifyErr = s.checkRevoked(&caller, leaf)
+	}
 	err = cmp.Or(err, identifyErr)
 	if err == nil {
-		err = call.Admit(r.Context(), caller.String(), bodyCost(r))
+		err = call.Admit(r.Context(), who.String(), bodyCost(r))
 	}
 	if p := r.URL.EscapedPath(); err == nil && path.Clean(p) != p { // http.ServeMux would answer with a redirect, without an entry in the audit log
 		err = notFound("the administration interface has no path %s", r.URL.Path)
 	}
-	r = s.beginEntry(w, r.WithContext(context.WithValue(r.Context(), callerKey{}, callerContext{caller, call, time.Now()})))
+	r = s.beginEntry(w, r.WithContext(context.WithValue(r.Context(), callerKey{}, caller)))
 	if ids := r.Header.Values("Correlation-Id"); err == nil && (len(ids) > 1 || len(ids) == 1 && ids[0] != audit.CallFromContext(r.Context()).CorrelationID) {
 		err = invalid("the header correlation-id is given twice, or is not 1 to 128 visible ASCII characters")
 	}
@@ -287,6 +297,7 @@ type callerContext struct {
 	identity identity       // zero if identify returned an error
 	call     *overload.Call // counts the request for the limits of its client
 	started  time.Time
+	key      fsm.Digest // fingerprint of the certificate; zero below fsm.AccessLevel
 }
 
 func callerOf(r *http.Request) callerContext {

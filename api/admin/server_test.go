@@ -99,7 +99,7 @@ func TestAuditorsAreReadOnly(t *testing.T) {
 			if forbidden := status == 403 && strings.Contains(refusal.Message, "is read-only"); forbidden != (role == Auditor && call.Role == Operator) {
 				t.Errorf("%s: %s %s answers %d %+v", role, call.Method, call.Path, status, refusal)
 			}
-			if changes := call.Method != "GET" && call.Path != "/cluster/digest" || cmp.Or(call.Successor, call.Path) == "/cluster/backup" ||
+			if changes := call.Method != "GET" && call.Path != "/cluster/digest" && call.Path != "/certificates/revocations" || cmp.Or(call.Successor, call.Path) == "/cluster/backup" ||
 				call.Path == "/cluster/rescue" || call.Path == "/cluster/log" || call.Path == "/cluster/exposed"; changes != (call.Role == Operator) {
 				t.Errorf("%s %s is for every %s", call.Method, call.Path, call.Role)
 			}

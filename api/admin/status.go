@@ -65,7 +65,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	}
 	s.addStandingOrder(&out, v)
 	out.Retirement, out.Warnings = rotation.Retirement, append(out.Warnings, s.cleanupWarnings(v, out.Members)...)
-	s.addSelfCheck(&out, v.Cluster())
+	s.addSelfCheck(&out, v)
 	s.addUnsavedKeys(&out, v)
 	out.Warnings = append(out.Warnings, keyWarnings(v, out.Members)...)
 	if out.Cluster.Initialized && RecoveryUnits(v) == 0 {

@@ -67,6 +67,8 @@ type Certificate struct {
 	Expires   time.Time `json:"expires"`
 	CAExpires time.Time `json:"ca_expires"`         // when the CA that signed it expires
 	Rejected  string    `json:"rejected,omitempty"` // why the node does not use the files that are on its disk now
+
+	Fingerprint string `json:"fingerprint,omitempty"` // SHA-256 of its public key; empty from release 0.4.0 and earlier
 }
 
 // BackupSchedule describes the backups that a node writes by itself.
@@ -88,6 +90,7 @@ type BackupSchedule struct {
 type NodeCertificate struct {
 	Node uint32 `json:"node"`
 	Certificate
+	Revoked bool `json:"revoked,omitempty"`
 }
 
 // NodeBackups is the schedule of one member in a Status.

@@ -430,7 +430,8 @@ func explain(err error) error {
 	// The node knows the certificate's CA, but does not accept the certificate.
 	case errors.As(err, &op) && op.Op == "remote error" && strings.HasSuffix(op.Error(), "bad certificate"):
 		return fmt.Errorf("%w: the node does not accept this client's certificate. "+
-			"Either this is the node's port for other nodes: use its API port (`listen.api`). "+
+			"Either it is revoked: get one with a new key (`tumbler pki renew NAME --new-key`). "+
+			"Or this is the node's port for other nodes: use its API port (`listen.api`). "+
 			"Or the certificate is not for clients: make one with `tumbler pki client` (%w)", ErrCertificateRejected, err)
 	case errors.As(err, &op) && op.Op == "remote error":
 		return fmt.Errorf("%w: the node does not accept this client's certificate: give one that this cluster's CA signed (`tumbler pki client`) (%w)",

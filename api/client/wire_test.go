@@ -20,6 +20,7 @@ var update = flag.Bool("update", false, "write the golden files: a change in the
 // its golden file.
 func wireTypes() map[string]any {
 	return map[string]any{
+		"certificates": &Certificates{}, "revoke_request": &RevokeRequest{}, "revoke_result": &RevokeResult{},
 		"status": &Status{}, "members": &Members{}, "bootstrapped": &BootstrapResult{}, "join_request": &JoinRequest{},
 		"remove_request": &RemoveMemberRequest{}, "transfer_request": &TransferLeaderRequest{}, "done": &Result{},
 		"digest_report": &DigestReport{}, "log": &Log{}, "tokens": &Tokens{}, "create_token_request": &CreateTokenRequest{},

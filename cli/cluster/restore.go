@@ -166,6 +166,7 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 	question := "Restore it for practice? The original cluster stays in use."
 	if !practice {
 		c.Infof("Keys and versions of keys from after %s will be lost.", lostAfter(r.LostAfter))
+		c.Infof("Revocations after the backup will be undone: those certificates, tokens and API keys work again.")
 		question = "Restore it? All changes after the backup are lost, and no node of the original cluster may run again."
 	}
 	if err := c.Confirm("%s", question); err != nil {
@@ -213,7 +214,8 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	}
 	command.PrintLine(w, "3. Have other nodes join with an empty data_dir (`tumbler setup invite`). Then\n   run `tumbler tke enroll` and `tumbler tke auto-recover`.")
 	if !r.Practice {
-		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them.")
+		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them.\n"+
+			"   Certificates and tokens that were revoked after it work again: revoke them\n   (`tumbler pki revoke`). The audit logs of the old nodes name them all.")
 		command.PrintLine(w, "5. Somebody may have the old disks: run `tumbler tke auto-mk-rotate`.")
 		command.PrintLine(w, "6. If this node has a new sealing key, keep a copy: new backups need it.")
 	}

@@ -26,7 +26,7 @@ func Command(s command.Streams) *urfave.Command {
 		" if it exists, else pki [$"+EnvDir+"]")
 	return &urfave.Command{
 		Name:  "pki",
-		Usage: "Issue, list and renew certificates",
+		Usage: "Issue, list, renew and revoke certificates",
 		Description: "`tumbler setup invite` creates a certificate authority (CA), and the first certificates. The CA's private key is a file without a password: " +
 			"keep its directory on a workstation, and never on a node.",
 		Subcommands: []*urfave.Command{
@@ -53,7 +53,7 @@ func Command(s command.Streams) *urfave.Command {
 				Name:  "client",
 				Usage: "Create a certificate for an operator or auditor",
 				Description: "An operator manages nodes. An auditor can see nodes, crypto units, orders and API keys, but change nothing. Neither can use keys.\n" +
-					"A certificate cannot be revoked before it expires. `tumbler pki renew` renews it.\n\n" +
+					"`tumbler pki renew` renews the certificate, and `tumbler pki revoke` takes it back.\n\n" +
 					"Examples:\n   tumbler pki client --dir pki --name alice\n   tumbler pki client --dir pki --name carol --role auditor",
 				Flags: slices.Concat([]urfave.Flag{
 					command.StringFlag("name", "`NAME` of the person: letters, digits, dots, dashes and underscores"),
@@ -66,7 +66,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:        "list",
 				Usage:       "List the certificates that the CA has issued, and when they expire",
-				Description: "A replaced certificate is listed until it expires, because nodes still accept it.\n\nExample:\n   tumbler pki list",
+				Description: "A replaced certificate is listed until it expires, because nodes still accept it unless it is revoked. The JSON has the fingerprints.\n\nExample:\n   tumbler pki list",
 				Flags:       slices.Concat([]urfave.Flag{dir}, command.OutputFlags()),
 				Action:      command.Action(s, listCertificates),
 			},
@@ -78,14 +78,18 @@ func Command(s command.Streams) *urfave.Command {
 					"because that person may have left.\n\n" +
 					"A new certificate is for the same private key, so its owner needs only the new file, which is no secret. On a node, install it with " +
 					"`tumbler setup --certificate FILE`. `tumbler pki list` shows the names.\n\n" +
-					"Examples:\n   tumbler pki renew\n   tumbler pki renew node-2 --host keys.example.com",
+					"After a revocation, the owner needs a new private key too: give --new-key.\n\n" +
+					"Examples:\n   tumbler pki renew\n   tumbler pki renew node-2 --host keys.example.com\n   tumbler pki renew alice --new-key",
 				Flags: slices.Concat([]urfave.Flag{
 					command.StringFlag("days", "how many days the new certificates are valid: `NUMBER` from 1 to 825. Default: 825 for a node, and as before for a person. The CA always gets ten years"),
 					command.ListFlag("host", "add this host `NAME` or IP address to the certificate of a node; repeat the flag for more"),
+					command.BoolFlag("new-key", "also replace the private keys of the named nodes or people"),
 					dir,
 				}, command.OutputFlags()),
 				Action: command.Action(s, renew),
 			},
+			revokeCommand(s, dir),
+			revokedCommand(s),
 		},
 	}
 }
@@ -171,7 +175,7 @@ func listCertificates(_ context.Context, i *command.Invocation) error {
 	return i.PrintResult(map[string]any{"certificates": list}, func(w io.Writer) {
 		printCertificates(w, list)
 		if slices.ContainsFunc(list, func(c Certificate) bool { return c.State == Replaced }) {
-			command.PrintLine(w, "Nodes accept a replaced certificate too, until it expires.")
+			command.PrintLine(w, "Nodes accept a replaced certificate too, until it expires or is revoked.")
 		}
 		if slices.ContainsFunc(list, needsRenewal) {
 			command.PrintLine(w, "To renew those that are due or have expired, run `tumbler pki renew`.")
@@ -208,8 +212,12 @@ func renew(_ context.Context, i *command.Invocation) error {
 	if len(hosts) > 0 && (len(i.Args) == 0 || slices.ContainsFunc(chosen, func(c Certificate) bool { return !c.IsNode() })) {
 		return i.UsageErrorf("--host needs the names of nodes, such as node-1, and no other names")
 	}
+	newKey := i.Bool("new-key")
+	if newKey && (len(i.Args) == 0 || slices.ContainsFunc(chosen, func(c Certificate) bool { return c.Name == CAName })) {
+		return i.UsageErrorf("--new-key needs the names of nodes or people")
+	}
 	for n, c := range chosen {
-		if chosen[n], err = ca.Renew(c, valid, hosts); err != nil {
+		if chosen[n], err = ca.renew(c, valid, hosts, newKey); err != nil {
 			return fmt.Errorf("renewing %s, after %s: %w", c.Name, command.Plural(n, "other certificate"), err)
 		}
 	}
@@ -223,9 +231,14 @@ func renew(_ context.Context, i *command.Invocation) error {
 		}
 		for _, c := range chosen {
 			next := "If that is not you, give the file to its owner."
-			if c.IsNode() {
+			switch {
+			case newKey && c.IsNode():
+				next = "Copy it and " + c.keyFile() + " over tls.cert and tls.key of its node. Then delete the key here."
+			case newKey:
+				next = "Its new key is " + c.keyFile() + ". If that is not you, give both files to their owner."
+			case c.IsNode():
 				next = "Copy it to its node, and run there: sudo tumbler setup --certificate " + filepath.Base(c.File)
-			} else if c.Name == CAName {
+			case c.Name == CAName:
 				next = "Copy it over the CA's file on every node (tls.ca), workstation and client."
 			}
 			command.PrintLine(w, "%s is valid until %s.\n  %s", c.File, c.Expires.UTC().Format(time.DateOnly), next)

@@ -42,7 +42,7 @@ const (
 const (
 	CAValidity = 10 * 365 * 24 * time.Hour
 	// ClientValidity is the default for the certificates of people. It is short, because a
-	// certificate cannot be revoked.
+	// theft may stay unnoticed.
 	ClientValidity = 30 * 24 * time.Hour
 	LeafValidity   = 825 * 24 * time.Hour // validity of node certificates, and the maximum for client certificates. All current TLS clients accept it
 )
@@ -176,6 +176,16 @@ func encodeKey(key crypto.Signer) ([]byte, error) {
 }
 
 func newKey() (crypto.Signer, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }
+
+// newEncodedKey returns a new public key, and its private key in PEM.
+func newEncodedKey() (public crypto.PublicKey, private []byte, err error) {
+	key, err := newKey()
+	if err != nil {
+		return nil, nil, err
+	}
+	private, err = encodeKey(key)
+	return key.Public(), private, err
+}
 
 // savePair writes a certificate in PEM and its private key. Neither file may exist.
 func savePair(certPath, keyPath string, certificate []byte, key crypto.Signer) error {
@@ -319,14 +329,11 @@ func (ca *CA) IssueClient(dir, role, name string, valid time.Duration) (Issued, 
 // only the certificate in dir, to list and renew it. That replaces an earlier certificate of the
 // owner.
 func (ca *CA) IssueForInvitation(dir string, owner Owner, valid time.Duration) (certificate, private []byte, err error) {
-	key, err := newKey()
+	public, private, err := newEncodedKey()
 	if err != nil {
 		return nil, nil, err
 	}
-	if certificate, err = ca.sign(owner.template, key.Public(), valid); err != nil {
-		return nil, nil, err
-	}
-	if private, err = encodeKey(key); err != nil {
+	if certificate, err = ca.sign(owner.template, public, valid); err != nil {
 		return nil, nil, err
 	}
 	return certificate, private, replace(owner.Files(dir).Cert, certificate)

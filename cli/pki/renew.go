@@ -51,6 +51,8 @@ type Certificate struct {
 	Expires time.Time `json:"expires"`
 	State   State     `json:"state"`
 
+	Fingerprint string `json:"fingerprint"` // SHA-256 of the public key, in hex
+
 	parsed *x509.Certificate
 }
 
@@ -100,7 +102,8 @@ func List(dir string, now time.Time) ([]Certificate, error) {
 }
 
 func describe(name, file string, parsed *x509.Certificate, now time.Time) Certificate {
-	c := Certificate{Name: name, File: file, Hosts: slices.Clone(parsed.DNSNames), Serial: parsed.SerialNumber.Text(16), Expires: parsed.NotAfter, State: Valid, parsed: parsed}
+	c := Certificate{Name: name, File: file, Hosts: slices.Clone(parsed.DNSNames), Serial: parsed.SerialNumber.Text(16), Expires: parsed.NotAfter, State: Valid, parsed: parsed,
+		Fingerprint: fmt.Sprintf("%x", certificate.Fingerprint(parsed))}
 	for _, ip := range parsed.IPAddresses {
 		c.Hosts = append(c.Hosts, ip.String())
 	}
@@ -121,11 +124,16 @@ func describe(name, file string, parsed *x509.Certificate, now time.Time) Certif
 // for moreHosts. If valid is 0, it gets the usual validity of its kind, or for a person that of the
 // old certificate.
 func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Certificate, error) {
+	return ca.renew(c, valid, moreHosts, false)
+}
+
+// renew is Renew. With withNewKey it also replaces the private key beside the certificate.
+func (ca *CA) renew(c Certificate, valid time.Duration, moreHosts []string, withNewKey bool) (Certificate, error) {
 	old := c.parsed
 	if err := old.CheckSignatureFrom(ca.certificate); err != nil {
 		return c, fmt.Errorf("this CA has not issued %s, and does not renew it: remove the file", c.File)
 	}
-	var renewed []byte
+	var renewed, private []byte
 	var err error
 	if c.Name == CAName {
 		renewed, err = ca.renewItself(c.File)
@@ -138,7 +146,16 @@ func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Cer
 		if err := addHosts(&template, slices.Concat(c.Hosts, moreHosts)); err != nil {
 			return c, err
 		}
-		renewed, err = ca.sign(template, old.PublicKey, cmp.Or(valid, usual))
+		public := old.PublicKey
+		if withNewKey {
+			if public, private, err = newEncodedKey(); err != nil {
+				return c, err
+			}
+		}
+		renewed, err = ca.sign(template, public, cmp.Or(valid, usual))
+	}
+	if err == nil && private != nil {
+		err = durable.Replace(c.keyFile(), private)
 	}
 	if err != nil {
 		return c, err
@@ -155,6 +172,9 @@ func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Cer
 	}
 	return describe(c.Name, c.File, parsed, ca.now()), nil
 }
+
+// keyFile returns the path of the certificate's private key, if the directory has that.
+func (c Certificate) keyFile() string { return strings.TrimSuffix(c.File, ".pem") + ".key" }
 
 // IsNode reports whether the certificate is that of a node.
 func (c Certificate) IsNode() bool { return strings.HasPrefix(c.URI, "tumbler://node/") }

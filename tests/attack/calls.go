@@ -66,6 +66,7 @@ func nodeCalls() []nodeCall {
 		{method: "x-webhooks"},
 		{method: "x-kept-backups"},
 		{method: "x-sealing-check"},
+		{method: "x-enforce-revocations", body: number(1)},
 		{method: "x-affected-calls", body: object},
 	}
 }

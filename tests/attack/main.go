@@ -215,6 +215,11 @@ func claims() []claim {
 				}
 				return err
 			})},
+			{name: "an operator revokes another certificate as its owner", try: asOperator(client.CodeForbidden, revokeAnother(order.ByOwner))},
+			{name: "an operator revokes another certificate as the CA", try: asOperator(client.CodeForbidden, revokeAnother(order.ByCA))},
+		}},
+		{"a [revoked](../operate/certificates.md#revoke-a-certificate) certificate", []attempt{
+			{name: "a thief uses a revoked certificate: open connections, TLS sessions, and a renewal", try: useRevokedCertificate},
 		}},
 		{"the key of the CA", []attempt{
 			{name: "somebody with the key of the CA answers a caller in the place of a node", shouldSucceed: true, try: poseWithCAKey},

@@ -8,6 +8,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -56,6 +57,8 @@ type Cluster struct {
 	Administrators *cryptounittest.Administrators
 	APIKey         string           // secret of the first API key, which has the role Manager
 	Now            func() time.Time // time of orders and units; New sets it to time.Now
+
+	Authorities Setting[*x509.CertPool] // the CAs that may revoke certificates
 
 	t      testing.TB
 	leader *reconcile.LeaderTasks
@@ -282,7 +285,7 @@ func (l raftLog) ProposeTable(ctx context.Context, command fsm.Command, table []
 	if err != nil {
 		return fsm.Result{}, err
 	}
-	verifier := reconcile.ProposalVerifier{Number: n.Number, Store: n.Store, Logger: hclog.NewNullLogger()}
+	verifier := reconcile.ProposalVerifier{Number: n.Number, Store: n.Store, Logger: hclog.NewNullLogger(), Authorities: n.cluster.Authorities.Get}
 	answer, err := verifier.Verify(ctx, n.Number, data)
 	if err == nil && answer == nil {
 		answer, err = n.cluster.apply(data, table)

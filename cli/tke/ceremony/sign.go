@@ -208,20 +208,27 @@ func (c *Ceremony) SignOrWrite(r *signrequest.SigningRequest) (written bool, err
 }
 
 // WriteOrder writes an order to the file of --order.
-func (c *Ceremony) WriteOrder(o order.Order, list *order.Administrators) error {
-	life, err := c.Duration(flagOrderLife, fileOrderLifetime)
-	if err != nil {
+func (c *Ceremony) WriteOrder(o order.Order, list *order.Administrators) (err error) {
+	if o.NotAfter, err = c.endOfOrderFile(); err != nil {
 		return err
 	}
-	if life < minOrderLifetime || life > maxOrderLifetime {
-		return c.UsageErrorf("--%s %s is not from 1m to 720h", flagOrderLife, life)
-	}
-	o.NotAfter = c.Cluster.Now.Add(life).UTC().Truncate(time.Second)
 	r, err := signrequest.ForOrder(o, list)
 	if err != nil {
 		return err
 	}
 	return c.writeRequest(r)
+}
+
+// endOfOrderFile returns until when the file of --order can be submitted.
+func (c *Ceremony) endOfOrderFile() (time.Time, error) {
+	life, err := c.Duration(flagOrderLife, fileOrderLifetime)
+	if err != nil {
+		return time.Time{}, err
+	}
+	if life < minOrderLifetime || life > maxOrderLifetime {
+		return time.Time{}, c.UsageErrorf("--%s %s is not from 1m to 720h", flagOrderLife, life)
+	}
+	return c.Cluster.Now.Add(life).UTC().Truncate(time.Second), nil
 }
 
 // writeRequest writes a request to the file of --order. With --keynum it signs the request first.

@@ -13,10 +13,13 @@ import (
 
 // Show prints every field of the request. Administrators must see all that they sign.
 func (r *SigningRequest) Show(w io.Writer) {
-	if r.IsOrder() {
+	switch {
+	case r.Revocation != nil:
+		showRevocation(w, r.Revocation)
+	case r.IsOrder():
 		command.PrintLine(w, "ORDER %d: %s", r.Order.Number, DescribeKind(r.Order.Kind))
 		showOrder(w, r.Order, r.Administrators)
-	} else {
+	default:
 		r.showApprovals(w)
 	}
 	ShowAdministrators(w, r.Administrators)
@@ -153,7 +156,7 @@ func (r *SigningRequest) showRemovedKeys(w io.Writer) {
 func (r *SigningRequest) removesKeys() bool {
 	o := r.Order
 	if o == nil {
-		return r.Step() == order.StepZeroize
+		return r.Revocation == nil && r.Step() == order.StepZeroize
 	}
 	isRecovery := func(u order.UnitRef) bool { return u.Role == order.Recovery }
 	return o.Kind == order.DestroyRetiredKey || o.Kind == order.Standing ||

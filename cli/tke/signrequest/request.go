@@ -16,9 +16,10 @@ import (
 	"tumbler/durable"
 )
 
-// SigningRequest is an order, or approvals of one step, that administrators sign one after the
-// other. Its file has what is signed, the signatures so far, and the administrators. An order is
-// stored as order.Evidence, and approvals as wireApprovals, both in DER.
+// SigningRequest is an order, approvals of one step, or a revocation, that administrators sign one
+// after the other. Its file has what is signed, the signatures so far, and the administrators. An
+// order is stored as order.Evidence, approvals as wireApprovals, and a revocation as
+// wireRevocationFile, all in DER.
 type SigningRequest struct {
 	Administrators *order.Administrators
 	// SignedOrder and Order are the same order, encoded and decoded: the order to sign, or the
@@ -27,6 +28,9 @@ type SigningRequest struct {
 	Order       *order.Order
 	Instance    order.ID
 	Approvals   []UnitApproval
+	// SignedRevocation and Revocation are nil unless the request is to revoke a certificate.
+	SignedRevocation *order.SignedRevocation
+	Revocation       *order.Revocation
 }
 
 // UnitApproval is an approval of a step of an order, or of a change to one crypto unit.
@@ -81,8 +85,9 @@ func (r *SigningRequest) AddApproval(unit uint32, a order.Approval) error {
 	return nil
 }
 
-// IsOrder reports whether the request is for an order. Otherwise it is for approvals.
-func (r *SigningRequest) IsOrder() bool { return len(r.Approvals) == 0 }
+// IsOrder reports whether the request is for an order. Otherwise it is for approvals, or for a
+// revocation.
+func (r *SigningRequest) IsOrder() bool { return len(r.Approvals) == 0 && r.Revocation == nil }
 
 // IsRestore reports whether the request is for a restore order, which is not submitted to a
 // cluster.
@@ -93,6 +98,9 @@ func (r *SigningRequest) Step() order.Step { return r.Approvals[0].Approval.Step
 
 // RequiredSignatures returns how many administrators must sign.
 func (r *SigningRequest) RequiredSignatures() (int, error) {
+	if r.Revocation != nil {
+		return int(r.Administrators.SignatureThreshold), nil
+	}
 	if !r.IsOrder() {
 		return int(r.Approvals[0].Approval.Threshold(r.Administrators)), nil
 	}
@@ -102,6 +110,9 @@ func (r *SigningRequest) RequiredSignatures() (int, error) {
 
 // Signers returns the administrators who have signed. An invalid signature is an error.
 func (r *SigningRequest) Signers() ([]order.Administrator, error) {
+	if r.Revocation != nil {
+		return r.SignedRevocation.Signers(r.Administrators)
+	}
 	if r.IsOrder() {
 		return r.SignedOrder.Signers(r.Administrators)
 	}
@@ -128,6 +139,9 @@ func (r *SigningRequest) MissingSignatures() (int, error) {
 
 // Sign adds the signature of one administrator.
 func (r *SigningRequest) Sign(by order.Signer) error {
+	if r.Revocation != nil {
+		return r.SignedRevocation.Sign(by)
+	}
 	if r.IsOrder() {
 		return r.SignedOrder.Sign(by)
 	}
@@ -141,6 +155,9 @@ func (r *SigningRequest) Sign(by order.Signer) error {
 
 // CheckExpiry returns an error if it is too late to submit the order. Approvals do not expire.
 func (r *SigningRequest) CheckExpiry(now time.Time) error {
+	if r.Revocation != nil && now.After(r.Revocation.NotAfter) {
+		return fmt.Errorf("the revocation expired at %s: create it again (`tumbler pki revoke`), and have the new one signed", command.FormatTime(r.Revocation.NotAfter))
+	}
 	if r.IsOrder() && now.After(r.Order.NotAfter) {
 		return fmt.Errorf("order %d expired at %s: create it again (%s), and have the new one signed", r.Order.Number, command.FormatTime(r.Order.NotAfter), CommandFor(r.Order))
 	}
@@ -152,6 +169,9 @@ func (r *SigningRequest) Encode() ([]byte, error) {
 	list, err := r.Administrators.Encode()
 	if err != nil {
 		return nil, err
+	}
+	if r.Revocation != nil {
+		return r.encodeRevocation(list)
 	}
 	if r.IsOrder() {
 		e := order.Evidence{Order: *r.SignedOrder, Administrators: list}
@@ -209,6 +229,10 @@ func decode(der []byte) (*SigningRequest, error) {
 	var w wireApprovals
 	if rest, err := asn1.Unmarshal(der, &w); err == nil && len(rest) == 0 && w.Magic == approvalsMagic {
 		return decodeApprovals(der, w)
+	}
+	var file wireRevocationFile
+	if _, err := asn1.Unmarshal(der, &file); err == nil && file.Magic == revocationMagic {
+		return decodeRevocation(der, file)
 	}
 	e, err := order.DecodeEvidence(der)
 	if err != nil {
@@ -321,6 +345,9 @@ func (r *SigningRequest) Digest() order.Digest {
 
 // Incarnation identifies the cluster for which the request is.
 func (r *SigningRequest) Incarnation() workstation.Incarnation {
+	if r.Revocation != nil {
+		return workstation.Incarnation{Instance: r.Instance, Number: r.Revocation.Incarnation}
+	}
 	if r.Order != nil {
 		return workstation.Incarnation{Instance: r.Instance, Number: r.Order.Incarnation}
 	}
@@ -364,7 +391,9 @@ func (r *SigningRequest) CheckComplete(path string) error {
 // missing signatures.
 func (r *SigningRequest) ShowSaved(w io.Writer, path string, missing int) {
 	noun, signature := "order", "signature"
-	if !r.IsOrder() {
+	if r.Revocation != nil {
+		noun = "revocation"
+	} else if !r.IsOrder() {
 		noun = "approval"
 	}
 	if needed, err := r.RequiredSignatures(); err == nil && missing < needed {

@@ -50,7 +50,11 @@ func FuzzSigningRequest(f *testing.F) {
 			f.Fatal(err)
 		}
 	}
-	for _, d := range []*SigningRequest{plain, step, units} {
+	revocation, err := ForRevocation(order.Revocation{Key: order.Digest{3}, Owner: "tumbler://node/1", NotAfter: o.NotAfter}, list)
+	if err != nil {
+		f.Fatal(err)
+	}
+	for _, d := range []*SigningRequest{plain, step, units, revocation} {
 		der, err := d.Encode()
 		if err != nil {
 			f.Fatal(err)
