@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"tumbler/cryptounit/order"
+	"tumbler/internal/auditcopy"
 )
 
 // Problem is an error that says what is wrong with a file.
@@ -42,6 +43,12 @@ type VerifiedFile struct {
 	Closed  bool      `json:"closed"` // the file ends with a line that has End
 	InUse   bool      `json:"in_use"` // a process is writing the file
 
+	// These are only for a file in the copy of a collector.
+	Duplicates uint64 `json:"duplicates,omitempty"` // lines that came again, with the same bytes
+	Skipped    uint64 `json:"skipped,omitempty"`    // lines before the beginning of the copy. Lines and Covered include them
+
+	copy *auditcopy.File // nil for a file as its node has written it
+
 	torn          int64        // number of bytes after the last complete line
 	lastHash      order.Digest // hash of the last line
 	previousHash  order.Digest // PreviousHash of the first line
@@ -56,6 +63,10 @@ const maxUnsignedTime = time.Minute
 // units are the identities of the crypto units that signed the files. Each unit has its own log, in
 // which only its own signatures count.
 //
+// A path can also be a copy: a file in which a collector has stored what the sinks of nodes have
+// sent. Verify checks the log files in the copies. It ignores a line that comes again with the same
+// bytes, and the oldest file of each unit may lack its first lines.
+//
 // If open is true, the newest file of each unit may have no end. This is so if the node was still
 // writing the file when it was copied, or if the node no longer exists.
 //
@@ -63,15 +74,35 @@ const maxUnsignedTime = time.Minute
 // previous one, and the error of each file that cannot be read. Lines that a node wrote just before
 // a crash may have no signature: see VerifiedFile.Covered.
 func Verify(paths []string, units []order.Identity, open bool) ([]VerifiedFile, error) {
-	var files []VerifiedFile
+	copies, originals, err := auditcopy.Open(paths)
+	if err != nil {
+		return nil, err
+	}
+	defer copies.Close()
+	var given, files []VerifiedFile
+	for _, path := range originals {
+		given = append(given, VerifiedFile{Path: path})
+	}
+	for _, f := range copies.Files {
+		given = append(given, VerifiedFile{Path: f.Path, copy: f})
+	}
 	var problems []error
+	for _, finding := range copies.Findings {
+		problems = append(problems, new(Problem(finding)))
+	}
+	if len(given) == 0 && len(paths) > 0 {
+		problems = append(problems, &Problem{paths[0], 0, "the copy has no whole line of an audit log"})
+	}
 	invalid := map[string]bool{}             // names of the files with a problem
 	lastFiles := map[order.Identity]uint64{} // for each unit that was zeroized, the number of its last file
-	for _, path := range paths {
-		v := verifier{codec: newCodec(), units: units, VerifiedFile: VerifiedFile{Path: path}}
+	for _, f := range given {
+		v := verifier{codec: newCodec(), units: units, VerifiedFile: f}
 		if err := v.verifyFile(); err != nil {
 			problems = append(problems, err)
-			invalid[logFileName(v.Unit, v.Number)], invalid[plainName(path)] = true, true
+			invalid[logFileName(v.Unit, v.Number)], invalid[plainName(f.Path)] = true, true
+			if f.copy != nil {
+				invalid[f.copy.FileName()] = true
+			}
 			continue
 		}
 		files = append(files, v.VerifiedFile)
@@ -122,10 +153,12 @@ func (f *VerifiedFile) checkNextFile(next VerifiedFile) error {
 		return &Problem{next.Path, 0, fmt.Sprintf("it has the same number as %s: name each file only once", f.Path)}
 	case next.Number != f.Number+1:
 		return &Problem{next.Path, 0, fmt.Sprintf("the previous file, number %d, is missing", next.Number-1)}
+	case next.Skipped > 0:
+		return &Problem{next.Path, 1, fmt.Sprintf("lines 1 to %d are missing", next.Skipped)}
 	case end == nil || end.Number != f.Number:
 		return &Problem{next.Path, 1, fmt.Sprintf("it does not follow %s", f.Path)}
 	case end.MayHaveMore:
-		if _, _, err := readEnd(f.Path, order.AuditHead{File: f.Number, Line: end.Lines, Hash: next.previousHash}); err != nil {
+		if !f.hasLine(end.Lines, next.previousHash) {
 			return &Problem{f.Path, end.Lines, "it was changed after the node had written it" + found}
 		}
 	case end.Lines != f.Lines:
@@ -133,7 +166,7 @@ func (f *VerifiedFile) checkNextFile(next VerifiedFile) error {
 			fmt.Sprintf("the file has %d lines, but the next file says that it had %d%s", f.Lines, end.Lines, found)}
 	case next.previousHash != f.lastHash:
 		return &Problem{f.Path, f.Lines, "the file was changed after the node had written it, or the next file is not of the same log" + found}
-	case end.Torn != f.torn:
+	case end.Torn != f.torn && f.copy == nil: // a sink sends only complete lines
 		return &Problem{f.Path, f.Lines + 1, fmt.Sprintf("%d bytes follow the last line, but the next file says that there were %d%s", f.torn, end.Torn, found)}
 	}
 	if end.Known > f.Covered {
@@ -179,6 +212,9 @@ func (v *verifier) problem(line uint64, format string, args ...any) error {
 }
 
 func (v *verifier) verifyFile() error {
+	if v.copy != nil {
+		return v.verifyCopy()
+	}
 	f, err := os.Open(v.Path)
 	if err != nil {
 		return err
@@ -285,54 +321,4 @@ func (v *verifier) verifySignature(line *Line) error {
 	}
 	v.Covered = line.Number
 	return nil
-}
-
-// Read calls f for each line of a file until f returns an error. It does not verify the file.
-func Read(path string, f func(*Line) error) error {
-	file, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-	codec, number := newCodec(), uint64(0)
-	torn, err := readFileLines(file, func(text []byte) error {
-		number++
-		line, err := codec.decode(text)
-		if err != nil {
-			return &Problem{path, number, fmt.Sprintf("it is not a line of an audit log: %v", explainConversion(text, err))}
-		}
-		return f(line)
-	})
-	switch {
-	case errors.Is(err, errLineTooLong):
-		return &Problem{path, number + 1, err.Error()}
-	case err == nil && number == 0 && torn > 0:
-		return &Problem{path, 0, "the file is not an audit log: it has no complete line"}
-	}
-	return err
-}
-
-// Files returns paths in the same order. It replaces each directory by the log files in the
-// directory, also those that are compressed.
-func Files(paths ...string) ([]string, error) {
-	var files []string
-	for _, path := range paths {
-		info, err := os.Stat(path)
-		if err != nil {
-			return nil, err
-		}
-		if !info.IsDir() {
-			files = append(files, path)
-			continue
-		}
-		found, err := listWithCompressed(path)
-		if err != nil {
-			return nil, err
-		}
-		if len(found) == 0 {
-			return nil, fmt.Errorf("%s has no audit log files: a node writes them to the directory audit in its data_dir", path)
-		}
-		files = append(files, found...)
-	}
-	return files, nil
 }

@@ -260,6 +260,7 @@ func readersOfNodes(t *testing.T) []fileReader {
 		}
 		return fmt.Sprint(authorization.Load(), err)
 	}
+	const sink = "audit_sinks:\n  - name: siem\n    type: http\n    address: https://localhost/\n    "
 	der, oneLine := []variant{inDER}, []variant{unpadded, urlAlphabet}
 	caFirst := variant{"the CA first", func(s string) string { return content(files.CA) + s }}
 	return []fileReader{
@@ -272,6 +273,10 @@ func readersOfNodes(t *testing.T) []fileReader {
 		{name: "the secret half of a spare key", clean: content(spare + ".key"), read: inPlaceOf(sealingKey), want: succeeds},
 		{name: "webhooks.secret_file", clean: "whsec_" + key, read: inPlaceOf(webhookSecret), want: succeeds, forms: oneLine},
 		{name: "webhooks.ca", clean: content(files.CA), read: checkWith("    ca: "), want: succeeds, forms: der},
+		{name: "audit_sinks.ca", clean: content(files.CA), read: checkWith(sink + "ca: "), want: succeeds, forms: der},
+		{name: "audit_sinks.cert", clean: content(files.Cert), read: checkWith(sink + "key: " + files.Key + "\n    cert: "), want: succeeds, forms: der},
+		{name: "audit_sinks.key", clean: content(files.Key), read: checkWith(sink + "cert: " + files.Cert + "\n    key: "), want: succeeds, forms: der},
+		{name: "audit_sinks.token_file", clean: "a-token\n", read: checkWith(sink + "token_file: "), want: succeeds},
 		{name: "keystores.ca", clean: content(files.CA), read: checkWith("keystores:\n  ca: "), want: succeeds, forms: der},
 		{name: "the access key of a bucket", clean: "AKIAEXAMPLE\nthe/secret+1\n", read: listBucket, want: "Credential=AKIAEXAMPLE/", forms: accessKeyForms},
 		{name: "pkcs11.yaml", clean: "nodes:\n  - a:1\napi_key: the-secret\n", read: module, want: "{[a:1]  {the-secret }"},

@@ -101,6 +101,33 @@ audit:
   # least file_age.
   # keep: 0s
 
+# Systems that get every line of this node's audit log, at most 4: see docs/operate/audit-sinks.md.
+# Default: none.
+# audit_sinks:
+#   # Metrics and the log show the name. A sink with a new name gets all files again.
+#   - name: logs
+#     # The type is syslog (over TLS), http or stdout. A sink for stdout has no further keys.
+#     type: syslog
+#     address: logs.example.com:6514
+#     # The certificate of the CA that issued the receiver's certificate. Default: the CAs of the
+#     # system.
+#     ca: /etc/tumbler/logs-ca.pem
+#     # A client certificate and its private key, such as those of this node. Default: none.
+#     cert: /etc/tumbler/node.pem
+#     key: /etc/tumbler/node.key
+#     # How long a syslog collector may need to store what it has read, from 1s to 2m. After a
+#     # failure it gets at least the lines of this time again.
+#     overlap: 30s
+#   - name: siem
+#     type: http
+#     # It must begin with https://, except for a receiver on this machine.
+#     address: https://siem.example.com/audit
+#     # The file with a bearer token. Only the user of the node may be able to read it. Default:
+#     # none.
+#     token_file: /etc/tumbler/siem.token
+#     # With this key, the file has the whole value of that header instead.
+#     header: X-Api-Key
+
 # Backups that this node writes by itself: see docs/operate/backup-and-restore.md. Each has all keys
 # and the file of this node's crypto unit, both encrypted. To restore one you need this node's
 # sealing key, so keep a copy of that key in another place. Default: no backups.

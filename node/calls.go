@@ -40,6 +40,7 @@ const (
 	callWebhooks          = "webhooks"
 	callKeptBackups       = "kept-backups"
 	callEnforce           = "enforce-revocations"
+	callSearchAudit       = "audit-search"
 )
 
 // handleCalls registers the handlers of all calls. This node calls itself in the same way as
@@ -66,6 +67,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callWebhooks, withoutBody(n.handleWebhooks))
 	n.cluster.Handle(callKeptBackups, withoutBody(n.handleKeptBackups))
 	n.cluster.Handle(callEnforce, n.handleEnforce)
+	n.cluster.Handle(callSearchAudit, n.handleSearchAudit)
 }
 
 // answer is the answer of one node to callAll.

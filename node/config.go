@@ -74,6 +74,8 @@ type Config struct {
 	// Webhooks are the receivers of notifications, at most 8. The Raft leader sends the
 	// notifications, so all nodes need the same webhooks. Default: none.
 	Webhooks []Webhook `yaml:"webhooks,omitempty"`
+	// AuditSinks are the systems that get the audit log of this node, at most 4. Default: none.
+	AuditSinks []AuditSink `yaml:"audit_sinks,omitempty"`
 
 	// Maintenance is a flag of `tumbler node run`. The node replicates the state and lets
 	// administrators zeroize its crypto unit, but serves no keys. A node whose unit has an old copy

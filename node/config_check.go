@@ -50,6 +50,7 @@ func (c Config) Validate() error {
 	v.checkFiles(c)
 	v.checkDisk(c.Disk)
 	v.checkAudit(c.Audit)
+	v.checkAuditSinks(c.AuditSinks)
 	v.checkBackup(c.Backup)
 	v.checkTimeouts(c.Timeouts)
 	v.checkRewrap(c.Rewrap)

@@ -32,6 +32,9 @@ func (c *Config) paths() []configPath {
 		w := &c.Webhooks[i]
 		paths = append(paths, configPath{"webhooks.secret_file", &w.SecretFile}, configPath{"webhooks.ca", &w.CA})
 	}
+	for i := range c.AuditSinks {
+		paths = append(paths, c.AuditSinks[i].paths()...)
+	}
 	if c.Backup != nil {
 		paths = append(paths, configPath{"backup.to", &c.Backup.To})
 		if b := c.Backup.Bucket; b != nil {
@@ -52,7 +55,7 @@ func (c *Config) paths() []configPath {
 
 // ResolvePaths returns the configuration with absolute paths. Relative ones are relative to dir.
 func (c Config) ResolvePaths(dir string) Config {
-	c.Webhooks = slices.Clone(c.Webhooks)
+	c.Webhooks, c.AuditSinks = slices.Clone(c.Webhooks), slices.Clone(c.AuditSinks)
 	for _, p := range c.paths() {
 		if *p.path != "" && !filepath.IsAbs(*p.path) {
 			*p.path = filepath.Join(dir, *p.path)

@@ -143,6 +143,7 @@ func (n *Node) collectProcess(send sendMetric) {
 	send(gauge, "audit_file", "Number of the newest file of the audit log.", float64(log.File))
 	send(gauge, "audit_line", "Number of the last line in the newest file of the audit log.", float64(log.Line))
 	send(counter, "audit_missing_total", "Calls without an entry, because the audit log could not be written.", float64(log.MissingCalls))
+	n.collectAuditSinks(send)
 }
 
 // collectMembers sends what this node knows about the others.

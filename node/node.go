@@ -27,7 +27,9 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/ep11"
 	"tumbler/fsm"
+	"tumbler/internal/auditsearch"
 	"tumbler/kms"
+	"tumbler/node/internal/auditsink"
 	"tumbler/node/internal/clock"
 	"tumbler/node/internal/latency"
 	"tumbler/node/internal/logqueue"
@@ -49,6 +51,8 @@ type Node struct {
 
 	unit          *cryptounit.Unit
 	audit         *audit.Log
+	auditSinks    *auditsink.Sinks
+	auditFiles    *auditsearch.Directory
 	sealer        *sealing.Sealer
 	store         *fsm.Store
 	cluster       *cluster.Cluster
@@ -154,6 +158,9 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	if err := errors.Join(config.CheckWebhookFiles(), config.CheckOIDCFiles(), config.CheckBucketFiles()); err != nil {
 		n.log.Warn("correct the files for webhooks, for the OpenID provider or for the bucket", "error", err)
 	}
+	if err := config.CheckAuditSinkFiles(); err != nil {
+		n.log.Warn("correct the files of an audit sink", "error", err)
+	}
 	n.disk, n.clientLatency = newDiskMonitor(config, n.log.Named("disk"), n.fail), latency.NewMeter(time.Now)
 	n.clock = clock.New(config.DataDir, wallClock, n.log.Named("clock"))
 	if n.credentials, err = newAPICredentials(config.TLS, config.Number, n.clock.NowOrMachineTime, n.log.Named("api")); err != nil {
@@ -182,6 +189,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	n.lastKeyGuard = n.newLastKeyGuard()
 	n.submitter = n.newStatementSubmitter()
 	n.audit = n.openAudit()
+	n.auditSinks, n.auditFiles = n.startAuditSinks(), auditsearch.NewDirectory(filepath.Join(config.DataDir, "audit"))
 	n.handleCalls()
 	n.kms, err = kms.New(kms.Config{
 		Proposer: newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
@@ -344,7 +352,7 @@ func (n *Node) serve(ctx context.Context) error {
 const shutdownTimeout = 5 * time.Second
 
 func (n *Node) close() error {
-	return errors.Join(n.audit.Close(), n.cluster.Close(), n.store.Close(), n.unit.Close(), n.lockFile.Close())
+	return errors.Join(n.closeAudit(), n.cluster.Close(), n.store.Close(), n.unit.Close(), n.lockFile.Close())
 }
 
 // closeTimeout is how long a node that stops because of ErrDisk or ErrDescriptors waits for its

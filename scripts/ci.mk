@@ -23,7 +23,7 @@ ci-short: ## run the part of `make ci` that `.ci/run` runs on a fresh machine
 
 ci-long: ## run the rest of `make ci`
 	@$(call steps,$(LONG_STEPS))
-	@$(call timed,chaos) $(IN_ORDER) chaos KILLS=10 || exit
+	@$(call timed,chaos) $(IN_ORDER) chaos-audit KILLS=10 || exit
 	@$(call timed,mutants) $(RELEASE) go run $(TAGS) ./tests/mutants -short || exit
 	@$(call timed,bench) $(MAKE) bench KEYS=20000 || exit
 

@@ -19,6 +19,7 @@ declare -A groups=(
   [network]='ip:iproute2'
   [test]='curl:curl fish:fish openssl:openssl swtpm:swtpm zsh:zsh'
   [chaos]='iptables:iptables strace:strace'
+  [syslog]='/usr/sbin/rsyslogd:rsyslog /usr/lib/*/rsyslog/lmnsd_ossl.so:rsyslog-openssl'
   [conformance]='curl:curl git:git jq:jq node:nodejs npm:npm openssl:openssl'
   [package]='crun:crun git:git mmdebstrap:mmdebstrap podman:podman ps:procps systemd-nspawn:systemd-container'
   [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
@@ -30,7 +31,7 @@ declare -A groups=(
 )
 wanted=("$@")
 [ $# -gt 0 ] || wanted=("${!groups[@]}")
-[ "$*" != test ] || wanted+=(c cards model network s3)
+[ "$*" != test ] || wanted+=(c cards model network s3 syslog)
 
 missing=()
 for group in "${wanted[@]}"; do
@@ -44,7 +45,7 @@ install_packages() {
   export DEBIAN_FRONTEND=noninteractive
   # These packages would start servers, now and at each boot. The tests need only the programs, so
   # mask their units.
-  for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket; do
+  for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket rsyslog:rsyslog.service; do
     case " ${missing[*]} " in *" ${pair%%:*} "*) mkdir -p /etc/systemd/system && ln -sf /dev/null "/etc/systemd/system/${pair##*:}" ;; esac
   done
   # Without systemd, only this file keeps a package from starting its server.

@@ -114,7 +114,12 @@ test-total-loss: deps-s3
 chaos: deps-network deps-chaos
 	@$(RELEASE) go build $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
 	@$(RELEASE) go build $(TAGS) -o bin/chaos ./tests/chaos
-	@bin/chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)"
+	@bin/chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)" $(CHAOS_FLAGS)
+
+## the same, while the nodes send their audit logs to an rsyslog that is stopped and
+## killed too; verify its copy
+chaos-audit: CHAOS_FLAGS = -rsyslog
+chaos-audit: deps-syslog chaos
 
 ## rotate the master keys of SEEDS=10000 simulated clusters with faults, from SEED=1
 ## on, and read in a fifth as many; the last line is JSON

@@ -166,6 +166,9 @@ type Backend struct {
 	// the connections of revoked certificates. It returns those that do not answer. It may be nil.
 	EnforceRevocations func(ctx context.Context, index uint64) (unconfirmed []uint32)
 
+	// AuditLogs reads the audit logs of all members. It may be nil.
+	AuditLogs AuditLogs
+
 	MaxMasterKeyAge time.Duration // the status warns of an older master key; 0: no limit
 
 	Audit    *audit.Log

@@ -98,7 +98,7 @@ func (s *Server) endpoints() []endpoint {
 	route := func(method, path string, role Role, handle http.HandlerFunc, query ...string) endpoint {
 		return endpoint{Route{Method: method, Path: path, Role: role}, handle, query}
 	}
-	return []endpoint{
+	return append([]endpoint{
 		route("GET", "/status", Auditor, handleNoBody(s, s.status)),
 		route("GET", "/overview", Auditor, handleNoBody(s, s.overview), "version", "wait"),
 		route("GET", "/members", Auditor, handleNoBody(s, s.members)),
@@ -147,7 +147,7 @@ func (s *Server) endpoints() []endpoint {
 		route("GET", "/notifications", Auditor, handleNoBody(s, s.notifications), "after", "all", "wait"),
 		route("GET", "/notifications/webhooks", Auditor, handleNoBody(s, s.webhooks)),
 		route("POST", "/notifications/dismiss", Operator, handleJSON(s, s.dismissNotifications)),
-	}
+	}, s.auditEndpoints()...)
 }
 
 // Routes returns the method, the path and the role of every endpoint, for tests and for

@@ -22,7 +22,7 @@ func Command(s command.Streams) *urfave.Command {
 		Name:  "audit",
 		Usage: "Read and verify the audit logs of nodes",
 		Description: "Each node writes who called, what they asked for, which key it was about, and the result, to audit/ in its data_dir.\n" +
-			"These commands need only the files, not the cluster.",
+			"These commands read such files, and the copy that a collector has got from the nodes. `show` can also ask the cluster.",
 		Subcommands: []*urfave.Command{
 			{
 				Name:      "verify",
@@ -31,7 +31,8 @@ func Command(s command.Streams) *urfave.Command {
 				Description: "It finds lines that were changed, added, removed or reordered: each line holds the hash of the previous line, and\n" +
 					"the node's crypto unit signs the newest line every second.\n" +
 					"Get the unit's fingerprint from `tumbler tke cryptounits --output json` (identity), not from the machine that has the files.\n" +
-					"Give all files of a unit, since each says how the previous one ended. The files of several units can be in one directory.\n\n" +
+					"Give all files of a unit, since each says how the previous one ended. The files of several units can be in one directory.\n" +
+					"A FILE can also be what a collector has stored from the audit sinks of nodes. Repeated lines are ignored if they have the same bytes.\n\n" +
 					"Example:\n   tumbler audit verify --fingerprint 4436a614812b644ad1822bd50c8ba29c0e105788f8c510544ee065c39246f03c /var/lib/tumbler/audit",
 				Flags: slices.Concat([]urfave.Flag{
 					command.ListFlag("fingerprint", "`FINGERPRINT` of the crypto unit that signed the files, 64 hex digits; repeat the flag for the files of several units"),
@@ -44,20 +45,37 @@ func Command(s command.Streams) *urfave.Command {
 				Usage:     "Show entries of an audit log",
 				ArgsUsage: "[FILE|DIRECTORY...]",
 				Description: "Without a file or directory it reads the current directory. Give it the directories of several nodes, and it shows the entries of all by time.\n" +
+					"A FILE can also be what a collector has stored from the audit sinks of nodes.\n" +
+					"With --cluster, --address or --follow it searches the logs of all nodes, with the certificate of an auditor or operator.\n" +
+					"If a node does not answer, it names the node, and ends with exit code 3.\n" +
 					"It does not verify the files: see `tumbler audit verify`.\n\n" +
 					"Examples:\n   tumbler audit show --key 5bbe3e9b-83c1-4e6f-bd0c-2fa0f1473816 --since 24h /var/lib/tumbler/audit\n" +
-					"   tumbler audit show --caller alice --since 2026-12-01 --until 2026-12-08 --output json /var/lib/tumbler/audit",
+					"   tumbler audit show --caller alice --since 2026-12-01 --until 2026-12-08 --output json /var/lib/tumbler/audit\n" +
+					"   tumbler audit show --cluster --action keys.delete --since 7d\n" +
+					"   tumbler audit show --follow --outcome rejected",
 				Flags: slices.Concat([]urfave.Flag{
 					command.StringFlag("key", "only calls on the key with this `ID` or alias; the first 8 digits of an ID are enough. The log does not have the names of keys"),
 					command.StringFlag("caller", "only calls by the API key or operator with this `NAME` or ID"),
+					command.StringFlag("action", "only calls with this `ACTION`, such as keys.delete"),
+					command.StringFlag("outcome", "only entries with this `OUTCOME`: started, done, rejected or failed"),
 					command.StringFlag("since", "only entries from this `TIME` on, such as 2026-12-17T21:00:00Z or 2026-12-17 (UTC), or a duration before now, such as 24h"),
 					command.StringFlag("until", "only entries before this `TIME`. A day without a time includes that day"),
 					command.BoolFlag("wide", "print each entry on one long line, with the whole ID of the key and the caller's address"),
-				}, command.OutputFlags()),
+					command.BoolFlag("cluster", "search the logs of all nodes instead of files"),
+					command.BoolFlag("follow", "show new entries of all nodes until Ctrl-C, after those of --since. With --output json each entry is one line"),
+				}, command.OutputFlags(), connectionFlags()),
 				Action: command.Action(s, show),
 			},
 		},
 	}
+}
+
+// flagCertKey is the flag that other commands call --key.
+const flagCertKey = "cert-key"
+
+func connectionFlags() []urfave.Flag {
+	flags := slices.DeleteFunc(command.ConnectionFlags(), func(f urfave.Flag) bool { return f.Names()[0] == "key" })
+	return append(flags, command.StringFlag(flagCertKey, "PEM `FILE` with the private key of the certificate [$"+command.EnvKey+"]"))
 }
 
 func verify(_ context.Context, i *command.Invocation) error {
@@ -90,7 +108,7 @@ func verify(_ context.Context, i *command.Invocation) error {
 				_, _ = fmt.Fprintf(w, "Earlier files of crypto unit %v, numbers 1 to %d, were not given.\n", f.Unit, f.Number-1)
 			}
 			_, _ = fmt.Fprintf(w, "%s: file %d of node %d, %d lines from %s to %s%s\n",
-				f.Path, f.Number, f.Node, f.Lines, f.From.Format(timeLayout), f.To.Format(timeLayout), remarks(f))
+				f.Path, f.Number, f.Node, f.Lines-f.Skipped, f.From.Format(timeLayout), f.To.Format(timeLayout), remarks(f))
 		}
 	})
 }
@@ -99,6 +117,12 @@ func verify(_ context.Context, i *command.Invocation) error {
 // missing at its end.
 func remarks(f audit.VerifiedFile) string {
 	var text strings.Builder
+	if f.Skipped > 0 {
+		fmt.Fprintf(&text, "\n  The copy begins with line %d of this file. Earlier lines were not given.", f.Skipped+1)
+	}
+	if f.Duplicates > 0 {
+		fmt.Fprintf(&text, "\n  Ignored %s with the same bytes.", command.Plural(f.Duplicates, "repeated line"))
+	}
 	if f.PreviousUnit != nil {
 		fmt.Fprintf(&text, "\n  The crypto unit was zeroized before this file. The node's log before that is the one of crypto unit %v, files 1 to %d.", f.PreviousUnit.Unit, f.PreviousUnit.LastFile)
 	}

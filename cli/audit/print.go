@@ -11,6 +11,7 @@ import (
 	"unicode"
 
 	"tumbler/cli/command"
+	"tumbler/internal/auditsearch"
 )
 
 const wideRow = "%-20s   %-4v   %-24s   %-38s   %-36s   %-28s   %s\n"
@@ -45,7 +46,7 @@ func printEntry(i *command.Invocation, line entry, first bool) error {
 	if first {
 		command.PrintRow(out, columnWidths, "TIME", "NODE", "CALLER", "ACTION AND KEY", "OUTCOME")
 	}
-	command.PrintRow(out, columnWidths, at, fmt.Sprint(line.Node), r.caller, join(r.action, cmp.Or(shortID(r.key), r.key)), r.outcome)
+	command.PrintRow(out, columnWidths, at, fmt.Sprint(line.Node), r.caller, join(r.action, cmp.Or(auditsearch.ShortID(r.key), r.key)), r.outcome)
 	if more := join(r.code, r.detail); more != "" {
 		command.PrintWrapped(out, strings.Repeat(" ", columnWidths[0]+columnWidths[1]+4), more)
 	}
@@ -81,7 +82,7 @@ func rowOf(line entry) row {
 	}
 	c := line.Call
 	r := row{
-		caller: join(quoteIfNeeded(c.Name), shortID(c.Caller)), action: quoteIfNeeded(c.Action), key: quoteIfNeeded(c.Key),
+		caller: join(quoteIfNeeded(c.Name), auditsearch.ShortID(c.Caller)), action: quoteIfNeeded(c.Action), key: quoteIfNeeded(c.Key),
 		detail:  command.EscapeCell(join(c.Detail, strings.Join(slices.Concat(c.Grants, c.Networks, c.Administrators), ", "))),
 		outcome: command.EscapeCell(string(c.Outcome)), code: command.EscapeCell(c.Code), address: quoteIfNeeded(c.Address),
 	}

@@ -13,35 +13,6 @@ import (
 	"tumbler/cli/command"
 )
 
-func TestFilterByKeyCallerAndTime(t *testing.T) {
-	noon := time.Date(2026, 12, 17, 12, 0, 0, 0, time.UTC)
-	wrap := &audit.Line{Time: noon, Call: &audit.Event{Caller: "an id", Name: "billing", Key: "key 1", Alias: "orders"}}
-	bulk := &audit.Line{Time: noon, Call: &audit.Event{Caller: "another id", Name: "loader", Keys: []string{"key 1", "key 2"}}}
-	unauthenticated := &audit.Line{Time: noon, Unauthenticated: &audit.Summary{Calls: 3}}
-	signature := &audit.Line{Time: noon, Signed: &audit.Signed{}}
-	for name, c := range map[string]struct {
-		filter                      filter
-		wrap, bulk, unauthenticated bool
-	}{
-		"all":          {filter{}, true, true, true},
-		"key":          {filter{keys: []string{"key 1"}}, true, true, false},
-		"other key":    {filter{keys: []string{"key 2"}}, false, true, false},
-		"alias":        {filter{keys: []string{"orders"}}, true, false, false},
-		"caller":       {filter{caller: "billing"}, true, false, false},
-		"caller's id":  {filter{caller: "another id"}, false, true, false},
-		"since then":   {filter{since: noon}, true, true, true},
-		"since later":  {filter{since: noon.Add(1)}, false, false, false},
-		"until then":   {filter{until: noon}, false, false, false},
-		"until later":  {filter{until: noon.Add(1)}, true, true, true},
-		"key and time": {filter{keys: []string{"key 1"}, since: noon.Add(1)}, false, false, false},
-	} {
-		if c.filter.matches(wrap) != c.wrap || c.filter.matches(bulk) != c.bulk || c.filter.matches(unauthenticated) != c.unauthenticated || c.filter.matches(signature) {
-			t.Errorf("%s: wrap %t, bulk %t, unauthenticated %t, signature %t", name,
-				c.filter.matches(wrap), c.filter.matches(bulk), c.filter.matches(unauthenticated), c.filter.matches(signature))
-		}
-	}
-}
-
 // TestSeveralNodesAreShownByTime checks that entries of two nodes are sorted by time, from one or
 // two directories.
 func TestSeveralNodesAreShownByTime(t *testing.T) {
@@ -70,7 +41,11 @@ func TestSeveralNodesAreShownByTime(t *testing.T) {
 		t.Fatal(err)
 	}
 	var got []string
-	for line, err := range entriesByTime(files) {
+	var sources []source
+	for _, files := range byUnit(files) {
+		sources = append(sources, readEntries(files))
+	}
+	for line, err := range entriesByTime(sources) {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -81,10 +56,10 @@ func TestSeveralNodesAreShownByTime(t *testing.T) {
 	if !slices.Equal(got, []string{"1: key 1", "2: key 2", "2: key 3", "1: key 4"}) {
 		t.Errorf("the entries in order of time: %q", got)
 	}
-	if keys, err := keyNames("orders", files); err != nil || !slices.Equal(keys, []string{"key 2", "orders"}) {
+	if keys, err := keyNames("orders", sources); err != nil || !slices.Equal(keys, []string{"key 2", "orders"}) {
 		t.Errorf("an alias selects %q, %v", keys, err)
 	}
-	for _, err := range entriesByTime(append(files, "missing")) {
+	for _, err := range entriesByTime(append(sources, readEntries([]string{"missing"}))) {
 		if err != nil {
 			return
 		}

@@ -23,7 +23,7 @@ const (
 	ExitFailed = 1
 	ExitUsage  = 2
 
-	// Only `tumbler cluster status` has these, and `tumbler cluster exposed` the first.
+	// Only `tumbler cluster status` has these, and `cluster exposed` and `audit show` the first.
 	ExitDegraded    = 3
 	ExitUnavailable = 4
 

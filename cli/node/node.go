@@ -82,6 +82,9 @@ func run(ctx context.Context, i *command.Invocation) error {
 		if err := config.CheckBucketFiles(); err != nil {
 			lines = append(lines, "Correct the files for the bucket: "+err.Error())
 		}
+		if err := config.CheckAuditSinkFiles(); err != nil {
+			lines = append(lines, "Correct the files of an audit sink: "+err.Error())
+		}
 		return i.PrintOK(map[string]string{"config": path}, lines...)
 	}
 	return runNode(ctx, i, config)

@@ -205,6 +205,21 @@ groups:
           summary: "{{ $labels.instance }} cannot write its audit log, and rejects calls"
           description: Check the disk, and the directory audit in data_dir. The log of the node has the reason. The node continues by itself.
 
+      - alert: TumblerAuditSinkBehind
+        expr: tumbler_audit_sink_lag_seconds > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit sink {{ $labels.sink }} of {{ $labels.instance }} is more than 5 minutes behind"
+          description: The log of the node has the reason. Repair the receiver. The node keeps trying, and then sends what the receiver lacks (docs/operate/audit-sinks.md).
+
+      - alert: TumblerAuditSinkGap
+        expr: increase(tumbler_audit_sink_gaps_total[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit sink {{ $labels.sink }} of {{ $labels.instance }} has skipped a part of the audit log"
+          description: Files were removed, moved or damaged before they were sent. The log of the node names them. If you still have them, keep them with the receiver's copy.
+
       - alert: TumblerDiskLow
         expr: tumbler_disk_low == 1
         for: 5m

@@ -25,7 +25,7 @@ import (
 var oneByOne = flag.Bool("one-by-one", false, "cause the troubles of single nodes one after the other, and not at the same time")
 
 const (
-	backupNode  = 2 // has a schedule for backups, and writes its log to a pipe
+	backupNode  = 2 // has a schedule for backups and an audit sink, and writes its log to a pipe
 	webhookPath = "/T0KEN-of-the-receiver"
 )
 
@@ -34,8 +34,9 @@ const (
 type watched struct {
 	*harness.Cluster
 	*prometheus
-	use          func() // wraps a data key on node 1, as a program does
-	receiverDown atomic.Bool
+	use          func()      // wraps a data key on node 1, as a program does
+	receiverDown atomic.Bool // that of the webhook
+	sinkDown     atomic.Bool
 }
 
 // TestAlertsOnARealCluster causes each trouble, and waits until exactly the right alerts fire. Then
@@ -43,8 +44,8 @@ type watched struct {
 func TestAlertsOnARealCluster(t *testing.T) {
 	harness.WithoutRaceDetector(t)
 	w := &watched{}
-	receiver := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, _ *http.Request) {
-		if w.receiverDown.Load() {
+	receiver := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, r *http.Request) {
+		if isSink := r.URL.Path == "/audit"; isSink && w.sinkDown.Load() || !isSink && w.receiverDown.Load() {
 			answer.WriteHeader(http.StatusServiceUnavailable)
 		}
 	}))
@@ -63,7 +64,8 @@ func TestAlertsOnARealCluster(t *testing.T) {
 		w.mustShow(w.use, "TumblerNoBackupSchedule")
 		c.Stop(backupNode)
 		w.mountBackupDisk(t, c.Dir)
-		c.ReplaceFile("node-2/node.yaml", c.ReadFile("node-2/node.yaml")+"backup: {every: 2s, keep: 2, to: ../mounted/backups}\n")
+		c.ReplaceFile("node-2/node.yaml", c.ReadFile("node-2/node.yaml")+"backup: {every: 2s, keep: 2, to: ../mounted/backups}\n"+
+			fmt.Sprintf("audit_sinks: [{name: siem, type: http, address: %q}]\n", receiver.URL+"/audit"))
 		c.Node(backupNode).PipeLog = true
 		c.Start(backupNode)
 		w.mustShow(w.use)
@@ -89,6 +91,7 @@ func TestAlertsOnARealCluster(t *testing.T) {
 		w.mustShow(w.use)
 	})
 	w.testSingleNodes(t)
+	c.Sub("AuditSink", w.testAuditSink)
 	c.Sub("ManagedKey", w.testManagedKey)
 	c.Sub("Rotation", w.testRotation)
 	c.Sub("NodesFail", w.testNodesFail)
@@ -178,6 +181,18 @@ func (w *watched) serveTransitEngine(t *testing.T) string {
 	w.ReplaceFile("engine.pem", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: engine.Certificate().Raw})))
 	must(t, os.WriteFile(w.Path("engine.token"), []byte("token"), 0o600))
 	return fmt.Sprintf("{addresses: [%q], key: unseal, token_file: ../engine.token, ca: ../engine.pem}", engine.URL)
+}
+
+// testAuditSink removes the files of an audit log while the receiver of its sink is down.
+func (w *watched) testAuditSink(t *testing.T) {
+	w.sinkDown.Store(true)
+	w.Kill(backupNode)
+	must(t, os.RemoveAll(filepath.Join(w.Node(backupNode).DataDir(), "audit")))
+	w.Start(backupNode)
+	w.mustShow(w.use, "TumblerAuditSinkBehind 2")
+	w.sinkDown.Store(false)
+	w.mustShow(w.use, "TumblerAuditSinkGap 2")
+	w.mustShow(w.use)
 }
 
 // testManagedKey creates a managed key whose alias another key has in its keystore.

@@ -35,7 +35,9 @@ func startPrometheus(t *testing.T, c *harness.Cluster) *prometheus {
 	}
 	config := replace(t, readFile(t, shipped+"prometheus.yml"), `_interval: \w+`, "_interval: 400ms")
 	c.ReplaceFile("prometheus.yml", replace(t, config, `targets: .*`, "targets: ["+strings.Join(targets, ", ")+"]"))
-	c.ReplaceFile("alerts.yml", replace(t, replace(t, readFile(t, shipped+"alerts.yml"), ` for: \w+`, " for: 1s"), `\[\d+[mhd]\]`, "[2s]"))
+	rules := replace(t, readFile(t, shipped+"alerts.yml"), `lag_seconds > \d+`, "lag_seconds > 2")
+	rules = replace(t, rules, `gaps_total\[\w+\]`, "gaps_total[4s]") // a gap happens once, and the test must not miss it
+	c.ReplaceFile("alerts.yml", replace(t, replace(t, rules, ` for: \w+`, " for: 1s"), `\[\d+[mhd]\]`, "[2s]"))
 	c.ReplaceFile("ca.pem", c.ReadFile("pki/ca.pem"))
 
 	port, err := harness.FreeBasePort(1)

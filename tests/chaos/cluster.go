@@ -29,7 +29,7 @@ const recoveryTimeout = 3 * time.Minute
 
 // newCluster starts a cluster, and installs a master key and two administrators, who must both
 // sign.
-func newCluster(ctx context.Context, dir, binary string) (*cluster, error) {
+func newCluster(ctx context.Context, dir, binary string, hasSinks bool) (*cluster, error) {
 	created, err := devcluster.Create(dir)
 	if err != nil {
 		return nil, err
@@ -37,7 +37,7 @@ func newCluster(ctx context.Context, dir, binary string) (*cluster, error) {
 	c := &cluster{Cluster: created}
 	c.Program = binary
 	for number := uint32(1); number <= operational+recovery; number++ {
-		n, err := newNode(c, number)
+		n, err := newNode(c, number, hasSinks)
 		if err != nil {
 			return nil, err
 		}

@@ -267,6 +267,11 @@ func (r *run) replaceNode(ctx context.Context, n *node) error {
 	if err := r.runUntilSuccess(ctx, "tke", "unenroll", "--units", number, "--yes"); err != nil {
 		return err
 	}
+	if r.hasSinks {
+		if err := r.collector.readDisk(n, &r.collector.onLostDisks); err != nil {
+			return err
+		}
+	}
 	err := errors.Join(n.wipe(), n.start())
 	if err != nil {
 		return err

@@ -11,4 +11,8 @@
 //
 // Signed rotations take turns with those of a standing order. Unless one with the policy restricted
 // is open, no node may refuse a call because of a rotation.
+//
+// With -rsyslog, the nodes send their audit logs to a real rsyslog, which is stopped, killed and
+// frozen too. After the rounds its copy must have every change that a client got an answer for,
+// except the last ones of a destroyed node, and `tumbler audit verify` must accept the copy.
 package main

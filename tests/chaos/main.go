@@ -70,6 +70,8 @@ type outcome struct {
 
 	Disasters int `json:"disasters"`
 	Taken     int `json:"keys_taken"` // by restores, from unconfirmed commands and other histories
+
+	Collector *collectorOutcome `json:"rsyslog,omitempty"`
 }
 
 // run is the state of one run of the command.
@@ -77,6 +79,8 @@ type run struct {
 	cluster       *cluster
 	workload      *workload
 	rotator       *rotator
+	hasSinks      bool       // the flag -rsyslog
+	collector     *collector // nil without it
 	random        *rand.Rand
 	resumeTimes   []time.Duration // see outcome.Median
 	pauseTimes    []time.Duration // see outcome.PauseMedian
@@ -95,6 +99,7 @@ func runInNamespaces() error {
 	binary := flag.String("binary", "bin/tumbler-points", "path of the program tumbler, built with the tag failpoints")
 	only := flag.String("only", "", "inject only the fault with this name, and kill the leader in each round. With disaster, -kills counts the disasters")
 	keep := flag.Bool("keep", false, "do not delete the directory of the cluster")
+	hasSinks := flag.Bool("rsyslog", false, "send the audit logs to an rsyslog that is stopped and killed too, and check its copy after the rounds")
 	flag.Parse()
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer cancel()
@@ -110,12 +115,15 @@ func runInNamespaces() error {
 		return err
 	}
 	r := &run{random: rand.New(rand.NewPCG(*seed, 0)), failpointHits: map[string]int{}, out: outcome{Seed: *seed, History: "linearizable"}}
-	r.isLong = *kills >= longRun && *only == ""
+	r.isLong, r.hasSinks = *kills >= longRun && *only == "", *hasSinks
 	roundKills := *kills
 	if *only == "disaster" {
 		roundKills = 1
 	}
 	err = r.runRounds(ctx, dir, program, roundKills)
+	if err == nil && r.hasSinks { // before the disasters: a disk that is set back writes other lines under the same numbers
+		err = r.checkCollector(ctx)
+	}
 	if count := max(2, *kills/16); err == nil && *only == "" {
 		err = r.runDisasters(ctx, count)
 	} else if err == nil && *only == "disaster" {
@@ -123,6 +131,9 @@ func runInNamespaces() error {
 	}
 	if r.cluster != nil {
 		err = errors.Join(err, r.cluster.kill(r.cluster.nodes...))
+	}
+	if r.collector != nil {
+		r.out.Collector, err = &r.collector.out, errors.Join(err, r.collector.Stop(syscall.SIGKILL))
 	}
 	if err != nil || *keep {
 		fmt.Println("the directory of the cluster is", dir)
@@ -146,8 +157,13 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 		return err
 	}
 	logf("five nodes, each in a network namespace of its own")
-	if r.cluster, err = newCluster(ctx, dir, program); err != nil {
+	if r.cluster, err = newCluster(ctx, dir, program, r.hasSinks); err != nil {
 		return err
+	}
+	if r.hasSinks {
+		if r.collector, err = startCollector(ctx, r.cluster); err != nil {
+			return err
+		}
 	}
 	if r.workload, err = newWorkload(r.cluster, newHistory()); err != nil {
 		return err
@@ -167,6 +183,13 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 	}()
 	group.Go(func() { r.workload.run(ctx, r.out.Seed) })
 	group.Go(func() { r.rotator.run(ctx) })
+	if r.hasSinks {
+		group.Go(func() {
+			if err := r.collector.disturb(ctx, rand.New(rand.NewPCG(r.out.Seed, syslogPort))); err != nil {
+				r.workload.fail("rsyslog: %w", err)
+			}
+		})
+	}
 	group.Go(func() {
 		select {
 		case wrong := <-r.workload.failures:
@@ -200,6 +223,8 @@ func (r *run) round(ctx context.Context) error {
 			f = faults[0] // so that enough leaders are killed
 		} else if (n == 1 || r.isLong && n%3 == 1) && len(r.missedFailpoints()) > 0 {
 			f = fault{name: "crash in retirement", inject: (*run).crashInRetirement}
+		} else if n == 4 && r.hasSinks && r.out.Replaced == 0 { // so that one node never returns
+			f = fault{name: "empty disk", inject: (*run).loseVoterDisk}
 		}
 		names = append(names, f.name)
 		r.out.Faults++

@@ -29,12 +29,16 @@ type node struct {
 
 // newNode adds a node to the cluster, and creates its directory. The node has the default Raft
 // timeouts, because the run measures how soon writes succeed after the kill of a leader.
-func newNode(c *cluster, number uint32) (*node, error) {
+func newNode(c *cluster, number uint32, hasSink bool) (*node, error) {
 	n := &node{Node: &devcluster.Node{Role: "operational", Host: address(number), Port: 8433 + 10*int(number)}}
 	if number > operational {
 		n.Role = "recovery"
 	}
-	if err := c.AddNode(n.Node, "disk: {min_free_mib: 16, reserve_mib: 4}\nlog: {level: debug, format: text}"); err != nil {
+	settings := "disk: {min_free_mib: 16, reserve_mib: 4}\nlog: {level: debug, format: text}"
+	if hasSink {
+		settings += sinkSettings(number)
+	}
+	if err := c.AddNode(n.Node, settings); err != nil {
 		return nil, err
 	}
 	n.HTTP = &http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{

@@ -41,6 +41,7 @@ type workload struct {
 
 	vaultCallers []*vaultCaller // one for each operational node
 	restrictions restrictions
+	acknowledged changes // the creations and deletions of keys that have succeeded
 
 	paused         sync.RWMutex        // clients make calls only with the read lock. Lock it to pause them
 	answeredWrites chan time.Time      // when a write started that has succeeded. See waitForWrite
@@ -216,6 +217,7 @@ func (c *caller) create(ctx context.Context) {
 	if result == succeeded {
 		c.workload.reportWrite(at)
 		c.workload.keys.markCreated(k, made.ID)
+		c.workload.acknowledged.add("keys.create", made.ID)
 		c.wrap(ctx, k)
 		c.workload.lastChanged.Store(k)
 	}
@@ -237,6 +239,7 @@ func (c *caller) remove(ctx context.Context, k *key) {
 	c.workload.history.record(c.number, k.name, began, remove, result)
 	if result == succeeded {
 		c.workload.reportWrite(at)
+		c.workload.acknowledged.add("keys.delete", k.id)
 	}
 	if result == succeeded || result == keyIsDeleted {
 		c.workload.keys.markDeleted(k)

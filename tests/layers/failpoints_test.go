@@ -70,7 +70,7 @@ func unquote(literal *ast.BasicLit) string {
 // failpoint.Step.
 func failpoints(all []sourceFile) (names, missing []string) {
 	for _, f := range all {
-		if f.isProduct() && slices.Contains([]string{"audit", "backup/schedule", "cryptounit", "fsm", "cluster", "cluster/storage", "rewrap", "reconcile", "node"}, f.pkg) {
+		if f.isProduct() && slices.Contains([]string{"audit", "backup/schedule", "cryptounit", "fsm", "cluster", "cluster/storage", "rewrap", "reconcile", "node", "node/internal/auditsink"}, f.pkg) {
 			ast.Walk(failpointFinder{f, &names, &missing, false}, f.syntax)
 		}
 	}

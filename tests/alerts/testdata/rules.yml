@@ -430,3 +430,21 @@ tests:
       - expr: count by (job) (ALERTS{alertname="TumblerManagedKeysOutOfSync", alertstate="firing"})
         eval_time: 15m
         exp_samples: [{labels: '{job="stuck"}', value: 1}]
+
+  - name: one audit sink falls behind, one lags as syslog does, and one has skipped a file
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_audit_sink_lag_seconds{job="t", instance="a", sink="away"}', values: 0+60x20}
+      - {series: 'tumbler_audit_sink_lag_seconds{job="t", instance="a", sink="syslog"}', values: 240x20}
+      - {series: 'tumbler_audit_sink_gaps_total{job="t", instance="a", sink="away"}', values: 0x10 1x9}
+      - {series: 'tumbler_audit_sink_gaps_total{job="t", instance="a", sink="syslog"}', values: 3x20}
+    promql_expr_test:
+      - expr: count by (sink) (ALERTS{alertname=~"TumblerAuditSink.*", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (sink) (ALERTS{alertname="TumblerAuditSinkBehind", alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{sink="away"}', value: 1}]
+      - expr: count by (sink) (ALERTS{alertname="TumblerAuditSinkGap", alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{sink="away"}', value: 1}]

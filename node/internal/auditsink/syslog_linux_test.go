@@ -1,0 +1,112 @@
+package auditsink
+
+import (
+	"crypto/tls"
+	"net"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"tumbler/audit"
+	"tumbler/tests/fixtures/authority"
+	"tumbler/tests/fixtures/need"
+	"tumbler/tests/fixtures/rsyslog"
+)
+
+// startRsyslog returns a node that is not started, and its collector.
+func startRsyslog(t testing.TB) (*testNode, *rsyslog.Server) {
+	need.Programs(t, rsyslog.Program)
+	ca := authority.New(t)
+	own, client := ca.Issue("tumbler://logs"), ca.Issue("tumbler://node/4")
+	free, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	free.Close()
+	server, err := rsyslog.New(rsyslog.Config{Repository: "../../..", Dir: t.TempDir(), Port: free.Addr().(*net.TCPAddr).Port, CA: own.CA, Cert: own.Cert, Key: own.Key})
+	require.NoError(t, err)
+	require.NoError(t, server.Start())
+	t.Cleanup(func() { _ = server.Stop(syscall.SIGKILL) })
+	n := newTestNode(t, Target{Type: Syslog, Address: server.Address, Overlap: 500 * time.Millisecond})
+	n.config.TLS = func(Target) (*tls.Config, error) {
+		pair, err := tls.LoadX509KeyPair(client.Cert, client.Key)
+		return &tls.Config{RootCAs: ca.Pool(), Certificates: []tls.Certificate{pair}}, err
+	}
+	return n, server
+}
+
+// TestRsyslogGetsWhatItLostWhileItHung freezes rsyslog for much longer than the overlap. The node
+// can write all that time, and the kill destroys what it has written.
+func TestRsyslogGetsWhatItLostWhileItHung(t *testing.T) {
+	t.Parallel()
+	n, server := startRsyslog(t)
+	received := func() string { text, _ := os.ReadFile(server.Copy); return string(text) }
+	n.start()
+	n.change("Schlüssel \t\x7f\u2028 #012")
+	n.change(manyKeys...)
+	n.waitFor("a confirmation", func() bool { return received() != "" && n.status().Lag == 0 })
+	require.Zero(t, n.status().Failures, &n.logged)
+
+	n.change("before it hangs")
+	n.waitFor("a connection", func() bool { return strings.Contains(received(), "before it hangs") })
+	require.NoError(t, server.Freeze())
+	n.change("while it hangs")
+	n.waitFor("the lag", func() bool { return n.status().Lag > 4*n.config.Targets[0].Overlap })
+	require.NoError(t, server.Stop(syscall.SIGKILL))
+	require.NotContains(t, received(), "while it hangs")
+	require.NoError(t, server.Start())
+	n.waitFor("the lost lines", func() bool { return strings.Contains(received(), "while it hangs") })
+	n.stop()
+
+	_, duplicates, err := n.verify(received())
+	require.NoError(t, err)
+	require.NotZero(t, duplicates)
+	require.Equal(t, 2, strings.Count(received(), "Schlüssel"), "confirmed lines must not come again")
+	require.Regexp(t, `^\d{4}-\d\d-\d\dT[\d:.]+Z \S+ tumbler \{"tumbler_audit":`, received())
+}
+
+// TestARejectedCertificateConfirmsNothing: with TLS 1.3 the node can write before it learns that.
+func TestARejectedCertificateConfirmsNothing(t *testing.T) {
+	t.Parallel()
+	n, server := startRsyslog(t)
+	withCertificate := n.config.TLS
+	n.config.TLS = func(target Target) (*tls.Config, error) {
+		settings, err := withCertificate(target)
+		settings.Certificates = nil
+		return settings, err
+	}
+	n.start()
+	n.waitFor("failures", func() bool { return n.status().Failures >= 3 })
+	require.Greater(t, n.status().Lag, n.config.Targets[0].Overlap)
+	require.Contains(t, n.logged.String(), "certificate")
+	require.NoFileExists(t, server.Copy)
+}
+
+// BenchmarkSyslog measures the processor time that this process needs to send the entry of a wrap.
+func BenchmarkSyslog(b *testing.B) {
+	n, _ := startRsyslog(b)
+	config := n.config
+	n.config.Targets = nil
+	n.start()
+	for range b.N {
+		call := n.log.Begin("keys.wrap", audit.CorrelationID(""), "192.0.2.7:51234")
+		call.Caller, call.Name, call.Key = manyKeys[0], "billing", manyKeys[0]
+		require.NoError(b, call.End(audit.Done, ""))
+	}
+	n.change("last")
+	used := func() int64 {
+		var usage syscall.Rusage
+		require.NoError(b, syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+		return usage.Utime.Nano() + usage.Stime.Nano()
+	}
+	config.Status, config.Identity = n.log.Status, n.unit.Identity
+	before := used()
+	b.ResetTimer()
+	sinks := Start(config)
+	defer sinks.Close()
+	n.waitFor("the first batch", func() bool { return sinks.Status()[0].Lag > 0 })
+	n.waitFor("the last batch", func() bool { return sinks.Status()[0].Lag == 0 })
+	b.ReportMetric(float64(used()-before)/float64(b.N), "cpu-ns/op")
+}
