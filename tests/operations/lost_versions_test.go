@@ -93,6 +93,9 @@ func TestARestoreNeverReusesAVersionNumber(t *testing.T) {
 		c.WipeDisk(1)
 		out := c.MustRun(append([]string{"cluster", "backup", "restore", file, "--unit-file", unitFile,
 			"--config", c.Node(1).Path("node.yaml"), "--lost", "--yes"}, flags...)...)
+		if !slices.Contains(flags, "json") {
+			require.Contains(t, out, "Revocations after the backup will be undone")
+		}
 		c.Start(1)
 		c.WaitFor("the restored node to be ready", func() (bool, string) { return c.Ready(1), out })
 		return out
@@ -105,6 +108,7 @@ func TestARestoreNeverReusesAVersionNumber(t *testing.T) {
 	v.post("keys/root", "")
 	v.post("keys/signer", `{"type":"ed25519"}`)
 	kept, ofLevel2 := encrypt("root"), save("level-2")
+	mustFail(t, c, "tumbler cluster upgrade finalize", "pki", "revoke", c.Path("pki/client-admin.pem"), "--yes")
 	c.Stop(1)
 	c.Node(1).Env = nil
 	c.Start(1)

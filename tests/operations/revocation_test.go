@@ -2,12 +2,17 @@ package operations_test
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"tumbler/api/client"
+	"tumbler/api/grep11/wire"
+	moduleclient "tumbler/pkcs11/client"
 	"tumbler/tests/harness"
 )
 
@@ -53,4 +58,41 @@ func TestTheLeadersCertificateIsRevokedDuringARotation(t *testing.T) {
 	c.MustRun("pki", "renew", "node-1", "--new-key", dir)
 	c.WaitReady()
 	c.MustCompleteRotation(keys)
+}
+
+// TestAChangeOfTheCA follows docs/operate/certificates.md. An open connection of the old CA must
+// end, and the client of the PKCS #11 module must go on without a restart.
+func TestAChangeOfTheCA(t *testing.T) {
+	t.Parallel()
+	c := harness.NewCluster(t, 1, 1)
+	c.ReplaceFile("module.key", c.APIKey)
+	c.ReplaceFile("module.yaml", fmt.Sprintf("nodes: [%q]\nca: pki/ca.pem\napi_key_file: module.key\n", c.Node(1).GREP11Address()))
+	config, err := moduleclient.ReadConfig(c.Path("module.yaml"))
+	require.NoError(t, err)
+	module, err := moduleclient.New(config)
+	require.NoError(t, err)
+	defer module.Close()
+	listTokens := func() error {
+		return module.Anonymous.Call(moduleclient.Tokens+"ListTokens", &wire.Empty{}, &wire.TokenList{})
+	}
+	require.NoError(t, listTokens())
+	old := c.Admin(1)
+	_, err = old.Members(t.Context())
+	require.NoError(t, err)
+
+	for _, args := range [][]string{{"init"}, {"client", "--name=admin"}, {"node", "--number=1"}, {"node", "--number=2"}} {
+		c.MustRun(slices.Concat([]string{"pki"}, args, []string{"--dir", c.Path("new")})...)
+	}
+	c.ReplaceFile("pki/ca.pem", c.ReadFile("pki/ca.pem")+c.ReadFile("new/ca.pem"))
+	for _, name := range []string{"node-1.key", "node-1.pem", "node-2.key", "node-2.pem", "client-admin.key", "client-admin.pem", "ca.pem"} {
+		c.ReplaceFile("pki/"+name, c.ReadFile("new/"+name))
+	}
+	c.WaitFor("the connection of the old CA to be closed", func() (bool, string) {
+		_, err := old.Members(t.Context())
+		return errors.Is(err, client.ErrCertificateRejected), fmt.Sprint(err)
+	})
+	require.NoError(t, listTokens())
+	c.Stop(1) // so that the module must connect again
+	c.Start(1)
+	require.NoError(t, listTokens())
 }
