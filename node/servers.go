@@ -99,7 +99,8 @@ func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error)
 		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
 	}
 	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, EP11: n.ep11, Cluster: administration, Audit: n.audit,
-		Instance: n.config.Instance, Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing})
+		Instance: n.config.Instance, Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing,
+		DismissThrough: administration.DismissThrough, Status: administration.Status})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the web pages: %w", err)
 	}

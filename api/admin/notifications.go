@@ -233,6 +233,12 @@ func (s *Server) DismissNotification(ctx context.Context, number uint64) error {
 	return s.explain(err)
 }
 
+// DismissThrough marks all notifications up to a number as read, for all people.
+func (s *Server) DismissThrough(ctx context.Context, number uint64) error {
+	_, err := s.dismissNotifications(ctx, request{}, client.DismissRequest{Through: number})
+	return s.explain(err)
+}
+
 func (s *Server) webhooks(ctx context.Context, _ request) (client.Webhooks, error) {
 	list, err := s.backend.Node.Webhooks(ctx)
 	return client.Webhooks{Webhooks: list}, err

@@ -23,6 +23,12 @@ func (s *Server) status(context.Context, request) (out client.Status, err error)
 	return out, err
 }
 
+// Status returns what this node knows about itself and the cluster. It works without a leader.
+func (s *Server) Status(ctx context.Context) (client.Status, error) {
+	out, err := s.status(ctx, request{})
+	return out, s.explain(err)
+}
+
 // statusAt returns the status in a view. rotation is the result of lastRotation.
 func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.Status {
 	out := client.Status{Node: s.backend.Node.Status(), Members: s.membersAt(v)}

@@ -206,7 +206,7 @@ func (s *Server) newFormPage(r *request, section, title string) (*formPage, erro
 		o.Keys, o.Cluster.Blobs.EP11 = 0, 0
 	}
 	p := &formPage{Page: theme.Page{Title: title}, Side: newSide(section, o), s: s, r: r, overview: o}
-	p.Side.OnlyKeys = !seesCluster
+	p.Side.OnlyKeys, p.Side.Viewer = !seesCluster, s.viewerOf(r)
 	p.Side.NoKeys, p.Side.NoVaults = s.missingRole(r, kms.ActionList, "") != "", s.missingRole(r, kms.ActionListVaults, "") != ""
 	p.Side.NoTokens = s.missingRole(r, kms.ActionListTokens, "") != ""
 	return p, err

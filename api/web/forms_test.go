@@ -119,7 +119,7 @@ func TestAliasesAndDisabledKeys(t *testing.T) {
 	p = b.send(p, "/disable")
 	p.want(t, "orders is suspended", disabled("enable", "You can enable the key in"), "data-reload-after", disabled("rotate", "Only an active key"))
 	list := b.get("/ui/keys?state=suspended")
-	list.want(t, "Two keys", "One key on this page", ">Suspended</td>", `"tag compact">Suspended<`, ">Not deleted</a>")
+	list.want(t, "Two keys", "One key on this page", `"tag">Suspended<`, ">Not deleted</a>")
 	s.clock.Add(int64(time.Minute))
 	b.send(b.get(p.path), "/enable").want(t, "orders is active")
 	rotated := b.send(b.get(p.path), "/rotate")

@@ -181,7 +181,7 @@ func TestManyRotations(t *testing.T) {
 		s.AdvanceTo(fsm.StateCancelled)
 	}
 	p := b.get("/ui/rotations")
-	p.want(t, "The last rotations", "also lists two older ones", "cancelled")
+	p.want(t, "The last rotations", "also lists two older ones", `"tag">Cancelled`)
 	if rows := strings.Count(p.text, `<th scope="row"><a `); rows != 50 {
 		t.Errorf("the list has %d rotations", rows)
 	}

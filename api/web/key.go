@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/api/web/theme"
+	"tumbler/audit"
 	"tumbler/fsm"
 	"tumbler/kms"
 )
@@ -45,7 +46,11 @@ type registration struct {
 }
 
 // keyCall is a call that used a key.
-type keyCall struct{ Action, Name, Outcome, Ago string }
+type keyCall struct {
+	Action, Name string
+	Outcome      audit.Outcome
+	Ago          string
+}
 
 // keyVersion is a row in the table of versions.
 type keyVersion struct {
@@ -129,7 +134,7 @@ func (s *Server) lastCalls(key string) (out []keyCall) {
 		s.Logger.Warn("cannot read the last calls from the audit log", "error", err) // the page is useful without them
 	}
 	for _, c := range calls {
-		out = append(out, keyCall{theme.Sentence(strings.ReplaceAll(strings.TrimPrefix(c.Action, "keys."), ".", " ")), c.Name, string(c.Outcome), theme.Ago(c.Time, s.now())})
+		out = append(out, keyCall{theme.Sentence(strings.ReplaceAll(strings.TrimPrefix(c.Action, "keys."), ".", " ")), c.Name, c.Outcome, theme.Ago(c.Time, s.now())})
 	}
 	return out
 }

@@ -124,8 +124,8 @@ func (l *live) run() {
 	}
 }
 
-// sendEvents sends the overview to a page, each time that it changes. Before each event it checks
-// that the session has not ended.
+// sendEvents sends the overview to a page, each time that it changes. Before each event, and every
+// second, it checks that the session has not ended.
 func (s *Server) sendEvents(w http.ResponseWriter, r *request) error {
 	if !s.streams.TryAcquire(r.apiKeyID, 1) {
 		return overload.ErrBusy
@@ -135,21 +135,26 @@ func (s *Server) sendEvents(w http.ResponseWriter, r *request) error {
 	if _, err := s.live.rendering(0); err != nil { // otherwise the first event could be old
 		return err
 	}
+	personalize, err := s.personalizer(r)
+	if err != nil {
+		return err
+	}
 	if err := call.EndEntry(r.entry); err != nil {
 		return err
 	}
 	control := http.NewResponseController(w)
 	_ = control.SetReadDeadline(time.Time{}) // the ResponseWriter of a test has no deadlines
 	w.Header().Set("Content-Type", "text/event-stream")
-	alive := time.NewTicker(aliveInterval)
+	alive, check := time.NewTicker(aliveInterval), time.NewTicker(maxInterval)
 	defer alive.Stop()
+	defer check.Stop()
 	event, published := s.live.next()
 	for event != nil { // otherwise the browser asks again, and the page says that it gets no updates
 		if _, err := s.Service.Authorize(r.Context(), r.caller, kms.ActionClusterRead, ""); err != nil {
 			return nil // the browser reconnects, and that request returns the error
 		}
 		_ = control.SetWriteDeadline(time.Now().Add(eventsDeadline)) // as above
-		if _, err := w.Write(event); err != nil {
+		if _, err := w.Write(personalize(event)); err != nil {
 			return nil
 		}
 		if err := control.Flush(); err != nil {
@@ -161,6 +166,8 @@ func (s *Server) sendEvents(w http.ResponseWriter, r *request) error {
 			event, published = s.live.next()
 		case <-alive.C:
 			event = []byte("event: alive\ndata:\n\n")
+		case <-check.C:
+			event = []byte{}
 		case <-r.Context().Done():
 			return nil
 		case <-s.closing:

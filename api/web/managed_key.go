@@ -47,6 +47,47 @@ func managedKeyURL(k kms.Key) string {
 	return when(isID && k.Created.By == kms.ByOrchestrator, recordURL("managed-keys", id))
 }
 
+// showOutOfSync lists the first keys of all vaults that are out of sync. It reads one vault after
+// the other, since together they can have more keys than one list.
+func (s *Server) showOutOfSync(w http.ResponseWriter, r *request) error {
+	vaults, err := s.Orchestrator.Vaults(r.Context(), r.caller)
+	if err != nil {
+		return err
+	}
+	p := &vaultPage{}
+	for _, v := range vaults {
+		if v.Keys == 0 || len(p.Keys) > keysPerPage {
+			continue
+		}
+		keys, err := s.Orchestrator.Keys(r.Context(), r.caller, kms.FormatID(v.ID))
+		if err != nil {
+			return err
+		}
+		p.Keys = append(p.Keys, slices.DeleteFunc(keys, (*orchestrator.Key).InSync)...)
+	}
+	if p.formPage, err = s.newFormPage(r, "vaults", "Out of sync"); err != nil {
+		return err
+	}
+	p.Path, p.PathURL = "Vaults", vaultsPath
+	p.Headline = theme.Sentence(theme.Words(uint64(len(p.Keys)), "managed key is", "managed keys are")) + " out of sync"
+	p.Text = "Such a key is not the same in all its keystores." + when(len(p.Keys) > 0, " Open it to see what helps.")
+	if len(p.Keys) > keysPerPage {
+		p.Keys, p.Headline = p.Keys[:keysPerPage], fmt.Sprintf("More than %d managed keys are out of sync", keysPerPage)
+		p.Text += " The page of a vault lists all of its own."
+	}
+	return s.show(w, r, "out-of-sync", p)
+}
+
+// Problems says for each keystore in which a key is out of sync what is wrong.
+func (*vaultPage) Problems(k *orchestrator.Key) (all []string) {
+	for _, held := range k.Copies {
+		if isOutOfSync(held) {
+			all = append(all, describeCopy(held))
+		}
+	}
+	return all
+}
+
 func (s *Server) showManagedKey(w http.ResponseWriter, r *request) error {
 	k, err := s.Orchestrator.Key(r.Context(), r.caller, r.PathValue("id"))
 	if err != nil {

@@ -15,21 +15,6 @@ import (
 	"tumbler/kms"
 )
 
-// side is the side bar.
-type side struct {
-	Section                    string // such as overview or keys
-	HasMasterKey               bool   // then whoever sees a page has signed in
-	Keys                       uint64 // 0: there are none, or the caller may not know
-	EP11Keys                   uint64 // the keys in PKCS #11 tokens; 0 as for Keys
-	Node                       client.NodeStatus
-	OnlyKeys                   bool // the caller may not see the cluster
-	NoKeys, NoVaults, NoTokens bool // the caller has no role for any of them
-}
-
-func newSide(section string, o client.Overview) side {
-	return side{Section: section, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, EP11Keys: o.Cluster.Blobs.EP11, Node: o.Node}
-}
-
 // heading is the headline of a page, with what can be done.
 type heading struct {
 	Path, PathURL string // the page above this one
@@ -61,7 +46,21 @@ type overviewBody struct {
 	StandingOrder *client.StandingOrder
 	Unsaved       *client.Unsaved
 	Notifications []theme.Notice
-	Warnings      []string
+	Attention     []warning
+}
+
+// warning is something that needs attention.
+type warning struct {
+	Text string // commands are between backquotes
+	URL  string // of the page that lists what it is about; "": there is none
+}
+
+// warnings returns the warnings of package admin as sentences.
+func warnings(texts []string) (all []warning) {
+	for _, text := range texts {
+		all = append(all, warning{sentence(text), when(strings.HasPrefix(text, "some managed keys stay out of sync"), outOfSyncPath)})
+	}
+	return all
 }
 
 func (s *Server) showOverview(w http.ResponseWriter, r *request) error {
@@ -69,7 +68,12 @@ func (s *Server) showOverview(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
-	return s.show(w, r, "home", homePage{Page: theme.Page{Title: p.title, Scripts: true}, Reader: !s.Service.MayDo(r.Context(), r.caller, kms.ActionDismissNotifications, ""), Live: true, Body: p.body})
+	personalize, err := s.personalizer(r)
+	if err != nil {
+		return err
+	}
+	return s.show(w, r, "home", homePage{Page: theme.Page{Title: p.title, Scripts: true}, Live: true, Body: template.HTML(personalize([]byte(p.body))),
+		Reader: s.missingRole(r, kms.ActionDismissNotifications, "") != ""})
 }
 
 // renderOverview reads the overview, and makes the HTML for all pages. A panic becomes an error:
@@ -109,7 +113,7 @@ const (
 
 // describe returns what the overview shows. The most important condition decides the headline.
 func describe(o client.Overview, now time.Time) overviewBody {
-	p := overviewBody{Side: newSide("overview", o), Units: theme.Units(o), HasMasterKey: o.Cluster.Initialized, Warnings: o.Warnings,
+	p := overviewBody{Side: newSide("overview", o), Units: theme.Units(o), HasMasterKey: o.Cluster.Initialized, Attention: warnings(o.Warnings),
 		Notifications: theme.Notices(o.Notifications, now, dismissURL)}
 	p.StandingOrder, p.Unsaved = o.StandingOrder, o.Unsaved
 	for _, r := range o.History {

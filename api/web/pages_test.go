@@ -42,7 +42,7 @@ func TestRotation(t *testing.T) {
 		return b.get("/ui/")
 	}
 	overview().want(t, "All three crypto units hold the same master key", "It has been in use since", `commandfor="rotate"`, "tumbler tke auto-mk-rotate",
-		"Two administrators sign it there", `class="frame reader"`, `hx-sse:connect="/ui/events"`, "first master key")
+		"Two administrators sign it there", `class="frame reader"`, `hx-sse:connect="/ui/events"`, "<small>First master key")
 
 	s.Submit(order.Rotate, func(o *order.Order) { o.Policy, o.Activate = order.Restricted, order.NeedsApproval })
 	overview().want(t, "The master key rotation has started", `commandfor="cancel"`, "tumbler tke rotation cancel", `aria-current="step"`)
@@ -97,7 +97,7 @@ func TestBlockedRotation(t *testing.T) {
 		"tumbler tke rotation quarantine", "tumbler tke rotation cancel", "Two administrators sign.")
 	s.QuarantineSuspects()
 	s.AdvanceTo(fsm.StateComplete)
-	if p := b.get("/ui/"); !strings.Contains(p.text, "4 keys <") || !strings.Contains(p.text, ", 1 excluded") || strings.Contains(p.text, "Every key") {
+	if p := b.get("/ui/"); !strings.Contains(p.text, "4 keys <") || !strings.Contains(p.text, `"tag">1 excluded`) || strings.Contains(p.text, "Every key") {
 		t.Errorf("after a key was excluded, the overview is %s", p)
 	}
 	b.get("/ui/rotations").want(t, "One rotation", "Rewrap</th><td>This step was interrupted.")

@@ -17,11 +17,13 @@ import (
 // pastRotation is a rotation in a list.
 type pastRotation struct {
 	client.RotationStatus
-	At      time.Time // when its master key became the current one, or when the rotation began
-	Result  string    // such as "1,204,311 keys" or "cancelled"
-	Details string    // such as "in 8.9 s"
-	URL     string
-	Receipt string // URL of the receipt; "": the rotation is not finished
+	At        time.Time // when its master key became the current one, or when the rotation began
+	Kind      string    // such as "Recovery"; "": it replaces a master key
+	Exception string    // such as "Cancelled"; "": it is complete, with all keys
+	Size      string    // such as "1,204,311 keys"
+	Took      string    // such as "in 8.9 s"
+	URL       string
+	Receipt   string // URL of the receipt; "": the rotation is not finished
 }
 
 func newPastRotation(r client.RotationStatus) pastRotation {
@@ -29,21 +31,14 @@ func newPastRotation(r client.RotationStatus) pastRotation {
 	if client.Finished(r.State) {
 		out.Receipt = out.URL + "/receipt"
 	}
+	out.Kind = map[string]string{"init": "First master key", "recover": "Recovery"}[r.Order.Kind]
 	switch {
-	case r.State == client.StateCancelled:
-		out.Result = "cancelled"
-	case !client.Finished(r.State):
-		out.Result = r.State
-	case r.Order.Kind == "init":
-		out.Result = "first master key"
-	case r.Order.Kind == "recover":
-		out.Result = "given to units again"
-	default:
-		out.Result = theme.Count(r.Keys.Total) + " keys" // as in the receipt: with each version, and with the system internal keys
-		out.Details = "in " + theme.Duration(time.Duration(r.Seconds*float64(time.Second)))
-		if r.Keys.Quarantined > 0 {
-			out.Details += ", " + theme.Count(r.Keys.Quarantined) + " excluded"
-		}
+	case r.State != client.StateComplete:
+		out.Exception = theme.Sentence(r.State)
+	case out.Kind == "":
+		out.Size = theme.Count(r.Keys.Total) + " keys" // as in the receipt: with each version, and with the system internal keys
+		out.Took = "in " + theme.Duration(time.Duration(r.Seconds*float64(time.Second)))
+		out.Exception = when(r.Keys.Quarantined > 0, theme.Count(r.Keys.Quarantined)+" excluded")
 	}
 	return out
 }
@@ -101,6 +96,7 @@ func (s *Server) showRotations(w http.ResponseWriter, r *request) error {
 		return err
 	}
 	p := rotationsPage{Page: theme.Page{Title: "Rotations", Scripts: true}, Side: newSide("rotations", current)}
+	p.Side.Viewer = s.viewerOf(r)
 	finished, excluded := 0, uint64(0)
 	for _, one := range all.Rotations {
 		p.Rotations = append(p.Rotations, newPastRotation(one))
@@ -142,8 +138,8 @@ func (s *Server) showRotations(w http.ResponseWriter, r *request) error {
 }
 
 func newRotationDetails(r pastRotation) *rotationDetails {
-	out := &rotationDetails{pastRotation: r, Heading: map[string]string{"init": "First master key", "recover": "Recovery", "rotate": "Rotation"}[r.Order.Kind] +
-		" of " + theme.Moment(r.At), Check: "tumbler tke rotation receipt --verify " + receiptName(r.Order.Digest)}
+	out := &rotationDetails{pastRotation: r, Heading: cmp.Or(r.Kind, "Rotation") + " of " + theme.Moment(r.At),
+		Check: "tumbler tke rotation receipt --verify " + receiptName(r.Order.Digest)}
 	texts := stepTexts(r.RotationStatus)
 	for i, t := range r.Times {
 		if t.State == client.StateRewrapped && !r.Hold {

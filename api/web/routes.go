@@ -16,11 +16,13 @@ const (
 	registrationsPath = homePath + "registrations"
 	instancePath      = homePath + "instance"
 	rotationsPath     = homePath + "rotations"
+	backupsPath       = homePath + "backups"
 	vaultsPath        = homePath + "vaults"
 	vaultPath         = vaultsPath + "/{id}"
 	keystorePath      = homePath + "keystores/{id}"
 	templatePath      = homePath + "templates/{id}"
 	managedKeyPath    = homePath + "managed-keys/{id}"
+	outOfSyncPath     = homePath + "out-of-sync"
 	approvalPath      = homePath + "approvals/{id}"
 	tokensPath        = homePath + "pkcs11"
 	signInPath        = homePath + "signin"
@@ -59,6 +61,7 @@ func (s *Server) pages() []page {
 		get(rotationsPath, kms.ActionClusterRead, 1, s.showRotations),
 		get(rotationsPath+"/{order}", kms.ActionClusterRead, 1, s.showRotations),
 		get(rotationsPath+"/{order}/receipt", kms.ActionClusterRead, 1, s.sendReceipt),
+		get(backupsPath, kms.ActionClusterRead, 0, s.showBackups),
 		post(homePath+"notifications/{number}/dismiss", kms.ActionDismissNotifications, 0, "", s.dismissNotification),
 
 		get(keysPath, kms.ActionList, 1, s.showKeys),
@@ -129,6 +132,7 @@ func (s *Server) pages() []page {
 		change(templatePath+"/delete", kms.ActionDeleteTemplate, "delete-template"),
 
 		change(vaultPath+"/keys", kms.ActionCreateManagedKey, "create-managed", readManagedKey),
+		get(outOfSyncPath, kms.ActionListVaults, 1, s.showOutOfSync),
 		get(managedKeyPath, kms.ActionReadVault, 0, s.showManagedKey),
 		change(managedKeyPath+"/sync", kms.ActionSyncManagedKey, "sync-managed"),
 		change(managedKeyPath+"/rotate", kms.ActionRotateManagedKey, "rotate-managed"),

@@ -78,6 +78,12 @@ type Config struct {
 	// RejectReason returns the error with which this node rejects every request now, or nil if it
 	// serves requests. RejectReason may be nil.
 	RejectReason func() *kms.Error
+
+	// DismissThrough dismisses all notifications up to a number. If it is nil, the button "Dismiss
+	// all" dismisses only those that the overview shows.
+	DismissThrough func(ctx context.Context, number uint64) error
+	// Status returns what the page with the backups shows. If it is nil, there is no such page.
+	Status func(context.Context) (client.Status, error)
 }
 
 // Server is the http.Handler of the pages.
@@ -129,6 +135,9 @@ func New(c Config) (*Server, error) {
 	}
 	s := &Server{Config: c, templates: parsed, mux: http.NewServeMux(), formRoutes: map[string]Route{}, sameSite: http.NewCrossOriginProtection(),
 		streams: overload.NewBudget(maxStreams), closing: make(chan struct{})}
+	if s.DismissThrough == nil {
+		s.DismissThrough = s.dismissShown
+	}
 	s.live = live{read: s.renderOverview, watch: c.Cluster.Watch, published: make(chan struct{})}
 	for _, p := range s.pages() {
 		s.mux.HandleFunc(p.Method+" "+p.Path, s.handler(p))

@@ -70,7 +70,8 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 	if s.vaults, err = orchestrator.New(orchestrator.Config{KMS: service, Node: 1, Open: s.openKeystore}); err != nil {
 		t.Fatal(err)
 	}
-	config := web.Config{Service: service, Orchestrator: s.vaults, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load}
+	config := web.Config{Service: service, Orchestrator: s.vaults, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load,
+		DismissThrough: cluster.DismissThrough, Status: cluster.Status}
 	for _, f := range change {
 		f(&config)
 	}

@@ -6,6 +6,7 @@ import (
 	"html"
 	"net/http"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -103,9 +104,16 @@ func TestAPendingCopyIsOutOfSync(t *testing.T) {
 	b.get(vault+"?show=out-of-sync").want(t, "The key in Payments is out of sync", ">orders<", `<span class="tag">Out of sync`)
 }
 
+// warnOfKeysOutOfSync lets a node report a managed key that stays out of sync.
+func (s *testServer) warnOfKeysOutOfSync() {
+	members := slices.Clone(s.members.Get())
+	members[0].OutOfSync = 1
+	s.members.Set(members)
+}
+
 // TestMatrixOfAVault pages through keys, finds the one that is out of sync, and syncs it.
 func TestMatrixOfAVault(t *testing.T) {
-	_, b, vault := newVault(t)
+	s, b, vault := newVault(t)
 	foreign := b.create("name", "foreign", "alias", "key-26")
 	for i := range 27 {
 		b.post(vault+"/keys", "template", "Standard", "name", fmt.Sprintf("key-%02d", i))
@@ -116,6 +124,12 @@ func TestMatrixOfAVault(t *testing.T) {
 	p.wantNot(t, ">key-25<", `<span class="tag">`)
 	b.follow(p, "Next").want(t, headline, ">key-25<", "26 to 27 of 27", `<span class="tag">Out of sync`)
 	b.get(vault+"?q=EY-1").want(t, headline, "1 to 10 of 10")
+	s.warnOfKeysOutOfSync()
+	overview := b.get("/ui/")
+	if warning := strings.Index(overview.text, "Needs attention"); warning < 0 || warning > strings.Index(overview.text, `id="unit-1"`) {
+		t.Errorf("the overview does not begin with the warning: %s", overview)
+	}
+	b.follow(overview, "Show them").want(t, "One managed key is out of sync", ">key-26<", ">Payments<", "Here: another key has the alias")
 	p = b.follow(p, "Out of sync")
 	p.want(t, headline, "1 to 1 of 1")
 	key := b.follow(p, "key-26")

@@ -43,6 +43,7 @@ const newPattern = "2d5f1e98"
 type picture struct {
 	overview  client.Overview
 	rotations []client.RotationStatus
+	backups   []client.NodeBackups
 }
 
 func (p picture) Overview(context.Context) (client.Overview, error) { return p.overview, nil }
@@ -52,6 +53,10 @@ func (p picture) Rotations(context.Context, string) (client.Rotations, int, erro
 }
 func (picture) Receipt(context.Context, string) (client.Receipt, error) { return client.Receipt{}, nil }
 func (picture) DismissNotification(context.Context, uint64) error       { return nil }
+
+func (p picture) status(context.Context) (client.Status, error) {
+	return client.Status{Backups: p.backups, Unsaved: p.overview.Unsaved}, nil
+}
 
 // newPicture returns a cluster of five nodes with many keys, whose master key was rotated some
 // times.
@@ -142,6 +147,16 @@ func rotating(state string, change func(*client.RotationStatus)) func(*picture) 
 	}
 }
 
+// withBackups gives two nodes a schedule. That of the second fails.
+func withBackups(p *picture) {
+	good := client.BackupSchedule{EverySeconds: 6 * 3600, Last: before(2 * time.Hour), Due: now.Add(4 * time.Hour), Keys: 1_204_299,
+		File:   "/var/backups/tumbler/tumbler-20261217T120213Z.backup",
+		Bucket: &client.BackupBucket{URL: "s3://backups/tumbler", Last: before(2 * time.Hour)}}
+	bad := client.BackupSchedule{EverySeconds: 86400, Last: before(3 * day), Due: before(2 * day), Error: "no space left on device"}
+	p.backups = []client.NodeBackups{{Node: 4, BackupSchedule: good}, {Node: 5, BackupSchedule: bad, Overdue: true}}
+	p.overview.Unsaved = &client.Unsaved{InNoBackup: client.UnsavedKeys{Count: 12, Since: before(time.Hour)}}
+}
+
 // state is a page in one of its states. The script gets the URL.
 type state struct {
 	Name      string `json:"name"`
@@ -179,6 +194,13 @@ var states = []state{
 		r.SuspectBlobs = []client.SuspectBlob{{Number: 7, Key: legacyKey, KeyName: "legacy-import-2019", Class: "KMS", Units: []uint32{1, 2, 3}},
 			{Number: 9, Key: keyID(99), Class: "EP11", Purpose: `an object of the PKCS #11 token "web"`, Units: []uint32{1, 2, 3}}}
 	})},
+	{Name: "overview, needs attention", path: "/ui/", change: func(p *picture) {
+		p.overview.History[1].Keys.Quarantined = 1
+		p.overview.Warnings = []string{"the last scheduled backup of node 5 failed, and the node will try again: no space left on device",
+			"some managed keys stay out of sync with their keystores (1): `tumbler key show KEY` says why"}
+		p.overview.Notifications = slices.Insert(p.overview.Notifications, 0,
+			client.Notification{Number: 10, At: before(day), Severity: "warning", Text: "The master key rotation was cancelled"})
+	}},
 	{Name: "overview, cancelling", path: "/ui/", change: rotating(client.StateCancelling, nil)},
 	{Name: "overview, key parts", path: "/ui/", change: func(p *picture) {
 		rotating(client.StateLoading, func(r *client.RotationStatus) { r.Order.KeyParts, r.Order.Generator, r.PatternAfter = 3, 0, "" })(p)
@@ -233,13 +255,17 @@ var states = []state{
 	{Name: "instance, import token", path: "/ui/instance?open=retrieve-token", Send: map[string]string{}},
 	{Name: "keys, rejected form", path: "/ui/keys?open=create", Send: map[string]string{"name": "orders-ap", "payload": "AAAA", "months": "3"}},
 	{Name: "vault", path: "{vault}"},
+	{Name: "vault, out of sync", path: "/ui/out-of-sync"},
 	{Name: "vault, managed key", path: "{managed key}"},
 	{Name: "vault, template", path: "{vault}/templates?open=add-template"},
 	{Name: "vault, approvals", path: "{vault}/approvals"},
 	{Name: "PKCS 11 tokens", path: "/ui/pkcs11"},
 	{Name: "PKCS 11 token, locked", path: "/ui/pkcs11/web"},
 	{Name: "network not allowed", path: "/ui/keys", from: "192.0.2.7:1234"},
-	{Name: "rotations", path: "/ui/rotations"},
+	{Name: "rotations", path: "/ui/rotations", change: func(p *picture) {
+		p.rotations[1].State, p.rotations[2].Keys.Quarantined, p.rotations[6].Order.Kind = client.StateCancelled, 1, "init"
+	}},
+	{Name: "backups", path: "/ui/backups", change: withBackups},
 	{Name: "rotations, rotating", path: "/ui/rotations", change: rotating(client.StateRewrapping, nil)},
 	{Name: "sign in", path: "/ui/signin", Anonymous: true},
 	{Name: "sign in, OpenID", path: "/ui/signin", Anonymous: true, provider: &web.OIDC{Name: "Acme"}},
@@ -269,7 +295,8 @@ func TestEveryPage(t *testing.T) {
 	only := regexp.MustCompile(*onlyStates)
 	all := slices.DeleteFunc(slices.Clone(states), func(s state) bool { return s.Name != "overview" && !only.MatchString(s.Name) }) // the script signs in there
 	for i, s := range all {
-		pages, err := web.New(web.Config{Service: service, Orchestrator: vaults, Cluster: newPicture(s.change), Audit: log,
+		shown := newPicture(s.change)
+		pages, err := web.New(web.Config{Service: service, Orchestrator: vaults, Cluster: shown, Audit: log, Status: shown.status,
 			Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider})
 		if err != nil {
 			t.Fatal(err)

@@ -249,8 +249,9 @@ type Notice struct {
 	Dismiss string // URL that dismisses the notification; "": the page cannot do that
 }
 
-// Notices returns notifications for a page. dismiss returns the URL that dismisses one; nil: the
-// page cannot do that.
+// Notices returns notifications for a page. The list has the newest first. dismiss returns the URL
+// that dismisses one, and with the form field "older" also all before it; nil: the page cannot do
+// that.
 func Notices(list []client.Notification, now time.Time, dismiss func(number uint64) string) []Notice {
 	out := make([]Notice, len(list))
 	for i, n := range list {
