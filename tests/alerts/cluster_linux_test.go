@@ -101,6 +101,7 @@ func TestAlertsOnARealCluster(t *testing.T) {
 		w.mustShow(w.use, "TumblerNoRecoveryUnit", "TumblerNodeDown 3")
 		w.WaitForOutput("the cluster has no recovery unit", "cluster", "status")
 	})
+	c.Sub("Dashboard", w.testDashboard)
 	c.Sub("EveryRuleHasFired", func(t *testing.T) {
 		for _, r := range shippedRules(t) {
 			if !w.fired[r.Alert] {
