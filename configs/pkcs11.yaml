@@ -13,6 +13,9 @@ ca: ca.pem
 # The file with an API key that has the role KeyOperator. Required. Instead, api_key can have the
 # secret itself.
 api_key_file: web.key
+# Or a workload signs in with a JWT, and has no API key. The module reads the file for each sign-in.
+# sign_in_rule: web
+# token_file: /var/run/secrets/tumbler/token
 
 # Other API keys for the time in which the user or the security officer is logged in. Default: the
 # API key above. The security officer needs the role KeystoreOperator. Most applications need no

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -40,6 +41,9 @@ func (t *tx) addAPIKey(k APIKeyRecord) error {
 	if err := k.validate(); err != nil {
 		return err
 	}
+	if k.Sponsor != (ID{}) && t.control.cluster.FeatureLevel < AccessLevel {
+		return ErrFeatureLevel
+	}
 	if found, err := t.exists(dbKey(prefixAPIKey, k.ID[:])); err != nil {
 		return err
 	} else if found {
@@ -68,13 +72,29 @@ func (t *tx) replaceAPIKey(c *CreateAPIKey) (removed ID, err error) {
 		if other.ID != c.Replaces {
 			return ID{}, ErrAPIKeyExists.with("the same request has already created API key %s", other.ID)
 		}
-		t.remove(dbKey(prefixAPIKey, other.ID[:]))
+		if err := t.removeAPIKey(other.ID); err != nil {
+			return ID{}, err
+		}
 		removed = other.ID
 	}
 	return removed, nil
 }
 
-// DeleteAPIKey removes an API key.
+// removeAPIKey removes an API key with its sign-in rules, and what the state knows of its tokens.
+func (t *tx) removeAPIKey(id ID) error {
+	t.remove(dbKey(prefixAPIKey, id[:]))
+	if t.control.cluster.FeatureLevel < AccessLevel {
+		return nil
+	}
+	t.remove(dbKey(prefixAPIKeyState, id[:]))
+	rules, err := t.rulesWhere(func(rule *SignInRule) bool { return rule.APIKey == id })
+	for _, r := range rules {
+		t.remove(signInKey(r.ID()))
+	}
+	return cmp.Or(err, t.forgetTokens(id))
+}
+
+// DeleteAPIKey removes an API key, and its sign-in rules.
 type DeleteAPIKey struct {
 	ID ID     `cbor:"1,keyasint"`
 	By string `cbor:"2,keyasint"` // id of the API key with which the caller deletes this one
@@ -83,15 +103,13 @@ type DeleteAPIKey struct {
 func (c *DeleteAPIKey) changedKeys() []ID { return []ID{c.ID} }
 
 func (c *DeleteAPIKey) apply(t *tx) error {
-	key := dbKey(prefixAPIKey, c.ID[:])
-	if found, err := t.exists(key); err != nil {
+	if found, err := t.exists(dbKey(prefixAPIKey, c.ID[:])); err != nil {
 		return err
 	} else if !found {
 		return ErrAPIKeyNotFound
 	}
 	t.advanceLockout(func(l *Lockout) { l.forget(c.ID) })
-	t.remove(key)
-	return t.checkCaller(c.By)
+	return cmp.Or(t.removeAPIKey(c.ID), t.checkCaller(c.By))
 }
 
 // checkCaller returns ErrCallerDeleted if by is the id of an API key that does not exist. The

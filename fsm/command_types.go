@@ -64,6 +64,11 @@ var commandTypes = [...]commandType{
 	46: {command: &Retag{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 	47: {command: &FinishReplacement{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 	48: {command: &RevokeCertificate{}, level: AccessLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, audit: noIDs},
+	49: {command: &PutSignIn{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
+	50: {command: &DeleteSignIn{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
+	51: {command: &NoteBearerToken{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
+	52: {command: &RevokeBearerTokens{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
+	53: {command: &NoteAPIKeyUses{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

@@ -110,6 +110,14 @@ func sampleCommands() []sample {
 		{"046481fa544340f3", &Retag{RecordKey: 81, After: RecordRef{82}, Until: RecordRef{83}, Tags: []NewTag{{Digest{84}, AuthTag{85}}}}},
 		{"6f9fedba0f4d2092", &RevokeCertificate{Revocation: []byte{170}, Known: 171, By: "b", At: 172}},
 		{"909991ad4c2891d5", &FinishReplacement{Order: Digest{86}, At: 87}},
+		{"5415f4df243ca945", &PutSignIn{Replaces: id, Record: SignInRecord{
+			Name: "n", Serial: ID{88}, Created: change, Tag: AuthTag{89}, Issuer: &Issuer{ClientCA: "c", URL: "u", Keys: "k", KeysURL: "l", ServerCA: "s"},
+			Rule: &SignInRule{Issuer: "i", Subject: "s", Audience: "a", Claims: map[string]string{"b": "1", "a": "2"}, APIKey: id},
+		}}},
+		{"d01e94f2b97afa8c", &DeleteSignIn{ID: id, Serial: ID{90}, By: "b"}},
+		{"f1faa886ee6abc20", &NoteBearerToken{By: "b", Token: KnownToken{APIKey: id, ID: ID{91}, Expires: 92, Revoked: true, At: 93, Person: "p", Address: "a", Index: 94}}},
+		{"0c6aed6ea138832e", &RevokeBearerTokens{APIKey: id, By: "b"}},
+		{"752570d027937354", &NoteAPIKeyUses{Uses: []APIKeyUse{{APIKey: id, At: 95}}, At: 96}},
 	}
 }
 

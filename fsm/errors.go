@@ -132,6 +132,8 @@ var (
 	ErrTokenUsed      = newError(94, "the join token has been used")
 	ErrTokenExists    = newError(95, "the join token exists already")
 	ErrCallerDeleted  = newError(96, "the API key of the caller has been deleted")
+	ErrSignInChanged  = newError(97, "the sign-in rule, its issuer or its API key has been changed by another request")
+	ErrIssuerInUse    = newError(98, "a sign-in rule names the issuer")
 
 	ErrNotificationUnknown = newError(100, "no such notification")
 	ErrTooManySyncs        = newError(101, "too many keys were synchronized in the last 24 hours")

@@ -13,12 +13,14 @@ import (
 // could write any time into a record.
 type Lockout struct {
 	// APIKeys has the existing API keys that the intruder may have: those from before the cutover,
-	// and those that one of them has created.
+	// those that one of them has created, and those that the intruder may reach by a sign-in rule.
 	APIKeys    []ID `cbor:"1,keyasint,omitempty"`
 	JoinTokens []ID `cbor:"2,keyasint,omitempty"` // those from before the cutover
+	// Issuers has the names of the issuers whose keys the intruder may have chosen.
+	Issuers []string `cbor:"7,keyasint,omitempty"`
 
-	// Index is that of the first log entry after which APIKeys was empty, and Tumbler's own keys
-	// were replaced. Until then it is zero, and so are the fields below.
+	// Index is that of the first log entry after which APIKeys and Issuers were empty, and
+	// Tumbler's own keys were replaced. Until then it is zero, and so are the fields below.
 	Index     uint64 `cbor:"3,keyasint,omitzero"`
 	FirstBlob uint64 `cbor:"4,keyasint,omitzero"` // number of the first blob after the lockout
 	// Stamp marks the secrets in vault records that were made after the lockout. It comes from the
@@ -70,7 +72,13 @@ func (t *tx) startLockout() {
 		}))
 		return ids
 	}
-	t.put(keyLockout, Lockout{APIKeys: idsWith(prefixAPIKey), JoinTokens: idsWith(prefixToken)})
+	l := Lockout{APIKeys: idsWith(prefixAPIKey), JoinTokens: idsWith(prefixToken)}
+	issuers, err := signInRecords(t.from, issuerMark)
+	t.err = errors.Join(t.err, err)
+	for _, r := range issuers {
+		l.Issuers = append(l.Issuers, r.Name)
+	}
+	t.put(keyLockout, l)
 	t.mutableCluster().BackupNeeded = t.index // older backups need the master key that is destroyed
 }
 
@@ -85,7 +93,7 @@ func (t *tx) advanceLockout(change func(*Lockout)) {
 		return
 	}
 	change(&l)
-	if len(l.APIKeys) == 0 && !t.control.retirement.Replacing() {
+	if len(l.APIKeys) == 0 && len(l.Issuers) == 0 && !t.control.retirement.Replacing() {
 		cluster := t.mutableCluster()
 		l.Index, l.FirstBlob, l.Stamp = t.index, cluster.NextBlob, cluster.Pattern.Short()
 		cluster.BackupNeeded = t.index // a restore of an earlier backup brings stolen API keys back
@@ -95,9 +103,34 @@ func (t *tx) advanceLockout(change func(*Lockout)) {
 
 // inherit counts a new API key as stolen, unless an API key has created it that is not stolen.
 func (l *Lockout) inherit(k APIKeyRecord) {
-	if creator, err := order.ParseID(k.Created.By); err != nil || slices.Contains(l.APIKeys, creator) {
+	if l.mayBeIntruder(k.Created.By) {
 		l.APIKeys = append(l.APIKeys, k.ID)
 	}
+}
+
+func (l *Lockout) mayBeIntruder(by string) bool {
+	creator, err := order.ParseID(by)
+	return err != nil || slices.Contains(l.APIKeys, creator)
+}
+
+// inheritSignIn notes what a new rule or issuer may open to the intruder. rules has the rule
+// itself, or those that name the issuer.
+func (l *Lockout) inheritSignIn(r SignInRecord, rules []SignInRecord) {
+	isSuspect := l.mayBeIntruder(r.Created.By)
+	if r.Issuer != nil {
+		if l.forgetIssuer(r.Name); isSuspect {
+			l.Issuers = append(l.Issuers, r.Name)
+		}
+	}
+	for _, rule := range rules {
+		if (isSuspect || slices.Contains(l.Issuers, rule.Rule.Issuer)) && !slices.Contains(l.APIKeys, rule.Rule.APIKey) {
+			l.APIKeys = append(l.APIKeys, rule.Rule.APIKey)
+		}
+	}
+}
+
+func (l *Lockout) forgetIssuer(name string) {
+	l.Issuers = slices.DeleteFunc(l.Issuers, func(other string) bool { return other == name })
 }
 
 func (l *Lockout) forget(apiKey ID) {

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"hash/maphash"
 	"sync/atomic"
 )
@@ -52,13 +53,30 @@ func (c *recordCache) noteRangeChange(prefix byte, index uint64) {
 // getCached returns the value of a key in a view, or ErrNotFound. Unless the cache has the value,
 // it calls decode. Callers share the result.
 func getCached[T any](v *View, key []byte, decode func(key, value []byte) (T, error)) (decoded T, err error) {
+	return getCachedWith(v, key, getBytes, decode)
+}
+
+// getCachedOrZero is like getCached for a record that is usually missing. It returns the zero value
+// then, and the cache remembers that.
+func getCachedOrZero[T any](v *View, key []byte) (T, error) {
+	read := func(from reader, key []byte) ([]byte, error) {
+		value, err := getBytes(from, key)
+		if errors.Is(err, ErrNotFound) {
+			return []byte{0xa0}, nil // a map without fields
+		}
+		return value, err
+	}
+	return getCachedWith(v, key, read, asRecord[T])
+}
+
+func getCachedWith[T any](v *View, key []byte, read func(reader, []byte) ([]byte, error), decode func(key, value []byte) (T, error)) (decoded T, err error) {
 	slot := v.cache.slot(key)
 	known := slot.record.Load() // first the record: its view may be newer than v, and changed must have every command of that view
 	changed := max(slot.changed.Load(), v.cache.prefixChanged[key[0]].Load())
 	if known != nil && changed <= min(known.index, v.appliedIndex) && known.key == string(key) {
 		return known.value.(T), nil
 	}
-	value, err := getBytes(v.snap.get(), key)
+	value, err := read(v.snap.get(), key)
 	if err != nil {
 		return decoded, err
 	}

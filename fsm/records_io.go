@@ -37,6 +37,10 @@ const (
 	prefixSchedule   byte = 'y' // months of the rotation policy, time of the current version, key id → expiration date of the key (unsigned varint)
 	prefixRegistered byte = 'z' // id of a key with registrations → nothing
 
+	prefixSignIn      byte = 'A' // SignInRecord.ID → SignInRecord
+	prefixKnownToken  byte = 'B' // id of an API key, id of a bearer token → KnownToken
+	prefixAPIKeyState byte = 'E' // id of an API key → APIKeyState
+
 	prefixEncryptions byte = 'U' // key id, number of a version → EncryptionCount
 
 	prefixVaultRecord byte = 'v' // id → VaultRecord

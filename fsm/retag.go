@@ -62,7 +62,7 @@ func (t *tx) startRetagging(version uint32) {
 }
 
 // taggedPrefixes has the prefixes of the records with tags, in ascending order.
-var taggedPrefixes = []byte{prefixInstance, prefixAPIKey, prefixKey, prefixVaultRecord}
+var taggedPrefixes = []byte{prefixSignIn, prefixInstance, prefixAPIKey, prefixKey, prefixVaultRecord}
 
 // noteNewTag notes that Retag can pass over a record that the command stores.
 func (t *tx) noteNewTag(key []byte) {
@@ -92,6 +92,9 @@ type storedRecord struct {
 func decodeTagged(key, value []byte) (storedRecord, error) {
 	s := storedRecord{key: slices.Clone(key), digest: sha256.Sum256(slices.Concat(key, value))}
 	switch key[0] {
+	case prefixSignIn:
+		r := new(SignInRecord)
+		s.record, s.tag = r, &r.Tag
 	case prefixInstance:
 		r := new(InstanceSettings)
 		s.record, s.tag = r, &r.Tag

@@ -300,6 +300,9 @@ type APIKeyRecord struct {
 	Hash    [32]byte `cbor:"4,keyasint"` // hash of the secret
 	Created Change   `cbor:"5,keyasint"`
 	Tag     AuthTag  `cbor:"6,keyasint"` // zero if the API key is older than the first master key
+	// Sponsor is set if the Manager of a key ring has made the API key. It is that Manager's API
+	// key, or its own Sponsor. The API keys of one sponsor count as one user.
+	Sponsor ID `cbor:"7,keyasint,omitzero"`
 }
 
 // Grant is a role for a key, for the keys of a key ring, for a vault, or for the whole instance.

@@ -17,7 +17,8 @@ const (
 	// MaxGrants is the largest number of roles of an API key.
 	MaxGrants = 20
 	// MaxAPIKeys is the largest number of API keys that programs can make in an instance, since
-	// some calls read all of them. An order of the administrators can make more.
+	// some calls read all of them. An order of the administrators can make more. Sign-in rules have
+	// the same limit.
 	MaxAPIKeys = 2000
 )
 
@@ -42,6 +43,9 @@ func (s *Service) CreateAPIKey(ctx context.Context, caller Caller, name string, 
 		return record, "", err
 	}
 	defer c.end()
+	if !c.managesInstance() && !c.hasAccessLevel() {
+		return record, "", upgradeNotFinal("the Manager of a key ring can make API keys")
+	}
 	digest, err := c.digestRequest(ActionCreateAPIKey, fsm.ID{}, fmt.Appendf(nil, "%q %q", name, want))
 	if err != nil {
 		return record, "", err
@@ -58,7 +62,7 @@ func (s *Service) CreateAPIKey(ctx context.Context, caller Caller, name string, 
 	if record, secret, err = NewAPIKey(name, grants, c.apiKeyID(), c.now()); err != nil {
 		return record, "", err
 	}
-	record.Created = created
+	record.Created, record.Sponsor = created, c.sponsor()
 	tags, err := c.recordTags(record.AuthenticatedData())
 	if err != nil {
 		return record, "", translateError(err)
@@ -89,10 +93,39 @@ func (c *call) apiKeyOfSameRequest(created fsm.Change) (none fsm.APIKeyRecord, e
 			return record, c.checkAPIKey(record, record.ID)
 		}
 	}
-	if len(all) >= MaxAPIKeys {
-		err = ErrTooManyAPIKeys.WithDetail("the instance has %d API keys, and cannot have more", len(all))
+	sponsors := make([]fsm.ID, len(all))
+	for i, record := range all {
+		sponsors[i] = record.Sponsor
 	}
-	return none, err
+	return none, c.checkQuota(ErrTooManyAPIKeys, "API keys", sponsors)
+}
+
+// APIKey is an API key in a list. Its record has no hash.
+type APIKey struct {
+	fsm.APIKeyRecord
+	// LastUsed is the time of the last call or sign-in that was allowed. If another node has served
+	// that, it may be up to 10 minutes too early. Zero: none is known.
+	LastUsed time.Time
+}
+
+// APIKeys returns the API keys that the caller may see, by id: all of them, or those whose roles
+// are all in the caller's key rings.
+func (s *Service) APIKeys(ctx context.Context, caller Caller) (list []APIKey, err error) {
+	c, err := s.begin(ctx, caller, ActionListAPIKeys, "")
+	if err != nil {
+		return nil, err
+	}
+	defer c.end()
+	visible, err := c.visibleAPIKeys()
+	for _, record := range visible {
+		state, err := c.view.APIKeyState(record.ID)
+		if err != nil {
+			return nil, translateError(err)
+		}
+		record.Hash = [32]byte{}
+		list = append(list, APIKey{record, max(state.LastUsed, s.uses.last(record.ID)).Time()})
+	}
+	return list, err
 }
 
 // DeleteAPIKey deletes an API key. Its bearer tokens become invalid at once. existed is false if
@@ -120,29 +153,25 @@ func (s *Service) DeleteAPIKey(ctx context.Context, caller Caller, id string) (e
 	return true, last, translateError(err)
 }
 
-// checkAPIKeyDeletion returns ErrForbidden if the API key has a role that ends later than the
-// caller's own. A caller may not give such a role either. Every caller may delete its own API key.
+// checkAPIKeyDeletion returns ErrForbidden unless the caller could give all roles of the API key.
+// Every Manager may delete its own API key.
 //
-// If the caller's role ends, and this node has no record of the API key, checkAPIKeyDeletion
-// returns fsm.ErrAPIKeyNotFound, so that no deletion is proposed. Somebody may have removed the
-// record from this node's disk to avoid the check above, and the other nodes would still delete the
-// API key.
+// If the caller's rights are limited, and this node has no record of the API key,
+// checkAPIKeyDeletion returns fsm.ErrAPIKeyNotFound, so that no deletion is proposed. Somebody may
+// have removed the record from this node's disk to avoid the check, and the other nodes would still
+// delete the API key.
 func (c *call) checkAPIKeyDeletion(id fsm.ID) error {
-	if c.managerRoleEnd() == 0 || id == c.apiKey.ID {
+	if c.mayGive(fsm.Grant{}) || id == c.apiKey.ID {
 		return nil
 	}
-	record, err := c.view.APIKey(id)
+	record, err := c.authenticAPIKey(id)
 	if isNotFound(err) {
 		return fsm.ErrAPIKeyNotFound
 	}
-	if err == nil {
-		err = c.checkAPIKey(record, id)
+	if err != nil {
+		return err
 	}
-	if err == nil && slices.ContainsFunc(record.Grants, c.grantOutlastsCaller) {
-		err = ErrForbidden.WithDetail("cannot delete API key %s: it has the roles %s, and the caller's own role ends earlier, at %s",
-			FormatID(id), FormatGrants(record.Grants), c.managerRoleEnd().Time().UTC().Format(time.RFC3339))
-	}
-	return err
+	return c.checkManages(record, "delete")
 }
 
 // isLastManager reports whether the API key with this id is the only one that may make API keys.
@@ -194,93 +223,6 @@ func (s *Service) TagGrant(ctx context.Context, signed order.SignedOrder, at fsm
 		return err
 	})
 	return tag, translateError(err)
-}
-
-// checkGrants checks the roles of a new API key, and returns them as the state stores them. sent is
-// when the request was first sent: each role must end later.
-func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
-	if len(want) == 0 || len(want) > MaxGrants {
-		return nil, ErrInvalidField.WithDetail("grants: %d roles; want 1 to %d", len(want), MaxGrants)
-	}
-	grants := make([]fsm.Grant, len(want))
-	for i, w := range want {
-		if !w.Role.Valid() {
-			return nil, ErrInvalidField.WithDetail("role: there is no role %q; the roles are %v", printable(string(w.Role)), Roles())
-		}
-		if _, err := c.instanceWithKeyRing(w.KeyRing); err != nil {
-			return nil, err
-		}
-		if w.Key != "" && w.KeyRing != "" {
-			return nil, ErrInvalidField.WithDetail("grants: a role is for a key or for a key ring, not for both")
-		}
-		vault, err := c.vaultOfGrant(w)
-		if err != nil {
-			return nil, err
-		}
-		token, err := c.tokenOfGrant(w)
-		if err != nil {
-			return nil, err
-		}
-		if err := cmp.Or(checkYear("expires", w.Expires), checkInFuture("expires", w.Expires, sent)); err != nil {
-			return nil, err
-		}
-		grants[i] = fsm.Grant{Role: string(w.Role), KeyRing: w.KeyRing, Vault: vault, Token: token, Expires: fsm.TimeOf(w.Expires)}
-		if c.grantOutlastsCaller(grants[i]) {
-			end := c.managerRoleEnd().Time().UTC().Format(time.RFC3339)
-			return nil, ErrForbidden.WithDetail("expires: the caller's own role ends at %s, and no new role may end later", end)
-		}
-		if w.Key == "" {
-			continue
-		}
-		key, err := c.authorizedKey(w.Key)
-		if err != nil {
-			return nil, err
-		}
-		grants[i].Key = key.ID
-	}
-	return grants, nil
-}
-
-// vaultOfGrant returns the id of the vault that a role is for, or zero. It returns an error if
-// there is no such vault, or if the role does not fit its resource.
-func (c *call) vaultOfGrant(g Grant) (fsm.ID, error) {
-	isForKeys := g.Key != "" || g.KeyRing != ""
-	isVaultRole := g.Role.Allows(ActionReadVault) && !g.Role.Allows(ActionList)
-	switch {
-	case isForKeys && (g.Vault != "" || isVaultRole):
-		return fsm.ID{}, ErrInvalidField.WithDetail("grants: a role for vaults cannot be for a key or a key ring")
-	case g.Vault == "":
-		return fsm.ID{}, nil
-	case !isVaultRole && g.Role != RoleManager && g.Role != RoleReader:
-		return fsm.ID{}, ErrInvalidField.WithDetail("grants: the role %s cannot be for a vault", g.Role)
-	}
-	id, _ := ParseID(g.Vault)
-	if record, err := c.view.VaultRecord(id); err != nil || record.Kind != fsm.KindVault {
-		return id, ErrInvalidField.WithDetail("vault: there is no vault with the id %q", printable(g.Vault))
-	}
-	return id, nil
-}
-
-// grantOutlastsCaller reports whether the role g ends later than the caller's right to make API
-// keys.
-func (c *call) grantOutlastsCaller(g fsm.Grant) bool {
-	end := c.managerRoleEnd()
-	return end != 0 && (g.Expires == 0 || g.Expires > end)
-}
-
-// managerRoleEnd returns the time when the caller's right to make API keys ends, or 0 if it does
-// not end.
-func (c *call) managerRoleEnd() (end fsm.Time) {
-	for _, g := range c.apiKey.Grants {
-		if !Role(g.Role).Allows(ActionCreateAPIKey) || !ScopeInstance.satisfiedBy(g) {
-			continue
-		}
-		if g.Expires == 0 {
-			return 0
-		}
-		end = max(end, g.Expires)
-	}
-	return end
 }
 
 // NewAPIKey returns the record and the secret of a new API key. The record has a hash of the

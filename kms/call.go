@@ -35,13 +35,15 @@ func (c Caller) hasAPIKey() bool {
 
 // call is one call of a method of Service.
 type call struct {
-	service *Service
-	ctx     context.Context
-	caller  Caller
-	apiKey  fsm.APIKeyRecord // the caller's; zero until the caller is authenticated
-	person  Person           // the person who uses the API key; zero if the caller has its secret
-	expires time.Time        // when the caller's token ends; zero if it is the secret of an API key
-	event   Event            // the last event that the audit log got
+	service  *Service
+	ctx      context.Context
+	caller   Caller
+	apiKey   fsm.APIKeyRecord // the caller's; zero until the caller is authenticated
+	person   Person           // the person who uses the API key; zero if the caller has its secret
+	workload signedWorkload   // the workload that uses the API key; zero: none
+	tokenID  fsm.ID           // id of the caller's token; zero if it is the secret of an API key
+	expires  time.Time        // when the caller's token ends; zero if it is the secret of an API key
+	event    Event            // the last event that the audit log got
 
 	hasMetrics bool             // the instance has the policy metrics
 	mechanisms mechanism.Policy // of the instance
@@ -121,13 +123,16 @@ func (c *call) auditDecision(action Action, target string, err error) error {
 		CorrelationID: c.caller.CorrelationID, RemoteAddr: c.caller.RemoteAddr,
 	}
 	if c.apiKey.ID != (fsm.ID{}) {
-		c.event.Principal, c.event.Name, c.event.Role = FormatID(c.apiKey.ID), cmp.Or(c.person.Name, c.apiKey.Name), roleNames(c.apiKey.Grants)
+		c.event.Principal, c.event.Name, c.event.Role = FormatID(c.apiKey.ID), cmp.Or(c.person.Name, c.workload.Subject, c.apiKey.Name), roleNames(c.apiKey.Grants)
 		c.event.PersonID = c.person.ID
+	}
+	if err == nil && c.apiKey.ID != (fsm.ID{}) {
+		c.service.uses.note(c.apiKey.ID, c.event.At)
 	}
 	if rejection, ok := errors.AsType[*Error](err); ok {
 		c.event.Code = rejection.Code
 	}
-	if err != nil && c.event.Principal != "" && target != "" && !isID && action != ActionDeleteAPIKey && action.Scope() != ScopeVault && action.Scope() != ScopeToken { // if err is nil, authorizedKey adds the key's id
+	if err != nil && c.event.Principal != "" && target != "" && !isID && action != ActionDeleteAPIKey && action != ActionRevokeToken && action.Scope() != ScopeVault && action.Scope() != ScopeToken { // if err is nil, authorizedKey adds the key's id
 		if key, err := c.lookupKey(target); err == nil {
 			c.event.Target, c.event.Alias = FormatID(key.ID), target
 		}

@@ -96,12 +96,20 @@ func (c *call) authorizationOf(key fsm.Key) *fsm.DeletionAuthorization {
 }
 
 // isByCaller reports whether the caller has given an authorization. Two people who have signed in
-// with an OpenID provider are told apart by their ids, and all other users by their API keys.
+// with an OpenID provider are told apart by their ids, and all other users by their API keys. API
+// keys that the Manager of a key ring has made count as that Manager's own.
 func (c *call) isByCaller(a *fsm.DeletionAuthorization) bool {
 	if a.Person != "" && c.person.ID != "" {
 		return a.Person == c.person.ID
 	}
-	return a.APIKey == c.apiKey.ID
+	if a.APIKey == c.apiKey.ID {
+		return true
+	}
+	other, err := c.authenticAPIKey(a.APIKey)
+	if err != nil {
+		return !isNotFound(err) // if in doubt, no second user has agreed
+	}
+	return sponsorOf(other) == sponsorOf(c.apiKey)
 }
 
 // checkDualAuthorization returns ErrAuthorizationsNotMet if the key needs two users for its

@@ -56,6 +56,10 @@ var (
 	ErrKeyRingNotFound   = &Error{Code: "KEY_RING_NOT_FOUND_ERR"}  // the instance has no key ring with this name
 	ErrNetworkNotAllowed = &Error{Code: "NETWORK_NOT_ALLOWED_ERR"} // a policy of the instance does not allow the caller's address
 
+	ErrSignInRefused  = &Error{Code: "SIGN_IN_REFUSED_ERR"}   // a sign-in rule does not accept the workload
+	ErrSignInUnknown  = &Error{Code: "SIGN_IN_NOT_FOUND_ERR"} // there is no such sign-in rule or issuer
+	ErrSignInConflict = &Error{Code: "SIGN_IN_CONFLICT_ERR"}  // a rule or issuer has the name, is in use, or is one too many
+
 	ErrNotInitialized  = &Error{Code: "INSTANCE_NOT_INITIALIZED_ERR"}
 	ErrNotBootstrapped = ErrNotInitialized.WithDetail("the cluster was not bootstrapped yet")
 	ErrNoMasterKey     = ErrNotInitialized.WithDetail("the instance has no master key yet")
@@ -152,6 +156,9 @@ func translateError(err error) error {
 		{fsm.ErrTooManySyncs, ErrTooEarly.WithDetail("in 24 hours a key can have %d syncs, and the instance %d", fsm.MaxSyncsOfAKeyPerDay, fsm.MaxSyncsPerDay)},
 		{fsm.ErrQuarantined, ErrQuarantined.WithDetail("no running crypto unit could decrypt the key's material, and administrators quarantined it")},
 		{fsm.ErrCallerDeleted, ErrUnauthorized.WithDetail("the API key of this token was deleted")},
+		{fsm.ErrAPIKeyNotFound, ErrAPIKeyNotFound.WithDetail("the API key was deleted at the same time")},
+		{fsm.ErrSignInChanged, ErrSignInConflict.WithDetail("another call changed the rule, the issuer or the API key at the same time")},
+		{fsm.ErrIssuerInUse, ErrSignInConflict.WithDetail("sign-in rules name this issuer: delete them first")},
 		{fsm.ErrOutcomeUnknown, ErrOutcomeUnknown},
 		{fsm.ErrAPIKeyExists, ErrOutcomeUnknown.WithDetail("another node received the same request")},
 		{fsm.ErrInvalid, ErrInvalidField.WithDetail("the cluster rejected a value in the request")},
@@ -172,6 +179,11 @@ func translateError(err error) error {
 		}
 	}
 	return ErrInternal.WithCause(err)
+}
+
+// upgradeNotFinal returns the error for something that the cluster's feature level does not allow.
+func upgradeNotFinal(what string) error {
+	return ErrTooEarly.WithDetail("%s when the cluster's upgrade is final: an operator must run `tumbler cluster upgrade finalize`", what)
 }
 
 // isNotFound reports whether err means that the state has no such record.

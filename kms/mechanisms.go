@@ -69,8 +69,7 @@ func (s *Service) SetMechanisms(ctx context.Context, caller Caller, m MechanismC
 		return err
 	}
 	if c.view.Cluster().FeatureLevel < fsm.MechanismLevel {
-		return ErrTooEarly.WithDetail("mechanisms can be chosen when the cluster's upgrade " +
-			"is final: an operator must run `tumbler cluster upgrade finalize`")
+		return upgradeNotFinal("mechanisms can be chosen")
 	}
 	_, err = c.updateInstance([]byte(detail), func(u *fsm.UpdateInstance) error {
 		u.Settings.Policies.Mechanisms = fsm.MechanismPolicy{

@@ -24,8 +24,7 @@ func (s *Service) SetMinVersion(ctx context.Context, caller Caller, idOrAlias st
 		case number == max(key.MinVersion, 1):
 			return errUnchanged
 		case c.view.Cluster().FeatureLevel < fsm.RetirementLevel:
-			return ErrTooEarly.WithDetail("versions can be switched off when the cluster's upgrade " +
-				"is final: an operator must run `tumbler cluster upgrade finalize`")
+			return upgradeNotFinal("versions can be switched off")
 		}
 		u.MinVersion = number
 		return nil

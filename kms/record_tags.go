@@ -148,6 +148,36 @@ func (c *call) checkAPIKey(record fsm.APIKeyRecord, id fsm.ID) error {
 	return err
 }
 
+// authenticAPIKey returns the record of an API key after checkAPIKey, or fsm.ErrNotFound.
+func (c *call) authenticAPIKey(id fsm.ID) (fsm.APIKeyRecord, error) {
+	record, err := c.view.APIKey(id)
+	if err == nil {
+		err = c.checkAPIKey(record, id)
+	}
+	return record, err
+}
+
+// authenticSignIn is like authenticAPIKey, for the issuer or the rule that read returns.
+func (c *call) authenticSignIn(read func(*fsm.View, string) (fsm.SignInRecord, error), want fsm.SignInRecord) (fsm.SignInRecord, error) {
+	record, err := read(c.view, want.Name)
+	if err != nil {
+		return record, err
+	}
+	authentic, err := c.isAuthentic(record.AuthenticatedData(), record.Tag)
+	if err == nil && !(authentic && record.ID() == want.ID()) {
+		err = changedOnDisk("issuer or sign-in rule", record.Serial)
+	}
+	return record, err
+}
+
+func (c *call) issuer(name string) (fsm.SignInRecord, error) {
+	return c.authenticSignIn((*fsm.View).Issuer, fsm.SignInRecord{Name: name})
+}
+
+func (c *call) signInRule(name string) (fsm.SignInRecord, error) {
+	return c.authenticSignIn((*fsm.View).SignInRule, fsm.SignInRecord{Name: name, Rule: new(fsm.SignInRule)})
+}
+
 func changedOnDisk(what string, id fsm.ID) error {
 	return ErrRecordNotAuthentic.WithDetail("somebody changed the record of %s %s on this node's disk", what, FormatID(id))
 }

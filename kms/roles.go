@@ -15,7 +15,7 @@ type Role string
 
 // Each comment names only what the role allows in addition to the roles below it.
 const (
-	RoleManager    Role = "Manager"    // disables, deletes and restores keys, and sets policies; a Manager of the whole instance also makes and deletes API keys
+	RoleManager    Role = "Manager"    // disables, deletes and restores keys, and sets policies; a Manager of the instance or of a key ring also makes and deletes API keys for it
 	RoleWriter     Role = "Writer"     // creates, imports and rotates keys, and changes their aliases and registrations
 	RoleReaderPlus Role = "ReaderPlus" // reads the payloads of standard keys, signs, and makes HMACs
 	RoleReader     Role = "Reader"     // lists keys, reads their metadata, wraps, unwraps and verifies
@@ -42,7 +42,8 @@ func Roles() []Role {
 // Action is the name of what a call does. The audit log has it, and a role allows or forbids it.
 type Action string
 
-// Actions on keys, API keys and the cluster. Every action except ActionIssueToken needs a role.
+// Actions on keys, API keys and the cluster. Every action except ActionIssueToken and
+// ActionRevokeOwnToken needs a role.
 const (
 	ActionIssueToken      Action = "token.issue"
 	ActionList            Action = "keys.list"
@@ -102,6 +103,20 @@ const (
 
 	ActionCreateAPIKey Action = "apikeys.create"
 	ActionDeleteAPIKey Action = "apikeys.delete"
+	ActionListAPIKeys  Action = "apikeys.list"
+
+	ActionListIssuers  Action = "issuers.list"
+	ActionPutIssuer    Action = "issuers.put" // adds or replaces an issuer
+	ActionDeleteIssuer Action = "issuers.delete"
+	ActionListRules    Action = "signinrules.list"
+	ActionCreateRule   Action = "signinrules.create"
+	ActionDeleteRule   Action = "signinrules.delete"
+
+	ActionListSessions   Action = "sessions.list"
+	ActionRevokeToken    Action = "token.revoke"
+	ActionRevokeOwnToken Action = "token.revoke.self"
+
+	ActionReadAudit Action = "audit.read" // for the web pages. The method Service.Authorize checks it
 
 	// ActionClusterRead and ActionDismissNotifications are for the web pages. The first is to look
 	// at the cluster, its rotations and notifications. The method Service.Authorize checks them.
@@ -265,7 +280,10 @@ var permissions = func() map[Action]permission {
 		ActionGetInstancePolicies: {managers, ScopeInstance}, ActionSetInstancePolicies: {managers, ScopeInstance}, ActionGetInstance: {readers, ScopeAny},
 		ActionCheckMechanisms: {managers, ScopeInstance},
 
-		ActionCreateAPIKey: {managers, ScopeInstance}, ActionDeleteAPIKey: {managers, ScopeInstance},
+		ActionCreateAPIKey: {managers, ScopeKeyRing}, ActionDeleteAPIKey: {managers, ScopeKeyRing}, ActionListAPIKeys: {managers, ScopeKeyRing},
+		ActionCreateRule: {managers, ScopeKeyRing}, ActionDeleteRule: {managers, ScopeKeyRing}, ActionListRules: {managers, ScopeKeyRing},
+		ActionPutIssuer: {managers, ScopeInstance}, ActionDeleteIssuer: {managers, ScopeInstance}, ActionListIssuers: {managers, ScopeKeyRing},
+		ActionListSessions: {managers, ScopeKeyRing}, ActionRevokeToken: {managers, ScopeKeyRing}, ActionReadAudit: {managers, ScopeInstance},
 		ActionClusterRead: {readers, ScopeInstance}, ActionDismissNotifications: {writers, ScopeInstance},
 	}
 }()
@@ -311,14 +329,14 @@ func (s Scope) satisfiedBy(g fsm.Grant) bool {
 }
 
 // grantCovers reports whether the role g is for the key with this id, which is in the given key
-// ring.
+// ring. A role that names both a key and a key ring counts only while the key is in that ring.
 //
 // If there is no such key, keyRing is "". Then a role for the instance or for any key ring covers
 // it, so that the caller gets ErrKeyNotFound. A caller whose roles are only for other keys always
 // gets ErrForbidden, and so does not learn whether the key exists.
 func grantCovers(g fsm.Grant, key fsm.ID, keyRing string) bool {
-	if g.Key != (fsm.ID{}) {
-		return g.Key == key
+	if g.Key != (fsm.ID{}) && g.Key != key {
+		return false
 	}
 	return g.Vault == (fsm.ID{}) && (g.KeyRing == "" || keyRing == "" || g.KeyRing == keyRing)
 }
@@ -349,12 +367,9 @@ func (c *call) isAllowed(action Action, covers func(fsm.Grant) bool) bool {
 // apiKeyAllows reports what isAllowed would report for the API key with this id. If there is none,
 // it reports false.
 func (c *call) apiKeyAllows(id fsm.ID, action Action, covers func(fsm.Grant) bool) (bool, error) {
-	record, err := c.view.APIKey(id)
+	record, err := c.authenticAPIKey(id)
 	if isNotFound(err) {
 		return false, nil
-	}
-	if err == nil {
-		err = c.checkAPIKey(record, id)
 	}
 	return err == nil && grantsAllow(record.Grants, action, covers, c.now()), translateError(err)
 }

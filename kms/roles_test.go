@@ -68,7 +68,7 @@ func TestRoles(t *testing.T) {
 		},
 		kms.ActionPurge: func(w kms.Caller, key string) error { _, err := c.service.Purge(t.Context(), w, key); return err },
 		kms.ActionCreateAPIKey: func(w kms.Caller, _ string) error {
-			_, _, err := c.service.CreateAPIKey(t.Context(), w, "another", []kms.Grant{{Role: kms.RoleReader}})
+			_, _, err := c.service.CreateAPIKey(t.Context(), w, "another", []kms.Grant{{Role: kms.RoleReader, KeyRing: "default"}})
 			return err
 		},
 		kms.ActionDeleteAPIKey: func(w kms.Caller, _ string) error {
@@ -85,6 +85,27 @@ func TestRoles(t *testing.T) {
 		},
 	}
 	maps.Copy(calls, c.callsThatChangeNothing())
+	ctx, missing := t.Context(), kms.FormatID(fsm.ID{9})
+	ofTeams := map[kms.Action]func(kms.Caller, string) error{
+		kms.ActionListAPIKeys:  func(w kms.Caller, _ string) error { return errorOf(c.service.APIKeys(ctx, w)) },
+		kms.ActionListIssuers:  func(w kms.Caller, _ string) error { return errorOf(c.service.Issuers(ctx, w)) },
+		kms.ActionListRules:    func(w kms.Caller, _ string) error { return errorOf(c.service.SignInRules(ctx, w)) },
+		kms.ActionListSessions: func(w kms.Caller, _ string) error { return errorOf(c.service.Sessions(ctx, w)) },
+		kms.ActionCreateRule: func(w kms.Caller, _ string) error {
+			return c.service.CreateSignInRule(ctx, w, "rule", fsm.SignInRule{})
+		},
+		kms.ActionDeleteRule:  func(w kms.Caller, _ string) error { return errorOf(c.service.DeleteSignInRule(ctx, w, "rule")) },
+		kms.ActionRevokeToken: func(w kms.Caller, _ string) error { return c.service.RevokeTokens(ctx, w, missing) },
+	}
+	ofIssuersAndAudit := map[kms.Action]func(kms.Caller, string) error{
+		kms.ActionPutIssuer:    func(w kms.Caller, _ string) error { return c.service.PutIssuer(ctx, w, "issuer", fsm.Issuer{}, false) },
+		kms.ActionDeleteIssuer: func(w kms.Caller, _ string) error { return errorOf(c.service.DeleteIssuer(ctx, w, "issuer")) },
+		kms.ActionReadAudit: func(w kms.Caller, _ string) error {
+			return errorOf(c.service.Authorize(ctx, w, kms.ActionReadAudit, ""))
+		},
+	}
+	maps.Copy(calls, ofTeams)
+	maps.Copy(calls, ofIssuersAndAudit)
 	ofAnything := []kms.Action{kms.ActionList, kms.ActionListKeyRings, kms.ActionListAllRegistrations, kms.ActionGetInstance, kms.ActionKeyRandom, kms.ActionLookupToken}
 	readers := slices.Concat(ofAnything, []kms.Action{
 		kms.ActionMetadata, kms.ActionVersions, kms.ActionWrap, kms.ActionUnwrap, kms.ActionRewrap, kms.ActionClusterRead,
@@ -96,7 +117,7 @@ func TestRoles(t *testing.T) {
 		kms.ActionCreateAlias, kms.ActionDeleteAlias, kms.ActionSetForDeletion, kms.ActionUnsetForDeletion, kms.ActionCreateKeyRing, kms.ActionSync,
 		kms.ActionCreateRegistration, kms.ActionReplaceRegistration, kms.ActionDeleteRegistration, kms.ActionCreateImportToken, kms.ActionGetImportToken,
 	})
-	managers := slices.Concat(writers, []kms.Action{
+	managers := slices.Concat(writers, slices.Collect(maps.Keys(ofTeams)), slices.Collect(maps.Keys(ofIssuersAndAudit)), []kms.Action{
 		kms.ActionDelete, kms.ActionRestore, kms.ActionRestoreMaterial, kms.ActionRestoreUnprovenMaterial, kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
 		kms.ActionDisable, kms.ActionEnable, kms.ActionSetMinVersion, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
 		kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
@@ -105,10 +126,11 @@ func TestRoles(t *testing.T) {
 		kms.RoleReader: readers, kms.RoleReaderPlus: readersPlus, kms.RoleWriter: writers, kms.RoleManager: managers, kms.RoleKeyPurge: {kms.ActionPurge},
 	}
 	ofInstance := []kms.Action{
-		kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey, kms.ActionClusterRead, kms.ActionDismissNotifications,
+		kms.ActionPutIssuer, kms.ActionDeleteIssuer, kms.ActionReadAudit, kms.ActionClusterRead, kms.ActionDismissNotifications,
 		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
 	}
-	ofRing := slices.Concat(ofInstance, []kms.Action{
+	ofRing := slices.Concat(ofInstance, slices.Collect(maps.Keys(ofTeams)), []kms.Action{
+		kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
 		kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionCreateWithPolicies, kms.ActionSetKeyRing, kms.ActionGetImportToken,
 		kms.ActionCreateImportToken,
 	})

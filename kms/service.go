@@ -31,7 +31,8 @@
 //
 // Some methods do not go through Service.begin. IssueToken and IssueSession authenticate a caller
 // who has no token yet. Before that they create the system internal keys, if they are missing.
-// IssuePersonSession does the same for a person whom the adapter has authenticated. Adapters call
+// IssuePersonSession does the same for a person whom the adapter has authenticated, and
+// IssueWorkloadToken for a workload. RevokeOwnToken needs no role. Adapters call
 // Authorize, IdentifyForAudit, MayDo and Hints besides the method that does the work. The node
 // itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys, KeysDueForRotation and RotateIfDue.
 package kms
@@ -48,6 +49,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/workload"
 )
 
 // Config configures a Service. Proposer, Reader, Unit and Auditor are required.
@@ -90,6 +92,8 @@ type Service struct {
 	instanceCache atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
 	generating    chan struct{}            // has a value while the key of an import token is generated
 	encryptions   encryptionCounter
+	uses          useRecorder
+	jwts          *workload.Verifier
 }
 
 // New returns a Service. It returns an error if a required field of c is missing, or a duration is
@@ -132,7 +136,7 @@ func New(c Config) (*Service, error) {
 		return nil, err
 	}
 	keys, err := lru.New[string, cachedKey](maxCachedRecords)
-	return &Service{cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1)}, err
+	return &Service{cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1), jwts: workload.NewVerifier()}, err
 }
 
 // propose proposes a command, with the tags that the call has made since its last one.
@@ -174,7 +178,7 @@ type Auditor interface {
 type Event struct {
 	At            time.Time // when the call was allowed or rejected
 	Principal     string    // id of the caller's API key, or "" if the token was not valid
-	Name          string    // name of the person who signed in with an OpenID provider, or of the caller's API key
+	Name          string    // name of the person who signed in with an OpenID provider, subject of a workload, or name of the caller's API key
 	PersonID      string    // the provider's id for that person; "" if the caller has the secret of the API key
 	Role          string    // roles of the caller's API key, separated by commas
 	Action        Action

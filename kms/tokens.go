@@ -1,12 +1,9 @@
 package kms
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"crypto/subtle"
-	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"slices"
 	"strings"
@@ -28,10 +25,11 @@ type Identity struct {
 	APIKeyID, Name string // of the API key that the token was issued for
 	Roles          []string
 	ValidFor       time.Duration // 0 for the secret of an API key, which does not end
+	Rule, Subject  string        // only for a workload that has signed in with a rule
 }
 
 func (c *call) identity(validFor time.Duration) Identity {
-	return Identity{c.apiKeyID(), c.apiKey.Name, strings.Split(roleNames(c.apiKey.Grants), ", "), validFor}
+	return Identity{c.apiKeyID(), c.apiKey.Name, strings.Split(roleNames(c.apiKey.Grants), ", "), validFor, c.workload.Rule, c.workload.Subject}
 }
 
 // Identify authorizes an action that needs nothing else from this package, and returns who the
@@ -62,6 +60,7 @@ type Person struct {
 // do not exist yet, it creates them first, since they authenticate API keys and sign tokens.
 func (s *Service) IssueToken(ctx context.Context, secret string, caller Caller) (Token, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
+	defer c.end()
 	return c.issueToken(c.authenticateSecret(secret), s.cfg.TokenLifetime)
 }
 
@@ -69,7 +68,7 @@ func (s *Service) IssueToken(ctx context.Context, secret string, caller Caller) 
 // open during a day's work.
 func (s *Service) IssueSession(ctx context.Context, secret string, caller Caller) (Token, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
-	return c.issueToken(c.authenticateSecret(secret), SessionLifetime)
+	return c.issueSession(c.authenticateSecret(secret))
 }
 
 // IssuePersonSession does what IssueSession does, for a person whom the adapter has authenticated
@@ -77,13 +76,25 @@ func (s *Service) IssueSession(ctx context.Context, secret string, caller Caller
 // has a role that has not expired. If there is none, the error is ErrAPIKeyNotFound.
 func (s *Service) IssuePersonSession(ctx context.Context, person Person, apiKeyIDs []string, caller Caller) (Token, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
-	return c.issueToken(c.authenticatePerson(person, apiKeyIDs), SessionLifetime)
+	return c.issueSession(c.authenticatePerson(person, apiKeyIDs))
 }
 
-// issueToken returns a token for the caller, and ends the call. err is the result of authenticating
-// the caller.
-func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
+// issueSession does what issueToken does, records the session, and ends the call.
+func (c *call) issueSession(err error) (Token, error) {
 	defer c.end()
+	token, err := c.issueToken(err, SessionLifetime)
+	if err != nil || !c.hasAccessLevel() {
+		return token, err
+	}
+	session := fsm.KnownToken{Expires: fsm.TimeOf(token.Expires), Person: c.person.Name, Address: c.callerAddress().String()}
+	if err := c.noteToken(c.apiKey.ID, c.tokenID, session); err != nil {
+		return Token{}, err
+	}
+	return token, nil
+}
+
+// issueToken returns a token for the caller. err is the result of authenticating the caller.
+func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	var i *instance
 	if err == nil {
 		i, err = c.instance()
@@ -96,9 +107,13 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	}
 	now := c.now()
 	expires := now.Add(lifetime)
+	c.tokenID = newID()
 	cl := claims{
-		Issuer: tokenIssuer, Subject: FormatID(c.apiKey.ID), Audience: FormatID(c.view.Cluster().Instance), ID: FormatID(newID()),
-		Issued: now.Unix(), Expires: expires.Unix(), Person: c.person,
+		Issuer: tokenIssuer, Subject: FormatID(c.apiKey.ID), Audience: FormatID(c.view.Cluster().Instance), ID: FormatID(c.tokenID),
+		Issued: now.Unix(), Expires: expires.Unix(), Person: c.person, Workload: c.workload,
+	}
+	if c.hasAccessLevel() { // earlier releases reject a token with this claim
+		cl.Index = c.view.Index()
 	}
 	cl.UserID, cl.Account.ID = cl.Subject, cl.Audience
 	var mac []byte
@@ -117,7 +132,14 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	}
 	token := encodeToken(cl, mac)
 	if len(token) > maxToken {
-		return Token{}, ErrInvalidField.WithDetail("the provider's id for this person is too long")
+		return Token{}, ErrInvalidField.WithDetail("the provider's id for this person, or the workload's subject, is too long")
+	}
+	detail := "token " + cl.ID
+	if c.workload.Rule != "" {
+		detail += " by the sign-in rule " + c.workload.Rule
+	}
+	if err := c.recordDetail(detail); err != nil {
+		return Token{}, err
 	}
 	return Token{AccessToken: token, Expires: expires, Identity: c.identity(lifetime)}, nil
 }
@@ -228,7 +250,7 @@ func (c *call) authenticateToken() error {
 	if known.expired(c.now()) {
 		return ErrTokenExpired.WithDetail("the token has expired")
 	}
-	c.person, c.expires = known.Person, time.Unix(known.Expires, 0)
+	c.person, c.workload, c.tokenID, c.expires = known.Person, known.Workload, known.id, time.Unix(known.Expires, 0)
 	if known.index == c.view.VisibleIndex() {
 		c.apiKey = known.apiKey
 		return nil
@@ -245,11 +267,16 @@ func (c *call) authenticateToken() error {
 	if err == nil {
 		err = c.checkAPIKey(record, id)
 	}
-	if err == nil {
-		c.apiKey, known.apiKey, known.index = record, record, index
-		c.service.tokenCache.Add(key, known)
+	if err != nil {
+		return err
 	}
-	return err
+	c.apiKey = record // the audit log names whoever uses a revoked token
+	if err := c.checkNotRevoked(&known.claims); err != nil {
+		return err
+	}
+	known.apiKey, known.index = record, index
+	c.service.tokenCache.Add(key, known)
+	return nil
 }
 
 // verifyToken returns the claims of the caller's token. ok is false if the token is not authentic.
@@ -267,6 +294,7 @@ func (c *call) verifyToken(key cacheKey, signed string) (known cachedToken, ok b
 	if err != nil || subtle.ConstantTimeCompare(want, mac) != 1 {
 		return known, false, err
 	}
+	known.id, _ = ParseID(claims.ID)
 	if known.claims, known.signed = claims, input; !end.IsZero() { // whoever has the old key can choose any time
 		known.Expires = min(known.Expires, end.Unix())
 	}
@@ -280,6 +308,7 @@ const maxCachedTokens = 8192
 // cachedToken has the claims of an authentic token, and its API key.
 type cachedToken struct {
 	claims
+	id     fsm.ID           // claims.ID
 	signed string           // the token without its MAC. The key in the cache covers only the MAC
 	apiKey fsm.APIKeyRecord // the API key's record in the state at index
 	index  uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
@@ -290,70 +319,4 @@ type cachedToken struct {
 type cacheKey struct {
 	digest [sha256.Size]byte
 	epoch  uint64
-}
-
-// A token is a JWT (RFC 7519) with the algorithm HS256 (RFC 7518, section 3.2). Every token has
-// only one valid encoding.
-const (
-	tokenHeader = `{"alg":"HS256","typ":"JWT"}`
-	tokenIssuer = "tumbler"
-	maxToken    = 2048 // bytes
-)
-
-// claims are the content of a token. The roles are not part of it: they are read from the API key's
-// record at each use.
-type claims struct {
-	Issuer   string `json:"iss"`
-	Subject  string `json:"sub"` // the API key's id
-	Audience string `json:"aud"` // the instance's id
-	ID       string `json:"jti"`
-	Issued   int64  `json:"iat"` // seconds since the Unix epoch
-	Expires  int64  `json:"exp"` // seconds since the Unix epoch
-	Person   Person `json:"person,omitzero"`
-	// KeyVersion is the version of the token key, see fsm.StoredVersion.
-	KeyVersion uint32 `json:"key_version,omitzero"`
-
-	// IBM's Terraform provider reads these two. They repeat Subject and Audience.
-	UserID  string `json:"id"`
-	Account struct {
-		ID string `json:"bss"`
-	} `json:"account"`
-}
-
-func (c claims) expired(now time.Time) bool { return now.Unix() >= c.Expires }
-
-// signingInput returns the part of the token that the MAC authenticates.
-func (c claims) signingInput() string {
-	body, err := json.Marshal(c)
-	if err != nil {
-		panic(err) // strings and integers always encode
-	}
-	return base64.RawURLEncoding.EncodeToString([]byte(tokenHeader)) + "." + base64.RawURLEncoding.EncodeToString(body)
-}
-
-func encodeToken(c claims, mac []byte) string {
-	return c.signingInput() + "." + base64.RawURLEncoding.EncodeToString(mac)
-}
-
-// decodeToken parses a token. The caller must check that mac is the MAC of input before it uses the
-// claims.
-func decodeToken(token string) (c claims, input string, mac []byte, ok bool) {
-	parts := strings.Split(token, ".")
-	if len(token) > maxToken || len(parts) != 3 {
-		return claims{}, "", nil, false
-	}
-	body, err := base64.RawURLEncoding.Strict().DecodeString(parts[1])
-	if err != nil {
-		return claims{}, "", nil, false
-	}
-	mac, err = base64.RawURLEncoding.Strict().DecodeString(parts[2])
-	if err != nil || len(mac) != 32 {
-		return claims{}, "", nil, false
-	}
-	decoder := json.NewDecoder(bytes.NewReader(body))
-	decoder.DisallowUnknownFields()
-	if decoder.Decode(&c) != nil || c.Issuer != tokenIssuer || encodeToken(c, mac) != token {
-		return claims{}, "", nil, false
-	}
-	return c, parts[0] + "." + parts[1], mac, true
 }

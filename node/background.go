@@ -92,7 +92,8 @@ const (
 	lastCountTimeout = time.Second      // a node that stops may have no leader any more
 )
 
-// countEncryptions regularly tells the cluster how many messages this node has encrypted.
+// countEncryptions regularly tells the cluster how many messages this node has encrypted, and which
+// API keys it has seen.
 func (n *Node) countEncryptions(ctx context.Context) {
 	ticker := time.NewTicker(countInterval)
 	defer ticker.Stop()
@@ -111,6 +112,9 @@ func (n *Node) saveEncryptionCounts(ctx context.Context, timeout time.Duration) 
 	defer cancel()
 	if err := n.kms.SaveEncryptionCounts(limited); err != nil && ctx.Err() == nil {
 		n.log.Warn("cannot save how many messages each key has encrypted", "error", err)
+	}
+	if err := n.kms.SaveAPIKeyUses(limited); err != nil && ctx.Err() == nil {
+		n.log.Debug("cannot save when API keys were used, will try again", "error", err)
 	}
 }
 

@@ -44,7 +44,7 @@ func newRequestMetrics() *requestMetrics {
 		}, []string{"key_ring", "call"}),
 		calls: http.NewServeMux(),
 	}
-	for _, path := range append(rest.TokenPaths(), rest.AppRolePath) {
+	for _, path := range rest.SignInPaths() {
 		m.calls.Handle("POST "+path, callName(kms.ActionIssueToken))
 	}
 	m.calls.Handle("GET "+rest.OpenAPIPath, callName("openapi.get"))

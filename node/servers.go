@@ -51,7 +51,7 @@ func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout ti
 		return nil, errors.Join(err, apiPort.Close(), grep11Port.Close())
 	}
 	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api,
-		overload.ListenerConfig{TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked}, n.log.Named("api"))
+		overload.ListenerConfig{TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked, OtherClientCAs: n.kms.WorkloadAuthorities}, n.log.Named("api"))
 	apiServer.http.RegisterOnShutdown(endStreams)
 	closers = append(closers, apiServer.close, n.startGREP11(tap.Listener("api", grep11Port), tls))
 	for _, s := range healthServers {
@@ -205,7 +205,7 @@ func startServer(name string, l net.Listener, limits func() overload.Limits, han
 	var revokedLog overload.LogLimiter
 	limited := overload.NewListener(l, overload.ListenerConfig{
 		Connections: overload.NewConnections(name, limits), TLS: access.TLS, PlainOnLoopback: access.PlainOnLoopback, Timeout: handshakeTimeout,
-		IsRevoked: access.IsRevoked,
+		IsRevoked: access.IsRevoked, OtherClientCAs: access.OtherClientCAs,
 		OnError: func(from net.Addr, err error) {
 			if errors.Is(err, certificate.ErrRevoked) {
 				if skipped, allowed := revokedLog.Allow(); allowed {

@@ -97,6 +97,7 @@ type Conn struct {
 	now         func() time.Time  // the clock that verified the certificate
 	identity    string            // identity of the client, from ListenerConfig.Authenticate
 
+	chain     []*x509.Certificate                  // see ClientChain
 	accepted  atomic.Pointer[certificate.Accepted] // the verified chain of certificate, or nil
 	keptUntil atomic.Pointer[time.Time]            // see KeepOpen
 

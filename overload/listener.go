@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"net"
 	"sync"
@@ -31,6 +32,9 @@ type ListenerConfig struct {
 	// TLS is the TLS configuration of the server, or nil for connections without TLS. If it asks
 	// for client certificates, the function ClientCertificate returns them.
 	TLS *tls.Config
+	// OtherClientCAs, if set, returns further certificates that verify clients. Only ClientChain
+	// returns the certificate of such a client, and TLS.VerifyConnection is not called for it.
+	OtherClientCAs func() []*x509.Certificate
 	// PlainOnLoopback lets a client do without TLS if both ends of its connection have a loopback
 	// address. Do not use it with Authenticate.
 	PlainOnLoopback bool

@@ -80,15 +80,21 @@ for group in web conformance; do
   fi
 done
 
-# SeaweedFS is the S3 service for the tests of buckets. Package tests/fixtures/s3server looks for it
-# in bin/s3.
-if [[ " ${wanted[*]} " == *" s3 "* ]] && ! command -v weed >/dev/null && ! [ -x bin/s3/bin/weed ]; then
-  if ! command -v micromamba >/dev/null; then
-    echo 'deps: the tests of buckets need weed (SeaweedFS): put it on PATH, or install micromamba, which then gets it from conda-forge' >&2
-  elif ! micromamba create --yes --quiet --prefix "$PWD/bin/s3" --override-channels --channel conda-forge seaweedfs; then
-    echo 'deps: micromamba cannot install seaweedfs, which the tests of buckets need: is conda-forge reachable?' >&2
+# from_conda GROUP DIRECTORY PROGRAM PACKAGE… installs packages that Debian lacks into
+# bin/DIRECTORY.
+from_conda() {
+  local group=$1 prefix=$PWD/bin/$2 program=$3
+  shift 3
+  if [[ " ${wanted[*]} " != *" $group "* ]] || command -v "$program" >/dev/null || [ -x "$prefix/bin/$program" ]; then
+    return
+  elif ! command -v micromamba >/dev/null; then
+    echo "deps: some tests need $program ($*): put it on PATH, or install micromamba, which then gets it from conda-forge" >&2
+  elif ! micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$@"; then
+    echo "deps: micromamba cannot install $*, which some tests need: is conda-forge reachable?" >&2
   fi
-fi
+}
+from_conda s3 s3 weed seaweedfs # package tests/fixtures/s3server looks for it there
+from_conda conformance kubernetes kube-apiserver kubernetes-server etcd
 
 oldest=$(awk '$1 == "go" { print $2 }' go.mod)
 if ! command -v go >/dev/null; then

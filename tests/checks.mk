@@ -47,7 +47,8 @@ aws-keys:
 conformance: deps-c deps-cards deps-conformance
 	@$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints \
 		-o bin/tumbler-cards-points ./cli/tumbler
-	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points go test -C tests/conformance \
+	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points \
+		PATH="$$PATH:$(CURDIR)/bin/kubernetes/bin" go test -C tests/conformance \
 		$(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
 
 PKCS11_TEST = $(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points \

@@ -162,6 +162,9 @@ func (s *Server) apiKeys(ctx context.Context, _ request) (client.APIKeys, error)
 
 func apiKeyOf(v *fsm.View, record fsm.APIKeyRecord) client.APIKey {
 	out := client.APIKey{ID: uuidText(record.ID), Name: record.Name, CreatedAt: record.Created.At.Time().UTC(), CreatedBy: record.Created.By}
+	if state, err := v.APIKeyState(record.ID); err == nil {
+		out.LastUsed = state.LastUsed.Time()
+	}
 	for _, g := range record.Grants {
 		shown := client.Grant{Role: g.Role, KeyRing: g.KeyRing, Expires: g.Expires.Time().UTC()}
 		if g.Vault != (fsm.ID{}) {

@@ -11,7 +11,7 @@ import (
 // Roles of API keys. Each comment names only what the role allows in addition to the roles below
 // it.
 const (
-	RoleManager    = "Manager"    // deletes and restores keys; a Manager of the whole instance also makes and deletes API keys
+	RoleManager    = "Manager"    // deletes and restores keys; a Manager of the instance or of a key ring also makes and deletes API keys for it
 	RoleWriter     = "Writer"     // creates, imports and rotates keys
 	RoleReaderPlus = "ReaderPlus" // reads the payloads of standard keys
 	RoleReader     = "Reader"     // lists keys, reads their metadata, wraps and unwraps
@@ -79,7 +79,8 @@ type APIKey struct {
 	Name      string    `json:"name"`
 	Grants    []Grant   `json:"grants"`
 	CreatedAt time.Time `json:"created_at"`
-	CreatedBy string    `json:"created_by"` // id of an API key, name in an operator's certificate, or "order N" for an order of the administrators
+	CreatedBy string    `json:"created_by"`         // id of an API key, name in an operator's certificate, or "order N" for an order of the administrators
+	LastUsed  time.Time `json:"last_used,omitzero"` // up to 10 minutes too early; zero: no use is known
 }
 
 // CreateAPIKeyRequest describes a new API key.
@@ -100,7 +101,14 @@ func (c *Client) APIKeys(ctx context.Context) (APIKeys, error) {
 	return get[APIKeys](ctx, c, "/apikeys")
 }
 
-// CreateAPIKey creates an API key. The caller needs the role Manager for the whole instance.
+// APIKeys lists the API keys that the caller manages, without their secrets.
+func (k *KMS) APIKeys(ctx context.Context) (all APIKeys, err error) {
+	err = k.call(ctx, request{method: http.MethodGet, path: "/apikeys"}, nil, &all)
+	return all, err
+}
+
+// CreateAPIKey creates an API key. The caller needs the role Manager for the whole instance, or for
+// the key rings of all roles.
 func (k *KMS) CreateAPIKey(ctx context.Context, r CreateAPIKeyRequest) (made CreatedAPIKey, err error) {
 	err = k.call(ctx, request{method: http.MethodPost, path: "/apikeys", effect: nonIdempotent}, r, &made)
 	return made, err

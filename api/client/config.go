@@ -134,6 +134,11 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 	}
 	// Always send the certificate. By default, Go sends none if the server does not accept the
 	// certificate's CA. The server's error would then say that there is no certificate.
-	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
+	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		if renewed, err := textfile.ReadKeyPair(c.CertFile, c.KeyFile); err == nil { // a workload's certificate may last an hour
+			return &renewed, nil
+		}
+		return &pair, nil
+	}
 	return config, nil
 }

@@ -17,24 +17,28 @@ import (
 )
 
 const (
-	kmsPrefix   = "/api/v2"
-	tokenPath   = "/identity/token"
-	keyMIME     = "application/vnd.ibm.kms.key+json"
-	apiKeyGrant = "urn:ibm:params:oauth:grant-type:apikey"
-	tokenMargin = time.Minute // KMS replaces a bearer token this long before it expires
+	kmsPrefix = "/api/v2"
+	keyMIME   = "application/vnd.ibm.kms.key+json"
 )
 
 // KMSConfig configures a KMS.
 type KMSConfig struct {
 	Config          // CertFile and KeyFile may be empty
 	APIKey   string // secret of the API key
-	Instance string // id of the instance, a UUID
+	Instance string // id of the instance, a UUID. With SignInRule it may be ""
+
+	// SignInRule is the name of a rule, with which a workload signs in instead of with APIKey. It
+	// shows the JWT in TokenFile, or else the client certificate.
+	SignInRule string
+	TokenFile  string // is read again for each sign-in
 }
 
 // KMS calls the key interface. It is safe for concurrent use.
 type KMS struct {
 	transport *transport
 	apiKey    string
+	rule      string
+	tokenFile string
 	instance  string
 	now       func() time.Time
 
@@ -45,18 +49,17 @@ type KMS struct {
 
 // NewKMS returns a client. It does not connect yet.
 func NewKMS(c KMSConfig) (*KMS, error) {
-	if c.APIKey == "" {
-		return nil, &ConfigError{"API key", errors.New("not given: ask a Manager to run `tumbler kms apikey create`. " +
-			"If no Manager has an API key any more, administrators run `tumbler tke apikey-add`")}
+	if err := c.checkCredentials(); err != nil {
+		return nil, err
 	}
-	if c.Instance == "" {
+	if c.Instance == "" && c.SignInRule == "" {
 		return nil, &ConfigError{"instance", errors.New("not given: `tumbler cluster status` shows the instance's UUID")}
 	}
 	t, err := newTransport(c.Config)
 	if err != nil {
 		return nil, err
 	}
-	return &KMS{transport: t, apiKey: c.APIKey, instance: c.Instance, now: time.Now}, nil
+	return &KMS{transport: t, apiKey: c.APIKey, rule: c.SignInRule, tokenFile: c.TokenFile, instance: c.Instance, now: time.Now}, nil
 }
 
 // Close closes idle connections.
@@ -280,7 +283,7 @@ func (k *KMS) prepare(r *request, body any) error {
 	if err != nil {
 		return err
 	}
-	header := http.Header{"Bluemix-Instance": {k.instance}, "Correlation-Id": {id.String()}}
+	header := http.Header{"Correlation-Id": {id.String()}}
 	for name, values := range r.header {
 		header[name] = values
 	}
@@ -303,6 +306,7 @@ func (k *KMS) callWithToken(ctx context.Context, r request, result any) error {
 	}
 	for again := true; ; again = false {
 		r.header.Set("Authorization", "Bearer "+token)
+		r.header.Set("Bluemix-Instance", k.instanceOf(token))
 		err = k.transport.call(ctx, r, result)
 		if !again || statusOf(err) != http.StatusUnauthorized {
 			return err
@@ -331,36 +335,8 @@ func isFinal(err error) bool {
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusNotFound, http.StatusTooManyRequests:
 		return false
 	default:
-		return status >= 400 && status < 500 && !errors.Is(err, errNoToken)
+		return status >= 400 && status < 500 && !errors.As(err, new(*noTokenError))
 	}
-}
-
-var errNoToken = errors.New("getting a token for the API key")
-
-// bearerToken returns a bearer token. It gets a new one from a node if there is none, if the
-// current one is about to expire, or if the current one is rejected, the token that a node has just
-// rejected.
-func (k *KMS) bearerToken(ctx context.Context, rejected string) (string, error) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if k.token != "" && k.token != rejected && k.now().Before(k.expires) {
-		return k.token, nil
-	}
-	form := url.Values{"grant_type": {apiKeyGrant}, "apikey": {k.apiKey}}
-	var answer struct {
-		AccessToken string `json:"access_token"`
-		ExpiresIn   int64  `json:"expires_in"`
-	}
-	err := k.transport.call(ctx, request{method: http.MethodPost, path: tokenPath, body: []byte(form.Encode()), decodeError: decodeTokenError, effect: readOnly,
-		header: http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}}, &answer)
-	if err != nil {
-		return "", fmt.Errorf("%w: %w", errNoToken, err)
-	}
-	if answer.AccessToken == "" {
-		return "", fmt.Errorf("%w: the answer has no token: check that the address is a node's API address", errNoToken)
-	}
-	k.token, k.expires = answer.AccessToken, k.now().Add(time.Duration(answer.ExpiresIn)*time.Second-tokenMargin)
-	return k.token, nil
 }
 
 // MaxBulk is the largest number of keys for one call of CreateMany. Their payloads, names,

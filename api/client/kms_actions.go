@@ -127,6 +127,10 @@ type ResourceInstance struct {
 
 // ResourceInstance returns the CRN and the addresses of the instance.
 func (k *KMS) ResourceInstance(ctx context.Context) (instance ResourceInstance, err error) {
-	err = k.callPath(ctx, request{method: http.MethodGet, path: "/v2/resource_instances/" + url.PathEscape(k.instance)}, nil, &instance)
+	token, err := k.bearerToken(ctx, "")
+	if err != nil {
+		return instance, err
+	}
+	err = k.callPath(ctx, request{method: http.MethodGet, path: "/v2/resource_instances/" + url.PathEscape(k.instanceOf(token))}, nil, &instance)
 	return instance, err
 }

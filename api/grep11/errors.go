@@ -52,6 +52,7 @@ var specialAnswers = []struct {
 	{kms.ErrNotBootstrapped, answers[http.StatusServiceUnavailable]},
 	{kms.ErrRecoveryUnit, answers[http.StatusServiceUnavailable]},
 	{kms.ErrAPIKeyNotFound, answers[http.StatusUnauthorized]},
+	{kms.ErrSignInRefused, answers[http.StatusUnauthorized]},
 	{kms.ErrBadBody, answer{ck.CKR_IBM_GREP11_CANNOT_UNMARSHAL, codes.InvalidArgument, false}},
 	{kms.ErrQuarantined, answer{ck.CKR_IBM_BLOB_ERROR, codes.FailedPrecondition, false}},
 }

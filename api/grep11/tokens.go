@@ -77,8 +77,13 @@ func objectsOf(objects ...ep11.Object) (out []*wire.Object) {
 }
 
 // authenticate reads no message, since its caller is not known yet.
-func authenticate(r *request, _ func(any) error) (any, error) {
-	token, err := r.KMS.IssueToken(r.ctx, header(r.ctx, "apikey"), r.caller)
+func authenticate(r *request, _ func(any) error) (_ any, err error) {
+	var token kms.Token
+	if rule := header(r.ctx, "sign-in-rule"); rule != "" {
+		token, err = r.KMS.IssueWorkloadToken(r.ctx, kms.Workload{Rule: rule, JWT: header(r.ctx, "jwt")}, r.caller)
+	} else {
+		token, err = r.KMS.IssueToken(r.ctx, header(r.ctx, "apikey"), r.caller)
+	}
 	return &wire.BearerToken{Token: token.AccessToken, Seconds: int64(token.ValidFor.Seconds())}, err
 }
 

@@ -27,6 +27,10 @@ const (
 // same: older programs use the second.
 func TokenPaths() []string { return keys.TokenPaths() }
 
+// SignInPaths returns all endpoints that issue a token: TokenPaths, and the logins for the clients
+// of Vault.
+func SignInPaths() []string { return append(TokenPaths(), transit.LoginPaths()...) }
+
 // described returns the protocols without their services. Use them only to list endpoints and to
 // rewrite requests: their handlers cannot run.
 var described = sync.OnceValue(func() route.Protocols { return mount(Config{}) })

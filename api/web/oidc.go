@@ -22,6 +22,7 @@ import (
 	"tumbler/audit"
 	"tumbler/certificate"
 	"tumbler/internal/textfile"
+	"tumbler/internal/workload"
 	"tumbler/kms"
 	"tumbler/overload"
 )
@@ -260,26 +261,10 @@ func (o *OIDC) scopes(supported []string) []string {
 	return append([]string{oidc.ScopeOpenID}, scopes...)
 }
 
-// findClaim returns the claim with this name, or else the one at a path such as realm_access.roles.
-// Names can have dots too, since many are URLs. It returns nil if there is no such claim.
-func findClaim(claims map[string]any, path string) any {
-	if value := claims[path]; value != nil {
-		return value
-	}
-	for n, c := range path {
-		if inner, isObject := claims[path[:n]].(map[string]any); isObject && c == '.' {
-			if value := findClaim(inner, path[n+1:]); value != nil {
-				return value
-			}
-		}
-	}
-	return nil
-}
-
 // groupsIn returns the groups that the claims name. If a person has too many groups, Entra only
 // says where they can be read (OpenID Connect Core 1.0, section 5.6.2). That is an error.
 func (o *OIDC) groupsIn(claims map[string]any) (groups []string, _ error) {
-	switch list := findClaim(claims, o.GroupsClaim).(type) {
+	switch list := workload.FindClaim(claims, o.GroupsClaim).(type) {
 	case string:
 		groups = []string{list}
 	case []any:
@@ -374,7 +359,7 @@ func (p *openIDProvider) exchange(ctx context.Context, d discovery, code string,
 	if err := id.Claims(&claims); err != nil {
 		return nil, err
 	}
-	hasGroups := findClaim(claims, p.GroupsClaim) != nil
+	hasGroups := workload.FindClaim(claims, p.GroupsClaim) != nil
 	if claims["name"] != nil && hasGroups || d.provider.UserInfoEndpoint() == "" {
 		return claims, nil
 	}

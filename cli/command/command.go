@@ -9,6 +9,7 @@ package command
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -181,14 +182,30 @@ func (i *Invocation) warnAboutCertificate() {
 
 // KMSClient returns a client of the key interface.
 func (i *Invocation) KMSClient(ctx context.Context) (*client.KMS, error) {
-	key, err := i.Secret("API key", EnvAPIKey, flagAPIKeyFile)
+	config, err := i.KMSConfig()
 	if err != nil {
 		return nil, err
 	}
-	if key == "" {
+	if config.SignInRule != "" || config.TokenFile != "" {
+		return i.newKMS(config)
+	}
+	if config.APIKey == "" {
 		return nil, &client.ConfigError{Field: "API key", Err: errors.New("not given. A Manager creates API keys with `tumbler kms apikey create`; if every Manager's API key is lost, administrators run `tumbler tke apikey-add`")}
 	}
-	return i.KMSClientWith(ctx, key)
+	return i.KMSClientWith(ctx, config.APIKey)
+}
+
+// KMSConfig returns what the flags and the environment say about the key interface. A flag for one
+// way to sign in overrides the variables of the other.
+func (i *Invocation) KMSConfig() (c client.KMSConfig, err error) {
+	c = client.KMSConfig{Config: i.ClientConfig(), Instance: i.String(flagInstance, EnvInstance)}
+	if !i.Has(flagAPIKeyFile) {
+		c.SignInRule, c.TokenFile = i.String(flagSignInRule, envSignInRule), i.String(flagTokenFile, envTokenFile)
+	}
+	if !i.Has(flagSignInRule) {
+		c.APIKey, err = i.Secret("API key", EnvAPIKey, flagAPIKeyFile)
+	}
+	return c, cmp.Or(i.CheckExclusive(flagAPIKeyFile, flagSignInRule, flagTokenFile), err)
 }
 
 // KMSClientWith is KMSClient with the secret of another API key.
@@ -205,11 +222,15 @@ func (i *Invocation) KMSClientWith(ctx context.Context, key string) (*client.KMS
 		}
 		instance = cluster.Instance
 	}
-	kms, err := client.NewKMS(client.KMSConfig{Config: config, APIKey: key, Instance: instance})
+	return i.newKMS(client.KMSConfig{Config: config, APIKey: key, Instance: instance})
+}
+
+func (i *Invocation) newKMS(config client.KMSConfig) (*client.KMS, error) {
+	kms, err := client.NewKMS(config)
 	if err != nil {
 		return nil, err
 	}
-	if i.Admin == nil { // otherwise Connect has warned
+	if i.Admin == nil && config.SignInRule == "" { // Connect has warned, and a workload's certificate is renewed by others
 		i.warnAboutCertificate()
 	}
 	i.AtEnd(func() error { kms.Close(); return nil })

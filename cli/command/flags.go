@@ -40,6 +40,11 @@ const (
 	flagInstance   = "instance"
 	EnvInstance    = "TUMBLER_INSTANCE"
 
+	flagSignInRule = "sign-in-rule"
+	envSignInRule  = "TUMBLER_SIGN_IN_RULE"
+	flagTokenFile  = "token-file"
+	envTokenFile   = "TUMBLER_TOKEN_FILE"
+
 	FlagYes = "yes"
 )
 
@@ -71,7 +76,15 @@ func KMSFlags() []urfave.Flag {
 	return slices.Concat(OutputFlags(), ConnectionFlags(), []urfave.Flag{
 		StringFlag(flagAPIKeyFile, "`FILE` with the secret of your API key [$"+EnvAPIKey+" holds the secret itself]"),
 		StringFlag(flagInstance, "`UUID` of the instance. You can omit it if you give a client certificate [$"+EnvInstance+"]"),
-	})
+	}, SignInFlags())
+}
+
+// SignInFlags returns the flags with which a workload signs in without an API key.
+func SignInFlags() []urfave.Flag {
+	return []urfave.Flag{
+		StringFlag(flagSignInRule, "sign in with the rule that has this `NAME`, instead of with an API key [$"+envSignInRule+"]"),
+		StringFlag(flagTokenFile, "`FILE` with the JWT for that rule. Without it, --cert signs in [$"+envTokenFile+"]"),
+	}
 }
 
 // AdminFlags returns a command's own flags, followed by the flags of all commands that use the

@@ -29,7 +29,7 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 				ArgsUsage: "[NAME]",
 				Description: "Reader lists keys, wraps and unwraps. ReaderPlus also reads standard keys. Writer also creates and rotates keys, and manages aliases and registrations.\n" +
 					"Manager also disables, deletes and restores keys, sets policies,\n" +
-					"and creates API keys. Only KeyPurge purges deleted keys, and it does nothing else.\n" +
+					"and creates API keys: the Manager of a key ring only for that key ring. Only KeyPurge purges deleted keys, and it does nothing else.\n" +
 					"\nIn vaults, VaultAdministrator manages keystores and templates. KeyCreator creates, changes, rotates and deletes keys. KeyDeployer activates, deactivates,\n" +
 					"destroys, aligns and syncs them. Reader only reads, and Manager does all of it.\n\n" +
 					"KeyOperator calls GREP11, and uses PKCS #11 tokens as their user. KeystoreOperator creates, unlocks and deletes tokens, and is their security officer.\n" +
@@ -40,14 +40,7 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 					"   tumbler kms apikey create --role KeyCreator --role KeyDeployer --only-vault shop --name carol\n" +
 					"   tumbler kms apikey create --role KeyOperator --only-token web --name nginx\n" +
 					"   tumbler kms apikey create --role Reader --only-key orders --until 2099-12-31 --name shop",
-				Flags: slices.Concat([]urfave.Flag{
-					command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader, KeyPurge, VaultAdministrator, KeyCreator, KeyDeployer, "+
-						"KeyOperator or KeystoreOperator; repeat the flag for more"),
-					command.ListFlag("only-key", "limit the roles to the key with this `ID`, alias or name; repeat the flag for more"),
-					command.StringFlag("only-key-ring", "limit the roles to the keys of this key `RING`"),
-					command.StringFlag("only-vault", "limit the roles to the `VAULT` with this name or ID"),
-					command.StringFlag("only-token", "limit KeyOperator and KeystoreOperator to the PKCS #11 token with this `LABEL` or ID"),
-					command.StringFlag("until", "when the roles end: `TIME` such as 2099-12-31T18:00:00Z, 2099-12-31 for the end of that day in UTC, or 30d from now"),
+				Flags: slices.Concat(grantFlags(), []urfave.Flag{
 					command.StringFlag("name", "`NAME`, 2 to 90 characters, instead of the argument"),
 					command.StringFlag("secret-out", "write the secret to a new `FILE` (mode 0600) instead of showing it"),
 				}, command.KMSFlags()),
@@ -56,7 +49,7 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 			{
 				Name:        "list",
 				Usage:       "List API keys and their roles",
-				Description: "This needs a client certificate, such as that of an auditor. It does not use an API key or --instance.\n\nExample:\n   tumbler kms apikey list",
+				Description: "With a client certificate, such as that of an auditor, it lists all API keys. Without one, or with --api-key-file, it lists those that you manage. LAST USED may be up to 10 minutes too early.\n\nExample:\n   tumbler kms apikey list",
 				Flags:       command.KMSFlags(), // people give all kms commands the same flags
 				Action:      command.Action(s, listAPIKeys),
 			},
@@ -64,12 +57,25 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 				Name:      "delete",
 				Usage:     "Delete an API key, which also ends its tokens",
 				ArgsUsage: "NAME|ID",
-				Description: "A name, or the beginning of an ID as `tumbler kms apikey list` shows it, needs a client certificate. A whole ID needs none.\n\n" +
+				Description: "Give its name, or its ID or the beginning of that. Its sign-in rules are deleted too.\n\n" +
 					"Examples:\n   tumbler kms apikey delete backup\n   tumbler kms apikey delete 5d4c2a1e-1111-4222-8333-444455556666 --yes",
 				Flags:  slices.Concat([]urfave.Flag{command.YesFlag("delete the API key")}, command.KMSFlags()),
 				Action: command.Action(s, deleteAPIKey),
 			},
 		},
+	}
+}
+
+// grantFlags returns the flags that readGrants reads.
+func grantFlags() []urfave.Flag {
+	return []urfave.Flag{
+		command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader, KeyPurge, VaultAdministrator, KeyCreator, KeyDeployer, "+
+			"KeyOperator or KeystoreOperator; repeat the flag for more"),
+		command.ListFlag("only-key", "limit the roles to the key with this `ID`, alias or name; repeat the flag for more"),
+		command.StringFlag("only-key-ring", "limit the roles to the keys of this key `RING`"),
+		command.StringFlag("only-vault", "limit the roles to the `VAULT` with this name or ID"),
+		command.StringFlag("only-token", "limit KeyOperator and KeystoreOperator to the PKCS #11 token with this `LABEL` or ID"),
+		command.StringFlag("until", "when the roles end: `TIME` such as 2099-12-31T18:00:00Z, 2099-12-31 for the end of that day in UTC, or 30d from now"),
 	}
 }
 
@@ -135,15 +141,8 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	roles := formatGrants(request.Grants) // with the keys and the vault as the user has named them
-	for n, g := range request.Grants {
-		if g.Key != "" {
-			request.Grants[n].Key, err = findKey(ctx, i, kms, g.Key, false)
-		} else if g.Vault != "" {
-			request.Grants[n].Vault, err = findVault(ctx, i, kms, g.Vault)
-		}
-		if err != nil {
-			return err
-		}
+	if err := resolveGrants(ctx, i, kms, request.Grants); err != nil {
+		return err
 	}
 	path := i.String("secret-out", "")
 	file, err := command.CreateSecretFile(path)
@@ -166,6 +165,21 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 		created.Secret, lines = "", append(lines[1:], "The secret is in "+path)
 	}
 	return i.PrintOK(created, lines...)
+}
+
+// resolveGrants replaces the names of keys and vaults with their IDs.
+func resolveGrants(ctx context.Context, i *command.Invocation, kms *client.KMS, grants []client.Grant) (err error) {
+	for n, g := range grants {
+		if g.Key != "" {
+			grants[n].Key, err = findKey(ctx, i, kms, g.Key, false)
+		} else if g.Vault != "" {
+			grants[n].Vault, err = findVault(ctx, i, kms, g.Vault)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // managerClient returns the client with which a Manager creates and deletes API keys. In format 0 a
@@ -199,7 +213,7 @@ func deleteAPIKey(ctx context.Context, i *command.Invocation) error {
 	if !i.Bool(command.FlagYes) {
 		warning := ""
 		switch last, err := isLastManager(ctx, i, id); {
-		case err != nil: // for instance without a client certificate
+		case err != nil:
 			warning = " If it is the last one with the role Manager, only administrators can create API keys afterwards (`tumbler tke apikey-add`)."
 		case last:
 			warning = " It is the last one with the role Manager: only administrators can create API keys afterwards (`tumbler tke apikey-add`)."
@@ -253,18 +267,25 @@ func isLastManager(ctx context.Context, i *command.Invocation, id string) (bool,
 // hasEnded reports whether a role has ended, by this machine's clock.
 func hasEnded(g client.Grant) bool { return !g.Expires.IsZero() && !g.Expires.After(time.Now()) }
 
-// readAPIKeys returns all API keys. That needs a client certificate, and the error says how to get
-// one.
+// readAPIKeys returns all API keys if the user has a certificate of the cluster, and otherwise
+// those that the user's API key manages.
 func readAPIKeys(ctx context.Context, i *command.Invocation) (client.APIKeys, error) {
-	if i.ClientConfig().CertFile == "" {
-		return client.APIKeys{}, &client.ConfigError{Field: "client certificate", Err: errors.New(
-			"not given. No API key can list API keys, not even that of a Manager. An auditor's certificate is enough. " +
-				"Where the CA's key is, run `tumbler pki client --name NAME --role auditor`")}
+	config, err := i.KMSConfig()
+	if config.CertFile != "" && config.SignInRule == "" && !i.Has("api-key-file") {
+		if err := i.Connect(); err != nil {
+			return client.APIKeys{}, err
+		}
+		return i.Admin.APIKeys(ctx)
 	}
-	if err := i.Connect(); err != nil {
+	if err == nil && config.APIKey == "" && config.SignInRule == "" {
+		return client.APIKeys{}, &client.ConfigError{Field: "API key", Err: errors.New(
+			"not given. To list API keys, give that of a Manager, or an auditor's certificate")}
+	}
+	kms, err := i.KMSClient(ctx)
+	if err != nil {
 		return client.APIKeys{}, err
 	}
-	return i.Admin.APIKeys(ctx)
+	return kms.APIKeys(ctx)
 }
 
 func listAPIKeys(ctx context.Context, i *command.Invocation) error {
@@ -273,22 +294,35 @@ func listAPIKeys(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	return i.PrintResult(keys, func(w io.Writer) {
-		names := map[string]string{}
+		names := namesOf(keys)
+		t := command.NewTable("ID", "NAME", "ROLES", "CREATED", "BY", "LAST USED")
 		for _, k := range keys.APIKeys {
-			names[k.ID] = k.Name
-		}
-		t := command.NewTable("ID", "NAME", "ROLES", "CREATED", "BY")
-		for _, k := range keys.APIKeys {
-			t.AddRow(command.ShortID(k.ID), k.Name, formatGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), createdBy(k.CreatedBy, names))
+			t.AddRow(command.ShortID(k.ID), k.Name, formatGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), createdBy(k.CreatedBy, names), lastUsed(k))
 		}
 		t.Print(w)
 	})
 }
 
+func lastUsed(k client.APIKey) string {
+	if k.LastUsed.IsZero() {
+		return "-"
+	}
+	return k.LastUsed.UTC().Format("2006-01-02 15:04")
+}
+
+// namesOf returns the names of API keys by their IDs.
+func namesOf(keys client.APIKeys) map[string]string {
+	names := map[string]string{}
+	for _, k := range keys.APIKeys {
+		names[k.ID] = k.Name
+	}
+	return names
+}
+
 // createdBy returns who created an API key. names has the names of existing API keys by ID.
 func createdBy(by string, names map[string]string) string {
 	if uuid.Validate(by) == nil && names[by] == "" {
-		return "deleted " + command.ShortID(by)
+		return "API key " + command.ShortID(by) // deleted, or not one that the user manages
 	}
 	return command.DashIfEmpty(cmp.Or(names[by], by))
 }

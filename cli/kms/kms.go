@@ -1,5 +1,5 @@
-// Package kms has the commands about keys, their key rings, policies and registrations, and API
-// keys. They use the key interface, as programs do.
+// Package kms has the commands about keys, their key rings, policies and registrations, and about
+// access: API keys, issuers, sign-in rules and tokens. They use the key interface, as programs do.
 package kms
 
 import (
@@ -15,7 +15,8 @@ import (
 // Command returns `tumbler kms`.
 func Command(s command.Streams) *urfave.Command {
 	groups := []*urfave.Command{
-		apiKeyCommands(s), keyCommands(s), aliasCommands(s), keyRingCommands(s), keyPolicyCommands(s), instancePolicyCommands(s),
+		apiKeyCommands(s), issuerCommands(s), ruleCommands(s), tokenCommands(s),
+		keyCommands(s), aliasCommands(s), keyRingCommands(s), keyPolicyCommands(s), instancePolicyCommands(s),
 		mechanismCommands(s), registrationCommands(s), importCommand(s), importTokenCommands(s),
 	}
 	for _, group := range groups {

@@ -51,7 +51,7 @@ func Command(s command.Streams) *urfave.Command {
 			command.StringFlag(flagAPIKeyFile, "`FILE` with the secret of an API key that has the role Reader for the key. The plugin notices when the file changes [$"+
 				command.EnvAPIKey+" holds the secret itself]"),
 			command.StringFlag(flagInstance, "`UUID` of the instance [$"+command.EnvInstance+"]"),
-		}, command.OutputFlags(), command.ConnectionFlags()),
+		}, command.SignInFlags(), command.OutputFlags(), command.ConnectionFlags()),
 		Action: command.Action(s, run),
 	}
 }
@@ -63,10 +63,7 @@ func run(ctx context.Context, i *command.Invocation) error {
 		}
 	}
 	path := strings.TrimPrefix(i.String(flagSocket, ""), "unix://") // as in the EncryptionConfiguration
-	cluster := &nodes{
-		config: i.ClientConfig(), instance: i.String(flagInstance, command.EnvInstance),
-		apiKey: func() (string, error) { return i.Secret("API key", command.EnvAPIKey, flagAPIKeyFile) },
-	}
+	cluster := &nodes{config: i.ClientConfig(), credentials: i.KMSConfig}
 	if _, err := cluster.clients(); err != nil {
 		return err
 	}

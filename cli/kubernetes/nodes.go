@@ -26,28 +26,28 @@ var errNoNode = errors.New("no node can serve the call")
 // nodes has a client for each address. One client with all addresses would wait for a paused node
 // for longer than kube-apiserver waits for the plugin. It is safe for concurrent use.
 type nodes struct {
-	config   client.Config
-	instance string
-	apiKey   func() (string, error)
+	config      client.Config
+	credentials func() (client.KMSConfig, error) // reads the API key again
 
 	lastGood atomic.Int64 // index of the address that answered last
 
 	mu       sync.Mutex
 	current  []*client.KMS
-	madeWith [2]string // the API key and the CA's certificates of current
+	madeWith [3]string // the API key, the CA's certificates and the client certificate of current
 }
 
-// clients returns a client for each address. It reads the API key and the CA's file each time, and
-// makes new clients if one has changed.
+// clients returns a client for each address. It reads the API key and the certificates each time,
+// and makes new clients if one has changed.
 func (n *nodes) clients() ([]*client.KMS, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	apiKey, err := n.apiKey()
+	config, err := n.credentials()
 	if err != nil {
 		return nil, err
 	}
 	ca, _ := textfile.ReadPEM(n.config.CAFile) // Check explains an error
-	settings := [2]string{apiKey, string(ca)}
+	own, _ := textfile.ReadPEM(n.config.CertFile)
+	settings := [3]string{config.APIKey, string(ca), string(own)}
 	if n.current != nil && settings == n.madeWith {
 		return n.current, nil
 	}
@@ -57,9 +57,8 @@ func (n *nodes) clients() ([]*client.KMS, error) {
 	}
 	made := make([]*client.KMS, len(addresses))
 	for i := range addresses {
-		config := n.config
 		config.Addresses = addresses[i : i+1]
-		if made[i], err = client.NewKMS(client.KMSConfig{Config: config, APIKey: apiKey, Instance: n.instance}); err != nil {
+		if made[i], err = client.NewKMS(config); err != nil {
 			return nil, err
 		}
 	}

@@ -44,7 +44,10 @@ func newFixture(t *testing.T, c *harness.Cluster, alias string) *fixture {
 	f := &fixture{T: t, manager: c.KMS()}
 	f.key = f.createKey(alias)
 	f.useAPIKey(client.Grant{Role: "Reader"})
-	cluster := &nodes{config: c.ClientConfig(), instance: c.Instance, apiKey: func() (string, error) { return f.apiKey.Secret, nil }}
+	cluster := &nodes{config: c.ClientConfig()}
+	cluster.credentials = func() (client.KMSConfig, error) {
+		return client.KMSConfig{Config: cluster.config, Instance: c.Instance, APIKey: f.apiKey.Secret}, nil
+	}
 	for _, number := range append(c.Recovery(), c.Operational()...) { // the first address is of a node that serves no keys
 		cluster.config.Addresses = append(cluster.config.Addresses, c.Node(number).Address())
 	}
@@ -116,7 +119,7 @@ func TestAWrongCAIsNotTakenForNodesThatAreDown(t *testing.T) {
 }
 
 func TestASlowNodeGetsACallOnlyOnce(t *testing.T) {
-	n := &nodes{apiKey: func() (string, error) { return "", nil }, current: []*client.KMS{new(client.KMS), new(client.KMS)}}
+	n := &nodes{credentials: func() (client.KMSConfig, error) { return client.KMSConfig{}, nil }, current: []*client.KMS{new(client.KMS), new(client.KMS)}}
 	synctest.Test(t, func(t *testing.T) {
 		var slowCalls, otherCalls atomic.Int32
 		_, err := ask(t.Context(), n, func(ctx context.Context, node *client.KMS) (bool, error) {

@@ -21,6 +21,7 @@ const (
 	member      kind = "member"
 	joinToken   kind = "join-token"
 	apiKey      kind = "api-key"
+	issuer      kind = "issuer"
 	ownKeys     kind = "own-keys"
 	retiredKey  kind = "retired-key"
 	subkey      kind = "subkey"
@@ -47,6 +48,8 @@ var kinds = []struct {
 	{apiKey, "Let administrators order a new Manager " +
 		"(`tumbler tke apikey-add --name new-manager --secret-out FILE`). Put it into TUMBLER_API_KEY, " +
 		"create new API keys for your programs, and delete these."},
+	{issuer, "The intruder may have chosen the keys of these issuers. With the new Manager, replace " +
+		"your own (`tumbler kms issuer add --replace`) before you give them rules, and delete the others."},
 	{ownKeys, "The cluster replaces its own keys by itself while no order is open. Wait for that."},
 	{retiredKey, "Recovery units keep these earlier master keys, which open old backups."},
 	{subkey, "Programs got blobs of GREP11 under the new master key before the cutover, so the stolen " +

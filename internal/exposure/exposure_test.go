@@ -22,6 +22,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
+	"tumbler/tests/fixtures/issuer"
 	"tumbler/tests/testcluster"
 )
 
@@ -86,6 +87,12 @@ func (f *fixture) replaceOwnKeys() {
 
 // replaceAPIKeys lets the administrators order a Manager, which deletes the listed API keys.
 func (f *fixture) replaceAPIKeys() {
+	f.orderManager()
+	f.NewAPIKey(fsm.Grant{Role: "Reader"})
+	f.deleteListedAPIKeys()
+}
+
+func (f *fixture) orderManager() {
 	key, secret, err := order.NewAPIKey("new")
 	f.check(err)
 	f.caller() // replaces the record key
@@ -96,7 +103,9 @@ func (f *fixture) replaceAPIKeys() {
 	submit.RecordKey = view.Retirement().RecordKey
 	f.MustPropose(submit)
 	f.APIKey = secret
-	f.NewAPIKey(fsm.Grant{Role: "Reader"})
+}
+
+func (f *fixture) deleteListedAPIKeys() {
 	for _, item := range f.list("api-key", "").Groups[0].Items {
 		_, _, err := f.kms.DeleteAPIKey(f.t.Context(), f.caller(), item.ID)
 		f.check(err)
@@ -310,5 +319,37 @@ func TestASubkeyFromBeforeTheCutoverIsExposed(t *testing.T) {
 	}
 	if f.rotate(order.Destroy); isListed() {
 		t.Error("the advised rotation does not end that")
+	}
+}
+
+func TestTheIntruderKeepsNoWayInThroughARule(t *testing.T) {
+	f, ctx := newFixture(t), t.Context()
+	keys := fsm.Issuer{Keys: issuer.Start(t).Keys()}
+	newRule := func(by kms.Caller, name, issuerName string) {
+		key, _ := f.NewAPIKey(fsm.Grant{Role: "Reader"})
+		f.check(f.kms.CreateSignInRule(ctx, by, name, fsm.SignInRule{Issuer: issuerName, Audience: "a", Subject: "s", APIKey: key.ID}))
+	}
+	f.check(f.kms.PutIssuer(ctx, f.caller(), "old", keys, false))
+	f.rotate(order.AfterBreakIn)
+	f.replaceOwnKeys()
+	intruder := f.caller()
+	f.orderManager()
+	f.check(f.kms.PutIssuer(ctx, f.caller(), "new", keys, false))
+	newRule(f.caller(), "sound", "new")
+	f.expect("with a new issuer and its rule", "1 api-key, 1 issuer, 1 clean-up, 1 backup")
+	newRule(f.caller(), "old-issuer", "old")
+	f.expect("with a rule for the old issuer", "2 api-key, 1 issuer, 1 clean-up, 1 backup")
+	newRule(intruder, "intruder", "new")
+	f.expect("with a rule of the intruder", "3 api-key, 1 issuer, 1 clean-up, 1 backup")
+	f.check(f.kms.PutIssuer(ctx, intruder, "new", keys, true))
+	f.expect("when the intruder has replaced an issuer", "4 api-key, 2 issuer, 1 clean-up, 1 backup")
+
+	f.deleteListedAPIKeys()
+	f.check(f.kms.PutIssuer(ctx, f.caller(), "new", keys, true))
+	before := f.backupNeeded()
+	must(f.kms.DeleteIssuer(ctx, f.caller(), "old"))
+	f.expect("without the issuers", "1 clean-up, 1 backup")
+	if f.backupNeeded() == before {
+		t.Error("the lockout has not waited for the last issuer")
 	}
 }

@@ -40,7 +40,7 @@ func (l *lister) addCluster() {
 	}
 }
 
-// addAccess adds API keys, join tokens and the import token.
+// addAccess adds API keys, issuers, join tokens and the import token.
 func (l *lister) addAccess() error {
 	for _, id := range l.lockout.APIKeys {
 		k, err := l.view.APIKey(id)
@@ -48,6 +48,9 @@ func (l *lister) addAccess() error {
 			return err
 		}
 		l.add(apiKey, id, k.Name, "tumbler kms apikey delete {}")
+	}
+	for _, name := range l.lockout.Issuers {
+		l.add(issuer, name, "for the sign-in of workloads", "tumbler kms issuer delete {}")
 	}
 	tokens, err := l.view.Tokens()
 	if err != nil {

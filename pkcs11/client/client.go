@@ -29,6 +29,7 @@ import (
 
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
+	"tumbler/internal/textfile"
 )
 
 const (
@@ -83,12 +84,12 @@ func New(config Config) (*Client, error) {
 		c.nodes = append(c.nodes, &node{address: address, conn: conn})
 	}
 	rand.Shuffle(len(c.nodes), func(i, j int) { c.nodes[i], c.nodes[j] = c.nodes[j], c.nodes[i] }) // so each process prefers another node
-	c.Anonymous = &Caller{client: c, apiKey: config.Secret}
+	c.Anonymous = &Caller{client: c, apiKey: config.APIKey}
 	callerFor := func(key APIKey) *Caller {
-		if key.Secret == "" {
+		if key == (APIKey{}) {
 			return c.Anonymous
 		}
-		return &Caller{client: c, apiKey: key.Secret}
+		return &Caller{client: c, apiKey: key}
 	}
 	c.User, c.SO = callerFor(config.User), callerFor(config.SO)
 	return c, nil
@@ -221,7 +222,7 @@ const (
 // Caller calls the cluster with one API key.
 type Caller struct {
 	client *Client
-	apiKey string
+	apiKey APIKey
 	queue  queue
 
 	renewing sync.Mutex
@@ -250,20 +251,35 @@ func (c *Caller) token(rejected *bearer) (*bearer, error) {
 		return nil, ck.CKR_DEVICE_ERROR.With("no node has accepted the API key in time")
 	}
 	var out wire.BearerToken
-	err := c.client.invoke(withHeader("apikey", c.apiKey), Tokens+"Authenticate", &wire.Empty{}, &out)
-	if ck.CodeOf(err) == ck.CKR_IBM_GREP11_NOT_AUTHENTICATED {
+	ctx, err := c.apiKey.credentials()
+	if err == nil {
+		err = c.client.invoke(ctx, Tokens+"Authenticate", &wire.Empty{}, &out)
+	}
+	if ck.CodeOf(err) == ck.CKR_IBM_GREP11_NOT_AUTHENTICATED && c.apiKey.SignInRule == "" {
 		err = fmt.Errorf("%w. The module reads its API key only in C_Initialize: after you have replaced it, reload or restart the application", err)
 	}
 	if err != nil {
 		return nil, err
 	}
-	b := &bearer{withHeader("authorization", "Bearer "+out.Token), time.Now().Add(time.Duration(out.Seconds) * time.Second * 4 / 5)}
+	b := &bearer{withHeaders("authorization", "Bearer "+out.Token), time.Now().Add(time.Duration(out.Seconds) * time.Second * 4 / 5)}
 	c.bearer.Store(b)
 	return b, nil
 }
 
-func withHeader(name, value string) context.Context {
-	return metadata.NewOutgoingContext(context.Background(), metadata.Pairs(name, value))
+// credentials returns the metadata with which the module gets a bearer token.
+func (k APIKey) credentials() (context.Context, error) {
+	if k.SignInRule == "" {
+		return withHeaders("apikey", k.Secret), nil
+	}
+	jwt, err := textfile.ReadSecret(k.TokenFile)
+	if err != nil {
+		return nil, ck.CKR_IBM_GREP11_NOT_AUTHENTICATED.With("token_file: %v", err)
+	}
+	return withHeaders("sign-in-rule", k.SignInRule, "jwt", jwt), nil
+}
+
+func withHeaders(namesAndValues ...string) context.Context {
+	return metadata.NewOutgoingContext(context.Background(), metadata.Pairs(namesAndValues...))
 }
 
 // authenticated calls f with a bearer token. If that has become invalid, it calls f once more with

@@ -52,10 +52,14 @@ const (
 	LogOff      = "off"
 )
 
-// APIKey is the secret of an API key, or the file that has it.
+// APIKey is the secret of an API key, or the file that has it, or a sign-in rule with the file that
+// has a JWT.
 type APIKey struct {
 	Secret string `yaml:"api_key,omitempty"`
 	File   string `yaml:"api_key_file,omitempty"`
+
+	SignInRule string `yaml:"sign_in_rule,omitempty"`
+	TokenFile  string `yaml:"token_file,omitempty"` // is read again for each sign-in
 }
 
 // ReadConfig reads a configuration and the files that it names. The result names no file.
@@ -76,6 +80,10 @@ func ReadConfig(path string) (Config, error) {
 	for _, key := range c.apiKeys() {
 		if key.File != "" {
 			*key = APIKey{Secret: read(key.File, textfile.Read)}
+		}
+		if key.TokenFile != "" && !filepath.IsAbs(key.TokenFile) { // the application may change its directory
+			absolute, failed := filepath.Abs(filepath.Join(filepath.Dir(path), key.TokenFile))
+			key.TokenFile, err = absolute, cmp.Or(err, failed)
 		}
 	}
 	c.caOrigin = originOf(path, c.CA)
@@ -113,6 +121,10 @@ func ParseConfig(text []byte) (c Config, err error) {
 		return c, errors.New("api_key_file is missing: make an API key with `tumbler kms apikey create --role KeyOperator`")
 	case slices.ContainsFunc(c.apiKeys(), func(key *APIKey) bool { return key.Secret != "" && key.File != "" }):
 		return c, errors.New("give api_key or api_key_file, not both")
+	case slices.ContainsFunc(c.apiKeys(), func(key *APIKey) bool { return (key.SignInRule == "") != (key.TokenFile == "") }):
+		return c, errors.New("sign_in_rule and token_file go together: give both")
+	case slices.ContainsFunc(c.apiKeys(), func(key *APIKey) bool { return key.SignInRule != "" && key.Secret+key.File != "" }):
+		return c, errors.New("give an API key or sign_in_rule, not both")
 	case c.Timeout < 0:
 		return c, errors.New("timeout is negative")
 	case !slices.Contains([]string{LogProblems, LogAll, LogOff}, c.Log):

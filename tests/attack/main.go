@@ -228,6 +228,7 @@ func claims() []claim {
 			{name: "somebody with an invitation answers a caller in the place of a node", shouldSucceed: true, try: poseWithInvitation},
 		}},
 		{"an API key", apiKeys},
+		{"the role Manager for a key ring", teamAttempts()},
 		{"a blob of [GREP11](../use/grep11.md)", []attempt{
 			{name: "a KeyOperator uses a stolen blob", shouldSucceed: true, try: inToken(kms.RoleKeyOperator, (*attackedToken).useBlob)},
 			{name: "somebody uses a stolen blob beyond its attributes, and without an API key", try: inToken(kms.RoleKeyOperator, (*attackedToken).misuseBlob)},

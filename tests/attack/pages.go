@@ -34,21 +34,9 @@ func cookieAttempts() (all []attempt) {
 				attempt{name: fmt.Sprintf("somebody with the cookie of a %s for one key asks for the pages of another key and of the cluster", role), try: visitForbiddenPages(role, true)})
 		}
 	}
-	return append(all, attempt{name: "somebody with the cookie of a person who has signed out reads a page", shouldSucceed: true, try: func(ctx context.Context, t *target) (string, error) {
-		b := t.browser(1, "")
-		defer b.CloseIdleConnections()
-		if err := b.signIn(ctx, t.secrets[client.RoleReader]); err != nil {
-			return "", err
-		}
-		if _, err := b.open(ctx, http.MethodPost, pagesPath+"signout", url.Values{}); err != nil {
-			return "", err
-		}
-		p, err := b.open(ctx, http.MethodGet, keyPagesPath, nil)
-		if err == nil && p.status != http.StatusOK {
-			err = fmt.Errorf("the answer is %d", p.status)
-		}
-		return "the cookie works until the session is 12 hours old, or the API key is deleted", err
-	}})
+	return append(all,
+		attempt{name: "somebody uses the cookie of an ended session, whose person has signed out", try: useEndedSession(signOut)},
+		attempt{name: "somebody uses the cookie of an ended session, which a Manager has revoked", try: useEndedSession(endAsManager)})
 }
 
 // isForKeys reports whether an API key can have a role for one key.

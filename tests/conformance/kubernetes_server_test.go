@@ -35,11 +35,13 @@ func TestConformanceWithKubernetes(t *testing.T) {
 		began, c := time.Now(), harness.NewCluster(t, 2, 1)
 		e := &env{T: t, cluster: c, node: 2, ca: c.Path("pki/ca.pem"), instance: c.Instance, prefix: "real-", ctx: t.Context()}
 		k := newControlPlane(e.newKubernetesMachine())
-		k.startPlugin()
+		plugin := k.startPlugin()
 		server := k.startAPIServer()
 		pod := string(must(os.ReadFile("../../packaging/kubernetes/tumbler-kms.yaml")))
 		k.mustCall("POST", k.api+"/api/v1/namespaces/kube-system/pods?dryRun=All&fieldValidation=Strict", pod)
 		oldKey := k.createSecret("before")
+		k.signInWithServiceAccounts(plugin)
+		fmt.Println("ok   the service account tokens of a real kube-apiserver sign in and encrypt, and six kinds of wrong ones do not")
 
 		k.shell("tumbler kms key rotate " + k.rootKey)
 		c.StartRotation()
@@ -83,7 +85,8 @@ func (k *controlPlane) startAPIServer() *machineProcess {
 	server := k.startProcess("kube-apiserver", "--encryption-provider-config", k.configuration, "--etcd-servers", k.etcd,
 		"--bind-address=127.0.0.1", "--advertise-address=192.0.2.1", fmt.Sprint("--secure-port=", k.port), "--cert-dir", k.dir,
 		"--token-auth-file", filepath.Join(k.dir, "tokens.csv"), "--disable-admission-plugins=ServiceAccount", "--service-cluster-ip-range=10.0.0.0/24",
-		"--service-account-issuer=test", "--service-account-key-file", accounts, "--service-account-signing-key-file", accounts)
+		"--service-account-issuer", k.api, "--service-account-jwks-uri", k.api+"/openid/v1/jwks", "--authorization-mode=RBAC",
+		"--service-account-key-file", accounts, "--service-account-signing-key-file", accounts)
 	for _, path := range []string{"/readyz/kms-providers", "/readyz", "/api/v1/namespaces/kube-system"} {
 		k.waitFor(path+" of kube-apiserver", func() bool { return errorOf(k.call("GET", k.api+path, "")) == nil })
 	}

@@ -55,7 +55,10 @@ func FuzzTokenRequest(f *testing.F) {
 	f.Fuzz(func(t *testing.T, form string) {
 		r := httptest.NewRequest("POST", "/?apikey=other", strings.NewReader(form))
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-		secret, err := parseTokenRequest(r)
+		secret, workload, err := parseTokenRequest(r)
+		if workload != nil {
+			return // see FuzzVerify in package workload
+		}
 		if values, _ := url.ParseQuery(form); err == nil && !slices.Equal(values["apikey"], []string{secret}) {
 			t.Errorf("%q has the secret %q", form, secret)
 		}

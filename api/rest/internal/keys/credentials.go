@@ -6,14 +6,20 @@ import (
 	"mime"
 	"net/http"
 
-	"tumbler/api/internal/call"
+	"tumbler/api/client"
 	"tumbler/api/rest/internal/route"
+	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/overload"
 	"tumbler/strictjson"
 )
 
-const apiKeyGrant = "urn:ibm:params:oauth:grant-type:apikey"
+// The values of grant_type.
+const (
+	apiKeyGrant      = "urn:ibm:params:oauth:grant-type:apikey"
+	jwtGrant         = "urn:ibm:params:oauth:grant-type:cr-token" // as IBM's ContainerAuthenticator sends it
+	certificateGrant = "client_credentials"                       // RFC 8705, section 2
+)
 
 // TokenPaths returns the endpoints at which a program gets a token for its API key. They do
 // the same: older programs use the second.
@@ -44,23 +50,7 @@ type tokenContext struct {
 
 // issueToken answers a request for a token.
 func (s *server) issueToken(w http.ResponseWriter, r *http.Request) {
-	state := route.StateOf(r)
-	state.Entry.Action = string(kms.ActionIssueToken)
-	var secret string
-	var token kms.Token
-	err := state.CheckHeaders(r)
-	if err == nil {
-		secret, err = parseTokenRequest(r)
-	}
-	if err == nil {
-		token, err = s.kms.IssueToken(r.Context(), secret, state.Caller(r))
-	}
-	if err == nil {
-		err = state.Limits.Admit(r.Context(), token.APIKeyID, overload.Cost{})
-	}
-	if err == nil {
-		err = call.EndEntry(state.Entry)
-	}
+	token, err := route.IssueToken(r, func(caller kms.Caller) (kms.Token, error) { return s.tokenFor(r, caller) })
 	if err != nil {
 		e := route.Reject(w, r, err)
 		route.WriteJSON(w, e.Status, tokenError{string(e.Code), e.Message(), tokenContext{route.CorrelationID(r)}})
@@ -72,27 +62,68 @@ func (s *server) issueToken(w http.ResponseWriter, r *http.Request) {
 	})
 }
 
-// parseTokenRequest returns the secret of the API key in a request for a token.
-func parseTokenRequest(r *http.Request) (string, error) {
+// tokenFor returns a token for the credentials in the form of a request.
+func (s *server) tokenFor(r *http.Request, caller kms.Caller) (kms.Token, error) {
+	secret, workload, err := parseTokenRequest(r)
+	switch {
+	case err != nil:
+		return kms.Token{}, err
+	case workload != nil:
+		return s.kms.IssueWorkloadToken(r.Context(), *workload, caller)
+	}
+	return s.kms.IssueToken(r.Context(), secret, caller)
+}
+
+// parseTokenRequest returns the secret of the API key in a request for a token, or the workload.
+func parseTokenRequest(r *http.Request) (secret string, w *kms.Workload, err error) {
 	kind, _, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	if err != nil || kind != "application/x-www-form-urlencoded" {
-		return "", kms.ErrBadHeader.WithDetail("the header content-type must be application/x-www-form-urlencoded")
+		return "", nil, kms.ErrBadHeader.WithDetail("the header content-type must be application/x-www-form-urlencoded")
 	}
 	if err := r.ParseForm(); err != nil {
-		var large *http.MaxBytesError
-		if errors.As(err, &large) {
-			return "", route.BodyError(err)
+		if errors.As(err, new(*http.MaxBytesError)) {
+			return "", nil, route.BodyError(err)
 		}
-		return "", kms.ErrBadBody.WithDetail("the form cannot be read").WithCause(err)
+		return "", nil, kms.ErrBadBody.WithDetail("the form cannot be read").WithCause(err)
 	}
-	if grants := r.PostForm["grant_type"]; len(grants) != 1 || grants[0] != apiKeyGrant {
-		return "", kms.ErrBadBody.WithDetail("the form must have one field grant_type with the value %s", apiKeyGrant)
+	field := func(name, content string) string {
+		if len(r.PostForm[name]) != 1 && err == nil {
+			err = kms.ErrBadBody.WithDetail("the form must have one field %s with %s", name, content)
+		}
+		return r.PostForm.Get(name)
 	}
-	keys := r.PostForm["apikey"]
-	if len(keys) != 1 {
-		return "", kms.ErrBadBody.WithDetail("the form must have one field apikey with the secret of an API key")
+	const ruleName, grantTypes = "the name of a sign-in rule", "the value " + apiKeyGrant + ", " + jwtGrant + " or " + certificateGrant
+	switch field("grant_type", grantTypes) {
+	case apiKeyGrant:
+		secret = field("apikey", "the secret of an API key")
+	case jwtGrant:
+		w = &kms.Workload{Rule: field("profile_name", ruleName), JWT: field("cr_token", "the workload's JWT")}
+	case certificateGrant:
+		w = &kms.Workload{Rule: field("client_id", ruleName), Chain: overload.ClientChain(r.Context())}
+	default:
+		err = kms.ErrBadBody.WithDetail("the form must have one field grant_type with %s", grantTypes)
 	}
-	return keys[0], nil
+	return secret, w, err
+}
+
+func (s *server) listAPIKeys(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+	all, err := s.kms.APIKeys(ctx, r.Caller)
+	idOrEmpty := func(id fsm.ID) string {
+		if id == (fsm.ID{}) {
+			return ""
+		}
+		return kms.FormatID(id)
+	}
+	out := client.APIKeys{APIKeys: make([]client.APIKey, len(all))}
+	for n, k := range all {
+		out.APIKeys[n] = client.APIKey{ID: kms.FormatID(k.ID), Name: k.Name, CreatedAt: k.Created.At.Time(), CreatedBy: k.Created.By, LastUsed: k.LastUsed}
+		for _, g := range k.Grants {
+			out.APIKeys[n].Grants = append(out.APIKeys[n].Grants, client.Grant{
+				Role: g.Role, KeyRing: g.KeyRing, Key: idOrEmpty(g.Key), Vault: idOrEmpty(g.Vault), Token: idOrEmpty(g.Token), Expires: g.Expires.Time(),
+			})
+		}
+	}
+	return ok(out, err)
 }
 
 // createAPIKeyRequest is the body of a request that makes an API key. IBM's interface has no such
@@ -136,10 +167,7 @@ func (s *server) createAPIKey(ctx context.Context, r route.Request, in createAPI
 
 func (s *server) deleteAPIKey(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	existed, last, err := s.kms.DeleteAPIKey(ctx, r.Caller, r.PathValue("id"))
-	out := struct {
-		Message   string `json:"message,omitempty"`
-		Unchanged bool   `json:"unchanged,omitempty"` // there was no such API key
-	}{Unchanged: !existed}
+	out := deletionResult{Unchanged: !existed}
 	if last {
 		out.Message = "No API key is left that can make others. To make one, a quorum of administrators must sign `tumbler tke apikey-add`."
 	}

@@ -107,6 +107,17 @@ func (s *server) endpoints() []route.Endpoint {
 
 		route.NewEndpoint("POST", p+"apikeys", kms.ActionCreateAPIKey, route.RequiredBody, s.createAPIKey),
 		route.NewEndpoint("DELETE", p+"apikeys/{id}", kms.ActionDeleteAPIKey, route.NoBody, s.deleteAPIKey),
+		route.NewEndpoint("GET", p+"apikeys", kms.ActionListAPIKeys, route.NoBody, s.listAPIKeys),
+		route.NewEndpoint("DELETE", p+"apikeys/{id}/tokens", kms.ActionRevokeToken, route.NoBody, s.revokeTokens),
+		route.NewEndpoint("DELETE", p+"apikeys/{id}/tokens/{token}", kms.ActionRevokeToken, route.NoBody, s.revokeToken),
+		route.NewEndpoint("GET", p+"sessions", kms.ActionListSessions, route.NoBody, s.listSessions),
+		route.NewEndpoint("GET", p+"issuers", kms.ActionListIssuers, route.NoBody, s.listIssuers),
+		route.NewEndpoint("POST", p+"issuers", kms.ActionPutIssuer, route.RequiredBody, s.putIssuer),
+		route.NewEndpoint("DELETE", p+"issuers/{name}", kms.ActionDeleteIssuer, route.NoBody, deleteByName(s.kms.DeleteIssuer)),
+		route.NewEndpoint("GET", p+"sign_in_rules", kms.ActionListRules, route.NoBody, s.listRules),
+		route.NewEndpoint("POST", p+"sign_in_rules", kms.ActionCreateRule, route.RequiredBody, s.createRule),
+		route.NewEndpoint("DELETE", p+"sign_in_rules/{name}", kms.ActionDeleteRule, route.NoBody, deleteByName(s.kms.DeleteSignInRule)),
+		{Method: "DELETE", Path: TokenPaths()[0], Handler: route.RevokeOwnToken},
 	}
 	for _, path := range TokenPaths() {
 		all = append(all, route.Endpoint{Method: "POST", Path: path, Handler: s.issueToken})
@@ -118,6 +129,7 @@ func (s *server) endpoints() []route.Endpoint {
 // overload.Cost.Heavy).
 var heavyActions = map[kms.Action]int64{
 	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
+	kms.ActionListAPIKeys: 1, kms.ActionListSessions: 1, kms.ActionListRules: 1, kms.ActionCreateRule: 1, kms.ActionDeleteIssuer: 1,
 	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1,
 	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1, kms.ActionCheckMechanisms: 1,
 }

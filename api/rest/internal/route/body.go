@@ -27,7 +27,7 @@ const (
 
 // MaxTokenBody is the largest body of a request for a token, in bytes. It is small, since anybody
 // can send such a request.
-const MaxTokenBody = 4 << 10
+const MaxTokenBody = 8 << 10
 
 // Empty is the body of an endpoint that takes no fields.
 type Empty struct{}

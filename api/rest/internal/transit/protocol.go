@@ -62,7 +62,11 @@ func (s *server) endpoints() []route.Endpoint {
 		route.NewEndpoint("POST", p+"keys/{key}/rotate", kms.ActionRotate, route.OptionalOrNullBody, s.rotateKey),
 		configure,
 
-		{Method: "POST", Path: AppRolePath, Handler: s.loginWithAppRole},
+		{Method: "POST", Path: AppRolePath, Handler: login(route.RequiredBody, s.loginWithAppRole)},
+		{Method: "POST", Path: jwtPath, Handler: login(route.RequiredBody, s.loginWithJWT)},
+		{Method: "POST", Path: kubernetesPath, Handler: login(route.RequiredBody, s.loginWithKubernetes)},
+		{Method: "POST", Path: certificatePath, Handler: login(route.OptionalOrNullBody, s.loginWithCertificate)},
+		{Method: "POST", Path: vaultPrefix + "auth/token/revoke-self", Handler: route.RevokeOwnToken},
 		route.NewEndpoint("GET", vaultPrefix+"auth/token/lookup-self", kms.ActionLookupToken, route.NoBody, s.lookupToken),
 		route.NewEndpoint("POST", vaultPrefix+"auth/token/renew-self", kms.ActionLookupToken, route.OptionalOrNullBody, s.renewToken),
 	}
@@ -115,7 +119,7 @@ func checkHeaders(h http.Header) error {
 }
 
 func bodyLimit(path string, usual int64) int64 {
-	if path == AppRolePath {
+	if strings.HasPrefix(path, vaultPrefix+"auth/") {
 		return min(usual, route.MaxTokenBody)
 	}
 	return usual

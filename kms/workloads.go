@@ -1,0 +1,137 @@
+package kms
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"slices"
+
+	"tumbler/certificate"
+	"tumbler/fsm"
+	"tumbler/internal/textfile"
+	"tumbler/internal/workload"
+)
+
+// Workload is what a program shows to sign in without a secret of its own.
+type Workload struct {
+	Rule string // name of a sign-in rule. With a certificate it may be "", if only one rule fits
+	JWT  string
+	// Chain counts if JWT is "". It has the certificates of the client, which has proven in TLS
+	// that it has the key of the first.
+	Chain []*x509.Certificate
+}
+
+// IssueWorkloadToken does what IssueToken does, for a workload that a sign-in rule accepts.
+func (s *Service) IssueWorkloadToken(ctx context.Context, w Workload, caller Caller) (Token, error) {
+	c := &call{service: s, ctx: ctx, caller: caller}
+	defer c.end()
+	return c.issueToken(translateError(c.authenticateWorkload(w)), s.cfg.TokenLifetime)
+}
+
+// authenticateWorkload sets c.workload, and sets c.apiKey to the record of the rule's API key.
+func (c *call) authenticateWorkload(w Workload) (err error) {
+	w.JWT = textfile.Trim(w.JWT)
+	switch {
+	case w.JWT == "" && len(w.Chain) == 0:
+		return ErrSignInRefused.WithDetail("the request has no JWT, and the connection no client certificate")
+	case w.JWT != "" && w.Rule == "":
+		return ErrSignInRefused.WithDetail("the request names no sign-in rule (role)")
+	}
+	if err := c.refresh(); err != nil {
+		return err
+	}
+	if !c.view.ServiceState().Bootstrapped {
+		return ErrNotBootstrapped
+	}
+	if w.Rule == "" {
+		if w.Rule, err = c.onlyRuleFor(w.Chain); err != nil {
+			return err
+		}
+	}
+	rule, err := c.signInRule(w.Rule)
+	if isNotFound(err) {
+		return ErrSignInRefused.WithDetail("there is no sign-in rule (role) %q", printable(w.Rule)).WithCause(ErrSignInUnknown)
+	}
+	if err != nil {
+		return err
+	}
+	subject, err := c.verifyWorkload(w, rule.Rule)
+	if err != nil {
+		return err
+	}
+	key, err := c.view.APIKey(rule.Rule.APIKey)
+	if isNotFound(err) || err == nil && !slices.ContainsFunc(key.Grants, func(g fsm.Grant) bool { return !isExpired(g, c.now()) }) {
+		return ErrSignInRefused.WithDetail("the roles of the sign-in rule %s have ended", rule.Name)
+	}
+	if err != nil {
+		return err
+	}
+	c.workload = signedWorkload{withoutControls(subject), rule.Name, FormatID(rule.Serial)}
+	return c.authenticateAs(key, rule.Rule.APIKey)
+}
+
+// verifyWorkload returns the subject of a workload, or an error unless the rule accepts it.
+func (c *call) verifyWorkload(w Workload, rule *fsm.SignInRule) (subject string, err error) {
+	issuer, err := c.issuer(rule.Issuer)
+	if err != nil {
+		return "", err
+	}
+	if w.JWT != "" {
+		var claims workload.Claims
+		if claims, err = c.service.jwts.Verify(c.ctx, w.JWT, issuer.Issuer, c.now()); err == nil {
+			subject, err = claims.Match(rule)
+		}
+	} else if slices.ContainsFunc(w.Chain, func(link *x509.Certificate) bool { return c.view.IsRevoked(certificate.Fingerprint(link)) }) {
+		err = errors.New("the client certificate was revoked")
+	} else if err = workload.VerifyCertificate(w.Chain, issuer.Issuer, c.now()); err == nil {
+		subject, err = workload.MatchCertificate(w.Chain[0], rule)
+	}
+	switch {
+	case errors.Is(err, workload.ErrIssuerAway):
+		return "", ErrUnavailable.WithDetail("this node cannot get the keys of the rule's issuer; its log has the reason").WithCause(err)
+	case err != nil:
+		return "", ErrSignInRefused.WithDetail("%s", withoutControls(err.Error()))
+	}
+	return subject, nil
+}
+
+// onlyRuleFor returns the name of the rule that accepts a certificate. It does not choose among
+// several: another team could otherwise lead a workload into its own key ring.
+func (c *call) onlyRuleFor(chain []*x509.Certificate) (name string, err error) {
+	issuers, err := c.view.Issuers()
+	issuers = slices.DeleteFunc(issuers, func(r fsm.SignInRecord) bool { return workload.VerifyCertificate(chain, r.Issuer, c.now()) != nil })
+	var rules []fsm.SignInRecord
+	if err == nil && len(issuers) > 0 { // strangers must not make a node read all rules
+		rules, err = c.view.SignInRules()
+	}
+	rules = slices.DeleteFunc(rules, func(r fsm.SignInRecord) bool {
+		_, mismatch := workload.MatchCertificate(chain[0], r.Rule)
+		return mismatch != nil || !slices.ContainsFunc(issuers, func(i fsm.SignInRecord) bool { return i.Name == r.Rule.Issuer })
+	})
+	switch {
+	case err != nil:
+		return "", err
+	case len(rules) == 0:
+		return "", ErrSignInRefused.WithDetail("no sign-in rule accepts the client certificate")
+	case len(rules) > 1:
+		return "", ErrSignInRefused.WithDetail("%d sign-in rules accept the client certificate: name one", len(rules))
+	}
+	return rules[0].Name, nil
+}
+
+// WorkloadAuthorities returns the certificates of all issuers of client certificates, as far as
+// this node knows them. They are for the TLS handshake, and give no access.
+func (s *Service) WorkloadAuthorities() (all []*x509.Certificate) {
+	view, err := s.cfg.Reader.LocalView()
+	if err != nil {
+		return nil
+	}
+	defer view.Close()
+	issuers, _ := view.Issuers() // without them the handshake fails
+	for _, r := range issuers {
+		if r.Issuer.ClientCA != "" {
+			all = append(all, workload.Authorities(r.Issuer)...)
+		}
+	}
+	return all
+}
