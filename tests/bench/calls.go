@@ -29,6 +29,8 @@ type callOptions struct {
 	binary, openBao string
 	reads           string // the setting of the nodes; "": their default
 	port, keys      int
+	onlyWrap        bool // only the rate of wrap on a quiet cluster
+	withSink        bool // see startSinkAndRevoke
 }
 
 // callsOutcome is the last line of the output with -calls.
@@ -76,6 +78,14 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	var servers sync.WaitGroup
 	defer servers.Wait()
 	defer stopServers()
+	if o.withSink {
+		sink, err := startSinkAndRevoke(ctx, c)
+		defer sink.Close()
+		if err != nil {
+			return out, err
+		}
+		defer func() { fmt.Printf("the sink has received %d MiB\n", sink.bytes.Load()>>20) }()
+	}
 	operations, err := prepareCalls(ctx, c, o, &servers)
 	if err != nil {
 		return out, err
@@ -83,6 +93,13 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	trivial, wrap := operations[0].do, operations[1].do
 	out.Callers, out.Keys = callers, o.keys
 	fmt.Println("on a quiet cluster:")
+	if o.onlyWrap {
+		out.Quiet, err = measureRates(ctx, slices.DeleteFunc(operations, func(o namedOperation) bool {
+			return o.name != "trivial" && !strings.HasPrefix(o.name, "wrap")
+		}))
+		out.WrapRatio = out.Quiet["wrap"] / out.Quiet["trivial"]
+		return out, err
+	}
 	out.QuietWrap, out.QuietTrivial, err = measureLatencies(ctx, wrap, trivial, func() error {
 		select {
 		case <-ctx.Done():
@@ -125,8 +142,10 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 // prepareCalls fills the cluster with keys, and starts the other servers. The first two operations
 // are the trivial handler and wrap on one node.
 func prepareCalls(ctx context.Context, c *devcluster.Cluster, o callOptions, servers *sync.WaitGroup) (operations []namedOperation, err error) {
-	if err := setReads(ctx, c, o.reads); err != nil {
-		return nil, err
+	if o.reads != "" {
+		if err := configure(ctx, c, fmt.Sprintf("reads: %q", o.reads)); err != nil {
+			return nil, err
+		}
 	}
 	clients, err := newClients(c.Nodes[:operational], c)
 	if err != nil {
@@ -168,15 +187,12 @@ func prepareCalls(ctx context.Context, c *devcluster.Cluster, o callOptions, ser
 	return append(operations, transit...), err
 }
 
-// setReads restarts the operational nodes with this value for the setting "reads", unless it is "".
-func setReads(ctx context.Context, c *devcluster.Cluster, value string) error {
+// configure restarts the operational nodes with one more line in their configuration.
+func configure(ctx context.Context, c *devcluster.Cluster, line string) error {
 	for _, n := range c.Nodes[:operational] {
-		if value == "" {
-			break
-		}
 		config, err := os.ReadFile(n.Path("node.yaml"))
 		if err == nil {
-			err = os.WriteFile(n.Path("node.yaml"), fmt.Appendf(config, "\nreads: %q\n", value), 0o600)
+			err = os.WriteFile(n.Path("node.yaml"), fmt.Appendf(config, "\n%s\n", line), 0o600)
 		}
 		if err == nil {
 			_, err = restart(ctx, n)

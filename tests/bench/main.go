@@ -72,6 +72,8 @@ func run() error {
 	onlyRotation := flag.Bool("rotation", false, "only measure a rotation without clients, to compare two programs")
 	calls := flag.Bool("calls", false, "only measure wrap, unwrap and create, beside a trivial handler")
 	reads := flag.String("reads", "", "with -calls, the setting \"reads\" of the nodes: lease or quorum")
+	onlyWrap := flag.Bool("wrap", false, "with -calls, only measure wrap on a quiet cluster")
+	sink := flag.Bool("sink", false, "with -calls, give the nodes an audit sink, and revoke 1,000 other tokens of the callers' API key")
 	bao := flag.String("openbao", "", "with -calls, the path of the program bao: also measure its transit engine")
 	trivial := flag.String("trivial-handler", "", "serve the trivial handler with the certificate of the cluster in this directory (only bench itself uses this flag)")
 	vault := flag.Bool("vault", false, "only measure a vault with this many managed keys")
@@ -94,7 +96,7 @@ func run() error {
 	case *vault:
 		return printOutcome(measureVault(ctx, *binary, *port, *keys))
 	case *calls:
-		return printOutcome(measureCalls(ctx, callOptions{*binary, *bao, *reads, *port, *keys}))
+		return printOutcome(measureCalls(ctx, callOptions{*binary, *bao, *reads, *port, *keys, *onlyWrap, *sink}))
 	case *module != "":
 		return printOutcome(measureCrypto(ctx, *binary, *module, *signers, *port))
 	}
