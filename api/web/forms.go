@@ -63,6 +63,13 @@ var formKinds = map[string]formKind{
 	"create-token":       {"Create import token…", "Create an import token", "Create import token", false, "", "create"},
 	"retrieve-token":     {"Retrieve…", "Retrieve the import token?", "Retrieve import token", false, "", ""},
 
+	"create-api-key": {"Create API key…", "Create an API key", "Create API key", false, "", ""},
+	"delete-api-key": {"Delete…", "Delete the API key $name?", "Delete API key", true, "name api-key own", ""},
+	"revoke-tokens":  {"Revoke tokens…", "Revoke the tokens of $name?", "Revoke tokens", true, "name api-key own", ""},
+	"create-rule":    {"Create rule…", "Create a sign-in rule", "Create rule", false, "", ""},
+	"delete-rule":    {"Delete…", "Delete the rule $name?", "Delete rule", true, "name", ""},
+	"end-session":    {"End…", "End this session of $name?", "End session", true, "name api-key session", ""},
+
 	// The next forms, except the first, also have the hidden fields etag and vault: see
 	// vaultPage.addFor.
 	"create-vault": {"Create vault…", "Create a vault", "Create vault", false, "", "create"},
@@ -116,6 +123,7 @@ type form struct {
 	s       *Server
 	r       *request
 	choices []string // see Choices
+	options map[string][]string // see Options
 }
 
 // Get returns the value of a field.
@@ -135,7 +143,12 @@ func (f *form) HasDialog() bool { return strings.HasSuffix(f.Button, "…") }
 func (f *form) Hidden() []string { return strings.Fields(f.hidden) }
 
 // Noun returns what the form is about, for the field that confirms it.
-func (f *form) Noun() string { return cmp.Or(when(f.Name == "delete-keystore", "keystore"), "key") }
+func (f *form) Noun() string { return nounOf(f.Action) }
+
+// nounOf returns what the form with this URL is about.
+func nounOf(path string) string {
+	return cmp.Or(when(strings.HasPrefix(path, homePath+"keystores/"), "keystore"), when(strings.HasPrefix(path, apiKeysPath), "API key"), "key")
+}
 
 // Pattern returns a regular expression for the name of the key.
 func (f *form) Pattern() string { return regexp.QuoteMeta(f.Get("name")) }
@@ -329,8 +342,11 @@ type rejectedFormPage struct {
 // failForm answers a form that failed with the same form and the reason. Sent again, the form
 // changes nothing twice. If the form cannot help, failForm calls fail.
 func (s *Server) failForm(w http.ResponseWriter, r *request, name string, err error) {
-	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, kms.ErrKeyNotFound, orchestrator.ErrNotFound}
+	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, orchestrator.ErrNotFound}
 	route, key := s.formRoutes[name], r.PathValue("key")
+	if name != "create-api-key" { // there the caller has typed the key
+		hopeless = append(hopeless, kms.ErrKeyNotFound)
+	}
 	if slices.ContainsFunc(hopeless, func(e error) bool { return errors.Is(err, e) }) || errors.Is(err, kms.ErrForbidden) && s.missingRole(r, route.Action, key) != "" {
 		s.fail(w, r, err)
 		return

@@ -293,7 +293,7 @@ func (s *Server) requireDualAuthorization(r *request, key string) error {
 // checkConfirmation returns an error unless the caller has typed the name that the form shows.
 func (r *request) checkConfirmation(otherwise string) error {
 	if name := r.PostForm.Get("name"); name == "" || r.PostForm.Get("confirm") != name {
-		return kms.ErrInvalidField.WithDetail("this is not the name of the %s: %s", cmp.Or(when(r.section() == "keystores", "keystore"), "key"), otherwise)
+		return kms.ErrInvalidField.WithDetail("this is not the name of the %s: %s", nounOf(r.URL.Path), otherwise)
 	}
 	return nil
 }

@@ -24,6 +24,9 @@ const (
 	managedKeyPath    = homePath + "managed-keys/{id}"
 	outOfSyncPath     = homePath + "out-of-sync"
 	approvalPath      = homePath + "approvals/{id}"
+	apiKeysPath       = homePath + "api-keys"
+	rulesPath         = homePath + "sign-in-rules"
+	sessionsPath      = homePath + "sessions"
 	tokensPath        = homePath + "pkcs11"
 	signInPath        = homePath + "signin"
 	signOutPath       = homePath + "signout"
@@ -98,6 +101,16 @@ func (s *Server) pages() []page {
 		post(instancePath+"/policies/metrics", kms.ActionSetInstancePolicies, 0, "metrics", s.setPolicy(metricsPolicy)),
 		post(instancePath+"/import-token", kms.ActionCreateImportToken, 0, "create-token", s.createImportToken),
 		post(instancePath+"/import-token/retrieve", kms.ActionGetImportToken, 0, "retrieve-token", s.retrieveImportToken),
+
+		get(apiKeysPath, kms.ActionListAPIKeys, 1, s.showAPIKeys),
+		post(apiKeysPath, kms.ActionCreateAPIKey, 1, "create-api-key", s.createAPIKey),
+		post(apiKeysPath+"/delete", kms.ActionDeleteAPIKey, 1, "delete-api-key", s.deleteAPIKey),
+		post(apiKeysPath+"/revoke-tokens", kms.ActionRevokeToken, 0, "revoke-tokens", s.revokeTokens),
+		get(rulesPath, kms.ActionListRules, 1, s.showRules),
+		post(rulesPath, kms.ActionCreateRule, 1, "create-rule", s.createRule),
+		post(rulesPath+"/delete", kms.ActionDeleteRule, 0, "delete-rule", s.deleteRule),
+		get(sessionsPath, kms.ActionListSessions, 1, s.showSessions),
+		post(sessionsPath+"/end", kms.ActionRevokeToken, 0, "end-session", s.endSession),
 
 		get(tokensPath, kms.ActionListTokens, 1, s.showTokens),
 		get(tokensPath+"/{token}", kms.ActionListObjects, 1, s.showToken),

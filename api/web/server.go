@@ -6,12 +6,12 @@
 // It promises:
 //   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms
 //     decides that for every request.
-//   - A session is a bearer token in a cookie that scripts cannot read. It ends when the API key is
-//     deleted, and allows nothing once its roles have expired. This is also true for people who
+//   - A session is a bearer token in a cookie that scripts cannot read. It ends when its user signs
+//     out, a Manager ends it, or the API key is deleted, and allows nothing once its roles have expired. This is also true for people who
 //     sign in with an OpenID provider: each of their groups has an API key.
 //   - Another web site cannot make a browser change anything here.
 //   - No page, address or log contains the secret of an API key, the material of a key, or the
-//     credentials of a keystore.
+//     credentials of a keystore. Only the answer to the form that creates an API key has its secret.
 //
 // Before there is a master key nobody can sign in, since tokens are signed with a key under it.
 // Until then everybody may see the overview, which says what to do.

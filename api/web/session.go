@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/url"
 	"path"
+	"slices"
 	"strings"
 	"time"
 
@@ -111,10 +112,27 @@ func (s *Server) rejectSignIn(w http.ResponseWriter, r *request, next string, er
 	s.write(w, e.Status, "signin", s.newSignInPage(next, e.Problem))
 }
 
-func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
-	_ = requestOf(r).entry.End(audit.Done, "") // only counts the request
+// signOut ends the session on all nodes. The browser loses its cookie even if that fails, since
+// somebody else may use it next.
+func (s *Server) signOut(w http.ResponseWriter, httpRequest *http.Request) {
+	r := requestOf(httpRequest)
+	r.entry.Action = string(kms.ActionRevokeOwnToken)
 	setSession(w, "", 0)
-	http.Redirect(w, r, signInPath, http.StatusSeeOther)
+	err := s.Service.RevokeOwnToken(r.Context(), r.caller)
+	if err == nil {
+		err = call.EndEntry(r.entry)
+	}
+	if err != nil {
+		// After these errors there is no session, or the cluster cannot end any until its upgrade is
+		// final.
+		harmless := []kms.Code{kms.ErrUnauthorized.Code, kms.ErrTokenExpired.Code, kms.ErrNotInitialized.Code, kms.ErrTooEarly.Code}
+		if e := s.reject(w, r, err); !slices.Contains(harmless, e.Code) {
+			s.write(w, e.Status, "signin", s.newSignInPage(homePath, "This browser is signed out, but the cluster has not confirmed the end "+
+				"of the session. A copy of its cookie may still work. A Manager can end the session under Access."))
+			return
+		}
+	}
+	http.Redirect(w, httpRequest, signInPath, http.StatusSeeOther)
 }
 
 // askToSignIn answers a request without a valid session. Before there is a master key nobody can

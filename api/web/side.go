@@ -4,6 +4,7 @@ import (
 	"bytes"
 
 	"tumbler/api/client"
+	"tumbler/kms"
 )
 
 // side is the side bar.
@@ -26,11 +27,14 @@ func newSide(section string, o client.Overview) side {
 type viewer struct {
 	Name  string // of the person, or else of the API key
 	Roles string
+
+	ManagesAccess bool
 }
 
 // viewerOf returns the caller of a request that is authorized.
 func (s *Server) viewerOf(r *request) *viewer {
-	return &viewer{Name: r.entry.Name, Roles: r.entry.Role}
+	return &viewer{Name: r.entry.Name, Roles: r.entry.Role,
+		ManagesAccess: s.missingRole(r, kms.ActionListAPIKeys, "") == ""}
 }
 
 // viewerMark is in the overview in place of the template "viewer", so that all people can share one

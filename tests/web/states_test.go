@@ -261,6 +261,10 @@ var states = []state{
 	{Name: "vault, approvals", path: "{vault}/approvals"},
 	{Name: "PKCS 11 tokens", path: "/ui/pkcs11"},
 	{Name: "PKCS 11 token, locked", path: "/ui/pkcs11/web"},
+	{Name: "access, API keys", path: "/ui/api-keys"},
+	{Name: "access, secret", path: "/ui/api-keys?open=create-api-key", Send: map[string]string{"name": "reports"}},
+	{Name: "access, sign-in rules", path: "/ui/sign-in-rules"},
+	{Name: "access, sessions", path: "/ui/sessions"},
 	{Name: "network not allowed", path: "/ui/keys", from: "192.0.2.7:1234"},
 	{Name: "rotations", path: "/ui/rotations", change: func(p *picture) {
 		p.rotations[1].State, p.rotations[2].Keys.Quarantined, p.rotations[6].Order.Kind = client.StateCancelled, 1, "init"
@@ -289,6 +293,7 @@ func TestEveryPage(t *testing.T) {
 	}
 	ctx, caller := createKeys(t, service, log, c.APIKey)
 	vaults, paths := createVault(ctx, t, service, caller)
+	createAccess(ctx, t, service, caller)
 	testtoken.New(t, c, "web").AddKeys().Guess(10)
 	testtoken.New(t, c, "code-signing").Guess(1)
 	clock = now

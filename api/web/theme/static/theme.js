@@ -20,6 +20,9 @@ for (const dialog of document.querySelectorAll('dialog[open]')) {
   dialog.showModal();
 }
 
+// To load the page with a new secret again would send its form again, and so replace the API key.
+if (document.getElementById('secret')) history.replaceState(null, '', location.href);
+
 // A page on which an action has to wait loads itself again when the time has come, but not while
 // somebody uses a dialog.
 const reloadWhenIdle = () => document.querySelector('dialog[open]') ? setTimeout(reloadWhenIdle, 1000) : location.replace(location.pathname);
