@@ -62,13 +62,18 @@ func (s *Server) showBackups(w http.ResponseWriter, r *request) error {
 		p.Headline = "No node makes backups by itself"
 		p.Text = "If all disks are lost, only a backup brings the keys back. The setting backup in the configuration of a node gives it a schedule."
 	case len(troubled) > 0:
-		p.Headline = fmt.Sprintf("The backups of %s %s need attention", byNumber(len(troubled), "node", "nodes"), theme.List(troubled))
+		p.Headline = "The backups of " + nodeNames(troubled) + " need attention"
 	case last.IsZero():
 		p.Headline = "There is no scheduled backup yet"
 	default:
 		p.Headline = "The last backup is from " + theme.Ago(last, s.now())
 	}
 	return s.show(w, r, "backups", p)
+}
+
+// nodeNames returns "node 3" or "nodes 1, 2 and 3".
+func nodeNames(numbers []uint32) string {
+	return byNumber(len(numbers), "node ", "nodes ") + theme.List(numbers)
 }
 
 // backupCommand says how to make a backup by hand, with the first recovery unit that answers.

@@ -1,6 +1,7 @@
 package web_test
 
 import (
+	"context"
 	"regexp"
 	"slices"
 	"testing"
@@ -8,6 +9,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/api/web"
+	"tumbler/api/web/theme"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -42,6 +44,36 @@ func TestBackups(t *testing.T) {
 		s.report(client.SelfCheck{Backups: &bad})
 		b.get("/ui/backups").want(t, "The backups of node 2 need attention", want)
 	}
+}
+
+func TestCertificates(t *testing.T) {
+	s := newTestServer(t, testcluster.Options{})
+	b := s.signInAs(kms.RoleReader)
+	b.follow(b.get("/ui/"), "Certificates").want(t, "No node has reported its certificate yet", "There are none.")
+	past, soon, late, later := s.Now().Add(-time.Hour), s.Now().AddDate(0, 0, 20), s.Now().AddDate(1, 0, 0), s.Now().AddDate(2, 0, 0)
+	for _, test := range []struct {
+		client.Certificate
+		headline, text string
+	}{
+		{client.Certificate{Expires: late, CAExpires: later}, "The certificates of the nodes are valid until " + theme.Date(late), theme.Date(later)},
+		{client.Certificate{Expires: soon, CAExpires: late}, "The certificate of node 2 expires on " + theme.Date(soon), ">Soon<"},
+		{client.Certificate{Expires: late, CAExpires: past}, "The certificate of the CA has expired", ">Expired<"},
+		{client.Certificate{Expires: soon, CAExpires: late, Rejected: "<b>"}, "The new certificate of node 2 cannot be used", "&lt;b&gt;"},
+	} {
+		s.report(client.SelfCheck{Certificate: &test.Certificate})
+		b.get("/ui/certificates").want(t, test.headline, test.text)
+	}
+}
+
+func TestRevokedCertificates(t *testing.T) {
+	late := time.Now().AddDate(1, 0, 0)
+	list := client.Certificates{
+		Nodes:   []client.NodeCertificate{{Node: 3, Revoked: true, Certificate: client.Certificate{Expires: late, CAExpires: late}}},
+		Revoked: slices.Repeat([]client.RevokedCertificate{{Owner: "<b>", Authority: "ca"}}, 52),
+	}
+	newTestServer(t, testcluster.Options{}, func(c *web.Config) {
+		c.Certificates = func(context.Context) (client.Certificates, error) { return list, nil }
+	}).signInAs(kms.RoleReader).get("/ui/certificates").want(t, "The certificate of node 3 is revoked", "&lt;b&gt;", "The CA’s key", "the older ones: 2")
 }
 
 // TestDismissAll dismisses more notifications than the overview shows, but not one that came later.

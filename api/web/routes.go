@@ -65,6 +65,7 @@ func (s *Server) pages() []page {
 		get(rotationsPath+"/{order}", kms.ActionClusterRead, 1, s.showRotations),
 		get(rotationsPath+"/{order}/receipt", kms.ActionClusterRead, 1, s.sendReceipt),
 		get(backupsPath, kms.ActionClusterRead, 0, s.showBackups),
+		get(homePath+"certificates", kms.ActionClusterRead, 1, s.showCertificates),
 		post(homePath+"notifications/{number}/dismiss", kms.ActionDismissNotifications, 0, "", s.dismissNotification),
 
 		get(keysPath, kms.ActionList, 1, s.showKeys),

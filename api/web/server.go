@@ -82,8 +82,10 @@ type Config struct {
 	// DismissThrough dismisses all notifications up to a number. If it is nil, the button "Dismiss
 	// all" dismisses only those that the overview shows.
 	DismissThrough func(ctx context.Context, number uint64) error
-	// Status returns what the page with the backups shows. If it is nil, there is no such page.
-	Status func(context.Context) (client.Status, error)
+
+	// Each of the next functions returns what one page shows. If it is nil, there is no such page.
+	Status       func(context.Context) (client.Status, error) // for the backups
+	Certificates func(context.Context) (client.Certificates, error)
 }
 
 // Server is the http.Handler of the pages.

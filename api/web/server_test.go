@@ -71,7 +71,7 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 		t.Fatal(err)
 	}
 	config := web.Config{Service: service, Orchestrator: s.vaults, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load,
-		DismissThrough: cluster.DismissThrough, Status: cluster.Status}
+		DismissThrough: cluster.DismissThrough, Status: cluster.Status, Certificates: cluster.Certificates}
 	for _, f := range change {
 		f(&config)
 	}

@@ -147,6 +147,17 @@ func rotating(state string, change func(*client.RotationStatus)) func(*picture) 
 	}
 }
 
+// certificates returns five certificates of nodes, of which one expires soon, and a revoked one.
+func certificates(context.Context) (all client.Certificates, _ error) {
+	for i, pattern := range patterns[:5] {
+		all.Nodes = append(all.Nodes, client.NodeCertificate{Node: uint32(i + 1), Certificate: client.Certificate{
+			Expires: now.Add(time.Duration(12+70*i) * day), CAExpires: now.AddDate(9, 0, 0), Fingerprint: strings.Repeat(pattern, 8)}})
+	}
+	all.Revoked = []client.RevokedCertificate{{Fingerprint: strings.Repeat(newPattern, 8), Owner: "tumbler://operator/dora", Authority: "ca",
+		RevokedAt: before(9 * day), RevokedBy: "erin"}}
+	return all, nil
+}
+
 // withBackups gives two nodes a schedule. That of the second fails.
 func withBackups(p *picture) {
 	good := client.BackupSchedule{EverySeconds: 6 * 3600, Last: before(2 * time.Hour), Due: now.Add(4 * time.Hour), Keys: 1_204_299,
@@ -269,6 +280,7 @@ var states = []state{
 	{Name: "rotations", path: "/ui/rotations", change: func(p *picture) {
 		p.rotations[1].State, p.rotations[2].Keys.Quarantined, p.rotations[6].Order.Kind = client.StateCancelled, 1, "init"
 	}},
+	{Name: "certificates", path: "/ui/certificates"},
 	{Name: "backups", path: "/ui/backups", change: withBackups},
 	{Name: "rotations, rotating", path: "/ui/rotations", change: rotating(client.StateRewrapping, nil)},
 	{Name: "sign in", path: "/ui/signin", Anonymous: true},
@@ -302,6 +314,7 @@ func TestEveryPage(t *testing.T) {
 	for i, s := range all {
 		shown := newPicture(s.change)
 		pages, err := web.New(web.Config{Service: service, Orchestrator: vaults, Cluster: shown, Audit: log, Status: shown.status,
+			Certificates: certificates,
 			Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider})
 		if err != nil {
 			t.Fatal(err)
