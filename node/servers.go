@@ -100,7 +100,8 @@ func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error)
 	}
 	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, EP11: n.ep11, Cluster: administration, Audit: n.audit,
 		Instance: n.config.Instance, Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing,
-		DismissThrough: administration.DismissThrough, Status: administration.Status})
+		DismissThrough: administration.DismissThrough, Status: administration.Status, Certificates: administration.Certificates,
+		SearchAudit: administration.SearchAudit})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the web pages: %w", err)
 	}

@@ -116,7 +116,7 @@ func (s *Server) showAPIKeys(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
-	p.describe(len(p.keys), "API key", "An API key has roles. Programs and people get them with its secret, or through a sign-in rule.")
+	p.describe(len(p.keys), "API key", "An API key has roles. Its secret gives them to a program or a person, and a sign-in rule gives them to a workload.")
 	p.Main = p.add("create-api-key", "", "role", string(kms.RoleReader))
 	for _, k := range choose(p, p.keys, func(k kms.APIKey) string { return k.Name + " " + kms.FormatID(k.ID) + " " + kms.FormatGrants(k.Grants) }) {
 		row := apiKeyRow{ID: kms.FormatID(k.ID), Name: k.Name, LastUsed: theme.Ago(k.LastUsed, s.now()), Roles: roleTexts(k.Grants, s.now())}

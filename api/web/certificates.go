@@ -23,7 +23,7 @@ type certificatesPage struct {
 
 // expiry is the end of a certificate.
 type expiry struct {
-	At          time.Time
+	At           time.Time
 	Soon, Passed bool
 }
 

@@ -122,7 +122,7 @@ type form struct {
 
 	s       *Server
 	r       *request
-	choices []string // see Choices
+	choices []string            // see Choices
 	options map[string][]string // see Options
 }
 

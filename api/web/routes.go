@@ -27,6 +27,7 @@ const (
 	apiKeysPath       = homePath + "api-keys"
 	rulesPath         = homePath + "sign-in-rules"
 	sessionsPath      = homePath + "sessions"
+	auditPath         = homePath + "audit"
 	tokensPath        = homePath + "pkcs11"
 	signInPath        = homePath + "signin"
 	signOutPath       = homePath + "signout"
@@ -112,6 +113,7 @@ func (s *Server) pages() []page {
 		post(rulesPath+"/delete", kms.ActionDeleteRule, 0, "delete-rule", s.deleteRule),
 		get(sessionsPath, kms.ActionListSessions, 1, s.showSessions),
 		post(sessionsPath+"/end", kms.ActionRevokeToken, 0, "end-session", s.endSession),
+		get(auditPath, kms.ActionReadAudit, 1, s.showAudit),
 
 		get(tokensPath, kms.ActionListTokens, 1, s.showTokens),
 		get(tokensPath+"/{token}", kms.ActionListObjects, 1, s.showToken),

@@ -7,11 +7,13 @@
 //   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms
 //     decides that for every request.
 //   - A session is a bearer token in a cookie that scripts cannot read. It ends when its user signs
-//     out, a Manager ends it, or the API key is deleted, and allows nothing once its roles have expired. This is also true for people who
-//     sign in with an OpenID provider: each of their groups has an API key.
+//     out, a Manager ends it, or the API key is deleted, and allows nothing once its roles have
+//     expired. This is also true for people who sign in with an OpenID provider: each of their
+//     groups has an API key.
 //   - Another web site cannot make a browser change anything here.
 //   - No page, address or log contains the secret of an API key, the material of a key, or the
-//     credentials of a keystore. Only the answer to the form that creates an API key has its secret.
+//     credentials of a keystore. Only the answer to the form that creates an API key has its
+//     secret.
 //
 // Before there is a master key nobody can sign in, since tokens are signed with a key under it.
 // Until then everybody may see the overview, which says what to do.
@@ -86,6 +88,7 @@ type Config struct {
 	// Each of the next functions returns what one page shows. If it is nil, there is no such page.
 	Status       func(context.Context) (client.Status, error) // for the backups
 	Certificates func(context.Context) (client.Certificates, error)
+	SearchAudit  func(context.Context, client.AuditQuery) (client.AuditPage, error)
 }
 
 // Server is the http.Handler of the pages.

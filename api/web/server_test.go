@@ -22,6 +22,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/auditsearch"
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -63,6 +64,7 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 		t.Fatal(err)
 	}
 	cluster := admin.New(admin.Backend{State: node, Proposer: node, Node: fakeNode{}, Cluster: fakeMembers{server: s}, Audit: log, Now: s.Now,
+		AuditLogs: auditsearch.Cluster{Members: func() []uint32 { return []uint32{1} }, Ask: auditsearch.NewDirectory(s.auditDir).Ask},
 		BlobKeyID: func(blob []byte) string {
 			h, _ := cryptounit.ParseHeader(blob)
 			return h.Key.String()
@@ -71,7 +73,7 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 		t.Fatal(err)
 	}
 	config := web.Config{Service: service, Orchestrator: s.vaults, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load,
-		DismissThrough: cluster.DismissThrough, Status: cluster.Status, Certificates: cluster.Certificates}
+		DismissThrough: cluster.DismissThrough, Status: cluster.Status, Certificates: cluster.Certificates, SearchAudit: cluster.SearchAudit}
 	for _, f := range change {
 		f(&config)
 	}

@@ -123,8 +123,8 @@ func (s *Server) signOut(w http.ResponseWriter, httpRequest *http.Request) {
 		err = call.EndEntry(r.entry)
 	}
 	if err != nil {
-		// After these errors there is no session, or the cluster cannot end any until its upgrade is
-		// final.
+		// After these errors there is no session, or the cluster cannot end any until its upgrade
+		// is final.
 		harmless := []kms.Code{kms.ErrUnauthorized.Code, kms.ErrTokenExpired.Code, kms.ErrNotInitialized.Code, kms.ErrTooEarly.Code}
 		if e := s.reject(w, r, err); !slices.Contains(harmless, e.Code) {
 			s.write(w, e.Status, "signin", s.newSignInPage(homePath, "This browser is signed out, but the cluster has not confirmed the end "+

@@ -28,13 +28,14 @@ type viewer struct {
 	Name  string // of the person, or else of the API key
 	Roles string
 
-	ManagesAccess bool
+	ManagesAccess, ReadsAudit bool
 }
 
 // viewerOf returns the caller of a request that is authorized.
 func (s *Server) viewerOf(r *request) *viewer {
 	return &viewer{Name: r.entry.Name, Roles: r.entry.Role,
-		ManagesAccess: s.missingRole(r, kms.ActionListAPIKeys, "") == ""}
+		ManagesAccess: s.missingRole(r, kms.ActionListAPIKeys, "") == "",
+		ReadsAudit:    s.SearchAudit != nil && s.missingRole(r, kms.ActionReadAudit, "") == ""}
 }
 
 // viewerMark is in the overview in place of the template "viewer", so that all people can share one

@@ -4,12 +4,15 @@ import (
 	"context"
 	"crypto/ed25519"
 	"crypto/x509"
+	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"strings"
 	"testing"
 	"time"
 
+	"tumbler/api/client"
+	"tumbler/audit"
 	"tumbler/fsm"
 	"tumbler/kms"
 )
@@ -40,4 +43,26 @@ func createAccess(ctx context.Context, t *testing.T, service *kms.Service, calle
 	); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// searchAudit finds one entry of each kind, and misses the log of one node.
+func searchAudit(context.Context, client.AuditQuery) (client.AuditPage, error) {
+	page := client.AuditPage{More: true, Cursor: "next", Missing: []client.AuditNodeNote{{Node: 5, Text: "it does not answer"}}}
+	const workload, address = "system:serviceaccount:shop:orders", "10.20.3.7:51234"
+	for i, line := range []audit.Line{
+		{Call: &audit.Event{Action: "keys.wrap", Outcome: audit.Done, Name: workload, Key: keyID(1), Alias: "orders", Address: address}},
+		{Call: &audit.Event{Action: "keys.delete", Outcome: audit.Rejected, Code: "FORBIDDEN_ERR", Name: workload, Key: legacyKey, Address: address}},
+		{Unauthenticated: &audit.Summary{Address: "192.0.2.7", Calls: 14}},
+		{Call: &audit.Event{Action: "apikeys.create", Outcome: audit.Failed, Code: "OUTCOME_UNKNOWN_ERR", Name: "Dora", Address: address,
+			Detail: "API key " + keyID(7) + ` "reports"`, Grants: []string{"Reader of key ring payments"}}},
+		{Call: &audit.Event{Action: "POST /orders", Outcome: audit.Started, Name: "erin", Address: address}},
+	} {
+		line.Time = before(time.Duration(i) * 47 * time.Second)
+		text, err := json.Marshal(line)
+		if err != nil {
+			return page, err
+		}
+		page.Entries = append(page.Entries, client.AuditEntry{Node: uint32(i%3 + 1), Entry: text})
+	}
+	return page, nil
 }

@@ -129,7 +129,8 @@ async function reach(page) {
   const elements = root.locator(usable).filter({ visible: true })
   await elements.first().focus()
   // The Tab key is held down. This is ten times as fast as pressing it again and again.
-  await Promise.all(Array.from({ length: await elements.count() + 2 }, () => page.keyboard.down('Tab')))
+  const stops = await elements.count() + 7 * await root.locator('input[type^="date"]').count() // each part of a date is a stop
+  await Promise.all(Array.from({ length: stops + 2 }, () => page.keyboard.down('Tab')))
   await page.keyboard.up('Tab')
   return root.evaluate((root, usable) => {
     const name = e => e.outerHTML.slice(0, 200)

@@ -276,6 +276,7 @@ var states = []state{
 	{Name: "access, secret", path: "/ui/api-keys?open=create-api-key", Send: map[string]string{"name": "reports"}},
 	{Name: "access, sign-in rules", path: "/ui/sign-in-rules"},
 	{Name: "access, sessions", path: "/ui/sessions"},
+	{Name: "audit log", path: "/ui/audit?since=2026-12-01T00:00"},
 	{Name: "network not allowed", path: "/ui/keys", from: "192.0.2.7:1234"},
 	{Name: "rotations", path: "/ui/rotations", change: func(p *picture) {
 		p.rotations[1].State, p.rotations[2].Keys.Quarantined, p.rotations[6].Order.Kind = client.StateCancelled, 1, "init"
@@ -314,7 +315,7 @@ func TestEveryPage(t *testing.T) {
 	for i, s := range all {
 		shown := newPicture(s.change)
 		pages, err := web.New(web.Config{Service: service, Orchestrator: vaults, Cluster: shown, Audit: log, Status: shown.status,
-			Certificates: certificates,
+			Certificates: certificates, SearchAudit: searchAudit,
 			Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider})
 		if err != nil {
 			t.Fatal(err)
