@@ -18,14 +18,14 @@ func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 		if !w.Role.Valid() {
 			return nil, ErrInvalidField.WithDetail("role: there is no role %q; the roles are %v", printable(string(w.Role)), Roles())
 		}
+		if w.Key != "" && w.KeyRing != "" {
+			return nil, ErrInvalidField.WithDetail("grants: a role is for a key or for a key ring, not for both")
+		}
 		if !c.managesInstance() && (w.Vault != "" || w.Token != "" || w.Key == "" && !c.isAllowed(ActionCreateAPIKey, coversKeyRing(w.KeyRing))) {
 			return nil, c.beyondOwnKeyRings() // before the caller learns what exists
 		}
 		if _, err := c.instanceWithKeyRing(w.KeyRing); err != nil {
 			return nil, err
-		}
-		if w.Key != "" && w.KeyRing != "" {
-			return nil, ErrInvalidField.WithDetail("grants: a role is for a key or for a key ring, not for both")
 		}
 		vault, err := c.vaultOfGrant(w)
 		if err != nil {

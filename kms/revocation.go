@@ -15,7 +15,11 @@ func (c *call) checkNotRevoked(token *claims) error {
 	if !c.hasAccessLevel() {
 		return nil
 	}
-	if revoked, err := c.view.IsTokenRevoked(c.apiKey.ID, c.tokenID, token.Index); err != nil {
+	issuedAt := token.Index
+	if token.Incarnation != c.view.Cluster().Incarnation { // it is older than the restore, whatever its index
+		issuedAt = 0
+	}
+	if revoked, err := c.view.IsTokenRevoked(c.apiKey.ID, c.tokenID, issuedAt); err != nil {
 		return err
 	} else if revoked {
 		return ErrUnauthorized.WithDetail("the token was revoked")

@@ -89,11 +89,12 @@ type Service struct {
 	recordCache *lru.Cache[cacheKey, struct{}]    // digests of records that the crypto unit has authenticated
 	keyCache    *lru.Cache[string, cachedKey]     // by id or alias
 
-	instanceCache atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
-	generating    chan struct{}            // has a value while the key of an import token is generated
-	encryptions   encryptionCounter
-	uses          useRecorder
-	jwts          *workload.Verifier
+	instanceCache  atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
+	generating     chan struct{}            // has a value while the key of an import token is generated
+	encryptions    encryptionCounter
+	uses           useRecorder
+	authorityCache atomic.Pointer[cachedAuthorities]
+	jwts           *workload.Verifier
 }
 
 // New returns a Service. It returns an error if a required field of c is missing, or a duration is

@@ -211,9 +211,12 @@ func (c *call) checkRule(rule *fsm.SignInRule) (key fsm.APIKeyRecord, err error)
 	if key, err = c.managedAPIKey(rule.APIKey, "make a rule for"); err != nil {
 		return key, err
 	}
-	// The caller could sign in with the rule, and so act as another user.
-	if sponsor := c.sponsor(); sponsor != (fsm.ID{}) && sponsor != sponsorOf(key) {
+	// The caller could sign in with the rule: as another user, or after its own role has ended.
+	if !c.managesInstance() && key.ID != c.apiKey.ID && key.Created.By != c.apiKeyID() {
 		return key, ErrForbidden.WithDetail("the Manager of a key ring can make rules only for the API keys that it has made: make a new one for this rule")
+	}
+	if slices.ContainsFunc(key.Grants, func(g fsm.Grant) bool { return !c.mayGive(g) }) {
+		return key, ErrForbidden.WithDetail("the caller's own API key has roles that it could not give: make a new one for this rule")
 	}
 	return key, nil
 }

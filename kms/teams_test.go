@@ -54,10 +54,13 @@ func TestATeamGivesNoMoreThanItHas(t *testing.T) {
 		}
 	}
 
+	_, _, err := c.service.CreateAPIKey(ctx, c.shop, "made", []kms.Grant{{Role: kms.RoleReader, Key: "shop-key", KeyRing: "missing"}})
+	wantError(t, err, kms.ErrInvalidField) // as for a key ring that exists
+
 	end := c.cluster.Now().Add(time.Hour)
 	_, intern := c.newAPIKey(c.shop, kms.Grant{Role: kms.RoleManager, KeyRing: "shop", Expires: end})
 	c.newAPIKey(intern, kms.Grant{Role: kms.RoleReader, KeyRing: "shop", Expires: end})
-	_, _, err := c.service.CreateAPIKey(ctx, intern, "made", []kms.Grant{{Role: kms.RoleReader, KeyRing: "shop"}})
+	_, _, err = c.service.CreateAPIKey(ctx, intern, "made", []kms.Grant{{Role: kms.RoleReader, KeyRing: "shop"}})
 	require.ErrorContains(t, err, "own role ends")
 }
 
@@ -127,6 +130,21 @@ func TestATeamsManagerIsOneUserOfADualAuthorization(t *testing.T) {
 	colleagueID, colleague := c.newAPIKey(c.manager, manager)
 	wantError(t, c.service.CreateSignInRule(ctx, c.shop, "as-colleague", ruleFor(colleagueID)), kms.ErrForbidden)
 	c.must(errorOf(c.service.Delete(ctx, colleague, "shop-key", false)))
+}
+
+func TestARuleDoesNotOutlastTheRightToMakeIt(t *testing.T) {
+	c, ctx := newTeams(t), t.Context()
+	c.addIssuer()
+	manager := kms.Grant{Role: kms.RoleManager, KeyRing: "shop"}
+	lead, _ := kms.ParseID(kms.TokenAPIKeyID(c.shop.Token))
+	own, child := c.newAPIKey(c.shop, manager)
+	sibling, _ := c.newAPIKey(c.shop, manager)
+	c.must(c.service.CreateSignInRule(ctx, child, "own", ruleFor(own)))
+	for _, other := range []fsm.ID{lead, sibling} {
+		wantError(t, c.service.CreateSignInRule(ctx, child, "other", ruleFor(other)), kms.ErrForbidden)
+	}
+	own, both := c.newAPIKey(c.manager, manager, kms.Grant{Role: kms.RoleReader, KeyRing: "bank"})
+	wantError(t, c.service.CreateSignInRule(ctx, both, "both", ruleFor(own)), kms.ErrForbidden)
 }
 
 func TestOneTeamCannotUseUpTheAPIKeys(t *testing.T) {

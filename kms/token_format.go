@@ -29,9 +29,10 @@ type claims struct {
 	// KeyVersion is the version of the token key, see fsm.StoredVersion.
 	KeyVersion uint32 `json:"key_version,omitzero"`
 
-	// The next two exist from fsm.AccessLevel on.
-	Index    uint64         `json:"index,omitzero"` // of the state from which the token was issued
-	Workload signedWorkload `json:"workload,omitzero"`
+	// The next three exist from fsm.AccessLevel on.
+	Incarnation uint32         `json:"incarnation,omitzero"` // of the cluster. A restore sets the index back
+	Index       uint64         `json:"index,omitzero"`       // of the state from which the token was issued
+	Workload    signedWorkload `json:"workload,omitzero"`
 
 	// IBM's Terraform provider reads these two. They repeat Subject and Audience.
 	UserID  string `json:"id"`

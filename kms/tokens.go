@@ -112,8 +112,8 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 		Issuer: tokenIssuer, Subject: FormatID(c.apiKey.ID), Audience: FormatID(c.view.Cluster().Instance), ID: FormatID(c.tokenID),
 		Issued: now.Unix(), Expires: expires.Unix(), Person: c.person, Workload: c.workload,
 	}
-	if c.hasAccessLevel() { // earlier releases reject a token with this claim
-		cl.Index = c.view.Index()
+	if c.hasAccessLevel() { // earlier releases reject a token with these claims
+		cl.Incarnation, cl.Index = c.view.Cluster().Incarnation, c.view.Index()
 	}
 	cl.UserID, cl.Account.ID = cl.Subject, cl.Audience
 	var mac []byte

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"slices"
 
-	"tumbler/certificate"
 	"tumbler/fsm"
 	"tumbler/internal/textfile"
 	"tumbler/internal/workload"
@@ -81,9 +80,7 @@ func (c *call) verifyWorkload(w Workload, rule *fsm.SignInRule) (subject string,
 		if claims, err = c.service.jwts.Verify(c.ctx, w.JWT, issuer.Issuer, c.now()); err == nil {
 			subject, err = claims.Match(rule)
 		}
-	} else if slices.ContainsFunc(w.Chain, func(link *x509.Certificate) bool { return c.view.IsRevoked(certificate.Fingerprint(link)) }) {
-		err = errors.New("the client certificate was revoked")
-	} else if err = workload.VerifyCertificate(w.Chain, issuer.Issuer, c.now()); err == nil {
+	} else if err = workload.VerifyCertificate(w.Chain, issuer.Issuer, c.now(), c.view.IsRevoked); err == nil {
 		subject, err = workload.MatchCertificate(w.Chain[0], rule)
 	}
 	switch {
@@ -99,7 +96,9 @@ func (c *call) verifyWorkload(w Workload, rule *fsm.SignInRule) (subject string,
 // several: another team could otherwise lead a workload into its own key ring.
 func (c *call) onlyRuleFor(chain []*x509.Certificate) (name string, err error) {
 	issuers, err := c.view.Issuers()
-	issuers = slices.DeleteFunc(issuers, func(r fsm.SignInRecord) bool { return workload.VerifyCertificate(chain, r.Issuer, c.now()) != nil })
+	issuers = slices.DeleteFunc(issuers, func(r fsm.SignInRecord) bool {
+		return workload.VerifyCertificate(chain, r.Issuer, c.now(), c.view.IsRevoked) != nil
+	})
 	var rules []fsm.SignInRecord
 	if err == nil && len(issuers) > 0 { // strangers must not make a node read all rules
 		rules, err = c.view.SignInRules()
@@ -119,14 +118,25 @@ func (c *call) onlyRuleFor(chain []*x509.Certificate) (name string, err error) {
 	return rules[0].Name, nil
 }
 
+// cachedAuthorities saves a flood of handshakes from reading the issuers each time.
+type cachedAuthorities struct {
+	all   []*x509.Certificate
+	index uint64 // fsm.View.VisibleIndex of the state that had them
+}
+
 // WorkloadAuthorities returns the certificates of all issuers of client certificates, as far as
-// this node knows them. They are for the TLS handshake, and give no access.
+// this node knows them. They are for the TLS handshake, and give no access. Callers must not change
+// them.
 func (s *Service) WorkloadAuthorities() (all []*x509.Certificate) {
 	view, err := s.cfg.Reader.LocalView()
 	if err != nil {
 		return nil
 	}
 	defer view.Close()
+	if known := s.authorityCache.Load(); known != nil && known.index == view.VisibleIndex() {
+		return known.all
+	}
+	defer func() { s.authorityCache.Store(&cachedAuthorities{all, view.VisibleIndex()}) }()
 	issuers, _ := view.Issuers() // without them the handshake fails
 	for _, r := range issuers {
 		if r.Issuer.ClientCA != "" {

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/stretchr/testify/require"
 
 	"tumbler/cryptounit/order"
@@ -142,6 +143,17 @@ func TestTokensCanBeRevoked(t *testing.T) {
 	later := c.mustSignIn() // in the same second
 	c.finishRotation()
 	require.Equal(t, []bool{false, false, false, true, true}, c.works(a, b, other, later, c.reader))
+}
+
+// A restore sets the index of the log back, so a token of the lost time can seem new.
+func TestTokensFromBeforeARestoreCountAsOld(t *testing.T) {
+	c := newWorkloads(t)
+	c.must(c.service.RevokeTokens(t.Context(), c.manager, kms.FormatID(c.apiKey)))
+	lost := c.mustSignIn()
+	c.editStore(func(db *pebble.DB) error {
+		return testcluster.EditRecord(db, []byte{'c'}, func(r *fsm.Cluster) { r.Incarnation++ })
+	})
+	require.Equal(t, []bool{false, true, true}, c.works(lost, c.mustSignIn(), c.reader))
 }
 
 func TestAFullListStillRevokes(t *testing.T) {

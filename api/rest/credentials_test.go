@@ -47,7 +47,7 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 					body := ""
 					switch {
 					case call.Path == "/api/v2/apikeys":
-						body = `{"name":"more","grants":[{"role":"Reader"}]}`
+						body = `{"name":"more","grants":[{"role":"Reader","key_ring":"default"}]}`
 					case call.Path == "/api/v2/keys", call.Path == "/api/v2/bulk/keys":
 						body = keyBodyWith(t, `"name":"more"`)
 					case call.Action == kms.ActionSetKeyPolicies:

@@ -137,17 +137,18 @@ func listRules(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 		return err
 	}
 	return i.PrintResult(all, func(w io.Writer) {
-		roles := map[string]string{}
+		roles, names := map[string]string{}, namesOf(keys)
 		for _, k := range keys.APIKeys {
 			roles[k.ID] = formatGrants(k.Grants)
 		}
-		t := command.NewTable("NAME", "ISSUER", "AUDIENCE", "SUBJECT AND CLAIMS", "API KEY", "ROLES")
+		t := command.NewTable("NAME", "ISSUER", "AUDIENCE", "SUBJECT AND CLAIMS", "API KEY", "ROLES", "BY")
 		for _, rule := range all.Rules {
 			conditions := []string{rule.Subject}
 			for _, name := range slices.Sorted(maps.Keys(rule.Claims)) {
 				conditions = append(conditions, name+"="+rule.Claims[name])
 			}
-			t.AddRow(rule.Name, rule.Issuer, command.DashIfEmpty(rule.Audience), strings.Join(conditions, ", "), command.ShortID(rule.APIKey), roles[rule.APIKey])
+			t.AddRow(rule.Name, rule.Issuer, command.DashIfEmpty(rule.Audience), strings.Join(conditions, ", "), command.ShortID(rule.APIKey), roles[rule.APIKey],
+				createdBy(rule.CreatedBy, names))
 		}
 		t.Print(w)
 	})

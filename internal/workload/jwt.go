@@ -78,10 +78,13 @@ func (v *Verifier) Verify(ctx context.Context, token string, issuer *fsm.Issuer,
 	keys, _ := set.get(ctx, now, refreshAfter)
 	payload := verifyWith(keys, signed)
 	if payload == nil { // the issuer may have a new key
-		if keys, err = set.get(ctx, now, retryAfter); err != nil {
+		fresh, err := set.get(ctx, now, retryAfter)
+		if err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrIssuerAway, err)
 		}
-		payload = verifyWith(keys, signed)
+		if len(keys) == 0 || len(fresh) == 0 || &fresh[0] != &keys[0] { // not the keys that were just tried
+			payload = verifyWith(fresh, signed)
+		}
 	}
 	if payload == nil {
 		return nil, errors.New("no key of the rule's issuer has signed the token")

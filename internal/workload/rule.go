@@ -141,11 +141,18 @@ func FindClaim(claims map[string]any, path string) any {
 }
 
 // VerifyCertificate returns an error unless the issuer has signed a client's chain, or names its
-// certificate.
-func VerifyCertificate(chain []*x509.Certificate, issuer *fsm.Issuer, now time.Time) error {
-	roots, err := certificate.ParseAuthorities([]byte(issuer.ClientCA))
-	if err != nil {
+// certificate. isRevoked takes a certificate.Fingerprint.
+func VerifyCertificate(chain []*x509.Certificate, issuer *fsm.Issuer, now time.Time, isRevoked func([32]byte) bool) error {
+	if issuer.ClientCA == "" {
 		return errors.New("the rule is for a JWT, and not for a client certificate")
+	}
+	hasRevokedKey := func(c *x509.Certificate) bool { return isRevoked(certificate.Fingerprint(c)) }
+	if slices.ContainsFunc(chain, hasRevokedKey) {
+		return errors.New("the client certificate was revoked")
+	}
+	roots := x509.NewCertPool()
+	for _, authority := range slices.DeleteFunc(Authorities(issuer), hasRevokedKey) {
+		roots.AddCert(authority)
 	}
 	if err := certificate.VerifyChain(chain, roots, x509.ExtKeyUsageClientAuth, now); err != nil {
 		return fmt.Errorf("the rule's issuer does not accept the client certificate: %w", err)

@@ -16,6 +16,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/stretchr/testify/require"
 
+	"tumbler/certificate"
 	"tumbler/fsm"
 	"tumbler/tests/fixtures/authority"
 	"tumbler/tests/fixtures/issuer"
@@ -164,15 +165,18 @@ func TestOnlyTheCertificatesOfARuleSignIn(t *testing.T) {
 		return &fsm.Issuer{ClientCA: string(text)}
 	}
 	const name = "spiffe://example.com/shop"
-	files := ca.Issue(name)
+	files, none := ca.Issue(name), func([32]byte) bool { return false }
 	shop, twin := load(files), load(ca.Issue(name))
-	require.NoError(t, VerifyCertificate(shop, trust(ca.File), now))
-	require.NoError(t, VerifyCertificate(shop, trust(files.Cert), now))
-	require.Error(t, VerifyCertificate(twin, trust(files.Cert), now))
-	require.Error(t, VerifyCertificate(shop, trust(authority.New(t).File), now))
-	require.Error(t, VerifyCertificate(shop, trust(ca.File), shop[0].NotAfter.Add(time.Second)))
-	require.Error(t, VerifyCertificate(load(ca.Issue(name, x509.ExtKeyUsageServerAuth)), trust(ca.File), now))
-	require.Error(t, VerifyCertificate(shop, &fsm.Issuer{URL: "x"}, now))
+	require.NoError(t, VerifyCertificate(shop, trust(ca.File), now, none))
+	require.NoError(t, VerifyCertificate(shop, trust(files.Cert), now, none))
+	require.Error(t, VerifyCertificate(twin, trust(files.Cert), now, none))
+	require.Error(t, VerifyCertificate(shop, trust(authority.New(t).File), now, none))
+	require.Error(t, VerifyCertificate(shop, trust(ca.File), shop[0].NotAfter.Add(time.Second), none))
+	require.Error(t, VerifyCertificate(load(ca.Issue(name, x509.ExtKeyUsageServerAuth)), trust(ca.File), now, none))
+	require.Error(t, VerifyCertificate(shop, &fsm.Issuer{URL: "x"}, now, none))
+	for _, revoked := range []*x509.Certificate{shop[0], ca.Certificate} {
+		require.Error(t, VerifyCertificate(shop, trust(ca.File), now, func(key [32]byte) bool { return key == certificate.Fingerprint(revoked) }))
+	}
 
 	shop[0].Subject.CommonName, shop[0].DNSNames = "billing", []string{"CN=admin"}
 	for subject, accepts := range map[string]bool{name: true, "spiffe://example.com/*": true, "CN=billing": true, "billing": false, "CN=admin": false, name + "/x": false} {

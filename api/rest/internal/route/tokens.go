@@ -19,10 +19,11 @@ func IssueToken(r *http.Request, issue func(kms.Caller) (kms.Token, error)) (tok
 	if err == nil {
 		err = s.Limits.Admit(r.Context(), token.APIKeyID, overload.Cost{})
 	}
-	if err == nil {
-		err = call.EndEntry(s.Entry)
+	if err != nil {
+		s.Entry.Detail = "" // it may name a token that nobody gets
+		return token, err
 	}
-	return token, err
+	return token, call.EndEntry(s.Entry)
 }
 
 // RevokeOwnToken is the handler of an endpoint that revokes the token of the request.
