@@ -52,6 +52,7 @@ type VerifiedFile struct {
 	torn          int64        // number of bytes after the last complete line
 	lastHash      order.Digest // hash of the last line
 	previousHash  order.Digest // PreviousHash of the first line
+	isInNext      bool         // the next file has the hash of a line that was read
 	unsignedSince time.Time    // time of the first line that is not covered
 }
 
@@ -65,7 +66,8 @@ const maxUnsignedTime = time.Minute
 //
 // A path can also be a copy: a file in which a collector has stored what the sinks of nodes have
 // sent. Verify checks the log files in the copies. It ignores a line that comes again with the same
-// bytes, and the oldest file of each unit may lack its first lines.
+// bytes, and the oldest file of each unit may lack its first lines. With a copy, each of the units
+// must have lines.
 //
 // If open is true, the newest file of each unit may have no end. This is so if the node was still
 // writing the file when it was copied, or if the node no longer exists.
@@ -129,7 +131,7 @@ func Verify(paths []string, units []order.Identity, open bool) ([]VerifiedFile, 
 				"If the node no longer exists, or was still writing the file when it was copied, use --open", f.Lines)}
 		}
 		if err == nil {
-			err = f.checkUnsigned()
+			err = cmp.Or(f.checkOrigin(), f.checkUnsigned())
 		}
 		if err == nil && (i == 0 || files[i-1].Unit != f.Unit) && !invalid[logFileName(f.Unit, f.Number-1)] {
 			err = f.checkPreviousFile()
@@ -137,6 +139,9 @@ func Verify(paths []string, units []order.Identity, open bool) ([]VerifiedFile, 
 		if err != nil {
 			problems = append(problems, err)
 		}
+	}
+	if len(problems) == 0 && len(copies.Files) > 0 {
+		problems = checkAllUnits(files, units)
 	}
 	return files, errors.Join(problems...)
 }
@@ -169,6 +174,7 @@ func (f *VerifiedFile) checkNextFile(next VerifiedFile) error {
 	case end.Torn != f.torn && f.copy == nil: // a sink sends only complete lines
 		return &Problem{f.Path, f.Lines + 1, fmt.Sprintf("%d bytes follow the last line, but the next file says that there were %d%s", f.torn, end.Torn, found)}
 	}
+	f.isInNext = end.Lines > f.Skipped
 	if end.Known > f.Covered {
 		f.Covered, f.unsignedSince = end.Known, f.To // the time of the first line that is not covered is not known: use the latest possible one
 	}
@@ -276,6 +282,9 @@ func (v *verifier) verifyLine(text []byte) error {
 		}
 	case line.PreviousHash != v.lastHash:
 		return v.problem(at-1, "this line or line %d was changed: the hashes do not match", at)
+	}
+	if line.End && line.Signed == nil {
+		return v.problem(at, "it ends the file, but its signature is missing")
 	}
 	if line.Signed != nil {
 		if err := v.verifySignature(line); err != nil {

@@ -2,6 +2,7 @@ package audit
 
 import (
 	"crypto/sha256"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -43,6 +44,27 @@ func (v *verifier) beginInTheMiddle() error {
 	}
 	v.Unit, v.Number, v.Node, v.Lines, v.Covered = v.units[i], v.copy.Number, v.copy.Node, v.Skipped, v.Skipped
 	return nil
+}
+
+// checkOrigin returns an error if nothing ties a file that begins in the middle to its crypto unit.
+// Anybody can write lines whose hashes match.
+func (f *VerifiedFile) checkOrigin() error {
+	if f.Covered > f.Skipped || f.isInNext {
+		return nil
+	}
+	return &Problem{f.Path, f.Skipped + 1, fmt.Sprintf("no signature proves any of the lines %d to %d, so anybody can have written them. "+
+		"Give the earlier and later files of the collector too", f.Skipped+1, f.Lines)}
+}
+
+// checkAllUnits returns an error for each crypto unit that has none of the files.
+func checkAllUnits(files []VerifiedFile, units []order.Identity) (problems []error) {
+	for _, unit := range units {
+		if !slices.ContainsFunc(files, func(f VerifiedFile) bool { return f.Unit == unit }) {
+			problems = append(problems, &Problem{files[0].Path, 0, fmt.Sprintf("no file has a line of crypto unit %v: its lines were removed, "+
+				"or its node does not send to this collector. If the unit did not run at that time, leave its fingerprint out", unit)})
+		}
+	}
+	return problems
 }
 
 // hasLine reports whether the file has a line with this number and hash. Line 0, and the lines

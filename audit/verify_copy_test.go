@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"tumbler/cryptounit/order"
 	"tumbler/internal/auditcopy"
@@ -54,14 +55,23 @@ func TestVerifyChecksTheCopyOfACollector(t *testing.T) {
 	changed := func(lines []string, from, to string) []string {
 		return strings.SplitAfter(strings.ReplaceAll(strings.Join(lines, ""), from, to), "\n")
 	}
+	forged := func(line Line) []string { // line 2, without a signature
+		text, err := (&logFile{codec: newCodec(), number: 1, lines: 1}).encode(&line, time.Now(), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		name, _, _ := auditcopy.ParseFileName(filepath.Base(originals[0]))
+		return []string{string(auditcopy.NewEncoder(name, 1).Append(nil, bytes.TrimSpace(text))) + "\n"}
+	}
 	for name, c := range map[string]struct {
 		lines               []string
 		more                []string // further paths
 		problem             string
+		both, open          bool   // the fingerprints of both nodes are given; the argument of Verify
 		duplicates, skipped uint64 // of the first file of node 1
 	}{
 		"as sent":                  {lines: all},
-		"two nodes, in any order":  {lines: reversed},
+		"two nodes, in any order":  {lines: reversed, both: true},
 		"overlap":                  {lines: slices.Concat(first[:5], all[1:]), duplicates: 3},
 		"other programs, and CRLF": {lines: changed(all, "\n", "\r\nsshd: a message\n")},
 		"killed within a line":     {lines: slices.Concat(first[:1], []string{first[1][:150]}, all[1:])},
@@ -69,6 +79,9 @@ func TestVerifyChecksTheCopyOfACollector(t *testing.T) {
 		"old messages are deleted": {lines: all[3:], skipped: 3},
 		"a hole that a node fills": {lines: slices.Concat(first[:4], second), more: originals[:1], duplicates: 3},
 
+		"all lines are invented":      {lines: forged(Line{Call: &Event{Action: "keys.delete"}}), open: true, problem: "no signature proves any"},
+		"an invented end":             {lines: forged(Line{End: true}), problem: "it ends the file, but its signature is missing"},
+		"a node is missing":           {lines: all, both: true, problem: "no file has a line of crypto unit " + newTestUnit(2).Identity().String()},
 		"a line is missing":           {lines: slices.Concat(first[:4], all[5:]), problem: "lines 4 to 4 are missing"},
 		"a part is missing":           {lines: slices.Concat(first[:3], all[4:]), problem: "lines 3 to 3 are missing"},
 		"the end of a file":           {lines: slices.Concat(first[:5], second), problem: "the file has 4 lines, but the next file says"},
@@ -90,7 +103,11 @@ func TestVerifyChecksTheCopyOfACollector(t *testing.T) {
 		if err := os.WriteFile(path, packed.Bytes(), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		files, err := Verify(append(c.more, path), []order.Identity{newTestUnit(1).Identity(), newTestUnit(2).Identity()}, false)
+		units := []order.Identity{newTestUnit(1).Identity()}
+		if c.both {
+			units = append(units, newTestUnit(2).Identity())
+		}
+		files, err := Verify(append(c.more, path), units, c.open)
 		if c.problem != "" {
 			if err == nil || !strings.Contains(err.Error(), c.problem) {
 				t.Errorf("%s: want the problem %q, not %v", name, c.problem, err)

@@ -7,10 +7,11 @@ import (
 )
 
 // Limits of the list of revoked certificates. Entries never expire, since a CA can renew a
-// certificate for the same key. Owners may fill only a part of the list, so that somebody who has
-// many certificates cannot prevent the revocation of another one.
+// certificate for the same key. Only administrators may fill the list, so that somebody who has
+// many certificates, or the key of the CA, cannot prevent a revocation.
 const (
 	maxRevocations      = 10_000
+	maxOtherRevocations = 9_000 // by owners and CAs together
 	maxOwnerRevocations = 1_000
 	maxRevokedBy        = 128 // bytes
 )
@@ -51,12 +52,17 @@ func (c *RevokeCertificate) Decode() (*order.SignedRevocation, *order.Revocation
 	return signed, r, nil
 }
 
-func (c *RevokeCertificate) apply(t *tx) error {
+// Check returns the error that the command would get in the state of a view. It does not verify
+// signatures.
+func (c *RevokeCertificate) Check(v *View) error {
 	_, r, err := c.Decode()
 	if err != nil {
 		return err
 	}
-	cluster, revoked := &t.control.cluster, t.control.revoked
+	return c.check(r, &v.control.cluster, v.control.revoked)
+}
+
+func (c *RevokeCertificate) check(r *order.Revocation, cluster *Cluster, revoked revokedKeys) error {
 	switch {
 	case r.Cluster != cluster.ID || r.Instance != cluster.Instance || r.Incarnation != uint64(cluster.Incarnation):
 		return ErrOrderCluster.with("the revocation names cluster %v, instance %v, incarnation %d", r.Cluster, r.Instance, r.Incarnation)
@@ -71,7 +77,16 @@ func (c *RevokeCertificate) apply(t *tx) error {
 	case c.Known != uint64(len(revoked)):
 		return ErrRevocationsChanged
 	}
-	if err := revoked.checkRoom(r.Authority); err != nil {
+	return revoked.checkRoom(r.Authority)
+}
+
+func (c *RevokeCertificate) apply(t *tx) error {
+	_, r, err := c.Decode()
+	if err != nil {
+		return err
+	}
+	revoked := t.control.revoked
+	if err := c.check(r, &t.control.cluster, revoked); err != nil || revoked[r.Key] != 0 {
 		return err
 	}
 	next := revokedKeys{r.Key: r.Authority}
@@ -112,11 +127,17 @@ func (k revokedKeys) checkRoom(by order.Authority) error {
 	if len(k) >= maxRevocations {
 		return ErrTooManyRevocations.with("it has %d keys", len(k))
 	}
-	byOwners := 0
+	byOwners, byOthers := 0, 0
 	for _, authority := range k {
 		if authority == order.ByOwner {
 			byOwners++
 		}
+		if authority != order.ByAdministrators {
+			byOthers++
+		}
+	}
+	if by != order.ByAdministrators && byOthers >= maxOtherRevocations {
+		return ErrTooManyRevocations.with("owners and CAs have revoked %d keys, and only administrators can revoke more", byOthers)
 	}
 	if by == order.ByOwner && byOwners >= maxOwnerRevocations {
 		return ErrTooManyRevocations.with("owners have revoked %d keys, and only the CA or administrators can revoke more", byOwners)

@@ -45,7 +45,7 @@ func TestARevocationIsOnlyForOneClusterAndState(t *testing.T) {
 	}
 }
 
-func TestOwnersCannotFillTheListOfRevocations(t *testing.T) {
+func TestOnlyAdministratorsCanFillTheListOfRevocations(t *testing.T) {
 	keys := revokedKeys{}
 	fill := func(by order.Authority) {
 		for n := 0; keys.checkRoom(by) == nil && n < 2*maxRevocations; n++ {
@@ -55,7 +55,10 @@ func TestOwnersCannotFillTheListOfRevocations(t *testing.T) {
 	if fill(order.ByOwner); len(keys) != maxOwnerRevocations || keys.checkRoom(order.ByAdministrators) != nil {
 		t.Errorf("owners have revoked %d keys, and administrators get %v", len(keys), keys.checkRoom(order.ByAdministrators))
 	}
-	if fill(order.ByCA); len(keys) != maxRevocations || !errors.Is(keys.checkRoom(order.ByCA), ErrTooManyRevocations) {
+	if fill(order.ByCA); len(keys) != maxOtherRevocations {
+		t.Errorf("owners and the CA have revoked %d keys", len(keys))
+	}
+	if fill(order.ByAdministrators); len(keys) != maxRevocations || !errors.Is(keys.checkRoom(order.ByAdministrators), ErrTooManyRevocations) {
 		t.Errorf("the list has %d keys", len(keys))
 	}
 }

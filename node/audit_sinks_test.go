@@ -1,11 +1,24 @@
 package node
 
 import (
+	"encoding/pem"
+	"io"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/audit/audittest"
+	"tumbler/cryptounit/order"
+	"tumbler/node/internal/auditsink"
+	"tumbler/tests/fixtures/authority"
 )
 
 func TestInvalidAuditSinksAreRejected(t *testing.T) {
@@ -45,4 +58,30 @@ func TestTheFilesOfAuditSinksAreChecked(t *testing.T) {
 	require.ErrorContains(t, c.CheckAuditSinkFiles(), "audit_sinks.token_file")
 	c.AuditSinks[0].CA = path
 	require.ErrorContains(t, c.CheckAuditSinkFiles(), "audit_sinks.ca")
+}
+
+func TestAnHTTPSinkTrustsOnlyItsCA(t *testing.T) {
+	var arrived atomic.Bool
+	server := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/right" {
+			t.Error("a sink has sent to a receiver of another CA")
+		}
+		if body, _ := io.ReadAll(r.Body); strings.Contains(string(body), "tumbler_audit") {
+			arrived.Store(true)
+		}
+	}))
+	defer server.Close()
+	ca := filepath.Join(t.TempDir(), "ca.pem")
+	writeFile(t, ca, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})), 0o644)
+	log, dir := audittest.Open(t)
+	sinks := auditsink.Start(auditsink.Config{
+		Targets: []auditsink.Target{
+			{Name: "right", Type: auditsink.HTTP, Address: server.URL + "/right", CA: ca},
+			{Name: "wrong", Type: auditsink.HTTP, Address: server.URL, CA: authority.New(t).Issue("tumbler://logs").CA},
+		},
+		LogDir: dir, PositionDir: t.TempDir(), Status: log.Status, Identity: func() order.Identity { return log.Status().Unit },
+		TLS: readSinkTLS, Now: time.Now, Logger: hclog.NewNullLogger(),
+	})
+	defer sinks.Close()
+	require.Eventually(t, func() bool { return arrived.Load() && sinks.Status()[1].Failures > 0 }, time.Minute, 5*time.Millisecond)
 }

@@ -233,7 +233,7 @@ func (n *Node) openState() error {
 	if err != nil {
 		return err
 	}
-	c, err := cluster.Open(n.clusterConfig(raftDir, store))
+	c, err := cluster.Open(n.clusterConfig(raftDir, store, opened.Load))
 	if err != nil {
 		return errors.Join(err, store.Close())
 	}
@@ -242,7 +242,7 @@ func (n *Node) openState() error {
 	return nil
 }
 
-func (n *Node) clusterConfig(dir string, store *fsm.Store) cluster.Config {
+func (n *Node) clusterConfig(dir string, store *fsm.Store, opened func() *cluster.Cluster) cluster.Config {
 	return cluster.Config{
 		Number: n.config.Number,
 		Dir:    dir,
@@ -267,7 +267,7 @@ func (n *Node) clusterConfig(dir string, store *fsm.Store) cluster.Config {
 
 		Admit:          n.admit,
 		MayRemove:      n.mayRemove,
-		VerifyProposal: n.newProposalVerifier(store).Verify,
+		VerifyProposal: n.newProposalVerifier(store, opened).Verify,
 		IsRevoked:      store.IsRevoked,
 		ClientLatency:  n.clientLatency.Longest,
 		Logger:         n.log.Named("cluster"),

@@ -12,11 +12,17 @@ import (
 	"tumbler/reconcile"
 )
 
-// newProposalVerifier returns what checks commands while this node is the leader.
-func (n *Node) newProposalVerifier(store *fsm.Store) *reconcile.ProposalVerifier {
+// newProposalVerifier returns what checks commands while this node is the leader. Raft can
+// call it before n.cluster is set: opened returns the cluster, or nil until then.
+func (n *Node) newProposalVerifier(store *fsm.Store, opened func() *cluster.Cluster) *reconcile.ProposalVerifier {
 	return &reconcile.ProposalVerifier{
 		Number: n.config.Number, Store: store, Logger: n.log.Named("verifier"), Now: n.clock.Now, Authorities: n.authorities,
-		VotersWithout: func(ctx context.Context, key [32]byte) (int, int) { return n.cluster.VotersWithout(ctx, key) },
+		VotersWithout: func(ctx context.Context, key [32]byte) (remaining, voters int) {
+			if c := opened(); c != nil {
+				return c.VotersWithout(ctx, key)
+			}
+			return 0, 0 // that rejects the revocation
+		},
 	}
 }
 

@@ -92,7 +92,11 @@ func (s *Server) revoke(ctx context.Context, r request, in client.RevokeRequest)
 	for try := 1; ; try++ {
 		err = s.viewLinearizable(ctx, func(v *fsm.View) error {
 			index, command.Known, out.Unchanged = v.Index(), v.RevokedCount(), v.IsRevoked(revoked.Key)
-			return s.checkRevocation(v, signed, isOwn)
+			command.At = fsm.TimeOf(s.now())
+			if err := s.checkRevocation(v, signed, isOwn); err != nil {
+				return err
+			}
+			return command.Check(v) // a rejected command would cost an entry in the log, and a connection to each voter
 		})
 		if err != nil || out.Unchanged {
 			break
@@ -101,8 +105,7 @@ func (s *Server) revoke(ctx context.Context, r request, in client.RevokeRequest)
 			overload.KeepOpen(ctx, ownRevocationTime)
 		}
 		var result fsm.Result
-		command.At = fsm.TimeOf(s.now())
-		result, err = s.backend.Proposer.Propose(ctx, command)
+		result, err = s.proposeRevocation(ctx, caller, revoked.Authority, command)
 		if index = result.Index; !errors.Is(err, fsm.ErrRevocationsChanged) || try == maxRevocationTries {
 			break
 		}
@@ -119,6 +122,24 @@ func (s *Server) revoke(ctx context.Context, r request, in client.RevokeRequest)
 
 // maxRevocationTries is how often a revocation is proposed if others come in between.
 const maxRevocationTries = 5
+
+// Limits of the revocations that a node proposes at the same time.
+const (
+	revocationBudget = 8 // for each authority. One client gets half of it
+	revocationWait   = 5 * time.Second
+)
+
+// proposeRevocation proposes a revocation whose signature is verified. It does not share the limit
+// of limitConcurrency, which any client can use up. Each authority has its own, so that a thief
+// delays only revocations of the kind that the stolen key can sign.
+func (s *Server) proposeRevocation(ctx context.Context, caller callerContext, by order.Authority, c *fsm.RevokeCertificate) (fsm.Result, error) {
+	budget, who := s.revocationBudgets[by], hexText(caller.key)
+	if !budget.Acquire(ctx, revocationWait, who, 1) {
+		return fsm.Result{}, overload.ErrBusy
+	}
+	defer budget.Release(who, 1)
+	return s.backend.Proposer.Propose(ctx, c)
+}
 
 // checkRevocation returns an error if this node must not propose a revocation. isOwn says that it
 // names the certificate of the request.
@@ -155,7 +176,7 @@ func (s *Server) enforce(ctx context.Context, out client.RevokeResult, key fsm.D
 	}
 	all, err := s.Certificates(ctx)
 	for _, n := range all.Nodes {
-		if n.Revoked { // it cannot answer
+		if n.Fingerprint == hexText(key) { // it cannot answer. Nor can a node that was revoked before, but that one still accepts the key
 			out.Unconfirmed = slices.DeleteFunc(out.Unconfirmed, func(number uint32) bool { return number == n.Node })
 		}
 	}

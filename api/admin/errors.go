@@ -76,7 +76,7 @@ var errorTable = []errorRow{
 	// Revocations.
 	{revocation.ErrNoAuthority, client.CodeForbidden, 403, ""},
 	{fsm.ErrRevocationsChanged, client.CodeConflict, 409, "run the same command again"},
-	{fsm.ErrTooManyRevocations, client.CodeConflict, 409, "if nobody can revoke more, replace the CA"},
+	{fsm.ErrTooManyRevocations, client.CodeConflict, 409, "let administrators sign it (--keynum). If they cannot revoke more either, replace the CA"},
 	{fsm.ErrNoMajorityLeft, codeNoMajority, 409, "nothing was changed. Start the nodes that are down, or first give the node a new key: `tumbler pki renew NAME --new-key`"},
 
 	// Orders.

@@ -31,6 +31,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/audit"
+	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/overload"
 )
@@ -48,6 +49,8 @@ type Server struct {
 	stalls       stallWatch
 	backupBudget *overload.Budget // allows one backup per client, and two in all, at the same time. Each backup keeps a snapshot on the disk
 
+	revocationBudgets map[order.Authority]*overload.Budget // see proposeRevocation
+
 	clientCertificate func(context.Context) (certificate *x509.Certificate, expired bool) // overload.ClientCertificate, except in tests
 }
 
@@ -56,6 +59,10 @@ func New(b Backend) *Server {
 	s := &Server{
 		backend: b, errorRows: errorRows(b.Errors), log: b.Logger, now: b.Now, mux: http.NewServeMux(),
 		backupBudget: overload.NewBudget(3), clientCertificate: overload.ClientCertificate,
+		revocationBudgets: map[order.Authority]*overload.Budget{},
+	}
+	for by := order.ByOwner; by <= order.ByAdministrators; by++ {
+		s.revocationBudgets[by] = overload.NewBudget(revocationBudget)
 	}
 	if s.log == nil {
 		s.log = hclog.NewNullLogger()

@@ -12,12 +12,10 @@ import (
 	"time"
 
 	"tumbler/internal/textfile"
-	"tumbler/label"
 )
 
 const (
 	maxHeaders = 16 << 10 // bytes of an answer
-	maxReason  = 200      // bytes of an answer that become part of an error
 	maxToken   = 8 << 10  // bytes
 
 	clientLifetime = time.Minute // after this the files of the certificates are read again
@@ -72,7 +70,7 @@ func (r *httpReceiver) post(ctx context.Context, body []byte) error {
 		return err
 	}
 	defer answer.Body.Close()
-	reason, _ := io.ReadAll(io.LimitReader(answer.Body, maxHeaders)) // the status counts
+	_, _ = io.CopyN(io.Discard, answer.Body, maxHeaders) // never log the body: it may repeat a secret of the request
 	text := fmt.Sprint("the receiver answered ", answer.StatusCode, " ", http.StatusText(answer.StatusCode))
 	switch {
 	case answer.StatusCode/100 == 2:
@@ -81,8 +79,6 @@ func (r *httpReceiver) post(ctx context.Context, body []byte) error {
 		text += ": redirects are not followed, so configure the final URL"
 	case answer.StatusCode == http.StatusRequestEntityTooLarge:
 		text += ": let it accept bodies of 1 MiB"
-	case len(reason) > 0 && request.URL.RawQuery == "" && r.target.TokenFile == "": // the receiver may repeat a secret
-		text += " (" + label.Escape(strings.TrimSpace(string(reason[:min(len(reason), maxReason)]))) + ")"
 	}
 	return errors.New(text)
 }

@@ -2,6 +2,7 @@ package auditsink
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -9,8 +10,10 @@ import (
 	"iter"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
+	"tumbler/audit"
 	"tumbler/internal/auditcopy"
 )
 
@@ -47,7 +50,8 @@ func (b batch) each() iter.Seq[[]byte] {
 // node come first.
 type reader struct {
 	config    Config
-	positions map[string]position // of the next line, by auditcopy.Name.Unit
+	positions map[string]position           // of the next line, by auditcopy.Name.Unit
+	begin     func(unit string, p position) // gets the position of each unit that had none
 	buffer    []byte
 
 	newest  auditcopy.Name   // the file that the log was writing when queue was made
@@ -80,7 +84,16 @@ func (r *reader) next() (b batch, ok bool, err error) {
 			return b, false, err
 		}
 		r.queue, r.encoder = r.queue[1:], nil
+		if name.Unit != r.queue[0].Unit { // no later file of this unit will show the gap
+			b = batch{progress: progress{name: name, end: position{File: name.Number + 1}}}
+			b.gap, r.positions[name.Unit] = describeGap(name.Unit, r.positions[name.Unit].File, name.Number), b.end
+			return b, true, nil
+		}
 	}
+}
+
+func describeGap(unit string, first, last uint64) string {
+	return fmt.Sprintf("files %d to %d of crypto unit %s were removed, renamed or compressed before they were sent completely", first, last, unit)
 }
 
 // list makes the queue. It leaves out the file that the log may be creating: if that fails, the log
@@ -101,17 +114,54 @@ func (r *reader) list(newest auditcopy.Name) error {
 			earlier = append(earlier, name)
 		}
 	}
-	r.newest, r.queue, r.encoder = newest, append(append(earlier, own...), newest), nil
+	own = append(own, newest)
+	// A new sink begins with the files that are there. Any other one owes each unit's whole log.
+	isNew, there := len(r.positions) == 0, slices.Concat(earlier, own)
+	beginAt := func(unit string, file uint64) {
+		if _, known := r.positions[unit]; !known {
+			if !isNew {
+				file = 1
+			}
+			r.positions[unit] = position{File: file}
+			r.begin(unit, r.positions[unit])
+		}
+	}
+	for _, name := range there {
+		beginAt(name.Unit, name.Number)
+	}
+	for _, name := range there {
+		if last, ok := r.lastBeforeZeroize(name); ok {
+			if beginAt(last.Unit, last.Number+1); r.positions[last.Unit].File <= last.Number {
+				earlier = append(earlier, last) // if it is gone, next reports the gap
+			}
+		}
+	}
+	slices.SortFunc(earlier, func(a, b auditcopy.Name) int {
+		return cmp.Or(cmp.Compare(a.Unit, b.Unit), cmp.Compare(a.Number, b.Number))
+	})
+	r.newest, r.queue, r.encoder = newest, append(slices.Compact(earlier), own...), nil
 	return nil
+}
+
+// lastBeforeZeroize returns the last file of the previous crypto unit, if a file names one.
+func (r *reader) lastBeforeZeroize(name auditcopy.Name) (last auditcopy.Name, ok bool) {
+	if name.Number == 1 {
+		_ = audit.Read(filepath.Join(r.config.LogDir, name.FileName()), func(line *audit.Line) error { // read reports a file that is damaged
+			if ok = line.File != nil && line.File.PreviousUnit != nil; ok {
+				last = auditcopy.Name{Unit: line.File.PreviousUnit.Unit.String()[:8], Number: line.File.PreviousUnit.LastFile}
+			}
+			return io.EOF
+		})
+	}
+	return last, ok
 }
 
 // read returns the next lines of the first file in the queue. limit is how many bytes of the file
 // may be sent, or -1 if the file has ended.
 func (r *reader) read(name auditcopy.Name, limit int64) (b batch, ok bool, err error) {
-	from, known := r.positions[name.Unit]
-	if known && from.File < name.Number {
-		b.gap = fmt.Sprintf("files %d to %d of crypto unit %s were removed, renamed or compressed before they were sent completely",
-			from.File, name.Number-1, name.Unit)
+	from := r.positions[name.Unit]
+	if from.File < name.Number {
+		b.gap = describeGap(name.Unit, from.File, name.Number-1)
 	}
 	if from.File != name.Number {
 		from = position{File: name.Number}

@@ -201,9 +201,6 @@ func (s *sink) sendAll(ctx context.Context) error {
 			s.updateOldest()
 			return nil
 		}
-		if _, known := s.file.Units[b.name.Unit]; !known { // so that it is a gap if this file is removed
-			s.file.set(b.name.Unit, position{File: b.name.Number})
-		}
 		if b.oldest, _ = auditcopy.Time(b.lines); b.oldest.IsZero() || b.oldest.After(s.config.Now()) {
 			b.oldest = s.config.Now()
 		}
@@ -264,7 +261,7 @@ func (s *sink) fail(err error) time.Duration {
 
 func (s *sink) rewind() {
 	s.unconfirmed = nil
-	s.reader = reader{config: s.config, positions: maps.Clone(s.file.Units), buffer: s.reader.buffer}
+	s.reader = reader{config: s.config, positions: maps.Clone(s.file.Units), begin: s.file.set, buffer: s.reader.buffer}
 }
 
 // save writes the position if it has changed, unless the last attempt is less than interval ago.

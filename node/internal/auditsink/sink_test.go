@@ -11,6 +11,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -24,6 +25,7 @@ import (
 	"tumbler/audit"
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/auditcopy"
 )
 
 // syncBuffer is a bytes.Buffer that is safe for concurrent use.
@@ -84,6 +86,19 @@ func (n *testNode) stop() {
 		n.sinks.Close()
 		n.log = nil
 	}
+}
+
+// stopWhenSent is stop, but does not depend on how much the sink can send within stopTimeout.
+func (n *testNode) stopWhenSent(received func() string) {
+	n.t.Helper()
+	file := fmt.Sprintf("%.8s-%08d", n.unit.Identity(), n.log.Status().File)
+	end := regexp.MustCompile(file + `.*"end":true`)
+	log := n.log
+	n.log = nil
+	defer n.sinks.running.Wait()
+	defer n.sinks.Close()
+	require.NoError(n.t, log.Close())
+	n.waitFor("the last line", func() bool { return end.MatchString(received()) && n.status().Lag == 0 })
 }
 
 // change writes the entries of a change, which are on the disk at once.
@@ -164,6 +179,7 @@ func TestHTTPDeliversEachLineAcrossFailuresAndRestarts(t *testing.T) {
 		n.waitFor("a failure", func() bool { return n.status().Failures > uint64(failures) && n.status().Lag > 0 })
 	}
 	n.stop()
+	n.sinks.running.Wait()
 	require.Contains(t, n.logged.String(), "redirects are not followed")
 	require.NotContains(t, n.logged.String(), "s3cret")
 
@@ -172,7 +188,7 @@ func TestHTTPDeliversEachLineAcrossFailuresAndRestarts(t *testing.T) {
 	n.config.Targets[0].Header = "X-Api-Key"
 	n.start()
 	n.change("last")
-	n.stop()
+	n.stopWhenSent(r.String)
 	require.Equal(t, "s3cret", r.header.Load().Get("X-Api-Key"))
 	files, duplicates, err := n.verify(r.String())
 	require.NoError(t, err)
@@ -185,7 +201,8 @@ func TestHTTPDeliversEachLineAcrossFailuresAndRestarts(t *testing.T) {
 	other := newTestReceiver(t)
 	n.config.Targets[0].Address = other.url
 	n.start()
-	n.stop()
+	n.stopWhenSent(other.String)
+	n.units = n.units[1:] // the log of the old unit was complete
 	files, _, err = n.verify(other.String())
 	require.NoError(t, err, "a new address must get whole files")
 	require.Len(t, files, 2)
@@ -199,7 +216,7 @@ func TestOnlyLinesOnTheDiskAreSent(t *testing.T) {
 	status := n.log.Status()
 	n.change("after that")
 	n.config.Status = func() audit.Status { return status }
-	r := reader{config: n.config, positions: map[string]position{}}
+	r := reader{config: n.config, positions: map[string]position{}, begin: func(string, position) {}}
 	b, _, err := r.next()
 	require.NoError(t, err)
 	require.Equal(t, 2, bytes.Count(b.lines, []byte("synced")))
@@ -212,11 +229,14 @@ func TestGapsAreTold(t *testing.T) {
 	t.Parallel()
 	r := newTestReceiver(t)
 	r.status.Store(http.StatusServiceUnavailable)
-	n := newTestNode(t, Target{Type: HTTP, Address: r.url})
+	n := newTestNode(t, Target{Type: HTTP, Address: r.url + "/s3cret"})
 	for range 2 {
 		n.start()
+		n.waitFor("a failure", func() bool { return n.status().Failures > 0 })
 		n.stop()
+		n.sinks.running.Wait()
 	}
+	require.NotContains(t, n.logged.String(), "s3cret")
 	files, err := audit.Files(n.config.LogDir)
 	require.NoError(t, err)
 	text, err := os.ReadFile(files[1])
@@ -225,12 +245,53 @@ func TestGapsAreTold(t *testing.T) {
 	for range 2 { // the number survives a restart
 		n.start()
 		n.waitFor("two gaps", func() bool { return n.status().Gaps == 2 })
-		n.stop()
+		n.stopWhenSent(r.String)
 	}
 	require.Contains(t, n.logged.String(), "files 1 to 1 of crypto unit")
 	require.Contains(t, n.logged.String(), "7 bytes from byte")
 	require.NotContains(t, r.String(), "a note")
 	require.Contains(t, r.String(), "-00000004")
+}
+
+func TestGapsAroundAZeroizeAreTold(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		hasSent bool // the sink has sent file 1 of the old unit
+		unit    int  // whose file is removed
+		file    uint64
+		gaps    uint64
+	}{
+		"the end of the old log":       {true, 0, 2, 1},
+		"the beginning of the new log": {true, 1, 1, 1},
+		"before the sink was added":    {false, 1, 1, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var out syncBuffer
+			n := newTestNode(t, Target{Type: Stdout})
+			n.config.Stdout = &out
+			targets := n.config.Targets
+			if c.hasSent {
+				n.start()
+				n.stopWhenSent(out.String)
+			}
+			n.config.Targets = nil
+			n.start()
+			require.NoError(t, n.log.ReplaceUnit(func() error {
+				n.unit.Key = audittest.NewUnit().Key
+				return n.unit.KeepAuditHead(order.AuditHead{})
+			}))
+			n.units = append(n.units, n.unit.Identity())
+			n.stop()
+			require.NoError(t, os.Remove(filepath.Join(n.config.LogDir, auditcopy.Name{Unit: n.units[c.unit].String()[:8], Number: c.file}.FileName())))
+			n.config.Targets = targets
+			for range 2 { // a gap counts once
+				n.start()
+				n.stopWhenSent(out.String)
+				require.Equal(t, c.gaps, n.status().Gaps, &n.logged)
+			}
+		})
+	}
 }
 
 func TestABlockedStreamStopsNothing(t *testing.T) {
@@ -249,7 +310,7 @@ func TestABlockedStreamStopsNothing(t *testing.T) {
 	var out syncBuffer
 	n.config.Stdout = &out
 	n.start()
-	n.stop()
+	n.stopWhenSent(out.String)
 	files, _, err := n.verify(out.String())
 	require.NoError(t, err)
 	require.Len(t, files, 2)

@@ -29,6 +29,11 @@ type syslogReceiver struct {
 	target Target
 	fields string // of each message, between the time and the record
 
+	// patience is how long the collector may take for a batch, and for the rest of a connection.
+	// The buffers can hold megabytes, so with a fixed time a slow collector would get the same
+	// lines for ever. Each timeout doubles it, and each quick end of a connection halves it.
+	patience time.Duration
+
 	conn   *tls.Conn // nil while all batches are confirmed
 	opened time.Time
 	ended  chan error // gets the reason when the collector ends conn; nil if it has closed it
@@ -37,6 +42,8 @@ type syslogReceiver struct {
 
 	frames, scratch []byte
 }
+
+const maxPatience = 64 * ioTimeout
 
 // messageStart has the facility 13 (log audit), the severity 6 (informational), and the version.
 const messageStart = "<110>1 "
@@ -51,7 +58,9 @@ func newSyslogReceiver(config Config, target Target) *syslogReceiver {
 	if err != nil || !validHostname.MatchString(host) {
 		host = "-"
 	}
-	return &syslogReceiver{config: config, target: target, fields: " " + host + " tumbler - audit - ", scratch: make([]byte, auditcopy.MaxShortRecord)}
+	return &syslogReceiver{
+		config: config, target: target, fields: " " + host + " tumbler - audit - ", patience: ioTimeout, scratch: make([]byte, auditcopy.MaxShortRecord),
+	}
 }
 
 func (r *syslogReceiver) connect(ctx context.Context) error {
@@ -91,15 +100,25 @@ func (r *syslogReceiver) send(ctx context.Context, b batch) error {
 			r.frames = append(append(append(append(r.frames, at...), 'Z'), r.fields...), record...)
 		})
 	}
-	err := r.conn.SetWriteDeadline(time.Now().Add(ioTimeout))
+	err := r.conn.SetWriteDeadline(time.Now().Add(r.patience))
 	if err == nil {
 		_, err = r.conn.Write(r.frames)
+	}
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return r.timedOut()
 	}
 	if err != nil {
 		return errors.Join(r.checkOpen(), err)
 	}
 	r.sent++
 	return nil
+}
+
+// timedOut returns the error for a collector that is too slow, and gives it more time from now on.
+func (r *syslogReceiver) timedOut() error {
+	waited := r.patience
+	r.patience = min(2*waited, maxPatience)
+	return fmt.Errorf("the collector has not read all entries within %v", waited)
 }
 
 // timestamp returns the time of a line in UTC, without the Z. RFC 5424 allows six digits after the
@@ -133,8 +152,12 @@ func (r *syslogReceiver) confirm(ctx context.Context) (batches int, err error) {
 	if err := r.checkOpen(); err != nil || time.Since(r.opened) < r.target.Overlap {
 		return 0, err
 	}
+	began := time.Now()
 	if err := r.finish(ctx); err != nil {
 		return 0, err
+	}
+	if r.patience > ioTimeout && time.Since(began) < r.patience/4 {
+		r.patience /= 2
 	}
 	batches, sent := r.read, r.sent
 	r.close()
@@ -146,7 +169,9 @@ func (r *syslogReceiver) confirm(ctx context.Context) (batches int, err error) {
 
 // finish closes our half of the connection, and waits until the collector has closed its half.
 func (r *syslogReceiver) finish(ctx context.Context) error {
-	if err := r.conn.CloseWrite(); err != nil {
+	// If the buffers are full, package tls gives close_notify up after five seconds. The end of the
+	// TCP stream then tells the collector the same.
+	if err := r.conn.CloseWrite(); err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
 		return err
 	}
 	began := time.Now()
@@ -161,8 +186,8 @@ func (r *syslogReceiver) finish(ctx context.Context) error {
 			return nil
 		}
 		return err
-	case <-time.After(ioTimeout):
-		return fmt.Errorf("the collector has not read all entries within %v", ioTimeout)
+	case <-time.After(r.patience):
+		return r.timedOut()
 	case <-ctx.Done():
 		return ctx.Err()
 	}

@@ -2,6 +2,7 @@ package auditsink
 
 import (
 	"crypto/tls"
+	"io"
 	"net"
 	"os"
 	"strings"
@@ -58,7 +59,7 @@ func TestRsyslogGetsWhatItLostWhileItHung(t *testing.T) {
 	require.NotContains(t, received(), "while it hangs")
 	require.NoError(t, server.Start())
 	n.waitFor("the lost lines", func() bool { return strings.Contains(received(), "while it hangs") })
-	n.stop()
+	n.stopWhenSent(received)
 
 	_, duplicates, err := n.verify(received())
 	require.NoError(t, err)
@@ -82,6 +83,43 @@ func TestARejectedCertificateConfirmsNothing(t *testing.T) {
 	require.Greater(t, n.status().Lag, n.config.Targets[0].Overlap)
 	require.Contains(t, n.logged.String(), "certificate")
 	require.NoFileExists(t, server.Copy)
+}
+
+func TestASlowCollectorGetsMoreTime(t *testing.T) {
+	t.Parallel()
+	ca := authority.New(t)
+	own := ca.Issue("tumbler://logs")
+	pair, err := tls.LoadX509KeyPair(own.Cert, own.Key)
+	require.NoError(t, err)
+	listener, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}})
+	require.NoError(t, err)
+	defer listener.Close()
+	go func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			_, _ = io.Copy(io.Discard, conn)
+			time.AfterFunc(200*time.Millisecond, func() { conn.Close() })
+		}
+	}()
+	config := Config{TLS: func(Target) (*tls.Config, error) { return &tls.Config{RootCAs: ca.Pool()}, nil }}
+	r := newSyslogReceiver(config, Target{Address: listener.Addr().String()})
+	defer r.close()
+	r.patience = 20 * time.Millisecond
+	for failures := 0; ; failures++ {
+		if err = r.send(t.Context(), batch{}); err == nil {
+			_, err = r.confirm(t.Context())
+		}
+		if err == nil {
+			break
+		}
+		require.ErrorContains(t, err, "has not read all entries")
+		require.Less(t, failures, 10)
+		r.close()
+	}
+	require.Greater(t, r.patience, 20*time.Millisecond)
 }
 
 // BenchmarkSyslog measures the processor time that this process needs to send the entry of a wrap.
