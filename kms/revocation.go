@@ -97,8 +97,8 @@ func (s *Service) RevokeToken(ctx context.Context, caller Caller, apiKeyID, toke
 	}
 	defer c.end()
 	id, ok := ParseID(tokenID)
-	if !ok {
-		return ErrInvalidField.WithDetail("this is not the id of a token: want a UUID, as in its claim jti")
+	if !ok || id == apiKey {
+		return ErrInvalidField.WithDetail("this is not the id of a token: want the UUID in its claim jti, and not that of its API key")
 	}
 	latest := c.now().Add(max(SessionLifetime, s.cfg.TokenLifetime))
 	return c.noteToken(apiKey, id, fsm.KnownToken{Revoked: true, Expires: fsm.TimeOf(latest)})

@@ -427,6 +427,8 @@ func (c *call) forbidden(action Action, key string) error {
 	}
 	if !slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool { return Role(g.Role).Allows(action) }) {
 		on += fmt.Sprintf("; that needs one of the roles %v", permissions[action].roles)
+	} else if action == ActionPutIssuer || action == ActionDeleteIssuer {
+		on += "; ask a Manager of the instance"
 	}
 	if slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool { return isExpired(g, c.now()) }) {
 		on += "; expired roles do not count"

@@ -15,7 +15,8 @@ import (
 // maxIssuers is small, since each TLS handshake reads all issuers.
 const maxIssuers = 20
 
-var signInName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{1,89}$`)
+// signInName has no capital letters, since a sign-in ignores the case of a name, as Vault does.
+var signInName = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{1,89}$`)
 
 // beginSignInChange calls begin for a call that changes the issuer or the rule with this name.
 func (s *Service) beginSignInChange(ctx context.Context, caller Caller, action Action, kind, name string) (*call, error) {
@@ -24,7 +25,7 @@ func (s *Service) beginSignInChange(ctx context.Context, caller Caller, action A
 		return nil, err
 	}
 	if !signInName.MatchString(name) {
-		err = ErrInvalidField.WithDetail("name: %q is not 2 to 90 letters, digits, ., - and _ with a letter or digit first", printable(name))
+		err = ErrInvalidField.WithDetail("name: %q is not 2 to 90 small letters, digits, ., - and _ with a letter or digit first", printable(name))
 	} else if !c.hasAccessLevel() {
 		err = upgradeNotFinal("workloads can sign in")
 	}

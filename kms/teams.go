@@ -67,7 +67,7 @@ func (c *call) checkMayGive(g fsm.Grant) error {
 
 func (c *call) beyondOwnKeyRings() error {
 	return ErrForbidden.WithDetail("the Manager of a key ring can give only Manager, Writer, ReaderPlus, Reader and its own roles, "+
-		"and only for that key ring or its keys. This API key has %s", FormatGrants(c.apiKey.Grants))
+		"and each must name that key ring or one of its keys (--only-key-ring, --only-key). This API key has %s", FormatGrants(c.apiKey.Grants))
 }
 
 // managerRoleEnd returns when the caller stops managing what the role g is for.

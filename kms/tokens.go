@@ -25,11 +25,16 @@ type Identity struct {
 	APIKeyID, Name string // of the API key that the token was issued for
 	Roles          []string
 	ValidFor       time.Duration // 0 for the secret of an API key, which does not end
+	TokenID        string        // "" for the secret of an API key
 	Rule, Subject  string        // only for a workload that has signed in with a rule
 }
 
 func (c *call) identity(validFor time.Duration) Identity {
-	return Identity{c.apiKeyID(), c.apiKey.Name, strings.Split(roleNames(c.apiKey.Grants), ", "), validFor, c.workload.Rule, c.workload.Subject}
+	who := Identity{c.apiKeyID(), c.apiKey.Name, strings.Split(roleNames(c.apiKey.Grants), ", "), validFor, "", c.workload.Rule, c.workload.Subject}
+	if c.tokenID != (fsm.ID{}) {
+		who.TokenID = FormatID(c.tokenID)
+	}
+	return who
 }
 
 // Identify authorizes an action that needs nothing else from this package, and returns who the

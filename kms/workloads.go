@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"slices"
+	"strings"
 
 	"tumbler/fsm"
 	"tumbler/internal/textfile"
@@ -29,10 +30,10 @@ func (s *Service) IssueWorkloadToken(ctx context.Context, w Workload, caller Cal
 
 // authenticateWorkload sets c.workload, and sets c.apiKey to the record of the rule's API key.
 func (c *call) authenticateWorkload(w Workload) (err error) {
-	w.JWT = textfile.Trim(w.JWT)
+	w.Rule, w.JWT = strings.ToLower(w.Rule), textfile.Trim(w.JWT)
 	switch {
 	case w.JWT == "" && len(w.Chain) == 0:
-		return ErrSignInRefused.WithDetail("the request has no JWT, and the connection no client certificate")
+		return ErrSignInRefused.WithDetail("the JWT or the client certificate that this way to sign in needs is missing")
 	case w.JWT != "" && w.Rule == "":
 		return ErrSignInRefused.WithDetail("the request names no sign-in rule (role)")
 	}

@@ -43,7 +43,7 @@ func newWorkloads(t *testing.T) workloads {
 }
 
 func (c workloads) trySignIn(from *issuer.Server) (kms.Caller, error) {
-	token, err := c.service.IssueWorkloadToken(c.t.Context(), kms.Workload{Rule: "shop", JWT: from.Sign(c.cluster.Now(), nil) + "\n"}, kms.Caller{})
+	token, err := c.service.IssueWorkloadToken(c.t.Context(), kms.Workload{Rule: "Shop", JWT: from.Sign(c.cluster.Now(), nil) + "\n"}, kms.Caller{})
 	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(instance)}, err
 }
 
@@ -134,6 +134,7 @@ func TestTokensCanBeRevoked(t *testing.T) {
 	c.must(c.service.RevokeOwnToken(ctx, a))
 	c.must(c.service.RevokeToken(ctx, c.manager, kms.TokenAPIKeyID(b.Token), kms.TokenID(b.Token)))
 	require.Equal(t, []bool{false, false, true}, c.works(a, b, other))
+	wantError(t, c.service.RevokeToken(ctx, c.manager, kms.FormatID(c.apiKey), kms.FormatID(c.apiKey)), kms.ErrInvalidField)
 	require.False(t, c.service.MayDo(ctx, a, kms.ActionWrap, ""))
 	wantError(t, errorOf(c.service.Authorize(ctx, a, kms.ActionWrap, "")), kms.ErrUnauthorized)
 	wantError(t, c.service.RevokeOwnToken(ctx, a), kms.ErrUnauthorized)

@@ -297,7 +297,7 @@ func listAPIKeys(ctx context.Context, i *command.Invocation) error {
 		names := namesOf(keys)
 		t := command.NewTable("ID", "NAME", "ROLES", "CREATED", "BY", "LAST USED")
 		for _, k := range keys.APIKeys {
-			t.AddRow(command.ShortID(k.ID), k.Name, formatGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), createdBy(k.CreatedBy, names), lastUsed(k))
+			t.AddRow(command.ShortID(k.ID), k.Name, listGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), createdBy(k.CreatedBy, names), lastUsed(k))
 		}
 		t.Print(w)
 	})
@@ -327,7 +327,21 @@ func createdBy(by string, names map[string]string) string {
 	return command.DashIfEmpty(cmp.Or(names[by], by))
 }
 
-// formatGrants returns roles as lists show them.
+// listGrants is formatGrants with short IDs, for a table.
+func listGrants(grants []client.Grant) string {
+	grants = slices.Clone(grants)
+	for n, g := range grants {
+		for _, id := range []*string{&g.Key, &g.Vault, &g.Token} {
+			if *id != "" {
+				*id = command.ShortID(*id)
+			}
+		}
+		grants[n] = g
+	}
+	return formatGrants(grants)
+}
+
+// formatGrants returns roles as text for people.
 func formatGrants(grants []client.Grant) string {
 	words := make([]string, len(grants))
 	for i, g := range grants {

@@ -3,7 +3,9 @@ package kms
 import (
 	"cmp"
 	"context"
+	"crypto/x509"
 	"encoding/json"
+	"encoding/pem"
 	"io"
 	"time"
 
@@ -101,6 +103,9 @@ func readPublicFile(i *command.Invocation, flag string) (string, error) {
 	}
 	if text, err := textfile.Decode(data); err == nil && json.Valid(text) {
 		return string(text), nil
+	}
+	if _, err := x509.ParsePKIXPublicKey(data); err == nil {
+		return string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: data})), nil
 	}
 	text, err := textfile.PEM(data)
 	if _, notPrivate := textfile.PrivateKey(text); err == nil && notPrivate == nil {

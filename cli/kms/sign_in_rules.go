@@ -139,16 +139,18 @@ func listRules(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 	return i.PrintResult(all, func(w io.Writer) {
 		roles, names := map[string]string{}, namesOf(keys)
 		for _, k := range keys.APIKeys {
-			roles[k.ID] = formatGrants(k.Grants)
+			roles[k.ID] = listGrants(k.Grants)
 		}
-		t := command.NewTable("NAME", "ISSUER", "AUDIENCE", "SUBJECT AND CLAIMS", "API KEY", "ROLES", "BY")
+		t := command.NewTable("NAME", "ISSUER", "SUBJECT AND CLAIMS", "ROLES", "BY")
 		for _, rule := range all.Rules {
 			conditions := []string{rule.Subject}
+			if rule.Audience != "" {
+				conditions = append(conditions, "aud="+rule.Audience)
+			}
 			for _, name := range slices.Sorted(maps.Keys(rule.Claims)) {
 				conditions = append(conditions, name+"="+rule.Claims[name])
 			}
-			t.AddRow(rule.Name, rule.Issuer, command.DashIfEmpty(rule.Audience), strings.Join(conditions, ", "), command.ShortID(rule.APIKey), roles[rule.APIKey],
-				createdBy(rule.CreatedBy, names))
+			t.AddRow(rule.Name, rule.Issuer, strings.Join(conditions, ", "), roles[rule.APIKey], createdBy(rule.CreatedBy, names))
 		}
 		t.Print(w)
 	})

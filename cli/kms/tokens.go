@@ -5,6 +5,7 @@ import (
 	"context"
 	"io"
 	"slices"
+	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -90,6 +91,9 @@ func revokeToken(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	done := "Token " + target.Token + " is revoked."
+	if i.Has("of") {
+		done += " The cluster cannot check that a token has this ID: compare it with the audit log."
+	}
 	if i.Bool("all") {
 		done, err = "All tokens and sessions of API key "+target.APIKey+" are revoked.", service.RevokeTokens(ctx, target.APIKey)
 	} else {
@@ -104,15 +108,19 @@ func revokeToken(ctx context.Context, i *command.Invocation) error {
 // findToken returns the token that the argument and the flags name.
 func findToken(ctx context.Context, i *command.Invocation, service *client.KMS) (t revokedTokens, err error) {
 	if i.Has("of") {
+		if i.Args[0] != "" && !isID(i.Args[0]) {
+			return t, i.UsageErrorf("with --of, give the whole ID of the token")
+		}
 		t.APIKey, _, err = findAPIKey(ctx, i, i.String("of", ""))
 		t.Token = i.Args[0]
 		return t, err
 	}
 	if path := i.String("file", ""); path != "" {
 		text, err := i.ReadText(path)
-		token := textfile.Trim(string(text))
+		token := strings.TrimPrefix(textfile.Trim(string(text)), "Bearer ")
 		if t.Token, t.APIKey = kms.TokenID(token), kms.TokenAPIKeyID(token); err == nil && t.Token == "" {
-			err = i.UsageErrorf("%s has no bearer token of Tumbler. To end the secret of an API key, run `tumbler kms apikey delete`", command.InputName(path))
+			err = i.UsageErrorf("%s has no whole bearer token of Tumbler. If it has the secret of an API key, or a workload's JWT, "+
+				"delete that API key or sign-in rule", command.InputName(path))
 		}
 		return t, err
 	}

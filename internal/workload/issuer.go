@@ -26,6 +26,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/proxy"
 	"tumbler/keystore/endpoint"
+	"tumbler/label"
 )
 
 const (
@@ -47,6 +48,8 @@ func CheckIssuer(i *fsm.Issuer) error {
 		return checkCertificates("client_ca", i.ClientCA)
 	case len(i.URL) > maxURL:
 		return fmt.Errorf("url: %d bytes; want at most %d", len(i.URL), maxURL)
+	case i.URL != "" && label.Check(i.URL) != nil:
+		return fmt.Errorf("url: %w", label.Check(i.URL))
 	case i.Keys != "" && (i.KeysURL != "" || i.ServerCA != ""):
 		return errors.New("an issuer with keys needs no keys_url and no server_ca: nodes do not call it")
 	case len(i.Keys) > maxKeySet:
@@ -136,6 +139,9 @@ func keysInJWKS(text []byte) (keys []jose.JSONWebKey, err error) {
 	}
 	if json.Unmarshal(text, &set) != nil {
 		return nil, errors.New("the JSON is not a JWKS")
+	}
+	if set.Keys == nil { // a single JWK
+		set.Keys = []json.RawMessage{text}
 	}
 	for _, raw := range set.Keys {
 		var key jose.JSONWebKey

@@ -113,6 +113,9 @@ func checkClaims(payload []byte, issuer string, now time.Time) (claims Claims, e
 	from, isText := claims["iss"].(string)
 	expires, hasExpiry := timeOf(claims["exp"])
 	begins, hasBeginning := timeOf(claims["nbf"])
+	if issued, _ := timeOf(claims["iat"]); issued.After(begins) {
+		begins = issued
+	}
 	switch {
 	case err != nil, !isText && claims["iss"] != nil, !hasExpiry && claims["exp"] != nil, !hasBeginning && claims["nbf"] != nil:
 		return nil, errors.New("the claims of the token are malformed")

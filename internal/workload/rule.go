@@ -43,8 +43,11 @@ func CheckRule(rule *fsm.SignInRule, issuer *fsm.Issuer) error {
 	if strings.Contains(rule.Audience, "*") {
 		return errors.New("audience: it cannot have a *")
 	}
+	if rule.Audience == "" {
+		return errors.New("audience (--audience) is missing: without one, every service that gets a workload's token could sign in with it")
+	}
 	if err := checkValue("audience", rule.Audience); err != nil {
-		return fmt.Errorf("%w. Without an audience, every service that gets a workload's token could sign in with it", err)
+		return err
 	}
 	if len(rule.Claims) > maxClaims {
 		return fmt.Errorf("claims: there are %d; want at most %d", len(rule.Claims), maxClaims)
@@ -174,6 +177,11 @@ func Authorities(issuer *fsm.Issuer) (all []*x509.Certificate) {
 func MatchCertificate(leaf *x509.Certificate, rule *fsm.SignInRule) (subject string, err error) {
 	names := []string{commonName + leaf.Subject.CommonName}
 	alternatives := slices.Concat(leaf.DNSNames, leaf.EmailAddresses)
+	for _, name := range leaf.DNSNames {
+		if lower := strings.ToLower(name); lower != name {
+			alternatives = append(alternatives, lower)
+		}
+	}
 	for _, uri := range leaf.URIs {
 		alternatives = append(alternatives, uri.String())
 	}

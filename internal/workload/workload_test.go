@@ -50,6 +50,7 @@ func TestOnlyTheTokensOfARuleSignIn(t *testing.T) {
 		{sign(changes{"exp": nil}), "no claim exp"},
 		{sign(changes{"exp": "never"}), "malformed"},
 		{sign(changes{"nbf": now.Add(2 * time.Minute).Unix()}), "not valid before"},
+		{sign(changes{"iat": now.Add(2 * time.Minute).Unix()}), "not valid before"},
 		{sign(changes{"ci.example": nil}), "claim ci.example.run"},
 		{sign(changes{"ci.example": changes{"run": uint64(12345678901234567891)}}), "claim ci.example.run"},
 		{sign(changes{"large": strings.Repeat("x", MaxJWT)}), "at most"},
@@ -114,17 +115,19 @@ func TestIssuersAreChecked(t *testing.T) {
 		{Keys: inPEM("PUBLIC KEY", public)}:                            "",
 		{Keys: strings.Replace(s.Keys(), `"sig"`, `"jwt-svid"`, 1)}:    "",
 		{Keys: strings.Replace(s.Keys(), `[`, `[{"kty":"later"},`, 1)}: "",
-		{}:                                 "give the url",
-		{URL: "http://example.com"}:        "https://",
-		{URL: s.URL + discoveryPath}:       "without /.well-known",
-		{URL: s.URL}:                       "certificate",
-		{URL: s.URL + "/", ServerCA: s.CA}: "names the issuer",
-		{KeysURL: s.URL + "/moved", ServerCA: s.CA}:            "status 302",
-		{URL: s.URL, ClientCA: s.CA}:                           "only client_ca",
-		{Keys: inPEM("PRIVATE KEY", private)}:                  "private",
-		{Keys: `{"keys":[` + string(privateJWK) + `]}`}:        "private",
-		{Keys: `{"keys":[{"kty":"oct","k":"c2VjcmV0"}]}`}:      "secret",
-		{Keys: strings.Replace(s.Keys(), `"sig"`, `"enc"`, 1)}: "0 usable keys",
+		{}: "give the url",
+		{Keys: strings.TrimSuffix(strings.TrimPrefix(s.Keys(), `{"keys":[`), "]}")}: "",
+		{URL: s.URL + " ", Keys: s.Keys()}:                                          "url: ",
+		{URL: "http://example.com"}:                                                 "https://",
+		{URL: s.URL + discoveryPath}:                                                "without /.well-known",
+		{URL: s.URL}:                                                                "certificate",
+		{URL: s.URL + "/", ServerCA: s.CA}:                                          "names the issuer",
+		{KeysURL: s.URL + "/moved", ServerCA: s.CA}:                                 "status 302",
+		{URL: s.URL, ClientCA: s.CA}:                                                "only client_ca",
+		{Keys: inPEM("PRIVATE KEY", private)}:                                       "private",
+		{Keys: `{"keys":[` + string(privateJWK) + `]}`}:                             "private",
+		{Keys: `{"keys":[{"kty":"oct","k":"c2VjcmV0"}]}`}:                           "secret",
+		{Keys: strings.Replace(s.Keys(), `"sig"`, `"enc"`, 1)}:                      "0 usable keys",
 	} {
 		err := CheckIssuer(&i)
 		if err == nil {
@@ -178,8 +181,8 @@ func TestOnlyTheCertificatesOfARuleSignIn(t *testing.T) {
 		require.Error(t, VerifyCertificate(shop, trust(ca.File), now, func(key [32]byte) bool { return key == certificate.Fingerprint(revoked) }))
 	}
 
-	shop[0].Subject.CommonName, shop[0].DNSNames = "billing", []string{"CN=admin"}
-	for subject, accepts := range map[string]bool{name: true, "spiffe://example.com/*": true, "CN=billing": true, "billing": false, "CN=admin": false, name + "/x": false} {
+	shop[0].Subject.CommonName, shop[0].DNSNames = "billing", []string{"CN=admin", "Shop.Example"}
+	for subject, accepts := range map[string]bool{name: true, "shop.example": true, "spiffe://example.com/*": true, "CN=billing": true, "billing": false, "CN=admin": false, name + "/x": false} {
 		_, err := MatchCertificate(shop[0], &fsm.SignInRule{Subject: subject})
 		require.Equal(t, accepts, err == nil, subject)
 	}

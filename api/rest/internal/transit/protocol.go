@@ -173,7 +173,7 @@ func writeError(w http.ResponseWriter, r *http.Request, e call.Rejection, err er
 	messages := []string{fmt.Sprintf("%s (%s)", e.Message(), e.Code)}
 	switch {
 	case e.Status == http.StatusUnauthorized:
-		e.Status, messages[0] = http.StatusForbidden, fmt.Sprintf("permission denied: %s: send an API key, or a token from auth/approle/login (%s)", e.Problem, e.Code)
+		e.Status, messages[0] = http.StatusForbidden, fmt.Sprintf("permission denied: %s: send an API key, or a token from auth/approle/login or another login (%s)", e.Problem, e.Code)
 	case e.Status == http.StatusForbidden:
 		messages[0] = "permission denied: " + messages[0]
 	case errors.Is(err, kms.ErrRotationInProgress): // the clients repeat a call only after a status of 500 or more

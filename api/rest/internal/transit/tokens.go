@@ -49,9 +49,17 @@ func keyRingOfNamespace(r *http.Request) string {
 
 func authFields(token string, who kms.Identity) fields {
 	return fields{
-		"client_token": token, "accessor": who.APIKeyID, "policies": who.Roles, "token_policies": who.Roles, "metadata": metadataOf(who),
+		"client_token": token, "accessor": accessorOf(who), "policies": who.Roles, "token_policies": who.Roles, "metadata": metadataOf(who),
 		"lease_duration": int(who.ValidFor.Seconds()), "renewable": false, "orphan": true, "token_type": "batch",
 	}
+}
+
+// accessorOf returns the id of a workload's token. For all other callers it is that of the API key.
+func accessorOf(who kms.Identity) string {
+	if who.Rule != "" {
+		return who.TokenID
+	}
+	return who.APIKeyID
 }
 
 // tokenMetadata is what Vault's login methods say about the owner of a token.
@@ -106,6 +114,8 @@ func (s *server) loginWithAppRole(r *http.Request, caller kms.Caller, in appRole
 type jwtLogin struct {
 	Role string `json:"role"` // name of a sign-in rule
 	JWT  string `json:"jwt"`
+	// With this token Vault would ask Entra for the groups of a person. Some clients always send it.
+	GroupsToken string `json:"distributed_claim_access_token"`
 }
 
 func (s *server) loginWithJWT(r *http.Request, caller kms.Caller, in jwtLogin) (kms.Token, error) {
@@ -133,7 +143,7 @@ func (s *server) loginWithCertificate(r *http.Request, caller kms.Caller, in cer
 func (s *server) lookupToken(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	who, err := s.kms.Identify(ctx, r.Caller, kms.ActionLookupToken)
 	data := fields{
-		"accessor": who.APIKeyID, "display_name": who.Name, "policies": who.Roles, "ttl": int(who.ValidFor.Seconds()), "expire_time": nil, "renewable": false,
+		"accessor": accessorOf(who), "display_name": who.Name, "policies": who.Roles, "ttl": int(who.ValidFor.Seconds()), "expire_time": nil, "renewable": false,
 		"orphan": true, "num_uses": 0, "type": "batch",
 	}
 	if who.ValidFor != 0 {
