@@ -165,6 +165,8 @@ func readersOfClients(t *testing.T) []fileReader {
 		{name: "--key", clean: content(command.EnvKey), read: sending("cluster join --member a:1 --key FILE --token-file " + writeTemporary(t, "a-token")),
 			want: "a-token", forms: der},
 		{name: "--token-file", clean: "a-token\n", read: sending("cluster join --member a:1 --token-file FILE"), want: `"a-token"`},
+		{name: "--client-ca", clean: ca, read: sending("kms issuer add mesh --client-ca FILE"), want: strings.Split(ca, "\n")[1], forms: der},
+		{name: "--keys", clean: "{\"keys\": [\"marked\"]}\n", read: sending("kms issuer add ci --keys FILE"), want: "marked"},
 		{name: "--api-key-file", clean: "the-secret\n", read: f.reading("kms key list --api-key-file FILE"), want: succeeds},
 		{name: "--import in base64", clean: material + "\n", read: f.reading(restore + "FILE --import-encoding base64"), want: material, forms: base64Forms},
 		{name: "--import in hex", clean: "fbefbe01020304050607080910ffffff\n", read: f.reading(restore + "FILE --import-encoding hex"), want: material, forms: hexForms},
@@ -279,9 +281,9 @@ func readersOfNodes(t *testing.T) []fileReader {
 		{name: "audit_sinks.token_file", clean: "a-token\n", read: checkWith(sink + "token_file: "), want: succeeds},
 		{name: "keystores.ca", clean: content(files.CA), read: checkWith("keystores:\n  ca: "), want: succeeds, forms: der},
 		{name: "the access key of a bucket", clean: "AKIAEXAMPLE\nthe/secret+1\n", read: listBucket, want: "Credential=AKIAEXAMPLE/", forms: accessKeyForms},
-		{name: "pkcs11.yaml", clean: "nodes:\n  - a:1\napi_key: the-secret\n", read: module, want: "{[a:1]  {the-secret }"},
-		{name: "api_key_file of the module", clean: "the-secret\n", read: moduleWith("api_key_file: "), want: "{the-secret }"},
-		{name: "so.api_key_file of the module", clean: "the-secret\n", read: moduleWith("api_key: a\nso:\n  api_key_file: "), want: "{the-secret }"},
+		{name: "pkcs11.yaml", clean: "nodes:\n  - a:1\napi_key: the-secret\n", read: module, want: "{[a:1]  {the-secret   }"},
+		{name: "api_key_file of the module", clean: "the-secret\n", read: moduleWith("api_key_file: "), want: "{the-secret   }"},
+		{name: "so.api_key_file of the module", clean: "the-secret\n", read: moduleWith("api_key: a\nso:\n  api_key_file: "), want: "{the-secret   }"},
 		{name: "ca of the module", clean: content(files.CA), read: moduleWith("api_key: a\nca: "), want: strings.TrimSpace(content(files.CA)), forms: der},
 	}
 }

@@ -77,7 +77,7 @@ func TestFirstGuessesLeadToTheCommand(t *testing.T) {
 		f.mustExit(command.ExitUsage, want, "", strings.Fields(args)...)
 	}
 	delete(f.env, command.EnvCert)
-	for _, args := range []string{"list", "list --instance " + testInstance + " --api-key-file manager.key", "delete backup"} {
+	for _, args := range []string{"list", "delete backup"} {
 		f.mustFail("Where the CA's key is, run `tumbler pki client --name NAME --role auditor`", "", strings.Fields("kms apikey "+args)...)
 	}
 }

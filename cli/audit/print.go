@@ -62,7 +62,9 @@ func printEnd(i *command.Invocation, shown, total int) {
 		_, _ = fmt.Fprint(i.Streams.Out, "\n]\n")
 	case shown == 0:
 		i.Infof("No entries.")
-		if i.Has("key") {
+		if key := i.String("key", ""); strings.ContainsAny(key, "./") { // no id or alias has these
+			i.Infof("--key selects the calls with one key. The private key of a certificate is --cert-key.")
+		} else if key != "" {
 			i.Infof("The log has no names of keys, and an alias only where a call used it.\n" + hintKeyID)
 		}
 	case !i.Bool("wide"):

@@ -279,7 +279,8 @@ func readAPIKeys(ctx context.Context, i *command.Invocation) (client.APIKeys, er
 	}
 	if err == nil && config.APIKey == "" && config.SignInRule == "" {
 		return client.APIKeys{}, &client.ConfigError{Field: "API key", Err: errors.New(
-			"not given. To list API keys, give that of a Manager, or an auditor's certificate")}
+			"not given. To list API keys, give that of a Manager, or an auditor's certificate. " +
+				"Where the CA's key is, run `tumbler pki client --name NAME --role auditor`")}
 	}
 	kms, err := i.KMSClient(ctx)
 	if err != nil {
@@ -294,10 +295,9 @@ func listAPIKeys(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	return i.PrintResult(keys, func(w io.Writer) {
-		names := namesOf(keys)
 		t := command.NewTable("ID", "NAME", "ROLES", "CREATED", "BY", "LAST USED")
 		for _, k := range keys.APIKeys {
-			t.AddRow(command.ShortID(k.ID), k.Name, listGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), createdBy(k.CreatedBy, names), lastUsed(k))
+			t.AddRow(command.ShortID(k.ID), k.Name, listGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), nameOfAPIKey(k.CreatedBy, keys), lastUsed(k))
 		}
 		t.Print(w)
 	})
@@ -310,21 +310,21 @@ func lastUsed(k client.APIKey) string {
 	return k.LastUsed.UTC().Format("2006-01-02 15:04")
 }
 
-// namesOf returns the names of API keys by their IDs.
-func namesOf(keys client.APIKeys) map[string]string {
-	names := map[string]string{}
-	for _, k := range keys.APIKeys {
-		names[k.ID] = k.Name
+// nameOfAPIKey returns the name of the API key with the ID by, or else what is known of it. keys
+// has the API keys that the user sees.
+func nameOfAPIKey(by string, keys client.APIKeys) string {
+	isOfNoTeam := func(k client.APIKey) bool {
+		return !slices.ContainsFunc(k.Grants, func(g client.Grant) bool { return g.KeyRing != "" })
 	}
-	return names
-}
-
-// createdBy returns who created an API key. names has the names of existing API keys by ID.
-func createdBy(by string, names map[string]string) string {
-	if uuid.Validate(by) == nil && names[by] == "" {
-		return "API key " + command.ShortID(by) // deleted, or not one that the user manages
+	switch n := slices.IndexFunc(keys.APIKeys, func(k client.APIKey) bool { return k.ID == by }); {
+	case n >= 0:
+		return keys.APIKeys[n].Name
+	case uuid.Validate(by) != nil:
+		return command.DashIfEmpty(by)
+	case slices.ContainsFunc(keys.APIKeys, isOfNoTeam): // so the user sees all API keys
+		return "deleted " + command.ShortID(by)
 	}
-	return command.DashIfEmpty(cmp.Or(names[by], by))
+	return command.ShortID(by)
 }
 
 // listGrants is formatGrants with short IDs, for a table.

@@ -137,7 +137,7 @@ func listRules(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 		return err
 	}
 	return i.PrintResult(all, func(w io.Writer) {
-		roles, names := map[string]string{}, namesOf(keys)
+		roles := map[string]string{}
 		for _, k := range keys.APIKeys {
 			roles[k.ID] = listGrants(k.Grants)
 		}
@@ -150,7 +150,7 @@ func listRules(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 			for _, name := range slices.Sorted(maps.Keys(rule.Claims)) {
 				conditions = append(conditions, name+"="+rule.Claims[name])
 			}
-			t.AddRow(rule.Name, rule.Issuer, strings.Join(conditions, ", "), roles[rule.APIKey], createdBy(rule.CreatedBy, names))
+			t.AddRow(rule.Name, rule.Issuer, strings.Join(conditions, ", "), roles[rule.APIKey], nameOfAPIKey(rule.CreatedBy, keys))
 		}
 		t.Print(w)
 	})

@@ -57,10 +57,9 @@ func listSessions(ctx context.Context, i *command.Invocation, service *client.KM
 		return err
 	}
 	return i.PrintResult(all, func(w io.Writer) {
-		names := namesOf(keys)
 		t := command.NewTable("ID", "PERSON", "API KEY", "FROM", "SINCE")
 		for _, s := range all.Sessions {
-			t.AddRow(command.ShortID(s.ID), command.DashIfEmpty(s.Person), names[s.APIKey], s.Address, command.FormatTime(s.StartedAt))
+			t.AddRow(command.ShortID(s.ID), command.DashIfEmpty(s.Person), nameOfAPIKey(s.APIKey, keys), s.Address, command.FormatTime(s.StartedAt))
 		}
 		t.Print(w)
 	})

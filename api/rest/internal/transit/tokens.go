@@ -114,7 +114,8 @@ func (s *server) loginWithAppRole(r *http.Request, caller kms.Caller, in appRole
 type jwtLogin struct {
 	Role string `json:"role"` // name of a sign-in rule
 	JWT  string `json:"jwt"`
-	// With this token Vault would ask Entra for the groups of a person. Some clients always send it.
+	// With this token Vault would ask Entra for the groups of a person. Some clients always send
+	// it.
 	GroupsToken string `json:"distributed_claim_access_token"`
 }
 
