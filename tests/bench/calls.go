@@ -30,7 +30,7 @@ type callOptions struct {
 	reads           string // the setting of the nodes; "": their default
 	port, keys      int
 	onlyWrap        bool // only the rate of wrap on a quiet cluster
-	withSink        bool // see startSinkAndRevoke
+	withSink        bool // see connectAndRevoke
 }
 
 // callsOutcome is the last line of the output with -calls.
@@ -79,9 +79,9 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	defer servers.Wait()
 	defer stopServers()
 	if o.withSink {
-		sink, err := startSinkAndRevoke(ctx, c)
+		sink := startSink()
 		defer sink.Close()
-		if err != nil {
+		if err := sink.connectAndRevoke(ctx, c); err != nil {
 			return out, err
 		}
 		defer func() { fmt.Printf("the sink has received %d MiB\n", sink.bytes.Load()>>20) }()
