@@ -189,4 +189,9 @@ func TestSigningOutEndsTheSession(t *testing.T) {
 	b.post("/ui/signout").wantRejected(t, http.StatusServiceUnavailable, "This browser is signed out, but")
 	b.wantSession(false)
 	copied.wantSession(true)
+
+	s.rejects.Store(kms.ErrUnavailable.WithDetail("this node is in maintenance mode"))
+	copied.post("/ui/signout").wantRejected(t, http.StatusServiceUnavailable)
+	s.rejects.Store(nil)
+	copied.wantSession(false)
 }

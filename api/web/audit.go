@@ -54,6 +54,10 @@ func (s *Server) showAudit(w http.ResponseWriter, r *request) (err error) {
 	if s.SearchAudit == nil {
 		return errNoPage
 	}
+	// Authorize has asked only this node, which may be cut off from the end of the session.
+	if _, err := s.Service.Identify(r.Context(), r.caller, kms.ActionReadAudit); err != nil {
+		return err
+	}
 	p := auditPage{Filter: url.Values{}, Outcomes: []audit.Outcome{audit.Done, audit.Rejected, audit.Failed, audit.Started}}
 	for _, name := range auditFilters {
 		if value := strings.TrimSpace(r.URL.Query().Get(name)); value != "" {

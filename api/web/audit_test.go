@@ -55,6 +55,18 @@ func TestAuditLog(t *testing.T) {
 	}
 }
 
+// The first view of a request is the node's own, which may lack the end of the session.
+func TestAuditLogNeedsTheCurrentState(t *testing.T) {
+	s := newTestServer(t, testcluster.Options{})
+	record, secret := s.NewAPIKey(fsm.Grant{Role: "Manager"})
+	b := s.signInWith(secret)
+	s.Nodes[0].AfterRead.Set(func() {
+		s.Nodes[0].AfterRead.Set(nil)
+		s.MustPropose(&fsm.RevokeBearerTokens{APIKey: record.ID})
+	})
+	b.get("/ui/audit").wantNot(t, "The audit log")
+}
+
 func TestAuditLogNamesTheNodeThatIsMissing(t *testing.T) {
 	away := auditsearch.Cluster{Members: func() []uint32 { return []uint32{2} },
 		Ask: func(context.Context, uint32, []byte) ([]byte, error) { return nil, errors.New("it is away") }}

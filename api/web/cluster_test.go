@@ -69,11 +69,13 @@ func TestRevokedCertificates(t *testing.T) {
 	late := time.Now().AddDate(1, 0, 0)
 	list := client.Certificates{
 		Nodes:   []client.NodeCertificate{{Node: 3, Revoked: true, Certificate: client.Certificate{Expires: late, CAExpires: late}}},
-		Revoked: slices.Repeat([]client.RevokedCertificate{{Owner: "<b>", Authority: "ca"}}, 52),
+		Revoked: slices.Repeat([]client.RevokedCertificate{{Owner: "<b>", RevokedBy: "<b>", Authority: "ca"}}, 52),
 	}
-	newTestServer(t, testcluster.Options{}, func(c *web.Config) {
+	s := newTestServer(t, testcluster.Options{}, func(c *web.Config) {
 		c.Certificates = func(context.Context) (client.Certificates, error) { return list, nil }
-	}).signInAs(kms.RoleReader).get("/ui/certificates").want(t, "The certificate of node 3 is revoked", "&lt;b&gt;", "The CA’s key", "the older ones: 2")
+	})
+	s.signInAs(kms.RoleReader).get("/ui/certificates").wantNot(t, "&lt;b&gt;")
+	s.signInAs(kms.RoleManager).get("/ui/certificates").want(t, "The certificate of node 3 is revoked", "&lt;b&gt;", "The CA’s key", "the older ones: 2")
 }
 
 // TestDismissAll dismisses more notifications than the overview shows, but not one that came later.

@@ -224,6 +224,9 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		err = s.check(r)
 	}
 	if err != nil {
+		if r.Method == http.MethodPost && r.URL.Path == signOutPath && s.sameSite.Check(r) == nil { // see signOut
+			setSession(w, "", 0)
+		}
 		s.fail(w, out, err)
 		return
 	}
