@@ -134,7 +134,7 @@ func TestATeamServesItself(t *testing.T) {
 	p.wantRejected(t, http.StatusBadRequest, "is there twice", "ref=main\nref=test</textarea>")
 	b.send(p, "/sign-in-rules", "claims", "ref").wantRejected(t, http.StatusBadRequest, "has no value")
 	p = b.send(p, "/sign-in-rules", "claims", "ref = main")
-	p.wantRejected(t, http.StatusBadRequest, "Audience: 0 bytes")
+	p.wantRejected(t, http.StatusBadRequest, "The audience is missing")
 	p = b.send(p, "/sign-in-rules", "audience", "tumbler")
 	p.want(t, "One sign-in rule", "shop:&lt;b&gt;", "From cluster, for the audience <code>tumbler", "ref=main", "Writer of key ring shop")
 	b.send(p, "/sign-in-rules/delete").want(t, "No sign-in rules")

@@ -34,7 +34,7 @@ func ruleCommands(s command.Streams) *urfave.Command {
 				Flags: slices.Concat([]urfave.Flag{
 					command.StringFlag("issuer", "`NAME` of the issuer, as `tumbler kms issuer list` shows it"),
 					command.StringFlag("subject", "the workload's `SUBJECT`"),
-					command.StringFlag("audience", "the `AUDIENCE` that a JWT must be for"),
+					command.StringFlag("audience", "the `AUDIENCE` that a JWT must be for. An issuer of JWTs needs it"),
 					command.ListFlag("claim", "a further claim that a JWT must have, as `NAME=VALUE`; repeat the flag for more"),
 					command.StringFlag("roles-of", "give the roles of the API key with this `NAME` or ID, instead of --role"),
 				}, grantFlags(), command.KMSFlags()),

@@ -44,7 +44,7 @@ func CheckRule(rule *fsm.SignInRule, issuer *fsm.Issuer) error {
 		return errors.New("audience: it cannot have a *")
 	}
 	if rule.Audience == "" {
-		return errors.New("audience (--audience) is missing: without one, every service that gets a workload's token could sign in with it")
+		return errors.New("the audience is missing: without one, every service that gets a workload's token could sign in with it")
 	}
 	if err := checkValue("audience", rule.Audience); err != nil {
 		return err
