@@ -34,7 +34,7 @@ type KnownToken struct {
 	Index   uint64 `cbor:"8,keyasint,omitzero"`  // of the log entry that has stored this record
 }
 
-// APIKeyState has what changes about an API key.
+// APIKeyState says when an API key was last used, and which of its tokens are too old.
 type APIKeyState struct {
 	LastUsed Time `cbor:"1,keyasint,omitzero"`
 	// RevokedBefore is a log index. Tokens that were issued from an earlier state are revoked.

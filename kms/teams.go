@@ -22,7 +22,7 @@ func (c *call) managesInstance() bool {
 	return c.isAllowed(ActionCreateAPIKey, ScopeInstance.satisfiedBy)
 }
 
-// sponsorOf returns the API key that counts as the user of this one.
+// sponsorOf returns the API key whose user k counts as in a dual authorization.
 func sponsorOf(k fsm.APIKeyRecord) fsm.ID { return cmp.Or(k.Sponsor, k.ID) }
 
 // sponsor returns APIKeyRecord.Sponsor for an API key that the caller makes. Without it, the
@@ -34,7 +34,7 @@ func (c *call) sponsor() fsm.ID {
 	return sponsorOf(c.apiKey)
 }
 
-// manages reports whether the Manager's role m is for all that the role g is for.
+// manages reports whether the Manager's role m is for the instance, or for the key ring of g.
 func manages(m, g fsm.Grant) bool {
 	return ScopeKeyRing.satisfiedBy(m) && (m.KeyRing == "" || m.KeyRing == g.KeyRing)
 }
