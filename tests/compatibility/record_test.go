@@ -37,6 +37,7 @@ var checksums = map[string]string{
 	"0.2.0": "8358984d3fb17aab4e3da1a1de7e8c989b7b8afe3ababc24f49b2752ffcb8614",
 	"0.3.0": "1245d7665d0601f9175b61838e896de89d72ac2030d254d103f573c46578d0d4",
 	"0.4.0": "b407f8d53eccc311eac49bd26702cf7d9dd8aab6e8ac7ef91725004567857aa0",
+	"0.5.0": "45ee261110c3c528f8059abb703996595306529e042d16ef0a0404e75b88c18f",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

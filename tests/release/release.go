@@ -23,6 +23,7 @@ var All = []Release{
 	{Version: "0.2.0", Commit: "32a7f8037aeaea1e1863fa62a9b70a4707289470", FeatureLevel: 2},
 	{Version: "0.3.0", Commit: "cbc88b9d63179714878fb8b411b1b4e65f316e26", FeatureLevel: 3},
 	{Version: "0.4.0", Commit: "10567baac7e8a6a10614874d371d4ce8ed06472d", FeatureLevel: 4},
+	{Version: "0.5.0", Commit: "a3cddd11276fea95c2d9ed46c5bcd4dba0b86cb8", FeatureLevel: 5},
 }
 
 // Format0 is the release before All. Its data must be converted, and its nodes cannot be members of

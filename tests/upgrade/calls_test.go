@@ -31,6 +31,7 @@ var changingFields = []string{
 	"text", "summary", // sentences for people
 	"checked_at", // when a keystore was last compared with its vault
 	"last",       // the number of the newest notification
+	"last_used",  // of an API key
 }
 
 func encode(text string) string { return base64.StdEncoding.EncodeToString([]byte(text)) }

@@ -1,0 +1,57 @@
+package upgrade_test
+
+import (
+	"net/http"
+	"strings"
+	"time"
+
+	"tumbler/tests/fixtures/issuer"
+)
+
+// writeSignInRule lets the Manager of a key ring make an API key and a rule for it. It keeps a JWT
+// that the rule accepts.
+func writeSignInRule(s *site) {
+	signer := issuer.Start(s.t)
+	s.run("kms issuer add cluster --url "+signer.URL+" --keys", s.file("issuer.json", signer.Keys()))
+	team := s.apiKey("team", "--role Manager --only-key-ring shop")
+	made := s.send(call{Request: "POST /api/v2/apikeys", APIKey: team, Body: object{
+		"name": "checkout", "grants": []object{{"role": "Reader", "key_ring": "shop"}},
+	}})
+	s.send(call{Request: "POST /api/v2/sign_in_rules", APIKey: team, Body: object{
+		"name": "checkout", "issuer": "cluster", "subject": issuer.Subject, "audience": issuer.Audience, "api_key": s.field(made, "id"),
+	}})
+	s.recordGet("/api/v2/issuers", "/api/v2/sign_in_rules")
+	s.keep(signer.Sign(time.Now().AddDate(100, 0, 0), nil))
+}
+
+func useSignInRule(s *site) {
+	token := s.field(s.post("/v1/auth/jwt/login", object{"role": "checkout", "jwt": kept[string](s)}), "auth", "client_token")
+	s.send(call{Request: "GET " + transit + "keys/invoices", APIKey: token})
+	s.send(call{Request: "GET " + transit + "keys/orders", APIKey: token, Status: http.StatusNotFound})
+}
+
+// writeRevokedToken keeps two tokens of one API key, and revokes the second.
+func writeRevokedToken(s *site) {
+	var tokens []string
+	for range 2 {
+		login := object{"role_id": "signs-out", "secret_id": s.apiKey("signs-out", "--role Reader")}
+		tokens = append(tokens, s.field(s.post("/v1/auth/approle/login", login), "auth", "client_token"))
+	}
+	s.send(call{Request: "POST /v1/auth/token/revoke-self", APIKey: tokens[1]})
+	s.keep(tokens)
+}
+
+func useRevokedToken(s *site) {
+	lookup, tokens := call{Request: "GET /v1/auth/token/lookup-self"}, kept[[]string](s)
+	s.send(lookup.by(tokens[0]))
+	s.send(lookup.by(tokens[1]).rejected(http.StatusForbidden))
+}
+
+func writeRevokedCertificate(s *site) {
+	s.run("pki client --name leaver --dir", s.Path("pki"))
+	s.run("pki revoke leaver --yes --dir", s.Path("pki"))
+}
+
+func useRevokedCertificate(s *site) {
+	s.equal("the certificate is revoked", strings.Contains(s.MustRun("pki", "revoked"), "leaver"), true)
+}
