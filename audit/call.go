@@ -38,6 +38,9 @@ func (l *Log) Begin(action, correlation, address string) *Call {
 	return c
 }
 
+// Another returns the Call for a second action that the same API call does.
+func (c *Call) Another() *Call { return c.log.Begin(c.Action, c.CorrelationID, c.Address) }
+
 type callKey struct{}
 
 // WithCall returns a context that carries a call.

@@ -33,6 +33,7 @@ import (
 	"tumbler/cli/dev"
 	"tumbler/cli/kms"
 	"tumbler/cli/kubernetes"
+	"tumbler/cli/migrate"
 	"tumbler/cli/node"
 	"tumbler/cli/notifications"
 	"tumbler/cli/orchestrator"
@@ -102,6 +103,7 @@ func newApp(s command.Streams) *urfave.App {
 			cluster.Command(s),
 			tke.Command(s),
 			kms.Command(s),
+			migrate.Command(s),
 			pkcs11.Command(s),
 			kubernetes.Command(s),
 		}, orchestrator.Commands(s), []*urfave.Command{

@@ -17,10 +17,11 @@ const (
 	UseStandard  Use = 2 // standard key: a payload that programs may read
 	UseMAC       Use = 3 // key for HMAC-SHA-256, which only Tumbler itself uses
 	UseKEK       Use = 4 // key that encrypts keys for other key stores
-	UseTransport Use = 5 // RSA key of an import token: decrypts root keys that programs import
+	UseTransport Use = 5 // RSA key of an import token, or the wrapping key: decrypts keys that programs import
 	UseEP11      Use = 6 // key of a PKCS #11 token with its attributes, see EP11
 	UseSubkey    Use = 7 // EP11 subkey of a master key: decrypts the blobs that programs hold, see EP11
 	UseSigning   Use = 8 // signing key: the private key of a pair, which signs data of programs
+	UseTransit   Use = 9 // a key with one of Vault's types and its own key for HMACs, see package transitkey
 )
 
 // Header describes the key in a blob. The header is not encrypted, but it is authenticated together
@@ -63,7 +64,7 @@ const (
 
 // append appends the encoded header to b.
 func (h *Header) append(b []byte) ([]byte, error) {
-	if h.Use < UseRoot || h.Use > UseSigning || h.Class < order.SystemInternal || h.Class > order.EP11 ||
+	if h.Use < UseRoot || h.Use > UseTransit || h.Class < order.SystemInternal || h.Class > order.EP11 ||
 		len(h.Owner) > math.MaxUint8 || len(h.Attributes) > maxAttributes {
 		return nil, errorf(ErrInvalidBlob, "one of these is out of range: use %d, class %d, owner of %d bytes, attributes of %d bytes",
 			h.Use, h.Class, len(h.Owner), len(h.Attributes))
@@ -89,7 +90,7 @@ func headerLength(blob []byte) (int, error) {
 	if blob[0] != blobFormat {
 		return 0, errorf(ErrInvalidBlob, "its format %d is unknown: this release knows format %d", blob[0], blobFormat)
 	}
-	if use := Use(blob[1]); use < UseRoot || use > UseSigning || blob[2] < byte(order.SystemInternal) || blob[2] > byte(order.EP11) || blob[3] != 0 {
+	if use := Use(blob[1]); use < UseRoot || use > UseTransit || blob[2] < byte(order.SystemInternal) || blob[2] > byte(order.EP11) || blob[3] != 0 {
 		return 0, errorf(ErrInvalidBlob, "its use %d or class %d is unknown", blob[1], blob[2])
 	}
 	n := fixedHeaderSize + 1 + int(blob[fixedHeaderSize])

@@ -8,6 +8,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/transitkey"
 )
 
 // A keyCache has two generations of at most keysPerGeneration keys. A key that is used moves to the
@@ -18,9 +19,11 @@ const (
 	generationTime    = 30 * time.Second
 )
 
-// openedKey is an EP11 key in the clear.
+// openedKey is an EP11 key in the clear, or else a pair of the transit interface.
 type openedKey struct {
 	*mechanism.Key
+	transit *transitkey.Key
+
 	id     order.ID
 	isSlow bool
 	object ck.Template // of a stored key, see mechanism.Key.InObject. The cache does not keep it

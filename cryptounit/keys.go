@@ -85,7 +85,7 @@ func checkedHeader(s KeyBlob) (Header, error) {
 type blobMemory struct {
 	cipher   xaes
 	opener   batchOpener
-	material [64]byte // a larger key is allocated
+	material [80]byte // a larger key is allocated
 }
 
 // withMaterial decrypts the key in a blob, calls f with the key, and erases the key. It does not

@@ -138,10 +138,13 @@ func (c *RevokeBearerTokens) apply(t *tx) error {
 }
 
 func (t *tx) forgetTokens(apiKey ID) error {
-	return scanPrefix(t.from, dbKey(prefixKnownToken, apiKey[:]), func(key, _ []byte) (bool, error) {
+	remove := func(key, _ []byte) (bool, error) {
 		t.remove(slices.Clone(key))
 		return true, nil
-	})
+	}
+	return cmp.Or(
+		scanPrefix(t.from, dbKey(prefixKnownToken, apiKey[:]), remove),
+		scanPrefix(t.from, dbKey(prefixRenewal, apiKey[:]), remove))
 }
 
 // APIKeyUse is the time of a call with an API key.

@@ -17,7 +17,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 5
+const FeatureLevel = 6
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -26,6 +26,10 @@ const MechanismLevel = 4
 // AccessLevel is the feature level from which workloads can sign in, and certificates and tokens
 // can be revoked.
 const AccessLevel = 5
+
+// TransitLevel is the feature level from which keys have TransitSettings, an instance has mounts,
+// and tokens can be renewed.
+const TransitLevel = 6
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
@@ -113,6 +117,9 @@ func neededLevel(c Command) uint32 {
 		if o, _, err := decodeOrder(submit.Order); err == nil && o.RetiredKey == order.AfterBreakIn {
 			return RetirementLevel
 		}
+	}
+	if hasTransitFields(c) {
+		return TransitLevel
 	}
 	if update, ok := c.(*UpdateInstance); ok && update.Settings.Policies.Mechanisms.isSet() {
 		return MechanismLevel

@@ -69,6 +69,9 @@ var commandTypes = [...]commandType{
 	51: {command: &NoteBearerToken{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
 	52: {command: &RevokeBearerTokens{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
 	53: {command: &NoteAPIKeyUses{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
+	54: {command: &TrimKey{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
+	55: {command: &CreateKeyWithVersions{}, level: TransitLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs, slow: true},
+	56: {command: &RenewBearerToken{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

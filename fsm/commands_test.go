@@ -95,7 +95,7 @@ func sampleCommands() []sample {
 				Revision: 1, KeyRings: []KeyRing{{Name: "r", Created: change}}, RecentChanges: []Change{change}, Tag: AuthTag{65},
 				ImportToken: ImportToken{Key: id, Nonce: []byte{66}, Created: 67, Expires: 68, MaxRetrievals: 2, Retrievals: 1},
 				Policies: InstancePolicies{
-					policies, NetworkPolicy{policy, true}, AddressPolicy{policy, []string{"n"}}, AccessPolicy{policy, KeyAccess{true, false, true, false, true}}, policy, MechanismPolicy{},
+					policies, NetworkPolicy{policy, true}, AddressPolicy{policy, []string{"n"}}, AccessPolicy{policy, KeyAccess{true, false, true, false, true}}, policy, MechanismPolicy{}, Policy{}, Policy{},
 				},
 			},
 			TokenKey: &CreateKey{Key: id, Class: ClassSystem, Material: material, InstanceRevision: 69}, MovedKeys: []UpdateKey{{Key: id}}, By: "b", At: 70,
@@ -118,6 +118,12 @@ func sampleCommands() []sample {
 		{"f1faa886ee6abc20", &NoteBearerToken{By: "b", Token: KnownToken{APIKey: id, ID: ID{91}, Expires: 92, Revoked: true, At: 93, Person: "p", Address: "a", Index: 94}}},
 		{"0c6aed6ea138832e", &RevokeBearerTokens{APIKey: id, By: "b"}},
 		{"752570d027937354", &NoteAPIKeyUses{Uses: []APIKeyUse{{APIKey: id, At: 95}}, At: 96}},
+		{"220f995edcea216f", &TrimKey{Key: id, ExpectedRevision: 97, Below: 2, By: "b", At: 98, Tag: AuthTag{99}, Request: 100}},
+		{"815f078a00b9a2a7", &CreateKeyWithVersions{
+			Key: id, Metadata: metadata, MinVersion: 2, Versions: []ImportedVersion{{Number: 2, Created: 101, Material: material}},
+			By: "b", At: 102, Tag: AuthTag{103}, Request: 104, InstanceRevision: 105,
+		}},
+		{"72be6e7213029dd4", &RenewBearerToken{APIKey: id, Token: ID{106}, Limit: 107, Renewal: Renewal{Until: 108, MAC: digest}, At: 109}},
 	}
 }
 

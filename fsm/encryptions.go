@@ -59,12 +59,12 @@ func (c *CountEncryptions) apply(t *tx) error {
 	return nil
 }
 
-// removeEncryptions removes the counts of a purged key.
-func (t *tx) removeEncryptions(k *Key) {
+// removeEncryptions removes the counts of some versions of a key.
+func (t *tx) removeEncryptions(k *Key, versions []KeyVersion) {
 	if k.Class != ClassKMS || t.control.cluster.FeatureLevel < RetirementLevel {
 		return
 	}
-	for _, v := range k.Versions {
+	for _, v := range versions {
 		t.remove(encryptionsKey(k.ID, v.Number))
 	}
 }

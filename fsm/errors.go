@@ -155,6 +155,9 @@ var (
 	ErrRevocationsChanged = newError(170, "another certificate was revoked in the meantime")
 	ErrTooManyRevocations = newError(171, "the list of revoked certificates is full")
 	ErrNoMajorityLeft     = newError(172, "no majority of nodes would remain")
+
+	ErrMountNotEmpty   = newError(180, "the mount has keys")
+	ErrTooManyRenewals = newError(181, "the API key has too many renewed tokens")
 )
 
 // Errors of Store and View. They are not results of commands.

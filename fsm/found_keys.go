@@ -68,6 +68,8 @@ func lacks(from reader, f FoundKey, versionsOf VersionsOf) (bool, error) {
 		return false, nil
 	case f.version != nil:
 		return !k.hasVersion(*f.version), nil
+	case f.record == nil && err == nil && k.Created == f.key.Created: // after a trim, its first version can be a new one
+		return false, nil
 	case f.record == nil:
 		return !k.hasVersion(f.key.Versions[0]), nil
 	}
@@ -84,14 +86,18 @@ func beginsWith(list, first []Time) bool {
 	return len(list) >= len(first) && slices.Equal(list[:len(first)], first)
 }
 
-// hasVersion does not compare the id of the material, which changes after a quarantine.
+// hasVersion does not compare the id of the material, which changes after a quarantine. A key
+// has had the versions that were trimmed.
 func (k *Key) hasVersion(v KeyVersion) bool {
+	if k.Metadata.Transit.MinAvailable > 1 && v.Created.At < k.Versions[0].Created.At {
+		return true
+	}
 	return slices.ContainsFunc(k.Versions, func(own KeyVersion) bool { return own.ID == v.ID && own.Created == v.Created })
 }
 
 // EachKey calls visit with all key material of the state, until that returns an error. Vault
-// records follow those that they need. Each KMS key comes as a whole, and then each of its later
-// versions.
+// records follow those that they need. Each KMS key comes as a whole, and then each version that
+// it was not created with.
 func (v *View) EachKey(visit func(FoundKey) error) error {
 	from := v.snap.get()
 	err := scanPrefix(from, dbKey(prefixKey), func(key, value []byte) (bool, error) {
@@ -103,7 +109,11 @@ func (v *View) EachKey(visit func(FoundKey) error) error {
 		if err == nil {
 			err = visit(FoundKey{ID: k.ID, Name: k.Metadata.Name, Kind: "key", key: &k, blobs: blobs})
 		}
-		for i := 1; i < len(k.Versions) && err == nil; i++ {
+		first := 1
+		if k.Metadata.Transit.MinAvailable > 1 {
+			first = 0
+		}
+		for i := first; i < len(k.Versions) && err == nil; i++ {
 			err = visit(FoundKey{ID: k.ID, Name: k.Metadata.Name, Kind: "version", version: &k.Versions[i], blobs: blobs})
 		}
 		return true, err

@@ -16,6 +16,12 @@ type InstanceSettings struct {
 	// RecentChanges has the changes that a client may still repeat, the oldest first.
 	RecentChanges []Change `cbor:"5,keyasint,omitempty"`
 	Tag           AuthTag  `cbor:"6,keyasint"` // authenticates the record, see AuthTag
+
+	// The next two need TransitLevel.
+	Mounts []Mount `cbor:"7,keyasint,omitempty"` // the oldest first
+	// WrappingKey is the system internal key for which programs encrypt the transit keys that they
+	// import; zero: there is none yet.
+	WrappingKey ID `cbor:"8,keyasint,omitzero"`
 }
 
 // KeyRing is a group of keys. Roles can be for a key ring.
@@ -89,6 +95,10 @@ type InstancePolicies struct {
 	KeyCreateImportAccess AccessPolicy    `cbor:"5,keyasint,omitzero"`
 	Metrics               Policy          `cbor:"6,keyasint,omitzero"`
 	Mechanisms            MechanismPolicy `cbor:"7,keyasint,omitzero"` // needs MechanismLevel
+
+	// The next two need TransitLevel.
+	TransitExport Policy `cbor:"8,keyasint,omitzero"` // transit keys can be exportable
+	VaultDefaults Policy `cbor:"9,keyasint,omitzero"` // new keys in DefaultMount get the defaults of all other mounts
 }
 
 // MechanismPolicy says which mechanisms GREP11 and PKCS #11 allow. The zero value allows all.
@@ -144,6 +154,8 @@ type UpdateInstance struct {
 	MovedKeys []UpdateKey `cbor:"3,keyasint,omitempty"`
 	By        string      `cbor:"4,keyasint"`
 	At        Time        `cbor:"5,keyasint"`
+	// WrappingKey is like TokenKey, for InstanceSettings.WrappingKey.
+	WrappingKey *CreateKey `cbor:"6,keyasint,omitempty"`
 }
 
 func (c *UpdateInstance) proposedAt() Time { return c.At }
@@ -156,10 +168,10 @@ func (c *UpdateInstance) changedKeys() (ids []ID) {
 }
 
 func (c *UpdateInstance) hasOldBlobs(now *Cluster) bool {
-	return c.TokenKey != nil && c.TokenKey.hasOldBlobs(now)
+	return c.TokenKey != nil && c.TokenKey.hasOldBlobs(now) || c.WrappingKey != nil && c.WrappingKey.hasOldBlobs(now)
 }
 
-// foundKeys returns nothing: a rescue leaves out the key of an import token.
+// foundKeys returns nothing: a rescue leaves out the key of an import token, and the wrapping key.
 func (c *UpdateInstance) foundKeys() []FoundKey { return nil }
 
 func (c *UpdateInstance) apply(t *tx) error {
@@ -169,7 +181,13 @@ func (c *UpdateInstance) apply(t *tx) error {
 	}
 	t.mutableControl().settings = &after
 	t.put(keyInstance, &after)
-	if err := c.replaceTokenKey(t, before.ImportToken.Key); err != nil {
+	if err := c.replaceKey(t, c.TokenKey, before.ImportToken.Key, after.ImportToken.Key); err != nil {
+		return err
+	}
+	if err := c.replaceKey(t, c.WrappingKey, before.WrappingKey, after.WrappingKey); err != nil {
+		return err
+	}
+	if err := checkRemovedMounts(t.from, before, &after); err != nil {
 		return err
 	}
 	moved, err := c.moveKeys(t)
@@ -194,17 +212,16 @@ func (c *UpdateInstance) apply(t *tx) error {
 	return t.checkCaller(c.By)
 }
 
-// replaceTokenKey creates the key of a new import token, if there is one, and purges the key of the
-// previous token. That key has the id previous, or else previous is zero.
-func (c *UpdateInstance) replaceTokenKey(t *tx, previous ID) error {
-	next := c.Settings.ImportToken.Key
+// replaceKey creates the key that the settings name with next, if create is not nil. It purges the
+// key that they named before, unless previous is zero.
+func (c *UpdateInstance) replaceKey(t *tx, create *CreateKey, previous, next ID) error {
 	switch {
-	case c.TokenKey == nil && next == previous:
+	case create == nil && next == previous:
 		return nil
-	case c.TokenKey == nil || c.TokenKey.Key != next || next == ID{} || c.TokenKey.Class != ClassSystem:
-		return ErrInvalid.with("a new import token needs a new system internal key")
+	case create == nil || create.Key != next || next == ID{} || create.Class != ClassSystem:
+		return ErrInvalid.with("a new import token or wrapping key needs a new system internal key")
 	}
-	if err := c.TokenKey.apply(t); err != nil || previous == (ID{}) {
+	if err := create.apply(t); err != nil || previous == (ID{}) {
 		return err
 	}
 	return t.purgeOwnedKey(previous, ClassSystem, Change{At: c.At, By: c.By})

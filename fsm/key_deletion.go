@@ -1,5 +1,7 @@
 package fsm
 
+import "slices"
+
 // DeleteKey puts a key in state KeyDestroyed. RestoreKey can undo that until PurgeKey. The material
 // stays until SweepPurged.
 type DeleteKey struct {
@@ -93,9 +95,16 @@ func (c *PurgeKey) apply(t *tx) error {
 
 // purgeKey stores the record of a purged key, and notes that SweepPurged must remove its material.
 func (t *tx) purgeKey(before, after *Key) error {
-	t.putBytes(dbKey(prefixPurged, after.ID[:]), []byte{})
-	t.mutableCluster().PurgedKeys++
+	t.noteSweep(before)
 	return t.changeKey(before, after)
+}
+
+// noteSweep notes that SweepPurged must visit a key. A key with trimmed versions has that note.
+func (t *tx) noteSweep(before *Key) {
+	if len(before.Trimmed) == 0 {
+		t.putBytes(dbKey(prefixPurged, before.ID[:]), []byte{})
+		t.mutableCluster().PurgedKeys++
+	}
 }
 
 // ApplyTo returns the record of the purged key.
@@ -110,7 +119,8 @@ func (c *PurgeKey) ApplyTo(k Key) (Key, error) {
 // MaxSweep is the maximum number of keys that one SweepPurged removes.
 const MaxSweep = 1000
 
-// SweepPurged deletes the material of up to Limit purged keys. Result.Count says of how many.
+// SweepPurged deletes the material of up to Limit purged or trimmed keys. Result.Count says of how
+// many.
 type SweepPurged struct {
 	Limit uint32 `cbor:"1,keyasint"`
 }
@@ -144,17 +154,21 @@ func (c *controlState) canSweep() bool {
 		(r.State < StateRewrapping || r.State == StateRewrapped)
 }
 
-// sweepKey removes the blobs of a purged key. The record stays, nearly empty, so that the id is
-// never used again: API keys may still have roles for that id.
+// sweepKey removes the blobs of a key's trimmed versions, and all blobs of a purged key. Its record
+// stays, nearly empty, so that the id is never used again: API keys may still have roles for it.
 func (t *tx) sweepKey(id ID) error {
 	var k Key
 	if err := getRecord(t.from, dbKey(prefixKey, id[:]), &k); err != nil {
 		return err
 	}
-	t.removeEncryptions(&k)
-	t.storeKey(&k, &Key{ID: id, Purged: true})
+	after, removed := k, k.Trimmed
+	if after.Trimmed = nil; k.Purged {
+		after, removed = Key{ID: id, Purged: true}, slices.Concat(k.Trimmed, k.Versions)
+	}
+	t.removeEncryptions(&k, removed)
+	t.storeKey(&k, &after)
 	t.remove(dbKey(prefixPurged, id[:]))
-	return t.removeBlobs(k.Class, k.Versions)
+	return t.removeBlobs(k.Class, removed)
 }
 
 // removeBlobs removes the blobs of versions. Check canSweep first.

@@ -78,11 +78,11 @@ func (t *tx) storeKey(before, after *Key) {
 // only crypto units have. The state stores tags and does not check them. Readers do.
 type AuthTag [16]byte
 
-// AuthenticatedData returns the bytes that the tag of the record covers: all fields but the tag and
-// the blob numbers, which only the state can choose. Nobody can swap two blobs unnoticed, since
-// blob and version both have the id of the material.
+// AuthenticatedData returns the bytes that the tag of the record covers: all fields but the tag,
+// Trimmed and the blob numbers, which only the state can choose. Nobody can swap two blobs
+// unnoticed, since blob and version both have the id of the material.
 func (k Key) AuthenticatedData() []byte {
-	k.Tag = AuthTag{}
+	k.Tag, k.Trimmed = AuthTag{}, nil
 	k.Versions = slices.Clone(k.Versions)
 	for i := range k.Versions {
 		k.Versions[i].BlobNumber = 0

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"math"
@@ -48,6 +49,7 @@ type UpdateKey struct {
 	Unregister    string                 `cbor:"14,keyasint,omitempty"` // name of a resource
 	Sync          bool                   `cbor:"15,keyasint,omitempty"` // make a notification of kind KeySync
 	MinVersion    uint32                 `cbor:"16,keyasint,omitzero"`  // needs RetirementLevel
+	Transit       *TransitSettings       `cbor:"17,keyasint,omitempty"` // needs TransitLevel
 }
 
 func (c *UpdateKey) proposedAt() Time { return c.At }
@@ -59,7 +61,7 @@ func (c *UpdateKey) apply(t *tx) error {
 		return ErrFeatureLevel.with("a lowest version needs level %d", RetirementLevel)
 	}
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
-	if err != nil {
+	if err = cmp.Or(err, t.checkTransitLevel(&k)); err != nil {
 		return err
 	}
 	if c.KeyRing != "" && !t.control.settings.HasKeyRing(c.KeyRing) {
@@ -99,6 +101,9 @@ func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
 	}
 	if c.MinVersion != 0 {
 		k.MinVersion = c.MinVersion
+	}
+	if c.Transit != nil {
+		k.Metadata.Transit = *c.Transit
 	}
 	if c.Policies != nil {
 		k.Metadata.Policies = *c.Policies
@@ -204,9 +209,15 @@ func (t *tx) aliasHolder(alias string) (holder Key, err error) {
 // policyAndRegistrationEntries returns the entries of a key in two more indexes: that of the active
 // keys which a policy rotates, and that of the keys with registrations.
 func policyAndRegistrationEntries(k *Key) (entries []indexEntry) {
-	if policy := k.Metadata.Policies.Rotation; policy.Enabled && k.State == KeyActive {
-		key := dbKey(prefixSchedule, []byte{policy.Months}, u64(uint64(k.CurrentVersion().Created.At)), k.ID[:])
+	schedule := func(months uint8, at Time) {
+		key := dbKey(prefixSchedule, []byte{months}, u64(uint64(at)), k.ID[:])
 		entries = append(entries, indexEntry{key, binary.AppendUvarint(nil, uint64(k.Metadata.Expires))})
+	}
+	if policy := k.Metadata.Policies.Rotation; policy.Enabled && k.State == KeyActive {
+		schedule(policy.Months, k.PeriodBegins())
+	}
+	if period := Time(k.Metadata.Transit.RotationSeconds) * 1e9; period != 0 && k.State == KeyActive {
+		schedule(0, k.PeriodBegins()+period) // due 0 months after that time
 	}
 	if len(k.Registrations) > 0 && k.State != KeyDestroyed {
 		entries = append(entries, indexEntry{dbKey(prefixRegistered, k.ID[:]), []byte{}})
@@ -215,11 +226,11 @@ func policyAndRegistrationEntries(k *Key) (entries []indexEntry) {
 }
 
 // KeysDueForRotation calls f with the id of each active key whose current version is as old as its
-// rotation policy allows, until f returns false. month is the length of a month in nanoseconds, at
-// most that of a year.
+// rotation policy or its TransitSettings allow, until f returns false. It may name a key twice.
+// month is the length of a month in nanoseconds, at most that of a year.
 func (v *View) KeysDueForRotation(now, month Time, f func(ID) bool) (err error) {
 	more := true
-	for months := Time(1); months <= math.MaxUint8 && months*month < now && more && err == nil; months++ {
+	for months := Time(0); months <= math.MaxUint8 && months*month < now && more && err == nil; months++ {
 		createdBy := now - months*month
 		group := dbKey(prefixSchedule, []byte{byte(months)})
 		err = scanRange(v.snap.get(), group, slices.Concat(group, u64(uint64(createdBy)+1)), func(key, value []byte) (bool, error) {

@@ -132,7 +132,7 @@ func (c *CreateKey) check(t *tx) (Key, error) {
 		return Key{}, err
 	}
 	k, err := c.ApplyTo(Key{})
-	if err != nil {
+	if err = cmp.Or(err, t.checkTransitLevel(&k)); err != nil {
 		return Key{}, err
 	}
 	if err := t.checkNotCreated(k.Created, c.OtherIDs); err != nil { // before the aliases: if the request has created the key already, that key has them

@@ -27,7 +27,7 @@ const (
 	prefixIndex      byte = 'f' // see indexEntry
 	prefixBlob       byte = 'b' // epoch, number → blob
 	prefixQuarantine byte = 'x' // number → quarantined blob
-	prefixPurged     byte = 'd' // id of a purged key → nothing
+	prefixPurged     byte = 'd' // id of a purged or trimmed key → nothing
 	prefixAPIKey     byte = 'i' // id → APIKeyRecord
 	prefixToken      byte = 't' // id → TokenRecord
 	prefixResult     byte = 'q' // log index → resultRecord
@@ -40,6 +40,7 @@ const (
 	prefixSignIn      byte = 'A' // SignInRecord.ID → SignInRecord
 	prefixKnownToken  byte = 'B' // id of an API key, id of a bearer token → KnownToken
 	prefixAPIKeyState byte = 'E' // id of an API key → APIKeyState
+	prefixRenewal     byte = 'F' // id of an API key, RenewBearerToken.Limit, id of a bearer token → Renewal
 
 	prefixEncryptions byte = 'U' // key id, number of a version → EncryptionCount
 

@@ -199,7 +199,7 @@ func (c *RepairBlob) apply(t *tx) error {
 	switch {
 	case err != nil:
 		return err
-	case !slices.ContainsFunc(key.Versions, func(v KeyVersion) bool { return v.Number == c.Version && v.BlobNumber == c.Number }):
+	case !slices.ContainsFunc(slices.Concat(key.Trimmed, key.Versions), func(v KeyVersion) bool { return v.Number == c.Version && v.BlobNumber == c.Number }):
 		return ErrBlobUnknown.with("blob %d does not belong to that key version", c.Number)
 	case len(c.Blob) == 0 || len(c.Blob) > MaxBlobSize:
 		return ErrInvalid.with("the blob has %d bytes, not 1 to %d", len(c.Blob), MaxBlobSize)

@@ -55,7 +55,7 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 		return ErrKeyExists.with("another key has its id")
 	}
 	k := *f.key
-	k.Versions = slices.Clone(k.Versions)
+	k.Versions, k.Trimmed = slices.Clone(k.Versions), nil
 	k.Metadata.Aliases = nil
 	for _, alias := range f.key.Metadata.Aliases { // the key is worth more than an alias that is taken
 		if holder, err := t.aliasHolder(alias); err != nil {
@@ -76,6 +76,9 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 		k.Tag = tag
 	} else if k.Class == ClassKMS { // the vault record authenticates other keys
 		return ErrInvalid.with("%v", err)
+	}
+	if k.Metadata.Transit != (TransitSettings{}) { // the lost cluster had this level, and the key cannot do without
+		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, TransitLevel)
 	}
 	t.storeKey(&Key{}, &k)
 	return nil

@@ -129,7 +129,7 @@ type Cluster struct {
 	Epochs         Epochs       `cbor:"8,keyasint"`
 	NextBlob       uint64       `cbor:"9,keyasint"`            // number of the next blob, from 1
 	KeyCounts      Counts       `cbor:"10,keyasint"`           // number of blobs in the current epoch, by class
-	PurgedKeys     uint64       `cbor:"11,keyasint"`           // purged keys whose material SweepPurged has not removed yet
+	PurgedKeys     uint64       `cbor:"11,keyasint"`           // purged and trimmed keys whose material SweepPurged has not removed yet
 	Version        uint64       `cbor:"12,keyasint"`           // index of the last log entry that Store.Watch reported
 	Retired        []RetiredKey `cbor:"13,keyasint,omitempty"` // the oldest first
 	KeyStates      KeyStates    `cbor:"14,keyasint"`
@@ -230,7 +230,9 @@ type KeyMetadata struct {
 
 	Policies KeyPolicies `cbor:"9,keyasint,omitzero"`
 
-	Algorithm string `cbor:"10,keyasint,omitempty"` // of a signing key, such as ecdsa-p256; "": a root key or a standard key
+	Algorithm string `cbor:"10,keyasint,omitempty"` // type of a signing key or a transit key, such as ecdsa-p256; "": a root key or a standard key
+
+	Transit TransitSettings `cbor:"11,keyasint,omitzero"` // needs TransitLevel
 }
 
 // Key is the record of a key. Its material is in blobs.
@@ -257,6 +259,9 @@ type Key struct {
 
 	// MinVersion is the number of the lowest version that calls may use; 0 or 1: they may use all.
 	MinVersion uint32 `cbor:"17,keyasint,omitzero"`
+	// Trimmed has the versions that TrimKey has removed, until SweepPurged deletes their material.
+	// No call uses them, and the tag does not cover them.
+	Trimmed []KeyVersion `cbor:"18,keyasint,omitempty"`
 }
 
 // CurrentVersion returns the last version.

@@ -16,9 +16,10 @@ import (
 // Caller has what an adapter reads from a request to find out who calls, and for which keys.
 type Caller struct {
 	Token         string // bearer token
-	TakesAPIKey   bool   // Token may also be the secret of an API key, since the client cannot fetch a token
+	TakesAPIKey   bool   // Token may also be the secret of an API key, since the client cannot fetch a token. A token that such a client gets is renewable
 	Instance      string // id of the instance that the call is for
 	KeyRing       string // name of the key ring that the call is for; "": any
+	Mount         string // path of the transit interface's mount, which decides the key ring; "": the default one
 	CorrelationID string
 	RemoteAddr    string
 
@@ -43,10 +44,14 @@ type call struct {
 	workload signedWorkload   // the workload that uses the API key; zero: none
 	tokenID  fsm.ID           // id of the caller's token; zero if it is the secret of an API key
 	expires  time.Time        // when the caller's token ends; zero if it is the secret of an API key
-	event    Event            // the last event that the audit log got
+	token    *claims          // of the caller's token, which calls share; nil if it is the secret of an API key
+	// tokenLimit is when the caller's token ends in spite of all renewals.
+	tokenLimit time.Time
+	event      Event // the last event that the audit log got
 
-	hasMetrics bool             // the instance has the policy metrics
-	mechanisms mechanism.Policy // of the instance
+	hasVaultDefaults bool             // a new key in the caller's mount ignores a context, and allows no deletion
+	hasMetrics       bool             // the instance has the policy metrics
+	mechanisms       mechanism.Policy // of the instance
 
 	// view is the state that the call works with. Every function that uses the crypto unit may
 	// replace it with a newer one, since it calls retryWithFreshView: mac, withMaterial,
@@ -80,15 +85,21 @@ func (s *Service) beginWithKey(ctx context.Context, caller Caller, action Action
 	if err != nil {
 		return nil, fsm.Key{}, err
 	}
-	key, err := c.authorizedKey(idOrAlias)
+	key, err := c.usedKey(idOrAlias)
 	if err != nil {
 		c.end()
 		return nil, fsm.Key{}, err
 	}
-	if c.hasMetrics && s.cfg.OnKeyUse != nil {
-		s.cfg.OnKeyUse(key.Metadata.KeyRing, action)
-	}
 	return c, key, nil
+}
+
+// usedKey calls authorizedKey for the key that a call is about, and counts its use.
+func (c *call) usedKey(idOrAlias string) (fsm.Key, error) {
+	key, err := c.authorizedKey(c.resolveName(idOrAlias))
+	if count := c.service.cfg.OnKeyUse; err == nil && c.hasMetrics && count != nil {
+		count(key.Metadata.KeyRing, c.event.Action)
+	}
+	return key, err
 }
 
 // beginWithDetail calls begin for a call that is not for a key. detail says in the audit log what
@@ -111,9 +122,15 @@ func (c *call) recordDetail(detail string) error {
 	return c.recordEvent()
 }
 
+// addDetail is like recordDetail, but keeps the earlier details.
+func (c *call) addDetail(detail string) error {
+	return c.recordDetail(strings.TrimPrefix(c.event.Detail+", "+detail, ", "))
+}
+
 // auditDecision tells the audit log whether the call is allowed. err says why not, and is nil for a
 // call that is allowed. It returns err, or else an error if the log cannot be written.
 func (c *call) auditDecision(action Action, target string, err error) error {
+	target = c.resolveName(target)
 	_, isID := ParseID(target)
 	if isID {
 		target = strings.ToLower(target)
@@ -201,11 +218,16 @@ func (s *Service) MayDo(ctx context.Context, caller Caller, action Action, key s
 		return false
 	}
 	if key == "" {
-		return true
+		return caller.Mount == "" || action.Scope() == ScopeAny || c.isAllowed(action, coversKeyRing(c.caller.KeyRing))
 	}
-	found, err := c.lookupKey(key)
-	return err == nil && c.isAllowed(action, func(g fsm.Grant) bool {
-		return action.Scope().satisfiedBy(g) && grantCovers(g, found.ID, found.Metadata.KeyRing)
+	found, err := c.lookupKey(c.resolveName(key))
+	return err == nil && c.isAllowedOn(action, found)
+}
+
+// isAllowedOn reports whether one of the caller's roles allows an action on a key.
+func (c *call) isAllowedOn(action Action, key fsm.Key) bool {
+	return c.isAllowed(action, func(g fsm.Grant) bool {
+		return action.Scope().satisfiedBy(g) && grantCovers(g, key.ID, key.Metadata.KeyRing)
 	})
 }
 
@@ -250,7 +272,7 @@ func (c *call) checkAccess(action Action) error {
 	}
 	c.hasMetrics = i.Policies.Metrics.Enabled
 	c.mechanisms = i.mechanisms
-	return nil
+	return c.enterMount(i)
 }
 
 // refresh replaces the view of the call with one of the current state. If it returns an error, the
@@ -292,8 +314,8 @@ func (c *call) authorizedKey(idOrAlias string) (fsm.Key, error) {
 	if err != nil && !errors.Is(err, ErrKeyNotFound) {
 		return key, err
 	}
-	id, isID := ParseID(idOrAlias)                          // an alias never has the form of an id
-	if err == nil && c.event.Target == idOrAlias && !isID { // the audit log names keys by their ids
+	id, isID := ParseID(idOrAlias)                                                              // an alias never has the form of an id
+	if err == nil && !isID && c.event.Target == idOrAlias[:min(len(idOrAlias), maxPrintable)] { // the audit log names keys by their ids
 		c.event.Target, c.event.Alias = FormatID(key.ID), idOrAlias
 		if err := c.recordEvent(); err != nil {
 			return fsm.Key{}, err
@@ -353,6 +375,8 @@ func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 	var err error
 	if isID {
 		key, err = c.view.Key(id)
+	} else if isMountAlias(idOrAlias) {
+		key, err = c.view.KeyByAlias(idOrAlias)
 	} else if err = checkAlias(idOrAlias); err == nil {
 		key, err = c.view.KeyByAlias(idOrAlias)
 	}

@@ -121,7 +121,7 @@ func (c *call) proposeKey(want NewKey, metadata fsm.KeyMetadata, id fsm.ID, othe
 		return key, nil, err
 	}
 	header := c.newBlobHeader(id, 1, useOf(want.Extractable))
-	err = c.makeKeyAndPropose(header, want.Algorithm, want.Payload, want.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, &metadata, want.Payload, want.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
 		instance, err := c.instanceWithKeyRing(metadata.KeyRing)
 		if err == nil {
 			metadata.Policies, err = c.policiesOfNewKey(instance, want, created)

@@ -46,7 +46,7 @@ func (s *Service) Delete(ctx context.Context, caller Caller, idOrAlias string, f
 		if key.State == fsm.KeyDestroyed {
 			return key, ErrKeyDeleted.WithDetail("key %s was deleted at %s", FormatID(key.ID), key.Deleted.At.Time().Format(time.RFC3339))
 		}
-		if err := checkRegistrations(key, force); err != nil {
+		if err := checkDeletable(key, force); err != nil {
 			return key, err
 		}
 		if len(key.Registrations) > 0 {
@@ -67,8 +67,13 @@ func (s *Service) Delete(ctx context.Context, caller Caller, idOrAlias string, f
 	return c.toKeyOrError(key, err)
 }
 
-// checkRegistrations returns an error if the registrations of a key do not allow its deletion.
-func checkRegistrations(key fsm.Key, force bool) error {
+// checkDeletable returns an error if the settings or the registrations of a key do not allow its
+// deletion.
+func checkDeletable(key fsm.Key, force bool) error {
+	if key.Metadata.Transit.DeletionForbidden {
+		return ErrKeyState.WithDetail("deletion is not allowed for key %s: a Manager must first run "+
+			"`vault write transit/keys/%[1]s/config deletion_allowed=true`", FormatID(key.ID))
+	}
 	if i := slices.IndexFunc(key.Registrations, func(r fsm.Registration) bool { return r.PreventKeyDeletion }); i >= 0 {
 		return ErrDeletionPrevented.WithDetail("the registration of %s prevents the deletion of key %s", key.Registrations[i].Resource, FormatID(key.ID))
 	}

@@ -8,6 +8,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/transitkey"
 )
 
 // Code names the reason why a call was rejected, for programs. Codes are those of IBM's interface,
@@ -136,6 +137,9 @@ func translateError(err error) error {
 	if err == nil || errors.As(err, &known) { // an ErrOutcomeUnknown may wrap an error of the table below, and must stay one
 		return err
 	}
+	if refusal, ok := errors.AsType[transitkey.Refusal](err); ok {
+		return ErrInvalidField.WithDetail("%s", string(refusal))
+	}
 	for _, e := range []struct {
 		err error
 		is  *Error
@@ -153,6 +157,7 @@ func translateError(err error) error {
 		{fsm.ErrRecordChanged, ErrUnavailable.WithDetail("other calls keep changing the vault")},
 		{fsm.ErrKeyRingUnknown, ErrKeyRingNotFound.WithDetail("the key ring was deleted at the same time")},
 		{fsm.ErrKeyRingNotEmpty, ErrKeyRingNotEmpty.WithDetail("another call has put a key into the key ring at the same time")},
+		{fsm.ErrMountNotEmpty, ErrKeyRingNotEmpty.WithDetail("the mount has keys: delete them first")},
 		{fsm.ErrTooManySyncs, ErrTooEarly.WithDetail("in 24 hours a key can have %d syncs, and the instance %d", fsm.MaxSyncsOfAKeyPerDay, fsm.MaxSyncsPerDay)},
 		{fsm.ErrQuarantined, ErrQuarantined.WithDetail("no running crypto unit could decrypt the key's material, and administrators quarantined it")},
 		{fsm.ErrCallerDeleted, ErrUnauthorized.WithDetail("the API key of this token was deleted")},

@@ -20,7 +20,7 @@ var keyDates = map[string]func(fsm.Key) fsm.Time{
 	"deletionDate":   func(k fsm.Key) fsm.Time { return k.Deleted.At },
 	"expirationDate": func(k fsm.Key) fsm.Time { return k.Metadata.Expires },
 	"lastRotateDate": func(k fsm.Key) fsm.Time {
-		if len(k.Versions) < 2 {
+		if k.CurrentVersion().Number < 2 {
 			return 0
 		}
 		return k.CurrentVersion().Created.At

@@ -167,24 +167,32 @@ func (c *call) withImportToken(use func(fsm.ImportToken, cryptounit.KeyBlob) err
 		case !c.now().Before(token.Expires.Time()):
 			return ErrImportTokenExpired.WithDetail("the import token expired at %s", token.Expires.Time().Format(time.RFC3339))
 		}
-		// The record of this key has no tag. It needs none: the settings name the key, and the
-		// crypto unit checks that the blob belongs to it.
-		record, err := c.view.Key(token.Key)
-		if err == nil && c.view.Retirement().BreakIn.Exposes(record.CurrentVersion()) {
-			return ErrImportTokenExpired.WithDetail("the rotation after a break-in has ended the import token")
-		}
-		var key cryptounit.KeyBlob
-		if err == nil {
-			key, err = c.currentBlob(token.Key, record.CurrentVersion())
-		}
-		if isNotFound(err) || errors.Is(err, fsm.ErrQuarantined) {
-			return ErrImportTokenExpired.WithDetail("the key of the import token is gone").WithCause(err)
-		}
-		if err != nil {
-			return err
-		}
-		return c.reportDamage(record.CurrentVersion(), use(token, key))
+		exposed := ErrImportTokenExpired.WithDetail("the rotation after a break-in has ended the import token")
+		gone := ErrImportTokenExpired.WithDetail("the key of the import token is gone")
+		return c.withTransportKey(token.Key, exposed, gone, func(key cryptounit.KeyBlob) error { return use(token, key) })
 	}))
+}
+
+// withTransportKey calls use with the blob of a key that the settings of the instance name. It
+// returns exposed if the key is older than a break-in, and gone if its material is missing.
+func (c *call) withTransportKey(id fsm.ID, exposed, gone *Error, use func(cryptounit.KeyBlob) error) error {
+	// The record of this key has no tag. It needs none: the settings name the key, and the crypto
+	// unit checks that the blob belongs to it.
+	record, err := c.view.Key(id)
+	if err == nil && c.view.Retirement().BreakIn.Exposes(record.CurrentVersion()) {
+		return exposed
+	}
+	var key cryptounit.KeyBlob
+	if err == nil {
+		key, err = c.currentBlob(id, record.CurrentVersion())
+	}
+	if isNotFound(err) || errors.Is(err, fsm.ErrQuarantined) {
+		return gone.WithCause(err)
+	}
+	if err != nil {
+		return err
+	}
+	return c.reportDamage(record.CurrentVersion(), use(key))
 }
 
 // Algorithms with which a payload can be encrypted for the import token.

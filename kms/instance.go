@@ -61,7 +61,8 @@ func (c *call) instance() (*instance, error) {
 // but its caller and its action.
 //
 // change edits update.Settings, which shares its slices with the current settings. If another call
-// changes the settings at the same time, updateInstance calls change again.
+// changes the settings at the same time, updateInstance calls change again. change may return
+// errUnchanged.
 func (c *call) updateInstance(content []byte, change func(update *fsm.UpdateInstance) error) (after *fsm.InstanceSettings, err error) {
 	digest, err := c.digestRequest(c.event.Action, fsm.ID{}, content)
 	if err != nil {
@@ -77,7 +78,9 @@ func (c *call) updateInstance(content []byte, change func(update *fsm.UpdateInst
 			return nil
 		}
 		update := &fsm.UpdateInstance{Settings: before.WithChange(made), By: made.By, At: made.At}
-		if err := change(update); err != nil {
+		if err := change(update); errors.Is(err, errUnchanged) {
+			return nil
+		} else if err != nil {
 			return err
 		}
 		tags, err := c.recordTags(update.Settings.AuthenticatedData())

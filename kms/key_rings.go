@@ -75,6 +75,9 @@ func (s *Service) DeleteKeyRing(ctx context.Context, caller Caller, name string,
 		case !u.Settings.HasKeyRing(name):
 			return keyRingNotFound(name)
 		}
+		if err := checkHasNoMounts(&u.Settings, name); err != nil {
+			return err
+		}
 		u.Settings.KeyRings = slices.DeleteFunc(slices.Clone(u.Settings.KeyRings), func(r KeyRing) bool { return r.Name == name })
 		u.MovedKeys, err = c.moveDeletedKeys(name, force)
 		return err
@@ -128,8 +131,10 @@ func (s *Service) SetKeyRing(ctx context.Context, caller Caller, idOrAlias, ring
 			return ErrInvalidField.WithDetail("keyRingID: give the id of a key ring")
 		}
 		u.KeyRing = ring
-		_, err := c.authorizedKeyRing(ring)
-		return err
+		if _, err := c.authorizedKeyRing(ring); err != nil || ring == key.Metadata.KeyRing {
+			return err
+		}
+		return checkMayLeaveKeyRing(key)
 	})
 }
 

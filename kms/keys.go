@@ -83,10 +83,10 @@ func (c *call) toKey(k fsm.Key) Key {
 	current := k.CurrentVersion()
 	out := Key{
 		ID: FormatID(k.ID), Metadata: k.Metadata, State: k.StateAt(fsm.TimeOf(now)), Version: versionOf(current),
-		Imported: current.Imported, Created: k.Created, Updated: k.Updated, Instance: FormatID(c.view.Cluster().Instance),
+		Imported: current.Imported && (!k.Metadata.Transit.IsTransitKey || k.Metadata.Transit.Imported), Created: k.Created, Updated: k.Updated, Instance: FormatID(c.view.Cluster().Instance),
 		MinVersion: max(k.MinVersion, 1),
 	}
-	if out.Versions = len(k.Versions); out.Versions > 1 {
+	if out.Versions = len(k.Versions); current.Number > 1 {
 		out.Rotated = current.Created.At.Time()
 	}
 	out.Deletion, out.NextRotation, out.Authorization = c.deletionOf(k), c.nextRotation(k), c.authorizationOf(k)
@@ -190,14 +190,27 @@ func (s *Service) Rotate(ctx context.Context, caller Caller, idOrAlias string, p
 
 // proposeVersion proposes a new version of a root key, and returns the new record. by has the
 // author and the request of the version.
-func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm.Change) (after fsm.Key, err error) {
-	header := c.newBlobHeader(key.ID, c.view.NextVersion(&key), cryptounit.UseRoot)
-	err = c.makeKeyAndPropose(header, key.Metadata.Algorithm, payload, e, func(m fsm.Material) (_ fsm.Command, err error) {
+func (c *call) proposeVersion(key fsm.Key, payload []byte, e *Encryption, by fsm.Change) (fsm.Key, error) {
+	spec, err := c.materialOf(c.nextBlobHeader(key), &key.Metadata, payload, e)
+	if err != nil {
+		return key, err
+	}
+	return c.proposeVersionWith(key, spec, payload, e, by)
+}
+
+func (c *call) nextBlobHeader(key fsm.Key) cryptounit.Header {
+	return c.newBlobHeader(key.ID, c.view.NextVersion(&key), cryptounit.UseRoot)
+}
+
+// proposeVersionWith is like proposeVersion for material that the caller has prepared. payload and
+// e only say how it has arrived.
+func (c *call) proposeVersionWith(key fsm.Key, spec cryptounit.KeySpec, payload []byte, e *Encryption, by fsm.Change) (after fsm.Key, err error) {
+	err = c.proposeMaterialWith(spec, func(m fsm.Material) (_ fsm.Command, err error) {
 		rotate := &fsm.AddKeyVersion{
 			Key: key.ID, ExpectedRevision: key.Revision, Version: newID(), Material: m, Imported: payload != nil,
 			By: by.By, At: fsm.TimeOf(c.now()), Request: by.Request,
 		}
-		rotate.SetNumber(&key, header.Version)
+		rotate.SetNumber(&key, spec.Header.Version)
 		if rotate.InstanceRevision, err = c.checkNewMaterial(key, payload, e); err == nil {
 			after, err = c.applyAndTag(key, rotate, &rotate.Tag)
 		}
@@ -223,6 +236,22 @@ func (c *call) checkNewMaterial(key fsm.Key, payload []byte, e *Encryption) (rev
 // checkRotatable returns an error if the key cannot be rotated now, or if it needs a payload and
 // has none, or vice versa.
 func (c *call) checkRotatable(key fsm.Key, payload []byte) error {
+	switch err := c.checkHasRoomForVersion(key); {
+	case err != nil:
+		return err
+	case key.Metadata.Transit.IsTransitKey && (payload != nil || needsMaterial(key)):
+		return ErrInvalidField.WithDetail("key %s is a transit key: only import_version takes its material, "+
+			"and an imported one gets a generated version only if it has allow_rotation", FormatID(key.ID))
+	case needsMaterial(key) && payload == nil:
+		return ErrPayloadRequired.WithDetail("payload: key %s was imported, so give its new material", FormatID(key.ID))
+	case !needsMaterial(key) && payload != nil:
+		return ErrInvalidField.WithDetail("payload: omit it, since the crypto unit makes the material of key %s", FormatID(key.ID))
+	}
+	return nil
+}
+
+// checkHasRoomForVersion returns an error if the key can get no version now, from whatever source.
+func (c *call) checkHasRoomForVersion(key fsm.Key) error {
 	switch {
 	case key.Metadata.Extractable:
 		return ErrRootKeyRequired.WithDetail("key %s is a standard key; only a root key can be rotated", FormatID(key.ID))
@@ -230,10 +259,6 @@ func (c *call) checkRotatable(key fsm.Key, payload []byte) error {
 		return c.keyStateError(key)
 	case len(key.Versions) >= MaxVersions:
 		return ErrKeyState.WithDetail("key %s has %d versions, and cannot have more", FormatID(key.ID), len(key.Versions))
-	case key.CurrentVersion().Imported && payload == nil:
-		return ErrPayloadRequired.WithDetail("payload: key %s was imported, so give its new material", FormatID(key.ID))
-	case !key.CurrentVersion().Imported && payload != nil:
-		return ErrInvalidField.WithDetail("payload: omit it, since the crypto unit makes the material of key %s", FormatID(key.ID))
 	}
 	return nil
 }

@@ -68,21 +68,33 @@ func isOutdated(err error) bool {
 		errors.Is(err, fsm.ErrRecordChanged) || errors.Is(err, fsm.ErrOwnKeyChanged)
 }
 
-// makeKeyAndPropose does what makeKeysAndPropose does, for one key. payload is the material to
-// import, or nil. e is nil unless the payload is encrypted. With an algorithm the key is a signing
-// key, whatever use the header has.
-func (c *call) makeKeyAndPropose(h cryptounit.Header, algorithm string, payload []byte, e *Encryption, command func(fsm.Material) (fsm.Command, error)) error {
-	spec, err := c.newKeySpec(h, payload, e)
-	if err == nil && algorithm != "" {
-		spec.Header.Use = cryptounit.UseSigning
-		spec.Hidden, err = newSigningKey(c.ctx, algorithm)
-	}
+// makeKeyAndPropose does what makeKeysAndPropose does, for one key. materialOf explains the
+// parameters.
+func (c *call) makeKeyAndPropose(h cryptounit.Header, m *fsm.KeyMetadata, payload []byte, e *Encryption, command func(fsm.Material) (fsm.Command, error)) error {
+	spec, err := c.materialOf(h, m, payload, e)
 	if err != nil {
 		return err
 	}
+	return c.proposeMaterialWith(spec, command)
+}
+
+// materialOf describes new material for the crypto unit. payload is the material to import, or nil.
+// e is nil unless the payload is encrypted. If m is not nil and has an algorithm, the key has that
+// type, whatever use the header has.
+func (c *call) materialOf(h cryptounit.Header, m *fsm.KeyMetadata, payload []byte, e *Encryption) (spec cryptounit.KeySpec, err error) {
+	if m == nil || m.Algorithm == "" {
+		return c.newKeySpec(h, payload, e)
+	}
+	spec.Header = h
+	spec.Hidden, spec.Header.Use, err = generateMaterial(c.ctx, m)
+	return spec, err
+}
+
+// proposeMaterialWith calls makeKeysAndPropose for one key, and erases its hidden material.
+func (c *call) proposeMaterialWith(spec cryptounit.KeySpec, command func(fsm.Material) (fsm.Command, error)) error {
 	defer spec.Hidden.Erase()
 	return c.makeKeysAndPropose([]cryptounit.KeySpec{spec}, func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error) {
-		return command(newMaterial(h, state, blobs[0]))
+		return command(newMaterial(spec.Header, state, blobs[0]))
 	})
 }
 

@@ -15,20 +15,26 @@ var ErrVersionDisabled = &Error{Code: "KEY_VERSION_DISABLED_ERR"}
 // version is always on. SetMinVersion returns ErrTooEarly below fsm.RetirementLevel.
 func (s *Service) SetMinVersion(ctx context.Context, caller Caller, idOrAlias string, number uint32) (Key, error) {
 	change := func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
-		switch current := key.CurrentVersion().Number; {
-		case key.State == Destroyed:
-			return c.keyStateError(key)
-		case number < 1 || number > current:
-			return ErrInvalidField.WithDetail("the lowest version of key %s must be from 1 to %d, "+
-				"its current version", FormatID(key.ID), current)
-		case number == max(key.MinVersion, 1):
+		if key.State != Destroyed && number == max(key.MinVersion, 1) {
 			return errUnchanged
-		case c.view.Cluster().FeatureLevel < fsm.RetirementLevel:
-			return upgradeNotFinal("versions can be switched off")
 		}
 		u.MinVersion = number
-		return nil
+		return c.checkMinVersion(key, number)
 	}
 	detail := fmt.Sprintf("lowest version %d", number)
 	return s.updateKey(ctx, caller, ActionSetMinVersion, idOrAlias, detail, number, change)
+}
+
+// checkMinVersion returns an error unless number can become the lowest version of a key.
+func (c *call) checkMinVersion(key fsm.Key, number uint32) error {
+	switch first, current := max(key.Metadata.Transit.MinAvailable, 1), key.CurrentVersion().Number; {
+	case key.State == Destroyed:
+		return c.keyStateError(key)
+	case number < first || number > current:
+		return ErrInvalidField.WithDetail("the lowest version of key %s must be from %d to %d, "+
+			"its current version", FormatID(key.ID), first, current)
+	case c.view.Cluster().FeatureLevel < fsm.RetirementLevel:
+		return upgradeNotFinal("versions can be switched off")
+	}
+	return nil
 }

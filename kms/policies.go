@@ -60,6 +60,10 @@ type InstancePolicyChanges struct {
 	AllowedIP             *PolicyChange[[]string]  // networks such as 192.0.2.0/24, or single addresses
 	KeyCreateImportAccess *PolicyChange[KeyAccess] // a policy that was never set has the attributes of AllowAllKeys
 	Metrics               *bool                    // whether Config.OnKeyUse is called
+
+	// The next two need fsm.TransitLevel.
+	TransitExport *bool `json:",omitempty"` // whether transit keys can be exportable, and be exported
+	VaultDefaults *bool `json:",omitempty"` // whether new keys in the default mount get the defaults of all other mounts
 }
 
 // AllowAllKeys returns the attributes with which the policy keyCreateImportAccess forbids nothing.
@@ -80,6 +84,8 @@ func (ch InstancePolicyChanges) describe() string {
 	add(ch.AllowedNetwork != nil, PolicyAllowedNetwork, func() any { return ch.AllowedNetwork })
 	add(ch.KeyCreateImportAccess != nil, PolicyKeyCreateImportAccess, func() any { return ch.KeyCreateImportAccess })
 	add(ch.Metrics != nil, PolicyMetrics, func() any { return *ch.Metrics })
+	add(ch.TransitExport != nil, "export of transit keys", func() any { return *ch.TransitExport })
+	add(ch.VaultDefaults != nil, "Vault's defaults", func() any { return *ch.VaultDefaults })
 	add(ch.AllowedIP != nil, PolicyAllowedIP, func() any { return ch.AllowedIP.Enabled }) // Event.Networks has the list
 	return strings.Join(words, ", ")
 }
@@ -135,8 +141,10 @@ func (ch InstancePolicyChanges) applyTo(p *InstancePolicies, by fsm.Change) erro
 		setPolicy(&p.KeyCreateImportAccess.Policy, a.Enabled, by)
 		p.KeyCreateImportAccess.KeyAccess = *cmp.Or(a.Value, &p.KeyCreateImportAccess.KeyAccess)
 	}
-	if ch.Metrics != nil {
-		setPolicy(&p.Metrics, *ch.Metrics, by)
+	for policy, enabled := range map[*Policy]*bool{&p.Metrics: ch.Metrics, &p.TransitExport: ch.TransitExport, &p.VaultDefaults: ch.VaultDefaults} {
+		if enabled != nil {
+			setPolicy(policy, *enabled, by)
+		}
 	}
 	return ch.KeyPolicyChanges.applyTo(&p.KeyPolicies, by)
 }
@@ -177,7 +185,7 @@ func (s *Service) SetKeyPolicies(ctx context.Context, caller Caller, idOrAlias s
 			return ErrKeyState.WithDetail("key %s has the policy dualAuthDelete, which cannot be switched off", FormatID(key.ID))
 		}
 		u.Policies = &policies
-		return checkRotationPolicy(policies, key.Metadata.Extractable, key.CurrentVersion().Imported)
+		return checkRotationPolicy(policies, key.Metadata.Extractable, needsMaterial(key))
 	})
 }
 
@@ -217,6 +225,9 @@ func (s *Service) SetInstancePolicies(ctx context.Context, caller Caller, change
 	defer c.end()
 	if changes == (InstancePolicyChanges{}) {
 		return errNoPolicy
+	}
+	if (changes.TransitExport != nil || changes.VaultDefaults != nil) && !c.hasTransitLevel() {
+		return upgradeNotFinal("the transit interface has policies")
 	}
 	_, err = c.updateInstance(encodeRequest(changes), func(u *fsm.UpdateInstance) error {
 		if err := changes.applyTo(&u.Settings.Policies, fsm.Change{At: u.At, By: u.By}); err != nil {

@@ -43,7 +43,7 @@ func (s *Service) RestoreMaterial(ctx context.Context, caller Caller, idOrAlias 
 	defer c.end()
 	content := [][]byte{given.Payload, []byte(given.Ciphertext), additionalData(key.ID, given.AAD), encodeRequest(given.Encryption)}
 	key, err = c.changeOnce(action, key, content, func(key fsm.Key, request uint64) (fsm.Key, error) {
-		if key.State == Destroyed && !key.Metadata.Extractable && key.CurrentVersion().Imported && given.Ciphertext == "" {
+		if key.State == Destroyed && !key.Metadata.Extractable && key.Metadata.Algorithm == "" && key.CurrentVersion().Imported && given.Ciphertext == "" {
 			return c.restoreWithPayload(key, given, request)
 		}
 		return c.proposeMaterial(key, given, request)
@@ -94,7 +94,7 @@ func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request u
 // before the quarantine.
 func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint64) (after fsm.Key, err error) {
 	if key.Metadata.Algorithm != "" {
-		return after, ErrInvalidField.WithDetail("key %s is a signing key, whose material nobody has: rotate it for a new version", FormatID(key.ID))
+		return after, ErrInvalidField.WithDetail("key %s is a %s, whose material cannot be given again: rotate it for a new version", FormatID(key.ID), kindOf(key))
 	}
 	wrapped := ciphertext{version: key.CurrentVersion()}
 	if key.Metadata.Extractable {
@@ -110,7 +110,7 @@ func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint
 	}
 	number := wrapped.version.Number
 	header := c.newBlobHeader(key.ID, number, useOf(key.Metadata.Extractable))
-	err = c.makeKeyAndPropose(header, "", given.Payload, given.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, nil, given.Payload, given.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
 		if !key.Metadata.Extractable {
 			plaintext, err := c.decrypt(wrapped, newKeyBlob(header, m.Blobs[0].Blob))
 			clear(plaintext)

@@ -10,7 +10,8 @@ import (
 
 const maxListedSessions = 1000
 
-// checkNotRevoked returns ErrUnauthorized if the caller's token is revoked, or its rule deleted.
+// checkNotRevoked returns ErrUnauthorized if the caller's token or one of its ancestors is revoked,
+// or its rule deleted.
 func (c *call) checkNotRevoked(token *claims) error {
 	if !c.hasAccessLevel() {
 		return nil
@@ -19,10 +20,17 @@ func (c *call) checkNotRevoked(token *claims) error {
 	if token.Incarnation != c.view.Cluster().Incarnation { // it is older than the restore, whatever its index
 		issuedAt = 0
 	}
-	if revoked, err := c.view.IsTokenRevoked(c.apiKey.ID, c.tokenID, issuedAt); err != nil {
-		return err
-	} else if revoked {
-		return ErrUnauthorized.WithDetail("the token was revoked")
+	family := []string{token.ID}
+	if token.Child != nil {
+		family = append(family, token.Child.Ancestors...)
+	}
+	for _, text := range family {
+		id, _ := ParseID(text)
+		if revoked, err := c.view.IsTokenRevoked(c.apiKey.ID, id, issuedAt); err != nil {
+			return err
+		} else if revoked {
+			return ErrUnauthorized.WithDetail("the token was revoked")
+		}
 	}
 	if token.Workload.Rule == "" {
 		return nil
@@ -53,16 +61,21 @@ func (s *Service) RevokeOwnToken(ctx context.Context, caller Caller) error {
 	if err := c.auditDecision(ActionRevokeOwnToken, "", err); err != nil {
 		return err
 	}
+	return c.revokeTokenOf(c)
+}
+
+// revokeTokenOf revokes the token with which the call holder is authenticated.
+func (c *call) revokeTokenOf(holder *call) error {
 	switch {
-	case c.tokenID == fsm.ID{}:
+	case holder.token == nil:
 		return ErrInvalidField.WithDetail("this is the secret of an API key, and no token: a Manager ends it with `tumbler kms apikey delete`")
 	case !c.hasAccessLevel():
 		return upgradeNotFinal("tokens can be revoked")
 	}
-	if err := c.recordDetail("token " + FormatID(c.tokenID)); err != nil {
+	if err := c.addDetail("token " + holder.token.ID); err != nil {
 		return err
 	}
-	return c.noteToken(c.apiKey.ID, c.tokenID, fsm.KnownToken{Revoked: true, Expires: fsm.TimeOf(c.expires)})
+	return c.noteToken(holder.apiKey.ID, holder.tokenID, fsm.KnownToken{Revoked: true, Expires: fsm.TimeOf(holder.tokenLimit)})
 }
 
 // beginRevocation calls begin for a call that revokes tokens of an API key, and returns its id.

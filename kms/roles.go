@@ -66,7 +66,19 @@ const (
 	ActionKeyVerify   Action = "keys.verify"
 	ActionKeyHMAC     Action = "keys.hmac"
 	ActionKeyRandom   Action = "keys.random"
+	ActionKeyHash     Action = "keys.hash"
+	ActionTrim        Action = "keys.trim"
+	ActionExport      Action = "keys.export" // also a backup
 	ActionLookupToken Action = "token.lookup"
+
+	ActionRenewToken       Action = "token.renew"
+	ActionCreateChildToken Action = "token.create"
+	ActionRevokeHeldToken  Action = "token.revoke.held"
+
+	ActionListMounts   Action = "mounts.list"
+	ActionEnableMount  Action = "mounts.enable"
+	ActionTuneMount    Action = "mounts.tune"
+	ActionDisableMount Action = "mounts.disable"
 
 	ActionCreateWithPolicies Action = "keys.create.overrides" // creates or imports a key with its own policies
 	ActionDisable            Action = "keys.disable"
@@ -258,7 +270,11 @@ var permissions = func() map[Action]permission {
 		ActionWrap: {readers, ScopeKey}, ActionUnwrap: {readers, ScopeKey}, ActionRewrap: {readers, ScopeKey},
 		ActionGet:     {payloadReaders, ScopeKey},
 		ActionKeySign: {payloadReaders, ScopeKey}, ActionKeyHMAC: {payloadReaders, ScopeKey}, ActionKeyVerify: {readers, ScopeKey},
-		ActionKeyRandom: {readers, ScopeAny}, ActionLookupToken: {readers, ScopeAny},
+		ActionKeyRandom: {readers, ScopeAny}, ActionLookupToken: {readers, ScopeAny}, ActionKeyHash: {readers, ScopeAny},
+		ActionRenewToken: {readers, ScopeAny}, ActionCreateChildToken: {readers, ScopeAny}, ActionRevokeHeldToken: {readers, ScopeAny},
+		ActionTrim: {managers, ScopeKey}, ActionExport: {managers, ScopeKey},
+		ActionListMounts: {readers, ScopeAny}, ActionEnableMount: {managers, ScopeKeyRing},
+		ActionTuneMount: {managers, ScopeKeyRing}, ActionDisableMount: {managers, ScopeKeyRing},
 		ActionRotate: {writers, ScopeKey},
 		ActionCreate: {writers, ScopeKeyRing}, ActionImport: {writers, ScopeKeyRing}, ActionBulkCreate: {writers, ScopeKeyRing},
 		ActionDelete: {managers, ScopeKey}, ActionRestore: {managers, ScopeKey},

@@ -106,7 +106,11 @@ func TestRoles(t *testing.T) {
 	}
 	maps.Copy(calls, ofTeams)
 	maps.Copy(calls, ofIssuersAndAudit)
-	ofAnything := []kms.Action{kms.ActionList, kms.ActionListKeyRings, kms.ActionListAllRegistrations, kms.ActionGetInstance, kms.ActionKeyRandom, kms.ActionLookupToken}
+	ofAnything := []kms.Action{
+		kms.ActionList, kms.ActionListKeyRings, kms.ActionListAllRegistrations, kms.ActionGetInstance, kms.ActionKeyRandom, kms.ActionLookupToken,
+		kms.ActionKeyHash, kms.ActionRenewToken, kms.ActionCreateChildToken, kms.ActionRevokeHeldToken, kms.ActionListMounts,
+	}
+	ofMounts := []kms.Action{kms.ActionEnableMount, kms.ActionTuneMount, kms.ActionDisableMount}
 	readers := slices.Concat(ofAnything, []kms.Action{
 		kms.ActionMetadata, kms.ActionVersions, kms.ActionWrap, kms.ActionUnwrap, kms.ActionRewrap, kms.ActionClusterRead,
 		kms.ActionGetKeyPolicies, kms.ActionListRegistrations, kms.ActionKeyVerify,
@@ -117,10 +121,10 @@ func TestRoles(t *testing.T) {
 		kms.ActionCreateAlias, kms.ActionDeleteAlias, kms.ActionSetForDeletion, kms.ActionUnsetForDeletion, kms.ActionCreateKeyRing, kms.ActionSync,
 		kms.ActionCreateRegistration, kms.ActionReplaceRegistration, kms.ActionDeleteRegistration, kms.ActionCreateImportToken, kms.ActionGetImportToken,
 	})
-	managers := slices.Concat(writers, slices.Collect(maps.Keys(ofTeams)), slices.Collect(maps.Keys(ofIssuersAndAudit)), []kms.Action{
+	managers := slices.Concat(writers, ofMounts, slices.Collect(maps.Keys(ofTeams)), slices.Collect(maps.Keys(ofIssuersAndAudit)), []kms.Action{
 		kms.ActionDelete, kms.ActionRestore, kms.ActionRestoreMaterial, kms.ActionRestoreUnprovenMaterial, kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
 		kms.ActionDisable, kms.ActionEnable, kms.ActionSetMinVersion, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
-		kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
+		kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies, kms.ActionTrim, kms.ActionExport,
 	})
 	allowed := map[kms.Role][]kms.Action{
 		kms.RoleReader: readers, kms.RoleReaderPlus: readersPlus, kms.RoleWriter: writers, kms.RoleManager: managers, kms.RoleKeyPurge: {kms.ActionPurge},
@@ -129,7 +133,7 @@ func TestRoles(t *testing.T) {
 		kms.ActionPutIssuer, kms.ActionDeleteIssuer, kms.ActionReadAudit, kms.ActionClusterRead, kms.ActionDismissNotifications,
 		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
 	}
-	ofRing := slices.Concat(ofInstance, slices.Collect(maps.Keys(ofTeams)), []kms.Action{
+	ofRing := slices.Concat(ofInstance, ofMounts, slices.Collect(maps.Keys(ofTeams)), []kms.Action{
 		kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
 		kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionCreateWithPolicies, kms.ActionSetKeyRing, kms.ActionGetImportToken,
 		kms.ActionCreateImportToken,
@@ -228,6 +232,16 @@ func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, s
 		kms.ActionKeyVerify:           func(w caller, key string) error { return errorOf(s.Verify(ctx, w, key, kms.SignatureOptions{}, nil)) },
 		kms.ActionKeyHMAC:             func(w caller, key string) error { return errorOf(s.HMAC(ctx, w, key, 0, nil)) },
 		kms.ActionKeyRandom:           func(w caller, _ string) error { return errorOf(s.Identify(ctx, w, kms.ActionKeyRandom)) },
+		kms.ActionKeyHash:             func(w caller, _ string) error { return errorOf(s.Identify(ctx, w, kms.ActionKeyHash)) },
+		kms.ActionTrim:                func(w caller, key string) error { return errorOf(s.TrimTransitKey(ctx, w, key, 1)) },
+		kms.ActionExport:              func(w caller, key string) error { _, _, err := s.BackUpTransitKey(ctx, w, key); return err },
+		kms.ActionRenewToken:          func(w caller, _ string) error { return errorOf(s.RenewToken(ctx, w, "", 0)) },
+		kms.ActionCreateChildToken:    func(w caller, _ string) error { return errorOf(s.CreateChildToken(ctx, w, kms.ChildToken{})) },
+		kms.ActionRevokeHeldToken:     func(w caller, _ string) error { return s.RevokeHeldToken(ctx, w, "none") },
+		kms.ActionListMounts:          func(w caller, _ string) error { return errorOf(s.Mounts(ctx, w)) },
+		kms.ActionEnableMount:         func(w caller, _ string) error { return s.EnableMount(ctx, w, "", kms.MountChanges{}) },
+		kms.ActionTuneMount:           func(w caller, _ string) error { return s.TuneMount(ctx, w, "none", kms.MountChanges{}) },
+		kms.ActionDisableMount:        func(w caller, _ string) error { return s.DisableMount(ctx, w, "none") },
 		kms.ActionLookupToken:         func(w caller, _ string) error { return errorOf(s.Identify(ctx, w, kms.ActionLookupToken)) },
 		kms.ActionGetInstance:         func(w caller, _ string) error { return errorOf(s.Authorize(ctx, w, kms.ActionGetInstance, "")) },
 	}

@@ -1,7 +1,9 @@
 package kms
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	"tumbler/fsm"
@@ -10,14 +12,29 @@ import (
 // byRotationPolicy is the author of the versions that a rotation policy makes.
 const byRotationPolicy = "rotation policy"
 
-// nextRotation returns when the policy of a key rotates it, or the zero time if it does not. The
+func autoRotatePeriod(s fsm.TransitSettings) time.Duration {
+	return time.Duration(s.RotationSeconds) * time.Second
+}
+
+// rotationPeriod returns the age of a version at which a key gets the next one, by its policy or by
+// its setting in the transit interface; 0: never.
+func (c *call) rotationPeriod(key fsm.Key) time.Duration {
+	period := autoRotatePeriod(key.Metadata.Transit)
+	if policy := key.Metadata.Policies.Rotation; policy.Enabled {
+		byPolicy := time.Duration(policy.Months) * c.service.cfg.PolicyMonth
+		return min(byPolicy, cmp.Or(period, byPolicy))
+	}
+	return period
+}
+
+// nextRotation returns when a key is due for a new version, or the zero time if it never is. The
 // time may have passed.
 func (c *call) nextRotation(key fsm.Key) time.Time {
-	policy := key.Metadata.Policies.Rotation
-	if !policy.Enabled || c.checkRotatable(key, nil) != nil {
+	period := c.rotationPeriod(key)
+	if period == 0 || c.checkRotatable(key, nil) != nil {
 		return time.Time{}
 	}
-	return key.CurrentVersion().Created.At.Time().Add(time.Duration(policy.Months) * c.service.cfg.PolicyMonth)
+	return key.PeriodBegins().Time().Add(period)
 }
 
 // KeysDueForRotation returns the ids of at most limit keys that their policies may have to rotate
@@ -33,7 +50,7 @@ func (s *Service) KeysDueForRotation(limit int, skip map[fsm.ID]bool) (ids []fsm
 		return nil, nil
 	}
 	err = view.KeysDueForRotation(fsm.TimeOf(s.cfg.Now()), fsm.Time(s.cfg.PolicyMonth), func(id fsm.ID) bool {
-		if !skip[id] {
+		if !skip[id] && !slices.Contains(ids, id) {
 			ids = append(ids, id)
 		}
 		return len(ids) < limit

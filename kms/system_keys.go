@@ -114,7 +114,7 @@ func (c *call) createSystemKey(k systemKey, lost fsm.Key) error {
 	c.ctx = withoutValues{c.ctx} // the context has the call's entry in the audit log, and the entry must not say that the caller made this key
 	header := c.newBlobHeader(k.id(), max(1, lost.CurrentVersion().Number), cryptounit.UseMAC)
 	header.Class, header.Owner = fsm.ClassSystem, ownerSystem
-	err := c.makeKeyAndPropose(header, "", nil, nil, func(m fsm.Material) (fsm.Command, error) {
+	err := c.makeKeyAndPropose(header, nil, nil, nil, func(m fsm.Material) (fsm.Command, error) {
 		if lost.Revision != 0 {
 			return &fsm.AddKeyVersion{
 				Key: k.id(), ExpectedRevision: lost.Revision, Replaces: lost.CurrentVersion().Number, Material: m, By: ownerSystem, At: fsm.TimeOf(c.now()),

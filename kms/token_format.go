@@ -6,6 +6,8 @@ import (
 	"encoding/json"
 	"strings"
 	"time"
+
+	"tumbler/fsm"
 )
 
 // A token is a JWT (RFC 7519) with the algorithm HS256 (RFC 7518, section 3.2). Every token has
@@ -34,6 +36,10 @@ type claims struct {
 	Index       uint64         `json:"index,omitzero"`       // of the state from which the token was issued
 	Workload    signedWorkload `json:"workload,omitzero"`
 
+	// The next two exist from fsm.TransitLevel on.
+	Limit int64        `json:"limit,omitzero"` // like Expires, with all renewals; 0: the token is not renewable
+	Child *childClaims `json:"child,omitzero"`
+
 	// IBM's Terraform provider reads these two. They repeat Subject and Audience.
 	UserID  string `json:"id"`
 	Account struct {
@@ -48,7 +54,10 @@ type signedWorkload struct {
 	Serial  string `json:"serial"` // of the rule, so that a new rule with its name revives no token
 }
 
-func (c claims) expired(now time.Time) bool { return now.Unix() >= c.Expires }
+func (c *claims) limit() fsm.Time { return fsm.TimeOf(time.Unix(c.Limit, 0)) }
+
+// lifetime returns how long the token is valid without a renewal.
+func (c *claims) lifetime() time.Duration { return time.Duration(c.Expires-c.Issued) * time.Second }
 
 // signingInput returns the part of the token that the MAC authenticates.
 func (c claims) signingInput() string {

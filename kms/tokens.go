@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"crypto/subtle"
@@ -27,12 +28,28 @@ type Identity struct {
 	ValidFor       time.Duration // 0 for the secret of an API key, which does not end
 	TokenID        string        // "" for the secret of an API key
 	Rule, Subject  string        // only for a workload that has signed in with a rule
+
+	Issued    time.Time     // of the token, or else of the API key
+	Lifetime  time.Duration // of the token when it was issued
+	Renewable bool
+	IsChild   bool // CreateChildToken has made the token, with the next two
+	ChildName string
+	Labels    map[string]string
 }
 
-func (c *call) identity(validFor time.Duration) Identity {
-	who := Identity{c.apiKeyID(), c.apiKey.Name, strings.Split(roleNames(c.apiKey.Grants), ", "), validFor, "", c.workload.Rule, c.workload.Subject}
-	if c.tokenID != (fsm.ID{}) {
-		who.TokenID = FormatID(c.tokenID)
+func (c *call) identity() Identity {
+	who := Identity{
+		APIKeyID: c.apiKeyID(), Name: c.apiKey.Name, Roles: strings.Split(roleNames(c.apiKey.Grants), ", "),
+		Rule: c.workload.Rule, Subject: c.workload.Subject, Issued: c.apiKey.Created.At.Time(),
+	}
+	t := c.token
+	if t == nil {
+		return who
+	}
+	who.TokenID, who.ValidFor = t.ID, max(time.Second, c.expires.Sub(c.now().Truncate(time.Second)))
+	who.Issued, who.Lifetime, who.Renewable = time.Unix(t.Issued, 0).UTC(), t.lifetime(), t.Limit != 0
+	if t.Child != nil {
+		who.IsChild, who.ChildName, who.Labels = true, t.Child.Name, t.Child.Labels
 	}
 	return who
 }
@@ -45,10 +62,7 @@ func (s *Service) Identify(ctx context.Context, caller Caller, action Action) (I
 		return Identity{}, err
 	}
 	defer c.end()
-	if c.expires.IsZero() {
-		return c.identity(0), nil
-	}
-	return c.identity(max(time.Second, c.expires.Sub(c.now()))), nil
+	return c.identity(), nil
 }
 
 // SessionLifetime is how long a token of IssueSession is valid.
@@ -110,19 +124,32 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	if err := c.auditDecision(ActionIssueToken, "", err); err != nil {
 		return Token{}, err
 	}
+	var longest time.Duration
+	if c.caller.TakesAPIKey && c.hasTransitLevel() {
+		longest = c.longestTokenLife()
+	}
+	return c.signToken(lifetime, longest, nil)
+}
+
+// signToken returns a new token for the caller. longest is how long it can last with renewals; 0:
+// it is not renewable.
+func (c *call) signToken(lifetime, longest time.Duration, child *childClaims) (Token, error) {
 	now := c.now()
 	expires := now.Add(lifetime)
 	c.tokenID = newID()
 	cl := claims{
 		Issuer: tokenIssuer, Subject: FormatID(c.apiKey.ID), Audience: FormatID(c.view.Cluster().Instance), ID: FormatID(c.tokenID),
-		Issued: now.Unix(), Expires: expires.Unix(), Person: c.person, Workload: c.workload,
+		Issued: now.Unix(), Expires: expires.Unix(), Person: c.person, Workload: c.workload, Child: child,
+	}
+	if longest != 0 {
+		cl.Limit = now.Add(longest).Unix()
 	}
 	if c.hasAccessLevel() { // earlier releases reject a token with these claims
 		cl.Incarnation, cl.Index = c.view.Cluster().Incarnation, c.view.Index()
 	}
 	cl.UserID, cl.Account.ID = cl.Subject, cl.Audience
 	var mac []byte
-	err = c.retryWithFreshView(func() error {
+	err := c.retryWithFreshView(func() error {
 		version, err := c.currentTokenVersion()
 		if cl.KeyVersion = fsm.StoredVersion(version); err == nil {
 			mac, _, err = c.tokenMAC(version, []byte(cl.signingInput()))
@@ -137,7 +164,11 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	}
 	token := encodeToken(cl, mac)
 	if len(token) > maxToken {
-		return Token{}, ErrInvalidField.WithDetail("the provider's id for this person, or the workload's subject, is too long")
+		what := "the provider's id for this person, or the workload's subject, is too long"
+		if child != nil {
+			what = "display_name and meta are too long"
+		}
+		return Token{}, ErrInvalidField.WithDetail("%s: a token has at most %d bytes", what, maxToken)
 	}
 	detail := "token " + cl.ID
 	if c.workload.Rule != "" {
@@ -146,7 +177,10 @@ func (c *call) issueToken(err error, lifetime time.Duration) (Token, error) {
 	if err := c.recordDetail(detail); err != nil {
 		return Token{}, err
 	}
-	return Token{AccessToken: token, Expires: expires, Identity: c.identity(lifetime)}, nil
+	c.token, c.expires = &cl, time.Unix(cl.Expires, 0)
+	who := c.identity()
+	who.ValidFor = lifetime
+	return Token{AccessToken: token, Expires: expires, Identity: who}, nil
 }
 
 // authenticateSecret finds the API key with this secret, and sets c.apiKey to its record.
@@ -233,11 +267,7 @@ func (c *call) authenticateToken() error {
 		return ErrNoMasterKey
 	}
 	if c.caller.hasAPIKey() {
-		err := c.findSecret(c.caller.Token)
-		if errors.Is(err, ErrAPIKeyNotFound) {
-			return ErrUnauthorized.WithDetail("there is no API key with this secret")
-		}
-		return err
+		return c.authenticateSecretAsToken()
 	}
 	dot := strings.LastIndexByte(c.caller.Token, '.')
 	if dot < 0 || len(c.caller.Token) > maxToken {
@@ -249,14 +279,25 @@ func (c *call) authenticateToken() error {
 	if err != nil {
 		return err
 	}
-	if audience, _ := ParseID(known.Audience); !ok || audience != c.view.Cluster().Instance {
+	if !ok {
 		return errInvalidToken
 	}
-	if known.expired(c.now()) {
+	if audience, _ := ParseID(known.Audience); audience != c.view.Cluster().Instance {
+		return errInvalidToken
+	}
+	index := c.view.VisibleIndex() // read it now, since the crypto unit's checks may replace the view
+	if known.index != index && known.Limit != 0 {
+		if err := c.readRenewal(&known); err != nil {
+			return err
+		}
+	}
+	end := known.end()
+	if !c.now().Before(end) {
 		return ErrTokenExpired.WithDetail("the token has expired")
 	}
-	c.person, c.workload, c.tokenID, c.expires = known.Person, known.Workload, known.id, time.Unix(known.Expires, 0)
-	if known.index == c.view.VisibleIndex() {
+	c.person, c.workload, c.tokenID = known.Person, known.Workload, known.id
+	c.token, c.expires, c.tokenLimit = known.claims, end, time.Unix(known.lastSecond, 0)
+	if known.index == index {
 		c.apiKey = known.apiKey
 		return nil
 	}
@@ -264,7 +305,6 @@ func (c *call) authenticateToken() error {
 	if !ok {
 		return errInvalidToken
 	}
-	index := c.view.VisibleIndex() // read it now, since checkAPIKey may replace the view
 	record, err := c.view.APIKey(id)
 	if isNotFound(err) {
 		return ErrUnauthorized.WithDetail("the API key of this token was deleted")
@@ -275,13 +315,34 @@ func (c *call) authenticateToken() error {
 	if err != nil {
 		return err
 	}
+	for _, roles := range cmp.Or(known.Child, new(childClaims)).Roles {
+		record.Grants = narrowed(record.Grants, roles)
+	}
 	c.apiKey = record // the audit log names whoever uses a revoked token
-	if err := c.checkNotRevoked(&known.claims); err != nil {
+	if err := c.checkNotRevoked(known.claims); err != nil {
 		return err
 	}
 	known.apiKey, known.index = record, index
 	c.service.tokenCache.Add(key, known)
 	return nil
+}
+
+// authenticateSecretAsToken is findSecret for a caller that sends its secret with every call. As
+// for a token, the result holds until the state changes.
+func (c *call) authenticateSecretAsToken() error {
+	key, index := cacheKey{sha256.Sum256([]byte(c.caller.Token)), c.view.CurrentEpoch()}, c.view.VisibleIndex()
+	if known, ok := c.service.tokenCache.Get(key); ok && known.index == index {
+		c.apiKey = known.apiKey
+		return nil
+	}
+	err := c.findSecret(c.caller.Token)
+	if errors.Is(err, ErrAPIKeyNotFound) {
+		return ErrUnauthorized.WithDetail("there is no API key with this secret")
+	}
+	if err == nil {
+		c.service.tokenCache.Add(key, cachedToken{apiKey: c.apiKey, index: index})
+	}
+	return err
 }
 
 // verifyToken returns the claims of the caller's token. ok is false if the token is not authentic.
@@ -300,8 +361,9 @@ func (c *call) verifyToken(key cacheKey, signed string) (known cachedToken, ok b
 		return known, false, err
 	}
 	known.id, _ = ParseID(claims.ID)
-	if known.claims, known.signed = claims, input; !end.IsZero() { // whoever has the old key can choose any time
-		known.Expires = min(known.Expires, end.Unix())
+	known.claims, known.signed, known.lastSecond = &claims, input, max(claims.Expires, claims.Limit)
+	if !end.IsZero() { // whoever has the old key can choose any time
+		known.lastSecond = min(known.lastSecond, end.Unix())
 	}
 	c.service.tokenCache.Add(key, known)
 	return known, true, nil
@@ -310,13 +372,25 @@ func (c *call) verifyToken(key cacheKey, signed string) (known cachedToken, ok b
 // maxCachedTokens is the largest number of tokens in Service.tokenCache.
 const maxCachedTokens = 8192
 
-// cachedToken has the claims of an authentic token, and its API key.
+// cachedToken has the claims of an authentic token, and its API key. For the secret of an API key
+// it has only the last two fields.
 type cachedToken struct {
-	claims
-	id     fsm.ID           // claims.ID
-	signed string           // the token without its MAC. The key in the cache covers only the MAC
-	apiKey fsm.APIKeyRecord // the API key's record in the state at index
-	index  uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
+	*claims
+	lastSecond int64            // when the token ends in spite of all renewals, in seconds since the Unix epoch
+	renewal    fsm.Renewal      // in the state at index
+	id         fsm.ID           // claims.ID
+	signed     string           // the token without its MAC. The key in the cache covers only the MAC
+	apiKey     fsm.APIKeyRecord // the API key's record in the state at index
+	index      uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
+}
+
+// end returns when the token ends, unless it is renewed.
+func (t *cachedToken) end() time.Time {
+	end := t.Expires
+	if t.renewal.Until != 0 {
+		end = t.renewal.Until.Time().Unix()
+	}
+	return time.Unix(min(end, t.lastSecond), 0)
 }
 
 // cacheKey identifies a token or a record that the crypto unit has authenticated. After a cutover

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"tumbler/fsm"
+	"tumbler/internal/transitkey"
 )
 
 // takeAll takes all slots until the test ends, and returns the context of a caller who has left.
@@ -21,7 +22,7 @@ func takeAll(t *testing.T, s *semaphore.Weighted) context.Context {
 }
 
 func TestOnlyFewRSAKeysAreGeneratedAtOnce(t *testing.T) {
-	if _, err := newSigningKey(takeAll(t, generatingSlots), "rsa-2048"); !errors.Is(err, ErrUnavailable) {
+	if _, _, err := generateMaterial(takeAll(t, generatingSlots), &fsm.KeyMetadata{Algorithm: "rsa-2048"}); !errors.Is(err, ErrUnavailable) {
 		t.Errorf("a caller who has left gets the error %v", err)
 	}
 }
@@ -31,7 +32,7 @@ func TestOnlySlowSignaturesWaitForEachOther(t *testing.T) {
 	for algorithm, want := range map[string]error{"rsa-2048": ErrUnavailable, "ecdsa-p384": ErrUnavailable, "ecdsa-p256": ErrInvalidField, "ed25519": ErrInvalidField} {
 		var key fsm.Key // without a version, which a call finds out if it need not wait
 		key.Metadata.Algorithm = algorithm
-		if _, err := c.withDigest(key, SignatureOptions{}, Item{}, nil); !errors.Is(err, want) {
+		if _, err := (&Batch{call: c, key: key}).inUnit(transitkey.Sign, Task{Item: Item{Version: 1}}); !errors.Is(translateError(err), want) {
 			t.Errorf("%s: %v, want %v", algorithm, err, want)
 		}
 	}

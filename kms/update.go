@@ -9,8 +9,9 @@ import (
 	"tumbler/fsm"
 )
 
-// errUnchanged means that a key needs no change. A function that updateKey calls can return it.
-var errUnchanged = errors.New("the key needs no change")
+// errUnchanged means that a record needs no change. A function that updateKey or updateInstance
+// calls can return it.
+var errUnchanged = errors.New("the record needs no change")
 
 // updateKey is a call that changes the record of one key, and returns the key after the change.
 // detail says in the audit log what is changed. request is everything else that the caller
@@ -60,7 +61,7 @@ func (c *call) checkNotDeleted(key fsm.Key) error {
 // CreateAlias gives a key another alias.
 func (s *Service) CreateAlias(ctx context.Context, caller Caller, idOrAlias, alias string) (Key, error) {
 	return s.updateKey(ctx, caller, ActionCreateAlias, idOrAlias, "alias "+printable(alias), alias, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
-		if err := checkAlias(alias); err != nil {
+		if err := c.checkNewAlias(key, alias); err != nil {
 			return err
 		}
 		switch aliases := key.Metadata.Aliases; {
@@ -80,9 +81,12 @@ func (s *Service) CreateAlias(ctx context.Context, caller Caller, idOrAlias, ali
 
 // DeleteAlias removes an alias of a key. Another key can then take it.
 func (s *Service) DeleteAlias(ctx context.Context, caller Caller, idOrAlias, alias string) error {
-	_, err := s.updateKey(ctx, caller, ActionDeleteAlias, idOrAlias, "alias "+printable(alias), alias, func(_ *call, key fsm.Key, u *fsm.UpdateKey) error {
+	_, err := s.updateKey(ctx, caller, ActionDeleteAlias, idOrAlias, "alias "+printable(alias), alias, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if !slices.Contains(key.Metadata.Aliases, alias) {
 			return ErrAliasNotFound.WithDetail("key %s has no alias %q", FormatID(key.ID), printable(alias))
+		}
+		if isMountAlias(alias) && key.Metadata.Transit.DeletionForbidden && !c.isAllowedOn(ActionDelete, key) {
+			return c.forbidden(ActionDelete, idOrAlias) // to the programs of its mount, the key would be deleted
 		}
 		u.RemoveAlias = alias
 		return nil

@@ -163,9 +163,11 @@ func (n NewKey) checkedMetadata(keyRing string) (fsm.KeyMetadata, error) {
 	}, nil
 }
 
-// printable returns the first 100 bytes of s, without control characters, for a log line or an
+const maxPrintable = 100 // bytes
+
+// printable returns the first bytes of s, without control characters, for a log line or an
 // error.
-func printable(s string) string { return withoutControls(s[:min(len(s), 100)]) }
+func printable(s string) string { return withoutControls(s[:min(len(s), maxPrintable)]) }
 
 // withoutControls returns s with a question mark in place of each character that cannot be printed.
 func withoutControls(s string) string {

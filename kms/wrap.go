@@ -140,7 +140,7 @@ func (c *call) checkRootKey(key fsm.Key, states ...fsm.KeyState) error {
 		return ErrRootKeyRequired.WithDetail("key %s is a standard key; only a root key can wrap and unwrap", FormatID(key.ID))
 	}
 	if key.Metadata.Algorithm != "" {
-		return ErrRootKeyRequired.WithDetail("key %s is a signing key; only a root key can wrap and unwrap", FormatID(key.ID))
+		return ErrRootKeyRequired.WithDetail("key %s is a %s; only a root key can wrap and unwrap", FormatID(key.ID), kindOf(key))
 	}
 	if !slices.Contains(states, key.StateAt(fsm.TimeOf(c.now()))) {
 		return c.keyStateError(key)
@@ -168,6 +168,10 @@ func (c *call) parseCiphertext(key fsm.Key, text string, aad []string) (none cip
 		if version.ID == id {
 			return ciphertext{version, iv, data, additionalData(id, aad)}, nil
 		}
+	}
+	if below := key.Metadata.Transit.MinAvailable; below > 1 {
+		return none, c.withLoss(ErrInvalidCiphertext.WithDetail(
+			"key %s did not make this ciphertext, or one of its versions below %d did, which were trimmed", FormatID(key.ID), below))
 	}
 	if c.view.Loss().At != 0 { // a lost version of the key may have made it
 		return none, c.withLoss(ErrInvalidCiphertext.WithDetail(

@@ -93,8 +93,13 @@ func apiConnectionLimits() overload.Limits {
 // ends the live updates of the pages: the server calls it before it waits for running requests.
 func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error) {
 	administration := n.administration
+	noKeysReason := newSharedResult(n.noKeysReason)
+	servesKeys := func(r *http.Request) bool {
+		reason, ok := noKeysReason.get(r)
+		return ok && reason == ""
+	}
 	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
-		EP11: n.ep11, Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview})
+		EP11: n.ep11, Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview, ServesKeys: servesKeys})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
 	}

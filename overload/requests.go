@@ -21,6 +21,7 @@ const RetryAfter = "1"
 const (
 	maxRunning           = 512      // requests that run at once
 	maxBodyBytes         = 32 << 20 // size of the bodies of all running requests, in bytes
+	maxLargeBodyBytes    = 64 << 20 // the same for Cost.LargeBody
 	maxAnonymousRequests = 8        // unauthenticated requests that run at once on one connection
 	// After maxAnonymousFailures unauthenticated requests, the server closes an HTTP/1 connection
 	// with its next answer. After four times as many, it closes any connection at once.
@@ -31,12 +32,16 @@ const (
 // RequestLimiter limits how many requests run at once, for each caller and in total.
 type RequestLimiter struct {
 	running, bodies, heavy *Budget      // number of requests, bytes of their bodies, and sum of Cost.Heavy
+	largeBodies            *Budget      // sum of Cost.LargeBody
 	rejected               atomic.Int64 // number of requests that were rejected with ErrBusy
 }
 
 // NewRequestLimiter returns a RequestLimiter with the limits of one node.
 func NewRequestLimiter() *RequestLimiter {
-	return &RequestLimiter{running: NewBudget(maxRunning), bodies: NewBudget(maxBodyBytes), heavy: NewBudget(max(8, int64(2*Processors())))}
+	return &RequestLimiter{
+		running: NewBudget(maxRunning), bodies: NewBudget(maxBodyBytes), largeBodies: NewBudget(maxLargeBodyBytes),
+		heavy: NewBudget(max(8, int64(2*Processors()))),
+	}
 }
 
 // RejectedCount returns how many requests were rejected with ErrBusy.
@@ -46,6 +51,9 @@ func (r *RequestLimiter) RejectedCount() int64 { return r.rejected.Load() }
 type Cost struct {
 	Body  int64 // how many bytes of the body are read at most
 	Heavy int64 // 0 for most requests, 1 if the request reads many records, 2 if it creates many. Only few heavy requests run at once
+	// LargeBody is like Body, up to 32 MiB. It has a limit of its own, so that small requests do
+	// not wait for large ones.
+	LargeBody int64
 }
 
 // Call is one request, from its arrival to its end. It is not safe for concurrent use.
@@ -57,6 +65,7 @@ type Call struct {
 	public    bool   // see AllowAnonymous
 	caller    string // caller for whom the request is counted in all.running, or ""
 	body      int64  // bytes that the request has taken from all.bodies
+	largeBody int64  // the same for all.largeBodies
 	heavy     int64  // amount that the request has taken from all.heavy
 }
 
@@ -119,6 +128,10 @@ func (c *Call) Admit(ctx context.Context, caller string, cost Cost) error {
 		return c.reject()
 	}
 	c.body += cost.Body
+	if cost.LargeBody != 0 && !c.all.largeBodies.Acquire(ctx, acquireTimeout, caller, cost.LargeBody) {
+		return c.reject()
+	}
+	c.largeBody += cost.LargeBody
 	if !c.all.heavy.Acquire(ctx, acquireTimeout, caller, cost.Heavy) {
 		return c.reject()
 	}
@@ -176,12 +189,16 @@ func (c *Call) End() {
 	}
 }
 
-// EndBody releases Cost.Body before the end of the call. It is for a server that learns the size of
-// a body only by reading it.
+// EndBody releases Cost.Body and Cost.LargeBody before the end of the call. It is for a server that
+// learns the size of a body only by reading it.
 func (c *Call) EndBody() {
 	if c.body != 0 {
 		c.all.bodies.Release(c.caller, c.body)
 		c.body = 0
+	}
+	if c.largeBody != 0 {
+		c.all.largeBodies.Release(c.caller, c.largeBody)
+		c.largeBody = 0
 	}
 }
 

@@ -10,9 +10,9 @@ IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
 steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; done
 
 # The short steps must end within 45 minutes on two cores, with empty caches.
-SHORT_STEPS := test test-system demo demo-fips test-fips
-LONG_STEPS := test-releases conformance pkcs11 story leak-test attack test-install test-package \
-	leak-proof test-fips-long
+SHORT_STEPS := test test-clusters demo peers
+LONG_STEPS := test-web demo-fips test-fips test-releases conformance pkcs11 story leak-test attack \
+	test-install test-package leak-proof test-fips-long
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
 	@$(IN_ORDER) ci-short ci-long
@@ -24,6 +24,7 @@ ci-short: ## run the part of `make ci` that `.ci/run` runs on a fresh machine
 ci-long: ## run the rest of `make ci`
 	@$(call steps,$(LONG_STEPS))
 	@$(call timed,chaos) $(IN_ORDER) chaos-audit KILLS=10 || exit
+	@$(call timed,migration) $(IN_ORDER) peers ONLY=migration MOVED=1000 || exit
 	@$(call timed,mutants) $(RELEASE) go run $(TAGS) ./tests/mutants -short || exit
 	@$(call timed,bench) $(MAKE) bench KEYS=20000 || exit
 

@@ -21,6 +21,7 @@ declare -A groups=(
   [chaos]='iptables:iptables strace:strace'
   [syslog]='/usr/sbin/rsyslogd:rsyslog /usr/lib/*/rsyslog/lmnsd_ossl.so:rsyslog-openssl'
   [conformance]='curl:curl git:git jq:jq node:nodejs npm:npm openssl:openssl'
+  [peers]='node:nodejs npm:npm /usr/lib/python3/dist-packages/hvac:python3-hvac'
   [package]='crun:crun git:git mmdebstrap:mmdebstrap podman:podman ps:procps systemd-nspawn:systemd-container'
   [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
     /usr/lib/python3/dist-packages/PyKCS11:python3-pykcs11
@@ -68,9 +69,9 @@ if [ ${#missing[@]} -gt 0 ]; then
   fi
 fi
 
-# Playwright and axe for the tests of the web pages, and the published Node.js client. npm writes
+# Playwright and axe for the tests of the web pages, and the clients for Node.js. npm writes
 # node_modules/.package-lock.json.
-for group in web conformance; do
+for group in web conformance peers; do
   dir=tests/$group
   if [[ " ${wanted[*]} " == *" $group "* ]] && command -v npm >/dev/null && ! [ $dir/node_modules/.package-lock.json -nt $dir/package-lock.json ]; then
     npm ci --prefix $dir --silent || {
@@ -95,6 +96,8 @@ from_conda() {
 }
 from_conda s3 s3 weed seaweedfs # package tests/fixtures/s3server looks for it there
 from_conda conformance kubernetes kube-apiserver kubernetes-server etcd
+# The tests are for these versions, so a program on PATH does not count.
+from_conda peers peers ../bin/tofu vault=2.0.1 go-sops opentofu terraform-provider-vault=5.9.0
 
 oldest=$(awk '$1 == "go" { print $2 }' go.mod)
 if ! command -v go >/dev/null; then

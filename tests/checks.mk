@@ -15,6 +15,12 @@ ONLY ?=
 test-system: deps-c deps-cards deps-alerts deps-web deps-network deps-s3
 	@$(MAKE) test-with-race-detector TEST='$(SYSTEM_TESTS)'
 
+test-clusters: deps-c deps-cards deps-alerts deps-network deps-s3 ## the same without the browser
+	@$(MAKE) test-with-race-detector TEST='$(filter-out %/web,$(SYSTEM_TESTS))'
+
+test-web: deps-c deps-cards deps-web deps-s3 ## only the web pages in a browser
+	@$(MAKE) test-with-race-detector TEST=tumbler/tests/web
+
 ## test the command line: the prompts of a ceremony, every `tumbler tke` command,
 ## and the commands of docs/administer/ceremonies.md
 e2e:
@@ -50,6 +56,15 @@ conformance: deps-c deps-cards deps-conformance
 	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points \
 		PATH="$$PATH:$(CURDIR)/bin/kubernetes/bin" go test -C tests/conformance \
 		$(TAGS) -vet=off -count 1 -timeout 20m -run 'Conformance/$(ONLY)'
+
+## send the same requests to a real Vault and to a cluster, compare their speed, and run Vault's
+## clients, also during a rotation in which a node is killed (ONLY=requests for a part). It also moves
+## MOVED=60 keys from Vault
+peers: deps-peers
+	@$(RELEASE) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
+	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-points CI=true \
+		PATH="$(CURDIR)/bin/peers/bin:$$PATH" go test -C tests/peers \
+		$(TAGS) -vet=off -count 1 -timeout 20m -v -run 'Peers/$(ONLY)' $(MOVED:%=-moved %)
 
 PKCS11_TEST = $(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points \
 	go test -C tests/pkcs11 $(TAGS) -vet=off -count 1 -timeout 20m -v -run 'PKCS11/$(ONLY)'

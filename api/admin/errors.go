@@ -183,6 +183,8 @@ var errorTable = []errorRow{
 	{fsm.ErrInstanceChanged, client.CodeConflict, 409, ""},
 	{fsm.ErrKeyRingUnknown, client.CodeNotFound, 404, ""},
 	{fsm.ErrKeyRingNotEmpty, client.CodeConflict, 409, ""},
+	{fsm.ErrMountNotEmpty, client.CodeConflict, 409, ""},
+	{fsm.ErrTooManyRenewals, client.CodeConflict, 409, ""},
 	{fsm.ErrSignInChanged, client.CodeConflict, 409, ""},
 	{fsm.ErrIssuerInUse, client.CodeConflict, 409, ""},
 	{fsm.ErrRecordChanged, client.CodeConflict, 409, ""},

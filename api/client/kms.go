@@ -263,7 +263,9 @@ func (k *KMS) call(ctx context.Context, r request, body, result any) error {
 
 // callPath is call for a request with a whole path.
 func (k *KMS) callPath(ctx context.Context, r request, body, result any) error {
-	r.decodeError = decodeKMSError
+	if r.decodeError == nil {
+		r.decodeError = decodeKMSError
+	}
 	err := k.prepare(&r, body)
 	if err != nil {
 		return err

@@ -46,6 +46,8 @@ type Key struct {
 	KeyPolicies
 
 	MinVersion uint32 `json:"minVersion,omitempty"` // versions below it are switched off; 0: none
+
+	Transit *TransitSettings `json:"transit,omitempty"` // nil: the key has none
 }
 
 // KeyVersion is one version of a key. Rotating a root key adds one.

@@ -140,6 +140,7 @@ func FuzzErrorResponses(f *testing.F) {
 	f.Add(409, []byte(`{"resources":[{"errorMsg":"no","reasons":[{"code":"X","message":"y","status":409}]}]}`))
 	f.Add(400, []byte(`{"errorCode":"X","errorMessage":"y"}`))
 	f.Add(409, []byte(`{"errors":[{"code":"X","message":"y","target":{"type":"approval","name":"z"}}]}`))
+	f.Add(403, []byte(`{"errors":["permission denied (TOKEN_EXPIRED_ERR)"]}`))
 	f.Add(502, []byte("<html>"))
 	f.Fuzz(func(t *testing.T, status int, body []byte) {
 		answer := &http.Response{StatusCode: status, Request: httptest.NewRequest("POST", "https://node-1:8443/", nil)}
@@ -150,6 +151,9 @@ func FuzzErrorResponses(f *testing.F) {
 			if err := new(KMSError); !errors.As(refusal(answer, body), &err) || err.Status != status || err.Error() == "" {
 				t.Errorf("%d with %q: %+v", status, body, err)
 			}
+		}
+		if err := new(KMSError); !errors.As(decodeTransitError(answer, body), &err) || err.Status != status && err.Status != http.StatusUnauthorized {
+			t.Errorf("%d with %q: %+v", status, body, err)
 		}
 	})
 }

@@ -41,6 +41,9 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 					may := role.Allows(call.Action) && (scope == kms.ScopeInstance || needs == kms.ScopeAny ||
 						needs == kms.ScopeKey && (scope == kms.ScopeKeyRing || key == mine) ||
 						needs == kms.ScopeKeyRing && scope == kms.ScopeKeyRing)
+					if call.Action == kms.ActionTuneMount { // transit/ belongs to the instance
+						may = may && scope == kms.ScopeInstance
+					}
 					if may && (call.Method == http.MethodDelete || call.Action == kms.ActionCreateImportToken) {
 						continue // the next requests need the key, and a token takes seconds
 					}
@@ -59,7 +62,8 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 					case call.Method == http.MethodPost:
 						body = `{}`
 					}
-					path := strings.NewReplacer("{key}", key, "{instance}", kms.FormatID(instance), "{type}", "wrapped", "{option}", "sha2-256").Replace(call.Path)
+					path := strings.NewReplacer("{key}", key, "{instance}", kms.FormatID(instance), "datakey/{type}", "datakey/wrapped", "{type}", "hmac-key",
+						"{option}", map[bool]string{true: "1", false: "sha2-256"}[call.Method == http.MethodGet], "{destination}", key, "{mount}", "transit").Replace(call.Path)
 					got := s.send(call.Method, path, body, http.Header{"Authorization": {"Bearer " + token}, "Bluemix-Instance": {kms.FormatID(instance)}})
 					if (got.status == http.StatusForbidden) == may {
 						t.Errorf("%s of %s: %s %s, for the caller's own key: %v, answers %d %s", role, scope, call.Method, call.Path, key == mine, got.status,
@@ -75,6 +79,7 @@ func TestEveryCallNeedsItsRole(t *testing.T) {
 var transitBodies = map[string]string{
 	"encrypt": `{"plaintext":""}`, "decrypt": `{"ciphertext":"vault:v1:"}`, "rewrap": `{"ciphertext":"vault:v1:"}`,
 	"sign": `{"input":""}`, "hmac": `{"input":""}`, "verify": `{"input":"","hmac":"vault:v1:"}`,
+	"keys": `{"ciphertext":"AA=="}`,
 }
 
 func TestAPIKeysAreMadeByManagers(t *testing.T) {

@@ -49,6 +49,9 @@ type Config struct {
 	// RejectReason returns the error with which this node rejects every request now, or nil if it
 	// serves requests. RejectReason may be nil.
 	RejectReason func() *kms.Error
+	// ServesKeys reports whether this node should get requests for keys, for /v1/sys/health; nil:
+	// always. Everybody can make the node call it.
+	ServesKeys func(*http.Request) bool
 }
 
 // Server is the http.Handler of the key interface.
@@ -68,7 +71,7 @@ type Server struct {
 func mount(c Config) route.Protocols {
 	return route.Protocols{
 		keys.Protocol(c.Service, c.EP11),                             // /api/v2, and all paths that no other protocol has
-		transit.Protocol(c.Service, c.Instance),                      // /v1
+		transit.Protocol(c.Service, c.Instance, c.ServesKeys),        // /v1
 		managedkeys.Protocol(c.Orchestrator, c.Instance, c.Overview), // /api/v4
 	}
 }
@@ -95,6 +98,9 @@ func New(c Config) (*Server, error) {
 	}
 	if c.RejectReason == nil {
 		c.RejectReason = func() *kms.Error { return nil }
+	}
+	if c.ServesKeys == nil {
+		c.ServesKeys = func(*http.Request) bool { return true }
 	}
 	protocols := mount(c)
 	s := &Server{

@@ -41,6 +41,7 @@ type testServer struct {
 	auditDir     string
 	audit        *audit.Log
 	rejectReason atomic.Pointer[kms.Error]
+	hasNoKeys    atomic.Bool
 	logLines     lineCount
 }
 
@@ -74,7 +75,7 @@ func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 		t.Fatal(err)
 	}
 	handler, err := rest.New(rest.Config{Service: service, Orchestrator: vaults, Instance: kms.FormatID(instance), Audit: s.audit, RejectReason: s.rejectReason.Load,
-		Logger: hclog.New(&hclog.LoggerOptions{Output: &s.logLines})})
+		Logger: hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"runtime"
 	"slices"
@@ -32,6 +33,7 @@ type object = map[string]any
 type vaultAnswer struct {
 	Data, Auth object
 	Errors     []string
+	Warnings   []string
 }
 
 func (a vaultAnswer) text(field string) string { return fmt.Sprint(a.Data[field]) }
@@ -182,31 +184,36 @@ func TestTransitKeysAreCreatedListedRotatedAndDeleted(t *testing.T) {
 func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 	v := newVault(t)
 	v.create(kms.NewKey{Name: "standard", Extractable: true})
+	v.create(kms.NewKey{Name: "earlier", Algorithm: "ecdsa-p256"})
 	for _, c := range []struct {
 		request string
 		body    object
 		status  int
 		message string
 	}{
-		{"encrypt/none", plain, 400, "KEY_NOT_FOUND_ERR"}, {"GET keys/standard", nil, 404, "[]"}, {"GET export/encryption-key/root", nil, 404, "cannot be exported"},
-		{"/v1/sys/mounts/transit", nil, 404, "mounted already"}, {"GET /v1/secret/a", nil, 404, "docs/use/transit.md"},
-		{"rewrap/root", object{"context": "?"}, 400, "[context is not base64"}, {"keys/new", object{"exportable": "?"}, 400, ": exportable has the wrong"},
+		{"decrypt/none", v.encrypted("root"), 400, "KEY_NOT_FOUND_ERR"}, {"GET keys/standard", nil, 404, "[]"}, {"GET export/encryption-key/root", nil, 400, "not exportable"},
+		{"/v1/sys/mounts/secret", object{"type": "kv"}, 400, "only the secrets engine transit"}, {"GET /v1/secret/a", nil, 404, "docs/use/transit.md"},
+		{"/v1/sys/policies/acl/a", nil, 400, "tumbler kms apikey create"}, {"keys/root%2Frotate", nil, 404, "the name of a key"},
+		{"encrypt/11111111-2222-4333-8444-555555555555", plain, 400, "KEY_NOT_FOUND_ERR"},
+		{"encrypt/root", object{"plaintext": "", "context": "?"}, 400, "[context is not base64"}, {"keys/new", object{"exportable": "?"}, 400, "exportable: it must be true or false"},
 		{"GET encrypt/root", nil, 405, "METHOD"}, {"encrypt/root", object{}, 400, "plaintext is missing"}, {"encrypt/root", object{"plaintext": "?"}, 400, "base64"},
-		{"encrypt/root", object{"plaintext": "", "nonce": message}, 400, "nonce"}, {"encrypt/root", object{"plaintext": "", "key_version": 2}, 400, "no version 2"},
-		{"decrypt/root", object{"ciphertext": "vault:v0:AAAA"}, 400, "exactly the text"}, {"decrypt/root", object{"ciphertext": "vault:v1:AAAA"}, 400, "was changed"},
-		{"encrypt/signer", plain, 400, "is a signing key"}, {"decrypt/signer", v.encrypted("root"), 400, "is a signing key"},
+		{"encrypt/root", object{"plaintext": nil}, 400, "plaintext is missing"}, {"sign/signer", object{"input": nil}, 400, "input is missing"},
+		{"encrypt/root", object{"plaintext": "", "nonce": message}, 400, "nonce"}, {"encrypt/root", object{"plaintext": "", "iv": message}, 400, "nonce"},
+		{"encrypt/root", object{"plaintext": "", "key_version": 2}, 400, "no version 2"}, {"encrypt/root", object{"plaintext": "", "padding_scheme": "oaep"}, 400, "only for RSA"},
+		{"decrypt/root", object{"ciphertext": "vault:v:AAAA"}, 400, "the text that was returned"}, {"decrypt/root", object{"ciphertext": "vault:v1:AAAA"}, 400, "was changed"},
+		{"encrypt/signer", plain, 400, "cannot encrypt"}, {"decrypt/signer", v.encrypted("root"), 400, "cannot encrypt"},
 		{"encrypt/standard", plain, 400, "is a standard key"}, {"hmac/standard", input, 400, "is a standard key"},
 		{"sign/root", input, 400, "no signing key"}, {"sign/standard", input, 400, "no signing key"}, {"verify/root", v.signed("signer"), 400, "no signing key"},
-		{"sign/signer/sha1", input, 400, "sha2-256"}, {"sign/signer", object{"input": message, "prehashed": true}, 400, "a digest of SHA-256 has 32"},
-		{"verify/signer", input, 400, "either signature or hmac"}, {"datakey/plaintext/root", object{"bits": 8}, 400, "128"}, {"random/999999", nil, 400, "1 to"},
-		{"keys/root", object{"type": "ed25519"}, 400, "has the type aes256-gcm96"}, {"keys/standard", nil, 400, "alias"}, {"keys/new", object{"type": "hmac"}, 400, "neither aes256-gcm96 nor"},
-		{"keys/new", object{"exportable": true}, 400, "no key leaves"}, {"keys/new", object{"convergent_encryption": true}, 400, "not supported"},
-		{"keys/new", object{"auto_rotate_period": "24h"}, 400, "rotation policy"}, {"keys/root/config", object{"min_decryption_version": 9}, 400, "its current version"},
-		{"keys/root/config", object{"deletion_allowed": false}, 400, "roles"},
+		{"sign/signer/md5", input, 400, "sha2-256"}, {"sign/earlier", object{"input": message, "prehashed": true}, 400, "a digest of SHA-256 has 32"},
+		{"sign/signer", object{"batch_input": []object{input}, "signature_context": message}, 400, "signature_context"},
+		{"verify/signer", input, 400, "either signature or hmac"}, {"datakey/plaintext/root", object{"bits": 8}, 400, "128"}, {"random/99999999", nil, 400, "1 to"},
+		{"keys/standard", nil, 400, "alias"}, {"keys/new", object{"type": "hmac"}, 400, "key_size"}, {"keys/new", object{"managed_key_name": "a"}, 400, "not supported"},
+		{"keys/new", object{"convergent_encryption": true}, 400, "requires derivation"}, {"keys/new", object{"auto_rotate_period": "24m"}, 400, "an hour"},
+		{"keys/root/config", object{"min_decryption_version": 9}, 400, "its current version"},
 	} {
 		v.wantError(c.request, c.body, c.status, c.message)
 	}
-	v.wantField("LIST keys", nil, "keys", "[root signer]")
+	v.wantField("LIST keys", nil, "keys", "[earlier root signer]")
 	if got := v.send("PUT", "/v1/transit/datakey/plaintext/root", "", http.Header{"X-Vault-Token": {v.vaultToken}, "X-Vault-Wrap-Ttl": {"60"}}); got.status != 400 {
 		t.Errorf("a request for response wrapping gets: %s", got.body)
 	}
@@ -220,17 +227,43 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 
 func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
 	v := newVault(t)
-	data := func(size int) string { return base64.StdEncoding.EncodeToString(make([]byte, size)) }
-	largest, tooLarge := data(kms.MaxItemSize), data(kms.MaxItemSize+1)
+	largest := b64(make([]byte, 16<<20))
 	ciphertext := object{"ciphertext": v.must("encrypt/root", object{"plaintext": largest}).text("ciphertext")}
-	v.wantField("decrypt/root", ciphertext, "plaintext", largest)
-	v.must("rewrap/root", ciphertext)
-	v.wantField("verify/signer", object{"input": largest, "signature": v.must("sign/signer", object{"input": largest}).text("signature")}, "valid", true)
-	v.wantError("encrypt/root", object{"plaintext": tooLarge}, 400, "the limit is")
+	if v.must("decrypt/root", ciphertext).text("plaintext") != largest {
+		t.Error("the largest plaintext does not come back")
+	}
 	v.wantError("encrypt/root", object{"plaintext": largest, "context": message}, 400, "the limit is")
-	v.wantError("datakey/wrapped/root", object{"associated_data": largest}, 400, "the limit is")
-	v.wantError("sign/signer", object{"input": tooLarge}, 400, "the limit is")
-	v.wantError("hmac/root", object{"input": tooLarge}, 400, "the limit is")
+	v.wantError("encrypt/root", object{"batch_input": []object{{"plaintext": "", "reference": largest[:2<<20+1]}}}, 400, "references")
+}
+
+func TestABodyOfUnknownLengthIsReadUpToTheLimit(t *testing.T) {
+	v := newVault(t)
+	for size, want := range map[int]int{0: 200, 128<<10 - 16: 200, 1 << 20: 200, 32 << 20: 413} {
+		body := struct{ io.Reader }{strings.NewReader(`{"input":"AA=="` + strings.Repeat(" ", size) + "}")}
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, v.url+"/v1/transit/hash", body)
+		v.check(err)
+		r.Header.Set("X-Vault-Token", v.vaultToken)
+		response, err := v.http.Do(r)
+		v.check(err)
+		if response.Body.Close(); response.StatusCode != want {
+			t.Errorf("%d spaces: %d", size, response.StatusCode)
+		}
+	}
+}
+
+func TestAFieldWithoutEffectGivesAWarning(t *testing.T) {
+	v := newVault(t)
+	v.must("keys/derived", object{"derived": true})
+	for request, body := range map[string]object{
+		"encrypt/root":                    {"plaintext": "", "associatedData": message},
+		"encrypt/root?associated_data=AA": plain,
+		"hmac/root":                       {"batch_input": []object{{"input": "", "associated": message}}},
+		"encrypt/derived":                 {"associated_data": message, "batch_input": []object{{"plaintext": "", "context": message}}},
+	} {
+		if got := v.must(request, body).Warnings; len(got) != 1 || !strings.Contains(got[0], "[associated") {
+			t.Errorf("%s: %q", request, got)
+		}
+	}
 }
 
 // TestImportedKeyDecryptsWhatVaultEncrypted has two versions of a key that Vault 1.21 has exported,
@@ -269,40 +302,38 @@ func TestCiphertextIsBoundToContextAndAssociatedData(t *testing.T) {
 	}
 }
 
-func TestBatchSucceedsOrFailsAsAWhole(t *testing.T) {
+func TestEachItemOfABatchHasItsResult(t *testing.T) {
 	v := newVault(t)
 	made := v.must("encrypt/root", object{"context": "AAAA", "batch_input": []object{{"plaintext": message}, {"plaintext": "", "context": "BBBB"}}})
 	ciphertext := func(i int) any { return made.Data["batch_results"].([]any)[i].(object)["ciphertext"] }
 	batch := []object{{"ciphertext": ciphertext(0), "context": "AAAA", "reference": "a"}, {"ciphertext": ciphertext(1), "context": "BBBB"}}
 	v.wantField("decrypt/root", object{"batch_input": batch}, "batch_results", []object{{"plaintext": message, "reference": "a"}, {"plaintext": "", "reference": ""}})
 	batch[1]["context"] = "AAAA"
-	v.wantError("decrypt/root", object{"batch_input": batch}, 400, "batch_input[1]")
-	v.wantError("encrypt/root", object{"batch_input": []object{plain, {}}}, 400, "batch_input[1].plaintext")
-	for message, item := range map[string]object{
-		"[batch_input[1].context is not base64": {"context": "?"}, ": batch_input[1].key_version has the wrong": {"key_version": "a"},
-		": batch_input[1].reference has the wrong": {"reference": 1}, `: batch_input[1]: json: unknown field "nonce"`: {"nonce": ""},
-	} {
-		v.wantError("encrypt/root", object{"batch_input": []object{plain, item, plain}}, 400, message)
+	status, partial := v.call("decrypt/root", object{"batch_input": batch})
+	if results := partial.text("batch_results"); status != 400 || !strings.Contains(partial.Errors[0], "batch_input[1]") ||
+		!strings.Contains(results, message) || !strings.Contains(results, "error:message authentication failed") {
+		t.Errorf("with a bad item the answer is %d %+v", status, partial)
 	}
+	v.must("decrypt/root", object{"batch_input": batch, "partial_failure_response_code": 200})
+	v.wantError("encrypt/root", object{"batch_input": []object{plain, {}}}, 400, "batch_input[1]: plaintext")
+	v.wantError("encrypt/root", object{"batch_input": []object{plain, {"key_version": "a"}}}, 400, "item 1: key_version")
 	v.wantError("encrypt/root", object{"batch_input": []object{}}, 400, "0 items")
-	tooMany := make([]object, kms.MaxItems+1)
-	for i := range tooMany {
-		tooMany[i] = plain
-	}
-	v.wantError("encrypt/root", object{"batch_input": tooMany}, 400, "1001 items")
+	v.wantError("encrypt/root", object{"batch_input": slices.Repeat([]object{plain}, 10001)}, 400, "more than 10000 items")
 }
 
 // TestItemsOfABatchShareTheContext does not run in parallel, since it measures the memory of the
 // process.
 func TestItemsOfABatchShareTheContext(t *testing.T) {
-	v := vault{testServer: newTestServer(t)}.as(fsm.Grant{Role: "Reader"})
+	v := vault{testServer: newTestServer(t)}.as(fsm.Grant{Role: "Manager"})
+	v.must("keys/root", nil)
 	for path, item := range map[string]object{"encrypt": {"plaintext": ""}, "decrypt": {"ciphertext": "vault:v1:"}, "rewrap": {"ciphertext": "vault:v1:"}} {
 		item["associated_data"] = "AAAA"
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		v.wantError(path+"/none", object{"context": make([]byte, 50_000), "batch_input": slices.Repeat([]object{item}, kms.MaxItems)}, 400, "KEY_NOT_FOUND_ERR")
-		if runtime.ReadMemStats(&after); after.TotalAlloc-before.TotalAlloc > 25<<20 {
-			t.Errorf("%s takes %d MiB", path, (after.TotalAlloc-before.TotalAlloc)>>20)
+		item["key_version"], item["ciphertext"] = 2, "vault:v2:" // so the key never gets an item
+		status, _ := v.call(path+"/root", object{"context": make([]byte, 50_000), "batch_input": slices.Repeat([]object{item}, 1000)})
+		if runtime.ReadMemStats(&after); status != 400 || after.TotalAlloc-before.TotalAlloc > 25<<20 {
+			t.Errorf("%s gives %d, and takes %d MiB", path, status, (after.TotalAlloc-before.TotalAlloc)>>20)
 		}
 	}
 }
@@ -387,11 +418,7 @@ func TestVaultTokens(t *testing.T) {
 		loggedIn.vaultToken = fmt.Sprint(nobody.must(login, object{"role_id": role, "secret_id": secret}).Auth["client_token"])
 		loggedIn.wantField(lookup, nil, "policies", "[Reader]")
 	}
-	v.clock.Add(int64(30 * time.Minute))
-	if auth := loggedIn.must("/v1/auth/token/renew-self", object{"increment": 0}).Auth; auth["renewable"] != false || auth["lease_duration"].(float64) > 1800 {
-		t.Errorf("a token cannot be extended, but the answer is %v", auth)
-	}
-	v.clock.Add(int64(30 * time.Minute))
+	v.clock.Add(int64(time.Hour))
 	loggedIn.wantError("encrypt/root", plain, 403, "expired")
 	direct.must("encrypt/root", plain)
 	_, _, err := v.service.DeleteAPIKey(v.context(), v.manager(), kms.FormatID(record.ID))
@@ -437,6 +464,8 @@ func TestTransitCallsAreAudited(t *testing.T) {
 	v.call("encrypt/root", object{"plaintext": message + "?"})
 	v.call("POST /v1/auth/approle/login", object{"role_id": "other", "secret_id": v.vaultToken})
 	v.must("keys/new", object{"type": "ed25519"})
+	v.call("encrypt/missing", object{"plaintext": "?"})
+	v.call("hmac/root", object{"batch_input": []object{input, {}}})
 	var got []string
 	for _, e := range audittest.Calls(t, v.auditDir)[seen:] {
 		got = append(got, strings.TrimSpace(fmt.Sprintln(e.Name, e.Action, e.Alias, len(e.Key), e.Outcome, e.Code+e.Detail)))
@@ -451,7 +480,10 @@ a Manager keys.sign signer 36 done
 a Manager keys.verify signer 36 done
 a Manager keys.wrap root 36 rejected INVALID_FIELD_ERR
 a Manager token.issue  0 rejected INVALID_FIELD_ERR
-a Manager keys.create new 0 done signing key ed25519`
+a Manager keys.create new 36 done type ed25519
+a Manager keys.create missing 36 done type aes256-gcm96, for an encryption
+a Manager keys.wrap missing 36 rejected INVALID_FIELD_ERR
+a Manager keys.hmac root 36 done 2 items, 1 failed`
 	if strings.Join(got, "\n") != want {
 		t.Errorf("the audit log has\n%s\nwant\n%s", strings.Join(got, "\n"), want)
 	}
@@ -471,7 +503,7 @@ func TestTransitKeysSurviveRotationsOfTheMasterKey(t *testing.T) {
 		v.cluster.AdvanceTo(fsm.StateRewrapping)
 		use()
 		v.must("keys/root", nil) // programs create their key at each start
-		want := map[order.Policy]int{order.Online: http.StatusNoContent, order.Restricted: http.StatusServiceUnavailable}[policy]
+		want := map[order.Policy]int{order.Online: http.StatusOK, order.Restricted: http.StatusServiceUnavailable}[policy]
 		if status, answer := v.call("keys/signer/rotate", nil); status != want {
 			t.Errorf("a new version during a rotation with the policy %v: %d %v", policy, status, answer.Errors)
 		}

@@ -24,7 +24,7 @@ func TestMinDecryptionVersionHoldsForEveryUse(t *testing.T) {
 		writer.must(key+"/config", object{setting: 1})
 		v.wantError(key+"/config", object{setting: 3}, 400, "from 1 to 2")
 		v.wantError(key+"/config", object{setting: -1}, 400, setting)
-		v.wantError(key+"/config", object{setting: 2, "min_encryption_version": 1}, 400, "0 or 2")
+		v.wantError(key+"/config", object{setting: 2, "min_encryption_version": 1}, 400, "0, or at least 2")
 		v.must(key+"/config", object{setting: "2"})
 		writer.wantError(key+"/config", object{setting: 1}, 403, "permission denied")
 		v.must(key+"/config", object{"deletion_allowed": true})

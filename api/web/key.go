@@ -120,8 +120,10 @@ func describeKey(k kms.Key, now time.Time) heading {
 			theme.Moment(k.Authorization.Expires.Time()))
 	case k.State == kms.Suspended:
 		text = "It was disabled. Applications cannot use it until a Manager enables it."
-	case k.State != kms.Active && k.Metadata.Algorithm != "":
+	case k.State != kms.Active && isSigningKey(k):
 		text = "Applications can still verify what it has signed."
+	case k.State != kms.Active && k.Metadata.Algorithm != "":
+		text = "Applications can still decrypt and verify what it has made."
 	case k.State != kms.Active:
 		text = when(!k.Metadata.Extractable, "Applications can still unwrap what it has wrapped.")
 	}
@@ -152,7 +154,7 @@ func (p *keyPage) addActions() {
 		p.Main, p.Actions = p.add("restore", obstacle), []*form{move}
 		return
 	}
-	rotate := p.add("rotate", p.Key.CannotRotate, "imported", when(k.Imported, "yes"))
+	rotate := p.add("rotate", p.Key.CannotRotate, "imported", when(k.Imported && !k.Metadata.Transit.IsTransitKey, "yes"))
 	if k.State == kms.Suspended {
 		p.Main, p.Actions = p.add("enable", p.waitUntil(k.EnableFrom, "enable")), []*form{rotate, move}
 	} else {
@@ -203,7 +205,7 @@ func (p *keyPage) addPolicies() {
 	default:
 		p.Rotation += ", and due now"
 	}
-	obstacle := cmp.Or(when(k.Metadata.Extractable, "Only root keys can be rotated."), when(k.Imported, "Each rotation of an imported key needs new material from you."))
+	obstacle := cmp.Or(when(k.Metadata.Extractable, "Only root keys can be rotated."), when(k.Imported && !k.Metadata.Transit.AllowRotation, "Each rotation of an imported key needs new material from you."))
 	p.add("key-rotation", cmp.Or(obstacle, p.ifDeleted()), "months", fmt.Sprint(months)).about("Rotation policy")
 	if !k.Metadata.Policies.DualAuthDelete.Enabled {
 		p.add("key-dual-authorization", p.ifDeleted()).about("Dual authorization")

@@ -35,17 +35,25 @@ type keyRow struct {
 	CannotRotate, CannotDelete    string // why the caller cannot do that now, whatever the role; "": the right role is enough
 }
 
+func isSigningKey(k kms.Key) bool {
+	return slices.Contains(kms.SigningAlgorithms(), k.Metadata.Algorithm)
+}
+
 func newKeyRow(k kms.Key, o client.Overview, now time.Time) keyRow {
 	out := keyRow{k, keysPath + "/" + k.ID, "Root key", stateName(k.State), theme.Ago(k.Updated.At.Time(), now), k.Authorization != nil && k.Deletion == nil,
 		blockedReason("rotate", o), deletionObstacle(k)}
-	if k.Metadata.Algorithm != "" {
+	if isSigningKey(k) {
 		out.Type = "Signing key, " + k.Metadata.Algorithm
+	} else if k.Metadata.Algorithm != "" {
+		out.Type = "Transit key, " + k.Metadata.Algorithm
 	}
 	switch {
 	case k.Metadata.Extractable:
 		out.Type, out.CannotRotate = "Standard key", "Only root keys can be rotated."
 	case k.State != kms.Active:
 		out.CannotRotate = "Only an active key can be rotated."
+	case k.Metadata.Transit.Imported && !k.Metadata.Transit.AllowRotation:
+		out.CannotRotate = "This key gets its versions through import_version, with a client of Vault."
 	}
 	return out
 }
@@ -53,6 +61,8 @@ func newKeyRow(k kms.Key, o client.Overview, now time.Time) keyRow {
 // deletionObstacle says what must happen before the caller can delete a key, or returns "".
 func deletionObstacle(k kms.Key) string {
 	switch {
+	case k.Metadata.Transit.DeletionForbidden:
+		return "The key does not allow its deletion. Set deletion_allowed with a client of Vault first."
 	case slices.ContainsFunc(k.Registrations, func(r kms.Registration) bool { return r.PreventKeyDeletion }):
 		return "A registration prevents the deletion. Remove it first."
 	case k.Metadata.Policies.DualAuthDelete.Enabled && k.Authorization == nil:

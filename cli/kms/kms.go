@@ -17,7 +17,7 @@ func Command(s command.Streams) *urfave.Command {
 	groups := []*urfave.Command{
 		apiKeyCommands(s), issuerCommands(s), ruleCommands(s), tokenCommands(s),
 		keyCommands(s), aliasCommands(s), keyRingCommands(s), keyPolicyCommands(s), instancePolicyCommands(s),
-		mechanismCommands(s), registrationCommands(s), importCommand(s), importTokenCommands(s),
+		mechanismCommands(s), transitCommands(s), registrationCommands(s), importCommand(s), importTokenCommands(s),
 	}
 	for _, group := range groups {
 		for _, c := range group.Subcommands {

@@ -124,6 +124,9 @@ func printRemarks(w io.Writer, keys []client.Key, registrations []client.Registr
 			k.Name += " " + k.ID
 		}
 		remarks := append(filteredDates(k, filter), keyRemarks(k)...)
+		if k.Transit != nil && k.Transit.Exportable {
+			remarks = append(remarks, "Exportable")
+		}
 		if count := countRegistrations(byKey[k.ID]); count != "" {
 			remarks = append(remarks, "Registrations: "+count)
 		}

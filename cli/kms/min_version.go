@@ -10,6 +10,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/bulk"
 )
 
 const (
@@ -86,7 +87,7 @@ func setAllMinVersions(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	var jobs []keyJob
+	var jobs []bulk.Job
 	for _, k := range keys {
 		id, current, isDeleted := k.ID, versionNumber(k), k.State == client.KeyDestroyed
 		if current == 0 {
@@ -95,9 +96,9 @@ func setAllMinVersions(ctx context.Context, i *command.Invocation) error {
 		if current == max(k.MinVersion, 1) {
 			continue
 		}
-		jobs = append(jobs, keyJob{id, k.Name, func(ctx context.Context) error {
+		jobs = append(jobs, bulk.Job{ID: id, Name: k.Name, Do: func(ctx context.Context) error {
 			if isDeleted {
-				return reason{"deleted", "A restore brings back the older versions. " +
+				return bulk.Reason{Code: "deleted", Advice: "A restore brings back the older versions. " +
 					"Switch them off then, or run `tumbler kms key purge KEY`."}
 			}
 			_, err := kms.SetMinVersion(ctx, id, current)
@@ -110,11 +111,11 @@ func setAllMinVersions(ctx context.Context, i *command.Invocation) error {
 			return err
 		}
 	}
-	result := allResult{Unchanged: len(keys) - len(jobs)}
-	if err := result.run(ctx, i, jobs); err != nil {
+	result := bulk.Result{Unchanged: len(keys) - len(jobs)}
+	if err := result.Run(ctx, i, changesAtOnce, jobs); err != nil {
 		return fmt.Errorf("%w. To continue, run the command again", err)
 	}
-	return result.print(i, result, fmt.Sprintf("Switched off the older versions of %s. %s needed no change.",
+	return result.Print(i, result, fmt.Sprintf("Switched off the older versions of %s. %s needed no change.",
 		command.Plural(result.Changed, "key"), command.Plural(result.Unchanged, "key")))
 }
 

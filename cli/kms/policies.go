@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"strconv"
 	"strings"
+	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -200,6 +201,9 @@ func policyFields(k client.Key) []string {
 		if r.Next != nil {
 			next = formatDate(r.Next)
 		}
+	}
+	if t := k.Transit; t != nil && t.RotationSeconds != 0 {
+		rotation = strings.TrimPrefix(fmt.Sprintf("%s, every %v (auto_rotate_period)", rotation, time.Duration(t.RotationSeconds)*time.Second), off+", ")
 	}
 	if hasDualAuth(k) {
 		dualAuth, authorized = on, "no"

@@ -10,12 +10,13 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/bulk"
 	"tumbler/internal/spelling"
 )
 
 // rotatedKeys is the result of `tumbler kms key rotate --all`.
 type rotatedKeys struct {
-	allResult
+	bulk.Result
 	OlderThan time.Time `json:"older_than"` // the value of --older-than that continues this run
 }
 
@@ -41,14 +42,14 @@ func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	if latest := afterAll(keys, managed); !i.Has("older-than") || result.OlderThan.After(latest) {
 		result.OlderThan = latest
 	}
-	var jobs []keyJob
+	var jobs []bulk.Job
 	var generating sync.Mutex
 	for n := range keys {
 		k := &keys[n]
 		if !versionDate(k).Before(result.OlderThan) {
 			continue
 		}
-		jobs = append(jobs, keyJob{k.ID, k.Name, func(ctx context.Context) error {
+		jobs = append(jobs, bulk.Job{ID: k.ID, Name: k.Name, Do: func(ctx context.Context) error {
 			if why := whyNotRotate(k); why != nil {
 				return why
 			}
@@ -61,7 +62,7 @@ func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	}
 	for _, k := range managed {
 		if k.State != "destroyed" && k.CreatedAt.Before(result.OlderThan) && k.RotatedAt.Before(result.OlderThan) {
-			jobs = append(jobs, keyJob{k.ID, k.Label, func(ctx context.Context) error { return rotateManagedKey(ctx, kms, k) }})
+			jobs = append(jobs, bulk.Job{ID: k.ID, Name: k.Label, Do: func(ctx context.Context) error { return rotateManagedKey(ctx, kms, k) }})
 		}
 	}
 	result.Unchanged = len(keys) + len(managed) - len(jobs)
@@ -69,7 +70,7 @@ func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	if len(jobs) > 0 {
 		i.Infof("To continue this run later, without rotating a key twice:\n  %s", again)
 	}
-	if err := result.run(ctx, i, jobs); err != nil {
+	if err := result.Run(ctx, i, changesAtOnce, jobs); err != nil {
 		return fmt.Errorf("%w. Continue with `%s`", err, again)
 	}
 	summary := fmt.Sprintf("%s rotated, %s left, %s needed no rotation.", command.Plural(result.Changed, "key"),
@@ -77,7 +78,7 @@ func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	for _, note := range notes {
 		command.PrintLine(i.Streams.Err, "Note: %s", note)
 	}
-	return result.print(i, result, summary, "Older versions still work: see `tumbler kms key min-version --help`.")
+	return result.Print(i, result, summary, "Older versions still work: see `tumbler kms key min-version --help`.")
 }
 
 // listKeysToRotate returns the keys and the managed keys that the caller may see. It leaves out the
@@ -136,20 +137,23 @@ func versionDate(k *client.Key) time.Time {
 func whyNotRotate(k *client.Key) error {
 	switch {
 	case k.State == client.KeyDestroyed:
-		return reason{"deleted", "A restore brings back the old key material. Rotate the key then, " +
+		return bulk.Reason{Code: "deleted", Advice: "A restore brings back the old key material. Rotate the key then, " +
 			"or run `tumbler kms key purge KEY`."}
 	case k.CreatedBy == byOrchestrator, k.Imported && strings.HasPrefix(k.Description, "Managed by Tumbler as key "):
-		return reason{"copy", "A copy of a managed key gets its versions from a vault that this API key " +
+		return bulk.Reason{Code: "copy", Advice: "A copy of a managed key gets its versions from a vault that this API key " +
 			"does not see. Run `tumbler key rotate KEY` there."}
 	case k.Extractable:
-		return reason{"standard", "A standard key has no versions. Create a new key, " +
+		return bulk.Reason{Code: "standard", Advice: "A standard key has no versions. Create a new key, " +
 			"move your programs to it, and delete the old one."}
 	case k.State == client.KeySuspended:
-		return reason{"disabled", "Run `tumbler kms key enable KEY`, rotate the key, and disable it again."}
+		return bulk.Reason{Code: "disabled", Advice: "Run `tumbler kms key enable KEY`, rotate the key, and disable it again."}
 	case k.State != client.KeyActive:
-		return reason{"expired", "Create a new key, encrypt or sign the data again, and delete the old key."}
+		return bulk.Reason{Code: "expired", Advice: "Create a new key, encrypt or sign the data again, and delete the old key."}
+	case k.Imported && k.AlgorithmType != "AES":
+		return bulk.Reason{Code: "imported-transit", Advice: "Make new key material, and run `vault transit import-version`. " +
+			"If the key has allow_rotation, run `tumbler kms key rotate KEY`."}
 	case k.Imported:
-		return reason{"imported", "Make new key material, and run " +
+		return bulk.Reason{Code: "imported", Advice: "Make new key material, and run " +
 			"`tumbler kms key rotate KEY --import FILE --import-token`."}
 	}
 	return nil
@@ -157,19 +161,19 @@ func whyNotRotate(k *client.Key) error {
 
 func rotateManagedKey(ctx context.Context, kms *client.KMS, k client.ManagedKey) (err error) {
 	if k.State != "active" {
-		return reason{"managed-inactive", "Run `tumbler key activate KEY` and rotate the key, or destroy it."}
+		return bulk.Reason{Code: "managed-inactive", Advice: "Run `tumbler key activate KEY` and rotate the key, or destroy it."}
 	}
 	if k.PendingVersion == 0 {
 		k, err = kms.ManagedKeys().Do(ctx, k.ID, client.ActionRotate, client.ChangeOptions{})
 	}
 	switch {
 	case client.PendingApproval(err) != "":
-		return reason{"managed-approval", "The vault has dual control. Another user must run " +
+		return bulk.Reason{Code: "managed-approval", Advice: "The vault has dual control. Another user must run " +
 			"`tumbler vault approve` for each key."}
 	case hasStatus(err, http.StatusForbidden):
-		return reason{"managed-role", "Continue this run with an API key that is a Manager of the vault."}
+		return bulk.Reason{Code: "managed-role", Advice: "Continue this run with an API key that is a Manager of the vault."}
 	case err == nil && k.PendingVersion != 0:
-		return reason{"managed-pending", "A new version has not reached every keystore yet: " +
+		return bulk.Reason{Code: "managed-pending", Advice: "A new version has not reached every keystore yet: " +
 			"`tumbler key show KEY` says why. Continue this run when it has."}
 	}
 	return err

@@ -10,6 +10,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	service "tumbler/kms"
 )
 
 // shownKey is the result of `tumbler kms key show`.
@@ -63,7 +64,7 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 			"Created", created,
 			"Deleted", deleted,
 			"Restorable until", restorable,
-		}, policyFields(k.Key), []string{"Registrations", countRegistrations(k.Registrations)})...)
+		}, transitFields(k.Transit), policyFields(k.Key), []string{"Registrations", countRegistrations(k.Registrations)})...)
 	})
 }
 
@@ -94,8 +95,11 @@ func keyType(k client.Key) string {
 	if k.Extractable {
 		return "standard"
 	}
-	if k.AlgorithmType != "" && k.AlgorithmType != "AES" {
+	if slices.Contains(service.SigningAlgorithms(), k.AlgorithmType) {
 		return "signing (" + k.AlgorithmType + ")"
+	}
+	if k.AlgorithmType != "" && k.AlgorithmType != "AES" {
+		return "transit (" + k.AlgorithmType + ")"
 	}
 	return "root"
 }

@@ -42,6 +42,10 @@ func rotateKey(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return fmt.Errorf("the key was rotated, so do not run the command again. Reading its new version failed: %w", err)
 	}
+	if key.AlgorithmType != "" && key.AlgorithmType != "AES" && key.KeyVersion != nil { // only Vault's interface uses it
+		return i.PrintOK(key, fmt.Sprintf("The key was rotated. Its current version has the number %d.", key.KeyVersion.Number),
+			"What older versions have made stays valid.")
+	}
 	return i.PrintOK(key, "The key was rotated. Its current version is "+versionID(key.KeyVersion)+".",
 		"Older ciphertexts stay valid. `tumbler kms key rewrap` renews one.")
 }

@@ -203,7 +203,10 @@ func (l *lister) addKey(k *fsm.Key) {
 		return v.Number >= k.MinVersion && (isManaged || l.lockout.Exposes(v))
 	}
 	current, name, rotate := k.CurrentVersion(), k.Metadata.Name, "tumbler kms key rotate {}"
-	if current.Imported {
+	switch t := k.Metadata.Transit; {
+	case t.Imported && !t.AllowRotation:
+		rotate = "vault transit import-version transit/keys/{} @FILE"
+	case current.Imported && !t.IsTransitKey:
 		rotate += " --import FILE"
 	}
 	hasExpired := k.State == fsm.KeyDeactivated || k.Metadata.Expires != 0 && k.Metadata.Expires <= l.Now

@@ -62,7 +62,8 @@ func makeForbiddenCalls(role kms.Role, oneKey bool) func(context.Context, *targe
 				body = "{}"
 			}
 			path := strings.NewReplacer("{key}", t.secretKeyID, "{instance}", t.Instance, "{alias}", "beyond", "{crn}", someResource,
-				"{type}", "wrapped", "{option}", "sha2-256").Replace(c.Path)
+				"datakey/{type}", "datakey/wrapped", "{type}", "hmac-key", "{destination}", t.rootKeyID, "{mount}", "transit",
+				"{option}", map[bool]string{true: "1", false: "sha2-256"}[c.Method == http.MethodGet]).Replace(c.Path)
 			request, err := floodWorker{target: t}.request(ctx, c.Method, limitedRole, path, strings.NewReader(body))
 			if err != nil {
 				return "", err
@@ -95,6 +96,7 @@ var validBodies = map[kms.Action]string{
 var transitBodies = map[string]string{
 	"encrypt": `{"plaintext":""}`, "decrypt": `{"ciphertext":"vault:v1:"}`, "rewrap": `{"ciphertext":"vault:v1:"}`,
 	"sign": `{"input":""}`, "hmac": `{"input":""}`, "verify": `{"input":"","hmac":"vault:v1:"}`,
+	"keys": `{"ciphertext":"AA=="}`,
 }
 
 func collectionOf(kind, resource string) string {

@@ -63,7 +63,7 @@ func TestConformance(t *testing.T) {
 		}
 	})
 	c.Sub("rotating", func(t *testing.T) {
-		startSlowRotation(c)
+		c.StartSlowRotation()
 		s.pass(t, checks, s.watchRotation, func() { s.killLeader(t) })
 		s.completeRotation(t)
 		c.MustHaveMasterKey(c.Rotation().PatternAfter)

@@ -11,27 +11,11 @@ import (
 	"testing"
 
 	"tumbler/api/client"
-	"tumbler/tests/harness"
 )
 
 // allChecksRun reports whether the flag -run selects every check of a pass. If it does not, perhaps
 // no check is running when the leader is killed.
 func allChecksRun() bool { return strings.Count(flag.Lookup("test.run").Value.String(), "/") < 2 }
-
-// startSlowRotation starts a rotation that allows every call, rewraps one key a second, and waits
-// for an approval before its cutover.
-func startSlowRotation(c *harness.Cluster) {
-	var release []func()
-	for _, number := range c.All() {
-		release = append(release, c.BlockAtFailpoint("before-partition-note", number))
-	}
-	c.StartRotation("--policy", "online", "--hold")
-	c.MustRun("tke", "rotation", "throttle", "1")
-	for _, f := range release {
-		f()
-	}
-	c.WaitRotationState(client.StateRewrapping)
-}
 
 // watchRotation fails a check unless the crypto units work with two master keys when it begins and
 // when it ends.

@@ -114,11 +114,12 @@ func newCephGateway(e *env, sseS3 bool) (cephGateway, *programPage) {
 	return cephGateway{plainCaller{e, tokenTwice{}, headers}, s.get(vault+"addr") + s.get(vault+"prefix")}, p
 }
 
-// tokenTwice repeats the header with the token, as the gateway does.
+// tokenTwice repeats the header with the token, and sends no User-Agent, as the gateway does.
 type tokenTwice struct{}
 
 func (tokenTwice) RoundTrip(r *http.Request) (*http.Response, error) {
 	r = r.Clone(r.Context())
+	r.Header.Set("User-Agent", "") // so none is sent
 	r.Header.Add("X-Vault-Token", r.Header.Get("X-Vault-Token"))
 	return http.DefaultTransport.RoundTrip(r)
 }

@@ -38,6 +38,22 @@ func (c *Cluster) StartRotation(flags ...string) {
 	c.orderDigest = accepted.Digest
 }
 
+// StartSlowRotation starts a rotation that allows every call, rewraps one key a second, and waits
+// for an approval before its cutover.
+func (c *Cluster) StartSlowRotation() {
+	c.t.Helper()
+	var release []func()
+	for _, number := range c.All() {
+		release = append(release, c.BlockAtFailpoint("before-partition-note", number))
+	}
+	c.StartRotation("--policy", "online", "--hold")
+	c.MustRun("tke", "rotation", "throttle", "1")
+	for _, f := range release {
+		f()
+	}
+	c.WaitRotationState(client.StateRewrapping)
+}
+
 // WaitRotationState waits until the rotation is in one of the states, and returns its status. It
 // fails the test if the rotation is blocked, or ends in another state.
 func (c *Cluster) WaitRotationState(states ...string) (status client.RotationStatus) {

@@ -229,7 +229,8 @@ func TestTheBoundaryHasFewModules(t *testing.T) {
 	}
 	got := slices.Compact(slices.Sorted(strings.FieldsSeq(string(out))))
 	want := []string{
-		"filippo.io/bigmod", "github.com/ProtonMail/go-crypto", "github.com/cloudflare/circl", "github.com/decred/dcrd/dcrec/secp256k1/v4", "golang.org/x/sys", "tumbler",
+		"filippo.io/bigmod", "github.com/ProtonMail/go-crypto", "github.com/cloudflare/circl", "github.com/decred/dcrd/dcrec/secp256k1/v4",
+		"golang.org/x/crypto", "golang.org/x/sys", "tumbler",
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("cryptounit depends on %v, but may depend only on %v and the standard library", got, want)

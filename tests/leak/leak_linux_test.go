@@ -156,6 +156,7 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	many := r.MustCreateKeys(keyCount)
 	standard := r.createEveryKindOfKey(many)
 	useEP11Keys := r.createEP11Keys()
+	r.useTransitKeys()
 
 	r.StartRotation("--policy", "online")
 	for i := range 5 {
@@ -168,6 +169,7 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	r.run("tke", "retired-key", "destroy", previous, "--yes")
 	r.rotateByParts()
 	useEP11Keys()
+	r.useTransitKeys()
 	r.rotateByCards()
 
 	r.StartRotation("--hold")

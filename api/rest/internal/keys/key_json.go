@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"time"
 
+	"tumbler/api/client"
+	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/strictjson"
 )
@@ -12,23 +14,24 @@ const keyMediaType = "application/vnd.ibm.kms.key+json"
 
 // keyResource is a key in an answer.
 type keyResource struct {
-	ID             string         `json:"id"`
-	Type           string         `json:"type"`
-	Name           string         `json:"name"`
-	Description    string         `json:"description,omitempty"`
-	Aliases        []string       `json:"aliases,omitempty"`
-	Tags           []string       `json:"tags,omitempty"`
-	State          int            `json:"state"`
-	Extractable    bool           `json:"extractable"`
-	Payload        []byte         `json:"payload,omitempty"`
-	CRN            string         `json:"crn"`
-	Imported       bool           `json:"imported"`
-	KeyRingID      string         `json:"keyRingID"`
-	AlgorithmType  string         `json:"algorithmType"`
-	KeyVersion     *keyVersion    `json:"keyVersion,omitempty"`
-	DualAuthDelete dualAuthState  `json:"dualAuthDelete"`
-	Rotation       *rotationState `json:"rotation,omitempty"`
-	MinVersion     uint32         `json:"minVersion,omitempty"` // only if versions are switched off
+	ID             string                  `json:"id"`
+	Type           string                  `json:"type"`
+	Name           string                  `json:"name"`
+	Description    string                  `json:"description,omitempty"`
+	Aliases        []string                `json:"aliases,omitempty"`
+	Tags           []string                `json:"tags,omitempty"`
+	State          int                     `json:"state"`
+	Extractable    bool                    `json:"extractable"`
+	Payload        []byte                  `json:"payload,omitempty"`
+	CRN            string                  `json:"crn"`
+	Imported       bool                    `json:"imported"`
+	KeyRingID      string                  `json:"keyRingID"`
+	AlgorithmType  string                  `json:"algorithmType"`
+	KeyVersion     *keyVersion             `json:"keyVersion,omitempty"`
+	DualAuthDelete dualAuthState           `json:"dualAuthDelete"`
+	Rotation       *rotationState          `json:"rotation,omitempty"`
+	MinVersion     uint32                  `json:"minVersion,omitempty"` // only if versions are switched off
+	Transit        *client.TransitSettings `json:"transit,omitempty"`
 	dates
 	*deletion
 }
@@ -152,6 +155,12 @@ func toKeyResource(k kms.Key) keyResource {
 	}
 	if k.MinVersion > 1 {
 		out.MinVersion = k.MinVersion
+	}
+	if t := k.Metadata.Transit; t != (fsm.TransitSettings{}) {
+		out.Transit = &client.TransitSettings{
+			Context: []string{"authenticated", "ignored", "derives", "converges"}[t.Context], Exportable: t.Exportable,
+			DeletionAllowed: !t.DeletionForbidden, RotationSeconds: t.RotationSeconds,
+		}
 	}
 	policies := k.Metadata.Policies
 	if policies.DualAuthDelete.Enabled {

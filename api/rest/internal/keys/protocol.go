@@ -93,6 +93,8 @@ func (s *server) endpoints() []route.Endpoint {
 		route.NewEndpoint("GET", p+"import_token", kms.ActionGetImportToken, route.NoBody, s.getImportToken),
 		route.NewEndpoint("GET", p+"instance/policies", kms.ActionGetInstancePolicies, route.NoBody, s.getInstancePolicies, "policy"),
 		route.NewEndpoint("PUT", p+"instance/policies", kms.ActionSetInstancePolicies, route.RequiredBody, s.setInstancePolicies, "policy"),
+		route.NewEndpoint("GET", p+"instance/transit", kms.ActionGetInstancePolicies, route.NoBody, s.getTransitPolicies),
+		route.NewEndpoint("PUT", p+"instance/transit", kms.ActionSetInstancePolicies, route.RequiredBody, s.setTransitPolicies),
 		route.NewEndpoint("GET", p+"instance/mechanisms", kms.ActionGetInstancePolicies, route.NoBody, s.getMechanisms),
 		route.NewEndpoint("PUT", p+"instance/mechanisms", kms.ActionSetInstancePolicies, route.RequiredBody, s.setMechanisms),
 		route.NewEndpoint("GET", p+"instance/mechanisms/check", kms.ActionCheckMechanisms, route.NoBody, s.checkMechanisms, "profile", "add", "remove"),

@@ -33,8 +33,11 @@ const MaxTokenBody = 8 << 10
 type Empty struct{}
 
 // DecodeBody decodes the body of a request into the value that into points to. It rejects unknown
-// and repeated fields.
+// and repeated fields, unless the protocol has ReadInput.
 func (p *Protocol) DecodeBody(r *http.Request, rule BodyRule, into any) error {
+	if p.ReadInput != nil {
+		return p.ReadInput(r, into)
+	}
 	if rule == NoBody {
 		if _, err := io.ReadFull(r.Body, make([]byte, 1)); errors.Is(err, io.EOF) {
 			return nil

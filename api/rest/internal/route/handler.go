@@ -16,7 +16,7 @@ import (
 type Request struct {
 	*http.Request
 	Caller kms.Caller
-	Query  *Query
+	Query  *Query // nil if the protocol has ReadInput
 }
 
 // Key returns the id or the alias of the key in the path.
@@ -61,7 +61,7 @@ func handle[In any](
 			err = s.Protocol.DecodeBody(r, rule, &in)
 		}
 		var query *Query
-		if err == nil {
+		if err == nil && s.Protocol.ReadInput == nil {
 			query, err = ParseQuery(r, parameters)
 		}
 		if err == nil { // only after the body: a caller who sends slowly must not block heavy actions
@@ -112,7 +112,7 @@ func (s *State) admit(r *http.Request, caller kms.Caller, action kms.Action, rul
 		s.Protocol.OpenBody(r, s.MaxBody)
 	}
 	var cost overload.Cost
-	if rule != NoBody {
+	if rule != NoBody && s.Protocol.ReadInput == nil {
 		if cost.Body = s.MaxBody; r.ContentLength >= 0 {
 			cost.Body = min(cost.Body, r.ContentLength)
 		}

@@ -42,6 +42,9 @@ type Protocol struct {
 	BodyLimit func(path string, usual int64) int64
 	// OpenBody may replace the body of an authorized request, with one of at most limit bytes.
 	OpenBody func(r *http.Request, limit int64)
+	// ReadInput decodes the body and the query into the value that into points to, in place of
+	// DecodeBody and ParseQuery. It also counts the body for the limits of its caller.
+	ReadInput func(r *http.Request, into any) error
 	// ExplainBody returns the error for a body that strictjson could not decode into the value that
 	// into points to. If it returns nil, ExplainJSON does that.
 	ExplainBody func(err error, into any) error
@@ -110,11 +113,11 @@ var bodyActions = map[kms.Action][]kms.Action{
 	kms.ActionRestore: {kms.ActionRestoreMaterial, kms.ActionRestoreUnprovenMaterial},
 }
 
+// A Function does the work of an endpoint whose body is an In.
+type Function[In any] = func(context.Context, Request, In) (Response, error)
+
 // NewEndpoint returns an endpoint that calls run for callers whose role allows action. parameters
 // are the names that its query may have.
-func NewEndpoint[In any](
-	method, path string, action kms.Action, rule BodyRule,
-	run func(context.Context, Request, In) (Response, error), parameters ...string,
-) Endpoint {
+func NewEndpoint[In any](method, path string, action kms.Action, rule BodyRule, run Function[In], parameters ...string) Endpoint {
 	return Endpoint{method, path, action, bodyActions[action], handle(action, rule, run, parameters)}
 }

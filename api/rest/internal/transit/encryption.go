@@ -7,158 +7,238 @@ import (
 	"crypto/rand"
 	"encoding/base64"
 	"encoding/binary"
-	"encoding/hex"
-	"strconv"
 
 	"tumbler/api/rest/internal/route"
+	"tumbler/internal/transitkey"
 	"tumbler/kms"
-	"tumbler/overload"
-	"tumbler/strictjson"
 )
 
 // binding is what a ciphertext is bound to, besides its key.
 type binding struct {
-	Context        strictjson.WrappedBytes `json:"context"`
-	AssociatedData strictjson.WrappedBytes `json:"associated_data"`
+	Context        optional `json:"context"`
+	AssociatedData optional `json:"associated_data"`
 }
 
-// aad returns the additional authenticated data. Without a context it is what Vault uses, so a key
-// that was imported from there decrypts its ciphertexts.
-func (b binding) aad() ([][]byte, error) {
+// aad returns the additional authenticated data for a key that authenticates a context. Without a
+// context it is what Vault uses, so a key that was imported from there decrypts its ciphertexts.
+func aad(context, associated []byte) ([][]byte, error) {
 	const own = "tumbler/v1/"
 	switch {
-	case len(b.Context) > 0:
-		return [][]byte{binary.BigEndian.AppendUint32([]byte(own+"transit-context\x00"), uint32(len(b.Context))), b.Context, b.AssociatedData}, nil
-	case bytes.HasPrefix(b.AssociatedData, []byte(own)): // it could pose as a context, or as the aad of a wrap
+	case len(context) > 0:
+		return [][]byte{binary.BigEndian.AppendUint32([]byte(own+"transit-context\x00"), uint32(len(context))), context, associated}, nil
+	case bytes.HasPrefix(associated, []byte(own)): // it could pose as a context, or as the aad of a wrap
 		return nil, kms.ErrInvalidField.WithDetail("associated_data must not begin with %s", own)
 	}
-	return [][]byte{b.AssociatedData}, nil
+	return [][]byte{associated}, nil
 }
 
-// or returns b with the fields of the whole request where an item has none.
-func (b binding) or(whole binding) binding {
-	if b.Context == nil {
-		b.Context = whole.Context
+// A binder gives tasks their bindings. It decodes that of the whole request only once, however many
+// items inherit it.
+type binder struct {
+	context, associated       []byte
+	badContext, badAssociated error
+}
+
+func (b binding) decode() (out binder) {
+	out.context, out.badContext = encoded(b.Context).decode("context")
+	out.associated, out.badAssociated = encoded(b.AssociatedData).decode("associated_data")
+	return out
+}
+
+// bind returns a task with the binding of an item.
+func (whole binder) bind(item binding, use keyUse) (t kms.Task, err error) {
+	own := item.decode()
+	if use.isStrict && item.Context == nil {
+		own.context, own.badContext = whole.context, whole.badContext
 	}
-	if b.AssociatedData == nil {
-		b.AssociatedData = whole.AssociatedData
+	if use.isStrict && item.AssociatedData == nil {
+		own.associated, own.badAssociated = whole.associated, whole.badAssociated
 	}
-	return b
+	if use.isStrict {
+		t.AAD, err = aad(own.context, own.associated)
+	} else {
+		t.Context, t.AAD = own.context, [][]byte{own.associated}
+	}
+	return t, cmp.Or(own.badContext, own.badAssociated, err)
+}
+
+// refuseNonce refuses the caller's nonce for an encryption, as Vault does.
+func refuseNonce(nonce string) error {
+	if nonce != "" {
+		return kms.ErrInvalidField.WithDetail("provided nonce not allowed for this key: the crypto unit chooses it")
+	}
+	return nil
 }
 
 type plainItem struct {
-	Plaintext  requiredBytes `json:"plaintext"`
-	KeyVersion loose[uint32] `json:"key_version"`
+	Plaintext  encoded `json:"plaintext"`
+	KeyVersion uint32  `json:"key_version"`
+	Nonce      string  `json:"nonce"`
+	Padding    string  `json:"padding_scheme"`
 	binding
 	referenced
 }
 
 type encryptRequest struct {
+	named
 	plainItem
 	batched[plainItem]
+	PartialStatus uint32 `json:"partial_failure_response_code"`
+	IV            string `json:"iv"` // for AES-CBC, which no key has
+	// These two describe the key if the call creates it.
+	Type       string `json:"type"`
+	Convergent bool   `json:"convergent_encryption"`
 }
 
-func ciphertextFields(item kms.Item) fields {
-	return fields{"ciphertext": formatVersioned(item, base64.StdEncoding), "key_version": item.Version}
+func ciphertextFields(out kms.TaskResult) fields {
+	return fields{"ciphertext": formatVersioned(out.Item, base64.StdEncoding), "key_version": out.Version}
 }
+
+func noFields() fields { return fields{} }
 
 func (s *server) encrypt(ctx context.Context, r route.Request, in encryptRequest) (route.Response, error) {
-	return processItems(r, in.plainItem, in.Batch, func(p plainItem) (kms.Item, error) {
-		if p.Plaintext == nil {
-			return kms.Item{}, kms.ErrInvalidField.WithDetail("plaintext is missing")
+	items, err := in.items(in.plainItem)
+	if err := cmp.Or(err, refuseNonce(in.Nonce+in.IV)); err != nil {
+		return route.Response{}, err
+	}
+	o := batchOptions{action: kms.ActionWrap, isBatch: in.Batch != nil, partialStatus: in.PartialStatus, failure: noFields}
+	for i, item := range items {
+		if item.Plaintext == nil { // null usually comes from a variable that is not set, so it is not ""
+			return route.Response{}, o.missing(i, "plaintext")
 		}
-		aad, err := p.or(in.binding).aad()
-		return kms.Item{Version: cmp.Or(p.KeyVersion.value, in.KeyVersion.value), Data: p.Plaintext, AAD: aad}, err
-	}, func(items []kms.Item) ([]kms.Item, error) { return s.kms.Encrypt(ctx, r.Caller, r.Key(), items) }, ciphertextFields)
+		o.contexts += min(len(item.Context), 1)
+	}
+	o.upsert = &kms.NewTransitKey{Type: cmp.Or(in.Type, transitkey.AES256.String()), Derived: o.contexts > 0, Convergent: in.Convergent}
+	whole := in.decode()
+	return processItems(ctx, s, r, o, items, func(item plainItem, use keyUse) (kms.Task, error) {
+		t, err := whole.bind(item.binding, use)
+		if t.Version, t.Padding = item.KeyVersion, item.Padding; use.isStrict {
+			t.Version, t.Padding = cmp.Or(item.KeyVersion, in.KeyVersion), cmp.Or(item.Padding, in.Padding)
+		}
+		var badData error
+		t.Data, badData = item.Plaintext.decode("plaintext")
+		return t, cmp.Or(badData, err, refuseNonce(item.Nonce))
+	}, ciphertextFields)
+}
+
+// missing returns the error for an item without a field, which fails the whole request.
+func (o batchOptions) missing(index int, field string) error {
+	err := kms.ErrInvalidField.WithDetail("%s is missing", field)
+	if o.isBatch {
+		return ofItem(index, err)
+	}
+	return err
 }
 
 type cipherItem struct {
 	Ciphertext string `json:"ciphertext"`
+	Nonce      string `json:"nonce"` // a decryption ignores it, since the ciphertext has it
 	binding
 	referenced
 }
 
-type decryptRequest struct {
-	cipherItem
-	batched[cipherItem]
+func (whole binder) toDecrypt(item cipherItem, use keyUse) (kms.Task, error) {
+	t, err := whole.bind(item.binding, use)
+	parsed, badText := parseVersioned("ciphertext", item.Ciphertext, base64.StdEncoding)
+	t.Version, t.Data = parsed.Version, parsed.Data
+	return t, cmp.Or(badText, err)
 }
 
-func (in decryptRequest) convert(c cipherItem) (kms.Item, error) {
-	item, err := parseVersioned("ciphertext", c.Ciphertext, base64.StdEncoding)
-	if err == nil {
-		item.AAD, err = c.or(in.binding).aad()
-	}
-	return item, err
+type decryptItem struct {
+	cipherItem
+	Padding string `json:"padding_scheme"`
+}
+
+type decryptRequest struct {
+	named
+	decryptItem
+	batched[decryptItem]
+	PartialStatus uint32 `json:"partial_failure_response_code"`
 }
 
 func (s *server) decrypt(ctx context.Context, r route.Request, in decryptRequest) (route.Response, error) {
-	return processItems(r, in.cipherItem, in.Batch, in.convert,
-		func(items []kms.Item) ([]kms.Item, error) { return s.kms.Decrypt(ctx, r.Caller, r.Key(), items) },
-		func(item kms.Item) fields { return fields{"plaintext": base64.StdEncoding.EncodeToString(item.Data)} })
+	items, err := in.items(in.decryptItem)
+	if err != nil {
+		return route.Response{}, err
+	}
+	o := batchOptions{
+		action: kms.ActionUnwrap, isBatch: in.Batch != nil, partialStatus: in.PartialStatus,
+		failure: func() fields { return fields{"plaintext": ""} },
+	}
+	for _, item := range items {
+		o.contexts += min(len(item.Context), 1)
+	}
+	whole := in.decode()
+	return processItems(ctx, s, r, o, items, func(item decryptItem, use keyUse) (kms.Task, error) {
+		t, err := whole.toDecrypt(item.cipherItem, use)
+		t.Padding = cmp.Or(item.Padding, use.ifStrict(in.Padding))
+		return t, err
+	}, func(out kms.TaskResult) fields {
+		return fields{"plaintext": base64.StdEncoding.EncodeToString(out.Data)}
+	})
+}
+
+type reencryptItem struct {
+	cipherItem
+	KeyVersion uint32 `json:"key_version"`
+	OldPadding string `json:"decrypt_padding_scheme"`
+	NewPadding string `json:"encrypt_padding_scheme"`
 }
 
 type reencryptRequest struct {
-	decryptRequest
-	KeyVersion loose[uint32] `json:"key_version"`
+	named
+	reencryptItem
+	batched[reencryptItem]
 }
 
 func (s *server) reencrypt(ctx context.Context, r route.Request, in reencryptRequest) (route.Response, error) {
-	return processItems(r, in.cipherItem, in.Batch, in.convert,
-		func(items []kms.Item) ([]kms.Item, error) {
-			return s.kms.Reencrypt(ctx, r.Caller, r.Key(), in.KeyVersion.value, items)
-		}, ciphertextFields)
+	items, err := in.items(in.reencryptItem)
+	if err != nil {
+		return route.Response{}, err
+	}
+	o := batchOptions{action: kms.ActionRewrap, isBatch: in.Batch != nil, failure: noFields}
+	for _, item := range items {
+		o.contexts += min(len(item.Context), 1)
+	}
+	whole := in.decode()
+	return processItems(ctx, s, r, o, items, func(item reencryptItem, use keyUse) (kms.Task, error) {
+		t, err := whole.toDecrypt(item.cipherItem, use)
+		t.Padding, t.NewPadding = cmp.Or(item.OldPadding, use.ifStrict(in.OldPadding)), cmp.Or(item.NewPadding, use.ifStrict(in.NewPadding))
+		if t.NewVersion = item.KeyVersion; use.isStrict {
+			t.NewVersion = cmp.Or(item.KeyVersion, in.KeyVersion)
+		}
+		return t, cmp.Or(err, refuseNonce(item.Nonce))
+	}, ciphertextFields)
 }
 
 type dataKeyRequest struct {
-	Bits       loose[uint32] `json:"bits"`
-	KeyVersion loose[uint32] `json:"key_version"`
+	named
+	Kind       inPath `json:"plaintext"`
+	Bits       uint32 `json:"bits"`
+	KeyVersion uint32 `json:"key_version"`
+	Nonce      string `json:"nonce"`
+	Padding    string `json:"padding_scheme"`
 	binding
 }
 
 // dataKey returns a random key as a ciphertext, and with the type plaintext also in the clear.
 func (s *server) dataKey(ctx context.Context, r route.Request, in dataKeyRequest) (route.Response, error) {
-	bits, kind := cmp.Or(in.Bits.value, 256), r.PathValue("type")
+	bits, kind := cmp.Or(in.Bits, 256), r.PathValue("type")
 	if kind != "plaintext" && kind != "wrapped" || bits != 128 && bits != 256 && bits != 512 {
 		return route.Response{}, kms.ErrInvalidField.WithDetail("a data key is plaintext or wrapped, and has 128, 256 or 512 bits")
-	}
-	aad, err := in.aad()
-	if err != nil {
-		return route.Response{}, err
 	}
 	key := make([]byte, bits/8)
 	rand.Read(key)
 	defer clear(key)
-	items, err := s.kms.Encrypt(ctx, r.Caller, r.Key(), []kms.Item{{Version: in.KeyVersion.value, Data: key, AAD: aad}})
-	if err != nil {
-		return route.Response{}, err
-	}
-	data := ciphertextFields(items[0])
-	if kind == "plaintext" {
-		data["plaintext"] = base64.StdEncoding.EncodeToString(key)
-	}
-	return answer(r, data), nil
-}
-
-type randomRequest struct {
-	Bytes  loose[uint32] `json:"bytes"`
-	Format string        `json:"format"`
-}
-
-func (s *server) random(ctx context.Context, r route.Request, in randomRequest) (route.Response, error) {
-	const usual, most = 32, 128 << 10
-	if _, err := s.kms.Identify(ctx, r.Caller, kms.ActionKeyRandom); err != nil {
-		return route.Response{}, err
-	}
-	size, err := strconv.ParseUint(cmp.Or(r.PathValue("option"), strconv.Itoa(int(cmp.Or(in.Bytes.value, usual)))), 10, 32)
-	encode := map[string]func([]byte) string{"base64": base64.StdEncoding.EncodeToString, "hex": hex.EncodeToString}[cmp.Or(in.Format, "base64")]
-	if err != nil || size == 0 || size > most || encode == nil {
-		return route.Response{}, kms.ErrInvalidField.WithDetail("ask for 1 to %d bytes, in the format base64 or hex", most)
-	}
-	limits := route.StateOf(r.Request).Limits
-	if err := limits.Admit(ctx, limits.Caller(), overload.Cost{Body: 2 * int64(size)}); err != nil { // the answer takes memory until the caller has read it
-		return route.Response{}, err
-	}
-	random := make([]byte, size)
-	rand.Read(random)
-	return answer(r, fields{"random_bytes": encode(random)}), nil
+	return processItems(ctx, s, r, batchOptions{action: kms.ActionWrap}, []referenced{{}}, func(_ referenced, use keyUse) (kms.Task, error) {
+		t, err := binder{}.bind(in.binding, use)
+		t.Version, t.Data, t.Padding = in.KeyVersion, key, in.Padding
+		return t, cmp.Or(err, refuseNonce(in.Nonce))
+	}, func(out kms.TaskResult) fields {
+		data := fields{"ciphertext": formatVersioned(out.Item, base64.StdEncoding), "key_version": out.Version}
+		if kind == "plaintext" {
+			data["plaintext"] = base64.StdEncoding.EncodeToString(key)
+		}
+		return data
+	})
 }

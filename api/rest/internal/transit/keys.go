@@ -3,192 +3,229 @@ package transit
 import (
 	"cmp"
 	"context"
-	"crypto/ed25519"
-	"encoding/base64"
 	"encoding/json"
-	"encoding/pem"
-	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"strconv"
-	"strings"
 
 	"tumbler/api/rest/internal/route"
+	"tumbler/fsm"
+	"tumbler/internal/transitkey"
 	"tumbler/kms"
 )
 
-// rootKeyType is the type that a root key has in the transit interface.
-const rootKeyType = "aes256-gcm96"
-
-func transitType(k kms.Key) string { return cmp.Or(k.Metadata.Algorithm, rootKeyType) }
-
-// listKeys returns the aliases of all keys but standard keys, and the ids of those without an
-// alias.
-func (s *server) listKeys(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	page, err := s.kms.List(ctx, r.Caller, kms.ListOptions{Limit: kms.MaxPageSize, Extractable: new(false)})
-	if err != nil {
-		return route.Response{}, err
-	}
-	defer page.Close()
-	names, warnings := []string{}, []string(nil)
-	err = page.Each(func(k kms.Key) error {
-		for _, alias := range k.Metadata.Aliases {
-			names = append(names, transitName(alias))
-		}
-		if len(k.Metadata.Aliases) == 0 {
-			names = append(names, k.ID)
-		}
-		return nil
-	})
-	if slices.Sort(names); page.Len() == kms.MaxPageSize {
-		warnings = append(warnings, fmt.Sprintf("This list ends after %d keys. `tumbler kms key list` shows all.", kms.MaxPageSize))
-	}
-	return answer(r, fields{"keys": names}, warnings...), err
+type listRequest struct { // OpenBao has these
+	After string `json:"after"`
+	Limit uint32 `json:"limit"`
 }
 
-// publicKeyNames has the name that Vault gives to the public keys of a type, unless it is the type
-// itself.
-var publicKeyNames = map[string]string{"ecdsa-p256": "P-256", "ecdsa-p384": "P-384", "ecdsa-p521": "P-521"}
-
-func (s *server) readKey(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	key, versions, err := s.kms.NumberedVersions(ctx, r.Caller, r.Key())
-	if err == nil && (key.Metadata.Extractable || key.State == kms.Destroyed) {
-		err = kms.ErrKeyNotFound.WithDetail("key %s is deleted, or a standard key", key.ID)
+func (s *server) listKeys(ctx context.Context, r route.Request, in listRequest) (route.Response, error) {
+	limit := int(min(cmp.Or(in.Limit, kms.MaxTransitNames), kms.MaxTransitNames))
+	names, isComplete, err := s.kms.TransitNames(ctx, r.Caller, in.After, limit)
+	var warning string
+	if !isComplete && limit != int(in.Limit) {
+		warning = fmt.Sprintf("This list ends after %d keys. For the next ones, give its last name as ?after=NAME.", limit)
 	}
+	return answer(r, fields{"keys": names}, warning), err
+}
+
+// typeOf returns the type of a key. A root key counts as AES-256.
+func typeOf(k kms.Key) transitkey.Type {
+	t, _ := transitkey.ParseType(k.Metadata.Algorithm)
+	return cmp.Or(t, transitkey.AES256)
+}
+
+// readTransitKey is like kms.Service.ReadTransitKey, but does not find the keys that Vault could
+// not have.
+func (s *server) readTransitKey(ctx context.Context, r route.Request, derivation []byte) (kms.TransitKey, error) {
+	k, err := s.kms.ReadTransitKey(ctx, r.Caller, r.Key(), derivation)
+	if err == nil && (k.Metadata.Extractable || k.State == kms.Destroyed) {
+		err = kms.ErrKeyNotFound.WithDetail("key %s is deleted, or a standard key", k.ID)
+	}
+	return k, err
+}
+
+type readKeyRequest struct {
+	named
+	Context encoded `json:"context"`
+}
+
+func (s *server) readKey(ctx context.Context, r route.Request, in readKeyRequest) (route.Response, error) {
+	derivation, err := in.Context.decode("context")
 	if err != nil {
 		return route.Response{}, err
 	}
-	kind, signs, byNumber := transitType(key), key.Metadata.Algorithm != "", fields{}
-	if size := versions[len(versions)-1].ImportedSize; size != 0 {
-		kind = fmt.Sprintf("aes%d-gcm96", 8*size)
+	k, err := s.readTransitKey(ctx, r, derivation)
+	return answerWithKey(r, k, err)
+}
+
+func answerWithKey(r route.Request, k kms.TransitKey, err error) (route.Response, error) {
+	if err != nil {
+		return route.Response{}, err
 	}
+	t, settings := typeOf(k.Key), k.Metadata.Transit
+	name, encrypts := t.String(), t.IsCipher() || t.IsRSA() && settings.IsTransitKey
+	if size := k.Numbered[len(k.Numbered)-1].ImportedSize; size != 0 {
+		name = fmt.Sprintf("aes%d-gcm96", 8*size)
+	}
+	isDerived := settings.Context >= fsm.ContextDerives
+	if isDerived && (r.Method != http.MethodGet || r.URL.Query().Get("context") == "") {
+		for i := range k.Numbered { // only a context has a public key that verifies
+			k.Numbered[i].PublicKey = nil
+		}
+	}
+	data := fields{
+		"name": r.PathValue("name"), "type": name, "latest_version": k.Version.Number, "imported_key": k.Imported,
+		"supports_encryption": encrypts, "supports_decryption": encrypts, "supports_signing": t.Signs(),
+		"supports_derivation": t.Derives() && settings.Context != fsm.ContextAuthenticated, "derived": isDerived,
+		"min_available_version": settings.MinAvailable, "min_decryption_version": k.MinVersion, "min_encryption_version": settings.MinEncryption,
+		"auto_rotate_period": int64(k.RotationPeriod.Seconds()), "deletion_allowed": !settings.DeletionForbidden,
+		"exportable": settings.Exportable, "allow_plaintext_backup": settings.AllowBackup,
+	}
+	if t == transitkey.HMAC {
+		data["key_size"] = settings.Size
+	} else {
+		data["keys"] = versionFields(t, k.Numbered)
+	}
+	if isDerived {
+		data["kdf"], data["convergent_encryption"] = "hkdf_sha256", settings.Context == fsm.ContextConverges
+	}
+	if settings.Context == fsm.ContextConverges {
+		data["convergent_encryption_version"] = -1 // each version has its own
+	}
+	if k.Imported && settings.Imported {
+		data["imported_key_allow_rotation"] = settings.AllowRotation
+	}
+	if e := settings.BackedUp; e.At != 0 {
+		data["backup_info"] = fields{"time": e.At.Time().UTC(), "version": e.Version}
+	}
+	if e := settings.Restored; e.At != 0 {
+		data["restore_info"] = fields{"time": e.At.Time().UTC(), "version": e.Version}
+	}
+	return answer(r, data, k.Warning), nil
+}
+
+func versionFields(t transitkey.Type, versions []kms.NumberedVersion) fields {
+	byNumber := fields{}
 	for _, v := range versions {
 		var described any = v.Created.Unix()
-		if signs {
-			described = fields{"name": cmp.Or(publicKeyNames[kind], kind), "creation_time": v.Created.UTC(), "public_key": formatPublicKey(kind, v.PublicKey)}
+		if t.Signs() {
+			described = fields{
+				"name": t.PublicKeyName(), "creation_time": v.Created.UTC(), "public_key": transitkey.FormatPublic(t, v.PublicKey),
+				"certificate_chain": "", "hybrid_public_key": "",
+			}
 		}
 		byNumber[strconv.Itoa(int(v.Number))] = described
 	}
-	return answer(r, fields{
-		"name": transitName(r.Key()), "type": kind, "keys": byNumber, "latest_version": versions[len(versions)-1].Number, "imported_key": key.Imported,
-		"supports_encryption": !signs, "supports_decryption": !signs, "supports_signing": signs, "supports_derivation": false,
-		"min_available_version": 0, "min_decryption_version": key.MinVersion, "min_encryption_version": 0, "auto_rotate_period": 0,
-		"derived": false, "exportable": false, "allow_plaintext_backup": false, "deletion_allowed": true,
-	}), nil
+	return byNumber
 }
 
-// formatPublicKey returns a SubjectPublicKeyInfo in PEM. Of Ed25519, Vault has only the key itself,
-// which is at the end.
-func formatPublicKey(kind string, der []byte) string {
-	switch {
-	case der == nil:
-		return ""
-	case kind == "ed25519":
-		return base64.StdEncoding.EncodeToString(der[len(der)-ed25519.PublicKeySize:])
-	}
-	return string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}))
-}
-
-// keySettings are settings of Vault that every key has in only one way here. Clients send them with
-// their default values.
+// keySettings are those that a request can give to a new key, or to one that exists.
 type keySettings struct {
-	Exportable loose[bool]     `json:"exportable"`
-	Backup     loose[bool]     `json:"allow_plaintext_backup"`
-	AutoRotate json.RawMessage `json:"auto_rotate_period"`
+	named
+	Exportable  bool            `json:"exportable"`
+	AllowBackup bool            `json:"allow_plaintext_backup"`
+	AutoRotate  json.RawMessage `json:"auto_rotate_period"`
 }
 
-func (k keySettings) check() error {
-	if k.Exportable.value || k.Backup.value {
-		return kms.ErrInvalidField.WithDetail("exportable, allow_plaintext_backup: no key leaves the crypto units")
-	}
-	if !slices.Contains([]string{"", "null", "0", "0s"}, strings.Trim(string(k.AutoRotate), `"`)) {
-		return kms.ErrInvalidField.WithDetail("auto_rotate_period: give the key a rotation policy instead, with `tumbler kms key-policy set`")
-	}
-	return nil
+// newKey is what the requests to create and to import a key share.
+type newKey struct {
+	keySettings
+	Type       string `json:"type"`
+	Derived    bool   `json:"derived"`
+	Convergent bool   `json:"convergent_encryption"`
+	Context    string `json:"context"` // Vault takes it, and does nothing with it
+}
+
+func (in newKey) want() (kms.NewTransitKey, error) {
+	period, err := parseDuration("auto_rotate_period", in.AutoRotate)
+	return kms.NewTransitKey{
+		Type: cmp.Or(in.Type, transitkey.AES256.String()), Derived: in.Derived, Convergent: in.Convergent,
+		Exportable: in.Exportable, AllowBackup: in.AllowBackup, RotationPeriod: orZero(period),
+	}, err
+}
+
+// managedKey names a key in a device of Vault's paid edition.
+type managedKey struct {
+	ManagedName string `json:"managed_key_name"`
+	ManagedID   string `json:"managed_key_id"`
+}
+
+func (in managedKey) refuse() error {
+	return refuseFields("all keys are in the crypto units", map[string]bool{"managed_key_name": in.ManagedName != "", "managed_key_id": in.ManagedID != ""})
 }
 
 type createKeyRequest struct {
-	keySettings
-	Type       string      `json:"type"`
-	Derived    loose[bool] `json:"derived"`
-	Convergent loose[bool] `json:"convergent_encryption"`
+	newKey
+	managedKey
+	Size uint32 `json:"key_size"`
+	// Vault's paid edition has types that need the next three.
+	ParameterSet string `json:"parameter_set"`
+	HybridEC     string `json:"hybrid_key_type_ec"`
+	HybridPQC    string `json:"hybrid_key_type_pqc"`
 }
 
-// createKey creates a key with this name and alias. It changes nothing if a key of the same type
-// has the alias.
+// createKey creates a key with this name. It changes nothing if a key has the name.
 func (s *server) createKey(ctx context.Context, r route.Request, in createKeyRequest) (route.Response, error) {
-	var warnings []string
-	want := kms.NewKey{Name: transitName(r.Key()), Aliases: []string{r.Key()}, Algorithm: in.Type}
-	switch {
-	case in.Type == "" || in.Type == rootKeyType:
-		want.Algorithm = ""
-	case in.Type == "chacha20-poly1305": // Ceph asks for it, and never sees the algorithm
-		want.Algorithm, warnings = "", []string{"The key has the type " + rootKeyType + "."}
-	case !slices.Contains(kms.SigningAlgorithms(), in.Type):
-		return route.Response{}, kms.ErrInvalidField.WithDetail("type: %.40q is neither %s nor one of %v", in.Type, rootKeyType, kms.SigningAlgorithms())
-	}
-	if in.Convergent.value || in.Derived.value && want.Algorithm != "" {
-		return route.Response{}, kms.ErrInvalidField.WithDetail("convergent encryption and derived signing keys are not supported")
-	}
-	if in.Derived.value {
-		warnings = append(warnings, "No key is derived, and a context is optional. A ciphertext can be decrypted only with its own context.")
-	}
-	if err := in.check(); err != nil {
+	want, err := in.want()
+	if err := cmp.Or(err, in.refuse(), refuseFields("no type of key has it",
+		map[string]bool{"parameter_set": in.ParameterSet != "", "hybrid_key_type_ec": in.HybridEC != "", "hybrid_key_type_pqc": in.HybridPQC != ""})); err != nil {
 		return route.Response{}, err
 	}
-	_, err := s.kms.Create(ctx, r.Caller, want)
-	if errors.Is(err, kms.ErrAliasTaken) || errors.Is(err, kms.ErrRotationInProgress) {
-		switch key, failed := s.kms.Metadata(ctx, r.Caller, r.Key()); {
-		case failed != nil || key.Metadata.Extractable: // the error of Create stays
-		case key.Metadata.Algorithm == want.Algorithm:
-			warnings, err = []string{"The key exists already."}, nil
-		default:
-			err = kms.ErrAliasTaken.WithDetail("a key with this name exists, and has the type %s", cmp.Or(key.Metadata.Algorithm, rootKeyType))
-		}
-	}
-	if warnings == nil {
-		return route.Response{Status: http.StatusNoContent}, err
-	}
-	return answer(r, nil, warnings...), err
+	want.Size = int(in.Size)
+	k, err := s.kms.CreateTransitKey(ctx, r.Caller, r.Key(), want)
+	return answerWithKey(r, k, err)
 }
 
 type configureKeyRequest struct {
 	keySettings
-	DeletionAllowed *loose[bool]   `json:"deletion_allowed"`
-	MinDecryption   *loose[uint32] `json:"min_decryption_version"`
-	MinEncryption   loose[uint32]  `json:"min_encryption_version"`
+	DeletionAllowed *bool   `json:"deletion_allowed"`
+	MinDecryption   *uint32 `json:"min_decryption_version"`
+	MinEncryption   *uint32 `json:"min_encryption_version"`
 }
 
-// configureKey changes min_decryption_version. Of the other settings it accepts the values
-// that every key has, since programs set deletion_allowed before they delete a key.
 func (s *server) configureKey(ctx context.Context, r route.Request, in configureKeyRequest) (route.Response, error) {
-	key, err := s.kms.Metadata(ctx, r.Caller, r.Key())
-	lowest := key.MinVersion
-	if in.MinDecryption != nil {
-		lowest = max(in.MinDecryption.value, 1) // as in Vault
+	period, err := parseDuration("auto_rotate_period", in.AutoRotate)
+	if err != nil {
+		return route.Response{}, err
 	}
-	switch {
-	case err != nil:
-	case in.DeletionAllowed != nil && !in.DeletionAllowed.value:
-		err = kms.ErrInvalidField.WithDetail("deletion_allowed: roles and the policy for dual authorization say who may delete a key")
-	case in.MinEncryption.value != 0 && in.MinEncryption.value != lowest:
-		err = kms.ErrInvalidField.WithDetail("min_encryption_version must be 0 or %d: "+
-			"min_decryption_version is also the lowest version that encrypts and signs", lowest)
-	default:
-		err = in.check()
+	k, err := s.kms.ConfigureTransitKey(ctx, r.Caller, r.Key(), kms.TransitChanges{
+		MinDecryption: in.MinDecryption, MinEncryption: in.MinEncryption, DeletionAllowed: in.DeletionAllowed,
+		RotationPeriod: period, AllowBackup: in.AllowBackup, Exportable: in.Exportable,
+	})
+	if r.UserAgent() == "" { // Ceph's gateway sends none, and takes a body for a failure to delete the key
+		return noContent(err)
 	}
-	if err == nil && lowest != key.MinVersion { // a request that changes nothing needs no Manager
-		_, err = s.kms.SetMinVersion(ctx, r.Caller, key.ID, lowest)
+	if in.MinDecryption != nil && *in.MinDecryption == 0 {
+		k.Warning = "min_decryption_version 0 is the same as 1."
 	}
-	return route.Response{Status: http.StatusNoContent}, err
+	return answerWithKey(r, k, err)
 }
 
-func (s *server) rotateKey(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	return route.Response{Status: http.StatusNoContent}, s.kms.Rotate(ctx, r.Caller, r.Key(), nil, nil)
+type rotateKeyRequest struct {
+	named
+	managedKey
 }
 
-func (s *server) deleteKey(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *server) rotateKey(ctx context.Context, r route.Request, in rotateKeyRequest) (route.Response, error) {
+	if err := in.refuse(); err != nil {
+		return route.Response{}, err
+	}
+	k, err := s.kms.RotateTransitKey(ctx, r.Caller, r.Key(), nil)
+	return answerWithKey(r, k, err)
+}
+
+type trimKeyRequest struct {
+	named
+	MinAvailable uint32 `json:"min_available_version"`
+}
+
+func (s *server) trimKey(ctx context.Context, r route.Request, in trimKeyRequest) (route.Response, error) {
+	k, err := s.kms.TrimTransitKey(ctx, r.Caller, r.Key(), in.MinAvailable)
+	return answerWithKey(r, k, err)
+}
+
+func (s *server) deleteKey(ctx context.Context, r route.Request, _ named) (route.Response, error) {
 	_, err := s.kms.Delete(ctx, r.Caller, r.Key(), false)
-	return route.Response{Status: http.StatusNoContent}, err
+	return noContent(err)
 }

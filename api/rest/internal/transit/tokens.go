@@ -1,9 +1,9 @@
 package transit
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"net/http"
 	"slices"
 	"strings"
@@ -11,24 +11,7 @@ import (
 
 	"tumbler/api/rest/internal/route"
 	"tumbler/kms"
-	"tumbler/overload"
 )
-
-// A client of Vault sends an API key as its token, or logs in. For AppRole the role id is the
-// id of an API key, and the secret id its secret. For the other methods the role is a sign-in rule.
-// The cluster does not store tokens, so it cannot extend one: the client must log in again.
-
-// AppRolePath is where a client of Vault gets a token for an API key.
-const AppRolePath = vaultPrefix + "auth/approle/login"
-
-const (
-	jwtPath         = vaultPrefix + "auth/jwt/login"
-	kubernetesPath  = vaultPrefix + "auth/kubernetes/login"
-	certificatePath = vaultPrefix + "auth/cert/login"
-)
-
-// LoginPaths returns all endpoints at which a client of Vault gets a token.
-func LoginPaths() []string { return []string{AppRolePath, jwtPath, kubernetesPath, certificatePath} }
 
 // vaultToken returns the token of a request below /v1.
 func vaultToken(r *http.Request, bearer string) string {
@@ -48,15 +31,21 @@ func keyRingOfNamespace(r *http.Request) string {
 }
 
 func authFields(token string, who kms.Identity) fields {
-	return fields{
+	auth := fields{
 		"client_token": token, "accessor": accessorOf(who), "policies": who.Roles, "token_policies": who.Roles, "metadata": metadataOf(who),
-		"lease_duration": int(who.ValidFor.Seconds()), "renewable": false, "orphan": true, "token_type": "batch",
+		"lease_duration": int(who.ValidFor.Seconds()), "renewable": who.Renewable, "orphan": !who.IsChild, "token_type": "service",
+		"entity_id": "", "mfa_requirement": nil, "num_uses": 0,
 	}
+	if who.IsChild {
+		auth["metadata"] = who.Labels
+	}
+	return auth
 }
 
-// accessorOf returns the id of a workload's token. For all other callers it is that of the API key.
+// accessorOf returns the id of a child or of a workload's token. For all other callers it is that
+// of the API key.
 func accessorOf(who kms.Identity) string {
-	if who.Rule != "" {
+	if who.Rule != "" || who.IsChild {
 		return who.TokenID
 	}
 	return who.APIKeyID
@@ -79,87 +68,120 @@ func metadataOf(who kms.Identity) tokenMetadata {
 	return m
 }
 
-// login returns the handler of a login whose body is an In.
-func login[In any](rule route.BodyRule, issue func(*http.Request, kms.Caller, In) (kms.Token, error)) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		protocol := route.StateOf(r).Protocol
-		token, err := route.IssueToken(r, func(caller kms.Caller) (kms.Token, error) {
-			var in In
-			if err := protocol.DecodeBody(r, rule, &in); err != nil {
-				return kms.Token{}, err
-			}
-			return issue(r, caller, in)
-		})
-		if err != nil {
-			protocol.Fail(w, r, err)
-			return
+func answerWithToken(r route.Request, token string, who kms.Identity, warning string) route.Response {
+	return route.Response{Status: http.StatusOK, Body: frame(r.Request, nil, authFields(token, who), warning)}
+}
+
+// shortened returns a warning if a token ends before the caller wants it to.
+func shortened(want time.Duration, who kms.Identity) string {
+	if who.ValidFor == 0 || want <= who.ValidFor+time.Second {
+		return ""
+	}
+	return "TTL of " + want.String() + " exceeded the effective max_ttl; TTL value is capped at " + who.ValidFor.Truncate(time.Second).String()
+}
+
+type createTokenRequest struct {
+	Roles     []string          `json:"policies"`
+	Name      string            `json:"display_name"`
+	Labels    map[string]string `json:"meta"`
+	Lifetime  json.RawMessage   `json:"ttl"`
+	Lease     json.RawMessage   `json:"lease"` // the old name of ttl
+	Longest   json.RawMessage   `json:"explicit_max_ttl"`
+	Renewable *bool             `json:"renewable"`
+	Type      string            `json:"type"`
+	NoDefault bool              `json:"no_default_policy"` // no token has Vault's policy default
+
+	ID          string          `json:"id"`
+	NoParent    bool            `json:"no_parent"`
+	Uses        uint32          `json:"num_uses"`
+	Period      json.RawMessage `json:"period"`
+	EntityAlias string          `json:"entity_alias"`
+}
+
+func (s *server) createToken(ctx context.Context, r route.Request, in createTokenRequest) (route.Response, error) {
+	lifetime, badLifetime := parseDuration("ttl", in.Lifetime)
+	lease, badLease := parseDuration("lease", in.Lease)
+	longest, badLongest := parseDuration("explicit_max_ttl", in.Longest)
+	period, badPeriod := parseDuration("period", in.Period)
+	if err := cmp.Or(badLifetime, badLease, badLongest, badPeriod, refuseFields("a token is a child that can be used until its ttl ends", map[string]bool{
+		"id": in.ID != "", "no_parent": in.NoParent, "num_uses": in.Uses != 0, "period": orZero(period) != 0, "entity_alias": in.EntityAlias != "",
+		"this type": !slices.Contains([]string{"", "service", "batch"}, in.Type),
+	})); err != nil {
+		return route.Response{}, err
+	}
+	want := kms.ChildToken{
+		Lifetime: cmp.Or(orZero(lifetime), orZero(lease)), Longest: orZero(longest), Name: in.Name, Labels: in.Labels,
+		Renewable: in.Type != "batch" && *cmp.Or(in.Renewable, new(true)),
+	}
+	for _, name := range in.Roles {
+		role, all := kms.Role(name), kms.Roles()
+		if at := slices.IndexFunc(all, func(r kms.Role) bool { return strings.EqualFold(string(r), name) }); at >= 0 {
+			role = all[at]
 		}
-		route.WriteJSON(w, http.StatusOK, vaultResponse{RequestID: route.CorrelationID(r), Auth: authFields(token.AccessToken, token.Identity)})
+		// Vault's policy default allows what every token may do here. If it were dropped when it
+		// stands alone, the child would get all roles.
+		if name != "default" || !slices.ContainsFunc(in.Roles, func(other string) bool { return other != name }) {
+			want.Roles = append(want.Roles, role)
+		}
 	}
+	token, err := s.kms.CreateChildToken(ctx, r.Caller, want)
+	return answerWithToken(r, token.AccessToken, token.Identity, shortened(want.Lifetime, token.Identity)), err
 }
 
-type appRoleLogin struct {
-	RoleID   string `json:"role_id"`
-	SecretID string `json:"secret_id"`
+// heldToken names a token that the caller has, besides its own.
+type heldToken struct {
+	Token string `json:"token"`
 }
 
-func (s *server) loginWithAppRole(r *http.Request, caller kms.Caller, in appRoleLogin) (kms.Token, error) {
-	token, err := s.kms.IssueToken(r.Context(), in.SecretID, caller)
-	if err == nil && in.RoleID != token.APIKeyID && in.RoleID != token.Name {
-		err = kms.ErrInvalidField.WithDetail("role_id must be the id or the name of the API key whose secret is secret_id")
-	}
-	return token, err
+var errNoToken = kms.ErrInvalidField.WithDetail("token is missing")
+
+func (s *server) lookUpOwnToken(ctx context.Context, r route.Request, _ heldToken) (route.Response, error) {
+	return s.lookUpToken(ctx, r, heldToken{})
 }
 
-type jwtLogin struct {
-	Role string `json:"role"` // name of a sign-in rule
-	JWT  string `json:"jwt"`
-	// With this token Vault would ask Entra for the groups of a person. Some clients always send
-	// it.
-	GroupsToken string `json:"distributed_claim_access_token"`
-}
-
-func (s *server) loginWithJWT(r *http.Request, caller kms.Caller, in jwtLogin) (kms.Token, error) {
-	return s.kms.IssueWorkloadToken(r.Context(), kms.Workload{Rule: in.Role, JWT: in.JWT}, caller)
-}
-
-// loginWithKubernetes differs from loginWithJWT as in Vault: a token that is refused gets 403.
-func (s *server) loginWithKubernetes(r *http.Request, caller kms.Caller, in jwtLogin) (kms.Token, error) {
-	token, err := s.loginWithJWT(r, caller, in)
-	refusal, _ := errors.AsType[*kms.Error](err)
-	if errors.Is(err, kms.ErrSignInRefused) && !errors.Is(err, kms.ErrSignInUnknown) && in.Role != "" && in.JWT != "" {
-		err = kms.ErrForbidden.WithDetail("%s", refusal.Detail)
-	}
-	return token, err
-}
-
-type certificateLogin struct {
-	Name string `json:"name"` // of a sign-in rule; "": the only one that fits
-}
-
-func (s *server) loginWithCertificate(r *http.Request, caller kms.Caller, in certificateLogin) (kms.Token, error) {
-	return s.kms.IssueWorkloadToken(r.Context(), kms.Workload{Rule: in.Name, Chain: overload.ClientChain(r.Context())}, caller)
-}
-
-func (s *server) lookupToken(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	who, err := s.kms.Identify(ctx, r.Caller, kms.ActionLookupToken)
+func (s *server) lookUpToken(ctx context.Context, r route.Request, in heldToken) (route.Response, error) {
+	who, err := s.kms.LookUpToken(ctx, r.Caller, in.Token)
 	data := fields{
-		"accessor": accessorOf(who), "display_name": who.Name, "policies": who.Roles, "ttl": int(who.ValidFor.Seconds()), "expire_time": nil, "renewable": false,
-		"orphan": true, "num_uses": 0, "type": "batch",
+		"id": cmp.Or(in.Token, r.Caller.Token), "accessor": accessorOf(who), "display_name": who.Name, "policies": who.Roles, "meta": who.Labels,
+		"creation_time": who.Issued.Unix(), "issue_time": who.Issued.UTC(), "creation_ttl": int(who.Lifetime.Seconds()),
+		"ttl": int(who.ValidFor.Seconds()), "expire_time": nil, "explicit_max_ttl": 0, "renewable": who.Renewable,
+		"orphan": !who.IsChild, "num_uses": 0, "type": "service", "entity_id": "", "path": "auth/token/create",
 	}
 	if who.ValidFor != 0 {
 		data["expire_time"] = time.Now().Add(who.ValidFor).UTC()
+	}
+	if who.IsChild {
+		data["display_name"] = strings.TrimSuffix("token-"+who.ChildName, "-")
 	}
 	return answer(r, data), err
 }
 
 type renewRequest struct {
-	Increment json.RawMessage `json:"increment"` // a wish, which Vault need not grant either
+	heldToken
+	Increment json.RawMessage `json:"increment"`
 }
 
-// renewToken returns the caller's token, and says how long it is still valid. Clients call it to
-// find out whether they must renew the token.
-func (s *server) renewToken(ctx context.Context, r route.Request, _ renewRequest) (route.Response, error) {
-	who, err := s.kms.Identify(ctx, r.Caller, kms.ActionLookupToken)
-	return route.Response{Status: http.StatusOK, Body: vaultResponse{RequestID: r.Caller.CorrelationID, Auth: authFields(r.Caller.Token, who)}}, err
+// renewOwnToken also answers for a token that cannot be renewed, with the time that it has left.
+func (s *server) renewOwnToken(ctx context.Context, r route.Request, in renewRequest) (route.Response, error) {
+	return s.renew(ctx, r, "", in.Increment)
+}
+
+func (s *server) renewToken(ctx context.Context, r route.Request, in renewRequest) (route.Response, error) {
+	if in.Token == "" {
+		return route.Response{}, errNoToken
+	}
+	return s.renew(ctx, r, in.Token, in.Increment)
+}
+
+func (s *server) renew(ctx context.Context, r route.Request, token string, increment json.RawMessage) (route.Response, error) {
+	lifetime, _ := parseDuration("increment", increment) // it is only a wish
+	who, err := s.kms.RenewToken(ctx, r.Caller, token, orZero(lifetime))
+	return answerWithToken(r, cmp.Or(token, r.Caller.Token), who, shortened(orZero(lifetime), who)), err
+}
+
+func (s *server) revokeToken(ctx context.Context, r route.Request, in heldToken) (route.Response, error) {
+	if in.Token == "" {
+		return route.Response{}, errNoToken
+	}
+	return noContent(s.kms.RevokeHeldToken(ctx, r.Caller, in.Token))
 }

@@ -6,38 +6,85 @@ import (
 	"errors"
 	"fmt"
 	"net/http/httptest"
+	"reflect"
 	"strings"
 	"testing"
+	"time"
 
-	"tumbler/api/rest/internal/route"
 	"tumbler/kms"
 )
 
-// FuzzVersioned: a ciphertext, signature or HMAC has only one spelling.
+// FuzzVersioned: what is read as a ciphertext, signature or HMAC names a version. 0 would mean the
+// current one.
 func FuzzVersioned(f *testing.F) {
 	for _, text := range []string{"vault:v1:AAAA", "vault:v01:AAAA", "vault:v0:", "1:AAAA", "vault:v4294967297:AA==", "vault:v1:AA\nAA", "vault:v2:AB=="} {
 		f.Add(text)
 	}
 	f.Fuzz(func(t *testing.T, text string) {
-		item, err := parseVersioned("field", text, base64.StdEncoding)
-		if err == nil && (item.Version == 0 || fmt.Sprintf("vault:v%d:%s", item.Version, base64.StdEncoding.EncodeToString(item.Data)) != text) {
-			t.Errorf("%q is read as %+v", text, item)
+		for _, field := range []string{"ciphertext", "hmac"} {
+			item, err := parseVersioned(field, text, base64.StdEncoding)
+			if err != nil {
+				continue
+			}
+			again, err := parseVersioned(field, formatVersioned(item, base64.StdEncoding), base64.StdEncoding)
+			if item.Version == 0 || !strings.HasPrefix(text, "vault:v") || err != nil || fmt.Sprint(again) != fmt.Sprint(item) {
+				t.Errorf("%q is read as %+v", text, item)
+			}
 		}
 	})
 }
 
-// FuzzLoose: a number other than 0 comes only from a text that has its digits.
-func FuzzLoose(f *testing.F) {
-	for _, text := range []string{`7`, `"7"`, `""`, `null`, `-1`, `4294967297`, `1.5`, `"true"`, `[1]`} {
-		f.Add(text)
+// FuzzInput checks that a body is refused as the caller's mistake, or is valid JSON of which no
+// item and no field is lost.
+func FuzzInput(f *testing.F) {
+	for _, text := range []string{
+		`{"batch_input":[{"plaintext":"AA==","context":null},{},null],"key_version":"7","a":[1]}`, `{"batch_input":[1]}`, `{"type":true,"name":{}}`,
+		`null`, `{} {}`, `{"nonce":1,"Nonce":2}`, `{"policies":"a,b","meta":{"a":"b"},"ttl":"3d"}`, `{"config":{"max_lease_ttl":1}}`, `{"a":1,}`,
+	} {
+		f.Add([]byte(text))
 	}
-	f.Fuzz(func(t *testing.T, text string) {
-		var number loose[uint32]
-		if number.UnmarshalJSON([]byte(text)) == nil && number.value != 0 && !strings.Contains(text, `\`) &&
-			strings.Trim(text, "\"'` \t\r\n") != fmt.Sprint(number.value) {
-			t.Errorf("%q is read as %d", text, number.value)
+	f.Fuzz(func(t *testing.T, text []byte) {
+		var encrypt encryptRequest
+		var token createTokenRequest
+		for _, into := range []any{&encrypt, &token, new(signRequest), new(configureKeyRequest), new(enableMountRequest)} {
+			var n notes
+			var fields map[string]json.RawMessage
+			if err := decodeInput(text, into, &n); err != nil {
+				if !errors.Is(err, kms.ErrBadBody) {
+					t.Errorf("for %q the error is %v", text, err)
+				}
+			} else if len(text) > 0 && (json.Unmarshal(text, &fields) != nil || len(fields) != len(n.given)+len(n.ignored)+len(n.replaced)) {
+				t.Errorf("%q is read as %+v", text, n)
+			} else if items := []any(nil); into == &encrypt && json.Unmarshal(fields["batch_input"], &items) == nil && len(items) != len(encrypt.Batch) {
+				t.Errorf("%q is read as %d items", text, len(encrypt.Batch))
+			}
+		}
+		if d, err := parseDuration("ttl", token.Lifetime); err == nil && orZero(d) < 0 {
+			t.Errorf("%s is read as %v", token.Lifetime, *d)
 		}
 	})
+}
+
+func TestInputIsReadAsVaultReadsIt(t *testing.T) {
+	var got encryptRequest
+	var n notes
+	err := decodeInput([]byte(`{"Plaintext":null,"context":1234,"key_version":"0x10","convergent_encryption":"t","name":"a","b":{},`+
+		`"batch_input":[{"plaintext":"","context":null,"c":1},{"reference":7}]}`), &got, &n)
+	want := encryptRequest{plainItem: plainItem{KeyVersion: 16, binding: binding{Context: optional("1234")}}, Convergent: true}
+	want.Batch = []plainItem{{Plaintext: encoded{}, binding: binding{Context: optional{}}}, {referenced: referenced{"7"}}}
+	if err != nil || !reflect.DeepEqual(got, want) || fmt.Sprint(n.ignored, n.replaced) != "[b] [name]" {
+		t.Errorf("the request is read as %#v with %+v: %v", got, n, err)
+	}
+	for text, want := range map[string]time.Duration{`90`: 90 * time.Second, `"90"`: 90 * time.Second, `"2d"`: 48 * time.Hour, `"1h1.5s"`: time.Hour + time.Second, `""`: 0} {
+		if got, err := parseDuration("", json.RawMessage(text)); err != nil || *got != want {
+			t.Errorf("%s is read as %v: %v", text, got, err)
+		}
+	}
+	for _, text := range []string{`-1`, `"-1h"`, `"4294967295d"`, `"99999999999"`, `[]`, `"d"`} {
+		if _, err := parseDuration("", json.RawMessage(text)); err == nil {
+			t.Errorf("%s is a duration", text)
+		}
+	}
 }
 
 func TestLongTransitCallsAreHeavy(t *testing.T) {
@@ -52,53 +99,26 @@ func TestLongTransitCallsAreHeavy(t *testing.T) {
 		{"decrypt/a", kms.ActionUnwrap, new(decryptRequest), 101, 1}, {"rewrap/a", kms.ActionRewrap, new(reencryptRequest), 101, 1},
 		{"sign/a", kms.ActionKeySign, new(signRequest), 1, 0}, {"sign/a", kms.ActionKeySign, new(signRequest), 2, 1},
 		{"verify/a", kms.ActionKeyVerify, new(signRequest), 2, 1}, {"hmac/a", kms.ActionKeyHMAC, new(signRequest), 101, 1},
-		{"keys/a", kms.ActionCreate, new(signRequest), 1, 1},
+		{"keys/a", kms.ActionCreate, new(named), 1, 1}, {"backup/a", kms.ActionExport, new(named), 1, 1},
 	} {
-		r := httptest.NewRequest("POST", transitPrefix+c.path, strings.NewReader(`{"batch_input":[{}`+strings.Repeat(",{}", c.items-1)+"]}"))
-		if err := Protocol(nil, "").DecodeBody(r, route.RequiredBody, c.in); err != nil {
+		if err := decodeInput([]byte(`{"batch_input":[{}`+strings.Repeat(",{}", c.items-1)+"]}"), c.in, new(notes)); err != nil {
 			t.Fatal(err)
 		}
-		if got := cost(r, c.action, c.in); got != c.want {
+		if got := cost(httptest.NewRequest("POST", transitPrefix+c.path, nil), c.action, c.in); got != c.want {
 			t.Errorf("%s with %d items costs %d", c.path, c.items, got)
 		}
 	}
 }
 
-// FuzzBatch checks that a batch is refused as the caller's mistake, or has all items of the list.
-func FuzzBatch(f *testing.F) {
-	for _, list := range []string{`[{"ciphertext":"vault:v1:","context":"AAAA"},{}]`, `[{"a":1}]`, `[1]`, `[]`, `null`, `{}`} {
-		f.Add(list)
-	}
-	f.Fuzz(func(t *testing.T, list string) {
-		var got batch[cipherItem]
-		var want []json.RawMessage
-		err, notList := got.UnmarshalJSON([]byte(list)), json.Unmarshal([]byte(list), &want)
-		if err == nil && (notList != nil || len(got) != len(want) || len(got) > kms.MaxItems) {
-			t.Errorf("%q is read as %d items", list, len(got))
+// TestEachEndpointIsInEveryMount fails for a new endpoint whose first segment is not among verbs.
+func TestEachEndpointIsInEveryMount(t *testing.T) {
+	for _, e := range new(server).mountEndpoints() {
+		rest := strings.TrimPrefix(e.Path, transitPrefix)
+		if mount, path := splitMount("keys/a/" + rest); mount != "keys/a" || vaultPrefix+path != e.Path {
+			t.Errorf("%s is split into %q and %q", rest, mount, path)
 		}
-		if _, isKnown := errors.AsType[*kms.Error](explainItem(err, nil)); err != nil && notList == nil && !isKnown {
-			t.Errorf("for %q the error is %v", list, err)
+		if verb, _, _ := strings.Cut(rest, "/"); checkMountPath("a/"+verb) == nil {
+			t.Errorf("a mount can be named a/%s", verb)
 		}
-	})
-}
-
-// TestNullIsNoInput checks that null counts as a missing plaintext or input. For a context in a
-// batch it still means "no context": ciphertexts were made that way.
-func TestNullIsNoInput(t *testing.T) {
-	decode := func(body string, into any) {
-		r := httptest.NewRequest("POST", transitPrefix+"encrypt/a", strings.NewReader(body))
-		if err := Protocol(nil, "").DecodeBody(r, route.RequiredBody, into); err != nil {
-			t.Fatal(err)
-		}
-	}
-	var encrypt encryptRequest
-	decode(`{"plaintext":null,"context":"AAAA","batch_input":[{"plaintext":null},{"plaintext":"","context":null}]}`, &encrypt)
-	if items := encrypt.Batch; encrypt.Plaintext != nil || items[0].Plaintext != nil || items[1].Plaintext == nil || len(items[1].or(encrypt.binding).Context) > 0 {
-		t.Errorf("the request is read as %#v", encrypt)
-	}
-	var sign signRequest
-	decode(`{"input":null}`, &sign)
-	if _, err := sign.toSign(sign.signedItem); err == nil {
-		t.Error("null would be signed")
 	}
 }

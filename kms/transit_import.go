@@ -1,0 +1,203 @@
+package kms
+
+import (
+	"cmp"
+	"context"
+	"crypto"
+	"errors"
+	"fmt"
+	"time"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/internal/transitkey"
+)
+
+// ImportedMaterial is a version of a transit key that a program brings.
+type ImportedMaterial struct {
+	// Wrapped is the key, encrypted for WrappingKey with CKM_RSA_AES_KEY_WRAP and Hash. A private
+	// key is in PKCS #8.
+	Wrapped   []byte
+	Hash      crypto.Hash
+	PublicKey []byte // SubjectPublicKeyInfo, if Wrapped is nil: the version only verifies and encrypts
+}
+
+// errNoWrappingKey means that the instance has no wrapping key that it can trust.
+var errNoWrappingKey = ErrInvalidField.WithDetail("ciphertext was not made for the current wrapping_key: read that again")
+
+// withWrappingKey calls use with the blob of the instance's wrapping key.
+func (c *call) withWrappingKey(use func(cryptounit.KeyBlob) error) error {
+	return translateError(c.retryWithFreshView(func() error {
+		i, err := c.instance()
+		if err != nil {
+			return err
+		}
+		lockout, err := c.view.Lockout()
+		if record, _ := c.view.Key(i.WrappingKey); err != nil || lockout.Index != 0 && lockout.Exposes(record.CurrentVersion()) {
+			return cmp.Or[error](err, errNoWrappingKey)
+		}
+		return c.withTransportKey(i.WrappingKey, errNoWrappingKey, errNoWrappingKey, use)
+	}))
+}
+
+// WrappingKey returns the RSA key for which programs encrypt the transit keys that they import, as
+// a SubjectPublicKeyInfo. The first call makes the key, which takes seconds. It stays the same
+// until a break-in.
+func (s *Service) WrappingKey(ctx context.Context, caller Caller) (der []byte, err error) {
+	c, err := s.beginWithDetail(ctx, caller, ActionGetImportToken, "wrapping key")
+	if err != nil {
+		return nil, err
+	}
+	defer c.end()
+	read := func() error {
+		return c.withWrappingKey(func(blob cryptounit.KeyBlob) (err error) {
+			der, err = s.cfg.Unit.TransportPublicKey(blob)
+			return err
+		})
+	}
+	if err := read(); !errors.Is(err, errNoWrappingKey) {
+		return der, err
+	}
+	if c.view.ServiceState().MasterKeyRotationInProgress { // before the slow work
+		return nil, translateError(fsm.ErrMasterKeyRotationInProgress)
+	}
+	if err := c.checkTransitLevel("keys can be imported here"); err != nil {
+		return nil, err
+	}
+	unusable := c.view.InstanceSettings().WrappingKey
+	private, err := c.generateTransportKey()
+	if err != nil {
+		return nil, err
+	}
+	defer private.Erase()
+	_, err = c.updateInstance(unusable[:], func(u *fsm.UpdateInstance) (err error) {
+		if u.Settings.WrappingKey != unusable { // another call was faster
+			return errUnchanged
+		}
+		u.Settings.WrappingKey = newID()
+		u.WrappingKey, err = c.newOwnedKey(u.Settings.WrappingKey, "wrapping-key", cryptounit.UseTransport,
+			cryptounit.KeySpec{Hidden: private}, fsm.Change{At: u.At, By: u.By})
+		return err
+	})
+	if err == nil {
+		err = c.refresh()
+	}
+	if err == nil {
+		err = read()
+	}
+	return der, err
+}
+
+// openImport lets the crypto unit decrypt and check a version. It also returns the size of the
+// secret in bytes. The caller must erase the material.
+func (c *call) openImport(spec transitkey.Spec, given *ImportedMaterial) (m *cryptounit.HiddenMaterial, size int, err error) {
+	if given.Wrapped == nil {
+		m, err = cryptounit.ImportTransitKey(spec, transitkey.Parts{Public: given.PublicKey})
+		return m, 0, translateError(err)
+	}
+	err = c.withWrappingKey(func(blob cryptounit.KeyBlob) (err error) {
+		m, size, err = c.service.cfg.Unit.UnwrapTransitKey(blob, given.Hash, given.Wrapped, spec)
+		return err
+	})
+	return m, size, err
+}
+
+// TransitBackup is the JSON of a backup, which Vault or BackUpTransitKey has made.
+type TransitBackup struct {
+	Text []byte
+	// IsEncrypted says that Text is encrypted for WrappingKey, as `tumbler migrate vault` does it.
+	IsEncrypted bool
+}
+
+// RestoreTransitKey creates a key from a backup, and erases its text. With the name "" the key has
+// the name in the backup. It never replaces a key. Without the policy TransitExport the key is not
+// exportable, and an encrypted backup that asks for that is refused.
+func (s *Service) RestoreTransitKey(ctx context.Context, caller Caller, name string, backup TransitBackup) (warning string, err error) {
+	defer clear(backup.Text)
+	c, err := s.beginWithDetail(ctx, caller, ActionImport, "from a backup")
+	if err != nil {
+		return "", err
+	}
+	defer c.end()
+	i, err := c.instance()
+	if err != nil {
+		return "", err
+	}
+	var b cryptounit.TransitBackup
+	like, mayExport := NewKey{Payload: []byte{}}, i.Policies.TransitExport.Enabled
+	if backup.IsEncrypted {
+		like.Encryption = &Encryption{}
+		err = c.withWrappingKey(func(blob cryptounit.KeyBlob) (err error) {
+			b, err = s.cfg.Unit.DecryptTransitBackup(blob, backup.Text, MaxVersions, mayExport)
+			return err
+		})
+	} else {
+		b, err = cryptounit.ImportTransitBackup(backup.Text, MaxVersions, mayExport)
+	}
+	defer b.Erase()
+	switch {
+	case err != nil:
+		return "", translateError(err)
+	case b.MaterialSize() > maxBulkSize:
+		return "", ErrBodyTooLarge.WithDetail("the versions in the backup have more than %d bytes: trim the key first", maxBulkSize)
+	case b.Exportable && !mayExport && backup.IsEncrypted:
+		return "", errExportIsOff
+	case b.Exportable && !mayExport:
+		b.Exportable, warning = false, "The restored key is not exportable, since the instance allows no such keys."
+	}
+	alias, _ := TransitAlias(caller.Mount, cmp.Or(name, b.Name)) // beginCreation checks it
+	created, err := c.beginCreation(alias, fmt.Sprintf("%s, %d versions from a backup", describeSpec(b.Spec), len(b.Versions)), backup.Text)
+	if err != nil {
+		return "", err
+	}
+	switch key, found, err := c.keyWithName(alias); {
+	case err != nil || found && key.Created.SameRequest(created):
+		return warning, err
+	case found:
+		return "", ErrAliasTaken.WithDetail("a key with this name already exists, and restore never replaces a key, not even with force: restore it under another name")
+	}
+	return warning, c.proposeBackup(alias, b, like, created)
+}
+
+func (c *call) proposeBackup(alias string, b cryptounit.TransitBackup, like NewKey, created fsm.Change) (err error) {
+	// A time in a backup decides when the key is rotated, so it must be possible.
+	past := func(t time.Time) fsm.Time {
+		if t.Unix() <= 0 || t.After(created.At.Time()) {
+			return created.At
+		}
+		return fsm.TimeOf(t)
+	}
+	settings := fsm.TransitSettings{
+		Context: fsm.ContextIgnored, IsTransitKey: true, Imported: b.Imported, AllowRotation: b.AllowRotation, AllowBackup: b.AllowBackup,
+		DeletionForbidden: !b.DeletionAllowed, MinEncryption: b.MinEncryption, MinAvailable: b.MinAvailable,
+		Restored: fsm.TransitEvent{At: created.At, Version: b.Versions[len(b.Versions)-1].Number},
+	}
+	if b.BindsContext {
+		settings.Context = fsm.ContextAuthenticated
+	}
+	if b.BackedUp != nil {
+		settings.BackedUp = fsm.TransitEvent{At: past(b.BackedUp.Time), Version: b.BackedUp.Version}
+	}
+	if !b.Imported || b.AllowRotation { // Vault stores a period for other keys too, and ignores it
+		if settings.RotationSeconds, err = rotationSeconds(b.AutoRotate); err != nil {
+			return err
+		}
+	}
+	create := &fsm.CreateKeyWithVersions{
+		Key: newID(), Metadata: c.transitMetadata(alias, b.Spec, settings), MinVersion: max(b.MinDecryption, b.MinAvailable),
+		Versions: make([]fsm.ImportedVersion, len(b.Versions)), By: created.By, At: created.At, Request: created.Request,
+	}
+	specs := make([]cryptounit.KeySpec, len(b.Versions))
+	for i, v := range b.Versions {
+		specs[i] = cryptounit.KeySpec{Header: c.newBlobHeader(create.Key, v.Number, cryptounit.UseTransit), Hidden: b.Material[i]}
+	}
+	return c.makeKeysAndPropose(specs, func(state fsm.ServiceState, blobs [][][]byte) (_ fsm.Command, err error) {
+		for i, v := range b.Versions {
+			create.Versions[i] = fsm.ImportedVersion{Number: v.Number, Created: past(v.Created), Material: newMaterial(specs[i].Header, state, blobs[i])}
+		}
+		if create.InstanceRevision, err = c.checkNewTransitKey(&create.Metadata, like, created); err == nil {
+			_, err = c.applyAndTag(fsm.Key{}, create, &create.Tag)
+		}
+		return create, err
+	})
+}

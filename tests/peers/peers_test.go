@@ -1,0 +1,138 @@
+// Package peers_test runs a real Vault beside a cluster, and compares the two. It also runs the
+// real clients of Vault against the cluster. `make peers` installs them all.
+package peers_test
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/need"
+	"tumbler/tests/harness"
+)
+
+func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
+
+const firstLeader, calledNode = 1, 3
+
+func TestPeers(t *testing.T) {
+	harness.SkipUnderRaceDetector(t, "peers")
+	need.Programs(t, "vault", "sops", "tofu", "node")
+	c := harness.NewCluster(t, 3, 2)
+	c.MustRun("kms", "transit", "set", "--export", "on")
+	c.TransferLeadership(firstLeader)
+	tumbler := newServer(t, "https://"+c.Node(calledNode).Address(), c.Path("pki/ca.pem"), c.APIKey)
+	vault, _ := startVault(t, c)
+
+	c.Sub("requests", func(t *testing.T) { compareRequests(t, vault, tumbler) })
+	c.Sub("migration", func(t *testing.T) { migrateFromVault(t, c, tumbler) })
+	c.Sub("clients", func(t *testing.T) { runClientsOnce(t, tumbler) })
+	c.Sub("rotating", func(t *testing.T) { runClientsInRotation(t, c, tumbler) })
+	c.Sub("speed", func(t *testing.T) { compareSpeed(t, c, vault, tumbler) })
+}
+
+// A server is Vault, or a node.
+type server struct {
+	url, ca, token string
+	tls            *tls.Config
+	client         *http.Client
+}
+
+func newServer(t *testing.T, url, ca, token string) *server {
+	text, err := os.ReadFile(ca)
+	require.NoError(t, err)
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(text)
+	config := &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13}
+	transport := &http.Transport{TLSClientConfig: config}
+	t.Cleanup(transport.CloseIdleConnections)
+	return &server{url, ca, token, config, &http.Client{Transport: transport}}
+}
+
+// startVault starts a development server, which has its keys in memory, with TLS and an audit
+// device.
+func startVault(t *testing.T, c *harness.Cluster) (vault *server, stop func()) {
+	port, err := harness.FreeBasePort(1)
+	require.NoError(t, err)
+	dir, address := t.TempDir(), fmt.Sprint("127.0.0.1:", port+10)
+	process := exec.CommandContext(t.Context(), "vault", "server", "-dev-tls", "-dev-tls-cert-dir", dir, "-dev-no-store-token",
+		"-dev-root-token-id", "root", "-dev-listen-address", address)
+	process.Env = []string{"HOME=" + dir, "PATH=" + os.Getenv("PATH"), "DBUS_SESSION_BUS_ADDRESS=/dev/null"}
+	var log strings.Builder
+	process.Stdout, process.Stderr = &log, &log
+	require.NoError(t, process.Start())
+	ended := make(chan struct{})
+	go func() { _ = process.Wait(); close(ended) }()
+	t.Cleanup(func() { <-ended })
+	c.WaitFor("Vault to start", func() (bool, string) {
+		select {
+		case <-ended:
+			t.Fatalf("Vault has ended: %s", &log)
+		case <-time.After(100 * time.Millisecond):
+		}
+		if _, err := os.Stat(filepath.Join(dir, "vault-ca.pem")); err != nil {
+			return false, err.Error()
+		}
+		vault = newServer(t, "https://"+address, filepath.Join(dir, "vault-ca.pem"), "root")
+		a, err := vault.send("POST", "sys/audit/file", fmt.Sprintf(`{"type":"file","options":{"file_path":%q}}`, filepath.Join(dir, "audit.log")))
+		return a.status == http.StatusNoContent, fmt.Sprint(a, err)
+	})
+	vault.must(t, "POST", "sys/mounts/transit", `{"type":"transit"}`)
+	return vault, func() { _ = process.Process.Kill(); <-ended }
+}
+
+type answer struct {
+	status int
+	body   map[string]any
+}
+
+// send makes a request. headers are names and values.
+func (s *server) send(method, path, body string, headers ...string) (a answer, err error) {
+	r, err := http.NewRequest(method, s.url+"/v1/"+path, strings.NewReader(body))
+	if err != nil {
+		return a, err
+	}
+	r.Header.Set("X-Vault-Token", s.token)
+	for i := 0; i < len(headers); i += 2 {
+		r.Header.Set(headers[i], headers[i+1])
+	}
+	response, err := s.client.Do(r)
+	if err != nil {
+		return a, err
+	}
+	defer response.Body.Close()
+	text, err := io.ReadAll(response.Body)
+	if a.status = response.StatusCode; err == nil && len(text) > 0 {
+		err = json.Unmarshal(text, &a.body)
+	}
+	return a, err
+}
+
+func (s *server) must(t *testing.T, method, path, body string) answer {
+	t.Helper()
+	a, err := s.send(method, path, body)
+	require.NoError(t, err)
+	require.Less(t, a.status, http.StatusMultipleChoices, "%s %s: %v", method, path, a.body)
+	return a
+}
+
+// at returns the value at a path such as data.keys.1, or nil.
+func (a answer) at(path string) any {
+	var value any = a.body
+	for name := range strings.SplitSeq(path, ".") {
+		object, _ := value.(map[string]any)
+		value = object[name]
+	}
+	return value
+}
