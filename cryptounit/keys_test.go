@@ -197,7 +197,9 @@ func TestMakeKeysRejectsInvalidKeys(t *testing.T) {
 		"other instance": func(u *Unit) ([][]byte, error) {
 			return u.GenerateKey(with(func(h *Header) { h.Instance[3] ^= 1 }), 32, a)
 		},
-		"unknown use":   func(u *Unit) ([][]byte, error) { return u.GenerateKey(with(func(h *Header) { h.Use = UseTransit + 1 }), 32, a) },
+		"unknown use": func(u *Unit) ([][]byte, error) {
+			return u.GenerateKey(with(func(h *Header) { h.Use = UseTransit + 1 }), 32, a)
+		},
 		"unknown class": func(u *Unit) ([][]byte, error) { return u.GenerateKey(with(func(h *Header) { h.Class = 0 }), 32, a) },
 		"long owner": func(u *Unit) ([][]byte, error) {
 			return u.GenerateKey(with(func(h *Header) { h.Owner = string(make([]byte, 256)) }), 32, a)
