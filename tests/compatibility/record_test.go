@@ -38,6 +38,7 @@ var checksums = map[string]string{
 	"0.3.0": "1245d7665d0601f9175b61838e896de89d72ac2030d254d103f573c46578d0d4",
 	"0.4.0": "b407f8d53eccc311eac49bd26702cf7d9dd8aab6e8ac7ef91725004567857aa0",
 	"0.5.0": "45ee261110c3c528f8059abb703996595306529e042d16ef0a0404e75b88c18f",
+	"0.6.0": "c89f56b7edcc99e43d5d42c1c4355b2867181afe9382040df96b34e27e0e85ff",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

@@ -31,6 +31,7 @@ var frozen = map[uint32]string{
 	3: "95ec8a2de7e9622c8bcbfd1f757ddd0d6709c8c104e78e41ba0cbeda89b2e3e8",
 	4: "01f1faf829bea9565876273680187fcbe43942576cf2b75e88ce229e95b8a1af",
 	5: "31588c13b1d5f7e569dba31b0cfde16feb37976a9cff55811d834b02a430a64d",
+	6: "2c5572e667a1974b475aa70b766d51fed5e386a955e5ca4be0b35206d1b65c90",
 }
 
 // readFrozen returns the facts of all frozen levels, and the highest of these levels.

@@ -29,6 +29,7 @@ var checksums = map[string]string{
 	"0.3.0-cbc88b9d.tar.gz": "0d6f0784582dcd44dda92942cd59c4775c986328ad508e7b1829ca320924022c",
 	"0.4.0-10567baa.tar.gz": "14c04d22654420a10729faff1f820e74e71a81faec8128e1386274ece311b939",
 	"0.5.0-a3cddd11.tar.gz": "776f467a191daefc0fc97f6ee2f92acbeb6afe00a0cb3b6f0a55d07bd993bd39",
+	"0.6.0-280d4fd6.tar.gz": "5d20c7ad68111a2b2bc88f298131f671ddf8bb85635fd7c0ba33aae6b54f5379",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
