@@ -177,6 +177,7 @@ func readersOfClients(t *testing.T) []fileReader {
 			want: "a note???>>>" + succeeds, forms: base64Forms},
 		{name: "--bulk", clean: `{"name":"one"}` + "\n" + `{"name":"Schlüssel","payload":"` + material + `"}` + "\n", read: sending("kms import --bulk FILE"),
 			want: material, forms: []variant{unpadded, urlAlphabet}},
+		{name: "old ciphertexts", clean: `{"key":"orders","ciphertext":"AQID","aad":["Größe"]}` + "\n", read: sending("migrate remember FILE"), want: `"AQID","aad":["Größe"]`},
 		{name: "--pin-file", clean: "123456\n", read: sending("pkcs11 token create web --pin-file FILE"), want: `"123456"`},
 		{name: "the access key of a keystore", clean: "AKIAEXAMPLE\nthe/secret+1\n", read: sending(keystore + "aws --region eu-west-2 --credentials-file FILE"),
 			want: `"AKIAEXAMPLE","aws_secret_access_key":"the/secret+1"`, forms: accessKeyForms},

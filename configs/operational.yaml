@@ -200,8 +200,8 @@ keys:
   # The networks that the policy allowedNetwork calls private.
   # private_networks: [127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "::1/128", "fc00::/7"]
 
-# Connections to keystores outside of the cluster: see docs/use/keystores.md. All operational nodes
-# need the same values.
+# Connections to keystores outside of the cluster, and of bridges: see docs/use/keystores.md. All
+# operational nodes need the same values.
 # keystores:
 #   # The certificates of the CAs that verify a keystore without a CA of its own. Default: the CAs
 #   # of the system.

@@ -19,7 +19,7 @@ type Cleanup struct {
 }
 
 // secretPrefixes are the kinds of records that have encrypted keys, credentials or data objects.
-var secretPrefixes = []byte{prefixBlob, prefixVaultRecord, prefixQuarantine}
+var secretPrefixes = []byte{prefixBlob, prefixVaultRecord, prefixQuarantine, prefixBridge, prefixDataKey}
 
 // The time between two clean-ups, if only deletions ask for one. The longer one holds while an
 // order is open.

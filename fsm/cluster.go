@@ -17,7 +17,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 6
+const FeatureLevel = 7
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -30,6 +30,10 @@ const AccessLevel = 5
 // TransitLevel is the feature level from which keys have TransitSettings, an instance has mounts,
 // and tokens can be renewed.
 const TransitLevel = 6
+
+// MigrationLevel is the feature level from which keys can be copied from an old service, and have a
+// bridge to it.
+const MigrationLevel = 7
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {

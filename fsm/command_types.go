@@ -72,6 +72,11 @@ var commandTypes = [...]commandType{
 	54: {command: &TrimKey{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
 	55: {command: &CreateKeyWithVersions{}, level: TransitLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs, slow: true},
 	56: {command: &RenewBearerToken{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
+	57: {command: &CopyKey{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs},
+	58: {command: &SetBridge{}, level: MigrationLevel, from: anyNode, check: timeIsNear, disk: freeDisk, audit: keyIDs},
+	59: {command: &RememberDataKey{}, level: MigrationLevel, from: anyNode, check: timeIsNear, disk: freeDisk, audit: keyIDs},
+	60: {command: &CountBridgeFailures{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
+	61: {command: &SetDataKeyLimit{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

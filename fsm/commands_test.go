@@ -124,6 +124,14 @@ func sampleCommands() []sample {
 			By: "b", At: 102, Tag: AuthTag{103}, Request: 104, InstanceRevision: 105,
 		}},
 		{"72be6e7213029dd4", &RenewBearerToken{APIKey: id, Token: ID{106}, Limit: 107, Renewal: Renewal{Until: 108, MAC: digest}, At: 109}},
+		{"dcc753df9f7dc9f4", &CopyKey{
+			Create: CreateKey{Key: id, Class: ClassKMS, Metadata: metadata, State: KeySuspended, Material: material, By: "b", At: 110, Tag: AuthTag{111}},
+			From:   ID{112}, Registrations: []Registration{{Resource: "r", PreventKeyDeletion: true}},
+		}},
+		{"6214d25e60b901d2", &SetBridge{Instance: id, KEK: &CreateKey{Key: ID{113}, Class: ClassSystem, Material: material}, Sealed: []byte{114}, By: "b", At: 116}},
+		{"0b6b00da121edf29", &RememberDataKey{DataKey: DataKey{Key: id, Hash: digest, Version: ID{117}, Sealed: []byte{118}}, ExpectedRevision: 119, Source: FromList, By: "b", At: 120}},
+		{"7aa54fd6dc927739", &CountBridgeFailures{Keys: []BridgeFailures{{Key: id, Failed: Tally{121, 122}}}}},
+		{"002fddec686958e6", &SetDataKeyLimit{Limit: 115, By: "b"}},
 	}
 }
 

@@ -6,6 +6,7 @@
 // command and changes the state:
 //
 //	keys.go, key_deletion.go       new keys and versions; deleting, restoring and purging keys
+//	migration.go, data_keys.go     keys of an old service, the bridge to it, and what that remembers
 //	api_keys.go                    API keys and join tokens
 //	key_records.go, key_index.go   the records of keys, and the index that finds them by name
 //	cluster.go, units.go           the cluster, and what is known of its crypto units

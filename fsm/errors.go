@@ -158,6 +158,9 @@ var (
 
 	ErrMountNotEmpty   = newError(180, "the mount has keys")
 	ErrTooManyRenewals = newError(181, "the API key has too many renewed tokens")
+
+	ErrBridgeFull     = newError(190, "the bridge has reached its limit of data keys")
+	ErrTooManyBridges = newError(191, "the instance has too many bridges")
 )
 
 // Errors of Store and View. They are not results of commands.

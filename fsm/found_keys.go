@@ -6,7 +6,8 @@ import (
 )
 
 // FoundKey is key material from outside of the state: from a command that was never applied, or
-// from the store of another node. It is a key, a version of a key, or a vault record.
+// from the store of another node. It is a key, a version of a key, a vault record, or a remembered
+// data key.
 type FoundKey struct {
 	ID   ID
 	Name string // "" if only a version was found
@@ -15,6 +16,7 @@ type FoundKey struct {
 	key     *Key                 // the whole record, or nil
 	version *KeyVersion          // only one version, or nil. Its number is in the header of the blob
 	record  *VaultRecord         // nil for KMS keys
+	dataKey *DataKey             // only a data key of the key, or nil
 	blobs   map[ID][]PatternBlob // by KeyVersion.MaterialID
 }
 
@@ -66,6 +68,11 @@ func lacks(from reader, f FoundKey, versionsOf VersionsOf) (bool, error) {
 		return false, err
 	case err == nil && (k.Purged || k.Class != ClassKMS):
 		return false, nil
+	case f.dataKey != nil:
+		if _, err = getBytes(from, dataKeyName(f.ID, f.dataKey.Hash)); errors.Is(err, ErrNotFound) {
+			return true, nil
+		}
+		return false, err
 	case f.version != nil:
 		return !k.hasVersion(*f.version), nil
 	case f.record == nil && err == nil && k.Created == f.key.Created: // after a trim, its first version can be a new one
@@ -97,7 +104,7 @@ func (k *Key) hasVersion(v KeyVersion) bool {
 
 // EachKey calls visit with all key material of the state, until that returns an error. Vault
 // records follow those that they need. Each KMS key comes as a whole, and then each version that
-// it was not created with.
+// it was not created with. Data keys follow all KMS keys.
 func (v *View) EachKey(visit func(FoundKey) error) error {
 	from := v.snap.get()
 	err := scanPrefix(from, dbKey(prefixKey), func(key, value []byte) (bool, error) {
@@ -118,6 +125,18 @@ func (v *View) EachKey(visit func(FoundKey) error) error {
 		}
 		return true, err
 	})
+	if err == nil {
+		err = scanPrefix(from, dbKey(prefixDataKey), func(key, value []byte) (bool, error) {
+			var d DataKey
+			if err := decodeRecord(key, value, &d); err != nil {
+				return false, err
+			}
+			if isPurged, err := v.IsPurged(d.Key); err != nil || isPurged { // it waits for SweepPurged
+				return true, err
+			}
+			return true, visit(d.found())
+		})
+	}
 	for kind := KindVault; kind <= KindSubkey && err == nil; kind++ {
 		if foundKinds[kind] != "" {
 			err = scanPrefix(from, dbKey(prefixRecordName, []byte{byte(kind)}), func(_, value []byte) (bool, error) {

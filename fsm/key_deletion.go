@@ -1,6 +1,9 @@
 package fsm
 
-import "slices"
+import (
+	"errors"
+	"slices"
+)
 
 // DeleteKey puts a key in state KeyDestroyed. RestoreKey can undo that until PurgeKey. The material
 // stays until SweepPurged.
@@ -168,7 +171,7 @@ func (t *tx) sweepKey(id ID) error {
 	t.removeEncryptions(&k, removed)
 	t.storeKey(&k, &after)
 	t.remove(dbKey(prefixPurged, id[:]))
-	return t.removeBlobs(k.Class, removed)
+	return errors.Join(t.removeDataKeys(&k), t.removeBlobs(k.Class, removed))
 }
 
 // removeBlobs removes the blobs of versions. Check canSweep first.

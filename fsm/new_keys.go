@@ -6,7 +6,8 @@ import (
 )
 
 // NewKeys describes the key material that the log entries after an index have added: keys and
-// versions of keys of every class, versions of managed keys, and new or changed PKCS #11 objects.
+// versions of keys of every class, versions of managed keys, remembered data keys, and new or
+// changed PKCS #11 objects.
 type NewKeys struct {
 	Count uint64 // may be too high by a thousandth, but is 0 if there is no such material
 	Since Time   // when the first of it was made; 0 if Count is 0

@@ -44,6 +44,10 @@ const (
 
 	prefixEncryptions byte = 'U' // key id, number of a version → EncryptionCount
 
+	prefixBridge    byte = 'H' // id of an old service's instance → Bridge
+	prefixBridgeUse byte = 'I' // key id → BridgeUse
+	prefixDataKey   byte = 'J' // key id, DataKey.Hash → DataKey
+
 	prefixVaultRecord byte = 'v' // id → VaultRecord
 	prefixRecordName  byte = 'l' // kind, vault, name → VaultRecord.nameValue
 	prefixRecordUser  byte = 'j' // id of a VaultRecord, kind and id of one that needs it → the second id

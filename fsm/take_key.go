@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 )
@@ -44,6 +45,13 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 	if f.version != nil {
 		return t.takeVersion(f, taker)
 	}
+	if f.dataKey != nil {
+		k, err := t.key(f.ID, 0)
+		if errors.Is(err, ErrKeyNotFound) {
+			return ErrKeyNotFound.with("its key is missing")
+		}
+		return cmp.Or(err, t.addDataKey(&k, &RememberDataKey{DataKey: *f.dataKey}))
+	}
 	if f.record != nil {
 		if err := t.takeRecord(f.record, taker); err != nil || f.key == nil {
 			return err
@@ -80,6 +88,10 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 	if k.Metadata.Transit != (TransitSettings{}) { // the lost cluster had this level, and the key cannot do without
 		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, TransitLevel)
 	}
+	if k.CopiedFrom != (ID{}) {
+		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, MigrationLevel)
+	}
+	t.startBridgeUse(&k)
 	t.storeKey(&Key{}, &k)
 	return nil
 }

@@ -141,7 +141,7 @@ func (c *TrimKey) apply(t *tx) error {
 	if len(k.Trimmed) > 0 {
 		t.noteSweep(&before)
 	}
-	return t.changeKey(&before, &k)
+	return cmp.Or(t.checkKeepsDataKeys(&k), t.changeKey(&before, &k))
 }
 
 // ApplyTo returns the record without the versions.

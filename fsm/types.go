@@ -144,6 +144,9 @@ type Cluster struct {
 	// can decrypt them, even if the rotation is cancelled. The cutover after a break-in, the
 	// replacement of the own keys then, and the lockout set it too.
 	BackupNeeded uint64 `cbor:"17,keyasint,omitempty"`
+
+	DataKeys     uint64 `cbor:"18,keyasint,omitzero"` // how many the bridges have remembered
+	DataKeyLimit uint64 `cbor:"19,keyasint,omitzero"` // 0: DefaultDataKeyLimit
 }
 
 // KeyStates has the number of KMS keys in each state, by KeyState. Keys that have expired count as
@@ -262,6 +265,8 @@ type Key struct {
 	// Trimmed has the versions that TrimKey has removed, until SweepPurged deletes their material.
 	// No call uses them, and the tag does not cover them.
 	Trimmed []KeyVersion `cbor:"18,keyasint,omitempty"`
+	// CopiedFrom is the instance of the old service that has this key too, see CopyKey; zero: none.
+	CopiedFrom ID `cbor:"19,keyasint,omitzero"`
 }
 
 // CurrentVersion returns the last version.

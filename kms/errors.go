@@ -158,6 +158,8 @@ func translateError(err error) error {
 		{fsm.ErrKeyRingUnknown, ErrKeyRingNotFound.WithDetail("the key ring was deleted at the same time")},
 		{fsm.ErrKeyRingNotEmpty, ErrKeyRingNotEmpty.WithDetail("another call has put a key into the key ring at the same time")},
 		{fsm.ErrMountNotEmpty, ErrKeyRingNotEmpty.WithDetail("the mount has keys: delete them first")},
+		{fsm.ErrBridgeFull, ErrBridgeLimit.WithDetail("the bridge has reached its limit of data keys, and opens no ciphertext that it could not remember")},
+		{fsm.ErrTooManyBridges, ErrInvalidField.WithDetail("the instance has %d bridges: switch one off first", fsm.MaxBridges)},
 		{fsm.ErrTooManySyncs, ErrTooEarly.WithDetail("in 24 hours a key can have %d syncs, and the instance %d", fsm.MaxSyncsOfAKeyPerDay, fsm.MaxSyncsPerDay)},
 		{fsm.ErrQuarantined, ErrQuarantined.WithDetail("no running crypto unit could decrypt the key's material, and administrators quarantined it")},
 		{fsm.ErrCallerDeleted, ErrUnauthorized.WithDetail("the API key of this token was deleted")},

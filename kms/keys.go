@@ -46,6 +46,7 @@ type Key struct {
 	AuthorizedByCaller bool // the caller has given Authorization, so another user must delete the key
 	Registrations      []Registration
 	MinVersion         uint32 // number of the lowest version that is not switched off
+	CopiedFrom         string // id of the old service's instance; "" unless CopyKey has made the key
 }
 
 // Version is a version of a key. Each version has its own material.
@@ -91,6 +92,9 @@ func (c *call) toKey(k fsm.Key) Key {
 	}
 	out.Deletion, out.NextRotation, out.Authorization = c.deletionOf(k), c.nextRotation(k), c.authorizationOf(k)
 	out.AuthorizedByCaller = out.Authorization != nil && c.isByCaller(out.Authorization)
+	if k.CopiedFrom != (fsm.ID{}) {
+		out.CopiedFrom = FormatID(k.CopiedFrom)
+	}
 	if k.State == Suspended {
 		out.EnableFrom = k.DisabledAt.Time().Add(c.service.cfg.EnableAfter)
 	}

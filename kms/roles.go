@@ -124,6 +124,12 @@ const (
 	ActionCreateRule   Action = "signinrules.create"
 	ActionDeleteRule   Action = "signinrules.delete"
 
+	ActionCopyKey            Action = "migration.keys.copy"
+	ActionSetBridge          Action = "migration.bridge.set"
+	ActionProveBridge        Action = "migration.bridge.prove"
+	ActionRememberCiphertext Action = "migration.remember"
+	ActionMigrationStatus    Action = "migration.status"
+
 	ActionListSessions   Action = "sessions.list"
 	ActionRevokeToken    Action = "token.revoke"
 	ActionRevokeOwnToken Action = "token.revoke.self"
@@ -295,6 +301,9 @@ var permissions = func() map[Action]permission {
 		ActionCreateImportToken: {writers, ScopeKeyRing}, ActionGetImportToken: {writers, ScopeKeyRing},
 		ActionGetInstancePolicies: {managers, ScopeInstance}, ActionSetInstancePolicies: {managers, ScopeInstance}, ActionGetInstance: {readers, ScopeAny},
 		ActionCheckMechanisms: {managers, ScopeInstance},
+
+		ActionCopyKey: {managers, ScopeInstance}, ActionSetBridge: {managers, ScopeInstance}, ActionProveBridge: {managers, ScopeInstance},
+		ActionRememberCiphertext: {readers, ScopeKey}, ActionMigrationStatus: {readers, ScopeInstance},
 
 		ActionCreateAPIKey: {managers, ScopeKeyRing}, ActionDeleteAPIKey: {managers, ScopeKeyRing}, ActionListAPIKeys: {managers, ScopeKeyRing},
 		ActionCreateRule: {managers, ScopeKeyRing}, ActionDeleteRule: {managers, ScopeKeyRing}, ActionListRules: {managers, ScopeKeyRing},

@@ -104,6 +104,16 @@ func TestRoles(t *testing.T) {
 			return errorOf(c.service.Authorize(ctx, w, kms.ActionReadAudit, ""))
 		},
 	}
+	ofMigration := map[kms.Action]func(kms.Caller, string) error{
+		kms.ActionCopyKey:         func(w kms.Caller, _ string) error { return c.service.CopyKey(ctx, w, kms.OldKey{}) },
+		kms.ActionSetBridge:       func(w kms.Caller, _ string) error { return errorOf(c.service.SwitchBridgeOff(ctx, w, missing)) },
+		kms.ActionProveBridge:     func(w kms.Caller, key string) error { return c.service.ProveBridge(ctx, w, key, "", nil) },
+		kms.ActionMigrationStatus: func(w kms.Caller, _ string) error { return errorOf(c.service.MigrationStatus(ctx, w, "")) },
+	}
+	calls[kms.ActionRememberCiphertext] = func(w kms.Caller, key string) error {
+		return errorOf(c.service.RememberCiphertext(ctx, w, key, ciphertext, nil))
+	}
+	maps.Copy(calls, ofMigration)
 	maps.Copy(calls, ofTeams)
 	maps.Copy(calls, ofIssuersAndAudit)
 	ofAnything := []kms.Action{
@@ -113,7 +123,7 @@ func TestRoles(t *testing.T) {
 	ofMounts := []kms.Action{kms.ActionEnableMount, kms.ActionTuneMount, kms.ActionDisableMount}
 	readers := slices.Concat(ofAnything, []kms.Action{
 		kms.ActionMetadata, kms.ActionVersions, kms.ActionWrap, kms.ActionUnwrap, kms.ActionRewrap, kms.ActionClusterRead,
-		kms.ActionGetKeyPolicies, kms.ActionListRegistrations, kms.ActionKeyVerify,
+		kms.ActionGetKeyPolicies, kms.ActionListRegistrations, kms.ActionKeyVerify, kms.ActionRememberCiphertext, kms.ActionMigrationStatus,
 	})
 	readersPlus := slices.Concat(readers, []kms.Action{kms.ActionGet, kms.ActionKeySign, kms.ActionKeyHMAC})
 	writers := slices.Concat(readersPlus, []kms.Action{
@@ -125,6 +135,7 @@ func TestRoles(t *testing.T) {
 		kms.ActionDelete, kms.ActionRestore, kms.ActionRestoreMaterial, kms.ActionRestoreUnprovenMaterial, kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
 		kms.ActionDisable, kms.ActionEnable, kms.ActionSetMinVersion, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
 		kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies, kms.ActionTrim, kms.ActionExport,
+		kms.ActionCopyKey, kms.ActionSetBridge, kms.ActionProveBridge,
 	})
 	allowed := map[kms.Role][]kms.Action{
 		kms.RoleReader: readers, kms.RoleReaderPlus: readersPlus, kms.RoleWriter: writers, kms.RoleManager: managers, kms.RoleKeyPurge: {kms.ActionPurge},
@@ -133,6 +144,7 @@ func TestRoles(t *testing.T) {
 		kms.ActionPutIssuer, kms.ActionDeleteIssuer, kms.ActionReadAudit, kms.ActionClusterRead, kms.ActionDismissNotifications,
 		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
 	}
+	ofInstance = slices.AppendSeq(ofInstance, maps.Keys(ofMigration))
 	ofRing := slices.Concat(ofInstance, ofMounts, slices.Collect(maps.Keys(ofTeams)), []kms.Action{
 		kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
 		kms.ActionCreate, kms.ActionImport, kms.ActionBulkCreate, kms.ActionCreateWithPolicies, kms.ActionSetKeyRing, kms.ActionGetImportToken,

@@ -13,8 +13,8 @@
 //     decision, before the call does anything. Service.begin does this. If the log cannot be
 //     written, the call is rejected. The adapter writes the result to the log before it answers.
 //   - Keys stay in the crypto unit. This package sees only the material that a caller imports or
-//     reads, and the plaintexts that a caller wraps, unwraps or rewraps. It stores none of that. It
-//     does not see a key that is imported with an import token.
+//     reads, and the plaintexts that a caller wraps, unwraps or rewraps. It stores none of that in
+//     the clear. It does not see a key that is imported with an import token.
 //   - If the master key changes during a call, the call repeats its last step. Its caller sees no
 //     error, unless that takes longer than Config.RetryTimeout. The replicated state, not this
 //     package, decides which calls are rejected during a rotation.
@@ -50,6 +50,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/workload"
+	"tumbler/keystore/endpoint"
 )
 
 // Config configures a Service. Proposer, Reader, Unit and Auditor are required.
@@ -71,6 +72,9 @@ type Config struct {
 	// RetryTimeout is how long a call repeats a step while this node's crypto unit does not have
 	// the current master key. After that the call returns ErrUnavailable. 0: 5 s.
 	RetryTimeout time.Duration
+
+	// Endpoints says which addresses a bridge may call, and with which CAs.
+	Endpoints endpoint.Policy
 
 	Now func() time.Time // returns the cluster's time; nil: time.Now
 
@@ -95,6 +99,7 @@ type Service struct {
 	uses           useRecorder
 	authorityCache atomic.Pointer[cachedAuthorities]
 	jwts           *workload.Verifier
+	bridges        bridgeState
 }
 
 // New returns a Service. It returns an error if a required field of c is missing, or a duration is
@@ -137,7 +142,10 @@ func New(c Config) (*Service, error) {
 		return nil, err
 	}
 	keys, err := lru.New[string, cachedKey](maxCachedRecords)
-	return &Service{cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1), jwts: workload.NewVerifier()}, err
+	return &Service{
+		cfg: c, tokenCache: tokens, recordCache: records, keyCache: keys, generating: make(chan struct{}, 1), jwts: workload.NewVerifier(),
+		bridges: bridgeState{calls: make(chan struct{}, maxOldServiceCalls)},
+	}, err
 }
 
 // propose proposes a command, with the tags that the call has made since its last one.

@@ -258,6 +258,9 @@ func (c *call) checkTrim(key fsm.Key, below uint32) error {
 			return ErrKeyState.WithDetail("the registered resource %s uses a version below %d", r.Resource, below)
 		}
 	}
+	if use, _ := c.view.BridgeUse(key.ID); use.DataKeysBelow(below) > 0 { // the state checks it too
+		return ErrKeyState.WithDetail("data keys that the bridge has remembered need version %d", use.Versions[0].Number)
+	}
 	if err := c.checkDualAuthorization(key); err != nil || !key.Metadata.Policies.DualAuthDelete.Enabled {
 		return err
 	}

@@ -57,7 +57,8 @@ func (s *Service) Wrap(ctx context.Context, caller Caller, idOrAlias string, pla
 }
 
 // Unwrap decrypts a ciphertext that Wrap returned. If the key has a newer version by now, the
-// result also has a new ciphertext, made with that version.
+// result also has a new ciphertext, made with that version. The copy of a root key also decrypts
+// what its old service has made, and then always returns a new ciphertext: see SwitchBridgeOn.
 func (s *Service) Unwrap(ctx context.Context, caller Caller, idOrAlias, ciphertext string, aad []string) (Wrapped, error) {
 	c, key, err := s.beginWithKey(ctx, caller, ActionUnwrap, idOrAlias)
 	if err != nil {
@@ -86,6 +87,9 @@ func (s *Service) Rewrap(ctx context.Context, caller Caller, idOrAlias, cipherte
 func (c *call) unwrapAndRewrap(key fsm.Key, text string, aad []string, always bool) (Wrapped, error) {
 	if err := c.checkRootKey(key, fsm.KeyActive, fsm.KeyDeactivated); err != nil {
 		return Wrapped{}, err
+	}
+	if isOld(key, text) {
+		return c.unwrapOld(key, oldCiphertext{text, aad})
 	}
 	wrapped, err := c.parseCiphertext(key, text, aad)
 	if err != nil {

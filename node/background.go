@@ -92,8 +92,8 @@ const (
 	lastCountTimeout = time.Second      // a node that stops may have no leader any more
 )
 
-// countEncryptions regularly tells the cluster how many messages this node has encrypted, and which
-// API keys it has seen.
+// countEncryptions regularly tells the cluster how many messages this node has encrypted, which
+// API keys it has seen, and which calls a bridge has failed.
 func (n *Node) countEncryptions(ctx context.Context) {
 	ticker := time.NewTicker(countInterval)
 	defer ticker.Stop()
@@ -115,6 +115,9 @@ func (n *Node) saveEncryptionCounts(ctx context.Context, timeout time.Duration) 
 	}
 	if err := n.kms.SaveAPIKeyUses(limited); err != nil && ctx.Err() == nil {
 		n.log.Debug("cannot save when API keys were used, will try again", "error", err)
+	}
+	if err := n.kms.SaveBridgeFailures(limited); err != nil && ctx.Err() == nil {
+		n.log.Debug("cannot save which calls a bridge has failed, will try again", "error", err)
 	}
 }
 

@@ -28,6 +28,7 @@ import (
 	"tumbler/ep11"
 	"tumbler/fsm"
 	"tumbler/internal/auditsearch"
+	"tumbler/keystore/endpoint"
 	"tumbler/kms"
 	"tumbler/node/internal/auditsink"
 	"tumbler/node/internal/clock"
@@ -191,8 +192,10 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	n.audit = n.openAudit()
 	n.auditSinks, n.auditFiles = n.startAuditSinks(), auditsearch.NewDirectory(filepath.Join(config.DataDir, "audit"))
 	n.handleCalls()
+	authorities, _ := readServerCA(config.Keystores.CA) // newOrchestrator reports an error
 	n.kms, err = kms.New(kms.Config{
-		Proposer: newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
+		Endpoints: endpoint.Policy{Authorities: authorities, PlainHTTPOnLoopback: config.Keystores.PlainHTTPOnLoopback},
+		Proposer:  newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
 		OnDamagedBlob: n.damaged.add, OnKeyUse: n.requestMetrics.countKeyUse,
 		EnableAfter: config.Keys.EnableAfter, RestoreAfter: config.Keys.RestoreAfter, PurgeAfter: config.Keys.PurgeAfter,
 		PolicyMonth: config.Keys.PolicyMonth, PrivateNetworks: config.Keys.privateNetworks(),

@@ -185,6 +185,8 @@ var errorTable = []errorRow{
 	{fsm.ErrKeyRingNotEmpty, client.CodeConflict, 409, ""},
 	{fsm.ErrMountNotEmpty, client.CodeConflict, 409, ""},
 	{fsm.ErrTooManyRenewals, client.CodeConflict, 409, ""},
+	{fsm.ErrBridgeFull, client.CodeConflict, 409, ""},
+	{fsm.ErrTooManyBridges, client.CodeConflict, 409, ""},
 	{fsm.ErrSignInChanged, client.CodeConflict, 409, ""},
 	{fsm.ErrIssuerInUse, client.CodeConflict, 409, ""},
 	{fsm.ErrRecordChanged, client.CodeConflict, 409, ""},

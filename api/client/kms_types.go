@@ -48,6 +48,8 @@ type Key struct {
 	MinVersion uint32 `json:"minVersion,omitempty"` // versions below it are switched off; 0: none
 
 	Transit *TransitSettings `json:"transit,omitempty"` // nil: the key has none
+
+	CopiedFrom string `json:"copiedFrom,omitempty"` // id of the old service's instance, see KMS.CopyKey
 }
 
 // KeyVersion is one version of a key. Rotating a root key adds one.

@@ -39,6 +39,9 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 		if k.Imported {
 			kind += ", imported"
 		}
+		if k.CopiedFrom != "" {
+			kind += ", copied from " + k.CopiedFrom
+		}
 		if k.RestoreExpirationDate != nil {
 			restorable = formatDate(k.RestoreExpirationDate)
 		}

@@ -17,10 +17,7 @@ import (
 	"tumbler/internal/transitkey"
 )
 
-const (
-	keysAtOnce  = 4    // a node runs no more long calls of one caller
-	maxVersions = 2000 // of a key in Tumbler
-)
+const maxVersions = 2000 // of a key in Tumbler
 
 // fields is an object in JSON.
 type fields = map[string]any
@@ -80,8 +77,6 @@ func migrateVault(ctx context.Context, i *command.Invocation) (err error) {
 		return err
 	}
 	m.from.ownInstance, m.result.From = own.Instance, m.from.address+"/v1/"+m.from.mount
-	var once sync.Once
-	m.from.onWait = func(why string) { once.Do(func() { i.Infof("Waiting for Vault, which says: %.200s", why) }) }
 	if m.to, err = i.KMSClient(ctx); err != nil {
 		return err
 	}

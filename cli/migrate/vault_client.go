@@ -3,7 +3,6 @@ package migrate
 import (
 	"bytes"
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -14,29 +13,19 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"tumbler/api/client"
-	"tumbler/certificate"
 	"tumbler/cli/command"
-	"tumbler/internal/proxy"
-	"tumbler/internal/textfile"
 )
 
-const (
-	maxAnswer   = 64 << 20 // bytes
-	namesInPage = 1000
-	// maxWaiting is how long one call waits for a rate limit, or for a server that is unavailable.
-	maxWaiting = 5 * time.Minute
-)
+const namesInPage = 1000
 
 // vault is a client of one mount of Vault or OpenBao. It is safe for concurrent use.
 type vault struct {
-	http    *http.Client
+	http    *patientClient
 	address string // without a path
 	mount   string // escaped
 	header  http.Header
-	onWait  func(why string)
 	// ownInstance is the id of the instance that gets the keys. It must not be taken for Vault.
 	ownInstance string
 }
@@ -60,29 +49,16 @@ func newVault(i *command.Invocation, mount string) (*vault, error) {
 	if token == "" {
 		return nil, errors.New("the token for Vault is not given: set VAULT_TOKEN, or give --from-token-file FILE")
 	}
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
-	if path := i.String("from-ca", "VAULT_CACERT"); path != "" {
-		text, err := textfile.ReadPEM(path)
-		if err == nil {
-			config.RootCAs, err = certificate.ParseAuthorities(text)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("the CA of Vault: %w", err)
-		}
+	ca, err := readCA(i.String("from-ca", "VAULT_CACERT"), "Vault")
+	if err != nil {
+		return nil, err
 	}
 	v := &vault{address: strings.TrimSuffix(u.String(), "/"), mount: escapePath(mount), header: http.Header{"X-Vault-Token": {token}, "X-Vault-Request": {"true"}}}
 	if namespace := i.String("from-namespace", "VAULT_NAMESPACE"); namespace != "" {
 		v.header.Set("X-Vault-Namespace", namespace)
 	}
-	v.http = newHTTPClient(config)
+	v.http = newPatientClient("Vault", ca).announceWaiting(i)
 	return v, nil
-}
-
-func newHTTPClient(config *tls.Config) *http.Client {
-	return &http.Client{
-		Transport: proxy.NewTransport(&http.Transport{TLSClientConfig: config, MaxIdleConnsPerHost: keysAtOnce}, 3*time.Second), Timeout: time.Minute,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the token would go along
-	}
 }
 
 func escapePath(path string) string { return (&url.URL{Path: path}).EscapedPath() }
@@ -92,7 +68,6 @@ type refusal struct {
 	call   string // method and path
 	status int
 	text   string
-	wait   time.Duration // that Vault asks for
 }
 
 func (r *refusal) Error() string {
@@ -104,31 +79,9 @@ func (r *refusal) isAboutTheCall() bool {
 	return slices.Contains([]int{http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound, http.StatusInternalServerError}, r.status)
 }
 
-// call sends a request for a path in the mount, and decodes the field data of the answer. It waits
-// while Vault limits the rate, or is unavailable. No call of this package is harmful if it is
-// repeated.
+// call sends a request for a path in the mount, and decodes the field data of the answer.
 func (v *vault) call(ctx context.Context, method, path string, body, data any) error {
-	began, pause := time.Now(), 250*time.Millisecond
-	for {
-		err := v.callOnce(ctx, method, v.mount+"/"+path, body, data)
-		r, _ := errors.AsType[*refusal](err)
-		mayPass := r != nil && slices.Contains([]int{
-			http.StatusTooManyRequests, http.StatusPreconditionFailed, http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout,
-		}, r.status)
-		if !mayPass || time.Since(began)+r.wait > maxWaiting {
-			return err
-		}
-		v.onWait(r.text)
-		select {
-		case <-time.After(max(pause, r.wait)):
-			pause = min(2*pause, 10*time.Second)
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
-}
-
-func (v *vault) callOnce(ctx context.Context, method, path string, body, data any) error {
+	path = v.mount + "/" + path
 	var content []byte
 	if body != nil {
 		content, _ = json.Marshal(body) // it has only texts, numbers and Booleans
@@ -140,20 +93,18 @@ func (v *vault) callOnce(ctx context.Context, method, path string, body, data an
 	request.Header = v.header.Clone()
 	answer, err := v.http.Do(request)
 	if err != nil {
-		return fmt.Errorf("calling Vault: %w. Check --from and --from-ca", err)
+		return err
 	}
 	defer func() { _ = answer.Body.Close() }()
-	text, err := io.ReadAll(io.LimitReader(answer.Body, maxAnswer))
+	text, _ := io.ReadAll(answer.Body) // it is in memory
 	defer clear(text)
 	switch {
-	case err != nil:
-		return fmt.Errorf("reading the answer of Vault: %w", err)
 	case v.ownInstance != "" && strings.EqualFold(answer.Header.Get(client.HeaderInstance), v.ownInstance):
 		return fmt.Errorf("%s is this cluster, and not Vault: give Vault's own address with --from", v.address)
 	case answer.StatusCode >= http.StatusMultipleChoices:
 		return refusalIn(answer, text, method+" "+path)
 	case data != nil && json.Unmarshal(text, &struct{ Data any }{data}) != nil: // the error could show a key
-		return fmt.Errorf("the answer to %s %s is not that of a transit engine, or has more than %d MiB", method, path, maxAnswer>>20)
+		return fmt.Errorf("the answer to %s %s is not that of a transit engine", method, path)
 	}
 	return nil
 }
@@ -176,8 +127,6 @@ func refusalIn(answer *http.Response, body []byte, call string) *refusal {
 	case wire.Errors == nil:
 		r.text = "this is no answer of Vault. Check --from"
 	}
-	seconds, _ := strconv.ParseUint(answer.Header.Get("Retry-After"), 10, 16)
-	r.wait = time.Duration(seconds) * time.Second
 	return r
 }
 

@@ -16,7 +16,7 @@ import (
 func vaultAt(t *testing.T, handler http.HandlerFunc) *vault {
 	server := httptest.NewServer(handler)
 	t.Cleanup(server.Close)
-	return &vault{http: newHTTPClient(nil), address: server.URL, mount: "transit", header: http.Header{}, onWait: func(string) {}}
+	return &vault{http: newPatientClient("Vault", ""), address: server.URL, mount: "transit", header: http.Header{}}
 }
 
 func TestAllNamesAreListedWithAndWithoutPages(t *testing.T) {

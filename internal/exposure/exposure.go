@@ -27,6 +27,7 @@ const (
 	subkey      kind = "subkey"
 	importToken kind = "import-token"
 	credentials kind = "keystore"
+	bridge      kind = "bridge"
 	managedKey  kind = "managed-key"
 	rotatedKey  kind = "key"
 	replacedKey kind = "fixed-key"
@@ -57,6 +58,8 @@ var kinds = []struct {
 	{importToken, "The intruder can decrypt the keys that are imported with this token."},
 	{credentials, "Check each address, and delete a keystore that is not yours. Give the others new " +
 		"credentials, and revoke the old ones there. If the stored ones were damaged, do that twice."},
+	{bridge, "Give each bridge its address and a new API key of the old service, and revoke the old " +
+		"one there. Switch off a bridge that is not yours."},
 	{managedKey, "A new version counts if no keystore of its vault is listed, once it is in use."},
 	{rotatedKey, "`tumbler kms key rotate --all` rotates the active keys that the cluster has " +
 		"generated. Delete the keys that are not yours."},
@@ -108,7 +111,7 @@ func List(ctx context.Context, v *fsm.View, q Query) (out client.Exposure, err e
 		return out, err
 	}
 	l.addCluster()
-	for _, add := range []func() error{l.addAccess, l.addRetiredKeys, l.addSubkeys, l.addVaults, l.addTokens, l.addKeys} {
+	for _, add := range []func() error{l.addAccess, l.addBridges, l.addRetiredKeys, l.addSubkeys, l.addVaults, l.addTokens, l.addKeys} {
 		if err := add(); err != nil {
 			return out, err
 		}

@@ -3,8 +3,11 @@ package exposure_test
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/pem"
 	"errors"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
@@ -197,6 +200,23 @@ func TestAnExpiredKeyWithARenewedVersionIsNotToBeDeleted(t *testing.T) {
 	if got := list.Groups[0]; got.Kind != "key-versions" {
 		t.Errorf("the list begins with %+v", got)
 	}
+}
+
+func TestABridgeIsRenewedByNewSettings(t *testing.T) {
+	f := newFixture(t)
+	old := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, `{"access_token":"token","metadata":{"collectionType":"keys"}}`)
+	}))
+	defer old.Close()
+	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: old.Certificate().Raw})
+	switchOn := func() {
+		f.check(f.kms.SwitchBridgeOn(t.Context(), f.caller(), fsm.ID{7}.String(), kms.OldService{Endpoint: old.URL, CA: string(ca), APIKey: "secret"}))
+	}
+	switchOn()
+	f.lockOut()
+	f.expect("after the lockout", "1 bridge, 1 backup")
+	switchOn()
+	f.expect("with new settings", "1 backup")
 }
 
 func TestTheSamePINAndACopyRenewNothing(t *testing.T) {

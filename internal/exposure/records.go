@@ -139,6 +139,16 @@ func (l *lister) addVaults() error {
 	})
 }
 
+func (l *lister) addBridges() error {
+	all, err := l.view.Bridges()
+	for _, b := range all {
+		if kek, _ := l.view.Key(b.KEK); l.lockout.Exposes(kek.CurrentVersion()) {
+			l.add(bridge, b.Instance, "", "tumbler migrate bridge on --from-instance {} --from URL")
+		}
+	}
+	return err
+}
+
 func (l *lister) addManagedKey(r fsm.VaultRecord, name string) {
 	k := orchestrator.Key{Entry: orchestrator.Entry{ID: r.ID}}
 	isMalformed := cbor.Unmarshal(r.Body, &k) != nil

@@ -4,55 +4,39 @@
 package kmsapi
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net/http"
 	"slices"
-	"strings"
 
+	"tumbler/internal/kmsclient"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 )
 
 type store struct {
-	client
+	*kmsclient.Client
+	http        *endpoint.Client
 	keyRing     string
 	hpcs        bool
-	importToken *cache[importToken]
+	importToken *kmsclient.Cache[importToken]
 }
 
 // Open returns a keystore of type keystore.TypeKMS. It does not use the network.
 func Open(policy endpoint.Policy, c keystore.Connection, credentials keystore.Credentials) (keystore.Keystore, error) {
-	api, err := policy.Parse("endpoint", c.Endpoint)
-	if err != nil {
-		return nil, err
-	}
-	token, err := policy.Parse("token endpoint", cmp.Or(c.TokenEndpoint, api.Scheme+"://"+api.Host))
-	if err != nil {
-		return nil, err
-	}
-	if strings.Trim(token.Path, "/") == "" {
-		token.Path = "/identity/token"
-	}
-	switch {
-	case c.Variant != keystore.VariantKeyProtect && c.Variant != keystore.VariantHPCS:
-		return nil, fmt.Errorf("%w: the variant must be %s or %s", keystore.ErrConfiguration, keystore.VariantKeyProtect, keystore.VariantHPCS)
-	case !endpoint.IsWord(c.Instance):
-		return nil, fmt.Errorf("%w: give the UUID of the service's instance", keystore.ErrConfiguration)
-	case credentials.Secret == "":
-		return nil, fmt.Errorf("%w: give an API key of the service", keystore.ErrConfiguration)
-	}
 	connection, err := policy.NewClient(c.CA)
 	if err != nil {
 		return nil, err
 	}
-	base := strings.TrimSuffix(strings.TrimSuffix(api.String(), "/"), "/api/v2") + "/api/v2"
-	return &store{
-		client:  client{http: connection, api: base, tokenURL: token.String(), instance: c.Instance, apiKey: credentials.Secret, bearer: newCache[string]()},
-		keyRing: c.KeyRing, hpcs: c.Variant == keystore.VariantHPCS, importToken: newCache[importToken](),
-	}, nil
+	client, err := kmsclient.New(connection, policy, c, credentials.Secret)
+	if err != nil {
+		return nil, err
+	}
+	if c.Variant != keystore.VariantKeyProtect && c.Variant != keystore.VariantHPCS {
+		return nil, fmt.Errorf("%w: the variant must be %s or %s", keystore.ErrConfiguration, keystore.VariantKeyProtect, keystore.VariantHPCS)
+	}
+	return &store{client, connection, c.KeyRing, c.Variant == keystore.VariantHPCS, kmsclient.NewCache[importToken]()}, nil
 }
 
 func (s *store) Close() error {
@@ -60,17 +44,7 @@ func (s *store) Close() error {
 	return nil
 }
 
-func (s *store) Ping(ctx context.Context) error {
-	var answer collection[struct{}]
-	err := s.call(ctx, request{what: "listing keys", method: http.MethodGet, path: "/keys?limit=1", keyRing: s.keyRing}, &answer)
-	if r := refusalIn(err); r.status != 0 && r.Unwrap() == nil {
-		return fmt.Errorf("%w: %w", keystore.ErrConfiguration, err)
-	}
-	if err == nil && answer.Metadata.Type == "" {
-		return errOtherService
-	}
-	return err
-}
+func (s *store) Ping(ctx context.Context) error { return s.Client.Ping(ctx, s.keyRing) }
 
 func (s *store) Inspect(ctx context.Context, key keystore.Key) (keystore.Holding, error) {
 	f, err := s.find(ctx, key)
@@ -111,7 +85,7 @@ func (s *store) step(ctx context.Context, key keystore.Key, f found) error {
 		return s.change(ctx, "disabling the key", http.MethodPost, f.root, "/actions/disable")
 	case !f.exists():
 		err := s.change(ctx, "restoring the key", http.MethodPost, f.root, "/restore")
-		if refusalIn(err).code == "REQ_TOO_LATE_ERR" {
+		if kmsclient.RefusalIn(err).Code == "REQ_TOO_LATE_ERR" {
 			return s.create(ctx, key)
 		}
 		return err
@@ -135,7 +109,7 @@ func nextVersion(key keystore.Key, newest uint32) keystore.Version {
 }
 
 func (s *store) change(ctx context.Context, what, method string, k *rootKey, path string) error {
-	return s.call(ctx, request{what: what, method: method, path: "/keys/" + k.ID + path}, nil)
+	return s.Call(ctx, kmsclient.Request{What: what, Method: method, Path: "/keys/" + k.ID + path}, nil)
 }
 
 // create imports the first version. No two keys have the same alias, so it cannot succeed twice.
@@ -151,9 +125,9 @@ func (s *store) create(ctx context.Context, key keystore.Key) error {
 	}
 	v := nextVersion(key, 0)
 	return s.withMaterial(ctx, v, func(m material) error {
-		body := collection[newKey]{Resources: []newKey{{mediaType, key.Name, descriptionPrefix(key) + newMark(1, v).String(), []string{key.Name}, false, m}}}
+		body := kmsclient.Collection[newKey]{Resources: []newKey{{mediaType, key.Name, descriptionPrefix(key) + newMark(1, v).String(), []string{key.Name}, false, m}}}
 		body.Metadata.Type, body.Metadata.Total = mediaType, 1
-		return s.call(ctx, request{what: "importing the key", method: http.MethodPost, path: "/keys", keyRing: s.keyRing, body: body}, nil)
+		return s.Call(ctx, kmsclient.Request{What: "importing the key", Method: http.MethodPost, Path: "/keys", KeyRing: s.keyRing, Body: body}, nil)
 	})
 }
 
@@ -181,9 +155,9 @@ func (s *store) rotate(ctx context.Context, f found, v keystore.Version) error {
 			}
 			marked = true
 		}
-		return s.call(ctx, request{what: "rotating the key", method: http.MethodPost, path: "/keys/" + f.root.ID + "/actions/rotate", body: m}, nil)
+		return s.Call(ctx, kmsclient.Request{What: "rotating the key", Method: http.MethodPost, Path: "/keys/" + f.root.ID + "/actions/rotate", Body: m}, nil)
 	})
-	if marked && !earlier && refusalIn(err).status/100 == 4 { // the mark must not wait for a rotation by somebody else
+	if marked && !earlier && kmsclient.RefusalIn(err).Status/100 == 4 { // the mark must not wait for a rotation by somebody else
 		return errors.Join(err, setMark(http.MethodDelete, next))
 	}
 	return err

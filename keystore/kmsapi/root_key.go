@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"tumbler/internal/kmsclient"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 )
@@ -137,28 +138,28 @@ func (k *rootKey) aliasMarks() (marks []mark) {
 
 // metadata returns nil if there is no such key.
 func (s *store) metadata(ctx context.Context, idOrAlias string) (*rootKey, error) {
-	var answer collection[rootKey]
-	err := s.call(ctx, request{what: "reading the key", method: http.MethodGet, path: "/keys/" + idOrAlias + "/metadata"}, &answer)
+	var answer kmsclient.Collection[rootKey]
+	err := s.Call(ctx, kmsclient.Request{What: "reading the key", Method: http.MethodGet, Path: "/keys/" + idOrAlias + "/metadata"}, &answer)
 	switch {
-	case refusalIn(err) == refusal{http.StatusNotFound, "KEY_NOT_FOUND_ERR"}: // any server can answer 404
+	case kmsclient.RefusalIn(err) == kmsclient.Refusal{Status: http.StatusNotFound, Code: "KEY_NOT_FOUND_ERR"}: // any server can answer 404
 		return nil, nil
 	case err != nil:
 		return nil, err
 	case len(answer.Resources) != 1:
-		return nil, errOtherService
+		return nil, kmsclient.ErrOtherService
 	}
 	k := &answer.Resources[0]
 	if !endpoint.IsWord(k.ID) || !endpoint.IsWord(cmp.Or(k.KeyVersion.ID, "none")) {
-		return nil, errOtherService
+		return nil, kmsclient.ErrOtherService
 	}
 	return k, nil
 }
 
 func (s *store) countVersions(ctx context.Context, id string) (uint32, error) {
-	var answer collection[struct{}]
-	err := s.call(ctx, request{what: "counting the key's versions", method: http.MethodGet, path: "/keys/" + id + "/versions?limit=1&totalCount=true&allKeyStates=true"}, &answer)
+	var answer kmsclient.Collection[struct{}]
+	err := s.Call(ctx, kmsclient.Request{What: "counting the key's versions", Method: http.MethodGet, Path: "/keys/" + id + "/versions?limit=1&totalCount=true&allKeyStates=true"}, &answer)
 	if err == nil && answer.Metadata.All == 0 {
-		err = errOtherService
+		err = kmsclient.ErrOtherService
 	}
 	return answer.Metadata.All, err
 }

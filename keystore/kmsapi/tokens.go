@@ -10,47 +10,11 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
-	"sync/atomic"
 	"time"
 
+	"tumbler/internal/kmsclient"
 	"tumbler/keystore"
 )
-
-// cache has a token that all calls share. Only one call at a time gets a new one.
-type cache[T any] struct {
-	fetching chan struct{}
-	current  atomic.Pointer[cached[T]]
-}
-
-type cached[T any] struct {
-	value T
-	until time.Time
-}
-
-func newCache[T any]() *cache[T] { return &cache[T]{fetching: make(chan struct{}, 1)} }
-
-// get returns the token. If there is none, fetch returns a new one, and for how long to use it.
-func (c *cache[T]) get(ctx context.Context, fetch func(context.Context) (T, time.Duration, error)) (*cached[T], error) {
-	select {
-	case c.fetching <- struct{}{}:
-		defer func() { <-c.fetching }()
-	case <-ctx.Done():
-		return nil, fmt.Errorf("%w: waiting for a token: %w", keystore.ErrUnreachable, ctx.Err())
-	}
-	if token := c.current.Load(); token != nil && time.Now().Before(token.until) {
-		return token, nil
-	}
-	value, lifetime, err := fetch(ctx)
-	if err != nil {
-		return nil, err
-	}
-	token := &cached[T]{value, time.Now().Add(lifetime)}
-	c.current.Store(token)
-	return token, nil
-}
-
-// drop forgets a token that the service has rejected, unless another call has replaced it already.
-func (c *cache[T]) drop(token *cached[T]) { c.current.CompareAndSwap(token, nil) }
 
 // importToken is the public part of the instance's import token.
 type importToken struct {
@@ -69,13 +33,13 @@ const (
 // token.
 func (s *store) fetchImportToken(ctx context.Context) (importToken, time.Duration, error) {
 	var answer struct{ Payload, Nonce []byte }
-	retrieve := request{what: "retrieving the import token", method: http.MethodGet, path: "/import_token"}
-	err := s.call(ctx, retrieve, &answer)
-	if r := refusalIn(err); r.status != 0 && r.Unwrap() == nil {
-		err = s.call(ctx, request{what: "creating an import token", method: http.MethodPost, path: "/import_token",
-			body: map[string]any{"expiration": int(importTokenLifetime.Seconds()), "maxAllowedRetrievals": importTokenRetrievals}}, nil)
+	retrieve := kmsclient.Request{What: "retrieving the import token", Method: http.MethodGet, Path: "/import_token"}
+	err := s.Call(ctx, retrieve, &answer)
+	if r := kmsclient.RefusalIn(err); r.Status != 0 && r.Unwrap() == nil {
+		err = s.Call(ctx, kmsclient.Request{What: "creating an import token", Method: http.MethodPost, Path: "/import_token",
+			Body: map[string]any{"expiration": int(importTokenLifetime.Seconds()), "maxAllowedRetrievals": importTokenRetrievals}}, nil)
 		if err == nil {
-			err = s.call(ctx, retrieve, &answer)
+			err = s.Call(ctx, retrieve, &answer)
 		}
 	}
 	if err != nil {
@@ -107,7 +71,7 @@ type material struct {
 // was replaced, it does so again with the current one.
 func (s *store) withMaterial(ctx context.Context, v keystore.Version, send func(material) error) error {
 	for attempt := 1; ; attempt++ {
-		token, err := s.importToken.get(ctx, s.fetchImportToken)
+		token, err := s.importToken.Get(ctx, s.fetchImportToken)
 		if err != nil {
 			return err
 		}
@@ -115,17 +79,17 @@ func (s *store) withMaterial(ctx context.Context, v keystore.Version, send func(
 		if s.hpcs {
 			m.Algorithm, hash = "RSAES_OAEP_SHA_1", crypto.SHA1
 		}
-		if m.Payload, err = v.Material.Wrap(token.value.public, hash); err == nil {
-			m.EncryptedNonce, m.IV, err = v.Material.EncryptNonce(token.value.nonce, s.hpcs)
+		if m.Payload, err = v.Material.Wrap(token.Value.public, hash); err == nil {
+			m.EncryptedNonce, m.IV, err = v.Material.EncryptNonce(token.Value.nonce, s.hpcs)
 		}
 		if err != nil {
 			return fmt.Errorf("encrypting version %d for the import token: %w", v.Number, err)
 		}
 		err = send(m)
-		r := refusalIn(err)
-		aboutToken := r.status < 500 && (strings.Contains(r.code, "NONCE") || strings.Contains(r.code, "IMPORT_TOKEN"))
-		if aboutToken || r.status == http.StatusBadRequest || r.status == http.StatusUnprocessableEntity { // another service may have other codes
-			s.importToken.drop(token)
+		r := kmsclient.RefusalIn(err)
+		aboutToken := r.Status < 500 && (strings.Contains(r.Code, "NONCE") || strings.Contains(r.Code, "IMPORT_TOKEN"))
+		if aboutToken || r.Status == http.StatusBadRequest || r.Status == http.StatusUnprocessableEntity { // another service may have other codes
+			s.importToken.Drop(token)
 		}
 		if !aboutToken || attempt == maxImportAttempts {
 			return err

@@ -180,7 +180,7 @@ func watchJSON(s *dryrun.Source, except []string, onCall func(string, []dryrun.V
 // core has the packages below the interfaces. Tests need only the types of what they return.
 var core = []string{
 	"api/client", "audit", "backup", "certificate", "cluster", "cryptoki", "cryptounit", "durable", "ep11", "fsm",
-	"keystore", "kms", "label", "orchestrator", "overload", "quiet", "reconcile", "rewrap", "strictjson",
+	"internal/kmsclient", "keystore", "kms", "label", "orchestrator", "overload", "quiet", "reconcile", "rewrap", "strictjson",
 }
 
 // handwrittenKey matches a key in a piece of JSON that code writes as text.

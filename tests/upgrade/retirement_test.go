@@ -96,5 +96,8 @@ func (s *site) retireEverything(releaseLevel uint32) {
 	s.kinds = slices.DeleteFunc(s.kinds, func(k kind) bool { // a break-in ends these
 		return strings.HasPrefix(k.name, "held blobs") || k.name == "open rotation" || k.name == "import token"
 	})
+	for name, calls := range s.archive.Calls { // and it replaces the wrapping key
+		s.archive.Calls[name] = slices.DeleteFunc(calls, func(c call) bool { return strings.HasSuffix(c.Request, "/wrapping_key") })
+	}
 	s.useAll("after a break-in")
 }

@@ -74,6 +74,10 @@ var errorTable = []struct {
 	{kms.ErrDeletionPrevented, http.StatusConflict, "delete that registration first"},
 	{kms.ErrRotationInProgress, http.StatusConflict, "create, import and rotate keys after the rotation"},
 
+	{kms.ErrOldServiceAway, http.StatusServiceUnavailable, "nothing was done; retry later"},
+	{kms.ErrOldServiceRefused, http.StatusConflict, "the root key must be enabled there, and the API key of `tumbler migrate bridge on` must have the role Reader for it"},
+	{kms.ErrBridgeLimit, http.StatusConflict, "a Manager can raise it with `tumbler migrate bridge limit`"},
+
 	{orchestrator.ErrNotFound, http.StatusNotFound, ""},
 	{orchestrator.ErrNameTaken, http.StatusConflict, ""},
 	{orchestrator.ErrInUse, http.StatusConflict, ""},

@@ -3,6 +3,7 @@
 package bulk
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,7 +41,11 @@ type Result struct {
 	Unchanged int       `json:"unchanged"` // needed no change
 	Failed    int       `json:"failed"`    // these are in Left too
 	Left      []LeftKey `json:"left"`
+
+	Noun string `json:"-"` // for one job in the text; "": key
 }
+
+func (r *Result) count(n int) string { return command.Plural(n, cmp.Or(r.Noun, "key")) }
 
 // Job is the change of one key.
 type Job struct {
@@ -78,7 +83,7 @@ func (r *Result) Run(ctx context.Context, i *command.Invocation, atOnce int, job
 			}
 			done++
 			progress.Show(100*float64(done)/float64(len(jobs)), "%s of %s",
-				command.FormatCount(done), command.Plural(len(jobs), "key"))
+				command.FormatCount(done), r.count(len(jobs)))
 			return nil
 		})
 	}
@@ -87,7 +92,7 @@ func (r *Result) Run(ctx context.Context, i *command.Invocation, atOnce int, job
 		err = command.ErrInterrupted
 	}
 	if err != nil {
-		return fmt.Errorf("stopped after %s of %s: %w", command.FormatCount(done), command.Plural(len(jobs), "key"), err)
+		return fmt.Errorf("stopped after %s of %s: %w", command.FormatCount(done), r.count(len(jobs)), err)
 	}
 	slices.SortFunc(r.Left, func(a, b LeftKey) int {
 		return slices.Compare([]string{a.Name, a.ID}, []string{b.Name, b.ID})
@@ -112,7 +117,7 @@ func (r *Result) Print(i *command.Invocation, value any, lines ...string) error 
 	}
 	err := i.PrintResult(value, func(w io.Writer) {
 		if r.Failed > 0 {
-			command.PrintLine(w, "FAILED for %s", command.Plural(r.Failed, "key"))
+			command.PrintLine(w, "FAILED for %s", r.count(r.Failed))
 		} else {
 			command.PrintLine(w, "OK")
 		}
@@ -121,14 +126,19 @@ func (r *Result) Print(i *command.Invocation, value any, lines ...string) error 
 		}
 		for _, code := range slices.Sorted(maps.Keys(byReason)) {
 			keys := byReason[code]
-			command.PrintLine(w, "\n%s left (%s):", command.Plural(len(keys), "key"), code)
+			command.PrintLine(w, "\n%s left (%s):", r.count(len(keys)), code)
+			differ := slices.ContainsFunc(keys, func(k LeftKey) bool { return k.Advice != keys[0].Advice })
 			for _, k := range keys[:min(len(keys), keysPerReason)] {
-				command.PrintLine(w, "  %s", strings.TrimLeft(k.ID+"  "+k.Name, " "))
+				if command.PrintLine(w, "  %s", strings.TrimLeft(k.ID+"  "+k.Name, " ")); differ {
+					command.PrintWrapped(w, "    ", command.Sprintf("%s", k.Advice))
+				}
 			}
 			if more := len(keys) - keysPerReason; more > 0 {
 				command.PrintLine(w, "  and %s more: --output json lists all", command.FormatCount(uint64(more)))
 			}
-			command.PrintWrapped(w, "  ", command.Sprintf("%s", keys[0].Advice))
+			if !differ {
+				command.PrintWrapped(w, "  ", command.Sprintf("%s", keys[0].Advice))
+			}
 		}
 	})
 	if err == nil && r.Failed > 0 {

@@ -32,6 +32,7 @@ type keyResource struct {
 	Rotation       *rotationState          `json:"rotation,omitempty"`
 	MinVersion     uint32                  `json:"minVersion,omitempty"` // only if versions are switched off
 	Transit        *client.TransitSettings `json:"transit,omitempty"`
+	CopiedFrom     string                  `json:"copiedFrom,omitempty"`
 	dates
 	*deletion
 }
@@ -147,7 +148,7 @@ func toKeyResource(k kms.Key) keyResource {
 		ID: k.ID, Type: keyMediaType, Name: k.Metadata.Name, Description: k.Metadata.Description, Aliases: k.Metadata.Aliases,
 		Tags: k.Metadata.Tags, State: int(k.State), Extractable: k.Metadata.Extractable, Payload: k.Payload,
 		CRN: crn(k.Instance, "key", k.ID), Imported: k.Imported,
-		KeyRingID: k.Metadata.KeyRing, AlgorithmType: cmp.Or(k.Metadata.Algorithm, "AES"), KeyVersion: toNumberedVersion(k.Version),
+		CopiedFrom: k.CopiedFrom, KeyRingID: k.Metadata.KeyRing, AlgorithmType: cmp.Or(k.Metadata.Algorithm, "AES"), KeyVersion: toNumberedVersion(k.Version),
 		dates: dates{
 			CreatedBy: k.Created.By, CreationDate: dateOrNil(k.Created.At.Time()), LastUpdateDate: dateOrNil(k.Updated.At.Time()),
 			LastRotateDate: dateOrNil(k.Rotated), ExpirationDate: timeOrNil(k.Metadata.Expires.Time()), Deleted: k.State == kms.Destroyed,

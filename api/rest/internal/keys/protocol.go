@@ -107,6 +107,14 @@ func (s *server) endpoints() []route.Endpoint {
 		route.NewEndpoint("POST", p+"pkcs11/tokens/{token}/unlock", kms.ActionUnlockToken, route.OptionalOrNullBody, s.unlockToken),
 		route.NewEndpoint("DELETE", p+"pkcs11/tokens/{token}", kms.ActionDeleteToken, route.NoBody, s.deleteToken, "force"),
 
+		route.NewEndpoint("GET", p+"migration", kms.ActionMigrationStatus, route.NoBody, s.migrationStatus, "after"),
+		route.NewEndpoint("POST", p+"migration/keys", kms.ActionCopyKey, route.RequiredBody, s.copyKey),
+		route.NewEndpoint("POST", p+"migration/keys/{key}/remember", kms.ActionRememberCiphertext, route.RequiredBody, s.rememberCiphertext),
+		route.NewEndpoint("POST", p+"migration/keys/{key}/prove", kms.ActionProveBridge, route.RequiredBody, s.proveBridge),
+		route.NewEndpoint("PUT", p+"migration/limit", kms.ActionSetBridge, route.RequiredBody, s.setDataKeyLimit),
+		route.NewEndpoint("PUT", p+"migration/bridges/{name}", kms.ActionSetBridge, route.RequiredBody, s.switchBridgeOn),
+		route.NewEndpoint("DELETE", p+"migration/bridges/{name}", kms.ActionSetBridge, route.NoBody, deleteByName(s.kms.SwitchBridgeOff)),
+
 		route.NewEndpoint("POST", p+"apikeys", kms.ActionCreateAPIKey, route.RequiredBody, s.createAPIKey),
 		route.NewEndpoint("DELETE", p+"apikeys/{id}", kms.ActionDeleteAPIKey, route.NoBody, s.deleteAPIKey),
 		route.NewEndpoint("GET", p+"apikeys", kms.ActionListAPIKeys, route.NoBody, s.listAPIKeys),
@@ -132,13 +140,13 @@ func (s *server) endpoints() []route.Endpoint {
 var heavyActions = map[kms.Action]int64{
 	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
 	kms.ActionListAPIKeys: 1, kms.ActionListSessions: 1, kms.ActionListRules: 1, kms.ActionCreateRule: 1, kms.ActionDeleteIssuer: 1,
-	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1,
+	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionMigrationStatus: 1,
 	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1, kms.ActionCheckMechanisms: 1,
 }
 
 func bodyLimit(path string, usual int64) int64 {
 	switch {
-	case path == bulkPath:
+	case path == bulkPath, path == prefix+"migration/keys": // with the most registrations, a key has 200 KiB
 		return max(usual, maxBulkBody)
 	case slices.Contains(TokenPaths(), path):
 		return min(usual, route.MaxTokenBody)

@@ -1,0 +1,163 @@
+package migrate
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"slices"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cli/command"
+)
+
+const keysInTable = 50
+
+// unknowns is what no count of the cluster can show.
+var unknowns = []string{
+	"Ciphertexts that no program has sent here: those in backups, and those of programs that unwrap only at a restart. " +
+		"Restart each program, and give the others to `tumbler migrate remember`.",
+	"Programs that still call the old service, and wrap there. Only its audit log shows them.",
+	"Keys that were made there since the last `tumbler migrate kms`, and keys that it has left behind.",
+	"Ciphertexts of the transit interface, if the old service is a Tumbler. They do not pass the bridge.",
+	"Failed calls on other nodes in the last 30 seconds.",
+}
+
+// Values of statusResult.Answer. There is no yes: see unknowns.
+const (
+	answerUnknown = "unknown"
+	answerNotYet  = "not-yet"
+	answerPerhaps = "perhaps"
+)
+
+var answerTexts = map[string]string{
+	answerUnknown: "This cluster cannot tell: no root key was copied here. `tumbler migrate kms` copies them.",
+	answerNotYet:  "Not yet, unless you know better about each of these:",
+	answerPerhaps: "Perhaps. No call has needed it for a week. Check what this cluster cannot know, below.",
+}
+
+// statusResult is the result of `tumbler migrate status`.
+type statusResult struct {
+	client.MigrationStatus
+	Answer     string   `json:"answer"`
+	Objections []string `json:"objections"`
+	CannotKnow []string `json:"cannot_know"`
+}
+
+// wholeStatus returns the status with the keys of all pages.
+func wholeStatus(ctx context.Context, k *client.KMS) (client.MigrationStatus, error) {
+	all, err := k.MigrationStatus(ctx, "")
+	for err == nil && all.Next != "" {
+		var page client.MigrationStatus
+		page, err = k.MigrationStatus(ctx, all.Next)
+		all.Keys, all.Next = append(all.Keys, page.Keys...), page.Next
+	}
+	return all, err
+}
+
+// copiesFrom returns the root keys of one old instance, by their ids.
+func copiesFrom(s client.MigrationStatus, instance string) map[string]client.CopiedRootKey {
+	keys := map[string]client.CopiedRootKey{}
+	for _, k := range s.Keys {
+		if k.From == instance {
+			keys[k.ID] = k
+		}
+	}
+	return keys
+}
+
+func latest(times ...time.Time) time.Time { return slices.MaxFunc(times, time.Time.Compare) }
+
+func lastNeeded(k client.CopiedRootKey) time.Time { return latest(k.Served.Last, k.Failed.Last) }
+
+func showStatus(ctx context.Context, i *command.Invocation) error {
+	k, err := i.KMSClient(ctx)
+	if err != nil {
+		return err
+	}
+	status, err := wholeStatus(ctx, k)
+	if err != nil {
+		return err
+	}
+	r := judge(status, time.Now())
+	return i.PrintResult(r, r.print)
+}
+
+// quietTime is how long no call must have needed the old service.
+const quietTime = 7 * 24 * time.Hour
+
+func judge(s client.MigrationStatus, now time.Time) statusResult {
+	slices.SortFunc(s.Keys, func(a, b client.CopiedRootKey) int {
+		return cmp.Or(lastNeeded(b).Compare(lastNeeded(a)), cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
+	})
+	r := statusResult{s, answerPerhaps, []string{}, unknowns}
+	object := func(text string, holds func(client.CopiedRootKey) bool) {
+		var names []string
+		for _, k := range s.Keys {
+			if k.State != client.KeyDestroyed && holds(k) {
+				names = append(names, k.Name)
+			}
+		}
+		if len(names) > 0 {
+			r.Objections = append(r.Objections, text+": "+someOf(names))
+		}
+	}
+	object("Calls have needed it in the last week", func(k client.CopiedRootKey) bool { return now.Sub(lastNeeded(k)) < quietTime })
+	object("The last call that needed it has failed", func(k client.CopiedRootKey) bool { return k.Failed.Last.After(latest(k.Served.Last, k.Listed.Last)) })
+	object("No old ciphertext has come here", func(k client.CopiedRootKey) bool { return k.DataKeys == 0 })
+	object("Nothing passes the bridge while a key is disabled", func(k client.CopiedRootKey) bool { return k.State == client.KeySuspended })
+	object("They were copied less than a week ago", func(k client.CopiedRootKey) bool { return now.Sub(k.CopiedAt) < quietTime })
+	object("The cluster was restored less than a week ago, and has lost the data keys that came after its backup",
+		func(k client.CopiedRootKey) bool {
+			return s.RestoredAt.After(k.CopiedAt) && now.Sub(s.RestoredAt) < quietTime
+		})
+	if s.DataKeys >= s.Limit {
+		r.Objections = append(r.Objections, "The bridge is full: raise its limit with `tumbler migrate bridge limit`")
+	}
+	if len(s.Keys) == 0 {
+		r.Answer = answerUnknown
+	} else if len(r.Objections) > 0 {
+		r.Answer = answerNotYet
+	}
+	return r
+}
+
+func (r statusResult) print(w io.Writer) {
+	command.PrintLine(w, "Can the old service be switched off?")
+	command.PrintWrapped(w, "", answerTexts[r.Answer])
+	for _, text := range r.Objections {
+		command.PrintWrapped(w, "  - ", command.Sprintf("%s", text))
+	}
+	if len(r.Keys)+len(r.Bridges) == 0 {
+		return
+	}
+	command.PrintLine(w, "\n%s remembered. The limit is %s.", command.Plural(r.DataKeys, "data key"), command.FormatCount(r.Limit))
+	for _, b := range r.Bridges {
+		command.PrintWrapped(w, "", command.Sprintf("The bridge to instance %s is on, at %s. It got its API key at %s.",
+			b.Instance, cmp.Or(b.Endpoint, "an address that this node cannot use"), command.FormatTime(b.Since)))
+	}
+	if len(r.Bridges) == 0 {
+		command.PrintLine(w, "No bridge is on.")
+	}
+	table, older := command.NewTable("ROOT KEY", "DATA KEYS", "CALLS", "LAST CALL", "FAILED", "LAST FAILURE"), []string{}
+	for n, k := range r.Keys {
+		if n < keysInTable {
+			table.AddRow(k.Name, k.DataKeys, k.Served.Calls, command.FormatTime(k.Served.Last), k.Failed.Calls, command.FormatTime(k.Failed.Last))
+		}
+		if k.UnderOlderVersions > 0 {
+			older = append(older, k.Name)
+		}
+	}
+	if len(older) > 0 {
+		command.PrintWrapped(w, "", command.Sprintf("Data keys still need older versions, so keep those switched on: %s", someOf(older)))
+	}
+	command.PrintLine(w, "\nCalls that needed the old service:")
+	table.Print(w)
+	if more := len(r.Keys) - keysInTable; more > 0 {
+		command.PrintLine(w, "and %s more: --output json lists all", command.FormatCount(uint64(more)))
+	}
+	command.PrintLine(w, "\nThis cluster cannot know of:")
+	for _, text := range r.CannotKnow {
+		command.PrintWrapped(w, "  - ", text)
+	}
+}

@@ -1,0 +1,261 @@
+package kms
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"crypto/subtle"
+	"encoding/base64"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"net/http"
+	"slices"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+	"tumbler/internal/kmsclient"
+)
+
+// maxOldCiphertext is the largest ciphertext of an old service, in bytes. It has room for
+// MaxStandardPayload, encoded twice in base64.
+const maxOldCiphertext = 16 << 10
+
+// oldCiphertext is a ciphertext that an old service may have made. Its format is not known.
+type oldCiphertext struct {
+	Text string   `json:"ciphertext"`
+	AAD  []string `json:"aad,omitempty"`
+}
+
+// isOld reports whether a bridge is responsible for a ciphertext: the key is a copy, and none of
+// its versions has made the ciphertext.
+func isOld(key fsm.Key, text string) bool {
+	if !key.HasBridge() || text == "" || len(text) > maxOldCiphertext {
+		return false
+	}
+	id, _, _, err := decodeCiphertext(text)
+	return err != nil || key.VersionNumber(id) == 0
+}
+
+// Labels of oldCiphertext.digest. The state has the first digest. The second one goes into the key
+// that encrypts the data key, and does not follow from the first.
+const (
+	oldCiphertextHash   = "tumbler/v1/old-ciphertext-hash\x00"
+	oldCiphertextOrigin = "tumbler/v1/old-ciphertext-origin\x00"
+)
+
+func (o oldCiphertext) digest(label string, key fsm.ID) [sha256.Size]byte {
+	data := binary.BigEndian.AppendUint32([]byte(label), uint32(len(o.Text)))
+	return sha256.Sum256(slices.Concat(data, []byte(o.Text), additionalData(key, o.AAD)))
+}
+
+// version returns the version that the ciphertext names, or else that with the id of the key.
+func (o oldCiphertext) version(key fsm.ID) Version {
+	var named struct{ Handle string }
+	raw, _ := base64.StdEncoding.DecodeString(o.Text)
+	_ = json.Unmarshal(raw, &named) // the format may be another one
+	id, _ := ParseID(named.Handle)
+	return Version{ID: FormatID(cmp.Or(id, key))}
+}
+
+// unwrapOld is unwrapAndRewrap for a ciphertext of the old service.
+func (c *call) unwrapOld(key fsm.Key, old oldCiphertext) (out Wrapped, err error) {
+	out.Version = old.version(key.ID)
+	key, out.Plaintext, _, err = c.openOld(key, old, fsm.FromCall)
+	if err == nil {
+		out.RewrappedVersion = new(versionOf(key.CurrentVersion()))
+		out.Ciphertext, err = c.wrapUnder(key, key.CurrentVersion(), out.Plaintext, old.AAD)
+	}
+	if err != nil {
+		clear(out.Plaintext)
+		return Wrapped{}, translateError(err)
+	}
+	return out, nil
+}
+
+// openOld returns the data key of an old ciphertext once the state has it, and whether it had it
+// before. The record that it returns is the one with which the call goes on.
+func (c *call) openOld(key fsm.Key, old oldCiphertext, source fsm.DataKeySource) (_ fsm.Key, dataKey []byte, wasKnown bool, err error) {
+	dataKey, number, err := c.recall(key, old)
+	if err == nil && number < key.CurrentVersion().Number { // so that the older version can be switched off
+		if _, err = c.remember(key.ID, old, dataKey, fsm.FromState); source == fsm.FromCall {
+			err = nil // the older record still opens
+		}
+	}
+	if !isNotFound(err) && !errors.Is(err, fsm.ErrQuarantined) || dataKey != nil {
+		return key, dataKey, true, err
+	}
+	id := key.ID
+	if c.view.Cluster().DataKeys >= c.view.DataKeyLimit() && number == 0 {
+		err = fsm.ErrBridgeFull
+	} else if dataKey, err = c.fetch(key, old); err == nil {
+		key, err = c.remember(id, old, dataKey, source)
+	}
+	if err != nil && !errors.Is(err, errRejectedThere) && !errors.Is(c.ctx.Err(), context.Canceled) {
+		c.service.bridges.failures.add(id, fsm.Tally{Count: 1, Last: fsm.TimeOf(c.now())})
+	}
+	return key, dataKey, false, err
+}
+
+var errRejectedThere = ErrInvalidCiphertext.WithDetail("neither this key nor the old service made this ciphertext with this aad")
+
+// recall returns the data key of an old ciphertext, or fsm.ErrNotFound. number is that of the
+// version that encrypts it.
+func (c *call) recall(key fsm.Key, old oldCiphertext) (dataKey []byte, number uint32, err error) {
+	if err := checkAAD(old.AAD); err != nil {
+		return nil, 0, err
+	}
+	stored, err := c.view.DataKey(key.ID, old.digest(oldCiphertextHash, key.ID))
+	if err != nil {
+		return nil, 0, err
+	}
+	if number = key.VersionNumber(stored.Version); number != 0 {
+		_, err = c.withVersion(key, number, func(unit *cryptounit.Unit, root cryptounit.KeyBlob) (err error) {
+			dataKey, err = unit.OpenDataKey(root, old.digest(oldCiphertextOrigin, key.ID), stored.Sealed)
+			return err
+		})
+	}
+	if number == 0 || errors.Is(err, cryptounit.ErrNotAuthentic) {
+		return nil, 0, changedOnDisk("a data key of key", key.ID)
+	}
+	if err == nil {
+		err = c.addDetail("remembered data key")
+	}
+	return dataKey, number, err
+}
+
+// remember commits a data key under the current version of a key, and returns the record of the
+// key. It reads that again, since the old service may have taken seconds.
+func (c *call) remember(id fsm.ID, old oldCiphertext, dataKey []byte, source fsm.DataKeySource) (key fsm.Key, err error) {
+	err = c.retryWithFreshView(func() (err error) {
+		if key, err = c.usableRootKey(id); err != nil {
+			return err
+		}
+		command := &fsm.RememberDataKey{ExpectedRevision: key.Revision, Source: source, By: c.apiKeyID(), At: fsm.TimeOf(c.now())}
+		if command.DataKey, err = c.sealDataKey(key, old, dataKey); err != nil {
+			return err
+		}
+		if err = c.propose(command); errors.Is(err, fsm.ErrRevisionConflict) {
+			return ErrUnavailable.WithDetail("other calls keep changing the key").WithCause(fsm.ErrRecordChanged)
+		}
+		return err
+	})
+	if err = translateError(err); errors.Is(err, ErrOutcomeUnknown) { // to a client, an unwrap changes nothing
+		err = ErrUnavailable.WithDetail("the cluster did not confirm in time that it has the data key").WithCause(errors.New(err.Error()))
+	}
+	return key, err
+}
+
+// usableRootKey returns a root key if the caller may still unwrap with it.
+func (c *call) usableRootKey(id fsm.ID) (fsm.Key, error) {
+	key, err := c.authorizedKey(FormatID(id))
+	if err == nil {
+		err = c.checkRootKey(key, fsm.KeyActive, fsm.KeyDeactivated)
+	}
+	return key, err
+}
+
+// sealDataKey encrypts a data key under the current version of a key. It decrypts the result once,
+// since that will be the only copy.
+func (c *call) sealDataKey(key fsm.Key, old oldCiphertext, dataKey []byte) (fsm.DataKey, error) {
+	version, origin := key.CurrentVersion(), old.digest(oldCiphertextOrigin, key.ID)
+	d := fsm.DataKey{Key: key.ID, Hash: old.digest(oldCiphertextHash, key.ID), Version: version.ID}
+	err := c.withMaterial(key, version, func(root cryptounit.KeyBlob) (err error) {
+		if d.Sealed, err = c.service.cfg.Unit.SealDataKey(root, origin, dataKey); err != nil {
+			return err
+		}
+		again, err := c.service.cfg.Unit.OpenDataKey(root, origin, d.Sealed)
+		defer clear(again)
+		if err == nil && subtle.ConstantTimeCompare(dataKey, again) != 1 {
+			err = cryptounit.ErrNotAuthentic
+		}
+		return err
+	})
+	return d, err
+}
+
+// fetch has the old service unwrap a ciphertext.
+func (c *call) fetch(key fsm.Key, old oldCiphertext) ([]byte, error) {
+	bridge, err := c.view.Bridge(key.CopiedFrom)
+	switch {
+	case isNotFound(err):
+		return nil, c.withLoss(errNoBridge)
+	case err != nil:
+		return nil, translateError(err)
+	case bridge.Instance != key.CopiedFrom:
+		return nil, changedOnDisk("the bridge to", key.CopiedFrom)
+	}
+	connection, err := c.connectionOf(bridge)
+	if err := cmp.Or(err, c.addDetail("asks the old service")); err != nil {
+		return nil, err
+	}
+	var answer struct{ Plaintext []byte }
+	rejected := c.withLoss(errRejectedThere).WithCause(errRejectedThere)
+	err = c.awaitOldService(func(ctx context.Context) error {
+		unwrap := kmsclient.Request{What: "unwrapping", Method: http.MethodPost, Path: "/keys/" + FormatID(key.ID) + "/actions/unwrap", Body: old}
+		err := connection.Call(ctx, unwrap, &answer)
+		if Code(kmsclient.RefusalIn(err).Code) == ErrInvalidCiphertext.Code { // after any other refusal the ciphertext may be good
+			return rejected
+		}
+		if err == nil && checkStandardPayload("", len(answer.Plaintext)) != nil {
+			err = kmsclient.ErrOtherService
+		}
+		return oldServiceError(err)
+	})
+	if err != nil {
+		clear(answer.Plaintext)
+		return nil, err
+	}
+	return answer.Plaintext, nil
+}
+
+var errNoBridge = ErrInvalidCiphertext.WithDetail("this key did not make this ciphertext with this aad. If the old service did, " +
+	"its data key was not remembered, and the bridge is off: a Manager can run `tumbler migrate bridge on`")
+
+// RememberCiphertext has the bridge remember the data key of an old ciphertext, which it does not
+// return. It reports whether the ciphertext has opened without the old service before.
+func (s *Service) RememberCiphertext(ctx context.Context, caller Caller, idOrAlias, text string, aad []string) (wasKnown bool, err error) {
+	c, key, err := s.beginWithKey(ctx, caller, ActionRememberCiphertext, idOrAlias)
+	if err != nil {
+		return false, err
+	}
+	defer c.end()
+	if !isOld(key, text) {
+		own, err := c.unwrapAndRewrap(key, text, aad, false)
+		clear(own.Plaintext)
+		return true, err
+	}
+	if err := c.checkRootKey(key, fsm.KeyActive, fsm.KeyDeactivated); err != nil {
+		return false, err
+	}
+	_, dataKey, wasKnown, err := c.openOld(key, oldCiphertext{text, aad}, fsm.FromList)
+	clear(dataKey)
+	return wasKnown, translateError(err)
+}
+
+// ProveBridge returns nil if an old ciphertext without aad gives this plaintext through the bridge,
+// and the key can keep that. It stores nothing, and counts no call.
+func (s *Service) ProveBridge(ctx context.Context, caller Caller, idOrAlias, text string, plaintext []byte) error {
+	c, key, err := s.beginWithKey(ctx, caller, ActionProveBridge, idOrAlias)
+	if err != nil {
+		return err
+	}
+	defer c.end()
+	if err := c.checkRootKey(key, fsm.KeyActive, fsm.KeyDeactivated); err != nil {
+		return err
+	}
+	if !isOld(key, text) {
+		return ErrInvalidField.WithDetail("key %s is no copy, or the ciphertext is not from its old service", FormatID(key.ID))
+	}
+	old := oldCiphertext{Text: text}
+	dataKey, err := c.fetch(key, old)
+	if err != nil {
+		return err
+	}
+	defer clear(dataKey)
+	if subtle.ConstantTimeCompare(dataKey, plaintext) != 1 {
+		return ErrInvalidCiphertext.WithDetail("through the bridge, the ciphertext gives another plaintext")
+	}
+	_, err = c.sealDataKey(key, old, dataKey)
+	return translateError(err)
+}
