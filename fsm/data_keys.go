@@ -33,8 +33,8 @@ type Tally struct {
 // Plus returns the tally of the calls of both.
 func (t Tally) Plus(other Tally) Tally { return Tally{t.Count + other.Count, max(t.Last, other.Last)} }
 
-// BridgeUse says how much the copy of a root key has needed its old service. Each such key has one.
-// It decides no access, so it is outside the key's record, and has no tag.
+// BridgeUse says how much the copy of a root key has needed its old service. The state has one for
+// each copied root key. It decides no access, so it is outside the key's record, and has no tag.
 type BridgeUse struct {
 	Key      ID             `cbor:"1,keyasint"`
 	Versions []VersionCount `cbor:"2,keyasint,omitempty"` // those that data keys need, the oldest first

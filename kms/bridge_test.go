@@ -245,6 +245,9 @@ func TestADataKeyMovesToTheCurrentVersion(t *testing.T) {
 	require.Equal(t, []fsm.VersionCount{{Number: 1, DataKeys: 1}, {Number: 2, DataKeys: 2}}, b.migrationStatus().Keys[0].Use.Versions)
 
 	b.cluster.Quarantine(b.key)
+	b.switchOff()
+	b.fails(oldCiphertext("quarantined"), kms.ErrQuarantined, 0)
+	b.switchOn()
 	b.opens("quarantined", 1)
 	b.must(errorOf(b.service.SetMinVersion(ctx, b.manager, b.key, 2)))
 	for _, dataKey := range []string{"unwrapped", "listed", "quarantined"} {
@@ -288,6 +291,16 @@ func TestTheStatusCountsTheCallsThatNeededTheOldService(t *testing.T) {
 	defer view.Close()
 	saved, err := view.BridgeUse(oldKeyID)
 	require.Equal(t, []any{want, nil}, []any{saved, err})
+}
+
+func TestACallThatItsProgramGivesUpCountsAsFailed(t *testing.T) {
+	b := newBridged(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	b.status.Store(http.StatusServiceUnavailable)
+	b.whenUsed.Store(new(func() { cancel() }))
+	require.Error(t, errorOf(b.service.Unwrap(ctx, b.reader, b.key, oldCiphertext("one"), nil)))
+	require.EqualValues(t, 1, b.migrationStatus().Keys[0].Use.Failed.Count)
 }
 
 func TestAChangedDiskGivesNoOtherDataKeyAndRedirectsNoBridge(t *testing.T) {
@@ -340,7 +353,7 @@ func TestABridgeIsStoredOnlyIfItWorks(t *testing.T) {
 func TestASlowOldServiceHoldsUpOnlySomeCalls(t *testing.T) {
 	b := newBridged(t)
 	b.opens("known", 1)
-	waiting := make(chan struct{})
+	waiting := make(chan struct{}, 32)
 	silent := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		_ = r.ParseForm() // so that the server notices the end of the request
 		waiting <- struct{}{}
@@ -349,11 +362,17 @@ func TestASlowOldServiceHoldsUpOnlySomeCalls(t *testing.T) {
 	defer silent.Close()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	old, errs := b.old, make(chan error)
+	old, errs := b.old, make(chan error, 32)
 	old.Endpoint = silent.URL
 	for range 32 {
 		go func() { errs <- b.service.SwitchBridgeOn(ctx, b.manager, oldInstance.String(), old) }()
-		<-waiting
+	}
+	for range 32 {
+		select {
+		case <-waiting:
+		case err := <-errs:
+			t.Fatal(err)
+		}
 	}
 	b.fails(oldCiphertext("new"), kms.ErrTooManyRequests, 0)
 	b.opens("known", 0)

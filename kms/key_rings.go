@@ -20,6 +20,14 @@ type KeyRing = fsm.KeyRing
 
 var keyRingName = regexp.MustCompile(`^[A-Za-z0-9-]{2,100}$`)
 
+// CheckKeyRingName returns an error unless a key ring can have this name.
+func CheckKeyRingName(name string) error {
+	if !keyRingName.MatchString(name) {
+		return ErrInvalidField.WithDetail("%q is not the id of a key ring; want 2 to 100 letters, digits and -", printable(name))
+	}
+	return nil
+}
+
 // KeyRings returns the key rings for which the caller has a role: the default one first, and then
 // the others in the order of their creation.
 func (s *Service) KeyRings(ctx context.Context, caller Caller) ([]KeyRing, error) {
@@ -44,8 +52,8 @@ func (s *Service) CreateKeyRing(ctx context.Context, caller Caller, name string)
 		return err
 	}
 	defer c.end()
-	if !keyRingName.MatchString(name) {
-		return ErrInvalidField.WithDetail("%q is not the id of a key ring; want 2 to 100 letters, digits and -", printable(name))
+	if err := CheckKeyRingName(name); err != nil {
+		return err
 	}
 	_, err = c.updateInstance([]byte(name), func(u *fsm.UpdateInstance) error {
 		switch {

@@ -73,8 +73,8 @@ func (c *call) unwrapOld(key fsm.Key, old oldCiphertext) (out Wrapped, err error
 	return out, nil
 }
 
-// openOld returns the data key of an old ciphertext once the state has it, and whether it had it
-// before. The record that it returns is the one with which the call goes on.
+// openOld returns the data key of an old ciphertext after the state has stored it. wasKnown reports
+// whether the old service was not needed. The call goes on with the returned record of the key.
 func (c *call) openOld(key fsm.Key, old oldCiphertext, source fsm.DataKeySource) (_ fsm.Key, dataKey []byte, wasKnown bool, err error) {
 	dataKey, number, err := c.recall(key, old)
 	if err == nil && number < key.CurrentVersion().Number { // so that the older version can be switched off
@@ -90,8 +90,10 @@ func (c *call) openOld(key fsm.Key, old oldCiphertext, source fsm.DataKeySource)
 		err = fsm.ErrBridgeFull
 	} else if dataKey, err = c.fetch(key, old); err == nil {
 		key, err = c.remember(id, old, dataKey, source)
+	} else if number != 0 && errors.Is(err, errNoBridge) {
+		err = ErrQuarantined.WithDetail("the data key is under version %d, which is quarantined. With the bridge on, the old service is asked again", number)
 	}
-	if err != nil && !errors.Is(err, errRejectedThere) && !errors.Is(c.ctx.Err(), context.Canceled) {
+	if err != nil && !errors.Is(err, errRejectedThere) && (source == fsm.FromCall || c.ctx.Err() == nil) { // a program may give up before the timeout
 		c.service.bridges.failures.add(id, fsm.Tally{Count: 1, Last: fsm.TimeOf(c.now())})
 	}
 	return key, dataKey, false, err
@@ -179,7 +181,7 @@ func (c *call) fetch(key fsm.Key, old oldCiphertext) ([]byte, error) {
 	bridge, err := c.view.Bridge(key.CopiedFrom)
 	switch {
 	case isNotFound(err):
-		return nil, c.withLoss(errNoBridge)
+		return nil, c.withLoss(errNoBridge).WithCause(errNoBridge)
 	case err != nil:
 		return nil, translateError(err)
 	case bridge.Instance != key.CopiedFrom:

@@ -28,7 +28,7 @@ type OldKey struct {
 	DryRun  bool   `json:"dryRun,omitempty"` // only check the key. Its key ring may be missing
 }
 
-// OldRegistration is a registration of a OldKey.
+// OldRegistration is a registration of an OldKey.
 type OldRegistration struct {
 	ResourceCRN string `json:"resourceCrn"`
 	RegistrationSettings

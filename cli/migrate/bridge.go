@@ -11,12 +11,17 @@ import (
 	service "tumbler/kms"
 )
 
+const (
+	reasonUnavailable = "OLD_SERVICE_UNAVAILABLE_ERR"
+	bridgePatience    = time.Minute
+)
+
 // throughBridge repeats a call while the old service limits the rate of the nodes, or is away.
-func throughBridge(ctx context.Context, call func() error) error {
+func throughBridge(ctx context.Context, patience time.Duration, call func() error) error {
 	began := time.Now()
 	for pause := time.Second; ; pause = min(2*pause, 10*time.Second) {
 		err := call()
-		if !client.HasReason(err, "OLD_SERVICE_UNAVAILABLE_ERR") || time.Since(began) > time.Minute {
+		if !client.HasReason(err, reasonUnavailable) || time.Since(began) >= patience {
 			return err
 		}
 		select {

@@ -41,8 +41,9 @@ type patientClient struct {
 	http   *http.Client
 	name   string // of the service, for messages
 	onWait func(why string)
-	// retriesFaults means that the status 500 is a fault that may pass. Vault also refuses with it.
-	retriesFaults bool
+	// isKMS means a service with /api/v2. Its status 500 is a fault that may pass, whereas Vault
+	// also refuses with it.
+	isKMS bool
 }
 
 // readCA returns the PEM in a file, or "" for no path.
@@ -86,14 +87,17 @@ func (c *patientClient) Do(r *http.Request) (*http.Response, error) {
 		answer, err := c.doOnce(r)
 		wait := pause
 		switch _, isCertificate := errors.AsType[*tls.CertificateVerificationError](err); {
-		case err != nil || c.retriesFaults && answer.StatusCode == http.StatusInternalServerError:
+		case err != nil || c.isKMS && answer.StatusCode == http.StatusInternalServerError:
 			if faults++; faults > maxFaults || isCertificate {
 				return answer, err
 			}
 		case !slices.Contains(passingStatuses, answer.StatusCode):
 			return answer, nil
 		default:
-			why := complaintIn(answer)
+			why := answer.Status
+			if !c.isKMS {
+				why = complaintIn(answer)
+			}
 			if wait = max(pause, retryAfter(answer.Header)); time.Since(began)+wait > maxWaiting {
 				return nil, fmt.Errorf("%s would keep a call waiting for more than %v: %.200s", c.name, maxWaiting, why)
 			}

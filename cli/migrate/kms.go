@@ -13,6 +13,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
 	"tumbler/internal/kmsclient"
+	service "tumbler/kms"
 )
 
 // kmsResult is the result of `tumbler migrate kms`.
@@ -24,7 +25,9 @@ type kmsResult struct {
 	Keys     []copiedKey  `json:"keys"`
 	Deleted  []deletedKey `json:"deleted"`
 	KeyRings []string     `json:"key_rings"` // that this run has made
-	Policies []string     `json:"policies"`  // of the instance, that this run has set
+	// SharedKeyRings were here before this run. Those with roles for them get the copied keys too.
+	SharedKeyRings []string `json:"shared_key_rings"`
+	Policies       []string `json:"policies"` // of the instance, that this run has set
 	// PoliciesLeft says for each other policy of the old instance why it was not set.
 	PoliciesLeft map[string]string `json:"policies_left"`
 	BridgeIsOn   bool              `json:"bridge_is_on"`
@@ -58,7 +61,7 @@ func migrateKMS(ctx context.Context, i *command.Invocation) (err error) {
 	}
 	m.result = kmsResult{
 		From: m.from.settings.Endpoint, Instance: m.from.instance, DryRun: i.Bool("dry-run"),
-		Keys: []copiedKey{}, Deleted: []deletedKey{}, KeyRings: []string{}, Policies: []string{}, PoliciesLeft: map[string]string{},
+		Keys: []copiedKey{}, Deleted: []deletedKey{}, KeyRings: []string{}, SharedKeyRings: []string{}, Policies: []string{}, PoliciesLeft: map[string]string{},
 	}
 	if m.to, err = i.KMSClient(ctx); err != nil {
 		return err
@@ -112,8 +115,8 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 		}
 		return k.State == client.KeyDestroyed
 	})
-	// Only the first run switches the bridge on. Later it may have an API key with fewer rights, or
-	// be off for a rehearsal.
+	// Once a root key is copied, no run switches the bridge on. It may have an API key with fewer
+	// rights, or be off for a rehearsal.
 	r := &m.result
 	r.BridgeIsOn = slices.ContainsFunc(status.Bridges, func(b client.Bridge) bool { return b.Instance == r.Instance })
 	r.BridgeIsNew = !r.BridgeIsOn && len(copied) == 0 && !i.Bool("no-bridge") && slices.ContainsFunc(keys, func(k oldKey) bool { return !k.Extractable })
@@ -121,6 +124,7 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 		if err := m.to.SwitchBridgeOn(ctx, r.Instance, m.from.settings); err != nil {
 			return nil, fmt.Errorf("switching the bridge on: %w. No key was copied. The nodes must reach the old service too, unless you give --no-bridge", err)
 		}
+		i.Infof("The bridge is switched on, with this API key. Give it one of a Reader: `tumbler migrate bridge on`.")
 	}
 	return keys, m.copyKeyRings(ctx, keys, !i.Has("only"))
 }
@@ -164,21 +168,26 @@ func (m *kmsMove) copyKeyRings(ctx context.Context, keys []oldKey, alsoEmpty boo
 		return err
 	}
 	for _, ring := range ours {
+		if missing[ring.ID] && ring.ID != client.DefaultKeyRing {
+			m.result.SharedKeyRings = append(m.result.SharedKeyRings, ring.ID)
+		}
 		delete(missing, ring.ID)
 	}
 	for _, ring := range slices.Sorted(maps.Keys(missing)) {
-		var err error
+		err := service.CheckKeyRingName(ring)
+		if len(ours)+len(m.result.KeyRings) > service.MaxKeyRings { // ours has the default one too
+			err = fmt.Errorf("an instance can have %d key rings", service.MaxKeyRings)
+		}
+		if m.noKeyRing[ring] = err; err != nil {
+			continue
+		}
 		if !m.result.DryRun {
 			err = m.to.CreateKeyRing(ctx, ring)
 		}
-		switch {
-		case err == nil, client.HasReason(err, "KEY_RING_NOT_UNIQUE_ERR"):
-			m.result.KeyRings = append(m.result.KeyRings, ring)
-		case client.HasReason(err, "TOO_MANY_KEY_RINGS_ERR"), client.HasReason(err, "INVALID_FIELD_ERR"):
-			m.noKeyRing[ring] = err
-		default:
+		if err != nil && !client.HasReason(err, "KEY_RING_NOT_UNIQUE_ERR") {
 			return fmt.Errorf("making the key ring %q: %w", ring, err)
 		}
+		m.result.KeyRings = append(m.result.KeyRings, ring)
 	}
 	return nil
 }
@@ -241,6 +250,7 @@ func (r *kmsResult) print(i *command.Invocation) error {
 		}
 	}
 	add(len(r.KeyRings) > 0, "%s the key rings: %s.", made, strings.Join(r.KeyRings, ", "))
+	add(len(r.SharedKeyRings) > 0 && r.Changed > 0, "Key rings that were here already, whose roles hold for the copied keys too: %s.", someOf(r.SharedKeyRings))
 	add(len(r.Policies) > 0, "%s the policies of the instance: %s.", made, strings.Join(r.Policies, ", "))
 	for _, name := range slices.Sorted(maps.Keys(r.PoliciesLeft)) {
 		add(true, "Policy of the instance not copied (%s): %s.", name, r.PoliciesLeft[name])
@@ -256,7 +266,6 @@ func (r *kmsResult) print(i *command.Invocation) error {
 		add(true, "%s: %s", note, someOf(notes[note]))
 	}
 	add(r.BridgeIsNew && r.DryRun, "The bridge would be switched on, and the cluster would store this API key.")
-	add(r.BridgeIsNew && !r.DryRun, "The bridge is switched on, with this API key. Give it one of a Reader: `tumbler migrate bridge on`.")
 	add(r.BridgeIsOn && !r.DryRun, "`tumbler migrate status` says which calls still need the old service.")
 	add(!r.BridgeIsOn && slices.ContainsFunc(r.Keys, func(k copiedKey) bool { return k.Kind == "root" }),
 		"The bridge is off, so only remembered ciphertexts open. `tumbler migrate bridge on` switches it on.")

@@ -88,7 +88,7 @@ func newOldService(i *command.Invocation) (o *oldService, err error) {
 	}
 	to := keystore.Connection{Endpoint: s.Endpoint, TokenEndpoint: s.TokenEndpoint, Instance: o.instance}
 	patient := newPatientClient(oldServiceName, s.CA).announceWaiting(i)
-	patient.retriesFaults = true
+	patient.isKMS = true
 	if o.client, err = kmsclient.New(patient, endpoint.Policy{PlainHTTPOnLoopback: true}, to, s.APIKey); err != nil {
 		return nil, i.UsageErrorf("%s", kmsclient.DescribeOld(err))
 	}
@@ -168,7 +168,7 @@ func (k oldKey) isAES() bool {
 }
 
 // keys returns all keys, also the deleted ones. A key that is missed loses its data, so the list
-// must have as many as the service counts, if it counts them.
+// must have as many as the service counts, unless it refuses to count them.
 func (o *oldService) keys(ctx context.Context) (all []oldKey, err error) {
 	const path = "/keys?state=0,1,2,3,5"
 	for listings := 1; ; listings++ {

@@ -53,7 +53,7 @@ func TestAListThatLacksKeysIsRefusedAndFaultsPass(t *testing.T) {
 	var calls atomic.Int64
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		switch calls.Add(1) {
-		case 2:
+		case 1: // package http itself repeats a later one
 			panic(http.ErrAbortHandler)
 		case 3:
 			w.WriteHeader(http.StatusInternalServerError)
@@ -69,7 +69,7 @@ func TestAListThatLacksKeysIsRefusedAndFaultsPass(t *testing.T) {
 
 func oldServiceAt(address string) *oldService {
 	patient := newPatientClient("it", "")
-	patient.retriesFaults = true
+	patient.isKMS = true
 	c, _ := kmsclient.New(patient, endpoint.Policy{PlainHTTPOnLoopback: true}, keystore.Connection{Endpoint: address, Instance: "a"}, "a")
 	return &oldService{client: c}
 }
@@ -81,10 +81,10 @@ func TestTheStatusObjectsToAllThatTheClusterKnows(t *testing.T) {
 		"":                  func(*client.MigrationStatus, *client.CopiedRootKey) {},
 		"in the last week":  func(_ *client.MigrationStatus, k *client.CopiedRootKey) { k.Served.Last = recent },
 		"has failed":        func(_ *client.MigrationStatus, k *client.CopiedRootKey) { k.Failed.Last = early.Add(time.Hour) },
-		"No old ciphertext": func(_ *client.MigrationStatus, k *client.CopiedRootKey) { k.DataKeys = 0 },
+		"no old ciphertext": func(_ *client.MigrationStatus, k *client.CopiedRootKey) { k.DataKeys = 0 },
 		"disabled":          func(_ *client.MigrationStatus, k *client.CopiedRootKey) { k.State = client.KeySuspended },
 		"were copied":       func(_ *client.MigrationStatus, k *client.CopiedRootKey) { k.CopiedAt = recent },
-		"restored":          func(s *client.MigrationStatus, _ *client.CopiedRootKey) { s.RestoredAt = recent },
+		"a restore":         func(s *client.MigrationStatus, _ *client.CopiedRootKey) { s.RestoredAt = recent },
 		"full":              func(s *client.MigrationStatus, _ *client.CopiedRootKey) { s.Limit = 1 },
 	} {
 		s := client.MigrationStatus{DataKeys: 1, Limit: 2, Keys: []client.CopiedRootKey{{DataKeys: 1, CopiedAt: early, Served: client.CallCount{Calls: 1, Last: early}}}}

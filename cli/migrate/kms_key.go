@@ -94,7 +94,8 @@ func (m *kmsMove) read(ctx context.Context, k oldKey) (want client.OldKey, err e
 	if want.KeyPolicies, err = m.from.policies(ctx, k.ID); err != nil && !isUnknownCall(err) {
 		return want, err
 	}
-	// The key is older than that policy of its instance, which an earlier run may have copied.
+	// Without an explicit no, the copy would inherit the policy of the instance that an earlier run
+	// has copied.
 	if want.DualAuthDelete == nil && slices.ContainsFunc(m.policies, func(p client.InstancePolicy) bool { return p.Type == client.PolicyDualAuthDelete && p.Data.Enabled }) {
 		want.DualAuthDelete = &client.DualAuthPolicy{}
 	}
@@ -143,7 +144,7 @@ func (m *kmsMove) create(ctx context.Context, k *copiedKey, want client.OldKey) 
 	return ours, err
 }
 
-// part is something of a key that it can do without.
+// part is an optional property of a key.
 type part struct {
 	name string
 	add  func(*client.OldKey)
@@ -224,6 +225,7 @@ func (m *kmsMove) compare(ctx context.Context, k *copiedKey, want client.OldKey,
 		note    string
 	}{
 		{want.State != ours.State, "In another state there"},
+		{want.Expiration != nil && ours.Expiration == nil, "With an expiration date only there"},
 		{want.KeyRing != ours.KeyRingID, "In another key ring there"},
 		{slices.ContainsFunc(want.Aliases, func(a string) bool { return !slices.Contains(ours.Aliases, a) }), "With an alias only there. Add it by hand"},
 		{slices.ContainsFunc(want.Registrations, isMissing), "With a registration only there. Add it by hand"},
@@ -245,7 +247,7 @@ func (m *kmsMove) prove(ctx context.Context, k *copiedKey, want client.OldKey, o
 	case ours.State == client.KeyDestroyed:
 		return nil
 	case ours.State == client.KeySuspended || want.State == client.KeySuspended:
-		whyNot = "disabled. Old ciphertexts pass the bridge only while the key is enabled on both sides"
+		whyNot = "disabled. Enable the key on both sides for a proof, and for old ciphertexts"
 	case want.Extractable && len(want.Payload) == 0:
 		whyNot = "the old service does not give out the payload"
 	case want.Extractable:
@@ -268,7 +270,7 @@ func (m *kmsMove) prove(ctx context.Context, k *copiedKey, want client.OldKey, o
 	rand.Read(plaintext)
 	ciphertext, err := m.from.wrap(ctx, k.ID, plaintext)
 	if err == nil {
-		err = throughBridge(ctx, func() error { return m.to.ProveBridge(ctx, k.ID, ciphertext, plaintext) })
+		err = throughBridge(ctx, bridgePatience, func() error { return m.to.ProveBridge(ctx, k.ID, ciphertext, plaintext) })
 	}
 	k.Proved = err == nil
 	return err

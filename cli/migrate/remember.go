@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"os"
 	"strings"
-	"sync/atomic"
+	"sync"
+	"time"
 	"unicode"
 
+	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
 	"tumbler/internal/textfile"
@@ -67,6 +69,55 @@ func readCiphertexts(i *command.Invocation, path string) (all []listedCiphertext
 	return all, nil
 }
 
+// maxUnavailableKeys is how many keys in a row can be unavailable before the command takes the old
+// service for down.
+const maxUnavailableKeys = 4
+
+// listSender sends the lines of a list. The old service answers 500 for a damaged key, and that
+// must not keep the later lines from being remembered. It is safe for concurrent use.
+type listSender struct {
+	to       *client.KMS
+	patience time.Duration // for the first line of a key that is unavailable
+
+	mu          sync.Mutex
+	known       int             // lines that did not need the old service
+	unavailable map[string]bool // by key
+	inARow      int             // keys that became unavailable since the last success
+}
+
+func (s *listSender) send(ctx context.Context, c listedCiphertext) (err error) {
+	patience := s.patience
+	s.mu.Lock()
+	if s.unavailable[c.Key] {
+		patience = 0
+	}
+	s.mu.Unlock()
+	var done client.Result
+	err = throughBridge(ctx, patience, func() (err error) {
+		done, err = s.to.RememberCiphertext(ctx, c.Key, c.Ciphertext, c.AAD...)
+		return err
+	})
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case err == nil && done.Unchanged:
+		s.known++
+	case err == nil:
+		s.inARow = 0
+		delete(s.unavailable, c.Key)
+	case client.HasReason(err, reasonUnavailable), client.HasReason(err, "RECORD_NOT_AUTHENTIC_ERR"):
+		if !s.unavailable[c.Key] {
+			s.unavailable[c.Key] = true
+			s.inARow++
+		}
+		if s.inARow < maxUnavailableKeys {
+			return bulk.Reason{Code: "unavailable", Advice: err.Error()}
+		}
+		return fmt.Errorf("line %d: %w", c.line, err)
+	}
+	return err
+}
+
 func remember(ctx context.Context, i *command.Invocation) error {
 	all, err := readCiphertexts(i, i.Args[0])
 	if err != nil {
@@ -76,24 +127,16 @@ func remember(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	var known atomic.Int64
+	sender := &listSender{to: k, patience: bridgePatience, unavailable: map[string]bool{}}
 	jobs := make([]bulk.Job, len(all))
 	for n, c := range all {
-		jobs[n] = bulk.Job{ID: c.Key, Name: fmt.Sprint("line ", c.line), Do: func(ctx context.Context) error {
-			return throughBridge(ctx, func() error {
-				done, err := k.RememberCiphertext(ctx, c.Key, c.Ciphertext, c.AAD...)
-				if done.Unchanged {
-					known.Add(1)
-				}
-				return err
-			})
-		}}
+		jobs[n] = bulk.Job{ID: c.Key, Name: fmt.Sprint("line ", c.line), Do: func(ctx context.Context) error { return sender.send(ctx, c) }}
 	}
 	r := bulk.Result{Noun: "ciphertext"}
 	if err := r.Run(ctx, i, keysAtOnce, jobs); err != nil {
 		return fmt.Errorf("%w. To go on, run the command again", err)
 	}
-	r.Unchanged = int(known.Load())
+	r.Unchanged, r.Failed = sender.known, len(r.Left)
 	r.Changed -= r.Unchanged
 	return r.Print(i, r, fmt.Sprintf("%d of %s now open without the old service. %d of them needed it in this run.",
 		r.Changed+r.Unchanged, command.Plural(len(all), "ciphertext"), r.Changed))

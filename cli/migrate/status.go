@@ -32,8 +32,8 @@ const (
 
 var answerTexts = map[string]string{
 	answerUnknown: "This cluster cannot tell: no root key was copied here. `tumbler migrate kms` copies them.",
-	answerNotYet:  "Not yet, unless you know better about each of these:",
-	answerPerhaps: "Perhaps. No call has needed it for a week. Check what this cluster cannot know, below.",
+	answerNotYet:  "Not yet. Check each of these reasons:",
+	answerPerhaps: "Perhaps. No program has needed the old service for a week. Check what this cluster cannot know, below.",
 }
 
 // statusResult is the result of `tumbler migrate status`.
@@ -102,12 +102,12 @@ func judge(s client.MigrationStatus, now time.Time) statusResult {
 			r.Objections = append(r.Objections, text+": "+someOf(names))
 		}
 	}
-	object("Calls have needed it in the last week", func(k client.CopiedRootKey) bool { return now.Sub(lastNeeded(k)) < quietTime })
-	object("The last call that needed it has failed", func(k client.CopiedRootKey) bool { return k.Failed.Last.After(latest(k.Served.Last, k.Listed.Last)) })
-	object("No old ciphertext has come here", func(k client.CopiedRootKey) bool { return k.DataKeys == 0 })
-	object("Nothing passes the bridge while a key is disabled", func(k client.CopiedRootKey) bool { return k.State == client.KeySuspended })
-	object("They were copied less than a week ago", func(k client.CopiedRootKey) bool { return now.Sub(k.CopiedAt) < quietTime })
-	object("The cluster was restored less than a week ago, and has lost the data keys that came after its backup",
+	object("Keys whose calls needed the old service in the last week", func(k client.CopiedRootKey) bool { return now.Sub(lastNeeded(k)) < quietTime })
+	object("Keys whose last call through the bridge has failed", func(k client.CopiedRootKey) bool { return k.Failed.Last.After(latest(k.Served.Last, k.Listed.Last)) })
+	object("Keys of which no old ciphertext has come here", func(k client.CopiedRootKey) bool { return k.DataKeys == 0 })
+	object("Keys that are disabled, so that nothing passes the bridge", func(k client.CopiedRootKey) bool { return k.State == client.KeySuspended })
+	object("Keys that were copied less than a week ago", func(k client.CopiedRootKey) bool { return now.Sub(k.CopiedAt) < quietTime })
+	object("Keys that may have lost data keys in a restore of the last week",
 		func(k client.CopiedRootKey) bool {
 			return s.RestoredAt.After(k.CopiedAt) && now.Sub(s.RestoredAt) < quietTime
 		})

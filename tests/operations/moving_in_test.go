@@ -16,6 +16,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -67,6 +68,7 @@ type oldService struct {
 	*harness.Cluster
 	front    *httptest.Server
 	requests atomic.Int64
+	held     atomic.Pointer[chan struct{}]    // proofs of root keys wait until it is closed
 	changes  atomic.Pointer[strings.Replacer] // of answers, which keep their length
 }
 
@@ -81,6 +83,9 @@ func newOldService(t *testing.T) *oldService {
 		return err
 	}
 	o.front = httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if held := o.held.Load(); held != nil && strings.HasSuffix(r.URL.Path, "/wrap") {
+			<-*held
+		}
 		if o.requests.Add(1)%40 == 0 {
 			w.Header().Set("Retry-After", "1")
 			w.WriteHeader(http.StatusTooManyRequests)
@@ -102,7 +107,7 @@ func (o *oldService) fill(t *testing.T) map[string]string {
 	ctx, k, ids := t.Context(), o.KMS(1), map[string]string{}
 	require.NoError(t, k.CreateKeyRing(ctx, "shop"))
 	require.NoError(t, k.CreateKeyRing(ctx, "empty"))
-	_, err := k.Create(ctx, client.CreateKeyRequest{Name: "expired", Aliases: []string{"expired"}, Expiration: new(time.Now().Add(6 * time.Second))})
+	_, err := k.Create(ctx, client.CreateKeyRequest{Name: "expired", Aliases: []string{"expired"}, Expiration: new(time.Now().Add(10 * time.Second))})
 	require.NoError(t, err)
 	wrapped, err := k.Wrap(ctx, "expired", []byte("late"))
 	require.NoError(t, err)
@@ -173,13 +178,19 @@ func mustCopyAll(t *testing.T, c *harness.Cluster, old *oldService) {
 
 	killed := exec.CommandContext(ctx, c.Binary(), "migrate", "kms")
 	killed.Env = slices.Concat(os.Environ(), c.Environment(), c.CommandEnv)
+	held := make(chan struct{})
+	release := sync.OnceFunc(func() { close(held) })
+	defer release()
+	old.held.Store(&held)
 	require.NoError(t, killed.Start())
 	c.WaitFor("some keys to be copied", func() (bool, string) { return countKeys(t, c) > 3, "they are not" })
 	require.NoError(t, killed.Process.Kill())
-	require.Error(t, killed.Wait())
+	require.ErrorContains(t, killed.Wait(), "killed")
+	release()
 
 	m := migrate(t, c)
 	require.Equal(t, []any{29, "[{deleted}]", []string{"rotation"}}, []any{m.Changed + m.Unchanged, fmt.Sprint(m.Deleted), m.Policies})
+	require.NotContains(t, []int{m.Changed, m.Unchanged}, 0)
 	require.Contains(t, m.PoliciesLeft, "allowedIP")
 	for _, k := range m.Keys {
 		require.Equal(t, k.Name != "disabled" && k.Name != "expired", k.Proved, k.Name)
