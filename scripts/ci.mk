@@ -10,8 +10,8 @@ IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
 steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; done
 
 # The short steps must end within 45 minutes on two cores, with empty caches.
-SHORT_STEPS := test test-clusters demo peers
-LONG_STEPS := test-web demo-fips test-fips test-releases conformance pkcs11 story leak-test attack \
+SHORT_STEPS := test test-crashes demo peers
+LONG_STEPS := test-system demo-fips test-fips test-releases conformance pkcs11 story leak-test attack \
 	test-install test-package leak-proof test-fips-long
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)

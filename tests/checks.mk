@@ -18,6 +18,9 @@ test-system: deps-c deps-cards deps-alerts deps-web deps-network deps-s3
 test-clusters: deps-c deps-cards deps-alerts deps-network deps-s3 ## the same without the browser
 	@$(MAKE) test-with-race-detector TEST='$(filter-out %/web,$(SYSTEM_TESTS))'
 
+test-crashes: deps-c deps-cards ## only rotations of each kind, and with killed nodes
+	@$(MAKE) test-with-race-detector TEST='$(addprefix tumbler/tests/,cluster kills rotationmodes)'
+
 test-web: deps-c deps-cards deps-web deps-s3 ## only the web pages in a browser
 	@$(MAKE) test-with-race-detector TEST=tumbler/tests/web
 
