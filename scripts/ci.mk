@@ -10,7 +10,7 @@ IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
 steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; done
 
 # The short steps must end within 45 minutes on two cores, with empty caches.
-SHORT_STEPS := test test-crashes demo peers
+SHORT_STEPS := test test-crashes demo
 LONG_STEPS := test-system demo-fips test-fips test-releases conformance pkcs11 story leak-test attack \
 	test-install test-package leak-proof test-fips-long
 
@@ -20,6 +20,7 @@ ci: ## run all checks that a change must pass, and print the seconds of each (as
 ci-short: ## run the part of `make ci` that `.ci/run` runs on a fresh machine
 	@$(call steps,deps)
 	@$(MAKE) --jobs 2 ci-tests ci-lint
+	@$(call steps,peers)
 
 ci-long: ## run the rest of `make ci`
 	@$(call steps,$(LONG_STEPS))
@@ -31,7 +32,7 @@ ci-long: ## run the rest of `make ci`
 ci-tests:
 	@$(call steps,$(SHORT_STEPS))
 
-# The linters use the time in which clusters wait.
+# The linters use the time in which clusters wait. `make peers` measures a speed, so it follows them.
 ci-lint:
 	@$(call timed,lint) nice -n 19 $(IN_ORDER) lint || exit
 
