@@ -32,7 +32,8 @@ ci-long: ## run the rest of `make ci`
 ci-tests:
 	@$(call steps,$(SHORT_STEPS))
 
-# The linters use the time in which clusters wait. `make peers` measures a speed, so it follows them.
+# The linters use the time in which clusters wait. `make peers` measures a speed, so it follows
+# them.
 ci-lint:
 	@$(call timed,lint) nice -n 19 $(IN_ORDER) lint || exit
 
