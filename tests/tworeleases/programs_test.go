@@ -12,6 +12,7 @@ import (
 
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
+	"tumbler/fsm"
 	"tumbler/kms"
 	moduleclient "tumbler/pkcs11/client"
 )
@@ -49,7 +50,10 @@ func (u *upgrade) useBothCommandLines(t *testing.T) {
 		} {
 			u.MustRun(strings.Fields(args)...)
 		}
-		u.MustRun("audit", "verify", "--open", "--fingerprint", units.Units[0].Identity, u.Node(1).Path("data/audit"))
+		// From this level on, entries have a field that earlier releases do not read.
+		if program == u.new || u.release.FeatureLevel >= fsm.AccessLevel || !u.isFinal {
+			u.MustRun("audit", "verify", "--open", "--fingerprint", units.Units[0].Identity, u.Node(1).Path("data/audit"))
+		}
 		u.MustRun("tke", "cryptounit-thrhld-set", "--signature-threshold", "2", "--revocation-threshold", "2", "--keynum", "1,2")
 		u.MustVerifyReceipt()
 		for _, use := range u.uses {

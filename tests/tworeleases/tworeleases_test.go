@@ -36,6 +36,7 @@ type upgrade struct {
 	old, new string // paths of the two programs
 	module   string // path of the old PKCS #11 module
 	newLevel uint32 // the highest feature level that the new program supports
+	isFinal  bool   // the cluster has that level
 	keys     *harness.Keys
 	load     *load
 	uses     []func(*testing.T) // each uses again what a command line or the module has made
@@ -75,6 +76,7 @@ func TestUpgrade(t *testing.T) {
 			u.step("Finalize", u.finalize)
 			u.step("OldProgramIsRefused", u.startOldProgram)
 			u.step("RotationAfterFinalize", func(t *testing.T) {
+				u.isFinal = true
 				u.rotateAndRetire(t)
 				u.useBothCommandLines(t)
 			})
