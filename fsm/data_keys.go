@@ -77,7 +77,7 @@ func (u *BridgeUse) move(from, to uint32) {
 
 func bridgeUseKey(key ID) []byte { return dbKey(prefixBridgeUse, key[:]) }
 
-// bridgeUse returns no counts for a key that has no record.
+// bridgeUse returns the counts of a key. They are zero if the key has no record.
 func bridgeUse(from reader, key ID) (use BridgeUse, err error) {
 	if err = getRecord(from, bridgeUseKey(key), &use); errors.Is(err, ErrNotFound) {
 		return BridgeUse{Key: key}, nil

@@ -127,7 +127,7 @@ func (c *call) recall(key fsm.Key, old oldCiphertext) (dataKey []byte, number ui
 }
 
 // remember commits a data key under the current version of a key, and returns the record of the
-// key. It reads that again, since the old service may have taken seconds.
+// key. It checks the key again, since the call of the old service may have taken seconds.
 func (c *call) remember(id fsm.ID, old oldCiphertext, dataKey []byte, source fsm.DataKeySource) (key fsm.Key, err error) {
 	err = c.retryWithFreshView(func() (err error) {
 		if key, err = c.usableRootKey(id); err != nil {
@@ -236,7 +236,8 @@ func (s *Service) RememberCiphertext(ctx context.Context, caller Caller, idOrAli
 }
 
 // ProveBridge returns nil if an old ciphertext without aad gives this plaintext through the bridge,
-// and the key can keep that. It stores nothing, and counts no call.
+// and the crypto unit can encrypt that plaintext under the key. It stores nothing, and counts no
+// call.
 func (s *Service) ProveBridge(ctx context.Context, caller Caller, idOrAlias, text string, plaintext []byte) error {
 	c, key, err := s.beginWithKey(ctx, caller, ActionProveBridge, idOrAlias)
 	if err != nil {

@@ -41,8 +41,8 @@ type patientClient struct {
 	http   *http.Client
 	name   string // of the service, for messages
 	onWait func(why string)
-	// isKMS means a service with /api/v2. Its status 500 is a fault that may pass, whereas Vault
-	// also refuses with it.
+	// isKMS is set for a service with /api/v2, whose status 500 is retried. Vault uses 500 for
+	// refusals too.
 	isKMS bool
 }
 
@@ -61,7 +61,7 @@ func readCA(path, name string) (string, error) {
 	return string(text), nil
 }
 
-// newPatientClient takes a result of readCA.
+// newPatientClient returns a client that trusts the PEM in ca, or this machine's CAs for "".
 func newPatientClient(name, ca string) *patientClient {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if ca != "" {

@@ -69,8 +69,8 @@ func readCiphertexts(i *command.Invocation, path string) (all []listedCiphertext
 	return all, nil
 }
 
-// maxUnavailableKeys is how many keys in a row can be unavailable before the command takes the old
-// service for down.
+// maxUnavailableKeys is how many keys in a row can be unavailable before the command assumes that
+// the old service is down.
 const maxUnavailableKeys = 4
 
 // listSender sends the lines of a list. The old service answers 500 for a damaged key, and that

@@ -146,7 +146,7 @@ var heavyActions = map[kms.Action]int64{
 
 func bodyLimit(path string, usual int64) int64 {
 	switch {
-	case path == bulkPath, path == prefix+"migration/keys": // with the most registrations, a key has 200 KiB
+	case path == bulkPath, path == prefix+"migration/keys": // a copied key can have 100 registrations
 		return max(usual, maxBulkBody)
 	case slices.Contains(TokenPaths(), path):
 		return min(usual, route.MaxTokenBody)
