@@ -90,7 +90,7 @@ func bridgeCommand(s command.Streams) *urfave.Command {
 		Usage:     "Set how many data keys the instance remembers",
 		ArgsUsage: "NUMBER",
 		Description: "At the limit a bridge refuses further old ciphertexts, and forgets none. It is a million at first, and can be ten million. " +
-			"A data key of 32 bytes takes about 200 bytes on each node and in each backup. You need the role Manager for the instance.\n\n" +
+			"Each data key is on every node, and in every backup. You need the role Manager for the instance.\n\n" +
 			"Example:\n   tumbler migrate bridge limit 2000000",
 		Flags:  command.KMSFlags(),
 		Action: command.Action(s, setLimit),
