@@ -29,9 +29,10 @@ type object = map[string]any
 // changingFields are the fields of answers that may differ from the recorded ones.
 var changingFields = []string{
 	"text", "summary", // sentences for people
-	"checked_at", // when a keystore was last compared with its vault
-	"last",       // the number of the newest notification
-	"last_used",  // of an API key
+	"restored_at", // when the cluster was last restored from a backup
+	"checked_at",  // when a keystore was last compared with its vault
+	"last",        // the number of the newest notification
+	"last_used",   // of an API key
 }
 
 func encode(text string) string { return base64.StdEncoding.EncodeToString([]byte(text)) }

@@ -51,6 +51,7 @@ var kinds = []kind{
 	{name: "mount with its keys", since: "0.6.0", write: writeMount},
 	{name: "trimmed and restored key", since: "0.6.0", write: writeRestoredKey},
 	{name: "renewed token with a child", since: "0.6.0", write: writeChildToken, consume: useChildToken},
+	{name: "copied keys and their bridge", since: "0.7.0", serve: serveOldService, write: writeBridge, consume: useBridge},
 	{name: "vault with an internal keystore", since: "0.1.0", write: writeVault, use: useVault},
 	{name: "keystore with /api/v2", since: "0.1.0", write: writeKMSKeystore, use: useKMSKeystore},
 	{name: "keystore in AWS", since: "0.1.0", serve: serveAWS, write: writeAWSKeystore, use: useAWSKeystore},

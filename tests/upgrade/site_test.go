@@ -33,6 +33,7 @@ const (
 	sealedPort  = 12_560
 	awsPort     = 12_570
 	webhookPort = 12_571
+	oldPort     = 12_572 // the old service of a bridge
 )
 
 // archive is the content of archiveFile.

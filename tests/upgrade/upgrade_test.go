@@ -30,6 +30,7 @@ var checksums = map[string]string{
 	"0.4.0-10567baa.tar.gz": "14c04d22654420a10729faff1f820e74e71a81faec8128e1386274ece311b939",
 	"0.5.0-a3cddd11.tar.gz": "776f467a191daefc0fc97f6ee2f92acbeb6afe00a0cb3b6f0a55d07bd993bd39",
 	"0.6.0-280d4fd6.tar.gz": "5d20c7ad68111a2b2bc88f298131f671ddf8bb85635fd7c0ba33aae6b54f5379",
+	"0.7.0-4553152c.tar.gz": "867f04320e3fb4d288d8f544d966a4307c06e0af5b51a5593a4e2427015c6a85",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")

@@ -108,7 +108,7 @@ func serveAWS(s *site) {
 	target, err := url.Parse(localkms.New(s.t).URL)
 	s.must(err)
 	proxy := httputil.NewSingleHostReverseProxy(target)
-	server := s.newServer(awsPort, func(w http.ResponseWriter, r *http.Request) {
+	s.serveTLS(awsPort, func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(r.Body)
 		if err != nil || !hasAWSSignature(r, body) {
 			w.WriteHeader(http.StatusBadRequest)
@@ -118,6 +118,11 @@ func serveAWS(s *site) {
 		r.Body = io.NopCloser(bytes.NewReader(body))
 		proxy.ServeHTTP(w, r)
 	})
+}
+
+// serveTLS starts a server with the certificate in aws.pem.
+func (s *site) serveTLS(port int, handler http.HandlerFunc) {
+	server := s.newServer(port, handler)
 	if _, err := os.Stat(s.Path("aws.pem")); err != nil {
 		s.writeAWSCertificate()
 	}
