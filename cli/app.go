@@ -31,6 +31,7 @@ import (
 	"tumbler/cli/cluster"
 	"tumbler/cli/command"
 	"tumbler/cli/dev"
+	"tumbler/cli/internal/kmip"
 	"tumbler/cli/kms"
 	"tumbler/cli/kubernetes"
 	"tumbler/cli/migrate"
@@ -105,6 +106,7 @@ func newApp(s command.Streams) *urfave.App {
 			kms.Command(s),
 			migrate.Command(s),
 			pkcs11.Command(s),
+			kmip.Command(s),
 			kubernetes.Command(s),
 		}, orchestrator.Commands(s), []*urfave.Command{
 			notifications.Command(s),

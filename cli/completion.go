@@ -12,6 +12,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/kmip"
 )
 
 // completeWord is the first argument when a shell asks for completions. The words of the command
@@ -88,6 +89,7 @@ func completionCommand(s command.Streams) *urfave.Command {
 // flagValues has the values of flags that take one of a few words, by the flag's name and the name
 // of its value.
 var flagValues = map[string][]string{
+	"--for PROGRAM":        kmip.Programs(),
 	"--output FORMAT":      {"text", command.OutputJSON},
 	"--policy POLICY":      {"restricted", "online"},
 	"--retired-key ACTION": {"keep", "destroy"},

@@ -115,6 +115,11 @@ func TestDevCluster(t *testing.T) {
 	d.run(0, "Starting 2 nodes", "tumbler dev up & tumbler dev up; wait $!") // two commands at the same time start each node once
 	d.run(0, "The cluster runs in the background", "! tumbler dev up | grep Starting && tumbler dev up")
 	d.run(0, "a secret", ". kept/env; tumbler kms key unwrap orders --in secret.wrapped")
+	const setUpKMIP = ". kept/env; tumbler kmip setup shop --for other --dir shop"
+	d.run(1, "has no listen.kmip", setUpKMIP)
+	d.run(0, "KMIP:      localhost:", "test ! -e shop; tumbler dev up --kmip")
+	d.run(0, "KMIP:      localhost:", "! tumbler dev up --kmip | grep Starting && tumbler dev status")
+	d.run(0, "The client shop can use", setUpKMIP)
 	d.run(1, "has another cluster, with 1+1 nodes", "tumbler dev up --nodes 3+2")
 	d.run(1, "is not empty", "tumbler dev up --dir .")
 	d.run(2, "there is no node \"3\"", "tumbler dev stop 3")

@@ -141,6 +141,9 @@ func readersOfClients(t *testing.T) []fileReader {
 	f.mux.HandleFunc("GET /api/v4/vaults/{id}", func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, `{"id":"`+testInstance+`","name":"shop"}`)
 	})
+	f.mux.HandleFunc("GET /api/v2/kmip_adapters/shop", func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"resources":[{"id":"`+testInstance+`","name":"shop"}]}`)
+	})
 	var body atomic.Value
 	f.mux.HandleFunc("POST /", func(w http.ResponseWriter, r *http.Request) {
 		data, _ := io.ReadAll(r.Body)
@@ -166,6 +169,9 @@ func readersOfClients(t *testing.T) []fileReader {
 			want: "a-token", forms: der},
 		{name: "--token-file", clean: "a-token\n", read: sending("cluster join --member a:1 --token-file FILE"), want: `"a-token"`},
 		{name: "--client-ca", clean: ca, read: sending("kms issuer add mesh --client-ca FILE"), want: strings.Split(ca, "\n")[1], forms: der},
+		{name: "--certificate of a KMIP client", clean: content(command.EnvCert), read: sending("kmip client add --adapter shop db1 --certificate FILE"),
+			want:  `"certificate":"` + strings.ReplaceAll(content(command.EnvCert), "\n", `\n`) + `"`,
+			forms: []variant{inDER, caFirst, {"with its key", func(s string) string { return content(command.EnvKey) + s }}}},
 		{name: "--keys", clean: "{\"keys\": [\"marked\"]}\n", read: sending("kms issuer add ci --keys FILE"), want: "marked"},
 		{name: "--api-key-file", clean: "the-secret\n", read: f.reading("kms key list --api-key-file FILE"), want: succeeds},
 		{name: "--import in base64", clean: material + "\n", read: f.reading(restore + "FILE --import-encoding base64"), want: material, forms: base64Forms},

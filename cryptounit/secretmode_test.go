@@ -22,7 +22,7 @@ func TestEachUseOfASecretRunsInSecret(t *testing.T) {
 	// These read at most the public attributes of a key.
 	harmless := []string{"Double", "CheckKnownToAll", "UseOf", "UseToStore", "UseToWrap", "AskedOfUnwrap"}
 	// These functions run their last argument in inSecret.
-	runners := []string{"inSecret", "secretly", "holdNew", "withEP11Subkey"}
+	runners := []string{"inSecret", "secretly", "holdNew", "withEP11Subkey", "withObject"}
 	// These functions make or erase secrets. Their callers are checked instead.
 	exempt := []string{"random", "secretOf", "newSecret", "free", "sealAEAD", "openAEAD", "sealHPKE", "openHPKE", "deriveSubkey"}
 

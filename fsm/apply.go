@@ -290,6 +290,8 @@ type tx struct {
 	checkedCaller string           // the last caller whose API key checkCaller found
 	bringsNewTags bool             // see noteNewTag
 	keysInRecords uint64           // see countKeysInRecord
+
+	objectCounts map[ID]ObjectCounts // those that the command has changed, see countObject
 }
 
 // apply checks what every command needs, and applies the command.

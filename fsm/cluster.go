@@ -17,7 +17,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 7
+const FeatureLevel = 8
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -34,6 +34,9 @@ const TransitLevel = 6
 // MigrationLevel is the feature level from which keys can be copied from an old service, and have a
 // bridge to it.
 const MigrationLevel = 7
+
+// KMIPLevel is the feature level from which an instance can have KMIP adapters.
+const KMIPLevel = 8
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
@@ -121,6 +124,9 @@ func neededLevel(c Command) uint32 {
 		if o, _, err := decodeOrder(submit.Order); err == nil && o.RetiredKey == order.AfterBreakIn {
 			return RetirementLevel
 		}
+	}
+	if hasKMIPRecords(c) {
+		return KMIPLevel
 	}
 	if hasTransitFields(c) {
 		return TransitLevel

@@ -161,6 +161,8 @@ var (
 
 	ErrBridgeFull     = newError(190, "the bridge has reached its limit of data keys")
 	ErrTooManyBridges = newError(191, "the instance has too many bridges")
+
+	ErrKeyInUse = newError(200, "a KMIP adapter needs the key, or one of its old versions")
 )
 
 // Errors of Store and View. They are not results of commands.

@@ -10,7 +10,7 @@ import (
 // data key.
 type FoundKey struct {
 	ID   ID
-	Name string // "" if only a version was found
+	Name string // "" for a KMIP object, or if only a version was found
 	Kind string // for people: key, version, managed key, and so on
 
 	key     *Key                 // the whole record, or nil
@@ -28,6 +28,7 @@ type VersionsOf func(*VaultRecord) []Time
 var foundKinds = map[RecordKind]string{
 	KindVault: "vault", KindKeystore: "keystore", KindTemplate: "template", KindManagedKey: "managed key",
 	KindToken: "PKCS #11 token", KindObject: "PKCS #11 object", KindSubkey: "EP11 subkey",
+	KindKMIPAdapter: "KMIP adapter", KindKMIPObject: "KMIP object",
 }
 
 // KeysIn returns the key material that a command would add. It leaves out Tumbler's own keys.
@@ -137,7 +138,7 @@ func (v *View) EachKey(visit func(FoundKey) error) error {
 			return true, visit(d.found())
 		})
 	}
-	for kind := KindVault; kind <= KindSubkey && err == nil; kind++ {
+	for kind := KindVault; kind <= lastKind && err == nil; kind++ {
 		if foundKinds[kind] != "" {
 			err = scanPrefix(from, dbKey(prefixRecordName, []byte{byte(kind)}), func(_, value []byte) (bool, error) {
 				f, err := v.foundRecord(idAtEnd(value))
@@ -156,7 +157,7 @@ func (v *View) foundRecord(id ID) (FoundKey, error) {
 	if err != nil {
 		return FoundKey{}, err
 	}
-	f := FoundKey{ID: id, Name: r.Name, Kind: foundKinds[r.Kind], record: &r}
+	f := FoundKey{ID: id, Name: r.nameForPeople(), Kind: foundKinds[r.Kind], record: &r}
 	k, err := v.Key(id)
 	if errors.Is(err, ErrNotFound) {
 		return f, nil

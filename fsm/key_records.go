@@ -45,6 +45,9 @@ func (t *tx) changeKey(before, after *Key) error {
 	if err := t.updateAliases(before, after); err != nil {
 		return err
 	}
+	if err := t.checkRootKeyUsers(before, after); err != nil {
+		return err
+	}
 	t.storeKey(before, after)
 	t.result.Revision = after.Revision
 	return t.checkCaller(after.Updated.By)

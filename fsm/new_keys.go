@@ -80,6 +80,9 @@ func (t *tx) countKeysInRecord(before, after *VaultRecord, hasNewBlob bool) {
 	if after.Kind == KindObject && !hasNewBlob { // for instance a data object, whose value can change
 		t.keysInRecords++
 	}
+	if after.Kind == KindKMIPObject && before.Revision == 0 {
+		t.keysInRecords++
+	}
 	if versions := t.store.config.ManagedKeyVersions; after.Kind == KindManagedKey && versions != nil {
 		t.keysInRecords += uint64(max(0, versions(after.Body)-versions(before.Body)))
 	}

@@ -211,6 +211,8 @@ func (r *VaultRecord) nameValue() []byte {
 func (t *tx) checkKeyVersion(r *VaultRecord) error {
 	id := r.Vault
 	switch {
+	case r.RootKey != ID{}:
+		return t.checkRootKey(r)
 	case r.KeyVersion == 0 && t.control.retirement.Cutover.Index == 0: // no key was replaced so far
 		return nil
 	case r.Kind == KindToken:

@@ -53,6 +53,10 @@ const (
 	prefixRecordUser  byte = 'j' // id of a VaultRecord, kind and id of one that needs it → the second id
 	prefixRecordDue   byte = 'D' // time, id of a VaultRecord → that id
 
+	prefixRecordTerm  byte = 'K' // vault, term, name of a VaultRecord → its id
+	prefixRootKeyUser byte = 'L' // key id, number of a version, id of a VaultRecord → the second id
+	prefixObjectCount byte = 'M' // id of a KMIP adapter → ObjectCounts
+
 	prefixNotification byte = 'n' // number → Notification
 	prefixWebhook      byte = 'h' // id → WebhookPosition
 	prefixStall        byte = 'W' // nothing → ReportStall

@@ -21,7 +21,7 @@ func (v *View) CheckHistory(other *View) error {
 // CompareSnapshot is like View.CheckHistory for a checkpoint with the state at an index of Raft. It
 // also returns those of the commands that the checkpoint lacks. Of commands that are older than its
 // stored results, it can only look for the key material. If the whole state is that old, it adds
-// a command for each managed key that the checkpoint lacks.
+// a command for each managed key and KMIP object that the checkpoint lacks.
 func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raft.Log, versionsOf VersionsOf) (lacking []*raft.Log, err error) {
 	view, err := s.View()
 	if err != nil {
@@ -41,8 +41,12 @@ func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raf
 		return nil, err
 	}
 	if last, _ := results.lastUntil(view.Index()); last == 0 && index > view.Index() { // the histories were not compared
-		if lacking, err = lackingManagedKeys(db, view, versionsOf); err != nil {
-			return nil, err
+		for _, kind := range []RecordKind{KindManagedKey, KindKMIPObject} {
+			records, err := lackingRecords(kind, db, view, versionsOf)
+			if err != nil {
+				return nil, err
+			}
+			lacking = append(lacking, records...)
 		}
 	}
 	for _, entry := range commands {
@@ -63,13 +67,21 @@ func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raf
 	return lacking, nil
 }
 
-// lackingManagedKeys returns a command for each managed key of a state that a newer store lacks.
-// The key may have been deleted, which leaves no trace. A missing version means another history.
-func lackingManagedKeys(newer reader, older *View, versionsOf VersionsOf) (commands []*raft.Log, err error) {
-	err = scanPrefix(older.snap.get(), dbKey(prefixRecordName, []byte{byte(KindManagedKey)}), func(_, value []byte) (bool, error) {
+// lackingRecords returns commands with the managed keys or KMIP objects of a state that a newer
+// store lacks. A record may have been deleted, which leaves no trace. A missing version means
+// another history.
+func lackingRecords(kind RecordKind, newer reader, older *View, versionsOf VersionsOf) (commands []*raft.Log, err error) {
+	var pending []VaultRecord
+	size := 0
+	flush := func() error {
+		entry, err := setAsideRecords(newer, older, pending)
+		commands, pending, size = append(commands, entry), nil, 0
+		return err
+	}
+	err = scanPrefix(older.snap.get(), dbKey(prefixRecordName, []byte{byte(kind)}), func(_, value []byte) (bool, error) {
 		r, err := older.VaultRecord(idAtEnd(value))
-		if err != nil {
-			return false, err
+		if err != nil || r.isDestroyedObject() {
+			return true, err
 		}
 		if isLacking, err := lacks(newer, FoundKey{ID: r.ID, record: &r}, versionsOf); err != nil || !isLacking {
 			return true, err
@@ -77,31 +89,43 @@ func lackingManagedKeys(newer reader, older *View, versionsOf VersionsOf) (comma
 		if _, err := getBytes(newer, dbKey(prefixVaultRecord, r.ID[:])); err == nil {
 			return false, fmt.Errorf("%w: the newer one lacks a version of managed key %s", ErrOtherHistory, r.ID)
 		}
-		entry, err := setAsideRecord(newer, older, r)
-		commands = append(commands, entry)
-		return true, err
+		// Each command becomes a file, and the deletion of one adapter can take a million objects.
+		if pending, size = append(pending, r), size+len(r.AuthenticatedData()); kind == KindKMIPObject && size < MaxCommandSize/4 {
+			return true, nil
+		}
+		return true, flush()
 	})
+	if err == nil && len(pending) > 0 {
+		err = flush()
+	}
 	return commands, err
 }
 
-// setAsideRecord returns an entry with a record, after those that it needs and a newer store lacks.
-// The entry has no index. Its term and its request come from the record's id.
-func setAsideRecord(newer reader, older *View, r VaultRecord) (*raft.Log, error) {
+// setAsideRecords returns an entry with records, after those that they need and a newer store
+// lacks. The entry has no index. Its term and its request come from the id of the first record.
+func setAsideRecords(newer reader, older *View, records []VaultRecord) (*raft.Log, error) {
 	var c ChangeVaults
-	for _, id := range r.Uses {
-		needed, err := older.VaultRecord(id)
-		if _, missing := getBytes(newer, dbKey(prefixVaultRecord, id[:])); err == nil && missing != nil {
-			c.Put = append(c.Put, needed)
+	seen := map[ID]bool{}
+	for _, r := range records {
+		needs := r.Uses
+		if r.Kind == KindKMIPObject { // an adapter has no key, so checkHasKeys does not miss it
+			needs = r.needs()
+		}
+		for _, id := range needs {
+			needed, err := older.VaultRecord(id)
+			if _, missing := getBytes(newer, dbKey(prefixVaultRecord, id[:])); err == nil && missing != nil && !seen[id] {
+				c.Put, seen[id] = append(c.Put, needed), true
+			}
 		}
 	}
-	c.Put = append(c.Put, r)
+	c.Put = append(c.Put, records...)
 	var request RequestID
-	copy(request[8:], r.ID[:])
+	copy(request[8:], records[0].ID[:])
 	data, err := Encode(&c, request)
 	if err != nil { // too large
-		data, err = Encode(&ChangeVaults{Put: []VaultRecord{r}}, request)
+		data, err = Encode(&ChangeVaults{Put: records}, request)
 	}
-	return &raft.Log{Term: binary.BigEndian.Uint64(r.ID[8:]), Data: data}, err
+	return &raft.Log{Term: binary.BigEndian.Uint64(records[0].ID[8:]), Data: data}, err
 }
 
 // compareHistories compares two stores that have all commands up to their indexes, and returns the

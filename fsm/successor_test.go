@@ -25,6 +25,7 @@ func TestASnapshotIsComparedWithTheState(t *testing.T) {
 			{ID: ID{id}, Kind: KindManagedKey, Vault: vault.ID, Name: string('a' + id), Revision: revision, Body: versions},
 		}}
 	}
+	object := &ChangeVaults{At: 1}
 	for name, c := range map[string]struct {
 		missed   Command // nil: the snapshot has the same history
 		later    int
@@ -36,6 +37,7 @@ func TestASnapshotIsComparedWithTheState(t *testing.T) {
 		"a recent command":          {missed: managed(3, 1, 1), later: 3, want: ErrOtherHistory},
 		"an old version":            {missed: managed(2, 2, 1, 2), later: maxResults + 300, want: ErrOtherHistory},
 		"an old key may be deleted": {missed: managed(3, 1, 1), later: maxResults + 300, setAside: 1},
+		"an old KMIP object":        {missed: object, later: maxResults + 300, setAside: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newInitializedCluster(t, 1)
@@ -43,6 +45,7 @@ func TestASnapshotIsComparedWithTheState(t *testing.T) {
 				{Key: vault.ID, Class: ClassSystem, Material: w.material(vault.ID), At: 1},
 			}})
 			w.mustPropose(managed(2, 1, 1))
+			object.Put = []VaultRecord{w.newAdapter()}
 			entry := func(command Command) *raft.Log {
 				w.index++
 				return &raft.Log{Index: w.index, Term: 1, Data: must(Encode(command, NewRequestID(w.index-1)))}

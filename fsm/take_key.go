@@ -143,13 +143,14 @@ func (t *tx) takeVersion(f FoundKey, taker KeyTaker) error {
 	return nil
 }
 
-// takeRecord stores a new vault record, or a managed key with more versions.
+// takeRecord stores a new vault record, a managed key with more versions, or a later revision of a
+// KMIP object.
 func (t *tx) takeRecord(r *VaultRecord, taker KeyTaker) error {
 	var before VaultRecord
 	if err := getRecord(t.from, dbKey(prefixVaultRecord, r.ID[:]), &before); err != nil && !errors.Is(err, ErrNotFound) {
 		return err
 	}
-	if before.Revision != 0 && !beginsWith(taker.VersionsOf(r), taker.VersionsOf(&before)) {
+	if before.Revision != 0 && r.Kind == KindManagedKey && !beginsWith(taker.VersionsOf(r), taker.VersionsOf(&before)) {
 		return ErrKeyExists.with("the key has other versions")
 	}
 	if taken, err := t.exists(r.nameKey()); err != nil {
@@ -171,6 +172,9 @@ func (t *tx) takeRecord(r *VaultRecord, taker KeyTaker) error {
 	var err error
 	if after.Tag, err = taker.Retag(r.AuthenticatedData(), r.Tag, r.AuthenticatedData()); err != nil {
 		return ErrInvalid.with("%v", err)
+	}
+	if r.Kind >= KindKMIPAdapter { // the lost cluster had this level
+		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, KMIPLevel)
 	}
 	t.storeRecord(&before, &after)
 	return nil

@@ -28,11 +28,18 @@ const (
 	KindToken  RecordKind = 7
 	KindObject RecordKind = 8 // its Vault is a token, and its Name is its id. If it has a blob, that is the EP11 key with its id
 	KindSubkey RecordKind = 9 // see SubkeyName. It is in no vault. The key is the system internal key with its id
+
+	// Package kmipstore stores a KMIP adapter like a vault. These kinds need KMIPLevel.
+	KindKMIPAdapter     RecordKind = 10
+	KindKMIPCertificate RecordKind = 11 // of a client. Its Vault is an adapter
+	KindKMIPObject      RecordKind = 12 // its Vault is an adapter, and its Name ends with its id
+
+	lastKind = KindKMIPObject
 )
 
 // isInVault reports whether records of this kind are in a vault or a token.
 func (k RecordKind) isInVault() bool {
-	return !slices.Contains([]RecordKind{KindVault, KindLease, KindToken, KindSubkey}, k)
+	return !slices.Contains([]RecordKind{KindVault, KindLease, KindToken, KindSubkey, KindKMIPAdapter}, k)
 }
 
 // keyClass returns the class of the key that belongs to a record of this kind, or 0 if it has none.
@@ -54,11 +61,12 @@ const MaxVaultRecordSize = 100 << 10
 //
 //   - for package orchestrator: a vault, a keystore, a template, a managed key, a change that waits
 //     for approval, or the lease of the node that distributes keys;
-//   - for package ep11: a PKCS #11 token, an object in a token, or an EP11 subkey.
+//   - for package ep11: a PKCS #11 token, an object in a token, or an EP11 subkey;
+//   - for package kmipstore: a KMIP adapter, the certificate of a client, or an object.
 //
 // ChangeVaults is the command that writes all of them.
 //
-// Package orchestrator or ep11 decides what its body means. The state promises only that names are
+// That package decides what its body means. The state promises only that names are
 // unique, and that no record is deleted while another one needs it. So the key-encryption key (KEK)
 // of a vault exists for as long as anything is encrypted under it.
 type VaultRecord struct {
@@ -72,8 +80,15 @@ type VaultRecord struct {
 	Body     []byte     `cbor:"8,keyasint"`
 	Tag      AuthTag    `cbor:"9,keyasint"` // authenticates the record, see AuthTag
 	// KeyVersion is the version of the vault's KEK that seals the values in Body. For a token it is
-	// the oldest version of the record key that its PINs need. See StoredVersion.
+	// the oldest version of the record key that its PINs need. See StoredVersion. For a KMIP
+	// object it is the number of a version of RootKey.
 	KeyVersion uint32 `cbor:"10,keyasint,omitzero"`
+
+	RootKey ID     `cbor:"11,keyasint,omitzero"`  // of a KMIP adapter or object. The key cannot be deleted
+	Terms   []Term `cbor:"12,keyasint,omitempty"` // by which RecordsWithTerms finds a KMIP object. A destroyed one has none
+	// RootVersion is the id of version KeyVersion. Another history may have given its number to
+	// other material.
+	RootVersion ID `cbor:"13,keyasint,omitzero"`
 }
 
 // AuthenticatedData returns the bytes that the tag of the record covers: all other fields.
@@ -109,7 +124,7 @@ func (r *VaultRecord) indexKeys() [][]byte {
 	if r.Due != 0 {
 		keys = append(keys, dbKey(prefixRecordDue, u64(uint64(r.Due)), r.ID[:]))
 	}
-	return keys
+	return append(keys, r.kmipIndexKeys()...)
 }
 
 // keysNotIn returns the keys that are not among others.
@@ -137,6 +152,9 @@ type ChangeVaults struct {
 	Keys   []*CreateKey     `cbor:"4,keyasint,omitempty"` // the keys of new records, with their ids: for instance the KEK of a vault
 	By     string           `cbor:"5,keyasint"`
 	At     Time             `cbor:"6,keyasint"`
+	// Grows says that a KMIP object gets more attributes. Only the proposer needs that, see
+	// TakesDiskSpace.
+	Grows bool `cbor:"-"`
 }
 
 // isSmall reports whether the command can be part of a Group.
@@ -148,28 +166,30 @@ func (c *ChangeVaults) hasOldBlobs(now *Cluster) bool {
 	return slices.ContainsFunc(c.Keys, func(k *CreateKey) bool { return k != nil && k.hasOldBlobs(now) })
 }
 
-// takesDiskSpace reports whether the command adds a record, or changes a PKCS #11 object, which may
-// then grow to 64 KiB. A change of a token does not count, because a wrong PIN must always be
-// counted. Nor does an EP11 subkey, without which existing keys cannot be used in several steps.
+// takesDiskSpace reports whether the command adds a record or attributes, or changes a PKCS #11
+// object, which may then grow to 64 KiB. A change of a token does not count, because a wrong PIN
+// must always be counted. Nor does an EP11 subkey, without which existing keys cannot be used in
+// several steps.
 func (c *ChangeVaults) takesDiskSpace() bool {
 	if len(c.Put) == 0 {
 		return false
 	}
 	first := &c.Put[0]
-	return first.Kind == KindObject || first.Revision == 1 && first.Kind != KindLease && first.Kind != KindSubkey
+	return c.Grows || first.Kind == KindObject || first.Revision == 1 && first.Kind != KindLease && first.Kind != KindSubkey
 }
 
 func (c *ChangeVaults) foundKeys() (found []FoundKey) {
 	for i, r := range c.Put {
-		// A command without a time is from setAsideRecord. Others may only update a deleted record.
-		if foundKinds[r.Kind] == "" || r.Revision != 1 && r.Kind != KindManagedKey && c.At != 0 {
+		// A command without a time is from setAsideRecords. Others may only update a deleted
+		// record.
+		if foundKinds[r.Kind] == "" || r.Revision != 1 && r.Kind != KindManagedKey && r.Kind != KindKMIPObject && c.At != 0 {
 			continue
 		}
 		var f FoundKey
 		if at := slices.IndexFunc(c.Keys, func(k *CreateKey) bool { return k != nil && k.Key == r.ID }); at >= 0 {
 			f = c.Keys[at].found()
 		}
-		f.ID, f.Name, f.Kind, f.record = r.ID, r.Name, foundKinds[r.Kind], &c.Put[i]
+		f.ID, f.Name, f.Kind, f.record = r.ID, r.nameForPeople(), foundKinds[r.Kind], &c.Put[i]
 		found = append(found, f)
 	}
 	return found
@@ -225,11 +245,12 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 	isRenamed := isNew || before.Name != after.Name
 	added := slices.DeleteFunc(slices.Clone(after.needs()), func(id ID) bool { return slices.Contains(before.needs(), id) })
 	switch {
-	case after.ID == ID{} || after.Kind < KindVault || after.Kind > KindSubkey || len(after.Body) > MaxVaultRecordSize || after.Due < 0,
+	case after.ID == ID{} || after.Kind < KindVault || after.Kind > lastKind || len(after.Body) > MaxVaultRecordSize || after.Due < 0,
 		(after.Vault == ID{}) == after.Kind.isInVault(),
 		after.Kind == KindObject && after.Name != after.ID.String(),
-		!isNew && (before.Kind != after.Kind || before.Vault != after.Vault),
-		!isFirst && after.Kind != KindObject && (isRenamed || len(added) > 0): // two of them could take the same name
+		!after.hasValidKMIPFields(),
+		!isNew && (before.Kind != after.Kind || before.Vault != after.Vault || before.RootKey != after.RootKey),
+		!isFirst && after.Kind != KindObject && after.Kind != KindKMIPObject && (isRenamed || len(added) > 0): // two of them could take the same name
 		return ErrInvalid.with("record %s cannot be stored like this", after.ID)
 	}
 	if isRenamed {
@@ -279,6 +300,7 @@ func (t *tx) storeRecord(before, after *VaultRecord) {
 		t.putBytes(after.nameKey(), after.nameValue())
 	}
 	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)
+	t.countObject(before, after)
 }
 
 // createKey creates the key of a new record.
@@ -324,6 +346,7 @@ func (t *tx) removeRecord(r *VaultRecord, by Change) error {
 		t.remove(key)
 	}
 	t.remove(dbKey(prefixVaultRecord, r.ID[:]))
+	t.countObject(r, &VaultRecord{})
 	return t.purgeOwnedKey(r.ID, r.Kind.keyClass(), by)
 }
 

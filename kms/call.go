@@ -149,7 +149,7 @@ func (c *call) auditDecision(action Action, target string, err error) error {
 	if rejection, ok := errors.AsType[*Error](err); ok {
 		c.event.Code = rejection.Code
 	}
-	if err != nil && c.event.Principal != "" && target != "" && !isID && action != ActionDeleteAPIKey && action != ActionRevokeToken && action.Scope() != ScopeVault && action.Scope() != ScopeToken { // if err is nil, authorizedKey adds the key's id
+	if err != nil && c.event.Principal != "" && target != "" && !isID && action != ActionDeleteAPIKey && action != ActionRevokeToken && !strings.HasPrefix(string(action), "kmip.") && action.Scope() != ScopeVault && action.Scope() != ScopeToken { // if err is nil, authorizedKey adds the key's id
 		if key, err := c.lookupKey(target); err == nil {
 			c.event.Target, c.event.Alias = FormatID(key.ID), target
 		}

@@ -49,6 +49,9 @@ func (s *Service) Delete(ctx context.Context, caller Caller, idOrAlias string, f
 		if err := checkDeletable(key, force); err != nil {
 			return key, err
 		}
+		if err := c.checkNoAdapter(key); err != nil {
+			return key, err
+		}
 		if len(key.Registrations) > 0 {
 			details = append(details, fmt.Sprintf("with force, in spite of %d registrations", len(key.Registrations)))
 		}

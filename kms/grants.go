@@ -27,6 +27,9 @@ func (c *call) checkGrants(want []Grant, sent time.Time) ([]fsm.Grant, error) {
 		if _, err := c.instanceWithKeyRing(w.KeyRing); err != nil {
 			return nil, err
 		}
+		if err := c.checkKMIPGrant(w); err != nil {
+			return nil, err
+		}
 		vault, err := c.vaultOfGrant(w)
 		if err != nil {
 			return nil, err

@@ -36,5 +36,5 @@ func (c *call) checkMinVersion(key fsm.Key, number uint32) error {
 	case c.view.Cluster().FeatureLevel < fsm.RetirementLevel:
 		return upgradeNotFinal("versions can be switched off")
 	}
-	return nil
+	return c.checkNoObjectsBelow(key, number)
 }

@@ -32,11 +32,15 @@ const (
 	// what the first may, and a Manager what both may.
 	RoleKeyOperator      Role = "KeyOperator"      // calls GREP11, and uses a token without logging in or as its user
 	RoleKeystoreOperator Role = "KeystoreOperator" // creates, unlocks and deletes a token, and logs in as its security officer
+
+	// RoleKMIPAdapterManager manages all KMIP adapters of the instance. It can register a client,
+	// and so get every object.
+	RoleKMIPAdapterManager Role = "KmipAdapterManager"
 )
 
 // Roles returns all roles.
 func Roles() []Role {
-	return []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer, RoleKeyOperator, RoleKeystoreOperator}
+	return []Role{RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer, RoleKeyOperator, RoleKeystoreOperator, RoleKMIPAdapterManager}
 }
 
 // Action is the name of what a call does. The audit log has it, and a role allows or forbids it.
@@ -213,6 +217,19 @@ const (
 	ActionDeleteObject  Action = "pkcs11.objects.delete"
 )
 
+// Actions of package kmipstore that need a role. The operations of KMIP's clients need none.
+const (
+	ActionReadKMIP              Action = "kmip.adapters.read" // lists or reads adapters and certificates, or the metadata of one object
+	ActionListKMIPObjects       Action = "kmip.objects.list"
+	ActionCreateKMIPAdapter     Action = "kmip.adapters.create"
+	ActionDeleteKMIPAdapter     Action = "kmip.adapters.delete"
+	ActionCreateKMIPCertificate Action = "kmip.certificates.create"
+	ActionDeleteKMIPCertificate Action = "kmip.certificates.delete"
+	ActionCreateKMIPKey         Action = "kmip.objects.create"
+	ActionDeleteKMIPObject      Action = "kmip.objects.delete"
+	ActionRestoreKMIPObject     Action = "kmip.objects.restore"
+)
+
 // permission says which roles allow an action, and for which resource the caller must have the
 // role.
 type permission struct {
@@ -247,7 +264,11 @@ var permissions = func() map[Action]permission {
 	tokenStaff := []Role{RoleManager, RoleWriter, RoleKeyOperator, RoleKeystoreOperator}
 	objectListers := slices.Concat(readers, []Role{RoleKeystoreOperator})
 	tokenListers := slices.Concat(readers, []Role{RoleKeyOperator, RoleKeystoreOperator})
+	kmip := permission{[]Role{RoleManager, RoleKMIPAdapterManager}, ScopeInstance}
 	return map[Action]permission{
+		ActionReadKMIP: kmip, ActionListKMIPObjects: kmip, ActionCreateKMIPAdapter: kmip, ActionDeleteKMIPAdapter: kmip, ActionCreateKMIPCertificate: kmip,
+		ActionDeleteKMIPCertificate: kmip, ActionCreateKMIPKey: kmip, ActionDeleteKMIPObject: kmip, ActionRestoreKMIPObject: {managers, ScopeInstance},
+
 		ActionMechanisms: {users, ScopeToken}, ActionRandom: {users, ScopeToken}, ActionDigest: {users, ScopeToken}, ActionEncrypt: {users, ScopeToken},
 		ActionDecrypt: {users, ScopeToken}, ActionReencrypt: {users, ScopeToken}, ActionSign: {users, ScopeToken}, ActionVerify: {users, ScopeToken},
 		ActionGenerate: {users, ScopeToken}, ActionImportBlob: {users, ScopeToken}, ActionWrapKey: {users, ScopeToken}, ActionUnwrapKey: {users, ScopeToken},

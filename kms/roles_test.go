@@ -176,6 +176,9 @@ func TestRoles(t *testing.T) {
 				if action.Scope() == kms.ScopeVault || action == kms.ActionCreateVault || action.Scope() == kms.ScopeToken || action == kms.ActionCreateToken {
 					continue // see the tests of packages orchestrator and api/grep11
 				}
+				if strings.HasPrefix(string(action), "kmip.") {
+					continue // see the tests of package api/kmip
+				}
 				if action == kms.ActionCheckMechanisms {
 					continue // see the tests of package ep11
 				}

@@ -32,9 +32,10 @@
 // Some methods do not go through Service.begin. IssueToken and IssueSession authenticate a caller
 // who has no token yet. Before that they create the system internal keys, if they are missing.
 // IssuePersonSession does the same for a person whom the adapter has authenticated, and
-// IssueWorkloadToken for a workload. RevokeOwnToken needs no role. Adapters call
-// Authorize, IdentifyForAudit, MayDo and Hints besides the method that does the work. The node
-// itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys, KeysDueForRotation and RotateIfDue.
+// IssueWorkloadToken for a workload. BeginKMIP is for clients without an API key. RevokeOwnToken
+// needs no role. Adapters call Authorize, IdentifyForAudit, MayDo and Hints besides the method that
+// does the work. The node itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys,
+// KeysDueForRotation and RotateIfDue.
 package kms
 
 import (

@@ -11,9 +11,9 @@ import (
 	"tumbler/fsm"
 )
 
-// Call is a call of package orchestrator or ep11. It has the same API keys, audit log, tags and
-// retries as the methods of Service. It is not safe for concurrent use. Each method that uses the
-// crypto unit may replace the view with a newer one.
+// Call is a call of package orchestrator, ep11 or kmipstore. It has the same API keys, audit log,
+// tags and retries as the methods of Service. It is not safe for concurrent use. Each method that
+// uses the crypto unit may replace the view with a newer one.
 type Call struct{ call *call }
 
 // Begin reads the state, authenticates the caller, checks that one of its roles allows the action
@@ -127,6 +127,14 @@ func (c *Call) Audit(target fsm.ID, detail string) error {
 
 // Authenticate returns ErrRecordNotAuthentic unless every record has its correct tag.
 func (c *Call) Authenticate(records ...fsm.VaultRecord) error {
+	if len(records) == 1 && records[0].Kind >= fsm.KindKMIPAdapter { // each operation of a client reads the same ones
+		r := &records[0]
+		isValid, err := c.call.isAuthentic(r.AuthenticatedData(), r.Tag)
+		if err == nil && !isValid {
+			err = changedOnDisk("KMIP entry", r.ID)
+		}
+		return translateError(err)
+	}
 	valid, err := c.call.checkTags(dataAndTags(records))
 	if i := slices.Index(valid, false); i >= 0 {
 		return changedOnDisk("vault entry", records[i].ID)

@@ -106,6 +106,9 @@ type Listen struct {
 	// GREP11 is the TCP port of GREP11 and of the PKCS #11 module: gRPC with TLS 1.3. Default:
 	// API + 2.
 	GREP11 int `yaml:"grep11"`
+	// KMIP is the TCP port of KMIP, with TLS 1.2 or 1.3. Clients expect 5696. Default 0: KMIP is
+	// off. Only an operational node can have it.
+	KMIP int `yaml:"kmip"`
 	// Health is the TCP port of /healthz, /readyz and /metrics. Default: API default + 3.
 	Health int `yaml:"health"`
 	// HealthHost is the address of that port. It has TLS 1.3 without client certificates, and on

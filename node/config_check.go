@@ -47,6 +47,9 @@ func (c Config) Validate() error {
 	var v validation
 	v.checkIdentity(c)
 	v.checkListen(c.Listen)
+	if c.Listen.KMIP != 0 && c.Role == RoleRecovery {
+		v.addProblem("listen.kmip", "a recovery node serves no clients: remove this key")
+	}
 	v.checkFiles(c)
 	v.checkDisk(c.Disk)
 	v.checkAudit(c.Audit)
@@ -126,9 +129,9 @@ func (v *validation) checkListen(l Listen) {
 	for _, p := range []struct {
 		key  string
 		port int
-	}{{"listen.api", l.API}, {"listen.cluster", l.Cluster}, {"listen.grep11", l.GREP11}, {"listen.health", l.Health}} {
+	}{{"listen.api", l.API}, {"listen.cluster", l.Cluster}, {"listen.grep11", l.GREP11}, {"listen.health", l.Health}, {"listen.kmip", l.KMIP}} {
 		switch {
-		case p.port == 0: // the unit's number is invalid, and there is already a problem about that
+		case p.port == 0: // KMIP is off. Or the unit's number is invalid, and there is already a problem about that
 		case p.port < 1 || p.port > 65535:
 			v.addProblem(p.key, "%d is not a port: 1 to 65535", p.port)
 		case taken[p.port] != "":

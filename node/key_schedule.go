@@ -8,7 +8,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"tumbler/api/rest"
 	"tumbler/audit"
 	"tumbler/fsm"
 	"tumbler/kms"
@@ -21,11 +20,14 @@ const (
 	maxUnrotatedDue = 10 * dueKeysAtOnce // after this many failures the cause is not the keys, so the leader waits for its next turn
 )
 
+// scheduleInterval returns how often the leader looks for keys and objects that need work.
+func (k Keys) scheduleInterval() time.Duration { return min(time.Minute, k.PolicyMonth/10) }
+
 // rotateKeysByPolicy gives root keys new versions when their rotation policies ask for that, while
 // this node is the Raft leader. Keys that became due while the cluster was down are rotated once.
 func (n *Node) rotateKeysByPolicy(ctx context.Context) {
 	log := quiet.New(n.log.Named("policies"), quiet.Retries)
-	ticker := time.NewTicker(min(time.Minute, n.config.Keys.PolicyMonth/10))
+	ticker := time.NewTicker(n.config.Keys.scheduleInterval())
 	defer ticker.Stop()
 	for {
 		select {
@@ -78,13 +80,7 @@ func (n *Node) rotateIfDue(ctx context.Context, id fsm.ID) (bool, error) {
 	defer cancel()
 	call := n.beginOwnCall(string(kms.ActionRotate), "rotation policy")
 	rotated, err := n.kms.RotateIfDue(audit.WithCall(ctx, call), id)
-	switch {
-	case rotated:
-		_ = call.End(audit.Done, "") // the audit log reports its own failure
-	case call.IsChange():
-		rejection, _ := rest.Explain(err)
-		_ = call.End(rejection.Outcome(), string(rejection.Code))
-	}
+	endOwnCall(call, rotated, err)
 	if err == nil || errors.Is(err, kms.ErrConflict) { // somebody has changed the key at the same time, which is no failure
 		return rotated, nil
 	}

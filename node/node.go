@@ -429,7 +429,7 @@ func (n *Node) start(ctx context.Context) {
 	for _, run := range []func(context.Context){
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
 		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder, n.countStuckKeys, n.watchSetAside,
+		n.followStandingOrder, n.countStuckKeys, n.watchSetAside, n.maintainKMIP,
 	} {
 		n.work.Go(func() { run(ctx) })
 	}

@@ -27,8 +27,8 @@ import (
 	"tumbler/overload"
 )
 
-// openServers opens the API port, the port of GREP11 and the health port. It returns the functions
-// that close them, see server.close.
+// openServers opens the API port, the ports of GREP11 and KMIP, and the health port. It returns the
+// functions that close them, see server.close.
 func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout time.Duration), err error) {
 	api, endStreams, err := n.apiHandler()
 	if err != nil {
@@ -38,17 +38,28 @@ func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout ti
 	if err != nil {
 		return nil, err
 	}
-	apiPort, err := listenTCP("listen.api", n.config.Listen.Host, n.config.Listen.API)
+	var opened []net.Listener
+	listen := func(key string, port int) (l net.Listener) {
+		if err == nil && port != 0 {
+			if l, err = listenTCP(key, n.config.Listen.Host, port); err == nil {
+				opened = append(opened, l)
+			}
+		}
+		return l
+	}
+	apiPort, grep11Port, kmipPort := listen("listen.api", n.config.Listen.API), listen("listen.grep11", n.config.Listen.GREP11), listen("listen.kmip", n.config.Listen.KMIP)
+	var healthServers []*server
+	if err == nil {
+		healthServers, err = startHealthServers(n.config.Listen, health, tls, n.log.Named("health"))
+	}
 	if err != nil {
+		for _, l := range opened {
+			err = errors.Join(err, l.Close())
+		}
 		return nil, err
 	}
-	grep11Port, err := listenTCP("listen.grep11", n.config.Listen.Host, n.config.Listen.GREP11)
-	if err != nil {
-		return nil, errors.Join(err, apiPort.Close())
-	}
-	healthServers, err := startHealthServers(n.config.Listen, health, tls, n.log.Named("health"))
-	if err != nil {
-		return nil, errors.Join(err, apiPort.Close(), grep11Port.Close())
+	if kmipPort != nil {
+		closers = append(closers, n.startKMIP(tap.Listener("api", kmipPort)))
 	}
 	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api,
 		overload.ListenerConfig{TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked, OtherClientCAs: n.kms.WorkloadAuthorities}, n.log.Named("api"))
@@ -99,14 +110,15 @@ func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error)
 		return ok && reason == ""
 	}
 	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
-		EP11: n.ep11, Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview, ServesKeys: servesKeys})
+		EP11: n.ep11, Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview, ServesKeys: servesKeys,
+		KMIPAddress: n.config.kmipAddress()})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
 	}
 	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, EP11: n.ep11, Cluster: administration, Audit: n.audit,
 		Instance: n.config.Instance, Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing,
 		DismissThrough: administration.DismissThrough, Status: administration.Status, Certificates: administration.Certificates,
-		SearchAudit: administration.SearchAudit})
+		SearchAudit: administration.SearchAudit, KMIPAddress: n.config.kmipAddress()})
 	if err != nil {
 		return nil, nil, fmt.Errorf("opening the web pages: %w", err)
 	}

@@ -11,8 +11,8 @@ steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; do
 
 # The short steps must end within 45 minutes on two cores, with empty caches.
 SHORT_STEPS := test test-crashes demo
-LONG_STEPS := test-system demo-fips test-fips test-releases conformance pkcs11 story leak-test attack \
-	test-install test-package leak-proof test-fips-long
+LONG_STEPS := test-system demo-fips test-fips test-releases conformance pkcs11 kmip story leak-test \
+	attack test-install test-package leak-proof test-fips-long
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
 	@$(IN_ORDER) ci-short ci-long
@@ -53,7 +53,8 @@ test-fips: ## test the mechanisms of the FIPS build in strict mode
 test-fips-long: deps-test ## test the rest of that build, also with the data of every release
 	$(FIPS) $(GO_TEST) $(STRICT) -run '$(STRICT_TESTS)' ./cryptounit ./cryptounit/importer \
 		./api/rest ./api/web ./internal/bucket ./keystore/aws
-	$(FIPS) $(GO_TEST) $(STRICT) ./node/internal/sealing ./tests/upgrade
+	$(FIPS) $(GO_TEST) $(STRICT) ./node/internal/sealing
+	$(FIPS) $(GO_TEST) $(STRICT) ./tests/upgrade -args -releases
 
 # The two halves of `make test`.
 

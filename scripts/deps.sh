@@ -22,6 +22,7 @@ declare -A groups=(
   [syslog]='/usr/sbin/rsyslogd:rsyslog /usr/lib/*/rsyslog/lmnsd_ossl.so:rsyslog-openssl'
   [conformance]='curl:curl git:git jq:jq node:nodejs npm:npm openssl:openssl'
   [peers]='node:nodejs npm:npm /usr/lib/python3/dist-packages/hvac:python3-hvac'
+  [kmip]='ceph-mon:ceph-mon ceph-osd:ceph-osd pykmip-server:python3-pykmip radosgw:radosgw'
   [package]='crun:crun git:git mmdebstrap:mmdebstrap podman:podman ps:procps systemd-nspawn:systemd-container'
   [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
     /usr/lib/python3/dist-packages/PyKCS11:python3-pykcs11
@@ -31,6 +32,7 @@ declare -A groups=(
   [install]='git:git groff:groff-base make:make man:man-db'
 )
 wanted=("$@")
+[[ $# -gt 0 || ${CI:-} != true ]] || unset 'groups[kmip]' # Ceph is large, and `make kmip` installs it
 [ $# -gt 0 ] || wanted=("${!groups[@]}")
 [ "$*" != test ] || wanted+=(c cards model network s3 syslog)
 
@@ -46,7 +48,8 @@ install_packages() {
   export DEBIAN_FRONTEND=noninteractive
   # These packages would start servers, now and at each boot. The tests need only the programs, so
   # mask their units.
-  for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket rsyslog:rsyslog.service; do
+  for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket rsyslog:rsyslog.service \
+    ceph-mon:ceph{.target,-crash.service,-mon.target,-mon.service} ceph-osd:ceph-osd.target radosgw:{ceph-radosgw.target,radosgw.service}; do
     case " ${missing[*]} " in *" ${pair%%:*} "*) mkdir -p /etc/systemd/system && ln -sf /dev/null "/etc/systemd/system/${pair##*:}" ;; esac
   done
   # Without systemd, only this file keeps a package from starting its server.

@@ -69,6 +69,13 @@ peers: deps-peers
 		PATH="$(CURDIR)/bin/peers/bin:$$PATH" go test -C tests/peers \
 		$(TAGS) -vet=off -count 1 -timeout 20m -v -run 'Peers/$(ONLY)' $(MOVED:%=-moved %)
 
+## run and replay clients of KMIP, also during rotations in which the leader is killed, and
+## measure Get and Locate (ONLY=quiet/rook, online, get or locate for a part; OBJECTS=100000)
+kmip: deps-kmip
+	@$(RELEASE) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
+	@$(RELEASE) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-points CI=true go test -C tests/kmip \
+		$(TAGS) -vet=off -count 1 -timeout 30m -v -run 'KMIP/$(ONLY)' $(OBJECTS:%=-objects %)
+
 PKCS11_TEST = $(WITH_CARDS) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-cards-points \
 	go test -C tests/pkcs11 $(TAGS) -vet=off -count 1 -timeout 20m -v -run 'PKCS11/$(ONLY)'
 ## run real programs with the PKCS #11 module and GREP11, also during rotations in
@@ -93,10 +100,10 @@ screenshots: deps-web
 
 ##@ Test releases and packages
 ## build earlier releases from Git: compare their interface with this one, and run
-## both in one cluster
+## both in one cluster. Also use the saved data of every release
 test-releases: deps-c deps-releases module
 	$(RELEASE) go test $(TAGS) -vet=off -count 1 -p 1 -timeout 30m -run 'Release|Commit|Upgrade' \
-		./tests/compatibility ./tests/tworeleases -args -releases
+		./tests/compatibility ./tests/tworeleases ./tests/upgrade -args -releases
 
 ## have the newest release in tests/release write its data for tests/upgrade, once
 keep: deps-c deps-releases

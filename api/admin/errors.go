@@ -187,6 +187,7 @@ var errorTable = []errorRow{
 	{fsm.ErrTooManyRenewals, client.CodeConflict, 409, ""},
 	{fsm.ErrBridgeFull, client.CodeConflict, 409, ""},
 	{fsm.ErrTooManyBridges, client.CodeConflict, 409, ""},
+	{fsm.ErrKeyInUse, client.CodeConflict, 409, ""},
 	{fsm.ErrSignInChanged, client.CodeConflict, 409, ""},
 	{fsm.ErrIssuerInUse, client.CodeConflict, 409, ""},
 	{fsm.ErrRecordChanged, client.CodeConflict, 409, ""},

@@ -48,6 +48,9 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 		if out.HeldBlobs, out.PKCS11Tokens, err = ep11Use(v); err != nil {
 			return err
 		}
+		if out.KMIPObjects, err = v.KMIPObjects(); err != nil {
+			return err
+		}
 		out.History, err = s.recentRotations(v)
 		return err
 	})

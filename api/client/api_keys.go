@@ -28,13 +28,15 @@ const (
 	// may, and a Manager what both may.
 	RoleKeyOperator      = "KeyOperator"      // calls GREP11, and uses a token without logging in or as its user
 	RoleKeystoreOperator = "KeystoreOperator" // creates, unlocks and deletes a token, and logs in as its security officer
+
+	RoleKMIPAdapterManager = "KmipAdapterManager" // manages all KMIP adapters, and so can get all their objects
 )
 
 // Roles returns all roles.
 func Roles() []string {
 	return []string{
 		RoleManager, RoleWriter, RoleReaderPlus, RoleReader, RoleKeyPurge, RoleVaultAdministrator, RoleKeyCreator, RoleKeyDeployer,
-		RoleKeyOperator, RoleKeystoreOperator,
+		RoleKeyOperator, RoleKeystoreOperator, RoleKMIPAdapterManager,
 	}
 }
 

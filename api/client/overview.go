@@ -28,6 +28,8 @@ type Overview struct {
 
 	HeldBlobs    bool `json:"held_blobs,omitempty"`    // programs may hold blobs of GREP11
 	PKCS11Tokens int  `json:"pkcs11_tokens,omitempty"` // number of tokens
+
+	KMIPObjects uint64 `json:"kmip_objects,omitempty"` // number of KMIP objects that are not destroyed
 }
 
 // MasterKeyAge says how long the master key has been in use.

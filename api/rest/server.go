@@ -42,6 +42,7 @@ type Config struct {
 	EP11         *ep11.Service         // serves the PKCS #11 tokens; nil: a new one
 	Orchestrator *orchestrator.Service // serves /api/v4; nil: there are no such paths
 	Instance     string                // id of the instance, which requests to /api/v4 and /v1 do not name
+	KMIPAddress  string                // host:port at which this node serves KMIP; "": it does not
 	// Overview returns what this node knows about the cluster, for /api/v4/master_key_rotation and
 	// /api/v4/notifications; nil: there are no such paths.
 	Overview func(context.Context) (client.Overview, error)
@@ -70,7 +71,7 @@ type Server struct {
 // and a line here. mount calls none of the services in c, so they may be nil.
 func mount(c Config) route.Protocols {
 	return route.Protocols{
-		keys.Protocol(c.Service, c.EP11),                             // /api/v2, and all paths that no other protocol has
+		keys.Protocol(c.Service, c.EP11, c.KMIPAddress),              // /api/v2, and all paths that no other protocol has
 		transit.Protocol(c.Service, c.Instance, c.ServesKeys),        // /v1
 		managedkeys.Protocol(c.Orchestrator, c.Instance, c.Overview), // /api/v4
 	}

@@ -27,10 +27,12 @@ type expiry struct {
 	Soon, Passed bool
 }
 
-// Expiry returns the data of the template "expiry".
-func (p certificatesPage) Expiry(at time.Time) expiry {
-	return expiry{at, at.Sub(p.now) <= certificate.Notice, p.now.After(at)}
+func newExpiry(at, now time.Time) expiry {
+	return expiry{at, at.Sub(now) <= certificate.Notice, now.After(at)}
 }
+
+// Expiry returns the data of the template "expiry".
+func (p certificatesPage) Expiry(at time.Time) expiry { return newExpiry(at, p.now) }
 
 // Authority says with whose signature a certificate was revoked.
 func (certificatesPage) Authority(r client.RevokedCertificate) string {

@@ -17,6 +17,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
+	"tumbler/internal/kmipstore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 )
@@ -69,6 +70,13 @@ var formKinds = map[string]formKind{
 	"create-rule":    {"Create rule…", "Create a sign-in rule", "Create rule", false, "", ""},
 	"delete-rule":    {"Delete…", "Delete the rule $name?", "Delete rule", true, "name", ""},
 	"end-session":    {"End…", "End this session of $name?", "End session", true, "name api-key session", ""},
+
+	"create-adapter": {"Create adapter…", "Create a KMIP adapter", "Create adapter", false, "", ""},
+	"delete-adapter": {"Delete adapter…", "Delete the adapter $name?", "Delete adapter", true, "name objects", ""},
+	"add-client":     {"Add certificate…", "Add the certificate of a client", "Add certificate", false, "", ""},
+	"delete-client":  {"Delete…", "Delete the certificate $name?", "Delete certificate", true, "name", ""},
+	"delete-object":  {"Delete…", "Delete this object?", "Delete object", true, "name object label state active", ""},
+	"restore-object": {"Restore…", "Restore this object?", "Restore object", false, "object label state compromised", ""},
 
 	// The next forms, except the first, also have the hidden fields etag and vault: see
 	// vaultPage.addFor.
@@ -147,7 +155,8 @@ func (f *form) Noun() string { return nounOf(f.Action) }
 
 // nounOf returns what the form with this URL is about.
 func nounOf(path string) string {
-	return cmp.Or(when(strings.HasPrefix(path, homePath+"keystores/"), "keystore"), when(strings.HasPrefix(path, apiKeysPath), "API key"), "key")
+	return cmp.Or(when(strings.HasPrefix(path, homePath+"keystores/"), "keystore"), when(strings.HasPrefix(path, apiKeysPath), "API key"),
+		when(strings.HasSuffix(path, "/certificates/delete"), "certificate"), when(strings.HasPrefix(path, kmipPath), "adapter"), "key")
 }
 
 // Pattern returns a regular expression for the name of the key.
@@ -221,7 +230,7 @@ func (s *Server) newFormPage(r *request, section, title string) (*formPage, erro
 	p := &formPage{Page: theme.Page{Title: title}, Side: newSide(section, o), s: s, r: r, overview: o}
 	p.Side.OnlyKeys, p.Side.Viewer = !seesCluster, s.viewerOf(r)
 	p.Side.NoKeys, p.Side.NoVaults = s.missingRole(r, kms.ActionList, "") != "", s.missingRole(r, kms.ActionListVaults, "") != ""
-	p.Side.NoTokens = s.missingRole(r, kms.ActionListTokens, "") != ""
+	p.Side.NoTokens, p.Side.NoKMIP = s.missingRole(r, kms.ActionListTokens, "") != "", s.missingRole(r, kms.ActionReadKMIP, "") != ""
 	return p, err
 }
 
@@ -342,9 +351,9 @@ type rejectedFormPage struct {
 // failForm answers a form that failed with the same form and the reason. Sent again, the form
 // changes nothing twice. If the form cannot help, failForm calls fail.
 func (s *Server) failForm(w http.ResponseWriter, r *request, name string, err error) {
-	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, orchestrator.ErrNotFound}
+	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, orchestrator.ErrNotFound, kmipstore.ErrNotFound}
 	route, key := s.formRoutes[name], r.PathValue("key")
-	if name != "create-api-key" { // there the caller has typed the key
+	if name != "create-api-key" && name != "create-adapter" { // there the caller has typed the key
 		hopeless = append(hopeless, kms.ErrKeyNotFound)
 	}
 	if slices.ContainsFunc(hopeless, func(e error) bool { return errors.Is(err, e) }) || errors.Is(err, kms.ErrForbidden) && s.missingRole(r, route.Action, key) != "" {

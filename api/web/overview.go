@@ -366,5 +366,5 @@ func serviceText(o client.Overview, r client.RotationStatus) string {
 	if left := theme.TimeLeft(r); left > 0 && !r.Hold {
 		when = "in about " + theme.Estimate(left)
 	}
-	return "Applications can read, wrap and unwrap as always. They can create and rotate keys again " + when + ". GREP11 and PKCS #11 wait until then."
+	return "Applications can read, wrap and unwrap as always. They can create and rotate keys again " + when + ". GREP11 and PKCS #11 wait until then." + kmipText(o)
 }

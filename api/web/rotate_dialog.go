@@ -14,8 +14,14 @@ func rotateDialog(o client.Overview) theme.Dialog {
 			"If custodians bring the new master key in parts, run `tumbler tke app` instead.",
 		Choices: &theme.Commands{Items: []theme.Command{
 			{Heading: "Online", Text: "Nothing stops. Applications work as always.", Command: rotate + "online"},
-			{Heading: "Restricted, the default", Text: restrictedText(o), Command: rotate + "restricted"},
+			{Heading: "Restricted, the default", Text: restrictedText(o) + kmipText(o), Command: rotate + "restricted"},
 		}}}
+}
+
+// kmipText returns a sentence, after a space, if the cluster has KMIP objects. Without it, people
+// would think that the policy restricted also stops new keys of KMIP clients.
+func kmipText(o client.Overview) string {
+	return when(o.KMIPObjects > 0, " KMIP clients work as always, and can create keys.")
 }
 
 // restrictedText says what the policy restricted would stop in this cluster.

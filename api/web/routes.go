@@ -29,6 +29,8 @@ const (
 	sessionsPath      = homePath + "sessions"
 	auditPath         = homePath + "audit"
 	tokensPath        = homePath + "pkcs11"
+	kmipPath          = homePath + "kmip"
+	adapterPath       = kmipPath + "/{id}"
 	signInPath        = homePath + "signin"
 	signOutPath       = homePath + "signout"
 )
@@ -36,7 +38,7 @@ const (
 // Route is a page, or what a form on a page does.
 type Route struct {
 	Method        string
-	Path          string // contains {key} in place of the id or an alias of a key, and {id} in place of the id of a vault or of something in it
+	Path          string // contains {key} in place of the id or an alias of a key, and {id} in place of the id of a KMIP adapter, of a vault, or of something in a vault
 	Action        kms.Action
 	ActionsByForm []kms.Action // other actions that it may do instead, depending on the form and on the caller's roles
 }
@@ -117,6 +119,15 @@ func (s *Server) pages() []page {
 
 		get(tokensPath, kms.ActionListTokens, 1, s.showTokens),
 		get(tokensPath+"/{token}", kms.ActionListObjects, 1, s.showToken),
+
+		get(kmipPath, kms.ActionReadKMIP, 1, s.showAdapters),
+		post(kmipPath, kms.ActionCreateKMIPAdapter, 0, "create-adapter", s.createAdapter),
+		get(adapterPath, kms.ActionListKMIPObjects, 1, s.showAdapter, kms.ActionReadKMIP),
+		post(adapterPath+"/delete", kms.ActionDeleteKMIPAdapter, 1, "delete-adapter", s.deleteAdapter),
+		post(adapterPath+"/certificates", kms.ActionCreateKMIPCertificate, 0, "add-client", s.addClient),
+		post(adapterPath+"/certificates/delete", kms.ActionDeleteKMIPCertificate, 0, "delete-client", s.deleteClient),
+		post(adapterPath+"/objects/delete", kms.ActionDeleteKMIPObject, 0, "delete-object", s.deleteObject),
+		post(adapterPath+"/objects/restore", kms.ActionRestoreKMIPObject, 0, "restore-object", s.restoreObject),
 
 		get(vaultsPath, kms.ActionListVaults, 1, s.showVaults),
 		change(vaultsPath, kms.ActionCreateVault, "create-vault", readNames),

@@ -1,7 +1,7 @@
 // Package web serves the pages that people see in a browser, below /ui/. It is an adapter like
 // api/rest: it asks package kms for keys, package orchestrator for vaults, package ep11 for PKCS
-// #11 tokens, and api/admin for the cluster, and makes HTML of the answers. Package theme has the
-// look.
+// #11 tokens, package kmipstore for KMIP adapters, and api/admin for the cluster, and makes HTML of
+// the answers. Package theme has the look.
 //
 // It promises:
 //   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms
@@ -11,9 +11,9 @@
 //     expired. This is also true for people who sign in with an OpenID provider: each of their
 //     groups has an API key.
 //   - Another web site cannot make a browser change anything here.
-//   - No page, address or log contains the secret of an API key, the material of a key, or the
-//     credentials of a keystore. Only the answer to the form that creates an API key has its
-//     secret.
+//   - No page, address or log contains the secret of an API key, the material of a key, the value
+//     of a KMIP object, or the credentials of a keystore. Only the answer to the form that creates
+//     an API key has its secret.
 //
 // Before there is a master key nobody can sign in, since tokens are signed with a key under it.
 // Until then everybody may see the overview, which says what to do.
@@ -72,6 +72,7 @@ type Config struct {
 	Cluster      Cluster
 	Audit        *audit.Log
 	Instance     string                   // id of the instance
+	KMIPAddress  string                   // host:port at which this node serves KMIP; "": it does not
 	OIDC         *OIDC                    // lets people sign in with an OpenID provider; nil: only with an API key
 	Requests     *overload.RequestLimiter // limits requests that run at the same time; nil: a new limiter
 	Now          func() time.Time         // returns the cluster's time; nil: time.Now
@@ -351,8 +352,9 @@ func (s *Server) fail(w http.ResponseWriter, r *request, err error) {
 		s.askToSignIn(w, r)
 		return
 	}
-	if e.Code == kms.ErrForbidden.Code && r.URL.Path == homePath { // the roles may be only for some keys, for vaults, or for tokens
-		for _, other := range []Route{{Path: keysPath, Action: kms.ActionList}, {Path: vaultsPath, Action: kms.ActionListVaults}, {Path: tokensPath, Action: kms.ActionListTokens}} {
+	if e.Code == kms.ErrForbidden.Code && r.URL.Path == homePath { // the roles may be only for some keys, for vaults, for tokens, or for KMIP
+		for _, other := range []Route{{Path: keysPath, Action: kms.ActionList}, {Path: vaultsPath, Action: kms.ActionListVaults}, {Path: tokensPath, Action: kms.ActionListTokens},
+			{Path: kmipPath, Action: kms.ActionReadKMIP}} {
 			if s.Service.MayDo(r.Context(), r.caller, other.Action, "") {
 				http.Redirect(w, r.Request, other.Path, http.StatusSeeOther)
 				return

@@ -291,7 +291,7 @@ func TestRolesOfPages(t *testing.T) {
 			} else {
 				p = b.post(path)
 			}
-			isRefused := p.status == http.StatusForbidden || path == "/ui/" && slices.Contains([]string{"/ui/vaults", "/ui/pkcs11"}, p.header.Get("Location"))
+			isRefused := p.status == http.StatusForbidden || path == "/ui/" && slices.Contains([]string{"/ui/vaults", "/ui/pkcs11", "/ui/kmip"}, p.header.Get("Location"))
 			if allowed := role.Allows(route.Action); allowed == isRefused {
 				t.Errorf("%s: %s %s is allowed: want %t, status %d", role, route.Method, path, allowed, p.status)
 			}

@@ -2,6 +2,7 @@ package web
 
 import (
 	"bytes"
+	"regexp"
 
 	"tumbler/api/client"
 	"tumbler/kms"
@@ -13,14 +14,16 @@ type side struct {
 	HasMasterKey               bool   // then whoever sees a page has signed in
 	Keys                       uint64 // 0: there are none, or the caller may not know
 	EP11Keys                   uint64 // the keys in PKCS #11 tokens; 0 as for Keys
+	KMIPObjects                uint64 // those that are not destroyed
 	Node                       client.NodeStatus
 	OnlyKeys                   bool    // the caller may not see the cluster
 	NoKeys, NoVaults, NoTokens bool    // the caller has no role for any of them
+	NoKMIP                     bool    // the caller has no role for KMIP adapters
 	Viewer                     *viewer // nil: the page is for everybody
 }
 
 func newSide(section string, o client.Overview) side {
-	return side{Section: section, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, EP11Keys: o.Cluster.Blobs.EP11, Node: o.Node}
+	return side{Section: section, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, EP11Keys: o.Cluster.Blobs.EP11, KMIPObjects: o.KMIPObjects, Node: o.Node}
 }
 
 // viewer is whoever has signed in.
@@ -42,10 +45,19 @@ func (s *Server) viewerOf(r *request) *viewer {
 // rendering. No text of a user can look like it, since templates escape <.
 const viewerMark = `<template id="viewer"></template>`
 
+// kmipLink matches the link in the side bar of the overview that only some people can follow.
+var kmipLink = regexp.MustCompile(`<a href="` + kmipPath + `">.*?</a>`)
+
 // personalizer returns a function that puts the caller into the HTML of the overview, or into one
 // of its events.
 func (s *Server) personalizer(r *request) (func(overview []byte) []byte, error) {
 	html, err := s.render("viewer", side{Section: "overview", Viewer: s.viewerOf(r)})
 	html = bytes.ReplaceAll(html, []byte("\n"), []byte(" ")) // a line end would break the event
-	return func(overview []byte) []byte { return bytes.Replace(overview, []byte(viewerMark), html, 1) }, err
+	noKMIP := s.missingRole(r, kms.ActionReadKMIP, "") != ""
+	return func(overview []byte) []byte {
+		if noKMIP {
+			overview = kmipLink.ReplaceAll(overview, nil)
+		}
+		return bytes.Replace(overview, []byte(viewerMark), html, 1)
+	}, err
 }

@@ -50,6 +50,9 @@ var kmsHints = map[string]string{
 	"PKCS11_TOKEN_NOT_FOUND_ERR": "`tumbler pkcs11 token list` lists the tokens that your roles cover.",
 	"PKCS11_TOKEN_NOT_EMPTY_ERR": "`tumbler pkcs11 token show LABEL` lists its objects. --force destroys them.",
 
+	"KMIP_NOT_FOUND_ERR":     "`tumbler kmip adapter list` lists the adapters, and `tumbler kmip object list`\nthe objects of one.",
+	"KMIP_OBJECT_IN_USE_ERR": "To delete it nevertheless, give --force.",
+
 	"IN_USE_ERR":          "`tumbler key list`, `tumbler template list` and `tumbler keystore list` show\nwhat a vault has. `tumbler keystore delete` takes --mode.",
 	"INVALID_STATE_ERR":   "`tumbler key show KEY` and `tumbler template show TEMPLATE` show the state.",
 	"IF_MATCH_FAILED_ERR": "Nothing was changed. Look at it with `show`, and run the command again.",

@@ -13,6 +13,7 @@ import (
 	"os/signal"
 	"slices"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -34,8 +35,9 @@ func Command(s command.Streams) *urfave.Command {
 	dir := command.StringFlag("dir", "`DIRECTORY` of the cluster [$"+envDir+"]; "+command.DefaultDevDir+" is the default")
 	createFlags := []urfave.Flag{
 		command.StringFlag("nodes", "how many operational and recovery nodes a new cluster has: `K+R`, 3+2 by default. R can be 0 only with --uninitialized"),
-		command.StringFlag("base-port", fmt.Sprintf("node N of a new cluster has its API at `PORT` + 10 N, and its other ports are at most 3 higher; %d is the default [$%s]", devcluster.DefaultBasePort, envBasePort)),
+		command.StringFlag("base-port", fmt.Sprintf("node N of a new cluster has its API at `PORT` + 10 N, and its other ports are at most 4 higher; %d is the default [$%s]", devcluster.DefaultBasePort, envBasePort)),
 		command.BoolFlag("uninitialized", "leave a new cluster without administrators and master key, to install them yourself"),
+		command.BoolFlag("kmip", "let operational nodes serve KMIP from now on, at their API port + 4; running ones are restarted"),
 	}
 	ofNodes := func(name, usage, result string, do func(context.Context, ...*devcluster.Node) error) *urfave.Command {
 		return &urfave.Command{
@@ -77,7 +79,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:        "up",
 				Usage:       "Start the cluster in the background, and create it if there is none",
-				Description: "Examples:\n   tumbler dev up\n   tumbler dev up --nodes 1+1 --dir /tmp/small --base-port 9433",
+				Description: "Examples:\n   tumbler dev up\n   tumbler dev up --kmip\n   tumbler dev up --nodes 1+1 --dir /tmp/small --base-port 9433",
 				Flags:       slices.Concat([]urfave.Flag{dir}, createFlags, command.OutputFlags()),
 				Action:      command.Action(s, up),
 			},
@@ -139,7 +141,7 @@ func findNodes(i *command.Invocation, c *devcluster.Cluster) (nodes []*devcluste
 
 // readOptions reads the flags of up and run. dir is "" for a cluster that is deleted at the end.
 func readOptions(i *command.Invocation, dir string) (o devcluster.Options, err error) {
-	o = devcluster.Options{Operational: 3, Recovery: 2, BasePort: devcluster.DefaultBasePort, Uninitialized: i.Bool("uninitialized"),
+	o = devcluster.Options{Operational: 3, Recovery: 2, BasePort: devcluster.DefaultBasePort, Uninitialized: i.Bool("uninitialized"), KMIP: i.Bool("kmip"),
 		Progress: func(step string) { i.Infof("%s", step) }}
 	if o.Program, err = os.Executable(); err != nil {
 		return o, err
@@ -160,6 +162,9 @@ func readOptions(i *command.Invocation, dir string) (o devcluster.Options, err e
 	}
 	if text := i.String("base-port", envBasePort); text != "" {
 		highest := 65535 - 10*(o.Operational+o.Recovery) - 3
+		if o.KMIP {
+			highest--
+		}
 		if o.BasePort, err = strconv.Atoi(text); err != nil || o.BasePort < 1 || o.BasePort > highest {
 			return o, i.UsageErrorf("the base port %s is not a number from 1 to %d: the nodes use higher ports", text, highest)
 		}
@@ -310,7 +315,9 @@ func status(_ context.Context, i *command.Invocation) error {
 			command.PrintLine(w, "\nThe cluster is stopped. To start it:  tumbler dev up --dir %s", label.ShellQuote(c.Dir))
 			return
 		}
-		command.PrintLine(w, "\nWeb pages: %s\n%s\n\nTo use the cluster:  . %s", info.WebPages, signInHelp("the API key in "+info.Env, info.CA), label.ShellQuote(info.Env))
+		command.PrintLine(w, "")
+		info.printKMIP(w)
+		command.PrintLine(w, "Web pages: %s\n%s\n\nTo use the cluster:  . %s", info.WebPages, signInHelp("the API key in "+info.Env, info.CA), label.ShellQuote(info.Env))
 	})
 }
 
@@ -361,6 +368,7 @@ type nodeInfo struct {
 	Role    string `json:"role"`
 	Address string `json:"address"`
 	GREP11  string `json:"grep11"`
+	KMIP    string `json:"kmip,omitempty"`
 	Health  string `json:"health"`
 	Process int    `json:"process,omitempty"`
 	State   string `json:"state"` // stopped, starting, healthy (it answers) or ready (it does its work)
@@ -369,7 +377,7 @@ type nodeInfo struct {
 func describe(c *devcluster.Cluster) clusterInfo {
 	info := clusterInfo{Directory: c.Dir, Env: c.EnvFile(), Instance: c.Instance, APIKey: c.APIKey, CA: c.ClientConfig().CAFile}
 	for _, n := range c.Nodes {
-		node := nodeInfo{Number: n.Number, Role: n.Role, Address: n.Address(), GREP11: n.GREP11Address(), Health: n.HealthAddress(), Process: n.PID(), State: "stopped"}
+		node := nodeInfo{Number: n.Number, Role: n.Role, Address: n.Address(), GREP11: n.GREP11Address(), KMIP: n.ServedKMIPAddress(), Health: n.HealthAddress(), Process: n.PID(), State: "stopped"}
 		switch {
 		case node.Process == 0:
 		case n.Healthy("/readyz"):
@@ -384,6 +392,19 @@ func describe(c *devcluster.Cluster) clusterInfo {
 	at := slices.IndexFunc(info.Nodes, func(n nodeInfo) bool { return n.State == "ready" && n.Role == "operational" }) // only these have pages
 	info.WebPages = "https://" + info.Nodes[max(0, at)].Address + "/ui/"
 	return info
+}
+
+// printKMIP prints a line with the addresses of KMIP, unless it is off.
+func (info clusterInfo) printKMIP(w io.Writer) {
+	var addresses []string
+	for _, n := range info.Nodes {
+		if n.KMIP != "" {
+			addresses = append(addresses, n.KMIP)
+		}
+	}
+	if len(addresses) > 0 {
+		command.PrintLine(w, "KMIP:      %s (see `tumbler kmip setup --help`)", strings.Join(addresses, ", "))
+	}
 }
 
 // signInHelp says how to sign in to the web pages.
@@ -403,8 +424,9 @@ Everything is in %s. Its keys and passwords are unprotected: for development onl
 
 Web pages: %s
 API:       https://%s
-GREP11:    %s
-API key:   %s
+GREP11:    %s`, operational, recovery, info.Directory, info.WebPages, info.Nodes[0].Address, info.Nodes[0].GREP11)
+		info.printKMIP(w)
+		command.PrintLine(w, `API key:   %s
 Instance:  %s
 CA:        %s
 
@@ -412,8 +434,7 @@ CA:        %s
 
 To try it, copy these lines to a shell:
 
-  . %s`, operational, recovery, info.Directory, info.WebPages, info.Nodes[0].Address, info.Nodes[0].GREP11, info.APIKey, info.Instance, info.CA,
-			signInHelp("the API key", "this CA"), label.ShellQuote(info.Env))
+  . %s`, info.APIKey, info.Instance, info.CA, signInHelp("the API key", "this CA"), label.ShellQuote(info.Env))
 		if c.Password == "" {
 			command.PrintLine(w, `  tumbler tke auto-init --signature-threshold 2 --revocation-threshold 2 --administrators 3 --name Alice --name Bob --name Carol
 

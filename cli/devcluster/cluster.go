@@ -56,6 +56,7 @@ type Options struct {
 	BasePort              int  // node N has its API at BasePort + 10 N
 	Uninitialized         bool // create no administrators and no master key
 
+	KMIP       bool              // operational nodes serve KMIP from now on. Running ones are restarted for that
 	Program    string            // path of tumbler
 	Background bool              // nodes keep running when this process ends
 	Progress   func(step string) // is called before each long step, unless it is nil
@@ -106,6 +107,12 @@ func Up(ctx context.Context, dir string, o Options) (*Cluster, error) {
 	if !c.Complete {
 		return nil, fmt.Errorf("the cluster in %s was not created completely: delete it with `tumbler dev down --delete --dir %s`", dir, label.ShellQuote(dir))
 	}
+	if !c.Running() {
+		c.Foreground = !o.Background
+	}
+	if err := c.applyKMIP(o); err != nil {
+		return nil, err
+	}
 	stopped := 0
 	for _, n := range c.Nodes {
 		if !n.Running() {
@@ -113,9 +120,6 @@ func Up(ctx context.Context, dir string, o Options) (*Cluster, error) {
 		}
 	}
 	c.Program, c.Background = o.Program, o.Background
-	if stopped == len(c.Nodes) {
-		c.Foreground = !o.Background
-	}
 	if err := c.save(); err != nil { // the path of the directory or of the program may have changed
 		return nil, err
 	}
@@ -139,6 +143,9 @@ func (c *Cluster) setUp(ctx context.Context, o Options) error {
 	}
 	err := c.save() // save it already here, so that Open finds the nodes if this process is killed
 	if err == nil {
+		err = c.applyKMIP(o)
+	}
+	if err == nil {
 		err = o.step(ctx, fmt.Sprintf("Starting %d nodes....", len(c.Nodes)), c.start)
 	}
 	if err == nil {
@@ -152,6 +159,18 @@ func (c *Cluster) setUp(ctx context.Context, o Options) error {
 	}
 	c.Complete = true
 	return c.save()
+}
+
+func (c *Cluster) applyKMIP(o Options) (err error) {
+	for _, n := range c.Nodes { // before any node is stopped
+		if o.KMIP && err == nil && n.Role == string(node.RoleOperational) && n.configuredKMIPPort() == 0 {
+			err = n.checkPort(n.KMIPPort())
+		}
+	}
+	for n := 0; o.KMIP && n < len(c.Nodes) && err == nil; n++ {
+		err = c.Nodes[n].enableKMIP()
+	}
+	return err
 }
 
 func (o Options) step(ctx context.Context, what string, do func(context.Context) error) error {

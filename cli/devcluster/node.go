@@ -15,6 +15,9 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"tumbler/durable"
+	"tumbler/node"
 )
 
 // Node is one node of a cluster: its directory, and its process while it is running. The methods
@@ -23,7 +26,7 @@ type Node struct {
 	Number uint32 `json:"number"`
 	Role   string `json:"role"`
 	Host   string `json:"host"` // at which clients and other nodes reach the node
-	Port   int    `json:"port"` // port of the API. Other nodes use Port+1, GREP11 Port+2, health checks Port+3
+	Port   int    `json:"port"` // port of the API. Other nodes use Port+1, GREP11 Port+2, health checks Port+3, KMIP Port+4
 
 	Dir     string          `json:"-"` // has the configuration, the data and the log of the node
 	Prepare func(*exec.Cmd) `json:"-"` // if it is not nil, it changes the command before each start of the node
@@ -43,6 +46,56 @@ func (n *Node) ClusterAddress() string { return fmt.Sprintf("%s:%d", n.Host, n.P
 
 // GREP11Address returns host:port of GREP11.
 func (n *Node) GREP11Address() string { return fmt.Sprintf("%s:%d", n.Host, n.Port+2) }
+
+// KMIPPort returns the port of KMIP, which is open only if the node's configuration has it.
+func (n *Node) KMIPPort() int { return n.Port + 4 }
+
+// KMIPAddress returns host:port of KMIP.
+func (n *Node) KMIPAddress() string { return fmt.Sprintf("%s:%d", n.Host, n.KMIPPort()) }
+
+// ServedKMIPAddress returns host:port of KMIP as the node's configuration has it, or "" if KMIP is
+// off.
+func (n *Node) ServedKMIPAddress() string {
+	if port := n.configuredKMIPPort(); port != 0 {
+		return fmt.Sprintf("%s:%d", n.Host, port)
+	}
+	return ""
+}
+
+// configuredKMIPPort returns listen.kmip. It returns 0 for an invalid configuration too: the node
+// reports that when it starts.
+func (n *Node) configuredKMIPPort() int {
+	config, err := node.LoadConfig(n.Path("node.yaml"))
+	if err != nil {
+		return 0
+	}
+	return config.Listen.KMIP
+}
+
+// enableKMIP adds listen.kmip to the configuration of an operational node that lacks it. It stops
+// the node first, so that the configuration of a running node is the one that it uses.
+func (n *Node) enableKMIP() error {
+	if n.Role != string(node.RoleOperational) {
+		return nil
+	}
+	path, listen := n.Path("node.yaml"), "\nlisten: {"
+	config, err := node.LoadConfig(path)
+	if err != nil || config.Listen.KMIP != 0 {
+		return err
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	before, after, found := strings.Cut(string(text), listen)
+	if !found {
+		return fmt.Errorf("%s was edited: add `kmip: %d` below `listen:` yourself, and restart node %d", path, n.KMIPPort(), n.Number)
+	}
+	if err := Stop(n); err != nil {
+		return err
+	}
+	return durable.Replace(path, fmt.Appendf(nil, "%s%skmip: %d, %s", before, listen, n.KMIPPort(), after))
+}
 
 // HealthAddress returns host:port of the health checks. The node answers them only on its own
 // machine.
@@ -213,19 +266,27 @@ func (n *Node) LogTail(lines int) string {
 
 // checkPorts returns an error if another program uses a port of the node.
 func (n *Node) checkPorts() error {
-	for _, port := range []int{n.Port, n.Port + 1, n.Port + 2, n.Port + 3} {
-		listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
-		if errors.Is(err, syscall.EADDRINUSE) {
-			return fmt.Errorf("node %d needs port %d, which another program uses, perhaps another development cluster: stop it (`tumbler dev down` or `make down`), or set TUMBLER_DEV_PORT=%d and create a new cluster", n.Number, port, n.Port-10*int(n.Number)+1000)
-		}
-		if err != nil {
-			return err
-		}
-		if err := listener.Close(); err != nil {
+	ports := []int{n.Port, n.Port + 1, n.Port + 2, n.Port + 3}
+	if kmip := n.configuredKMIPPort(); kmip != 0 {
+		ports = append(ports, kmip)
+	}
+	for _, port := range ports {
+		if err := n.checkPort(port); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (n *Node) checkPort(port int) error {
+	listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+	if errors.Is(err, syscall.EADDRINUSE) {
+		return fmt.Errorf("node %d needs port %d, which another program uses, perhaps another development cluster: stop it (`tumbler dev down` or `make down`), or set TUMBLER_DEV_PORT=%d and create a new cluster", n.Number, port, n.Port-10*int(n.Number)+1000)
+	}
+	if err != nil {
+		return err
+	}
+	return listener.Close()
 }
 
 const (

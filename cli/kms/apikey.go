@@ -34,6 +34,7 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 					"destroys, aligns and syncs them. Reader only reads, and Manager does all of it.\n\n" +
 					"KeyOperator calls GREP11, and uses PKCS #11 tokens as their user. KeystoreOperator creates, unlocks and deletes tokens, and is their security officer.\n" +
 					"Writer includes KeyOperator, and Manager both. Reader lists tokens and their objects.\n\n" +
+					"KmipAdapterManager manages all KMIP adapters. It can register a client, and so get every KMIP object.\n\n" +
 					"If every Manager's API key is lost, administrators create one: `tumbler tke apikey-add`.\n\n" +
 					"Examples:\n   tumbler kms apikey create --role Writer --name backup --secret-out backup.key\n" +
 					"   tumbler kms apikey create --role Writer --only-key-ring shop --name shop\n" +
@@ -70,7 +71,7 @@ func apiKeyCommands(s command.Streams) *urfave.Command {
 func grantFlags() []urfave.Flag {
 	return []urfave.Flag{
 		command.ListFlag("role", "`ROLE` Manager, Writer, ReaderPlus, Reader, KeyPurge, VaultAdministrator, KeyCreator, KeyDeployer, "+
-			"KeyOperator or KeystoreOperator; repeat the flag for more"),
+			"KeyOperator, KeystoreOperator or KmipAdapterManager; repeat the flag for more"),
 		command.ListFlag("only-key", "limit the roles to the key with this `ID`, alias or name; repeat the flag for more"),
 		command.StringFlag("only-key-ring", "limit the roles to the keys of this key `RING`"),
 		command.StringFlag("only-vault", "limit the roles to the `VAULT` with this name or ID"),

@@ -10,6 +10,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/paging"
 )
 
 func keyCommands(s command.Streams) *urfave.Command {
@@ -46,7 +47,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 					"A day without a time, such as creationDate=2026-01-31, is that whole day in UTC.\n\n" +
 					"Examples:\n   tumbler kms key list --search orders\n" +
 					"   tumbler kms key list --key-ring shop --filter 'state=1 creationDate=lt:\"2026-01-01T00:00:00Z\"'",
-				Flags: flags(append(pageFlags("keys"),
+				Flags: flags(append(paging.Flags("keys"),
 					command.StringFlag("search", "only keys with this `TEXT` in their name or in an alias"),
 					command.StringFlag("key-ring", "only keys in this key `RING`"),
 					command.StringFlag("filter", "only keys that meet these `CONDITIONS`"),
@@ -148,7 +149,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Description: "A second table shows about how many messages each version has encrypted through the " +
 					"transit interface. Rotate the key before that reaches the limit of 2^32.\n\n" +
 					"Example:\n   tumbler kms key versions orders",
-				Flags:  flags(pageFlags("versions")...),
+				Flags:  flags(paging.Flags("versions")...),
 				Action: command.Action(s, listVersions),
 			},
 			minVersionCommand(s),

@@ -6,43 +6,13 @@ import (
 	"strings"
 	"time"
 
-	urfave "github.com/urfave/cli/v2"
-
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/paging"
 )
 
-// pageFlags returns --limit and --offset for a list of these things.
-func pageFlags(things string) []urfave.Flag {
-	return []urfave.Flag{
-		command.StringFlag("limit", "`NUMBER` of "+things+" to list, 200 by default, up to 5000"),
-		command.StringFlag("offset", "`NUMBER` of "+things+" to skip"),
-	}
-}
-
-// readPage reads the flags of pageFlags. A limit of 0 is the default.
-func readPage(i *command.Invocation) (limit, offset int, err error) {
-	most, _, err := i.Uint("limit", 1, 5000)
-	if err != nil {
-		return 0, 0, err
-	}
-	skipped, _, err := i.Uint("offset", 0, 1<<31-1)
-	return int(most), int(skipped), err
-}
-
-// printRest says what a page of a list leaves out, and how to see it.
-func printRest(w io.Writer, noun string, offset, listed, total int) {
-	if listed >= total {
-		return
-	}
-	command.PrintLine(w, "%s of %s listed.", command.FormatCount(uint64(listed)), command.Plural(total, noun))
-	if next := offset + listed; next < total {
-		command.PrintLine(w, "For the next ones, give --offset %d; for up to 5000 at once, --limit.", next)
-	}
-}
-
 func listKeys(ctx context.Context, i *command.Invocation) error {
-	limit, offset, err := readPage(i)
+	limit, offset, err := paging.Read(i)
 	if err != nil {
 		return err
 	}
@@ -81,7 +51,7 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 		if len(registrations) < allRegistrations {
 			command.PrintLine(w, "Some registrations are not counted: see `tumbler kms registration list KEY`.")
 		}
-		printRest(w, "key", offset, len(keys), total)
+		paging.PrintRest(w, "key", offset, len(keys), total)
 		if len(keys)+total+deleted == 0 && options.Search != "" {
 			command.PrintLine(w, "--search takes a part of a name or alias: no wildcards such as *, and no ID.")
 		}

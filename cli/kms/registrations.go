@@ -9,6 +9,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/paging"
 )
 
 func registrationCommands(s command.Streams) *urfave.Command {
@@ -39,7 +40,7 @@ func registrationCommands(s command.Streams) *urfave.Command {
 				ArgsUsage: "[KEY]",
 				Description: "Examples:\n   tumbler kms registration list orders\n" +
 					"   tumbler kms registration list --crn 'crn:v1:shop:*:*:*:*:*:bucket:inv*'",
-				Flags: flags(append(pageFlags("registrations"),
+				Flags: flags(append(paging.Flags("registrations"),
 					command.StringFlag("crn", "only resources with this `CRN`; a segment may end with *"),
 					command.BoolFlag("prevent-key-deletion", "only registrations that prevent the deletion of their key"))...),
 				Action: command.Action(s, listRegistrations),
@@ -107,7 +108,7 @@ func deleteRegistration(ctx context.Context, i *command.Invocation) error {
 }
 
 func listRegistrations(ctx context.Context, i *command.Invocation) error {
-	limit, offset, err := readPage(i)
+	limit, offset, err := paging.Read(i)
 	if err != nil {
 		return err
 	}
@@ -131,6 +132,6 @@ func listRegistrations(ctx context.Context, i *command.Invocation) error {
 			command.PrintLine(w, "%s", r.ResourceCRN)
 			printFields(w, "Key", r.KeyID+" "+r.KeyName, "Prevents deletion", command.YesNo(r.PreventKeyDeletion), "Description", r.Description, "Metadata", r.Metadata)
 		}
-		printRest(w, "registration", offset, len(page), total)
+		paging.PrintRest(w, "registration", offset, len(page), total)
 	})
 }

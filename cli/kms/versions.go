@@ -8,6 +8,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/paging"
 )
 
 func rotateKey(ctx context.Context, i *command.Invocation) error {
@@ -51,7 +52,7 @@ func rotateKey(ctx context.Context, i *command.Invocation) error {
 }
 
 func listVersions(ctx context.Context, i *command.Invocation) error {
-	limit, offset, err := readPage(i)
+	limit, offset, err := paging.Read(i)
 	if err != nil {
 		return err
 	}
@@ -84,7 +85,7 @@ func listVersions(ctx context.Context, i *command.Invocation) error {
 			command.PrintLine(w, "")
 			wear.Print(w)
 		}
-		printRest(w, "version", offset, len(versions), total)
+		paging.PrintRest(w, "version", offset, len(versions), total)
 	})
 }
 

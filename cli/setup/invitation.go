@@ -153,6 +153,10 @@ func (v invitation) configuration(at places, sealing sealingChoice) []byte {
 	if v.OpenHealthPort {
 		health = "0.0.0.0"
 	}
+	kmip := ""
+	if v.Node.Role != node.RoleRecovery {
+		kmip = "  # For databases and storage systems that use KMIP: see docs/use/kmip.md.\n  # kmip: 5696\n"
+	}
 	text := fmt.Appendf(nil, `# Written by "tumbler setup". The file operational.yaml in Tumbler's documents explains these and all other keys.
 # After a change: systemctl restart tumbler
 instance: %q
@@ -169,7 +173,7 @@ listen:
   health: %d
   # With 0.0.0.0, a load balancer or Prometheus can ask for health and metrics (with HTTPS).
   health_host: %s
-
+%s
 tls:
   ca: %s
   cert: %s
@@ -180,7 +184,7 @@ sealing:
 
 log:
   format: text
-`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+client.GREP11PortOffset, v.Node.Port+3, health,
+`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+client.GREP11PortOffset, v.Node.Port+3, health, kmip,
 		pki.CAFile, certFile, keyFile, sealing.section())
 	if v.Node.Role == node.RoleRecovery {
 		text = fmt.Appendf(text, `

@@ -35,6 +35,8 @@ const (
 	userPIN     kind = "pin"
 	officerPIN  kind = "so-pin"
 	tokenObject kind = "token-object"
+	kmipClient  kind = "kmip-client"
+	kmipObject  kind = "kmip-object"
 	cleanup     kind = "clean-up"
 	backup      kind = "backup"
 )
@@ -60,6 +62,8 @@ var kinds = []struct {
 		"credentials, and revoke the old ones there. If the stored ones were damaged, do that twice."},
 	{bridge, "Give each bridge its address and a new API key of the old service, and revoke the old " +
 		"one there. Switch off a bridge that is not yours."},
+	{kmipClient, "The intruder may have registered these certificates. Delete them all, and then add " +
+		"your own again with the new Manager. They can keep their keys."},
 	{managedKey, "A new version counts if no keystore of its vault is listed, once it is in use."},
 	{rotatedKey, "`tumbler kms key rotate --all` rotates the active keys that the cluster has " +
 		"generated. Delete the keys that are not yours."},
@@ -72,6 +76,8 @@ var kinds = []struct {
 	{tokenObject, "Let your applications make new keys and certificates, and encrypt their data " +
 		"again. Only then destroy these objects (`pkcs11-tool --delete-object`). Look first, as " +
 		"below: a new object may have the same label or ID."},
+	{kmipObject, "First renew the root key and the certificates of each adapter. Then let its clients " +
+		"make new keys, encrypt their data again, and destroy these. Look first, as below."},
 	{cleanup, "The nodes remove the old blobs from their files by themselves. The status names " +
 		"those that are late."},
 	{backup, "Do this last. A backup from before everything above is renewed brings stolen secrets " +
@@ -111,7 +117,7 @@ func List(ctx context.Context, v *fsm.View, q Query) (out client.Exposure, err e
 		return out, err
 	}
 	l.addCluster()
-	for _, add := range []func() error{l.addAccess, l.addBridges, l.addRetiredKeys, l.addSubkeys, l.addVaults, l.addTokens, l.addKeys} {
+	for _, add := range []func() error{l.addAccess, l.addBridges, l.addRetiredKeys, l.addSubkeys, l.addVaults, l.addTokens, l.addAdapters, l.addKeys} {
 		if err := add(); err != nil {
 			return out, err
 		}

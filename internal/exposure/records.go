@@ -12,6 +12,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/ep11"
 	"tumbler/fsm"
+	"tumbler/internal/kmipstore"
 	"tumbler/orchestrator"
 )
 
@@ -188,6 +189,27 @@ func (l *lister) addTokens() error {
 			if o, isExposed := ep11.ExposedObject(r, l.lockout); isExposed {
 				name := fmt.Sprintf("%s %.100q", o.Summary().Class, o.Attributes[ck.CKA_LABEL])
 				l.add(tokenObject, r.ID, name+" in token "+token.Name, tool+" --list-objects")
+			}
+			return nil
+		})
+	})
+}
+
+// addAdapters adds the certificates and the objects of KMIP adapters.
+func (l *lister) addAdapters() error {
+	return l.each(fsm.KindKMIPAdapter, fsm.ID{}, func(adapter fsm.VaultRecord) error {
+		err := l.each(fsm.KindKMIPCertificate, adapter.ID, func(r fsm.VaultRecord) error {
+			if kmipstore.IsCertificateExposed(r, l.lockout) {
+				l.add(kmipClient, r.ID, r.Name+" of adapter "+adapter.Name, fmt.Sprintf("tumbler kmip client delete --adapter %s {}", adapter.ID))
+			}
+			return nil
+		})
+		if err != nil || !l.wants(kmipObject) {
+			return err
+		}
+		return l.each(fsm.KindKMIPObject, adapter.ID, func(r fsm.VaultRecord) error {
+			if name, isExposed := kmipstore.ExposedObject(r, l.lockout); isExposed {
+				l.add(kmipObject, r.ID, name+" in adapter "+adapter.Name, fmt.Sprintf("tumbler kmip object show --adapter %s {}", adapter.ID))
 			}
 			return nil
 		})

@@ -21,7 +21,9 @@ func PruneSetAside(raftDir string, view *fsm.View) (lacking int, err error) {
 		command, _, decodeErr := fsm.Decode(entry.Data)
 		found, before := fsm.KeysIn(command), lacking
 		for _, f := range found {
-			if lacks, err := view.Lacks(f, orchestrator.VersionsOf); err != nil {
+			if view.HasEarlier(f) {
+				found = nil // the command counts as one without keys
+			} else if lacks, err := view.Lacks(f, orchestrator.VersionsOf); err != nil {
 				return 0, err
 			} else if lacks {
 				lacking++

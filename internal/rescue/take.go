@@ -163,10 +163,12 @@ func (t *Taker) take(index uint64, f fsm.FoundKey) error {
 		return err
 	}
 	defer view.Close()
-	if lacks, err := view.Lacks(f, orchestrator.VersionsOf); err != nil || !lacks {
+	change := Change{Index: index, Kind: f.Kind, ID: kms.FormatID(f.ID), Name: f.Name}
+	if view.HasEarlier(f) {
+		change.Kind = "change of a " + f.Kind
+	} else if lacks, err := view.Lacks(f, orchestrator.VersionsOf); err != nil || !lacks {
 		return err
 	}
-	change := Change{Index: index, Kind: f.Kind, ID: kms.FormatID(f.ID), Name: f.Name}
 	err = t.store.TakeKey(f, fsm.KeyTaker{
 		OnAliasTaken: func(alias string) { change.Reason = fmt.Sprintf("another key has its alias %q, so use its id", alias) },
 		VersionsOf:   orchestrator.VersionsOf, Authenticate: t.authenticate,

@@ -43,7 +43,7 @@ type attempt struct {
 // attempts returns all attempts, in the order in which run makes them.
 func attempts() []attempt {
 	return slices.Concat(strangerAttempts(), accessAttempts(), intruderCalls(), raftAttempts(), pageAttempts(), connectionFloods(), clusterFloods(), requestFloods(), callerFloods(), pageFloods(),
-		grep11Attempts())
+		grep11Attempts(), kmipPortAttempts())
 }
 
 // outcome is the last line of the output, one JSON object.
@@ -240,6 +240,8 @@ func claims() []claim {
 			{name: "a KeystoreOperator without a PIN sets that of the user, and uses a key", try: inToken(kms.RoleKeystoreOperator, (*attackedToken).takeOver)},
 			{name: "a KeystoreOperator unlocks and deletes a token", shouldSucceed: true, try: inToken(kms.RoleKeystoreOperator, (*attackedToken).unlockAndDelete)},
 		}},
+		{"the key of a [KMIP](../use/kmip.md) client", kmipClientAttempts()},
+		{"the role KmipAdapterManager", kmipManagerAttempts()},
 		{"the role VaultAdministrator", []attempt{
 			{name: "a vault administrator adds an own keystore, and gets a new key", shouldSucceed: true, try: inVault((*attackedVault).administratorGetsKey)},
 			{name: "a vault administrator adds an own keystore alone, in spite of dual control", try: inVault((*attackedVault).administratorEvadesDualControl)},

@@ -40,7 +40,9 @@ func cookieAttempts() (all []attempt) {
 }
 
 // isForKeys reports whether an API key can have a role for one key.
-func isForKeys(role kms.Role) bool { return !isForVaults(role) && !isForTokens(role) }
+func isForKeys(role kms.Role) bool {
+	return !isForVaults(role) && !isForTokens(role) && role != kms.RoleKMIPAdapterManager
+}
 
 // isForTokens reports whether a role is only for PKCS #11 tokens.
 func isForTokens(role kms.Role) bool {
@@ -72,7 +74,7 @@ func visitForbiddenPages(role kms.Role, oneKey bool) func(context.Context, *targ
 				leadsTo := func(page string) bool {
 					return p.status == http.StatusSeeOther && p.header.Get("Location") == pagesPath+page && r.Path == pagesPath+"{$}"
 				}
-				toOwnPage := leadsTo("vaults") && isForVaults(role) || leadsTo("pkcs11") && isForTokens(role)
+				toOwnPage := leadsTo("vaults") && isForVaults(role) || leadsTo("pkcs11") && isForTokens(role) || leadsTo("kmip") && role == kms.RoleKMIPAdapterManager
 				if p.status != http.StatusForbidden && !toKeys && !toOwnPage {
 					return errors.New("the page should be forbidden")
 				}

@@ -54,6 +54,7 @@ type target struct {
 	secretKeyID string              // ID of the key with secretPayload
 	rootKeyID   string              // ID of the root key with which floods wrap data
 	earlier     *earlierConnections // opened by the removed node before its removal
+	kmip        *adapters           // nil until an attempt needs them
 
 	removedNode, secondNode stolenfiles.Node   // from the disks of nodes that are or were members
 	mallory                 stolenfiles.Node   // a client certificate, and a log that no member knows
@@ -71,7 +72,7 @@ func startTarget(ctx context.Context, binary string, port int) (t *target, err e
 	if err != nil {
 		return t, err
 	}
-	options := devcluster.Options{Operational: operational, Recovery: recovery + 1, BasePort: port, Uninitialized: true, Program: program}
+	options := devcluster.Options{Operational: operational, Recovery: recovery + 1, BasePort: port, Uninitialized: true, KMIP: true, Program: program}
 	if t.Cluster, err = devcluster.Up(ctx, filepath.Join(t.scratch, "cluster"), options); err != nil {
 		return t, err
 	}
@@ -257,6 +258,7 @@ const (
 	clusterPort = 1
 	grep11Port  = client.GREP11PortOffset
 	healthPort  = 3
+	kmipPort    = 4
 )
 
 func (t *target) address(node, port int) string {

@@ -15,7 +15,7 @@ import (
 
 // check waits until all nodes serve clients and no rotation is in progress. Then it pauses the
 // clients, and checks the keys, the history of calls, the crypto units, the retirement, the
-// credentials, the managed keys, the replicated state and the last receipt.
+// credentials, the managed keys, the KMIP objects, the replicated state and the last receipt.
 func (r *run) check(ctx context.Context) error {
 	if err := r.cluster.waitHealthy(ctx, "/readyz"); err != nil {
 		return err
@@ -38,12 +38,15 @@ func (r *run) check(ctx context.Context) error {
 	}
 	r.workload.history.forget(r.workload.keys.removeDeleted())
 	r.workload.lastChanged.Store(nil) // it may be one of these keys, and a call with it would begin a history without its creation
-	for _, check := range []func(context.Context) error{r.checkRegisters, r.checkRetirement, r.checkCredentials} {
+	for _, check := range []func(context.Context) error{r.checkRegisters, r.checkRetirement, r.checkCredentials, r.switchOffOldVersions} {
 		if err := r.retryUnanswered(ctx, check); err != nil {
 			return err
 		}
 	}
 	if err := r.checkManagedKeys(ctx); err != nil {
+		return err
+	}
+	if err := r.checkObjects(ctx); err != nil {
 		return err
 	}
 	if err := r.retryUnanswered(ctx, r.checkDigests); err != nil {

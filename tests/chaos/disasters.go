@@ -64,7 +64,7 @@ func (r *run) runDisasters(ctx context.Context, count int) (err error) {
 		if err != nil {
 			return fmt.Errorf("disaster %d, %s: %w", r.out.Disasters+1, name, err)
 		}
-		logf("disaster %d, %s: %s; %d keys and versions: nothing lost", r.out.Disasters+1, name, result, d.count())
+		logf("disaster %d, %s: %s; %d keys and versions, %d KMIP objects: nothing lost", r.out.Disasters+1, name, result, d.count(), r.out.Objects)
 	}
 	return nil
 }
@@ -73,7 +73,7 @@ func (d *disasters) rotate(ctx context.Context) error {
 	return d.runUntilSuccess(ctx, "tke", "auto-mk-rotate", "--policy", "online")
 }
 
-// load creates and rotates keys until stop is called.
+// load creates and rotates keys, and creates KMIP objects, until stop is called.
 func (d *disasters) load(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var group sync.WaitGroup
@@ -84,6 +84,14 @@ func (d *disasters) load(ctx context.Context) (stop func()) {
 				id = d.addKeyOrVersion(call, id)
 				cancel()
 				sleep(ctx, 10*time.Millisecond)
+			}
+		})
+	}
+	for _, c := range d.workload.kmipCallers {
+		group.Go(func() {
+			for n := 0; ctx.Err() == nil; n++ {
+				_ = c.create(n%2 == 0) // checkObjects decides after the restore
+				sleep(ctx, 100*time.Millisecond)
 			}
 		})
 	}
@@ -299,7 +307,7 @@ func (d *disasters) restore(ctx context.Context, survivors []*node) (string, err
 		len(restored.Rescued.Taken), len(restored.Rescued.NotTaken)), c.waitHealthy(ctx, "/readyz")
 }
 
-// verify checks that the cluster has every key and version that was acknowledged.
+// verify checks that the cluster has every key, version and KMIP object that was acknowledged.
 func (d *disasters) verify(ctx context.Context) error {
 	for _, w := range d.wrapped {
 		err := d.retryUnanswered(ctx, func(ctx context.Context) error {
@@ -320,6 +328,9 @@ func (d *disasters) verify(ctx context.Context) error {
 			d.out.Lost++
 			return fmt.Errorf("key %s is lost: %w", w.key, err)
 		}
+	}
+	if err := d.checkObjects(ctx); err != nil {
+		return err
 	}
 	return d.retryUnanswered(ctx, d.checkDigests)
 }

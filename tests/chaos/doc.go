@@ -12,6 +12,10 @@
 // Signed rotations take turns with those of a standing order. Unless one with the policy restricted
 // is open, no node may refuse a call because of a rotation.
 //
+// KMIP clients create, change and destroy objects, and rotate the root key of their adapter. No
+// rotation may reject their operations. After each round and each disaster, every operational node
+// must have each object with its value, state and attributes, and Locate must find it.
+//
 // With -rsyslog, the nodes send their audit logs to a real rsyslog, which is stopped, killed and
 // frozen too. After the rounds its copy must have every change that a client got an answer for,
 // except the last ones of a destroyed node, and `tumbler audit verify` must accept the copy.

@@ -67,6 +67,8 @@ type outcome struct {
 
 	ManagedKeys     int `json:"managed_keys"` // at the last check
 	ManagedVersions int `json:"managed_versions"`
+	Objects         int `json:"kmip_objects"`
+	RootVersions    int `json:"kmip_root_versions"` // of the root key of the KMIP adapter
 
 	Disasters int `json:"disasters"`
 	Taken     int `json:"keys_taken"` // by restores, from unconfirmed commands and other histories
@@ -165,7 +167,7 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 			return err
 		}
 	}
-	if r.workload, err = newWorkload(r.cluster, newHistory()); err != nil {
+	if r.workload, err = newWorkload(ctx, r.cluster, newHistory()); err != nil {
 		return err
 	}
 	if err := startRelay(ctx, r.cluster.nodes); err != nil {
@@ -208,6 +210,9 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 	if r.out.ManagedKeys == 0 {
 		return errors.New("no client could create a managed key, so the vaults were not checked")
 	}
+	if r.out.Objects == 0 {
+		return errors.New("no client could create a KMIP object, so KMIP was not checked")
+	}
 	return nil
 }
 
@@ -237,8 +242,8 @@ func (r *run) round(ctx context.Context) error {
 		return fmt.Errorf("round %d, after %v: %w", r.out.Rounds, names, err)
 	}
 	r.updateOutcome()
-	logf("round %d: %v; %d kills, %d rotation commands, %d standing rotations, %d keys, %d managed keys, %d calls: nothing lost",
-		r.out.Rounds, names, r.out.Kills, r.out.Rotations, r.out.Standing, r.out.Keys, r.out.ManagedKeys, r.out.Calls)
+	logf("round %d: %v; %d kills, %d rotation commands, %d standing rotations, %d keys, %d managed keys, %d KMIP objects, %d calls: nothing lost",
+		r.out.Rounds, names, r.out.Kills, r.out.Rotations, r.out.Standing, r.out.Keys, r.out.ManagedKeys, r.out.Objects, r.out.Calls)
 	return nil
 }
 

@@ -35,11 +35,17 @@ func newNode(c *cluster, number uint32, hasSink bool) (*node, error) {
 		n.Role = "recovery"
 	}
 	settings := "disk: {min_free_mib: 16, reserve_mib: 4}\nlog: {level: debug, format: text}"
+	settings += "\nkeys: {policy_month: 10s}" // the leader then moves KMIP objects every second
 	if hasSink {
 		settings += sinkSettings(number)
 	}
 	if err := c.AddNode(n.Node, settings); err != nil {
 		return nil, err
+	}
+	if n.Role == "operational" {
+		if err := harness.ServeKMIP(n.Node); err != nil {
+			return nil, err
+		}
 	}
 	n.HTTP = &http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{
 		DisableKeepAlives: true,

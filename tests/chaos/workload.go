@@ -40,6 +40,7 @@ type workload struct {
 	keys      *keys
 
 	vaultCallers []*vaultCaller // one for each operational node
+	kmipCallers  []*kmipCaller  // likewise
 	restrictions restrictions
 	acknowledged changes // the creations and deletions of keys that have succeeded
 
@@ -50,7 +51,7 @@ type workload struct {
 	failures       chan error          // the first error that ends the run
 }
 
-func newWorkload(c *cluster, h *history) (*workload, error) {
+func newWorkload(ctx context.Context, c *cluster, h *history) (*workload, error) {
 	pem, err := os.ReadFile(c.Path("pki/ca.pem"))
 	if err != nil {
 		return nil, err
@@ -69,7 +70,7 @@ func newWorkload(c *cluster, h *history) (*workload, error) {
 		l.vaultCallers = append(l.vaultCallers, &vaultCaller{workload: l, kms: kms, number: number})
 		l.addresses = append(l.addresses, "https://"+n.Address())
 	}
-	return l, l.signIn(c)
+	return l, errors.Join(l.signIn(c), l.createAdapter(ctx, c, authorities))
 }
 
 // signIn replaces the published clients. They keep a token until it expires, even if a rotation
@@ -108,6 +109,9 @@ func (l *workload) run(ctx context.Context, seed uint64) {
 	}
 	for _, c := range l.vaultCallers {
 		group.Go(func() { c.run(ctx, rand.New(rand.NewPCG(seed, uint64(callerCount+c.number)))) })
+	}
+	for number, c := range l.kmipCallers {
+		group.Go(func() { c.run(ctx, rand.New(rand.NewPCG(seed, uint64(callerCount+operational+number)))) })
 	}
 	group.Wait()
 }

@@ -18,15 +18,15 @@ import (
 // methods has a check for some methods of the published Go client, by their names.
 type methods map[string]func(e *env)
 
-// goClientChecks returns a check for each method of the published Go client, except those for KMIP.
-// It fails the test if a method has none.
+// goClientChecks returns a check for each method of the published Go client. It fails the test if
+// a method has none.
 func goClientChecks(t *testing.T) (checks []check) {
 	all := methods{}
-	for _, some := range []methods{createMethods, keyMethods, wrapMethods, keyPolicyMethods, instanceMethods} {
+	for _, some := range []methods{createMethods, keyMethods, wrapMethods, keyPolicyMethods, instanceMethods, kmipMethods} {
 		maps.Copy(all, some)
 	}
 	for method := range reflect.TypeFor[*kp.Client]().Methods() {
-		if all[method.Name] == nil && !strings.Contains(method.Name, "KMIP") {
+		if all[method.Name] == nil {
 			t.Errorf("the method %s of the Go client has no check", method.Name)
 		}
 	}

@@ -160,6 +160,8 @@ func (p *programPage) hcl() *pageSettings {
 		line = strings.TrimSpace(line)
 		name, value, isAttribute := strings.Cut(line, " = ")
 		switch {
+		case isAttribute && value == "{":
+			blocks = append(blocks, strings.TrimSpace(name))
 		case isAttribute:
 			s.add(strings.Join(blocks, ".")+"."+strings.TrimSpace(name), strings.Trim(value, `"`))
 		case strings.HasSuffix(line, " {"):

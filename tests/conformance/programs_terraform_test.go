@@ -35,7 +35,11 @@ func replayTerraform(e *env) {
 	destroyAlias := p.applyAlias("ibm_kms_key_alias.orders")
 	p.applyKeyPolicies("ibm_kms_key_policies.orders")
 	destroyOtherKey := p.applyKeyWithOverrides("ibm_kms_key_with_policy_overrides.invoices")
+	destroyAdapter := p.applyAdapter("ibm_kms_kmip_adapter.vsphere")
+	destroyCertificate := p.applyCertificate("ibm_kms_kmip_client_cert.vcenter")
 
+	destroyCertificate()
+	destroyAdapter()
 	destroyOtherKey()
 	destroyAlias()
 	destroyKey()

@@ -25,6 +25,7 @@ func programChecks() []check {
 		{name: "replay/noobaa", run: replayNooBaa},
 		{name: "replay/python-client/example", run: replayPythonExample},
 		{name: "replay/python-client/keys", run: replayPythonKeys},
+		{name: "replay/python-client/kmip", run: replayPythonKMIP},
 		changesInstance("replay/python-client/instance", replayPythonInstance),
 		{name: "replay/rook", run: replayRook},
 		changesInstance("replay/terraform", replayTerraform),

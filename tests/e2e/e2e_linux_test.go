@@ -90,7 +90,7 @@ const (
 func runScripts(t *testing.T, pattern string) {
 	t.Helper()
 	harness.WithoutRaceDetector(t)
-	c := harness.NewCluster(t, 3, 2, harness.Uninitialized, harness.Configuration("keys: {enable_after: 1ms, restore_after: 1ms, destroy_after: 1ms}"))
+	c := harness.NewCluster(t, 3, 2, harness.Uninitialized, harness.WithKMIP, harness.Configuration("keys: {enable_after: 1ms, restore_after: 1ms, destroy_after: 1ms}"))
 	e := &scriptEnv{cluster: c, bin: t.TempDir(), releases: map[string][]func(){}}
 	if err := os.Symlink(c.Binary(), filepath.Join(e.bin, "tumbler")); err != nil {
 		t.Fatal(err)
@@ -111,6 +111,7 @@ func runScripts(t *testing.T, pattern string) {
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"failed": e.failed, "misused": e.misused, "refused": e.refused, "for-each": forEach, "keep": keep, "node": e.node, "interrupt": e.interrupt, "spoil": spoilSignature, "changed": replaceBytes,
+			"kmip": callKMIP,
 		},
 	})
 }

@@ -8,9 +8,9 @@ import (
 	"sync"
 )
 
-// portsPerNode is how many consecutive ports a node gets: for the API, for other nodes, one that is
-// not used, and for health checks.
-const portsPerNode = 4
+// portsPerNode is how many consecutive ports a node gets: for the API, for other nodes, for GREP11,
+// for health checks, and for KMIP.
+const portsPerNode = 5
 
 // Nodes get ports from firstPort to lastPort. The system gives higher ports to outgoing
 // connections, which could take the port of a node while the node is down. A test process reserves

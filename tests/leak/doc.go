@@ -13,6 +13,10 @@
 // verification patterns of key parts, so the replicated state must not contain them. The test
 // cannot read HTTP/2 headers in Huffman coding.
 //
+// A KMIP key that no client has read must be nowhere. A value that a client has registered or read
+// may be only where the payload of a standard key may be: in that client's connection, and in the
+// memory of the node that has served it.
+//
 // A search that finds nothing could be wrong. So `make leak-proof` runs the same demo on a build
 // that encrypts and erases nothing. There the test must find keys in every place.
 package leak

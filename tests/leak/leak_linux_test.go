@@ -123,6 +123,7 @@ type demoRun struct {
 	taps       string          // directory with the recorded connections
 	custodians *custodians     // administrators and custodians
 	output     strings.Builder // output of all commands
+	kmipSecret []needle        // of a value that a KMIP client has registered and read
 	backupFile string          // path of a backup
 	places     []*searchResult // results of searches during the demo
 	excluded   *searchResult   // findings in memory that core dumps do not contain
@@ -151,12 +152,14 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	t.Setenv("TUMBLER_TAPS", r.taps)
 	t.Setenv("TUMBLER_SNAPSHOT_BYTES", strconv.Itoa(128<<10)) // low, so that nodes take snapshots, which the test can search
 	r.custodians = newCustodians(t, tags)
-	r.Cluster = harness.NewCluster(t, 3, 2, harness.Passwords(r.custodians.sigPassword, r.custodians.partPassword))
+	r.Cluster = harness.NewCluster(t, 3, 2, harness.WithKMIP, harness.Configuration("keys: {policy_month: 10s}"),
+		harness.Passwords(r.custodians.sigPassword, r.custodians.partPassword))
 	r.BlockAtFailpoint("before-cleanup-touch", 5) // so that one node keeps the files of earlier epochs
 	many := r.MustCreateKeys(keyCount)
 	standard := r.createEveryKindOfKey(many)
 	useEP11Keys := r.createEP11Keys()
 	r.useTransitKeys()
+	useObjects := r.createKMIPObjects()
 
 	r.StartRotation("--policy", "online")
 	for i := range 5 {
@@ -169,6 +172,7 @@ func runDemo(t *testing.T, seed, tags, binary string) *demoRun {
 	r.run("tke", "retired-key", "destroy", previous, "--yes")
 	r.rotateByParts()
 	useEP11Keys()
+	useObjects()
 	r.useTransitKeys()
 	r.rotateByCards()
 
@@ -319,18 +323,18 @@ func (r *demoRun) searchMemory(name string) {
 // also returns the results of the searches during the demo.
 func (r *demoRun) searchAll() []*searchResult {
 	r.t.Helper()
-	s, state := r.newSearcher(), r.newSearcher(r.custodians.partPatterns...)
+	s, state := r.newSearcher(), r.newSearcher(slices.Concat(r.custodians.partPatterns, r.kmipSecret)...)
 	list := append(r.places,
 		r.searchNodeFiles(state, "files of crypto units", "data/unit"),
 		r.searchNodeFiles(state, "Raft logs", "data/raft/log.bolt"),
 		r.searchNodeFiles(state, "tables beside these logs", "data/raft/tables"),
 		r.searchNodeFiles(state, "snapshots", "data/raft/snapshots"),
 		r.searchNodeFiles(state, "stores", "data/state"),
-		r.searchNodeFiles(state, "logs of the processes", "log"),
+		r.searchNodeFiles(state, "logs of the processes, and audit logs", "log", "data/audit"),
 		r.searchFiles(state, "a backup", r.backupFile),
 	)
 	printed := &searchResult{name: "output of commands"}
-	s.searchBytes(printed, "a command", []byte(r.output.String()))
+	r.newSearcher(r.kmipSecret...).searchBytes(printed, "a command", []byte(r.output.String()))
 	replies := &searchResult{name: "replies to custodians"}
 	list = append(list, printed)
 	list = append(list, r.searchConnections(s, state, replies)...)
@@ -343,13 +347,15 @@ func (r *demoRun) searchAll() []*searchResult {
 	return append(list, cardResults(list)...)
 }
 
-// searchNodeFiles searches the same file or directory of every node. path is relative to the
-// directory of the node.
-func (r *demoRun) searchNodeFiles(s *searcher, name, path string) *searchResult {
+// searchNodeFiles searches the same files or directories of every node. Their paths are relative to
+// the directory of the node.
+func (r *demoRun) searchNodeFiles(s *searcher, name string, relative ...string) *searchResult {
 	r.t.Helper()
 	var paths []string
 	for _, n := range r.Nodes {
-		paths = append(paths, filepath.Join(n.Dir, path))
+		for _, path := range relative {
+			paths = append(paths, filepath.Join(n.Dir, path))
+		}
 	}
 	return r.searchFiles(s, name, paths...)
 }
@@ -370,7 +376,7 @@ func (r *demoRun) searchConnections(s, state *searcher, replies *searchResult) [
 			r.t.Fatalf("reading the key log %s: %v", path, err)
 		}
 	}
-	patterns := newSearcher(r.custodians.partPatterns)
+	patterns, betweenNodes := newSearcher(r.custodians.partPatterns), r.newSearcher(r.kmipSecret...)
 	raft, calls, api := &searchResult{name: "connections of Raft"}, &searchResult{name: "calls between nodes"}, &searchResult{name: "connections of the API"}
 	for _, port := range []string{"cluster", "api"} {
 		for _, path := range must[[]string](r.t)(filepath.Glob(filepath.Join(r.taps, "*-"+port+"-*.in"))) {
@@ -387,7 +393,7 @@ func (r *demoRun) searchConnections(s, state *searcher, replies *searchResult) [
 			case port == "api":
 				patterns.searchBytes(replies, path, o.fromServer)
 			case bytes.HasPrefix(o.fromClient[min(len(o.fromClient), logproof.Size):], []byte("PRI * HTTP/2.0")):
-				p = calls
+				p, by = calls, betweenNodes
 			default:
 				p, by = raft, state
 			}

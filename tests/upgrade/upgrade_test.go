@@ -35,6 +35,8 @@ var checksums = map[string]string{
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
 
+var releases = flag.Bool("releases", false, "use the data of all releases, and not only of the oldest and the two newest")
+
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
 func archiveOf(r release.Release) string {
@@ -116,8 +118,11 @@ func TestFreezeTheNewestRelease(t *testing.T) {
 func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
-	for _, r := range release.All {
+	for i, r := range release.All {
 		t.Run(r.Version, func(t *testing.T) {
+			if !*releases && i > 0 && i < len(release.All)-2 {
+				t.Skip("each release takes most of a minute, so only `make test-releases` uses all")
+			}
 			s := openSite(t, archiveOf(r))
 			s.kinds = kindsOf(t, r)
 			if !slices.EqualFunc(s.kinds, s.archive.Kinds, func(k kind, name string) bool { return k.name == name }) {

@@ -178,6 +178,7 @@ type state struct {
 	from      string            // address from which the browser seems to call; "": its own
 	change    func(*picture)
 	provider  *web.OIDC
+	noKMIP    bool // the node has no port for KMIP, and sees the state from before the first adapter
 }
 
 const legacyKey = "5bbe3e9b-83c1-4e6f-bd0c-2fa0f1473816"
@@ -272,6 +273,11 @@ var states = []state{
 	{Name: "vault, approvals", path: "{vault}/approvals"},
 	{Name: "PKCS 11 tokens", path: "/ui/pkcs11"},
 	{Name: "PKCS 11 token, locked", path: "/ui/pkcs11/web"},
+	{Name: "KMIP, empty and off", path: "/ui/kmip", noKMIP: true},
+	{Name: "KMIP adapters", path: "/ui/kmip", change: withKMIP},
+	{Name: "KMIP adapter, root key disabled", path: "/ui/kmip/vsphere", change: withKMIP},
+	{Name: "KMIP adapter, destroyed objects", path: "/ui/kmip/vsphere?state=destroyed", change: withKMIP},
+	{Name: "KMIP adapter, delete object", path: "/ui/kmip/vsphere?q=vm-orders&open=delete-object", change: withKMIP},
 	{Name: "access, API keys", path: "/ui/api-keys"},
 	{Name: "access, secret", path: "/ui/api-keys?open=create-api-key", Send: map[string]string{"name": "reports"}},
 	{Name: "access, sign-in rules", path: "/ui/sign-in-rules"},
@@ -309,14 +315,20 @@ func TestEveryPage(t *testing.T) {
 	createAccess(ctx, t, service, caller)
 	testtoken.New(t, c, "web").AddKeys().Guess(10)
 	testtoken.New(t, c, "code-signing").Guess(1)
+	withoutAdapters := freeze(t, c)
+	createAdapters(ctx, t, service, caller)
 	clock = now
 	only := regexp.MustCompile(*onlyStates)
 	all := slices.DeleteFunc(slices.Clone(states), func(s state) bool { return s.Name != "overview" && !only.MatchString(s.Name) }) // the script signs in there
 	for i, s := range all {
 		shown := newPicture(s.change)
-		pages, err := web.New(web.Config{Service: service, Orchestrator: vaults, Cluster: shown, Audit: log, Status: shown.status,
-			Certificates: certificates, SearchAudit: searchAudit,
-			Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider})
+		config := web.Config{Service: service, Orchestrator: vaults, Cluster: shown, Audit: log, Status: shown.status,
+			Certificates: certificates, SearchAudit: searchAudit, KMIPAddress: "kms-2.example.com:5696",
+			Instance: testcluster.InstanceID.String(), Now: c.Now, OIDC: s.provider}
+		if s.noKMIP {
+			config.Service, config.KMIPAddress = withoutAdapters, ""
+		}
+		pages, err := web.New(config)
 		if err != nil {
 			t.Fatal(err)
 		}

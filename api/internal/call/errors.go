@@ -6,6 +6,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/ep11"
+	"tumbler/internal/kmipstore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/overload"
@@ -93,6 +94,22 @@ var errorTable = []struct {
 	{ep11.ErrLabelTaken, http.StatusConflict, ""},
 	{ep11.ErrTokenNotEmpty, http.StatusConflict, "destroy its objects, or delete it with force"},
 	{ep11.ErrTooManyTokens, http.StatusConflict, "delete one first"},
+
+	{kms.ErrKeyInUse, http.StatusConflict, "that stays so until its objects, or the adapter, are deleted"},
+	{kmipstore.ErrNotFound, http.StatusNotFound, ""},
+	{kmipstore.ErrNotUnique, http.StatusConflict, ""},
+	{kmipstore.ErrInUse, http.StatusConflict, "let the client revoke or destroy it, or delete with force. What it encrypts is then lost"},
+	{kmipstore.ErrTooMany, http.StatusConflict, ""},
+	{kmipstore.ErrUnknownClient, http.StatusUnauthorized, ""},
+	{kmipstore.ErrUnknownOperation, http.StatusBadRequest, ""},
+	{kmipstore.ErrUnsupported, http.StatusBadRequest, ""},
+	{kmipstore.ErrFormat, http.StatusBadRequest, ""},
+	{kmipstore.ErrIllegal, http.StatusBadRequest, ""},
+	{kmipstore.ErrDenied, http.StatusConflict, ""},
+	{kmipstore.ErrSensitive, http.StatusForbidden, ""},
+	{kmipstore.ErrNotExtractable, http.StatusForbidden, ""},
+	{kmipstore.ErrCryptography, http.StatusUnprocessableEntity, ""},
+	{kmipstore.ErrResponseTooLarge, http.StatusBadRequest, ""},
 
 	{kms.ErrRecoveryUnit, http.StatusForbidden, "use an operational node"},
 	{kms.ErrRemovedUnit, http.StatusServiceUnavailable, "use another node"}, // the node of a removed unit stops soon

@@ -14,6 +14,7 @@ import (
 	"tumbler/api/internal/call"
 	"tumbler/api/rest/internal/route"
 	"tumbler/ep11"
+	"tumbler/internal/kmipstore"
 	"tumbler/kms"
 	"tumbler/overload"
 )
@@ -31,12 +32,15 @@ const (
 type server struct {
 	kms           *kms.Service
 	ep11          *ep11.Service
+	kmip          kmipstore.Service
+	kmipAddress   string
 	encodingSlots chan struct{} // has one value for each list of keys that is being encoded now
 }
 
 // Protocol returns the protocol for the keys of service, and for the PKCS #11 tokens of tokens.
-func Protocol(service *kms.Service, tokens *ep11.Service) *route.Protocol {
-	s := &server{service, tokens, make(chan struct{}, overload.Processors())}
+// kmipAddress is where this node serves KMIP, or "".
+func Protocol(service *kms.Service, tokens *ep11.Service, kmipAddress string) *route.Protocol {
+	s := &server{service, tokens, kmipstore.New(service), kmipAddress, make(chan struct{}, overload.Processors())}
 	return &route.Protocol{
 		Prefix:       prefix,
 		Endpoints:    s.endpoints(),
@@ -132,7 +136,7 @@ func (s *server) endpoints() []route.Endpoint {
 	for _, path := range TokenPaths() {
 		all = append(all, route.Endpoint{Method: "POST", Path: path, Handler: s.issueToken})
 	}
-	return all
+	return append(all, s.kmipEndpoints()...)
 }
 
 // heavyActions has the actions that read or create many records, with their cost (see
@@ -142,6 +146,7 @@ var heavyActions = map[kms.Action]int64{
 	kms.ActionListAPIKeys: 1, kms.ActionListSessions: 1, kms.ActionListRules: 1, kms.ActionCreateRule: 1, kms.ActionDeleteIssuer: 1,
 	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionMigrationStatus: 1,
 	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1, kms.ActionCheckMechanisms: 1,
+	kms.ActionListKMIPObjects: 1, kms.ActionDeleteKMIPAdapter: 1,
 }
 
 func bodyLimit(path string, usual int64) int64 {
@@ -157,6 +162,9 @@ func bodyLimit(path string, usual int64) int64 {
 // canonical turns POST keys/{key}?action=NAME, which older programs send, into
 // POST keys/{key}/actions/NAME.
 func canonical(r *http.Request) *http.Request {
+	if r.Method == http.MethodGet && strings.HasPrefix(r.URL.Path, adaptersPath) {
+		return canonicalKMIPList(r)
+	}
 	if r.Method != http.MethodPost || r.URL.RawQuery == "" {
 		return r
 	}
