@@ -70,3 +70,31 @@ func TestAKMIPObjectStaysWithItsAdapterAndItsRootKey(t *testing.T) {
 	require.Equal(t, ObjectCounts{Destroyed: 1}, must(view.ObjectCounts(object.Vault)))
 	require.Equal(t, NewKeys{Count: 1, Since: 2}, view.NewKeys(start-1), "only the creation adds key material")
 }
+
+func TestDifferentObjectsAreSetAsideAsDifferentRequests(t *testing.T) {
+	w := newInitializedCluster(t, 0)
+	first := w.newAdapter()
+	second := first
+	second.ID = ID{4}
+	view := w.view()
+	defer view.Close()
+	requestOf := func(records ...VaultRecord) RequestID {
+		_, request, err := Decode(must(setAsideRecords(view.snap.get(), view, records)).Data)
+		require.NoError(t, err)
+		return request
+	}
+	require.NotEqual(t, requestOf(first), requestOf(first, second))
+}
+
+// A rescue can bring an object under a version that is switched off.
+func TestATrimKeepsTheVersionOfAKMIPObject(t *testing.T) {
+	w := newInitializedCluster(t, 0)
+	object := w.newAdapter()
+	w.mustPropose(&ChangeVaults{Put: []VaultRecord{object}, At: 2})
+	view := w.view()
+	defer view.Close()
+	before := Key{ID: object.RootKey, MinVersion: 2}
+	after := before
+	after.Metadata.Transit.MinAvailable = 2
+	require.ErrorIs(t, (&tx{from: view.snap.get()}).checkRootKeyUsers(&before, &after), ErrKeyInUse)
+}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -102,11 +103,13 @@ func lackingRecords(kind RecordKind, newer reader, older *View, versionsOf Versi
 }
 
 // setAsideRecords returns an entry with records, after those that they need and a newer store
-// lacks. The entry has no index. Its term and its request come from the id of the first record.
+// lacks. The entry has no index. Its term and its request come from all records, since a
+// rescue takes two entries with one request for the same.
 func setAsideRecords(newer reader, older *View, records []VaultRecord) (*raft.Log, error) {
 	var c ChangeVaults
-	seen := map[ID]bool{}
+	seen, digest := map[ID]bool{}, sha256.New()
 	for _, r := range records {
+		digest.Write(r.AuthenticatedData())
 		needs := r.Uses
 		if r.Kind == KindKMIPObject { // an adapter has no key, so checkHasKeys does not miss it
 			needs = r.needs()
@@ -120,12 +123,12 @@ func setAsideRecords(newer reader, older *View, records []VaultRecord) (*raft.Lo
 	}
 	c.Put = append(c.Put, records...)
 	var request RequestID
-	copy(request[8:], records[0].ID[:])
+	copy(request[8:], digest.Sum(nil))
 	data, err := Encode(&c, request)
 	if err != nil { // too large
 		data, err = Encode(&ChangeVaults{Put: records}, request)
 	}
-	return &raft.Log{Term: binary.BigEndian.Uint64(records[0].ID[8:]), Data: data}, err
+	return &raft.Log{Term: binary.BigEndian.Uint64(request[16:]), Data: data}, err
 }
 
 // compareHistories compares two stores that have all commands up to their indexes, and returns the

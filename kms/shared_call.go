@@ -127,8 +127,8 @@ func (c *Call) Audit(target fsm.ID, detail string) error {
 
 // Authenticate returns ErrRecordNotAuthentic unless every record has its correct tag.
 func (c *Call) Authenticate(records ...fsm.VaultRecord) error {
-	if len(records) == 1 && records[0].Kind >= fsm.KindKMIPAdapter { // each operation of a client reads the same ones
-		r := &records[0]
+	if len(records) == 1 && (records[0].Kind == fsm.KindKMIPAdapter || records[0].Kind == fsm.KindKMIPCertificate) {
+		r := &records[0] // each operation of a client reads the same two, so they are worth the cache
 		isValid, err := c.call.isAuthentic(r.AuthenticatedData(), r.Tag)
 		if err == nil && !isValid {
 			err = changedOnDisk("KMIP entry", r.ID)
@@ -137,6 +137,9 @@ func (c *Call) Authenticate(records ...fsm.VaultRecord) error {
 	}
 	valid, err := c.call.checkTags(dataAndTags(records))
 	if i := slices.Index(valid, false); i >= 0 {
+		if records[i].Kind == fsm.KindKMIPObject {
+			return changedOnDisk("KMIP entry", records[i].ID)
+		}
 		return changedOnDisk("vault entry", records[i].ID)
 	}
 	return translateError(err)
