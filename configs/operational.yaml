@@ -35,9 +35,9 @@ listen:
   # cluster: 8444  # for other nodes; TLS 1.3 with certificates on both sides
   # grep11: 8445   # for programs that use GREP11 or the PKCS #11 module; gRPC with TLS 1.3
   # health: 8446   # /healthz, /readyz and /metrics; TLS 1.3 without client certificates, and plain HTTP on 127.0.0.1
-  # The port for databases and storage systems that use KMIP; TLS 1.2 or 1.3. Without it, KMIP is
-  # off. See docs/use/kmip.md.
-  # kmip: 5696
+  # The port for databases and storage systems that use KMIP; TLS 1.2 or 1.3. Clients expect 5696,
+  # and 0 switches KMIP off. See docs/use/kmip.md.
+  # kmip: 0
   # The address of the health port. Set 0.0.0.0 for a load balancer, a kubelet or Prometheus: see
   # docs/operate/monitoring.md.
   # health_host: 127.0.0.1

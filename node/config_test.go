@@ -93,8 +93,8 @@ func TestCommentedDefaultsInConfigsAreTheDefaults(t *testing.T) {
 			t.Fatal(err)
 		}
 		found := commented.FindAllSubmatch(data, -1)
-		if len(found) != 25 {
-			t.Errorf("%s shows %d defaults, not 25", name, len(found))
+		if want := map[string]int{"operational.yaml": 26, "recovery.yaml": 25}[name]; len(found) != want {
+			t.Errorf("%s shows %d defaults, not %d", name, len(found), want)
 		}
 		asIs, err := ParseConfig(data)
 		if err != nil {
