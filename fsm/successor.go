@@ -103,8 +103,8 @@ func lackingRecords(kind RecordKind, newer reader, older *View, versionsOf Versi
 }
 
 // setAsideRecords returns an entry with records, after those that they need and a newer store
-// lacks. The entry has no index. Its term and its request come from all records, since a
-// rescue takes two entries with one request for the same.
+// lacks. The entry has no index. Its term and its request id come from a hash of all records: a
+// rescue would treat a second entry with the same request id as a duplicate.
 func setAsideRecords(newer reader, older *View, records []VaultRecord) (*raft.Log, error) {
 	var c ChangeVaults
 	seen, digest := map[ID]bool{}, sha256.New()
