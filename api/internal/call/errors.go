@@ -95,7 +95,7 @@ var errorTable = []struct {
 	{ep11.ErrTokenNotEmpty, http.StatusConflict, "destroy its objects, or delete it with force"},
 	{ep11.ErrTooManyTokens, http.StatusConflict, "delete one first"},
 
-	{kms.ErrKeyInUse, http.StatusConflict, "the key can be disabled, but deleted only after its adapter. An old version is free once the cluster has moved the objects"},
+	{kms.ErrKeyInUse, http.StatusConflict, "delete the adapter before the key, or disable the key. To remove an old version, wait until the cluster has moved the objects to a newer one"},
 	{kmipstore.ErrNotFound, http.StatusNotFound, ""},
 	{kmipstore.ErrNotUnique, http.StatusConflict, ""},
 	{kmipstore.ErrInUse, http.StatusConflict, "let the client revoke or destroy it, or delete with force. What it encrypts is then lost"},
