@@ -91,7 +91,7 @@ func TestAuditorsAreReadOnly(t *testing.T) {
 	for _, role := range []Role{Auditor, Operator} {
 		c := ca.httpClient("tumbler://" + string(role) + "/carol")
 		for _, call := range Routes() {
-			path := strings.NewReplacer("/cluster/backups", "/cluster/backups", "/cluster/backup", "/cluster/backup?unit=x", "/cluster/snapshot", "/cluster/snapshot?unit=x",
+			path := strings.NewReplacer("/cluster/profile", "/cluster/profile?seconds=0", "/cluster/backups", "/cluster/backups", "/cluster/backup", "/cluster/backup?unit=x", "/cluster/snapshot", "/cluster/snapshot?unit=x",
 				"{number}", "1", "{id}", uuidText(fsm.ID{1}), "{digest}",
 				strings.Repeat("0", 64)).Replace(call.Path)
 			status, refusal, _ := doRequest(t, c, call.Method, "https://"+address+client.AdminPrefix+path, "application/json",
@@ -100,7 +100,7 @@ func TestAuditorsAreReadOnly(t *testing.T) {
 				t.Errorf("%s: %s %s answers %d %+v", role, call.Method, call.Path, status, refusal)
 			}
 			if changes := call.Method != "GET" && call.Path != "/cluster/digest" && call.Path != "/certificates/revocations" || cmp.Or(call.Successor, call.Path) == "/cluster/backup" ||
-				call.Path == "/cluster/rescue" || call.Path == "/cluster/log" || call.Path == "/cluster/exposed"; changes != (call.Role == Operator) {
+				call.Path == "/cluster/rescue" || call.Path == "/cluster/log" || call.Path == "/cluster/exposed" || call.Path == "/cluster/profile"; changes != (call.Role == Operator) {
 				t.Errorf("%s %s is for every %s", call.Method, call.Path, call.Role)
 			}
 		}

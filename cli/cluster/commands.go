@@ -22,6 +22,7 @@ func Command(s command.Streams) *urfave.Command {
 			transferLeaderCommand(s),
 			upgradeCommands(s),
 			digestCommand(s),
+			profileCommand(s),
 			exposedCommand(s),
 			backupCommands(s),
 			tokenCommands(s),
