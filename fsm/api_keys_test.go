@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"errors"
 	"testing"
 	"time"
@@ -110,6 +111,30 @@ func TestCommandsOfDeletedAPIKeyAreRejected(t *testing.T) {
 	s.expect(ErrCallerDeleted, create(3, first))
 	s.expect(ErrCallerDeleted, &DeleteAPIKey{ID: ID{2}, By: first})
 	s.expect(nil, &DeleteAPIKey{ID: ID{2}, By: second})
+}
+
+// TestEntriesOfOneBatchSeeADeletedAPIKey also checks that the batch leaves the cluster's record on
+// the disk as it is in memory.
+func TestEntriesOfOneBatchSeeADeletedAPIKey(t *testing.T) {
+	w := newInitializedCluster(t, 1)
+	by := order.ID{1}.String()
+	w.mustPropose(&CreateAPIKey{APIKey: APIKeyRecord{ID: ID{1}, Grants: []Grant{{Role: "Manager"}}, Hash: [32]byte{1}}})
+	create := func(id ID) Command {
+		return &CreateKey{Key: id, Class: ClassKMS, State: KeyActive, Material: w.material(id), By: by}
+	}
+	var entries []*raft.Log
+	for i, c := range []Command{create(ID{71}), create(ID{72}), &DeleteAPIKey{ID: ID{1}, By: by}, create(ID{73})} {
+		index := w.store.AppliedIndex()
+		entries = append(entries, &raft.Log{Index: index + 1 + uint64(i), Data: must(Encode(c, NewRequestID(index)))})
+	}
+	for i, answer := range w.store.ApplyBatch(entries) {
+		if _, err := DecodeResult(answer.([]byte)); !errors.Is(err, []error{nil, nil, nil, ErrCallerDeleted}[i]) {
+			t.Errorf("entry %d: %v", i, err)
+		}
+	}
+	if stored := must(getBytes(w.store.db, keyCluster)); !bytes.Equal(stored, must(encMode.Marshal(&w.store.control.cluster))) {
+		t.Error("the stored record of the cluster is not the current one")
+	}
 }
 
 func TestCommandsBeforeBootstrapAreRejected(t *testing.T) {

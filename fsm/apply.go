@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -67,6 +66,13 @@ func (s *Store) commit(b *pebble.Batch) error {
 	if err := b.Set(keyApplied, lastCommand{s.applied, s.checksum}.encode(), nil); err != nil {
 		return err
 	}
+	if s.isClusterUnwritten {
+		value, err := encMode.Marshal(&s.control.cluster)
+		if err := errors.Join(err, b.Set(keyCluster, value, nil)); err != nil {
+			return err
+		}
+	}
+	s.isClusterUnwritten, s.checkedCaller = false, ""
 	if err := failpoint.Step("store-commit", func() error { return b.Commit(pebble.NoSync) }); err != nil {
 		return err
 	}
@@ -132,6 +138,7 @@ func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batc
 // and the result has the code of the error.
 func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (Result, *pebble.Batch, error) {
 	t := &tx{from: b, store: s, control: s.control, entry: log, index: log.Index, result: Result{Index: log.Index}}
+	t.checkedCaller = s.checkedCaller
 	err := t.apply(command)
 	if closeErr := t.close(); closeErr != nil {
 		return Result{}, b, closeErr
@@ -153,7 +160,10 @@ func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (R
 		s.visible = log.Index
 	}
 	s.noteNewKeys(t, command)
-	s.control = t.control
+	s.control, s.isClusterUnwritten = t.control, s.isClusterUnwritten || t.clusterChanged
+	if s.checkedCaller = t.checkedCaller; t.ops[prefixAPIKey] != nil {
+		s.checkedCaller = ""
+	}
 	return t.result, b, nil
 }
 
@@ -266,166 +276,6 @@ func (g *GroupedCommand) UnmarshalCBOR(data []byte) error {
 	}
 	if !CanGroup(g.Command) {
 		return fmt.Errorf("command %d is too large for a group", raw.Number)
-	}
-	return nil
-}
-
-// tx applies one command. It reads the state that all earlier entries left, and collects the
-// changes. If the command is rejected, tx is dropped together with the changes.
-type tx struct {
-	store   *Store
-	from    reader    // the state before this command: the store, with the changes that are still in the batch
-	entry   *raft.Log // log entry of the command; nil in ApplyRestoration
-	index   uint64    // log index of the command
-	result  Result
-	control *controlState // shared with readers until mutableControl clones it
-
-	controlCloned                   bool
-	clusterChanged, rotationChanged bool
-	unitsChanged                    []uint32
-	ops                             map[byte][]func(*pebble.Batch) error // the changes, by the first byte of their keys, see addOp
-	err                             error                                // an error of put or of the cutover, which stops the node
-
-	existsIter    *pebble.Iterator // iterator of the method exists; nil: not needed yet
-	checkedCaller string           // the last caller whose API key checkCaller found
-	bringsNewTags bool             // see noteNewTag
-	keysInRecords uint64           // see countKeysInRecord
-
-	objectCounts map[ID]ObjectCounts // those that the command has changed, see countObject
-}
-
-// apply checks what every command needs, and applies the command.
-func (t *tx) apply(command Command) error {
-	cluster := &t.control.cluster
-	if _, first := command.(*Bootstrap); !first && cluster.ID == (ID{}) {
-		return ErrNotBootstrapped
-	}
-	if err := checkFeatureLevel(command, cluster.FeatureLevel); err != nil {
-		return err
-	}
-	if tagged, ok := command.(taggedCommand); ok {
-		if err := t.checkTagVersion(*tagged.tagVersion()); err != nil {
-			return err
-		}
-	}
-	return command.apply(t)
-}
-
-// mutableControl returns the control records, which the caller can change. write stores only
-// records that mutableCluster, mutableUnit or mutableRotation returned.
-func (t *tx) mutableControl() *controlState {
-	if !t.controlCloned {
-		t.control, t.controlCloned = t.control.clone(), true
-	}
-	return t.control
-}
-
-func (t *tx) mutableCluster() *Cluster {
-	t.clusterChanged = true
-	return &t.mutableControl().cluster
-}
-
-// mutableUnit returns nil if there is no such unit.
-func (t *tx) mutableUnit(number uint32) *Unit {
-	u := t.mutableControl().unit(number)
-	if u != nil && !slices.Contains(t.unitsChanged, number) {
-		t.unitsChanged = append(t.unitsChanged, number)
-	}
-	return u
-}
-
-func (t *tx) mutableRotation() *Rotation {
-	t.rotationChanged = true
-	return t.mutableControl().rotation
-}
-
-func (t *tx) put(key []byte, record any) {
-	value, err := encMode.Marshal(record)
-	if err != nil && t.err == nil {
-		t.err = err
-	}
-	t.putBytes(key, value)
-	t.noteNewTag(key)
-}
-
-// addOp adds a change of key, or of a range that begins with key. Changes of one kind of records
-// stay together and in order. Pebble adds many keys faster if neighbors follow each other.
-func (t *tx) addOp(key []byte, op func(*pebble.Batch) error) {
-	if t.ops == nil {
-		t.ops = map[byte][]func(*pebble.Batch) error{}
-	}
-	t.store.records.noteChange(key, t.index)
-	t.ops[key[0]] = append(t.ops[key[0]], op)
-}
-
-func (t *tx) putBytes(key, value []byte) {
-	t.addOp(key, func(b *pebble.Batch) error { return b.Set(key, value, nil) })
-}
-
-func (t *tx) remove(key []byte) {
-	if slices.Contains(secretPrefixes, key[0]) {
-		t.requestCleanup()
-	}
-	t.addOp(key, func(b *pebble.Batch) error { return b.Delete(key, nil) })
-}
-
-// removeRange removes all keys from lower up to but not including upper, in one operation. They
-// must be records of one kind.
-func (t *tx) removeRange(lower, upper []byte) {
-	if slices.Contains(secretPrefixes, lower[0]) {
-		t.requestCleanup()
-	}
-	t.store.records.noteRangeChange(lower[0], t.index)
-	t.addOp(lower, func(b *pebble.Batch) error { return b.DeleteRange(lower, upper, nil) })
-}
-
-func (t *tx) removePrefix(prefix []byte) { t.removeRange(prefix, prefixEnd(prefix)) }
-
-// exists reports whether the store has the key. For a missing key it is faster than Get, which does
-// not use the Bloom filters of the lowest level.
-func (t *tx) exists(key []byte) (bool, error) {
-	if t.existsIter == nil {
-		iter, err := t.from.NewIter(&pebble.IterOptions{UseL6Filters: true})
-		if err != nil {
-			return false, err
-		}
-		t.existsIter = iter
-	}
-	return t.existsIter.SeekPrefixGE(key), t.existsIter.Error()
-}
-
-func (t *tx) close() error {
-	if t.existsIter == nil {
-		return nil
-	}
-	return t.existsIter.Close()
-}
-
-// notifyWatchers makes Store.Watch report a change at this log entry.
-func (t *tx) notifyWatchers() { t.mutableCluster().Version = t.index }
-
-// write adds all changes to b.
-func (t *tx) write(b *pebble.Batch) error {
-	if t.rotationChanged {
-		t.put(dbKey(prefixRotation, u64(t.control.rotation.Number)), t.control.rotation)
-	}
-	for _, number := range t.unitsChanged {
-		if u := t.control.unit(number); u != nil {
-			t.put(dbKey(prefixUnit, u32(number)), u)
-		}
-	}
-	if t.clusterChanged {
-		t.put(keyCluster, &t.control.cluster)
-	}
-	if t.err != nil {
-		return t.err
-	}
-	for _, prefix := range slices.Sorted(maps.Keys(t.ops)) {
-		for _, op := range t.ops[prefix] {
-			if err := op(b); err != nil {
-				return err
-			}
-		}
 	}
 	return nil
 }

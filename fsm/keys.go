@@ -123,9 +123,14 @@ func (c *CreateKey) applyInAnyRotation(t *tx) error {
 
 // check returns the record of the new key, or the reason why the state cannot have it.
 func (c *CreateKey) check(t *tx) (Key, error) {
-	if found, err := t.exists(dbKey(prefixKey, c.Key[:])); err != nil {
+	anyTaken, err := t.hasAnyKey(append([]ID{c.Key}, c.OtherIDs...)...)
+	isTaken := false
+	if anyTaken && err == nil {
+		isTaken, err = t.hasAnyKey(c.Key)
+	}
+	if err != nil {
 		return Key{}, err
-	} else if found {
+	} else if isTaken {
 		return Key{}, ErrKeyExists
 	}
 	if err := t.checkAPIKeys(c.APIKeyDigests); err != nil {
@@ -135,8 +140,10 @@ func (c *CreateKey) check(t *tx) (Key, error) {
 	if err = cmp.Or(err, t.checkTransitLevel(&k)); err != nil {
 		return Key{}, err
 	}
-	if err := t.checkNotCreated(k.Created, c.OtherIDs); err != nil { // before the aliases: if the request has created the key already, that key has them
-		return Key{}, err
+	if anyTaken { // before the aliases: if the request has created the key already, that key has them
+		if err := t.checkNotCreated(k.Created, c.OtherIDs); err != nil {
+			return Key{}, err
+		}
 	}
 	if k.Class == ClassKMS { // policies do not hold for system internal keys
 		return k, t.checkInstanceRevision(c.InstanceRevision)

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"slices"
@@ -230,9 +231,15 @@ func (v *View) HasAnyKey(ids ...ID) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+	return seekAnyKey(iter, ids), iter.Close()
+}
+
+// seekAnyKey reports whether a key has one of the ids, or iter has an error. It seeks them in
+// ascending order: the ids of one request are neighbors, so only the first needs a search.
+func seekAnyKey(iter *pebble.Iterator, ids []ID) bool {
+	sorted := slices.SortedFunc(slices.Values(ids), func(a, b ID) int { return bytes.Compare(a[:], b[:]) })
 	// The next seek would clear an error.
-	found := slices.ContainsFunc(ids, func(id ID) bool { return iter.SeekPrefixGE(dbKey(prefixKey, id[:])) || iter.Error() != nil })
-	return found, iter.Close()
+	return slices.ContainsFunc(sorted, func(id ID) bool { return iter.SeekPrefixGE(dbKey(prefixKey, id[:])) || iter.Error() != nil })
 }
 
 // Key returns a key, or ErrNotFound if it does not exist or was purged.

@@ -120,11 +120,11 @@ func (r *replica) translateError(err error) error {
 }
 
 // maxEntriesInFlight is how many log entries with client commands a node proposes at the same time.
-// Further commands share the next entry.
+// A second entry starts only when a full group waits.
 const maxEntriesInFlight = 2
 
 // commandBatcher puts several client commands into one log entry when there are many, because each
-// entry costs a call to the leader and one to every follower. While few entries are in flight, a
+// entry costs a call to the leader and one to every follower. While no entry is in flight, a
 // command does not wait. The methods are safe for concurrent use.
 type commandBatcher struct {
 	proposeEntry func(context.Context, fsm.Command) (fsm.Result, error)
@@ -149,7 +149,7 @@ func (s *commandBatcher) Propose(ctx context.Context, command fsm.Command) (fsm.
 		return s.proposeEntry(ctx, command)
 	}
 	s.mu.Lock()
-	if s.inFlight < maxEntriesInFlight {
+	if s.inFlight == 0 {
 		s.inFlight++
 		s.mu.Unlock()
 		defer s.groupDone()
@@ -157,6 +157,7 @@ func (s *commandBatcher) Propose(ctx context.Context, command fsm.Command) (fsm.
 	}
 	own := &queuedCommand{ctx: ctx, command: command, done: make(chan struct{})}
 	s.queued = append(s.queued, own)
+	s.proposeQueued()
 	s.mu.Unlock()
 	select {
 	case <-own.done:
@@ -188,16 +189,20 @@ func (s *commandBatcher) groupDone() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.inFlight--
-	if len(s.queued) == 0 {
-		return
+	s.proposeQueued()
+}
+
+// proposeQueued starts the entries that need not wait any more. The caller holds mu.
+func (s *commandBatcher) proposeQueued() {
+	for s.inFlight == 0 && len(s.queued) > 0 || s.inFlight < maxEntriesInFlight && len(s.queued) >= fsm.MaxGroupCommands {
+		next := s.queued[:min(len(s.queued), fsm.MaxGroupCommands)]
+		s.queued = slices.Clone(s.queued[len(next):])
+		s.inFlight++
+		go func() {
+			defer s.groupDone()
+			s.proposeGroup(next)
+		}()
 	}
-	next := s.queued[:min(len(s.queued), fsm.MaxGroupCommands)]
-	s.queued = slices.Clone(s.queued[len(next):])
-	s.inFlight++
-	go func() {
-		defer s.groupDone()
-		s.proposeGroup(next)
-	}()
 }
 
 // proposeGroup proposes the commands in one entry. It gives up when no caller waits any more.

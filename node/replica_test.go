@@ -65,12 +65,12 @@ func newSlowLog() (*slowLog, *commandBatcher) {
 	return l, &commandBatcher{proposeEntry: l.propose}
 }
 
-// TestCommandsAreGrouped: the first commands get their own entries, the others share, and each
-// caller gets its own result.
+// TestCommandsAreGrouped: the first command gets its own entry, a full group does not wait for it,
+// and each caller gets its own result.
 func TestCommandsAreGrouped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log, s := newSlowLog()
-		const callers = maxEntriesInFlight + 1 + fsm.MaxGroupCommands
+		const callers = 1 + 2*fsm.MaxGroupCommands + 1
 		var all sync.WaitGroup
 		for i := range callers {
 			all.Go(func() {
@@ -86,7 +86,7 @@ func TestCommandsAreGrouped(t *testing.T) {
 		}
 		all.Wait()
 		synctest.Wait()
-		if took := time.Since(log.start); took != 2*time.Second {
+		if took := time.Since(log.start); took != 3*time.Second {
 			t.Errorf("all commands took %v", took)
 		}
 		largest, single := 0, 0
@@ -96,7 +96,7 @@ func TestCommandsAreGrouped(t *testing.T) {
 				single++
 			}
 		}
-		if len(log.entries) != maxEntriesInFlight+2 || largest != fsm.MaxGroupCommands || single != maxEntriesInFlight+1 {
+		if len(log.entries) != 4 || largest != fsm.MaxGroupCommands || single != 2 {
 			t.Errorf("%d entries, the largest with %d commands, %d with one", len(log.entries), largest, single)
 		}
 		if s.inFlight != 0 || len(s.queued) != 0 {
@@ -138,16 +138,14 @@ func TestCancelledCallerLeavesItsGroup(t *testing.T) {
 				}
 			})
 		}
-		for range maxEntriesInFlight {
-			call(time.Hour, nil)
-		}
+		call(time.Hour, nil)
 		synctest.Wait()
 		call(time.Second/2, kms.ErrUnavailable)
 		call(3*time.Second/2, kms.ErrOutcomeUnknown)
 		call(time.Hour, nil)
 		all.Wait()
 		synctest.Wait()
-		if n := len(log.entries); n != maxEntriesInFlight+1 || len(log.entries[n-1]) != 2 {
+		if n := len(log.entries); n != 2 || len(log.entries[n-1]) != 2 {
 			t.Errorf("the two commands that were not cancelled must share the last entry: %v", log.entries)
 		}
 	})
@@ -160,11 +158,11 @@ func TestFailedGroupFailsForAllCallers(t *testing.T) {
 		log, s := newSlowLog()
 		log.err = kms.ErrOutcomeUnknown
 		var all sync.WaitGroup
-		for i := range maxEntriesInFlight + 3 {
+		for i := range 4 {
 			all.Go(func() {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 				defer cancel()
-				if _, err := s.Propose(ctx, &fsm.DeleteKey{}); errors.Is(err, kms.ErrOutcomeUnknown) != (i >= maxEntriesInFlight) {
+				if _, err := s.Propose(ctx, &fsm.DeleteKey{}); errors.Is(err, kms.ErrOutcomeUnknown) != (i > 0) {
 					t.Errorf("caller %d: %v", i, err)
 				}
 			})
