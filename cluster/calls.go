@@ -420,7 +420,13 @@ func (c *calls) serveRequest(w http.ResponseWriter, r *http.Request) ([]byte, er
 			return nil, err
 		}
 	}
-	body, err := readBody(r.Body, r.ContentLength, limit)
+	var body []byte
+	if h.callers == membersOnly && r.ContentLength >= 0 && r.ContentLength <= limit {
+		body = make([]byte, r.ContentLength) // bodyBytes has granted that much
+		_, err = io.ReadFull(r.Body, body)
+	} else {
+		body, err = readBody(r.Body, r.ContentLength, limit)
+	}
 	if err != nil {
 		return nil, err
 	}

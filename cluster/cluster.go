@@ -117,6 +117,7 @@ type Cluster struct {
 	leaderTracker     *leaderTracker
 	comparedLeader    atomic.Value // the last leaderTerm whose log checkHistory has compared
 	reads             *reads.Protocol
+	active            activeFollowers
 	backpressureCache backpressureCache
 
 	joinState       joinState

@@ -111,7 +111,7 @@ func (c *Cluster) deliverCommitNotice(ctx context.Context, leader uint32, notice
 
 const (
 	methodCommitted           = "committed"
-	commitNoticeInterval      = 3 * time.Millisecond  // shortest time between two notices to a member for which no client waits
+	commitNoticeDelay         = 3 * time.Millisecond  // after the last entry. While members have leases, it is followerPause
 	commitNoticeRetryInterval = 10 * time.Millisecond // until a member that did not have the entry gets the notice again. It doubles each time
 	entryPollInterval         = 250 * time.Microsecond
 )
@@ -125,7 +125,8 @@ type memberNotifier struct {
 
 // commitNoticeLoop sends commit notices to the other members after this node has applied an entry
 // as the leader. Members with a read lease get them at once, since the answer to a command waits
-// for these members.
+// for these members. The others get one only when no further entry follows: the message with that
+// entry would tell them too.
 func (c *Cluster) commitNoticeLoop() {
 	members := map[uint32]*memberNotifier{}
 	var pause <-chan time.Time // nil: no member waits for a notice
@@ -134,8 +135,10 @@ func (c *Cluster) commitNoticeLoop() {
 		isForAll := false
 		select {
 		case <-c.lastApplied.changed:
-			if awaited = c.reads.Awaited(); pause == nil && c.raft.State() == raft.Leader {
-				pause = time.After(commitNoticeInterval)
+			if awaited = c.reads.Awaited(); len(awaited) > 0 {
+				pause = time.After(followerPause)
+			} else if c.raft.State() == raft.Leader {
+				pause = time.After(commitNoticeDelay)
 			}
 		case <-pause:
 			isForAll, pause = true, nil
@@ -150,7 +153,8 @@ func (c *Cluster) commitNoticeLoop() {
 			if members[server.number] == nil {
 				members[server.number] = new(memberNotifier)
 			}
-			if member := members[server.number]; server.ID != c.id && member.last != notice && (isForAll || slices.Contains(awaited, string(server.ID))) {
+			isDue := isForAll || slices.Contains(awaited, string(server.ID)) || c.active.has(server.ID)
+			if member := members[server.number]; server.ID != c.id && member.last != notice && isDue {
 				member.last = notice
 				c.notifyMember(server.number, member)
 			}

@@ -71,6 +71,7 @@ func decodeProposal(b []byte) (command, table []byte, err error) {
 
 // handlePropose passes a command of another member to Raft.
 func (c *Cluster) handlePropose(ctx context.Context, peer Peer, body []byte) ([]byte, error) {
+	c.active.add(peer.ID)
 	return c.withCommitNotice(c.proposeFor(peer.Number))(ctx, peer, body)
 }
 

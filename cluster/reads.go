@@ -32,6 +32,7 @@ func (c *Cluster) newReads() *reads.Protocol {
 }
 
 func (c *Cluster) handleRead(ctx context.Context, peer Peer, body []byte) ([]byte, error) {
+	c.active.add(peer.ID)
 	return c.withCommitNotice(c.readFor(peer.ID))(ctx, peer, body)
 }
 

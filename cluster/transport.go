@@ -213,6 +213,9 @@ func (t *transport) prepareMessage(sender raft.ServerID, message raft.RPC) bool 
 	}
 	if m, ok := message.Command.(*raft.AppendEntriesRequest); ok && err == nil {
 		err = t.cluster.checkHistory(sender, m)
+		if err == nil && m.Term >= t.cluster.raftTerm() {
+			t.cluster.log.OfferDigests(m.Entries, m.Leader) //nolint:staticcheck // the deprecated field carries the digests
+		}
 	}
 	if err != nil {
 		message.Respond(nil, err)
@@ -378,8 +381,16 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	if err := t.cluster.raftStore.CheckDisk(); err != nil {
 		return err
 	}
-	if err := t.NetworkTransport.AppendEntries(id, target, request, answer); err != nil {
+	message, sentAt := *request, time.Now()
+	if digests := t.cluster.log.EncodeDigests(request.Entries); digests != nil {
+		// Raft ignores this field in a message with an address in its header, which all have.
+		message.Leader = digests //nolint:staticcheck // the deprecated field carries the digests
+	}
+	if err := t.NetworkTransport.AppendEntries(id, target, &message, answer); err != nil {
 		return err
+	}
+	if answer.Success {
+		t.pauseFollower(id, request, sentAt)
 	}
 	return t.checkTerm(id, answer.Term)
 }

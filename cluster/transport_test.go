@@ -2,13 +2,16 @@ package cluster
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"math"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -318,4 +321,25 @@ func TestOutdatedVoterVotesForNewMember(t *testing.T) {
 	f.network.Heal()
 	f.restart(away)
 	f.noError(fourth.ReadIndex(f.ctx())) // three of four voters run
+}
+
+// TestFollowersTakeTheDigestOfTheLeader gives the leader a wrong digest, which no follower would
+// compute.
+func TestFollowersTakeTheDigestOfTheLeader(t *testing.T) {
+	f := newFixture(t)
+	nodes := f.steadyCluster(2)
+	leader, table, wrong := f.leader(nodes...), make([]byte, 1<<19), [32]byte{1}
+	f.propose(leader, "first")
+	next := &raft.Log{Index: leader.raft.LastIndex() + 1, Term: leader.raftTerm()}
+	offer := slices.Concat([]byte("DIG\x01"), encodeNumber(next.Index), encodeNumber(next.Term))
+	offer = binary.BigEndian.AppendUint32(offer, uint32(len(table)))
+	offer = binary.BigEndian.AppendUint32(offer, crc32.Checksum(slices.Concat(table, wrong[:]), crc32.MakeTable(crc32.Castagnoli)))
+	leader.log.OfferDigests([]*raft.Log{next}, append(offer, wrong[:]...))
+	_, err := leader.Propose(f.ctx(), []byte("second"), table)
+	f.noError(err)
+	for _, n := range nodes {
+		if digest, _ := n.TableDigest(next.Index, next.Term); digest != wrong {
+			t.Errorf("node %d has computed the digest itself", n.Number())
+		}
+	}
 }

@@ -310,11 +310,16 @@ func (p *Protocol) pause(ctx context.Context, wake <-chan struct{}) error {
 
 // Awaited returns the ids of the nodes for whose reports this leader waits. They should learn at
 // once what is committed.
-func (p *Protocol) Awaited() (ids []string) {
-	visible := p.cfg.State.VisibleIndex()
+func (p *Protocol) Awaited() (ids []string) { return p.holdersBelow(p.cfg.State.VisibleIndex()) }
+
+// Holders returns the ids of the other nodes for which this leader will wait after the next change.
+func (p *Protocol) Holders() (ids []string) { return p.holdersBelow(math.MaxUint64) }
+
+// holdersBelow returns the ids of the nodes that have a lease, and have not applied an index.
+func (p *Protocol) holdersBelow(index uint64) (ids []string) {
 	p.whileLeading(func(l *leader, now time.Duration) {
 		for who, h := range l.holders {
-			if now < h.leaseUntil && h.applied < visible {
+			if now < h.leaseUntil && h.applied < index {
 				ids = append(ids, who.node)
 			}
 		}

@@ -64,8 +64,9 @@ type Log struct {
 	Appended chan struct{}
 
 	logByteCounter
-	digests   digestCache
-	committed *os.File // see committedFileName; nil after ReadLog
+	digests   digestCache // of the tables that this log has stored
+	offered   digestCache // see OfferDigests
+	committed *os.File    // see committedFileName; nil after ReadLog
 	logger    hclog.Logger
 
 	configurationIndex atomic.Uint64
@@ -168,11 +169,7 @@ func (s *Log) StoreLogs(entries []*raft.Log) error {
 		s.WaitForCapacity(entry.Index, int64(len(entry.Extensions)))
 		stored := *entry // a copy, because Raft still uses the entry
 		stubs[i] = &stored
-		makeStub := func() {
-			table := newTableStub(entry.Extensions)
-			s.digests.add(entry.Index, entry.Term, table.digest)
-			stored.Extensions = table.encode()
-		}
+		makeStub := func() { stored.Extensions = newTableStub(entry.Extensions, s.digestTable(entry)).encode() }
 		if len(entry.Extensions) < MinTableFileSize {
 			makeStub()
 			continue

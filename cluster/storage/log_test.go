@@ -308,8 +308,8 @@ func TestDigestCache(t *testing.T) {
 }
 
 func FuzzStub(f *testing.F) {
-	f.Add(newTableStub(bigTable()).encode())
-	f.Add(newTableStub([]byte("table")).encode())
+	f.Add(newTableStub(bigTable(), sha256.Sum256(bigTable())).encode())
+	f.Add(newTableStub([]byte("table"), sha256.Sum256([]byte("table"))).encode())
 	f.Add(append([]byte(inlineMagic), bytes.Repeat([]byte{1}, inlineHeaderSize)...))
 	f.Add([]byte(stubMagic))
 	f.Add(bytes.Repeat([]byte{0xff}, stubSize))
@@ -352,7 +352,7 @@ func FuzzTableName(f *testing.F) {
 func TestGoldenFormats(t *testing.T) {
 	for name, got := range map[string][]byte{
 		"stub":       tableStub{size: 5, digest: sha256.Sum256([]byte("table"))}.encode(),
-		"smalltable": newTableStub([]byte("table")).encode(),
+		"smalltable": newTableStub([]byte("table"), sha256.Sum256([]byte("table"))).encode(),
 		"tablename":  []byte(tableName(12, 3)),
 		"meta":       must(encodeMeta(testSnapshotMeta(), testClusterID)),
 	} {

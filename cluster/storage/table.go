@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
-	"sync"
 
 	"github.com/hashicorp/raft"
 
@@ -38,8 +37,8 @@ const (
 
 var errStub = errors.New("invalid table reference")
 
-func newTableStub(table []byte) tableStub {
-	s := tableStub{size: int64(len(table)), digest: sha256.Sum256(table)}
+func newTableStub(table []byte, digest [sha256.Size]byte) tableStub {
+	s := tableStub{size: int64(len(table)), digest: digest}
 	if len(table) < MinTableFileSize {
 		s.inline = table
 	}
@@ -59,7 +58,7 @@ func (s tableStub) encode() []byte {
 
 func decodeStub(b []byte) (s tableStub, err error) {
 	if len(b) > inlineHeaderSize && string(b[:len(inlineMagic)]) == inlineMagic {
-		s = newTableStub(b[inlineHeaderSize:])
+		s = newTableStub(b[inlineHeaderSize:], sha256.Sum256(b[inlineHeaderSize:]))
 		if s.digest != [sha256.Size]byte(b[len(inlineMagic):inlineHeaderSize]) {
 			return tableStub{}, fmt.Errorf("%w: the %d bytes have another digest", errStub, s.size)
 		}
@@ -159,34 +158,4 @@ func ReadTable(dir string, entry *raft.Log) ([]byte, error) {
 // crash.
 func SyncNames(path string) error {
 	return failpoint.Step("log-dir-sync", func() error { return durable.SyncDir(path) })
-}
-
-// digestCache keeps the digests of the newest tables, because the state machine needs them again
-// when it applies the entries. Its methods are safe for concurrent use.
-type digestCache struct {
-	mu   sync.Mutex
-	last [256]tableDigest // by index modulo 256
-}
-
-type tableDigest struct {
-	index, term uint64
-	digest      [sha256.Size]byte
-}
-
-func (d *digestCache) add(index, term uint64, digest [sha256.Size]byte) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.last[index%uint64(len(d.last))] = tableDigest{index, term, digest}
-}
-
-func (d *digestCache) get(index, term uint64) ([sha256.Size]byte, bool) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	t := d.last[index%uint64(len(d.last))]
-	return t.digest, t.index == index && t.term == term && index != 0
-}
-
-// TableDigest returns the SHA-256 of the table of an entry, if the entry was stored recently.
-func (s *Log) TableDigest(index, term uint64) ([sha256.Size]byte, bool) {
-	return s.digests.get(index, term)
 }
