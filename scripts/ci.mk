@@ -12,7 +12,7 @@ steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; do
 # The short steps must end within 45 minutes on two cores, with empty caches.
 SHORT_STEPS := test test-crashes demo
 LONG_STEPS := test-system demo-fips test-fips test-releases conformance pkcs11 kmip story leak-test \
-	attack test-install test-package leak-proof test-fips-long
+	attack test-install test-package leak-proof test-fips-long bench-short
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
 	@$(IN_ORDER) ci-short ci-long

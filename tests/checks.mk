@@ -189,10 +189,25 @@ fuzz: ## run every fuzz test for FUZZTIME=10s each
 	@bash scripts/fuzz.sh $(FUZZTIME)
 
 ##@ Measure
+OTHER := $(BESIDE:%=bin/tumbler-at-$(if $(BESIDE),$(shell git rev-parse --short=8 $(BESIDE))))
 bench: KEYS = 1000000
-bench: build ## measure a rotation, and its pipeline without a cluster (KEYS=1000000)
+## measure a rotation, and its pipeline without a cluster (KEYS=1000000). BESIDE=9ec2e77b
+## measures in turns with that commit (ONLY=rotation,create for some parts; VAULT=PATH)
+bench: build $(OTHER)
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
-	bin/bench -keys $(KEYS)
+	bin/bench -keys $(KEYS) $(OTHER:%=-beside %) $(if $(ONLY),-only $(ONLY)) \
+		$(VAULT:%=-raft-vault %) $(BENCH_FLAGS)
+
+bench-short: ## fail if this program is slower by a quarter than the first release
+	@$(MAKE) bench BESIDE=9ec2e77b KEYS=100000 ONLY=rotation,create,wrap \
+		BENCH_FLAGS='-turns 3 -duration 1s -at-least 0.75'
+
+# A commit is built by its own Makefile, without the variables of this one.
+bin/tumbler-at-%:
+	source=$$(mktemp -d); trap 'rm -rf "$$source"' EXIT; \
+	git archive $* | tar -x -C "$$source"; \
+	env MAKEFLAGS= make -C "$$source" VERSION=$* build; \
+	install -D "$$source/bin/tumbler" $@
 
 bench-calls: KEYS = 300000
 ## measure wrap, unwrap and create beside a trivial handler, quiet and in rotations

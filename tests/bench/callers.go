@@ -35,6 +35,14 @@ type workload struct {
 // operation makes one call for the caller with this number.
 type operation func(ctx context.Context, caller int) error
 
+// wrapOnAllNodes gives each caller one of the clients, and one of the keys.
+func wrapOnAllNodes(clients []*client.KMS, keys []string) operation {
+	return func(ctx context.Context, caller int) error {
+		_, err := clients[caller%len(clients)].Wrap(ctx, keys[caller%len(keys)], make([]byte, 32))
+		return err
+	}
+}
+
 func startCallers(ctx context.Context, do operation) *workload {
 	ctx, stop := context.WithCancel(ctx)
 	l := &workload{stop: stop}

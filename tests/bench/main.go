@@ -9,6 +9,7 @@
 // The last line of the output is one JSON object. To compare two runs, use the ratios in it,
 // because the times depend on what else the machine does.
 //
+// With -beside the command compares two programs: see comparison.
 // With -calls the command only measures the calls of programs: see measureCalls. With -vault it
 // only measures a vault: see measureVault. With -crypto it only measures GREP11 and the PKCS
 // #11 module: see measureCrypto.
@@ -23,6 +24,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"time"
 
@@ -80,6 +82,12 @@ func run() error {
 	module := flag.String("crypto", "", "only measure GREP11, and the PKCS #11 module at this path")
 	signers := flag.String("signers", "bin/signers", "with -crypto, the path of the compiled testdata/signers.c")
 	echo := flag.String("echo", "", "serve a gRPC echo with the certificate of the cluster in this directory (only bench itself uses this flag)")
+	released := flag.String("beside", "", "only measure this program in turns with the released one at this path")
+	parts := flag.String("only", allParts(), "with -beside, the parts of a turn")
+	turns := flag.Int("turns", 5, "with -beside, how often each program is measured")
+	duration := flag.Duration("duration", 3*time.Second, "with -beside, the time of each measurement of a rate")
+	atLeast := flag.Float64("at-least", 0, "with -beside, fail if a rate is below this share of the released program's")
+	raftVault := flag.String("raft-vault", "", "with -beside, the path of HashiCorp's vault: also let five of its nodes create keys")
 	flag.Parse()
 	if *echo != "" {
 		return serveEcho(*echo, *port)
@@ -93,6 +101,11 @@ func run() error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	switch {
+	case *released != "":
+		return printOutcome(comparison{
+			binary: *binary, released: *released, vault: *raftVault, port: *port, keys: *keys,
+			turns: *turns, parts: strings.Split(*parts, ","), duration: *duration, atLeast: *atLeast,
+		}.compare(ctx))
 	case *vault:
 		return printOutcome(measureVault(ctx, *binary, *port, *keys))
 	case *calls:
@@ -195,10 +208,7 @@ func (o *outcome) measureRotation(ctx context.Context, c *devcluster.Cluster) er
 
 // measureService measures the duration of calls, first without a rotation and then during one.
 func (o *outcome) measureService(ctx context.Context, c *devcluster.Cluster, clients []*client.KMS, keys []string) error {
-	l := startCallers(ctx, func(ctx context.Context, caller int) error {
-		_, err := clients[caller%len(clients)].Wrap(ctx, keys[caller%len(keys)], make([]byte, 32))
-		return err
-	})
+	l := startCallers(ctx, wrapOnAllNodes(clients, keys))
 	select {
 	case <-ctx.Done():
 	case <-time.After(quietPeriod):

@@ -44,9 +44,8 @@ func importKeys(ctx context.Context, clients []*client.KMS, count int) ([]string
 func rotate(ctx context.Context, c *devcluster.Cluster) (client.RotationStatus, error) {
 	var r client.RotationStatus
 	out, err := c.Run(ctx, "tke", "auto-mk-rotate", "--policy", "online")
-	fmt.Printf("%s", out)
 	if err != nil {
-		return r, err
+		return r, fmt.Errorf("%w\n%s", err, out)
 	}
 	if err := c.RunJSON(ctx, &r, "tke", "rotation", "status"); err != nil {
 		return r, err
@@ -54,6 +53,7 @@ func rotate(ctx context.Context, c *devcluster.Cluster) (client.RotationStatus, 
 	if r.State != client.StateComplete || r.Keys.Verified != r.Keys.Total {
 		return r, fmt.Errorf("the rotation ended in state %s, with %d of %d keys verified", r.State, r.Keys.Verified, r.Keys.Total)
 	}
+	fmt.Printf("rotated %d keys in %.1f seconds\n", r.Keys.Total, r.Seconds)
 	return r, nil
 }
 
@@ -61,15 +61,24 @@ func rotate(ctx context.Context, c *devcluster.Cluster) (client.RotationStatus, 
 // returns how long that took after the end of the rotation. Release 0.1.0 has no clean-up.
 func rotateAndRetire(ctx context.Context, c *devcluster.Cluster) (client.RotationStatus, time.Duration, error) {
 	r, err := rotate(ctx, c)
+	if err != nil {
+		return r, 0, err
+	}
+	took, err := waitForRetirement(ctx, c, r)
+	return r, took, err
+}
+
+// waitForRetirement waits for the clean-up after a rotation, and returns how long it has waited.
+func waitForRetirement(ctx context.Context, c *devcluster.Cluster, r client.RotationStatus) (_ time.Duration, err error) {
 	ended := time.Now()
 	for err == nil && r.Retirement != nil && r.Retirement.State != client.RetirementDone {
 		if time.Since(ended) > retirementTimeout {
-			return r, 0, fmt.Errorf("after %v: %s", retirementTimeout, r.Retirement.Summary)
+			return 0, fmt.Errorf("after %v: %s", retirementTimeout, r.Retirement.Summary)
 		}
 		time.Sleep(500 * time.Millisecond)
 		err = c.RunJSON(ctx, &r, "tke", "rotation", "status")
 	}
-	return r, time.Since(ended), err
+	return time.Since(ended), err
 }
 
 const retirementTimeout = 30 * time.Minute

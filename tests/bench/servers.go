@@ -41,14 +41,18 @@ func newPoster(caFile string) (*poster, error) {
 	pem, err := os.ReadFile(caFile)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(pem)
-	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}, MaxIdleConnsPerHost: 2 * callers}
+	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}, MaxIdleConnsPerHost: manyCallers}
 	return &poster{&http.Client{Transport: transport}, http.Header{"Content-Type": {"application/json"}}}, err
 }
 
 // post sends a request, and decodes the answer unless into is nil. It returns an error unless the
 // status says that the call has succeeded.
 func (p *poster) post(ctx context.Context, url, body string, into any) error {
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader([]byte(body)))
+	return p.send(ctx, http.MethodPost, url, body, into)
+}
+
+func (p *poster) send(ctx context.Context, method, url, body string, into any) error {
+	request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader([]byte(body)))
 	if err != nil {
 		return err
 	}

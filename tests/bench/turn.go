@@ -1,0 +1,221 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"tumbler/api/client"
+	"tumbler/cli/devcluster"
+)
+
+// manyCallers is the largest number of clients that create keys at the same time.
+const manyCallers = 128
+
+// program is a release of Tumbler in a comparison, with its cluster.
+type program struct {
+	comparison
+	cluster *devcluster.Cluster
+	clients []*client.KMS
+	keyIDs  []string
+}
+
+type turnPart struct {
+	name    string
+	measure func(*program, context.Context, figures) error
+}
+
+// turnParts are the measurements of a turn. New keys come last, since the stores are busy for some
+// time after them.
+var turnParts = []turnPart{
+	{"idle", (*program).measureIdle},
+	{"wrap", (*program).measureWrap},
+	{"rotation", (*program).measureRotation},
+	{"clients", (*program).measureRotationWithClients},
+	{"create", (*program).measureCreate},
+}
+
+func allParts() string {
+	var names []string
+	for _, p := range turnParts {
+		names = append(names, p.name)
+	}
+	return strings.Join(names, ",")
+}
+
+// fill imports the keys, and stops the cluster.
+func (p *program) fill(ctx context.Context) (err error) {
+	if p.clients, err = newClients(p.cluster.Nodes[:operational], p.cluster); err != nil {
+		return err
+	}
+	if p.keyIDs, err = importKeys(ctx, p.clients, p.keys); err != nil {
+		return err
+	}
+	_, _, err = rotateAndRetire(ctx, p.cluster) // meanwhile the stores finish their work on the import
+	return errors.Join(err, p.cluster.Stop())
+}
+
+func (p *program) delete() error { return p.cluster.Delete() }
+
+func (p *program) turn(ctx context.Context) (f figures, err error) {
+	if err := devcluster.Start(ctx, p.cluster.Nodes...); err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, p.cluster.Stop()) }()
+	if err := devcluster.WaitHealthy(ctx, "/readyz", p.cluster.Nodes...); err != nil {
+		return nil, err
+	}
+	// Where the leader is changes the figures, so it is the same node in all turns.
+	if out, err := p.cluster.Run(ctx, "cluster", "transfer-leader", "--to", "1"); err != nil {
+		return nil, fmt.Errorf("%w\n%s", err, out)
+	}
+	f = figures{}
+	for _, part := range turnParts {
+		if !slices.Contains(p.parts, part.name) {
+			continue
+		}
+		if err := errors.Join(p.waitUntilQuiet(ctx), part.measure(p, ctx, f)); err != nil {
+			return nil, fmt.Errorf("%s: %w", part.name, err)
+		}
+	}
+	peaks, err := peakMemory(p.cluster)
+	f["peak_rss_mib"] = float64(slices.Max(append(peaks, 0)))
+	return f, err
+}
+
+// waitUntilQuiet waits until the stores have no more work, but at most for retirementTimeout.
+func (p *program) waitUntilQuiet(ctx context.Context) error {
+	const quiet = 0.4 // processors. An idle cluster takes less, and a compaction more
+	for began := time.Now(); time.Since(began) < retirementTimeout; {
+		if used, err := p.processorsUsed(ctx, 300*time.Millisecond); used < quiet || err != nil {
+			return err
+		}
+	}
+	return fmt.Errorf("the cluster is still busy after %v without calls", retirementTimeout)
+}
+
+// processorsUsed waits, and returns how many processors all nodes have used meanwhile.
+func (p *program) processorsUsed(ctx context.Context, wait time.Duration) (float64, error) {
+	before, began := p.processorTime(), time.Now()
+	select {
+	case <-ctx.Done():
+	case <-time.After(wait):
+	}
+	return (p.processorTime() - before).Seconds() / time.Since(began).Seconds(), ctx.Err()
+}
+
+// processorTime adds up the running times of the threads of all nodes. The times in /proc/PID/stat
+// are too coarse for an idle node.
+func (p *program) processorTime() (sum time.Duration) {
+	for _, n := range p.cluster.Nodes {
+		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", n.PID())) // the pattern is valid
+		for _, path := range threads {
+			var ran time.Duration
+			text, _ := os.ReadFile(path) // the thread may have ended
+			_, _ = fmt.Sscan(string(text), &ran)
+			sum += ran
+		}
+	}
+	return sum
+}
+
+func (p *program) measureIdle(ctx context.Context, f figures) (err error) {
+	f["idle_processors"], err = p.processorsUsed(ctx, 2*p.duration)
+	return err
+}
+
+// measureWrap lets a follower and the trivial handler take short turns.
+func (p *program) measureWrap(ctx context.Context, f figures) error {
+	ctx, stop := context.WithCancel(ctx)
+	var servers sync.WaitGroup
+	defer servers.Wait()
+	defer stop()
+	poster, operations, err := p.operationsOn(ctx, p.cluster.Nodes[1:2])
+	if err != nil {
+		return err
+	}
+	trivial, err := startTrivialHandler(ctx, poster, p.cluster.Dir, p.port, &servers)
+	var rounds []figures
+	for i := 0; err == nil && i <= int(p.duration/roundTime)/2*2; i++ {
+		wraps, wrapErr := measureRate(ctx, callers, roundTime, operations[0].do)
+		trivials, trivialErr := measureRate(ctx, callers, roundTime, trivial.do)
+		rounds = append(rounds, figures{"wrap_per_second": wraps, "wrap_to_trivial_ratio": wraps / trivials})
+		err = errors.Join(wrapErr, trivialErr)
+	}
+	for name, value := range medians(rounds) {
+		f[name] = value
+	}
+	return err
+}
+
+func (p *program) operationsOn(ctx context.Context, nodes []*devcluster.Node) (*poster, []namedOperation, error) {
+	poster, err := posterWithToken(ctx, p.cluster)
+	if err != nil {
+		return nil, nil, err
+	}
+	operations, err := tumblerOperations(ctx, poster, nodes, p.keyIDs, "")
+	return poster, operations, err
+}
+
+func (p *program) measureRotation(ctx context.Context, f figures) error {
+	r, cleanup, err := rotateAndRetire(ctx, p.cluster)
+	f["rotation_seconds"], f["rotation_keys_per_second"] = r.Seconds, float64(r.Keys.Total)/r.Seconds
+	if r.Retirement != nil {
+		f["cleanup_seconds"] = cleanup.Seconds()
+	}
+	return err
+}
+
+func (p *program) measureRotationWithClients(ctx context.Context, f figures) error {
+	l := startCallers(ctx, wrapOnAllNodes(p.clients, p.keyIDs))
+	_, err := p.processorsUsed(ctx, time.Second) // the clients connect
+	began := time.Now()
+	r, failed := rotate(ctx, p.cluster)
+	calls, callErr := l.finish()
+	if err := errors.Join(err, failed, callErr); err != nil {
+		return err
+	}
+	f["rotation_with_clients_seconds"] = r.Seconds
+	f["clients_p99_ms"] = p99(latenciesBetween(calls, began, time.Now())).Seconds() * 1000
+	if alone := f["rotation_seconds"]; alone > 0 {
+		f["slowdown_by_clients"] = r.Seconds / alone
+	}
+	_, err = waitForRetirement(ctx, p.cluster, r)
+	return err
+}
+
+// measureCreate spreads the callers over the operational nodes. The lone caller uses the leader.
+func (p *program) measureCreate(ctx context.Context, f figures) error {
+	_, operations, err := p.operationsOn(ctx, p.cluster.Nodes[:operational])
+	if err != nil {
+		return err
+	}
+	create := func(ctx context.Context, caller int) error { return operations[2].do(ctx, caller%callers) }
+	before := p.processorTime()
+	return p.measureCreates(ctx, f, create, func(count int, keys float64) {
+		if count == 1 {
+			f["create_1_processor_ms"] = (p.processorTime() - before).Seconds() * 1000 / keys
+		}
+	})
+}
+
+// measureCreates measures the rates of 1, 16 and 128 callers. After each it calls done with the
+// number of callers, and the approximate number of their keys.
+func (o comparison) measureCreates(ctx context.Context, f figures, create operation, done func(int, float64)) error {
+	for _, count := range []int{1, callers, manyCallers} {
+		first, firstErr := measureRate(ctx, count, roundTime, create) // the callers connect
+		rate, err := measureRate(ctx, count, o.duration, create)
+		if err := errors.Join(firstErr, err); err != nil {
+			return err
+		}
+		f[fmt.Sprintf("create_%d_per_second", count)] = rate
+		done(count, first*roundTime.Seconds()+rate*o.duration.Seconds())
+	}
+	return nil
+}
