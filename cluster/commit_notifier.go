@@ -111,7 +111,7 @@ func (c *Cluster) deliverCommitNotice(ctx context.Context, leader uint32, notice
 
 const (
 	methodCommitted           = "committed"
-	commitNoticeDelay         = 3 * time.Millisecond  // after the last entry. While members have leases, it is followerPause
+	commitNoticeDelay         = 3 * time.Millisecond  // from the last entry to the notice for all members. followerPause replaces it while members have leases
 	commitNoticeRetryInterval = 10 * time.Millisecond // until a member that did not have the entry gets the notice again. It doubles each time
 	entryPollInterval         = 250 * time.Microsecond
 )

@@ -34,7 +34,7 @@ func (a *activeFollowers) of(id raft.ServerID) *activity {
 	return known.(*activity)
 }
 
-// add also ends a pause of the member.
+// add records that a member has read or proposed now, and ends its current pause.
 func (a *activeFollowers) add(id raft.ServerID) {
 	member := a.of(id)
 	member.last.set(time.Now())

@@ -383,7 +383,7 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	}
 	message, sentAt := *request, time.Now()
 	if digests := t.cluster.log.EncodeDigests(request.Entries); digests != nil {
-		// Raft ignores this field in a message with an address in its header, which all have.
+		// Raft reads Leader only if the header has no address, and every sender sets that address.
 		message.Leader = digests //nolint:staticcheck // the deprecated field carries the digests
 	}
 	if err := t.NetworkTransport.AppendEntries(id, target, &message, answer); err != nil {

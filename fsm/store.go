@@ -73,7 +73,7 @@ type Store struct {
 	pendingTables   []*raft.Log // entries whose tables ingestAndCommit will ingest
 	checkpointCount int         // for the names of checkpoints
 
-	// It also uses these, for the commands since the last commit.
+	// The apply goroutine keeps these for the commands since the last commit.
 	isClusterUnwritten bool   // a command has changed control.cluster
 	checkedCaller      string // see tx.checkedCaller
 

@@ -10,9 +10,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// On processors without SHA instructions, the digest is the largest cost of a table. So only the
-// leader computes it for a large table. It sends each follower the digest with a CRC-32C, by which
-// the follower finds damage. Whoever reads a table from its file checks the SHA-256.
+// On processors without SHA instructions, the digest is the largest cost of a table. So followers
+// do not compute it for a large table. The leader sends them the digest with a CRC-32C, by which
+// they find damage. Whoever reads a table from its file checks the SHA-256.
 
 // tableDigest describes the table of one entry.
 type tableDigest struct {
@@ -80,8 +80,9 @@ func (s *Log) EncodeDigests(entries []*raft.Log) (encoded []byte) {
 	return encoded
 }
 
-// OfferDigests saves this log from computing digests when it stores these entries. It ignores
-// whatever EncodeDigests cannot have returned for them.
+// OfferDigests gives this log the leader's digests of the entries, so that StoreLogs need not
+// compute them. encoded comes from EncodeDigests. Other bytes, and digests of other entries, are
+// ignored.
 func (s *Log) OfferDigests(entries []*raft.Log, encoded []byte) {
 	rest, ok := bytes.CutPrefix(encoded, []byte(digestsMagic))
 	for i := 0; ok && i < len(entries); i++ {
