@@ -30,6 +30,7 @@ type transport struct {
 	*raft.NetworkTransport // only sends
 	cluster                *Cluster
 	logger                 hclog.Logger
+	heartbeats             *heartbeatPacer
 
 	messages         chan raft.RPC
 	heartbeatHandler atomic.Pointer[func(raft.RPC)]
@@ -80,6 +81,7 @@ var (
 
 func newTransport(c *Cluster, logger hclog.Logger) *transport {
 	t := &transport{cluster: c, logger: logger, messages: make(chan raft.RPC), done: make(chan struct{}), receivers: map[raft.ServerID]*receiver{}}
+	t.heartbeats = newHeartbeatPacer(c.cfg.HeartbeatTimeout)
 	t.NetworkTransport = newRaftTransport(dialOnlyLayer{newChanListener(c.Address()), c.dialRaft}, max(c.cfg.callTimeout, 10*time.Second), logger)
 	return t
 }
@@ -378,6 +380,13 @@ func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 
 // AppendEntries sends nothing while this node's disk hangs, see RaftStore.CheckDisk.
 func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, answer *raft.AppendEntriesResponse) error {
+	if delay := t.heartbeats.delay(request); delay > 0 {
+		select {
+		case <-time.After(delay):
+		case <-t.cluster.ctx.Done(): // Raft closes the transport only after this call has returned
+			return ErrShutdown
+		}
+	}
 	if err := t.cluster.raftStore.CheckDisk(); err != nil {
 		return err
 	}

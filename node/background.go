@@ -27,6 +27,17 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
+// sleepUntilChange is like sleep, but also ends when changed is closed.
+func sleepUntilChange(ctx context.Context, changed <-chan struct{}, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-changed:
+	case <-time.After(d):
+	}
+	return true
+}
+
 // recountInterval is the shortest pause between two counts. After a slow count the pause is longer,
 // so that counting takes a hundredth of a processor.
 const recountInterval = 2 * time.Second
@@ -62,16 +73,25 @@ func (n *Node) countStuckKeys(ctx context.Context) {
 
 // watchProcessors measures how long clients wait for a processor during a rotation.
 func (n *Node) watchProcessors(ctx context.Context) {
-	err := n.clientLatency.ProbeProcessors(ctx, func() bool {
+	isRotating := func() bool {
 		view, err := n.store.View()
 		if err != nil {
 			return false
 		}
 		defer view.Close()
 		return view.Cluster().Epochs.Next != 0
-	})
-	if err != nil {
-		n.log.Warn("a rotation will not notice when it takes the processors from clients", "error", err)
+	}
+	for {
+		_, changed := n.store.Watch()
+		if err := n.clientLatency.ProbeProcessors(ctx, isRotating); err != nil {
+			n.log.Warn("a rotation will not notice when it takes the processors from clients", "error", err)
+			return
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-changed:
+		}
 	}
 }
 

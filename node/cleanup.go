@@ -50,7 +50,8 @@ func (l *leaderLoop) leadCleanup(ctx context.Context, view *fsm.View) (err error
 func (n *Node) runCleanups(ctx context.Context) {
 	go n.countEarlierBackups(ctx) // not in n.work: the node must stop even if that disk hangs
 	log := quiet.New(n.log.Named("cleanup"), quiet.Retries)
-	for pause := checkInterval; sleep(ctx, pause); {
+	for pause := checkInterval; ; {
+		_, changed := n.store.Watch()
 		view, err := n.store.View()
 		if err != nil {
 			return
@@ -58,6 +59,9 @@ func (n *Node) runCleanups(ctx context.Context) {
 		index, started := view.Cleanup().Index, time.Now()
 		view.Close()
 		if n.store.Cleaned() >= index {
+			if !sleepUntilChange(ctx, changed, recountInterval) { // a snapshot can undo a clean-up
+				return
+			}
 			continue
 		}
 		if err := n.cleanUp(ctx, index); err == nil {
@@ -70,6 +74,9 @@ func (n *Node) runCleanups(ctx context.Context) {
 				n.cleanup.problem.Store(err.Error())
 			}
 			log.Warn("cannot finish the clean-up, will try again", "error", err)
+		}
+		if !sleep(ctx, pause) {
+			return
 		}
 	}
 }
@@ -141,7 +148,8 @@ func (n *Node) cleanLog(ctx context.Context, index uint64) error {
 func (n *Node) countEarlierBackups(ctx context.Context) {
 	var countedEpoch uint64
 	var countedAt time.Time
-	for n.backups != nil && sleep(ctx, checkInterval) {
+	for n.backups != nil {
+		_, changed := n.store.Watch()
 		view, err := n.store.View()
 		if err != nil {
 			return
@@ -152,6 +160,9 @@ func (n *Node) countEarlierBackups(ctx context.Context) {
 			countedEpoch, countedAt = c.Epochs.Current, time.Now()
 			count := n.backups.CountEarlier(c.Instance.String(), n.config.Number, countedEpoch)
 			n.cleanup.earlierBackups.Store(int64(count))
+		}
+		if !sleepUntilChange(ctx, changed, recountInterval) {
+			return
 		}
 	}
 }

@@ -25,12 +25,12 @@ const checkInterval = 200 * time.Millisecond
 
 func (l *leaderLoop) run(ctx context.Context) {
 	var tasks *reconcile.LeaderTasks // nil: this node is not the leader
-	ticker := time.NewTicker(checkInterval)
-	defer ticker.Stop()
 	leading := l.cluster.LeaderCh()
 	for {
 		_, changed := l.store.Watch()
+		var next <-chan time.Time
 		if tasks != nil {
+			next = time.After(checkInterval)
 			if err := l.proposeNext(ctx, tasks); err != nil && ctx.Err() == nil {
 				l.log.Debug("the leader could not do all of its work, will try again", "error", err)
 			}
@@ -50,7 +50,7 @@ func (l *leaderLoop) run(ctx context.Context) {
 				l.planner.Store(tasks.Planner)
 			}
 		case <-changed:
-		case <-ticker.C:
+		case <-next:
 		}
 	}
 }

@@ -50,23 +50,26 @@ const (
 	probeWeight   = 3                    // multiplies its results: rewrap.max_client_latency is chosen for changes, which take much longer than wraps
 )
 
-// ProbeProcessors measures how long a request waits for a processor, while clients call and
-// isRotating reports true. A call cannot measure that itself: its time begins when it has one. So a
-// timer of the kernel stands in for a request. Go's runtime notices it in the same way as data on a
-// connection, which is later than its own timers.
+// ProbeProcessors measures how long a request waits for a processor, while clients call. It
+// returns when isRotating reports false. A call cannot measure that itself: its time begins when it
+// has one. So a timer of the kernel stands in for a request. Go's runtime notices it in the same
+// way as data on a connection, which is later than its own timers.
 func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) error {
+	if !isRotating() {
+		return nil
+	}
 	fd, err := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK|unix.TFD_CLOEXEC)
 	if err != nil {
 		return fmt.Errorf("creating a timer: %w", err)
 	}
 	timer := os.NewFile(uintptr(fd), "timer")
 	defer timer.Close()
-	for ctx.Err() == nil {
+	for ctx.Err() == nil && isRotating() {
 		w.mu.Lock()
 		pause := window / 2
 		hasClients := w.Now().Sub(w.lastCall) < window
 		w.mu.Unlock()
-		if hasClients && isRotating() {
+		if hasClients {
 			pause = probeInterval
 		}
 		due := time.Now().Add(pause)
