@@ -55,3 +55,34 @@ func TestFollowerThatNobodyWaitsForSyncsLessOften(t *testing.T) {
 		t.Errorf("a follower that reads still pauses (error: %v)", err)
 	}
 }
+
+func TestAPauseEndsWhenTheFollowerIsNeeded(t *testing.T) {
+	f := newFixture(t)
+	leader, followers, _ := f.clusterWithLeases()
+	holder, idle := followers[0], followers[1]
+	f.waitFor("a lease", func() bool {
+		_, err := holder.read(f.ctx())
+		return err == nil && len(leader.reads.Holders()) == 1 && !leader.active.has(idle.id)
+	})
+	select {
+	case <-leader.active.of(idle.id).wake: // from the start of the cluster
+	default:
+	}
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		request := &raft.AppendEntriesRequest{Entries: []*raft.Log{{}}}
+		leader.transport.pauseFollower(idle.id, request, time.Now().Add(time.Hour))
+	}()
+	select {
+	case <-ended:
+		t.Fatal("the follower does not pause")
+	case <-time.After(4 * followerPause):
+	}
+	leader.active.add(idle.id)
+	select {
+	case <-ended:
+	case <-f.ctx().Done():
+		t.Error("the follower still pauses")
+	}
+}

@@ -323,23 +323,48 @@ func TestOutdatedVoterVotesForNewMember(t *testing.T) {
 	f.noError(fourth.ReadIndex(f.ctx())) // three of four voters run
 }
 
-// TestFollowersTakeTheDigestOfTheLeader gives the leader a wrong digest, which no follower would
-// compute.
+// wrongOffer returns the next entry of a leader, and an offer of a digest for its table that no
+// node would compute.
+func wrongOffer(leader *node) (next *raft.Log, offer []byte, wrong [32]byte) {
+	table, wrong := make([]byte, 1<<19), [32]byte{1}
+	next = &raft.Log{Index: leader.raft.LastIndex() + 1, Term: leader.raftTerm(), Extensions: table}
+	offer = slices.Concat([]byte("DIG\x01"), encodeNumber(next.Index), encodeNumber(next.Term))
+	offer = binary.BigEndian.AppendUint32(offer, uint32(len(table)))
+	offer = binary.BigEndian.AppendUint32(offer, crc32.Checksum(slices.Concat(table, wrong[:]), crc32.MakeTable(crc32.Castagnoli)))
+	return next, append(offer, wrong[:]...), wrong
+}
+
 func TestFollowersTakeTheDigestOfTheLeader(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
-	leader, table, wrong := f.leader(nodes...), make([]byte, 1<<19), [32]byte{1}
+	leader := f.leader(nodes...)
 	f.propose(leader, "first")
-	next := &raft.Log{Index: leader.raft.LastIndex() + 1, Term: leader.raftTerm()}
-	offer := slices.Concat([]byte("DIG\x01"), encodeNumber(next.Index), encodeNumber(next.Term))
-	offer = binary.BigEndian.AppendUint32(offer, uint32(len(table)))
-	offer = binary.BigEndian.AppendUint32(offer, crc32.Checksum(slices.Concat(table, wrong[:]), crc32.MakeTable(crc32.Castagnoli)))
-	leader.log.OfferDigests([]*raft.Log{next}, append(offer, wrong[:]...))
-	_, err := leader.Propose(f.ctx(), []byte("second"), table)
+	next, offer, wrong := wrongOffer(leader)
+	leader.log.OfferDigests([]*raft.Log{next}, offer)
+	_, err := leader.Propose(f.ctx(), []byte("second"), next.Extensions)
 	f.noError(err)
 	for _, n := range nodes {
 		if digest, _ := n.TableDigest(next.Index, next.Term); digest != wrong {
 			t.Errorf("node %d has computed the digest itself", n.Number())
 		}
+	}
+}
+
+func TestADigestFromAnEarlierTermIsIgnored(t *testing.T) {
+	f := newFixture(t)
+	nodes := f.steadyCluster(2)
+	leader := f.leader(nodes...)
+	f.propose(leader, "first")
+	sender := others(nodes, leader)[0].id
+	next, offer, wrong := wrongOffer(leader)
+	leader.transport.inject(sender, &raft.AppendEntriesRequest{
+		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(sender), Addr: []byte(sender)},
+		Term:      next.Term - 1, Entries: []*raft.Log{next},
+		Leader: offer, //nolint:staticcheck // the deprecated field carries the digests
+	}, nil)
+	_, err := leader.Propose(f.ctx(), []byte("second"), next.Extensions)
+	f.noError(err)
+	if digest, known := leader.TableDigest(next.Index, next.Term); !known || digest == wrong {
+		t.Errorf("the leader has the digest %x", digest)
 	}
 }
