@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -17,21 +18,29 @@ type heartbeatPacer struct {
 	origin    time.Time // beats are multiples of interval after it
 	interval  time.Duration
 	lastEntry atomicTime
+	lastBeats sync.Map // for each raft.ServerID, the time.Time of its last heartbeat
 }
 
 func newHeartbeatPacer(timeout time.Duration) *heartbeatPacer {
-	// Raft waits for up to a fifth of the timeout after each answer, and so misses no beat.
 	return &heartbeatPacer{origin: time.Now(), interval: timeout / 4}
 }
 
-// delay returns how long a message must wait. Only heartbeats wait, and Raft sends those from a
-// goroutine of their own.
-func (p *heartbeatPacer) delay(request *raft.AppendEntriesRequest) time.Duration {
+// delay returns how long a message to a follower must wait. Only heartbeats wait, and Raft sends
+// those from a goroutine of their own. None waits beyond one interval after the previous one, so a
+// follower that answers slowly gets them as often as without pacing.
+func (p *heartbeatPacer) delay(to raft.ServerID, request *raft.AppendEntriesRequest) (delay time.Duration) {
+	now := time.Now()
 	if len(request.Entries) > 0 {
-		p.lastEntry.set(time.Now())
-	}
-	if request.PrevLogEntry != 0 || request.LeaderCommitIndex != 0 || p.lastEntry.within(restAfter) {
+		p.lastEntry.set(now)
 		return 0
 	}
-	return p.interval - time.Since(p.origin)%p.interval
+	if request.PrevLogEntry != 0 || request.LeaderCommitIndex != 0 {
+		return 0
+	}
+	if last, ok := p.lastBeats.Load(to); ok && !p.lastEntry.within(restAfter) {
+		untilBeat := p.interval - now.Sub(p.origin)%p.interval
+		delay = max(0, min(untilBeat, p.interval-now.Sub(last.(time.Time))))
+	}
+	p.lastBeats.Store(to, now.Add(delay))
+	return delay
 }

@@ -18,23 +18,31 @@ func TestOnlyHeartbeatsOfARestingLogWait(t *testing.T) {
 			"the first entry":                {Entries: []*raft.Log{{Index: 1}}},
 		} {
 			time.Sleep(restAfter)
-			if delay := p.delay(request); delay != 0 {
+			if delay := p.delay("a", request); delay != 0 {
 				t.Errorf("%s waits for %v", what, delay)
 			}
 		}
-		p.delay(&raft.AppendEntriesRequest{PrevLogEntry: 1, Entries: []*raft.Log{{Index: 2}}})
-		if delay := p.delay(heartbeat); delay != 0 {
+		p.delay("a", &raft.AppendEntriesRequest{PrevLogEntry: 1, Entries: []*raft.Log{{Index: 2}}})
+		if delay := p.delay("a", heartbeat); delay != 0 {
 			t.Errorf("a heartbeat after an entry waits for %v", delay)
 		}
 		time.Sleep(restAfter)
-		time.Sleep(p.delay(heartbeat))
-		for _, pauseOfRaft := range []time.Duration{timeout / 10, timeout / 5} {
+		for range 2 { // the second is on a beat
+			time.Sleep(p.delay("a", heartbeat))
+		}
+		// A round trip and Raft's own pause pass between two calls.
+		for _, pause := range []time.Duration{timeout / 10, timeout / 5, timeout / 3, timeout} {
 			last := time.Now()
-			time.Sleep(pauseOfRaft)
-			time.Sleep(p.delay(heartbeat))
-			if gap := time.Since(last); gap != timeout/4 {
-				t.Errorf("after a pause of %v, two heartbeats are %v apart", pauseOfRaft, gap)
+			time.Sleep(pause)
+			time.Sleep(p.delay("a", heartbeat))
+			if gap := time.Since(last); gap != max(pause, timeout/4) {
+				t.Errorf("after a pause of %v, two heartbeats are %v apart", pause, gap)
 			}
+		}
+		p.delay("b", heartbeat)
+		time.Sleep(time.Millisecond)
+		if a, b := p.delay("a", heartbeat), p.delay("b", heartbeat); a != b || time.Since(p.origin.Add(-a))%p.interval != 0 {
+			t.Errorf("two followers wait for %v and %v, and not for the next beat", a, b)
 		}
 	})
 }
@@ -47,10 +55,12 @@ func TestAWaitingHeartbeatDoesNotDelayTheStop(t *testing.T) {
 		NetworkTransport: leader.transport.NetworkTransport, cluster: leader.Cluster,
 		heartbeats: newHeartbeatPacer(24 * time.Hour),
 	}
+	follower := others(nodes, leader)[0].id
+	resting.heartbeats.delay(follower, &raft.AppendEntriesRequest{}) // the first one never waits
 	ended := make(chan error, 1)
 	go func() {
 		request, answer := &raft.AppendEntriesRequest{}, &raft.AppendEntriesResponse{}
-		ended <- resting.AppendEntries(others(nodes, leader)[0].id, "", request, answer)
+		ended <- resting.AppendEntries(follower, "", request, answer)
 	}()
 	f.stop(leader)
 	select {

@@ -378,9 +378,10 @@ func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 	return t.checkTerm(id, answer.Term)
 }
 
-// AppendEntries sends nothing while this node's disk hangs, see RaftStore.CheckDisk.
+// AppendEntries sends nothing while this node's disk hangs, see RaftStore.CheckDisk. It delays
+// the heartbeats of an idle leader, see heartbeatPacer.
 func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, answer *raft.AppendEntriesResponse) error {
-	if delay := t.heartbeats.delay(request); delay > 0 {
+	if delay := t.heartbeats.delay(id, request); delay > 0 {
 		select {
 		case <-time.After(delay):
 		case <-t.cluster.ctx.Done(): // Raft closes the transport only after this call has returned
