@@ -184,7 +184,7 @@ func (c Config) check() error {
 	case c.FSM == nil:
 		return errors.New("cluster: Config.FSM is not set")
 	case c.HeartbeatTimeout < minHeartbeatTimeout:
-		return wrong("timeouts.heartbeat", c.HeartbeatTimeout, "shorter than 50ms", "remove it to use the default, 600ms")
+		return wrong("timeouts.heartbeat", c.HeartbeatTimeout, "shorter than 50ms", "remove it to use the default")
 	case c.ElectionTimeout < c.HeartbeatTimeout:
 		return wrong("timeouts.election", c.ElectionTimeout, "shorter than timeouts.heartbeat", "make it at least as long, or remove it")
 	}

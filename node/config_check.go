@@ -236,10 +236,10 @@ func (v *validation) checkRewrap(r Rewrap) {
 }
 
 func (v *validation) checkTimeouts(t Timeouts) {
-	const least = 5_000_000 // 5 ms; raft does not work with less
+	const least = 50_000_000 // 50 ms; package cluster takes no less
 	switch {
 	case t.Heartbeat < least:
-		v.addProblem("timeouts.heartbeat", "%s is too short: at least 5ms, 500ms is usual", t.Heartbeat)
+		v.addProblem("timeouts.heartbeat", "%s is too short: at least 50ms, 500ms is usual", t.Heartbeat)
 	case t.Election < t.Heartbeat:
 		v.addProblem("timeouts.election", "%s is below timeouts.heartbeat (%s): make it at least that", t.Election, t.Heartbeat)
 	case t.Lease < 4*t.Election:

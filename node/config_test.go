@@ -195,7 +195,7 @@ func TestABadValueIsNamedWithWhatToDo(t *testing.T) {
 		{"no token", "key_file: sealing.key", "type: transit, transit: {addresses: ['https://a:1'], key: k}", "sealing.transit.token_file", "is missing"},
 		{"min free", "role: recovery", "role: recovery\ndisk: {min_free_mib: 100}", "disk.min_free_mib", "below twice disk.reserve_mib (64)"},
 		{"reserve", "role: recovery", "role: recovery\ndisk: {reserve_mib: 9999999}", "disk.reserve_mib", "sizes are in MiB"},
-		{"heartbeat", "role: recovery", "role: recovery\ntimeouts: {heartbeat: 1ms}", "timeouts.heartbeat", "at least 5ms"},
+		{"heartbeat", "role: recovery", "role: recovery\ntimeouts: {heartbeat: 49ms}", "timeouts.heartbeat", "at least 50ms"},
 		{"election", "role: recovery", "role: recovery\ntimeouts: {election: 100ms}", "timeouts.election", "below timeouts.heartbeat"},
 		{"lease", "role: recovery", "role: recovery\ntimeouts: {lease: 1s}", "timeouts.lease", "four times"},
 		{"client", "role: recovery", "role: recovery\nrewrap: {max_client_latency: 1us}", "rewrap.max_client_latency", "24h turns the limit off"},
