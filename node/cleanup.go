@@ -19,6 +19,9 @@ const (
 	followerTimeout = 30 * time.Second
 	// maxCleanupRetry is the longest pause after a failed clean-up.
 	maxCleanupRetry = time.Minute
+	// recheckInterval is how long the loops of this file wait at most for a change of the state. A
+	// snapshot resets fsm.Store.Cleaned, and Watch does not always report that.
+	recheckInterval = 2 * time.Second
 	// backupCountInterval is how often a node looks whether somebody has deleted earlier backups.
 	backupCountInterval = 10 * time.Second
 )
@@ -50,20 +53,12 @@ func (l *leaderLoop) leadCleanup(ctx context.Context, view *fsm.View) (err error
 func (n *Node) runCleanups(ctx context.Context) {
 	go n.countEarlierBackups(ctx) // not in n.work: the node must stop even if that disk hangs
 	log := quiet.New(n.log.Named("cleanup"), quiet.Retries)
-	for pause := checkInterval; ; {
-		_, changed := n.store.Watch()
-		view, err := n.store.View()
-		if err != nil {
+	for pause := checkInterval; sleep(ctx, pause); {
+		index, ok := n.waitForCleanup(ctx)
+		if !ok {
 			return
 		}
-		index, started := view.Cleanup().Index, time.Now()
-		view.Close()
-		if n.store.Cleaned() >= index {
-			if !sleepUntilChange(ctx, changed, recountInterval) { // a snapshot can undo a clean-up
-				return
-			}
-			continue
-		}
+		started := time.Now()
 		if err := n.cleanUp(ctx, index); err == nil {
 			pause = checkInterval
 			n.cleanup.problem.Store("")
@@ -75,8 +70,25 @@ func (n *Node) runCleanups(ctx context.Context) {
 			}
 			log.Warn("cannot finish the clean-up, will try again", "error", err)
 		}
-		if !sleep(ctx, pause) {
-			return
+	}
+}
+
+// waitForCleanup returns the index of a clean-up as soon as this node has one to do. It returns
+// false if the node stops.
+func (n *Node) waitForCleanup(ctx context.Context) (index uint64, ok bool) {
+	for {
+		_, changed := n.store.Watch()
+		view, err := n.store.View()
+		if err != nil {
+			return 0, false
+		}
+		index = view.Cleanup().Index
+		view.Close()
+		if n.store.Cleaned() < index {
+			return index, true
+		}
+		if !sleepUntilChange(ctx, changed, recheckInterval) {
+			return 0, false
 		}
 	}
 }
@@ -161,7 +173,7 @@ func (n *Node) countEarlierBackups(ctx context.Context) {
 			count := n.backups.CountEarlier(c.Instance.String(), n.config.Number, countedEpoch)
 			n.cleanup.earlierBackups.Store(int64(count))
 		}
-		if !sleepUntilChange(ctx, changed, recountInterval) {
+		if !sleepUntilChange(ctx, changed, recheckInterval) {
 			return
 		}
 	}

@@ -50,10 +50,10 @@ const (
 	probeWeight   = 3                    // multiplies its results: rewrap.max_client_latency is chosen for changes, which take much longer than wraps
 )
 
-// ProbeProcessors measures how long a request waits for a processor, while clients call. It
-// returns when isRotating reports false. A call cannot measure that itself: its time begins when it
-// has one. So a timer of the kernel stands in for a request. Go's runtime notices it in the same
-// way as data on a connection, which is later than its own timers.
+// ProbeProcessors measures how long a request waits for a processor, while clients call. A call
+// cannot measure that itself: its time begins when it has one. So a timer of the kernel stands in
+// for a request. Go's runtime notices it in the same way as data on a connection, which is later
+// than its own timers. ProbeProcessors returns when isRotating reports false.
 func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) error {
 	if !isRotating() {
 		return nil
