@@ -2,6 +2,7 @@ package rest_test
 
 import (
 	"bytes"
+	"fmt"
 	"net/http"
 	"strings"
 	"testing"
@@ -157,5 +158,26 @@ func TestPagesOfNamesLeaveNoKeyOut(t *testing.T) {
 	}
 	for after, want := range map[string]string{"": "[a.b ab]", "ab": "[b root]", "root": "[signer zz]", "zz": "[]"} {
 		v.wantField("LIST keys?limit=2&after="+after, nil, "keys", want)
+	}
+}
+
+func TestEachCharacterOfAPathMayBeEscaped(t *testing.T) {
+	v := newVault(t)
+	v.must("/v1/sys/mounts/shop/cards", transitType)
+	v.must("/v1/shop/cards/keys/card", nil)
+	for _, c := range []struct{ method, path, field, want string }{
+		{"GET", "/v1/transit/keys/root", "name", "root"},
+		{"LIST", "/v1/transit/keys", "keys", "[root signer]"},
+		{"GET", "/v1/shop/cards/keys/card", "name", "card"},
+		{"LIST", "/v1/shop/cards/keys", "keys", "[card]"},
+	} {
+		for i := 1; i < len(c.path); i++ {
+			path := fmt.Sprintf("%s%%%02X%s", c.path[:i], c.path[i], c.path[i+1:])
+			v.wantField(c.method+" "+path, nil, c.field, c.want)
+		}
+	}
+	v.wantError("/v1/transit/keys/root%2Frotate", nil, 404, "the name of a key")
+	for _, mount := range []string{"transit/", "transit/.", "transit/x/..", "transit%2F", "transit/%2E"} {
+		v.wantError("LIST /v1/"+mount+"/keys", nil, 404, "only a part of Vault's API")
 	}
 }

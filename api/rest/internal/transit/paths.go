@@ -25,7 +25,8 @@ var verbs = []string{
 func splitMount(path string) (mount, inDefault string) {
 	segments := strings.SplitN(path, "/", 66) // a mount has at most 128 bytes
 	at := 1 + slices.IndexFunc(segments[1:], func(s string) bool { return slices.Contains(verbs, s) })
-	if at == 0 || segments[0] == "" || isReserved(segments[0]) {
+	isUnclean := func(s string) bool { return s == "" || s == "." || s == ".." }
+	if at == 0 || slices.ContainsFunc(segments[:at], isUnclean) || isReserved(segments[0]) {
 		return "", path
 	}
 	if mount = strings.Join(segments[:at], "/"); mount == fsm.DefaultMount {
@@ -93,12 +94,12 @@ func canonical(r *http.Request) *http.Request {
 		query.Del("list")
 		u.RawQuery = query.Encode()
 	}
-	path := strings.TrimPrefix(u.EscapedPath(), vaultPrefix) // an escaped slash in a name must not begin another segment
+	path := strings.TrimPrefix(normalPath(&u), vaultPrefix)
 	if r.Method == methodList || strings.HasPrefix(u.Path, mountsPath) {
 		path = strings.TrimSuffix(path, "/")
 	}
 	n.mount, path = splitMount(path)
-	n.mount, _ = url.PathUnescape(n.mount) // EscapedPath has only valid escapes
+	n.mount, _ = url.PathUnescape(n.mount) // normalPath has only valid escapes
 	u.RawPath = vaultPrefix + path
 	u.Path, _ = url.PathUnescape(u.RawPath)
 	if rest, ok := strings.CutPrefix(u.Path, mountsPath+"/"); ok { // the mount becomes one segment
@@ -106,6 +107,31 @@ func canonical(r *http.Request) *http.Request {
 		u.RawPath = mountsPath + "/" + url.PathEscape(mount) + rest[len(mount):]
 	}
 	return r
+}
+
+// normalPath returns the escaped path of u without needless escapes, since Vault routes by the
+// decoded path. An escaped slash stays after the segment that ends the mount: in a name it must not
+// begin another segment.
+func normalPath(u *url.URL) string {
+	if u.RawPath == "" { // the usual case
+		return u.EscapedPath()
+	}
+	var segments []string
+	isPastMount := false
+	for escaped := range strings.SplitSeq(u.EscapedPath(), "/") {
+		text, _ := url.PathUnescape(escaped) // EscapedPath has only valid escapes
+		parts := []string{text}
+		if !isPastMount {
+			parts = strings.Split(text, "/")
+		}
+		for _, part := range parts {
+			const first = 2 // the path begins with /v1/
+			isPastMount = isPastMount || len(segments) == first && isReserved(part) ||
+				len(segments) > first && slices.Contains(verbs, part)
+			segments = append(segments, url.PathEscape(part))
+		}
+	}
+	return strings.Join(segments, "/")
 }
 
 // withAlias returns a handler that gives next the alias of the key in place of its name.
