@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"strings"
@@ -48,7 +49,13 @@ func limitHeaders(next http.Handler) http.Handler {
 			clear(r.Header)
 			overload.DrainBody(w, r)
 			w.Header().Set("Connection", "close")
-			w.WriteHeader(http.StatusRequestHeaderFieldsTooLarge)
+			if r.ProtoMajor > 1 { // a body would wait, without a limit, for a client that does not read
+				w.WriteHeader(http.StatusRequestHeaderFieldsTooLarge)
+				return
+			}
+			problem := fmt.Sprintf("the request has %d headers, which have %d bytes with its URL: the limits are %d and %d",
+				count, size, maxHeaders, limit)
+			http.Error(w, problem, http.StatusRequestHeaderFieldsTooLarge)
 			return
 		}
 		next.ServeHTTP(w, r)
