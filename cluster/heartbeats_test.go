@@ -14,10 +14,12 @@ func TestOnlyHeartbeatsOfARestingLogWait(t *testing.T) {
 		p, heartbeat := newHeartbeatPacer(timeout), &raft.AppendEntriesRequest{}
 		for what, request := range map[string]*raft.AppendEntriesRequest{
 			"a reminder of the commit index": {PrevLogEntry: 7, LeaderCommitIndex: 7},
+			"a commit index alone":           {LeaderCommitIndex: 7},
 			"the search for a common entry":  {PrevLogEntry: 7},
 			"the first entry":                {Entries: []*raft.Log{{Index: 1}}},
 		} {
 			time.Sleep(restAfter)
+			p.delay("a", heartbeat) // now another heartbeat would wait
 			if delay := p.delay("a", request); delay != 0 {
 				t.Errorf("%s waits for %v", what, delay)
 			}
