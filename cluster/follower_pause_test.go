@@ -34,14 +34,21 @@ func TestFollowersPauseOnlyIfNoChangeNeedsThem(t *testing.T) {
 	}
 }
 
-func TestFollowerThatNobodyWaitsForSyncsLessOften(t *testing.T) {
-	f := newFixture(t)
+// clusterWithIdleFollower returns a leader, a follower with a read lease, and one that does not
+// read.
+func (f *fixture) clusterWithIdleFollower() (leader, holder, idle *node) {
 	leader, followers, _ := f.clusterWithLeases()
-	holder, idle := followers[0], followers[1]
+	holder, idle = followers[0], followers[1]
 	f.waitFor("a lease", func() bool {
 		_, err := holder.read(f.ctx())
 		return err == nil && len(leader.reads.Holders()) == 1 && !leader.active.has(idle.id)
 	})
+	return leader, holder, idle
+}
+
+func TestFollowerThatNobodyWaitsForSyncsLessOften(t *testing.T) {
+	f := newFixture(t)
+	leader, holder, idle := f.clusterWithIdleFollower()
 	before, began := idle.log.ChangeCount(), time.Now()
 	for range 100 {
 		f.propose(holder, "x")
@@ -58,12 +65,7 @@ func TestFollowerThatNobodyWaitsForSyncsLessOften(t *testing.T) {
 
 func TestAPauseEndsWhenTheFollowerIsNeeded(t *testing.T) {
 	f := newFixture(t)
-	leader, followers, _ := f.clusterWithLeases()
-	holder, idle := followers[0], followers[1]
-	f.waitFor("a lease", func() bool {
-		_, err := holder.read(f.ctx())
-		return err == nil && len(leader.reads.Holders()) == 1 && !leader.active.has(idle.id)
-	})
+	leader, _, idle := f.clusterWithIdleFollower()
 	select {
 	case <-leader.active.of(idle.id).wake: // from the start of the cluster
 	default:
