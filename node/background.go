@@ -73,6 +73,7 @@ func (n *Node) countStuckKeys(ctx context.Context) {
 
 // watchProcessors measures how long clients wait for a processor during a rotation.
 func (n *Node) watchProcessors(ctx context.Context) {
+	log := quiet.New(n.log, quiet.Retries)
 	isRotating := func() bool {
 		view, err := n.store.View()
 		if err != nil {
@@ -84,8 +85,7 @@ func (n *Node) watchProcessors(ctx context.Context) {
 	for {
 		_, changed := n.store.Watch()
 		if err := n.clientLatency.ProbeProcessors(ctx, isRotating); err != nil {
-			n.log.Warn("a rotation will not notice when it takes the processors from clients", "error", err)
-			return
+			log.Warn("a rotation does not notice when it takes the processors from clients, will try again", "error", err)
 		}
 		select {
 		case <-ctx.Done():
