@@ -7,18 +7,18 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// restAfter is how long after its last entry a leader begins to pace its heartbeats.
-const restAfter = time.Second
+// idleAfter is how long after its last entry a leader begins to pace its heartbeats.
+const idleAfter = time.Second
 
 // heartbeatPacer slows down the heartbeats of a leader whose log does not grow. Raft sends each
 // follower about seven of them in a HeartbeatTimeout, at random times, and each wakes two nodes.
-// Paced, they are four, and go to all followers at the same moment. Its methods are safe for
+// With pacing they are four, and go to all followers at the same moment. Its methods are safe for
 // concurrent use.
 type heartbeatPacer struct {
-	origin    time.Time // beats are multiples of interval after it
-	interval  time.Duration
-	lastEntry atomicTime
-	lastBeats sync.Map // for each raft.ServerID, the time.Time of its last heartbeat
+	origin         time.Time // paced heartbeats are sent on beats: at multiples of interval after this time
+	interval       time.Duration
+	lastEntry      atomicTime
+	lastHeartbeats sync.Map // for each raft.ServerID, the time.Time of its last heartbeat
 }
 
 func newHeartbeatPacer(timeout time.Duration) *heartbeatPacer {
@@ -37,10 +37,10 @@ func (p *heartbeatPacer) delay(to raft.ServerID, request *raft.AppendEntriesRequ
 	if request.PrevLogEntry != 0 || request.LeaderCommitIndex != 0 {
 		return 0
 	}
-	if last, ok := p.lastBeats.Load(to); ok && !p.lastEntry.within(restAfter) {
+	if last, ok := p.lastHeartbeats.Load(to); ok && !p.lastEntry.within(idleAfter) {
 		untilBeat := p.interval - now.Sub(p.origin)%p.interval
 		delay = max(0, min(untilBeat, p.interval-now.Sub(last.(time.Time))))
 	}
-	p.lastBeats.Store(to, now.Add(delay))
+	p.lastHeartbeats.Store(to, now.Add(delay))
 	return delay
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-func TestOnlyHeartbeatsOfARestingLogWait(t *testing.T) {
+func TestOnlyHeartbeatsOfAnIdleLeaderWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout = 600 * time.Millisecond
 		p, heartbeat := newHeartbeatPacer(timeout), &raft.AppendEntriesRequest{}
@@ -18,7 +18,7 @@ func TestOnlyHeartbeatsOfARestingLogWait(t *testing.T) {
 			"the search for a common entry":  {PrevLogEntry: 7},
 			"the first entry":                {Entries: []*raft.Log{{Index: 1}}},
 		} {
-			time.Sleep(restAfter)
+			time.Sleep(idleAfter)
 			p.delay("a", heartbeat) // now another heartbeat would wait
 			if delay := p.delay("a", request); delay != 0 {
 				t.Errorf("%s waits for %v", what, delay)
@@ -28,7 +28,7 @@ func TestOnlyHeartbeatsOfARestingLogWait(t *testing.T) {
 		if delay := p.delay("a", heartbeat); delay != 0 {
 			t.Errorf("a heartbeat after an entry waits for %v", delay)
 		}
-		time.Sleep(restAfter)
+		time.Sleep(idleAfter)
 		for range 2 { // the second is on a beat
 			time.Sleep(p.delay("a", heartbeat))
 		}
@@ -53,16 +53,16 @@ func TestAWaitingHeartbeatDoesNotDelayTheStop(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
 	leader := f.leader(nodes...)
-	resting := &transport{
+	idle := &transport{
 		NetworkTransport: leader.transport.NetworkTransport, cluster: leader.Cluster,
 		heartbeats: newHeartbeatPacer(24 * time.Hour),
 	}
 	follower := others(nodes, leader)[0].id
-	resting.heartbeats.delay(follower, &raft.AppendEntriesRequest{}) // the first one never waits
+	idle.heartbeats.delay(follower, &raft.AppendEntriesRequest{}) // the first one never waits
 	ended := make(chan error, 1)
 	go func() {
 		request, answer := &raft.AppendEntriesRequest{}, &raft.AppendEntriesResponse{}
-		ended <- resting.AppendEntries(follower, "", request, answer)
+		ended <- idle.AppendEntries(follower, "", request, answer)
 	}()
 	f.stop(leader)
 	select {

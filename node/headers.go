@@ -49,7 +49,7 @@ func limitHeaders(next http.Handler) http.Handler {
 			clear(r.Header)
 			overload.DrainBody(w, r)
 			w.Header().Set("Connection", "close")
-			if r.ProtoMajor > 1 { // a body would wait, without a limit, for a client that does not read
+			if r.ProtoMajor > 1 { // no text: with HTTP/2, clients that do not read it could fill the memory
 				w.WriteHeader(http.StatusRequestHeaderFieldsTooLarge)
 				return
 			}

@@ -110,8 +110,8 @@ func canonical(r *http.Request) *http.Request {
 }
 
 // normalPath returns the escaped path of u without needless escapes, since Vault routes by the
-// decoded path. An escaped slash stays after the segment that ends the mount: in a name it must not
-// begin another segment.
+// decoded path. After the verb, %2F stays escaped, so that a slash in the name of a key
+// does not split the name.
 func normalPath(u *url.URL) string {
 	if u.RawPath == "" { // the usual case
 		return u.EscapedPath()
@@ -125,7 +125,7 @@ func normalPath(u *url.URL) string {
 			parts = strings.Split(text, "/")
 		}
 		for _, part := range parts {
-			const first = 2 // the path begins with /v1/
+			const first = 2 // index of the segment after /v1/
 			isPastMount = isPastMount || len(segments) == first && isReserved(part) ||
 				len(segments) > first && slices.Contains(verbs, part)
 			segments = append(segments, url.PathEscape(part))
