@@ -75,8 +75,7 @@ func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 		t.Fatal(err)
 	}
 	handler, err := rest.New(rest.Config{Service: service, Orchestrator: vaults, Instance: kms.FormatID(instance), Audit: s.audit, RejectReason: s.rejectReason.Load,
-		Timeout: 5 * time.Minute, // with the race detector on a busy machine, the largest bodies take longer than the default
-		Logger:  hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
+		Logger: hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -43,6 +43,12 @@ func (a vaultAnswer) text(field string) string { return fmt.Sprint(a.Data[field]
 func newVault(t *testing.T) vault {
 	t.Helper()
 	t.Parallel()
+	return newSerialVault(t)
+}
+
+// newSerialVault is newVault for a test that must not share the processors with other tests.
+func newSerialVault(t *testing.T) vault {
+	t.Helper()
 	v := vault{testServer: newTestServer(t)}.as(fsm.Grant{Role: "Manager"})
 	v.must("keys/root", nil)
 	v.must("keys/signer", object{"type": "ecdsa-p256"})
@@ -226,7 +232,7 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 }
 
 func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
-	v := newVault(t)
+	v := newSerialVault(t) // with the race detector, these requests need much of their time limit
 	largest := b64(make([]byte, 16<<20))
 	ciphertext := object{"ciphertext": v.must("encrypt/root", object{"plaintext": largest}).text("ciphertext")}
 	if v.must("decrypt/root", ciphertext).text("plaintext") != largest {
