@@ -23,7 +23,7 @@ var routineLines = []string{
 // connectionLines are the beginnings of Raft's lines about a message that was not sent or received.
 // They are routine only if the other end is gone.
 var connectionLines = []string{
-	"failed to heartbeat to", "failed to appendEntries to", "failed to make requestVote RPC", "failed to decode incoming command", "failed to flush response",
+	"failed to heartbeat to", "failed to appendEntries to", "failed to make requestVote RPC", receiveFailed,
 }
 
 // libraryRule returns the rule for the lines of Raft and memberlist. A warning or an error that it

@@ -208,7 +208,6 @@ func (c *Cluster) memberLoop() {
 			return
 		}
 		c.port.closeRaftConns(func(sender raft.ServerID) bool { return !c.isMember(sender) })
-		c.transport.removeReceivers(c.isMember)
 		c.compareMu.Lock()
 		if changed || c.comparedMark != c.marks.current().Number || !c.membersConfirmedAt.within(membershipTTL/3) {
 			timeout := backgroundTimeout

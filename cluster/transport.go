@@ -19,7 +19,7 @@ import (
 //
 //   - It connects to the id of a member, not to an address. So members are found after they moved,
 //     and no other node can answer in their place.
-//   - It has one receiver for each member. So it knows who has sent a message, and rejects one that
+//   - It knows who has sent a message (see receiver.go), and rejects one that
 //     names another sender.
 //   - It compares memberships with other members before it asks for votes.
 //   - It rejects terms that no election can have reached.
@@ -37,23 +37,6 @@ type transport struct {
 	incoming         atomic.Pointer[incomingSnapshot] // the snapshot that Raft has read last
 	done             chan struct{}
 	once             sync.Once
-
-	mu        sync.Mutex
-	receivers map[raft.ServerID]*receiver // by sender
-}
-
-// receiver decodes the messages of one member.
-type receiver struct {
-	*raft.NetworkTransport
-	conns *chanListener
-	done  chan struct{} // closed when the sender is no longer a member
-}
-
-// receiveOnlyLayer is the stream layer of a receiver.
-type receiveOnlyLayer struct{ *chanListener }
-
-func (receiveOnlyLayer) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) {
-	return nil, errors.New("cluster: a receiver does not dial")
 }
 
 // dialOnlyLayer is the stream layer of the transport that sends.
@@ -80,20 +63,17 @@ var (
 )
 
 func newTransport(c *Cluster, logger hclog.Logger) *transport {
-	t := &transport{cluster: c, logger: logger, messages: make(chan raft.RPC), done: make(chan struct{}), receivers: map[raft.ServerID]*receiver{}}
+	t := &transport{cluster: c, logger: logger, messages: make(chan raft.RPC), done: make(chan struct{})}
 	t.heartbeats = newHeartbeatPacer(c.cfg.HeartbeatTimeout)
-	t.NetworkTransport = newRaftTransport(dialOnlyLayer{newChanListener(c.Address()), c.dialRaft}, max(c.cfg.callTimeout, 10*time.Second), logger)
-	return t
-}
-
-func newRaftTransport(stream raft.StreamLayer, timeout time.Duration, logger hclog.Logger) *raft.NetworkTransport {
-	return raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: stream, ServerAddressProvider: idAsAddress{}, Logger: logger, MaxPool: 4, Timeout: timeout, MsgpackUseNewTimeFormat: true,
+	t.NetworkTransport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+		Stream: dialOnlyLayer{newChanListener(c.Address()), c.dialRaft}, ServerAddressProvider: idAsAddress{},
+		Logger: logger, MaxPool: 4, Timeout: max(c.cfg.callTimeout, 10*time.Second), MsgpackUseNewTimeFormat: true,
 		// No pipelines: in raft v1.7.3 a leader can block forever if the answer to a pipelined
 		// message has a newer term. Then it sends heartbeats of its old term, and does not shut
 		// down.
 		MaxRPCsInFlight: 1,
 	})
+	return t
 }
 
 // dialRaft connects to a member for Raft.
@@ -105,64 +85,6 @@ func (c *Cluster) dialRaft(id raft.ServerID, timeout time.Duration) (net.Conn, e
 		return nil, err
 	}
 	return c.dialed.add(conn, id), nil
-}
-
-// acceptRaft receives Raft's messages on a connection, and closes it if the sender is not a member:
-// messages can be large, and are decoded before they are checked.
-func (c *Cluster) acceptRaft(sender raft.ServerID, conn net.Conn) {
-	if !c.isMember(sender) || c.authorize(sender) != nil { // without isMember, every connection of a non-member would make this node ask the other members
-		conn.Close()
-		return
-	}
-	c.transport.addConn(sender, conn)
-}
-
-// addConn receives the messages that a member sends on a connection.
-func (t *transport) addConn(sender raft.ServerID, conn net.Conn) {
-	t.mu.Lock()
-	r := t.receivers[sender]
-	if r == nil {
-		r = &receiver{conns: newChanListener(string(t.LocalAddr())), done: make(chan struct{})}
-		r.NetworkTransport = newRaftTransport(receiveOnlyLayer{r.conns}, 0, t.logger)
-		r.SetHeartbeatHandler(func(message raft.RPC) { t.passToRaft(sender, message, true, nil) })
-		t.receivers[sender] = r
-		go t.receive(sender, r)
-	}
-	t.mu.Unlock()
-	select {
-	case r.conns.conns <- conn:
-	case <-r.done:
-		conn.Close()
-	case <-t.done:
-		conn.Close()
-	}
-}
-
-// receive passes the messages of a member to Raft, until Close or removeReceivers.
-func (t *transport) receive(sender raft.ServerID, r *receiver) {
-	defer func() { _ = r.Close() }() // it only closes the listener
-	for {
-		select {
-		case message := <-r.Consumer():
-			t.passToRaft(sender, message, false, nil)
-		case <-r.done:
-			return
-		case <-t.done:
-			return
-		}
-	}
-}
-
-// removeReceivers stops the receivers of nodes that are no longer members.
-func (t *transport) removeReceivers(isMember func(raft.ServerID) bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for sender, r := range t.receivers {
-		if !isMember(sender) {
-			delete(t.receivers, sender)
-			close(r.done)
-		}
-	}
 }
 
 // passToRaft checks a message and passes it to Raft. Every message reaches Raft through this

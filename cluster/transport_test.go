@@ -119,13 +119,13 @@ func TestRaftAcceptsOnlyMembers(t *testing.T) {
 	if follower.transport.prepareMessage(gone.id, late) {
 		t.Error("a message is accepted that a removed node sent before its connection was closed")
 	}
-	follower.transport.mu.Lock()
 	for _, sender := range []raft.ServerID{never.id, sameNumber.id} {
-		if follower.transport.receivers[sender] != nil {
-			t.Errorf("messages of %s, which never joined, were decoded", sender)
+		theirs, ours := net.Pipe()
+		follower.acceptRaft(sender, ours)
+		if _, err := theirs.Write([]byte{0}); err == nil {
+			t.Errorf("messages of %s, which never joined, are read", sender)
 		}
 	}
-	follower.transport.mu.Unlock()
 	f.propose(follower, "genuine")
 	if follower.raft.CurrentTerm() != term || follower.fsm.Count("forged") != 0 {
 		t.Errorf("a forged message has raised the term or added an entry: the term is %d, and it was %d", follower.raft.CurrentTerm(), term)
