@@ -291,6 +291,10 @@ func (c *Cluster) startRaft() error {
 	backlog := &applyBacklog{limit: c.cfg.SnapshotBytes / 2, committed: c.commitIndex, applied: c.cfg.FSM.AppliedIndex, waitApplied: c.cfg.FSM.WaitApplied}
 	c.log.WaitForCapacity = func(index uint64, bytes int64) { backlog.waitForCapacity(c.ctx, index, bytes) }
 	c.raftStore = storage.NewRaftStore(c.log, c.cfg.FSM.AppliedIndex)
+	c.raftStore.IsFollower = func() bool {
+		_, isLeader := readsAdapter{c}.Term()
+		return !isLeader
+	}
 	c.transport = newTransport(c, logger)
 	c.reads = c.newReads()
 	c.applier = &applier{fsm: c.cfg.FSM, onCommitted: c.log.NoteCommitted, onApplied: c.reads.Applied, lastApplied: c.lastApplied, onFatal: c.fail, onConfiguration: c.memberships.addCommitted}

@@ -214,6 +214,23 @@ func (c *Cluster) needsSnapshot() bool {
 	return c.raft.AppliedIndex() > newest && c.log.BytesAbove(newest) >= c.cfg.SnapshotBytes
 }
 
+// snapshotDelay returns how long a snapshot that is due waits if the last one had that many bytes:
+// a second for each 64 MiB, and at most a minute. A snapshot links every file of the state. Without
+// the delay, the time of a rotation would grow with the square of the number of keys.
+func snapshotDelay(size int64) time.Duration {
+	return time.Duration(min(size/(64<<20), 60)) * time.Second
+}
+
+// sleep waits for some time, and returns false if this node stops before.
+func (c *Cluster) sleep(d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-c.ctx.Done():
+		return false
+	}
+}
+
 // snapshotLoop takes a snapshot whenever the log has grown enough.
 func (c *Cluster) snapshotLoop() {
 	for {
@@ -222,16 +239,15 @@ func (c *Cluster) snapshotLoop() {
 		case <-c.ctx.Done():
 			return
 		}
-		for c.needsSnapshot() {
+		// During the delay, a clean-up or a backup may take a snapshot.
+		for c.needsSnapshot() && c.sleep(snapshotDelay(c.snapshots.Newest().Size)) && c.needsSnapshot() {
 			err := c.Snapshot(c.ctx)
 			if err != nil && c.ctx.Err() == nil {
 				c.logger.Warn("cannot take a snapshot, and will try again", "error", err)
 			}
 			// Even after a success another one may be needed: the snapshot has only the applied
 			// entries, and the log may have more.
-			select {
-			case <-time.After(snapshotRetryInterval):
-			case <-c.ctx.Done():
+			if !c.sleep(snapshotRetryInterval) {
 				return
 			}
 		}

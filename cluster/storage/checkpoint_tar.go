@@ -121,7 +121,7 @@ func UnpackSnapshot(stream io.Reader, dir string) error {
 	if err := extractTar(stream, dir); err != nil {
 		return err
 	}
-	return syncTree(dir)
+	return syncTree(dir, "", SyncNames)
 }
 
 // ExtractSnapshot is UnpackSnapshot without the sync, for a copy that is only read and then
@@ -185,11 +185,23 @@ func unpackFile(path string, r io.Reader, size int64) error {
 	return errors.Join(err, f.Close())
 }
 
-// syncTree syncs a directory and everything in it to disk.
-func syncTree(dir string) error {
-	err := walkDir(dir, func(path string, _ *tar.Header) error { return SyncNames(path) })
+// syncTree calls sync for a directory and everything in it. synced is a directory that is on the
+// disk already, or "". Hard links to its files need no second sync.
+func syncTree(dir, synced string, sync func(path string) error) error {
+	err := walkDir(dir, func(path string, header *tar.Header) error {
+		if synced != "" && isSameFile(path, filepath.Join(synced, header.Name)) {
+			return nil
+		}
+		return sync(path)
+	})
 	if err != nil {
 		return err
 	}
-	return SyncNames(dir)
+	return sync(dir)
+}
+
+func isSameFile(a, b string) bool {
+	infoA, errA := os.Lstat(a)
+	infoB, errB := os.Lstat(b)
+	return errA == nil && errB == nil && os.SameFile(infoA, infoB)
 }

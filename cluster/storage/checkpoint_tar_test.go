@@ -88,3 +88,19 @@ func TestCheckpointTarRejectsUnsafeEntries(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyLinksToSyncedFilesAreNotSyncedAgain(t *testing.T) {
+	earlier, dir := t.TempDir(), t.TempDir()
+	for _, path := range []string{earlier + "/copied", earlier + "/linked", dir + "/copied", dir + "/new"} {
+		check(os.WriteFile(path, []byte("the same"), 0o600))
+	}
+	check(os.Link(earlier+"/linked", dir+"/linked"))
+	synced := ""
+	check(syncTree(dir, earlier, func(path string) error {
+		synced += must(filepath.Rel(dir, path)) + " "
+		return nil
+	}))
+	if synced != "copied new . " {
+		t.Errorf("these were synced: %s", synced)
+	}
+}

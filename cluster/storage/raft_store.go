@@ -24,6 +24,11 @@ import (
 // limits only the number of entries, but one can have megabytes.
 type RaftStore struct {
 	*Log
+
+	// IsFollower reports whether this node sends no entries now, and so needs none in memory that
+	// it has applied. By default it reports false. Set it before Raft starts.
+	IsFollower func() bool
+
 	stable       raft.StableStore // Log.Bolt, except in tests
 	appliedIndex func() uint64
 	started      bool // whether Raft has written its first term. From then on, Raft writes in its own goroutines
@@ -63,7 +68,7 @@ var (
 // NewRaftStore returns a store for Raft that uses the log. appliedIndex is
 // StateMachine.AppliedIndex in package cluster.
 func NewRaftStore(log *Log, appliedIndex func() uint64) *RaftStore {
-	return &RaftStore{Log: log, stable: log.Bolt, appliedIndex: appliedIndex}
+	return &RaftStore{Log: log, IsFollower: func() bool { return false }, stable: log.Bolt, appliedIndex: appliedIndex}
 }
 
 // CheckDisk returns an error if the current write to the log takes longer than maxWriteTime. Then a
@@ -113,13 +118,17 @@ func (s *RaftStore) StoreLogs(entries []*raft.Log) error {
 }
 
 func (s *RaftStore) cache(entries []*raft.Log) {
+	var oldest uint64 // index of the first entry to keep
+	if s.IsFollower() {
+		oldest = s.appliedIndex()
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	all := slices.Concat(s.newest, entries)
 	from, size := len(all), int64(0)
 	for from > max(0, len(all)-maxCached) {
 		e := all[from-1]
-		if size += entryBytes(len(e.Data), int64(len(e.Extensions))); size > maxCachedBytes {
+		if size += entryBytes(len(e.Data), int64(len(e.Extensions))); size > maxCachedBytes || e.Index < oldest {
 			break
 		}
 		from--
@@ -137,7 +146,7 @@ func (s *RaftStore) cache(entries []*raft.Log) {
 //     other (https://github.com/hashicorp/raft/issues/697). The next start deletes the log.
 func (s *RaftStore) DeleteRange(from, to uint64) error {
 	s.mu.Lock()
-	s.newest = nil
+	s.newest = slices.DeleteFunc(s.newest, func(e *raft.Log) bool { return from <= e.Index && e.Index <= to })
 	s.mu.Unlock()
 	first, err := s.FirstIndex()
 	applied, covered := s.appliedIndex(), s.SnapshotIndex()

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"math"
 	"path/filepath"
+	"slices"
 	"syscall"
 	"testing"
 	"time"
@@ -57,6 +58,30 @@ func TestLogRejectsGaps(t *testing.T) {
 			t.Errorf("entry %d: got %v, want %v", c.index, err, c.want)
 		}
 	}
+}
+
+func TestLogCacheKeepsWhatRaftWillRead(t *testing.T) {
+	s := NewRaftStore(openTestLog(t, t.TempDir()), func() uint64 { return 4 })
+	expect := func(want ...uint64) {
+		t.Helper()
+		var got []uint64
+		for _, e := range s.newest {
+			got = append(got, e.Index)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("the entries %v are in memory, want %v", got, want)
+		}
+	}
+	for index := range uint64(7) {
+		check(s.StoreLog(testEntry(index+1, 1, nil)))
+	}
+	s.SnapshotIndex = func() uint64 { return 1 }
+	check(s.DeleteRange(1, 1))
+	check(s.DeleteRange(6, 7))
+	expect(2, 3, 4, 5)
+	s.IsFollower = func() bool { return true }
+	check(s.StoreLog(testEntry(6, 2, nil)))
+	expect(4, 5, 6)
 }
 
 // TestLogCacheIsBounded: the number of entries in memory is limited, and also their size.

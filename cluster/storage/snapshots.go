@@ -363,7 +363,7 @@ func (s *snapshotSink) finish() error {
 	if !s.adopted && s.pipe == nil {
 		return errors.New("the snapshot is empty")
 	}
-	if err := syncTree(s.checkpoint()); err != nil {
+	if err := syncTree(s.checkpoint(), s.store.Checkpoint(s.store.Newest().ID), SyncNames); err != nil {
 		return err
 	}
 	size, err := tarSize(s.checkpoint())
