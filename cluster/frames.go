@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Clients wait for a few small calls between members. An HTTP/2 request costs several times as much
+// Members make a few small calls very often. An HTTP/2 request costs several times as much
 // as such a call itself. So these calls have a shortcut: connections that stay open, with one call
 // at a time, in one frame each way. Whenever no such connection is free, or the other member does
 // not want to answer on it, the call is made with HTTP/2. So everything else, such as the limits
@@ -25,7 +25,14 @@ import (
 
 // frameMethods are the methods that have the shortcut. They must be for members only, and a caller
 // must be able to repeat them after a timeout.
-var frameMethods = []string{methodRead, methodTerm, methodCommitted, methodPropose}
+var frameMethods = []string{methodRead, methodTerm, methodCommitted, methodPropose, methodPacket, "x-" + ReportMethod}
+
+// firstNewKind is the first kind of request that earlier releases refuse.
+const firstNewKind = 4
+
+// ReportMethod is a method for Handle and Call that costs less than others. It is for a report that
+// members ask each other for again and again. Its handler must change nothing.
+const ReportMethod = "peer-report"
 
 // Kinds of frames that the called member sends.
 const (
@@ -40,6 +47,7 @@ const (
 	maxFrameRequest = 64 << 10               // bytes of the body of a request
 	maxFrameConns   = 8                      // to one member
 	frameIdleTime   = time.Minute            // after this time without a call, the caller closes a connection
+	refusalPause    = time.Minute            // for that long a member gets no new kinds after it has refused one, since each refusal ends a connection
 	frameDialPause  = 100 * time.Millisecond // between two attempts to connect to a member. After a failure it is ten times as long
 )
 
@@ -105,6 +113,8 @@ func (c *calls) answerFrame(caller Peer, request frame) frame {
 
 // framePool has the connections of this node to one member.
 type framePool struct {
+	refusedNewKind atomicTime // when the member last refused a kind from firstNewKind on
+
 	mu       sync.Mutex
 	idle     []*frameConn // the last one was used last
 	open     int          // number of connections, with one that is being made
@@ -130,6 +140,9 @@ func (c *calls) callInFrame(ctx context.Context, member Peer, method string, bod
 		return nil, errNoShortcut
 	}
 	pool := c.poolOf(member.ID)
+	if kind >= firstNewKind && pool.refusedNewKind.within(refusalPause) {
+		return nil, errNoShortcut
+	}
 	conn, mustDial := pool.take()
 	if mustDial {
 		go c.runFrameConn(member.ID, pool)
@@ -151,6 +164,9 @@ func (c *calls) callInFrame(ctx context.Context, member Peer, method string, bod
 	case frameError:
 		pool.put(conn)
 		return nil, decodeError(answer.body, member.Number, method)
+	}
+	if kind >= firstNewKind {
+		pool.refusedNewKind.set(time.Now())
 	}
 	conn.abort()
 	return nil, errNoShortcut

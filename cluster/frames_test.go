@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"slices"
 	"testing"
 	"time"
 )
@@ -65,6 +66,31 @@ func TestFramesCarryWhatHTTPCarries(t *testing.T) {
 	f.waitFor("the connections to a stopped node to leave the pool", func() bool { return leader.calls.poolOf(follower.id).idleCount() == 0 })
 }
 
+// A member without a handler refuses a frame in the same way as a release without its kind.
+func TestARefusedNewKindOfFrameIsNotSentAgain(t *testing.T) {
+	f := newFixture(t)
+	nodes := f.steadyCluster(2)
+	from, to := nodes[0], nodes[1]
+	pool := from.calls.poolOf(to.id)
+	report := func() string {
+		f.waitForFrames(from, to)
+		way, _ := from.Call(f.ctx(), to.Number(), ReportMethod, nil)
+		return string(way)
+	}
+	f.waitFor("a refusal", func() bool { return report() == "" && pool.refusedNewKind.within(refusalPause) })
+	to.Handle(ReportMethod, func(ctx context.Context, _ Peer, _ []byte) ([]byte, error) {
+		if ctx.Value(http.ServerContextKey) == nil {
+			return []byte("frame"), nil
+		}
+		return []byte("http"), nil
+	})
+	if way := report(); way != "http" {
+		t.Errorf("after a refusal, the way of a report is %q", way)
+	}
+	pool.refusedNewKind.set(time.Now().Add(-refusalPause))
+	f.waitFor("a report in a frame", func() bool { return report() == "frame" })
+}
+
 func TestFramesAreForMembers(t *testing.T) {
 	f := newFixture(t)
 	nodes := f.cluster(3)
@@ -81,7 +107,7 @@ func TestFramesAreForMembers(t *testing.T) {
 	f.noError(err)
 	f.noError(leader.Remove(f.ctx(), gone.Number()))
 	f.waitFor("the leader to know that the node was removed", func() bool { return !leader.isMember(gone.id) })
-	f.noError(frame{byte(len(frameMethods) - 1), encodeProposal([]byte("forged"), nil)}.writeTo(earlier))
+	f.noError(frame{byte(slices.Index(frameMethods, methodPropose)), encodeProposal([]byte("forged"), nil)}.writeTo(earlier))
 	if answer, err := readFrame(earlier, maxBody); err == nil && answer.kind != frameRefused || leader.fsm.Count("forged") != 0 {
 		t.Errorf("the leader answers the command of a removed node with %v", answer)
 	}

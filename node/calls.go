@@ -36,7 +36,7 @@ const (
 	callVerifyFailure     = "rewrap-found"
 	callFeatureLevel      = "feature-level"
 	callFinalizeUpgrade   = "finalize-upgrade"
-	callPeerReport        = "peer-report"
+	callPeerReport        = cluster.ReportMethod
 	callWebhooks          = "webhooks"
 	callKeptBackups       = "kept-backups"
 	callEnforce           = "enforce-revocations"
