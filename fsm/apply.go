@@ -25,6 +25,7 @@ func (s *Store) ApplyBatch(logs []*raft.Log) []any {
 		return fillWithError(answers, err)
 	}
 	b := s.db.NewIndexedBatch()
+	defer func() { _ = s.lookup.close() }() // it is still open only if the store has failed
 	for i, log := range logs {
 		if log.Type != raft.LogCommand {
 			continue
@@ -63,6 +64,9 @@ func (s *Store) checkStopped() error {
 // commit writes b together with the applied index, and shows the new state to readers.
 func (s *Store) commit(b *pebble.Batch) error {
 	defer s.published.snap.keep()() // until the new state is published, views show the old one
+	if err := s.lookup.close(); err != nil {
+		return err
+	}
 	if err := b.Set(keyApplied, lastCommand{s.applied, s.checksum}.encode(), nil); err != nil {
 		return err
 	}
@@ -138,11 +142,9 @@ func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batc
 // and the result has the code of the error.
 func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (Result, *pebble.Batch, error) {
 	t := &tx{from: b, store: s, control: s.control, entry: log, index: log.Index, result: Result{Index: log.Index}}
-	t.checkedCaller = s.checkedCaller
+	t.checkedCaller, t.lookup = s.checkedCaller, s.lookup
 	err := t.apply(command)
-	if closeErr := t.close(); closeErr != nil {
-		return Result{}, b, closeErr
-	}
+	s.lookup = t.lookup
 	var rejection *CommandError
 	if errors.As(err, &rejection) {
 		return rejection.result(log.Index), b, nil

@@ -125,11 +125,15 @@ func Decode(data []byte) (Command, RequestID, error) {
 	if err := decMode.Unmarshal(c.Payload, command); err != nil {
 		return nil, request, fmt.Errorf("%w: command %d: %w", ErrUndecodable, c.Number, err)
 	}
-	again, err := Encode(command, request)
-	if err != nil || !bytes.Equal(again, data) {
+	if CommandNumber(command) != c.Number || !encodesTo(command, c.Payload) || !encodesTo(&c, data) {
 		return nil, request, fmt.Errorf("%w: command %d is not in its canonical form", ErrUndecodable, c.Number)
 	}
 	return command, request, nil
+}
+
+func encodesTo(value any, want []byte) bool {
+	encoded, err := encMode.Marshal(value)
+	return err == nil && bytes.Equal(encoded, want)
 }
 
 // Result is the answer to a command.

@@ -216,24 +216,22 @@ type controlState struct {
 	revoked    revokedKeys // a command replaces the map, and does not change it
 }
 
-// clone returns a copy for tx.mutableControl. Slices inside units, and of the retired keys, are
-// still shared.
-func (c *controlState) clone() *controlState {
-	d := *c
-	d.units = slices.Clone(c.units)
+// unshare gives a shallow copy its own units, rotation and evidence. Slices inside units, and of
+// the retired keys, are still shared.
+func (c *controlState) unshare() {
+	c.units = slices.Clone(c.units)
 	if c.rotation != nil {
 		r := *c.rotation
 		r.Rewrap.Partitions = slices.Clone(r.Rewrap.Partitions)
 		r.SuspectBlobs = slices.Clone(r.SuspectBlobs)
-		d.rotation = &r
+		c.rotation = &r
 	}
 	if c.evidence != nil {
 		r := *c.evidence
 		r.Statements = slices.Clip(r.Statements)
 		r.Approvals = slices.Clip(r.Approvals)
-		d.evidence = &r
+		c.evidence = &r
 	}
-	return &d
 }
 
 // unit returns a unit, or nil.

@@ -76,6 +76,7 @@ type Store struct {
 	// The apply goroutine keeps these for the commands since the last commit.
 	isClusterUnwritten bool   // a command has changed control.cluster
 	checkedCaller      string // see tx.checkedCaller
+	lookup             keyLookup
 
 	mu        sync.RWMutex
 	db        *pebble.DB

@@ -9,8 +9,10 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 
 	"github.com/cockroachdb/pebble/v2/sstable"
+	"github.com/cockroachdb/pebble/v2/sstable/block"
 	"github.com/hashicorp/raft"
 
 	"tumbler/failpoint"
@@ -30,8 +32,9 @@ func BuildTable(epoch uint64, blobs []BlobRecord) ([]byte, error) {
 	}
 	file := &memoryFile{make([]byte, 0, size)}
 	w := sstable.NewWriter(file, tableOptions())
+	prefix := slices.Grow(epochPrefix(epoch), 8) // all keys share this memory, since Set copies them
 	for _, blob := range blobs {
-		if err := w.Set(blobKey(epoch, blob.Number), blob.Blob); err != nil {
+		if err := w.Set(binary.BigEndian.AppendUint64(prefix, blob.Number), blob.Blob); err != nil {
 			_ = w.Close()
 			return nil, fmt.Errorf("building a table: %w", err)
 		}
@@ -80,7 +83,13 @@ func checkTable(c *PutBatch, epoch uint64, table []byte, digest func() Digest, e
 }
 
 func checkKeys(c *PutBatch, epoch uint64, r *sstable.Reader, each func(key, blob []byte)) error {
-	iter, err := r.NewIter(sstable.NoTransforms, nil, nil, sstable.AssertNoBlobHandles)
+	var buffers block.BufferPool // without it, each block would get new memory
+	buffers.Init(4)
+	defer buffers.Release()
+	iter, err := r.NewPointIter(context.Background(), sstable.IterOptions{
+		Env:            sstable.ReadEnv{Block: block.ReadEnv{BufferPool: &buffers}},
+		ReaderProvider: sstable.MakeTrivialReaderProvider(r), BlobContext: sstable.AssertNoBlobHandles,
+	})
 	if err != nil {
 		return ErrTable.with("%v", err)
 	}

@@ -18,16 +18,16 @@ type tx struct {
 	result  Result
 	control *controlState // shared with readers until mutableControl clones it
 
-	controlCloned                   bool
+	controlCopied, controlCloned    bool
 	clusterChanged, rotationChanged bool
 	unitsChanged                    []uint32
 	ops                             map[byte][]func(*pebble.Batch) error // the changes, by the first byte of their keys, see addOp
 	err                             error                                // an error of put or of the cutover, which stops the node
 
-	existsIter    *pebble.Iterator // iterator of the method exists; nil: not needed yet
-	checkedCaller string           // the last caller whose API key checkCaller found
-	bringsNewTags bool             // see noteNewTag
-	keysInRecords uint64           // see countKeysInRecord
+	lookup        keyLookup
+	checkedCaller string // the last caller whose API key checkCaller found
+	bringsNewTags bool   // see noteNewTag
+	keysInRecords uint64 // see countKeysInRecord
 
 	objectCounts map[ID]ObjectCounts // those that the command has changed, see countObject
 }
@@ -53,14 +53,23 @@ func (t *tx) apply(command Command) error {
 // records that mutableCluster, mutableUnit or mutableRotation returned.
 func (t *tx) mutableControl() *controlState {
 	if !t.controlCloned {
-		t.control, t.controlCloned = t.control.clone(), true
+		t.copyControl().unshare()
+		t.controlCloned = true
+	}
+	return t.control
+}
+
+// copyControl makes t.control a shallow copy, once. Units, rotation and evidence stay shared.
+func (t *tx) copyControl() *controlState {
+	if !t.controlCopied {
+		t.control, t.controlCopied = new(*t.control), true
 	}
 	return t.control
 }
 
 func (t *tx) mutableCluster() *Cluster {
 	t.clusterChanged = true
-	return &t.mutableControl().cluster
+	return &t.copyControl().cluster
 }
 
 // mutableUnit returns nil if there is no such unit.
@@ -119,35 +128,48 @@ func (t *tx) removeRange(lower, upper []byte) {
 
 func (t *tx) removePrefix(prefix []byte) { t.removeRange(prefix, prefixEnd(prefix)) }
 
-// exists reports whether the store has the key. For a missing key it is faster than Get, which does
-// not use the Bloom filters of the lowest level.
+// exists reports whether the store has the key.
 func (t *tx) exists(key []byte) (bool, error) {
-	if err := t.openExistsIter(); err != nil {
+	iter, err := t.lookup.iterator(t.from)
+	if err != nil {
 		return false, err
 	}
-	return t.existsIter.SeekPrefixGE(key), t.existsIter.Error()
+	return iter.SeekPrefixGE(key), iter.Error()
 }
 
 // hasAnyKey is like View.HasAnyKey.
 func (t *tx) hasAnyKey(ids ...ID) (bool, error) {
-	if err := t.openExistsIter(); err != nil {
+	iter, err := t.lookup.iterator(t.from)
+	if err != nil {
 		return false, err
 	}
-	return seekAnyKey(t.existsIter, ids), t.existsIter.Error()
+	return seekAnyKey(iter, ids), iter.Error()
 }
 
-func (t *tx) openExistsIter() (err error) {
-	if t.existsIter == nil {
-		t.existsIter, err = t.from.NewIter(&pebble.IterOptions{UseL6Filters: true})
+func (t *tx) close() error { return t.lookup.close() }
+
+// keyLookup has an iterator that finds out whether keys exist. For a missing key it is faster than
+// Get, which does not use the Bloom filters of the lowest level. The commands of one Pebble batch
+// share it, since opening it costs as much as a search.
+type keyLookup struct{ iter *pebble.Iterator }
+
+// iterator returns the iterator, with all that the batch has now. from must stay the same until
+// close.
+func (l *keyLookup) iterator(from reader) (_ *pebble.Iterator, err error) {
+	options := &pebble.IterOptions{UseL6Filters: true}
+	if l.iter == nil {
+		l.iter, err = from.NewIter(options)
+	} else {
+		l.iter.SetOptions(options) // this also shows it the newest changes of the batch
+	}
+	return l.iter, err
+}
+
+func (l *keyLookup) close() (err error) {
+	if l.iter != nil {
+		err, l.iter = l.iter.Close(), nil
 	}
 	return err
-}
-
-func (t *tx) close() error {
-	if t.existsIter == nil {
-		return nil
-	}
-	return t.existsIter.Close()
 }
 
 // notifyWatchers makes Store.Watch report a change at this log entry.

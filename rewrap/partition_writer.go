@@ -290,6 +290,9 @@ func (c *chunk) read(view *fsm.View, from, end uint64, limit int) error {
 			c.end = n
 			return false, nil
 		}
+		if c.arena == nil { // most blobs have the same size
+			c.arena = make([]byte, 0, min(limit*len(blob), fsm.MaxTableSize))
+		}
 		start := len(c.arena)
 		c.arena = append(c.arena, blob...) // if this allocates a new array, earlier blobs stay in the old one
 		c.numbers = append(c.numbers, n)
