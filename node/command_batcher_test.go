@@ -86,7 +86,7 @@ func TestCommandsAreGrouped(t *testing.T) {
 		}
 		all.Wait()
 		synctest.Wait()
-		if took := time.Since(log.start); took != 3*time.Second {
+		if took := time.Since(log.start); took != 3*time.Second+maxGatherTime {
 			t.Errorf("all commands took %v", took)
 		}
 		largest, single := 0, 0
@@ -103,6 +103,41 @@ func TestCommandsAreGrouped(t *testing.T) {
 			t.Errorf("at the end %d entries are in flight, and %d commands are queued", s.inFlight, len(s.queued))
 		}
 	})
+}
+
+func TestBusyCallersShareOneEntry(t *testing.T) {
+	const rounds, thinking = 5, time.Millisecond
+	for callers, want := range map[int]struct {
+		sizes string
+		took  time.Duration
+	}{
+		1: {"[1 1 1 1 1]", rounds * (time.Second + thinking)},
+		2: {"[1 1 1 1 1 1 1 1 1 1]", 2*rounds*time.Second + thinking},
+		8: {"[1 8 8 8 8 7]", 6*time.Second + rounds*thinking + maxGatherTime}, // the last entry waits in vain
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			log, s := newSlowLog()
+			var all sync.WaitGroup
+			for range callers {
+				all.Go(func() {
+					for range rounds {
+						<-time.After(thinking)
+						if _, err := s.Propose(t.Context(), &fsm.DeleteKey{}); err != nil {
+							t.Error(err)
+						}
+					}
+				})
+			}
+			all.Wait()
+			var sizes []int
+			for _, e := range log.entries {
+				sizes = append(sizes, len(e))
+			}
+			if took := time.Since(log.start); fmt.Sprint(sizes) != want.sizes || took != want.took {
+				t.Errorf("%d callers: entries of %v in %v, want %s in %v", callers, sizes, took, want.sizes, want.took)
+			}
+		})
+	}
 }
 
 func TestUngroupableCommandsAreNotQueued(t *testing.T) {
