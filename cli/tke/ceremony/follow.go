@@ -91,7 +91,7 @@ func (c *Ceremony) follow(ctx context.Context, digest string, done func(*display
 	defer d.Stop()
 	defer c.Busy("Waiting for the cluster")()
 	w := watcher{admin: c.Admin, digest: digest, progress: d.Progress}
-	for {
+	for began := time.Now(); ; {
 		status, err := w.next(ctx)
 		if ctx.Err() != nil {
 			return status, fmt.Errorf("%w: the order continues without this command. To see it again, run `tumbler tke rotation watch`; to cancel it before its activation, run `tumbler tke rotation cancel`", command.ErrInterrupted)
@@ -102,8 +102,15 @@ func (c *Ceremony) follow(ctx context.Context, digest string, done func(*display
 		if done(d, status) {
 			return status, nil
 		}
+		if status.State == client.StateRewrapping && time.Since(began) > time.Second {
+			pause(ctx, rewrapStatusInterval)
+		}
 	}
 }
+
+// rewrapStatusInterval is the shortest time between two statuses of a long rewrap. Its status is
+// large, and changes more often than anybody can read.
+const rewrapStatusInterval = 250 * time.Millisecond
 
 // watcher reads the status of one order again and again, from whichever node answers.
 type watcher struct {
