@@ -1,0 +1,57 @@
+package node
+
+import (
+	"os"
+	"runtime"
+	"runtime/debug"
+	"runtime/metrics"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"tumbler/overload"
+)
+
+const (
+	// memoryLimit is Go's soft memory limit in bytes, unless GOMEMLIMIT is set. Near the limit Go
+	// collects garbage more often, so a node must use much less.
+	memoryLimit = 400 << 20
+
+	// timerSlack is how much later than asked the kernel may wake a thread that waits for a timer.
+	// Go's monitor thread sleeps for 20 µs at a time while goroutines make system calls. With the
+	// kernel's default of 50 µs, that takes up to a fifth of a node's processor time.
+	timerSlack = 500 * time.Microsecond
+
+	// minHeapGrowth is about how many bytes a node allocates at least between two garbage
+	// collections. With a small heap it would collect several times a second while clients call.
+	minHeapGrowth = 48 << 20
+)
+
+// tuneRuntime adapts Go's runtime to a node, unless the environment has its own settings.
+func tuneRuntime() {
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(memoryLimit)
+	}
+	if os.Getenv("GOGC") == "" {
+		adjustGCPercent(100)
+	}
+	overload.AddSpareThreads()
+	// Without spare threads, the monitor must soon replace a thread that waits for the disk.
+	if os.Getenv("GOMAXPROCS") == "" {
+		// A program that links C cannot make this call, and keeps the default.
+		_, _, _ = syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_TIMERSLACK, uintptr(timerSlack), 0)
+	}
+}
+
+// adjustGCPercent keeps to minHeapGrowth, now and after each garbage collection. Go has no setting
+// for that. current is the percentage that the collector has now.
+func adjustGCPercent(current int) {
+	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+	metrics.Read(live)
+	percent := 100 * int(max(1, minHeapGrowth/max(live[0].Value.Uint64(), 8<<20)))
+	if percent != current { // the call stops all goroutines
+		debug.SetGCPercent(percent)
+	}
+	runtime.AddCleanup(new(*byte), adjustGCPercent, percent) // the next collection frees the object
+}
