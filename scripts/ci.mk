@@ -12,7 +12,7 @@ steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; do
 # The short steps must end within 45 minutes on two cores, with empty caches.
 SHORT_STEPS := test test-crashes demo
 LONG_STEPS := test-system demo-fips test-fips test-releases conformance pkcs11 kmip story leak-test \
-	attack test-install test-package leak-proof test-fips-long bench-short
+	attack test-install test-package leak-proof test-fips-long
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
 	@$(IN_ORDER) ci-short ci-long
@@ -20,7 +20,7 @@ ci: ## run all checks that a change must pass, and print the seconds of each (as
 ci-short: ## run the part of `make ci` that `.ci/run` runs on a fresh machine
 	@$(call steps,deps)
 	@$(MAKE) --jobs 2 ci-tests ci-lint
-	@$(call steps,peers)
+	@$(call steps,peers bench-short)
 
 ci-long: ## run the rest of `make ci`
 	@$(call steps,$(LONG_STEPS))
@@ -32,8 +32,7 @@ ci-long: ## run the rest of `make ci`
 ci-tests:
 	@$(call steps,$(SHORT_STEPS))
 
-# The linters use the time in which clusters wait. `make peers` measures a speed, so it follows
-# them.
+# The linters use the time in which clusters wait. The steps that measure a speed follow them.
 ci-lint:
 	@$(call timed,lint) nice -n 19 $(IN_ORDER) lint || exit
 

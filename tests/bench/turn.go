@@ -76,6 +76,7 @@ func (p *program) turn(ctx context.Context) (f figures, err error) {
 		return nil, fmt.Errorf("%w\n%s", err, out)
 	}
 	f = figures{}
+	began, stolen := time.Now(), stolenTime()
 	for _, part := range turnParts {
 		if !slices.Contains(p.parts, part.name) {
 			continue
@@ -84,6 +85,7 @@ func (p *program) turn(ctx context.Context) (f figures, err error) {
 			return nil, fmt.Errorf("%s: %w", part.name, err)
 		}
 	}
+	f[stolenFigure] = (stolenTime() - stolen).Seconds() / time.Since(began).Seconds()
 	peaks, err := peakMemory(p.cluster)
 	f["peak_rss_mib"] = float64(slices.Max(append(peaks, 0)))
 	return f, err
@@ -123,6 +125,20 @@ func (p *program) processorTime() (sum time.Duration) {
 		}
 	}
 	return sum
+}
+
+// stolenFigure describes the machine during a turn, and not the program.
+const stolenFigure = "stolen_processors"
+
+// stolenTime returns for how long the host of this virtual machine has kept its processors waiting,
+// or 0 if that is unknown. See "steal" in proc_stat(5).
+func stolenTime() time.Duration {
+	var ticks time.Duration
+	text, _ := os.ReadFile("/proc/stat")
+	if fields := strings.Fields(string(text)); len(fields) > 8 {
+		_, _ = fmt.Sscan(fields[8], &ticks)
+	}
+	return ticks * 10 * time.Millisecond
 }
 
 func (p *program) measureIdle(ctx context.Context, f figures) (err error) {
