@@ -5,10 +5,6 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
-	"syscall"
-	"time"
-
-	"golang.org/x/sys/unix"
 
 	"tumbler/overload"
 )
@@ -17,11 +13,6 @@ const (
 	// memoryLimit is Go's soft memory limit in bytes, unless GOMEMLIMIT is set. Near the limit Go
 	// collects garbage more often, so a node must use much less.
 	memoryLimit = 400 << 20
-
-	// timerSlack is how much later than asked the kernel may wake a thread that waits for a timer.
-	// Go's monitor thread sleeps for 20 µs at a time while goroutines make system calls. With the
-	// kernel's default of 50 µs, that takes up to a fifth of a node's processor time.
-	timerSlack = 500 * time.Microsecond
 
 	// minHeapGrowth is about how many bytes a node allocates at least between two garbage
 	// collections. With a small heap it would collect several times a second while clients call.
@@ -37,11 +28,6 @@ func tuneRuntime() {
 		adjustGCPercent(100)
 	}
 	overload.AddSpareThreads()
-	// Without spare threads, the monitor must soon replace a thread that waits for the disk.
-	if os.Getenv("GOMAXPROCS") == "" {
-		// A program that links C cannot make this call, and keeps the default.
-		_, _, _ = syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_TIMERSLACK, uintptr(timerSlack), 0)
-	}
 }
 
 // adjustGCPercent keeps to minHeapGrowth, now and after each garbage collection. Go has no setting
