@@ -48,6 +48,7 @@ type Config struct {
 	ElectionTimeout time.Duration
 
 	// SnapshotBytes is how many bytes the log may grow before the next snapshot. Default 64 MiB.
+	// A large state waits up to a minute longer, see snapshotDelay.
 	// After a snapshot, the newest entries stay in the log, together about this size, so that a
 	// node that was away for a short time does not need the snapshot. Tables (see StateMachine)
 	// that wait for the state machine may have up to half of this size.
@@ -121,7 +122,8 @@ const (
 	defaultTimeout      = 600 * time.Millisecond // for heartbeats and elections
 
 	// maxAppendEntries is how many entries Raft sends in one message and writes with one disk sync.
-	// A follower that is behind holds that many tables in memory.
+	// A follower that is behind holds that many tables in memory. Nodes reject larger messages, so
+	// a higher number needs a feature level.
 	maxAppendEntries = 32
 )
 

@@ -27,7 +27,7 @@ import (
 // must be able to repeat them after a timeout.
 var frameMethods = []string{methodRead, methodTerm, methodCommitted, methodPropose, methodPacket, "x-" + ReportMethod}
 
-// firstNewKind is the first kind of request that earlier releases refuse.
+// firstNewKind is the first kind of request that releases up to 0.7.0 refuse.
 const firstNewKind = 4
 
 // ReportMethod is a method for Handle and Call that costs less than others. It is for a report that
@@ -47,7 +47,7 @@ const (
 	maxFrameRequest = 64 << 10               // bytes of the body of a request
 	maxFrameConns   = 8                      // to one member
 	frameIdleTime   = time.Minute            // after this time without a call, the caller closes a connection
-	refusalPause    = time.Minute            // for that long a member gets no new kinds after it has refused one, since each refusal ends a connection
+	refusalPause    = time.Minute            // without new kinds after a refusal, which ends a connection
 	frameDialPause  = 100 * time.Millisecond // between two attempts to connect to a member. After a failure it is ten times as long
 )
 

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"slices"
 
 	"github.com/hashicorp/go-msgpack/v2/codec"
 	"github.com/hashicorp/raft"
@@ -26,12 +25,13 @@ var raftRequests = []func() any{
 	func() any { return new(raft.RequestPreVoteRequest) },
 }
 
-// maxPreallocation is how many bytes of a table get memory before they have arrived.
+// maxPreallocation is how many elements of a slice get memory before they have arrived. It is the
+// size of a table. All slices that this file decodes are bytes: see decodeEntries.
 const maxPreallocation = 1 << 20
 
 func newRaftFormat() *codec.MsgpackHandle {
 	format := new(codec.MsgpackHandle)
-	format.MaxInitLen = maxPreallocation
+	format.MaxInitLen, format.ErrorIfNoArrayExpand = maxPreallocation, true
 	return format
 }
 
@@ -92,18 +92,33 @@ func readRaftRequest(in *bufio.Reader, decoder *codec.Decoder) (message raft.RPC
 		return message, fmt.Errorf("unknown kind of request %d", kind)
 	}
 	message.Command = raftRequests[kind]()
-	if err := decoder.Decode(message.Command); err != nil {
-		return message, err
+	if request, ok := message.Command.(*raft.AppendEntriesRequest); ok {
+		return message, decodeEntries(decoder, request)
 	}
-	switch request := message.Command.(type) {
-	case *raft.InstallSnapshotRequest:
+	err = decoder.Decode(message.Command)
+	if request, ok := message.Command.(*raft.InstallSnapshotRequest); ok {
 		message.Reader = io.LimitReader(in, request.Size)
-	case *raft.AppendEntriesRequest:
-		if slices.Contains(request.Entries, nil) { // Raft would panic
-			return message, errors.New("an entry of the request is nil")
+	}
+	return message, err
+}
+
+// decodeEntries decodes a request with at most maxAppendEntries entries. It drops entries that are
+// nil, for which Raft would panic. No honest member sends one.
+func decodeEntries(decoder *codec.Decoder, into *raft.AppendEntriesRequest) error {
+	var limited struct {
+		raft.AppendEntriesRequest
+		Entries [maxAppendEntries]*raft.Log // a slice would get memory for as many as the sender announces
+	}
+	if err := decoder.Decode(&limited); err != nil {
+		return err
+	}
+	*into = limited.AppendEntriesRequest
+	for _, entry := range limited.Entries {
+		if entry != nil {
+			into.Entries = append(into.Entries, entry)
 		}
 	}
-	return message, nil
+	return nil
 }
 
 // isHeartbeat reports whether a request only says that its sender leads.

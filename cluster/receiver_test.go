@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -77,6 +78,17 @@ func TestEveryRequestOfRaftIsReadFromOneConnection(t *testing.T) {
 		}
 		if got.Reader != nil && string(must(io.ReadAll(got.Reader))) != "state" {
 			t.Error("the snapshot is read wrongly")
+		}
+	}
+}
+
+func TestTheEntriesOfARequestAreLimited(t *testing.T) {
+	for count, isValid := range map[int]bool{maxAppendEntries: true, maxAppendEntries + 1: false} {
+		want := &raft.AppendEntriesRequest{Entries: slices.Repeat([]*raft.Log{{Index: 1}}, count)}
+		in := bufio.NewReader(bytes.NewReader(sentByRaft(want, "")))
+		got, err := readRaftRequest(in, codec.NewDecoder(in, newRaftFormat()))
+		if (err == nil) != isValid || isValid && !reflect.DeepEqual(got.Command, want) {
+			t.Errorf("%d entries: %v", count, err)
 		}
 	}
 }

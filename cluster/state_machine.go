@@ -214,9 +214,10 @@ func (c *Cluster) needsSnapshot() bool {
 	return c.raft.AppliedIndex() > newest && c.log.BytesAbove(newest) >= c.cfg.SnapshotBytes
 }
 
-// snapshotDelay returns how long a snapshot that is due waits if the last one had that many bytes:
-// a second for each 64 MiB, and at most a minute. A snapshot links every file of the state. Without
-// the delay, the time of a rotation would grow with the square of the number of keys.
+// snapshotDelay returns how long to wait before a snapshot that is due. size is that of the last
+// snapshot, in bytes. The delay is a second for each 64 MiB, and at most a minute. A snapshot links
+// every file of the state. Without the delay, the time of a rotation would grow with the square of
+// the number of keys.
 func snapshotDelay(size int64) time.Duration {
 	return time.Duration(min(size/(64<<20), 60)) * time.Second
 }

@@ -380,3 +380,11 @@ func TestTruncatedLogFileIsReported(t *testing.T) {
 	n = f.restart(n)
 	f.noError(n.ReadIndex(f.ctx()))
 }
+
+func TestOnlyALargeStateDelaysSnapshots(t *testing.T) {
+	for size, want := range map[int64]time.Duration{0: 0, 63 << 20: 0, 640 << 20: 10 * time.Second, 1 << 40: time.Minute} {
+		if got := snapshotDelay(size); got != want {
+			t.Errorf("after a snapshot of %d bytes the delay is %v, want %v", size, got, want)
+		}
+	}
+}

@@ -25,8 +25,8 @@ import (
 type RaftStore struct {
 	*Log
 
-	// IsFollower reports whether this node sends no entries now, and so needs none in memory that
-	// it has applied. By default it reports false. Set it before Raft starts.
+	// IsFollower reports whether this node does not lead. A follower drops applied entries from
+	// memory, since it sends them to nobody. Set it before Raft starts. Default: always false.
 	IsFollower func() bool
 
 	stable       raft.StableStore // Log.Bolt, except in tests
@@ -145,10 +145,12 @@ func (s *RaftStore) cache(entries []*raft.Log) {
 //     snapshot. Then Raft still expects the next entry after the old end of the log, and accepts no
 //     other (https://github.com/hashicorp/raft/issues/697). The next start deletes the log.
 func (s *RaftStore) DeleteRange(from, to uint64) error {
-	s.mu.Lock()
-	s.newest = slices.DeleteFunc(s.newest, func(e *raft.Log) bool { return from <= e.Index && e.Index <= to })
-	s.mu.Unlock()
 	first, err := s.FirstIndex()
+	s.mu.Lock()
+	s.newest = slices.DeleteFunc(s.newest, func(e *raft.Log) bool {
+		return from <= e.Index && e.Index <= to || e.Index < first // Log.EraseBefore does not know the cache
+	})
+	s.mu.Unlock()
 	applied, covered := s.appliedIndex(), s.SnapshotIndex()
 	switch {
 	case err != nil:

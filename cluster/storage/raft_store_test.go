@@ -75,10 +75,11 @@ func TestLogCacheKeepsWhatRaftWillRead(t *testing.T) {
 	for index := range uint64(7) {
 		check(s.StoreLog(testEntry(index+1, 1, nil)))
 	}
-	s.SnapshotIndex = func() uint64 { return 1 }
-	check(s.DeleteRange(1, 1))
+	s.SnapshotIndex = func() uint64 { return 2 }
+	check(s.Log.DeleteRange(1, 1)) // as a clean-up does
+	check(s.DeleteRange(2, 2))
 	check(s.DeleteRange(6, 7))
-	expect(2, 3, 4, 5)
+	expect(3, 4, 5)
 	s.IsFollower = func() bool { return true }
 	check(s.StoreLog(testEntry(6, 2, nil)))
 	expect(4, 5, 6)
