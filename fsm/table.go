@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
-	"slices"
 
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/sstable/block"
@@ -32,9 +31,8 @@ func BuildTable(epoch uint64, blobs []BlobRecord) ([]byte, error) {
 	}
 	file := &memoryFile{make([]byte, 0, size)}
 	w := sstable.NewWriter(file, tableOptions())
-	prefix := slices.Grow(epochPrefix(epoch), 8) // all keys share this memory, since Set copies them
 	for _, blob := range blobs {
-		if err := w.Set(binary.BigEndian.AppendUint64(prefix, blob.Number), blob.Blob); err != nil {
+		if err := w.Set(blobKey(epoch, blob.Number), blob.Blob); err != nil {
 			_ = w.Close()
 			return nil, fmt.Errorf("building a table: %w", err)
 		}

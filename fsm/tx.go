@@ -18,7 +18,7 @@ type tx struct {
 	result  Result
 	control *controlState // shared with readers until mutableControl clones it
 
-	controlCopied, controlCloned    bool
+	controlCopied, controlUnshared  bool
 	clusterChanged, rotationChanged bool
 	unitsChanged                    []uint32
 	ops                             map[byte][]func(*pebble.Batch) error // the changes, by the first byte of their keys, see addOp
@@ -52,9 +52,9 @@ func (t *tx) apply(command Command) error {
 // mutableControl returns the control records, which the caller can change. write stores only
 // records that mutableCluster, mutableUnit or mutableRotation returned.
 func (t *tx) mutableControl() *controlState {
-	if !t.controlCloned {
+	if !t.controlUnshared {
 		t.copyControl().unshare()
-		t.controlCloned = true
+		t.controlUnshared = true
 	}
 	return t.control
 }
@@ -153,7 +153,7 @@ func (t *tx) close() error { return t.lookup.close() }
 // share it, since opening it costs as much as a search.
 type keyLookup struct{ iter *pebble.Iterator }
 
-// iterator returns the iterator, with all that the batch has now. from must stay the same until
+// iterator returns the iterator, with all that the batch has now. Pass the same batch until
 // close.
 func (l *keyLookup) iterator(from reader) (_ *pebble.Iterator, err error) {
 	options := &pebble.IterOptions{UseL6Filters: true}
