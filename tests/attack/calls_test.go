@@ -7,12 +7,15 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"tumbler/cluster"
 )
 
 // TestIntrudersMakeEveryCall checks that nodeCalls has every call between nodes for which packages
 // cluster and node declare a method name.
 func TestIntrudersMakeEveryCall(t *testing.T) {
-	var want, got []string
+	var got []string
+	want := []string{"x-" + cluster.ReportMethod} // cluster declares it for node
 	for dir, prefix := range map[string]string{"cluster": "", "node": "x-"} {
 		files, err := filepath.Glob("../../" + dir + "/*.go")
 		if err != nil {
