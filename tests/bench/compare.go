@@ -28,9 +28,8 @@ type comparison struct {
 type figures map[string]float64
 
 // guarded are the figures that comparison.atLeast applies to. Percentiles and short times vary too
-// much for that. The rate of wraps is relative to the trivial handler in the same seconds, since
-// the speed of a shared machine can change by more than a quarter between two turns.
-var guarded = []string{"rotation_keys_per_second", "create_16_per_second", "create_128_per_second", "wrap_to_trivial_ratio"}
+// much for that.
+var guarded = []string{"rotation_keys_per_second", "create_16_per_second", "create_128_per_second", "wrap_per_second"}
 
 // comparisonOutcome is the last line of the output with -beside. Each figure is the median of all
 // turns.
