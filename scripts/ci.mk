@@ -9,10 +9,13 @@ IN_ORDER = env MAKEFLAGS=--no-print-directory $(MAKE)
 # of a step that has failed.
 steps = for step in $(1); do $(call timed,$$step) $(IN_ORDER) $$step || exit; done
 
+# bench-short needs the Git history. Without that it is a long step, like the others that need it.
+HAS_HISTORY := $(shell git cat-file -t 9ec2e77b 2>/dev/null)
+
 # The short steps must end within 45 minutes on two cores, with empty caches.
 SHORT_STEPS := test test-crashes demo
 LONG_STEPS := test-system demo-fips test-fips test-releases conformance pkcs11 kmip story leak-test \
-	attack test-install test-package leak-proof test-fips-long
+	attack test-install test-package leak-proof test-fips-long $(if $(HAS_HISTORY),,bench-short)
 
 ci: ## run all checks that a change must pass, and print the seconds of each (as root)
 	@$(IN_ORDER) ci-short ci-long
@@ -20,7 +23,7 @@ ci: ## run all checks that a change must pass, and print the seconds of each (as
 ci-short: ## run the part of `make ci` that `.ci/run` runs on a fresh machine
 	@$(call steps,deps)
 	@$(MAKE) --jobs 2 ci-tests ci-lint
-	@$(call steps,peers bench-short)
+	@$(call steps,peers $(if $(HAS_HISTORY),bench-short))
 
 ci-long: ## run the rest of `make ci`
 	@$(call steps,$(LONG_STEPS))

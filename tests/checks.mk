@@ -199,9 +199,7 @@ bench: build $(OTHER)
 		$(VAULT:%=-raft-vault %) $(BENCH_FLAGS)
 
 bench-short: ## fail if this program is slower by a quarter than the first release
-	@git cat-file -e 9ec2e77b 2>/dev/null || \
-		{ echo 'bench-short: SKIPPED, since this copy lacks the Git history'; exit; }; \
-	$(MAKE) bench BESIDE=9ec2e77b KEYS=100000 ONLY=rotation,create,wrap \
+	@$(MAKE) bench BESIDE=9ec2e77b KEYS=100000 ONLY=rotation,create,wrap \
 		BENCH_FLAGS='-turns 3 -duration 1s -at-least 0.75'
 
 # A commit is built by its own Makefile, without the variables of this one.
