@@ -171,12 +171,13 @@ func TestHTTPDeliversEachLineAcrossFailuresAndRestarts(t *testing.T) {
 	n.waitFor("the first change", func() bool { return strings.Count(r.String(), "first") == 2 && n.status().Lag == 0 })
 	require.Equal(t, "Bearer s3cret", r.header.Load().Get("Authorization"))
 
-	for failures, status := range []int32{http.StatusTemporaryRedirect, http.StatusServiceUnavailable} {
+	for _, status := range []int32{http.StatusTemporaryRedirect, http.StatusServiceUnavailable} {
 		r.status.Store(status)
+		failures := n.status().Failures
 		for range 10 { // more than one batch
 			n.change(manyKeys...)
 		}
-		n.waitFor("a failure", func() bool { return n.status().Failures > uint64(failures) && n.status().Lag > 0 })
+		n.waitFor("a failure", func() bool { return n.status().Failures > failures && n.status().Lag > 0 })
 	}
 	n.stop()
 	n.sinks.running.Wait()

@@ -2,6 +2,7 @@ package auditsink
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -70,7 +71,7 @@ func (r *syslogReceiver) connect(ctx context.Context) error {
 	}
 	conn, err := (&tls.Dialer{NetDialer: &net.Dialer{Timeout: ioTimeout}, Config: settings}).DialContext(ctx, "tcp", r.target.Address)
 	if err != nil {
-		return err
+		return explainReset(err)
 	}
 	ended := make(chan error, 1)
 	r.conn, r.opened, r.ended = conn.(*tls.Conn), time.Now(), ended
@@ -108,7 +109,7 @@ func (r *syslogReceiver) send(ctx context.Context, b batch) error {
 		return r.timedOut()
 	}
 	if err != nil {
-		return errors.Join(r.checkOpen(), err)
+		return r.writeFailed(err)
 	}
 	r.sent++
 	return nil
@@ -139,10 +140,27 @@ func (r *syslogReceiver) checkOpen() error {
 		if err == nil {
 			return errClosed
 		}
-		return fmt.Errorf("the connection has ended: %w", err)
+		return explainReset(fmt.Errorf("the connection has ended: %w", err))
 	default:
 		return nil
 	}
+}
+
+// writeFailed returns the reason for the error of a write. The reader may know a better one.
+func (r *syslogReceiver) writeFailed(err error) error {
+	return cmp.Or(r.checkOpen(), explainReset(err))
+}
+
+// explainReset adds the advice of errClosed to the error of a connection that the collector has
+// dropped. With TLS 1.3 it rejects a certificate after our handshake has ended, so a write or a
+// read can meet its reset before its alert.
+func explainReset(err error) error {
+	for _, dropped := range []error{syscall.ECONNRESET, syscall.EPIPE, io.EOF, io.ErrUnexpectedEOF} {
+		if errors.Is(err, dropped) {
+			return fmt.Errorf("%w (%w)", errClosed, err)
+		}
+	}
+	return err
 }
 
 func (r *syslogReceiver) confirm(ctx context.Context) (batches int, err error) {
@@ -172,7 +190,7 @@ func (r *syslogReceiver) finish(ctx context.Context) error {
 	// If the buffers are full, package tls gives close_notify up after five seconds. The end of the
 	// TCP stream then tells the collector the same.
 	if err := r.conn.CloseWrite(); err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
-		return err
+		return r.writeFailed(err)
 	}
 	began := time.Now()
 	if socket, ok := r.conn.NetConn().(*net.TCPConn); ok {
@@ -185,7 +203,7 @@ func (r *syslogReceiver) finish(ctx context.Context) error {
 		if errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, syscall.ECONNRESET) && time.Since(began) < time.Second {
 			return nil
 		}
-		return err
+		return explainReset(err)
 	case <-time.After(r.patience):
 		return r.timedOut()
 	case <-ctx.Done():

@@ -47,7 +47,8 @@ func TestRsyslogGetsWhatItLostWhileItHung(t *testing.T) {
 	n.start()
 	n.change("Schlüssel \t\x7f\u2028 #012")
 	n.change(manyKeys...)
-	n.waitFor("a confirmation", func() bool { return received() != "" && n.status().Lag == 0 })
+	n.change("end of the first part")
+	n.waitFor("a confirmation", func() bool { return strings.Count(received(), "end of the first part") == 2 && n.status().Lag == 0 })
 	require.Zero(t, n.status().Failures, &n.logged)
 
 	n.change("before it hangs")
@@ -85,31 +86,75 @@ func TestARejectedCertificateConfirmsNothing(t *testing.T) {
 	require.NoFileExists(t, server.Copy)
 }
 
-func TestASlowCollectorGetsMoreTime(t *testing.T) {
-	t.Parallel()
+// receiverOf returns a receiver whose collector calls serve for each connection.
+func receiverOf(t *testing.T, serve func(*tls.Conn)) *syslogReceiver {
 	ca := authority.New(t)
 	own := ca.Issue("tumbler://logs")
 	pair, err := tls.LoadX509KeyPair(own.Cert, own.Key)
 	require.NoError(t, err)
 	listener, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}})
 	require.NoError(t, err)
-	defer listener.Close()
+	t.Cleanup(func() { listener.Close() })
 	go func() {
 		for {
 			conn, err := listener.Accept()
 			if err != nil {
 				return
 			}
-			_, _ = io.Copy(io.Discard, conn)
-			time.AfterFunc(200*time.Millisecond, func() { conn.Close() })
+			serve(conn.(*tls.Conn))
 		}
 	}()
 	config := Config{TLS: func(Target) (*tls.Config, error) { return &tls.Config{RootCAs: ca.Pool()}, nil }}
 	r := newSyslogReceiver(config, Target{Address: listener.Addr().String()})
-	defer r.close()
+	t.Cleanup(r.close)
+	return r
+}
+
+func resetConnection(conn *tls.Conn) {
+	_ = conn.NetConn().(*net.TCPConn).SetLinger(0)
+	conn.NetConn().Close()
+}
+
+func TestEveryResetGivesAdvice(t *testing.T) {
+	t.Parallel()
+	afterHandshake := func(conn *tls.Conn) {
+		_ = conn.Handshake()
+		resetConnection(conn)
+	}
+	t.Run("handshake", func(t *testing.T) {
+		require.ErrorIs(t, receiverOf(t, resetConnection).connect(t.Context()), errClosed)
+	})
+	t.Run("read", func(t *testing.T) {
+		r := receiverOf(t, afterHandshake)
+		require.NoError(t, r.connect(t.Context()))
+		r.ended <- <-r.ended // wait for the reader
+		_, err := r.confirm(t.Context())
+		require.ErrorIs(t, err, errClosed)
+	})
+	t.Run("write before the reader has noticed", func(t *testing.T) {
+		r := receiverOf(t, afterHandshake)
+		settings, err := r.config.TLS(r.target)
+		require.NoError(t, err)
+		r.conn, err = tls.Dial("tcp", r.target.Address, settings)
+		require.NoError(t, err)
+		for err == nil {
+			_, err = r.conn.Write([]byte("line"))
+		}
+		require.ErrorIs(t, r.send(t.Context(), batch{}), errClosed)
+		require.ErrorIs(t, r.finish(t.Context()), errClosed)
+	})
+}
+
+func TestASlowCollectorGetsMoreTime(t *testing.T) {
+	t.Parallel()
+	r := receiverOf(t, func(conn *tls.Conn) {
+		_, _ = io.Copy(io.Discard, conn)
+		time.AfterFunc(200*time.Millisecond, func() { conn.Close() })
+	})
 	r.patience = 20 * time.Millisecond
 	for failures := 0; ; failures++ {
-		if err = r.send(t.Context(), batch{}); err == nil {
+		err := r.send(t.Context(), batch{})
+		if err == nil {
 			_, err = r.confirm(t.Context())
 		}
 		if err == nil {
