@@ -45,6 +45,7 @@ func TestFramesCarryWhatHTTPCarries(t *testing.T) {
 		}
 	})
 	call := func(ctx context.Context, body []byte) (string, error) {
+		leader.calls.poolOf(follower.id).refusedNewKind.set(time.Now()) // or gossip could take the idle connection
 		f.waitForFrames(leader, follower)
 		answer, err := leader.calls.callMember(ctx, follower.id, methodPropose, body)
 		return string(answer), err

@@ -130,13 +130,17 @@ func (s *commandBatcher) proposeQueued() {
 		s.queued = slices.Clone(s.queued[len(next):])
 		s.inFlight++
 		go func() {
-			defer s.groupDone(len(next), time.Now())
+			began := time.Now()
 			s.proposeGroup(next)
+			s.groupDone(len(next), began) // first, or it would count a quick caller twice
+			for _, one := range next {
+				close(one.done)
+			}
 		}()
 	}
 }
 
-// proposeGroup proposes the commands in one entry. It gives up when no caller waits any more.
+// proposeGroup proposes the commands in one entry, and sets their results. It gives up when no caller waits any more.
 func (s *commandBatcher) proposeGroup(queued []*queuedCommand) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -149,7 +153,6 @@ func (s *commandBatcher) proposeGroup(queued []*queuedCommand) {
 			}
 		})
 		defer stop()
-		defer close(one.done)
 	}
 	if len(queued) == 1 {
 		queued[0].result, queued[0].err = s.proposeEntry(ctx, queued[0].command)
