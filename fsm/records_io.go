@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -139,6 +140,15 @@ func getBytes(from reader, key []byte) ([]byte, error) {
 	}
 	defer closer.Close()
 	return slices.Clone(value), nil
+}
+
+// seekBytes is like getBytes, but much faster for many keys in ascending order. The value is valid
+// until iter moves.
+func seekBytes(iter *pebble.Iterator, key []byte) ([]byte, error) {
+	if !iter.SeekGE(key) || !slices.Equal(iter.Key(), key) {
+		return nil, cmp.Or(iter.Error(), ErrNotFound)
+	}
+	return iter.ValueAndErr()
 }
 
 // scanBatchSize is the number of keys that are read with one iterator. While an iterator is open,

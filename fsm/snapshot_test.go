@@ -383,6 +383,19 @@ func TestOneDigestIsComputedAtATime(t *testing.T) {
 	}
 }
 
+func TestADigestEndsWhenTheStoreStops(t *testing.T) {
+	w, _ := newClusterWithSnapshot(t)
+	w.store.digesting = true // so the digest waits
+	w.mustPropose(&DigestState{})
+	d := w.store.nextDigest
+	w.store.nextDigest, w.store.stopped = nil, ErrStopped
+	w.store.computeDigests(d)
+	w.store.stopped = nil
+	if !errors.Is(d.err, ErrStopped) {
+		t.Errorf("the digest of a stopped store ends with %v", d.err)
+	}
+}
+
 // TestDigestIsRegisteredBeforeItsIndex: DigestAt never returns ErrNotFound to a caller who has
 // waited for the index.
 func TestDigestIsRegisteredBeforeItsIndex(t *testing.T) {

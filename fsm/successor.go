@@ -167,8 +167,13 @@ func (r *recentResults) lastUntil(until uint64) (index uint64, request RequestID
 // checkHasKeys returns ErrOtherHistory if the newer store has never had a version of a key that the
 // older one has. The record of a purged key stays forever.
 func checkHasKeys(newer, older reader) error {
+	iter, err := newer.NewIter(nil)
+	if err != nil {
+		return err
+	}
+	defer iter.Close()
 	return scanPrefix(older, dbKey(prefixKey), func(key, value []byte) (bool, error) {
-		theirs, err := getBytes(newer, key)
+		theirs, err := seekBytes(iter, key)
 		if errors.Is(err, ErrNotFound) {
 			return false, fmt.Errorf("%w: the newer one lacks key %s", ErrOtherHistory, idAtEnd(key))
 		}

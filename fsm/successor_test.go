@@ -73,3 +73,18 @@ func TestASnapshotIsComparedWithTheState(t *testing.T) {
 		})
 	}
 }
+
+func TestEachLackingKeyIsFound(t *testing.T) {
+	w := newInitializedCluster(t, 0)
+	ids := []ID{{0, 1}, {7}, {0xff, 0xff}}
+	for _, id := range ids {
+		w.mustPropose(&CreateKey{Key: id, Class: ClassKMS, Material: w.material(id), At: 1})
+	}
+	for _, id := range ids {
+		without := w.store.db.NewIndexedBatch()
+		require.NoError(t, without.Delete(dbKey(prefixKey, id[:]), nil))
+		require.NoError(t, checkHasKeys(w.store.db, without))
+		require.ErrorContains(t, checkHasKeys(without, w.store.db), "lacks key "+id.String())
+		require.NoError(t, without.Close())
+	}
+}

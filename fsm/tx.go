@@ -16,7 +16,7 @@ type tx struct {
 	entry   *raft.Log // log entry of the command; nil in ApplyRestoration
 	index   uint64    // log index of the command
 	result  Result
-	control *controlState // shared with readers until mutableControl clones it
+	control *controlState // shared with readers until copyControl copies it
 
 	controlCopied, controlUnshared  bool
 	clusterChanged, rotationChanged bool

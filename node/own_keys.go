@@ -15,8 +15,11 @@ import (
 // other than the leader take part. The leader's crypto unit may have no master key.
 const ownKeysTakeover = time.Minute
 
-// compareTimeout is how long checkOwnState waits for a node that hangs.
-const compareTimeout = 5 * time.Minute
+// compareTimeout returns how long checkOwnState waits for a node that hangs. Each node reads its
+// whole store, so it gets another minute for each million blobs.
+func compareTimeout(blobs uint64) time.Duration {
+	return time.Duration(5+blobs/1_000_000) * time.Minute
+}
 
 // replaceOwnKeys replaces Tumbler's own keys after each rotation, and removes their old versions.
 func (n *Node) replaceOwnKeys(ctx context.Context) {
@@ -33,7 +36,7 @@ func (n *Node) replaceOwnKeys(ctx context.Context) {
 		if r, s := view.Retirement(), view.ServiceState().Rotation; r != last || s != state {
 			last, state, since, tried = r, s, time.Now(), time.Time{}
 		}
-		needsTags := view.NeedsNewTags()
+		needsTags, blobs := view.NeedsNewTags(), view.Cluster().NextBlob
 		view.Close()
 		pause := time.Minute // old versions of the token key expire by the clock
 		if last.Replacing() && state == fsm.StateNone {
@@ -43,7 +46,7 @@ func (n *Node) replaceOwnKeys(ctx context.Context) {
 		isOwnTurn := leader == n.config.Number || last.Replacing() && time.Since(since) > ownKeysTakeover
 		if isOwnTurn && state != fsm.StateActivating && time.Since(tried) >= pause {
 			if needsTags {
-				err = n.checkOwnState(ctx)
+				err = n.checkOwnState(ctx, compareTimeout(blobs))
 			}
 			if err == nil {
 				err = n.kms.ReplaceOwnKeys(ctx, n.ep11.RehashPINs, n.orchestrator.ReplaceKEKs)
@@ -63,8 +66,8 @@ func (n *Node) replaceOwnKeys(ctx context.Context) {
 
 // checkOwnState returns an error unless this node has the state of the majority, and stops the
 // nodes that do not. A record that an intruder has written to one disk must not get a new tag.
-func (n *Node) checkOwnState(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
+func (n *Node) checkOwnState(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	report, err := adminBackend{n}.Digest(ctx)
 	own := slices.IndexFunc(report.Nodes, func(d client.NodeDigest) bool { return d.Number == n.config.Number })
