@@ -273,44 +273,6 @@ func (v *View) KeyByAlias(alias string) (Key, error) {
 	return v.Key(ID(id))
 }
 
-// KeyFilter selects keys. The zero value selects all KMS keys that are not destroyed.
-type KeyFilter struct {
-	Class       Class      // 0: ClassKMS
-	States      []KeyState // nil: all but KeyDestroyed
-	Extractable *bool
-	KeyRing     string // "": any
-}
-
-// Keys calls f for each selected key, by id, until f returns false or an error.
-func (v *View) Keys(filter KeyFilter, f func(Key) (bool, error)) error {
-	return scanPrefix(v.snap.get(), dbKey(prefixKey), func(_, value []byte) (bool, error) {
-		var k Key
-		if err := decMode.Unmarshal(value, &k); err != nil {
-			return false, err
-		}
-		if !filter.matches(&k) {
-			return true, nil
-		}
-		return f(k)
-	})
-}
-
-func (f KeyFilter) matches(k *Key) bool {
-	class := f.Class
-	if class == 0 {
-		class = ClassKMS
-	}
-	switch {
-	case k.Purged || k.Class != class,
-		f.States == nil && k.State == KeyDestroyed,
-		f.States != nil && !slices.Contains(f.States, k.State),
-		f.Extractable != nil && k.Metadata.Extractable != *f.Extractable,
-		f.KeyRing != "" && k.Metadata.KeyRing != f.KeyRing:
-		return false
-	}
-	return true
-}
-
 // Blob returns the blob with number n of an epoch. If the epoch does not have it, the error is
 // ErrQuarantined or ErrNotFound.
 func (v *View) Blob(epoch, n uint64) (BlobRecord, error) {

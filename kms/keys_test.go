@@ -239,6 +239,9 @@ func TestListFiltersPagesAndSorts(t *testing.T) {
 		{kms.ListOptions{States: []kms.State{kms.Destroyed}}, "gone"},
 		{kms.ListOptions{Search: "ALPHA,", Sort: "name"}, "alpha alphabet"},
 		{kms.ListOptions{Search: "exact:alpha"}, "alpha"},
+		{kms.ListOptions{Search: "exact:ALIAS-alpha"}, "alpha"},
+		{kms.ListOptions{Search: "exact:gone", States: []kms.State{kms.Destroyed}}, "gone"},
+		{kms.ListOptions{Search: "not:exact:alpha", Sort: "name"}, "alphabet beta gamma"},
 		{kms.ListOptions{Search: "not:name:alpha", Sort: "name"}, "beta gamma"},
 		{kms.ListOptions{Search: "alias:exact:alias-beta"}, "beta"},
 		{kms.ListOptions{Search: "escape:not:alpha"}, ""},
@@ -276,6 +279,39 @@ func TestListFiltersPagesAndSorts(t *testing.T) {
 	}
 	if listed, _ := c.list(c.reader, kms.ListOptions{}); slices.ContainsFunc(listed, func(k kms.Key) bool { return k.Metadata.Name == "token-signing-key" }) {
 		t.Error("a system internal key is listed")
+	}
+}
+
+func TestTheTotalIsTheLengthOfTheWholeList(t *testing.T) {
+	c := newTestService(t)
+	c.mustCreate(kms.NewKey{Name: "standard", Extractable: true})
+	c.mustCreate(kms.NewKey{Expires: time.Unix(0, c.clock.Load()).Add(time.Minute)})
+	if _, err := c.service.Delete(t.Context(), c.manager, c.mustCreate(kms.NewKey{}).ID, false); err != nil {
+		t.Fatal(err)
+	}
+	id, _ := kms.ParseID(c.mustCreate(kms.NewKey{}).ID)
+	c.advance(2 * time.Minute)
+	inOtherRing := c.reader
+	inOtherRing.KeyRing = "other"
+	if err := c.service.CreateKeyRing(t.Context(), c.manager, "other"); err != nil {
+		t.Fatal(err)
+	}
+	for n, caller := range []kms.Caller{c.reader, inOtherRing, c.signInWith(fsm.Grant{Role: "Reader", Key: id})} {
+		for _, o := range []kms.ListOptions{
+			{}, {Sort: "name"}, {Search: "standard"}, {Filter: "extractable=true"}, {Extractable: new(true)},
+			{States: []kms.State{kms.Active}}, {States: []kms.State{kms.Deactivated}}, {States: []kms.State{kms.Destroyed}},
+			{States: []kms.State{kms.Active, kms.Active, kms.Deactivated, kms.Destroyed}},
+		} {
+			all, listErr := c.list(caller, o)
+			o.Limit, o.Count = 1, true
+			page, err := c.service.List(t.Context(), caller, o)
+			if listErr != nil || err != nil {
+				t.Fatal(listErr, err)
+			}
+			if page.Close(); *page.Total != len(all) {
+				t.Errorf("caller %d, %+v: the total is %d, want %d", n, o, *page.Total, len(all))
+			}
+		}
 	}
 }
 

@@ -24,7 +24,7 @@ type ListOptions struct {
 	Search      string  // text in the name or an alias of a key, with optional prefixes: see parseSearch
 	Filter      string  // conditions for dates, state and kind: see parseFilter. With one for the state or the deletion, nil in States means all states
 	Sort        string  // properties, separated by commas; - before a property means descending; "": the same order in every call
-	Count       bool    // count all selected keys for Page.Total, which reads the records of all keys
+	Count       bool    // count all selected keys for Page.Total, which may read the records of all keys
 }
 
 // Page is a part of a list of keys. Only the ids of the keys are in memory. The caller must close
@@ -59,7 +59,8 @@ func (p *Page) Each(f func(Key) error) error {
 func (p *Page) Close() { p.call.end() }
 
 // List returns a page of the keys that the caller may see. It reads the records of all keys before
-// the end of the page, since a search finds text anywhere in a name. Find is faster.
+// the end of the page, since a search finds text anywhere in a name. An exact search and Find
+// use the index.
 func (s *Service) List(ctx context.Context, caller Caller, o ListOptions) (*Page, error) {
 	c, err := s.begin(ctx, caller, ActionList, "")
 	if err != nil {
@@ -89,7 +90,7 @@ func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 	if err != nil {
 		return nil, 0, err
 	}
-	search, err := parseSearch(o.Search)
+	search, prefix, err := parseSearch(o.Search)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -112,7 +113,9 @@ func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 	var kept []found
 	seen, sorted, skip := 0, 0, o.Offset
 	seesAll := c.isAllowed(ActionList, ScopeInstance.satisfiedBy)
-	filter := fsm.KeyFilter{Class: fsm.ClassKMS, Extractable: o.Extractable, KeyRing: c.caller.KeyRing, States: storedStates(o.States)}
+	filter := fsm.KeyFilter{Class: fsm.ClassKMS, Extractable: o.Extractable, KeyRing: c.caller.KeyRing, States: storedStates(o.States), Prefix: prefix}
+	knownTotal, isTotalKnown := c.storedTotal(o)
+	isTotalKnown = isTotalKnown && seesAll
 	err = c.view.Keys(filter, func(key fsm.Key) (bool, error) {
 		if seen++; seen%cancelCheckInterval == 0 && c.ctx.Err() != nil {
 			return false, c.ctx.Err()
@@ -140,7 +143,7 @@ func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 		if len(kept) < limit {
 			kept = append(kept, found{id: key.ID})
 		}
-		return len(kept) < limit || o.Count, nil
+		return len(kept) < limit || o.Count && !isTotalKnown, nil
 	})
 	if err != nil {
 		return nil, 0, translateError(err)
@@ -153,7 +156,25 @@ func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
 	for i := range ids {
 		ids[i] = kept[i].id
 	}
+	if isTotalKnown {
+		total = knownTotal
+	}
 	return ids, total, nil
+}
+
+// storedTotal returns how many keys of the instance o selects, if the counters of the state tell
+// that. They count expired keys as active.
+func (c *call) storedTotal(o ListOptions) (total int, ok bool) {
+	selects := func(s State) bool { return slices.Contains(o.States, s) || o.States == nil && s != Destroyed }
+	if o.Search != "" || o.Filter != "" || o.Extractable != nil || c.caller.KeyRing != "" || selects(Active) != selects(Deactivated) {
+		return 0, false
+	}
+	for state, count := range c.view.Cluster().KeyStates {
+		if selects(State(state)) {
+			total += int(count)
+		}
+	}
+	return total, true
 }
 
 // storedStates returns the states that the records of the selected keys can have. The record of a
@@ -176,13 +197,15 @@ type matcher func(fsm.Key) bool
 //   - exact: the name or alias must be equal to the text.
 //   - alias: and name: look only at aliases, or only at the name.
 //   - escape: is the last prefix. Everything after it is text.
-func parseSearch(s string) (matcher, error) {
+//
+// name is a name or an alias that each found key has, or "" if the search does not say one.
+func parseSearch(s string) (_ matcher, name string, _ error) {
 	s = strings.TrimSuffix(s, ",") // IBM's client appends a comma
 	if s == "" {
-		return nil, nil
+		return nil, "", nil
 	}
 	if len(s) > 256 {
-		return nil, ErrBadQuery.WithDetail("search: %d bytes; want at most 256", len(s))
+		return nil, "", ErrBadQuery.WithDetail("search: %d bytes; want at most 256", len(s))
 	}
 	var not, exact, onlyAlias, onlyName bool
 	text := s
@@ -207,10 +230,13 @@ func parseSearch(s string) (matcher, error) {
 		}
 		text = rest
 		if text == "" {
-			return nil, ErrBadQuery.WithDetail("search: %q has no text to search for", printable(s))
+			return nil, "", ErrBadQuery.WithDetail("search: %q has no text to search for", printable(s))
 		}
 	}
 	text = strings.ToLower(text)
+	if exact && !not {
+		name = text
+	}
 	match := func(value string) bool {
 		value = strings.ToLower(value)
 		return value == text || !exact && strings.Contains(value, text)
@@ -218,7 +244,7 @@ func parseSearch(s string) (matcher, error) {
 	return func(k fsm.Key) bool {
 		found := !onlyAlias && match(k.Metadata.Name) || !onlyName && slices.ContainsFunc(k.Metadata.Aliases, match)
 		return found != not
-	}, nil
+	}, name, nil
 }
 
 // sortKeyFunc returns the sort key of a key. Keys are sorted by comparing these strings.

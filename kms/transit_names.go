@@ -152,8 +152,11 @@ func (s *Service) TransitNames(ctx context.Context, caller Caller, after string,
 // eachNameInMount calls visit for the names in the caller's mount that the caller may list, until
 // that returns false.
 func (c *call) eachNameInMount(visit func(name string, id fsm.ID) bool) error {
-	seen := 0
-	return translateError(c.view.Keys(fsm.KeyFilter{Extractable: new(false), KeyRing: c.caller.KeyRing}, func(key fsm.Key) (bool, error) {
+	seen, filter := 0, fsm.KeyFilter{Extractable: new(false), KeyRing: c.caller.KeyRing}
+	if c.caller.Mount != "" {
+		filter.Prefix = c.caller.Mount + "/"
+	}
+	return translateError(c.view.Keys(filter, func(key fsm.Key) (bool, error) {
 		if seen++; seen%cancelCheckInterval == 0 && c.ctx.Err() != nil {
 			return false, c.ctx.Err()
 		}
