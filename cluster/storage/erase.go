@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"reflect"
 	"time"
 
 	"go.etcd.io/bbolt"
@@ -53,12 +52,10 @@ const eraseChunk = 1 << 20
 // time, so a crash does no harm. Unlike a copy of the log, this needs no disk space, and the file
 // keeps the identity by which package cluster detects copies.
 func (s *Log) zeroFreePages(ctx context.Context) error {
-	// Only Bolt knows its free pages, and raft-boltdb has no method that returns its database.
-	field := reflect.ValueOf(s.Bolt).Elem().FieldByName("conn")
-	if !field.IsValid() || field.Type() != reflect.TypeFor[*bbolt.DB]() {
-		return errors.New("this program was built with an unsupported version of raft-boltdb")
+	db, err := s.database() // only Bolt knows its free pages
+	if err != nil {
+		return err
 	}
-	db := (*bbolt.DB)(field.UnsafePointer())
 	file, err := os.OpenFile(filepath.Join(s.Dir, LogFileName), os.O_RDWR, 0)
 	if err != nil {
 		return err
@@ -78,6 +75,7 @@ func (s *Log) zeroFreePages(ctx context.Context) error {
 		if err := errors.Join(err, tx.Rollback()); err != nil {
 			return fmt.Errorf("erasing deleted entries: %w", err)
 		}
+		s.touch(eraseChunk)
 		// One sync at the end would delay the next entry for too long. The last one is also for
 		// what an interrupted attempt has written.
 		if !wrote && from+eraseChunk < info.Size() {
@@ -127,7 +125,7 @@ func zeroChunk(tx *bbolt.Tx, file *os.File, from int64, chunk []byte) (wrote boo
 	size := int64(tx.DB().Info().PageSize)
 	zeros := make([]byte, size)
 	for at := from; at+size <= from+int64(len(chunk)); at += size {
-		// This comes first, because each page that Bolt looks at stays in the node's memory.
+		// This comes first, because each page that Bolt looks at must be mapped.
 		if bytes.Equal(chunk[at-from:][:size], zeros) {
 			continue
 		}

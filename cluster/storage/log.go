@@ -71,6 +71,7 @@ type Log struct {
 
 	configurationIndex atomic.Uint64
 	changes            atomic.Uint64
+	touched            atomic.Int64 // bytes, see touch
 }
 
 // LogFileName is the name of Bolt's file in the log's directory.
@@ -191,7 +192,8 @@ func (s *Log) StoreLogs(entries []*raft.Log) error {
 	if err := failpoint.Step("log-store", func() error { return s.Bolt.StoreLogs(stubs) }); err != nil {
 		return err
 	}
-	for _, entry := range entries {
+	for i, entry := range entries {
+		s.touch(len(entry.Data) + len(stubs[i].Extensions))
 		if entry.Type == raft.LogConfiguration {
 			s.configurationIndex.Store(entry.Index)
 		}
@@ -210,7 +212,7 @@ func entryBytes(data int, table int64) int64 { return int64(data) + table + 100 
 
 // stub reads an entry without the file of its table.
 func (s *Log) stub(index uint64) (entry raft.Log, table tableStub, err error) {
-	if err := s.Bolt.GetLog(index, &entry); err != nil {
+	if err := s.readStub(index, &entry); err != nil {
 		return raft.Log{}, tableStub{}, err
 	}
 	if len(entry.Extensions) == 0 {
@@ -228,7 +230,7 @@ func (s *Log) stub(index uint64) (entry raft.Log, table tableStub, err error) {
 // instead.
 func (s *Log) GetLog(index uint64, entry *raft.Log) error {
 	var got raft.Log
-	err := s.Bolt.GetLog(index, &got)
+	err := s.readStub(index, &got)
 	if err == nil {
 		got.Extensions, err = ReadTable(s.Dir, &got)
 	}
@@ -296,6 +298,7 @@ func (s *Log) newestConfiguration(first, before uint64) uint64 {
 }
 
 func (s *Log) deleteStubs(from, to uint64) error {
+	defer s.releasePages()
 	return failpoint.Step("log-delete", func() error { return s.Bolt.DeleteRange(from, to) })
 }
 
