@@ -140,7 +140,8 @@ func (s *commandBatcher) proposeQueued() {
 	}
 }
 
-// proposeGroup proposes the commands in one entry, and sets their results. It gives up when no caller waits any more.
+// proposeGroup proposes the commands in one entry, and sets their results. It gives up when no
+// caller waits any more.
 func (s *commandBatcher) proposeGroup(queued []*queuedCommand) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()

@@ -202,6 +202,10 @@ bench-short: ## fail if this program is slower by a quarter than the first relea
 	@$(MAKE) bench BESIDE=9ec2e77b KEYS=100000 ONLY=rotation,create,wrap \
 		BENCH_FLAGS='-turns 3 -duration 1s -at-least 0.75'
 
+bench-large: ## fail if ten million keys rotate at less than 0.85 of the rate of one million
+	@$(MAKE) bench KEYS=10000000 ONLY=rotation \
+		BENCH_FLAGS='-beside bin/tumbler -beside-keys 1000000 -at-least 0.85'
+
 # A commit is built by its own Makefile, without the variables of this one.
 bin/tumbler-at-%:
 	source=$$(mktemp -d); trap 'rm -rf "$$source"' EXIT; \

@@ -17,6 +17,7 @@ type comparison struct {
 	binary, released string
 	vault            string // the path of HashiCorp's Vault, or ""
 	port, keys       int
+	releasedKeys     int
 	turns            int
 	parts            []string      // names in turnParts
 	duration         time.Duration // of each measurement of a rate
@@ -88,14 +89,15 @@ func (o comparison) prepare(ctx context.Context) (entrants []entrant, err error)
 	if o.turns%2 != 1 {
 		return nil, fmt.Errorf("-turns is %d: a median needs an odd number", o.turns)
 	}
-	for _, binary := range []string{o.binary, o.released} {
+	keys := []int{o.keys, o.releasedKeys}
+	for i, binary := range []string{o.binary, o.released} {
 		c, err := startCluster(ctx, binary, o.port, operational, recovery)
 		if err != nil {
 			return entrants, err
 		}
 		p := &program{comparison: o, cluster: c}
 		entrants = append(entrants, p)
-		if err := p.fill(ctx); err != nil {
+		if err := p.fill(ctx, keys[i]); err != nil {
 			return entrants, err
 		}
 	}

@@ -16,6 +16,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -83,6 +84,7 @@ func run() error {
 	signers := flag.String("signers", "bin/signers", "with -crypto, the path of the compiled testdata/signers.c")
 	echo := flag.String("echo", "", "serve a gRPC echo with the certificate of the cluster in this directory (only bench itself uses this flag)")
 	released := flag.String("beside", "", "only measure this program in turns with the released one at this path")
+	releasedKeys := flag.Int("beside-keys", 0, "with -beside, the number of keys of that program, if it differs from -keys")
 	parts := flag.String("only", allParts(), "with -beside, the parts of a turn")
 	turns := flag.Int("turns", 5, "with -beside, how often each program is measured")
 	duration := flag.Duration("duration", 3*time.Second, "with -beside, the time of each measurement of a rate")
@@ -103,7 +105,7 @@ func run() error {
 	switch {
 	case *released != "":
 		return printOutcome(comparison{
-			binary: *binary, released: *released, vault: *raftVault, port: *port, keys: *keys,
+			binary: *binary, released: *released, vault: *raftVault, port: *port, keys: *keys, releasedKeys: cmp.Or(*releasedKeys, *keys),
 			turns: *turns, parts: strings.Split(*parts, ","), duration: *duration, atLeast: *atLeast,
 		}.compare(ctx))
 	case *vault:

@@ -50,11 +50,11 @@ func allParts() string {
 }
 
 // fill imports the keys, and stops the cluster.
-func (p *program) fill(ctx context.Context) (err error) {
+func (p *program) fill(ctx context.Context, keys int) (err error) {
 	if p.clients, err = newClients(p.cluster.Nodes[:operational], p.cluster); err != nil {
 		return err
 	}
-	if p.keyIDs, err = importKeys(ctx, p.clients, p.keys); err != nil {
+	if p.keyIDs, err = importKeys(ctx, p.clients, keys); err != nil {
 		return err
 	}
 	_, _, err = rotateAndRetire(ctx, p.cluster) // meanwhile the stores finish their work on the import
