@@ -14,14 +14,13 @@ type KeyFilter struct {
 	States      []KeyState // nil: all but KeyDestroyed
 	Extractable *bool
 	KeyRing     string // "": any
-	// Prefix is the beginning of the name or of an alias, in upper or lower case. With a rare one,
-	// Keys reads only a few records.
+	// Prefix allows Keys to leave out keys whose name and aliases do not begin with it, in upper or
+	// lower case. Keys does that only if it saves reading them, so the caller must check the names.
 	Prefix string
 }
 
 // Keys calls f for each selected key, by id, until f returns false or an error.
 func (v *View) Keys(filter KeyFilter, f func(Key) (bool, error)) error {
-	filter.Prefix = strings.ToLower(filter.Prefix)
 	return v.scanCandidates(filter, maxCandidates, func(_, value []byte) (bool, error) {
 		var k Key
 		if err := decMode.Unmarshal(value, &k); err != nil {
@@ -44,17 +43,10 @@ func (f KeyFilter) matches(k *Key) bool {
 		f.States == nil && k.State == KeyDestroyed,
 		f.States != nil && !slices.Contains(f.States, k.State),
 		f.Extractable != nil && k.Metadata.Extractable != *f.Extractable,
-		f.KeyRing != "" && k.Metadata.KeyRing != f.KeyRing,
-		f.Prefix != "" && !k.Metadata.hasPrefix(f.Prefix):
+		f.KeyRing != "" && k.Metadata.KeyRing != f.KeyRing:
 		return false
 	}
 	return true
-}
-
-// hasPrefix reports whether the name or an alias begins with a text in lower case.
-func (m *KeyMetadata) hasPrefix(prefix string) bool {
-	begins := func(text string) bool { return strings.HasPrefix(strings.ToLower(text), prefix) }
-	return begins(m.Name) || slices.ContainsFunc(m.Aliases, begins)
 }
 
 // maxCandidates limits the memory for the ids that Keys takes from the index.
@@ -64,7 +56,7 @@ const maxCandidates = 200_000
 // index shows that they lack the filter's prefix, unless more than limit entries have it.
 func (v *View) scanCandidates(filter KeyFilter, limit int, f func(key, value []byte) (bool, error)) error {
 	if filter.Prefix != "" && (filter.Class == 0 || filter.Class == ClassKMS) {
-		ids, err := v.candidateIDs(filter.Prefix, limit)
+		ids, err := v.candidateIDs(filter, limit)
 		if err != nil {
 			return err
 		}
@@ -75,18 +67,35 @@ func (v *View) scanCandidates(filter KeyFilter, limit int, f func(key, value []b
 	return scanPrefix(v.snap.get(), dbKey(prefixKey), f)
 }
 
-// candidateIDs returns the id in each entry of the index whose text may begin with prefix. It stops
-// when it has more than limit.
-func (v *View) candidateIDs(prefix string, limit int) (ids []ID, err error) {
-	groups, err := v.indexGroups(&KeyQuery{States: []KeyState{KeyPreActive, KeyActive, KeySuspended, KeyDeactivated, KeyDestroyed}})
+// candidateIDs returns the id in each entry of the index that the filter may select. It stops when
+// it has more than limit.
+func (v *View) candidateIDs(filter KeyFilter, limit int) ([]ID, error) {
+	q := KeyQuery{States: filter.States}
+	if q.States == nil {
+		q.States = []KeyState{KeyPreActive, KeyActive, KeySuspended, KeyDeactivated}
+	}
+	if filter.KeyRing != "" {
+		q.KeyRings = []string{filter.KeyRing}
+	}
+	groups, err := v.indexGroups(&q)
 	if err != nil {
 		return nil, err
 	}
+	spellings := indexSpellings(strings.ToLower(filter.Prefix), func(text string) bool {
+		ids, err := v.idsByPrefix(groups, []string{text}, 0)
+		return len(ids) > 0 || err != nil
+	})
+	return v.idsByPrefix(groups, spellings, limit)
+}
+
+// idsByPrefix returns the id in each entry of the groups that begins with one of the texts. It
+// stops when it has more than limit.
+func (v *View) idsByPrefix(groups [][]byte, texts []string, limit int) (ids []ID, err error) {
 	add := func(key, _ []byte) (bool, error) {
 		ids = append(ids, idAtEnd(key))
 		return len(ids) <= limit, nil
 	}
-	for _, text := range indexSpellings(prefix) {
+	for _, text := range texts {
 		for _, group := range groups {
 			for _, position := range []byte{positionName, positionAlias} {
 				err := scanPrefix(v.snap.get(), slices.Concat(group, []byte{position}, []byte(text)), add)
@@ -121,8 +130,9 @@ func (v *View) scanIDs(ids []ID, f func(key, value []byte) (bool, error)) error 
 
 // indexSpellings returns how entries of the index can begin if their text begins with prefix after
 // strings.ToLower. That changes more letters than lowerCase: for instance, the Kelvin sign becomes
-// k. If there are too many spellings, it returns those of a shorter prefix.
-func indexSpellings(prefix string) []string {
+// k. Such a spelling counts only if mayExist accepts its beginning. If there are too many
+// spellings, it returns those of a shorter prefix.
+func indexSpellings(prefix string, mayExist func(string) bool) []string {
 	const most = 16
 	spellings := []string{""}
 	for _, lower := range prefix {
@@ -130,7 +140,7 @@ func indexSpellings(prefix string) []string {
 		for _, start := range spellings {
 			longer = append(longer, start+string(lower))
 			for other := unicode.SimpleFold(lower); other != lower; other = unicode.SimpleFold(other) {
-				if letter := string(other); unicode.ToLower(other) == lower && lowerCase(letter) == letter {
+				if letter := string(other); unicode.ToLower(other) == lower && lowerCase(letter) == letter && mayExist(start+letter) {
 					longer = append(longer, start+letter)
 				}
 			}

@@ -81,7 +81,7 @@ func (k *KMS) List(ctx context.Context, o ListOptions) ([]Key, error) {
 }
 
 // ListAndCount is List, and also returns how many keys are on all pages together. For that the node
-// reads the records of all keys.
+// may read the records of all keys.
 func (k *KMS) ListAndCount(ctx context.Context, o ListOptions) (keys []Key, total int, err error) {
 	return listPage[Key](ctx, k, o.request(), true)
 }
