@@ -99,6 +99,10 @@ test-computing:
 	packages=$$(grep -xF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
 	[ -z "$$packages" ] || $(RELEASE) nice -n 19 $(GO_TEST) $$packages
 
+# This test sends one request of 22 MB after the other. With the race detector each takes half of
+# its time limit on an idle machine, so the test runs with the settings of a release.
+LARGEST_REQUESTS := TestWhatTransitReturnsCanBeSentBack
+
 test-with-race-detector:
 	CGO_ENABLED=1 go build $(RACE) -ldflags='-s -w' $(TAGS),failpoints \
 		-o bin/tumbler-race ./cli/tumbler
@@ -108,10 +112,12 @@ test-with-race-detector:
 	failed=0; \
 	! grep -qx tumbler/cluster <<<"$$packages" || \
 		$(RELEASE) $(GO_TEST) -run 'Move|Address' ./cluster || failed=1; \
+	! grep -qx tumbler/api/rest <<<"$$packages" || \
+		$(RELEASE) $(GO_TEST) -run $(LARGEST_REQUESTS) ./api/rest || failed=1; \
 	[ -z "$$packages" ] || \
 		CGO_ENABLED=1 TUMBLER_BINARY=$(CURDIR)/bin/tumbler-race \
 		TUMBLER_BINARY_WITHOUT_RACE_DETECTOR=$(CURDIR)/bin/tumbler-points \
-		$(GO_TEST) $(RACE) -p $(PACKAGES) $$packages || failed=1; \
+		$(GO_TEST) $(RACE) -p $(PACKAGES) -skip $(LARGEST_REQUESTS) $$packages || failed=1; \
 	exit $$failed
 
 # The two halves of `make lint`.

@@ -85,7 +85,7 @@ func (v vault) must(request string, body object) vaultAnswer {
 	v.t.Helper()
 	status, answer := v.call(request, body)
 	if status >= 300 {
-		v.t.Fatalf("%s %v: %d %v", request, body, status, answer.Errors)
+		v.t.Fatalf("%s %.200v: %d %v", request, fmt.Sprint(body), status, answer.Errors)
 	}
 	return answer
 }
