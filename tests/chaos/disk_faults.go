@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -63,6 +64,7 @@ func (r *run) diskFault(ctx context.Context) error {
 // log that the disk is full. Then fillDisk frees the space, and restarts the node.
 func (r *run) fillDisk(ctx context.Context) error {
 	n := r.cluster.nodes[[]int{2, operational + 1}[r.random.IntN(2)]-1]
+	r.workload.fullDisks.filledAt[n.Number].Store(new(time.Now()))
 	if err := fillDir(n.Path("data"), r.random.Int64N(6*mebibyte)); err != nil {
 		return err
 	}
@@ -71,6 +73,23 @@ func (r *run) fillDisk(ctx context.Context) error {
 		return err
 	}
 	return r.restartAfterDiskFault(ctx, n, "it is full")
+}
+
+// fullDisks has when the test last filled the disk of each node, by its number.
+type fullDisks struct {
+	filledAt [operational + recovery + 1]atomic.Pointer[time.Time]
+}
+
+// explain reports whether a message is the correct refusal for a disk that was just filled.
+func (d *fullDisks) explain(message string, now time.Time) bool {
+	const lasts = 30 * time.Second // the fault, the node's restart, and its next report
+	for number := range d.filledAt {
+		refusal := fmt.Sprintf("the disk of node %d is nearly full: nothing was done", number)
+		if at := d.filledAt[number].Load(); at != nil && now.Sub(*at) < lasts && strings.Contains(message, refusal) {
+			return true
+		}
+	}
+	return false
 }
 
 // fillDir fills the disk of a directory until about leave bytes are free.

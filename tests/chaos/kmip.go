@@ -125,7 +125,8 @@ func (c *kmipCaller) rotateRootKey(ctx context.Context) error {
 }
 
 // do does one operation. The error wraps errInvariant unless the node is down or cannot reach the
-// cluster. It also does if the node rejects the operation because of a rotation, under any policy.
+// cluster, or the test has filled a disk. It also does if the node rejects the operation because of
+// a rotation, under any policy.
 func (c *kmipCaller) do(operation store.Operation, payload ...ttlv.Item) (ttlv.Item, error) {
 	if c.conn == nil {
 		conn, err := tls.DialWithDialer(&net.Dialer{Timeout: callTimeout}, "tcp", c.address, c.tls)
@@ -140,7 +141,7 @@ func (c *kmipCaller) do(operation store.Operation, payload ...ttlv.Item) (ttlv.I
 	case !isAnswer:
 		_ = c.conn.NetConn().Close()
 		c.conn = nil
-	case failure.Reason != kc.GeneralFailure, !isOutage.MatchString(failure.Message):
+	case failure.Reason != kc.GeneralFailure, !isOutage.MatchString(failure.Message) && !c.workload.fullDisks.explain(failure.Message, time.Now()):
 		err = fmt.Errorf("%w: %s: %w", errInvariant, operation.Action(), err)
 	}
 	return response, err

@@ -42,6 +42,7 @@ type workload struct {
 	vaultCallers []*vaultCaller // one for each operational node
 	kmipCallers  []*kmipCaller  // likewise
 	restrictions restrictions
+	fullDisks    fullDisks
 	acknowledged changes // the creations and deletions of keys that have succeeded
 
 	paused         sync.RWMutex        // clients make calls only with the read lock. Lock it to pause them
