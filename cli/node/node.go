@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"os"
-	"runtime/debug"
 	"slices"
 	"time"
 
@@ -13,7 +12,6 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/node"
-	"tumbler/overload"
 )
 
 // Command returns `tumbler node`.
@@ -41,10 +39,6 @@ func Command(s command.Streams) *urfave.Command {
 
 // exitDelay is how much time a node that failed has to print its error. Then the process ends.
 const exitDelay = 2 * time.Second
-
-// memoryLimit is Go's soft memory limit in bytes, unless GOMEMLIMIT is set. Near the limit Go
-// collects garbage more often, so a node must use much less.
-const memoryLimit = 400 << 20
 
 func run(ctx context.Context, i *command.Invocation) error {
 	path := i.String("config", "TUMBLER_CONFIG")
@@ -91,10 +85,7 @@ func run(ctx context.Context, i *command.Invocation) error {
 }
 
 func runNode(ctx context.Context, i *command.Invocation, config node.Config) error {
-	if os.Getenv("GOMEMLIMIT") == "" {
-		debug.SetMemoryLimit(memoryLimit)
-	}
-	overload.AddSpareThreads()
+	tuneRuntime()
 	config.Maintenance, config.AcceptCopy = i.Bool("maintenance"), i.Bool("accept-copy")
 	i.RunsUntilStopped()
 	err := node.Run(ctx, config)
