@@ -28,6 +28,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
+	"tumbler/internal/beat"
 )
 
 // ErrUnwritable means that the audit log of this node cannot be written. The node retries every
@@ -151,11 +152,9 @@ func Open(config Config) *Log {
 // run calls tick every second, and the functions that ReplaceUnit sends, until Close.
 func (l *Log) run() {
 	defer close(l.done)
-	ticker := time.NewTicker(tickInterval)
-	defer ticker.Stop()
 	for {
 		select {
-		case now := <-ticker.C:
+		case now := <-beat.After(tickInterval):
 			l.tick(now)
 		case replace := <-l.replacements:
 			l.mu.Lock()
@@ -170,11 +169,9 @@ func (l *Log) run() {
 // detectHangs makes the log reject calls while the disk does not answer, including calls that wait
 // for the write of another call. It has its own goroutine, since run may wait for the disk too.
 func (l *Log) detectHangs(closing <-chan struct{}) {
-	ticker := time.NewTicker(tickInterval)
-	defer ticker.Stop()
 	for {
 		select {
-		case <-ticker.C:
+		case <-beat.After(tickInterval):
 		case <-closing:
 			return
 		}

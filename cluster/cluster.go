@@ -275,7 +275,7 @@ func (c *Cluster) raftConfig(logger hclog.Logger) *raft.Config {
 	conf.Logger = logger
 	conf.HeartbeatTimeout = c.cfg.HeartbeatTimeout
 	conf.ElectionTimeout = c.cfg.ElectionTimeout
-	conf.LeaderLeaseTimeout = c.cfg.HeartbeatTimeout * 5 / 6 // after that long without a majority a leader steps down
+	conf.LeaderLeaseTimeout = c.cfg.HeartbeatTimeout // after that long without a majority a leader steps down
 	conf.CommitTimeout = c.cfg.commitTimeout
 	conf.MaxAppendEntries = maxAppendEntries
 	conf.NoSnapshotRestoreOnStart = true // the state machine is on disk, and Config.Recover compares it with the snapshot
@@ -296,6 +296,7 @@ func (c *Cluster) startRaft() error {
 		return !isLeader
 	}
 	c.transport = newTransport(c, logger)
+	c.raftStore.BeforeStore = c.transport.reminders.noteEntry
 	c.reads = c.newReads()
 	c.applier = &applier{fsm: c.cfg.FSM, onCommitted: c.log.NoteCommitted, onApplied: c.reads.Applied, lastApplied: c.lastApplied, onFatal: c.fail, onConfiguration: c.memberships.addCommitted}
 	c.applier.deliveredIndex.Store(c.snapshots.Newest().Index)

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"tumbler/internal/beat"
 )
 
 // idleAfter is how long after its last entry a leader begins to pace its heartbeats.
@@ -12,17 +14,16 @@ const idleAfter = time.Second
 
 // heartbeatPacer slows down the heartbeats of a leader whose log does not grow. Raft sends each
 // follower about seven of them in a HeartbeatTimeout, at random times, and each wakes two nodes.
-// With pacing they are four, and go to all followers at the same moment. Its methods are safe for
+// With pacing they are five in two such times, and go to all followers at the same moment. Its methods are safe for
 // concurrent use.
 type heartbeatPacer struct {
-	origin         time.Time // paced heartbeats are sent on beats: at multiples of interval after this time
 	interval       time.Duration
 	lastEntry      atomicTime
 	lastHeartbeats sync.Map // for each raft.ServerID, the time.Time of its last heartbeat
 }
 
 func newHeartbeatPacer(timeout time.Duration) *heartbeatPacer {
-	return &heartbeatPacer{origin: time.Now(), interval: timeout / 4}
+	return &heartbeatPacer{interval: timeout * 2 / 5}
 }
 
 // delay returns how long a message to a follower must wait. Only heartbeats wait, and Raft sends
@@ -38,8 +39,7 @@ func (p *heartbeatPacer) delay(to raft.ServerID, request *raft.AppendEntriesRequ
 		return 0
 	}
 	if last, ok := p.lastHeartbeats.Load(to); ok && !p.lastEntry.within(idleAfter) {
-		untilBeat := p.interval - now.Sub(p.origin)%p.interval
-		delay = max(0, min(untilBeat, p.interval-now.Sub(last.(time.Time))))
+		delay = max(0, min(beat.Until(p.interval), p.interval-now.Sub(last.(time.Time))))
 	}
 	p.lastHeartbeats.Store(to, now.Add(delay))
 	return delay

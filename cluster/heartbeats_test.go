@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"tumbler/internal/beat"
 )
 
 func TestOnlyHeartbeatsOfAnIdleLeaderWait(t *testing.T) {
@@ -33,17 +35,17 @@ func TestOnlyHeartbeatsOfAnIdleLeaderWait(t *testing.T) {
 			time.Sleep(p.delay("a", heartbeat))
 		}
 		// A round trip and Raft's own pause pass between two calls.
-		for _, pause := range []time.Duration{timeout / 10, timeout / 5, timeout / 3, timeout} {
+		for _, pause := range []time.Duration{timeout / 10, timeout / 5, timeout / 2, timeout} {
 			last := time.Now()
 			time.Sleep(pause)
 			time.Sleep(p.delay("a", heartbeat))
-			if gap := time.Since(last); gap != max(pause, timeout/4) {
+			if gap := time.Since(last); gap != max(pause, timeout*2/5) {
 				t.Errorf("after a pause of %v, two heartbeats are %v apart", pause, gap)
 			}
 		}
 		p.delay("b", heartbeat)
 		time.Sleep(time.Millisecond)
-		if a, b := p.delay("a", heartbeat), p.delay("b", heartbeat); a != b || time.Since(p.origin.Add(-a))%p.interval != 0 {
+		if a, b := p.delay("a", heartbeat), p.delay("b", heartbeat); a != b || a != beat.Until(p.interval) {
 			t.Errorf("two followers wait for %v and %v, and not for the next beat", a, b)
 		}
 	})

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"tumbler/internal/beat"
 )
 
 // Member describes a member of the cluster. Alive and LostLog are only hints.
@@ -200,8 +202,6 @@ const memberCheckInterval = time.Second
 // members, and marks the log (see lost_log.go). While nothing changes, it compares only so often
 // that the last comparison is never older than membershipTTL.
 func (c *Cluster) memberLoop() {
-	ticker := time.NewTicker(memberCheckInterval)
-	defer ticker.Stop()
 	for changed := true; ; {
 		if err := c.signSnapshotMembership(); err != nil {
 			c.fail(err)
@@ -218,7 +218,7 @@ func (c *Cluster) memberLoop() {
 		}
 		c.compareMu.Unlock()
 		select {
-		case <-ticker.C:
+		case <-beat.After(memberCheckInterval):
 			c.markLog()
 			changed = false
 		case <-c.memberships.changed:
@@ -252,13 +252,11 @@ func (c *Cluster) markLog() {
 // reconnectLoop connects to members that gossip does not list as alive. On the leader it also
 // corrects the addresses of members that have moved.
 func (c *Cluster) reconnectLoop() {
-	ticker := time.NewTicker(memberCheckInterval)
-	defer ticker.Stop()
 	for {
 		c.joinMissingGossip()
 		c.followMoves()
 		select {
-		case <-ticker.C:
+		case <-beat.After(memberCheckInterval):
 		case <-c.ctx.Done():
 			return
 		}

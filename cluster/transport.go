@@ -31,6 +31,7 @@ type transport struct {
 	cluster                *Cluster
 	logger                 hclog.Logger
 	heartbeats             *heartbeatPacer
+	reminders              reminderPacer
 
 	messages         chan raft.RPC
 	heartbeatHandler atomic.Pointer[func(raft.RPC)]
@@ -301,7 +302,7 @@ func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 }
 
 // AppendEntries sends nothing while this node's disk hangs, see RaftStore.CheckDisk. It delays
-// the heartbeats of an idle leader, see heartbeatPacer.
+// the messages of an idle leader, see heartbeatPacer and reminderPacer.
 func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, answer *raft.AppendEntriesResponse) error {
 	if delay := t.heartbeats.delay(id, request); delay > 0 {
 		select {
@@ -310,6 +311,7 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 			return ErrShutdown
 		}
 	}
+	t.reminders.wait(id, request, t.cluster.ctx.Done())
 	if err := t.cluster.raftStore.CheckDisk(); err != nil {
 		return err
 	}
@@ -318,7 +320,9 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 		// Raft reads Leader only if the header has no address, and every sender sets that address.
 		message.Leader = digests //nolint:staticcheck // the deprecated field carries the digests
 	}
-	if err := t.NetworkTransport.AppendEntries(id, target, &message, answer); err != nil {
+	err := t.NetworkTransport.AppendEntries(id, target, &message, answer)
+	t.reminders.noteAnswer(id, request, err == nil && answer.Success)
+	if err != nil {
 		return err
 	}
 	if answer.Success {

@@ -12,6 +12,7 @@ import (
 	"tumbler/cluster"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 )
 
 // The functions in this file say why a node does not serve, and what to do. Operators run the
@@ -159,14 +160,12 @@ const nextStepInterval = time.Second
 // logNextSteps logs each step once, until ctx ends. A step must last for one interval: a node that
 // has lost its log looks like a new one until a member calls it.
 func (n *Node) logNextSteps(ctx context.Context) {
-	ticker := time.NewTicker(nextStepInterval)
-	defer ticker.Stop()
 	var previous, logged string
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-beat.After(nextStepInterval):
 		}
 		step := n.nextStep()
 		switch {

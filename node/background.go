@@ -10,6 +10,7 @@ import (
 
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 	"tumbler/internal/rescue"
 	"tumbler/orchestrator"
 	"tumbler/quiet"
@@ -27,18 +28,19 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// sleepUntilChange is like sleep, but also ends when changed is closed.
-func sleepUntilChange(ctx context.Context, changed <-chan struct{}, d time.Duration) bool {
+// sleepUntilChange waits until changed is closed, and at most for interval. It returns false if ctx
+// ends before.
+func sleepUntilChange(ctx context.Context, changed <-chan struct{}, interval time.Duration) bool {
 	select {
 	case <-ctx.Done():
 		return false
 	case <-changed:
-	case <-time.After(d):
+	case <-beat.After(interval):
 	}
 	return true
 }
 
-// recountInterval is the shortest pause between two counts. After a slow count the pause is longer,
+// recountInterval is the usual time between two counts. After a slow count the pause is longer,
 // so that counting takes a hundredth of a processor.
 const recountInterval = 2 * time.Second
 
@@ -50,7 +52,8 @@ func (n *Node) recount(ctx context.Context, failure string, count func(context.C
 		if err := count(ctx); err != nil && ctx.Err() == nil {
 			log.Warn(failure, "error", err)
 		}
-		if !sleep(ctx, min(max(recountInterval, 100*time.Since(began)), 10*time.Minute)) {
+		pause := min(100*time.Since(began), 10*time.Minute).Truncate(recountInterval)
+		if !sleep(ctx, pause+beat.Until(recountInterval)) {
 			return
 		}
 	}
@@ -98,7 +101,7 @@ func (n *Node) watchProcessors(ctx context.Context) {
 // watchProgress lets package admin notice a rotation that stands still. It is no part of
 // leaderLoop: every node shows the stall, and the leader's own work may be what hangs.
 func (n *Node) watchProgress(ctx context.Context) {
-	for sleep(ctx, time.Second) {
+	for sleep(ctx, beat.Until(time.Second)) {
 		leader, _ := n.cluster.Leader()
 		err := n.administration.CheckProgress(ctx, leader == n.config.Number)
 		if err != nil && ctx.Err() == nil {

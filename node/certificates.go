@@ -15,6 +15,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cluster"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 	"tumbler/internal/textfile"
 )
 
@@ -160,8 +161,6 @@ func (n *Node) watchCredentials(ctx context.Context) {
 	default:
 		n.resealAfterStart()
 	}
-	ticker := time.NewTicker(renewalCheckInterval)
-	defer ticker.Stop()
 	var expiries expiryLog
 	for {
 		expiries.update(n)
@@ -171,7 +170,7 @@ func (n *Node) watchCredentials(ctx context.Context) {
 		case <-n.hangup:
 			n.log.Info("received SIGHUP: checking for changed certificates and keys")
 			n.startCheck.requestCheck()
-		case <-ticker.C:
+		case <-beat.After(renewalCheckInterval):
 		}
 		n.closeRejected() // it loads changed certificates
 		if now := cluster.FileVersionOf(path); now != seen && n.config.Sealing.Type == SealingKeyFile {

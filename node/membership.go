@@ -14,6 +14,7 @@ import (
 	"tumbler/cluster"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 )
 
 // admit decides on the leader whether a node may join, and uses up its token. sent has the token,
@@ -149,8 +150,6 @@ const removalCheckInterval = time.Second
 
 // watchRemoval stops the node if it was removed from the cluster.
 func (n *Node) watchRemoval(ctx context.Context) {
-	ticker := time.NewTicker(removalCheckInterval)
-	defer ticker.Stop()
 	for ctx.Err() == nil {
 		_, changed := n.store.Watch()
 		if err := n.checkRemoved(ctx); err != nil {
@@ -160,7 +159,7 @@ func (n *Node) watchRemoval(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 		case <-changed:
-		case <-ticker.C:
+		case <-beat.After(removalCheckInterval):
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"tumbler/cluster"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 	"tumbler/node/internal/clock"
 )
 
@@ -83,8 +84,6 @@ type peerMonitor struct {
 
 // run checks the disk and asks the other members in each interval, until ctx ends.
 func (p *peerMonitor) run(ctx context.Context) {
-	ticker := time.NewTicker(peerInterval)
-	defer ticker.Stop()
 	for {
 		p.disk.check()
 		p.askAll(ctx)
@@ -94,7 +93,7 @@ func (p *peerMonitor) run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-beat.After(peerInterval):
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster"
+	"tumbler/internal/beat"
 	"tumbler/node/internal/sealing"
 )
 
@@ -29,14 +30,12 @@ type sealingToken struct {
 
 // keepAlive renews the token of c until ctx ends.
 func (s *sealingToken) keepAlive(ctx context.Context, c Config, log hclog.Logger) {
-	ticker := time.NewTicker(startCheckInterval)
-	defer ticker.Stop()
 	for {
 		s.renewIfDue(c, time.Now(), log)
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-beat.After(startCheckInterval):
 		}
 	}
 }

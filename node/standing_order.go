@@ -10,6 +10,7 @@ import (
 	"tumbler/audit"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 	"tumbler/internal/standing"
 	"tumbler/quiet"
 )
@@ -19,7 +20,7 @@ import (
 func (n *Node) followStandingOrder(ctx context.Context) {
 	log := quiet.New(n.log.Named("standing-order"), quiet.Retries)
 	var scheduler standing.Scheduler
-	for pause := time.Second; sleep(ctx, pause); {
+	for pause := time.Second; sleep(ctx, pause-time.Second+beat.Until(time.Second)); {
 		var err error
 		if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance {
 			scheduler = standing.Scheduler{}

@@ -12,6 +12,7 @@ import (
 
 	"tumbler/cluster"
 	"tumbler/cryptounit"
+	"tumbler/internal/beat"
 	"tumbler/node/internal/sealing"
 )
 
@@ -185,13 +186,11 @@ func (c Config) checkUnitFile(sealer *sealing.Sealer, unit *cryptounit.Unit) err
 // watchStart checks in each interval that the node could start again, and logs what changes.
 func (n *Node) watchStart(ctx context.Context) {
 	s, logged := n.startCheck, ""
-	ticker := time.NewTicker(startCheckInterval)
-	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-beat.After(startCheckInterval):
 		case <-s.wake:
 			s.opened = openResult{}
 		}

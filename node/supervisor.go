@@ -18,6 +18,7 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 	"tumbler/node/internal/sealing"
 	"tumbler/reconcile"
 )
@@ -31,8 +32,6 @@ const statusInterval = time.Second
 // A node has started when its ports are open. It must not wait until it is ready: that takes other
 // nodes, and an operator may start them one after the other.
 func (n *Node) reportToSystemd(ctx context.Context) {
-	ticker := time.NewTicker(statusInterval)
-	defer ticker.Stop()
 	for state, shown := daemon.SdNotifyReady, ""; ; state = "" {
 		status := "ready"
 		if reason := n.notReadyReason(); reason != "" {
@@ -45,7 +44,7 @@ func (n *Node) reportToSystemd(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-beat.After(statusInterval):
 		}
 	}
 }

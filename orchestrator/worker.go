@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 	"tumbler/kms"
 )
 
@@ -24,7 +25,7 @@ const (
 	// others get their turns too.
 	concurrentUrgent = 4 * ConcurrentTurns
 
-	idleInterval = 250 * time.Millisecond // how often a node without the lease looks for work
+	idleInterval = 400 * time.Millisecond // how often a node without the lease looks for work
 	busyInterval = 20 * time.Millisecond  // how often the distributing node does
 )
 
@@ -67,13 +68,11 @@ type distributor struct {
 func (s *Service) Run(ctx context.Context, mayWork func() bool) {
 	d := &distributor{Service: s, turns: make(chan struct{}, ConcurrentTurns)}
 	defer d.closeAll()
-	ticker := time.NewTicker(idleInterval)
-	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-beat.After(idleInterval):
 		case <-s.wake:
 		}
 		urgent, _ := d.dueRecords(ctx, true, 1)

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"tumbler/backup"
+	"tumbler/internal/beat"
 	"tumbler/internal/bucket"
 )
 
@@ -103,7 +104,7 @@ func (c *copier) key(unit string, e entry) string { return c.folder(unit) + "/" 
 func (c *copier) run(ctx context.Context) {
 	longestPause := cmp.Or(c.config.NewKeysWithin/2, min(lastRetry, c.config.Every))
 	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); {
-		pause = pollInterval
+		pause = beat.Until(pollInterval)
 		err := c.step(ctx)
 		if err == nil || ctx.Err() != nil {
 			retry = firstRetry

@@ -27,6 +27,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/backup"
+	"tumbler/internal/beat"
 )
 
 // Config configures a Schedule.
@@ -142,7 +143,7 @@ func (s *Schedule) change(change func(*Status)) {
 const (
 	// pollInterval is how often a schedule looks at the time. A timer would miss that the machine
 	// was suspended, or that the cluster's time was set.
-	pollInterval = 250 * time.Millisecond
+	pollInterval = 400 * time.Millisecond
 	// After a failure the schedule waits for firstRetry, and then twice as long each time: at most
 	// for lastRetry, or Config.Every.
 	firstRetry, lastRetry = 2 * time.Second, 15 * time.Minute
@@ -182,7 +183,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 func (s *Schedule) loop(ctx context.Context) {
 	var dir directory
 	var retryAt, extraAt time.Time // retryAt is zero unless the last attempt has failed
-	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); pause = pollInterval {
+	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); pause = beat.Until(pollInterval) {
 		identity, ready := s.config.Node.Unit()
 		if identity != dir.unit || isGone(s.last) || isGone(s.lastRegular) || isGone(s.lastDamaged) { // also at the start, and after the unit was zeroized
 			dir = directory{path: s.config.Dir, unit: identity}

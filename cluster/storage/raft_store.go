@@ -29,6 +29,10 @@ type RaftStore struct {
 	// memory, since it sends them to nobody. Set it before Raft starts. Default: always false.
 	IsFollower func() bool
 
+	// BeforeStore is called before entries are stored, with the index of the last one. Set it
+	// before Raft starts. Default: nothing.
+	BeforeStore func(index uint64)
+
 	stable       raft.StableStore // Log.Bolt, except in tests
 	appliedIndex func() uint64
 	started      bool // whether Raft has written its first term. From then on, Raft writes in its own goroutines
@@ -68,7 +72,10 @@ var (
 // NewRaftStore returns a store for Raft that uses the log. appliedIndex is
 // StateMachine.AppliedIndex in package cluster.
 func NewRaftStore(log *Log, appliedIndex func() uint64) *RaftStore {
-	return &RaftStore{Log: log, IsFollower: func() bool { return false }, stable: log.Bolt, appliedIndex: appliedIndex}
+	return &RaftStore{
+		Log: log, IsFollower: func() bool { return false }, BeforeStore: func(uint64) {},
+		stable: log.Bolt, appliedIndex: appliedIndex,
+	}
 }
 
 // CheckDisk returns an error if the current write to the log takes longer than maxWriteTime. Then a
@@ -99,6 +106,7 @@ func (s *RaftStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft
 
 // StoreLogs rejects entries that do not follow the log. If a write fails, it stops this node.
 func (s *RaftStore) StoreLogs(entries []*raft.Log) error {
+	s.BeforeStore(entries[len(entries)-1].Index)
 	now := time.Now()
 	s.writeStartedAt.Store(&now)
 	defer s.writeStartedAt.Store(nil)
