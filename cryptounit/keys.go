@@ -312,16 +312,17 @@ func (u *Unit) MakeKeys(keys []KeySpec, under ...masterkey.Pattern) (blobs [][][
 		size += len(under) * (fixedHeaderSize + 3 + len(k.Header.Owner) + len(k.Header.Attributes) + k.materialSize() + xaesOverhead)
 	}
 	// Allocate all memory here if possible, since allocations in inSecret are slow.
-	m := &keyMaker{content: u.content, arena: make([]byte, 0, size), blobs: make([][][]byte, len(keys))}
+	m := &keyMaker{arena: make([]byte, 0, size), blobs: make([][][]byte, len(keys))}
 	all := make([][]byte, len(keys)*len(under))
 	for i := range keys {
 		m.blobs[i] = all[i*len(under) : (i+1)*len(under)]
 	}
-	inSecret(func() {
-		if err = m.derive(under); err == nil {
-			err = m.makeAll(keys, under)
+	for j, pattern := range under {
+		if m.masterKeys[j], err = u.content.keyForPattern(pattern.Short()); err != nil {
+			return nil, err
 		}
-	})
+	}
+	inSecret(func() { err = m.makeAll(keys, under) })
 	if err != nil {
 		return nil, err
 	}
@@ -330,28 +331,35 @@ func (u *Unit) MakeKeys(keys []KeySpec, under ...masterkey.Pattern) (blobs [][][
 
 // keyMaker has the state of one call of MakeKeys.
 type keyMaker struct {
-	content *content
-	arena   []byte                      // memory for all blobs
-	blobs   [][][]byte                  // result of MakeKeys
-	sealers [2]perPurpose[*batchSealer] // encrypt under each master key
-	openers [2]perPurpose[*batchOpener] // decrypt with each master key
+	arena      []byte     // memory for all blobs
+	blobs      [][][]byte // result of MakeKeys
+	masterKeys [2]*secret
+	ciphers    [2]perPurpose[batchCiphers] // for each master key
 }
 
-// derive prepares the ciphers for each master key.
-func (m *keyMaker) derive(under []masterkey.Pattern) error {
-	for j, pattern := range under {
-		key, err := m.content.keyForPattern(pattern.Short())
-		if err != nil {
-			return err
-		}
-		if m.openers[j], err = key.openers(); err != nil {
-			return err
-		}
-		if m.sealers[j], err = key.sealers(); err != nil {
-			return err
-		}
+// batchCiphers encrypt the blobs of one purpose under one master key, and decrypt them as a check.
+type batchCiphers struct {
+	sealer *batchSealer
+	opener batchOpener
+}
+
+// ciphersFor returns the ciphers for a purpose under master key j. It derives them at the first
+// call, since most calls of MakeKeys need only one purpose.
+func (m *keyMaker) ciphersFor(j int, p purpose) (*batchCiphers, error) {
+	ciphers := &m.ciphers[j].blob
+	if p == purposeKEK {
+		ciphers = &m.ciphers[j].kek
 	}
-	return nil
+	if ciphers.sealer != nil {
+		return ciphers, nil
+	}
+	x, err := m.masterKeys[j].subkeyCipher(p)
+	if err != nil {
+		return nil, err
+	}
+	ciphers.opener.x = x
+	ciphers.sealer, err = x.newSealer()
+	return ciphers, err
 }
 
 // makeAll generates the keys that are missing, and encrypts all of them.
@@ -377,18 +385,22 @@ func (m *keyMaker) makeAll(keys []KeySpec, under []masterkey.Pattern) error {
 
 // sealKey encrypts key i under master key j, and checks that the blob can be decrypted. again is a
 // buffer for the decrypted key.
-func (m *keyMaker) sealKey(i, j int, h Header, under masterkey.Pattern, material, again []byte) (err error) {
+func (m *keyMaker) sealKey(i, j int, h Header, under masterkey.Pattern, material, again []byte) error {
+	ciphers, err := m.ciphersFor(j, blobPurpose(h.Use))
+	if err != nil {
+		return err
+	}
 	h.Pattern = under.Short()
 	start := len(m.arena)
 	if m.arena, err = h.append(m.arena); err != nil {
 		return err
 	}
 	head := m.arena[start:]
-	if m.arena, err = m.sealers[j].of(blobPurpose(h.Use)).seal(m.arena, material, head); err != nil {
+	if m.arena, err = ciphers.sealer.seal(m.arena, material, head); err != nil {
 		return err
 	}
 	blob := m.arena[start:len(m.arena):len(m.arena)]
-	again, err = m.openers[j].of(blobPurpose(h.Use)).open(again, blob[len(head):], blob[:len(head)])
+	again, err = ciphers.opener.open(again, blob[len(head):], blob[:len(head)])
 	if err != nil || subtle.ConstantTimeCompare(again, material) != 1 {
 		return ErrContentMismatch
 	}

@@ -328,11 +328,12 @@ func TestMakeKeysDecryptsEachBlobAgain(t *testing.T) {
 		{Header: c.keyHeader(2, UseRoot, order.KMS), Material: bytes.Repeat([]byte{2}, 32)},
 	}
 	makeWith := func(wrong func(right cipher.AEAD, dst, nonce, plaintext, additional []byte) []byte) (*keyMaker, error) {
-		m := &keyMaker{content: u.content, blobs: [][][]byte{{nil, nil}, {nil, nil}}}
-		if err := m.derive(under); err != nil {
+		m := &keyMaker{masterKeys: [2]*secret{u.content.currentKey, u.content.newKey}, blobs: [][][]byte{{nil, nil}, {nil, nil}}}
+		ciphers, err := m.ciphersFor(1, purposeBlob)
+		if err != nil {
 			t.Fatal(err)
 		}
-		sealer := m.sealers[1].blob
+		sealer := ciphers.sealer
 		right := sealer.aead
 		sealer.aead = &faultyAEAD{right, 1, func(dst, nonce, plaintext, additional []byte) []byte {
 			return wrong(right, dst, nonce, plaintext, additional)

@@ -86,6 +86,7 @@ func (s *Store) commit(b *pebble.Batch) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.publishLocked()
+	s.fillKeyIDFilter()
 	return nil
 }
 

@@ -82,6 +82,7 @@ type Store struct {
 	views     *sync.WaitGroup // open views of db
 	records   *recordCache    // of db. Only the apply goroutine replaces it
 	newKeys   *newKeyLedger   // of db, like records
+	keyIDs    *keyIDFilter    // of db, like records
 	cache     *pebble.Cache
 	subdir    string
 	cleaned   uint64 // of subdir, see Cleaned
@@ -199,6 +200,7 @@ func (s *Store) openSubdir(subdir string) error {
 	defer s.mu.Unlock()
 	s.db, s.subdir, s.views, s.records = db, subdir, new(sync.WaitGroup), newRecordCache()
 	s.cleaned, s.newKeys = cleaned, &newKeyLedger{from: last.index}
+	s.keyIDs = newKeyIDFilter()
 	s.publishLocked() // together with db: a view must not mix the records of two stores
 	return nil
 }
@@ -339,7 +341,10 @@ func (s *Store) View() (*View, error) {
 	}
 	s.views.Add(1)
 	p := s.published
-	return &View{snap: p.snap.acquire(), cache: s.records, newKeys: s.newKeys, control: p.control, appliedIndex: p.index, visibleIndex: p.visible, openViews: s.views}, nil
+	return &View{
+		snap: p.snap.acquire(), cache: s.records, newKeys: s.newKeys, keyIDs: s.keyIDs,
+		control: p.control, appliedIndex: p.index, visibleIndex: p.visible, openViews: s.views,
+	}, nil
 }
 
 // EpochBytes estimates the size of the current epoch on this node's disk, in bytes. Blobs that are

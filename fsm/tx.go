@@ -106,7 +106,12 @@ func (t *tx) addOp(key []byte, op func(*pebble.Batch) error) {
 }
 
 func (t *tx) putBytes(key, value []byte) {
-	t.addOp(key, func(b *pebble.Batch) error { return b.Set(key, value, nil) })
+	t.addOp(key, func(b *pebble.Batch) error {
+		if key[0] == prefixKey {
+			t.store.keyIDs.add(key[1:])
+		}
+		return b.Set(key, value, nil)
+	})
 }
 
 func (t *tx) remove(key []byte) {
@@ -139,6 +144,10 @@ func (t *tx) exists(key []byte) (bool, error) {
 
 // hasAnyKey is like View.HasAnyKey.
 func (t *tx) hasAnyKey(ids ...ID) (bool, error) {
+	t.store.keyIDs.isWanted.Store(true)
+	if t.store.keyIDs.rulesOut(ids) {
+		return false, nil
+	}
 	iter, err := t.lookup.iterator(t.from)
 	if err != nil {
 		return false, err

@@ -18,6 +18,7 @@ type View struct {
 	snap         *lazySnapshot
 	cache        *recordCache
 	newKeys      *newKeyLedger
+	keyIDs       *keyIDFilter
 	control      *controlState
 	appliedIndex uint64
 	visibleIndex uint64
@@ -227,6 +228,9 @@ func (c *controlState) awaitsRotate(r *Rotation) bool {
 // HasAnyKey reports whether one of the ids has a record. For ids without one it is faster than Key,
 // which does not use the Bloom filters of the lowest level.
 func (v *View) HasAnyKey(ids ...ID) (bool, error) {
+	if v.keyIDs.rulesOut(ids) {
+		return false, nil
+	}
 	iter, err := v.snap.get().NewIter(&pebble.IterOptions{UseL6Filters: true})
 	if err != nil {
 		return false, err
