@@ -164,17 +164,19 @@ func (t *tokenBucket) take(keys int, rate float64, now time.Time) time.Duration 
 
 // Limits of an adaptiveLimiter. Rates are in keys per second.
 const (
-	adaptiveInterval = 200 * time.Millisecond // shortest time between two changes of the rate
-	adaptiveMinRate  = 4_000.0
-	adaptiveMaxRate  = 200_000.0
-	adaptiveMaxBatch = 2048 // keys. Stores ingest such a batch as a file (fsm.Config.MinIngestSize). A smaller one would make them compact, which delays clients
+	adaptiveInterval  = 200 * time.Millisecond // shortest time between two changes of the rate
+	adaptiveMinRate   = 4_000.0
+	adaptiveFirstRate = 16_000.0
+	adaptiveMaxRate   = 200_000.0
+	adaptiveMaxBatch  = 2048 // keys. Stores ingest such a batch as a file (fsm.Config.MinIngestSize). A smaller one would make them compact, which delays clients
 )
 
 // adaptiveLimiter limits how many keys a unit rewraps and verifies per second while clients call.
-// It begins at adaptiveMinRate. It halves the rate when a client waited longer than
-// Config.MaxClientLatency. It raises the rate by a quarter when all clients waited less than half
-// as long, and the unit used at least half of the rate. While no client calls, there is no limit.
-// Its methods are safe for concurrent use.
+// It begins at adaptiveFirstRate, or at adaptiveMinRate if clients already wait longer than
+// Config.MaxClientLatency. It lowers the rate by a fifth when a client waited that long. The step
+// is small because one long wait is reported two or three times. Otherwise it raises the rate by an
+// eighth, if the unit used at least half of it. While no client calls, there is no limit. Its
+// methods are safe for concurrent use.
 type adaptiveLimiter struct {
 	mu         sync.Mutex
 	adjustedAt time.Time
@@ -197,10 +199,12 @@ func (c *adaptiveLimiter) adjust(latency, maxLatency time.Duration, now time.Tim
 	switch {
 	case latency == 0:
 		c.rate = 0
-	case c.rate == 0 || latency > maxLatency:
-		c.rate = max(c.rate/2, adaptiveMinRate)
-	case latency < maxLatency/2 && used:
-		c.rate = min(c.rate*1.25, adaptiveMaxRate)
+	case c.rate == 0 && latency <= maxLatency:
+		c.rate = adaptiveFirstRate
+	case latency > maxLatency:
+		c.rate = max(c.rate*0.8, adaptiveMinRate)
+	case used:
+		c.rate = min(c.rate*1.125, adaptiveMaxRate)
 	}
 }
 

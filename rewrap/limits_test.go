@@ -32,17 +32,18 @@ func TestAdaptiveLimiter(t *testing.T) {
 	if rate := c.step(0, all); rate != 0 || c.batchSize(4096) != 4096 || c.take(all, c.now) != 0 {
 		t.Errorf("no client calls, and the rate is %v", rate)
 	}
-	if rate := c.step(time.Millisecond, all); rate != adaptiveMinRate || c.batchSize(4096) != adaptiveMaxBatch {
+	if rate := c.step(testMaxLatency+1, all); rate != adaptiveMinRate {
+		t.Errorf("clients already wait too long, and the first rate is %v", rate)
+	}
+	c.step(0, all)
+	if rate := c.step(time.Millisecond, all); rate != adaptiveFirstRate || c.batchSize(4096) != adaptiveMaxBatch {
 		t.Errorf("the first rate is %v, with batches of %d", rate, c.batchSize(4096))
 	}
-	if rate := c.step(time.Millisecond, all); rate != 1.25*adaptiveMinRate {
-		t.Errorf("after a low latency the rate is %v", rate)
+	if rate := c.step(testMaxLatency, all); rate != 1.125*adaptiveFirstRate {
+		t.Errorf("after the highest latency that is allowed the rate is %v", rate)
 	}
-	if rate := c.step(time.Millisecond, 100); rate != 1.25*adaptiveMinRate {
+	if rate := c.step(time.Millisecond, 100); rate != 1.125*adaptiveFirstRate {
 		t.Errorf("a rate that was not used was raised to %v", rate)
-	}
-	if rate := c.step(testMaxLatency/2, all); rate != 1.25*adaptiveMinRate {
-		t.Errorf("after half the highest latency the rate is %v", rate)
 	}
 	for range 100 {
 		c.step(time.Millisecond, all)
@@ -50,11 +51,11 @@ func TestAdaptiveLimiter(t *testing.T) {
 	if c.rate != adaptiveMaxRate || c.batchSize(4096) != adaptiveMaxBatch {
 		t.Errorf("the highest rate is %v, with batches of %d", c.rate, c.batchSize(4096))
 	}
-	if rate := c.step(testMaxLatency+1, all); rate != adaptiveMaxRate/2 {
+	if rate := c.step(testMaxLatency+1, all); rate != 0.8*adaptiveMaxRate {
 		t.Errorf("after a high latency the rate is %v", rate)
 	}
 	c.adjust(time.Second, testMaxLatency, c.now.Add(adaptiveInterval-1))
-	if c.rate != adaptiveMaxRate/2 {
+	if c.rate != 0.8*adaptiveMaxRate {
 		t.Error("the rate was lowered twice in one interval")
 	}
 	for range 100 {

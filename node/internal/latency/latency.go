@@ -47,7 +47,7 @@ func (w *Meter) Measure() (end func()) {
 
 const (
 	probeInterval = 5 * time.Millisecond // between two measurements of ProbeProcessors
-	probeWeight   = 3                    // multiplies its results: rewrap.max_client_latency is chosen for changes, which take much longer than wraps
+	probeWeight   = 1.5                  // multiplies its results, since a call may wait for a processor more than once
 )
 
 // ProbeProcessors measures how long a request waits for a processor, while clients call. A call
@@ -81,7 +81,7 @@ func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) err
 		}
 		if pause == probeInterval {
 			w.mu.Lock()
-			w.current = max(w.current, probeWeight*time.Since(due))
+			w.current = max(w.current, time.Duration(probeWeight*float64(time.Since(due))))
 			w.mu.Unlock()
 		}
 	}
