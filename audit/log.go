@@ -152,9 +152,10 @@ func Open(config Config) *Log {
 // run calls tick every second, and the functions that ReplaceUnit sends, until Close.
 func (l *Log) run() {
 	defer close(l.done)
-	for {
+	for next := beat.After(tickInterval); ; {
 		select {
-		case now := <-beat.After(tickInterval):
+		case now := <-next:
+			next = beat.After(tickInterval)
 			l.tick(now)
 		case replace := <-l.replacements:
 			l.mu.Lock()

@@ -42,6 +42,7 @@ type calls struct {
 	bodyBytes      *overload.Budget // limits the size of all running requests of members
 
 	framePools sync.Map // a *framePool for the id of each member that this node has called
+	silent     sync.Map // has the id of each member that has not answered the last call
 
 	client  *http.Transport
 	servers [2]*http.Server // 0: for connections of members; 1: for all others, with less memory
@@ -274,11 +275,22 @@ func (c *calls) callMember(ctx context.Context, id raft.ServerID, method string,
 	if err != nil {
 		return nil, err
 	}
-	if answer, err := c.callInFrame(ctx, Peer{number, id}, method, body); !errors.Is(err, errNoShortcut) {
-		return answer, err
+	answer, err := c.callInFrame(ctx, Peer{number, id}, method, body)
+	if errors.Is(err, errNoShortcut) {
+		answer, _, err = c.post(ctx, net.JoinHostPort(memberHost(id), "1"), number, method, body)
 	}
-	answer, _, err := c.post(ctx, net.JoinHostPort(memberHost(id), "1"), number, method, body)
+	if errors.Is(err, ErrUnreachable) || errors.Is(err, context.DeadlineExceeded) {
+		c.silent.Store(id, true)
+	} else if err == nil && c.isSilent(id) {
+		c.silent.Delete(id)
+	}
 	return answer, err
+}
+
+// isSilent reports whether a member has not answered the last call of this node.
+func (c *calls) isSilent(id raft.ServerID) bool {
+	_, silent := c.silent.Load(id)
+	return silent
 }
 
 // callAddress calls a method of the node at an address, whichever node that is.

@@ -106,9 +106,9 @@ func openGossip(address string, calls *calls, logger hclog.Logger) (*gossip, err
 	conf.Delegate = metaDelegate(meta)
 	conf.Alive = aliveDelegate{calls.isMember, calls.id}
 	conf.Events = live
-	// A member counts as gone two seconds after the first probe that it does not answer.
-	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = time.Second, 300*time.Millisecond, 1
-	conf.GossipInterval = 400 * time.Millisecond // a suspicion and the member's denial both fit into a ProbeInterval
+	// Gossip takes about five seconds to drop a member. Cluster.Members notices a silent one sooner.
+	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = time.Second, 300*time.Millisecond, 3
+	conf.GossipInterval = 400 * time.Millisecond
 	conf.PushPullInterval = 15 * time.Second
 	list, err := memberlist.Create(conf)
 	if err != nil {

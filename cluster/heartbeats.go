@@ -14,8 +14,8 @@ const idleAfter = time.Second
 
 // heartbeatPacer slows down the heartbeats of a leader whose log does not grow. Raft sends each
 // follower about seven of them in a HeartbeatTimeout, at random times, and each wakes two nodes.
-// With pacing they are five in two such times, and go to all followers at the same moment. Its methods are safe for
-// concurrent use.
+// With pacing, all followers get one at the same moment, by default every 200 ms. Its methods are
+// safe for concurrent use.
 type heartbeatPacer struct {
 	interval       time.Duration
 	lastEntry      atomicTime
@@ -39,8 +39,15 @@ func (p *heartbeatPacer) delay(to raft.ServerID, request *raft.AppendEntriesRequ
 		return 0
 	}
 	if last, ok := p.lastHeartbeats.Load(to); ok && !p.lastEntry.within(idleAfter) {
-		delay = max(0, min(beat.Until(p.interval), p.interval-now.Sub(last.(time.Time))))
+		// If the next beat is too late, the heartbeat leaves at once, and a later one meets a beat.
+		untilBeat, longest := beat.Until(p.interval), p.interval-now.Sub(last.(time.Time))
+		if untilBeat <= longest+time.Millisecond { // the two are measured with different clocks
+			delay = max(0, min(untilBeat, longest))
+		}
 	}
 	p.lastHeartbeats.Store(to, now.Add(delay))
 	return delay
 }
+
+// noteFailure lets the next heartbeat to a follower leave at once, since it may have missed one.
+func (p *heartbeatPacer) noteFailure(to raft.ServerID) { p.lastHeartbeats.Delete(to) }

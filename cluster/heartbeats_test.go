@@ -43,10 +43,29 @@ func TestOnlyHeartbeatsOfAnIdleLeaderWait(t *testing.T) {
 				t.Errorf("after a pause of %v, two heartbeats are %v apart", pause, gap)
 			}
 		}
-		p.delay("b", heartbeat)
-		time.Sleep(time.Millisecond)
-		if a, b := p.delay("a", heartbeat), p.delay("b", heartbeat); a != b || a != beat.Until(p.interval) {
-			t.Errorf("two followers wait for %v and %v, and not for the next beat", a, b)
+		p.noteFailure("a")
+		if delay := p.delay("a", heartbeat); delay != 0 {
+			t.Errorf("the heartbeat after a failure waits for %v", delay)
+		}
+	})
+}
+
+func TestHeartbeatsMeetTheBeatWheneverTheyBegin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const timeout = 500 * time.Millisecond
+		for offset := time.Duration(0); offset < timeout; offset += 7 * time.Millisecond {
+			p, heartbeat := newHeartbeatPacer(timeout), &raft.AppendEntriesRequest{}
+			time.Sleep(beat.Until(time.Second) + offset)
+			for range 4 {
+				last := time.Now()
+				time.Sleep(timeout / 7) // Raft's own pause
+				if time.Sleep(p.delay("a", heartbeat)); time.Since(last) > p.interval {
+					t.Errorf("two heartbeats are %v apart", time.Since(last))
+				}
+			}
+			if beat.Until(p.interval) != p.interval {
+				t.Errorf("heartbeats that begin %v after a beat never meet one", offset)
+			}
 		}
 	})
 }

@@ -87,6 +87,7 @@ func (c *Cluster) handleHello(_ context.Context, caller Peer, body []byte) ([]by
 	}
 	if c.isMember(caller.ID) && len(request.Address) <= maxAddress {
 		c.movedAddresses.set(caller.ID, request.Address)
+		c.calls.silent.Delete(caller.ID) // a node that starts again is alive at once
 	}
 	return json.Marshal(helloAnswer{ID: string(c.id), Cluster: c.clusterID()})
 }

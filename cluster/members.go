@@ -184,6 +184,9 @@ func (c *Cluster) Members() []Member {
 		if called && leader == 0 { // without a majority, gossip takes long to notice that a member is gone
 			isAlive = false
 		}
+		if helloErr != nil && c.calls.isSilent(s.ID) { // two calls in a row have failed, which is sooner than gossip
+			isAlive = false
+		}
 		isAlive = isAlive || s.ID == c.id || called && helloErr == nil // without a majority, members answer but accept no gossip
 		lastAnswer, answered := c.presence.lastAnswer(s.ID)
 		out = append(out, Member{
@@ -203,6 +206,7 @@ const memberCheckInterval = time.Second
 // that the last comparison is never older than membershipTTL.
 func (c *Cluster) memberLoop() {
 	for changed := true; ; {
+		next := beat.After(memberCheckInterval)
 		if err := c.signSnapshotMembership(); err != nil {
 			c.fail(err)
 			return
@@ -218,7 +222,7 @@ func (c *Cluster) memberLoop() {
 		}
 		c.compareMu.Unlock()
 		select {
-		case <-beat.After(memberCheckInterval):
+		case <-next:
 			c.markLog()
 			changed = false
 		case <-c.memberships.changed:
@@ -253,10 +257,11 @@ func (c *Cluster) markLog() {
 // corrects the addresses of members that have moved.
 func (c *Cluster) reconnectLoop() {
 	for {
+		next := beat.After(memberCheckInterval)
 		c.joinMissingGossip()
 		c.followMoves()
 		select {
-		case <-beat.After(memberCheckInterval):
+		case <-next:
 		case <-c.ctx.Done():
 			return
 		}
@@ -276,7 +281,7 @@ func (c *Cluster) joinMissingGossip() {
 	leader, _ := c.leaderTracker.get()
 	previous := c.lastHellos.Load()
 	for id := range others {
-		if _, isAlive := alive[id]; !isAlive || leader == 0 || previous != nil && (*previous)[id] != nil {
+		if _, isAlive := alive[id]; !isAlive || leader == 0 || c.calls.isSilent(id) || previous != nil && (*previous)[id] != nil {
 			missing = append(missing, id)
 		}
 	}

@@ -155,3 +155,20 @@ func TestMembersAnswerWithoutMajority(t *testing.T) {
 		return members[1].Alive && !members[2].Alive && !members[3].Alive
 	})
 }
+
+// Gossip never drops a member that others still reach, so only a node's own calls can show this.
+func TestAMemberThatAnswersNoCallIsNotAlive(t *testing.T) {
+	f := newFixture(t)
+	nodes := f.steadyCluster(3)
+	leader := f.leader(nodes...)
+	caller, silent := others(nodes, leader)[0], others(nodes, leader)[1]
+	isAlive := func(at *node) bool { return at.Members()[silent.Number()-1].Alive }
+	f.waitFor("the member to be alive", func() bool { return isAlive(caller) && isAlive(leader) })
+	f.network.Cut(caller.Number(), silent.Number())
+	f.waitFor("the caller to notice", func() bool { return !isAlive(caller) })
+	if _, listed := caller.gossip.alive()[silent.id]; !listed || !isAlive(leader) {
+		t.Error("gossip has dropped a member that the leader reaches")
+	}
+	f.network.Heal()
+	f.waitFor("the member to be alive again", func() bool { return isAlive(caller) })
+}

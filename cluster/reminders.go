@@ -32,15 +32,15 @@ func asReminder(r *raft.AppendEntriesRequest) (_ reminder, ok bool) {
 
 // wait returns when a message may be sent, or when stop is closed. Raft sends a follower no entry
 // while a reminder waits, so a new entry ends the wait: see noteEntry.
-func (p *reminderPacer) wait(to raft.ServerID, request *raft.AppendEntriesRequest, stop <-chan struct{}) {
+func (p *reminderPacer) wait(to raft.ServerID, request *raft.AppendEntriesRequest, stop <-chan struct{}) (hasWaited bool) {
 	r, ok := asReminder(request)
 	if !ok {
-		return
+		return false
 	}
 	p.mu.Lock()
 	if p.accepted[to] != r || p.logEnd != r.index {
 		p.mu.Unlock()
-		return
+		return false
 	}
 	if p.released == nil {
 		p.released = make(chan struct{})
@@ -52,6 +52,7 @@ func (p *reminderPacer) wait(to raft.ServerID, request *raft.AppendEntriesReques
 	case <-released:
 	case <-stop:
 	}
+	return true
 }
 
 // noteAnswer records whether a follower has accepted a message. After any failure the follower may

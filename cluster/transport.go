@@ -311,7 +311,11 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 			return ErrShutdown
 		}
 	}
-	t.reminders.wait(id, request, t.cluster.ctx.Done())
+	if t.reminders.wait(id, request, t.cluster.ctx.Done()) {
+		if term, isLeader := (readsAdapter{t.cluster}).Term(); !isLeader || term != request.Term {
+			return errNotLeader // the follower would take this node for its leader again
+		}
+	}
 	if err := t.cluster.raftStore.CheckDisk(); err != nil {
 		return err
 	}
@@ -323,6 +327,7 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	err := t.NetworkTransport.AppendEntries(id, target, &message, answer)
 	t.reminders.noteAnswer(id, request, err == nil && answer.Success)
 	if err != nil {
+		t.heartbeats.noteFailure(id)
 		return err
 	}
 	if answer.Success {

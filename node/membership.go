@@ -151,6 +151,7 @@ const removalCheckInterval = time.Second
 // watchRemoval stops the node if it was removed from the cluster.
 func (n *Node) watchRemoval(ctx context.Context) {
 	for ctx.Err() == nil {
+		next := beat.After(removalCheckInterval)
 		_, changed := n.store.Watch()
 		if err := n.checkRemoved(ctx); err != nil {
 			n.fail(err)
@@ -159,7 +160,7 @@ func (n *Node) watchRemoval(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 		case <-changed:
-		case <-beat.After(removalCheckInterval):
+		case <-next:
 		}
 	}
 }

@@ -85,6 +85,7 @@ type peerMonitor struct {
 // run checks the disk and asks the other members in each interval, until ctx ends.
 func (p *peerMonitor) run(ctx context.Context) {
 	for {
+		next := beat.After(peerInterval)
 		p.disk.check()
 		p.askAll(ctx)
 		members := p.cluster.Members()
@@ -93,7 +94,7 @@ func (p *peerMonitor) run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-beat.After(peerInterval):
+		case <-next:
 		}
 	}
 }

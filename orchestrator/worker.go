@@ -220,7 +220,7 @@ func (d *distributor) pauseAfter(o outcome) time.Duration {
 	case o.err == nil:
 		return 0
 	case errors.Is(o.err, errNotYet), errors.Is(o.err, ErrNotFound), errors.Is(o.err, context.Canceled):
-		return idleInterval
+		return 250 * time.Millisecond
 	}
 	d.cfg.Logger.Warn("cannot do what is due in a vault, will try again", "record", kms.FormatID(o.id), "error", o.err, "cause", errors.Unwrap(o.err))
 	return 2 * time.Second
