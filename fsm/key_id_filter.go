@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"hash/maphash"
 	"slices"
 	"sync/atomic"
@@ -25,6 +26,7 @@ type keyIDFilter struct {
 	isWanted   atomic.Bool               // a command has looked for ids
 	bits       atomic.Pointer[keyIDBits] // nil: the scan has not begun
 	isComplete atomic.Bool
+	isReplaced atomic.Bool // a snapshot has replaced the store, which ends the scan
 }
 
 type keyIDBits [keyIDFilterBits / 64]atomic.Uint64
@@ -65,9 +67,14 @@ func (s *Store) fillKeyIDFilter() {
 	from := stoppingReader{s.db, s} // no snapshot, which would keep deleted blobs: records of keys are never removed
 	s.views.Go(func() {
 		err := scanPrefix(from, dbKey(prefixKey), func(key, _ []byte) (bool, error) {
+			if f.isReplaced.Load() {
+				return false, ErrStopped
+			}
 			f.add(key[1:])
 			return true, nil
 		})
-		f.isComplete.Store(err == nil) // after an error, all searches go to Pebble
+		if f.isComplete.Store(err == nil); err != nil && !errors.Is(err, ErrStopped) {
+			s.config.Logger.Warn("cannot read the ids of all keys, so new keys take longer until the next start", "error", err)
+		}
 	})
 }

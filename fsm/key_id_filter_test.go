@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"crypto/rand"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -71,10 +72,29 @@ func TestNoKeyIsReplacedInAStoreWithAFilter(t *testing.T) {
 	require.Nil(t, w.store.keyIDs.bits.Load(), "a store without new keys is scanned")
 	checkKnown()
 	checkFilter()
+
+	behind := w.store // it gets the next keys only with a snapshot
+	w.store, w.other = w.other, openStore(t, t.TempDir())
+	snapshot := func() snapshotDir {
+		dir := filepath.Join(t.TempDir(), "snapshot")
+		saveSnapshot(t, w.store, dir)
+		return snapshotDir(dir)
+	}
+	require.NoError(t, w.other.Restore(snapshot()))
+	addKeys(10)
+	require.NoError(t, behind.Restore(snapshot()))
+	w.store = behind
+	checkKnown()
+	checkFilter()
 }
 
-func TestAFilterRulesOutNothingDuringItsScan(t *testing.T) {
-	f := newKeyIDFilter()
-	f.bits.Store(new(keyIDBits))
-	require.False(t, f.rulesOut([]ID{{1}}))
+func TestAFilterWithAnUnfinishedScanRulesOutNothing(t *testing.T) {
+	w := newInitializedCluster(t, 0)
+	s, f := w.store, w.store.keyIDs
+	f.isReplaced.Store(true) // ends the scan at its first key
+	s.control.cluster.NextBlob, w.other.control.cluster.NextBlob = minBlobsToFilter, minBlobsToFilter
+	w.createKey(1)
+	s.views.Wait()
+	require.NotNil(t, f.bits.Load(), "the scan has not begun")
+	require.False(t, f.rulesOut([]ID{{2}}))
 }

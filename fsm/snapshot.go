@@ -152,6 +152,7 @@ func (s *Store) replaceDB(checkpoint string) error {
 	}
 	s.mu.Lock()
 	db, subdir, views := s.db, s.subdir, s.views
+	s.keyIDs.isReplaced.Store(true)
 	s.mu.Unlock()
 	if err := s.openSubdir(next); err != nil {
 		return s.fail(err)
