@@ -174,7 +174,7 @@ const (
 // adaptiveLimiter limits how many keys a unit rewraps and verifies per second while clients call.
 // It begins at adaptiveFirstRate, or at adaptiveMinRate if clients already wait longer than
 // Config.MaxClientLatency. It lowers the rate by a fifth when a client waited that long. The step
-// is small because one long wait is reported two or three times. Otherwise it raises the rate by an
+// is small because single long waits occur at any rate. Otherwise it raises the rate by an
 // eighth, if the unit used at least half of it. While no client calls, there is no limit. Its
 // methods are safe for concurrent use.
 type adaptiveLimiter struct {

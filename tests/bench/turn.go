@@ -213,7 +213,14 @@ func (p *program) measureCreate(ctx context.Context, f figures) error {
 		return err
 	}
 	create := func(ctx context.Context, caller int) error { return operations[2].do(ctx, caller%callers) }
+	// The first new key makes each node read the ids of all keys, once after its start. The nodes
+	// start anew for each turn, so that has a figure of its own.
 	before := p.processorTime()
+	if err := errors.Join(create(ctx, 0), p.waitUntilQuiet(ctx)); err != nil {
+		return err
+	}
+	f["first_create_processor_seconds"] = (p.processorTime() - before).Seconds()
+	before = p.processorTime()
 	return p.measureCreates(ctx, f, create, func(count int, keys float64) {
 		if count == 1 {
 			f["create_1_processor_ms"] = (p.processorTime() - before).Seconds() * 1000 / keys
