@@ -22,10 +22,11 @@ const window = 250 * time.Millisecond
 type Meter struct {
 	Now func() time.Time // the clock. Do not change it while calls are measured
 
-	mu                sync.Mutex
-	lastCall          time.Time
-	windowStart       time.Time     // start of the current window
-	previous, current time.Duration // the highest latency in the previous and in the current window
+	mu                          sync.Mutex
+	lastCall                    time.Time
+	windowStart                 time.Time     // start of the current window
+	previous, current           time.Duration // the highest latency in the previous and in the current window
+	previousCalls, currentCalls int           // how many calls have ended in these windows
 }
 
 // NewMeter returns a Meter that reads the time from now.
@@ -42,13 +43,27 @@ func (w *Meter) Measure() (end func()) {
 		w.lastCall = w.Now()
 		w.advance(w.lastCall)
 		w.current = max(w.current, w.lastCall.Sub(start))
+		w.currentCalls++
 	}
 }
 
 const (
 	probeInterval = 5 * time.Millisecond // between two measurements of ProbeProcessors
-	probeWeight   = 1.5                  // multiplies its results, since a call may wait for a processor more than once
+	manyCalls     = 250                  // in a window: 1,000 a second
 )
+
+// noteProbe records how long a probe has waited for a processor. That counts one and a half times,
+// since a call may wait more than once. With manyCalls it counts three times: such clients need the
+// processors themselves, and lose calls to a rotation long before a single call is slow.
+func (w *Meter) noteProbe(waited time.Duration) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	weighted := 3 * waited / 2
+	if max(w.previousCalls, w.currentCalls) >= manyCalls {
+		weighted = 3 * waited
+	}
+	w.current = max(w.current, weighted)
+}
 
 // ProbeProcessors measures how long a request waits for a processor, while clients call. A call
 // cannot measure that itself: its time begins when it has one. So a timer of the kernel stands in
@@ -80,9 +95,7 @@ func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) err
 			return fmt.Errorf("waiting for a timer: %w", err)
 		}
 		if pause == probeInterval {
-			w.mu.Lock()
-			w.current = max(w.current, time.Duration(probeWeight*float64(time.Since(due))))
-			w.mu.Unlock()
+			w.noteProbe(time.Since(due))
 		}
 	}
 	return nil
@@ -102,7 +115,9 @@ func (w *Meter) advance(now time.Time) {
 	case elapsed < window:
 	case elapsed < 2*window:
 		w.previous, w.current, w.windowStart = w.current, 0, w.windowStart.Add(window)
+		w.previousCalls, w.currentCalls = w.currentCalls, 0
 	default:
 		w.previous, w.current, w.windowStart = 0, 0, now
+		w.previousCalls, w.currentCalls = 0, 0
 	}
 }

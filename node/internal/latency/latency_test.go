@@ -36,3 +36,26 @@ func TestClientLatency(t *testing.T) {
 		t.Errorf("the latency of a long call is %v", got)
 	}
 }
+
+func TestAWaitForAProcessorCountsMoreAmongManyCalls(t *testing.T) {
+	now := time.Unix(1_800_000_000, 0)
+	w := NewMeter(func() time.Time { return now })
+	const waited = 2 * time.Millisecond
+	for i, step := range []struct {
+		pause time.Duration
+		calls int
+		want  time.Duration
+	}{
+		{0, manyCalls - 1, 3 * time.Millisecond},
+		{0, 1, 6 * time.Millisecond},
+		{2 * window, 1, 3 * time.Millisecond},
+	} {
+		now = now.Add(step.pause)
+		for range step.calls {
+			w.Measure()()
+		}
+		if w.noteProbe(waited); w.Longest() != step.want {
+			t.Errorf("step %d: a wait of %v counts as %v, not as %v", i+1, waited, w.Longest(), step.want)
+		}
+	}
+}
