@@ -141,8 +141,12 @@ func stolenTime() time.Duration {
 	return ticks * 10 * time.Millisecond
 }
 
+// measureIdle first waits until the members have compared their logs after the change of the
+// leader, with which a turn begins.
 func (p *program) measureIdle(ctx context.Context, f figures) (err error) {
-	f["idle_processors"], err = p.processorsUsed(ctx, 2*p.duration)
+	if _, err = p.processorsUsed(ctx, 4*time.Second); err == nil {
+		f["idle_processors"], err = p.processorsUsed(ctx, 4*p.duration)
+	}
 	return err
 }
 
