@@ -106,7 +106,8 @@ func openGossip(address string, calls *calls, logger hclog.Logger) (*gossip, err
 	conf.Delegate = metaDelegate(meta)
 	conf.Alive = aliveDelegate{calls.isMember, calls.id}
 	conf.Events = live
-	// Gossip takes about five seconds to drop a member. Cluster.Members notices a silent one sooner.
+	// Gossip takes about five seconds to drop a member. Cluster.Members notices a silent one
+	// sooner.
 	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = time.Second, 300*time.Millisecond, 3
 	conf.GossipInterval = 400 * time.Millisecond
 	conf.PushPullInterval = 15 * time.Second
