@@ -35,6 +35,7 @@ func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	u, known := view.Unit(number)
 	tokens, err := view.Tokens()
 	otherInstance, created := checkInstance(view, instance), view.ServiceState().Bootstrapped
+	rotation, hasRotation := view.Rotation()
 	view.Close()
 	if err != nil {
 		return err
@@ -43,6 +44,10 @@ func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 		return fmt.Errorf("the first node is still creating the cluster: %w", cluster.ErrNoLeader)
 	}
 	if known && u.UnenrolledBy != (fsm.Digest{}) { // the leader could still take the new node for the previous one
+		isOrderOpen := hasRotation && rotation.State.Open()
+		if !isOrderOpen && !slices.Contains(memberNumbers(n.cluster.Members()), number) { // see syncMembership
+			return fmt.Errorf("the leader is still removing the previous crypto unit %d: %w", number, cluster.ErrNoLeader)
+		}
 		return fmt.Errorf("%w: try again when `tumbler cluster members` no longer lists node %d, and no order is open", fsm.ErrUnitUnenrolled, number)
 	}
 	// Nothing is proposed without a valid token. Otherwise a stranger could fill the log.
