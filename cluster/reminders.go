@@ -18,7 +18,7 @@ const reminderInterval = 2 * time.Second
 // log. Its methods are safe for concurrent use.
 type reminderPacer struct {
 	mu       sync.Mutex
-	accepted map[raft.ServerID]reminder // the last one that each follower has accepted, unless a message to it has failed since
+	accepted map[raft.ServerID]reminder // the last reminder that each follower has accepted. A failed message removes it
 	logEnd   uint64                     // index of the last entry that this node has begun to store
 	released chan struct{}              // closed to end all waits; nil: no message waits
 }

@@ -23,7 +23,7 @@ const (
 // filter rules out no id before that has ended. Its methods are safe for concurrent use.
 type keyIDFilter struct {
 	seed       maphash.Seed
-	isWanted   atomic.Bool               // a command has looked for ids
+	isWanted   atomic.Bool               // a command has tried to create a key since the start
 	bits       atomic.Pointer[keyIDBits] // nil: the scan has not begun
 	isComplete atomic.Bool
 	isReplaced atomic.Bool // a snapshot has replaced the store, which ends the scan
