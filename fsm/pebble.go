@@ -33,6 +33,7 @@ const maxManifestSize = 32 << 10
 func (s *Store) options() *pebble.Options {
 	o := PebbleOptions(s.cache)
 	o.Logger, o.EventListener = pebbleLogger{s}, s.eventListener()
+	o.Experimental.CompactionScheduler = newCompactionScheduler()
 	o.FS = s.pacer.FS(unsyncedCheckpointFS{s.config.FS})
 	if s.config.MaxOpenFiles > 0 {
 		o.MaxOpenFiles = s.config.MaxOpenFiles

@@ -1,0 +1,114 @@
+package fsm
+
+import (
+	"sync"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+)
+
+// compactionRetry is how often a compactionScheduler checks whether Pebble allows a further
+// compaction. Pebble does not announce every change of that number.
+const compactionRetry = 100 * time.Millisecond
+
+// compactionScheduler implements pebble.CompactionScheduler for one database. Like Pebble's own, it
+// runs as many compactions as the database allows. Unlike that, it has a timer only while so many
+// are running, and so does not wake an idle node ten times a second.
+type compactionScheduler struct {
+	db      pebble.DBForCompaction
+	wake    chan struct{} // has an element if a compaction may wait
+	stop    chan struct{} // closed by Unregister
+	granter sync.WaitGroup
+
+	mu      sync.Mutex
+	running int
+	stopped bool
+}
+
+func newCompactionScheduler() *compactionScheduler {
+	return &compactionScheduler{wake: make(chan struct{}, 1), stop: make(chan struct{})}
+}
+
+func (s *compactionScheduler) Register(_ int, db pebble.DBForCompaction) {
+	s.db = db
+	s.granter.Go(s.run)
+}
+
+func (s *compactionScheduler) Unregister() {
+	s.mu.Lock()
+	s.stopped = true
+	s.mu.Unlock()
+	close(s.stop)
+	s.granter.Wait()
+}
+
+func (s *compactionScheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
+	if s.acquire() {
+		return true, s
+	}
+	s.notify() // the database does not ask again: it waits for Schedule
+	return false, nil
+}
+
+func (s *compactionScheduler) UpdateGetAllowedWithoutPermission() { s.notify() }
+
+// Done implements pebble.CompactionGrantHandle, like the three methods after it.
+func (s *compactionScheduler) Done() {
+	s.release()
+	s.notify()
+}
+
+func (*compactionScheduler) Started()                                          {}
+func (*compactionScheduler) MeasureCPU(pebble.CompactionGoroutineKind)         {}
+func (*compactionScheduler) CumulativeStats(pebble.CompactionGrantHandleStats) {}
+
+// run starts the compactions that TrySchedule has refused, until Unregister.
+func (s *compactionScheduler) run() {
+	var retry <-chan time.Time
+	for {
+		select {
+		case <-s.wake:
+		case <-retry:
+		case <-s.stop:
+			return
+		}
+		if retry = nil; !s.startWaiting() {
+			retry = time.After(compactionRetry)
+		}
+	}
+}
+
+// startWaiting starts the compactions that wait. It returns false if the limit is reached first.
+func (s *compactionScheduler) startWaiting() bool {
+	for s.acquire() {
+		if !s.db.Schedule(s) {
+			s.release()
+			return true
+		}
+	}
+	return false
+}
+
+// acquire counts one more compaction as running, and returns false if the limit does not allow it.
+func (s *compactionScheduler) acquire() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.stopped || s.running >= s.db.GetAllowedWithoutPermission() {
+		return false
+	}
+	s.running++
+	return true
+}
+
+func (s *compactionScheduler) release() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.running--
+}
+
+func (s *compactionScheduler) notify() {
+	select {
+	case s.wake <- struct{}{}:
+	default:
+	}
+}
