@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"tumbler/cryptounit/order"
 )
@@ -128,6 +129,9 @@ func (c *Call) entry(outcome Outcome, code string) *Line {
 func truncateMiddle(text string) string {
 	if len(text) > 512 {
 		text = text[:250] + " … " + text[len(text)-250:]
+	}
+	if utf8.ValidString(text) { // much faster than ToValidUTF8
+		return text
 	}
 	return strings.ToValidUTF8(text, "?")
 }

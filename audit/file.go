@@ -3,7 +3,6 @@ package audit
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -275,7 +274,10 @@ func (f *logFile) describeEnd() (*PreviousFile, order.Digest) {
 // encode returns the next line of the file, with its line break. now is the cluster's time, or zero
 // if that is not known. If unit is not nil, the unit signs the line.
 func (f *logFile) encode(line *Line, now time.Time, unit Unit) ([]byte, error) {
-	line.Number, line.PreviousHash, line.Time, line.MachineTime = f.lines+1, f.lastHash, cmp.Or(now, time.Now()).UTC(), now.IsZero()
+	if line.MachineTime = now.IsZero(); line.MachineTime {
+		now = time.Now()
+	}
+	line.Number, line.PreviousHash, line.Time = f.lines+1, f.lastHash, now.UTC()
 	if unit != nil {
 		head, err := f.codec.head(f.number, *line)
 		if err != nil {

@@ -171,6 +171,9 @@ func printable(s string) string { return withoutControls(s[:min(len(s), maxPrint
 
 // withoutControls returns s with a question mark in place of each character that cannot be printed.
 func withoutControls(s string) string {
+	if !strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) { // the usual case, and faster
+		return s
+	}
 	return strings.Map(func(r rune) rune {
 		if r == utf8.RuneError || !unicode.IsPrint(r) {
 			return '?'

@@ -47,7 +47,7 @@ func (b *Budget) tryAcquireLocked(caller string, n int64) bool {
 // Acquire takes the amount n like TryAcquire. If not enough is free, it waits until other callers
 // release their parts, timeout has passed, or ctx ends.
 func (b *Budget) Acquire(ctx context.Context, timeout time.Duration, caller string, n int64) bool {
-	if b.TryAcquire(caller, n) {
+	if n == 0 || b.TryAcquire(caller, n) {
 		return true
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)

@@ -292,10 +292,3 @@ func Caller(r *http.Request) string {
 	}
 	return ""
 }
-
-// WithTimeout calls context.WithTimeout.
-//
-// Deprecated: Use context.WithTimeout.
-func WithTimeout(parent context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(parent, timeout)
-}

@@ -126,7 +126,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		Gate: s.gate, Protocol: p, Limits: limits, MaxBody: p.MaxBody(r, s.maxBody),
 		Entry: s.audit.Begin(route.UnknownAction, id, r.RemoteAddr),
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), s.timeout)
+	ctx, cancel := overload.WithTimeout(r.Context(), s.timeout)
 	defer cancel()
 	r = r.WithContext(route.WithState(ctx, state))
 	if p.SetHeaders != nil {

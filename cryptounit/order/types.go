@@ -76,7 +76,7 @@ func (d Digest) IsZero() bool { return d == Digest{} }
 func (d Digest) String() string { return hex.EncodeToString(d[:]) }
 
 // MarshalText returns 64 hex digits.
-func (d Digest) MarshalText() ([]byte, error) { return []byte(d.String()), nil }
+func (d Digest) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, d[:]), nil }
 
 // UnmarshalText reads 64 hex digits.
 func (d *Digest) UnmarshalText(text []byte) error { return unhex(d[:], text, "digest") }
