@@ -86,6 +86,7 @@ func run(ctx context.Context, i *command.Invocation) error {
 
 func runNode(ctx context.Context, i *command.Invocation, config node.Config) error {
 	tuneRuntime()
+	go paceCollections(ctx)
 	config.Maintenance, config.AcceptCopy = i.Bool("maintenance"), i.Bool("accept-copy")
 	i.RunsUntilStopped()
 	err := node.Run(ctx, config)

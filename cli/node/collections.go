@@ -1,0 +1,58 @@
+package node
+
+import (
+	"context"
+	"os"
+	"runtime/debug"
+	"runtime/metrics"
+	"time"
+
+	"tumbler/internal/beat"
+)
+
+const (
+	defaultGCPercent = 100
+	minHeap          = 4 << 20 // bytes. Go treats a smaller heap like one of this size
+	// maxGarbage is how many bytes of garbage a busy node with a small heap may leave between two
+	// collections. With Go's default, such a node collects more than twenty times a second.
+	maxGarbage = 64 << 20
+)
+
+// paceCollections sets Go's GOGC every second until ctx ends, unless the environment sets it.
+//
+// A fixed larger value would also make a quiet node collect less often, and only a collection
+// erases the keys that calls have left on the heap.
+func paceCollections(ctx context.Context) {
+	if os.Getenv("GOGC") != "" {
+		return
+	}
+	defer debug.SetGCPercent(defaultGCPercent)
+	allocated, _ := readHeap()
+	for percent := defaultGCPercent; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-beat.After(time.Second):
+		}
+		total, live := readHeap()
+		if next := gcPercent(total-allocated, live); next != percent { // a change stops all goroutines
+			percent = next
+			debug.SetGCPercent(percent)
+		}
+		allocated = total
+	}
+}
+
+// readHeap returns how many bytes the program has allocated since its start, and how many were in
+// use at the last collection.
+func readHeap() (allocated, live uint64) {
+	samples := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}}
+	metrics.Read(samples)
+	return samples[0].Value.Uint64(), samples[1].Value.Uint64()
+}
+
+// gcPercent returns GOGC for a node that allocates perSecond bytes a second, and keeps live bytes.
+// It is above the default only if the node then still collects at least once a second.
+func gcPercent(perSecond, live uint64) int {
+	return defaultGCPercent * int(max(1, min(perSecond, maxGarbage)/max(live, minHeap)))
+}
