@@ -11,12 +11,12 @@ import (
 // compaction. Pebble does not announce every change of that number.
 const compactionRetry = 100 * time.Millisecond
 
-// compactionScheduler implements pebble.CompactionScheduler for one database. Like Pebble's own, it
-// runs as many compactions as the database allows. Unlike that, it has a timer only while so many
-// are running, and so does not wake an idle node ten times a second.
+// compactionScheduler implements pebble.CompactionScheduler for one database. It runs as many
+// compactions as the database allows. Pebble's own scheduler polls ten times a second, also on an
+// idle node. This one polls only while the limit is reached.
 type compactionScheduler struct {
 	db      pebble.DBForCompaction
-	wake    chan struct{} // has an element if a compaction may wait
+	wake    chan struct{} // has an element if a compaction may be waiting
 	stop    chan struct{} // closed by Unregister
 	granter sync.WaitGroup
 

@@ -6,8 +6,10 @@ import (
 	"time"
 )
 
-// WithTimeout is like context.WithTimeout, but starts its timer only when somebody asks whether the
-// context has ended. Most calls of programs never wait. BenchmarkWithTimeout shows what they save.
+// WithTimeout is like context.WithTimeout, but starts its timer only at the first call of Done, Err
+// or Deadline. A request that never waits makes no such call, and so needs no timer: see
+// BenchmarkWithTimeout. If the context has several reasons to end before that call, Err may return
+// any of them.
 func WithTimeout(parent context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	c := &lazyTimeout{current: parent, deadline: time.Now().Add(timeout)}
 	return c, c.end

@@ -13,8 +13,8 @@ import (
 const (
 	defaultGCPercent = 100
 	minHeap          = 4 << 20 // bytes. Go treats a smaller heap like one of this size
-	// maxGarbage is how many bytes of garbage a busy node with a small heap may leave between two
-	// collections. With Go's default, such a node collects more than twenty times a second.
+	// maxGarbage is about how many bytes of garbage a busy node with a small heap may leave between
+	// two collections. With Go's default, such a node collects more than twenty times a second.
 	maxGarbage = 64 << 20
 )
 
@@ -44,11 +44,16 @@ func paceCollections(ctx context.Context) {
 }
 
 // readHeap returns how many bytes the program has allocated since its start, and how many were in
-// use at the last collection.
+// use at the last collection. Like GOGC, live includes stacks and global variables.
 func readHeap() (allocated, live uint64) {
-	samples := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}}
+	samples := []metrics.Sample{
+		{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"},
+	}
 	metrics.Read(samples)
-	return samples[0].Value.Uint64(), samples[1].Value.Uint64()
+	for _, part := range samples[1:] {
+		live += part.Value.Uint64()
+	}
+	return samples[0].Value.Uint64(), live
 }
 
 // gcPercent returns GOGC for a node that allocates perSecond bytes a second, and keeps live bytes.
