@@ -1,0 +1,6 @@
+package orchestrator
+
+import "context"
+
+// QuietCheck returns the function with which Run decides that it need not look for work.
+func (s *Service) QuietCheck() func(context.Context) bool { return (&distributor{Service: s}).isQuiet }
