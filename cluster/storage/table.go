@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -102,6 +103,10 @@ func parseTableName(name string) (index, term uint64, ok bool) {
 	return index, term, err1 == nil && err2 == nil && tableName(index, term) == name
 }
 
+// writeSize is the size in bytes of the writes of WriteNewFile. For one large write Linux takes
+// large pieces of free memory, which a virtual machine may first have to get back from its host.
+const writeSize = 32 << 10
+
 // WriteNewFile writes a file and syncs it to disk, but not its directory (see SyncNames). It never
 // overwrites an existing file: it deletes that first, because the state machine may have linked it.
 func WriteNewFile(path string, content []byte) error {
@@ -112,7 +117,11 @@ func WriteNewFile(path string, content []byte) error {
 	if err != nil {
 		return err
 	}
-	_, err = f.Write(content)
+	for part := range slices.Chunk(content, writeSize) {
+		if _, err = f.Write(part); err != nil {
+			break
+		}
+	}
 	if err == nil {
 		err = failpoint.Step("log-table-sync", f.Sync)
 	}
