@@ -52,13 +52,13 @@ const (
 	manyCalls     = 250                  // in a window: 1,000 a second
 )
 
-// noteProbe records how long a probe has waited for a processor. That counts one and a half times,
+// noteProbe records how long a probe has waited for a processor. That counts 1.75 times,
 // since a call may wait more than once. With manyCalls it counts three times: such clients need the
 // processors themselves, and lose calls to a rotation long before a single call is slow.
 func (w *Meter) noteProbe(waited time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	weighted := 3 * waited / 2
+	weighted := 7 * waited / 4
 	if max(w.previousCalls, w.currentCalls) >= manyCalls {
 		weighted = 3 * waited
 	}
@@ -68,7 +68,8 @@ func (w *Meter) noteProbe(waited time.Duration) {
 // ProbeProcessors measures how long a request waits for a processor, while clients call. A call
 // cannot measure that itself: its time begins when it has one. So a timer of the kernel stands in
 // for a request. Go's runtime notices it in the same way as data on a connection, which is later
-// than its own timers. ProbeProcessors returns when isRotating reports false.
+// than its own timers. ProbeProcessors returns when isRotating reports false. Until then the
+// threads of the process have short time slices, so that requests wait less.
 func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) error {
 	if !isRotating() {
 		return nil
@@ -79,6 +80,8 @@ func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) err
 	}
 	timer := os.NewFile(uintptr(fd), "timer")
 	defer timer.Close()
+	setTimeSlice(rotationSlice)
+	defer setTimeSlice(0)
 	for ctx.Err() == nil && isRotating() {
 		w.mu.Lock()
 		pause := window / 2

@@ -46,9 +46,9 @@ func TestAWaitForAProcessorCountsMoreAmongManyCalls(t *testing.T) {
 		calls int
 		want  time.Duration
 	}{
-		{0, manyCalls - 1, 3 * time.Millisecond},
+		{0, manyCalls - 1, 3500 * time.Microsecond},
 		{0, 1, 6 * time.Millisecond},
-		{2 * window, 1, 3 * time.Millisecond},
+		{2 * window, 1, 3500 * time.Microsecond},
 	} {
 		now = now.Add(step.pause)
 		for range step.calls {
