@@ -13,7 +13,7 @@ TAGS := -tags hashicorpmetrics,pebblegozstd
 # Without the Git revision, the programs of the tests depend only on the source files.
 export GOFLAGS ?= -buildvcs=false
 # A released program links no C code, and erases the memory in which it used keys (runtime/secret).
-# Lint, demo and the tests without the race detector use the same settings, and so share its
+# Lint and the tests without the race detector use the same settings, and so share their
 # compiled packages. Only smart cards, PKCS #11 keystores and the PKCS #11 module need C.
 RELEASE := CGO_ENABLED=0 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 WITH_CARDS := CGO_ENABLED=1 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
@@ -21,6 +21,8 @@ FIPS := $(RELEASE) GOFIPS140=certified
 # The linker writes the version into the program, so a new commit changes no compiled package.
 VERSION := $(shell bash scripts/version.sh)
 SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
+# The compiler optimizes what this processor profile shows as busy. CONTRIBUTING.md has the method.
+PGO := -pgo=cli/tumbler/cpu.pgo
 DEMO = ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
 
 ##@ Begin
@@ -35,7 +37,7 @@ deps-%:
 	@bash scripts/deps.sh $*
 
 demo: build ## start a cluster of five nodes, rotate its master key, and compare KEYS=10000 keys
-	@$(RELEASE) go run $(TAGS) $(DEMO)
+	@$(RELEASE) go run $(TAGS) $(PGO) $(DEMO)
 
 up: build ## start a cluster on this machine (`bin/tumbler dev --help` shows more)
 	@bin/tumbler dev up
@@ -45,7 +47,7 @@ down: ## stop the cluster of `make up`
 
 ##@ Build
 build: ## build bin/tumbler (VERSION=0.2.0 writes another version into it)
-	$(RELEASE) go build $(TAGS) $(SET_VERSION) -o bin/tumbler ./cli/tumbler
+	$(RELEASE) go build $(TAGS) $(PGO) $(SET_VERSION) -o bin/tumbler ./cli/tumbler
 
 cards: ## build bin/tumbler-cards, which adds smart cards and PKCS #11 keystores (links C)
 	$(WITH_CARDS) go build $(TAGS) $(SET_VERSION) -o bin/tumbler-cards ./cli/tumbler

@@ -138,7 +138,7 @@ test-total-loss: deps-s3
 ## inject faults into a cluster in use until KILLS=200 nodes were killed (as root;
 ## SEED=1; ONLY=kill for one kind of fault)
 chaos: deps-network deps-chaos
-	@$(RELEASE) go build $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
+	@$(RELEASE) go build $(TAGS),failpoints $(PGO) -o bin/tumbler-points ./cli/tumbler
 	@$(RELEASE) go build $(TAGS) -o bin/chaos ./tests/chaos
 	@bin/chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)" $(CHAOS_FLAGS)
 
