@@ -51,7 +51,6 @@ const (
 // keep their temporary files in a directory that the test searches.
 func newCustodians(t *testing.T, tags string) *custodians {
 	t.Helper()
-	const withCgo = "CGO_ENABLED=1"
 	p := &custodians{sigPassword: rand.Text(), partPassword: rand.Text(), pin: rand.Text(), tempDir: t.TempDir(), cardProgram: *withCards}
 	p.cards, p.cardReader = softhsm.WithPIN(t, p.pin, "dora", "erin"), build(t, "", "./tests/leak/cardreader", withCgo)
 	p.addSecret(cardPIN, []byte(p.pin))

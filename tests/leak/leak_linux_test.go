@@ -129,12 +129,20 @@ type demoRun struct {
 	excluded   *searchResult   // findings in memory that core dumps do not contain
 }
 
+// withCgo is the value of env in build for a program that links C.
+const withCgo = "CGO_ENABLED=1"
+
 // build builds a program with additional build tags, and otherwise like a release. env has further
 // environment variables for the build. It returns the path of the program.
 func build(t *testing.T, tags, program string, env ...string) string {
 	t.Helper()
 	binary := filepath.Join(t.TempDir(), filepath.Base(program))
-	command := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-w", "-tags", "hashicorpmetrics,pebblegozstd"+tags, "-o", binary, program)
+	profile := "cli/tumbler/cpu.pgo" // it changes what the compiler inlines, and so where copies of keys lie
+	if slices.Contains(env, withCgo) {
+		profile = "off"
+	}
+	command := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-w", "-pgo", profile,
+		"-tags", "hashicorpmetrics,pebblegozstd"+tags, "-o", binary, program)
 	command.Dir = "../.."
 	command.Env = append(append(os.Environ(), "CGO_ENABLED=0", "GOEXPERIMENT=runtimesecret"), env...)
 	if out, err := command.CombinedOutput(); err != nil {
