@@ -21,7 +21,7 @@ FIPS := $(RELEASE) GOFIPS140=certified
 # The linker writes the version into the program, so a new commit changes no compiled package.
 VERSION := $(shell bash scripts/version.sh)
 SET_VERSION = -ldflags="-X tumbler/node.Version=$(VERSION)"
-# The compiler optimizes what this processor profile shows as busy. CONTRIBUTING.md has the method.
+# The compiler optimizes what this processor profile shows as busy. CONTRIBUTING.md says more.
 PGO := -pgo=cli/tumbler/cpu.pgo
 DEMO = ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
 
