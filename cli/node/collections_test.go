@@ -1,6 +1,7 @@
 package node
 
 import (
+	"runtime"
 	"runtime/metrics"
 	"testing"
 	"testing/synctest"
@@ -35,6 +36,7 @@ func gcPercentAfter(mebibytes int) uint64 {
 		garbage = make([]byte, 1<<20)
 		garbage[0]++
 	}
+	runtime.GC() // a collection counts what is allocated while it runs as live
 	time.Sleep(time.Second)
 	synctest.Wait()
 	sample := []metrics.Sample{{Name: "/gc/gogc:percent"}}
