@@ -231,9 +231,6 @@ func TestApplyIsDeterministic(t *testing.T) {
 		if !strings.HasSuffix(e.Name(), ".go") || strings.HasSuffix(e.Name(), "_test.go") {
 			continue
 		}
-		if e.Name() == "compaction_scheduler.go" { // only Pebble calls it, and a compaction changes no record
-			continue
-		}
 		file, err := parser.ParseFile(files, e.Name(), nil, 0)
 		if err != nil {
 			t.Fatal(err)

@@ -1,4 +1,4 @@
-package fsm
+package compaction
 
 import (
 	"sync/atomic"
@@ -27,7 +27,7 @@ func (w *waitingCompactions) Schedule(pebble.CompactionGrantHandle) bool {
 
 func TestCompactionsStartAsPebbleAllowsAndAnIdleStoreSleeps(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, s := new(waitingCompactions), newCompactionScheduler()
+		db, s := new(waitingCompactions), NewScheduler()
 		waitingAfter := func(d time.Duration) int64 {
 			time.Sleep(d)
 			synctest.Wait()
@@ -43,7 +43,7 @@ func TestCompactionsStartAsPebbleAllowsAndAnIdleStoreSleeps(t *testing.T) {
 		require.EqualValues(t, 4, waitingAfter(time.Second))
 
 		db.allowed.Store(2)
-		require.EqualValues(t, 3, waitingAfter(compactionRetry), "the limit has risen without notice")
+		require.EqualValues(t, 3, waitingAfter(retryInterval), "the limit has risen without notice")
 		db.allowed.Store(3)
 		s.UpdateGetAllowedWithoutPermission()
 		require.EqualValues(t, 2, waitingAfter(0), "the limit has risen with notice")

@@ -1,4 +1,5 @@
-package fsm
+// Package compaction decides when Pebble may start a compaction. It changes no record.
+package compaction
 
 import (
 	"sync"
@@ -7,14 +8,14 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// compactionRetry is how often a compactionScheduler checks whether Pebble allows a further
+// retryInterval is how often a Scheduler checks whether Pebble allows a further
 // compaction. Pebble does not announce every change of that number.
-const compactionRetry = 100 * time.Millisecond
+const retryInterval = 100 * time.Millisecond
 
-// compactionScheduler implements pebble.CompactionScheduler for one database. It runs as many
+// Scheduler implements pebble.CompactionScheduler for one database. It runs as many
 // compactions as the database allows. Pebble's own scheduler polls ten times a second, also on an
 // idle node. This one polls only while the limit is reached.
-type compactionScheduler struct {
+type Scheduler struct {
 	db      pebble.DBForCompaction
 	wake    chan struct{} // has an element if a compaction may be waiting
 	stop    chan struct{} // closed by Unregister
@@ -25,16 +26,17 @@ type compactionScheduler struct {
 	stopped bool
 }
 
-func newCompactionScheduler() *compactionScheduler {
-	return &compactionScheduler{wake: make(chan struct{}, 1), stop: make(chan struct{})}
+// NewScheduler returns a Scheduler for one call of pebble.Open.
+func NewScheduler() *Scheduler {
+	return &Scheduler{wake: make(chan struct{}, 1), stop: make(chan struct{})}
 }
 
-func (s *compactionScheduler) Register(_ int, db pebble.DBForCompaction) {
+func (s *Scheduler) Register(_ int, db pebble.DBForCompaction) {
 	s.db = db
 	s.granter.Go(s.run)
 }
 
-func (s *compactionScheduler) Unregister() {
+func (s *Scheduler) Unregister() {
 	s.mu.Lock()
 	s.stopped = true
 	s.mu.Unlock()
@@ -42,7 +44,7 @@ func (s *compactionScheduler) Unregister() {
 	s.granter.Wait()
 }
 
-func (s *compactionScheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
+func (s *Scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 	if s.acquire() {
 		return true, s
 	}
@@ -50,20 +52,20 @@ func (s *compactionScheduler) TrySchedule() (bool, pebble.CompactionGrantHandle)
 	return false, nil
 }
 
-func (s *compactionScheduler) UpdateGetAllowedWithoutPermission() { s.notify() }
+func (s *Scheduler) UpdateGetAllowedWithoutPermission() { s.notify() }
 
 // Done implements pebble.CompactionGrantHandle, like the three methods after it.
-func (s *compactionScheduler) Done() {
+func (s *Scheduler) Done() {
 	s.release()
 	s.notify()
 }
 
-func (*compactionScheduler) Started()                                          {}
-func (*compactionScheduler) MeasureCPU(pebble.CompactionGoroutineKind)         {}
-func (*compactionScheduler) CumulativeStats(pebble.CompactionGrantHandleStats) {}
+func (*Scheduler) Started()                                          {}
+func (*Scheduler) MeasureCPU(pebble.CompactionGoroutineKind)         {}
+func (*Scheduler) CumulativeStats(pebble.CompactionGrantHandleStats) {}
 
 // run starts the compactions that TrySchedule has refused, until Unregister.
-func (s *compactionScheduler) run() {
+func (s *Scheduler) run() {
 	var retry <-chan time.Time
 	for {
 		select {
@@ -73,13 +75,13 @@ func (s *compactionScheduler) run() {
 			return
 		}
 		if retry = nil; !s.startWaiting() {
-			retry = time.After(compactionRetry)
+			retry = time.After(retryInterval)
 		}
 	}
 }
 
 // startWaiting starts the compactions that wait. It returns false if the limit is reached first.
-func (s *compactionScheduler) startWaiting() bool {
+func (s *Scheduler) startWaiting() bool {
 	for s.acquire() {
 		if !s.db.Schedule(s) {
 			s.release()
@@ -90,7 +92,7 @@ func (s *compactionScheduler) startWaiting() bool {
 }
 
 // acquire counts one more compaction as running, and returns false if the limit does not allow it.
-func (s *compactionScheduler) acquire() bool {
+func (s *Scheduler) acquire() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.stopped || s.running >= s.db.GetAllowedWithoutPermission() {
@@ -100,13 +102,13 @@ func (s *compactionScheduler) acquire() bool {
 	return true
 }
 
-func (s *compactionScheduler) release() {
+func (s *Scheduler) release() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.running--
 }
 
-func (s *compactionScheduler) notify() {
+func (s *Scheduler) notify() {
 	select {
 	case s.wake <- struct{}{}:
 	default:
