@@ -14,14 +14,14 @@ const (
 	defaultGCPercent = 100
 	minHeap          = 4 << 20 // bytes. Go treats a smaller heap like one of this size
 	// maxGarbage is about how many bytes of garbage a busy node with a small heap may leave between
-	// two collections. With Go's default, such a node collects more than twenty times a second.
+	// two garbage collections. With Go's default, it would have more than twenty a second.
 	maxGarbage = 64 << 20
 )
 
 // paceCollections sets Go's GOGC every second until ctx ends, unless the environment sets it.
 //
-// A fixed larger value would also make a quiet node collect less often, and only a collection
-// erases the keys that calls have left on the heap.
+// A fixed larger value would also make a quiet node collect garbage less often, and only a garbage
+// collection erases the keys that calls have left on the heap.
 func paceCollections(ctx context.Context) {
 	if os.Getenv("GOGC") != "" {
 		return
@@ -44,7 +44,7 @@ func paceCollections(ctx context.Context) {
 }
 
 // readHeap returns how many bytes the program has allocated since its start, and how many were in
-// use at the last collection. Like GOGC, live includes stacks and global variables.
+// use at the last garbage collection. Like GOGC, live includes stacks and global variables.
 func readHeap() (allocated, live uint64) {
 	samples := []metrics.Sample{
 		{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"},
@@ -57,7 +57,7 @@ func readHeap() (allocated, live uint64) {
 }
 
 // gcPercent returns GOGC for a node that allocates perSecond bytes a second, and keeps live bytes.
-// It is above the default only if the node then still collects at least once a second.
+// It is above the default only if the node then still collects garbage at least once a second.
 func gcPercent(perSecond, live uint64) int {
 	return defaultGCPercent * int(max(1, min(perSecond, maxGarbage)/max(live, minHeap)))
 }
