@@ -16,14 +16,22 @@ const (
 	// maxGarbage is about how many bytes of garbage a busy node with a small heap may leave between
 	// two garbage collections. With Go's default, it would have more than twenty a second.
 	maxGarbage = 64 << 20
+	// almostOff replaces GOGC=off, with which Go would also omit the garbage collection that it
+	// forces every two minutes.
+	almostOff = 1_000_000
 )
 
-// paceCollections sets Go's GOGC every second until ctx ends, unless the environment sets it.
+// paceCollections sets Go's GOGC every second until ctx ends, unless the environment sets it. It
+// never leaves the garbage collector off.
 //
 // A fixed larger value would also make a quiet node collect garbage less often, and only a garbage
 // collection erases the keys that calls have left on the heap.
 func paceCollections(ctx context.Context) {
 	if os.Getenv("GOGC") != "" {
+		chosen := debug.SetGCPercent(almostOff)
+		if chosen >= 0 {
+			debug.SetGCPercent(chosen)
+		}
 		return
 	}
 	defer debug.SetGCPercent(defaultGCPercent)

@@ -2,6 +2,7 @@ package node
 
 import (
 	"runtime"
+	"runtime/debug"
 	"runtime/metrics"
 	"testing"
 	"testing/synctest"
@@ -60,4 +61,11 @@ func TestGOGCOfTheEnvironmentStays(t *testing.T) {
 		go paceCollections(t.Context())
 		require.Equal(t, before, gcPercentAfter(200))
 	})
+}
+
+func TestGOGCOffDoesNotStopTheErasureOfKeys(t *testing.T) {
+	t.Setenv("GOGC", "off")
+	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // as Go does at its start
+	paceCollections(t.Context())
+	require.Positive(t, debug.SetGCPercent(-1))
 }
