@@ -64,6 +64,7 @@ func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout ti
 	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api,
 		overload.ListenerConfig{TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked, OtherClientCAs: n.kms.WorkloadAuthorities}, n.log.Named("api"))
 	apiServer.http.RegisterOnShutdown(endStreams)
+	apiServer.http.RegisterOnShutdown(n.administration.EndWaits)
 	closers = append(closers, apiServer.close, n.startGREP11(tap.Listener("api", grep11Port), tls))
 	for _, s := range healthServers {
 		closers = append(closers, s.close)

@@ -54,5 +54,12 @@ func (s *Server) searchAudit(ctx context.Context, r request) (client.AuditPage, 
 	}
 	query.Del("cursor")
 	audit.CallFromContext(ctx).Detail = query.Encode() // the log says what was searched for
-	return s.SearchAudit(ctx, q)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.stopping, cancel)()
+	page, err := s.SearchAudit(ctx, q)
+	if s.stopping.Err() != nil { // otherwise the page could name the interrupted members as down
+		return client.AuditPage{}, &client.Error{Code: client.CodeNotReady, Message: "this node is stopping", Hint: "use another node"}
+	}
+	return page, err
 }

@@ -39,7 +39,7 @@ func (s *Server) notifications(ctx context.Context, r request) (out client.Notif
 			return err
 		})
 		left := time.Until(deadline)
-		if err != nil || len(out.Notifications) > 0 || left <= 0 || ctx.Err() != nil {
+		if err != nil || len(out.Notifications) > 0 || left <= 0 || ctx.Err() != nil || s.stopping.Err() != nil {
 			return out, err
 		}
 		s.waitForVersion(ctx, version, left)

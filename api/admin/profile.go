@@ -26,8 +26,11 @@ func (s *Server) profile(ctx context.Context, r request) (client.Profile, error)
 	}
 	select {
 	case <-ctx.Done():
+		err = ctx.Err()
+	case <-s.stopping.Done():
+		err = &client.Error{Code: client.CodeConflict, Message: "this node is stopping", Hint: "take the profile when it runs again"}
 	case <-time.After(time.Duration(seconds) * time.Second):
 	}
 	pprof.StopCPUProfile()
-	return client.Profile{Node: s.backend.Node.Status().Number, Seconds: int(seconds), Data: data.Bytes()}, ctx.Err()
+	return client.Profile{Node: s.backend.Node.Status().Number, Seconds: int(seconds), Data: data.Bytes()}, err
 }

@@ -82,7 +82,7 @@ func queryWait(r request) (time.Duration, error) {
 }
 
 // waitForVersion returns when State.Watch returns a higher number than version, when wait is over,
-// or when ctx is done.
+// when ctx is done, or when the node stops.
 func (s *Server) waitForVersion(ctx context.Context, version uint64, wait time.Duration) {
 	timer := time.NewTimer(wait)
 	defer timer.Stop()
@@ -94,6 +94,8 @@ func (s *Server) waitForVersion(ctx context.Context, version uint64, wait time.D
 		select {
 		case <-changed:
 		case <-timer.C:
+			return
+		case <-s.stopping.Done():
 			return
 		case <-ctx.Done():
 			return

@@ -44,6 +44,9 @@ type Server struct {
 	now       func() time.Time
 	mux       *http.ServeMux
 
+	stopping context.Context // EndWaits ends it
+	stop     context.CancelFunc
+
 	history      historyCache
 	age          ageCache
 	stalls       stallWatch
@@ -61,6 +64,7 @@ func New(b Backend) *Server {
 		backupBudget: overload.NewBudget(3), clientCertificate: overload.ClientCertificate,
 		revocationBudgets: map[order.Authority]*overload.Budget{},
 	}
+	s.stopping, s.stop = context.WithCancel(context.Background())
 	for by := order.ByOwner; by <= order.ByAdministrators; by++ {
 		s.revocationBudgets[by] = overload.NewBudget(revocationBudget)
 	}
@@ -85,6 +89,10 @@ func New(b Backend) *Server {
 	})
 	return s
 }
+
+// EndWaits answers all requests that wait for as long as their client has asked, now and later. A
+// node calls it when it stops. Otherwise they would delay the stop, and get no audit entry.
+func (s *Server) EndWaits() { s.stop() }
 
 // Route is the method and the path of an endpoint, and the role that a client needs.
 type Route struct {
