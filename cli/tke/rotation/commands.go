@@ -112,7 +112,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:  "throttle",
 				Usage: "Limit how many keys all crypto units together rewrap in a second",
-				Description: "RATE is a number of keys per second. 0 or off removes the limit. You can set it before rewrapping starts, and during a pause.\n" + operator +
+				Description: "RATE is a number of keys per second. 0 or off removes the limit. You can set it as soon as a rotation is open, also during a pause.\n" + operator +
 					"Examples:\n   tumbler tke rotation throttle 5000\n   tumbler tke rotation throttle off",
 				ArgsUsage: "RATE",
 				Flags:     command.AdminFlags(),
