@@ -3,6 +3,7 @@ package sealing
 import (
 	"bytes"
 	"encoding/base64"
+	"encoding/hex"
 	"os"
 	"path/filepath"
 	"strings"
@@ -53,7 +54,8 @@ func FuzzSealedKey(f *testing.F) {
 		f.Fatal(err)
 	}
 	fileKey := bytes.Repeat([]byte{9}, 32)
-	sealed, err := s.Seal(fileKey)
+	// Seal chooses a random nonce, but all processes of the fuzzer need the same result.
+	sealed, err := hex.DecodeString("015b9233484a13f717d7ed6066e84661a4321e04a2f6d5e9435bfdf14097982e226e51724d5c0d5cf055f5dd71bae27e099b5e86a1ca38a002cbb51aa2")
 	if err != nil {
 		f.Fatal(err)
 	}
