@@ -239,7 +239,7 @@ func (c *vaultCaller) verify(ctx context.Context, k *managedKey) error {
 // verifyRootKey checks that the keystore has a key once, with one version for each managed version,
 // and that it unwraps all that it has wrapped.
 func (c *vaultCaller) verifyRootKey(ctx context.Context, k *managedKey) error {
-	roots, err := c.kms.List(ctx, client.ListOptions{Search: k.label})
+	roots, err := c.kms.List(ctx, client.ListOptions{Search: k.label, Exact: true})
 	if err != nil {
 		return err
 	}

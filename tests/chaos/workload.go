@@ -196,7 +196,7 @@ func (c *caller) randomCall(ctx context.Context) {
 	case p < 40, writesOnly:
 		c.remove(ctx, k)
 	case p < 50:
-		c.list(ctx, k.bucket())
+		c.list(ctx, k.bucket(), c.workload.keys.inBucket(k.bucket())...)
 	case p < 70:
 		c.wrap(ctx, k)
 	default:
@@ -251,14 +251,13 @@ func (c *caller) remove(ctx context.Context, k *key) {
 	}
 }
 
-// list lists the keys of a bucket, and records for each known key whether it is in the list.
-func (c *caller) list(ctx context.Context, bucket string) {
-	names := c.workload.keys.inBucket(bucket)
+// list searches for keys, and records for each of names whether it is in the list.
+func (c *caller) list(ctx context.Context, search string, names ...string) {
 	began, limit := c.workload.history.now(), uint32(4*bucketSize)
-	answer, err := c.client.ListKeys(ctx, &kp.ListKeysOptions{Search: &bucket, Limit: &limit})
+	answer, err := c.client.ListKeys(ctx, &kp.ListKeysOptions{Search: &search, Limit: &limit})
 	if result, err := c.classify(err); result != succeeded {
 		if err != nil {
-			c.workload.fail("listing %s: %w", bucket, err)
+			c.workload.fail("listing %s: %w", search, err)
 		}
 		return
 	}
@@ -334,7 +333,9 @@ func (c *caller) verifyKey(ctx context.Context, k *key) error {
 		var err error
 		switch {
 		case k.id == "":
-			c.list(call, k.bucket()) // its creation got no answer, so the key may exist or not
+			// Its creation got no answer, so the key may exist or not. A round leaves thousands of
+			// such keys, and only an exact search does not read all keys.
+			c.list(call, "exact:"+k.name, k.name)
 			cancel()
 			return nil
 		case wrapped == nil:
