@@ -422,7 +422,9 @@ func TestCallsAreRejectedIfAuditFails(t *testing.T) {
 	c := newTestService(t)
 	key := c.mustCreate(kms.NewKey{})
 	c.auditLog.setError(errors.New("disk full"))
-	_, err := c.service.Delete(t.Context(), c.manager, key.ID, false)
+	_, err := c.service.Wrap(t.Context(), c.manager, key.ID, nil, nil) // it records only the decision
+	wantError(t, err, kms.ErrUnavailable)
+	_, err = c.service.Delete(t.Context(), c.manager, key.ID, false)
 	wantError(t, err, kms.ErrUnavailable)
 	_, secret := c.cluster.NewAPIKey(fsm.Grant{Role: "Reader"})
 	_, err = c.service.IssueToken(t.Context(), secret, kms.Caller{})

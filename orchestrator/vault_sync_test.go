@@ -47,10 +47,10 @@ func (f *syncFixture) onLook(do func(name string)) {
 
 // answerSlowlyExceptFor lets the other cluster answer for one key at each tick of slow. looks
 // counts these keys.
-func (f *syncFixture) answerSlowlyExceptFor(key *o.Key) (looks *atomic.Int64, slow *time.Ticker) {
+func (f *syncFixture) answerSlowlyExceptFor(keys ...*o.Key) (looks *atomic.Int64, slow *time.Ticker) {
 	looks, slow = new(atomic.Int64), time.NewTicker(50*time.Millisecond)
 	f.onLook(func(name string) {
-		if name != key.Name {
+		if !slices.ContainsFunc(keys, func(k *o.Key) bool { return k.Name == name }) {
 			looks.Add(1)
 			<-slow.C
 		}
@@ -221,21 +221,24 @@ func TestAForgedKeyDoesNotHoldUpASyncOfAll(t *testing.T) {
 	f.syncAll()
 }
 
-// TestADeactivationGoesBeforeTheKeysThatArePending deactivates a key while the keystore answers
+// TestADeactivationGoesBeforeTheKeysThatAreDue deactivates a key while the keystore answers
 // slowly for the others.
-func TestADeactivationGoesBeforeTheKeysThatArePending(t *testing.T) {
+func TestADeactivationGoesBeforeTheKeysThatAreDue(t *testing.T) {
 	t.Parallel()
 	f := newSyncFixture(t, 5*o.ConcurrentTurns)
-	f.other.isDown.Store(true)
-	f.syncAll()
+	f.advance(5 * time.Hour)
+	notDue := f.must(on(kms.ActionActivateManagedKey, f.keys[1].ID)).Key
+	f.waitForKey(notDue.ID, "the activation", (*o.Key).InSync)
 	f.stop()
-	f.advance(time.Hour)
-	f.other.isDown.Store(false)
-	looks, slow := f.answerSlowlyExceptFor(f.keys[0])
+	f.advance(2 * time.Hour) // all other keys are due for their check
+	looks, slow := f.answerSlowlyExceptFor(f.keys[0], notDue)
 	f.run(f.service)
 	f.waitForVault("the first keys", func(*o.Vault) bool { return looks.Load() > 1 })
-	if key := f.must(on(kms.ActionDeactivateManagedKey, f.keys[0].ID)).Key; !key.InSync() || int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
-		t.Errorf("%d of %d keys had their turns before", looks.Load(), len(f.keys))
+	// f.keys[0] is somewhere in the line, maybe at its head. notDue would join it at its end.
+	for _, key := range []*o.Key{notDue, f.keys[0]} {
+		if key := f.must(on(kms.ActionDeactivateManagedKey, key.ID)).Key; !key.InSync() || int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
+			t.Errorf("%d of %d keys had their turns before", looks.Load(), len(f.keys))
+		}
 	}
 	slow.Reset(time.Millisecond)
 }
