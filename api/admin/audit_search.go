@@ -58,7 +58,7 @@ func (s *Server) searchAudit(ctx context.Context, r request) (client.AuditPage, 
 	defer cancel()
 	defer context.AfterFunc(s.stopping, cancel)()
 	page, err := s.SearchAudit(ctx, q)
-	if s.stopping.Err() != nil { // otherwise the page could name the interrupted members as down
+	if s.stopping.Err() != nil { // with this code the client tries another node
 		return client.AuditPage{}, &client.Error{Code: client.CodeNotReady, Message: "this node is stopping", Hint: "use another node"}
 	}
 	return page, err

@@ -44,7 +44,7 @@ type Server struct {
 	now       func() time.Time
 	mux       *http.ServeMux
 
-	stopping context.Context // EndWaits ends it
+	stopping context.Context // cancelled by EndWaits
 	stop     context.CancelFunc
 
 	history      historyCache
@@ -90,8 +90,8 @@ func New(b Backend) *Server {
 	return s
 }
 
-// EndWaits answers all requests that wait for as long as their client has asked, now and later. A
-// node calls it when it stops. Otherwise they would delay the stop, and get no audit entry.
+// EndWaits makes long polls, audit searches and profiles return at once, also those that start
+// later. A node calls it when it stops. They would delay the stop, and get no audit entry.
 func (s *Server) EndWaits() { s.stop() }
 
 // Route is the method and the path of an endpoint, and the role that a client needs.

@@ -16,8 +16,8 @@ const (
 	// maxGarbage is about how many bytes of garbage a busy node with a small heap may leave between
 	// two garbage collections. With Go's default, it would have more than twenty a second.
 	maxGarbage = 64 << 20
-	// almostOff replaces GOGC=off, with which Go would also omit the garbage collection that it
-	// forces every two minutes.
+	// almostOff is the GOGC that a node uses in place of "off". With "off", Go would also skip the
+	// garbage collection that it forces every two minutes.
 	almostOff = 1_000_000
 )
 
