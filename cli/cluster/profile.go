@@ -54,5 +54,5 @@ func profile(ctx context.Context, i *command.Invocation) error {
 		Node    uint32 `json:"node"`
 		Seconds int    `json:"seconds"`
 	}{path, p.Node, p.Seconds}
-	return i.PrintOK(result, command.Sprintf("The profile of node %d is in %s. Read it with `go tool pprof -top %s`.", p.Node, path, path))
+	return i.PrintOK(result, command.Sprintf("The profile of node %d is in %s. Read it with `go tool pprof -top FILE`.", p.Node, path))
 }
