@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"os"
+	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
 	"time"
@@ -32,6 +33,7 @@ func paceCollections(ctx context.Context) {
 		if chosen >= 0 {
 			debug.SetGCPercent(chosen)
 		}
+		runtime.GC() // Go counts the two minutes only after a first garbage collection
 		return
 	}
 	defer debug.SetGCPercent(defaultGCPercent)

@@ -66,6 +66,10 @@ func TestGOGCOfTheEnvironmentStays(t *testing.T) {
 func TestGOGCOffDoesNotStopTheErasureOfKeys(t *testing.T) {
 	t.Setenv("GOGC", "off")
 	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // as Go does at its start
+	var before, after debug.GCStats
+	debug.ReadGCStats(&before)
 	paceCollections(t.Context())
+	debug.ReadGCStats(&after)
 	require.Positive(t, debug.SetGCPercent(-1))
+	require.Greater(t, after.NumGC, before.NumGC, "Go forces no garbage collection before the first one")
 }
