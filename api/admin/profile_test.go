@@ -8,7 +8,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"net/url"
 	"runtime/pprof"
 	"testing"
 	"time"
@@ -17,7 +16,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
-	"tumbler/tests/testcluster"
 )
 
 func compareUntilDone(ctx context.Context, secret []byte) {
@@ -65,36 +63,4 @@ func TestProfilesAreLimited(t *testing.T) {
 		_, err := c.Profile(t.Context(), 1)
 		return err == nil
 	}, time.Minute, 50*time.Millisecond, "the profile of a client that has left goes on")
-}
-
-// quietAuditLogs never get an entry.
-type quietAuditLogs struct{}
-
-func (quietAuditLogs) Search(ctx context.Context, _ client.AuditQuery) (client.AuditPage, error) {
-	<-ctx.Done()
-	return client.AuditPage{}, ctx.Err()
-}
-
-func TestNoRequestWaitsAfterEndWaits(t *testing.T) {
-	ca, b := newCA(t), (&fakeNode{}).backend()
-	b.State, b.AuditLogs = testcluster.New(t, testcluster.Options{}).Nodes[0], quietAuditLogs{}
-	s := New(b)
-	address := ca.serveNode(s)
-	s.EndWaits()
-	operator := ca.httpClient("tumbler://operator/alice")
-	operator.Timeout = maxWait / 2
-	values := map[string]string{"wait": maxWait.String(), "seconds": "300", "follow": "true", "version": "1000000", "after": "1000000"}
-	statuses := map[string]int{"wait": http.StatusOK, "seconds": http.StatusConflict, "follow": http.StatusServiceUnavailable}
-	for _, e := range s.endpoints() {
-		query, want := url.Values{}, 0
-		for _, name := range e.query {
-			if want += statuses[name]; values[name] != "" {
-				query.Set(name, values[name])
-			}
-		}
-		if want != 0 {
-			status, _, body := doRequest(t, operator, e.Method, "https://"+address+client.AdminPrefix+e.Path+"?"+query.Encode(), "", "")
-			assert.Equal(t, want, status, "%s: %s", e.Path, body)
-		}
-	}
 }

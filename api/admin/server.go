@@ -90,8 +90,9 @@ func New(b Backend) *Server {
 	return s
 }
 
-// EndWaits makes long polls, audit searches and profiles return at once, also those that start
-// later. A node calls it when it stops. They would delay the stop, and get no audit entry.
+// EndWaits makes the requests that wait, such as long polls and profiles, return at once, also
+// those that start later. A node calls it when it stops. They would delay the stop, and get no
+// audit entry.
 func (s *Server) EndWaits() { s.stop() }
 
 // Route is the method and the path of an endpoint, and the role that a client needs.

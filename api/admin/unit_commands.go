@@ -135,6 +135,7 @@ func (s *Server) liveReport(ctx context.Context, number uint32) (fsm.Unit, *orde
 func (s *Server) waitUntilCleared(ctx context.Context, number uint32) (client.UnitResult, error) {
 	ctx, cancel := context.WithTimeout(ctx, clearTimeout)
 	defer cancel()
+	defer context.AfterFunc(s.stopping, cancel)()
 	for {
 		_, changed := s.backend.State.Watch()
 		var pending bool
