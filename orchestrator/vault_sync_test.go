@@ -225,22 +225,35 @@ func TestAForgedKeyDoesNotHoldUpASyncOfAll(t *testing.T) {
 // slowly for the others.
 func TestADeactivationGoesBeforeTheKeysThatAreDue(t *testing.T) {
 	t.Parallel()
-	f := newSyncFixture(t, 5*o.ConcurrentTurns)
-	f.advance(5 * time.Hour)
-	notDue := f.must(on(kms.ActionActivateManagedKey, f.keys[1].ID)).Key
-	f.waitForKey(notDue.ID, "the activation", (*o.Key).InSync)
-	f.stop()
-	f.advance(2 * time.Hour) // all other keys are due for their check
-	looks, slow := f.answerSlowlyExceptFor(f.keys[0], notDue)
-	f.run(f.service)
-	f.waitForVault("the first keys", func(*o.Vault) bool { return looks.Load() > 1 })
-	// f.keys[0] is somewhere in the line, maybe at its head. notDue would join it at its end.
-	for _, key := range []*o.Key{notDue, f.keys[0]} {
-		if key := f.must(on(kms.ActionDeactivateManagedKey, key.ID)).Key; !key.InSync() || int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
-			t.Errorf("%d of %d keys had their turns before", looks.Load(), len(f.keys))
-		}
+	for name, outage := range map[string]bool{"for their check": false, "after an outage": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newSyncFixture(t, 5*o.ConcurrentTurns)
+			f.advance(5 * time.Hour)
+			notDue := f.must(on(kms.ActionActivateManagedKey, f.keys[1].ID)).Key
+			f.waitForKey(notDue.ID, "the activation", (*o.Key).InSync)
+			f.other.isDown.Store(outage)
+			for _, key := range f.keys {
+				if outage && key.ID != notDue.ID {
+					f.must(on(kms.ActionSyncManagedKey, key.ID))
+				}
+			}
+			f.stop()
+			f.advance(2 * time.Hour) // all other keys are due
+			f.other.isDown.Store(false)
+			looks, slow := f.answerSlowlyExceptFor(f.keys[0], notDue)
+			f.run(f.service)
+			f.waitForVault("the first keys", func(*o.Vault) bool { return looks.Load() > 1 })
+			// f.keys[0] is somewhere in the line, maybe at its head. notDue would join it at its
+			// end.
+			for _, key := range []*o.Key{notDue, f.keys[0]} {
+				if key := f.must(on(kms.ActionDeactivateManagedKey, key.ID)).Key; !key.InSync() || int(looks.Load()) >= len(f.keys)-o.ConcurrentTurns {
+					t.Errorf("%d of %d keys had their turns before", looks.Load(), len(f.keys))
+				}
+			}
+			slow.Reset(time.Millisecond)
+		})
 	}
-	slow.Reset(time.Millisecond)
 }
 
 func TestASyncOfAllWaitsForTheFirstAnswerOfAKeystoreThatHasFailed(t *testing.T) {
