@@ -110,9 +110,16 @@ func call[T any](ctx context.Context, c *Client, r request, body any) (T, error)
 func decodeAdminError(answer *http.Response, body []byte) error {
 	var wire ErrorBody
 	if json.Unmarshal(body, &wire) != nil || wire.Error.Code == "" {
-		wire.Error = Error{Code: CodeInternal, Hint: "check that the address is a node's API address",
-			Message: fmt.Sprintf("%s answered %s without an explanation: %.200s", answer.Request.URL.Host, answer.Status, strings.TrimSpace(string(body)))}
+		wire.Error = Error{Code: CodeInternal, Hint: "check that the address is a node's API address"}
+	}
+	if wire.Error.Message == "" {
+		wire.Error.Message = unexplained(answer, body)
 	}
 	wire.Error.Status, wire.Error.Address = answer.StatusCode, answer.Request.URL.Host
 	return &wire.Error
+}
+
+// unexplained returns the message of an error for an answer that has none.
+func unexplained(answer *http.Response, body []byte) string {
+	return fmt.Sprintf("%s answered %s without an explanation: %.200s", answer.Request.URL.Host, answer.Status, strings.TrimSpace(string(body)))
 }

@@ -210,6 +210,5 @@ func decodeTokenError(answer *http.Response, body []byte) error {
 
 // unexpectedResponse returns an error for an answer that is not from the key interface.
 func unexpectedResponse(answer *http.Response, body []byte) error {
-	return &KMSError{Status: answer.StatusCode,
-		Message: fmt.Sprintf("%s answered %s without an explanation: %.200s", answer.Request.URL.Host, answer.Status, strings.TrimSpace(string(body)))}
+	return &KMSError{Status: answer.StatusCode, Message: unexplained(answer, body)}
 }

@@ -73,6 +73,9 @@ func decodeTransitError(answer *http.Response, body []byte) error {
 	if parts := codeAtEnd.FindStringSubmatch(reason.Message); parts != nil {
 		reason.Message, reason.Code = parts[1], parts[2]
 	}
+	if reason.Message == "" {
+		reason.Message = unexplained(answer, body)
+	}
 	if reason.Code == "UNAUTHORIZED_ERR" || reason.Code == "TOKEN_EXPIRED_ERR" {
 		reason.Status = http.StatusUnauthorized
 	}

@@ -142,17 +142,19 @@ func FuzzErrorResponses(f *testing.F) {
 	f.Add(409, []byte(`{"errors":[{"code":"X","message":"y","target":{"type":"approval","name":"z"}}]}`))
 	f.Add(403, []byte(`{"errors":["permission denied (TOKEN_EXPIRED_ERR)"]}`))
 	f.Add(502, []byte("<html>"))
+	f.Add(409, []byte(`{"error":{"code":"order_open"}}`))
+	f.Add(400, []byte(`{"errors":[""]}`))
 	f.Fuzz(func(t *testing.T, status int, body []byte) {
 		answer := &http.Response{StatusCode: status, Request: httptest.NewRequest("POST", "https://node-1:8443/", nil)}
-		if err := new(Error); !errors.As(decodeAdminError(answer, body), &err) || err.Code == "" || err.Status != status || err.Error() == "" {
+		if err := new(Error); !errors.As(decodeAdminError(answer, body), &err) || err.Code == "" || err.Status != status || err.Message == "" {
 			t.Errorf("%d with %q: %+v", status, body, err)
 		}
 		for _, refusal := range []func(*http.Response, []byte) error{decodeKMSError, decodeTokenError, decodeVaultError} {
-			if err := new(KMSError); !errors.As(refusal(answer, body), &err) || err.Status != status || err.Error() == "" {
+			if err := new(KMSError); !errors.As(refusal(answer, body), &err) || err.Status != status || err.Message == "" {
 				t.Errorf("%d with %q: %+v", status, body, err)
 			}
 		}
-		if err := new(KMSError); !errors.As(decodeTransitError(answer, body), &err) || err.Status != status && err.Status != http.StatusUnauthorized {
+		if err := new(KMSError); !errors.As(decodeTransitError(answer, body), &err) || err.Status != status && err.Status != http.StatusUnauthorized || err.Message == "" {
 			t.Errorf("%d with %q: %+v", status, body, err)
 		}
 	})
