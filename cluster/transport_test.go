@@ -168,12 +168,10 @@ func TestHugeTermsAreRejected(t *testing.T) {
 	_, err := hostile.calls.callMember(f.ctx(), victim.id, methodCommitted, commitNotice{1 << 62, entryID{last.Index, last.Term}}.appendTo(nil))
 	f.noError(err)
 	write()
-	// With that term the victim would make the next step wait in vain.
-	for _, step := range []func(){func() { f.noError(<-proposed) }, func() { f.propose(victim, "after the forged notice") }} {
-		step()
-		if term := victim.raft.CurrentTerm(); term >= 1<<60 {
-			t.Fatalf("the victim accepted term %d", term)
-		}
+	f.noError(<-proposed)
+	f.propose(victim, "after the forged notice")
+	if term := victim.raft.CurrentTerm(); term >= 1<<60 {
+		t.Errorf("the victim accepted term %d", term)
 	}
 
 	// The hostile member has a huge term, and sends it in each of its answers.
