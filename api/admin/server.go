@@ -90,9 +90,9 @@ func New(b Backend) *Server {
 	return s
 }
 
-// EndWaits makes the requests that wait, such as long polls and profiles, return at once, also
-// those that start later. A node calls it when it stops. They would delay the stop, and get no
-// audit entry.
+// EndWaits makes waiting requests, such as long polls and profiles, return immediately. Later
+// requests do not wait either. A node calls it when it stops, since a waiting request would delay
+// the stop and could miss its audit entry.
 func (s *Server) EndWaits() { s.stop() }
 
 // Route is the method and the path of an endpoint, and the role that a client needs.

@@ -119,7 +119,7 @@ func decodeAdminError(answer *http.Response, body []byte) error {
 	return &wire.Error
 }
 
-// unexplained returns the message of an error for an answer that has none.
+// unexplained returns the error text to use when the answer has no message of its own.
 func unexplained(answer *http.Response, body []byte) string {
 	return fmt.Sprintf("%s answered %s without an explanation: %.200s", answer.Request.URL.Host, answer.Status, strings.TrimSpace(string(body)))
 }
