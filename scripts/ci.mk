@@ -106,7 +106,7 @@ LARGEST_REQUESTS := TestWhatTransitReturnsCanBeSentBack
 test-with-race-detector:
 	CGO_ENABLED=1 go build $(RACE) -ldflags='-s -w' $(TAGS),failpoints \
 		-o bin/tumbler-race ./cli/tumbler
-	$(RELEASE) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
+	$(WITH_CARDS) go build -ldflags='-s -w' $(TAGS),failpoints -o bin/tumbler-points ./cli/tumbler
 	@packages=$$(go list $(TAGS) $(TEST)); \
 	packages=$$(grep -vxF $(WITHOUT_RACE_DETECTOR:%=-e %) <<<"$$packages" || true); \
 	failed=0; \

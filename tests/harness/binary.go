@@ -22,9 +22,6 @@ const (
 	binaryWithoutRaceEnv = "TUMBLER_BINARY_WITHOUT_RACE_DETECTOR"
 )
 
-// initialBinary is the value of binaryEnv when Main started the tests.
-var initialBinary string
-
 // overlayEnv names a file for `go build -overlay`. `make mutants` uses it to plant a bug in the
 // program.
 const overlayEnv = "TUMBLER_OVERLAY"
@@ -39,7 +36,7 @@ func Main(m *testing.M) int {
 			return 1
 		}
 	}
-	if initialBinary = os.Getenv(binaryEnv); initialBinary != "" {
+	if os.Getenv(binaryEnv) != "" {
 		return m.Run()
 	}
 	dir, err := os.MkdirTemp("", "tumbler-test-")
@@ -56,33 +53,38 @@ func Main(m *testing.M) int {
 		fmt.Fprintln(os.Stderr, "harness:", err)
 		return 1
 	}
-	initialBinary = os.Getenv(binaryEnv)
 	return m.Run()
 }
 
 // buildBinary builds the program, and sets the environment variable name to its path.
 func buildBinary(name, binary string, race bool) error {
-	module, err := exec.Command("go", "env", "GOMOD").Output()
+	root, err := moduleRoot()
 	if err != nil {
-		return fmt.Errorf("go env GOMOD: %w", err)
+		return err
 	}
-	args, env := []string{"build", "-buildvcs=false", "-tags", "hashicorpmetrics,pebblegozstd,failpoints", "-o", binary}, os.Environ()
+	args, env := []string{"build", "-buildvcs=false", "-ldflags=-s -w", "-tags", "hashicorpmetrics,pebblegozstd,failpoints", "-o", binary}, os.Environ()
 	env = append(env, "GODEBUG=") // strict FIPS mode is not for the compiler
 	if overlay := os.Getenv(overlayEnv); overlay != "" {
 		args = append(args, "-overlay", overlay)
 	}
-	switch {
-	case race:
+	if race {
 		args = append(args, "-race")
-	case raceDetector:
-		env = append(env, "CGO_ENABLED=0")
 	}
 	command := exec.Command("go", append(args, "./cli/tumbler")...)
-	command.Dir, command.Env = filepath.Dir(strings.TrimSpace(string(module))), env
+	command.Dir, command.Env = root, env
 	if out, err := command.CombinedOutput(); err != nil {
 		return fmt.Errorf("building the program: %w\n%s", err, out)
 	}
 	return os.Setenv(name, binary)
+}
+
+// moduleRoot returns the root directory of the source tree.
+func moduleRoot() (string, error) {
+	module, err := exec.Command("go", "env", "GOMOD").Output()
+	if err != nil {
+		return "", fmt.Errorf("go env GOMOD: %w", err)
+	}
+	return filepath.Dir(strings.TrimSpace(string(module))), nil
 }
 
 // NextRelease builds the program once more, as a release with this name that supports the next

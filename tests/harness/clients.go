@@ -114,26 +114,20 @@ func (c *Cluster) Environment() []string {
 	return append(c.Env(), "TUMBLER_ADDRESS="+strings.Join(access.Addresses, ","))
 }
 
-// Binary returns the path of the program with which tests run commands. Unless UseCards was called,
-// it has no race detector, which would make each command three times slower. The tests of package
-// cli run the same commands with the race detector.
+// Binary returns the path of the program with which tests run commands. It has no race detector,
+// which would make each command three times slower. The tests of package cli run the same commands
+// with the race detector.
 func (c *Cluster) Binary() string {
 	plain := os.Getenv(binaryWithoutRaceEnv)
 	switch {
 	case c.CommandProgram != "":
 		return c.CommandProgram
-	case c.cards:
-		return initialBinary
 	case raceDetector && plain != "":
 		return plain
 	default:
 		return c.nodeBinary
 	}
 }
-
-// UseCards makes commands run the program that supports smart cards. It links C code, which the
-// program without the race detector does not.
-func (c *Cluster) UseCards() { c.cards = true }
 
 // Run runs a tumbler command as an administrator, and returns its standard output and standard
 // error together.

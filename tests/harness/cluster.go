@@ -28,7 +28,6 @@ type Cluster struct {
 
 	t           *testing.T // the running test, or the subtest that Sub runs
 	nodeBinary  string     // path of the program that the nodes run
-	cards       bool       // UseCards was called
 	orderDigest string     // digest of the order for which WaitRotationState waits
 
 	initialize                      func() // NewCluster calls it when all nodes have joined

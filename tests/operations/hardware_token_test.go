@@ -30,7 +30,6 @@ func TestATokenSealsACluster(t *testing.T) {
 		return fmt.Sprintf(`type: pkcs11, pkcs11: {module: %q, token: "%d", key: %s, pin_file: %q}`, cards.Module, token, key, pin)
 	}
 	c, keys, spare := startOnHardware(t, func(number uint32) string { return byToken(number, number, "unseal") })
-	c.UseCards()
 	rescue := filepath.Join(dir, "rescue")
 	pin, guard := filepath.Join(dir, "1"), filepath.Join(c.Node(1).DataDir(), "pin-rejected")
 

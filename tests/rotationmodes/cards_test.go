@@ -16,7 +16,6 @@ import (
 func (i *instance) rotateByCards(suite order.Suite, owners ...string) {
 	cards := softhsm.New(i.t, owners...)
 	i.t.Setenv("TUMBLER_CARD_PIN", softhsm.PIN)
-	i.cluster.UseCards()
 	i.cluster.MustRun("tke", "sigkey-add", "--name", owners[0], "--card", cards.URI(owners[0]))
 	i.cluster.MustRun("tke", "cryptounit-admin-add", "--administrator", "4", "--keynum", "1,2")
 	i.rotate(fmt.Sprintf("%d smart cards, %v", len(owners), suite), func(*testing.T) {

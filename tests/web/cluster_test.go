@@ -107,7 +107,6 @@ func startApp(ctx context.Context, t *testing.T, c *harness.Cluster, workstation
 func newCardWorkstation(t *testing.T, c *harness.Cluster) string {
 	t.Helper()
 	cards, dir := softhsm.New(t, "Dora", "Erin"), t.TempDir()
-	c.UseCards()
 	t.Setenv("TUMBLER_CARD_PIN", softhsm.PIN)
 	for i, name := range []string{"Dora", "Erin"} {
 		c.MustRun("tke", "sigkey-add", "--name", name, "--card", cards.URI(name))
