@@ -9,7 +9,7 @@ import (
 
 // Version is the release of this program. The value here names the next release. `make build`
 // replaces it with the exact version: see scripts/version.sh.
-var Version = "0.8.0-dev"
+var Version = "0.9.0-dev"
 
 // ErasesKeys reports whether this program erases keys from memory after use. One that a plain
 // `go build` or `go install` has made does not.

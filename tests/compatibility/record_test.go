@@ -40,6 +40,7 @@ var checksums = map[string]string{
 	"0.5.0": "45ee261110c3c528f8059abb703996595306529e042d16ef0a0404e75b88c18f",
 	"0.6.0": "c89f56b7edcc99e43d5d42c1c4355b2867181afe9382040df96b34e27e0e85ff",
 	"0.7.0": "508cd6538e6c8122731a31fc8e6e9793244efad63adfc01ab4b8b9df9917a2af",
+	"0.8.0": "5af6aefa313e3c36ea772c7b6fccd429cd9e52b6d7225e2fd9eccc90e974adbb",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

@@ -26,6 +26,7 @@ var All = []Release{
 	{Version: "0.5.0", Commit: "a3cddd11276fea95c2d9ed46c5bcd4dba0b86cb8", FeatureLevel: 5},
 	{Version: "0.6.0", Commit: "280d4fd62972a0022040d877cec03d63b3c8398f", FeatureLevel: 6},
 	{Version: "0.7.0", Commit: "4553152c85321de99dde2740eef1b522139b8c77", FeatureLevel: 7},
+	{Version: "0.8.0", Commit: "441be26f1ba04396e25e3106b986fad4335849e7", FeatureLevel: 8},
 }
 
 // Format0 is the release before All. Its data must be converted, and its nodes cannot be members of
