@@ -25,7 +25,8 @@ func Make(t testing.TB, targets ...string) (bin string) {
 		t.Fatal(err)
 	}
 	command := exec.CommandContext(t.Context(), "make", targets...)
-	// The variables of the make that runs the test, such as KEYS or ONLY, are not for these targets.
+	// The variables of the make that runs the test, such as KEYS or ONLY, are not for these
+	// targets.
 	command.Dir, command.Env = root, append(os.Environ(), "MAKEFLAGS=")
 	if out, err := command.CombinedOutput(); err != nil {
 		t.Fatalf("make %s: %v\n%s", targets, err, out)
