@@ -4,7 +4,7 @@
 // Each file in planted/ describes one bug (a mutant): a title, the source file, the test that must
 // fail, and the text to replace. `go test -overlay` compiles the changed source file instead of the
 // original, so the working tree does not change. A bug counts as missed if its code does not
-// compile, or if its test passes, is skipped or does not end.
+// compile, or if its test passes, is skipped, or hangs without having failed.
 package main
 
 import (
@@ -43,6 +43,7 @@ var errMissed = errors.New("the tests missed a planted bug")
 func run(ctx context.Context) error {
 	short := flag.Bool("short", false, "plant only the bugs that are marked `short: yes`")
 	only := flag.String("only", "", "plant only bugs whose names match this regular expression")
+	list := flag.Bool("list", false, "plant nothing, but print the name, the package and the test of each bug, with tabs between them")
 	flag.Parse()
 	names, err := regexp.Compile(*only)
 	if err != nil {
@@ -59,6 +60,12 @@ func run(ctx context.Context) error {
 	all = slices.DeleteFunc(all, func(m *mutant) bool { return *short && !m.short || !names.MatchString(m.name) })
 	if len(all) == 0 {
 		return errors.New("no planted bug matches: check -only, and run this command in the root directory of the project")
+	}
+	if *list {
+		for _, m := range all {
+			fmt.Printf("%s\t%s\t%s\n", m.name, m.pkg, m.test)
+		}
+		return nil
 	}
 	temp, err := os.MkdirTemp("", "mutants-")
 	if err != nil {
@@ -107,8 +114,8 @@ func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err erro
 	return caught, ctx.Err()
 }
 
-// checkWithoutBugs runs the test of each mutant without a planted bug, and returns an error if one
-// fails.
+// checkWithoutBugs runs the tests of all mutants without a planted bug, in one process for each
+// package. It returns an error if one does not pass.
 func (r runner) checkWithoutBugs(ctx context.Context, all []*mutant) error {
 	tests := map[string][]*mutant{} // by package, with one mutant for each test
 	for _, m := range all {
@@ -120,14 +127,18 @@ func (r runner) checkWithoutBugs(ctx context.Context, all []*mutant) error {
 	group.SetLimit(workers)
 	for pkg, mutants := range tests {
 		group.Go(func() error {
-			binary := filepath.Join(r.temp, filepath.Base(pkg)+".test")
+			binary := filepath.Join(r.temp, strings.ReplaceAll(pkg, "/", "-")+".test")
 			defer func() { _ = os.Remove(binary) }()
 			if err := r.build(ctx, pkg, binary); err != nil {
 				return err
 			}
+			out, ended := r.test(ctx, binary, mutants)
+			if ended != nil {
+				return fmt.Errorf("package %s: %w\n%s\n%s", pkg, ended, strings.Join(failedTest.FindAllString(out, -1), "\n"), tail([]byte(out)))
+			}
 			for _, m := range mutants {
-				if passed, err := r.test(ctx, binary, m); err != nil || !passed {
-					return errors.Join(fmt.Errorf("package %s: %s should pass without a planted bug", pkg, m.test), err)
+				if passed, _ := parseVerdict(m.test, out, nil); !passed {
+					return fmt.Errorf("package %s: %s is skipped, or does not exist", pkg, m.test)
 				}
 			}
 			return nil
@@ -135,6 +146,8 @@ func (r runner) checkWithoutBugs(ctx context.Context, all []*mutant) error {
 	}
 	return group.Wait()
 }
+
+var failedTest = regexp.MustCompile(`--- FAIL: .*`)
 
 // testTimeout is how long one test may take.
 const testTimeout = 2 * time.Minute
@@ -166,7 +179,8 @@ func (r runner) runMutant(ctx context.Context, m *mutant) (v verdict) {
 	if v.err = r.build(ctx, m.pkg, binary, "-overlay", overlay); v.err != nil {
 		return v
 	}
-	passed, err := r.test(ctx, binary, m, "TUMBLER_OVERLAY="+overlay)
+	out, ended := r.test(ctx, binary, []*mutant{m}, "TUMBLER_OVERLAY="+overlay, "TUMBLER_BINARY=") // a program that is built already lacks the bug
+	passed, err := parseVerdict(m.test, out, ended)
 	v.caught, v.err = err == nil && !passed, err
 	return v
 }
@@ -198,9 +212,9 @@ func (r runner) overlay(m *mutant) (string, error) {
 const buildTags = "hashicorpmetrics,pebblegozstd"
 
 // build compiles the tests of a package to the file binary. more has additional arguments for
-// `go test`.
+// `go test`. It measures no coverage, because the tool for that does not read an overlay.
 func (r runner) build(ctx context.Context, pkg, binary string, more ...string) error {
-	arguments := append([]string{"test", "-c", "-vet=off", "-ldflags=-s -w", "-tags", buildTags, "-o", binary}, more...)
+	arguments := append([]string{"test", "-c", "-vet=off", "-cover=false", "-ldflags=-s -w", "-tags", buildTags, "-o", binary}, more...)
 	command := exec.CommandContext(ctx, "go", append(arguments, "./"+pkg)...)
 	command.Dir = r.root
 	if out, err := command.CombinedOutput(); err != nil {
@@ -209,24 +223,39 @@ func (r runner) build(ctx context.Context, pkg, binary string, more ...string) e
 	return nil
 }
 
-// test runs the test of a mutant, and reports whether it passed. It returns an error if the test
-// neither passed nor failed. env has additional environment variables. Tests that start clusters
-// build the program with the overlay in TUMBLER_OVERLAY.
-func (r runner) test(ctx context.Context, binary string, m *mutant, env ...string) (passed bool, err error) {
-	command := exec.CommandContext(ctx, binary, "-test.v", "-test.timeout", testTimeout.String(), "-test.run", m.runPattern())
-	command.Dir, command.Env = filepath.Join(r.root, m.pkg), append(os.Environ(), env...)
+// test runs the tests of mutants of one package until the first failure, in the size that they have
+// in .ci/run. It returns the output and the error of the test program. env has additional
+// environment variables. Tests that start clusters build the program with the overlay in
+// TUMBLER_OVERLAY.
+func (r runner) test(ctx context.Context, binary string, mutants []*mutant, env ...string) (string, error) {
+	var patterns []string
+	for _, m := range mutants {
+		patterns = append(patterns, m.runPattern())
+	}
+	// With test2json the result of a subtest is printed at once, also if its parent then hangs.
+	command := exec.CommandContext(ctx, binary, "-test.v=test2json", "-test.failfast", "-test.run", strings.Join(patterns, "|"),
+		"-test.timeout", (time.Duration(len(mutants)) * testTimeout).String())
+	command.Dir = filepath.Join(r.root, mutants[0].pkg)
+	command.Env = slices.Concat(os.Environ(), []string{"TUMBLER_LONG="}, env)
+	command.WaitDelay = 5 * time.Second // a process that the test has left behind may keep the output open
 	out, err := command.CombinedOutput()
-	return parseVerdict(m.test, string(out), err)
+	if errors.Is(err, exec.ErrWaitDelay) {
+		err = nil
+	}
+	return strings.ReplaceAll(string(out), "\x16", ""), err // test2json puts this byte before some lines
 }
 
 // parseVerdict reports whether a test passed, by the output of the test program. ended is the error
 // of that program. parseVerdict returns an error if the test neither passed nor failed.
 func parseVerdict(test, out string, ended error) (passed bool, err error) {
-	found := regexp.MustCompile(`(?m)^\s*--- (PASS|FAIL): ` + regexp.QuoteMeta(test) + ` \(`).FindStringSubmatch(out)
+	has := func(pattern string) bool { return regexp.MustCompile(pattern).MatchString(out) }
+	name := regexp.QuoteMeta(test)
 	switch {
-	case found != nil && found[1] == "FAIL":
+	case has(`(?m)^\s*--- FAIL: ` + name + `(/\S*)? \(`):
 		return false, nil
-	case found != nil && ended == nil:
+	case has(`(?ms)^panic: test timed out.*^testing\.\(\*common\)\.FailNow\(`): // it has failed, and hangs while it cleans up
+		return false, nil
+	case has(`(?m)^\s*--- PASS: `+name+` \(`) && ended == nil:
 		return true, nil
 	}
 	return false, fmt.Errorf("%s neither passed nor failed: %w\n%s", test, errors.Join(ended, errNoVerdict), tail([]byte(out)))

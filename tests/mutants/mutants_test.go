@@ -1,9 +1,12 @@
+//go:build !race
+
 package main
 
 import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"go/ast"
 	"go/importer"
 	"go/parser"
@@ -16,9 +19,31 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"tumbler/tests/fixtures/command"
+	"tumbler/tests/fixtures/level"
 )
 
 const root = "../.."
+
+func TestMain(m *testing.M) {
+	command.Serve(main)
+	os.Exit(m.Run())
+}
+
+// TestShortForm plants a few bugs whose tests compile fast. Its long form plants those that are
+// marked `short: yes`.
+func TestShortForm(t *testing.T) {
+	level.CI(t)
+	choice := level.Pick("-only=^(signature_counted_twice|equal_parts_taken|lease_04_unconfirmed)$", "-short")
+	chosen := strings.Count(string(command.Run(t, choice, "-list")), "\n")
+	if chosen < 3 {
+		t.Fatalf("%s chooses only %d bugs", choice, chosen)
+	}
+	if want := fmt.Sprintf("\n%d caught / %[1]d planted", chosen); !strings.Contains(string(command.Run(t, choice)), want) {
+		t.Errorf("the output lacks %q", want)
+	}
+}
 
 func planted(t *testing.T) []*mutant {
 	t.Helper()
@@ -53,6 +78,7 @@ func TestEveryMutantCanBePlanted(t *testing.T) {
 // TestEveryMutantCompiles type-checks the package of each mutant with the bug, because
 // `make mutants` can test only mutants that compile.
 func TestEveryMutantCompiles(t *testing.T) {
+	level.CI(t)
 	packages := listPackages(t)
 	set := token.NewFileSet()
 	imports := importer.ForCompiler(set, "gc", func(path string) (io.ReadCloser, error) { return os.Open(packages[path].Export) })
@@ -93,9 +119,9 @@ type listedPackage struct {
 // listPackages returns all packages of the module and their dependencies, by import path.
 func listPackages(t *testing.T) map[string]listedPackage {
 	t.Helper()
-	command := exec.CommandContext(t.Context(), "go", "list", "-tags", buildTags, "-export", "-deps", "-json=ImportPath,Dir,Export,GoFiles", "./...")
-	command.Dir, command.Stderr = root, os.Stderr
-	out, err := command.Output()
+	list := exec.CommandContext(t.Context(), "go", "list", "-tags", buildTags, "-export", "-deps", "-json=ImportPath,Dir,Export,GoFiles", "./...")
+	list.Dir, list.Stderr = root, os.Stderr
+	out, err := list.Output()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -162,7 +188,7 @@ func TestInvalidMutantsAreRejected(t *testing.T) {
 }
 
 // TestOnlyATestThatFailsCatchesABug checks that parseVerdict returns an error for tests that were
-// skipped, did not end, or do not exist.
+// skipped, hang without having failed, or do not exist.
 func TestOnlyATestThatFailsCatchesABug(t *testing.T) {
 	exit := errors.New("exit status 1")
 	for name, c := range map[string]struct {
@@ -177,6 +203,8 @@ func TestOnlyATestThatFailsCatchesABug(t *testing.T) {
 		"no such test":         {"testing: warning: no tests to run\nPASS\n", nil, false, false},
 		"the test is skipped":  {"--- SKIP: TestX (0.00s)\nPASS\n", nil, false, false},
 		"the test hangs":       {"=== RUN   TestX\npanic: test timed out after 2m0s\n", exit, false, false},
+		"a subtest fails":      {"--- FAIL: TestX/a (0.01s)\npanic: test timed out after 2m0s\n", exit, false, true},
+		"its clean-up hangs":   {"panic: test timed out after 2m0s\nruntime.Goexit()\ntesting.(*common).FailNow(0x1)\n", exit, false, true},
 		"the process crashes":  {"=== RUN   TestX\nfatal error: all goroutines are asleep - deadlock!\n", exit, false, false},
 		"a later test crashes": {"--- PASS: TestX (0.01s)\nPASS\n", exit, false, false},
 	} {
