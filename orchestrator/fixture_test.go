@@ -17,6 +17,7 @@ import (
 	"tumbler/keystore/external"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/testcluster"
 )
@@ -218,6 +219,7 @@ func (f *fixture) waitForKey(id fsm.ID, what string, holds func(*o.Key) bool) *o
 		if f.check(err); holds(key) {
 			return key
 		}
+		daemon.Check(f.t)
 		if time.Since(start) > time.Minute {
 			f.t.Fatalf("waited in vain for %s: version %d is in use, and the copies are %+v", what, key.InUse, key.Copies)
 		}

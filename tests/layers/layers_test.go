@@ -179,7 +179,7 @@ func violations(all []sourceFile, rules map[string]rule) (found []string) {
 
 func (r rule) allows(imported string, by sourceFile) bool {
 	if ours, ok := strings.CutPrefix(imported, "./"); ok {
-		return slices.Contains(r.ours, ours) || by.isTest() && (ours == by.pkg || ours == "tests/fixtures/level" || slices.Contains(r.tests, ours))
+		return slices.Contains(r.ours, ours) || by.isTest() && (ours == by.pkg || ours == "tests/fixtures/level" || ours == "tests/fixtures/daemon" || slices.Contains(r.tests, ours))
 	}
 	host, _, _ := strings.Cut(imported, "/")
 	others := r.others

@@ -26,6 +26,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit/order"
 	"tumbler/internal/auditcopy"
+	"tumbler/tests/fixtures/daemon"
 )
 
 // syncBuffer is a bytes.Buffer that is safe for concurrent use.
@@ -116,6 +117,7 @@ func (n *testNode) status() Status { return n.sinks.Status()[0] }
 func (n *testNode) waitFor(what string, holds func() bool) {
 	n.t.Helper()
 	for deadline := time.Now().Add(time.Minute); !holds(); time.Sleep(5 * time.Millisecond) {
+		daemon.Check(n.t)
 		if time.Now().After(deadline) {
 			n.t.Fatalf("waited in vain for %s. The sink has logged:\n%s", what, &n.logged)
 		}

@@ -14,6 +14,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/tests/fixtures/authority"
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/fixtures/rsyslog"
 )
@@ -26,10 +27,10 @@ func startRsyslog(t testing.TB) (*testNode, *rsyslog.Server) {
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	free.Close()
-	server, err := rsyslog.New(rsyslog.Config{Repository: "../../..", Dir: t.TempDir(), Port: free.Addr().(*net.TCPAddr).Port, CA: own.CA, Cert: own.Cert, Key: own.Key})
+	server, err := rsyslog.New(rsyslog.Config{Repository: "../../..", Dir: t.TempDir(), Port: free.Addr().(*net.TCPAddr).Port, CA: own.CA, Cert: own.Cert, Key: own.Key, OnEnd: daemon.Fail(t)})
 	require.NoError(t, err)
-	require.NoError(t, server.Start())
 	t.Cleanup(func() { _ = server.Stop(syscall.SIGKILL) })
+	require.NoError(t, server.Start())
 	n := newTestNode(t, Target{Type: Syslog, Address: server.Address, Overlap: 500 * time.Millisecond})
 	n.config.TLS = func(Target) (*tls.Config, error) {
 		pair, err := tls.LoadX509KeyPair(client.Cert, client.Key)
