@@ -219,8 +219,14 @@ func (c *Cluster) handleJoin(ctx context.Context, caller Peer, body []byte) ([]b
 		return nil, fmt.Errorf("decoding a join request: %w", err)
 	}
 	forwarded := string(caller.ID) != request.ID
-	if forwarded && (!c.isMember(caller.ID) || c.authorize(caller.ID) != nil) {
+	if forwarded && !c.isMember(caller.ID) {
 		return nil, fmt.Errorf("%w: %s sent a join request for %s", ErrNotAuthorized, nodeName(caller.ID), nodeName(raft.ServerID(request.ID)))
+	}
+	if forwarded {
+		// If this node cannot confirm the members just now, the error makes the joining node try again.
+		if err := c.authorize(caller.ID); err != nil {
+			return nil, err
+		}
 	}
 	if err := c.checkUsable(); err != nil {
 		return nil, err

@@ -17,6 +17,7 @@ import (
 )
 
 func TestJoinNeedsToken(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	third := f.open(f.config(3))
@@ -33,7 +34,25 @@ func TestJoinNeedsToken(t *testing.T) {
 	f.noError(third.Join(f.ctx(), nodes[0].Address(), "used up")) // a member needs no token
 }
 
+// A busy leader may fail to confirm the members for a moment. That must not end a join through a
+// follower.
+func TestAForwardedJoinIsTriedAgainWhileTheMembersAreUnconfirmed(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	nodes := f.cluster(2)
+	one, two, third := nodes[0], nodes[1], f.open(f.config(3))
+	f.network.Cut(1, 2)
+	one.compareMu.Lock() // a comparison that got its answer before the cut must end first
+	one.membersConfirmedAt.set(time.Now().Add(-time.Hour))
+	one.compareMu.Unlock()
+	request := must(json.Marshal(joinRequest{ID: string(third.id), Address: third.Address(), Cluster: one.clusterID(), Token: goodToken}))
+	if _, err := one.handleJoin(f.ctx(), Peer{Number: 2, ID: two.id}, request); !isRetriable(err) {
+		t.Errorf("the joining node would not try again after: %v", err)
+	}
+}
+
 func TestJoinCanBeRepeatedAfterCrash(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	first := f.cluster(1)[0]
 	config := f.config(2)
@@ -63,6 +82,7 @@ func TestJoinCanBeRepeatedAfterCrash(t *testing.T) {
 // TestJoinWaitsForVote: a joining node has already received entries, and then loses its connections
 // for longer than rejoinTimeout. Join must not return before the node is a voter.
 func TestJoinWaitsForVote(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	_, err := nodes[0].Propose(f.ctx(), []byte("table"), bigTable())
@@ -88,6 +108,7 @@ func TestJoinWaitsForVote(t *testing.T) {
 // TestJoiningNodeRejectsRemovedMember: a member is removed after the leader has sent the list of
 // members to a joining node.
 func TestJoiningNodeRejectsRemovedMember(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	f.transfer(nodes[0], 1)
@@ -108,6 +129,7 @@ func TestJoiningNodeRejectsRemovedMember(t *testing.T) {
 // TestJoiningNodeKnowsMembersBeforeLog: the log begins with old memberships, and their voters may
 // have been removed since.
 func TestJoiningNodeKnowsMembersBeforeLog(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	joining := f.open(f.config(3))
@@ -127,6 +149,7 @@ func TestJoiningNodeKnowsMembersBeforeLog(t *testing.T) {
 
 // TestInterruptedJoinLeavesNoMembers: a node starts to join one cluster, and then joins another.
 func TestInterruptedJoinLeavesNoMembers(t *testing.T) {
+	t.Parallel()
 	f, other := newFixture(t), newFixture(t)
 	first, second := f.cluster(1)[0], other.cluster(1)[0]
 	for i := range 20 {
@@ -148,6 +171,7 @@ func TestInterruptedJoinLeavesNoMembers(t *testing.T) {
 // TestInterruptedNodeCannotJoinWithAnOldTerm: the node has a high term from another cluster. In
 // this one, the leader would step down because of it.
 func TestInterruptedNodeCannotJoinWithAnOldTerm(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	member, joining := f.cluster(1)[0], f.open(f.config(2))
 	check(joining.setClusterID([16]byte(must(hex.DecodeString(unknownLogName)))))
@@ -164,6 +188,7 @@ func TestInterruptedNodeCannotJoinWithAnOldTerm(t *testing.T) {
 // maxAddress, so they could no longer confirm who the members are. The address works, because Go
 // accepts a port with leading zeros.
 func TestJoinRejectsTooLongAddress(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	member := f.cluster(1)[0]
 	next := f.open(f.config(2))
@@ -180,6 +205,7 @@ func TestJoinRejectsTooLongAddress(t *testing.T) {
 // TestWelcomeNeedsTheJoinSecret: a node that is not a member sends a welcome to a member that joins
 // again.
 func TestWelcomeNeedsTheJoinSecret(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	stranger := f.open(f.config(66))
@@ -206,6 +232,7 @@ func TestWelcomeNeedsTheJoinSecret(t *testing.T) {
 // It must also reject a welcome of such a node that knows the secret, because a compromised member
 // has forwarded it.
 func TestRejoiningMemberIgnoresNonMembers(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	victim, other := nodes[0], nodes[1]
@@ -241,6 +268,7 @@ func TestRejoiningMemberIgnoresNonMembers(t *testing.T) {
 // TestOnlyOneOfTwoNodesWithSameNumberJoins: two new nodes with the number 2 join at the same time,
 // with the same token.
 func TestOnlyOneOfTwoNodesWithSameNumberJoins(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	leader := f.cluster(1)[0]
 	joined := make(chan error, 2)
