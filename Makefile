@@ -1,5 +1,5 @@
-# The commands that developers and CI run. `make help` lists them. The files that are included at
-# the end have the rest: CI, installation, and the long checks.
+# The commands that developers and CI run. `make help` lists the usual ones. The files that are
+# included at the end have the rest: the tests, installation, and the long checks.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -13,8 +13,7 @@ TAGS := -tags hashicorpmetrics,pebblegozstd
 # Without the Git revision, the programs of the tests depend only on the source files.
 export GOFLAGS ?= -buildvcs=false
 # A released program links no C code, and erases the memory in which it used keys (runtime/secret).
-# Lint and the tests without the race detector use the same settings, and so share their
-# compiled packages. Only smart cards, PKCS #11 keystores and the PKCS #11 module need C.
+# Only smart cards, PKCS #11 keystores and the PKCS #11 module need C.
 RELEASE := CGO_ENABLED=0 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 WITH_CARDS := CGO_ENABLED=1 GOEXPERIMENT=runtimesecret GOFLAGS="$(GOFLAGS) -trimpath"
 FIPS := $(RELEASE) GOFIPS140=certified
@@ -26,8 +25,9 @@ PGO := -pgo=cli/tumbler/cpu.pgo
 DEMO = ./tests/demo -keys $(KEYS) $(TUMBLER_DEV_PORT:%=-base-port %)
 
 ##@ Begin
-help: ## list the targets
+help:
 	@awk -f scripts/help.awk $(MAKEFILE_LIST)
+	@echo; echo "tests/README.md has the targets for single suites, and for more benchmarks."
 
 deps: ## install the system packages of all targets (as root), or list the missing ones
 	@bash scripts/deps.sh
@@ -56,26 +56,16 @@ fips: ## build bin/tumbler-fips, which uses Go's validated module (docs/operate/
 	$(FIPS) go build $(TAGS) $(SET_VERSION) -o bin/tumbler-fips ./cli/tumbler
 
 module: ## build the PKCS #11 module bin/libtumbler-pkcs11.so (needs gcc)
-	$(WITH_CARDS) go build -buildmode=c-shared -ldflags='-s -w' \
+	$(WITH_CARDS) go build $(COVERAGE) -buildmode=c-shared -ldflags='-s -w' \
 		-o bin/pkcs11-backend.so ./pkcs11/backend
 	gcc -O2 -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden \
 		-Wl,-Bsymbolic,-z,nodelete,-z,relro,-z,now -DBACKEND='"bin/pkcs11-backend.so"' \
 		-o bin/libtumbler-pkcs11.so.new pkcs11/front/front.c
 	mv bin/libtumbler-pkcs11.so.new bin/libtumbler-pkcs11.so
 
-generate: ## generate Go files after a change of *.proto or cryptoki/numbers.go (needs protoc)
+# Run this after a change of *.proto or cryptoki/numbers.go. It needs protoc.
+generate:
 	go generate ./cryptoki ./api/grep11/wire
-
-##@ Check a change
-format: ## format the code, and fit comments and prose into 100 columns
-	gofmt -w .
-	$(RELEASE) go test $(TAGS) -vet=off ./tests/reflow -run Width -update
-
-lint: deps-c check-format linters ## check the format, and run all linters, go vet included
-
-test: deps-test ## run the short tests with the race detector (TEST=./fsm/... for some); no root
-	@$(MAKE) --jobs 2 --keep-going test-computing test-with-race-detector
-	@bash scripts/deps.sh test # says again which tests were skipped
 
 include scripts/ci.mk packaging/install.mk tests/checks.mk
 

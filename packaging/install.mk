@@ -10,7 +10,8 @@ CONTAINERS ?= podman
 NFPM := -modfile=scripts/nfpm.mod github.com/goreleaser/nfpm/v2/cmd/nfpm
 
 ##@ Install and package
-all: share $(if $(CARDS),cards module) ## build all that `make install` installs
+# all builds what `make install` installs.
+all: share $(if $(CARDS),cards module)
 
 # bin/share has the layout of PREFIX/share.
 share: build

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 )
 
 // These environment variables have the paths of the built program, and of a build without the race
@@ -45,8 +46,8 @@ func Main(m *testing.M) int {
 		return 1
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	err = buildBinary(binaryEnv, filepath.Join(dir, "tumbler"), raceDetector)
-	if err == nil && raceDetector {
+	err = buildBinary(binaryEnv, filepath.Join(dir, "tumbler"), level.Race)
+	if err == nil && level.Race {
 		err = buildBinary(binaryWithoutRaceEnv, filepath.Join(dir, "tumbler-plain"), false)
 	}
 	if err != nil {
@@ -131,7 +132,7 @@ func WithoutRaceDetector(t *testing.T) {
 
 // Program returns the path of the program that the nodes of a test run.
 func Program(t *testing.T) string {
-	for name := t.Name(); raceDetector && name != "."; name = path.Dir(name) {
+	for name := t.Name(); level.Race && name != "."; name = path.Dir(name) {
 		if _, without := withoutRaceDetector.Load(name); without {
 			return os.Getenv(binaryWithoutRaceEnv)
 		}
@@ -143,7 +144,7 @@ func Program(t *testing.T) string {
 // target that runs the test without the race detector.
 func SkipUnderRaceDetector(t *testing.T, target string) {
 	t.Helper()
-	if raceDetector {
+	if level.Race {
 		t.Skipf("`make %s` runs it, without the race detector", target)
 	}
 }

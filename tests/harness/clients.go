@@ -22,6 +22,7 @@ import (
 	"tumbler/cli/devcluster"
 	"tumbler/fsm"
 	moduleclient "tumbler/pkcs11/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/stolenfiles"
 )
 
@@ -122,7 +123,7 @@ func (c *Cluster) Binary() string {
 	switch {
 	case c.CommandProgram != "":
 		return c.CommandProgram
-	case raceDetector && plain != "":
+	case level.Race && plain != "":
 		return plain
 	default:
 		return c.nodeBinary

@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -201,6 +202,7 @@ func (c *Cluster) launch(n *Node) {
 		c.t.Fatal(err)
 	}
 	n.paused.Store(false)
+	n.mayEnd.Store(false)
 }
 
 // joinThrough makes a node join the cluster. The node member creates its join token, and admits it.
@@ -238,7 +240,14 @@ func (c *Cluster) Sub(name string, test func(t *testing.T)) {
 // cleanUp kills all nodes, and checks their logs for data races. If the test failed, it prints the
 // end of each log.
 func (c *Cluster) cleanUp() {
-	if err := devcluster.Kill(c.Cluster.Nodes...); err != nil {
+	end := devcluster.Kill
+	if os.Getenv("GOCOVERDIR") != "" { // a killed node writes no coverage data
+		end = devcluster.Stop
+		for _, n := range c.Nodes {
+			_ = n.Signal(syscall.SIGCONT) // Stop reports a node that takes no signals
+		}
+	}
+	if err := end(c.Cluster.Nodes...); err != nil {
 		c.t.Error(err)
 	}
 	for _, n := range c.Nodes {
@@ -342,7 +351,8 @@ func (c *Cluster) answering(numbers ...uint32) (nodes []*devcluster.Node) {
 const waitTimeout = 5 * time.Minute
 
 // WaitFor waits until holds returns true. After waitTimeout it fails the test with the last text
-// that holds returned. what names the condition in that message.
+// that holds returned. what names the condition in that message. It fails at once if a node has
+// ended by itself, unless MayEnd has allowed that.
 func (c *Cluster) WaitFor(what string, holds func() (bool, string)) {
 	c.t.Helper()
 	for start := time.Now(); ; {
@@ -350,6 +360,7 @@ func (c *Cluster) WaitFor(what string, holds func() (bool, string)) {
 		if done {
 			return
 		}
+		c.mustNotHaveEnded(what)
 		waited := time.Since(start)
 		if waited > waitTimeout {
 			c.t.Fatalf("waited %v for %s. Last state: %s", waitTimeout, what, seen)

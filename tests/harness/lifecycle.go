@@ -7,6 +7,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"tumbler/tests/fixtures/daemon"
 )
 
 // Kill ends running or paused nodes with SIGKILL, and waits until they have ended.
@@ -38,6 +40,7 @@ func (c *Cluster) Stop(numbers ...uint32) {
 
 func (c *Cluster) signalAndWait(signal syscall.Signal, numbers []uint32) {
 	c.t.Helper()
+	c.MayEnd(numbers...)
 	for _, number := range numbers {
 		c.signal(number, signal)
 	}
@@ -58,8 +61,30 @@ func (c *Cluster) signal(number uint32, signal syscall.Signal) {
 	}
 }
 
+// MayEnd says that nodes may end by themselves before their next start. Call it if the test waits
+// for something else before it calls WaitExit or MustExitWithMessage.
+func (c *Cluster) MayEnd(numbers ...uint32) {
+	c.t.Helper()
+	for _, number := range numbers {
+		c.Node(number).mayEnd.Store(true)
+	}
+}
+
+// mustNotHaveEnded fails the test if a node has exited unexpectedly, or another server of the test.
+// A node that a signal has ended does not count, because only tests and their failpoints send one.
+func (c *Cluster) mustNotHaveEnded(awaited string) {
+	c.t.Helper()
+	daemon.Check(c.t)
+	for _, n := range c.Nodes {
+		if state := n.ExitState(); state != nil && state.Exited() && !n.mayEnd.Load() {
+			c.t.Fatalf("node %d has ended%s while the test waited for %s", n.Number, n.exitStatus(), awaited)
+		}
+	}
+}
+
 func (c *Cluster) waitEnd(number uint32) {
 	c.t.Helper()
+	c.MayEnd(number)
 	c.WaitFor(fmt.Sprintf("node %d to end", number), func() (bool, string) { return !c.Node(number).Running(), "it is running" })
 }
 
@@ -74,10 +99,12 @@ func (c *Cluster) Start(numbers ...uint32) {
 	}
 }
 
-// StartWithoutWaiting starts a node, and does not wait until it serves clients.
+// StartWithoutWaiting starts a node, and does not wait until it serves clients. The node may end by
+// itself.
 func (c *Cluster) StartWithoutWaiting(number uint32) {
 	c.t.Helper()
 	c.launch(c.Node(number))
+	c.MayEnd(number)
 }
 
 // Hangup sends SIGHUP to nodes, which makes them check at once whether their certificates and

@@ -33,6 +33,7 @@ type Node struct {
 	LogReader *LogReader
 
 	paused atomic.Bool // SIGSTOP has suspended the process
+	mayEnd atomic.Bool // the test expects that the process ends
 }
 
 // CertificateSerial returns the serial number of the certificate that the node uses now at its API

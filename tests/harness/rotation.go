@@ -85,6 +85,7 @@ func (c *Cluster) pollRotation(admin *client.Client, what string, holds func(cli
 	again := time.NewTicker(20 * time.Millisecond)
 	defer again.Stop()
 	for deadline := time.Now().Add(waitTimeout); time.Now().Before(deadline); {
+		c.mustNotHaveEnded(what)
 		status, err := admin.WaitRotation(c.t.Context(), version, time.Second)
 		if err != nil {
 			last = err.Error()
