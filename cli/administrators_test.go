@@ -32,6 +32,7 @@ func (f *fakeCluster) currentAdministrators() order.Administrators {
 }
 
 func TestALostAdministratorKeyIsReplaced(t *testing.T) {
+	parallel(t)
 	f := newThreeAdministratorCluster(t)
 	before := f.currentAdministrators()
 	// Bob lost his key: Alice and Carol sign to remove it, and to add his new one.
@@ -68,6 +69,7 @@ func TestALostAdministratorKeyIsReplaced(t *testing.T) {
 }
 
 func TestThresholdsAreSet(t *testing.T) {
+	parallel(t)
 	f := newThreeAdministratorCluster(t)
 	f.units[2].alive = false // the crypto unit applies the new list when it is running again
 	const late = "not complete: the cluster has accepted the order, but crypto unit 3 still has the previous administrators"
@@ -90,6 +92,7 @@ func TestThresholdsAreSet(t *testing.T) {
 }
 
 func TestInvalidAdministratorChangesAreRejected(t *testing.T) {
+	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster)
 		args     []string
@@ -134,6 +137,7 @@ func TestInvalidAdministratorChangesAreRejected(t *testing.T) {
 }
 
 func TestRetiredKeysAreListedAndDestroyed(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	f.mustPrint("There are no retired master keys.", "", "tke", "retired-key", "list")
@@ -184,6 +188,7 @@ func TestRetiredKeysAreListedAndDestroyed(t *testing.T) {
 // TestAPIKeySecretIsKeptIfTheKeyMayExist checks that the file with the secret is deleted only if
 // the cluster has surely not created the API key.
 func TestAPIKeySecretIsKeptIfTheKeyMayExist(t *testing.T) {
+	parallel(t)
 	for name, tc := range map[string]struct {
 		answer func() any
 		flags  string
@@ -215,6 +220,7 @@ func TestAPIKeySecretIsKeptIfTheKeyMayExist(t *testing.T) {
 // TestAdministratorsAreSetInImprintMode checks that adding administrators needs no signature in
 // imprint mode, and that setting the thresholds, which ends it, does.
 func TestAdministratorsAreSetInImprintMode(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.env[signing.EnvSigKeyPassword] = testPassword
 	for _, name := range []string{"Alice", "Bob", "Carol"} {
@@ -265,6 +271,7 @@ func TestAdministratorsAreSetInImprintMode(t *testing.T) {
 // TestImprintModeRejects checks for return codes of the crypto module that the command ends before
 // it asks or changes anything.
 func TestImprintModeRejects(t *testing.T) {
+	parallel(t)
 	for name, tc := range map[string]struct {
 		prepare  []string // more administrators, by KEYNUM
 		args     []string
@@ -312,6 +319,7 @@ func TestImprintModeRejects(t *testing.T) {
 // TestInterruptedImprintChangeResumes checks that a command that changed one of two units only
 // changes the other one when it runs again.
 func TestInterruptedImprintChangeResumes(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.env[signing.EnvSigKeyPassword] = testPassword
 	f.mustRun("", "tke", "sigkey-add", "--name", "Alice")

@@ -51,6 +51,7 @@ func parse(args []string, do func(*urfave.Context)) (string, error) {
 }
 
 func TestEveryCommandOfFormat0TakesAllItsFlags(t *testing.T) {
+	parallel(t)
 	for _, args := range format0Interface(t, "command") {
 		for n, arg := range args {
 			if strings.HasSuffix(arg, "=") {
@@ -65,6 +66,7 @@ func TestEveryCommandOfFormat0TakesAllItsFlags(t *testing.T) {
 }
 
 func TestEveryVariableOfFormat0BelongsToAFlag(t *testing.T) {
+	parallel(t)
 	var help strings.Builder
 	help.WriteString(signing.EnvLastTry + "\n") // only the error of a smart card names it
 	forEachCommand(func(_ []string, c *urfave.Command) { printHelp(&help, &urfave.Command{Flags: c.Flags}) })
@@ -76,6 +78,7 @@ func TestEveryVariableOfFormat0BelongsToAFlag(t *testing.T) {
 }
 
 func TestOldFlagsSetTheirSuccessors(t *testing.T) {
+	parallel(t)
 	for _, tc := range []struct{ line, flag, want, notice string }{
 		{"node run --stand-by", "maintenance", "true", "--stand-by has a new name: use --maintenance."},
 		{"node run --stand-by=false", "maintenance", "false", "--stand-by has"},
@@ -104,6 +107,7 @@ func TestOldFlagsSetTheirSuccessors(t *testing.T) {
 }
 
 func TestOldCommandsSubmitTheOrdersOfTheirSuccessors(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	f.addJoinedUnit(4, order.Recovery)
@@ -125,6 +129,7 @@ func TestOldCommandsSubmitTheOrdersOfTheirSuccessors(t *testing.T) {
 }
 
 func TestAliasesAreHiddenAndDocumented(t *testing.T) {
+	parallel(t)
 	f, document := newFakeNode(t), string(mustRead(t, "../docs/reference/compatibility.md"))
 	hidden := func(old string, args ...string) {
 		t.Helper()
@@ -181,6 +186,7 @@ func TestKindsOfAliasesThatNoReleaseNeedsYet(t *testing.T) {
 }
 
 func TestCompletionScriptsOfFormat0GetWords(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	for line, want := range map[string]string{"cluster token": "create\nlist\nrevoke\n", "node run --ma": "--maintenance\n"} {
 		if got := f.mustRun("", append(strings.Fields(line), oldCompleteFlag)...); got != want {

@@ -86,6 +86,7 @@ func testMembers() (members []client.Member) {
 }
 
 func TestClusterStatusText(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.answer("GET /status", func(*http.Request) any { return testStatus() })
 	code, out, errs := f.run(t.Context(), "", "cluster", "status")
@@ -97,6 +98,7 @@ func TestClusterStatusText(t *testing.T) {
 }
 
 func TestUpgradeCommandsWaitForTheReleaseOfANodeThatHasJustStarted(t *testing.T) {
+	parallel(t)
 	for _, c := range []struct {
 		command string
 		alive   bool   // gossip has noticed the node already
@@ -123,6 +125,7 @@ func TestUpgradeCommandsWaitForTheReleaseOfANodeThatHasJustStarted(t *testing.T)
 }
 
 func TestMembersText(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	bootstrapped := false
 	f.answer("GET /members", func(*http.Request) any {
@@ -137,6 +140,7 @@ func TestMembersText(t *testing.T) {
 }
 
 func TestCryptoUnitsAndTheirSelection(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.answer("GET /orders/context", func(*http.Request) any { return client.OrderContext{Instance: testInstance} })
 	f.answer("GET /units", func(*http.Request) any {
@@ -150,6 +154,7 @@ func TestCryptoUnitsAndTheirSelection(t *testing.T) {
 }
 
 func TestBootstrapKeepsTheSecretInAFile(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.answer("POST /cluster/bootstrap", func(*http.Request) any {
 		return client.BootstrapResult{Cluster: "c", Instance: testInstance, APIKey: client.CreatedAPIKey{ID: "1", Secret: "the-secret"}}
@@ -174,6 +179,7 @@ func TestBootstrapKeepsTheSecretInAFile(t *testing.T) {
 }
 
 func TestRejectedBootstrapLeavesNoFile(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.answer("POST /cluster/bootstrap", func(*http.Request) any {
 		return &client.Error{Code: client.CodeConflict, Message: "the node belongs to a cluster already", Hint: "look at `tumbler cluster status`", Status: http.StatusConflict}
@@ -189,6 +195,7 @@ func TestRejectedBootstrapLeavesNoFile(t *testing.T) {
 }
 
 func TestReturnCodesAreShown(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.answer("POST /cluster/leave", func(*http.Request) any {
 		return &client.Error{Code: client.CodeTooFewSignatures, Message: "one signature is needed", Hint: "sign", ReturnCode: 208, ReasonCode: 3, Status: http.StatusForbidden}
@@ -204,6 +211,7 @@ func TestReturnCodesAreShown(t *testing.T) {
 }
 
 func TestJoinTakesItsTokenFromTheEnvironmentOrAFile(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.answer("POST /cluster/join", func(r *http.Request) any {
 		if got := decodeBody[client.JoinRequest](t, r); got != (client.JoinRequest{Address: "localhost:8444", Token: "a-token"}) {
@@ -220,6 +228,7 @@ func TestJoinTakesItsTokenFromTheEnvironmentOrAFile(t *testing.T) {
 
 // TestSecretVariablesMayEndWithALineEnd checks secrets in variables that were filled from a file.
 func TestSecretVariablesMayEndWithALineEnd(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	f.env[signing.EnvSigKeyPassword], f.env["TUMBLER_KEYPART_PASSWORD"] = testPassword+"\n", testPassword+"\r\n"
@@ -241,6 +250,7 @@ func TestSecretVariablesMayEndWithALineEnd(t *testing.T) {
 }
 
 func TestTokens(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	token := client.Token{ID: "t1", Unit: 4, State: "unused", CreatedAt: noon, ExpiresAt: noon.Add(time.Hour)}
 	f.answer("POST /cluster/tokens", func(r *http.Request) any {
@@ -256,6 +266,7 @@ func TestTokens(t *testing.T) {
 }
 
 func TestDivergedDigestFails(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	report := client.DigestReport{Index: 77, Agreed: true, Nodes: []client.NodeDigest{{Number: 1, Digest: "aa"}, {Number: 2, Digest: "aa"}, {Number: 3, Error: "does not answer"}}}
 	f.answer("POST /cluster/digest", func(*http.Request) any { return report })
@@ -275,6 +286,7 @@ func TestDivergedDigestFails(t *testing.T) {
 }
 
 func TestTheLogIsReadPageByPage(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	const last = 1200
 	f.answer("GET /cluster/log", func(r *http.Request) any {
@@ -316,6 +328,7 @@ func TestTheLogIsReadPageByPage(t *testing.T) {
 }
 
 func TestLeavingAsksFirst(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	removed := uint32(0)
 	f.answer("POST /cluster/remove", func(r *http.Request) any {
@@ -390,6 +403,7 @@ func TestEveryCommandHasHelpAndWorkingExamples(t *testing.T) {
 }
 
 func TestFlagsMayStandAnywhere(t *testing.T) {
+	parallel(t)
 	app := newApp(command.Streams{Env: func(string) string { return "" }})
 	for in, want := range map[string]string{
 		"kms key show orders --output json":           "kms key show --output json orders",
@@ -409,6 +423,7 @@ func TestFlagsMayStandAnywhere(t *testing.T) {
 // TestBlankAndDoubledValuesAreRejected checks values that could be mistaken for no value, and flags
 // that are given twice.
 func TestBlankAndDoubledValuesAreRejected(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	for _, args := range [][]string{

@@ -28,6 +28,7 @@ func hideKeys(text string) string {
 }
 
 func TestAutoInitAsksAndInstalls(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 2)
 	f.rotation = client.RotationStatus{State: client.StateComplete, Units: []client.RotationUnit{{Number: 1}, {Number: 2}, {Number: 3}, {Number: 4}}}
 	out := f.mustRun("y\n2\n1\n2\ny\nAlice\nalice-secret\nalice-secret\nBob\nbobs own secret\nbobs own secret\n", "tke", "auto-init")
@@ -60,6 +61,7 @@ func TestAutoInitAsksAndInstalls(t *testing.T) {
 }
 
 func TestAutoInitResumesAfterAnInterruption(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.env[signing.EnvSigKeyPassword] = testPassword
 	f.rotation = client.RotationStatus{State: client.StateComplete}
@@ -100,6 +102,7 @@ func TestAutoInitResumesAfterAnInterruption(t *testing.T) {
 // TestPasswordFileLinesFollowTheOrderOfTheKeys checks that each line of a password file belongs to
 // the key at the same place in --keynum or --name.
 func TestPasswordFileLinesFollowTheOrderOfTheKeys(t *testing.T) {
+	parallel(t)
 	lines := func(passwords ...string) string {
 		path := filepath.Join(t.TempDir(), "passwords")
 		mustWrite(t, path, strings.Join(passwords, "\n")+"\n")
@@ -123,6 +126,7 @@ func TestPasswordFileLinesFollowTheOrderOfTheKeys(t *testing.T) {
 // TestAutoInitAsksWhetherEveryAdministratorMustSign checks that --yes does not answer this
 // question.
 func TestAutoInitAsksWhetherEveryAdministratorMustSign(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	flags := []string{"tke", "auto-init", "--signature-threshold", "2", "--revocation-threshold", "2", "--administrators", "2", "--name", "Alice", "--name", "Bob", "--yes"}
 	code, out, errs := f.run(t.Context(), "", flags...)
@@ -135,6 +139,7 @@ func TestAutoInitAsksWhetherEveryAdministratorMustSign(t *testing.T) {
 }
 
 func TestAutoInitRejects(t *testing.T) {
+	parallel(t)
 	flags := []string{"--signature-threshold", "1", "--revocation-threshold", "1", "--administrators", "1", "--name", "Alice", "--all-administrators-must-sign"}
 	for name, tc := range map[string]struct {
 		units    [2]int
@@ -186,6 +191,7 @@ func TestAutoInitRejects(t *testing.T) {
 }
 
 func TestAutoMkRotateSignsAndWatches(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 3, 2)
 	f.mustInit()
 	f.units[3].alive = false // so unit 4 does not generate the key, although it has the lowest number of the recovery units
@@ -200,6 +206,7 @@ func TestAutoMkRotateSignsAndWatches(t *testing.T) {
 }
 
 func TestAutoMkRotateHoldsForASignature(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	f.rotation = newRotationStatus(1, client.StateRewrapped, 10, 10)
@@ -211,6 +218,7 @@ func TestAutoMkRotateHoldsForASignature(t *testing.T) {
 }
 
 func TestAutoMkRotateFollowsTheActiveRotation(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	f.setOpenOrder("rotate", client.StateRewrapping)
@@ -224,6 +232,7 @@ func TestAutoMkRotateFollowsTheActiveRotation(t *testing.T) {
 }
 
 func TestAutoMkRotateRejects(t *testing.T) {
+	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster)
 		args     []string
@@ -266,6 +275,7 @@ func TestAutoMkRotateRejects(t *testing.T) {
 }
 
 func TestActivateSignsTheNewPattern(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.stopAt = client.StateRewrapping
 	p.mustRun("", "tke", "auto-mk-rotate", "--hold", "--detach")
@@ -281,6 +291,7 @@ func TestActivateSignsTheNewPattern(t *testing.T) {
 }
 
 func TestCancelNamesTheOrder(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	f.setOpenOrder("rotate", client.StateRewrapping)
@@ -298,6 +309,7 @@ func TestCancelNamesTheOrder(t *testing.T) {
 }
 
 func TestForgedActiveOrderIsNotSigned(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	f.setOpenOrder("rotate", client.StateRewrapped)
@@ -308,6 +320,7 @@ func TestForgedActiveOrderIsNotSigned(t *testing.T) {
 }
 
 func TestQuarantineOrderNamesEachBlob(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	f.setOpenOrder("rotate", client.StateBlocked)
@@ -324,6 +337,7 @@ func TestQuarantineOrderNamesEachBlob(t *testing.T) {
 }
 
 func TestCompareShowsWhatUnitsSigned(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	out := f.mustRun("", "tke", "cryptounit-compare")
@@ -335,6 +349,7 @@ func TestCompareShowsWhatUnitsSigned(t *testing.T) {
 }
 
 func TestAutoInitWaitsForUnitsThatHaveOnlyJustJoined(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 2)
 	f.env[signing.EnvSigKeyPassword] = testPassword
 	f.units[1].alive = false
@@ -347,6 +362,7 @@ func TestAutoInitWaitsForUnitsThatHaveOnlyJustJoined(t *testing.T) {
 }
 
 func TestDryRunReport(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	result := client.DryRun{Ready: true, Keys: client.KeyCounts{KMS: 1000, SystemInternal: 1}, Decrypted: 1001, Seconds: 0.25,
 		Estimate: &client.Estimate{Seconds: 83.4, KeysPerSecond: 12, Basis: client.EstimateRotation, Order: 3}}

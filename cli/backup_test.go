@@ -46,6 +46,7 @@ func (f *fakeNode) serveBackup(asked *string, file func() []byte, size func([]by
 }
 
 func TestBackupSave(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	var asked string
 	unit := true
@@ -74,6 +75,7 @@ func TestBackupSave(t *testing.T) {
 }
 
 func TestDamagedBackupIsNotSaved(t *testing.T) {
+	parallel(t)
 	good := func() []byte { return testBackup(t, true) }
 	whole := func(b []byte) int { return len(b) }
 	for name, tc := range map[string]struct {

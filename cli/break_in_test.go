@@ -11,6 +11,7 @@ import (
 const costOfBackups = "Backups under the old master key become unreadable"
 
 func TestEverybodySeesTheCostsOfABreakInBeforeSigning(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)
 	file := t.TempDir() + "/order"
@@ -41,6 +42,7 @@ func TestEverybodySeesTheCostsOfABreakInBeforeSigning(t *testing.T) {
 }
 
 func TestAppRotatesAfterABreakIn(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	if b.see(`<option value="after-break-in">`); strings.Contains(b.page, costOfBackups) {

@@ -34,6 +34,7 @@ func forEachCommand(do func(words []string, c *urfave.Command)) {
 }
 
 func TestEveryCommandAndFlagIsCompleted(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	offers := func(want string, words ...string) {
 		t.Helper()
@@ -57,6 +58,7 @@ func TestEveryCommandAndFlagIsCompleted(t *testing.T) {
 // TestCompletionInShells types command lines into each shell, presses Tab, and has the shell show
 // the line.
 func TestCompletionInShells(t *testing.T) {
+	parallel(t)
 	for shell, start := range map[string]struct{ command, setup string }{
 		"bash": {"bash --norc", `source <(tumbler completion bash); bind -x '"\C-t": echo "[$READLINE_LINE]"; READLINE_LINE='`},
 		"zsh": {"zsh -f", `bindkey -e; tumbler completion zsh >_tumbler; fpath+=$PWD; autoload compinit; compinit -uD; ` +
@@ -108,6 +110,7 @@ func TestCompletionInShells(t *testing.T) {
 }
 
 func TestAllHelpFits(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	check := func(words []string, _ *urfave.Command) {
 		for line := range strings.SplitSeq(f.mustRun("", append(words, "--help")...), "\n") {

@@ -184,6 +184,7 @@ func TestWrongUseOfDev(t *testing.T) {
 // TestDevClusterNeverKillsAnotherProgram checks a process that has the ID of a node that ended long
 // ago.
 func TestDevClusterNeverKillsAnotherProgram(t *testing.T) {
+	parallel(t)
 	dir := t.TempDir()
 	c, err := devcluster.Create(dir)
 	if err == nil {

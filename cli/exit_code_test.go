@@ -11,6 +11,7 @@ import (
 )
 
 func TestLostOutputIsAFailure(t *testing.T) {
+	parallel(t)
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -24,6 +25,7 @@ func TestLostOutputIsAFailure(t *testing.T) {
 }
 
 func TestAnotherRotationMustEndAsAsked(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	f.setOpenOrder("rotate", client.StateRewrapped)
@@ -38,6 +40,7 @@ func TestAnotherRotationMustEndAsAsked(t *testing.T) {
 }
 
 func TestACommandThatWritesNoOrderFails(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	path := filepath.Join(t.TempDir(), "x.order")
@@ -48,6 +51,7 @@ func TestACommandThatWritesNoOrderFails(t *testing.T) {
 }
 
 func TestACancelledOrderIsNotSubmittedAgain(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	path := filepath.Join(t.TempDir(), "load.order")
 	p.mustRun("", "tke", "cryptounit-mk-load", "--parts", "2", "--order", path, "--keynum", "Alice")
@@ -58,6 +62,7 @@ func TestACancelledOrderIsNotSubmittedAgain(t *testing.T) {
 
 // TestKeyPartsThatComeTooLateAreNotLoaded also names signature keys and key parts by their names.
 func TestKeyPartsThatComeTooLateAreNotLoaded(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice A.", "Bob", "Carol")
 	p.mustAddParts(1, 70, 140)
 	p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "part of 1, part of 70", "--keynum", "Alice A.,Carol")

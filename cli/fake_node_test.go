@@ -21,8 +21,17 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/tests/fixtures/authority"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"
 )
+
+// parallel runs a test beside others, except with the race detector: each command writes the same
+// default into the flag --help, which is a global variable of urfave/cli.
+func parallel(t *testing.T) {
+	if !level.Race {
+		t.Parallel()
+	}
+}
 
 // fakeNode is a server whose answers a test chooses. It has real certificates.
 type fakeNode struct {

@@ -91,6 +91,7 @@ type fileReader struct {
 // TestEveryReaderTakesEveryVariant gives each reader of files the same content as editors, shells
 // and other tools save it. TestFilesOfPeopleHaveOneReader in tests/layers finds new readers.
 func TestEveryReaderTakesEveryVariant(t *testing.T) {
+	parallel(t)
 	for name, readers := range map[string]func(*testing.T) []fileReader{
 		"clients": readersOfClients, "administrators": readersOfAdministrators, "nodes": readersOfNodes, "cards": readersForCards,
 		"services": readersForServices, "signing": readersForASigningService, "directories": readersOfDirectories, "API keys": readersThatCheckAPIKeys,
@@ -297,6 +298,7 @@ func readersOfNodes(t *testing.T) []fileReader {
 
 // TestBinaryInputIsNotChanged gives commands bytes that look like the beginning of a text.
 func TestBinaryInputIsNotChanged(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	for _, data := range []string{"\ufeff a\r\n\r\n", "\xff\xfea\x00\r\x00\n\x00", "\xfe\xff\x00"} {
@@ -308,6 +310,7 @@ func TestBinaryInputIsNotChanged(t *testing.T) {
 }
 
 func TestANewPINMustBeWhatPeopleType(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	for pin, says := range map[string]string{"cafe\u0301-12": "accent", "123\u200b456": "U+200B", "123\n456": "U+000A"} {

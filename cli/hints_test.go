@@ -38,6 +38,7 @@ func TestWordsOfOtherToolsLeadToTheCommand(t *testing.T) {
 }
 
 func TestAKeyThatIsNotFoundLeadsToTheList(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	f.mustFail("`tumbler kms key list --all`", "", "kms", "key", "show", "none")
@@ -51,6 +52,7 @@ func TestAKeyThatIsNotFoundLeadsToTheList(t *testing.T) {
 }
 
 func TestHexThatIsImportedAsBase64GetsAWarning(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	args := strings.Fields("kms key create k --import - --import-encoding base64")
@@ -59,6 +61,7 @@ func TestHexThatIsImportedAsBase64GetsAWarning(t *testing.T) {
 }
 
 func TestBulkImportExplainsOtherJSON(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	for _, text := range []string{`[{"name":"a"}]`, "[\n{\"name\":\"a\"}\n]", "{\n\"name\":\"a\"\n}"} {
 		f.mustFail("one object on each line", text, "kms", "import", "--bulk", "-")
@@ -66,6 +69,7 @@ func TestBulkImportExplainsOtherJSON(t *testing.T) {
 }
 
 func TestUnwrapTakesTheJSONOfWrap(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	wrapped := f.mustRun("data", "kms", "key", "wrap", "orders", "--in", "-", "--output", "json")

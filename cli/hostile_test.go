@@ -32,6 +32,7 @@ func mustBeEscaped(t *testing.T, what, text string) {
 
 // TestTextFromAHostileNodeIsEscaped checks that no text from a node can control the terminal.
 func TestTextFromAHostileNodeIsEscaped(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.answer("GET /status", func(*http.Request) any {
 		return client.Status{Node: client.NodeStatus{Role: hostileText, Location: hostileText, Version: hostileText, NotReady: hostileText}, Cluster: client.ClusterStatus{Bootstrapped: true, ID: hostileText},
@@ -65,6 +66,7 @@ func TestTextFromAHostileNodeIsEscaped(t *testing.T) {
 // TestAHostileNameHidesNoKey checks an order that adds two administrators. The name of one would
 // clear the other's line on a terminal. The command does not ask anybody to sign it.
 func TestAHostileNameHidesNoKey(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	for _, name := range []string{"Carol", "Dora"} {
@@ -110,6 +112,7 @@ func TestAHostileNameHidesNoKey(t *testing.T) {
 // TestYesDoesNotTrustTheUnitsOfAHostileNode checks that --yes accepts the fingerprints of the
 // crypto units that the command adds, and no others.
 func TestYesDoesNotTrustTheUnitsOfAHostileNode(t *testing.T) {
+	parallel(t)
 	restore := order.Order{Incarnation: 1, Subject: order.Subject{Incarnation: 2, Units: []order.UnitRef{{Number: 9, Identity: order.Identity{9}}}}}
 	var err error
 	if restore.Instance, err = order.ParseID(testInstance); err != nil {

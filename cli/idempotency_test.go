@@ -32,6 +32,7 @@ func (f *fakeNode) checkRepeatable(wantText string, args ...string) {
 
 // TestRepeatedCommandsSucceed checks that a command succeeds if its work is already done.
 func TestRepeatedCommandsSucceed(t *testing.T) {
+	parallel(t)
 	old := masterkey.PatternOf([]byte("old")).String()
 	for name, tc := range map[string]struct {
 		prepare  func(*fakeCluster)
@@ -70,6 +71,7 @@ func TestRepeatedCommandsSucceed(t *testing.T) {
 // TestRepeatedRegisterCommandsSucceed checks that each command succeeds again as long as its master
 // key is in use.
 func TestRepeatedRegisterCommandsSucceed(t *testing.T) {
+	parallel(t)
 	for _, rotate := range []bool{true, false} {
 		p := newLoadedCluster(t, rotate)
 		p.checkRepeatable("is already committed: nothing was signed.", "tke", "cryptounit-mk-commit")
@@ -97,6 +99,7 @@ func TestRepeatedRegisterCommandsSucceed(t *testing.T) {
 // TestRepeatedCommandsCheckTheExistingResult checks that a command fails if something similar was
 // done before, but not the same.
 func TestRepeatedCommandsCheckTheExistingResult(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	for wantText, args := range map[string]string{
@@ -118,6 +121,7 @@ func TestRepeatedCommandsCheckTheExistingResult(t *testing.T) {
 // TestFlagsMustMatchTheActiveOrder checks that a command continues with the order in progress only
 // if that order matches its flags.
 func TestFlagsMustMatchTheActiveOrder(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 3, 1)
 	f.mustInit()
 	f.mustRun("", "tke", "sigkey-add", "--name", "Alice") // this second key of Alice gets KEYNUM 3. It is not an administrator's key
@@ -167,6 +171,7 @@ func TestFlagsMustMatchTheActiveOrder(t *testing.T) {
 // TestRepeatedBootstrapSucceeds checks that bootstrap succeeds again only if its file still has the
 // API key, which is shown once.
 func TestRepeatedBootstrapSucceeds(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	id := uuid.New()
 	f.answer("GET /status", func(*http.Request) any { return testStatus() })

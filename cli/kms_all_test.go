@@ -12,6 +12,7 @@ import (
 )
 
 func TestAPurgeBetweenTwoPagesHidesNoKey(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	keys := make([]client.Key, 5200)

@@ -109,6 +109,7 @@ func (f *fakeNode) serveKMS() {
 }
 
 func TestKeyCommandsText(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	checkGolden(t, "kms-key.txt", f.mustRun("", "kms", "key", "create", "--name", "orders")+f.mustRun("", "kms", "key", "list")+
@@ -116,6 +117,7 @@ func TestKeyCommandsText(t *testing.T) {
 }
 
 func TestMissingKey(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	code, out, errs := f.run(t.Context(), "", "kms", "key", "show", "none", "--output", "json")
@@ -125,6 +127,7 @@ func TestMissingKey(t *testing.T) {
 }
 
 func TestRestoreOfDeletedKeysAndOfMaterial(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	dir := t.TempDir()
@@ -167,6 +170,7 @@ func TestRestoreOfDeletedKeysAndOfMaterial(t *testing.T) {
 }
 
 func TestImportTakesBytesFromAFileOrStandardInput(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	// The node rejects this alias, because it has a comma.
@@ -177,6 +181,7 @@ func TestImportTakesBytesFromAFileOrStandardInput(t *testing.T) {
 }
 
 func TestTextIsNotTakenForARootKey(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	create := []string{"kms", "key", "create", "--name", "legacy", "--import", "-"}
@@ -196,6 +201,7 @@ func TestTextIsNotTakenForARootKey(t *testing.T) {
 }
 
 func TestWrapAndUnwrap(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	dir := t.TempDir()
@@ -222,6 +228,7 @@ func TestWrapAndUnwrap(t *testing.T) {
 }
 
 func TestAPIKeys(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	until := time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC) // the key is valid on its last day
@@ -313,6 +320,7 @@ func writeBulkFile(t *testing.T, lines ...string) string {
 }
 
 func TestBulkImportSendsAThousandKeysAtATime(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	calls := f.serveBulkImport("none")
@@ -336,6 +344,7 @@ func TestBulkImportSendsAThousandKeysAtATime(t *testing.T) {
 }
 
 func TestFailedBulkImportNamesTheLineToResumeAt(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	calls := f.serveBulkImport("key-1500")
@@ -358,6 +367,7 @@ func TestFailedBulkImportNamesTheLineToResumeAt(t *testing.T) {
 }
 
 func TestBulkImportNeedsARole(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	f.mux.HandleFunc("POST /api/v2/bulk/keys", func(w http.ResponseWriter, _ *http.Request) {
@@ -368,6 +378,7 @@ func TestBulkImportNeedsARole(t *testing.T) {
 }
 
 func TestBulkImportWithUnknownOutcome(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	f.mux.HandleFunc("POST /api/v2/bulk/keys", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
@@ -378,6 +389,7 @@ func TestBulkImportWithUnknownOutcome(t *testing.T) {
 }
 
 func TestABulkFileIsCheckedBeforeAnythingIsSent(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	calls := f.serveBulkImport("none")
@@ -415,6 +427,7 @@ func TestABulkFileIsCheckedBeforeAnythingIsSent(t *testing.T) {
 // TestAFreedAliasLeadsToNoOtherKey checks a word that was the alias of a deleted key, and is the
 // name of another key.
 func TestAFreedAliasLeadsToNoOtherKey(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	host, _, _ := strings.Cut(f.env[command.EnvAddress], ":")
@@ -425,6 +438,7 @@ func TestAFreedAliasLeadsToNoOtherKey(t *testing.T) {
 }
 
 func TestAnAmbiguousWordChangesNoKey(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveKMS()
 	host, _, _ := strings.Cut(f.env[command.EnvAddress], ":")

@@ -13,6 +13,7 @@ import (
 var brokenListItem = regexp.MustCompile(`(?m)^\.nf\n +[0-9-].*\\e$`)
 
 func TestEveryCommandHasAManualPageWithItsFlags(t *testing.T) {
+	parallel(t)
 	dir := filepath.Join(t.TempDir(), "man1")
 	newFakeNode(t).mustPrint("manual pages", "", "manual", dir)
 	forEachCommand(func(words []string, c *urfave.Command) {
@@ -36,6 +37,7 @@ func TestEveryCommandHasAManualPageWithItsFlags(t *testing.T) {
 }
 
 func TestTextOfTheHelpStaysTextInAManualPage(t *testing.T) {
+	parallel(t)
 	page := manualPage([]string{"tumbler", "x"}, &urfave.Command{Usage: "Do", Description: ".so /etc/passwd\n'br\n\n   tumbler x --in 'a\\n' ~/b"})
 	want := "\\&.so /etc/passwd\n\\(aqbr\n.PP\n.nf\n     tumbler x \\-\\-in \\(aqa\\en\\(aq \\(ti/b\n.fi\n"
 	if !strings.Contains(page, want) {

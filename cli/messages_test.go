@@ -17,6 +17,7 @@ import (
 // TestCommandsThatMessagesNameExist checks each command that the source code quotes, as in
 // `tumbler kms key list`.
 func TestCommandsThatMessagesNameExist(t *testing.T) {
+	parallel(t)
 	all, found := newApp(command.Streams{Env: func(string) string { return "" }}).Commands, 0
 	quoted := regexp.MustCompile("`tumbler((?: [a-z][a-z0-9-]*)+)")
 	err := filepath.WalkDir("..", func(path string, _ fs.DirEntry, err error) error {

@@ -43,6 +43,7 @@ func hideDigest(text string) string {
 }
 
 func TestAFirstMasterKeyFromTwoParts(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, false, "Alice", "Bob")
 	p.mustAddParts(1, 70)
 	p.env[signing.EnvSigKeyPassword], p.env["TUMBLER_KEYPART_PASSWORD"] = "", ""
@@ -78,6 +79,7 @@ func trimFingerprints(text string) string {
 }
 
 func TestARotationFromThreeParts(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice", "Bob", "Carol")
 	p.mustAddParts(1, 70, 140)
 	out := p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "3 1 2", "--keynum", "2,1,3", "--policy", "online", "--yes")
@@ -94,6 +96,7 @@ func TestARotationFromThreeParts(t *testing.T) {
 }
 
 func TestPartsComeFromDifferentWorkstations(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1)
 	out := p.mustRun("", "tke", "cryptounit-mk-load", "--parts", "3", "--part", "1", "--mk", "1", "--yes")
@@ -123,6 +126,7 @@ func TestPartsComeFromDifferentWorkstations(t *testing.T) {
 }
 
 func TestLoadResumesAfterANodeWasDown(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice", "Bob")
 	p.mustAddParts(1, 70)
 	p.beforePart = func(unit uint32) error {
@@ -142,6 +146,7 @@ func TestLoadResumesAfterANodeWasDown(t *testing.T) {
 }
 
 func TestLoadAsJSON(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice", "Bob")
 	p.mustAddParts(1, 70)
 	checkGolden(t, "mk-load.json", hideDigest(p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "1,2", "--yes", "--output", "json")))
@@ -149,6 +154,7 @@ func TestLoadAsJSON(t *testing.T) {
 }
 
 func TestLoadRejectsBeforeAnythingIsSigned(t *testing.T) {
+	parallel(t)
 	load := []string{"--mk", "1 2", "--yes"}
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster)
@@ -203,6 +209,7 @@ func TestLoadRejectsBeforeAnythingIsSigned(t *testing.T) {
 }
 
 func TestFirstMasterKeyNeedsEveryUnit(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	clear(f.pattern[:])
@@ -228,6 +235,7 @@ func TestFirstMasterKeyNeedsEveryUnit(t *testing.T) {
 }
 
 func TestAWrongPartIsNamedWithItsUnit(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice", "Bob")
 	p.mustAddParts(1, 70, 140)
 	p.beforePart = func(unit uint32) error {
@@ -292,6 +300,7 @@ func newForgedOrder(t *testing.T, reply func(*fakeUnit, *order.PartReply)) (*fak
 }
 
 func TestForgedPartReplyIsRejected(t *testing.T) {
+	parallel(t)
 	var forge func(*fakeUnit, *order.PartReply)
 	f, _ := newForgedOrder(t, func(u *fakeUnit, r *order.PartReply) { forge(u, r) })
 	for name, tc := range map[string]struct {
@@ -312,6 +321,7 @@ func TestForgedPartReplyIsRejected(t *testing.T) {
 }
 
 func TestAnotherNewMasterKeyIsNamedWithItsUnit(t *testing.T) {
+	parallel(t)
 	f, e := newForgedOrder(t, func(_ *fakeUnit, r *order.PartReply) { r.Waiting = []uint32{1, 2} })
 	f.addStatement(e, order.Statement{Kind: order.Loaded, Unit: 1, Pattern: patternOf(1, 70)})
 	f.addStatement(e, order.Statement{Kind: order.Loaded, Unit: 3, Pattern: patternOf(1, 70)})
@@ -320,6 +330,7 @@ func TestAnotherNewMasterKeyIsNamedWithItsUnit(t *testing.T) {
 }
 
 func TestNoPartGoesToAUnitWithOtherAdministrators(t *testing.T) {
+	parallel(t)
 	f, e := newForgedOrder(t, func(*fakeUnit, *order.PartReply) { t.Error("a part was sent") })
 	list := f.currentAdministrators()
 	list.SignatureThreshold = 1
@@ -330,6 +341,7 @@ func TestNoPartGoesToAUnitWithOtherAdministrators(t *testing.T) {
 // TestUnitsWithDifferentNewMasterKeys gives crypto unit 1 another last part than the others, and
 // loses its statement as a crash would.
 func TestUnitsWithDifferentNewMasterKeys(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70, 33)
 	before := p.pattern()
@@ -361,6 +373,7 @@ func TestUnitsWithDifferentNewMasterKeys(t *testing.T) {
 }
 
 func TestLoadFailsIfAnotherCommandCancelsItsOrder(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)
 	p.stopAt = client.StatePreparing
@@ -377,6 +390,7 @@ func TestLoadFailsIfAnotherCommandCancelsItsOrder(t *testing.T) {
 // TestAnOldMasterKeyIsLoadedAgain checks that the command warns, and that a master key which was
 // retired twice can be destroyed.
 func TestAnOldMasterKeyIsLoadedAgain(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)
 	for _, isOld := range []bool{false, true} {

@@ -28,6 +28,7 @@ func newLoadedCluster(t *testing.T, rotate bool) *realCluster {
 }
 
 func TestCommitSignsThePatternOfEveryUnit(t *testing.T) {
+	parallel(t)
 	p := newLoadedCluster(t, true)
 	p.stopAt = client.StateRewrapping
 	p.mustRun("", "tke", "cryptounit-mk-commit")
@@ -41,6 +42,7 @@ func TestCommitSignsThePatternOfEveryUnit(t *testing.T) {
 }
 
 func TestCommitRejects(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustAddParts(1, 70)
 	p.mustFail("the new master key registers are Empty: load a master key first", "", "tke", "cryptounit-mk-commit")
@@ -54,6 +56,7 @@ func TestCommitRejects(t *testing.T) {
 }
 
 func TestRegisterCommandsRejectImprintMode(t *testing.T) {
+	parallel(t)
 	p := newRealCluster(t)
 	p.mustAddParts(1, 70)
 	for _, args := range [][]string{
@@ -65,6 +68,7 @@ func TestRegisterCommandsRejectImprintMode(t *testing.T) {
 }
 
 func TestMkRotateAsksBeforeItsChecks(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	f.mustFail("nothing was done", "n\n", "tke", "cryptounit-mk-rotate")
@@ -75,6 +79,7 @@ func TestMkRotateAsksBeforeItsChecks(t *testing.T) {
 }
 
 func TestMkRotateRejectsBeforeCommit(t *testing.T) {
+	parallel(t)
 	p := newLoadedCluster(t, true)
 	p.mustFail("the new master key of order 2 is not committed yet: run `tumbler tke cryptounit-mk-commit` first", "", "tke", "cryptounit-mk-rotate", "--yes")
 	if len(p.approvals) != 0 {
@@ -87,6 +92,7 @@ func TestMkRotateRejectsBeforeCommit(t *testing.T) {
 }
 
 func TestAutoMkRotateRejectsAnOrderByKeyParts(t *testing.T) {
+	parallel(t)
 	p := newLoadedCluster(t, true)
 	p.mustFail("order 2 (rotate, committing) gets its master key from key parts: continue with `tumbler tke cryptounit-mk-load` and `cryptounit-mk-commit`", "", "tke", "auto-mk-rotate")
 	p.stopAt = client.StateRewrapping
@@ -96,6 +102,7 @@ func TestAutoMkRotateRejectsAnOrderByKeyParts(t *testing.T) {
 }
 
 func TestMkRotateNeedsOneSignature(t *testing.T) {
+	parallel(t)
 	p := newLoadedCluster(t, true)
 	p.stopAt = client.StateRewrapping
 	p.mustRun("", "tke", "cryptounit-mk-commit")
@@ -110,6 +117,7 @@ func TestMkRotateNeedsOneSignature(t *testing.T) {
 }
 
 func TestSetImmediateRejectsWhileAKeyWouldBeLost(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	lost := "crypto unit 1, 2, 3 has a master key already, and all keys under it would be lost: to replace it, run `tumbler tke cryptounit-mk-rotate`"
 	p.mustFail(lost, "", "tke", "cryptounit-mk-setimm", "--yes")
@@ -124,6 +132,7 @@ func TestSetImmediateRejectsWhileAKeyWouldBeLost(t *testing.T) {
 }
 
 func TestSetImmediateEndsAnInitByParts(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, false, "Alice", "Bob")
 	p.mustFail("the new master key registers are Empty", "", "tke", "cryptounit-mk-setimm", "--yes")
 	p = newLoadedCluster(t, false)
@@ -137,6 +146,7 @@ func TestSetImmediateEndsAnInitByParts(t *testing.T) {
 }
 
 func TestClearNewWithoutAnOrder(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	if out := f.mustRun("", "tke", "cryptounit-mk-clrnew"); out != "OK\nThere is nothing to clear: the new master key registers are Empty.\n" {
@@ -152,6 +162,7 @@ func TestClearNewWithoutAnOrder(t *testing.T) {
 }
 
 func TestClearNewCancelsTheOrder(t *testing.T) {
+	parallel(t)
 	p := newLoadedCluster(t, true)
 	p.mustFail("nothing was done", "n\n", "tke", "cryptounit-mk-clrnew")
 	checkGolden(t, "mk-clrnew.txt", p.mustRun("y\n", "tke", "cryptounit-mk-clrnew", "--keynum", "2"))
@@ -162,6 +173,7 @@ func TestClearNewCancelsTheOrder(t *testing.T) {
 }
 
 func TestClearCurrentNeedsAnotherUnitWithTheKey(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustFail("no other crypto unit that responds has the master key, and all keys under it would be lost", "", "tke", "cryptounit-mk-clrcur", "--yes")
 	p.Nodes[2].Unreachable.Set(admin.ErrUnitUnreachable)
@@ -185,6 +197,7 @@ func TestClearCurrentNeedsAnotherUnitWithTheKey(t *testing.T) {
 // TestSignaturesForPartsAreCollectedInFiles writes every order and approval of a ceremony to a
 // file, and signs it on two workstations.
 func TestSignaturesForPartsAreCollectedInFiles(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustAddParts(1, 70)
 	file := func(name string) string { return filepath.Join(t.TempDir(), name) }
@@ -212,6 +225,7 @@ func TestSignaturesForPartsAreCollectedInFiles(t *testing.T) {
 }
 
 func TestSignaturesToClearCurrentAreCollectedInAFile(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	path := filepath.Join(t.TempDir(), "clear.order")
 	p.mustRun("", "tke", "cryptounit-mk-clrcur", "--units", "2", "--yes", "--order", path)
@@ -259,6 +273,7 @@ func (p *realCluster) interruptAt(shows, typed string, args ...string) {
 // TestASignalAtAPromptLeavesNothingSigned interrupts each command at every prompt. Nothing may be
 // signed, and the command must succeed afterwards.
 func TestASignalAtAPromptLeavesNothingSigned(t *testing.T) {
+	parallel(t)
 	const password, part = testPassword + "\n", "meadow-copper-9\n"
 	load := []string{"tke", "cryptounit-mk-load"}
 	for _, tc := range []struct {
@@ -310,6 +325,7 @@ func TestASignalAtAPromptLeavesNothingSigned(t *testing.T) {
 }
 
 func TestASignalWhileUnitsPrepareLeavesTheOrder(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustAddParts(1, 70)
 	p.stopAt = client.StatePreparing
@@ -326,6 +342,7 @@ func TestASignalWhileUnitsPrepareLeavesTheOrder(t *testing.T) {
 }
 
 func TestASignalBetweenTwoPartsKeepsWhatWasLoaded(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustAddParts(1, 70)
 	ctx, interrupt := context.WithCancel(t.Context())
@@ -349,6 +366,7 @@ func TestASignalBetweenTwoPartsKeepsWhatWasLoaded(t *testing.T) {
 }
 
 func TestASignalAfterASignatureLetsTheClusterGoOn(t *testing.T) {
+	parallel(t)
 	p := newLoadedCluster(t, true)
 	p.Nodes[2].Unreachable.Set(admin.ErrUnitUnreachable)
 	p.stopAt = client.StateRewrapping

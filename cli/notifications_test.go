@@ -35,6 +35,7 @@ func testNotifications() []client.Notification {
 }
 
 func TestNotificationsText(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	var dismissed []client.DismissRequest
 	f.answer("POST /notifications/dismiss", func(r *http.Request) any {
@@ -54,6 +55,7 @@ func TestNotificationsText(t *testing.T) {
 }
 
 func TestWebhooksText(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	var list client.Webhooks
 	f.answer("GET /notifications/webhooks", func(*http.Request) any { return list })
@@ -67,6 +69,7 @@ func TestWebhooksText(t *testing.T) {
 // TestFollowNotifications: follow shows each notification once, survives that the node has fewer of
 // them for a while, and ends without an error.
 func TestFollowNotifications(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	all, calls := testNotifications(), 0
 	ctx, interrupt := context.WithCancel(t.Context())

@@ -11,6 +11,7 @@ import (
 )
 
 func TestAdministratorsAreWarnedBeforeARotationHarmsGREP11(t *testing.T) {
+	parallel(t)
 	c := newPartsCluster(t, 1, true, "Alice")
 	check := func(interrupts, loses bool, args ...string) {
 		t.Helper()
@@ -29,6 +30,7 @@ func TestAdministratorsAreWarnedBeforeARotationHarmsGREP11(t *testing.T) {
 }
 
 func TestATokenWithKeysIsDeletedOnlyWithForceAndAnAnswer(t *testing.T) {
+	parallel(t)
 	f, cluster := newFakeNode(t), testcluster.New(t, testcluster.Options{})
 	f.mux.Handle("/", testtoken.New(t, cluster, "web").AddKeys().AddData("\x1b[2J", "").Guess(1).Handler)
 	f.env[command.EnvAPIKey], f.env[command.EnvInstance] = cluster.APIKey, testcluster.InstanceID.String()

@@ -133,6 +133,7 @@ func (f *fakeCluster) writeReceipt(e *order.Evidence) string {
 }
 
 func TestAReceiptIsCheckedOffline(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	e := f.rotationEvidence()
@@ -153,6 +154,7 @@ func TestAReceiptIsCheckedOffline(t *testing.T) {
 }
 
 func TestForgedReceiptIsRejected(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	for name, tc := range map[string]struct {
@@ -185,6 +187,7 @@ func TestForgedReceiptIsRejected(t *testing.T) {
 // TestReceiptIsCheckedAgainstTheAdministratorsOfItsTime replaces the administrators twice after the
 // order.
 func TestReceiptIsCheckedAgainstTheAdministratorsOfItsTime(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	path, id := f.writeReceipt(f.rotationEvidence()), order.ID(uuid.MustParse(testInstance))
@@ -202,6 +205,7 @@ func TestReceiptIsCheckedAgainstTheAdministratorsOfItsTime(t *testing.T) {
 // TestOnlyTheNamedAdministratorsAreTrusted checks a receipt that has its own list of
 // administrators.
 func TestOnlyTheNamedAdministratorsAreTrusted(t *testing.T) {
+	parallel(t)
 	honest, forger := newFakeCluster(t, 1, 1), newFakeCluster(t, 1, 1)
 	honest.mustInit()
 	forger.mustInit()
@@ -217,6 +221,7 @@ func TestOnlyTheNamedAdministratorsAreTrusted(t *testing.T) {
 }
 
 func TestAReceiptIsPrintedAndWritten(t *testing.T) {
+	parallel(t)
 	f := newPartsCluster(t, 2, true, "Alice", "Bob")
 	f.mustRun("", "tke", "auto-mk-rotate")
 	pemFile, derFile := filepath.Join(t.TempDir(), "receipt.pem"), filepath.Join(t.TempDir(), "receipt.der")
@@ -232,6 +237,7 @@ func TestAReceiptIsPrintedAndWritten(t *testing.T) {
 // TestReceiptsOfKeyPartsAreCheckedOffline checks receipts of rotations and of first master keys,
 // with only the file and the list of administrators.
 func TestReceiptsOfKeyPartsAreCheckedOffline(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	id, err := order.ParseID(testInstance)
@@ -265,6 +271,7 @@ func TestReceiptsOfKeyPartsAreCheckedOffline(t *testing.T) {
 // TestForgedKeyPartReceiptIsRejected removes or replaces approvals and statements, one in each
 // case.
 func TestForgedKeyPartReceiptIsRejected(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	next, other := masterkey.PatternOf(bytes.Repeat([]byte{7}, masterkey.Size)), masterkey.PatternOf(bytes.Repeat([]byte{9}, masterkey.Size))

@@ -19,6 +19,7 @@ func newRetiringCluster(t *testing.T) *fakeCluster {
 }
 
 func TestTheLastCopyOfARetiredKeyIsNamed(t *testing.T) {
+	parallel(t)
 	f := newRetiringCluster(t)
 	f.answer("GET /cluster/backups", func(*http.Request) any {
 		needs := client.KeptBackup{Node: 2, Location: "/backups/old", Needs: []string{f.retired[0].Pattern}}
@@ -32,6 +33,7 @@ func TestTheLastCopyOfARetiredKeyIsNamed(t *testing.T) {
 
 // Nodes of release 0.2.0 cannot list backups, and must not get an order with retired keys.
 func TestRetiredKeysInAClusterOfAnEarlierRelease(t *testing.T) {
+	parallel(t)
 	f := newRetiringCluster(t)
 	f.retired[0].Units, f.units[2].registers = []uint32{2}, masterkey.Empty()
 	f.rotation = completedStatus("recover")

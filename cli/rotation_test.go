@@ -70,6 +70,7 @@ func statusQueue(all ...client.RotationStatus) <-chan client.RotationStatus {
 }
 
 func TestWatchPrintsPlainLinesWhereThereIsNoTerminal(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveRotation(statusQueue(
 		newRotationStatus(2, client.StateGenerating, 0, 0), newRotationStatus(3, client.StateLoading, 0, 0), newRotationStatus(4, client.StateCommitting, 0, 0),
@@ -83,6 +84,7 @@ func TestWatchPrintsPlainLinesWhereThereIsNoTerminal(t *testing.T) {
 }
 
 func TestProgressOnATerminal(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	master, tty, err := pty.Open()
 	if err != nil {
@@ -119,6 +121,7 @@ func TestProgressOnATerminal(t *testing.T) {
 }
 
 func TestInterruptedWatchLeavesTheRotationGoing(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.serveRotation(make(chan client.RotationStatus), newRotationStatus(1, client.StateRewrapping, 100, 0))
 	ctx, interrupt := context.WithCancel(t.Context())
@@ -144,6 +147,7 @@ func TestInterruptedWatchLeavesTheRotationGoing(t *testing.T) {
 }
 
 func TestWatchWaitsWhileNoNodeCanAnswer(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	var mu sync.Mutex
 	calls := 0
@@ -171,6 +175,7 @@ func TestWatchWaitsWhileNoNodeCanAnswer(t *testing.T) {
 }
 
 func TestRotationOutcomes(t *testing.T) {
+	parallel(t)
 	blocked := newRotationStatus(1, client.StateBlocked, 700, 600)
 	blocked.SuspectBlobs = []client.SuspectBlob{{Number: 17, Key: "5d4c2a1e", Units: []uint32{1, 2, 3}}}
 	held := newRotationStatus(1, client.StateRewrapped, 1000, 1000)
@@ -199,6 +204,7 @@ func TestRotationOutcomes(t *testing.T) {
 }
 
 func TestRotationStatusText(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	status := newRotationStatus(1, client.StateRewrapping, 310, 20)
 	status.WaitingFor, status.BlockedOperations, status.Units[1].AwaitedStatement = "partitions to be written", []string{"create", "import"}, "verified"
@@ -269,6 +275,7 @@ func (s *screen) contents() string {
 }
 
 func TestRotationThrottle(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	var requests []client.SetThrottleRequest
 	throttle := client.Throttle{By: "alice"}

@@ -22,6 +22,7 @@ import (
 // TestOrdersAreSignedOnSeveralWorkstations writes each kind of order to a file, signs it on two
 // workstations, and submits it.
 func TestOrdersAreSignedOnSeveralWorkstations(t *testing.T) {
+	parallel(t)
 	old := masterkey.PatternOf([]byte("old"))
 	for name, tc := range map[string]struct {
 		prepare func(*fakeCluster)
@@ -83,6 +84,7 @@ func TestOrdersAreSignedOnSeveralWorkstations(t *testing.T) {
 func digit(n int) string { return string(rune('0' + n)) }
 
 func TestApprovalsAreSignedOnAnotherWorkstation(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustRun("", "tke", "auto-mk-rotate", "--hold", "--detach")
 	path := filepath.Join(t.TempDir(), "approval")
@@ -126,6 +128,7 @@ func (f *fakeCluster) signOpenOrder() order.SignedOrder {
 }
 
 func TestZeroizeIsSignedOnAnotherWorkstation(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	previous := []string{p.identity(0), p.identity(1)}
 	path := filepath.Join(t.TempDir(), "approvals")
@@ -158,6 +161,7 @@ func TestZeroizeIsSignedOnAnotherWorkstation(t *testing.T) {
 }
 
 func TestInvalidSigningRequestsAreRejected(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	rotate := func(o *order.Order) { o.Kind, o.Subject, o.Generator = order.Rotate, order.Subject{}, 2 }
@@ -242,6 +246,7 @@ func (f *fakeCluster) writeOrderFile(change func(*order.Order)) (path string) {
 
 // TestRestoreOrdersAreSignedOnAnotherWorkstation signs a restore order on two workstations.
 func TestRestoreOrdersAreSignedOnAnotherWorkstation(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.mustInit()
 	path := f.writeOrderFile(nil)
@@ -295,6 +300,7 @@ func (f *fakeCluster) useSigningService(list string, names ...string) *signingse
 // TestASigningServiceTakesThePlaceOfFiles initializes the instance and rotates with signature keys
 // that only a signing service has.
 func TestASigningServiceTakesThePlaceOfFiles(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	s := f.useSigningService(`[{"key":"alice-1","name":"Alice"},{"key":"bob","token":"token-for-bob"},{"key":"carol"}]`, "alice-1", "bob", "carol")
 	out := f.mustRun("", "tke", "sigkeys")
@@ -335,6 +341,7 @@ func TestASigningServiceTakesThePlaceOfFiles(t *testing.T) {
 }
 
 func TestReadableTokenFileCausesAWarning(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 1)
 	f.useSigningService(`[{"key":"bob","token":"token-for-bob"}]`, "bob")
 	if err := os.Chmod(filepath.Join(f.env[workstation.EnvDir], signservice.KeysFile), 0o644); err != nil {

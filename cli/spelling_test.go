@@ -65,6 +65,7 @@ func TestNoPathIsTakenLiterally(t *testing.T) {
 }
 
 func TestFirstGuessesLeadToTheCommand(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	for args, want := range map[string]string{
 		"status":                     "Did you mean:\n  tumbler cluster status\n",

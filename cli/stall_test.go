@@ -8,6 +8,7 @@ import (
 )
 
 func TestWatchSaysOnceWhatTheRotationWaitsFor(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	stalled := newRotationStatus(1, client.StateRewrapping, 310, 20)
 	stalled.Stall = &client.Stall{Cause: client.StallDisk, WaitsFor: "space", Advice: "Make some"}

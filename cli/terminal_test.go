@@ -20,6 +20,7 @@ import (
 )
 
 func TestASignalInterruptsAPrompt(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -45,6 +46,7 @@ func TestASignalInterruptsAPrompt(t *testing.T) {
 }
 
 func TestAPasswordIsNotShownAndTheEchoComesBack(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	master, tty, err := pty.Open()
 	if err != nil {
@@ -96,6 +98,7 @@ func TestAPasswordIsNotShownAndTheEchoComesBack(t *testing.T) {
 
 // TestASilentCommandShowsThatItWorks lets a node answer only when the indicator was seen.
 func TestASilentCommandShowsThatItWorks(t *testing.T) {
+	parallel(t)
 	f := newFakeNode(t)
 	f.env["TERM"] = "xterm"
 	answer := make(chan struct{})

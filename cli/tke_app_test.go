@@ -193,6 +193,7 @@ func newCustodians(t *testing.T) *realCluster {
 }
 
 func TestRotationByThreeButtons(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	b.see("Alice, load part 1 of 2", "Alice and Bob sign the order.", "Commit needs all key parts.", "Rotate needs a committed master key.")
@@ -245,6 +246,7 @@ func TestRotationByThreeButtons(t *testing.T) {
 // TestCustodiansOnTwoWorkstations has Alice and Bob sign and load on workstations of their own. A
 // file carries the signatures from one to the other.
 func TestCustodiansOnTwoWorkstations(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	dir := p.env[workstation.EnvDir]
 	bobs := t.TempDir()
@@ -335,6 +337,7 @@ func (b *browser) bring(from *browser) {
 
 // TestFirstMasterKeyByThreeButtons creates the first master key of an instance.
 func TestFirstMasterKeyByThreeButtons(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, false, "Alice")
 	p.mustAddParts(1, 70)
 	b := p.openApp()
@@ -354,6 +357,7 @@ func TestFirstMasterKeyByThreeButtons(t *testing.T) {
 // TestACustodianRepeatsAPart has one crypto unit miss the first part, and checks that the page asks
 // for the same part again.
 func TestACustodianRepeatsAPart(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	p.beforePart = func(unit uint32) error {
@@ -375,6 +379,7 @@ func TestACustodianRepeatsAPart(t *testing.T) {
 // TestAnotherCustodianIsFaster has no crypto unit take Alice's part, and then Bob load that part on
 // another workstation. Alice's key part is still unused.
 func TestAnotherCustodianIsFaster(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	p.beforePart = func(uint32) error { return admin.ErrUnitUnreachable }
@@ -393,6 +398,7 @@ func TestAnotherCustodianIsFaster(t *testing.T) {
 // TestAppNamesAdministratorsAsTheListDoes has another name for Alice on the workstation. Crypto
 // units report her key part by the name in the list.
 func TestAppNamesAdministratorsAsTheListDoes(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	path := filepath.Join(p.env[workstation.EnvDir], "1.sigkey")
 	mustWrite(t, path, strings.Replace(string(mustRead(t, path)), "Alice", "Alina", 1))
@@ -402,6 +408,7 @@ func TestAppNamesAdministratorsAsTheListDoes(t *testing.T) {
 // TestAppWithoutCluster starts the application while no node answers. It shows that, and goes on
 // when one does.
 func TestAppWithoutCluster(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	var down atomic.Bool
 	down.Store(true)
@@ -421,6 +428,7 @@ func TestAppWithoutCluster(t *testing.T) {
 // TestAppReadsAgainAfterAnError lets the application fail to read the evidence, just after another
 // command has loaded the last key part.
 func TestAppReadsAgainAfterAnError(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)
 	var down atomic.Bool
@@ -467,6 +475,7 @@ func TestOpenBrowser(t *testing.T) {
 }
 
 func TestAppCancelsAnOrder(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	b.press("load", aliceKey, testPassword, bobKey, testPassword, part1, partPassword)
@@ -477,6 +486,7 @@ func TestAppCancelsAnOrder(t *testing.T) {
 }
 
 func TestOldFormDoesNotCancelAnotherOrder(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1)
 	load := []string{"tke", "cryptounit-mk-load", "--mk", "1", "--part", "1", "--parts", "2"}
@@ -490,6 +500,7 @@ func TestOldFormDoesNotCancelAnotherOrder(t *testing.T) {
 }
 
 func TestAppWaitsForAUnitThatIsDown(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)
 	p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "1 2")
@@ -500,6 +511,7 @@ func TestAppWaitsForAUnitThatIsDown(t *testing.T) {
 // TestPeopleChooseWhoSigns has Bob bring the first part, and Alice's signature come from another
 // workstation.
 func TestPeopleChooseWhoSigns(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	parts, err := p.workstationDir().KeyParts()
@@ -518,6 +530,7 @@ func TestPeopleChooseWhoSigns(t *testing.T) {
 }
 
 func TestAppRejectsForeignRequests(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	form := b.form("load", aliceKey, testPassword, bobKey, testPassword, part1, partPassword)
@@ -547,6 +560,7 @@ func TestAppRejectsForeignRequests(t *testing.T) {
 
 // TestAStepGoesOnAfterCtrlC ends the application while a crypto unit takes a key part.
 func TestAStepGoesOnAfterCtrlC(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	loads, release := make(chan struct{}), make(chan struct{})
@@ -581,6 +595,7 @@ func TestAStepGoesOnAfterCtrlC(t *testing.T) {
 
 // TestLivePage reads the changes of the page while another workstation loads a part.
 func TestLivePage(t *testing.T) {
+	parallel(t)
 	p := newCustodians(t)
 	b := p.openApp()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

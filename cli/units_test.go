@@ -23,6 +23,7 @@ func (f *fakeCluster) addJoinedUnit(number uint32, role order.Role) *fakeUnit {
 }
 
 func TestEnrollNamesTheNewUnitByItsFingerprint(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	u := f.addJoinedUnit(4, order.Recovery)
@@ -40,6 +41,7 @@ func TestEnrollNamesTheNewUnitByItsFingerprint(t *testing.T) {
 }
 
 func TestEnrollRejects(t *testing.T) {
+	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster, *fakeUnit)
 		args     []string
@@ -85,6 +87,7 @@ func TestEnrollRejects(t *testing.T) {
 }
 
 func TestUnenrollRemovesAUnitAndForgetsItsIdentity(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 2)
 	f.mustInit()
 	f.units[3].alive = false // it is lost
@@ -120,6 +123,7 @@ func recoveryOf(unit int) func(*order.Order) {
 }
 
 func TestAutoRecoverNamesSourceAndTargets(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 2)
 	f.mustInit()
 	f.units[1].registers = masterkey.Empty()
@@ -153,6 +157,7 @@ func TestAutoRecoverNamesSourceAndTargets(t *testing.T) {
 // TestARetiredKeyIsRecovered restores a backup from before a rotation: no unit has its master key
 // as the current one, but a recovery unit has kept it.
 func TestARetiredKeyIsRecovered(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 1, 2)
 	f.mustInit()
 	f.units[0].registers = masterkey.Empty()
@@ -174,6 +179,7 @@ func TestARetiredKeyIsRecovered(t *testing.T) {
 }
 
 func TestAutoRecoverRejects(t *testing.T) {
+	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster)
 		args     []string
@@ -206,6 +212,7 @@ func TestAutoRecoverRejects(t *testing.T) {
 }
 
 func TestEnrollWaitsForAUnitThatHasOnlyJustJoined(t *testing.T) {
+	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()
 	u := f.addJoinedUnit(4, order.Recovery)
@@ -218,6 +225,7 @@ func TestEnrollWaitsForAUnitThatHasOnlyJustJoined(t *testing.T) {
 }
 
 func TestZeroizeMakesANewUnit(t *testing.T) {
+	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	previous := p.identity(2)
 	out := p.mustRun("y\n", "tke", "cryptounit-zeroize", "--units", "3")
@@ -252,6 +260,7 @@ func TestZeroizeMakesANewUnit(t *testing.T) {
 
 // TestCompareNamesWhatDiffers changes one thing in one crypto unit in each case.
 func TestCompareNamesWhatDiffers(t *testing.T) {
+	parallel(t)
 	const (
 		thresholds      = "SIGNATURE THRESHOLDS"
 		administrators  = "CRYPTO UNIT ADMINISTRATORS"

@@ -15,6 +15,7 @@ import (
 // TestRemovedNodeStaysRejectedWhenItsNumberIsReused: the removed node still has its log and its
 // certificate, and knows the id of the new node.
 func TestRemovedNodeStaysRejectedWhenItsNumberIsReused(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	f.transfer(nodes[0], 1)
@@ -77,6 +78,7 @@ func TestOutdatedNodeRejectsRemovedMember(t *testing.T) {
 // TestMembershipAnswerIsBoundToTheAsker: otherwise a compromised member could forward a request
 // under its own id, so that this node never learns that its log is old.
 func TestMembershipAnswerIsBoundToTheAsker(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	asker, relay, third := nodes[0], nodes[1], nodes[2]
@@ -113,6 +115,7 @@ func (f *fixture) clusterWithReplacedMembers() []*node {
 // TestReturningMemberFollowsNewMembers: all other members were replaced while node 3 was down. It
 // follows the new ones, and a removed node cannot deceive it.
 func TestReturningMemberFollowsNewMembers(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.clusterWithReplacedMembers()
 	away := nodes[2]
@@ -139,6 +142,7 @@ func TestReturningMemberFollowsNewMembers(t *testing.T) {
 // TestRemovedNodeCannotUseOldConfiguration: node 1 was replaced with node 4 while node 3 was down.
 // Node 3 knows the leader again, but has not stored the entries yet that remove node 1.
 func TestRemovedNodeCannotUseOldConfiguration(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	one, two, away := nodes[0], nodes[1], nodes[2]
@@ -182,6 +186,7 @@ func TestRemovedNodeCannotUseOldConfiguration(t *testing.T) {
 // TestReturningMemberCompletesMajority: the voters are 3, 4 and 5. Node 5 is down, so node 4 needs
 // the vote of node 3, which does not know node 4 yet.
 func TestReturningMemberCompletesMajority(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.clusterWithReplacedMembers()
 	away := nodes[2]
@@ -194,6 +199,7 @@ func TestReturningMemberCompletesMajority(t *testing.T) {
 // TestRemovedNodeCannotDeceiveIsolatedMember: node 5 reaches only node 4, which is removed.
 // Messages of node 4 do not prove that it is still a member.
 func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(5)
 	f.transfer(nodes[0], 1)
@@ -211,6 +217,7 @@ func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
 // TestMembersAreConfirmedThroughTheLeader: the followers reach only the leader, and compare
 // memberships with each other through it.
 func TestMembersAreConfirmedThroughTheLeader(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(5)
 	f.transfer(nodes[0], 1)
@@ -257,6 +264,7 @@ func TestMemberDownForTooManyChangesTrustsNobody(t *testing.T) {
 
 // TestPausedNodeConfirmsMembersFirst: a member may have been removed while the node was paused.
 func TestPausedNodeConfirmsMembersFirst(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	one, two := nodes[0], nodes[1]
@@ -274,6 +282,7 @@ func TestPausedNodeConfirmsMembersFirst(t *testing.T) {
 // TestUncommittedConfigurationHasNoEffect: a disconnected leader adds a voter. The change is never
 // committed.
 func TestUncommittedConfigurationHasNoEffect(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	f.transfer(nodes[0], 1)

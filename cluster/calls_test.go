@@ -26,6 +26,7 @@ import (
 )
 
 func TestCalls(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	for _, n := range nodes {
@@ -68,6 +69,7 @@ func TestCalls(t *testing.T) {
 // TestCallPermissions: a node that is not a member can call only the methods in open.
 // docs/reference/formats.md lists all methods.
 func TestCallPermissions(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	member := f.cluster(1)[0]
 	member.Handle("a-call", func(context.Context, Peer, []byte) ([]byte, error) { return nil, nil })
@@ -97,6 +99,7 @@ func TestCallPermissions(t *testing.T) {
 
 // TestRemovedNodeCannotFinishCall: the node is removed while it sends a command.
 func TestRemovedNodeCannotFinishCall(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader := f.leader(nodes...)
@@ -165,6 +168,7 @@ func TestRequestBodiesAreBounded(t *testing.T) {
 // TestNonMembersCannotExhaustNode: a node that is not a member sends many requests that never end.
 // It also sends an address to which the leader must not connect.
 func TestNonMembersCannotExhaustNode(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	config := f.config(1)
 	config.callTimeout = time.Second

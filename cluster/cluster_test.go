@@ -20,6 +20,7 @@ import (
 )
 
 func TestAnyMemberCanPropose(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	for i, n := range nodes {
@@ -49,6 +50,7 @@ func TestAnyMemberCanPropose(t *testing.T) {
 }
 
 func TestNodeWithoutCluster(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.open(f.config(1))
 	_, err := n.Propose(f.ctx(), []byte("a"), nil)
@@ -65,6 +67,7 @@ func TestNodeWithoutCluster(t *testing.T) {
 }
 
 func TestProposalsSurviveKilledLeader(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader := f.leader(nodes...)
@@ -109,6 +112,7 @@ func TestProposalsSurviveKilledLeader(t *testing.T) {
 }
 
 func TestClosingLeaderTransfersLeadership(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader := f.leader(nodes...)
@@ -125,6 +129,7 @@ func TestClosingLeaderTransfersLeadership(t *testing.T) {
 }
 
 func TestClusterRestart(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	table := bytes.Repeat([]byte("table"), storage.MinTableFileSize)
@@ -160,6 +165,7 @@ func TestClusterRestart(t *testing.T) {
 }
 
 func TestFailedStateMachineStopsNode(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.cluster(1)[0]
 	f.propose(n, "good")
@@ -178,6 +184,7 @@ func TestFailedStateMachineStopsNode(t *testing.T) {
 }
 
 func TestProposeWithoutMajority(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	leader := f.leader(nodes...)

@@ -10,6 +10,7 @@ import (
 // message, which comes after commitTimeout. That is true for commands that the follower has
 // proposed, and for commands of other members.
 func TestCommitNoticesReachFollowersEarly(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	slow := func(number uint32) *node {
 		config := f.config(number)

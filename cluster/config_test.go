@@ -14,6 +14,7 @@ import (
 )
 
 func TestConfigErrorsNameKey(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	taken := must(net.Listen("tcp", "127.0.0.1:0"))
 	defer taken.Close()

@@ -7,6 +7,7 @@ import (
 )
 
 func TestEraseBeforeLeavesNoOldSnapshot(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.cluster(1)[0]
 	f.propose(n, "before")

@@ -47,6 +47,7 @@ func (f *fixture) clusterWithIdleFollower() (leader, holder, idle *node) {
 }
 
 func TestFollowerThatNobodyWaitsForSyncsLessOften(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	leader, holder, idle := f.clusterWithIdleFollower()
 	before, began := idle.log.ChangeCount(), time.Now()
@@ -64,6 +65,7 @@ func TestFollowerThatNobodyWaitsForSyncsLessOften(t *testing.T) {
 }
 
 func TestAPauseEndsWhenTheFollowerIsNeeded(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	leader, _, idle := f.clusterWithIdleFollower()
 	select {

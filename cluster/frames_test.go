@@ -29,6 +29,7 @@ func (p *framePool) idleCount() int {
 // TestFramesCarryWhatHTTPCarries makes the same calls in both ways. A call that hangs or is
 // abandoned does not disturb the next one.
 func TestFramesCarryWhatHTTPCarries(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	leader := f.leader(nodes...)
@@ -69,6 +70,7 @@ func TestFramesCarryWhatHTTPCarries(t *testing.T) {
 
 // A member without a handler refuses a frame in the same way as a release without its kind.
 func TestARefusedNewKindOfFrameIsNotSentAgain(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
 	from, to := nodes[0], nodes[1]
@@ -93,6 +95,7 @@ func TestARefusedNewKindOfFrameIsNotSentAgain(t *testing.T) {
 }
 
 func TestFramesAreForMembers(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader := f.leader(nodes...)

@@ -30,6 +30,7 @@ var protocolVersions = []byte{1, 5, 2, 0, 0, 0}
 
 // TestInvalidGossipIsRejected: memberlist would panic, or allocate gigabytes.
 func TestInvalidGossipIsRejected(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	const compressed, user = 9, 8
@@ -95,6 +96,7 @@ func FuzzGossipMessage(f *testing.F) {
 }
 
 func TestGossipRejectsNonMembers(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	member, stranger := f.cluster(1)[0], f.open(f.config(66))
 	if _, err := member.gossip.transport.DialAddressTimeout(memberlist.Address{Name: string(stranger.id)}, time.Second); !errors.Is(err, ErrNotAuthorized) {

@@ -71,6 +71,7 @@ func TestHeartbeatsMeetTheBeatWheneverTheyBegin(t *testing.T) {
 }
 
 func TestAWaitingHeartbeatDoesNotDelayTheStop(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
 	leader := f.leader(nodes...)

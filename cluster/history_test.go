@@ -90,6 +90,7 @@ func TestAnotherHistoryErasesNothing(t *testing.T) {
 
 // TestOtherEntriesOfTheSameTermStopANode: Raft would take them for its own, and apply later ones.
 func TestOtherEntriesOfTheSameTermStopANode(t *testing.T) {
+	t.Parallel()
 	for _, isInMessage := range []bool{true, false} {
 		f := newFixture(t)
 		nodes := f.steadyCluster(2)
@@ -113,6 +114,7 @@ func TestOtherEntriesOfTheSameTermStopANode(t *testing.T) {
 
 // TestALaterTermBelowTheSnapshotStopsANode: Raft would only reject the entries, again and again.
 func TestALaterTermBelowTheSnapshotStopsANode(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.cluster(1)[0]
 	f.propose(n, "acknowledged")

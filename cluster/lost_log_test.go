@@ -14,6 +14,7 @@ import (
 )
 
 func TestOlderCopyOfLogIsRejected(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	n := nodes[1]
@@ -53,6 +54,7 @@ func TestOlderCopyOfLogIsRejected(t *testing.T) {
 }
 
 func TestNewestCopyOfLogIsAcceptedOnce(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.cluster(2)[1]
 	f.propose(n, "before the copy is made")
@@ -74,6 +76,7 @@ func TestNewestCopyOfLogIsAcceptedOnce(t *testing.T) {
 // old. But the other members have seen a newer mark. The old log must be detected even if it was
 // started several times without a connection, and has made new marks.
 func TestDiskRollbackIsDetected(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	n := nodes[2]
@@ -124,6 +127,7 @@ func TestCrashDuringFirstMark(t *testing.T) {
 }
 
 func TestSnapshotWithoutLogIsLostLog(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	n := nodes[1]
@@ -136,6 +140,7 @@ func TestSnapshotWithoutLogIsLostLog(t *testing.T) {
 
 // TestBusyMemberIsNotReportedAsLost: the member proves its id, but is too busy to answer hello.
 func TestBusyMemberIsNotReportedAsLost(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	replaceHandler(nodes[1], methodHello, func(context.Context, Peer, []byte) ([]byte, error) { return nil, overload.ErrBusy })
@@ -145,6 +150,7 @@ func TestBusyMemberIsNotReportedAsLost(t *testing.T) {
 // TestOpenRejectsStateWithoutLog: the log can be on another disk than the state, and that disk may
 // not be mounted.
 func TestOpenRejectsStateWithoutLog(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	config, state := f.config(1), newTestFSM("")
 	state.index = 5
@@ -157,6 +163,7 @@ func TestOpenRejectsStateWithoutLog(t *testing.T) {
 // have. Then node 3 loses its disk. With its vote, node 4 or 5 could become the leader, and the
 // commands would be lost.
 func TestVoterWithoutItsLogNeverVotes(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(5)
 	f.transfer(nodes[0], 1)
@@ -195,6 +202,7 @@ func TestVoterWithoutItsLogNeverVotes(t *testing.T) {
 
 // TestCopyFromBeforeJoinIsLostLog: the copy has the id of the member, but an empty log.
 func TestCopyFromBeforeJoinIsLostLog(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	n := f.open(f.config(3))
@@ -214,6 +222,7 @@ func TestCopyFromBeforeJoinIsLostLog(t *testing.T) {
 }
 
 func TestVoterWithEmptyLogIsRejected(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	lost := others(nodes, f.leader(nodes...))[0]

@@ -1,5 +1,3 @@
-//go:build !race
-
 package cluster
 
 import (
@@ -11,15 +9,19 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"tumbler/tests/fixtures/level"
 )
 
-// These tests do not run with the race detector. It finds a race in Raft when the address of a
+// The tests that move a member do not run with the race detector. It finds a race in Raft when the address of a
 // member changes: the leader writes the address while another goroutine reads the id (raft v1.7.3,
 // replication.go:660). The id does not change, so the race does no harm.
 
 // TestMemberRemovedDuringAddressChangeStaysRemoved: a member is removed while the leader connects
 // to its new address.
 func TestMemberRemovedDuringAddressChangeStaysRemoved(t *testing.T) {
+	t.Parallel()
+	level.WithoutRace(t)
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader, moving := nodes[0], nodes[2]
@@ -55,6 +57,8 @@ func TestMemberRemovedDuringAddressChangeStaysRemoved(t *testing.T) {
 }
 
 func TestNodeMovesToAnotherAddress(t *testing.T) {
+	t.Parallel()
+	level.WithoutRace(t)
 	f := newFixture(t)
 	one := f.cluster(1)[0]
 	before := one.Address()
@@ -89,6 +93,8 @@ func TestNodeMovesToAnotherAddress(t *testing.T) {
 // TestMembersSwapAddresses: two members exchange their addresses. Raft never accepts two members
 // with the same address, not even for a moment.
 func TestMembersSwapAddresses(t *testing.T) {
+	t.Parallel()
+	level.WithoutRace(t)
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	one := f.leader(nodes...)
@@ -116,6 +122,8 @@ func TestMembersSwapAddresses(t *testing.T) {
 // so only node 1 can become the leader, and needs the vote of node 2. The new address can enter the
 // configuration only after that.
 func TestMovedMemberIsFoundThroughGossip(t *testing.T) {
+	t.Parallel()
+	level.WithoutRace(t)
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	one, two := nodes[0], nodes[1]
@@ -142,6 +150,7 @@ func TestMovedMemberIsFoundThroughGossip(t *testing.T) {
 // TestMembersAnswerWithoutMajority: two of four nodes run. Neither can confirm who the members are,
 // so they exchange no gossip.
 func TestMembersAnswerWithoutMajority(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(4)
 	f.kill(nodes[2])
@@ -158,6 +167,7 @@ func TestMembersAnswerWithoutMajority(t *testing.T) {
 
 // Gossip never drops a member that others still reach, so only a node's own calls can show this.
 func TestAMemberThatAnswersNoCallIsNotAlive(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)

@@ -43,6 +43,7 @@ func testClientConfig(files TLSFiles, protocols ...string) *tls.Config {
 }
 
 func TestPortAcceptsOnlyNodes(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.open(f.config(1))
 	stranger := authority.New(t)
@@ -85,6 +86,7 @@ func TestPortAcceptsOnlyNodes(t *testing.T) {
 }
 
 func TestDialVerifiesPeer(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	one, two := f.open(f.config(1)), f.open(f.config(2))
 	creds := one.calls.creds
@@ -119,6 +121,7 @@ func TestDialVerifiesPeer(t *testing.T) {
 }
 
 func TestRenewedCertificatesNeedNoRestart(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	before := nodes[0].calls.creds.Config().Certificates[0].Leaf.SerialNumber
@@ -165,6 +168,7 @@ func serverCertificateSerial(t *testing.T, address string, files TLSFiles) inter
 // must not use up its limits. A certificate stays valid if bytes are appended, so it must not be
 // identified by the hash of all its bytes.
 func TestNonMembersAreCountedByCertificate(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	signers := testSigners(1, 66)
 	credentialsOf := func(number uint32, files TLSFiles) credentials {

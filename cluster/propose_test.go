@@ -14,6 +14,7 @@ import (
 // of the node that proposed it. A command that VerifyProposal answers is not in the log. After an
 // error the command is tried again.
 func TestLeaderVerifiesProposals(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	var failures atomic.Int32
 	failures.Store(2)
@@ -68,6 +69,7 @@ func FuzzProposal(f *testing.F) {
 }
 
 func TestBackpressure(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
@@ -97,6 +99,7 @@ func TestBackpressure(t *testing.T) {
 }
 
 func TestForwardedProposalIsRetriedWhenLeaderHangs(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)

@@ -19,6 +19,7 @@ import (
 // TestDeposedLeaderServesNoReads: the old leader is disconnected, but does not step down, because
 // its lease is longer than the test. The others have elected another leader.
 func TestDeposedLeaderServesNoReads(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	old, rest := f.clusterWithStaleLeader()
 	f.propose(old, "x")
@@ -138,6 +139,7 @@ func verifyLeaderBelievesOldAcknowledgements(t *testing.T) (believed bool) {
 // TestReadsSeeFinishedWritesWhileLeadersChange: after a command was answered, ReadIndex on any node
 // waits for it, even while the leader changes.
 func TestReadsSeeFinishedWritesWhileLeadersChange(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	ctx, cancel := context.WithCancel(f.ctx())
@@ -175,6 +177,7 @@ func TestReadsSeeFinishedWritesWhileLeadersChange(t *testing.T) {
 // TestReadHasNoUnknownOutcome: a node closes while it waits for the leader's answer to a read. A
 // read changes nothing, so the error must not be ErrOutcomeUnknown.
 func TestReadHasNoUnknownOutcome(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	leader := f.leader(nodes...)
@@ -197,6 +200,7 @@ func TestReadHasNoUnknownOutcome(t *testing.T) {
 }
 
 func TestFollowerReadWaitsUntilApplied(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
@@ -218,6 +222,7 @@ func TestFollowerReadWaitsUntilApplied(t *testing.T) {
 // so a follower applies a command first. After a read on the follower has seen the command, a read
 // on the leader must see it too.
 func TestReadsNeverGoBackInTime(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader := f.leader(nodes...)
@@ -296,6 +301,7 @@ func (f *fixture) waitsForLeases(what string, endLeases func(), do func(context.
 }
 
 func TestAnswersWaitForHolders(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	leader, followers, endLeases := f.clusterWithLeases()
 	holder := followers[0]
@@ -323,6 +329,7 @@ func TestAnswersWaitForHolders(t *testing.T) {
 }
 
 func TestChangesWaitForLeases(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	leader, followers, endLeases := f.clusterWithLeases()
 	must(leader.read(f.ctx()))

@@ -10,6 +10,7 @@ import (
 )
 
 func TestLeave(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader := f.leader(nodes...)
@@ -38,6 +39,7 @@ func TestLeave(t *testing.T) {
 // TestRemovalNeedsMajorityOfRemainingVoters: two of five nodes are down. If a running one is
 // removed, only two of the four remaining voters are left, which is no majority.
 func TestRemovalNeedsMajorityOfRemainingVoters(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(5)
 	leader := f.leader(nodes...)
@@ -57,6 +59,7 @@ func TestRemovalNeedsMajorityOfRemainingVoters(t *testing.T) {
 }
 
 func TestTransferLeadership(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)

@@ -63,6 +63,7 @@ func (f *fixture) waitForHeldReminder(leader *node) (released <-chan struct{}) {
 }
 
 func TestAnEntryOrAFailureReleasesTheRemindersOfAnIdleLeader(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)

@@ -12,6 +12,7 @@ import (
 // TestConnectionsWithARevokedNodeAreClosed lets only node 1 know of the revocation, so that it must
 // close both directions itself.
 func TestConnectionsWithARevokedNodeAreClosed(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	f.stop(nodes[0])

@@ -22,6 +22,7 @@ import (
 // TestCreateFromState creates a new cluster from a snapshot of another one. Nodes can join the new
 // cluster, and the old one is not affected.
 func TestCreateFromState(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	f.propose(nodes[0], "before")
@@ -69,6 +70,7 @@ func TestCreateFromState(t *testing.T) {
 // TestSnapshotAfterRestartIsComplete: after a restart, Raft repeats entries only when there is a
 // leader. A snapshot before that would not be complete.
 func TestSnapshotAfterRestartIsComplete(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	f.propose(nodes[0], "before")
@@ -100,6 +102,7 @@ func TestSnapshotAfterRestartIsComplete(t *testing.T) {
 // the address of a member of the old one, which still runs. Neither cluster accepts entries of the
 // other.
 func TestRestoredClusterIgnoresOldCluster(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	f.propose(nodes[0], "before")
@@ -248,6 +251,7 @@ func expectError(err error) error {
 }
 
 func TestGrowingLogIsSnapshottedAndTruncated(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	config := f.config(1)
 	config.SnapshotBytes = 1 << 20
@@ -275,6 +279,7 @@ func TestGrowingLogIsSnapshottedAndTruncated(t *testing.T) {
 }
 
 func TestJoiningNodeGetsSnapshot(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(2)
 	f.propose(nodes[1], "w0")
@@ -320,6 +325,7 @@ func TestJoiningNodeGetsSnapshot(t *testing.T) {
 // TestSnapshotOfAnotherClusterIsRejected: the node must not delete its own snapshot and log. It
 // starts again after the foreign snapshot was removed.
 func TestSnapshotOfAnotherClusterIsRejected(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.cluster(1)[0]
 	f.propose(n, "in the snapshot")
@@ -342,6 +348,7 @@ func TestSnapshotOfAnotherClusterIsRejected(t *testing.T) {
 }
 
 func TestTruncatedTableFileIsReported(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.cluster(1)[0]
 	_, err := n.Propose(f.ctx(), []byte("w"), bigTable())
@@ -360,6 +367,7 @@ func TestTruncatedTableFileIsReported(t *testing.T) {
 
 // TestTruncatedLogFileIsReported: Bolt itself would panic.
 func TestTruncatedLogFileIsReported(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	n := f.cluster(1)[0]
 	for i := range 40 {

@@ -82,6 +82,7 @@ const unknownLogName = "0123456789abcdef0123456789abcdef"
 // TestRaftAcceptsOnlyMembers: no other node can add an entry or raise the term, whichever sender
 // its messages name.
 func TestRaftAcceptsOnlyMembers(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
@@ -135,6 +136,7 @@ func TestRaftAcceptsOnlyMembers(t *testing.T) {
 // TestHugeTermsAreRejected: after a message with the highest term, no election would ever be
 // possible again.
 func TestHugeTermsAreRejected(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(4)
 	leader := f.leader(nodes...)
@@ -215,6 +217,7 @@ func TestHugeTermsAreRejected(t *testing.T) {
 // TestVoteRequestMustNameItsSender: Raft stores the address in the request, and would later vote
 // again for the node with that address without comparing logs.
 func TestVoteRequestMustNameItsSender(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	leader := f.leader(nodes...)
@@ -248,6 +251,7 @@ func (f *fixture) sendPartialSnapshot(from, to *node) {
 // TestStalledSnapshotDoesNotBlockVotes: the leader is paused while it sends a snapshot. The others
 // can elect a new leader only if the receiver gives up the snapshot.
 func TestStalledSnapshotDoesNotBlockVotes(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	nodes[2].config.callTimeout = time.Second
@@ -262,6 +266,7 @@ func TestStalledSnapshotDoesNotBlockVotes(t *testing.T) {
 // TestCloseDoesNotWaitForSnapshot closes a node that is receiving a snapshot, and a leader whose
 // snapshot is being restored by another node.
 func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
 	f.transfer(nodes[1], 1)
@@ -300,6 +305,7 @@ func TestCloseDoesNotWaitForSnapshot(t *testing.T) {
 // TestOutdatedVoterVotesForNewMember: node 3 was down when node 4 became a voter. Then the leader
 // crashes, and only node 4 has the newest entry, so it needs the vote of node 3.
 func TestOutdatedVoterVotesForNewMember(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	f.transfer(nodes[0], 1)
@@ -335,6 +341,7 @@ func wrongOffer(leader *node) (next *raft.Log, offer []byte, wrong [32]byte) {
 }
 
 func TestFollowersTakeTheDigestOfTheLeader(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
 	leader := f.leader(nodes...)
@@ -351,6 +358,7 @@ func TestFollowersTakeTheDigestOfTheLeader(t *testing.T) {
 }
 
 func TestADigestFromAnEarlierTermIsIgnored(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t)
 	nodes := f.steadyCluster(2)
 	leader := f.leader(nodes...)

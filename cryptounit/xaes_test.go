@@ -8,6 +8,8 @@ import (
 	"errors"
 	"math"
 	"testing"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // TestXAESMatchesTheAccumulatedVector encrypts 10,000 random messages, and compares a hash of the
@@ -107,4 +109,11 @@ func sealWithNonce(t *testing.T, key, nonce, plaintext, aad []byte) []byte {
 		derived = append(derived, block...)
 	}
 	return plainGCM(t, derived).Seal(nil, nonce[xaesHalfNonce:], plaintext, aad)
+}
+
+func TestStrictModeHasXAES(t *testing.T) {
+	level.FIPS(t)
+	t.Run("WrapXAES", TestWrapXAES)
+	t.Run("XAESMatchesTheAccumulatedVector", TestXAESMatchesTheAccumulatedVector)
+	t.Run("ABatchSharesOneDerivedKeyAndNoNonce", TestABatchSharesOneDerivedKeyAndNoNonce)
 }

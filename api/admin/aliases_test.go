@@ -17,6 +17,7 @@ import (
 )
 
 func TestAnOldPathIsItsSuccessor(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{backupData: `{"a":1}`}
 	ca, address := serveFake(t, f)
 	get := func(role, path string) *http.Response {
@@ -54,6 +55,7 @@ func TestAnOldPathIsItsSuccessor(t *testing.T) {
 }
 
 func TestTheOldPathPausesARotation(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.CreateKeys(1, 1, 32)
 	w.Submit(order.Rotate, nil)
@@ -88,6 +90,7 @@ func TestAnOldPathKeepsTheValuesOfItsWildcards(t *testing.T) {
 }
 
 func TestWhatWasRemovedForSafetyNamesTheWay(t *testing.T) {
+	t.Parallel()
 	ca, address := serveFake(t, &fakeNode{})
 	for _, tc := range []struct {
 		role, method, path string
@@ -133,6 +136,7 @@ func sentFields(t *testing.T, answer any) map[string]any {
 }
 
 func TestAnswersHaveTheFieldsOfFormat0(t *testing.T) {
+	t.Parallel()
 	types := map[string]any{
 		"status": client.Status{}, "rotation_status": client.RotationStatus{}, "rotations": client.Rotations{},
 		"receipt": client.Receipt{}, "dry_run": client.DryRun{}, "digest_report": client.DigestReport{}, "units": client.Units{},
@@ -169,6 +173,7 @@ func TestAnswersHaveTheFieldsOfFormat0(t *testing.T) {
 }
 
 func TestOldFieldsHaveTrueValues(t *testing.T) {
+	t.Parallel()
 	keys := func(grants ...client.Grant) any { return client.APIKeys{APIKeys: []client.APIKey{{Grants: grants}}} }
 	reader := client.Grant{Role: client.RoleReader}
 	for _, tc := range []struct {

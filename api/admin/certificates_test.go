@@ -30,6 +30,7 @@ func (w *testCluster) signedRevocation(key byte, change func(*order.Revocation))
 }
 
 func TestARevocationThatMustFailIsNotProposed(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	for name, change := range map[string]func(*order.Revocation){
 		"expired":     func(r *order.Revocation) { r.NotAfter = testTime.Add(-time.Second) },
@@ -47,6 +48,7 @@ func TestARevocationThatMustFailIsNotProposed(t *testing.T) {
 }
 
 func TestOthersNeitherDelayNorHideARevocation(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	b := w.backend()
 	b.State, b.Proposer = w, w

@@ -22,6 +22,7 @@ func (d *deadlineRecorder) SetWriteDeadline(t time.Time) error { d.last = t; ret
 // TestBackupWriteDeadlines checks that each part of a backup has a deadline, and the whole backup
 // too.
 func TestBackupWriteDeadlines(t *testing.T) {
+	t.Parallel()
 	answer := &deadlineRecorder{ResponseRecorder: httptest.NewRecorder()}
 	w := newDeadlineWriter(answer, 10*minDownloadRate)
 	if left := time.Until(w.deadline); left < writeTimeout || left > writeTimeout+10*time.Second {
@@ -34,6 +35,7 @@ func TestBackupWriteDeadlines(t *testing.T) {
 }
 
 func TestBackupIsStreamed(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{backupData: "archive"}
 	ca, address := serveFake(t, f)
 	admin := ca.newClient("ada", address)

@@ -10,6 +10,7 @@ import (
 )
 
 func TestHistoryUnderAStandingOrder(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	now := w.Now().Truncate(time.Second)
 	w.Now = func() time.Time { return now }

@@ -21,6 +21,7 @@ func lines(list []client.Notification) string {
 }
 
 func TestNotifications(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.CreateKeys(1, 10, 32)
 	for _, n := range w.Nodes {
@@ -101,6 +102,7 @@ func TestNotifications(t *testing.T) {
 // TestNotificationsWait: a call with wait returns when there is a new notification. Other changes
 // of the state do not end it.
 func TestNotificationsWait(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	first, err := w.client.Notifications(t.Context(), client.NotificationFilter{})
 	if err != nil {

@@ -20,6 +20,7 @@ import (
 )
 
 func TestSubmitOrderRefreshesUnits(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	o := w.Draft(order.Rotate, nil)
 	signed := w.signOrder(o, w.signers[0], w.signers[2])
@@ -40,6 +41,7 @@ func TestSubmitOrderRefreshesUnits(t *testing.T) {
 }
 
 func TestNoRotationStartsUnlessItWasPrepared(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.err = errors.New("a key is damaged")
 	if _, err := w.client.SubmitOrder(t.Context(), w.signedOrder(order.Rotate, nil)); !client.HasCode(err, client.CodeNotReady) || len(w.proposed) > 0 {
@@ -50,6 +52,7 @@ func TestNoRotationStartsUnlessItWasPrepared(t *testing.T) {
 // TestErrorAfterAcceptanceIsOutcomeUnknown lets the node fail after the cluster has accepted an
 // order or an approval. The error must not say that nothing was done.
 func TestErrorAfterAcceptanceIsOutcomeUnknown(t *testing.T) {
+	t.Parallel()
 	for name, call := range map[string]func(w *testCluster) error{
 		"order": func(w *testCluster) error {
 			_, err := w.client.SubmitOrder(t.Context(), w.signedOrder(order.Rotate, nil))
@@ -72,6 +75,7 @@ func TestErrorAfterAcceptanceIsOutcomeUnknown(t *testing.T) {
 }
 
 func TestCancelDoesNotWaitForUnits(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.Submit(order.Rotate, nil)
 	r := w.Rotation()
@@ -83,6 +87,7 @@ func TestCancelDoesNotWaitForUnits(t *testing.T) {
 }
 
 func TestAuditEntryNamesNewAdministrators(t *testing.T) {
+	t.Parallel()
 	w, entry := newTestCluster(t), new(audit.Call)
 	text := auditDetail(entry, client.SubmitOrderRequest{Order: w.signedOrder(order.ChangeAdministrators,
 		func(o *order.Order) { o.Subject.Administrators = cryptounittest.Encode(w.Administrators) })})
@@ -93,6 +98,7 @@ func TestAuditEntryNamesNewAdministrators(t *testing.T) {
 }
 
 func TestAuditEntryNamesGrantedRoles(t *testing.T) {
+	t.Parallel()
 	key, _, err := order.NewAPIKey("emergency")
 	if err != nil {
 		t.Fatal(err)
@@ -106,6 +112,7 @@ func TestAuditEntryNamesGrantedRoles(t *testing.T) {
 }
 
 func TestOrdersWithInvalidSignaturesAreRejected(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	rotate := w.Draft(order.Rotate, nil)
 	one := w.signOrder(rotate, w.signers[0])
@@ -140,6 +147,7 @@ func TestOrdersWithInvalidSignaturesAreRejected(t *testing.T) {
 }
 
 func TestMalformedOrdersAreRejected(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	whole := w.signedOrder(order.Rotate, nil)
 	for name, der := range map[string][]byte{"cut": whole[:len(whole)-1], "longer": append(bytes.Clone(whole), 0), "empty": {},
@@ -154,6 +162,7 @@ func TestMalformedOrdersAreRejected(t *testing.T) {
 }
 
 func TestFirstOrderIsVerifiedWithUnitAdministrators(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		change func(w *testCluster)
 		code   client.Code
@@ -194,6 +203,7 @@ func TestFirstOrderIsVerifiedWithUnitAdministrators(t *testing.T) {
 }
 
 func TestNodeWithoutAClusterIsNotReady(t *testing.T) {
+	t.Parallel()
 	w := newTestClusterWith(t, testcluster.Options{NotBootstrapped: true})
 	if _, err := w.client.SubmitOrder(t.Context(), newTestCluster(t).signedOrder(order.Rotate, nil)); !client.HasCode(err, client.CodeNotReady) {
 		t.Errorf("got %v", err)
@@ -216,6 +226,7 @@ func TestNodeWithoutAClusterIsNotReady(t *testing.T) {
 }
 
 func TestApprovalsAreVerifiedBeforeProposal(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.Submit(order.Rotate, func(o *order.Order) {
 		o.Generator, o.Parts, o.Commit, o.Activate = 0, 2, order.NeedsApproval, order.NeedsApproval
@@ -251,6 +262,7 @@ func TestApprovalsAreVerifiedBeforeProposal(t *testing.T) {
 
 // TestOrderContext also checks an order until its end: a first order that is cancelled.
 func TestOrderContext(t *testing.T) {
+	t.Parallel()
 	w := newTestClusterWith(t, testcluster.Options{Uninitialized: true})
 	ctx := t.Context()
 	got, err := w.client.OrderContext(ctx)
@@ -312,6 +324,7 @@ func (w *testCluster) signedRemoval(numbers ...uint32) []byte {
 }
 
 func TestRemovalDoesNotWaitForLostUnit(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.Nodes[4].Unreachable.Set(ErrUnitUnreachable)
 	w.lowDisk = []uint32{3}
@@ -321,6 +334,7 @@ func TestRemovalDoesNotWaitForLostUnit(t *testing.T) {
 }
 
 func TestRemovalNeedsReachableMajority(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.Nodes[0].Unreachable.Set(ErrUnitUnreachable)
 	w.Nodes[1].Unreachable.Set(ErrUnitUnreachable) // the list of members may still show these units as alive
@@ -338,6 +352,7 @@ func TestRemovalNeedsReachableMajority(t *testing.T) {
 // TestRemovalKeepsLastMasterKeyCopy checks that the server asks the units: the state's reports of
 // units 2 to 4 are older than what happened to them.
 func TestRemovalKeepsLastMasterKeyCopy(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.clearUnit(2)
 	w.clearUnit(4)
@@ -355,6 +370,7 @@ func TestRemovalKeepsLastMasterKeyCopy(t *testing.T) {
 }
 
 func TestStatusWarnsOfOldRetiredKeys(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	days := func(n int) fsm.Time { return fsm.TimeOf(testTime.Add(-time.Duration(n) * 24 * time.Hour)) }
 	editRecord(w, []byte("c"), func(c *fsm.Cluster) {
@@ -385,6 +401,7 @@ func TestStatusWarnsOfOldRetiredKeys(t *testing.T) {
 }
 
 func TestResubmittedOrderIsVerifiedWithItsOwnAdministrators(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	others := cryptounittest.NewAdministrators(2, w.signers[1:]...) // one of the signers is removed
 	change := w.signedOrder(order.ChangeAdministrators, func(o *order.Order) { o.Subject.Administrators = cryptounittest.Encode(others) })

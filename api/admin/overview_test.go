@@ -12,6 +12,7 @@ import (
 
 // TestOverview looks at the overview before, during and after a rotation.
 func TestOverview(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.Now = time.Now
 	overview := func() client.Overview {
@@ -58,6 +59,7 @@ func TestOverview(t *testing.T) {
 }
 
 func TestOverviewOfANodeWithoutCluster(t *testing.T) {
+	t.Parallel()
 	w := newTestClusterWith(t, testcluster.Options{NotBootstrapped: true})
 	o, err := w.client.Overview(t.Context())
 	if err != nil || o.Cluster.Bootstrapped || o.Rotation != nil || len(o.History) != 0 || len(o.Units) != 0 {

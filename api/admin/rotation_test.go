@@ -127,6 +127,7 @@ func (w *testCluster) receipt(digest string) *order.DecodedEvidence {
 }
 
 func TestRotationStatus(t *testing.T) {
+	t.Parallel()
 	addStatement := func(w *testCluster, digest order.Digest, receipt *fsm.Receipt, kind order.StatementKind, unit uint32) {
 		s := &order.Statement{Kind: kind, Unit: unit, Generation: 20, Order: digest}
 		switch kind { //nolint:exhaustive // the test uses no other kind
@@ -205,6 +206,7 @@ func TestRotationStatus(t *testing.T) {
 // TestRotationWaitsForPeople checks that a rotation does not wait for units that cannot take their
 // next step yet.
 func TestRotationWaitsForPeople(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	o := w.Draft(order.Rotate, func(o *order.Order) {
 		o.Generator, o.Parts, o.Commit, o.Activate = 0, 2, order.NeedsApproval, order.NeedsApproval
@@ -247,6 +249,7 @@ func compareGolden(t *testing.T, name string, got []byte) {
 }
 
 func TestWaitRotationReturnsOnChange(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.Submit(order.Rotate, nil)
 	first, err := w.client.Rotation(t.Context())
@@ -286,6 +289,7 @@ func TestWaitRotationReturnsOnChange(t *testing.T) {
 
 // TestReceipts also checks the history of rotations.
 func TestReceipts(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.CreateKeys(1, 10, 32)
 	for _, n := range w.Nodes {
@@ -317,6 +321,7 @@ func TestReceipts(t *testing.T) {
 }
 
 func TestSetThrottle(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	yes, rate, most := true, uint64(250), uint64(fsm.MaxThrottleRate+1)
 	if _, err := w.client.SetThrottle(t.Context(), client.SetThrottleRequest{Paused: &yes}); !client.HasCode(err, client.CodeConflict) {

@@ -51,6 +51,7 @@ func doRequest(t *testing.T, c *http.Client, method, url, contentType, body stri
 }
 
 func TestClientCertificateIsRequired(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{}
 	ca, address := serveFake(t, f)
 	for name, c := range map[string]struct {
@@ -86,6 +87,7 @@ func TestClientCertificateIsRequired(t *testing.T) {
 
 // TestAuditorsAreReadOnly tries every endpoint.
 func TestAuditorsAreReadOnly(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{}
 	ca, address := serveFake(t, f)
 	for _, role := range []Role{Auditor, Operator} {
@@ -110,6 +112,7 @@ func TestAuditorsAreReadOnly(t *testing.T) {
 // TestUnverifiedCertificateIsIgnored serves the handler without overload.Listener, which verifies
 // certificates.
 func TestUnverifiedCertificateIsIgnored(t *testing.T) {
+	t.Parallel()
 	ca := newCA(t)
 	address := ca.Serve(ca.Issue("tumbler://node/1"), New((&fakeNode{}).backend()))
 	if status, _, _ := doRequest(t, ca.httpClient("tumbler://operator/alice"), "GET", "https://"+address+"/admin/v1/members", "", ""); status != 401 {
@@ -118,6 +121,7 @@ func TestUnverifiedCertificateIsIgnored(t *testing.T) {
 }
 
 func TestInvalidRequestsAreRejected(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{}
 	ca, address := serveFake(t, f)
 	c := ca.httpClient("tumbler://operator/alice")
@@ -191,6 +195,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 // TestInvalidCorrelationIDIsRejected checks that no id is silently replaced: the client could not
 // find the request in the audit log.
 func TestInvalidCorrelationIDIsRejected(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{}
 	ca, address := serveFake(t, f)
 	for _, ids := range [][]string{{""}, {"a b"}, {"a", "a"}, {"a"}} {
@@ -211,6 +216,7 @@ func TestInvalidCorrelationIDIsRejected(t *testing.T) {
 }
 
 func TestRequestsAreAudited(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{memberList: []client.Member{{Number: 1, Leader: true}}}
 	ca, address := serveFake(t, f)
 	c := ca.newClient("alice", address)
@@ -258,6 +264,7 @@ func TestRequestsAreAudited(t *testing.T) {
 // TestRequestsNeedAWritableAuditLog checks that a node rejects requests if it cannot write its
 // audit log, except for the list of members.
 func TestRequestsNeedAWritableAuditLog(t *testing.T) {
+	t.Parallel()
 	f := &fakeNode{memberList: []client.Member{{Number: 1, Leader: true}}}
 	ca, address := serveFake(t, f)
 	c := ca.newClient("alice", address)
@@ -284,6 +291,7 @@ func TestRequestsNeedAWritableAuditLog(t *testing.T) {
 }
 
 func TestErrorMapping(t *testing.T) {
+	t.Parallel()
 	lower := errors.New("the raft log is at /secret/place")
 	known := errors.New("the last voter cannot leave")
 	for name, c := range map[string]struct {
@@ -340,6 +348,7 @@ func TestErrorMapping(t *testing.T) {
 // TestErrorTable checks that errorTable has a row for each error of package fsm, and that all rows
 // with the same code have the same status.
 func TestErrorTable(t *testing.T) {
+	t.Parallel()
 	unknown := (&fsm.CommandError{}).Error()
 	for code := fsm.ErrorCode(1); code < 1000; code++ {
 		err := &fsm.CommandError{Code: code}
@@ -358,6 +367,7 @@ func TestErrorTable(t *testing.T) {
 }
 
 func TestUnavailableStateIsReported(t *testing.T) {
+	t.Parallel()
 	ca := newCA(t)
 	c := ca.newClient("alice", ca.serveNode(New((&fakeNode{}).backend())))
 	const noLeader = "the cluster has no leader: nothing was done; start the nodes that are down, since more than half must run"
@@ -373,6 +383,7 @@ func TestUnavailableStateIsReported(t *testing.T) {
 }
 
 func TestParseToken(t *testing.T) {
+	t.Parallel()
 	text, id, hash := NewToken()
 	gotID, gotHash, err := ParseToken(" " + text + "\n")
 	if err != nil || gotID != id || gotHash != hash {

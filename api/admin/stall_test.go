@@ -35,6 +35,7 @@ func (w *testCluster) overviewOf(s *Server) client.Overview {
 }
 
 func TestEachStallIsShownAndNotifiedOnce(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.CreateKeys(1, 10, 32)
 	s := w.restartedServer()
@@ -118,6 +119,7 @@ func TestEachStallIsShownAndNotifiedOnce(t *testing.T) {
 }
 
 func TestOnlyANewMasterKeyResetsTheAge(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.CreateKeys(1, 10, 32)
 	running := w.restartedServer()

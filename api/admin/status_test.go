@@ -14,6 +14,7 @@ import (
 
 // TestOnlyANodeThatIsUpToDateAdvisesAutoInit: any other node may have missed the first master key.
 func TestOnlyANodeThatIsUpToDateAdvisesAutoInit(t *testing.T) {
+	t.Parallel()
 	w := newTestClusterWith(t, testcluster.Options{Uninitialized: true})
 	for _, test := range []struct {
 		state, want string
@@ -34,6 +35,7 @@ func TestOnlyANodeThatIsUpToDateAdvisesAutoInit(t *testing.T) {
 
 // TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown: the replicated state has the time.
 func TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	started := time.Now().UTC().Truncate(time.Second)
 	w.MustPropose(&fsm.SetUnitDown{Unit: 5, Down: true, At: fsm.TimeOf(started.Add(-time.Hour))})
@@ -47,6 +49,7 @@ func TestANodeThatStartedLaterKnowsSinceWhenAMemberIsDown(t *testing.T) {
 // TestLostLogAdviceFitsTheState: the cluster rejects the removal of a unit without a leader, and
 // while an order is open.
 func TestLostLogAdviceFitsTheState(t *testing.T) {
+	t.Parallel()
 	w := newTestClusterWith(t, testcluster.Options{Uninitialized: true})
 	w.memberList[1].Alive, w.memberList[1].LostLog = false, true
 	for _, test := range []struct {
@@ -66,6 +69,7 @@ func TestLostLogAdviceFitsTheState(t *testing.T) {
 }
 
 func TestTheStatusWarnsOfKeysInDanger(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.CreateKeys(1, 10, 32)
 	expect := func(when, want string) {
@@ -112,6 +116,7 @@ func TestTheStatusWarnsOfKeysInDanger(t *testing.T) {
 }
 
 func TestTheStatusAdvisesOneFIPSMode(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.memberList[0].FIPS.Mode = "strict"
 	w.memberList[len(w.memberList)-1].FIPS.Mode = "off" // a recovery node

@@ -15,6 +15,7 @@ import (
 
 // TestUnitCommandsNeedTheQuorumOfTheUnit checks zeroizing and clearing the current register.
 func TestUnitCommandsNeedTheQuorumOfTheUnit(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	both, before := w.signers[:2], w.Nodes[1].Unit.Status()
 	for step, call := range map[order.Step]func(unit uint32, approval []byte) error{
@@ -56,6 +57,7 @@ func TestUnitCommandsNeedTheQuorumOfTheUnit(t *testing.T) {
 }
 
 func TestZeroize(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.lastMasterKeyCopy = true
 	before := w.Nodes[1].Unit.Status()
@@ -84,6 +86,7 @@ func TestZeroize(t *testing.T) {
 // TestClearCurrent also checks that the last copy of the master key stays, and that the answer
 // shows the empty register.
 func TestClearCurrent(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	approval := func() []byte { return w.signedApproval(order.StepClearCurrent, nil, w.signers[:2]...) }
 	others := []*testcluster.Node{w.Nodes[0], w.Nodes[2], w.Nodes[3], w.Nodes[4]}
@@ -119,6 +122,7 @@ func TestClearCurrent(t *testing.T) {
 // checks that the server rejects a key part for another unit or order, or in another state of the
 // rotation.
 func TestLoadPartBypassesTheLog(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	submit := func(change func(*order.Order)) order.Digest {
 		w.Submit(order.Rotate, change)

@@ -23,6 +23,7 @@ import (
 )
 
 func TestUnitsShowSignedReports(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.Submit(order.Rotate, nil)
 	w.AdvanceTo(fsm.StateCommitting)
@@ -85,6 +86,7 @@ func newImprintCluster(t *testing.T) *testCluster {
 }
 
 func TestSetAdministratorsVerifiesSignatures(t *testing.T) {
+	t.Parallel()
 	w := newImprintCluster(t)
 	signedFor := func(unit uint32, by ...order.KeySigner) client.SetAdministratorsRequest {
 		r := client.SetAdministratorsRequest{Administrators: cryptounittest.Encode(w.Administrators)}
@@ -135,6 +137,7 @@ func TestSetAdministratorsVerifiesSignatures(t *testing.T) {
 // signature, that the audit log has all names of the longest list, and that invalid lists are
 // rejected with the return codes of IBM's crypto module.
 func TestSetAdministratorsWithoutThresholds(t *testing.T) {
+	t.Parallel()
 	w := newImprintCluster(t)
 	list := cryptounittest.NewAdministrators(0, cryptounittest.Keys(order.MaxAdministrators)...)
 	for n := range list.List {
@@ -174,6 +177,7 @@ func TestSetAdministratorsWithoutThresholds(t *testing.T) {
 // TestDryRunEstimate checks that an estimate uses the last rotation with enough keys, or else the
 // time to decrypt all keys.
 func TestDryRunEstimate(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	run := client.DryRun{Keys: client.KeyCounts{KMS: 8000}, Decrypted: 8000, Seconds: 2}
 	s := &Server{backend: Backend{State: w, Proposer: w}, now: func() time.Time { return testTime }}
@@ -207,6 +211,7 @@ func TestDryRunEstimate(t *testing.T) {
 }
 
 func TestDryRunReportsAllProblems(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	ready, err := w.client.DryRun(t.Context())
 	if err != nil || !ready.Ready || len(ready.Problems) != 0 {
@@ -250,6 +255,7 @@ func TestDryRunReportsAllProblems(t *testing.T) {
 }
 
 func TestTokenSecretIsShownOnce(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	create := func(seconds int64) client.CreatedToken {
 		t.Helper()
@@ -298,6 +304,7 @@ func TestTokenSecretIsShownOnce(t *testing.T) {
 // TestOperatorCannotRemoveEnrolledUnit checks that an operator cannot remove a node with an
 // enrolled crypto unit, unless the node has lost its log.
 func TestOperatorCannotRemoveEnrolledUnit(t *testing.T) {
+	t.Parallel()
 	for name, test := range map[string]struct {
 		change func(*testCluster)
 		may    bool
@@ -319,6 +326,7 @@ func TestOperatorCannotRemoveEnrolledUnit(t *testing.T) {
 }
 
 func TestTokenLimit(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	for i := range maxTokens {
 		expires := fsm.TimeOf(testTime.Add(time.Hour))
@@ -338,6 +346,7 @@ func TestTokenLimit(t *testing.T) {
 }
 
 func TestAPIKeysAreListedWithGrants(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	key := fsm.ID{5}
 	w.MustPropose(&fsm.CreateAPIKey{APIKey: fsm.APIKeyRecord{ID: fsm.ID{4}, Name: "orders", Hash: [32]byte{7},
@@ -355,6 +364,7 @@ func TestAPIKeysAreListedWithGrants(t *testing.T) {
 }
 
 func TestStatus(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	w.CreateKeys(1, 10, 32)
 	w.nodeStatus = client.NodeStatus{Number: 1, Ready: true}
@@ -395,6 +405,7 @@ func TestStatus(t *testing.T) {
 }
 
 func TestInvalidReportsAreRejected(t *testing.T) {
+	t.Parallel()
 	w := newTestCluster(t)
 	signed := cryptounittest.SignOrder(w.Draft(order.Rotate, nil), w.signers[:2]...)
 	ready, err := w.node.Unit.Accept(signed)
@@ -412,6 +423,7 @@ func TestInvalidReportsAreRejected(t *testing.T) {
 // TestAUnitIsStaleIfNeitherRegisterHoldsTheKey checks that a unit is not stale between the cutover
 // and its own activation. Its new register then holds the current key.
 func TestAUnitIsStaleIfNeitherRegisterHoldsTheKey(t *testing.T) {
+	t.Parallel()
 	administrators := cryptounittest.Encode(cryptounittest.NewAdministrators(1, cryptounittest.Keys(1)...))
 	for next, want := range map[byte]bool{1: false, 8: true} {
 		var got client.Unit

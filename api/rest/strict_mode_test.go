@@ -3,6 +3,8 @@ package rest_test
 import (
 	"crypto/fips140"
 	"testing"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // `make test-fips` also runs this test in strict mode.
@@ -19,4 +21,9 @@ func TestStrictModeSignsWithRSA(t *testing.T) {
 	if fips140.Enforced() {
 		v.wantError("sign/rsa", object{"input": message, "salt_length": 33}, 400, "strict FIPS mode")
 	}
+}
+
+func TestStrictModeImportsKeys(t *testing.T) {
+	level.FIPS(t)
+	t.Run("ImportedKeyDecryptsWhatVaultEncrypted", TestImportedKeyDecryptsWhatVaultEncrypted)
 }

@@ -19,6 +19,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 )
 
 // vault is a client of the transit interface. Its paths are relative to /v1/transit/, unless they
@@ -232,6 +233,7 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 }
 
 func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
+	level.WithoutRace(t)   // with it, each request of 22 MB takes half of its time limit
 	v := newSerialVault(t) // with the race detector, these requests need much of their time limit
 	largest := b64(make([]byte, 16<<20))
 	ciphertext := object{"ciphertext": v.must("encrypt/root", object{"plaintext": largest}).text("ciphertext")}

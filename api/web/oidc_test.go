@@ -28,6 +28,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"
 )
 
@@ -264,4 +265,9 @@ func TestProviderIsDown(t *testing.T) {
 		t.Errorf("the button of the provider leads to %s", p)
 	}
 	s.signInAs(kms.RoleReader).get("/ui/").want(t, "All three crypto units hold the same master key")
+}
+
+func TestStrictModeSignsInWithProvider(t *testing.T) {
+	level.FIPS(t)
+	t.Run("SignInWithProvider", TestSignInWithProvider)
 }

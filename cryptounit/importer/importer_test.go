@@ -13,6 +13,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/internal/keywrap"
+	"tumbler/tests/fixtures/level"
 )
 
 var update = flag.Bool("update", false, "write the golden file")
@@ -188,4 +189,9 @@ func FuzzOpen(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestStrictModeSealsAndOpens(t *testing.T) {
+	level.FIPS(t)
+	t.Run("SealAndOpen", TestSealAndOpen)
 }

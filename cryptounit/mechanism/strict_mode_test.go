@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	ck "tumbler/cryptoki"
+	"tumbler/tests/fixtures/level"
 )
 
 // `make test-fips` runs the tests of this file, and the fuzz tests, in strict mode.
@@ -152,9 +153,7 @@ var onlyTheProfileRefuses = strings.Fields(`CKM_AES_CBC CKM_AES_CBC_PAD CKM_AES_
 	CKM_AES_KEY_WRAP_KWP CKM_DH_PKCS_DERIVE CKM_ECDH1_DERIVE CKM_ECDSA CKM_ML_DSA`)
 
 func TestStrictModeDoesAllThatTheProfileAllows(t *testing.T) {
-	if !fips140.Enforced() {
-		t.Skip("`make test-fips` runs it")
-	}
+	level.FIPS(t)
 	unnoticed := map[string]bool{}
 	for _, row := range All() {
 		calls, results := validCalls(row)
@@ -185,9 +184,7 @@ func TestStrictModeDoesAllThatTheProfileAllows(t *testing.T) {
 }
 
 func TestStrictModeGeneratesAllThatTheProfileAllows(t *testing.T) {
-	if !fips140.Enforced() {
-		t.Skip("`make test-fips` runs it")
-	}
+	level.FIPS(t)
 	templates := []ck.Template{sized(ck.CKA_VALUE_LEN, 24), sized(ck.CKA_PARAMETER_SET, 2), sized(ck.CKA_PARAMETER_SET, 3),
 		sized(ck.CKA_MODULUS_BITS, 1024), sized(ck.CKA_MODULUS_BITS, 2048), sized(ck.CKA_MODULUS_BITS, 2049)}
 	for _, c := range curves {

@@ -19,10 +19,11 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
-var oneByOne = flag.Bool("one-by-one", false, "cause the troubles of single nodes one after the other, and not at the same time")
+var oneByOne = flag.Bool("one-by-one", level.IsLong(), "cause the troubles of single nodes one after the other, and not at the same time")
 
 const (
 	backupNode  = 2 // has a schedule for backups and an audit sink, and writes its log to a pipe
@@ -42,6 +43,7 @@ type watched struct {
 // TestAlertsOnARealCluster causes each trouble, and waits until exactly the right alerts fire. Then
 // it repairs the trouble, and waits until no alert is left.
 func TestAlertsOnARealCluster(t *testing.T) {
+	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	w := &watched{}
 	receiver := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, r *http.Request) {
@@ -97,6 +99,7 @@ func TestAlertsOnARealCluster(t *testing.T) {
 	c.Sub("NodesFail", w.testNodesFail)
 	c.Sub("DamagedKey", w.testDamagedKey)
 	c.Sub("NoRecoveryUnit", func(*testing.T) {
+		c.MayEnd(3)
 		c.MustRun("tke", "unenroll", "--units", "3", "--yes")
 		w.mustShow(w.use, "TumblerNoRecoveryUnit", "TumblerNodeDown 3")
 		w.WaitForOutput("the cluster has no recovery unit", "cluster", "status")

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -86,6 +87,7 @@ func testRequestMetrics(t *testing.T, c *harness.Cluster, keyID string) {
 }
 
 func TestANodeWithoutAMasterKeyGetsNoRequestsFromABalancer(t *testing.T) {
+	level.CI(t)
 	c := harness.NewCluster(t, 1, 0, harness.Uninitialized)
 	c.WaitReady()
 	if c.Node(1).Healthy("/readyz/keys") {

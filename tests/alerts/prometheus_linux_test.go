@@ -5,14 +5,13 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"os"
 	"os/exec"
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 )
@@ -45,13 +44,8 @@ func startPrometheus(t *testing.T, c *harness.Cluster) *prometheus {
 		t.Fatal(err)
 	}
 	p := &prometheus{cluster: c, address: fmt.Sprintf("127.0.0.1:%d", port+10), fired: map[string]bool{}}
-	process := exec.CommandContext(t.Context(), "prometheus", "--config.file", c.Path("prometheus.yml"), "--storage.tsdb.path", c.Path("prometheus"),
-		"--web.listen-address", p.address, "--log.level", "warn")
-	process.Stderr, process.SysProcAttr = os.Stderr, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := process.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = process.Wait() }) // the end of t.Context has killed it
+	daemon.Start(t, exec.Command("prometheus", "--config.file", c.Path("prometheus.yml"), "--storage.tsdb.path", c.Path("prometheus"),
+		"--web.listen-address", p.address, "--log.level", "warn"))
 	return p
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/goccy/go-yaml"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 )
@@ -53,6 +54,7 @@ func readFile(t *testing.T, path string) string {
 }
 
 func TestRulesWithPromtool(t *testing.T) {
+	level.CI(t)
 	need.Programs(t, "promtool")
 	for _, args := range [][]string{{"check", "config", shipped + "prometheus.yml", "--syntax-only"}, {"test", "rules", "testdata/rules.yml"}} {
 		if out, err := exec.CommandContext(t.Context(), "promtool", args...).CombinedOutput(); err != nil {

@@ -11,10 +11,34 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
+
+// TestARotationSurvivesAKilledLeader kills the leader before any key is rewrapped. The other nodes
+// must rewrap all keys without it.
+func TestARotationSurvivesAKilledLeader(t *testing.T) {
+	t.Parallel()
+	c := harness.NewCluster(t, 3, 1, harness.Timeouts(4*time.Second, 15*time.Minute))
+	keys := c.MustCreateKeys(50)
+	var releases []func()
+	for _, number := range c.All() {
+		releases = append(releases, c.BlockAtFailpoint("rewrap", number))
+	}
+	c.StartRotation("--hold")
+	c.WaitRotationState(client.StateRewrapping)
+	leader := c.Leader()
+	c.Kill(leader)
+	for _, release := range releases {
+		release()
+	}
+	c.WaitRotationState(client.StateRewrapped)
+	keys.MustUnwrapAll()
+	c.Start(leader)
+	c.MustCompleteRotation(keys)
+}
 
 // manyKeys is the number of keys that make three partitions, one for each operational unit.
 const manyKeys = 2100
@@ -44,6 +68,8 @@ func startPartialRewrap(t *testing.T, c *harness.Cluster, leader, owner uint32) 
 // again. The rotation must complete, and no key may be lost. If a rotation is cancelled in this
 // state, it must change nothing.
 func TestInterruptedRewrap(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	// The lease is long, because on a busy machine it can take long until a node is killed. Until
 	// then no other unit may take over the partitions of the paused owner.
@@ -95,6 +121,8 @@ func TestInterruptedRewrap(t *testing.T) {
 // TestHeldRotation checks what clients can do while a rotation waits for an approval, with the
 // policies restricted and online. The rotation must still wait after all nodes have restarted.
 func TestHeldRotation(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
 	c := harness.NewCluster(t, 3, 2)
 	keys := c.MustCreateKeys(60)
 	mustServe := func(t *testing.T) {

@@ -1,30 +1,25 @@
 package cluster_test
 
 import (
-	"debug/buildinfo"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
-	"runtime/debug"
-	"slices"
+	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // A node ignores a failure to set the timer slack, and then only needs more processor time.
 func TestAllThreadsOfANodeHaveTheTimerSlack(t *testing.T) {
+	level.CI(t)
 	t.Setenv("GOMAXPROCS", "")
-	harness.WithoutRaceDetector(t)
-	process := fmt.Sprint("/proc/", harness.NewCluster(t, 1, 1).Node(1).PID())
-	build, err := buildinfo.ReadFile(process + "/exe")
-	require.NoError(t, err)
-	if slices.Contains(build.Settings, debug.BuildSetting{Key: "CGO_ENABLED", Value: "1"}) {
-		t.Skip("a program that links C keeps the slack of its parent")
-	}
+	released := filepath.Join(harness.Make(t, "build"), "tumbler") // a program that links C keeps the slack of its parent
+	process := fmt.Sprint("/proc/", harness.NewCluster(t, 1, 1, harness.WithProgram(released)).Node(1).PID())
 	threads, err := os.ReadDir(process + "/task")
 	require.NoError(t, err)
 	for _, thread := range threads {

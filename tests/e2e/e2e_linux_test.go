@@ -23,6 +23,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/tests/fixtures/document"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -38,6 +39,7 @@ func TestCeremonyByPrompts(t *testing.T) { runScripts(t, "testdata/prompts/*.txt
 // TestTheCeremoniesDocumentIsTrue runs the commands of docs/administer/ceremonies.md, and compares
 // their output with the document.
 func TestTheCeremoniesDocumentIsTrue(t *testing.T) {
+	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	document.NewShell(t, 4, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/administer/ceremonies.md", 60)
 }
@@ -89,6 +91,7 @@ const (
 // runScripts runs the scripts that match pattern on a new cluster, one after the other.
 func runScripts(t *testing.T, pattern string) {
 	t.Helper()
+	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 3, 2, harness.Uninitialized, harness.WithKMIP, harness.Configuration("keys: {enable_after: 1ms, restore_after: 1ms, destroy_after: 1ms}"))
 	e := &scriptEnv{cluster: c, bin: t.TempDir(), releases: map[string][]func(){}}

@@ -1,7 +1,7 @@
 // Package kills_test kills nodes of a cluster in every state of a rotation. Afterwards the rotation
 // must still complete, or the administrators must be able to cancel it. A cancelled rotation must
-// leave every blob unchanged, and no key may be lost. Run the tests with `make test-kills`.
-// `make test-system` makes only a few of the kills.
+// leave every blob unchanged, and no key may be lost. `make test-kills` makes all kills, and
+// `go test` only a few.
 package kills_test
 
 import (
@@ -13,10 +13,11 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
-var every = flag.Bool("every", false, "kill every role in every state. Without this flag the test makes only a few kills")
+var every = flag.Bool("every", level.IsLong(), "kill every role in every state. Without this flag the test makes only a few kills")
 
 func TestMain(m *testing.M) {
 	flag.Parse()
@@ -73,6 +74,8 @@ var states = []state{
 // TestKills kills each role in each state of a rotation, and prints a line for each kill. It
 // compares the blobs on all disks before and after the cancelled rotations of each state.
 func TestKills(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
 	harness.WithoutRaceDetector(t) // TestThrottledRotation, TestUnitsComeAndGo and TestHeldRotation kill nodes with the race detector
 	c := harness.NewCluster(t, 3, 2)
 	k := &killTest{c, c.MustCreateKeys(keyCount)}
@@ -208,6 +211,8 @@ func (k *killTest) find(t *testing.T, role string, s client.RotationStatus) []ui
 // TestKillsInCeremonies kills nodes while a rotation waits for custodians. Then the custodians must
 // be able to continue, without loading again the key parts that crypto units have already received.
 func TestKillsInCeremonies(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 3, 1)
 	k := &killTest{c, c.MustCreateKeys(keyCount)}

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -13,6 +14,7 @@ import (
 // destroys retired master keys. A crypto unit that is down during an order must apply the order
 // when it starts again.
 func TestAdministratorsAndRetiredKeys(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 2)

@@ -11,11 +11,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestAnAuditorSearchesAndFollowsAllNodes also reads what the nodes send to standard output.
 func TestAnAuditorSearchesAndFollowsAllNodes(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1, harness.Configuration("audit_sinks: [{name: out, type: stdout}]"))

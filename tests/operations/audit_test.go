@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -18,6 +19,7 @@ import (
 // killed. A node that cannot write its audit log must reject calls. `tumbler audit verify` must
 // find changes to the files.
 func TestTheAuditLogOfANode(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)

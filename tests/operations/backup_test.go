@@ -23,6 +23,7 @@ import (
 	"tumbler/cryptounit/mechanism"
 	"tumbler/node"
 	moduleclient "tumbler/pkcs11/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -30,6 +31,7 @@ import (
 // sealing key. Then it restores the cluster again, from a backup without such a file. The file then
 // comes from a newer backup, and has the master key of the older backup as a retired key.
 func TestALostClusterIsRestored(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)
@@ -314,6 +316,7 @@ func mustWrite(t *testing.T, path, content string) {
 // disk. Afterwards either the restore is complete, or the node does not start and logs why, and the
 // same command completes the restore. At the end the cluster must work.
 func TestARestoreIsKilledAtEachOfItsSteps(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/stolenfiles"
 	"tumbler/tests/harness"
 )
@@ -17,6 +18,7 @@ import (
 var cleanupKeys = flag.Int("cleanup-keys", 100, "number of keys in TestNothingStaysUnderTheOldMasterKey")
 
 func TestNothingStaysUnderTheOldMasterKey(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	dir := t.TempDir()
@@ -104,6 +106,7 @@ func waitForCleanup(c *harness.Cluster, asked uint32, late ...uint32) {
 }
 
 func TestCleanupWaitsForDiskSpace(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1, harness.SmallDisk(1, 400, 16, 4))
@@ -121,6 +124,7 @@ func TestCleanupWaitsForDiskSpace(t *testing.T) {
 }
 
 func TestAChangedDiskGetsNoNewTagsAfterABreakIn(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustImportKeys(3)
@@ -137,6 +141,7 @@ func TestAChangedDiskGetsNoNewTagsAfterABreakIn(t *testing.T) {
 }
 
 func TestOnlyABackupWithAUnitsFileCountsAfterABreakIn(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -20,6 +21,7 @@ import (
 // when the time of the cluster allows it, which most clocks decide. Nodes can still join, and the
 // master key can be rotated.
 func TestOneWrongClockDecidesNothing(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const wrong = 2

@@ -9,6 +9,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -16,6 +17,7 @@ import (
 // find the difference, and the node must stop. The node must not run again until an operator has
 // removed its store, and it has joined the cluster again. The other nodes continue.
 func TestADivergedNodeStops(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const odd = 3
@@ -70,6 +72,7 @@ func TestADivergedNodeStops(t *testing.T) {
 // until a quorum quarantines it. Then the owner imports the key material again, the key unwraps old
 // data, and the next rotation rewraps it.
 func TestAQuarantinedKeyIsRestored(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1)

@@ -17,11 +17,13 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestCertificatesExpire lets the certificates of a whole cluster expire, and renews them.
 func TestCertificatesExpire(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	var posted sync.Map // the texts of the notifications that a webhook got
 	receiver := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

@@ -12,6 +12,7 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -19,6 +20,7 @@ import (
 // invalid signatures, as an attacker on the host of a member can do. The cluster must reject them,
 // and the rotation must continue.
 func TestForgedMessagesDoNotAdvanceARotation(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	const compromised, victim = 1, 2
 	c := harness.NewCluster(t, 2, 1)

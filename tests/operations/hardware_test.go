@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/swtpm"
 	"tumbler/tests/harness"
 )
@@ -114,6 +115,7 @@ func restoreOnOtherHardware(t *testing.T, c *harness.Cluster, keys *harness.Keys
 }
 
 func TestTPMsSealACluster(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	tpms, backups := map[uint32]*swtpm.TPM{}, t.TempDir()

@@ -11,10 +11,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/softhsm"
 )
 
 func TestATokenSealsACluster(t *testing.T) {
+	level.CI(t)
 	// A token for each node, before and after the restore. Nodes share one only where they start
 	// one after the other: SoftHSM2 fails some logins that come at the same moment.
 	labels := []string{"1", "2", "3", "4", "5", "6", "7", "8", "9", "10"}

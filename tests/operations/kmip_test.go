@@ -12,6 +12,7 @@ import (
 	"tumbler/internal/rescue"
 	"tumbler/internal/ttlv"
 	kc "tumbler/tests/fixtures/kmipclient"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -48,6 +49,7 @@ func (k kmipClient) mustHave(names ...string) {
 // TestKMIPObjectsAreBackedUpAndRescued makes a backup, and then more objects. It restores the
 // backup alone, with the state of a survivor, and with commands that were set aside.
 func TestKMIPObjectsAreBackedUpAndRescued(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c, ctx := harness.NewCluster(t, 1, 1, harness.WithKMIP, harness.DefaultElections, harness.Configuration("keys: {policy_month: 1s}")), t.Context()

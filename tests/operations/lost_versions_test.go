@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -76,6 +77,7 @@ func (v transit) mustRotate(key string, want ...int) {
 // TestARestoreNeverReusesAVersionNumber loses a cluster four times, each time with versions that no
 // backup has.
 func TestARestoreNeverReusesAVersionNumber(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1, func(c *harness.Cluster) {

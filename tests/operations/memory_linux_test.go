@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -16,6 +17,7 @@ var rotations = flag.Int("rotations", 10, "how many rotations TestRotationsLeave
 // TestRotationsLeaveMemoryFlat rotates the master key again and again, and compares the resident
 // memory of each node in the first tenth of the rotations with that in every later tenth.
 func TestRotationsLeaveMemoryFlat(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const maxGrowthMiB = 40 // the garbage collector alone causes differences of about 20

@@ -26,6 +26,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/internal/rescue"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -243,6 +244,7 @@ func mustCopyAnOddKey(t *testing.T, c *harness.Cluster, old *oldService) {
 
 // TestProgramsMoveIn lets a second cluster play the old service, and deletes it in the end.
 func TestProgramsMoveIn(t *testing.T) { //nolint:paralleltest // the published client gets its tokens through http.DefaultTransport
+	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	old, c := newOldService(t), harness.NewCluster(t, 1, 1)
 	ids, service := old.fill(t), old.KeyProtectClient(1)

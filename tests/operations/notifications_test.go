@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -20,6 +21,7 @@ import (
 // webhook. That system must get each of them, in their order, although it does not answer at first
 // and the leader changes.
 func TestNotificationsReachAnotherSystem(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	var mu sync.Mutex
 	var received []uint64 // numbers of notifications; a repeated one counts once

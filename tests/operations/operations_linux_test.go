@@ -11,6 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/tests/fixtures/document"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -25,6 +26,7 @@ const diskLow = "DISK_SPACE_LOW_ERR"
 //
 // When the disk has free space again, everything works.
 func TestADiskFillsUp(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const small, low, reserve = 2, 96, 32
@@ -133,6 +135,7 @@ func TestADiskFillsUp(t *testing.T) {
 		waitForCleanup(c, 1)   // it frees space
 		c.MustCreateKeys(1000) // uses up the pages that it has freed in the log
 
+		c.MayEnd(small)
 		for c.DiskFree(small) > 0 { // the node deletes its reserve file, which frees space that must be filled too
 			c.FillDisk(small, 0)
 			if _, err := os.Stat(filepath.Join(c.Node(small).DataDir(), "reserve")); err == nil {
@@ -186,6 +189,7 @@ func waitForLowDisk(t *testing.T, c *harness.Cluster, number uint32, low bool) {
 // comes last, so that its backup is from the former release, and older than the master key and the
 // replaced nodes. The second program plays the new release.
 func TestTheOperationsDocumentsAreTrue(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	programs := map[string]string{"bin/tumbler": "TUMBLER_FEATURE_LEVEL=1", "new/tumbler": "TUMBLER_FEATURE_LEVEL=2"}

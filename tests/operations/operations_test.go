@@ -16,10 +16,11 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
-var everyStep = flag.Bool("every", false, "kill a restore at every step. Without this flag the test kills it only at a few steps")
+var everyStep = flag.Bool("every", level.IsLong(), "kill a restore at every step. Without this flag the test kills it only at a few steps")
 
 func TestMain(m *testing.M) {
 	flag.Parse()
@@ -28,6 +29,7 @@ func TestMain(m *testing.M) {
 
 // TestUserMistakesAreExplained makes typical mistakes of operators. Each error must say what to do.
 func TestUserMistakesAreExplained(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	c.Sub("MembersShowHowFarEachNodeIs", func(t *testing.T) {

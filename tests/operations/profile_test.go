@@ -6,10 +6,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 func TestAStopEndsAProfileAndRecordsIt(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 1, 1)
 	ended := make(chan error, 2)

@@ -18,6 +18,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/node"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -25,6 +26,7 @@ import (
 // If a new file is invalid, the node must log that, and continue with the previous certificate or
 // key. The cluster must also continue if nobody reads the log of a node, or if a disk hangs.
 func TestRenewalWithoutARestart(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustCreateKeys(20)

@@ -17,12 +17,14 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/rescue"
 	"tumbler/tests/fixtures/document"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestTheDisastersDocumentIsTrue rescues the survivors of a cluster as docs/operate/disasters.md
 // says.
 func TestTheDisastersDocumentIsTrue(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	document.NewShell(t, 4, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/operate/disasters.md", 15)
@@ -91,6 +93,7 @@ func kindsOf(changes []rescue.Change) (kinds []string) {
 // TestASurvivorIsRescued rescues the only node that is left: running, stopped, damaged, and with
 // commands of which it does not know that they are committed.
 func TestASurvivorIsRescued(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 1, 1)
@@ -200,6 +203,7 @@ func TestASurvivorIsRescued(t *testing.T) {
 // TestASnapshotOfADiskErasesNoKeys sets node 2 back, so that it forms a majority with node 3, which
 // was down. Node 1 has acknowledged keys since then.
 func TestASnapshotOfADiskErasesNoKeys(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	for _, name := range []string{"TheLeaderSendsEntries", "TheLeaderSendsASnapshot", "TheNodeCannotKnow"} {
 		t.Run(name, func(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -15,6 +16,7 @@ import (
 // file of a new unit must then restore a backup from before a rotation. In between, each command
 // that would remove the last copy of a master key must name the backups that need it.
 func TestReplacingRecoveryNodesKeepsRetiredKeys(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	dir := t.TempDir()

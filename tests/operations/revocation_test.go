@@ -13,11 +13,13 @@ import (
 	"tumbler/api/client"
 	"tumbler/api/grep11/wire"
 	moduleclient "tumbler/pkcs11/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestTheLeadersCertificateIsRevokedDuringARotation follows docs/operate/certificates.md.
 func TestTheLeadersCertificateIsRevokedDuringARotation(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	keys, dir := c.MustCreateKeys(20), "--dir="+c.Path("pki")
@@ -63,6 +65,7 @@ func TestTheLeadersCertificateIsRevokedDuringARotation(t *testing.T) {
 // TestAChangeOfTheCA follows docs/operate/certificates.md. An open connection of the old CA must
 // end, and the client of the PKCS #11 module must go on without a restart.
 func TestAChangeOfTheCA(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 1, 1)
 	c.ReplaceFile("module.key", c.APIKey)

@@ -11,6 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/node"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -24,6 +25,7 @@ type scheduleTest struct {
 }
 
 func TestScheduledBackups(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	s := &scheduleTest{t: t, dir: filepath.Join(t.TempDir(), "backups")}
 	c := harness.NewCluster(t, 2, 1, harness.Uninitialized, func(c *harness.Cluster) {

@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/daemon"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/swtpm"
 	"tumbler/tests/harness"
 )
@@ -49,6 +51,7 @@ func (e engine) mustPost(t *testing.T, path, body string) {
 }
 
 func TestAnotherTumblerSealsTheUnitFiles(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	other := harness.NewCluster(t, 1, 1, harness.QuickTakeover)
@@ -67,9 +70,7 @@ func TestAnotherTumblerSealsTheUnitFiles(t *testing.T) {
 }
 
 func TestOpenBaoSealsTheUnitFiles(t *testing.T) {
-	if *openBao == "" {
-		t.Skip("give the path of the program bao with -openbao")
-	}
+	level.OnRequest(t, *openBao != "")
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	port, err := harness.FreeBasePort(1)
@@ -78,12 +79,8 @@ func TestOpenBaoSealsTheUnitFiles(t *testing.T) {
 	}
 	dir := t.TempDir()
 	e := engine{address: fmt.Sprint("127.0.0.1:", port+10), ca: filepath.Join(dir, "vault-ca.pem"), admin: "root", token: "root"}
-	server := exec.CommandContext(t.Context(), *openBao, "server", "-dev-tls", "-dev-tls-cert-dir", dir, "-dev-listen-address", e.address,
-		"-dev-root-token-id", e.admin, "-dev-no-store-token")
-	if err := server.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = server.Wait() }) // the end of the test kills it
+	server := daemon.Start(t, exec.Command(*openBao, "server", "-dev-tls", "-dev-tls-cert-dir", dir, "-dev-listen-address", e.address,
+		"-dev-root-token-id", e.admin, "-dev-no-store-token")).Command
 	// This server has its keys only in memory, so it is paused instead of killed. The test fails
 	// later if a signal has no effect.
 	e.stop, e.start = func() { _ = server.Process.Signal(syscall.SIGSTOP) }, func() { _ = server.Process.Signal(syscall.SIGCONT) }

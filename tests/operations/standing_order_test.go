@@ -6,11 +6,13 @@ import (
 	"testing"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestStandingOrder lets real nodes rotate by themselves, and verifies the receipt.
 func TestStandingOrder(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1)

@@ -5,12 +5,14 @@ import (
 	"strings"
 	"testing"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestMissingSealingKeysAreNotHealthy deletes the sealing keys of all running nodes, so that a
 // power failure would lose the cluster. At the end it has no recovery unit, which is supported.
 func TestMissingSealingKeysAreNotHealthy(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const healthy, degraded = 0, 3

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -79,6 +80,7 @@ func (w logWatch) mustHaveOnly(t *testing.T, texts ...string) {
 // TestStatusOfASickCluster takes one cluster through the states that operators meet. In each it
 // checks the verdict, the exit code, the advice and the logs.
 func TestStatusOfASickCluster(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	const healthy, failed, degraded, unavailable = 0, 1, 3, 4

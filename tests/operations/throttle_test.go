@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -14,6 +15,7 @@ import (
 // limit and the pause, also after the leader was killed and after all nodes have restarted. No
 // crypto unit may lose its partitions.
 func TestThrottledRotation(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 3, 1)
 	keys := c.MustCreateKeys(200)

@@ -14,6 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/internal/bucket"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/s3server"
 	"tumbler/tests/harness"
 )
@@ -24,6 +25,7 @@ var lostKeys = flag.Int("lost-keys", 0, "run TestAllDisksAreLost with so many ke
 // The short form expects the keys that the status calls saved, because a busy machine keeps no
 // deadline. The long form also expects every key that was older than a minute.
 func TestAllDisksAreLost(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	server := s3server.Start(t)
 	isLong, within, service := *lostKeys > 0, 2*time.Second, server.Proxied

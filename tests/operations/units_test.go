@@ -10,6 +10,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cryptounit/masterkey"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -19,6 +20,7 @@ const removedMessage = "crypto unit was removed from its instance"
 // TestUnitsComeAndGo removes and adds crypto units with their nodes, while nodes are lost and
 // killed. No key may be lost.
 func TestUnitsComeAndGo(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 3, 2)
 	keys := c.MustCreateKeys(60)
@@ -48,6 +50,7 @@ func TestUnitsComeAndGo(t *testing.T) {
 
 		c.TransferLeadership(1)
 		release := c.BlockAtFailpoint("remove-member", 1) // the cluster has accepted the order, but has not changed the membership yet
+		c.MayEnd(added)
 		ended := runInBackground(c, "tke", "unenroll", "--units", fmt.Sprint(added), "--yes")
 		c.WaitFor("the removed node to stop serving", func() (bool, string) {
 			status, err := c.Admin(added).Status(t.Context())
@@ -160,6 +163,7 @@ func mustRotate(t *testing.T, c *harness.Cluster, keys *harness.Keys) {
 // rotation right after it. The cluster must fence the unit, and lose no key. When the unit is
 // enrolled again, it must get the new master key.
 func TestUnitsAreZeroizedInARotation(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	// The fence timeout is long, so that the cluster does not fence another unit only because the
@@ -245,6 +249,7 @@ const unitFile = "node-2/data/unit/unit.sealed"
 // TestAUnitIsRolledBack replaces the file of a crypto unit by an older copy. The node must stop.
 // After a quorum has zeroized the unit, it can join the cluster again as a new unit.
 func TestAUnitIsRolledBack(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1)
@@ -300,6 +305,7 @@ func TestAUnitIsRolledBack(t *testing.T) {
 // kills its node before the unit can do so. After the restart the unit must clear the register, and
 // can then get the master key again.
 func TestCurrentRegisterIsClearedAndRecovered(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c := harness.NewCluster(t, 2, 1)
 	keys := c.MustCreateKeys(20)

@@ -8,11 +8,13 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo runs a cluster with two builds of the program.
 func TestUpgradeIsFinalOnlyWhenAnOperatorSaysSo(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c := harness.NewCluster(t, 2, 1)

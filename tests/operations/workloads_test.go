@@ -26,11 +26,13 @@ import (
 	"tumbler/tests/fixtures/authority"
 	"tumbler/tests/fixtures/document"
 	"tumbler/tests/fixtures/issuer"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 // TestTeamsAndWorkloads runs the commands of docs/use/teams.md, and then signs in with each client.
 func TestTeamsAndWorkloads(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	c, k8s, dir := harness.NewCluster(t, 2, 1), issuer.Start(t), t.TempDir()
 	write := func(name, content string) string {

@@ -14,6 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -25,7 +26,8 @@ func TestMain(m *testing.M) {
 }
 
 func TestRotationModesWithRecoveryUnits(t *testing.T) {
-	harness.SkipUnderRaceDetector(t, "rotation-modes")
+	level.CI(t)
+	level.WithoutRace(t)
 	c := harness.NewCluster(t, 3, 2, harness.Administrators("Alice", "Bob", "Carol"))
 	i := newInstance(t, c, "3 operational, 2 recovery units")
 	i.rotate("recovery units", func(*testing.T) { c.StartRotation() })
@@ -39,6 +41,7 @@ func TestRotationModesWithRecoveryUnits(t *testing.T) {
 // There even the first master key comes from key parts, because only recovery units can generate
 // one.
 func TestRotationModesWithoutRecoveryUnits(t *testing.T) {
+	level.CI(t)
 	c := harness.NewCluster(t, 5, 0, harness.Uninitialized)
 	c.MustInstallAdministrators("Alice", "Bob", "Carol")
 	c.MustLoadParts(c.MustAddParts(2), "--keynum", "1,2")

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -25,6 +26,7 @@ const (
 // TestLifeOfACluster sets up three nodes, renews a certificate, replaces a node, and restores a
 // backup.
 func TestLifeOfACluster(t *testing.T) {
+	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	s := newSite(t)
 	s.fail("setup a", "not set up yet", "tumbler setup invite")
@@ -132,6 +134,7 @@ func TestLifeOfACluster(t *testing.T) {
 
 // TestOwnCA sets up two nodes whose certificates another CA issues.
 func TestOwnCA(t *testing.T) {
+	level.CI(t)
 	s := newSite(t)
 	sign := newCA(s, "own.pem")
 	s.run(fmt.Sprintf("tumbler setup invite --own-ca own.pem %s --recovery %s", s.host(1), s.host(2)), "client-alice.csr")

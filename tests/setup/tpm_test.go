@@ -8,11 +8,13 @@ import (
 	"github.com/creack/pty"
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/swtpm"
 	"tumbler/tests/harness"
 )
 
 func TestSetupOffersTheTPM(t *testing.T) {
+	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	s, device := newSite(t), " --tpm-device "+swtpm.New(t).Socket
 	s.run(fmt.Sprintf("tumbler setup invite %s --recovery %s; tumbler node spare-key spare", s.host(1), s.host(2)))

@@ -6,6 +6,7 @@ import { createInterface } from 'node:readline'
 import axe from 'axe-core'
 import { chromium } from 'playwright-core'
 
+const isLong = process.env.TUMBLER_LONG === '1' // as in `make ci`
 const pictures = process.env.PICTURES // directory for pictures of all pages that are checked; '': none
 const wrong = [] // what check has found
 const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]()
@@ -86,7 +87,10 @@ export async function enter(page, text) {
 const above = 'dialog:modal, :popover-open'
 const usable = 'a[href], :is(button, input, select, textarea):enabled, summary'
 
-/** Checks a page, or the dialog or menu above it, on a phone and on a large screen, light and dark. close reports what is wrong. */
+/**
+ * Checks a page, or the dialog or menu above it, on a phone and on a large screen, light and dark.
+ * The short form checks only the widths on a phone, and no dark colors. close reports what is wrong.
+ */
 export async function check(page, name) {
   const report = problem => wrong.push(`${name}, ${problem}`)
   if (!await page.evaluate('"axe" in window')) await page.evaluate(axe.source)
@@ -96,8 +100,9 @@ export async function check(page, name) {
     if (wide > width) report(`${width} pixels: the page scrolls sideways, since it is ${wide} pixels wide`)
     const tooWide = await page.evaluate(() => [...document.querySelectorAll('.card, .register')].filter(e => e.scrollWidth > e.clientWidth + 1).map(e => e.innerText.slice(0, 60)))
     for (const text of tooWide) report(`${width} pixels: this is wider than its box: ${text}`)
-    if (width === 360 || width === 1280) continue
-    for (const colorScheme of ['light', 'dark']) {
+    const thorough = isLong || pictures
+    if (width !== 1440 && !(thorough && width === 390)) continue
+    for (const colorScheme of thorough ? ['light', 'dark'] : ['light']) {
       await page.emulateMedia({ colorScheme })
       // On a phone the colors are the same.
       if (colorScheme === 'light' || width === 1440) for (const problem of await runAxe(page, colorScheme === 'dark')) report(`${width} pixels, ${colorScheme}: ${problem}`)

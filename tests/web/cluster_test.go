@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/softhsm"
 	"tumbler/tests/harness"
 )
@@ -20,6 +21,7 @@ import (
 // while nodes are killed and started again. Then two custodians load, commit and rotate master keys
 // in the application on their workstation.
 func TestCluster(t *testing.T) {
+	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	const sigKeyPassword, keyPartPassword = "meadow copper 9", "river lantern 4"
 	// The lease is long, so that a rotation stands still while a blocked unit has a partition,

@@ -23,6 +23,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/testtoken"
 	"tumbler/tests/testcluster"
 )
@@ -301,6 +302,7 @@ func keyID(i int) string { return fmt.Sprintf("00000000-0000-4000-8000-%012d", i
 // TestEveryPage checks every page in each of its states: on a phone and on a large screen, light
 // and dark, with the keyboard alone, and with axe.
 func TestEveryPage(t *testing.T) {
+	level.CI(t)
 	c := testcluster.New(t, testcluster.Options{})
 	clock := before(4 * time.Minute)
 	c.Now = func() time.Time { return clock }
