@@ -12,9 +12,13 @@ import (
 	"tumbler/api/client"
 )
 
-const (
-	callPause   = 50 * time.Millisecond // between two rounds of a caller, and before a call is repeated
-	callTimeout = 10 * time.Second      // how long a caller repeats one call
+// callPause is the time before a call is repeated.
+const callPause = 50 * time.Millisecond
+
+// The flag -short raises these times.
+var (
+	callTimeout = 10 * time.Second // how long a caller repeats one call
+	roundPause  = callPause        // between two rounds of a caller, unless waitServed waits for it
 )
 
 // callers are honest clients that use keys during the whole run, and must be served in spite of all
@@ -23,6 +27,7 @@ const (
 // most callTimeout.
 type callers struct {
 	configs []client.KMSConfig // one for each caller
+	wanted  []chan struct{}    // for each caller: ends its pause
 	stop    context.CancelFunc
 	group   sync.WaitGroup
 
@@ -40,6 +45,8 @@ func startCallers(ctx context.Context, configs []client.KMSConfig) *callers {
 	ctx, stop := context.WithCancel(ctx)
 	c := &callers{configs: configs, stop: stop, rounds: make([]time.Time, len(configs)), changed: make(chan struct{})}
 	for i := range configs {
+		wanted := make(chan struct{}, 1)
+		c.wanted = append(c.wanted, wanted)
 		c.group.Go(func() {
 			for ctx.Err() == nil {
 				began := time.Now()
@@ -47,7 +54,8 @@ func startCallers(ctx context.Context, configs []client.KMSConfig) *callers {
 				c.recordRound(ctx, i, began, err)
 				select {
 				case <-ctx.Done():
-				case <-time.After(callPause):
+				case <-wanted:
+				case <-time.After(roundPause):
 				}
 			}
 		})
@@ -140,6 +148,12 @@ func (c *callers) resetStats() {
 // round has failed since resetStats, it returns that failure, but only to one call of waitServed.
 func (c *callers) waitServed(ctx context.Context) error {
 	now := time.Now()
+	for _, wanted := range c.wanted {
+		select {
+		case wanted <- struct{}{}:
+		default: // its next pause is ended already
+		}
+	}
 	for {
 		c.mu.Lock()
 		failure, changed, all := c.failure, c.changed, true

@@ -22,4 +22,7 @@
 // nothing. All nodes must be running with no more memory than allowed, the members and API keys
 // must be the same, Raft's term must not have jumped, and honest clients must have been served. The
 // last line is one JSON object. The exit code is 1 if an attempt had a wrong result.
+//
+// The flag -short makes the same attempts with a tenth of each flood. Then the floods no longer
+// reach most limits of a node, and a slow answer is no error.
 package main

@@ -26,6 +26,9 @@ import (
 // floodBuildTime is how long a flood waits at most until all its workers are ready.
 const floodBuildTime = 5 * time.Second
 
+// floodDivisor divides the number of workers of each flood. The flag -short raises it.
+var floodDivisor = 1
+
 // floodWorker is one of the many connections or clients of a flood.
 type floodWorker struct {
 	*target
@@ -42,9 +45,8 @@ func flood(name string, many int, each func(ctx context.Context, p floodWorker) 
 
 // floodWhile returns an attempt like flood, but the flood lasts until meanwhile returns.
 func floodWhile(name string, many int, each func(ctx context.Context, p floodWorker) error, meanwhile func(context.Context, *target) error) attempt {
-	if many > 1 {
-		name = fmt.Sprintf("%d %s", many, name)
-	}
+	many = max(many/floodDivisor, 4) // four workers use both kinds of addresses, and both versions of HTTP
+	name = fmt.Sprintf("%d %s", many, name)
 	return attempt{name: name, flood: true, try: func(ctx context.Context, t *target) (string, error) {
 		flooding, end := context.WithCancel(ctx)
 		var cutOff, unmade atomic.Int64
@@ -188,7 +190,7 @@ func connectionFloods() []attempt {
 			_ = tls.Client(&halfConn{Conn: conn}, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{callProtocol}}).HandshakeContext(ctx)
 			return p.keepOpen(ctx, conn)
 		}),
-		flood("connections with certificates that take long to verify", 32, costlyHandshakes),
+		afterCostlyChain(flood("connections with certificates that take long to verify", 32, repeatedly(costlyHandshake))),
 		flood("connections that send half of a TLS message of 16 KiB", maxOpenFiles, func(ctx context.Context, p floodWorker) error {
 			conn, err := p.dial(ctx, fewFilesNode, []int{apiPort, clusterPort}[p.index/2%2])
 			if err != nil {
@@ -200,15 +202,24 @@ func connectionFloods() []attempt {
 	}
 }
 
-// costlyChain returns a certificate chain that takes long to verify. It is as large as a node
-// accepts in a handshake.
-var costlyChain = sync.OnceValues(func() (tls.Certificate, error) { return authority.CostlyChain(12, 8192, math.MaxInt32) })
+// costlyBits is the size of the RSA key in costlyChain. With it the chain is as large as a node
+// accepts in a handshake. The flag -short lowers it.
+var costlyBits = 8192
 
-func costlyHandshakes(ctx context.Context, p floodWorker) error {
-	if _, err := costlyChain(); err != nil { // create the chain before the flood, because that takes seconds
-		return err
+// costlyChain returns a certificate chain that takes long to verify.
+var costlyChain = sync.OnceValues(func() (tls.Certificate, error) { return authority.CostlyChain(12, costlyBits, math.MaxInt32) })
+
+// afterCostlyChain creates the chain before a flood begins. That takes seconds, in which the flood
+// could end without a handshake.
+func afterCostlyChain(a attempt) attempt {
+	try := a.try
+	a.try = func(ctx context.Context, t *target) (string, error) {
+		if _, err := costlyChain(); err != nil {
+			return "", err
+		}
+		return try(ctx, t)
 	}
-	return repeatedly(costlyHandshake)(ctx, p)
+	return a
 }
 
 // costlyHandshake makes a TLS handshake with costlyChain. The node must reject the chain without

@@ -32,8 +32,8 @@ const (
 // hostOf returns the server name (SNI, RFC 6066) that a client must send to a member.
 func hostOf(m client.Member) string { return m.ID + ".node.invalid" }
 
-// replyTime is how long an intruder waits for an answer.
-const replyTime = 2 * time.Second
+// replyTime is how long an intruder waits for an answer. The flag -short raises it.
+var replyTime = 2 * time.Second
 
 // intruder is somebody with a certificate from the cluster's certificate authority, and the private
 // key of a node's Raft log.

@@ -67,7 +67,12 @@ func run() error {
 	port := flag.Int("base-port", 8433, "node N has its API at this port + 10 N")
 	only := flag.String("only", "", "regular expression: make only the attempts whose names match it")
 	flood := flag.Duration("flood", time.Second, "how long each flood lasts at least")
+	short := flag.Bool("short", false, "use smaller floods, fewer keys and fewer honest calls, and wait a minute for each answer, so that the result does not depend on the speed of the machine")
 	flag.Parse()
+	if *short {
+		floodDivisor, costlyBits, initialKeys, roundPause = 10, 2048, 1000, 2*time.Second
+		callTimeout, replyTime = time.Minute, time.Minute
+	}
 	names, err := regexp.Compile(*only)
 	if err != nil {
 		return err

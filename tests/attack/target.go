@@ -30,12 +30,14 @@ const (
 	fewFilesNode = 2
 	maxOpenFiles = 1024
 
-	maxMiB      = 512  // the most memory that a node may use
-	initialKeys = 5000 // number of keys that the cluster has at the start
+	maxMiB = 512 // the most memory that a node may use
 
 	// secretPayload is the payload of a key. Intruders try to read it.
 	secretPayload = "a payload that nobody else may read"
 )
+
+// initialKeys is the number of keys that the cluster has at the start. The flag -short lowers it.
+var initialKeys = 5000
 
 // target is the cluster under attack: five members, and a sixth node that was removed.
 type target struct {

@@ -19,11 +19,7 @@ import (
 
 // The rates are medians of rateRounds rounds, in which all operations take turns. So other programs
 // on the machine slow down all of them equally.
-const (
-	rateRounds  = 25
-	roundTime   = 200 * time.Millisecond
-	latencyTime = 10 * time.Second // for the measurement at a constant rate on a quiet cluster. The other one lasts for a whole rotation
-)
+const roundTime = 200 * time.Millisecond
 
 type callOptions struct {
 	binary, openBao string
@@ -103,7 +99,7 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	out.QuietWrap, out.QuietTrivial, err = measureLatencies(ctx, wrap, trivial, func() error {
 		select {
 		case <-ctx.Done():
-		case <-time.After(latencyTime):
+		case <-time.After(quietPeriod):
 		}
 		return ctx.Err()
 	})

@@ -35,7 +35,6 @@ const (
 
 	// A round is longer than in measureCalls, since 32 callers take a while to finish their last
 	// RSA signatures.
-	cryptoRounds    = 13
 	cryptoRoundTime = 700 * time.Millisecond
 )
 

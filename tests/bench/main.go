@@ -59,12 +59,26 @@ type outcome struct {
 	SlowestPath     string  `json:"slowest_page"`             // path of that page
 }
 
-// quietPeriod is how long the command measures calls without a rotation. For ActivationStall it
-// looks at the calls from cutoverWindow before the cutover to cutoverWindow after it.
-const (
-	quietPeriod   = 10 * time.Second
-	cutoverWindow = time.Second
+// For ActivationStall the command looks at the calls from cutoverWindow before the cutover to
+// cutoverWindow after it.
+const cutoverWindow = time.Second
+
+// These values say how long and how often the command measures. Each number of rounds is odd, so
+// that it has a median.
+var (
+	quietPeriod   = 10 * time.Second // of calls at a constant rate, without a rotation
+	warmUpRecords = 100_000          // that the pipeline stores before the measurement
+	pageRounds    = 5                // rotations with open pages, and as many without
+	rateRounds    = 25               // of each operation, with -calls
+	vaultRounds   = 9                // a rotation of 10,000 keys takes less than a second, so its time varies much
+	cryptoRounds  = 13
 )
+
+// measureOnce makes each measurement as short as possible.
+func measureOnce() {
+	quietPeriod, warmUpRecords = time.Second, 1000
+	pageRounds, rateRounds, vaultRounds, cryptoRounds = 1, 1, 1, 1
+}
 
 func run() error {
 	keys := flag.Int("keys", 1_000_000, "number of root keys")
@@ -90,7 +104,11 @@ func run() error {
 	duration := flag.Duration("duration", 3*time.Second, "with -beside, the time of each measurement of a rate")
 	atLeast := flag.Float64("at-least", 0, "with -beside, fail if a rate is below this share of the released program's")
 	raftVault := flag.String("raft-vault", "", "with -beside, the path of HashiCorp's vault: also let five of its nodes create keys")
+	once := flag.Bool("once", false, "measure everything once and briefly: this tests the command, but its figures mean little")
 	flag.Parse()
+	if *once {
+		measureOnce()
+	}
 	if *echo != "" {
 		return serveEcho(*echo, *port)
 	}

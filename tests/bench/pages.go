@@ -21,7 +21,6 @@ import (
 
 const (
 	openPages  = 10 // web pages that are open during a rotation
-	pageRounds = 5  // rotations with open pages, and as many without
 	pageVisits = 5  // how often each page is loaded to find the slowest one
 )
 

@@ -25,9 +25,6 @@ import (
 	"tumbler/rewrap"
 )
 
-// warmUpRecords is how many records the pipeline stores before the measurement.
-const warmUpRecords = 100_000
-
 // pipelineCluster has the nodes of the pipeline. Each node is a process of this program.
 type pipelineCluster struct{ nodes []*pipelineProcess }
 

@@ -40,7 +40,6 @@ const (
 	rateLimit        = 500 // calls a second that one crypto unit of the published service answers
 	changedShare     = 20  // during an outage one of this many keys is deactivated, and as many are created
 	outsideKeystores = 2
-	rotationRounds   = 9 // a rotation of 10,000 keys takes less than a second, so its time varies much
 )
 
 // vaultBench has a cluster with one vault. Its keys are in the internal keystore, and in other
@@ -68,7 +67,7 @@ func measureVault(ctx context.Context, binary string, port, keys int) (out vault
 	}
 	defer func() { err = errors.Join(err, b.cluster.Delete()) }()
 	for i := range outsideKeystores {
-		store, failed := startKeystore(ctx, binary, port+100*(i+1))
+		store, failed := startKeystore(ctx, binary, port+10*(operational+recovery+2*i))
 		if failed != nil {
 			return out, failed
 		}
@@ -85,7 +84,7 @@ func measureVault(ctx context.Context, binary string, port, keys int) (out vault
 			return err
 		},
 		func() (err error) {
-			out.Rotation, out.PlainRotation, err = b.compareRotations(ctx, binary, port+100*(outsideKeystores+1))
+			out.Rotation, out.PlainRotation, err = b.compareRotations(ctx, binary, port+10*(operational+recovery+2*outsideKeystores))
 			return err
 		},
 		func() (err error) { out.Near, err = b.measureSync(ctx, linkShape{}, changed); return err },
@@ -122,7 +121,7 @@ func (b *vaultBench) compareRotations(ctx context.Context, binary string, port i
 		return 0, 0, err
 	}
 	var times [2][]float64
-	for range rotationRounds {
+	for range vaultRounds {
 		for i, c := range []*devcluster.Cluster{b.cluster, other} {
 			r, _, err := rotateAndRetire(ctx, c)
 			if err != nil {

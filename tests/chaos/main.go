@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -83,6 +84,7 @@ type run struct {
 	rotator       *rotator
 	hasSinks      bool       // the flag -rsyslog
 	collector     *collector // nil without it
+	perRound      int        // the flag -faults
 	random        *rand.Rand
 	resumeTimes   []time.Duration // see outcome.Median
 	pauseTimes    []time.Duration // see outcome.PauseMedian
@@ -102,6 +104,8 @@ func runInNamespaces() error {
 	only := flag.String("only", "", "inject only the fault with this name, and kill the leader in each round. With disaster, -kills counts the disasters")
 	keep := flag.Bool("keep", false, "do not delete the directory of the cluster")
 	hasSinks := flag.Bool("rsyslog", false, "send the audit logs to an rsyslog that is stopped and killed too, and check its copy after the rounds")
+	perRound := flag.Int("faults", 8, "how many faults a round injects before it checks the cluster")
+	disasters := flag.Int("disasters", 0, "number of disasters after the rounds (default: one for 16 kills, and at least two)")
 	flag.Parse()
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer cancel()
@@ -117,7 +121,7 @@ func runInNamespaces() error {
 		return err
 	}
 	r := &run{random: rand.New(rand.NewPCG(*seed, 0)), failpointHits: map[string]int{}, out: outcome{Seed: *seed, History: "linearizable"}}
-	r.isLong, r.hasSinks = *kills >= longRun && *only == "", *hasSinks
+	r.isLong, r.hasSinks, r.perRound = *kills >= longRun && *only == "", *hasSinks, *perRound
 	roundKills := *kills
 	if *only == "disaster" {
 		roundKills = 1
@@ -126,10 +130,13 @@ func runInNamespaces() error {
 	if err == nil && r.hasSinks { // before the disasters: a disk that is set back writes other lines under the same numbers
 		err = r.checkCollector(ctx)
 	}
-	if count := max(2, *kills/16); err == nil && *only == "" {
+	if count := cmp.Or(*disasters, max(2, *kills/16)); err == nil && *only == "" {
 		err = r.runDisasters(ctx, count)
 	} else if err == nil && *only == "disaster" {
 		err = r.runDisasters(ctx, *kills)
+	}
+	if err == nil {
+		err = r.cluster.Stop() // a node that is killed writes no coverage
 	}
 	if r.cluster != nil {
 		err = errors.Join(err, r.cluster.kill(r.cluster.nodes...))
@@ -204,25 +211,37 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 			return errors.Join(err, context.Cause(ctx))
 		}
 	}
-	if r.out.Standing == 0 {
+	for more := extraRounds; more > 0 && r.unchecked() != nil; more-- {
+		if err := r.round(ctx); err != nil {
+			return errors.Join(err, context.Cause(ctx))
+		}
+	}
+	return r.unchecked()
+}
+
+// extraRounds is how many rounds a run may add because it has not checked everything yet. A short
+// run on a slow machine needs them.
+const extraRounds = 5
+
+// unchecked returns an error if the rounds so far have not checked a part of the cluster.
+func (r *run) unchecked() error {
+	switch {
+	case r.out.Standing == 0:
 		return errors.New("the master key never rotated under the standing order")
-	}
-	if r.out.ManagedKeys == 0 {
+	case r.out.ManagedKeys == 0:
 		return errors.New("no client could create a managed key, so the vaults were not checked")
-	}
-	if r.out.Objects == 0 {
+	case r.out.Objects == 0:
 		return errors.New("no client could create a KMIP object, so KMIP was not checked")
+	case r.hasSinks && !r.collector.wasStopped.Load():
+		return errors.New("rsyslog was not frozen and stopped, so the audit sinks were not checked")
 	}
 	return nil
 }
 
-// faultsPerRound is how many faults a round injects before it checks the cluster.
-const faultsPerRound = 8
-
 func (r *run) round(ctx context.Context) error {
 	r.out.Rounds++
 	var names []string
-	for n := range faultsPerRound {
+	for n := range r.perRound {
 		f := r.chooseFault()
 		if n == 0 {
 			f = faults[0] // so that enough leaders are killed

@@ -20,7 +20,7 @@ exec unshare --mount sh -ec '[ -e /sys/fs/cgroup/cgroup.controllers ] || mount -
 // TestImage sets up a node in a container as docs/operate/packages.md says, and replaces the
 // container.
 func TestImage(t *testing.T) {
-	skipWithoutPackage(t)
+	needPackages(t, "podman", "crun")
 	t.Parallel()
 	dir := t.TempDir()
 	podman := filepath.Join(dir, "podman")

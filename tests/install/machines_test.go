@@ -1,34 +1,58 @@
 // Package install_test installs Tumbler as an operator does: the Debian package on bare machines
-// with systemd (scripts/machines.sh), and the container image with podman. `make test-package` runs
-// those tests, as root. `make test-install` runs those that install from a clone.
+// with systemd (scripts/machines.sh), and the container image with podman. Those tests need root,
+// and run in `make ci` and `make test-package`. The others install from a clone.
 package install_test
 
 import (
 	"context"
+	"errors"
 	"flag"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
+
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/need"
+	"tumbler/tests/harness"
 )
 
 var (
-	deb     = flag.String("deb", "", "path of the Debian package")
-	version = flag.String("version", "", "version of the program in the package")
+	deb     = flag.String("deb", "", "path of the Debian package (default: that of make deb)")
+	version = flag.String("version", "", "version of the program in the package (default: that of the source)")
 )
 
 const (
 	root  = "../.."
-	group = "test-package" // of the machines. tests/checks.mk has this name too
+	group = "test-package" // of the machines
 
 	commandTimeout = 15 * time.Minute // the first `machines.sh up` installs Debian, and `make install` may compile everything
 	waitTimeout    = time.Minute
 )
 
-func skipWithoutPackage(t *testing.T) {
+// needPackages builds the Debian packages and the program in them, unless -deb names a package or
+// an earlier test has built them. A test must call it before t.Parallel.
+func needPackages(t *testing.T, programs ...string) {
 	if *deb == "" {
-		t.Skip("`make test-package` runs this test")
+		level.Long(t)
+	}
+	if os.Geteuid() != 0 {
+		t.Skip("only root can run machines and containers")
+	}
+	need.Programs(t, programs...)
+	if *deb == "" {
+		found, err := filepath.Glob(filepath.Join(harness.Make(t, "deb"), "tumbler_*.deb"))
+		if err != nil || len(found) != 1 {
+			t.Fatalf("`make deb` has built the packages %q, want one: %v", found, err)
+		}
+		*deb = found[0]
+	}
+	if *version == "" {
+		*version = must(t, "bash", "scripts/version.sh")
 	}
 }
 
@@ -136,6 +160,15 @@ func startMachines(t *testing.T, all ...machine) {
 		hosts = append(hosts, string(m))
 	}
 	must(t, machines("down")...) // those of a test that was killed
+	// This process deletes the machines when its input ends. So it also does that if the test is
+	// interrupted or reaches its time limit.
+	var printed strings.Builder
+	deleter := exec.Command("sh", append([]string{"-c", `cat; exec "$@"`, "sh"}, machines("down")...)...)
+	deleter.Dir, deleter.Stderr, deleter.SysProcAttr = root, &printed, &syscall.SysProcAttr{Setpgid: true}
+	input, err := deleter.StdinPipe()
+	if err = errors.Join(err, deleter.Start()); err != nil {
+		t.Fatal(err)
+	}
 	t.Cleanup(func() {
 		for _, m := range all {
 			if t.Failed() {
@@ -143,7 +176,9 @@ func startMachines(t *testing.T, all ...machine) {
 				t.Logf("the log of %s:\n%s", m, log)
 			}
 		}
-		must(t, machines("down")...)
+		if err := errors.Join(input.Close(), deleter.Wait()); err != nil {
+			t.Errorf("deleting the machines: %v\n%s", err, &printed)
+		}
 	})
 	must(t, machines("up", hosts...)...)
 }

@@ -25,7 +25,7 @@ const (
 // TestPackageOnBareDebian follows one cluster from the installation to the removal of the package.
 // Each step needs those before it.
 func TestPackageOnBareDebian(t *testing.T) {
-	skipWithoutPackage(t)
+	needPackages(t, "mmdebstrap", "systemd-nspawn", "ip")
 	t.Parallel()
 	startMachines(t, workstation, node1, node2, node3)
 	for _, step := range []struct {

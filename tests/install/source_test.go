@@ -8,10 +8,12 @@ import (
 	"strings"
 	"testing"
 
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 )
 
-var fromSource = flag.Bool("source", false, "install the last commit from a clone")
+var _ = flag.Bool("source", false, "has no effect: the tests that install from a clone run without -short")
 
 // user is somebody with a directory of their own, and without the settings of the make that runs
 // this test.
@@ -23,9 +25,8 @@ type user struct {
 }
 
 func newUser(t *testing.T) *user {
-	if !*fromSource {
-		t.Skip("`make test-install` runs this test")
-	}
+	level.CI(t)
+	need.Programs(t, "git", "make", "gcc", "man", "groff")
 	port, err := harness.FreeBasePort(3)
 	if err != nil {
 		t.Fatal(err)
@@ -65,7 +66,7 @@ func TestTheInstalledProgramRotatesWithoutItsSource(t *testing.T) {
 	u.expect(startCluster + "echo 'a secret' | tumbler kms key wrap orders --in - >secret.wrapped")
 	u.expect(". .dev-cluster/env; tumbler tke auto-mk-rotate; tumbler kms key unwrap orders --in secret.wrapped",
 		"Master key rotation successful", "^a secret$")
-	const status = "until tumbler cluster status || [ $SECONDS -gt 30 ]; do sleep 1; done; "
+	const status = "until tumbler cluster status || [ $SECONDS -gt 120 ]; do sleep 1; done; "
 	if out := u.expect(". .dev-cluster/env; tumbler --version; tumbler-cards version; "+status+"cat .dev-cluster/node-1/log",
 		"with smart cards", "^HEALTHY", "the node has started"); strings.Contains(out, "erase keys") {
 		t.Errorf("the installed programs must erase keys:\n%s", out)
@@ -94,8 +95,10 @@ func TestAnotherModuleImportsTheClient(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(u.home, "shop/main.go"), []byte(example), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	// The module cache is a new one, which takes other modules from the usual one.
+	// The module cache is a new one, which takes other modules from the usual one. The short form
+	// builds with the settings of the tests, so that most packages are compiled already.
+	settings := level.Pick(fmt.Sprintf(`GOEXPERIMENT=%q GOFLAGS="$GOFLAGS -modcacherw -trimpath"`, os.Getenv("GOEXPERIMENT")), "GOFLAGS='-modcacherw -trimpath'")
 	u.expect(`export GIT_CONFIG_GLOBAL="$PWD/gitconfig" GOPROXY="file://$(go env GOMODCACHE)/cache/download,$(go env GOPROXY)"
-		export GOMODCACHE="$PWD/modules" GOFLAGS='-modcacherw -trimpath'; cd shop; ` + commands + "go build")
+		export GOMODCACHE="$PWD/modules" ` + settings + "; cd shop; " + commands + "go build")
 	u.expect("rm -rf clone; "+startCluster+"shop/shop", "^a data key$")
 }

@@ -2,6 +2,7 @@ package leak
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/rand"
 	"encoding/base64"
 	"errors"
@@ -19,13 +20,14 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cluster/logproof"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 var (
-	sealing   = flag.String("sealing", "", "on: search a cluster for keys; off: the same on a build that encrypts and erases nothing, so that the test must fail")
-	released  = flag.String("released", "", "path of the released program, which must not contain code of test builds")
-	withCards = flag.String("cards", "", "path of the released program with smart cards, which must not contain code of test builds either")
+	sealing   = flag.String("sealing", "on", "on: search a cluster for keys; off: the same on a build that encrypts and erases nothing, so that the test must fail")
+	released  = flag.String("released", "", "path of the released program, which must not contain code of test builds (default: that of make build)")
+	withCards = flag.String("cards", "", "path of the released program with smart cards, which must not contain code of test builds either (default: that of make cards)")
 )
 
 // Build tags of the program in the demo.
@@ -36,23 +38,50 @@ const (
 
 // TestNoKeyIsFound runs the demo, and searches all its files, connections and memory. Only memory
 // that core dumps do not contain may have keys, and the search must find them there. With
-// -sealing=off the search must find keys in every place, so the test must fail. `make leak-proof`
-// checks that.
+// -sealing=off the test must fail.
 func TestNoKeyIsFound(t *testing.T) {
-	tags := plantedTags
-	switch *sealing {
-	case "on":
-	case "off":
-		tags = unsealedTags
-	default:
-		t.Skip("`make leak-test` runs this test")
+	level.CI(t)
+	tags, known := map[string]string{"on": plantedTags, "off": unsealedTags}[*sealing]
+	if !known {
+		t.Fatalf("-sealing is %q: it must be on or off", *sealing)
 	}
-	var places []*searchResult
-	if !t.Run("Demo", func(t *testing.T) { // a subtest, so that the output shows whether the cluster failed or the search found keys
-		binary := build(t, tags, "./cli/tumbler")
-		for _, program := range []string{*released, *withCards} {
-			mustHaveNoTestCode(t, program, binary)
+	for _, p := range searchDemo(t, tags) {
+		if p.found > 0 {
+			t.Errorf("%s: found %d secrets", p.name, p.found)
 		}
+	}
+}
+
+// TestKeysAreFoundIfNothingIsEncrypted proves that the search can find keys in every place.
+func TestKeysAreFoundIfNothingIsEncrypted(t *testing.T) {
+	level.Long(t)
+	const want = 24
+	places := searchDemo(t, unsealedTags)
+	if len(places) != want {
+		t.Errorf("the search has %d places, want %d", len(places), want)
+	}
+	for _, p := range places {
+		if p.found == 0 {
+			t.Errorf("%s: found nothing, although nothing is encrypted: this search proves nothing", p.name)
+		}
+	}
+}
+
+// searchDemo runs the demo with a build that has these tags. It logs and returns what the search
+// has found in each place.
+func searchDemo(t *testing.T, tags string) (places []*searchResult) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can read the memory of a node")
+	}
+	if *released == "" || *withCards == "" {
+		bin := harness.Make(t, "build", "cards")
+		*released, *withCards = cmp.Or(*released, filepath.Join(bin, "tumbler")), cmp.Or(*withCards, filepath.Join(bin, "tumbler-cards"))
+	}
+	binary := build(t, tags, "./cli/tumbler")
+	for _, program := range []string{*released, *withCards} {
+		mustHaveNoTestCode(t, program, binary)
+	}
+	if !t.Run("Demo", func(t *testing.T) { // a subtest, so that the output shows whether the cluster failed or the search found keys
 		r := runDemo(t, rand.Text(), tags, binary)
 		places = r.searchAll()
 		for _, kind := range []string{"master key", "key part"} {
@@ -61,20 +90,18 @@ func TestNoKeyIsFound(t *testing.T) {
 			}
 		}
 	}) {
-		return
+		t.FailNow()
+	}
+	if len(places) == 0 {
+		t.Skip("the demo was skipped")
 	}
 	for _, p := range places {
-		fmt.Printf("%-42s %11d bytes searched   found %d\n", p.name, p.bytes, p.found)
+		t.Logf("%-42s %11d bytes searched   found %d", p.name, p.bytes, p.found)
 		for _, f := range p.findings {
-			fmt.Printf("    found %d halves of secrets: %s, the first in %s\n", f.count, f.what, f.first)
-		}
-		switch {
-		case p.found > 0:
-			t.Errorf("%s: found %d secrets", p.name, p.found)
-		case tags == unsealedTags:
-			t.Errorf("%s: found nothing, although nothing is encrypted: this search proves nothing", p.name)
+			t.Logf("    found %d halves of secrets: %s, the first in %s", f.count, f.what, f.first)
 		}
 	}
+	return places
 }
 
 // mustHaveNoTestCode checks that the program released does not contain the names of environment
@@ -133,7 +160,8 @@ type demoRun struct {
 const withCgo = "CGO_ENABLED=1"
 
 // build builds a program with additional build tags, and otherwise like a release. env has further
-// environment variables for the build. It returns the path of the program.
+// environment variables for the build. It returns the path of the program. The program measures no
+// coverage, because the counters would change what the compiler inlines.
 func build(t *testing.T, tags, program string, env ...string) string {
 	t.Helper()
 	binary := filepath.Join(t.TempDir(), filepath.Base(program))
@@ -141,7 +169,7 @@ func build(t *testing.T, tags, program string, env ...string) string {
 	if slices.Contains(env, withCgo) {
 		profile = "off"
 	}
-	command := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-w", "-pgo", profile,
+	command := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-cover=false", "-ldflags=-w", "-pgo", profile,
 		"-tags", "hashicorpmetrics,pebblegozstd"+tags, "-o", binary, program)
 	command.Dir = "../.."
 	command.Env = append(append(os.Environ(), "CGO_ENABLED=0", "GOEXPERIMENT=runtimesecret"), env...)

@@ -1,16 +1,19 @@
+//go:build !race
+
 package model
 
 import (
 	"flag"
 	"testing"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 )
 
-var whole = flag.Bool("whole", false, "also run the large searches, which take many minutes")
+var whole = flag.Bool("whole", level.IsLong(), "also run the large searches, which take many minutes")
 
 // searches returns the searches that must find no error, by a description of the faults.
-// `make test` does not run the large ones.
+// The large ones run only with -whole, and in `make ci`.
 func searches() map[string]Search {
 	large := func(liveness bool, defines ...string) Search {
 		return Search{Defines: defines, Liveness: liveness, Large: true}
@@ -36,6 +39,7 @@ func searches() map[string]Search {
 
 // TestSearches checks that no state of the model, and no run, violates a condition.
 func TestSearches(t *testing.T) {
+	level.CI(t)
 	need.Programs(t, "spin", "tcc")
 	for name, search := range searches() {
 		if search.Large && !*whole {
@@ -73,6 +77,7 @@ func bugs() map[string]Search {
 
 // TestPlantedBugsAreFound plants one bug in the model at a time, and checks that a search finds it.
 func TestPlantedBugsAreFound(t *testing.T) {
+	level.CI(t)
 	need.Programs(t, "spin", "tcc")
 	for bug, search := range bugs() {
 		t.Run(bug, func(t *testing.T) {

@@ -9,4 +9,7 @@
 // random_test.go injects random faults. A seed chooses them, but not the order of goroutines, so a
 // failure may need several runs to come again. rules_test.go has schedules for what random faults
 // seldom find, and for the rules that only save time.
+//
+// The tests are not built with the race detector, which would make them ten times slower. Package
+// cluster/reads meets it in the tests of cluster.
 package readsim

@@ -1,3 +1,5 @@
+//go:build !race
+
 package readsim
 
 import (
@@ -9,7 +11,7 @@ import (
 )
 
 var (
-	worlds    = flag.Uint64("worlds", 60, "number of simulated clusters")
+	worlds    = flag.Uint64("worlds", 60, "number of simulated clusters (with -short at most 10)")
 	firstSeed = flag.Uint64("seed", 1, "seed of the first one")
 )
 
@@ -85,6 +87,9 @@ func (w *world) repeat(until time.Time, longestPause time.Duration, do func()) {
 // TestReadsAreLinearizable gives each world some of the faults. The clocks of its nodes are as fast
 // or as slow as Linux can make them.
 func TestReadsAreLinearizable(t *testing.T) {
+	if testing.Short() {
+		*worlds = min(*worlds, 10)
+	}
 	var all counts
 	for seed := *firstSeed; seed < *firstSeed+*worlds; seed++ {
 		synctest.Test(t, func(t *testing.T) {

@@ -1,3 +1,5 @@
+//go:build !race
+
 package main
 
 import (
@@ -20,6 +22,7 @@ import (
 
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 )
 
 var cleanupSeeds = flag.Uint64("cleanup-seeds", 3, "number of clusters in TestCleanupWithFaults")
@@ -29,6 +32,7 @@ var cleanupSeeds = flag.Uint64("cleanup-seeds", 3, "number of clusters in TestCl
 // clean-ups. The test calls store, log and snapshots in the order of node.Node.cleanUp, which needs
 // a real Raft.
 func TestCleanupWithFaults(t *testing.T) {
+	level.CI(t)
 	for i := range *cleanupSeeds {
 		seed := 1 + i + i/4 // in every fifth cluster, forged commands can put any blob anywhere
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

@@ -1,3 +1,5 @@
+//go:build !race
+
 package main
 
 import (
@@ -7,11 +9,12 @@ import (
 	"slices"
 	"testing"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/model"
 )
 
-var whole = flag.Bool("whole", false, "compare many runs with the model, with any number of units")
+var whole = flag.Bool("whole", level.IsLong(), "compare many runs with the model, with any number of units")
 
 // recordSeed runs a seed, and returns its trace for the model. It returns false if the model cannot
 // describe the run, or if no order is in it.
@@ -53,6 +56,7 @@ func (r replayers) replay(t *testing.T, trace model.Trace) error {
 }
 
 func TestModelAllowsSimulatedRuns(t *testing.T) {
+	level.CI(t)
 	models, seeds, runs, steps := replayers{}, uint64(24), 0, 0
 	if *whole {
 		seeds = 300
@@ -76,6 +80,7 @@ func TestModelAllowsSimulatedRuns(t *testing.T) {
 
 // TestModelRejectsInvalidRuns changes a valid trace: it removes a log entry, or swaps two of them.
 func TestModelRejectsInvalidRuns(t *testing.T) {
+	level.CI(t)
 	models, seed := replayers{}, uint64(1)
 	trace, ok := recordSeed(t, seed, false)
 	for !ok || len(trace.Units) != 3 || !slices.ContainsFunc(trace.Log, func(s model.Step) bool { return s.Kind == model.Activated }) {

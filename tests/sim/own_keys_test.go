@@ -1,3 +1,5 @@
+//go:build !race
+
 package main_test
 
 import (
@@ -18,6 +20,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"
 )
 
@@ -27,6 +30,7 @@ var ownKeySeeds = flag.Uint64("own-key-seeds", 6, "number of clusters in TestOwn
 // Tumbler's own keys crashes after any of its commands, and continues on any node. Calls of clients
 // overtake its commands, and whole rotations overtake theirs.
 func TestOwnKeysWithFaults(t *testing.T) {
+	level.CI(t)
 	for seed := range *ownKeySeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			w := newWorld(t, seed)

@@ -1,15 +1,41 @@
+//go:build !race
+
 package main
 
 import (
 	"errors"
+	"fmt"
+	"os"
 	"path/filepath"
 	"testing"
 	"time"
+
+	"tumbler/tests/fixtures/command"
+	"tumbler/tests/fixtures/level"
 )
 
-// TestRotationsWithFaults is a short form of `make sim`.
+func TestMain(m *testing.M) {
+	command.Serve(main)
+	os.Exit(m.Run())
+}
+
+// TestShortForm runs the command with many faults, on other seeds than TestRotationsWithFaults.
+func TestShortForm(t *testing.T) {
+	level.CI(t)
+	seeds := level.Pick[uint64](10, 100)
+	out := command.Outcome[outcome](t, "-storm", "-seed=51", fmt.Sprint("-seeds=", seeds), "-failures", t.TempDir())
+	if out.Seeds != seeds || out.Violations > 0 || out.Faults == 0 || out.Rotations == 0 || out.Compromised == 0 {
+		t.Errorf("the outcome is %+v", out)
+	}
+}
+
+// TestRotationsWithFaults runs the first seeds of `make sim`.
 func TestRotationsWithFaults(t *testing.T) {
-	out, _, err := run(1, 50, false)
+	seeds := uint64(50)
+	if testing.Short() {
+		seeds = 10
+	}
+	out, _, err := run(1, seeds, false)
 	if err != nil || out.Violations > 0 {
 		t.Fatalf("%d violations, with the seeds %v: %v", out.Violations, out.Failed, err)
 	}
@@ -20,6 +46,7 @@ func TestRotationsWithFaults(t *testing.T) {
 
 // TestRunsAreDeterministic runs some seeds twice, and replays their events.
 func TestRunsAreDeterministic(t *testing.T) {
+	level.CI(t)
 	for seed := uint64(100); seed < 104; seed++ {
 		first, err := runSeed(seed, false)
 		if err != nil {
