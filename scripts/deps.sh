@@ -32,7 +32,6 @@ declare -A groups=(
   [install]='git:git groff:groff-base make:make man:man-db'
 )
 wanted=("$@")
-[[ $# -gt 0 || ${CI:-} != true ]] || unset 'groups[kmip]' # Ceph is large, and `make kmip` installs it
 [ $# -gt 0 ] || wanted=("${!groups[@]}")
 [ "$*" != test ] || wanted+=(c cards model network s3 syslog)
 
@@ -85,7 +84,7 @@ for group in web conformance peers; do
 done
 
 # from_conda GROUP DIRECTORY PROGRAM PACKAGE… installs packages that Debian lacks into
-# bin/DIRECTORY.
+# bin/DIRECTORY, where need.Installed (tests/fixtures/need) finds them.
 from_conda() {
   local group=$1 prefix=$PWD/bin/$2 program=$3
   shift 3
@@ -97,7 +96,7 @@ from_conda() {
     echo "deps: micromamba cannot install $*, which some tests need: is conda-forge reachable?" >&2
   fi
 }
-from_conda s3 s3 weed seaweedfs # package tests/fixtures/s3server looks for it there
+from_conda s3 s3 weed seaweedfs
 from_conda conformance kubernetes kube-apiserver kubernetes-server etcd
 # The tests are for these versions, so a program on PATH does not count.
 from_conda peers peers ../bin/tofu vault=2.0.1 go-sops opentofu terraform-provider-vault=5.9.0

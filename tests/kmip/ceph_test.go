@@ -1,6 +1,7 @@
 package kmip_test
 
 import (
+	"context"
 	"crypto/hmac"
 	"crypto/rand"
 	"crypto/sha1"
@@ -9,10 +10,12 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"time"
 
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/harness"
 )
 
@@ -67,24 +70,27 @@ func (s *suite) startCeph() *gateway {
 	config := fmt.Sprintf(cephConfig, dir, port, port+1, port+2, port+19) + g.Settings + "\n"
 	check.NoError(os.WriteFile(filepath.Join(dir, "ceph.conf"), []byte(config), 0o600))
 	check.NoError(os.Mkdir(filepath.Join(dir, "osd"), 0o700))
+	ctx := daemon.Context(s.t)
 	run := func(name string, args ...string) {
-		outputOf(command(dir, "timeout", append([]string{"300", name, "-c", "ceph.conf"}, args...)...), "")
+		limited, cancel := context.WithTimeout(ctx, 5*time.Minute)
+		defer cancel()
+		tool := exec.CommandContext(limited, name, append([]string{"-c", "ceph.conf"}, args...)...)
+		outputOf(inDir(dir, tool), "")
 	}
-	start := func(name string, args ...string) {
-		serve(s.t, command(dir, name, append([]string{"-c", filepath.Join(dir, "ceph.conf"), "-d"}, args...)...))
+	start := func(name string, args ...string) *daemon.Daemon {
+		return daemon.Start(s.t, command(dir, name, append([]string{"-c", filepath.Join(dir, "ceph.conf"), "-d"}, args...)...))
 	}
 	run("monmaptool", "--create", "--fsid", cephID, "--addv", "a", fmt.Sprintf("[v1:127.0.0.1:%d]", port), "monmap")
 	run("ceph-mon", "-i", "a", "--mkfs", "--monmap", "monmap")
-	start("ceph-mon", "-i", "a")
-	run("ceph", "osd", "create")
-	run("ceph-osd", "-i", "0", "--mkfs")
-	start("ceph-osd", "-i", "0")
+	check.NoError(start("ceph-mon", "-i", "a").Wait(ctx, daemon.Listens("tcp", fmt.Sprint("127.0.0.1:", port))))
+	// Without --no-mon-config, ceph-osd first asks the monitor for settings. Then it connects
+	// again, with the addresses from that answer, but without the fsid of ceph.conf. If it sends
+	// its first command before the monitor's map has arrived, it gets "wrong fsid", and ends. The
+	// command `ceph` connects in the same way, so ceph-osd registers the disk itself.
+	run("ceph-osd", "-i", "0", "--no-mon-config", "--mkfs")
+	start("ceph-osd", "-i", "0", "--no-mon-config")
 	run("radosgw-admin", "user", "create", "--uid", s3User, "--display-name", s3User, "--access-key", s3User, "--secret", s3Secret)
-	start("radosgw")
-	s.cluster.WaitFor("the gateway", func() (bool, string) {
-		err := attempt(func() { g.send("GET", "/", "") })
-		return err == nil, fmt.Sprint(err)
-	})
+	check.NoError(start("radosgw").Wait(ctx, func() error { return attempt(func() { g.send("GET", "/", "") }) }))
 	response, text := g.send("PUT", "/bucket", "")
 	check.Equal(http.StatusOK, response.StatusCode, text)
 	return g
@@ -94,7 +100,7 @@ const encryptionHeader = "x-amz-server-side-encryption"
 
 // send sends a request of S3, with a signature of version 2. It asks to encrypt a body.
 func (g *gateway) send(method, path, body string) (*http.Response, string) {
-	request, date := must(http.NewRequest(method, g.url+path, strings.NewReader(body))), time.Now().UTC().Format(http.TimeFormat)
+	request, date := must(http.NewRequestWithContext(daemon.Context(g.t), method, g.url+path, strings.NewReader(body))), time.Now().UTC().Format(http.TimeFormat)
 	signed := hmac.New(sha1.New, []byte(s3Secret))
 	fmt.Fprintf(signed, "%s\n\n\n%s\n", method, date)
 	if body != "" {
@@ -106,7 +112,7 @@ func (g *gateway) send(method, path, body string) (*http.Response, string) {
 	fmt.Fprint(signed, path)
 	request.Header.Set("Date", date)
 	request.Header.Set("Authorization", "AWS "+s3User+":"+base64.StdEncoding.EncodeToString(signed.Sum(nil)))
-	response := must((&http.Client{Timeout: time.Minute}).Do(request))
+	response := must((&http.Client{Timeout: 5 * time.Minute}).Do(request))
 	defer response.Body.Close()
 	return response, string(must(io.ReadAll(response.Body)))
 }

@@ -1,8 +1,9 @@
 // Package kmip_test runs clients of KMIP against a cluster of five nodes: real ones, and replays of
-// those that Debian lacks. Each runs on a quiet cluster, and during a rotation of each policy in
-// which the leader is killed. It also measures Get and Locate.
+// those that Debian lacks. Each runs on a quiet cluster, and during a rotation with the policy
+// online in which the leader is killed. The long form adds the policy restricted, and measures Get
+// and Locate.
 //
-// `make kmip` runs it. ONLY can be quiet, quiet/rook, online, restricted, get or locate.
+// `make kmip` runs the long form. ONLY can be quiet, quiet/rook, online, restricted, get or locate.
 package kmip_test
 
 import (
@@ -11,11 +12,9 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -23,6 +22,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 )
@@ -33,6 +33,7 @@ func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 const firstLeader, calledNode = 1, 3
 
 func TestKMIP(t *testing.T) {
+	level.CI(t)
 	harness.SkipUnderRaceDetector(t, "kmip")
 	need.Programs(t, "pykmip-server", "radosgw", "ceph-mon", "ceph-osd")
 	c := harness.NewCluster(t, 3, 2, harness.WithKMIP, harness.Configuration("keys: {enable_after: 1ms}"))
@@ -48,11 +49,19 @@ func TestKMIP(t *testing.T) {
 		}
 		t.Run("ceph-rgw-disabled", func(t *testing.T) { require.NoError(t, attempt(func() { gateway().needsRootKey() })) })
 	})
-	for _, policy := range []string{"online", "restricted"} {
-		c.Sub(policy, func(t *testing.T) { runInRotation(t, c, policy, programs) })
-	}
-	c.Sub("get", func(t *testing.T) { require.NoError(t, attempt(func() { s.compareGet(t) })) })
-	c.Sub("locate", func(t *testing.T) { require.NoError(t, attempt(func() { compareLocate(t) })) })
+	c.Sub("online", func(t *testing.T) { runInRotation(t, c, "online", programs) })
+	c.Sub("restricted", func(t *testing.T) {
+		level.Long(t)
+		runInRotation(t, c, "restricted", programs)
+	})
+	c.Sub("get", func(t *testing.T) {
+		level.Long(t)
+		require.NoError(t, attempt(func() { s.compareGet(t) }))
+	})
+	c.Sub("locate", func(t *testing.T) {
+		level.Long(t)
+		require.NoError(t, attempt(func() { compareLocate(t) }))
+	})
 }
 
 // suite starts what several subtests share.
@@ -121,6 +130,10 @@ func (p *program) openAll() error {
 	})
 }
 
+// roundTime is the least time between two runs of a program in a rotation. Without it the gateway
+// would store thousands of objects.
+var roundTime = level.Pick(2*time.Second, time.Second/4)
+
 // runInRotation runs the programs again and again, from the rewrap of a rotation to its end. Each
 // has a whole run before the leader is killed, and one while that node is down.
 func runInRotation(t *testing.T, c *harness.Cluster, policy string, programs []*program) {
@@ -139,7 +152,7 @@ func runInRotation(t *testing.T, c *harness.Cluster, policy string, programs []*
 	stop := func() { isDone.Store(true); group.Wait() }
 	defer stop()
 	repeat := func(some ...*program) {
-		pace := time.Tick(time.Second / 4 / time.Duration(len(some))) // or the gateway would store thousands of objects
+		pace := time.Tick(roundTime / time.Duration(len(some)))
 		for n := 0; !isDone.Load() && !t.Failed(); n++ {
 			<-pace
 			p, before := some[n%len(some)], elections.Load()
@@ -217,7 +230,10 @@ func (s *suite) setUp(program string) (printed setup) {
 
 // command returns a program that runs in dir, and takes no settings from the environment.
 func command(dir, name string, args ...string) *exec.Cmd {
-	c := exec.Command(name, args...)
+	return inDir(dir, exec.Command(name, args...))
+}
+
+func inDir(dir string, c *exec.Cmd) *exec.Cmd {
 	c.Dir, c.Env = dir, []string{"PATH=" + os.Getenv("PATH"), "HOME=" + dir}
 	return c
 }
@@ -229,19 +245,4 @@ func outputOf(c *exec.Cmd, input string) string {
 	out, err := c.Output()
 	check.NoError(err, "%q: %s", c.Args, &log)
 	return string(out)
-}
-
-// serve starts a server, which ends with the test, and so do its children. A failed test prints the
-// end of its output.
-func serve(t *testing.T, server *exec.Cmd) {
-	var log strings.Builder
-	server.Stdout, server.Stderr, server.SysProcAttr = &log, &log, &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
-	check.NoError(server.Start())
-	t.Cleanup(func() {
-		_ = syscall.Kill(-server.Process.Pid, syscall.SIGKILL) // it may have ended
-		_ = server.Wait()
-		if lines := slices.Collect(strings.Lines(log.String())); t.Failed() {
-			t.Logf("the output of %s ends with:\n%s", server.Args[0], strings.Join(lines[max(len(lines)-20, 0):], ""))
-		}
-	})
 }

@@ -33,7 +33,7 @@ func (s *suite) setUpPyKMIP() use {
 // an RSA key and each hash function.
 func (s *suite) setUpOpenBao() use {
 	printed, seal := s.setUp("openbao"), s.cluster.Path("openbao-seal")
-	outputOf(exec.Command("go", "build", "-C", "openbao", "-ldflags=-s -w", "-o", seal, "."), "")
+	outputOf(exec.Command("go", "build", "-C", "openbao", "-cover=false", "-ldflags=-s -w", "-o", seal, "."), "")
 	withAES := map[string]string{}
 	for _, line := range regexp.MustCompile(`(?m)^\s*(\w+)\s*= "(.*)"$`).FindAllStringSubmatch(printed.Settings, -1) {
 		withAES[line[1]] = line[2]

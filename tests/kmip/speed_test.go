@@ -18,6 +18,7 @@ import (
 
 	"tumbler/internal/kmipstore"
 	"tumbler/internal/ttlv"
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/harness"
 )
@@ -131,12 +132,9 @@ policy_path=%[5]s/policies
 database_path=%[5]s/objects.db
 `, port, c.Path("pki/node-1.pem"), c.Path("pki/node-1.key"), c.Path("speed.pem"), dir))
 	check.NoError(os.Mkdir(filepath.Join(dir, "policies"), 0o700))
-	serve(t, command(dir, "pykmip-server", "-f", c.Path("pykmip-server.conf"), "-l", filepath.Join(dir, "log")))
+	process := daemon.Start(t, command(dir, "pykmip-server", "-f", c.Path("pykmip-server.conf"), "-l", filepath.Join(dir, "log")))
 	server := newTarget(t, c, fmt.Sprint("localhost:", port), client)
-	c.WaitFor("PyKMIP's server", func() (bool, string) {
-		err := attempt(func() { server.connect(1) })
-		return err == nil, fmt.Sprint(err)
-	})
+	process.WaitFor(t, func() error { return attempt(func() { server.connect(1) }) })
 	return server
 }
 
