@@ -19,6 +19,7 @@ import (
 	"io/fs"
 	"os"
 	"runtime"
+	"runtime/coverage"
 	"runtime/debug"
 	"slices"
 	"sync/atomic"
@@ -95,7 +96,16 @@ func goInitialize(path *C.char, kept **C.char) C.CK_ULONG {
 //export goFinalize
 func goFinalize() C.CK_ULONG {
 	current.Swap(nil).Close()
+	writeCoverage()
 	return C.CK_ULONG(ck.CKR_OK)
+}
+
+// writeCoverage does what a Go program does when it exits, and a library never does. It writes
+// nothing unless the module was built with -cover -covermode=atomic.
+func writeCoverage() {
+	if dir := os.Getenv("GOCOVERDIR"); dir != "" {
+		_ = coverage.WriteCountersDir(dir) // fails in every other build
+	}
 }
 
 // run returns the code of what f returns, or panics with.

@@ -8,6 +8,7 @@ import (
 	"crypto/cipher"
 	"crypto/hmac"
 	"crypto/sha256"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -18,15 +19,19 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
-// The events that each check must meet.
+// The kinds of events.
 const (
 	cutover        = "a cutover"
 	leaderKilled   = "the death of the leader"
 	followerKilled = "the death of a follower"
 )
+
+// wantedEvents are the kinds that each check must meet in this run.
+var wantedEvents = level.Pick([]string{cutover, leaderKilled}, []string{cutover, leaderKilled, followerKilled})
 
 // timeline has what has happened to the cluster.
 type timeline struct {
@@ -82,7 +87,7 @@ func (e *env) repeat(f func()) {
 		f()
 		runs = append(runs, span{from, time.Now()})
 		count, ended := e.events.met(runs)
-		if count[cutover] > 0 && count[leaderKilled] > 0 && count[followerKilled] > 0 {
+		if !slices.ContainsFunc(wantedEvents, func(kind string) bool { return count[kind] == 0 }) {
 			e.Logf("runs: %d, during which happened: %v", len(runs), count)
 			return
 		}
@@ -90,10 +95,19 @@ func (e *env) repeat(f func()) {
 	}
 }
 
+// disturbOnlyInLongForm is for checks that need much processor time. The short form runs them only
+// on the quiet cluster.
+func (e *env) disturbOnlyInLongForm() {
+	if e.events != nil {
+		level.Long(e)
+	}
+}
+
 // testDisturbed rotates the master key again and again with the policy online, and kills a node in
 // each rotation, until all programs are done.
 func (s *suite) testDisturbed(t *testing.T) {
-	const minRotations, maxRotations = 2, 100
+	const maxRotations = 100
+	minRotations := level.Pick(1, 2)
 	defer failOnPanic(t)
 	long := beginLongOperations(s.newEnv(t))
 	events, done := new(timeline), make(chan struct{})
@@ -105,7 +119,7 @@ func (s *suite) testDisturbed(t *testing.T) {
 	defer checks.Wait()
 	defer events.end()
 	for n := 1; n <= maxRotations; n++ {
-		s.rotateAndKill(t, events, n%2 == 0)
+		s.rotateAndKill(t, events, !level.IsLong() || n%2 == 0)
 		long.add("a part of sixteen bytes and more")
 		select {
 		case <-done:
@@ -192,6 +206,7 @@ func digestOf(data []byte) []byte {
 // testPausedNode shows that a node that answers nothing, and keeps its connections open, delays one
 // call and fails none.
 func (s *suite) testPausedNode(t *testing.T) {
+	level.Long(t) // it measures the time of calls
 	const calls, attemptTimeout = 100, 5 * time.Second
 	defer failOnPanic(t)
 	s.restartApplication(t) // or the module would still avoid the nodes that were killed

@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/softhsm"
 )
 
@@ -41,7 +42,7 @@ func foreignModules(dir string) func(command string, args ...string) (string, er
 		prepared = errors.Join(prepared, os.WriteFile(filepath.Join(dir, "go"+kind), both, 0o600))
 	}
 	return func(command string, args ...string) (string, error) {
-		out, err := outputOf("go", append([]string{command, "-mod=mod", "-modfile", filepath.Join(dir, "go.mod")}, args...)...)
+		out, err := outputOf("go", append([]string{command, "-cover=false", "-mod=mod", "-modfile", filepath.Join(dir, "go.mod")}, args...)...)
 		return out, errors.Join(prepared, err)
 	}
 }
@@ -100,6 +101,7 @@ func passed(out []byte) (names []string) {
 // checkExamples runs 14 of the 15 examples. testRestrictedRotation runs the last one. That of
 // Dilithium passes because it gets CKR_MECHANISM_INVALID.
 func checkExamples(e *env) {
+	e.disturbOnlyInLongForm()
 	must(e.examples())
 	e.repeat(func() {
 		out, err := e.examplesCommand("-test.skip=" + enabledRewrapTest).CombinedOutput()
@@ -123,11 +125,15 @@ func crypto11Config(module, label string) string {
 // checkCrypto11 runs the tests of crypto11 that SoftHSM2 passes, except the one of
 // checkCrypto11Threads.
 func checkCrypto11(e *env) {
+	e.disturbOnlyInLongForm()
 	all := strings.Fields(string(must(os.ReadFile(passesWithSoftHSM))))
 	e.runCrypto11(slices.DeleteFunc(all, func(name string) bool { return name == sleepingTest }), "token1", "token2")
 }
 
-func checkCrypto11Threads(e *env) { e.runCrypto11([]string{sleepingTest}, e.newLabel()) }
+func checkCrypto11Threads(e *env) {
+	e.disturbOnlyInLongForm()
+	e.runCrypto11([]string{sleepingTest}, e.newLabel())
+}
 
 // runCrypto11 runs tests of crypto11 with empty tokens. Each test and subtest in want must pass,
 // and must not be skipped.
@@ -146,6 +152,7 @@ func (e *env) runCrypto11(want []string, labels ...string) {
 // change of the version of crypto11.
 func TestWhatSoftHSMPasses(t *testing.T) {
 	if !*update {
+		level.Long(t)
 		t.Skip("it runs only with -update")
 	}
 	e := new(suite).newEnv(t)

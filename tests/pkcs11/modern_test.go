@@ -10,10 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	ck "tumbler/cryptoki"
+	"tumbler/tests/fixtures/level"
 )
 
 // testModern runs every recipe of the manual under the profile modern.
 func (s *suite) testModern(t *testing.T) {
+	level.Long(t)
 	s.cluster.MustRun("kms", "mechanisms", "set", "--profile", "modern", "--yes")
 	s.start(t, slices.Concat(recipeChecks, quietRecipeChecks, newModuleRecipeChecks, []check{
 		{"the-list-follows-the-policy", checkModernMechanisms},

@@ -5,9 +5,9 @@
 // nodes are killed. No check repeats a call that has failed: only the module does. The recipes come
 // from docs/use/pkcs11.md.
 //
-// `make pkcs11` runs it. `make pkcs11 ONLY=quiet/nginx` runs some checks. The part "modern" runs
-// the recipes under that profile. The part "old" runs all other parts with the module of the first
-// release, in a process of its own.
+// `make pkcs11` runs the long form. `make pkcs11 ONLY=quiet/nginx` runs some checks. Only the long
+// form has these parts: "paused"; "modern", which runs the recipes under that profile; and "old",
+// which runs the other parts with the module of the first release.
 package pkcs11_test
 
 import (
@@ -19,8 +19,10 @@ import (
 	"path/filepath"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -29,6 +31,8 @@ import (
 
 	"tumbler/api/client"
 	moduleclient "tumbler/pkcs11/client"
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 	"tumbler/tests/release"
 )
@@ -44,7 +48,8 @@ const (
 
 	userPIN, officerPIN = "739214", "13572468"
 
-	programTimeout = 5 * time.Minute
+	programTimeout   = 5 * time.Minute
+	concurrentChecks = 8
 )
 
 // suite has what all checks share.
@@ -68,12 +73,28 @@ type check struct {
 }
 
 func TestPKCS11(t *testing.T) {
+	level.CI(t)
 	harness.SkipUnderRaceDetector(t, "pkcs11")
+	need.Programs(t, "curl", "gcc", "javac", "openssl", "p11tool", "pkcs11-tool", "ssh", "/usr/sbin/nginx", "/usr/sbin/sshd")
+	need.Files(t, "/usr/lib/*/engines-3/pkcs11.so", "/usr/lib/python3/dist-packages/PyKCS11")
 	if *oldModule {
 		t.Run("old", func(t *testing.T) { testModule(t, release.All[0].Build(t, "module")) })
-	} else {
-		testModule(t, "../../bin")
+		return
 	}
+	_, selected, _ := strings.Cut(flag.Lookup("test.run").Value.String(), "/")
+	if part, _, _ := strings.Cut(selected, "/"); part != "old" {
+		testModule(t, harness.Make(t, "module"))
+	}
+	t.Run("old", func(t *testing.T) {
+		level.Long(t)
+		// A process can load only one module, so this program runs once more.
+		again := exec.CommandContext(t.Context(), must(os.Executable()), "-old-module", "-test.v", "-test.run=^TestPKCS11$/"+selected)
+		again.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+		out, err := again.CombinedOutput()
+		t.Logf("%s", out)
+		require.NoError(t, err)
+		require.Contains(t, string(out), "--- PASS: TestPKCS11/old ")
+	})
 }
 
 // testModule tests the module in a directory.
@@ -95,7 +116,6 @@ func testModule(t *testing.T, bin string) {
 
 func newSuite(t *testing.T, bin string) *suite {
 	s := &suite{module: must(filepath.Abs(bin + "/libtumbler-pkcs11.so")), slots: map[string]uint{}}
-	require.FileExists(t, s.module, "`make module` builds it")
 	dir := t.TempDir()
 	s.crypto11 = sync.OnceValues(func() (string, error) { return buildCrypto11(filepath.Join(dir, "crypto11")) })
 	var building sync.WaitGroup
@@ -149,11 +169,17 @@ func (s *suite) newEnv(t *testing.T) *env {
 	return &env{T: t, suite: s, dir: t.TempDir(), variables: []string{"MODULE=" + s.module, "PIN=" + userPIN}}
 }
 
-// start starts all checks at once.
+// start starts checks. With events they all run at once. Otherwise only some do, so that a busy
+// machine answers each call in time.
 func (s *suite) start(t *testing.T, checks []check, events *timeline) *sync.WaitGroup {
-	group := new(sync.WaitGroup)
+	group, running := new(sync.WaitGroup), make(chan struct{}, concurrentChecks)
+	if events != nil {
+		running = make(chan struct{}, len(checks))
+	}
 	for _, one := range checks {
+		running <- struct{}{}
 		group.Go(func() {
+			defer func() { <-running }()
 			t.Run(one.name, func(t *testing.T) {
 				defer failOnPanic(t)
 				e := s.newEnv(t)

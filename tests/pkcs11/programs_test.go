@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"os"
 	"os/user"
+	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
@@ -19,9 +20,11 @@ import (
 	"syscall"
 
 	p11 "github.com/miekg/pkcs11"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -39,7 +42,10 @@ var recipeChecks = []check{
 	{"pkcs11-tool", recipeCheck("pkcs11-tool", "Signature is valid")},
 	{"p11tool", recipeCheck("p11tool", `Verifying against public key in the token\.\.\. ok`)},
 	{"openssl", recipeCheck("OpenSSL", "Verified OK", "self-signature verify OK")},
-	{"java", recipeCheck("Java", "verified: true", "decrypted: hello")},
+	{"java", func(e *env) {
+		e.disturbOnlyInLongForm()
+		recipeCheck("Java", "verified: true", "decrypted: hello")(e)
+	}},
 	{"ssh", checkSSH},
 	{"nginx", func(e *env) { checkNginx(e, recipe("OpenSSL")[0]+recipe("nginx")[0]) }},
 }
@@ -61,6 +67,7 @@ var newModuleRecipeChecks = []check{
 	{"java-oaep", recipeCheck("Java and OAEP", "decrypted: hello")},
 	{"nginx-provider", func(e *env) {
 		if os.Getenv("PKCS11_PROVIDER") == "" {
+			level.Long(e) // Debian lacks the provider
 			e.Skip("$PKCS11_PROVIDER does not name the library of pkcs11-provider: only checkSessionCopies makes its calls")
 		}
 		checkNginx(e, strings.Join(recipe("nginx with pkcs11-provider"), ""))
@@ -116,6 +123,14 @@ func recipeCheck(heading string, patterns ...string) func(*env) {
 	}
 }
 
+// showLogIfFailed is deferred. It prints the end of the log of a server that is no child of this
+// process, or that serves only one connection. Its clients fail at once if it has ended.
+func (e *env) showLogIfFailed(name string) {
+	if log, err := os.ReadFile(filepath.Join(e.dir, name)); err == nil && e.Failed() {
+		e.Logf("%s ends with:\n%s", name, log[max(len(log)-4000, 0):])
+	}
+}
+
 // checkSSH logs in to an sshd that accepts only the key in the token.
 func checkSSH(e *env) {
 	blocks := recipe("ssh")
@@ -131,6 +146,7 @@ func checkSSH(e *env) {
 	defer listener.Close()
 	e.write("ssh_config", fmt.Sprintf("HostName 127.0.0.1\nPort %d\nUser %s\nIdentityFile none\nIdentityAgent none\nKexAlgorithms curve25519-sha256\n"+
 		"StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n", listener.Addr().(*net.TCPAddr).Port, must(user.Current()).Username))
+	defer e.showLogIfFailed("sshd.log")
 	e.write("askpass", "#!/bin/sh\necho $PIN\n")
 	e.variables = append(e.variables, "SSH_ASKPASS="+e.dir+"/askpass", "SSH_ASKPASS_REQUIRE=force")
 	e.repeat(func() {
@@ -155,19 +171,19 @@ func checkSSH(e *env) {
 	require.Contains(e, e.read("sshd.log"), "Accepted publickey")
 }
 
-// checkNginx makes 1,000 full TLS handshakes with nginx. Both of its workers must serve some, and
-// no worker may be replaced.
+// checkNginx makes full TLS handshakes with nginx, 1,000 in the long form. Both of its workers must
+// serve some, and no worker may be replaced.
 func checkNginx(e *env, start string) {
-	const handshakes, clients = 1000, 8
+	const clients = 8
+	handshakes := level.Pick(100, 1000)
 	port := must(harness.FreeBasePort(1)) + 10 // that of the first node, if a cluster had this base
 	e.useTokens(e.newLabel())
 	e.variables = append(e.variables, fmt.Sprint("PORT=", port), "PATH="+os.Getenv("PATH")+":/usr/sbin")
+	defer e.showLogIfFailed("error.log")
 	e.shell(start)
 	defer func() {
-		require.NoError(e, syscall.Kill(must(strconv.Atoi(strings.TrimSpace(e.read("nginx.pid")))), syscall.SIGTERM))
-		if e.Failed() {
-			e.Log(e.read("error.log"))
-		}
+		// The group also has the workers of a master that has ended.
+		assert.NoError(e, syscall.Kill(-must(strconv.Atoi(strings.TrimSpace(e.read("nginx.pid")))), syscall.SIGTERM))
 	}()
 	config := &tls.Config{RootCAs: x509.NewCertPool(), ServerName: "www.example.com", CurvePreferences: []tls.CurveID{tls.X25519}} // it resumes no session
 	require.True(e, config.RootCAs.AppendCertsFromPEM([]byte(e.read("cert.pem"))))

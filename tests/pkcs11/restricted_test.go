@@ -17,6 +17,7 @@ import (
 
 	"tumbler/api/client"
 	ck "tumbler/cryptoki"
+	"tumbler/tests/fixtures/level"
 )
 
 // testRestrictedRotation holds a rotation with the policy restricted before its cutover, and makes
@@ -86,7 +87,9 @@ func (s *suite) testRestrictedRotation(t *testing.T) {
 	} {
 		start := time.Now()
 		assert.Equal(t, p11.Error(ck.CKR_IBM_READONLY), call(), name)
-		assert.Less(t, time.Since(start), quickly, name)
+		if level.IsLong() {
+			assert.Less(t, time.Since(start), quickly, name)
+		}
 	}
 	require.Equal(t, label, must(lib.GetTokenInfo(slot)).Label)
 	require.NotEmpty(t, must(lib.GetMechanismList(slot)))
