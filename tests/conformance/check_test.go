@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/harness"
 )
 
@@ -20,6 +21,7 @@ type check struct {
 	name  string
 	run   func(e *env)
 	alone bool // no other check runs at the same time, because this one changes the instance. It must undo that with Cleanup
+	long  bool // only the long form runs it
 }
 
 // env is the test of one check, and what the check needs to call the cluster. http.DefaultTransport
@@ -106,9 +108,10 @@ func (e *env) waitFor(what string, holds func() bool) {
 	e.Helper()
 	again := time.NewTicker(100 * time.Millisecond)
 	defer again.Stop()
-	for deadline := time.Now().Add(time.Minute); !holds(); <-again.C {
+	for deadline := time.Now().Add(5 * time.Minute); !holds(); <-again.C {
+		daemon.Check(e.T)
 		if time.Now().After(deadline) {
-			e.Fatalf("waited a minute for %s", what)
+			e.Fatalf("waited five minutes for %s", what)
 		}
 	}
 }

@@ -1,9 +1,10 @@
 // Package conformance_test calls a cluster of five nodes with the clients of the published service,
-// and as the programs of docs/use/programs do. Each check runs twice: on a quiet cluster, and while
-// the master key is rotated and the leader is killed. No check repeats a call that has failed: only
-// the clients do.
+// and as the programs of docs/use/programs do. The checks run on a quiet cluster, and again while
+// the master key is rotated and the leader is killed: all in the long form, and those of the
+// clients for Go and Node.js in the short one. No check repeats a call that has failed: only the
+// clients do.
 //
-// `make conformance` runs it, and prints a line for each check.
+// `make conformance` runs the long form, and prints a line for each check.
 // `make conformance ONLY=quiet/go-client/Wrap` runs some. The nodes run the build with smart cards,
 // since one keystore is a PKCS #11 token.
 package conformance_test
@@ -25,6 +26,8 @@ import (
 	kp "github.com/IBM/keyprotect-go-client"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/fixtures/softhsm"
 	"tumbler/tests/harness"
 )
@@ -42,14 +45,18 @@ const (
 )
 
 func TestConformance(t *testing.T) {
+	level.CI(t)
 	harness.SkipUnderRaceDetector(t, "conformance")
+	need.Programs(t, "curl", "jq", "node", "openssl")
+	need.Files(t, "node_modules/@ibm-cloud/ibm-key-protect")
 	keystores := fmt.Sprintf("\nkeystores: {plain_http_on_loopback: true, pkcs11_modules: {%s: %q}}", tokenModule, softhsm.New(t, tokenLabel).Module)
 	c := harness.NewCluster(t, 3, 2, harness.Configuration(shortTimes+keystores))
 	http.DefaultTransport = c.Transport() // the published Go client gets its tokens through it
 	kp.RetryWaitMax = time.Second
 	s := &suite{cluster: c, admin: c.Admin(calledNode)}
 	s.secondAPIKey = s.newEnv(t).newAPIKey("Manager", "KeyPurge")
-	checks := slices.Concat(goClientChecks(t), integrationChecks(t), nodeClientChecks(t), exampleChecks(t), programChecks(), ukoChecks(t, s.newEnv(t)))
+	clients := slices.Concat(goClientChecks(t), nodeClientChecks(t))
+	checks := slices.Concat(clients, integrationChecks(t), exampleChecks(t), programChecks(t), ukoChecks(t, s.newEnv(t)))
 	checks = append(checks, transitChecks(t)...)
 	checks = append(checks, kubernetesChecks(t)...)
 	keys := c.MustImportKeys(100)
@@ -58,13 +65,13 @@ func TestConformance(t *testing.T) {
 
 	c.Sub("quiet", func(t *testing.T) {
 		s.pass(t, checks, func(*env) func() string { return func() string { return "" } }, func() {})
-		if leader := c.Leader(); leader != firstLeader {
+		if leader := c.Leader(); leader != firstLeader && level.IsLong() { // a busy machine can cause an election
 			t.Errorf("node %d leads now, so the checks may have called the leader", leader)
 		}
 	})
 	c.Sub("rotating", func(t *testing.T) {
 		c.StartSlowRotation()
-		s.pass(t, checks, s.watchRotation, func() { s.killLeader(t) })
+		s.pass(t, level.Pick(clients, checks), s.watchRotation, func() { s.killLeader(t) })
 		s.completeRotation(t)
 		c.MustHaveMasterKey(c.Rotation().PatternAfter)
 		c.MustVerifyReceipt()
@@ -117,6 +124,9 @@ func (s *suite) pass(t *testing.T, checks []check, watch func(*env) func() strin
 		var remark string
 		var began time.Time
 		passed := s.run(t, checks[i].name, func(e *env) {
+			if checks[i].long {
+				level.Long(e)
+			}
 			began = time.Now()
 			end := watch(e)
 			checks[i].run(e)

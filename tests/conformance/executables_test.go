@@ -24,6 +24,17 @@ func outputOf(command *exec.Cmd) string {
 	return string(out)
 }
 
+// builder returns a function that builds a program once, and returns its path. module is a
+// directory with a go.mod, and source a package or a file.
+func builder(t *testing.T, module, source string) func() string {
+	program := filepath.Join(t.TempDir(), "program")
+	return sync.OnceValue(func() string {
+		// With coverage, a program would print a warning unless it gets GOCOVERDIR.
+		outputOf(exec.Command("go", "build", "-C", module, "-buildvcs=false", "-cover=false", "-ldflags=-s -w", "-o", program, source))
+		return program
+	})
+}
+
 // environment returns the variables by which the examples, the integration tests and node_client.js
 // find the cluster.
 func (e *env) environment() []string {
@@ -52,7 +63,7 @@ func integrationChecks(t *testing.T) (checks []check) {
 		overlay, program := filepath.Join(dir, "overlay.json"), filepath.Join(dir, "integration.test")
 		added := map[string]any{"Replace": map[string]string{"testdata/integration/integration_test.go": source}}
 		must(overlay, os.WriteFile(overlay, must(json.Marshal(added)), 0o600))
-		outputOf(exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-tags=integration", "-overlay", overlay, "-o", program, "./testdata/integration"))
+		outputOf(exec.Command("go", "test", "-c", "-vet=off", "-cover=false", "-ldflags=-s -w", "-tags=integration", "-overlay", overlay, "-o", program, "./testdata/integration"))
 		return program
 	})
 	for _, test := range regexp.MustCompile(`(?m)^func (Test\w+)\(`).FindAllStringSubmatch(string(must(os.ReadFile(source))), -1) {
@@ -72,13 +83,9 @@ func exampleChecks(t *testing.T) []check {
 		text := must(os.ReadFile("../../docs/use/programs/" + page))
 		return regexp.MustCompile("(?s)\n```" + language + "\n(.*?)\n```").FindStringSubmatch(string(text))[1]
 	}
-	dir := t.TempDir()
-	program := sync.OnceValue(func() string {
-		source, program := filepath.Join(dir, "main.go"), filepath.Join(dir, "example")
-		must(source, os.WriteFile(source, []byte(example("go-client.md", "go")), 0o600))
-		outputOf(exec.Command("go", "build", "-ldflags=-s -w", "-o", program, source))
-		return program
-	})
+	source := filepath.Join(t.TempDir(), "main.go")
+	require.NoError(t, os.WriteFile(source, []byte(example("go-client.md", "go")), 0o600))
+	program := builder(t, ".", source)
 	return []check{
 		{name: "example/go-client.md", run: func(e *env) { e.equal(e.execute(program()), "a data key\n") }},
 		{name: "example/node-client.md", run: func(e *env) {

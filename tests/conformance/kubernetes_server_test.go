@@ -8,7 +8,6 @@ import (
 	"io"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -18,25 +17,24 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/daemon"
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 )
 
 // TestConformanceWithKubernetes runs a real kube-apiserver and etcd. It has a cluster of its own,
 // because it needs a whole rotation between two of its steps.
 func TestConformanceWithKubernetes(t *testing.T) {
+	level.CI(t)
 	harness.SkipUnderRaceDetector(t, "conformance")
 	t.Run("kube-apiserver", func(t *testing.T) {
-		for _, program := range []string{"kube-apiserver", "etcd"} {
-			if _, err := exec.LookPath(program); err != nil {
-				fmt.Printf("LEFT OUT: the test with a real kube-apiserver, because %s is not on the PATH\n", program)
-				t.SkipNow()
-			}
-		}
+		etcd, apiServer := need.Installed(t, "kubernetes", "etcd"), need.Installed(t, "kubernetes", "kube-apiserver")
 		began, c := time.Now(), harness.NewCluster(t, 2, 1)
 		e := &env{T: t, cluster: c, node: 2, ca: c.Path("pki/ca.pem"), instance: c.Instance, prefix: "real-", ctx: t.Context()}
-		k := newControlPlane(e.newKubernetesMachine())
+		k := newControlPlane(e.newKubernetesMachine(), etcd)
 		plugin := k.startPlugin()
-		server := k.startAPIServer()
+		server := k.startAPIServer(apiServer)
 		pod := string(must(os.ReadFile("../../packaging/kubernetes/tumbler-kms.yaml")))
 		k.mustCall("POST", k.api+"/api/v1/namespaces/kube-system/pods?dryRun=All&fieldValidation=Strict", pod)
 		oldKey := k.createSecret("before")
@@ -46,10 +44,10 @@ func TestConformanceWithKubernetes(t *testing.T) {
 		k.shell("tumbler kms key rotate " + k.rootKey)
 		c.StartRotation()
 		c.WaitRotationState(client.StateComplete)
-		server.end(syscall.SIGKILL)
+		k.ok(server.Stop(syscall.SIGKILL))
 		c.TransferLeadership(1)
 		c.Kill(1)
-		k.startAPIServer()
+		k.startAPIServer(apiServer)
 
 		require.Contains(t, k.mustCall("GET", k.api+secretsPath+"/before", ""), base64.StdEncoding.EncodeToString([]byte("password before")))
 		require.NotEqual(t, oldKey, k.createSecret("after"))
@@ -67,7 +65,7 @@ type controlPlane struct {
 	http      *http.Client
 }
 
-func newControlPlane(machine *kubernetesMachine) *controlPlane {
+func newControlPlane(machine *kubernetesMachine, etcd string) *controlPlane {
 	port := must(harness.FreeBasePort(1)) + 10 // the ports of a node 1
 	k := &controlPlane{
 		kubernetesMachine: machine, port: port, api: fmt.Sprint("https://127.0.0.1:", port), etcd: fmt.Sprint("http://127.0.0.1:", port+1),
@@ -75,20 +73,20 @@ func newControlPlane(machine *kubernetesMachine) *controlPlane {
 		http: &http.Client{Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}},
 	}
 	k.shell("echo token,admin,1,system:masters >tokens.csv; openssl ecparam -name prime256v1 -genkey -noout -out accounts.key")
-	k.startProcess("etcd", "--data-dir", filepath.Join(k.dir, "etcd"), "--listen-client-urls", k.etcd, "--advertise-client-urls", k.etcd,
+	k.startProcess(etcd, "--data-dir", filepath.Join(k.dir, "etcd"), "--listen-client-urls", k.etcd, "--advertise-client-urls", k.etcd,
 		"--listen-peer-urls", fmt.Sprint("http://127.0.0.1:", port+2))
 	return k
 }
 
-func (k *controlPlane) startAPIServer() *machineProcess {
+func (k *controlPlane) startAPIServer(program string) *daemon.Daemon {
 	accounts := filepath.Join(k.dir, "accounts.key")
-	server := k.startProcess("kube-apiserver", "--encryption-provider-config", k.configuration, "--etcd-servers", k.etcd,
+	server := k.startProcess(program, "--encryption-provider-config", k.configuration, "--etcd-servers", k.etcd,
 		"--bind-address=127.0.0.1", "--advertise-address=192.0.2.1", fmt.Sprint("--secure-port=", k.port), "--cert-dir", k.dir,
 		"--token-auth-file", filepath.Join(k.dir, "tokens.csv"), "--disable-admission-plugins=ServiceAccount", "--service-cluster-ip-range=10.0.0.0/24",
 		"--service-account-issuer", k.api, "--service-account-jwks-uri", k.api+"/openid/v1/jwks", "--authorization-mode=RBAC",
 		"--service-account-key-file", accounts, "--service-account-signing-key-file", accounts)
 	for _, path := range []string{"/readyz/kms-providers", "/readyz", "/api/v1/namespaces/kube-system"} {
-		k.waitFor(path+" of kube-apiserver", func() bool { return errorOf(k.call("GET", k.api+path, "")) == nil })
+		server.WaitFor(k.T, func() error { return errorOf(k.call("GET", k.api+path, "")) })
 	}
 	return server
 }
@@ -113,7 +111,7 @@ func (k *controlPlane) mustCall(method, url, body string) string {
 }
 
 func (k *controlPlane) call(method, url, body string) (string, error) {
-	request := must(http.NewRequestWithContext(k.ctx, method, url, strings.NewReader(body)))
+	request := must(http.NewRequestWithContext(daemon.Context(k.T), method, url, strings.NewReader(body)))
 	if strings.HasPrefix(url, k.api) {
 		request.Header = http.Header{"Authorization": {"Bearer token"}, "Content-Type": {"application/yaml"}}
 	}

@@ -9,13 +9,13 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/stretchr/testify/require"
 
 	"tumbler/internal/textfile"
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/issuer"
 )
 
@@ -32,7 +32,7 @@ func (k *controlPlane) serviceAccountToken(namespace, audience string) string {
 
 // signInWithServiceAccounts tries the tokens of the running kube-apiserver, and then gives one to
 // the plugin in place of its API key.
-func (k *controlPlane) signInWithServiceAccounts(plugin *machineProcess) {
+func (k *controlPlane) signInWithServiceAccounts(plugin *daemon.Daemon) {
 	k.mustCall("POST", k.api+"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", `{metadata: {name: issuer-keys},
 		roleRef: {kind: ClusterRole, name: "system:service-account-issuer-discovery"}, subjects: [{kind: Group, name: "system:unauthenticated"}]}`)
 	write := func(name, content string) string {
@@ -94,9 +94,8 @@ func (k *controlPlane) signInWithServiceAccounts(plugin *machineProcess) {
 		}
 	}
 
-	plugin.end(syscall.SIGTERM)
-	args := strings.NewReplacer("--api-key-file", "--token-file", "api.key", "token").Replace(strings.Join(plugin.Args[1:], "\n"))
+	k.stopPlugin(plugin)
+	args := strings.NewReplacer("--api-key-file", "--token-file", "api.key", "token").Replace(strings.Join(plugin.Command.Args[1:], "\n"))
 	write("token", valid)
-	plugin = k.startProcess(plugin.Path, append(strings.Split(args, "\n"), "--sign-in-rule=stored")...)
-	k.waitFor("the plugin", func() bool { return strings.Contains(string(must(os.ReadFile(plugin.log))), "the root key works") })
+	k.startProcess(plugin.Command.Path, append(strings.Split(args, "\n"), "--sign-in-rule=stored")...).WaitForOutput(k.T, "the root key works")
 }

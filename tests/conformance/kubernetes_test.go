@@ -1,29 +1,24 @@
 package conformance_test
 
 import (
-	"bytes"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 
 	"github.com/goccy/go-yaml"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/daemon"
 )
 
 // kubernetesChecks returns the checks that call `tumbler kubernetes-kms` with the envelope code of
-// kube-apiserver.
+// kube-apiserver. That code takes long to compile, so the short form has only the real server.
 func kubernetesChecks(t *testing.T) []check {
-	dir := t.TempDir()
-	program := sync.OnceValue(func() string {
-		outputOf(exec.Command("go", "build", "-C", "kubernetes", "-buildvcs=false", "-ldflags=-s -w", "-o", dir))
-		return filepath.Join(dir, "kubernetes")
-	})
+	program := builder(t, "kubernetes", ".")
 	// Each run is a new API server, which has no seed in its memory.
 	envelope := func(k *kubernetesMachine, action, input string) string {
 		command := exec.CommandContext(k.ctx, program(), k.configuration, action)
@@ -32,7 +27,7 @@ func kubernetesChecks(t *testing.T) []check {
 	}
 	const secret = "correct horse"
 	return []check{
-		{name: "library/kubernetes/rotation", run: func(e *env) {
+		{name: "library/kubernetes/rotation", long: true, run: func(e *env) {
 			k := e.newKubernetesMachine()
 			plugin := k.startPlugin()
 			stored := envelope(k, "write", secret)
@@ -41,23 +36,23 @@ func kubernetesChecks(t *testing.T) []check {
 			k.shell("tumbler kms key rotate " + k.rootKey)
 			e.equal(envelope(k, "read", stored), "stale "+secret)
 
-			plugin.end(syscall.SIGKILL)
+			e.ok(plugin.Stop(syscall.SIGKILL))
 			plugin = k.startPlugin() // finds the old socket
 			k.shell("tumbler kms apikey create --name new --role Reader --only-key " + k.rootKey + " --secret-out new.key; mv new.key api.key")
 			e.equal(envelope(k, "read", envelope(k, "write", secret)), secret)
-			e.equal(plugin.end(syscall.SIGTERM), 0)
+			k.stopPlugin(plugin)
 			require.NoFileExists(e, filepath.Join(k.sockets, "kms.sock"))
 		}},
 		{name: "library/kubernetes/cluster-down", run: func(e *env) {
 			k := e.newKubernetesMachine()
 			k.addresses = "127.0.0.1:1"
 			plugin := k.startPlugin()
-			second, err := exec.CommandContext(e.ctx, plugin.Path, plugin.Args[1:]...).CombinedOutput()
+			second, err := exec.CommandContext(e.ctx, plugin.Command.Path, plugin.Command.Args[1:]...).CombinedOutput()
 			require.Error(e, err)
 			require.Contains(e, string(second), "another process listens")
-			e.equal(plugin.end(syscall.SIGTERM), 0)
+			k.stopPlugin(plugin)
 		}},
-		{name: "library/kubernetes/node-killed", alone: true, run: func(e *env) {
+		{name: "library/kubernetes/node-killed", alone: true, long: true, run: func(e *env) {
 			k := e.newKubernetesMachine()
 			k.addresses = e.cluster.Node(spareLeader).Address() + "," + e.cluster.Node(e.node).Address()
 			k.startPlugin()
@@ -104,41 +99,23 @@ func (k *kubernetesMachine) manifest(name string) string {
 }
 
 // startPlugin runs the plugin with the arguments of the static Pod, and waits until it listens.
-func (k *kubernetesMachine) startPlugin() *machineProcess {
+func (k *kubernetesMachine) startPlugin() *daemon.Daemon {
 	var pod struct {
 		Spec struct{ Containers []struct{ Args []string } }
 	}
 	k.ok(yaml.Unmarshal([]byte(k.manifest("tumbler-kms.yaml")), &pod))
 	plugin := k.startProcess(k.cluster.Binary(), pod.Spec.Containers[0].Args...)
-	k.waitFor("the plugin", func() bool { return bytes.Contains(must(os.ReadFile(plugin.log)), []byte("listening")) })
+	plugin.WaitForOutput(k.T, "listening")
 	return plugin
 }
 
-// machineProcess is a process that runs until the check ends. A check that fails shows the end of
-// its output.
-type machineProcess struct {
-	*exec.Cmd
-	log string // path of the file with its output
+// stopPlugin ends the plugin as kubelet does.
+func (k *kubernetesMachine) stopPlugin(plugin *daemon.Daemon) {
+	k.ok(plugin.Stop(syscall.SIGTERM))
+	k.equal(plugin.Command.ProcessState.ExitCode(), 0)
 }
 
-func (k *kubernetesMachine) startProcess(program string, args ...string) *machineProcess {
-	log := must(os.CreateTemp(k.dir, "log"))
-	defer log.Close()
-	d := &machineProcess{exec.Command(program, args...), log.Name()}
-	d.Stdout, d.Stderr = log, log
-	k.ok(d.Start())
-	k.Cleanup(func() {
-		d.end(syscall.SIGKILL)
-		if output := must(os.ReadFile(d.log)); k.Failed() {
-			fmt.Printf("%s:\n%s\n", program, output[max(0, len(output)-4000):])
-		}
-	})
-	return d
-}
-
-// end sends a signal, and returns the exit code.
-func (d *machineProcess) end(signal syscall.Signal) int {
-	_ = d.Process.Signal(signal) // both fail if the process has ended before
-	_ = d.Wait()
-	return d.ProcessState.ExitCode()
+// startProcess starts a server that runs until the check ends.
+func (k *kubernetesMachine) startProcess(program string, args ...string) *daemon.Daemon {
+	return daemon.Start(k.T, exec.Command(program, args...))
 }

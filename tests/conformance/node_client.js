@@ -1,6 +1,5 @@
 // Lets node_client_test.go call the published Node.js client: POST /OPERATION with the parameters
-// in JSON. The first line of the output has the port and the operations. The program ends with its
-// standard input.
+// in JSON. The first line of the output has the port and the operations.
 const { randomUUID } = require('node:crypto');
 const { createServer } = require('node:http');
 const { json } = require('node:stream/consumers');
@@ -24,4 +23,3 @@ server.keepAliveTimeout = 0;
 server.listen(0, '127.0.0.1', () => {
 	console.log(JSON.stringify({ port: server.address().port, operations: Object.keys(KeyProtect.prototype).filter((name) => name !== 'constructor') }));
 });
-process.stdin.on('end', () => process.exit()).resume();

@@ -3,12 +3,10 @@ package conformance_test
 import (
 	"bytes"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"net/http"
-	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -17,6 +15,8 @@ import (
 
 	kp "github.com/IBM/keyprotect-go-client"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/daemon"
 )
 
 // object is an object of JavaScript.
@@ -57,15 +57,13 @@ func nodeClientChecks(t *testing.T) (checks []check) {
 // the client has exactly these operations.
 func startNodeClient(t *testing.T, e *env, operations []string) int {
 	command := exec.Command("node", "node_client.js")
-	command.Env, command.Stderr = e.environment(), os.Stderr
-	input, output := must(command.StdinPipe()), must(command.StdoutPipe())
-	e.ok(command.Start())
-	t.Cleanup(func() { require.NoError(t, errors.Join(input.Close(), command.Wait())) })
+	command.Env = e.environment()
+	line := daemon.Start(t, command).WaitForOutput(e.T, `\{"port":.*\n`)
 	var started struct {
 		Port       int
 		Operations []string
 	}
-	require.NoError(e, json.NewDecoder(output).Decode(&started), "node_client.js did not start: run `make deps`")
+	e.ok(json.Unmarshal([]byte(line), &started))
 	require.ElementsMatch(e, started.Operations, operations, "each operation of the Node.js client needs a check")
 	return started.Port
 }

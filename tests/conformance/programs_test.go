@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"net/http"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
+	"testing"
 	"time"
 
 	kp "github.com/IBM/keyprotect-go-client"
@@ -17,7 +17,8 @@ import (
 
 // programChecks returns a check for each program that docs/use/programs describes. Each runs the
 // commands of its page, and takes its settings from the example.
-func programChecks() []check {
+func programChecks(t *testing.T) []check {
+	portworx := builder(t, "portworx", ".")
 	return []check{
 		{name: "replay/argocd", run: replayArgoCD},
 		{name: "replay/boundary", run: replayBoundary},
@@ -29,7 +30,7 @@ func programChecks() []check {
 		changesInstance("replay/python-client/instance", replayPythonInstance),
 		{name: "replay/rook", run: replayRook},
 		changesInstance("replay/terraform", replayTerraform),
-		{name: "library/portworx", run: runPortworx},
+		{name: "library/portworx", run: func(e *env) { runPortworx(e, portworx()) }},
 		{name: "example/migration-scripts.md", run: runMigrationScript, alone: true}, // it counts the keys of all checks
 	}
 }
@@ -176,10 +177,8 @@ func replayArgoCD(e *env) {
 	).has("resources.0.payload", base64.StdEncoding.EncodeToString([]byte("correct horse")))
 }
 
-func runPortworx(e *env) {
+func runPortworx(e *env, program string) {
 	p := e.followPage("portworx.md")
-	program := filepath.Join(p.dir, "portworx")
-	outputOf(exec.CommandContext(e.ctx, "go", "build", "-C", "portworx", "-buildvcs=false", "-ldflags=-s -w", "-o", program))
 	command := exec.CommandContext(e.ctx, program)
 	// Each variable must be there: without an address, the library would call the published
 	// service.

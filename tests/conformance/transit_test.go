@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"sync"
 	"testing"
 
 	"github.com/google/uuid"
@@ -19,15 +18,7 @@ import (
 // transitChecks returns the checks of the programs that were written for Vault. The command in the
 // directory transit has their packages.
 func transitChecks(t *testing.T) []check {
-	dir := t.TempDir()
-	build := func(name, source string) func() string {
-		return sync.OnceValue(func() string {
-			program := filepath.Join(dir, name)
-			outputOf(exec.Command("go", "build", "-C", "transit", "-buildvcs=false", "-ldflags=-s -w", "-o", program, source))
-			return program
-		})
-	}
-	clients := build("transit", ".")
+	clients := builder(t, "transit", ".")
 	// run gives the command only these variables, and a Manager's API key with which it rotates
 	// keys.
 	run := func(e *env, variables []string, args ...string) {
@@ -51,7 +42,7 @@ func transitChecks(t *testing.T) []check {
 			p := e.followPage("tink.md")
 			source := filepath.Join(p.dir, "main.go")
 			e.ok(os.WriteFile(source, []byte(p.block("go")), 0o600))
-			command := exec.CommandContext(e.ctx, build(e.prefix+"tink", source)())
+			command := exec.CommandContext(e.ctx, builder(e.T, "transit", source)())
 			command.Env = strings.Fields(p.block("env"))
 			e.equal(outputOf(command), "correct horse\n")
 		}},

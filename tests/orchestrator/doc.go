@@ -1,4 +1,3 @@
-// Package orchestrator tests a vault with real processes, and with a keystore of every kind. Run
-// the test with `make story`. The nodes need C code for PKCS #11, and the race detector would make
-// their RSA keys too slow, so `make test` leaves the test out.
+// Package orchestrator tests a vault with real processes, and with a keystore of every kind. The
+// test needs C code for PKCS #11. The race detector would make the RSA keys of the nodes too slow.
 package orchestrator

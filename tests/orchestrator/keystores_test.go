@@ -1,4 +1,4 @@
-//go:build cgo && !race
+//go:build cgo
 
 package orchestrator_test
 

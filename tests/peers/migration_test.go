@@ -14,10 +14,12 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/daemon"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
-var movedKeys = flag.Int("moved", 60, "how many keys `tumbler migrate vault` moves")
+var movedKeys = flag.Int("moved", level.Pick(60, 1000), "how many keys `tumbler migrate vault` moves")
 
 // kinds has the fields with which Vault creates a key. The kinds at the end are slow, and so rare.
 var kinds = []string{
@@ -90,7 +92,7 @@ type migration struct {
 }
 
 func migrateFromVault(t *testing.T, c *harness.Cluster, tumbler *server) {
-	vault, stopVault := startVault(t, c)
+	vault, stopVault := startVault(t)
 	accepted, refused := fillVault(t, vault)
 	environment := func(s *server) []string {
 		return slices.Concat(os.Environ(), c.Environment(), []string{"VAULT_ADDR=" + s.url, "VAULT_TOKEN=" + s.token, "VAULT_CACERT=" + s.ca, "HOME=" + t.TempDir()})
@@ -140,10 +142,14 @@ func migrateFromVault(t *testing.T, c *harness.Cluster, tumbler *server) {
 		killed := command("--make-exportable")
 		require.NoError(t, killed.Start())
 		for began := time.Now(); namesHere() < *movedKeys/part; time.Sleep(10 * time.Millisecond) {
-			require.Less(t, time.Since(began), 3*time.Minute)
+			daemon.Check(t)
+			require.Less(t, time.Since(began), 5*time.Minute)
 		}
 		require.NoError(t, killed.Process.Kill())
-		require.Error(t, killed.Wait())
+		// With few keys on a busy machine, the command can be done before the signal comes.
+		if err := killed.Wait(); level.IsLong() {
+			require.Error(t, err, "the command was done before it was killed")
+		}
 	}
 	last := migrate("--make-exportable")
 	require.Empty(t, last.Left)

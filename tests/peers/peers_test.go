@@ -1,5 +1,6 @@
 // Package peers_test runs a real Vault beside a cluster, and compares the two. It also runs the
-// real clients of Vault against the cluster. `make peers` installs them all.
+// real clients of Vault against the cluster. `make peers` installs them all, and runs the long
+// form, which moves more keys and compares the speed.
 package peers_test
 
 import (
@@ -13,11 +14,13 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/daemon"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 )
@@ -27,13 +30,16 @@ func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 const firstLeader, calledNode = 1, 3
 
 func TestPeers(t *testing.T) {
+	level.CI(t)
 	harness.SkipUnderRaceDetector(t, "peers")
-	need.Programs(t, "vault", "sops", "tofu", "node")
+	t.Setenv("PATH", filepath.Dir(need.Installed(t, "peers", "vault"))+":"+os.Getenv("PATH"))
+	need.Programs(t, "sops", "tofu", "node")
+	need.Files(t, "node_modules/node-vault", "/usr/lib/python3/dist-packages/hvac")
 	c := harness.NewCluster(t, 3, 2)
 	c.MustRun("kms", "transit", "set", "--export", "on")
 	c.TransferLeadership(firstLeader)
 	tumbler := newServer(t, "https://"+c.Node(calledNode).Address(), c.Path("pki/ca.pem"), c.APIKey)
-	vault, _ := startVault(t, c)
+	vault, _ := startVault(t)
 
 	c.Sub("requests", func(t *testing.T) { compareRequests(t, vault, tumbler) })
 	c.Sub("migration", func(t *testing.T) { migrateFromVault(t, c, tumbler) })
@@ -62,34 +68,21 @@ func newServer(t *testing.T, url, ca, token string) *server {
 
 // startVault starts a development server, which has its keys in memory, with TLS and an audit
 // device.
-func startVault(t *testing.T, c *harness.Cluster) (vault *server, stop func()) {
+func startVault(t *testing.T) (vault *server, stop func()) {
 	port, err := harness.FreeBasePort(1)
 	require.NoError(t, err)
 	dir, address := t.TempDir(), fmt.Sprint("127.0.0.1:", port+10)
-	process := exec.CommandContext(t.Context(), "vault", "server", "-dev-tls", "-dev-tls-cert-dir", dir, "-dev-no-store-token",
+	config := filepath.Join(dir, "vault.hcl") // on a busy machine an RSA key can take minutes
+	require.NoError(t, os.WriteFile(config, []byte(`default_max_request_duration = "10m"`), 0o600))
+	command := exec.Command("vault", "server", "-config", config, "-dev-tls", "-dev-tls-cert-dir", dir, "-dev-no-store-token",
 		"-dev-root-token-id", "root", "-dev-listen-address", address)
-	process.Env = []string{"HOME=" + dir, "PATH=" + os.Getenv("PATH"), "DBUS_SESSION_BUS_ADDRESS=/dev/null"}
-	var log strings.Builder
-	process.Stdout, process.Stderr = &log, &log
-	require.NoError(t, process.Start())
-	ended := make(chan struct{})
-	go func() { _ = process.Wait(); close(ended) }()
-	t.Cleanup(func() { <-ended })
-	c.WaitFor("Vault to start", func() (bool, string) {
-		select {
-		case <-ended:
-			t.Fatalf("Vault has ended: %s", &log)
-		case <-time.After(100 * time.Millisecond):
-		}
-		if _, err := os.Stat(filepath.Join(dir, "vault-ca.pem")); err != nil {
-			return false, err.Error()
-		}
-		vault = newServer(t, "https://"+address, filepath.Join(dir, "vault-ca.pem"), "root")
-		a, err := vault.send("POST", "sys/audit/file", fmt.Sprintf(`{"type":"file","options":{"file_path":%q}}`, filepath.Join(dir, "audit.log")))
-		return a.status == http.StatusNoContent, fmt.Sprint(a, err)
-	})
+	command.Env = []string{"HOME=" + dir, "PATH=" + os.Getenv("PATH"), "DBUS_SESSION_BUS_ADDRESS=/dev/null"}
+	process := daemon.Start(t, command)
+	process.WaitForOutput(t, "Root Token: root") // it has written its certificates, and is unsealed
+	vault = newServer(t, "https://"+address, filepath.Join(dir, "vault-ca.pem"), "root")
+	vault.must(t, "POST", "sys/audit/file", fmt.Sprintf(`{"type":"file","options":{"file_path":%q}}`, filepath.Join(dir, "audit.log")))
 	vault.must(t, "POST", "sys/mounts/transit", `{"type":"transit"}`)
-	return vault, func() { _ = process.Process.Kill(); <-ended }
+	return vault, func() { require.NoError(t, process.Stop(syscall.SIGKILL)) }
 }
 
 type answer struct {

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -25,6 +26,7 @@ const callers = 16
 // use TLS, and write each call to their audit log. Vault's root token skips its policies, so
 // that figure is only printed.
 func compareSpeed(t *testing.T, c *harness.Cluster, vault, tumbler *server) {
+	level.Long(t)
 	const rounds, wanted = 5, 3.0
 	for _, s := range []*server{vault, tumbler} {
 		s.must(t, "POST", "sys/mounts/speed", `{"type":"transit"}`)
