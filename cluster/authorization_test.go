@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -65,10 +64,7 @@ func TestOutdatedNodeRejectsRemovedMember(t *testing.T) {
 	away.compareMu.Lock()                 // as if a comparison were running
 	heard := make(chan error, 1)
 	go func() { heard <- away.authorize(gone.id) }()
-	f.waitFor("the node to wait for the comparison", func() bool {
-		stacks := make([]byte, 1<<20)
-		return strings.Contains(string(stacks[:runtime.Stack(stacks, true)]), "cluster.(*Cluster).authorize")
-	})
+	f.waitFor("the node to wait for the comparison", func() bool { return strings.Contains(stacks(), "cluster.(*Cluster).authorize") })
 	f.noError(away.memberships.merge(leader.memberships.all()))
 	away.membersConfirmedAt.set(time.Now())
 	away.compareMu.Unlock()

@@ -140,8 +140,9 @@ type lifecycle struct {
 	failedCh chan struct{} // closed by fail
 	failure  error         // the reason; set before failedCh is closed
 
-	stopOnce sync.Once
-	stopped  raft.Future
+	stopOnce  sync.Once
+	stopped   raft.Future
+	stoppedCh chan struct{} // closed by closeAll when Raft has stopped
 }
 
 // leadershipTransferTimeout is how long a leader that closes tries to make another node the leader.
@@ -157,7 +158,7 @@ func Open(config Config) (*Cluster, error) {
 	c := &Cluster{cfg: cfg, logger: quiet.New(cfg.Logger.Named("cluster"), ownRule), lastApplied: newLastApplied()}
 	c.presence.logger = c.logger
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.failedCh = make(chan struct{})
+	c.failedCh, c.stoppedCh = make(chan struct{}), make(chan struct{})
 	for _, step := range []func() error{c.openStores, c.openNetwork, c.startRaft} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, c.closeAll())
@@ -376,7 +377,7 @@ func (c *Cluster) Close() error {
 		}
 		if c.ctx.Err() == nil && c.raft.State() == raft.Leader && c.voterCount() > 1 {
 			ctx, cancel := context.WithTimeout(context.Background(), leadershipTransferTimeout)
-			if err := waitForFuture(ctx, c.withoutLeases(ctx, c.raft.LeadershipTransfer)); err != nil {
+			if err := c.waitForFuture(ctx, c.withoutLeases(ctx, c.raft.LeadershipTransfer)); err != nil {
 				c.logger.Warn("cannot transfer the leadership before closing, so the other members must first elect a leader", "error", err)
 			}
 			cancel()
@@ -395,6 +396,7 @@ func (c *Cluster) closeAll() error {
 		c.port.raftConns.Close() // otherwise Raft would wait for the rest of a snapshot
 		c.dialed.Close()
 		errs = append(errs, stopped.Error())
+		close(c.stoppedCh)
 	}
 	c.wg.Wait()
 	if c.gossip != nil {

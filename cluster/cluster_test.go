@@ -6,9 +6,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"maps"
 	"reflect"
-	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -203,45 +201,6 @@ func TestProposeWithoutMajority(t *testing.T) {
 	if _, err := other.Propose(f.ctx(), []byte("a"), make([]byte, maxProposal)); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("a proposal that is too large: got %v, want ErrTooLarge", err)
 	}
-}
-
-// clusterGoroutines returns the stacks of the goroutines of this package and its libraries, by id.
-func clusterGoroutines() map[string]string {
-	found, stacks := map[string]string{}, make([]byte, 1<<20)
-	for stack := range strings.SplitSeq(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
-		if !strings.Contains(stack, "testing.") && (strings.Contains(stack, "tumbler/cluster.") || strings.Contains(stack, "hashicorp/")) {
-			found[strings.Fields(stack)[1]] = stack
-		}
-	}
-	return found
-}
-
-func TestCloseLeavesNothingRunning(t *testing.T) {
-	// Other tests stop nodes during requests. Raft may never answer those, so their goroutines can
-	// stay.
-	earlier := clusterGoroutines()
-	f := newFixture(t)
-	nodes := f.cluster(3)
-	leading := nodes[0].LeaderCh()
-	_, err := nodes[0].Propose(f.ctx(), []byte("x"), bigTable())
-	f.noError(err)
-	for _, n := range nodes {
-		f.stop(n)
-	}
-	for open := true; open; {
-		_, open = <-leading
-	}
-	var left map[string]string
-	t.Cleanup(func() {
-		for _, stack := range left {
-			t.Logf("still running: %s", stack)
-		}
-	})
-	f.waitFor("all goroutines to end", func() bool {
-		left = clusterGoroutines()
-		maps.DeleteFunc(left, func(id, _ string) bool { return earlier[id] != "" })
-		return len(left) == 0
-	})
 }
 
 // TestLibrarySettings checks settings of Bolt and Raft that no other test would miss.

@@ -178,7 +178,7 @@ func (c *Cluster) handleTransfer(ctx context.Context, body []byte) ([]byte, erro
 	default:
 		transfer = func() raft.Future { return c.raft.LeadershipTransferToServer(target.ID, target.Address) }
 	}
-	if err := waitForFuture(ctx, c.withoutLeases(ctx, transfer)); err != nil {
+	if err := c.waitForFuture(ctx, c.withoutLeases(ctx, transfer)); err != nil {
 		if errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress) || errors.Is(err, errUnconfirmed) {
 			return nil, c.raftError(err)
 		}

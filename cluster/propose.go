@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 	"sync"
 	"time"
 
@@ -104,7 +105,7 @@ func (c *Cluster) proposeFor(from uint32) leaderHandler {
 // settled.
 func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, error) {
 	future := c.raft.ApplyLog(raft.Log{Data: command, Extensions: table}, enqueueTimeout)
-	if err := waitForFuture(ctx, future); err != nil {
+	if err := c.waitForFuture(ctx, future); err != nil {
 		return nil, c.raftError(err)
 	}
 	switch response := future.Response().(type) {
@@ -120,15 +121,28 @@ func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, err
 
 // waitForFuture returns the result of a future of Raft, or errUnconfirmed if the context ends
 // first.
-func waitForFuture(ctx context.Context, future raft.Future) error {
+func (c *Cluster) waitForFuture(ctx context.Context, future raft.Future) error {
 	done := make(chan error, 1)
-	go func() { done <- future.Error() }()
+	go func() { done <- c.resultOf(future) }()
 	select {
 	case err := <-done:
 		return err
 	case <-ctx.Done():
 		return fmt.Errorf("%w: %w", errUnconfirmed, context.Cause(ctx))
 	}
+}
+
+// resultOf is future.Error, but returns raft.ErrRaftShutdown once Raft has stopped. Raft never
+// answers the requests that are in its queues then, such as committed commands that wait for the
+// state machine. Its futures have the field ShutdownCh for this case. Raft sets that only in those
+// for which it waits itself, and their types are not exported.
+func (c *Cluster) resultOf(future raft.Future) error {
+	if v := reflect.ValueOf(future); v.Kind() == reflect.Pointer { // other futures are in no queue
+		if field := v.Elem().FieldByName("ShutdownCh"); field.CanSet() {
+			field.Set(reflect.ValueOf(c.stoppedCh))
+		}
+	}
+	return future.Error()
 }
 
 // raftError returns errNotLeader if a request had no effect, and errUnconfirmed if the outcome is

@@ -56,7 +56,7 @@ func (c *Cluster) withoutLeases(ctx context.Context, submit func() raft.Future) 
 		if err != nil {
 			return fmt.Errorf("%w: %w", raft.ErrNotLeader, err) // so that callers know that nothing was done
 		}
-		return submit().Error()
+		return c.resultOf(submit())
 	})
 }
 
@@ -73,7 +73,7 @@ func (a readsAdapter) Term() (term uint64, isLeader bool) {
 }
 
 func (a readsAdapter) Barrier(ctx context.Context) error {
-	return waitForFuture(ctx, a.c.raft.Barrier(enqueueTimeout))
+	return a.c.waitForFuture(ctx, a.c.raft.Barrier(enqueueTimeout))
 }
 
 // NewestCommitted looks into the log. The leader's state machine may not have applied the command

@@ -1,11 +1,10 @@
 package cluster
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -110,13 +109,10 @@ func verifyLeaderBelievesOldAcknowledgements(t *testing.T) (believed bool) {
 	defer giveUp()
 	read := make(chan error, 1)
 	go func() { read <- old.ReadIndex(reading) }()
-	f.waitFor("the read to begin", func() bool {
-		stacks := make([]byte, 8<<20)
-		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("(*Protocol).confirmedIndex"))
-	})
+	f.waitFor("the read to begin", func() bool { return strings.Contains(stacks(), "(*Protocol).confirmedIndex") })
 	verified := make(chan error, 1)
 	future := old.raft.VerifyLeader()
-	go func() { verified <- future.Error() }()
+	go func() { verified <- old.resultOf(future) }()
 	for range 64 { // afterwards Raft's main loop has received the request above
 		f.isError(old.raft.BootstrapCluster(raft.Configuration{Servers: []raft.Server{{ID: "1", Address: "x"}}}).Error(), raft.ErrCantBootstrap)
 	}

@@ -38,7 +38,7 @@ func (c *Cluster) Bootstrap(ctx context.Context) error {
 	future := c.raft.BootstrapCluster(raft.Configuration{Servers: []raft.Server{{
 		Suffrage: raft.Voter, ID: c.id, Address: raft.ServerAddress(c.Address()),
 	}}})
-	if err := waitForFuture(ctx, future); err != nil {
+	if err := c.waitForFuture(ctx, future); err != nil {
 		if errors.Is(err, raft.ErrCantBootstrap) {
 			return ErrAlreadyBootstrapped
 		}
@@ -88,7 +88,7 @@ func (c *Cluster) handleRemove(ctx context.Context, body []byte) ([]byte, error)
 		return nil, err
 	}
 	if number == c.cfg.Number {
-		if err := waitForFuture(ctx, c.withoutLeases(ctx, c.raft.LeadershipTransfer)); err != nil {
+		if err := c.waitForFuture(ctx, c.withoutLeases(ctx, c.raft.LeadershipTransfer)); err != nil {
 			return nil, c.raftError(err)
 		}
 		return nil, fmt.Errorf("%w: node %d has transferred the leadership, so that the new leader can remove it", errNotLeader, number)
@@ -202,11 +202,11 @@ func (c *Cluster) changeConfiguration(ctx context.Context, submit func() raft.In
 		return 0, fmt.Errorf("changing the membership: %w: %w", errNotLeader, context.Cause(ctx)) // errNotLeader because nothing was changed
 	}
 	var changed atomic.Uint64 // atomic, because it may be written after the context has ended
-	err = waitForFuture(ctx, c.withoutLeases(ctx, func() raft.Future {
+	err = c.waitForFuture(ctx, c.withoutLeases(ctx, func() raft.Future {
 		c.configurationMu.Lock()
 		defer c.configurationMu.Unlock()
 		future := submit()
-		if future.Error() == nil {
+		if c.resultOf(future) == nil {
 			changed.Store(future.Index())
 		}
 		return future

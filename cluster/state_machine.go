@@ -183,7 +183,7 @@ func (c *Cluster) Snapshot(ctx context.Context) error {
 	if err := c.setTrailingLogs(); err != nil {
 		return err
 	}
-	err := waitForFuture(ctx, c.raft.Snapshot())
+	err := c.waitForFuture(ctx, c.raft.Snapshot())
 	if errors.Is(err, raft.ErrNothingNewToSnapshot) {
 		return nil
 	}
