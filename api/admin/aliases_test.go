@@ -14,6 +14,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/fieldalias"
 )
 
 func TestAnOldPathIsItsSuccessor(t *testing.T) {
@@ -128,7 +129,7 @@ func fieldsOf(value any, path string, fields map[string]any) map[string]any {
 func sentFields(t *testing.T, answer any) map[string]any {
 	t.Helper()
 	var decoded any
-	sent, err := json.Marshal(withOldFields(answer))
+	sent, err := json.Marshal(fieldalias.Add(answer))
 	if err != nil || json.Unmarshal(sent, &decoded) != nil {
 		t.Fatalf("%v: %s", err, sent)
 	}
@@ -187,6 +188,8 @@ func TestOldFieldsHaveTrueValues(t *testing.T) {
 		{client.Status{Cluster: client.ClusterStatus{Initialized: true}}, "cluster.initialised", true},
 		{keys(reader), "api_keys.role", "Reader"},
 		{keys(reader, client.Grant{Role: client.RoleManager}), "api_keys.role", nil},
+		{keys(client.Grant{Role: client.RoleManager}, client.Grant{Role: client.RoleKeyPurge}), "api_keys.role", "Manager"},
+		{keys(reader, client.Grant{Role: client.RoleKeyPurge}), "api_keys.role", nil},
 		{keys(client.Grant{Role: client.RoleManager, KeyRing: "shop"}), "api_keys.role", nil},
 	} {
 		if got := sentFields(t, tc.answer)[tc.field]; got != tc.want {

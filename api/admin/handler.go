@@ -13,6 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/audit"
+	"tumbler/internal/fieldalias"
 	"tumbler/overload"
 	"tumbler/strictjson"
 )
@@ -107,7 +108,7 @@ func (s *Server) respond(w http.ResponseWriter, r *http.Request, out any, err er
 		err = endEntry(r, out)
 	}
 	if err == nil {
-		writeJSON(w, http.StatusOK, withOldFields(out))
+		writeJSON(w, http.StatusOK, fieldalias.Add(out))
 		return
 	}
 	clientErr := s.clientError(err)

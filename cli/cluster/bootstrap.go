@@ -14,6 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/fieldalias"
 	"tumbler/internal/textfile"
 )
 
@@ -61,7 +62,14 @@ func bootstrap(ctx context.Context, i *command.Invocation) error {
 		}
 		made.APIKey.Secret, apiKey = "", "its secret is in "+path
 	}
-	return i.PrintResult(made, func(w io.Writer) {
+	result := struct {
+		client.BootstrapResult
+		APIKey fieldalias.NewAPIKey `json:"api_key"`
+	}{made, fieldalias.NewAPIKey{CreatedAPIKey: made.APIKey}}
+	if i.JSON {
+		result.APIKey.Complete(ctx, i.Admin.APIKeys)
+	}
+	return i.PrintResult(result, func(w io.Writer) {
 		command.PrintLine(w, "OK\nA cluster with one member was created.")
 		command.PrintFields(w, "Cluster", made.Cluster, "Instance", made.Instance, "API key", apiKey)
 		command.PrintLine(w, "Next: `tumbler cluster token create` and `tumbler cluster join` for each other node, then `tumbler tke auto-init`.")

@@ -13,6 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/durable"
+	"tumbler/internal/fieldalias"
 	"tumbler/label"
 )
 
@@ -58,7 +59,7 @@ func (i *Invocation) PrintResult(value any, writeText func(w io.Writer)) error {
 		writeText(i.Streams.Out)
 		return nil
 	}
-	return writeJSON(i.Streams.Out, value)
+	return writeJSON(i.Streams.Out, fieldalias.Add(value))
 }
 
 func writeJSON(w io.Writer, value any) error {

@@ -15,6 +15,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/fieldalias"
 	"tumbler/internal/spelling"
 )
 
@@ -165,7 +166,11 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 		}
 		created.Secret, lines = "", append(lines[1:], "The secret is in "+path)
 	}
-	return i.PrintOK(created, lines...)
+	result := fieldalias.NewAPIKey{CreatedAPIKey: created}
+	if i.JSON {
+		result.Complete(ctx, kms.APIKeys)
+	}
+	return i.PrintOK(result, lines...)
 }
 
 // resolveGrants replaces the names of keys and vaults with their IDs.

@@ -189,6 +189,8 @@ var handwrittenKey = regexp.MustCompile(`[{,]"(\w+)":`)
 func (w *jsonWatcher) onCall(name string, arguments []dryrun.Value) (result dryrun.Value, done bool) {
 	const wrappers = 3 // how many writers can be around the one of the user
 	switch name {
+	case "tumbler/internal/fieldalias.Add": // it only adds fields, which the tests of cli and api/admin check
+		return arguments[0], true
 	case "encoding/json.NewEncoder":
 		return w.Struct("writer", arguments[0]), true
 	case "(*encoding/json.Encoder).Encode":

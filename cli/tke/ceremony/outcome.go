@@ -126,6 +126,19 @@ func (c *Ceremony) WaitForStatements(ctx context.Context, active *ActiveOrder, k
 	})
 }
 
+// These results have types of their own, by which package fieldalias recognizes them.
+type (
+	changedAdministrators struct {
+		Digest string `json:"digest"`
+	}
+	destroyedKey struct {
+		Pattern string `json:"pattern"`
+	}
+	zeroizedUnits struct {
+		Units []ZeroizedUnit `json:"units"`
+	}
+)
+
 // FinishAdministrators stores the administrators that an order set, and waits until the crypto
 // units have them.
 func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, digest, message string) error {
@@ -143,7 +156,7 @@ func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, dig
 	if err := c.WaitForAdministrators(ctx, o.Units, o.Subject.Administrators); err != nil {
 		return err
 	}
-	return c.PrintOK(map[string]any{"digest": digest}, message)
+	return c.PrintOK(changedAdministrators{digest}, message)
 }
 
 // WaitForAdministrators waits until crypto units have a list of administrators (DER). It does not
@@ -265,7 +278,7 @@ func (c *Ceremony) FinishDestroyRetired(ctx context.Context, pattern string, hol
 	})
 	switch {
 	case err == nil:
-		return c.PrintOK(map[string]any{"pattern": pattern}, "No crypto unit keeps the retired master key any more.")
+		return c.PrintOK(destroyedKey{pattern}, "No crypto unit keeps the retired master key any more.")
 	case len(holders) == 0 || ctx.Err() != nil:
 		return err
 	}
@@ -285,7 +298,7 @@ func (c *Ceremony) Zeroize(ctx context.Context, unit order.UnitRef, request clie
 
 // PrintZeroized prints crypto units that were zeroized.
 func (c *Ceremony) PrintZeroized(done []ZeroizedUnit) error {
-	return c.PrintResult(map[string]any{"units": done}, func(w io.Writer) {
+	return c.PrintResult(zeroizedUnits{done}, func(w io.Writer) {
 		var enrolled []string
 		for _, u := range done {
 			command.PrintLine(w, "OK\nCrypto unit %d was zeroized. It is now a new crypto unit in imprint mode, with this fingerprint:\n%s", u.Number, u.Identity)
