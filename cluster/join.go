@@ -223,7 +223,8 @@ func (c *Cluster) handleJoin(ctx context.Context, caller Peer, body []byte) ([]b
 		return nil, fmt.Errorf("%w: %s sent a join request for %s", ErrNotAuthorized, nodeName(caller.ID), nodeName(raft.ServerID(request.ID)))
 	}
 	if forwarded {
-		// If this node cannot confirm the members just now, the error makes the joining node try again.
+		// If this node cannot confirm the members just now, the error makes the joining node try
+		// again.
 		if err := c.authorize(caller.ID); err != nil {
 			return nil, err
 		}

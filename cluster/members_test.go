@@ -13,9 +13,9 @@ import (
 	"tumbler/tests/fixtures/level"
 )
 
-// The tests that move a member do not run with the race detector. It finds a race in Raft when the address of a
-// member changes: the leader writes the address while another goroutine reads the id (raft v1.7.3,
-// replication.go:660). The id does not change, so the race does no harm.
+// The tests that move a member do not run with the race detector. It finds a race in Raft when the
+// address of a member changes: the leader writes the address while another goroutine reads the id
+// (raft v1.7.3, replication.go:660). The id does not change, so the race does no harm.
 
 // TestMemberRemovedDuringAddressChangeStaysRemoved: a member is removed while the leader connects
 // to its new address.

@@ -24,7 +24,7 @@ func TestMain(m *testing.M) {
 // own namespaces, so no other test sees its ports, its mounts and its rules of iptables.
 func TestShortForm(t *testing.T) {
 	level.CI(t)
-	harness.SkipUnderRaceDetector(t, "chaos")
+	level.WithoutRace(t)
 	if os.Geteuid() != 0 {
 		t.Skip("only root can create namespaces")
 	}

@@ -40,6 +40,7 @@ func needPackages(t *testing.T, programs ...string) {
 	if *deb == "" {
 		level.Long(t)
 	}
+	level.WithoutRace(t)
 	if os.Geteuid() != 0 {
 		t.Skip("only root can run machines and containers")
 	}

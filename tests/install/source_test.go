@@ -26,6 +26,7 @@ type user struct {
 
 func newUser(t *testing.T) *user {
 	level.CI(t)
+	level.WithoutRace(t)
 	need.Programs(t, "git", "make", "gcc", "man", "groff")
 	port, err := harness.FreeBasePort(3)
 	if err != nil {

@@ -17,6 +17,6 @@
 // may be only where the payload of a standard key may be: in that client's connection, and in the
 // memory of the node that has served it.
 //
-// A search that finds nothing could be wrong. So in `make ci` a second test runs the same demo on a
+// A search that finds nothing could be wrong. So `make leak-proof` runs the same demo on a
 // build that encrypts and erases nothing. There the search must find keys in every place.
 package leak

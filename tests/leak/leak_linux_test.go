@@ -52,8 +52,8 @@ func TestNoKeyIsFound(t *testing.T) {
 	}
 }
 
-// TestKeysAreFoundIfNothingIsEncrypted proves that the search can find keys in every place.
-func TestKeysAreFoundIfNothingIsEncrypted(t *testing.T) {
+// TestProofThatTheSearchFindsKeys checks that it finds them in every place if nothing is encrypted.
+func TestProofThatTheSearchFindsKeys(t *testing.T) {
 	level.Long(t)
 	const want = 24
 	places := searchDemo(t, unsealedTags)
@@ -70,6 +70,7 @@ func TestKeysAreFoundIfNothingIsEncrypted(t *testing.T) {
 // searchDemo runs the demo with a build that has these tags. It logs and returns what the search
 // has found in each place.
 func searchDemo(t *testing.T, tags string) (places []*searchResult) {
+	level.WithoutRace(t)
 	if os.Geteuid() != 0 {
 		t.Skip("only root can read the memory of a node")
 	}

@@ -1,5 +1,3 @@
-//go:build !race
-
 package model
 
 import (
@@ -40,6 +38,7 @@ func searches() map[string]Search {
 // TestSearches checks that no state of the model, and no run, violates a condition.
 func TestSearches(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	need.Programs(t, "spin", "tcc")
 	for name, search := range searches() {
 		if search.Large && !*whole {
@@ -78,6 +77,7 @@ func bugs() map[string]Search {
 // TestPlantedBugsAreFound plants one bug in the model at a time, and checks that a search finds it.
 func TestPlantedBugsAreFound(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	need.Programs(t, "spin", "tcc")
 	for bug, search := range bugs() {
 		t.Run(bug, func(t *testing.T) {

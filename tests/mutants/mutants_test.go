@@ -1,5 +1,3 @@
-//go:build !race
-
 package main
 
 import (
@@ -35,6 +33,7 @@ func TestMain(m *testing.M) {
 // marked `short: yes`.
 func TestShortForm(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	choice := level.Pick("-only=^(signature_counted_twice|equal_parts_taken|lease_04_unconfirmed)$", "-short")
 	chosen := strings.Count(string(command.Run(t, choice, "-list")), "\n")
 	if chosen < 3 {
@@ -60,6 +59,7 @@ func planted(t *testing.T) []*mutant {
 // TestEveryMutantCanBePlanted checks for each mutant that the source code still has the text that
 // the mutant replaces, and that its test exists. It does not run these tests: `make mutants` does.
 func TestEveryMutantCanBePlanted(t *testing.T) {
+	level.WithoutRace(t)
 	titles := map[string]bool{}
 	for _, m := range planted(t) {
 		if _, err := m.plant(root); err != nil {
@@ -79,6 +79,7 @@ func TestEveryMutantCanBePlanted(t *testing.T) {
 // `make mutants` can test only mutants that compile.
 func TestEveryMutantCompiles(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	packages := listPackages(t)
 	set := token.NewFileSet()
 	imports := importer.ForCompiler(set, "gc", func(path string) (io.ReadCloser, error) { return os.Open(packages[path].Export) })

@@ -10,6 +10,6 @@
 // failure may need several runs to come again. rules_test.go has schedules for what random faults
 // seldom find, and for the rules that only save time.
 //
-// The tests are not built with the race detector, which would make them ten times slower. Package
+// The tests do not run with the race detector, which would make them ten times slower. Package
 // cluster/reads meets it in the tests of cluster.
 package readsim

@@ -1,5 +1,3 @@
-//go:build !race
-
 package readsim
 
 import (
@@ -8,6 +6,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"tumbler/tests/fixtures/level"
 )
 
 var (
@@ -87,6 +87,7 @@ func (w *world) repeat(until time.Time, longestPause time.Duration, do func()) {
 // TestReadsAreLinearizable gives each world some of the faults. The clocks of its nodes are as fast
 // or as slow as Linux can make them.
 func TestReadsAreLinearizable(t *testing.T) {
+	level.WithoutRace(t)
 	if testing.Short() {
 		*worlds = min(*worlds, 10)
 	}

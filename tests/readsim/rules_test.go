@@ -1,5 +1,3 @@
-//go:build !race
-
 package readsim
 
 import (
@@ -9,6 +7,7 @@ import (
 	"time"
 
 	"tumbler/cluster/reads"
+	"tumbler/tests/fixtures/level"
 )
 
 // schedule runs f in a world without faults. n[0] is the leader, and has answered a write.
@@ -63,6 +62,7 @@ func (w *world) elect(n *node) {
 }
 
 func TestAHolderReadsWithoutAnyCall(t *testing.T) {
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[1].read())
 		for range 100 { // so reads renew the lease in time
@@ -75,6 +75,7 @@ func TestAHolderReadsWithoutAnyCall(t *testing.T) {
 }
 
 func TestALateAnswerGivesAShortLease(t *testing.T) { // rule 1
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.locked(func() { n[0].callDelay[n[1]] = 200 * ms })
 		w.must(n[1].read())
@@ -85,6 +86,7 @@ func TestALateAnswerGivesAShortLease(t *testing.T) { // rule 1
 }
 
 func TestACommandDuringTheRoundWaitsForTheNewHolder(t *testing.T) { // rule 2
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.locked(func() { n[0].raftDelay[n[1]], n[0].callDelay[n[1]], n[0].callDelay[n[2]] = lost, 20*ms, 20*ms })
 		go n[1].read()
@@ -96,6 +98,7 @@ func TestACommandDuringTheRoundWaitsForTheNewHolder(t *testing.T) { // rule 2
 }
 
 func TestANewLeaderFirstAppliesWhatTheOldOneHasAnswered(t *testing.T) { // rule 3
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[1].read())
 		time.Sleep(2 * reads.WaitTime)
@@ -107,6 +110,7 @@ func TestANewLeaderFirstAppliesWhatTheOldOneHasAnswered(t *testing.T) { // rule 
 }
 
 func TestAReplacedLeaderGrantsNoLease(t *testing.T) { // rule 4
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[0].read())
 		w.cut(n[0])
@@ -117,6 +121,7 @@ func TestAReplacedLeaderGrantsNoLease(t *testing.T) { // rule 4
 }
 
 func TestALeaseBeginsWhenItsIndexIsApplied(t *testing.T) { // rule 5
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.locked(func() { n[1].applyDelay = 100 * ms })
 		w.must(n[0].write())
@@ -127,6 +132,7 @@ func TestALeaseBeginsWhenItsIndexIsApplied(t *testing.T) { // rule 5
 }
 
 func TestAStalledReaderShowsNoOldView(t *testing.T) { // rule 6
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.locked(func() { n[1].applyDelay = 20 * ms })
 		w.must(n[0].write())
@@ -141,6 +147,7 @@ func TestAStalledReaderShowsNoOldView(t *testing.T) { // rule 6
 }
 
 func TestNoReaderIsAheadOfAHolder(t *testing.T) { // rule 7
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[1].read() && n[2].read())
 		w.cut(n[2])
@@ -152,6 +159,7 @@ func TestNoReaderIsAheadOfAHolder(t *testing.T) { // rule 7
 }
 
 func TestAWriteWaitsForTheSlowestClock(t *testing.T) { // rules 8 and 10
+	level.WithoutRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 1, 3, 3, func(n *node) { n.rate = map[bool]float64{true: 1.1, false: 0.9}[n.id == "0"] })
 		n := w.nodes
@@ -163,6 +171,7 @@ func TestAWriteWaitsForTheSlowestClock(t *testing.T) { // rules 8 and 10
 }
 
 func TestAHolderReportsOnlyWhatItsReadersSee(t *testing.T) { // rule 9
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[1].read())
 		time.Sleep(5 * ms)
@@ -175,6 +184,7 @@ func TestAHolderReportsOnlyWhatItsReadersSee(t *testing.T) { // rule 9
 }
 
 func TestWhatAnEarlierProcessHasAppliedDoesNotCount(t *testing.T) { // rule 9
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[1].read())
 		w.locked(func() { n[0].applyDelay = 100 * ms })
@@ -190,6 +200,7 @@ func TestWhatAnEarlierProcessHasAppliedDoesNotCount(t *testing.T) { // rule 9
 }
 
 func TestANewLeaderWaitsForEarlierLeases(t *testing.T) { // rule 11
+	level.WithoutRace(t)
 	for _, restarts := range []bool{false, true} {
 		schedule(t, 3, 3, func(w *world, n []*node) {
 			w.locked(func() { n[0].callDelay[n[2]] = lost }) // so only nodes 0 and 1 confirm the lease
@@ -207,6 +218,7 @@ func TestANewLeaderWaitsForEarlierLeases(t *testing.T) { // rule 11
 }
 
 func TestANewLeaderDoesNotWaitAfterACrash(t *testing.T) { // rule 11
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[0].read() && n[1].read() && n[2].read())
 		w.locked(func() { n[0].crash(0) })
@@ -217,6 +229,7 @@ func TestANewLeaderDoesNotWaitAfterACrash(t *testing.T) { // rule 11
 }
 
 func TestNoLeaseOutlastsItsVoters(t *testing.T) { // rule 12
+	level.WithoutRace(t)
 	schedule(t, 5, 3, func(w *world, n []*node) {
 		w.locked(func() { n[0].callDelay[n[2]] = lost }) // so only nodes 0 and 1 confirm the lease
 		w.must(n[0].read() && n[0].toggleVoter(n[3]) && n[0].toggleVoter(n[4]))
@@ -229,6 +242,7 @@ func TestNoLeaseOutlastsItsVoters(t *testing.T) { // rule 12
 }
 
 func TestAHandOverDelaysNoWrite(t *testing.T) { // rule 13
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.repeat(time.Now().Add(time.Second), 10*ms, func() { n[2].read() })
 		time.Sleep(100 * ms)
@@ -242,6 +256,7 @@ func TestAHandOverDelaysNoWrite(t *testing.T) { // rule 13
 }
 
 func TestASlowNodeLosesItsLease(t *testing.T) { // rule 14
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		end := time.Now().Add(2 * time.Second)
 		w.locked(func() { n[1].applyDelay = 150 * ms })
@@ -255,6 +270,7 @@ func TestASlowNodeLosesItsLease(t *testing.T) { // rule 14
 }
 
 func TestANodeThatStopsDelaysNoWrite(t *testing.T) {
+	level.WithoutRace(t)
 	schedule(t, 3, 3, func(w *world, n []*node) {
 		w.must(n[1].read())
 		n[1].reads.Release(w.ctx)

@@ -1,5 +1,3 @@
-//go:build !race
-
 package main
 
 import (
@@ -33,6 +31,7 @@ var cleanupSeeds = flag.Uint64("cleanup-seeds", 3, "number of clusters in TestCl
 // a real Raft.
 func TestCleanupWithFaults(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	for i := range *cleanupSeeds {
 		seed := 1 + i + i/4 // in every fifth cluster, forged commands can put any blob anywhere
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

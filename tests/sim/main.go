@@ -17,7 +17,7 @@
 // model_trace.go records runs for the Promela model of a rotation (tests/model). The model must
 // allow each of them.
 //
-// The tests are not built with the race detector, because a cluster runs one goroutine at a time.
+// The tests do not run with the race detector, because a cluster runs one goroutine at a time.
 package main
 
 import (

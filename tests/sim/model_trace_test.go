@@ -1,5 +1,3 @@
-//go:build !race
-
 package main
 
 import (
@@ -57,6 +55,7 @@ func (r replayers) replay(t *testing.T, trace model.Trace) error {
 
 func TestModelAllowsSimulatedRuns(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	models, seeds, runs, steps := replayers{}, uint64(24), 0, 0
 	if *whole {
 		seeds = 300
@@ -81,6 +80,7 @@ func TestModelAllowsSimulatedRuns(t *testing.T) {
 // TestModelRejectsInvalidRuns changes a valid trace: it removes a log entry, or swaps two of them.
 func TestModelRejectsInvalidRuns(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	models, seed := replayers{}, uint64(1)
 	trace, ok := recordSeed(t, seed, false)
 	for !ok || len(trace.Units) != 3 || !slices.ContainsFunc(trace.Log, func(s model.Step) bool { return s.Kind == model.Activated }) {

@@ -1,5 +1,3 @@
-//go:build !race
-
 package main_test
 
 import (
@@ -31,6 +29,7 @@ var ownKeySeeds = flag.Uint64("own-key-seeds", 6, "number of clusters in TestOwn
 // overtake its commands, and whole rotations overtake theirs.
 func TestOwnKeysWithFaults(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	for seed := range *ownKeySeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			w := newWorld(t, seed)

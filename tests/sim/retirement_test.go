@@ -1,5 +1,3 @@
-//go:build !race
-
 package main_test
 
 import (
@@ -23,6 +21,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/exposure"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 )
 
 var retirementSeeds = flag.Uint64("retirement-seeds", 3, "clusters in each test of retirement_test.go")
@@ -31,6 +30,7 @@ var retirementSeeds = flag.Uint64("retirement-seeds", 3, "clusters in each test 
 // steps of the clock, restarts, versions of a key and lockouts to the steps of
 // TestOwnKeysWithFaults.
 func TestRetirementWithFaults(t *testing.T) {
+	level.WithoutRace(t)
 	for seed := range *retirementSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			w := newWorld(t, seed)
@@ -313,6 +313,7 @@ type heldKey struct {
 // TestKeyPartsWithFaults checks rule 66. Clients work between Commit and Rotate, while the rewrap
 // advances, days pass, and the node restarts. Then the custodians rotate or cancel.
 func TestKeyPartsWithFaults(t *testing.T) {
+	level.WithoutRace(t)
 	for seed := range *retirementSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			w := newWorld(t, seed)

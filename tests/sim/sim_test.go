@@ -1,5 +1,3 @@
-//go:build !race
-
 package main
 
 import (
@@ -22,6 +20,7 @@ func TestMain(m *testing.M) {
 // TestShortForm runs the command with many faults, on other seeds than TestRotationsWithFaults.
 func TestShortForm(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	seeds := level.Pick[uint64](10, 100)
 	out := command.Outcome[outcome](t, "-storm", "-seed=51", fmt.Sprint("-seeds=", seeds), "-failures", t.TempDir())
 	if out.Seeds != seeds || out.Violations > 0 || out.Faults == 0 || out.Rotations == 0 || out.Compromised == 0 {
@@ -31,6 +30,7 @@ func TestShortForm(t *testing.T) {
 
 // TestRotationsWithFaults runs the first seeds of `make sim`.
 func TestRotationsWithFaults(t *testing.T) {
+	level.WithoutRace(t)
 	seeds := uint64(50)
 	if testing.Short() {
 		seeds = 10
@@ -47,6 +47,7 @@ func TestRotationsWithFaults(t *testing.T) {
 // TestRunsAreDeterministic runs some seeds twice, and replays their events.
 func TestRunsAreDeterministic(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	for seed := uint64(100); seed < 104; seed++ {
 		first, err := runSeed(seed, false)
 		if err != nil {
@@ -68,6 +69,7 @@ func TestRunsAreDeterministic(t *testing.T) {
 
 // TestRegressions replays the events of earlier failures. The bugs are fixed, so no check may fail.
 func TestRegressions(t *testing.T) {
+	level.WithoutRace(t)
 	paths, err := filepath.Glob("testdata/*.json")
 	if err != nil {
 		t.Fatal(err)
@@ -88,6 +90,7 @@ func TestRegressions(t *testing.T) {
 // TestSimulationFindsVoterWithoutLog plants a bug: a node that lost its log can still vote. It then
 // helps to elect a leader that lacks acknowledged entries, and the simulation must report that.
 func TestSimulationFindsVoterWithoutLog(t *testing.T) {
+	level.WithoutRace(t)
 	const seeds = 100
 	for seed := range uint64(seeds) {
 		c, err := newClusterForSeed(seed)

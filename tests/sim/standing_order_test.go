@@ -1,17 +1,17 @@
-//go:build !race
-
 package main
 
 import (
 	"testing"
 
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // TestStandingOrders lets clusters rotate by themselves, which few random runs are long enough for.
 // After each activation a compromised host at once asks for the next rotation. Random events
 // follow.
 func TestStandingOrders(t *testing.T) {
+	level.WithoutRace(t)
 	setAside := false
 	for _, seed := range []uint64{3, 10} {
 		c, err := newClusterForSeed(seed)
