@@ -27,7 +27,7 @@ import (
 // because it needs a whole rotation between two of its steps.
 func TestConformanceWithKubernetes(t *testing.T) {
 	level.CI(t)
-	harness.SkipUnderRaceDetector(t, "conformance")
+	level.WithoutRace(t)
 	t.Run("kube-apiserver", func(t *testing.T) {
 		etcd, apiServer := need.Installed(t, "kubernetes", "etcd"), need.Installed(t, "kubernetes", "kube-apiserver")
 		began, c := time.Now(), harness.NewCluster(t, 2, 1)

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -34,7 +35,7 @@ const firstLeader, calledNode = 1, 3
 
 func TestKMIP(t *testing.T) {
 	level.CI(t)
-	harness.SkipUnderRaceDetector(t, "kmip")
+	level.WithoutRace(t)
 	need.Programs(t, "pykmip-server", "radosgw", "ceph-mon", "ceph-osd")
 	c := harness.NewCluster(t, 3, 2, harness.WithKMIP, harness.Configuration("keys: {enable_after: 1ms}"))
 	s := &suite{t: t, cluster: c}
@@ -142,6 +143,10 @@ func runInRotation(t *testing.T, c *harness.Cluster, policy string, programs []*
 			require.NoError(t, p.run(), p.name)
 		}
 	}
+	all := programs
+	if !level.IsLong() { // each run of PyKMIP makes five RSA keys, so it only opens what it has stored
+		programs = slices.DeleteFunc(slices.Clone(all), func(p *program) bool { return p.name == "pykmip" })
+	}
 	keys := c.MustImportKeys(300)
 	c.TransferLeadership(firstLeader)
 	startSlowRotation(c, policy)
@@ -193,7 +198,7 @@ func runInRotation(t *testing.T, c *harness.Cluster, policy string, programs []*
 	c.MustRun("tke", "rotation", "throttle", "off")
 	c.MustCompleteRotation(keys)
 	stop()
-	for _, p := range programs {
+	for _, p := range all {
 		assert.NoError(t, p.openAll(), p.name)
 		t.Logf("%s has stored something %d times so far, and opens it all", p.name, len(p.stored))
 	}

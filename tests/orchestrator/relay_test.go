@@ -14,6 +14,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/harness"
 )
 
 // relay passes the calls of the nodes on to AWS KMS. It can withhold the answer to a CreateKey: the
@@ -45,12 +47,11 @@ func newRelay(t *testing.T, target string) *relay {
 }
 
 // waitingNode returns the node whose answer is withheld, when there is one.
-func (s *story) waitingNode() uint32 {
-	t, r := s.t, s.relay
-	s.waitFor("a node to create a key in AWS", func() (bool, string) { return len(r.waiting) > 0, "none has" })
+func (r *relay) waitingNode(t *testing.T, c *harness.Cluster) uint32 {
+	c.WaitFor("a node to create a key in AWS", func() (bool, string) { return len(r.waiting) > 0, "none has" })
 	sockets, err := exec.CommandContext(t.Context(), "ss", "--no-header", "--tcp", "--numeric", "--processes", "src", <-r.waiting).Output()
 	require.NoError(t, err)
-	for _, n := range s.cluster.Nodes {
+	for _, n := range c.Nodes {
 		if strings.Contains(string(sockets), fmt.Sprintf("pid=%d,", n.PID())) {
 			return n.Number
 		}

@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
-	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/fixtures/need"
@@ -38,7 +37,7 @@ const (
 // away, and somebody deletes a key by hand. AWS lags, has quotas, and denies foreign keys.
 func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	level.CI(t)
-	harness.SkipUnderRaceDetector(t, "story")
+	level.WithoutRace(t)
 	need.Programs(t, "ss")
 	s := newStory(t)
 	c, ctx := s.cluster, t.Context()
@@ -64,7 +63,7 @@ func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	s.chapter("Keys are created and rotated meanwhile. The node that distributes them dies when AWS has made a key, before it learns of that.")
 	s.relay.withholdNext.Store(true)
 	s.create("payroll")
-	distributor := s.waitingNode()
+	distributor := s.relay.waitingNode(t, c)
 	c.Kill(distributor)
 	c.Leader()
 	s.create("contracts")
@@ -87,7 +86,7 @@ func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	s.chapter("Somebody deletes a key in AWS. The periodic check notices that, and changes nothing.")
 	_, err = s.aws.Client().ScheduleKeyDeletion(ctx, &kms.ScheduleKeyDeletionInput{KeyId: new(s.copyIn(aws, "invoices").ID)})
 	require.NoError(t, err)
-	s.waitFor("the check to notice the deletion", func() (bool, string) {
+	c.WaitFor("the check to notice the deletion", func() (bool, string) {
 		held := s.copyIn(aws, "invoices")
 		return held.Status == "not_present" && held.Flag == "out_of_sync" && !held.Pending, fmt.Sprintf("%+v", held)
 	})
@@ -103,7 +102,7 @@ func TestKeysStayTheSameInFourKeystores(t *testing.T) {
 	}
 	versions := map[string]int{}
 	for label, want := range map[string]int{"orders": 2, "invoices": 1, "payroll": 1, "contracts": 1} {
-		s.waitFor(label+" to be in sync", func() (bool, string) {
+		c.WaitFor(label+" to be in sync", func() (bool, string) {
 			key := s.key(label)
 			return key.InSync() && key.Version == want && key.PendingVersion == 0, fmt.Sprintf("%+v", key)
 		})
@@ -172,15 +171,6 @@ func (s *story) chapter(text string) {
 	s.t.Logf("%4.1f s: %s", time.Since(s.began).Seconds(), text)
 }
 
-// waitFor waits for a condition, but not for an AWS KMS that has ended.
-func (s *story) waitFor(what string, holds func() (bool, string)) {
-	s.t.Helper()
-	s.cluster.WaitFor(what, func() (bool, string) {
-		daemon.Check(s.t)
-		return holds()
-	})
-}
-
 // create creates a key, and does not wait for the keystores.
 func (s *story) create(label string) {
 	s.t.Helper()
@@ -208,7 +198,7 @@ func (s *story) copyIn(keystore, label string) client.KeyCopy {
 // shows why it is not.
 func (s *story) waitInSync(label string, except ...string) (key client.ManagedKey) {
 	s.t.Helper()
-	s.waitFor(fmt.Sprintf("%s to be in sync, except in %v", label, except), func() (bool, string) {
+	s.cluster.WaitFor(fmt.Sprintf("%s to be in sync, except in %v", label, except), func() (bool, string) {
 		key = s.key(label)
 		isWrong := func(held client.KeyCopy) bool {
 			return held.InSync() == slices.Contains(except, held.Keystore.Name) || !held.InSync() && held.Detail == ""
