@@ -14,6 +14,7 @@ import (
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // newThreeAdministratorCluster returns an instance with the administrators Alice, Bob and Carol.
@@ -92,6 +93,7 @@ func TestThresholdsAreSet(t *testing.T) {
 }
 
 func TestInvalidAdministratorChangesAreRejected(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster)
@@ -271,6 +273,7 @@ func TestAdministratorsAreSetInImprintMode(t *testing.T) {
 // TestImprintModeRejects checks for return codes of the crypto module that the command ends before
 // it asks or changes anything.
 func TestImprintModeRejects(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for name, tc := range map[string]struct {
 		prepare  []string // more administrators, by KEYNUM

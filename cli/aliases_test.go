@@ -21,6 +21,7 @@ import (
 	"tumbler/cli/devcluster"
 	"tumbler/cli/tke/signing"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // format0Interface returns the items of one kind in the interface of that release, each as its
@@ -198,6 +199,7 @@ func TestCompletionScriptsOfFormat0GetWords(t *testing.T) {
 // TestFormat0OnARealCluster uses old keys of the configuration, old commands, and every old route
 // and metric.
 func TestFormat0OnARealCluster(t *testing.T) {
+	level.CI(t)
 	routes, health, metrics := format0Interface(t, "route"), format0Interface(t, "health"), format0Interface(t, "metric")
 	d := newDevCommands(t)
 	t.Cleanup(func() {

@@ -21,6 +21,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/signing"
 	"tumbler/cli/workstation"
+	"tumbler/tests/fixtures/level"
 )
 
 func TestMain(m *testing.M) {
@@ -42,6 +43,7 @@ func expectExitCode(code int) {
 }
 
 func TestScripts(t *testing.T) {
+	level.CI(t)
 	testscript.Run(t, testscript.Params{
 		Dir:                 "testdata/script",
 		UpdateScripts:       os.Getenv("UPDATE_SCRIPTS") != "",

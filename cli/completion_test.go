@@ -13,6 +13,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 )
 
@@ -58,6 +59,7 @@ func TestEveryCommandAndFlagIsCompleted(t *testing.T) {
 // TestCompletionInShells types command lines into each shell, presses Tab, and has the shell show
 // the line.
 func TestCompletionInShells(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for shell, start := range map[string]struct{ command, setup string }{
 		"bash": {"bash --norc", `source <(tumbler completion bash); bind -x '"\C-t": echo "[$READLINE_LINE]"; READLINE_LINE='`},

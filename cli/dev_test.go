@@ -16,6 +16,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cli/devcluster"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 )
@@ -69,6 +70,7 @@ func (d devCommands) run(code int, text, line string) (stdout []byte) {
 // TestDevCluster runs the commands that `tumbler dev` suggests, ends it with Ctrl-C, and continues
 // with the same cluster in the background.
 func TestDevCluster(t *testing.T) {
+	level.CI(t)
 	need.Programs(t, "curl")
 	d := newDevCommands(t)
 	t.Cleanup(func() {

@@ -26,6 +26,7 @@ import (
 	"tumbler/internal/bucket"
 	moduleclient "tumbler/pkcs11/client"
 	"tumbler/tests/fixtures/authority"
+	"tumbler/tests/fixtures/level"
 )
 
 // variant is another way to save the same content.
@@ -91,6 +92,7 @@ type fileReader struct {
 // TestEveryReaderTakesEveryVariant gives each reader of files the same content as editors, shells
 // and other tools save it. TestFilesOfPeopleHaveOneReader in tests/layers finds new readers.
 func TestEveryReaderTakesEveryVariant(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for name, readers := range map[string]func(*testing.T) []fileReader{
 		"clients": readersOfClients, "administrators": readersOfAdministrators, "nodes": readersOfNodes, "cards": readersForCards,

@@ -14,6 +14,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // signedCount returns how many orders and approvals were signed.
@@ -32,6 +33,7 @@ func (f *fakeNode) checkRepeatable(wantText string, args ...string) {
 
 // TestRepeatedCommandsSucceed checks that a command succeeds if its work is already done.
 func TestRepeatedCommandsSucceed(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	old := masterkey.PatternOf([]byte("old")).String()
 	for name, tc := range map[string]struct {
@@ -71,6 +73,7 @@ func TestRepeatedCommandsSucceed(t *testing.T) {
 // TestRepeatedRegisterCommandsSucceed checks that each command succeeds again as long as its master
 // key is in use.
 func TestRepeatedRegisterCommandsSucceed(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for _, rotate := range []bool{true, false} {
 		p := newLoadedCluster(t, rotate)

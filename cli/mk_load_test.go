@@ -23,6 +23,7 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 )
 
 // copyPart copies the file of a key part to another number.
@@ -154,6 +155,7 @@ func TestLoadAsJSON(t *testing.T) {
 }
 
 func TestLoadRejectsBeforeAnythingIsSigned(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	load := []string{"--mk", "1 2", "--yes"}
 	for name, tc := range map[string]struct {

@@ -15,6 +15,7 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 )
 
 // newLoadedCluster returns a cluster where Alice and Bob, who both must sign, have loaded two key
@@ -273,6 +274,7 @@ func (p *realCluster) interruptAt(shows, typed string, args ...string) {
 // TestASignalAtAPromptLeavesNothingSigned interrupts each command at every prompt. Nothing may be
 // signed, and the command must succeed afterwards.
 func TestASignalAtAPromptLeavesNothingSigned(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	const password, part = testPassword + "\n", "meadow-copper-9\n"
 	load := []string{"tke", "cryptounit-mk-load"}

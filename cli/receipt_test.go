@@ -15,6 +15,7 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 var hex64Regexp = regexp.MustCompile(`[0-9a-f]{64}`)
@@ -271,6 +272,7 @@ func TestReceiptsOfKeyPartsAreCheckedOffline(t *testing.T) {
 // TestForgedKeyPartReceiptIsRejected removes or replaces approvals and statements, one in each
 // case.
 func TestForgedKeyPartReceiptIsRejected(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	f := newFakeCluster(t, 2, 1)
 	f.mustInit()

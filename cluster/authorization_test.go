@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // TestRemovedNodeStaysRejectedWhenItsNumberIsReused: the removed node still has its log and its
@@ -52,6 +54,7 @@ func TestRemovedNodeStaysRejectedWhenItsNumberIsReused(t *testing.T) {
 // compares memberships. If the result is that the sender was removed, the node must reject the
 // message.
 func TestOutdatedNodeRejectsRemovedMember(t *testing.T) {
+	level.CI(t)
 	f := newFixture(t)
 	nodes := f.cluster(4)
 	leader := f.leader(nodes...)
@@ -111,6 +114,7 @@ func (f *fixture) clusterWithReplacedMembers() []*node {
 // TestReturningMemberFollowsNewMembers: all other members were replaced while node 3 was down. It
 // follows the new ones, and a removed node cannot deceive it.
 func TestReturningMemberFollowsNewMembers(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newFixture(t)
 	nodes := f.clusterWithReplacedMembers()
@@ -182,6 +186,7 @@ func TestRemovedNodeCannotUseOldConfiguration(t *testing.T) {
 // TestReturningMemberCompletesMajority: the voters are 3, 4 and 5. Node 5 is down, so node 4 needs
 // the vote of node 3, which does not know node 4 yet.
 func TestReturningMemberCompletesMajority(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newFixture(t)
 	nodes := f.clusterWithReplacedMembers()
@@ -195,6 +200,7 @@ func TestReturningMemberCompletesMajority(t *testing.T) {
 // TestRemovedNodeCannotDeceiveIsolatedMember: node 5 reaches only node 4, which is removed.
 // Messages of node 4 do not prove that it is still a member.
 func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(5)
@@ -213,6 +219,7 @@ func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
 // TestMembersAreConfirmedThroughTheLeader: the followers reach only the leader, and compare
 // memberships with each other through it.
 func TestMembersAreConfirmedThroughTheLeader(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(5)
@@ -232,6 +239,7 @@ func TestMembersAreConfirmedThroughTheLeader(t *testing.T) {
 // TestMemberDownForTooManyChangesTrustsNobody: node 3 cannot verify who the members are now. So it
 // must also reject the members that it knew before.
 func TestMemberDownForTooManyChangesTrustsNobody(t *testing.T) {
+	level.CI(t)
 	previous := maxMembershipBytes
 	t.Cleanup(func() { maxMembershipBytes = previous }) // after all nodes are closed
 	maxMembershipBytes = 2100                           // two or three memberships

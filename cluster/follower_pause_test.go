@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"tumbler/tests/fixtures/level"
 )
 
 func TestFollowersPauseOnlyIfNoChangeNeedsThem(t *testing.T) {
@@ -47,6 +49,7 @@ func (f *fixture) clusterWithIdleFollower() (leader, holder, idle *node) {
 }
 
 func TestFollowerThatNobodyWaitsForSyncsLessOften(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newFixture(t)
 	leader, holder, idle := f.clusterWithIdleFollower()

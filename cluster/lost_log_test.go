@@ -11,6 +11,7 @@ import (
 
 	"tumbler/cluster/storage"
 	"tumbler/overload"
+	"tumbler/tests/fixtures/level"
 )
 
 func TestOlderCopyOfLogIsRejected(t *testing.T) {
@@ -163,6 +164,7 @@ func TestOpenRejectsStateWithoutLog(t *testing.T) {
 // have. Then node 3 loses its disk. With its vote, node 4 or 5 could become the leader, and the
 // commands would be lost.
 func TestVoterWithoutItsLogNeverVotes(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(5)

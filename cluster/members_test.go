@@ -150,6 +150,7 @@ func TestMovedMemberIsFoundThroughGossip(t *testing.T) {
 // TestMembersAnswerWithoutMajority: two of four nodes run. Neither can confirm who the members are,
 // so they exchange no gossip.
 func TestMembersAnswerWithoutMajority(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(4)

@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"tumbler/cluster/reads"
+	"tumbler/tests/fixtures/level"
 )
 
 // TestDeposedLeaderServesNoReads: the old leader is disconnected, but does not step down, because
@@ -78,6 +79,7 @@ func (f *fixture) clusterWithStaleLeader() (leader *node, rest []*node) {
 // VerifyLeader succeeds, but ReadIndex must not. It depends on chance whether acknowledgements are
 // on their way, so the test tries several times.
 func TestVerifyLeaderIsNotEnoughForReads(t *testing.T) {
+	level.CI(t)
 	believed := 0
 	for range 8 {
 		if verifyLeaderBelievesOldAcknowledgements(t) {

@@ -8,6 +8,7 @@ import (
 
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // FuzzEnvelope checks that a unit loads no envelope except the one that the generator made, and
@@ -71,6 +72,7 @@ func startWithSmartCardParts(c *testInstance, kind order.Kind, suite order.Suite
 // TestLoadPartsFromSmartCards loads two key parts, with a crash before each of them, and checks
 // that the importer key is erased afterwards.
 func TestLoadPartsFromSmartCards(t *testing.T) {
+	level.CI(t)
 	for _, suite := range smartCardSuites() {
 		t.Run(suite.String(), func(t *testing.T) {
 			c := newTestInstance(t, 1, 0)
@@ -104,6 +106,7 @@ func TestLoadPartsFromSmartCards(t *testing.T) {
 // TestLoadPartsRejectsOtherSuitesAndOrders checks that a key part must have the suite of the order
 // and be encrypted to the importer key of that order.
 func TestLoadPartsRejectsOtherSuitesAndOrders(t *testing.T) {
+	level.CI(t)
 	for _, suite := range smartCardSuites() {
 		t.Run(suite.String(), func(t *testing.T) {
 			c := newTestInstance(t, 1, 0)

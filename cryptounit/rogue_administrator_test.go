@@ -10,6 +10,7 @@ import (
 
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // rogueAdministrator is an attacker: one of three administrators, of whom two must sign. He
@@ -285,6 +286,7 @@ func (l *rogueAdministrator) restoreFiles(files [3][]byte) {
 // TestRogueAdministratorCannotTakeOver lets the attacker try sequences of zeroize, imprint, enroll
 // and recover. Afterwards a quorum can still recover unit 2.
 func TestRogueAdministratorCannotTakeOver(t *testing.T) {
+	level.CI(t)
 	l := newRogueAdministrator(t)
 	tried := l.explore(nil, searchDepth)
 	t.Logf("the search tried %d actions", tried)

@@ -7,9 +7,12 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 func TestNoKeyIsReplacedInAStoreWithAFilter(t *testing.T) {
+	level.CI(t)
 	w := newInitializedCluster(t, 0)
 	create := func(ids ...ID) error {
 		view := w.view()

@@ -6,6 +6,8 @@ import (
 
 	"github.com/hashicorp/raft"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // versionsInBody implements VersionsOf for bodies with a byte for each version.
@@ -19,6 +21,7 @@ func versionsInBody(r *VaultRecord) (created []Time) {
 // TestASnapshotIsComparedWithTheState: the second replica misses a command or not, and goes on for
 // a short or a long time. The first one then gets its snapshot.
 func TestASnapshotIsComparedWithTheState(t *testing.T) {
+	level.CI(t)
 	vault := VaultRecord{ID: ID{9}, Kind: KindVault, Name: "vault", Revision: 1}
 	managed := func(id byte, revision uint64, versions ...byte) Command {
 		return &ChangeVaults{At: 1, Put: []VaultRecord{

@@ -11,6 +11,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/tests/fixtures/issuer"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"
 )
 
@@ -158,6 +159,7 @@ func TestTokensFromBeforeARestoreCountAsOld(t *testing.T) {
 }
 
 func TestAFullListStillRevokes(t *testing.T) {
+	level.CI(t)
 	c, ctx := newWorkloads(t), t.Context()
 	older, revoked := c.mustSignIn(), c.mustSignIn()
 	c.must(c.service.RevokeOwnToken(ctx, revoked))

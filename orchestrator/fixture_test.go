@@ -18,6 +18,7 @@ import (
 	"tumbler/kms"
 	o "tumbler/orchestrator"
 	"tumbler/tests/fixtures/daemon"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/testcluster"
 )
@@ -159,6 +160,7 @@ type otherCluster struct {
 }
 
 func newOtherCluster(t *testing.T) *otherCluster {
+	level.CI(t) // its import token needs an RSA key of 4096 bits
 	cluster, other := testcluster.New(t, testcluster.Options{}), &otherCluster{}
 	node := cluster.Nodes[0]
 	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: rest.Auditor{}, EnableAfter: 1, RestoreAfter: 1})

@@ -24,8 +24,8 @@ RACE := -race $(TAGS),failpoints \
 export GORACE ?= atexit_sleep_ms=0
 
 TEST ?= ./...
-# How many packages are tested at the same time. It is twice the processors, because tests with
-# clusters mostly wait.
+# How many packages, and tests of a package, run at the same time. It is twice the processors,
+# because tests with clusters mostly wait.
 PACKAGES ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 
 # $(RUN_TESTS) STEP PACKAGES $(WITH) FLAGS runs tests. tests/run says more.
@@ -34,7 +34,7 @@ RUN_RACE_TESTS = $(TESTING) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-race \
 	TUMBLER_BINARY_WITHOUT_RACE_DETECTOR=$(CURDIR)/bin/tumbler-points bin/run test
 # -vet=off, because `make lint` runs go vet. -count=1, because go does not see when the program of
 # the nodes has changed. The timeout is long because the machine may be busy with other programs.
-WITH = -- -vet=off -count=1 -timeout 60m -p $(PACKAGES)
+WITH = -- -vet=off -count=1 -timeout 60m -p $(PACKAGES) -parallel $(PACKAGES)
 # `make cover` sets COVERAGE. The tests and the programs that they start then write to COVER_DIR.
 COVER_DIR := $(CURDIR)/bin/coverage
 COVERED = $(if $(COVERAGE),$(COVERAGE) -exec 'env GOCOVERDIR=$(COVER_DIR)' \
@@ -86,7 +86,7 @@ cover: export GOFLAGS += $(QUICK)
 cover:
 	@rm -rf $(COVER_DIR); mkdir -p $(COVER_DIR)
 	@product=$$(go list ./... | grep -v ^tumbler/tests/ | paste -sd,); \
-	export COVERAGE="-cover -coverpkg=$$product"; $(call steps,deps test suites)
+	export COVERAGE="-cover -covermode=atomic -coverpkg=$$product"; $(call steps,deps test suites)
 	@$(TESTING) bin/run cover bin/coverage
 
 # The steps of these targets.

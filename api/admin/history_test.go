@@ -7,9 +7,11 @@ import (
 	"tumbler/api/client"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 )
 
 func TestHistoryUnderAStandingOrder(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	w := newTestCluster(t)
 	now := w.Now().Truncate(time.Second)

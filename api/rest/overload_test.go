@@ -14,6 +14,7 @@ import (
 
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 )
 
 // sendIncompleteRequest sends a request without the last byte of its body.
@@ -173,6 +174,7 @@ func TestErrorLogIsRateLimited(t *testing.T) {
 // TestSlowReadersDoNotBlockListsOfOthers lets callers request lists without reading the answers.
 // Other callers must still get their lists.
 func TestSlowReadersDoNotBlockListsOfOthers(t *testing.T) {
+	level.CI(t)
 	s := newTestServer(t)
 	tags := strings.Repeat(`,"`+strings.Repeat("x", 90)+`"`, 30)[1:]
 	key := `,{"type":"application/vnd.ibm.kms.key+json","name":"large","tags":[` + tags + `]}`

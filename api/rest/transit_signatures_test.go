@@ -19,6 +19,7 @@ import (
 	"testing"
 
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 )
 
 // publicKey returns the published public key of a version.
@@ -57,6 +58,7 @@ func isSignature(public crypto.PublicKey, hash crypto.Hash, digest []byte, text,
 }
 
 func TestSignaturesVerifyWithThePublishedKey(t *testing.T) {
+	level.CI(t)
 	v := newVault(t)
 	options := map[string]string{"jws": "marshaling_algorithm", "pkcs1v15": "signature_algorithm", "hash": "salt_length", "20": "salt_length", "": "salt_length"}
 	hashes := map[string]crypto.Hash{"sha2-224": crypto.SHA224, "sha2-256": crypto.SHA256, "sha2-384": crypto.SHA384, "sha2-512": crypto.SHA512}

@@ -233,6 +233,7 @@ func TestTransitRejectsWhatItCannotDo(t *testing.T) {
 }
 
 func TestWhatTransitReturnsCanBeSentBack(t *testing.T) {
+	level.CI(t)
 	level.WithoutRace(t)   // with it, each request of 22 MB takes half of its time limit
 	v := newSerialVault(t) // with the race detector, these requests need much of their time limit
 	largest := b64(make([]byte, 16<<20))

@@ -16,6 +16,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/transitkey"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 )
 
 var exportable = object{"exportable": true, "allow_plaintext_backup": true}
@@ -67,6 +68,7 @@ func TestAKeyLeavesOnlyWithFlagPolicyAndRole(t *testing.T) {
 }
 
 func TestImportedAndRestoredKeysSurviveARotation(t *testing.T) {
+	level.CI(t)
 	v := newVault(t)
 	v.setPolicies(`{"export":true}`)
 	wrappingKey, err := transitkey.ParsePublic(v.must("GET wrapping_key", nil).text("public_key"))

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	ck "tumbler/cryptoki"
+	"tumbler/tests/fixtures/level"
 )
 
 // comparisons has the functions that compare mechanisms with another implementation, by a pattern
@@ -48,6 +49,7 @@ var comparisons = map[string]func(*trial){
 // TestEveryMechanismAgreesWithAnotherImplementation fails for a new row until a comparison uses
 // each function that the row lists.
 func TestEveryMechanismAgreesWithAnotherImplementation(t *testing.T) {
+	level.CI(t)
 	patterns := map[string]*regexp.Regexp{}
 	for pattern := range comparisons {
 		patterns[pattern] = regexp.MustCompile(`^CKM_(IBM_)?(` + pattern + `)$`)
@@ -166,6 +168,7 @@ func constantsIn(path ...string) map[string]uint64 {
 }
 
 func TestNumbersAreThoseOfOtherLists(t *testing.T) {
+	level.CI(t)
 	lists := []map[string]uint64{
 		constantsIn(moduleDirs()["github.com/miekg/pkcs11"], "zconst.go"),
 		constantsIn(moduleDirs()["github.com/IBM-Cloud/hpcs-grep11-go"], "ep11", "header_consts.go"),

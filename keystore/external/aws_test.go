@@ -17,6 +17,8 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/kms"
 	"github.com/aws/aws-sdk-go-v2/service/kms/types"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // account is an account of AWS KMS.
@@ -78,6 +80,7 @@ func (p *account) moveAlias(t *testing.T, name, to string) {
 }
 
 func TestAWS(t *testing.T) {
+	level.CI(t)
 	server := localkms.New(t)
 	p := &account{newRelay(t, server.URL, &http.Transport{}, httptest.NewServer), server.Client(), map[string]string{}}
 	versionAlias := func(k *managed, version int) string { return fmt.Sprintf("tumbler/%s/%d", k.ID, version) }

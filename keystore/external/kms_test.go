@@ -14,6 +14,8 @@ import (
 
 	"github.com/google/uuid"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // otherCluster is a Tumbler cluster as a keystore.
@@ -64,6 +66,7 @@ func (p *otherCluster) createForeign(t *testing.T, name string) func() {
 }
 
 func TestAnotherCluster(t *testing.T) {
+	level.CI(t)
 	harness.WithoutRaceDetector(t) // with it, an import token takes very long
 	c := harness.NewCluster(t, 1, 1, harness.Configuration("keys: {enable_after: 1ms, restore_after: 1ms}"))
 	p := &otherCluster{relay: newRelay(t, "https://"+c.Node(1).Address(), c.Transport(), httptest.NewTLSServer), keys: c.KMS(), apiKey: c.APIKey}

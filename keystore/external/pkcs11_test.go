@@ -21,6 +21,8 @@ import (
 
 	"github.com/miekg/pkcs11"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // hsm is a token of SoftHSM2. Its session shares the library and the login with the keystores.
@@ -131,6 +133,7 @@ func (p *hsm) createForeign(t *testing.T, name string) func() {
 }
 
 func TestPKCS11(t *testing.T) {
+	level.CI(t)
 	p := &hsm{Cards: softhsm.New(t, "keys", "other")}
 	s := p.open(t)
 	require.NoError(t, s.Ping(t.Context()))

@@ -139,12 +139,3 @@ func Program(t *testing.T) string {
 	}
 	return os.Getenv(binaryEnv)
 }
-
-// SkipUnderRaceDetector skips a long test if the tests have the race detector. target is the make
-// target that runs the test without the race detector.
-func SkipUnderRaceDetector(t *testing.T, target string) {
-	t.Helper()
-	if level.Race {
-		t.Skipf("`make %s` runs it, without the race detector", target)
-	}
-}

@@ -34,7 +34,6 @@ func newUser(t *testing.T) *user {
 	}
 	u := &user{t: t, home: filepath.Join(t.TempDir(), "a user"), sourceURL: "file://" + must(t, "git", "rev-parse", "--show-toplevel")}
 	u.settings = fmt.Sprintf(`set -eo pipefail; unset MAKEFLAGS MAKELEVEL PREFIX DESTDIR SUDO_USER CGO_ENABLED GOEXPERIMENT
-		GOFLAGS=${GOFLAGS%%%% -trimpath} # keeps those of CI, and so its compiled packages
 		mkdir -p '%s'; cd '%[1]s'; export PATH="$PWD/prefix/bin:$PATH" TUMBLER_DEV_PORT=%d; `, u.home, port)
 	t.Cleanup(func() { _, _ = try("bash", "-c", u.settings+"tumbler dev down") }) // there may be no cluster
 	return u
