@@ -29,6 +29,9 @@ var All = []Release{
 	{Version: "0.8.0", Commit: "441be26f1ba04396e25e3106b986fad4335849e7", FeatureLevel: 8},
 }
 
+// Newest returns the last release of All.
+func Newest() Release { return All[len(All)-1] }
+
 // Format0 is the release before All. Its data must be converted, and its nodes cannot be members of
 // one cluster with later ones.
 var Format0 = Release{Version: "0.0.0", Commit: "73211af5cdb4c7bc4740abd4bfb6432d92262702"}

@@ -25,10 +25,25 @@ func writeSignInRule(s *site) {
 }
 
 func useSignInRule(s *site) {
-	token := s.field(s.post("/v1/auth/jwt/login", object{"role": "checkout", "jwt": kept[string](s)}), "auth", "client_token")
+	s.mustSignInToShop("jwt", object{"role": "checkout", "jwt": kept[string](s)})
+}
+
+// mustSignInToShop checks that a workload signs in, and gets only the keys of the key ring shop.
+func (s *site) mustSignInToShop(method string, login object) {
+	s.t.Helper()
+	token := s.field(s.post("/v1/auth/"+method+"/login", login), "auth", "client_token")
 	s.send(call{Request: "GET " + transit + "keys/invoices", APIKey: token})
 	s.send(call{Request: "GET " + transit + "keys/orders", APIKey: token, Status: http.StatusNotFound})
 }
+
+// writeCertificateRule lets the certificate that all calls have sign in.
+func writeCertificateRule(s *site) {
+	s.run("kms issuer add mesh --client-ca", s.Path("pki/ca.pem"))
+	s.run("kms sign-in-rule create billing --issuer mesh --subject tumbler://operator/admin --role Reader --only-key-ring shop")
+	useCertificateRule(s)
+}
+
+func useCertificateRule(s *site) { s.mustSignInToShop("cert", object{"name": "billing"}) }
 
 // writeRevokedToken keeps two tokens of one API key, and revokes the second.
 func writeRevokedToken(s *site) {
@@ -54,4 +69,20 @@ func writeRevokedCertificate(s *site) {
 
 func useRevokedCertificate(s *site) {
 	s.equal("the certificate is revoked", strings.Contains(s.MustRun("pki", "revoked"), "leaver"), true)
+}
+
+// writeRevocationFile leaves a revocation that no administrator has signed yet.
+func writeRevocationFile(s *site) {
+	s.run("pki client --name retiree --dir", s.Path("pki"))
+	s.MustRun("pki", "revoke", s.Path("pki/client-retiree.pem"), "--order", s.Path("revoke.order"))
+}
+
+// signRevocationFile signs and submits that file. The cluster must see that writeCards has added an
+// administrator since.
+func signRevocationFile(s *site) {
+	shown := s.MustRun("tke", "order", "sign", s.Path("revoke.order"), "--keynum", "1,2", "--yes")
+	s.equal("the signers see the owner", strings.Contains(shown, "tumbler://operator/retiree"), true)
+	if out, err := s.Run("tke", "order", "submit", s.Path("revoke.order")); err == nil || !strings.Contains(out, "names other administrators") {
+		s.t.Fatalf("the cluster should reject a revocation for earlier administrators: %v\n%s", err, out)
+	}
 }

@@ -122,6 +122,13 @@ func writeWorkstation(s *site) {
 	s.run("tke sigkey-sel --keynum 1,4")
 	s.run("tke cryptounit-add --units 1,2")
 	s.MustAddParts(4)
+	s.keepWorkstation()
+}
+
+// keepWorkstation saves the lists for useWorkstation. A later kind that adds to them calls it too.
+func (s *site) keepWorkstation() {
+	defer func(running string) { s.kind = running }(s.kind)
+	s.kind = "workstation"
 	s.keep(object{"tke sigkeys": s.run("tke sigkeys"), "tke mks": s.run("tke mks")})
 }
 
@@ -235,6 +242,13 @@ func writeReceipts(s *site) {
 	}
 	s.keep(verified)
 	s.recordGet(admin + "rotations")
+}
+
+// keepReceipt saves the receipt of the last rotation for verifyReceipts.
+func (s *site) keepReceipt(name string) {
+	s.file("administrators.der", s.ReadFile("tke/administrators-"+s.Instance+".der"))
+	s.run("tke rotation receipt --out", s.Path(name))
+	s.keep(object{name: s.verifyReceipt(name)})
 }
 
 func (s *site) verifyReceipt(name string) any {

@@ -24,7 +24,12 @@ const (
 func (s *site) createKey(name string, flags ...string) string {
 	s.t.Helper()
 	s.run("kms key create --name "+name+" --alias "+name, flags...)
-	return s.field(s.get(keys+name+"/metadata"), "resources", 0, "id")
+	return s.keyID(name)
+}
+
+func (s *site) keyID(alias string) string {
+	s.t.Helper()
+	return s.field(s.get(keys+alias+"/metadata"), "resources", 0, "id")
 }
 
 // wrap wraps the message, and returns the call that unwraps it.

@@ -20,6 +20,8 @@ type kind struct {
 	use     func(*site) // runs before and after rotations, so it must leave the data usable
 	consume func(*site) // runs once, after the rotations, and may use the data up
 	serve   func(*site) // starts a server that the cluster calls, for write and for the test
+
+	needsSoftHSM bool
 }
 
 // kinds are written, used and consumed in this order.
@@ -43,11 +45,16 @@ var kinds = []kind{
 	{name: "registrations", since: "0.1.0", write: writeRegistrations},
 	{name: "policies of keys", since: "0.1.0", write: writeKeyPolicies, consume: deleteAsSecondUser},
 	{name: "switched-off version", since: "0.2.0", write: writeSwitchedOffVersion, consume: switchVersionOn},
+	{name: "KMIP objects", since: "0.8.0", write: writeKMIP, use: useKMIP, consume: changeKMIP},
+	{name: "data keys of a bridge that is off", since: "0.8.0", write: writeDataKeys},
 	{name: "break-in", since: "0.2.0", write: writeBreakIn, use: useBreakIn},
 	{name: "API keys", since: "0.1.0", write: writeAPIKeys, consume: useAccessToken},
+	{name: "OpenID", since: "0.8.0", serve: serveProvider, write: writeOpenID, use: useOpenID, consume: endSession},
+	{name: "sign-in rule for a certificate", since: "0.8.0", write: writeCertificateRule, use: useCertificateRule},
 	{name: "sign-in rule of a team", since: "0.5.0", write: writeSignInRule, use: useSignInRule},
 	{name: "revoked token", since: "0.5.0", write: writeRevokedToken, consume: useRevokedToken},
 	{name: "revoked certificate", since: "0.5.0", write: writeRevokedCertificate, use: useRevokedCertificate},
+	{name: "revocation in a file", since: "0.8.0", write: writeRevocationFile, consume: signRevocationFile},
 	{name: "mount with its keys", since: "0.6.0", write: writeMount},
 	{name: "trimmed and restored key", since: "0.6.0", write: writeRestoredKey},
 	{name: "renewed token with a child", since: "0.6.0", write: writeChildToken, consume: useChildToken},
@@ -55,6 +62,7 @@ var kinds = []kind{
 	{name: "vault with an internal keystore", since: "0.1.0", write: writeVault, use: useVault},
 	{name: "keystore with /api/v2", since: "0.1.0", write: writeKMSKeystore, use: useKMSKeystore},
 	{name: "keystore in AWS", since: "0.1.0", serve: serveAWS, write: writeAWSKeystore, use: useAWSKeystore},
+	{name: "keystore in a PKCS #11 token", since: "0.8.0", needsSoftHSM: true, write: writeTokenKeystore, use: useTokenKeystore},
 	{name: "approval in a vault", since: "0.1.0", write: writeApproval, consume: approve},
 	{name: "import token", since: "0.1.0", write: writeImportToken, use: useImportToken},
 	{name: "policies of the instance", since: "0.1.0", write: writeInstancePolicies},
@@ -66,7 +74,10 @@ var kinds = []kind{
 	{name: "invitations", since: "0.1.0", write: writeInvitations, consume: setUpFromInvitations},
 	{name: "unit file sealed by a transit engine", since: "0.1.0", write: writeSealedUnit, consume: openSealedUnit},
 	{name: "workstation", since: "0.1.0", write: writeWorkstation, use: useWorkstation},
+	{name: "smart cards", since: "0.8.0", needsSoftHSM: true, write: writeCards, use: useCards, consume: useKeyPartsOnCards},
 	{name: "standing order", since: "0.2.0", write: writeStandingOrder, use: verifyReceipts, consume: endStandingOrder},
+	{name: "audit sink", since: "0.8.0", serve: serveAuditSink, write: writeAuditSink, consume: continueAuditSink},
+	{name: "scheduled backup", since: "0.8.0", write: writeSchedule, consume: replaceScheduledBackup},
 	{name: "notifications and webhook", since: "0.1.0", serve: serveWebhook, write: writeNotifications, consume: checkWebhook},
 
 	// Consuming these stops or replaces the cluster, so add new kinds above.
@@ -74,8 +85,11 @@ var kinds = []kind{
 	{name: "retired master key", since: "0.1.0", write: writeRetiredKey, consume: restoreWithRetiredKey},
 	{name: "rescue", since: "0.3.0", write: writeRescue, consume: restoreRescue},
 	{name: "receipts", since: "0.1.0", write: writeReceipts, use: verifyReceipts},
+	{name: "purged key in a rewrap", since: "0.8.0", write: writePurgedKey, consume: sweepPurgedKey},
 	{name: "held blobs of the current master key", since: "0.1.0", write: writeHeldBlobs, use: useHeldBlobs},
 	{name: "open rotation", since: "0.1.0", write: writeOpenRotation, use: useHeldBlobs},
+	{name: "KMIP objects in the log", since: "0.8.0", write: writeKMIP, use: useKMIP},
+	{name: "data key in the log", since: "0.8.0", write: writeNewestDataKey},
 	{name: "backup", since: "0.1.0", write: writeBackup, consume: restoreBackup},
 }
 

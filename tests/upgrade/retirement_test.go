@@ -75,9 +75,7 @@ func writeStandingOrder(s *site) {
 	})
 	s.MustRun(words(create + "731d")...)
 	s.waitForRetirement()
-	s.file("administrators.der", s.ReadFile("tke/administrators-"+s.Instance+".der"))
-	s.run("tke rotation receipt --out", s.Path("derived.receipt"))
-	s.keep(object{"derived.receipt": s.verifyReceipt("derived.receipt")})
+	s.keepReceipt("derived.receipt")
 }
 
 func endStandingOrder(s *site) {

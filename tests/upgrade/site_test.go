@@ -18,6 +18,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -28,12 +29,14 @@ import (
 
 // The archives contain these ports, so they never change. Package harness keeps them free.
 const (
-	basePort    = 12_500 // the two nodes are at 12510 and 12520
-	invitedPort = 12_530 // three nodes, 10 ports apart
-	sealedPort  = 12_560
-	awsPort     = 12_570
-	webhookPort = 12_571
-	oldPort     = 12_572 // the old service of a bridge
+	basePort     = 12_500 // the two nodes are at 12510 and 12520
+	invitedPort  = 12_530 // three nodes, 10 ports apart
+	sealedPort   = 12_560
+	awsPort      = 12_570
+	webhookPort  = 12_571
+	oldPort      = 12_572 // the old service of a bridge
+	providerPort = 12_573 // of OpenID
+	sinkPort     = 12_574 // of the audit log
 )
 
 // archive is the content of archiveFile.
@@ -61,12 +64,15 @@ type site struct {
 	tokens         map[string]string // access tokens, by the secret of their API key
 	firstDelivered atomic.Uint64     // number of the first notification that the webhook has accepted
 	webhookIsDown  atomic.Bool
+	firstAuditLine sync.Map                  // that the audit sink has got, by the number of the node
+	signIDToken    func(nonce string) string // with the key of the OpenID provider
+	cardOrders     int                       // how many API keys a smart card has ordered
 }
 
 const (
 	// siteSettings are added to the configurations that `tumbler dev` has written.
 	siteSettings = `keys: {enable_after: 1ms, restore_after: 1ms, purge_after: 1ms, destroy_after: 1ms}
-keystores: {ca: ../pki/ca.pem}
+keystores: {ca: ../pki/ca.pem, pkcs11_modules: {softhsm: ` + softHSM + `}}
 webhooks: [{url: "http://127.0.0.1:12571/events?secret", secret_file: ../webhook.secret}]
 `
 	// testSettings let nodes run on a busy machine with a small disk. Archives do not have them.
@@ -76,14 +82,15 @@ webhooks: [{url: "http://127.0.0.1:12571/events?secret", secret_file: ../webhook
 // newSite starts a new cluster with the programs in bin.
 func newSite(t *testing.T, bin string) *site {
 	s := &site{t: t, bin: bin, archive: archive{Calls: map[string][]call{}, Values: map[string]json.RawMessage{}}}
-	program := filepath.Join(bin, "tumbler")
+	program := filepath.Join(bin, "tumbler-cards")
 	s.Cluster = harness.AdoptDevCluster(t, basePort, func(dir string) {
-		s.execute(nil, program, "dev", "up", "--dir", dir, "--nodes", "1+1", "--base-port", fmt.Sprint(basePort))
+		s.execute(nil, program, "dev", "up", "--dir", dir, "--nodes", "1+1", "--kmip", "--base-port", fmt.Sprint(basePort))
 		s.execute(nil, program, "dev", "down", "--dir", dir)
 	})
 	harness.WithProgram(program)(s.Cluster)
 	s.file("webhook.secret", "whsec_"+encode("the secret of the test's webhook"))
 	s.editConfigs(func(text string) string { return text + siteSettings + testSettings })
+	s.plugInTokens()
 	s.Start(s.All()...)
 	return s
 }
@@ -118,6 +125,7 @@ func openSite(t *testing.T, path string) *site {
 	s.editConfigs(func(text string) string { return text + testSettings })
 	s.SetClock(time.Until(s.archive.Stopped.Add(time.Minute)), s.All()...)
 	s.CommandEnv = []string{"TUMBLER_CLOCK=" + s.Node(1).Path("clock")}
+	s.plugInTokens()
 	s.renewCertificates("pki")
 	return s
 }
@@ -151,6 +159,16 @@ func (s *site) editConfigs(edit func(string) string) {
 	}
 }
 
+// addSettings adds a line to the configuration of a node, and restarts the node.
+func (s *site) addSettings(number uint32, line string) {
+	name := fmt.Sprintf("node-%d/node.yaml", number)
+	s.ReplaceFile(name, line+"\n"+s.ReadFile(name))
+	s.Stop(number)
+	s.Start(number)
+	s.WaitReady()
+	s.disconnect()
+}
+
 // startCopy starts the nodes of an archive, which notice that their files were copied.
 func (s *site) startCopy() {
 	for _, n := range s.Nodes {
@@ -170,6 +188,9 @@ func (s *site) in(name string, k kind, f func(*site)) {
 	defer func() { s.t, s.kind = parent, parentKind }()
 	s.Sub(name, func(t *testing.T) {
 		s.t, s.kind = t, k.name
+		if k.needsSoftHSM {
+			s.needSoftHSM()
+		}
 		s.disconnect() // the last kind may have restarted the node
 		f(s)
 	})

@@ -16,6 +16,8 @@ import (
 	"testing"
 
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 	"tumbler/tests/release"
 )
@@ -31,11 +33,12 @@ var checksums = map[string]string{
 	"0.5.0-a3cddd11.tar.gz": "776f467a191daefc0fc97f6ee2f92acbeb6afe00a0cb3b6f0a55d07bd993bd39",
 	"0.6.0-280d4fd6.tar.gz": "5d20c7ad68111a2b2bc88f298131f671ddf8bb85635fd7c0ba33aae6b54f5379",
 	"0.7.0-4553152c.tar.gz": "867f04320e3fb4d288d8f544d966a4307c06e0af5b51a5593a4e2427015c6a85",
+	"0.8.0-441be26f.tar.gz": "d6498b31aca8b64efb87af5258de3cba4eb2609b46c09329837375bededbfbba",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
 
-var releases = flag.Bool("releases", false, "use the data of all releases, and not only of the oldest and the two newest")
+var releases = flag.Bool("releases", false, "use the data of all releases, as with TUMBLER_LONG=1")
 
 func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
@@ -90,14 +93,16 @@ func TestEveryReleaseAndFeatureLevelIsFrozen(t *testing.T) {
 // data.
 func TestFreezeTheNewestRelease(t *testing.T) {
 	if !*keep {
+		level.Long(t)
 		t.Skip("`make keep` writes the archive of a release")
 	}
-	r := release.All[len(release.All)-1]
+	r := release.Newest()
 	path := archiveOf(r)
 	if _, err := os.Lstat(path); err == nil || checksums[filepath.Base(path)] != "" {
 		t.Fatalf("release %s is frozen already, and %s is never written again. For a new release, add a row to release.All", r.Version, path)
 	}
-	s := newSite(t, r.Build(t, "build", "module"))
+	need.Programs(t, "git", "make", "gcc", "pkcs11-tool", "softhsm2-util")
+	s := newSite(t, r.Build(t, "cards", "module"))
 	all := kindsOf(t, r)
 	s.serve(all)
 	for _, k := range all {
@@ -114,14 +119,17 @@ func TestFreezeTheNewestRelease(t *testing.T) {
 // TestTheDataOfEveryReleaseWorks uses every kind of data in the open rotation, after it, and after
 // two more rotations. Then it does what can be done only once, such as restoring the backup.
 // At last it finalizes the upgrade, rotates as after a break-in, and restores a rescue of the
-// release's own disks.
+// release's own disks. With -short it has only the newest release, and ends after the open rotation.
 func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	for i, r := range release.All {
 		t.Run(r.Version, func(t *testing.T) {
+			if r != release.Newest() {
+				level.CI(t)
+			}
 			if !*releases && i > 0 && i < len(release.All)-2 {
-				t.Skip("each release takes most of a minute, so only `make test-releases` uses all")
+				level.Long(t)
 			}
 			s := openSite(t, archiveOf(r))
 			s.kinds = kindsOf(t, r)
@@ -130,12 +138,17 @@ func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 					"and give a new one the next release as since", s.archive.Kinds)
 			}
 			s.serve(s.kinds)
-			s.rescueStoppedNodes()
+			if !testing.Short() {
+				s.rescueStoppedNodes()
+			}
 			s.startCopy()
 			s.MustHaveEqualDigests() // one node has replayed the log, and the other has opened the store
 			s.useAll("in the open rotation")
 			completeOpenRotation(s)
 			s.useAll("after the open rotation")
+			if testing.Short() {
+				return
+			}
 			s.rotateFromKeyParts("3 4")
 			s.MustRun("tke", "auto-mk-rotate", "--policy", "online")
 			s.useAll("after new rotations")
@@ -151,6 +164,7 @@ func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 // TestTheRootKeysOfAnEarlierCommitWork opens an archive from before commit 9ec2e77b. It has the
 // formats of 0.1.0, root keys, a backup and an open rotation.
 func TestTheRootKeysOfAnEarlierCommitWork(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	harness.WithoutRaceDetector(t)
 	c, keys := harness.OpenSavedData(t, "testdata/0.1.0.tar.gz")

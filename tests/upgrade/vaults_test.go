@@ -57,7 +57,7 @@ func (s *site) sync(key string) {
 func (s *site) mustDistributeAgain(vault, name string) {
 	s.t.Helper()
 	s.equal("the HMAC with the keystore's copy", s.hmac(name), kept[string](s))
-	id := s.field(s.get(keys+name+"/metadata"), "resources", 0, "id")
+	id := s.keyID(name)
 	s.send(call{Request: "DELETE " + keys + id})
 	s.purge(id)
 	s.sync(name + " --vault " + vault)
