@@ -4,14 +4,14 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // TestNoCommitTakesBackARecordedFact guards the records that have no checksum yet: that of the
 // interface, and that of the newest feature level. Every commit on main counts as released.
 func TestNoCommitTakesBackARecordedFact(t *testing.T) {
-	if !*releases {
-		t.Skip("needs the Git history: give -releases")
-	}
+	level.CI(t)
 	git := func(args ...string) string {
 		out, err := exec.CommandContext(t.Context(), "git", args...).Output()
 		if err != nil {

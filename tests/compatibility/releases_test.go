@@ -10,10 +10,11 @@ import (
 	"strings"
 	"testing"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/release"
 )
 
-var releases = flag.Bool("releases", false, "compare with the releases in the Git history")
+var releases = flag.Bool("releases", false, "compare with the releases in the Git history, as with TUMBLER_LONG=1")
 
 // goCommand runs a program of the Go toolchain with the settings of a release, and returns its
 // output.
@@ -36,7 +37,7 @@ func goCommand(t *testing.T, dir, cgo, program string, args ...string) string {
 // record has. It also sees the code that needs cgo.
 func TestGoProgramsForEachReleaseStillCompile(t *testing.T) {
 	if !*releases {
-		t.Skip("needs the Git history: give -releases")
+		level.Long(t)
 	}
 	apidiff := filepath.Join(t.TempDir(), "apidiff")
 	goCommand(t, "../..", "0", "go", "build", "-modfile=scripts/apidiff.mod", "-o", apidiff, "golang.org/x/exp/cmd/apidiff")

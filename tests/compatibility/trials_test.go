@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // A trial is a change of the source, with the beginning of a fact that it must break.
@@ -34,9 +36,7 @@ var renamedWithAlias = strings.NewReplacer(
 
 // TestBreaksAreNoticed checks the readers themselves.
 func TestBreaksAreNoticed(t *testing.T) {
-	if !*releases {
-		t.Skip("reads the source a second time: give -releases")
-	}
+	level.CI(t) // it reads the source a second time
 	edited, err := source(t).Edited(func(_, text string) string {
 		for _, trial := range trials {
 			text = strings.ReplaceAll(text, trial.old, trial.new)

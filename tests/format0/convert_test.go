@@ -12,13 +12,14 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
 const keyOfNode3 = " --sealing-key node-3/sealing.key"
 
 func TestConvertedDataWorksBeforeAndAfterARotation(t *testing.T) {
-	for _, test := range []struct {
+	for i, test := range []struct {
 		name, sources string
 		moment        string // whose keys the sources have
 		warns         string
@@ -35,6 +36,9 @@ func TestConvertedDataWorksBeforeAndAfterARotation(t *testing.T) {
 		},
 	} {
 		t.Run(test.name, func(t *testing.T) {
+			if i > 0 {
+				level.CI(t)
+			}
 			t.Parallel()
 			f := thaw(t)
 			for _, name := range test.remove {
@@ -77,6 +81,7 @@ func TestConvertedDataWorksBeforeAndAfterARotation(t *testing.T) {
 }
 
 func TestAnOperationalNodeConvertsAlone(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := thaw(t)
 	out := f.mustRun("cluster backup convert node-1/data --sealing-key node-1/sealing.key --out new.tumbler")

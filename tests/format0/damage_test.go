@@ -9,6 +9,8 @@ import (
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 const (
@@ -17,6 +19,7 @@ const (
 )
 
 func TestADamagedFileOfANodeIsRefused(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := thaw(t)
 	metas, err := filepath.Glob(f.path("node-3/data/raft/snapshots/*/meta"))
@@ -75,6 +78,7 @@ func TestAnEntryThatRaftCannotHaveWrittenIsRefused(t *testing.T) {
 }
 
 func TestALogThatMayLackItsLastWriteGivesAWarning(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	const warning, pageSize, fieldAt = "may lack its last write", 4096, 32
 	f := thaw(t)

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 )
 
 // flipped returns a copy of data in which one bit is changed.
@@ -42,6 +43,7 @@ func TestOldReceiptsVerify(t *testing.T) {
 }
 
 func TestOldDataIsNotCalledDamaged(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := thaw(t)
 	f.mustRun("cluster backup convert open.tumbler --out new.tumbler" + keyOfNode3)
@@ -90,6 +92,7 @@ func TestNewerDataNeedsANewerRelease(t *testing.T) {
 }
 
 func TestBadInputIsRefusedWhole(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := thaw(t)
 	const convert = "cluster backup convert --out out.tumbler" + keyOfNode3 + " "

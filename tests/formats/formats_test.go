@@ -38,7 +38,7 @@ var frozen = map[uint32]string{
 
 // readFrozen returns the facts of all frozen levels, and the highest of these levels.
 func readFrozen(t *testing.T) (facts []fact, last uint32) {
-	last = max(release.All[len(release.All)-1].FeatureLevel, uint32(len(frozen)))
+	last = max(release.Newest().FeatureLevel, uint32(len(frozen)))
 	for level := uint32(1); level <= last; level++ {
 		text, err := os.ReadFile(recordFile(level))
 		check(t, err)

@@ -49,11 +49,11 @@ type listedPackage struct {
 	GoFiles, Imports        []string
 }
 
-// goList lists packages as a release builds them.
-func goList(t *testing.T, args ...string) (packages []listedPackage) {
+// goList lists packages with the tags of a release, and with further variables.
+func goList(t *testing.T, env []string, args ...string) (packages []listedPackage) {
 	flags := []string{"list", "-tags", "hashicorpmetrics,pebblegozstd", "-json=ImportPath,Dir,Export,GoFiles,Imports"}
 	command := exec.CommandContext(t.Context(), "go", append(flags, args...)...)
-	command.Dir, command.Stderr, command.Env = "../..", os.Stderr, append(os.Environ(), "CGO_ENABLED=0")
+	command.Dir, command.Stderr, command.Env = "../..", os.Stderr, append(os.Environ(), env...)
 	out, err := command.Output()
 	check(t, err)
 	for d := json.NewDecoder(bytes.NewReader(out)); d.More(); {
@@ -83,13 +83,13 @@ func loadSource(t *testing.T) *source {
 		check(t, err)
 		check(t, json.Unmarshal(text, &overlay))
 	}
-	product := slices.DeleteFunc(goList(t, "-deps", "./..."), func(p listedPackage) bool { return !isProduct(p.ImportPath) })
+	product := slices.DeleteFunc(goList(t, []string{"CGO_ENABLED=0"}, "-deps", "./..."), func(p listedPackage) bool { return !isProduct(p.ImportPath) })
 	args := []string{"-export"}
 	for _, p := range product {
 		args = append(args, slices.DeleteFunc(p.Imports, isProduct)...)
 	}
 	exports := map[string]string{}
-	for _, p := range goList(t, args...) {
+	for _, p := range goList(t, nil, args...) { // with the settings of the tests, the build cache has them
 		exports[p.ImportPath] = p.Export
 	}
 

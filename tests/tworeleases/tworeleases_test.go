@@ -1,6 +1,6 @@
 // Package tworeleases_test upgrades a cluster of an earlier release to the program of this source
-// tree while clients call it. It builds that release from the Git history, so it runs only with the
-// flag -releases. It needs gcc and pkcs11-tool.
+// tree while clients call it. It builds that release from the Git history, so it does not run with
+// -short. It needs gcc and pkcs11-tool.
 package tworeleases_test
 
 import (
@@ -15,15 +15,16 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/need"
 	"tumbler/tests/harness"
 	"tumbler/tests/release"
 )
 
-var releases = flag.Bool("releases", false, "build earlier releases from Git, and run the tests")
+var releases = flag.Bool("releases", false, "run the long form, as with TUMBLER_LONG=1")
 
 func TestMain(m *testing.M) {
-	if flag.Parse(); !*releases {
+	if flag.Parse(); testing.Short() {
 		os.Exit(m.Run()) // without building a program
 	}
 	os.Exit(harness.Main(m))
@@ -44,35 +45,25 @@ type upgrade struct {
 
 const recoveryNode = 3
 
-// TestUpgrade upgrades from the oldest release, and from the newest one.
+func isLong() bool { return *releases || level.IsLong() }
+
+// TestUpgrade upgrades from the newest release. Its long form also does that from the oldest one,
+// and goes back in between.
 func TestUpgrade(t *testing.T) {
-	if !*releases {
-		t.Skip("it builds earlier releases from Git: give the flag -releases")
+	level.CI(t)
+	need.Programs(t, "git", "make", "gcc", "pkcs11-tool")
+	from := []release.Release{release.Newest()}
+	if isLong() {
+		from = slices.Insert(from, 0, release.All[0])
 	}
-	need.Programs(t, "gcc", "pkcs11-tool")
-	for _, r := range slices.Compact([]release.Release{release.All[0], release.All[len(release.All)-1]}) {
+	for _, r := range from {
 		t.Run(r.Version, func(t *testing.T) {
 			u := newUpgrade(t, r)
 			u.step("OldNodes", u.useBothCommandLines)
 			u.step("UpgradeInARotation", func(t *testing.T) { u.replaceInRotation(t, u.new) })
-			u.step("BackupOfNewNodes", u.restoreWithOldProgram)
-			u.step("GoBackInARotation", func(t *testing.T) { u.replaceInRotation(t, u.old) })
-			u.step("UpgradeOneNode", func(t *testing.T) {
-				u.restart(t, 1, u.new)
-				u.WaitForOutput("runs a release that supports feature level", finalize...)
-			})
-			u.step("SnapshotFromOldToNew", func(t *testing.T) { u.sendSnapshot(t, 2, 1) })
-			u.step("RotationWithOldLeader", func(*testing.T) { u.rotate(2) })
-			u.step("SnapshotFromNewToOld", func(t *testing.T) { u.sendSnapshot(t, 1, 2) })
-			u.step("RotationWithNewLeader", func(t *testing.T) {
-				u.restart(t, recoveryNode, u.new) // so that the new release generates the master key
-				u.rotate(1)
-				u.useBothCommandLines(t)
-			})
-			u.step("UpgradeTheLastNode", func(t *testing.T) {
-				u.restart(t, 2, u.new)
-				u.useBothCommandLines(t)
-			})
+			if isLong() {
+				u.goBackAndUpgradeAgain()
+			}
 			u.step("Finalize", u.finalize)
 			u.step("OldProgramIsRefused", u.startOldProgram)
 			u.step("RotationAfterFinalize", func(t *testing.T) {
@@ -84,9 +75,33 @@ func TestUpgrade(t *testing.T) {
 				u.load.stop()
 				u.load.mustHaveWrites(t, 0)
 			})
-			u.Sub("AfterABreakIn", u.rotateAfterBreakIn)
+			if isLong() {
+				u.Sub("AfterABreakIn", u.rotateAfterBreakIn)
+			}
 		})
 	}
+}
+
+// goBackAndUpgradeAgain also has both releases exchange backups, snapshots and master keys.
+func (u *upgrade) goBackAndUpgradeAgain() {
+	u.step("BackupOfNewNodes", u.restoreWithOldProgram)
+	u.step("GoBackInARotation", func(t *testing.T) { u.replaceInRotation(t, u.old) })
+	u.step("UpgradeOneNode", func(t *testing.T) {
+		u.restart(t, 1, u.new)
+		u.WaitForOutput("runs a release that supports feature level", finalize...)
+	})
+	u.step("SnapshotFromOldToNew", func(t *testing.T) { u.sendSnapshot(t, 2, 1) })
+	u.step("RotationWithOldLeader", func(*testing.T) { u.rotate(2) })
+	u.step("SnapshotFromNewToOld", func(t *testing.T) { u.sendSnapshot(t, 1, 2) })
+	u.step("RotationWithNewLeader", func(t *testing.T) {
+		u.restart(t, recoveryNode, u.new) // so that the new release generates the master key
+		u.rotate(1)
+		u.useBothCommandLines(t)
+	})
+	u.step("UpgradeTheLastNode", func(t *testing.T) {
+		u.restart(t, 2, u.new)
+		u.useBothCommandLines(t)
+	})
 }
 
 // newUpgrade starts a cluster of the release, and its clients. Commands run the old program.
@@ -103,7 +118,9 @@ func newUpgrade(t *testing.T, r release.Release) *upgrade {
 	u.keys = u.MustImportKeys(300)
 	u.createToken(t)
 	u.createVault()
-	u.truncateLogs(t)
+	if isLong() {
+		u.truncateLogs(t)
+	}
 	u.load = startLoad(t, u.Cluster)
 	return u
 }

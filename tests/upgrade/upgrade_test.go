@@ -119,7 +119,8 @@ func TestFreezeTheNewestRelease(t *testing.T) {
 // TestTheDataOfEveryReleaseWorks uses every kind of data in the open rotation, after it, and after
 // two more rotations. Then it does what can be done only once, such as restoring the backup.
 // At last it finalizes the upgrade, rotates as after a break-in, and restores a rescue of the
-// release's own disks. With -short it has only the newest release, and ends after the open rotation.
+// release's own disks. With -short it has only the newest release, and ends after the open
+// rotation.
 func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 	t.Parallel()
 	harness.WithoutRaceDetector(t)

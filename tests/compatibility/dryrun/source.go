@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
@@ -44,36 +45,28 @@ func Load(dir string) (*Source, error) {
 	if err != nil {
 		return nil, err
 	}
-	roots, err := list(dir, "-find", "./...")
+	all, err := list(dir, []string{"CGO_ENABLED=0"}, "-deps", "./...")
 	if err != nil {
 		return nil, err
 	}
-	arguments := []string{"-export", "-deps", "-json=ImportPath,Export,GoFiles"}
-	for path := range strings.FieldsSeq(string(roots)) {
-		if !strings.HasPrefix(path, "tumbler/tests/") {
-			arguments = append(arguments, path)
-		}
-	}
-	listed, err := list(dir, arguments...)
-	if err != nil {
-		return nil, err
-	}
-	s, exports := Source{Dir: dir, Positions: token.NewFileSet()}, map[string]string{}
-	for decoder := json.NewDecoder(bytes.NewReader(listed)); decoder.More(); {
-		var p struct {
-			ImportPath, Export string
-			GoFiles            []string
-		}
-		if err := decoder.Decode(&p); err != nil {
-			return nil, err
-		}
-		exports[p.ImportPath] = p.Export
-		if below, ok := strings.CutPrefix(p.ImportPath, "tumbler/"); ok {
+	s, imports := Source{Dir: dir, Positions: token.NewFileSet()}, []string{"-export"}
+	for _, p := range all {
+		if below, ok := strings.CutPrefix(p.ImportPath, "tumbler/"); ok && !strings.HasPrefix(below, "tests/") {
 			for i, name := range p.GoFiles {
 				p.GoFiles[i] = filepath.Join(below, name)
 			}
 			s.Packages = append(s.Packages, &Package{path: p.ImportPath, names: p.GoFiles})
+			imports = append(imports, slices.DeleteFunc(p.Imports, func(path string) bool { return strings.HasPrefix(path, "tumbler/") })...)
 		}
+	}
+	// With the settings of the tests, the build cache has these packages already.
+	compiled, err := list(dir, nil, imports...)
+	if err != nil {
+		return nil, err
+	}
+	exports := map[string]string{}
+	for _, p := range compiled {
+		exports[p.ImportPath] = p.Export
 	}
 	s.others = importer.ForCompiler(s.Positions, "gc", func(path string) (io.ReadCloser, error) {
 		return os.Open(exports[path])
@@ -81,19 +74,31 @@ func Load(dir string) (*Source, error) {
 	return s.Edited(func(_, text string) string { return text })
 }
 
-// list runs `go list` with the settings of a release, so that it finds the compiled packages.
-func list(dir string, arguments ...string) ([]byte, error) {
-	flags := []string{"list", "-buildvcs=false", "-trimpath", "-tags=hashicorpmetrics,pebblegozstd"}
+type listedPackage struct {
+	ImportPath, Export string
+	GoFiles, Imports   []string
+}
+
+// list runs `go list` with the tags and the experiment of a release, and with further variables.
+func list(dir string, env []string, arguments ...string) (packages []listedPackage, _ error) {
+	flags := []string{"list", "-buildvcs=false", "-tags=hashicorpmetrics,pebblegozstd", "-json=ImportPath,Export,GoFiles,Imports"}
 	command := exec.Command("go", append(flags, arguments...)...)
 	command.Dir = dir
-	command.Env = append(command.Environ(), "CGO_ENABLED=0", "GOEXPERIMENT=runtimesecret")
+	command.Env = slices.Concat(command.Environ(), env, []string{"GOEXPERIMENT=runtimesecret"})
 	var problems bytes.Buffer
 	command.Stderr = &problems
 	out, err := command.Output()
 	if err != nil {
 		return nil, fmt.Errorf("go list in %s: %w\n%s", dir, err, &problems)
 	}
-	return out, nil
+	for decoder := json.NewDecoder(bytes.NewReader(out)); decoder.More(); {
+		var p listedPackage
+		if err := decoder.Decode(&p); err != nil {
+			return nil, err
+		}
+		packages = append(packages, p)
+	}
+	return packages, nil
 }
 
 // Edited returns the source with the text that edit returns for each file. It changes no file.
