@@ -226,10 +226,12 @@ func DrainBody(w http.ResponseWriter, r *http.Request) {
 	if r.ProtoMajor != 1 || r.ContentLength == 0 {
 		return // HTTP/2 closes only the stream of the request, and keeps the connection
 	}
-	control := http.NewResponseController(w)
-	if r.Header.Get("Expect") == "" && control.SetReadDeadline(time.Now().Add(drainTimeout)) == nil {
-		if _, err := io.CopyN(io.Discard, r.Body, maxDrainBytes); errors.Is(err, io.EOF) {
-			_ = control.SetReadDeadline(time.Time{}) // the same call has just succeeded
+	control, deadline := http.NewResponseController(w), time.Now().Add(drainTimeout)
+	if r.Header.Get("Expect") == "" && control.SetReadDeadline(deadline) == nil {
+		_, err := io.CopyN(io.Discard, r.Body, maxDrainBytes)
+		// After the body, net/http reads on to notice a closed connection. If that read has reached the
+		// deadline on a busy machine, it has cancelled all later requests of the connection.
+		if errors.Is(err, io.EOF) && control.SetReadDeadline(time.Time{}) == nil && time.Now().Before(deadline) {
 			return
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"crypto/tls"
 	"io"
 	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
 	"time"
 
@@ -124,5 +126,37 @@ func TestAStrangerWhoSendsHEADKeepsTheConnection(t *testing.T) {
 			t.Fatalf("request %d: %v", i, err)
 		}
 		_ = response.Body.Close() // it is empty
+	}
+}
+
+// stalledBody has no more bytes, but says so only when its request is cancelled.
+type stalledBody struct{ request *http.Request }
+
+func (b stalledBody) Read([]byte) (int, error) {
+	<-b.request.Context().Done()
+	return 0, io.EOF
+}
+
+// On a busy machine, the deadline of DrainBody can pass although the body has been read.
+func TestALateDrainCancelsNoLaterRequest(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Context().Err() != nil {
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		_, _ = io.ReadAll(r.Body)
+		late := *r
+		late.Body = io.NopCloser(stalledBody{r})
+		DrainBody(w, &late)
+	}))
+	defer server.Close()
+	for i := range 2 {
+		answer, err := server.Client().Post(server.URL, "text/plain", strings.NewReader("body"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if answer.Body.Close(); answer.StatusCode != http.StatusOK {
+			t.Errorf("request %d was cancelled before it began", i+1)
+		}
 	}
 }
