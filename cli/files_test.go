@@ -93,7 +93,6 @@ type fileReader struct {
 // and other tools save it. TestFilesOfPeopleHaveOneReader in tests/layers finds new readers.
 func TestEveryReaderTakesEveryVariant(t *testing.T) {
 	level.CI(t)
-	parallel(t)
 	for name, readers := range map[string]func(*testing.T) []fileReader{
 		"clients": readersOfClients, "administrators": readersOfAdministrators, "nodes": readersOfNodes, "cards": readersForCards,
 		"services": readersForServices, "signing": readersForASigningService, "directories": readersOfDirectories, "API keys": readersThatCheckAPIKeys,

@@ -39,7 +39,6 @@ func edit(t *testing.T, dir, name, from, to string) {
 }
 
 func TestSignatureKeysOnSmartCards(t *testing.T) {
-	parallel(t)
 	cards := softhsm.New(t, "alice", "bob")
 	f := newFakeCluster(t, 2, 1)
 	out := f.mustRun("Alice A.\n"+softhsm.PIN+"\n", "tke", "sigkey-add", "--card", cards.URI("alice"))
@@ -108,7 +107,6 @@ func mustAddCards(p *realCluster, cards *softhsm.Cards, names ...string) {
 
 // TestAMasterKeyFromSmartCards loads a master key from cards that support different mechanisms.
 func TestAMasterKeyFromSmartCards(t *testing.T) {
-	parallel(t)
 	for mechanisms, suite := range map[string]order.Suite{"ALL": order.SuiteECDH, "-,CKM_ECDH1_DERIVE": order.SuiteRSA, "-,CKM_SHA256": order.SuiteECDH} {
 		t.Run(mechanisms, func(t *testing.T) {
 			cards := softhsm.New(t, "alice", "bob")
@@ -135,7 +133,6 @@ func TestAMasterKeyFromSmartCards(t *testing.T) {
 }
 
 func TestSmartCardsAndFilesTogether(t *testing.T) {
-	parallel(t)
 	cards := softhsm.New(t, "alice")
 	p := newPartsCluster(t, 1, false, "Bob", "Carol")
 	p.mustAddParts(7)
@@ -157,7 +154,6 @@ func TestSmartCardsAndFilesTogether(t *testing.T) {
 }
 
 func TestKeyPartsOnSmartCardsAreCheckedAgainstTheirFiles(t *testing.T) {
-	parallel(t)
 	cards := softhsm.New(t, "alice", "bob")
 	p := newPartsCluster(t, 1, false, "Alice")
 	p.env[signing.EnvCardPIN] = softhsm.PIN
@@ -190,7 +186,6 @@ func TestKeyPartsOnSmartCardsAreCheckedAgainstTheirFiles(t *testing.T) {
 // TestThreeButtonsWithSmartCards loads, commits and activates a master key in the browser.
 // Signature keys and key parts are on two cards.
 func TestThreeButtonsWithSmartCards(t *testing.T) {
-	parallel(t)
 	cards := softhsm.New(t, "alice", "bob")
 	p := newRealCluster(t)
 	mustAddCards(p, cards, "alice", "bob")
