@@ -229,8 +229,8 @@ func DrainBody(w http.ResponseWriter, r *http.Request) {
 	control, deadline := http.NewResponseController(w), time.Now().Add(drainTimeout)
 	if r.Header.Get("Expect") == "" && control.SetReadDeadline(deadline) == nil {
 		_, err := io.CopyN(io.Discard, r.Body, maxDrainBytes)
-		// After the body, net/http reads on to notice a closed connection. If that read has reached the
-		// deadline on a busy machine, it has cancelled all later requests of the connection.
+		// After the body, net/http reads on to notice a closed connection. If that read has reached
+		// the deadline on a busy machine, it has cancelled all later requests of the connection.
 		if errors.Is(err, io.EOF) && control.SetReadDeadline(time.Time{}) == nil && time.Now().Before(deadline) {
 			return
 		}
