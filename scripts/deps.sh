@@ -27,7 +27,7 @@ declare -A groups=(
   [pkcs11]='curl:curl javac:default-jdk-headless /usr/sbin/nginx:nginx-light openssl:openssl /usr/lib/*/engines-3/pkcs11.so:libengine-pkcs11-openssl
     /usr/lib/python3/dist-packages/PyKCS11:python3-pykcs11
     p11tool:gnutls-bin pkcs11-tool:opensc ssh:openssh-client /usr/sbin/sshd:openssh-server'
-  [releases]='git:git make:make pkcs11-tool:opensc'
+  [releases]='git:git make:make pkcs11-tool:opensc softhsm2-util:softhsm2'
   [s3]=' ' # Debian has no SeaweedFS: see below
   [install]='git:git groff:groff-base make:make man:man-db'
 )
