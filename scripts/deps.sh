@@ -66,7 +66,7 @@ if [ ${#missing[@]} -gt 0 ]; then
     install_packages
   else
     printf 'deps: some programs are missing. On Debian or Ubuntu: sudo apt-get install %s\n' "${missing[*]}" >&2
-    [[ "$*" = test && " ${missing[*]} " != *' gcc '* ]] || exit 1 # the race detector needs gcc
+    [[ "$*" = test && " ${missing[*]} " != *' gcc '* ]] || exit 1 # the tests are built with C code
     echo 'deps: the tests that need them are skipped' >&2
   fi
 fi

@@ -15,6 +15,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"
 )
 
@@ -163,7 +164,7 @@ func TestLiveUpdates(t *testing.T) {
 				}
 			}
 		}
-		if took := time.Since(start); took > 5*time.Second { // usually less than one
+		if took := time.Since(start); level.IsLong() && took > 5*time.Second { // usually less than one
 			t.Errorf("%q came after %s", headline, took)
 		}
 	}

@@ -16,7 +16,7 @@ import (
 )
 
 // These environment variables have the paths of the built program, and of a build without the race
-// detector. `make test` sets them for all packages. If they are not set, Main builds the program
+// detector. The Makefile sets them for all packages. If they are not set, Main builds the program
 // and sets them. It sets the second one only if the tests have the race detector.
 const (
 	binaryEnv            = "TUMBLER_BINARY"

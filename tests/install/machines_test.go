@@ -42,7 +42,7 @@ func needPackages(t *testing.T, programs ...string) {
 	}
 	level.WithoutRace(t)
 	if os.Geteuid() != 0 {
-		t.Skip("only root can run machines and containers")
+		t.Fatal("only root can run machines and containers")
 	}
 	need.Programs(t, programs...)
 	if *deb == "" {

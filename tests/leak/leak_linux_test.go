@@ -72,7 +72,7 @@ func TestProofThatTheSearchFindsKeys(t *testing.T) {
 func searchDemo(t *testing.T, tags string) (places []*searchResult) {
 	level.WithoutRace(t)
 	if os.Geteuid() != 0 {
-		t.Skip("only root can read the memory of a node")
+		level.Pick(t.Skip, t.Fatal)("only root can read the memory of a node")
 	}
 	if *released == "" || *withCards == "" {
 		bin := harness.Make(t, "build", "cards")

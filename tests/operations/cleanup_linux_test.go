@@ -56,7 +56,7 @@ func TestNothingStaysUnderTheOldMasterKey(t *testing.T) {
 		r, start := c.WaitRotationState(client.StateComplete), time.Now()
 		waitForCleanup(c, 1)
 		took := time.Since(start)
-		if t.Logf("the clean-up of %d keys took %v", keys.Len(), took); took > 2*time.Minute {
+		if t.Logf("the clean-up of %d keys took %v", keys.Len(), took); level.IsLong() && took > 2*time.Minute {
 			t.Error("that is more than two minutes")
 		}
 		mustBeClean(t, r, append(disks, save("after"))...)

@@ -151,10 +151,7 @@ func (e *env) runCrypto11(want []string, labels ...string) {
 // TestWhatSoftHSMPasses writes the list of tests for checkCrypto11. Run it with -update after a
 // change of the version of crypto11.
 func TestWhatSoftHSMPasses(t *testing.T) {
-	if !*update {
-		level.Long(t)
-		t.Skip("it runs only with -update")
-	}
+	level.OnRequest(t, *update)
 	e := new(suite).newEnv(t)
 	program := must(buildCrypto11(e.dir))
 	var all []string

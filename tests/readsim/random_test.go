@@ -87,10 +87,8 @@ func (w *world) repeat(until time.Time, longestPause time.Duration, do func()) {
 // TestReadsAreLinearizable gives each world some of the faults. The clocks of its nodes are as fast
 // or as slow as Linux can make them.
 func TestReadsAreLinearizable(t *testing.T) {
+	level.CI(t)
 	level.WithoutRace(t)
-	if testing.Short() {
-		*worlds = min(*worlds, 10)
-	}
 	var all counts
 	for seed := *firstSeed; seed < *firstSeed+*worlds; seed++ {
 		synctest.Test(t, func(t *testing.T) {

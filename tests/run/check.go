@@ -7,6 +7,8 @@ import (
 	"path"
 	"slices"
 	"strings"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // minPlantedPercent is the share of the planted bugs whose tests must have run.
@@ -57,6 +59,7 @@ func checkSuites(packages []goPackage, results []result) (suites int, problems [
 			case r.pkg != p.path() || r.test == "":
 			case r.outcome == passed:
 				ran[r.test] = true
+			case r.reason == level.SkippedForFlag || r.reason == level.SkippedForFIPS: // no level runs it here
 			case r.isDeferred():
 				hasLonger, deferred[r.test] = true, true
 			case r.outcome == skipped:

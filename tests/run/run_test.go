@@ -72,6 +72,7 @@ func TestAMissingOrSkippedSuiteIsFound(t *testing.T) {
 	}{
 		"all short":           {"s", []result{pass("TestA")}, ""},
 		"a short form":        {"s", []result{skip("TestA", level.SkippedForCI), pass("TestA"), skip("TestB", level.SkippedForLong)}, ""},
+		"a test on request":   {"s", []result{pass("TestA"), skip("TestB", level.SkippedForFlag)}, ""},
 		"a program":           {"main", []result{pass(shortForm)}, ""},
 		"not run":             {"s", []result{{outcome: passed, pkg: "fsm", test: "TestA"}, pass("")}, "is missing"},
 		"only a long form":    {"s", []result{pass("TestHelper"), skip("TestA", level.SkippedForLong)}, "is missing"},

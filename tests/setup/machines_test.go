@@ -9,9 +9,11 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
+	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/harness"
 )
 
@@ -22,7 +24,7 @@ type site struct {
 	t        *testing.T
 	dir      string
 	basePort int
-	nodes    map[string]*exec.Cmd // by machine
+	nodes    map[string]*daemon.Daemon // by machine
 }
 
 func newSite(t *testing.T) *site {
@@ -30,10 +32,10 @@ func newSite(t *testing.T) *site {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &site{t: t, dir: t.TempDir(), basePort: base, nodes: map[string]*exec.Cmd{}}
+	s := &site{t: t, dir: t.TempDir(), basePort: base, nodes: map[string]*daemon.Daemon{}}
 	t.Cleanup(func() {
-		for machine := range s.nodes {
-			s.kill(machine)
+		for machine, node := range s.nodes {
+			_ = node.Stop(syscall.SIGTERM) // it may have ended. A killed node would write no coverage
 			if log := s.read(machine + ".log"); t.Failed() || strings.Contains(log, "DATA RACE") {
 				t.Errorf("the log of %s ends with:\n%s", machine, log[max(len(log)-4000, 0):])
 			}
@@ -110,17 +112,20 @@ func (s *site) start(machine string) {
 	node := s.shell(fmt.Sprintf(`export TUMBLER_SNAPSHOT_BYTES=2000 TUMBLER_FAILPOINTS=$PWD/%s
 exec "$TUMBLER_BINARY" node run --config %[1]s/etc/node.yaml 2>>%[1]s.log`, machine))
 	starts := strings.Count(s.read(machine+".log"), "the node has started")
-	if err := node.Start(); err != nil {
+	running, err := daemon.Launch(node, nil)
+	if err != nil {
 		s.t.Fatal(err)
 	}
-	s.nodes[machine] = node
-	s.waitFor("the node of "+machine+" to start", func() bool { return strings.Count(s.read(machine+".log"), "the node has started") > starts })
+	s.nodes[machine] = running
+	running.WaitFor(s.t, func() error {
+		if strings.Count(s.read(machine+".log"), "the node has started") == starts {
+			return fmt.Errorf("the node of %s has not started", machine)
+		}
+		return nil
+	})
 }
 
-func (s *site) kill(machine string) {
-	_ = s.nodes[machine].Process.Kill() // it may have ended
-	_ = s.nodes[machine].Wait()
-}
+func (s *site) kill(machine string) { _ = s.nodes[machine].Stop(syscall.SIGKILL) } // it may have ended
 
 // lose kills the node of a machine, and deletes its files.
 func (s *site) lose(machine string) {

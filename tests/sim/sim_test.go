@@ -30,12 +30,9 @@ func TestShortForm(t *testing.T) {
 
 // TestRotationsWithFaults runs the first seeds of `make sim`.
 func TestRotationsWithFaults(t *testing.T) {
+	level.CI(t)
 	level.WithoutRace(t)
-	seeds := uint64(50)
-	if testing.Short() {
-		seeds = 10
-	}
-	out, _, err := run(1, seeds, false)
+	out, _, err := run(1, 50, false)
 	if err != nil || out.Violations > 0 {
 		t.Fatalf("%d violations, with the seeds %v: %v", out.Violations, out.Failed, err)
 	}

@@ -92,10 +92,7 @@ func TestEveryReleaseAndFeatureLevelIsFrozen(t *testing.T) {
 // TestFreezeTheNewestRelease builds the newest release from Git, and has it write every kind of
 // data.
 func TestFreezeTheNewestRelease(t *testing.T) {
-	if !*keep {
-		level.Long(t)
-		t.Skip("`make keep` writes the archive of a release")
-	}
+	level.OnRequest(t, *keep)
 	r := release.Newest()
 	path := archiveOf(r)
 	if _, err := os.Lstat(path); err == nil || checksums[filepath.Base(path)] != "" {
