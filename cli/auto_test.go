@@ -14,6 +14,7 @@ import (
 	"tumbler/cli/tke/signing"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 func completedStatus(kind string) client.RotationStatus {
@@ -232,6 +233,7 @@ func TestAutoMkRotateFollowsTheActiveRotation(t *testing.T) {
 }
 
 func TestAutoMkRotateRejects(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster)

@@ -6,11 +6,13 @@ import (
 	"testing"
 
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 const costOfBackups = "Backups under the old master key become unreadable"
 
 func TestEverybodySeesTheCostsOfABreakInBeforeSigning(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)

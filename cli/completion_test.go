@@ -35,6 +35,7 @@ func forEachCommand(do func(words []string, c *urfave.Command)) {
 }
 
 func TestEveryCommandAndFlagIsCompleted(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	f := newFakeNode(t)
 	offers := func(want string, words ...string) {

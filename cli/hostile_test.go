@@ -12,6 +12,7 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
 	"tumbler/label"
+	"tumbler/tests/fixtures/level"
 )
 
 // hostileText would clear a line on a terminal, write another one, and hide or reverse the text
@@ -112,6 +113,7 @@ func TestAHostileNameHidesNoKey(t *testing.T) {
 // TestYesDoesNotTrustTheUnitsOfAHostileNode checks that --yes accepts the fingerprints of the
 // crypto units that the command adds, and no others.
 func TestYesDoesNotTrustTheUnitsOfAHostileNode(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	restore := order.Order{Incarnation: 1, Subject: order.Subject{Incarnation: 2, Units: []order.UnitRef{{Number: 9, Identity: order.Identity{9}}}}}
 	var err error

@@ -392,6 +392,7 @@ func TestLoadFailsIfAnotherCommandCancelsItsOrder(t *testing.T) {
 // TestAnOldMasterKeyIsLoadedAgain checks that the command warns, and that a master key which was
 // retired twice can be destroyed.
 func TestAnOldMasterKeyIsLoadedAgain(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	p := newPartsCluster(t, 1, true, "Alice")
 	p.mustAddParts(1, 70)

@@ -80,6 +80,7 @@ func TestMkRotateAsksBeforeItsChecks(t *testing.T) {
 }
 
 func TestMkRotateRejectsBeforeCommit(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	p := newLoadedCluster(t, true)
 	p.mustFail("the new master key of order 2 is not committed yet: run `tumbler tke cryptounit-mk-commit` first", "", "tke", "cryptounit-mk-rotate", "--yes")
@@ -133,6 +134,7 @@ func TestSetImmediateRejectsWhileAKeyWouldBeLost(t *testing.T) {
 }
 
 func TestSetImmediateEndsAnInitByParts(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	p := newPartsCluster(t, 2, false, "Alice", "Bob")
 	p.mustFail("the new master key registers are Empty", "", "tke", "cryptounit-mk-setimm", "--yes")
@@ -174,6 +176,7 @@ func TestClearNewCancelsTheOrder(t *testing.T) {
 }
 
 func TestClearCurrentNeedsAnotherUnitWithTheKey(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	p := newPartsCluster(t, 2, true, "Alice", "Bob")
 	p.mustFail("no other crypto unit that responds has the master key, and all keys under it would be lost", "", "tke", "cryptounit-mk-clrcur", "--yes")

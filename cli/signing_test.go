@@ -16,12 +16,14 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/signingservice"
 )
 
 // TestOrdersAreSignedOnSeveralWorkstations writes each kind of order to a file, signs it on two
 // workstations, and submits it.
 func TestOrdersAreSignedOnSeveralWorkstations(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	old := masterkey.PatternOf([]byte("old"))
 	for name, tc := range map[string]struct {

@@ -16,6 +16,7 @@ import (
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/softhsm"
 )
 
@@ -107,6 +108,7 @@ func mustAddCards(p *realCluster, cards *softhsm.Cards, names ...string) {
 
 // TestAMasterKeyFromSmartCards loads a master key from cards that support different mechanisms.
 func TestAMasterKeyFromSmartCards(t *testing.T) {
+	level.CI(t)
 	for mechanisms, suite := range map[string]order.Suite{"ALL": order.SuiteECDH, "-,CKM_ECDH1_DERIVE": order.SuiteRSA, "-,CKM_SHA256": order.SuiteECDH} {
 		t.Run(mechanisms, func(t *testing.T) {
 			cards := softhsm.New(t, "alice", "bob")
@@ -154,6 +156,7 @@ func TestSmartCardsAndFilesTogether(t *testing.T) {
 }
 
 func TestKeyPartsOnSmartCardsAreCheckedAgainstTheirFiles(t *testing.T) {
+	level.CI(t)
 	cards := softhsm.New(t, "alice", "bob")
 	p := newPartsCluster(t, 1, false, "Alice")
 	p.env[signing.EnvCardPIN] = softhsm.PIN
@@ -186,6 +189,7 @@ func TestKeyPartsOnSmartCardsAreCheckedAgainstTheirFiles(t *testing.T) {
 // TestThreeButtonsWithSmartCards loads, commits and activates a master key in the browser.
 // Signature keys and key parts are on two cards.
 func TestThreeButtonsWithSmartCards(t *testing.T) {
+	level.CI(t)
 	cards := softhsm.New(t, "alice", "bob")
 	p := newRealCluster(t)
 	mustAddCards(p, cards, "alice", "bob")

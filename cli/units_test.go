@@ -12,6 +12,7 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // addJoinedUnit adds a unit that has joined the cluster, but is not enrolled.
@@ -41,6 +42,7 @@ func TestEnrollNamesTheNewUnitByItsFingerprint(t *testing.T) {
 }
 
 func TestEnrollRejects(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster, *fakeUnit)
@@ -179,6 +181,7 @@ func TestARetiredKeyIsRecovered(t *testing.T) {
 }
 
 func TestAutoRecoverRejects(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	for name, tc := range map[string]struct {
 		spoil    func(*fakeCluster)
@@ -260,6 +263,7 @@ func TestZeroizeMakesANewUnit(t *testing.T) {
 
 // TestCompareNamesWhatDiffers changes one thing in one crypto unit in each case.
 func TestCompareNamesWhatDiffers(t *testing.T) {
+	level.CI(t)
 	parallel(t)
 	const (
 		thresholds      = "SIGNATURE THRESHOLDS"

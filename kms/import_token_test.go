@@ -12,6 +12,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 )
 
 // encryptFor encrypts a key for an import token with IBM's client: with SHA-1 and CBC if old is
@@ -36,6 +37,7 @@ func (c *testService) encryptFor(token kms.ImportToken, key []byte, old bool) ([
 
 // TestImportToken is one test, since each token takes seconds.
 func TestImportToken(t *testing.T) {
+	level.CI(t)
 	c, ctx := newTestService(t), t.Context()
 	wantError(t, errorOf(c.service.RetrieveImportToken(ctx, c.writer)), kms.ErrImportTokenNotFound)
 	c.beforeNextCommand(func() { c.startRotation(order.Online) })

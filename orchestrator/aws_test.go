@@ -11,6 +11,7 @@ import (
 	"tumbler/keystore/external"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/localkms"
 )
 
@@ -89,6 +90,7 @@ func (f inCloud) watch(keys []*o.Key) {
 // TestManyKeysInAWS creates, rotates and deactivates keys while AWS lags, throttles and denies.
 // `make aws-keys` runs its long form.
 func TestManyKeysInAWS(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	habits := localkms.Habits{Lag: *awsLag, IsUneven: true, HasQuotas: true, DeniedKeys: 5 * *awsKeys, Delay: *awsLag / 150}
 	f, start := newInCloud(t, habits, *awsLag*6/5), time.Now()
@@ -168,6 +170,7 @@ func TestADeactivationReachesAWSWithinItsLag(t *testing.T) {
 
 // TestDeniedKeysBlockNoKeystore has more denied keys than a node describes in one visit.
 func TestDeniedKeysBlockNoKeystore(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newInCloud(t, localkms.Habits{DeniedKeys: 400, Delay: 100 * time.Millisecond}, time.Nanosecond)
 	f.keyIn("aws", o.Active)
@@ -200,6 +203,7 @@ func TestAClosingKeystoreIsKeptWhileAWSLags(t *testing.T) {
 // TestAKeyStaysEnabledWhileItMovesWithinAnAccount moves a key to a second keystore of the same
 // account. That keystore needs some visits to find the copy, since it first looks at foreign keys.
 func TestAKeyStaysEnabledWhileItMovesWithinAnAccount(t *testing.T) {
+	level.CI(t)
 	t.Parallel()
 	f := newInCloud(t, localkms.Habits{DeniedKeys: 400, Delay: 100 * time.Millisecond}, time.Nanosecond)
 	move := on(kms.ActionUpdateTemplate, f.addTemplate("moving", o.Target{Type: keystore.TypeAWS, Group: "aws"}).ID)

@@ -25,7 +25,6 @@ func compareUntilDone(ctx context.Context, secret []byte) {
 }
 
 func TestProfileHasFunctionsAndNoData(t *testing.T) {
-	t.Parallel()
 	ca, address := serveFake(t, &fakeNode{})
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
@@ -42,7 +41,6 @@ func TestProfileHasFunctionsAndNoData(t *testing.T) {
 }
 
 func TestProfilesAreLimited(t *testing.T) {
-	t.Parallel()
 	ca, address := serveFake(t, &fakeNode{})
 	for _, query := range []string{"seconds=0", "seconds=301", "seconds=-1", "seconds=1s", "debug=2", "kind=heap"} {
 		target := "https://" + address + client.AdminPrefix + "/cluster/profile?" + query

@@ -25,7 +25,6 @@ func (quietAuditLogs) Search(ctx context.Context, _ client.AuditQuery) (client.A
 }
 
 func TestNoRequestWaitsAfterEndWaits(t *testing.T) {
-	t.Parallel()
 	ca, b := newCA(t), (&fakeNode{}).backend()
 	b.State, b.AuditLogs = testcluster.New(t, testcluster.Options{}).Nodes[0], quietAuditLogs{}
 	operator := ca.httpClient("tumbler://operator/alice")
@@ -56,7 +55,6 @@ func TestNoRequestWaitsAfterEndWaits(t *testing.T) {
 }
 
 func TestNoClearingIsAwaitedAfterEndWaits(t *testing.T) {
-	t.Parallel()
 	b, node := (&fakeNode{}).backend(), testcluster.New(t, testcluster.Options{}).Nodes[0]
 	node.EditStore(func(db *pebble.DB) error {
 		return testcluster.EditRecord(db, []byte{'u', 0, 0, 0, 1}, func(u *fsm.Unit) { u.ClearApproval = []byte("pending") })

@@ -15,6 +15,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"
 )
 
@@ -172,6 +173,7 @@ func TestUnknownOutcome(t *testing.T) {
 // TestManyRotations checks that the page with rotations shows the newest ones, and an older one
 // that somebody asks for.
 func TestManyRotations(t *testing.T) {
+	level.CI(t)
 	s := newTestServer(t, testcluster.Options{})
 	b := s.signInAs(kms.RoleReader)
 	first := s.Rotation().Order // it made the first master key

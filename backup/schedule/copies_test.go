@@ -22,6 +22,7 @@ import (
 	"tumbler/backup"
 	"tumbler/internal/bucket"
 	"tumbler/tests/fixtures/daemon"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/s3server"
 )
 
@@ -171,6 +172,7 @@ func must(t *testing.T, err error) {
 }
 
 func TestBucket(t *testing.T) {
+	level.CI(t)
 	server := s3server.Start(t)
 	run := func(name string, test func(*testing.T, *bucketTest)) {
 		t.Run(name, func(t *testing.T) { test(t, newBucketTest(t, server)) })

@@ -19,6 +19,7 @@ import (
 	kmsapi "k8s.io/kms/apis/v2"
 
 	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
 
@@ -139,6 +140,7 @@ func TestASlowNodeGetsACallOnlyOnce(t *testing.T) {
 }
 
 func TestThePlugin(t *testing.T) {
+	level.CI(t)
 	harness.WithoutRaceDetector(t) // of the nodes, which must answer in time
 	c := harness.NewCluster(t, 2, 1, harness.DefaultElections, harness.Configuration("keys: {enable_after: 1ms, restore_after: 1ms}"))
 	test := func(name string, run func(f *fixture)) {

@@ -21,7 +21,7 @@ func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 // must rewrap all keys without it.
 func TestARotationSurvivesAKilledLeader(t *testing.T) {
 	t.Parallel()
-	c := harness.NewCluster(t, 3, 1, harness.Timeouts(4*time.Second, 15*time.Minute))
+	c := harness.NewCluster(t, 3, 1)
 	keys := c.MustCreateKeys(50)
 	var releases []func()
 	for _, number := range c.All() {
