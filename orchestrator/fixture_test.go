@@ -182,11 +182,14 @@ func newOtherCluster(t *testing.T) *otherCluster {
 		Type: keystore.TypeKMS, Variant: keystore.VariantKeyProtect, Endpoint: &server.URL, Instance: new(kms.FormatID(testcluster.InstanceID)),
 		Credentials: &keystore.Credentials{Secret: cluster.APIKey},
 	}
-	other.disable = func(alias string) error {
-		byHand, _ := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}})
-		token, err := byHand.IssueToken(t.Context(), cluster.APIKey, kms.Caller{})
-		return errors.Join(err, byHand.Disable(t.Context(), kms.Caller{Token: token.AccessToken, Instance: *other.fields.Instance}, alias))
+	byHand, _ := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}})
+	token, err := byHand.IssueToken(t.Context(), cluster.APIKey, kms.Caller{})
+	caller := kms.Caller{Token: token.AccessToken, Instance: *other.fields.Instance}
+	// On a busy machine the import token can take longer than the orchestrator waits for a keystore.
+	if _, failed := byHand.CreateImportToken(t.Context(), caller, time.Hour, 500); errors.Join(err, failed) != nil {
+		t.Fatal(err, failed)
 	}
+	other.disable = func(alias string) error { return byHand.Disable(t.Context(), caller, alias) }
 	return other
 }
 

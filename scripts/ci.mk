@@ -24,9 +24,9 @@ RACE := -race $(TAGS),failpoints \
 export GORACE ?= atexit_sleep_ms=0
 
 TEST ?= ./...
-# How many packages, and tests of a package, run at the same time. It is twice the processors,
-# because tests with clusters mostly wait.
-PACKAGES ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+# How many packages are tested at the same time. It is one more than the processors, because tests
+# with clusters often wait. With more, the nodes of the suites would miss their timeouts.
+PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 
 # $(RUN_TESTS) STEP PACKAGES $(WITH) FLAGS runs tests. tests/run says more.
 RUN_TESTS = $(TESTING) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-points bin/run test
@@ -34,7 +34,7 @@ RUN_RACE_TESTS = $(TESTING) TUMBLER_BINARY=$(CURDIR)/bin/tumbler-race \
 	TUMBLER_BINARY_WITHOUT_RACE_DETECTOR=$(CURDIR)/bin/tumbler-points bin/run test
 # -vet=off, because `make lint` runs go vet. -count=1, because go does not see when the program of
 # the nodes has changed. The timeout is long because the machine may be busy with other programs.
-WITH = -- -vet=off -count=1 -timeout 60m -p $(PACKAGES) -parallel $(PACKAGES)
+WITH = -- -vet=off -count=1 -timeout 60m -p $(PACKAGES)
 # `make cover` sets COVERAGE. The tests and the programs that they start then write to COVER_DIR.
 COVER_DIR := $(CURDIR)/bin/coverage
 COVERED = $(if $(COVERAGE),$(COVERAGE) -exec 'env GOCOVERDIR=$(COVER_DIR)' \
@@ -53,9 +53,10 @@ format: ## format the code, and fit comments and prose into 100 columns
 
 lint: deps-c check-format linters ## check the format, and run all linters, go vet included
 
+# More of the short tests run in parallel, because those of package cluster mostly wait.
 test: deps-test ## run the short tests of all packages (TEST=./fsm/... for some); no root
 	@$(call steps,test-programs)
-	@$(RUN_TESTS) test $(TEST) $(WITH) -short $(COVERED)
+	@$(RUN_TESTS) test $(TEST) $(WITH) -short -parallel $$((2 * $(PACKAGES))) $(COVERED)
 
 ## run what `.ci/run` runs: `make test`, a short form of every suite, the race
 ## detector, the linters and the demo (as root)

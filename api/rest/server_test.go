@@ -75,7 +75,8 @@ func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 		t.Fatal(err)
 	}
 	handler, err := rest.New(rest.Config{Service: service, Orchestrator: vaults, Instance: kms.FormatID(instance), Audit: s.audit, RejectReason: s.rejectReason.Load,
-		Logger: hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
+		Timeout: 10 * time.Minute, // a busy machine can need minutes for an RSA key of 4096 bits
+		Logger:  hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -99,7 +99,6 @@ func TestAlertsOnARealCluster(t *testing.T) {
 	c.Sub("NodesFail", w.testNodesFail)
 	c.Sub("DamagedKey", w.testDamagedKey)
 	c.Sub("NoRecoveryUnit", func(*testing.T) {
-		c.MayEnd(3)
 		c.MustRun("tke", "unenroll", "--units", "3", "--yes")
 		w.mustShow(w.use, "TumblerNoRecoveryUnit", "TumblerNodeDown 3")
 		w.WaitForOutput("the cluster has no recovery unit", "cluster", "status")

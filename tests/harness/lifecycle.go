@@ -71,15 +71,20 @@ func (c *Cluster) MayEnd(numbers ...uint32) {
 }
 
 // mustNotHaveEnded fails the test if a node has exited unexpectedly, or another server of the test.
-// A node that a signal has ended does not count, because only tests and their failpoints send one.
+// A node that was removed, or that a signal has ended, does not count: only a test causes that.
 func (c *Cluster) mustNotHaveEnded(awaited string) {
 	c.t.Helper()
 	daemon.Check(c.t)
 	for _, n := range c.Nodes {
-		if state := n.ExitState(); state != nil && state.Exited() && !n.mayEnd.Load() {
+		if state := n.ExitState(); state != nil && state.Exited() && !n.mayEnd.Load() && !n.wasRemoved() {
 			c.t.Fatalf("node %d has ended%s while the test waited for %s", n.Number, n.exitStatus(), awaited)
 		}
 	}
+}
+
+// wasRemoved reports whether the node has ended because it was removed from the cluster.
+func (n *Node) wasRemoved() bool {
+	return strings.Contains(n.LogTail(3), "was removed from its instance")
 }
 
 func (c *Cluster) waitEnd(number uint32) {

@@ -50,7 +50,6 @@ func TestUnitsComeAndGo(t *testing.T) {
 
 		c.TransferLeadership(1)
 		release := c.BlockAtFailpoint("remove-member", 1) // the cluster has accepted the order, but has not changed the membership yet
-		c.MayEnd(added)
 		ended := runInBackground(c, "tke", "unenroll", "--units", fmt.Sprint(added), "--yes")
 		c.WaitFor("the removed node to stop serving", func() (bool, string) {
 			status, err := c.Admin(added).Status(t.Context())
