@@ -252,6 +252,7 @@ func testDiskSetBack(t *testing.T, variant string) {
 		require.NoError(t, os.Remove(filepath.Join(c.Node(1).DataDir(), "raft", "committed")))
 		require.NoError(t, os.RemoveAll(filepath.Join(c.Node(1).DataDir(), "state")))
 	}
+	c.MayEnd(2) // node 1 can tell it that its log is an older copy
 	c.StartWithoutWaiting(1)
 	c.WaitFor("node 1 to stop or serve", func() (bool, string) { return !c.Node(1).Running() || c.Ready(1), "it runs" })
 	if variant == "TheNodeCannotKnow" && c.Node(1).Running() {
