@@ -236,7 +236,7 @@ func (r runner) test(ctx context.Context, binary string, mutants []*mutant, env 
 	command := exec.CommandContext(ctx, binary, "-test.v=test2json", "-test.failfast", "-test.run", strings.Join(patterns, "|"),
 		"-test.timeout", (time.Duration(len(mutants)) * testTimeout).String())
 	command.Dir = filepath.Join(r.root, mutants[0].pkg)
-	command.Env = slices.Concat(os.Environ(), []string{"TUMBLER_LONG="}, env)
+	command.Env = slices.Concat(os.Environ(), []string{"TUMBLER_LONG=", "TUMBLER_TEST_IS_COMMAND="}, env)
 	command.WaitDelay = 5 * time.Second // a process that the test has left behind may keep the output open
 	out, err := command.CombinedOutput()
 	if errors.Is(err, exec.ErrWaitDelay) {
