@@ -42,9 +42,11 @@ COVERED = $(if $(COVERAGE),$(COVERAGE) -exec 'env GOCOVERDIR=$(COVER_DIR)' \
 
 # $(call steps,TARGETS) makes one target after the other. It prints the seconds of each, and adds
 # them to bin/results/steps.tsv. With `|| exit`, bash also prints those of a step that has failed.
+# Without the --jobs in MAKEFLAGS, make runs the prerequisites of a step one after the other.
 steps = mkdir -p bin/results; for step in $(1); do \
 	TIMEFORMAT="%0R	seconds	%P%% of a processor	$$step"; \
-	{ time $(MAKE) $$step 2>&3 || exit; } 3>&2 2> >(tee -a bin/results/steps.tsv); done
+	{ time env MAKEFLAGS=--no-print-directory $(MAKE) $$step 2>&3 || exit; } \
+	3>&2 2> >(tee -a bin/results/steps.tsv); done
 
 ##@ Check a change
 format: ## format the code, and fit comments and prose into 100 columns
@@ -64,7 +66,9 @@ ci-short: export CI := true
 ci-short: export GOFLAGS += $(QUICK)
 ci-short:
 	@rm -rf bin/results
-	@$(call steps,deps test build demo cards module suites race-program races lint)
+	@$(call steps,deps test build demo cards module)
+	@$(MAKE) --jobs 2 ci-suites ci-meanwhile
+	@$(call steps,races)
 
 ## run every test in its long form and with the race detector, and test earlier
 ## releases, the packages, the FIPS build and the speed (as root)
@@ -100,6 +104,13 @@ test-programs:
 
 race-program:
 	@$(TESTING) go build $(RACE) -ldflags='-s -w' -o bin/tumbler-race ./cli/tumbler
+
+ci-suites:
+	@$(call steps,suites)
+
+# These steps use the time in which the suites wait. With nice they make no node miss a timeout.
+ci-meanwhile:
+	@renice -n 19 -p $$$$ >/dev/null; $(call steps,race-program lint)
 
 # suites runs the tests that `make test` has left to .ci/run.
 suites:
