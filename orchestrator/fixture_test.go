@@ -185,7 +185,8 @@ func newOtherCluster(t *testing.T) *otherCluster {
 	byHand, _ := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}})
 	token, err := byHand.IssueToken(t.Context(), cluster.APIKey, kms.Caller{})
 	caller := kms.Caller{Token: token.AccessToken, Instance: *other.fields.Instance}
-	// On a busy machine the import token can take longer than the orchestrator waits for a keystore.
+	// On a busy machine the import token can take longer than the orchestrator waits for a
+	// keystore.
 	if _, failed := byHand.CreateImportToken(t.Context(), caller, time.Hour, 500); errors.Join(err, failed) != nil {
 		t.Fatal(err, failed)
 	}

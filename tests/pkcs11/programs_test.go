@@ -66,7 +66,8 @@ var newModuleRecipeChecks = []check{
 	{"always-auth", recipeCheck("A PIN for each signature", "Signature is valid", "always authenticate")},
 	{"java-oaep", recipeCheck("Java and OAEP", "decrypted: hello")},
 	{"nginx-provider", func(e *env) {
-		// Debian lacks pkcs11-provider. Without its library, only checkSessionCopies makes its calls.
+		// Debian lacks pkcs11-provider. Without its library, only checkSessionCopies makes its
+		// calls.
 		level.OnRequest(e, os.Getenv("PKCS11_PROVIDER") != "")
 		checkNginx(e, strings.Join(recipe("nginx with pkcs11-provider"), ""))
 	}},
