@@ -128,6 +128,13 @@ all-without-races:
 	@$(RUN_TESTS) -after all-races all-without-races ./... $(WITH) -p 1
 	@$(TESTING) bin/run check all-races all-without-races
 
+# Other names of these steps, which scripts may use.
+ci-tests: test demo
+ci-lint: lint
+test-computing: test
+test-with-race-detector:
+	@$(call steps,test-programs race-program all-races)
+
 # Strict mode is for the program that go starts, and for its children, but not for go itself.
 STRICT := -exec 'env GODEBUG=fips140=only'
 STRICT_TEST = $(FIPS) go test -vet=off $(TAGS) -count=1 -timeout 60m $(STRICT)
