@@ -3,8 +3,9 @@
 //
 // Each file in planted/ describes one bug (a mutant): a title, the source file, the test that must
 // fail, and the text to replace. `go test -overlay` compiles the changed source file instead of the
-// original, so the working tree does not change. A bug counts as missed if its code does not
-// compile, or if its test passes, is skipped, or hangs without having failed.
+// original, so the working tree does not change. Most bugs whose tests are in the same package
+// share one program, in which a variable switches one of them on. A bug counts as missed if its code
+// does not compile, or if its test passes, is skipped, or hangs without having failed.
 package main
 
 import (
@@ -20,6 +21,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -87,7 +89,8 @@ func run(ctx context.Context) error {
 // runAll checks that all tests pass without a planted bug. Then it plants each bug, and returns how
 // many of them the tests caught.
 func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err error) {
-	if err := r.checkWithoutBugs(ctx, all); err != nil {
+	shared, err := r.buildShared(ctx, all)
+	if err != nil {
 		return 0, fmt.Errorf("running the tests without a planted bug: %w", err)
 	}
 	verdicts := make(chan verdict)
@@ -96,7 +99,7 @@ func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err erro
 	go func() {
 		defer close(verdicts)
 		for _, m := range all {
-			group.Go(func() error { verdicts <- r.runMutant(ctx, m); return nil })
+			group.Go(func() error { verdicts <- r.runMutant(ctx, m, shared[m]); return nil })
 		}
 		_ = group.Wait() // none of these functions returns an error
 	}()
@@ -114,37 +117,55 @@ func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err erro
 	return caught, ctx.Err()
 }
 
-// checkWithoutBugs runs the tests of all mutants without a planted bug, in one process for each
-// package. It returns an error if one does not pass.
-func (r runner) checkWithoutBugs(ctx context.Context, all []*mutant) error {
-	tests := map[string][]*mutant{} // by package, with one mutant for each test
+// buildShared builds one program for the tests of each package, with all bugs that can be switched
+// on, and checks that the tests pass while none is. It returns the program of each of these bugs.
+func (r runner) buildShared(ctx context.Context, all []*mutant) (map[*mutant]*program, error) {
+	byPackage := map[string][]*mutant{}
 	for _, m := range all {
-		if !slices.ContainsFunc(tests[m.pkg], func(o *mutant) bool { return o.test == m.test }) {
-			tests[m.pkg] = append(tests[m.pkg], m)
-		}
+		byPackage[m.pkg] = append(byPackage[m.pkg], m)
 	}
+	var mu sync.Mutex
+	shared := map[*mutant]*program{}
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(workers)
-	for pkg, mutants := range tests {
+	for pkg, mutants := range byPackage {
 		group.Go(func() error {
-			binary := filepath.Join(r.temp, strings.ReplaceAll(pkg, "/", "-")+".test")
-			defer func() { _ = os.Remove(binary) }()
-			if err := r.build(ctx, pkg, binary); err != nil {
+			files, switched, err := plantWithSwitches(r.root, mutants)
+			if err != nil {
 				return err
 			}
-			out, ended := r.test(ctx, binary, mutants)
-			if ended != nil {
-				return fmt.Errorf("package %s: %w\n%s\n%s", pkg, ended, strings.Join(failedTest.FindAllString(out, -1), "\n"), tail([]byte(out)))
+			p, err := r.build(ctx, pkg, files)
+			if err != nil {
+				return err
 			}
-			for _, m := range mutants {
-				if passed, _ := parseVerdict(m.test, out, nil); !passed {
-					return fmt.Errorf("package %s: %s is skipped, or does not exist", pkg, m.test)
-				}
+			if err := p.checkWithoutBugs(ctx, mutants); err != nil {
+				return fmt.Errorf("package %s: %w", pkg, err)
+			}
+			fmt.Printf("without a bug, the tests of %s pass\n", pkg)
+			mu.Lock()
+			defer mu.Unlock()
+			for _, m := range switched {
+				shared[m] = p
 			}
 			return nil
 		})
 	}
-	return group.Wait()
+	return shared, group.Wait()
+}
+
+// checkWithoutBugs runs the tests of mutants while no bug is switched on. It returns an error if one
+// does not pass.
+func (p *program) checkWithoutBugs(ctx context.Context, mutants []*mutant) error {
+	out, ended := p.test(ctx, "", mutants...)
+	if ended != nil {
+		return fmt.Errorf("%w\n%s\n%s", ended, strings.Join(failedTest.FindAllString(out, -1), "\n"), tail([]byte(out)))
+	}
+	for _, m := range mutants {
+		if passed, _ := parseVerdict(m.test, out, nil); !passed {
+			return fmt.Errorf("%s is skipped, or does not exist", m.test)
+		}
+	}
+	return nil
 }
 
 var failedTest = regexp.MustCompile(`--- FAIL: .*`)
@@ -164,79 +185,86 @@ type verdict struct {
 	err    error // why it is unknown whether the test catches the bug
 }
 
-// runMutant plants one bug, and runs its test.
-func (r runner) runMutant(ctx context.Context, m *mutant) (v verdict) {
+// runMutant runs the test of one bug in the program p. If p is nil, it builds a program with only
+// that bug.
+func (r runner) runMutant(ctx context.Context, m *mutant, p *program) (v verdict) {
 	began := time.Now()
 	v.mutant = m
 	defer func() { v.took = time.Since(began) }()
-	overlay, err := r.overlay(m)
-	if err != nil {
-		v.err = err
-		return v
+	if p == nil {
+		var files map[string][]byte
+		if files, v.err = m.plant(r.root); v.err != nil {
+			return v
+		}
+		if p, v.err = r.build(ctx, m.pkg, files); v.err != nil {
+			return v
+		}
+		defer func() { _ = os.Remove(p.binary) }() // each test program has about 30 MiB
 	}
-	binary := filepath.Join(r.temp, m.name+".test")
-	defer func() { _ = os.Remove(binary) }() // each test program has about 30 MiB
-	if v.err = r.build(ctx, m.pkg, binary, "-overlay", overlay); v.err != nil {
-		return v
-	}
-	out, ended := r.test(ctx, binary, []*mutant{m}, "TUMBLER_OVERLAY="+overlay, "TUMBLER_BINARY=") // a program that is built already lacks the bug
+	out, ended := p.test(ctx, m.name, m)
 	passed, err := parseVerdict(m.test, out, ended)
 	v.caught, v.err = err == nil && !passed, err
 	return v
 }
 
-// overlay writes the changed source files of a mutant, and a file for `go build -overlay` that
-// names them. It returns the path of that file.
-func (r runner) overlay(m *mutant) (string, error) {
-	files, err := m.plant(r.root)
-	if err != nil {
-		return "", err
-	}
-	replace := map[string]string{}
-	for file, content := range files {
-		planted := filepath.Join(r.temp, fmt.Sprintf("%s-%d.go", m.name, len(replace)))
-		if err := os.WriteFile(planted, content, 0o600); err != nil {
-			return "", err
-		}
-		replace[filepath.Join(r.root, file)] = planted
-	}
-	replaces, err := json.Marshal(map[string]map[string]string{"Replace": replace})
-	if err != nil {
-		return "", err
-	}
-	overlay := filepath.Join(r.temp, m.name+".json")
-	return overlay, os.WriteFile(overlay, replaces, 0o600)
+// program is the compiled tests of one package. Its fields are paths.
+type program struct {
+	dir     string // of the package
+	binary  string
+	overlay string // names the changed source files, for `go build -overlay`
 }
 
 // buildTags are the build tags of a release.
 const buildTags = "hashicorpmetrics,pebblegozstd"
 
-// build compiles the tests of a package to the file binary. more has additional arguments for
-// `go test`. It measures no coverage, because the tool for that does not read an overlay.
-func (r runner) build(ctx context.Context, pkg, binary string, more ...string) error {
-	arguments := append([]string{"test", "-c", "-vet=off", "-cover=false", "-ldflags=-s -w", "-tags", buildTags, "-o", binary}, more...)
-	command := exec.CommandContext(ctx, "go", append(arguments, "./"+pkg)...)
+// build compiles the tests of a package with changed source files. It measures no coverage, because
+// the tool for that does not read an overlay.
+func (r runner) build(ctx context.Context, pkg string, changed map[string][]byte) (*program, error) {
+	temp, err := os.MkdirTemp(r.temp, "")
+	if err != nil {
+		return nil, err
+	}
+	p := &program{dir: filepath.Join(r.root, pkg), binary: filepath.Join(temp, "planted.test"), overlay: filepath.Join(temp, "overlay.json")}
+	replace := map[string]string{}
+	for file, content := range changed {
+		planted := filepath.Join(temp, fmt.Sprintf("%d.go", len(replace)))
+		if err := os.WriteFile(planted, content, 0o600); err != nil {
+			return nil, err
+		}
+		replace[filepath.Join(r.root, file)] = planted
+	}
+	overlay, err := json.Marshal(map[string]map[string]string{"Replace": replace})
+	if err != nil {
+		return nil, err
+	}
+	if err := os.WriteFile(p.overlay, overlay, 0o600); err != nil {
+		return nil, err
+	}
+	command := exec.CommandContext(ctx, "go", "test", "-c", "-vet=off", "-cover=false", "-ldflags=-s -w", "-tags", buildTags,
+		"-overlay", p.overlay, "-o", p.binary, "./"+pkg)
 	command.Dir = r.root
 	if out, err := command.CombinedOutput(); err != nil {
-		return fmt.Errorf("compiling the tests of %s: %w\n%s", pkg, err, tail(out))
+		return nil, fmt.Errorf("compiling the tests of %s: %w\n%s", pkg, err, tail(out))
 	}
-	return nil
+	return p, nil
 }
 
-// test runs the tests of mutants of one package until the first failure, in the size that they have
-// in .ci/run. It returns the output and the error of the test program. env has additional
-// environment variables. Tests that start clusters build the program with the overlay in
-// TUMBLER_OVERLAY.
-func (r runner) test(ctx context.Context, binary string, mutants []*mutant, env ...string) (string, error) {
+// test switches the named bug on, and runs the tests of mutants until the first failure, in the size
+// that they have in .ci/run. It returns the output and the error of the program.
+func (p *program) test(ctx context.Context, bug string, mutants ...*mutant) (string, error) {
 	var patterns []string
 	for _, m := range mutants {
-		patterns = append(patterns, m.runPattern())
+		if !slices.Contains(patterns, m.runPattern()) {
+			patterns = append(patterns, m.runPattern())
+		}
 	}
 	// With test2json the result of a subtest is printed at once, also if its parent then hangs.
-	command := exec.CommandContext(ctx, binary, "-test.v=test2json", "-test.failfast", "-test.run", strings.Join(patterns, "|"),
-		"-test.timeout", (time.Duration(len(mutants)) * testTimeout).String())
-	command.Dir = filepath.Join(r.root, mutants[0].pkg)
-	command.Env = slices.Concat(os.Environ(), []string{"TUMBLER_LONG=", "TUMBLER_TEST_IS_COMMAND="}, env)
+	command := exec.CommandContext(ctx, p.binary, "-test.v=test2json", "-test.failfast", "-test.run", strings.Join(patterns, "|"),
+		"-test.timeout", (time.Duration(len(patterns)) * testTimeout).String())
+	command.Dir = p.dir
+	// Without TUMBLER_BINARY, tests that start clusters build the program of the nodes with the
+	// overlay.
+	command.Env = append(os.Environ(), switchEnv+"="+bug, "TUMBLER_OVERLAY="+p.overlay, "TUMBLER_BINARY=", "TUMBLER_LONG=", "TUMBLER_TEST_IS_COMMAND=")
 	command.WaitDelay = 5 * time.Second // a process that the test has left behind may keep the output open
 	out, err := command.CombinedOutput()
 	if errors.Is(err, exec.ErrWaitDelay) {
