@@ -40,7 +40,7 @@ func TestEveryKindOfFailureIsShownAndCounted(t *testing.T) {
 		"b/b_test.go": head + "var _ = undeclared",
 	})
 	var out strings.Builder
-	err := runStep(exec.CommandContext(t.Context(), "go", "test", "-json", "-vet=off", "./..."), "step", &out)
+	err := runStep("step", &out, exec.CommandContext(t.Context(), "go", "test", "-json", "-vet=off", "./..."))
 	require.ErrorIs(t, err, errTestsFailed)
 	for _, shown := range []string{"wrong result", "last words", "undefined: undeclared", "FAILED: a TestExits", "FAILED: b", "skipped: a TestLacks: a program is missing"} {
 		require.Contains(t, out.String(), shown)
@@ -57,7 +57,34 @@ func TestEveryKindOfFailureIsShownAndCounted(t *testing.T) {
 
 func TestAStepFailsIfGoDoes(t *testing.T) {
 	t.Chdir(t.TempDir())
-	require.ErrorContains(t, runStep(exec.CommandContext(t.Context(), "false"), "step", io.Discard), "exit status 1")
+	err := runStep("step", io.Discard, exec.CommandContext(t.Context(), "false"), exec.CommandContext(t.Context(), "true"))
+	require.ErrorContains(t, err, "exit status 1")
+}
+
+func TestKeptProgramsRunAgainUntilTheirSourceChanges(t *testing.T) {
+	level.CI(t)
+	level.WithoutRace(t)
+	const source = "package p\nimport \"testing\"\nfunc TestP(t *testing.T) { %s }"
+	inModule(t, map[string]string{"a/p/p_test.go": fmt.Sprintf(source, "t.Log( )"), "b/p/p_test.go": fmt.Sprintf(source, "t.Log( )")})
+	outcomes := func(want error) (all []string) {
+		require.Equal(t, want, test(t.Context(), strings.Fields("-keep bin step ./... -- -vet=off -count=1")))
+		results, err := readResults("step")
+		require.NoError(t, err)
+		for _, r := range results {
+			if r.test != "" {
+				all = append(all, r.pkg+" "+r.outcome)
+			}
+		}
+		return all
+	}
+	require.Equal(t, []string{"a/p pass", "b/p pass"}, outcomes(nil))
+	require.NoError(t, os.Link("bin/0/p.test", "first"))
+
+	require.NoError(t, os.WriteFile("b/p/p_test.go", fmt.Appendf(nil, source, "t.Fail()"), 0o600))
+	require.Equal(t, []string{"a/p pass", "b/p fail"}, outcomes(errTestsFailed))
+	first, _ := os.Stat("first")
+	second, _ := os.Stat("bin/0/p.test")
+	require.True(t, os.SameFile(first, second), "go has linked an unchanged program again")
 }
 
 func TestAMissingOrSkippedSuiteIsFound(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	"maps"
 	"os"
 	"os/exec"
+	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -29,6 +30,7 @@ func test(ctx context.Context, arguments []string) error {
 	flags := flag.NewFlagSet("run test", flag.ExitOnError)
 	after := flags.String("after", "", "run only the tests that this `step` skipped because of -short or -race")
 	shared := flags.Bool("shared-data", false, "test only the product's packages in which goroutines share data, and a real cluster")
+	keep := flags.String("keep", "", "keep the test programs in this `directory`, so that go links only those that have changed")
 	var goFlags []string
 	if at := slices.Index(arguments, "--"); at >= 0 {
 		arguments, goFlags = arguments[:at], arguments[at+1:]
@@ -61,10 +63,31 @@ func test(ctx context.Context, arguments []string) error {
 	}
 	// Packages with many tests start first, so that no processor waits for one of them at the end.
 	slices.SortStableFunc(packages, func(a, b goPackage) int { return cmp.Compare(b.testBytes(), a.testBytes()) })
-	for _, p := range packages {
-		goTest = append(goTest, p.ImportPath)
+	var commands []*exec.Cmd
+	for _, batch := range batches(packages, *keep) {
+		commands = append(commands, exec.CommandContext(ctx, "go", slices.Concat(goTest, batch, goFlags)...))
 	}
-	return runStep(exec.CommandContext(ctx, "go", append(goTest, goFlags...)...), step, os.Stdout)
+	return runStep(step, os.Stdout, commands...)
+}
+
+// batches returns the arguments that name the packages, for each run of `go test`. If keep is not
+// empty, go writes the test programs below that directory. It names them after the last element of
+// the import path, so packages such as api/kmip and tests/kmip then need separate runs.
+func batches(packages []goPackage, keep string) (all [][]string) {
+	seen := map[string]int{}
+	for _, p := range packages {
+		number := seen[path.Base(p.ImportPath)]
+		var output []string
+		if keep != "" {
+			seen[path.Base(p.ImportPath)]++
+			output = []string{"-ldflags=-s -w", fmt.Sprintf("-o=%s/%d/", keep, number)}
+		}
+		if number == len(all) {
+			all = append(all, output)
+		}
+		all[number] = append(all[number], p.ImportPath)
+	}
+	return all
 }
 
 // leftOver returns the packages with tests that were skipped because of -short or -race, and a
@@ -79,21 +102,15 @@ func leftOver(earlier []result) (packages map[string]bool, pattern string) {
 	return packages, "^(" + strings.Join(slices.Sorted(maps.Keys(tests)), "|") + ")$"
 }
 
-// runStep runs a command that prints the events of `go test -json`, reports them to out, and writes
-// the results of the step.
-func runStep(command *exec.Cmd, step string, out io.Writer) error {
-	command.Stderr = os.Stderr
-	events, err := command.StdoutPipe()
-	if err != nil {
-		return err
-	}
-	if err := command.Start(); err != nil {
-		return err
-	}
+// runStep runs commands that print the events of `go test -json`, one after the other. It reports
+// the events to out, and writes the results of the step.
+func runStep(step string, out io.Writer, commands ...*exec.Cmd) error {
 	r := report{out: out, output: map[testName]string{}}
-	readErr := r.read(events)
-	ended := command.Wait()
-	if err := errors.Join(readErr, writeResults(step, r.results)); err != nil {
+	var ended error
+	for _, command := range commands {
+		ended = errors.Join(ended, r.run(command))
+	}
+	if err := writeResults(step, r.results); err != nil {
 		return err
 	}
 	failures := r.summarize(step)
@@ -120,6 +137,19 @@ type report struct {
 type event struct {
 	Action, Package, Test, Output string
 	Elapsed                       float64
+}
+
+// run runs a command, and reports its events.
+func (r *report) run(command *exec.Cmd) error {
+	command.Stderr = os.Stderr
+	events, err := command.StdoutPipe()
+	if err != nil {
+		return err
+	}
+	if err := command.Start(); err != nil {
+		return err
+	}
+	return errors.Join(r.read(events), command.Wait())
 }
 
 func (r *report) read(events io.Reader) error {
