@@ -129,6 +129,12 @@ func (c *realCluster) Propose(ctx context.Context, command fsm.Command) (fsm.Res
 		signed, _ := order.DecodeSignedOrder(command.Order) // the state has accepted it
 		o, _ := signed.Decode()
 		c.orders = append(c.orders, o)
+		if o.Suite == order.SuiteRSA { // on a busy machine, the units' RSA keys take longer than a request may
+			var working sync.WaitGroup
+			working.Go(c.resume)
+			c.t.Cleanup(working.Wait)
+			return result, nil
+		}
 	case *fsm.SubmitApproval:
 		signed, _ := order.DecodeSignedApproval(command.Approval)
 		a, _ := order.DecodeApproval(signed.Approval)

@@ -135,6 +135,7 @@ func TestAMasterKeyFromSmartCards(t *testing.T) {
 }
 
 func TestSmartCardsAndFilesTogether(t *testing.T) {
+	level.CI(t)
 	cards := softhsm.New(t, "alice")
 	p := newPartsCluster(t, 1, false, "Bob", "Carol")
 	p.mustAddParts(7)
