@@ -40,41 +40,29 @@ func TestGoProgramsForEachReleaseStillCompile(t *testing.T) {
 		level.Long(t)
 	}
 	apidiff := filepath.Join(t.TempDir(), "apidiff")
-	goCommand(t, "../..", "0", "go", "build", "-modfile=scripts/apidiff.mod", "-o", apidiff, "golang.org/x/exp/cmd/apidiff")
-	// export writes the names of a module to a file. The command reads all packages, so the module
-	// is first copied without those that nobody can import.
-	export := func(dir, cgo string) string {
-		product, file := t.TempDir(), filepath.Join(t.TempDir(), "names")
-		dir, err := filepath.Abs(dir)
-		must(t, err)
-		listed := goCommand(t, dir, cgo, "go", "list", "-find", "-f", `{{if ne .Name "main"}}{{.Dir}}{{end}}`, "./...")
-		for p := range strings.Lines(listed) {
-			below, err := filepath.Rel(dir, strings.TrimSpace(p))
-			must(t, err)
-			if to := filepath.Join(product, below); !strings.HasPrefix(below, "tests/") {
-				if _, err := os.Stat(to); err != nil { // otherwise it came with the directory above it
-					must(t, os.CopyFS(to, os.DirFS(filepath.Join(dir, below))))
-				}
-			}
-		}
-		for _, name := range []string{"go.mod", "go.sum"} {
-			must(t, os.Symlink(filepath.Join(dir, name), filepath.Join(product, name)))
-		}
-		goCommand(t, product, cgo, apidiff, "-m", "-w", file, "tumbler")
-		return file
+	goCommand(t, "../..", "1", "go", "build", "-modfile=scripts/apidiff.mod", "-o", apidiff, "./tests/compatibility/testdata/apidiff")
+	root, err := filepath.Abs("../..")
+	must(t, err)
+	sources, arguments := t.TempDir(), []string{root}
+	for _, r := range release.All {
+		must(t, os.Rename(r.Source(t), filepath.Join(sources, r.Version)))
+		arguments = append(arguments, r.Version)
 	}
+	// The comparison must find a function that this source tree lacks.
+	planted := release.Newest().Version + ": ./label.Planted: removed"
+	must(t, os.WriteFile(filepath.Join(sources, release.Newest().Version, "label", "planted.go"), []byte("package label\nfunc Planted() {}\n"), 0o600))
 	for _, cgo := range []string{"0", "1"} {
-		now := export("../..", cgo)
-		for _, r := range release.All {
-			report := goCommand(t, ".", cgo, apidiff, "-m", "-incompatible", export(r.Source(t), cgo), now)
-			breaks := slices.DeleteFunc(strings.Split(report, "\n"), func(line string) bool {
-				isGrowing := func(name string) bool { return strings.Contains(line, "/"+name+": value changed") }
-				return line == "" || slices.ContainsFunc(growing, isGrowing)
-			})
-			if len(breaks) > 0 {
-				t.Errorf("With CGO_ENABLED=%s, these changes break programs that were written for %s:%s"+
-					"Keep the old name with its old type, and add a new one.", cgo, r.Version, listed(breaks))
-			}
+		changes := strings.Split(goCommand(t, sources, cgo, apidiff, arguments...), "\n")
+		if !slices.Contains(changes, planted) {
+			t.Errorf("With CGO_ENABLED=%s, apidiff does not report %q", cgo, planted)
+		}
+		breaks := slices.DeleteFunc(changes, func(line string) bool {
+			isGrowing := func(name string) bool { return strings.Contains(line, "/"+name+": value changed") }
+			return line == "" || line == planted || slices.ContainsFunc(growing, isGrowing)
+		})
+		if len(breaks) > 0 {
+			t.Errorf("With CGO_ENABLED=%s, these changes break programs that were written for a release:%s"+
+				"Keep the old name with its old type, and add a new one.", cgo, listed(breaks))
 		}
 	}
 }
