@@ -3,8 +3,8 @@
 //
 // Each file in planted/ describes one bug (a mutant): a title, the source file, the test that must
 // fail, and the text to replace. `go test -overlay` compiles the changed source file instead of the
-// original, so the working tree does not change. Most bugs whose tests are in the same package
-// share one program, in which a variable switches one of them on. A bug counts as missed if its code
+// original, so the working tree does not change. Most bugs are compiled together, and a variable
+// switches one of them on. A bug counts as missed if its code
 // does not compile, or if its test passes, is skipped, or hangs without having failed.
 package main
 
@@ -120,6 +120,10 @@ func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err erro
 // buildShared builds one program for the tests of each package, with all bugs that can be switched
 // on, and checks that the tests pass while none is. It returns the program of each of these bugs.
 func (r runner) buildShared(ctx context.Context, all []*mutant) (map[*mutant]*program, error) {
+	files, switched, err := plantWithSwitches(r.root, all)
+	if err != nil {
+		return nil, err
+	}
 	byPackage := map[string][]*mutant{}
 	for _, m := range all {
 		byPackage[m.pkg] = append(byPackage[m.pkg], m)
@@ -130,11 +134,12 @@ func (r runner) buildShared(ctx context.Context, all []*mutant) (map[*mutant]*pr
 	group.SetLimit(workers)
 	for pkg, mutants := range byPackage {
 		group.Go(func() error {
-			files, switched, err := plantWithSwitches(r.root, mutants)
-			if err != nil {
-				return err
+			own := slices.DeleteFunc(slices.Clone(switched), func(m *mutant) bool { return m.pkg != pkg })
+			changed := files
+			if len(own) == 0 { // such as tests/formats, which reads the source and would see the switches
+				changed = nil
 			}
-			p, err := r.build(ctx, pkg, files)
+			p, err := r.build(ctx, pkg, changed)
 			if err != nil {
 				return err
 			}
@@ -144,7 +149,7 @@ func (r runner) buildShared(ctx context.Context, all []*mutant) (map[*mutant]*pr
 			fmt.Printf("without a bug, the tests of %s pass\n", pkg)
 			mu.Lock()
 			defer mu.Unlock()
-			for _, m := range switched {
+			for _, m := range own {
 				shared[m] = p
 			}
 			return nil
