@@ -47,6 +47,10 @@ steps = mkdir -p bin/results; for step in $(1); do \
 	TIMEFORMAT="%0R	seconds	%P%% of a processor	$$step"; \
 	{ time env MAKEFLAGS=--no-print-directory $(MAKE) $$step 2>&3 || exit; } \
 	3>&2 2> >(tee -a bin/results/steps.tsv); done
+# $(call all-steps,TARGETS) also makes the targets after one that has failed, so that a long run
+# shows all failures.
+all-steps = failed=; for each in $(1); do ($(call steps,$$each)) || failed+=" $$each"; done; \
+	[ -z "$$failed" ] || { echo "these steps have failed:$$failed" >&2; exit 1; }
 
 ##@ Check a change
 format: ## format the code, and fit comments and prose into 100 columns
@@ -68,7 +72,7 @@ ci-short: export GOFLAGS += $(QUICK)
 ci-short:
 	@rm -rf bin/results
 	@$(call steps,deps test build demo cards module)
-	@$(MAKE) --jobs 2 ci-suites ci-meanwhile
+	@$(MAKE) --jobs 2 ci-suites ci-meanwhile MEANWHILE='race-program lint'
 	@$(call steps,races)
 
 ## run every test in its long form and with the race detector, and test earlier
@@ -77,13 +81,14 @@ ci: export CI := true
 ci: export GOFLAGS += $(QUICK)
 ci:
 	@rm -rf bin/results
-	@$(call steps,deps lint build demo cards module ci-long)
+	@$(call steps,deps build demo cards module)
+	@$(MAKE) --jobs 2 ci-long ci-meanwhile MEANWHILE='lint fips'
 
 ci-long: export CI := true
 ci-long: export TUMBLER_LONG := 1
 ci-long:
-	@$(call steps,deps test-programs race-program all-races all-without-races)
-	@$(call steps,fips demo-fips test-fips test-fips-long bench-short)
+	@$(call steps,deps test-programs race-program)
+	@$(call all-steps,all-races all-without-races demo-fips test-fips test-fips-long bench-short)
 
 ## show how many statements `make test` and the short forms of the suites run,
 ## real nodes included; fail below 80%, or below 70% in a large package (as root)
@@ -111,7 +116,7 @@ ci-suites:
 
 # These steps use the time in which the suites wait. With nice they make no node miss a timeout.
 ci-meanwhile:
-	@renice -n 19 -p $$$$ >/dev/null; $(call steps,race-program lint)
+	@renice -n 19 -p $$$$ >/dev/null; $(call steps,$(MEANWHILE))
 
 # suites runs the tests that `make test` has left to .ci/run.
 suites:
@@ -162,9 +167,11 @@ check-format:
 LINTER := -modfile=scripts/tools.mod github.com/golangci/golangci-lint/v2/cmd/golangci-lint
 
 # The second run is for the files that replace C code in a release. With the profile it shares the
-# compiled packages of `make build`.
+# compiled packages of `make build`. The third is for a program with dependencies of its own.
 linters:
 	$(TESTING) go build -ldflags='-s -w' -o bin/golangci-lint $(LINTER)
 	$(TESTING) bin/golangci-lint run ./...
 	$(RELEASE) GOFLAGS="$(GOFLAGS) -trimpath $(PGO:-pgo=%=-pgo=$(CURDIR)/%)" bin/golangci-lint run \
 		$$(grep -rlx --include='*.go' '//go:build !cgo' . | xargs dirname | sort -u)
+	export $(TESTING); GOFLAGS+=' -modfile=scripts/apidiff.mod'; \
+		bin/golangci-lint run ./tests/compatibility/testdata/apidiff

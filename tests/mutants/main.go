@@ -158,8 +158,8 @@ func (r runner) buildShared(ctx context.Context, all []*mutant) (map[*mutant]*pr
 	return shared, group.Wait()
 }
 
-// checkWithoutBugs runs the tests of mutants while no bug is switched on. It returns an error if one
-// does not pass.
+// checkWithoutBugs runs the tests of mutants while no bug is switched on. It returns an error if
+// one does not pass.
 func (p *program) checkWithoutBugs(ctx context.Context, mutants []*mutant) error {
 	out, ended := p.test(ctx, "", mutants...)
 	if ended != nil {
@@ -254,8 +254,8 @@ func (r runner) build(ctx context.Context, pkg string, changed map[string][]byte
 	return p, nil
 }
 
-// test switches the named bug on, and runs the tests of mutants until the first failure, in the size
-// that they have in .ci/run. It returns the output and the error of the program.
+// test switches the named bug on, and runs the tests of mutants until the first failure, in the
+// size that they have in .ci/run. It returns the output and the error of the program.
 func (p *program) test(ctx context.Context, bug string, mutants ...*mutant) (string, error) {
 	var patterns []string
 	for _, m := range mutants {
