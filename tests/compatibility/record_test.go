@@ -24,6 +24,7 @@ import (
 	"testing"
 
 	"tumbler/tests/compatibility/dryrun"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/release"
 )
 
@@ -135,6 +136,8 @@ func listed(lines []string) string {
 }
 
 func TestTheInterfaceIsAsRecorded(t *testing.T) {
+	level.CI(t)
+	level.WithoutRace(t)
 	s := source(t)
 	broken, added := compare(s, recorded(t, "testdata/*.txt"), read(t, s, readers...))
 	switch {

@@ -37,6 +37,7 @@ var renamedWithAlias = strings.NewReplacer(
 // TestBreaksAreNoticed checks the readers themselves.
 func TestBreaksAreNoticed(t *testing.T) {
 	level.CI(t) // it reads the source a second time
+	level.WithoutRace(t)
 	edited, err := source(t).Edited(func(_, text string) string {
 		for _, trial := range trials {
 			text = strings.ReplaceAll(text, trial.old, trial.new)
