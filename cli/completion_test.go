@@ -73,7 +73,8 @@ func TestCompletionInShells(t *testing.T) {
 			need.Programs(t, words[0])
 			mustWrite(t, filepath.Join(dir, "rotate.order"), "")
 			process := exec.Command(words[0], words[1:]...)
-			process.Dir, process.Env = dir, []string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir(), "TERM=dumb", "CLOUDTKEFILES=tke", "GORACE=atexit_sleep_ms=0"}
+			process.Dir, process.Env = dir, []string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir(), "TERM=dumb", "CLOUDTKEFILES=tke", "GORACE=atexit_sleep_ms=0",
+				"PLANTED_BUG=" + os.Getenv("PLANTED_BUG")}
 			terminal, err := pty.StartWithSize(process, &pty.Winsize{Rows: 50, Cols: 300})
 			if err != nil {
 				t.Fatal(err)

@@ -187,7 +187,7 @@ func (c *Cluster) MustVerifyReceipt() string {
 		c.t.Fatal(err)
 	}
 	audit := exec.CommandContext(c.t.Context(), c.Binary(), "tke", "rotation", "receipt", "--verify", receipt, "--administrators", list)
-	audit.Env, audit.Dir = []string{"PATH=" + os.Getenv("PATH"), "GORACE=" + os.Getenv("GORACE")}, dir
+	audit.Env, audit.Dir = []string{"PATH=" + os.Getenv("PATH"), "GORACE=" + os.Getenv("GORACE"), "PLANTED_BUG=" + os.Getenv("PLANTED_BUG")}, dir
 	out, err := audit.CombinedOutput()
 	if err != nil {
 		c.t.Fatalf("the receipt is not valid: %v\n%s", err, out)

@@ -3,9 +3,9 @@
 //
 // Each file in planted/ describes one bug (a mutant): a title, the source file, the test that must
 // fail, and the text to replace. `go test -overlay` compiles the changed source file instead of the
-// original, so the working tree does not change. Most bugs are compiled together, and a variable
-// switches one of them on. A bug counts as missed if its code
-// does not compile, or if its test passes, is skipped, or hangs without having failed.
+// original, so the working tree does not change. Most bugs are compiled together, and an
+// environment variable switches one of them on. The command fails if a bug does not compile, or if
+// its test passes, is skipped, or hangs without having failed.
 package main
 
 import (
@@ -91,7 +91,7 @@ func run(ctx context.Context) error {
 func (r runner) runAll(ctx context.Context, all []*mutant) (caught int, err error) {
 	shared, err := r.buildShared(ctx, all)
 	if err != nil {
-		return 0, fmt.Errorf("running the tests without a planted bug: %w", err)
+		return 0, fmt.Errorf("running the tests with all bugs switched off: %w", err)
 	}
 	verdicts := make(chan verdict)
 	group := new(errgroup.Group)
@@ -134,9 +134,8 @@ func (r runner) buildShared(ctx context.Context, all []*mutant) (map[*mutant]*pr
 	group.SetLimit(workers)
 	for pkg, mutants := range byPackage {
 		group.Go(func() error {
-			own := slices.DeleteFunc(slices.Clone(switched), func(m *mutant) bool { return m.pkg != pkg })
 			changed := files
-			if len(own) == 0 { // such as tests/formats, which reads the source and would see the switches
+			if pkg == readsSource {
 				changed = nil
 			}
 			p, err := r.build(ctx, pkg, changed)
@@ -149,8 +148,10 @@ func (r runner) buildShared(ctx context.Context, all []*mutant) (map[*mutant]*pr
 			fmt.Printf("without a bug, the tests of %s pass\n", pkg)
 			mu.Lock()
 			defer mu.Unlock()
-			for _, m := range own {
-				shared[m] = p
+			for _, m := range switched {
+				if m.pkg == pkg {
+					shared[m] = p
+				}
 			}
 			return nil
 		})

@@ -18,6 +18,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"tumbler/tests/fixtures/command"
 	"tumbler/tests/fixtures/level"
 )
@@ -83,18 +85,17 @@ func TestEveryMutantCompiles(t *testing.T) {
 	packages := listPackages(t)
 	set := token.NewFileSet()
 	imports := importer.ForCompiler(set, "gc", func(path string) (io.ReadCloser, error) { return os.Open(packages[path].Export) })
-	for _, m := range planted(t) {
-		changed, err := m.plant(root)
-		if err != nil {
-			t.Error(err)
-			continue
-		}
+	check := func(what string, changed map[string][]byte) {
+		dirs := map[string]bool{}
 		for path := range changed {
-			p := packages["tumbler/"+filepath.Dir(path)]
+			dirs[filepath.Dir(path)] = true
+		}
+		for dir := range dirs {
+			p := packages["tumbler/"+dir]
 			var files []*ast.File
 			for _, name := range p.GoFiles {
 				var source any // nil: ParseFile reads the file from disk
-				if text := changed[filepath.Join(filepath.Dir(path), name)]; text != nil {
+				if text := changed[filepath.Join(dir, name)]; text != nil {
 					source = text
 				}
 				file, err := parser.ParseFile(set, filepath.Join(p.Dir, name), source, parser.SkipObjectResolution)
@@ -104,8 +105,19 @@ func TestEveryMutantCompiles(t *testing.T) {
 				files = append(files, file)
 			}
 			if _, err := (&types.Config{Importer: imports}).Check(p.ImportPath, set, files, nil); err != nil || len(files) == 0 {
-				t.Errorf("%s does not compile: %v", m.name, err)
+				t.Errorf("%s does not compile: %v", what, err)
 			}
+		}
+	}
+	all := planted(t)
+	together, switched, err := plantWithSwitches(root, all)
+	require.NoError(t, err)
+	check("a bug with a switch", together)
+	for _, m := range all {
+		if !slices.Contains(switched, m) {
+			alone, err := m.plant(root)
+			require.NoError(t, err)
+			check(m.name, alone)
 		}
 	}
 }

@@ -12,15 +12,22 @@ import (
 	"strings"
 )
 
-// switchEnv is the environment variable with the name of the bug that is switched on.
-const switchEnv = "TUMBLER_PLANTED_BUG"
+// switchEnv is the environment variable with the name of the bug that is switched on. It lacks the
+// prefix TUMBLER_, because package devcluster hides such variables from its commands. A test that
+// gives the program an environment of its own must pass this variable on.
+const switchEnv = "PLANTED_BUG"
+
+// readsSource is the package whose tests read the changed source files, and so would see the bugs
+// that are switched off.
+const readsSource = "tests/formats"
 
 // plantWithSwitches plants many bugs in one program, since compiling takes longer than most tests
 // (mutant schemata). A function that a bug changes gets a copy with the bug, and calls that copy if
 // switchEnv names the bug.
 //
 // It returns the changed source files by their paths relative to root, and the bugs that they have.
-// The other bugs change more than the bodies of functions, so each needs a program of its own.
+// Each other bug needs a program of its own: it changes more than the bodies of functions, or a
+// function that cannot pass its call on, or its test reads the source.
 func plantWithSwitches(root string, mutants []*mutant) (files map[string][]byte, switched []*mutant, err error) {
 	insertions := map[string][]insertion{}
 	for number, m := range mutants {
@@ -60,7 +67,7 @@ type insertion struct {
 // that is not possible. The new identifiers begin with prefix.
 func (m *mutant) switchable(root, prefix string) (map[string][]insertion, error) {
 	planted, err := m.plant(root)
-	if err != nil {
+	if err != nil || m.pkg == readsSource {
 		return nil, err
 	}
 	insertions := map[string][]insertion{}
