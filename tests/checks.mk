@@ -22,9 +22,14 @@ long: deps test-programs
 
 ## inject faults into a cluster in use until KILLS=200 nodes were killed (as root;
 ## SEED=1; ONLY=kill for one kind of fault)
-chaos: deps-network deps-chaos test-programs
+chaos: deps-network deps-chaos chaos-program
 	@$(TESTING) go build -o bin/chaos ./tests/chaos
-	@bin/chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)" $(CHAOS_FLAGS)
+	@bin/chaos -binary bin/tumbler-chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)" \
+		$(CHAOS_FLAGS)
+
+# This program is built like a release, without C code, but has failpoints.
+chaos-program:
+	@$(RELEASE) go build $(TAGS),failpoints $(PGO) -o bin/tumbler-chaos ./cli/tumbler
 
 chaos-audit: CHAOS_FLAGS = -rsyslog
 chaos-audit: deps-syslog chaos

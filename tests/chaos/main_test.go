@@ -4,6 +4,7 @@ package main
 
 import (
 	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -30,7 +31,11 @@ func TestShortForm(t *testing.T) {
 	}
 	need.Programs(t, "ip", "iptables", "strace", rsyslog.Program)
 	size := level.Pick([]string{"-kills=2", "-faults=4", "-disasters=1"}, []string{"-kills=10"})
-	out := command.Outcome[outcome](t, append(size, "-rsyslog", "-binary", harness.Program(t))...)
+	program := harness.Program(t)
+	if level.IsLong() {
+		program = filepath.Join(harness.Make(t, "chaos-program"), "tumbler-chaos")
+	}
+	out := command.Outcome[outcome](t, append(size, "-rsyslog", "-binary", program)...)
 	require.Zero(t, out.Lost)
 	require.Equal(t, "linearizable", out.History)
 	require.GreaterOrEqual(t, out.Kills, level.Pick(2, 10))

@@ -82,7 +82,9 @@ func runClientsInRotation(t *testing.T, c *harness.Cluster, s *server) {
 	c.Kill(firstLeader)
 	c.Leader()
 	c.Start(firstLeader)
-	require.Contains(t, []string{client.StateRewrapping, client.StateVerifying, client.StateRewrapped}, c.Rotation().State)
+	// Beside other suites, the clients can take longer than the rewrap.
+	states := level.Pick([]string{client.StateRewrapping, client.StateVerifying, client.StateRewrapped}, []string{client.StateRewrapping})
+	require.Contains(t, states, c.Rotation().State)
 	c.MustRun("tke", "rotation", "throttle", "off")
 	c.WaitRotationState(client.StateRewrapped)
 	c.MustRun("tke", "rotation", "activate", "--keynum", "1")
