@@ -72,7 +72,7 @@ ci-short: export GOFLAGS += $(QUICK)
 ci-short:
 	@rm -rf bin/results
 	@$(call steps,deps test build demo cards module)
-	@$(MAKE) --jobs 2 ci-suites ci-meanwhile MEANWHILE='race-program lint'
+	@$(MAKE) --jobs 2 ci-suites ci-meanwhile
 	@$(call steps,races)
 
 ## run every test in its long form and with the race detector, and test earlier
@@ -81,14 +81,14 @@ ci: export CI := true
 ci: export GOFLAGS += $(QUICK)
 ci:
 	@rm -rf bin/results
-	@$(call steps,deps build demo cards module)
-	@$(MAKE) --jobs 2 ci-long ci-meanwhile MEANWHILE='lint fips'
+	@$(call steps,deps build demo cards module ci-long)
 
 ci-long: export CI := true
 ci-long: export TUMBLER_LONG := 1
 ci-long:
 	@$(call steps,deps test-programs race-program)
-	@$(call all-steps,all-races all-without-races demo-fips test-fips test-fips-long bench-short)
+	@$(call all-steps,all-races-and-lint all-without-races demo-fips test-fips test-fips-long \
+		bench-short)
 
 ## show how many statements `make test` and the short forms of the suites run,
 ## real nodes included; fail below 80%, or below 70% in a large package (as root)
@@ -96,7 +96,8 @@ cover: export CI := true
 cover: export GOFLAGS += $(QUICK)
 cover:
 	@rm -rf $(COVER_DIR); mkdir -p $(COVER_DIR)
-	@product=$$(go list ./... | grep -v ^tumbler/tests/ | paste -sd,); \
+	@product=$$(go list $(TAGS) ./... | cut -d/ -f1,2 | sort -u | grep -vx tumbler/tests | \
+		sed 's,$$,/...,' | paste -sd,); \
 	export COVERAGE="-cover -covermode=atomic -coverpkg=$$product"; $(call steps,deps test suites)
 	@$(TESTING) bin/run cover bin/coverage
 
@@ -111,12 +112,15 @@ test-programs:
 race-program:
 	@$(TESTING) go build $(RACE) -ldflags='-s -w' -o bin/tumbler-race ./cli/tumbler
 
+all-races-and-lint:
+	@$(MAKE) --jobs 2 ci-suites ci-meanwhile SUITES=all-races MEANWHILE='lint fips chaos-program'
+
 ci-suites:
-	@$(call steps,suites)
+	@$(call steps,$(or $(SUITES),suites))
 
 # These steps use the time in which the suites wait. With nice they make no node miss a timeout.
 ci-meanwhile:
-	@renice -n 19 -p $$$$ >/dev/null; $(call steps,$(MEANWHILE))
+	@renice -n 19 -p $$$$ >/dev/null; $(call steps,$(or $(MEANWHILE),race-program lint))
 
 # suites runs the tests that `make test` has left to .ci/run.
 suites:

@@ -18,6 +18,7 @@ import (
 	"testing"
 
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/release"
 )
 
@@ -55,6 +56,7 @@ func readFrozen(t *testing.T) (facts []fact, last uint32) {
 }
 
 func TestNewFormatsHaveANewFeatureLevel(t *testing.T) {
+	level.WithoutRace(t)
 	recorded, last := readFrozen(t)
 	if fsm.FeatureLevel != last && fsm.FeatureLevel != last+1 {
 		t.Fatalf("fsm.FeatureLevel is %d. The last frozen level is %d, so it must be %[2]d or %d.", fsm.FeatureLevel, last, last+1)

@@ -10,12 +10,14 @@ import (
 	"strings"
 	"testing"
 
+	"tumbler/tests/fixtures/level"
 	"tumbler/tests/reflow"
 )
 
 var update = flag.Bool("update", false, "wrap the files, instead of failing")
 
 func TestWidthOfCommentsAndProse(t *testing.T) {
+	level.WithoutRace(t)
 	root, err := os.OpenRoot("../..")
 	if err != nil {
 		t.Fatal(err)

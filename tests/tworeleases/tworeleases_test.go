@@ -51,6 +51,7 @@ func isLong() bool { return *releases || level.IsLong() }
 // and goes back in between.
 func TestUpgrade(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t)
 	need.Programs(t, "git", "make", "gcc", "pkcs11-tool")
 	from := []release.Release{release.Newest()}
 	if isLong() {
