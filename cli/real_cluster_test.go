@@ -23,7 +23,7 @@ import (
 
 // realCluster is a test cluster with real crypto units, two operational ones and a recovery unit.
 // Commands reach the real administration server of its first node. What a command lets the cluster
-// do is done before the command gets its response.
+// do is done before the command gets its response, except for the generation of RSA keys.
 type realCluster struct {
 	*fakeNode
 	testcluster.Units
@@ -131,7 +131,11 @@ func (c *realCluster) Propose(ctx context.Context, command fsm.Command) (fsm.Res
 		c.orders = append(c.orders, o)
 		if o.Suite == order.SuiteRSA { // on a busy machine, the units' RSA keys take longer than a request may
 			var working sync.WaitGroup
-			working.Go(c.resume)
+			working.Go(func() {
+				c.mu.Lock()
+				defer c.mu.Unlock()
+				c.work()
+			})
 			c.t.Cleanup(working.Wait)
 			return result, nil
 		}

@@ -59,7 +59,7 @@ func checkSuites(packages []goPackage, results []result) (suites int, problems [
 			case r.pkg != p.path() || r.test == "":
 			case r.outcome == passed:
 				ran[r.test] = true
-			case r.reason == level.SkippedForFlag || r.reason == level.SkippedForFIPS: // no level runs it here
+			case r.reason == level.SkippedForFlag || r.reason == level.SkippedForFIPS: // these steps never run such tests
 			case r.isDeferred():
 				hasLonger, deferred[r.test] = true, true
 			case r.outcome == skipped:

@@ -65,7 +65,7 @@ func TestKeptProgramsRunAgainUntilTheirSourceChanges(t *testing.T) {
 	level.CI(t)
 	level.WithoutRace(t)
 	const source = "package p\nimport \"testing\"\nfunc TestP(t *testing.T) { %s }"
-	inModule(t, map[string]string{"a/p/p_test.go": fmt.Sprintf(source, "t.Log( )"), "b/p/p_test.go": fmt.Sprintf(source, "t.Log( )")})
+	inModule(t, map[string]string{"a/p/p_test.go": fmt.Sprintf(source, `t.Log("the larger package is first")`), "b/p/p_test.go": fmt.Sprintf(source, "")})
 	outcomes := func(want error) (all []string) {
 		require.Equal(t, want, test(t.Context(), strings.Fields("-keep bin step ./... -- -vet=off -count=1")))
 		results, err := readResults("step")

@@ -80,6 +80,7 @@ func batches(packages []goPackage, keep string) (all [][]string) {
 		var output []string
 		if keep != "" {
 			seen[path.Base(p.ImportPath)]++
+			// With -o, go would also link the information for debuggers.
 			output = []string{"-ldflags=-s -w", fmt.Sprintf("-o=%s/%d/", keep, number)}
 		}
 		if number == len(all) {

@@ -63,7 +63,8 @@ func mustLoad(dir string) *apidiff.Module {
 	return module
 }
 
-// parseDeclarations parses a file, and replaces the body of each function with an empty loop.
+// parseDeclarations parses a file, and replaces the body of each function with an endless loop,
+// which needs no return statement.
 func parseDeclarations(positions *token.FileSet, name string, text []byte) (*ast.File, error) {
 	file, err := parser.ParseFile(positions, name, text, parser.SkipObjectResolution)
 	if err != nil {
