@@ -177,5 +177,4 @@ linters:
 	$(TESTING) bin/golangci-lint run ./...
 	$(RELEASE) GOFLAGS="$(GOFLAGS) -trimpath $(PGO:-pgo=%=-pgo=$(CURDIR)/%)" bin/golangci-lint run \
 		$$(grep -rlx --include='*.go' '//go:build !cgo' . | xargs dirname | sort -u)
-	export $(TESTING); GOFLAGS+=' -modfile=scripts/apidiff.mod'; \
-		bin/golangci-lint run ./tests/compatibility/testdata/apidiff
+	cd tests/compatibility/testdata/apidiff; $(TESTING) $(CURDIR)/bin/golangci-lint run

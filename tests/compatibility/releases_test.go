@@ -40,7 +40,7 @@ func TestGoProgramsForEachReleaseStillCompile(t *testing.T) {
 		level.Long(t)
 	}
 	apidiff := filepath.Join(t.TempDir(), "apidiff")
-	goCommand(t, "../..", "1", "go", "build", "-modfile=scripts/apidiff.mod", "-o", apidiff, "./tests/compatibility/testdata/apidiff")
+	goCommand(t, "testdata/apidiff", "1", "go", "build", "-o", apidiff)
 	root, err := filepath.Abs("../..")
 	must(t, err)
 	sources, arguments := t.TempDir(), []string{root}

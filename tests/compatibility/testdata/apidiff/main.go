@@ -2,9 +2,8 @@
 //
 //	apidiff NEW_DIRECTORY OLD_DIRECTORY…
 //
-// Each line begins with the old directory. Unlike golang.org/x/exp/cmd/apidiff, it compiles nothing,
-// and so takes seconds for a release instead of a minute. Build it with
-// -modfile=scripts/apidiff.mod.
+// Each line begins with the old directory. Unlike golang.org/x/exp/cmd/apidiff, it compiles
+// nothing, and so takes seconds for a release instead of a minute.
 package main
 
 import (

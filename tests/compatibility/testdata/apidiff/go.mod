@@ -1,4 +1,4 @@
-// apidiff, for tests/compatibility. It needs a newer golang.org/x/tools than the linter in tools.mod.
+// This program needs a newer golang.org/x/exp than the product.
 module tumbler/apidiff
 
 go 1.26.4
