@@ -3,11 +3,13 @@ package upgrade_test
 import (
 	"bytes"
 	"cmp"
+	"crypto/fips140"
 	"crypto/tls"
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"reflect"
 	"slices"
@@ -153,11 +155,28 @@ func common(a, b any) any {
 func (s *site) repeatCalls(kind string) {
 	s.t.Helper()
 	for _, c := range s.archive.Calls[kind] {
+		if fips140.Enforced() {
+			c = c.inStrictMode()
+		}
 		// The lists for operators grow while the test rotates.
 		if d := difference(c.Answer, s.send(c), strings.Contains(c.Request, " /admin/")); d != "" {
 			s.t.Errorf("%s: the answer is not that of the release: %s", c.Request, d)
 		}
 	}
+}
+
+// inStrictMode returns the call with the answer that a node in strict FIPS mode must give
+// (docs/operate/fips.md).
+func (c call) inStrictMode() call {
+	switch c.Request {
+	case "POST " + mount + "decrypt/chacha", "POST " + mount + "encrypt/convergent":
+		c.Status, c.Answer = http.StatusBadRequest, nil
+	case "GET /api/v2/instance/mechanisms": // the stored policy is the same, but the node allows less
+		answer := maps.Clone(c.Answer.(object))
+		maps.Copy(answer, object{"fips_only": true, "mechanisms": nil, "curves": nil, "refused_curves": nil})
+		c.Answer = answer
+	}
+	return c
 }
 
 // difference describes the first part of want that got lacks, or returns "". Objects may have new

@@ -1,6 +1,8 @@
 package upgrade_test
 
 import (
+	"crypto/fips140"
+
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
 	"tumbler/pkcs11/client"
@@ -58,6 +60,10 @@ func useTrustedKey(s *site) {
 	s.inSession("moving", func(session *module.Session) {
 		s.must(session.Login(ck.NormalUser, []byte(userPIN)))
 		wrapped, err := s.wrapKey(session, "trusted", "movable")
+		if fips140.Enforced() {
+			s.equal("the result of AES key wrap in strict mode", ck.CodeOf(err), ck.CKR_MECHANISM_INVALID)
+			return
+		}
 		s.must(err)
 		s.equal("the wrapped key", wrapped, kept[[]byte](s))
 		_, err = s.wrapKey(session, "untrusted", "movable")
