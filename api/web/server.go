@@ -108,13 +108,11 @@ type Server struct {
 	logLimit  overload.LogLimiter
 }
 
-// requestTimeout is the time limit of a request, except for live updates. Only tests change it.
-var requestTimeout = 20 * time.Second
-
 const (
-	maxForm    = 32 << 10 // bytes; there is room for the material of the largest key
-	maxSignIn  = 4 << 10  // bytes; small, since anybody can send this form
-	maxStreams = 128      // a quarter of the requests that may run at the same time
+	requestTimeout = 20 * time.Second
+	maxForm        = 32 << 10 // bytes; there is room for the material of the largest key
+	maxSignIn      = 4 << 10  // bytes; small, since anybody can send this form
+	maxStreams     = 128      // a quarter of the requests that may run at the same time
 )
 
 // New returns a Server.
