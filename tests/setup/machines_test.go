@@ -3,6 +3,7 @@
 package setup_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -35,7 +36,10 @@ func newSite(t *testing.T) *site {
 	s := &site{t: t, dir: t.TempDir(), basePort: base, nodes: map[string]*daemon.Daemon{}}
 	t.Cleanup(func() {
 		for machine, node := range s.nodes {
-			_ = node.Stop(syscall.SIGTERM) // it may have ended. A killed node would write no coverage
+			// The node may have ended already. A killed node would write no coverage.
+			if err := node.Stop(syscall.SIGTERM); errors.Is(err, daemon.ErrSignalIgnored) {
+				t.Error(err)
+			}
 			if log := s.read(machine + ".log"); t.Failed() || strings.Contains(log, "DATA RACE") {
 				t.Errorf("the log of %s ends with:\n%s", machine, log[max(len(log)-4000, 0):])
 			}
