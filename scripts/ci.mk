@@ -87,8 +87,8 @@ ci-long: export CI := true
 ci-long: export TUMBLER_LONG := 1
 ci-long:
 	@$(call steps,deps test-programs race-program)
-	@$(call all-steps,all-races-and-lint all-without-races demo-fips test-fips test-fips-long \
-		bench-short)
+	@$(call all-steps,all-races-and-lint all-alone bench-short all-without-races demo-fips \
+		test-fips test-fips-long)
 
 ## show how many statements `make test` and the short forms of the suites run,
 ## real nodes included; fail below 80%, or below 70% in a large package (as root)
@@ -133,10 +133,12 @@ races:
 all-races:
 	@$(RUN_RACE_TESTS) all-races $(TEST) $(WITH) $(RACE)
 
-# These packages run one at a time, because some of them compare speeds.
+all-alone:
+	@$(RUN_TESTS) -after all-races -alone all-alone ./... $(WITH) -p 1
+
 all-without-races:
-	@$(RUN_TESTS) -after all-races all-without-races ./... $(WITH) -p 1
-	@$(TESTING) bin/run check all-races all-without-races
+	@$(RUN_TESTS) -after all-races all-without-races ./... $(WITH)
+	@$(TESTING) bin/run check all-races all-alone all-without-races
 
 # Other names of these steps, which scripts may use.
 ci-tests: test demo

@@ -22,7 +22,7 @@ func TestMain(m *testing.M) {
 // time limits for honest clients, and the released program.
 func TestShortForm(t *testing.T) {
 	level.CI(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	port, err := harness.FreeBasePort(removedNumber)
 	require.NoError(t, err)
 	args := []string{"-base-port", fmt.Sprint(port)}

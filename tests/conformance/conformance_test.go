@@ -46,7 +46,7 @@ const (
 
 func TestConformance(t *testing.T) {
 	level.CI(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	need.Programs(t, "curl", "jq", "node", "openssl")
 	need.Files(t, "node_modules/@ibm-cloud/ibm-key-protect")
 	keystores := fmt.Sprintf("\nkeystores: {plain_http_on_loopback: true, pkcs11_modules: {%s: %q}}", tokenModule, softhsm.New(t, tokenLabel).Module)

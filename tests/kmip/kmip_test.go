@@ -35,7 +35,7 @@ const firstLeader, calledNode = 1, 3
 
 func TestKMIP(t *testing.T) {
 	level.CI(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	need.Programs(t, "pykmip-server", "radosgw", "ceph-mon", "ceph-osd")
 	c := harness.NewCluster(t, 3, 2, harness.WithKMIP, harness.Configuration("keys: {enable_after: 1ms}"))
 	s := &suite{t: t, cluster: c}

@@ -31,7 +31,7 @@ const firstLeader, calledNode = 1, 3
 
 func TestPeers(t *testing.T) {
 	level.CI(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	t.Setenv("PATH", filepath.Dir(need.Installed(t, "peers", "vault"))+":"+os.Getenv("PATH"))
 	need.Programs(t, "sops", "tofu", "node")
 	need.Files(t, "node_modules/node-vault", "/usr/lib/python3/dist-packages/hvac")

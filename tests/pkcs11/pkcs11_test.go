@@ -74,7 +74,7 @@ type check struct {
 
 func TestPKCS11(t *testing.T) {
 	level.CI(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	need.Programs(t, "curl", "gcc", "javac", "openssl", "p11tool", "pkcs11-tool", "ssh", "/usr/sbin/nginx", "/usr/sbin/sshd")
 	need.Files(t, "/usr/lib/*/engines-3/pkcs11.so", "/usr/lib/python3/dist-packages/PyKCS11")
 	if *oldModule {

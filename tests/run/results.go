@@ -40,7 +40,7 @@ func (r result) topLevel() string {
 
 // isDeferred reports whether the test was skipped because another step runs it.
 func (r result) isDeferred() bool {
-	return slices.Contains([]string{level.SkippedForCI, level.SkippedForLong, level.SkippedForRace, level.SkippedForFIPS, level.SkippedForFlag}, r.reason)
+	return slices.Contains([]string{level.SkippedForCI, level.SkippedForLong, level.SkippedForRace, level.SkippedForIdle, level.SkippedForFIPS, level.SkippedForFlag}, r.reason)
 }
 
 func resultsFile(step string) string { return filepath.Join(resultsDir, step+".tsv") }

@@ -36,7 +36,8 @@ func TestEveryKindOfFailureIsShownAndCounted(t *testing.T) {
 			func TestLacks(t *testing.T) { t.Log("looking"); t.Skip("a program is missing") }
 			func TestSlow(t *testing.T) { t.Run("sub", func(t *testing.T) { t.Skip(%q) }) }
 			func TestSlower(t *testing.T) { t.Skip(%q) }
-			func TestExits(t *testing.T) { t.Log("last words"); os.Exit(3) }`, level.SkippedForCI, level.SkippedForLong),
+			func TestMeasures(t *testing.T) { t.Skip(%q) }
+			func TestExits(t *testing.T) { t.Log("last words"); os.Exit(3) }`, level.SkippedForCI, level.SkippedForLong, level.SkippedForIdle),
 		"b/b_test.go": head + "var _ = undeclared",
 	})
 	var out strings.Builder
@@ -50,9 +51,11 @@ func TestEveryKindOfFailureIsShownAndCounted(t *testing.T) {
 
 	results, err := readResults("step")
 	require.NoError(t, err)
-	packages, pattern := leftOver(results)
+	packages, pattern := leftOver(results, false)
 	require.Equal(t, map[string]bool{"a": true}, packages)
 	require.Equal(t, "^(TestSlow)$", pattern)
+	_, pattern = leftOver(results, true)
+	require.Equal(t, "^(TestMeasures)$", pattern)
 }
 
 func TestAStepFailsIfGoDoes(t *testing.T) {

@@ -29,6 +29,7 @@ const realCluster = "tests/cluster"
 func test(ctx context.Context, arguments []string) error {
 	flags := flag.NewFlagSet("run test", flag.ExitOnError)
 	after := flags.String("after", "", "run only the tests that this `step` skipped because of -short or -race")
+	alone := flags.Bool("alone", false, "with -after, run the tests that call level.Alone instead of the others")
 	shared := flags.Bool("shared-data", false, "test only the product's packages in which goroutines share data, and a real cluster")
 	keep := flags.String("keep", "", "keep the test programs in this `directory`, so that go links only those that have changed")
 	var goFlags []string
@@ -52,7 +53,7 @@ func test(ctx context.Context, arguments []string) error {
 		if err != nil {
 			return err
 		}
-		left, pattern := leftOver(earlier)
+		left, pattern := leftOver(earlier, *alone)
 		packages = slices.DeleteFunc(packages, func(p goPackage) bool { return !left[p.path()] })
 		goTest = append(goTest, "-run", pattern)
 	}
@@ -92,11 +93,16 @@ func batches(packages []goPackage, keep string) (all [][]string) {
 }
 
 // leftOver returns the packages with tests that were skipped because of -short or -race, and a
-// value of -run for these tests. If only a subtest was skipped, its whole test runs again.
-func leftOver(earlier []result) (packages map[string]bool, pattern string) {
+// value of -run for these tests. If only a subtest was skipped, its whole test runs again. The
+// tests that call level.Alone count only with alone, and then no others do.
+func leftOver(earlier []result, alone bool) (packages map[string]bool, pattern string) {
 	packages, tests := map[string]bool{}, map[string]bool{}
+	reasons := []string{level.SkippedForCI, level.SkippedForRace}
+	if alone {
+		reasons = []string{level.SkippedForIdle}
+	}
 	for _, r := range earlier {
-		if r.reason == level.SkippedForCI || r.reason == level.SkippedForRace {
+		if slices.Contains(reasons, r.reason) {
 			packages[r.pkg], tests[r.topLevel()] = true, true
 		}
 	}
