@@ -37,7 +37,7 @@ func mustBeMeasured(t *testing.T, figures ...float64) {
 // asserts no speed. Its long form measures a rotation of the released program in all rounds.
 func TestShortForm(t *testing.T) {
 	level.CI(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	t.Run("rotation", func(t *testing.T) {
 		program, keys := harness.Program(t), level.Pick(500, 20_000)
 		if level.IsLong() {
@@ -60,7 +60,7 @@ func TestShortForm(t *testing.T) {
 // TestTheOtherMeasurementsWork runs each of them once. They need several clusters, or the module.
 func TestTheOtherMeasurementsWork(t *testing.T) {
 	level.Long(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	program := harness.Program(t)
 	t.Run("beside", func(t *testing.T) {
 		out := bench[comparisonOutcome](t, program, "-beside", program, "-keys=100", "-turns=1", "-duration=100ms")

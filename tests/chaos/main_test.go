@@ -4,7 +4,6 @@ package main
 
 import (
 	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -25,17 +24,13 @@ func TestMain(m *testing.M) {
 // own namespaces, so no other test sees its ports, its mounts and its rules of iptables.
 func TestShortForm(t *testing.T) {
 	level.CI(t)
-	level.WithoutRace(t)
+	level.Alone(t)
 	if os.Geteuid() != 0 {
 		t.Skip("only root can create namespaces")
 	}
 	need.Programs(t, "ip", "iptables", "strace", rsyslog.Program)
 	size := level.Pick([]string{"-kills=2", "-faults=4", "-disasters=1"}, []string{"-kills=10"})
-	program := harness.Program(t)
-	if level.IsLong() {
-		program = filepath.Join(harness.Make(t, "chaos-program"), "tumbler-chaos")
-	}
-	out := command.Outcome[outcome](t, append(size, "-rsyslog", "-binary", program)...)
+	out := command.Outcome[outcome](t, append(size, "-rsyslog", "-binary", harness.ProgramLikeRelease(t))...)
 	require.Zero(t, out.Lost)
 	require.Equal(t, "linearizable", out.History)
 	require.GreaterOrEqual(t, out.Kills, level.Pick(2, 10))

@@ -6,7 +6,20 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"tumbler/tests/fixtures/level"
 )
+
+// ProgramLikeRelease returns, in a long form, a program that has failpoints but is otherwise built
+// like a release: without C code, and with the compiler's profile. A short form gets Program, which
+// saves that build.
+func ProgramLikeRelease(t *testing.T) string {
+	t.Helper()
+	if !level.IsLong() {
+		return Program(t)
+	}
+	return filepath.Join(Make(t, "chaos-program"), "tumbler-chaos")
+}
 
 // Make runs targets of the Makefile, such as build or module, and returns the directory bin. It is
 // for tests of what a release contains. Tests of several packages may call it at the same time.

@@ -40,7 +40,7 @@ func needPackages(t *testing.T, programs ...string) {
 	if *deb == "" {
 		level.Long(t)
 	}
-	level.WithoutRace(t)
+	level.Alone(t)
 	if os.Geteuid() != 0 {
 		t.Fatal("only root can run machines and containers")
 	}

@@ -37,7 +37,7 @@ func TestKMIP(t *testing.T) {
 	level.CI(t)
 	level.Alone(t)
 	need.Programs(t, "pykmip-server", "radosgw", "ceph-mon", "ceph-osd")
-	c := harness.NewCluster(t, 3, 2, harness.WithKMIP, harness.Configuration("keys: {enable_after: 1ms}"))
+	c := harness.NewCluster(t, 3, 2, harness.WithProgram(harness.ProgramLikeRelease(t)), harness.WithKMIP, harness.Configuration("keys: {enable_after: 1ms}"))
 	s := &suite{t: t, cluster: c}
 	gateway := sync.OnceValue(s.startCeph)
 	programs := append(s.replays(),

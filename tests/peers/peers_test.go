@@ -35,7 +35,7 @@ func TestPeers(t *testing.T) {
 	t.Setenv("PATH", filepath.Dir(need.Installed(t, "peers", "vault"))+":"+os.Getenv("PATH"))
 	need.Programs(t, "sops", "tofu", "node")
 	need.Files(t, "node_modules/node-vault", "/usr/lib/python3/dist-packages/hvac")
-	c := harness.NewCluster(t, 3, 2)
+	c := harness.NewCluster(t, 3, 2, harness.WithProgram(harness.ProgramLikeRelease(t)))
 	c.MustRun("kms", "transit", "set", "--export", "on")
 	c.TransferLeadership(firstLeader)
 	tumbler := newServer(t, "https://"+c.Node(calledNode).Address(), c.Path("pki/ca.pem"), c.APIKey)

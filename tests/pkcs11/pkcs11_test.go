@@ -88,7 +88,7 @@ func TestPKCS11(t *testing.T) {
 	t.Run("old", func(t *testing.T) {
 		level.Long(t)
 		// A process can load only one module, so this program runs once more.
-		again := exec.CommandContext(t.Context(), must(os.Executable()), "-old-module", "-test.v", "-test.run=^TestPKCS11$/"+selected)
+		again := exec.CommandContext(t.Context(), must(os.Executable()), "-old-module", "-test.v", "-test.timeout=20m", "-test.run=^TestPKCS11$/"+selected)
 		again.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 		out, err := again.CombinedOutput()
 		t.Logf("%s", out)
