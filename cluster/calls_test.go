@@ -168,47 +168,57 @@ func TestRequestBodiesAreBounded(t *testing.T) {
 // TestNonMembersCannotExhaustNode: a node that is not a member sends many requests that never end.
 // It also sends an address to which the leader must not connect.
 func TestNonMembersCannotExhaustNode(t *testing.T) {
-	t.Parallel()
 	f := newFixture(t)
 	config := f.config(1)
 	config.callTimeout = time.Second
 	member := f.open(config)
 	f.noError(member.Bootstrap(f.ctx()))
 	stranger := f.open(f.config(66))
-	const many = 100
-	for _, method := range []string{methodJoin, methodPropose} { // one for any node, and one for members only
+	const many, wanted = 100, 100 - maxNonMemberCalls
+	send := func(method string) ([]byte, error) {
+		body, _ := io.Pipe() // nothing is ever written to it
+		request := must(http.NewRequestWithContext(f.ctx(), http.MethodPost, "https://"+member.Address()+pathPrefix+method, body))
+		request.ContentLength = maxNonMemberBody
+		response, err := stranger.calls.client.RoundTrip(request)
+		if err != nil {
+			return nil, err
+		}
+		defer response.Body.Close()
+		return io.ReadAll(response.Body)
+	}
+	flood := func(method string) (rejected, unanswered int64) {
 		if method == methodPropose { // the comparison of memberships takes long
 			member.compareMu.Lock()
 		}
-		var busy, other atomic.Int64
+		var busy, lost atomic.Int64
 		var all sync.WaitGroup
 		for range many {
 			all.Go(func() {
-				body, _ := io.Pipe() // nothing is ever written to it
-				request := must(http.NewRequestWithContext(f.ctx(), http.MethodPost, "https://"+member.Address()+pathPrefix+method, body))
-				request.ContentLength = maxNonMemberBody
-				response, err := stranger.calls.client.RoundTrip(request)
-				if err != nil {
-					other.Add(1)
-					return
-				}
-				defer response.Body.Close()
-				if err := decodeError(must(io.ReadAll(response.Body)), 1, method); errors.Is(err, overload.ErrBusy) {
+				if answer, err := send(method); err != nil {
+					lost.Add(1)
+				} else if errors.Is(decodeError(answer, 1, method), overload.ErrBusy) {
 					busy.Add(1)
-				} else {
-					other.Add(1)
 				}
 			})
 		}
 		if method == methodPropose {
 			unlock := sync.OnceFunc(member.compareMu.Unlock)
 			defer unlock() // also if the test fails
-			f.waitFor("most requests to be rejected", func() bool { return busy.Load() >= many-maxNonMemberCalls })
+			f.waitFor("most requests to be rejected", func() bool { return busy.Load()+lost.Load() >= wanted })
 			unlock()
 		}
 		all.Wait()
-		if busy.Load() < many-maxNonMemberCalls || other.Load() == 0 {
-			t.Errorf("%s: %d of %d requests were rejected with ErrBusy, and %d ended in another way", method, busy.Load(), many, other.Load())
+		return busy.Load(), lost.Load()
+	}
+	for _, method := range []string{methodJoin, methodPropose} { // one for any node, and one for members only
+		// On a busy machine the stranger can read so late that the node closes the connection.
+		var rejected, unanswered int64
+		f.waitFor("a flood whose answers arrive", func() bool {
+			rejected, unanswered = flood(method)
+			return rejected >= wanted || unanswered == 0
+		})
+		if rejected < wanted || rejected == many {
+			t.Fatalf("%s: %d of %d requests were rejected with ErrBusy", method, rejected, many)
 		}
 	}
 
