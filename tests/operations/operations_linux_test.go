@@ -36,6 +36,12 @@ func TestADiskFillsUp(t *testing.T) {
 		_, err := c.KMS(node).Create(t.Context(), client.CreateKeyRequest{Name: "one more"})
 		return err
 	}
+	waitForDeletedReserve := func() {
+		c.WaitFor("the reserve to be deleted", func() (bool, string) {
+			_, err := os.Stat(filepath.Join(c.Node(small).DataDir(), "reserve"))
+			return os.IsNotExist(err), fmt.Sprint(err)
+		})
+	}
 
 	c.Sub("LowDisk", func(t *testing.T) {
 		c.TransferLeadership(1)
@@ -93,10 +99,7 @@ func TestADiskFillsUp(t *testing.T) {
 		})
 		before := c.Rotation()
 		c.FillDisk(small, 16)
-		c.WaitFor("the reserve to be deleted", func() (bool, string) {
-			_, err := os.Stat(filepath.Join(c.Node(small).DataDir(), "reserve"))
-			return os.IsNotExist(err), fmt.Sprint(err)
-		})
+		waitForDeletedReserve()
 		now := c.Rotation()
 		for _, p := range now.Partitions.List {
 			if was := before.Partitions.List[p.Number]; p.Lease != was.Lease || p.Owner != was.Owner {
@@ -136,13 +139,10 @@ func TestADiskFillsUp(t *testing.T) {
 		c.MustCreateKeys(1000) // uses up the pages that it has freed in the log
 
 		c.MayEnd(small)
-		for c.DiskFree(small) > 0 { // the node deletes its reserve file, which frees space that must be filled too
-			c.FillDisk(small, 0)
-			if _, err := os.Stat(filepath.Join(c.Node(small).DataDir(), "reserve")); err == nil {
-				c.WaitFor("the reserve to be deleted", func() (bool, string) { return c.DiskFree(small) > 0, "the disk has no free space" })
-			}
-		}
+		c.FillDisk(small, 0)
+		waitForDeletedReserve()
 		c.WaitFor("the node to stop", func() (bool, string) {
+			c.FillDisk(small, 0) // each time, because the space of a deleted file becomes free later
 			if c.Node(small).Running() {
 				if err := keys.Add("while a disk is full"); err != nil {
 					t.Fatal(err)
