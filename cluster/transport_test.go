@@ -237,15 +237,22 @@ func (f *fixture) sendPartialSnapshot(from, to *node) {
 	rest, end := io.Pipe()
 	f.t.Cleanup(func() { end.Close() })
 	sender := f.intruder(to, from.memberships.signer, from.id)
-	request := &raft.InstallSnapshotRequest{
-		RPCHeader:       raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(from.id), Addr: []byte(from.id)},
-		SnapshotVersion: 1, Term: to.raft.CurrentTerm(), LastLogIndex: to.raft.LastIndex(), LastLogTerm: 1, Size: 1 << 20,
-		Configuration: raft.EncodeConfiguration(to.raft.GetConfiguration().Configuration()),
-	}
-	go func() { // until the test ends
-		_ = sender.InstallSnapshot(to.id, raft.ServerAddress(to.id), request, &raft.InstallSnapshotResponse{}, rest)
-	}()
-	f.waitFor("the snapshot to begin", func() bool { return len(must(os.ReadDir(filepath.Join(to.config.Dir, "snapshots")))) > 0 })
+	var sent time.Time
+	f.waitFor("the snapshot to begin", func() bool {
+		// A leader tries again too: a node rejects messages until it has confirmed the membership.
+		if time.Since(sent) > 3*time.Second {
+			sent = time.Now()
+			request := &raft.InstallSnapshotRequest{
+				RPCHeader:       raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(from.id), Addr: []byte(from.id)},
+				SnapshotVersion: 1, Term: to.raft.CurrentTerm(), LastLogIndex: to.raft.LastIndex(), LastLogTerm: 1, Size: 1 << 20,
+				Configuration: raft.EncodeConfiguration(to.raft.GetConfiguration().Configuration()),
+			}
+			go func() { // until the test ends
+				_ = sender.InstallSnapshot(to.id, raft.ServerAddress(to.id), request, &raft.InstallSnapshotResponse{}, rest)
+			}()
+		}
+		return len(must(os.ReadDir(filepath.Join(to.config.Dir, "snapshots")))) > 0
+	})
 }
 
 // TestStalledSnapshotDoesNotBlockVotes: the leader is paused while it sends a snapshot. The others
