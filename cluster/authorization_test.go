@@ -21,7 +21,7 @@ func TestRemovedNodeStaysRejectedWhenItsNumberIsReused(t *testing.T) {
 	nodes := f.cluster(3)
 	f.transfer(nodes[0], 1)
 	leader, old := nodes[0], nodes[2]
-	f.noError(leader.Remove(f.ctx(), 3))
+	f.remove(leader, 3)
 	f.stop(old)
 	successor := f.open(f.config(3))
 	f.noError(successor.Join(f.ctx(), leader.Address(), goodToken))
@@ -62,7 +62,7 @@ func TestOutdatedNodeRejectsRemovedMember(t *testing.T) {
 	for _, n := range others(nodes, away) {
 		f.network.Cut(away.Number(), n.Number())
 	}
-	f.noError(leader.Remove(f.ctx(), gone.Number()))
+	f.remove(leader, gone.Number())
 	away.membersConfirmedAt.at.Store(nil) // as after membershipTTL
 	away.compareMu.Lock()                 // as if a comparison were running
 	heard := make(chan error, 1)
@@ -105,7 +105,7 @@ func (f *fixture) clusterWithReplacedMembers() []*node {
 		nodes = append(nodes, n)
 	}
 	for _, gone := range nodes[:2] {
-		f.noError(nodes[3].Remove(f.ctx(), gone.Number()))
+		f.remove(nodes[3], gone.Number())
 		f.stop(gone)
 	}
 	return nodes
@@ -151,7 +151,7 @@ func TestRemovedNodeCannotUseOldConfiguration(t *testing.T) {
 	_ = must(two.Propose(f.ctx(), []byte("a table"), bigTable()))
 	four := f.open(f.config(4))
 	f.noError(four.Join(f.ctx(), two.Address(), goodToken))
-	f.noError(two.Remove(f.ctx(), 1))
+	f.remove(two, 1)
 	f.network.Cut(3, 1, 2, 4)
 	away = f.restart(away)
 	written := make(chan struct{})
@@ -207,7 +207,7 @@ func TestRemovedNodeCannotDeceiveIsolatedMember(t *testing.T) {
 	f.transfer(nodes[0], 1)
 	four, five := nodes[3], nodes[4]
 	f.network.Cut(5, 1, 2, 3)
-	f.noError(nodes[0].Remove(f.ctx(), 4))
+	f.remove(nodes[0], 4)
 	f.stop(four)
 	removed := f.intruder(five, four.memberships.signer, four.id)
 	f.waitFor("node 5 to reject node 4", func() bool { return removed.heartbeat(five, 1) != nil })
@@ -253,7 +253,7 @@ func TestMemberDownForTooManyChangesTrustsNobody(t *testing.T) {
 		f.noError(n.Join(f.ctx(), one.Address(), goodToken))
 		nodes = append(nodes, n)
 	}
-	f.noError(nodes[3].Remove(f.ctx(), 1))
+	f.remove(nodes[3], 1)
 	f.stop(one)
 	away = f.restart(away)
 	f.waitFor("node 3 to find out that it missed changes", func() bool {

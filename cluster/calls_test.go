@@ -118,7 +118,7 @@ func TestRemovedNodeCannotFinishCall(t *testing.T) {
 	}()
 	command := encodeProposal([]byte("forged"), nil)
 	_ = must(rest.Write(command[:1]))
-	f.noError(leader.Remove(f.ctx(), gone.Number()))
+	f.remove(leader, gone.Number())
 	f.waitFor("the leader to know that the node was removed", func() bool { return !leader.isMember(gone.id) })
 	_, _ = rest.Write(command[1:]) // fails if the leader has already ended the call
 	check(rest.Close())

@@ -257,11 +257,14 @@ func (f *fixture) cluster(n uint32) []*node {
 }
 
 // steadyCluster is like cluster, for tests in which the leader must stay. Its timeouts are so long
-// that a busy machine causes no election. n is at least 2.
-func (f *fixture) steadyCluster(n uint32) []*node {
+// that a busy machine causes no election. n is at least 2. The changes apply to every node.
+func (f *fixture) steadyCluster(n uint32, changes ...func(*Config)) []*node {
 	f.t.Helper()
 	openSteady := func(config Config) *node {
 		config.HeartbeatTimeout, config.ElectionTimeout, config.commitTimeout = 5*time.Second, 5*time.Second, 200*time.Millisecond
+		for _, change := range changes {
+			change(&config)
+		}
 		return f.open(config)
 	}
 	nodes := f.cluster(1) // with short timeouts at first, so that the first election comes soon
@@ -283,6 +286,18 @@ func (f *fixture) transfer(asked *node, number uint32) {
 	f.waitFor("the transfer of the leadership", func() bool {
 		err = asked.TransferLeadership(f.ctx(), number)
 		return !errors.Is(err, ErrUnreachable)
+	})
+	f.noError(err)
+}
+
+// remove asks a node to remove the member with this number. It tries again if the voters take
+// longer than removalTimeout to agree.
+func (f *fixture) remove(asked *node, number uint32) {
+	f.t.Helper()
+	var err error
+	f.waitFor("the voters to agree to the removal", func() bool {
+		err = asked.Remove(f.ctx(), number)
+		return !errors.Is(err, ErrNoMajority)
 	})
 	f.noError(err)
 }

@@ -31,7 +31,7 @@ func (p *framePool) idleCount() int {
 func TestFramesCarryWhatHTTPCarries(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
-	nodes := f.cluster(2)
+	nodes := f.steadyCluster(2)
 	leader := f.leader(nodes...)
 	follower := others(nodes, leader)[0]
 	replaceHandler(follower, methodPropose, func(ctx context.Context, peer Peer, body []byte) ([]byte, error) {
@@ -109,7 +109,7 @@ func TestFramesAreForMembers(t *testing.T) {
 	}
 	earlier, err := connect()
 	f.noError(err)
-	f.noError(leader.Remove(f.ctx(), gone.Number()))
+	f.remove(leader, gone.Number())
 	f.waitFor("the leader to know that the node was removed", func() bool { return !leader.isMember(gone.id) })
 	f.noError(frame{byte(slices.Index(frameMethods, methodPropose)), encodeProposal([]byte("forged"), nil)}.writeTo(earlier))
 	if answer, err := readFrame(earlier, maxBody); err == nil && answer.kind != frameRefused || leader.fsm.Count("forged") != 0 {

@@ -119,7 +119,7 @@ func TestJoiningNodeRejectsRemovedMember(t *testing.T) {
 	if !joining.isMember(nodes[1].id) || !joining.isMember(nodes[2].id) {
 		t.Fatalf("the joining node knows the members %v", joining.memberAddresses())
 	}
-	f.noError(nodes[0].Remove(f.ctx(), 3))
+	f.remove(nodes[0], 3)
 	f.noError(joining.memberships.merge(nodes[0].memberships.all()))
 	if !joining.isMember(nodes[1].id) || joining.isMember(nodes[2].id) {
 		t.Errorf("after the removal of node 3, the joining node knows the members %v", joining.memberAddresses())

@@ -193,12 +193,13 @@ func TestVoterWithoutItsLogNeverVotes(t *testing.T) {
 	}
 	f.waitFor("the members to report that node 3 has lost its log", func() bool { return nodes[0].Members()[2].LostLog })
 	f.isError(nodes[2].Join(f.ctx(), nodes[0].Address(), goodToken), ErrLostLog)
-	for number, want := range map[uint32]bool{2: false, 3: true, 4: false, 9: false} { // 2 does not run, 4 has its log, and 9 is not a member
-		if got := nodes[0].HasLostLog(f.ctx(), number); got != want {
-			t.Errorf("HasLostLog of node %d is %t, want %t", number, got, want)
+	f.waitForLostLog(nodes[0], 3)
+	for _, number := range []uint32{2, 4, 9} { // 2 does not run, 4 has its log, and 9 is not a member
+		if nodes[0].HasLostLog(f.ctx(), number) {
+			t.Errorf("HasLostLog of node %d is true", number)
 		}
 	}
-	f.noError(nodes[0].Remove(f.ctx(), 3))
+	f.remove(nodes[0], 3)
 	f.noError(nodes[2].Join(f.ctx(), nodes[0].Address(), goodToken))
 }
 
@@ -218,9 +219,7 @@ func TestCopyFromBeforeJoinIsLostLog(t *testing.T) {
 	n.config.AcceptCopy = true
 	n = f.restart(n)
 	f.isError(n.Join(f.ctx(), nodes[0].Address(), goodToken), ErrLostLog)
-	if !nodes[0].HasLostLog(f.ctx(), 3) {
-		t.Error("HasLostLog does not report the lost log")
-	}
+	f.waitForLostLog(nodes[0], 3)
 }
 
 func TestVoterWithEmptyLogIsRejected(t *testing.T) {
@@ -235,9 +234,7 @@ func TestVoterWithEmptyLogIsRejected(t *testing.T) {
 	seed := others(nodes, lost)[0]
 	f.isError(back.Join(f.ctx(), seed.Address(), goodToken), ErrLostLog)
 	for _, n := range others(nodes, lost) {
-		if !n.HasLostLog(f.ctx(), lost.Number()) {
-			t.Errorf("node %d does not find the node without a log at its new address", n.Number())
-		}
+		f.waitForLostLog(n, lost.Number())
 	}
 	withLog := f.restart(lost) // the member was only down
 	if seed.HasLostLog(f.ctx(), lost.Number()) {
@@ -245,6 +242,13 @@ func TestVoterWithEmptyLogIsRejected(t *testing.T) {
 	}
 	f.kill(withLog)
 	f.nodes[lost.Number()] = back
-	f.noError(seed.Remove(f.ctx(), lost.Number()))
+	f.remove(seed, lost.Number())
 	f.noError(back.Join(f.ctx(), seed.Address(), goodToken))
+}
+
+// waitForLostLog calls HasLostLog until it returns true. One call waits only a second for the node.
+func (f *fixture) waitForLostLog(asked *node, number uint32) {
+	f.t.Helper()
+	what := fmt.Sprintf("node %d to report that node %d has lost its log", asked.Number(), number)
+	f.waitFor(what, func() bool { return asked.HasLostLog(f.ctx(), number) })
 }

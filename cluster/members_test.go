@@ -23,7 +23,7 @@ func TestMemberRemovedDuringAddressChangeStaysRemoved(t *testing.T) {
 	t.Parallel()
 	level.WithoutRace(t)
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	leader, moving := nodes[0], nodes[2]
 	f.transfer(leader, 1)
 	f.kill(moving)
@@ -48,7 +48,7 @@ func TestMemberRemovedDuringAddressChangeStaysRemoved(t *testing.T) {
 	followed := make(chan struct{})
 	go func() { leader.followMoves(); close(followed) }()
 	f.waitFor("the leader to connect there again", func() bool { return asked.Load() > 1 })
-	f.noError(leader.Remove(f.ctx(), 3))
+	f.remove(leader, 3)
 	release()
 	<-followed
 	if members := leader.Members(); len(members) != 2 {

@@ -27,15 +27,7 @@ func TestLeaderVerifiesProposals(t *testing.T) {
 		}
 		return nil, nil
 	}
-	var nodes []*node
-	for number := uint32(1); number <= 3; number++ {
-		config := f.config(number)
-		config.VerifyProposal = verify
-		nodes = append(nodes, f.open(config))
-	}
-	f.noError(nodes[0].Bootstrap(f.ctx()))
-	f.noError(nodes[1].Join(f.ctx(), nodes[0].Address(), goodToken))
-	f.noError(nodes[2].Join(f.ctx(), nodes[0].Address(), goodToken))
+	nodes := f.steadyCluster(3, func(c *Config) { c.VerifyProposal = verify })
 	leader := f.leader(nodes...)
 	f.propose(leader, "good")
 	for _, n := range nodes {

@@ -177,7 +177,7 @@ func TestReadsSeeFinishedWritesWhileLeadersChange(t *testing.T) {
 func TestReadHasNoUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
-	nodes := f.cluster(2)
+	nodes := f.steadyCluster(2)
 	leader := f.leader(nodes...)
 	follower := others(nodes, leader)[0]
 	asked := make(chan struct{})
@@ -222,7 +222,7 @@ func TestFollowerReadWaitsUntilApplied(t *testing.T) {
 func TestReadsNeverGoBackInTime(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
-	nodes := f.cluster(3)
+	nodes := f.steadyCluster(3)
 	leader := f.leader(nodes...)
 	follower := others(nodes, leader)[0]
 	release := leader.fsm.Block()

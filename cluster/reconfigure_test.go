@@ -41,7 +41,7 @@ func TestLeave(t *testing.T) {
 func TestRemovalNeedsMajorityOfRemainingVoters(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
-	nodes := f.cluster(5)
+	nodes := f.steadyCluster(5)
 	leader := f.leader(nodes...)
 	rest := others(nodes, leader)
 	f.kill(rest[0])
@@ -53,8 +53,8 @@ func TestRemovalNeedsMajorityOfRemainingVoters(t *testing.T) {
 	inTime, cancel := context.WithTimeout(f.ctx(), 4*time.Second)
 	defer cancel()
 	f.isError(leader.Remove(inTime, rest[2].Number()), ErrNoMajority)
-	f.noError(leader.Remove(f.ctx(), rest[0].Number()))
-	f.noError(leader.Remove(f.ctx(), rest[2].Number()))
+	f.remove(leader, rest[0].Number())
+	f.remove(leader, rest[2].Number())
 	f.propose(leader, "after the removals")
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"sync"
 	"testing"
+	"time"
 
 	"tumbler/certificate"
 )
@@ -27,11 +28,19 @@ func TestConnectionsWithARevokedNodeAreClosed(t *testing.T) {
 		_, err := from.Call(f.ctx(), to.Number(), "ping", nil)
 		return err == nil
 	}
+	votersWithout := func(n *node) (remaining, voters int) {
+		f.waitFor("the voters to answer in time", func() bool {
+			began := time.Now()
+			remaining, voters = one.VotersWithout(f.ctx(), n.port.creds.Fingerprint())
+			return time.Since(began) < removalTimeout
+		})
+		return remaining, voters
+	}
 	f.waitFor("all to reach each other", func() bool { return reaches(one, three) && reaches(three, one) && reaches(one, two) })
 	if closed := one.CloseRejected(); len(closed) > 0 {
 		t.Fatalf("valid connections were closed: %v", closed)
 	}
-	if remaining, voters := one.VotersWithout(f.ctx(), three.port.creds.Fingerprint()); remaining != 2 || voters != 3 {
+	if remaining, voters := votersWithout(three); remaining != 2 || voters != 3 {
 		t.Errorf("without node 3, %d of %d voters remain", remaining, voters)
 	}
 
@@ -45,7 +54,7 @@ func TestConnectionsWithARevokedNodeAreClosed(t *testing.T) {
 		}
 	}
 	for _, n := range []*node{one, two} {
-		if remaining, _ := one.VotersWithout(f.ctx(), n.port.creds.Fingerprint()); remaining != 1 {
+		if remaining, _ := votersWithout(n); remaining != 1 {
 			t.Errorf("without nodes %d and 3, %d voters remain", n.Number(), remaining)
 		}
 	}

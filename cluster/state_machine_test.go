@@ -281,7 +281,7 @@ func TestGrowingLogIsSnapshottedAndTruncated(t *testing.T) {
 func TestJoiningNodeGetsSnapshot(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
-	nodes := f.cluster(2)
+	nodes := f.steadyCluster(2)
 	f.propose(nodes[1], "w0")
 	for i := range minTrailing + 60 {
 		f.propose(nodes[i%2], fmt.Sprintf("%d%02000d", i, 0))

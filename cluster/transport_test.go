@@ -91,7 +91,7 @@ func TestRaftAcceptsOnlyMembers(t *testing.T) {
 	if err := before.appendForged(follower, 1); !errorContains(err, "rejected by Raft") { // it is a member, but the term is too old
 		t.Fatalf("Raft does not get the message of a member: %v", err)
 	}
-	f.noError(leader.Remove(f.ctx(), gone.Number()))
+	f.remove(leader, gone.Number())
 	f.waitFor("the follower to know that the node was removed", func() bool { return !follower.isMember(gone.id) })
 	f.waitFor("the removed node to know that it was removed", func() bool { return gone.RemovedBy() != nil })
 	f.stop(gone)
