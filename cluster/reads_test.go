@@ -135,9 +135,9 @@ func verifyLeaderBelievesOldAcknowledgements(t *testing.T) (believed bool) {
 }
 
 // TestReadsSeeFinishedWritesWhileLeadersChange: after a command was answered, ReadIndex on any node
-// waits for it, even while the leader changes.
+// waits for it, even while the leader changes. The test is not parallel, because its load makes the
+// nodes of other tests miss their timeouts.
 func TestReadsSeeFinishedWritesWhileLeadersChange(t *testing.T) {
-	t.Parallel()
 	f := newFixture(t)
 	nodes := f.cluster(3)
 	ctx, cancel := context.WithCancel(f.ctx())

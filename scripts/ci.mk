@@ -62,8 +62,7 @@ lint: deps-c check-format linters ## check the format, and run all linters, go v
 # More of the short tests run in parallel, because those of package cluster mostly wait.
 test: deps-test ## run the short tests of all packages (TEST=./fsm/... for some); no root
 	@$(call steps,test-programs)
-	@$(RUN_TESTS) -keep bin/tests test $(TEST) $(WITH) -short -parallel $$((2 * $(PACKAGES))) \
-		$(COVERED)
+	@$(RUN_TESTS) -keep bin/tests test $(TEST) $(WITH) -short -parallel $(PACKAGES) $(COVERED)
 
 ## run what `.ci/run` runs: `make test`, a short form of every suite, the race
 ## detector, the linters and the demo (as root)
