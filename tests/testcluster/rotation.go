@@ -28,9 +28,12 @@ func (c *Cluster) MustPropose(command fsm.Command) fsm.Result {
 	return result
 }
 
-// View returns a view of the current state, which the caller closes.
+// View returns a view of the current state, which the caller closes. Every node has applied what
+// the view shows.
 func (c *Cluster) View() *fsm.View {
 	c.t.Helper()
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	view, err := c.Nodes[0].Store.View()
 	if err != nil {
 		c.t.Fatal(err)
