@@ -46,9 +46,10 @@ func (f *syncFixture) onLook(do func(name string)) {
 }
 
 // answerSlowlyExceptFor lets the other cluster answer for one key at each tick of slow. looks
-// counts these keys.
+// counts these keys. The ticks are so slow that also a busy machine changes a key long before the
+// last answer.
 func (f *syncFixture) answerSlowlyExceptFor(keys ...*o.Key) (looks *atomic.Int64, slow *time.Ticker) {
-	looks, slow = new(atomic.Int64), time.NewTicker(50*time.Millisecond)
+	looks, slow = new(atomic.Int64), time.NewTicker(200*time.Millisecond)
 	f.onLook(func(name string) {
 		if !slices.ContainsFunc(keys, func(k *o.Key) bool { return k.Name == name }) {
 			looks.Add(1)
