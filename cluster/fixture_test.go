@@ -354,6 +354,9 @@ func (f *fixture) waitFor(what string, condition func() bool) {
 		select {
 		case <-ticker.C:
 		case <-deadline.C:
+			for number, n := range f.nodes {
+				f.t.Logf("node %d: %v in term %d, with %d entries. Its error: %v", number, n.raft.State(), n.raft.CurrentTerm(), n.raft.LastIndex(), n.Err())
+			}
 			f.t.Fatalf("waited a minute for %s", what)
 		}
 	}

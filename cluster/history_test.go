@@ -29,6 +29,7 @@ func (f *fixture) forkHistory() (ahead, leader *node) {
 	f.leader(nodes[0], second)
 	f.propose(nodes[0], "acknowledged")
 	f.noError(nodes[0].ReadIndex(f.ctx()))
+	require.Positive(f.t, nodes[0].fsm.Count("acknowledged"))
 	f.kill(nodes[0])
 	f.kill(second)
 	second.config.Dir, second.config.AcceptCopy = older, true
@@ -76,9 +77,16 @@ func TestAnotherHistoryErasesNothing(t *testing.T) {
 			}
 			n := f.restart(ahead)
 			if !c.forgetsCommit {
-				require.Equal(t, 1, n.fsm.Count("acknowledged"), "a start applies what was committed")
+				// A command is in the log twice if the leader changed while it was proposed.
+				require.Equal(t, ahead.fsm.Count("acknowledged"), n.fsm.Count("acknowledged"), "a start applies what was committed")
 			}
-			f.waitFor("node 1 to stop or follow", func() bool { return n.Err() != nil || n.fsm.Count("in a later term") > 0 })
+			f.waitFor("node 1 to stop or follow", func() bool {
+				// Node 2 can learn from node 1 that it was set back. Its process would then end.
+				if second := f.nodes[2]; second != nil && second.Err() != nil {
+					f.kill(second)
+				}
+				return n.Err() != nil || n.fsm.Count("in a later term") > 0
+			})
 			kept := must(storage.ReadCommands(filepath.Join(n.config.Dir, storage.SetAsideDir)))
 			if n.Err() != nil || !c.forgetsCommit {
 				f.isError(n.Err(), storage.ErrEntriesLost)
