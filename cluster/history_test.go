@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/raft"
 	"github.com/stretchr/testify/require"
@@ -117,13 +116,7 @@ func TestOtherEntriesOfTheSameTermStopANode(t *testing.T) {
 		} else {
 			check(leader.log.Bolt.StoreLog(&other))
 		}
-		began := time.Now()
-		err := n.checkHistory(leader.id, m)
-		if err == nil && time.Since(began) >= entryDigestTimeout { // the node asks the leader again
-			f.waitFor("the node to stop", func() bool { return n.Err() != nil })
-			err = n.Err()
-		}
-		f.isError(err, storage.ErrEntriesLost)
+		f.isError(n.checkHistory(leader.id, m), storage.ErrEntriesLost)
 	}
 }
 
