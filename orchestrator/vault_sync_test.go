@@ -46,8 +46,8 @@ func (f *syncFixture) onLook(do func(name string)) {
 }
 
 // answerSlowlyExceptFor lets the other cluster answer for one key at each tick of slow. looks
-// counts these keys. The ticks are so slow that also a busy machine changes a key long before the
-// last answer.
+// counts these keys. The ticks are slow, so that a test can change a key before all others are
+// answered, even on a busy machine.
 func (f *syncFixture) answerSlowlyExceptFor(keys ...*o.Key) (looks *atomic.Int64, slow *time.Ticker) {
 	looks, slow = new(atomic.Int64), time.NewTicker(200*time.Millisecond)
 	f.onLook(func(name string) {

@@ -93,8 +93,8 @@ func batches(packages []goPackage, keep string) (all [][]string) {
 }
 
 // leftOver returns the packages with tests that were skipped because of -short or -race, and a
-// value of -run for these tests. If only a subtest was skipped, its whole test runs again. The
-// tests that call level.Alone count only with alone, and then no others do.
+// value of -run for these tests. If only a subtest was skipped, its whole test runs again. If alone
+// is true, it selects the tests that call level.Alone. Otherwise it selects all the others.
 func leftOver(earlier []result, alone bool) (packages map[string]bool, pattern string) {
 	packages, tests := map[string]bool{}, map[string]bool{}
 	reasons := []string{level.SkippedForCI, level.SkippedForRace}
