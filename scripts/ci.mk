@@ -87,7 +87,7 @@ ci-long: export TUMBLER_LONG := 1
 ci-long:
 	@$(call steps,deps test-programs race-program)
 	@$(call all-steps,all-races-and-lint all-alone bench-short all-without-races demo-fips \
-		test-fips test-fips-long)
+		test-fips test-fips-long test-without-cgo)
 
 ## show how many statements `make test` and the short forms of the suites run,
 ## real nodes included; fail below 80%, or below 70% in a large package (as root)
@@ -161,6 +161,11 @@ test-fips: deps-test
 test-fips-long: deps-test
 	$(STRICT_TEST) -run ^Fuzz ./cryptounit/mechanism
 	TUMBLER_LONG=1 $(STRICT_TEST) ./node/internal/sealing ./tests/upgrade
+
+# Of all tests, only those of the FIPS build are compiled without C. These share their packages.
+test-without-cgo:
+	$(FIPS) go test -vet=off $(TAGS) -count=1 -v -run WithoutCgo \
+		$$(grep -rlx --include='*_test.go' '//go:build !cgo' . | xargs dirname | sort -u)
 
 check-format:
 	@unformatted=$$(gofmt -l .); \
