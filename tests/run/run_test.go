@@ -64,6 +64,11 @@ func TestAStepFailsIfGoDoes(t *testing.T) {
 	require.ErrorContains(t, err, "exit status 1")
 }
 
+func TestAnEmptyTestFileIsNotLeftOut(t *testing.T) {
+	inModule(t, map[string]string{"p/p.go": "package p", "p/p_test.go": ""})
+	require.ErrorIs(t, test(t.Context(), []string{"step", "./..."}), errTestsFailed)
+}
+
 func TestKeptProgramsRunAgainUntilTheirSourceChanges(t *testing.T) {
 	level.CI(t)
 	level.WithoutRace(t)

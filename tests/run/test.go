@@ -58,7 +58,7 @@ func test(ctx context.Context, arguments []string) error {
 		goTest = append(goTest, "-run", pattern)
 	}
 	// A package without tests stays only if it does not exist, so that go reports the mistake.
-	packages = slices.DeleteFunc(packages, func(p goPackage) bool { return p.Name != "" && p.testBytes() == 0 })
+	packages = slices.DeleteFunc(packages, func(p goPackage) bool { return p.Name != "" && len(p.TestGoFiles)+len(p.XTestGoFiles) == 0 })
 	if len(packages) == 0 {
 		return errors.New("none of these packages has tests for this step")
 	}
@@ -112,7 +112,7 @@ func leftOver(earlier []result, alone bool) (packages map[string]bool, pattern s
 // runStep runs commands that print the events of `go test -json`, one after the other. It reports
 // the events to out, and writes the results of the step.
 func runStep(step string, out io.Writer, commands ...*exec.Cmd) error {
-	r := report{out: out, output: map[testName]string{}}
+	r := report{out: out, output: map[testName][]byte{}}
 	var ended error
 	for _, command := range commands {
 		ended = errors.Join(ended, r.run(command))
@@ -136,7 +136,7 @@ type testName struct{ pkg, test string }
 // report turns the events of `go test -json` into results, and into text for people.
 type report struct {
 	out     io.Writer
-	output  map[testName]string // of the tests that have not ended
+	output  map[testName][]byte // of the tests that have not ended
 	results []result
 }
 
@@ -177,10 +177,10 @@ func (r *report) read(events io.Reader) error {
 			fmt.Fprint(r.out, e.Output)
 		case "output":
 			if !strings.HasPrefix(e.Output, "=== ") {
-				r.output[name] += e.Output
+				r.output[name] = append(r.output[name], e.Output...)
 			}
 		case "run":
-			r.output[name] = ""
+			r.output[name] = nil
 		case passed, failed, skipped:
 			r.end(name, e)
 		}
@@ -192,7 +192,7 @@ var logLine = regexp.MustCompile(`(?m)^\s+\S+\.go:\d+: (.*)$`)
 
 // end records the outcome of a test or of a package, and prints what people need to see of it.
 func (r *report) end(name testName, e event) {
-	output := r.output[name]
+	output := string(r.output[name])
 	delete(r.output, name)
 	outcome := result{seconds: e.Elapsed, outcome: e.Action, pkg: name.pkg, test: name.test}
 	if logged := logLine.FindAllStringSubmatch(output, -1); e.Action == skipped && logged != nil {
