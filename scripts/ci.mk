@@ -162,7 +162,7 @@ test-fips-long: deps-test
 	$(STRICT_TEST) -run ^Fuzz ./cryptounit/mechanism
 	TUMBLER_LONG=1 $(STRICT_TEST) ./node/internal/sealing ./tests/upgrade
 
-# Of all tests, only those of the FIPS build are compiled without C. These share their packages.
+# The FIPS build has no cgo either, so this step reuses the packages that it has compiled.
 test-without-cgo:
 	$(FIPS) go test -vet=off $(TAGS) -count=1 -v -run WithoutCgo \
 		$$(grep -rlx --include='*_test.go' '//go:build !cgo' . | xargs dirname | sort -u)
