@@ -21,6 +21,9 @@ func (c *call) attributesOf(o *object, withDigest bool) (attributes, error) {
 	all := slices.Concat(attributes{{name: nameID, value: ttlv.Text(ttlv.AttributeValue, o.id())}}, o.attributes)
 	all.add(nameState, ttlv.Enum(ttlv.AttributeValue, o.state(c.Now())))
 	all.add(nameLeaseTime, ttlv.Interval(ttlv.AttributeValue, leaseSeconds))
+	if !o.hasDigest() {
+		return all, nil
+	}
 	if !withDigest {
 		return append(all, attribute{name: nameDigest}), nil
 	}

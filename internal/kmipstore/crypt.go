@@ -135,7 +135,18 @@ func (c *call) newCipher(f ck.Function) (ci cipher, err error) {
 	default:
 		return ci, ErrIllegal.WithDetail("an AES key can encrypt and decrypt, a public RSA key encrypt, and a private one decrypt. Object %s cannot do this", o.id())
 	}
-	return ci, cmp.Or(c.checkUse(o, f), err)
+	return ci, cmp.Or(c.checkUse(o, f), err, c.checkCannotDecrypt(ci))
+}
+
+// checkCannotDecrypt returns ErrDenied for an encryption that would do what Decrypt and Get refuse.
+// Whoever chooses a block for AES to encrypt gets the key stream of GCM and CTR.
+func (c *call) checkCannotDecrypt(ci cipher) error {
+	choosesBlock := ci.function == ck.Encrypt && ci.class == ck.CKO_SECRET_KEY && !ci.hasNewIV
+	if choosesBlock && ci.object.checkMayLeave() != nil && c.checkUse(ci.object, ck.Decrypt) != nil {
+		return ErrDenied.WithDetail("object %s may not decrypt, so it encrypts only with an iv that the server chooses: "+
+			"leave out %v, and do not use ECB", ci.object.id(), ttlv.IVCounterNonce)
+	}
+	return nil
 }
 
 // checkUse returns ErrDenied unless the state, the dates and the usage mask of a key allow a

@@ -36,10 +36,9 @@ func (c *call) get() error {
 		return err
 	case c.Payload.Has(ttlv.KeyWrappingSpecification):
 		return ErrUnsupported.WithDetail("Get does not wrap keys: leave out %v", ttlv.KeyWrappingSpecification)
-	case !o.attributes.value(nameExtractable).Bool():
-		return ErrNotExtractable.WithDetail("object %s is not extractable", o.id())
-	case o.attributes.value(nameSensitive).Bool():
-		return ErrSensitive.WithDetail("object %s is sensitive", o.id())
+	}
+	if err := o.checkMayLeave(); err != nil {
+		return err
 	}
 	whole, err := o.open(c)
 	if err != nil {
@@ -56,6 +55,25 @@ func (c *call) get() error {
 		c.noteServed(o)
 	}
 	return err
+}
+
+// checkMayLeave returns an error if the attributes of an object hide its value from clients.
+func (o *object) checkMayLeave() error {
+	switch {
+	case !o.attributes.value(nameExtractable).Bool():
+		return ErrNotExtractable.WithDetail("object %s is not extractable", o.id())
+	case o.attributes.value(nameSensitive).Bool():
+		return ErrSensitive.WithDetail("object %s is sensitive", o.id())
+	}
+	return nil
+}
+
+// hasDigest reports whether clients may see the digest of an object. With it they could guess a
+// hidden value that is not random, such as a password.
+func (o *object) hasDigest() bool {
+	t := o.objectType()
+	mayBeText := t == TypeSecretData || t == TypeOpaque || t == TypeSymmetric && o.attributes.value(nameAlgorithm).Enum() != algorithmAES
+	return !mayBeText || o.checkMayLeave() == nil
 }
 
 // open returns the structure of an object with its value.

@@ -120,3 +120,29 @@ func TestARegisteredRSAKeyDecryptsAndComesBackInOtherFormats(t *testing.T) {
 	f.refuses(store.ErrUnsupported, "must name OAEP", store.Decrypt, id, parameters(enum(ttlv.PaddingMethod, pkcs1v15)), sealed)
 	f.refuses(kms.ErrInvalidField, "has no iv", store.Decrypt, id, parameters(padding), sealed, ttlv.Bytes(ttlv.IVCounterNonce, []byte{1}))
 }
+
+func TestAKeyThatMayOnlyEncryptDoesNotDecrypt(t *testing.T) {
+	f := newFixture(t)
+	id := f.create(f.active(), kc.Attribute("Cryptographic Usage Mask", ttlv.Integer(0, 4)))
+	block, mode := data(make([]byte, 16)), func(n uint32) ttlv.Item { return parameters(enum(ttlv.BlockCipherMode, n)) }
+	f.do(store.Encrypt, id, mode(ecb), block) // Get would give the key itself
+	f.do(store.ModifyAttribute, id, flag("Extractable", false))
+	f.refuses(store.ErrDenied, "may not decrypt", store.Encrypt, id, mode(ecb), block)
+	for _, n := range []uint32{gcm, ctr, cbc} {
+		iv := f.do(store.Encrypt, id, mode(n), block).Field(ttlv.IVCounterNonce)
+		f.refuses(store.ErrDenied, "may not decrypt", store.Encrypt, id, mode(n), block, iv)
+	}
+}
+
+func TestAHiddenValueThatCanBeGuessedHasNoDigest(t *testing.T) {
+	f := newFixture(t)
+	for _, hide := range []ttlv.Item{flag("Sensitive", true), flag("Extractable", false)} {
+		id := f.register(store.TypeSymmetric, hmacSHA256, raw, []byte("a weak password."))
+		guess := kc.Attribute("Digest", f.attribute(id, "Digest"))
+		require.Len(t, f.do(store.Locate, guess).Fields(ttlv.UniqueIdentifier), 1)
+		f.do(store.ModifyAttribute, id, hide)
+		require.True(t, f.attribute(id, "Digest").IsAbsent())
+		require.Empty(t, f.do(store.Locate, guess).Fields(ttlv.UniqueIdentifier))
+		require.False(t, f.attribute(f.create(hide), "Digest").IsAbsent(), "nobody can guess an AES key")
+	}
+}
