@@ -41,7 +41,7 @@ var connectionFlags = [][2]string{
 	{"endpoint-ca", "kms, aws: PEM `FILE` of the CA that signed the endpoint's certificate"},
 	{"remote-instance", "kms: `UUID` of the instance there"},
 	{"token-endpoint", "kms: `URL` where the API key gets a token, if that is not the endpoint"},
-	{"key-ring", "internal, kms: key `RING` for new keys"},
+	{"key-ring", "internal, kms: key `RING` of the keys"},
 	{"region", "aws: `REGION`, such as eu-central-1"},
 	{"module", "pkcs11: `NAME` of the library in the nodes' configuration"},
 	{"token", "pkcs11: `LABEL` of the token"},

@@ -96,6 +96,25 @@ func TestAnotherCluster(t *testing.T) {
 		p.mustUse(t, k.Name, k.values[1])
 	})
 
+	t.Run("a key of another key ring poses as the copy", func(t *testing.T) {
+		s, k := p.open(t), newKey()
+		foreign, err := p.keys.Create(t.Context(), client.CreateKeyRequest{
+			Name: k.Name, Aliases: []string{k.Name}, Description: "Managed by Tumbler as key " + k.ID + ", mark ", Payload: randomValue(),
+		})
+		require.NoError(t, err)
+		for _, k.Memo = range [][]byte{nil, []byte(foreign.ID)} { // an earlier release may have taken it for the copy
+			h, err := s.Apply(t.Context(), k.Key)
+			require.NoError(t, err)
+			require.Equal(t, keystore.StatusWrongKey, h.Status)
+			require.Equal(t, 1, p.copies(t, k.Key), "the foreign key has got a version")
+		}
+		k.Memo = nil
+		h, err := s.Apply(t.Context(), k.set(keystore.Inactive).Key)
+		require.NoError(t, err)
+		require.False(t, h.InSync, "it may be a copy that is still enabled")
+		mustEncrypt(t, p, k.Name)
+	})
+
 	t.Run("somebody replaces the import token", func(t *testing.T) {
 		hpcs := *p
 		hpcs.connection.Variant = keystore.VariantHPCS

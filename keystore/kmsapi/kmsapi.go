@@ -63,7 +63,7 @@ func (s *store) Apply(ctx context.Context, key keystore.Key) (keystore.Holding, 
 			return keystore.Holding{}, err
 		}
 		key.Memo = f.memo()
-		if h := f.holding(key); h.InSync || f.foreign && key.Current().State == keystore.Active {
+		if h := f.holding(key); h.InSync || f.unproven != nil || (f.foreign || f.isElsewhere) && key.Current().State == keystore.Active {
 			return h, nil
 		}
 		if err := s.step(ctx, key, f); err != nil {

@@ -23,6 +23,7 @@ const (
 type rootKey struct {
 	ID          string
 	Description string
+	KeyRingID   string
 	Aliases     []string
 	State       int
 	KeyVersion  struct{ ID string }
@@ -71,11 +72,13 @@ func (k *rootKey) isCopyOf(key keystore.Key) bool {
 
 // found is what the service has of a managed key.
 type found struct {
-	root    *rootKey // the copy, which may be deleted; nil: none
-	foreign bool     // another key has the name
-	count   uint32   // number of versions of root
-	current mark     // of the version with which root encrypts; zero: it has other material
-	newest  uint32   // the newest version of the managed key that root has
+	root        *rootKey // the copy, which may be deleted; nil: none
+	foreign     bool     // another key has the name
+	isElsewhere bool     // root is not in the key ring of the keystore, so others may be able to use it
+	unproven    *rootKey // a key in another key ring that claims to be the copy, which is never changed
+	count       uint32   // number of versions of root
+	current     mark     // of the version with which root encrypts; zero: it has other material
+	newest      uint32   // the newest version of the managed key that root has
 }
 
 func (f found) exists() bool { return f.root != nil && f.root.State != stateDeleted }
@@ -91,19 +94,8 @@ func (f found) memo() []byte {
 
 // find reads what the service has of a key.
 func (s *store) find(ctx context.Context, key keystore.Key) (f found, err error) {
-	named, err := s.metadata(ctx, key.Name)
-	if err != nil {
-		return f, err
-	}
 	id, rest, _ := strings.Cut(string(key.Memo), " ")
-	if named.isCopyOf(key) {
-		f.root = named
-	} else if f.foreign = named != nil && named.State != stateDeleted; endpoint.IsWord(id) {
-		if f.root, err = s.metadata(ctx, id); !f.root.isCopyOf(key) {
-			f.root = nil
-		}
-	}
-	if err != nil || !f.exists() {
+	if f, err = s.findCopy(ctx, key, id); err != nil || !f.exists() {
 		return f, err
 	}
 	if m, ok := parseMark(rest, f.root.KeyVersion.ID+" "); ok && id == f.root.ID && m.isOf(key) {
@@ -125,6 +117,36 @@ func (s *store) find(ctx context.Context, key keystore.Key) (f found, err error)
 		}
 	}
 	return f, nil
+}
+
+// findCopy finds the root key of a managed key. id is that in the memo, if there is one.
+//
+// Every Writer of the service can give a key any alias and description. So a key becomes the copy
+// only if it is in the keystore's key ring, whose Writers can use the copy in any case. From then
+// on its id counts.
+func (s *store) findCopy(ctx context.Context, key keystore.Key, id string) (f found, err error) {
+	named, err := s.metadata(ctx, key.Name)
+	if named != nil && named.ID == id {
+		f.root = named
+	} else if err == nil && endpoint.IsWord(id) {
+		f.root, err = s.metadata(ctx, id)
+	}
+	if !f.root.isCopyOf(key) {
+		f.root = nil
+	}
+	if !f.exists() && named.isCopyOf(key) && s.isInKeyRing(named) {
+		f.root = named
+	}
+	f.foreign = named != nil && named != f.root && named.State != stateDeleted
+	f.isElsewhere = f.root != nil && !s.isInKeyRing(f.root)
+	if f.root == nil && f.foreign && named.isCopyOf(key) {
+		f.unproven = named
+	}
+	return f, err
+}
+
+func (s *store) isInKeyRing(k *rootKey) bool {
+	return cmp.Or(k.KeyRingID, "default") == cmp.Or(s.keyRing, "default")
 }
 
 func (k *rootKey) aliasMarks() (marks []mark) {
@@ -173,7 +195,7 @@ func (f found) holding(key keystore.Key) keystore.Holding {
 		h.ID, h.Version = f.root.ID, f.newest
 	}
 	switch {
-	case f.foreign && want != keystore.Absent, named && f.current == mark{}:
+	case f.foreign && want != keystore.Absent, f.isElsewhere && want == keystore.Active, named && f.current == mark{}:
 		h.Status = keystore.StatusWrongKey
 	case named && f.root.State == stateActive:
 		h.Status = keystore.StatusActive
@@ -185,9 +207,13 @@ func (f found) holding(key keystore.Key) keystore.Holding {
 		h.Detail = "the keystore still has the key"
 	case want == keystore.Inactive && f.exists() && f.root.State == stateActive:
 		h.Detail = "the key is still enabled in the keystore"
+	case f.unproven != nil && (want != keystore.Inactive || f.unproven.State == stateActive):
+		h.Detail = "a key in another key ring claims to be the copy: move it to the keystore's key ring if it is, and else remove its alias " + key.Name
 	case want != keystore.Active:
 	case f.foreign:
 		h.Detail = "another key in the keystore has the alias " + key.Name + ": remove the alias there"
+	case f.isElsewhere:
+		h.Detail = "the key is not in the keystore's key ring: move it there. If somebody else has created it, purge it, and rotate the managed key"
 	case f.root == nil:
 		h.Detail = "the keystore does not have the key"
 	case !f.exists():
