@@ -94,6 +94,9 @@ type Version struct {
 	State    State
 	Check    [3]byte  // the first bytes of a block of zeros, encrypted with the version (ENC-ZERO; CKA_CHECK_VALUE in PKCS #11)
 	Material Material // nil unless State is Active
+	// Mark is a random word that nobody knows before a keystore shows it. So an object that
+	// alone has it is the orchestrator's. Versions that were made below feature level 9 have none.
+	Mark string
 }
 
 // State says how a keystore should have a version.

@@ -24,6 +24,9 @@ func (s *store) Import(ctx context.Context, key keystore.Key, o objects.Object) 
 		return o, fmt.Errorf("AWS KMS takes only AES keys of 256 bits, and this one has %d", key.Bits)
 	}
 	j := s.journals.of(key)
+	if err := j.doubts[o.ID]; err != nil {
+		return o, err
+	}
 	if o.ID == "" {
 		if o, err = s.create(ctx, key, o); err != nil {
 			return o, err
@@ -63,13 +66,14 @@ func (s *store) Import(ctx context.Context, key keystore.Key, o objects.Object) 
 	return o, j.note(o, isEnabled, err)
 }
 
-// create creates an empty key. It is a stray until Read has seen its alias.
+// create creates an empty key.
 func (s *store) create(ctx context.Context, key keystore.Key, o objects.Object) (objects.Object, error) {
 	j, text := s.journals.of(key), description(key, o.Version)
 	answer, err := s.kms.CreateKey(ctx, &kms.CreateKeyInput{Origin: types.OriginTypeExternal, Description: &text})
 	if err == nil && answer.KeyMetadata != nil && endpoint.IsWord(sdk.ToString(answer.KeyMetadata.KeyId)) {
 		o.ID, o.Loose = *answer.KeyMetadata.KeyId, true
 		s.strays.add(text, o.ID)
+		j.created[o.ID] = true
 		return o, j.note(o, isThere, nil)
 	}
 	if err = cmp.Or(err, errOtherService); mayHaveHappened(err) {
@@ -99,7 +103,11 @@ func (s *store) attach(ctx context.Context, key keystore.Key, o objects.Object) 
 }
 
 func (s *store) Change(ctx context.Context, key keystore.Key, o objects.Object, c objects.Change) (err error) {
-	switch j := s.journals.of(key); c {
+	j := s.journals.of(key)
+	if err := j.doubts[o.ID]; err != nil && c != objects.Disable && c != objects.Delete {
+		return err
+	}
+	switch c {
 	case objects.Enable:
 		_, err = s.kms.EnableKey(ctx, &kms.EnableKeyInput{KeyId: &o.ID})
 		return j.note(o, isEnabled, err)

@@ -89,6 +89,8 @@ type journal struct {
 
 	writes      map[subject]*write
 	revoked     map[string]objects.Change // Disable or Delete, by the id of the KMS key that has got it
+	created     map[string]bool           // the ids of the KMS keys that this connection has created
+	doubts      map[string]error          // why the last Read distrusts a KMS key, by its id
 	lastWrite   time.Time
 	nameMoved   time.Time
 	unknown     time.Time // the last change that a read cannot be checked for
@@ -117,7 +119,7 @@ func (js *journals) of(key keystore.Key) *journal {
 	}
 	j := js.all[key.ID]
 	if j == nil {
-		j = &journal{lag: js.lag, writes: map[subject]*write{}, revoked: map[string]objects.Change{}}
+		j = &journal{lag: js.lag, writes: map[subject]*write{}, revoked: map[string]objects.Change{}, created: map[string]bool{}, doubts: map[string]error{}}
 		js.all[key.ID] = j
 	}
 	j.used = now

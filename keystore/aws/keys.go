@@ -1,7 +1,6 @@
 package aws
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,7 +25,12 @@ const (
 
 // description returns the text by which a KMS key is recognized as a version.
 func description(key keystore.Key, version uint32) string {
-	return fmt.Sprintf("%s%s, version %d, check value %x", descriptionPrefix, key.ID, version, key.Versions[version-1].Check)
+	v := key.Versions[version-1]
+	text := fmt.Sprintf("%s%s, version %d, check value %x", descriptionPrefix, key.ID, version, v.Check)
+	if v.Mark != "" {
+		text += ", mark " + v.Mark
+	}
+	return text
 }
 
 func versionAlias(key keystore.Key, version uint32) string {
@@ -90,7 +94,7 @@ func (r *reading) lookAtStrays(ctx context.Context) error {
 			if slices.ContainsFunc(r.found, func(o objects.Object) bool { return o.ID == id }) {
 				continue
 			}
-			if _, _, err := r.look(ctx, id); err != nil {
+			if _, _, err := r.look(ctx, id); err != nil && !errors.Is(err, errDenied) {
 				return err
 			}
 		}
@@ -127,7 +131,7 @@ func (s *store) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 			return c, err
 		} else if o != nil && o.Version == v.Number {
 			o.Loose = false
-			s.strays.remove(description(key, v.Number), o.ID)
+			s.strays.add(description(key, v.Number), o.ID) // a lookalike may take its alias
 		}
 	}
 	if o, exists, err := r.look(ctx, "alias/"+key.Name); err != nil && (!exists || !errors.Is(err, errDenied)) {
@@ -147,29 +151,11 @@ func (s *store) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 	if err != nil {
 		return c, err
 	}
-	slices.SortFunc(r.found, func(a, b objects.Object) int {
-		return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(rank(a), rank(b)), cmp.Compare(a.ID, b.ID))
-	})
-	for i, o := range r.found { // a second key with material stays, since only that key can decrypt its ciphertexts
-		r.found[i].Spare = i > 0 && r.found[i-1].Version == o.Version && (o.State == objects.Empty || o.State == objects.Doomed)
-		r.found[i].Loose = o.Loose && (i == 0 || r.found[i-1].Version != o.Version)
-	}
+	r.choose()
 	c.Objects, c.Memo = r.found, r.versions().Bytes()
 	err = r.journal.check(key, &c, r.start)
+	r.noteDoubts(&c)
 	return c, err
-}
-
-// rank is lowest for the key that should have the alias of its version.
-func rank(o objects.Object) int {
-	switch {
-	case !o.Loose:
-		return 0
-	case o.State == objects.Empty:
-		return 3
-	case o.State == objects.Doomed:
-		return 2
-	}
-	return 1
 }
 
 // versions returns a bit for each version that was found, as far as a memo has room.

@@ -24,8 +24,8 @@ const (
 	searchStep      = 2 * time.Second // how long one Read describes keys, or waits for another one that does
 )
 
-// strays are the KMS keys that the orchestrator has created, and that may lack the alias of their
-// version. Only a search of all keys finds them.
+// strays are the known KMS keys with the description of a version. Any of them may lose or lack the
+// alias of its version. Only a search of all keys finds those that never had it.
 type strays struct {
 	searching chan struct{}   // held during a search. It guards the next three fields
 	foreign   map[string]bool // ids of keys that a search need not describe again, also since it may not
@@ -52,14 +52,6 @@ func (s *strays) add(description, id string) {
 	defer s.mu.Unlock()
 	if !slices.Contains(s.ids[description], id) {
 		s.ids[description] = append(s.ids[description], id)
-	}
-}
-
-func (s *strays) remove(description, id string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.ids[description] = slices.DeleteFunc(s.ids[description], func(other string) bool { return other == id }); len(s.ids[description]) == 0 {
-		delete(s.ids, description)
 	}
 }
 

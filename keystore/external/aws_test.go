@@ -69,6 +69,19 @@ func (p *account) createForeign(t *testing.T, name string) func() {
 	return func() { p.deleteAlias(t, name) }
 }
 
+// createLookalike creates an empty key, as everybody can who may create keys in the account.
+func (p *account) createLookalike(t *testing.T, description, alias string) string {
+	id := must(p.kms.CreateKey(t.Context(), &kms.CreateKeyInput{Origin: types.OriginTypeExternal, Description: &description})).KeyMetadata.KeyId
+	if alias != "" {
+		must(p.kms.CreateAlias(t.Context(), &kms.CreateAliasInput{AliasName: new("alias/" + alias), TargetKeyId: id}))
+	}
+	return *id
+}
+
+func (p *account) describe(t *testing.T, id string) *types.KeyMetadata {
+	return must(p.kms.DescribeKey(t.Context(), &kms.DescribeKeyInput{KeyId: &id})).KeyMetadata
+}
+
 func (p *account) deleteAlias(t *testing.T, name string) {
 	must(p.kms.DeleteAlias(t.Context(), &kms.DeleteAliasInput{AliasName: new("alias/" + name)}))
 }
@@ -111,6 +124,44 @@ func TestAWS(t *testing.T) {
 		k.mustApply(t, p.open(t), keystore.StatusActive)
 		require.Equal(t, 1, p.copies(t, k.Key))
 	})
+
+	t.Run("somebody has created a key with all that can be known of its description", func(t *testing.T) {
+		k := newKey()
+		theirs := p.createLookalike(t, fmt.Sprintf("Managed by Tumbler as key %s, version 1, check value %x", k.ID, k.Versions[0].Check), versionAlias(k, 1))
+		require.NotEqual(t, theirs, k.mustApply(t, p.open(t), keystore.StatusActive).ID)
+		require.Equal(t, types.KeyStatePendingImport, p.describe(t, theirs).KeyState)
+	})
+
+	for _, lookalike := range []string{"that is empty", "with the alias", "with the alias, to be deleted"} {
+		t.Run("somebody copies the description to a key "+lookalike, func(t *testing.T) {
+			s, k, alias := p.open(t), newKey(), ""
+			ours := p.describe(t, k.mustApply(t, p.open(t), keystore.StatusActive).ID)
+			if strings.Contains(lookalike, "alias") {
+				alias = versionAlias(k, 1)
+				k.mustApply(t, s, keystore.StatusActive) // so its search is older than the lookalike
+			}
+			must(p.kms.DeleteImportedKeyMaterial(t.Context(), &kms.DeleteImportedKeyMaterialInput{KeyId: ours.KeyId}))
+			p.deleteAlias(t, k.Name)
+			p.deleteAlias(t, versionAlias(k, 1))
+			theirs := p.createLookalike(t, *ours.Description, alias)
+			doom := sync.OnceFunc(func() { must(p.kms.ScheduleKeyDeletion(t.Context(), &kms.ScheduleKeyDeletionInput{KeyId: &theirs})) })
+			if strings.Contains(lookalike, "deleted") {
+				doom()
+			}
+			before := p.describe(t, theirs).KeyState
+			for _, s := range []keystore.Keystore{s, s, p.open(t)} {
+				_, err := s.Apply(t.Context(), k.Key)
+				require.ErrorContains(t, err, "both claim")
+			}
+			require.Equal(t, before, p.describe(t, theirs).KeyState)
+
+			if doom(); alias != "" {
+				p.deleteAlias(t, alias)
+			}
+			must(p.kms.CreateAlias(t.Context(), &kms.CreateAliasInput{AliasName: new("alias/" + versionAlias(k, 1)), TargetKeyId: ours.KeyId}))
+			require.Equal(t, *ours.KeyId, k.mustApply(t, s, keystore.StatusActive).ID)
+		})
+	}
 
 	t.Run("a key of 128 bits", func(t *testing.T) {
 		k := newKey()

@@ -104,7 +104,7 @@ func (k *managed) rotate() *managed {
 	v, zeros := randomValue(), make([]byte, aes.BlockSize)
 	v.block().Encrypt(zeros, zeros)
 	k.values, k.InUse = append(k.values, v), uint32(len(k.values)+1)
-	k.Versions = append(k.Versions, keystore.Version{Number: k.InUse, State: keystore.Active, Check: [3]byte(zeros), Material: v})
+	k.Versions = append(k.Versions, keystore.Version{Number: k.InUse, State: keystore.Active, Check: [3]byte(zeros), Material: v, Mark: rand.Text()})
 	return k
 }
 
