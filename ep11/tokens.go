@@ -135,7 +135,7 @@ func (s *Service) CreateToken(ctx context.Context, caller kms.Caller, n NewToken
 
 // checkNewID returns an error unless a new record can have an id that the caller has chosen.
 func (c *call) checkNewID(id fsm.ID) error {
-	if id[6]>>4 == 8 { // the caller could take an id that the orchestrator will need
+	if fsm.IsDerivedID(id) { // the caller could take an id that the orchestrator will need
 		return kms.ErrInvalidField.WithDetail("an id must not be a UUID of version 8: use version 4").WithCause(ck.CKR_ARGUMENTS_BAD)
 	}
 	if _, err := c.View().VaultRecord(id); id == (fsm.ID{}) || err == nil {

@@ -17,7 +17,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 8
+const FeatureLevel = 9
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -37,6 +37,10 @@ const MigrationLevel = 7
 
 // KMIPLevel is the feature level from which an instance can have KMIP adapters.
 const KMIPLevel = 8
+
+// AuthorityLevel is the feature level from which an import belongs to one key ring, a trim can be
+// undone, and an issuer of certificates has a kind.
+const AuthorityLevel = 9
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
@@ -125,6 +129,9 @@ func neededLevel(c Command) uint32 {
 			return RetirementLevel
 		}
 	}
+	if hasAuthorityFields(c) {
+		return AuthorityLevel
+	}
 	if hasKMIPRecords(c) {
 		return KMIPLevel
 	}
@@ -135,6 +142,21 @@ func neededLevel(c Command) uint32 {
 		return MechanismLevel
 	}
 	return typeOf(c).level
+}
+
+// hasAuthorityFields reports whether a command of an earlier level needs AuthorityLevel.
+func hasAuthorityFields(command Command) bool {
+	switch c := command.(type) {
+	case *TrimKey:
+		return c.KeepUntil != 0
+	case *UpdateInstance:
+		return len(c.Settings.WrappingKeys) > 0
+	case *PutSignIn:
+		return c.Record.Issuer != nil && c.Record.Issuer.Kind != ""
+	case *AddKeyVersion:
+		return c.Replaces != 0 && c.Imported
+	}
+	return false
 }
 
 // CheckFeatureLevel returns ErrFeatureLevel if members of the cluster may not know the command.

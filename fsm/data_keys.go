@@ -219,7 +219,7 @@ func (t *tx) checkKeepsDataKeys(k *Key) error {
 		return nil
 	}
 	use, err := bridgeUse(t.from, k.ID)
-	if err == nil && use.DataKeysBelow(k.Versions[0].Number) > 0 {
+	if err == nil && use.DataKeysBelow(k.Metadata.Transit.MinAvailable) > 0 {
 		return ErrKeyState.with("remembered data keys need version %d", use.Versions[0].Number)
 	}
 	return err

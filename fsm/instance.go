@@ -19,9 +19,11 @@ type InstanceSettings struct {
 
 	// The next two need TransitLevel.
 	Mounts []Mount `cbor:"7,keyasint,omitempty"` // the oldest first
-	// WrappingKey is the system internal key for which programs encrypt the transit keys that they
-	// import; zero: there is none yet.
+	// WrappingKey is the wrapping key that all key rings share below AuthorityLevel; zero: none.
 	WrappingKey ID `cbor:"8,keyasint,omitzero"`
+
+	// WrappingKeys needs AuthorityLevel. The oldest comes first, and some may be purged.
+	WrappingKeys []WrappingKey `cbor:"9,keyasint,omitzero"`
 }
 
 // KeyRing is a group of keys. Roles can be for a key ring.
@@ -154,7 +156,7 @@ type UpdateInstance struct {
 	MovedKeys []UpdateKey `cbor:"3,keyasint,omitempty"`
 	By        string      `cbor:"4,keyasint"`
 	At        Time        `cbor:"5,keyasint"`
-	// WrappingKey is like TokenKey, for InstanceSettings.WrappingKey.
+	// WrappingKey is like TokenKey, for InstanceSettings.WrappingKey or the last of WrappingKeys.
 	WrappingKey *CreateKey `cbor:"6,keyasint,omitempty"`
 }
 
@@ -184,7 +186,7 @@ func (c *UpdateInstance) apply(t *tx) error {
 	if err := c.replaceKey(t, c.TokenKey, before.ImportToken.Key, after.ImportToken.Key); err != nil {
 		return err
 	}
-	if err := c.replaceKey(t, c.WrappingKey, before.WrappingKey, after.WrappingKey); err != nil {
+	if err := c.changeWrappingKeys(t, before); err != nil {
 		return err
 	}
 	if err := checkRemovedMounts(t.from, before, &after); err != nil {

@@ -65,7 +65,7 @@ func indexEntries(k *Key) []indexEntry {
 			entries = append(entries, entry(true, alias, minLength))
 		}
 	}
-	return append(entries, policyAndRegistrationEntries(k)...)
+	return append(append(entries, policyAndRegistrationEntries(k)...), trimEntries(k)...)
 }
 
 // textPosition returns the position of a key for its name or for an alias.

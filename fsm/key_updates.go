@@ -101,6 +101,7 @@ func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
 	}
 	if c.MinVersion != 0 {
 		k.MinVersion = c.MinVersion
+		k.undoTrim(c.MinVersion)
 	}
 	if c.Transit != nil {
 		k.Metadata.Transit = *c.Transit

@@ -290,6 +290,7 @@ func (c *AddKeyVersion) ApplyTo(k Key) (Key, error) {
 		return k, ErrBlobUnknown.with("the key has no version %d", c.Replaces)
 	}
 	k.Versions[replaced].MaterialID = c.Material.ID
+	k.Versions[replaced].Imported = k.Versions[replaced].Imported || c.Imported
 	return k.withChange(change), nil
 }
 

@@ -49,9 +49,9 @@ func (r Retirement) MustReplace(k *Key) bool {
 	return r.Cutover.Exposes(current) || current.Retired != 0
 }
 
-// retireTokenKey notes the time of a cutover in the current version of the token key.
-func (t *tx) retireTokenKey(at Time) error {
-	before, err := t.key(tokenKeyID, 0)
+// retireKey notes the time of a cutover in the current version of a system internal key.
+func (t *tx) retireKey(id ID, at Time) error {
+	before, err := t.key(id, 0)
 	if errors.Is(err, ErrKeyNotFound) {
 		return nil
 	}

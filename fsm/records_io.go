@@ -37,6 +37,7 @@ const (
 	prefixInstance   byte = 'g' // nothing → InstanceSettings
 	prefixSchedule   byte = 'y' // months of the rotation policy, time of the current version, key id → expiration date of the key (unsigned varint)
 	prefixRegistered byte = 'z' // id of a key with registrations → nothing
+	prefixTrimmed    byte = 'N' // KeptUntil of the oldest version, key id → nothing
 
 	prefixSignIn      byte = 'A' // SignInRecord.ID → SignInRecord
 	prefixKnownToken  byte = 'B' // id of an API key, id of a bearer token → KnownToken

@@ -66,5 +66,5 @@ func (t *tx) startRetirement(o *order.Order, at Time) {
 		t.startLockout()
 	}
 	t.setRetirement(r)
-	t.err = errors.Join(t.err, t.retireTokenKey(at))
+	t.err = errors.Join(t.err, t.retireKey(tokenKeyID, at), t.retireTransportKeys(o, at))
 }

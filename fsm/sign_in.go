@@ -20,12 +20,23 @@ type Issuer struct {
 	// ClientCA is set only for an issuer of certificates. It has CAs, or the certificates
 	// themselves, in PEM.
 	ClientCA string `cbor:"1,keyasint,omitempty"`
+	// Kind says which of the two ClientCA has; "": nobody has said it. It needs AuthorityLevel.
+	Kind IssuerKind `cbor:"6,keyasint,omitzero"`
 
 	URL      string `cbor:"2,keyasint,omitempty"` // the claim iss; "": the JWTs have none
 	Keys     string `cbor:"3,keyasint,omitempty"` // public keys as JWKS or PEM; "": nodes fetch them
 	KeysURL  string `cbor:"4,keyasint,omitempty"` // of a JWKS; "": found by discovery at URL
 	ServerCA string `cbor:"5,keyasint,omitempty"` // verifies the issuer's servers; "": the system's CAs
 }
+
+// IssuerKind says what the certificates of an issuer are.
+type IssuerKind string
+
+// Values of IssuerKind.
+const (
+	IssuerCA     IssuerKind = "ca"     // they sign the certificates of workloads
+	IssuerPinned IssuerKind = "pinned" // they are the certificates of workloads, and sign nothing
+)
 
 // SignInRule gives the workloads that it describes the roles of an API key.
 type SignInRule struct {

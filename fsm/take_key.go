@@ -17,6 +17,8 @@ type KeyTaker struct {
 	Retag func(before []byte, tag AuthTag, after []byte) (AuthTag, error)
 	// OnAliasTaken is called if another key has an alias of the key, which then loses it.
 	OnAliasTaken func(alias string)
+	// LevelOf returns the feature level that the body of a record needs. It may be nil.
+	LevelOf func(*VaultRecord) uint32
 }
 
 // TakeKey adds key material that the state lacks to the state in a backup. Call it only before
@@ -91,6 +93,9 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 	if k.CopiedFrom != (ID{}) {
 		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, MigrationLevel)
 	}
+	if len(k.AvailableVersions()) < len(k.Versions) {
+		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, AuthorityLevel)
+	}
 	t.startBridgeUse(&k)
 	t.storeKey(&Key{}, &k)
 	return nil
@@ -123,6 +128,7 @@ func (t *tx) takeVersion(f FoundKey, taker KeyTaker) error {
 		return err
 	}
 	version := *f.version
+	version.KeptUntil = 0 // the record does not get the trim
 	blob, err := t.takeBlob(f, before.Class, &version)
 	if err != nil {
 		return err
@@ -175,6 +181,9 @@ func (t *tx) takeRecord(r *VaultRecord, taker KeyTaker) error {
 	}
 	if r.Kind >= KindKMIPAdapter { // the lost cluster had this level
 		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, KMIPLevel)
+	}
+	if taker.LevelOf != nil {
+		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, taker.LevelOf(r))
 	}
 	t.storeRecord(&before, &after)
 	return nil

@@ -117,51 +117,6 @@ func checkRemovedMounts(from reader, before, after *InstanceSettings) error {
 	return nil
 }
 
-// TrimKey removes the versions of a key below a number for good. They must be switched off.
-// SweepPurged deletes their material.
-type TrimKey struct {
-	TagVersion
-	Key              ID      `cbor:"1,keyasint"`
-	ExpectedRevision uint64  `cbor:"2,keyasint"`
-	Below            uint32  `cbor:"3,keyasint"` // becomes TransitSettings.MinAvailable
-	By               string  `cbor:"4,keyasint"`
-	At               Time    `cbor:"5,keyasint"`
-	Tag              AuthTag `cbor:"6,keyasint"`
-	Request          uint64  `cbor:"7,keyasint,omitempty"`
-}
-
-func (c *TrimKey) proposedAt() Time  { return c.At }
-func (c *TrimKey) changedKeys() []ID { return []ID{c.Key} }
-
-func (c *TrimKey) apply(t *tx) error {
-	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
-	if err != nil {
-		return err
-	}
-	if len(k.Trimmed) > 0 {
-		t.noteSweep(&before)
-	}
-	return cmp.Or(t.checkKeepsDataKeys(&k), t.changeKey(&before, &k))
-}
-
-// ApplyTo returns the record without the versions.
-func (c *TrimKey) ApplyTo(k Key) (Key, error) {
-	switch {
-	case k.Class != ClassKMS:
-		return k, ErrKeyNotFound
-	case k.State == KeyDestroyed:
-		return k, ErrKeyState.with("the key is destroyed")
-	case c.Below < k.Metadata.Transit.MinAvailable || c.Below > max(k.MinVersion, 1) || c.Below > k.CurrentVersion().Number:
-		return k, ErrInvalid.with("the versions below %d are not all switched off, or were trimmed", c.Below)
-	}
-	if n := slices.IndexFunc(k.Versions, func(v KeyVersion) bool { return v.Number >= c.Below }); n > 0 {
-		k.Trimmed, k.Versions = slices.Concat(k.Trimmed, k.Versions[:n]), k.Versions[n:]
-		k.DeletionAuthorization = DeletionAuthorization{} // it is used up
-	}
-	k.Metadata.Transit.MinAvailable = c.Below
-	return k.withChange(Change{At: c.At, By: c.By, Request: c.Request}), nil
-}
-
 // CreateKeyWithVersions imports a key with all its versions.
 type CreateKeyWithVersions struct {
 	TagVersion

@@ -292,8 +292,12 @@ type KeyVersion struct {
 	Imported   bool   `cbor:"4,keyasint"`
 	Created    Change `cbor:"5,keyasint"`
 	MaterialID ID     `cbor:"6,keyasint"` // random; the blob contains it too
-	// Retired is the time of the first cutover after a version of the token key was made.
+	// Retired is the time of the first cutover after a version of the token key, or a wrapping key,
+	// was made.
 	Retired Time `cbor:"7,keyasint,omitzero"`
+	// KeptUntil is when a trimmed version is removed; 0: it is not trimmed. Until then
+	// UpdateKey.MinVersion restores it.
+	KeptUntil Time `cbor:"8,keyasint,omitzero"`
 }
 
 // BlobRecord is a blob with its number.

@@ -64,7 +64,7 @@ func (s *Service) CopyKey(ctx context.Context, caller Caller, want OldKey) error
 func (c *call) prepareCopy(want OldKey) (*fsm.CopyKey, error) {
 	from, badInstance := c.oldInstance(want.From)
 	metadata, badMetadata := want.checkedMetadata(c.keyRingOfNewKeys())
-	id, badID := BulkKey{ID: cmp.Or(want.ID, "none")}.checkedID()
+	id, badID := parseKeyID(cmp.Or(want.ID, "none")) // the old service may be a Tumbler, with derived ids
 	switch err := cmp.Or(badInstance, badMetadata, badID); {
 	case err != nil:
 		return nil, err

@@ -222,9 +222,18 @@ func (k BulkKey) Problem() string {
 
 // checkedID returns the id that the caller chose, or zero.
 func (k BulkKey) checkedID() (fsm.ID, error) {
-	id, ok := ParseID(k.ID)
-	if k.ID != "" && (!ok || id == (fsm.ID{})) {
-		return id, ErrInvalidField.WithDetail("id: %q is not the UUID of a key", printable(k.ID))
+	id, err := parseKeyID(k.ID)
+	if err == nil && fsm.IsDerivedID(id) {
+		err = ErrInvalidField.WithDetail("id: %s is a UUID of version 8, and Tumbler keeps those for managed keys: use version 4", id)
+	}
+	return id, err
+}
+
+// parseKeyID returns zero for "".
+func parseKeyID(text string) (fsm.ID, error) {
+	id, ok := ParseID(text)
+	if text != "" && (!ok || id == (fsm.ID{})) {
+		return id, ErrInvalidField.WithDetail("id: %q is not the UUID of a key", printable(text))
 	}
 	return id, nil
 }

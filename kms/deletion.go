@@ -1,10 +1,10 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"tumbler/fsm"
@@ -42,32 +42,52 @@ func (s *Service) Delete(ctx context.Context, caller Caller, idOrAlias string, f
 	}
 	defer c.end()
 	key, err = c.changeOnce(ActionDelete, key, nil, func(key fsm.Key, request uint64) (fsm.Key, error) {
-		var details []string
 		if key.State == fsm.KeyDestroyed {
 			return key, ErrKeyDeleted.WithDetail("key %s was deleted at %s", FormatID(key.ID), key.Deleted.At.Time().Format(time.RFC3339))
 		}
-		if err := checkDeletable(key, force); err != nil {
-			return key, err
-		}
-		if err := c.checkNoAdapter(key); err != nil {
-			return key, err
-		}
-		if len(key.Registrations) > 0 {
-			details = append(details, fmt.Sprintf("with force, in spite of %d registrations", len(key.Registrations)))
-		}
-		if err := c.checkDualAuthorization(key); err != nil {
-			return key, err
-		}
-		if key.Metadata.Policies.DualAuthDelete.Enabled {
-			details = append(details, "set for deletion by API key "+FormatID(key.DeletionAuthorization.APIKey))
-		}
-		if err := c.recordDetail(strings.Join(details, ", ")); err != nil {
+		if err := cmp.Or(c.recordDetail(""), c.checkMayDestroy(key, destruction{force: force})); err != nil { // an earlier attempt may have left a detail
 			return key, err
 		}
 		change := &fsm.DeleteKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request}
 		return c.proposeChange(key, change, &change.Tag)
 	})
 	return c.toKeyOrError(key, err)
+}
+
+// destruction says which material of a key is to be deleted.
+type destruction struct {
+	below uint32 // the versions with lower numbers; 0: the whole key
+	force bool   // the whole key, in spite of its registrations
+}
+
+// checkMayDestroy returns an error unless material of a key may be deleted now. Every call that
+// deletes material asks it first. It tells the audit log what has allowed the deletion.
+func (c *call) checkMayDestroy(key fsm.Key, d destruction) (err error) {
+	if d.below == 0 {
+		err = cmp.Or(checkDeletable(key, d.force), c.checkNoAdapter(key))
+	} else {
+		err = c.checkUnusedBelow(key, d.below)
+	}
+	if err = cmp.Or(err, c.checkDualAuthorization(key)); err == nil && d.force && len(key.Registrations) > 0 {
+		err = c.addDetail(fmt.Sprintf("with force, in spite of %d registrations", len(key.Registrations)))
+	}
+	if err == nil && key.Metadata.Policies.DualAuthDelete.Enabled {
+		err = c.addDetail("set for deletion by API key " + FormatID(key.DeletionAuthorization.APIKey))
+	}
+	return err
+}
+
+// checkUnusedBelow returns an error if a resource or a bridge needs a version with a lower number.
+func (c *call) checkUnusedBelow(key fsm.Key, number uint32) error {
+	for _, r := range key.Registrations {
+		if slices.ContainsFunc(key.Versions, func(v fsm.KeyVersion) bool { return v.ID == r.Version && v.Number < number }) {
+			return ErrKeyState.WithDetail("the registered resource %s uses a version below %d", r.Resource, number)
+		}
+	}
+	if use, _ := c.view.BridgeUse(key.ID); use.DataKeysBelow(number) > 0 { // the state checks it too
+		return ErrKeyState.WithDetail("data keys that the bridge has remembered need version %d", use.Versions[0].Number)
+	}
+	return nil
 }
 
 // checkDeletable returns an error if the settings or the registrations of a key do not allow its

@@ -6,6 +6,7 @@ import (
 	"crypto"
 	"crypto/fips140"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/pem"
 	"errors"
 	"time"
@@ -88,7 +89,7 @@ func (s *Service) CreateImportToken(ctx context.Context, caller Caller, lifetime
 // else has made a token that can still be retrieved.
 func (c *call) checkMayReplace(token fsm.ImportToken) error {
 	isUsable := token.Retrievals < token.MaxRetrievals && c.now().Before(token.Expires.Time())
-	if isUsable && token.By != c.apiKeyID() && !c.isAllowed(ActionCreateImportToken, ScopeInstance.satisfiedBy) {
+	if _, gone := c.view.Key(token.Key); isUsable && !isNotFound(gone) && token.By != c.apiKeyID() && !c.isAllowed(ActionCreateImportToken, ScopeInstance.satisfiedBy) {
 		return ErrForbidden.WithDetail("the instance has an import token that can still be retrieved: use it. Only a Writer of the instance may replace it")
 	}
 	return nil
@@ -149,7 +150,22 @@ func (s *Service) RetrieveImportToken(ctx context.Context, caller Caller) (Impor
 	if after.ImportToken.Key == out.Key {
 		out.ImportToken = after.ImportToken
 	}
+	out.Nonce = c.nonceFor(out.ImportToken, c.keyRingOfImports())
 	return out, nil
+}
+
+// nonceFor returns the nonce for an import into a key ring. With "" the nonce is for the caller,
+// whatever the key ring is.
+//
+// All teams share the token's key, and can send each other's ciphertexts. But only who knows the
+// imported key can encrypt another nonce with it. This nonce has two blocks, since another iv
+// changes the first block of CBC at will.
+func (c *call) nonceFor(token fsm.ImportToken, ring string) []byte {
+	if !c.hasAuthorityLevel() || ring == "" && c.importsEverywhere() {
+		return token.Nonce
+	}
+	sum := sha256.Sum256([]byte("tumbler/v1/import-nonce\x00" + string(token.Nonce) + cmp.Or(ring, "\x00"+c.apiKeyID())))
+	return sum[:]
 }
 
 // withImportToken calls use with the import token and the blob of its private key, unless there is
@@ -167,27 +183,26 @@ func (c *call) withImportToken(use func(fsm.ImportToken, cryptounit.KeyBlob) err
 		case !c.now().Before(token.Expires.Time()):
 			return ErrImportTokenExpired.WithDetail("the import token expired at %s", token.Expires.Time().Format(time.RFC3339))
 		}
-		exposed := ErrImportTokenExpired.WithDetail("the rotation after a break-in has ended the import token")
-		gone := ErrImportTokenExpired.WithDetail("the key of the import token is gone")
-		return c.withTransportKey(token.Key, exposed, gone, func(key cryptounit.KeyBlob) error { return use(token, key) })
+		ended := ErrImportTokenExpired.WithDetail("a rotation of the master key has ended the import token")
+		return c.withTransportKey(token.Key, ended, func(key cryptounit.KeyBlob) error { return use(token, key) })
 	}))
 }
 
 // withTransportKey calls use with the blob of a key that the settings of the instance name. It
-// returns exposed if the key is older than a break-in, and gone if its material is missing.
-func (c *call) withTransportKey(id fsm.ID, exposed, gone *Error, use func(cryptounit.KeyBlob) error) error {
+// returns unusable if the key is older than a break-in, or its material is missing.
+func (c *call) withTransportKey(id fsm.ID, unusable error, use func(cryptounit.KeyBlob) error) error {
 	// The record of this key has no tag. It needs none: the settings name the key, and the crypto
 	// unit checks that the blob belongs to it.
 	record, err := c.view.Key(id)
 	if err == nil && c.view.Retirement().BreakIn.Exposes(record.CurrentVersion()) {
-		return exposed
+		return unusable
 	}
 	var key cryptounit.KeyBlob
 	if err == nil {
 		key, err = c.currentBlob(id, record.CurrentVersion())
 	}
 	if isNotFound(err) || errors.Is(err, fsm.ErrQuarantined) {
-		return gone.WithCause(err)
+		return unusable
 	}
 	if err != nil {
 		return err
@@ -231,22 +246,28 @@ func checkPayload(payload []byte, e *Encryption, extractable bool) error {
 }
 
 // newKeySpec describes new material for the crypto unit. If e is not nil, the unit decrypts the
-// payload, and the caller must erase the field Hidden of the result.
-func (c *call) newKeySpec(h cryptounit.Header, payload []byte, e *Encryption) (cryptounit.KeySpec, error) {
+// payload for the key ring in m, and the caller must erase the field Hidden of the result.
+func (c *call) newKeySpec(h cryptounit.Header, m *fsm.KeyMetadata, payload []byte, e *Encryption) (cryptounit.KeySpec, error) {
 	if e == nil {
 		return cryptounit.KeySpec{Header: h, Material: payload, Size: generatedKeySize}, nil
 	}
 	spec := cryptounit.KeySpec{Header: h}
+	if err := c.checkMayOpenImports(m.KeyRing); err != nil {
+		return spec, err
+	}
 	encrypted := cryptounit.EncryptedImport{Payload: payload, Hash: crypto.SHA256, EncryptedNonce: e.EncryptedNonce, IV: e.IV}
 	if e.Algorithm == AlgorithmSHA1 {
 		encrypted.Hash = crypto.SHA1
 	}
 	err := c.withImportToken(func(token fsm.ImportToken, key cryptounit.KeyBlob) (err error) {
-		encrypted.Nonce = token.Nonce
-		if spec.Hidden, err = c.service.cfg.Unit.OpenImport(key, encrypted); errors.Is(err, cryptounit.ErrNotAuthentic) {
-			return ErrIncorrectNonce.WithDetail("payload, encryptedNonce, iv and encryptionAlgorithm do not fit each other and the current import token")
+		for _, ring := range []string{"", m.KeyRing} {
+			encrypted.Nonce = c.nonceFor(token, ring)
+			if spec.Hidden, err = c.service.cfg.Unit.OpenImport(key, encrypted); !errors.Is(err, cryptounit.ErrNotAuthentic) {
+				return err
+			}
 		}
-		return err
+		return ErrIncorrectNonce.WithDetail("payload, encryptedNonce, iv and encryptionAlgorithm do not fit each other and the current import token: "+
+			"retrieve it for the key ring %q", m.KeyRing)
 	})
 	return spec, err
 }

@@ -101,3 +101,42 @@ func TestImportToken(t *testing.T) {
 		t.Errorf("there are %d system internal keys, want 4: the key of the first token must be gone", blobs)
 	}
 }
+
+func TestNoTeamRepeatsTheImportOfAnother(t *testing.T) {
+	level.CI(t)
+	c, ctx := newTestService(t), t.Context()
+	writerOf := func(rings ...string) kms.Caller {
+		var grants []fsm.Grant
+		for _, ring := range rings {
+			grants = append(grants, fsm.Grant{Role: "Writer", KeyRing: ring})
+		}
+		return c.signInWith(grants...)
+	}
+	send := func(token kms.ImportToken, caller kms.Caller, ring string) error {
+		want := kms.NewKey{Name: "key"}
+		want.Payload, want.Encryption = c.encryptFor(token, bytesOf("k"), false)
+		caller.KeyRing = ring
+		return errorOf(c.service.Create(ctx, caller, want))
+	}
+	c.must(errors.Join(c.service.CreateKeyRing(ctx, c.writer, "shop"), c.service.CreateKeyRing(ctx, c.writer, "bank")))
+	c.must(errorOf(c.service.CreateImportToken(ctx, c.writer, 0, 9)))
+	for _, caller := range []kms.Caller{c.writer, writerOf("shop"), writerOf("shop", "default")} {
+		token, err := c.service.RetrieveImportToken(ctx, caller)
+		c.must(errors.Join(err, send(token, caller, "shop")))
+		wantError(t, send(token, writerOf("bank"), "bank"), kms.ErrIncorrectNonce)
+
+		// With CBC, another iv changes the nonce that a ciphertext has.
+		bank, seen := writerOf("bank"), kms.NewKey{Name: "key"}
+		own, err := c.service.RetrieveImportToken(ctx, bank)
+		c.must(err)
+		seen.Payload, seen.Encryption = c.encryptFor(token, bytesOf("k"), true)
+		for i := range min(len(token.Nonce), len(seen.Encryption.IV)) {
+			seen.Encryption.IV[i] ^= token.Nonce[i] ^ own.Nonce[i]
+		}
+		bank.KeyRing = "bank"
+		wantError(t, errorOf(c.service.Create(ctx, bank, seen)), kms.ErrIncorrectNonce)
+	}
+	c.cluster.Submit(order.Rotate, func(o *order.Order) { o.RetiredKey = order.Destroy })
+	c.finishRotation()
+	wantError(t, errorOf(c.service.RetrieveImportToken(ctx, c.writer)), kms.ErrImportTokenExpired)
+}

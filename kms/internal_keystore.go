@@ -66,7 +66,7 @@ func (c *Call) SetState(key fsm.Key, state State) (after fsm.Key, err error) {
 	case key.Metadata.Policies.DualAuthDelete.Enabled:
 		err = ErrAuthorizationsNotMet.WithDetail("key %s needs dual authorization: two users must delete it", FormatID(key.ID))
 	default:
-		if err = checkDeletable(key, false); err == nil {
+		if err = c.call.checkMayDestroy(key, destruction{}); err == nil {
 			remove := &fsm.DeleteKey{Key: key.ID, ExpectedRevision: key.Revision, By: by, At: at}
 			after, err = c.call.proposeChange(key, remove, &remove.Tag)
 		}

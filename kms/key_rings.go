@@ -87,6 +87,7 @@ func (s *Service) DeleteKeyRing(ctx context.Context, caller Caller, name string,
 			return err
 		}
 		u.Settings.KeyRings = slices.DeleteFunc(slices.Clone(u.Settings.KeyRings), func(r KeyRing) bool { return r.Name == name })
+		u.Settings.WrappingKeys = withoutKeyRing(u.Settings.WrappingKeys, name)
 		u.MovedKeys, err = c.moveDeletedKeys(name, force)
 		return err
 	})

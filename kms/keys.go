@@ -30,7 +30,7 @@ type Key struct {
 	State    State   // Deactivated if the key has expired
 	Version  Version // the current version
 	Versions int     // number of versions
-	Imported bool    // the material of the current version was imported
+	Imported bool    // no crypto unit of this cluster has made the current version
 	Payload  []byte  // material of a standard key; only Create and Get return it
 	Created  fsm.Change
 	Updated  fsm.Change
@@ -46,6 +46,7 @@ type Key struct {
 	AuthorizedByCaller bool // the caller has given Authorization, so another user must delete the key
 	Registrations      []Registration
 	MinVersion         uint32 // number of the lowest version that is not switched off
+	NeedsMaterial      bool   // only the owner can bring the next version
 	CopiedFrom         string // id of the old service's instance; "" unless CopyKey has made the key
 }
 
@@ -57,6 +58,8 @@ type Version struct {
 	Disabled bool   // the version is below Key.MinVersion. Only Versions sets this field and the next
 	// Encryptions is about how many messages count towards fsm.EncryptionLimit.
 	Encryptions uint64
+	// RestoreUntil is when a trimmed version is removed; zero: it is not trimmed.
+	RestoreUntil time.Time
 }
 
 func versionOf(v fsm.KeyVersion) Version {
@@ -84,8 +87,8 @@ func (c *call) toKey(k fsm.Key) Key {
 	current := k.CurrentVersion()
 	out := Key{
 		ID: FormatID(k.ID), Metadata: k.Metadata, State: k.StateAt(fsm.TimeOf(now)), Version: versionOf(current),
-		Imported: current.Imported && (!k.Metadata.Transit.IsTransitKey || k.Metadata.Transit.Imported), Created: k.Created, Updated: k.Updated, Instance: FormatID(c.view.Cluster().Instance),
-		MinVersion: max(k.MinVersion, 1),
+		Imported: current.Imported, Created: k.Created, Updated: k.Updated, Instance: FormatID(c.view.Cluster().Instance),
+		MinVersion: max(k.MinVersion, 1), NeedsMaterial: needsMaterial(k),
 	}
 	if out.Versions = len(k.Versions); current.Number > 1 {
 		out.Rotated = current.Created.At.Time()
@@ -167,6 +170,9 @@ func (s *Service) Versions(ctx context.Context, caller Caller, idOrAlias string,
 			return nil, 0, translateError(err)
 		}
 		v.Disabled, v.Encryptions = v.Number < key.MinVersion, saved+s.encryptions.of(key.ID, v.Number)
+		if until := key.Versions[i].KeptUntil; until != 0 {
+			v.RestoreUntil = until.Time()
+		}
 		out = append(out, v)
 	}
 	return out, len(key.Versions), nil
@@ -261,7 +267,7 @@ func (c *call) checkHasRoomForVersion(key fsm.Key) error {
 		return ErrRootKeyRequired.WithDetail("key %s is a standard key; only a root key can be rotated", FormatID(key.ID))
 	case key.StateAt(fsm.TimeOf(c.now())) != fsm.KeyActive:
 		return c.keyStateError(key)
-	case len(key.Versions) >= MaxVersions:
+	case len(key.AvailableVersions()) >= MaxVersions, len(key.Versions) >= 2*MaxVersions: // a trim makes room at once
 		return ErrKeyState.WithDetail("key %s has %d versions, and cannot have more", FormatID(key.ID), len(key.Versions))
 	}
 	return nil

@@ -83,7 +83,7 @@ func (c *call) makeKeyAndPropose(h cryptounit.Header, m *fsm.KeyMetadata, payloa
 // type, whatever use the header has.
 func (c *call) materialOf(h cryptounit.Header, m *fsm.KeyMetadata, payload []byte, e *Encryption) (spec cryptounit.KeySpec, err error) {
 	if m == nil || m.Algorithm == "" {
-		return c.newKeySpec(h, payload, e)
+		return c.newKeySpec(h, m, payload, e)
 	}
 	spec.Header = h
 	spec.Hidden, spec.Header.Use, err = generateMaterial(c.ctx, m)

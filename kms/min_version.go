@@ -12,7 +12,8 @@ var ErrVersionDisabled = &Error{Code: "KEY_VERSION_DISABLED_ERR"}
 
 // SetMinVersion switches off all versions of a key with a lower number, and switches on the others.
 // A version that is off keeps its material, but no call uses it: see call.withVersion. The current
-// version is always on. SetMinVersion returns ErrTooEarly below fsm.RetirementLevel.
+// version is always on. A trimmed version that is switched on is restored.
+// SetMinVersion returns ErrTooEarly below fsm.RetirementLevel.
 func (s *Service) SetMinVersion(ctx context.Context, caller Caller, idOrAlias string, number uint32) (Key, error) {
 	change := func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
 		if key.State != Destroyed && number == max(key.MinVersion, 1) {
@@ -27,7 +28,7 @@ func (s *Service) SetMinVersion(ctx context.Context, caller Caller, idOrAlias st
 
 // checkMinVersion returns an error unless number can become the lowest version of a key.
 func (c *call) checkMinVersion(key fsm.Key, number uint32) error {
-	switch first, current := max(key.Metadata.Transit.MinAvailable, 1), key.CurrentVersion().Number; {
+	switch first, current := max(min(key.Metadata.Transit.MinAvailable, key.Versions[0].Number), 1), key.CurrentVersion().Number; {
 	case key.State == Destroyed:
 		return c.keyStateError(key)
 	case number < first || number > current:

@@ -69,7 +69,7 @@ func (c *call) restoreWithPayload(key fsm.Key, given RestoredMaterial, request u
 	if err != nil {
 		return key, err
 	}
-	spec, err := c.newKeySpec(c.newBlobHeader(key.ID, probe.version.Number, cryptounit.UseRoot), given.Payload, given.Encryption)
+	spec, err := c.newKeySpec(c.newBlobHeader(key.ID, probe.version.Number, cryptounit.UseRoot), &key.Metadata, given.Payload, given.Encryption)
 	if err != nil {
 		return key, err
 	}
@@ -110,7 +110,7 @@ func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint
 	}
 	number := wrapped.version.Number
 	header := c.newBlobHeader(key.ID, number, useOf(key.Metadata.Extractable))
-	err = c.makeKeyAndPropose(header, nil, given.Payload, given.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
+	err = c.makeKeyAndPropose(header, &key.Metadata, given.Payload, given.Encryption, func(m fsm.Material) (_ fsm.Command, err error) {
 		if !key.Metadata.Extractable {
 			plaintext, err := c.decrypt(wrapped, newKeyBlob(header, m.Blobs[0].Blob))
 			clear(plaintext)
@@ -124,6 +124,7 @@ func (c *call) proposeMaterial(key fsm.Key, given RestoredMaterial, request uint
 		}
 		replace := &fsm.AddKeyVersion{
 			Key: key.ID, ExpectedRevision: key.Revision, Replaces: number, Material: m, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request,
+			Imported: c.hasAuthorityLevel(), // the caller may have chosen it
 		}
 		if replace.InstanceRevision, err = c.checkNewMaterial(key, given.Payload, given.Encryption); err == nil {
 			after, err = c.applyAndTag(key, replace, &replace.Tag)

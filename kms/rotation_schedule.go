@@ -3,6 +3,7 @@ package kms
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -41,15 +42,22 @@ func (c *call) nextRotation(key fsm.Key) time.Time {
 // now, without those in skip. It returns none while a master key rotation allows no new versions.
 // The node calls it, and then RotateIfDue for each key.
 func (s *Service) KeysDueForRotation(limit int, skip map[fsm.ID]bool) (ids []fsm.ID, err error) {
+	return s.dueKeys(limit, skip, func(view *fsm.View, now fsm.Time, f func(fsm.ID) bool) error {
+		if view.ServiceState().MasterKeyRotationInProgress {
+			return nil
+		}
+		return view.KeysDueForRotation(now, fsm.Time(s.cfg.PolicyMonth), f)
+	})
+}
+
+// dueKeys returns at most limit of the ids that scan finds, without those in skip.
+func (s *Service) dueKeys(limit int, skip map[fsm.ID]bool, scan func(*fsm.View, fsm.Time, func(fsm.ID) bool) error) (ids []fsm.ID, err error) {
 	view, err := s.cfg.Reader.LocalView()
 	if err != nil {
 		return nil, err
 	}
 	defer view.Close()
-	if view.ServiceState().MasterKeyRotationInProgress {
-		return nil, nil
-	}
-	err = view.KeysDueForRotation(fsm.TimeOf(s.cfg.Now()), fsm.Time(s.cfg.PolicyMonth), func(id fsm.ID) bool {
+	err = scan(view, fsm.TimeOf(s.cfg.Now()), func(id fsm.ID) bool {
 		if !skip[id] && !slices.Contains(ids, id) {
 			ids = append(ids, id)
 		}
@@ -62,6 +70,17 @@ func (s *Service) KeysDueForRotation(limit int, skip map[fsm.ID]bool) (ids []fsm
 // whether it did. The authority is the policy in the key's authentic record. If two nodes call it
 // at the same time, the key gets one version, and one node gets ErrConflict.
 func (s *Service) RotateIfDue(ctx context.Context, id fsm.ID) (bool, error) {
+	return s.changeIfDue(ctx, id, func(c *call, key fsm.Key) (fsm.Key, error) {
+		if next := c.nextRotation(key); next.IsZero() || c.now().Before(next) {
+			return key, errUnchanged
+		}
+		return c.proposeVersion(key, nil, nil, fsm.Change{By: byRotationPolicy})
+	})
+}
+
+// changeIfDue calls change with the current record of a key, without a caller. It reports false if
+// change returns errUnchanged.
+func (s *Service) changeIfDue(ctx context.Context, id fsm.ID, change func(*call, fsm.Key) (fsm.Key, error)) (bool, error) {
 	c := &call{service: s, ctx: ctx}
 	defer c.end()
 	if err := c.refresh(); err != nil {
@@ -71,9 +90,8 @@ func (s *Service) RotateIfDue(ctx context.Context, id fsm.ID) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	if next := c.nextRotation(key); next.IsZero() || c.now().Before(next) {
+	if _, err = change(c, key); errors.Is(err, errUnchanged) {
 		return false, nil
 	}
-	_, err = c.proposeVersion(key, nil, nil, fsm.Change{By: byRotationPolicy})
-	return err == nil, err
+	return err == nil, translateError(err)
 }

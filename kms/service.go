@@ -35,7 +35,7 @@
 // IssueWorkloadToken for a workload. BeginKMIP is for clients without an API key. RevokeOwnToken
 // needs no role. Adapters call Authorize, IdentifyForAudit, MayDo and Hints besides the method that
 // does the work. The node itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys,
-// KeysDueForRotation and RotateIfDue.
+// KeysDueForRotation, RotateIfDue, KeysWithEndedTrims and RemoveTrimmedVersions.
 package kms
 
 import (

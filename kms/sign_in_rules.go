@@ -81,6 +81,9 @@ func (s *Service) PutIssuer(ctx context.Context, caller Caller, name string, iss
 	if err := workload.CheckIssuer(&issuer); err != nil {
 		return ErrInvalidField.WithDetail("%v", err)
 	}
+	if issuer.Kind != "" && !c.hasAuthorityLevel() {
+		return upgradeNotFinal("an issuer can have a kind")
+	}
 	digest, err := c.digestRequest(ActionPutIssuer, fsm.ID{}, fmt.Appendf(nil, "%q %q", name, issuer))
 	if err != nil {
 		return err
@@ -96,12 +99,16 @@ func (s *Service) PutIssuer(ctx context.Context, caller Caller, name string, iss
 	case !replace:
 		err = ErrSignInConflict.WithDetail("the issuer %s exists already: replace it, or choose another name", name)
 	default:
+		issuer.Kind = cmp.Or(issuer.Kind, earlier.Issuer.Kind) // a script that renews pinned certificates must not make them CAs
 		err = c.checkReplacement(earlier, &issuer)
 	}
 	if err != nil {
 		return translateError(err)
 	}
 	detail := fmt.Sprintf("issuer %s of client certificates", name)
+	if issuer.Kind != "" {
+		detail += ", kind " + string(issuer.Kind)
+	}
 	if issuer.ClientCA == "" {
 		if err := workload.Probe(ctx, &issuer); err != nil {
 			return ErrInvalidField.WithDetail("this node cannot get the keys of the issuer, so nothing was stored: %s", withoutControls(err.Error()))

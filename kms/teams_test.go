@@ -72,6 +72,29 @@ func TestATeamsRoleDoesNotFollowAKeyToAnotherTeam(t *testing.T) {
 	wantError(t, errorOf(c.service.Wrap(ctx, reader, "shop-key", nil, nil)), kms.ErrForbidden)
 }
 
+func TestAWorkloadThatNamesItsKeyRingGetsNoRuleOfAnotherTeam(t *testing.T) {
+	c, ctx := newTeams(t), t.Context()
+	jwt := c.addIssuer().Sign(c.cluster.Now(), nil)
+	for n, rule := range []struct {
+		by    kms.Caller
+		grant kms.Grant
+		works bool
+	}{
+		{c.shop, kms.Grant{KeyRing: "shop"}, true}, {c.shop, kms.Grant{Key: "shop-key"}, true}, {c.manager, kms.Grant{Key: "shop-key"}, true},
+		{c.bank, kms.Grant{KeyRing: "bank"}, false}, {c.bank, kms.Grant{Key: "bank-key"}, false}, {c.manager, kms.Grant{Key: "bank-key"}, false},
+		{c.manager, kms.Grant{}, false},
+	} {
+		rule.grant.Role = kms.RoleReader
+		id, _ := c.newAPIKey(rule.by, rule.grant)
+		name := fmt.Sprint("checkout-", n)
+		c.must(c.service.CreateSignInRule(ctx, rule.by, name, ruleFor(id)))
+		for named, want := range map[string]bool{name: true, "shop/" + name: rule.works, "/" + name: false, "shop/shop/" + name: false} {
+			_, err := c.service.IssueWorkloadToken(ctx, kms.Workload{Rule: named, JWT: jwt}, kms.Caller{})
+			require.Equal(t, want, err == nil, "%s: %v", named, err)
+		}
+	}
+}
+
 func TestATeamReachesNothingOfOthers(t *testing.T) {
 	c, ctx := newTeams(t), t.Context()
 	c.addIssuer()

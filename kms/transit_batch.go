@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto"
@@ -180,8 +181,8 @@ func (b *Batch) encrypt(t Task) (out TaskResult, err error) {
 	if b.key.Metadata.Transit.IsTransitKey {
 		out, err = b.inUnit(transitkey.Encrypt, t)
 	} else {
-		out.Version, err = c.withVersion(b.key, t.Version, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob) error {
-			iv, ciphertext, err := unit.Wrap(blob, t.Data, slices.Concat(t.AAD...))
+		out.Version, err = b.withRootKey(t, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob, aad []byte) error {
+			iv, ciphertext, err := unit.Wrap(blob, t.Data, aad)
 			out.Data = append(iv, ciphertext...)
 			return err
 		})
@@ -204,9 +205,9 @@ func (b *Batch) decrypt(t Task) (out TaskResult, err error) {
 	if b.key.Metadata.Transit.IsTransitKey {
 		out, err = b.inUnit(transitkey.Decrypt, t)
 	} else {
-		out.Version, err = c.withVersion(b.key, t.Version, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob) (err error) {
+		out.Version, err = b.withRootKey(t, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob, aad []byte) (err error) {
 			n := min(ivSize, len(t.Data))
-			out.Data, err = unit.Unwrap(blob, t.Data[:n], t.Data[n:], slices.Concat(t.AAD...))
+			out.Data, err = unit.Unwrap(blob, t.Data[:n], t.Data[n:], aad)
 			return err
 		})
 	}
@@ -215,6 +216,18 @@ func (b *Batch) decrypt(t Task) (out TaskResult, err error) {
 		err = c.withReusedNumber(e.WithCause(err), b.key, out.Version)
 	}
 	return out, err
+}
+
+// withRootKey calls withVersion for a task that encrypts or decrypts with a root key. Wrap and
+// Unwrap use the same material, and only the additional data keeps their ciphertexts apart.
+func (b *Batch) withRootKey(t Task, use func(unit *cryptounit.Unit, blob cryptounit.KeyBlob, aad []byte) error) (uint32, error) {
+	return b.call.withVersion(b.key, t.Version, func(unit *cryptounit.Unit, blob cryptounit.KeyBlob) error {
+		aad := slices.Concat(t.AAD...)
+		if bytes.HasPrefix(aad, []byte(wrapLabel)) {
+			return ErrInvalidField.WithDetail("associated_data must not begin with %q, which marks the ciphertexts of wrap", wrapLabel)
+		}
+		return use(unit, blob, aad)
+	})
 }
 
 // readPadding checks Task.Padding, and sets the options for it.

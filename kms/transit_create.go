@@ -293,7 +293,7 @@ func (c *call) transitMaterial(h cryptounit.Header, m *fsm.KeyMetadata, imported
 		return c.materialOf(h, m, nil, nil)
 	}
 	h.Use = cryptounit.UseTransit
-	hidden, size, err := c.openImport(specOf(m), imported)
+	hidden, size, err := c.openImport(m, imported)
 	if specOf(m).Type == transitkey.HMAC && m.Transit.Size == 0 {
 		m.Transit.Size = uint16(size)
 	}

@@ -186,7 +186,7 @@ func (c *call) encodeBackup(key fsm.Key, now fsm.TransitEvent) (text []byte, siz
 	if s.Restored.At != 0 {
 		b.Restored = &transitkey.Event{Time: s.Restored.At.Time(), Version: s.Restored.Version}
 	}
-	for _, v := range key.Versions {
+	for _, v := range key.AvailableVersions() {
 		parts, err := c.exportVersion(key, v)
 		if b.Versions = append(b.Versions, transitkey.Version{Number: v.Number, Created: v.Created.At.Time(), Parts: parts}); err != nil {
 			return nil, 0, err

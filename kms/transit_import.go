@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto"
-	"errors"
 	"fmt"
 	"time"
 
@@ -22,80 +21,18 @@ type ImportedMaterial struct {
 	PublicKey []byte // SubjectPublicKeyInfo, if Wrapped is nil: the version only verifies and encrypts
 }
 
-// errNoWrappingKey means that the instance has no wrapping key that it can trust.
-var errNoWrappingKey = ErrInvalidField.WithDetail("ciphertext was not made for the current wrapping_key: read that again")
-
-// withWrappingKey calls use with the blob of the instance's wrapping key.
-func (c *call) withWrappingKey(use func(cryptounit.KeyBlob) error) error {
-	return translateError(c.retryWithFreshView(func() error {
-		i, err := c.instance()
-		if err != nil {
-			return err
-		}
-		lockout, err := c.view.Lockout()
-		if record, _ := c.view.Key(i.WrappingKey); err != nil || lockout.Index != 0 && lockout.Exposes(record.CurrentVersion()) {
-			return cmp.Or[error](err, errNoWrappingKey)
-		}
-		return c.withTransportKey(i.WrappingKey, errNoWrappingKey, errNoWrappingKey, use)
-	}))
-}
-
-// WrappingKey returns the RSA key for which programs encrypt the transit keys that they import, as
-// a SubjectPublicKeyInfo. The first call makes the key, which takes seconds. It stays the same
-// until a break-in.
-func (s *Service) WrappingKey(ctx context.Context, caller Caller) (der []byte, err error) {
-	c, err := s.beginWithDetail(ctx, caller, ActionGetImportToken, "wrapping key")
-	if err != nil {
-		return nil, err
-	}
-	defer c.end()
-	read := func() error {
-		return c.withWrappingKey(func(blob cryptounit.KeyBlob) (err error) {
-			der, err = s.cfg.Unit.TransportPublicKey(blob)
-			return err
-		})
-	}
-	if err := read(); !errors.Is(err, errNoWrappingKey) {
-		return der, err
-	}
-	if c.view.ServiceState().MasterKeyRotationInProgress { // before the slow work
-		return nil, translateError(fsm.ErrMasterKeyRotationInProgress)
-	}
-	if err := c.checkTransitLevel("keys can be imported here"); err != nil {
-		return nil, err
-	}
-	unusable := c.view.InstanceSettings().WrappingKey
-	private, err := c.generateTransportKey()
-	if err != nil {
-		return nil, err
-	}
-	defer private.Erase()
-	_, err = c.updateInstance(unusable[:], func(u *fsm.UpdateInstance) (err error) {
-		if u.Settings.WrappingKey != unusable { // another call was faster
-			return errUnchanged
-		}
-		u.Settings.WrappingKey = newID()
-		u.WrappingKey, err = c.newOwnedKey(u.Settings.WrappingKey, "wrapping-key", cryptounit.UseTransport,
-			cryptounit.KeySpec{Hidden: private}, fsm.Change{At: u.At, By: u.By})
-		return err
-	})
-	if err == nil {
-		err = c.refresh()
-	}
-	if err == nil {
-		err = read()
-	}
-	return der, err
-}
-
 // openImport lets the crypto unit decrypt and check a version. It also returns the size of the
 // secret in bytes. The caller must erase the material.
-func (c *call) openImport(spec transitkey.Spec, given *ImportedMaterial) (m *cryptounit.HiddenMaterial, size int, err error) {
+func (c *call) openImport(key *fsm.KeyMetadata, given *ImportedMaterial) (m *cryptounit.HiddenMaterial, size int, err error) {
+	spec := specOf(key)
 	if given.Wrapped == nil {
 		m, err = cryptounit.ImportTransitKey(spec, transitkey.Parts{Public: given.PublicKey})
 		return m, 0, translateError(err)
 	}
-	err = c.withWrappingKey(func(blob cryptounit.KeyBlob) (err error) {
+	if err := c.checkExportableImport(spec); err != nil {
+		return nil, 0, err
+	}
+	err = c.withWrappingKeys(key.KeyRing, func(blob cryptounit.KeyBlob) (err error) {
 		m, size, err = c.service.cfg.Unit.UnwrapTransitKey(blob, given.Hash, given.Wrapped, spec)
 		return err
 	})
@@ -119,7 +56,7 @@ func (s *Service) RestoreTransitKey(ctx context.Context, caller Caller, name str
 		return "", err
 	}
 	defer c.end()
-	i, err := c.instance()
+	i, err := c.authorizedKeyRing(c.keyRingOfNewKeys()) // before its wrapping key is used
 	if err != nil {
 		return "", err
 	}
@@ -127,10 +64,13 @@ func (s *Service) RestoreTransitKey(ctx context.Context, caller Caller, name str
 	like, mayExport := NewKey{Payload: []byte{}}, i.Policies.TransitExport.Enabled
 	if backup.IsEncrypted {
 		like.Encryption = &Encryption{}
-		err = c.withWrappingKey(func(blob cryptounit.KeyBlob) (err error) {
+		err = c.withWrappingKeys(c.keyRingOfNewKeys(), func(blob cryptounit.KeyBlob) (err error) {
 			b, err = s.cfg.Unit.DecryptTransitBackup(blob, backup.Text, MaxVersions, mayExport)
 			return err
 		})
+		if err == nil {
+			err = c.checkExportableImport(b.Spec)
+		}
 	} else {
 		b, err = cryptounit.ImportTransitBackup(backup.Text, MaxVersions, mayExport)
 	}

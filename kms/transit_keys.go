@@ -221,48 +221,8 @@ func (c *call) changedSettings(key fsm.Key, ch TransitChanges) (lowest uint32, s
 	case s.MinEncryption != 0 && s.MinEncryption < lowest && (ch.MinEncryption != nil || ch.MinDecryption != nil):
 		err = ErrInvalidField.WithDetail("min_encryption_version must be 0, or at least %d like min_decryption_version", lowest)
 	case lowest < s.MinAvailable || ch.MinEncryption != nil && s.MinEncryption < s.MinAvailable:
-		err = ErrInvalidField.WithDetail("the lowest versions must be at least %d: the others were trimmed", s.MinAvailable)
+		err = ErrInvalidField.WithDetail("the lowest versions must be at least %d: the others were trimmed. "+
+			"`tumbler kms key min-version` restores those that the key still keeps", s.MinAvailable)
 	}
 	return lowest, s, err
-}
-
-// TrimTransitKey removes the versions of a key below a number for good. They must be switched off.
-// With the policy of dual authorization, another user must first set the key for deletion.
-func (s *Service) TrimTransitKey(ctx context.Context, caller Caller, idOrAlias string, below uint32) (TransitKey, error) {
-	return s.changeTransitKey(ctx, caller, ActionTrim, idOrAlias, below, func(c *call, key fsm.Key, request uint64) (fsm.Key, error) {
-		if err := cmp.Or(c.recordDetail(fmt.Sprintf("below version %d", below)), c.checkTrim(key, below)); err != nil {
-			return key, err
-		}
-		trim := &fsm.TrimKey{Key: key.ID, ExpectedRevision: key.Revision, Below: below, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: request}
-		return c.proposeChange(key, trim, &trim.Tag)
-	})
-}
-
-func (c *call) checkTrim(key fsm.Key, below uint32) error {
-	s := key.Metadata.Transit
-	least, most := max(s.MinAvailable, 1), min(s.MinEncryption, max(key.MinVersion, 1))
-	switch {
-	case !c.hasTransitLevel():
-		return upgradeNotFinal("keys can be trimmed")
-	case key.Created.By == ByOrchestrator:
-		return ErrKeyState.WithDetail("key %s belongs to a managed key, which decides about its versions", FormatID(key.ID))
-	case s.MinEncryption == 0:
-		return ErrInvalidField.WithDetail("first set min_encryption_version and min_decryption_version: only lower versions can be trimmed")
-	case below < least || below > most:
-		return ErrInvalidField.WithDetail("min_available_version must be from %d to %d, the lowest version that encrypts or decrypts", least, most)
-	case key.Versions[0].Number >= below:
-		return nil
-	}
-	for _, r := range key.Registrations {
-		if slices.ContainsFunc(key.Versions, func(v fsm.KeyVersion) bool { return v.ID == r.Version && v.Number < below }) {
-			return ErrKeyState.WithDetail("the registered resource %s uses a version below %d", r.Resource, below)
-		}
-	}
-	if use, _ := c.view.BridgeUse(key.ID); use.DataKeysBelow(below) > 0 { // the state checks it too
-		return ErrKeyState.WithDetail("data keys that the bridge has remembered need version %d", use.Versions[0].Number)
-	}
-	if err := c.checkDualAuthorization(key); err != nil || !key.Metadata.Policies.DualAuthDelete.Enabled {
-		return err
-	}
-	return c.addDetail("set for deletion by API key " + FormatID(key.DeletionAuthorization.APIKey))
 }

@@ -107,6 +107,8 @@ func needsMaterial(key fsm.Key) bool {
 
 func (c *call) hasTransitLevel() bool { return c.view.Cluster().FeatureLevel >= fsm.TransitLevel }
 
+func (c *call) hasAuthorityLevel() bool { return c.view.Cluster().FeatureLevel >= fsm.AuthorityLevel }
+
 // checkTransitLevel returns ErrTooEarly below fsm.TransitLevel. what says what needs that level.
 func (c *call) checkTransitLevel(what string) error {
 	if c.hasTransitLevel() {

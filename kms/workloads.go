@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/x509"
 	"errors"
+	"path"
 	"slices"
 	"strings"
 
@@ -14,7 +15,9 @@ import (
 
 // Workload is what a program shows to sign in without a secret of its own.
 type Workload struct {
-	Rule string // name of a sign-in rule. With a certificate it may be "", if only one rule fits
+	// Rule is the name of a sign-in rule. With a certificate it may be "", if only one rule fits.
+	// KEY-RING/NAME also demands that all roles of the rule are in that key ring.
+	Rule string
 	JWT  string
 	// Chain counts if JWT is "". It has the certificates of the client, which has proven in TLS
 	// that it has the key of the first.
@@ -30,7 +33,8 @@ func (s *Service) IssueWorkloadToken(ctx context.Context, w Workload, caller Cal
 
 // authenticateWorkload sets c.workload, and sets c.apiKey to the record of the rule's API key.
 func (c *call) authenticateWorkload(w Workload) (err error) {
-	w.Rule, w.JWT = strings.ToLower(w.Rule), textfile.Trim(w.JWT)
+	ring, name := path.Split(w.Rule)
+	w.Rule, w.JWT = strings.ToLower(name), textfile.Trim(w.JWT)
 	switch {
 	case w.JWT == "" && len(w.Chain) == 0:
 		return ErrSignInRefused.WithDetail("the JWT or the client certificate that this way to sign in needs is missing")
@@ -63,11 +67,34 @@ func (c *call) authenticateWorkload(w Workload) (err error) {
 	if isNotFound(err) || err == nil && !slices.ContainsFunc(key.Grants, func(g fsm.Grant) bool { return !isExpired(g, c.now()) }) {
 		return ErrSignInRefused.WithDetail("the roles of the sign-in rule %s have ended", rule.Name)
 	}
+	if err == nil && ring != "" {
+		err = c.checkRolesAreIn(strings.TrimSuffix(ring, "/"), rule.Name, key.Grants)
+	}
 	if err != nil {
 		return err
 	}
 	c.workload = signedWorkload{withoutControls(subject), rule.Name, FormatID(rule.Serial)}
 	return c.authenticateAs(key, rule.Rule.APIKey)
+}
+
+// checkRolesAreIn refuses a rule with a role outside of a key ring. Every team can make a rule for
+// any subject, so it could take a name that is free, and lead a workload to its own keys.
+func (c *call) checkRolesAreIn(ring, rule string, grants []fsm.Grant) error {
+	for _, g := range grants {
+		if g.KeyRing == "" && g.Key != (fsm.ID{}) {
+			key, err := c.view.Key(g.Key)
+			if isNotFound(err) { // the role of a purged key gives nothing
+				continue
+			} else if err != nil {
+				return err
+			}
+			g.KeyRing = key.Metadata.KeyRing
+		}
+		if g.KeyRing != ring || ring == "" {
+			return ErrSignInRefused.WithDetail("the sign-in rule %s has a role outside of the key ring %q: ask a Manager of the instance who has made it", rule, printable(ring))
+		}
+	}
+	return nil
 }
 
 // verifyWorkload returns the subject of a workload, or an error unless the rule accepts it.
@@ -81,8 +108,11 @@ func (c *call) verifyWorkload(w Workload, rule *fsm.SignInRule) (subject string,
 		if claims, err = c.service.jwts.Verify(c.ctx, w.JWT, issuer.Issuer, c.now()); err == nil {
 			subject, err = claims.Match(rule)
 		}
-	} else if err = workload.VerifyCertificate(w.Chain, issuer.Issuer, c.now(), c.view.IsRevoked); err == nil {
-		subject, err = workload.MatchCertificate(w.Chain[0], rule)
+	} else {
+		var client *workload.Client
+		if client, err = workload.VerifyCertificate(w.Chain, issuer.Issuer, c.now(), c.view.IsRevoked); err == nil {
+			subject, err = client.Match(rule)
+		}
 	}
 	switch {
 	case errors.Is(err, workload.ErrIssuerAway):
@@ -97,16 +127,23 @@ func (c *call) verifyWorkload(w Workload, rule *fsm.SignInRule) (subject string,
 // several: another team could otherwise lead a workload into its own key ring.
 func (c *call) onlyRuleFor(chain []*x509.Certificate) (name string, err error) {
 	issuers, err := c.view.Issuers()
-	issuers = slices.DeleteFunc(issuers, func(r fsm.SignInRecord) bool {
-		return workload.VerifyCertificate(chain, r.Issuer, c.now(), c.view.IsRevoked) != nil
-	})
+	accepted := map[string]*workload.Client{} // by the name of the issuer
+	for _, r := range issuers {
+		if client, err := workload.VerifyCertificate(chain, r.Issuer, c.now(), c.view.IsRevoked); err == nil {
+			accepted[r.Name] = client
+		}
+	}
 	var rules []fsm.SignInRecord
-	if err == nil && len(issuers) > 0 { // strangers must not make a node read all rules
+	if err == nil && len(accepted) > 0 { // strangers must not make a node read all rules
 		rules, err = c.view.SignInRules()
 	}
 	rules = slices.DeleteFunc(rules, func(r fsm.SignInRecord) bool {
-		_, mismatch := workload.MatchCertificate(chain[0], r.Rule)
-		return mismatch != nil || !slices.ContainsFunc(issuers, func(i fsm.SignInRecord) bool { return i.Name == r.Rule.Issuer })
+		client, ok := accepted[r.Rule.Issuer]
+		if !ok {
+			return true
+		}
+		_, mismatch := client.Match(r.Rule)
+		return mismatch != nil
 	})
 	switch {
 	case err != nil:

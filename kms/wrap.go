@@ -232,11 +232,14 @@ func decodeCiphertext(s string) (version fsm.ID, iv, ciphertext []byte, err erro
 	return version, e.IV, e.Ciphertext, nil
 }
 
+// wrapLabel begins the additional authenticated data of every wrap.
+const wrapLabel = "tumbler/v1/wrap\x00"
+
 // additionalData encodes the additional authenticated data of a ciphertext: the id of the key's
 // version and the caller's strings. It writes the length of each string, so that different lists
 // never give the same bytes.
 func additionalData(version fsm.ID, aad []string) []byte {
-	out := append(append(make([]byte, 0, 64), "tumbler/v1/wrap\x00"...), version[:]...)
+	out := append(append(make([]byte, 0, 64), wrapLabel...), version[:]...)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(aad)))
 	for _, s := range aad {
 		out = binary.BigEndian.AppendUint32(out, uint32(len(s)))

@@ -25,6 +25,7 @@ func (n *Node) newAdminBackend() admin.Backend {
 	return admin.Backend{
 		KeptBackups: n.keptBackups,
 		Rescue:      n.rescue,
+		Findings:    n.lastFindings,
 		AuditLogs:   auditLogs{n},
 
 		Now:      n.clock.Now,

@@ -11,6 +11,7 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
+	"tumbler/internal/findings"
 	"tumbler/internal/rescue"
 	"tumbler/orchestrator"
 	"tumbler/quiet"
@@ -72,6 +73,35 @@ func (n *Node) countStuckKeys(ctx context.Context) {
 		}
 		return err
 	})
+}
+
+// watchFindings keeps Node.findings up to date.
+func (n *Node) watchFindings(ctx context.Context) {
+	var finder findings.Finder
+	var seen uint64
+	n.recount(ctx, "cannot look for what the faults of earlier releases have left", func(ctx context.Context) error {
+		if n.store.AppliedIndex() == seen || n.isStale() {
+			return nil
+		}
+		view, err := n.store.View()
+		if err != nil {
+			return err
+		}
+		defer view.Close()
+		found, err := finder.Find(ctx, view)
+		if err == nil {
+			seen = view.Index()
+			n.findings.Store(&found)
+		}
+		return err
+	})
+}
+
+func (n *Node) lastFindings() (warnings, advisories []string) {
+	if found := n.findings.Load(); found != nil {
+		return found.Warnings, found.Advisories
+	}
+	return nil, nil
 }
 
 // watchProcessors measures how long clients wait for a processor during a rotation.

@@ -16,17 +16,31 @@ import (
 
 const (
 	dueKeysAtOnce   = 1000               // how many keys the leader takes from the schedule at a time
-	rotatingAtOnce  = 8                  // how many of them it rotates at the same time, so that they share log entries
-	maxUnrotatedDue = 10 * dueKeysAtOnce // after this many failures the cause is not the keys, so the leader waits for its next turn
+	changingAtOnce  = 8                  // how many of them it changes at the same time, so that they share log entries
+	maxUnchangedDue = 10 * dueKeysAtOnce // after this many failures the cause is not the keys, so the leader waits for its next turn
 )
 
 // scheduleInterval returns how often the leader looks for keys and objects that need work.
 func (k Keys) scheduleInterval() time.Duration { return min(time.Minute, k.PolicyMonth/10) }
 
+// A keyJob is a change that the leader makes to keys when their time has come.
+type keyJob struct {
+	due     func(limit int, skip map[fsm.ID]bool) ([]fsm.ID, error)
+	change  func(context.Context, fsm.ID) (bool, error)
+	action  kms.Action // for the audit log, like author
+	author  string
+	failure string // for the node's log
+}
+
 // rotateKeysByPolicy gives root keys new versions when their rotation policies ask for that, while
 // this node is the Raft leader. Keys that became due while the cluster was down are rotated once.
+// It also removes trimmed versions when they can no longer be restored.
 func (n *Node) rotateKeysByPolicy(ctx context.Context) {
 	log := quiet.New(n.log.Named("policies"), quiet.Retries)
+	jobs := []keyJob{
+		{n.kms.KeysDueForRotation, n.kms.RotateIfDue, kms.ActionRotate, "rotation policy", "cannot rotate a key as its rotation policy asks"},
+		{n.kms.KeysWithEndedTrims, n.kms.RemoveTrimmedVersions, kms.ActionTrim, "end of a trim", "cannot remove the trimmed versions of a key"},
+	}
 	ticker := time.NewTicker(n.config.Keys.scheduleInterval())
 	defer ticker.Stop()
 	for {
@@ -35,30 +49,32 @@ func (n *Node) rotateKeysByPolicy(ctx context.Context) {
 			return
 		case <-ticker.C:
 		}
-		if err := n.rotateDueKeys(ctx); err != nil && ctx.Err() == nil {
-			log.Warn("cannot rotate a key as its rotation policy asks, will try again", "error", err)
+		for _, job := range jobs {
+			if err := n.changeDueKeys(ctx, job); err != nil && ctx.Err() == nil {
+				log.Warn(job.failure+", will try again", "error", err)
+			}
 		}
 	}
 }
 
-// rotateDueKeys rotates the keys that are due now. A key that cannot be rotated does not hold up
-// the others. rotateDueKeys returns the last error.
-func (n *Node) rotateDueKeys(ctx context.Context) (last error) {
-	unrotated := map[fsm.ID]bool{}
-	for ctx.Err() == nil && len(unrotated) < maxUnrotatedDue {
+// changeDueKeys changes the keys that are due now. A key that cannot be changed does not hold up
+// the others. changeDueKeys returns the last error.
+func (n *Node) changeDueKeys(ctx context.Context, job keyJob) (last error) {
+	unchanged := map[fsm.ID]bool{}
+	for ctx.Err() == nil && len(unchanged) < maxUnchangedDue {
 		if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance {
 			break
 		}
-		ids, err := n.kms.KeysDueForRotation(dueKeysAtOnce, unrotated)
+		ids, err := job.due(dueKeysAtOnce, unchanged)
 		if err != nil || len(ids) == 0 {
 			return errors.Join(last, err)
 		}
-		rotated := make([]bool, len(ids))
+		changed := make([]bool, len(ids))
 		var group errgroup.Group
-		group.SetLimit(rotatingAtOnce)
+		group.SetLimit(changingAtOnce)
 		for i, id := range ids {
 			group.Go(func() (err error) {
-				rotated[i], err = n.rotateIfDue(ctx, id)
+				changed[i], err = n.changeIfDue(ctx, job, id)
 				return err
 			})
 		}
@@ -66,23 +82,23 @@ func (n *Node) rotateDueKeys(ctx context.Context) (last error) {
 			last = err
 		}
 		for i, id := range ids {
-			if !rotated[i] {
-				unrotated[id] = true
+			if !changed[i] {
+				unchanged[id] = true
 			}
 		}
 	}
 	return last
 }
 
-// rotateIfDue calls kms.Service.RotateIfDue, and writes to the audit log what it has changed.
-func (n *Node) rotateIfDue(ctx context.Context, id fsm.ID) (bool, error) {
+// changeIfDue does a job for one key, and writes to the audit log what it has changed.
+func (n *Node) changeIfDue(ctx context.Context, job keyJob, id fsm.ID) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	call := n.beginOwnCall(string(kms.ActionRotate), "rotation policy")
-	rotated, err := n.kms.RotateIfDue(audit.WithCall(ctx, call), id)
-	endOwnCall(call, rotated, err)
+	call := n.beginOwnCall(string(job.action), job.author)
+	changed, err := job.change(audit.WithCall(ctx, call), id)
+	endOwnCall(call, changed, err)
 	if err == nil || errors.Is(err, kms.ErrConflict) { // somebody has changed the key at the same time, which is no failure
-		return rotated, nil
+		return changed, nil
 	}
 	return false, fmt.Errorf("key %s: %w", id, err)
 }

@@ -28,6 +28,7 @@ import (
 	"tumbler/ep11"
 	"tumbler/fsm"
 	"tumbler/internal/auditsearch"
+	"tumbler/internal/findings"
 	"tumbler/keystore/endpoint"
 	"tumbler/kms"
 	"tumbler/node/internal/auditsink"
@@ -78,6 +79,7 @@ type Node struct {
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
 	stuckKeys      atomic.Int64 // managed keys that stay out of sync
+	findings       atomic.Pointer[findings.Findings]
 	keysSetAside   atomic.Int64 // keys and versions that this node has set aside, and the cluster lacks
 	cleanup        cleanupState
 	systemd        systemdState
@@ -429,7 +431,7 @@ func (n *Node) start(ctx context.Context) {
 	for _, run := range []func(context.Context){
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
 		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder, n.countStuckKeys, n.watchSetAside, n.maintainKMIP,
+		n.followStandingOrder, n.countStuckKeys, n.watchFindings, n.watchSetAside, n.maintainKMIP,
 	} {
 		n.work.Go(func() { run(ctx) })
 	}

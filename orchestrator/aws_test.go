@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -57,6 +58,9 @@ func (f inCloud) compare(k *o.Key) error {
 		want, got := "Enabled", f.cloud.Key(fmt.Sprintf("tumbler/%s/%d", kms.FormatID(k.ID), version+1), 0)
 		if k.StateOf(version+1) == o.Deactivated {
 			want = "Disabled"
+		}
+		if mark := k.Versions[version].Mark; len(mark) < 26 || !strings.HasSuffix(got.Description, mark) {
+			return fmt.Errorf("version %d of %s lacks a random mark: %+v", version+1, k.Name, got)
 		}
 		if named := f.cloud.Key(k.Name, 0); got.State != want || (named == got) != (version+1 == k.InUse) {
 			return fmt.Errorf("%s is shown as %s and in sync, but version %d is %+v in AWS, and the alias leads to %+v", k.Name, k.State, version+1, got, named)

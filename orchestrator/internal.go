@@ -12,6 +12,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/findings"
 	"tumbler/keystore"
 	"tumbler/kms"
 )
@@ -84,18 +85,31 @@ func materialID(key keystore.Key, version uint32) fsm.ID {
 	return derivedID("managed-material", key.ID, version)
 }
 
-// findInternalKey returns the id that the root key of a managed key has or will get, and its
-// record, which is empty if there is none. The id of a purged key is never used again, so each
-// purge leads to the next id.
-func (c *call) findInternalKey(managedKey, keyRing, name string) (fsm.ID, fsm.Key, error) {
-	for purges := 0; ; purges++ {
-		id := derivedID("managed-root-key", managedKey, cmp.Or(keyRing, kms.DefaultKeyRing), name, purges)
-		key, err := c.Key(kms.FormatID(id))
-		if !errors.Is(err, kms.ErrKeyNotFound) {
-			return id, key, err
-		}
-		if isPurged, err := c.View().IsPurged(id); err != nil || !isPurged {
-			return id, fsm.Key{}, err
+// internalCopy is what an internal keystore has of a managed key.
+type internalCopy struct {
+	id  fsm.ID  // that its root key has or will get
+	key fsm.Key // that root key; empty: there is none
+	// foreign is a key of somebody else to which an earlier release has given material of the
+	// managed key; empty: there is none.
+	foreign fsm.Key
+}
+
+// findInternalKey looks for the root key of a managed key. Anybody can compute its id, so only the
+// author in the authentic record proves that a key is the orchestrator's. An id is never used
+// again, so each purged or foreign key leads to the next id.
+func (c *call) findInternalKey(managedKey, keyRing, name string) (found internalCopy, _ error) {
+	for taken := 0; ; taken++ {
+		found.id = derivedID("managed-root-key", managedKey, cmp.Or(keyRing, kms.DefaultKeyRing), name, taken)
+		switch key, err := c.Key(kms.FormatID(found.id)); {
+		case errors.Is(err, kms.ErrKeyNotFound):
+			if isPurged, err := c.View().IsPurged(found.id); err != nil || !isPurged {
+				return found, err
+			}
+		case err != nil || key.Created.By == kms.ByOrchestrator:
+			found.key = key
+			return found, err
+		case findings.HasManagedMaterial(&key):
+			found.foreign = key
 		}
 	}
 }
@@ -106,9 +120,9 @@ func (c *call) rememberDeletedRootKey(k *Key, held Copy) error {
 	if !held.Store.Connection.IsInternal() {
 		return nil
 	}
-	id, root, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
-	if err == nil && root.State == kms.Destroyed && !slices.Contains(k.DeletedRootKeys, id) {
-		k.DeletedRootKeys = append(k.DeletedRootKeys, id)
+	root, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
+	if err == nil && root.key.State == kms.Destroyed && !slices.Contains(k.DeletedRootKeys, root.id) {
+		k.DeletedRootKeys = append(k.DeletedRootKeys, root.id)
 	}
 	return err
 }
@@ -177,11 +191,11 @@ func (s internalKeystore) Apply(ctx context.Context, want keystore.Key) (h keyst
 // compare returns what the cluster has of a key, and the next step that brings it in sync. next is
 // nil if it is in sync, or if a foreign key is in the way.
 func (s internalKeystore) compare(c *call, want keystore.Key) (h keystore.Holding, next func() (fsm.Key, error), err error) {
-	id, key, err := c.findInternalKey(want.ID, s.keyRing, want.Name)
+	found, err := c.findInternalKey(want.ID, s.keyRing, want.Name)
 	if err != nil {
 		return h, nil, err
 	}
-	named := key
+	id, key, named := found.id, found.key, found.key
 	if key.State == kms.Destroyed || !slices.Contains(key.Metadata.Aliases, want.Name) { // otherwise no other key can have the alias
 		named, err = c.Key(want.Name)
 	}
@@ -199,10 +213,15 @@ func (s internalKeystore) compare(c *call, want keystore.Key) (h keystore.Holdin
 		h.Detail, next = "the keystore still has the key", set(kms.Destroyed)
 	case state == keystore.Inactive && key.State == kms.Active:
 		h.Detail, next = "the key is enabled in the keystore", set(kms.Suspended)
+	case found.foreign.Revision != 0 && (state != keystore.Active || isNameTaken && named.ID == found.foreign.ID):
+		h.Status, h.Detail = keystore.StatusWrongKey, fmt.Sprintf("the foreign key %s has material of this key: see `tumbler cluster status`", found.foreign.ID)
 	case state != keystore.Active:
 		h.InSync = true
 	case isNameTaken:
 		h.Status, h.Detail = keystore.StatusWrongKey, fmt.Sprintf("another key has the alias %q", want.Name)
+	case key.Metadata.KeyRing == kms.DefaultKeyRing && cmp.Or(s.keyRing, kms.DefaultKeyRing) != kms.DefaultKeyRing && (isDeleted || h.Version < want.InUse):
+		// The deletion of a key ring moves keys there, and nobody has meant to share them.
+		h.Status, h.Detail = keystore.StatusWrongKey, fmt.Sprintf("key %s is in the key ring default: move it back to %q", id, s.keyRing)
 	case isDeleted:
 		h.Detail, next = "the key was deleted in the keystore", set(kms.Active)
 	case exists && key.State != kms.Active:

@@ -2,6 +2,7 @@ package orchestrator
 
 import (
 	"cmp"
+	"crypto/rand"
 	"fmt"
 	"slices"
 	"time"
@@ -63,6 +64,7 @@ type Version struct {
 	Created     fsm.Time `cbor:"3,keyasint"`
 	Deactivated bool     `cbor:"4,keyasint,omitempty"` // by RotationRules.DeactivateOnRotation
 	Stamp       fsm.ID   `cbor:"5,keyasint,omitzero"`  // see fsm.Lockout.Stamp
+	Mark        string   `cbor:"6,keyasint,omitempty"` // see keystore.Version.Mark. No interface shows it
 }
 
 // Copy is a key in one keystore. It is in one of these states:
@@ -232,10 +234,14 @@ func (c *call) addVersion(k *Key) error {
 	if err := c.moveToNewKEK(k); err != nil {
 		return err
 	}
+	mark := ""
+	if c.View().Cluster().FeatureLevel >= fsm.AuthorityLevel {
+		mark = rand.Text()
+	}
 	return c.withNewKEK(&k.Entry, func(kek cryptounit.KeyBlob) error {
 		made, check, err := c.Unit().GenerateManagedKey(kek, k.ID, uint32(len(k.Versions)+1), k.Bits/8)
 		if err == nil {
-			k.Versions = append(k.Versions, Version{Sealed: made.Sealed, Check: check, Created: c.now(), Stamp: stamp})
+			k.Versions = append(k.Versions, Version{Sealed: made.Sealed, Check: check, Created: c.now(), Stamp: stamp, Mark: mark})
 		}
 		return err
 	})

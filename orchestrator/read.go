@@ -196,11 +196,11 @@ func (s *Service) Resources(ctx context.Context, caller kms.Caller, keys ...*Key
 				if !held.Store.Connection.IsInternal() || !c.Allows(kms.ActionListVaults, k.Vault) {
 					continue
 				}
-				_, key, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
+				root, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
 				if err != nil {
 					return err
 				}
-				for _, r := range c.Registrations(key) {
+				for _, r := range c.Registrations(root.key) {
 					all = append(all, Resource{r, k, held})
 				}
 			}

@@ -1,6 +1,8 @@
 package orchestrator
 
 import (
+	"slices"
+
 	"github.com/fxamacker/cbor/v2"
 
 	"tumbler/fsm"
@@ -17,4 +19,15 @@ func VersionsOf(r *fsm.VaultRecord) (created []fsm.Time) {
 		created = append(created, version.Created)
 	}
 	return created
+}
+
+// LevelOf implements fsm.KeyTaker.LevelOf. A node of an earlier release would drop the mark of a
+// version, and nobody would find its key in AWS again.
+func LevelOf(r *fsm.VaultRecord) uint32 {
+	var key Key
+	hasMark := func(v Version) bool { return v.Mark != "" }
+	if r.Kind == fsm.KindManagedKey && cbor.Unmarshal(r.Body, &key) == nil && slices.ContainsFunc(key.Versions, hasMark) {
+		return fsm.AuthorityLevel
+	}
+	return 0
 }

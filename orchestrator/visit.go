@@ -205,7 +205,7 @@ func (t *turn) wanted(ctx context.Context, held *Copy, inUse uint32) keystore.Ke
 	want := keystore.Key{ID: kms.FormatID(k.ID), Name: held.Name, Bits: k.Bits, InUse: inUse, Memo: held.Memo, IsDestroyed: k.State == Destroyed}
 	want.IsChanged = held.Pending && !held.InSync && !held.OnlyRotates || held.Store.Closing != ""
 	for i, v := range k.Versions {
-		version := keystore.Version{Number: uint32(i + 1), Check: v.Check}
+		version := keystore.Version{Number: uint32(i + 1), Check: v.Check, Mark: v.Mark}
 		switch {
 		case k.State == PreActivation, k.State == Destroyed, held.Store.Closing == ModeDestroy:
 			version.State = keystore.Absent

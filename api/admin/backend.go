@@ -155,6 +155,9 @@ type Backend struct {
 	// KeptBackups asks all members for the backups in their directories and buckets. It may be nil.
 	KeptBackups func(context.Context) client.KeptBackups
 
+	// Findings returns what the faults of earlier releases have left in the state. It may be nil.
+	Findings func() (warnings, advisories []string)
+
 	// Rescue is like Checks.Backup, but uses only the files of this node, and needs no leader.
 	// It may be nil.
 	Rescue func(ctx context.Context, unit uint32) (*Backup, error)

@@ -78,6 +78,10 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 		out.Advisories = append(out.Advisories, noRecoveryUnit)
 	}
 	out.Advisories = append(out.Advisories, strictModeAdvisory(out.Members)...)
+	if s.backend.Findings != nil {
+		warnings, advisories := s.backend.Findings()
+		out.Warnings, out.Advisories = append(out.Warnings, warnings...), append(out.Advisories, advisories...)
+	}
 	return out
 }
 

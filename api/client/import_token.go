@@ -56,7 +56,13 @@ func (k *KMS) CreateImportToken(ctx context.Context, lifetime time.Duration, ret
 // RetrieveImportToken returns the import token with its public key and nonce. Each call uses up one
 // retrieval.
 func (k *KMS) RetrieveImportToken(ctx context.Context) (token ImportToken, err error) {
-	err = k.call(ctx, request{method: http.MethodGet, path: "/import_token", effect: nonIdempotent}, nil, &token)
+	return k.RetrieveImportTokenFor(ctx, "")
+}
+
+// RetrieveImportTokenFor is like RetrieveImportToken, with the nonce that every Writer of a key
+// ring can use. With "" the nonce is for the caller.
+func (k *KMS) RetrieveImportTokenFor(ctx context.Context, keyRing string) (token ImportToken, err error) {
+	err = k.call(ctx, request{method: http.MethodGet, path: "/import_token", header: keyRingHeader(keyRing), effect: nonIdempotent}, nil, &token)
 	return token, err
 }
 

@@ -61,6 +61,8 @@ type KeyVersion struct {
 	// Only Versions sets these fields. The count is rough, and must stay below 2^32.
 	Disabled           bool   `json:"disabled,omitempty"` // the version is below Key.MinVersion
 	TransitEncryptions uint64 `json:"transitEncryptions,omitempty"`
+	// RestoreExpirationDate is when a trimmed version is removed; nil: it is not trimmed.
+	RestoreExpirationDate *time.Time `json:"restoreExpirationDate,omitempty"`
 }
 
 // CreateKeyRequest describes a new key.

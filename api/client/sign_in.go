@@ -8,7 +8,7 @@ import (
 )
 
 // Issuer signs the JWTs or the client certificates with which workloads sign in. An issuer of
-// certificates has only ClientCA.
+// certificates has only ClientCA and Kind.
 type Issuer struct {
 	Name     string `json:"name"`
 	URL      string `json:"url,omitempty"`       // the claim iss of its JWTs; "": they have none
@@ -16,6 +16,7 @@ type Issuer struct {
 	KeysURL  string `json:"keys_url,omitempty"`  // of a JWKS; "": found by discovery at URL
 	ServerCA string `json:"server_ca,omitempty"` // PEM, verifies the issuer's servers; "": the CAs of the nodes' systems
 	ClientCA string `json:"client_ca,omitempty"` // PEM: CAs, or the client certificates themselves
+	Kind     string `json:"kind,omitempty"`      // which of the two: "ca" or "pinned"; "": nobody has said it
 
 	CreatedAt time.Time `json:"created_at,omitzero"`  // only in a list
 	CreatedBy string    `json:"created_by,omitempty"` // only in a list: id of an API key

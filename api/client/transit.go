@@ -35,6 +35,7 @@ type TransitSettings struct {
 	Exportable      bool   `json:"exportable"`
 	DeletionAllowed bool   `json:"deletionAllowed"`
 	RotationSeconds uint32 `json:"rotationSeconds,omitempty"` // auto_rotate_period
+	RotationAllowed bool   `json:"rotationAllowed,omitempty"` // the key is imported, and may get generated versions
 }
 
 // TransitCall is a request to Vault's interface, as docs/use/transit.md describes it.

@@ -166,6 +166,7 @@ func TestARescueOffersEachVersionOfATrimmedKey(t *testing.T) {
 	v.must("keys/root/rotate", nil)
 	v.must("keys/root/config", object{"min_decryption_version": 2, "min_encryption_version": 2})
 	v.must("keys/root/trim", object{"min_available_version": 2})
+	v.endTrimsAfter(30*24*time.Hour, 1)
 	rescue := v.cluster.View()
 	defer rescue.Close()
 	lacking := func(state, other *fsm.View) (kinds []string) {

@@ -205,7 +205,7 @@ func (p *keyPage) addPolicies() {
 	default:
 		p.Rotation += ", and due now"
 	}
-	obstacle := cmp.Or(when(k.Metadata.Extractable, "Only root keys can be rotated."), when(k.Imported && !k.Metadata.Transit.AllowRotation, "Each rotation of an imported key needs new material from you."))
+	obstacle := cmp.Or(when(k.Metadata.Extractable, "Only root keys can be rotated."), when(k.NeedsMaterial, "Each rotation of an imported key needs new material from you."))
 	p.add("key-rotation", cmp.Or(obstacle, p.ifDeleted()), "months", fmt.Sprint(months)).about("Rotation policy")
 	if !k.Metadata.Policies.DualAuthDelete.Enabled {
 		p.add("key-dual-authorization", p.ifDeleted()).about("Dual authorization")

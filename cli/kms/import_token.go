@@ -39,7 +39,7 @@ func importTokenCommands(s command.Streams) *urfave.Command {
 					"nonce with the key material (AES-GCM or AES-CBC). Then import both before the token expires.\n\n" +
 					"Example:\n   tumbler kms import-token retrieve\n" +
 					"   tumbler kms key create --name legacy --import material.enc --encrypted-nonce \"$NONCE\" --iv \"$IV\"",
-				Flags:  flags(),
+				Flags:  flags(command.StringFlag("key-ring", "get the nonce for this key `RING`, if somebody else will import the key there")),
 				Action: kmsAction(s, retrieveImportToken),
 			},
 		},
@@ -76,7 +76,7 @@ func newImportToken(ctx context.Context, i *command.Invocation, kms *client.KMS,
 }
 
 func retrieveImportToken(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
-	token, err := kms.RetrieveImportToken(ctx)
+	token, err := kms.RetrieveImportTokenFor(ctx, i.String("key-ring", ""))
 	if err != nil {
 		return err
 	}

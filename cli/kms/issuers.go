@@ -31,13 +31,14 @@ func issuerCommands(s command.Streams) *urfave.Command {
 					"Examples:\n   tumbler kms issuer add ci --url https://ci.example.com\n" +
 					"   kubectl get --raw /openid/v1/jwks > keys.json\n" +
 					"   tumbler kms issuer add k8s --keys keys.json \\\n     --url https://kubernetes.default.svc.cluster.local\n" +
-					"   tumbler kms issuer add mesh --client-ca mesh-ca.pem",
+					"   tumbler kms issuer add mesh --client-ca mesh-ca.pem --kind ca",
 				Flags: flags(
 					command.StringFlag("url", "the issuer's `URL`, exactly as in the claim iss of its JWTs"),
 					command.StringFlag("keys", "`FILE` with its public keys, as JWKS or PEM"),
 					command.StringFlag("keys-url", "`URL` of its JWKS, instead of discovery"),
 					command.StringFlag("server-ca", "PEM `FILE` of the CA that signed the issuer's server. Default: the CAs of the nodes' systems"),
 					command.StringFlag("client-ca", "for an issuer of client certificates: PEM `FILE` with its CAs, or with the certificates themselves"),
+					command.StringFlag("kind", "what --client-ca has: `KIND` ca for CAs, or pinned for the very certificates that may sign in"),
 					command.BoolFlag("replace", "replace the issuer with this name, and keep its rules"),
 				),
 				Action: command.Action(s, addIssuer),
@@ -74,7 +75,7 @@ func addIssuer(ctx context.Context, i *command.Invocation) error {
 	if !i.Has("url") && !i.Has("keys") && !i.Has("keys-url") && !i.Has("client-ca") {
 		return i.UsageErrorf("--url or --client-ca is missing")
 	}
-	issuer := client.Issuer{Name: i.Args[0], URL: i.String("url", ""), KeysURL: i.String("keys-url", "")}
+	issuer := client.Issuer{Name: i.Args[0], URL: i.String("url", ""), KeysURL: i.String("keys-url", ""), Kind: i.String("kind", "")}
 	for flag, field := range map[string]*string{"keys": &issuer.Keys, "server-ca": &issuer.ServerCA, "client-ca": &issuer.ClientCA} {
 		if !i.Has(flag) {
 			continue
@@ -123,7 +124,7 @@ func listIssuers(ctx context.Context, i *command.Invocation, kms *client.KMS) er
 		return err
 	}
 	return i.PrintResult(all, func(w io.Writer) {
-		t := command.NewTable("NAME", "SIGNS", "URL", "KEYS", "CREATED")
+		t := command.NewTable("NAME", "SIGNS", "KIND", "URL", "KEYS", "CREATED")
 		for _, issuer := range all.Issuers {
 			signs, keys := "JWTs", cmp.Or(issuer.KeysURL, "by discovery")
 			if issuer.ClientCA != "" {
@@ -132,7 +133,7 @@ func listIssuers(ctx context.Context, i *command.Invocation, kms *client.KMS) er
 			if issuer.ClientCA != "" || issuer.Keys != "" {
 				keys = "stored"
 			}
-			t.AddRow(issuer.Name, signs, command.DashIfEmpty(issuer.URL), keys, issuer.CreatedAt.UTC().Format(time.DateOnly))
+			t.AddRow(issuer.Name, signs, command.DashIfEmpty(issuer.Kind), command.DashIfEmpty(issuer.URL), keys, issuer.CreatedAt.UTC().Format(time.DateOnly))
 		}
 		t.Print(w)
 	})

@@ -149,9 +149,9 @@ func whyNotRotate(k *client.Key) error {
 		return bulk.Reason{Code: "disabled", Advice: "Run `tumbler kms key enable KEY`, rotate the key, and disable it again."}
 	case k.State != client.KeyActive:
 		return bulk.Reason{Code: "expired", Advice: "Create a new key, encrypt or sign the data again, and delete the old key."}
+	case k.Transit != nil && k.Transit.RotationAllowed:
 	case k.Imported && k.AlgorithmType != "AES":
-		return bulk.Reason{Code: "imported-transit", Advice: "Make new key material, and run `vault transit import-version`. " +
-			"If the key has allow_rotation, run `tumbler kms key rotate KEY`."}
+		return bulk.Reason{Code: "imported-transit", Advice: "Make new key material, and run `vault transit import-version`."}
 	case k.Imported:
 		return bulk.Reason{Code: "imported", Advice: "Make new key material, and run " +
 			"`tumbler kms key rotate KEY --import FILE --import-token`."}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"time"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
@@ -69,9 +70,12 @@ func listVersions(ctx context.Context, i *command.Invocation) error {
 		wear, isUsed := command.NewTable("NO.", "TRANSIT ENCRYPTIONS", "OF THE LIMIT"), false
 		for n, v := range versions {
 			remark := "-"
-			if offset+n == 0 {
+			switch {
+			case offset+n == 0:
 				remark = "current"
-			} else if v.Disabled {
+			case v.RestoreExpirationDate != nil:
+				remark = "trimmed, kept until " + v.RestoreExpirationDate.UTC().Format(time.DateOnly)
+			case v.Disabled:
 				remark = "off"
 			}
 			t.AddRow(v.ID, formatDate(v.CreationDate), cmp.Or(int(v.Number), total-offset-n), remark)

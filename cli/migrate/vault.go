@@ -56,7 +56,6 @@ type vaultMove struct {
 	mayChangeVault bool
 	isExportable   bool
 	hasMount       bool
-	wrappingKey    []byte
 
 	mu     sync.Mutex // guards result.Keys and result.MadeExportable
 	result vaultResult
@@ -134,14 +133,19 @@ func (m *vaultMove) prepare(ctx context.Context, i *command.Invocation) (names [
 		}
 		m.hasMount = true
 	}
+	_, err = m.wrappingKey(ctx) // the first call makes it, and shows a missing role before Vault is changed
+	return names, err
+}
+
+// wrappingKey returns the key for the next import. A rotation of the master key replaces it.
+func (m *vaultMove) wrappingKey(ctx context.Context) ([]byte, error) {
 	var wrapping struct {
 		PublicKey string `json:"public_key"`
 	}
 	if err := m.call(ctx, http.MethodGet, "wrapping_key", nil, &wrapping); err != nil {
 		return nil, fmt.Errorf("getting the wrapping key: %w", err)
 	}
-	m.wrappingKey, err = transitkey.ParsePublic(wrapping.PublicKey)
-	return names, err
+	return transitkey.ParsePublic(wrapping.PublicKey)
 }
 
 // moveKey copies a key unless it is here, and proves it.
@@ -209,7 +213,11 @@ func (m *vaultMove) copyKey(ctx context.Context, path string, k movedKey, theirs
 	if err := m.from.call(ctx, http.MethodGet, "backup/"+path, nil, &given); err != nil {
 		return err
 	}
-	encrypted, err := m.encrypt(given.Backup)
+	wrappingKey, err := m.wrappingKey(ctx)
+	if err != nil {
+		return err
+	}
+	encrypted, err := m.encrypt(wrappingKey, given.Backup)
 	if err != nil {
 		return bulk.Reason{Code: "bad-backup", Advice: "Tumbler cannot use what Vault has given out: " + err.Error()}
 	}
@@ -231,7 +239,7 @@ func (m *vaultMove) copyKey(ctx context.Context, path string, k movedKey, theirs
 
 // encrypt returns a backup with the settings that the key gets here, encrypted for the crypto
 // units.
-func (m *vaultMove) encrypt(backup []byte) ([]byte, error) {
+func (m *vaultMove) encrypt(wrappingKey, backup []byte) ([]byte, error) {
 	b, err := transitkey.DecodeBackup(backup, maxVersions)
 	if err != nil {
 		return nil, err
@@ -241,13 +249,13 @@ func (m *vaultMove) encrypt(backup []byte) ([]byte, error) {
 	if b.Imported && !b.AllowRotation { // Vault ignores the period of such a key
 		b.AutoRotate = 0
 	}
-	b.Imported, b.AllowRotation, b.BackedUp = false, false, nil // so it rotates like any other key
+	b.AllowRotation, b.BackedUp = b.Imported, nil // so it rotates like any other key
 	text, err := b.Encode()
 	if err != nil {
 		return nil, err
 	}
 	defer clear(text)
-	return transitkey.EncryptBackup(m.wrappingKey, text)
+	return transitkey.EncryptBackup(wrappingKey, text)
 }
 
 func (r *vaultResult) print(i *command.Invocation) error {

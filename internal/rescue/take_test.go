@@ -4,7 +4,9 @@ import (
 	"context"
 	"path/filepath"
 	"testing"
+	"time"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/hashicorp/raft"
 	"github.com/stretchr/testify/require"
 
@@ -13,6 +15,7 @@ import (
 	"tumbler/internal/kmipstore"
 	"tumbler/internal/rescue"
 	"tumbler/kms"
+	"tumbler/tests/testcluster"
 )
 
 func (h history) unpackState() *rescue.Unpacked { return unpack(h.t, h.saveState()) }
@@ -127,6 +130,28 @@ func TestAKeyOfAnotherHistoryGetsANewTagAndMayLoseItsAlias(t *testing.T) {
 		require.Contains(t, report.Taken[0].Reason, `another key has its alias "root-a"`)
 		require.NoError(t, h.unwrapIn(state, id, other.wrap("root-a")))
 		require.NoError(t, h.unwrapIn(state, "root-a", h.wrap("root-a")))
+	}
+}
+
+func TestARestoreKeepsTrimmedVersionsForAnother30Days(t *testing.T) {
+	t.Parallel()
+	const day = 24 * time.Hour
+	h, ctx := newHistory(t), t.Context()
+	h.create("root-a")
+	h.node.EditStore(func(db *pebble.DB) error {
+		return testcluster.EditRecord(db, []byte{'G'}, func(l *fsm.Loss) { l.At = fsm.TimeOf(time.Now().Add(20 * day)) })
+	})
+	state := h.unpackState()
+	h.create("root-b")
+	h.rotate("root-b")
+	must(h.keys.ConfigureTransitKey(ctx, h.manager(), "root-b", kms.TransitChanges{MinDecryption: new(uint32(2)), MinEncryption: new(uint32(2))}))
+	must(h.keys.TrimTransitKey(ctx, h.manager(), "root-b", 2))
+
+	require.Equal(t, []string{"key root-b"}, listed(h.take(state, h.unpackState()).Taken))
+	for after, due := range map[time.Duration]int{49 * day: 0, 51 * day: 1} {
+		now := func() time.Time { return time.Now().Add(after) }
+		keys := must(kms.New(kms.Config{Proposer: h.node, Reader: reader{state}, Unit: h.node.Unit, Auditor: noAudit{}, Now: now}))
+		require.Len(t, must(keys.KeysWithEndedTrims(10, nil)), due, after)
 	}
 }
 

@@ -40,6 +40,9 @@ func EncryptBackup(publicKey, text []byte) ([]byte, error) {
 	return aead.Seal(first, nil, text, nil), err
 }
 
+// ErrOtherWrappingKey is the Refusal of Unwrap and DecryptBackup for what they cannot decrypt.
+var ErrOtherWrappingKey = refuse("the ciphertext was not made for this wrapping key")
+
 // DecryptBackup is the inverse of EncryptBackup. Its Refusal does not say which part is wrong.
 func DecryptBackup(private *rsa.PrivateKey, encrypted []byte) ([]byte, error) {
 	n := min(private.Size(), len(encrypted))
@@ -50,5 +53,5 @@ func DecryptBackup(private *rsa.PrivateKey, encrypted []byte) ([]byte, error) {
 			return text, nil
 		}
 	}
-	return nil, refuse("encrypted_backup was not made for the current wrapping_key")
+	return nil, ErrOtherWrappingKey
 }

@@ -101,5 +101,5 @@ func Unwrap(private *rsa.PrivateKey, hash crypto.Hash, wrapped []byte) ([]byte, 
 			return secret, nil
 		}
 	}
-	return nil, refuse("ciphertext was not made for the current wrapping_key with this hash_function")
+	return nil, ErrOtherWrappingKey
 }

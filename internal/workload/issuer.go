@@ -42,10 +42,15 @@ const (
 // CheckIssuer returns an error unless the fields of an issuer fit together. It calls no server.
 func CheckIssuer(i *fsm.Issuer) error {
 	switch {
-	case i.ClientCA != "" && *i != fsm.Issuer{ClientCA: i.ClientCA}:
-		return errors.New("an issuer of client certificates has only client_ca")
+	case i.ClientCA != "" && *i != fsm.Issuer{ClientCA: i.ClientCA, Kind: i.Kind}:
+		return errors.New("an issuer of client certificates has only client_ca and kind")
 	case i.ClientCA != "":
-		return checkCertificates("client_ca", i.ClientCA)
+		if err := checkCertificates("client_ca", i.ClientCA); err != nil {
+			return err
+		}
+		return checkKind(i)
+	case i.Kind != "":
+		return errors.New("kind: only an issuer with client_ca has one")
 	case len(i.URL) > maxURL:
 		return fmt.Errorf("url: %d bytes; want at most %d", len(i.URL), maxURL)
 	case i.URL != "" && label.Check(i.URL) != nil:

@@ -20,12 +20,13 @@ import (
 const MaxJWT = 7 << 10
 
 const (
-	fetchTimeout = 4 * time.Second // less than clients wait for one node
-	refreshAfter = 5 * time.Minute // a key that an issuer withdraws works for at most this long
-	retryAfter   = 5 * time.Second // anybody can show an unknown key, and so make a node ask again
-	keepKeysFor  = 24 * time.Hour  // while the issuer is away
-	staleWait    = time.Second     // for fresh keys, if the old ones would do
-	clockLeeway  = time.Minute     // how far the issuer's clock may be ahead
+	fetchTimeout = 4 * time.Second  // less than clients wait for one node
+	refreshAfter = 5 * time.Minute  // a key that an issuer withdraws works for at most this long
+	retryAfter   = 5 * time.Second  // anybody can show an unknown key, and so make a node ask again
+	keepKeysFor  = 24 * time.Hour   // while the issuer is away
+	staleWait    = time.Second      // for fresh keys, while the issuer is away
+	awayFor      = 30 * time.Second // how long an issuer counts as away after a fetch has failed
+	clockLeeway  = time.Minute      // how far the issuer's clock may be ahead
 
 	maxIssuers = 64 // whose keys are cached
 )
@@ -150,11 +151,13 @@ type keySet struct {
 	fetched  time.Time     // when keys were asked for
 	asked    time.Time     // when the last attempt began
 	err      error         // of the last attempt
+	failed   time.Time     // when the last attempt began that has ended, if that has failed
 	fetching chan struct{} // is closed when the running attempt ends; nil: none runs
 }
 
 // get returns the keys, and asks the issuer first if they are older than maxAge. It also returns
-// the error of the last attempt: the keys are then the last known ones, or none.
+// the error of the last attempt: the keys are then the last known ones if a fetch has just failed,
+// and otherwise none.
 func (s *keySet) get(ctx context.Context, now time.Time, maxAge time.Duration) ([]jose.JSONWebKey, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -169,9 +172,9 @@ func (s *keySet) get(ctx context.Context, now time.Time, maxAge time.Duration) (
 		go s.fetch(context.WithoutCancel(ctx), now) // others may wait for the answer, too
 	}
 	if done := s.fetching; done != nil {
-		wait := 2 * fetchTimeout
-		if s.keys != nil && maxAge == refreshAfter {
-			wait = staleWait
+		wait, meanwhile := 2*fetchTimeout, []jose.JSONWebKey(nil)
+		if s.keys != nil && maxAge == refreshAfter && now.Sub(s.failed).Abs() < awayFor {
+			wait, meanwhile = staleWait, s.keys
 		}
 		s.mu.Unlock()
 		select {
@@ -181,7 +184,7 @@ func (s *keySet) get(ctx context.Context, now time.Time, maxAge time.Duration) (
 		}
 		s.mu.Lock()
 		if s.fetching == done {
-			return s.keys, errors.New("no answer in time")
+			return meanwhile, errors.New("no answer in time")
 		}
 	}
 	return s.keys, s.err
@@ -193,8 +196,8 @@ func (s *keySet) fetch(ctx context.Context, now time.Time) {
 	keys, err := fetchKeys(ctx, s.issuer)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.err = err; err == nil {
-		s.keys, s.fetched = keys, now
+	if s.err, s.failed = err, now; err == nil {
+		s.keys, s.fetched, s.failed = keys, now, time.Time{}
 	}
 	close(s.fetching)
 	s.fetching = nil

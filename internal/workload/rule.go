@@ -6,18 +6,14 @@
 package workload
 
 import (
-	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
-	"tumbler/certificate"
 	"tumbler/fsm"
 	"tumbler/label"
 )
@@ -141,57 +137,4 @@ func FindClaim(claims map[string]any, path string) any {
 		}
 	}
 	return nil
-}
-
-// VerifyCertificate returns an error unless the issuer has signed a client's chain, or names its
-// certificate. isRevoked takes a certificate.Fingerprint.
-func VerifyCertificate(chain []*x509.Certificate, issuer *fsm.Issuer, now time.Time, isRevoked func([32]byte) bool) error {
-	if issuer.ClientCA == "" {
-		return errors.New("the rule is for a JWT, and not for a client certificate")
-	}
-	hasRevokedKey := func(c *x509.Certificate) bool { return isRevoked(certificate.Fingerprint(c)) }
-	if slices.ContainsFunc(chain, hasRevokedKey) {
-		return errors.New("the client certificate was revoked")
-	}
-	roots := x509.NewCertPool()
-	for _, authority := range slices.DeleteFunc(Authorities(issuer), hasRevokedKey) {
-		roots.AddCert(authority)
-	}
-	if err := certificate.VerifyChain(chain, roots, x509.ExtKeyUsageClientAuth, now); err != nil {
-		return fmt.Errorf("the rule's issuer does not accept the client certificate: %w", err)
-	}
-	return nil
-}
-
-// Authorities returns the certificates of an issuer that CheckIssuer has accepted.
-func Authorities(issuer *fsm.Issuer) (all []*x509.Certificate) {
-	for block, rest := pem.Decode([]byte(issuer.ClientCA)); block != nil; block, rest = pem.Decode(rest) {
-		if parsed, err := x509.ParseCertificate(block.Bytes); err == nil {
-			all = append(all, parsed)
-		}
-	}
-	return all
-}
-
-// MatchCertificate returns the name in a verified certificate that the rule accepts, or an error.
-func MatchCertificate(leaf *x509.Certificate, rule *fsm.SignInRule) (subject string, err error) {
-	names := []string{commonName + leaf.Subject.CommonName}
-	alternatives := slices.Concat(leaf.DNSNames, leaf.EmailAddresses)
-	for _, name := range leaf.DNSNames {
-		if lower := strings.ToLower(name); lower != name {
-			alternatives = append(alternatives, lower)
-		}
-	}
-	for _, uri := range leaf.URIs {
-		alternatives = append(alternatives, uri.String())
-	}
-	for _, name := range alternatives {
-		if !strings.HasPrefix(name, commonName) {
-			names = append(names, name)
-		}
-	}
-	if i := slices.IndexFunc(names, func(name string) bool { return matches(rule.Subject, name) }); i >= 0 {
-		return names[i], nil
-	}
-	return "", fmt.Errorf("the client certificate has the names %.300q, which the rule does not name", strings.Join(names, ", "))
 }

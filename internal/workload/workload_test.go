@@ -91,7 +91,9 @@ func TestKeysRotateAndOutlastAnIssuerThatIsAway(t *testing.T) {
 	second := sign()
 	require.NoError(t, verifyAfter(retryAfter, second), "a new key")
 	s.Rotate()
-	require.Eventually(t, func() bool { return verifyAfter(refreshAfter, second) != nil }, time.Minute, time.Millisecond, "a withdrawn key")
+	s.Delay.Store(int64(staleWait + staleWait/5))
+	require.ErrorContains(t, verifyAfter(refreshAfter, second), "no key", "a key that a slow issuer has withdrawn")
+	s.Delay.Store(0)
 
 	third := sign()
 	s.Away.Store(true)
@@ -170,20 +172,20 @@ func TestOnlyTheCertificatesOfARuleSignIn(t *testing.T) {
 	const name = "spiffe://example.com/shop"
 	files, none := ca.Issue(name), func([32]byte) bool { return false }
 	shop, twin := load(files), load(ca.Issue(name))
-	require.NoError(t, VerifyCertificate(shop, trust(ca.File), now, none))
-	require.NoError(t, VerifyCertificate(shop, trust(files.Cert), now, none))
-	require.Error(t, VerifyCertificate(twin, trust(files.Cert), now, none))
-	require.Error(t, VerifyCertificate(shop, trust(authority.New(t).File), now, none))
-	require.Error(t, VerifyCertificate(shop, trust(ca.File), shop[0].NotAfter.Add(time.Second), none))
-	require.Error(t, VerifyCertificate(load(ca.Issue(name, x509.ExtKeyUsageServerAuth)), trust(ca.File), now, none))
-	require.Error(t, VerifyCertificate(shop, &fsm.Issuer{URL: "x"}, now, none))
+	require.NoError(t, verify(shop, trust(ca.File), now, none))
+	require.NoError(t, verify(shop, trust(files.Cert), now, none))
+	require.Error(t, verify(twin, trust(files.Cert), now, none))
+	require.Error(t, verify(shop, trust(authority.New(t).File), now, none))
+	require.Error(t, verify(shop, trust(ca.File), shop[0].NotAfter.Add(time.Second), none))
+	require.Error(t, verify(load(ca.Issue(name, x509.ExtKeyUsageServerAuth)), trust(ca.File), now, none))
+	require.Error(t, verify(shop, &fsm.Issuer{URL: "x"}, now, none))
 	for _, revoked := range []*x509.Certificate{shop[0], ca.Certificate} {
-		require.Error(t, VerifyCertificate(shop, trust(ca.File), now, func(key [32]byte) bool { return key == certificate.Fingerprint(revoked) }))
+		require.Error(t, verify(shop, trust(ca.File), now, func(key [32]byte) bool { return key == certificate.Fingerprint(revoked) }))
 	}
 
 	shop[0].Subject.CommonName, shop[0].DNSNames = "billing", []string{"CN=admin", "Shop.Example"}
 	for subject, accepts := range map[string]bool{name: true, "shop.example": true, "spiffe://example.com/*": true, "CN=billing": true, "billing": false, "CN=admin": false, name + "/x": false} {
-		_, err := MatchCertificate(shop[0], &fsm.SignInRule{Subject: subject})
+		_, err := (&Client{leaf: shop[0]}).Match(&fsm.SignInRule{Subject: subject})
 		require.Equal(t, accepts, err == nil, subject)
 	}
 }

@@ -175,7 +175,7 @@ var (
 	function   = regexp.MustCompile(`^([a-z/]+)\.((?:[A-Za-z]+\.)?[A-Za-z]+)$`)
 	// Documents for users: names like a.b in them are configuration keys and loggers, not
 	// functions.
-	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(operate|administer|reference/(access|performance|ports)|design/(security|testing)|use/api-v2))`)
+	forUsers = regexp.MustCompile(`^(README|CHANGELOG|docs/(operate|administer|reference/(access|early-releases|performance|ports)|design/(security|testing)|use/api-v2))`)
 	source   = regexp.MustCompile(`^[\w/.-]+/[\w.-]+\.(?:go|md|mk|txt|pml|sh)$`)
 )
 

@@ -77,9 +77,10 @@ type keyVersion struct {
 	CreationDate *time.Time `json:"creationDate,omitempty"`
 
 	// The published service does not have these fields.
-	Number      uint32 `json:"number,omitempty"`
-	Disabled    bool   `json:"disabled,omitempty"`
-	Encryptions uint64 `json:"transitEncryptions,omitempty"`
+	Number       uint32     `json:"number,omitempty"`
+	Disabled     bool       `json:"disabled,omitempty"`
+	Encryptions  uint64     `json:"transitEncryptions,omitempty"`
+	RestoreUntil *time.Time `json:"restoreExpirationDate,omitempty"`
 }
 
 // createKeyRequest is the body of a request that creates or imports a key.
@@ -160,7 +161,7 @@ func toKeyResource(k kms.Key) keyResource {
 	if t := k.Metadata.Transit; t != (fsm.TransitSettings{}) {
 		out.Transit = &client.TransitSettings{
 			Context: []string{"authenticated", "ignored", "derives", "converges"}[t.Context], Exportable: t.Exportable,
-			DeletionAllowed: !t.DeletionForbidden, RotationSeconds: t.RotationSeconds,
+			DeletionAllowed: !t.DeletionForbidden, RotationSeconds: t.RotationSeconds, RotationAllowed: k.Imported && !k.NeedsMaterial,
 		}
 	}
 	policies := k.Metadata.Policies
@@ -191,7 +192,7 @@ func toKeyVersion(v *kms.Version) *keyVersion {
 
 // toNumberedVersion returns a version for a key, or for the list of its versions.
 func toNumberedVersion(v kms.Version) *keyVersion {
-	return &keyVersion{v.ID, dateOrNil(v.Created), v.Number, v.Disabled, v.Encryptions}
+	return &keyVersion{v.ID, dateOrNil(v.Created), v.Number, v.Disabled, v.Encryptions, dateOrNil(v.RestoreUntil)}
 }
 
 // dateOrNil returns t with the precision that callers see, or nil for the zero time.

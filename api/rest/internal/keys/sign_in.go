@@ -22,7 +22,7 @@ func (s *server) listIssuers(ctx context.Context, r route.Request, _ route.Empty
 	for n, record := range all {
 		i := record.Issuer
 		out.Issuers[n] = client.Issuer{
-			Name: record.Name, URL: i.URL, Keys: i.Keys, KeysURL: i.KeysURL, ServerCA: i.ServerCA, ClientCA: i.ClientCA,
+			Name: record.Name, URL: i.URL, Keys: i.Keys, KeysURL: i.KeysURL, ServerCA: i.ServerCA, ClientCA: i.ClientCA, Kind: string(i.Kind),
 			CreatedAt: record.Created.At.Time(), CreatedBy: record.Created.By,
 		}
 	}
@@ -36,11 +36,12 @@ type issuerRequest struct {
 	KeysURL  string `json:"keys_url"`
 	ServerCA string `json:"server_ca"`
 	ClientCA string `json:"client_ca"`
+	Kind     string `json:"kind"`
 	Replace  bool   `json:"replace"`
 }
 
 func (s *server) putIssuer(ctx context.Context, r route.Request, in issuerRequest) (route.Response, error) {
-	issuer := fsm.Issuer{URL: in.URL, Keys: in.Keys, KeysURL: in.KeysURL, ServerCA: in.ServerCA, ClientCA: in.ClientCA}
+	issuer := fsm.Issuer{URL: in.URL, Keys: in.Keys, KeysURL: in.KeysURL, ServerCA: in.ServerCA, ClientCA: in.ClientCA, Kind: fsm.IssuerKind(in.Kind)}
 	return route.Response{Status: http.StatusCreated}, s.kms.PutIssuer(ctx, r.Caller, in.Name, issuer, in.Replace)
 }
 

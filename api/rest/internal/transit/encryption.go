@@ -26,7 +26,7 @@ func aad(context, associated []byte) ([][]byte, error) {
 	switch {
 	case len(context) > 0:
 		return [][]byte{binary.BigEndian.AppendUint32([]byte(own+"transit-context\x00"), uint32(len(context))), context, associated}, nil
-	case bytes.HasPrefix(associated, []byte(own)): // it could pose as a context, or as the aad of a wrap
+	case bytes.HasPrefix(associated, []byte(own)): // it could pose as a context
 		return nil, kms.ErrInvalidField.WithDetail("associated_data must not begin with %s", own)
 	}
 	return [][]byte{associated}, nil

@@ -74,8 +74,10 @@ func answerWithKey(r route.Request, k kms.TransitKey, err error) (route.Response
 			k.Numbered[i].PublicKey = nil
 		}
 	}
+	// As in Vault, this says whether import_version works. So it follows the text of a backup.
+	isImported := k.Imported && (!settings.IsTransitKey || settings.Imported)
 	data := fields{
-		"name": r.PathValue("name"), "type": name, "latest_version": k.Version.Number, "imported_key": k.Imported,
+		"name": r.PathValue("name"), "type": name, "latest_version": k.Version.Number, "imported_key": isImported,
 		"supports_encryption": encrypts, "supports_decryption": encrypts, "supports_signing": t.Signs(),
 		"supports_derivation": t.Derives() && settings.Context != fsm.ContextAuthenticated, "derived": isDerived,
 		"min_available_version": settings.MinAvailable, "min_decryption_version": k.MinVersion, "min_encryption_version": settings.MinEncryption,

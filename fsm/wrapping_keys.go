@@ -1,0 +1,63 @@
+package fsm
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"tumbler/cryptounit/order"
+)
+
+// WrappingKey names a system internal key for which programs encrypt the transit keys that they
+// import into one key ring.
+type WrappingKey struct {
+	KeyRing string `cbor:"1,keyasint"`
+	Key     ID     `cbor:"2,keyasint"`
+}
+
+// WrappingKeyGrace is how long after the next cutover a wrapping key still opens imports.
+const WrappingKeyGrace = time.Hour
+
+// changeWrappingKeys creates the wrapping key that the settings newly name, and purges those that
+// they no longer name.
+func (c *UpdateInstance) changeWrappingKeys(t *tx, before *InstanceSettings) error {
+	previous, next := before.WrappingKey, c.Settings.WrappingKey
+	for _, w := range c.Settings.WrappingKeys {
+		switch {
+		case slices.Contains(before.WrappingKeys, w):
+		case previous != next:
+			return ErrInvalid.with("a command can add only one wrapping key")
+		default:
+			previous, next = ID{}, w.Key
+		}
+	}
+	err := c.replaceKey(t, c.WrappingKey, previous, next)
+	for _, w := range before.WrappingKeys {
+		if err == nil && !slices.Contains(c.Settings.WrappingKeys, w) {
+			err = t.purgeOwnedKey(w.Key, ClassSystem, Change{At: c.At, By: c.By})
+		}
+	}
+	return err
+}
+
+// retireTransportKeys retires the wrapping keys at a cutover, and purges those that open nothing
+// any more. If the order destroys the replaced master key, it purges all, and the import token's.
+func (t *tx) retireTransportKeys(o *order.Order, at Time) (err error) {
+	if t.control.cluster.FeatureLevel < AuthorityLevel {
+		return nil
+	}
+	s, by, keeps := t.control.settings, Change{At: at, By: fmt.Sprint(byOrder, o.Number)}, o.RetiredKey == order.Keep
+	if !keeps || s.ImportToken.Expires < at {
+		err = t.purgeOwnedKey(s.ImportToken.Key, ClassSystem, by)
+	}
+	for _, w := range append([]WrappingKey{{Key: s.WrappingKey}}, s.WrappingKeys...) {
+		k, _ := t.key(w.Key, 0) // both branches read it again
+		if retired := k.CurrentVersion().Retired; !keeps || retired != 0 && at-retired >= Time(WrappingKeyGrace) {
+			err = errors.Join(err, t.purgeOwnedKey(w.Key, ClassSystem, by))
+		} else if w.Key != (ID{}) {
+			err = errors.Join(err, t.retireKey(w.Key, at))
+		}
+	}
+	return err
+}
