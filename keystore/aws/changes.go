@@ -160,6 +160,8 @@ func (s *store) delete(ctx context.Context, j *journal, o objects.Object) error 
 func (s *store) Name(ctx context.Context, key keystore.Key, from []objects.Object, to objects.Object) (err error) {
 	j := s.journals.of(key)
 	switch alias := "alias/" + key.Name; {
+	case j.doubts[to.ID] != nil:
+		return j.doubts[to.ID]
 	case to.ID == "":
 		_, err = s.kms.DeleteAlias(ctx, &kms.DeleteAliasInput{AliasName: &alias})
 		return j.note(from[0], isUnnamed, err)

@@ -90,7 +90,7 @@ var states = map[types.KeyState]objects.State{
 // lookAtStrays adds the KMS keys without the alias of their version, as far as they are known.
 func (r *reading) lookAtStrays(ctx context.Context) error {
 	for _, v := range r.key.Versions {
-		for _, id := range r.strays.with(description(r.key, v.Number)) {
+		for _, id := range slices.Concat(r.strays.with(description(r.key, v.Number)), r.strays.with(versionAlias(r.key, v.Number))) {
 			if slices.ContainsFunc(r.found, func(o objects.Object) bool { return o.ID == id }) {
 				continue
 			}

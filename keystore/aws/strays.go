@@ -33,7 +33,7 @@ type strays struct {
 	began     time.Time       // when the current search began
 
 	mu       sync.Mutex
-	ids      map[string][]string // by description
+	ids      map[string][]string // by description, or by the alias that a search has seen
 	searched time.Time           // when the last complete search began
 }
 
@@ -131,18 +131,19 @@ func (s *store) sortOut(ctx context.Context, ids []string) error {
 }
 
 func (s *store) keysWithoutVersionAlias(ctx context.Context) (ids []string, err error) {
-	aliased := map[string]bool{}
+	aliased, listed := map[string]bool{}, 0
 	for pages := kms.NewListAliasesPaginator(s.kms, &kms.ListAliasesInput{Limit: new(int32(100))}); pages.HasMorePages(); {
 		page, err := pages.NextPage(ctx)
 		if err != nil {
 			return nil, err
 		}
 		for _, a := range page.Aliases {
-			if name, id := sdk.ToString(a.AliasName), sdk.ToString(a.TargetKeyId); strings.HasPrefix(name, versionAliasPrefix) && endpoint.IsWord(id) {
+			if name, id := sdk.ToString(a.AliasName), sdk.ToString(a.TargetKeyId); strings.HasPrefix(name, versionAliasPrefix) && len(name) < 200 && endpoint.IsWord(id) {
 				aliased[id] = true
+				s.strays.add(name, id)
 			}
 		}
-		if len(aliased) > maxListed {
+		if listed += len(page.Aliases); listed > maxListed {
 			return nil, errOtherService
 		}
 	}

@@ -138,7 +138,7 @@ func TestAWS(t *testing.T) {
 			ours := p.describe(t, k.mustApply(t, p.open(t), keystore.StatusActive).ID)
 			if strings.Contains(lookalike, "alias") {
 				alias = versionAlias(k, 1)
-				k.mustApply(t, s, keystore.StatusActive) // so its search is older than the lookalike
+				newKey().mustApply(t, s, keystore.StatusActive) // so its search is older than the lookalike
 			}
 			must(p.kms.DeleteImportedKeyMaterial(t.Context(), &kms.DeleteImportedKeyMaterialInput{KeyId: ours.KeyId}))
 			p.deleteAlias(t, k.Name)

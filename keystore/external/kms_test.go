@@ -105,7 +105,7 @@ func TestAnotherCluster(t *testing.T) {
 		for _, k.Memo = range [][]byte{nil, []byte(foreign.ID)} { // an earlier release may have taken it for the copy
 			h, err := s.Apply(t.Context(), k.Key)
 			require.NoError(t, err)
-			require.Equal(t, keystore.StatusWrongKey, h.Status)
+			require.Equal(t, []any{keystore.StatusWrongKey, foreign.ID}, []any{h.Status, h.ID})
 			require.Equal(t, 1, p.copies(t, k.Key), "the foreign key has got a version")
 		}
 		k.Memo = nil
