@@ -30,6 +30,8 @@ func (c *call) checkTrim(key fsm.Key, below uint32) error {
 		return ErrKeyState.WithDetail("key %s belongs to a managed key, which decides about its versions", FormatID(key.ID))
 	case s.MinEncryption == 0:
 		return ErrInvalidField.WithDetail("first set min_encryption_version and min_decryption_version: only lower versions can be trimmed")
+	case below < least && key.Versions[0].Number < least:
+		return ErrInvalidField.WithDetail("the versions below %d are trimmed already: `tumbler kms key min-version` restores them", least)
 	case below < least || below > most:
 		return ErrInvalidField.WithDetail("min_available_version must be from %d to %d, the lowest version that encrypts or decrypts", least, most)
 	case key.AvailableVersions()[0].Number >= below:

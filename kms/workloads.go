@@ -91,7 +91,7 @@ func (c *call) checkRolesAreIn(ring, rule string, grants []fsm.Grant) error {
 			g.KeyRing = key.Metadata.KeyRing
 		}
 		if g.KeyRing != ring || ring == "" {
-			return ErrSignInRefused.WithDetail("the sign-in rule %s has a role outside of the key ring %q: ask a Manager of the instance who has made it", rule, printable(ring))
+			return ErrSignInRefused.WithDetail("the sign-in rule %s has a role outside of the key ring %q: check how the key ring is spelled, or ask a Manager of the instance who has made the rule", rule, printable(ring))
 		}
 	}
 	return nil

@@ -432,6 +432,7 @@ func explain(err error) error {
 		return fmt.Errorf("%w: the node does not accept this client's certificate. "+
 			"Either it is revoked: get one with a new key (`tumbler pki renew NAME --new-key`). "+
 			"Or this is the node's port for other nodes: use its API port (`listen.api`). "+
+			"Or it is that of a workload, and no issuer has it (`tumbler kms issuer add --replace`). "+
 			"Or the certificate is not for clients: make one with `tumbler pki client` (%w)", ErrCertificateRejected, err)
 	case errors.As(err, &op) && op.Op == "remote error":
 		return fmt.Errorf("%w: the node does not accept this client's certificate: give one that this cluster's CA signed (`tumbler pki client`) (%w)",

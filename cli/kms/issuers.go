@@ -92,6 +92,9 @@ func addIssuer(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	if issuer.ClientCA != "" && issuer.Kind == "" && !i.Bool("replace") {
+		i.Infof("Say whether these certificates may sign others: repeat this with --replace, and --kind ca or --kind pinned.")
+	}
 	return i.PrintOK(issuer, "The issuer "+issuer.Name+" is trusted. `tumbler kms sign-in-rule create` lets its workloads in.")
 }
 

@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -105,7 +106,8 @@ func createRule(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	return i.PrintOK(rule, "Rule:   "+rule.Name, "Roles:  "+roles, "Workloads sign in with --sign-in-rule "+rule.Name+", and clients of Vault with the role "+rule.Name+".")
+	return i.PrintOK(rule, "Rule:   "+rule.Name, "Roles:  "+roles, "Workloads sign in with --sign-in-rule "+rule.Name+", and clients of Vault with the role "+rule.Name+".",
+		"If teams share the instance, name it "+cmp.Or(i.String("only-key-ring", ""), "KEY-RING")+"/"+rule.Name+" there, so that no other team's rule can take its place.")
 }
 
 // createRuleWithAPIKey creates an API key for a rule, and deletes it again if the rule is refused.

@@ -83,8 +83,8 @@ var errNotPinned = errors.New("the client certificate is not one of those that a
 // Match returns the name in the certificate that the rule accepts, or an error.
 func (c *Client) Match(rule *fsm.SignInRule) (subject string, err error) {
 	if subject = nameFor(c.leaf, rule); subject == "" {
-		names := slices.Concat([]string{commonName + c.leaf.Subject.CommonName}, c.leaf.DNSNames, c.leaf.EmailAddresses, uris(c.leaf))
-		return "", fmt.Errorf("the client certificate has the names %.300q, which the rule does not name", strings.Join(names, ", "))
+		names := fmt.Sprintf("%s%s, DNS %v, email %v, URI %v", commonName, c.leaf.Subject.CommonName, c.leaf.DNSNames, c.leaf.EmailAddresses, uris(c.leaf))
+		return "", fmt.Errorf("the client certificate has the names %.300q, which the rule does not name", names)
 	}
 	if slices.ContainsFunc(c.others, func(other *x509.Certificate) bool { return nameFor(other, rule) != "" }) {
 		return "", errNotPinned
