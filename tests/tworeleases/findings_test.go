@@ -75,6 +75,7 @@ func TestTheStatusNamesWhatAFaultHasCaused(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, unwrapped.Ciphertext, "the foreign key has got the new version")
 	run("kms key delete --yes " + foreign)
-	run("kms key purge --yes " + foreign)
+	run("kms apikey create purger --role KeyPurge --secret-out " + c.Path("purger.key"))
+	run("kms key purge --yes " + foreign + " --api-key-file " + c.Path("purger.key"))
 	statusNamesBoth(false)
 }
