@@ -29,7 +29,7 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 	return schedule.New(schedule.Config{
 		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
 		NewKeysWithin: b.NewKeysWithin, Bucket: b.Bucket.forSchedule(), HasNewKeys: scheduleBackend{n}.HasNewKeys,
-		Node: scheduleBackend{n}, Now: n.clock.NowOrMachineTime, Logger: n.log.Named("backup"),
+		Node: scheduleBackend{n}, Judge: backupJudge{n}, Now: n.clock.NowOrMachineTime, Logger: n.log.Named("backup"),
 	})
 }
 
@@ -49,6 +49,7 @@ func (n *Node) backupReport() *client.BackupSchedule {
 		EverySeconds: int64(n.config.Backup.Every.Seconds()), Last: s.Last, File: s.File, Due: s.Due.UTC(), Error: s.Error,
 		Index: s.Index, Keys: s.Keys, NewKeysWithinSeconds: int64(s.NewKeysWithin.Seconds()),
 	}
+	addBackupFindings(report, n.backups.Findings())
 	if b := s.Bucket; b != nil {
 		config := n.config.Backup.Bucket.forSchedule()
 		report.Bucket = &client.BackupBucket{
@@ -63,6 +64,9 @@ func (n *Node) backupReport() *client.BackupSchedule {
 func (n *Node) collectBackups(send sendMetric, view *fsm.View) {
 	if b := n.backupReport(); b != nil {
 		send(gauge, "backup_bucket_failing", "1 if the last attempt to copy a backup to the bucket has failed.", oneIf(b.Bucket != nil && b.Bucket.Error != ""))
+		for kind, f := range map[string]client.BackupFinding{"other_history": b.OtherHistory, "damaged": b.Damaged, "unchecked": b.Unchecked} {
+			send(gauge, "backup_findings", "Backups of this node that do not count, and that it does not delete.", float64(f.Count), "kind", kind)
+		}
 	}
 	unsaved := n.administration.Unsaved(view)
 	if unsaved == nil {
@@ -128,14 +132,23 @@ func (n scheduleBackend) HasNewKeys(index uint64) bool {
 // cluster.
 const backupReadTimeout = time.Minute
 
-func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
-	readCtx, cancel := context.WithTimeout(ctx, backupReadTimeout)
+// catchUpForBackup keeps a node that is cut off from saving its old state again and again, and from
+// comparing backups with it.
+func (n *Node) catchUpForBackup(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, backupReadTimeout)
 	defer cancel()
-	view, err := n.replica.Read(readCtx) // otherwise a node that is cut off would save its old state again and again
+	view, err := n.replica.Read(ctx)
 	if err != nil {
-		return schedule.Source{}, fmt.Errorf("getting the newest state of the cluster: %w", err)
+		return fmt.Errorf("getting the newest state of the cluster: %w", err)
 	}
 	view.Close()
+	return nil
+}
+
+func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
+	if err := n.catchUpForBackup(ctx); err != nil {
+		return schedule.Source{}, err
+	}
 	b, err := n.openBackup(ctx, n.config.Number, false)
 	if err != nil {
 		return schedule.Source{}, err
@@ -214,7 +227,9 @@ func (n *Node) keptBackups(ctx context.Context) client.KeptBackups {
 		all.Problems = append(all.Problems, one.Problems...)
 		for _, b := range one.Backups {
 			isSame := func(other client.KeptBackup) bool { return other.Location == b.Location && other.Digest == b.Digest }
-			if !bucket.IsURL(b.Location) || !slices.ContainsFunc(all.Backups, isSame) { // nodes can share a bucket
+			if at := slices.IndexFunc(all.Backups, isSame); at >= 0 && bucket.IsURL(b.Location) { // nodes can share a bucket
+				all.Backups[at].Problem = cmp.Or(all.Backups[at].Problem, b.Problem)
+			} else {
 				all.Backups = append(all.Backups, b)
 			}
 		}
@@ -229,6 +244,10 @@ func (n *Node) handleKeptBackups(ctx context.Context) ([]byte, error) {
 	if n.backups == nil {
 		return json.Marshal(out)
 	}
+	findings := map[string]string{}
+	for _, f := range n.backups.Findings() {
+		findings[f.Location] = firstLine(f.Err)
+	}
 	add := func(place string, kept []schedule.Kept, err error) {
 		if err != nil {
 			out.Problems = append(out.Problems, fmt.Sprintf("node %d cannot list all backups in its %s: %v", n.config.Number, place, err))
@@ -237,7 +256,7 @@ func (n *Node) handleKeptBackups(ctx context.Context) ([]byte, error) {
 			m := k.Manifest
 			b := client.KeptBackup{
 				Node: n.config.Number, Location: k.Location, Digest: k.Digest.String(), Created: m.Time(),
-				Incarnation: m.Incarnation, Index: m.Index, Epoch: m.Epoch, Needs: m.Patterns, Has: []string{},
+				Incarnation: m.Incarnation, Index: m.Index, Epoch: m.Epoch, Needs: m.Patterns, Has: []string{}, Problem: findings[k.Location],
 			}
 			if m.Unit != nil {
 				b.Node = m.Unit.Number // nodes can share a bucket

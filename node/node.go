@@ -85,7 +85,8 @@ type Node struct {
 	systemd        systemdState
 	sealingToken   sealingToken
 
-	isSealedAsConfigured atomic.Bool // false until a start has sealed the unit's file again, if it must
+	isSealedAsConfigured atomic.Bool   // false until a start has sealed the unit's file again, if it must
+	sealedSince          atomic.Uint64 // see schedule.Judge.Present
 
 	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once

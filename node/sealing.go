@@ -212,6 +212,7 @@ func (n *Node) resealAfterStart() {
 		n.log.Info("the crypto unit's file is sealed with the newest version of the transit key")
 		return
 	}
+	n.sealedSince.Store(n.unit.Status().Generation)
 	n.log.Info("the crypto unit's file is encrypted again, and needs only the key of this sealing.type: keep the previous key for the backups that need it",
 		"type", n.config.Sealing.Type, "spare_key", n.sealer.Spare.ID())
 }

@@ -43,8 +43,7 @@ func (u *savedUpTo) add(made time.Time, index, keys uint64, within int64) {
 }
 
 // Unsaved returns the keys that are in no scheduled backup. For a member that is down it uses the
-// last report. It returns nil if no member is known to have a schedule, or if one has a release
-// that does not say how far its backups reach.
+// last report. It returns nil if no member is known to have a schedule, or if one does not say how far its backups reach: it has an old release, or still compares them with the cluster.
 func (s *Server) Unsaved(v *fsm.View) *client.Unsaved {
 	var anywhere, inBucket savedUpTo
 	for _, m := range s.backend.Cluster.Members() {
@@ -112,6 +111,16 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 		warn("some keys are in no bucket (%v): check the bucket, or copy the newest backup to another machine", out.Unsaved.InNoBucket)
 	}
 	for _, b := range out.Backups {
+		if f := b.OtherHistory; f.Count > 0 {
+			warn("node %d has backups of another history (%d), such as %s: %s. If machines were set back, keys may be only there: "+
+				"see \"A backup is of another history\" in docs/operate/disasters.md", b.Node, f.Count, f.Location, f.Reason)
+		}
+		if f := b.Damaged; f.Count > 0 {
+			warn("node %d has damaged backups (%d), such as %s: check that disk or bucket, and delete them", b.Node, f.Count, f.Location)
+		}
+		if f := b.Unchecked; f.Count > 0 {
+			warn("node %d cannot compare some backups with the cluster (%d), keeps them, and will try again: %s: %s", b.Node, f.Count, f.Location, f.Reason)
+		}
 		c := b.Bucket
 		if c == nil {
 			continue

@@ -18,6 +18,13 @@ type BackupBucket struct {
 	DeleteError  string    `json:"delete_error,omitempty"` // why the node cannot delete old copies
 }
 
+// BackupFinding describes the backups of a node that have one kind of problem.
+type BackupFinding struct {
+	Count    int    `json:"count"`
+	Location string `json:"location"` // path or URL of the newest
+	Reason   string `json:"reason"`
+}
+
 // Unsaved says which keys a total loss would cost. It knows only scheduled backups.
 type Unsaved struct {
 	InNoBackup UnsavedKeys  `json:"in_no_backup"`
@@ -68,6 +75,8 @@ type KeptBackup struct {
 	Epoch       uint64    `json:"epoch"`
 	Needs       []string  `json:"needs"` // verification patterns of the master keys that encrypt its keys
 	Has         []string  `json:"has"`   // those of the current and the retired master keys in its crypto unit's file
+
+	Problem string `json:"problem,omitempty"` // why its node neither counts nor deletes it
 }
 
 // KeptBackups lists the backups that the members keep. It works without a leader.

@@ -48,18 +48,37 @@ const (
 // copier copies backups to the bucket in a goroutine of its own, so that the bucket cannot delay
 // the next backup. It skips extra backups that a newer one has replaced meanwhile.
 type copier struct {
-	config Config
+	config   Config
+	verdicts *verdicts
 
 	mu     sync.Mutex // is never held while the copier uses the disk or the network
 	unit   string
 	wanted []entry // the newest first
 	status BucketStatus
+	marked entry         // the backup of status.Mark
+	quorum Quorum        // the present one
 	cost   time.Duration // processor time of the last copy
 
 	// Only the goroutine of run uses these.
 	copied      []string // keys of the wanted backups that were read back
 	tidyAt      time.Time
 	isForbidden bool // the last tidy has failed, so only tidyAt starts the next one
+	tidied      time.Time
+	unknown     []bucket.Object        // that are yet to be compared with the cluster, the newest first
+	strangers   map[bucket.Object]bool // only their names are like ours
+	downloads   int
+}
+
+// setQuorum makes the copier count only backups that these administrators can restore.
+func (c *copier) setQuorum(present Quorum) {
+	if c == nil {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.quorum = present; !present.canRestore(c.marked) {
+		c.marked, c.status.Mark, c.status.Object = entry{}, Mark{}, ""
+	}
 }
 
 // want sets the backups that the bucket should have. It ignores empty entries.
@@ -101,10 +120,14 @@ func (c *copier) folder(unit string) string {
 
 func (c *copier) key(unit string, e entry) string { return c.folder(unit) + "/" + e.name }
 
-func (c *copier) run(ctx context.Context) {
+func (c *copier) run(ctx context.Context, recheck time.Duration) {
+	readAt := time.Now()
 	longestPause := cmp.Or(c.config.NewKeysWithin/2, min(lastRetry, c.config.Every))
 	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); {
 		pause = beat.Until(pollInterval)
+		if time.Since(readAt) > recheck { // the step reads the copies back once more
+			c.copied, readAt = nil, time.Now()
+		}
 		err := c.step(ctx)
 		if err == nil || ctx.Err() != nil {
 			retry = firstRetry
@@ -125,7 +148,7 @@ func (c *copier) step(ctx context.Context) error {
 		c.status.Waiting, c.status.Error = time.Time{}, ""
 	}
 	c.mu.Unlock()
-	if len(wanted) == 0 || len(missing) == 0 && time.Now().Before(c.tidyAt) {
+	if len(wanted) == 0 || len(missing) == 0 && time.Now().Before(c.tidyAt) && !c.wantsReview() {
 		return nil
 	}
 	b, err := bucket.Open(c.config.Bucket.Config) // each time, so that new credentials need no restart
@@ -149,12 +172,18 @@ func (c *copier) step(ctx context.Context) error {
 		key := c.key(unit, e)
 		cost := processorTime(func() { err = copyFile(ctx, b, key, files[i], e.digest) })
 		if err != nil {
+			if errors.Is(err, errDiffers) {
+				c.unmark(key)
+			}
 			return fmt.Errorf("%s: %w", b.URL(key), err)
 		}
 		c.copied = append(c.copied, key)
 		c.noteCopied(unit, e, b.URL(key), cost)
 	}
-	if !c.isForbidden || !time.Now().Before(c.tidyAt) {
+	if c.wantsReview() {
+		c.reviewNext(ctx, b, unit)
+	}
+	if len(missing) > 0 && !c.isForbidden || !time.Now().Before(c.tidyAt) {
 		c.tidyAndReport(ctx, b, unit, wanted)
 	}
 	return nil
@@ -171,12 +200,16 @@ func (c *copier) noteCopied(unit string, e entry, url string, cost time.Duration
 	if len(c.wanted) > 0 && c.wanted[0].index > e.index {
 		c.status.Waiting = c.config.Now()
 	}
-	if e.kind != damaged && e.index >= c.status.Index {
-		c.status.Mark, c.status.Object = e.mark(), url
+	if e.kind != damaged && e.index >= c.status.Index && c.quorum.canRestore(e) {
+		c.marked, c.status.Mark, c.status.Object = e, e.mark(), url
 	}
 }
 
 var errDiffers = errors.New("the object is not the backup that the node has written")
+
+func copyTimeout(size int64) time.Duration {
+	return 2*time.Minute + 2*time.Duration(size/minCopyRate)*time.Second
+}
 
 // copyFile makes sure that an object has the content of a backup.
 func copyFile(ctx context.Context, b *bucket.Bucket, key string, file *os.File, digest backup.Digest) error {
@@ -185,7 +218,7 @@ func copyFile(ctx context.Context, b *bucket.Bucket, key string, file *os.File, 
 		return err
 	}
 	size := info.Size()
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute+2*time.Duration(size/minCopyRate)*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, copyTimeout(size))
 	defer cancel()
 	if _, found, err := backup.ReadManifest(file, size); err != nil || found != digest {
 		return cmp.Or(err, fmt.Errorf("%s was replaced before it was copied", file.Name()))
@@ -242,6 +275,9 @@ func (c *copier) tidyAndReport(ctx context.Context, b *bucket.Bucket, unit strin
 		c.config.Logger.Warn("cannot delete old backups in the bucket, will try again", "error", err)
 	}
 	c.tidyAt, c.isForbidden = time.Now().Add(tidyInterval), errors.Is(err, bucket.ErrDenied)
+	if c.tidied = time.Now(); len(c.verdicts.findings()) > 0 && !c.isForbidden { // so that a warning ends soon after its cause
+		c.tidyAt = time.Now().Add(reviewRetry)
+	}
 	c.change(func(s *BucketStatus) { s.DeleteError = problem })
 }
 
@@ -262,6 +298,7 @@ func (c *copier) tidy(ctx context.Context, b *bucket.Bucket, unit string, wanted
 			objects[parts[0]], own = o, append(own, entry{name: parts[0], made: made, kind: kind(parts[2])})
 		}
 	}
+	c.noteObjects(b, objects)
 	for _, e := range wanted {
 		if _, found := objects[e.name]; !found {
 			c.forget(c.key(unit, e))
@@ -272,7 +309,7 @@ func (c *copier) tidy(ctx context.Context, b *bucket.Bucket, unit string, wanted
 	isWanted := func(e entry) bool {
 		return slices.ContainsFunc(wanted, func(w entry) bool { return w.name == e.name })
 	}
-	own = slices.DeleteFunc(own, isWanted)
+	own = slices.DeleteFunc(own, func(e entry) bool { return isWanted(e) || !c.verdicts.isOfThisHistory(e) })
 	for _, e := range slices.Backward(wanted) {
 		if e.kind != damaged {
 			own = append(own, e)
@@ -316,11 +353,15 @@ func isOwn(m backup.Manifest, digest backup.Digest, unit string, e entry) bool {
 
 // forget makes the next step copy an object again, which somebody has deleted.
 func (c *copier) forget(key string) {
-	url := c.config.Bucket.URL(key)
-	c.config.Logger.Warn("a backup has disappeared from the bucket, will copy it again", "object", url)
+	c.config.Logger.Warn("a backup has disappeared from the bucket, will copy it again", "object", c.config.Bucket.URL(key))
 	c.copied = slices.DeleteFunc(c.copied, func(other string) bool { return other == key })
+	c.unmark(key)
+}
+
+// unmark makes an object no longer count.
+func (c *copier) unmark(key string) {
 	c.change(func(s *BucketStatus) {
-		if s.Object == url {
+		if s.Object == c.config.Bucket.URL(key) {
 			s.Mark, s.Object, s.Waiting = Mark{}, "", c.config.Now()
 		}
 	})

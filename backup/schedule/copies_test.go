@@ -1,6 +1,7 @@
 package schedule
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -31,6 +32,8 @@ type busyNode struct {
 	unit, instance string
 	index          atomic.Uint64
 	isDamaged      atomic.Bool
+	history        atomic.Uint32 // the state of its backups
+	successors     atomic.Uint32 // how many of its three administrators were replaced: the unit's file
 }
 
 func (n *busyNode) now() time.Time {
@@ -59,7 +62,7 @@ func (n *busyNode) Open(context.Context) (Source, error) {
 		State: backup.Part{Size: 1}, Unit: &backup.Unit{Number: 3, Identity: n.unit, File: backup.Part{Size: 1}},
 	}
 	return Source{Size: 1, Close: func() error { return nil }, Write: func(w io.Writer) error {
-		_, err := backup.Write(w, m, func(w io.Writer) error { _, err := w.Write([]byte{1}); return err }, []byte{2})
+		_, err := backup.Write(w, m, func(w io.Writer) error { _, err := w.Write([]byte{byte(n.history.Load())}); return err }, []byte{byte(n.successors.Load())})
 		return err
 	}}, nil
 }
@@ -72,6 +75,8 @@ type bucketTest struct {
 	server *s3server.Server
 	bucket *bucket.Bucket
 	stop   func()
+
+	checksEvery time.Duration
 }
 
 func newBucketTest(t *testing.T, server *s3server.Server) *bucketTest {
@@ -81,7 +86,7 @@ func newBucketTest(t *testing.T, server *s3server.Server) *bucketTest {
 	must(t, err)
 	b.node.index.Store(1)
 	b.start(Config{
-		Every: 4 * time.Hour, Keep: 2, Dir: t.TempDir(), NewKeysWithin: 100 * time.Millisecond, HasNewKeys: b.node.HasNewKeys, Node: b.node, Now: b.node.now,
+		Every: 4 * time.Hour, Keep: 2, Dir: t.TempDir(), NewKeysWithin: 100 * time.Millisecond, HasNewKeys: b.node.HasNewKeys, Node: b.node, Judge: b.node, Now: b.node.now,
 		Logger: hclog.NewNullLogger(), Bucket: &BucketConfig{server.Proxied, t.Name()},
 	})
 	t.Cleanup(func() { b.stop(); b.bucket.Close(); server.Intercept(nil) })
@@ -93,6 +98,7 @@ func (b *bucketTest) start(config Config) {
 	ctx, cancel := context.WithCancel(b.t.Context())
 	var running sync.WaitGroup
 	b.Schedule, b.stop = New(config), func() { cancel(); running.Wait() }
+	b.recheck = cmp.Or(b.checksEvery, b.recheck)
 	running.Go(func() { b.Run(ctx) })
 }
 
@@ -197,6 +203,9 @@ func TestBucket(t *testing.T) {
 			t.Errorf("the bucket has 2 own backups and 3 others, but the list has %d: %v", len(kept), err)
 		}
 	})
+	run("BackupsOfAnotherHistoryStay", testAnotherHistory)
+	run("OnlyABackupOfThePresentQuorumCounts", testNewAdministrators)
+	run("DamageIsFound", testDamageIsFound)
 	run("NothingIsOverwritten", func(t *testing.T, b *bucketTest) {
 		name, _ := backupOf(t, &busyNode{unit: "own"}, 2, extra)
 		must(t, server.Send(http.MethodPut, b.key(name), "other"))

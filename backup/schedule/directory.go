@@ -35,6 +35,9 @@ type entry struct {
 	index  uint64 // in the log
 	epoch  uint64
 	keys   uint64
+
+	generation uint64  // of the unit's file
+	quorum     *Quorum // nil: unknown
 }
 
 func (e entry) mark() Mark { return Mark{Last: e.made, Index: e.index, Keys: e.keys} }
@@ -57,7 +60,7 @@ func (d directory) entryOf(file *backup.File, k kind) (entry, bool) {
 		return entry{}, false
 	}
 	name, keys := nameOf(m, file.Digest, k), m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11
-	return entry{filepath.Join(d.path, name), name, k, file.Digest, m.Time(), m.Index, m.Epoch, keys}, true
+	return entry{filepath.Join(d.path, name), name, k, file.Digest, m.Time(), m.Index, m.Epoch, keys, m.Unit.Generation, nil}, true
 }
 
 // list returns the backups that the schedule wrote, the oldest first. The log decides which is
@@ -73,7 +76,7 @@ func (d directory) list() (own []entry, err error) {
 		if err != nil {
 			continue // nothing shows that the schedule wrote it
 		}
-		for _, k := range []kind{regular, extra} {
+		for _, k := range []kind{regular, extra, damaged} {
 			if e, ok := d.entryOf(file, k); ok && e.path == path {
 				own = append(own, e)
 			}
@@ -84,13 +87,13 @@ func (d directory) list() (own []entry, err error) {
 	return own, err
 }
 
-// prune deletes old backups, and one with damaged keys. See surplus for those that stay.
-func (d directory) prune(keep int, every time.Duration, newest entry) (deleted int, err error) {
+// prune deletes old backups, and one with damaged keys. See surplus for those that stay. It ignores backups that are not sound.
+func (d directory) prune(keep int, every time.Duration, newest entry, isSound func(entry) bool) (deleted int, err error) {
 	own, err := d.list()
 	if failed := os.Remove(d.damagedPath()); !errors.Is(failed, fs.ErrNotExist) {
 		err = errors.Join(err, failed)
 	}
-	own = slices.DeleteFunc(own, func(e entry) bool { return e.path == newest.path })
+	own = slices.DeleteFunc(own, func(e entry) bool { return e.path == newest.path || !isSound(e) })
 	for _, e := range surplus(append(own, newest), keep, every) {
 		if failed := os.Remove(e.path); failed != nil {
 			err = errors.Join(err, failed)
@@ -104,7 +107,7 @@ func (d directory) prune(keep int, every time.Duration, newest entry) (deleted i
 // add writes a backup, checks it, and then gives it its name. With ErrDamagedKeys it returns the
 // entry of the damaged backup, if it could keep that.
 func (d directory) add(ctx context.Context, node Node, minFree uint64, k kind) (entry, error) {
-	work := filepath.Join(d.path, fmt.Sprintf(".unfinished-%.16s", d.unit))
+	work := d.workDir()
 	path, scratch := filepath.Join(work, "backup"), filepath.Join(work, "check")
 	if err := cmp.Or(os.RemoveAll(work), os.MkdirAll(scratch, 0o700)); err != nil {
 		return entry{}, fmt.Errorf("the user of the node must be able to write to the directory in backup.to: %w", err)
@@ -133,6 +136,10 @@ func (d directory) add(ctx context.Context, node Node, minFree uint64, k kind) (
 	return e, failpoint.Step("backup-dir-sync", func() error { return durable.SyncDir(d.path) })
 }
 
+func (d directory) workDir() string {
+	return filepath.Join(d.path, fmt.Sprintf(".unfinished-%.16s", d.unit))
+}
+
 func (d directory) damagedPath() string {
 	return filepath.Join(d.path, fmt.Sprintf("damaged-%.8s%s", d.unit, suffix))
 }
@@ -159,13 +166,8 @@ func write(ctx context.Context, node Node, path string, minFree uint64) (err err
 		return err
 	}
 	defer func() { err = errors.Join(err, source.Close()) }()
-	var disk unix.Statfs_t
-	if err := unix.Statfs(filepath.Dir(path), &disk); err != nil {
-		return fmt.Errorf("measuring the free space for backup.to: %w", err)
-	}
-	if free, needed := disk.Bavail*uint64(disk.Bsize), 2*uint64(source.Size)+minFree; free < needed {
-		return fmt.Errorf("the disk of backup.to has %d MiB free, and needs %d MiB: twice the size of a backup, and disk.min_free_mib and disk.reserve_mib. "+
-			"Free some space, or use another disk", free>>20, needed>>20+1)
+	if err := checkSpace(filepath.Dir(path), source.Size, minFree); err != nil {
+		return err
 	}
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
@@ -176,6 +178,19 @@ func write(ctx context.Context, node Node, path string, minFree uint64) (err err
 		err = w.sync()
 	}
 	return errors.Join(err, file.Close())
+}
+
+// checkSpace returns an error unless a disk has space for a backup of this size and for its check.
+func checkSpace(dir string, size int64, minFree uint64) error {
+	var disk unix.Statfs_t
+	if err := unix.Statfs(dir, &disk); err != nil {
+		return fmt.Errorf("measuring the free space for backup.to: %w", err)
+	}
+	if free, needed := disk.Bavail*uint64(disk.Bsize), 2*uint64(size)+minFree; free < needed {
+		return fmt.Errorf("the disk of backup.to has %d MiB free, and needs %d MiB: twice the size of a backup, and disk.min_free_mib and disk.reserve_mib. "+
+			"Free some space, or use another disk", free>>20, needed>>20+1)
+	}
+	return nil
 }
 
 // syncBytes is how much a steadyWriter writes between two syncs.

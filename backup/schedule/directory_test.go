@@ -47,7 +47,7 @@ func TestOnlyOldBackupsOfTheSameUnitAreDeleted(t *testing.T) {
 	if err := os.Rename(renamed.path, renamed.path+".kept"+suffix); err != nil {
 		t.Fatal(err)
 	}
-	if deleted, err := (directory{path, "own"}).prune(2, time.Hour, newest); deleted != 1 || err != nil {
+	if deleted, err := (directory{path, "own"}).prune(2, time.Hour, newest, func(entry) bool { return true }); deleted != 1 || err != nil {
 		t.Errorf("deleted %d backups, not 1: %v", deleted, err)
 	}
 	for name, stays := range map[string]bool{foreign.path: true, renamed.path + ".kept" + suffix: true, old.path: false, kept.path: true, newest.path: true} {

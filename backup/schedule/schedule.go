@@ -9,6 +9,9 @@
 //   - Only a good backup makes the schedule delete old ones.
 //   - The schedule deletes only its own files: those that contain the file of its crypto unit, and
 //     have the name that it derives from their content. To keep a backup forever, rename it.
+//   - A backup that this process has not written counts, and may be deleted, only after a Judge has
+//     compared it with the cluster. Machines that were set back have lost what such a backup has.
+//   - A backup counts only while the present quorum can restore it.
 //   - The directory is the schedule's only memory. After a restart, the newest backup in it says
 //     when the next one is due.
 //   - A copy in the bucket counts only after it was read back. No trouble of the bucket delays a
@@ -28,6 +31,7 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/beat"
+	"tumbler/internal/bucket"
 )
 
 // Config configures a Schedule.
@@ -45,6 +49,7 @@ type Config struct {
 	HasNewKeys func(index uint64) bool
 
 	Node   Node
+	Judge  Judge            // nil: every backup of the crypto unit is trusted
 	Now    func() time.Time // the cluster's time, by which backups are dated
 	Logger hclog.Logger
 }
@@ -89,7 +94,7 @@ type Mark struct {
 // Status says how a schedule is doing.
 type Status struct {
 	Last  time.Time // when the last good backup was made; zero: there is none
-	Index uint64    // its index in the log
+	Index uint64    // its index in the log; 0: the schedule has yet to compare it with the cluster
 	Keys  uint64    // how many blobs it has
 	File  string    // its path
 	Due   time.Time // when the next regular backup should be made, or should have been made; zero: there is nothing to back up yet
@@ -102,8 +107,10 @@ type Status struct {
 
 // Schedule makes the backups of one node. Its methods are safe for concurrent use.
 type Schedule struct {
-	config Config
-	copier *copier // nil: there is no bucket
+	config   Config
+	copier   *copier // nil: there is no bucket
+	verdicts *verdicts
+	recheck  time.Duration // recheckInterval, except in tests
 
 	mu       sync.Mutex // is never held while the schedule uses the disk
 	status   Status
@@ -113,13 +120,15 @@ type Schedule struct {
 	last        entry // the last good backup
 	lastRegular entry
 	lastDamaged entry // only if it is newer than last
+	isConfirmed bool  // otherwise last and lastRegular are only the newest files
+	reviewAt    time.Time
 }
 
 // New returns a schedule, which does nothing before Run.
 func New(config Config) *Schedule {
-	s := &Schedule{config: config}
+	s := &Schedule{config: config, verdicts: newVerdicts(config.Judge), recheck: recheckInterval}
 	if config.Bucket != nil {
-		s.copier = &copier{config: config}
+		s.copier = &copier{config: config, verdicts: s.verdicts, strangers: map[bucket.Object]bool{}}
 	}
 	return s
 }
@@ -158,7 +167,7 @@ func (s *Schedule) Run(ctx context.Context) {
 		defer close(done)
 		var loops sync.WaitGroup
 		if s.copier != nil {
-			loops.Go(func() { s.copier.run(ctx) })
+			loops.Go(func() { s.copier.run(ctx, s.recheck) })
 		}
 		s.loop(ctx)
 		loops.Wait()
@@ -192,13 +201,15 @@ func (s *Schedule) loop(ctx context.Context) {
 		if !ready {
 			continue
 		}
+		isOutdated := s.followQuorum(ctx, dir)
 		s.wantCopies(dir)
 		started, k := time.Now(), extra
-		if s.isDue() {
+		if s.isDue(isOutdated) {
 			k = regular
 		}
 		mustTry := (k == regular || !retryAt.IsZero() && s.config.NewKeysWithin > 0) && started.After(retryAt)
 		if !mustTry && (started.Before(extraAt) || !s.needsExtra()) {
+			s.reviewNext(ctx, dir)
 			continue
 		}
 		var err error
@@ -209,6 +220,7 @@ func (s *Schedule) loop(ctx context.Context) {
 		extraAt = started.Add(s.pace(cost))
 		if err == nil || ctx.Err() != nil {
 			retryAt, retry = time.Time{}, firstRetry
+			s.reviewNext(ctx, dir) // also if one backup follows the other
 			continue
 		}
 		wait := min(retry, s.config.Every)
@@ -216,6 +228,18 @@ func (s *Schedule) loop(ctx context.Context) {
 		s.change(func(status *Status) { status.Error = err.Error() })
 		s.config.Logger.Error("the scheduled backup failed, will try again", "in", wait.String(), "error", err)
 	}
+}
+
+// followQuorum lets no backup count that the present quorum cannot restore. It reports whether the
+// last regular one has other administrators or sealing keys than the crypto unit.
+func (s *Schedule) followQuorum(ctx context.Context, dir directory) (isOutdated bool) {
+	present, sealedSince := s.present()
+	s.copier.setQuorum(present)
+	if !s.isConfirmed || !present.canRestore(s.last) || !present.canRestore(s.lastRegular) {
+		s.confirm(ctx, dir, present)
+	}
+	q := s.lastRegular.quorum
+	return q != nil && !q.equal(present) || s.lastRegular.generation < sealedSince
 }
 
 // needsExtra reports whether there are new keys that no backup has, not even a damaged one.
@@ -247,13 +271,16 @@ func isGone(e entry) bool {
 	return e.path != "" && errors.Is(err, fs.ErrNotExist)
 }
 
-// resume continues after the newest backups in the directory.
+// resume shows the newest backups in the directory, until confirm has looked at them.
 func (s *Schedule) resume(dir directory) {
 	s.last, s.lastRegular, s.lastDamaged = entry{}, entry{}, entry{}
 	own, _ := dir.list() // if the directory cannot be read, the first attempt says why
 	for _, e := range own {
-		s.setLast(e)
+		if e.kind != damaged {
+			s.setLast(e)
+		}
 	}
+	s.isConfirmed = false
 	s.publishLast()
 }
 
@@ -266,6 +293,9 @@ func (s *Schedule) setLast(e entry) {
 
 func (s *Schedule) publishLast() {
 	status := Status{Last: s.last.made, Index: s.last.index, Keys: s.last.keys, File: s.last.path}
+	if !s.isConfirmed {
+		status.Index, status.Keys = 0, 0
+	}
 	if s.lastRegular.path != "" {
 		status.Due = s.lastRegular.made.Add(s.config.Every)
 	}
@@ -273,8 +303,9 @@ func (s *Schedule) publishLast() {
 }
 
 // isDue reports whether a regular backup should be made now.
-func (s *Schedule) isDue() (due bool) {
-	now, outdated := s.config.Now(), s.config.Node.Epoch() > s.lastRegular.epoch || s.config.Node.NeededIndex() > s.lastRegular.index
+func (s *Schedule) isDue(outdated bool) (due bool) {
+	now := s.config.Now()
+	outdated = outdated || s.config.Node.Epoch() > s.lastRegular.epoch || s.config.Node.NeededIndex() > s.lastRegular.index
 	s.change(func(status *Status) {
 		if outdated && status.Due.After(now) {
 			status.Due = now
@@ -290,16 +321,23 @@ func (s *Schedule) isDue() (due bool) {
 // attempt writes and checks one backup, and then deletes old ones.
 func (s *Schedule) attempt(ctx context.Context, dir directory, k kind) (path string, err error) {
 	started := time.Now()
+	before, _ := s.present()
 	made, err := dir.add(ctx, s.config.Node, s.config.MinFree, k)
+	if made.path != "" {
+		s.verdicts.note(made.name, made.path, nil)
+	}
 	if made.kind == damaged {
 		s.lastDamaged = made
+	}
+	if err == nil {
+		err = s.noteQuorum(&made, before)
 	}
 	if err != nil {
 		return "", err
 	}
 	s.setLast(made)
 	s.publishLast()
-	deleted, err := dir.prune(s.config.Keep, s.config.Every, made)
+	deleted, err := dir.prune(s.config.Keep, s.config.Every, made, s.isSound)
 	s.config.Logger.Info("wrote and checked a backup", "file", made.path, "took", time.Since(started).Round(time.Millisecond).String(), "old_ones_deleted", deleted)
 	if err != nil { // the backup is good nevertheless
 		s.config.Logger.Warn("cannot delete an old backup, will try again after the next one", "error", err)

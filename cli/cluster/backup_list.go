@@ -33,6 +33,9 @@ func listBackups(ctx context.Context, i *command.Invocation) error {
 		for _, b := range kept.Backups { // no table: it would break the locations, which people copy
 			command.PrintLine(w, "%s  node %d  master key %s\n  %s", command.FormatTime(b.Created), b.Node,
 				command.ShortHash(strings.Join(b.Needs, "")), b.Location)
+			if b.Problem != "" {
+				command.PrintWarning(w, "%s", b.Problem)
+			}
 		}
 		for _, problem := range kept.Problems {
 			command.PrintWarning(w, "%s", problem)

@@ -1,0 +1,59 @@
+package rescue_test
+
+import (
+	"encoding/binary"
+	"errors"
+	"testing"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/stretchr/testify/require"
+
+	"tumbler/fsm"
+	"tumbler/internal/rescue"
+	"tumbler/keystore/external"
+	"tumbler/kms"
+	"tumbler/orchestrator"
+)
+
+func (h history) checkFollows(state *rescue.Unpacked) error {
+	present, saved := h.View(), must(state.View())
+	defer present.Close()
+	defer saved.Close()
+	return rescue.CheckFollows(present, saved)
+}
+
+func TestABackupOfAnotherHistoryIsRecognizedAlsoMuchLater(t *testing.T) {
+	t.Parallel()
+	change := func(h history, r orchestrator.Request) orchestrator.Result {
+		return must(must(orchestrator.New(orchestrator.Config{KMS: h.keys, Node: 1, Open: external.Opener(external.Settings{})})).Change(t.Context(), h.manager(), r))
+	}
+	h := newHistory(t)
+	h.create("root-a")
+	vault := change(h, orchestrator.Request{Action: kms.ActionCreateVault, Name: new("payments")}).Vault.ID.String()
+	change(h, orchestrator.Request{Action: kms.ActionCreateKeystore, ID: vault, Name: new("here"), Keystore: orchestrator.KeystoreFields{
+		Type: "ibm_cloud_kms", Variant: "internal", Groups: &[]string{"all"},
+	}})
+	change(h, orchestrator.Request{Action: kms.ActionCreateTemplate, ID: vault, Name: new("aes"), Template: orchestrator.TemplateFields{
+		Targets: &[]orchestrator.Target{{Type: "ibm_cloud_kms", Group: "all"}}, State: new(orchestrator.PreActivation),
+	}})
+	earlier, withKey, withManagedKey := h.unpackState(), h.fork(), h.fork()
+	withKey.create("root-b")
+	change(withManagedKey, orchestrator.Request{Action: kms.ActionCreateManagedKey, ID: vault, Name: new("invoices"), Key: orchestrator.KeyFields{Template: "aes"}, NoWait: true})
+	lost := []*rescue.Unpacked{withKey.unpackState(), withManagedKey.unpackState()}
+	for _, goOn := range []func(){
+		func() {},
+		func() { h.create("root-c"); h.create("root-d") },
+		func() { // as after thousands of commands
+			forgotten := binary.BigEndian.AppendUint64(nil, h.index())
+			h.node.EditStore(func(db *pebble.DB) error {
+				return errors.Join(db.DeleteRange([]byte("q"), []byte("r"), pebble.NoSync), db.Set([]byte("mforgotten"), forgotten, pebble.NoSync))
+			})
+		},
+	} {
+		goOn()
+		require.NoError(t, h.checkFollows(earlier))
+		for _, state := range lost {
+			require.ErrorIs(t, h.checkFollows(state), fsm.ErrOtherHistory)
+		}
+	}
+}

@@ -1,0 +1,85 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"tumbler/api/client"
+	"tumbler/backup"
+	"tumbler/backup/schedule"
+	"tumbler/cryptounit"
+	"tumbler/cryptounit/order"
+	"tumbler/fsm"
+	"tumbler/internal/rescue"
+)
+
+// backupJudge implements schedule.Judge.
+type backupJudge struct{ *Node }
+
+func (n backupJudge) CheckHistory(ctx context.Context, state io.Reader, scratch string) error {
+	if err := n.catchUpForBackup(ctx); err != nil {
+		return err
+	}
+	store, err := rescue.Unpack(state, scratch, supportedFeatureLevel())
+	if err != nil {
+		return err
+	}
+	defer func() { _ = store.Close() }() // it is a copy
+	saved, err := store.View()
+	if err != nil {
+		return err
+	}
+	defer saved.Close()
+	present, err := n.store.View()
+	if err != nil {
+		return err
+	}
+	defer present.Close()
+	if err = rescue.CheckFollows(present, saved); errors.Is(err, fsm.ErrOtherHistory) {
+		return fmt.Errorf("%w%s", schedule.ErrOtherHistory, strings.TrimPrefix(err.Error(), fsm.ErrOtherHistory.Error()))
+	}
+	return err
+}
+
+func (n backupJudge) QuorumOf(file *backup.File) (schedule.Quorum, error) {
+	unitFile, err := file.Unit()
+	if err != nil {
+		return schedule.Quorum{}, err
+	}
+	opener, err := n.newBackupOpener(n.config)
+	if err != nil {
+		return schedule.Quorum{}, err
+	}
+	status, err := cryptounit.InspectSealedFile(opener, unitFile)
+	return quorumOf(status.Administrators), err
+}
+
+func (n backupJudge) Present() (schedule.Quorum, uint64) {
+	return quorumOf(n.unit.Status().Administrators), n.sealedSince.Load()
+}
+
+func quorumOf(administrators order.Administrators) schedule.Quorum {
+	q := schedule.Quorum{Threshold: int(administrators.SignatureThreshold)}
+	for _, a := range administrators.List {
+		q.Keys = append(q.Keys, string(a.Key))
+	}
+	return q
+}
+
+// addBackupFindings names the newest backup of each kind of finding in a report.
+func addBackupFindings(report *client.BackupSchedule, findings []schedule.Finding) {
+	for _, f := range findings {
+		kind := &report.Unchecked
+		if errors.Is(f.Err, schedule.ErrOtherHistory) {
+			kind = &report.OtherHistory
+		} else if errors.Is(f.Err, backup.ErrDamaged) {
+			kind = &report.Damaged
+		}
+		if kind.Count++; kind.Count == 1 {
+			kind.Location, kind.Reason = f.Location, firstLine(f.Err)
+		}
+	}
+}
