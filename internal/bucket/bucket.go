@@ -2,7 +2,8 @@
 //
 // It connects only to the endpoint of its configuration, and signs with the credentials in one
 // file. It takes nothing from the environment, uses no proxy, follows no redirect, and does not
-// call the metadata services of clouds. It never overwrites an object, and repeats no request.
+// call the metadata services of clouds. It never overwrites an object. The caller repeats what
+// has failed, except for single parts of an upload.
 package bucket
 
 import (
@@ -10,7 +11,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"crypto/tls"
-	"encoding/base64"
 	"encoding/hex"
 	"encoding/xml"
 	"errors"
@@ -21,6 +21,7 @@ import (
 	"net/netip"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -32,19 +33,9 @@ import (
 )
 
 const (
-	// MaxObjectSize is the most that S3 accepts in one request, in bytes.
-	MaxObjectSize = 5 << 30
-
 	idleTimeout = 30 * time.Second // a request fails if no byte moves for this time
 	maxDocument = 4 << 20          // bytes of a page of a list, or of an error
 	maxObjects  = 1_000_000        // in a list
-)
-
-// Errors that callers recognize. An error of the service wraps them.
-var (
-	ErrNotFound = errors.New("there is no such object")
-	ErrExists   = errors.New("the object exists already")
-	ErrDenied   = errors.New("check the credentials, and the policy of the bucket")
 )
 
 // Bucket is a client for one bucket. Its methods are safe for concurrent use.
@@ -53,6 +44,8 @@ type Bucket struct {
 	endpoint    *url.URL
 	credentials aws.Credentials
 	transport   *http.Transport
+
+	refusesConditions atomic.Bool // the service has taken an object only without If-None-Match
 }
 
 // Open reads the files that the configuration names. It does not use the network.
@@ -61,7 +54,7 @@ func Open(c Config) (*Bucket, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := CheckName(c.Name); err != nil {
+	if err := cmp.Or(CheckName(c.Name), c.CheckNameInHost(), c.CheckEncryption(), c.CheckKMSKey()); err != nil {
 		return nil, err
 	}
 	credentials, err := readCredentials(c.CredentialsFile)
@@ -72,7 +65,10 @@ func Open(c Config) (*Bucket, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Bucket{c, address, credentials, &http.Transport{
+	if c.NameInHost {
+		address.Host = c.Name + "." + address.Host
+	}
+	return &Bucket{config: c, endpoint: address, credentials: credentials, transport: &http.Transport{
 		DialContext: dial, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities},
 		MaxResponseHeaderBytes: 64 << 10, DisableCompression: true, MaxIdleConnsPerHost: parallelReads,
 		IdleConnTimeout: idleTimeout / 2, ExpectContinueTimeout: time.Second,
@@ -94,6 +90,10 @@ func dial(ctx context.Context, network, address string) (net.Conn, error) {
 		}
 		return nil
 	}}
+	// Such a name means this machine (RFC 6761, section 6.3), but not every resolver knows that.
+	if host, port, _ := net.SplitHostPort(address); strings.HasSuffix(host, ".localhost") {
+		address = net.JoinHostPort("localhost", port)
+	}
 	conn, err := dialer.DialContext(ctx, network, address)
 	if err != nil {
 		return nil, err
@@ -128,18 +128,21 @@ type request struct {
 func (b *Bucket) do(ctx context.Context, r request) (*http.Response, error) {
 	address := *b.endpoint
 	address.Path = strings.TrimSuffix("/"+b.config.Name+"/"+r.key, "/")
+	if b.config.NameInHost {
+		address.Path = "/" + r.key
+	}
 	address.RawPath, address.RawQuery = httpbinding.EscapePath(address.Path, false), r.query.Encode()
 	out, err := http.NewRequestWithContext(ctx, r.method, address.String(), nil)
 	if err != nil {
 		return nil, err
 	}
 	if r.header != nil {
-		out.Header = r.header
+		out.Header = r.header.Clone()
 	}
-	if r.body == nil {
+	if r.body == nil || r.body.Size() == 0 {
 		r.bodySum = sha256.Sum256(nil)
 	} else {
-		out.Body, out.ContentLength = io.NopCloser(r.body), r.body.Size()
+		out.Body, out.ContentLength = io.NopCloser(io.NewSectionReader(r.body, 0, r.body.Size())), r.body.Size()
 	}
 	sum := hex.EncodeToString(r.bodySum[:])
 	out.Header.Set("X-Amz-Content-Sha256", sum)
@@ -148,65 +151,71 @@ func (b *Bucket) do(ctx context.Context, r request) (*http.Response, error) {
 		return nil, err
 	}
 	answer, err := b.transport.RoundTrip(out)
-	if _, is := errors.AsType[*tls.CertificateVerificationError](err); is {
-		return nil, fmt.Errorf("%s: %w: check the endpoint, and give its CA", address.Host, err)
-	} else if err != nil {
-		return nil, fmt.Errorf("no answer from %s: %w", address.Host, err)
+	if err != nil {
+		return nil, b.noAnswer(err)
 	}
 	if answer.StatusCode/100 != 2 {
 		defer answer.Body.Close()
-		return nil, refusal(address.Host, answer.StatusCode, decodeErrorCode(answer.Body))
+		return nil, b.refusal(r, answer, decodeErrorCode(answer.Body))
 	}
 	return answer, nil
 }
 
-// decodeErrorCode returns the code in an error of S3, or "". The message of the service is left
-// out, because it can repeat parts of the request.
-func decodeErrorCode(body io.Reader) string {
-	var document struct{ Code string }
-	if xml.NewDecoder(io.LimitReader(body, maxDocument)).Decode(&document) != nil || !endpoint.IsWord(document.Code) {
-		return ""
-	}
-	return document.Code
-}
-
-func refusal(host string, status int, code string) error {
-	text := fmt.Sprintf("%s answers with status %d (%s)", host, status, cmp.Or(code, http.StatusText(status)))
-	switch {
-	case code == "NoSuchBucket":
-		return fmt.Errorf("%s: create the bucket, or correct its name", text)
-	case code == "RequestTimeTooSkewed":
-		return fmt.Errorf("%s: correct the clock of this machine", text)
-	case status == http.StatusInsufficientStorage || strings.Contains(code, "Quota"):
-		return fmt.Errorf("%s: free some space in the bucket", text)
-	case status/100 == 3 || code == "AuthorizationHeaderMalformed":
-		return fmt.Errorf("%s: check the endpoint and the region", text)
-	case status == http.StatusNotFound:
-		return fmt.Errorf("%s: %w", text, ErrNotFound)
-	case status == http.StatusPreconditionFailed:
-		return fmt.Errorf("%s: %w", text, ErrExists)
-	case status == http.StatusForbidden:
-		return fmt.Errorf("%s: %w", text, ErrDenied)
-	}
-	return fmt.Errorf("%s: check the service, and whether the bucket is full", text)
-}
-
-// Create stores a new object whose content has this SHA-256. It returns ErrExists if the key is
-// taken (If-None-Match, RFC 9110, section 13.1.2).
-func (b *Bucket) Create(ctx context.Context, key string, content *io.SectionReader, sum [sha256.Size]byte) error {
-	if content.Size() > MaxObjectSize {
-		return fmt.Errorf("the file has %d MiB, and an object can have %d MiB: copy it with another program", content.Size()>>20, MaxObjectSize>>20)
-	}
-	answer, err := b.do(ctx, request{method: http.MethodPut, key: key, body: content, bodySum: sum, header: http.Header{
-		"If-None-Match":         {"*"},
-		"Content-Type":          {"application/octet-stream"},
-		"Expect":                {"100-continue"},                            // a refusal then comes before the upload
-		"X-Amz-Checksum-Sha256": {base64.StdEncoding.EncodeToString(sum[:])}, // Object Lock needs a checksum
-	}})
+// send is like do, for an answer whose body does not matter.
+func (b *Bucket) send(ctx context.Context, r request) (http.Header, error) {
+	answer, err := b.do(ctx, r)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	return answer.Body.Close()
+	return answer.Header, answer.Body.Close()
+}
+
+// document has the fields of all answers in XML that this package reads.
+type document struct {
+	XMLName  xml.Name
+	Code     string // of an error
+	UploadID string `xml:"UploadId"`
+
+	Contents      []Object
+	Uploads       []upload  `xml:"Upload"`
+	Versions      []version `xml:"Version"`
+	DeleteMarkers []version `xml:"DeleteMarker"`
+
+	IsTruncated           bool
+	NextContinuationToken string
+	NextKeyMarker         string
+	NextUploadIDMarker    string `xml:"NextUploadIdMarker"`
+	NextVersionIDMarker   string `xml:"NextVersionIdMarker"`
+}
+
+// decodeDocument reads an answer. It returns an error unless its outer element is root.
+func decodeDocument(body io.Reader, root string) (d document, err error) {
+	err = xml.NewDecoder(io.LimitReader(body, maxDocument)).Decode(&d)
+	if !endpoint.IsWord(d.Code) {
+		d.Code = ""
+	}
+	if d.XMLName.Local != root {
+		return d, errNotS3
+	} else if err != nil {
+		return d, errIncomplete
+	}
+	return d, nil
+}
+
+// ask sends a request whose answer is a document with the outer element root.
+func (b *Bucket) ask(ctx context.Context, r request, root string) (document, error) {
+	answer, err := b.do(ctx, r)
+	if err != nil {
+		return document{}, err
+	}
+	defer answer.Body.Close()
+	d, err := decodeDocument(answer.Body, root)
+	if d.XMLName.Local == "Error" { // CompleteMultipartUpload can fail after it has sent status 200
+		return d, b.refusal(r, answer, d.Code)
+	} else if err != nil {
+		return d, fmt.Errorf("%s: %w", b.endpoint.Host, err)
+	}
+	return d, nil
 }
 
 // Get returns the content of an object, which the caller must close, and its size; -1: unknown.
@@ -218,15 +227,13 @@ func (b *Bucket) Get(ctx context.Context, key string) (io.ReadCloser, int64, err
 	return answer.Body, answer.ContentLength, nil
 }
 
-// Delete deletes an object. It is no error if there is none.
+// Delete deletes an object. It is no error if there is none. A bucket with versioning only hides
+// the object behind a delete marker.
 func (b *Bucket) Delete(ctx context.Context, key string) error {
-	answer, err := b.do(ctx, request{method: http.MethodDelete, key: key})
-	if errors.Is(err, ErrNotFound) {
-		return nil
-	} else if err != nil {
+	if _, err := b.send(ctx, request{method: http.MethodDelete, key: key}); !errors.Is(err, ErrNotFound) {
 		return err
 	}
-	return answer.Body.Close()
+	return nil
 }
 
 // Object describes an object in a list.
@@ -236,42 +243,81 @@ type Object struct {
 	LastModified time.Time
 }
 
-// listPage is the answer to ListObjectsV2.
-type listPage struct {
-	XMLName               xml.Name `xml:"ListBucketResult"`
-	Contents              []Object
-	IsTruncated           bool
-	NextContinuationToken string
-}
-
-func decodeListPage(body io.Reader) (page listPage, err error) {
-	err = xml.NewDecoder(io.LimitReader(body, maxDocument)).Decode(&page)
-	return page, err
+// eachPage calls visit for each page of a list of objects, versions or uploads.
+func (b *Bucket) eachPage(ctx context.Context, query url.Values, root string, visit func(document)) error {
+	for count := 0; count < maxObjects; {
+		page, err := b.ask(ctx, request{method: http.MethodGet, query: query}, root)
+		if err != nil {
+			return err
+		}
+		if visit(page); !page.IsTruncated {
+			return nil
+		}
+		before, hasMarker := query.Encode(), false
+		for name, next := range map[string]string{
+			"continuation-token": page.NextContinuationToken, "key-marker": page.NextKeyMarker,
+			"upload-id-marker": page.NextUploadIDMarker, "version-id-marker": page.NextVersionIDMarker,
+		} {
+			if query.Del(name); next != "" {
+				query[name], hasMarker = []string{next}, true
+			}
+		}
+		if !hasMarker || query.Encode() == before {
+			return fmt.Errorf("%s: %w", b.endpoint.Host, errIncomplete)
+		}
+		count += max(1, len(page.Contents)+len(page.Uploads)+len(page.Versions)+len(page.DeleteMarkers))
+	}
+	return fmt.Errorf("%s has more than %d objects: give a longer prefix, or delete some", b.URL(query.Get("prefix")), maxObjects)
 }
 
 // List returns the objects whose keys begin with prefix.
 func (b *Bucket) List(ctx context.Context, prefix string) (all []Object, err error) {
-	query := url.Values{"list-type": {"2"}, "prefix": {prefix}}
-	for len(all) < maxObjects {
-		answer, err := b.do(ctx, request{method: http.MethodGet, query: query})
-		if err != nil {
-			return nil, err
-		}
-		page, err := decodeListPage(answer.Body)
-		answer.Body.Close()
-		next := page.NextContinuationToken
-		if err != nil || page.IsTruncated && (next == "" || next == query.Get("continuation-token")) {
-			return nil, fmt.Errorf("the answer of %s is not a complete list of S3: check the endpoint", b.endpoint.Host)
-		}
+	err = b.eachPage(ctx, url.Values{"list-type": {"2"}, "prefix": {prefix}}, "ListBucketResult", func(page document) {
 		for _, o := range page.Contents {
 			if strings.HasPrefix(o.Key, prefix) {
 				all = append(all, o)
 			}
 		}
-		if !page.IsTruncated {
-			return all, nil
-		}
-		query.Set("continuation-token", next)
+	})
+	if err != nil {
+		return nil, err
 	}
-	return nil, fmt.Errorf("%s has more than %d objects: give a longer prefix, or delete some", b.URL(prefix), maxObjects)
+	return all, nil
+}
+
+// version is a version of an object, or a delete marker.
+type version struct {
+	Object
+	IsLatest bool
+}
+
+// ListHidden returns the objects whose keys begin with prefix, and that a delete marker hides. It
+// returns none if the service or the access key cannot list versions.
+func (b *Bucket) ListHidden(ctx context.Context, prefix string) (all []Object, err error) {
+	marked := map[string]bool{}
+	err = b.eachPage(ctx, url.Values{"versions": {""}, "prefix": {prefix}}, "ListVersionsResult", func(page document) {
+		for _, marker := range page.DeleteMarkers {
+			if marker.IsLatest && strings.HasPrefix(marker.Key, prefix) {
+				marked[marker.Key] = true
+			}
+		}
+		for _, v := range page.Versions { // the newest of each key comes first
+			if marked[v.Key] {
+				all = append(all, v.Object)
+				delete(marked, v.Key)
+			}
+		}
+	})
+	if isUnsupported(err) || errors.Is(err, ErrDenied) {
+		return all, nil
+	}
+	return all, err
+}
+
+// asPrefix returns the prefix of the keys below a folder.
+func asPrefix(folder string) string {
+	if folder = strings.TrimSuffix(folder, "/"); folder == "" {
+		return ""
+	}
+	return folder + "/"
 }

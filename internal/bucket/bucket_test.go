@@ -76,7 +76,7 @@ func FuzzAnswers(f *testing.F) {
 		if code := decodeErrorCode(bytes.NewReader(body)); code != "" && !endpoint.IsWord(code) {
 			t.Errorf("the code %q would be in a message", code)
 		}
-		if page, err := decodeListPage(bytes.NewReader(body)); err == nil && page.XMLName.Local != "ListBucketResult" {
+		if page, err := decodeDocument(bytes.NewReader(body), "ListBucketResult"); err == nil && page.XMLName.Local != "ListBucketResult" {
 			t.Errorf("%q counts as a list", body)
 		}
 	})

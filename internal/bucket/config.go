@@ -5,10 +5,12 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"net/url"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -28,6 +30,37 @@ type Config struct {
 	Name            string
 	CAFile          string // "": the CAs of the system
 	CredentialsFile string // with one access key, see textfile.ParseAccessKey
+	NameInHost      bool   // requests go to NAME.ENDPOINT, and not to ENDPOINT/NAME
+	Encryption      string // the header x-amz-server-side-encryption; "": none
+	KMSKey          string // the service's key for that encryption; "": its default
+}
+
+// CheckNameInHost returns an error if the name of the bucket cannot be put before the endpoint.
+func (c Config) CheckNameInHost() error {
+	if u, err := url.Parse(c.Endpoint); c.NameInHost && err == nil && net.ParseIP(u.Hostname()) != nil {
+		return errors.New("the name of the bucket cannot be put before an IP address: give an endpoint with a host name")
+	}
+	return nil
+}
+
+// CheckEncryption returns an error unless Encryption is empty, or a method that S3 knows.
+func (c Config) CheckEncryption() error {
+	if !slices.Contains([]string{"", "AES256", "aws:kms", "aws:kms:dsse"}, c.Encryption) {
+		return fmt.Errorf("%q is not an encryption of S3: give AES256, aws:kms or aws:kms:dsse", c.Encryption)
+	}
+	return nil
+}
+
+// CheckKMSKey returns an error unless KMSKey is empty, or names a key for Encryption.
+func (c Config) CheckKMSKey() error {
+	switch {
+	case c.KMSKey == "":
+	case !strings.HasPrefix(c.Encryption, "aws:kms"):
+		return errors.New("a KMS key needs the encryption aws:kms or aws:kms:dsse")
+	case !validKMSKey.MatchString(c.KMSKey):
+		return errors.New("the KMS key is not an id, an alias or an ARN: use only letters, digits and . _ - / :, without spaces")
+	}
+	return nil
 }
 
 const scheme = "s3://"
@@ -62,6 +95,7 @@ func ParseEndpoint(text string) (*url.URL, error) {
 
 var (
 	validName   = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]$`)
+	validKMSKey = regexp.MustCompile(`^[\w./:-]{1,1000}$`)
 	validPrefix = regexp.MustCompile(`^([\w-][\w.-]*(/|$))*$`)
 )
 

@@ -1,0 +1,166 @@
+package bucket
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"tumbler/backup"
+)
+
+const (
+	// candidates is how many objects of each folder Newest examines, by name and again by the time
+	// of the upload. The two orders come from different clocks, and one of them may have been
+	// wrong. A node usually keeps fewer, so Newest also sees a backup from before the node was set
+	// back.
+	candidates = 100
+	// clockSlack is by how many seconds the backups of two nodes may be out of order in one
+	// history.
+	clockSlack = 60
+)
+
+// Newest returns the backup below a folder that is latest in the log of the latest incarnation. It
+// also returns the objects that it has left out: damaged and archived ones, and a later one that a
+// delete marker hides. It returns a *HistoriesError if another history has later backups. It also
+// fails if the service does not send a candidate, or if there are backups of several instances.
+func (b *Bucket) Newest(ctx context.Context, folder string) (newest Backup, skipped []Backup, err error) {
+	all, err := b.ListBackups(ctx, folder)
+	if err != nil {
+		return newest, nil, err
+	}
+	var good []Backup
+	for _, found := range b.Describe(ctx, candidatesAmong(all)...) {
+		switch {
+		case found.IsInvalid() || errors.Is(found.Err, ErrArchived):
+			skipped = append(skipped, found)
+		case errors.Is(found.Err, ErrNotFound): // its node has just deleted it
+		case found.Err != nil:
+			return Backup{}, nil, fmt.Errorf("reading %s: %w", b.URL(found.Key), found.Err)
+		case len(good) > 0 && found.Manifest.Instance != good[0].Manifest.Instance:
+			return Backup{}, nil, fmt.Errorf("there are backups of several instances, such as %s and %s: give a longer prefix, or one object",
+				b.URL(good[0].Key), b.URL(found.Key))
+		default:
+			good = append(good, found)
+		}
+	}
+	if len(good) > 0 {
+		newest = slices.MaxFunc(good, byLog)
+	}
+	skipped = append(skipped, b.hiddenAfter(ctx, folder, newest.Object)...)
+	if len(good) == 0 {
+		return newest, skipped, fmt.Errorf("there is no readable backup (*%s) below this prefix: check the URL, "+
+			"and whether the backups are archived or behind delete markers (docs/operate/buckets.md)", backup.Suffix)
+	}
+	if rivals := rivalsOf(newest, good); len(rivals) > 0 {
+		return Backup{}, skipped, &HistoriesError{append(rivals, newest), b.config}
+	}
+	return newest, skipped, nil
+}
+
+func byName(x, y Object) int   { return cmp.Compare(path.Base(x.Key), path.Base(y.Key)) }
+func byUpload(x, y Object) int { return cmp.Or(x.LastModified.Compare(y.LastModified), byName(x, y)) }
+
+func byLog(x, y Backup) int {
+	m, n := x.Manifest, y.Manifest
+	return cmp.Or(cmp.Compare(m.Incarnation, n.Incarnation), cmp.Compare(m.Index, n.Index), cmp.Compare(m.CreatedAt, n.CreatedAt))
+}
+
+func candidatesAmong(all []Object) (chosen []Object) {
+	for _, order := range []func(x, y Object) int{byName, byUpload} {
+		slices.SortFunc(all, order)
+		seen := map[string]int{}
+		for _, o := range slices.Backward(all) {
+			if seen[path.Dir(o.Key)]++; seen[path.Dir(o.Key)] <= candidates && !slices.Contains(chosen, o) {
+				chosen = append(chosen, o)
+			}
+		}
+	}
+	return chosen
+}
+
+// hiddenAfter returns the last backup that a delete marker hides, if it was uploaded after newest.
+// Earlier ones are normal: the nodes have deleted them.
+func (b *Bucket) hiddenAfter(ctx context.Context, folder string, newest Object) (found []Backup) {
+	hidden, err := b.ListHidden(ctx, asPrefix(folder))
+	hidden = slices.DeleteFunc(hidden, func(o Object) bool {
+		return !strings.HasSuffix(o.Key, backup.Suffix) || byUpload(o, newest) <= 0
+	})
+	if len(hidden) > 0 {
+		return []Backup{{Object: slices.MaxFunc(hidden, byUpload), Err: ErrHidden}}
+	} else if err != nil {
+		return []Backup{{Object: Object{Key: asPrefix(folder)}, Err: fmt.Errorf("%w: %w", ErrMarkersUnknown, err)}}
+	}
+	return nil
+}
+
+// ErrMarkersUnknown is the error of a folder among the objects that Newest has left out.
+var ErrMarkersUnknown = errors.New("cannot check whether delete markers hide newer backups")
+
+// writer identifies a crypto unit in one incarnation of a cluster.
+type writer struct {
+	cluster     string
+	incarnation uint32
+	unit        string
+}
+
+func writerOf(b Backup) writer {
+	w := writer{cluster: b.Manifest.Cluster, incarnation: b.Manifest.Incarnation}
+	if b.Manifest.Unit != nil {
+		w.unit = b.Manifest.Unit.Identity
+	}
+	return w
+}
+
+// rivalsOf returns the backups that come before newest in the log, but were made too late to be
+// its ancestors: the last one of each writer, with the latest first.
+func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
+	slices.SortFunc(all, func(x, y Backup) int {
+		return cmp.Or(cmp.Compare(y.Manifest.CreatedAt, x.Manifest.CreatedAt), byLog(y, x))
+	})
+	own, first, seen := writerOf(newest), newest, map[writer]bool{}
+	for _, b := range all {
+		if writerOf(b) == own {
+			first = b
+		}
+	}
+	for _, b := range all {
+		w, limit := writerOf(b), newest.Manifest.CreatedAt
+		switch {
+		case w.cluster != own.cluster || w.incarnation != own.incarnation:
+			limit = first.Manifest.CreatedAt // a cluster that was really lost has written nothing since
+		case w != own:
+			limit += clockSlack
+		}
+		if b.Manifest.CreatedAt > limit && !seen[w] {
+			rivals, seen[w] = append(rivals, b), true
+		}
+	}
+	return rivals
+}
+
+// HistoriesError means that the backups below a prefix are from several histories of an instance,
+// so that a person must choose.
+type HistoriesError struct {
+	Candidates []Backup // the last one has the highest incarnation and index
+	config     Config
+}
+
+func (e *HistoriesError) Error() string {
+	var text strings.Builder
+	text.WriteString("the backups are from several histories, and each of these may have keys that the others lack:\n")
+	for _, b := range e.Candidates {
+		m := b.Manifest
+		fmt.Fprintf(&text, "    %s\n      made %s, incarnation %d, index %d, %d keys\n", e.config.URL(b.Key),
+			m.Time().UTC().Format(time.RFC3339), m.Incarnation, m.Index, m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11)
+	}
+	fmt.Fprintf(&text, "The cause is a practice with --lost, machines that were set back to a snapshot, or a wrong clock. "+
+		"In place of the prefix, give the URL of the backup from the cluster that your programs have used last. "+
+		"Restore it with --incarnation %d or higher, and with --keys-from URL for each other one of its incarnation. See docs/operate/buckets.md",
+		uint64(e.Candidates[len(e.Candidates)-1].Manifest.Incarnation)+1)
+	return text.String()
+}
