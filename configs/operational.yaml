@@ -159,6 +159,12 @@ audit:
 #   #   region: eu-central-1
 #   #   # The folder in the bucket. Each instance needs its own. Default: none.
 #   #   prefix: tumbler/production
+#   #   # With true, requests go to NAME.ENDPOINT instead of ENDPOINT/NAME.
+#   #   name_in_host: false
+#   #   # For a bucket that demands a header for encryption: AES256, aws:kms or aws:kms:dsse. The
+#   #   # last two can name a key of the service. Default: no header.
+#   #   encryption: aws:kms
+#   #   kms_key: alias/backups
 
 # How this node makes sure that programs get the current state. "lease" answers from the node's own
 # state, and is several times as fast. It assumes that the machine is never stopped together with

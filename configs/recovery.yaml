@@ -157,6 +157,12 @@ backup:
   #   region: eu-central-1
   #   # The folder in the bucket. Each instance needs its own. Default: none.
   #   prefix: tumbler/production
+  #   # With true, requests go to NAME.ENDPOINT instead of ENDPOINT/NAME.
+  #   name_in_host: false
+  #   # For a bucket that demands a header for encryption: AES256, aws:kms or aws:kms:dsse. The
+  #   # last two can name a key of the service. Default: no header.
+  #   encryption: aws:kms
+  #   kms_key: alias/backups
 
 # How a node makes sure that programs get the current state: see docs/operate/reads.md. A recovery
 # node serves no programs, so it ignores this.

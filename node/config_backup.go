@@ -36,6 +36,13 @@ type BackupBucket struct {
 	Name string `yaml:"name"`
 	// Prefix is the folder of this instance in the bucket. Default: none.
 	Prefix string `yaml:"prefix"`
+	// NameInHost sends requests to NAME.ENDPOINT. Default: to ENDPOINT/NAME.
+	NameInHost bool `yaml:"name_in_host,omitempty"`
+	// Encryption asks the service to encrypt each object: AES256, aws:kms or aws:kms:dsse. Default:
+	// the bucket decides.
+	Encryption string `yaml:"encryption,omitempty"`
+	// KMSKey is the id or ARN of the service's key for aws:kms. Default: the service chooses.
+	KMSKey string `yaml:"kms_key,omitempty"`
 }
 
 // forSchedule returns nil if there is no bucket.
@@ -45,6 +52,7 @@ func (b *BackupBucket) forSchedule() *schedule.BucketConfig {
 	}
 	return &schedule.BucketConfig{Prefix: b.Prefix, Config: bucket.Config{
 		Endpoint: b.Endpoint, Region: b.Region, Name: b.Name, CAFile: b.CA, CredentialsFile: b.CredentialsFile,
+		NameInHost: b.NameInHost, Encryption: b.Encryption, KMSKey: b.KMSKey,
 	}}
 }
 
@@ -81,6 +89,10 @@ func (v *validation) checkBucket(b BackupBucket) {
 	check("endpoint", err)
 	check("name", bucket.CheckName(b.Name))
 	check("prefix", bucket.CheckPrefix(b.Prefix))
+	config := b.forSchedule()
+	check("name_in_host", config.CheckNameInHost())
+	check("encryption", config.CheckEncryption())
+	check("kms_key", config.CheckKMSKey())
 	if b.Region != "" && !endpoint.IsWord(b.Region) {
 		v.addProblem("backup.bucket.region", "%q is not a region such as eu-central-1", b.Region)
 	}

@@ -83,6 +83,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 				Action: ceremony.Action(s, restore),
 			},
 			acceptCommand(s),
+			checkBucketCommand(s),
 		},
 	}
 }

@@ -14,27 +14,14 @@ import (
 
 	"tumbler/backup"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/bucketflags"
 	"tumbler/internal/bucket"
 )
 
-const (
-	flagBucketEndpoint    = "bucket-endpoint"
-	flagBucketCA          = "bucket-ca"
-	flagBucketCredentials = "bucket-credentials"
-	flagBucketRegion      = "bucket-region"
+const urlHelp = "A backup can be in a bucket: s3://BUCKET/KEY.tumbler is one object, and s3://BUCKET/PREFIX the newest backup below the prefix.\n" +
+	"The command downloads it to $TMPDIR, and deletes it there at the end.\n"
 
-	urlHelp = "A backup can be in a bucket: s3://BUCKET/KEY.tumbler is one object, and s3://BUCKET/PREFIX the newest backup below the prefix.\n" +
-		"The command downloads it to $TMPDIR, and deletes it there at the end.\n"
-)
-
-func bucketFlags() []urfave.Flag {
-	return []urfave.Flag{
-		command.StringFlag(flagBucketEndpoint, "`URL` of the S3 service, for a backup in a bucket"),
-		command.StringFlag(flagBucketCredentials, "`FILE` with aws_access_key_id and aws_secret_access_key for the bucket"),
-		command.StringFlag(flagBucketCA, "PEM `FILE` with the CA of the S3 service. Default: the CAs of the system"),
-		command.StringFlag(flagBucketRegion, "`REGION` of the bucket. Default: "+bucket.DefaultRegion),
-	}
-}
+func bucketFlags() []urfave.Flag { return bucketflags.ForReading() }
 
 // download calls fetch for each location.
 func download(ctx context.Context, i *command.Invocation, locations ...*string) error {
@@ -52,13 +39,9 @@ func fetch(ctx context.Context, i *command.Invocation, location *string) (source
 	if !bucket.IsURL(*location) {
 		return *location, nil
 	}
-	name, key := bucket.SplitURL(*location)
-	config := bucket.Config{
-		Name: name, Endpoint: i.String(flagBucketEndpoint, ""), Region: i.String(flagBucketRegion, ""),
-		CAFile: i.String(flagBucketCA, ""), CredentialsFile: i.String(flagBucketCredentials, ""),
-	}
-	if config.Endpoint == "" || config.CredentialsFile == "" {
-		return "", i.UsageErrorf("a backup in a bucket needs --%s and --%s", flagBucketEndpoint, flagBucketCredentials)
+	config, key, err := bucketflags.Read(i, *location)
+	if err != nil {
+		return "", err
 	}
 	b, err := bucket.Open(config)
 	if err != nil {
@@ -66,10 +49,8 @@ func fetch(ctx context.Context, i *command.Invocation, location *string) (source
 	}
 	defer b.Close()
 	if !strings.HasSuffix(key, backup.Suffix) {
-		newest, invalid, err := b.Newest(ctx, key)
-		for _, skipped := range invalid {
-			command.PrintWarning(i.Streams.Err, "%s is left out, and may be newer: %v", b.URL(skipped.Key), skipped.Err)
-		}
+		newest, skipped, err := b.Newest(ctx, key)
+		warnAboutSkipped(i, b, newest, skipped)
 		if err != nil {
 			return "", fmt.Errorf("%s: %w", *location, err)
 		}
@@ -78,7 +59,7 @@ func fetch(ctx context.Context, i *command.Invocation, location *string) (source
 	}
 	dir, err := os.MkdirTemp("", "tumbler-download-") // mode 0700
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("cannot download the backup: %w: set TMPDIR to a directory that has space for it", err)
 	}
 	i.AtEnd(func() error { return os.RemoveAll(dir) })
 	*location = filepath.Join(dir, path.Base(key))
@@ -86,6 +67,25 @@ func fetch(ctx context.Context, i *command.Invocation, location *string) (source
 		return "", fmt.Errorf("downloading %s: %w", b.URL(key), err)
 	}
 	return b.URL(key), nil
+}
+
+// warnAboutSkipped names the objects that could not be read. It only counts older archived ones,
+// because a lifecycle rule makes many.
+func warnAboutSkipped(i *command.Invocation, b *bucket.Bucket, newest bucket.Backup, skipped []bucket.Backup) {
+	older := 0
+	for _, s := range skipped {
+		switch {
+		case errors.Is(s.Err, bucket.ErrArchived) && s.LastModified.Before(newest.LastModified):
+			older++
+		case errors.Is(s.Err, bucket.ErrMarkersUnknown):
+			command.PrintWarning(i.Streams.Err, "%v", s.Err)
+		default:
+			command.PrintWarning(i.Streams.Err, "%s is left out, and may be newer: %v", b.URL(s.Key), s.Err)
+		}
+	}
+	if older > 0 {
+		command.PrintWarning(i.Streams.Err, "the search has left out %s that the service has archived", command.Plural(older, "older backup"))
+	}
 }
 
 func downloadObject(ctx context.Context, i *command.Invocation, b *bucket.Bucket, key, to string) error {

@@ -58,7 +58,8 @@ func (i *Invocation) checkPaths() error {
 
 // checkLocalPaths applies spelling.CheckLocalPath, except to - and the URLs that the command reads.
 func (i *Invocation) checkLocalPaths(source string, paths []string) error {
-	readsBuckets := slices.ContainsFunc(i.Context.Command.Flags, func(f urfave.Flag) bool { return f.Names()[0] == "bucket-endpoint" })
+	readsBuckets := i.Context.Command.Name != "setup" &&
+		slices.ContainsFunc(i.Context.Command.Flags, func(f urfave.Flag) bool { return f.Names()[0] == "bucket-endpoint" })
 	for _, path := range paths {
 		if source == "--socket" {
 			path = strings.TrimPrefix(path, "unix://")

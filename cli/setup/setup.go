@@ -21,6 +21,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
+	"tumbler/cli/internal/bucketflags"
 	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node"
@@ -36,9 +37,11 @@ func Command(s command.Streams) *urfave.Command {
 			"writes the configuration, the keys and the certificate, starts the service, and waits until the node is a member of the cluster. Then it " +
 			"deletes the invitation. - reads the invitation from standard input.\n\n" +
 			"At a terminal, the command offers to seal the node with the TPM, if the machine has one. Otherwise it makes a key file, unless you give --sealing tpm.\n\n" +
+			"With --bucket, a recovery node copies its backups to a bucket of an S3 service. The command tries the bucket first. It also adds one to a node that is set up, and restarts that node.\n\n" +
 			"Without an invitation, the command starts the node of this machine, and shows its fingerprint and what is left to do.\n\n" +
 			"Examples:\n   tumbler setup invite node-1 node-2 --recovery node-3\n   sudo tumbler setup node-1.invite\n" +
-			"   sudo tumbler setup node-2.invite --sealing tpm --spare-public-key spare.pub\n   sudo tumbler setup --certificate node-1.pem",
+			"   sudo tumbler setup node-2.invite --sealing tpm --spare-public-key spare.pub\n   sudo tumbler setup --certificate node-1.pem\n" +
+			"   sudo tumbler setup node-3.invite --bucket s3://backups/tumbler --bucket-endpoint https://s3.example.com --bucket-credentials bucket.credentials",
 		Flags: slices.Concat([]urfave.Flag{
 			command.StringFlag("certificate", "install the node's certificate from this `FILE`: a renewed one, or one from your own CA"),
 			command.StringFlag("sealing", "`TYPE` of sealing, which protects the master keys while the node is off: keyfile or tpm"),
@@ -48,7 +51,8 @@ func Command(s command.Streams) *urfave.Command {
 			command.StringFlag("config-dir", "`DIRECTORY` for the configuration and the keys, "+usualPlaces.Config+" by default. With another one, you start the node yourself"),
 			command.StringFlag("data-dir", "`DIRECTORY` for the data, "+usualPlaces.Data+" by default. The systemd unit must be allowed to write there: see docs/operate/packages.md"),
 			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default. The systemd unit must be allowed to write there"),
-		}, command.OutputFlags()),
+			command.StringFlag(flagBucket, "copy the backups to this `URL`: s3://BUCKET/PREFIX"),
+		}, bucketflags.ForWriting(), command.OutputFlags()),
 		Subcommands: []*urfave.Command{inviteCommand(s)},
 		Action:      command.Action(s, setUp),
 	}
@@ -77,7 +81,11 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 		}
 	}
 	m, path := newMachine(at), i.Args[0]
-	config, err := writeFiles(i, m, path)
+	copies, err := chooseBucket(i)
+	if err != nil {
+		return err
+	}
+	config, err := writeFiles(ctx, i, m, path, copies)
 	if err == nil && m.uid >= 0 { // root sets up the service
 		err = allowTPM(ctx, config.Sealing)
 	}
@@ -98,9 +106,15 @@ func setUp(ctx context.Context, i *command.Invocation) (err error) {
 	case i.Bool("no-start"):
 		out.Next = startSteps(m)
 	default:
-		if err := startAndWait(ctx, i, m, config, path != "", &out); err != nil {
+		if err := startAndWait(ctx, i, m, config, path != "" || copies.isNew(), &out); err != nil {
 			return err
 		}
+	}
+	if copies.isNew() && path == "" && !out.Member {
+		out.Next = append(out.Next, "If the node is running, restart it, so that it uses the bucket.")
+	}
+	if copies != nil {
+		out.Next = append(out.Next, "The node copies its backups to "+copies.URL(copies.prefix)+".", "Keep that URL, the endpoint and the credentials in another place, for a restore.")
 	}
 	if s := config.Sealing; s.Type == node.SealingTPM && s.SparePublicKey == "" {
 		out.Next = append(out.Next, "The node has no spare key, so its backups are lost with its TPM.", "To add one, see docs/operate/sealing.md.")
@@ -133,8 +147,8 @@ func (r result) print(w io.Writer) {
 }
 
 // writeFiles writes the files for the invitation at path, unless path is "", and installs the
-// certificate of --certificate. It returns the node's configuration.
-func writeFiles(i *command.Invocation, m machine, path string) (config node.Config, err error) {
+// bucket, if any, and the certificate of --certificate. It returns the node's configuration.
+func writeFiles(ctx context.Context, i *command.Invocation, m machine, path string, copies *bucketChoice) (config node.Config, err error) {
 	isSetUp := exists(m.file(configFile))
 	switch {
 	case path == "" && !isSetUp:
@@ -144,13 +158,13 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 	case isSetUp && hasSealingFlag(i) && !m.isSealedAsAsked(i):
 		return config, i.UsageErrorf("this machine is set up with another sealing, and nothing was changed: edit %s as docs/operate/sealing.md says", m.file(configFile))
 	}
+	var v invitation
 	if path != "" {
 		data, err := i.ReadText(path)
 		if err != nil {
 			return config, err
 		}
-		v, err := decodeInvitation(data)
-		if err != nil {
+		if v, err = decodeInvitation(data); err != nil {
 			return config, fmt.Errorf("cannot use %s: %w. Copy the file that `tumbler setup invite` has written", path, err)
 		}
 		if !isSetUp {
@@ -158,9 +172,17 @@ func writeFiles(i *command.Invocation, m machine, path string) (config node.Conf
 				return config, err
 			}
 		}
+	}
+	if err := copies.prepare(ctx, i, m, v); err != nil {
+		return config, fmt.Errorf("nothing was changed: %w", err)
+	}
+	if path != "" {
 		if err := m.accept(v); err != nil {
 			return config, err
 		}
+	}
+	if err := copies.install(m); err != nil {
+		return config, err
 	}
 	if config, err = node.LoadConfig(m.file(configFile)); err != nil || !i.Has("certificate") {
 		return config, err
@@ -210,7 +232,7 @@ func startSteps(m machine) []string {
 }
 
 // startAndWait starts the service, if the machine has it, and waits until the node is a member.
-// restart makes a running node start again, so that it reads a new join plan.
+// restart makes a running node start again, so that it reads a new join plan or bucket.
 func startAndWait(ctx context.Context, i *command.Invocation, m machine, config node.Config, restart bool, out *result) error {
 	if err := config.CheckFiles(); err != nil {
 		return err
@@ -237,7 +259,7 @@ func startAndWait(ctx context.Context, i *command.Invocation, m machine, config 
 		return err
 	}
 	out.Member, out.Ready, out.Fingerprint = true, status.NotReady == "", status.Fingerprint
-	if restart {
+	if i.Args[0] != "" { // with an invitation
 		out.Next = []string{"Administrators compare the fingerprint before they give the node the master key."}
 	}
 	if status.NotReady != "" {
