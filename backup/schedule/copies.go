@@ -10,7 +10,6 @@ import (
 	"io/fs"
 	"os"
 	"path"
-	"regexp"
 	"slices"
 	"sync"
 	"time"
@@ -67,6 +66,9 @@ type copier struct {
 	unknown     []bucket.Object        // that are yet to be compared with the cluster, the newest first
 	strangers   map[bucket.Object]bool // only their names are like ours
 	downloads   int
+
+	aborted        time.Time
+	uploadsProblem string
 }
 
 // setQuorum makes the copier count only backups that these administrators can restore.
@@ -156,6 +158,7 @@ func (c *copier) step(ctx context.Context) error {
 		return err
 	}
 	defer b.Close()
+	c.abortUploads(ctx, b, unit, wanted[0]) // first, since the parts may fill the bucket
 	files := make([]*os.File, len(missing))
 	for i, e := range missing { // all at once: the schedule may delete one during the first upload
 		if files[i], err = os.Open(e.path); errors.Is(err, fs.ErrNotExist) {
@@ -172,7 +175,7 @@ func (c *copier) step(ctx context.Context) error {
 		key := c.key(unit, e)
 		cost := processorTime(func() { err = copyFile(ctx, b, key, files[i], e.digest) })
 		if err != nil {
-			if errors.Is(err, errDiffers) {
+			if errors.Is(err, errDiffers) || errors.Is(err, bucket.ErrArchived) {
 				c.unmark(key)
 			}
 			return fmt.Errorf("%s: %w", b.URL(key), err)
@@ -263,106 +266,4 @@ func sumOf(r io.Reader) (sum [sha256.Size]byte, err error) {
 	_, err = io.Copy(h, r)
 	h.Sum(sum[:0])
 	return sum, err
-}
-
-func (c *copier) tidyAndReport(ctx context.Context, b *bucket.Bucket, unit string, wanted []entry) {
-	limited, cancel := context.WithTimeout(ctx, 20*time.Second) // the next copy may be waiting
-	defer cancel()
-	deleted, err := c.tidy(limited, b, unit, wanted)
-	problem := ""
-	if err != nil && ctx.Err() == nil && (deleted == 0 || limited.Err() == nil) {
-		problem = err.Error()
-		c.config.Logger.Warn("cannot delete old backups in the bucket, will try again", "error", err)
-	}
-	c.tidyAt, c.isForbidden = time.Now().Add(tidyInterval), errors.Is(err, bucket.ErrDenied)
-	if c.tidied = time.Now(); len(c.verdicts.findings()) > 0 && !c.isForbidden { // so that a warning ends soon after its cause
-		c.tidyAt = time.Now().Add(reviewRetry)
-	}
-	c.change(func(s *BucketStatus) { s.DeleteError = problem })
-}
-
-// ownName matches the result of nameOf.
-var ownName = regexp.MustCompile(`^(\d{8}T\d{6}Z)-node-\d+-[0-9a-f]{8}(|-extra|-damaged)\.tumbler$`)
-
-// tidy deletes the unit's surplus copies, and notices if a wanted one has disappeared. The bucket
-// must have had all wanted backups.
-func (c *copier) tidy(ctx context.Context, b *bucket.Bucket, unit string, wanted []entry) (deleted int, err error) {
-	all, err := b.ListBackups(ctx, c.folder(unit))
-	if err != nil {
-		return 0, fmt.Errorf("listing %s: %w", b.URL(c.folder(unit)), err)
-	}
-	objects, own := map[string]bucket.Object{}, []entry(nil)
-	for _, o := range all {
-		if parts := ownName.FindStringSubmatch(path.Base(o.Key)); parts != nil && path.Dir(o.Key) == c.folder(unit) {
-			made, _ := time.Parse(timeInName, parts[1]) // with an impossible time it is the oldest
-			objects[parts[0]], own = o, append(own, entry{name: parts[0], made: made, kind: kind(parts[2])})
-		}
-	}
-	c.noteObjects(b, objects)
-	for _, e := range wanted {
-		if _, found := objects[e.name]; !found {
-			c.forget(c.key(unit, e))
-			return 0, nil
-		}
-	}
-	// The wanted backups are the newest, even if a wrong clock has given others later names.
-	isWanted := func(e entry) bool {
-		return slices.ContainsFunc(wanted, func(w entry) bool { return w.name == e.name })
-	}
-	own = slices.DeleteFunc(own, func(e entry) bool { return isWanted(e) || !c.verdicts.isOfThisHistory(e) })
-	for _, e := range slices.Backward(wanted) {
-		if e.kind != damaged {
-			own = append(own, e)
-		}
-	}
-	position := func(e entry) int64 {
-		if !isWanted(e) && e.made.After(wanted[0].made) {
-			return 0
-		}
-		return e.made.Unix()
-	}
-	slices.SortStableFunc(own, func(x, y entry) int { return cmp.Compare(position(x), position(y)) })
-	refusals := 0
-	for _, e := range slices.DeleteFunc(surplus(own, c.config.Keep, c.config.Every), isWanted) {
-		found := b.Describe(ctx, objects[e.name])[0]
-		if found.IsInvalid() || found.Err == nil && !isOwn(found.Manifest, found.Digest, unit, e) {
-			continue // only its name is like ours
-		}
-		if found.Manifest.Index > wanted[0].index {
-			continue // the directory has lost this backup, and no newer one is in the bucket yet
-		}
-		failed := found.Err
-		if failed == nil {
-			failed = b.Delete(ctx, found.Key)
-		}
-		if failed == nil || errors.Is(failed, bucket.ErrNotFound) {
-			deleted++
-			continue
-		}
-		err = cmp.Or(err, fmt.Errorf("deleting %s: %w", b.URL(found.Key), failed))
-		if refusals++; refusals == maxRefusals {
-			break
-		}
-	}
-	return deleted, err
-}
-
-func isOwn(m backup.Manifest, digest backup.Digest, unit string, e entry) bool {
-	return m.Unit != nil && m.Unit.Identity == unit && nameOf(m, digest, e.kind) == e.name
-}
-
-// forget makes the next step copy an object again, which somebody has deleted.
-func (c *copier) forget(key string) {
-	c.config.Logger.Warn("a backup has disappeared from the bucket, will copy it again", "object", c.config.Bucket.URL(key))
-	c.copied = slices.DeleteFunc(c.copied, func(other string) bool { return other == key })
-	c.unmark(key)
-}
-
-// unmark makes an object no longer count.
-func (c *copier) unmark(key string) {
-	c.change(func(s *BucketStatus) {
-		if s.Object == c.config.Bucket.URL(key) {
-			s.Mark, s.Object, s.Waiting = Mark{}, "", c.config.Now()
-		}
-	})
 }

@@ -206,6 +206,13 @@ func TestBucket(t *testing.T) {
 	run("BackupsOfAnotherHistoryStay", testAnotherHistory)
 	run("OnlyABackupOfThePresentQuorumCounts", testNewAdministrators)
 	run("DamageIsFound", testDamageIsFound)
+	run("AStartAbortsOnlyItsOwnUploads", func(t *testing.T, b *bucketTest) {
+		b.stop()
+		foreign := t.Name() + "/unit-other/cut.tumbler"
+		must(t, errors.Join(server.Send(http.MethodPost, b.key("cut.tumbler?uploads"), ""), server.Send(http.MethodPost, foreign+"?uploads", "")))
+		b.start(b.config)
+		b.waitFor("the abort", func(Status) bool { return slices.Equal(server.Uploads(), []string{foreign}) })
+	})
 	run("NothingIsOverwritten", func(t *testing.T, b *bucketTest) {
 		name, _ := backupOf(t, &busyNode{unit: "own"}, 2, extra)
 		must(t, server.Send(http.MethodPut, b.key(name), "other"))
