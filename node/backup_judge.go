@@ -40,6 +40,8 @@ func (n backupJudge) CheckHistory(ctx context.Context, state io.Reader, scratch 
 	defer present.Close()
 	if err = rescue.CheckFollows(present, saved); errors.Is(err, fsm.ErrOtherHistory) {
 		return fmt.Errorf("%w%s", schedule.ErrOtherHistory, strings.TrimPrefix(err.Error(), fsm.ErrOtherHistory.Error()))
+	} else if errors.Is(err, rescue.ErrDeletedOrLost) {
+		return fmt.Errorf("%w: %w", schedule.ErrUndecided, err)
 	}
 	return err
 }

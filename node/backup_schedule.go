@@ -47,7 +47,7 @@ func (n *Node) backupReport() *client.BackupSchedule {
 	s := n.backups.Status()
 	report := &client.BackupSchedule{
 		EverySeconds: int64(n.config.Backup.Every.Seconds()), Last: s.Last, File: s.File, Due: s.Due.UTC(), Error: s.Error,
-		Index: s.Index, Keys: s.Keys, NewKeysWithinSeconds: int64(s.NewKeysWithin.Seconds()),
+		Index: s.Index, Keys: s.Keys, NewKeysWithinSeconds: int64(s.NewKeysWithin.Seconds()), Unconfirmed: s.Index == 0 && !s.Last.IsZero(),
 	}
 	addBackupFindings(report, n.backups.Findings())
 	if b := s.Bucket; b != nil {

@@ -231,7 +231,9 @@ func (n *Node) reloadSealingKeys() {
 		n.log.Error("cannot use the changed sealing keys, still using the previous ones", "file", path, "error", err)
 		return
 	}
-	n.isSealedAsConfigured.Store(true)
+	if n.isSealedAsConfigured.Store(true); n.sealer.NeedsReseal() { // that is about the replaced file
+		n.sealedSince.Store(n.unit.Status().Generation)
+	}
 	n.log.Info("the crypto unit's file is encrypted with the first key of sealing.key_file: you can remove the other keys from it, "+
 		"but keep a copy for the backups that need them", "file", path)
 }

@@ -43,12 +43,13 @@ func (u *savedUpTo) add(made time.Time, index, keys uint64, within int64) {
 }
 
 // Unsaved returns the keys that are in no scheduled backup. For a member that is down it uses the
-// last report. It returns nil if no member is known to have a schedule, or if one does not say how far its backups reach: it has an old release, or still compares them with the cluster.
+// last report. It returns nil if no member is known to have a schedule, or if one has a release
+// that does not say how far its backups reach.
 func (s *Server) Unsaved(v *fsm.View) *client.Unsaved {
 	var anywhere, inBucket savedUpTo
 	for _, m := range s.backend.Cluster.Members() {
 		b := m.Backups
-		if b == nil {
+		if b == nil || b.Unconfirmed {
 			continue
 		}
 		if b.Index == 0 && !b.Last.IsZero() {
@@ -119,7 +120,8 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 			warn("node %d has damaged backups (%d), such as %s: check that disk or bucket, and delete them", b.Node, f.Count, f.Location)
 		}
 		if f := b.Unchecked; f.Count > 0 {
-			warn("node %d cannot compare some backups with the cluster (%d), keeps them, and will try again: %s: %s", b.Node, f.Count, f.Location, f.Reason)
+			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d keeps backups that it cannot compare with the cluster (%d), such as %s: %s. "+
+				"Delete them when they are old, unless machines were set back", b.Node, f.Count, f.Location, f.Reason))
 		}
 		c := b.Bucket
 		if c == nil {

@@ -85,6 +85,8 @@ type BackupSchedule struct {
 	NewKeysWithinSeconds int64         `json:"new_keys_within_seconds,omitempty"`
 	Bucket               *BackupBucket `json:"bucket,omitempty"` // nil: the node has none
 
+	Unconfirmed bool `json:"unconfirmed,omitempty"` // the node has yet to compare Last with the cluster
+
 	// The node neither counts nor deletes these backups.
 	OtherHistory BackupFinding `json:"other_history,omitzero"` // they have changes that the cluster lacks
 	Damaged      BackupFinding `json:"damaged,omitzero"`

@@ -175,12 +175,11 @@ func (c *copier) step(ctx context.Context) error {
 		key := c.key(unit, e)
 		cost := processorTime(func() { err = copyFile(ctx, b, key, files[i], e.digest) })
 		if err != nil {
-			if errors.Is(err, errDiffers) || errors.Is(err, bucket.ErrArchived) {
-				c.unmark(key)
-			}
+			c.noteFailure(e, key, err)
 			return fmt.Errorf("%s: %w", b.URL(key), err)
 		}
 		c.copied = append(c.copied, key)
+		c.verdicts.note(e.name, b.URL(key), nil)
 		c.noteCopied(unit, e, b.URL(key), cost)
 	}
 	if c.wantsReview() {
@@ -190,6 +189,23 @@ func (c *copier) step(ctx context.Context) error {
 		c.tidyAndReport(ctx, b, unit, wanted)
 	}
 	return nil
+}
+
+// noteFailure makes an object no longer count if the failure of its copy shows that it is useless.
+func (c *copier) noteFailure(e entry, key string, err error) {
+	if errors.Is(err, errDiffers) {
+		err = backup.ErrDamaged
+	} else if !errors.Is(err, bucket.ErrArchived) {
+		return
+	}
+	c.unmark(key)
+	c.verdicts.note(e.name, c.config.Bucket.URL(key), err)
+}
+
+// hasBadCopy reports whether only a new backup can replace the copy of a backup. A bucket that
+// spoils every copy causes at most one backup an hour.
+func (c *copier) hasBadCopy(unit string, e entry) bool {
+	return c != nil && c.verdicts.at(c.config.Bucket.URL(c.key(unit, e))).err != nil && c.config.Now().Sub(e.made) > time.Hour
 }
 
 func (c *copier) noteCopied(unit string, e entry, url string, cost time.Duration) {

@@ -61,7 +61,7 @@ func (s *Schedule) InBucket(ctx context.Context) (kept []Kept, err error) {
 	for _, found := range b.Describe(ctx, all...) {
 		if found.Err == nil {
 			kept = append(kept, Kept{b.URL(found.Key), found.Digest, found.Manifest})
-		} else if err == nil && !found.IsInvalid() && !errors.Is(found.Err, bucket.ErrNotFound) && !errors.Is(found.Err, bucket.ErrArchived) {
+		} else if err == nil && !found.IsInvalid() && !errors.Is(found.Err, bucket.ErrNotFound) {
 			err = fmt.Errorf("reading %s: %w", b.URL(found.Key), found.Err)
 		}
 	}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
 	"path"
 	"path/filepath"
@@ -17,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"tumbler/backup"
+	"tumbler/failpoint"
 	"tumbler/internal/bucket"
 )
 
@@ -24,8 +24,8 @@ import (
 // that the present quorum can restore with the present sealing key.
 func (s *Schedule) confirm(ctx context.Context, dir directory, present Quorum) {
 	s.last, s.lastRegular, s.lastDamaged = entry{}, entry{}, entry{}
-	s.protectDamaged(ctx, dir)
-	own, _ := dir.list() // if the directory cannot be read, the first attempt says why
+	_ = s.protectDamaged(ctx, dir) // the next attempt tries again, and says why
+	own, _ := dir.list()           // if the directory cannot be read, the first attempt says why
 	for _, e := range slices.Backward(own) {
 		if e.kind == damaged || e.kind == extra && s.last.path != "" {
 			continue
@@ -40,24 +40,20 @@ func (s *Schedule) confirm(ctx context.Context, dir directory, present Quorum) {
 			break
 		}
 	}
-	s.isConfirmed, s.reviewAt = true, time.Time{}
+	s.isConfirmed, s.mustPrune, s.reviewAt = true, false, time.Time{}
 	s.publishLast()
 }
 
 // protectDamaged gives the backup with damaged keys a name of its own, unless it is of this
 // history. The next attempt would replace or delete it.
-func (s *Schedule) protectDamaged(ctx context.Context, dir directory) {
-	file, err := backup.Open(dir.damagedPath())
-	if err != nil {
-		return
-	}
-	defer file.Close()
-	e, isOwn := dir.entryOf(file, damaged)
-	if isOwn && !s.verdicts.isOfThisHistory(e) && s.config.compare(ctx, file, dir.workDir()) != nil {
-		if err := os.Link(dir.damagedPath(), e.path); err != nil && !errors.Is(err, fs.ErrExist) {
-			s.config.Logger.Error("cannot keep a backup that may be of another history", "error", err)
+func (s *Schedule) protectDamaged(ctx context.Context, dir directory) error {
+	if file, err := backup.Open(dir.damagedPath()); err == nil {
+		defer file.Close()
+		if e, isOwn := dir.entryOf(file, damaged); isOwn && !s.verdicts.isOfThisHistory(e) && s.config.compare(ctx, file, dir.workDir()) != nil {
+			return failpoint.Step("damaged-backup-rename", func() error { return os.Rename(dir.damagedPath(), e.path) })
 		}
 	}
+	return nil
 }
 
 func (s *Schedule) present() (_ Quorum, sealedSince uint64) {
@@ -111,7 +107,7 @@ func (s *Schedule) review(ctx context.Context, dir directory, e entry) verdict {
 	}
 	dropFromCache(e.path)
 	file, err := backup.Open(e.path)
-	if errors.Is(err, backup.ErrFormat) { // it was a backup
+	if _, wasBackup := s.verdicts.ofName(e.name); wasBackup && errors.Is(err, backup.ErrFormat) { // otherwise a later release may have written it
 		err = fmt.Errorf("%w: %w", backup.ErrDamaged, err)
 	}
 	if err == nil {
@@ -122,7 +118,8 @@ func (s *Schedule) review(ctx context.Context, dir directory, e entry) verdict {
 			err = s.config.compare(ctx, file, dir.workDir())
 		}
 	}
-	if s.verdicts.note(e.name, e.path, err); err != nil && ctx.Err() == nil {
+	isNews := s.verdicts.at(e.path).err == nil
+	if s.verdicts.note(e.name, e.path, err); isNews && err != nil && ctx.Err() == nil {
 		s.config.Logger.Warn("a backup does not count", "file", e.path, "error", err)
 	}
 	return s.verdicts.at(e.path)
@@ -154,10 +151,13 @@ func (s *Schedule) reviewNext(ctx context.Context, dir directory) {
 			return
 		}
 	}
-	s.reviewAt = time.Now().Add(min(reviewRetry, s.recheck))
+	if s.mustPrune && s.lastDamaged.path == "" { // the last attempt had to leave the unknown backups
+		s.prune(dir)
+	}
+	s.mustPrune, s.reviewAt = false, time.Now().Add(min(reviewRetry, s.recheck))
 }
 
-// unreadable returns the files with the name of a scheduled backup whose manifest is damaged.
+// unreadable returns the files with the name of a scheduled backup whose manifest it cannot read.
 func (s *Schedule) unreadable(dir directory) (all []entry) {
 	found, _ := os.ReadDir(dir.path)
 	for _, f := range found {
@@ -167,18 +167,18 @@ func (s *Schedule) unreadable(dir directory) (all []entry) {
 		}
 		if file, err := backup.Open(e.path); err == nil {
 			_ = file.Close() // it was only read
-		} else if errors.Is(err, backup.ErrDamaged) || !s.verdicts.at(e.path).at.IsZero() {
+		} else if errors.Is(err, backup.ErrDamaged) || errors.Is(err, backup.ErrFormat) || !s.verdicts.at(e.path).at.IsZero() {
 			all = append(all, e)
 		}
 	}
 	return all
 }
 
-// compare returns an error unless a backup is intact and of this history. It removes work.
+// compare returns an error unless a backup is intact and of this history. It removes work, which needs half the space of a new backup.
 func (c Config) compare(ctx context.Context, file *backup.File, work string) error {
 	defer func() { _ = os.RemoveAll(work) }() // if that fails, its next use says why
 	stop := func(int64) error { return ctx.Err() }
-	if err := cmp.Or(file.Verify(stop), os.RemoveAll(work), os.MkdirAll(work, 0o700), checkSpace(work, file.Manifest.State.Size, c.MinFree)); err != nil {
+	if err := cmp.Or(file.Verify(stop), os.RemoveAll(work), os.MkdirAll(work, 0o700), checkSpace(work, file.Manifest.State.Size/2, c.MinFree)); err != nil {
 		return err
 	}
 	return c.Judge.CheckHistory(ctx, backup.NewProgressReader(file.State(), stop), work)
@@ -235,7 +235,7 @@ func (c *copier) review(ctx context.Context, b *bucket.Bucket, unit string, o bu
 	defer cancel()
 	name, found := path.Base(o.Key), b.Describe(ctx, o)[0]
 	err := found.Err
-	if errors.Is(err, backup.ErrFormat) || err == nil && !isOwn(found.Manifest, found.Digest, unit, entry{name: name, kind: kind(ownName.FindStringSubmatch(name)[2])}) {
+	if err == nil && !isOwn(found.Manifest, found.Digest, unit, entry{name: name, kind: kind(ownName.FindStringSubmatch(name)[2])}) {
 		c.strangers[o] = true
 		return
 	}

@@ -121,6 +121,7 @@ type Schedule struct {
 	lastRegular entry
 	lastDamaged entry // only if it is newer than last
 	isConfirmed bool  // otherwise last and lastRegular are only the newest files
+	mustPrune   bool  // once more, when all files were reviewed
 	reviewAt    time.Time
 }
 
@@ -204,7 +205,7 @@ func (s *Schedule) loop(ctx context.Context) {
 		isOutdated := s.followQuorum(ctx, dir)
 		s.wantCopies(dir)
 		started, k := time.Now(), extra
-		if s.isDue(isOutdated) {
+		if s.isDue(isOutdated || s.copier.hasBadCopy(dir.unit, s.lastRegular)) {
 			k = regular
 		}
 		mustTry := (k == regular || !retryAt.IsZero() && s.config.NewKeysWithin > 0) && started.After(retryAt)
@@ -218,9 +219,9 @@ func (s *Schedule) loop(ctx context.Context) {
 		})
 		s.wantCopies(dir)
 		extraAt = started.Add(s.pace(cost))
+		s.reviewNext(ctx, dir) // also if one attempt follows the other
 		if err == nil || ctx.Err() != nil {
 			retryAt, retry = time.Time{}, firstRetry
-			s.reviewNext(ctx, dir) // also if one backup follows the other
 			continue
 		}
 		wait := min(retry, s.config.Every)
@@ -321,6 +322,9 @@ func (s *Schedule) isDue(outdated bool) (due bool) {
 // attempt writes and checks one backup, and then deletes old ones.
 func (s *Schedule) attempt(ctx context.Context, dir directory, k kind) (path string, err error) {
 	started := time.Now()
+	if err := s.protectDamaged(ctx, dir); err != nil {
+		return "", err
+	}
 	before, _ := s.present()
 	made, err := dir.add(ctx, s.config.Node, s.config.MinFree, k)
 	if made.path != "" {
@@ -337,10 +341,16 @@ func (s *Schedule) attempt(ctx context.Context, dir directory, k kind) (path str
 	}
 	s.setLast(made)
 	s.publishLast()
-	deleted, err := dir.prune(s.config.Keep, s.config.Every, made, s.isSound)
+	s.mustPrune = true
+	deleted := s.prune(dir)
 	s.config.Logger.Info("wrote and checked a backup", "file", made.path, "took", time.Since(started).Round(time.Millisecond).String(), "old_ones_deleted", deleted)
-	if err != nil { // the backup is good nevertheless
+	return made.path, nil
+}
+
+func (s *Schedule) prune(dir directory) (deleted int) {
+	deleted, err := dir.prune(s.config.Keep, s.config.Every, s.last, s.isSound)
+	if err != nil { // the last backup is good nevertheless
 		s.config.Logger.Warn("cannot delete an old backup, will try again after the next one", "error", err)
 	}
-	return made.path, nil
+	return deleted
 }

@@ -25,7 +25,8 @@ func (c *copier) tidyAndReport(ctx context.Context, b *bucket.Bucket, unit strin
 		c.config.Logger.Warn("cannot delete old backups in the bucket, will try again", "error", err)
 	}
 	c.tidyAt, c.isForbidden = time.Now().Add(tidyInterval), errors.Is(err, bucket.ErrDenied)
-	if c.tidied = time.Now(); len(c.verdicts.findings()) > 0 && !c.isForbidden { // so that a warning ends soon after its cause
+	isWarning := func(f Finding) bool { return errors.Is(f.Err, ErrOtherHistory) || errors.Is(f.Err, backup.ErrDamaged) }
+	if c.tidied = time.Now(); slices.ContainsFunc(c.verdicts.findings(), isWarning) && !c.isForbidden { // so that a warning ends soon after its cause
 		c.tidyAt = time.Now().Add(reviewRetry)
 	}
 	c.change(func(s *BucketStatus) { s.DeleteError = cmp.Or(problem, c.uploadsProblem) })

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"tumbler/backup"
+	"tumbler/internal/bucket"
 )
 
 // A Judge tells a schedule whether a backup of its crypto unit can be trusted.
@@ -29,6 +30,9 @@ type Judge interface {
 
 // ErrOtherHistory says that a backup has changes that the cluster lacks.
 var ErrOtherHistory = errors.New("the backup has changes that the cluster lacks")
+
+// ErrUndecided says that a Judge cannot tell that, and that another try would not help.
+var ErrUndecided = errors.New("the backup is too old for a full comparison")
 
 // Quorum says who must sign a restore.
 type Quorum struct {
@@ -63,7 +67,12 @@ type verdict struct {
 
 // isOpen reports whether the look has failed for a reason that may pass.
 func (v verdict) isOpen() bool {
-	return v.err != nil && !errors.Is(v.err, ErrOtherHistory) && !errors.Is(v.err, backup.ErrDamaged)
+	return !v.isAboutHistory() && !errors.Is(v.err, backup.ErrDamaged) && !errors.Is(v.err, bucket.ErrArchived)
+}
+
+// isAboutHistory reports whether the verdict holds for every copy of the backup.
+func (v verdict) isAboutHistory() bool {
+	return v.err == nil || errors.Is(v.err, ErrOtherHistory) || errors.Is(v.err, ErrUndecided)
 }
 
 const (
@@ -93,7 +102,7 @@ func (v *verdicts) note(name, location string, err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.places[location] = verdict{err, time.Now()}
-	if err == nil || errors.Is(err, ErrOtherHistory) {
+	if v.places[location].isAboutHistory() {
 		v.history[name] = v.places[location]
 	}
 }

@@ -117,7 +117,7 @@ func writerOf(b Backup) writer {
 }
 
 // rivalsOf returns the backups that come before newest in the log, but were made too late to be
-// its ancestors: the last one of each writer, with the latest first.
+// its ancestors: the last one of each writer, with the latest first. Then follow the backups after which a writer has gone back in the log.
 func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
 	slices.SortFunc(all, func(x, y Backup) int {
 		return cmp.Or(cmp.Compare(y.Manifest.CreatedAt, x.Manifest.CreatedAt), byLog(y, x))
@@ -139,6 +139,15 @@ func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
 		if b.Manifest.CreatedAt > limit && !seen[w] {
 			rivals, seen[w] = append(rivals, b), true
 		}
+	}
+	later := map[writer]Backup{} // the next backup of each writer
+	for _, b := range all {
+		w := writerOf(b)
+		isNamed := b.Key == newest.Key || slices.ContainsFunc(rivals, func(other Backup) bool { return other.Key == b.Key })
+		if next, ok := later[w]; ok && next.Manifest.Index < b.Manifest.Index && w.incarnation == own.incarnation && !isNamed {
+			rivals = append(rivals, b)
+		}
+		later[w] = b
 	}
 	return rivals
 }

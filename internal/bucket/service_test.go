@@ -233,6 +233,7 @@ func testHistories(t *testing.T, s service) {
 		"DrillStillRuns":      {[]made{{"b", 2, 12, 1}, {"a", 1, 20, 2}, {"b", 2, 12, 3}}, []int{1, 2}},
 		"RestoredAfterADrill": {[]made{{"b", 2, 12, 1}, {"a", 1, 20, 2}, {"c", 3, 22, 3}}, []int{2}},
 		"SetBackOtherNode":    {[]made{{"a", 1, 90, 1}, {"b", 1, 10, 900}}, []int{1, 0}},
+		"SetBackAndFurther":   {[]made{{"a", 1, 90, 1}, {"a", 1, 11, 2}, {"a", 1, 95, 3}}, []int{0, 2}},
 		"SetBack":             {[]made{{"a", 1, 90, 1}, {"a", 1, 11, 2}, {"a", 1, 12, 3}, {"a", 1, 13, 4}, {"a", 1, 14, 5}, {"a", 1, 15, 6}}, []int{5, 0}},
 	} {
 		t.Run(name, func(t *testing.T) {

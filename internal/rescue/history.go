@@ -1,17 +1,22 @@
 package rescue
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"strings"
 
 	"tumbler/fsm"
 	"tumbler/orchestrator"
 )
 
+// ErrDeletedOrLost says that the cluster lacks a record whose deletion would have left no trace.
+var ErrDeletedOrLost = errors.New("it was deleted, or is lost")
+
 // CheckFollows returns fsm.ErrOtherHistory unless the present state has come from that of a backup.
 //
 // If the backup is older than all requests that the state remembers, only keys can be compared. A
-// managed key or a KMIP object that was deleted since then looks like a lost one.
+// missing managed key or KMIP object then gives ErrDeletedOrLost.
 func CheckFollows(present, saved *fsm.View) error {
 	if saved.Index() > present.Index() {
 		return fmt.Errorf("%w: the backup reaches entry %d, and the cluster only %d", fsm.ErrOtherHistory, saved.Index(), present.Index())
@@ -26,10 +31,25 @@ func CheckFollows(present, saved *fsm.View) error {
 			return nil
 		}
 	}
-	if err := checkHasRecords(present, saved, fsm.KindVault, fsm.KindManagedKey); err != nil {
+	return cmp.Or(checkHasDataKeys(present, saved), checkHasRecords(present, saved, fsm.KindVault, fsm.KindManagedKey),
+		checkHasRecords(present, saved, fsm.KindKMIPAdapter, fsm.KindKMIPObject))
+}
+
+// checkHasDataKeys compares the data keys that a bridge has remembered. That reads all keys, so it
+// first looks whether there was a bridge.
+func checkHasDataKeys(present, saved *fsm.View) error {
+	if uses, err := saved.BridgeUsesAfter(fsm.ID{}, 1); err != nil || len(uses) == 0 {
 		return err
 	}
-	return checkHasRecords(present, saved, fsm.KindKMIPAdapter, fsm.KindKMIPObject)
+	return saved.EachKey(func(f fsm.FoundKey) error {
+		if !strings.Contains(f.Kind, "data key") {
+			return nil
+		}
+		if lacks, err := present.Lacks(f, orchestrator.VersionsOf); err != nil || !lacks {
+			return err
+		}
+		return fmt.Errorf("%w: the newer one lacks a data key of key %s", fsm.ErrOtherHistory, f.ID)
+	})
 }
 
 // checkHasRecords compares the records of a kind that has its material in the record.
@@ -56,7 +76,7 @@ func checkHasRecord(present, saved *fsm.View, id fsm.ID) error {
 		if lacks, err := present.Lacks(f, orchestrator.VersionsOf); err != nil {
 			return err
 		} else if lacks {
-			return fmt.Errorf("%w, unless the %s %s was deleted on purpose", fsm.ErrOtherHistory, f.Kind, id)
+			return fmt.Errorf("only the backup has the %s %s: %w", f.Kind, id, ErrDeletedOrLost)
 		}
 	}
 	return nil

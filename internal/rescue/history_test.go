@@ -40,10 +40,12 @@ func TestABackupOfAnotherHistoryIsRecognizedAlsoMuchLater(t *testing.T) {
 	withKey.create("root-b")
 	change(withManagedKey, orchestrator.Request{Action: kms.ActionCreateManagedKey, ID: vault, Name: new("invoices"), Key: orchestrator.KeyFields{Template: "aes"}, NoWait: true})
 	lost := []*rescue.Unpacked{withKey.unpackState(), withManagedKey.unpackState()}
+	ofManagedKey := fsm.ErrOtherHistory
 	for _, goOn := range []func(){
 		func() {},
 		func() { h.create("root-c"); h.create("root-d") },
 		func() { // as after thousands of commands
+			ofManagedKey = rescue.ErrDeletedOrLost
 			forgotten := binary.BigEndian.AppendUint64(nil, h.index())
 			h.node.EditStore(func(db *pebble.DB) error {
 				return errors.Join(db.DeleteRange([]byte("q"), []byte("r"), pebble.NoSync), db.Set([]byte("mforgotten"), forgotten, pebble.NoSync))
@@ -52,8 +54,7 @@ func TestABackupOfAnotherHistoryIsRecognizedAlsoMuchLater(t *testing.T) {
 	} {
 		goOn()
 		require.NoError(t, h.checkFollows(earlier))
-		for _, state := range lost {
-			require.ErrorIs(t, h.checkFollows(state), fsm.ErrOtherHistory)
-		}
+		require.ErrorIs(t, h.checkFollows(lost[0]), fsm.ErrOtherHistory)
+		require.ErrorIs(t, h.checkFollows(lost[1]), ofManagedKey)
 	}
 }
