@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/hashicorp/raft"
 
+	"tumbler/api/client"
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
@@ -187,6 +190,9 @@ func (n *Node) flushAfterRotations(ctx context.Context) {
 		epoch := view.CurrentEpoch()
 		view.Close()
 		if flushed != 0 && epoch != flushed {
+			// The next rotation of a standing order waits for this count. watchSetAside logs
+			// errors.
+			_ = n.pruneSetAside(ctx)
 			_ = n.store.Flush() // the store itself reports a disk that fails
 		}
 		flushed = epoch
@@ -198,7 +204,8 @@ func (n *Node) flushAfterRotations(ctx context.Context) {
 	}
 }
 
-// watchSetAside keeps Node.keysSetAside up to date, and deletes the commands that nobody needs.
+// watchSetAside keeps Node.keysSetAside and Node.setAside up to date, and deletes the commands that
+// nobody needs.
 func (n *Node) watchSetAside(ctx context.Context) {
 	n.recount(ctx, "cannot read the log entries that were set aside", n.pruneSetAside)
 }
@@ -214,6 +221,25 @@ func (n *Node) pruneSetAside(context.Context) error {
 		n.log.Warn("a new leader has replaced log entries with keys that the cluster lacks, and this node keeps them: "+
 			"see \"Keys were set aside\" in docs/operate/disasters.md", "keys", lacking)
 	}
+	return errors.Join(err, n.reportSetAside(view))
+}
+
+// reportSetAside sets Node.setAside.
+func (n *Node) reportSetAside(view *fsm.View) error {
+	var report client.SetAside
+	needs, err := rescue.SetAsideNeeds(n.cluster.Log().Dir, view)
+	if err == nil {
+		report.Epoch = view.CurrentEpoch()
+	}
+	for pattern, keys := range needs {
+		need := client.SetAsideNeed{Keys: keys}
+		if !pattern.IsZero() {
+			need.Pattern = pattern.String()
+		}
+		report.Needs = append(report.Needs, need)
+	}
+	slices.SortFunc(report.Needs, func(a, b client.SetAsideNeed) int { return strings.Compare(a.Pattern, b.Pattern) })
+	n.setAside.Store(&report)
 	return err
 }
 

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"tumbler/api/admin"
+	"tumbler/api/client"
 	"tumbler/api/rest"
 	"tumbler/audit"
 	"tumbler/backup/schedule"
@@ -81,6 +82,7 @@ type Node struct {
 	stuckKeys      atomic.Int64 // managed keys that stay out of sync
 	findings       atomic.Pointer[findings.Findings]
 	keysSetAside   atomic.Int64 // keys and versions that this node has set aside, and the cluster lacks
+	setAside       atomic.Pointer[client.SetAside]
 	cleanup        cleanupState
 	systemd        systemdState
 	sealingToken   sealingToken

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -206,6 +207,7 @@ func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 func (n *Node) ownSelfCheck() client.SelfCheck {
 	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport(), ErasesKeys: new(ErasesKeys())}
 	check.Cleanup, check.KeysSetAside = n.cleanupReport(), int(n.keysSetAside.Load())
+	check.SetAside = cmp.Or(n.setAside.Load(), &client.SetAside{})
 	check.Sealing, check.FIPS = n.sealingReport(), FIPS()
 	check.SealingTokenEnds = n.sealingToken.dueEnd(time.Now())
 	check.SealingTokenProblem = n.sealingToken.known().Problem

@@ -25,8 +25,40 @@ type SelfCheck struct {
 	// KeysSetAside is the number of keys and versions that the cluster lacks, in log entries that
 	// the node has set aside when a new leader replaced them.
 	KeysSetAside int `json:"keys_set_aside,omitempty"`
+	// SetAside names the master keys that those keys need. It is nil from release 0.8.0 and
+	// earlier.
+	SetAside *SetAside `json:"set_aside,omitempty"`
 
 	FIPS FIPS `json:"fips,omitzero"` // zero: unknown
+}
+
+// SetAside describes the keys that a node has set aside.
+type SetAside struct {
+	// Epoch is that of the node's state when it counted. It is 0 if the node has not counted since
+	// its start, or cannot read all files.
+	Epoch uint64         `json:"epoch"`
+	Needs []SetAsideNeed `json:"needs,omitempty"`
+}
+
+// SetAsideNeed says how many keys and versions need one master key.
+type SetAsideNeed struct {
+	Pattern string `json:"pattern,omitempty"` // empty: the node cannot tell which master key
+	Keys    int    `json:"keys"`
+}
+
+// SetAsideUnder returns how many of the keys that the node has set aside need the master key with
+// this verification pattern. It includes keys whose master key is unknown: then certain is false.
+func (c SelfCheck) SetAsideUnder(pattern string) (keys int, certain bool) {
+	if c.SetAside == nil {
+		return c.KeysSetAside, false
+	}
+	certain = true
+	for _, need := range c.SetAside.Needs {
+		if need.Pattern == pattern || need.Pattern == "" {
+			keys, certain = keys+need.Keys, certain && need.Pattern != ""
+		}
+	}
+	return keys, certain
 }
 
 // FIPS says how a process uses the Go Cryptographic Module.
