@@ -27,6 +27,12 @@ func (n *Node) followStandingOrder(ctx context.Context) {
 		} else {
 			err = n.takeStandingStep(ctx, &scheduler)
 		}
+		if waits, ok := errors.AsType[*postponedError](err); ok {
+			if waits.needsPerson {
+				log.Warn("the standing order postpones its rotation, will try again", "reason", waits.why)
+			}
+			err = nil // the check is cheap, so the pause stays short
+		}
 		if err == nil || ctx.Err() != nil {
 			pause = time.Second
 			continue
@@ -51,7 +57,7 @@ func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Schedul
 	}
 	command := scheduler.Next(view, func(unit uint32) bool { return alive[unit] }, now)
 	number, units := view.StandingOrder().Number, view.Units()
-	retired, keep := view.Cluster().Retired, view.StandingOrder().Keep
+	pruned := standing.Pruned(view)
 	view.Close()
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout+prunedKeysTimeout+requestTimeout)
 	defer cancel()
@@ -63,10 +69,16 @@ func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Schedul
 		action = "standing-order.cancel-rotation"
 	case *fsm.StartStandingRotation:
 		action = "standing-order.start-rotation"
+		if err := n.checkNotPostponed(); err != nil {
+			return err
+		}
 		if err := n.prepareStandingRotation(ctx, units); err != nil {
 			return err
 		}
-		n.logPrunedKeys(ctx, retired, keep)
+		n.logPrunedKeys(ctx, pruned)
+		if err := n.checkNotPostponed(); err != nil { // by now a new standing order may keep fewer keys
+			return err
+		}
 	}
 	call := n.beginOwnCall(action, fmt.Sprintf("standing order %d", number))
 	if err := call.Start(); err != nil {
@@ -84,6 +96,29 @@ func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Schedul
 	}
 	_ = call.End(outcome, "") // the audit log reports its own failure
 	return err
+}
+
+// postponedError has the results of standing.Postponed.
+type postponedError struct {
+	why         string
+	needsPerson bool
+}
+
+func (e *postponedError) Error() string { return e.why }
+
+// checkNotPostponed returns a *postponedError if the next rotation may destroy the master key of
+// keys that a member has set aside.
+func (n *Node) checkNotPostponed() error {
+	members := adminCluster{n.cluster, n}.Members()
+	view, err := n.store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	if why, needsPerson := standing.Postponed(view, members); why != "" {
+		return &postponedError{why, needsPerson}
+	}
+	return nil
 }
 
 // prepareStandingRotation does what package admin does before it submits a signed rotation.
@@ -110,8 +145,7 @@ const prunedKeysTimeout = 5 * time.Second
 
 // logPrunedKeys logs the retired keys that the next rotation of the standing order destroys, with
 // the backups that need them. No person runs a command at that time.
-func (n *Node) logPrunedKeys(ctx context.Context, retired []fsm.RetiredKey, keep uint32) {
-	pruned := retired[:max(0, len(retired)+1-int(max(keep, 1)))] // the rotation adds one
+func (n *Node) logPrunedKeys(ctx context.Context, pruned []fsm.RetiredKey) {
 	if len(pruned) == 0 {
 		return
 	}

@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	"tumbler/api/client"
@@ -19,7 +20,22 @@ func (s *Server) addStandingOrder(out *client.Status, v *fsm.View) {
 	} else if o := out.StandingOrder; o != nil && o.Problem != "" {
 		out.Warnings = append(out.Warnings,
 			fmt.Sprintf("the rotation under standing order %d is late: %s", o.Number, o.Problem))
+	} else if o != nil && !o.Next.IsZero() {
+		out.Advisories = append(out.Advisories, postponementAdvisory(v, out.Members)...)
 	}
+}
+
+// postponementAdvisory announces that keys which were set aside will postpone the next rotation.
+func postponementAdvisory(v *fsm.View, members []client.Member) []string {
+	why, needsPerson := standing.Postponed(v, members)
+	if !needsPerson {
+		return nil
+	}
+	waits := "will wait, because"
+	if slices.ContainsFunc(members, func(m client.Member) bool { return m.Version != "" && m.SetAside == nil }) {
+		waits = "will not wait if a node of an earlier release is the leader, although"
+	}
+	return []string{fmt.Sprintf("the next rotation under standing order %d %s %s", v.StandingOrder().Number, waits, why)}
 }
 
 // standingOrder describes the last standing order. It returns nil if there was none.
@@ -58,6 +74,8 @@ func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
 		alive, now := s.aliveNodes(), s.now()
 		if why := standing.Obstacle(v, func(unit uint32) bool { return alive[unit] }, now); why != "" && now.After(next) {
 			out.Summary = fmt.Sprintf("%v; a rotation is due, but %s", o.Schedule, why)
+		} else if why, _ := standing.Postponed(v, s.backend.Cluster.Members()); why != "" && now.After(next) {
+			out.Summary = fmt.Sprintf("%v; a rotation is due, but postponed", o.Schedule)
 		}
 	}
 	out.Problem = s.standingProblem(v)
@@ -67,9 +85,13 @@ func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
 // standingProblem says why the standing order has not replaced the master key in time, or "".
 func (s *Server) standingProblem(v *fsm.View) string {
 	record, now := v.StandingOrder(), s.now()
+	postponed, needsPerson := standing.Postponed(v, s.backend.Cluster.Members())
+	if !v.CanCancelItself() && record.Due(now) && needsPerson {
+		return postponed
+	}
 	if !v.CanCancelItself() && now.Sub(record.Next()) > standing.Patience(record) {
 		alive, other := s.aliveNodes(), "it cannot start: see `tumbler tke auto-mk-rotate --dry-run`, and the leader's log"
-		return cmp.Or(standing.Obstacle(v, func(unit uint32) bool { return alive[unit] }, now), other)
+		return cmp.Or(standing.Obstacle(v, func(unit uint32) bool { return alive[unit] }, now), postponed, other)
 	}
 	if record.Failures > 0 {
 		return fmt.Sprintf("attempt %d was cancelled: see `tumbler tke rotation history`", record.Failures)
