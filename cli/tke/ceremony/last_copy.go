@@ -16,7 +16,7 @@ import (
 // removable whatever else is broken.
 
 // WarnAboutLostKeys prints the master keys of which an order removes the last copy, and the backups
-// that need them. It prints nothing if there are none.
+// and set-aside keys that need them. It prints nothing if there are none.
 func (c *Ceremony) WarnAboutLostKeys(ctx context.Context, o *order.Order) {
 	if o.Number < c.Cluster.NextNumber { // it was submitted before, or will be rejected
 		return
@@ -28,7 +28,7 @@ func (c *Ceremony) WarnAboutLostKeys(ctx context.Context, o *order.Order) {
 		keys := slices.DeleteFunc(readRetiredKeys(ctx, c.Invocation), func(k client.RetiredKey) bool {
 			return k.Pattern != o.Subject.Pattern.String()
 		})
-		showLostKeys(ctx, c.Invocation, "This destroys every copy of %s in the crypto units.", keys)
+		showLostKeys(ctx, c.Invocation, "This destroys every copy of %s in the crypto units.", keys, setAsideIsLost)
 	case order.Standing:
 		WarnAboutPrunedKeys(ctx, c.Invocation, o.Schedule.Keep, "first")
 	case order.Rotate:
@@ -45,7 +45,9 @@ func (c *Ceremony) WarnAboutReplacedKey(ctx context.Context, policy order.Retire
 		return
 	}
 	command.PrintWarning(c.HumanOutput(), "No crypto unit will keep the replaced master key.")
-	showBackupsThatNeed(ctx, c.Invocation, []client.RetiredKey{{Pattern: c.Cluster.CurrentPattern}})
+	replaced := []client.RetiredKey{{Pattern: c.Cluster.CurrentPattern}}
+	showBackupsThatNeed(ctx, c.Invocation, replaced)
+	showSetAside(ctx, c.Invocation, replaced, setAsideIsLost)
 }
 
 // WarnAboutPrunedKeys is WarnAboutLostKeys for one rotation under a standing order that keeps so
@@ -53,7 +55,7 @@ func (c *Ceremony) WarnAboutReplacedKey(ctx context.Context, policy order.Retire
 func WarnAboutPrunedKeys(ctx context.Context, i *command.Invocation, keep uint32, which string) {
 	keys := readRetiredKeys(ctx, i)
 	keys = keys[:max(0, len(keys)+1-int(max(keep, 1)))] // the rotation adds one
-	showLostKeys(ctx, i, "The "+which+" rotation destroys %s.", keys)
+	showLostKeys(ctx, i, "The "+which+" rotation destroys %s.", keys, setAsidePostpones)
 }
 
 // WarnAboutKeysIn is WarnAboutLostKeys for crypto units that are removed or zeroized. Another
@@ -82,9 +84,9 @@ func (c *Ceremony) WarnAboutKeysIn(ctx context.Context, removed []uint32) {
 	slices.Sort(silent)
 	w := c.HumanOutput()
 	if len(silent) == 0 {
-		showLostKeys(ctx, c.Invocation, "This removes the last copy of %s.", keys)
+		showLostKeys(ctx, c.Invocation, "This removes the last copy of %s.", keys, setAsideIsLost)
 	} else {
-		showLostKeys(ctx, c.Invocation, "This may remove the last copy of %s.", keys)
+		showLostKeys(ctx, c.Invocation, "This may remove the last copy of %s.", keys, setAsideIsLost)
 		command.PrintLine(w, "Crypto unit %s had a copy too, but does not respond or was zeroized.",
 			command.JoinNumbers(slices.Compact(silent)))
 	}
@@ -103,10 +105,12 @@ func readRetiredKeys(ctx context.Context, i *command.Invocation) []client.Retire
 }
 
 // showLostKeys prints nothing without keys. warning has one %s, for the number of keys.
-func showLostKeys(ctx context.Context, i *command.Invocation, warning string, keys []client.RetiredKey) {
+// consequence is that of showSetAside.
+func showLostKeys(ctx context.Context, i *command.Invocation, warning string, keys []client.RetiredKey, consequence string) {
 	if len(keys) > 0 {
 		command.PrintWarning(i.HumanOutput(), warning, command.Plural(len(keys), "retired master key"))
 		showBackupsThatNeed(ctx, i, keys)
+		showSetAside(ctx, i, keys, consequence)
 	}
 }
 

@@ -165,6 +165,7 @@ func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern mas
 		}
 		signrequest.ShowBreakInCosts(c.HumanOutput())
 	}
+	c.WarnAboutApproval(ctx, o)
 	isRecovery := func(u order.UnitRef) bool { return u.Role == order.Recovery }
 	if _, none := ChooseGenerator(c.Cluster); none != nil && step == order.StepActivate && slices.ContainsFunc(o.Units, isRecovery) {
 		command.PrintWarning(c.HumanOutput(), "No recovery node answers. If they are lost, no crypto unit keeps the old master key for old backups. To keep it, cancel instead.")

@@ -253,6 +253,7 @@ func submitApproval(ctx context.Context, c *ceremony.Ceremony, r *signrequest.Si
 	if err != nil {
 		return err
 	}
+	c.WarnAboutApproval(ctx, r.Order)
 	if _, err := c.Admin.Approve(ctx, digest, der); err != nil {
 		return err
 	}
