@@ -6,9 +6,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
 	"sync/atomic"
 
 	"tumbler/api/client"
+	"tumbler/cluster/storage"
 )
 
 // awaitStandingRotation waits until the cluster has rotated the master key by itself. It signs a
@@ -24,11 +28,25 @@ func (r *rotator) awaitStandingRotation(ctx context.Context) error {
 			_, err := r.cluster.Run(ctx, "tke", "standing-order", "create",
 				"--every", "5s", "--for-tests", "--until", "30d", "--keep", "2", "--yes")
 			return errors.Join(err, errors.New("no standing order was in force"))
+		case strings.Contains(s.Problem, "Keys were set aside"):
+			return errors.Join(errors.New(s.Problem), r.deleteSetAside())
 		case r.standing.Load() == before || cluster.Open != nil:
 			return fmt.Errorf("the standing order is %+v", *s)
 		}
 		return nil
 	})
+}
+
+// deleteSetAside does what an operator does about keys that were set aside when a leader failed. No
+// client has got them.
+func (r *rotator) deleteSetAside() (err error) {
+	for _, n := range r.cluster.nodes {
+		files, _ := filepath.Glob(n.Path("data/raft/" + storage.SetAsideDir + "/*.command"))
+		for _, file := range files {
+			err = errors.Join(err, os.RemoveAll(file))
+		}
+	}
+	return err
 }
 
 // readCluster returns the newest state of the orders, and counts the standing order's rotations.
