@@ -127,7 +127,7 @@ func listIssuers(ctx context.Context, i *command.Invocation, kms *client.KMS) er
 		return err
 	}
 	return i.PrintResult(all, func(w io.Writer) {
-		t := command.NewTable("NAME", "SIGNS", "KIND", "URL", "KEYS", "CREATED")
+		t := command.NewTable("NAME", "SIGNS", "URL", "KEYS", "CREATED", "KIND")
 		for _, issuer := range all.Issuers {
 			signs, keys := "JWTs", cmp.Or(issuer.KeysURL, "by discovery")
 			if issuer.ClientCA != "" {
@@ -136,7 +136,7 @@ func listIssuers(ctx context.Context, i *command.Invocation, kms *client.KMS) er
 			if issuer.ClientCA != "" || issuer.Keys != "" {
 				keys = "stored"
 			}
-			t.AddRow(issuer.Name, signs, command.DashIfEmpty(issuer.Kind), command.DashIfEmpty(issuer.URL), keys, issuer.CreatedAt.UTC().Format(time.DateOnly))
+			t.AddRow(issuer.Name, signs, command.DashIfEmpty(issuer.URL), keys, issuer.CreatedAt.UTC().Format(time.DateOnly), command.DashIfEmpty(issuer.Kind))
 		}
 		t.Print(w)
 	})
