@@ -112,6 +112,7 @@ func TestAnotherCluster(t *testing.T) {
 		h, err := s.Apply(t.Context(), k.set(keystore.Inactive).Key)
 		require.NoError(t, err)
 		require.False(t, h.InSync, "it may be a copy that is still enabled")
+		require.Empty(t, h.ID, "another keystore that knows the key must disable it")
 		mustEncrypt(t, p, k.Name)
 	})
 

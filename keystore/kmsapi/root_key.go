@@ -193,7 +193,7 @@ func (f found) holding(key keystore.Key) keystore.Holding {
 	named := f.exists() && slices.Contains(f.root.Aliases, key.Name)
 	if f.exists() {
 		h.ID, h.Version = f.root.ID, f.newest
-	} else if f.unproven != nil { // so that a keystore which this one replaces leaves the key alone
+	} else if f.unproven != nil && want == keystore.Active { // so that a keystore which this one replaces leaves the key alone
 		h.ID = f.unproven.ID
 	}
 	switch {
