@@ -243,7 +243,7 @@ func copyFile(ctx context.Context, b *bucket.Bucket, key string, file *os.File, 
 		return cmp.Or(err, fmt.Errorf("%s was replaced before it was copied", file.Name()))
 	}
 	sum, err := sumOf(io.NewSectionReader(file, 0, size))
-	if err != nil {
+	if err := cmp.Or(err, checkIntact(file.Name())); err != nil {
 		return err
 	}
 	readBack := func() error {
@@ -273,6 +273,19 @@ func copyFile(ctx context.Context, b *bucket.Bucket, key string, file *os.File, 
 	}
 	if err != nil {
 		return fmt.Errorf("reading the copy back: %w", err)
+	}
+	return nil
+}
+
+// checkIntact keeps a file that was damaged after its check from being copied, and a good copy from
+// being blamed for the difference. A file that is gone was replaced by a newer one.
+func checkIntact(path string) error {
+	file, err := backup.Open(path)
+	if err == nil {
+		err = errors.Join(file.Verify(nil), file.Close())
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("reading the node's own file: %w", err)
 	}
 	return nil
 }

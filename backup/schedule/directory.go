@@ -87,7 +87,8 @@ func (d directory) list() (own []entry, err error) {
 	return own, err
 }
 
-// prune deletes old backups, and one with damaged keys. See surplus for those that stay. It ignores backups that are not sound.
+// prune deletes old backups, and one with damaged keys. See surplus for those that stay. It ignores
+// backups that are not sound.
 func (d directory) prune(keep int, every time.Duration, newest entry, isSound func(entry) bool) (deleted int, err error) {
 	own, err := d.list()
 	if failed := os.Remove(d.damagedPath()); !errors.Is(failed, fs.ErrNotExist) {
@@ -144,12 +145,16 @@ func (d directory) damagedPath() string {
 	return filepath.Join(d.path, fmt.Sprintf("damaged-%.8s%s", d.unit, suffix))
 }
 
+func (d directory) renameDamaged(from, to string) error {
+	return failpoint.Step("damaged-backup-rename", func() error { return cmp.Or(os.Rename(from, to), durable.SyncDir(d.path)) })
+}
+
 // keepDamaged keeps a backup in which some keys are damaged, in place of the last such backup.
 // Otherwise one damaged key would leave all newer keys without a backup. It returns damage, with
 // the path.
 func (d directory) keepDamaged(path string, file *backup.File, damage error) (entry, error) {
 	kept := d.damagedPath()
-	if err := failpoint.Step("damaged-backup-rename", func() error { return cmp.Or(os.Rename(path, kept), durable.SyncDir(d.path)) }); err != nil {
+	if err := d.renameDamaged(path, kept); err != nil {
 		return entry{}, errors.Join(damage, err)
 	}
 	e, ok := d.entryOf(file, damaged)

@@ -3,6 +3,7 @@ package schedule
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -16,7 +17,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"tumbler/backup"
-	"tumbler/failpoint"
 	"tumbler/internal/bucket"
 )
 
@@ -48,10 +48,12 @@ func (s *Schedule) confirm(ctx context.Context, dir directory, present Quorum) {
 // history. The next attempt would replace or delete it.
 func (s *Schedule) protectDamaged(ctx context.Context, dir directory) error {
 	if file, err := backup.Open(dir.damagedPath()); err == nil {
-		defer file.Close()
+		defer func() { _ = file.Close() }() // it was only read
 		if e, isOwn := dir.entryOf(file, damaged); isOwn && !s.verdicts.isOfThisHistory(e) && s.config.compare(ctx, file, dir.workDir()) != nil {
-			return failpoint.Step("damaged-backup-rename", func() error { return os.Rename(dir.damagedPath(), e.path) })
+			return dir.renameDamaged(dir.damagedPath(), e.path)
 		}
+	} else if _, gone := os.Lstat(dir.damagedPath()); gone == nil { // it cannot be read, so it gets any free name
+		return dir.renameDamaged(dir.damagedPath(), dir.damagedPath()+rand.Text())
 	}
 	return nil
 }
@@ -86,7 +88,7 @@ func (s *Schedule) readQuorum(e *entry) error {
 	if err != nil {
 		return err
 	}
-	defer file.Close()
+	defer func() { _ = file.Close() }() // it was only read
 	quorum, err := s.config.Judge.QuorumOf(file)
 	if e.quorum = &quorum; err != nil {
 		s.config.Logger.Warn("the present sealing key does not open a backup, so it does not count", "file", e.path, "error", err)
@@ -111,7 +113,7 @@ func (s *Schedule) review(ctx context.Context, dir directory, e entry) verdict {
 		err = fmt.Errorf("%w: %w", backup.ErrDamaged, err)
 	}
 	if err == nil {
-		defer file.Close()
+		defer func() { _ = file.Close() }() // it was only read
 		if known, isKnown := s.verdicts.ofName(e.name); isKnown {
 			err = cmp.Or(known.err, file.Verify(func(int64) error { return ctx.Err() }))
 		} else {
@@ -174,7 +176,8 @@ func (s *Schedule) unreadable(dir directory) (all []entry) {
 	return all
 }
 
-// compare returns an error unless a backup is intact and of this history. It removes work, which needs half the space of a new backup.
+// compare returns an error unless a backup is intact and of this history. It removes work, which
+// needs half the space of a new backup.
 func (c Config) compare(ctx context.Context, file *backup.File, work string) error {
 	defer func() { _ = os.RemoveAll(work) }() // if that fails, its next use says why
 	stop := func(int64) error { return ctx.Err() }
@@ -269,6 +272,6 @@ func (c *copier) downloadAndCompare(ctx context.Context, b *bucket.Bucket, o buc
 	if err != nil {
 		return err
 	}
-	defer file.Close()
+	defer func() { _ = file.Close() }() // it was only read
 	return c.config.compare(ctx, file, filepath.Join(work, "check"))
 }

@@ -205,7 +205,7 @@ func (s *Schedule) loop(ctx context.Context) {
 		isOutdated := s.followQuorum(ctx, dir)
 		s.wantCopies(dir)
 		started, k := time.Now(), extra
-		if s.isDue(isOutdated || s.copier.hasBadCopy(dir.unit, s.lastRegular)) {
+		if s.isDue(isOutdated || s.copier.hasBadCopy(dir.unit, s.lastRegular) || s.copier.hasBadCopy(dir.unit, s.last)) {
 			k = regular
 		}
 		mustTry := (k == regular || !retryAt.IsZero() && s.config.NewKeysWithin > 0) && started.After(retryAt)

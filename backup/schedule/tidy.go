@@ -75,7 +75,9 @@ func (c *copier) tidy(ctx context.Context, b *bucket.Bucket, unit string, wanted
 	isWanted := func(e entry) bool {
 		return slices.ContainsFunc(wanted, func(w entry) bool { return w.name == e.name })
 	}
-	own = slices.DeleteFunc(own, func(e entry) bool { return isWanted(e) || !c.verdicts.isOfThisHistory(e) })
+	own = slices.DeleteFunc(own, func(e entry) bool {
+		return isWanted(e) || !c.verdicts.isOfThisHistory(e) || errors.Is(c.verdicts.at(b.URL(objects[e.name].Key)).err, backup.ErrDamaged)
+	})
 	for _, e := range slices.Backward(wanted) {
 		if e.kind != damaged {
 			own = append(own, e)

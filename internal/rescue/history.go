@@ -54,17 +54,20 @@ func checkHasDataKeys(present, saved *fsm.View) error {
 
 // checkHasRecords compares the records of a kind that has its material in the record.
 func checkHasRecords(present, saved *fsm.View, container, kind fsm.RecordKind) error {
+	var doubt error
 	containers, err := saved.VaultRecords(container, fsm.ID{})
 	for _, in := range containers {
 		ids, err := saved.VaultRecords(kind, in)
 		for i := 0; err == nil && i < len(ids); i++ {
-			err = checkHasRecord(present, saved, ids[i])
+			if err = checkHasRecord(present, saved, ids[i]); errors.Is(err, ErrDeletedOrLost) { // a later record may prove more
+				doubt, err = cmp.Or(doubt, err), nil
+			}
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return err
+	return cmp.Or(err, doubt)
 }
 
 func checkHasRecord(present, saved *fsm.View, id fsm.ID) error {
@@ -75,9 +78,13 @@ func checkHasRecord(present, saved *fsm.View, id fsm.ID) error {
 	for _, f := range fsm.KeysIn(&fsm.ChangeVaults{Put: []fsm.VaultRecord{r}}) {
 		if lacks, err := present.Lacks(f, orchestrator.VersionsOf); err != nil {
 			return err
-		} else if lacks {
-			return fmt.Errorf("only the backup has the %s %s: %w", f.Kind, id, ErrDeletedOrLost)
+		} else if !lacks {
+			continue
 		}
+		if _, err := present.VaultRecord(id); err == nil {
+			return fmt.Errorf("%w: the newer one lacks a version of managed key %s", fsm.ErrOtherHistory, id)
+		}
+		return fmt.Errorf("only the backup has the %s %s: %w", f.Kind, id, ErrDeletedOrLost)
 	}
 	return nil
 }
