@@ -22,7 +22,8 @@ type nodeBackups struct {
 	Every string // such as "Every 6 hours"
 }
 
-// HasProblem reports whether a backup is overdue or does not count, or the last attempt at something has failed.
+// HasProblem reports whether a backup is overdue or does not count, or the last attempt at
+// something has failed.
 func (b nodeBackups) HasProblem() bool {
 	return b.Overdue || b.Error != "" || b.OtherHistory.Count+b.Damaged.Count+b.Unchecked.Count > 0 || b.Bucket != nil && b.Bucket.Error+b.Bucket.DeleteError != ""
 }

@@ -117,7 +117,8 @@ func writerOf(b Backup) writer {
 }
 
 // rivalsOf returns the backups that come before newest in the log, but were made too late to be
-// its ancestors: the last one of each writer, with the latest first. Then follow the backups after which a writer has gone back in the log.
+// its ancestors: the last one of each writer, with the latest first. Then follow the backups after
+// which a writer has gone back in the log.
 func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
 	slices.SortFunc(all, func(x, y Backup) int {
 		return cmp.Or(cmp.Compare(y.Manifest.CreatedAt, x.Manifest.CreatedAt), byLog(y, x))
