@@ -17,7 +17,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 9
+const FeatureLevel = 10
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -41,6 +41,9 @@ const KMIPLevel = 8
 // AuthorityLevel is the feature level from which an import belongs to one key ring, a trim can be
 // undone, and an issuer of certificates has a kind.
 const AuthorityLevel = 9
+
+// IncrementLevel is the feature level from which backups have increments.
+const IncrementLevel = 10
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
