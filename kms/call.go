@@ -301,6 +301,19 @@ func (c *call) end() {
 	}
 }
 
+// storeTimeout is how long a call has at least for its other steps, after it has made an RSA key.
+const storeTimeout = 10 * time.Second
+
+// renewDeadline keeps a call from throwing an RSA key away. The search for primes cannot be
+// interrupted, and on a busy machine it can take all the time of the call.
+func (c *call) renewDeadline() {
+	if deadline, ok := c.ctx.Deadline(); ok && time.Until(deadline) < storeTimeout && !errors.Is(c.ctx.Err(), context.Canceled) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), storeTimeout)
+		context.AfterFunc(ctx, cancel)
+		c.ctx = ctx
+	}
+}
+
 func (c *call) now() time.Time { return c.service.cfg.Now().UTC() }
 
 // apiKeyID returns the id of the caller's API key as text, by which the state names the caller.

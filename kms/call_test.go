@@ -229,3 +229,28 @@ func TestTokensStayValidAfterRotation(t *testing.T) {
 	}
 	c.signIn(kms.RoleReader)
 }
+
+// lateContext reaches its deadline as soon as a call has waited for its turn.
+type lateContext struct {
+	context.Context
+	hasWaited bool
+}
+
+func (*lateContext) Deadline() (time.Time, bool) { return time.Now(), true }
+func (c *lateContext) Done() <-chan struct{}     { c.hasWaited = true; return nil }
+
+func (c *lateContext) Err() error {
+	if c.hasWaited {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+func TestACallKeepsAnRSAKeyThatHasTakenAllItsTime(t *testing.T) {
+	c := newTestService(t)
+	_, keyErr := c.service.Create(&lateContext{Context: t.Context()}, c.writer, kms.NewKey{Name: "slow", Algorithm: "rsa-2048"})
+	_, tokenErr := c.service.CreateImportToken(&lateContext{Context: t.Context()}, c.writer, time.Hour, 1)
+	if keyErr != nil || tokenErr != nil {
+		t.Errorf("a key: %v; an import token: %v", keyErr, tokenErr)
+	}
+}

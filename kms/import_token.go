@@ -107,6 +107,7 @@ func (c *call) generateTransportKey() (*cryptounit.HiddenMaterial, error) {
 	private, err := cryptounit.GenerateTransportKey()
 	<-c.service.generating
 	if err == nil {
+		c.renewDeadline()
 		err = c.refresh()
 	}
 	if err != nil {

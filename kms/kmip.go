@@ -76,7 +76,11 @@ func (c *Call) AwaitProcessor(generates bool) (release func(), err error) {
 	if generates {
 		slots = generatingSlots
 	}
-	return func() { slots.Release(1) }, slots.Acquire(c.call.ctx, 1)
+	return func() {
+		if slots.Release(1); generates {
+			c.call.renewDeadline()
+		}
+	}, slots.Acquire(c.call.ctx, 1)
 }
 
 // CheckKMIPLevel returns ErrTooEarly below fsm.KMIPLevel.

@@ -87,6 +87,9 @@ func (c *call) materialOf(h cryptounit.Header, m *fsm.KeyMetadata, payload []byt
 	}
 	spec.Header = h
 	spec.Hidden, spec.Header.Use, err = generateMaterial(c.ctx, m)
+	if err == nil && specOf(m).Type.IsRSA() {
+		c.renewDeadline()
+	}
 	return spec, err
 }
 

@@ -20,7 +20,7 @@ import (
 type check struct {
 	name  string
 	run   func(e *env)
-	alone bool // no other check runs at the same time, because this one changes the instance. It must undo that with Cleanup
+	alone bool // no other check runs at the same time. If this one changes the instance, it must undo that with Cleanup
 	long  bool // only the long form runs it
 }
 

@@ -46,7 +46,8 @@ func transitChecks(t *testing.T) []check {
 			command.Env = strings.Fields(p.block("env"))
 			e.equal(outputOf(command), "correct horse\n")
 		}},
-		{name: "transit/library/cosign", run: func(e *env) {
+		// The provider repeats no call, so its RSA keys must not wait for those of other checks.
+		{name: "transit/library/cosign", alone: true, run: func(e *env) {
 			p := e.followPage("cosign.md")
 			run(e, strings.Fields(p.block("env")), "cosign", p.find(`--kms (\S+)`))
 		}},
