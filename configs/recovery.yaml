@@ -140,9 +140,9 @@ backup:
   # Their directory, outside of data_dir. Its disk needs space for two more backups than stay. Copy
   # them to another machine.
   to: /var/backups/tumbler
-  # New keys are in an extra backup within this time. Up to six extra backups stay, besides those
-  # above. Default: no extra backups.
-  new_keys_within: 1m
+  # Each change is in an increment of the newest backup within this time. Up to six extra backups
+  # stay, besides those above. Default: no increments and no extra backups.
+  new_keys_within: 10s
   # An S3 bucket that gets a further copy. The names and metadata of all keys leave the machine with
   # it. Default: none.
   # bucket:

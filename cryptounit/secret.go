@@ -63,6 +63,8 @@ const (
 	purposeBlob purpose = "tumbler/v1/blob" // encrypts blobs
 	purposeKEK  purpose = "tumbler/v1/kek"  // encrypts blobs of key-encryption keys
 	purposeEP11 purpose = "tumbler/v1/ep11" // the EP11 subkey: encrypts the blobs and states that programs hold
+
+	purposeIncrement purpose = "tumbler/v1/increment" // authenticates the increments of backups
 )
 
 // subkeys caches the subkeys of a master key, since deriving a subkey takes longer than the rest of

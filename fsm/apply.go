@@ -77,6 +77,9 @@ func (s *Store) commit(b *pebble.Batch) error {
 		}
 	}
 	s.isClusterUnwritten, s.checkedCaller = false, ""
+	if err := s.noteCommit(b); err != nil {
+		return err
+	}
 	if err := failpoint.Step("store-commit", func() error { return b.Commit(pebble.NoSync) }); err != nil {
 		return err
 	}
@@ -101,6 +104,7 @@ func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batc
 		s.lateWrite.Store(log.Index)
 	}
 	if answer, known, err := s.results.find(b, request, log.Index); known || err != nil {
+		err = errors.Join(err, s.markTerm(b, log.Term, request))
 		s.applied, s.checksum = log.Index, checksumOf(log.Data)
 		return answer, b, err
 	}
@@ -119,7 +123,7 @@ func (s *Store) applyEntry(b *pebble.Batch, log *raft.Log) ([]byte, *pebble.Batc
 		return nil, b, err
 	}
 	answer, err := encMode.Marshal(result)
-	if err != nil {
+	if err := errors.Join(err, s.markTerm(b, log.Term, request)); err != nil {
 		return nil, b, err
 	}
 	if !isBatch { // a PutBatch needs no stored result: if it is repeated, the partition's cursor shows that it was applied
@@ -161,6 +165,7 @@ func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (R
 	}
 	if !t.isRewrapStep(command, s.control) {
 		s.visible = log.Index
+		s.noteChange(t, command)
 	}
 	s.noteNewKeys(t, command)
 	s.control, s.isClusterUnwritten = t.control, s.isClusterUnwritten || t.clusterChanged

@@ -15,7 +15,7 @@ import (
 // Prefixes of the keys in the store. Each comment has the rest of the key, an arrow, and the value.
 // Numbers in keys have a fixed width, big-endian. Never change a prefix: snapshots contain it.
 const (
-	prefixMeta       byte = 'm' // "applied" → lastCommand; "forgotten" → recentResults.lastForgotten
+	prefixMeta       byte = 'm' // "applied" → lastCommand; "forgotten" → recentResults.lastForgotten; "term", log index → termMark
 	prefixCluster    byte = 'c' // nothing → Cluster
 	prefixUnit       byte = 'u' // number → Unit
 	prefixOrder      byte = 'o' // digest → OrderRecord

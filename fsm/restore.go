@@ -77,6 +77,10 @@ func (t *tx) restore(c *Restoration) error {
 	cluster.Incarnation, cluster.LastOrder, cluster.Administrators, cluster.Retired = uint32(o.Subject.Incarnation), o.Number, c.Administrators, retired
 	cluster.Practice, cluster.Epochs.Restored = c.Practice, cluster.Epochs.Current
 	t.recordLoss(c)
+	if cluster.FeatureLevel >= IncrementLevel {
+		t.store.term = termMark{Incarnation: cluster.Incarnation, ID: digest[:]}
+		t.put(termKey(t.index), t.store.term)
+	}
 	t.notifyWatchers()
 	return nil
 }

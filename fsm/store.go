@@ -37,6 +37,8 @@ type Config struct {
 	// ManagedKeyVersions returns the number of versions in the body of a managed key's record, for
 	// View.NewKeys. nil: managed keys are not counted.
 	ManagedKeyVersions func(body []byte) int
+	// KeepsChanges makes the store remember what View.Changes needs.
+	KeepsChanges bool
 	// OnFatal is called with the reason when the store has failed, and the node must stop. It must
 	// not call the store. May be nil.
 	OnFatal func(error)
@@ -69,6 +71,7 @@ type Store struct {
 	applied         uint64      // index of the last applied command
 	visible         uint64      // see VisibleIndex
 	checksum        checksum    // checksum of the command at applied
+	term            termMark    // the last one
 	pendingTables   []*raft.Log // entries whose tables ingestAndCommit will ingest
 	checkpointCount int         // for the names of checkpoints
 
@@ -82,6 +85,8 @@ type Store struct {
 	views     *sync.WaitGroup // open views of db
 	records   *recordCache    // of db. Only the apply goroutine replaces it
 	newKeys   *newKeyLedger   // of db, like records
+	changes   *newKeyLedger   // of db, like records. See View.NewChanges
+	journal   *journal        // of db, like records
 	keyIDs    *keyIDFilter    // of db, like records
 	cache     *pebble.Cache
 	subdir    string
@@ -187,20 +192,30 @@ func (s *Store) openSubdir(subdir string) error {
 	if err != nil {
 		return fmt.Errorf("opening the store in %s: %w", path, err)
 	}
+	if err := s.load(db, subdir); err != nil {
+		return errors.Join(err, db.Close())
+	}
+	return nil
+}
+
+// load reads what the store keeps in memory, and shows db to readers.
+func (s *Store) load(db *pebble.DB, subdir string) error {
+	path := filepath.Join(s.config.Dir, subdir)
 	control, controlErr := s.loadControl(db)
 	last, lastErr := readLastCommand(db)
 	results, resultsErr := loadResults(db)
-	if err := cmp.Or(controlErr, lastErr, resultsErr); err != nil {
-		return errors.Join(fmt.Errorf("reading the store in %s: %w", path, err), db.Close())
+	term, termErr := termAt(db, last.index)
+	if err := cmp.Or(controlErr, lastErr, resultsErr, termErr); err != nil {
+		return fmt.Errorf("reading the store in %s: %w", path, err)
 	}
-	s.control, s.results, s.applied, s.checksum = control, results, last.index, last.checksum
+	s.control, s.results, s.applied, s.checksum, s.term = control, results, last.index, last.checksum, term
 	s.visible = last.index // the store does not say what kind of command that was
 	cleaned := s.readCleaned(path)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.db, s.subdir, s.views, s.records = db, subdir, new(sync.WaitGroup), newRecordCache()
 	s.cleaned, s.newKeys = cleaned, &newKeyLedger{from: last.index}
-	s.keyIDs = newKeyIDFilter()
+	s.keyIDs, s.changes, s.journal = newKeyIDFilter(), &newKeyLedger{from: last.index}, &journal{from: last.index}
 	s.publishLocked() // together with db: a view must not mix the records of two stores
 	return nil
 }
@@ -342,7 +357,7 @@ func (s *Store) View() (*View, error) {
 	s.views.Add(1)
 	p := s.published
 	return &View{
-		snap: p.snap.acquire(), cache: s.records, newKeys: s.newKeys, keyIDs: s.keyIDs,
+		snap: p.snap.acquire(), cache: s.records, newKeys: s.newKeys, keyIDs: s.keyIDs, changes: s.changes, journal: s.journal,
 		control: p.control, appliedIndex: p.index, visibleIndex: p.visible, openViews: s.views,
 	}, nil
 }

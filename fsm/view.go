@@ -18,6 +18,8 @@ type View struct {
 	snap         *lazySnapshot
 	cache        *recordCache
 	newKeys      *newKeyLedger
+	changes      *newKeyLedger
+	journal      *journal
 	keyIDs       *keyIDFilter
 	control      *controlState
 	appliedIndex uint64

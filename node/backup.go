@@ -166,11 +166,18 @@ func (n *Node) checkBackupAllowed(ctx context.Context, unit uint32) error {
 // takeSnapshot makes a snapshot of the state, and the manifest that describes it.
 func (n *Node) takeSnapshot(ctx context.Context) (*cluster.SnapshotStream, backup.Manifest, error) {
 	none := backup.Manifest{}
-	snapshot, err := n.openCleanSnapshot(ctx)
+	cleaned := n.store.Cleaned()
+	n.datingBackup.Lock()
+	snapshot, err := n.cluster.OpenSnapshot(ctx)
+	now := n.clock.Now()
+	n.datingBackup.Unlock()
+	if err == nil {
+		snapshot, err = n.cleanSnapshot(ctx, snapshot, cleaned)
+	}
 	if err != nil {
 		return nil, none, err
 	}
-	m, err := describeState(snapshot.Dir, snapshot.Size, n.clock.Now(), n.log)
+	m, err := describeState(snapshot.Dir, snapshot.Size, now, n.log)
 	if err != nil {
 		return nil, none, errors.Join(err, snapshot.Close())
 	}
@@ -184,19 +191,19 @@ func describeState(dir string, size int64, now time.Time, log hclog.Logger) (bac
 		CreatedAt: now.Unix(), Release: Version, Cluster: state.ID.String(), Instance: state.Instance.String(),
 		Incarnation: state.Incarnation, FeatureLevel: state.FeatureLevel, Index: index, Epoch: state.Epochs.Current,
 		Patterns:  []string{state.Pattern.String()},
-		KeyCounts: backup.KeyCounts{SystemInternal: state.KeyCounts[0], KMS: state.KeyCounts[1], EP11: state.KeyCounts[2]},
+		KeyCounts: keyCountsOf(state),
 		State:     backup.Part{Size: size},
 	}, err
 }
 
-// openCleanSnapshot returns a snapshot without blobs under an old master key. Until this node has
-// finished its clean-up, that is a cleaned copy of Raft's snapshot.
-func (n *Node) openCleanSnapshot(ctx context.Context) (*cluster.SnapshotStream, error) {
-	cleaned := n.store.Cleaned()
-	snapshot, err := n.cluster.OpenSnapshot(ctx)
-	if err != nil {
-		return nil, err
-	}
+func keyCountsOf(c fsm.Cluster) backup.KeyCounts {
+	return backup.KeyCounts{SystemInternal: c.KeyCounts[0], KMS: c.KeyCounts[1], EP11: c.KeyCounts[2]}
+}
+
+// cleanSnapshot returns a snapshot without blobs under an old master key. Until this node has
+// finished its clean-up, that is a cleaned copy of Raft's snapshot. cleaned is Store.Cleaned from
+// before the snapshot.
+func (n *Node) cleanSnapshot(ctx context.Context, snapshot *cluster.SnapshotStream, cleaned uint64) (*cluster.SnapshotStream, error) {
 	view, err := n.store.View()
 	if err != nil {
 		return nil, errors.Join(err, snapshot.Close())

@@ -38,7 +38,12 @@ func (n backupJudge) CheckHistory(ctx context.Context, state io.Reader, scratch 
 		return err
 	}
 	defer present.Close()
-	if err = rescue.CheckFollows(present, saved); errors.Is(err, fsm.ErrOtherHistory) {
+	return asFinding(rescue.CheckFollows(present, saved))
+}
+
+// asFinding translates the result of a comparison for package schedule.
+func asFinding(err error) error {
+	if errors.Is(err, fsm.ErrOtherHistory) {
 		return fmt.Errorf("%w%s", schedule.ErrOtherHistory, strings.TrimPrefix(err.Error(), fsm.ErrOtherHistory.Error()))
 	} else if errors.Is(err, rescue.ErrDeletedOrLost) {
 		return fmt.Errorf("%w: %w", schedule.ErrUndecided, err)

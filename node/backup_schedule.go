@@ -29,7 +29,7 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 	return schedule.New(schedule.Config{
 		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
 		NewKeysWithin: b.NewKeysWithin, Bucket: b.Bucket.forSchedule(), HasNewKeys: scheduleBackend{n}.HasNewKeys,
-		Node: scheduleBackend{n}, Judge: backupJudge{n}, Now: n.clock.NowOrMachineTime, Logger: n.log.Named("backup"),
+		Node: scheduleBackend{n}, Judge: backupJudge{n}, Increments: incrementSource{n}, Now: n.clock.NowOrMachineTime, Logger: n.log.Named("backup"),
 	})
 }
 
@@ -48,13 +48,14 @@ func (n *Node) backupReport() *client.BackupSchedule {
 	report := &client.BackupSchedule{
 		EverySeconds: int64(n.config.Backup.Every.Seconds()), Last: s.Last, File: s.File, Due: s.Due.UTC(), Error: s.Error,
 		Index: s.Index, Keys: s.Keys, NewKeysWithinSeconds: int64(s.NewKeysWithin.Seconds()), Unconfirmed: s.Index == 0 && !s.Last.IsZero(),
+		Increments: client.BackupIncrements(s.Increments),
 	}
 	addBackupFindings(report, n.backups.Findings())
 	if b := s.Bucket; b != nil {
 		config := n.config.Backup.Bucket.forSchedule()
 		report.Bucket = &client.BackupBucket{
 			URL: config.URL(config.Prefix), Last: b.Last, Object: b.Object, Index: b.Index, Keys: b.Keys,
-			WaitingSince: b.Waiting.UTC(), Error: b.Error, DeleteError: b.DeleteError,
+			WaitingSince: b.Waiting.UTC(), Error: b.Error, DeleteError: b.DeleteError, Increments: client.BackupIncrements(b.Increments),
 		}
 	}
 	return report
@@ -76,6 +77,8 @@ func (n *Node) collectBackups(send sendMetric, view *fsm.View) {
 		if keys != nil {
 			send(gauge, "unsaved_keys", "New keys and versions that are in no scheduled backup (any), or in none in a bucket.", float64(keys.Count), "place", place)
 			send(gauge, "unsaved_keys_age_seconds", "Age of the oldest of those keys; 0 if there is none.", float64(keys.AgeSeconds), "place", place)
+			send(gauge, "unsaved_changes_age_seconds", "Age of the oldest change of any kind that is not saved there; 0 if there is none.",
+				float64(keys.ChangesAgeSeconds), "place", place)
 			send(gauge, "unsaved_keys_max_age_seconds", "backup.new_keys_within, or the longer time that a large store needs; 0 if there is no limit.",
 				float64(keys.MaxAgeSeconds), "place", place)
 		}

@@ -14,7 +14,8 @@ type Backup struct {
 	Every time.Duration `yaml:"every"` // time between two regular backups. Required.
 	Keep  int           `yaml:"keep"`  // how many of them stay. Required.
 	To    string        `yaml:"to"`    // their directory, outside of DataDir. Required.
-	// NewKeysWithin is how soon new key material is in an extra backup. Default: there are none.
+	// NewKeysWithin is how soon each change is in an increment or an extra backup. Default: there are
+	// none.
 	NewKeysWithin time.Duration `yaml:"new_keys_within,omitempty"`
 	// Bucket gets a further copy of the backups. Default: none.
 	Bucket *BackupBucket `yaml:"bucket,omitempty"`
@@ -72,7 +73,7 @@ func (v *validation) checkBackup(b *Backup) {
 		v.addProblem("backup.to", "%q: %v", b.To, err)
 	}
 	if within := b.NewKeysWithin; within != 0 && (within < time.Second || within > 24*time.Hour) {
-		v.addProblem("backup.new_keys_within", "%v is not between 1s and 24h: give a time such as 1m, or 0s for no extra backups", within)
+		v.addProblem("backup.new_keys_within", "%v is not between 1s and 24h: give a time such as 10s, or 0s for only regular backups", within)
 	}
 	if b.Bucket != nil {
 		v.checkBucket(*b.Bucket)

@@ -89,6 +89,7 @@ type Node struct {
 
 	isSealedAsConfigured atomic.Bool   // false until a start has sealed the unit's file again, if it must
 	sealedSince          atomic.Uint64 // see schedule.Judge.Present
+	datingBackup         sync.Mutex    // keeps the times of backups and increments in the order of their states
 
 	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once
@@ -223,6 +224,7 @@ func (n *Node) openState() error {
 	var opened atomic.Pointer[cluster.Cluster] // Raft applies entries to the store before cluster.Open returns
 	store, err := fsm.Open(fsm.Config{
 		ManagedKeyVersions: orchestrator.CountKeyVersions,
+		KeepsChanges:       n.config.Backup != nil && n.config.Backup.NewKeysWithin > 0,
 
 		Dir:           filepath.Join(n.config.DataDir, "state"),
 		TablePath:     func(index, term uint64) string { return storage.TablePath(raftDir, index, term) },

@@ -24,19 +24,24 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/increment"
 	"tumbler/internal/rescue"
 	"tumbler/node/internal/clock"
 )
 
 // RestoreOptions says what Restore restores.
 type RestoreOptions struct {
-	BackupFile string
+	BackupFile string // the restore also takes the increments in the folder beside it
 	UnitFile   string // a unit's file, or a backup with one; "": the one in BackupFile
 	SealingKey string // path of the sealing key for the unit's file; "": use the configured sealing keys
 	// KeysFrom has more backups of the same incarnation. The restore takes the keys that only they
 	// have.
 	KeysFrom []string
 	Practice bool // the original cluster stays in use: see fsm.Cluster.Practice
+	// Before leaves out the increments from this second on, unless it is zero. The plan then lists
+	// what the restore undoes, up to the last increment of Newest, or else of BackupFile.
+	Before time.Time
+	Newest string
 	// OnProgress is called with the progress of a step in bytes. It may be nil.
 	OnProgress func(step string, done, total int64)
 	// Sign lets the administrators check what would be restored, and returns the signed order.
@@ -56,6 +61,9 @@ type RestorePlan struct {
 	LostAfter time.Time
 	// LacksRetired has the retired master keys of the cluster that the crypto unit's file lacks.
 	LacksRetired []string
+	Point        *order.RestorePoint // nil: the restore has no increments and no chosen time
+	Undone       []string            // all that Point.Undone begins with
+	BrokenChains []string            // why some increments are left out
 
 	// Restore sets these at its end.
 	Decrypted, Undecryptable uint64 // how many keys the restored unit could decrypt, and how many not. Both are 0 if Retired is set
@@ -107,10 +115,12 @@ func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan,
 	if err := a.Verify(r.progressFunc(ctx, "Checking the backup", a.Manifest.State.Size)); err != nil {
 		return none, fmt.Errorf("%s: %w", r.BackupFile, err)
 	}
-	if made := time.Unix(a.Manifest.CreatedAt, 0); wallClock().Add(clock.Tolerance).Before(made) {
-		return none, fmt.Errorf("the clock of this machine shows %v, but the backup was made at %v: set the clock first, "+
-			"because the restored cluster starts with the time of this machine",
-			wallClock().UTC().Format(time.DateTime), made.UTC().Format(time.DateTime))
+	if err := checkClockAfter(a.Manifest.Time()); err != nil {
+		return none, err
+	}
+	if !increment.IsBefore(a.Manifest.CreatedAt, r.Before) {
+		return none, fmt.Errorf("the backup was made at %s, which is not before the chosen time: give an earlier one, or the directory or prefix that has them all",
+			a.Manifest.Time().Format(time.RFC3339))
 	}
 	file, err := r.readUnitFile(a)
 	if err != nil {
@@ -134,12 +144,21 @@ func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan,
 	if _, err := config.giveToNodeUser(); err != nil { // also if the restore fails, the node must be able to use the directory and its lock
 		return none, err
 	}
-	s := &restorer{config: config, options: r, backup: a, ctx: ctx}
-	err = s.run(cryptounit.Config{Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: sealer, Now: wallClock}, file)
+	s := &restorer{config: config, options: r, backup: a, ctx: ctx, sealer: sealer, unitFile: file}
+	err = s.run(cryptounit.Config{Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: sealer, Now: wallClock})
 	if err != nil {
 		return none, errors.Join(err, config.removeRestored())
 	}
 	return s.plan, nil
+}
+
+func checkClockAfter(made time.Time) error {
+	if wallClock().Add(clock.Tolerance).Before(made) {
+		return fmt.Errorf("the clock of this machine shows %v, but the backup was made at %v: set the clock first, "+
+			"because the restored cluster starts with the time of this machine",
+			wallClock().UTC().Format(time.DateTime), made.Format(time.DateTime))
+	}
+	return nil
 }
 
 // progressFunc returns a function that reports the progress of a step. That function returns an
@@ -225,19 +244,21 @@ func (c Config) removeRestored() error {
 
 // restorer is a running restore.
 type restorer struct {
-	ctx     context.Context
-	config  Config
-	options RestoreOptions
-	backup  *backup.File
-	store   *rescue.Unpacked
-	others  []*rescue.Unpacked // see RestoreOptions.KeysFrom
-	plan    RestorePlan
+	ctx      context.Context
+	config   Config
+	options  RestoreOptions
+	backup   *backup.File
+	sealer   cryptounit.Sealer
+	unitFile []byte
+	store    *rescue.Unpacked
+	others   []*rescue.Unpacked // see RestoreOptions.KeysFrom
+	plan     RestorePlan
 }
 
 // run creates the unit, the state and the Raft log.
-func (s *restorer) run(config cryptounit.Config, file []byte) (err error) {
+func (s *restorer) run(config cryptounit.Config) (err error) {
 	var signed order.SignedOrder
-	unit, err := cryptounit.Restore(config, file, func(shown cryptounit.Status) (order.SignedOrder, error) {
+	unit, err := cryptounit.Restore(config, s.unitFile, func(shown cryptounit.Status) (order.SignedOrder, error) {
 		if err := s.unpackState(shown); err != nil {
 			return signed, err
 		}
@@ -363,10 +384,19 @@ func (s *restorer) unpackState(unit cryptounit.Status) error {
 		return err
 	}
 	s.store = store
+	end, err := s.applyIncrements()
+	if err != nil {
+		return err
+	}
 	if err := s.draftOrder(unit, !isCurrent); err != nil {
 		return err
 	}
-	return s.unpackOthers(dir)
+	if err := s.describePoint(end, dir); err != nil {
+		return err
+	}
+	err = s.unpackOthers(dir)
+	s.noteBroken(s.others...)
+	return err
 }
 
 // draftOrder sets s.plan, with the order that the administrators of the unit must sign.
@@ -377,9 +407,6 @@ func (s *restorer) draftOrder(unit cryptounit.Status, retired bool) error {
 	}
 	defer view.Close()
 	m, c := s.backup.Manifest, view.Cluster()
-	if c.ID.String() != m.Cluster || c.Incarnation != m.Incarnation || c.Pattern.String() != m.Patterns[0] || view.Index() != m.Index {
-		return fmt.Errorf("%w: the manifest describes another state", backup.ErrDamaged)
-	}
 	digest, err := unit.Administrators.Digest()
 	if err != nil {
 		return err

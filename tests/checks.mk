@@ -81,6 +81,9 @@ test-kills: test-programs
 test-total-loss: deps-s3 test-programs
 	$(LONG) ./tests/operations -run '^TestAllDisksAreLost$$' -lost-keys 100000
 
+bench-backups: deps-s3 test-programs
+	$(LONG) ./tests/operations -run '^TestBackupsOfALargeStore$$' -backup-keys 1000000
+
 test-openbao: test-programs
 	$(LONG) ./tests/operations -run '^TestOpenBaoSealsTheUnitFiles$$' -openbao '$(OPENBAO)'
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"tumbler/api/client"
@@ -56,11 +57,11 @@ func (s *Server) Unsaved(v *fsm.View) *client.Unsaved {
 			return nil
 		}
 		if !b.Due.IsZero() { // otherwise the node is starting, or has nothing to back up
-			anywhere.add(b.Last, b.Index, b.Keys, b.NewKeysWithinSeconds)
+			anywhere.add(cmp.Or(b.Increments.Last, b.Last), b.Index, b.Keys, b.NewKeysWithinSeconds)
 		}
 		if c := b.Bucket; c != nil && (c.Index > 0 || c.Error != "") {
-			anywhere.add(c.Last, c.Index, c.Keys, b.NewKeysWithinSeconds)
-			inBucket.add(c.Last, c.Index, c.Keys, b.NewKeysWithinSeconds)
+			anywhere.add(cmp.Or(c.Increments.Last, c.Last), c.Index, c.Keys, b.NewKeysWithinSeconds)
+			inBucket.add(cmp.Or(c.Increments.Last, c.Last), c.Index, c.Keys, b.NewKeysWithinSeconds)
 		}
 	}
 	if !anywhere.known {
@@ -76,6 +77,10 @@ func (s *Server) Unsaved(v *fsm.View) *client.Unsaved {
 func (s *Server) keysAfter(v *fsm.View, saved savedUpTo) client.UnsavedKeys {
 	keys := v.NewKeys(saved.index)
 	out := client.UnsavedKeys{Count: keys.Count, OrMore: keys.Partial, MaxAgeSeconds: saved.within}
+	if changes := v.NewChanges(saved.index); changes.Count > 0 && v.Cluster().FeatureLevel >= fsm.IncrementLevel {
+		since := slices.MaxFunc([]time.Time{changes.Since.Time(), saved.made}, time.Time.Compare)
+		out.Changes, out.ChangesAgeSeconds = changes.Count, max(0, int64(s.nowOrMachineTime().Sub(cmp.Or(since, s.backend.Node.Status().StartedAt)).Seconds()))
+	}
 	if keys.Since != 0 {
 		out.Since = keys.Since.Time()
 	}
@@ -104,12 +109,19 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 	isLate := func(k *client.UnsavedKeys) bool {
 		return k != nil && k.MaxAgeSeconds > 0 && k.AgeSeconds > k.MaxAgeSeconds+int64(minBackupGrace.Seconds())
 	}
+	hasLateChanges := func(k *client.UnsavedKeys) bool {
+		return k != nil && isLate(&client.UnsavedKeys{AgeSeconds: k.ChangesAgeSeconds, MaxAgeSeconds: k.MaxAgeSeconds})
+	}
 	switch out.Unsaved = s.Unsaved(v); {
 	case out.Unsaved == nil:
 	case isLate(&out.Unsaved.InNoBackup):
 		warn("some keys are in no backup (%v): check the nodes that have a schedule, or run `tumbler cluster backup save`", out.Unsaved.InNoBackup)
 	case isLate(out.Unsaved.InNoBucket):
 		warn("some keys are in no bucket (%v): check the bucket, or copy the newest backup to another machine", out.Unsaved.InNoBucket)
+	case hasLateChanges(&out.Unsaved.InNoBackup):
+		warn("some changes are in no backup (%d), and a restore would undo them: check the nodes that have a schedule", out.Unsaved.InNoBackup.Changes)
+	case hasLateChanges(out.Unsaved.InNoBucket):
+		warn("some changes are in no bucket (%d), and a restore would undo them: check the bucket", out.Unsaved.InNoBucket.Changes)
 	}
 	for _, b := range out.Backups {
 		if f := b.OtherHistory; f.Count > 0 {
@@ -117,7 +129,7 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 				"see \"A backup is of another history\" in docs/operate/disasters.md", b.Node, f.Count, f.Location, f.Reason)
 		}
 		if f := b.Damaged; f.Count > 0 {
-			warn("node %d has damaged backups (%d), such as %s: check that disk or bucket, and delete them", b.Node, f.Count, f.Location)
+			warn("node %d has damaged backups (%d), such as %s: check that disk or bucket, and delete them with their increments", b.Node, f.Count, f.Location)
 		}
 		if f := b.Unchecked; f.Count > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d keeps backups that it cannot compare with the cluster (%d), such as %s: %s. "+
@@ -128,6 +140,9 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 			continue
 		}
 		allowed := max(time.Duration(cmp.Or(b.NewKeysWithinSeconds, b.EverySeconds/4))*time.Second, minBackupGrace)
+		if c.Index > 0 && v.Cluster().FeatureLevel >= fsm.IncrementLevel { // increments go on meanwhile, and late ones have their own warning
+			allowed = max(allowed, time.Duration(b.EverySeconds/4)*time.Second)
+		}
 		if c.Error != "" {
 			warn("node %d cannot copy its backups to the bucket, and will try again: %s", b.Node, c.Error)
 		} else if !c.WaitingSince.IsZero() && s.nowOrMachineTime().Sub(c.WaitingSince) > allowed {

@@ -10,12 +10,20 @@ type BackupBucket struct {
 	URL    string    `json:"url"`              // s3://BUCKET/PREFIX
 	Last   time.Time `json:"last,omitzero"`    // when the newest backup that the node has read back was made; zero: none since its start
 	Object string    `json:"object,omitempty"` // its URL
-	Index  uint64    `json:"index,omitempty"`  // its log index
+	Index  uint64    `json:"index,omitempty"`  // its log index, with its increments
 	Keys   uint64    `json:"keys,omitempty"`   // how many blobs it has
 
 	WaitingSince time.Time `json:"waiting_since,omitzero"` // since when a backup waits for its copy; zero: none does
 	Error        string    `json:"error,omitempty"`        // why the last attempt to copy failed
 	DeleteError  string    `json:"delete_error,omitempty"` // why the node cannot delete old copies
+
+	Increments BackupIncrements `json:"increments,omitzero"`
+}
+
+// BackupIncrements describes the increments of a backup that were read back.
+type BackupIncrements struct {
+	Count uint32    `json:"count"`
+	Last  time.Time `json:"last"` // when the last one was made
 }
 
 // BackupFinding describes the backups of a node that have one kind of problem.
@@ -41,6 +49,11 @@ type UnsavedKeys struct {
 	// newer keys.
 	OrMore        bool  `json:"or_more,omitempty"`
 	MaxAgeSeconds int64 `json:"max_age_seconds,omitempty"` // see BackupSchedule.NewKeysWithinSeconds; 0: no limit
+
+	// Changes counts the unsaved changes of every kind, such as deletions and revocations. It is 0
+	// below feature level 10.
+	Changes           uint64 `json:"changes,omitempty"`
+	ChangesAgeSeconds int64  `json:"changes_age_seconds,omitempty"` // of the oldest
 }
 
 // String returns text such as "none" or "12, since 2026-11-28T09:30:00Z".

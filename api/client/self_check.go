@@ -111,13 +111,14 @@ type BackupSchedule struct {
 	Due          time.Time `json:"due,omitzero"`    // when the next one is or was due; zero: there is nothing to back up yet
 	Error        string    `json:"error,omitempty"` // why the last attempt failed
 
-	Index uint64 `json:"index,omitempty"` // log index of the last good backup; 0 until it is checked, and from release 0.2.0
+	Index uint64 `json:"index,omitempty"` // log index of the last good backup, with its increments; 0 until it is checked, and from release 0.2.0
 	Keys  uint64 `json:"keys,omitempty"`  // how many blobs it has
 	// NewKeysWithinSeconds is backup.new_keys_within, or the longer time that a large store needs.
 	NewKeysWithinSeconds int64         `json:"new_keys_within_seconds,omitempty"`
 	Bucket               *BackupBucket `json:"bucket,omitempty"` // nil: the node has none
 
-	Unconfirmed bool `json:"unconfirmed,omitempty"` // the node has yet to compare Last with the cluster
+	Increments  BackupIncrements `json:"increments,omitzero"`
+	Unconfirmed bool             `json:"unconfirmed,omitempty"` // the node has yet to compare Last with the cluster
 
 	// The node neither counts nor deletes these backups.
 	OtherHistory BackupFinding `json:"other_history,omitzero"` // they have changes that the cluster lacks

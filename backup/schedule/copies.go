@@ -32,6 +32,7 @@ type BucketStatus struct {
 	Waiting     time.Time // since when a backup waits for its copy; zero: none does
 	Error       string    // why the last attempt to copy failed
 	DeleteError string    // why old copies could not be listed or deleted
+	Increments  Increments
 }
 
 const (
@@ -49,6 +50,7 @@ const (
 type copier struct {
 	config   Config
 	verdicts *verdicts
+	chains   *chainKeeper // may be nil
 
 	mu     sync.Mutex // is never held while the copier uses the disk or the network
 	unit   string
@@ -66,6 +68,7 @@ type copier struct {
 	unknown     []bucket.Object        // that are yet to be compared with the cluster, the newest first
 	strangers   map[bucket.Object]bool // only their names are like ours
 	downloads   int
+	surveys     int // see hasSurveyed
 
 	aborted        time.Time
 	uploadsProblem string
@@ -110,6 +113,16 @@ func (c *copier) state() (*BucketStatus, time.Duration) {
 	return new(c.status), c.cost
 }
 
+// newest returns the backup that counts in the bucket, or an empty entry.
+func (c *copier) newest() entry {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.status.Object == "" {
+		return entry{}
+	}
+	return c.marked
+}
+
 func (c *copier) change(change func(*BucketStatus)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -129,6 +142,9 @@ func (c *copier) run(ctx context.Context, recheck time.Duration) {
 		pause = beat.Until(pollInterval)
 		if time.Since(readAt) > recheck { // the step reads the copies back once more
 			c.copied, readAt = nil, time.Now()
+		}
+		if c.chains.hasSurveyed(&c.surveys) && !c.isForbidden {
+			c.tidyAt = time.Time{}
 		}
 		err := c.step(ctx)
 		if err == nil || ctx.Err() != nil {
@@ -219,7 +235,8 @@ func (c *copier) noteCopied(unit string, e entry, url string, cost time.Duration
 	if len(c.wanted) > 0 && c.wanted[0].index > e.index {
 		c.status.Waiting = c.config.Now()
 	}
-	if e.kind != damaged && e.index >= c.status.Index && c.quorum.canRestore(e) {
+	isNewest := cmp.Or(cmp.Compare(e.index, c.status.Index), e.made.Compare(c.status.Last)) >= 0
+	if e.kind != damaged && isNewest && c.quorum.canRestore(e) {
 		c.marked, c.status.Mark, c.status.Object = e, e.mark(), url
 	}
 }

@@ -205,6 +205,9 @@ func TestBucket(t *testing.T) {
 	})
 	run("BackupsOfAnotherHistoryStay", testAnotherHistory)
 	run("OnlyABackupOfThePresentQuorumCounts", testNewAdministrators)
+	run("AChainGoesOnUntilItIsReplaced", testAChainGoesOnUntilItIsReplaced)
+	run("AChainOfAnotherHistoryStays", testAChainOfAnotherHistoryStays)
+	run("ABrokenOrLongChainIsReplaced", testABrokenOrLongChainIsReplaced)
 	run("DamageIsFound", testDamageIsFound)
 	run("AStartAbortsOnlyItsOwnUploads", func(t *testing.T, b *bucketTest) {
 		b.stop()

@@ -17,6 +17,7 @@ import (
 	"tumbler/backup"
 	"tumbler/durable"
 	"tumbler/failpoint"
+	"tumbler/internal/bucket"
 )
 
 // directory has the backups of one crypto unit. Other nodes and people may use the same directory.
@@ -38,13 +39,15 @@ type entry struct {
 
 	generation uint64  // of the unit's file
 	quorum     *Quorum // nil: unknown
+	unit       string  // see directory.unit
+	size       int64   // bytes of the state
 }
 
 func (e entry) mark() Mark { return Mark{Last: e.made, Index: e.index, Keys: e.keys} }
 
 const (
 	suffix     = backup.Suffix
-	timeInName = "20060102T150405Z"
+	timeInName = bucket.TimeInName
 )
 
 // nameOf returns the name of a backup with the file of a crypto unit. Names sort by time.
@@ -60,7 +63,7 @@ func (d directory) entryOf(file *backup.File, k kind) (entry, bool) {
 		return entry{}, false
 	}
 	name, keys := nameOf(m, file.Digest, k), m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11
-	return entry{filepath.Join(d.path, name), name, k, file.Digest, m.Time(), m.Index, m.Epoch, keys, m.Unit.Generation, nil}, true
+	return entry{filepath.Join(d.path, name), name, k, file.Digest, m.Time(), m.Index, m.Epoch, keys, m.Unit.Generation, nil, d.unit, m.State.Size}, true
 }
 
 // list returns the backups that the schedule wrote, the oldest first. The log decides which is

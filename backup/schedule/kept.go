@@ -4,9 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
-	"path/filepath"
 
 	"tumbler/backup"
 	"tumbler/internal/bucket"
@@ -22,18 +19,10 @@ type Kept struct {
 // InDirectory returns the readable backups in the directory, also renamed ones. It blocks if the
 // disk hangs.
 func (s *Schedule) InDirectory() (kept []Kept, err error) {
-	all, err := os.ReadDir(s.config.Dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
+	all, err := bucket.InDirectory(s.config.Dir, func(string) bool { return true })
 	for _, found := range all {
-		if !found.Type().IsRegular() {
-			continue
-		}
-		path := filepath.Join(s.config.Dir, found.Name())
-		if file, err := backup.Open(path); err == nil {
-			kept = append(kept, Kept{path, file.Digest, file.Manifest})
-			_ = file.Close() // it was only read
+		if found.Err == nil {
+			kept = append(kept, Kept{found.Key, found.Digest, found.Manifest})
 		}
 	}
 	return kept, err

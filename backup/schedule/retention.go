@@ -10,7 +10,7 @@ type kind string
 
 const (
 	regular kind = ""         // by Config.Every, or after a rotation. Config.Keep counts these
-	extra   kind = "-extra"   // for new keys
+	extra   kind = "-extra"   // for changes that no increment can have
 	damaged kind = "-damaged" // some keys cannot be decrypted. The directory has its own name for it
 )
 

@@ -40,7 +40,7 @@ func (s *Schedule) confirm(ctx context.Context, dir directory, present Quorum) {
 			break
 		}
 	}
-	s.isConfirmed, s.mustPrune, s.reviewAt = true, false, time.Time{}
+	s.isConfirmed, s.mayPrune, s.mustPrune, s.reviewAt = true, false, false, time.Time{}
 	s.publishLast()
 }
 
@@ -75,9 +75,9 @@ func (s *Schedule) noteQuorum(e *entry, before Quorum) error {
 	return nil
 }
 
-// isSound reports whether a file is known to be intact and of this history.
+// isSound reports whether a file is known to be intact and of this history, with its increments.
 func (s *Schedule) isSound(e entry) bool {
-	return s.verdicts.isOfThisHistory(e) && s.verdicts.at(e.path).err == nil
+	return s.verdicts.isOfThisHistory(e) && s.verdicts.at(e.path).err == nil && s.inDirectory.mayDelete(e.name)
 }
 
 func (s *Schedule) readQuorum(e *entry) error {

@@ -1,5 +1,6 @@
-// Package schedule writes backups of a node to a directory at regular intervals, and extra ones
-// soon after new keys. It copies them to a bucket.
+// Package schedule writes backups of a node to a directory at regular intervals, and copies them
+// to a bucket. Soon after each change it adds an increment to the newest backup in both places, or
+// writes an extra backup if it cannot.
 //
 //   - A backup gets its name only after it is on the disk, and was read from there and checked.
 //     Until then it is in a hidden directory, which the next attempt removes. So every backup with
@@ -12,6 +13,7 @@
 //   - A backup that this process has not written counts, and may be deleted, only after a Judge has
 //     compared it with the cluster. Machines that were set back have lost what such a backup has.
 //   - A backup counts only while the present quorum can restore it.
+//   - A backup stays until a newer one and its increments have all that its own increments have.
 //   - The directory is the schedule's only memory. After a restart, the newest backup in it says
 //     when the next one is due.
 //   - A copy in the bucket counts only after it was read back. No trouble of the bucket delays a
@@ -19,6 +21,7 @@
 package schedule
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -32,6 +35,7 @@ import (
 	"tumbler/backup"
 	"tumbler/internal/beat"
 	"tumbler/internal/bucket"
+	"tumbler/internal/increment"
 )
 
 // Config configures a Schedule.
@@ -41,12 +45,14 @@ type Config struct {
 	Dir     string // the schedule creates it if it does not exist
 	MinFree uint64 // bytes that must stay free on the disk of Dir
 
-	NewKeysWithin time.Duration // how soon new keys must be in a backup; 0: there are no extra backups
+	NewKeysWithin time.Duration // how soon changes must be saved; 0: there are no increments and no extra backups
 	Bucket        *BucketConfig // nil: there are no further copies
 
 	// HasNewKeys reports whether the log may have key material after an index. NewKeysWithin needs
 	// it.
 	HasNewKeys func(index uint64) bool
+	// Increments may be nil. Unless it is enabled, only new keys are saved early, in extra backups.
+	Increments increment.Source
 
 	Node   Node
 	Judge  Judge            // nil: every backup of the crypto unit is trusted
@@ -91,6 +97,12 @@ type Mark struct {
 	Keys  uint64    // how many blobs it has
 }
 
+// Increments describes the increments that count. The index and the keys beside it include them.
+type Increments struct {
+	Count uint32
+	Last  time.Time // when the last one was made
+}
+
 // Status says how a schedule is doing.
 type Status struct {
 	Last  time.Time // when the last good backup was made; zero: there is none
@@ -103,17 +115,21 @@ type Status struct {
 	// NewKeysWithin is Config.NewKeysWithin, or the longer time that a large store needs.
 	NewKeysWithin time.Duration
 	Bucket        *BucketStatus // nil: there is no bucket
+	Increments    Increments
 }
 
 // Schedule makes the backups of one node. Its methods are safe for concurrent use.
 type Schedule struct {
-	config   Config
-	copier   *copier // nil: there is no bucket
-	verdicts *verdicts
-	recheck  time.Duration // recheckInterval, except in tests
+	config                Config
+	copier                *copier // nil: there is no bucket
+	verdicts              *verdicts
+	inDirectory, inBucket *chainKeeper  // nil: there is no such place, or no Config.Increments
+	recheck               time.Duration // recheckInterval, except in tests
 
 	mu       sync.Mutex // is never held while the schedule uses the disk
 	status   Status
+	counted  entry         // the backup of status, once it is confirmed
+	quorum   Quorum        // the present one
 	interval time.Duration // the last result of extraInterval
 
 	// Only the goroutine of loop uses these. An entry is empty if there is no such backup.
@@ -121,8 +137,10 @@ type Schedule struct {
 	lastRegular entry
 	lastDamaged entry // only if it is newer than last
 	isConfirmed bool  // otherwise last and lastRegular are only the newest files
+	mayPrune    bool  // this process has written last
 	mustPrune   bool  // once more, when all files were reviewed
 	reviewAt    time.Time
+	surveys     int // see hasSurveyed
 }
 
 // New returns a schedule, which does nothing before Run.
@@ -131,16 +149,50 @@ func New(config Config) *Schedule {
 	if config.Bucket != nil {
 		s.copier = &copier{config: config, verdicts: s.verdicts, strangers: map[bucket.Object]bool{}}
 	}
+	if config.Increments == nil {
+		return s
+	}
+	s.inDirectory = &chainKeeper{
+		config: config, newest: s.newest, folder: func(string) string { return config.Dir }, chains: map[string]chainVerdict{},
+		open: func() (increment.Place, error) { return increment.Files{}, nil },
+	}
+	if c := s.copier; c != nil {
+		s.inBucket = &chainKeeper{
+			config: config, newest: c.newest, folder: c.folder, chains: map[string]chainVerdict{}, isBucket: true,
+			open: func() (increment.Place, error) { return bucket.Open(config.Bucket.Config) },
+		}
+		c.chains = s.inBucket
+	}
 	return s
+}
+
+func (s *Schedule) newest() entry {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.counted
+}
+
+func (s *Schedule) hasIncrements() bool {
+	return s.config.Increments != nil && s.config.Increments.IsEnabled()
 }
 
 // Status returns at once, even if the disk or the bucket hangs.
 func (s *Schedule) Status() Status {
+	local, remote, hasIncrements := s.inDirectory.state(), s.inBucket.state(), s.hasIncrements()
+	_, deleteError := s.inBucket.findings()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	status := s.status
-	status.NewKeysWithin = max(s.config.NewKeysWithin, 2*s.interval)
-	status.Bucket, _ = s.copier.state()
+	if status.NewKeysWithin = s.config.NewKeysWithin; !hasIncrements || local.isEnded || remote.isEnded {
+		status.NewKeysWithin = max(s.config.NewKeysWithin, 2*s.interval)
+	}
+	mark := Mark{Index: status.Index, Keys: status.Keys}
+	status.Increments = local.extend(&mark, s.quorum)
+	status.Index, status.Keys, status.Error = mark.Index, mark.Keys, cmp.Or(status.Error, local.problem())
+	if b, _ := s.copier.state(); b != nil {
+		b.Increments, b.Error, b.DeleteError = remote.extend(&b.Mark, s.quorum), cmp.Or(b.Error, remote.problem()), cmp.Or(b.DeleteError, deleteError)
+		status.Bucket = b
+	}
 	return status
 }
 
@@ -169,6 +221,12 @@ func (s *Schedule) Run(ctx context.Context) {
 		var loops sync.WaitGroup
 		if s.copier != nil {
 			loops.Go(func() { s.copier.run(ctx, s.recheck) })
+		}
+		for _, k := range []*chainKeeper{s.inDirectory, s.inBucket} {
+			if k != nil {
+				loops.Go(func() { k.write(ctx) })
+				loops.Go(func() { k.watch(ctx, s.recheck) })
+			}
 		}
 		s.loop(ctx)
 		loops.Wait()
@@ -204,6 +262,9 @@ func (s *Schedule) loop(ctx context.Context) {
 		}
 		isOutdated := s.followQuorum(ctx, dir)
 		s.wantCopies(dir)
+		if s.inDirectory.hasSurveyed(&s.surveys) && s.mayPrune && s.lastDamaged.path == "" {
+			s.prune(dir)
+		}
 		started, k := time.Now(), extra
 		if s.isDue(isOutdated || s.copier.hasBadCopy(dir.unit, s.lastRegular) || s.copier.hasBadCopy(dir.unit, s.last)) {
 			k = regular
@@ -236,6 +297,7 @@ func (s *Schedule) loop(ctx context.Context) {
 func (s *Schedule) followQuorum(ctx context.Context, dir directory) (isOutdated bool) {
 	present, sealedSince := s.present()
 	s.copier.setQuorum(present)
+	s.change(func(*Status) { s.quorum = present })
 	if !s.isConfirmed || !present.canRestore(s.last) || !present.canRestore(s.lastRegular) {
 		s.confirm(ctx, dir, present)
 	}
@@ -243,15 +305,19 @@ func (s *Schedule) followQuorum(ctx context.Context, dir directory) (isOutdated 
 	return q != nil && !q.equal(present) || s.lastRegular.generation < sealedSince
 }
 
-// needsExtra reports whether there are new keys that no backup has, not even a damaged one.
+// needsExtra reports whether a chain of increments cannot go on. Without increments it reports
+// whether there are new keys that no backup has, not even a damaged one.
 func (s *Schedule) needsExtra() bool {
+	if s.last.path != "" && s.hasIncrements() {
+		return s.inDirectory.needsBackup(s.last, s.lastDamaged.index) || s.inBucket.needsBackup(s.last, s.lastDamaged.index)
+	}
 	return s.config.NewKeysWithin > 0 && s.config.HasNewKeys(max(s.last.index, s.lastDamaged.index))
 }
 
 // pace returns the time from the start of an attempt with this cost to the next extra backup.
 func (s *Schedule) pace(cost time.Duration) time.Duration {
 	if s.config.NewKeysWithin == 0 {
-		return 0
+		return reviewRetry // only a flaw in earlier increments causes an extra backup
 	}
 	_, copyCost := s.copier.state()
 	interval := extraInterval(s.config.NewKeysWithin, cost+copyCost, max(s.last.keys, s.lastDamaged.keys))
@@ -294,13 +360,14 @@ func (s *Schedule) setLast(e entry) {
 
 func (s *Schedule) publishLast() {
 	status := Status{Last: s.last.made, Index: s.last.index, Keys: s.last.keys, File: s.last.path}
+	counted := s.last
 	if !s.isConfirmed {
-		status.Index, status.Keys = 0, 0
+		status.Index, status.Keys, counted = 0, 0, entry{}
 	}
 	if s.lastRegular.path != "" {
 		status.Due = s.lastRegular.made.Add(s.config.Every)
 	}
-	s.change(func(shown *Status) { *shown = status })
+	s.change(func(shown *Status) { *shown, s.counted = status, counted })
 }
 
 // isDue reports whether a regular backup should be made now.
@@ -341,7 +408,7 @@ func (s *Schedule) attempt(ctx context.Context, dir directory, k kind) (path str
 	}
 	s.setLast(made)
 	s.publishLast()
-	s.mustPrune = true
+	s.mayPrune, s.mustPrune = true, true
 	deleted := s.prune(dir)
 	s.config.Logger.Info("wrote and checked a backup", "file", made.path, "took", time.Since(started).Round(time.Millisecond).String(), "old_ones_deleted", deleted)
 	return made.path, nil
@@ -349,6 +416,7 @@ func (s *Schedule) attempt(ctx context.Context, dir directory, k kind) (path str
 
 func (s *Schedule) prune(dir directory) (deleted int) {
 	deleted, err := dir.prune(s.config.Keep, s.config.Every, s.last, s.isSound)
+	s.inDirectory.noteDeleted(deleted)
 	if err != nil { // the last backup is good nevertheless
 		s.config.Logger.Warn("cannot delete an old backup, will try again after the next one", "error", err)
 	}

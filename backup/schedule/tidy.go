@@ -25,8 +25,8 @@ func (c *copier) tidyAndReport(ctx context.Context, b *bucket.Bucket, unit strin
 		c.config.Logger.Warn("cannot delete old backups in the bucket, will try again", "error", err)
 	}
 	c.tidyAt, c.isForbidden = time.Now().Add(tidyInterval), errors.Is(err, bucket.ErrDenied)
-	isWarning := func(f Finding) bool { return errors.Is(f.Err, ErrOtherHistory) || errors.Is(f.Err, backup.ErrDamaged) }
-	if c.tidied = time.Now(); slices.ContainsFunc(c.verdicts.findings(), isWarning) && !c.isForbidden { // so that a warning ends soon after its cause
+	c.chains.noteDeleted(deleted)
+	if c.tidied = time.Now(); slices.ContainsFunc(c.verdicts.findings(), Finding.isWarning) && !c.isForbidden { // so that a warning ends soon after its cause
 		c.tidyAt = time.Now().Add(reviewRetry)
 	}
 	c.change(func(s *BucketStatus) { s.DeleteError = cmp.Or(problem, c.uploadsProblem) })
@@ -76,7 +76,7 @@ func (c *copier) tidy(ctx context.Context, b *bucket.Bucket, unit string, wanted
 		return slices.ContainsFunc(wanted, func(w entry) bool { return w.name == e.name })
 	}
 	own = slices.DeleteFunc(own, func(e entry) bool {
-		return isWanted(e) || !c.verdicts.isOfThisHistory(e) || errors.Is(c.verdicts.at(b.URL(objects[e.name].Key)).err, backup.ErrDamaged)
+		return isWanted(e) || !c.chains.mayDelete(e.name) || !c.verdicts.isOfThisHistory(e) || errors.Is(c.verdicts.at(b.URL(objects[e.name].Key)).err, backup.ErrDamaged)
 	})
 	for _, e := range slices.Backward(wanted) {
 		if e.kind != damaged {

@@ -146,7 +146,15 @@ func (v *verdicts) forget(isGone func(location string) bool) {
 
 // Findings returns the backups that need a person, by their names with the newest first. It returns
 // at once.
-func (s *Schedule) Findings() []Finding { return s.verdicts.findings() }
+func (s *Schedule) Findings() []Finding {
+	local, _ := s.inDirectory.findings()
+	remote, _ := s.inBucket.findings()
+	all := slices.Concat(s.verdicts.findings(), local, remote)
+	slices.SortStableFunc(all, func(a, b Finding) int {
+		return cmp.Or(cmp.Compare(path.Base(b.Location), path.Base(a.Location)), cmp.Compare(a.Location, b.Location))
+	})
+	return slices.CompactFunc(all, func(a, b Finding) bool { return a.Location == b.Location && a.isWarning() == b.isWarning() })
+}
 
 func (v *verdicts) findings() (all []Finding) {
 	v.mu.Lock()
@@ -156,8 +164,5 @@ func (v *verdicts) findings() (all []Finding) {
 			all = append(all, Finding{location, found.err})
 		}
 	}
-	slices.SortFunc(all, func(a, b Finding) int {
-		return cmp.Or(cmp.Compare(path.Base(b.Location), path.Base(a.Location)), cmp.Compare(a.Location, b.Location))
-	})
 	return all
 }

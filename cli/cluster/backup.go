@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -18,6 +19,7 @@ import (
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signing"
 	"tumbler/durable"
+	"tumbler/internal/increment"
 )
 
 func backupCommands(s command.Streams) *urfave.Command {
@@ -70,10 +72,12 @@ func backupCommands(s command.Streams) *urfave.Command {
 					"If root runs the command, the files get the owner of sealing.key_file, or with a TPM or token of tls.key. Other nodes join the new cluster with an empty data_dir, as new nodes do.\n" +
 					urlHelp + "\n" +
 					"Examples:\n   tumbler cluster backup restore 2026-11-28.tumbler --practice --config node.yaml --sealing-key kept/node-4-sealing.key\n" +
+					"   tumbler cluster backup restore /var/backups/tumbler --before 2026-11-28T09:30:00Z --practice --config node.yaml\n" +
 					"   tumbler cluster backup restore 2026-01-01.tumbler --lost --config node.yaml --unit-file 2026-11-28.tumbler",
 				Flags: slices.Concat([]urfave.Flag{
 					command.StringFlag("config", "configuration `FILE` of the new node [$TUMBLER_CONFIG]"),
 					command.StringFlag("unit-file", "`FILE` with the crypto unit's encrypted file: unit.sealed, or a newer backup. Use it if the backup has none, or if the master key of an old backup is a retired key now"),
+					command.StringFlag("before", "restore the last saved state from before this `TIME`, such as 2026-11-28T09:30:00Z. Default: the newest state"),
 					command.ListFlag("keys-from", "also take the keys that only the backup in this `FILE` has. `tumbler cluster backup compare` says when"),
 					command.StringFlag("sealing-key", "`FILE` with the key that encrypted the crypto unit's file, or with its spare key. Default: the sealing of the configuration"),
 					command.StringFlag("incarnation", "`NUMBER` of the new incarnation, higher than that of any running cluster of the instance (`tumbler cluster status`). Default: one more than the highest that is known here"),
@@ -94,6 +98,9 @@ type savedBackup struct {
 	Digest   backup.Digest   `json:"digest"`
 	Size     int64           `json:"size"`
 	Manifest backup.Manifest `json:"manifest"`
+
+	LastIncrement increment.Header `json:"last_increment,omitzero"`
+	BrokenChain   string           `json:"broken_chain,omitempty"` // why a restore cannot go further
 
 	sealingProblem string // see client.Backup
 }
@@ -214,8 +221,19 @@ func show(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	saved := savedBackup{File: path, Digest: b.Digest, Size: size, Manifest: m}
+	end, err := increment.Beside(local).Walk(ctx, b.Digest, time.Time{}, func(increment.Increment) error { return nil })
+	if saved.LastIncrement = end.Header; errors.Is(err, backup.ErrDamaged) {
+		saved.BrokenChain = strings.Replace(err.Error(), increment.FolderOf(local), increment.FolderOf(path), 1)
+		warnAboutBroken(i.Streams.Err, saved.BrokenChain)
+	} else if err != nil {
+		return err
+	}
 	return i.PrintResult(saved, func(w io.Writer) {
 		showSaved(w, saved)
+		if k := end.KeyCounts; end.Number > 0 {
+			command.PrintFields(w, "Increments", fmt.Sprintf("%d, until %s: %s at index %s", end.Number, command.FormatTime(end.Time()),
+				command.Plural(k.SystemInternal+k.KMS+k.EP11, "key"), command.FormatCount(end.Index)), "Last increment", end.Digest)
+		}
 		command.PrintFields(w, "Created", fmt.Sprintf("%s by release %s", command.FormatTime(m.Time()), m.Release), "Cluster", fmt.Sprintf("%s, incarnation %d", m.Cluster, m.Incarnation), "Instance", m.Instance)
 		if u := m.Unit; u != nil {
 			command.PrintFields(w, "Crypto unit", fmt.Sprintf("%d (%s), with %s", u.Number, u.Role, command.Plural(len(u.Retired), "retired master key")))

@@ -9,6 +9,7 @@ import (
 	"path"
 	"path/filepath"
 	"strings"
+	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -16,9 +17,11 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bucketflags"
 	"tumbler/internal/bucket"
+	"tumbler/internal/increment"
 )
 
-const urlHelp = "A backup can be in a bucket: s3://BUCKET/KEY.tumbler is one object, and s3://BUCKET/PREFIX the newest backup below the prefix.\n" +
+const urlHelp = "A backup NAME.tumbler includes its increments in the folder NAME.increments beside it. A directory means the newest backup in it.\n" +
+	"A backup can be in a bucket: s3://BUCKET/KEY.tumbler is one object, and s3://BUCKET/PREFIX the newest backup below the prefix.\n" +
 	"The command downloads it to $TMPDIR, and deletes it there at the end.\n"
 
 func bucketFlags() []urfave.Flag { return bucketflags.ForReading() }
@@ -33,30 +36,60 @@ func download(ctx context.Context, i *command.Invocation, locations ...*string) 
 	return nil
 }
 
-// fetch downloads a backup if its location is the URL of a bucket, and replaces the location with
-// the path of a temporary file. It returns the URL of the object, or else the unchanged location.
-func fetch(ctx context.Context, i *command.Invocation, location *string) (source string, err error) {
-	if !bucket.IsURL(*location) {
-		return *location, nil
+// choose returns the path or URL of the newest backup from before a time, if a location is a
+// directory or a prefix. Otherwise it returns the location. The zero time is no limit.
+func choose(ctx context.Context, i *command.Invocation, location string, before time.Time) (string, error) {
+	var place increment.Place = increment.Files{}
+	var newest bucket.Backup
+	var all, skipped []bucket.Backup
+	info, err := os.Stat(location)
+	switch {
+	case bucket.IsURL(location) && !strings.HasSuffix(location, backup.Suffix):
+		b, key, failed := openBucket(i, location)
+		if failed != nil {
+			return "", failed
+		}
+		defer b.Close()
+		place = b
+		newest, skipped, err = b.NewestBefore(ctx, key, before)
+	case err == nil && info.IsDir():
+		if all, err = bucket.InDirectory(location, func(path string) bool { return strings.HasSuffix(path, backup.Suffix) }); err == nil {
+			newest, skipped, err = bucket.NewestOf(ctx, place, all, before)
+		}
+	default:
+		return location, nil
 	}
-	config, key, err := bucketflags.Read(i, *location)
+	if warnAboutSkipped(i, place, newest, skipped); err != nil {
+		return "", fmt.Errorf("%s: %w", location, err)
+	}
+	if before.IsZero() {
+		i.Infof("The newest backup is %s.", place.URL(newest.Key))
+	} else {
+		i.Infof("The backup for that time is %s.", place.URL(newest.Key))
+	}
+	return place.URL(newest.Key), nil
+}
+
+func openBucket(i *command.Invocation, url string) (_ *bucket.Bucket, key string, _ error) {
+	config, key, err := bucketflags.Read(i, url)
 	if err != nil {
-		return "", err
+		return nil, "", err
 	}
 	b, err := bucket.Open(config)
+	return b, key, err
+}
+
+// fetch replaces a location with the path of the backup that it means. It downloads a backup in a
+// bucket with its increments. It returns the URL of the object, or else that path.
+func fetch(ctx context.Context, i *command.Invocation, location *string) (source string, err error) {
+	if *location, err = choose(ctx, i, *location, time.Time{}); err != nil || !bucket.IsURL(*location) {
+		return *location, err
+	}
+	b, key, err := openBucket(i, *location)
 	if err != nil {
 		return "", err
 	}
 	defer b.Close()
-	if !strings.HasSuffix(key, backup.Suffix) {
-		newest, skipped, err := b.Newest(ctx, key)
-		warnAboutSkipped(i, b, newest, skipped)
-		if err != nil {
-			return "", fmt.Errorf("%s: %w", *location, err)
-		}
-		key = newest.Key
-		i.Infof("The newest backup is %s.", b.URL(key))
-	}
 	dir, err := os.MkdirTemp("", "tumbler-download-") // mode 0700
 	if err != nil {
 		return "", fmt.Errorf("cannot download the backup: %w: set TMPDIR to a directory that has space for it", err)
@@ -66,12 +99,18 @@ func fetch(ctx context.Context, i *command.Invocation, location *string) (source
 	if err := downloadObject(ctx, i, b, key, *location); err != nil {
 		return "", fmt.Errorf("downloading %s: %w", b.URL(key), err)
 	}
-	return b.URL(key), nil
+	done := i.Busy("Downloading the increments")
+	err = increment.Chain{Place: b, Folder: increment.FolderOf(key)}.CopyTo(ctx, increment.Beside(*location))
+	if done(); errors.Is(err, bucket.ErrDenied) || errors.Is(err, bucket.ErrArchived) {
+		command.PrintWarning(i.Streams.Err, "increments may be left out, with the newest changes: %v", err)
+		err = nil
+	}
+	return b.URL(key), err
 }
 
 // warnAboutSkipped names the objects that could not be read. It only counts older archived ones,
 // because a lifecycle rule makes many.
-func warnAboutSkipped(i *command.Invocation, b *bucket.Bucket, newest bucket.Backup, skipped []bucket.Backup) {
+func warnAboutSkipped(i *command.Invocation, b increment.Place, newest bucket.Backup, skipped []bucket.Backup) {
 	older := 0
 	for _, s := range skipped {
 		switch {

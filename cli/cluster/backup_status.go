@@ -20,7 +20,7 @@ func showBackups(w io.Writer, status client.Status) {
 		text := "none yet"
 		switch {
 		case b.AgeSeconds != nil:
-			text = command.Sprintf("%s ago (%s)", formatAge(time.Duration(*b.AgeSeconds)*time.Second), command.FormatTime(b.Last))
+			text = command.Sprintf("%s ago (%s)", formatAge(time.Duration(*b.AgeSeconds)*time.Second), command.FormatTime(b.Last)) + describeIncrements(b.Increments)
 		case b.Due.IsZero():
 			text += ": the first follows when the node has a master key"
 		}
@@ -34,17 +34,31 @@ func showBackups(w io.Writer, status client.Status) {
 		if b.Bucket != nil {
 			text = "none read back yet from " + b.Bucket.URL
 			if !b.Bucket.Last.IsZero() {
-				text = command.FormatTime(b.Bucket.Last) + ", in " + b.Bucket.URL
+				text = command.FormatTime(b.Bucket.Last) + describeIncrements(b.Bucket.Increments) + ", in " + b.Bucket.URL
 			}
 			command.PrintFields(w, command.Sprintf("Bucket of node %d", b.Node), text)
 		}
 	}
 	if u := status.Unsaved; u != nil {
-		command.PrintFields(w, "Keys in no backup", u.InNoBackup.String())
+		command.PrintFields(w, "Keys in no backup", describeUnsaved(u.InNoBackup))
 		if u.InNoBucket != nil {
-			command.PrintFields(w, "Keys in no bucket", u.InNoBucket.String())
+			command.PrintFields(w, "Keys in no bucket", describeUnsaved(*u.InNoBucket))
 		}
 	}
+}
+
+func describeIncrements(i client.BackupIncrements) string {
+	if i.Count == 0 {
+		return ""
+	}
+	return command.Sprintf(", and %s until %s", command.Plural(int(i.Count), "increment"), command.FormatTime(i.Last))
+}
+
+func describeUnsaved(k client.UnsavedKeys) string {
+	if k.Count > 0 || k.Changes == 0 {
+		return k.String()
+	}
+	return command.Sprintf("%v, but %s", k, command.Plural(k.Changes, "other change"))
 }
 
 // formatAge returns text such as "40 seconds" or "26 hours".

@@ -14,6 +14,7 @@ import (
 	"tumbler/backup"
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
+	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
 	"tumbler/node"
@@ -36,6 +37,7 @@ type restoredCluster struct {
 	Decrypted     uint64         `json:"decrypted"`     // keys that the restored crypto unit has decrypted as a test; 0 if Recover is set
 	Undecryptable uint64         `json:"undecryptable"` // keys that it could not decrypt
 	restoreLosses
+	restoredPoint
 
 	Rescued      node.RescueReport `json:"rescued,omitzero"`
 	LacksRetired []string          `json:"lacks_retired,omitempty"` // see node.RestorePlan
@@ -46,6 +48,10 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	incarnation, isChosen, err := c.Uint("incarnation", 2, math.MaxUint32)
+	if err != nil {
+		return err
+	}
+	before, err := chosenTime(c.Invocation)
 	if err != nil {
 		return err
 	}
@@ -69,8 +75,12 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	backupFile, unitFile := c.Args[0], c.String("unit-file", "")
-	keysFrom, locations := c.StringSlice("keys-from"), []*string{&backupFile, &unitFile}
+	backupFile, newest, err := chooseBefore(ctx, c.Invocation, before)
+	if err != nil {
+		return err
+	}
+	unitFile := c.String("unit-file", "")
+	keysFrom, locations := c.StringSlice("keys-from"), []*string{&backupFile, &newest, &unitFile}
 	if len(keysFrom) >= maxSurvivors {
 		return c.UsageErrorf("give --keys-from at most %d times", maxSurvivors-1)
 	}
@@ -85,7 +95,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	var digest order.Digest
 	plan, err := node.Restore(ctx, config, node.RestoreOptions{
 		BackupFile: backupFile, UnitFile: unitFile, SealingKey: c.String("sealing-key", ""), OnProgress: progress.ShowBytes,
-		Practice: practice, KeysFrom: keysFrom,
+		Practice: practice, KeysFrom: keysFrom, Before: before, Newest: newest,
 		Sign: func(r node.RestorePlan) (order.SignedOrder, error) {
 			progress.Stop()
 			free, err := freeIncarnation(c, r)
@@ -118,7 +128,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		Backup: plan.Digest, Cluster: plan.Order.Cluster.String(), Instance: plan.Order.Instance.String(), Incarnation: incarnation,
 		Order: digest, Unit: unit.Number, Fingerprint: unit.Identity, Removed: ceremony.NumbersOf(plan.Order.Units), Recover: plan.Retired, DataDir: config.DataDir,
 		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
-		restoreLosses: lossesOf(plan), Rescued: plan.Rescued, LacksRetired: plan.LacksRetired,
+		restoreLosses: lossesOf(plan), restoredPoint: pointOf(plan), Rescued: plan.Rescued, LacksRetired: plan.LacksRetired,
 	}
 	if practice && plan.Undecryptable > 0 { // after a real disaster, the other keys are worth having
 		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe this machine afterwards: %s has the other keys",
@@ -152,6 +162,8 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 	m, unit := r.Manifest, r.Order.Subject.Units[0]
 	c.Infof("The backup was created at %s: %s of epoch %d of instance %s, at index %s.", command.FormatTime(m.Time()),
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
+	signrequest.ShowRestorePoint(c.Streams.Err, r.Point)
+	warnAboutBroken(c.Streams.Err, r.BrokenChains...)
 	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units are not part of it (their numbers: %s).", r.Order.Subject.Incarnation,
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
 	if m.Rescue != nil {
@@ -201,6 +213,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 		command.PrintLine(w, "As a test, the crypto unit has decrypted all %s.", command.Plural(r.Decrypted, "key"))
 	}
 	showRescued(w, r.Rescued)
+	r.restoredPoint.show(w)
 	r.restoreLosses.show(w)
 	if r.Practice && r.Recover {
 		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")

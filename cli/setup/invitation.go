@@ -193,7 +193,7 @@ log:
 backup:
   every: 24h
   keep: 7
-  new_keys_within: 1m
+  new_keys_within: 10s
   to: %q
 `, at.Backups)
 	}

@@ -271,12 +271,19 @@ groups:
           description: "`tumbler cluster status` and the log of the node say why. Check that the directory backup.to exists, can be written, and has space."
 
       - alert: TumblerKeysUnsaved
-        expr: max by (job) (tumbler_unsaved_keys_age_seconds > (tumbler_unsaved_keys_max_age_seconds > 0))
+        expr: max by (job) (tumbler_unsaved_keys_age_seconds > (tumbler_unsaved_keys_max_age_seconds > 0) or tumbler_unsaved_changes_age_seconds > (tumbler_unsaved_keys_max_age_seconds > 0))
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "New keys of {{ $labels.job }} are in no backup, or in no bucket"
+          summary: "New keys or other changes of {{ $labels.job }} are in no backup, or in no bucket"
           description: A total loss would cost these keys. `tumbler cluster status` says how many they are, and which node or bucket has trouble.
+
+      - alert: TumblerBackupNeedsAttention
+        expr: max without (kind) (tumbler_backup_findings{kind=~"other_history|damaged"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has a backup that is damaged, or that has changes which the cluster lacks"
+          description: "`tumbler cluster status` names the backup, and says what to do. Keys may be only there."
 
       - alert: TumblerBucketFailing
         expr: tumbler_backup_bucket_failing == 1

@@ -149,6 +149,8 @@ type Order struct {
 	// Retired names the retired keys that the source of a Recover also sends to the recovery units
 	// among the targets, the oldest first. It needs feature level 3.
 	Retired []masterkey.Pattern
+	// RestorePoint is nil unless a Restore has increments or a chosen time. It needs feature level 10.
+	RestorePoint *RestorePoint
 }
 
 // Unit returns the unit with the given number. It returns false if the order does not name that
@@ -245,6 +247,8 @@ type wireOrder struct {
 	Schedule    wireSchedule `asn1:"optional"`
 	DerivedFrom []byte       `asn1:"optional,omitempty"`
 	Retired     [][]byte     `asn1:"optional,omitempty,tag:0"` // the tag tells it from Schedule
+
+	RestorePoint wireRestorePoint `asn1:"optional,tag:1"`
 }
 
 // Encode returns the DER of the order. It returns the error of Check if the order is invalid.
@@ -269,6 +273,7 @@ func (o *Order) toWire() wireOrder {
 		Administrators: o.Administrators[:], Policy: int64(o.Policy), Commit: int64(o.Commit),
 		Activate: int64(o.Activate), RetiredKey: int64(o.RetiredKey), NotAfter: o.NotAfter.Unix(),
 		Schedule: toWireSchedule(o.Schedule), DerivedFrom: o.DerivedFrom, Retired: toWirePatterns(o.Retired),
+		RestorePoint: toWireRestorePoint(o.RestorePoint),
 	}
 }
 
@@ -284,7 +289,7 @@ func DecodeOrder(der []byte) (*Order, error) {
 		Policy: Policy(r.enum(w.Policy, 255, "policy")), Commit: ApprovalMode(r.enum(w.Commit, 255, "commit")),
 		Activate: ApprovalMode(r.enum(w.Activate, 255, "activate")), RetiredKey: RetiredKeyPolicy(r.enum(w.RetiredKey, 255, "retired key")),
 		NotAfter: time.Unix(w.NotAfter, 0).UTC(), Schedule: r.schedule(w.Schedule), DerivedFrom: w.DerivedFrom,
-		Retired: r.patterns(w.Retired),
+		Retired: r.patterns(w.Retired), RestorePoint: r.restorePoint(w.RestorePoint),
 		Subject: Subject{
 			OrderNumber: r.u64(w.Subject.OrderNumber, "subject order number"), Units: r.units(w.Subject.Units),
 			Administrators: w.Subject.Administrators, Blobs: r.blobs(w.Subject.Blobs),

@@ -60,7 +60,7 @@ func (o *Order) Check() error {
 	if err := o.checkKeySource(); err != nil {
 		return err
 	}
-	return cmp.Or(o.checkSubject(), o.checkSchedule(), o.checkRetired(), o.checkDerived())
+	return cmp.Or(o.checkSubject(), o.checkSchedule(), o.checkRetired(), o.checkDerived(), o.checkRestorePoint())
 }
 
 func checkUnits(units []UnitRef) error {

@@ -5,7 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -22,6 +26,8 @@ type Backup struct {
 	Manifest backup.Manifest
 	Digest   backup.Digest
 	Err      error // why the manifest could not be read
+
+	baseIndex uint64 // if Manifest is extended by increments, the index without them
 }
 
 // IsInvalid reports whether the service has sent the object, and it is no readable backup.
@@ -30,9 +36,44 @@ func (b Backup) IsInvalid() bool {
 }
 
 // ListBackups returns the objects below a folder whose names end with .tumbler.
-func (b *Bucket) ListBackups(ctx context.Context, folder string) ([]Object, error) {
-	all, err := b.List(ctx, asPrefix(folder))
-	return slices.DeleteFunc(all, func(o Object) bool { return !strings.HasSuffix(o.Key, backup.Suffix) }), err
+func (b *Bucket) ListBackups(ctx context.Context, folder string) (all []Object, err error) {
+	prefix := asPrefix(folder)
+	err = b.eachPageBelow(ctx, url.Values{"list-type": {"2"}, "prefix": {prefix}}, "ListBucketResult", func(page document) {
+		all = append(all, page.Contents...)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(all, func(o Object) bool {
+		return !strings.HasPrefix(o.Key, prefix) || !strings.HasSuffix(o.Key, backup.Suffix)
+	}), nil
+}
+
+// Recent describes the most recent of the wanted backups in each folder below a folder.
+func (b *Bucket) Recent(ctx context.Context, folder string, isWanted func(key string) bool) ([]Backup, error) {
+	all, err := b.ListBackups(ctx, folder)
+	return b.Describe(ctx, candidatesAmong(slices.DeleteFunc(all, func(o Object) bool { return !isWanted(o.Key) }))...), err
+}
+
+// InDirectory describes the wanted files in a directory, as if their paths were keys in a bucket.
+func InDirectory(dir string, isWanted func(path string) bool) (all []Backup, err error) {
+	entries, err := os.ReadDir(dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	for _, e := range entries {
+		found := Backup{Object: Object{Key: filepath.Join(dir, e.Name())}}
+		if !e.Type().IsRegular() || !isWanted(found.Key) {
+			continue
+		}
+		var file *backup.File
+		if file, found.Err = backup.Open(found.Key); found.Err == nil {
+			found.Manifest, found.Digest = file.Manifest, file.Digest
+			_ = file.Close() // it was only read
+		}
+		all = append(all, found)
+	}
+	return all, err
 }
 
 // Describe reads the manifests of objects, and not the rest of them.

@@ -16,6 +16,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"net/netip"
@@ -29,6 +30,7 @@ import (
 	signer "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/smithy-go/encoding/httpbinding"
 
+	"tumbler/internal/increment"
 	"tumbler/keystore/endpoint"
 )
 
@@ -177,6 +179,7 @@ type document struct {
 	UploadID string `xml:"UploadId"`
 
 	Contents      []Object
+	Folders       []string  `xml:"CommonPrefixes>Prefix"`
 	Uploads       []upload  `xml:"Upload"`
 	Versions      []version `xml:"Version"`
 	DeleteMarkers []version `xml:"DeleteMarker"`
@@ -265,9 +268,36 @@ func (b *Bucket) eachPage(ctx context.Context, query url.Values, root string, vi
 		if !hasMarker || query.Encode() == before {
 			return fmt.Errorf("%s: %w", b.endpoint.Host, errIncomplete)
 		}
-		count += max(1, len(page.Contents)+len(page.Uploads)+len(page.Versions)+len(page.DeleteMarkers))
+		count += max(1, len(page.Contents)+len(page.Folders)+len(page.Uploads)+len(page.Versions)+len(page.DeleteMarkers))
 	}
 	return fmt.Errorf("%s has more than %d objects: give a longer prefix, or delete some", b.URL(query.Get("prefix")), maxObjects)
+}
+
+// maxFolders is how many folders eachPageBelow collects before it stops looking for more.
+const maxFolders = 1000
+
+// eachPageBelow is like eachPage, but does not enter the folders of increments, which have
+// thousands of objects.
+func (b *Bucket) eachPageBelow(ctx context.Context, query url.Values, root string, visit func(document)) error {
+	folders := []string{query.Get("prefix")}
+	for i := 0; i < len(folders); i++ {
+		one := maps.Clone(query)
+		if one["prefix"] = folders[i : i+1]; len(folders) <= maxFolders { // otherwise the service lists all below the folder
+			one.Set("delimiter", "/")
+		}
+		err := b.eachPage(ctx, one, root, func(page document) {
+			visit(page)
+			for _, below := range page.Folders {
+				if one.Has("delimiter") && below != folders[i] && !strings.HasSuffix(below, increment.FolderSuffix+"/") {
+					folders = append(folders, below)
+				}
+			}
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // List returns the objects whose keys begin with prefix.
@@ -295,7 +325,7 @@ type version struct {
 // returns none if the service or the access key cannot list versions.
 func (b *Bucket) ListHidden(ctx context.Context, prefix string) (all []Object, err error) {
 	marked := map[string]bool{}
-	err = b.eachPage(ctx, url.Values{"versions": {""}, "prefix": {prefix}}, "ListVersionsResult", func(page document) {
+	err = b.eachPageBelow(ctx, url.Values{"versions": {""}, "prefix": {prefix}}, "ListVersionsResult", func(page document) {
 		for _, marker := range page.DeleteMarkers {
 			if marker.IsLatest && strings.HasPrefix(marker.Key, prefix) {
 				marked[marker.Key] = true

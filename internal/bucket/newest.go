@@ -5,12 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"path"
 	"slices"
 	"strings"
 	"time"
 
 	"tumbler/backup"
+	"tumbler/internal/increment"
 )
 
 const (
@@ -24,40 +26,77 @@ const (
 	clockSlack = 60
 )
 
-// Newest returns the backup below a folder that is latest in the log of the latest incarnation. It
-// also returns the objects that it has left out: damaged and archived ones, and a later one that a
-// delete marker hides. It returns a *HistoriesError if another history has later backups. It also
-// fails if the service does not send a candidate, or if there are backups of several instances.
+// Newest is NewestBefore without a time.
 func (b *Bucket) Newest(ctx context.Context, folder string) (newest Backup, skipped []Backup, err error) {
-	all, err := b.ListBackups(ctx, folder)
+	return b.NewestBefore(ctx, folder, time.Time{})
+}
+
+// NewestBefore is NewestOf for the backups below a folder. Among the objects that it has left out
+// is also a later backup or increment that a delete marker hides.
+func (b *Bucket) NewestBefore(ctx context.Context, folder string, before time.Time) (newest Backup, skipped []Backup, err error) {
+	all, err := b.Recent(ctx, folder, func(key string) bool {
+		named, _, _ := strings.Cut(path.Base(key), "-")
+		made, err := time.Parse(TimeInName, named)
+		return err != nil || increment.IsBefore(made.Unix(), before)
+	})
 	if err != nil {
 		return newest, nil, err
 	}
-	var good []Backup
-	for _, found := range b.Describe(ctx, candidatesAmong(all)...) {
+	if newest, skipped, err = NewestOf(ctx, b, all, before); before.IsZero() && (err == nil || errors.Is(err, errNoBackup)) {
+		skipped = append(skipped, b.hiddenAfter(ctx, folder, newest.Object)...)
+	}
+	if errors.Is(err, errNoBackup) {
+		err = fmt.Errorf("%w below this prefix: check the URL, and whether the backups are archived or behind delete markers (docs/operate/buckets.md)", err)
+	} else if err == nil {
+		if hidden, _ := b.ListHidden(ctx, increment.FolderOf(newest.Key)+"/"); len(hidden) > 0 { // hiddenAfter reports an error
+			skipped = append(skipped, Backup{Object: hidden[0], Err: ErrHidden})
+		}
+	}
+	return newest, skipped, err
+}
+
+// TimeInName is the layout of the time with which the name of a scheduled backup begins.
+const TimeInName = "20060102T150405Z"
+
+var errNoBackup = errors.New("there is no readable backup (*" + backup.Suffix + ")")
+
+// NewestOf returns the backup that reaches furthest in the log of the latest incarnation, with its
+// increments. It ignores all from a time on, unless that is zero. It also returns the damaged and
+// archived backups that it has left out. It returns a *HistoriesError if another history has later
+// backups. It also fails if a backup could not be read, or if there are several instances.
+func NewestOf(ctx context.Context, place increment.Place, all []Backup, before time.Time) (newest Backup, skipped []Backup, err error) {
+	var states []Backup // each backup, and the end of each chain
+	for _, found := range all {
 		switch {
 		case found.IsInvalid() || errors.Is(found.Err, ErrArchived):
 			skipped = append(skipped, found)
-		case errors.Is(found.Err, ErrNotFound): // its node has just deleted it
+		case errors.Is(found.Err, ErrNotFound) || errors.Is(found.Err, fs.ErrNotExist): // its node has just deleted it
 		case found.Err != nil:
-			return Backup{}, nil, fmt.Errorf("reading %s: %w", b.URL(found.Key), found.Err)
-		case len(good) > 0 && found.Manifest.Instance != good[0].Manifest.Instance:
+			return Backup{}, nil, fmt.Errorf("reading %s: %w", place.URL(found.Key), found.Err)
+		case len(states) > 0 && found.Manifest.Instance != states[0].Manifest.Instance:
 			return Backup{}, nil, fmt.Errorf("there are backups of several instances, such as %s and %s: give a longer prefix, or one object",
-				b.URL(good[0].Key), b.URL(found.Key))
-		default:
-			good = append(good, found)
+				place.URL(states[0].Key), place.URL(found.Key))
+		case increment.IsBefore(found.Manifest.CreatedAt, before):
+			last, err := increment.Chain{Place: place, Folder: increment.FolderOf(found.Key)}.Last(ctx, found.Digest, before)
+			if errors.Is(err, ErrArchived) || errors.Is(err, backup.ErrFormat) {
+				skipped = append(skipped, Backup{Object: Object{Key: increment.FolderOf(found.Key), LastModified: found.LastModified}, Err: err})
+			} else if err != nil {
+				return Backup{}, nil, err
+			}
+			if states = append(states, found); last.Number > 0 {
+				found.baseIndex, found.Manifest = found.Manifest.Index, last.Extend(found.Manifest)
+				states = append(states, found)
+			}
 		}
 	}
-	if len(good) > 0 {
-		newest = slices.MaxFunc(good, byLog)
+	if len(states) == 0 && before.IsZero() {
+		return newest, skipped, errNoBackup
+	} else if len(states) == 0 {
+		return newest, skipped, fmt.Errorf("%w from before %s", errNoBackup, before.UTC().Format(time.RFC3339))
 	}
-	skipped = append(skipped, b.hiddenAfter(ctx, folder, newest.Object)...)
-	if len(good) == 0 {
-		return newest, skipped, fmt.Errorf("there is no readable backup (*%s) below this prefix: check the URL, "+
-			"and whether the backups are archived or behind delete markers (docs/operate/buckets.md)", backup.Suffix)
-	}
-	if rivals := rivalsOf(newest, good); len(rivals) > 0 {
-		return Backup{}, skipped, &HistoriesError{append(rivals, newest), b.config}
+	newest = slices.MaxFunc(states, byLog)
+	if rivals := rivalsOf(newest, states); len(rivals) > 0 {
+		return Backup{}, skipped, &HistoriesError{append(rivals, newest), place.URL}
 	}
 	return newest, skipped, nil
 }
@@ -67,7 +106,8 @@ func byUpload(x, y Object) int { return cmp.Or(x.LastModified.Compare(y.LastModi
 
 func byLog(x, y Backup) int {
 	m, n := x.Manifest, y.Manifest
-	return cmp.Or(cmp.Compare(m.Incarnation, n.Incarnation), cmp.Compare(m.Index, n.Index), cmp.Compare(m.CreatedAt, n.CreatedAt))
+	return cmp.Or(cmp.Compare(m.Incarnation, n.Incarnation), cmp.Compare(m.Index, n.Index),
+		cmp.Compare(cmp.Or(x.baseIndex, m.Index), cmp.Or(y.baseIndex, n.Index)), cmp.Compare(m.CreatedAt, n.CreatedAt))
 }
 
 func candidatesAmong(all []Object) (chosen []Object) {
@@ -137,7 +177,8 @@ func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
 		case w != own:
 			limit += clockSlack
 		}
-		if b.Manifest.CreatedAt > limit && !seen[w] {
+		isSameState := b.baseIndex != 0 && w.incarnation == own.incarnation && b.Manifest.Index == newest.Manifest.Index && b.Manifest.CreatedAt <= limit+clockSlack
+		if b.Manifest.CreatedAt > limit && !seen[w] && !isSameState {
 			rivals, seen[w] = append(rivals, b), true
 		}
 	}
@@ -157,7 +198,7 @@ func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
 // so that a person must choose.
 type HistoriesError struct {
 	Candidates []Backup // the last one has the highest incarnation and index
-	config     Config
+	url        func(key string) string
 }
 
 func (e *HistoriesError) Error() string {
@@ -165,7 +206,7 @@ func (e *HistoriesError) Error() string {
 	text.WriteString("the backups are from several histories, and each of these may have keys that the others lack:\n")
 	for _, b := range e.Candidates {
 		m := b.Manifest
-		fmt.Fprintf(&text, "    %s\n      made %s, incarnation %d, index %d, %d keys\n", e.config.URL(b.Key),
+		fmt.Fprintf(&text, "    %s\n      made %s, incarnation %d, index %d, %d keys\n", e.url(b.Key),
 			m.Time().UTC().Format(time.RFC3339), m.Incarnation, m.Index, m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11)
 	}
 	fmt.Fprintf(&text, "The cause is a practice with --lost, machines that were set back to a snapshot, or a wrong clock. "+

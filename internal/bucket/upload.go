@@ -47,6 +47,10 @@ func (b *Bucket) Create(ctx context.Context, key string, content *io.SectionRead
 			return err
 		}
 	}
+	return b.createWhole(ctx, key, content, sum)
+}
+
+func (b *Bucket) createWhole(ctx context.Context, key string, content *io.SectionReader, sum [sha256.Size]byte) error {
 	r := request{method: http.MethodPut, key: key, body: content, bodySum: sum, header: b.objectHeader()}
 	r.header.Set("Expect", "100-continue")                                  // a refusal then comes before the upload
 	r.header.Set(headerChecksum, base64.StdEncoding.EncodeToString(sum[:])) // Object Lock needs a checksum

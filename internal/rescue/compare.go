@@ -7,9 +7,11 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"time"
 
 	"tumbler/backup"
 	"tumbler/fsm"
+	"tumbler/internal/increment"
 )
 
 // Survivor describes one backup in a Comparison.
@@ -111,6 +113,9 @@ func openSurvivor(ctx context.Context, file File, scratch string, featureLevel u
 		File: file.Name, LastIndex: m.Index, Committed: m.Index, Commands: len(state.Commands) + len(state.SetAside), manifest: m,
 		Keys: m.KeyCounts.SystemInternal + m.KeyCounts.KMS + m.KeyCounts.EP11,
 	}
+	if state.Broken != nil {
+		s.Problems = []string{state.Broken.Error()}
+	}
 	if m.Unit != nil {
 		s.Node, s.Unit = m.Unit.Number, m.Unit.Role
 	}
@@ -140,7 +145,12 @@ func Open(ctx context.Context, path, scratch string, featureLevel uint32) (backu
 	if err != nil {
 		return backup.Manifest{}, nil, fmt.Errorf("%s: %w", path, err)
 	}
-	return file.Manifest, state, nil
+	// Like the backup, the increments need no tag here: whoever takes a key checks that key.
+	end, err := state.Advance(ctx, path, file.Digest, time.Time{}, func(increment.Increment) error { return nil })
+	if err != nil {
+		return backup.Manifest{}, nil, errors.Join(err, state.Close())
+	}
+	return end.Extend(file.Manifest), state, nil
 }
 
 // checkTerms returns fsm.ErrOtherHistory if a leader of a later term lacked committed entries.

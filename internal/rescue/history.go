@@ -15,11 +15,13 @@ var ErrDeletedOrLost = errors.New("it was deleted, or is lost")
 
 // CheckFollows returns fsm.ErrOtherHistory unless the present state has come from that of a backup.
 //
-// If the backup is older than all requests that the state remembers, only keys can be compared. A
-// missing managed key or KMIP object then gives ErrDeletedOrLost.
+// If the backup is older than all requests that the state remembers, it compares the term and the
+// keys. Below fsm.IncrementLevel the term is unknown, and a missing managed key or KMIP object gives
+// ErrDeletedOrLost.
 func CheckFollows(present, saved *fsm.View) error {
-	if saved.Index() > present.Index() {
-		return fmt.Errorf("%w: the backup reaches entry %d, and the cluster only %d", fsm.ErrOtherHistory, saved.Index(), present.Index())
+	p, err := saved.PositionAt(saved.Index())
+	if err := cmp.Or(err, present.CheckPassed(p)); err != nil {
+		return err
 	}
 	known, err := present.Requests()
 	requests, savedErr := saved.Requests()
@@ -31,8 +33,12 @@ func CheckFollows(present, saved *fsm.View) error {
 			return nil
 		}
 	}
-	return cmp.Or(checkHasDataKeys(present, saved), checkHasRecords(present, saved, fsm.KindVault, fsm.KindManagedKey),
+	err = cmp.Or(checkHasDataKeys(present, saved), checkHasRecords(present, saved, fsm.KindVault, fsm.KindManagedKey),
 		checkHasRecords(present, saved, fsm.KindKMIPAdapter, fsm.KindKMIPObject))
+	if p.Term != nil && errors.Is(err, ErrDeletedOrLost) {
+		return nil
+	}
+	return err
 }
 
 // checkHasDataKeys compares the data keys that a bridge has remembered. That reads all keys, so it

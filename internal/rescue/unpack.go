@@ -19,6 +19,8 @@ type Unpacked struct {
 	// These are the commands of a rescue that may have been committed: the end of its log, and
 	// those that a leader has replaced.
 	Commands, SetAside []*raft.Log
+	// Broken says why Advance has stopped before the end of the increments; nil: it has not.
+	Broken error
 }
 
 // Unpack opens the state of a backup as a store in a directory, which must exist and be empty.
@@ -39,5 +41,5 @@ func Unpack(state io.Reader, dir string, featureLevel uint32) (*Unpacked, error)
 	if err != nil {
 		return nil, fmt.Errorf("opening the restored state: %w", err)
 	}
-	return &Unpacked{store, commands, setAside}, nil
+	return &Unpacked{Store: store, Commands: commands, SetAside: setAside}, nil
 }

@@ -19,22 +19,21 @@ import (
 	"tumbler/tests/harness"
 )
 
-var lostKeys = flag.Int("lost-keys", 0, "run TestAllDisksAreLost with so many keys, and with the minute that tumbler setup configures")
+var lostKeys = flag.Int("lost-keys", 0, "run TestAllDisksAreLost with so many keys, and with the 10 s that tumbler setup configures")
 
 // TestAllDisksAreLost destroys all disks of a cluster under load, and restores it from the bucket.
 // The short form expects the keys that the status calls saved, because a busy machine keeps no
-// deadline. The long form also expects every key that was older than a minute.
+// deadline. The long form also expects every change that was older than 10 s.
 func TestAllDisksAreLost(t *testing.T) {
 	level.CI(t)
 	t.Parallel()
 	server := s3server.Start(t)
 	isLong, within, service := *lostKeys > 0, 2*time.Second, server.Proxied
 	if isLong {
-		within, service = time.Minute, server.Direct
+		within, service = 10*time.Second, server.Direct
 	}
 	c := harness.NewCluster(t, 2, 1, func(c *harness.Cluster) {
-		c.ReplaceFile("node-3/node.yaml", c.ReadFile("node-3/node.yaml")+fmt.Sprintf("\nbackup: {every: 24h, keep: 7, to: backups, new_keys_within: %v, "+
-			"bucket: {endpoint: %q, ca: %q, credentials_file: %q, name: backups, prefix: test/one}}\n", within, service.Endpoint, service.CAFile, service.CredentialsFile))
+		c.ReplaceFile("node-3/node.yaml", c.ReadFile("node-3/node.yaml")+scheduleWithBucket(within, service))
 	})
 	keys := c.MustImportKeys(max(*lostKeys, 20))
 	waitForUnsaved(t, c, 0, 0)
@@ -47,19 +46,22 @@ func TestAllDisksAreLost(t *testing.T) {
 	defer stop()
 	loaded := make(chan []wrappedData, 1)
 	go func() { loaded <- addKeysAndVersions(ctx, c.KMS(), keys) }()
-	// The loss comes after some backups under load, and in the long form shortly before the next
+	// The loss comes after some increments under load, and in the long form shortly before the next
 	// one.
-	var saved time.Time
+	var saved, disabledBy time.Time
 	var worst time.Duration
-	copies, start := map[string]bool{}, time.Now()
+	copies, start := map[uint64]bool{}, time.Now()
 	c.WaitFor("backups under load", func() (bool, string) {
+		asked := time.Now()
 		status, err := c.Admin(1).Status(t.Context())
 		if err != nil || status.Unsaved == nil || status.Unsaved.InNoBucket == nil || status.Unsaved.InNoBucket.Count == 0 {
 			return false, fmt.Sprint(status.Backups, err)
 		}
-		saved, copies[status.Backups[0].Bucket.Object] = status.Unsaved.InNoBucket.Since, true
+		u := status.Unsaved.InNoBucket
+		saved, copies[status.Backups[0].Bucket.Index] = u.Since, true
+		disabledBy = asked.Add(-time.Duration(u.ChangesAgeSeconds+2) * time.Second)
 		worst = max(worst, time.Since(saved))
-		return len(copies) >= 4 && (!isLong || time.Since(saved) > within/2), fmt.Sprint(len(copies), " copies")
+		return len(copies) >= 4 && (!isLong || len(copies) >= 12 && time.Since(saved) > within/2), fmt.Sprint(len(copies), " copies")
 	})
 	lostAt := time.Now()
 	c.Kill(c.All()...)
@@ -83,7 +85,7 @@ func TestAllDisksAreLost(t *testing.T) {
 	}
 
 	restored := c.NewDrill(t)
-	flags := []string{"--bucket-endpoint", server.Direct.Endpoint, "--bucket-ca", server.Direct.CAFile, "--bucket-credentials", server.Direct.CredentialsFile}
+	flags := flagsOf(server.Direct)
 	mustFail(t, c, "needs --bucket-endpoint", "cluster", "backup", "show", "s3://backups/test/one")
 	mustFail(t, c, "no readable backup", append([]string{"cluster", "backup", "show", "s3://backups/test/on"}, flags...)...)
 	_, object, _ := strings.Cut(c.MustRun(append([]string{"cluster", "backup", "show", "s3://backups/test"}, flags...)...), "OK\n")
@@ -96,20 +98,19 @@ func TestAllDisksAreLost(t *testing.T) {
 	if left, _ := os.ReadDir(temporary); !bucket.IsURL(object) || !strings.Contains(out, object) || len(left) > 0 {
 		t.Errorf("the restore should name %s, and delete its download %v:\n%s", object, left, out)
 	}
-	restored.Start(3)
-	restored.ReplaceNode(1)
-	restored.JoinWithoutWaiting(1)
-	restored.MustRun("tke", "enroll", "--units", "1", "--yes")
-	restored.MustRun("tke", "auto-recover")
-	restored.WaitReady()
+	startRestored(restored, 3)
 	keys.In(restored).MustUnwrapAll()
 	program, checked, versions := restored.KMS(1), 0, 0
 	for _, w := range written {
-		if w.at.Before(saved.Truncate(time.Second)) || isLong && lostAt.Sub(w.at) > within {
+		if w.at.Before(saved.Truncate(time.Second)) && (!w.isDisabled || w.at.Before(disabledBy)) || isLong && lostAt.Sub(w.at) > within {
 			if checked++; w.isVersion {
 				versions++
 			}
-			if opened, err := program.Unwrap(t.Context(), w.key, w.ciphertext); err != nil || !slices.Equal(opened.Plaintext, w.data) {
+			if opened, err := program.Unwrap(t.Context(), w.key, w.ciphertext); w.isDisabled {
+				if err == nil || !strings.Contains(restored.MustRun("kms", "key", "show", w.key), "uspended") {
+					t.Fatalf("key %s was disabled %v before the loss, but is not now", w.key, lostAt.Sub(w.at))
+				}
+			} else if err != nil || !slices.Equal(opened.Plaintext, w.data) {
 				t.Fatalf("key %s was %v old, and is lost: %v", w.key, lostAt.Sub(w.at), err)
 			}
 		}
@@ -121,15 +122,26 @@ func TestAllDisksAreLost(t *testing.T) {
 	}
 }
 
+func scheduleWithBucket(within time.Duration, service bucket.Config) string {
+	return fmt.Sprintf("\nbackup: {every: 24h, keep: 7, to: backups, new_keys_within: %v, "+
+		"bucket: {endpoint: %q, ca: %q, credentials_file: %q, name: backups, prefix: test/one}}\n", within, service.Endpoint, service.CAFile, service.CredentialsFile)
+}
+
+func flagsOf(service bucket.Config) []string {
+	return []string{"--bucket-endpoint", service.Endpoint, "--bucket-ca", service.CAFile, "--bucket-credentials", service.CredentialsFile}
+}
+
 // wrappedData is a data key under a new key, or under a new version of a key.
 type wrappedData struct {
 	key, ciphertext string
 	data            []byte
 	at              time.Time // the key or version existed by then
 	isVersion       bool
+	isDisabled      bool // by then
 }
 
-// addKeysAndVersions creates keys and rotates old ones in turn, until ctx ends.
+// addKeysAndVersions creates keys and rotates old ones in turn, until ctx ends. It disables
+// some of the new ones.
 func addKeysAndVersions(ctx context.Context, program *client.KMS, old *harness.Keys) (written []wrappedData) {
 	for i := 0; ctx.Err() == nil; i++ {
 		var id string
@@ -145,7 +157,11 @@ func addKeysAndVersions(ctx context.Context, program *client.KMS, old *harness.K
 		}
 		if at := time.Now(); err == nil {
 			if wrapped, err := program.Wrap(ctx, id, nil); err == nil {
-				written = append(written, wrappedData{id, wrapped.Ciphertext, wrapped.Plaintext, at, isVersion})
+				if i%100 != 4 {
+					written = append(written, wrappedData{id, wrapped.Ciphertext, wrapped.Plaintext, at, isVersion, false})
+				} else if program.Disable(ctx, id) == nil {
+					written = append(written, wrappedData{id, wrapped.Ciphertext, nil, time.Now(), false, true})
+				}
 			}
 		}
 	}
@@ -165,9 +181,9 @@ func waitForUnsaved(t *testing.T, c *harness.Cluster, inNoBackup, inNoBucket uin
 	})
 }
 
-// testUnsavedKeysAreCounted makes keys while the backups hang, and then while the bucket is full.
+// testUnsavedKeysAreCounted makes keys while the increments hang, and then while the bucket is full.
 func testUnsavedKeysAreCounted(t *testing.T, c *harness.Cluster, server *s3server.Server) {
-	release := c.BlockAtFailpoint("before-backup-rename", 3)
+	release := c.BlockAtFailpoint("before-increment-write", 3)
 	server.Refuse(http.MethodPut, http.StatusInsufficientStorage, "QuotaExceeded")
 	c.MustRun("kms", "key", "rotate", c.MustCreateKeys(2).ID(0))
 	for _, line := range []string{ // a KEK, two versions of a managed key, and two of its root key in the keystore

@@ -104,6 +104,9 @@ func showSubject(w io.Writer, o *order.Order, list *order.Administrators) {
 	if !s.Backup.IsZero() {
 		command.PrintFields(w, "Backup", s.Backup)
 	}
+	if ShowRestorePoint(w, o.RestorePoint); o.Kind == order.Restore && o.RestorePoint == nil {
+		command.PrintFields(w, "Increments", "none")
+	}
 	if s.Incarnation != 0 {
 		command.PrintFields(w, "New incarnation", s.Incarnation)
 	}

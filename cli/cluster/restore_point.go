@@ -1,0 +1,73 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"tumbler/cli/command"
+	"tumbler/internal/bucket"
+	"tumbler/node"
+)
+
+// chosenTime returns the value of --before, or the zero time.
+func chosenTime(i *command.Invocation) (before time.Time, err error) {
+	if !i.Has("before") {
+		return before, nil
+	}
+	if before, err = time.Parse(time.RFC3339, i.String("before", "")); err != nil || before.Unix() <= 0 {
+		return before, i.UsageErrorf("--before needs a time with its zone, such as 2026-11-28T09:30:00Z or 2026-11-28T10:30:00+01:00")
+	}
+	return before, nil
+}
+
+// chooseBefore returns the location of the backup to restore. For a chosen time it also returns that
+// of the newest backup, if that is another one.
+func chooseBefore(ctx context.Context, i *command.Invocation, before time.Time) (chosen, newest string, err error) {
+	if chosen, err = choose(ctx, i, i.Args[0], before); err != nil || before.IsZero() {
+		return chosen, "", err
+	}
+	newest, err = choose(ctx, i, i.Args[0], time.Time{})
+	if _, hasSeveral := errors.AsType[*bucket.HistoriesError](err); hasSeveral {
+		command.PrintWarning(i.Streams.Err, "later backups are from several histories, so the list of what is undone ends with the increments of this one")
+		return chosen, "", nil
+	} else if newest == chosen {
+		newest = ""
+	}
+	return chosen, newest, err
+}
+
+// restoredPoint says how far a restore has followed the increments.
+type restoredPoint struct {
+	Increments   uint32    `json:"increments,omitempty"`
+	StateOf      time.Time `json:"state_of,omitzero"`
+	Undone       []string  `json:"undone,omitempty"` // revocations and deletions after the chosen time
+	BrokenChains []string  `json:"broken_chains,omitempty"`
+}
+
+func pointOf(plan node.RestorePlan) restoredPoint {
+	p := restoredPoint{Undone: plan.Undone, BrokenChains: plan.BrokenChains}
+	if plan.Point != nil {
+		p.Increments, p.StateOf = plan.Point.Increments, plan.Point.Time
+	}
+	return p
+}
+
+func (p restoredPoint) show(w io.Writer) {
+	if !p.StateOf.IsZero() {
+		command.PrintLine(w, "With %s, it has the state of %s.", command.Plural(int(p.Increments), "increment"), command.FormatTime(p.StateOf))
+	}
+	if warnAboutBroken(w, p.BrokenChains...); len(p.Undone) > 0 {
+		command.PrintLine(w, "These later changes are undone. Repeat those that you still want:")
+	}
+	for _, text := range p.Undone {
+		command.PrintLine(w, "  %s", text)
+	}
+}
+
+func warnAboutBroken(w io.Writer, reasons ...string) {
+	for _, reason := range reasons {
+		command.PrintWarning(w, "the increments are left out from this one on: %s. Another node's backups, or the other of directory and bucket, may have those changes", reason)
+	}
+}

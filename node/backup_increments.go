@@ -1,0 +1,87 @@
+package node
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"time"
+
+	"tumbler/backup"
+	"tumbler/backup/schedule"
+	"tumbler/fsm"
+	"tumbler/internal/increment"
+)
+
+// incrementSource implements increment.Source. It needs no majority: the store has only committed
+// changes, and the last ones before a disaster are worth saving.
+type incrementSource struct{ *Node }
+
+func (n incrementSource) withView(use func(*fsm.View) error) error {
+	view, err := n.store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	return use(view)
+}
+
+func (n incrementSource) holds(condition func(*fsm.View) bool) (holds bool) {
+	return n.withView(func(v *fsm.View) error { holds = condition(v); return nil }) == nil && holds
+}
+
+func (n incrementSource) IsEnabled() bool {
+	return n.holds(func(v *fsm.View) bool { return v.Cluster().FeatureLevel >= fsm.IncrementLevel })
+}
+
+func (n incrementSource) HasChanges(after uint64) bool {
+	return n.holds(func(v *fsm.View) bool { return v.NewChanges(after) != fsm.NewKeys{} })
+}
+
+func (n incrementSource) Changes(after uint64) (increment.Header, []byte, error) {
+	n.datingBackup.Lock()
+	view, err := n.store.View()
+	now := n.clock.NowOrMachineTime()
+	n.datingBackup.Unlock()
+	if err != nil {
+		return increment.Header{}, nil, err
+	}
+	defer view.Close()
+	p, positionErr := view.PositionAt(view.Index())
+	changes, err := view.Changes(after, increment.MaxChanges, n.unit.Check)
+	if errors.Is(err, fsm.ErrChangesUnknown) {
+		err = fmt.Errorf("%w: %w", increment.ErrEnded, err)
+	}
+	h := increment.Header{CreatedAt: now.Unix(), KeyCounts: keyCountsOf(view.Cluster()), Index: p.Index, Term: p.Term, Request: p.Request}
+	return h, changes, errors.Join(err, positionErr)
+}
+
+func (n incrementSource) Tag(epoch uint64, sum [sha256.Size]byte) (tag []byte, err error) {
+	err = n.withView(func(v *fsm.View) (err error) {
+		if v.CurrentEpoch() != epoch {
+			return fmt.Errorf("%w: the master key was replaced", increment.ErrEnded)
+		}
+		tag, err = n.unit.IncrementTag(v.Cluster().Pattern, sum)
+		return err
+	})
+	return tag, err
+}
+
+func (n incrementSource) CheckHistory(h increment.Header) error {
+	return n.withView(func(v *fsm.View) error {
+		return asFinding(v.CheckPassed(fsm.Position{Index: h.Index, Term: h.Term, Request: h.Request}))
+	})
+}
+
+func (n incrementSource) CheckIncarnation(m backup.Manifest) error {
+	return n.withView(func(v *fsm.View) error {
+		c := v.Cluster()
+		if m.Cluster != c.ID.String() || m.Incarnation == c.Incarnation {
+			return nil
+		}
+		then, err := v.IncarnationAt(m.Index)
+		if err == nil && (m.Incarnation > c.Incarnation || then != 0 && then != m.Incarnation) {
+			return fmt.Errorf("%w: it is of incarnation %d, and the cluster has not come from its state of %s", schedule.ErrOtherHistory, m.Incarnation, m.Time().Format(time.RFC3339))
+		}
+		return err
+	})
+}

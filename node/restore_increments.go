@@ -1,0 +1,98 @@
+package node
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"strings"
+
+	"tumbler/backup"
+	"tumbler/cryptounit"
+	"tumbler/cryptounit/order"
+	"tumbler/fsm"
+	"tumbler/internal/increment"
+	"tumbler/internal/rescue"
+	"tumbler/label"
+)
+
+// applyIncrements brings the unpacked state forward, as far as the increments are authentic.
+func (s *restorer) applyIncrements() (end increment.End, err error) {
+	view, err := s.store.View()
+	if err != nil {
+		return end, err
+	}
+	m, c, index := s.backup.Manifest, view.Cluster(), view.Index()
+	if view.Close(); c.ID.String() != m.Cluster || c.Incarnation != m.Incarnation || c.Pattern.String() != m.Patterns[0] || index != m.Index {
+		return end, fmt.Errorf("%w: the manifest describes another state", backup.ErrDamaged)
+	}
+	numbers, err := increment.Beside(s.options.BackupFile).Numbers(s.ctx)
+	if len(numbers) == 0 {
+		return end, err
+	}
+	onProgress := s.options.progressFunc(s.ctx, "Applying the increments", m.State.Size)
+	err = cryptounit.CheckIncrements(s.sealer, s.unitFile, c.Pattern, func(isValid func([sha256.Size]byte, []byte) (bool, error)) (err error) {
+		end, err = s.store.Advance(s.ctx, s.options.BackupFile, s.backup.Digest, s.options.Before, func(i increment.Increment) error {
+			if ok, err := isValid(i.Sum, i.Tag); !ok {
+				return cmp.Or[error](err, increment.ErrNotAuthentic)
+			}
+			return onProgress(m.State.Size * int64(i.Number) / int64(len(numbers)))
+		})
+		return err
+	})
+	return end, cmp.Or(err, checkClockAfter(end.Time()))
+}
+
+// describePoint says in the plan and in its order how far the restore goes, and what a chosen time
+// undoes. It unpacks the newest state below a directory.
+func (s *restorer) describePoint(end increment.End, dir string) error {
+	s.noteBroken(s.store)
+	if end.Number == 0 && s.options.Before.IsZero() {
+		return nil
+	}
+	view, err := s.store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	m := end.Extend(s.backup.Manifest)
+	p := &order.RestorePoint{Increments: end.Number, Time: m.Time()}
+	if s.plan.Point, s.plan.LostAfter = p, m.StateTime(); end.Number > 0 {
+		p.Last = order.Digest(end.Digest)
+	}
+	if view.Cluster().FeatureLevel >= fsm.IncrementLevel { // the state stores the order
+		s.plan.Order.RestorePoint = p
+	}
+	if s.options.Before.IsZero() {
+		return nil
+	}
+	return s.listUndone(p, view, dir)
+}
+
+func (s *restorer) listUndone(p *order.RestorePoint, restored *fsm.View, dir string) (err error) {
+	m, newest, err := rescue.Open(s.ctx, cmp.Or(s.options.Newest, s.options.BackupFile), dir, supportedFeatureLevel())
+	if err != nil {
+		return fmt.Errorf("reading the newest state, to list what the restore undoes: %w. To go on without it, name the one backup to restore", err)
+	}
+	defer func() { err = errors.Join(err, newest.Close()) }()
+	later, err := newest.View()
+	if err != nil {
+		return err
+	}
+	defer later.Close()
+	p.KnownUntil = m.Time()
+	return restored.Withdrawals(later, func(text string) {
+		text = label.Escape(text)
+		if s.plan.Undone, p.UndoneCount = append(s.plan.Undone, text), p.UndoneCount+1; len(p.Undone) < order.MaxUndone {
+			p.Undone = append(p.Undone, strings.ToValidUTF8(text[:min(len(text), order.MaxUndoneSize)], ""))
+		}
+	})
+}
+
+func (s *restorer) noteBroken(states ...*rescue.Unpacked) {
+	for _, state := range states {
+		if state.Broken != nil {
+			s.plan.BrokenChains = append(s.plan.BrokenChains, state.Broken.Error())
+		}
+	}
+}
