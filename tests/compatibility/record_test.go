@@ -42,6 +42,8 @@ var checksums = map[string]string{
 	"0.6.0": "c89f56b7edcc99e43d5d42c1c4355b2867181afe9382040df96b34e27e0e85ff",
 	"0.7.0": "508cd6538e6c8122731a31fc8e6e9793244efad63adfc01ab4b8b9df9917a2af",
 	"0.8.0": "5af6aefa313e3c36ea772c7b6fccd429cd9e52b6d7225e2fd9eccc90e974adbb",
+
+	"0.9.0-alpha.1": "89704ca83ea86c8ea92dd18876ebd4153a0b58303a9632a9713272e903af06ac",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -17,7 +18,7 @@ type Release struct {
 }
 
 // All has the releases that can be upgraded in place, the oldest first. Never change or remove a
-// row.
+// row. A pre-release version freezes a feature level between two numbered releases.
 var All = []Release{
 	{Version: "0.1.0", Commit: "9ec2e77b480c7c420044479031216e8a9a8cb2a0", FeatureLevel: 1},
 	{Version: "0.2.0", Commit: "32a7f8037aeaea1e1863fa62a9b70a4707289470", FeatureLevel: 2},
@@ -27,10 +28,21 @@ var All = []Release{
 	{Version: "0.6.0", Commit: "280d4fd62972a0022040d877cec03d63b3c8398f", FeatureLevel: 6},
 	{Version: "0.7.0", Commit: "4553152c85321de99dde2740eef1b522139b8c77", FeatureLevel: 7},
 	{Version: "0.8.0", Commit: "441be26f1ba04396e25e3106b986fad4335849e7", FeatureLevel: 8},
+	{Version: "0.9.0-alpha.1", Commit: "9089100db90b3d49a737cb2d939ea32ec7e46c48", FeatureLevel: 9},
 }
 
 // Newest returns the last release of All.
 func Newest() Release { return All[len(All)-1] }
+
+// NewestNumbered returns the last release of All that has no pre-release version.
+func NewestNumbered() (newest Release) {
+	for _, r := range All {
+		if !strings.Contains(r.Version, "-") {
+			newest = r
+		}
+	}
+	return newest
+}
 
 // Format0 is the release before All. Its data must be converted, and its nodes cannot be members of
 // one cluster with later ones.

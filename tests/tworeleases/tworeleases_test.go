@@ -47,15 +47,15 @@ const recoveryNode = 3
 
 func isLong() bool { return *releases || level.IsLong() }
 
-// TestUpgrade upgrades from the newest release. Its long form also does that from the oldest one,
-// and goes back in between.
+// TestUpgrade upgrades from the newest numbered release. Its long form also does that from the
+// oldest release and from the newest frozen level, and goes back in between.
 func TestUpgrade(t *testing.T) {
 	level.CI(t)
 	level.WithoutRace(t)
 	need.Programs(t, "git", "make", "gcc", "pkcs11-tool")
-	from := []release.Release{release.Newest()}
+	from := []release.Release{release.NewestNumbered()}
 	if isLong() {
-		from = slices.Insert(from, 0, release.All[0])
+		from = slices.Compact([]release.Release{release.All[0], release.NewestNumbered(), release.Newest()})
 	}
 	for _, r := range from {
 		t.Run(r.Version, func(t *testing.T) {

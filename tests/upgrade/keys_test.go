@@ -10,6 +10,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	kmsapi "k8s.io/kms/apis/v2"
+
+	"tumbler/api/client"
 )
 
 const (
@@ -302,16 +304,22 @@ func writeImportToken(s *site) {
 	s.run("kms import-token create --expiration 24h --max-retrievals 500")
 	token, err := s.KMS().RetrieveImportToken(s.t.Context())
 	s.must(err)
+	s.keepImport(token)
+}
+
+func (s *site) keepImport(token client.ImportToken) {
 	payload, e, err := token.Encrypt([]byte(material))
 	s.must(err)
 	s.keep(object{"name": "securely", "extractable": false, "payload": payload, "encryptionAlgorithm": e.Algorithm, "encryptedNonce": e.EncryptedNonce, "iv": e.IV})
 }
 
-func useImportToken(s *site) {
-	made := s.post("/api/v2/keys", object{
+func useImportToken(s *site) { s.mustImport(s.APIKey) }
+
+func (s *site) mustImport(apiKey string) {
+	made := s.send(call{Request: "POST /api/v2/keys", APIKey: apiKey, Body: object{
 		"metadata":  object{"collectionType": "application/vnd.ibm.kms.key+json", "collectionTotal": 1},
 		"resources": []object{kept[object](s)},
-	})
+	}})
 	s.equal("the HMAC with the imported key", s.hmac(s.field(made, "resources", 0, "id")), s.hmac("bulk"))
 }
 

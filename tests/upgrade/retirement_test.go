@@ -92,7 +92,8 @@ func (s *site) retireEverything(releaseLevel uint32) {
 	s.StartRotation("--after-break-in", "--policy", "online")
 	s.waitForRetirement()
 	s.kinds = slices.DeleteFunc(s.kinds, func(k kind) bool { // a break-in ends these
-		return strings.HasPrefix(k.name, "held blobs") || k.name == "open rotation" || k.name == "import token"
+		return strings.HasPrefix(k.name, "held blobs") || k.name == "open rotation" || strings.HasPrefix(k.name, "import token") ||
+			strings.HasPrefix(k.name, "wrapping key")
 	})
 	for name, calls := range s.archive.Calls { // and it replaces the wrapping key
 		s.archive.Calls[name] = slices.DeleteFunc(calls, func(c call) bool { return strings.HasSuffix(c.Request, "/wrapping_key") })

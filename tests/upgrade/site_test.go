@@ -24,6 +24,7 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/harness"
 )
 
@@ -60,6 +61,7 @@ type site struct {
 	kind    string // name of the kind whose function is running
 	bin     string // while an archive is written: the directory with the programs of its release
 
+	aws            *localkms.Server
 	https          *http.Client
 	tokens         map[string]string // access tokens, by the secret of their API key
 	firstDelivered atomic.Uint64     // number of the first notification that the webhook has accepted

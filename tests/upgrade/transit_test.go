@@ -22,7 +22,7 @@ func writeMount(s *site) {
 	s.record(call{Request: "POST " + mount + "encrypt/convergent", Body: object{"plaintext": encode(message), "context": encode("tenant")}})
 	s.post(mount+"keys/mac", object{"type": "hmac", "key_size": 48})
 	s.record(call{Request: "POST " + mount + "hmac/mac", Body: object{"input": encode(message)}})
-	s.recordGet("/v1/sys/mounts", mount+"wrapping_key")
+	s.recordGet("/v1/sys/mounts") // archives below level 9 also have wrapping_key, which rotations now replace
 }
 
 // writeRestoredKey trims an exportable key, and restores its backup under another name.

@@ -34,6 +34,8 @@ var checksums = map[string]string{
 	"0.6.0-280d4fd6.tar.gz": "5d20c7ad68111a2b2bc88f298131f671ddf8bb85635fd7c0ba33aae6b54f5379",
 	"0.7.0-4553152c.tar.gz": "867f04320e3fb4d288d8f544d966a4307c06e0af5b51a5593a4e2427015c6a85",
 	"0.8.0-441be26f.tar.gz": "d6498b31aca8b64efb87af5258de3cba4eb2609b46c09329837375bededbfbba",
+
+	"0.9.0-alpha.1-9089100d.tar.gz": "937e29f2a31fb96b4d969f1981fb1065e88032b02569e03aca86e5055c2db44c",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
@@ -126,7 +128,7 @@ func TestTheDataOfEveryReleaseWorks(t *testing.T) {
 			if r != release.Newest() {
 				level.CI(t)
 			}
-			if !*releases && i > 0 && i < len(release.All)-2 {
+			if !*releases && i > 0 && i < len(release.All)-2 && r != release.NewestNumbered() {
 				level.Long(t)
 			}
 			s := openSite(t, archiveOf(r))

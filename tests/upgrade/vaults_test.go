@@ -105,7 +105,8 @@ var awsCredentials = aws.Credentials{AccessKeyID: "AKIAIOSFODNN7EXAMPLE", Secret
 // serveAWS serves an empty AWS KMS. Since local-kms accepts any credentials, a proxy checks the
 // signature of each request first.
 func serveAWS(s *site) {
-	target, err := url.Parse(localkms.New(s.t).URL)
+	s.aws = localkms.New(s.t)
+	target, err := url.Parse(s.aws.URL)
 	s.must(err)
 	proxy := httputil.NewSingleHostReverseProxy(target)
 	s.serveTLS(awsPort, func(w http.ResponseWriter, r *http.Request) {
