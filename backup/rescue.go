@@ -20,6 +20,10 @@ type Rescue struct {
 	// NoState means that the state is empty, since the store is damaged. Manifest.Index is 1.
 	NoState  bool     `json:"no_state,omitempty"`
 	Problems []string `json:"problems,omitempty"` // what could not be read
+
+	// HasHoles means that the state has only the readable records of a damaged store, so a restore
+	// must mend it. Releases below feature level 10 cannot do that, and reject this field.
+	HasHoles bool `json:"has_holes,omitempty"`
 }
 
 // StateTime returns the time after which the backup has no changes, in UTC. It is zero if that

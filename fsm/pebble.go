@@ -169,8 +169,12 @@ func (s *Store) eventListener() *pebble.EventListener {
 	listener := &pebble.EventListener{
 		WriteStallBegin: func(pebble.WriteStallBeginInfo) { s.pacer.Suspend() },
 		WriteStallEnd:   s.pacer.Resume,
+		DataCorruption:  s.noteDamage,
 	}
 	listener.BackgroundError = func(err error) {
+		if s.damage.Load() != nil { // Pebble repeats the compaction until the node has stopped
+			return
+		}
 		if onFatal := s.config.OnFatal; onFatal != nil && isDiskError(err) {
 			onFatal(fmt.Errorf("cannot write the store in %s: %w", s.config.Dir, err))
 			return

@@ -19,6 +19,7 @@ import (
 
 	"tumbler/failpoint"
 	"tumbler/fsm/pacing"
+	"tumbler/internal/salvage"
 )
 
 // Config configures a Store.
@@ -63,7 +64,8 @@ type Store struct {
 	config Config
 	pacer  pacing.Pacer
 
-	lateWrite atomic.Uint64 // index of the last entry since the start for which isLateWrite was true
+	damage    atomic.Pointer[error] // see noteDamage
+	lateWrite atomic.Uint64         // index of the last entry since the start for which isLateWrite was true
 
 	// Only the apply goroutine uses these.
 	control         *controlState
@@ -190,7 +192,7 @@ func (s *Store) openSubdir(subdir string) error {
 	path := filepath.Join(s.config.Dir, subdir)
 	db, err := pebble.Open(path, s.options())
 	if err != nil {
-		return fmt.Errorf("opening the store in %s: %w", path, err)
+		return fmt.Errorf("opening the store in %s: %w", path, salvage.MarkDamage(err))
 	}
 	if err := s.load(db, subdir); err != nil {
 		return errors.Join(err, db.Close())
@@ -206,6 +208,9 @@ func (s *Store) load(db *pebble.DB, subdir string) error {
 	results, resultsErr := loadResults(db)
 	term, termErr := termAt(db, last.index)
 	if err := cmp.Or(controlErr, lastErr, resultsErr, termErr); err != nil {
+		if damage := s.damage.Load(); damage != nil {
+			err = *damage
+		}
 		return fmt.Errorf("reading the store in %s: %w", path, err)
 	}
 	s.control, s.results, s.applied, s.checksum, s.term = control, results, last.index, last.checksum, term

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -22,6 +23,7 @@ import (
 	"tumbler/durable"
 	"tumbler/fsm"
 	"tumbler/internal/rescue"
+	"tumbler/internal/salvage"
 )
 
 // rescue begins a backup from this node's own files. Unless unit is 0, it has the file of that
@@ -34,20 +36,32 @@ func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 			Hint:    fmt.Sprintf("give the --address of node %d, or --rescue without --unit", unit),
 		}
 	}
-	// The store and its cleaned copy share their tables, so this is enough for both.
-	release, err := n.claimSpaceToRewrite(2 * n.config.Disk.reserveBytes())
-	if err != nil {
-		return nil, fmt.Errorf("%w: node %d copies its store for a rescue, but %w, or stop the node and give --config",
-			admin.ErrNotReady, n.config.Number, err)
+	var releases []func()
+	defer func() {
+		for _, release := range releases {
+			release()
+		}
+	}()
+	claim := func() error {
+		release, err := n.claimSpaceToRewrite(2 * n.config.Disk.reserveBytes())
+		if err != nil {
+			return fmt.Errorf("%w: node %d copies its store for a rescue, but %w, or stop the node and give --config",
+				admin.ErrNotReady, n.config.Number, err)
+		}
+		releases = append(releases, release)
+		return nil
 	}
-	defer release()
+	if err := claim(); err != nil { // the store and its cleaned copy share their tables
+		return nil, err
+	}
 	file, status, err := n.unit.SealedFile() // first, so that the log has the cutover to its master key
 	if err != nil {
 		return nil, err
 	}
 	r := rescuer{number: n.config.Number, status: status, now: n.clock.NowOrMachineTime(), source: rescue.Source{
 		RaftDir: n.cluster.Log().Dir, Log: n.cluster.Log(),
-		CopyStore: func(dir string) error { return errors.Join(n.store.Flush(), n.store.Checkpoint(dir)) },
+		CopyStore:     n.copyStore,
+		BeforeSalvage: func() error { return cmp.Or(claim(), claim()) }, // a copy, and its compactions
 	}}
 	if unit != 0 {
 		r.unit = describeUnitFile(file, status)
@@ -58,6 +72,15 @@ func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 		b.SealingProblem = n.sealingProblem(ctx, unit)
 	}
 	return b, err
+}
+
+// copyStore implements rescue.Source.CopyStore.
+func (n *Node) copyStore(dir string) error {
+	err := errors.Join(n.store.Flush(), n.store.Checkpoint(dir))
+	if salvage.IsLostFile(err) {
+		return fmt.Errorf("stop the node and give --config, to save its intact records: %w", err)
+	}
+	return err
 }
 
 // StoppedNode is the files of a node that does not run.
@@ -222,7 +245,8 @@ func (s *restorer) unpackOthers(dir string) error {
 
 // takeKeys adds the keys in the commands of a rescue, and in the other backups, to the state.
 func (s *restorer) takeKeys(unit *cryptounit.Unit) error {
-	taker := rescue.Taker{Unit: unit}
+	s.store.HasHoles = rescue.HasHoles(s.backup.Manifest.Rescue)
+	taker := rescue.Taker{Unit: unit, Stop: s.ctx.Err}
 	err := taker.TakeAll(s.store, s.others)
 	s.plan.Rescued = taker.Report
 	return err

@@ -100,6 +100,11 @@ func showComparison(w io.Writer, c rescue.Comparison) {
 	if c.OwnUnit != 0 {
 		command.PrintLine(w, "If that sealing key is lost, leave out --unit-file, and restore as node %d.\nYou then have all keys, but perhaps no retired master keys.", c.OwnUnit)
 	}
+	if c.Undamaged != "" {
+		command.PrintLine(w, "%s has no holes. If it is only a little behind (see COMMITTED), you can swap the two files.\n"+
+			"You then keep its API keys and policies, but undo the later deletions and revocations.", c.Undamaged)
+	}
+	showWarnings(w, c.Expected)
 	showChanges(w, "That restore CANNOT TAKE these. Another order of the files may suit you better:", c.Expected.NotTaken)
 	showChanges(w, "It takes these with a change:", slices.DeleteFunc(c.Expected.Taken, func(c rescue.Change) bool { return c.Reason == "" }))
 }

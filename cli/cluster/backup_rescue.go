@@ -123,8 +123,11 @@ func showRescue(w io.Writer, r *backup.Rescue) {
 		command.PrintLine(w, "It also has %s that may have been committed. A restore takes their keys.", command.Plural(count, "command"))
 	}
 	command.PrintLine(w, "Rescue every node that is left, and run `tumbler cluster backup compare`.")
-	for _, problem := range r.Problems {
+	for _, problem := range r.Problems[:min(len(r.Problems), maxListedChanges)] {
 		command.PrintWarning(w, "%s", problem)
+	}
+	if more := len(r.Problems) - maxListedChanges; more > 0 {
+		command.PrintWarning(w, "and %d more: `tumbler cluster backup compare` lists them", more)
 	}
 }
 
@@ -140,9 +143,17 @@ const maxListedChanges = 50
 
 // showRescued says what a restore has done with the changes beside the state of its backup.
 func showRescued(w io.Writer, r node.RescueReport) {
+	showWarnings(w, r)
 	showChanges(w, "Taken from the logs and the other backups:", r.Taken)
 	showChanges(w, "These commands may have been committed, and were not applied. Repeat those that you need:", r.Ignored)
 	showChanges(w, "NOT TAKEN, so keep the backups:", r.NotTaken)
+}
+
+// showWarnings leaves none out: they are about access, and a comparison cannot predict all.
+func showWarnings(w io.Writer, r node.RescueReport) {
+	for _, c := range r.Warnings {
+		command.PrintWarning(w, "%s", c.String())
+	}
 }
 
 func showChanges(w io.Writer, title string, changes []node.RescuedChange) {

@@ -43,6 +43,8 @@ type Comparison struct {
 	Unit     uint32   `json:"unit,omitempty"` // whose file the restore uses; 0: none has the master key
 	// OwnUnit is the unit in the backup to restore, if it can take the place of UnitFile.
 	OwnUnit uint32 `json:"own_unit,omitempty"`
+	// Undamaged is the newest backup without holes, if the one to restore has some.
+	Undamaged string `json:"undamaged,omitempty"`
 
 	// Expected is what that restore will report, unless a record is not authentic.
 	Expected Report `json:"expected"`
@@ -73,7 +75,8 @@ func Compare(ctx context.Context, files []File, scratch string, featureLevel uin
 			if err := CheckSameCluster(other.manifest, s.manifest); err != nil {
 				return c, fmt.Errorf("%s and %s: %w", other.File, path, err)
 			}
-			if err := cmp.Or(view.CheckHistory(views[other.File]), checkTerms(s, other), checkTerms(other, s)); errors.Is(err, fsm.ErrOtherHistory) {
+			history := checkHistory(view, views[other.File], state.HasHoles || states[other.File].HasHoles)
+			if err := cmp.Or(history, checkTerms(s, other), checkTerms(other, s)); errors.Is(err, fsm.ErrOtherHistory) {
 				c.Diverged, c.Reasons = true, append(c.Reasons, fmt.Sprintf("%s and %s: %v", other.File, path, err))
 			} else if err != nil {
 				return c, err
@@ -88,10 +91,22 @@ func Compare(ctx context.Context, files []File, scratch string, featureLevel uin
 	for _, path := range c.KeysFrom {
 		others = append(others, states[path])
 	}
-	var taker Taker
+	taker := Taker{Stop: ctx.Err}
 	err = taker.TakeAll(states[c.Restore], others)
 	c.Expected = taker.Report
 	return c, err
+}
+
+// checkHistory is fsm.View.CheckHistory, to which a hole would look like another history.
+func checkHistory(a, b *fsm.View, hasHoles bool) error {
+	if !hasHoles {
+		return a.CheckHistory(b)
+	}
+	_, diverges, err := a.CompareRequests(b)
+	if diverges {
+		return fsm.ErrOtherHistory
+	}
+	return err
 }
 
 // CheckSameCluster returns an error unless two backups are from the same incarnation of a cluster.
@@ -121,7 +136,7 @@ func openSurvivor(ctx context.Context, file File, scratch string, featureLevel u
 	}
 	if r := m.Rescue; r != nil {
 		s.Node, s.Term, s.LastIndex = cmp.Or(r.Node, s.Node), r.LastTerm, r.LastIndex
-		s.Problems, s.Committed = r.Problems, state.AppliedIndex()
+		s.Problems, s.Committed = r.Problems, state.reach()
 	}
 	return s, state, nil
 }
@@ -145,6 +160,7 @@ func Open(ctx context.Context, path, scratch string, featureLevel uint32) (backu
 	if err != nil {
 		return backup.Manifest{}, nil, fmt.Errorf("%s: %w", path, err)
 	}
+	state.HasHoles = HasHoles(file.Manifest.Rescue)
 	// Like the backup, the increments need no tag here: whoever takes a key checks that key.
 	end, err := state.Advance(ctx, path, file.Digest, time.Time{}, func(increment.Increment) error { return nil })
 	if err != nil {
@@ -173,12 +189,17 @@ func (c *Comparison) choose() {
 	})
 	best := c.Survivors[0]
 	if !c.Diverged || best.Committed == 0 {
-		best = slices.MaxFunc(c.Survivors, func(a, b Survivor) int { return cmp.Compare(a.Committed, b.Committed) })
+		best = slices.MaxFunc(c.Survivors, func(a, b Survivor) int {
+			return cmp.Or(cmp.Compare(a.Committed, b.Committed), cmp.Compare(b.holes(), a.holes()))
+		})
 	}
 	c.Restore, c.KeysFrom = best.File, []string{}
-	unit := best
+	unit, whole := best, uint64(0)
 	for _, s := range c.Survivors {
-		if s.File != best.File && (c.Diverged || s.Commands > 0) {
+		if best.holes() > 0 && s.holes() == 0 && s.Committed > whole {
+			c.Undamaged, whole = s.File, s.Committed
+		}
+		if s.File != best.File && (c.Diverged || s.Commands > 0 || best.holes()+s.holes() > 0) {
 			c.KeysFrom = append(c.KeysFrom, s.File)
 		}
 		if s.unitRank(best) > unit.unitRank(best) {
@@ -191,6 +212,14 @@ func (c *Comparison) choose() {
 	if unit.unitRank(best) > 0 {
 		c.Unit = unit.manifest.Unit.Number
 	}
+}
+
+// holes is 0 for a whole state, and grows with the damage.
+func (s Survivor) holes() int {
+	if !HasHoles(s.manifest.Rescue) {
+		return 0
+	}
+	return len(s.Problems)
 }
 
 // unitRank says how good the file of a survivor's crypto unit is to restore a state. A recovery

@@ -12,6 +12,7 @@ import (
 
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
+	"tumbler/internal/salvage"
 )
 
 // readLog applies the entries that are known to be committed, and keeps the later commands. It
@@ -53,6 +54,9 @@ func (m *maker) readLog() error {
 			committed = max(committed, request.AppliedIndex())
 		}
 	}
+	if m.lastCommitted = committed; m.holes != nil {
+		return cmp.Or(damage, m.replayOverHoles(first, intact))
+	}
 	after := max(applied, first-1)
 	err := m.Log.Replay(m.store, after, min(committed, intact))
 	for after = max(after, committed); err == nil && after < intact && m.awaitsCutover(); after++ {
@@ -68,7 +72,7 @@ const maxLogLength = 1 << 24
 // readEntry reads an entry and checks it, because the store would fail at a damaged command.
 func (m *maker) readEntry(index uint64) (entry *raft.Log, request fsm.RequestID, err error) {
 	entry = new(raft.Log)
-	if err := withoutCrash(func() error { return m.Log.Bolt.GetLog(index, entry) }); err != nil {
+	if err := salvage.WithoutCrash(func() error { return m.Log.Bolt.GetLog(index, entry) }); err != nil {
 		return nil, request, err
 	}
 	_, request, err = fsm.Decode(entry.Data)
@@ -98,18 +102,27 @@ func (m *maker) searchLog() error {
 	if err != nil {
 		return err
 	}
-	for _, entry := range m.commands {
+	isKept := map[fsm.RequestID]bool{}
+	for _, entry := range slices.Concat(m.commands, m.committed) {
 		_, request, _ := fsm.Decode(entry.Data)
-		known[request] = true
+		known[request], isKept[request] = true, true
 	}
 	oldest := view.Index() - min(view.Index(), uint64(len(known)))
 	for request, data := range fsm.FindCommands(file) {
-		if !known[request] && request.AppliedIndex() >= oldest {
-			known[request] = true
-			m.commands = append(m.commands, &raft.Log{Index: request.AppliedIndex() + 1, Term: 1<<62 + uint64(len(known)), Data: data})
+		if !known[request] && request.AppliedIndex() >= oldest || !isKept[request] && m.mayFillHole(data) {
+			known[request], isKept[request] = true, true
+			m.commands = append(m.commands, &raft.Log{Index: request.AppliedIndex() + 1, Term: 1<<62 + uint64(len(isKept)), Data: data})
 		}
 	}
 	return nil
+}
+
+func (m *maker) mayFillHole(data []byte) bool {
+	if m.holes == nil {
+		return false
+	}
+	command, _, _ := fsm.Decode(data) // FindCommands has checked it
+	return m.holes.MayLack(command)
 }
 
 // awaitsCutover reports whether the crypto unit has activated a master key before the cutover in

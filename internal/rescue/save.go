@@ -17,7 +17,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"runtime/debug"
 	"strings"
 
 	"github.com/hashicorp/go-hclog"
@@ -26,6 +25,7 @@ import (
 	"tumbler/backup"
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
+	"tumbler/internal/salvage"
 )
 
 // commandsDir is the directory in the state of a rescue that has the commands. Those that were set
@@ -41,6 +41,9 @@ type Source struct {
 	// Pattern is the current master key of the node's crypto unit, or zero if that is unknown.
 	Pattern      fsm.Pattern
 	FeatureLevel uint32 // see fsm.Config
+	// BeforeSalvage is called before a damaged store is written again. Its error ends the rescue.
+	// It may be nil.
+	BeforeSalvage func() error
 }
 
 // State is the state of a rescue.
@@ -61,7 +64,7 @@ func CopyStoreOf(stateDir string) func(string) error {
 }
 
 // copyDir makes no hard links, which would change the original files' metadata.
-func copyDir(from, to string) error { return os.CopyFS(to, os.DirFS(from)) }
+func copyDir(from, to string) error { return os.CopyFS(to, salvage.DirFS(from)) }
 
 // maker makes one rescue.
 type maker struct {
@@ -70,6 +73,11 @@ type maker struct {
 	rescue   backup.Rescue
 	commands []*raft.Log
 	noted    uint64 // see storage.NotedIndex
+
+	damaged       []string      // the copies of store and snapshot that cannot be used as they are
+	holes         *fsm.Salvaged // nil: the store has none
+	committed     []*raft.Log   // see Unpacked
+	lastCommitted uint64        // as far as the log shows
 }
 
 // Make writes the state of a rescue below scratch, an empty directory that the caller must remove.
@@ -78,7 +86,7 @@ func Make(ctx context.Context, source Source, scratch string) (_ State, err erro
 	m := &maker{Source: source, noted: storage.NotedIndex(source.RaftDir)}
 	var damage error
 	if m.Log == nil {
-		damage = withoutCrash(func() (err error) {
+		damage = salvage.WithoutCrash(func() (err error) {
 			m.Log, err = storage.ReadLog(m.RaftDir)
 			return err
 		})
@@ -90,17 +98,11 @@ func Make(ctx context.Context, source Source, scratch string) (_ State, err erro
 		return State{}, err
 	}
 	defer func() { err = errors.Join(err, m.store.Close()) }()
-	if damage == nil {
-		damage = withoutCrash(m.readLog)
-	}
-	if damage != nil {
-		m.noteProblem(damage)
-		if err := m.searchLog(); !errors.Is(err, fs.ErrNotExist) {
-			m.noteProblem(err)
+	beforeLog := *m
+	if isWhole := m.addLog(damage); !isWhole {
+		if err := m.trySalvage(ctx, beforeLog, damage); err != nil {
+			return State{}, err
 		}
-	}
-	if len(m.rescue.Problems) > 0 && (damage != nil || m.store.AppliedIndex() == 0) {
-		m.rescue.LastEntryAt = 0 // earlier keys may be missing too
 	}
 	setAside, err := storage.ReadCommands(filepath.Join(m.RaftDir, storage.SetAsideDir))
 	m.noteProblem(err)
@@ -118,27 +120,39 @@ func Make(ctx context.Context, source Source, scratch string) (_ State, err erro
 		}
 	}
 	return State{dir, m.rescue}, errors.Join(storage.WriteCommands(filepath.Join(dir, commandsDir), m.commands),
+		storage.WriteCommands(filepath.Join(dir, commandsDir, committedDir), m.committed),
 		storage.WriteCommands(filepath.Join(dir, commandsDir, storage.SetAsideDir), setAside))
+}
+
+// addLog adds the log to the state, and reports whether nothing is missing between them. damage is
+// the error of opening the log.
+func (m *maker) addLog(damage error) (isWhole bool) {
+	if damage == nil {
+		damage = salvage.WithoutCrash(m.readLog)
+	}
+	if damage != nil {
+		m.noteProblem(damage)
+		if err := m.searchLog(); !errors.Is(err, fs.ErrNotExist) {
+			m.noteProblem(err)
+		}
+	}
+	if len(m.rescue.Problems) > 0 && (damage != nil || m.store.AppliedIndex() == 0) {
+		m.rescue.LastEntryAt = 0 // earlier keys may be missing too
+		return false
+	}
+	return true
 }
 
 func (m *maker) noteProblem(err error) {
 	if err != nil {
 		// The advice of a node would be to empty the directories.
 		text := strings.ReplaceAll(err.Error(), "; "+storage.ReplaceHint, "")
+		for _, dir := range m.damaged { // nobody knows the temporary copy
+			text = strings.ReplaceAll(text, dir+"/", "")
+		}
 		text, _, _ = strings.Cut(text, "\n")
 		m.rescue.Problems = append(m.rescue.Problems, strings.ToValidUTF8(text, "?"))
 	}
-}
-
-// withoutCrash calls read. Bolt and Pebble panic if a file is damaged, or read outside of it.
-func withoutCrash(read func() error) (err error) {
-	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
-	defer func() {
-		if why := recover(); why != nil {
-			err = fmt.Errorf("a file is damaged: %v", why)
-		}
-	}()
-	return read()
 }
 
 // openStore opens a copy of the store, or of the newest snapshot if that is newer or the only one
@@ -180,9 +194,10 @@ func (m *maker) copyVerified(ctx context.Context, dir string, copyTo func(string
 	if err := copyTo(dir); err != nil {
 		return 0, err
 	}
-	if err := withoutCrash(func() error {
+	if err := salvage.WithoutCrash(func() error {
 		return cmp.Or(fsm.CheckTables(dir), fsm.VerifyCheckpoint(ctx, dir, m.FeatureLevel, func(uint64, []byte) error { return nil }))
 	}); err != nil {
+		m.damaged = append(m.damaged, dir)
 		return 0, err
 	}
 	index, _, err := fsm.InspectCheckpoint(dir, hclog.NewNullLogger())

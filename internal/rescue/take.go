@@ -12,6 +12,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/salvage"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 )
@@ -44,12 +45,15 @@ type Report struct {
 	Taken    []Change `json:"taken,omitempty"`     // key material that the restored cluster has
 	NotTaken []Change `json:"not_taken,omitempty"` // key material that it cannot have
 	Ignored  []Change `json:"ignored,omitempty"`   // other commands that may have been committed
+	// Warnings says where damage may have given access back, or has taken it away.
+	Warnings []Change `json:"warnings,omitempty"`
 }
 
 // Taker adds key material to the state of a backup, before that state is restored.
 type Taker struct {
 	Unit   *cryptounit.Unit // the restored unit; nil: only predict, and check no blob or tag
 	Report Report
+	Stop   func() error // an error ends the work on a state with holes; may be nil
 
 	store           *fsm.Store
 	seen            map[fsm.RequestID]bool // several survivors have the same commands
@@ -61,9 +65,21 @@ type Taker struct {
 // committed, and ends with what a leader has replaced.
 func (t *Taker) TakeAll(own *Unpacked, others []*Unpacked) (err error) {
 	t.store = own.Store
+	if err := t.mendAll(own, others); err != nil {
+		return err
+	}
 	commands, setAside := own.Commands, own.SetAside
 	for _, other := range others {
-		err = errors.Join(err, t.takeState(other.Store))
+		if (own.HasHoles || other.HasHoles) && other.reach() <= own.reach() {
+			err = errors.Join(err, t.takeDespiteHoles(other.Store))
+		} else {
+			err = errors.Join(err, t.takeState(other.Store))
+		}
+		for _, entry := range other.Committed { // takeState goes by the index of the state
+			if entry.Index > own.reach() {
+				commands = append(slices.Clip(commands), entry)
+			}
+		}
 		commands, setAside = slices.Concat(commands, other.Commands), slices.Concat(setAside, other.SetAside)
 	}
 	return errors.Join(err, t.takeCommands(slices.Concat(commands, setAside)))
@@ -213,7 +229,7 @@ func (t *Taker) retag(own [][]byte, before []byte, tag fsm.AuthTag, after []byte
 			return newTag, nil
 		}
 	}
-	return tag, errors.New("its record is not authentic, or belongs to another master key")
+	return tag, salvage.ErrWrongTag
 }
 
 // tag returns the tag that a blob of the record key gives a record.

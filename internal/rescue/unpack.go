@@ -19,6 +19,9 @@ type Unpacked struct {
 	// These are the commands of a rescue that may have been committed: the end of its log, and
 	// those that a leader has replaced.
 	Commands, SetAside []*raft.Log
+	HasHoles           bool // the caller of Unpack sets it, see the function HasHoles
+	// Committed has the commands whose effect the state may lack because of its holes.
+	Committed []*raft.Log
 	// Broken says why Advance has stopped before the end of the increments; nil: it has not.
 	Broken error
 }
@@ -34,12 +37,13 @@ func Unpack(state io.Reader, dir string, featureLevel uint32) (*Unpacked, error)
 	}
 	commands, err := storage.ReadCommands(filepath.Join(stateDir, commandsDir))
 	setAside, setAsideErr := storage.ReadCommands(filepath.Join(stateDir, commandsDir, storage.SetAsideDir))
-	if err := errors.Join(err, setAsideErr, os.RemoveAll(filepath.Join(stateDir, commandsDir))); err != nil {
+	committed, committedErr := storage.ReadCommands(filepath.Join(stateDir, commandsDir, committedDir))
+	if err := errors.Join(err, setAsideErr, committedErr, os.RemoveAll(filepath.Join(stateDir, commandsDir))); err != nil {
 		return nil, err
 	}
 	store, err := fsm.Open(fsm.Config{Dir: dir, FeatureLevel: featureLevel})
 	if err != nil {
 		return nil, fmt.Errorf("opening the restored state: %w", err)
 	}
-	return &Unpacked{Store: store, Commands: commands, SetAside: setAside}, nil
+	return &Unpacked{Store: store, Commands: commands, SetAside: setAside, Committed: committed}, nil
 }
