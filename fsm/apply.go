@@ -67,6 +67,9 @@ func (s *Store) commit(b *pebble.Batch) error {
 	if err := s.lookup.close(); err != nil {
 		return err
 	}
+	if damage := s.damage.Load(); damage != nil { // a command may have taken the failed read for a missing record
+		return *damage
+	}
 	if err := b.Set(keyApplied, lastCommand{s.applied, s.checksum}.encode(), nil); err != nil {
 		return err
 	}
