@@ -17,6 +17,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/durable"
 	"tumbler/failpoint"
+	"tumbler/internal/salvage"
 	"tumbler/node/internal/sealing"
 	"tumbler/overload"
 )
@@ -168,6 +169,8 @@ func (c Config) explainError(err error) error {
 		return err
 	}
 	switch {
+	case errors.Is(err, salvage.ErrDamaged) && !errors.Is(err, errMayBeLastCopy):
+		return c.damagedStoreError(err)
 	case errors.Is(err, syscall.EMFILE):
 		return fmt.Errorf("%w: this process may open %d files. Raise its limit (LimitNOFILE in a systemd unit, `ulimit -n` in a shell) to at least %d, "+
 			"then start the node again. Nothing is wrong with the disk: %w",

@@ -30,6 +30,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/auditsearch"
 	"tumbler/internal/findings"
+	"tumbler/internal/salvage"
 	"tumbler/keystore/endpoint"
 	"tumbler/kms"
 	"tumbler/node/internal/auditsink"
@@ -83,6 +84,7 @@ type Node struct {
 	findings       atomic.Pointer[findings.Findings]
 	keysSetAside   atomic.Int64 // keys and versions that this node has set aside, and the cluster lacks
 	setAside       atomic.Pointer[client.SetAside]
+	storeDamage    atomic.Pointer[string] // what watchStore has found
 	cleanup        cleanupState
 	systemd        systemdState
 	sealingToken   sealingToken
@@ -331,6 +333,7 @@ func (n *Node) serve(ctx context.Context) error {
 	}
 	n.work.Go(func() { n.reportToSystemd(ctx) })
 	n.work.Go(func() { n.watchStart(ctx) })
+	n.work.Go(func() { n.watchStore(ctx) })
 	if n.config.Sealing.Type == SealingTransit { // not in n.work: an engine or a file system that hangs must not delay the stop
 		go n.sealingToken.keepAlive(ctx, n.config, n.log.Named("sealing"))
 	}
@@ -378,7 +381,7 @@ func (n *Node) closeAfter(reason error) error {
 		n.work.Wait()
 		closed <- n.close()
 	}()
-	if !errors.Is(reason, ErrDisk) && !errors.Is(reason, ErrDescriptors) {
+	if !errors.Is(reason, ErrDisk) && !errors.Is(reason, ErrDescriptors) && !errors.Is(reason, salvage.ErrDamaged) {
 		return <-closed
 	}
 	select {

@@ -211,7 +211,7 @@ func (n *Node) ownSelfCheck() client.SelfCheck {
 	check.Sealing, check.FIPS = n.sealingReport(), FIPS()
 	check.SealingTokenEnds = n.sealingToken.dueEnd(time.Now())
 	check.SealingTokenProblem = n.sealingToken.known().Problem
-	check.StartProblem, check.OutOfSync = n.startCheck.problem(), int(n.stuckKeys.Load())
+	check.StartProblem, check.OutOfSync = n.startProblem(), int(n.stuckKeys.Load())
 	if view, err := n.store.View(); err == nil {
 		defer view.Close()
 		check.Undecryptable, _ = n.countDamagedBlobs(view)

@@ -19,6 +19,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
+	"tumbler/internal/salvage"
 	"tumbler/node/internal/sealing"
 	"tumbler/reconcile"
 )
@@ -91,7 +92,7 @@ func NeedsOperator(err error) bool {
 	return !sealing.IsTemporary(err) && slices.ContainsFunc([]error{
 		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
 		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
-		sealing.ErrPINRejected,
+		sealing.ErrPINRejected, salvage.ErrDamaged,
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
 }
 
