@@ -63,8 +63,8 @@ func (n *Node) checkStore(ctx context.Context) error {
 	return err
 }
 
-// othersCanServe reports whether the other members that are ready, and could start again, are a majority
-// with an operational crypto unit.
+// othersCanServe reports whether the other members that are ready, and could start again, are a
+// majority with an operational crypto unit.
 func (n *Node) othersCanServe() bool {
 	view, err := n.store.View()
 	if err != nil {
