@@ -83,12 +83,15 @@ func TestAlertsOnARealCluster(t *testing.T) {
 			t.Error("the operational node should pass /readyz/keys, and the recovery node only /readyz")
 		}
 	})
-	c.Sub("Bucket", func(*testing.T) { // without credentials the node calls nobody
+	c.Sub("Bucket", func(t *testing.T) { // without credentials the node calls nobody
 		config := c.ReadFile("node-2/node.yaml")
 		restartWith := func(text string) { c.Kill(backupNode); c.ReplaceFile("node-2/node.yaml", text); c.Start(backupNode) }
+		const cut = "backups/20260101T000000Z-node-2-00000000.tumbler"
+		c.ReplaceFile(cut, "TUMBLERARCHIVE\x01")
 		restartWith(strings.Replace(config, "backup: {",
 			fmt.Sprintf("backup: {new_keys_within: 1s, bucket: {endpoint: %q, name: backups, credentials_file: missing}, ", receiver.URL), 1))
-		w.mustShow(w.use, "TumblerBucketFailing 2", "TumblerKeysUnsaved")
+		w.mustShow(w.use, "TumblerBackupNeedsAttention 2", "TumblerBucketFailing 2", "TumblerKeysUnsaved")
+		must(t, os.Remove(c.Path(cut)))
 		restartWith(config)
 		w.mustShow(w.use)
 	})
