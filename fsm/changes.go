@@ -10,6 +10,8 @@ import (
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"tumbler/failpoint"
 )
 
 // ErrChangesUnknown means that only a whole backup can have what has changed after an index.
@@ -143,9 +145,10 @@ func (s *Store) applyChangeSet(encoded []byte) (err error) {
 	if err := decMode.Unmarshal(encoded, &set); err != nil {
 		return fmt.Errorf("%w: %w", ErrUndecodable, err)
 	}
+	isEmpty := func(bounds [2][]byte) bool { return bytes.Compare(bounds[0], bounds[1]) >= 0 }
 	b := s.db.NewBatch()
 	defer func() { err = errors.Join(err, b.Close()) }()
-	for _, bounds := range set.RemovedRanges {
+	for _, bounds := range slices.DeleteFunc(set.RemovedRanges, isEmpty) {
 		err = cmp.Or(err, b.DeleteRange(bounds[0], bounds[1], nil))
 	}
 	for _, key := range set.Removed {
@@ -157,11 +160,22 @@ func (s *Store) applyChangeSet(encoded []byte) (err error) {
 	if err != nil {
 		return err
 	}
-	return b.Commit(pebble.NoSync)
+	return failpoint.Step("store-commit", func() error { return b.Commit(pebble.NoSync) })
 }
 
 // NewChanges is like NewKeys for all commands that an increment must save.
 func (v *View) NewChanges(after uint64) NewKeys { return v.changes.after(after) }
+
+// LastChange returns the index of the last of those commands in the view, or a later one.
+func (v *View) LastChange() uint64 {
+	l := v.changes
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.spans) == 0 {
+		return l.from
+	}
+	return min(l.spans[len(l.spans)-1].last, v.Index())
+}
 
 // isBookkeeping reports whether a command only counts or observes. Such a command causes no
 // increment.

@@ -118,3 +118,13 @@ func TestAnotherHistoryIsRecognizedForEver(t *testing.T) {
 		require.ErrorIs(t, ofLost, ErrOtherHistory, "after %d commands", commands)
 	}
 }
+
+func FuzzChanges(f *testing.F) {
+	f.Add(must(encMode.Marshal(changeSet{[][2][]byte{{{2}, {1}}, {{1}, {2}}}, [][]byte{{}}, [][2][]byte{{keyApplied, {1}}, {keyTerms, {}}}})))
+	s := openStore(f, f.TempDir())
+	f.Fuzz(func(t *testing.T, changes []byte) {
+		if err := s.applyChangeSet(changes); err != nil {
+			require.ErrorIs(t, err, ErrUndecodable)
+		}
+	})
+}

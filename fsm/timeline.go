@@ -74,7 +74,7 @@ func (v *View) CheckPassed(p Position) error {
 		return fmt.Errorf("%w: the backup reaches entry %d, and the cluster only %d", ErrOtherHistory, p.Index, v.Index())
 	}
 	own, err := v.PositionAt(p.Index)
-	if err == nil && (!bytes.Equal(own.Term, p.Term) || own.Request != nil && !bytes.Equal(own.Request, p.Request)) {
+	if err == nil && (!bytes.Equal(own.Term, p.Term) || own.Request != nil && p.Request != nil && !bytes.Equal(own.Request, p.Request)) {
 		return fmt.Errorf("%w: they differ at entry %d or before", ErrOtherHistory, p.Index)
 	}
 	return err

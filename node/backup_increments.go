@@ -33,8 +33,14 @@ func (n incrementSource) IsEnabled() bool {
 	return n.holds(func(v *fsm.View) bool { return v.Cluster().FeatureLevel >= fsm.IncrementLevel })
 }
 
+// maxIdleEntries is how many entries that only count may follow an increment. Many more would push
+// it out of the store's journal, and the next change would have to wait for a whole backup.
+const maxIdleEntries = 20_000
+
 func (n incrementSource) HasChanges(after uint64) bool {
-	return n.holds(func(v *fsm.View) bool { return v.NewChanges(after) != fsm.NewKeys{} })
+	return n.holds(func(v *fsm.View) bool {
+		return v.NewChanges(after) != fsm.NewKeys{} || v.Index() > after+maxIdleEntries
+	})
 }
 
 func (n incrementSource) Changes(after uint64) (increment.Header, []byte, error) {
@@ -46,12 +52,12 @@ func (n incrementSource) Changes(after uint64) (increment.Header, []byte, error)
 		return increment.Header{}, nil, err
 	}
 	defer view.Close()
-	p, positionErr := view.PositionAt(view.Index())
+	p, positionErr := view.PositionAt(view.LastChange())
 	changes, err := view.Changes(after, increment.MaxChanges, n.unit.Check)
 	if errors.Is(err, fsm.ErrChangesUnknown) {
 		err = fmt.Errorf("%w: %w", increment.ErrEnded, err)
 	}
-	h := increment.Header{CreatedAt: now.Unix(), KeyCounts: keyCountsOf(view.Cluster()), Index: p.Index, Term: p.Term, Request: p.Request}
+	h := increment.Header{CreatedAt: now.Unix(), KeyCounts: keyCountsOf(view.Cluster()), Index: view.Index(), Changed: p.Index, Term: p.Term, Request: p.Request}
 	return h, changes, errors.Join(err, positionErr)
 }
 
@@ -68,7 +74,7 @@ func (n incrementSource) Tag(epoch uint64, sum [sha256.Size]byte) (tag []byte, e
 
 func (n incrementSource) CheckHistory(h increment.Header) error {
 	return n.withView(func(v *fsm.View) error {
-		return asFinding(v.CheckPassed(fsm.Position{Index: h.Index, Term: h.Term, Request: h.Request}))
+		return asFinding(v.CheckPassed(fsm.Position{Index: h.Changed, Term: h.Term, Request: h.Request}))
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"tumbler/backup"
@@ -31,16 +32,24 @@ func (s *restorer) applyIncrements() (end increment.End, err error) {
 		return end, err
 	}
 	onProgress := s.options.progressFunc(s.ctx, "Applying the increments", m.State.Size)
-	err = cryptounit.CheckIncrements(s.sealer, s.unitFile, c.Pattern, func(isValid func([sha256.Size]byte, []byte) (bool, error)) (err error) {
+	err = s.withTagCheck(c.Pattern, func(check func(increment.Increment) error) (err error) {
 		end, err = s.store.Advance(s.ctx, s.options.BackupFile, s.backup.Digest, s.options.Before, func(i increment.Increment) error {
-			if ok, err := isValid(i.Sum, i.Tag); !ok {
-				return cmp.Or[error](err, increment.ErrNotAuthentic)
-			}
-			return onProgress(m.State.Size * int64(i.Number) / int64(len(numbers)))
+			return cmp.Or(check(i), onProgress(m.State.Size*int64(i.Number)/int64(len(numbers))))
 		})
 		return err
 	})
 	return end, cmp.Or(err, checkClockAfter(end.Time()))
+}
+
+func (s *restorer) withTagCheck(p fsm.Pattern, use func(check func(increment.Increment) error) error) error {
+	return cryptounit.CheckIncrements(s.sealer, s.unitFile, p, func(isValid func([sha256.Size]byte, []byte) (bool, error)) error {
+		return use(func(i increment.Increment) error {
+			if ok, err := isValid(i.Sum, i.Tag); !ok {
+				return cmp.Or[error](err, increment.ErrNotAuthentic)
+			}
+			return nil
+		})
+	})
 }
 
 // describePoint says in the plan and in its order how far the restore goes, and what a chosen time
@@ -70,7 +79,18 @@ func (s *restorer) describePoint(end increment.End, dir string) error {
 }
 
 func (s *restorer) listUndone(p *order.RestorePoint, restored *fsm.View, dir string) (err error) {
-	m, newest, err := rescue.Open(s.ctx, cmp.Or(s.options.Newest, s.options.BackupFile), dir, supportedFeatureLevel())
+	var m backup.Manifest
+	var newest *rescue.Unpacked
+	pattern, path := restored.Cluster().Pattern, cmp.Or(s.options.Newest, s.options.BackupFile)
+	err = s.withTagCheck(pattern, func(check func(increment.Increment) error) (err error) {
+		m, newest, err = rescue.OpenChecked(s.ctx, path, dir, supportedFeatureLevel(), func(m backup.Manifest, i increment.Increment) error {
+			if m.Patterns[0] != pattern.String() { // the unit's file is older than that master key
+				return nil
+			}
+			return check(i)
+		})
+		return err
+	})
 	if err != nil {
 		return fmt.Errorf("reading the newest state, to list what the restore undoes: %w. To go on without it, name the one backup to restore", err)
 	}
@@ -81,6 +101,7 @@ func (s *restorer) listUndone(p *order.RestorePoint, restored *fsm.View, dir str
 	}
 	defer later.Close()
 	p.KnownUntil = m.Time()
+	s.noteBroken(newest)
 	return restored.Withdrawals(later, func(text string) {
 		text = label.Escape(text)
 		if s.plan.Undone, p.UndoneCount = append(s.plan.Undone, text), p.UndoneCount+1; len(p.Undone) < order.MaxUndone {
@@ -91,7 +112,7 @@ func (s *restorer) listUndone(p *order.RestorePoint, restored *fsm.View, dir str
 
 func (s *restorer) noteBroken(states ...*rescue.Unpacked) {
 	for _, state := range states {
-		if state.Broken != nil {
+		if state.Broken != nil && !slices.Contains(s.plan.BrokenChains, state.Broken.Error()) {
 			s.plan.BrokenChains = append(s.plan.BrokenChains, state.Broken.Error())
 		}
 	}

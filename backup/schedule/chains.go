@@ -7,7 +7,6 @@ import (
 	"crypto/hmac"
 	"crypto/sha256"
 	"errors"
-	"fmt"
 	"io/fs"
 	"path"
 	"sync"
@@ -49,12 +48,13 @@ type chainKeeper struct {
 
 // chain is what a keeper knows about the increments of the newest backup.
 type chain struct {
-	base    entry
-	end     increment.End // only what was read back
-	isRead  bool          // the keeper knows which increments the place had before
-	isEnded bool          // it gets no further increment
-	flaw    error         // a restore would not end at end
-	err     error         // why the last attempt has failed
+	base     entry
+	location string        // its path or URL
+	end      increment.End // only what was read back
+	isRead   bool          // the keeper knows which increments the place had before
+	isEnded  bool          // it gets no further increment
+	flaw     error         // a restore would not end at end
+	err      error         // why the last attempt has failed
 }
 
 func (c chain) index() uint64 { return max(c.base.index, c.end.Index) }
@@ -82,8 +82,7 @@ func (k *chainKeeper) needsBackup(last entry, damaged uint64) bool {
 	if damaged == 0 && (c.flaw != nil || c.isLong()) {
 		return true
 	}
-	isStuck := c.isEnded || errors.Is(c.err, bucket.ErrDenied) // a policy may allow only whole backups
-	return isStuck && k.config.NewKeysWithin > 0 && k.config.Increments.HasChanges(max(c.index(), damaged))
+	return c.isEnded && k.config.NewKeysWithin > 0 && k.config.Increments.HasChanges(max(c.index(), damaged))
 }
 
 // extend adds the increments to the mark of the backup that counts. Those of an earlier backup
@@ -137,7 +136,7 @@ func (k *chainKeeper) noteResult(ctx context.Context, c *chain, err error) {
 	switch failedBefore := c.err != nil; {
 	case err == nil || ctx.Err() != nil:
 		c.err = nil
-	case errors.Is(err, increment.ErrEnded):
+	case errors.Is(err, increment.ErrEnded) || errors.Is(err, bucket.ErrDenied): // a policy may allow only whole backups
 		c.isEnded, c.err = true, nil
 		k.config.Logger.Info("a chain of increments ends", "backup", c.base.name, "reason", err)
 	case isFlaw(err):
@@ -170,9 +169,8 @@ func (k *chainKeeper) step(ctx context.Context, c *chain, saved uint64) error {
 	}
 	defer place.Close()
 	if !c.isRead {
-		if c.end, err = k.read(ctx, place, c.base); errors.Is(err, bucket.ErrDenied) {
-			return fmt.Errorf("%w: %w", increment.ErrEnded, err)
-		}
+		c.location = place.URL(path.Join(k.folder(c.base.unit), c.base.name))
+		c.end, err = k.read(ctx, place, c.base)
 		if c.isRead = err == nil; err != nil || !isDue() {
 			return err
 		}
@@ -222,7 +220,9 @@ func (k *chainKeeper) store(ctx context.Context, place increment.Place, path str
 		if err := place.Write(ctx, path, k.pending); err != nil {
 			return none, err
 		}
-		found, err = place.Read(ctx, path)
+		if found, err = place.Read(ctx, path); err == nil && !bytes.Equal(found, k.pending) {
+			return none, errors.Join(errors.New("it was read back with other bytes"), place.Delete(ctx, path))
+		}
 	}
 	if err != nil {
 		return none, err

@@ -29,7 +29,7 @@ func (changingNode) CheckIncarnation(backup.Manifest) error { return nil }
 func (changingNode) Tag(_ uint64, sum [sha256.Size]byte) ([]byte, error) { return sum[:], nil }
 
 func (n changingNode) Changes(uint64) (increment.Header, []byte, error) {
-	return increment.Header{Index: n.index.Load(), CreatedAt: n.now().Unix(), Term: []byte{byte(n.size)}}, make([]byte, n.size), nil
+	return increment.Header{Index: n.index.Load(), Changed: n.index.Load(), CreatedAt: n.now().Unix(), Term: []byte{byte(n.size)}}, make([]byte, n.size), nil
 }
 
 func (n changingNode) CheckHistory(h increment.Header) error {

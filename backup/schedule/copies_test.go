@@ -303,12 +303,12 @@ func TestBucket(t *testing.T) {
 		must(t, errors.Join(server.Send(http.MethodPut, want, content), server.Send(http.MethodPut, b.key("cut.tumbler"), content[:100])))
 		b.addKeys(1)
 		b.waitForCopy()
-		if newest, invalid, err := b.bucket.Newest(t.Context(), t.Name()); newest.Key != want || len(invalid) != 1 || err != nil {
+		if newest, invalid, err := b.bucket.Newest(t.Context(), t.Name(), time.Time{}); newest.Key != want || len(invalid) != 1 || err != nil {
 			t.Errorf("the newest is %s, with %d invalid ones: %v", newest.Key, len(invalid), err)
 		}
 		_, content = backupOf(t, &busyNode{unit: "other", instance: "another"}, 1, regular)
 		must(t, server.Send(http.MethodPut, t.Name()+"/another.tumbler", content))
-		if _, _, err := b.bucket.Newest(t.Context(), t.Name()); err == nil || !strings.Contains(err.Error(), "several instances") {
+		if _, _, err := b.bucket.Newest(t.Context(), t.Name(), time.Time{}); err == nil || !strings.Contains(err.Error(), "several instances") {
 			t.Errorf("the backups of two instances cannot be compared: %v", err)
 		}
 	})

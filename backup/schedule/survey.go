@@ -76,6 +76,9 @@ func (k *chainKeeper) findings() (all []Finding, problem string) {
 			all = append(all, Finding{v.location, v.err})
 		}
 	}
+	if c := k.shown; c.flaw != nil {
+		all = append(all, Finding{c.location, c.flaw})
+	}
 	return append(all, k.rivals...), k.problem
 }
 
@@ -102,7 +105,8 @@ func (k *chainKeeper) watch(ctx context.Context, recheck time.Duration) {
 			if err = k.checkActive(ctx, place, c, isThorough); err == nil && isThorough {
 				readAt = time.Now()
 			}
-			if err = cmp.Or(err, k.survey(ctx, place, c.base.unit, recheck)); time.Since(rivalsAt) > interval/2 && k.findRivals(ctx, place, c.base.unit) {
+			err = cmp.Or(err, k.survey(ctx, place, c.base.unit, recheck))
+			if isDue := !k.isBucket || time.Since(rivalsAt) > tidyInterval/2 || k.hasLostRival(ctx, place); isDue && k.findRivals(ctx, place, c.base.unit) {
 				rivalsAt = time.Now()
 			}
 			place.Close()
@@ -197,7 +201,7 @@ func (k *chainKeeper) review(ctx context.Context, c increment.Chain, unit string
 	var last increment.Increment
 	if err == nil && len(numbers) > 0 {
 		if last, err = c.Read(ctx, numbers[len(numbers)-1]); err == nil && last.Unit == unit {
-			v.index, err = last.Index, k.config.Increments.CheckHistory(last.Header)
+			v.index, err = last.Changed, k.config.Increments.CheckHistory(last.Header)
 		}
 		v.isForeign = last.Number > 0 && last.Unit != unit
 	}
@@ -235,6 +239,7 @@ func (k *chainKeeper) findRivals(ctx context.Context, place increment.Place, uni
 			continue
 		}
 		last, _ := increment.Chain{Place: place, Folder: increment.FolderOf(b.Key)}.Last(ctx, b.Digest, time.Time{}) // the next look tries again
+		last.Index = last.Changed
 		if err := k.config.Increments.CheckIncarnation(last.Extend(b.Manifest)); err != nil {
 			rivals = append(rivals, Finding{place.URL(b.Key), err})
 		}
@@ -243,6 +248,16 @@ func (k *chainKeeper) findRivals(ctx context.Context, place increment.Place, uni
 	defer k.mu.Unlock()
 	k.rivals = rivals
 	return true
+}
+
+// hasLostRival reports whether somebody has removed the newest result of findRivals.
+func (k *chainKeeper) hasLostRival(ctx context.Context, place increment.Place) bool {
+	if len(k.rivals) == 0 { // only this goroutine changes them
+		return false
+	}
+	key := strings.TrimPrefix(k.rivals[0].Location, strings.TrimSuffix(place.URL(""), "/")+"/")
+	names, err := place.Names(ctx, path.Dir(key))
+	return err == nil && !slices.Contains(names, path.Base(key))
 }
 
 func (f Finding) isWarning() bool {

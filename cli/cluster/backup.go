@@ -222,7 +222,7 @@ func show(ctx context.Context, i *command.Invocation) error {
 	}
 	saved := savedBackup{File: path, Digest: b.Digest, Size: size, Manifest: m}
 	end, err := increment.Beside(local).Walk(ctx, b.Digest, time.Time{}, func(increment.Increment) error { return nil })
-	if saved.LastIncrement = end.Header; errors.Is(err, backup.ErrDamaged) {
+	if saved.LastIncrement = end.Header; errors.Is(err, backup.ErrDamaged) || errors.Is(err, backup.ErrFormat) {
 		saved.BrokenChain = strings.Replace(err.Error(), increment.FolderOf(local), increment.FolderOf(path), 1)
 		warnAboutBroken(i.Streams.Err, saved.BrokenChain)
 	} else if err != nil {

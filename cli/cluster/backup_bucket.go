@@ -51,7 +51,7 @@ func choose(ctx context.Context, i *command.Invocation, location string, before 
 		}
 		defer b.Close()
 		place = b
-		newest, skipped, err = b.NewestBefore(ctx, key, before)
+		newest, skipped, err = b.Newest(ctx, key, before)
 	case err == nil && info.IsDir():
 		if all, err = bucket.InDirectory(location, func(path string) bool { return strings.HasSuffix(path, backup.Suffix) }); err == nil {
 			newest, skipped, err = bucket.NewestOf(ctx, place, all, before)

@@ -27,7 +27,7 @@ type Backup struct {
 	Digest   backup.Digest
 	Err      error // why the manifest could not be read
 
-	baseIndex uint64 // if Manifest is extended by increments, the index without them
+	base *backup.Manifest // if Manifest is extended by increments, the one without them
 }
 
 // IsInvalid reports whether the service has sent the object, and it is no readable backup.

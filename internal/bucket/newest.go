@@ -26,14 +26,9 @@ const (
 	clockSlack = 60
 )
 
-// Newest is NewestBefore without a time.
-func (b *Bucket) Newest(ctx context.Context, folder string) (newest Backup, skipped []Backup, err error) {
-	return b.NewestBefore(ctx, folder, time.Time{})
-}
-
-// NewestBefore is NewestOf for the backups below a folder. Among the objects that it has left out
+// Newest is NewestOf for the backups below a folder. Among the objects that it has left out
 // is also a later backup or increment that a delete marker hides.
-func (b *Bucket) NewestBefore(ctx context.Context, folder string, before time.Time) (newest Backup, skipped []Backup, err error) {
+func (b *Bucket) Newest(ctx context.Context, folder string, before time.Time) (newest Backup, skipped []Backup, err error) {
 	all, err := b.Recent(ctx, folder, func(key string) bool {
 		named, _, _ := strings.Cut(path.Base(key), "-")
 		made, err := time.Parse(TimeInName, named)
@@ -84,7 +79,7 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 				return Backup{}, nil, err
 			}
 			if states = append(states, found); last.Number > 0 {
-				found.baseIndex, found.Manifest = found.Manifest.Index, last.Extend(found.Manifest)
+				found.base, found.Manifest = new(found.Manifest), last.Extend(found.Manifest)
 				states = append(states, found)
 			}
 		}
@@ -94,11 +89,42 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 	} else if len(states) == 0 {
 		return newest, skipped, fmt.Errorf("%w from before %s", errNoBackup, before.UTC().Format(time.RFC3339))
 	}
-	newest = slices.MaxFunc(states, byLog)
+	states = withoutNeedlessDamage(states)
+	newest, broken := furthest(ctx, place, states, before)
+	skipped = append(skipped, broken...)
 	if rivals := rivalsOf(newest, states); len(rivals) > 0 {
 		return Backup{}, skipped, &HistoriesError{append(rivals, newest), place.URL}
 	}
 	return newest, skipped, nil
+}
+
+// withoutNeedlessDamage drops the backups with damaged keys that have no more keys than a good chain.
+func withoutNeedlessDamage(states []Backup) []Backup {
+	return slices.DeleteFunc(slices.Clone(states), func(b Backup) bool {
+		return strings.Contains(path.Base(b.Key), "damaged") && b.base == nil && slices.ContainsFunc(states, func(good Backup) bool {
+			return good.base != nil && writerOf(good) == writerOf(b) && good.Manifest.Epoch == b.Manifest.Epoch && good.Manifest.KeyCounts == b.Manifest.KeyCounts
+		})
+	})
+}
+
+// furthest returns the latest state that a restore would reach. It reads the chains that it would
+// choose, shortens the broken ones, and returns those that it has passed over for that reason.
+func furthest(ctx context.Context, place increment.Place, states []Backup, before time.Time) (_ Backup, broken []Backup) {
+	for {
+		slices.SortStableFunc(states, func(x, y Backup) int { return byLog(y, x) })
+		best := &states[0]
+		chain := increment.Chain{Place: place, Folder: increment.FolderOf(best.Key)}
+		if at := slices.IndexFunc(broken, func(b Backup) bool { return b.Key == chain.Folder }); at >= 0 {
+			return *best, slices.Delete(broken, at, at+1)
+		} else if best.base == nil {
+			return *best, broken
+		}
+		end, err := chain.Walk(ctx, best.Digest, before, func(increment.Increment) error { return nil })
+		if !errors.Is(err, backup.ErrDamaged) { // whoever reads the chain next reports other errors
+			return *best, broken
+		}
+		best.Manifest, broken = end.Extend(*best.base), append(broken, Backup{Object: Object{Key: chain.Folder}, Err: err})
+	}
 }
 
 func byName(x, y Object) int   { return cmp.Compare(path.Base(x.Key), path.Base(y.Key)) }
@@ -107,7 +133,7 @@ func byUpload(x, y Object) int { return cmp.Or(x.LastModified.Compare(y.LastModi
 func byLog(x, y Backup) int {
 	m, n := x.Manifest, y.Manifest
 	return cmp.Or(cmp.Compare(m.Incarnation, n.Incarnation), cmp.Compare(m.Index, n.Index),
-		cmp.Compare(cmp.Or(x.baseIndex, m.Index), cmp.Or(y.baseIndex, n.Index)), cmp.Compare(m.CreatedAt, n.CreatedAt))
+		cmp.Compare(cmp.Or(x.base, &m).Index, cmp.Or(y.base, &n).Index), cmp.Compare(m.CreatedAt, n.CreatedAt))
 }
 
 func candidatesAmong(all []Object) (chosen []Object) {
@@ -177,7 +203,7 @@ func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
 		case w != own:
 			limit += clockSlack
 		}
-		isSameState := b.baseIndex != 0 && w.incarnation == own.incarnation && b.Manifest.Index == newest.Manifest.Index && b.Manifest.CreatedAt <= limit+clockSlack
+		isSameState := b.base != nil && w.incarnation == own.incarnation && b.Manifest.Index == newest.Manifest.Index && b.Manifest.KeyCounts == newest.Manifest.KeyCounts
 		if b.Manifest.CreatedAt > limit && !seen[w] && !isSameState {
 			rivals, seen[w] = append(rivals, b), true
 		}

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -205,7 +206,7 @@ func (s service) store(t *testing.T, all ...made) (keys []string) {
 // out.
 func (s service) mustSkip(t *testing.T, want, key string, reason error) {
 	t.Helper()
-	newest, skipped, err := s.Newest(t.Context(), t.Name())
+	newest, skipped, err := s.Newest(t.Context(), t.Name(), time.Time{})
 	require.Equal(t, want == "", err != nil, "%v", err)
 	require.Equal(t, want, newest.Key)
 	require.Len(t, skipped, 1)
@@ -238,7 +239,7 @@ func testHistories(t *testing.T, s service) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			keys := s.store(t, c.backups...)
-			newest, _, err := s.Newest(t.Context(), t.Name())
+			newest, _, err := s.Newest(t.Context(), t.Name(), time.Time{})
 			if len(c.want) == 1 {
 				require.NoError(t, err)
 				require.Equal(t, keys[c.want[0]], newest.Key)
@@ -291,7 +292,7 @@ func testObjectLock(t *testing.T, s service) {
 
 	keys := s.store(t, made{"a", 1, 10, 1}, made{"a", 1, 20, 2}, made{"a", 1, 30, 3})
 	require.NoError(t, s.Delete(t.Context(), keys[0]))
-	_, skipped, err := s.Newest(t.Context(), t.Name())
+	_, skipped, err := s.Newest(t.Context(), t.Name(), time.Time{})
 	require.NoError(t, err)
 	require.Empty(t, skipped, "nodes delete their old backups")
 	require.NoError(t, s.Delete(t.Context(), keys[2]))

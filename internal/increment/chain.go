@@ -73,7 +73,9 @@ func (c Chain) Blame(number uint32, err error) error {
 func (c Chain) Read(ctx context.Context, number uint32) (i Increment, err error) {
 	file, err := c.Place.Read(ctx, c.Path(number))
 	if err == nil {
-		i, err = Decode(file)
+		if i, err = Decode(file); err == nil && i.Number != number {
+			i, err = Increment{}, Broken("it has another number")
+		}
 	} else if errors.Is(err, fs.ErrNotExist) {
 		err = ErrMissing
 	}
@@ -110,8 +112,8 @@ func (c Chain) Walk(ctx context.Context, of backup.Digest, before time.Time, vis
 			switch {
 			case errs[at] != nil:
 				return end, errs[at]
-			case i.Previous != end.Digest || i.Number != end.Number+1:
-				return end, c.Blame(end.Number+1, Broken("it belongs to another chain, or to another place in this one"))
+			case i.Previous != end.Digest:
+				return end, c.Blame(end.Number+1, Broken("it belongs to another chain"))
 			case !IsBefore(i.CreatedAt, before):
 				return end, nil
 			}

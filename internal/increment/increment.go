@@ -34,8 +34,10 @@ type Header struct {
 	CreatedAt int64         `json:"created_at"` // seconds since 1970. The state has no change from a later second
 
 	KeyCounts backup.KeyCounts `json:"keys"`
-	// These are an fsm.Position.
-	Index   uint64 `json:"index"`
+	Index     uint64           `json:"index"`
+
+	// These are the fsm.Position of the last change. Later entries have only counted.
+	Changed uint64 `json:"changed"`
 	Term    []byte `json:"term"`
 	Request []byte `json:"request"`
 }

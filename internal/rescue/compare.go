@@ -143,6 +143,12 @@ func openSurvivor(ctx context.Context, file File, scratch string, featureLevel u
 
 // Open checks a backup, and unpacks its state into a new directory below scratch.
 func Open(ctx context.Context, path, scratch string, featureLevel uint32) (backup.Manifest, *Unpacked, error) {
+	// Like the backup, the increments need no tag here: whoever takes a key checks that key.
+	return OpenChecked(ctx, path, scratch, featureLevel, func(backup.Manifest, increment.Increment) error { return nil })
+}
+
+// OpenChecked is like Open, with only the increments that check accepts.
+func OpenChecked(ctx context.Context, path, scratch string, featureLevel uint32, check func(backup.Manifest, increment.Increment) error) (backup.Manifest, *Unpacked, error) {
 	file, err := backup.Open(path)
 	if err != nil {
 		return backup.Manifest{}, nil, err
@@ -161,8 +167,7 @@ func Open(ctx context.Context, path, scratch string, featureLevel uint32) (backu
 		return backup.Manifest{}, nil, fmt.Errorf("%s: %w", path, err)
 	}
 	state.HasHoles = HasHoles(file.Manifest.Rescue)
-	// Like the backup, the increments need no tag here: whoever takes a key checks that key.
-	end, err := state.Advance(ctx, path, file.Digest, time.Time{}, func(increment.Increment) error { return nil })
+	end, err := state.Advance(ctx, path, file.Digest, time.Time{}, func(i increment.Increment) error { return check(file.Manifest, i) })
 	if err != nil {
 		return backup.Manifest{}, nil, errors.Join(err, state.Close())
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"tumbler/backup"
+	"tumbler/fsm"
 	"tumbler/internal/increment"
 )
 
@@ -19,7 +20,7 @@ func (u *Unpacked) Advance(ctx context.Context, path string, of backup.Digest, b
 			}
 			return apply(i.Changes)
 		})
-		if errors.Is(err, backup.ErrDamaged) {
+		if errors.Is(err, backup.ErrDamaged) || errors.Is(err, backup.ErrFormat) || errors.Is(err, fsm.ErrUndecodable) {
 			u.Broken, err = err, nil
 		}
 		return err

@@ -105,7 +105,7 @@ func TestLifeOfACluster(t *testing.T) {
 		return s.shell(`for f in c/backups/*.tumbler; do cp $f backup; tumbler cluster backup show backup --output json | grep '"epoch": 5' && exit; done; false`).Run() == nil
 	}
 	s.waitFor("a scheduled backup after the last rotation", hasBackup)
-	s.run("rm c/backups/*")
+	s.run("rm c/backups/*.tumbler")
 	s.waitFor("a backup in place of the deleted ones", hasBackup)
 	s.run("cp c/etc/sealing.key kept.key")
 	for _, machine := range []string{"a", "b", "c"} {
