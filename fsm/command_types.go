@@ -77,6 +77,7 @@ var commandTypes = [...]commandType{
 	59: {command: &RememberDataKey{}, level: MigrationLevel, from: anyNode, check: timeIsNear, disk: freeDisk, audit: keyIDs},
 	60: {command: &CountBridgeFailures{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 	61: {command: &SetDataKeyLimit{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
+	62: {command: &TakeKey{}, level: IncrementLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

@@ -55,7 +55,7 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 		return cmp.Or(err, t.addDataKey(&k, &RememberDataKey{DataKey: *f.dataKey}))
 	}
 	if f.record != nil {
-		if err := t.takeRecord(f.record, taker); err != nil || f.key == nil {
+		if err := t.takeRecord(f.record, f.key != nil, taker); err != nil || f.key == nil {
 			return err
 		}
 	}
@@ -128,7 +128,6 @@ func (t *tx) takeVersion(f FoundKey, taker KeyTaker) error {
 		return err
 	}
 	version := *f.version
-	version.KeptUntil = 0 // the record does not get the trim
 	blob, err := t.takeBlob(f, before.Class, &version)
 	if err != nil {
 		return err
@@ -136,12 +135,16 @@ func (t *tx) takeVersion(f FoundKey, taker KeyTaker) error {
 	if version.Number, err = taker.Authenticate(blob, f.ID, version.MaterialID); err != nil {
 		return ErrInvalid.with("%v", err)
 	}
-	if version.Number <= before.CurrentVersion().Number {
+	if t.entry == nil && version.Number <= before.CurrentVersion().Number { // a running cluster can fill a gap
 		return ErrKeyExists.with("the key has other material as version %d or later", version.Number)
 	}
-	after := before
-	after.Versions = append(slices.Clip(before.Versions), version)
-	after.Revision++
+	if before.versionIndex(version.Number) >= 0 {
+		return ErrKeyExists.with("the key has other material as version %d", version.Number)
+	}
+	if version.Number < max(1, before.Metadata.Transit.MinAvailable) {
+		return ErrKeyState.with("the key has trimmed the versions below %d", before.Metadata.Transit.MinAvailable)
+	}
+	after := before.WithVersion(version)
 	if after.Tag, err = taker.Retag(before.AuthenticatedData(), before.Tag, after.AuthenticatedData()); err != nil {
 		return ErrInvalid.with("%v", err)
 	}
@@ -149,9 +152,19 @@ func (t *tx) takeVersion(f FoundKey, taker KeyTaker) error {
 	return nil
 }
 
+// WithVersion returns the next revision of the record, with a found version at the place of its
+// number.
+func (k Key) WithVersion(version KeyVersion) Key {
+	version.KeptUntil = 0 // the record does not get the trim
+	at, _ := slices.BinarySearchFunc(k.Versions, version, func(a, b KeyVersion) int { return cmp.Compare(a.Number, b.Number) })
+	k.Versions = slices.Insert(slices.Clone(k.Versions), at, version)
+	k.Revision++
+	return k
+}
+
 // takeRecord stores a new vault record, a managed key with more versions, or a later revision of a
 // KMIP object.
-func (t *tx) takeRecord(r *VaultRecord, taker KeyTaker) error {
+func (t *tx) takeRecord(r *VaultRecord, hasBlob bool, taker KeyTaker) error {
 	var before VaultRecord
 	if err := getRecord(t.from, dbKey(prefixVaultRecord, r.ID[:]), &before); err != nil && !errors.Is(err, ErrNotFound) {
 		return err
@@ -185,6 +198,7 @@ func (t *tx) takeRecord(r *VaultRecord, taker KeyTaker) error {
 	if taker.LevelOf != nil {
 		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, taker.LevelOf(r))
 	}
+	t.countKeysInRecord(&before, &after, hasBlob)
 	t.storeRecord(&before, &after)
 	return nil
 }

@@ -25,6 +25,7 @@ func (n *Node) newAdminBackend() admin.Backend {
 	return admin.Backend{
 		KeptBackups: n.keptBackups,
 		Rescue:      n.rescue,
+		TakeKeys:    n.takeKeys,
 		Findings:    n.lastFindings,
 		AuditLogs:   auditLogs{n},
 

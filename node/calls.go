@@ -41,6 +41,7 @@ const (
 	callKeptBackups       = "kept-backups"
 	callEnforce           = "enforce-revocations"
 	callSearchAudit       = "audit-search"
+	callTakeKeys          = "take-keys"
 )
 
 // handleCalls registers the handlers of all calls. This node calls itself in the same way as
@@ -68,6 +69,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callKeptBackups, withoutBody(n.handleKeptBackups))
 	n.cluster.Handle(callEnforce, n.handleEnforce)
 	n.cluster.Handle(callSearchAudit, n.handleSearchAudit)
+	n.cluster.Handle(callTakeKeys, n.handleTakeKeys)
 }
 
 // answer is the answer of one node to callAll.

@@ -52,13 +52,21 @@ func newKMSProposer(r *replica, w *latency.Meter) kmsProposer {
 	return kmsProposer{&commandBatcher{proposeEntry: r.Propose}, r.peers, w}
 }
 
+// checkDiskSpace returns kms.ErrDiskSpace if the disk of this node or of the leader is nearly full.
+func (p *peerMonitor) checkDiskSpace() error {
+	leader, _ := p.cluster.Leader()
+	for _, number := range []uint32{p.number, leader} {
+		if r, known := p.lastReport(number); known && r.Low {
+			return kms.ErrDiskSpace.WithDetail("the disk of node %d is nearly full", number)
+		}
+	}
+	return nil
+}
+
 func (p kmsProposer) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	if fsm.TakesDiskSpace(command) {
-		leader, _ := p.peers.cluster.Leader()
-		for _, number := range []uint32{p.peers.number, leader} {
-			if r, known := p.peers.lastReport(number); known && r.Low {
-				return fsm.Result{}, kms.ErrDiskSpace.WithDetail("the disk of node %d is nearly full", number)
-			}
+		if err := p.peers.checkDiskSpace(); err != nil {
+			return fsm.Result{}, err
 		}
 	}
 	if call := audit.CallFromContext(ctx); call != nil { // nil when the node creates a system internal key

@@ -164,6 +164,12 @@ func auditDetail(entry *audit.Call, value any) string {
 			return "a revocation that cannot be decoded"
 		}
 		return fmt.Sprintf("certificate %v %q, signed by %v", r.Key, r.Owner, r.Authority)
+	case client.TakeKeysRequest:
+		if signed, err := order.DecodeSignedIntake(v.Intake); err == nil {
+			return fmt.Sprintf("intake %v", signed.Digest())
+		}
+	case client.TakenKeys:
+		return fmt.Sprintf("%d taken, %d not taken", len(v.Taken), len(v.NotTaken))
 	case client.SubmittedOrder:
 		return fmt.Sprintf("order %d, %s", v.Number, v.Kind)
 	}

@@ -162,6 +162,9 @@ type Backend struct {
 	// It may be nil.
 	Rescue func(ctx context.Context, unit uint32) (*Backup, error)
 
+	// TakeKeys verifies a batch of keys from a backup, and adds them to the state. It may be nil.
+	TakeKeys func(context.Context, client.TakeKeysRequest) (client.TakenKeys, error)
+
 	// Authorities returns the CAs of the node. nil: only administrators can revoke certificates.
 	Authorities func() *x509.CertPool
 

@@ -40,7 +40,8 @@ func (s *Server) addSelfCheck(out *client.Status, v *fsm.View) {
 		out.Advisories = append(out.Advisories, sealingAdvisories(m)...)
 		if m.KeysSetAside > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
-				"Programs may use them if a machine was set back to a snapshot: see \"Keys were set aside\" in docs/operate/disasters.md", m.Number, m.KeysSetAside))
+				"Programs may use them if a machine was set back to a snapshot. `tumbler cluster backup take-keys` gets them back from a rescue: "+
+				"see \"Keys were set aside\" in docs/operate/disasters.md", m.Number, m.KeysSetAside))
 		}
 		if m.Undecryptable > 0 {
 			warnings = append(warnings, fmt.Sprintf("node %d cannot decrypt some keys (%d): `tumbler cluster digest` shows whether only this node has the damage", m.Number, m.Undecryptable))

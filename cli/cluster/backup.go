@@ -62,6 +62,7 @@ func backupCommands(s command.Streams) *urfave.Command {
 			},
 			listCommand(s),
 			compareCommand(s),
+			takeKeysCommand(s),
 			{
 				Name:      "restore",
 				Usage:     "Create a cluster with one node from a backup",

@@ -95,6 +95,10 @@ func masterKeysOf(command fsm.Command, view *fsm.View) (patterns []fsm.Pattern, 
 		if at = c.At; len(c.Keys) > 0 && c.Keys[0] != nil {
 			material = c.Keys[0].Material
 		}
+	case *fsm.TakeKey:
+		if at = c.At; len(c.Find.Material) > 0 {
+			material = c.Find.Material[0]
+		}
 	case *fsm.RememberDataKey:
 		at = c.At
 	}

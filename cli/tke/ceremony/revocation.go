@@ -11,12 +11,18 @@ import (
 	"tumbler/failpoint"
 )
 
-// DraftRevocation returns the revocation of a key in the cluster, without its authority.
-func (c *Ceremony) DraftRevocation(key order.Digest, owner string) (order.Revocation, error) {
+// draftScope returns an order without a kind, for its cluster and its expiry.
+func (c *Ceremony) draftScope() (order.Order, error) {
 	o, err := DraftOrder(0, c.Cluster, failpoint.Now())
 	if err == nil && c.Has(FlagOrder) {
 		o.NotAfter, err = c.endOfOrderFile()
 	}
+	return o, err
+}
+
+// DraftRevocation returns the revocation of a key in the cluster, without its authority.
+func (c *Ceremony) DraftRevocation(key order.Digest, owner string) (order.Revocation, error) {
+	o, err := c.draftScope()
 	return order.Revocation{Cluster: o.Cluster, Instance: o.Instance, Incarnation: o.Incarnation, Key: key, Owner: owner, NotAfter: o.NotAfter}, err
 }
 

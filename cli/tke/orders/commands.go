@@ -150,6 +150,8 @@ func submit(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	switch {
+	case r.Intake != nil:
+		return c.SubmitIntake(ctx, r.Intake, ceremony.IntakeResult{})
 	case r.Revocation != nil:
 		return c.SubmitRevocation(ctx, r.SignedRevocation)
 	case r.IsOrder():

@@ -14,6 +14,8 @@ import (
 // Show prints every field of the request. Administrators must see all that they sign.
 func (r *SigningRequest) Show(w io.Writer) {
 	switch {
+	case r.Intake != nil:
+		r.Intake.show(w)
 	case r.Revocation != nil:
 		showRevocation(w, r.Revocation)
 	case r.IsOrder():
@@ -159,7 +161,7 @@ func (r *SigningRequest) showRemovedKeys(w io.Writer) {
 func (r *SigningRequest) removesKeys() bool {
 	o := r.Order
 	if o == nil {
-		return r.Revocation == nil && r.Step() == order.StepZeroize
+		return len(r.Approvals) > 0 && r.Step() == order.StepZeroize
 	}
 	isRecovery := func(u order.UnitRef) bool { return u.Role == order.Recovery }
 	return o.Kind == order.DestroyRetiredKey || o.Kind == order.Standing ||

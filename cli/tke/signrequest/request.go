@@ -31,6 +31,8 @@ type SigningRequest struct {
 	// SignedRevocation and Revocation are nil unless the request is to revoke a certificate.
 	SignedRevocation *order.SignedRevocation
 	Revocation       *order.Revocation
+	// Intake is nil unless the request is to take keys from a backup. Its file is wireIntakeFile.
+	Intake *Intake
 }
 
 // UnitApproval is an approval of a step of an order, or of a change to one crypto unit.
@@ -85,9 +87,11 @@ func (r *SigningRequest) AddApproval(unit uint32, a order.Approval) error {
 	return nil
 }
 
-// IsOrder reports whether the request is for an order. Otherwise it is for approvals, or for a
-// revocation.
-func (r *SigningRequest) IsOrder() bool { return len(r.Approvals) == 0 && r.Revocation == nil }
+// IsOrder reports whether the request is for an order. Otherwise it is for approvals, a revocation
+// or an intake.
+func (r *SigningRequest) IsOrder() bool {
+	return len(r.Approvals) == 0 && r.Revocation == nil && r.Intake == nil
+}
 
 // IsRestore reports whether the request is for a restore order, which is not submitted to a
 // cluster.
@@ -98,7 +102,7 @@ func (r *SigningRequest) Step() order.Step { return r.Approvals[0].Approval.Step
 
 // RequiredSignatures returns how many administrators must sign.
 func (r *SigningRequest) RequiredSignatures() (int, error) {
-	if r.Revocation != nil {
+	if r.Revocation != nil || r.Intake != nil {
 		return int(r.Administrators.SignatureThreshold), nil
 	}
 	if !r.IsOrder() {
@@ -110,6 +114,9 @@ func (r *SigningRequest) RequiredSignatures() (int, error) {
 
 // Signers returns the administrators who have signed. An invalid signature is an error.
 func (r *SigningRequest) Signers() ([]order.Administrator, error) {
+	if r.Intake != nil {
+		return r.Intake.Signed.Signers(r.Administrators)
+	}
 	if r.Revocation != nil {
 		return r.SignedRevocation.Signers(r.Administrators)
 	}
@@ -139,6 +146,9 @@ func (r *SigningRequest) MissingSignatures() (int, error) {
 
 // Sign adds the signature of one administrator.
 func (r *SigningRequest) Sign(by order.Signer) error {
+	if r.Intake != nil {
+		return r.Intake.Signed.Sign(by)
+	}
 	if r.Revocation != nil {
 		return r.SignedRevocation.Sign(by)
 	}
@@ -155,6 +165,9 @@ func (r *SigningRequest) Sign(by order.Signer) error {
 
 // CheckExpiry returns an error if it is too late to submit the order. Approvals do not expire.
 func (r *SigningRequest) CheckExpiry(now time.Time) error {
+	if r.Intake != nil && now.After(r.Intake.decoded.NotAfter) {
+		return fmt.Errorf("the intake expired at %s: create it again (`tumbler cluster backup take-keys`), and have the new one signed", command.FormatTime(r.Intake.decoded.NotAfter))
+	}
 	if r.Revocation != nil && now.After(r.Revocation.NotAfter) {
 		return fmt.Errorf("the revocation expired at %s: create it again (`tumbler pki revoke`), and have the new one signed", command.FormatTime(r.Revocation.NotAfter))
 	}
@@ -172,6 +185,9 @@ func (r *SigningRequest) Encode() ([]byte, error) {
 	}
 	if r.Revocation != nil {
 		return r.encodeRevocation(list)
+	}
+	if r.Intake != nil {
+		return r.Intake.encode(list)
 	}
 	if r.IsOrder() {
 		e := order.Evidence{Order: *r.SignedOrder, Administrators: list}
@@ -223,6 +239,10 @@ func checkFormat(der []byte) error {
 }
 
 func decode(der []byte) (*SigningRequest, error) {
+	var keys wireIntakeFile
+	if _, err := asn1.Unmarshal(der, &keys); err == nil && keys.Magic == intakeMagic { // it can be larger
+		return decodeIntake(der, keys)
+	}
 	if len(der) > maxSize {
 		return nil, fmt.Errorf("the file has more than %d bytes", maxSize)
 	}
@@ -337,6 +357,9 @@ func (r *SigningRequest) decodeAdministrators(der []byte) (err error) {
 
 // Digest returns the digest of the order, or a zero digest for approvals that name crypto units.
 func (r *SigningRequest) Digest() order.Digest {
+	if r.Intake != nil {
+		return r.Intake.Signed.Digest()
+	}
 	if r.SignedOrder == nil {
 		return order.Digest{}
 	}
@@ -345,6 +368,9 @@ func (r *SigningRequest) Digest() order.Digest {
 
 // Incarnation identifies the cluster for which the request is.
 func (r *SigningRequest) Incarnation() workstation.Incarnation {
+	if r.Intake != nil {
+		return workstation.Incarnation{Instance: r.Instance, Number: r.Intake.decoded.Incarnation}
+	}
 	if r.Revocation != nil {
 		return workstation.Incarnation{Instance: r.Instance, Number: r.Revocation.Incarnation}
 	}
@@ -393,6 +419,8 @@ func (r *SigningRequest) ShowSaved(w io.Writer, path string, missing int) {
 	noun, signature := "order", "signature"
 	if r.Revocation != nil {
 		noun = "revocation"
+	} else if r.Intake != nil {
+		noun = "intake"
 	} else if !r.IsOrder() {
 		noun = "approval"
 	}

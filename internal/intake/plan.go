@@ -1,0 +1,274 @@
+package intake
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/fxamacker/cbor/v2"
+	"github.com/hashicorp/raft"
+
+	"tumbler/api/client"
+	"tumbler/fsm"
+	"tumbler/orchestrator"
+)
+
+// Options has the decisions that only people can make.
+type Options struct {
+	MaybeDeleted bool     // also take records whose deletion would have left no trace
+	SameTeam     []string // key rings that get keys although they are not the ones that had them
+	Skip         []fsm.ID
+	// Progress gets the number of keys and versions that were compared. It may be nil.
+	Progress func(compared uint64)
+}
+
+// Plan says what a cluster can take from a backup.
+type Plan struct {
+	client.TakenKeys // what to expect, unless something is not authentic
+	Batches          [][]byte
+	Previous         fsm.Digest // for order.Intake
+	More             bool       // the backup has more than one intake can take
+}
+
+type planner struct {
+	Options
+	Plan
+	rehearsal   rehearsal
+	own, theirs *fsm.View
+	isEarlier   bool // the cluster's state has come from that of the backup
+
+	recordKeys [][]byte
+	logged     map[fsm.ID]fsm.Find // the keys, and the newest records, in the backup's commands
+	compared   uint64
+	batch      []cbor.RawMessage
+	size, full int // bytes of all items, and of those in Batches
+}
+
+var errFull = errors.New("the intake is full")
+
+// NewPlan compares the state and the commands of a backup with a copy of the cluster's state. It
+// tries each key on that copy, which is of no use afterwards.
+func NewPlan(ctx context.Context, present, saved *fsm.Store, commands []*raft.Log, o Options) (_ Plan, err error) {
+	p := &planner{Options: o, rehearsal: rehearsal{present}, logged: map[fsm.ID]fsm.Find{}}
+	if p.own, err = present.View(); err != nil {
+		return Plan{}, err
+	}
+	defer p.own.Close()
+	if p.theirs, err = saved.View(); err != nil {
+		return Plan{}, err
+	}
+	defer p.theirs.Close()
+	if p.theirs.Cluster().Practice && !p.own.Cluster().Practice {
+		return Plan{}, errors.New("the backup is from a cluster that was restored for practice, whose keys do not belong here")
+	}
+	p.TakenKeys, p.Previous = noKeys(), p.own.Cluster().LastTaken.Intake
+	logged, err := p.readHistory(commands)
+	if err = cmp.Or(err, checkState(p.own)); err == nil {
+		err = p.theirs.EachKey(func(f fsm.FoundKey) error { return p.consider(ctx, f, true) })
+	}
+	for i := 0; i < len(logged) && err == nil; i++ {
+		err = p.consider(ctx, logged[i], false)
+	}
+	if p.More = errors.Is(err, errFull); err == nil || p.More {
+		err = p.endBatch()
+	}
+	return p.Plan, err
+}
+
+// readHistory returns the key material in those commands that the cluster has not applied.
+func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ error) {
+	applied, err := p.own.Requests()
+	saved, savedErr := p.theirs.Requests()
+	for request := range saved {
+		p.isEarlier = p.isEarlier || applied[request]
+	}
+	p.isEarlier = p.isEarlier && p.own.Cluster().Incarnation == p.theirs.Cluster().Incarnation &&
+		p.theirs.Index() <= p.own.Index() && p.own.CheckHistory(p.theirs) == nil
+	p.recordKeys = p.theirs.RecordKeyBlobs()
+	for _, entry := range entries {
+		if command, request, err := fsm.Decode(entry.Data); err != nil {
+			p.NotTaken = append(p.NotTaken, client.FoundKey{Kind: "log entry", ID: fmt.Sprint(entry.Index), Reason: err.Error()})
+		} else if !applied[request] && !saved[request] {
+			found, p.recordKeys = append(found, fsm.KeysIn(command)...), append(p.recordKeys, fsm.RecordKeyBlobsIn(command)...)
+		}
+	}
+	for _, own := range p.own.RecordKeyBlobs() {
+		p.recordKeys = slices.DeleteFunc(p.recordKeys, func(b []byte) bool { return bytes.Equal(keyBlob(b).Attributes, keyBlob(own).Attributes) })
+	}
+	for _, each := range found {
+		f := each.Find()
+		if known, ok := p.logged[f.ID]; !ok || isNewer(f.Record, known.Record) {
+			p.logged[f.ID] = f
+		}
+	}
+	return found, errors.Join(err, savedErr)
+}
+
+func isNewer(a, b *fsm.VaultRecord) bool { return a != nil && b != nil && a.Revision > b.Revision }
+
+// consider adds found material to the plan if the cluster lacks it.
+func (p *planner) consider(ctx context.Context, found fsm.FoundKey, isOfState bool) error {
+	if p.compared++; p.compared%1024 == 0 && p.Progress != nil {
+		p.Progress(p.compared)
+	}
+	if lacks, err := p.own.Lacks(found, orchestrator.VersionsOf); err != nil || !lacks || slices.Contains(p.Skip, found.ID) {
+		return cmp.Or(err, ctx.Err())
+	}
+	f := fitter{item: item{Find: found.Find(), RecordKeys: p.recordKeys}}
+	if p.isObsolete(&f.Find) {
+		return nil
+	}
+	refusal := p.complete(&f.item, isOfState)
+	encoded, err := cbor.Marshal(f.item)
+	switch {
+	case err != nil || refusal != nil:
+	case len(encoded) > maxBatchBytes-batchOverhead || !f.Find.IsValid():
+		refusal = errors.New("its record is too large, or damaged")
+	case p.size+len(encoded) > maxBytes:
+		return errFull
+	default:
+		f.command.Previous, f.command.Position.Intake = p.Previous, p.Previous
+		refusal, err = f.take(ctx, p.rehearsal)
+	}
+	if err = cmp.Or(err, ctx.Err()); err != nil || errors.Is(refusal, errNotLacking) {
+		return err
+	}
+	if refusal != nil {
+		p.NotTaken = append(p.NotTaken, f.describe(reason(refusal)))
+		return nil
+	}
+	p.Taken = append(p.Taken, f.describe(append(f.doubts(), f.notes...)...))
+	if len(p.batch) == maxItems || p.size-p.full+len(encoded) > maxBatchBytes-batchOverhead {
+		err = p.endBatch()
+	}
+	p.batch, p.size = append(p.batch, encoded), p.size+len(encoded)
+	return err
+}
+
+// batchOverhead is the size of the head of a CBOR array with maxItems elements.
+const batchOverhead = 2
+
+func (p *planner) endBatch() error {
+	if len(p.batch) == 0 {
+		return nil
+	}
+	batch, err := cbor.Marshal(p.batch)
+	p.Batches, p.batch, p.full = append(p.Batches, batch), nil, p.size
+	return err
+}
+
+// isObsolete reports whether the backup itself has destroyed or replaced a find, or whether the
+// cluster has the same subkey with another id.
+func (p *planner) isObsolete(f *fsm.Find) bool {
+	r := f.Record
+	if isPurged, _ := p.theirs.IsPurged(f.ID); isPurged || r == nil {
+		return isPurged
+	}
+	if r.Kind == fsm.KindSubkey {
+		_, err := p.own.VaultRecordByName(r.Kind, fsm.ID{}, r.Name)
+		return err == nil
+	}
+	return r.Kind == fsm.KindKMIPObject && (len(r.Terms) == 0 || isNewer(p.logged[f.ID].Record, r))
+}
+
+// complete adds what the backup knows about an item, or returns why that forbids to take it.
+func (p *planner) complete(it *item, isOfState bool) error {
+	f := &it.Find
+	switch {
+	case f.Record != nil:
+		return p.completeRecord(it, isOfState)
+	case f.Key != nil:
+		return p.completeTeam(it, f.Key, f.Key.Metadata.KeyRing)
+	case f.Version == nil:
+		return nil
+	}
+	theirs, err := p.theirs.Key(f.ID)
+	if isOfState {
+		it.Proof = &theirs
+	} else if blobs := f.Material[0].Blobs; len(blobs) > 0 {
+		f.Version.Number = keyBlob(blobs[0].Blob).Version
+	}
+	if created := p.logged[f.ID].Key; !isOfState && created != nil {
+		theirs, err = *created, nil
+	}
+	own, ownErr := p.own.Key(f.ID)
+	switch {
+	case err != nil && ownErr == nil && own.Created.At > f.Version.Created.At:
+		return errOtherKey
+	case err != nil || ownErr != nil:
+		return nil
+	case own.Created != theirs.Created:
+		return errOtherKey
+	}
+	return p.completeTeam(it, &theirs, own.Metadata.KeyRing)
+}
+
+// completeTeam compares the key ring of a found key with the one that would get its material.
+func (p *planner) completeTeam(it *item, found *fsm.Key, name string) error {
+	switch ring := keyRing(p.own, name); {
+	case slices.Contains(p.SameTeam, name):
+		it.SameTeam = ring
+	case p.own.InstanceSettings().HasKeyRing(name) && ring != keyRing(p.theirs, found.Metadata.KeyRing):
+		return otherTeam(name)
+	}
+	return nil
+}
+
+func (p *planner) completeRecord(it *item, isOfState bool) error {
+	r := it.Find.Record
+	if _, err := p.own.VaultRecord(r.ID); err != nil && it.leavesNoTrace() {
+		if p.isEarlier && isOfState {
+			return errors.New("the cluster has deleted it after this backup")
+		} else if !p.MaybeDeleted {
+			return errors.New("somebody may have deleted it on purpose: if not, give --maybe-deleted")
+		}
+	}
+	logged := p.logged[r.Vault]
+	if own, err := p.own.VaultRecord(r.Vault); err == nil {
+		theirs, err := p.theirs.VaultRecord(r.Vault)
+		if logged.Record != nil {
+			theirs, err = *logged.Record, nil
+		}
+		if err == nil && (own.Kind != theirs.Kind || own.Kind == fsm.KindToken && !bytes.Equal(tokenCreation(own), tokenCreation(theirs))) {
+			return fmt.Errorf("it needs record %s, and another one has that id", r.Vault)
+		}
+	}
+	if !isSealed(r) {
+		return nil
+	}
+	kek, _ := p.theirs.Key(r.Vault) // the fitter names a missing KEK
+	if version, ok := kek.Version(max(1, r.KeyVersion)); ok {
+		it.KEK, _ = p.theirs.CurrentBlob(version.BlobNumber)
+	} else if len(logged.Material) > 0 && len(logged.Material[0].Blobs) > 0 {
+		it.KEK = logged.Material[0].Blobs[0].Blob
+	}
+	return nil
+}
+
+// tokenCreation returns who has created a PKCS #11 token, and when. Callers can choose its id.
+func tokenCreation(token fsm.VaultRecord) []byte {
+	var fields map[int]cbor.RawMessage
+	_ = cbor.Unmarshal(token.Body, &fields) // a damaged token equals no other one
+	return fields[1]
+}
+
+// rehearsal is a Replica without a cluster.
+type rehearsal struct{ store *fsm.Store }
+
+func (r rehearsal) LocalView() (*fsm.View, error) { return r.store.View() }
+
+func (r rehearsal) Propose(_ context.Context, command fsm.Command) (fsm.Result, error) {
+	index := r.store.AppliedIndex()
+	data, err := fsm.Encode(command, fsm.NewRequestID(index))
+	if err != nil {
+		return fsm.Result{}, err
+	}
+	answer := r.store.Apply(&raft.Log{Index: index + 1, Type: raft.LogCommand, Data: data})
+	if err, failed := answer.(error); failed {
+		return fsm.Result{}, err
+	}
+	return fsm.DecodeResult(answer.([]byte))
+}

@@ -1,0 +1,46 @@
+package orchestrator
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"tumbler/cryptounit"
+	"tumbler/fsm"
+)
+
+// ResealFound moves the values in an authentic managed key or keystore of another history to a
+// newer version of its vault's KEK. The record then needs a new tag.
+func ResealFound(unit *cryptounit.Unit, r *fsm.VaultRecord, from, to cryptounit.KeyBlob) (err error) {
+	var body sealedRecord = new(Key)
+	if r.Kind == fsm.KindKeystore {
+		body = new(Keystore)
+	}
+	if err := cbor.Unmarshal(r.Body, body); err != nil {
+		return err
+	}
+	body.entry().ID = r.ID
+	if err := body.reseal(unit, from, to); err != nil {
+		return err
+	}
+	r.Body, err = cbor.Marshal(body)
+	return err
+}
+
+// CheckReplaces returns an error unless a managed key of another history has only continued this
+// cluster's record. Its record would otherwise undo a change, such as a deactivation.
+func CheckReplaces(found, own *fsm.VaultRecord) error {
+	var key Key
+	if err := cbor.Unmarshal(own.Body, &key); err != nil {
+		return err
+	}
+	theirs, ours := VersionsOf(found), VersionsOf(own)
+	switch {
+	case len(theirs) <= len(ours) || !slices.Equal(theirs[:len(ours)], ours):
+		return errors.New("the key has other versions")
+	case key.Updated.At >= theirs[len(ours)]:
+		return errors.New("the cluster has changed the key since, and the backup's record would undo that")
+	}
+	return nil
+}
