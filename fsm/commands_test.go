@@ -132,6 +132,10 @@ func sampleCommands() []sample {
 		{"0b6b00da121edf29", &RememberDataKey{DataKey: DataKey{Key: id, Hash: digest, Version: ID{117}, Sealed: []byte{118}}, ExpectedRevision: 119, Source: FromList, By: "b", At: 120}},
 		{"7aa54fd6dc927739", &CountBridgeFailures{Keys: []BridgeFailures{{Key: id, Failed: Tally{121, 122}}}}},
 		{"002fddec686958e6", &SetDataKeyLimit{Limit: 115, By: "b"}},
+		{"0a42cffc336cbb38", &TakeKey{
+			Find:     Find{ID: id, Key: &Key{ID: id}, Version: &KeyVersion{Number: 2}, Record: &VaultRecord{ID: id}, DataKey: &DataKey{Key: id}, Material: []Material{{ID: id}}},
+			Position: IntakePosition{digest, 123}, Previous: Digest{124}, ExpectedRevision: 125, InstanceRevision: 126, Tag: AuthTag{127}, At: 128,
+		}},
 	}
 }
 

@@ -126,7 +126,15 @@ func planIntake(ctx context.Context, c *ceremony.Ceremony, o intake.Options) (no
 
 // copyState unpacks a new backup of the cluster below scratch.
 func copyState(ctx context.Context, i *command.Invocation, scratch string, progress *command.Progress) (*rescue.Unpacked, error) {
-	stream, err := i.Admin.Backup(ctx, 0)
+	awaited, err := i.Admin.Exposure(ctx, "backup", "")
+	if err != nil {
+		return nil, err
+	}
+	save := i.Admin.Backup
+	if len(awaited.Groups) > 0 { // after a break-in, the cluster would count this backup as saved
+		save = i.Admin.Rescue
+	}
+	stream, err := save(ctx, 0)
 	if err != nil {
 		return nil, err
 	}

@@ -171,7 +171,11 @@ func (p *planner) isObsolete(f *fsm.Find) bool {
 		_, err := p.own.VaultRecordByName(r.Kind, fsm.ID{}, r.Name)
 		return err == nil
 	}
-	return r.Kind == fsm.KindKMIPObject && (len(r.Terms) == 0 || isNewer(p.logged[f.ID].Record, r))
+	newest := p.logged[f.ID].Record
+	if r.Kind == fsm.KindManagedKey {
+		return isNewer(newest, r) && slices.Equal(orchestrator.VersionsOf(newest), orchestrator.VersionsOf(r))
+	}
+	return r.Kind == fsm.KindKMIPObject && (len(r.Terms) == 0 || isNewer(newest, r))
 }
 
 // complete adds what the backup knows about an item, or returns why that forbids to take it.
@@ -232,8 +236,8 @@ func (p *planner) completeRecord(it *item, isOfState bool) error {
 		if logged.Record != nil {
 			theirs, err = *logged.Record, nil
 		}
-		if err == nil && (own.Kind != theirs.Kind || own.Kind == fsm.KindToken && !bytes.Equal(tokenCreation(own), tokenCreation(theirs))) {
-			return fmt.Errorf("it needs record %s, and another one has that id", r.Vault)
+		if err == nil && (own.Kind != theirs.Kind || own.Kind == fsm.KindToken && !bytes.Equal(tokenOrigin(own), tokenOrigin(theirs))) {
+			return fmt.Errorf("its token or vault %s was reset or replaced", r.Vault)
 		}
 	}
 	if !isSealed(r) {
@@ -248,11 +252,12 @@ func (p *planner) completeRecord(it *item, isOfState bool) error {
 	return nil
 }
 
-// tokenCreation returns who has created a PKCS #11 token, and when. Callers can choose its id.
-func tokenCreation(token fsm.VaultRecord) []byte {
+// tokenOrigin returns the creation and the last reset of a PKCS #11 token. Its id does not say
+// whose it is: callers can choose that, and a reset keeps it.
+func tokenOrigin(token fsm.VaultRecord) []byte {
 	var fields map[int]cbor.RawMessage
 	_ = cbor.Unmarshal(token.Body, &fields) // a damaged token equals no other one
-	return fields[1]
+	return slices.Concat(fields[1], fields[3])
 }
 
 // rehearsal is a Replica without a cluster.
