@@ -108,6 +108,9 @@ func planIntake(ctx context.Context, c *ceremony.Ceremony, o intake.Options) (no
 	if m.Cluster != c.Cluster.Cluster {
 		return none, fmt.Errorf("%s is from cluster %s, and this is cluster %s: give a backup of this cluster", c.Args[0], m.Cluster, c.Cluster.Cluster)
 	}
+	if saved.Broken != nil {
+		progress.Infof("The backup may lack keys: %v", saved.Broken)
+	}
 	if m.Rescue != nil {
 		for _, problem := range m.Rescue.Problems {
 			progress.Infof("The rescue may lack keys: %s", problem)

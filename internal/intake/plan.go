@@ -82,11 +82,9 @@ func NewPlan(ctx context.Context, present, saved *fsm.Store, commands []*raft.Lo
 func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ error) {
 	applied, err := p.own.Requests()
 	saved, savedErr := p.theirs.Requests()
-	for request := range saved {
-		p.isEarlier = p.isEarlier || applied[request]
-	}
-	p.isEarlier = p.isEarlier && p.own.Cluster().Incarnation == p.theirs.Cluster().Incarnation &&
-		p.theirs.Index() <= p.own.Index() && p.own.CheckHistory(p.theirs) == nil
+	position, positionErr := p.theirs.PositionAt(p.theirs.Index())
+	p.isEarlier = position.Term != nil && p.own.CheckPassed(position) == nil &&
+		p.own.Cluster().Incarnation == p.theirs.Cluster().Incarnation // a restore can lose damaged records
 	p.recordKeys = p.theirs.RecordKeyBlobs()
 	for _, entry := range entries {
 		if command, request, err := fsm.Decode(entry.Data); err != nil {
@@ -104,7 +102,7 @@ func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ erro
 			p.logged[f.ID] = f
 		}
 	}
-	return found, errors.Join(err, savedErr)
+	return found, errors.Join(err, savedErr, positionErr)
 }
 
 func isNewer(a, b *fsm.VaultRecord) bool { return a != nil && b != nil && a.Revision > b.Revision }
