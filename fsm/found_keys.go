@@ -107,6 +107,28 @@ func (k *Key) hasVersion(v KeyVersion) bool {
 // records follow those that they need. Each KMS key comes as a whole, and then each version that
 // it was not created with. Data keys follow all KMS keys.
 func (v *View) EachKey(visit func(FoundKey) error) error {
+	return v.eachKey(visit, func(kind RecordKind) ([]ID, error) {
+		prefix := dbKey(prefixRecordName, []byte{byte(kind)})
+		return v.indexedIDs(prefix, prefixEnd(prefix), -1)
+	})
+}
+
+// EachIntactKey is like EachKey, but uses no index. So it also works on a state with holes that
+// MendSalvaged has not mended.
+func (v *View) EachIntactKey(visit func(FoundKey) error) error {
+	ids := map[RecordKind][]ID{}
+	err := scanPrefix(v.snap.get(), dbKey(prefixVaultRecord), func(key, value []byte) (bool, error) {
+		r, err := asRecord[VaultRecord](key, value)
+		ids[r.Kind] = append(ids[r.Kind], r.ID)
+		return true, err
+	})
+	if err != nil {
+		return err
+	}
+	return v.eachKey(visit, func(kind RecordKind) ([]ID, error) { return ids[kind], nil })
+}
+
+func (v *View) eachKey(visit func(FoundKey) error, recordsOf func(RecordKind) ([]ID, error)) error {
 	from := v.snap.get()
 	err := scanPrefix(from, dbKey(prefixKey), func(key, value []byte) (bool, error) {
 		var k Key
@@ -139,14 +161,15 @@ func (v *View) EachKey(visit func(FoundKey) error) error {
 		})
 	}
 	for kind := KindVault; kind <= lastKind && err == nil; kind++ {
+		var ids []ID
 		if foundKinds[kind] != "" {
-			err = scanPrefix(from, dbKey(prefixRecordName, []byte{byte(kind)}), func(_, value []byte) (bool, error) {
-				f, err := v.foundRecord(idAtEnd(value))
-				if err != nil {
-					return false, err
-				}
-				return true, visit(f)
-			})
+			ids, err = recordsOf(kind)
+		}
+		for i := 0; i < len(ids) && err == nil; i++ {
+			var f FoundKey
+			if f, err = v.foundRecord(ids[i]); err == nil {
+				err = visit(f)
+			}
 		}
 	}
 	return err

@@ -121,10 +121,11 @@ func planIntake(ctx context.Context, c *ceremony.Ceremony, o intake.Options) (no
 		return none, fmt.Errorf("reading the cluster's state: %w", err)
 	}
 	defer func() { _ = present.Close() }()
+	o.HasHoles = saved.HasHoles
 	o.Progress = func(compared uint64) {
 		progress.Show(100*float64(compared)/float64(max(compared, m.KeyCounts.KMS+m.KeyCounts.EP11)), "Comparing the keys")
 	}
-	return intake.NewPlan(ctx, present.Store, saved.Store, slices.Concat(saved.Commands, saved.SetAside), o)
+	return intake.NewPlan(ctx, present.Store, saved.Store, slices.Concat(saved.Committed, saved.Commands, saved.SetAside), o)
 }
 
 // copyState unpacks a new backup of the cluster below scratch.

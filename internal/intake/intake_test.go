@@ -353,6 +353,7 @@ func TestAManagedKeyGetsVersionsUnlessThatUndoesAChange(t *testing.T) {
 func TestATokenKeepsItsPINAndItsObjectsGoToNoOtherToken(t *testing.T) {
 	h, lost := twoHistories(t)
 	id, other := must(order.ParseID(testtoken.New(t, lost.Cluster, "web").AddKeys().AddData("a", "b").ID)), h.fork()
+	require.Contains(t, h.plan(lost, Options{MaybeDeleted: true, HasHoles: true}).NotTaken[0].Reason, "the damage")
 	h.rotateMasterKey(nil)
 	require.Empty(t, h.take(h.plan(lost, Options{MaybeDeleted: true})))
 	must(ep11.New(h.keys).Login(t.Context(), h.manager(), "web", cryptoki.NormalUser, []byte(testtoken.UserPIN), kms.NewID()))

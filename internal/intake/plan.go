@@ -16,11 +16,12 @@ import (
 	"tumbler/orchestrator"
 )
 
-// Options has the decisions that only people can make.
+// Options has what the two states do not say.
 type Options struct {
 	MaybeDeleted bool     // also take records whose deletion would have left no trace
 	SameTeam     []string // key rings that get keys although they are not the ones that had them
 	Skip         []fsm.ID
+	HasHoles     bool // the backup is the rescue of a damaged store
 	// Progress gets the number of keys and versions that were compared. It may be nil.
 	Progress func(compared uint64)
 }
@@ -67,7 +68,7 @@ func NewPlan(ctx context.Context, present, saved *fsm.Store, commands []*raft.Lo
 	p.TakenKeys, p.Previous = noKeys(), p.own.Cluster().LastTaken.Intake
 	logged, err := p.readHistory(commands)
 	if err = cmp.Or(err, checkState(p.own)); err == nil {
-		err = p.theirs.EachKey(func(f fsm.FoundKey) error { return p.consider(ctx, f, true) })
+		err = p.theirs.EachIntactKey(func(f fsm.FoundKey) error { return p.consider(ctx, f, true) })
 	}
 	for i := 0; i < len(logged) && err == nil; i++ {
 		err = p.consider(ctx, logged[i], false)
@@ -81,7 +82,6 @@ func NewPlan(ctx context.Context, present, saved *fsm.Store, commands []*raft.Lo
 // readHistory returns the key material in those commands that the cluster has not applied.
 func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ error) {
 	applied, err := p.own.Requests()
-	saved, savedErr := p.theirs.Requests()
 	position, positionErr := p.theirs.PositionAt(p.theirs.Index())
 	p.isEarlier = position.Term != nil && p.own.CheckPassed(position) == nil &&
 		p.own.Cluster().Incarnation == p.theirs.Cluster().Incarnation // a restore can lose damaged records
@@ -89,7 +89,7 @@ func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ erro
 	for _, entry := range entries {
 		if command, request, err := fsm.Decode(entry.Data); err != nil {
 			p.NotTaken = append(p.NotTaken, client.FoundKey{Kind: "log entry", ID: fmt.Sprint(entry.Index), Reason: err.Error()})
-		} else if !applied[request] && !saved[request] {
+		} else if !applied[request] {
 			found, p.recordKeys = append(found, fsm.KeysIn(command)...), append(p.recordKeys, fsm.RecordKeyBlobsIn(command)...)
 		}
 	}
@@ -102,7 +102,7 @@ func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ erro
 			p.logged[f.ID] = f
 		}
 	}
-	return found, errors.Join(err, savedErr, positionErr)
+	return found, errors.Join(err, positionErr)
 }
 
 func isNewer(a, b *fsm.VaultRecord) bool { return a != nil && b != nil && a.Revision > b.Revision }
@@ -221,6 +221,9 @@ func (p *planner) completeTeam(it *item, found *fsm.Key, name string) error {
 
 func (p *planner) completeRecord(it *item, isOfState bool) error {
 	r := it.Find.Record
+	if p.HasHoles && isOfState && r.Kind == fsm.KindObject && it.Find.Key == nil {
+		return errors.New("the damage may have taken its key")
+	}
 	if _, err := p.own.VaultRecord(r.ID); err != nil && it.leavesNoTrace() {
 		if p.isEarlier && isOfState {
 			return errors.New("the cluster has deleted it after this backup")
