@@ -10,7 +10,7 @@ import (
 )
 
 // A termMark records the first command of a Raft term, or a restore. Its key has the index after
-// the command before it. Machines that start from a snapshot begin a new term. So the marks show
+// the command before it. Machines that start from a snapshot of their disks begin a new term. So the marks show
 // for ever where two histories have parted, while the stored results show it only for recent
 // commands.
 type termMark struct {

@@ -42,6 +42,8 @@ type RestoreOptions struct {
 	// what the restore undoes, up to the last increment of Newest, or else of BackupFile.
 	Before time.Time
 	Newest string
+	// PassedOver says how far other backups reach, by their locations.
+	PassedOver map[string]fsm.Position
 	// OnProgress is called with the progress of a step in bytes. It may be nil.
 	OnProgress func(step string, done, total int64)
 	// Sign lets the administrators check what would be restored, and returns the signed order.
@@ -60,10 +62,11 @@ type RestorePlan struct {
 	// zero if it is unknown.
 	LostAfter time.Time
 	// LacksRetired has the retired master keys of the cluster that the crypto unit's file lacks.
-	LacksRetired []string
-	Point        *order.RestorePoint // nil: the restore has no increments and no chosen time
-	Undone       []string            // all that Point.Undone begins with
-	BrokenChains []string            // why some increments are left out
+	LacksRetired   []string
+	Point          *order.RestorePoint // nil: the restore has no increments and no chosen time
+	Undone         []string            // all that Point.Undone begins with
+	BrokenChains   []string            // why some increments are left out
+	OtherHistories []string            // those of RestoreOptions.PassedOver that have changes which the restored state lacks
 
 	// Restore sets these at its end.
 	Decrypted, Undecryptable uint64 // how many keys the restored unit could decrypt, and how many not. Both are 0 if Retired is set

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -56,14 +57,19 @@ func (s *restorer) withTagCheck(p fsm.Pattern, use func(check func(increment.Inc
 // undoes. It unpacks the newest state below a directory.
 func (s *restorer) describePoint(end increment.End, dir string) error {
 	s.noteBroken(s.store)
-	if end.Number == 0 && s.options.Before.IsZero() {
-		return nil
-	}
 	view, err := s.store.View()
 	if err != nil {
 		return err
 	}
 	defer view.Close()
+	for _, location := range slices.Sorted(maps.Keys(s.options.PassedOver)) {
+		if view.CheckPassed(s.options.PassedOver[location]) != nil {
+			s.plan.OtherHistories = append(s.plan.OtherHistories, location)
+		}
+	}
+	if end.Number == 0 && s.options.Before.IsZero() {
+		return nil
+	}
 	m := end.Extend(s.backup.Manifest)
 	p := &order.RestorePoint{Increments: end.Number, Time: m.Time()}
 	if s.plan.Point, s.plan.LostAfter = p, m.StateTime(); end.Number > 0 {

@@ -125,8 +125,8 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 	}
 	for _, b := range out.Backups {
 		if f := b.OtherHistory; f.Count > 0 {
-			warn("node %d has backups of another history (%d), such as %s: %s. If machines were set back, keys may be only there: "+
-				"see \"A backup is of another history\" in docs/operate/disasters.md", b.Node, f.Count, f.Location, f.Reason)
+			warn("node %d has backups of another history (%d), such as %s: %s. Keys may be only there: get them with "+
+				"`tumbler cluster backup take-keys`, and then move these backups and their increments away (docs/operate/disasters.md)", b.Node, f.Count, f.Location, f.Reason)
 		}
 		if f := b.Damaged; f.Count > 0 {
 			warn("node %d has damaged backups (%d), such as %s: check that disk or bucket, and delete them with their increments", b.Node, f.Count, f.Location)

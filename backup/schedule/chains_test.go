@@ -101,6 +101,10 @@ func testAChainOfAnotherHistoryStays(t *testing.T, b *bucketTest) {
 	b.node.index.Store(2)
 	b.restartWithIncrements(2)
 	b.waitForBackupAfter(lost)
+	b.waitFor("the marks", func(Status) bool {
+		return slices.Contains(b.objects(), otherHistoryFile) && !isGone(entry{path: path.Join(increment.FolderOf(lost.File), otherHistoryFile)})
+	})
+	b.restartWithIncrements(1) // the node can no longer tell
 	replaced := b.save(1)
 	b.save(100)
 	b.waitForBackupAfter(replaced)

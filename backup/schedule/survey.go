@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io/fs"
 	"maps"
 	"path"
 	"slices"
@@ -201,7 +202,7 @@ func (k *chainKeeper) review(ctx context.Context, c increment.Chain, unit string
 	var last increment.Increment
 	if err == nil && len(numbers) > 0 {
 		if last, err = c.Read(ctx, numbers[len(numbers)-1]); err == nil && last.Unit == unit {
-			v.index, err = last.Changed, k.config.Increments.CheckHistory(last.Header)
+			v.index, err = last.Changed, remember(ctx, c, k.config.Increments.CheckHistory(last.Header))
 		}
 		v.isForeign = last.Number > 0 && last.Unit != unit
 	}
@@ -216,6 +217,25 @@ func (k *chainKeeper) review(ctx context.Context, c increment.Chain, unit string
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.chains[folder] = v
+}
+
+// otherHistoryFile marks the folder of a chain.
+const otherHistoryFile = "other-history.txt"
+
+// remember makes the verdict ErrOtherHistory last. Machines that were set back with their memory
+// keep their term, and thousands of commands later nothing else would show it.
+func remember(ctx context.Context, c increment.Chain, verdict error) error {
+	mark := path.Join(c.Folder, otherHistoryFile)
+	_, err := c.Place.Read(ctx, mark)
+	switch {
+	case err == nil:
+		return cmp.Or(verdict, ErrOtherHistory)
+	case !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, bucket.ErrDenied):
+		return cmp.Or(verdict, err)
+	case errors.Is(verdict, ErrOtherHistory):
+		_ = c.Place.Write(ctx, mark, []byte(verdict.Error()+"\n")) // the next look tries again
+	}
+	return verdict
 }
 
 // findRivals looks for scheduled backups of other incarnations that have what the cluster lacks. It
@@ -240,7 +260,11 @@ func (k *chainKeeper) findRivals(ctx context.Context, place increment.Place, uni
 		}
 		last, _ := increment.Chain{Place: place, Folder: increment.FolderOf(b.Key)}.Last(ctx, b.Digest, time.Time{}) // the next look tries again
 		last.Index = last.Changed
-		if err := k.config.Increments.CheckIncarnation(last.Extend(b.Manifest)); err != nil {
+		err := k.config.Increments.CheckIncarnation(last.Extend(b.Manifest))
+		if err == nil && last.Number > 0 {
+			err = k.config.Increments.CheckHistory(last)
+		}
+		if err != nil {
 			rivals = append(rivals, Finding{place.URL(b.Key), err})
 		}
 	}

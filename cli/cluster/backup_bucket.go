@@ -38,7 +38,7 @@ func download(ctx context.Context, i *command.Invocation, locations ...*string) 
 
 // choose returns the path or URL of the newest backup from before a time, if a location is a
 // directory or a prefix. Otherwise it returns the location. The zero time is no limit.
-func choose(ctx context.Context, i *command.Invocation, location string, before time.Time) (string, error) {
+func choose(ctx context.Context, i *command.Invocation, location string, before time.Time) (_ string, otherChains map[string]increment.Header, _ error) {
 	var place increment.Place = increment.Files{}
 	var newest bucket.Backup
 	var all, skipped []bucket.Backup
@@ -47,7 +47,7 @@ func choose(ctx context.Context, i *command.Invocation, location string, before 
 	case bucket.IsURL(location) && !strings.HasSuffix(location, backup.Suffix):
 		b, key, failed := openBucket(i, location)
 		if failed != nil {
-			return "", failed
+			return "", nil, failed
 		}
 		defer b.Close()
 		place = b
@@ -57,17 +57,17 @@ func choose(ctx context.Context, i *command.Invocation, location string, before 
 			newest, skipped, err = bucket.NewestOf(ctx, place, all, before)
 		}
 	default:
-		return location, nil
+		return location, nil, nil
 	}
 	if warnAboutSkipped(i, place, newest, skipped); err != nil {
-		return "", fmt.Errorf("%s: %w", location, err)
+		return "", nil, fmt.Errorf("%s: %w", location, err)
 	}
 	if before.IsZero() {
 		i.Infof("The newest backup is %s.", place.URL(newest.Key))
 	} else {
 		i.Infof("The backup for that time is %s.", place.URL(newest.Key))
 	}
-	return place.URL(newest.Key), nil
+	return place.URL(newest.Key), newest.OtherChains, nil
 }
 
 func openBucket(i *command.Invocation, url string) (_ *bucket.Bucket, key string, _ error) {
@@ -82,7 +82,7 @@ func openBucket(i *command.Invocation, url string) (_ *bucket.Bucket, key string
 // fetch replaces a location with the path of the backup that it means. It downloads a backup in a
 // bucket with its increments. It returns the URL of the object, or else that path.
 func fetch(ctx context.Context, i *command.Invocation, location *string) (source string, err error) {
-	if *location, err = choose(ctx, i, *location, time.Time{}); err != nil || !bucket.IsURL(*location) {
+	if *location, _, err = choose(ctx, i, *location, time.Time{}); err != nil || !bucket.IsURL(*location) {
 		return *location, err
 	}
 	b, key, err := openBucket(i, *location)

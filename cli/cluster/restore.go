@@ -75,12 +75,12 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	backupFile, newest, err := chooseBefore(ctx, c.Invocation, before)
+	chosen, err := chooseBefore(ctx, c.Invocation, before)
 	if err != nil {
 		return err
 	}
 	unitFile := c.String("unit-file", "")
-	keysFrom, locations := c.StringSlice("keys-from"), []*string{&backupFile, &newest, &unitFile}
+	keysFrom, locations := c.StringSlice("keys-from"), []*string{&chosen.BackupFile, &chosen.Newest, &unitFile}
 	if len(keysFrom) >= maxSurvivors {
 		return c.UsageErrorf("give --keys-from at most %d times", maxSurvivors-1)
 	}
@@ -94,8 +94,8 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	defer progress.Stop()
 	var digest order.Digest
 	plan, err := node.Restore(ctx, config, node.RestoreOptions{
-		BackupFile: backupFile, UnitFile: unitFile, SealingKey: c.String("sealing-key", ""), OnProgress: progress.ShowBytes,
-		Practice: practice, KeysFrom: keysFrom, Before: before, Newest: newest,
+		BackupFile: chosen.BackupFile, UnitFile: unitFile, SealingKey: c.String("sealing-key", ""), OnProgress: progress.ShowBytes,
+		Practice: practice, KeysFrom: keysFrom, Before: before, Newest: chosen.Newest, PassedOver: chosen.PassedOver,
 		Sign: func(r node.RestorePlan) (order.SignedOrder, error) {
 			progress.Stop()
 			free, err := freeIncarnation(c, r)
@@ -163,7 +163,7 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 	c.Infof("The backup was created at %s: %s of epoch %d of instance %s, at index %s.", command.FormatTime(m.Time()),
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
 	signrequest.ShowRestorePoint(c.Streams.Err, r.Point)
-	warnAboutBroken(c.Streams.Err, r.BrokenChains...)
+	pointOf(r).warn(c.Streams.Err)
 	c.Infof("The new cluster is incarnation %d, with crypto unit %d (%v) only. The original crypto units are not part of it (their numbers: %s).", r.Order.Subject.Incarnation,
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
 	if m.Rescue != nil {

@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"time"
 
 	"tumbler/cli/command"
+	"tumbler/fsm"
 	"tumbler/internal/bucket"
 	"tumbler/node"
 )
@@ -22,32 +24,39 @@ func chosenTime(i *command.Invocation) (before time.Time, err error) {
 	return before, nil
 }
 
-// chooseBefore returns the location of the backup to restore. For a chosen time it also returns that
-// of the newest backup, if that is another one.
-func chooseBefore(ctx context.Context, i *command.Invocation, before time.Time) (chosen, newest string, err error) {
-	if chosen, err = choose(ctx, i, i.Args[0], before); err != nil || before.IsZero() {
-		return chosen, "", err
+// chooseBefore returns the options that say which backup to restore, with locations for paths.
+func chooseBefore(ctx context.Context, i *command.Invocation, before time.Time) (node.RestoreOptions, error) {
+	chosen, others, err := choose(ctx, i, i.Args[0], before)
+	r := node.RestoreOptions{BackupFile: chosen, Before: before, PassedOver: map[string]fsm.Position{}}
+	for location, last := range others {
+		if !slices.Contains(i.StringSlice("keys-from"), location) {
+			r.PassedOver[location] = fsm.Position{Index: last.Changed, Term: last.Term, Request: last.Request}
+		}
 	}
-	newest, err = choose(ctx, i, i.Args[0], time.Time{})
+	if err != nil || before.IsZero() {
+		return r, err
+	}
+	newest, _, err := choose(ctx, i, i.Args[0], time.Time{})
 	if _, hasSeveral := errors.AsType[*bucket.HistoriesError](err); hasSeveral {
 		command.PrintWarning(i.Streams.Err, "later backups are from several histories, so the list of what is undone ends with the increments of this one")
-		return chosen, "", nil
-	} else if newest == chosen {
-		newest = ""
+		return r, nil
+	} else if newest != chosen {
+		r.Newest = newest
 	}
-	return chosen, newest, err
+	return r, err
 }
 
 // restoredPoint says how far a restore has followed the increments.
 type restoredPoint struct {
-	Increments   uint32    `json:"increments,omitempty"`
-	StateOf      time.Time `json:"state_of,omitzero"`
-	Undone       []string  `json:"undone,omitempty"` // revocations and deletions after the chosen time
-	BrokenChains []string  `json:"broken_chains,omitempty"`
+	Increments     uint32    `json:"increments,omitempty"`
+	StateOf        time.Time `json:"state_of,omitzero"`
+	Undone         []string  `json:"undone,omitempty"` // revocations and deletions after the chosen time
+	BrokenChains   []string  `json:"broken_chains,omitempty"`
+	OtherHistories []string  `json:"other_histories,omitempty"`
 }
 
 func pointOf(plan node.RestorePlan) restoredPoint {
-	p := restoredPoint{Undone: plan.Undone, BrokenChains: plan.BrokenChains}
+	p := restoredPoint{Undone: plan.Undone, BrokenChains: plan.BrokenChains, OtherHistories: plan.OtherHistories}
 	if plan.Point != nil {
 		p.Increments, p.StateOf = plan.Point.Increments, plan.Point.Time
 	}
@@ -58,11 +67,18 @@ func (p restoredPoint) show(w io.Writer) {
 	if !p.StateOf.IsZero() {
 		command.PrintLine(w, "With %s, it has the state of %s.", command.Plural(int(p.Increments), "increment"), command.FormatTime(p.StateOf))
 	}
-	if warnAboutBroken(w, p.BrokenChains...); len(p.Undone) > 0 {
+	if p.warn(w); len(p.Undone) > 0 {
 		command.PrintLine(w, "These later changes are undone. Repeat those that you still want:")
 	}
 	for _, text := range p.Undone {
 		command.PrintLine(w, "  %s", text)
+	}
+}
+
+func (p restoredPoint) warn(w io.Writer) {
+	warnAboutBroken(w, p.BrokenChains...)
+	for _, location := range p.OtherHistories {
+		command.PrintWarning(w, "%s has changes that the restored state lacks: to get its keys, give it to `tumbler cluster backup take-keys` afterwards", location)
 	}
 }
 

@@ -61,6 +61,7 @@ var errNoBackup = errors.New("there is no readable backup (*" + backup.Suffix + 
 // backups. It also fails if a backup could not be read, or if there are several instances.
 func NewestOf(ctx context.Context, place increment.Place, all []Backup, before time.Time) (newest Backup, skipped []Backup, err error) {
 	var states []Backup // each backup, and the end of each chain
+	ends := map[string]increment.Header{}
 	for _, found := range all {
 		switch {
 		case found.IsInvalid() || errors.Is(found.Err, ErrArchived):
@@ -80,7 +81,7 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 			}
 			if states = append(states, found); last.Number > 0 {
 				found.base, found.Manifest = new(found.Manifest), last.Extend(found.Manifest)
-				states = append(states, found)
+				states, ends[place.URL(found.Key)] = append(states, found), last
 			}
 		}
 	}
@@ -95,6 +96,8 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 	if rivals := rivalsOf(newest, states); len(rivals) > 0 {
 		return Backup{}, skipped, &HistoriesError{append(rivals, newest), place.URL}
 	}
+	delete(ends, place.URL(newest.Key))
+	newest.OtherChains = ends
 	return newest, skipped, nil
 }
 
@@ -211,8 +214,9 @@ func rivalsOf(newest Backup, all []Backup) (rivals []Backup) {
 	later := map[writer]Backup{} // the next backup of each writer
 	for _, b := range all {
 		w := writerOf(b)
+		isCandidate := w.incarnation == own.incarnation || slices.ContainsFunc(rivals, func(other Backup) bool { return other.Manifest.Incarnation == w.incarnation })
 		isNamed := b.Key == newest.Key || slices.ContainsFunc(rivals, func(other Backup) bool { return other.Key == b.Key })
-		if next, ok := later[w]; ok && next.Manifest.Index < b.Manifest.Index && w.incarnation == own.incarnation && !isNamed {
+		if next, ok := later[w]; ok && next.Manifest.Index < b.Manifest.Index && isCandidate && !isNamed {
 			rivals = append(rivals, b)
 		}
 		later[w] = b

@@ -16,8 +16,8 @@ var ErrDeletedOrLost = errors.New("it was deleted, or is lost")
 // CheckFollows returns fsm.ErrOtherHistory unless the present state has come from that of a backup.
 //
 // If the backup is older than all requests that the state remembers, it compares the term and the
-// keys. Below fsm.IncrementLevel the term is unknown, and a missing managed key or KMIP object gives
-// ErrDeletedOrLost.
+// keys: machines that are set back with their memory keep the term. A missing managed key or KMIP
+// object then gives ErrDeletedOrLost.
 func CheckFollows(present, saved *fsm.View) error {
 	p, err := saved.PositionAt(saved.Index())
 	if err := cmp.Or(err, present.CheckPassed(p)); err != nil {
@@ -33,12 +33,8 @@ func CheckFollows(present, saved *fsm.View) error {
 			return nil
 		}
 	}
-	err = cmp.Or(checkHasDataKeys(present, saved), checkHasRecords(present, saved, fsm.KindVault, fsm.KindManagedKey),
+	return cmp.Or(checkHasDataKeys(present, saved), checkHasRecords(present, saved, fsm.KindVault, fsm.KindManagedKey),
 		checkHasRecords(present, saved, fsm.KindKMIPAdapter, fsm.KindKMIPObject))
-	if p.Term != nil && errors.Is(err, ErrDeletedOrLost) {
-		return nil
-	}
-	return err
 }
 
 // checkHasDataKeys compares the data keys that a bridge has remembered. That reads all keys, so it
