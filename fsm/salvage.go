@@ -144,13 +144,29 @@ func (r *Salvaged) copyRecords(ctx context.Context, from, to string, committed u
 	return context.Cause(ctx)
 }
 
-// CompareRequests is like CheckHistory for states with holes. It compares only the stored results,
-// so it may prove neither that one state follows from the other, nor that they have diverged.
+// CompareRequests is like CheckHistory for states with holes. It compares only the stored results and
+// terms, so it may prove neither that one state follows from the other, nor that they diverge.
 func (v *View) CompareRequests(other *View) (follows, diverges bool, err error) {
 	return compareRequests(v.snap.get(), other.snap.get(), min(v.Index(), other.Index()))
 }
 
+// differInTerm reports whether two states have all their term marks, and other terms at an index.
+func differInTerm(a, b reader, index uint64) (bool, error) {
+	for _, from := range []reader{a, b} {
+		if _, err := getBytes(from, keyLostTerms); !errors.Is(err, ErrNotFound) {
+			return false, err
+		}
+	}
+	ours, err := termAt(a, index)
+	theirs, theirErr := termAt(b, index)
+	err = errors.Join(err, theirErr)
+	return err == nil && !bytes.Equal(ours.ID, theirs.ID), err
+}
+
 func compareRequests(a, b reader, lastOfOlder uint64) (follows, diverges bool, err error) {
+	if diverges, err := differInTerm(a, b, lastOfOlder); diverges || err != nil {
+		return false, diverges, err
+	}
 	ours, err := loadResults(a)
 	theirs, theirErr := loadResults(b)
 	if err := errors.Join(err, theirErr); err != nil {

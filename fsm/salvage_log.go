@@ -108,12 +108,15 @@ func (r *Salvaged) apply(entry *raft.Log, parts []Command) {
 }
 
 // verdicts returns the rejection or nil for each command of a request, or nil if they are unknown.
-func (r *Salvaged) verdicts(request RequestID, count int) []error {
+func (m *mender) verdicts(request RequestID, count int) []error {
 	var record resultRecord
-	if !r.get(dbKey(prefixResult, u64(r.store.results.byID[request])), &record) {
+	if !m.get(dbKey(prefixResult, u64(m.store.results.byID[request])), &record) {
 		return nil
 	}
 	result, rejection := DecodeResult(record.Answer)
+	if len(result.GroupResults) > count { // another rescue has kept only a part of the group
+		return nil
+	}
 	verdicts := slices.Repeat([]error{rejection}, count)
 	for i, part := range result.GroupResults {
 		verdicts[i] = part.Err()
@@ -216,11 +219,28 @@ func materialIn(command Command) (found []FoundKey) {
 
 const fromLog = "it is as the log has it, so check it: the cluster may have rejected that command"
 
+// fillFromEntry takes what fits from an entry. Entries come in any order. Only a command that the
+// state has accepted replaces a vault record: another one could lack versions that clients use.
+func (m *filler) fillFromEntry(entry *raft.Log) {
+	command, request, err := Decode(entry.Data)
+	if err != nil {
+		return
+	}
+	parts := partsOf(command)
+	verdicts := m.verdicts(request, len(parts))
+	for i, c := range parts {
+		if verdicts == nil || verdicts[i] == nil {
+			m.fillFromCommand(c, verdicts != nil)
+		}
+	}
+}
+
 // fillFromCommand takes from any command what the state has had for sure.
-func (m *filler) fillFromCommand(c Command) {
+func (m *filler) fillFromCommand(c Command, isAccepted bool) {
 	for _, f := range materialIn(c) {
-		if r := f.record; r != nil && m.records[r.ID] != nil && !m.has(dbKey(prefixVaultRecord, r.ID[:])) {
-			m.putRecord(r, fromLog)
+		if r, own := f.record, (VaultRecord{}); r != nil && m.records[r.ID] != nil &&
+			(!m.get(dbKey(prefixVaultRecord, r.ID[:]), &own) || isAccepted && own.Revision < r.Revision) {
+			m.putRecord(r, mayBeOlder)
 		}
 		if f.key != nil && m.hasTrace(f.ID) && !m.has(dbKey(prefixKey, f.ID[:])) {
 			m.putKey(*f.key, fromLog)
@@ -284,6 +304,11 @@ func (m *filler) redoAccess(command Command) {
 		m.remove(dbKey(prefixAPIKey, c.ID[:]))
 	case *DeleteSignIn:
 		if r := (SignInRecord{}); m.get(signInKey(c.ID), &r) && r.Serial == c.Serial {
+			rules, err := (&tx{from: m.db}).rulesWhere(func(rule *SignInRule) bool { return rule.Issuer == r.Name })
+			if m.found(err) && r.Issuer != nil && len(rules) > 0 {
+				m.warn("issuer", ID{}, r.Name, "the log deletes it, but it STAYS, since sign-in rules name it")
+				return
+			}
 			m.remove(signInKey(c.ID))
 		}
 	case *RevokeCertificate:
@@ -394,15 +419,21 @@ func (m *filler) redoRecords(c *ChangeVaults) {
 		m.get(dbKey(prefixVaultRecord, id[:]), &own)
 		return own.Revision
 	}
+	if slices.ContainsFunc(c.Delete, func(r RecordRevision) bool { return revision(r.ID) > r.Revision }) {
+		return // another change came first, so the cluster has rejected the whole command
+	}
 	for _, r := range c.Put {
 		isAddedAgain := m.deleted[r.ID] && r.Kind == KindKMIPCertificate && r.Revision == 1
 		if isAddedAgain || !m.deleted[r.ID] && revision(r.ID) < r.Revision {
 			m.putRecord(&r, fromLog)
+			if foundKinds[r.Kind] != "" {
+				m.claimName(&r) // of two commands with one name, the first has won
+			}
 			m.records[r.ID], m.deleted[r.ID] = &r, false
 		}
 	}
 	for _, r := range c.Delete {
-		m.deleted[r.ID] = m.deleted[r.ID] || revision(r.ID) <= r.Revision
+		m.deleted[r.ID] = true
 	}
 }
 

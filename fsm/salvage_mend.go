@@ -7,15 +7,17 @@ import (
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/hashicorp/raft"
 
 	"tumbler/internal/salvage"
 )
 
 // Mending is what MendSalvaged needs.
 type Mending struct {
-	Others    []*View   // other states of the same incarnation
-	Committed []Command // from Salvaged.Replay
-	Commands  []Command // any others, which only supply what the state has a trace of
+	Others    []*View     // other states of the same incarnation
+	Committed []Command   // from Salvaged.Replay
+	Reach     uint64      // the index of the last of those
+	Commands  []*raft.Log // any others, which only supply what the state has a trace of
 
 	Header       func(blob []byte) salvage.Blob
 	Authenticate func(blob []byte, key, material ID) (uint32, error) // see KeyTaker
@@ -40,7 +42,11 @@ func (s *Store) MendSalvaged(with Mending) ([]salvage.Finding, error) {
 	m.with = with
 	m.warnOfHoles()
 	m.scan(m.db, keyDoubts, func(key, kind []byte) {
-		m.note(string(kind), idAtEnd(key), "", mayBeOlder)
+		if id, r := idAtEnd(key), (VaultRecord{}); m.get(dbKey(prefixVaultRecord, id[:]), &r) {
+			m.warn(kindName(r.Kind), id, r.nameForPeople(), mayBeOlder+", so what was deleted or changed may be BACK")
+		} else {
+			m.note(string(kind), id, "", mayBeOlder)
+		}
 		m.remove(key)
 	})
 	for _, other := range slices.SortedFunc(slices.Values(with.Others), func(a, b *View) int { return cmp.Compare(b.Index(), a.Index()) }) {
@@ -49,8 +55,8 @@ func (s *Store) MendSalvaged(with Mending) ([]salvage.Finding, error) {
 	for _, c := range partsOf(with.Committed...) {
 		m.redo(c)
 	}
-	for _, c := range partsOf(with.Commands...) {
-		m.fillFromCommand(c)
+	for _, entry := range with.Commands {
+		m.fillFromEntry(entry)
 	}
 	m.adoptBlobs()
 	m.removeDeleted()
@@ -152,15 +158,15 @@ func (m *filler) fillFrom(other *View) {
 	if other.Index() > m.store.applied { // its records may need that level
 		m.cluster.FeatureLevel = max(m.cluster.FeatureLevel, other.control.cluster.FeatureLevel)
 	}
-	_, diverges, err := compareRequests(m.db, from, 0)
-	isOlder := m.found(err) && !diverges && other.Index() <= m.store.applied
+	_, diverges, err := compareRequests(m.db, from, min(other.Index(), m.store.applied))
+	isOlder := m.found(err) && !diverges && other.Index() <= max(m.store.applied, m.with.Reach)
 	if m.hasHoleIn(prefixInstance) {
 		m.putSettings(other.control.settings, fromOtherBackup)
 	}
 	eachRecord(m.mender, from, prefixVaultRecord, func(key []byte, r *VaultRecord) {
 		var own VaultRecord
 		switch exists := m.get(key, &own); {
-		case exists && (!isOlder || own.Revision >= r.Revision):
+		case exists && (!isOlder || own.Revision >= r.Revision || !m.damage.Touches(key...)):
 		case exists || m.records[r.ID] != nil:
 			m.putRecord(r, fromOtherBackup)
 		case isOlder && foundKinds[r.Kind] != "" && m.damage.Touches(key...) && m.damage.Touches(r.nameKey()...):
@@ -196,7 +202,7 @@ func (m *filler) putRecord(r *VaultRecord, reason string) {
 	}
 	m.putCopy(dbKey(prefixVaultRecord, r.ID[:]), r)
 	if m.note(kindName(r.Kind), r.ID, r.nameForPeople(), reason); r.Kind == KindManagedKey && reason != fromLog {
-		m.warn(kindName(r.Kind), r.ID, r.Name, "if it was deactivated or destroyed since the other backup, it is BACK")
+		m.warn(kindName(r.Kind), r.ID, r.Name, "if it was deactivated or destroyed after this copy of its record, it is BACK")
 	}
 }
 
@@ -217,8 +223,8 @@ func (m *filler) fillKey(other *View, key []byte, theirs *Key, isOlder bool) {
 		}
 		return
 	case !exists && !m.hasTrace(theirs.ID):
-		if theirs.Class != ClassKMS || !isOlder || !m.damage.Touches(key...) {
-			return // it is for TakeKey
+		if theirs.Class != ClassKMS || !isOlder || other.Index() > m.store.applied || !m.damage.Touches(key...) {
+			return // it is for redo or TakeKey
 		}
 		m.warn("key", theirs.ID, theirs.Metadata.Name, "it was probably purged, and is BACK: the rescue has no trace of it")
 		fallthrough

@@ -24,6 +24,9 @@ var (
 	keyDoubts = dbKey(prefixMeta, []byte("doubt")) // id of a record that may be an older copy → its kind
 )
 
+// keyLostTerms has an empty termMark if damage may have cost other marks. It outlasts the restore.
+var keyLostTerms = termKey(0)
+
 const mayBeOlder = "its record may be an older copy"
 
 // mender edits the records of a store that Raft does not use. It keeps its first error.
@@ -145,7 +148,11 @@ func (r *Salvaged) patch(committed uint64) {
 			r.rebuildCluster()
 			r.put(keyCluster, &r.cluster)
 		}
-		r.CanApply = r.patchApplied(committed) && hasCluster
+		isExact := r.patchApplied(committed)
+		if !isExact || d.Touches(keyTerms...) {
+			r.put(keyLostTerms, termMark{})
+		}
+		r.CanApply = isExact && hasCluster
 		r.mayDiffer = len(d.Doubtful) > 0 || r.hasHoleIn(prefixInstance, prefixRetirement, prefixRevocation, prefixSignIn,
 			prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit, prefixStanding, prefixQuarantine)
 		r.patchOrders()

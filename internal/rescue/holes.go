@@ -22,6 +22,11 @@ import (
 // committedDir is the directory in commandsDir that has Unpacked.Committed.
 const committedDir = "committed"
 
+// gapMark takes the place of the first committed entry that neither the state nor the log has.
+const gapMark = "lost"
+
+func isGap(entry *raft.Log) bool { return string(entry.Data) == gapMark }
+
 // maxFindings is how many records a rescue names, since a manifest has at most 1 MiB.
 const maxFindings = 1000
 
@@ -52,12 +57,18 @@ func (m *maker) trySalvage(ctx context.Context, start maker, logDamage error) er
 	for _, damaged := range m.damaged {
 		if m.BeforeSalvage != nil {
 			if err := m.BeforeSalvage(); err != nil {
-				return err
+				if m.store.AppliedIndex() == 0 {
+					return err
+				}
+				m.noteProblem(fmt.Errorf("a damaged store or snapshot may have more records: %w", err))
+				return nil
 			}
 		}
 		next, isWhole, err := start.salvage(ctx, damaged, m, logDamage, true)
 		if err != nil { // a command may have needed a lost record
+			problem := fmt.Errorf("the log cannot be applied, so a restore repeats its changes: %w", err)
 			next, isWhole, err = start.salvage(ctx, damaged, m, logDamage, false)
+			next.noteProblem(problem)
 		}
 		if err != nil {
 			if errors.Is(err, fsm.ErrNewerCluster) || ctx.Err() != nil {
@@ -131,15 +142,16 @@ func (m *maker) finishHoles(older *fsm.Store) error {
 // replayOverHoles gives the committed entries to a state with holes, and keeps what a restore must
 // repeat. Only the entries up to intact can be applied.
 func (m *maker) replayOverHoles(first, intact uint64) (damage error) {
-	index, applied := first, m.store.AppliedIndex()
+	index, applied, hasGap := first, m.store.AppliedIndex(), false
 	defer func() { m.commands = slices.DeleteFunc(m.commands, func(e *raft.Log) bool { return e.Index < index }) }()
 	for ; index <= min(max(m.lastCommitted, applied), m.rescue.LastIndex) || index <= intact && m.holes.CanApply && m.awaitsCutover(); index++ {
 		entry, request, err := m.readEntry(index)
 		if err == nil && index > applied && len(entry.Extensions) > 0 {
 			err = m.Log.GetLog(index, entry) // with its table
 		}
-		if damage = cmp.Or(damage, err); index > applied && (err != nil || index > intact) {
-			m.holes.CanApply = false
+		if damage = cmp.Or(damage, err); !hasGap && index > applied && (err != nil || index > intact) {
+			m.holes.CanApply, hasGap = false, true
+			m.committed = append(m.committed, &raft.Log{Index: max(applied, min(intact, index-1)) + 1, Data: []byte(gapMark)})
 		}
 		if err != nil || entry.Type != raft.LogCommand {
 			continue
@@ -172,6 +184,10 @@ func (t *Taker) mendAll(own *Unpacked, others []*Unpacked) error {
 		findings, err := t.mend(own, others)
 		if err != nil {
 			return err
+		}
+		if slices.ContainsFunc(own.Committed, isGap) {
+			t.Report.Warnings = append(t.Report.Warnings, Change{Index: own.reach() + 1, Kind: "log",
+				Reason: "this entry is lost, and perhaps later ones: what they deleted, disabled or revoked may WORK AGAIN"})
 		}
 		t.report(findings)
 	}
@@ -208,14 +224,14 @@ func (t *Taker) mendAll(own *Unpacked, others []*Unpacked) error {
 
 func (t *Taker) mend(state *Unpacked, others []*Unpacked) ([]salvage.Finding, error) {
 	with := fsm.Mending{
-		Committed: decodeAll(state.Committed), Commands: decodeAll(state.Commands, state.SetAside),
+		Committed: decodeAll(state.Committed), Reach: state.lastIndex(), Commands: slices.Concat(state.Commands, state.SetAside),
 		Header: blobHeader, Authenticate: t.authenticate, Retag: t.retag, Stop: t.Stop,
 	}
 	for _, other := range others {
 		if other == state {
 			continue
 		}
-		with.Commands = append(with.Commands, decodeAll(other.Committed, other.Commands, other.SetAside)...)
+		with.Commands = slices.Concat(with.Commands, other.Committed, other.Commands, other.SetAside)
 		view, err := other.View()
 		if err != nil {
 			return nil, err
@@ -228,8 +244,8 @@ func (t *Taker) mend(state *Unpacked, others []*Unpacked) ([]salvage.Finding, er
 	return state.MendSalvaged(with)
 }
 
-func decodeAll(entries ...[]*raft.Log) (commands []fsm.Command) {
-	for _, entry := range slices.Concat(entries...) {
+func decodeAll(entries []*raft.Log) (commands []fsm.Command) {
+	for _, entry := range entries {
 		if command, _, err := fsm.Decode(entry.Data); err == nil {
 			commands = append(commands, command)
 		}
@@ -286,8 +302,16 @@ func (t *Taker) report(findings []salvage.Finding) {
 	}
 }
 
-// reach returns the index of the last entry that the state has after it was mended.
+// reach returns the index up to which the state has every entry after it was mended.
 func (u *Unpacked) reach() uint64 {
+	if at := slices.IndexFunc(u.Committed, isGap); at >= 0 {
+		return u.Committed[at].Index - 1
+	}
+	return u.lastIndex()
+}
+
+// lastIndex is like reach, but ignores lost entries.
+func (u *Unpacked) lastIndex() uint64 {
 	if len(u.Committed) == 0 {
 		return u.AppliedIndex()
 	}

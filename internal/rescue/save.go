@@ -41,8 +41,8 @@ type Source struct {
 	// Pattern is the current master key of the node's crypto unit, or zero if that is unknown.
 	Pattern      fsm.Pattern
 	FeatureLevel uint32 // see fsm.Config
-	// BeforeSalvage is called before a damaged store is written again. Its error ends the rescue.
-	// It may be nil.
+	// BeforeSalvage is called before a damaged store is written again. Its error ends a rescue that
+	// has no state yet. It may be nil.
 	BeforeSalvage func() error
 }
 

@@ -20,7 +20,8 @@ type Unpacked struct {
 	// those that a leader has replaced.
 	Commands, SetAside []*raft.Log
 	HasHoles           bool // the caller of Unpack sets it, see the function HasHoles
-	// Committed has the commands whose effect the state may lack because of its holes.
+	// Committed has the commands whose effect the state may lack because of its holes. It also
+	// marks the first entry that the log has lost: see isGap.
 	Committed []*raft.Log
 	// Broken says why Advance has stopped before the end of the increments; nil: it has not.
 	Broken error
