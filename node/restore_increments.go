@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"slices"
 	"strings"
 
@@ -28,14 +29,22 @@ func (s *restorer) applyIncrements() (end increment.End, err error) {
 	if view.Close(); c.ID.String() != m.Cluster || c.Incarnation != m.Incarnation || c.Pattern.String() != m.Patterns[0] || index != m.Index {
 		return end, fmt.Errorf("%w: the manifest describes another state", backup.ErrDamaged)
 	}
-	numbers, err := increment.Beside(s.options.BackupFile).Numbers(s.ctx)
+	chain := increment.Beside(s.options.BackupFile)
+	numbers, err := chain.Numbers(s.ctx)
 	if len(numbers) == 0 {
 		return end, err
 	}
-	onProgress := s.options.progressFunc(s.ctx, "Applying the increments", m.State.Size)
+	sizes := make([]int64, len(numbers)+1) // of the first so many files
+	for at, number := range numbers {
+		if info, err := os.Stat(chain.Path(number)); err == nil { // otherwise the chain ends there
+			sizes[at+1] = info.Size()
+		}
+		sizes[at+1] += sizes[at]
+	}
+	onProgress := s.options.progressFunc(s.ctx, "Applying the increments", sizes[len(numbers)])
 	err = s.withTagCheck(c.Pattern, func(check func(increment.Increment) error) (err error) {
 		end, err = s.store.Advance(s.ctx, s.options.BackupFile, s.backup.Digest, s.options.Before, func(i increment.Increment) error {
-			return cmp.Or(check(i), onProgress(m.State.Size*int64(i.Number)/int64(len(numbers))))
+			return cmp.Or(check(i), onProgress(sizes[min(int(i.Number), len(numbers))]))
 		})
 		return err
 	})
