@@ -86,7 +86,7 @@ func (n incrementSource) CheckIncarnation(m backup.Manifest) error {
 		}
 		then, err := v.IncarnationAt(m.Index)
 		if err == nil && (m.Incarnation > c.Incarnation || then != 0 && then != m.Incarnation) {
-			return fmt.Errorf("%w: it is of incarnation %d, and the cluster has not come from its state of %s", schedule.ErrOtherHistory, m.Incarnation, m.Time().Format(time.RFC3339))
+			return fmt.Errorf("%w: it is of incarnation %d, and reaches until %s", schedule.ErrOtherHistory, m.Incarnation, m.Time().Format(time.RFC3339))
 		}
 		return err
 	})

@@ -72,7 +72,7 @@ func showComparison(w io.Writer, c rescue.Comparison) {
 	table.Print(w)
 	for _, s := range c.Survivors {
 		for _, problem := range s.Problems {
-			command.PrintWarning(w, "%s may lack keys: %s", s.File, problem)
+			command.PrintWarning(w, "%s has a problem: %s", s.File, problem)
 		}
 	}
 	if c.Diverged {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
+	"tumbler/label"
 	"tumbler/node"
 )
 
@@ -79,7 +81,7 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	unitFile := c.String("unit-file", "")
+	unitFile, latest := c.String("unit-file", ""), cmp.Or(chosen.Newest, chosen.BackupFile)
 	keysFrom, locations := c.StringSlice("keys-from"), []*string{&chosen.BackupFile, &chosen.Newest, &unitFile}
 	if len(keysFrom) >= maxSurvivors {
 		return c.UsageErrorf("give --keys-from at most %d times", maxSurvivors-1)
@@ -130,6 +132,9 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
 		restoreLosses: lossesOf(plan), restoredPoint: pointOf(plan), Rescued: plan.Rescued, LacksRetired: plan.LacksRetired,
 	}
+	if p := plan.Point; p != nil && p.KnownUntil.After(p.Time) {
+		restored.LaterKeysIn = latest
+	}
 	if practice && plan.Undecryptable > 0 { // after a real disaster, the other keys are worth having
 		return fmt.Errorf("the practice has failed: %s of the backup cannot be decrypted. Try another backup, and wipe this machine afterwards: %s has the other keys",
 			command.Plural(plan.Undecryptable, "key"), config.DataDir)
@@ -168,7 +173,7 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 		unit.Number, unit.Role, command.JoinNumbers(ceremony.NumbersOf(r.Order.Units)))
 	if m.Rescue != nil {
 		for _, problem := range m.Rescue.Problems {
-			command.PrintWarning(c.Streams.Err, "the rescue may lack keys: %s", problem)
+			command.PrintWarning(c.Streams.Err, "the rescue has met a problem: %s", problem)
 		}
 	}
 	for _, pattern := range r.LacksRetired {
@@ -215,6 +220,9 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	showRescued(w, r.Rescued)
 	r.restoredPoint.show(w)
 	r.restoreLosses.show(w)
+	if r.LaterKeysIn != "" && !r.Practice {
+		command.PrintLine(w, "To get those keys too, keep the later backups, and run this after step 3:\n    tumbler cluster backup take-keys %s", label.ShellQuote(r.LaterKeysIn))
+	}
 	if r.Practice && r.Recover {
 		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")
 	} else if r.Practice {
@@ -227,7 +235,7 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	}
 	command.PrintLine(w, "3. Have other nodes join with an empty data_dir (`tumbler setup invite`). Then\n   run `tumbler tke enroll` and `tumbler tke auto-recover`.")
 	if !r.Practice {
-		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them.\n"+
+		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them,\n   except for those that you wanted back.\n"+
 			"   Certificates and tokens that were revoked after it work again: revoke them\n   (`tumbler pki revoke`). The audit logs of the old nodes name them all.")
 		command.PrintLine(w, "5. Somebody may have the old disks: run `tumbler tke auto-mk-rotate`.")
 		command.PrintLine(w, "6. If this node has a new sealing key, keep a copy: new backups need it.")

@@ -53,6 +53,7 @@ type restoredPoint struct {
 	Undone         []string  `json:"undone,omitempty"` // revocations and deletions after the chosen time
 	BrokenChains   []string  `json:"broken_chains,omitempty"`
 	OtherHistories []string  `json:"other_histories,omitempty"`
+	LaterKeysIn    string    `json:"later_keys_in,omitempty"` // the backup with the keys from after the chosen time
 }
 
 func pointOf(plan node.RestorePlan) restoredPoint {

@@ -186,10 +186,7 @@ func prepareCalls(ctx context.Context, c *devcluster.Cluster, o callOptions, ser
 // configure restarts the operational nodes with one more line in their configuration.
 func configure(ctx context.Context, c *devcluster.Cluster, line string) error {
 	for _, n := range c.Nodes[:operational] {
-		config, err := os.ReadFile(n.Path("node.yaml"))
-		if err == nil {
-			err = os.WriteFile(n.Path("node.yaml"), fmt.Appendf(config, "\n%s\n", line), 0o600)
-		}
+		err := addSetting(n, line)
 		if err == nil {
 			_, err = restart(ctx, n)
 		}
@@ -198,6 +195,15 @@ func configure(ctx context.Context, c *devcluster.Cluster, line string) error {
 		}
 	}
 	return nil
+}
+
+// addSetting adds a line to the configuration of a node, for its next start.
+func addSetting(n *devcluster.Node, line string) error {
+	config, err := os.ReadFile(n.Path("node.yaml"))
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(n.Path("node.yaml"), fmt.Appendf(config, "\n%s\n", line), 0o600)
 }
 
 // whileRotating rotates the master key again and again while measure runs.

@@ -14,6 +14,7 @@ import (
 
 // comparison says how to measure this program beside a released one.
 type comparison struct {
+	backups          bool
 	binary, released string
 	vault            string // the path of HashiCorp's Vault, or ""
 	port, keys       int
@@ -99,6 +100,11 @@ func (o comparison) prepare(ctx context.Context) (entrants []entrant, err error)
 		entrants = append(entrants, p)
 		if err := p.fill(ctx, keys[i]); err != nil {
 			return entrants, err
+		}
+		for n := operational; n < len(c.Nodes) && o.backups; n++ {
+			if err := addSetting(c.Nodes[n], fmt.Sprintf("backup: {every: 24h, keep: 7, to: backups, new_keys_within: %s}", []string{"10s", "1m"}[i])); err != nil {
+				return entrants, err
+			}
 		}
 	}
 	if o.vault != "" {

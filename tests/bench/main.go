@@ -100,6 +100,7 @@ func run() error {
 	released := flag.String("beside", "", "only measure this program in turns with the released one at this path")
 	releasedKeys := flag.Int("beside-keys", 0, "with -beside, the number of keys of that program, if it differs from -keys")
 	parts := flag.String("only", allParts(), "with -beside, the parts of a turn")
+	backups := flag.Bool("backups", false, "with -beside, the recovery nodes save new keys within 10 s, and those of the released program within a minute")
 	turns := flag.Int("turns", 5, "with -beside, how often each program is measured")
 	duration := flag.Duration("duration", 3*time.Second, "with -beside, the time of each measurement of a rate")
 	atLeast := flag.Float64("at-least", 0, "with -beside, fail if a rate is below this share of the released program's")
@@ -124,7 +125,7 @@ func run() error {
 	case *released != "":
 		return printOutcome(comparison{
 			binary: *binary, released: *released, vault: *raftVault, port: *port, keys: *keys, releasedKeys: cmp.Or(*releasedKeys, *keys),
-			turns: *turns, parts: strings.Split(*parts, ","), duration: *duration, atLeast: *atLeast,
+			turns: *turns, parts: strings.Split(*parts, ","), duration: *duration, atLeast: *atLeast, backups: *backups,
 		}.compare(ctx))
 	case *vault:
 		return printOutcome(measureVault(ctx, *binary, *port, *keys))
