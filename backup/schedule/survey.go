@@ -258,7 +258,7 @@ func (k *chainKeeper) findRivals(ctx context.Context, place increment.Place, uni
 		if far.Index = 1 << 62; b.Err != nil || k.config.Increments.CheckIncarnation(far) == nil { // no increment could change that
 			continue
 		}
-		last, _ := increment.Chain{Place: place, Folder: increment.FolderOf(b.Key)}.Last(ctx, b.Digest, time.Time{}) // the next look tries again
+		last, _ := increment.Chain{Place: place, Folder: increment.FolderOf(b.Key)}.Highest(ctx) // the next look tries again
 		last.Index = last.Changed
 		err := k.config.Increments.CheckIncarnation(last.Extend(b.Manifest))
 		if err == nil && last.Number > 0 {

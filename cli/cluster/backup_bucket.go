@@ -53,7 +53,7 @@ func choose(ctx context.Context, i *command.Invocation, location string, before 
 		place = b
 		newest, skipped, err = b.Newest(ctx, key, before)
 	case err == nil && info.IsDir():
-		if all, err = bucket.InDirectory(location, func(path string) bool { return strings.HasSuffix(path, backup.Suffix) }); err == nil {
+		if all, err = backupsIn(location); err == nil {
 			newest, skipped, err = bucket.NewestOf(ctx, place, all, before)
 		}
 	default:
@@ -68,6 +68,19 @@ func choose(ctx context.Context, i *command.Invocation, location string, before 
 		i.Infof("The backup for that time is %s.", place.URL(newest.Key))
 	}
 	return place.URL(newest.Key), newest.OtherChains, nil
+}
+
+// backupsIn describes the backups in a directory, which may be the copy of a prefix.
+func backupsIn(dir string) ([]bucket.Backup, error) {
+	all, err := bucket.InDirectory(dir, func(path string) bool { return strings.HasSuffix(path, backup.Suffix) })
+	entries, _ := os.ReadDir(dir) // err has its error
+	for _, e := range entries {
+		if e.IsDir() && strings.HasPrefix(e.Name(), bucket.UnitFolder) {
+			more, failed := backupsIn(filepath.Join(dir, e.Name()))
+			all, err = append(all, more...), errors.Join(err, failed)
+		}
+	}
+	return all, err
 }
 
 func openBucket(i *command.Invocation, url string) (_ *bucket.Bucket, key string, _ error) {
@@ -98,6 +111,9 @@ func fetch(ctx context.Context, i *command.Invocation, location *string) (source
 	*location = filepath.Join(dir, path.Base(key))
 	if err := downloadObject(ctx, i, b, key, *location); err != nil {
 		return "", fmt.Errorf("downloading %s: %w", b.URL(key), err)
+	}
+	if o, isFound := b.HiddenIncrement(ctx, key); isFound {
+		warnAboutSkipped(i, b, bucket.Backup{}, []bucket.Backup{{Object: o, Err: bucket.ErrHidden}})
 	}
 	done := i.Busy("Downloading the increments")
 	err = increment.Chain{Place: b, Folder: increment.FolderOf(key)}.CopyTo(ctx, increment.Beside(*location))

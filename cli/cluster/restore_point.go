@@ -19,7 +19,7 @@ func chosenTime(i *command.Invocation) (before time.Time, err error) {
 		return before, nil
 	}
 	if before, err = time.Parse(time.RFC3339, i.String("before", "")); err != nil || before.Unix() <= 0 {
-		return before, i.UsageErrorf("--before needs a time with its zone, such as 2026-11-28T09:30:00Z or 2026-11-28T10:30:00+01:00")
+		return before, i.UsageErrorf("--before needs a time after 1970 with its zone, such as 2026-11-28T09:30:00Z or 2026-11-28T10:30:00+01:00")
 	}
 	return before, nil
 }

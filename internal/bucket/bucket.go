@@ -346,7 +346,7 @@ func (b *Bucket) ListHidden(ctx context.Context, prefix string) (all []Object, e
 
 // asPrefix returns the prefix of the keys below a folder.
 func asPrefix(folder string) string {
-	if folder = strings.TrimSuffix(folder, "/"); folder == "" {
+	if folder = strings.TrimSuffix(folder, "/"); folder == "" || folder == "." {
 		return ""
 	}
 	return folder + "/"

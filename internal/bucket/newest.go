@@ -38,14 +38,10 @@ func (b *Bucket) Newest(ctx context.Context, folder string, before time.Time) (n
 		return newest, nil, err
 	}
 	if newest, skipped, err = NewestOf(ctx, b, all, before); before.IsZero() && (err == nil || errors.Is(err, errNoBackup)) {
-		skipped = append(skipped, b.hiddenAfter(ctx, folder, newest.Object)...)
+		skipped = append(skipped, b.hiddenAfter(ctx, folder, all, newest)...)
 	}
 	if errors.Is(err, errNoBackup) {
 		err = fmt.Errorf("%w below this prefix: check the URL, and whether the backups are archived or behind delete markers (docs/operate/buckets.md)", err)
-	} else if err == nil {
-		if hidden, _ := b.ListHidden(ctx, increment.FolderOf(newest.Key)+"/"); len(hidden) > 0 { // hiddenAfter reports an error
-			skipped = append(skipped, Backup{Object: hidden[0], Err: ErrHidden})
-		}
 	}
 	return newest, skipped, err
 }
@@ -98,6 +94,11 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 	}
 	delete(ends, place.URL(newest.Key))
 	newest.OtherChains = ends
+	for _, later := range unreachable(ctx, place, all, newest, before) {
+		if !slices.ContainsFunc(skipped, func(b Backup) bool { return b.Key == later.Key }) {
+			skipped = append(skipped, later)
+		}
+	}
 	return newest, skipped, nil
 }
 
@@ -151,24 +152,6 @@ func candidatesAmong(all []Object) (chosen []Object) {
 	}
 	return chosen
 }
-
-// hiddenAfter returns the last backup that a delete marker hides, if it was uploaded after newest.
-// Earlier ones are normal: the nodes have deleted them.
-func (b *Bucket) hiddenAfter(ctx context.Context, folder string, newest Object) (found []Backup) {
-	hidden, err := b.ListHidden(ctx, asPrefix(folder))
-	hidden = slices.DeleteFunc(hidden, func(o Object) bool {
-		return !strings.HasSuffix(o.Key, backup.Suffix) || byUpload(o, newest) <= 0
-	})
-	if len(hidden) > 0 {
-		return []Backup{{Object: slices.MaxFunc(hidden, byUpload), Err: ErrHidden}}
-	} else if err != nil {
-		return []Backup{{Object: Object{Key: asPrefix(folder)}, Err: fmt.Errorf("%w: %w", ErrMarkersUnknown, err)}}
-	}
-	return nil
-}
-
-// ErrMarkersUnknown is the error of a folder among the objects that Newest has left out.
-var ErrMarkersUnknown = errors.New("cannot check whether delete markers hide newer backups")
 
 // writer identifies a crypto unit in one incarnation of a cluster.
 type writer struct {

@@ -21,7 +21,7 @@ func TestTheChoiceOfABackupIncludesItsIncrements(t *testing.T) {
 		b.Manifest = backup.Manifest{Index: uint64(points[0][0]), CreatedAt: points[0][1], Unit: &backup.Unit{Identity: unit}}
 		h := increment.Header{Backup: b.Digest, Previous: b.Digest}
 		for _, p := range points[1:] {
-			h.Number, h.Index, h.CreatedAt = h.Number+1, uint64(p[0]), p[1]
+			h.Number, h.Index, h.Changed, h.CreatedAt = h.Number+1, uint64(p[0]), uint64(p[0]), p[1]
 			file, _ := increment.Encode(h, nil, func(sum [sha256.Size]byte) ([]byte, error) { return sum[:], nil })
 			require.NoError(t, increment.Files{}.Write(t.Context(), increment.Beside(b.Key).Path(h.Number), file))
 			h.Previous = backup.Digest(file[len(file)-sha256.Size:])
@@ -46,4 +46,12 @@ func TestTheChoiceOfABackupIncludesItsIncrements(t *testing.T) {
 	require.NoError(t, os.Truncate(increment.Beside(old.Key).Path(1), 9))
 	mustChoose("a broken chain", time.Time{}, saved("whole", "b", at{1, 10}, at{8, 39}), old)
 	mustChoose("only a broken chain", time.Time{}, old)
+
+	dir = t.TempDir()
+	stopped, gap, orphan := saved("stopped", "a", at{1, 10}, at{5, 20}), saved("gap", "b", at{1, 10}, at{4, 19}, at{9, 30}), saved("orphan", "c", at{1, 10}, at{9, 30})
+	require.NoError(t, os.Remove(increment.Beside(gap.Key).Path(1)))
+	_, skipped, err := NewestOf(t.Context(), increment.Files{}, []Backup{stopped, gap}, time.Time{})
+	require.NoError(t, err)
+	require.Len(t, skipped, 2)
+	require.Equal(t, []string{increment.FolderOf(gap.Key), increment.FolderOf(orphan.Key)}, []string{skipped[0].Key, skipped[1].Key})
 }

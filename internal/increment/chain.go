@@ -146,6 +146,17 @@ func (c Chain) Last(ctx context.Context, of backup.Digest, before time.Time) (la
 	return last, err
 }
 
+// Highest returns the increment with the highest number, also behind a gap. Its header is zero if
+// there is none.
+func (c Chain) Highest(ctx context.Context) (Header, error) {
+	numbers, err := c.Numbers(ctx)
+	if len(numbers) == 0 {
+		return Header{}, err
+	}
+	i, err := c.Read(ctx, numbers[len(numbers)-1])
+	return i.Header, err
+}
+
 // CopyTo copies the files of a chain into a new folder, as they are.
 func (c Chain) CopyTo(ctx context.Context, to Chain) error {
 	numbers, err := c.Numbers(ctx)
