@@ -87,13 +87,23 @@ type IntakePosition struct {
 	Number uint64 `cbor:"2,keyasint"` // grows from key to key
 }
 
+// LastTaken returns the position of the last TakeKey, or zero.
+func (v *View) LastTaken() (IntakePosition, error) { return lastTaken(v.snap.get()) }
+
+func lastTaken(from reader) (last IntakePosition, _ error) {
+	if err := getRecord(from, dbKey(prefixLastTaken), &last); !errors.Is(err, ErrNotFound) {
+		return last, err
+	}
+	return last, nil
+}
+
 // TakeKey adds key material of another history to the state. The proposer's crypto unit has
 // verified the intake and the material, and has made the blobs and tags for this state. The leader
 // verifies nothing: a node that could forge this command can also forge a CreateKey.
 type TakeKey struct {
 	TagVersion
 	Find Find `cbor:"1,keyasint"`
-	// Position must follow Cluster.LastTaken, so that an intake takes nothing twice.
+	// Position must follow View.LastTaken, so that an intake takes nothing twice.
 	Position IntakePosition `cbor:"2,keyasint"`
 	Previous Digest         `cbor:"3,keyasint"` // order.Intake.Previous
 	// ExpectedRevision is that of the record that gets more versions; 0: the record is new.
@@ -101,6 +111,7 @@ type TakeKey struct {
 	InstanceRevision uint64  `cbor:"5,keyasint"`
 	Tag              AuthTag `cbor:"6,keyasint"` // for a version: of the result of Key.WithVersion
 	At               Time    `cbor:"7,keyasint"`
+	TokenRevision    uint64  `cbor:"8,keyasint,omitzero"` // for a PKCS #11 object
 }
 
 func (c *TakeKey) proposedAt() Time  { return c.At }
@@ -133,7 +144,7 @@ func (c *TakeKey) apply(t *tx) error {
 	if err := cmp.Or(t.control.checkMayTakeKeys(), t.checkInstanceRevision(c.InstanceRevision), c.check(t)); err != nil {
 		return err
 	}
-	t.mutableCluster().LastTaken = c.Position
+	t.put(dbKey(prefixLastTaken), c.Position)
 	return t.take(c.Find.FoundKey(), KeyTaker{
 		VersionsOf:   func(*VaultRecord) []Time { return nil }, // the proposer has compared them
 		Authenticate: func([]byte, ID, ID) (uint32, error) { return c.Find.Version.Number, nil },
@@ -149,17 +160,33 @@ func (c *TakeKey) apply(t *tx) error {
 	})
 }
 
-func (c *TakeKey) check(t *tx) (err error) {
-	last := t.control.cluster.LastTaken
+func (c *TakeKey) check(t *tx) error {
+	last, err := lastTaken(t.from)
 	switch {
+	case err != nil:
 	case !c.Find.IsValid() || c.Find.Version != nil && c.ExpectedRevision == 0:
 		return ErrInvalid.with("its parts do not belong together")
 	case last.Intake != c.Previous && (last.Intake != c.Position.Intake || last.Number >= c.Position.Number):
 		return ErrOrderNumber.with("its signatures are used up: run `tumbler cluster backup take-keys` again")
 	case c.Find.Version != nil:
-		_, err = t.key(c.Find.ID, c.ExpectedRevision)
+		var k Key
+		if k, err = t.key(c.Find.ID, c.ExpectedRevision); err == nil && k.Class != ClassKMS {
+			return ErrInvalid.with("only a KMS key can get a version")
+		}
 	case c.Find.Record != nil:
-		_, err = t.vaultRecord(RecordRevision{c.Find.ID, c.ExpectedRevision})
+		return c.checkRecord(t, c.Find.Record)
+	}
+	return err
+}
+
+func (c *TakeKey) checkRecord(t *tx, r *VaultRecord) error {
+	own, err := t.vaultRecord(RecordRevision{r.ID, c.ExpectedRevision})
+	switch {
+	case err != nil:
+	case own.Revision != 0 && (own.Kind != KindManagedKey || r.Kind != KindManagedKey || own.Vault != r.Vault):
+		return ErrInvalid.with("another record has its id")
+	case r.Kind == KindObject:
+		_, err = t.vaultRecord(RecordRevision{r.Vault, c.TokenRevision})
 	}
 	return err
 }

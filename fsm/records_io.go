@@ -69,7 +69,8 @@ const (
 	prefixStanding   byte = 'O' // nothing → StandingOrder
 	prefixLockout    byte = 'X' // nothing → Lockout
 
-	prefixLoss byte = 'G' // nothing → Loss
+	prefixLoss      byte = 'G' // nothing → Loss
+	prefixLastTaken byte = 'Y' // nothing → IntakePosition
 
 	prefixRevocation byte = 'C' // fingerprint of a key → Revocation
 )

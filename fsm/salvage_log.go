@@ -188,6 +188,8 @@ func subjectsOf(command Command) (keys [][]byte) {
 		for _, r := range slices.Concat(c.Delete, c.Expect) {
 			add(prefixVaultRecord, r.ID)
 		}
+	case *TakeKey:
+		keys = append(append(keys, dbKey(prefixLastTaken)), subjectsOf(c.asPut())...)
 	case *UpdateInstance:
 		add(prefixKey, c.changedKeys()...)
 		keys = append(keys, keyInstance)
@@ -261,6 +263,8 @@ func (m *filler) redo(command Command) {
 		m.redoKey(c.(KeyCommand))
 	case *ChangeVaults:
 		m.redoRecords(c)
+	case *TakeKey:
+		m.redoTake(c)
 	case *UpdateInstance:
 		m.putSettings(&c.Settings, fromLog)
 		for _, move := range c.MovedKeys {
@@ -289,6 +293,34 @@ func (m *filler) redo(command Command) {
 			m.put(dataKeyName(f.ID, f.dataKey.Hash), f.dataKey)
 		}
 		m.fillBlobs(f.ID, f.blobs)
+	}
+}
+
+// asPut returns a command that writes the same vault record, if there is one.
+func (c *TakeKey) asPut() *ChangeVaults {
+	if c.Find.Record == nil || !c.Find.IsValid() {
+		return &ChangeVaults{}
+	}
+	return &ChangeVaults{Put: []VaultRecord{*c.Find.Record}}
+}
+
+// redoTake writes a taken vault record or version. Its caller adds keys and blobs.
+func (m *filler) redoTake(c *TakeKey) {
+	id, version, k := c.Find.ID, c.Find.Version, Key{}
+	if version == nil {
+		delete(m.deleted, id) // an intake can bring back what the log has deleted before
+		m.redoRecords(c.asPut())
+		return
+	}
+	switch hasKey := m.get(dbKey(prefixKey, id[:]), &k); {
+	case k.Purged || k.hasVersion(*version):
+	case !hasKey || k.Revision != c.ExpectedRevision || k.versionIndex(version.Number) >= 0 ||
+		max(1, c.RecordKey) < m.retirement.OldestTagVersion():
+		m.noteLoss("version", id, k.Metadata.Name, "it was taken from a backup, so take it again")
+	default:
+		k = k.WithVersion(*version)
+		k.Tag, m.revisions[id] = c.Tag, k.Revision
+		m.putKey(k, fromLog)
 	}
 }
 

@@ -147,8 +147,6 @@ type Cluster struct {
 
 	DataKeys     uint64 `cbor:"18,keyasint,omitzero"` // how many the bridges have remembered
 	DataKeyLimit uint64 `cbor:"19,keyasint,omitzero"` // 0: DefaultDataKeyLimit
-
-	LastTaken IntakePosition `cbor:"20,keyasint,omitzero"` // see TakeKey
 }
 
 // KeyStates has the number of KMS keys in each state, by KeyState. Keys that have expired count as

@@ -69,7 +69,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callKeptBackups, withoutBody(n.handleKeptBackups))
 	n.cluster.Handle(callEnforce, n.handleEnforce)
 	n.cluster.Handle(callSearchAudit, n.handleSearchAudit)
-	n.cluster.Handle(callTakeKeys, n.handleTakeKeys)
+	n.cluster.Handle(callTakeKeys, n.takeKeysHandler())
 }
 
 // answer is the answer of one node to callAll.

@@ -5,7 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"tumbler/api/admin"
@@ -35,17 +37,36 @@ func (n *Node) takeKeys(ctx context.Context, in client.TakeKeysRequest) (out cli
 	if err != nil {
 		return out, err
 	}
+	units := n.answeringUnits(ctx, r.Units)
 	ctx, cancel := context.WithTimeout(ctx, takeKeysTimeout)
 	defer cancel()
-	for _, unit := range r.Units {
-		answer, failed := n.callUnit(ctx, unit, callTakeKeys, body)
+	kind := admin.ErrUnitUnreachable
+	err = fmt.Errorf("only the crypto units %v keep the master key of these keys", r.Units)
+	for _, unit := range units {
+		answer, failed := n.cluster.Call(ctx, unit, callTakeKeys, body)
 		if failed == nil {
 			err = json.Unmarshal(answer, &out)
 			return out, err
 		}
-		err = errors.Join(err, failed)
+		if _, isRefusal := errors.AsType[*cluster.RemoteError](failed); isRefusal {
+			kind = admin.ErrNotReady
+		}
+		err = fmt.Errorf("%w; %w", err, failed)
 	}
-	return out, fmt.Errorf("%w: only the crypto units %v keep the master key of these keys: %w", admin.ErrUnitUnreachable, r.Units, err)
+	return out, fmt.Errorf("%w: %w", kind, err)
+}
+
+// answeringUnits returns the units whose nodes answer now. The order is random, so that a node that
+// answers and then hangs does not stop every attempt.
+func (n *Node) answeringUnits(ctx context.Context, all []uint32) (units []uint32) {
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	defer cancel()
+	for _, a := range callAll(ctx, n.cluster, all, callFeatureLevel, nil) {
+		if a.err == nil {
+			units = slices.Insert(units, rand.IntN(len(units)+1), a.node)
+		}
+	}
+	return units
 }
 
 func (n *Node) openIntake(ctx context.Context, in client.TakeKeysRequest) (*intake.Request, error) {
@@ -60,7 +81,19 @@ func (n *Node) openIntake(ctx context.Context, in client.TakeKeysRequest) (*inta
 	return intake.Open(view, in, n.clock.Now())
 }
 
-func (n *Node) handleTakeKeys(ctx context.Context, _ cluster.Peer, body []byte) ([]byte, error) {
+// takeKeysHandler returns a handler that takes one batch at a time.
+func (n *Node) takeKeysHandler() cluster.Handler {
+	var busy sync.Mutex
+	return func(ctx context.Context, caller cluster.Peer, body []byte) ([]byte, error) {
+		if !busy.TryLock() {
+			return nil, errors.New("the node is taking other keys: try again")
+		}
+		defer busy.Unlock()
+		return n.handleTakeKeys(ctx, caller, body)
+	}
+}
+
+func (n *Node) handleTakeKeys(ctx context.Context, caller cluster.Peer, body []byte) ([]byte, error) {
 	var in client.TakeKeysRequest
 	if err := json.Unmarshal(body, &in); err != nil {
 		return nil, err
@@ -69,7 +102,13 @@ func (n *Node) handleTakeKeys(ctx context.Context, _ cluster.Peer, body []byte) 
 	if err != nil {
 		return nil, err
 	}
+	call := n.beginOwnCall("take-keys", fmt.Sprintf("node %d", caller.Number))
+	call.Detail = fmt.Sprintf("intake %v", r.Digest())
+	if err := call.Start(r.IDs()...); err != nil {
+		return nil, err
+	}
 	out, err := r.Take(ctx, n.replica, n.unit)
+	endOwnCall(call, err == nil, err)
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,7 @@
 package orchestrator
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -8,6 +9,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/kms"
 )
 
 // ResealFound moves the values in an authentic managed key or keystore of another history to a
@@ -43,4 +45,14 @@ func CheckReplaces(found, own *fsm.VaultRecord) error {
 		return errors.New("the cluster has changed the key since, and the backup's record would undo that")
 	}
 	return nil
+}
+
+// KeyRingOf returns the key ring of an internal keystore, and when the keystore was created for it.
+// For other records the name is empty.
+func KeyRingOf(r *fsm.VaultRecord) (name string, since fsm.Time) {
+	var store Keystore
+	if r.Kind != fsm.KindKeystore || cbor.Unmarshal(r.Body, &store) != nil || !store.Connection.IsInternal() {
+		return "", 0
+	}
+	return cmp.Or(store.Connection.KeyRing, kms.DefaultKeyRing), store.Created.At
 }

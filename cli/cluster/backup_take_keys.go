@@ -10,6 +10,7 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
+	"tumbler/api/client"
 	"tumbler/backup"
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
@@ -77,7 +78,9 @@ func takeKeys(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	if written, err := c.SignOrWrite(request); err != nil || written {
+	if written, err := c.SignOrWrite(request); err == nil && written && (len(plan.NotTaken) > 0 || plan.More) {
+		return command.Exit(command.ExitDegraded)
+	} else if err != nil || written {
 		return err
 	}
 	return c.SubmitIntake(ctx, request.Intake, expected)
@@ -108,13 +111,12 @@ func planIntake(ctx context.Context, c *ceremony.Ceremony, o intake.Options) (no
 	if m.Cluster != c.Cluster.Cluster {
 		return none, fmt.Errorf("%s is from cluster %s, and this is cluster %s: give a backup of this cluster", c.Args[0], m.Cluster, c.Cluster.Cluster)
 	}
+	var problems []string
 	if saved.Broken != nil {
-		progress.Infof("The backup may lack keys: %v", saved.Broken)
+		problems = append(problems, saved.Broken.Error())
 	}
 	if m.Rescue != nil {
-		for _, problem := range m.Rescue.Problems {
-			progress.Infof("The rescue may lack keys: %s", problem)
-		}
+		problems = append(problems, m.Rescue.Problems...)
 	}
 	present, err := copyState(ctx, c.Invocation, scratch, progress)
 	if err != nil {
@@ -125,7 +127,11 @@ func planIntake(ctx context.Context, c *ceremony.Ceremony, o intake.Options) (no
 	o.Progress = func(compared uint64) {
 		progress.Show(100*float64(compared)/float64(max(compared, m.KeyCounts.KMS+m.KeyCounts.EP11)), "Comparing the keys")
 	}
-	return intake.NewPlan(ctx, present.Store, saved.Store, slices.Concat(saved.Committed, saved.Commands, saved.SetAside), o)
+	plan, err := intake.NewPlan(ctx, present.Store, saved.Store, slices.Concat(saved.Committed, saved.Commands, saved.SetAside), o)
+	for _, problem := range problems {
+		plan.NotTaken = append(plan.NotTaken, client.FoundKey{Kind: "backup", ID: c.Args[0], Reason: "it may lack keys: " + problem})
+	}
+	return plan, err
 }
 
 // copyState unpacks a new backup of the cluster below scratch.

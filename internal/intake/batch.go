@@ -12,11 +12,14 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/fxamacker/cbor/v2"
 
 	"tumbler/api/client"
 	"tumbler/fsm"
+	"tumbler/kms"
+	"tumbler/orchestrator"
 )
 
 const (
@@ -35,6 +38,10 @@ type item struct {
 	RecordKeys [][]byte `cbor:"4,keyasint,omitempty"`
 	// SameTeam is the key ring that gets the material although it is not the one that had it.
 	SameTeam fsm.KeyRing `cbor:"5,keyasint,omitzero"`
+	// Owner is what the administrators see and sign. No other key or token gets the material.
+	Owner owner `cbor:"6,keyasint,omitzero"`
+	// IsDeleted says that a command of the backup deletes the find. It may have been rejected.
+	IsDeleted bool `cbor:"7,keyasint,omitzero"`
 }
 
 var errMalformed = errors.New("the batch of keys is damaged, or is from another release")
@@ -82,21 +89,31 @@ func Line(k client.FoundKey) string {
 func (it *item) describe(reasons ...string) client.FoundKey {
 	f := it.Find.FoundKey()
 	out := client.FoundKey{Kind: f.Kind, ID: f.ID.String(), Name: f.Name, Reason: strings.Join(reasons, "; ")}
-	if k := it.kmsKey(); k != nil {
-		out.Name, out.KeyRing = k.Metadata.Name, k.Metadata.KeyRing
-	}
-	if it.Find.Version != nil {
-		out.Version = it.Find.Version.Number
+	switch {
+	case it.Find.Version != nil:
+		out.Name, out.KeyRing, out.Version = it.Owner.Name, it.Owner.KeyRing.Name, it.Find.Version.Number
+	case it.Find.Record != nil:
+		out.KeyRing, _ = orchestrator.KeyRingOf(it.Find.Record)
+	case it.Find.Key != nil:
+		out.KeyRing = it.Find.Key.Metadata.KeyRing
 	}
 	return out
 }
 
-// kmsKey returns the other history's record of a KMS key, or nil.
-func (it *item) kmsKey() *fsm.Key {
-	if it.Find.Key != nil && it.Find.Record == nil {
-		return it.Find.Key
+// isManaged reports whether the item is the root key of a managed key in an internal keystore.
+func (it *item) isManaged() bool {
+	return it.Find.Record == nil && it.Find.Key != nil && it.Find.Key.Created.By == kms.ByOrchestrator
+}
+
+// deletionDoubt returns why a key may be gone on purpose although it has left no trace, or "".
+func (it *item) deletionDoubt() string {
+	switch {
+	case it.IsDeleted:
+		return "a command in the backup may have deleted it for good"
+	case it.isManaged():
+		return "somebody may have destroyed its managed key"
 	}
-	return it.Proof
+	return ""
 }
 
 // leavesNoTrace reports whether the state would not know that it has deleted the item. Each history
@@ -107,7 +124,16 @@ func (it *item) leavesNoTrace() bool {
 
 // doubts returns what no crypto unit can verify, so that the administrators must decide.
 func (it *item) doubts() (doubts []string) {
-	if it.leavesNoTrace() {
+	if r, o := it.Find.Record, it.Owner; r != nil && r.Kind == fsm.KindObject {
+		doubt := fmt.Sprintf("it goes to the token %q of %s", o.Name, o.Created.At.Time().UTC().Format(time.RFC3339))
+		if !o.LastReset.IsZero() {
+			doubt += ", which was reset since"
+		}
+		doubts = append(doubts, doubt)
+	}
+	if doubt := it.deletionDoubt(); doubt != "" {
+		doubts = append(doubts, doubt)
+	} else if it.leavesNoTrace() {
 		doubts = append(doubts, "somebody may have deleted it on purpose")
 	}
 	if it.SameTeam.Name != "" {

@@ -2,6 +2,7 @@ package intake
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/hmac"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/kms"
 	"tumbler/orchestrator"
 )
 
@@ -200,12 +202,13 @@ func otherTeam(ring string) error {
 	return fmt.Errorf("the cluster's key ring %q is not the one that had it: if the team is the same, give --same-team", ring)
 }
 
-// checkTeam returns an error unless a key ring may get the material of an authentic record.
-func (f *fitter) checkTeam(found *fsm.Key, name string) error {
+// checkTeam returns an error unless a key ring may get the material of an authentic record, which
+// was in the key ring had at that time.
+func (f *fitter) checkTeam(had string, at fsm.Time, name string) error {
 	switch ring := keyRing(f.view, name); {
 	case !f.view.InstanceSettings().HasKeyRing(name):
 		return fmt.Errorf("the key ring %q is missing: create it, and give --same-team", name)
-	case ring != f.SameTeam && (found.Metadata.KeyRing != name || ring.Created.At > found.Updated.At):
+	case ring != f.SameTeam && (had != name || ring.Created.At > at):
 		return otherTeam(name)
 	}
 	return nil
@@ -216,8 +219,13 @@ func (f *fitter) fitKey() (err error) {
 	if err := f.verify(k.AuthenticatedData(), k.Tag, f.RecordKeys); err != nil {
 		return err
 	}
-	if err := f.checkTeam(&k, k.Metadata.KeyRing); err != nil {
+	if err := f.checkTeam(k.Metadata.KeyRing, k.Updated.At, k.Metadata.KeyRing); err != nil {
 		return err
+	}
+	if id, ok := kms.ParseID(strings.TrimPrefix(k.Metadata.Description, orchestrator.RootKeyDescription)); ok && f.isManaged() {
+		if managed, err := f.view.VaultRecord(id); err == nil && orchestrator.VersionsOf(&managed) == nil {
+			return errors.New("the cluster has destroyed its managed key")
+		}
 	}
 	k.Metadata.Aliases = slices.DeleteFunc(slices.Clone(k.Metadata.Aliases), f.losesAlias)
 	if k.State == fsm.KeyDestroyed {
@@ -259,11 +267,15 @@ func (f *fitter) fitVersion() error {
 		if proof.ID != own.ID || proof.Created != own.Created || !slices.Contains(proof.Versions, version) {
 			return errOtherKey // callers can choose ids
 		}
-		if err := errors.Join(f.verify(proof.AuthenticatedData(), proof.Tag, f.RecordKeys), f.checkTeam(proof, own.Metadata.KeyRing)); err != nil {
+		if err := errors.Join(f.verify(proof.AuthenticatedData(), proof.Tag, f.RecordKeys), f.checkTeam(proof.Metadata.KeyRing, proof.Updated.At, own.Metadata.KeyRing)); err != nil {
 			return err
 		}
 	}
 	switch {
+	case own.Created != f.Owner.Created:
+		return errOtherKey
+	case keyOwner(f.view, &own) != f.Owner:
+		return errors.New("its key has got another name or key ring: try again")
 	case own.State == fsm.KeyDestroyed:
 		return errors.New("its key is deleted: restore that first")
 	case own.VersionNumber(version.ID) != 0:
@@ -286,10 +298,13 @@ func (f *fitter) fitRecord() error {
 	if err := f.verify(r.AuthenticatedData(), r.Tag, f.RecordKeys); err != nil {
 		return err
 	}
+	if err := f.checkReceiver(&r); err != nil {
+		return err
+	}
 	own, err := f.view.VaultRecord(r.ID)
 	if err == nil { // a managed key with fewer versions
 		f.command.ExpectedRevision, r.Revision = own.Revision, own.Revision+1
-		err = orchestrator.CheckReplaces(&r, &own)
+		err = cmp.Or(f.verify(own.AuthenticatedData(), own.Tag, nil), orchestrator.CheckReplaces(&r, &own))
 	}
 	if err != nil && !errors.Is(err, fsm.ErrNotFound) {
 		return err
@@ -308,6 +323,24 @@ func (f *fitter) fitRecord() error {
 	r.Tag, err = f.tag(r.AuthenticatedData())
 	f.command.Find.Record = &r
 	return err
+}
+
+// checkReceiver checks the token, vault or key ring that would get an authentic record or its keys.
+func (f *fitter) checkReceiver(r *fsm.VaultRecord) error {
+	if r.Kind == fsm.KindObject {
+		return f.fitObject(r)
+	}
+	kind := fsm.KindVault
+	if r.Kind == fsm.KindKMIPObject {
+		kind = fsm.KindKMIPAdapter
+	}
+	if vault, err := f.view.VaultRecord(r.Vault); err == nil && vault.Kind != kind {
+		return fmt.Errorf("another record has the id of its vault or adapter %s", r.Vault)
+	}
+	if ring, since := orchestrator.KeyRingOf(r); ring != "" {
+		return f.checkTeam(ring, since, ring)
+	}
+	return nil
 }
 
 func isSealed(r *fsm.VaultRecord) bool {

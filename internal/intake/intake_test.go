@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"sync"
 	"testing"
 	"time"
 
@@ -363,6 +364,102 @@ func TestATokenKeepsItsPINAndItsObjectsGoToNoOtherToken(t *testing.T) {
 	must(ep11.New(other.keys).CreateToken(t.Context(), other.manager(), ep11.NewToken{ID: id, Label: "web", OfficerPIN: []byte(testtoken.OfficerPIN)}))
 	require.Contains(t, other.take(other.plan(lost, Options{MaybeDeleted: true})), "was reset or replaced")
 	require.Empty(t, must(other.view().VaultRecords(fsm.KindObject, id)))
+}
+
+// planLog plans with a rescue that has the present state, and the commands from first on.
+func (h history) planLog(lost history, first int, o Options) Plan {
+	var entries []*raft.Log
+	for _, data := range lost.Commands[first:] {
+		entries = append(entries, &raft.Log{Data: data})
+	}
+	return must(NewPlan(h.t.Context(), h.copyStore(), h.node.Store, entries, o))
+}
+
+func TestAnInternalKeystoreStaysWithItsTeam(t *testing.T) {
+	h, lost := twoHistories(t)
+	require.NoError(t, lost.keys.CreateKeyRing(t.Context(), lost.manager(), "pay"))
+	lost.change(orchestrator.Request{Action: kms.ActionCreateKeystore, ID: lost.createVault("a"), Name: new("pay"), Keystore: orchestrator.KeystoreFields{
+		Type: "ibm_cloud_kms", Variant: "internal", Groups: &[]string{"pay"}, KeyRing: new("pay"),
+	}})
+	require.Contains(t, h.take(h.plan(lost, Options{MaybeDeleted: true})), `the key ring "pay" is missing`)
+	require.NoError(t, h.keys.CreateKeyRing(t.Context(), h.manager(), "pay"))
+	require.Contains(t, h.take(h.plan(lost, Options{MaybeDeleted: true})), "not the one that had it")
+	p := h.plan(lost, Options{MaybeDeleted: true, SameTeam: []string{"pay"}})
+	require.Equal(t, "pay", must(Describe(p.Batches))[0].KeyRing)
+	require.Contains(t, h.take(changed(p, func(it *item) { it.SameTeam = fsm.KeyRing{} })), "not the one that had it")
+	require.Empty(t, h.take(p))
+}
+
+func TestObjectsGoOnlyToTheTokenThatWasSigned(t *testing.T) {
+	h, lost := twoHistories(t)
+	token := testtoken.New(t, lost.Cluster, "web")
+	id, reset := must(order.ParseID(token.ID)), lost.fork()
+	token.AddKeys()
+	p := h.plan(lost, Options{MaybeDeleted: true})
+	must(ep11.New(h.keys).CreateToken(t.Context(), h.manager(), ep11.NewToken{ID: id, Label: "web", OfficerPIN: []byte(testtoken.OfficerPIN)}))
+	require.Contains(t, h.take(p), "was reset or replaced")
+	require.Empty(t, must(h.view().VaultRecords(fsm.KindObject, id)))
+
+	p = reset.plan(lost, Options{})
+	require.Contains(t, must(Describe(p.Batches))[0].Reason, `the token "web"`)
+	require.NoError(t, ep11.New(reset.keys).ResetToken(t.Context(), reset.manager(), "web", []byte(testtoken.OfficerPIN), "web", kms.NewID()))
+	require.Contains(t, reset.take(p), "was reset or replaced")
+	require.Empty(t, must(reset.view().VaultRecords(fsm.KindObject, id)))
+	require.Contains(t, reset.take(changed(p, func(it *item) { it.Find.Key, it.Find.Material = nil, nil })), "its key is missing")
+}
+
+func TestAVersionGoesOnlyToTheKeyThatWasSigned(t *testing.T) {
+	h, lost := twoHistories(t)
+	first := len(lost.Commands)
+	id := lost.create("orders", "")
+	lost.rotate(id)
+	p := h.planLog(lost, first, Options{})
+	require.Contains(t, Line(must(Describe(p.Batches))[1]), `"orders" in key ring "default"`)
+	must(h.keys.CreateMany(t.Context(), h.manager(), []kms.BulkKey{{ID: id, NewKey: kms.NewKey{Name: "orders"}}}))
+	require.Contains(t, h.take(p), errOtherKey.Error())
+	require.Len(t, must(h.view().Key(must(order.ParseID(id)))).Versions, 1)
+}
+
+// changeManagedKey changes the only managed key.
+func (h history) changeManagedKey(action kms.Action) {
+	k := must(h.vaults.Keys(h.t.Context(), h.manager()))[0]
+	h.change(orchestrator.Request{Action: action, ID: k.ID.String(), ETag: k.ETag(), NoWait: true})
+}
+
+func TestWhatTheLogOfABackupDestroysStaysGone(t *testing.T) {
+	t.Parallel()
+	h := newHistory(t)
+	vault := h.createVault("common")
+	lost := h.fork()
+	first := len(lost.Commands)
+	lost.createManagedKey(vault, "invoices")
+	require.Len(t, h.planLog(lost, first, Options{MaybeDeleted: true}).Taken, 1)
+	lost.changeManagedKey(kms.ActionDestroyManagedKey)
+	require.Empty(t, h.planLog(lost, first, Options{MaybeDeleted: true}).Taken)
+
+	id := must(lost.keys.Delete(t.Context(), lost.manager(), lost.create("orders", ""), false)).ID
+	lost.MustPropose(&fsm.PurgeKey{Key: must(order.ParseID(id)), At: fsm.TimeOf(time.Now())})
+	require.Contains(t, h.take(h.planLog(lost, first, Options{})), "give --maybe-deleted")
+	require.Contains(t, must(Describe(h.planLog(lost, first, Options{MaybeDeleted: true}).Batches))[0].Reason, "deleted it for good")
+}
+
+func TestADestroyedManagedKeyDoesNotReturnAsARootKey(t *testing.T) {
+	t.Parallel()
+	h := newHistory(t)
+	h.createManagedKey(h.createVault("common"), "invoices")
+	lost := h.fork()
+	lost.changeManagedKey(kms.ActionActivateManagedKey)
+	ctx, stop := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { lost.vaults.Run(ctx, func() bool { return true }) })
+	require.Eventually(t, func() bool { _, err := lost.view().KeyByAlias("invoices"); return err == nil }, time.Minute, 10*time.Millisecond)
+	stop()
+	running.Wait()
+	require.Contains(t, h.take(h.plan(lost, Options{})), "give --maybe-deleted")
+	p := h.plan(lost, Options{MaybeDeleted: true})
+	require.Contains(t, must(Describe(p.Batches))[0].Reason, "may have destroyed its managed key")
+	h.changeManagedKey(kms.ActionDestroyManagedKey)
+	require.Contains(t, h.take(p), "has destroyed its managed key")
 }
 
 func FuzzBatch(f *testing.F) {

@@ -43,6 +43,8 @@ type planner struct {
 
 	recordKeys [][]byte
 	logged     map[fsm.ID]fsm.Find // the keys, and the newest records, in the backup's commands
+	deleted    map[fsm.ID]bool     // what those commands purge or delete
+	tokens     map[fsm.ID][]owner  // the tokens that they write
 	compared   uint64
 	batch      []cbor.RawMessage
 	size, full int // bytes of all items, and of those in Batches
@@ -53,7 +55,7 @@ var errFull = errors.New("the intake is full")
 // NewPlan compares the state and the commands of a backup with a copy of the cluster's state. It
 // tries each key on that copy, which is of no use afterwards.
 func NewPlan(ctx context.Context, present, saved *fsm.Store, commands []*raft.Log, o Options) (_ Plan, err error) {
-	p := &planner{Options: o, rehearsal: rehearsal{present}, logged: map[fsm.ID]fsm.Find{}}
+	p := &planner{Options: o, rehearsal: rehearsal{present}, logged: map[fsm.ID]fsm.Find{}, deleted: map[fsm.ID]bool{}, tokens: map[fsm.ID][]owner{}}
 	if p.own, err = present.View(); err != nil {
 		return Plan{}, err
 	}
@@ -65,9 +67,10 @@ func NewPlan(ctx context.Context, present, saved *fsm.Store, commands []*raft.Lo
 	if p.theirs.Cluster().Practice && !p.own.Cluster().Practice {
 		return Plan{}, errors.New("the backup is from a cluster that was restored for practice, whose keys do not belong here")
 	}
-	p.TakenKeys, p.Previous = noKeys(), p.own.Cluster().LastTaken.Intake
+	last, lastErr := p.own.LastTaken()
+	p.TakenKeys, p.Previous = noKeys(), last.Intake
 	logged, err := p.readHistory(commands)
-	if err = cmp.Or(err, checkState(p.own)); err == nil {
+	if err = cmp.Or(err, lastErr, checkState(p.own)); err == nil {
 		err = p.theirs.EachIntactKey(func(f fsm.FoundKey) error { return p.consider(ctx, f, true) })
 	}
 	for i := 0; i < len(logged) && err == nil; i++ {
@@ -90,6 +93,7 @@ func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ erro
 		if command, request, err := fsm.Decode(entry.Data); err != nil {
 			p.NotTaken = append(p.NotTaken, client.FoundKey{Kind: "log entry", ID: fmt.Sprint(entry.Index), Reason: err.Error()})
 		} else if !applied[request] {
+			p.noteChanges(command)
 			found, p.recordKeys = append(found, fsm.KeysIn(command)...), append(p.recordKeys, fsm.RecordKeyBlobsIn(command)...)
 		}
 	}
@@ -105,6 +109,34 @@ func (p *planner) readHistory(entries []*raft.Log) (found []fsm.FoundKey, _ erro
 	return found, errors.Join(err, positionErr)
 }
 
+// noteChanges remembers the deletions and the tokens in a command of the backup.
+func (p *planner) noteChanges(command fsm.Command) {
+	switch c := command.(type) {
+	case *fsm.Group:
+		for _, part := range c.Commands {
+			p.noteChanges(part.Command)
+		}
+	case *fsm.PurgeKey:
+		p.deleted[c.Key] = true
+	case *fsm.TakeKey:
+		p.noteToken(c.Find.Record)
+	case *fsm.ChangeVaults:
+		for _, r := range c.Delete {
+			p.deleted[r.ID] = true
+		}
+		for _, r := range c.Put {
+			p.noteToken(&r)
+		}
+	}
+}
+
+func (p *planner) noteToken(r *fsm.VaultRecord) {
+	if r != nil && r.Kind == fsm.KindToken {
+		o, _ := tokenOwner(r)
+		p.tokens[r.ID] = slices.Compact(append(p.tokens[r.ID], o))
+	}
+}
+
 func isNewer(a, b *fsm.VaultRecord) bool { return a != nil && b != nil && a.Revision > b.Revision }
 
 // consider adds found material to the plan if the cluster lacks it.
@@ -115,7 +147,7 @@ func (p *planner) consider(ctx context.Context, found fsm.FoundKey, isOfState bo
 	if lacks, err := p.own.Lacks(found, orchestrator.VersionsOf); err != nil || !lacks || slices.Contains(p.Skip, found.ID) {
 		return cmp.Or(err, ctx.Err())
 	}
-	f := fitter{item: item{Find: found.Find(), RecordKeys: p.recordKeys}}
+	f := fitter{item: item{Find: found.Find(), RecordKeys: p.recordKeys, IsDeleted: p.deleted[found.ID]}}
 	if p.isObsolete(&f.Find) {
 		return nil
 	}
@@ -171,7 +203,7 @@ func (p *planner) isObsolete(f *fsm.Find) bool {
 	}
 	newest := p.logged[f.ID].Record
 	if r.Kind == fsm.KindManagedKey {
-		return isNewer(newest, r) && slices.Equal(orchestrator.VersionsOf(newest), orchestrator.VersionsOf(r))
+		return isNewer(newest, r) && (orchestrator.VersionsOf(newest) == nil || slices.Equal(orchestrator.VersionsOf(newest), orchestrator.VersionsOf(r)))
 	}
 	return r.Kind == fsm.KindKMIPObject && (len(r.Terms) == 0 || isNewer(newest, r))
 }
@@ -180,10 +212,12 @@ func (p *planner) isObsolete(f *fsm.Find) bool {
 func (p *planner) complete(it *item, isOfState bool) error {
 	f := &it.Find
 	switch {
+	case it.deletionDoubt() != "" && !p.MaybeDeleted:
+		return fmt.Errorf("%s: if not, give --maybe-deleted", it.deletionDoubt())
 	case f.Record != nil:
 		return p.completeRecord(it, isOfState)
 	case f.Key != nil:
-		return p.completeTeam(it, f.Key, f.Key.Metadata.KeyRing)
+		return p.completeTeam(it, f.Key.Metadata.KeyRing, f.Key.Metadata.KeyRing)
 	case f.Version == nil:
 		return nil
 	}
@@ -197,6 +231,9 @@ func (p *planner) complete(it *item, isOfState bool) error {
 		theirs, err = *created, nil
 	}
 	own, ownErr := p.own.Key(f.ID)
+	if it.Owner = keyOwner(p.own, &own); ownErr != nil { // this intake may take the key first
+		it.Owner = keyOwner(p.own, &theirs)
+	}
 	switch {
 	case err != nil && ownErr == nil && own.Created.At > f.Version.Created.At:
 		return errOtherKey
@@ -205,15 +242,15 @@ func (p *planner) complete(it *item, isOfState bool) error {
 	case own.Created != theirs.Created:
 		return errOtherKey
 	}
-	return p.completeTeam(it, &theirs, own.Metadata.KeyRing)
+	return p.completeTeam(it, theirs.Metadata.KeyRing, own.Metadata.KeyRing)
 }
 
 // completeTeam compares the key ring of a found key with the one that would get its material.
-func (p *planner) completeTeam(it *item, found *fsm.Key, name string) error {
+func (p *planner) completeTeam(it *item, had, name string) error {
 	switch ring := keyRing(p.own, name); {
 	case slices.Contains(p.SameTeam, name):
 		it.SameTeam = ring
-	case p.own.InstanceSettings().HasKeyRing(name) && ring != keyRing(p.theirs, found.Metadata.KeyRing):
+	case p.own.InstanceSettings().HasKeyRing(name) && ring != keyRing(p.theirs, had):
 		return otherTeam(name)
 	}
 	return nil
@@ -231,19 +268,18 @@ func (p *planner) completeRecord(it *item, isOfState bool) error {
 			return errors.New("somebody may have deleted it on purpose: if not, give --maybe-deleted")
 		}
 	}
-	logged := p.logged[r.Vault]
-	if own, err := p.own.VaultRecord(r.Vault); err == nil {
-		theirs, err := p.theirs.VaultRecord(r.Vault)
-		if logged.Record != nil {
-			theirs, err = *logged.Record, nil
-		}
-		if err == nil && (own.Kind != theirs.Kind || own.Kind == fsm.KindToken && !bytes.Equal(tokenOrigin(own), tokenOrigin(theirs))) {
-			return fmt.Errorf("its token or vault %s was reset or replaced", r.Vault)
+	if r.Kind == fsm.KindObject {
+		return p.completeObject(it)
+	}
+	if ring, _ := orchestrator.KeyRingOf(r); ring != "" {
+		if err := p.completeTeam(it, ring, ring); err != nil {
+			return err
 		}
 	}
 	if !isSealed(r) {
 		return nil
 	}
+	logged := p.logged[r.Vault]
 	kek, _ := p.theirs.Key(r.Vault) // the fitter names a missing KEK
 	if version, ok := kek.Version(max(1, r.KeyVersion)); ok {
 		it.KEK, _ = p.theirs.CurrentBlob(version.BlobNumber)
@@ -251,14 +287,6 @@ func (p *planner) completeRecord(it *item, isOfState bool) error {
 		it.KEK = logged.Material[0].Blobs[0].Blob
 	}
 	return nil
-}
-
-// tokenOrigin returns the creation and the last reset of a PKCS #11 token. Its id does not say
-// whose it is: callers can choose that, and a reset keeps it.
-func tokenOrigin(token fsm.VaultRecord) []byte {
-	var fields map[int]cbor.RawMessage
-	_ = cbor.Unmarshal(token.Body, &fields) // a damaged token equals no other one
-	return slices.Concat(fields[1], fields[3])
 }
 
 // rehearsal is a Replica without a cluster.

@@ -69,6 +69,9 @@ func (r *Request) chooseUnits(v *fsm.View) {
 	for _, it := range r.items {
 		blobs := append([][]byte{it.KEK}, it.RecordKeys...)
 		for _, m := range it.Find.Material {
+			if slices.ContainsFunc(m.Blobs, func(b fsm.PatternBlob) bool { return b.Pattern == v.Cluster().Pattern }) {
+				continue
+			}
 			for _, b := range m.Blobs {
 				blobs = append(blobs, b.Blob)
 			}
@@ -82,6 +85,9 @@ func (r *Request) chooseUnits(v *fsm.View) {
 		}
 	}
 }
+
+// Digest returns the digest of the intake.
+func (r *Request) Digest() fsm.Digest { return r.first.Position.Intake }
 
 // IDs returns the ids of the keys and records in the batch.
 func (r *Request) IDs() (ids []string) {

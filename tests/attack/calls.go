@@ -68,6 +68,7 @@ func nodeCalls() []nodeCall {
 		{method: "x-sealing-check"},
 		{method: "x-enforce-revocations", body: number(1)},
 		{method: "x-audit-search", body: object},
+		{method: "x-take-keys", body: object},
 		{method: "x-affected-calls", body: object},
 	}
 }

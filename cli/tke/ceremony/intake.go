@@ -50,6 +50,8 @@ func (c *Ceremony) PrintIntake(r IntakeResult) error {
 		}
 		if r.Show(w); !isComplete {
 			command.PrintLine(w, "Keep the backup: see \"Take keys from a backup\" in docs/operate/disasters.md.")
+		} else if len(r.Taken) > 0 && !r.DryRun { // a signed file does not say what its plan left out
+			command.PrintLine(w, "Keep the backup until `tumbler cluster backup take-keys --dry-run` finds nothing.")
 		}
 	})
 	if err == nil && !isComplete {
