@@ -84,6 +84,9 @@ test-total-loss: deps-s3 test-programs
 bench-backups: deps-s3 test-programs
 	$(LONG) ./tests/operations -run '^TestBackupsOfALargeStore$$' -backup-keys 1000000
 
+test-backups: deps-s3 test-programs
+	$(LONG) ./tests/backupsim -seed $(SEED) $(RUNS:%=-runs %)
+
 test-openbao: test-programs
 	$(LONG) ./tests/operations -run '^TestOpenBaoSealsTheUnitFiles$$' -openbao '$(OPENBAO)'
 
