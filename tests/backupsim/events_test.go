@@ -143,6 +143,9 @@ func (w *world) setBack() {
 		return cmp.Or(cmp.Compare(a.Manifest.CreatedAt, b.Manifest.CreatedAt), cmp.Compare(a.Manifest.Index, b.Manifest.Index))
 	})
 	w.lost = append(w.lost, &lostHistory{secrets: w.secrets, history: w.history, object: bucketURL + newest.Key})
+	if first := increment.FolderOf(newest.Key) + "/000001.increment"; w.server.Send(http.MethodGet, first, "") == nil {
+		w.lostChains = append(w.lostChains, bucketURL+newest.Key)
+	}
 	setBack := disks[:len(disks)-w.IntN(2)] // the backups may have a disk of their own
 	w.logf("setting back %v. The lost history is in %s", setBack, newest.Key)
 	for _, disk := range setBack {

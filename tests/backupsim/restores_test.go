@@ -20,9 +20,15 @@ func (w *world) loseAllNodes() {
 	w.Kill(w.All()...)
 	w.WipeDisk(recovery)
 	w.must(os.RemoveAll(w.Node(recovery).Path("backups")))
+	if len(w.lostChains) > 0 {
+		w.trouble.Store(nil) // the restored cluster must find them
+	}
 	w.mustRestore(w.Cluster, w.secrets, w.history[w.saved:], prefix, "--lost")
-	w.snapshot = nil
 	w.beginHistory()
+	for _, object := range w.lostChains {
+		w.waitForWarning(object)
+	}
+	w.snapshot, w.lostChains = nil, nil
 }
 
 // newDrill returns spare machines with the configuration and the sealing key of the cluster, and
@@ -120,6 +126,11 @@ func (w *world) restore(c *harness.Cluster, with secrets, from ...string) (keysF
 	said, _, _ := strings.Cut(out, "\nOK\n")
 	w.logf("restore %v, signed by %s:\n%s", from, with.signers, said)
 	require.NoError(w.t, err, "what the status has called saved cannot be restored")
+	for _, object := range w.lostChains {
+		if !slices.Contains(keysFrom, object) && !strings.Contains(out, object) {
+			w.t.Errorf("the restore hides the lost history in %s", object)
+		}
+	}
 	return keysFrom, out
 }
 

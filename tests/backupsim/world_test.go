@@ -45,6 +45,9 @@ type world struct {
 	status   client.Status // the last one
 	snapshot *snapshot     // nil: there is none of this incarnation
 	lost     []*lostHistory
+	// lostChains are the backups of this incarnation's lost histories that have increments. Every
+	// restore from the prefix must name them.
+	lostChains []string
 
 	wrapped []wrappedData  // of all histories
 	made    map[string]int // how often each kind of change was made
