@@ -54,6 +54,7 @@ func (w *world) observe(admin *client.Client, keys *client.KMS) *state {
 		if strings.HasPrefix(k.Name, "sim-") {
 			s.addTarget("API key", k.ID)
 		}
+		s.add("API key %s has the roles %v", k.Name, k.Grants)
 	}
 	certificates, err := admin.Certificates(ctx)
 	w.must(err)

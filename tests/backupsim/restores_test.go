@@ -23,7 +23,7 @@ func (w *world) loseAllNodes() {
 	if len(w.lostChains) > 0 {
 		w.trouble.Store(nil) // the restored cluster must find them
 	}
-	w.mustRestore(w.Cluster, w.secrets, w.history[w.saved:], prefix, "--lost")
+	w.mustRestore(w.Cluster, w.secrets, w.allowed(), prefix, "--lost")
 	w.beginHistory()
 	for _, object := range w.lostChains {
 		w.waitForWarning(object)
@@ -51,7 +51,7 @@ func (w *world) practice() {
 	defer w.keepAll()()
 	w.waitForPromise()
 	drill := w.newDrill()
-	w.mustRestore(drill, w.secrets, w.history[w.saved:], prefix, "--practice")
+	w.mustRestore(drill, w.secrets, w.allowed(), prefix, "--practice")
 	drill.Kill(drill.All()...)
 }
 
@@ -78,7 +78,7 @@ func (w *world) practiceWithLost() {
 func (w *world) restoreToATime() {
 	defer w.keepAll()()
 	w.waitUntilSaved()
-	want, before := w.history[w.saved:], w.nextSecond()
+	want, before := w.allowed(), w.nextSecond()
 	w.change(w.chooseChange())
 	w.waitUntilSaved()
 	drill := w.newDrill()

@@ -40,7 +40,7 @@ type world struct {
 
 	secrets
 	history  []moment      // the last one is the present
-	saved    int           // position of the last moment that the status has called saved
+	saved    int           // position of the last moment that the status has called saved; -1: none
 	object   string        // the backup that it has last named; "": none for the present secrets
 	status   client.Status // the last one
 	snapshot *snapshot     // nil: there is none of this incarnation
@@ -105,11 +105,15 @@ func (w *world) serveBucket(answer http.ResponseWriter, r *http.Request, service
 // beginHistory starts the model anew, with the present state of the cluster.
 func (w *world) beginHistory() {
 	w.admin, w.keys = w.Admin(operational), w.KMS()
-	w.history, w.saved, w.object = nil, 0, ""
+	w.history, w.saved, w.object = nil, -1, ""
 	w.noteMoment()
 }
 
 func (w *world) present() *state { return w.history[len(w.history)-1].state }
+
+// allowed returns the states that a restore may give. Every backup of a restored cluster has the
+// first one.
+func (w *world) allowed() []moment { return w.history[max(w.saved, 0):] }
 
 func (w *world) noteMoment() {
 	now := w.observe(w.admin, w.keys)
