@@ -144,8 +144,8 @@ func (r *Salvaged) copyRecords(ctx context.Context, from, to string, committed u
 	return context.Cause(ctx)
 }
 
-// CompareRequests is like CheckHistory for states with holes. It compares only the stored results and
-// terms, so it may prove neither that one state follows from the other, nor that they diverge.
+// CompareRequests is like CheckHistory for states with holes. It compares only the stored results
+// and terms, so it may prove neither that one state follows from the other, nor that they diverge.
 func (v *View) CompareRequests(other *View) (follows, diverges bool, err error) {
 	return compareRequests(v.snap.get(), other.snap.get(), min(v.Index(), other.Index()))
 }

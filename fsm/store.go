@@ -220,7 +220,8 @@ func (s *Store) load(db *pebble.DB, subdir string) error {
 	defer s.mu.Unlock()
 	s.db, s.subdir, s.views, s.records = db, subdir, new(sync.WaitGroup), newRecordCache()
 	s.cleaned, s.newKeys = cleaned, &newKeyLedger{from: last.index}
-	s.keyIDs, s.changes, s.journal = newKeyIDFilter(), &newKeyLedger{from: last.index}, &journal{from: last.index}
+	s.keyIDs = newKeyIDFilter()
+	s.changes, s.journal = &newKeyLedger{from: last.index}, &journal{from: last.index}
 	s.publishLocked() // together with db: a view must not mix the records of two stores
 	return nil
 }

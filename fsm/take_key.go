@@ -19,6 +19,8 @@ type KeyTaker struct {
 	OnAliasTaken func(alias string)
 	// LevelOf returns the feature level that the body of a record needs. It may be nil.
 	LevelOf func(*VaultRecord) uint32
+	// JoinVersions returns the record of a managed key that gets more versions. nil: the found one.
+	JoinVersions func(found, own *VaultRecord) (VaultRecord, error)
 }
 
 // TakeKey adds key material that the state lacks to the state in a backup. Call it only before
@@ -189,7 +191,15 @@ func (t *tx) takeRecord(r *VaultRecord, hasBlob bool, taker KeyTaker) error {
 	}
 	after := *r
 	var err error
-	if after.Tag, err = taker.Retag(r.AuthenticatedData(), r.Tag, r.AuthenticatedData()); err != nil {
+	if before.Revision != 0 && r.Kind == KindManagedKey && taker.JoinVersions != nil {
+		if after, err = taker.JoinVersions(r, &before); err == nil && after.Tag == before.Tag { // it comes from both records
+			_, err = taker.Retag(before.AuthenticatedData(), before.Tag, before.AuthenticatedData())
+		}
+		if err != nil {
+			return ErrInvalid.with("%v", err)
+		}
+	}
+	if after.Tag, err = taker.Retag(r.AuthenticatedData(), r.Tag, after.AuthenticatedData()); err != nil {
 		return ErrInvalid.with("%v", err)
 	}
 	if r.Kind >= KindKMIPAdapter { // the lost cluster had this level

@@ -10,9 +10,9 @@ import (
 )
 
 // A termMark records the first command of a Raft term, or a restore. Its key has the index after
-// the command before it. Machines that start from a snapshot of their disks begin a new term. So the marks show
-// for ever where two histories have parted, while the stored results show it only for recent
-// commands.
+// the command before it. Machines that start from a snapshot of their disks begin a new term. So
+// the marks show for ever where two histories have parted, while the stored results show it only
+// for recent commands.
 type termMark struct {
 	Incarnation uint32 `cbor:"1,keyasint"`
 	Term        uint64 `cbor:"2,keyasint"` // 0: a restore

@@ -14,8 +14,8 @@ type Backup struct {
 	Every time.Duration `yaml:"every"` // time between two regular backups. Required.
 	Keep  int           `yaml:"keep"`  // how many of them stay. Required.
 	To    string        `yaml:"to"`    // their directory, outside of DataDir. Required.
-	// NewKeysWithin is how soon each change is in an increment or an extra backup. Default: there are
-	// none.
+	// NewKeysWithin is how soon each change is in an increment or an extra backup. Default: there
+	// are none.
 	NewKeysWithin time.Duration `yaml:"new_keys_within,omitempty"`
 	// Bucket gets a further copy of the backups. Default: none.
 	Bucket *BackupBucket `yaml:"bucket,omitempty"`

@@ -47,6 +47,25 @@ func CheckReplaces(found, own *fsm.VaultRecord) error {
 	return nil
 }
 
+// JoinVersions implements fsm.KeyTaker.JoinVersions. If the found record would undo a change, such
+// as a deactivation, the own record gets only its versions.
+func JoinVersions(found, own *fsm.VaultRecord) (joined fsm.VaultRecord, err error) {
+	var theirs, ours Key
+	if err := errors.Join(cbor.Unmarshal(found.Body, &theirs), cbor.Unmarshal(own.Body, &ours)); err != nil {
+		return joined, err
+	}
+	switch {
+	case CheckReplaces(found, own) == nil && (ours.State != Deactivated || theirs.State == Deactivated):
+		return *found, nil
+	case found.KeyVersion != own.KeyVersion || len(theirs.Versions) < len(ours.Versions):
+		return joined, errors.New("both histories have changed the key")
+	}
+	joined, ours.Versions = *own, append(ours.Versions, theirs.Versions[len(ours.Versions):]...)
+	joined.Revision++
+	joined.Body, err = cbor.Marshal(&ours)
+	return joined, err
+}
+
 // KeyRingOf returns the key ring of an internal keystore, and when the keystore was created for it.
 // For other records the name is empty.
 func KeyRingOf(r *fsm.VaultRecord) (name string, since fsm.Time) {

@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"slices"
+	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -16,6 +17,8 @@ import (
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/bucket"
+	"tumbler/internal/increment"
 	"tumbler/internal/intake"
 	"tumbler/internal/rescue"
 )
@@ -89,6 +92,9 @@ func takeKeys(ctx context.Context, c *ceremony.Ceremony) error {
 // planIntake compares the backup with a copy of the cluster's state.
 func planIntake(ctx context.Context, c *ceremony.Ceremony, o intake.Options) (none intake.Plan, _ error) {
 	path := c.Args[0]
+	if info, err := os.Stat(path); err == nil && info.IsDir() || bucket.IsURL(path) && !strings.HasSuffix(path, backup.Suffix) {
+		return none, c.UsageErrorf("the newest backup in %s may be this cluster's own: give the one backup that `tumbler cluster status` or the restore has named", path)
+	}
 	if err := c.ReadCluster(ctx); err != nil {
 		return none, err
 	}
@@ -111,6 +117,8 @@ func planIntake(ctx context.Context, c *ceremony.Ceremony, o intake.Options) (no
 	if m.Cluster != c.Cluster.Cluster {
 		return none, fmt.Errorf("%s is from cluster %s, and this is cluster %s: give a backup of this cluster", c.Args[0], m.Cluster, c.Cluster.Cluster)
 	}
+	chain, _ := increment.Beside(path).Numbers(ctx) // Open has read them
+	progress.Infof("The backup has %s beside it, and reaches until %s.", command.Plural(len(chain), "increment"), lostAfter(m.StateTime()))
 	var problems []string
 	if saved.Broken != nil {
 		problems = append(problems, saved.Broken.Error())

@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"io"
+	"path"
 	"slices"
 	"time"
 
 	"tumbler/cli/command"
 	"tumbler/fsm"
 	"tumbler/internal/bucket"
+	"tumbler/internal/increment"
 	"tumbler/node"
 )
 
@@ -27,6 +29,9 @@ func chosenTime(i *command.Invocation) (before time.Time, err error) {
 // chooseBefore returns the options that say which backup to restore, with locations for paths.
 func chooseBefore(ctx context.Context, i *command.Invocation, before time.Time) (node.RestoreOptions, error) {
 	chosen, others, err := choose(ctx, i, i.Args[0], before)
+	if chosen == i.Args[0] && bucket.IsURL(chosen) {
+		others, err = chainsBeside(ctx, i, chosen, before)
+	}
 	r := node.RestoreOptions{BackupFile: chosen, Before: before, PassedOver: map[string]fsm.Position{}}
 	for location, last := range others {
 		if !slices.Contains(i.StringSlice("keys-from"), location) {
@@ -44,6 +49,22 @@ func chooseBefore(ctx context.Context, i *command.Invocation, before time.Time) 
 		r.Newest = newest
 	}
 	return r, err
+}
+
+// chainsBeside returns the last increments of the other backups in the folder of an object.
+func chainsBeside(ctx context.Context, i *command.Invocation, url string, before time.Time) (map[string]increment.Header, error) {
+	b, key, err := openBucket(i, url)
+	if err != nil {
+		return nil, err
+	}
+	defer b.Close()
+	others := map[string]increment.Header{}
+	for other, last := range bucket.RecentChains(ctx, b, path.Dir(key), before) {
+		if other != key {
+			others[b.URL(other)] = last
+		}
+	}
+	return others, nil
 }
 
 // restoredPoint says how far a restore has followed the increments.

@@ -149,7 +149,8 @@ type Order struct {
 	// Retired names the retired keys that the source of a Recover also sends to the recovery units
 	// among the targets, the oldest first. It needs feature level 3.
 	Retired []masterkey.Pattern
-	// RestorePoint is nil unless a Restore has increments or a chosen time. It needs feature level 10.
+	// RestorePoint is nil unless a Restore has increments or a chosen time. It needs feature
+	// level 10.
 	RestorePoint *RestorePoint
 }
 

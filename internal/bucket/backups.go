@@ -27,7 +27,8 @@ type Backup struct {
 	Manifest backup.Manifest
 	Digest   backup.Digest
 	Err      error // why the manifest could not be read
-	// OtherChains has the last increments of the backups that NewestOf has passed over, by their URLs.
+	// OtherChains has the last increments of the backups that NewestOf has passed over, by their
+	// URLs.
 	OtherChains map[string]increment.Header
 
 	base *backup.Manifest // if Manifest is extended by increments, the one without them

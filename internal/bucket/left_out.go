@@ -17,8 +17,8 @@ import (
 // UnitFolder is how the name of the folder of a crypto unit begins.
 const UnitFolder = "unit-"
 
-// recentChains is how many chains of each folder unreachable examines.
-const recentChains = 10
+// recentChains is how many chains RecentChains examines. A node usually keeps fewer.
+const recentChains = 20
 
 // unreachable returns the chains that have later changes than the newest state, behind a gap or
 // without their backup. It looks beside all backups, and in the folders of the other crypto units.
@@ -35,18 +35,30 @@ func unreachable(ctx context.Context, place increment.Place, all []Backup, newes
 		folders[folder] = true
 	}
 	for _, folder := range slices.Sorted(maps.Keys(folders)) {
-		names, _ := place.Names(ctx, folder)
-		names = slices.DeleteFunc(names, func(name string) bool { return !strings.HasSuffix(name, increment.FolderSuffix) })
-		for _, name := range names[max(0, len(names)-recentChains):] {
-			chain, m := increment.Chain{Place: place, Folder: path.Join(folder, name)}, newest.Manifest
-			last, _ := chain.Highest(ctx)
-			if chain.Folder != increment.FolderOf(newest.Key) && last.Changed > m.Index && last.CreatedAt >= m.CreatedAt && increment.IsBefore(last.CreatedAt, before) {
-				found = append(found, Backup{Object: Object{Key: chain.Folder}, Err: fmt.Errorf(
+		ends := RecentChains(ctx, place, folder, before)
+		for _, key := range slices.Sorted(maps.Keys(ends)) {
+			if last, m := ends[key], newest.Manifest; key != newest.Key && last.Changed > m.Index && last.CreatedAt >= m.CreatedAt {
+				found = append(found, Backup{Object: Object{Key: increment.FolderOf(key)}, Err: fmt.Errorf(
 					"it has changes until %s. Restore its backup instead, if you can get that and all its increments", last.Time().Format(time.RFC3339))})
 			}
 		}
 	}
 	return found
+}
+
+// RecentChains returns the highest increment of the last chains in a folder, by the keys of their
+// backups. It leaves out those that it cannot read, or that are not from before a time.
+func RecentChains(ctx context.Context, place increment.Place, folder string, before time.Time) map[string]increment.Header {
+	ends := map[string]increment.Header{}
+	names, _ := place.Names(ctx, folder)
+	names = slices.DeleteFunc(names, func(name string) bool { return !strings.HasSuffix(name, increment.FolderSuffix) })
+	for _, name := range names[max(0, len(names)-recentChains):] {
+		chain := increment.Chain{Place: place, Folder: path.Join(folder, name)}
+		if last, _ := chain.Highest(ctx); last.Number > 0 && increment.IsBefore(last.CreatedAt, before) {
+			ends[strings.TrimSuffix(chain.Folder, increment.FolderSuffix)+backup.Suffix] = last
+		}
+	}
+	return ends
 }
 
 // ErrMarkersUnknown is the error of a folder among the objects that Newest has left out.

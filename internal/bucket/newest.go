@@ -102,7 +102,8 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 	return newest, skipped, nil
 }
 
-// withoutNeedlessDamage drops the backups with damaged keys that have no more keys than a good chain.
+// withoutNeedlessDamage drops the backups with damaged keys that have no more keys than a good
+// chain.
 func withoutNeedlessDamage(states []Backup) []Backup {
 	return slices.DeleteFunc(slices.Clone(states), func(b Backup) bool {
 		return strings.Contains(path.Base(b.Key), "damaged") && b.base == nil && slices.ContainsFunc(states, func(good Backup) bool {

@@ -187,7 +187,7 @@ func (t *Taker) take(index uint64, f fsm.FoundKey) error {
 	}
 	err = t.store.TakeKey(f, fsm.KeyTaker{
 		OnAliasTaken: func(alias string) { change.Reason = fmt.Sprintf("another key has its alias %q, so use its id", alias) },
-		VersionsOf:   orchestrator.VersionsOf, Authenticate: t.authenticate, LevelOf: orchestrator.LevelOf,
+		VersionsOf:   orchestrator.VersionsOf, Authenticate: t.authenticate, LevelOf: orchestrator.LevelOf, JoinVersions: orchestrator.JoinVersions,
 		Retag: func(before []byte, tag fsm.AuthTag, after []byte) (fsm.AuthTag, error) {
 			return t.retag(view.RecordKeyBlobs(), before, tag, after)
 		},

@@ -181,7 +181,8 @@ func waitForUnsaved(t *testing.T, c *harness.Cluster, inNoBackup, inNoBucket uin
 	})
 }
 
-// testUnsavedKeysAreCounted makes keys while the increments hang, and then while the bucket is full.
+// testUnsavedKeysAreCounted makes keys while the increments hang, and then while the bucket is
+// full.
 func testUnsavedKeysAreCounted(t *testing.T, c *harness.Cluster, server *s3server.Server) {
 	release := c.BlockAtFailpoint("before-increment-write", 3)
 	server.Refuse(http.MethodPut, http.StatusInsufficientStorage, "QuotaExceeded")
