@@ -83,7 +83,7 @@ func (s *Store) commit(b *pebble.Batch) error {
 	if err := s.noteCommit(b); err != nil {
 		return err
 	}
-	if err := failpoint.Step("store-commit", func() error { return b.Commit(pebble.NoSync) }); err != nil {
+	if err := commitBatch(b); err != nil {
 		return err
 	}
 	if err := b.Close(); err != nil {
@@ -94,6 +94,10 @@ func (s *Store) commit(b *pebble.Batch) error {
 	s.publishLocked()
 	s.fillKeyIDFilter()
 	return nil
+}
+
+func commitBatch(b *pebble.Batch) error {
+	return failpoint.Step("store-commit", func() error { return b.Commit(pebble.NoSync) })
 }
 
 // applyEntry applies one entry on top of b. It returns the encoded result, and the batch for the

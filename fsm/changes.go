@@ -10,8 +10,6 @@ import (
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
-
-	"tumbler/failpoint"
 )
 
 // ErrChangesUnknown means that only a whole backup can have what has changed after an index.
@@ -160,7 +158,7 @@ func (s *Store) applyChangeSet(encoded []byte) (err error) {
 	if err != nil {
 		return err
 	}
-	return failpoint.Step("store-commit", func() error { return b.Commit(pebble.NoSync) })
+	return commitBatch(b)
 }
 
 // NewChanges is like NewKeys for all commands that an increment must save.

@@ -31,7 +31,8 @@ func takeKeysCommand(s command.Streams) *urfave.Command {
 		Description: "FILE is a backup or a rescue of this cluster: of another history, from before a restore, or with\n" +
 			"keys that a node has set aside. A quorum of administrators signs for the keys that are listed.\n" +
 			"You can interrupt and repeat the command. It unpacks FILE and the cluster's state in $TMPDIR.\n" +
-			"The exit code is 3 if some keys are not taken. See docs/operate/disasters.md.\n" + urlHelp + "\n" +
+			"The exit code is 3 if some keys are not taken. See docs/operate/disasters.md.\n" +
+			"The backup is one file or one object (s3://BUCKET/KEY.tumbler), with the increments beside it.\n\n" +
 			"Examples:\n   tumbler cluster backup take-keys found.tumbler --dry-run\n" +
 			"   tumbler cluster backup take-keys found.tumbler --keynum 1,2\n" +
 			"   tumbler cluster backup take-keys found.tumbler --order keys.order",
