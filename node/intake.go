@@ -56,8 +56,8 @@ func (n *Node) takeKeys(ctx context.Context, in client.TakeKeysRequest) (out cli
 	return out, fmt.Errorf("%w: %w", kind, err)
 }
 
-// answeringUnits returns the units whose nodes answer now. The order is random, so that a node that
-// answers and then hangs does not stop every attempt.
+// answeringUnits returns the units whose nodes answer now, or else all. The order is random, so
+// that a node that answers and then hangs does not stop every attempt.
 func (n *Node) answeringUnits(ctx context.Context, all []uint32) (units []uint32) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
@@ -65,6 +65,9 @@ func (n *Node) answeringUnits(ctx context.Context, all []uint32) (units []uint32
 		if a.err == nil {
 			units = slices.Insert(units, rand.IntN(len(units)+1), a.node)
 		}
+	}
+	if len(units) == 0 { // they may only be slow
+		return all
 	}
 	return units
 }

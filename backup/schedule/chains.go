@@ -136,7 +136,7 @@ func (k *chainKeeper) noteResult(ctx context.Context, c *chain, err error) {
 	switch failedBefore := c.err != nil; {
 	case err == nil || ctx.Err() != nil:
 		c.err = nil
-	case errors.Is(err, increment.ErrEnded) || errors.Is(err, bucket.ErrDenied): // a policy may allow only whole backups
+	case errors.Is(err, increment.ErrEnded) || errors.Is(err, bucket.ErrDenied) && c.end.Number == 0: // a policy may allow only whole backups
 		c.isEnded, c.err = true, nil
 		k.config.Logger.Info("a chain of increments ends", "backup", c.base.name, "reason", err)
 	case isFlaw(err):

@@ -128,7 +128,7 @@ func testABrokenOrLongChainIsReplaced(t *testing.T, b *bucketTest) {
 
 	second := b.save(1)
 	chain := increment.Beside(second.File)
-	b.waitFor("its increment", func(Status) bool { return !isGone(entry{path: chain.Path(1)}) })
+	b.waitFor("its increment", func(s Status) bool { return s.Increments.Count == 1 })
 	i, err := chain.Read(t.Context(), 1)
 	forged, _ := increment.Encode(i.Header, []byte("forged"), func([sha256.Size]byte) ([]byte, error) { return i.Tag, nil })
 	must(t, errors.Join(err, os.WriteFile(chain.Path(1), forged, 0o600)))

@@ -86,9 +86,9 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 	} else if len(states) == 0 {
 		return newest, skipped, fmt.Errorf("%w from before %s", errNoBackup, before.UTC().Format(time.RFC3339))
 	}
-	states = withoutNeedlessDamage(states)
+	states, damaged := withoutNeedlessDamage(states)
 	newest, broken := furthest(ctx, place, states, before)
-	skipped = append(skipped, broken...)
+	skipped = slices.Concat(skipped, broken, slices.DeleteFunc(damaged, func(b Backup) bool { return b.Manifest.Index <= newest.Manifest.Index }))
 	if rivals := rivalsOf(newest, states); len(rivals) > 0 {
 		return Backup{}, skipped, &HistoriesError{append(rivals, newest), place.URL}
 	}
@@ -102,14 +102,20 @@ func NewestOf(ctx context.Context, place increment.Place, all []Backup, before t
 	return newest, skipped, nil
 }
 
-// withoutNeedlessDamage drops the backups with damaged keys that have no more keys than a good
-// chain.
-func withoutNeedlessDamage(states []Backup) []Backup {
-	return slices.DeleteFunc(slices.Clone(states), func(b Backup) bool {
-		return strings.Contains(path.Base(b.Key), "damaged") && b.base == nil && slices.ContainsFunc(states, func(good Backup) bool {
+// withoutNeedlessDamage sets apart the backups with damaged keys that have as many blobs as a good
+// chain. That chain is what the status has counted.
+func withoutNeedlessDamage(states []Backup) (others, damaged []Backup) {
+	for _, b := range states {
+		if strings.Contains(path.Base(b.Key), "damaged") && b.base == nil && slices.ContainsFunc(states, func(good Backup) bool {
 			return good.base != nil && writerOf(good) == writerOf(b) && good.Manifest.Epoch == b.Manifest.Epoch && good.Manifest.KeyCounts == b.Manifest.KeyCounts
-		})
-	})
+		}) {
+			b.Err = errors.New("some of its keys are damaged. Give it as --keys-from, or name it to restore its deletions too")
+			damaged = append(damaged, b)
+		} else {
+			others = append(others, b)
+		}
+	}
+	return others, damaged
 }
 
 // furthest returns the latest state that a restore would reach. It reads the chains that it would

@@ -187,7 +187,14 @@ func (t *Taker) take(index uint64, f fsm.FoundKey) error {
 	}
 	err = t.store.TakeKey(f, fsm.KeyTaker{
 		OnAliasTaken: func(alias string) { change.Reason = fmt.Sprintf("another key has its alias %q, so use its id", alias) },
-		VersionsOf:   orchestrator.VersionsOf, Authenticate: t.authenticate, LevelOf: orchestrator.LevelOf, JoinVersions: orchestrator.JoinVersions,
+		VersionsOf:   orchestrator.VersionsOf, Authenticate: t.authenticate, LevelOf: orchestrator.LevelOf,
+		JoinVersions: func(found, own *fsm.VaultRecord) (fsm.VaultRecord, error) {
+			joined, err := orchestrator.JoinVersions(found, own)
+			if !bytes.Equal(joined.Body, found.Body) {
+				change.Reason = "both histories have changed it, so it has got only the versions: run `tumbler key sync` for it"
+			}
+			return joined, err
+		},
 		Retag: func(before []byte, tag fsm.AuthTag, after []byte) (fsm.AuthTag, error) {
 			return t.retag(view.RecordKeyBlobs(), before, tag, after)
 		},

@@ -84,7 +84,6 @@ func newWorld(t *testing.T, seed uint64) *world {
 
 // configure lets the recovery node save changes and delete backups as early as a node can.
 func (w *world) configure(c *harness.Cluster) {
-	harness.DefaultElections(c)
 	harness.Configuration("keys: {enable_after: 1ms, restore_after: 1ms, purge_after: 1ms}")(c)
 	b := w.server.Proxied
 	c.ReplaceFile("node-2/node.yaml", c.ReadFile("node-2/node.yaml")+fmt.Sprintf("\nbackup: {every: 24h, keep: 1, to: backups, new_keys_within: 1s, "+
@@ -178,7 +177,7 @@ func (w *world) waitForPromise() {
 // nextSecond waits for a new second, and returns its start. Backups are dated in seconds, by a
 // clock that may differ a little from that of the test.
 func (w *world) nextSecond() time.Time {
-	const slack = 200 * time.Millisecond
+	const slack = time.Second
 	next := time.Now().Add(time.Second + slack).Truncate(time.Second)
 	time.Sleep(time.Until(next) + slack)
 	return next

@@ -21,6 +21,9 @@ func changeTables(t *testing.T, dataDir string, change func(table []byte)) {
 	for _, path := range paths {
 		table, err := os.ReadFile(path)
 		require.NoError(t, err)
+		if len(table) < 64 { // a kill has left it unfinished
+			continue
+		}
 		change(table)
 		require.NoError(t, os.WriteFile(path, table, 0o600))
 	}

@@ -31,6 +31,7 @@ func TestOnlyABackupThatCanBeRestoredCounts(t *testing.T) {
 	}
 	addKey := func() *harness.Keys {
 		before, keys := last.Keys, c.MustCreateKeys(1)
+		waitUntilSaved(t, c)
 		last = s.waitFor("a backup of the key", func(b client.NodeBackups) bool { return b.Keys > before })
 		return keys
 	}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -45,7 +46,8 @@ func TestAllDisksAreLost(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	loaded := make(chan []wrappedData, 1)
-	go func() { loaded <- addKeysAndVersions(ctx, c.KMS(), keys) }()
+	var begun atomic.Int64
+	go func() { loaded <- addKeysAndVersions(ctx, c.KMS(), keys, &begun) }()
 	// The loss comes after some increments under load, and in the long form shortly before the next
 	// one.
 	var saved, disabledBy time.Time
@@ -61,7 +63,7 @@ func TestAllDisksAreLost(t *testing.T) {
 		saved, copies[status.Backups[0].Bucket.Index] = u.Since, true
 		disabledBy = asked.Add(-time.Duration(u.ChangesAgeSeconds+2) * time.Second)
 		worst = max(worst, time.Since(saved))
-		return len(copies) >= 4 && (!isLong || len(copies) >= 12 && time.Since(saved) > within/2), fmt.Sprint(len(copies), " copies")
+		return begun.Load() != 0 && saved.Unix() > begun.Load() && len(copies) >= 4 && (!isLong || len(copies) >= 12 && time.Since(saved) > within/2), fmt.Sprint(len(copies), " copies")
 	})
 	lostAt := time.Now()
 	c.Kill(c.All()...)
@@ -141,8 +143,8 @@ type wrappedData struct {
 }
 
 // addKeysAndVersions creates keys and rotates old ones in turn, until ctx ends. It disables
-// some of the new ones.
-func addKeysAndVersions(ctx context.Context, program *client.KMS, old *harness.Keys) (written []wrappedData) {
+// some of the new ones. begun gets the second by which it has done each of that.
+func addKeysAndVersions(ctx context.Context, program *client.KMS, old *harness.Keys, begun *atomic.Int64) (written []wrappedData) {
 	for i := 0; ctx.Err() == nil; i++ {
 		var id string
 		var err error
@@ -161,6 +163,7 @@ func addKeysAndVersions(ctx context.Context, program *client.KMS, old *harness.K
 					written = append(written, wrappedData{id, wrapped.Ciphertext, wrapped.Plaintext, at, isVersion, false})
 				} else if program.Disable(ctx, id) == nil {
 					written = append(written, wrappedData{id, wrapped.Ciphertext, nil, time.Now(), false, true})
+					begun.CompareAndSwap(0, time.Now().Unix())
 				}
 			}
 		}
@@ -181,10 +184,10 @@ func waitForUnsaved(t *testing.T, c *harness.Cluster, inNoBackup, inNoBucket uin
 	})
 }
 
-// testUnsavedKeysAreCounted makes keys while the increments hang, and then while the bucket is
+// testUnsavedKeysAreCounted makes keys while the backups hang, and then while the bucket is
 // full.
 func testUnsavedKeysAreCounted(t *testing.T, c *harness.Cluster, server *s3server.Server) {
-	release := c.BlockAtFailpoint("before-increment-write", 3)
+	release, releaseWhole := c.BlockAtFailpoint("before-increment-write", 3), c.BlockAtFailpoint("before-backup-rename", 3)
 	server.Refuse(http.MethodPut, http.StatusInsufficientStorage, "QuotaExceeded")
 	c.MustRun("kms", "key", "rotate", c.MustCreateKeys(2).ID(0))
 	for _, line := range []string{ // a KEK, two versions of a managed key, and two of its root key in the keystore
@@ -200,6 +203,7 @@ func testUnsavedKeysAreCounted(t *testing.T, c *harness.Cluster, server *s3serve
 	c.Kill(3) // after its start the node must find out that its last backup lacks keys
 	c.WaitForOutput("some keys are in no backup (8, since", "cluster", "status", "--address", c.Node(1).Address())
 	release()
+	releaseWhole()
 	c.Start(3)
 	c.WaitForOutput("Keys in no backup: none", "cluster", "status")
 	c.WaitForOutput("free some space in the bucket", "cluster", "status")
