@@ -29,6 +29,7 @@ func TestEveryFieldOfAnOrderIsShown(t *testing.T) {
 		},
 		Administrators: order.Digest{6}, Policy: order.Restricted, Commit: order.Automatic, Activate: order.Automatic, RetiredKey: order.Keep,
 		NotAfter: time.Unix(1_900_000_000, 0).UTC(), Retired: []masterkey.Pattern{masterkey.PatternOf([]byte("retired"))},
+		RestorePoint: &order.RestorePoint{Increments: 1, Last: order.Digest{7}, Time: time.Unix(1, 0), KnownUntil: time.Unix(2, 0), UndoneCount: 1, Undone: []string{"a purge"}},
 	}
 	words := func(o order.Order) string {
 		var b strings.Builder
@@ -77,6 +78,12 @@ func changeEach(t *testing.T, v reflect.Value, name string, check func(field str
 		v.Set(reflect.ValueOf(time.Unix(1_900_000_001, 0).UTC()))
 		check(name)
 		v.Set(reflect.ValueOf(was))
+	case v.Kind() == reflect.Pointer:
+		changeEach(t, v.Elem(), name, check)
+	case v.Kind() == reflect.String:
+		v.SetString("x" + v.String())
+		check(name)
+		v.SetString(v.String()[1:])
 	case v.Kind() == reflect.Struct:
 		for n := range v.NumField() {
 			changeEach(t, v.Field(n), name+"."+v.Type().Field(n).Name, check)

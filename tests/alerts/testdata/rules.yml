@@ -352,6 +352,23 @@ tests:
         eval_time: 15m
         exp_samples: [{labels: '{instance="a"}', value: 1}]
 
+  - name: node a has a backup of another history and an unsaved deletion, and node b cannot check an old backup
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_backup_findings{job="t", instance="a", kind="other_history"}', values: 1x20}
+      - {series: 'tumbler_backup_findings{job="t", instance="b", kind="damaged"}', values: 0x20}
+      - {series: 'tumbler_backup_findings{job="t", instance="b", kind="unchecked"}', values: 1x20}
+      - {series: 'tumbler_unsaved_keys_age_seconds{job="t", instance="a", place="any"}', values: 0x20}
+      - {series: 'tumbler_unsaved_changes_age_seconds{job="t", instance="a", place="any"}', values: 0+60x20}
+      - {series: 'tumbler_unsaved_keys_max_age_seconds{job="t", instance="a", place="any"}', values: 10x20}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="TumblerBackupNeedsAttention", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+      - expr: count by (job) (ALERTS{alertname="TumblerKeysUnsaved", alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{job="t"}', value: 1}]
+
   - name: a master key passes its limit after 10 minutes, one has no limit, and one node is cut off
     interval: 1m
     input_series:
