@@ -19,7 +19,7 @@ import (
 )
 
 // A chain is long when it has maxChainLength increments, or as many bytes as its backup and at
-// least minChainSize. Its restore then takes about twice as long as that of the backup.
+// least minChainSize. That limits the space of a chain, and the time of its restore.
 const maxChainLength, minChainSize = 4096, 16 << 20
 
 // chainKeeper writes the increments of the newest backup in one place, and looks after the other

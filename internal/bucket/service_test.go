@@ -17,6 +17,7 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/bucket"
+	"tumbler/internal/increment"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/s3server"
 )
@@ -299,4 +300,12 @@ func testObjectLock(t *testing.T, s service) {
 	s.mustSkip(t, keys[1], keys[2], bucket.ErrHidden)
 	require.NoError(t, s.Delete(t.Context(), keys[1]))
 	s.mustSkip(t, "", keys[2], bucket.ErrHidden)
+
+	t.Run("IncrementOfAnotherNode", func(t *testing.T) {
+		keys := s.store(t, made{"a", 1, 10, -1e8}, made{"b", 1, 20, -1e8}) // long before the upload
+		hidden := increment.Beside(keys[0]).Path(1)
+		require.NoError(t, s.Write(t.Context(), hidden, []byte("changes")))
+		require.NoError(t, s.Delete(t.Context(), hidden))
+		s.mustSkip(t, keys[1], hidden, bucket.ErrHidden)
+	})
 }
