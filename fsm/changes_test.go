@@ -74,18 +74,18 @@ func TestChangesLeadToTheSameState(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"key " + ID{2}.String() + ` "" was purged`, "key " + ID{3}.String() + ` "" was deleted`}, undone)
 
-	w.mustPropose(w.order(order.Rotate, nil))
-	w.advanceTo(StateLoading)
-	follow(restored) // with envelopes, which a range removes later
-	w.advanceTo(StateRewrapping)
-	w.createKey(31)
-	follow(restored)
-	w.mustPropose(w.cancelOrder())
-	w.advanceTo(StateCancelled)
-	follow(restored)
+	for i, state := range []RotationState{StateLoading, StateRewrapping} { // a cancel removes envelopes and blobs as ranges
+		w.mustPropose(w.order(order.Rotate, nil))
+		w.advanceTo(state)
+		w.createKey(31 + byte(i))
+		follow(restored)
+		w.mustPropose(w.cancelOrder())
+		w.advanceTo(StateCancelled)
+		follow(restored)
+		w.registerAll()
+	}
 	follow(first)
 
-	w.registerAll()
 	w.mustPropose(w.order(order.Rotate, nil))
 	w.advanceTo(StateRewrapping)
 	w.rewrap(1, 2)
