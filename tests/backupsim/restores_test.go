@@ -99,7 +99,7 @@ var (
 	candidate   = regexp.MustCompile(`(s3://\S+)\s+made\s+(\S+),\s+incarnation\s+(\d+)`)
 	incarnation = regexp.MustCompile(`--incarnation\s+(\d+)\s+or\s+higher`)
 	// takenFact matches the facts that --keys-from may add.
-	takenFact = regexp.MustCompile(`^(root key|managed key|KMIP object|token )`)
+	takenFact = regexp.MustCompile(`^(root key|managed key|KMIP object)`)
 )
 
 // restore restores the recovery node of a cluster. If the command finds several histories, restore
@@ -156,9 +156,7 @@ func (w *world) mustRestore(c *harness.Cluster, with secrets, allowed []moment, 
 	for i, m := range allowed {
 		missing, surplus := without(m.facts, got), without(got, m.facts)
 		if len(keysFrom) > 0 {
-			surplus = slices.DeleteFunc(surplus, func(fact string) bool { // the restore must name each token that it takes
-				return w.mayBeTaken(fact) && (!strings.HasPrefix(fact, "token ") || strings.Contains(out, fact))
-			})
+			surplus = slices.DeleteFunc(surplus, w.mayBeTaken)
 		}
 		if len(missing)+len(surplus) == 0 {
 			w.logf("the restored cluster has all saved changes, and %d of %d later ones", i, len(allowed)-1)
