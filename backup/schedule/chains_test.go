@@ -108,6 +108,10 @@ func testAChainOfAnotherHistoryStays(t *testing.T, b *bucketTest) {
 	replaced := b.save(1)
 	b.save(100)
 	b.waitForBackupAfter(replaced)
+	// If the next backup were deleted before that, this one would stay as one of the two newest.
+	b.waitFor("the verdicts about its chains", func(Status) bool {
+		return b.inDirectory.mayDelete(path.Base(replaced.File)) && b.inBucket.mayDelete(path.Base(replaced.File))
+	})
 	b.save(100)
 	b.waitFor("a deletion", func(Status) bool {
 		return isGone(entry{path: replaced.File}) && !slices.Contains(b.objects(), path.Base(replaced.File))
