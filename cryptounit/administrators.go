@@ -2,6 +2,7 @@ package cryptounit
 
 import (
 	"slices"
+	"time"
 
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
@@ -122,7 +123,7 @@ func (c *content) verifyOneStepOrder(signed order.SignedOrder, kind order.Kind) 
 // present generation.
 func (u *Unit) ClearCurrent(approval order.SignedApproval) error {
 	return u.update(func(c *content) (err error) {
-		if err := c.verifyApproval(&approval, order.StepClearCurrent); err != nil {
+		if err := c.verifyApproval(&approval, order.StepClearCurrent, u.now); err != nil {
 			return err
 		}
 		c.Registers, err = c.Registers.ClearCurrent()
@@ -137,7 +138,7 @@ func (u *Unit) ClearCurrent(approval order.SignedApproval) error {
 func (u *Unit) Zeroize(approval *order.SignedApproval) error {
 	return u.update(func(c *content) error {
 		if approval != nil {
-			if err := c.verifyApproval(approval, order.StepZeroize); err != nil {
+			if err := c.verifyApproval(approval, order.StepZeroize, u.now); err != nil {
 				return err
 			}
 		} else if _, err := c.decodeAdministrators(); err == nil {
@@ -155,7 +156,7 @@ func (u *Unit) Zeroize(approval *order.SignedApproval) error {
 
 // verifyApproval returns an error unless a quorum approved the step for this unit and its present
 // generation.
-func (c *content) verifyApproval(signed *order.SignedApproval, step order.Step) error {
+func (c *content) verifyApproval(signed *order.SignedApproval, step order.Step, now func() time.Time) error {
 	list, err := c.decodeAdministrators()
 	if err != nil {
 		return err
@@ -163,6 +164,9 @@ func (c *content) verifyApproval(signed *order.SignedApproval, step order.Step) 
 	a, err := signed.Verify(list)
 	if err != nil {
 		return err
+	}
+	if a.HasExpired(now()) {
+		return errorf(ErrOrderExpired, "the approval was valid until %v", a.NotAfter)
 	}
 	if a.Step != step || a.Unit != c.publicIdentity || a.Generation != c.Generation {
 		return errorf(ErrOrderForeign, "the approval is for the step %v of unit %v at generation %d, not for %v of unit %v at generation %d",

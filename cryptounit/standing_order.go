@@ -38,6 +38,9 @@ func (u *Unit) SetStandingOrder(signed order.SignedOrder) error {
 	return u.applyOrder(signed, order.Standing, applied, func(c *content, o *order.Order) error {
 		if c.Standing.Digest.IsZero() {
 			c.Standing.Since = u.ownClock().UnixNano()
+			if !o.Since.IsZero() { // a new unit must not delay the rotation that is due
+				c.Standing.Since = min(c.Standing.Since, o.Since.UnixNano())
+			}
 		}
 		c.Standing = standingOrder{Digest: signed.Digest(), Units: identitiesOf(o),
 			Since: c.Standing.Since, Rotated: c.Standing.Rotated}

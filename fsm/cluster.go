@@ -17,7 +17,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 10
+const FeatureLevel = 11
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -44,6 +44,9 @@ const AuthorityLevel = 9
 
 // IncrementLevel is the feature level from which backups have increments.
 const IncrementLevel = 10
+
+// ProposalLevel is the feature level from which the cluster collects signatures.
+const ProposalLevel = 11
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
@@ -132,6 +135,9 @@ func neededLevel(c Command) uint32 {
 			return RetirementLevel
 		}
 	}
+	if hasExpiringApproval(c) {
+		return ProposalLevel
+	}
 	if hasAuthorityFields(c) {
 		return AuthorityLevel
 	}
@@ -145,6 +151,25 @@ func neededLevel(c Command) uint32 {
 		return MechanismLevel
 	}
 	return typeOf(c).level
+}
+
+// hasExpiringApproval reports whether a command has an approval that needs ProposalLevel.
+func hasExpiringApproval(command Command) bool {
+	var der []byte
+	switch c := command.(type) {
+	case *SubmitApproval:
+		der = c.Approval
+	case *ClearCurrent:
+		der = c.Approval
+	default:
+		return false
+	}
+	signed, err := order.DecodeSignedApproval(der)
+	if err != nil {
+		return false
+	}
+	a, err := order.DecodeApproval(signed.Approval)
+	return err == nil && !a.NotAfter.IsZero()
 }
 
 // hasAuthorityFields reports whether a command of an earlier level needs AuthorityLevel.

@@ -78,6 +78,9 @@ var commandTypes = [...]commandType{
 	60: {command: &CountBridgeFailures{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 	61: {command: &SetDataKeyLimit{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 	62: {command: &TakeKey{}, level: IncrementLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs},
+	63: {command: &PutProposal{}, level: ProposalLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, audit: noIDs},
+	64: {command: &EndProposal{}, level: ProposalLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
+	65: {command: &NoteProposal{}, level: ProposalLevel, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

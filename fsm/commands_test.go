@@ -136,6 +136,9 @@ func sampleCommands() []sample {
 			Find:     Find{ID: id, Key: &Key{ID: id}, Version: &KeyVersion{Number: 2}, Record: &VaultRecord{ID: id}, DataKey: &DataKey{Key: id}, Material: []Material{{ID: id}}},
 			Position: IntakePosition{digest, 123}, Previous: Digest{124}, ExpectedRevision: 125, InstanceRevision: 126, Tag: AuthTag{127}, At: 128,
 		}},
+		{"", &PutProposal{Messages: [][]byte{{129}}, Administrators: []byte{130}, At: 131, By: "b"}},
+		{"", &EndProposal{ID: digest, At: 132, By: "b", Submitted: true, OnlyIfDue: true}},
+		{"", &NoteProposal{ID: digest, Problem: "p"}},
 	}
 }
 

@@ -163,6 +163,11 @@ var (
 	ErrTooManyBridges = newError(191, "the instance has too many bridges")
 
 	ErrKeyInUse = newError(200, "a KMIP adapter needs the key, or one of its old versions")
+
+	ErrProposalUnknown  = newError(210, "no such proposal")
+	ErrProposalEnded    = newError(211, "the proposal has ended")
+	ErrTooManyProposals = newError(212, "too many proposals are open")
+	ErrOrderSequence    = newError(213, "the order before this one is not complete")
 )
 
 // Errors of Store and View. They are not results of commands.

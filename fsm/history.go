@@ -1,6 +1,13 @@
 package fsm
 
-import "github.com/cockroachdb/pebble/v2"
+import (
+	"cmp"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"tumbler/cryptounit/order"
+)
 
 // EachRotation calls more for each init, rotation and recovery, the newest first, until it returns
 // false. Under a standing order there can be tens of thousands.
@@ -41,4 +48,18 @@ func (v *View) RotationOf(digest Digest) (r Rotation, err error) {
 		return Rotation{}, ErrNotFound
 	}
 	return r, err
+}
+
+// OrdersOfKinds returns the accepted orders of some kinds, by number. It reads all orders.
+func (v *View) OrdersOfKinds(kinds ...order.Kind) (found []OrderRecord, err error) {
+	err = scanPrefix(v.snap.get(), dbKey(prefixOrder), func(_, value []byte) (bool, error) {
+		var r OrderRecord
+		err := decMode.Unmarshal(value, &r)
+		if slices.ContainsFunc(kinds, func(k order.Kind) bool { return k.String() == r.Kind }) {
+			found = append(found, r)
+		}
+		return true, err
+	})
+	slices.SortFunc(found, func(a, b OrderRecord) int { return cmp.Compare(a.Number, b.Number) })
+	return found, err
 }

@@ -57,12 +57,14 @@ const (
 	RotationStalled       NotificationKind = 18 // see ReportStall
 	RotationWaiting       NotificationKind = 19 // for key parts or signatures
 	KeyWearing            NotificationKind = 20 // see EncryptionLimit. Keys has the number of messages
+	SignaturesNeeded      NotificationKind = 21 // Order is the ID of a proposal
+	ProposalEnded         NotificationKind = 22 // likewise; it was not carried out
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
 	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync",
 	"cleanup-complete", "standing-order-started", "standing-order-ended", "standing-rotation-stuck",
-	"rotation-stalled", "rotation-waiting", "key-wearing"}
+	"rotation-stalled", "rotation-waiting", "key-wearing", "signatures-needed", "proposal-ended"}
 
 func (k NotificationKind) String() string {
 	if int(k) < len(notificationNames) {

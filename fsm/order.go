@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -34,7 +35,7 @@ func (c *SubmitOrder) apply(t *tx) error {
 	if known, err := t.exists(dbKey(prefixOrder, digest[:])); err != nil || known {
 		return err
 	}
-	if err := t.checkOrder(o, c.At); err != nil {
+	if err := cmp.Or(t.control.checkOrder(o, c.At), t.checkSequence(o)); err != nil {
 		return err
 	}
 	switch o.Kind {
@@ -62,8 +63,8 @@ func (c *SubmitOrder) apply(t *tx) error {
 	if err != nil {
 		return err
 	}
-	if endsStandingOrder(o) {
-		t.endStandingOrder(digest, c.At)
+	if err := t.updateStandingOrder(o, digest, c.At); err != nil {
+		return err
 	}
 	if cluster := t.mutableCluster(); o.Kind == order.Cancel {
 		cluster.LastOrder++ // one administrator alone can sign a cancel: a very high number in it must not make all later orders invalid
@@ -89,8 +90,8 @@ func decodeOrder(der []byte) (*order.Order, Digest, error) {
 // checkOrder makes the checks for orders of all kinds. The leader checks signatures
 // (reconcile.ProposalVerifier). Here every node checks that the order names the administrators of
 // the instance. So nobody gains authority by changing the disk of one node, not even of the leader.
-func (t *tx) checkOrder(o *order.Order, at Time) error {
-	cluster := &t.control.cluster
+func (c *controlState) checkOrder(o *order.Order, at Time) error {
+	cluster := &c.cluster
 	switch {
 	case o.Cluster != cluster.ID || o.Instance != cluster.Instance || o.Incarnation != uint64(cluster.Incarnation):
 		return ErrOrderCluster.with("the order names cluster %v, instance %v, incarnation %d", o.Cluster, o.Instance, o.Incarnation)

@@ -72,6 +72,7 @@ const (
 	prefixLoss      byte = 'G' // nothing → Loss
 	prefixLastTaken byte = 'Y' // nothing → IntakePosition
 
+	prefixProposal   byte = 'Z' // ProposalRecord.ID → ProposalRecord
 	prefixRevocation byte = 'C' // fingerprint of a key → Revocation
 )
 

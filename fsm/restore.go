@@ -72,6 +72,7 @@ func (t *tx) restore(c *Restoration) error {
 	t.mutableControl().units = []Unit{{Number: self.Number, Role: self.Role, Identity: self.Identity, Report: c.Report, EnrolledBy: digest}}
 	t.setGeneration(self.Number, s.Generation, c.Report)
 	t.removePrefix(dbKey(prefixToken)) // otherwise nodes could still join with old tokens
+	t.removePrefix(dbKey(prefixProposal))
 	retired := t.retiredKeysOf(self.Number, append(slices.Clip(c.Retired), s.Report.Registers.CurrentPattern), c.At)
 	cluster := t.mutableCluster()
 	cluster.Incarnation, cluster.LastOrder, cluster.Administrators, cluster.Retired = uint32(o.Subject.Incarnation), o.Number, c.Administrators, retired
@@ -99,7 +100,7 @@ func (t *tx) checkRestoration(o *order.Order, c *Restoration) error {
 	case o.Subject.Incarnation <= uint64(cluster.Incarnation) || o.Subject.Incarnation > math.MaxUint32:
 		return ErrOrderCluster.with("incarnation %d cannot follow %d", o.Subject.Incarnation, cluster.Incarnation)
 	}
-	if err := t.checkOrder(o, c.At); err != nil {
+	if err := t.control.checkOrder(o, c.At); err != nil {
 		return err
 	}
 	list, err := order.DecodeAdministrators(c.Administrators)

@@ -247,6 +247,8 @@ func (c *SubmitApproval) apply(t *tx) error {
 		return ErrOrderUnknown.with("%v is not the open order", a.Order)
 	case t.control.evidence.LatestApproval(a.Step) != nil:
 		return nil
+	case a.HasExpired(c.At.Time()):
+		return ErrOrderExpired.with("the approval was valid until %v", a.NotAfter)
 	case !r.State.Open() || r.State == StateCancelling:
 		return ErrOrderNotOpen.with("it is %v", r.State)
 	}

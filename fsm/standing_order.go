@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"tumbler/cryptounit/order"
+	"tumbler/internal/proposal"
 )
 
 // StandingOrder is the record of the last standing order, under which the master key rotates
@@ -24,6 +25,8 @@ type StandingOrder struct {
 	// EndedBy is the order that ended it, or the standing order itself if it has expired.
 	EndedBy Digest `cbor:"10,keyasint,omitzero"`
 	Ended   Time   `cbor:"11,keyasint,omitzero"`
+	// Paused says that it has ended for a change of nodes, whose signers let a new one continue it.
+	Paused bool `cbor:"20,keyasint,omitzero"`
 }
 
 // InForce reports whether there is a standing order that has not ended.
@@ -71,6 +74,9 @@ func (c Cluster) CheckSubmittable(o *order.Order) error {
 	case (o.Kind == order.Standing || o.Kind == order.EndStanding) && c.FeatureLevel < RetirementLevel:
 		return ErrFeatureLevel.with("a standing order needs level %d: finalize the upgrade with "+
 			"`tumbler cluster upgrade finalize`", RetirementLevel)
+	case (!o.After.IsZero() || !o.Since.IsZero()) && c.FeatureLevel < ProposalLevel:
+		return ErrFeatureLevel.with("consecutive orders need level %d: finalize the upgrade with "+
+			"`tumbler cluster upgrade finalize`", ProposalLevel)
 	case len(o.Retired) > 0 && c.FeatureLevel < retiredMoveLevel:
 		return ErrFeatureLevel.with("moving retired master keys needs level %d: finalize the upgrade with "+
 			"`tumbler cluster upgrade finalize`", retiredMoveLevel)
@@ -91,7 +97,7 @@ func (t *tx) beginStandingOrder(o *order.Order, digest Digest, c *SubmitOrder) e
 	if c.At > s.Until {
 		return ErrOrderExpired.with("at %v", o.Schedule.Until)
 	}
-	if previous := t.control.standing; previous.InForce() {
+	if previous := t.control.standing; previous.InForce() || !o.Since.IsZero() {
 		s.Since = previous.Since
 	}
 	t.recordOrder(o, digest, c, t.control.cluster.Administrators)
@@ -105,7 +111,7 @@ func (t *tx) beginStandingOrder(o *order.Order, digest Digest, c *SubmitOrder) e
 // rotation under the standing order, unless that has had its cutover.
 func (t *tx) applyEndStanding(o *order.Order, digest Digest, c *SubmitOrder) error {
 	s := t.control.standing
-	if !s.InForce() || o.Subject.Order != s.Order || o.Subject.OrderNumber != s.Number {
+	if !s.InForce() && !s.Paused || o.Subject.Order != s.Order || o.Subject.OrderNumber != s.Number {
 		return ErrStandingOrder.with("order %d is not in force", o.Subject.OrderNumber)
 	}
 	t.recordOrder(o, digest, c, t.control.cluster.Administrators)
@@ -116,16 +122,38 @@ func (t *tx) applyEndStanding(o *order.Order, digest Digest, c *SubmitOrder) err
 	return t.cancelDerived(c.At)
 }
 
-// endsStandingOrder reports whether an order changes what a standing order was signed for.
-func endsStandingOrder(o *order.Order) bool {
-	return o.RetiredKey == order.AfterBreakIn ||
-		slices.Contains([]order.Kind{order.Enroll, order.Unenroll, order.ChangeAdministrators}, o.Kind)
+// updateStandingOrder ends the standing order if an accepted order requires that.
+func (t *tx) updateStandingOrder(o *order.Order, digest Digest, at Time) error {
+	if !proposal.EndsStandingOrder(o) {
+		return nil
+	}
+	isContinued, err := t.isContinued(digest, at)
+	if s := t.control.standing; !isContinued {
+		t.endStandingOrder(digest, at)
+	} else if s.InForce() {
+		s.EndedBy, s.Ended, s.Paused = digest, at, true
+		t.setStandingOrder(s)
+	}
+	return err
+}
+
+// checkContinued returns an error if o continues a standing order that has ended for good, or that
+// has another schedule.
+func (c *controlState) checkContinued(o *order.Order) error {
+	switch s := c.standing; {
+	case o.Since.IsZero():
+	case !s.InForce() && !s.Paused:
+		return ErrStandingOrder.with("order %d has ended, and cannot be continued", s.Number)
+	case o.Schedule.Seconds != s.Seconds || o.Schedule.Keep != s.Keep || TimeOf(o.Schedule.Until) != s.Until || TimeOf(o.Since) > s.Since:
+		return ErrStandingOrder.with("order %d has another schedule", s.Number)
+	}
+	return nil
 }
 
 // endStandingOrder ends the standing order, if one is in force. by becomes StandingOrder.EndedBy.
 func (t *tx) endStandingOrder(by Digest, at Time) {
-	if s := t.control.standing; s.InForce() {
-		s.EndedBy, s.Ended = by, at
+	if s := t.control.standing; s.InForce() || s.Paused {
+		s.EndedBy, s.Ended, s.Paused = by, at, false
 		t.setStandingOrder(s)
 		t.addNotification(Notification{At: at, Kind: StandingOrderEnded, Order: by, OrderNumber: s.Number})
 	}
@@ -135,7 +163,7 @@ func (t *tx) endStandingOrder(by Digest, at Time) {
 // also drops the retired keys that each unit erases when it activates.
 func (t *tx) noteStandingCutover(o *order.Order, at Time) {
 	s := t.control.standing
-	if !s.InForce() {
+	if !s.InForce() && !s.Paused {
 		return
 	}
 	s.Since, s.Failures, s.Failed = at, 0, 0

@@ -26,6 +26,7 @@ func (n *Node) newAdminBackend() admin.Backend {
 		KeptBackups: n.keptBackups,
 		Rescue:      n.rescue,
 		TakeKeys:    n.takeKeys,
+		PlanJoin:    n.planJoin,
 		Findings:    n.lastFindings,
 		AuditLogs:   auditLogs{n},
 
@@ -100,6 +101,7 @@ func (n adminBackend) Status() client.NodeStatus {
 		Ready: reason == "", NotReady: reason, Joining: n.joiningReason() != "", Stale: n.isStale(),
 		AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
 		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.DroppedLines(), ErasesKeys: new(ErasesKeys()),
+		Fingerprint: n.unit.Status().Identity.String(), Instance: n.config.Instance,
 	}
 }
 

@@ -16,7 +16,7 @@ import (
 // changes, and the last ones before a disaster are worth saving.
 type incrementSource struct{ *Node }
 
-func (n incrementSource) withView(use func(*fsm.View) error) error {
+func (n *Node) withView(use func(*fsm.View) error) error {
 	view, err := n.store.View()
 	if err != nil {
 		return err
@@ -25,7 +25,7 @@ func (n incrementSource) withView(use func(*fsm.View) error) error {
 	return use(view)
 }
 
-func (n incrementSource) holds(condition func(*fsm.View) bool) (holds bool) {
+func (n *Node) holds(condition func(*fsm.View) bool) (holds bool) {
 	return n.withView(func(v *fsm.View) error { holds = condition(v); return nil }) == nil && holds
 }
 

@@ -3,12 +3,14 @@ package node
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"tumbler/api/admin"
@@ -35,6 +37,8 @@ type JoinPlan struct {
 	Expires time.Time   `json:"expires"`          // after this time the node does not create the cluster, and the tokens are not valid
 	Token   string      `json:"token,omitempty"`  // join token, unless the node creates the cluster
 	Create  *NewCluster `json:"create,omitempty"` // not nil if the node creates the cluster
+	// AfterOrder says that the cluster admits the node only after administrators have signed for it.
+	AfterOrder bool `json:"after_order,omitempty"`
 }
 
 // NewCluster has the first API key and the first join tokens of a cluster, without their secrets.
@@ -145,8 +149,9 @@ func (n *Node) join(ctx context.Context, address, token string) error {
 
 // joinProblem says why a node that follows a JoinPlan is not a member yet.
 type joinProblem struct {
-	reason   string
-	rejected bool // waiting alone does not help
+	reason     string
+	rejected   bool // waiting alone does not help
+	needsOrder bool // see JoinPlan.AfterOrder
 }
 
 const (
@@ -155,6 +160,28 @@ const (
 )
 
 var errJoinPlan = errors.New("cannot use the file")
+
+// planJoin gives the node a JoinPlan while it runs.
+func (n *Node) planJoin(in client.JoinPlan) error {
+	plan := JoinPlan{Peers: in.Members, Token: in.Token, AfterOrder: true}
+	data, err := json.Marshal(plan)
+	if err == nil {
+		err = durable.Replace(filepath.Join(n.config.DataDir, JoinPlanFile), data)
+	}
+	if err == nil {
+		n.joinPlan.Store(&plan)
+	}
+	return err
+}
+
+// followJoinPlans calls followJoinPlan at the start, and until the node is a member.
+func (n *Node) followJoinPlans(ctx context.Context) {
+	for n.followJoinPlan(ctx); !n.caughtUp.Load() && sleep(ctx, joinRetryInterval); {
+		if n.joinPlan.Load() != nil {
+			n.followJoinPlan(ctx)
+		}
+	}
+}
 
 // followJoinPlan makes this node a member, if data_dir has a JoinPlan. It also tries again after a
 // rejection, because an operator may remove the cause.
@@ -174,11 +201,16 @@ func (n *Node) followJoinPlan(ctx context.Context) {
 	}
 	n.joinProblem.Store(&joinProblem{reason: "the node is looking for its cluster"})
 	defer n.joinProblem.Store(nil)
-	attempt := n.joinAsPlanned
-	if plan.Create != nil {
-		attempt = n.createAsPlanned
+	attempt := func() *joinProblem {
+		if newer := n.joinPlan.Swap(nil); newer != nil {
+			plan = *newer
+		}
+		if plan.Create != nil {
+			return n.createAsPlanned(ctx, plan)
+		}
+		return n.joinAsPlanned(ctx, plan)
 	}
-	for problem := attempt(ctx, plan); problem != nil; problem = attempt(ctx, plan) {
+	for problem := attempt(); problem != nil; problem = attempt() {
 		if previous := n.joinProblem.Swap(problem); *previous != *problem && ctx.Err() == nil {
 			n.log.Warn("the node is not a member yet, and keeps trying", "reason", problem.reason)
 		}
@@ -239,13 +271,15 @@ func (n *Node) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
 			call.Detail = "through " + address
 			_ = call.End(audit.Done, "") // the node is a member nevertheless, and the audit log reports its own failure
 			return nil
+		case plan.AfterOrder && (strings.Contains(err.Error(), fsm.ErrIdentityChanged.Error()) || strings.Contains(err.Error(), fsm.ErrUnitUnenrolled.Error())):
+			return &joinProblem{needsOrder: true, reason: "the node joins when administrators have signed that it replaces the old one (`tumbler tke order list`)"}
 		case !errors.Is(err, cluster.ErrSeed) && !errors.Is(err, errJoinStalled):
 			return &joinProblem{rejected: true, reason: "cannot join the cluster: " + err.Error()}
 		case first == nil:
 			first = err
 		}
 	}
-	return &joinProblem{reason: "waiting for a member of the cluster to answer: set up the first node, and check that this one can reach it (" + first.Error() + ")"}
+	return &joinProblem{needsOrder: plan.AfterOrder, reason: "waiting for a member of the cluster to answer: set up the first node, and check that this one can reach it (" + first.Error() + ")"}
 }
 
 var errJoinStalled = errors.New("the join makes no progress")
@@ -308,10 +342,11 @@ const SetupPath = "/setup"
 // SetupStatus is what `tumbler setup` asks the node on its machine.
 type SetupStatus struct {
 	Number      uint32 `json:"number"`
-	Fingerprint string `json:"fingerprint"`         // of the crypto unit
-	Member      bool   `json:"member"`              // the node belongs to a cluster, and has caught up with it
-	Rejected    bool   `json:"rejected,omitempty"`  // the node does not become a member unless an operator does what NotReady says
-	NotReady    string `json:"not_ready,omitempty"` // why the node does not do its work
+	Fingerprint string `json:"fingerprint"`           // of the crypto unit
+	Member      bool   `json:"member"`                // the node belongs to a cluster, and has caught up with it
+	Rejected    bool   `json:"rejected,omitempty"`    // the node does not become a member unless an operator does what NotReady says
+	NeedsOrder  bool   `json:"needs_order,omitempty"` // see JoinPlan.AfterOrder
+	NotReady    string `json:"not_ready,omitempty"`   // why the node does not do its work
 }
 
 func (n *Node) serveSetupStatus(w http.ResponseWriter, r *http.Request) {
@@ -322,6 +357,7 @@ func (n *Node) serveSetupStatus(w http.ResponseWriter, r *http.Request) {
 	problem := n.joinProblem.Load()
 	status := SetupStatus{Number: n.config.Number, Fingerprint: n.unit.Status().Identity.String(), Member: n.caughtUp.Load() && problem == nil}
 	status.NotReady = n.notReadyReason()
+	status.NeedsOrder = problem != nil && problem.needsOrder
 	status.Rejected = problem != nil && problem.rejected && status.NotReady == problem.reason
 	writeJSON(w, http.StatusOK, status)
 }

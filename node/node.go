@@ -93,6 +93,7 @@ type Node struct {
 	sealedSince          atomic.Uint64 // see schedule.Judge.Present
 	datingBackup         sync.Mutex    // keeps the times of backups and increments in the order of their states
 
+	joinPlan       atomic.Pointer[JoinPlan]       // the newest one
 	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once
 	reconciled     atomic.Bool                    // the unit has nothing left to do
@@ -323,7 +324,7 @@ func (n *Node) serve(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, n.close())
 	}
-	for _, run := range []func(context.Context){n.followJoinPlan, n.start, n.peers.run, n.watchRemoval, n.logNextSteps, n.stopOnSignal, n.watchCredentials, n.runBackups} {
+	for _, run := range []func(context.Context){n.followJoinPlans, n.start, n.peers.run, n.watchRemoval, n.logNextSteps, n.stopOnSignal, n.watchCredentials, n.runBackups} {
 		n.work.Go(func() { run(ctx) })
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API,
@@ -439,7 +440,7 @@ func (n *Node) start(ctx context.Context) {
 	for _, run := range []func(context.Context){
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
 		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder, n.countStuckKeys, n.watchFindings, n.watchSetAside, n.maintainKMIP,
+		n.followStandingOrder, n.followProposals, n.countStuckKeys, n.watchFindings, n.watchSetAside, n.maintainKMIP,
 	} {
 		n.work.Go(func() { run(ctx) })
 	}

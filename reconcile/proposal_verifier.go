@@ -12,6 +12,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/proposal"
 )
 
 // ProposalVerifier checks the signatures and times in a command, on the leader, before the command
@@ -92,6 +93,8 @@ func (v *ProposalVerifier) checkSignatures(command fsm.Command) error {
 		return checkStatementSignature(c.Statement)
 	case *fsm.RegisterUnit:
 		return checkStatementSignature(c.Report)
+	case *fsm.PutProposal:
+		return checkProposalSignatures(c)
 	}
 	view, err := v.Store.View()
 	if err != nil {
@@ -120,6 +123,20 @@ func checkStatementSignature(der []byte) error {
 		return commandError(fsm.ErrStatementMalformed, "%v", err)
 	}
 	if _, err := signed.Verify(signed.Identity); err != nil {
+		return commandError(fsm.ErrSignature, "%v", err)
+	}
+	return nil
+}
+
+// checkProposalSignatures returns an error unless administrators of the command's list have made
+// every signature. The state compares that list with its own.
+func checkProposalSignatures(c *fsm.PutProposal) error {
+	p, err := proposal.Decode(c.Messages)
+	list, listErr := order.DecodeAdministrators(c.Administrators)
+	if err := errors.Join(err, listErr); err != nil {
+		return commandError(fsm.ErrOrderMalformed, "%v", err)
+	}
+	if err := p.Verify(list); err != nil {
 		return commandError(fsm.ErrSignature, "%v", err)
 	}
 	return nil

@@ -142,6 +142,8 @@ func auditDetail(entry *audit.Call, value any) string {
 			return recordAdministrators(entry, o.Subject.Administrators) + ", " + what
 		}
 		return what
+	case client.ProposeRequest:
+		return proposalDetail(entry, v.Messages)
 	case client.SetAdministratorsRequest:
 		return recordAdministrators(entry, v.Administrators)
 	case client.ZeroizeRequest:

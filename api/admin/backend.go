@@ -165,6 +165,9 @@ type Backend struct {
 	// TakeKeys verifies a batch of keys from a backup, and adds them to the state. It may be nil.
 	TakeKeys func(context.Context, client.TakeKeysRequest) (client.TakenKeys, error)
 
+	// PlanJoin makes a new node try to join until the cluster admits it. It may be nil.
+	PlanJoin func(client.JoinPlan) error
+
 	// Authorities returns the CAs of the node. nil: only administrators can revoke certificates.
 	Authorities func() *x509.CertPool
 

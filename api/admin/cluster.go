@@ -95,6 +95,20 @@ func (s *Server) join(ctx context.Context, _ request, in client.JoinRequest) (cl
 	return client.Result{Message: "The node has joined the cluster."}, nil
 }
 
+func (s *Server) planJoin(_ context.Context, _ request, in client.JoinPlan) (client.Result, error) {
+	isBad := func(address string) bool {
+		_, port, _ := net.SplitHostPort(address)
+		return port == "" || len(address) > 300
+	}
+	if _, _, err := ParseToken(in.Token); err != nil || len(in.Members) == 0 || len(in.Members) > 64 || slices.ContainsFunc(in.Members, isBad) {
+		return client.Result{}, invalid("the request needs a join token, and the Raft addresses of 1 to 64 members, as host:port")
+	}
+	if s.backend.PlanJoin == nil || len(s.backend.Cluster.Members()) > 0 {
+		return client.Result{}, fsm.ErrAlreadyBootstrapped
+	}
+	return client.Result{Message: "The node joins as soon as the cluster admits it."}, s.backend.PlanJoin(in)
+}
+
 func (s *Server) leave(ctx context.Context, _ request, _ client.EmptyRequest) (client.Result, error) {
 	if err := s.checkRemovable(ctx, s.backend.Node.Status().Number); err != nil {
 		return client.Result{}, err

@@ -99,6 +99,9 @@ func notificationOf(v *fsm.View, n fsm.Notification) (client.Notification, error
 	o, err := notificationOrder(v, n)
 	out := client.Notification{Number: n.Number, At: n.At.Time(), Kind: n.Kind.String(), Severity: severity(n.Kind), Text: notificationText(n, o),
 		Order: n.OrderNumber, Unit: n.Unit, Dismissed: n.Dismissed}
+	if n.Kind == fsm.SignaturesNeeded || n.Kind == fsm.ProposalEnded {
+		out.Text = proposalNotificationText(v, n)
+	}
 	if n.Key != (fsm.ID{}) {
 		out.Key = n.Key.String()
 	}
@@ -136,7 +139,7 @@ func severity(kind fsm.NotificationKind) string {
 	case fsm.RotationBlocked:
 		return "error"
 	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.CertificateExpiring, fsm.CAExpiring,
-		fsm.RotationStalled, fsm.StandingOrderEnded, fsm.StandingRotationStuck:
+		fsm.RotationStalled, fsm.ProposalEnded, fsm.StandingOrderEnded, fsm.StandingRotationStuck:
 		return "warning"
 	}
 	return "info"
@@ -204,6 +207,7 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 		return fmt.Sprintf("A version of key %s has made %d%% of the transit encryptions that are safe. "+
 			"Run `tumbler kms key rotate %[1]s`, and let no program ask for the old key_version",
 			n.Key, n.Keys/(fsm.EncryptionLimit/100))
+	case fsm.SignaturesNeeded, fsm.ProposalEnded: // see proposalNotificationText
 	case fsm.KeySync:
 		return fmt.Sprintf("A sync of key %s was requested: the resources that are registered with it should read its state and version again", n.Key)
 	}

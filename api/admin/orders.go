@@ -42,7 +42,7 @@ func (p parsedOrder) digest() fsm.Digest { return p.signed.Digest() }
 func (p parsedOrder) unitsToRefresh() (units []uint32, all bool) {
 	switch p.order.Kind {
 	case order.Init, order.Rotate, order.Recover, order.Standing:
-		return p.order.Participants(), true
+		return p.order.Participants(), p.order.Since.IsZero() // a second lost node must not hold up the replacement of the first
 	case order.Enroll:
 		return unitNumbers(p.order.Subject.Units), true
 	case order.Unenroll:
@@ -128,6 +128,10 @@ func (s *Server) orderContext(ctx context.Context, _ request) (client.OrderConte
 			return err
 		}
 		if out.StandingOrder, err = s.standingOrder(v); err != nil {
+			return err
+		}
+		out.TakesProposals = c.FeatureLevel >= fsm.ProposalLevel && len(c.Administrators) > 0
+		if out.Proposals, err = s.listProposals(v, false); err != nil {
 			return err
 		}
 		for _, u := range v.Units() {

@@ -121,6 +121,7 @@ func (s *Server) endpoints() []endpoint {
 
 		route("POST", "/cluster/bootstrap", Operator, handleJSON(s, s.bootstrap)),
 		route("POST", "/cluster/join", Operator, handleJSON(s, s.join)),
+		route("POST", "/cluster/join-plan", Operator, handleJSON(s, s.planJoin)),
 		route("POST", "/cluster/leave", Operator, handleJSON(s, s.leave)),
 		route("POST", "/cluster/remove", Operator, handleJSON(s, s.remove)),
 		route("POST", "/cluster/transfer-leader", Operator, handleJSON(s, s.transferLeader)),
@@ -155,6 +156,11 @@ func (s *Server) endpoints() []endpoint {
 		route("GET", "/orders/context", Auditor, handleNoBody(s, s.orderContext)),
 		route("POST", "/orders", Operator, handleJSON(s, s.submitOrder)),
 		route("POST", "/orders/{digest}/approvals", Operator, handleJSON(s, s.approve)),
+		route("GET", "/orders/changes", Auditor, s.limitConcurrency(handleNoBody(s, s.signedChanges))),
+		route("GET", "/proposals", Auditor, handleNoBody(s, s.proposals)),
+		route("GET", "/proposals/{id}", Auditor, handleNoBody(s, s.proposal)),
+		route("POST", "/proposals", Operator, s.limitConcurrency(handleJSON(s, s.propose))),
+		route("POST", "/proposals/{id}/end", Operator, handleJSON(s, s.endProposal)),
 		route("POST", "/dry-run", Operator, s.limitConcurrency(handleJSON(s, s.dryRun))),
 
 		route("GET", "/rotation", Auditor, handleNoBody(s, s.rotation), "version", "wait"),

@@ -54,6 +54,9 @@ func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
 	if out.SignedBy, err = signerNames(v, record.Order); err != nil {
 		return nil, err
 	}
+	if record.InForce() || record.Paused {
+		out.Since = record.Since.Time().Truncate(time.Second)
+	}
 	if !out.InForce {
 		by, err := acceptedOrder(v, record.EndedBy)
 		if err != nil {
@@ -61,6 +64,9 @@ func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
 		}
 		out.EndedBecause = whyStandingOrderEnded(by)
 		out.Summary = fmt.Sprintf("ended on %s, because %s", out.Ended.Format(time.DateOnly), out.EndedBecause)
+		if s.isStandingOrderPaused(v) {
+			out.Summary = fmt.Sprintf("%v; goes on after the change of nodes", o.Schedule)
+		}
 		return out, nil
 	}
 	switch next := record.Next(); {
@@ -89,7 +95,7 @@ func (s *Server) standingProblem(v *fsm.View) string {
 	if !v.CanCancelItself() && record.Due(now) && needsPerson {
 		return postponed
 	}
-	if !v.CanCancelItself() && now.Sub(record.Next()) > standing.Patience(record) {
+	if standing.WaitsForProposal(v, now) == "" && !v.CanCancelItself() && now.Sub(record.Next()) > standing.Patience(record) {
 		alive, other := s.aliveNodes(), "it cannot start: see `tumbler tke auto-mk-rotate --dry-run`, and the leader's log"
 		return cmp.Or(standing.Obstacle(v, func(unit uint32) bool { return alive[unit] }, now), postponed, other)
 	}

@@ -71,6 +71,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	}
 	s.addStandingOrder(&out, v)
 	out.Retirement, out.Warnings = rotation.Retirement, append(out.Warnings, s.cleanupWarnings(v, out.Members)...)
+	s.addProposals(&out, v)
 	s.addSelfCheck(&out, v)
 	s.addUnsavedKeys(&out, v)
 	out.Warnings = append(out.Warnings, keyWarnings(v, out.Members)...)

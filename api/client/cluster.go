@@ -124,6 +124,18 @@ func (c *Client) Join(ctx context.Context, member, token string) (Result, error)
 	return call[Result](ctx, c, r, JoinRequest{member, token})
 }
 
+// JoinPlan tells a new node where it joins.
+type JoinPlan struct {
+	Members []string `json:"members"` // Raft addresses, host:port
+	Token   string   `json:"token"`   // secret of a join token
+}
+
+// PlanJoin is like Join, but returns at once. The node keeps trying, also after a restart. That is
+// for a node whose number is free only after an order.
+func (c *Client) PlanJoin(ctx context.Context, plan JoinPlan) (Result, error) {
+	return call[Result](ctx, c, request{method: http.MethodPost, path: "/cluster/join-plan", effect: idempotent, firstOnly: true}, plan)
+}
+
 // Leave removes the node at the first address from its cluster.
 func (c *Client) Leave(ctx context.Context) (Result, error) {
 	return call[Result](ctx, c, request{method: http.MethodPost, path: "/cluster/leave", effect: nonIdempotent, firstOnly: true}, EmptyRequest{})

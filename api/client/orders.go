@@ -26,6 +26,9 @@ type OrderContext struct {
 	Now  time.Time  `json:"now"`            // the cluster's time, from which the workstation computes when the order expires
 
 	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
+
+	TakesProposals bool       `json:"takes_proposals,omitempty"` // the feature level allows them
+	Proposals      []Proposal `json:"proposals,omitempty"`       // the open ones, without their messages
 }
 
 // OrderUnit is a crypto unit as an order names it, with its current state.

@@ -16,8 +16,11 @@ type StandingOrder struct {
 	Rotations       uint64    `json:"rotations"` // how often it has replaced the master key
 	Failures        uint32    `json:"failures"`  // rotations that were cancelled since the last cutover
 
-	Next         time.Time `json:"next,omitzero"`     // zero: no further rotation is due
-	Problem      string    `json:"problem,omitempty"` // why the next rotation is late
-	Ended        time.Time `json:"ended,omitzero"`
+	Next    time.Time `json:"next,omitzero"`     // zero: no further rotation is due
+	Problem string    `json:"problem,omitempty"` // why the next rotation is late
+	Ended   time.Time `json:"ended,omitzero"`
+	// Since is when the present interval began. It is zero if no new standing order can continue
+	// this one.
+	Since        time.Time `json:"since,omitzero"`
 	EndedBecause string    `json:"ended_because,omitempty"`
 }

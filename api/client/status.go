@@ -30,6 +30,7 @@ type Status struct {
 
 	Retirement    *Retirement    `json:"retirement,omitempty"`     // the steps after the newest cutover
 	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
+	Proposals     []Proposal     `json:"proposals,omitempty"`      // the open ones, without their messages
 }
 
 // NodeStatus describes one node.
@@ -49,6 +50,9 @@ type NodeStatus struct {
 	Clock        *Clock    `json:"clock,omitempty"`             // nil: the node does not know the cluster's time yet
 	DroppedLines int       `json:"dropped_log_lines,omitempty"` // lines lost since the node started, because nothing read its log fast enough
 	ErasesKeys   *bool     `json:"erases_keys,omitempty"`       // its program erases keys from memory after use; nil: release 0.1.0, which does not say
+
+	Fingerprint string `json:"fingerprint,omitempty"` // identity of its crypto unit, in hex
+	Instance    string `json:"instance,omitempty"`    // for which it is configured
 }
 
 // ReasonNoLeader is how NodeStatus.NotReady begins if the node only waits for other members to

@@ -11,6 +11,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
+	"tumbler/cli/setup"
 	"tumbler/node"
 )
 
@@ -18,8 +19,8 @@ import (
 func Command(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:  "node",
-		Usage: "Run a node",
-		Subcommands: []*urfave.Command{{
+		Usage: "Run a node, or replace, add or remove one",
+		Subcommands: append([]*urfave.Command{{
 			Name:  "run",
 			Usage: "Run a node until it gets SIGTERM or SIGINT",
 			Description: "The configuration file has the node's number, ports, certificates and data directory; configs/ explains every setting.\n" +
@@ -33,7 +34,7 @@ func Command(s command.Streams) *urfave.Command {
 				command.BoolFlag("accept-copy", "start although data_dir was copied or moved to another disk: only if this is the newest copy, and no other copy will ever run"),
 			}, command.OutputFlags()),
 			Action: command.Action(s, run),
-		}, spareKeyCommand(s)},
+		}, spareKeyCommand(s)}, setup.NodeCommands(s)...),
 	}
 }
 

@@ -97,7 +97,7 @@ func revoke(ctx context.Context, c *ceremony.Ceremony) error {
 			return err
 		}
 	}
-	signed, err := signRevocation(c, r)
+	signed, err := signRevocation(ctx, c, r)
 	if err != nil || signed == nil {
 		return err
 	}
@@ -177,7 +177,7 @@ func confirmRevocation(i *command.Invocation, r order.Revocation, nodes []client
 
 // signRevocation has the owner, the CA or administrators sign. With --order it writes the
 // revocation to a file instead, and returns nil.
-func signRevocation(c *ceremony.Ceremony, r order.Revocation) (*order.SignedRevocation, error) {
+func signRevocation(ctx context.Context, c *ceremony.Ceremony, r order.Revocation) (*order.SignedRevocation, error) {
 	if !c.Has("keynum") && !c.Has(ceremony.FlagOrder) {
 		connection := c.ClientConfig()
 		own, err := textfile.ReadKeyPair(connection.CertFile, connection.KeyFile)
@@ -206,7 +206,7 @@ func signRevocation(c *ceremony.Ceremony, r order.Revocation) (*order.SignedRevo
 	if err != nil {
 		return nil, err
 	}
-	if written, err := c.SignOrWrite(request); err != nil || written {
+	if written, err := c.SignOrPass(ctx, request); err != nil || written {
 		return nil, err
 	}
 	return request.SignedRevocation, nil

@@ -252,7 +252,7 @@ func (d *directory) assignNumbers(nodes []member, members []client.Member) error
 		}
 		for _, other := range members {
 			if other.Voter && (other.Number == m.Number || other.Address == m.clusterAddress()) {
-				return fmt.Errorf("node %d at %s is a member of the cluster, and nothing was written. If that node is lost, first remove it with "+
+				return fmt.Errorf("node %d at %s is a member of the cluster, and nothing was written. If that node is lost, run `tumbler node replace %[1]d`. Or first remove it with "+
 					"`tumbler tke unenroll --units %[1]d`, or with `tumbler cluster leave --number %[1]d` if it never had the master key", other.Number, other.Address)
 			}
 		}
@@ -316,14 +316,31 @@ func toJoin(nodes []member, plans []node.JoinPlan) (invitations []invitation) {
 	return invitations
 }
 
-// writeInvitations completes and writes invitations that have their node and their plan. It records
-// the nodes, and prints what to do.
-func (d *directory) writeInvitations(i *command.Invocation, invitations []invitation, next ...string) error {
+// saveInvitations completes and writes invitations that have their node and their plan, and records
+// the nodes. It returns the CA, or nil if the directory does not have its key.
+func (d *directory) saveInvitations(invitations []invitation) (*pki.CA, error) {
 	ca, err := pki.Open(d.path)
 	if err != nil && !errors.Is(err, pki.ErrNoKey) {
-		return err
+		return nil, err
 	}
 	authority, err := textfile.ReadPEM(d.file(pki.CAFile))
+	if err != nil {
+		return nil, err
+	}
+	for _, v := range invitations {
+		v.Format, v.Instance, v.MoreHosts, v.CA = invitationFormat, d.Instance, d.MoreHosts, string(authority)
+		v.OpenHealthPort = d.OpenHealthPort
+		if err := d.writeInvitation(v, ca); err != nil {
+			return nil, err
+		}
+		d.add(v.Node)
+	}
+	return ca, d.save()
+}
+
+// writeInvitations saves invitations, and prints what to do.
+func (d *directory) writeInvitations(i *command.Invocation, invitations []invitation, next ...string) error {
+	ca, err := d.saveInvitations(invitations)
 	if err != nil {
 		return err
 	}
@@ -334,19 +351,10 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 	}
 	var all []written
 	for n, v := range invitations {
-		v.Format, v.Instance, v.MoreHosts, v.CA = invitationFormat, d.Instance, d.MoreHosts, string(authority)
-		v.OpenHealthPort = d.OpenHealthPort
 		all = append(all, written{member: v.Node, File: d.invitationFile(v.Node)})
 		if v.Join != nil {
 			all[n].Expires = v.Join.Expires
 		}
-		if err := d.writeInvitation(v, ca); err != nil {
-			return err
-		}
-		d.add(v.Node)
-	}
-	if err := d.save(); err != nil {
-		return err
 	}
 	return i.PrintResult(map[string]any{"instance": d.Instance, "env": d.file(envFile), "invitations": all}, func(w io.Writer) {
 		command.PrintLine(w, "OK")

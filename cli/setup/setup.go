@@ -258,7 +258,7 @@ func startAndWait(ctx context.Context, i *command.Invocation, m machine, config 
 	if err != nil {
 		return err
 	}
-	out.Member, out.Ready, out.Fingerprint = true, status.NotReady == "", status.Fingerprint
+	out.Member, out.Ready, out.Fingerprint = status.Member, status.NotReady == "", status.Fingerprint
 	if i.Args[0] != "" { // with an invitation
 		out.Next = []string{"Administrators compare the fingerprint before they give the node the master key."}
 	}
@@ -303,7 +303,7 @@ func waitForMembership(ctx context.Context, i *command.Invocation, config node.C
 		case err != nil && time.Since(answered) > answerTimeout:
 			return status, fmt.Errorf("%w: %w", errNoAnswer, err)
 		case err != nil:
-		case status.Member:
+		case status.Member || status.NeedsOrder:
 			return status, nil
 		case status.Rejected:
 			return status, fmt.Errorf("node %d is not a member: %s\nThe node keeps trying. When you have removed the cause, run this command again", config.Number, status.NotReady)

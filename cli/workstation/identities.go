@@ -71,7 +71,7 @@ func (e *IdentityChangedError) Error() string {
 			"Otherwise somebody may have replaced the crypto unit", e.Number, e.Got, e.Pinned)
 	}
 	return fmt.Sprintf("crypto unit %d has identity %s, and this workstation knows it as %s: nothing was signed. "+
-		"If the crypto unit was zeroized or replaced on purpose, ask its operator for the fingerprint, replace the old one in %s, and run the command again. "+
+		"If the crypto unit was zeroized or replaced on purpose, ask its operator for the fingerprint, and sign with --fingerprints %[1]d=FINGERPRINT, which corrects %[4]s. "+
 		"Otherwise somebody may have replaced the crypto unit", e.Number, e.Got, e.Pinned, e.File)
 }
 
@@ -181,7 +181,7 @@ func (f *Dir) RememberRestored(restore *order.Order, practice bool) error {
 	}
 	known[restore.Subject.Incarnation] = units
 	all.Instances[instance] = known
-	return f.write(identitiesFile, all)
+	return errors.Join(f.write(identitiesFile, all), f.SaveQuorum(Incarnation{restore.Instance, restore.Subject.Incarnation}, Quorum{NextOrder: 1})) // all its orders are news
 }
 
 // LatestIncarnation returns the highest known incarnation of an instance, or 0.

@@ -3,6 +3,7 @@ package order
 import (
 	"fmt"
 	"math"
+	"time"
 
 	"tumbler/cryptounit/masterkey"
 )
@@ -40,6 +41,9 @@ type Approval struct {
 	// Generation must be the present generation of the unit's file. The step changes it, so the
 	// approval is valid only once.
 	Generation uint64
+	// NotAfter is zero, or the last time at which the approval is accepted, in whole seconds. It
+	// needs feature level 11.
+	NotAfter time.Time
 }
 
 type wireApproval struct {
@@ -51,6 +55,7 @@ type wireApproval struct {
 	Pattern     []byte
 	Unit        []byte
 	Generation  int64
+	NotAfter    int64 `asn1:"optional"` // Unix time in seconds
 }
 
 // Encode returns the DER of the approval. It returns ErrMalformed if the approval does not have the
@@ -61,13 +66,13 @@ func (a *Approval) Encode() ([]byte, error) {
 	}
 	return encode(wireApproval{
 		formatVersion, int64(a.Step), emptyIfZero(a.Cluster[:]), int64(a.Incarnation),
-		emptyIfZero(a.Order[:]), emptyIfZero(a.Pattern[:]), emptyIfZero(a.Unit[:]), int64(a.Generation),
+		emptyIfZero(a.Order[:]), emptyIfZero(a.Pattern[:]), emptyIfZero(a.Unit[:]), int64(a.Generation), optionalSeconds(a.NotAfter),
 	})
 }
 
 func (a *Approval) check() error {
-	if a.Incarnation > math.MaxInt64 || a.Generation > math.MaxInt64 {
-		return malformed("approval: the incarnation or the generation is out of range")
+	if a.Incarnation > math.MaxInt64 || a.Generation > math.MaxInt64 || !isOptionalTime(a.NotAfter) {
+		return malformed("approval: the incarnation, the generation or the expiry is out of range")
 	}
 	switch a.Step {
 	case StepCommit, StepActivate, StepSetImmediate:
@@ -92,13 +97,18 @@ func DecodeApproval(der []byte) (*Approval, error) {
 	r.format(w.Format)
 	a := &Approval{
 		Step: Step(r.enum(w.Step, uint8(StepZeroize), "step")), Incarnation: r.u64(w.Incarnation, "incarnation"),
-		Generation: r.u64(w.Generation, "generation"),
+		Generation: r.u64(w.Generation, "generation"), NotAfter: r.optionalTime(w.NotAfter, "expiry"),
 	}
 	r.optional(a.Cluster[:], w.Cluster, "cluster")
 	r.optional(a.Order[:], w.Order, "order")
 	r.optional(a.Pattern[:], w.Pattern, "pattern")
 	r.optional(a.Unit[:], w.Unit, "unit")
 	return decoded(r, a)
+}
+
+// HasExpired reports whether it is too late for the approval.
+func (a *Approval) HasExpired(now time.Time) bool {
+	return !a.NotAfter.IsZero() && now.After(a.NotAfter)
 }
 
 // Threshold returns how many of the given administrators must sign the approval: one for activate

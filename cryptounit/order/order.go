@@ -152,6 +152,12 @@ type Order struct {
 	// RestorePoint is nil unless a Restore has increments or a chosen time. It needs feature
 	// level 10.
 	RestorePoint *RestorePoint
+	// After is zero, or the digest of an order that must be complete before this one is accepted.
+	// It needs feature level 11.
+	After Digest
+	// Since is zero unless a standing order continues an earlier one for other units. Then it says
+	// when the present interval began, in whole seconds. It needs feature level 11.
+	Since time.Time
 }
 
 // Unit returns the unit with the given number. It returns false if the order does not name that
@@ -250,6 +256,8 @@ type wireOrder struct {
 	Retired     [][]byte     `asn1:"optional,omitempty,tag:0"` // the tag tells it from Schedule
 
 	RestorePoint wireRestorePoint `asn1:"optional,tag:1"`
+	After        []byte           `asn1:"optional,omitempty,tag:2"`
+	Since        int64            `asn1:"optional,tag:3"` // Unix time in seconds
 }
 
 // Encode returns the DER of the order. It returns the error of Check if the order is invalid.
@@ -274,7 +282,7 @@ func (o *Order) toWire() wireOrder {
 		Administrators: o.Administrators[:], Policy: int64(o.Policy), Commit: int64(o.Commit),
 		Activate: int64(o.Activate), RetiredKey: int64(o.RetiredKey), NotAfter: o.NotAfter.Unix(),
 		Schedule: toWireSchedule(o.Schedule), DerivedFrom: o.DerivedFrom, Retired: toWirePatterns(o.Retired),
-		RestorePoint: toWireRestorePoint(o.RestorePoint),
+		RestorePoint: toWireRestorePoint(o.RestorePoint), After: emptyIfZero(o.After[:]), Since: optionalSeconds(o.Since),
 	}
 }
 
@@ -290,7 +298,7 @@ func DecodeOrder(der []byte) (*Order, error) {
 		Policy: Policy(r.enum(w.Policy, 255, "policy")), Commit: ApprovalMode(r.enum(w.Commit, 255, "commit")),
 		Activate: ApprovalMode(r.enum(w.Activate, 255, "activate")), RetiredKey: RetiredKeyPolicy(r.enum(w.RetiredKey, 255, "retired key")),
 		NotAfter: time.Unix(w.NotAfter, 0).UTC(), Schedule: r.schedule(w.Schedule), DerivedFrom: w.DerivedFrom,
-		Retired: r.patterns(w.Retired), RestorePoint: r.restorePoint(w.RestorePoint),
+		Retired: r.patterns(w.Retired), RestorePoint: r.restorePoint(w.RestorePoint), Since: r.optionalTime(w.Since, "since"),
 		Subject: Subject{
 			OrderNumber: r.u64(w.Subject.OrderNumber, "subject order number"), Units: r.units(w.Subject.Units),
 			Administrators: w.Subject.Administrators, Blobs: r.blobs(w.Subject.Blobs),
@@ -301,10 +309,27 @@ func DecodeOrder(der []byte) (*Order, error) {
 	r.fixed(o.Instance[:], w.Instance, "instance")
 	r.optional(o.CurrentPattern[:], w.CurrentPattern, "current pattern")
 	r.fixed(o.Administrators[:], w.Administrators, "administrators")
+	r.optional(o.After[:], w.After, "after")
 	r.optional(o.Subject.Order[:], w.Subject.Order, "subject order")
 	r.optional(o.Subject.Pattern[:], w.Subject.Pattern, "subject pattern")
 	r.optional(o.Subject.Backup[:], w.Subject.Backup, "subject backup")
 	return decoded(r, o)
+}
+
+// optionalSeconds returns the Unix time, or 0 for the zero time.
+func optionalSeconds(t time.Time) int64 { return max(t.Unix(), 0) }
+
+func isOptionalTime(t time.Time) bool {
+	return t.IsZero() || t.Unix() > 0 && t.Nanosecond() == 0 && t.Unix() < 1<<33
+}
+
+func (r *wireReader) optionalTime(seconds int64, what string) (t time.Time) {
+	if seconds < 0 {
+		r.fail(what, "it is negative")
+	} else if seconds > 0 {
+		t = time.Unix(seconds, 0).UTC()
+	}
+	return t
 }
 
 func toWireUnits(units []UnitRef) []wireUnit {

@@ -73,7 +73,7 @@ func (r *wireReader) schedule(w wireSchedule) Schedule {
 
 func (o *Order) checkSchedule() error {
 	switch s := o.Schedule; {
-	case o.Kind != Standing && s != Schedule{}:
+	case o.Kind != Standing && (s != Schedule{} || !o.Since.IsZero()):
 		return invalid("only a standing order has a schedule")
 	case o.Kind != Standing:
 		return nil
@@ -81,6 +81,8 @@ func (o *Order) checkSchedule() error {
 		return invalid("its interval is 0, or longer than two years")
 	case s.Until.Unix() <= 0 || s.Until.Nanosecond() != 0 || s.Until.Sub(o.NotAfter) > MaxStandingLife:
 		return invalid("its end is missing, not in whole seconds, or more than ten years away")
+	case !isOptionalTime(o.Since):
+		return invalid("the start of its interval is out of range, or not in whole seconds")
 	case s.Keep == 0 || s.Keep > MaxKeptKeys:
 		return invalid("it must keep 1 to %d retired keys", MaxKeptKeys)
 	case o.Policy != Online || o.Commit != Automatic || o.Activate != Automatic || o.RetiredKey != Keep:
@@ -131,6 +133,7 @@ func DeriveRotation(standing []byte, number uint64, current masterkey.Pattern) (
 	}
 	o.Kind, o.Number, o.CurrentPattern, o.Generator = Rotate, number, current, o.firstRecoveryUnit()
 	o.NotAfter, o.Schedule, o.DerivedFrom = o.Schedule.Until, Schedule{}, standing
+	o.After, o.Since = Digest{}, time.Time{}
 	return o, nil
 }
 

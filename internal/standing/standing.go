@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/proposal"
 )
 
 // maxReplacementWait is how long after a cutover the next rotation waits for the replacement of
@@ -36,6 +37,26 @@ func Obstacle(view *fsm.View, up func(unit uint32) bool, now time.Time) string {
 	}
 	if r := view.Retirement(); r.Replacing() && now.Sub(r.Cutover.At.Time()).Abs() < maxReplacementWait {
 		return "the last rotation is still replacing Tumbler's own keys"
+	}
+	return WaitsForProposal(view, now)
+}
+
+// maxProposalWait is how long after its due time a rotation waits for proposals, however many there
+// are. Whoever can propose must not stop rotations for ever.
+const maxProposalWait = 24 * time.Hour
+
+// WaitsForProposal says which proposal the next rotation waits for, or returns "". A rotation makes
+// all orders invalid that are not submitted yet.
+func WaitsForProposal(view *fsm.View, now time.Time) string {
+	s := view.StandingOrder()
+	if due := s.Since.Time().Add(s.Schedule().Interval()); now.Sub(due).Abs() >= maxProposalWait || s.Until.Time().Sub(now) < Patience(s) {
+		return ""
+	}
+	all, _ := view.Proposals(now, false) // what cannot be read cannot be signed either
+	for _, p := range all {
+		if p.End == 0 && len(p.Content.Orders) > 0 {
+			return "it waits up to a day for proposal " + proposal.Short(p.ID)
+		}
 	}
 	return ""
 }

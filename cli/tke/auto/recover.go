@@ -12,6 +12,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
+	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 )
@@ -101,9 +102,10 @@ func recoverKey(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	o.Subject.Pattern = o.CurrentPattern
-	if err := retired.addTo(c, &o); err != nil {
+	if err := retired.addTo(&o); err != nil {
 		return err
 	}
+	signrequest.ShowRetired(c.HumanOutput(), &o)
 	retired.warnAboutMissing(c, &o)
 	digest, err := c.SignAndSubmit(ctx, o)
 	if err != nil || digest == "" {

@@ -7,7 +7,6 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
-	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 )
@@ -47,7 +46,7 @@ func (r retiredKeys) in(unit uint32) []client.RetiredKey {
 }
 
 // addTo names the retired keys of the order's source in the order, if a recovery unit is a target.
-func (r retiredKeys) addTo(c *ceremony.Ceremony, o *order.Order) error {
+func (r retiredKeys) addTo(o *order.Order) error {
 	isRecovery := func(u order.UnitRef) bool { return u.Role == order.Recovery }
 	if !r.canMove || !slices.ContainsFunc(o.Subject.Units, isRecovery) {
 		return nil
@@ -60,8 +59,24 @@ func (r retiredKeys) addTo(c *ceremony.Ceremony, o *order.Order) error {
 		}
 		o.Retired = append(o.Retired, p)
 	}
-	signrequest.ShowRetired(c.HumanOutput(), o)
 	return nil
+}
+
+// ChooseSource sets the source of a recovery, from these crypto units, and the retired keys that
+// move. The order must have its targets.
+func ChooseSource(ctx context.Context, c *ceremony.Ceremony, o *order.Order, sources ceremony.Units) error {
+	retired, err := readRetiredKeys(ctx, c)
+	if err != nil {
+		return err
+	}
+	units := map[uint32]ceremony.Unit{}
+	for _, u := range sources {
+		units[u.Number] = u
+	}
+	if o.Generator, err = recoverSource(*o, units, 0, retired); err != nil {
+		return err
+	}
+	return retired.addTo(o)
 }
 
 // warnAboutMissing names the recovery units that will not have all retired keys after the order.

@@ -2,8 +2,8 @@
 //
 // A [Ceremony] is one run of such a command. Open connects it to the cluster, which proposes the
 // content of the next order. Draft makes the order and checks the crypto units that it names
-// against those that this workstation knows (fingerprints.go). SignAndSubmit has administrators
-// sign it, here or on other workstations (sign.go). Follow shows what the cluster then does
+// against those that this workstation knows (fingerprints.go, learn.go). SignAndSubmit has administrators
+// sign it, here or on other workstations (sign.go, propose.go). Follow shows what the cluster then does
 // (follow.go), and the functions in outcome.go check that it was done. units.go reads what crypto
 // units sign about themselves, and active_order.go the order that is in progress.
 package ceremony
@@ -40,28 +40,37 @@ type Ceremony struct {
 
 	shownAdministrators string // the administrators that were printed last
 	orderWritten        bool   // the file of --order was written
+	isProposed          bool   // others must sign before anything happens
+	knowsAdministrators bool   // see CheckAdministrators
 }
 
 // Action returns the library's action for a command.
 func Action(s command.Streams, do func(context.Context, *Ceremony) error) urfave.ActionFunc {
 	return command.Action(s, func(ctx context.Context, i *command.Invocation) error {
-		if err := i.CheckRequires(flagOrderLife, FlagOrder); err != nil {
-			return err
-		}
 		c := &Ceremony{Session: &signing.Session{Invocation: i}}
-		if i.Has(FlagOrder) && slices.ContainsFunc(i.Context.Command.Flags, func(f urfave.Flag) bool { return f.Names()[0] == flagOrderLife }) {
+		if i.Has(FlagOrder) && hasFlag(i, flagOrderLife) {
 			i.BeforeResult = c.checkOrderWritten
 		}
-		return do(ctx, c)
+		if err := do(ctx, c); err != nil || !c.isProposed {
+			return err
+		}
+		return command.Exit(command.ExitDegraded)
 	})
 }
 
-// Open sets Dir, Admin and Cluster.
+func hasFlag(i *command.Invocation, name string) bool {
+	return slices.ContainsFunc(i.Context.Command.Flags, func(f urfave.Flag) bool { return f.Names()[0] == name })
+}
+
+// Open sets Dir, Admin and Cluster. It also tells the workstation what a quorum has changed.
 func (c *Ceremony) Open(ctx context.Context) error {
 	if err := c.OpenDir(); err != nil {
 		return err
 	}
-	return c.ReadCluster(ctx)
+	if err := c.ReadCluster(ctx); err != nil {
+		return err
+	}
+	return c.learn(ctx)
 }
 
 // ReadCluster sets Admin and Cluster.
@@ -84,6 +93,13 @@ const orderLifetime = time.Hour
 // order signed that is valid for years.
 const maxClockSkew = 5 * time.Minute
 
+func checkClock(c client.OrderContext, now time.Time) error {
+	if skew := c.Now.Sub(now).Abs(); skew > maxClockSkew {
+		return fmt.Errorf("the clock of this workstation differs from the cluster's time by %s: set the clock. If it is right, use another node (--address)", skew.Round(time.Second))
+	}
+	return nil
+}
+
 // Draft checks the identities of the crypto units with CheckKnownIdentities, and then returns the
 // order that DraftOrder makes.
 func (c *Ceremony) Draft(kind order.Kind) (order.Order, error) {
@@ -100,15 +116,15 @@ func (c *Ceremony) CheckKnownIdentities() error {
 	if err != nil {
 		return err
 	}
-	_, err = c.Dir.CheckIdentities(IncarnationOf(c.Cluster), Identities(units))
+	_, err = c.checkIdentities(IncarnationOf(c.Cluster), Identities(units))
 	return err
 }
 
 // DraftOrder returns an order with what the cluster proposes: IDs, number, crypto units and the
 // time until which it can be submitted. Everything that the user can choose has its default value.
 func DraftOrder(kind order.Kind, c client.OrderContext, now time.Time) (order.Order, error) {
-	if skew := c.Now.Sub(now).Abs(); skew > maxClockSkew {
-		return order.Order{}, fmt.Errorf("the clock of this workstation differs from the cluster's time by %s: set the clock. If it is right, use another node (--address)", skew.Round(time.Second))
+	if err := checkClock(c, now); err != nil {
+		return order.Order{}, err
 	}
 	o := order.Order{
 		Kind: kind, Incarnation: uint64(c.Incarnation), Number: c.NextNumber, Suite: order.SuiteHPKE,

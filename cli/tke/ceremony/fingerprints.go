@@ -3,8 +3,11 @@ package ceremony
 import (
 	"bufio"
 	"bytes"
+	"cmp"
+	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,17 +15,24 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
+	"tumbler/cli/tke/signrequest"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
 	"tumbler/internal/textfile"
 )
 
-const flagFingerprints = "fingerprints"
+const (
+	flagFingerprints    = "fingerprints"
+	fingerprintQuestion = "Are these the fingerprints that you got from the operators of the crypto units?"
+)
+
+// typedFingerprints matches a value of --fingerprints that is no file.
+var typedFingerprints = regexp.MustCompile(`^(\d+=[0-9a-fA-F]*,?)+$`)
 
 // FingerprintsFlag returns the flag for a file with the fingerprints of crypto units that this
 // workstation does not know yet.
 func FingerprintsFlag() urfave.Flag {
-	return command.StringFlag(flagFingerprints, "check crypto units that this workstation does not know yet against this `FILE`, which has a line `NUM FINGERPRINT` for each")
+	return command.StringFlag(flagFingerprints, "check crypto units that this workstation does not know yet against this `FILE`, which has a line `NUM FINGERPRINT` for each. Or give NUM=FINGERPRINT, separated by commas")
 }
 
 // ConfirmFingerprintsFlag returns the flag that accepts fingerprints without a question, if this
@@ -43,7 +53,7 @@ func AddedFingerprintsFlag() urfave.Flag {
 // the workstation knows no crypto unit at all, or if all new crypto units are in added: those that
 // the command adds to the instance. Otherwise a compromised node could add crypto units of its own.
 func (c *Ceremony) CheckFingerprints(cluster workstation.Incarnation, units map[uint32]order.Identity, added ...uint32) error {
-	known, err := c.Dir.CheckIdentities(cluster, units)
+	known, err := c.checkIdentities(cluster, units)
 	if err != nil {
 		return err
 	}
@@ -69,10 +79,74 @@ func (c *Ceremony) CheckFingerprints(cluster workstation.Incarnation, units map[
 			flag = flagFingerprints
 		}
 	}
-	if err := c.ConfirmWithFlag(flag, "Are these the fingerprints that you got from the operators of the crypto units?"); err != nil {
+	if err := c.ConfirmWithFlag(flag, fingerprintQuestion); err != nil {
 		return err
 	}
 	return c.Dir.PinIdentities(cluster, unknown)
+}
+
+// checkIdentities is Dir.CheckIdentities. First it accepts the changed identities that the user has
+// typed. A file does not count for that, since it may be old.
+func (c *Ceremony) checkIdentities(cluster workstation.Incarnation, units map[uint32]order.Identity) (map[uint32]bool, error) {
+	for {
+		known, err := c.Dir.CheckIdentities(cluster, units)
+		changed, ok := errors.AsType[*workstation.IdentityChangedError](err)
+		text := c.String(flagFingerprints, "")
+		if !ok || changed.Restored || !typedFingerprints.MatchString(text) {
+			return known, err
+		}
+		one := map[uint32]order.Identity{changed.Number: units[changed.Number]}
+		if compareFingerprints(text, one) != nil {
+			return nil, err
+		}
+		if err := errors.Join(c.Dir.ForgetIdentities(cluster, []uint32{changed.Number}), c.Dir.PinIdentities(cluster, one)); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// CheckAddedUnits has the user compare the fingerprints of crypto units that are to be enrolled. It
+// stores none: they count when a quorum has signed. --yes accepts them only if isOwn says that this
+// command has got them from the new nodes.
+func (c *Ceremony) CheckAddedUnits(units map[uint32]order.Identity, isOwn bool) error {
+	if len(units) == 0 {
+		return nil
+	}
+	c.showFingerprints(units)
+	if path := c.String(flagFingerprints, ""); path != "" {
+		return compareFingerprints(path, units)
+	}
+	if isOwn {
+		return c.Confirm(fingerprintQuestion)
+	}
+	return c.ConfirmWithFlag(flagFingerprints, fingerprintQuestion)
+}
+
+// CheckRequestUnits checks every crypto unit that a request names, or adds.
+func (c *Ceremony) CheckRequestUnits(r *signrequest.SigningRequest) error {
+	cluster, named, added := r.Incarnation(), r.NamedUnits(), r.AddedUnits()
+	isAdded := func(n uint32, identity order.Identity) bool { return added[n] == identity }
+	if r.IsRestore() { // its crypto units were part of the lost cluster, so there is nothing to compare
+		return cmp.Or(c.Dir.CheckRestored(r.Order), c.CheckAddedUnits(added, false))
+	}
+	if len(r.Later) > 0 {
+		maps.DeleteFunc(named, isAdded)
+		if err := c.CheckFingerprints(cluster, named); err != nil {
+			return err
+		}
+		return c.CheckAddedUnits(added, false)
+	}
+	// A workstation without a network has not learned that a number is free again.
+	_, err := c.Dir.CheckIdentities(cluster, added)
+	if changed, ok := errors.AsType[*workstation.IdentityChangedError](err); ok && !changed.Restored && c.Has(flagFingerprints) {
+		if err := compareFingerprints(c.String(flagFingerprints, ""), added); err != nil {
+			return err
+		}
+		if err := c.Dir.ForgetIdentities(cluster, slices.Collect(maps.Keys(added))); err != nil {
+			return err
+		}
+	}
+	return c.CheckFingerprints(cluster, named)
 }
 
 // CheckOrderUnits is CheckFingerprints for the crypto units that an order names.
@@ -93,6 +167,9 @@ func (c *Ceremony) showFingerprints(units map[uint32]order.Identity) {
 // readFingerprints reads a file with lines "NUM FINGERPRINT".
 func readFingerprints(path string) (map[uint32]order.Identity, error) {
 	data, err := textfile.Read(path)
+	if typedFingerprints.MatchString(path) {
+		data, err = []byte(strings.NewReplacer("=", " ", ",", "\n").Replace(path)), nil
+	}
 	if err != nil {
 		return nil, fmt.Errorf("--%s: %w", flagFingerprints, err)
 	}

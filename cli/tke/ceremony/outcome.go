@@ -142,16 +142,13 @@ type (
 // FinishAdministrators stores the administrators that an order set, and waits until the crypto
 // units have them.
 func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, digest, message string) error {
-	list, err := order.DecodeAdministrators(o.Subject.Administrators)
-	if err != nil {
+	if err := c.saveAdministrators(o); err != nil {
 		return err
 	}
-	practice, err := c.Dir.IsPractice(workstation.Incarnation{Instance: o.Instance, Number: o.Incarnation})
-	if err == nil && !practice { // the stored list is for the receipts of the cluster in use
-		err = c.Dir.ReplaceAdministrators(o.Instance, list, o.Number) // receipts of earlier orders need the previous list
-	}
-	if err != nil {
-		return err
+	if c.knowsAdministrators { // from now on no node can bring the previous ones back
+		if err := c.Dir.SaveQuorum(IncarnationOf(c.Cluster), workstation.Quorum{Administrators: o.Subject.Administrators, NextOrder: o.Number + 1}); err != nil {
+			return err
+		}
 	}
 	if err := c.WaitForAdministrators(ctx, o.Units, o.Subject.Administrators); err != nil {
 		return err

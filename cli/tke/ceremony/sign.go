@@ -1,6 +1,7 @@
 package ceremony
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/failpoint"
 )
 
 // FlagOrder is the name of the flag that writes an order or approval to a file instead of
@@ -35,7 +37,7 @@ const (
 func OrderFlags(own ...urfave.Flag) []urfave.Flag {
 	return signing.SignFlags(append(own,
 		command.StringFlag(FlagOrder, "write the order to this new `FILE` instead of submitting it. To sign it too, give --keynum. Then use `tke order sign` and `tke order submit`"),
-		command.StringFlag(flagOrderLife, "with --order: how long the order can be submitted. `DURATION` from 1m to 720h, 24h by default"),
+		command.StringFlag(flagOrderLife, "how long others can sign a proposal, or a file of --order can be submitted. `DURATION` from 1m to 720h, 24h by default"),
 	)...)
 }
 
@@ -51,12 +53,6 @@ func Administrators(c client.OrderContext) (*order.Administrators, error) {
 		return nil, fmt.Errorf("decoding the cluster's list of administrators: %w", err)
 	}
 	return list, nil
-}
-
-// OpenQuorum prints the administrators, and opens as many of their signature keys as are needed.
-func (c *Ceremony) OpenQuorum(list *order.Administrators, needed int) ([]signing.SignatureKey, error) {
-	c.showAdministrators(list)
-	return c.Session.OpenQuorum(list, needed)
 }
 
 // showAdministrators prints a list of administrators, unless it was the last one printed.
@@ -77,7 +73,7 @@ func (c *Ceremony) ShowNewAdministrators(previous, next *order.Administrators) {
 }
 
 // SignAndSubmit has as many administrators sign an order as it needs, submits it, and returns its
-// digest. With --order it writes the order to a file instead, and returns "": then the command has
+// digest. If other workstations must sign (see SignOrPass), it returns "": then the command has
 // nothing more to do.
 func (c *Ceremony) SignAndSubmit(ctx context.Context, o order.Order) (digest string, err error) {
 	list, err := Administrators(c.Cluster)
@@ -94,18 +90,18 @@ func (c *Ceremony) SignAndSubmit(ctx context.Context, o order.Order) (digest str
 		}
 		c.ShowNewAdministrators(list, next)
 	}
-	if c.Has(FlagOrder) {
+	r, err := signrequest.ForOrder(o, list)
+	if err := cmp.Or(err, c.CheckNoChangeOfNodes(&o)); err != nil {
+		return "", err
+	}
+	if c.WarnAboutOtherOrders(r); c.Has(FlagOrder) {
 		return "", c.WriteOrder(o, list)
 	}
-	needed, err := o.Threshold(list)
-	if err != nil {
+	if isElsewhere, err := c.SignOrPass(ctx, r); isElsewhere || err != nil {
 		return "", err
 	}
-	keys, err := c.OpenQuorum(list, int(needed))
-	if err != nil {
-		return "", err
-	}
-	return c.Submit(ctx, o, keys)
+	answer, err := c.SubmitSigned(ctx, *r.SignedOrder)
+	return answer.Digest, err
 }
 
 // Submit signs an order with keys and submits it. It returns the order's digest.
@@ -175,7 +171,7 @@ func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern mas
 	if err != nil {
 		return false, err
 	}
-	if written, err := c.SignOrWrite(r); err != nil || written {
+	if written, err := c.SignOrPass(ctx, r); err != nil || written {
 		return false, err
 	}
 	der, err := r.Approvals[0].Signed.Encode()
@@ -184,6 +180,15 @@ func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern mas
 	}
 	_, err = c.Admin.Approve(ctx, approval.Order.String(), der)
 	return err == nil, err
+}
+
+// SignOrPass is SignOrWrite, but proposes the request in the cluster if the keys of this workstation
+// are no quorum. Then it also returns true.
+func (c *Ceremony) SignOrPass(ctx context.Context, r *signrequest.SigningRequest) (isElsewhere bool, err error) {
+	if isElsewhere, err = c.SignOrWrite(r); c.LacksQuorum(err) {
+		return true, c.signAndPropose(ctx, r)
+	}
+	return isElsewhere, err
 }
 
 // SignOrWrite has administrators sign a request. With --order it writes the request to a file
@@ -220,7 +225,7 @@ func (c *Ceremony) WriteOrder(o order.Order, list *order.Administrators) (err er
 	return c.writeRequest(r)
 }
 
-// endOfOrderFile returns until when the file of --order can be submitted.
+// endOfOrderFile returns until when a proposal or the file of --order can be submitted.
 func (c *Ceremony) endOfOrderFile() (time.Time, error) {
 	life, err := c.Duration(flagOrderLife, fileOrderLifetime)
 	if err != nil {
@@ -228,6 +233,9 @@ func (c *Ceremony) endOfOrderFile() (time.Time, error) {
 	}
 	if life < minOrderLifetime || life > maxOrderLifetime {
 		return time.Time{}, c.UsageErrorf("--%s %s is not from 1m to 720h", flagOrderLife, life)
+	}
+	if err := checkClock(c.Cluster, failpoint.Now()); err != nil {
+		return time.Time{}, err
 	}
 	return c.Cluster.Now.Add(life).UTC().Truncate(time.Second), nil
 }

@@ -1,4 +1,4 @@
-// Package orders has `tke order sign` and `tke order submit`, for administrators who sign on
+// Package orders has `tke order`, for administrators who sign on
 // different workstations. It also has `tke standing-order`.
 package orders
 
@@ -27,18 +27,21 @@ import (
 func Command(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:  "order",
-		Usage: "Sign an order on several workstations, and submit it",
+		Usage: "List and sign the orders that other administrators have proposed",
 		Subcommands: []*urfave.Command{
+			listCommand(s),
 			{
 				Name:      "sign",
 				Usage:     "Show what an order or approval does, and sign it",
-				ArgsUsage: "FILE",
-				Description: "FILE is what a command with --order wrote. The command prints every field of it, and checks the crypto units against those that this workstation\n" +
-					"knows. The signature is added to FILE. Take it to other workstations until it has enough signatures.\n\n" +
+				ArgsUsage: "[ID|FILE]",
+				Description: "ID is that of a proposal (`tumbler tke order list`). Leave it out if only one is open. The command prints all that you sign, and checks the crypto\n" +
+					"units and administrators against those that this workstation knows. The last signature starts the order.\n\n" +
+					"FILE is what a command with --order wrote, and needs no network. The signature is added to FILE. Take it to other workstations until it has enough.\n\n" +
 					"The signatures of a restore order (`tumbler cluster backup restore --order`) are written to FILE" + ceremony.SignedSuffix + ". Copy this file next to the order\nfile that `tumbler cluster backup restore` wrote.\n\n" +
-					"Examples:\n   tumbler tke order sign rotate.order\n   tumbler tke order sign rotate.order --keynum 2 --yes",
-				Flags: slices.Concat([]urfave.Flag{command.YesFlag("sign it"), ceremony.FingerprintsFlag()}, ceremony.PurposeFlags(),
-					signing.KeyFlags(), command.OutputFlags(), command.WorkstationFlags()),
+					"Examples:\n   tumbler tke order sign\n   tumbler tke order sign 5f0c6f1be2a84d0c9f3a\n   tumbler tke order sign rotate.order --keynum 2 --yes",
+				Flags: slices.Concat([]urfave.Flag{command.YesFlag("sign it"), ceremony.FingerprintsFlag(), units.DestroyMasterKeyFlag(),
+					command.BoolFlag("detach", "after the last signature, do not wait until the cluster has carried out the proposal")}, ceremony.PurposeFlags(),
+					signing.SignFlags()),
 				Action: ceremony.Action(s, sign),
 			},
 			{
@@ -51,12 +54,16 @@ func Command(s command.Streams) *urfave.Command {
 				Flags:  slices.Concat([]urfave.Flag{units.DestroyMasterKeyFlag()}, command.OutputFlags(), command.ConnectionFlags(), command.WorkstationFlags()),
 				Action: ceremony.Action(s, submit),
 			},
+			withdrawCommand(s),
 		},
 	}
 }
 
-func sign(_ context.Context, c *ceremony.Ceremony) error {
+func sign(ctx context.Context, c *ceremony.Ceremony) error {
 	path := c.Args[0]
+	if isProposalID(path) {
+		return signProposal(ctx, c)
+	}
 	if err := c.OpenDir(); err != nil {
 		return err
 	}
@@ -64,44 +71,9 @@ func sign(_ context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	signers, err := r.Signers()
-	if err != nil {
-		return fmt.Errorf("%s: %w: do not sign it, and get the file again from the person who sent it", path, err)
-	}
-	needed, err := r.RequiredSignatures()
+	practice, err := showAndSign(c, r, path, func() {})
 	if err != nil {
 		return err
-	}
-	if !c.JSON || !c.Bool(command.FlagYes) { // a script that answers with --yes and reads JSON does not need the text
-		r.Show(c.HumanOutput())
-		signrequest.ShowSigners(c.HumanOutput(), signers, needed)
-	}
-	if err := r.CheckExpiry(failpoint.Now()); err != nil {
-		return err
-	}
-	if r.IsRestore() {
-		err = c.Dir.CheckRestored(r.Order) // the order's crypto units were part of the lost cluster, so there are no fingerprints to compare
-	} else {
-		err = c.CheckFingerprints(r.Incarnation(), r.NamedUnits())
-	}
-	if err != nil {
-		return err
-	}
-	practice := false
-	if r.IsRestore() {
-		if practice, err = c.AskPractice(); err != nil {
-			return err
-		}
-	}
-	if err := c.Confirm("%s", r.Question(practice)); err != nil {
-		return err
-	}
-	signed, err := c.SignMissing(r)
-	if err != nil {
-		return err
-	}
-	if signed == 0 {
-		c.Infof("%s already has these signatures: nothing was signed.", path)
 	}
 	der, err := r.Encode()
 	if err != nil {
@@ -128,6 +100,41 @@ func sign(_ context.Context, c *ceremony.Ceremony) error {
 	})
 }
 
+// showAndSign shows a request, checks it, asks, and signs. warn prints what the cluster adds.
+func showAndSign(c *ceremony.Ceremony, r *signrequest.SigningRequest, name string, warn func()) (practice bool, err error) {
+	signers, err := r.Signers()
+	if err != nil {
+		return false, fmt.Errorf("%s: %w: do not sign it, and get it again from the person who sent it", name, err)
+	}
+	needed, err := r.RequiredSignatures()
+	if err != nil {
+		return false, err
+	}
+	if warn(); !c.JSON || !c.Bool(command.FlagYes) { // a script that answers with --yes and reads JSON does not need the text
+		r.Show(c.HumanOutput()) // after the node's words, so that those cannot push it off the screen
+		signrequest.ShowSigners(c.HumanOutput(), signers, needed)
+	}
+	if err := r.CheckExpiry(failpoint.Now()); err != nil {
+		return false, err
+	}
+	if err := c.CheckRequestUnits(r); err != nil {
+		return false, err
+	}
+	if r.IsRestore() {
+		if practice, err = c.AskPractice(); err != nil {
+			return false, err
+		}
+	}
+	if err := c.Confirm("%s", r.Question(practice)); err != nil {
+		return false, err
+	}
+	signed, err := c.SignMissing(r)
+	if signed == 0 && err == nil {
+		c.Infof("%s already has these signatures: nothing was signed.", name)
+	}
+	return practice, err
+}
+
 func submit(ctx context.Context, c *ceremony.Ceremony) error {
 	path := c.Args[0]
 	r, err := signrequest.Read(path)
@@ -137,7 +144,7 @@ func submit(ctx context.Context, c *ceremony.Ceremony) error {
 	if err := r.CheckComplete(path); err != nil {
 		return err
 	}
-	if r.IsRestore() {
+	if r.IsRestore() && len(r.Later) == 0 {
 		return errors.New("a restore order is not submitted: copy the signed file next to the order file that `tumbler cluster backup restore` wrote, and that command continues")
 	}
 	if err := c.Open(ctx); err != nil {
@@ -146,6 +153,17 @@ func submit(ctx context.Context, c *ceremony.Ceremony) error {
 	if r.Instance.String() != c.Cluster.Instance {
 		return fmt.Errorf("%s is for instance %v, and this cluster serves instance %s: connect to the other cluster (--address)", path, r.Instance, c.Cluster.Instance)
 	}
+	if c.WarnAboutOtherOrders(r); len(r.Later) == 0 {
+		return submitRequest(ctx, c, r)
+	}
+	p, err := c.Propose(ctx, r)
+	if err != nil {
+		return err
+	}
+	return c.FinishProposal(ctx, p)
+}
+
+func submitRequest(ctx context.Context, c *ceremony.Ceremony, r *signrequest.SigningRequest) error {
 	if _, err := c.Dir.CheckIdentities(ceremony.IncarnationOf(c.Cluster), r.NamedUnits()); err != nil {
 		return err
 	}
@@ -165,6 +183,9 @@ func submit(ctx context.Context, c *ceremony.Ceremony) error {
 // submitOrder submits an order. It waits until the order is done, except for orders in several
 // steps, such as a rotation.
 func submitOrder(ctx context.Context, c *ceremony.Ceremony, r *signrequest.SigningRequest) error {
+	if err := c.CheckNoChangeOfNodes(r.Order); err != nil {
+		return err
+	}
 	c.WarnAboutLostKeys(ctx, r.Order)
 	answer, err := c.SubmitSigned(ctx, *r.SignedOrder)
 	if err != nil {

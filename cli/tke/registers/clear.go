@@ -85,7 +85,7 @@ func clearCurrent(ctx context.Context, c *ceremony.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	if written, err := c.SignOrWrite(r); err != nil || written {
+	if written, err := c.SignOrPass(ctx, r); err != nil || written {
 		return err
 	}
 	return c.ClearCurrent(ctx, r.Approvals)

@@ -114,6 +114,9 @@ func loadForNewOrder(ctx context.Context, c *ceremony.Ceremony, o order.Order, l
 	}
 	o.Parts = selection.count
 	keys, parts, err := openParts(c, selection, list, o.Parts, int(list.SignatureThreshold))
+	if c.LacksQuorum(err) {
+		return proposeLoadOrder(ctx, c, o)
+	}
 	if err != nil {
 		return err
 	}
@@ -126,6 +129,20 @@ func loadForNewOrder(ctx context.Context, c *ceremony.Ceremony, o order.Order, l
 		return err
 	}
 	return deliverParts(ctx, c, digest, newDelivery(selection, parts, keys))
+}
+
+// proposeLoadOrder asks the other administrators to sign the order.
+func proposeLoadOrder(ctx context.Context, c *ceremony.Ceremony, o order.Order) error {
+	suite, given, err := readSuiteFlag(c)
+	if err != nil {
+		return err
+	}
+	if given {
+		o.Suite = suite
+	}
+	c.Infof("No key part is loaded yet: repeat this command when the order has all its signatures.")
+	_, err = c.SignAndSubmit(ctx, o)
+	return err
 }
 
 // loadForActiveOrder loads key parts for the order in progress.

@@ -52,7 +52,16 @@ func (f fileKeyStore) KeyInfo(keyNum, _ int) (workstation.SigKeyInfo, error) {
 	return f.s.Dir.SigKey(keyNum)
 }
 
-func (f fileKeyStore) Selected() ([]int, error) { return f.s.Dir.SelectedSigKeys() }
+// Selected leaves out the keys that their owners have taken to other workstations.
+func (f fileKeyStore) Selected() ([]int, error) {
+	selected, err := f.s.Dir.SelectedSigKeys()
+	if files, damaged := f.List(); damaged == nil {
+		selected = slices.DeleteFunc(selected, func(n int) bool {
+			return !slices.ContainsFunc(files, func(k workstation.SigKeyInfo) bool { return k.KeyNum == n })
+		})
+	}
+	return selected, err
+}
 
 func (f fileKeyStore) Select(keyNums []int) error { return f.s.Dir.SelectSigKeys(keyNums) }
 

@@ -37,6 +37,7 @@ type Session struct {
 	Dir     *workstation.Dir // set by OpenDir
 	service *serviceKeyStore // nil until a signing service is used
 	cards   card.Sessions    // nil until a smart card is used
+	answer  string           // the KEYNUMs that the user has typed
 }
 
 // Action returns the library's action for a command that uses the workstation directory, but no
@@ -86,7 +87,7 @@ func SignFlags(own ...urfave.Flag) []urfave.Flag {
 // ChosenKeyNums returns the KEYNUMs of the keys that sign, and whether they were named for
 // this command: by --keynum or as an answer. Otherwise they are the current keys.
 func (s *Session) ChosenKeyNums() (keyNums []int, named bool, err error) {
-	text := s.String("keynum", "")
+	text := cmp.Or(s.String("keynum", ""), s.answer)
 	if text == "" {
 		store, err := s.KeyStore()
 		if err != nil {
@@ -95,12 +96,33 @@ func (s *Session) ChosenKeyNums() (keyNums []int, named bool, err error) {
 		if keyNums, err = store.Selected(); err != nil || len(keyNums) > 0 {
 			return keyNums, false, err
 		}
-		if text, err = s.Ask("keynum", "", "Enter the KEYNUM values of the signature keys to sign with, separated by spaces:"); err != nil {
+		if text, err = s.askForKeyNums(); err != nil {
 			return nil, false, err
 		}
+		s.answer = text
 	}
 	keyNums, err = s.ParseKeyNums(text)
 	return keyNums, true, err
+}
+
+// askForKeyNums asks which keys sign. The only key of a workstation needs no answer, but a script
+// may give one.
+func (s *Session) askForKeyNums() (text string, err error) {
+	files, _ := s.Dir.SigKeys() // after an error the user chooses
+	isOnly := s.service == nil && len(files) == 1
+	if !isOnly || !s.IsInteractive() {
+		text, err = s.Ask("keynum", "", "Enter the KEYNUM values of the signature keys to sign with, separated by spaces:")
+	}
+	if isOnly && text == "" {
+		return fmt.Sprint(files[0].KeyNum), nil
+	}
+	return text, err
+}
+
+// HasSignatureKeys reports whether the user has, or has named, a signature key.
+func (s *Session) HasSignatureKeys() bool {
+	files, err := s.Dir.SigKeys()
+	return len(files) > 0 || err != nil || s.Has("keynum") || s.Streams.Env(signservice.EnvURL) != ""
 }
 
 // OpenQuorum opens as many of the chosen signature keys as are needed. Each key must be in the list

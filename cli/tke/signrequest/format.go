@@ -9,6 +9,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/proposal"
 )
 
 // Show prints every field of the request. Administrators must see all that they sign.
@@ -19,13 +20,13 @@ func (r *SigningRequest) Show(w io.Writer) {
 	case r.Revocation != nil:
 		showRevocation(w, r.Revocation)
 	case r.IsOrder():
-		command.PrintLine(w, "ORDER %d: %s", r.Order.Number, DescribeKind(r.Order.Kind))
-		showOrder(w, r.Order, r.Administrators)
+		r.ShowOrders(w)
 	default:
 		r.showApprovals(w)
 	}
 	ShowAdministrators(w, r.Administrators)
 	r.showRemovedKeys(w)
+	r.showSideEffects(w)
 	if r.Order != nil && r.Order.RetiredKey == order.AfterBreakIn {
 		ShowBreakInCosts(w)
 	}
@@ -36,6 +37,9 @@ func (r *SigningRequest) showApprovals(w io.Writer) {
 	command.PrintFields(w, "Instance", r.Instance)
 	for _, a := range r.Approvals {
 		cluster := fmt.Sprintf("%v, incarnation %d", a.Approval.Cluster, a.Approval.Incarnation)
+		if !a.Approval.NotAfter.IsZero() {
+			command.PrintFields(w, "Submit until", command.FormatTime(a.Approval.NotAfter))
+		}
 		if a.Unit == 0 {
 			command.PrintFields(w, "Cluster", cluster, "Order", a.Approval.Order, "New master key", a.Approval.Pattern)
 			continue
@@ -66,33 +70,45 @@ func showOrder(w io.Writer, o *order.Order, list *order.Administrators) {
 		"Cluster", fmt.Sprintf("%v, incarnation %d", o.Cluster, o.Incarnation),
 		"Instance", o.Instance,
 		"Current key", current)
-	if o.Generator != 0 {
-		command.PrintFields(w, "New master key", fmt.Sprintf("from crypto unit %d", o.Generator))
+	if !o.After.IsZero() {
+		command.PrintFields(w, "Only after order", o.After)
 	}
-	if o.Parts != 0 {
-		command.PrintFields(w, "New master key", fmt.Sprintf("from %d key parts", o.Parts))
-	}
-	command.PrintFields(w, "Encryption", DescribeSuite(o.Suite.String()))
-	showSubject(w, o, list)
-	ShowRetired(w, o)
-	ShowSchedule(w, o.Schedule)
-	when := "while keys are rewrapped"
-	if o.Kind == order.Rotate && o.Parts != 0 && o.Policy == order.Restricted {
-		when = "from Rotate on (at feature level 1: from Commit on)"
-	}
-	command.PrintFields(w,
-		"Commit", describeApprovalMode(o.Commit),
-		"Activation", describeApprovalMode(o.Activate),
-		"Policy", fmt.Sprintf("%v %s", o.Policy, when),
-		"Replaced key", describeRetirement(o.RetiredKey),
-		"Submit until", command.FormatTime(o.NotAfter),
-		"Signed by", fmt.Sprintf("administrators of the list %v", o.Administrators))
+	showEffect(w, o, list)
+	command.PrintFields(w, "Signed by", fmt.Sprintf("administrators of the list %v", o.Administrators))
 	if o.Kind == order.Restore {
 		command.PrintLine(w, "  Crypto units of the original cluster, which the new one does not have:")
 	} else {
 		command.PrintLine(w, "  Crypto units of the instance:")
 	}
 	showUnits(w, o.Units)
+}
+
+// showEffect prints what an order does. It leaves out a field only if that has its default value,
+// and means nothing for the kind.
+func showEffect(w io.Writer, o *order.Order, list *order.Administrators) {
+	showIf := func(matters bool, name string, value any) {
+		if matters {
+			command.PrintFields(w, name, value)
+		}
+	}
+	rotates, makesKey := o.Kind == order.Rotate, o.Kind == order.Rotate || o.Kind == order.Init
+	showIf(o.Generator != 0 && makesKey, "New master key", fmt.Sprintf("from crypto unit %d", o.Generator))
+	showIf(o.Generator != 0 && !makesKey, "Sent by", fmt.Sprintf("crypto unit %d", o.Generator))
+	showIf(o.Parts != 0, "New master key", fmt.Sprintf("from %d key parts", o.Parts))
+	showIf(o.Kind.StaysOpen() || o.Suite != order.SuiteHPKE, "Encryption", DescribeSuite(o.Suite.String()))
+	showSubject(w, o, list)
+	ShowRetired(w, o)
+	ShowSchedule(w, o.Schedule)
+	showIf(!o.Since.IsZero(), "Next rotation", command.FormatTime(o.Since.Add(o.Schedule.Interval())))
+	when := "while keys are rewrapped"
+	if rotates && o.Parts != 0 && o.Policy == order.Restricted {
+		when = "from Rotate on (at feature level 1: from Commit on)"
+	}
+	showIf(makesKey || o.Commit != order.Automatic, "Commit", describeApprovalMode(o.Commit))
+	showIf(makesKey || o.Activate != order.Automatic, "Activation", describeApprovalMode(o.Activate))
+	showIf(rotates || o.Policy != order.Restricted, "Policy", fmt.Sprintf("%v %s", o.Policy, when))
+	showIf(rotates || o.RetiredKey != order.Keep, "Replaced key", describeRetirement(o.RetiredKey))
+	command.PrintFields(w, "Submit until", command.FormatTime(o.NotAfter))
 }
 
 func showSubject(w io.Writer, o *order.Order, list *order.Administrators) {
@@ -154,15 +170,32 @@ func ShowRetired(w io.Writer, o *order.Order) {
 func (r *SigningRequest) showRemovedKeys(w io.Writer) {
 	if r.removesKeys() {
 		command.PrintWrapped(w, "", "This can remove the last copy of a master key that older backups need. "+
-			"The command that wrote this file names those backups, and so does `tumbler tke order submit`.")
+			"A command that reaches the cluster names those backups.")
 	}
 }
 
 func (r *SigningRequest) removesKeys() bool {
-	o := r.Order
-	if o == nil {
+	if r.Order == nil {
 		return len(r.Approvals) > 0 && r.Step() == order.StepZeroize
 	}
+	return removesKeys(r.Order) || slices.ContainsFunc(r.Later, func(s Step) bool { return removesKeys(s.Order) && s.Since.IsZero() })
+}
+
+// showSideEffects prints what follows from a request, whatever a node says.
+func (r *SigningRequest) showSideEffects(w io.Writer) {
+	for _, s := range r.Steps() {
+		if s.Kind == order.Unenroll {
+			command.PrintLine(w, "A removed node stops, and so do its backups. Its disk keeps the master keys and its audit log.")
+		} else if s.Kind == order.Standing && s.Since.IsZero() {
+			command.PrintLine(w, "This replaces the standing order, if one is in force.")
+		}
+	}
+	if r.EndsStandingOrder() {
+		command.PrintLine(w, "This ends the standing order, if one is in force.")
+	}
+}
+
+func removesKeys(o *order.Order) bool {
 	isRecovery := func(u order.UnitRef) bool { return u.Role == order.Recovery }
 	return o.Kind == order.DestroyRetiredKey || o.Kind == order.Standing ||
 		o.Kind == order.Unenroll && slices.ContainsFunc(o.Subject.Units, isRecovery) ||
@@ -246,37 +279,7 @@ func ShowSigners(w io.Writer, signers []order.Administrator, needed int) {
 }
 
 // DescribeKind returns what an order of a kind does.
-func DescribeKind(k order.Kind) string {
-	switch k {
-	case order.Init:
-		return "create the first master key"
-	case order.Rotate:
-		return "replace the master key"
-	case order.Recover:
-		return "give the master key to crypto units that do not have it"
-	case order.Enroll:
-		return "add crypto units to the instance"
-	case order.Unenroll:
-		return "remove crypto units from the instance"
-	case order.ChangeAdministrators:
-		return "change administrators and thresholds"
-	case order.Quarantine:
-		return "exclude keys that no crypto unit can decrypt"
-	case order.Restore:
-		return "restore the cluster from a backup"
-	case order.DestroyRetiredKey:
-		return "destroy a retired master key"
-	case order.Cancel:
-		return "cancel an order"
-	case order.Standing:
-		return "let the master key rotate by itself"
-	case order.EndStanding:
-		return "end a standing order"
-	case order.GrantAPIKey:
-		return "create an API key that can use and delete every key, and create more API keys"
-	}
-	return fmt.Sprintf("%v, which this release does not know", k)
-}
+func DescribeKind(k order.Kind) string { return proposal.DescribeKind(k) }
 
 // DescribeStep returns what administrators approve with an approval of a step.
 func DescribeStep(s order.Step) string {

@@ -28,6 +28,8 @@ type SigningRequest struct {
 	Order       *order.Order
 	Instance    order.ID
 	Approvals   []UnitApproval
+	// Later are the orders that follow Order, and are signed with it. Their file is wireOrdersFile.
+	Later []Step
 	// SignedRevocation and Revocation are nil unless the request is to revoke a certificate.
 	SignedRevocation *order.SignedRevocation
 	Revocation       *order.Revocation
@@ -152,8 +154,10 @@ func (r *SigningRequest) Sign(by order.Signer) error {
 	if r.Revocation != nil {
 		return r.SignedRevocation.Sign(by)
 	}
-	if r.IsOrder() {
-		return r.SignedOrder.Sign(by)
+	for _, step := range r.Steps() {
+		if err := step.Signed.Sign(by); err != nil {
+			return err
+		}
 	}
 	for n := range r.Approvals {
 		if err := r.Approvals[n].Signed.Sign(by); err != nil {
@@ -163,13 +167,16 @@ func (r *SigningRequest) Sign(by order.Signer) error {
 	return nil
 }
 
-// CheckExpiry returns an error if it is too late to submit the order. Approvals do not expire.
+// CheckExpiry returns an error if it is too late to submit the request.
 func (r *SigningRequest) CheckExpiry(now time.Time) error {
 	if r.Intake != nil && now.After(r.Intake.decoded.NotAfter) {
 		return fmt.Errorf("the intake expired at %s: create it again (`tumbler cluster backup take-keys`), and have the new one signed", command.FormatTime(r.Intake.decoded.NotAfter))
 	}
 	if r.Revocation != nil && now.After(r.Revocation.NotAfter) {
 		return fmt.Errorf("the revocation expired at %s: create it again (`tumbler pki revoke`), and have the new one signed", command.FormatTime(r.Revocation.NotAfter))
+	}
+	if slices.ContainsFunc(r.Approvals, func(a UnitApproval) bool { return a.Approval.HasExpired(now) }) {
+		return errors.New("the approval has expired: create it again, and have the new one signed")
 	}
 	if r.IsOrder() && now.After(r.Order.NotAfter) {
 		return fmt.Errorf("order %d expired at %s: create it again (%s), and have the new one signed", r.Order.Number, command.FormatTime(r.Order.NotAfter), CommandFor(r.Order))
@@ -188,6 +195,9 @@ func (r *SigningRequest) Encode() ([]byte, error) {
 	}
 	if r.Intake != nil {
 		return r.Intake.encode(list)
+	}
+	if len(r.Later) > 0 {
+		return r.encodeOrders(list)
 	}
 	if r.IsOrder() {
 		e := order.Evidence{Order: *r.SignedOrder, Administrators: list}
@@ -249,6 +259,10 @@ func decode(der []byte) (*SigningRequest, error) {
 	var w wireApprovals
 	if rest, err := asn1.Unmarshal(der, &w); err == nil && len(rest) == 0 && w.Magic == approvalsMagic {
 		return decodeApprovals(der, w)
+	}
+	var orders wireOrdersFile
+	if _, err := asn1.Unmarshal(der, &orders); err == nil && orders.Magic == ordersMagic {
+		return decodeOrders(der, orders)
 	}
 	var file wireRevocationFile
 	if _, err := asn1.Unmarshal(der, &file); err == nil && file.Magic == revocationMagic {
@@ -327,20 +341,20 @@ func decodeApprovals(der []byte, w wireApprovals) (*SigningRequest, error) {
 // checkApprovals returns an error unless the approvals are of one step, and name either the order
 // that is shown, or different crypto units.
 func (r *SigningRequest) checkApprovals() error {
-	units := map[order.Identity]bool{}
+	units, numbers := map[order.Identity]bool{}, map[uint32]bool{}
 	for _, a := range r.Approvals {
 		switch {
 		case a.Approval.Step != r.Step():
 			return fmt.Errorf("the file approves two steps, %v and %v", r.Step(), a.Approval.Step)
 		case a.Approval.Order.IsZero() != (a.Unit != 0) || a.Approval.Order.IsZero() == (r.SignedOrder != nil):
 			return errors.New("the file does not have the order or crypto unit that is approved")
-		case r.SignedOrder == nil && units[a.Approval.Unit]:
+		case r.SignedOrder == nil && (units[a.Approval.Unit] || numbers[a.Unit]):
 			return fmt.Errorf("the file names crypto unit %d twice", a.Unit)
 		case r.SignedOrder != nil && (len(r.Approvals) > 1 || a.Approval.Order != r.SignedOrder.Digest() || a.Approval.Cluster != r.Order.Cluster ||
 			a.Approval.Incarnation != r.Order.Incarnation || r.Instance != r.Order.Instance):
 			return errors.New("the file approves a step of another order than the one that it has")
 		}
-		units[a.Approval.Unit] = true
+		units[a.Approval.Unit], numbers[a.Unit] = true, true
 	}
 	return nil
 }

@@ -81,7 +81,7 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	if c.Has(ceremony.FlagOrder) {
-		return writeZeroizeRequest(c, units)
+		return passZeroizeRequest(ctx, c, units)
 	}
 	// All approvals are signed before the first crypto unit is zeroized: a wrong password must not
 	// leave the work half done.
@@ -94,7 +94,9 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 		}
 		list := string(u.Report.Administrators)
 		if keys[list] == nil {
-			if keys[list], err = c.OpenQuorum(u.Administrators, int(u.Administrators.SignatureThreshold)); err != nil {
+			if keys[list], err = c.OpenQuorum(u.Administrators, int(u.Administrators.SignatureThreshold)); c.LacksQuorum(err) {
+				return passZeroizeRequest(ctx, c, units)
+			} else if err != nil {
 				return err
 			}
 		}
@@ -113,9 +115,9 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 	return c.PrintZeroized(done)
 }
 
-// writeZeroizeRequest writes approvals to the file of --order, for crypto units that have the same
+// passZeroizeRequest passes approvals to other workstations, for crypto units that have the same
 // administrators.
-func writeZeroizeRequest(c *ceremony.Ceremony, units ceremony.Units) error {
+func passZeroizeRequest(ctx context.Context, c *ceremony.Ceremony, units ceremony.Units) error {
 	r := &signrequest.SigningRequest{Administrators: units[0].Administrators}
 	var err error
 	if r.Instance, err = order.ParseID(c.Cluster.Instance); err != nil {
@@ -133,7 +135,7 @@ func writeZeroizeRequest(c *ceremony.Ceremony, units ceremony.Units) error {
 			return err
 		}
 	}
-	_, err = c.SignOrWrite(r)
+	_, err = c.SignOrPass(ctx, r)
 	return err
 }
 

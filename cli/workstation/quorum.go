@@ -1,0 +1,67 @@
+package workstation
+
+import (
+	"fmt"
+
+	"tumbler/cryptounit/order"
+)
+
+const quorumFile = "quorum.json"
+
+// Quorum says whose signatures change what the workstation knows about a cluster.
+type Quorum struct {
+	Administrators []byte `json:"administrators,omitempty"` // DER; empty: not known yet
+	// NextOrder is the lowest number of an order that is news to the workstation. An older order
+	// could bring a removed crypto unit or administrator back. 0: not known yet.
+	NextOrder uint64 `json:"next_order,omitempty"`
+}
+
+type quorums struct {
+	Clusters map[string]Quorum `json:"clusters"` // by instance/incarnation
+}
+
+func (i Incarnation) key() string { return fmt.Sprintf("%v/%d", i.Instance, i.Number) }
+
+// Quorum returns what SaveQuorum has stored, or a zero value.
+func (f *Dir) Quorum(cluster Incarnation) (Quorum, error) {
+	var all quorums
+	err := f.read(quorumFile, &all)
+	return all.Clusters[cluster.key()], err
+}
+
+// SaveQuorum stores q, unless the workstation knows a later order already.
+func (f *Dir) SaveQuorum(cluster Incarnation, q Quorum) error {
+	var all quorums
+	err := f.read(quorumFile, &all)
+	old := all.Clusters[cluster.key()]
+	if err != nil || q.NextOrder < old.NextOrder || q.NextOrder == old.NextOrder && string(q.Administrators) == string(old.Administrators) {
+		return err
+	}
+	if all.Clusters == nil {
+		all.Clusters = map[string]Quorum{}
+	}
+	all.Clusters[cluster.key()] = q
+	return f.write(quorumFile, all)
+}
+
+// Identities returns the crypto units that the workstation knows of this very incarnation.
+func (f *Dir) Identities(cluster Incarnation) (map[uint32]order.Identity, error) {
+	all, err := f.loadIdentities()
+	units := map[uint32]order.Identity{}
+	for number, text := range all.Instances[cluster.Instance.String()][cluster.Number] {
+		var identity order.Identity
+		_ = identity.UnmarshalText([]byte(text)) // a damaged line then matches no crypto unit
+		units[number] = identity
+	}
+	return units, err
+}
+
+// SetIdentities replaces all crypto units that the workstation knows of a cluster.
+func (f *Dir) SetIdentities(cluster Incarnation, units map[uint32]order.Identity) error {
+	return f.changeIdentities(cluster, func(remembered map[uint32]string) {
+		clear(remembered)
+		for number, identity := range units {
+			remembered[number] = identity.String()
+		}
+	})
+}
