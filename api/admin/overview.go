@@ -37,6 +37,7 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 			rotation.Version = version
 			out.Rotation = &rotation
 		}
+		out.Proposals = status.Proposals
 		out.StandingOrder, out.Unsaved = status.StandingOrder, status.Unsaved
 		out.Units = s.overviewUnits(v, rotation)
 		if out.Signatures, err = signatureThreshold(v.Cluster().Administrators); err != nil {

@@ -24,6 +24,7 @@ type Overview struct {
 	Warnings      []string           `json:"warnings,omitempty"` // text for the user about what the other fields do not show
 
 	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
+	Proposals     []Proposal     `json:"proposals,omitempty"`      // the open ones
 	Unsaved       *Unsaved       `json:"unsaved,omitempty"`        // as in Status
 
 	HeldBlobs    bool `json:"held_blobs,omitempty"`    // programs may hold blobs of GREP11

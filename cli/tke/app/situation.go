@@ -96,7 +96,7 @@ func (a *app) readCluster(ctx context.Context, s *situation) error {
 	if err := a.readWorkstation(s); err != nil {
 		return err
 	}
-	if err := a.ReadCluster(ctx); err != nil {
+	if err := a.Open(ctx); err != nil {
 		return err
 	}
 	if err := a.readHistory(ctx, s); err != nil {

@@ -60,7 +60,7 @@ func rotate(ctx context.Context, c *ceremony.Ceremony) error {
 	if err := c.CheckReady(); err != nil {
 		return err
 	}
-	if err := c.OpenDir(); err != nil {
+	if err := c.Open(ctx); err != nil {
 		return err
 	}
 	o, err := c.Draft(order.Rotate)

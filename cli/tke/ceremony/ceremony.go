@@ -42,6 +42,7 @@ type Ceremony struct {
 	orderWritten        bool   // the file of --order was written
 	isProposed          bool   // others must sign before anything happens
 	knowsAdministrators bool   // see CheckAdministrators
+	learnedBelow        uint64 // learn has seen the orders below this number
 }
 
 // Action returns the library's action for a command.
@@ -64,13 +65,18 @@ func hasFlag(i *command.Invocation, name string) bool {
 
 // Open sets Dir, Admin and Cluster. It also tells the workstation what a quorum has changed.
 func (c *Ceremony) Open(ctx context.Context) error {
-	if err := c.OpenDir(); err != nil {
-		return err
+	if c.Dir == nil {
+		if err := c.OpenDir(); err != nil {
+			return err
+		}
 	}
-	if err := c.ReadCluster(ctx); err != nil {
-		return err
+	err := c.ReadCluster(ctx)
+	if err == nil && c.learnedBelow != c.Cluster.NextNumber {
+		if err = c.learn(ctx); err == nil {
+			c.learnedBelow = c.Cluster.NextNumber
+		}
 	}
-	return c.learn(ctx)
+	return err
 }
 
 // ReadCluster sets Admin and Cluster.
