@@ -23,9 +23,10 @@ type view struct {
 	Notice   string // about one request, such as a form that came too late
 
 	Headline, Text string
-	Problems       []string // errors of reading the cluster, and of the last step
-	LastTry        bool     // people can allow the last attempt for the PIN of a card
-	Costs          []string // of a rotation after a break-in
+	Proposals      []client.Proposal // as a node describes them
+	Problems       []string          // errors of reading the cluster, and of the last step
+	LastTry        bool              // people can allow the last attempt for the PIN of a card
+	Costs          []string          // of a rotation after a break-in
 
 	Fingerprints []order.UnitRef // to compare; then the page has no other step
 	Parts        []partRow
@@ -98,6 +99,7 @@ func (a *app) view() view {
 			v.Problems = append(v.Problems, theme.Sentence(text))
 		}
 	}
+	v.Proposals = s.overview.Proposals
 	if s.replaced[a.pattern()] && !strings.Contains(strings.Join(v.Problems, ""), ceremony.ReplacedKeyWarning) { // the last step may have printed it
 		v.Problems = append(v.Problems, theme.Sentence(ceremony.ReplacedKeyWarning))
 	}

@@ -21,8 +21,8 @@ func TestAWorkstationLearnsOnlyWhatAQuorumHasSignedSince(t *testing.T) {
 		o := order.Order{Kind: kind, Cluster: order.ID{1}, Instance: order.ID{1}, Incarnation: incarnation, Number: number, Suite: order.SuiteHPKE,
 			Policy: order.Restricted, Commit: order.Automatic, Activate: order.Automatic, RetiredKey: order.Keep, NotAfter: time.Unix(1, 0),
 			Units: []order.UnitRef{one, subject}, Subject: order.Subject{Units: []order.UnitRef{subject}}}
-		if o.Administrators, _ = by.List.Digest(); kind == order.ChangeAdministrators {
-			o.Subject = order.Subject{Administrators: cryptounittest.Encode(&others.List)}
+		if o.Administrators, _ = by.Digest(); kind == order.ChangeAdministrators {
+			o.Subject = order.Subject{Administrators: cryptounittest.Encode(others)}
 		}
 		return cryptounittest.Encode(new(cryptounittest.SignOrder(&o, by.Keys[:signers]...)))
 	}
@@ -42,7 +42,7 @@ func TestAWorkstationLearnsOnlyWhatAQuorumHasSignedSince(t *testing.T) {
 		"an old order":             {7, [][]byte{enroll}, old},
 		"an order of unknown age":  {0, [][]byte{enroll}, old},
 	} {
-		k := knowledge{Quorum: workstation.Quorum{Administrators: cryptounittest.Encode(&ours.List), NextOrder: c.next}, units: Identities([]order.UnitRef{one, old})}
+		k := knowledge{Quorum: workstation.Quorum{Administrators: cryptounittest.Encode(ours), NextOrder: c.next}, units: Identities([]order.UnitRef{one, old})}
 		if got := k.after(workstation.Incarnation{Instance: order.ID{1}, Number: 1}, c.orders).units; !maps.Equal(got, Identities([]order.UnitRef{one, c.want})) {
 			t.Errorf("%s: the workstation knows %v", name, got)
 		}
