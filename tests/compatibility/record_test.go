@@ -44,6 +44,7 @@ var checksums = map[string]string{
 	"0.8.0": "5af6aefa313e3c36ea772c7b6fccd429cd9e52b6d7225e2fd9eccc90e974adbb",
 
 	"0.9.0-alpha.1": "89704ca83ea86c8ea92dd18876ebd4153a0b58303a9632a9713272e903af06ac",
+	"0.9.0-alpha.2": "8f92080af75d2b656fe1e2e02ae3177647591579c9daf25fef2cb583b9a760a2",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

@@ -36,6 +36,8 @@ var frozen = map[uint32]string{
 	7: "a77361a59e6feb9e9de75da349ced64c540619f0a7569dc901e3c3621dd17297",
 	8: "7fa677bc23e61eef9dd795da15383bd08aa16c18b10dfccf7215d511aaed0da6",
 	9: "edee17ccd07c27653ba4cb72afabf40dfe9651f9b1feec3732d40816014b044b",
+
+	10: "5e07f9851b3f07b6766842c052a99a8f1827e4e3375509a7198f2f6fd05c4469",
 }
 
 // readFrozen returns the facts of all frozen levels, and the highest of these levels.

@@ -29,6 +29,7 @@ var All = []Release{
 	{Version: "0.7.0", Commit: "4553152c85321de99dde2740eef1b522139b8c77", FeatureLevel: 7},
 	{Version: "0.8.0", Commit: "441be26f1ba04396e25e3106b986fad4335849e7", FeatureLevel: 8},
 	{Version: "0.9.0-alpha.1", Commit: "9089100db90b3d49a737cb2d939ea32ec7e46c48", FeatureLevel: 9},
+	{Version: "0.9.0-alpha.2", Commit: "15e6c00fdbe8f071380a20f164407c1e37dc8bc9", FeatureLevel: 10},
 }
 
 // Newest returns the last release of All.

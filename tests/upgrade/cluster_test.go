@@ -76,9 +76,7 @@ type snapshot struct{ Index, JoinToken string }
 
 // writeSnapshot restores a backup, because the log of the new cluster begins after a snapshot.
 func writeSnapshot(s *site) {
-	backup := filepath.Join(s.t.TempDir(), "backup")
-	s.saveBackup(backup, "--unit", "2")
-	s.restore(backup)
+	s.restoreToAPoint()
 	s.keep(snapshot{s.snapshotIndex(1), s.field(s.run("cluster token create --unit 3 --ttl 720h"), "secret")})
 }
 

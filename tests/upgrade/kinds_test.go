@@ -31,6 +31,7 @@ var kinds = []kind{
 	{name: "quarantined key", since: "0.1.0", write: writeQuarantinedKey, consume: repairQuarantinedKey},
 	{name: "key from before a restore", since: "0.3.0", write: writeKeysBeforeRestore, consume: rotateAcrossTheGap},
 	{name: "snapshot and join token", since: "0.1.0", write: writeSnapshot, consume: joinFromSnapshot},
+	{name: "restore point", since: "0.9.0-alpha.2", write: writeRestorePoint, consume: readRestorePoint},
 
 	// These are in the log beyond the snapshot. From 0.2.0 on, each rotation cuts the log.
 	{name: "operations", since: "0.1.0", write: writeOperations},
@@ -81,6 +82,7 @@ var kinds = []kind{
 	{name: "workstation", since: "0.1.0", write: writeWorkstation, use: useWorkstation},
 	{name: "smart cards", since: "0.8.0", needsSoftHSM: true, write: writeCards, use: useCards, consume: useKeyPartsOnCards},
 	{name: "standing order", since: "0.2.0", write: writeStandingOrder, use: verifyReceipts, consume: endStandingOrder},
+	{name: "term marks", since: "0.9.0-alpha.2", write: writeTermMarks, consume: compareTermMarks},
 	{name: "audit sink", since: "0.8.0", serve: serveAuditSink, write: writeAuditSink, consume: continueAuditSink},
 	{name: "scheduled backup", since: "0.8.0", write: writeSchedule, consume: replaceScheduledBackup},
 	{name: "notifications and webhook", since: "0.1.0", serve: serveWebhook, write: writeNotifications, consume: checkWebhook},
@@ -91,12 +93,16 @@ var kinds = []kind{
 	{name: "rescue", since: "0.3.0", write: writeRescue, consume: restoreRescue},
 	{name: "receipts", since: "0.1.0", write: writeReceipts, use: verifyReceipts},
 	{name: "purged key in a rewrap", since: "0.8.0", write: writePurgedKey, consume: sweepPurgedKey},
+	{name: chainKind, since: "0.9.0-alpha.2", write: writeChain, consume: restoreChain},
+	{name: "rescue with holes", since: "0.9.0-alpha.2", write: writeHoles, consume: restoreHoles},
+	{name: "intake in the log", since: "0.9.0-alpha.2", write: writeIntake},
 	{name: "held blobs of the current master key", since: "0.1.0", write: writeHeldBlobs, use: useHeldBlobs},
 	{name: "open rotation", since: "0.1.0", write: writeOpenRotation, use: useHeldBlobs},
 	{name: "KMIP objects in the log", since: "0.8.0", write: writeKMIP, use: useKMIP},
 	{name: "data key in the log", since: "0.8.0", write: writeNewestDataKey},
 	{name: "wrapping key in the log", since: "0.9.0-alpha.1", write: writeWrappingKey, use: useWrappingKey},
 	{name: "backup", since: "0.1.0", write: writeBackup, consume: restoreBackup},
+	{name: "last intake in the backup", since: "0.9.0-alpha.2", consume: takeSkippedKey},
 }
 
 // kindsOf returns the kinds that the archive of a release must have.

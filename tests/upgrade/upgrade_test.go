@@ -36,6 +36,7 @@ var checksums = map[string]string{
 	"0.8.0-441be26f.tar.gz": "d6498b31aca8b64efb87af5258de3cba4eb2609b46c09329837375bededbfbba",
 
 	"0.9.0-alpha.1-9089100d.tar.gz": "937e29f2a31fb96b4d969f1981fb1065e88032b02569e03aca86e5055c2db44c",
+	"0.9.0-alpha.2-15e6c00f.tar.gz": "664ac85dcd027c7a3b4be33d8fa6ecc49aa4d88647bba5f2f8279bbd3eb862f1",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
