@@ -272,18 +272,15 @@ func (t *Taker) takeDespiteHoles(other *fsm.Store) error {
 	}
 	t.otherRecordKeys = append(t.otherRecordKeys, theirs.RecordKeyBlobs()...)
 	return theirs.EachKey(func(f fsm.FoundKey) error {
+		if _, noRecord := theirs.VaultRecord(f.ID); !diverges && noRecord == nil {
+			return t.leaveOut(own, f)
+		}
 		lacks, err := own.Lacks(f, orchestrator.VersionsOf)
-		if _, noRecord := theirs.VaultRecord(f.ID); diverges || noRecord != nil {
-			if lacks && !diverges && f.Kind == "key" {
-				t.report([]salvage.Finding{{Kind: f.Kind, ID: f.ID, Name: f.Name, IsWarning: true,
-					Reason: "only an older backup has it, so check that it was not deleted"}})
-			}
-			return t.take(0, f)
+		if lacks && !diverges && f.Kind == "key" {
+			t.report([]salvage.Finding{{Kind: f.Kind, ID: f.ID, Name: f.Name, IsWarning: true,
+				Reason: "only an older backup has it, so check that it was not deleted"}})
 		}
-		if lacks {
-			t.report([]salvage.Finding{{Kind: f.Kind, ID: f.ID, Name: f.Name, IsLost: true, Reason: ErrDeletedOrLost.Error()}})
-		}
-		return err
+		return cmp.Or(err, t.take(0, f, false))
 	})
 }
 

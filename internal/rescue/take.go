@@ -45,7 +45,8 @@ type Report struct {
 	Taken    []Change `json:"taken,omitempty"`     // key material that the restored cluster has
 	NotTaken []Change `json:"not_taken,omitempty"` // key material that it cannot have
 	Ignored  []Change `json:"ignored,omitempty"`   // other commands that may have been committed
-	// Warnings says where damage may have given access back, or has taken it away.
+	// Warnings says where damage may have given access back, or has taken it away, and which of the
+	// taken records may have been deleted on purpose.
 	Warnings []Change `json:"warnings,omitempty"`
 }
 
@@ -122,7 +123,9 @@ func (t *Taker) takeCommand(index uint64, command fsm.Command) (err error) {
 	listed := len(t.Report.Taken) + len(t.Report.NotTaken)
 	found := fsm.KeysIn(command)
 	for _, f := range found {
-		if err := t.take(index, f); err != nil {
+		r := f.Find().Record
+		isNew := index > t.store.AppliedIndex() && (r == nil || r.Revision == 1)
+		if err := t.take(index, f, isNew); err != nil {
 			return err
 		}
 	}
@@ -165,15 +168,51 @@ func (t *Taker) takeState(other *fsm.Store) error {
 	if err != nil {
 		return err
 	}
-	isOlder, err := theirs.Index() <= own.Index(), own.CheckHistory(theirs)
-	if own.Close(); err == nil && isOlder || err != nil && !errors.Is(err, fsm.ErrOtherHistory) {
+	defer own.Close()
+	if theirs.Index() <= own.Index() {
+		if err := CheckFollows(own, theirs); errors.Is(err, ErrDeletedOrLost) {
+			return theirs.EachKey(func(f fsm.FoundKey) error { return t.leaveOut(own, f) })
+		} else if !errors.Is(err, fsm.ErrOtherHistory) {
+			return err
+		}
+	}
+	follows, _, err := own.CompareRequests(theirs)
+	if err != nil {
 		return err
 	}
 	t.otherRecordKeys = append(t.otherRecordKeys, theirs.RecordKeyBlobs()...)
-	return theirs.EachKey(func(f fsm.FoundKey) error { return t.take(0, f) })
+	return theirs.EachKey(func(f fsm.FoundKey) error { return t.take(0, f, follows && theirs.Index() > own.Index()) })
 }
 
-func (t *Taker) take(index uint64, f fsm.FoundKey) error {
+// leaveOut lists what only an older state has, if nothing shows that its history is another one.
+func (t *Taker) leaveOut(own *fsm.View, f fsm.FoundKey) error {
+	lacks, err := own.Lacks(f, orchestrator.VersionsOf)
+	if lacks {
+		t.report([]salvage.Finding{{Kind: f.Kind, ID: f.ID, Name: f.Name, IsLost: true, Reason: ErrDeletedOrLost.Error()}})
+	}
+	return err
+}
+
+// deletionDoubt returns a warning if taking found material may undo a deletion, or "". Only the
+// deletion of a record with a key leaves a trace, and each history gives a subkey another id.
+func deletionDoubt(view *fsm.View, f fsm.Find, isNew bool) string {
+	own, missing := view.VaultRecord(f.ID)
+	switch {
+	case missing == nil && own.Kind == fsm.KindKMIPObject && len(own.Terms) == 0:
+		return "it was destroyed, and is BACK: destroy it again, unless somebody has restored it"
+	case missing == nil || isNew:
+		return ""
+	case f.Record != nil && (f.Key == nil || f.Record.Kind == fsm.KindSubkey):
+		return "if it was deleted on purpose, it is BACK: delete it again"
+	case f.Record == nil && f.Key != nil && f.Key.Created.By == kms.ByOrchestrator:
+		return "if its managed key was destroyed, that material is BACK"
+	}
+	return ""
+}
+
+// take adds found material that the state lacks. isNew says that it was made after the state, which
+// therefore cannot have deleted it.
+func (t *Taker) take(index uint64, f fsm.FoundKey, isNew bool) error {
 	view, err := t.store.View()
 	if err != nil {
 		return err
@@ -205,6 +244,9 @@ func (t *Taker) take(index uint64, f fsm.FoundKey) error {
 		return nil
 	}
 	t.Report.Taken = append(t.Report.Taken, change)
+	if doubt := deletionDoubt(view, f.Find(), isNew); doubt != "" {
+		t.Report.Warnings = append(t.Report.Warnings, Change{Index: index, Kind: f.Kind, ID: change.ID, Name: f.Name, Reason: doubt})
+	}
 	return err
 }
 

@@ -106,6 +106,7 @@ func (w *world) breakBucket() {
 type snapshot struct {
 	secrets
 	dir string
+	had []string // see moment
 }
 
 // disks are the files in a snapshot.
@@ -117,7 +118,7 @@ func (s *snapshot) path(disk string) string {
 
 func (w *world) takeSnapshot() {
 	w.waitForPromise() // so that the directory of the backups exists
-	w.snapshot = &snapshot{w.secrets, w.t.TempDir()}
+	w.snapshot = &snapshot{w.secrets, w.t.TempDir(), w.had}
 	w.Kill(w.All()...)
 	for _, disk := range disks {
 		w.copy(w.Path(disk), w.snapshot.path(disk))
@@ -157,7 +158,7 @@ func (w *world) setBack() {
 	}
 	w.nextSecond()
 	w.Start(w.All()...)
-	w.secrets = w.snapshot.secrets
+	w.secrets, w.had = w.snapshot.secrets, w.snapshot.had
 	w.beginHistory()
 	w.change(w.chooseChange())
 	w.waitUntilSaved() // until then the bucket rightly restores the lost history

@@ -98,8 +98,6 @@ func (w *world) restoreLostHistories() {
 var (
 	candidate   = regexp.MustCompile(`(s3://\S+)\s+made\s+(\S+),\s+incarnation\s+(\d+)`)
 	incarnation = regexp.MustCompile(`--incarnation\s+(\d+)\s+or\s+higher`)
-	// takenFact matches the facts that --keys-from may add.
-	takenFact = regexp.MustCompile(`^(root key|managed key|KMIP object)`)
 )
 
 // restore restores the recovery node of a cluster. If the command finds several histories, restore
@@ -155,8 +153,11 @@ func (w *world) mustRestore(c *harness.Cluster, with secrets, allowed []moment, 
 	var differences []string
 	for i, m := range allowed {
 		missing, surplus := without(m.facts, got), without(got, m.facts)
-		if len(keysFrom) > 0 {
-			surplus = slices.DeleteFunc(surplus, w.mayBeTaken)
+		for _, lost := range w.lost {
+			if slices.Contains(keysFrom, lost.object) {
+				surplus = slices.DeleteFunc(surplus, func(fact string) bool { return lost.mayGive(fact, m, out) })
+				missing = append(missing, without(lost.mustGive(m, out), got)...)
+			}
 		}
 		if len(missing)+len(surplus) == 0 {
 			w.logf("the restored cluster has all saved changes, and %d of %d later ones", i, len(allowed)-1)
@@ -165,13 +166,6 @@ func (w *world) mustRestore(c *harness.Cluster, with secrets, allowed []moment, 
 		differences = append(differences, fmt.Sprintf("of index %d: it lacks %q, and has %q", m.index, missing, surplus))
 	}
 	w.t.Fatalf("the restored cluster has neither the saved state nor a later one. It differs from the state\n%s", strings.Join(differences, "\n"))
-}
-
-// mayBeTaken reports whether a fact is about a key of a lost history.
-func (w *world) mayBeTaken(fact string) bool {
-	return takenFact.MatchString(fact) && slices.ContainsFunc(w.lost, func(lost *lostHistory) bool {
-		return slices.ContainsFunc(lost.history, func(m moment) bool { return slices.Contains(m.facts, fact) })
-	})
 }
 
 func without(all, others []string) []string {

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -50,6 +51,7 @@ type world struct {
 	lostChains []string
 
 	wrapped []wrappedData  // of all histories
+	had     []string       // see moment
 	made    map[string]int // how often each kind of change was made
 	names   int
 }
@@ -63,7 +65,8 @@ type secrets struct {
 // A moment is the state after a change.
 type moment struct {
 	*state
-	index uint64 // of the log. The change is at this index, or before it
+	index uint64   // of the log. The change is at this index, or before it
+	had   []string // ids of the keys and tokens that this state, or one that it came from, has
 }
 
 func newWorld(t *testing.T, seed uint64) *world {
@@ -118,7 +121,8 @@ func (w *world) noteMoment() {
 	now := w.observe(w.admin, w.keys)
 	status, err := w.admin.Status(w.t.Context())
 	w.must(err)
-	w.history = append(w.history, moment{now, status.Node.AppliedIndex})
+	w.had = slices.Concat(w.had, without(idsIn(now.facts), w.had))
+	w.history = append(w.history, moment{now, status.Node.AppliedIndex, w.had})
 	w.believe(status)
 }
 
