@@ -103,9 +103,10 @@ func (c *content) checkDerivedNumber(o *order.Order) error {
 // checkNotOvertaken returns an error if an order with one step was signed before a derived
 // rotation, which its number cannot show. A unit that catches up gets each order under the master
 // key that the order names, since no rotation happens without the unit. Only a cleared or a
-// restored unit does not, and a restore resets Rotated.
+// restored unit does not, and a restore resets Rotated. Any rotation can overtake a continued
+// standing order, whose number is several ahead when it is signed.
 func (c *content) checkNotOvertaken(o *order.Order) error {
-	if c.Standing.Rotated && c.currentKey != nil && o.CurrentPattern != c.Registers.CurrentPattern {
+	if (c.Standing.Rotated || !o.Since.IsZero()) && c.currentKey != nil && o.CurrentPattern != c.Registers.CurrentPattern {
 		return errorf(ErrOrderForeign, "it was signed under master key %v, but the unit has %v",
 			o.CurrentPattern, c.Registers.CurrentPattern)
 	}

@@ -156,6 +156,16 @@ func TestStandingOrderStaysEnded(t *testing.T) {
 	}
 }
 
+func TestStandingOrderIsNotContinuedAfterABreakIn(t *testing.T) {
+	c := newStandingInstance(t)
+	o := c.draftOrder(order.Standing)
+	o.Schedule, o.Since = order.Schedule{Seconds: 3600, Until: c.now.AddDate(1, 0, 0), Keep: 2}, c.now
+	o.Number += 3 // it is the last order of a proposal that never starts
+	c.signed = c.signOrder(o, 2)
+	c.startOrder(order.Rotate, func(o *order.Order) { o.RetiredKey = order.AfterBreakIn }).complete()
+	c.expectRejected(2, ErrOrderForeign, func(u *Unit) error { return u.SetStandingOrder(c.signed) })
+}
+
 func TestStandingRotationLosesNoKeyWhenItCancelsItself(t *testing.T) {
 	c := newStandingInstance(t)
 	r := c.after(time.Hour).accept().generate().load().commit()
