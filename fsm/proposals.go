@@ -123,10 +123,16 @@ func (c *controlState) proposalState(from reader, r ProposalRecord, now time.Tim
 		p.End = ProposalDone
 	case c.hasOutdated(p):
 		p.End = ProposalOutdated
-	case now.After(content.Expires(p.Done)):
+	case now.After(content.Expires(p.Done)), p.isScheduleOver(now):
 		p.End = ProposalExpired
 	}
 	return p, nil
+}
+
+// isScheduleOver reports whether the next order is a standing order whose end has passed.
+func (p ProposalState) isScheduleOver(now time.Time) bool {
+	orders := p.Content.Orders
+	return len(orders) > 0 && orders[p.Done].Kind == order.Standing && now.After(orders[p.Done].Schedule.Until)
 }
 
 // hasOutdated reports whether the state can never accept the next message of a proposal.
