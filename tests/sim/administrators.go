@@ -28,7 +28,9 @@ func (n *node) administer(arg uint64) error {
 	defer view.Close()
 	rotation, ok := view.Rotation()
 	var o *order.Order
-	if ok && rotation.State.Open() {
+	if open := n.cluster.openProposals(view); len(open) > 0 {
+		o, err = n.continueProposal(view, open[0], arg)
+	} else if ok && rotation.State.Open() {
 		o, err = n.continueOrder(view, rotation, arg)
 	} else {
 		o, err = n.newOrder(view, arg)
@@ -113,7 +115,7 @@ func (c *testCluster) isLost(u fsm.Unit) bool {
 func (n *node) newOrder(view *fsm.View, arg uint64) (*order.Order, error) {
 	c := n.cluster
 	kind, subject := c.chooseOrder(view, arg)
-	if kind != order.Enroll {
+	if kind != order.Enroll || c.usesProposals() {
 		n.refreshReports(view) // the other orders depend on the newest reports of the units
 	}
 	view, err := n.store.View()
@@ -123,6 +125,12 @@ func (n *node) newOrder(view *fsm.View, arg uint64) (*order.Order, error) {
 	defer view.Close()
 	o := c.draftOrder(view, kind)
 	o.Subject.Units = subject
+	if c.usesProposals() && len(subject) > 0 {
+		if now, units := c.chooseOrder(view, arg); now != kind || !slices.Equal(units, subject) {
+			return nil, nil // the new reports show that another change is needed
+		}
+		return nil, n.proposeChange(view, o, arg)
+	}
 	switch kind { //nolint:exhaustive // chooseOrder returns only these
 	case order.Enroll:
 		o.Units = append(o.Units, subject...)

@@ -127,7 +127,7 @@ func (c *testCluster) needsAdministrators() bool {
 		return r.State == fsm.StateBlocked || r.Params.SignedActivation && r.State == fsm.StateRewrapped || r.State < fsm.StateRewrapping && c.isStuck(view, r) ||
 			c.needsCustodians(view, r) || c.hasWrongPart(r)
 	}
-	if view.Cluster().Pattern == (fsm.Pattern{}) {
+	if view.Cluster().Pattern == (fsm.Pattern{}) || len(c.openProposals(view)) > 0 {
 		return true
 	}
 	for _, u := range view.Units() {
@@ -138,8 +138,8 @@ func (c *testCluster) needsAdministrators() bool {
 	return false
 }
 
-// isIdle reports whether no order is open, all nodes serve with the newest state, and all units
-// have the master key.
+// isIdle reports whether no order and no proposal is open, all nodes serve with the newest state,
+// and all units have the master key.
 func (c *testCluster) isIdle() (bool, error) {
 	view, err := c.reference.View()
 	if err != nil {
@@ -147,7 +147,7 @@ func (c *testCluster) isIdle() (bool, error) {
 	}
 	defer view.Close()
 	r, ok := view.Rotation()
-	if !ok || r.State.Open() || view.Cluster().PurgedKeys > 0 || len(c.workers()) > 0 || len(view.Units()) != len(c.nodes) {
+	if !ok || r.State.Open() || len(c.openProposals(view)) > 0 || view.Cluster().PurgedKeys > 0 || len(c.workers()) > 0 || len(view.Units()) != len(c.nodes) {
 		return false, nil
 	}
 	for _, n := range c.nodes {

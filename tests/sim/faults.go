@@ -56,6 +56,8 @@ func (c *testCluster) injectFault(n *node, e Event) (bool, error) {
 		before := n.isolated
 		n.isolated = e.Kind == "isolate"
 		return n.isolated != before, nil
+	case "submit-copy":
+		return n.submitCopy(e.Arg)
 	case "elect":
 		return c.elect(n)
 	}

@@ -33,6 +33,8 @@ type history struct {
 	writers   map[partitionPass]map[uint32]bool  // units that rewrapped a part of the partition
 	verifiers map[partitionPass]map[uint32]bool  // units that verified the partition
 	lastBlob  map[order.Digest]uint64            // by order: last blob to rewrap, as the verifiers signed it
+
+	proposals proposalHistory
 }
 
 // unitStep is a step of a unit under an order.
@@ -57,6 +59,7 @@ func newHistory() *history {
 		submittedGeneration: map[order.Identity]uint64{}, committedGeneration: map[order.Identity]uint64{}, signed: map[unitStep]bool{}, committed: map[unitStep]bool{},
 		orders: map[order.Digest]*order.Order{}, cancelled: map[order.Digest]bool{}, patterns: map[order.Digest]masterkey.Pattern{}, keyParts: map[order.Digest]*receivedParts{},
 		writers: map[partitionPass]map[uint32]bool{}, verifiers: map[partitionPass]map[uint32]bool{}, lastBlob: map[order.Digest]uint64{},
+		proposals: newProposalHistory(),
 	}
 }
 

@@ -34,13 +34,19 @@ type clusterImage struct {
 	history     *history
 }
 
+type imageKey struct {
+	clusterShape
+	quorum bool // two of three administrators must sign. Otherwise there is only one
+}
+
 var (
 	imagesMu sync.Mutex
-	images   = map[clusterShape]*clusterImage{}
+	images   = map[imageKey]*clusterImage{}
 )
 
 // imageOf returns the image with a shape. It creates each image once.
-func imageOf(s clusterShape) (*clusterImage, error) {
+func imageOf(shape clusterShape, quorum bool) (*clusterImage, error) {
+	s := imageKey{shape, quorum}
 	imagesMu.Lock()
 	defer imagesMu.Unlock()
 	if images[s] == nil {
@@ -53,7 +59,7 @@ func imageOf(s clusterShape) (*clusterImage, error) {
 	return images[s], nil
 }
 
-func newImage(s clusterShape) (*clusterImage, error) {
+func newImage(s imageKey) (*clusterImage, error) {
 	c, err := newEmptyCluster(s)
 	if err != nil {
 		return nil, err
@@ -88,8 +94,11 @@ func newImage(s clusterShape) (*clusterImage, error) {
 
 // newEmptyCluster returns a cluster without a master key. The recovery nodes have the highest
 // numbers.
-func newEmptyCluster(s clusterShape) (*testCluster, error) {
+func newEmptyCluster(s imageKey) (*testCluster, error) {
 	admins := cryptounittest.NewAdministrators(1, cryptounittest.Keys(1)...)
+	if s.quorum {
+		admins = cryptounittest.NewAdministrators(2, cryptounittest.Keys(3)...)
+	}
 	c := &testCluster{
 		now: startTime, admins: admins, clientKeys: newClientKeys(), history: newHistory(), referenceFS: testcluster.NewStoreFS(), counts: counts{FaultsByKind: map[string]int{}},
 	}

@@ -58,7 +58,7 @@ func (c *testCluster) checkEntry(e *entry, from *node, before *fsm.View) error {
 	c.history.recordEntry(e, from)
 	c.history.recordDerived(after.Evidence())
 	c.managedKeys.recordEntry(e)
-	if err := c.clientKeys.recordEntry(e); err != nil {
+	if err := errors.Join(c.clientKeys.recordEntry(e), c.checkProposals(e, before, after)); err != nil {
 		return err
 	}
 	if c.compromised != nil {

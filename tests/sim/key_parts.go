@@ -94,7 +94,7 @@ func (n *node) deliverPart(m *node, evidence *order.DecodedEvidence, number uint
 		return nil
 	}
 	c := n.cluster
-	envelope := cryptounittest.SealPart(evidence, m.number, number, value, c.admins.Keys[0])
+	envelope := cryptounittest.SealPart(evidence, m.number, number, value, c.admins.Keys[int(number)%len(c.admins.Keys)])
 	parts := c.history.keyParts[evidence.Digest]
 	parts.values[number] = append(parts.values[number], value)
 	process := m.process

@@ -81,6 +81,7 @@ type counts struct {
 	ByKeyParts   int            `json:"rotations_by_key_parts"` // those whose master key came from custodians in parts
 	Cancelled    int            `json:"cancelled"`
 	ManagedKeys  int            `json:"managed_keys"` // number of managed keys that were created
+	Proposals    map[string]int `json:"proposals"`    // see countProposals
 }
 
 // outcome is the result of the program. Its last line of output has it as JSON.
@@ -107,7 +108,7 @@ func run(first, seeds uint64, storm bool) (out outcome, failures []failure, err 
 	debug.SetGCPercent(400)
 	began := time.Now()
 	printed := began
-	out = outcome{First: first, Seeds: seeds, Storm: storm, counts: counts{FaultsByKind: map[string]int{}}}
+	out = outcome{First: first, Seeds: seeds, Storm: storm, counts: counts{FaultsByKind: map[string]int{}, Proposals: map[string]int{}}}
 	next := make(chan uint64)
 	var group sync.WaitGroup
 	var mu sync.Mutex // guards all variables above but next
@@ -157,6 +158,9 @@ func (o *outcome) add(c counts) {
 	o.ByKeyParts += c.ByKeyParts
 	o.Cancelled += c.Cancelled
 	o.ManagedKeys += c.ManagedKeys
+	for end, n := range c.Proposals {
+		o.Proposals[end] += n
+	}
 	for kind, n := range c.FaultsByKind {
 		o.FaultsByKind[kind] += n
 	}

@@ -106,7 +106,7 @@ func (n *node) checkUnitChange(old cryptounit.Status) error {
 	if old.Identity != n.status.Identity || old.Number == 0 {
 		return nil
 	}
-	if err := errors.Join(n.checkAuthorized(old), n.checkStandingOrder(old)); err != nil {
+	if err := errors.Join(n.checkAuthorized(old), n.checkStandingOrder(old), n.checkNewStandingOrder(old)); err != nil {
 		return err
 	}
 	activated := before.CurrentPattern != after.CurrentPattern

@@ -26,7 +26,7 @@ func newClusterForSeed(seed uint64) (*testCluster, error) {
 	rng := rand.New(rand.NewPCG(seed, 0x7462))
 	shape := []clusterShape{{2, 1, 1}, {2, 1, 2}, {2, 1, 3}, {1, 2, 2}, {2, 2, 2}, {3, 2, 1}}[rng.IntN(6)]
 	faultRate := []float64{0.03, 0.1, 0.1, 0.2}[rng.IntN(4)]
-	image, err := imageOf(shape)
+	image, err := imageOf(shape, hasProposals(seed))
 	if err != nil {
 		return nil, err
 	}
@@ -34,7 +34,7 @@ func newClusterForSeed(seed uint64) (*testCluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.rng, c.faultRate = rng, faultRate
+	c.rng, c.faultRate, c.swapsUnit = rng, faultRate, true
 	if hasCompromisedHosts(seed) {
 		c.faultRate = 0.02
 		c.compromised, err = newCompromisedHosts(c)
@@ -121,6 +121,7 @@ func (c *testCluster) result() seedResult {
 		return r
 	}
 	defer view.Close()
+	r.Proposals = c.countProposals(view)
 	rotations, _ := view.Rotations()
 	for _, rotation := range rotations {
 		if rotation.CutoverAt != 0 && rotation.Params.Kind == order.Rotate.String() {

@@ -40,6 +40,8 @@ func (c *testCluster) randomEvent() Event {
 	switch random := rng.Float64(); {
 	case rng.IntN(16) == 0:
 		e.Kind = "round" // with random events alone, few orders would get far
+	case c.usesProposals() && rng.IntN(4) == 0:
+		e.Kind, e.Role = proposalEvents[rng.IntN(len(proposalEvents))], administering
 	case c.compromised != nil && rng.IntN(12) == 0:
 		e.Kind, e.Role, e.Arg = "start-worker", administering, 4+e.Arg/8*8 // an order that needs no approvals
 	case c.compromised != nil && rng.IntN(8) == 0:
@@ -228,6 +230,7 @@ func (n *node) runLeaderTasks(ctx context.Context) {
 	alive := func(unit uint32) bool {
 		return n.cluster.nodes[unit-1].isReachable() && n.cluster.nodes[unit-1].isServing()
 	}
+	n.followProposals(ctx, view)
 	n.followStandingOrder(ctx, view, alive)
 	for _, command := range n.leaderTasks.Next(view, alive, true, n.cluster.now) {
 		if _, err := n.Propose(ctx, command); err != nil {

@@ -13,7 +13,7 @@ import (
 	"tumbler/internal/standing"
 )
 
-// The schedule of every standing order. It expires, so that a cluster becomes idle in the end.
+// The schedule of most standing orders. They expire, so that a cluster becomes idle in the end.
 const (
 	standingInterval = 2 * time.Second
 	standingLife     = 30 * time.Second
@@ -23,14 +23,18 @@ const (
 // standingState is what the simulation knows about a node under standing orders.
 type standingState struct {
 	scheduler standing.Scheduler
-	activated time.Time      // of the unit's last rotation under a standing order; zero: not known
-	ended     []order.Digest // standing orders that have ended in the unit
+	activated time.Time         // of the unit's last rotation under a standing order; zero: not known
+	ended     []order.Digest    // standing orders that have ended in the unit
+	stolenKey masterkey.Pattern // the last one that the unit has replaced after a break-in
 }
 
 // usesStandingOrders reports whether administrators sign such orders. The model does not have them.
 func (c *testCluster) usesStandingOrders() bool {
-	return c.recorder == nil && (c.seed%7 == 3 || c.seed%7 == 4)
+	return c.recorder == nil && (c.seed%7 == 3 || c.seed%7 == 4 || c.rotatesRarely())
 }
+
+// rotatesRarely reports whether standing orders leave time for a proposal between two rotations.
+func (c *testCluster) rotatesRarely() bool { return c.usesProposals() && c.seed%7 < 3 }
 
 // standingOrderInstead returns what administrators sign instead of a rotation: mostly a standing
 // order, or nothing while one is in force.
@@ -42,6 +46,9 @@ func (c *testCluster) standingOrderInstead(view *fsm.View, rotation *order.Order
 		o := c.draftOrder(view, order.Standing)
 		o.Schedule = order.Schedule{Seconds: uint32(standingInterval / time.Second), Keep: standingKeep,
 			Until: c.now.Add(standingLife).Truncate(time.Second)}
+		if c.rotatesRarely() {
+			o.Schedule.Seconds, o.Schedule.Until = 60, o.Schedule.Until.Add(time.Hour)
+		}
 		return o
 	case arg/8%8 == 1:
 		o := c.draftOrder(view, order.EndStanding)
@@ -119,13 +126,13 @@ func (n *node) checkStandingOrder(old cryptounit.Status) error {
 		s.ended = append(s.ended, old.StandingOrder)
 	}
 	if now.OpenOrder != old.OpenOrder && h.isDerived(now.OpenOrder) {
-		signed, _, err := h.orders[now.OpenOrder].StandingOrder()
+		signed, o, err := h.orders[now.OpenOrder].StandingOrder()
 		switch waited := n.cluster.now.Sub(s.activated); {
 		case err != nil:
 			return err
 		case signed.Digest() != old.StandingOrder || slices.Contains(s.ended, signed.Digest()):
 			return violated("a unit rotates only under the standing order in force", "unit %d", n.number)
-		case waited < standingInterval:
+		case waited < o.Schedule.Interval():
 			return violated("a unit waits the interval of the standing order", "unit %d waited %v", n.number, waited)
 		case now.LastOrder != old.LastOrder:
 			return violated("only signed orders use up numbers in a unit", "unit %d is at %d", n.number, now.LastOrder)

@@ -39,6 +39,7 @@ type testCluster struct {
 	base          uint64            // index of the last entry before log
 	leader        uint32            // 0 if there is none
 	votesByNumber bool              // a bug that a test plants: a node that lost its log can still vote
+	swapsUnit     bool              // the next proposal that adds a unit also removes one that runs
 	running       *worker           // nil between two events
 	requests      uint64            // number of request ids that were created
 	admins        *cryptounittest.Administrators
@@ -168,7 +169,7 @@ func (c *testCluster) proposeToLeader(p *proposal) (bool, error) {
 		return false, err
 	}
 	p.index, p.answer = e.log.Index, e.answer
-	return true, nil
+	return true, c.checkQuorum(e)
 }
 
 // commitAgain appends a committed proposal to the log again, like a node that got no answer and
