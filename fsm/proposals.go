@@ -142,6 +142,9 @@ func (c *controlState) hasOutdated(p ProposalState) bool {
 		return true
 	case len(p.Content.Orders) > 0:
 		o := p.Content.Orders[p.Done].Order
+		if o.CurrentPattern != c.cluster.Pattern && o.Kind != order.EndStanding && o.Kind != order.GrantAPIKey {
+			return true // it was made during a rotation
+		}
 		return c.checkOrder(o, 0) != nil || o.Kind == order.Restore || c.checkContinued(o) != nil
 	case len(p.Content.Approvals) > 0:
 		open, approved := c.openRotation(), p.Content.Approvals[0].Order

@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/tests/fixtures/level"
 )
@@ -126,6 +127,12 @@ func TestProposals(t *testing.T) {
 			s.submitCopies()
 		}, []string{"outdated"}, false},
 		"BreakIn": {proposalScript.breakIn, []string{"outdated"}, false},
+		"MadeDuringARotation": {func(s proposalScript) {
+			s.administer(0) // rotates
+			n, o := s.nodes[0], s.draftOrder(s.view(), order.Unenroll)
+			o.Subject.Units = o.Units[1:2]
+			n.startWorker(administering, func() { _ = n.proposeChange(s.view(), o, 7) })
+		}, []string{"outdated"}, true},
 		"StandingOrderExpires": {func(s proposalScript) {
 			s.replaceUntil(3)
 			s.now = s.view().StandingOrder().Until.Time().Add(time.Second)
