@@ -166,7 +166,7 @@ func (n *Node) planJoin(in client.JoinPlan) error {
 	plan := JoinPlan{Peers: in.Members, Token: in.Token, AfterOrder: true}
 	data, err := json.Marshal(plan)
 	if err == nil {
-		err = durable.Replace(filepath.Join(n.config.DataDir, JoinPlanFile), data)
+		err = failpoint.Step("join-plan", func() error { return durable.Replace(filepath.Join(n.config.DataDir, JoinPlanFile), data) })
 	}
 	if err == nil {
 		n.joinPlan.Store(&plan)
